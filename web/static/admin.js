@@ -1,6 +1,6 @@
 // What an operator does from the page. Whoever has shown a token has a session, which the browser
 // keeps where no script can read it.
-import { $, mark, root, say, toast } from "./dom.js";
+import { $, mark, root, say, sure, toast } from "./dom.js";
 
 /** authorization shows the token; with a name beside it, so that the history says who it was and not only "token". */
 function authorization(token, name) {
@@ -126,20 +126,4 @@ export class Admin {
   rollback(version) {
     return this.act(`Go back to configuration ${version}?`, "It is validated, then applied as a new version. You will be told which keys need a restart.", "Go back", "POST", `/config/rollback`, { version }, (answer) => cameOf(version, answer));
   }
-}
-
-let questions = 0;
-function sure(title, text, verb) {
-  const mine = ++questions;
-  const dialog = $("sure-dialog");
-  say($("sure-title"), title); say($("sure-text"), text); say($("sure-yes"), verb);
-  dialog.returnValue = "";
-  dialog.showModal();
-  return new Promise((resolve) => {
-    dialog.addEventListener("close", function closed() {
-      if (dialog.open) return; // told late, of the question before this one
-      dialog.removeEventListener("close", closed);
-      resolve(mine === questions && dialog.returnValue === "yes");
-    });
-  });
 }

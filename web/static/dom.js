@@ -101,3 +101,20 @@ export async function copy(text, what) {
   }
   return toast(what + " is copied.");
 }
+
+let questions = 0;
+/** sure asks a question in the dialog of that name, and says whether the answer was yes. */
+export function sure(title, text, verb) {
+  const mine = ++questions;
+  const dialog = $("sure-dialog");
+  say($("sure-title"), title); say($("sure-text"), text); say($("sure-yes"), verb);
+  dialog.returnValue = "";
+  dialog.showModal();
+  return new Promise((resolve) => {
+    dialog.addEventListener("close", function closed() {
+      if (dialog.open) return; // told late, of the question before this one
+      dialog.removeEventListener("close", closed);
+      resolve(mine === questions && dialog.returnValue === "yes");
+    });
+  });
+}

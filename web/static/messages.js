@@ -1,5 +1,6 @@
 // What happened to a message: search, and one message with its timeline.
 import { $, copy, el, facts, mark, say } from "./dom.js";
+import { tell } from "./story.js";
 import { count, moment, plural, took } from "./words.js";
 
 const idPattern = /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/i;
@@ -158,12 +159,7 @@ export class Messages {
     mark($("message-cancel"), "hidden", !open.has(m.status) && !m.deliveries?.some((d) => open.has(d.status)));
     mark($("message-unlist"), "hidden", m.status !== "suppressed");
     $("message-now").replaceChildren(statusTag(m.status), " " + nowOf(m));
-    const label = (e) => [moment(e.at), e.what, e.more].join(" ");
-    const events = eventsOf(m, callbacks);
-    if ($("timeline").dataset.shown !== events.map(label).join()) {
-      $("timeline").dataset.shown = events.map(label).join();
-      $("timeline").replaceChildren(...events.map((e) => el("li", { class: e.kind ?? "" }, el("time", { datetime: e.at, title: e.at }, precise(e.at)), el("span", {}, e.link ? el("a", { href: e.link, "data-view": true }, e.what) : e.what, e.more ? el("small", {}, e.more) : null))));
-    }
+    tell($("timeline"), eventsOf(m, callbacks));
     facts($("message-facts"), [["Id", m.id], ["Account", m.account + (m.test ? " (test key)" : "")], ["Channel", m.channel + (m.callback ? ", callback" : m.event ? ", delivery" : "")], ["Type", m.type], ["To", m.to], ["Event", m.event], ["Priority", m.priority], ["Reference", m.client_ref],
       ["Accepted by", "node " + m.node], ["Expires", m.expires_at ? moment(m.expires_at) : "never"], ["Provider's id", m.provider_id], ["Sent again from", m.resend_of], ["Duplicate of", m.duplicate_of],
       ...Object.entries(m.metadata ?? {})]);
@@ -223,7 +219,6 @@ export function curl(api, body, key = "$FOREBAY_KEY") {
   return `curl -sS -w '\\n' ${api}/v1/messages -H "Authorization: Bearer ${key}" -H 'Content-Type: application/json' -d '${JSON.stringify(body).replaceAll("'", "'\\''")}'`;
 }
 
-const precise = (t) => new Date(t).toLocaleString([], { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit", second: "2-digit", fractionalSecondDigits: 3, hourCycle: "h23" });
 const localTime = (t) => new Date(t - t.getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
 
 /** nowOf says in a sentence how the message stands. */
@@ -234,7 +229,7 @@ function nowOf(m) {
   return m.hold_reason ? `It waits for ${waitsFor[m.hold_reason] ?? m.hold_reason}${m.hold_cause ? ": " + m.hold_cause.replace(/\.$/, "") : ""}.${next}` : "It is on its way.";
 }
 
-/** eventsOf puts everything that is known of a message in the order of time. */
+/** eventsOf returns everything that is known to have happened to a message. */
 function eventsOf(m, callbacks) {
   const reached = (kind, steps) => steps.filter(([name]) => m[name]).map(([name, what]) => ({ at: m[name], what, kind }));
   const events = reached("", [["accepted_at", "Accepted, and safe on disk"], ["stored_at", "Stored"]]);
@@ -247,5 +242,5 @@ function eventsOf(m, callbacks) {
   for (const d of m.deliveries ?? []) events.push({ at: d.attempts?.at(-1)?.at ?? m.stored_at ?? m.accepted_at, what: "Delivery to " + d.endpoint, more: [d.status, d.attempts && plural(d.attempts.length, "attempt", "attempts"), d.error?.message].filter(Boolean).join(", "), link: addressOf(d.id) });
   if (!m.final && m.scheduled_at && new Date(m.scheduled_at) > Date.now()) events.push({ at: m.scheduled_at, what: "Will be sent", kind: "later" });
   if (!m.final && m.next_attempt_at && m.next_attempt_at !== m.scheduled_at) events.push({ at: m.next_attempt_at, what: "Next attempt", kind: "later" });
-  return events.sort((a, b) => new Date(a.at) - new Date(b.at));
+  return events;
 }
