@@ -265,7 +265,7 @@ func operations(a *app) []*cobra.Command {
 			a.operation("auto NAME", "POST /breakers/NAME/auto", breaker)),
 		group("limits", a.operation("show ACCOUNT", "GET /limits/ACCOUNT", facts)),
 		group("database", a.operation("take", "POST /database/take", facts)),
-		a.operation("record", "GET /record", columns("time", "node", "actor", "remote", "request", "code")),
+		a.operation("record", "GET /record", columns("time", "node", "actor", "remote", "what", "code")),
 		a.operation("erase", "POST /erasures", facts, text("to", "account")),
 		a.operation("audit", "GET /audit", facts, judged(noneMissing), flag("since", "since", moment), text("node"),
 			instead("write-off", "POST /audit/write-off")),

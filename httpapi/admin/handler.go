@@ -112,7 +112,7 @@ func (h *Handler) opsRoutes(detailed bool, closed func(role string, next http.Ha
 func (h *Handler) closed(route string, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if _, err := h.by(route)(r); err != nil {
-			h.serve(nil, func(*request) (any, error) { return nil, err }).ServeHTTP(w, r)
+			h.serve(nil, "open the status page or the metrics", func(*request) (any, error) { return nil, err }).ServeHTTP(w, r)
 			return
 		}
 		next.ServeHTTP(w, r)
@@ -122,8 +122,8 @@ func (h *Handler) closed(route string, next http.Handler) http.Handler {
 func (h *Handler) router() *httprouter.Router {
 	r := httprouter.New()
 	r.RedirectTrailingSlash, r.RedirectFixedPath, r.HandleOPTIONS = false, false, false
-	r.NotFound = h.serve(nil, func(*request) (any, error) { return nil, errNoPath })
-	r.MethodNotAllowed = h.serve(nil, func(*request) (any, error) {
+	r.NotFound = h.serve(nil, "ask for a path that does not exist", func(*request) (any, error) { return nil, errNoPath })
+	r.MethodNotAllowed = h.serve(nil, "use a method that a path does not have", func(*request) (any, error) {
 		return nil, problem.New(problem.MethodNotAllowed, "this path does not have this method")
 	})
 	return r
@@ -142,6 +142,7 @@ const (
 // route is a route of /admin/v1, with the roles that may use it (see may).
 type route struct {
 	role, method, path string
+	words              string // what it does, for people; :NAME is that part of the path
 	handle             handler
 }
 
@@ -161,7 +162,7 @@ func (h *Handler) adminRoutes(r *httprouter.Router, by func(role string) authent
 		if strings.HasPrefix(route.path, "/messages/:message") {
 			r = ofMessage
 		}
-		r.Handler(route.method, adminPrefix+route.path, h.serve(by(route.role), route.handle))
+		r.Handler(route.method, adminPrefix+route.path, h.serve(by(route.role), route.words, route.handle))
 	}
 }
 
@@ -170,110 +171,110 @@ func (h *Handler) routes() []route {
 	c := &h.cfg
 	g, m := groupHandlers{c.Group, c.Status}, messageHandlers{c.Messages, c.Render}
 	return []route{
-		{Look + bills, http.MethodGet, "/openapi.yaml", func(x *request) (any, error) {
+		{Look + bills, http.MethodGet, "/openapi.yaml", "read the description of the routes for billing", func(x *request) (any, error) {
 			x.begin("application/yaml")
 			_, _ = x.w.Write(openAPI)
 			return nil, nil
 		}},
-		{Look + bills, http.MethodGet, "/accounts", func(x *request) (any, error) { return listOf(c.Group.Accounts(), nil) }},
-		{Administer + bills, http.MethodPost, "/accounts", with("id tier name", g.createAccount)},
-		{Look + bills, http.MethodGet, "/accounts/:account", func(x *request) (any, error) {
+		{Look + bills, http.MethodGet, "/accounts", "list the accounts", func(x *request) (any, error) { return listOf(c.Group.Accounts(), nil) }},
+		{Administer + bills, http.MethodPost, "/accounts", "create an account", with("id tier name", g.createAccount)},
+		{Look + bills, http.MethodGet, "/accounts/:account", "look at account :account", func(x *request) (any, error) {
 			return c.Group.Account(x.owner)
 		}},
-		{Administer + bills, http.MethodPatch, "/accounts/:account", with("tier name time_zone suspended senders", g.putAccount)},
-		{Administer + bills, http.MethodPut, "/accounts/:account", with("tier name time_zone suspended senders", g.putAccount)},
-		{Administer + bills, http.MethodDelete, "/accounts/:account", func(x *request) (any, error) {
+		{Administer + bills, http.MethodPatch, "/accounts/:account", "change account :account", with("tier name time_zone suspended senders", g.putAccount)},
+		{Administer + bills, http.MethodPut, "/accounts/:account", "change or create account :account", with("tier name time_zone suspended senders", g.putAccount)},
+		{Administer + bills, http.MethodDelete, "/accounts/:account", "delete account :account", func(x *request) (any, error) {
 			return done(c.Group.DeleteAccount(x.r.Context(), x.owner, x.r.URL.Query().Get("waiting"), x.match()))
 		}},
-		{Operate, http.MethodPost, "/accounts/:account/cancel", func(x *request) (any, error) {
+		{Operate, http.MethodPost, "/accounts/:account/cancel", "cancel all waiting messages of account :account", func(x *request) (any, error) {
 			return c.Group.CancelAccount(x.r.Context(), x.owner)
 		}},
-		{Look + bills, http.MethodGet, "/accounts/:account/keys", func(x *request) (any, error) {
+		{Look + bills, http.MethodGet, "/accounts/:account/keys", "list the keys of account :account", func(x *request) (any, error) {
 			return listOf(c.Group.Keys(x.owner))
 		}},
-		{Administer, http.MethodPost, "/accounts/:account/keys", with(keyShown, g.createKey)},
-		{Administer + bills, http.MethodDelete, "/accounts/:account/keys/:key", g.revokeKey},
-		{Look, http.MethodGet, "/keys", func(x *request) (any, error) { return listOf(c.Group.Keys("")) }},
-		{Administer, http.MethodPost, "/keys", with(keyShown, g.createKey)},
-		{Administer + bills, http.MethodDelete, "/keys/:key", g.revokeKey},
-		{Operate, http.MethodDelete, "/accounts/:account/suppressions/*address", func(x *request) (any, error) {
+		{Administer, http.MethodPost, "/accounts/:account/keys", "create a key for account :account", with(keyShown, g.createKey)},
+		{Administer + bills, http.MethodDelete, "/accounts/:account/keys/:key", "revoke key :key of account :account", g.revokeKey},
+		{Look, http.MethodGet, "/keys", "list the platform keys", func(x *request) (any, error) { return listOf(c.Group.Keys("")) }},
+		{Administer, http.MethodPost, "/keys", "create a platform key", with(keyShown, g.createKey)},
+		{Administer + bills, http.MethodDelete, "/keys/:key", "revoke key :key", g.revokeKey},
+		{Operate, http.MethodDelete, "/accounts/:account/suppressions/*address", "take an address off the suppression list of account :account", func(x *request) (any, error) {
 			entry := message.Suppression{Account: string(x.owner), Address: message.ListedAs(strings.TrimPrefix(x.param("address"), "/"))}
 			return done(c.Messages.Suppress(x.r.Context(), []message.Suppression{entry}, 0))
 		}},
-		{Administer, http.MethodGet, "/accounts/:account/secret", disclosing(func(x *request) (any, error) {
+		{Administer, http.MethodGet, "/accounts/:account/secret", "read the webhook secret of account :account", disclosing(func(x *request) (any, error) {
 			return c.Group.WebhookSecret(x.owner)
 		})},
-		{Administer, http.MethodGet, "/record", func(x *request) (any, error) { return c.Recorded(x.r.Context()), nil }},
-		{Administer, http.MethodPost, "/accounts/:account/secret", func(x *request) (any, error) {
+		{Administer, http.MethodGet, "/record", "read who did what", func(x *request) (any, error) { return c.Recorded(x.r.Context()), nil }},
+		{Administer, http.MethodPost, "/accounts/:account/secret", "replace the webhook secret of account :account", func(x *request) (any, error) {
 			x.status = http.StatusCreated
 			return c.Group.RotateWebhookSecret(x.r.Context(), x.owner)
 		}},
-		{Look + bills, http.MethodGet, "/plans", func(*request) (any, error) { return listOf(c.Configs.Plans(), nil) }},
-		{Look + bills, http.MethodGet, "/plans/:plan", func(x *request) (any, error) { return c.Configs.Plan(x.param("plan")) }},
-		{Administer + bills, http.MethodPut, "/plans/:plan", with(planShown, func(x *request, body map[string]any) (any, error) {
+		{Look + bills, http.MethodGet, "/plans", "list the plans", func(*request) (any, error) { return listOf(c.Configs.Plans(), nil) }},
+		{Look + bills, http.MethodGet, "/plans/:plan", "look at plan :plan", func(x *request) (any, error) { return c.Configs.Plan(x.param("plan")) }},
+		{Administer + bills, http.MethodPut, "/plans/:plan", "change or create plan :plan", with(planShown, func(x *request, body map[string]any) (any, error) {
 			return c.Configs.PutPlan(x.r.Context(), x.param("plan"), body, x.match(), x.by.actor)
 		})},
-		{Administer, http.MethodGet, "/tokens", func(*request) (any, error) { return listOf(g.listOperators(), nil) }},
-		{Administer, http.MethodPost, "/tokens", with("name role", g.createToken)},
-		{Administer, http.MethodDelete, "/tokens/:name", func(x *request) (any, error) {
+		{Administer, http.MethodGet, "/tokens", "list who has a token", func(*request) (any, error) { return listOf(g.listOperators(), nil) }},
+		{Administer, http.MethodPost, "/tokens", "create a token", with("name role", g.createToken)},
+		{Administer, http.MethodDelete, "/tokens/:name", "revoke the token of :name", func(x *request) (any, error) {
 			return done(c.Group.RemoveOperator(x.r.Context(), x.param("name")))
 		}},
-		{Look, http.MethodGet, "/limits/:account", func(x *request) (any, error) {
+		{Look, http.MethodGet, "/limits/:account", "look at the limits of account :account", func(x *request) (any, error) {
 			return c.Limits(x.r.Context(), x.owner)
 		}},
-		{Look, http.MethodGet, "/usage/:account", m.usage},
-		{Look, http.MethodGet, "/endpoints", func(x *request) (any, error) {
+		{Look, http.MethodGet, "/usage/:account", "count the messages of account :account", m.usage},
+		{Look, http.MethodGet, "/endpoints", "list endpoints", func(x *request) (any, error) {
 			id, err := x.account(x.r.URL.Query().Get("account"))
 			if err != nil {
 				return nil, err
 			}
 			return listOf(c.Group.Endpoints(id))
 		}},
-		{Administer, http.MethodPatch, "/endpoints/:endpoint", with("", func(x *request, body httpapi.PatchEndpoint) (any, error) {
+		{Administer, http.MethodPatch, "/endpoints/:endpoint", "change endpoint :endpoint", with("", func(x *request, body httpapi.PatchEndpoint) (any, error) {
 			return c.Group.ChangeEndpoint(x.r.Context(), body.Command(x.param("endpoint"), ""))
 		})},
-		{Operate, http.MethodPost, "/endpoints/:endpoint/enable", g.turnEndpoint(false)},
-		{Operate, http.MethodPost, "/endpoints/:endpoint/disable", g.turnEndpoint(true)},
-		{Look, http.MethodGet, "/senders", func(x *request) (any, error) { return listOf(c.Senders.Senders(), nil) }},
-		{Look, http.MethodGet, "/senders/:sender", func(x *request) (any, error) { return c.Senders.Sender(x.param("sender")) }},
-		{Operate, http.MethodPost, "/senders/:sender/test", with("", func(x *request, body TestSender) (any, error) {
+		{Operate, http.MethodPost, "/endpoints/:endpoint/enable", "enable endpoint :endpoint", g.turnEndpoint(false)},
+		{Operate, http.MethodPost, "/endpoints/:endpoint/disable", "disable endpoint :endpoint", g.turnEndpoint(true)},
+		{Look, http.MethodGet, "/senders", "list the senders", func(x *request) (any, error) { return listOf(c.Senders.Senders(), nil) }},
+		{Look, http.MethodGet, "/senders/:sender", "look at sender :sender", func(x *request) (any, error) { return c.Senders.Sender(x.param("sender")) }},
+		{Operate, http.MethodPost, "/senders/:sender/test", "send a test message by sender :sender", with("", func(x *request, body TestSender) (any, error) {
 			return c.Senders.TestSender(x.r.Context(), x.param("sender"), body.To)
 		})},
-		{Look, http.MethodGet, "/messages", disclosing(m.list)},
-		{Look, http.MethodGet, "/messages/:message", disclosing(one(m.Get, m.view))},
-		{Look, http.MethodGet, "/messages/:message/content", disclosing(one(m.Get, content))},
-		{Operate, http.MethodPost, "/messages/requeue", with("ids priority dry_run", m.requeue)},
-		{Operate, http.MethodPost, "/messages/release", func(x *request) (any, error) { return done(m.Release(x.r.Context())) }},
-		{Operate, http.MethodPost, "/messages/:message/cancel", one(m.Cancel, m.view)},
-		{Administer, http.MethodPost, "/erasures", m.person(true)},
-		{Look, http.MethodPost, "/exports", m.person(false)},
-		{Look, http.MethodGet, "/breakers", func(x *request) (any, error) { return listOf(c.Group.Breakers(), nil) }},
-		{Operate, http.MethodPost, "/breakers/:breaker/:position", g.forceBreaker},
-		{Look, http.MethodGet, "/cluster", func(x *request) (any, error) { return g.members(nil) }},
-		{Administer, http.MethodPost, "/cluster/members", with("node address", func(x *request, body AddMember) (any, error) {
+		{Look, http.MethodGet, "/messages", "list messages", disclosing(m.list)},
+		{Look, http.MethodGet, "/messages/:message", "look at message :message", disclosing(one(m.Get, m.view))},
+		{Look, http.MethodGet, "/messages/:message/content", "read the text of message :message", disclosing(one(m.Get, content))},
+		{Operate, http.MethodPost, "/messages/requeue", "send messages again", with("ids priority dry_run", m.requeue)},
+		{Operate, http.MethodPost, "/messages/release", "release the messages of a restored store", func(x *request) (any, error) { return done(m.Release(x.r.Context())) }},
+		{Operate, http.MethodPost, "/messages/:message/cancel", "cancel message :message", one(m.Cancel, m.view)},
+		{Administer, http.MethodPost, "/erasures", "erase messages", m.person(true)},
+		{Look, http.MethodPost, "/exports", "export messages with their texts", m.person(false)},
+		{Look, http.MethodGet, "/breakers", "list the breakers", func(x *request) (any, error) { return listOf(c.Group.Breakers(), nil) }},
+		{Operate, http.MethodPost, "/breakers/:breaker/:position", "set breaker :breaker to :position", g.forceBreaker},
+		{Look, http.MethodGet, "/cluster", "list the nodes", func(x *request) (any, error) { return g.members(nil) }},
+		{Administer, http.MethodPost, "/cluster/members", "add a node to the cluster", with("node address", func(x *request, body AddMember) (any, error) {
 			return g.members(c.Group.AddMember(x.r.Context(), body.Node, body.Address))
 		})},
-		{Administer, http.MethodDelete, "/cluster/members/:node", g.removeMember},
-		{Administer, http.MethodPost, "/cluster/transfer", with("node", func(x *request, body TransferLead) (any, error) {
+		{Administer, http.MethodDelete, "/cluster/members/:node", "remove node :node from the cluster", g.removeMember},
+		{Administer, http.MethodPost, "/cluster/transfer", "hand the leadership to another node", with("node", func(x *request, body TransferLead) (any, error) {
 			return g.members(c.Group.Transfer(x.r.Context(), body.Node))
 		})},
-		{Look, http.MethodGet, "/config", func(x *request) (any, error) { return c.Configs.Config(), nil }},
-		{Administer, http.MethodPost, "/config/reload", func(x *request) (any, error) {
+		{Look, http.MethodGet, "/config", "look at the configuration", func(x *request) (any, error) { return c.Configs.Config(), nil }},
+		{Administer, http.MethodPost, "/config/reload", "reload the configuration", func(x *request) (any, error) {
 			return x.configured(c.Configs.ReloadConfig(x.r.Context(), x.by.actor))
 		}},
-		{Administer, http.MethodPost, "/config/rollback", with("version", func(x *request, body RollbackConfig) (any, error) {
+		{Administer, http.MethodPost, "/config/rollback", "roll the configuration back", with("version", func(x *request, body RollbackConfig) (any, error) {
 			return x.configured(c.Configs.RollbackConfig(x.r.Context(), x.by.actor, body.Version))
 		})},
-		{Look, http.MethodGet, "/config/history", func(x *request) (any, error) {
+		{Look, http.MethodGet, "/config/history", "list the versions of the configuration", func(x *request) (any, error) {
 			return listOf(c.Configs.ConfigHistory(x.r.Context()))
 		}},
-		{Look, http.MethodGet, "/config/diff", h.diffConfig},
-		{Look, http.MethodGet, "/audit", h.audit},
-		{Operate, http.MethodPost, "/audit/write-off", func(x *request) (any, error) { return h.cfg.WriteOff(x.r.Context()) }},
-		{Look, http.MethodGet, "/status", h.status},
-		{Administer, http.MethodGet, "/backup", disclosing(h.backup)},
-		{Administer, http.MethodPost, "/drain", h.drain},
-		{Administer, http.MethodPost, "/database/take", func(x *request) (any, error) {
+		{Look, http.MethodGet, "/config/diff", "compare two versions of the configuration", h.diffConfig},
+		{Look, http.MethodGet, "/audit", "check that no message is missing", h.audit},
+		{Operate, http.MethodPost, "/audit/write-off", "write off the messages that are missing", func(x *request) (any, error) { return h.cfg.WriteOff(x.r.Context()) }},
+		{Look, http.MethodGet, "/status", "look at the status", h.status},
+		{Administer, http.MethodGet, "/backup", "make a backup", disclosing(h.backup)},
+		{Administer, http.MethodPost, "/drain", "stop the node", h.drain},
+		{Administer, http.MethodPost, "/database/take", "take over the database of another appliance", func(x *request) (any, error) {
 			return map[string]string{"database": "taken"}, c.Take(x.r.Context())
 		}},
 	}
@@ -333,17 +334,17 @@ func (h *Handler) diffConfig(x *request) (any, error) {
 
 // loginRoutes are open, as login checks the token itself.
 func (h *Handler) loginRoutes(r *httprouter.Router) {
-	r.Handler(http.MethodGet, "/login", h.serve(nil, h.login))
-	r.Handler(http.MethodPost, "/login", h.serve(nil, h.login))
-	r.Handler(http.MethodDelete, "/login", h.serve(nil, h.logout))
+	r.Handler(http.MethodGet, "/login", h.serve(nil, "log in", h.login))
+	r.Handler(http.MethodPost, "/login", h.serve(nil, "log in", h.login))
+	r.Handler(http.MethodDelete, "/login", h.serve(nil, "log out", h.logout))
 }
 
 func (h *Handler) watchRoutes(r *httprouter.Router) {
 	f := feed{h.cfg.Watching, h.cfg.Status}
-	r.Handler(http.MethodGet, "/status.json", h.serve(nil, h.status))
+	r.Handler(http.MethodGet, "/status.json", h.serve(nil, "look at the status", h.status))
 	r.Handler(http.MethodGet, "/metrics", h.metrics)
-	r.Handler(http.MethodGet, "/events", h.serve(nil, f.events))
-	r.Handler(http.MethodGet, "/history.json", h.serve(nil, f.history))
+	r.Handler(http.MethodGet, "/events", h.serve(nil, "look at the status", f.events))
+	r.Handler(http.MethodGet, "/history.json", h.serve(nil, "look at the status", f.history))
 	for _, method := range []string{http.MethodGet, http.MethodHead} {
 		r.Handler(method, "/", h.cfg.Page)
 		r.Handler(method, "/messages", h.cfg.Page)
@@ -353,12 +354,12 @@ func (h *Handler) watchRoutes(r *httprouter.Router) {
 
 // healthRoutes serves /healthz and /readyz to everybody. If detailed is set, the answers have the texts for operators.
 func (h *Handler) healthRoutes(r *httprouter.Router, detailed bool) {
-	healthz := h.serve(nil, func(x *request) (any, error) {
+	healthz := h.serve(nil, "look at the status", func(x *request) (any, error) {
 		x.begin("text/plain; charset=utf-8")
 		x.w.Write([]byte("ok\n"))
 		return nil, nil
 	})
-	readyz := h.serve(nil, func(x *request) (any, error) {
+	readyz := h.serve(nil, "look at the status", func(x *request) (any, error) {
 		ready := h.cfg.Readiness()
 		if !detailed {
 			ready = ready.WithoutDetail()

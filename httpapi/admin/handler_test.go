@@ -462,3 +462,23 @@ func TestWhatStandsNowhere(t *testing.T) {
 		}
 	}
 }
+
+// TestRecordHasWords: people read what was asked for, without knowing the routes.
+func TestRecordHasWords(t *testing.T) {
+	for _, test := range []struct{ request, body, want string }{
+		{"PATCH /accounts/acme", `{"suspended":true,"callback_url":"https://h/hunter2"}`,
+			"change account acme (callback url: …, suspended: yes)"},
+		{"DELETE /accounts/acme/keys/" + acmeKey.ID, "", "revoke key aaaaaaaaaaaa of account acme"},
+		{"POST /accounts/acme/keys", `{"ttl_seconds":86400000}`,
+			"create a key for account acme (ttl seconds: 86400000)"},
+		{"POST /erasures", `{"to":"hunter2@example.org"}`, "erase messages (to: …)"},
+	} {
+		w := newWorld(t)
+		method, path, _ := strings.Cut(test.request, " ")
+		call(w.Socket(), method, "/admin/v1"+path, test.body)
+		lines := w.cfg.Record.Latest()
+		if len(lines) != 1 || !strings.Contains(string(lines[0]), `"what":"`+test.want+`"`) {
+			t.Errorf("%s: got %s, want %q", test.request, lines, test.want)
+		}
+	}
+}

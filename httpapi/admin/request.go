@@ -53,7 +53,9 @@ type request struct {
 	status int               // of the answer (default 200, or 204 without a body)
 	begun  bool              // the handler writes the answer itself
 
-	discloses bool // see disclosing
+	discloses bool           // see disclosing
+	words     string         // of the route
+	shownBody map[string]any // as it may be logged
 }
 
 type handler func(*request) (any, error)
@@ -139,7 +141,8 @@ func (x *request) decode(into any, shown string) error {
 		return problem.FromJSON(err)
 	}
 	_, free := into.(*map[string]any)
-	x.note("body", shownOf(body, strings.Fields(shown), free))
+	x.shownBody = shownOf(body, strings.Fields(shown), free)
+	x.note("body", x.shownBody)
 	return nil
 }
 
@@ -188,9 +191,9 @@ func (x *request) begin(kind string) {
 }
 
 // serve authenticates the caller, sends the answer or the problem, and logs the request. Without who, anybody may call.
-func (a *adapter) serve(who authenticator, handle handler) http.Handler {
+func (a *adapter) serve(who authenticator, words string, handle handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		x := &request{adapter: a, w: w, r: r, id: problem.RequestID(r.Header)}
+		x := &request{adapter: a, w: w, r: r, words: words, id: problem.RequestID(r.Header)}
 		header := w.Header()
 		header.Set(problem.HeaderRequestID, x.id)
 		header.Set("Cache-Control", "no-store")
@@ -328,7 +331,7 @@ func (a *adapter) logged(x *request, p *problem.Problem, err error) {
 	}
 	attrs = append(attrs, x.notes...)
 	if recorded {
-		a.done.LogAttrs(x.r.Context(), slog.LevelInfo, text, attrs...)
+		a.done.With("what", x.what()).LogAttrs(x.r.Context(), slog.LevelInfo, text, attrs...)
 	}
 	if level == slog.LevelError {
 		attrs = append(attrs, slog.Any("error", err)) // not for the record, which is kept for longer

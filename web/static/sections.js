@@ -211,6 +211,6 @@ export function record(admin) {
     const answer = await admin.call("GET", "/record").catch((e) => ({ failed: e.message }));
     say($("record-note"), answer.failed ?? (answer.unanswered ? "Not complete, as some nodes do not answer: " + answer.unanswered.join("; ") : ""));
     $("record").replaceChildren(...(answer.data ?? []).slice(0, 100).map((r) =>
-      el("li", {}, `${moment(r.time)}, node ${r.node}: ${r.actor || "somebody"}${r.remote ? ` (${r.remote})` : ""}: ${r.request}${r.code ? `, refused: ${r.code}` : ""}`)));
+      el("li", {}, `${moment(r.time)}, node ${r.node}: ${r.actor || "somebody"}${r.remote ? ` (${r.remote})` : ""}: ${r.what}${r.code ? `, refused: ${r.code}` : ""}`)));
   });
 }
