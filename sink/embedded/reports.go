@@ -25,7 +25,7 @@ func (rs *reports) Report(ctx context.Context, reports []message.Report) error {
 				continue
 			}
 			r, err := rs.about(ctx, w, &reports[i])
-			merged := r.Heard(&reports[i], time.Now())
+			merged := r.Heard(reports[i].State(), time.Now())
 			switch {
 			case errors.Is(err, sink.ErrNotFound), err == nil && reports[i].TooEarly(r.State):
 				err = rs.keep(ctx, w, &reports[i])
@@ -96,11 +96,15 @@ func (rs *reports) hear(ctx context.Context, w *writer, r *message.Record, state
 	if state.ProviderID == "" || !r.Channel.Reported() {
 		return state, nil
 	}
-	for key, data := range rs.values(ctx, w.before.txn, namedPrefix(prefixEarly, r.Channel, state.ProviderID), nil) {
+	next := *r
+	next.State = state
+	prefix := namedPrefix(prefixEarly, r.Channel, state.ProviderID)
+	for key, data := range rs.values(ctx, w.before.txn, prefix, nil) {
 		early, _ := message.DecodeState(data) // its checksum was right
-		state, heard = state.Merge(early), append(heard, bytes.Clone(key))
+		next.State = next.Heard(early, time.Now())
+		heard = append(heard, bytes.Clone(key))
 	}
-	return state, heard
+	return next.State, heard
 }
 
 func (rs *reports) Unreported(ctx context.Context, t time.Time, limit int) (given []message.Record, err error) {

@@ -108,7 +108,7 @@ func (rs *reports) merge(ctx context.Context, sought []report) error {
 			next := m
 			for _, r := range kept { // the earliest first
 				if r.of(&m) && !r.TooEarly(next.State) {
-					next.State = next.Heard(&r.Report, time.Now())
+					next.State = next.Heard(r.State(), time.Now())
 					merged = append(merged, r.number)
 				}
 			}

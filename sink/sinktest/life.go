@@ -344,7 +344,7 @@ func (m *lifeModel) report(report message.Report) (changed []message.Record) {
 		m.early = append(m.early, report)
 		return nil
 	}
-	if merged := r.Merge(report.State()); !merged.Same(&r.State) {
+	if merged := r.Heard(report.State(), time.Now()); !merged.Same(&r.State) {
 		r.State = merged
 		changed = append(changed, *r)
 	}
@@ -362,7 +362,7 @@ func (m *lifeModel) hear(r *message.Record) {
 		if e.Channel != r.Channel || e.ProviderID != provider {
 			return false
 		}
-		r.State = r.Merge(e.State())
+		r.State = r.Heard(e.State(), time.Now())
 		return true
 	})
 }

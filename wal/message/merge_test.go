@@ -249,7 +249,7 @@ func TestFinalIsForEver(t *testing.T) {
 				t.Errorf("%v, %v after %v, %v later: final %v, want %v", c.channel, c.status, c.attempts, after, final, want)
 			}
 			for _, s := range []Status{Sent, Delivered, Read, Undelivered} {
-				if heard := r.Heard(&Report{Channel: c.channel, Status: s, At: now}, now); final && heard.Status != c.status {
+				if heard := r.Heard((&Report{Status: s, At: now}).State(), now); final && heard.Status != c.status {
 					t.Errorf("%v: a final %v became %v", c.channel, c.status, heard.Status)
 				}
 			}

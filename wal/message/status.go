@@ -101,9 +101,10 @@ func (s *State) sentOnce() bool {
 	return copies == 1
 }
 
-// Heard returns the state of the message after a report that has come now. A final status stays.
-func (r *Record) Heard(report *Report, now time.Time) State {
-	s := r.Merge(report.State())
+// Heard returns the state of the message after what a report says (Report.State) is merged into it
+// now. A final status stays.
+func (r *Record) Heard(report State, now time.Time) State {
+	s := r.Merge(report)
 	if s.Status != r.Status && r.Final(now) {
 		return r.State
 	}
