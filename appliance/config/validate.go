@@ -216,7 +216,8 @@ func (v *validator) email(section string, e *Email) {
 	}
 }
 
-var reserved = []string{"store", "whatsapp", "email", "webhook", "test", "database"} // senders can't have the names of services
+// reserved are the names of services, which senders can't have.
+var reserved = append(message.ChannelNames(message.Channel.Valid), "test", "database")
 
 func (v *validator) senders(c *Config) {
 	all := c.AllSenders()

@@ -79,7 +79,8 @@ func messageFollowCommand(a *app) *cobra.Command {
 			if slices.Contains([]string{"failed", "undelivered", "rejected", "expired"}, status) {
 				return fmt.Errorf("message %s did not arrive: %s", args[0], now)
 			}
-			arrived := status == "delivered" || status == "sent" && cell(v["channel"]) == "email"
+			channel, _ := message.ParseChannel(cell(v["channel"]))
+			arrived := status == "delivered" || status == "sent" && channel.EndsAsSent()
 			if arrived || cell(v["final"]) == "yes" {
 				return nil
 			}

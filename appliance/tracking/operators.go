@@ -42,7 +42,8 @@ func (t *Tracker) Resendable(ctx context.Context, owner string, id message.ID) (
 		event, err = t.Get(ctx, owner, r.Event)
 		r.Carry(&event.Message)
 	}
-	if err == nil && (r.Status.Open() || r.Body+r.HTML == "" && r.Parts == nil) {
+	textless := r.Body+r.HTML == "" && r.Parts == nil
+	if err == nil && (r.Status.Open() || textless || !r.Channel.Valid()) {
 		err = httpapi.ErrNotResendable
 	}
 	return r, err

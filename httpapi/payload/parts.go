@@ -31,8 +31,9 @@ func (v *validation) parts(m *message.Message, in *message.Parts) {
 		return
 	}
 	m.Parts = new(*in)
-	if in.Sender != "" && m.Channel != message.ChannelEmail && m.Channel != message.ChannelWhatsApp {
-		v.bad("#/sender", "is for channels email and whatsapp only")
+	if in.Sender != "" && !m.Channel.HasSenders() {
+		with := message.ChannelNames(message.Channel.HasSenders)
+		v.bad("#/sender", "is for these channels only: "+strings.Join(with, ", "))
 	}
 	fields := map[message.Channel]map[string]bool{
 		message.ChannelWhatsApp: {"template": in.Template != nil, "media": in.Media != nil, "in_reply_to": in.InReplyTo != ""},

@@ -165,6 +165,29 @@ func TestUnreadableEntry(t *testing.T) {
 	})
 }
 
+// TestChannelOfANewerVersion: its message can be read, and stays in the log for that version.
+func TestChannelOfANewerVersion(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		newer := toStore
+		newer.Channel = message.Channel(len(message.Channels) + 1)
+		id := w.accept(newer, 1)[0]
+		w.accept(toStore, 3)
+		p := w.start(drain.Config{})
+		time.Sleep(time.Second)
+		if err := p.stop(); err != nil {
+			t.Error(err)
+		}
+		if w.left() != 1 || w.store.count() != 3 {
+			t.Errorf("%d left in the log, %d stored; want 1 and 3", w.left(), w.store.count())
+		}
+		entry, _ := p.Lookup(id)
+		if r, err := entry.Record(); err != nil || r.Channel != newer.Channel {
+			t.Errorf("the log has %+v, %v", r, err)
+		}
+	})
+}
+
 // TestRefusedAfterAnOutage: a batch that the store refuses, once it is up again, holds up no other.
 func TestRefusedAfterAnOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -73,7 +73,7 @@ func indexKeys(r *record) (keys []indexKey) {
 		}
 		return keys
 	}
-	if r.Channel == message.ChannelEmail || r.Channel == message.ChannelWhatsApp {
+	if r.Channel.Suppresses() {
 		add(append(waitingPrefix(r.Account, r.To), r.ID[:]...), nil)
 	}
 	flow := flowPrefix(sink.Flow{Lane: r.Priority, Account: r.Account, Destination: r.Destination, Tried: r.Tried()})

@@ -32,7 +32,7 @@
 //	u account day channel status     → how many messages have come to that status, see usageKey
 //	s account address                → when and why the address was put on the account's suppression list; without an
 //	                                   address, the number of these entries
-//	b hash(account, to) id           → nothing; only for e-mails and WhatsApp messages that have a delivery
+//	b hash(account, to) id           → nothing; only for messages with a delivery whose channel suppresses
 //	x "head"                         → how far the store has got, see Head
 //	x "held"                         → nothing; there as long as the messages of a restored store are held
 //

@@ -74,7 +74,7 @@ var reportColumns = []string{"channel", "provider_id", "id", "status", "at", "er
 
 // values are the places in r of the reportColumns.
 func (r *report) values() []any {
-	return []any{named[message.Channel]{&r.Channel, message.ParseChannel}, (*text)(&r.ProviderID), (*zeronull.UUID)(&r.ID),
+	return []any{channelIn(&r.Channel), (*text)(&r.ProviderID), (*zeronull.UUID)(&r.ID),
 		named[message.Status]{&r.Status, message.ParseStatus}, (*zeronull.Timestamptz)(&r.At), &r.Failure}
 }
 

@@ -306,7 +306,7 @@ const usageSQL = `/* usage */ SELECT day, channel, status, sum(count)::int8 FROM
 
 func (rt *retention) Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error) {
 	list, err := ask(ctx, rt.database, "usage", func(row pgx.CollectableRow) (c message.UsageCount, err error) {
-		err = row.Scan(&c.Day, named[message.Channel]{&c.Channel, message.ParseChannel},
+		err = row.Scan(&c.Day, channelIn(&c.Channel),
 			named[message.Status]{&c.Status, message.ParseStatus}, &c.Count)
 		return c, err
 	}, usageSQL, q.Account, q.From, q.To)

@@ -31,6 +31,24 @@ func (s *suite) testGet(t *testing.T) {
 	}
 }
 
+// testNewerChannel: a message of a channel that only a newer version knows is shown like any other.
+func (s *suite) testNewerChannel(t *testing.T) {
+	n, account := s.node(), s.account()
+	m := plain(account)
+	m.Channel = message.Channel(len(message.Channels) + 1)
+	r := n.accept(m)
+	s.insert(t, r)
+	page, err := s.store.List(t.Context(), message.Query{Account: account, Limit: 10})
+	if err != nil || len(page.Records) != 1 {
+		t.Fatalf("the list has %d messages, want 1; error %v", len(page.Records), err)
+	}
+	for _, got := range []message.Record{s.get(t, account, r.ID), page.Records[0]} {
+		if got.Channel.String() != "unknown" || got.Body != m.Body || got.Status != message.Queued {
+			t.Errorf("the message is %+v", got)
+		}
+	}
+}
+
 // testListPages: pages follow each other newest first without a gap and without
 // an overlap, also where many messages of several nodes share a millisecond.
 func (s *suite) testListPages(t *testing.T) {

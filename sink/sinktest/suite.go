@@ -69,6 +69,7 @@ func StoreSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, opts
 	t.Run("known", s.testKnown)
 	t.Run("empty batch", s.testEmptyBatch)
 	t.Run("get", s.testGet)
+	t.Run("newer channel", s.testNewerChannel)
 	t.Run("claims", s.testClaims)
 	t.Run("claims in one batch", s.testClaimsInOneBatch)
 	t.Run("claims race", s.testClaimsRace)

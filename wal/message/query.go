@@ -134,7 +134,7 @@ func ListedAs(address string) string {
 
 // Listed returns the addresses that the message goes to, as lists have them.
 func (m *Message) Listed() (all []string) {
-	if m.Channel != ChannelEmail && m.Channel != ChannelWhatsApp {
+	if !m.Channel.Suppresses() {
 		return nil
 	}
 	all = []string{m.To}

@@ -39,35 +39,25 @@ func (s *State) Ended() bool {
 // Awaited reports whether a report of the message is waited for.
 func (s *State) Awaited() bool { return s.Status == Sent && s.Error == nil && !s.SentAt.IsZero() }
 
-// Reported reports whether the provider behind a channel says what becomes of each message after it was sent. Mail relays
-// only speak of those that come back, if at all, and with a webhook there is nothing left to say.
-func (c Channel) Reported() bool { return c == ChannelWhatsApp }
+// Ended is State.Ended, and true for a message that was sent if its channel EndsAsSent.
+func (r *Record) Ended() bool { return r.State.Ended() || r.endedAsSent() }
 
-// Ended is State.Ended, and true for an e-mail that was sent, as there may never be a report of it.
-func (r *Record) Ended() bool {
-	return r.State.Ended() || r.Status == Sent && r.Channel == ChannelEmail && !r.Test // a test message goes on to delivered
-}
+// endedAsSent is false for a test message, which goes on to delivered.
+func (r *Record) endedAsSent() bool { return r.Status == Sent && r.Channel.EndsAsSent() && !r.Test }
 
 // Awaited is State.Awaited, where a report is sure to come.
 func (r *Record) Awaited() bool { return r.State.Awaited() && r.Channel.Reported() }
 
-// reportsFor is how long after its last attempt a provider's report may still change a message's status. WhatsApp tries to
-// reach a phone for up to 30 days. Mail relays give up after 4 to 5 days (RFC 5321 §4.5.4.1).
-var reportsFor = map[Channel]time.Duration{ChannelWhatsApp: ReportsFor, ChannelEmail: 7 * 24 * time.Hour}
-
-// ReportsFor is the longest time for which any provider's reports are waited for.
-const ReportsFor = 30 * 24 * time.Hour
-
 // Final reports whether the message keeps its status for ever. If a provider has taken it, or may have, this is only so when
 // there is nothing left to report, or no time. The documentation of the statuses is in httpapi/openapi.yaml.
 func (r *Record) Final(now time.Time) bool {
-	within := reportsFor[r.Channel]
+	within := r.Channel.traits().reportsFor
 	switch {
 	case r.Status.Open():
 		return false
 	case r.Test, within == 0:
-		return r.Status != Sent // such a message goes on to delivered
-	case len(ahead[r.Status]) == 0, r.Status == Delivered && r.Channel == ChannelEmail:
+		return r.Status != Sent || r.endedAsSent() // others go on to delivered
+	case len(ahead[r.Status]) == 0, r.Status == Delivered && !r.Channel.Reported():
 		return true
 	case r.Status == Undelivered && r.sentOnce():
 		return true

@@ -1,0 +1,117 @@
+package message
+
+import (
+	"slices"
+	"time"
+)
+
+// Channel is the kind of way by which a message is sent.
+//
+// A new channel needs a number and a row in the table below. What can't come from the table is
+// compared with it by TestChannelsAreNamedEverywhere in package appliance, which lists the places.
+// Package delivery connects a channel with the package that sends its messages.
+type Channel uint8
+
+// The channels. The numbers are written to disk; never renumber them.
+const (
+	ChannelStore    Channel = 1 // kept in the database, nothing is sent
+	ChannelWhatsApp Channel = 2
+	ChannelEmail    Channel = 3
+	ChannelWebhook  Channel = 4
+
+	// ChannelUnknown stands for a channel of a newer version, where only its name was stored. No
+	// channel has a higher number: the embedded store uses the eighth bit for something else.
+	ChannelUnknown Channel = 127
+)
+
+// ReportsFor is the longest time for which any provider's reports are waited for.
+const ReportsFor = 30 * 24 * time.Hour
+
+// traits are what the rest of the program needs to know about a channel.
+type traits struct {
+	name       string
+	section    bool          // see HasSection
+	senders    bool          // see HasSenders
+	reported   bool          // see Reported
+	reportsFor time.Duration // how long after the last attempt a report may change the status
+	suppresses bool          // see Suppresses
+}
+
+// channels is the one table of channels.
+var channels = [...]traits{
+	ChannelStore: {name: "store"},
+	ChannelWhatsApp: {name: "whatsapp", section: true, senders: true, suppresses: true,
+		reported:   true,
+		reportsFor: ReportsFor}, // WhatsApp tries to reach a phone for up to 30 days
+	ChannelEmail: {name: "email", section: true, senders: true, suppresses: true,
+		reportsFor: 7 * 24 * time.Hour}, // relays give up after 4 to 5 days (RFC 5321 §4.5.4.1)
+	ChannelWebhook: {name: "webhook", section: true},
+}
+
+// Channels lists every channel in the order of their numbers.
+var Channels = func() (all []Channel) {
+	for c := ChannelStore; c.Valid(); c++ {
+		all = append(all, c)
+	}
+	return all
+}()
+
+// ChannelNames returns the names of the channels that have a trait, such as Channel.HasSenders.
+// With Channel.Valid it returns all.
+func ChannelNames(has func(Channel) bool) (names []string) {
+	for _, c := range Channels {
+		if has(c) {
+			names = append(names, c.String())
+		}
+	}
+	return names
+}
+
+func ParseChannel(name string) (Channel, bool) {
+	i := slices.IndexFunc(Channels, func(c Channel) bool { return c.String() == name })
+	if i < 0 {
+		return 0, false
+	}
+	return Channels[i], true
+}
+
+// ParseStoredChannel reads a name that a store has kept. A newer version may have written it.
+func ParseStoredChannel(name string) (Channel, bool) {
+	if c, known := ParseChannel(name); known {
+		return c, true
+	}
+	return ChannelUnknown, name != ""
+}
+
+// Valid reports whether this version knows the channel. A message of another one is kept and
+// shown like any other, and waits for a version that can send it.
+func (c Channel) Valid() bool { return c >= ChannelStore && int(c) < len(channels) }
+
+func (c Channel) traits() traits {
+	if !c.Valid() {
+		return traits{name: "unknown"}
+	}
+	return channels[c]
+}
+
+func (c Channel) String() string { return c.traits().name }
+
+// HasSection reports whether the channel is configured under channels.NAME. Then it is also a
+// service of that name, with a breaker and metrics that are always there.
+func (c Channel) HasSection() bool { return c.traits().section }
+
+// HasSenders reports whether messages go by one of the senders that the operator has configured,
+// of which each account may use some.
+func (c Channel) HasSenders() bool { return c.traits().senders }
+
+// Reported reports whether the provider says what becomes of each message after it was sent. Mail
+// relays only speak of those that come back, if at all, and with a webhook there is nothing left
+// to say.
+func (c Channel) Reported() bool { return c.traits().reported }
+
+// Suppresses reports whether the account's suppression list applies to the channel's recipients.
+func (c Channel) Suppresses() bool { return c.traits().suppresses }
+
+// EndsAsSent reports whether a message has done well once its provider has taken it, as there may
+// never be a report of it.
+func (c Channel) EndsAsSent() bool { return c.HasSenders() && !c.Reported() }
