@@ -29,6 +29,7 @@ var followed = map[string]map[string]string{
 		"restore --part store %":      "TestWhatErrorsAdvise",
 		"restore FILE --part %":       "TestPartsOfADataDirectory",
 	},
+	"appliance/relay":    {"relay --print-schema": "TestRelayFollowsTheTransaction"},
 	"appliance/reload":   {"account set % --tier …": "TestReloadOfAPlanInUse", "config reload": "TestReloadCommands"},
 	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountStopsAndEnds"},
 	"appliance/watch": {

@@ -5,7 +5,7 @@
 //
 //	running the appliance                         serve.go
 //	a command that is a single request            operation.go
-//	messages                                      message.go, send.go
+//	messages                                      message.go, send.go, relay.go
 //	cluster, configuration                        cluster.go
 //	backup, restore, the log's files              recovery.go
 //	status, drain                                 status.go
@@ -91,7 +91,7 @@ func root(a *app) *cobra.Command {
 	root := group("forebay", append(operations(a),
 		serveCommand(a), versionCommand(a), configCommand(a), sendCommand(a), messageCommand(a), exportCommand(a), usageCommand(a),
 		statusCommand(a), clusterCommand(a), walCommand(a), backupCommand(a), restoreCommand(a), drainCommand(a),
-		benchCommand(a), docsCommand(a))...)
+		benchCommand(a), relayCommand(a), docsCommand(a))...)
 	root.SilenceUsage, root.SilenceErrors = true, true
 	root.InitDefaultCompletionCmd()
 	completion, _, _ := root.Find([]string{"completion"})
@@ -130,7 +130,7 @@ func root(a *app) *cobra.Command {
 // would believe that they work on that server.
 var withoutServer = []string{
 	"forebay send", "forebay serve", "forebay version", "forebay config check", "forebay restore", "forebay wal verify",
-	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man",
+	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay relay",
 }
 
 func versionCommand(a *app) *cobra.Command {

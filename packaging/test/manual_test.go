@@ -35,6 +35,7 @@ var elsewhere = map[string]string{
 	"forebay cluster remove 3":                        "TestClusterMembersByCommand",
 	"forebay account delete":                          "TestAccountStopsAndEnds",
 	"forebay plan set":                                "TestAccountStopsAndEnds",
+	"forebay relay":                                   "TestRelayFollowsTheTransaction",
 	"forebay sender list":                             "TestSenders",
 	"forebay sender test":                             "TestSenders",
 	"forebay erase":                                   "TestAccountStopsAndEnds",
@@ -152,6 +153,7 @@ func (m *manual) left(typed string) (left []string) {
 	for _, b := range m.blocks {
 		switch {
 		case b.followed, b.page == "sending": // TestSendingExamples, in appliance
+		case b.page == "outbox": // TestRelayFollowsTheTransaction, in appliance
 		case b.page == "containers": // TestContainers
 		case b.kind == "haproxy", b.kind == "nginx": // TestStopBehindALoadBalancer, in appliance
 		case b.kind != "sh":
