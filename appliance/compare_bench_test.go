@@ -3,13 +3,9 @@ package appliance_test
 import (
 	"bytes"
 	"fmt"
-	"io"
 	"net/http"
-	"net/http/httptest"
 	"os"
 	"path/filepath"
-	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -117,48 +113,7 @@ func toReceiver(b *testing.B, c contender) (p50, p99 float64) {
 	if c.deliver != nil {
 		c.deliver()
 	}
-	var mu sync.Mutex // guards took
-	var took []float64
-	receiver := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		now := time.Now().UnixNano()
-		body, _ := io.ReadAll(r.Body)
-		sent, err := strconv.ParseInt(string(body), 10, 64)
-		mu.Lock()
-		defer mu.Unlock()
-		took = append(took, float64(now-sent)/1e6)
-		if err != nil {
-			b.Error(err)
-		}
-	}))
-	defer receiver.Close()
-	client := http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 1000}}
-	defer client.CloseIdleConnections()
-	const total = 5 * deliveryRate
-	var senders sync.WaitGroup
-	tick := time.NewTicker(time.Second / deliveryRate)
-	defer tick.Stop()
-	for range total {
-		<-tick.C
-		senders.Go(func() {
-			body := fmt.Sprintf(`{"channel":"webhook","to":"%s/x","body":"%d"}`, receiver.URL, time.Now().UnixNano())
-			req, _ := http.NewRequest(http.MethodPost, url+"/v1/messages", strings.NewReader(body))
-			req.Header.Set("Authorization", "Bearer "+key)
-			req.Header.Set("Content-Type", "application/json")
-			if resp, err := client.Do(req); err != nil || resp.StatusCode != http.StatusAccepted {
-				b.Errorf("%s: not accepted: %v", c.name, err)
-			} else {
-				resp.Body.Close()
-			}
-		})
-	}
-	senders.Wait()
-	appliancetest.Eventually(b, time.Minute, "all have arrived", func() bool {
-		mu.Lock()
-		defer mu.Unlock()
-		return len(took) >= total
-	})
-	slices.Sort(took)
-	return took[len(took)/2], took[len(took)*99/100]
+	return timeWebhooks(b, url, key, deliveryRate, 5*time.Second)
 }
 
 // lostByKill counts the acknowledged messages that are gone after everything was killed.

@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -189,7 +187,7 @@ func BenchmarkDeliver(b *testing.B) {
 			}
 			for step, do := range []func([]message.Record) error{insert, record} {
 				name := mode + []string{"-insert", "-record"}[step]
-				used, own, began := serverTime(b, pg), ownTime(b), time.Now()
+				used, own, began := pg.ProcessorTime(), ownTime(b), time.Now()
 				var next atomic.Int32
 				var wg sync.WaitGroup
 				for range conns {
@@ -203,7 +201,7 @@ func BenchmarkDeliver(b *testing.B) {
 				}
 				wg.Wait()
 				wall[name] += time.Since(began)
-				server[name] += serverTime(b, pg) - used
+				server[name] += pg.ProcessorTime() - used
 				client[name] += ownTime(b) - own
 			}
 		}
@@ -215,23 +213,6 @@ func BenchmarkDeliver(b *testing.B) {
 	}
 	b.ReportMetric(total/(wall["queue-insert"]+wall["queue-record"]).Seconds(), "queue-rows/s")
 	b.ReportMetric(total/(wall["plain-insert"]+wall["plain-record"]).Seconds(), "plain-rows/s")
-}
-
-// serverTime is the processor time that the server's processes have used.
-func serverTime(b *testing.B, pg *sinktest.Postgres) (used time.Duration) {
-	b.Helper()
-	list, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", pg.Postmaster()))
-	if err != nil {
-		b.Fatalf("list processes: %v", err)
-	}
-	for _, pid := range strings.Fields(string(list)) {
-		stat, err := os.ReadFile("/proc/" + pid + "/schedstat")
-		var ns int64
-		if _, scanErr := fmt.Sscan(string(stat), &ns); err == nil && scanErr == nil {
-			used += time.Duration(ns)
-		}
-	}
-	return used
 }
 
 // ownTime is the processor time that this process has used.

@@ -70,6 +70,22 @@ func stateOf(pid int) byte {
 // Postmaster is the process that starts the server's others.
 func (p *Postgres) Postmaster() int { return p.process.Pid }
 
+// ProcessorTime is what the server's processes that run now have used.
+func (p *Postgres) ProcessorTime() (used time.Duration) {
+	p.tb.Helper()
+	list, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", p.Postmaster()))
+	if err != nil {
+		p.tb.Fatalf("list processes: %v", err)
+	}
+	for _, pid := range strings.Fields(string(list)) {
+		stat, _ := os.ReadFile("/proc/" + pid + "/schedstat") // nothing if it has ended meanwhile
+		first, _, _ := strings.Cut(string(stat), " ")
+		ns, _ := strconv.ParseInt(first, 10, 64)
+		used += time.Duration(ns)
+	}
+	return used
+}
+
 // Pause stops all processes of the server with SIGSTOP: it keeps its
 // connections and answers nobody. It returns the processes, the postmaster first,
 // when the kernel says of each that it is stopped: until then a postmaster may
