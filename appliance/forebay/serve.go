@@ -362,8 +362,9 @@ func greetingText(c config.Config, base, key, receiver, page string) string {
 	send(`{"channel":"store","body":"Hello, Forebay"}`)
 	send(`{"channel":"webhook","to":"` + receiver + `","body":"Hello, webhook"}`)
 	if page != "" {
-		fmt.Fprintf(&b, "The status page shows them, and e-mails and WhatsApp messages, which are not sent:\n\n  %s\n\n", page)
+		fmt.Fprintf(&b, "The status page shows them:\n\n  %s\n\n", page)
 	}
+	b.WriteString(channelsText(c))
 	dir, err := filepath.Abs(c.DataDir)
 	if err != nil {
 		dir = c.DataDir

@@ -27,6 +27,7 @@ import (
 type devServer struct {
 	cmd     *exec.Cmd
 	curls   []string // what it tells to paste
+	said    string   // all of its greeting
 	arrived chan string
 	page    string // and the address of the status page
 	stderr  bytes.Buffer
@@ -53,6 +54,7 @@ func startDev(t *testing.T, dir string, env []string) *devServer {
 			_ = s.cmd.Wait()
 			t.Fatalf("it ended before it was ready: %v\n%s", err, s.stderr.String())
 		}
+		s.said += line
 		if strings.HasPrefix(line, "  curl ") {
 			s.curls = append(s.curls, strings.TrimSpace(line))
 		}
@@ -266,5 +268,24 @@ func TestPortInUse(t *testing.T) {
 	lines := strings.Split(strings.TrimSpace(o.stderr), "\n")
 	if last := lines[len(lines)-1]; o.code != 1 || !strings.HasPrefix(last, "forebay: ") || !strings.Contains(last, "address already in use: stop the program that listens there, or choose another port") {
 		t.Errorf("got %+v", o)
+	}
+}
+
+// TestDevSaysWhichChannelsSend: nobody waits for a mail that was only shown, and nobody sends one
+// to a real person in the belief that it would stay here.
+func TestDevSaysWhichChannelsSend(t *testing.T) {
+	t.Parallel()
+	env := []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=",
+		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1",
+		"FOREBAY_CHANNELS_EMAIL_FROM=a@example.org"}
+	for email, env := range map[string][]string{"NOT sent": env[:2], "really sent": env} {
+		s := startDev(t, t.TempDir(), env)
+		said := strings.Join(strings.Fields(s.said), " ")
+		for _, want := range []string{"email " + email, "whatsapp NOT sent", "webhook really sent"} {
+			if !strings.Contains(said, want) {
+				t.Errorf("it does not say %q:\n%s", want, s.said)
+			}
+		}
+		s.stop(t)
 	}
 }
