@@ -82,7 +82,7 @@ type HTTP struct {
 	OpsTLSKeyFile   string         `yaml:"ops_tls_key_file" change:"live"`
 	AccessLog       float64        `yaml:"access_log" default:"0" range:"0 1" change:"live"`
 	TrustedProxies  []netip.Prefix `yaml:"trusted_proxies" change:"live"`
-	MaxBodyBytes    Size           `yaml:"max_body_bytes" default:"256KiB" range:"1KiB 960KiB" change:"live"` // see maxBody
+	MaxBodyBytes    Size           `yaml:"max_body_bytes" default:"auto" range:"1KiB 960KiB" change:"live"` // see maxBody
 	MaxConnections  int            `yaml:"max_connections" default:"20000" range:"1 1000000" change:"live"`
 	EventLoop       bool           `yaml:"event_loop" default:"true" change:"restart"`
 	ReadTimeout     time.Duration  `yaml:"read_timeout" default:"10s" range:"100ms 10m" change:"live"`

@@ -117,6 +117,23 @@ func TestDerivedFromMemory(t *testing.T) {
 	}
 }
 
+// The default size of bodies grows with the memory, but never takes more of it for the memtables.
+func TestBodiesFollowMemory(t *testing.T) {
+	for limit, want := range map[string]Size{
+		"192MiB": 256 * KiB, "256MiB": 319 * KiB, "410MiB": 512 * KiB, "64GiB": 512 * KiB,
+	} {
+		c, _, err := loadText(t, "memory: {limit: "+limit+"}")
+		if err != nil || c.HTTP.MaxBodyBytes != want {
+			t.Errorf("%s: got %v, %v; want %v", limit, c.HTTP.MaxBodyBytes, err, want)
+		}
+		small := c
+		small.HTTP.MaxBodyBytes = minDerivedBody
+		if s := c.Shares(); s.MemTable != small.Shares().MemTable || s.Bodies > c.Memory.Limit/8 {
+			t.Errorf("%s: the shares are %+v", limit, s)
+		}
+	}
+}
+
 func TestThresholdFollowsCapacity(t *testing.T) {
 	c, _, err := loadText(t, "buffer: {capacity: 1000}")
 	if err != nil || c.Buffer.BackpressureThreshold != 800 {

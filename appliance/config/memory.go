@@ -22,6 +22,8 @@ const (
 	// The embedded store is a second database, whose compactions build large tables in memory.
 	minMemoryEmbedded = 192 * MiB
 
+	maxDerivedBody     = 512 * KiB // has room for an invoice of 300 KiB in base64, and its mail
+	minDerivedBody     = 256 * KiB
 	maxDerivedCapacity = 50_000
 	minDerivedCapacity = 1_000
 	// memoryPerSlot is a high estimate of the memory that each waiting message needs.
@@ -38,6 +40,10 @@ func (c Config) derived(available Size) Config {
 	}
 	if c.Memory.Limit == Auto {
 		c.Memory.Limit = max(available/10*7, c.leastMemory())
+	}
+	if c.HTTP.MaxBodyBytes == Auto {
+		fits := Size(badgerfile.UsualRecord(int64(c.Memory.Limit))) / KiB * KiB
+		c.HTTP.MaxBodyBytes = min(max(fits, minDerivedBody), maxDerivedBody)
 	}
 	return c
 }

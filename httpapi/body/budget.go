@@ -219,7 +219,9 @@ func Broken(err error) *problem.Problem {
 }
 
 func tooLarge(limit int64) *problem.Problem {
-	return problem.New(problem.TooLarge, "A message may have at most "+strconv.FormatInt(limit, 10)+" bytes.")
+	return problem.New(problem.TooLarge, "A message may have at most "+strconv.FormatInt(limit, 10)+
+		" bytes (the operator's setting http.max_body_bytes). To send a larger file with an "+
+		"e-mail, give its address in attachments[].url: it is fetched when the e-mail is sent.")
 }
 
 func closing(p *problem.Problem) *problem.Problem {

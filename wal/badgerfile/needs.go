@@ -30,6 +30,10 @@ func MemTable(memory, record int64) int64 {
 // MemTableFor returns the smallest memtable for records of such a size: each must fit into one transaction.
 func MemTableFor(record int64) int64 { return record * 128 / 15 }
 
+// UsualRecord returns the size of the largest record for which a process with so much memory needs
+// no larger memtables than it has anyway.
+func UsualRecord(memory int64) int64 { return MemTable(memory, 0) * 15 / 128 }
+
 // LeastMemory returns how much memory a process must have for records of such a size.
 func LeastMemory(record int64) int64 { return MemTableFor(record) * mostMemTableShare }
 
