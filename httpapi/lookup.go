@@ -187,6 +187,9 @@ func ParseQuery(raw string, more ...string) (message.Query, *problem.Problem) {
 	if len(wrong) > 0 {
 		return q, problem.New(problem.Invalid, "Parameters break rules; all of them are listed.", wrong...)
 	}
+	if q.Channel == 0 || q.Channel == message.ChannelEmail {
+		q.To = message.WithoutName(q.To)
+	}
 	return q, nil
 }
 

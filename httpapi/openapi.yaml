@@ -1394,6 +1394,8 @@ components:
           type: [string, "null"]
           description: Required unless `channel` is `store`, or the message is an event (see `type`). A phone number in E.164 format
             with +, an e-mail address, an https URL, or the id of one of the account's endpoints. Spaces and invisible characters at the beginning and end are removed. Elsewhere, they are refused.
+            An e-mail address may have a name, here and in `cc`, `bcc` and `reply_to`, as in `Ann Example <ann@example.org>`. Only the
+            e-mail shows the name. Answers, searches and the suppression list have the address alone.
         payload:
           description: "`webhook` only. Any JSON value, which is sent exactly as it is written here. Use `body` for text."
         body:
@@ -1497,7 +1499,7 @@ components:
       properties:
         filename: {type: string, minLength: 1, maxLength: 240}
         content_type: {type: string, description: "For example application/pdf. Default: derived from the filename."}
-        content: {type: string, contentEncoding: base64, description: The file itself. It counts towards the size of the request.}
+        content: {type: string, contentEncoding: base64, description: "The file itself. It counts towards the size of the request, which is usually limited to 512 KiB. Use `url` for larger files."}
         url: {type: string, description: An https URL from which the file is fetched when the e-mail is sent.}
         content_id: {type: string, description: "A name by which `html` can show the file: `<img src=\"cid:…\">`."}
 

@@ -216,6 +216,14 @@ type page struct {
 // nothing of them but their numbers, cancels what waits, and takes the address off all suppression lists. It returns the
 // times of backups.
 func (t AllMessages) Each(ctx context.Context, q message.Query, erase bool, visit func(*message.Record) error) (backups []time.Time, err error) {
+	if address := message.WithoutName(q.To); address != q.To {
+		// E-mails are kept under the address alone, and other messages under what was written.
+		mails := q
+		mails.To = address
+		if _, err := t.Each(ctx, mails, erase, visit); err != nil {
+			return nil, err
+		}
+	}
 	q.Limit, q.Outline = pageSize, erase
 	for _, m := range t.Group.Members.All() {
 		if !erase && t.Shared && m.Node != t.Node {

@@ -135,7 +135,8 @@ func TestRecipients(t *testing.T) {
 		{message.ChannelEmail, "\u202aa@b.example\u202c ", true},
 		{message.ChannelEmail, "first.last+tag@sub.example.com", true},
 		{message.ChannelEmail, "ü@münchen.example", true},
-		{message.ChannelEmail, "Name <a@b.example>", false},
+		{message.ChannelEmail, "Name <a@b.example>", true},
+		{message.ChannelEmail, "Name <a@b>", false},
 		{message.ChannelEmail, "a@b.example,c@d.example", false},
 		{message.ChannelEmail, "a\r\n@b.example", false},
 		{message.ChannelEmail, "@b.example", false},
@@ -156,7 +157,7 @@ func TestRecipients(t *testing.T) {
 	}
 	for _, tt := range tests {
 		var v validation
-		v.recipient(&message.Message{Channel: tt.channel, To: tt.to})
+		v.recipient(&message.Message{Channel: tt.channel, To: tt.to}, &message.Parts{})
 		if good := len(v.errors) == 0; good != tt.good {
 			t.Errorf("%s %q: good %v, want %v", tt.channel, tt.to, good, tt.good)
 		}

@@ -180,13 +180,13 @@ func (v *validation) link(address *string) string {
 
 func (v *validation) mail(p *message.Parts) {
 	if p.ReplyTo != "" {
-		v.bad("#/reply_to", address(&p.ReplyTo))
+		v.bad("#/reply_to", mailbox(&p.ReplyTo, p))
 	}
 	for i := range p.CC {
-		v.bad(fmt.Sprintf("#/cc/%d", i), address(&p.CC[i]))
+		v.bad(fmt.Sprintf("#/cc/%d", i), mailbox(&p.CC[i], p))
 	}
 	for i := range p.BCC {
-		v.bad(fmt.Sprintf("#/bcc/%d", i), address(&p.BCC[i]))
+		v.bad(fmt.Sprintf("#/bcc/%d", i), mailbox(&p.BCC[i], p))
 	}
 	most := maxRecipients
 	if v.Plan.Burst > 0 { // an e-mail with more recipients would never fit into the plan's burst
@@ -211,9 +211,21 @@ func (v *validation) mail(p *message.Parts) {
 	}
 }
 
-func address(text *string) string {
-	*text = message.CleanAddress(*text)
-	_, _, rule := message.ParseEmail(*text)
+// mailbox leaves only the address in text, and moves a name that stands before it to the parts. It
+// returns the rule that the text breaks.
+func mailbox(text *string, p *message.Parts) string {
+	name, address, rule := message.SplitName(*text)
+	if rule != "" {
+		return rule
+	}
+	*text = address
+	if name != "" && p.Names[address] == "" { // the first counts: a name in bcc must not replace it
+		if p.Names == nil {
+			p.Names = map[string]string{}
+		}
+		p.Names[address] = name
+	}
+	_, _, rule = message.ParseEmail(address)
 	return rule
 }
 

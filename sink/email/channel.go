@@ -245,13 +245,17 @@ func Destination(sender, to string) string {
 func render(r *message.Record, from *mail.Address, to []string, bcc int) (*gomail.Msg, error) {
 	m := gomail.NewMsg(gomail.WithNoDefaultUserAgent()) // in UTF-8, quoted-printable
 	sender := errors.Join(m.EnvelopeFrom(message.PathOf(from.Address)), m.From(from.String()))
-	named := make([]string, len(to)-bcc)
+	if sender != nil {
+		return nil, fmt.Errorf("render mail: %w", sender)
+	}
+	parts := cmp.Or(r.Parts, &message.Parts{})
+	written := append([]string{r.To}, parts.CC...) // to has them with their domains in ASCII
+	named := make([]*mail.Address, len(to)-bcc)
 	for i := range named {
-		named[i] = message.PathOf(to[i])
+		named[i] = &mail.Address{Name: parts.Names[written[i]], Address: to[i]}
 	}
-	if err := errors.Join(sender, m.To(named[0]), m.Cc(named[1:]...)); err != nil {
-		return nil, fmt.Errorf("render mail: %w", err)
-	}
+	m.ToMailAddress(named[0])
+	m.CcMailAddress(named[1:]...)
 	_, domain, _ := strings.Cut(from.Address, "@")
 	m.SetMessageIDWithValue(r.ID.String() + "@" + domain)
 	m.SetDateWithValue(date(r))
@@ -269,20 +273,14 @@ func render(r *message.Record, from *mail.Address, to []string, bcc int) (*gomai
 		m.SetBodyString(gomail.TypeTextPlain, r.Body)
 		m.AddAlternativeString(gomail.TypeTextHTML, r.HTML)
 	}
-	if r.Parts != nil {
-		if err := addParts(m, r.Parts); err != nil {
-			return nil, fmt.Errorf("render mail: %w", err)
-		}
-	}
+	addParts(m, parts)
 	return m, nil
 }
 
 // addParts adds what only some mails have. Headers of the message replace ours.
-func addParts(m *gomail.Msg, p *message.Parts) error {
-	if p.ReplyTo != "" {
-		if err := m.ReplyTo(message.PathOf(p.ReplyTo)); err != nil {
-			return err
-		}
+func addParts(m *gomail.Msg, p *message.Parts) {
+	if address, _, _ := message.ParseEmail(p.ReplyTo); address != "" {
+		m.ReplyToMailAddress(&mail.Address{Name: p.Names[p.ReplyTo], Address: address})
 	}
 	for name, value := range p.Headers {
 		m.SetGenHeader(gomail.Header(textproto.CanonicalMIMEHeaderKey(name)), value)
@@ -290,7 +288,6 @@ func addParts(m *gomail.Msg, p *message.Parts) error {
 	for i := range p.Attachments {
 		addAttachment(m, &p.Attachments[i])
 	}
-	return nil
 }
 
 // plainSubject has only words that mail programs show as they are, and that are short enough to fold the header between them.

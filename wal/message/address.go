@@ -74,7 +74,7 @@ func CheckPhone(text string) (problem string) {
 // Dots may stand anywhere in the local part. Japanese providers have given out addresses such as a..b@ and a.@, which must
 // be quoted in protocols: see PathOf. Nothing else that needs quotes is allowed: hardly anyone has it, and many forgeries do.
 func ParseEmail(text string) (address string, utf8Local bool, problem string) {
-	const rule = "must be an e-mail address, without a name"
+	const rule = "must be an e-mail address, such as ann@example.org"
 	if problem := checkVisible(text); problem != "" {
 		return "", false, problem
 	}
@@ -141,6 +141,43 @@ func ParseMailbox(text string) (*mail.Address, error) {
 		}
 	}
 	return parsed, err
+}
+
+const maxName = 200 // bytes of a name beside an address, which then fits into a line of a header
+
+// SplitName separates a recipient such as "Ann Example <ann@example.org>" into its name and its
+// address, which ParseEmail has yet to check. A text without angle brackets is all address.
+func SplitName(text string) (name, address, problem string) {
+	text = CleanAddress(text)
+	at := strings.LastIndexByte(text, '<')
+	if at < 0 || !strings.HasSuffix(text, ">") {
+		return "", text, ""
+	}
+	written := text[:at]
+	address = CleanAddress(text[at+1 : len(text)-1])
+	// The real address stays out of this, as ParseEmail allows some that net/mail does not.
+	parsed, err := ParseMailbox(written + "<a@example.org>")
+	quoted := strings.HasPrefix(written, `"`)
+	list := !quoted && strings.Contains(written, "@") && strings.ContainsAny(written, ",;")
+	if err != nil || list {
+		return "", address, "must be one recipient, such as Ann Example <ann@example.org>"
+	}
+	// A name may have been encoded (RFC 2047), even twice, so that only now it shows what it holds.
+	name = parsed.Name
+	if strings.ContainsFunc(name, unicode.IsControl) || strings.Contains(name, "=?") ||
+		!utf8.ValidString(name) || len(name) > maxName {
+		return "", address, fmt.Sprintf("must have a name of one line and at most %d bytes", maxName)
+	}
+	return strings.Join(strings.Fields(name), " "), address, ""
+}
+
+// WithoutName returns the e-mail address of a recipient with a name, and any other text as it is.
+func WithoutName(text string) string {
+	_, address, _ := SplitName(text)
+	if ListedAs(address) == "" {
+		return text
+	}
+	return address
 }
 
 const MaxWebURL = 2048 // the length of an address that messages are posted to, in bytes

@@ -165,3 +165,33 @@ func TestWebURLMakesARequest(t *testing.T) {
 		}
 	})
 }
+
+func TestSplitName(t *testing.T) {
+	const refused = "refused"
+	for text, want := range map[string]string{
+		"ann@example.org":                                     "",
+		"<ann@example.org>":                                   "",
+		" Ann  Example < ann@example.org > ":                  "Ann Example",
+		"Example, Ann <ann@example.org>":                      "Example, Ann",
+		`"Ann \"<3\" Example" <ann@example.org>`:              `Ann "<3" Example`,
+		`"bob@example.org, or" <ann@example.org>`:             "bob@example.org, or",
+		"ann@example.org <ann@example.org>":                   "ann@example.org",
+		"Änne Größe <ann@example.org>":                        "Änne Größe",
+		"=?utf-8?q?=C3=84nne?= <ann@example.org>":             "Änne",
+		"bob@example.org, Ann <ann@example.org>":              refused,
+		"Bob <bob@example.org>, Ann <ann@example.org>":        refused,
+		"Ann\r\nBcc: eve <ann@example.org>":                   refused,
+		"=?utf-8?q?Ann=0D=0ABcc=3A?= <ann@example.org>":       refused,
+		`"=?utf-8?q?Ann=0D=0ABcc=3A?=" <ann@example.org>`:     refused,
+		"=?utf-8?q?=FF?= <ann@example.org>":                   refused,
+		strings.Repeat("n", maxName+1) + " <ann@example.org>": refused,
+	} {
+		name, address, problem := SplitName(text)
+		if problem != "" {
+			name = refused
+		}
+		if name != want || address != "ann@example.org" {
+			t.Errorf("%q: got %q, %q, %q; want %q", text, name, address, problem, want)
+		}
+	}
+}
