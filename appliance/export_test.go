@@ -11,11 +11,15 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/appliance/pressure"
+	"forebay/httpapi/admin"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/peernet"
 	"forebay/sink/embedded"
 	"forebay/sink/postgres"
 )
+
+// AdminConfig is what the appliance serves to operators.
+func (a *Appliance) AdminConfig() admin.Config { return a.adminConfig() }
 
 // GiveUp gives up on reports of messages that were sent before t.
 func (a *Appliance) GiveUp(ctx context.Context, t time.Time) int { return a.delivery.GiveUp(ctx, t) }

@@ -329,7 +329,7 @@ func TestPlatform(t *testing.T) {
 	sellsADay(t, c, hooks, by)
 
 	// One answer says who did what at which node, and who does not answer.
-	all, err := admin.Ask[admin.Recorded](t.Context(), n.Admin.Client, "GET /record", nil)
+	all, err := admin.Ask[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /record", nil)
 	must(t, "ask for the record", err)
 	for _, want := range []string{`PUT /admin/v1/plans/metered","actor":"billing"`, `GET /admin/v1/messages","actor":"look"`, `POST /admin/v1/erasures","actor":"administer"`} {
 		if len(all.Unanswered) > 0 || !strings.Contains(fmt.Sprintf("%s", all.Data), want) {
@@ -337,7 +337,7 @@ func TestPlatform(t *testing.T) {
 		}
 	}
 	c.Stop(3)
-	all, err = admin.Ask[admin.Recorded](t.Context(), n.Admin.Client, "GET /record", nil)
+	all, err = admin.Ask[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /record", nil)
 	if err != nil || len(all.Unanswered) != 1 || !strings.Contains(all.Unanswered[0], "node 3: ") {
 		t.Errorf("without node 3: %v, %v", all.Unanswered, err)
 	}

@@ -2,16 +2,13 @@ package delivery
 
 import (
 	"cmp"
-	"context"
 	"maps"
 	"slices"
 	"strings"
-	"time"
 
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
-	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/gate"
@@ -19,68 +16,131 @@ import (
 	"forebay/wal/message"
 )
 
-// Admin is what operators see and change of the accounts' deliveries: endpoints, callback addresses, senders.
-type Admin struct {
-	*raftstate.Access
-	*raftstate.Members
-	*raftstate.Webhooks
-	Delivery *Delivery
+// Operations returns what operators can do with endpoints, senders and breakers.
+func (d *Delivery) Operations() []admin.Operation {
+	return slices.Concat(d.ofEndpoints(), d.ofSenders(), d.ofBreakers())
 }
 
-// Endpoints lists those of an account, or (empty) those of all accounts that fail or are switched off, the worst first.
-func (a Admin) Endpoints(id message.AccountID) ([]httpapi.Endpoint, error) {
-	all, list := a.Delivery.Endpoints(), []httpapi.Endpoint{}
-	if id != "" {
-		for _, e := range all.Of(id) {
-			list = append(list, a.viewOf(e))
-		}
-		_, err := a.Account(id)
-		return list, err
+func (d *Delivery) ofEndpoints() []admin.Operation {
+	return []admin.Operation{{
+		Route: "GET /endpoints", Words: "list endpoints",
+		Role: admin.Look,
+		Do:   d.listEndpoints,
+	}, {
+		Route: "PATCH /endpoints/:endpoint", Words: "change endpoint :endpoint",
+		Role: admin.Administer,
+		Do:   admin.With(d.changeEndpoint),
+	}, {
+		Route: "POST /endpoints/:endpoint/enable", Words: "enable endpoint :endpoint",
+		Role: admin.Operate,
+		Do:   func(x *admin.Request) (any, error) { return d.switchEndpoint(x, false) },
+	}, {
+		Route: "POST /endpoints/:endpoint/disable", Words: "disable endpoint :endpoint",
+		Role: admin.Operate,
+		Do:   func(x *admin.Request) (any, error) { return d.switchEndpoint(x, true) },
+	}}
+}
+
+func (d *Delivery) ofSenders() []admin.Operation {
+	return []admin.Operation{{
+		Route: "GET /senders", Words: "list the senders",
+		Role: admin.Look,
+		Do:   func(*admin.Request) (any, error) { return admin.ListOf(d.Senders(), nil) },
+	}, {
+		Route: "GET /senders/:sender", Words: "look at sender :sender",
+		Role: admin.Look,
+		Do:   func(x *admin.Request) (any, error) { return d.Sender(x.Param("sender")) },
+	}, {
+		Route: "POST /senders/:sender/test", Words: "send a test message by sender :sender",
+		Role: admin.Operate,
+		Do: admin.With(func(x *admin.Request, body admin.TestSender) (any, error) {
+			return d.TestSender(x.Context(), x.Param("sender"), body.To)
+		}),
+	}}
+}
+
+func (d *Delivery) ofBreakers() []admin.Operation {
+	return []admin.Operation{{
+		Route: "GET /breakers", Words: "list the breakers",
+		Role: admin.Look,
+		Do:   func(*admin.Request) (any, error) { return admin.ListOf(d.Breakers(), nil) },
+	}, {
+		Route: "POST /breakers/:breaker/open", Words: "hold breaker :breaker open",
+		Role: admin.Operate,
+		Do:   func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.ForcedOpen) },
+	}, {
+		Route: "POST /breakers/:breaker/close", Words: "hold breaker :breaker closed",
+		Role: admin.Operate,
+		Do:   func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.ForcedClosed) },
+	}, {
+		Route: "POST /breakers/:breaker/auto", Words: "let breaker :breaker go by its own rules",
+		Role: admin.Operate,
+		Do:   func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.Auto) },
+	}}
+}
+
+// listEndpoints lists those of an account or, without one, those of all accounts that fail or are
+// switched off, the worst first.
+func (d *Delivery) listEndpoints(x *admin.Request) (any, error) {
+	id, err := x.AccountIfNamed(x.Query("account"))
+	if err != nil {
+		return nil, err
 	}
-	_, sick := all.Count()
+	var list []httpapi.Endpoint
+	if id != "" {
+		for _, e := range d.Endpoints().Of(id) {
+			list = append(list, forOperators(e))
+		}
+		_, err := d.cfg.Group.Access.Account(id)
+		return admin.ListOf(list, err)
+	}
+	_, sick := d.Endpoints().Count()
 	for _, e := range sick {
-		v := a.viewOf(e)
+		v := forOperators(e)
 		v.URL = ""
 		list = append(list, v)
 	}
 	slices.SortFunc(list, func(x, y httpapi.Endpoint) int {
-		// The states' names happen to be in this order.
-		return cmp.Or(cmp.Compare(x.State, y.State), x.Since.Compare(y.Since.Time), cmp.Compare(x.ID, y.ID))
+		return cmp.Or(
+			cmp.Compare(x.State, y.State), // the states' names happen to be in this order
+			x.Since.Compare(y.Since.Time),
+			cmp.Compare(x.ID, y.ID),
+		)
 	})
-	return list, nil
+	return admin.ListOf(list, nil)
 }
 
-func (a Admin) viewOf(e *endpoint.Endpoint) httpapi.Endpoint {
+func forOperators(e *endpoint.Endpoint) httpapi.Endpoint {
 	v := httpapi.EndpointOf(e)
-	v.Account = nameOf(e.Account)
+	v.Account = message.AccountID(e.Account).Name().String()
 	return v
 }
 
-func (a Admin) ChangeEndpoint(ctx context.Context, cmd endpoint.Change) (httpapi.Endpoint, error) {
-	e, err := a.Delivery.Endpoints().Change(ctx, cmd)
+func (d *Delivery) changeEndpoint(x *admin.Request, body httpapi.PatchEndpoint) (any, error) {
+	e, err := d.Endpoints().Change(x.Context(), body.Command(x.Param("endpoint"), ""))
 	if err != nil {
-		return httpapi.Endpoint{}, err
+		return nil, err
 	}
-	return a.viewOf(e), nil
+	return forOperators(e), nil
 }
 
-func (a Admin) SwitchEndpoint(ctx context.Context, cmd endpoint.Switch) (httpapi.Endpoint, error) {
-	e, err := a.Delivery.Endpoints().Switch(ctx, cmd)
+// switchEndpoint switches an endpoint on or off. Its account can't undo that it is off.
+func (d *Delivery) switchEndpoint(x *admin.Request, off bool) (any, error) {
+	e, err := d.Endpoints().Switch(x.Context(), endpoint.Switch{ID: x.Param("endpoint"), Off: off})
 	if err != nil {
-		return httpapi.Endpoint{}, err
+		return nil, err
 	}
-	return a.viewOf(e), nil
+	return forOperators(e), nil
 }
 
-func nameOf(id string) string { return message.AccountID(id).Name().String() }
-
-// callback returns the address of an account's callbacks as it is kept, or refuses it by the rules for messages.
-func (a Admin) callback(address string) (string, error) {
+// callbackAddress returns the address of an account's callbacks as it is kept, or refuses it by the
+// rules for messages.
+func (d *Delivery) callbackAddress(address string) (string, error) {
 	address = message.CleanAddress(address)
 	if address == "" {
 		return "", nil
 	}
-	if _, rule := message.ParseWebURL(address, a.Delivery.cfg.Current().Channels.Webhook.AllowHTTP); rule != "" {
+	if _, rule := message.ParseWebURL(address, d.cfg.Current().Channels.Webhook.AllowHTTP); rule != "" {
 		if _, other := message.ParseWebURL(address, true); other == "" {
 			rule += ", as channels.webhook.allow_http is off"
 		}
@@ -90,57 +150,36 @@ func (a Admin) callback(address string) (string, error) {
 	return address, nil
 }
 
-// UpdateAccount checks what only this node can check, and has the group change the account.
-func (a Admin) UpdateAccount(ctx context.Context, c account.UpdateAccount) (admin.Account, error) {
+// CheckAccount checks the changes to an account that depend on this node's configuration. It cleans
+// the address for callbacks.
+func (d *Delivery) CheckAccount(c *account.Changes) error {
 	if c.CallbackURL != nil {
-		address, err := a.callback(*c.CallbackURL)
+		address, err := d.callbackAddress(*c.CallbackURL)
 		if err != nil {
-			return admin.Account{}, err
+			return err
 		}
 		c.CallbackURL = &address
 	}
-	for name := range strings.SplitSeq(*cmp.Or(c.Senders, new(string)), ",") {
-		if _, err := a.Delivery.Sender(name); name != "" && err != nil {
-			return admin.Account{}, err
+	if c.Senders == nil {
+		return nil
+	}
+	for name := range strings.SplitSeq(*c.Senders, ",") {
+		if _, err := d.Sender(name); name != "" && err != nil {
+			return err
 		}
 	}
-	return a.Access.UpdateAccount(ctx, c)
+	return nil
 }
 
-// View returns a message as operators see it: with the causes that its account does not see.
-func (a Admin) View(r *message.Record) any {
-	v := httpapi.ViewOf(r)
-	v.Account, v.Node, v.Seq, v.Test, v.Callback = nameOf(r.Account), r.ID.Node(), r.Seq, r.Test, r.Callback
-	for i := range v.Attempts {
-		v.Attempts[i].Cause = r.Attempts[i].Cause
-	}
-	if v.HoldCause = r.HoldCause; v.HoldCause == "" && r.Status == message.Sent && !v.Final {
-		v.HoldCause = "The provider has taken it, and may still report what became of it."
-	}
-	if !v.Final {
-		v.WaitingSince = message.Timestamp{Time: waitingSince(r)}
-	}
-	return v
-}
-
-// waitingSince returns when something was last done for a message: it was accepted, tried or sent.
-func waitingSince(r *message.Record) time.Time {
-	since := r.AcceptedAt()
-	if n := len(r.Attempts); n > 0 {
-		since = r.Attempts[n-1].At.Add(r.Attempts[n-1].Duration)
-	}
-	return slices.MaxFunc([]time.Time{since, r.SentAt, r.DeliveredAt}, time.Time.Compare)
-}
-
-// Breakers implements admin.Breakers: it lists those that this node knows, ascending by name. Those of
-// the channels and the database are listed even before their first call.
-func (a Admin) Breakers() []gate.Status {
+// Breakers lists those that this node knows, ascending by name. Those of the channels and the
+// database are listed even before their first call.
+func (d *Delivery) Breakers() []gate.Status {
 	known := map[string]gate.Status{}
 	for _, name := range gate.Names {
 		known[name] = gate.Status{Name: name, State: gate.BreakerClosed}
 	}
-	for _, s := range a.Delivery.cfg.Group.Gates.All() {
-		if a.Delivery.formerDatabase(s.Name) {
+	for _, s := range d.cfg.Group.Gates.All() {
+		if d.formerDatabase(s.Name) {
 			continue
 		}
 		if s.Refused {
@@ -169,11 +208,14 @@ func (d *Delivery) BreakerChecks() (checks map[string]admin.BreakerCheck, degrad
 	return checks, degraded
 }
 
-func (a Admin) ForceBreaker(ctx context.Context, name, position, who string) (gate.Status, error) {
-	if a.Delivery.formerDatabase(name) && gate.Position(position) != gate.Auto {
-		return gate.Status{}, problem.New(problem.Invalid,
+func (d *Delivery) forceBreaker(x *admin.Request, position gate.Position) (any, error) {
+	name := x.Param("breaker")
+	if d.formerDatabase(name) && position != gate.Auto {
+		return nil, problem.New(problem.Invalid,
 			"there is no database: messages go to the embedded store, which no breaker stops")
 	}
-	err := a.Delivery.cfg.Group.ForceBreaker(ctx, name, gate.Position(position), who)
-	return a.Delivery.cfg.Group.Gates.Status(name), err
+	if err := d.cfg.Group.ForceBreaker(x.Context(), name, position, x.Actor()); err != nil {
+		return nil, err
+	}
+	return d.cfg.Group.Gates.Status(name), nil
 }

@@ -22,7 +22,7 @@ import (
 
 const returnGrace = time.Second // how long a stop waits for the group to take back what the node holds
 
-// Limits implements httpapi.Limiter and admin.Limits.
+// Limits implements httpapi.Limiter.
 type Limits struct {
 	group   *raftstate.Group
 	local   *limiter.Local

@@ -125,8 +125,8 @@ func (r *Reloads) Plan(name string) (message.Plan, error) {
 	return message.Plan{}, problem.New(problem.NotFound, "there is no plan "+name+"; `forebay plan list` shows those there are")
 }
 
-// PutPlan implements admin.Plans. The keys and values of a plan follow the same rules as in the
-// configuration.
+// PutPlan creates a plan, or changes the values that are given. Its keys and values follow the same
+// rules as in the configuration. match is the version that is to be changed.
 func (r *Reloads) PutPlan(ctx context.Context, name string, values map[string]any, match, who string) (*message.Plan, error) {
 	merged := map[string]any{}
 	if has, err := r.Plan(name); err == nil {

@@ -93,9 +93,9 @@ func (emptyStore) Waiting(context.Context, string, func([]*sink.Delivery) error)
 // TestWaitingInAFullLog: however long the search for an account's messages takes, it comes to its end.
 func TestWaitingInAFullLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tracker := AllMessages{&Tracker{local: &local{Config: Config{Log: fullLog{}, Store: emptyStore{}}}}}
+		tracker := &Tracker{local: &local{Config: Config{Log: fullLog{}, Store: emptyStore{}}}}
 		tracker.Configure(200)
-		if w, err := tracker.waitingHere(t.Context(), waitingQuestion{Owner: "acme"}); err != nil || w.Waits {
+		if w, err := tracker.waitsHere(t.Context(), "acme"); err != nil || w {
 			t.Errorf("%+v, %v", w, err)
 		}
 	})

@@ -116,13 +116,9 @@ func (t *Tracker) listThere(ctx context.Context, node uint16, q listQuestion) (
 }
 
 // answerList answers callList.
-func (t *Tracker) answerList(ctx context.Context, q listQuestion) (p page, err error) {
+func (t *Tracker) answerList(ctx context.Context, q listQuestion) (page, error) {
 	list, err := t.listHere(ctx, q)
-	for i := range list.Records {
-		p.Entries = append(p.Entries, entryOf(&list.Records[i]))
-	}
-	p.Next = list.Next
-	return p, err
+	return pageOf(list), err
 }
 
 // Usage counts the account's messages. Without a common store, it adds up the counts of all nodes:

@@ -18,18 +18,15 @@ import (
 	"forebay/wal/message"
 )
 
+// What nodes ask each other. All calls but the last one serve the public API.
 const (
 	callGet        = "message/get"
 	callCancel     = "message/cancel"
 	callFind       = "message/find"       // by client_ref
 	callDeliveries = "message/deliveries" // of an event
 	callSending    = "message/sending"    // what is being sent at this moment
-	callWaiting    = "message/waiting"    // what an account has waiting, and whether to cancel it
-	callPage       = "message/page"       // some messages of an account, or to an address, and whether to erase them
 	callReports    = "message/reports"    // providers' reports, to be recorded
-	callAudit      = "message/audit"      // which messages of a node are missing
-	callRecord     = "record"             // what operators did
-	callLimited    = "limited"            // why requests of an account were refused
+	callOperation  = "operation"          // a node's share of what an operator asks for: see admin.Operation
 
 	// askLimit is how long another node gets to answer.
 	askLimit = 5 * time.Second
@@ -107,7 +104,7 @@ func (n nodes) ask(ctx context.Context, node uint16, call string, question, into
 		return fmt.Errorf("encode question: %w", err)
 	}
 	limit := askLimit
-	if call == callWaiting || call == callPage || call == callAudit {
+	if q, ok := question.(admin.NodeRequest); ok && q.Long {
 		limit = workLimit
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
@@ -129,40 +126,26 @@ func (n nodes) ask(ctx context.Context, node uint16, call string, question, into
 	return fmt.Errorf("ask node %d: %w: %w", node, message.ErrUnavailable, err)
 }
 
-// ShareRecord gives other nodes what this one has recorded, and returns a function that collects the records of all nodes.
-func (n nodes) ShareRecord(latest func() []jsontext.Value) func(context.Context) admin.Recorded {
-	answer(n, callRecord, func(context.Context, any) ([]jsontext.Value, error) { return latest(), nil })
-	return func(ctx context.Context) admin.Recorded {
-		all := admin.Recorded{Data: latest()}
-		askOthers(ctx, n, callRecord, nil, func(lines []jsontext.Value, miss error) {
-			all.Data = append(all.Data, lines...)
-			if miss != nil {
-				all.Unanswered = append(all.Unanswered, miss.Error())
-			}
-		})
-		at := func(line jsontext.Value) (at struct{ Time time.Time }) {
-			_ = json.Unmarshal(line, &at, json.MatchCaseInsensitiveNames(true)) // in a log line, the key is "time"
-			return at
-		}
-		slices.SortStableFunc(all.Data, func(a, b jsontext.Value) int { return at(b).Time.Compare(at(a).Time) })
-		return all
-	}
+// AnswerOperations has do answer the requests of operators that other nodes pass on.
+func (n nodes) AnswerOperations(
+	do func(context.Context, admin.NodeRequest) (jsontext.Value, error),
+) {
+	answer(n, callOperation, do)
 }
 
-// ShareLimited gives other nodes what this one knows of an account's refusals, and returns a function that adds up what all
-// nodes know.
-func (n nodes) ShareLimited(here func(account string) []httpapi.Limited) func(context.Context, string) ([]httpapi.Limited, []string) {
-	answer(n, callLimited, func(_ context.Context, account string) ([]httpapi.Limited, error) { return here(account), nil })
-	return func(ctx context.Context, account string) (all []httpapi.Limited, unanswered []string) {
-		all = here(account)
-		askOthers(ctx, n, callLimited, account, func(theirs []httpapi.Limited, miss error) {
-			all = append(all, theirs...)
-			if miss != nil {
-				unanswered = append(unanswered, miss.Error())
-			}
-		})
-		return httpapi.MergeLimited(all), unanswered
-	}
+// AskNode implements admin.Nodes. Its errors are those of ask.
+func (n nodes) AskNode(
+	ctx context.Context, node uint16, q admin.NodeRequest,
+) (text jsontext.Value, err error) {
+	err = n.ask(ctx, node, callOperation, q, &text)
+	return text, err
+}
+
+// AskOthers implements admin.Nodes.
+func (n nodes) AskOthers(
+	ctx context.Context, q admin.NodeRequest, take func(jsontext.Value, error),
+) {
+	askOthers(ctx, n, callOperation, q, take)
 }
 
 // askOthers asks all other nodes at once. take gets one answer after the other.

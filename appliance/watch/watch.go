@@ -174,7 +174,7 @@ func newEvent(text func() []byte) *event {
 	return &event{sync.OnceValue(text), make(chan struct{})}
 }
 
-// Latest implements admin.Watching. Every five seconds, the status also has the new point of the history. It is empty before
+// Latest is that of admin.Config. Every five seconds, the status also has the new point of the history. It is empty before
 // the first look and after Run has ended.
 func (w *Watch) Latest() (status []byte, newer <-chan struct{}) {
 	e := w.latest.Load()

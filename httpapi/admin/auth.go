@@ -48,16 +48,15 @@ func rank(role string) int {
 	return slices.IndexFunc(Roles, func(r struct{ Name, May string }) bool { return r.Name == role })
 }
 
-// may reports whether a role may use a route. The route names the lowest role that may and, if
-// Billing may, too, also that. A role that is not known may use nothing, and a route that names
-// none is for nobody.
-func may(role, route string) bool {
-	least, also, _ := strings.Cut(route, " ")
-	has, needs := rank(role), rank(least)
-	if has < 0 || needs < 0 || role == Billing {
-		return has >= 0 && role == also
+// IsRole reports whether there is a role of this name.
+func IsRole(name string) bool { return rank(name) >= 0 }
+
+// allows reports whether a role may use the operation. A role that is not known may use nothing.
+func (o Operation) allows(role string) bool {
+	if role == Billing {
+		return o.Billing
 	}
-	return has >= needs
+	return IsRole(o.Role) && rank(role) >= rank(o.Role)
 }
 
 // TokenOf returns the hash that is stored of a token. White space around the token does not count. Without a token, the hash
@@ -84,44 +83,26 @@ type caller struct {
 	ends  time.Time    // when the caller's session ends; zero if a token was shown
 }
 
-// mayRedirect refuses callers that must not decide where an account's callbacks go. Callbacks name
-// recipients, so whoever gets them reads what only Look may.
-func (c caller) mayRedirect() error {
-	if may(c.role, Administer) {
-		return nil
-	}
-	return problem.New(problem.Forbidden, "only the role "+Administer+" may set callback_url, as callbacks name recipients")
-}
-
 // peerOnly accepts every caller that the kernel has named.
-func peerOnly(r *http.Request) (caller, error) {
+func peerOnly(r *http.Request, _ Operation) (caller, error) {
 	if actor, ok := r.Context().Value(actorKey{}).(string); ok {
 		return caller{actor: actor, role: Administer}, nil
 	}
 	return caller{}, problem.New(problem.Forbidden, "the kernel does not say who is calling")
 }
 
-// callers knows who may call over TCP. Each operator has a token.
-type callers struct {
-	operators func() []Operator
-	sessions  *sessions
-}
-
-func (c callers) by(route string) authenticator {
-	return func(r *http.Request) (caller, error) { return c.caller(r, route) }
-}
-
-func (c callers) caller(r *http.Request, route string) (caller, error) {
+// caller is the authenticator for TCP, where each operator has a token.
+func (h *Handler) caller(r *http.Request, op Operation) (caller, error) {
 	var err error
-	list := c.operators()
-	by, known := c.shown(list, r)
+	list := h.cfg.Operators()
+	by, known := h.recognize(list, r)
 	switch {
 	case len(list) == 0:
 		err = problem.New(problem.Forbidden, "nobody has a token yet; create one on that machine: `forebay token create NAME`")
 	case !known:
 		err = problem.New(problem.Unauthenticated, "a valid token is needed: `forebay token create NAME` creates one; "+
 			"without a token, use http://127.0.0.1 or http://localhost on the appliance's machine, and no proxy")
-	case !may(by.role, route):
+	case !op.allows(by.role):
 		err = problem.New(problem.Forbidden, "this token "+allowed(by.role))
 	}
 	return by, err
@@ -129,23 +110,23 @@ func (c callers) caller(r *http.Request, route string) (caller, error) {
 
 // allowed says what a role may do.
 func allowed(role string) string {
-	if rank(role) < 0 {
+	if !IsRole(role) {
 		return "has the unknown role " + strconv.Quote(role) + ", which allows nothing"
 	}
 	return Roles[rank(role)].May
 }
 
-// shown returns the operator whose token a request has, if there is one: as a bearer token, as the password of any user, or
+// recognize returns the operator whose token a request has, if there is one: as a bearer token, as the password of any user, or
 // as a session. The user's name is not verified; it only follows the token's name in parentheses. Two Authorization headers
 // count as none, as a proxy might go by the other one. But a session counts beside a password: browsers add by themselves the
 // password that has opened the page.
-func (c callers) shown(all []Operator, r *http.Request) (by caller, known bool) {
+func (h *Handler) recognize(all []Operator, r *http.Request) (by caller, known bool) {
 	user, text, basic := r.BasicAuth()
 	headers := len(r.Header["Authorization"])
 	if !basic {
 		text = httpapi.Bearer(r.Header)
 	}
-	open, has := c.sessions.of(r)
+	open, has := h.sessions.of(r)
 	sum := sha256.Sum256([]byte(text))
 	for i := range all {
 		o := &all[i]

@@ -10,14 +10,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/getkin/kin-openapi/openapi3"
 	"github.com/go-json-experiment/json"
-	"github.com/google/go-cmp/cmp"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"forebay/httpapi/problem"
-	"forebay/wal/message"
 )
 
 // call sends one request to handler as the peer "uid=0(root)", on this machine.
@@ -37,11 +34,9 @@ func call(handler http.Handler, method, target, body string, headers ...string) 
 }
 
 const acmeJSON = `{"id":"acme","name":"Acme","tier":"basic","suspended":false,"created_at":"2023-11-14T22:13:20Z","keys":1}`
-const messageJSON = `{"id":"018bcfe5-6800-7001-801d-00000000002a","seq":5,"status":"stored"}`
 
 // TestRoutes is the contract: request → status, body, log record.
 func TestRoutes(t *testing.T) {
-	messageJSON := strings.Replace(messageJSON, "018bcfe5-6800-7001-801d-00000000002a", someID.String(), 1)
 	problem := func(code, title string, status string, rest string) string {
 		return `{"type":"/problems/` + code + `","title":"` + title + `","status":` + status + rest + `}`
 	}
@@ -54,9 +49,7 @@ func TestRoutes(t *testing.T) {
 		"list accounts":  {"GET", "/accounts", "", 200, `{"data":[` + acmeJSON + `]}`, ""},
 		"show account":   {"GET", "/accounts/acme", "", 200, acmeJSON, ""},
 		"show none":      {"GET", "/accounts/none", "", 404, problem("not_found", "Not found", "404", `,"detail":"there is no account none","instance":"req-1","code":"not_found"`), ""},
-		"create":         {"POST", "/accounts", `{"id":"b","tier":"basic","name":"B"}`, 201, `{"id":"b","name":"B","tier":"basic"`, `msg="admin: change" request="POST /admin/v1/accounts" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[id:b name:B tier:basic]"`},
-		"create again":   {"POST", "/accounts", `{"id":"acme","tier":"basic"}`, 409, `"code":"exists"`, `msg="admin: change refused"`},
-		"create tier":    {"POST", "/accounts", `{"id":"b","tier":"gold"}`, 422, `"code":"unknown_tier","errors":[{"pointer":"#/tier","detail":"is not known"}]`, "code=unknown_tier"},
+		"create":         {"POST", "/accounts", `{"id":"b","tier":"basic","name":"B"}`, 201, `{"id":"b","name":"B","tier":"basic"`, `msg="admin: change" request="POST /admin/v1/accounts" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[id:b name:B tier:basic]" noted=true`},
 		"unknown member": {"POST", "/accounts", `{"id":"b","tier":"basic","admin":true}`, 400, `"errors":[{"pointer":"#/admin","detail":"is not known"}]`, "code=malformed"},
 		"wrong type":     {"POST", "/accounts", `{"id":7,"tier":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"must be a string"}]`, "code=malformed"},
 		"member twice":   {"POST", "/accounts", `{"id":"b","id":"c","tier":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"occurs twice"}]`, "code=malformed"},
@@ -65,27 +58,12 @@ func TestRoutes(t *testing.T) {
 		"bad UTF-8":      {"POST", "/accounts", "{\"id\":\"\xff\"}", 400, `"code":"malformed"`, "code=malformed"},
 		"too large":      {"POST", "/accounts", `{"id":"` + strings.Repeat("a", maxBody) + `"}`, 413, `"code":"too_large"`, "code=too_large"},
 		"patch":          {"PATCH", "/accounts/acme", `{"suspended":true,"callback_url":"https://h/?token=hunter2"}`, 200, acmeJSON, `request="PATCH /admin/v1/accounts/acme" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[callback_url:… suspended:true]"`},
+		"patch none":     {"PATCH", "/accounts/none", `{}`, 404, `"code":"not_found"`, `msg="admin: change refused"`},
 		"patch nothing":  {"PATCH", "/accounts/acme", `{}`, 200, acmeJSON, "admin: change"},
-		"cancel":         {"POST", "/accounts/acme/cancel", "", 200, `{"canceled":3}`, `request="POST /admin/v1/accounts/acme/cancel" actor="uid=0(root)"`},
-		"delete, waits":  {"DELETE", "/accounts/acme", "", 409, `"code":"messages_waiting"`, `msg="admin: change refused" request="DELETE /admin/v1/accounts/acme"`},
 		"delete":         {"DELETE", "/accounts/acme?waiting=cancel", "", 204, "", `request="DELETE /admin/v1/accounts/acme" actor="uid=0(root)"`},
-		"list keys":      {"GET", "/accounts/acme/keys", "", 200, `{"data":[{"id":"aaaaaaaaaaaa","account":"acme","label":"ci","test":false,"created_at":"2023-11-14T22:13:20Z"}]}`, ""},
-		"create key":     {"POST", "/accounts/acme/keys", `{"label":"x","test":true}`, 201, `"test":true,"created_at":"2023-11-14T22:13:20Z","key":"` + secretKey + `"}`, `body="map[label:x test:true]" key=aaaaaaaaaaaa`},
-		"create a key":   {"POST", "/accounts/acme/keys", "", 201, `"key":"` + secretKey + `"}`, "key=aaaaaaaaaaaa"},
-		"revoke":         {"DELETE", "/accounts/acme/keys/aaaaaaaaaaaa", "", 200, `"revoked_at":"2023-11-14T22:13:20Z"`, `request="DELETE /admin/v1/accounts/acme/keys/aaaaaaaaaaaa"`},
-		"revoke by id":   {"DELETE", "/keys/aaaaaaaaaaaa", "", 200, `"revoked_at"`, `request="DELETE /admin/v1/keys/aaaaaaaaaaaa"`},
-		"revoke other's": {"DELETE", "/accounts/b/keys/aaaaaaaaaaaa", "", 404, `"code":"not_found"`, "code=not_found"},
-		"show message":   {"GET", "/messages/" + someID.String(), "", 200, messageJSON, ""},
 		"no message":     {"GET", "/messages/nonsense", "", 404, `"code":"not_found"`, ""},
-		"list messages":  {"GET", "/messages?account=acme&limit=1", "", 200, `{"data":[` + messageJSON + `],"has_more":true,"next_cursor":"` + someID.String() + `"}`, ""},
-		"bad query":      {"GET", "/messages?limit=0&status=lost&colour=red&limit=2", "", 400, `"errors":[{"parameter":"colour","detail":`, ""},
-		"erase":          {"POST", "/erasures", `{"to":"hunter2@example.org"}`, 200, `{"erased":1,"backups":["2023-11-14T23:13:20Z"],"next":"`, `body=map[to:…]`},
-		"erase whom":     {"POST", "/erasures", `{}`, 422, `"code":"invalid"`, "code=invalid"},
-		"export":         {"POST", "/exports", `{"account":"acme"}`, 200, `{"message":` + messageJSON + `,"content":{"body":"the text"}}` + "\n", `request="POST /admin/v1/exports"`},
-		"audit":          {"GET", "/audit?since=2026-01-01T00:00:00Z", "", 200, `{"node":7,"from":1,"to":9,"accepted":9,"stored":8,"final":7,"waiting":0,"missing":1,"missing_numbers":[4]}`, ""},
-		"audit query":    {"GET", "/audit?since=yesterday", "", 422, `"parameter":"since"`, ""},
 		"status":         {"GET", "/status", "", 200, `{"node":7,"version":"1.2.3","at":`, ""},
-		"backup":         {"GET", "/backup", "", 200, "backup", `msg="admin: backup written" actor="uid=0(root)"`},
+		"backup":         {"GET", "/backup", "", 200, "backup", ""},
 		"drain":          {"POST", "/drain", "", 202, "", `request="POST /admin/v1/drain" actor="uid=0(root)"`},
 		"no method":      {"PUT", "/accounts", "", 405, `"code":"method_not_allowed"`, "code=method_not_allowed"},
 		"no path":        {"GET", "/nothing", "", 404, `"code":"not_found"`, ""},
@@ -109,7 +87,7 @@ func TestRoutes(t *testing.T) {
 			if test.status >= 400 {
 				wantKind = "application/problem+json"
 			}
-			if kind := got.Header().Get("Content-Type"); kind != wantKind && got.Body.Len() > 0 && name != "backup" && name != "export" {
+			if kind := got.Header().Get("Content-Type"); kind != wantKind && got.Body.Len() > 0 && name != "backup" {
 				t.Errorf("got content type %q, want %q", kind, wantKind)
 			}
 			if got.Header().Get("X-Request-Id") != "req-1" || got.Header().Get("Cache-Control") != "no-store" {
@@ -119,44 +97,9 @@ func TestRoutes(t *testing.T) {
 	}
 }
 
-func TestArgumentsArrive(t *testing.T) {
-	w := newWorld(t)
-	call(w.Socket(), "GET", "/admin/v1/messages?status=stored&channel=email&to=a%40b&client_ref=r&accepted_after=2026-01-01T00:00:00%2B01:00&cursor="+someID.String(), "")
-	want := message.Query{Status: message.Stored, Channel: message.ChannelEmail, To: "a@b", ClientRef: "r", Before: someID, Limit: 20, AcceptedAfter: w.query.AcceptedAfter}
-	if diff := cmp.Diff(want, w.query); diff != "" || w.query.AcceptedAfter.UTC().Format("2006-01-02T15") != "2025-12-31T23" {
-		t.Errorf("query (-want +got):\n%s", diff)
-	}
-	call(w.Socket(), "PATCH", "/admin/v1/accounts/acme", `{"tier":"basic","callback_url":""}`)
-	if p := w.accounts.patch; p.Tier == nil || *p.Tier != "basic" || p.CallbackURL == nil || *p.CallbackURL != "" || p.Name != nil || p.Suspended != nil {
-		t.Errorf("got patch %+v", p)
-	}
-	call(w.Socket(), "PUT", "/admin/v1/accounts/acme", `{"tier":"basic"}`, "If-Match", `"7"`)
-	if p := w.accounts.patch; p.Secret == "" || p.If != "7" {
-		t.Errorf("got %+v", p)
-	}
-	for _, path := range []string{"/accounts/acme?waiting=send", "/accounts/acme/keys/" + acmeKey.ID, "/keys/" + acmeKey.ID} {
-		w.accounts.match = ""
-		if call(w.Socket(), "DELETE", "/admin/v1"+path, "", "If-Match", `"8"`); w.accounts.match != "8" {
-			t.Errorf("DELETE %s: If-Match did not arrive", path)
-		}
-	}
-	got := call(w.Socket(), "POST", "/admin/v1/accounts/acme/keys", "", "Idempotency-Key", `"again"`)
-	if got.Code != 200 || got.Header().Get("Idempotent-Replayed") != "true" || strings.Contains(got.Body.String(), `"key"`) {
-		t.Errorf("a repeated request for a key: %d %s %v", got.Code, got.Body, got.Header())
-	}
-	got = call(w.Socket(), "POST", "/admin/v1/accounts/nobody/keys", "")
-	if got.Code != 404 || got.Header().Get("Idempotent-Replayed") != "" {
-		t.Errorf("a refused request for a key: %d %s %v", got.Code, got.Body, got.Header())
-	}
-	call(w.Socket(), "POST", "/admin/v1/drain", "")
-	if !w.drained {
-		t.Error("drain did not arrive")
-	}
-}
-
 func TestPrivateCauseStaysInTheLog(t *testing.T) {
 	w := newWorld(t)
-	w.accounts.err = errPrivate
+	w.err = errPrivate
 	got := call(w.Socket(), "GET", "/admin/v1/accounts/acme", "")
 	if got.Code != 503 || strings.Contains(got.Body.String(), "hunter2") || got.Header().Get("Retry-After") == "" {
 		t.Errorf("got %d %s %v", got.Code, got.Body, got.Header())
@@ -254,80 +197,10 @@ func TestReadingToken(t *testing.T) {
 	}
 }
 
-// TestRoles: what is made with each role does its work, on loopback and elsewhere, and nothing else.
-func TestRoles(t *testing.T) {
-	w := newWorld(t)
-	made := map[string]string{}
-	for _, r := range Roles {
-		var answer CreatedToken
-		got := call(w.Socket(), "POST", "/admin/v1/tokens", `{"name":"`+r.Name+`s","role":"`+r.Name+`"}`)
-		if err := json.Unmarshal(got.Body.Bytes(), &answer); err != nil || got.Code != 201 || answer.CreatedBy != "uid=0(root)" || answer.Secret == "" || strings.Contains(w.logs.String(), answer.Secret) {
-			t.Fatalf("create: %d %s, %v", got.Code, got.Body, err)
-		}
-		made[r.Name] = answer.Secret
-	}
-	for request, allowed := range map[string]string{
-		"GET /status.json":                      "watch look operate administer",
-		"GET /admin/v1/accounts":                "look operate administer billing",
-		"GET /admin/v1/messages":                "look operate administer",
-		"POST /admin/v1/accounts/acme/keys":     "administer",
-		"PATCH /admin/v1/accounts/acme":         "administer billing",
-		"POST /admin/v1/accounts/acme/cancel":   "operate administer",
-		"GET /admin/v1/tokens":                  "administer",
-		"GET /admin/v1/backup":                  "administer",
-		"DELETE /admin/v1/cluster/members/none": "administer",
-	} {
-		method, target, _ := strings.Cut(request, " ")
-		for role, token := range made {
-			got := call(w.Ops(false), method, target, "", "Authorization", "Bearer "+token)
-			if want := slices.Contains(strings.Fields(allowed), role); (got.Code != 403) != want || got.Code == 401 {
-				t.Errorf("%s with role %s: got %d %s, allowed %v", request, role, got.Code, got.Body, want)
-			}
-		}
-	}
-	if !strings.Contains(w.logs.String(), `request="PATCH /admin/v1/accounts/acme" actor=billings`) {
-		t.Errorf("the log does not say who it was: %s", w.logs.String())
-	}
-	call(w.Socket(), "DELETE", "/admin/v1/tokens/looks", "")
-	if got := call(w.Ops(true), "GET", "/admin/v1/accounts", "", "Authorization", "Bearer "+made[Look]); got.Code != 401 {
-		t.Errorf("a revoked token: %d", got.Code)
-	}
-	if got := call(w.Socket(), "POST", "/admin/v1/tokens", `{"name":"x","role":"root"}`); got.Code != 422 {
-		t.Errorf("an unknown role: %d %s", got.Code, got.Body)
-	}
-}
-
-// TestOpenAPIHasTheRoutesForBilling, and nothing else.
-func TestOpenAPIHasTheRoutesForBilling(t *testing.T) {
-	doc, err := openapi3.NewLoader().LoadFromData(openAPI)
-	if err == nil {
-		err = doc.Validate(t.Context())
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	var documented, routed []string
-	for path, item := range doc.Paths.Map() {
-		for method := range item.Operations() {
-			documented = append(documented, method+" "+strings.NewReplacer("{", ":", "}", "").Replace(path))
-		}
-	}
-	for _, r := range newWorld(t).routes() {
-		if may(Billing, r.role) {
-			routed = append(routed, r.method+" "+r.path)
-		}
-	}
-	slices.Sort(documented)
-	slices.Sort(routed)
-	if diff := cmp.Diff(routed, documented); diff != "" {
-		t.Errorf("routes (-) and document (+) differ:\n%s", diff)
-	}
-}
-
 // TestRecord: who has read texts and secrets, changed something, or failed to log in, stands in the record, and nothing else.
 func TestRecord(t *testing.T) {
 	w := newWorld(t)
-	for _, request := range []string{"GET /status", "GET /messages/" + someID.String() + "/content", "PATCH /accounts/acme", "GET /accounts"} {
+	for _, request := range []string{"GET /status", "GET /messages/" + someID.String(), "PATCH /accounts/acme", "GET /accounts"} {
 		method, target, _ := strings.Cut(request, " ")
 		call(w.Ops(true), method, "/admin/v1"+target, "", "Authorization", "Bearer "+secretToken)
 	}
@@ -340,7 +213,7 @@ func TestRecord(t *testing.T) {
 		t.Fatalf("got %d %s, %v", got.Code, got.Body, err)
 	}
 	slices.Reverse(answer.Data)
-	for i, want := range []string{"GET /admin/v1/messages/" + someID.String() + "/content", "PATCH /admin/v1/accounts/acme", "POST /login"} {
+	for i, want := range []string{"GET /admin/v1/messages/" + someID.String(), "PATCH /admin/v1/accounts/acme", "POST /login"} {
 		if e := answer.Data[i]; e["request"] != want || e["remote"] != "127.0.0.1:1234" || e["time"] == nil || e["node"] != 7.0 || (e["actor"] == "token") != (i < 2) {
 			t.Errorf("got %v, want %s", e, want)
 		}
@@ -465,13 +338,15 @@ func TestWhatStandsNowhere(t *testing.T) {
 
 // TestRecordHasWords: people read what was asked for, without knowing the routes.
 func TestRecordHasWords(t *testing.T) {
+	id := `"` + someID.String() + `"`
 	for _, test := range []struct{ request, body, want string }{
 		{"PATCH /accounts/acme", `{"suspended":true,"callback_url":"https://h/hunter2"}`,
 			"change account acme (callback url: …, suspended: yes)"},
-		{"DELETE /accounts/acme/keys/" + acmeKey.ID, "", "revoke key aaaaaaaaaaaa of account acme"},
-		{"POST /accounts/acme/keys", `{"ttl_seconds":86400000}`,
-			"create a key for account acme (ttl seconds: 86400000)"},
-		{"POST /erasures", `{"to":"hunter2@example.org"}`, "erase messages (to: …)"},
+		{"DELETE /people/hunter2@example.org", "", "erase …"},
+		{"POST /messages/requeue", `{"ids":[` + id + `]}`,
+			"send messages again (ids: " + someID.String() + ")"},
+		{"POST /messages/requeue", `{"ids":[` + strings.Repeat(id+",", 4) + id + `],"priority":""}`,
+			"send messages again (ids: 5 items, priority: none)"},
 	} {
 		w := newWorld(t)
 		method, path, _ := strings.Cut(test.request, " ")
@@ -480,5 +355,39 @@ func TestRecordHasWords(t *testing.T) {
 		if len(lines) != 1 || !strings.Contains(string(lines[0]), `"what":"`+test.want+`"`) {
 			t.Errorf("%s: got %s, want %q", test.request, lines, test.want)
 		}
+	}
+}
+
+// TestRecordOfAllNodes: it has the lines of all nodes that answer, the newest first, also if a crash
+// has torn one.
+func TestRecordOfAllNodes(t *testing.T) {
+	other := newWorld(t)
+	w := newWorld(t, func(w *world) { w.cfg.Nodes = others{2: other, 3: nil} })
+	const first, second, third = `{"time":"2026-01-01T00:00:01Z"}`, `{"time":"2026-01-01T00:00:02Z"}`,
+		`{"time":"2026-01-01T00:00:03Z"}`
+	io.WriteString(w.cfg.Record, first+"\n"+third+"\n"+`{"time":"20`)
+	io.WriteString(other.cfg.Record, second+"\n")
+	want := `{"data":[` + third + "," + second + "," + first + `],"unanswered":["node 3 is away"]}`
+	if got := call(w.Socket(), "GET", "/admin/v1/record", "").Body.String(); got != want+"\n" {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
+// TestNodesCanAskOnlyForTheirShare: an operation without Here is out of their reach.
+func TestNodesCanAskOnlyForTheirShare(t *testing.T) {
+	w := newWorld(t)
+	if _, err := w.AnswerNode(t.Context(), NodeRequest{Route: "POST /drain"}); err == nil || w.drained {
+		t.Errorf("got %v, drained %v", err, w.drained)
+	}
+}
+
+func TestBreakersInReadiness(t *testing.T) {
+	text, err := json.Marshal(Check{Breakers: map[string]BreakerCheck{"whatsapp": {State: "closed"}}}, json.Deterministic(true))
+	if want := `{"whatsapp":{"state":"closed"}}`; err != nil || string(text) != want {
+		t.Errorf("got %s, %v, want %s", text, err, want)
+	}
+	var back Check
+	if err := json.Unmarshal(text, &back); err != nil || back.Breakers["whatsapp"].State != "closed" {
+		t.Errorf("read back: got %+v, %v", back, err)
 	}
 }

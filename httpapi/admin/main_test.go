@@ -2,7 +2,6 @@ package admin
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,16 +9,15 @@ import (
 	"log/slog"
 	"net/http"
 	"path/filepath"
-	"slices"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/go-json-experiment/json/jsontext"
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/goleak"
 
 	"forebay/httpapi/problem"
-	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
 
@@ -36,24 +34,21 @@ var (
 	someID = message.NewID(1_700_000_000_000, 1, 7, message.High, 42)
 )
 
-// world is a handler on stand-ins that remember what was asked of them.
+// world is a handler with a few operations.
 type world struct {
 	*Handler
-	cfg      Config
-	accounts *accounts
-	cluster  members
-	tokens   tokens
-	query    message.Query
-	since    time.Time
-	drained  bool
-	ready    Readiness
-	backup   func(ctx context.Context, w io.Writer) error
-	logs     *journal
+	cfg     Config
+	tokens  tokens
+	err     error // with which looking for an account fails
+	drained bool
+	ready   Readiness
+	backup  func(ctx context.Context, w io.Writer) error
+	logs    *journal
 }
 
 func newWorld(t testing.TB, options ...func(*world)) *world {
 	t.Helper()
-	w := &world{accounts: &accounts{}, logs: &journal{}, ready: Readiness{Status: Ready,
+	w := &world{logs: &journal{}, ready: Readiness{Status: Ready,
 		Checks: map[string]Check{"wal": {Status: "ok"}, "store": {Status: "degraded", Detail: "db.internal refuses"}}}}
 	w.backup = func(_ context.Context, out io.Writer) error {
 		_, err := io.WriteString(out, "backup")
@@ -62,50 +57,25 @@ func newWorld(t testing.TB, options ...func(*world)) *world {
 	w.tokens = tokens{{Name: "token", Role: Administer, Token: TokenOf(secretToken + "\n")}, {Name: "token", Role: Watch, Token: TokenOf(readingToken)}}
 	reg := prometheus.NewPedanticRegistry()
 	w.cfg = Config{
-		Group:    group{w.accounts, &w.tokens, &w.cluster, breakers{}, rest{}},
-		Record:   &Record{Path: filepath.Join(t.TempDir(), "record.jsonl"), Node: 7},
-		Refuse:   func(err error) error { return err },
-		Messages: messages{w: w},
-		Render: func(r *message.Record) any {
-			return struct { // no map: its members come in any order
-				ID     message.ID `json:"id"`
-				Seq    uint64     `json:"seq"`
-				Status string     `json:"status"`
-			}{r.ID, r.Seq, r.Status.String()}
-		},
-		Audit: func(_ context.Context, node uint16, since time.Time) (Audit, error) {
-			w.since = since
-			return Audit{Node: cmp.Or(node, 7), From: 1, To: 9, Accepted: 9, Stored: 8, Final: 7, Missing: 1, MissingNumbers: []uint64{4}}, nil
-		},
-		Backup:     func(ctx context.Context, out io.Writer) error { return w.backup(ctx, out) },
-		Drain:      func() { w.drained = true },
-		Take:       func(context.Context) error { return nil },
-		Left:       func(context.Context) (Left, error) { return Left{Log: 3}, nil },
-		Status:     func() Status { return Status{Node: 7, Version: "1.2.3"} },
-		Readiness:  func() Readiness { return w.ready },
-		Gatherer:   reg,
-		Page:       http.NotFoundHandler(),
-		Logger:     slog.New(slog.NewTextHandler(w.logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
-		Registerer: reg,
+		Operations:     w.operations(),
+		Nodes:          others{},
+		Operators:      func() []Operator { return w.tokens },
+		CurrentAccount: func(name message.AccountName) message.AccountID { return name.ID(1) },
+		Record:         &Record{Path: filepath.Join(t.TempDir(), "record.jsonl"), Node: 7},
+		Refuse:         func(err error) error { return err },
+		Status:         func() Status { return Status{Node: 7, Version: "1.2.3"} },
+		Readiness:      func() Readiness { return w.ready },
+		Gatherer:       reg,
+		Page:           http.NotFoundHandler(),
+		Logger:         slog.New(slog.NewTextHandler(w.logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
+		Registerer:     reg,
 	}
-	w.cfg.Recorded = func(context.Context) Recorded { return Recorded{Data: w.cfg.Record.Latest()} }
 	for _, o := range options {
 		o(w)
 	}
 	w.Handler = New(w.cfg)
 	return w
 }
-
-// group has what is asked in tests. What is missing of it is in rest.
-type group struct {
-	*accounts
-	*tokens
-	*members
-	breakers
-	rest
-}
-
-type rest struct{ Group }
 
 // journal is a log that many may write and one reads.
 type journal struct {
@@ -128,137 +98,79 @@ func (j *journal) String() string {
 // tokens are those of operators.
 type tokens []Operator
 
-func (t *tokens) Operators() []Operator { return *t }
-func (t *tokens) AddOperator(_ context.Context, o Operator) error {
-	*t = append(*t, o)
-	return nil
-}
-func (t *tokens) RemoveOperator(_ context.Context, name string) error {
-	*t = slices.DeleteFunc(*t, func(o Operator) bool { return o.Name == name })
-	return nil
-}
-
-// members records what is asked of the group.
-type members struct {
-	asked []string
-	err   error
-}
-
-func (m *members) ask(format string, args ...any) error {
-	m.asked = append(m.asked, fmt.Sprintf(format, args...))
-	return m.err
-}
-
-func (m *members) AddMember(_ context.Context, node uint16, address string) error {
-	return m.ask("add %d %s", node, address)
-}
-func (m *members) RemoveMember(_ context.Context, node uint16) error { return m.ask("remove %d", node) }
-func (m *members) Transfer(_ context.Context, to uint16) error       { return m.ask("transfer %d", to) }
-
-// accounts knows one account, "acme", with one key.
-type accounts struct {
-	err   error // what all methods answer
-	patch account.UpdateAccount
-	match string
-}
-
 var acme = Account{ID: "acme", Name: "Acme", Tier: "basic", CreatedAt: birth, Keys: 1}
-var acmeKey = Key{ID: "aaaaaaaaaaaa", Account: "acme", Label: "ci", CreatedAt: birth}
 
-func (a *accounts) find(id message.AccountID) (Account, error) {
-	if a.err == nil && string(id) != acme.ID {
-		return Account{}, problem.New(problem.NotFound, "there is no account "+string(id))
+// operations are one of each kind. Those of the appliance are tested there.
+func (w *world) operations() []Operation {
+	find := func(x *Request) (any, error) {
+		if w.err == nil && x.Account.Name().String() != acme.ID {
+			return nil, problem.New(problem.NotFound, "there is no account "+x.Account.Name().String())
+		}
+		return acme, w.err
 	}
-	return acme, a.err
+	return []Operation{{
+		Route: "GET /accounts", Words: "list the accounts", Role: Look, Billing: true,
+		Do: func(*Request) (any, error) { return ListOf([]Account{acme}, nil) },
+	}, {
+		Route: "POST /accounts", Words: "create an account", Role: Administer, Logged: "id tier name",
+		Do: With(func(x *Request, body CreateAccount) (any, error) {
+			x.Status = http.StatusCreated
+			x.Note("noted", true)
+			return Account{ID: body.ID, Name: body.Name, Tier: body.Tier, CreatedAt: birth}, nil
+		}),
+	}, {
+		Route: "GET /accounts/:account", Words: "look at account :account", Role: Look,
+		Do: find,
+	}, {
+		Route: "PATCH /accounts/:account", Words: "change account :account", Role: Administer,
+		Logged: "suspended",
+		Do:     With(func(x *Request, _ PatchAccount) (any, error) { return find(x) }),
+	}, {
+		Route: "DELETE /accounts/:account", Words: "delete account :account", Role: Administer,
+		Do: func(*Request) (any, error) { return nil, nil },
+	}, {
+		Route: "DELETE /people/:address", Words: "erase :address", Role: Administer,
+		Do: func(*Request) (any, error) { return nil, nil },
+	}, {
+		Route: "GET /messages", Words: "list messages", Role: Look,
+		Do: func(*Request) (any, error) { return nil, nil },
+	}, {
+		Route: "GET /messages/:message", Words: "look at message :message", Role: Look,
+		Discloses: true,
+		Do:        func(*Request) (any, error) { return nil, message.ErrNotFound },
+	}, {
+		Route: "POST /messages/requeue", Words: "send messages again", Role: Operate,
+		Logged: "ids priority",
+		Do:     With(func(*Request, RequeueOrder) (any, error) { return nil, nil }),
+	}, {
+		Route: "GET /backup", Words: "make a backup", Role: Administer, Discloses: true,
+		Do: func(x *Request) (any, error) {
+			return nil, w.backup(x.Context(), x.Stream("application/octet-stream"))
+		},
+	}, {
+		Route: "POST /drain", Words: "stop the node", Role: Administer,
+		Do: func(x *Request) (any, error) {
+			w.drained = true
+			x.Status = http.StatusAccepted
+			return nil, nil
+		},
+	}}
 }
 
-func (a *accounts) Accounts() []Account { return []Account{acme} }
+// others are the other nodes of a cluster. One that is nil does not answer.
+type others map[uint16]*world
 
-func (a *accounts) Account(id message.AccountID) (Account, error) { return a.find(id) }
-
-func (a *accounts) UpdateAccount(_ context.Context, body account.UpdateAccount) (Account, error) {
-	a.patch = body
-	id := string(body.ID)
-	switch {
-	case a.err != nil || body.Secret == "" || id == acme.ID && body.If != "0":
-		return a.find(body.ID)
-	case id == acme.ID:
-		return Account{}, problem.New(problem.Exists, "account acme exists")
-	case *body.Tier != "basic":
-		return Account{}, problem.New(problem.UnknownTier, "there is no tier", problem.Field{Pointer: "#/tier", Detail: "is not known"})
+func (o others) AskNode(ctx context.Context, node uint16, q NodeRequest) (jsontext.Value, error) {
+	if o[node] == nil {
+		return nil, fmt.Errorf("node %d is away", node)
 	}
-	return Account{ID: id, Tier: *body.Tier, Name: *body.Name, CallbackURL: *body.CallbackURL, CreatedAt: birth}, nil
+	return o[node].AnswerNode(ctx, q)
 }
 
-func (a *accounts) CurrentAccount(name message.AccountName) message.AccountID { return name.ID(1) }
-
-func (a *accounts) CancelAccount(_ context.Context, id message.AccountID) (CanceledAccount, error) {
-	_, err := a.find(id)
-	return CanceledAccount{3}, err
-}
-
-func (a *accounts) DeleteAccount(_ context.Context, id message.AccountID, waiting, match string) error {
-	a.match = match
-	_, err := a.find(id)
-	if err == nil && waiting == "" {
-		return problem.New(problem.Waiting, "say what shall become of them")
+func (o others) AskOthers(ctx context.Context, q NodeRequest, take func(jsontext.Value, error)) {
+	for node := range o {
+		take(o.AskNode(ctx, node, q))
 	}
-	return err
-}
-
-func (a *accounts) Keys(account message.AccountID) ([]Key, error) {
-	_, err := a.find(account)
-	return []Key{acmeKey}, err
-}
-
-func (a *accounts) CreateKey(_ context.Context, like Key) (Key, string, error) {
-	if _, err := a.find(message.AccountID(like.Account)); err != nil {
-		return Key{}, "", err
-	}
-	k := acmeKey
-	k.Label, k.Test = like.Label, like.Test
-	if like.ID == "again" {
-		return k, "", nil
-	}
-	return k, secretKey, nil
-}
-
-func (a *accounts) RevokeKey(_ context.Context, cmd account.RevokeKey) (Key, error) {
-	a.match = cmd.If
-	if cmd.ID != acmeKey.ID || cmd.Account != "" && string(cmd.Account) != acme.ID {
-		return Key{}, problem.New(problem.NotFound, "there is no key "+cmd.ID)
-	}
-	k := acmeKey
-	k.RevokedAt = birth
-	return k, a.err
-}
-
-type messages struct {
-	Messages
-	w *world
-}
-
-func someRecord() message.Record {
-	return message.Record{ID: someID, Seq: 5, Message: message.Message{Account: "acme"}, State: message.State{Status: message.Stored}}
-}
-
-func (m messages) Get(_ context.Context, _ string, id message.ID) (message.Record, error) {
-	if id != someID {
-		return message.Record{}, message.ErrNotFound
-	}
-	return someRecord(), nil
-}
-
-func (m messages) ListAny(_ context.Context, q message.Query) (message.Page, error) {
-	m.w.query = q
-	return message.Page{Records: []message.Record{someRecord()}, Next: someID}, nil
-}
-
-func (m messages) Each(_ context.Context, q message.Query, erase bool, visit func(*message.Record) error) ([]time.Time, error) {
-	m.w.query = q
-	r := someRecord()
-	r.Body = "the text"
-	return []time.Time{birth.Add(-time.Hour), birth.Add(time.Hour)}, visit(&r)
 }
 
 var errPrivate = errors.New("dial db.internal: password hunter2")

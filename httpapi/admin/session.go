@@ -83,13 +83,13 @@ func (s *sessions) end(r *http.Request) {
 // login begins a session for a caller that shows a token (POST, from the page), or lets a browser
 // that follows a link have the link's session (GET ?session=). A GET without that only says whether
 // there is a session.
-func (c callers) login(x *request) (any, error) {
-	link := x.r.URL.Query().Get("session")
+func (h *Handler) login(x *Request) (any, error) {
+	link := x.Query("session")
 	if link != "" {
-		x.r.Header.Set("Cookie", sessionCookie+"="+link)
+		x.HTTP.Header.Set("Cookie", sessionCookie+"="+link)
 	}
-	by, err := c.caller(x.r, Look)
-	if x.r.Method == http.MethodGet && (link == "" || err != nil) {
+	by, err := h.caller(x.HTTP, Operation{Role: Look})
+	if x.HTTP.Method == http.MethodGet && (link == "" || err != nil) {
 		return map[string]bool{"admin": err == nil}, nil
 	}
 	if err != nil {
@@ -99,22 +99,22 @@ func (c callers) login(x *request) (any, error) {
 	case link != "":
 		x.setSession(link, int(time.Until(by.ends)/time.Second))
 		x.w.Header().Set("Location", "./") // a relative path, as a proxy may have put the page below one of its own
-		x.status = http.StatusSeeOther
+		x.Status = http.StatusSeeOther
 	case by.ends.IsZero(): // a session does not begin another one
-		x.setSession(c.sessions.begin(by.token, by.actor), int(sessionLife/time.Second))
+		x.setSession(h.sessions.begin(by.token, by.actor), int(sessionLife/time.Second))
 	}
-	return done(nil)
+	return nil, nil
 }
 
-func (c callers) logout(x *request) (any, error) {
-	c.sessions.end(x.r)
+func (h *Handler) logout(x *Request) (any, error) {
+	h.sessions.end(x.HTTP)
 	x.setSession("", -1)
-	return done(nil)
+	return nil, nil
 }
 
 // setSession sets a cookie without a path, so that browsers send it only to the place of the page,
 // and not to its neighbours behind a proxy.
-func (x *request) setSession(value string, seconds int) {
+func (x *Request) setSession(value string, seconds int) {
 	http.SetCookie(x.w, &http.Cookie{Name: sessionCookie, Value: value, MaxAge: seconds,
-		HttpOnly: true, SameSite: http.SameSiteStrictMode, Secure: x.r.TLS != nil})
+		HttpOnly: true, SameSite: http.SameSiteStrictMode, Secure: x.HTTP.TLS != nil})
 }

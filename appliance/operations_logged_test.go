@@ -1,4 +1,4 @@
-package admin
+package appliance_test
 
 import (
 	"fmt"
@@ -17,7 +17,9 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/google/go-cmp/cmp"
 
+	"forebay/appliance/appliancetest"
 	"forebay/httpapi/problem"
+	"forebay/wal/message"
 )
 
 // shownNow are the members of bodies whose values are logged and recorded. A person must have looked at each: it can be neither
@@ -32,38 +34,36 @@ var shownNow = []string{
 		"requests_per_minute senders text_retention",
 }
 
-// TestOnlyWhatIsDeclaredIsLogged sends every route bodies, paths and queries in which each text is unique, and looks for the
+// TestOperationsLogOnlyWhatIsDeclared sends every route bodies, paths and queries in which each text is unique, and looks for the
 // texts in the log, the record and the metrics. It finds out from the refusals which members a route has, so a new route or
 // member is covered as soon as it is there.
-func TestOnlyWhatIsDeclaredIsLogged(t *testing.T) {
+func TestOperationsLogOnlyWhatIsDeclared(t *testing.T) {
+	t.Parallel()
 	names := membersInSource(t)
 	var shown []string
-	for _, route := range newWorld(t).routes() {
-		if route.method == http.MethodGet && route.path == "/openapi.yaml" {
-			continue
-		}
-		w := newWorld(t)
-		w.accounts.err = problem.New(problem.NotFound, "none")
-		target, address := "/admin/v1"+route.path, false
-		for part := range strings.SplitSeq(route.path, "/") {
+	n := appliancetest.Start(t)
+	for _, op := range newDesk(t, n).Operations() {
+		d := newDesk(t, n)
+		target, address := op.Route, false
+		for part := range strings.SplitSeq(op.Route, "/") {
 			if name := strings.TrimLeft(part, ":*"); name != part {
 				target = strings.Replace(target, part, "path-"+name, 1)
 				address = address || name == "address"
 			}
 		}
 		target += "?waiting=query-waiting&secret=query-secret&to=query-to"
-		body := accepted(t, w, route.method, target, names)
-		where := w.logs.String() + fmt.Sprintf("%s", w.cfg.Record.Latest())
+		body := acceptedBody(t, d.Socket(), target, names)
+		where := fmt.Sprintf("%s %s", d.log, d.record.Latest())
 		if strings.Contains(where, "query-") || address && strings.Contains(where, "path-address") {
-			t.Errorf("%s %s: a part of the path or query is in the log: %s", route.method, route.path, where)
+			t.Errorf("%s: a part of the path or query is in the log: %s", op.Route, where)
 		}
-		line := []string{route.method, route.path}
+		line := []string{op.Route}
 		for _, name := range slices.Sorted(maps.Keys(body)) {
 			if strings.Contains(where, marker(name)) {
 				line = append(line, name)
 			}
 		}
-		if len(line) > 2 {
+		if len(line) > 1 {
 			shown = append(shown, strings.Join(line, " "))
 		}
 	}
@@ -75,13 +75,13 @@ func TestOnlyWhatIsDeclaredIsLogged(t *testing.T) {
 
 func marker(name string) string { return "text-of-" + name + "-" }
 
-// accepted sends a route all members that there are, and leaves out or changes the one that it complains of, until it reads the
+// acceptedBody sends a route all members that there are, and leaves out or changes the one that it complains of, until it reads the
 // body. It returns that body.
-func accepted(t *testing.T, w *world, method, target string, names []string) map[string]any {
+func acceptedBody(t *testing.T, to http.Handler, request string, names []string) map[string]any {
 	t.Helper()
 	kinds := func(name string) []any {
 		m := marker(name)
-		return []any{m, []string{m}, []string{someID.String()}, map[string]string{m: m}, 1, true}
+		return []any{m, []string{m}, []string{message.NewID(1, 1, 7, message.High, 42).String()}, map[string]string{m: m}, 1, true}
 	}
 	body, tried := map[string]any{}, map[string]int{}
 	for _, name := range names {
@@ -92,13 +92,13 @@ func accepted(t *testing.T, w *world, method, target string, names []string) map
 		if err != nil {
 			t.Fatal(err)
 		}
-		answer := call(w.Socket(), method, target, string(text))
+		answer := operate(to, request, string(text))
 		var refusal problem.Problem
 		if answer.Code != http.StatusBadRequest {
 			return body
 		}
 		if err := json.Unmarshal(answer.Body.Bytes(), &refusal); err != nil || len(refusal.Errors) == 0 {
-			t.Fatalf("%s %s: %s %v", method, target, answer.Body, err)
+			t.Fatalf("%s: %s %v", request, answer.Body, err)
 		}
 		if refusal.Errors[0].Pointer == "" { // it complains of the query
 			return body
@@ -110,14 +110,14 @@ func accepted(t *testing.T, w *world, method, target string, names []string) map
 			body[name] = kinds(name)[tried[name]]
 		}
 	}
-	t.Fatalf("%s %s: no body is read", method, target)
+	t.Fatalf("%s: no body is read", request)
 	return nil
 }
 
 // membersInSource returns the JSON names of all fields in the packages that declare bodies.
 func membersInSource(t *testing.T) (names []string) {
 	t.Helper()
-	for _, dir := range []string{".", "..", "../../raftstate/account", "../../wal/message"} {
+	for _, dir := range []string{"../httpapi/admin", "../httpapi", "../raftstate/account", "../wal/message"} {
 		files, err := filepath.Glob(dir + "/*.go")
 		if err != nil || len(files) == 0 {
 			t.Fatal(dir, err)

@@ -1,0 +1,199 @@
+// Package group has what operators do with the state that all nodes share.
+//
+//	accounts, their keys and webhook secrets     accounts.go
+//	who may operate, and which nodes there are   members.go
+package group
+
+import (
+	"net/http"
+
+	"forebay/appliance/config"
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/raftstate"
+	"forebay/raftstate/account"
+	"forebay/wal/message"
+)
+
+// Group is the replicated state as operators see it. All fields are required.
+type Group struct {
+	State   *raftstate.Group
+	Current func() config.Config
+	Status  func() admin.Status
+	// Check checks what only this node's configuration can tell, and cleans the values.
+	Check func(*account.Changes) error
+}
+
+// The members of bodies whose values may be logged.
+const (
+	accountLogged = "tier name time_zone suspended senders"
+	keyLogged     = "label test rights ttl_seconds platform prefix"
+)
+
+// Operations returns what operators can ask of the group.
+func (g Group) Operations() []admin.Operation {
+	all := append(g.ofAccounts(), g.ofKeys()...)
+	return append(all, g.ofMembers()...)
+}
+
+func (g Group) ofAccounts() []admin.Operation {
+	return []admin.Operation{{
+		Route: "GET /accounts", Words: "list the accounts",
+		Role: admin.Look, Billing: true,
+		Do: func(*admin.Request) (any, error) { return admin.ListOf(g.State.Access.Accounts(), nil) },
+	}, {
+		Route: "POST /accounts", Words: "create an account",
+		Role: admin.Administer, Billing: true, Logged: "id tier name",
+		Do: admin.With(g.createAccount),
+	}, {
+		Route: "GET /accounts/:account", Words: "look at account :account",
+		Role: admin.Look, Billing: true,
+		Do: func(x *admin.Request) (any, error) { return g.State.Access.Account(x.Account) },
+	}, {
+		Route: "PATCH /accounts/:account", Words: "change account :account",
+		Role: admin.Administer, Billing: true, Logged: accountLogged,
+		Do: admin.With(g.changeAccount),
+	}, {
+		Route: "PUT /accounts/:account", Words: "change or create account :account",
+		Role: admin.Administer, Billing: true, Logged: accountLogged,
+		Do: admin.With(g.changeAccount),
+	}, {
+		Route: "GET /accounts/:account/secret", Words: "read the webhook secret of account :account",
+		Role: admin.Administer, Discloses: true,
+		Do: func(x *admin.Request) (any, error) { return g.State.Webhooks.WebhookSecret(x.Account) },
+	}, {
+		Route: "POST /accounts/:account/secret",
+		Words: "replace the webhook secret of account :account",
+		Role:  admin.Administer,
+		Do:    g.rotateSecret,
+	}}
+}
+
+// ofKeys has each operation twice: without an account in the path, it is about platform keys.
+func (g Group) ofKeys() []admin.Operation {
+	return []admin.Operation{{
+		Route: "GET /accounts/:account/keys", Words: "list the keys of account :account",
+		Role: admin.Look, Billing: true,
+		Do: g.listKeys,
+	}, {
+		Route: "POST /accounts/:account/keys", Words: "create a key for account :account",
+		Role: admin.Administer, Logged: keyLogged,
+		Do: admin.With(g.createKey),
+	}, {
+		Route: "DELETE /accounts/:account/keys/:key", Words: "revoke key :key of account :account",
+		Role: admin.Administer, Billing: true,
+		Do: g.revokeKey,
+	}, {
+		Route: "GET /keys", Words: "list the platform keys",
+		Role: admin.Look,
+		Do:   g.listKeys,
+	}, {
+		Route: "POST /keys", Words: "create a platform key",
+		Role: admin.Administer, Logged: keyLogged,
+		Do: admin.With(g.createKey),
+	}, {
+		Route: "DELETE /keys/:key", Words: "revoke key :key",
+		Role: admin.Administer, Billing: true,
+		Do: g.revokeKey,
+	}}
+}
+
+// mayRedirect refuses callers that must not decide where an account's callbacks go. Callbacks name
+// recipients, so whoever gets them reads what only Look may.
+func mayRedirect(x *admin.Request) error {
+	if x.Role() == admin.Administer {
+		return nil
+	}
+	return problem.New(problem.Forbidden,
+		"only the role "+admin.Administer+" may set callback_url, as callbacks name recipients")
+}
+
+func (g Group) createAccount(x *admin.Request, body admin.CreateAccount) (any, error) {
+	id, err := x.AccountNamed(body.ID)
+	if err != nil {
+		return nil, err
+	}
+	if body.CallbackURL != "" {
+		if err := mayRedirect(x); err != nil {
+			return nil, err
+		}
+	}
+	x.Status = http.StatusCreated
+	return g.update(x, account.UpdateAccount{
+		ID:      id,
+		If:      "0", // the version of an account that does not exist
+		Secret:  message.MintWebhookSecret(),
+		Changes: account.Changes{Tier: &body.Tier, Name: &body.Name, CallbackURL: &body.CallbackURL},
+	})
+}
+
+// changeAccount changes an account. With PUT, it is created if it does not exist.
+func (g Group) changeAccount(x *admin.Request, body account.Changes) (any, error) {
+	if body.CallbackURL != nil {
+		if err := mayRedirect(x); err != nil {
+			return nil, err
+		}
+	}
+	change := account.UpdateAccount{ID: x.Account, Changes: body, If: x.Match()}
+	if x.HTTP.Method == http.MethodPut {
+		change.Secret = message.MintWebhookSecret()
+	}
+	if _, err := g.State.Access.Account(x.Account); err != nil {
+		x.Status = http.StatusCreated
+	}
+	return g.update(x, change)
+}
+
+func (g Group) update(x *admin.Request, change account.UpdateAccount) (any, error) {
+	if err := g.Check(&change.Changes); err != nil {
+		return nil, err
+	}
+	return g.State.Access.UpdateAccount(x.Context(), change)
+}
+
+func (g Group) rotateSecret(x *admin.Request) (any, error) {
+	x.Status = http.StatusCreated
+	return g.State.Webhooks.RotateWebhookSecret(x.Context(), x.Account)
+}
+
+func (g Group) listKeys(x *admin.Request) (any, error) {
+	return admin.ListOf(g.State.Access.Keys(x.Account))
+}
+
+// createKey makes no second key for a request that is repeated with its Idempotency-Key. Only the
+// first answer has the secret.
+func (g Group) createKey(x *admin.Request, body admin.CreateKey) (any, error) {
+	once, wrong := httpapi.IdempotencyKey(x.HTTP.Header)
+	if wrong != nil {
+		return nil, wrong
+	}
+	if body.Platform != (x.Account == "") {
+		return nil, problem.New(problem.Invalid,
+			"for whom is the key? Name an account or, for all accounts, add --platform")
+	}
+	key, secret, err := g.State.Access.CreateKey(x.Context(), account.Key{
+		ID:      once,
+		Account: string(x.Account),
+		Label:   body.Label,
+		Test:    body.Test,
+		Rights:  body.Rights,
+		TTL:     body.TTLSeconds,
+		Prefix:  body.Prefix,
+	})
+	if err != nil {
+		return nil, err
+	}
+	x.Note("key", key.ID)
+	if secret == "" {
+		x.SetHeader("Idempotent-Replayed", "true")
+	} else {
+		x.Status = http.StatusCreated
+	}
+	return admin.CreatedKey{Key: key, Secret: secret}, nil
+}
+
+func (g Group) revokeKey(x *admin.Request) (any, error) {
+	revoke := account.RevokeKey{Account: x.Account, ID: x.Param("key"), If: x.Match()}
+	return g.State.Access.RevokeKey(x.Context(), revoke)
+}

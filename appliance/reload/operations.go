@@ -1,0 +1,82 @@
+package reload
+
+import (
+	"net/http"
+	"strconv"
+
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+)
+
+const planLogged = "requests_per_minute burst concurrent per_day per_month bytes_per_day " +
+	"endpoints highest_priority mode channels text_retention senders api"
+
+// Operations returns what operators can do with the configuration and the plans.
+func (r *Reloads) Operations() []admin.Operation {
+	return []admin.Operation{{
+		Route: "GET /plans", Words: "list the plans",
+		Role: admin.Look, Billing: true,
+		Do: func(*admin.Request) (any, error) { return admin.ListOf(r.Plans(), nil) },
+	}, {
+		Route: "GET /plans/:plan", Words: "look at plan :plan",
+		Role: admin.Look, Billing: true,
+		Do: func(x *admin.Request) (any, error) { return r.Plan(x.Param("plan")) },
+	}, {
+		Route: "PUT /plans/:plan", Words: "change or create plan :plan",
+		Role: admin.Administer, Billing: true, Logged: planLogged,
+		Do: admin.With(func(x *admin.Request, values map[string]any) (any, error) {
+			return r.PutPlan(x.Context(), x.Param("plan"), values, x.Match(), x.Actor())
+		}),
+	}, {
+		Route: "GET /config", Words: "look at the configuration",
+		Role: admin.Look,
+		Do:   func(*admin.Request) (any, error) { return r.Config(), nil },
+	}, {
+		Route: "POST /config/reload", Words: "reload the configuration",
+		Role: admin.Administer,
+		Do: func(x *admin.Request) (any, error) {
+			result, err := r.ReloadConfig(x.Context(), x.Actor())
+			return answerChange(x, result), err
+		},
+	}, {
+		Route: "POST /config/rollback", Words: "roll the configuration back",
+		Role: admin.Administer, Logged: "version",
+		Do: admin.With(func(x *admin.Request, body admin.RollbackConfig) (any, error) {
+			result, err := r.RollbackConfig(x.Context(), x.Actor(), body.Version)
+			return answerChange(x, result), err
+		}),
+	}, {
+		Route: "GET /config/history", Words: "list the versions of the configuration",
+		Role: admin.Look,
+		Do: func(x *admin.Request) (any, error) {
+			return admin.ListOf(r.ConfigHistory(x.Context()))
+		},
+	}, {
+		Route: "GET /config/diff", Words: "compare two versions of the configuration",
+		Role: admin.Look,
+		Do:   r.answerDiff,
+	}}
+}
+
+// answerChange answers with the whole result in any case. If the change was refused, the status
+// says so.
+func answerChange(x *admin.Request, result admin.ConfigResult) any {
+	x.Note("outcome", result.Outcome)
+	x.Note("version", result.Version)
+	switch result.Outcome {
+	case admin.ConfigRejected:
+		x.Status = http.StatusUnprocessableEntity
+	case admin.ConfigFailed:
+		x.Status = http.StatusConflict
+	}
+	return result
+}
+
+func (r *Reloads) answerDiff(x *admin.Request) (any, error) {
+	from, badFrom := strconv.ParseUint(x.Query("from"), 10, 64)
+	to, badTo := strconv.ParseUint(x.Query("to"), 10, 64)
+	if badFrom != nil || badTo != nil {
+		return nil, httpapi.BadParameter("from", "must be the number of a version, and so must `to`")
+	}
+	return r.DiffConfig(x.Context(), from, to)
+}

@@ -1,0 +1,426 @@
+package tracking
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/go-json-experiment/json"
+	"github.com/go-json-experiment/json/jsontext"
+
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// ofAccounts returns the operations on all messages of an account, or to a person. Every node has
+// a share in them.
+func (t *Tracker) ofAccounts() []admin.Operation {
+	return []admin.Operation{{
+		Route: "POST /accounts/:account/cancel",
+		Words: "cancel all waiting messages of account :account",
+		Role:  admin.Operate,
+		Do:    t.cancelAccount,
+		Here: func(ctx context.Context, q admin.NodeRequest) (any, error) {
+			return t.cancelAllHere(ctx, string(q.Account))
+		},
+		Long: true,
+	}, {
+		Route: "DELETE /accounts/:account", Words: "delete account :account",
+		Role: admin.Administer, Billing: true,
+		Do:   t.deleteAccount,
+		Here: t.leftHere, Long: true,
+	}, {
+		Route: "POST /erasures", Words: "erase messages",
+		Role: admin.Administer, Logged: "account",
+		Do:   admin.With(t.eraseAll),
+		Here: t.erasePage, Long: true,
+	}, {
+		Route: "POST /exports", Words: "export messages with their texts",
+		Role: admin.Look, Logged: "account",
+		Do:   admin.With(t.export),
+		Here: t.exportPage, Long: true,
+	}}
+}
+
+// cancelAccount cancels what waits, on all nodes. After an error some messages may be left.
+func (t *Tracker) cancelAccount(x *admin.Request) (any, error) {
+	if _, err := t.Group.Access.Account(x.Account); err != nil {
+		return nil, err
+	}
+	counts, missed := admin.AskAll[int](x)
+	var answer admin.CanceledAccount
+	for _, n := range counts {
+		answer.Canceled += n
+	}
+	return answer, errors.Join(missed...)
+}
+
+var errWaiting = problem.New(problem.Waiting,
+	"messages of the account wait: say what shall become of them, "+
+		"waiting=cancel or waiting=send (`forebay account delete ID --waiting cancel`)")
+
+// deleteAccount deletes no account whose messages wait, unless it is told what becomes of them. It
+// cancels them once the account is suspended, so that nothing comes after.
+func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
+	access, waiting, match := t.Group.Access, x.Query("waiting"), x.Match()
+	if _, err := access.Account(x.Account); err != nil {
+		return nil, err
+	}
+	if !slices.Contains([]string{"", admin.WaitingCancel, admin.WaitingSend}, waiting) {
+		return nil, errWaiting
+	}
+	if waiting == admin.WaitingCancel {
+		suspend := account.Changes{Suspended: new(true)}
+		update := account.UpdateAccount{ID: x.Account, Changes: suspend, If: match}
+		if _, err := access.UpdateAccount(x.Context(), update); err != nil {
+			return nil, err
+		}
+		match = "" // the account has another version now
+	}
+	if waiting != admin.WaitingSend {
+		left, missed := admin.AskAll[bool](x)
+		if len(missed) > 0 {
+			return nil, errors.Join(missed...)
+		}
+		if slices.Contains(left, true) {
+			return nil, errWaiting
+		}
+	}
+	return nil, access.DeleteAccount(x.Context(), account.DeleteAccount{ID: x.Account, If: match})
+}
+
+// leftHere cancels the account's messages on this node if the request says so. Otherwise it reports
+// whether any of them wait.
+func (t *Tracker) leftHere(ctx context.Context, q admin.NodeRequest) (any, error) {
+	if q.Query.Get("waiting") == admin.WaitingCancel {
+		_, err := t.cancelAllHere(ctx, string(q.Account))
+		return false, err
+	}
+	return t.waitsHere(ctx, string(q.Account))
+}
+
+// openInLog returns the messages of an account that wait in this node's log.
+func (t *Tracker) openInLog(ctx context.Context, owner string) ([]message.ID, error) {
+	ids, err := t.searchLog(ctx, "", owner, func(m *message.Message) bool {
+		return m.Account == owner && !m.Callback
+	})
+	ended := func(id message.ID) bool {
+		r, there := t.inLog(id)
+		return !there || !r.Status.Open()
+	}
+	return slices.DeleteFunc(ids, ended), err
+}
+
+var errWaits = errors.New("something waits")
+
+// waitsHere looks in the log and then in the queues of this node, as messages go that way.
+func (t *Tracker) waitsHere(ctx context.Context, owner string) (bool, error) {
+	ids, err := t.openInLog(ctx, owner)
+	if err != nil || len(ids) > 0 {
+		return len(ids) > 0, err
+	}
+	err = t.Store.Waiting(ctx, owner, func(all []*sink.Delivery) error {
+		if slices.ContainsFunc(all, func(d *sink.Delivery) bool { return !d.Record.Callback }) {
+			return errWaits
+		}
+		return nil
+	})
+	if errors.Is(err, errWaits) {
+		return true, nil
+	}
+	return false, err
+}
+
+// cancelAllHere goes the same way as waitsHere, and returns how many messages it has canceled.
+func (t *Tracker) cancelAllHere(ctx context.Context, owner string) (int, error) {
+	ids, err := t.openInLog(ctx, owner)
+	if err != nil {
+		return 0, err
+	}
+	inLog, err := t.cancelInLog(ctx, ids)
+	if err != nil {
+		return inLog, err
+	}
+	queued, err := t.Dispatch.CancelAll(ctx, owner)
+	return inLog + queued, err
+}
+
+const cancelsAtOnce = 64 // so that they share the log's syncs
+
+// cancelInLog cancels messages that are in the log, but not those that have been stored meanwhile.
+func (t *Tracker) cancelInLog(ctx context.Context, ids []message.ID) (n int, err error) {
+	cancel := func(id message.ID) (message.Record, error) { return t.Drain.Cancel(ctx, id) }
+	atOnce(cancelsAtOnce, ids, cancel, func(r message.Record, miss error) {
+		if miss == nil && r.Status == message.Canceled {
+			n++
+		} else if err == nil && !errors.Is(miss, sink.ErrNotFound) {
+			err = miss
+		}
+	})
+	return n, err
+}
+
+const pageSize = 10 // messages, with all their texts: more may not fit one call
+
+// page is some messages, as one node gives them to another.
+type page struct {
+	Entries []message.Entry `json:"entries"`
+	Next    message.ID      `json:"next"`    // see message.Page
+	Backups []time.Time     `json:"backups"` // of that node, with the last page of an erasure
+}
+
+func pageOf(list message.Page) page {
+	p := page{Next: list.Next}
+	for i := range list.Records {
+		p.Entries = append(p.Entries, entryOf(&list.Records[i]))
+	}
+	return p
+}
+
+// queriesFor returns the queries that find all messages of a person: those of an account, or those
+// to an address and those of which it has got a copy.
+func queriesFor(x *admin.Request, p admin.Person) ([]message.Query, error) {
+	owner, err := x.AccountIfNamed(p.Account)
+	if err != nil {
+		return nil, err
+	}
+	to := message.CleanAddress(p.To)
+	if (to == "") == (owner == "") {
+		return nil, problem.New(problem.Invalid,
+			"say whose messages: `to` an address, or those of an `account`")
+	}
+	q := message.Query{To: to, Account: string(owner), Submitted: true, Limit: pageSize}
+	if to == "" {
+		return []message.Query{q}, nil
+	}
+	// E-mails are kept under the address alone, and other messages under what was written.
+	var queries []message.Query
+	for _, address := range slices.Compact([]string{message.WithoutName(to), to}) {
+		q.To = address
+		copied := q
+		copied.Copied = true
+		queries = append(queries, q, copied)
+	}
+	return queries, nil
+}
+
+// eachOf calls visit with the messages of a person that a node has, page by page. It returns the
+// times of that node's backups.
+func eachOf(
+	x *admin.Request, node uint16, queries []message.Query, visit func(*message.Record) error,
+) (backups []time.Time, err error) {
+	for _, q := range queries {
+		for more := true; more; more = !q.Before.IsZero() {
+			p, err := admin.AskNode[page](x, node, q)
+			if err != nil {
+				return nil, err
+			}
+			for _, e := range p.Entries {
+				r, err := e.Record()
+				if err != nil {
+					return nil, err
+				}
+				if err := visit(&r); err != nil {
+					return nil, err
+				}
+			}
+			q.Before = p.Next
+			backups = p.Backups
+		}
+	}
+	return backups, nil
+}
+
+// export streams a copy of a person's messages, a line for each.
+func (t *Tracker) export(x *admin.Request, p admin.Person) (any, error) {
+	queries, err := queriesFor(x, p)
+	if err != nil {
+		return nil, err
+	}
+	out := jsontext.NewEncoder(x.Stream("application/x-ndjson"))
+	write := func(r *message.Record) error {
+		line := admin.CopiedMessage{Message: view(r), Content: contentOf(r)}
+		return json.MarshalEncode(out, line, json.Deterministic(true))
+	}
+	for _, m := range t.Group.Members.All() {
+		if t.Shared && m.Node != t.Node {
+			continue
+		}
+		if _, err := eachOf(x, m.Node, queries, write); err != nil {
+			return nil, err
+		}
+	}
+	return nil, nil
+}
+
+func (t *Tracker) exportPage(ctx context.Context, request admin.NodeRequest) (any, error) {
+	var q message.Query
+	if err := json.Unmarshal(request.Body, &q); err != nil {
+		return nil, err
+	}
+	ids, err := t.unstored(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	list, err := t.listAfter(ctx, ids, q)
+	return pageOf(list), err
+}
+
+// unstored returns what a query matches in the log. That matters only before the first page.
+func (t *Tracker) unstored(ctx context.Context, q message.Query) ([]message.ID, error) {
+	if !q.Before.IsZero() || !t.Store.Health().Up {
+		return nil, nil
+	}
+	return t.searchLog(ctx, "", q.Account, func(m *message.Message) bool {
+		return q.Matches(&message.Record{Message: *m})
+	})
+}
+
+// listAfter asks the store once it has these messages.
+func (t *Tracker) listAfter(
+	ctx context.Context, ids []message.ID, q message.Query,
+) (message.Page, error) {
+	for _, id := range ids {
+		if _, err := t.Wait(ctx, id); err != nil {
+			return message.Page{}, err
+		}
+	}
+	return t.Store.List(ctx, q)
+}
+
+const backupsStay = "These backups, and those of the database, still have the messages: delete " +
+	"them, or erase the messages again after a restore. In the nodes' logs, and in their copies " +
+	"on other nodes, the messages are gone within minutes."
+
+// eraseAll leaves nothing of a person's messages but their numbers. It cancels what waits, and
+// takes the address off all suppression lists.
+func (t *Tracker) eraseAll(x *admin.Request, p admin.Person) (any, error) {
+	queries, err := queriesFor(x, p)
+	if err != nil {
+		return nil, err
+	}
+	answer := admin.Erasure{Next: backupsStay}
+	oldest := time.Now()
+	count := func(r *message.Record) error {
+		answer.Erased++
+		if r.AcceptedAt().Before(oldest) {
+			oldest = r.AcceptedAt()
+		}
+		return nil
+	}
+	for _, m := range t.Group.Members.All() {
+		backups, err := eachOf(x, m.Node, queries, count)
+		if err != nil {
+			return nil, err
+		}
+		answer.Backups = append(answer.Backups, backups...)
+	}
+	answer.Backups = slices.DeleteFunc(answer.Backups, oldest.After)
+	return answer, nil
+}
+
+func (t *Tracker) erasePage(ctx context.Context, request admin.NodeRequest) (any, error) {
+	var q message.Query
+	if err := json.Unmarshal(request.Body, &q); err != nil {
+		return nil, err
+	}
+	q.Outline = true
+	ids, err := t.unstored(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := t.cancelInLog(ctx, ids); err != nil {
+		return nil, err
+	}
+	list, err := t.listAfter(ctx, ids, q)
+	if err != nil {
+		return nil, err
+	}
+	p := pageOf(list)
+	if err := t.erase(ctx, list.Records); err != nil {
+		return nil, err
+	}
+	if !p.Next.IsZero() {
+		return p, nil
+	}
+	p.Backups = t.Backups()
+	return p, t.unsuppressEverywhere(ctx, message.ListedAs(q.To))
+}
+
+func (t *Tracker) unsuppressEverywhere(ctx context.Context, address string) error {
+	if address == "" {
+		return nil
+	}
+	var lists []message.Suppression
+	for _, id := range t.Group.Access.AccountIDs() {
+		lists = append(lists, message.Suppression{Account: string(id), Address: address})
+	}
+	return t.Store.Suppress(ctx, lists, 0)
+}
+
+// erase erases messages, and what was made of them: the deliveries of events, and callbacks.
+func (t *Tracker) erase(ctx context.Context, all []message.Record) error {
+	ids := make([]message.ID, 0, len(all))
+	for i := 0; i < len(all); i++ { // all grows meanwhile
+		ids = append(ids, all[i].ID)
+		r, err := t.end(ctx, all[i])
+		if err != nil {
+			return err
+		}
+		if r.IsEvent() {
+			deliveries, err := t.deliveries(ctx, "", &r)
+			if err != nil {
+				return err
+			}
+			all = append(all, deliveries...)
+		}
+		if !r.Derived() {
+			callbacks, err := t.callbacksOf(ctx, all[i].ID)
+			if err != nil {
+				return err
+			}
+			all = append(all, callbacks...)
+		}
+	}
+	return t.Store.Erase(ctx, ids)
+}
+
+// end cancels a message that is open. While it is being sent, end waits for the outcome.
+func (t *Tracker) end(ctx context.Context, r message.Record) (message.Record, error) {
+	for r.Status.Open() {
+		now, err := t.Cancel(ctx, "", r.ID)
+		if errors.Is(err, httpapi.ErrNotCancelable) {
+			if err := sink.Wait(ctx, 100*time.Millisecond); err != nil {
+				return r, err
+			}
+			now, err = t.Get(ctx, "", r.ID)
+		}
+		if err != nil {
+			return r, err
+		}
+		r = now
+	}
+	return r, nil
+}
+
+func (t *Tracker) callbacksOf(ctx context.Context, id message.ID) (all []message.Record, _ error) {
+	q := message.Query{ClientRef: id.String(), Limit: 100, Outline: true}
+	for more := true; more; more = !q.Before.IsZero() {
+		found, err := t.Store.List(ctx, q)
+		if err != nil {
+			return nil, err
+		}
+		for _, r := range found.Records {
+			if r.Callback { // clients may have given other messages the same client_ref
+				all = append(all, r)
+			}
+		}
+		q.Before = found.Next
+	}
+	return all, nil
+}

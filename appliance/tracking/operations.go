@@ -1,0 +1,330 @@
+package tracking
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/sink/embedded"
+	"forebay/wal/message"
+)
+
+// Operations returns what operators can do with the messages of all accounts.
+func (t *Tracker) Operations() []admin.Operation {
+	return slices.Concat(t.ofMessages(), t.ofAccounts(), t.ofStore())
+}
+
+func (t *Tracker) ofMessages() []admin.Operation {
+	return []admin.Operation{{
+		Route: "GET /messages", Words: "list messages",
+		Role: admin.Look, Discloses: true,
+		Do: t.listAny,
+	}, {
+		Route: "GET /messages/:message", Words: "look at message :message",
+		Role: admin.Look, Discloses: true,
+		Do: func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
+	}, {
+		Route: "GET /messages/:message/content", Words: "read the text of message :message",
+		Role: admin.Look, Discloses: true,
+		Do: t.content,
+	}, {
+		Route: "POST /messages/:message/cancel", Words: "cancel message :message",
+		Role: admin.Operate,
+		Do:   func(x *admin.Request) (any, error) { return viewAfter(x, t.Cancel) },
+	}, {
+		Route: "POST /messages/requeue", Words: "send messages again",
+		Role: admin.Operate, Logged: "ids priority dry_run",
+		Do: admin.With(t.requeueAll),
+	}, {
+		Route: "GET /usage/:account", Words: "count the messages of account :account",
+		Role: admin.Look,
+		Do:   t.usage,
+	}, {
+		Route: "DELETE /accounts/:account/suppressions/*address",
+		Words: "take an address off the suppression list of account :account",
+		Role:  admin.Operate,
+		Do:    t.unsuppress,
+	}}
+}
+
+func (t *Tracker) ofStore() []admin.Operation {
+	return []admin.Operation{{
+		Route: "GET /audit", Words: "check that no message is missing",
+		Role: admin.Look,
+		Do:   t.audit,
+		Here: t.auditHere, Long: true,
+	}, {
+		Route: "POST /messages/release", Words: "release the messages of a restored store",
+		Role: admin.Operate,
+		Do:   t.release,
+	}, {
+		Route: "POST /database/take", Words: "take over the database of another appliance",
+		Role: admin.Administer,
+		Do:   t.takeDatabase,
+	}}
+}
+
+// view returns a message as operators see it: with the causes that its account does not see.
+func view(r *message.Record) any {
+	v := httpapi.ViewOf(r)
+	v.Account = message.AccountID(r.Account).Name().String()
+	v.Node, v.Seq = r.ID.Node(), r.Seq
+	v.Test, v.Callback = r.Test, r.Callback
+	for i := range v.Attempts {
+		v.Attempts[i].Cause = r.Attempts[i].Cause
+	}
+	v.HoldCause = r.HoldCause
+	if v.HoldCause == "" && r.Status == message.Sent && !v.Final {
+		v.HoldCause = "The provider has taken it, and may still report what became of it."
+	}
+	if !v.Final {
+		v.WaitingSince = message.Timestamp{Time: waitingSince(r)}
+	}
+	return v
+}
+
+// waitingSince returns when something was last done for a message: it was accepted, tried or sent.
+func waitingSince(r *message.Record) time.Time {
+	since := r.AcceptedAt()
+	if n := len(r.Attempts); n > 0 {
+		since = r.Attempts[n-1].At.Add(r.Attempts[n-1].Duration)
+	}
+	return slices.MaxFunc([]time.Time{since, r.SentAt, r.DeliveredAt}, time.Time.Compare)
+}
+
+func contentOf(r *message.Record) admin.MessageContent {
+	return admin.MessageContent{Subject: r.Subject, Body: r.Body, HTML: r.HTML, Parts: r.Parts}
+}
+
+// viewAfter does something with the message that the path names, and answers with its view.
+func viewAfter(
+	x *admin.Request, do func(context.Context, string, message.ID) (message.Record, error),
+) (any, error) {
+	id, err := message.ParseID(x.Param("message"))
+	if err != nil {
+		return nil, message.ErrNotFound // no message has such an id
+	}
+	r, err := do(x.Context(), "", id)
+	if err != nil {
+		return nil, err
+	}
+	return view(&r), nil
+}
+
+func (t *Tracker) content(x *admin.Request) (any, error) {
+	id, err := message.ParseID(x.Param("message"))
+	if err != nil {
+		return nil, message.ErrNotFound
+	}
+	r, err := t.Get(x.Context(), "", id)
+	if err != nil {
+		return nil, err
+	}
+	x.Log("admin: the text of a message was read", "message", r.ID, "account", r.Account)
+	return contentOf(&r), nil
+}
+
+func (t *Tracker) listAny(x *admin.Request) (any, error) {
+	owner, err := x.AccountIfNamed(x.Query("account"))
+	if err != nil {
+		return nil, err
+	}
+	list := func(q message.Query) (message.Page, error) {
+		q.Account = string(owner)
+		return t.listAll(x.Context(), listQuestion{Query: q, Operator: true})
+	}
+	page, err := httpapi.Select(x.HTTP.URL.RawQuery, []string{"account"}, list)
+	if err != nil {
+		return nil, err
+	}
+	return httpapi.PageOf(page, view), nil
+}
+
+// Resendable implements httpapi.Life. A delivery has the text of its event.
+func (t *Tracker) Resendable(
+	ctx context.Context, owner string, id message.ID,
+) (message.Record, error) {
+	r, err := t.Get(ctx, owner, id)
+	if err == nil && !r.Event.IsZero() {
+		var event message.Record
+		event, err = t.Get(ctx, owner, r.Event)
+		r.Carry(&event.Message)
+	}
+	hasText := r.Body != "" || r.HTML != "" || r.Parts != nil
+	if err == nil && (r.Status.Open() || !hasText || !r.Channel.Valid()) {
+		err = httpapi.ErrNotResendable
+	}
+	return r, err
+}
+
+// requeue sends a message again, as one of many: once within the time for which idempotency keys
+// are kept. A dry run only checks whether that can be done.
+func (t *Tracker) requeue(
+	ctx context.Context, id message.ID, priority message.Priority, dry bool,
+) (message.Receipt, error) {
+	r, err := t.Resendable(ctx, "", id)
+	if err != nil || dry {
+		return message.Receipt{}, err
+	}
+	anew := r.Again(time.Now())
+	anew.Priority = priority
+	anew.OnlyOnce(id)
+	receipt, err := t.Log.Append(ctx, &anew)
+	if err == nil && !receipt.Replayed {
+		t.Requeued(&anew)
+	}
+	return receipt, err
+}
+
+func (t *Tracker) requeueAll(x *admin.Request, order admin.RequeueOrder) (any, error) {
+	priority, known := message.ParsePriority(cmp.Or(order.Priority, message.Low.String()))
+	if !known || len(order.IDs) == 0 || len(order.IDs) > admin.MaxRequeue {
+		return nil, problem.New(problem.Invalid, fmt.Sprintf("the order is not valid: name 1 to "+
+			"%d ids, and the priority critical, high, normal or low", admin.MaxRequeue))
+	}
+	var answer admin.RequeueAnswer
+	defer func() { x.Note("requeued", answer.Requeued) }() // also those before an error
+	refuse := func(id message.ID, code string) {
+		answer.Refused = append(answer.Refused, admin.RequeueFailed{ID: id, Code: code})
+	}
+	for _, id := range order.IDs {
+		receipt, err := t.requeue(x.Context(), id, priority, order.DryRun)
+		switch {
+		case errors.Is(err, message.ErrNotFound):
+			refuse(id, "not_found")
+		case errors.Is(err, httpapi.ErrNotResendable):
+			refuse(id, "not_resendable")
+		case errors.Is(err, message.ErrFull), errors.Is(err, message.ErrClosed):
+			full := problem.New(problem.Unavailable,
+				"the log takes nothing now; what was requeued so far is repeated harmlessly")
+			return nil, fmt.Errorf("%w: %w", full, err)
+		case err != nil:
+			return nil, err
+		case order.DryRun:
+		case receipt.Replayed:
+			answer.Repeated++
+		default:
+			answer.Requeued++
+		}
+	}
+	answer.Matched = len(order.IDs) - len(answer.Refused)
+	return answer, nil
+}
+
+// usage also counts the messages of accounts that were deleted.
+func (t *Tracker) usage(x *admin.Request) (any, error) {
+	from, to, ok := httpapi.Month(x.Query("month"), time.Now())
+	if !ok {
+		return nil, httpapi.BadParameter("month", "must be a month, such as 2026-11")
+	}
+	owner := x.Account
+	if text := x.Query("deleted"); text != "" {
+		nth, err := strconv.Atoi(text)
+		if err != nil || nth < 1 {
+			return nil, httpapi.BadParameter("deleted",
+				"must be 1 for the first deleted account of this name, 2 for the next")
+		}
+		owner = owner.Name().ID(nth)
+	}
+	q := message.UsageQuery{Account: string(owner), From: from, To: to}
+	counts, err := t.Usage(x.Context(), q)
+	if err == nil && len(counts) == 0 {
+		_, err = t.Group.Access.Account(owner)
+	}
+	return httpapi.UsageOf(owner, from, counts), err
+}
+
+func (t *Tracker) unsuppress(x *admin.Request) (any, error) {
+	address := message.ListedAs(strings.TrimPrefix(x.Param("address"), "/"))
+	entry := message.Suppression{Account: string(x.Account), Address: address}
+	return nil, t.Suppress(x.Context(), []message.Suppression{entry}, 0)
+}
+
+// auditOf reads which node is to be audited, and since when. By default it is this one, with all of
+// its messages.
+func (t *Tracker) auditOf(query url.Values) (node uint16, since time.Time, err error) {
+	if text := query.Get("since"); text != "" {
+		since, err = time.Parse(time.RFC3339, text)
+		if err != nil {
+			return 0, since, httpapi.BadParameter("since", "must be an RFC 3339 time")
+		}
+	}
+	number, err := strconv.ParseUint(cmp.Or(query.Get("node"), "0"), 10, 16)
+	if err != nil {
+		return 0, since, httpapi.BadParameter("node", "must be the number of a node")
+	}
+	return cmp.Or(uint16(number), t.Node), since, nil
+}
+
+func (t *Tracker) auditHere(ctx context.Context, q admin.NodeRequest) (any, error) {
+	node, since, err := t.auditOf(q.Query)
+	if err != nil {
+		return nil, err
+	}
+	return t.AuditHere(ctx, node, since)
+}
+
+// audit has a node audit itself. If that node is gone, its messages are in the common store and in
+// copies on other nodes. Then all of them look, and the answer that misses the fewest counts.
+func (t *Tracker) audit(x *admin.Request) (any, error) {
+	node, since, err := t.auditOf(x.HTTP.URL.Query())
+	if err != nil {
+		return nil, err
+	}
+	if node == t.Node {
+		return t.AuditHere(x.Context(), node, since)
+	}
+	own, err := admin.AskNode[admin.Audit](x, node, nil)
+	unknown := errors.Is(err, message.ErrNotFound)
+	noSuchNode := problem.New(problem.NotFound, fmt.Sprintf("there is no node %d, and no message "+
+		"that it has accepted; `forebay cluster status` lists the nodes", node))
+	if unknown && !t.Shared {
+		return nil, noSuchNode
+	}
+	gone := unknown || errors.Is(err, httpapi.ErrAway)
+	if !gone || !t.Shared {
+		return own, err
+	}
+	audits, missed := admin.AskAll[admin.Audit](x)
+	if len(audits) == 0 {
+		return nil, missed[0]
+	}
+	best := slices.MinFunc(audits, func(a, b admin.Audit) int {
+		return cmp.Compare(a.Missing, b.Missing)
+	})
+	if unknown && best.Accepted == 0 {
+		return nil, noSuchNode
+	}
+	return best, nil
+}
+
+// release has the messages sent that have waited since the store was restored: those in the common
+// database for all nodes. If none are held, it does nothing.
+func (t *Tracker) release(x *admin.Request) (any, error) {
+	if held, ok := t.Store.(*embedded.Store); ok {
+		return nil, held.Release(x.Context())
+	}
+	return nil, t.Group.Database.Release(x.Context())
+}
+
+func (t *Tracker) takeDatabase(x *admin.Request) (any, error) {
+	database, ok := t.Store.(interface{ Take(context.Context) error })
+	if !ok {
+		return nil, problem.New(problem.Invalid, "this appliance has no database: see database.url")
+	}
+	ctx, cancel := context.WithTimeout(x.Context(), 20*time.Second)
+	defer cancel()
+	if err := database.Take(ctx); err != nil {
+		return nil, problem.New(problem.Unavailable, "the database can't be taken: "+err.Error())
+	}
+	return map[string]string{"database": "taken"}, nil
+}

@@ -1,0 +1,52 @@
+package admin
+
+import (
+	"time"
+)
+
+const (
+	ConfigApplied   = "applied"   // everything that can change without a restart has changed
+	ConfigUnchanged = "unchanged" // there was nothing to change
+	ConfigRejected  = "rejected"  // the configuration is not valid, or all its changes were refused; nothing has changed
+	ConfigFailed    = "failed"    // a part could not apply the change; the previous configuration is in force again
+)
+
+type ConfigKey struct {
+	Key    string `json:"key"`
+	Old    string `json:"old"`
+	New    string `json:"new"`
+	Reason string `json:"reason,omitzero"` // why it could not change
+}
+
+type ConfigResult struct {
+	Outcome      string          `json:"outcome"`
+	Version      uint64          `json:"version"` // the one in force now
+	Detail       string          `json:"detail,omitzero"`
+	Applied      []ConfigKey     `json:"applied"`
+	NeedsRestart []ConfigKey     `json:"needs_restart"`
+	Rejected     []ConfigProblem `json:"rejected"`           // with ConfigApplied, everything else took effect
+	Warnings     []string        `json:"warnings,omitempty"` // about settings that are valid, but probably mistakes
+}
+
+type ConfigVersion struct {
+	Version uint64      `json:"version"`
+	At      time.Time   `json:"at"`
+	Who     string      `json:"who"`
+	Source  string      `json:"source"`
+	Of      uint64      `json:"of,omitzero"` // the version that a rollback went back to
+	Outcome string      `json:"outcome"`
+	Reason  string      `json:"reason,omitzero"`
+	Running bool        `json:"running"`
+	Changed []ConfigKey `json:"changed"`
+	YAML    string      `json:"yaml,omitzero"` // is only in the history's file
+}
+
+type ConfigDiff struct {
+	From    uint64      `json:"from"`
+	To      uint64      `json:"to"`
+	Changed []ConfigKey `json:"changed"`
+}
+
+type RollbackConfig struct {
+	Version uint64 `json:"version"`
+}

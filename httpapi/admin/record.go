@@ -1,0 +1,217 @@
+package admin
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/http"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/go-json-experiment/json"
+	"github.com/go-json-experiment/json/jsontext"
+
+	"forebay/httpapi"
+	"forebay/httpapi/problem"
+)
+
+// What may be logged of a request is declared: the parts of paths here, by their names in the
+// routes, and the members of a body by its operation. Everything else may be a secret or a person's
+// address, and never gets into the log or the record.
+const pathShown = "account key plan message breaker node sender endpoint name"
+
+const hidden = "…" // stands in the log for what was there, and is not shown
+
+// shownOf returns a body as it may be logged: the values of the others are hidden. If the body is free, so that the caller may
+// have made up their names, they are left out.
+func shownOf(body []byte, names []string, free bool) map[string]any {
+	said := map[string]any{}
+	_ = json.Unmarshal(body, &said) // decode has just done it
+	for name, value := range said {
+		if _, object := value.(map[string]any); !object && slices.Contains(names, name) {
+			continue
+		}
+		said[name] = hidden
+		if free {
+			delete(said, name)
+		}
+	}
+	return said
+}
+
+// shown returns the method and path of a request as they may be logged.
+func (h *Handler) shown(r *http.Request) string {
+	for _, path := range h.paths {
+		if text, ok := httpapi.ShownPath(path, r.URL.Path, pathShown); ok {
+			return r.Method + " " + text
+		}
+	}
+	return r.Method + " " + hidden
+}
+
+const (
+	longestValue = 80 // characters of a value in words; the record has the whole body beside them
+	longestList  = 3  // items; of longer lists the words have only the number
+)
+
+// what says in words what a request asks for, such as "change account acme (tier: basic)". It uses
+// only what may be logged.
+func (x *Request) what() string {
+	words := strings.Fields(x.op.Words)
+	for i, word := range words {
+		name, inPath := strings.CutPrefix(word, ":")
+		if !inPath {
+			continue
+		}
+		words[i] = hidden
+		if slices.Contains(strings.Fields(pathShown), name) {
+			words[i] = inWords(x.Param(name))
+		}
+	}
+	var members []string
+	for _, name := range slices.Sorted(maps.Keys(x.shownBody)) {
+		members = append(members, strings.ReplaceAll(name, "_", " ")+": "+inWords(x.shownBody[name]))
+	}
+	if len(members) > 0 {
+		words = append(words, "("+strings.Join(members, ", ")+")")
+	}
+	return strings.Join(words, " ")
+}
+
+// inWords returns a value of JSON as people read it.
+func inWords(value any) string {
+	switch v := value.(type) {
+	case nil:
+		return "none"
+	case bool:
+		if v {
+			return "yes"
+		}
+		return "no"
+	case float64:
+		return fmt.Sprintf("%.15g", v)
+	case []any:
+		if len(v) == 0 || len(v) > longestList {
+			return fmt.Sprint(len(v), " items")
+		}
+		var items []string
+		for _, item := range v {
+			items = append(items, inWords(item))
+		}
+		return strings.Join(items, " ")
+	}
+	text := []rune(fmt.Sprint(value))
+	switch {
+	case len(text) == 0:
+		return "none"
+	case len(text) > longestValue:
+		return string(text[:longestValue]) + hidden
+	}
+	return string(text)
+}
+
+// logged logs each change, each attempt at one, and every fault of the appliance itself.
+func (h *Handler) logged(x *Request, p *problem.Problem, err error) {
+	attrs := []slog.Attr{
+		slog.String("request", h.shown(x.HTTP)),
+		slog.String("actor", x.by.actor),
+		slog.String("request_id", x.id),
+	}
+	if remote := x.HTTP.RemoteAddr; remote != "" && remote != "@" { // callers on the socket have no address
+		attrs = append(attrs, slog.String("remote", remote))
+	}
+	if p != nil {
+		attrs = append(attrs, slog.String("code", string(p.Code)))
+	}
+	level, text := slog.LevelDebug, "admin: request"
+	recorded := x.op.Discloses || x.changes()
+	switch {
+	case p != nil && p.Code.Status() >= http.StatusInternalServerError:
+		level, text = slog.LevelError, "admin: request failed"
+	case p != nil && (p.Code == problem.Unauthenticated || p.Code == problem.Forbidden):
+		level, text = slog.LevelWarn, "admin: access refused"
+		recorded = x.HTTP.Header.Get("Authorization") != "" && h.cfg.Record.loginFails()
+	case x.changes() && p != nil:
+		level, text = slog.LevelInfo, "admin: change refused"
+	case x.changes():
+		level, text = slog.LevelInfo, "admin: change"
+	}
+	attrs = append(attrs, x.notes...)
+	if recorded {
+		h.recorder.With("what", x.what()).LogAttrs(x.Context(), slog.LevelInfo, text, attrs...)
+	}
+	if level == slog.LevelError {
+		attrs = append(attrs, slog.Any("error", err)) // not for the record, which is kept for longer
+	}
+	h.cfg.Logger.LogAttrs(x.Context(), level, text, attrs...)
+}
+
+const (
+	recordSize  = 16 << 20 // bytes, after which the file is full
+	recordShown = 500      // lines
+)
+
+// Record is the file that says who did what, with a JSON object in each line. Lines are only added. A full file is kept as
+// Path.1 until the next one is full.
+type Record struct {
+	Path string
+	Node uint16
+
+	refused atomic.Int64 // when a login has failed last, in Unix seconds
+	mu      sync.Mutex   // is held while a line is written
+}
+
+// Write adds a line. It does not sync the file: the disk may hang, and operators must be able to find out why.
+func (r *Record) Write(line []byte) (n int, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if info, err := os.Stat(r.Path); err == nil && info.Size() >= recordSize {
+		_ = os.Rename(r.Path, r.Path+".1") // if this fails, the file goes on growing
+	}
+	f, err := os.OpenFile(r.Path, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
+	if err == nil {
+		n, err = f.Write(line)
+		err = errors.Join(err, f.Close())
+	}
+	return n, err
+}
+
+// Latest returns the last lines, the newest first. One that a crash has torn is left out.
+func (r *Record) Latest() (lines []jsontext.Value) {
+	text, _ := os.ReadFile(r.Path) // before the first line there is no file
+	all := slices.Collect(bytes.Lines(text))
+	for _, line := range slices.Backward(all[max(0, len(all)-recordShown):]) {
+		if jsontext.Value(line).IsValid() {
+			lines = append(lines, line)
+		}
+	}
+	return lines
+}
+
+// loginFails reports whether a failed login is recorded. That is so once a second, as otherwise anybody could fill the file.
+func (r *Record) loginFails() bool {
+	now := time.Now().Unix()
+	return r.refused.Swap(now) != now
+}
+
+// recordOfAll answers with what all nodes have recorded, the newest first.
+func recordOfAll(x *Request) (any, error) {
+	ofNodes, missed := AskAll[[]jsontext.Value](x)
+	lines := slices.Concat(ofNodes...)
+	slices.SortStableFunc(lines, func(a, b jsontext.Value) int { return timeOf(b).Compare(timeOf(a)) })
+	return List[jsontext.Value]{Data: lines, Unanswered: Unanswered(missed)}, nil
+}
+
+func timeOf(line jsontext.Value) time.Time {
+	var entry struct {
+		Time time.Time `json:"time"`
+	}
+	_ = json.Unmarshal(line, &entry) // without a time it comes last
+	return entry.Time
+}
