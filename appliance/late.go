@@ -12,7 +12,8 @@ import (
 )
 
 // lateListener is a listener for operators. If it can't be opened at the start, for example because
-// another program has its port, the appliance goes on without it, and opens it as soon as that works.
+// another program has its port, or if it fails later, the appliance goes on without it, and opens
+// it as soon as that works.
 type lateListener struct {
 	key    string // of its setting
 	open   func() (net.Listener, error)
@@ -37,22 +38,41 @@ func (l *lateListener) try() bool {
 	l.opened, l.fault = l.open()
 	switch {
 	case l.fault != nil && before == nil:
-		l.logger.Error("a listener for operators can't be opened; the appliance goes on without it, "+
-			"and tries again", "key", l.key, "err", l.fault)
+		l.logger.Error("a listener for operators can't be opened; "+
+			"the appliance goes on without it, and tries again", "key", l.key, "err", l.fault)
 	case l.fault == nil && before != nil:
 		l.logger.Info("a listener for operators is open", "key", l.key, "address", l.opened.Addr())
 	}
 	return l.opened != nil
 }
 
-// serve calls by with the listener as soon as it is open.
-func (l *lateListener) serve(ctx context.Context, by func(context.Context, net.Listener) error) error {
-	for !l.try() {
+// serve calls by with the listener whenever it is open, until ctx ends.
+func (l *lateListener) serve(
+	ctx context.Context, by func(context.Context, net.Listener) error,
+) error {
+	for {
+		if l.try() {
+			err := by(ctx, l.opened)
+			if err == nil {
+				return nil
+			}
+			l.fail(err)
+		}
 		if sink.Wait(ctx, openEvery) != nil {
 			return nil
 		}
 	}
-	return by(ctx, l.opened)
+}
+
+// fail closes a listener that takes no more connections.
+func (l *lateListener) fail(err error) {
+	l.logger.Error("a listener for operators has failed; "+
+		"the appliance goes on without it, and tries again", "key", l.key, "err", err)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	_ = l.opened.Close() // the server may have done that
+	l.opened = nil
+	l.fault = err
 }
 
 // addr returns nil while the listener is not open.
