@@ -252,6 +252,7 @@ func run(ctx context.Context, l net.Listener, handler http.Handler, log *slog.Lo
 	go func() { served <- server.Serve(l) }()
 	select {
 	case err := <-served:
+		_ = server.Close() // the connections that it has taken
 		return fmt.Errorf("serve %s: %w", l.Addr(), err)
 	case <-ctx.Done():
 	}
