@@ -52,7 +52,6 @@ func New(cfg Config) (*API, error) {
 		silence: silence, streamTimeout: streamTimeout}
 	in.bodies.Spill = body.NewSpill(cfg.SpillDir, func() bool { return cfg.Pressure() >= PressureCritical })
 	in.batchCtx, in.endBatches = context.WithCancel(context.Background())
-	in.keyed.intake, in.urgent.intake, in.others.intake = in, in, in
 	a.intake = in
 	find := newRouter(a.routes(), a.serve)
 	a.server = wire.New(wire.Config{Handler: find, Plain: find.servesPlain, NoEventLoop: cfg.NoEventLoop,
@@ -130,9 +129,13 @@ type Config struct {
 	Logger     *slog.Logger
 }
 
-// Log makes messages durable: it is wal.Log or, with PostgreSQL, copies.Log. Its methods are safe for concurrent use, do not
-// keep the messages, and return the errors of package message where these apply.
+// Log makes messages durable: it is wal.Log or, with PostgreSQL, copies.Log. Its methods are safe
+// for concurrent use, do not keep a message once they have answered, and return the errors of
+// package message where these apply.
 type Log interface {
+	// Submit appends a message, but does not wait for that. It calls done once with the receipt,
+	// perhaps before it returns. done must not wait: other messages are answered after it.
+	Submit(m *message.Message, done func(message.Receipt))
 	// AppendBatch appends ms as one group, and returns once all of it is durable. out has the length of ms; out[i].Err says
 	// why ms[i] was not accepted, or may not have been. A message with an idempotency key may take 50 ms longer, or a second
 	// without a common store, as another node may know the key.

@@ -501,6 +501,11 @@ func (l countingLog) Append(context.Context, *message.Message) (message.Receipt,
 	return message.Receipt{ID: message.NewID(uint64(time.Now().UnixMilli()), uint16(n), 7, message.Normal, uint64(n))}, nil
 }
 
+func (l countingLog) Submit(m *message.Message, done func(message.Receipt)) {
+	receipt, _ := l.Append(context.Background(), m)
+	done(receipt)
+}
+
 func (countingLog) Repeat(*message.Message) (message.Receipt, bool, error) {
 	return message.Receipt{}, false, nil
 }

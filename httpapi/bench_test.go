@@ -37,6 +37,11 @@ func (instantLog) Append(_ context.Context, m *message.Message) (message.Receipt
 	return message.Receipt{ID: message.NewID(uint64(time.Now().UnixMilli()), 1, 7, m.Priority, rand.Uint64())}, nil
 }
 
+func (l instantLog) Submit(m *message.Message, done func(message.Receipt)) {
+	receipt, _ := l.Append(context.Background(), m)
+	done(receipt)
+}
+
 func (l instantLog) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
 	for i, m := range ms {
 		out[i], _ = l.Append(ctx, m)

@@ -120,6 +120,7 @@ func TestCloseCallsHandlersOff(t *testing.T) {
 // process.
 func TestPanicInTheLog(t *testing.T) {
 	w := newWorld(t)
+	w.log.inline = true
 	w.log.before = func(ms []*message.Message) {
 		if ms[0].ClientRef == "bad" {
 			panic("on purpose")
@@ -179,13 +180,15 @@ func TestEveryWayOut(t *testing.T) {
 		used   int64
 		status int
 	}{
-		"accepted":               {body: sent, tokens: 5, used: 1, status: 202},
-		"not JSON":               {body: sent[:9], tokens: 5, status: 400},
-		"not valid":              {body: `{"channel":"store"}`, tokens: 5, status: 422},
-		"no tokens":              {body: sent, status: 429},
-		"log full":               {body: sent, ill: failing(message.ErrFull), tokens: 5, status: 503},
-		"perhaps in the log":     {body: sent, ill: failing(io.ErrUnexpectedEOF), tokens: 5, used: 1, status: 503},
-		"panic in the log":       {body: sent, ill: func(_ *Config, l *memoryLog) { l.before = func([]*message.Message) { panic("on purpose") } }, tokens: 5, used: 1, status: 503},
+		"accepted":           {body: sent, tokens: 5, used: 1, status: 202},
+		"not JSON":           {body: sent[:9], tokens: 5, status: 400},
+		"not valid":          {body: `{"channel":"store"}`, tokens: 5, status: 422},
+		"no tokens":          {body: sent, status: 429},
+		"log full":           {body: sent, ill: failing(message.ErrFull), tokens: 5, status: 503},
+		"perhaps in the log": {body: sent, ill: failing(io.ErrUnexpectedEOF), tokens: 5, used: 1, status: 503},
+		"panic in the log": {body: sent, ill: func(_ *Config, l *memoryLog) {
+			l.inline, l.before = true, func([]*message.Message) { panic("on purpose") }
+		}, tokens: 5, used: 1, status: 503},
 		"panic while decoding":   {body: sent, ill: func(c *Config, _ *memoryLog) { c.MaySend = func(*message.Message) bool { panic("on purpose") } }, tokens: 5, status: 503},
 		"pressure while reading": {body: sent, ill: func(c *Config, _ *memoryLog) { c.Pressure = func() Pressure { return PressureHigh } }, tokens: 5, status: 503},
 	} {

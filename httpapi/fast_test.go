@@ -9,11 +9,9 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"runtime"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -196,9 +194,8 @@ func TestAnswerToWhoHasEnded(t *testing.T) {
 	}
 }
 
-// TestFastGroups: messages that come while the log writes are appended together, and
-// each client gets the answer to its own.
-func TestFastGroups(t *testing.T) {
+// TestManyWaitForTheLog: each client gets the answer to its own message.
+func TestManyWaitForTheLog(t *testing.T) {
 	const clients = 200
 	w := newWorld(t)
 	release := make(chan struct{})
@@ -230,9 +227,6 @@ func TestFastGroups(t *testing.T) {
 	all.Wait()
 	if n := len(w.log.all()); n != clients-1 {
 		t.Errorf("the log has %d messages, want %d", n, clients-1)
-	}
-	if groups := len(w.log.groups); groups > clients/4 {
-		t.Errorf("%d groups for %d messages", groups, clients)
 	}
 	if held := w.intake.bodies.InUse(); held != 0 {
 		t.Errorf("%d bytes are held when all is answered", held)
@@ -272,61 +266,6 @@ func TestShutdownAnswers(t *testing.T) {
 	close(release)
 	if err := server.Shutdown(t.Context()); err != nil {
 		t.Error(err)
-	}
-}
-
-// TestCriticalMessagesHaveTheirOwnDoor: they get into the log while those who append
-// the others all wait for it.
-func TestCriticalMessagesHaveTheirOwnDoor(t *testing.T) {
-	w := newWorld(t)
-	var entered atomic.Int64
-	release := make(chan struct{})
-	w.log.before = func(ms []*message.Message) {
-		if ms[0].Priority != message.Critical {
-			entered.Add(1)
-			<-release
-		}
-	}
-	addr := w.serve(t)
-	var others sync.WaitGroup
-	for i := range runtime.GOMAXPROCS(0) + 2 { // all who append
-		others.Go(func() { speak(addr, []string{post(hello)}, 1) })
-		eventually(t, "it waits for the log", func() bool { return entered.Load() == int64(i+1) })
-	}
-	heard := speak(addr, []string{post(`{"channel":"store","body":"x","priority":"critical"}`)}, 1)
-	if len(heard.answers) != 1 || !strings.HasPrefix(heard.answers[0], "HTTP/1.1 202") {
-		t.Errorf("a critical message: got %q", heard.answers)
-	}
-	close(release)
-	others.Wait()
-}
-
-// TestWhoWaitsIsAppendedTogether: however many messages have come while the log was busy, they take few
-// appends, and so few commits.
-func TestWhoWaitsIsAppendedTogether(t *testing.T) {
-	const clients = 300
-	w := newWorld(t)
-	var taken atomic.Int64
-	release := make(chan struct{})
-	w.log.before = func(ms []*message.Message) {
-		taken.Add(int64(len(ms)))
-		<-release
-	}
-	addr := w.serve(t)
-	var all sync.WaitGroup
-	for range clients {
-		all.Go(func() { speak(addr, []string{post(hello)}, 1) })
-	}
-	eventually(t, "all wait for the log", func() bool {
-		w.intake.others.mu.Lock()
-		defer w.intake.others.mu.Unlock()
-		return taken.Load()+int64(len(w.intake.others.waiting)) == clients
-	})
-	close(release)
-	all.Wait()
-	most := 2 * (runtime.GOMAXPROCS(0) + 2) // those that the first have begun, and as many
-	if n := len(w.log.groups); len(w.log.all()) != clients || n > most {
-		t.Errorf("%d messages took %d appends, want %d and %d at most", len(w.log.all()), n, clients, most)
 	}
 }
 

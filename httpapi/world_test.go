@@ -52,12 +52,25 @@ type memoryLog struct {
 	before func([]*message.Message) // called first, without the lock
 	fail   func(*message.Message) error
 	alone  bool // there is no second copy
+	inline bool // Submit does its work before it returns, so that a panic reaches its caller
 
 	mu      sync.Mutex
 	counter uint64
 	records []message.Record
 	keys    map[string]int // account and key → record
 	groups  []int
+}
+
+func (l *memoryLog) Submit(m *message.Message, done func(message.Receipt)) {
+	write := func() {
+		receipt, _ := l.Append(context.Background(), m)
+		done(receipt)
+	}
+	if l.inline {
+		write()
+	} else {
+		go write()
+	}
 }
 
 func (l *memoryLog) Append(ctx context.Context, m *message.Message) (message.Receipt, error) {

@@ -63,7 +63,9 @@
 //	disk.go         space: is the disk full? stall: does it answer? upkeep: what is done regularly
 //	readback.go     reader: what callers look up (Lookup, Find, Repeat)
 //	prefetch.go     prefetch: what Next hands out, and in which order
-//	operations.go   inbox: what callers have written (Append, Complete, Amend)
+//	inbox.go        inbox: where requests wait for the writer, and messages gather in groups
+//	operations.go   what callers have written (Append, Submit, Complete, Amend)
+//	questions.go    Submit for logs that first ask others about idempotency keys
 //	writer.go       writer: the goroutine that commits it
 //	inspect.go      what Open checks
 //	salvage.go      verify, salvage, back up and restore

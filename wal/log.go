@@ -188,6 +188,7 @@ func (l *Log) close() error {
 	l.inbox.close()
 	l.stop(message.ErrClosed)
 	l.running.Wait()
+	l.inbox.answering.Wait()
 	marked := writeHighWater(l.cfg.Dir, l.cfg.Node, l.highWater())
 	err := errors.Join(l.db.Close(), l.db.Err())
 	if failed := l.Err(); failed != nil {

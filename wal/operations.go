@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -41,98 +40,6 @@ type op struct {
 	err      error // why nothing was written
 }
 
-// request is what one caller wants written. It gets one answer. Without ops, only the head is written: see SelfCheck.
-type request struct {
-	ops  []op
-	next int // how many of the ops are committed
-	err  error
-	done chan struct{} // capacity 1; gets one element when the request is answered
-}
-
-// inbox is where callers leave requests for the writer, and wait for its answers.
-type inbox struct {
-	keys sync.Map      // idempotency keys whose first message is being written
-	wake chan struct{} // capacity 1
-
-	mu     sync.Mutex // guards what follows
-	reqs   []*request
-	closed bool
-}
-
-// submit gives the writer a request and waits for the answer, until ctx ends or over is closed: the outcome is unknown then.
-func (b *inbox) submit(ctx context.Context, r *request, over <-chan struct{}) error {
-	b.mu.Lock()
-	if b.closed {
-		b.mu.Unlock()
-		b.releaseKeys(r)
-		return message.ErrClosed
-	}
-	if b.reqs = append(b.reqs, r); len(b.reqs) == 1 {
-		signal(b.wake)
-	}
-	b.mu.Unlock()
-	select {
-	case <-r.done:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	case <-over:
-		return message.ErrUnanswered
-	}
-}
-
-// do has the writer commit ops, and waits for that.
-func (b *inbox) do(ctx context.Context, ops ...op) error {
-	r := &request{done: make(chan struct{}, 1), ops: ops}
-	if err := b.submit(ctx, r, nil); err != nil {
-		return err
-	}
-	if r.err == nil && len(ops) == 1 {
-		return ops[0].err
-	}
-	return r.err
-}
-
-// take returns the requests that wait already, and those that have come since.
-func (b *inbox) take(waiting []*request) (all []*request, closed bool) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	all = append(waiting, b.reqs...)
-	clear(b.reqs)
-	b.reqs = b.reqs[:0]
-	return all, b.closed
-}
-
-// answer ends the wait of the one who made the request.
-func (b *inbox) answer(r *request, err error) {
-	r.err = err
-	b.releaseKeys(r)
-	r.done <- struct{}{}
-}
-
-// releaseKeys has messages with the same idempotency keys accepted again: until now they were ErrInProgress.
-func (b *inbox) releaseKeys(r *request) {
-	for i := range r.ops {
-		if key := r.ops[i].key; key != nil {
-			b.keys.Delete(string(key))
-		}
-	}
-}
-
-func (b *inbox) close() {
-	b.mu.Lock()
-	b.closed = true
-	b.mu.Unlock()
-	signal(b.wake)
-}
-
-func signal(ch chan struct{}) {
-	select {
-	case ch <- struct{}{}:
-	default:
-	}
-}
-
 func (o *op) receipt() message.Receipt {
 	if o.err != nil {
 		return message.Receipt{Err: o.err}
@@ -157,27 +64,45 @@ func (l *Log) Append(ctx context.Context, m *message.Message) (message.Receipt, 
 // AppendBatch appends several messages, in order. It fills out, which must be as long as ms, with their receipts: some may
 // have been accepted and others not. An error that concerns all of them is returned, too.
 func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
-	r := &request{done: make(chan struct{}, 1), ops: make([]op, 0, len(ms))}
-	at := make([]int, 0, len(ms))
+	ops := make([]op, 0, len(ms))
+	at := make([]int, 0, len(ms)) // for each op, the index of its message
 	for i, m := range ms {
 		var o op
-		if out[i] = (message.Receipt{Err: l.prepare(&o, m)}); out[i].Err == nil {
-			r.ops, at = append(r.ops, o), append(at, i)
+		err := l.prepare(&o, m)
+		out[i] = message.Receipt{Err: err}
+		if err == nil {
+			ops = append(ops, o)
+			at = append(at, i)
 		}
 	}
-	if len(r.ops) == 0 {
+	if len(ops) == 0 {
 		return nil
 	}
-	err := l.inbox.submit(ctx, r, l.stall.over())
-	if err == nil {
-		err = r.err
-	}
+	err := l.inbox.submit(ctx, newRequest(ops), l.stall.over())
 	for j, i := range at {
-		if out[i].Err = err; err == nil {
-			out[i] = r.ops[j].receipt()
+		if err != nil {
+			out[i].Err = err
+		} else {
+			out[i] = ops[j].receipt()
 		}
 	}
 	return err
+}
+
+// Submit is Append for callers without a goroutine to wait in. It returns at once, and keeps
+// nothing of the message. It calls done once with the receipt, perhaps before it returns.
+//
+// Messages that come while the writer is busy form a group, whose callers are called one after the
+// other. If done waits for something, it holds up the rest of its group, and nobody else.
+func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
+	var o op
+	err := l.prepare(&o, m)
+	if err == nil {
+		err = l.inbox.join(&o, done, l.stall.over())
+	}
+	if err != nil {
+		done(message.Receipt{Err: err})
+	}
 }
 
 const maxKey = 2048 // the most bytes of an account and an idempotency key together; MaxRecord leaves room for them

@@ -73,6 +73,7 @@ type Copier struct {
 	wanted   bool            // the log is to be copied now
 	next     *changes        // go with the next call
 	sent     *changes        // went with the last one
+	ended    *changes        // went with the last one that has ended
 	peers    []uint16        // that can be reached, in the order in which they are asked to be the holder
 	former   map[uint16]bool // nodes that may still have copies, though they are not the holder; nil until the members are known
 	replaced bool            // other nodes have copies of an earlier log of this node
@@ -106,7 +107,7 @@ type changes struct {
 // NewCopier returns a Copier that may be given to a log as its wal.Config.Copy. Everything else needs its Config, too.
 func NewCopier(copies int) *Copier {
 	first := &changes{done: make(chan struct{})}
-	return &Copier{copies: copies, wake: make(chan struct{}, 1), next: first, sent: first,
+	return &Copier{copies: copies, wake: make(chan struct{}, 1), next: first, sent: first, ended: first,
 		avoided: map[uint16]time.Time{}, heard: map[uint16]time.Time{}, answers: map[uint16]time.Duration{}}
 }
 
@@ -140,9 +141,12 @@ func (c *Copier) Await(id message.ID) bool {
 		return true
 	}
 	c.mu.Lock()
-	x := c.sent
-	if x.to.ID.Compare(id) < 0 {
-		x = c.next
+	x := c.next
+	switch { // a later call than the first that had the message may still be under way
+	case id.Compare(c.ended.to.ID) <= 0:
+		x = c.ended
+	case id.Compare(c.sent.to.ID) <= 0:
+		x = c.sent
 	}
 	c.mu.Unlock()
 	<-x.done
@@ -204,6 +208,9 @@ func (c *Copier) Run(ctx context.Context) error {
 		c.sent, c.next = x, &changes{to: x.to, done: make(chan struct{})}
 		c.mu.Unlock()
 		x.alone = !c.deliver(ctx, x)
+		c.mu.Lock()
+		c.ended = x
+		c.mu.Unlock()
 		close(x.done)
 		if len(c.holder.backlog) > 0 {
 			if rest, err := c.sendPage(ctx, c.holder.node, c.holder.backlog); err == nil { // otherwise it is replaced soon

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"forebay/raftstate"
@@ -438,4 +439,47 @@ func TestClocksApart(t *testing.T) {
 	n.start(1, n.dir(), 2)
 	n.store.set(true)
 	n.eventually("the store has what the lost one had accepted", n.stores(ids))
+}
+
+// TestSubmitWaitsForTheHolder: when a caller is called back, the other machine has the message,
+// or the receipt says that it has not.
+func TestSubmitWaitsForTheHolder(t *testing.T) {
+	t.Parallel()
+	n := newNetwork(t)
+	owner := n.start(1, n.dir(), 2)
+	log := NewLog(owner.copier, nil)
+	submit := func() message.Receipt {
+		receipt := make(chan message.Receipt)
+		log.Submit(&message.Message{Account: "a", Body: "b"}, func(r message.Receipt) { receipt <- r })
+		return <-receipt
+	}
+	if r := submit(); r.Err != nil || !r.Alone {
+		t.Errorf("without another node: got %+v, want that it is alone", r)
+	}
+	n.mu.Lock()
+	n.late[2] = 20 * time.Millisecond
+	n.mu.Unlock()
+	holder := n.start(2, n.dir(), 2)
+	n.eventually("node 2 has a message when it is answered", func() bool {
+		r := submit()
+		_, err := holder.log.Lookup(r.ID)
+		return r.Err == nil && !r.Alone && err == nil
+	})
+}
+
+// TestAwaitDoesNotWaitForLaterCalls: otherwise each message of a group would wait for a call of
+// its own.
+func TestAwaitDoesNotWaitForLaterCalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // which fails if Await blocks
+		call := func(ms uint64) *changes {
+			to := wal.Issued{ID: message.NewID(ms, 0, 1, message.Normal, 0)}
+			return &changes{to: to, done: make(chan struct{})}
+		}
+		c := NewCopier(2)
+		c.ended, c.sent, c.next = call(1), call(2), call(3)
+		close(c.ended.done)
+		if !c.Await(c.ended.to.ID) {
+			t.Error("a message that the holder has is alone")
+		}
+	})
 }

@@ -21,16 +21,32 @@ const (
 // is accepted, and its insert finds out whether it is a duplicate.
 type Log struct {
 	*wal.Log
-	copier  *Copier
-	store   *postgres.Store
-	queries chan struct{} // has an element for each query that is under way
+	copier    *Copier
+	store     *postgres.Store
+	questions *wal.Questions
+	queries   chan struct{} // has an element for each query that is under way
 }
 
 func NewLog(c *Copier, store *postgres.Store) *Log {
-	return &Log{c.Log, c, store, make(chan struct{}, claimQueries)}
+	l := &Log{Log: c.Log, copier: c, store: store, queries: make(chan struct{}, claimQueries)}
+	l.questions = wal.NewQuestions(l.AppendBatch)
+	return l
 }
 
 func hasKey(m *message.Message) bool { return m.IdempotencyKey != "" }
+
+// Submit calls done once the message is on as many machines as buffer.copies asks for. The first
+// message of a group waits for the holder; by then that has the others, too.
+func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
+	if hasKey(m) {
+		l.questions.Submit(m, done)
+		return
+	}
+	l.Log.Submit(m, func(r message.Receipt) {
+		r.Alone = r.Err == nil && !l.copier.Await(r.ID)
+		done(r)
+	})
+}
 
 func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
 	if !slices.ContainsFunc(ms, hasKey) {

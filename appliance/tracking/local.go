@@ -29,7 +29,8 @@ type Log interface {
 	Newest() message.ID
 	// Waiting is how many messages the store does not have yet.
 	Waiting() int
-	// Append and AppendBatch are those of wal.Log, and Repeat is, too.
+	// These are the methods of wal.Log.
+	Submit(m *message.Message, done func(message.Receipt))
 	Append(ctx context.Context, m *message.Message) (message.Receipt, error)
 	AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error
 	Repeat(m *message.Message) (r message.Receipt, found bool, err error)
