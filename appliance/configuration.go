@@ -2,17 +2,13 @@ package appliance
 
 import (
 	"context"
-	"fmt"
 
 	"forebay/appliance/config"
 	"forebay/appliance/delivery"
-	"forebay/appliance/recovery"
 	"forebay/appliance/reload"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/peernet"
 	"forebay/sink"
-	"forebay/sink/drain"
-	"forebay/sink/embedded"
 	"forebay/sink/postgres"
 )
 
@@ -46,9 +42,9 @@ func (a *Appliance) Reload(ctx context.Context, source, who string) (admin.Confi
 // applyAgain is called after every reload, even if no key has changed: a token file may be new, and channels that have
 // stopped try again. It is also called when another node has changed settings of the whole cluster.
 func (a *Appliance) applyAgain(c config.Config) {
-	a.drain.Configure(drainTuning(c))
+	a.drain.Configure(c.Buffer.Tuning)
 	a.delivery.Apply(c)
-	if err := a.applyStore(c); err != nil {
+	if err := a.store.Configure(c.Database.Tuning); err != nil {
 		a.logger.Error("the store's settings could not be applied again", "err", err)
 	}
 }
@@ -68,49 +64,24 @@ func (a *Appliance) steps(process func(config.Config) error) []reload.Step {
 				return a.group.Plans.Configure(ctx, reload.SettingsOf(c))
 			}},
 		{Name: "certificates", Apply: func(_ context.Context, c config.Config) error { return a.listeners.present(c.HTTP) }},
-		{Name: "store", Apply: func(_ context.Context, c config.Config) error { return a.applyStore(c) }},
-		{Name: "log", Apply: func(_ context.Context, c config.Config) error { a.log.Configure(a.logConfig(c)); return nil }},
+		{Name: "store", Apply: func(_ context.Context, c config.Config) error { return a.store.Configure(c.Database.Tuning) }},
+		{Name: "log", Apply: func(_ context.Context, c config.Config) error { a.log.Configure(c.Buffer.Limits); return nil }},
 		{Name: "delivery", Apply: func(_ context.Context, c config.Config) error { a.delivery.Apply(c); return nil }},
 		{Name: "http", Apply: func(_ context.Context, c config.Config) error { // for the channels that are on now
-			limits, err := apiLimits(c)
+			_, _, err := c.FileShares()
 			if err == nil {
-				a.api.Configure(limits)
+				a.api.Configure(c.HTTP.Limits)
 			}
 			return err
 		}},
 		{Name: "process", Apply: func(_ context.Context, c config.Config) error { return process(c) }},
 		{Name: "others, which take all that is valid", Apply: func(_ context.Context, c config.Config) error {
 			a.limits.Configure(c.RateLimiting)
-			a.drain.Configure(drainTuning(c))
+			a.drain.Configure(c.Buffer.Tuning)
 			a.tracker.Configure(c.Database.MaxPoolSize)
 			return nil
 		}},
 	}
-}
-
-func drainTuning(c config.Config) drain.Tuning {
-	return drain.Tuning{BatchSize: c.Buffer.BatchSize, BatchTimeout: c.Buffer.BatchTimeout,
-		MaxBatchBytes: int(c.Shares().Batch)} // Grace is set at the stop
-}
-
-func (a *Appliance) applyStore(c config.Config) error {
-	switch s := a.store.(type) {
-	case *postgres.Store:
-		return s.Configure(databaseOf(c).Tuning)
-	case *embedded.Store:
-		s.Configure(embeddedTuning(c))
-		return nil
-	}
-	return fmt.Errorf("a store of type %T cannot be configured while it runs", a.store)
-}
-
-// embeddedTuning has the embedded store refuse later than the log: when the log is full, the store must still take its
-// messages.
-func embeddedTuning(c config.Config) embedded.Tuning {
-	ttl := c.Buffer.IdempotencyTTL
-	_, tables, _ := c.FileShares() // if this fails, the appliance does not start
-	return embedded.Tuning{MaxTables: tables, Retention: max(c.Database.Retention, ttl), ClaimTTL: ttl,
-		SlowQuery: c.Database.SlowQuery, MinFreeBytes: max(uint64(c.Buffer.MinFreeDiskBytes)/2, 64<<20)}
 }
 
 // Check returns, as config.Problems, what New would refuse in a configuration that has been loaded with its secrets: it
@@ -134,9 +105,9 @@ func Check(c config.Config, s config.Sources) error {
 		if c.Database.URLFile != "" {
 			key = "database.url_file"
 		}
-		refuse(key, true, databaseOf(c).Validate())
+		refuse(key, true, postgres.CheckURL(c.Database.URL.Reveal()))
 	}
-	if t := recovery.GroupOf(c).Cluster.TLS; t != (peernet.TLSFiles{}) {
+	if t := c.Cluster.TLSFiles; t != (peernet.TLSFiles{}) {
 		refuse("cluster.tls_cert_file", false, t.Check()) // without the others, an account could send more than its plan allows
 	}
 	if len(found) == 0 {

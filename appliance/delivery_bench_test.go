@@ -228,7 +228,7 @@ func (o outside) appliance(b *testing.B) *appliancetest.Node {
 	b.Helper()
 	return appliancetest.Start(b, func(c *config.Config) {
 		c.RateLimiting.Enabled = false
-		c.Delivery.WorkersPerChannel = benchWorkers
+		c.Delivery.Workers = benchWorkers
 		c.CircuitBreaker.Timeout, c.Channels.Webhook.Timeout = 5*time.Minute, 5*time.Minute
 	}, o.setting)
 }

@@ -44,11 +44,11 @@ func (a *Appliance) InForce(key string) (text string, ok bool) {
 	a.limitFigures(f)
 	a.deliveryFigures(f)
 	api, c := a.api.Limits(), a.current()
-	f.add("http.max_body_bytes", api.MaxBodyBytes)
+	f.add("http.max_body_bytes", int64(api.MaxBodyBytes))
 	f.add("http.max_connections", api.MaxConnections)
 	f.add("http.read_timeout", api.ReadTimeout)
 	f.add("http.idle_timeout", api.IdleTimeout)
-	thresholds, alerts := pressure.SettingsOf(c).Memory, c.Alerts
+	thresholds, alerts := a.readings()[pressure.Memory].Thresholds, c.Alerts
 	f.add("memory.limit", int64(c.Memory.Limit))
 	a.shareFigures(f, c)
 	f.add("memory.elevated", thresholds.Elevated)
@@ -79,12 +79,16 @@ func (f figures) add(key string, values ...any) {
 	}
 }
 
+func (a *Appliance) readings() pressure.Readings {
+	return pressure.Parts{Log: a.log, Drain: a.drain, Store: a.store, API: a.api, Current: a.current}.Readings()
+}
+
 func (a *Appliance) logFigures(f figures) {
 	log, drain := a.log.Limits(), a.drain.Tuning()
 	f.add("buffer.capacity", log.Capacity)
-	f.add("buffer.backpressure_threshold", math.Round(pressure.SettingsOf(a.current()).Backlog*float64(log.Capacity)))
-	f.add("buffer.max_disk_bytes", log.MaxDiskBytes)
-	f.add("buffer.min_free_disk_bytes", log.MinFreeBytes)
+	f.add("buffer.backpressure_threshold", math.Round(a.readings()[pressure.Backlog].Thresholds.Elevated*float64(log.Capacity)))
+	f.add("buffer.max_disk_bytes", int64(log.MaxDiskBytes))
+	f.add("buffer.min_free_disk_bytes", int64(log.MinFreeDiskBytes))
 	f.add("buffer.idempotency_ttl", log.IdempotencyTTL)
 	f.add("buffer.batch_size", drain.BatchSize)
 	f.add("buffer.batch_timeout", drain.BatchTimeout)
@@ -120,7 +124,7 @@ func (a *Appliance) storeFigures(f figures) {
 		t := s.Tuning()
 		f.add("database.slow_query", t.SlowQuery)
 		f.add("database.retention", t.Retention)
-		f.add("buffer.idempotency_ttl", t.ClaimTTL)
+		f.add("buffer.idempotency_ttl", t.IdempotencyTTL)
 	}
 }
 

@@ -21,7 +21,7 @@ type mutant struct{ criterion, what, file, old, new string }
 // mutants has at least one edit for each criterion of packaging/doc/criteria.md. The shorter the old text, the more
 // changes of the code it outlives.
 var mutants = []mutant{
-	{"1.1", "an appliance serves 200 connections", "appliance/config/config.go",
+	{"1.1", "an appliance serves 200 connections", "httpapi/wire/wire.go",
 		`default:"20000" range:"1 1000000"`,
 		`default:"200" range:"1 1000000"`},
 	{"1.2", "what is read back from the disk is read again", "wal/prefetch.go",
@@ -205,7 +205,7 @@ var mutants = []mutant{
 		"l.fail(err)",
 		"return err"},
 	{"10.1", "the parts do not hear of a change", "appliance/reload/change.go",
-		"if err = s.Apply(ctx, to); err != nil {",
+		"if err = s.Apply(ctx, to.Complete()); err != nil {",
 		"if err = ctx.Err(); err != nil {"},
 	{"10.2", "mistakes are not looked at", "appliance/config/load.go",
 		"Join(l.problems.err(), append(found, invalid...)",

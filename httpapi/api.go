@@ -74,6 +74,9 @@ func (a *API) Drain(grace time.Duration) {
 
 // Configure changes the limits without touching a request under way.
 func (a *API) Configure(l Limits) {
+	if l.Room > 0 {
+		l.MaxConnections = min(l.MaxConnections, l.Room)
+	}
 	a.inForce.Store(&l)
 	a.intake.bodies.Set(int64(l.MaxBodyBytes), l.MaxBuffered)
 	a.hooks.Set(maxHookBytes, max(l.MaxBuffered/hookShare, 2*maxHookBytes))
@@ -92,17 +95,22 @@ const (
 	keyRecheck    = time.Second      // how long a stream may go on after its key was revoked or its account suspended
 )
 
-// Limits are the settings of an API that can change while it serves.
+// Limits are the API's keys in the section http. Package config explains the tags.
 type Limits struct {
-	wire.Limits                     // for connections and requests that begin from now on
-	MaxBodyBytes int                // of a message, or of a line in a batch
-	MaxBuffered  int64              // bytes of bodies and messages in memory; at least five times MaxBodyBytes
-	DefaultTTL   time.Duration      // of messages that have none of their own
-	WebhookTTL   time.Duration      // the same for channel webhook
-	Channels     payload.ChannelSet // on which messages are accepted
-	AllowHTTP    bool               // whether webhooks and callbacks may go to http:// addresses
-	MailHeaders  []string           // that clients may set besides the usual ones
-	AccessLog    float64            // the fraction of requests that are logged, from 0 to 1
+	wire.Limits // for connections and requests that begin from now on
+	// MaxBodyBytes is for a message, or for a line in a batch. A message above the range would not
+	// fit into a transaction of the log.
+	MaxBodyBytes message.Size `yaml:"max_body_bytes" default:"auto" range:"1KiB 960KiB" change:"live"`
+	// AccessLog is the fraction of requests that are logged.
+	AccessLog float64 `yaml:"access_log" default:"0" range:"0 1" change:"live"`
+
+	Room        int                `yaml:"-"` // connections that files and memory allow; 0: any
+	MaxBuffered int64              `yaml:"-"` // bytes in memory; at least five times MaxBodyBytes
+	DefaultTTL  time.Duration      `yaml:"-"` // of messages that have none of their own
+	WebhookTTL  time.Duration      `yaml:"-"` // the same for channel webhook
+	Channels    payload.ChannelSet `yaml:"-"` // on which messages are accepted
+	AllowHTTP   bool               `yaml:"-"` // whether webhooks and callbacks may go to http://
+	MailHeaders []string           `yaml:"-"` // that clients may set besides the usual ones
 }
 
 type Config struct {

@@ -68,19 +68,20 @@ func (s Settings) Validate() (err error) {
 // DefaultHeartbeat is how long a leader is usually silent at most. After one to two of them, the others elect another leader.
 const DefaultHeartbeat = time.Second
 
-// ClusterConfig says how nodes reach each other. The zero value is a group of one that nobody can join.
+// ClusterConfig is the section cluster: how nodes reach each other. Package config explains the
+// tags. The zero value is a group of one that nobody can join.
 type ClusterConfig struct {
 	// Listen is the cluster port, host:port, for raft and for calls between the nodes.
-	Listen string
+	Listen string `yaml:"listen" change:"restart"`
 	// Advertise is the address at which other nodes reach this one: usually its address in Peers, or else Listen.
-	Advertise string
+	Advertise string `yaml:"advertise" change:"restart"`
 	// Peers has the addresses of nodes. If this node is among them and all are empty, they found a group together. If not, an
 	// empty node joins their group once it is a member. Without peers, it founds a group that others can be added to.
-	Peers map[uint16]string
-	// TLS has nodes prove who they are. Without it they speak plain text, which is for loopback only.
-	TLS peernet.TLSFiles
+	Peers map[uint16]string `yaml:"peers" change:"restart"`
+	// With these files, nodes prove who they are. Without them they speak plain text, which is for loopback only.
+	peernet.TLSFiles
 	// Heartbeat is how long a leader may be silent, usually DefaultHeartbeat. An election takes one or two of them.
-	Heartbeat time.Duration
+	Heartbeat time.Duration `yaml:"-"`
 }
 
 func (c ClusterConfig) alone() bool { return c.Listen == "" }

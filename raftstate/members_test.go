@@ -262,8 +262,8 @@ func TestClusterOverTLS(t *testing.T) {
 	renew()
 	c := newCluster(t, 3, steadily, func(cfg *Config) {
 		cert, key := peernet.NodeFiles(cfg.NodeID)
-		cfg.Cluster.TLS = peernet.TLSFiles{Cert: filepath.Join(dir, cert), Key: filepath.Join(dir, key),
-			CA: filepath.Join(dir, peernet.AuthorityFile)}
+		cfg.Cluster.TLSFiles = peernet.TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key),
+			CAFile: filepath.Join(dir, peernet.AuthorityFile)}
 	}).startAll(1, 2, 3)
 	create(t, c.nodes[c.follower()], "over-tls")
 	renew()

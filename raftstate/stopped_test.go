@@ -163,18 +163,18 @@ func TestRecoverAsksWithGoodCertificates(t *testing.T) {
 	ours, others := t.TempDir(), t.TempDir()
 	files := func(dir string, node uint16) peernet.TLSFiles {
 		cert, key := peernet.NodeFiles(node)
-		return peernet.TLSFiles{Cert: filepath.Join(dir, cert), Key: filepath.Join(dir, key), CA: filepath.Join(dir, peernet.AuthorityFile)}
+		return peernet.TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, peernet.AuthorityFile)}
 	}
 	for _, dir := range []string{ours, others} {
 		if _, err := peernet.MakeCertificates(dir, dir, []uint16{1, 2}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	c := newCluster(t, 2, func(cfg *Config) { cfg.Cluster.TLS = files(ours, cfg.NodeID) }).startAll(1, 2)
+	c := newCluster(t, 2, func(cfg *Config) { cfg.Cluster.TLSFiles = files(ours, cfg.NodeID) }).startAll(1, 2)
 	c.stop(1)
 	for name, tls := range map[string]peernet.TLSFiles{"other certificates": files(others, 1), "no certificates": {}} {
 		cfg := c.asks(1)
-		cfg.Cluster.TLS = tls
+		cfg.Cluster.TLSFiles = tls
 		if _, err := Recover(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "node 2 may not be lost") {
 			t.Errorf("%s: got %v, want a refusal", name, err)
 		}

@@ -46,7 +46,7 @@ func (t teller) tell(kind byte, n uint64, id message.ID) {
 
 // childConfig is what parent and child agree on, by environment.
 func childConfig() Config {
-	return Config{Dir: os.Getenv("DIR"), Node: 7, MemTable: 1 << 20, MinFreeBytes: 1, Capacity: 500,
+	return Config{Dir: os.Getenv("DIR"), Node: 7, MemTable: 1 << 20, Limits: Limits{Capacity: 500},
 		unsafe: os.Getenv("UNSAFE") != ""}
 }
 

@@ -90,7 +90,7 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 }
 
 func smallConfigAt(dir string) Config {
-	return Config{Dir: dir, Node: 7, MemTable: 1 << 20, MinFreeBytes: 1}
+	return Config{Dir: dir, Node: 7, MemTable: 1 << 20}
 }
 
 func TestAClosedLogAnswersEverything(t *testing.T) {

@@ -202,7 +202,7 @@ func command(t *testing.T, name string, args ...string) {
 // mounts the disk again.
 func cutPower(t *testing.T, d *loopDisk, account *told, after time.Duration, env ...string) Config {
 	t.Helper()
-	cfg := Config{Dir: filepath.Join(d.at, "wal"), Node: 7, MemTable: 1 << 20, MinFreeBytes: 1}
+	cfg := Config{Dir: filepath.Join(d.at, "wal"), Node: 7, MemTable: 1 << 20}
 	cmd := child(t, "write", append(env, "DIR="+cfg.Dir, fmt.Sprint("FROM=", account.next()))...)
 	account.writeUntil(t, cmd, after, func() {
 		// It goes on, and may tell what it can still sync.

@@ -33,7 +33,7 @@ const damagedKeys = 20 // idempotency keys in damagedWorld: key 0 …
 
 func childOpen() error {
 	var o opened
-	l, err := Open(Config{Dir: os.Getenv("DIR"), Node: 7, MemTable: 1 << 20, MinFreeBytes: 1})
+	l, err := Open(Config{Dir: os.Getenv("DIR"), Node: 7, MemTable: 1 << 20})
 	if err != nil {
 		_, o.Damaged = err.(*DamagedError)
 		o.Err = err.Error()
@@ -244,7 +244,7 @@ func salvaged(t *testing.T, hurt string, before map[string]string, whole opened,
 	if diff := cmp.Diff(before, fileSums(t, s.Damaged)); diff != "" {
 		t.Fatalf("the log that is kept is not the damaged one:\n%s", diff)
 	}
-	l := openTest(t, Config{Dir: hurt, Node: 7, MemTable: 1 << 20, MinFreeBytes: 1})
+	l := openTest(t, Config{Dir: hurt, Node: 7, MemTable: 1 << 20})
 	have := 0
 	for _, e := range drain(t, l) {
 		want, ok := whole.Waiting[e.ID.String()]

@@ -52,9 +52,9 @@ func usedBytes(dir string) (total int64, err error) {
 
 // isFull reports whether appends must be refused. If they were refused before (was), they resume only when there is a
 // twentieth more room than the limits ask for, so that they don't stop again at once.
-func (c *Config) isFull(was bool, used, free int64) bool {
+func (l *Limits) isFull(was bool, used, free int64) bool {
 	const resumeShare = 20
-	maxUsed, minFree := c.MaxDiskBytes, c.MinFreeBytes
+	maxUsed, minFree := int64(l.MaxDiskBytes), int64(l.MinFreeDiskBytes)
 	if was {
 		maxUsed, minFree = maxUsed-maxUsed/resumeShare, minFree+minFree/resumeShare
 	}
@@ -96,7 +96,8 @@ func (s *space) setFull(full bool) {
 	}
 	limits := s.limits.Load()
 	attrs := []any{"used_bytes", s.used.Load(), "free_bytes", s.free.Load(),
-		"max_disk_bytes", limits.MaxDiskBytes, "min_free_disk_bytes", limits.MinFreeBytes}
+		"max_disk_bytes", int64(limits.MaxDiskBytes),
+		"min_free_disk_bytes", int64(limits.MinFreeDiskBytes)}
 	if full {
 		s.cfg.Logger.Error("the log's disk limit is reached: nothing is accepted until space is free", attrs...)
 	} else {
@@ -108,7 +109,7 @@ func (s *space) setFull(full bool) {
 // in a memtable's log file, in a table, and in what a compaction makes of that.
 func (s *space) wrote(n int64) {
 	since, free, limits := 3*s.written.Add(n), s.free.Load(), s.limits.Load()
-	if !s.full.Load() && free != 0 && (free-since < limits.MinFreeBytes || s.used.Load()+since >= limits.MaxDiskBytes) {
+	if !s.full.Load() && free != 0 && limits.isFull(false, s.used.Load()+since, free-since) {
 		s.setFull(true)
 		s.wakeUpkeep()
 	}
@@ -118,7 +119,7 @@ func (s *space) wrote(n int64) {
 func (s *space) short() bool {
 	limits := s.limits.Load()
 	return s.full.Load() || float64(s.used.Load()) >= shortOf*float64(limits.MaxDiskBytes) ||
-		shortOf*float64(s.free.Load()) <= float64(limits.MinFreeBytes)
+		shortOf*float64(s.free.Load()) <= float64(limits.MinFreeDiskBytes)
 }
 
 // stall notices when the disk hangs, so that a commit neither succeeds nor fails. The commit goes on waiting. But after
@@ -192,7 +193,7 @@ const (
 	reclaimFactor = 4
 	// When space is short, it is enough if a fifth of the tables is gained, and two memtables' worth. Space counts as short
 	// from a level below the one at which clients are refused: else an empty log could go on refusing them.
-	shortOf    = 0.6 // of MaxDiskBytes, or MinFreeBytes of what is free
+	shortOf    = 0.6 // of MaxDiskBytes, or MinFreeDiskBytes of what is free
 	shortShare = 5
 	shortSlack = 2
 )

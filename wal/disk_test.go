@@ -18,7 +18,7 @@ import (
 
 func TestDiskGuardHasHysteresis(t *testing.T) {
 	const mib = 1 << 20
-	c, full := Config{MaxDiskBytes: 100 * mib, MinFreeBytes: 200 * mib}, false
+	c, full := Limits{MaxDiskBytes: 100 * mib, MinFreeDiskBytes: 200 * mib}, false
 	for i, step := range []struct {
 		used, free int64
 		full       bool
@@ -66,7 +66,7 @@ func hog(t *testing.T, at string, leave int64) (free func()) {
 func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 80)
-	cfg := Config{Dir: filepath.Join(d.at, "wal"), Node: 7, MemTable: 1 << 20, MinFreeBytes: 1, Capacity: 1000, often: time.Second}
+	cfg := Config{Dir: filepath.Join(d.at, "wal"), Node: 7, MemTable: 1 << 20, Limits: Limits{Capacity: 1000}, often: time.Second}
 	l := openTest(t, cfg)
 	want := held{}
 	fill := func() {
@@ -162,7 +162,7 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 // TestOpenOnAFullDiskSaysSo: there was no room for the ballast when the log was closed.
 func TestOpenOnAFullDiskSaysSo(t *testing.T) {
 	d := newLoopDisk(t, 64)
-	cfg := Config{Dir: filepath.Join(d.at, "wal"), Node: 7, MemTable: 1 << 20, MinFreeBytes: 1}
+	cfg := Config{Dir: filepath.Join(d.at, "wal"), Node: 7, MemTable: 1 << 20}
 	l := openTest(t, cfg)
 	mustAppend(t, l, testMessage(0))
 	closeTest(t, l)

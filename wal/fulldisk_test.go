@@ -65,7 +65,7 @@ func (th *thief) giveBack(t *testing.T) {
 
 // fullDiskConfig is what childConfig makes of the directory.
 func fullDiskConfig(d *loopDisk) Config {
-	return Config{Dir: filepath.Join(d.at, "wal"), Node: 7, MemTable: 1 << 20, MinFreeBytes: 1}
+	return Config{Dir: filepath.Join(d.at, "wal"), Node: 7, MemTable: 1 << 20}
 }
 
 // TestAFullDiskDoesNotKill: a process under load lives while another takes every block

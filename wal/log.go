@@ -31,12 +31,7 @@ type Config struct {
 	Dir  string // required; made if it is not there
 	Node uint16 // required, 1–65535: part of every ID
 
-	// Configure changes these while the log runs.
-	Capacity       int           // messages kept in memory for Next; default 50,000
-	PrefetchBytes  int64         // and at most this many bytes of them; default 64 MiB
-	MaxDiskBytes   int64         // appends are refused from this size on disk on; default 10 GiB
-	MinFreeBytes   int64         // and when the file system has less free; default 1 GiB, and never less than Badger needs
-	IdempotencyTTL time.Duration // of keys that are claimed from now on; default 24 h
+	Limits
 
 	MemTable    int64         // size of one memtable in bytes; default 8 MiB. A message can have a seventh of that: see MaxRecord
 	CommitLimit time.Duration // how long a commit may take before its callers are told that the outcome is unknown; default 10 s
@@ -62,15 +57,29 @@ type Config struct {
 	unsafe bool                                           // no syncs: shows that the test of power cuts notices lost messages
 }
 
+// Limits are the log's keys in the section buffer. Package config explains the tags.
+type Limits struct {
+	// Capacity is how many messages are kept in memory for Next.
+	Capacity int `yaml:"capacity" default:"auto" range:"1 10000000" change:"live"`
+	// Appends are refused once the log has MaxDiskBytes, or its file system has less free than
+	// MinFreeDiskBytes. The log never keeps less free than Badger needs.
+	MaxDiskBytes     message.Size `yaml:"max_disk_bytes" default:"10GiB" range:"128MiB" change:"live"`
+	MinFreeDiskBytes message.Size `yaml:"min_free_disk_bytes" default:"1GiB" change:"live"`
+	// IdempotencyTTL applies to the keys that are claimed from now on.
+	IdempotencyTTL time.Duration `yaml:"idempotency_ttl" default:"24h" range:"1s 30d" change:"live"`
+
+	PrefetchBytes int64 `yaml:"-"` // the most that the messages in memory may take
+}
+
+// withDefaults fills in what a tool leaves out, which has no configuration.
 func (c Config) withDefaults() Config {
 	c.Capacity = cmp.Or(c.Capacity, 50_000)
 	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, 64<<20)
 	c.MaxDiskBytes = cmp.Or(c.MaxDiskBytes, 10<<30)
-	c.MinFreeBytes = cmp.Or(c.MinFreeBytes, 1<<30)
 	c.MemTable = cmp.Or(c.MemTable, defaultMemTable)
 	c.IdempotencyTTL = cmp.Or(c.IdempotencyTTL, 24*time.Hour)
 	c.CommitLimit = cmp.Or(c.CommitLimit, 10*time.Second)
-	c.MinFreeBytes = max(c.MinFreeBytes, c.reserve())
+	c.MinFreeDiskBytes = max(c.MinFreeDiskBytes, message.Size(c.reserve()))
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	c.often, c.slack = cmp.Or(c.often, reclaimEvery), cmp.Or(c.slack, claimSlack)
 	if c.commit == nil {
@@ -111,7 +120,7 @@ type Log struct {
 // core is what the parts of a log work with.
 type core struct {
 	cfg      Config
-	limits   atomic.Pointer[Config] // what Configure was called with last; cfg before that
+	limits   atomic.Pointer[Limits] // what Configure was called with last; those of cfg before that
 	db       *badgerfile.DB
 	timeline timeline
 	duty     chan struct{} // wakes the upkeep; capacity 1
@@ -120,7 +129,7 @@ type core struct {
 
 // start makes the parts of a log from what Open has found on disk, and starts their goroutines.
 func (c *core) start(rec *recovered) *Log {
-	c.limits.Store(&c.cfg)
+	c.limits.Store(&c.cfg.Limits)
 	c.timeline = resume(c.cfg.clock, rec.head.At)
 	ctx, cancel := context.WithCancelCause(context.Background())
 	l := &Log{core: c, contents: newContents(c, rec), space: &space{core: c}, stall: newStall(c.cfg), stop: cancel}
@@ -164,16 +173,18 @@ func (c *core) wakeUpkeep() { signal(c.duty) }
 // Now is the present moment, by the wall clock and on the log's timeline.
 func (c *core) Now() message.Reading { return c.timeline.now() }
 
-// Limits returns what is in force. MemTable is larger than configured if a message that waits needs it.
-func (c *core) Limits() Config { return *c.limits.Load() }
+// Limits returns what is in force.
+func (c *core) Limits() Limits { return *c.limits.Load() }
 
-// Configure changes those settings that Config lists as changeable. If Capacity shrinks, the messages that are in memory
-// stay there until they are handed out.
-func (l *Log) Configure(c Config) {
-	c.MemTable = l.cfg.MemTable // as the database was opened
-	c = c.withDefaults()
-	l.limits.Store(&c)
-	l.prefetch.configure(c)
+// MemTable is larger than configured if a message that waits needs it.
+func (c *core) MemTable() int64 { return c.cfg.MemTable }
+
+// Configure changes the limits. If Capacity shrinks, the messages that are in memory stay there
+// until they are handed out.
+func (l *Log) Configure(limits Limits) {
+	limits = Config{Limits: limits, MemTable: l.cfg.MemTable}.withDefaults().Limits
+	l.limits.Store(&limits)
+	l.prefetch.configure(limits)
 	l.wakeUpkeep() // the new limits may allow appends again
 }
 
@@ -218,7 +229,7 @@ func Open(cfg Config) (*Log, error) {
 	}
 	if least := max(badgerfile.WrittenWith(dbDir(cfg.Dir)), badgerfile.MemTableFor(int64(rec.largest))); least > cfg.MemTable {
 		cfg.MemTable = least
-		cfg.MinFreeBytes = max(cfg.MinFreeBytes, cfg.reserve())
+		cfg.MinFreeDiskBytes = max(cfg.MinFreeDiskBytes, message.Size(cfg.reserve()))
 	}
 	if err := writeHighWater(cfg.Dir, cfg.Node, rec.head); err != nil {
 		return nil, err

@@ -24,7 +24,7 @@ func TestMemTablesOfWhatWaits(t *testing.T) {
 		cfg := cfg
 		cfg.Dir, cfg.MemTable = dir, small
 		l := openTest(t, cfg)
-		if got := l.Limits().MemTable; MaxRecord(got) < body || (got == large) != (name == "killed") {
+		if got := l.MemTable(); MaxRecord(got) < body || (got == large) != (name == "killed") {
 			t.Errorf("%s: memtables of %d bytes", name, got)
 		}
 		e := drain(t, l)
@@ -39,7 +39,7 @@ func TestMemTablesOfWhatWaits(t *testing.T) {
 		}
 		closeTest(t, l)
 		l = openTest(t, cfg)
-		if got := l.Limits().MemTable; got != small {
+		if got := l.MemTable(); got != small {
 			t.Errorf("%s: memtables of %d bytes after it was closed, want %d", name, got, small)
 		}
 		closeTest(t, l)

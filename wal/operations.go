@@ -49,7 +49,7 @@ func (o *op) receipt() message.Receipt {
 
 // Append returns once the message is durable.
 //
-// If an earlier message of the account had the same IdempotencyKey, within Config.IdempotencyTTL, nothing is written: the
+// If an earlier message of the account had the same IdempotencyKey, within Limits.IdempotencyTTL, nothing is written: the
 // receipt is the earlier one if the fingerprints are equal, and otherwise the error is ErrKeyMismatch. While the earlier
 // message is still being written, it is ErrInProgress.
 //

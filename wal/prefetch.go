@@ -82,7 +82,7 @@ func newPrefetch(r *reader, rec *recovered, closed <-chan struct{}) *prefetch {
 	return b
 }
 
-func (b *prefetch) configure(c Config) {
+func (b *prefetch) configure(c Limits) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.capacity, b.maxBytes = c.Capacity, c.PrefetchBytes

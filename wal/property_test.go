@@ -70,7 +70,7 @@ func TestProperty06_FullMeansOnDiskOrRefused(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		cfg := smallConfig(t)
 		cfg.Capacity = rapid.IntRange(1, 50).Draw(r, "capacity")
-		cfg.MaxDiskBytes = rapid.Int64Range(2<<20, 5<<20).Draw(r, "limit")
+		cfg.MaxDiskBytes = message.Size(rapid.Int64Range(2<<20, 5<<20).Draw(r, "limit"))
 		size := rapid.IntRange(100, 50_000).Draw(r, "size")
 		l := openTest(t, cfg)
 		want, refused := held{}, 0
@@ -85,7 +85,7 @@ func TestProperty06_FullMeansOnDiskOrRefused(t *testing.T) {
 			default:
 				r.Fatal(err)
 			}
-			if int64(len(want)*size) > 2*cfg.MaxDiskBytes {
+			if message.Size(len(want)*size) > 2*cfg.MaxDiskBytes {
 				r.Fatalf("%d messages of %d bytes within a limit of %d", len(want), size, cfg.MaxDiskBytes)
 			}
 		}

@@ -82,7 +82,7 @@ func tempDir(t testing.TB) string {
 }
 
 func testConfig(t testing.TB) Config {
-	return Config{Dir: filepath.Join(tempDir(t), "wal"), Node: 7, MemTable: 4 << 20, MinFreeBytes: 1}
+	return Config{Dir: filepath.Join(tempDir(t), "wal"), Node: 7, MemTable: 4 << 20}
 }
 
 // smallConfig has memtables so small that a few MiB make tables and compactions.

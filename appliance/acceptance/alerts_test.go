@@ -74,7 +74,7 @@ func TestAlertsOfACluster(t *testing.T) {
 	c := appliancetest.NewCluster(t, 3, func(c *config.Config) {
 		cert, key := peernet.NodeFiles(c.Node)
 		c.Alerts.WebhookURL = config.Secret(r.URL)
-		c.Cluster.TLSCertFile, c.Cluster.TLSKeyFile, c.Cluster.TLSCAFile = filepath.Join(certs, cert), filepath.Join(certs, key), filepath.Join(certs, peernet.AuthorityFile)
+		c.Cluster.CertFile, c.Cluster.KeyFile, c.Cluster.CAFile = filepath.Join(certs, cert), filepath.Join(certs, key), filepath.Join(certs, peernet.AuthorityFile)
 	})
 	clusterCerts(t, certs, "1", "2", "3")
 	endsSoon(t, certs, 2)

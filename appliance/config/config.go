@@ -2,7 +2,9 @@
 //
 // Where a change belongs:
 //
-//	a new key                      config.go, and packaging/forebay.yaml, which says what it is for
+//	a new key                      the struct of the part that uses it, which Config leads to,
+//	                               and packaging/forebay.yaml, which says what it is for
+//	what follows from other keys   complete.go
 //	a rule about several keys      validate.go
 //	a type of values               units.go, schema.go
 //	where values come from         load.go, units.go (secrets)
@@ -33,16 +35,25 @@ import (
 	"path/filepath"
 	"time"
 
+	"forebay/httpapi"
+	"forebay/raftstate"
 	"forebay/raftstate/gate"
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/sink/drain"
+	"forebay/wal"
 	"forebay/wal/message"
 )
 
 const DefaultPath = "/etc/forebay/forebay.yaml" // the configuration file if neither --config nor FOREBAY_CONFIG names one
 
-// Config is everything that an operator can set. packaging/forebay.yaml says what each key is for. The tags of its field have
-// the rest:
+// Config is everything that an operator can set. Each part declares its own keys, in the struct
+// that it works with, and a section here consists of these structs. Only the keys of package
+// appliance and its helpers are declared here.
 //
-//	yaml      the key
+// packaging/forebay.yaml says what each key is for. The tags of its field have the rest:
+//
+//	yaml      the key; with -, the value follows from other keys: see Config.Complete
 //	default   the value if nobody sets it; with auto, the appliance chooses one
 //	range     the lowest and the highest value, or only the lowest
 //	oneof     the values that are allowed
@@ -64,31 +75,26 @@ type Config struct {
 	// Senders are senders beside those in channels.email and channels.whatsapp, by name. See AllSenders.
 	Senders map[string]*Sender `yaml:"senders" change:"live"`
 
-	Cluster Cluster `yaml:"cluster"`
-	Alerts  Alerts  `yaml:"alerts"`
-	Log     Log     `yaml:"log"`
+	Cluster raftstate.ClusterConfig `yaml:"cluster"`
+	Alerts  Alerts                  `yaml:"alerts"`
+	Log     Log                     `yaml:"log"`
 }
 
 type HTTP struct {
-	Listen          string         `yaml:"listen" default:":8080" change:"restart"`
-	PublicURL       string         `yaml:"public_url" change:"live"`
-	OpsListen       string         `yaml:"ops_listen" default:"127.0.0.1:9090" change:"restart"`
-	AdminSocket     string         `yaml:"admin_socket" change:"restart"` // see Config.AdminSocket
-	AdminTokenFile  string         `yaml:"admin_token_file" change:"live"`
-	ReadTokenFile   string         `yaml:"read_token_file" change:"live"`
-	TLSCertFile     string         `yaml:"tls_cert_file" change:"live" vital:"keys would cross the network in clear text"`
-	TLSKeyFile      string         `yaml:"tls_key_file" change:"live"`
-	OpsTLSCertFile  string         `yaml:"ops_tls_cert_file" change:"live"`
-	OpsTLSKeyFile   string         `yaml:"ops_tls_key_file" change:"live"`
-	AccessLog       float64        `yaml:"access_log" default:"0" range:"0 1" change:"live"`
-	TrustedProxies  []netip.Prefix `yaml:"trusted_proxies" change:"live"`
-	MaxBodyBytes    Size           `yaml:"max_body_bytes" default:"auto" range:"1KiB 960KiB" change:"live"` // see maxBody
-	MaxConnections  int            `yaml:"max_connections" default:"20000" range:"1 1000000" change:"live"`
-	EventLoop       bool           `yaml:"event_loop" default:"true" change:"restart"`
-	ReadTimeout     time.Duration  `yaml:"read_timeout" default:"10s" range:"100ms 10m" change:"live"`
-	IdleTimeout     time.Duration  `yaml:"idle_timeout" default:"75s" range:"1s 1h" change:"live"`
-	ShutdownTimeout time.Duration  `yaml:"shutdown_timeout" default:"25s" range:"1s 10m" change:"live"`
-	ShutdownDelay   time.Duration  `yaml:"shutdown_delay" default:"auto" range:"0s" change:"live"`
+	Listen          string        `yaml:"listen" default:":8080" change:"restart"`
+	PublicURL       string        `yaml:"public_url" change:"live"`
+	OpsListen       string        `yaml:"ops_listen" default:"127.0.0.1:9090" change:"restart"`
+	AdminSocket     string        `yaml:"admin_socket" change:"restart"` // see Config.AdminSocket
+	AdminTokenFile  string        `yaml:"admin_token_file" change:"live"`
+	ReadTokenFile   string        `yaml:"read_token_file" change:"live"`
+	TLSCertFile     string        `yaml:"tls_cert_file" change:"live" vital:"keys would cross the network in clear text"`
+	TLSKeyFile      string        `yaml:"tls_key_file" change:"live"`
+	OpsTLSCertFile  string        `yaml:"ops_tls_cert_file" change:"live"`
+	OpsTLSKeyFile   string        `yaml:"ops_tls_key_file" change:"live"`
+	EventLoop       bool          `yaml:"event_loop" default:"true" change:"restart"`
+	ShutdownTimeout time.Duration `yaml:"shutdown_timeout" default:"25s" range:"1s 10m" change:"live"`
+	ShutdownDelay   time.Duration `yaml:"shutdown_delay" default:"auto" range:"0s" change:"live"`
+	httpapi.Limits
 
 	// ReadSecrets sets these from the files. Certificates include their keys.
 	AdminToken Secret `yaml:"-"`
@@ -98,14 +104,10 @@ type HTTP struct {
 }
 
 type Buffer struct {
-	Capacity              int           `yaml:"capacity" default:"auto" range:"1 10000000" change:"live"`
-	BackpressureThreshold int           `yaml:"backpressure_threshold" default:"auto" range:"1" change:"live"`
-	BatchSize             int           `yaml:"batch_size" default:"1000" range:"1 10000" change:"live"`
-	BatchTimeout          time.Duration `yaml:"batch_timeout" default:"100ms" range:"1ms 1m" change:"live"`
-	MaxDiskBytes          Size          `yaml:"max_disk_bytes" default:"10GiB" range:"128MiB" change:"live"`
-	MinFreeDiskBytes      Size          `yaml:"min_free_disk_bytes" default:"1GiB" change:"live"`
-	IdempotencyTTL        time.Duration `yaml:"idempotency_ttl" default:"24h" range:"1s 30d" change:"live"`
-	Copies                int           `yaml:"copies" default:"auto" range:"1 2" change:"restart"`
+	wal.Limits
+	drain.Tuning
+	BackpressureThreshold int `yaml:"backpressure_threshold" default:"auto" range:"1" change:"live"`
+	Copies                int `yaml:"copies" default:"auto" range:"1 2" change:"restart"`
 }
 
 type Memory struct {
@@ -126,23 +128,14 @@ type RateLimiting struct {
 type Tier = message.Plan
 
 type Database struct {
-	URL               Secret        `yaml:"url" change:"restart"` // ReadSecrets sets it from URLFile
-	URLFile           string        `yaml:"url_file" change:"restart"`
-	MaxPoolSize       int           `yaml:"max_pool_size" default:"200" range:"1 10000" change:"live"`
-	MinPoolSize       int           `yaml:"min_pool_size" default:"10" range:"0" change:"live"`
-	ConnectionTimeout time.Duration `yaml:"connection_timeout" default:"30s" range:"100ms 10m" change:"live"`
-	SlowQuery         time.Duration `yaml:"slow_query" default:"200ms" range:"1ms 10m" change:"live"`
-	Retention         time.Duration `yaml:"retention" default:"90d" range:"1h" change:"live"`
+	URL     Secret `yaml:"url" change:"restart"` // ReadSecrets sets it from URLFile
+	URLFile string `yaml:"url_file" change:"restart"`
+	sink.Tuning
 }
 
 type Delivery struct {
-	MaxAttempts         int           `yaml:"max_attempts" default:"0" range:"0 100" change:"live"`
-	BaseDelay           time.Duration `yaml:"base_delay" default:"1s" range:"1ms 7d" change:"live"`
-	MaxDelay            time.Duration `yaml:"max_delay" default:"4h" range:"1ms 7d" change:"live"`
-	DefaultTTL          time.Duration `yaml:"default_ttl" default:"24h" range:"1s 30d" change:"live"`
-	WorkersPerChannel   int           `yaml:"workers_per_channel" default:"32" range:"1 10000" change:"live"`
-	UnknownOutcome      string        `yaml:"unknown_outcome" default:"retry" oneof:"retry fail" change:"live"`
-	SlowCallsPerChannel int           `yaml:"slow_calls_per_channel" default:"1000" range:"1 100000" change:"live"`
+	dispatch.Settings
+	DefaultTTL time.Duration `yaml:"default_ttl" default:"24h" range:"1s 30d" change:"live"`
 }
 
 type Channels struct {
@@ -268,18 +261,6 @@ type Webhook struct {
 	OldTLS     []string       `yaml:"old_tls" change:"live"` // hosts that know nothing newer than TLS 1.0 or old ciphers
 }
 
-type Cluster struct {
-	Listen    string `yaml:"listen" change:"restart"`
-	Advertise string `yaml:"advertise" change:"restart"`
-	// Peers maps node numbers to addresses. If this node is among them and all are new, they found a cluster: one, three or
-	// five nodes, with the same list on each. If another one is not new, this node joins its cluster, once it is a member
-	// there.
-	Peers       map[uint16]string `yaml:"peers" change:"restart"`
-	TLSCertFile string            `yaml:"tls_cert_file" change:"restart"` // for node-N.forebay. Without it there is no cluster
-	TLSKeyFile  string            `yaml:"tls_key_file" change:"restart"`
-	TLSCAFile   string            `yaml:"tls_ca_file" change:"restart"`
-}
-
 type Alerts struct {
 	WebhookURL Secret        `yaml:"webhook_url" change:"live"`
 	Format     string        `yaml:"format" default:"forebay" oneof:"forebay slack teams pagerduty" change:"live"`
@@ -342,6 +323,11 @@ func (c *Config) AdminSocket() string {
 func (c *Config) DevKeyFile() string { return filepath.Join(c.DataDir, "dev.key") }
 
 func (c *Config) LogDir() string { return filepath.Join(c.DataDir, "wal") }
+
+// Group says where the replicated state of this node is, and how it reaches the other nodes.
+func (c *Config) Group() raftstate.Config {
+	return raftstate.Config{NodeID: c.Node, Dir: filepath.Join(c.DataDir, "raft"), Cluster: c.Cluster}
+}
 
 func (h *HTTP) Scheme() string {
 	if h.TLSCertFile != "" {

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"forebay/raftstate"
 	"forebay/wal/message"
 )
 
@@ -252,20 +253,20 @@ func (v *validator) senders(c *Config) {
 	}
 }
 
-func (v *validator) cluster(c *Cluster, node uint16) {
-	v.together("cluster.", []string{"tls_cert_file", "tls_key_file", "tls_ca_file"}, c.TLSCertFile, c.TLSKeyFile, c.TLSCAFile)
+func (v *validator) cluster(c *raftstate.ClusterConfig, node uint16) {
+	v.together("cluster.", []string{"tls_cert_file", "tls_key_file", "tls_ca_file"}, c.CertFile, c.KeyFile, c.CAFile)
 	if c.Listen == "" {
 		v.require(c.Advertise == "", "cluster.advertise", "is set without cluster.listen; set both or none")
 		v.require(len(c.Peers) == 0, "cluster.peers", "are set without cluster.listen; set both or none")
 		return
 	}
 	host := v.address("cluster.listen", c.Listen)
-	v.require(isLoopback(host) || c.TLSCertFile != "", "cluster.listen",
+	v.require(isLoopback(host) || c.CertFile != "", "cluster.listen",
 		"%s is not loopback, so it needs mutual TLS; set cluster.tls_cert_file, tls_key_file and tls_ca_file", excerpt(c.Listen))
 	if c.Advertise != "" {
 		v.reachable("cluster.advertise", c.Advertise, c.Peers)
 	}
-	v.require(!Everywhere(host) || c.TLSCertFile == "" || c.Advertise != "" || c.Peers[node] != "", "cluster.listen",
+	v.require(!Everywhere(host) || c.CertFile == "" || c.Advertise != "" || c.Peers[node] != "", "cluster.listen",
 		unreachable+"set cluster.advertise, or add this node to cluster.peers", excerpt(c.Listen))
 	for peer, addr := range c.Peers {
 		key := "cluster.peers." + strconv.Itoa(int(peer))
@@ -316,7 +317,7 @@ func Warnings(c Config, s Sources) []string {
 		host, _, err := net.SplitHostPort(addr)
 		return err == nil && !isLoopback(host) && cert == ""
 	}
-	warn(clear(c.HTTP.Listen, c.HTTP.TLSCertFile) && len(c.HTTP.TrustedProxies) == 0,
+	warn(clear(c.HTTP.Listen, c.HTTP.TLSCertFile) && len(c.HTTP.Proxies) == 0,
 		"http.listen is open to other machines without TLS: keys and messages cross the network in clear text; "+
 			"set http.tls_cert_file and tls_key_file, or http.trusted_proxies if a proxy does TLS")
 	warn(clear(c.HTTP.OpsListen, c.HTTP.OpsTLSCertFile),

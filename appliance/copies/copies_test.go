@@ -119,7 +119,7 @@ func (n *network) start(number uint16, dir string, copies int) *node {
 	n.t.Helper()
 	x := &node{network: n, number: number, dir: dir, copier: NewCopier(copies)}
 	var err error
-	if x.log, err = wal.Open(wal.Config{Dir: dir, Node: number, MemTable: 2 << 20, MinFreeBytes: max(n.free[number], 1), Keep: true, Copy: x.copier.Committing}); err != nil {
+	if x.log, err = wal.Open(wal.Config{Dir: dir, Node: number, MemTable: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.free[number])}, Keep: true, Copy: x.copier.Committing}); err != nil {
 		n.t.Fatal(err)
 	}
 	cfg := Config{Node: number, Log: x.log, Net: x, Members: x.members, Logger: slog.New(slog.DiscardHandler), Up: n.store.isUp, Offer: n.store.offer}

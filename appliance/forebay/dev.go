@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"forebay/appliance/config"
-	"forebay/appliance/delivery"
 	"forebay/httpapi/admin"
 	"forebay/wal/message"
 )
@@ -35,9 +34,9 @@ func pageURL(ctx context.Context, c config.Config) (string, error) {
 
 // channelsText says of each channel whether its messages really leave this machine.
 func channelsText(c config.Config) string {
-	accepted := delivery.On(c)
+	accepted := c.On()
 	c.Channels.Catch = false
-	sent := delivery.On(c)
+	sent := c.On()
 	var b strings.Builder
 	b.WriteString("What becomes of messages:\n\n")
 	for _, channel := range message.Channels {

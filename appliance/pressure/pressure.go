@@ -81,25 +81,14 @@ const (
 	backlogRelief = 1.0 / 8
 )
 
-type Settings struct {
-	Backlog float64 // fraction of buffer.capacity at which it is elevated
-	Memory  Thresholds
-}
-
-func (s Settings) of(signal Signal) (t Thresholds, ease float64) {
-	switch signal {
-	case Backlog:
-		return Thresholds{Elevated: s.Backlog}, backlogRelief
-	case Memory:
-		return s.Memory, relief
-	}
-	return Thresholds{0.70, 0.85, 0.95}, relief
-}
+// usual are the thresholds of the signals for which operators set none.
+var usual = Thresholds{Elevated: 0.70, High: 0.85, Critical: 0.95}
 
 type Reading struct {
-	Value  float64 // fraction of the limit
-	Full   bool    // of memory: nothing more may be accepted
-	Detail string  // the figures behind it, for people
+	Value      float64    // fraction of the limit
+	Full       bool       // of memory: nothing more may be accepted
+	Detail     string     // the figures behind it, for people
+	Thresholds Thresholds // the usual ones, if there are none
 }
 
 type Readings [signals]Reading
@@ -108,9 +97,12 @@ type levels [signals]Level
 
 func (l levels) highest() Level { return slices.Max(l[:]) }
 
-func (s Settings) next(before levels, readings *Readings) (now levels) {
+func (before levels) next(readings *Readings) (now levels) {
 	for signal, r := range readings {
-		t, ease := s.of(Signal(signal))
+		t, ease := cmp.Or(r.Thresholds, usual), relief
+		if Signal(signal) == Backlog {
+			ease = backlogRelief
+		}
 		for level, threshold := range []float64{Elevated: t.Elevated, High: t.High, Critical: t.Critical} {
 			l := Level(level)
 			stays := l <= before[signal] && r.Value > threshold*(1-ease)
@@ -129,7 +121,6 @@ const Every = 250 * time.Millisecond // between two measurements, no more may ar
 
 type Config struct {
 	Measure    func() Readings // returns the values of all signals. It must not block.
-	Settings   func() Settings // returns the settings in force
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
@@ -176,7 +167,7 @@ func (g *Gauge) Run(ctx context.Context) error {
 func (g *Gauge) measure() {
 	readings, from := g.cfg.Measure(), g.Level()
 	g.mu.Lock()
-	g.levels, g.readings = g.cfg.Settings().next(g.levels, &readings), readings
+	g.levels, g.readings = g.levels.next(&readings), readings
 	to := g.levels.highest()
 	if to != from {
 		g.since = time.Now()
@@ -221,13 +212,6 @@ func (g *Gauge) Status() *admin.PressureStatus {
 	return s
 }
 
-func SettingsOf(c config.Config) Settings {
-	return Settings{
-		Backlog: float64(c.Buffer.BackpressureThreshold) / float64(c.Buffer.Capacity),
-		Memory:  Thresholds{Elevated: c.Memory.Elevated, High: c.Memory.High, Critical: c.Memory.Critical},
-	}
-}
-
 const (
 	ageLimit  = 10              // times alerts.backlog_age is the limit for the age of the backlog
 	slowBatch = 3 * time.Second // is the limit for the duration of a batch; the drain makes slow batches smaller long before
@@ -254,13 +238,15 @@ func (p Parts) Readings() (r Readings) {
 		}
 	}
 	of(Backlog, float64(backlog), float64(b.Capacity), "%d messages wait, buffer.capacity is %d", backlog, b.Capacity)
+	r[Backlog].Thresholds.Elevated = float64(b.BackpressureThreshold) / float64(b.Capacity)
 	of(Log, float64(log.DiskBytes), float64(b.MaxDiskBytes),
 		"%s of %s (buffer.max_disk_bytes)", rough(log.DiskBytes), b.MaxDiskBytes)
-	kept := p.Log.Limits().MinFreeBytes // may be more than is configured
+	kept := int64(p.Log.Limits().MinFreeDiskBytes) // may be more than is configured
 	of(Disk, float64(kept), float64(max(log.FreeBytes, kept)),
 		"%s free, %s are kept free (buffer.min_free_disk_bytes)", rough(log.FreeBytes), rough(kept))
 	memory, limit := RuntimeMemory(), uint64(c.Memory.Limit)
 	of(Memory, float64(memory), float64(limit), "%s of %s (memory.limit)", rough(memory), rough(limit))
+	r[Memory].Thresholds = Thresholds{c.Memory.Elevated, c.Memory.High, c.Memory.Critical}
 	r[Memory].Full = memory >= limit && ResidentMemory() >= limit
 	of(Age, log.Oldest.Seconds(), ageLimit*c.Alerts.BacklogAge.Seconds(),
 		"the oldest message waits for %v", log.Oldest.Round(time.Second))
@@ -270,9 +256,8 @@ func (p Parts) Readings() (r Readings) {
 	}
 	of(Store, batch.Latency.Seconds(), slowBatch.Seconds(),
 		"a batch takes %v. %s", batch.Latency.Round(10*time.Millisecond), cause)
-	busy := p.API.Server().Busy()   // idle connections do not count: they are closed when others need their place
-	allowed, _, _ := c.FileShares() // no configuration in force has an error here
-	connections := min(c.HTTP.MaxConnections, allowed)
+	busy := p.API.Server().Busy() // idle connections do not count: they are closed when others need their place
+	connections := p.API.Limits().MaxConnections
 	of(Connections, float64(busy), float64(connections), "%d of %d connections have a request in progress", busy, connections)
 	return r
 }

@@ -21,8 +21,6 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-var usual = Settings{Backlog: 0.8, Memory: Thresholds{0.70, 0.85, 0.95}}
-
 // TestEachSignalClimbsToItsTop: each signal reaches its highest level and no higher,
 // and leaves a level only when the value has fallen clearly below the threshold.
 func TestEachSignalClimbsToItsTop(t *testing.T) {
@@ -31,7 +29,8 @@ func TestEachSignalClimbsToItsTop(t *testing.T) {
 		set := func(v float64) Level {
 			var r Readings
 			r[signal].Value = v
-			s = usual.next(s, &r)
+			r[Backlog].Thresholds.Elevated = 0.8
+			s = s.next(&r)
 			return s.highest()
 		}
 		top := tops[signal]
@@ -54,23 +53,23 @@ func TestEachSignalClimbsToItsTop(t *testing.T) {
 // it does not change.
 func TestProperty05_WindowBackpressure(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		settings := usual
-		settings.Backlog = rapid.Float64Range(0.05, 1).Draw(t, "threshold")
+		threshold := rapid.Float64Range(0.05, 1).Draw(t, "threshold")
 		var s levels
 		for _, fill := range rapid.SliceOfN(rapid.Float64Range(0, 1.5), 1, 50).Draw(t, "fills") {
 			before := s.highest()
 			var r Readings
 			r[Backlog].Value = fill
-			s = settings.next(s, &r)
+			r[Backlog].Thresholds.Elevated = threshold
+			s = s.next(&r)
 			want := before
 			switch {
-			case fill >= settings.Backlog:
+			case fill >= threshold:
 				want = Elevated
-			case fill <= settings.Backlog*(1-backlogRelief):
+			case fill <= threshold*(1-backlogRelief):
 				want = Normal
 			}
 			if got := s.highest(); got != want {
-				t.Fatalf("fill %v, threshold %v, before %v: got %v, want %v", fill, settings.Backlog, before, got, want)
+				t.Fatalf("fill %v, threshold %v, before %v: got %v, want %v", fill, threshold, before, got, want)
 			}
 		}
 	})
@@ -89,7 +88,7 @@ func TestProperty04_MemoryShedsFirst(t *testing.T) {
 			ask := float64(tenths) / 10
 			var r Readings
 			r[Memory].Value, r[Memory].Full = used, used >= 1
-			s = usual.next(s, &r)
+			s = s.next(&r)
 			// Critical messages are few: they take a fiftieth of what all messages take.
 			take, drained := 0.04*ask, 0.001
 			switch s.highest() {
@@ -121,11 +120,11 @@ func TestGauge(t *testing.T) {
 		var mu sync.Mutex
 		var memory float64
 		reg := prometheus.NewPedanticRegistry()
-		g := New(Config{Settings: func() Settings { return usual }, Registerer: reg,
+		g := New(Config{Registerer: reg,
 			Measure: func() (r Readings) {
 				mu.Lock()
 				defer mu.Unlock()
-				r[Memory] = Reading{memory, memory >= 1, "some of it"}
+				r[Memory] = Reading{Value: memory, Full: memory >= 1, Detail: "some of it"}
 				r[Connections] = Reading{Value: 0.99}
 				return r
 			},

@@ -43,7 +43,7 @@ func (s *countedStore) FirstSince(context.Context, uint16, time.Time) (uint64, e
 // TestWhenAuditsAreMade: soon after the start, when another server answers, and once a day. One that fails is
 // made again.
 func TestWhenAuditsAreMade(t *testing.T) {
-	log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: 1, MinFreeBytes: 1})
+	log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -114,7 +114,7 @@ func (s *numbers) Count(_ context.Context, _ uint16, from, to uint64) (t sink.Ta
 func TestAuditOfAnEarlierLog(t *testing.T) {
 	const begun = 1_700_000_000_000_000_000
 	for _, n := range []uint64{0, begun - uint64(30*time.Second)} {
-		log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: 1, MinFreeBytes: 1})
+		log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: 1})
 		if err != nil {
 			t.Fatal(err)
 		}

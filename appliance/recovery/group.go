@@ -6,22 +6,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/raftstate"
-	"forebay/raftstate/peernet"
 )
-
-// GroupOf is the configuration of the replicated state, without the settings that its nodes share.
-func GroupOf(c config.Config) raftstate.Config {
-	return raftstate.Config{
-		NodeID: c.Node,
-		Dir:    partDir(c, partState),
-		Cluster: raftstate.ClusterConfig{
-			Listen:    c.Cluster.Listen,
-			Advertise: c.Cluster.Advertise,
-			Peers:     c.Cluster.Peers,
-			TLS:       peernet.TLSFiles{Cert: c.Cluster.TLSCertFile, Key: c.Cluster.TLSKeyFile, CA: c.Cluster.TLSCAFile},
-		},
-	}
-}
 
 // RecoverGroup makes this node a group of its own, after the other nodes are lost for good: see raftstate.Recover. Its appliance
 // must be stopped. The next start takes the accounts that are there, even if they had once come further.
@@ -31,7 +16,7 @@ func RecoverGroup(ctx context.Context, c config.Config) (lost []uint16, err erro
 		return nil, err
 	}
 	defer i.Close()
-	group := GroupOf(c)
+	group := c.Group()
 	group.Fatal = func(error) {} // nothing runs that could
 	if lost, err = raftstate.Recover(ctx, group); err == nil {
 		err = i.release(ctx, partState)
@@ -42,7 +27,7 @@ func RecoverGroup(ctx context.Context, c config.Config) (lost []uint16, err erro
 // giveUpState returns an error if the accounts of this node would be lost, should it begin anew without them. from says where
 // it gets them instead.
 func (i *inventory) giveUpState(ctx context.Context) (from string, err error) {
-	node, err := raftstate.Elsewhere(ctx, GroupOf(i.cfg))
+	node, err := raftstate.Elsewhere(ctx, i.cfg.Group())
 	switch {
 	case err != nil:
 		return "", fmt.Errorf("refused, as accounts would be lost: %w. Nothing was changed. "+

@@ -40,8 +40,11 @@ func partsOf(c config.Config) []string {
 }
 
 func partDir(c config.Config, part string) string {
-	if part == partLog {
+	switch part {
+	case partLog:
 		return c.LogDir()
+	case partState:
+		return c.Group().Dir
 	}
 	return filepath.Join(c.DataDir, part)
 }
@@ -263,8 +266,8 @@ func issuedByDatabase(ctx context.Context, cfg config.Config) (last wal.Issued, 
 	if url == "" {
 		return last, errors.New("the database's address was not read from database.url_file")
 	}
-	tuning := postgres.Tuning{MaxPoolSize: 1, ConnectionTimeout: cfg.Database.ConnectionTimeout,
-		Retention: cfg.Database.Retention}
+	tuning := cfg.Database.Tuning
+	tuning.MinPoolSize, tuning.MaxPoolSize = 0, 1
 	store, err := postgres.New(postgres.Config{URL: url, Tuning: tuning})
 	if err != nil {
 		return last, err

@@ -21,7 +21,7 @@ type keptBlocks struct {
 // release frees what was kept long enough, if the database is still the same one; or at once when disk space is short.
 func (k *keptBlocks) release(ctx context.Context, sameDatabase bool) {
 	log := k.log.Stats()
-	short := log.Full || log.DiskBytes > k.log.Limits().MaxDiskBytes/2
+	short := log.Full || log.DiskBytes > int64(k.log.Limits().MaxDiskBytes)/2
 	if (short || sameDatabase && time.Since(k.since) > keepFor) && k.log.Drop(ctx, k.next) == nil {
 		k.next, k.since = k.log.Done(), time.Now()
 	}

@@ -103,7 +103,7 @@ func (r *Reloads) apply(from, to config.Config, keys []admin.ConfigKey) (failed 
 			continue
 		}
 		begun = append(begun, s)
-		if err = s.Apply(ctx, to); err != nil {
+		if err = s.Apply(ctx, to.Complete()); err != nil {
 			return s.Name, errors.Join(err, r.undo(begun, from))
 		}
 	}
@@ -126,7 +126,7 @@ func (r *Reloads) undo(begun []Step, old config.Config) (err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), applyTimeout)
 	defer cancel()
 	for i, s := range slices.Backward(begun) {
-		failed := s.Apply(ctx, old)
+		failed := s.Apply(ctx, old.Complete())
 		if failed == nil {
 			continue
 		}
@@ -197,6 +197,7 @@ func newMetrics(r prometheus.Registerer) metrics {
 }
 
 func (r *Reloads) adopt(s state) {
+	s.runs = s.runs.Complete()
 	r.state.Store(&s)
 	r.metrics.version.Set(float64(s.version))
 	r.metrics.success.Set(1)

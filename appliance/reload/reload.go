@@ -143,7 +143,7 @@ func (r *Reloads) Follow() {
 		shared, _ := r.cluster.Settings()
 		r.enact(&s, changed, admin.ConfigVersion{Who: shared.By, Source: SourceCluster})
 		r.adopt(s)
-		r.cfg.Taken(s.runs)
+		r.cfg.Taken(r.Current())
 	}
 }
 
@@ -186,7 +186,7 @@ func (r *Reloads) Reload(_ context.Context, source, who string) (admin.ConfigRes
 	if result.Outcome != admin.ConfigFailed {
 		r.found(missing)
 	}
-	r.cfg.Taken(r.cluster.inForce(r.Current()))
+	r.cfg.Taken(r.cluster.inForce(r.Current()).Complete())
 	return result, nil
 }
 

@@ -67,11 +67,16 @@ type Config struct {
 	Logger      *slog.Logger
 }
 
+// Limits are the keys for connections in the section http. Package config explains the tags.
 type Limits struct {
-	MaxConnections int            // that are open at a time
-	ReadTimeout    time.Duration  // for a request's head, and for its body
-	IdleTimeout    time.Duration  // for the next request on a connection
-	Proxies        []netip.Prefix // their connections carry the requests of many clients
+	// MaxConnections is how many are open at a time.
+	MaxConnections int `yaml:"max_connections" default:"20000" range:"1 1000000" change:"live"`
+	// ReadTimeout is for a request's head, and for its body.
+	ReadTimeout time.Duration `yaml:"read_timeout" default:"10s" range:"100ms 10m" change:"live"`
+	// IdleTimeout is for the next request on a connection.
+	IdleTimeout time.Duration `yaml:"idle_timeout" default:"75s" range:"1s 1h" change:"live"`
+	// The connections of Proxies carry the requests of many clients.
+	Proxies []netip.Prefix `yaml:"trusted_proxies" change:"live"`
 }
 
 func (s *Server) panicked(v any) {

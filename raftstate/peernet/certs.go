@@ -127,7 +127,11 @@ func issue(certPath, keyPath string, template *x509.Certificate, by tls.Certific
 
 // TLSFiles are PEM files: this node's certificate and key, and the authorities that must have signed those of all nodes. The
 // certificate of node N is valid for NodeName(N). The files are read for each connection, so new ones need no restart.
-type TLSFiles struct{ Cert, Key, CA string }
+type TLSFiles struct {
+	CertFile string `yaml:"tls_cert_file" change:"restart"`
+	KeyFile  string `yaml:"tls_key_file" change:"restart"`
+	CAFile   string `yaml:"tls_ca_file" change:"restart"`
+}
 
 func (f TLSFiles) set() bool { return f != TLSFiles{} }
 
@@ -138,12 +142,12 @@ func (f TLSFiles) Check() error {
 	}
 	chain, err := x509.ParseCertificates(bytes.Join(c.Certificates[0].Certificate, nil))
 	if err != nil {
-		return fmt.Errorf("read %s: %w", f.Cert, err)
+		return fmt.Errorf("read %s: %w", f.CertFile, err)
 	}
 	err = verify(chain, c.RootCAs)
 	if errors.As(err, new(x509.UnknownAuthorityError)) { // the other nodes would refuse it
 		return fmt.Errorf("%s does not come from an authority in %s: make it where that one's key is, "+
-			"with `forebay cluster certs`", f.Cert, f.CA)
+			"with `forebay cluster certs`", f.CertFile, f.CAFile)
 	}
 	return nil
 }
@@ -162,12 +166,12 @@ func verify(chain []*x509.Certificate, authorities *x509.CertPool) error {
 // ends returns when the node's certificate expires, and when the authority does that has signed it. Of several in the file, the
 // last one counts. Both are zero if the files cannot be read.
 func (f TLSFiles) ends() (certificate, authority time.Time) {
-	pair, err := tls.LoadX509KeyPair(f.Cert, f.Key)
+	pair, err := tls.LoadX509KeyPair(f.CertFile, f.KeyFile)
 	if err != nil {
 		return certificate, authority
 	}
 	top, err := x509.ParseCertificate(pair.Certificate[len(pair.Certificate)-1])
-	rest, errCA := os.ReadFile(f.CA)
+	rest, errCA := os.ReadFile(f.CAFile)
 	for err == nil && errCA == nil {
 		var block *pem.Block
 		if block, rest = pem.Decode(rest); block == nil {
@@ -186,7 +190,7 @@ func NodeName(node uint16) string { return fmt.Sprintf("node-%d.forebay", node) 
 
 // config returns the configuration of both ends of a connection.
 func (f TLSFiles) config() (*tls.Config, error) {
-	pair, err := tls.LoadX509KeyPair(f.Cert, f.Key)
+	pair, err := tls.LoadX509KeyPair(f.CertFile, f.KeyFile)
 	if err != nil {
 		return nil, fmt.Errorf("load the node's certificate: %w", err)
 	}
@@ -204,13 +208,13 @@ func (f TLSFiles) config() (*tls.Config, error) {
 var errWrongNode = errors.New("the certificate is another node's")
 
 func (f TLSFiles) authorities() (*x509.CertPool, error) {
-	text, err := os.ReadFile(f.CA)
+	text, err := os.ReadFile(f.CAFile)
 	if err != nil {
 		return nil, fmt.Errorf("load the authorities of the cluster: %w", err)
 	}
 	trusted := x509.NewCertPool()
 	if !trusted.AppendCertsFromPEM(text) {
-		return nil, fmt.Errorf("load the authorities of the cluster: %s has no certificate", f.CA)
+		return nil, fmt.Errorf("load the authorities of the cluster: %s has no certificate", f.CAFile)
 	}
 	return trusted, nil
 }
@@ -226,7 +230,7 @@ func (n *Net) checkPeer(conn *tls.ConnectionState, node uint16) error {
 	if len(shown) == 0 || shown[0].VerifyHostname(NodeName(node)) != nil {
 		return fmt.Errorf("node %d: %w", node, errWrongNode)
 	}
-	text, err := os.ReadFile(n.cfg.TLS.CA)
+	text, err := os.ReadFile(n.cfg.TLS.CAFile)
 	p := proof{string(shown[0].Raw), string(text)}
 	if last, _ := n.proofs.Load(node); err == nil && last == p && time.Now().Before(shown[0].NotAfter) {
 		return nil

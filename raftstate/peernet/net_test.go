@@ -60,10 +60,10 @@ func TestWhoIsLetIn(t *testing.T) {
 	}
 	files := func(dir string, node uint16) TLSFiles {
 		cert, key := NodeFiles(node)
-		return TLSFiles{Cert: filepath.Join(dir, cert), Key: filepath.Join(dir, key), CA: filepath.Join(dir, AuthorityFile)}
+		return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, AuthorityFile)}
 	}
 	another := files(strange, 1)
-	another.CA = files(dir, 1).CA
+	another.CAFile = files(dir, 1).CAFile
 	if err := files(dir, 1).Check(); err != nil {
 		t.Errorf("the files of a node: %v", err)
 	}
@@ -107,13 +107,13 @@ func TestWhoIsLetInNoMore(t *testing.T) {
 	}
 	files := func(node uint16) TLSFiles {
 		cert, key := NodeFiles(node)
-		return TLSFiles{Cert: filepath.Join(dir, cert), Key: filepath.Join(dir, key), CA: filepath.Join(dir, AuthorityFile)}
+		return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, AuthorityFile)}
 	}
 	nodes := map[uint16]string{}
 	var removed atomic.Bool
 	one := open(t, 1, "g", files(1), nodes)
 	open(t, 2, "g", files(2), nodes, func(c *Config) { c.Member = func(uint16) bool { return !removed.Load() } })
-	own, err := os.ReadFile(files(2).CA)
+	own, err := os.ReadFile(files(2).CAFile)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -121,10 +121,10 @@ func TestWhoIsLetInNoMore(t *testing.T) {
 		"removed": func(out bool) error { removed.Store(out); return nil },
 		"revoked": func(out bool) error {
 			if !out {
-				return os.WriteFile(files(2).CA, own, 0o600)
+				return os.WriteFile(files(2).CAFile, own, 0o600)
 			}
 			other, err := os.ReadFile(filepath.Join(next, AuthorityFile))
-			return errors.Join(err, os.WriteFile(files(2).CA, other, 0o600))
+			return errors.Join(err, os.WriteFile(files(2).CAFile, other, 0o600))
 		},
 	} {
 		if _, err := one.Call(t.Context(), 2, "echo", nil); err != nil {
@@ -219,7 +219,7 @@ func TestAuthorityStaysElsewhere(t *testing.T) {
 			t.Fatal(err)
 		}
 		cert, key := NodeFiles(node)
-		files := TLSFiles{Cert: filepath.Join(dir, cert), Key: filepath.Join(dir, key), CA: filepath.Join(dir, AuthorityFile)}
+		files := TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, AuthorityFile)}
 		if err := files.Check(); err != nil {
 			t.Errorf("node %d: %v", node, err)
 		}

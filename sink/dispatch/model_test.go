@@ -28,7 +28,7 @@ func TestModel(t *testing.T) {
 		testModel(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore { // the next process finds the same
 			if store == nil {
 				var err error
-				if store, err = embedded.Open(embedded.Config{Dir: t.TempDir(), Node: 7, Hooks: hooks, Tuning: embedded.Tuning{ClaimTTL: time.Hour}}); err != nil {
+				if store, err = embedded.Open(embedded.Config{Dir: t.TempDir(), Node: 7, Hooks: hooks, Tuning: sink.Tuning{IdempotencyTTL: time.Hour}}); err != nil {
 					t.Fatal(err)
 				}
 				sinktest.Start(t, store)
@@ -40,7 +40,7 @@ func TestModel(t *testing.T) {
 		t.Parallel()
 		url := sinktest.StartPostgres(t).NewDatabase()
 		testModel(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore { // the next process takes the queue over
-			store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Tuning: postgres.Tuning{MaxPoolSize: 8, ConnectionTimeout: time.Minute,
+			store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Tuning: sink.Tuning{MaxPoolSize: 8, ConnectionTimeout: time.Minute,
 				Retention: 90 * 24 * time.Hour, IdempotencyTTL: time.Hour, AttemptTimeout: time.Minute}})
 			if err != nil {
 				t.Fatal(err)

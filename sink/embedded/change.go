@@ -316,7 +316,7 @@ func (in *inserts) known(w *writer, id message.ID) (record, error) {
 }
 
 // claimant returns the message that has the idempotency key of r, or zero if r may be sent. A claim holds for messages whose
-// ids are less than ClaimTTL apart in time. The clock does not matter, so a backlog that drains late has the same outcomes.
+// ids are less than IdempotencyTTL apart in time. The clock does not matter, so a backlog that drains late has the same outcomes.
 // takes says that r gets the claim: a message that comes very late does not take it from a newer one.
 func (in *inserts) claimant(w *writer, r *message.Record) (holder message.ID, takes bool, err error) {
 	if r.IdempotencyKey == "" {
@@ -327,7 +327,7 @@ func (in *inserts) claimant(w *writer, r *message.Record) (holder message.ID, ta
 		return holder, true, err
 	}
 	apart := r.AcceptedAt().Sub(holder.Time())
-	if holder == r.ID || apart.Abs() >= in.Tuning().ClaimTTL {
+	if holder == r.ID || apart.Abs() >= in.Tuning().IdempotencyTTL {
 		return message.ID{}, apart >= 0, nil
 	}
 	return holder, false, nil

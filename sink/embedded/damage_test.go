@@ -206,7 +206,7 @@ func TestDamageListed(t *testing.T) {
 // too old, or what is new.
 func TestDamagedClaimsAndCounts(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, func(c *Config) { c.Retention, c.ClaimTTL = 24*time.Hour, time.Hour })
+	w := newWorld(t, func(c *Config) { c.Retention, c.IdempotencyTTL = 24*time.Hour, time.Hour })
 	w.accepted = time.Now().Add(-72 * time.Hour)
 	r := w.insert(w.accept(message.Message{Account: "b", IdempotencyKey: "k"}))[0]
 	w.edit(func(txn *badger.Txn) error {

@@ -18,7 +18,7 @@ import (
 func TestTextOfAnEvent(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, func(c *Config) {
-		c.Retention, c.ClaimTTL = 24*time.Hour, time.Hour
+		c.Retention, c.IdempotencyTTL = 24*time.Hour, time.Hour
 		c.Hooks.Destination = func(*message.Message) string { return "webhook" }
 	})
 	w.accepted = time.Now().Add(-48 * time.Hour)

@@ -25,7 +25,7 @@ import (
 func TestRetentionDeletesWhatIsOldAndNothingElse(t *testing.T) {
 	t.Parallel()
 	const limit = 24 * time.Hour
-	w := newWorld(t, func(c *Config) { c.Retention, c.ClaimTTL = limit, time.Hour })
+	w := newWorld(t, func(c *Config) { c.Retention, c.IdempotencyTTL = limit, time.Hour })
 	rapid.Check(t, func(t *rapid.T) {
 		w.seq = 0
 		now := time.Now()
@@ -121,7 +121,7 @@ func (w *world) clear() {
 // are many tables and compactions all the same.
 func TestRetentionGivesSpaceBack(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, func(c *Config) { c.Retention, c.ClaimTTL = 24*time.Hour, time.Hour })
+	w := newWorld(t, func(c *Config) { c.Retention, c.IdempotencyTTL = 24*time.Hour, time.Hour })
 	w.cfg.MemTable = 2 << 20
 	w.reopen()
 	w.accepted = time.Now().Add(-1000 * time.Hour)
@@ -160,7 +160,7 @@ func TestRetentionGivesSpaceBack(t *testing.T) {
 // does not keep the others.
 func TestRetentionLeavesWhatItCannotRead(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, func(c *Config) { c.Retention, c.ClaimTTL = 24*time.Hour, time.Hour })
+	w := newWorld(t, func(c *Config) { c.Retention, c.IdempotencyTTL = 24*time.Hour, time.Hour })
 	w.accepted = time.Now().Add(-48 * time.Hour)
 	var batch []message.Record
 	for range 5 {
@@ -186,7 +186,7 @@ func TestRetentionLeavesWhatItCannotRead(t *testing.T) {
 // around it are not missing.
 func TestRetentionIsNoLoss(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, func(c *Config) { c.Retention, c.ClaimTTL, c.Node = 24*time.Hour, time.Hour, 1 })
+	w := newWorld(t, func(c *Config) { c.Retention, c.IdempotencyTTL, c.Node = 24*time.Hour, time.Hour, 1 })
 	w.accepted = time.Now().Add(-48 * time.Hour)
 	waits := w.accept(message.Message{Body: "hello", SendAt: time.Now().Add(time.Hour)})
 	waits.Channel, waits.Destination = message.ChannelWebhook, "webhook:x.test:443/x"
@@ -206,7 +206,7 @@ func TestRetentionIsNoLoss(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.Configure(Tuning{Retention: 90 * 24 * time.Hour}) // what was deleted before stays so
+	w.tune(sink.Tuning{Retention: 90 * 24 * time.Hour}) // what was deleted before stays so
 	if later, err := w.Kept(t.Context()); err != nil || time.Since(later) > 25*time.Hour {
 		t.Errorf("with a longer retention everything since %v counts (%v)", later, err)
 	}
@@ -219,7 +219,7 @@ func TestRetentionIsNoLoss(t *testing.T) {
 // TestRetentionGoesOnWhenInsertsStop: a full disk is what retention cures.
 func TestRetentionGoesOnWhenInsertsStop(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, func(c *Config) { c.Retention, c.ClaimTTL, c.MinFreeBytes = 24*time.Hour, time.Hour, 100<<20 })
+	w := newWorld(t, func(c *Config) { c.Retention, c.IdempotencyTTL, c.MinFreeBytes = 24*time.Hour, time.Hour, 100<<20 })
 	w.accepted = time.Now().Add(-48 * time.Hour)
 	w.insert(w.accept(message.Message{Body: "hello"}))
 	w.setFree(99 << 20)

@@ -18,7 +18,7 @@ import (
 // now and then, without what it was asked for; and that can change.
 func TestSlowQueries(t *testing.T) {
 	var log bytes.Buffer
-	s, err := Open(Config{Dir: t.TempDir(), Tuning: Tuning{SlowQuery: time.Nanosecond},
+	s, err := Open(Config{Dir: t.TempDir(), Tuning: sink.Tuning{SlowQuery: time.Nanosecond},
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewPedanticRegistry()})
 	if err != nil {
 		t.Fatal(err)
@@ -39,7 +39,7 @@ func TestSlowQueries(t *testing.T) {
 	}
 	n := s.Tuning()
 	n.SlowQuery = time.Hour
-	s.Configure(n)
+	s.tune(n)
 	if got := ask(); got != 2 {
 		t.Errorf("with an hour %v are counted", got)
 	}

@@ -45,7 +45,7 @@ func Open(cfg Config) (*Store, error) {
 	t := &turns{reader: r, turn: make(chan struct{}, 1)}
 	p := &reports{t}
 	s := &Store{r.tree, r, &audit{reader: r}, t, &inserts{turns: t}, p, &queue{turns: t, reports: p}, &retention{t, time.Now()}}
-	s.Configure(cfg.Tuning)
+	s.tune(cfg.Tuning)
 	s.owned.Store(&sink.Ownership{}) // until it is open
 	s.passed.Store(&place{})
 	ctx, cancel := context.WithTimeout(context.Background(), cfg.checkIn)

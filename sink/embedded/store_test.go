@@ -33,18 +33,18 @@ func TestMain(m *testing.M) {
 func TestConformance(t *testing.T) {
 	t.Parallel()
 	sinktest.StoreSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
-		s, err := Open(Config{Dir: t.TempDir(), Tuning: Tuning{ClaimTTL: time.Minute}, Hooks: hooks, searchTime: 1})
+		s, err := Open(Config{Dir: t.TempDir(), Tuning: sink.Tuning{IdempotencyTTL: time.Minute}, Hooks: hooks, searchTime: 1})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return s
-	}, sinktest.ClaimTTL(time.Minute), sinktest.Poison(func(r *message.Record) { r.Body = strings.Repeat("é", MaxRecordBytes) }))
+	}, sinktest.IdempotencyTTL(time.Minute), sinktest.Poison(func(r *message.Record) { r.Body = strings.Repeat("é", MaxRecordBytes) }))
 }
 
 func TestQueueConformance(t *testing.T) {
 	t.Parallel()
 	sinktest.QueueSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
-		s, err := Open(Config{Dir: t.TempDir(), Tuning: Tuning{ClaimTTL: time.Minute}, Node: 7, Hooks: hooks})
+		s, err := Open(Config{Dir: t.TempDir(), Tuning: sink.Tuning{IdempotencyTTL: time.Minute}, Node: 7, Hooks: hooks})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -213,7 +213,9 @@ func TestDiskFull(t *testing.T) {
 // taken again when retention has deleted some.
 func TestTooManyTables(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, func(c *Config) { c.MemTable, c.MaxTables, c.Retention, c.ClaimTTL = 1<<20, 3, 24*time.Hour, time.Hour })
+	w := newWorld(t, func(c *Config) {
+		c.MemTable, c.MaxTables, c.Retention, c.IdempotencyTTL = 1<<20, 3, 24*time.Hour, time.Hour
+	})
 	w.accepted = time.Now().Add(-48 * time.Hour)
 	var err error
 	for err == nil {

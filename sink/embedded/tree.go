@@ -27,7 +27,7 @@ const MaxRecordBytes = 1<<20 - 1<<10 // the size of the largest record that the 
 // Config configures a Store. Only Dir is required.
 type Config struct {
 	Dir string // of this store alone; made if it is not there
-	Tuning
+	sink.Tuning
 	// MemTable is the size of a memtable. There are three of them, and the cache of blocks is twice as large. A transaction
 	// may have 15 % of the size, and must take the largest record. Default 16 MiB.
 	MemTable int64
@@ -47,17 +47,6 @@ type Config struct {
 	free       func(dir string) (int64, error) // returns how much room the disk has
 	checkIn    time.Duration                   // how long Open may check files; Run checks the rest
 	searchTime time.Duration                   // how long a list looks for messages; the next page goes on from there
-}
-
-// Tuning is what can change while a Store runs.
-type Tuning struct {
-	Retention    time.Duration // how long a message is kept after its acceptance, at least ClaimTTL; 0 means for ever
-	ClaimTTL     time.Duration // how long an idempotency key belongs to a message
-	SlowQuery    time.Duration // a call that takes longer is counted as slow, and logged; 0 means never
-	MinFreeBytes uint64        // inserts are refused while the disk has less free
-	// MaxTables is the number of tables at which inserts are refused; 0 means none. Badger keeps each table open and mapped,
-	// and silently loses some when the process may open no more files.
-	MaxTables int
 }
 
 const usualMemTable = 16 << 20
@@ -89,7 +78,7 @@ func (c Config) withDefaults() Config {
 // tree is Badger, which has all that the store keeps, and whether it can be used.
 type tree struct {
 	cfg     Config
-	tuning  atomic.Pointer[Tuning]
+	tuning  atomic.Pointer[sink.Tuning]
 	log     *slog.Logger
 	metrics *sink.Queries
 
@@ -264,5 +253,17 @@ func (t *tree) Close() error {
 	return nil
 }
 
-func (t *tree) Configure(n Tuning) { t.tuning.Store(&n) }
-func (t *tree) Tuning() Tuning     { return *t.tuning.Load() }
+// Configure changes the tuning. It never fails, unlike that of the store in PostgreSQL.
+func (t *tree) Configure(n sink.Tuning) error {
+	t.tune(n)
+	return nil
+}
+
+func (t *tree) tune(n sink.Tuning) {
+	if n.Retention > 0 { // a message must be there as long as it holds its key
+		n.Retention = max(n.Retention, n.IdempotencyTTL)
+	}
+	t.tuning.Store(&n)
+}
+
+func (t *tree) Tuning() sink.Tuning { return *t.tuning.Load() }

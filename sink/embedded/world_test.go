@@ -53,7 +53,7 @@ func (l *lines) String() string {
 
 func newWorld(t testing.TB, change func(*Config)) *world {
 	w := &world{t: t, freeNow: 1 << 40, accepted: time.Now().Add(-time.Hour), log: new(lines)}
-	w.cfg = Config{Dir: t.TempDir(), Tuning: Tuning{ClaimTTL: 24 * time.Hour, MinFreeBytes: 512 << 20}, Logger: slog.New(slog.NewTextHandler(w.log, nil))}
+	w.cfg = Config{Dir: t.TempDir(), Tuning: sink.Tuning{IdempotencyTTL: 24 * time.Hour, MinFreeBytes: 512 << 20}, Logger: slog.New(slog.NewTextHandler(w.log, nil))}
 	w.cfg.free = func(string) (int64, error) {
 		w.mu.Lock()
 		defer w.mu.Unlock()

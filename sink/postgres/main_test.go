@@ -59,7 +59,7 @@ type world struct {
 
 // testConfig is a configuration for tests: small, and quick to give up.
 func testConfig(url string) Config {
-	return Config{URL: url, Tuning: Tuning{MaxPoolSize: 8, MinPoolSize: 1, ConnectionTimeout: 2 * time.Second,
+	return Config{URL: url, Tuning: sink.Tuning{MaxPoolSize: 8, MinPoolSize: 1, ConnectionTimeout: 2 * time.Second,
 		SlowQuery: 200 * time.Millisecond, Retention: 90 * 24 * time.Hour, IdempotencyTTL: 24 * time.Hour, AttemptTimeout: time.Minute}}
 }
 

@@ -40,7 +40,7 @@ func New(cfg Config) (*Store, error) {
 	cfg.Home = cmp.Or(cfg.Home, fmt.Sprintf("node-%d", cfg.Node))
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	cfg.callTimeout = cmp.Or(cfg.callTimeout, 30*time.Second)
-	if err := cfg.Validate(); err != nil && cfg.AwaitURL == nil {
+	if err := CheckURL(cfg.URL); err != nil && cfg.AwaitURL == nil {
 		return nil, fmt.Errorf("configure PostgreSQL: %w", err)
 	}
 	db := &database{cfg: cfg, logger: cfg.Logger, kick: make(chan struct{}, 1)}

@@ -89,7 +89,7 @@ func testSuite(t *testing.T, pg *sinktest.Postgres) {
 		s := newStore(t, pg.NewDatabase(), &journal{}, func(c *Config) { c.IdempotencyTTL, c.Hooks = time.Minute, hooks })
 		s.searchTime = 0
 		return s
-	}, sinktest.ClaimTTL(time.Minute), sinktest.Poison(func(r *message.Record) { r.ClientRef = noise(8000) }))
+	}, sinktest.IdempotencyTTL(time.Minute), sinktest.Poison(func(r *message.Record) { r.ClientRef = noise(8000) }))
 }
 
 // noise is a text that is too long for an index, and can't be compressed.

@@ -56,7 +56,7 @@ func (w *watch) Run(ctx context.Context) error {
 		w.holder = w.cfg.Holder(ctx)
 	}
 	var err error
-	w.own, err = w.newPool(Tuning{MaxPoolSize: 1, ConnectionTimeout: min(w.Tuning().ConnectionTimeout, dialsEnd)},
+	w.own, err = w.newPool(sink.Tuning{MaxPoolSize: 1, ConnectionTimeout: min(w.Tuning().ConnectionTimeout, dialsEnd)},
 		func(p *pgxpool.Config) { validate(&p.ConnConfig.Config, w.follower.enter) })
 	if err == nil {
 		defer w.own.Close()

@@ -31,9 +31,9 @@ const patience = 30 * time.Second
 // Option tells StoreSuite about something that not every store has or shows.
 type Option func(*suite)
 
-// ClaimTTL says for how long the store was told to honour a claim on an
+// IdempotencyTTL says for how long the store was told to honour a claim on an
 // idempotency key, at most 10 minutes, and has the suite test that a claim ends.
-func ClaimTTL(d time.Duration) Option { return func(s *suite) { s.claimTTL = d } }
+func IdempotencyTTL(d time.Duration) Option { return func(s *suite) { s.claimTTL = d } }
 
 // Poison says how to make a record one that the store refuses for its own
 // fault, and has the suite test that such a record is set aside alone.

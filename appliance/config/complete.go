@@ -1,0 +1,53 @@
+package config
+
+import (
+	"forebay/httpapi/payload"
+	"forebay/wal/message"
+)
+
+// Complete returns a valid configuration with the values that follow from other keys: each part's
+// share of memory and files, and what it needs to know of another part's section.
+func (c Config) Complete() Config {
+	memory := c.Shares()
+	connections, tables, _ := c.FileShares() // if this fails, c does not come in force
+
+	c.HTTP.Room = connections
+	c.HTTP.MaxBuffered = int64(memory.Bodies)
+	c.HTTP.DefaultTTL = c.Delivery.DefaultTTL
+	c.HTTP.WebhookTTL = c.Channels.Webhook.DefaultTTL
+	c.HTTP.Channels = payload.Channels(c.On()...)
+	c.HTTP.AllowHTTP = c.Channels.Webhook.AllowHTTP
+	c.HTTP.MailHeaders = c.Channels.EmailHeaders
+
+	c.Buffer.PrefetchBytes = int64(memory.Prefetch)
+	c.Buffer.MaxBatchBytes = int(memory.Batch)
+
+	c.Database.IdempotencyTTL = c.Buffer.IdempotencyTTL
+	c.Database.AttemptTimeout = c.CircuitBreaker.Timeout
+	c.Database.MaxTables = tables
+	// The embedded store refuses later than the log, so that a full log can still be emptied.
+	c.Database.MinFreeBytes = uint64(max(c.Buffer.MinFreeDiskBytes/2, 64*MiB))
+
+	c.Delivery.AttemptTimeout = c.CircuitBreaker.Timeout
+	c.Delivery.Memory = int(memory.Queue)
+	c.Delivery.Grace = c.HTTP.ShutdownTimeout / 4
+	return c
+}
+
+// On returns the channels for which messages are accepted.
+func (c *Config) On() []message.Channel {
+	on := []message.Channel{message.ChannelStore}
+	if c.Channels.Webhook.Enabled {
+		on = append(on, message.ChannelWebhook)
+	}
+	for _, channel := range message.Channels {
+		if c.Channels.Catch && channel.HasSenders() {
+			on = append(on, channel)
+		}
+	}
+	for _, s := range c.AllSenders() {
+		channel, _ := message.ParseChannel(s.Channel)
+		on = append(on, channel)
+	}
+	return on
+}
