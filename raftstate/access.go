@@ -20,12 +20,59 @@ type Access struct{ state *shared }
 func wallClock() time.Time { return time.Now().UTC().Truncate(time.Millisecond) }
 
 // Authenticate returns the account that a key belongs to. With a platform key, it is the account of that name; other keys cannot
-// choose. A suspended account is no error. The errors are ErrNotReady and those of package message. It allocates nothing.
+// choose. A suspended account is no error. The errors are ErrNotReady and those of package message. It allocates nothing, except for
+// the key of a link.
 func (a *Access) Authenticate(key string, name message.AccountName) (message.Principal, error) {
 	if !a.state.ready.Load() {
 		return message.Principal{}, ErrNotReady
 	}
+	if account.IsLink(key) {
+		return a.state.seen.Load().authenticateLink(key, name)
+	}
 	return a.state.seen.Load().authenticate(key, name)
+}
+
+// SignLink returns the key for a link to an account's page. key is the text of the API key that
+// asks for it.
+func (a *Access) SignLink(key, owner string, ends time.Time) (string, error) {
+	id, _, _, ok := account.ParseKey(key)
+	if !ok {
+		return "", message.ErrUnknownKey
+	}
+	m := a.state.seen.Load()
+	m.accounts.RLock()
+	releases := m.releasesLocked(owner)
+	m.accounts.RUnlock()
+	return account.Link{Key: id, Account: owner, Releases: releases, Ends: ends}.Sign(key), nil
+}
+
+func (m *fsm) releasesLocked(id string) uint64 {
+	if r := m.Accounts.Records[message.AccountID(id)]; r != nil {
+		return r.Releases
+	}
+	return 0
+}
+
+// authenticateLink believes a link only as far as the key that has signed it reaches now: its
+// holder can sign anything.
+func (m *fsm) authenticateLink(text string, named message.AccountName) (message.Principal, error) {
+	link, signer, ok := account.ParseLink(text)
+	name := message.AccountID(link.Account).Name()
+	m.accounts.RLock()
+	key, a, plan := m.Accounts.Key(link.Key, name)
+	releases := m.releasesLocked(a.ID)
+	m.accounts.RUnlock()
+	now, maker := time.Now(), message.Principal{Rights: key.Rights}
+	switch {
+	case !ok, !key.Signs(signer, now), !maker.May(message.RightEndpoints),
+		plan == nil, a.ID != link.Account, !strings.HasPrefix(name.String(), key.Prefix),
+		releases != link.Releases, !now.Before(link.Ends):
+		return message.Principal{}, message.ErrUnknownKey
+	case named.String() != "":
+		return message.Principal{}, message.ErrOtherAccount
+	}
+	return message.Principal{Account: a.ID, Key: link.Key, Link: true, Plan: *plan, Test: key.Test,
+		Rights: message.RightEndpoints, Suspended: a.Suspended, TimeZone: a.TimeZone}, nil
 }
 
 // authenticate does the same work whatever is wrong with a key: one look-up, one hash, comparisons in constant time. It takes
@@ -72,7 +119,7 @@ func (a *Access) DeleteAccount(ctx context.Context, cmd account.DeleteAccount) e
 // no second key. text is the key as its owner uses it. It is kept nowhere, and is empty if the key was there already.
 func (a *Access) CreateKey(ctx context.Context, k account.Key) (key account.Key, text string, err error) {
 	id, hash, text := account.MintKey(k)
-	k.ID, k.Secrets = id, []account.Secret{{Hash: hash}}
+	k.ID, k.Secrets = id, []account.Secret{{Hash: hash, Signer: account.SignerOf(text)}}
 	k.CreatedAt, k.ExpiresAt, k.RevokedAt, k.LastUsedAt = wallClock(), time.Time{}, time.Time{}, time.Time{}
 	result, err := changed[account.Result](ctx, a.state, "create_key", account.CreateKey(k))
 	if made := result.Key.Secrets; err != nil || len(made) == 0 || made[0].Hash != hash {
@@ -90,7 +137,8 @@ func (a *Access) RotateKey(ctx context.Context, old string) (text string, err er
 		return "", message.ErrUnknownKey
 	}
 	hash, text := account.MintSecret(id, test)
-	cmd := account.ReplaceSecret{ID: id, Old: account.HashSecret(secret), New: hash, At: wallClock()}
+	cmd := account.ReplaceSecret{ID: id, Old: account.HashSecret(secret), New: hash,
+		Signer: account.SignerOf(text), At: wallClock()}
 	if err = a.state.change(ctx, "replace_secret", cmd); problem.Is(err, problem.NotFound) {
 		err = message.ErrUnknownKey
 	}

@@ -62,19 +62,21 @@ type Key struct {
 	Version    `json:"version,omitzero"`
 }
 
-// Secret is one text with which a key can be shown. Only its hash is stored, from which it cannot
-// be found.
+// Secret is one text with which a key can be shown. It cannot be found from what is stored.
 type Secret struct {
-	Hash  Hash      `json:"hash"`
-	Until time.Time `json:"until,omitzero"` // set when it was replaced
+	Hash   Hash      `json:"hash"`
+	Signer Signer    `json:"signer,omitzero"` // of the links that were made with it
+	Until  time.Time `json:"until,omitzero"`  // set when it was replaced
 }
+
+func (s *Secret) inForce(now time.Time) bool { return s.Until.IsZero() || now.Before(s.Until) }
 
 // Opens reports whether a secret part is the key's, and the key is in force. It hashes the secret
 // whatever is wrong.
 func (k *Key) Opens(secret string, now time.Time) bool {
 	hash, same := HashSecret(secret), 0
 	for _, s := range k.Secrets {
-		if s.Until.IsZero() || now.Before(s.Until) {
+		if s.inForce(now) {
 			same |= subtle.ConstantTimeCompare(hash[:], s.Hash[:])
 		}
 	}

@@ -58,6 +58,8 @@ type (
 		Old Hash      `json:"old"`
 		New Hash      `json:"new"`
 		At  time.Time `json:"at"`
+
+		Signer Signer `json:"signer,omitzero"` // of the new one
 	}
 
 	// RevokeKey ends a key at once and for good, whatever the clocks of the nodes say.

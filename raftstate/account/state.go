@@ -36,7 +36,9 @@ type Record struct {
 	Account
 	Keys   map[string]Key `json:"keys"`
 	Secret WebhookSecret  `json:"webhook_secret"`
-	cloned uint64         // what State.cloned was when this was copied
+	// Releases counts the suspensions that are over. A Link from before one of them stays ended.
+	Releases uint64 `json:"releases,omitzero"`
+	cloned   uint64 // what State.cloned was when this was copied
 }
 
 // Result is what a command came to: the changed account, key or plan, or an error if nothing was changed.
@@ -139,6 +141,9 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	set(&r.TimeZone, c.TimeZone)
 	set(&r.Suspended, c.Suspended)
 	set(&r.Senders, c.Senders)
+	if before.Suspended && !r.Suspended {
+		r.Releases++
+	}
 	if r.Account != before {
 		r.Version++
 	}
@@ -230,7 +235,7 @@ func (s *State) ReplaceSecret(c ReplaceSecret) Result {
 	case inForce[old].Until.IsZero():
 		inForce[old].Until = c.At.Add(RotationGrace)
 	}
-	k.Secrets, k.Version = append(inForce, Secret{Hash: c.New}), k.Version+1
+	k.Secrets, k.Version = append(inForce, Secret{Hash: c.New, Signer: c.Signer}), k.Version+1
 	s.own(r).Keys[c.ID] = k
 	return Result{Key: k}
 }

@@ -86,6 +86,7 @@ type Principal struct {
 	Account     string // empty means that a platform key named none, or one that does not exist
 	Key         string // the id of the key that was shown
 	Platform    bool   // whether that is a platform key
+	Link        bool   // whether a link to the page for customers was shown, which that key has signed
 	Rights      string // of the key: RightSend, RightRead or RightEndpoints; empty means all
 	Plan        Plan   // must not be changed
 	Test        bool   // a test key: its messages reach no provider
