@@ -38,6 +38,9 @@ type Endpoint struct {
 	// Headers are sent beside the signature, by name. Their values are secrets.
 	Headers map[string]string     `json:"headers,omitempty"`
 	Secret  message.WebhookSecret `json:"secret"` // that signs what is sent to it
+	// PublicOnly says that a customer has set URL, who can read the answers. It is called only by
+	// https and at public hosts, whatever else the appliance may call.
+	PublicOnly bool `json:"public_only,omitzero"`
 
 	CreatedAt time.Time `json:"created_at"` // UTC, whole milliseconds, as all times here
 	UpdatedAt time.Time `json:"updated_at"` // when the account or an operator last changed it

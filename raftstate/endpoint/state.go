@@ -40,7 +40,8 @@ type (
 	Change struct {
 		ID          string            `json:"id"`
 		Account     message.AccountID `json:"account,omitzero"`
-		URL         *string           `json:"url,omitzero"` // the node that proposes it has checked it
+		URL         *string           `json:"url,omitzero"`         // the node that proposes it has checked it
+		PublicOnly  bool              `json:"public_only,omitzero"` // counts if URL is another one
 		Description *string           `json:"description,omitzero"`
 		Types       *[]string         `json:"types,omitzero"`
 		// Headers are set one by one, as nobody is shown their values; nil removes one (RFC 7396).
@@ -54,7 +55,8 @@ type (
 		At      time.Time         `json:"at"`
 	}
 
-	// Switch switches an endpoint on or off. One that is switched on counts as healthy.
+	// Switch switches an endpoint on or off. One that is switched on counts as healthy, also if it
+	// was on before, and what waits for it is tried at once.
 	Switch struct {
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
@@ -200,7 +202,7 @@ func (s *State) Change(c Change) Result {
 		return r
 	}
 	if c.URL != nil && *c.URL != e.URL {
-		e.URL = *c.URL
+		e.URL, e.PublicOnly = *c.URL, c.PublicOnly
 		if e.Reason != ByAccount && e.Reason != ByOperator {
 			e.Health = Health{}
 		}
@@ -275,7 +277,9 @@ func (s *State) Switch(c Switch) Result {
 	case c.Account != "" && e.Reason != ByAccount:
 		e.DisabledAt, e.Reason = c.At, ByAccount
 	}
-	return s.put(e)
+	r = s.put(e)
+	r.Moved = r.Moved || !c.Off
+	return r
 }
 
 func (s *State) Rotate(c Rotate) Result {

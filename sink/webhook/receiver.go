@@ -23,6 +23,8 @@ type receiver struct {
 	url      *url.URL
 	endpoint *endpoint.Endpoint // nil for the account's own address, which has no headers and is never switched off
 	secrets  message.WebhookSecret
+
+	publicOnly bool // as the endpoint says
 }
 
 // receiverOf returns who gets a message now, or the fault for which nobody can.
@@ -32,11 +34,11 @@ func (c *Channel) receiverOf(m *message.Message) (to receiver, err error) {
 		if to.endpoint, _ = c.config.Endpoints.Get(m.To); to.endpoint == nil { // the dispatcher cancels messages to deleted ones
 			return to, uncalled("The endpoint is not known here yet.", nil)
 		}
-		address, to.secrets = to.endpoint.URL, to.endpoint.Secret
+		address, to.secrets, to.publicOnly = to.endpoint.URL, to.endpoint.Secret, to.endpoint.PublicOnly
 	} else if to.secrets, err = c.config.Secrets.WebhookSecret(message.AccountID(m.Account)); err != nil {
 		return to, uncalled("The signing secret is not at hand.", err) // the account may come back from a backup
 	}
-	if f := c.CheckAddress(address); f != nil {
+	if f := c.For(to.publicOnly).CheckAddress(address); f != nil {
 		return to, refused(f.Code, f.Message, nil)
 	}
 	to.url, _ = message.ParseWebURL(address, c.config.AllowHTTP)
