@@ -110,6 +110,8 @@ func Check(c config.Config, s config.Sources) error {
 	if t := c.Cluster.TLSFiles; t != (peernet.TLSFiles{}) {
 		refuse("cluster.tls_cert_file", false, t.Check()) // without the others, an account could send more than its plan allows
 	}
+	_, err := c.Portal.ReadLogo()
+	refuse("portal.logo_file", true, err)
 	if len(found) == 0 {
 		return nil
 	}

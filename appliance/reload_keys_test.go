@@ -29,11 +29,12 @@ var otherValues = map[string]string{
 	"channels.whatsapp.phone_number_id": "12345", "channels.whatsapp.base_url": "https://graph.example.org", "channels.email.tls": "implicit", "channels.email.from": "a@example.org", "channels.email.reply_to": "a@example.org", "channels.email.helo_name": "mail.example.org",
 	"http.public_url": "https://mail.example.org", "alerts.webhook_url": "https://alerts.example.org/", "alerts.format": "slack", "alerts.email": "ops@example.org", "log.level": "error", "log.format": "text",
 	"channels.proxy_url": "http://127.0.0.1:3128", "channels.webhook.old_tls": "[old.example.org]", "channels.email_headers": "[X-Campaign]", "channels.webhook.allow_cidrs": "[10.0.0.0/8]", "channels.webhook.deny_cidrs": "[198.51.100.0/24]", "memory.elevated": "0.5", "memory.high": "0.8", "memory.critical": "0.9", "alerts.error_rate": "0.5",
+	"portal.colour": `"#635bff"`, "portal.frame_ancestors": "[app.example.org]", "portal.event_types": "[{name: a, example: {b: 1}}]",
 	"buffer.copies": "2", "buffer.capacity": "30000", "buffer.backpressure_threshold": "20000", "database.min_pool_size": "3", "memory.limit": "256MiB",
 }
 
 // notAlone are keys that change only with others, which other tests change.
-var notAlone = []string{"database.url", "database.url_file", "http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file", "http.admin_token_file", "http.read_token_file", "cluster.listen",
+var notAlone = []string{"portal.logo_file", "database.url", "database.url_file", "http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file", "http.admin_token_file", "http.read_token_file", "cluster.listen",
 	"cluster.advertise", "cluster.peers", "cluster.tls_cert_file", "cluster.tls_key_file", "cluster.tls_ca_file",
 	"channels.whatsapp.enabled", "channels.email.enabled", "channels.email.username", "channels.email.password_file", "channels.email.oauth.token_url", "channels.bounces.secret_file", "channels.bounces.mailgun_key_file"}
 
@@ -43,6 +44,7 @@ var provedBy = map[string]string{
 	"http.tls_cert_file": "TestReloadCertificate", "http.tls_key_file": "TestReloadCertificate", "http.admin_token_file": "TestReloadAdminToken",
 	"http.ops_tls_cert_file": "TestOperatorsOverTLS", "http.ops_tls_key_file": "TestOperatorsOverTLS", "http.read_token_file": "TestOperatorsOverTLS",
 	"http.access_log": "TestAccessLog", "http.trusted_proxies": "TestAccessLog",
+	"portal":                   "TestPortalIsThePlatforms",
 	"http.shutdown_delay":      "TestStopBehindALoadBalancer",
 	"channels.webhook.enabled": "TestReloadChannels", "channels.whatsapp": "TestReloadChannels", "channels.email": "TestReloadChannels", "channels.bounces.secret_file": "TestReloadChannels", "channels.bounces.mailgun_key_file": "TestReloadChannels", "log": "TestReloadLog",
 }

@@ -124,6 +124,7 @@ type Config struct {
 	Keys      Keys
 	Life      Life
 	Endpoints Endpoints
+	Portal    Portal
 	Hook      Hook
 	Limiter   Limiter
 	MaySend   func(*message.Message) bool // whether the account has the sender that the message names, or any
@@ -173,6 +174,9 @@ type Keys interface {
 	// RotateKey replaces the text of a key. The old one stays valid for a day. It remains the same
 	// key: its rights and its end do not change, and both texts end when it is revoked.
 	RotateKey(ctx context.Context, key string) (another string, err error)
+	// SignLink returns a key for the endpoints of one account, which is stored nowhere. It ends at
+	// that time, with the key that signs it, or when the account is suspended.
+	SignLink(key, account string, ends time.Time) (string, error)
 }
 
 // Limiter holds accounts to their plans. It waits only if it has to ask other nodes.

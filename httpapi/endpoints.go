@@ -25,7 +25,8 @@ type Endpoints interface {
 	Switch(ctx context.Context, cmd endpoint.Switch) (*endpoint.Endpoint, error)
 	Rotate(ctx context.Context, cmd endpoint.Rotate) (*endpoint.Endpoint, error)
 	// Test posts an example event to an endpoint, even if that is switched off, and waits for the answer.
-	Test(ctx context.Context, e *endpoint.Endpoint, eventType string) (EndpointTest, error)
+	// Without a body, it makes one up.
+	Test(ctx context.Context, e *endpoint.Endpoint, eventType string, body []byte) (EndpointTest, error)
 }
 
 // Endpoint is an endpoint as its account sees it.
@@ -128,17 +129,23 @@ func (a endpoints) get(_ *exchange, e *endpoint.Endpoint) (any, error) { return 
 
 func (a endpoints) secret(_ *exchange, e *endpoint.Endpoint) (any, error) { return e.Secret, nil }
 
+var errNotOnPage = problem.New(problem.Forbidden, "The key of a link cannot set headers or a secret.")
+
 func (a endpoints) create(x *exchange) error {
 	var body CreateEndpoint
 	size := 0
 	if err := a.withBody(x, func(text []byte) error { size = len(text); return unmarshal(text, &body) }); err != nil {
 		return err
 	}
+	if x.who.Link && (body.Headers != nil || body.Secret != "") {
+		return errNotOnPage
+	}
 	if body.URL == nil {
 		return problem.New(problem.Invalid, "The endpoint is not valid.", problem.Field{Pointer: "#/url", Detail: "is required"})
 	}
 	cmd := endpoint.Create{Endpoint: endpoint.Endpoint{Account: x.who.Account, URL: *body.URL, Types: []string{endpoint.Every},
-		Secret: message.WebhookSecret{Secret: body.Secret}, Headers: map[string]string{}}}
+		Secret: message.WebhookSecret{Secret: body.Secret}, Headers: map[string]string{},
+		PublicOnly: x.who.Link}}
 	if body.Description != nil {
 		cmd.Endpoint.Description = *body.Description
 	}
@@ -173,7 +180,11 @@ func (a endpoints) change(x *exchange, e *endpoint.Endpoint) (any, error) {
 	if err := a.withBody(x, func(text []byte) error { size = len(text); return unmarshal(text, &body) }); err != nil {
 		return nil, err
 	}
+	if x.who.Link && body.Headers != nil {
+		return nil, errNotOnPage
+	}
 	cmd := body.Command(e.ID, message.AccountID(e.Account))
+	cmd.PublicOnly = x.who.Link
 	e, err := a.store(x, size, func() (*endpoint.Endpoint, error) { return a.cfg.Endpoints.Change(x.r.Context(), cmd) })
 	if err != nil {
 		return nil, err
@@ -213,24 +224,57 @@ func (a endpoints) rotate(x *exchange, e *endpoint.Endpoint) (any, error) {
 	return e.Secret, nil
 }
 
+// readOptional reads a body that may be missing.
+func (a endpoints) readOptional(x *exchange, body any) error {
+	return a.withBody(x, func(text []byte) error {
+		if len(text) == 0 {
+			return nil
+		}
+		return unmarshal(text, body)
+	})
+}
+
+// EndpointDelivery is a message to an endpoint, with what the endpoint gets of it.
+type EndpointDelivery struct {
+	Message   View       `json:"message"`
+	WebhookID message.ID `json:"webhook_id"`
+	Body      string     `json:"body,omitzero"` // missing if the text was deleted
+}
+
+func (a endpoints) delivery(x *exchange, e *endpoint.Endpoint) (any, error) {
+	id, err := message.ParseID(x.params.ByName("message"))
+	if err != nil {
+		return nil, message.ErrNotFound // no message has such an id
+	}
+	r, err := a.cfg.Messages.Get(x.r.Context(), x.who.Account, id)
+	if err != nil {
+		return nil, fmt.Errorf("find the message %s: %w", id, err)
+	}
+	if r.Channel != message.ChannelWebhook || r.To != e.ID {
+		return nil, message.ErrNotFound
+	}
+	if !r.Event.IsZero() {
+		event, err := a.cfg.Messages.Get(x.r.Context(), x.who.Account, r.Event)
+		if err != nil {
+			return nil, fmt.Errorf("find the event %s: %w", r.Event, err)
+		}
+		r.Carry(&event.Message)
+	}
+	return EndpointDelivery{x.deliveryView(&r), r.WebhookID(), r.Body}, nil
+}
+
 func (a endpoints) test(x *exchange, e *endpoint.Endpoint) (any, error) {
 	var body struct {
 		Type string `json:"type"`
 	}
-	err := a.withBody(x, func(text []byte) error {
-		if len(text) == 0 {
-			return nil
-		}
-		return unmarshal(text, &body)
-	})
-	if err != nil {
+	if err := a.readOptional(x, &body); err != nil {
 		return nil, err
 	}
 	if body.Type != "" && !endpoint.ValidType(body.Type) {
 		return nil, problem.New(problem.Invalid, "The type is not valid.", problem.Field{Pointer: "#/type", Detail: endpoint.TypeRule})
 	}
 	x.waited = true
-	answer, err := a.cfg.Endpoints.Test(x.r.Context(), e, body.Type)
+	answer, err := a.cfg.Endpoints.Test(x.r.Context(), e, body.Type, a.cfg.Portal.example(body.Type))
 	if err != nil {
 		return nil, fmt.Errorf("test endpoint: %w", err)
 	}

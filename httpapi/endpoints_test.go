@@ -55,8 +55,8 @@ func (g group) Rotate(_ context.Context, c endpoint.Rotate) (*endpoint.Endpoint,
 	return result(g.State.Rotate(c))
 }
 
-func (g group) Test(_ context.Context, e *endpoint.Endpoint, eventType string) (EndpointTest, error) {
-	return EndpointTest{Outcome: "later", ChannelCode: "503", DurationMS: 7,
+func (g group) Test(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (EndpointTest, error) {
+	return EndpointTest{Outcome: "later", ChannelCode: "503", DurationMS: 7, Answer: string(body),
 		Error: &message.Failure{Code: "channel_unavailable", Category: "channel", Message: e.URL + " " + eventType}}, nil
 }
 

@@ -55,6 +55,16 @@ func (x *exchange) viewOf(r *message.Record) View {
 	return View{ID: v.ID, Channel: v.Channel, Status: v.Status, Final: v.Final, Priority: v.Priority, AcceptedAt: v.AcceptedAt}
 }
 
+// deliveryView renders a message for a key that may see what was sent to endpoints. What the
+// platform has noted about it is not for its customer.
+func (x *exchange) deliveryView(r *message.Record) View {
+	v := ViewOf(r)
+	if x.who.Link {
+		v.ClientRef, v.Metadata, v.Hold = "", nil, nil
+	}
+	return v
+}
+
 type Page[T any] struct {
 	Data       []T    `json:"data"`
 	HasMore    bool   `json:"has_more"`
@@ -80,6 +90,9 @@ func (l lookups) list(x *exchange) error {
 		if !x.who.May(message.RightRead) && !endpoint.IsID(q.To) {
 			return message.Page{}, problem.New(problem.Forbidden, "This key may only list what was sent to an endpoint: add endpoint=ID.")
 		}
+		if x.who.Link {
+			q.Channel, q.ClientRef = message.ChannelWebhook, "" // it learns nothing by searching
+		}
 		// There are so many callbacks and deliveries that they would hide all other messages. They are listed only together with
 		// their channel or their endpoint.
 		q.Submitted = q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To)
@@ -88,7 +101,7 @@ func (l lookups) list(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	return x.writeJSON(PageOf(page, ViewOf))
+	return x.writeJSON(PageOf(page, x.deliveryView))
 }
 
 // Select lists the messages that a query string selects. The parameters in more are allowed, too.

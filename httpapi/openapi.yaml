@@ -600,7 +600,8 @@ paths:
       security: [{key: [endpoints]}]
       summary: Switch an endpoint on again
       description: |
-        Messages that failed in the meantime are not sent again by themselves.
+        Messages that failed in the meantime are not sent again by themselves. Those that wait for another attempt are tried at
+        once, also if the endpoint was on before.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
@@ -651,7 +652,7 @@ paths:
       summary: Send an example event to an endpoint, and show its answer
       description: |
         The event is sent at once, and once only. It is no message, and changes nothing. This also works while the endpoint is
-        switched off.
+        switched off. Its body is the example that `GET /v1/event-types` has for its type, if there is one.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       requestBody:
@@ -669,6 +670,92 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
+        "406": {$ref: "#/components/responses/Problem"}
+        "408": {$ref: "#/components/responses/Problem"}
+        "413": {$ref: "#/components/responses/Problem"}
+        "422": {$ref: "#/components/responses/Problem"}
+        "429": {$ref: "#/components/responses/Limited"}
+        "431": {$ref: "#/components/responses/Problem"}
+        "503": {$ref: "#/components/responses/Again"}
+
+  /v1/endpoints/{id}/deliveries/{message}:
+    parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
+    get:
+      tags: [endpoints]
+      operationId: getEndpointDelivery
+      security: [{key: [endpoints]}]
+      summary: Get a message to an endpoint, with the body that the endpoint gets
+      parameters:
+        - {name: message, in: path, required: true, description: "An `id` from `GET /v1/messages?endpoint=ID`.", schema: {type: string}}
+        - $ref: "#/components/parameters/RequestId"
+      responses:
+        "200":
+          description: The message.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/EndpointDelivery"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Problem"}
+        "404": {$ref: "#/components/responses/Problem"}
+        "406": {$ref: "#/components/responses/Problem"}
+        "429": {$ref: "#/components/responses/Limited"}
+        "431": {$ref: "#/components/responses/Problem"}
+        "503": {$ref: "#/components/responses/Again"}
+
+  /v1/event-types:
+    parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
+    get:
+      tags: [endpoints]
+      operationId: listEventTypes
+      security: [{key: [endpoints]}]
+      summary: List the types of events that customers can choose
+      description: They are those in the setting `portal.event_types`. You can also send events of other types.
+      parameters:
+        - $ref: "#/components/parameters/RequestId"
+      responses:
+        "200":
+          description: The catalogue.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/EventTypeList"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Problem"}
+        "406": {$ref: "#/components/responses/Problem"}
+        "429": {$ref: "#/components/responses/Limited"}
+        "431": {$ref: "#/components/responses/Problem"}
+        "503": {$ref: "#/components/responses/Again"}
+
+  /v1/portal:
+    parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
+    post:
+      tags: [endpoints]
+      operationId: createPortalLink
+      security: [{key: [endpoints]}]
+      summary: Make a link to the page on which a customer manages the endpoints of this account
+      description: |
+        Send your customer to the link, or show it in an `<iframe>`. Make a new one for each visit: links are not stored.
+
+        Behind its `#` the link has a key with the right `endpoints`, for this account. That key cannot make another link, or set
+        headers and secrets, and it does not see `metadata` and `client_ref`. Addresses that it sets must be `https` and lead
+        to public hosts, whatever the appliance allows for your own.
+
+        A link ends early if the key that has made it ends, or if the account is suspended.
+      parameters:
+        - $ref: "#/components/parameters/RequestId"
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/NewPortalLink"}
+      responses:
+        "200":
+          description: The link.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/PortalLink"}
+        "400": {$ref: "#/components/responses/Problem"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
@@ -935,6 +1022,20 @@ paths:
         "200":
           description: This document.
           content: {application/yaml: {schema: {type: string}}}
+
+  /portal/{file}:
+    get:
+      tags: [appliance]
+      operationId: portalPage
+      summary: The page for customers, and its files
+      description: The page itself is `/portal/`. It shows nothing without the key from a link (`POST /v1/portal`).
+      security: []
+      parameters:
+        - {name: file, in: path, required: true, schema: {type: string}}
+      responses:
+        "200": {description: The file.}
+        "304": {description: The browser has it already.}
+        "404": {description: There is no such file.}
 
   /problems/{code}:
     get:
@@ -1267,6 +1368,40 @@ components:
         rotated_at: {type: string, format: date-time, description: When it was made.}
         previous: {type: string, description: The one before it.}
         previous_until: {type: string, format: date-time, description: "Until then, requests are signed with both."}
+    EndpointDelivery:
+      type: object
+      additionalProperties: false
+      required: [message, webhook_id]
+      properties:
+        message: {$ref: "#/components/schemas/Message"}
+        webhook_id: {$ref: "#/components/schemas/Id"}
+        body: {type: string, description: Missing if the text was deleted.}
+    EventTypeList:
+      type: object
+      additionalProperties: false
+      required: [data]
+      properties:
+        data: {type: array, items: {$ref: "#/components/schemas/EventType"}}
+    EventType:
+      type: object
+      additionalProperties: false
+      required: [name]
+      properties:
+        name: {type: string, example: invoice.paid}
+        description: {type: string}
+        example: {description: A payload.}
+    NewPortalLink:
+      type: object
+      additionalProperties: false
+      properties:
+        ttl_seconds: {type: integer, minimum: 1, maximum: 86400, default: 3600, description: How long the link is valid.}
+    PortalLink:
+      type: object
+      additionalProperties: false
+      required: [url, expires_at]
+      properties:
+        url: {type: string, description: "It begins with the setting `http.public_url`, or else with the address of this request."}
+        expires_at: {type: string, format: date-time}
     EndpointTestEvent:
       type: object
       additionalProperties: false

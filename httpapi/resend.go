@@ -38,7 +38,7 @@ func (in *intake) resend(x *exchange) error {
 	if err != nil {
 		return fmt.Errorf("find the message %s: %w", id, err)
 	}
-	if !x.who.May(message.RightSend) && !endpoint.IsID(sent.To) {
+	if !x.who.May(message.RightSend) && (sent.Channel != message.ChannelWebhook || !endpoint.IsID(sent.To)) {
 		return problem.New(problem.Forbidden, "This key may only send again what was sent to an endpoint.")
 	}
 	held := body.Held{Bytes: int64(sent.SizeHint()), Holder: x.who.Account}
@@ -81,6 +81,10 @@ func (in *intake) again(x *exchange, sent *message.Record, order Resending, from
 		if m.Channel != message.ChannelWebhook || m.Type == "" {
 			return problem.New(problem.Invalid, "Only an event can be sent to one endpoint.",
 				problem.Field{Pointer: "#/endpoint", Detail: "is for events only"})
+		}
+		if !endpoint.IsID(order.Endpoint) { // an address would lead past the rules for endpoints
+			return problem.New(problem.Invalid, "The message cannot be sent again.",
+				problem.Field{Pointer: "#/endpoint", Detail: "is not the id of an endpoint"})
 		}
 		m.To = order.Endpoint
 	}

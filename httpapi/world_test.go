@@ -40,6 +40,7 @@ const (
 	sendKey      = "fb_send"
 	readKey      = "fb_read"
 	endpointsKey = "fb_endpoints"
+	linkKey      = "fb_link_" + account
 	platformKey  = "fb_platform"
 	suspendedKey = "fb_suspended"
 	brokenKey    = "fb_broken" // authentication fails for a private reason
@@ -207,6 +208,10 @@ func (memoryKeys) RotateKey(context.Context, string) (string, error) {
 	return "fb_live_new", nil
 }
 
+func (memoryKeys) SignLink(_, account string, _ time.Time) (string, error) {
+	return "fb_link_" + account, nil
+}
+
 func (k memoryKeys) Authenticate(key string, name message.AccountName) (Principal, error) {
 	all := Plan{Channels: []string{"store", "email", "whatsapp"}}
 	switch key {
@@ -218,6 +223,8 @@ func (k memoryKeys) Authenticate(key string, name message.AccountName) (Principa
 		return Principal{Account: account, Plan: all, Rights: message.RightRead}, nil
 	case endpointsKey:
 		return Principal{Account: account, Plan: all, Rights: message.RightEndpoints}, nil
+	case linkKey:
+		return Principal{Account: account, Rights: message.RightEndpoints, Link: true}, nil
 	case platformKey:
 		if k.plans[name.String()] == "" {
 			return Principal{Platform: true}, nil
@@ -256,6 +263,7 @@ func testConfig(log Log) Config {
 	return Config{Log: log, Messages: &memoryMessages{}, Keys: memoryKeys{map[string]string{}}, Limiter: unlimited{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
 		Ready:    func() (bool, any) { return true, readiness("ready") },
 		Pressure: func() Pressure { return PressureNormal },
+		Portal:   testPortal(),
 		Address: func(m *message.Message) string {
 			if m.IsEvent() {
 				m.Endpoints = []string{"ep_of " + m.Type}

@@ -34,7 +34,7 @@ const audit = `(() => {
     const by = (e.getAttribute("aria-labelledby") ?? "").split(" ").map((id) => document.getElementById(id)?.textContent ?? "").join("");
     const label = e.getAttribute("aria-label") || by || e.labels?.[0]?.textContent || (e.matches("button, a") ? e.textContent : "");
     if (!label?.trim()) wrong.push(named(e) + " has no name");
-    const box = e.getBoundingClientRect();
+    const box = (e.matches("[type=checkbox], [type=radio]") ? e.labels[0] : e).getBoundingClientRect();
     if (e.matches("button, input, select") && visible(e) && (box.width < 24 || box.height < 24)) wrong.push(named(e) + " is too small to hit");
   }
   const levels = [...document.querySelectorAll("h1, h2, h3")].filter((h) => h.checkVisibility()).map((h) => +h.tagName[1]);

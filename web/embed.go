@@ -1,10 +1,24 @@
-// Package web is the status page: static files, with no build step and nothing
-// fetched from other sites.
+// Package web is the status page and the page for customers: static files, with no build step and
+// nothing fetched from other sites.
 //
-// The page (static/) has two views: the status at /, and messages at /messages, where ?id= names one of
+// The status page (static/) has two views: the status at /, and messages at /messages, where ?id= names one of
 // them. It uses only routes of the same listener: /events for the live status, /history.json for the last
 // hour, /login, and /admin/v1 for what an operator does after that. All of its addresses are relative, so a
 // proxy may serve it below a path.
+//
+// The page for a platform's customers (portal/) is at /portal/ on the public listener. It uses only
+// /v1, with the key from its link, and borrows some files of the status page.
+//
+// Where a change of that page belongs:
+//
+//	what the platform can set, how it is served   settings.go, colour.go, portal.go
+//	the link's key, requests                      portal/api.js
+//	which view is shown, and asking again         portal/app.js
+//	how an endpoint or a delivery is doing        portal/state.js
+//	the list of endpoints, one endpoint           portal/overview.js, endpoint.js
+//	adding and changing one                       portal/form.js
+//	deliveries, sending them again                portal/deliveries.js, resend.js
+//	the secret, and the code that checks it       portal/signing.js
 package web
 
 import (
@@ -24,14 +38,34 @@ import (
 //go:embed static
 var static embed.FS
 
-// policy lets the page use its own files and routes, and nothing else.
-const policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
-	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
+const nowhere = "'none'"
+
+// policyWithin lets a page use its own files and routes, and nothing else. Only these sites may
+// show it in a frame.
+func policyWithin(sites string) string {
+	return "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; " +
+		"connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors " + sites +
+		"; require-trusted-types-for 'script'"
+}
 
 type file struct {
-	body []byte
-	kind string
-	etag string
+	body   []byte
+	kind   string
+	etag   string
+	policy string
+}
+
+func newFile(kind string, body []byte) file {
+	sum := sha256.Sum256(body)
+	return file{body, kind, `"` + hex.EncodeToString(sum[:12]) + `"`, policyWithin(nowhere)}
+}
+
+func embedded(files embed.FS, name string) file {
+	body, err := files.ReadFile(name)
+	if err != nil {
+		panic(err) // it is part of the binary
+	}
+	return newFile(mime.TypeByExtension(path.Ext(name)), body)
 }
 
 // Handler serves the page at / and /messages, and its files under /assets/. A browser asks
@@ -48,12 +82,7 @@ func Handler() http.Handler {
 		router.Handler(http.MethodHead, path, f)
 	}
 	for _, name := range names {
-		body, err := static.ReadFile(name)
-		if err != nil {
-			panic(err) // it is part of the binary
-		}
-		sum := sha256.Sum256(body)
-		f := file{body: body, kind: mime.TypeByExtension(path.Ext(name)), etag: `"` + hex.EncodeToString(sum[:12]) + `"`}
+		f := embedded(static, name)
 		if name == "static/index.html" {
 			serve("/", f)
 			serve("/messages", f) // its code looks at the address
@@ -69,7 +98,7 @@ func (f file) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.Set("Content-Type", f.kind)
 	h.Set("Cache-Control", "no-cache")
 	h.Set("ETag", f.etag)
-	h.Set("Content-Security-Policy", policy)
+	h.Set("Content-Security-Policy", f.policy)
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Referrer-Policy", "no-referrer")
 	h.Set("Cross-Origin-Opener-Policy", "same-origin")

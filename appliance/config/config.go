@@ -6,7 +6,7 @@
 //	                               and packaging/forebay.yaml, which says what it is for
 //	what follows from other keys   complete.go
 //	a rule about several keys      validate.go
-//	a type of values               units.go, schema.go
+//	a type of values               units.go, schema.go, json.go
 //	where values come from         load.go, units.go (secrets)
 //	what a mistake is answered     decode.go
 //	what is read despite mistakes  salvage.go
@@ -43,6 +43,7 @@ import (
 	"forebay/sink/drain"
 	"forebay/wal"
 	"forebay/wal/message"
+	"forebay/web"
 )
 
 const DefaultPath = "/etc/forebay/forebay.yaml" // the configuration file if neither --config nor FOREBAY_CONFIG names one
@@ -58,6 +59,7 @@ const DefaultPath = "/etc/forebay/forebay.yaml" // the configuration file if nei
 //	range     the lowest and the highest value, or only the lowest
 //	oneof     the values that are allowed
 //	change    when a new value takes effect: live, at once; cluster, once the nodes agree on it; restart, at the next start
+//	form      json: any value may be written, and the field gets it as JSON
 //	vital     there is no start without the file that the key names, because of this. See reload.Begin
 type Config struct {
 	Node        uint16 `yaml:"node" default:"1" range:"1 65535" change:"restart"`
@@ -74,6 +76,8 @@ type Config struct {
 	Channels       Channels      `yaml:"channels"`
 	// Senders are senders beside those in channels.email and channels.whatsapp, by name. See AllSenders.
 	Senders map[string]*Sender `yaml:"senders" change:"live"`
+
+	Portal web.PortalSettings `yaml:"portal"`
 
 	Cluster raftstate.ClusterConfig `yaml:"cluster"`
 	Alerts  Alerts                  `yaml:"alerts"`

@@ -79,6 +79,10 @@ func (d *decoder) section(n *yaml.Node, v reflect.Value, path string) {
 				if !isNull(value) {
 					d.where[full] = d.at(at)
 				}
+				if f.tag.Get("form") == "json" && !isNull(value) {
+					v.FieldByIndex(f.index).SetString(d.json(value, full))
+					return
+				}
 				d.value(value, v.FieldByIndex(f.index), full, isAuto(f.tag))
 				return
 			}
@@ -142,7 +146,11 @@ func (d *decoder) list(n *yaml.Node, v reflect.Value, path string) {
 	}
 	list := reflect.MakeSlice(v.Type(), len(n.Content), len(n.Content))
 	for i, item := range n.Content {
-		d.scalar(item, list.Index(i), path, false)
+		if isSection(v.Type().Elem()) {
+			d.value(item, list.Index(i), path, false)
+		} else {
+			d.scalar(item, list.Index(i), path, false)
+		}
 	}
 	v.Set(list)
 }

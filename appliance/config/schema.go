@@ -80,6 +80,9 @@ func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
 	return dst
 }
 
+// isSection tells the items of a list that have keys from those that are one value, such as networks.
+func isSection(t reflect.Type) bool { return t.Kind() == reflect.Struct && t.Field(0).IsExported() }
+
 func isSectionMap(t reflect.Type) bool {
 	return t == reflect.TypeFor[map[string]Tier]() || t == reflect.TypeFor[map[string]*Sender]()
 }
@@ -225,9 +228,19 @@ func text(v reflect.Value) string {
 	if v.Kind() == reflect.Slice {
 		parts := make([]string, v.Len())
 		for i := range parts {
-			parts[i] = strconv.Quote(text(v.Index(i)))
+			parts[i] = text(v.Index(i))
+			if !isSection(v.Type().Elem()) {
+				parts[i] = strconv.Quote(parts[i])
+			}
 		}
 		return "[" + strings.Join(parts, ", ") + "]"
+	}
+	if isSection(v.Type()) {
+		var parts []string
+		for _, f := range fieldsOf(v.Type()) {
+			parts = append(parts, f.key+": "+strconv.Quote(text(v.FieldByIndex(f.index))))
+		}
+		return "{" + strings.Join(parts, ", ") + "}"
 	}
 	return fmt.Sprint(v.Interface())
 }

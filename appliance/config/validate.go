@@ -54,6 +54,7 @@ func (c *Config) Validate() error {
 	v.delivery(&c.Delivery, &c.Channels)
 	v.senders(c)
 	v.cluster(&c.Cluster, c.Node)
+	c.Portal.Check(v.require)
 	if c.Channels.ProxyURL != "" {
 		proxy := c.Channels.Proxy()
 		v.require(proxy != nil && proxy.Scheme == "http" && proxy.Hostname() != "" && proxy.Port() != "", "channels.proxy_url",

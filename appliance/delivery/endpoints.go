@@ -29,7 +29,7 @@ type Endpoints struct {
 func (d *Delivery) Endpoints() Endpoints { return Endpoints{d.cfg.Group.Endpoints, d} }
 
 func (e Endpoints) Create(ctx context.Context, cmd endpoint.Create) (*endpoint.Endpoint, error) {
-	address, err := e.address(cmd.Endpoint.URL)
+	address, err := e.address(cmd.Endpoint.URL, cmd.Endpoint.PublicOnly)
 	if err != nil {
 		return nil, err
 	}
@@ -39,7 +39,7 @@ func (e Endpoints) Create(ctx context.Context, cmd endpoint.Create) (*endpoint.E
 
 func (e Endpoints) Change(ctx context.Context, cmd endpoint.Change) (*endpoint.Endpoint, error) {
 	if cmd.URL != nil {
-		address, err := e.address(*cmd.URL)
+		address, err := e.address(*cmd.URL, cmd.PublicOnly)
 		if err != nil {
 			return nil, err
 		}
@@ -49,9 +49,9 @@ func (e Endpoints) Change(ctx context.Context, cmd endpoint.Change) (*endpoint.E
 }
 
 // address returns an address as it is kept, or refuses it by the rules for messages.
-func (e Endpoints) address(text string) (string, error) {
+func (e Endpoints) address(text string, publicOnly bool) (string, error) {
 	text = message.CleanAddress(text)
-	if f := e.delivery.InUse.Load().Web.CheckAddress(text); f != nil {
+	if f := e.delivery.InUse.Load().Web.For(publicOnly).CheckAddress(text); f != nil {
 		rule := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The address "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+rule+".", problem.Field{Pointer: "#/url", Detail: rule})
 	}
@@ -60,12 +60,15 @@ func (e Endpoints) address(text string) (string, error) {
 }
 
 // Test posts an example event to an endpoint. What comes of it says nothing about the endpoint's health.
-func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType string) (answer httpapi.EndpointTest, err error) {
+func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType string, body []byte) (
+	answer httpapi.EndpointTest, err error) {
 	at, eventType := time.Now(), cmp.Or(eventType, "test")
-	event := map[string]any{"type": eventType, "timestamp": message.Timestamp{Time: at}, "data": map[string]bool{"test": true}}
-	body, err := json.Marshal(event, json.Deterministic(true))
-	if err != nil {
-		return answer, fmt.Errorf("encode event: %w", err)
+	if len(body) == 0 {
+		event := map[string]any{"type": eventType, "timestamp": message.Timestamp{Time: at},
+			"data": map[string]bool{"test": true}}
+		if body, err = json.Marshal(event, json.Deterministic(true)); err != nil {
+			return answer, fmt.Errorf("encode event: %w", err)
+		}
 	}
 	d := &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.RandomID(at, e.delivery.cfg.Node, message.Normal),
 		Message: message.Message{Account: to.Account, Channel: message.ChannelWebhook, To: to.ID, Type: eventType, Body: string(body)}}}
