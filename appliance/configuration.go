@@ -8,7 +8,6 @@ import (
 	"forebay/appliance/reload"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/peernet"
-	"forebay/sink"
 	"forebay/sink/postgres"
 )
 
@@ -96,9 +95,8 @@ func Check(c config.Config, s config.Sources) error {
 		}
 	}
 	for _, sender := range c.AllSenders() {
-		key := map[string]string{"email": ".from", "whatsapp": ".access_token_file"}[sender.Channel]
-		_, err := delivery.NewSender(sender, new(sink.Dialer), nil, nil)
-		refuse(sender.Section+key, true, err)
+		key, err := delivery.TrySender(sender)
+		refuse(key, true, err)
 	}
 	if c.Database.URL.Reveal() != "" {
 		key := "database.url"

@@ -298,7 +298,8 @@ func processorUsed() time.Duration {
 
 func webhooksOutside(b *testing.B) outside {
 	receiver := sinktest.NewWebhookReceiver(b, false, nil, benchSecret)
-	client := webhook.New(webhook.Config{Secrets: oneSecret{}, Timeout: 15 * time.Second, AllowHTTP: true, Allow: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}})
+	client := webhook.New(webhook.Config{Settings: webhook.Settings{Timeout: 15 * time.Second, AllowHTTP: true, AllowCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}},
+		Secrets: oneSecret{}})
 	b.Cleanup(func() { must2(b, client.Close()) })
 	return outside{message.Message{Account: "acme", Channel: message.ChannelWebhook, To: receiver.URL() + "/x", Body: "x"},
 		client, receiver.Pause, receiver.Slow, receiver.Total, appliancetest.WithWebhooks, receiver.Trust, ""}
@@ -306,7 +307,7 @@ func webhooksOutside(b *testing.B) outside {
 
 func emailsOutside(b *testing.B) outside {
 	relay := sinktest.NewSMTP(b, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
-	client, err := email.New(email.Config{Host: relay.Host(), Port: relay.Port(), TLS: email.TLSNone, From: "forebay@example.org"})
+	client, err := email.New(email.Config{Settings: email.Settings{Host: relay.Host(), Port: relay.Port(), TLS: email.TLSNone, From: "forebay@example.org"}})
 	must2(b, err)
 	b.Cleanup(func() { must2(b, client.Close()) })
 	return outside{message.Message{Account: "acme", Channel: message.ChannelEmail, To: "someone@example.com", Subject: "s", Body: "x"},

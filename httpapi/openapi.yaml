@@ -1476,7 +1476,8 @@ components:
       pattern: "^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}\\.[0-9]{3}Z$"
     Channel:
       type: string
-      enum: [store, whatsapp, email, webhook]
+      description: "`http` is any other service that the operator has configured, such as one for SMS. Its `to` is whatever that service expects."
+      enum: [store, whatsapp, email, webhook, http]
     Priority:
       type: string
       enum: [critical, high, normal, low]
@@ -1498,7 +1499,7 @@ components:
         | `scheduled` | It waits for its `send_at`. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
         | `queued` | It waits to be sent, for the first time or again. `hold_reason` says what it waits for. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
         | `sending` | An attempt is under way. | `sent`, `queued`, `expired`, `failed` |
-        | `sent` | The mail relay or WhatsApp has taken it. Most e-mails get no further. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp could not deliver it for now |
+        | `sent` | The mail relay, WhatsApp or another service has taken it. Most e-mails get no further, and no message of the channel `http` does. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp could not deliver it for now |
         | `delivered` | It has arrived. | `read` |
         | `read` | The recipient has opened it, as WhatsApp reports. | |
         | `undelivered` | It was sent, and has not arrived. | `delivered` |
@@ -1541,7 +1542,7 @@ components:
         template: {anyOf: [{$ref: "#/components/schemas/Template"}, {type: "null"}], description: "`whatsapp` only. Replaces `body`; a message with both is refused."}
         media: {anyOf: [{$ref: "#/components/schemas/Media"}, {type: "null"}], description: "`whatsapp` only. A file, instead of a template."}
         in_reply_to: {type: [string, "null"], maxLength: 512, description: "`whatsapp` only. WhatsApp's ID of the message that you reply to."}
-        sender: {type: [string, "null"], description: "`email` and `whatsapp` only. One of the account's senders. Default: the first one."}
+        sender: {type: [string, "null"], description: "`email`, `whatsapp` and `http` only. One of the account's senders. Default: the first one."}
         reply_to: {type: [string, "null"], description: "`email` only. The address for replies."}
         cc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Each recipient counts as a message against the plan."}
         bcc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Recipients that the others do not see."}

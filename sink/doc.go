@@ -15,5 +15,6 @@
 //	how outside services are reached      dialer.go
 //	from the log into the store           drain/
 //	which message is sent next            dispatch/
+//	providers that are only configuration gateway/
 //	what happens to test messages         simulated/
 package sink

@@ -26,7 +26,7 @@ func TestSenders(t *testing.T) {
 	}
 	n := appliancetest.Start(t, func(c *config.Config) {
 		c.Senders = map[string]*config.Sender{
-			"first":  relay(first.Port(), func(s *config.Sender) { s.Username, s.Password, s.Fallback = "forebay", "wrong", "second" }),
+			"first":  relay(first.Port(), func(s *config.Sender) { s.Email.Username, s.Email.Password, s.Fallback = "forebay", "wrong", "second" }),
 			"second": relay(second.Port(), func(*config.Sender) {}),
 			"broken": relay(1, func(*config.Sender) {}),
 		}

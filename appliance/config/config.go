@@ -5,6 +5,7 @@
 //	a new key                      the struct of the part that uses it, which Config leads to,
 //	                               and packaging/forebay.yaml, which says what it is for
 //	what follows from other keys   complete.go
+//	channels and senders           senders.go
 //	a rule about several keys      validate.go
 //	a type of values               units.go, schema.go, json.go
 //	where values come from         load.go, units.go (secrets)
@@ -31,7 +32,6 @@ package config
 
 import (
 	"net/netip"
-	"net/url"
 	"path/filepath"
 	"time"
 
@@ -60,6 +60,7 @@ const DefaultPath = "/etc/forebay/forebay.yaml" // the configuration file if nei
 //	oneof     the values that are allowed
 //	change    when a new value takes effect: live, at once; cluster, once the nodes agree on it; restart, at the next start
 //	form      json: any value may be written, and the field gets it as JSON
+//	lines     the value may have several lines, and a Problem may be about one of them
 //	vital     there is no start without the file that the key names, because of this. See reload.Begin
 type Config struct {
 	Node        uint16 `yaml:"node" default:"1" range:"1 65535" change:"restart"`
@@ -140,129 +141,6 @@ type Database struct {
 type Delivery struct {
 	dispatch.Settings
 	DefaultTTL time.Duration `yaml:"default_ttl" default:"24h" range:"1s 30d" change:"live"`
-}
-
-type Channels struct {
-	ProxyURL Secret `yaml:"proxy_url" change:"live"` // for webhooks, WhatsApp and alerts
-	// Catch accepts e-mails and WhatsApp messages although their channel is off, and keeps them as if they had been delivered.
-	Catch        bool     `yaml:"catch" change:"live"`
-	EmailHeaders []string `yaml:"email_headers" change:"live"` // that clients may set besides the usual ones
-	WhatsApp     WhatsApp `yaml:"whatsapp"`
-	Email        Email    `yaml:"email"`
-	Webhook      Webhook  `yaml:"webhook"`
-	Bounces      Bounces  `yaml:"bounces"`
-}
-
-// Bounces configures who may report what happened to an e-mail.
-type Bounces struct {
-	SecretFile     string `yaml:"secret_file" change:"live"`
-	SESTopic       string `yaml:"ses_topic" change:"live"`
-	MailgunKeyFile string `yaml:"mailgun_key_file" change:"live"`
-
-	Secret     Secret `yaml:"-"` // ReadSecrets sets these from the files
-	MailgunKey Secret `yaml:"-"`
-}
-
-func (c *Channels) Proxy() *url.URL {
-	u, err := url.Parse(c.ProxyURL.Reveal())
-	if err != nil || c.ProxyURL == "" {
-		return nil
-	}
-	return u
-}
-
-type WhatsApp struct {
-	Enabled           bool   `yaml:"enabled" change:"live"`
-	BaseURL           string `yaml:"base_url" default:"https://graph.facebook.com" change:"live"`
-	APIVersion        string `yaml:"api_version" default:"v23.0" change:"live"`
-	PhoneNumberID     string `yaml:"phone_number_id" change:"live"`
-	AccessTokenFile   string `yaml:"access_token_file" change:"live"` // for sending
-	AppSecretFile     string `yaml:"app_secret_file" change:"live"`   // for the signatures of reports
-	VerifyTokenFile   string `yaml:"verify_token_file" change:"live"` // for subscribing to reports
-	MessagesPerSecond int    `yaml:"messages_per_second" default:"80" range:"1 10000" change:"live"`
-	UnknownOutcome    string `yaml:"unknown_outcome" oneof:"retry fail" change:"live"` // empty means that of Delivery
-	Fallback          string `yaml:"fallback" change:"live"`
-
-	// ReadSecrets sets these from the files.
-	AccessToken Secret `yaml:"-"`
-	AppSecret   Secret `yaml:"-"`
-	VerifyToken Secret `yaml:"-"`
-}
-
-type Email struct {
-	Enabled           bool   `yaml:"enabled" change:"live"`
-	Host              string `yaml:"host" change:"live"`
-	Port              int    `yaml:"port" default:"587" range:"1 65535" change:"live"`
-	TLS               string `yaml:"tls" default:"starttls" oneof:"starttls implicit none" change:"live"`
-	Username          string `yaml:"username" change:"live"`
-	PasswordFile      string `yaml:"password_file" change:"live"`
-	OAuth             OAuth  `yaml:"oauth"`
-	From              string `yaml:"from" change:"live"`
-	ReplyTo           string `yaml:"reply_to" change:"live"`
-	IMAPAddress       string `yaml:"imap_address" change:"live"`
-	HeloName          string `yaml:"helo_name" change:"live"`
-	Connections       int    `yaml:"connections" default:"8" range:"1 1000" change:"live"`
-	MessagesPerSecond int    `yaml:"messages_per_second" default:"0" range:"0 10000" change:"live"`
-	UnknownOutcome    string `yaml:"unknown_outcome" oneof:"retry fail" change:"live"` // empty means that of Delivery
-	Fallback          string `yaml:"fallback" change:"live"`
-
-	Password Secret `yaml:"-"` // ReadSecrets sets it from PasswordFile
-}
-
-type OAuth struct {
-	TokenURL         string `yaml:"token_url" change:"live"`
-	ClientID         string `yaml:"client_id" change:"live"`
-	ClientSecretFile string `yaml:"client_secret_file" change:"live"`
-	RefreshTokenFile string `yaml:"refresh_token_file" change:"live"` // not needed if the client's own credentials are enough
-	Scope            string `yaml:"scope" change:"live"`
-
-	ClientSecret Secret `yaml:"-"` // ReadSecrets sets these from the files
-	RefreshToken Secret `yaml:"-"`
-}
-
-// Sender is a mail relay or WhatsApp number with a name of its own. It has the keys of its channel. The keys that both
-// channels have stand here.
-type Sender struct {
-	Channel string `yaml:"channel" oneof:"email whatsapp" change:"live"`
-	Email
-	WhatsApp
-	PerSecond      int    `yaml:"per_second" range:"0 10000" change:"live"` // 0 means no limit
-	UnknownOutcome string `yaml:"unknown_outcome" oneof:"retry fail" change:"live"`
-	Fallback       string `yaml:"fallback" change:"live"` // the sender that takes over while this one is down
-
-	Section string `yaml:"-"` // its place in the configuration; AllSenders sets it
-}
-
-// AllSenders returns all senders by name. Those in channels.email and channels.whatsapp are called email and whatsapp.
-func (c *Config) AllSenders() map[string]Sender {
-	all := map[string]Sender{}
-	if e := c.Channels.Email; e.Enabled {
-		all["email"] = Sender{Channel: "email", Section: "channels.email", Email: e,
-			PerSecond: e.MessagesPerSecond, UnknownOutcome: e.UnknownOutcome, Fallback: e.Fallback}
-	}
-	if w := c.Channels.WhatsApp; w.Enabled {
-		all["whatsapp"] = Sender{Channel: "whatsapp", Section: "channels.whatsapp", WhatsApp: w,
-			PerSecond: w.MessagesPerSecond, UnknownOutcome: w.UnknownOutcome, Fallback: w.Fallback}
-	}
-	for name, s := range c.Senders {
-		own := *s
-		own.Section = sendersKey + "." + name
-		if own.Channel == "whatsapp" {
-			own.Email = Email{} // which has defaults
-		}
-		all[name] = own
-	}
-	return all
-}
-
-type Webhook struct {
-	Enabled    bool           `yaml:"enabled" default:"true" change:"live"`
-	Timeout    time.Duration  `yaml:"timeout" default:"15s" range:"100ms 10m" change:"live"`
-	DefaultTTL time.Duration  `yaml:"default_ttl" default:"72h" range:"1s 30d" change:"live"`
-	AllowCIDRs []netip.Prefix `yaml:"allow_cidrs" change:"live"`
-	DenyCIDRs  []netip.Prefix `yaml:"deny_cidrs" change:"live"`
-	AllowHTTP  bool           `yaml:"allow_http" change:"live"`
-	OldTLS     []string       `yaml:"old_tls" change:"live"` // hosts that know nothing newer than TLS 1.0 or old ciphers
 }
 
 type Alerts struct {

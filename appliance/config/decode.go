@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v4"
+
+	"forebay/wal/message"
 )
 
 // decoder applies one YAML document, and reports all its problems at once. It goes no deeper than the schema, so an alias
@@ -71,24 +73,78 @@ func (d *decoder) pairs(n *yaml.Node, path, want string, visit func(key string, 
 }
 
 func (d *decoder) section(n *yaml.Node, v reflect.Value, path string) {
-	fields := fieldsOf(v.Type())
+	if s, is := v.Addr().Interface().(*Sender); is && !d.channelOf(n, s, path) {
+		return
+	}
+	fields := keysOf(v)
 	d.pairs(n, path, "its keys, indented below it", func(key string, at, value *yaml.Node) {
-		for _, f := range fields {
-			if f.key == key {
-				full := join(path, key)
-				if !isNull(value) {
-					d.where[full] = d.at(at)
-				}
-				if f.tag.Get("form") == "json" && !isNull(value) {
-					v.FieldByIndex(f.index).SetString(d.json(value, full))
-					return
-				}
-				d.value(value, v.FieldByIndex(f.index), full, isAuto(f.tag))
-				return
-			}
+		full := join(path, key)
+		i := slices.IndexFunc(fields, func(f field) bool { return f.key == key })
+		if i < 0 {
+			d.fail(at, full, "%s", unknownKey(v, path, key))
+			return
 		}
-		d.fail(at, join(path, key), "unknown key; %s", suggestKey(path, key, fields))
+		f := fields[i]
+		if !isNull(value) {
+			d.where[full] = d.at(at)
+		}
+		if f.tag.Get("form") == "json" && !isNull(value) {
+			v.FieldByIndex(f.index).SetString(d.json(value, full))
+			return
+		}
+		if f.tag.Get("lines") != "" {
+			d.locateLines(value, full)
+		}
+		d.value(value, v.FieldByIndex(f.index), full, isAuto(f.tag))
 	})
+}
+
+// channelOf reads the channel of a sender ahead of its other keys, as these depend on it. It
+// reports whether they can be read.
+func (d *decoder) channelOf(n *yaml.Node, s *Sender, path string) bool {
+	if n.Kind != yaml.MappingNode {
+		return true // section reports it
+	}
+	at := n
+	for i := 0; i+1 < len(n.Content); i += 2 {
+		if n.Content[i].Value == "channel" {
+			at = n.Content[i]
+			d.value(n.Content[i+1], reflect.ValueOf(&s.Channel), join(path, "channel"), false)
+		}
+	}
+	channel, _ := message.ParseChannel(s.Channel)
+	switch {
+	case s.Channel == "":
+		d.fail(at, join(path, "channel"), "is empty; %s", writeChannel)
+	case !channel.HasSenders():
+		d.fail(at, join(path, "channel"), "%s is not a channel with senders; %s",
+			excerpt(s.Channel), writeChannel)
+	}
+	return channel.HasSenders()
+}
+
+// locateLines notes where each line of a value stands. Only a block (|) keeps them apart.
+func (d *decoder) locateLines(n *yaml.Node, key string) {
+	for line := 1; line <= 1+strings.Count(n.Value, "\n"); line++ {
+		at := n
+		if n.Style&yaml.LiteralStyle != 0 {
+			at = &yaml.Node{Line: n.Line + line}
+		}
+		d.where[lineOf(key, line)] = d.at(at)
+	}
+}
+
+func lineOf(key string, line int) string { return fmt.Sprint(key, ":", line) }
+
+// unknownKey says what is wrong with a key that a section does not have.
+func unknownKey(section reflect.Value, path, key string) string {
+	for _, f := range fieldsOf(section.Type()) {
+		if f.key == key {
+			return fmt.Sprintf("unknown key for a sender of channel %s; it is one of channel %s",
+				section.FieldByName("Channel"), f.channel)
+		}
+	}
+	return "unknown key; " + suggestKey(path, key, keysOf(section))
 }
 
 // suggestKey suggests the most similar key in this section, or the same key in another one. Otherwise it lists the keys of
@@ -198,6 +254,7 @@ type Problem struct {
 	Where      string `json:"where,omitempty"` // file:line, or the name of the environment variable
 	Key        string `json:"key,omitempty"`   // for example buffer.capacity; empty if the problem is the whole file
 	Message    string `json:"message"`         // what is wrong and what to do; contains no secret
+	Line       int    `json:"-"`               // of the key's value, from 1; 0 means all of it
 	Credential bool   `json:"-"`               // one of systemd's credentials cannot be read; see IsCredential
 	Alone      bool   `json:"-"`               // the problem does not depend on other keys
 	Missing    bool   `json:"-"`               // only a part is missing because of it: the appliance can start without that
@@ -275,8 +332,11 @@ func (p *Problems) add(where, key, format string, args ...any) {
 
 func (p Problems) locate(s Sources) Problems {
 	for i := range p {
-		if p[i].Where == "" {
-			p[i].Where = s.where[p[i].Key]
+		key := p[i].Key
+		p[i].Where = cmp.Or(p[i].Where, s.where[lineOf(key, p[i].Line)], s.where[key])
+		if rest, ofSender := strings.CutPrefix(key, sendersKey+"."); ofSender {
+			name, _, _ := strings.Cut(rest, ".") // where the sender begins, if it lacks the key
+			p[i].Where = cmp.Or(p[i].Where, s.where[join(sendersKey, name)])
 		}
 	}
 	return p

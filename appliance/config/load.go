@@ -299,8 +299,15 @@ func Parse(text, name string, running Config) (Config, Sources, error) {
 	l := newLoader(defaults(), Files{})
 	l.cfg.RateLimiting.Tiers = map[string]Tier{} // so that there are only the tiers of the text
 	l.document(name, []byte(text))
-	l.cfg.Alerts.WebhookURL = l.cfg.Alerts.WebhookURL.orElse(running.Alerts.WebhookURL)
-	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.orElse(running.Channels.ProxyURL)
+	l.cfg.Alerts.WebhookURL = l.cfg.Alerts.WebhookURL.OrElse(running.Alerts.WebhookURL)
+	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.OrElse(running.Channels.ProxyURL)
+	for name, s := range l.cfg.Senders {
+		was := cmp.Or(running.Senders[name], new(Sender)).HTTP
+		s.HTTP.URL = s.HTTP.URL.OrElse(was.URL)
+		for header, value := range s.HTTP.Headers {
+			s.HTTP.Headers[header] = value.OrElse(was.Headers[header])
+		}
+	}
 	l.cfg.Database.URL = "" // ReadSecrets sets it
 	if l.cfg.Database.URLFile == "" {
 		l.cfg.Database.URL = running.Database.URL

@@ -18,21 +18,44 @@ const Auto = -1 // stands for a value that the appliance chooses
 
 // field is one key of a section, as described by the tags of its struct field.
 type field struct {
-	name  string
-	key   string
-	index []int
-	tag   reflect.StructTag
+	name    string
+	key     string
+	index   []int
+	tag     reflect.StructTag
+	channel string // in a Sender: the channel whose key it is; empty for those that all have
 }
 
+// fieldsOf returns all keys that a section of this type may have.
 func fieldsOf(t reflect.Type) []field {
 	var fields []field
 	for _, f := range reflect.VisibleFields(t) { // also those of embedded sections
 		key, _, _ := strings.Cut(cmp.Or(f.Tag.Get("yaml"), f.Tag.Get("json")), ",")
-		if key != "-" && !f.Anonymous {
-			fields = append(fields, field{f.Name, key, f.Index, f.Tag})
+		if f.Tag.Get("channel") != "" {
+			fields = append(fields, fieldsOfChannel(f)...)
+		} else if key != "-" && !f.Anonymous {
+			fields = append(fields, field{name: f.Name, key: key, index: f.Index, tag: f.Tag})
 		}
 	}
 	return fields
+}
+
+// fieldsOfChannel returns the keys that a Sender has from the settings of a channel.
+func fieldsOfChannel(settings reflect.StructField) (fields []field) {
+	for _, f := range fieldsOf(settings.Type) {
+		if f.tag.Get("sender") != "-" {
+			f.index = slices.Concat(settings.Index, f.index)
+			f.channel = settings.Tag.Get("channel")
+			fields = append(fields, f)
+		}
+	}
+	return fields
+}
+
+// keysOf returns the keys that a section has. A sender has none of other channels.
+func keysOf(section reflect.Value) []field {
+	return slices.DeleteFunc(fieldsOf(section.Type()), func(f field) bool {
+		return f.channel != "" && f.channel != section.FieldByName("Channel").String()
+	})
 }
 
 func join(path, key string) string {
@@ -57,7 +80,7 @@ func (l Leaf) namesFile() bool { return strings.HasSuffix(l.Key, "_file") }
 func leaves(c *Config) []Leaf { return appendLeaves(nil, "", reflect.ValueOf(c).Elem()) }
 
 func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
-	for _, f := range fieldsOf(v.Type()) {
+	for _, f := range keysOf(v) {
 		key, fv := join(path, f.key), v.FieldByIndex(f.index)
 		switch {
 		case fv.Kind() == reflect.Struct:
@@ -71,7 +94,8 @@ func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
 			}
 		default:
 			l := Leaf{Key: key, Change: f.tag.Get("change"), value: fv, tag: f.tag}
-			if content := v.FieldByName(strings.TrimSuffix(f.name, "File")); l.namesFile() && content.IsValid() {
+			owner := v.FieldByIndex(f.index[:len(f.index)-1])
+			if content := owner.FieldByName(strings.TrimSuffix(f.name, "File")); l.namesFile() && content.IsValid() {
 				l.content = content.Addr().Interface().(*Secret)
 			}
 			dst = append(dst, l)
@@ -222,6 +246,12 @@ func text(v reflect.Value) string {
 		var parts []string
 		for _, k := range slices.Sorted(maps.Keys(x)) {
 			parts = append(parts, fmt.Sprintf(`"%d": %q`, k, x[k]))
+		}
+		return "{" + strings.Join(parts, ", ") + "}"
+	case map[string]Secret:
+		var parts []string
+		for _, k := range slices.Sorted(maps.Keys(x)) {
+			parts = append(parts, fmt.Sprintf("%q: %q", k, x[k].String()))
 		}
 		return "{" + strings.Join(parts, ", ") + "}"
 	}

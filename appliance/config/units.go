@@ -5,9 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"log/slog"
 	"net/netip"
-	"net/url"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -99,49 +97,7 @@ func parseNetwork(text string) (netip.Prefix, error) {
 	return p, err
 }
 
-// Secret is text that is never printed: formatting, logging or encoding it gives a placeholder. Only Reveal returns the text.
-// If the text is a URL, the placeholder shows its host, because only the user, the path and the parameters are secret.
-type Secret string
-
-func (s Secret) Reveal() string { return string(s) }
-
-// String shows redacted in place of a secret, and hidden in place of what follows the host in a URL.
-const (
-	redacted = "(redacted)"
-	hidden   = "/xxxxx"
-)
-
-// String returns a placeholder for the secret. For an empty secret, it returns "".
-func (s Secret) String() string {
-	if s == "" {
-		return ""
-	}
-	u, err := url.Parse(string(s))
-	// An @ after the host means that a character of the password was not escaped. Then the host is not the real one.
-	if err != nil || u.Host == "" || strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") {
-		return redacted
-	}
-	host := u.Scheme + "://" + u.Host
-	if strings.TrimSuffix(string(s), "/") == host {
-		return host
-	}
-	return host + hidden
-}
-
-// orElse returns running if s is only what String has shown in place of a secret. Otherwise it returns s.
-func (s Secret) orElse(running Secret) Secret {
-	if text := string(s); text == running.String() || text == redacted || strings.HasSuffix(text, hidden) {
-		return running
-	}
-	return s
-}
-
-// Format implements fmt.Formatter, so that no formatting verb can print the text.
-func (s Secret) Format(f fmt.State, _ rune) { fmt.Fprint(f, s.String()) }
-
-func (s Secret) LogValue() slog.Value { return slog.StringValue(s.String()) }
-
-func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+type Secret = message.Secret
 
 // These match addresses that drivers read as they were meant. For others, drivers may show a part of the password.
 var (

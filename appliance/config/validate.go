@@ -3,7 +3,6 @@ package config
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"net"
 	"net/netip"
 	"net/url"
@@ -52,6 +51,7 @@ func (c *Config) Validate() error {
 	v.require(d.MinPoolSize <= d.MaxPoolSize, "database.min_pool_size",
 		"%d is out of range; write 0 to database.max_pool_size, which is %d", d.MinPoolSize, d.MaxPoolSize)
 	v.delivery(&c.Delivery, &c.Channels)
+	v.channels(&c.Channels)
 	v.senders(c)
 	v.cluster(&c.Cluster, c.Node)
 	c.Portal.Check(v.require)
@@ -131,14 +131,6 @@ func (v *validator) together(section string, keys []string, values ...string) {
 	}
 }
 
-func (v *validator) needed(s *Sender, key, value string) {
-	by := "enabled"
-	if strings.HasPrefix(s.Section, sendersKey+".") {
-		by = "channel"
-	}
-	v.require(value != "", s.Section+"."+key, "is empty, but %s.%s requires it", s.Section, by)
-}
-
 func (v *validator) http(h *HTTP, socket string) {
 	v.address("http.listen", h.Listen)
 	v.require(h.PublicURL == "" || strings.HasPrefix(h.PublicURL, "https://"), "http.public_url",
@@ -169,88 +161,11 @@ func (v *validator) memory(c *Config) {
 		"%v is too large for memory.limit, which is %v; lower it, or give the process %v", c.HTTP.MaxBodyBytes, m.Limit, need)
 }
 
-var (
-	headerName = regexp.MustCompile(`^[0-9A-Za-z][-0-9A-Za-z]{0,75}$`)
-	// mailsOwn matches headers that say from whom an e-mail comes, to whom it goes and how it is to
-	// be read (RFC 5322 §3.6, RFC 2045). Many relays also send an e-mail to the recipients in its
-	// headers.
-	mailsOwn = regexp.MustCompile(`(?i)^(from|sender|to|cc|bcc|reply-to|subject|date|message-id|return-path|received|` +
-		`apparently-to|(resent|content|mime|dkim|arc)-.*)$`)
-)
-
 func (v *validator) delivery(d *Delivery, c *Channels) {
 	v.require(d.BaseDelay <= d.MaxDelay, "delivery.base_delay",
 		"%s is more than delivery.max_delay, which is %s", FormatDuration(d.BaseDelay), FormatDuration(d.MaxDelay))
 	for key, ttl := range map[string]time.Duration{"delivery": d.DefaultTTL, "channels.webhook": c.Webhook.DefaultTTL} {
 		v.require(ttl%time.Second == 0, key+".default_ttl", "%v is not a whole number of seconds", ttl)
-	}
-	for _, name := range c.EmailHeaders {
-		v.require(headerName.MatchString(name) && !mailsOwn.MatchString(name), "channels.email_headers",
-			"%s is not a header that clients may set; write names such as X-Campaign, and none that the e-mail has of its own",
-			excerpt(name))
-	}
-	v.whatsApp("channels.whatsapp.", &c.WhatsApp)
-	v.email("channels.email.", &c.Email)
-}
-
-func (v *validator) whatsApp(section string, w *WhatsApp) {
-	v.url(section+"base_url", w.BaseURL)
-	v.require(!strings.Contains(w.BaseURL, "@"), section+"base_url", "must not contain a user name or password")
-}
-
-func (v *validator) email(section string, e *Email) {
-	full := strings.ContainsAny(e.HeloName, ".:") && !strings.ContainsAny(e.HeloName, " \t\r\n<>")
-	v.require(e.HeloName == "" || full, section+"helo_name",
-		"%s is not a full host name; write for example mail.example.org", excerpt(e.HeloName))
-	if o := &e.OAuth; o.TokenURL == "" {
-		v.together(section, []string{"username", "password_file"}, e.Username, e.PasswordFile)
-	} else {
-		v.url(section+"oauth.token_url", o.TokenURL)
-		v.require(!inClear(o.TokenURL), section+"oauth.token_url",
-			"is not https, so anybody on the way could read the secret that is sent there; write https://host/path")
-		v.together(section, []string{"oauth.token_url", "username", "oauth.client_id"}, o.TokenURL, e.Username, o.ClientID)
-		v.require(e.PasswordFile == "", section+"password_file", "is set, and so is oauth.token_url; keep one of them")
-	}
-	for key, text := range map[string]string{"from": e.From, "reply_to": e.ReplyTo} {
-		_, err := message.ParseMailbox(text)
-		v.require(text == "" || err == nil, section+key,
-			"%s is not an address; write for example Forebay <noreply@example.org>", excerpt(text))
-	}
-}
-
-// reserved are the names of services, which senders can't have.
-var reserved = append(message.ChannelNames(message.Channel.Valid), "test", "database")
-
-func (v *validator) senders(c *Config) {
-	all := c.AllSenders()
-	for _, name := range slices.Sorted(maps.Keys(all)) {
-		s := all[name]
-		if strings.HasPrefix(s.Section, sendersKey) {
-			v.require(namePattern.MatchString(name) && !slices.Contains(reserved, name), s.Section,
-				"is not a valid name of a sender; "+nameRule+", and not the name of a channel")
-			v.whatsApp(s.Section+".", &s.WhatsApp)
-			v.email(s.Section+".", &s.Email)
-		}
-		switch s.Channel {
-		case "email":
-			v.needed(&s, "host", s.Host)
-			v.needed(&s, "from", s.From)
-		case "whatsapp":
-			v.require(strings.Trim(s.PhoneNumberID, "0123456789") == "", s.Section+".phone_number_id",
-				"%s is not an id; write the one that Meta gave the phone number, digits only", excerpt(s.PhoneNumberID))
-			v.needed(&s, "api_version", s.APIVersion)
-			v.needed(&s, "phone_number_id", s.PhoneNumberID)
-			v.needed(&s, "access_token_file", s.AccessTokenFile)
-		default:
-			v.require(s.Channel != "", s.Section+".channel", "is empty; write email or whatsapp")
-		}
-		v.require(s.Fallback == "" || s.Fallback != name && all[s.Fallback].Channel == s.Channel, s.Section+".fallback",
-			"%s is not another sender of this channel", excerpt(s.Fallback))
-	}
-	for name, t := range c.RateLimiting.Tiers {
-		for _, sender := range t.Senders {
-			v.require(all[sender].Channel != "", tiersKey+"."+name+".senders", "there is no sender %s", excerpt(sender))
-		}
 	}
 }
 
@@ -351,6 +266,7 @@ func Warnings(c Config, s Sources) []string {
 	whatsApp := c.Channels.WhatsApp
 	warn(whatsApp.Enabled && inClear(whatsApp.BaseURL),
 		"channels.whatsapp.base_url is not https, so messages and the access token cross the network in clear text")
+	warnings = append(warnings, sendersInClear(&c)...)
 	const taken = "%s and %s are the same port: the appliance does not start unless systemd opens its sockets elsewhere"
 	warn(SamePort(c.HTTP.OpsListen, c.HTTP.Listen), "http.listen and http.ops_listen are the same port: there is no status page "+
 		"and there are no metrics, unless systemd opens the sockets elsewhere")

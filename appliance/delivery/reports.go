@@ -38,7 +38,7 @@ type Reports struct {
 
 func (h Reports) Subscription(query url.Values) (challenge string, ok bool) {
 	for _, s := range h.numbers() {
-		if challenge, ok = whatsapp.VerifySubscription(s.VerifyToken.Reveal(), query); ok {
+		if challenge, ok = whatsapp.VerifySubscription(s.WhatsApp.VerifyToken.Reveal(), query); ok {
 			break
 		}
 	}
@@ -59,7 +59,7 @@ func (h Reports) Receive(ctx context.Context, channel string, head http.Header, 
 	}
 	senders := h.numbers()
 	maps.DeleteFunc(senders, func(_ string, s config.Sender) bool {
-		return !sink.Signed(s.AppSecret.Reveal(), head.Get("X-Hub-Signature-256"), "sha256=", body)
+		return !sink.Signed(s.WhatsApp.AppSecret.Reveal(), head.Get("X-Hub-Signature-256"), "sha256=", body)
 	})
 	if len(senders) == 0 {
 		return problem.New(problem.Forbidden, "The signature is not of this body.")
@@ -75,7 +75,7 @@ func (h Reports) Receive(ctx context.Context, channel string, head http.Header, 
 	// Who has signed speaks for its own numbers only.
 	signed := map[string][]string{} // the names of its senders, by number
 	for name, s := range senders {
-		signed[s.PhoneNumberID] = append(signed[s.PhoneNumberID], name)
+		signed[s.WhatsApp.PhoneNumberID] = append(signed[s.WhatsApp.PhoneNumberID], name)
 	}
 	list = slices.DeleteFunc(list, func(r message.Report) bool { return signed[r.Number] == nil })
 	wishes = slices.DeleteFunc(wishes, func(w whatsapp.Wish) bool { return signed[w.Number] == nil })

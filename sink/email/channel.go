@@ -7,6 +7,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"net/http"
 	"net/mail"
 	"net/textproto"
 	"regexp"
@@ -31,18 +32,10 @@ const (
 
 // Config configures a Channel. All but the sender has been checked.
 type Config struct {
-	Host        string
-	Port        int
-	TLS         string // one of the above
-	Username    string // empty means no login
-	Password    string
-	OAuth       OAuth       // used instead of a password if it has a TokenURL
-	From        string      // an address, with or without a name
-	ReplyTo     string      // the same, for mails without one of their own; empty means From
-	IMAPAddress string      // host:port of the mailbox for returned mails, with the same login; empty means that none is read
-	HeloName    string      // the name with which the appliance greets the relay; empty means the machine's full name
-	TLSConfig   *tls.Config // nil means the defaults
-	Names       *sink.Names // nil means that the channel has its own
+	Settings
+	TLSConfig *tls.Config       // nil means the defaults
+	Names     *sink.Names       // nil means that the channel has its own
+	Tokens    http.RoundTripper // by which those of OAuth are fetched; nil means the default
 	// Fetch returns the file of an attachment, up to most bytes. Its error is the outcome of the attempt.
 	Fetch func(ctx context.Context, url string, most int64) ([]byte, error)
 }
@@ -75,7 +68,7 @@ func New(c Config) (*Channel, error) {
 	}
 	c.Names = cmp.Or(c.Names, &sink.Names{})
 	channel := &Channel{config: c, from: from, files: newFiles(c.Fetch), steps: usualSteps,
-		tokens: tokens{OAuth: c.OAuth, turn: make(chan struct{}, 1)}}
+		tokens: tokens{OAuth: c.OAuth, transport: c.Tokens, turn: make(chan struct{}, 1)}}
 	channel.unused = time.AfterFunc(maxIdle, channel.closeIdle)
 	return channel, nil
 }

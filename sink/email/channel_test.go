@@ -163,7 +163,7 @@ func TestClearTextStaysPrivate(t *testing.T) {
 			t.Errorf("%s: %v", address, err)
 		}
 	}
-	c := newChannel(t, Config{Host: "8.8.8.8", Port: 25, TLS: TLSNone, From: "a@example.org", HeloName: "a.example.org"}) // refused before a packet is sent
+	c := newChannel(t, Config{Settings: Settings{Host: "8.8.8.8", Port: 25, TLS: TLSNone, From: "a@example.org", HeloName: "a.example.org"}}) // refused before a packet is sent
 	_, err := c.Send(t.Context(), delivery(1, "a@example.org"))
 	if got, _ := outcomeOf(t, err); got != "stopped" || !strings.Contains(err.Error(), "channels.email.tls") {
 		t.Errorf("got %s, %v", got, err)

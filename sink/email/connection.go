@@ -211,18 +211,13 @@ func isFull(host string) bool {
 		!strings.HasPrefix(host, "localhost.") && !strings.HasSuffix(host, ".localdomain")
 }
 
-// OAuth says how a channel gets its tokens (RFC 6749): by a refresh token or, without one, as a client with rights of its
-// own.
-type OAuth struct {
-	TokenURL, ClientID, ClientSecret, RefreshToken, Scope string
-	Transport                                             http.RoundTripper // nil means the default
-}
-
 const tokenMargin = time.Minute // how long a token must still be valid for a login
 
 // tokens has the token of a channel.
 type tokens struct {
 	OAuth
+	transport http.RoundTripper
+
 	turn  chan struct{} // capacity 1; held by whoever uses what follows
 	token string
 	until time.Time
@@ -246,10 +241,11 @@ func (t *tokens) get(ctx context.Context) (string, error) {
 	if time.Until(t.until) > tokenMargin {
 		return t.token, nil
 	}
-	form := url.Values{"grant_type": {"client_credentials"}, "client_id": {t.ClientID}, "client_secret": {t.ClientSecret},
-		"scope": {t.Scope}}
+	form := url.Values{"grant_type": {"client_credentials"}, "client_id": {t.ClientID},
+		"client_secret": {t.ClientSecret.Reveal()}, "scope": {t.Scope}}
 	if t.RefreshToken != "" {
-		form["grant_type"], form["refresh_token"] = []string{"refresh_token"}, []string{t.RefreshToken}
+		form.Set("grant_type", "refresh_token")
+		form.Set("refresh_token", t.RefreshToken.Reveal())
 	}
 	for name := range form {
 		if form.Get(name) == "" {
@@ -261,7 +257,7 @@ func (t *tokens) get(ctx context.Context) (string, error) {
 		return "", err
 	}
 	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-	resp, err := (&http.Client{Transport: t.Transport, Timeout: dialTime}).Do(req)
+	resp, err := (&http.Client{Transport: t.transport, Timeout: dialTime}).Do(req)
 	if err != nil {
 		return "", err
 	}
@@ -282,6 +278,6 @@ func (t *tokens) get(ctx context.Context) (string, error) {
 	}
 	seconds, _ := strconv.ParseFloat(strings.Trim(string(answer.Seconds), `" `), 64) // 0 has the next login get another token
 	t.token, t.until = answer.Token, time.Now().Add(time.Duration(seconds)*time.Second)
-	t.RefreshToken = cmp.Or(answer.Refresh, t.RefreshToken)
+	t.RefreshToken = cmp.Or(message.Secret(answer.Refresh), t.RefreshToken)
 	return t.token, nil
 }

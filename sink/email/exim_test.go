@@ -12,7 +12,8 @@ import (
 // its disk, each mail once.
 func TestRealServer(t *testing.T) {
 	server := sinktest.StartExim(t)
-	config := Config{Host: "127.0.0.1", Port: server.Port, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: sender, TLS: TLSStartTLS, TLSConfig: server.TLS()}
+	config := Config{Settings: Settings{Host: "127.0.0.1", Port: server.Port, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: sender, TLS: TLSStartTLS},
+		TLSConfig: server.TLS()}
 	c := newChannel(t, config)
 	const mails = 30
 	var group sync.WaitGroup

@@ -66,7 +66,7 @@ func (c *Channel) dial(ctx context.Context) (*connection, error) {
 	if err != nil {
 		return nil, err
 	}
-	password := c.config.Password
+	password := c.config.Password.Reveal()
 	if c.config.OAuth.TokenURL != "" {
 		if password, err = c.tokens.get(ctx); err != nil {
 			return nil, fmt.Errorf("get a token for the relay: %w", err)

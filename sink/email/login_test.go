@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"forebay/sink/sinktest"
+	"forebay/wal/message"
 )
 
 // TestLogins: a mechanism that doesn't work is passed over, and not tried again for the next connection. A wrong password is tried
@@ -27,7 +28,7 @@ func TestLogins(t *testing.T) {
 			t.Parallel()
 			s := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: test.tls == TLSNone, Broken: test.broken}, nil, nil)
 			config := configOf(s)
-			config.TLS, config.Password = test.tls, test.password
+			config.TLS, config.Password = test.tls, message.Secret(test.password)
 			c := newChannel(t, config)
 			for n := range 2 {
 				_, err := c.Send(t.Context(), delivery(n, "a@example.org"))

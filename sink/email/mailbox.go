@@ -60,7 +60,7 @@ func (c *Channel) ReadMailbox(ctx context.Context, take func(context.Context, Re
 	client := imapclient.New(conn, nil)
 	defer client.Close()
 	if c.config.OAuth.TokenURL == "" {
-		err = client.Login(c.config.Username, c.config.Password).Wait()
+		err = client.Login(c.config.Username, c.config.Password.Reveal()).Wait()
 	} else if token, miss := c.tokens.get(ctx); miss != nil {
 		err = miss
 	} else {

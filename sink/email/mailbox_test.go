@@ -22,7 +22,8 @@ import (
 // that could not be taken.
 func TestReadMailbox(t *testing.T) {
 	box := sinktest.NewIMAP(t)
-	c := newChannel(t, Config{From: sender, IMAPAddress: box.Address, TLSConfig: box.TLS(), Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword})
+	c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
+		TLSConfig: box.TLS()})
 	var got []string
 	read := func(taken error) error {
 		t.Helper()
@@ -66,7 +67,8 @@ func TestReadMailbox(t *testing.T) {
 // again. One during which the process has ended comes once more.
 func TestMailboxGoesOn(t *testing.T) {
 	box := sinktest.NewIMAP(t)
-	c := newChannel(t, Config{From: sender, IMAPAddress: box.Address, TLSConfig: box.TLS(), Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword})
+	c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
+		TLSConfig: box.TLS()})
 	box.Put(t, timedOut)
 	box.Put(t, abuse)
 	var got []string
@@ -130,7 +132,8 @@ func TestEndlessMailServer(t *testing.T) {
 	}()
 	roots := x509.NewCertPool()
 	roots.AddCert(own.Certificate())
-	c := newChannel(t, Config{From: sender, IMAPAddress: l.Addr().String(), TLSConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}, Username: "a", Password: "b"})
+	c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: l.Addr().String(), Username: "a", Password: "b"},
+		TLSConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}})
 	if err := c.ReadMailbox(t.Context(), nil); err == nil {
 		t.Error("no error")
 	}
@@ -148,8 +151,8 @@ func TestReadMailboxByToken(t *testing.T) {
 		_, _ = io.WriteString(w, fmt.Sprintf(`{"access_token":"token-%d","expires_in":1}`, given))
 	}))
 	defer tokens.Close()
-	c := newChannel(t, Config{From: sender, IMAPAddress: box.Address, TLSConfig: box.TLS(), Username: sinktest.SMTPUser,
-		OAuth: OAuth{TokenURL: tokens.URL, ClientID: "client", Transport: &http.Transport{DisableKeepAlives: true}}})
+	c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, OAuth: OAuth{TokenURL: tokens.URL, ClientID: "client"}},
+		TLSConfig: box.TLS(), Tokens: &http.Transport{DisableKeepAlives: true}})
 	box.Put(t, abuse)
 	for _, good := range []bool{false, true} {
 		if err := c.ReadMailbox(t.Context(), func(context.Context, Returned) error { return nil }); good != (err == nil) {

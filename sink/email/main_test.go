@@ -15,7 +15,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 const sender = "Größe & Co <noreply@mail.example.org>"
 
 func configOf(s *sinktest.SMTP) Config {
-	return Config{Host: s.Host(), Port: s.Port(), Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: sender, TLS: TLSStartTLS, TLSConfig: s.TLS()}
+	return Config{Settings: Settings{Host: s.Host(), Port: s.Port(), Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: sender, TLS: TLSStartTLS},
+		TLSConfig: s.TLS()}
 }
 
 func newChannel(t *testing.T, c Config) *Channel {

@@ -45,7 +45,7 @@ func (Channel) Close() error                            { return nil }
 func wishOf(m *message.Message) string {
 	wish := ""
 	switch m.Channel {
-	case message.ChannelWhatsApp:
+	case message.ChannelWhatsApp, message.ChannelHTTP:
 		if strings.HasPrefix(m.To, "+000") {
 			wish = m.To[len(m.To)-1:]
 		}

@@ -37,7 +37,8 @@ func TestSendIsWhatReceiversExpect(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
-			c := newChannel(t, Config{Allow: loopback, TLS: r.TLS(), Secrets: secret{Secret: newSecret, Previous: oldSecret, Until: time.Now().Add(time.Hour)}})
+			c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
+				TLS: r.TLS(), Secrets: secret{Secret: newSecret, Previous: oldSecret, Until: time.Now().Add(time.Hour)}})
 			d := delivery(r.URL()+"/hook?x=1", test.body)
 			d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 			sent, err := c.Send(t.Context(), d)
@@ -81,7 +82,7 @@ func TestSignatureGoesOutByItsNames(t *testing.T) {
 		_, _ = io.WriteString(conn, "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
 		head <- text.String()
 	}()
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true}, newSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, newSecret)
 	if _, err := c.Send(t.Context(), delivery("http://"+l.Addr().String()+"/", "x")); err != nil {
 		t.Fatal(err)
 	}
@@ -134,7 +135,7 @@ func TestAnswers(t *testing.T) {
 				rules.Every(1, test.fault)
 			}
 			r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
-			c := newChannel(t, Config{Allow: loopback, AllowHTTP: true, Timeout: 2 * time.Second}, oldSecret)
+			c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true, Timeout: 2 * time.Second}}, oldSecret)
 			_, err := c.Send(t.Context(), delivery(r.URL()+"/hook", "{}"))
 			if got := kind(err); got != test.want {
 				t.Fatalf("got %s (%v), want %s", got, err, test.want)
@@ -165,7 +166,7 @@ func TestRedirectedTwice(t *testing.T) {
 	rules := sinktest.NewRules(t, 1)
 	rules.Every(1, "303")
 	r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 	for codes, want := range map[string]string{"": "later", "503": "later", "302": "refused", "302 503": "refused"} {
 		d := delivery(r.URL()+"/hook", "{}")
 		for code := range strings.FieldsSeq(codes) {
@@ -183,7 +184,7 @@ func TestTeams(t *testing.T) {
 		"Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error 429 with ContextId tcid=0,server=x": "throttled"} {
 		r := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, says) }))
 		defer r.Close()
-		c := newChannel(t, Config{Allow: loopback, AllowHTTP: true}, oldSecret)
+		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 		if _, err := c.Send(t.Context(), delivery(r.URL, "{}")); kind(err) != want {
 			t.Errorf("%q: got %s, want %s", says, kind(err), want)
 		}
@@ -195,7 +196,7 @@ func TestSentAgainWithTheFirstID(t *testing.T) {
 	ids := make(chan string, 1)
 	r := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { ids <- r.Header.Get("webhook-id") }))
 	defer r.Close()
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 	d := delivery(r.URL, "{}")
 	first := d.Record.ID
 	for n := range byte(2) {
@@ -213,7 +214,8 @@ func TestSentAgainWithTheFirstID(t *testing.T) {
 // TestEventAtAnEndpoint: receivers get its type, the id that it has at all endpoints, and JSON as JSON.
 func TestEventAtAnEndpoint(t *testing.T) {
 	r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
-	c := newChannel(t, Config{Allow: loopback, TLS: r.TLS()}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
+		TLS: r.TLS()}, oldSecret)
 	d := delivery(r.URL(), `"4711"`)
 	d.Record.Type, d.Record.Event, d.Record.Parts = "invoice.paid", message.ID{1}, &message.Parts{Payload: true}
 	if _, err := c.Send(t.Context(), d); err != nil {
@@ -236,7 +238,8 @@ func TestAnswerIsKept(t *testing.T) {
 		defer r.Close()
 		g := newGroup(t, r.URL+"/")
 		g.Change(endpoint.Change{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711")}})
-		c := newChannel(t, Config{Allow: loopback, AllowHTTP: true, Endpoints: g}, oldSecret)
+		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
+			Endpoints: g}, oldSecret)
 		sent, err := c.Send(t.Context(), delivery(idOf(0), "{}"))
 		said := sent.Said
 		if err != nil {
@@ -273,7 +276,7 @@ func TestRetryAfter(t *testing.T) {
 // TestAHugeAnswerIsCutShort: of 10 MB next to nothing is taken.
 func TestAHugeAnswerIsCutShort(t *testing.T) {
 	r := sinktest.NewWebhookReceiver(t, false, sinktest.NewRules(t, 1).Every(1, sinktest.FaultHuge), oldSecret)
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 	if _, err := c.Send(t.Context(), delivery(r.URL()+"/", "{}")); err != nil {
 		t.Fatal(err)
 	}
@@ -284,7 +287,7 @@ func TestAHugeAnswerIsCutShort(t *testing.T) {
 
 func TestLoopbackIsRefused(t *testing.T) {
 	r := sinktest.NewWebhookReceiver(t, false, nil, oldSecret)
-	c := newChannel(t, Config{AllowHTTP: true}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowHTTP: true}}, oldSecret)
 	for to, want := range map[string]string{r.URL(): "refused", "http://localhost" + r.URL()[len("http://127.0.0.1"):]: "later"} { // a name may lead elsewhere tomorrow
 		_, err := c.Send(t.Context(), delivery(to, "{}"))
 		if kind(err) != want || faultOf(t, err).Code != "invalid_recipient" {
@@ -295,7 +298,7 @@ func TestLoopbackIsRefused(t *testing.T) {
 		t.Error("the receiver was reached")
 	}
 	// The control: the same call gets through where the network is allowed.
-	c = newChannel(t, Config{AllowHTTP: true, Allow: loopback}, oldSecret)
+	c = newChannel(t, Config{Settings: Settings{AllowHTTP: true, AllowCIDRs: loopback}}, oldSecret)
 	if _, err := c.Send(t.Context(), delivery(r.URL(), "{}")); err != nil {
 		t.Error(err)
 	}
@@ -305,7 +308,7 @@ func TestLoopbackIsRefused(t *testing.T) {
 // and operators see what it was.
 func TestUnreachableHosts(t *testing.T) {
 	r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 	for to, cause := range map[string]string{
 		"http://127.0.0.1:1/":         "connection refused",
 		"http://no-such-host.invalid": "lookup no-such-host.invalid",
@@ -321,7 +324,7 @@ func TestUnreachableHosts(t *testing.T) {
 func TestCanceledIsNoEvidence(t *testing.T) {
 	rules := sinktest.NewRules(t, 1).Every(1, sinktest.FaultHang)
 	r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 	ctx, cancel := context.WithCancel(t.Context())
 	go func() {
 		defer cancel()
@@ -340,7 +343,7 @@ func TestCanceledIsNoEvidence(t *testing.T) {
 // TestConnectionsAreUsedAgain: not one for each call.
 func TestConnectionsAreUsedAgain(t *testing.T) {
 	r := sinktest.NewWebhookReceiver(t, false, nil, oldSecret)
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 	var group sync.WaitGroup
 	errs := make([]error, 200)
 	for i := range errs {

@@ -45,7 +45,7 @@ func TestAnswersThatOthersRead(t *testing.T) {
 					conn.Close()
 				}
 			}()
-			c := newChannel(t, Config{Allow: loopback, AllowHTTP: true}, oldSecret)
+			c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 			if _, err := c.Send(t.Context(), delivery("http://"+l.Addr().String()+"/", strings.Repeat("x", 8<<20))); err != nil || len(calls) != 1 {
 				t.Errorf("error %v after %d calls, want the message to be delivered with one", err, len(calls))
 			}
@@ -61,11 +61,13 @@ func TestOldTLS(t *testing.T) {
 	r.StartTLS()
 	defer r.Close()
 	known := r.Client().Transport.(*http.Transport).TLSClientConfig
-	c := newChannel(t, Config{Allow: loopback, TLS: known}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
+		TLS: known}, oldSecret)
 	if _, err := c.Send(t.Context(), delivery(r.URL, "{}")); kind(err) != "later" || !strings.Contains(err.Error(), "TLS 1.1") || !strings.Contains(err.Error(), "127.0.0.1 to channels.webhook.old_tls") {
 		t.Errorf("got %v, want what to allow", err)
 	}
-	c = newChannel(t, Config{Allow: loopback, TLS: known, OldTLS: []string{"127.0.0.1"}}, oldSecret)
+	c = newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, OldTLS: []string{"127.0.0.1"}},
+		TLS: known}, oldSecret)
 	if _, err := c.Send(t.Context(), delivery(r.URL, "{}")); err != nil {
 		t.Errorf("with old TLS: %v", err)
 	}

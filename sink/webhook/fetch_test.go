@@ -28,7 +28,7 @@ func TestFetch(t *testing.T) {
 		}
 	}))
 	defer files.Close()
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true})
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}})
 	for path, want := range map[string]string{"/file": "sent", "/moved": "sent", "/away": "refused", "/gone": "refused", "/busy": "later"} {
 		content, err := c.Fetch(t.Context(), files.URL+path, 7)
 		if got := kind(err); got != want || want == "sent" && string(content) != "content" {
@@ -38,7 +38,7 @@ func TestFetch(t *testing.T) {
 	if _, err := c.Fetch(t.Context(), files.URL+"/file", 6); kind(err) != "refused" || !strings.Contains(sink.FaultOf(err).Text, "larger") {
 		t.Errorf("a file that is too large: %v", err)
 	}
-	if _, err := newChannel(t, Config{AllowHTTP: true}).Fetch(t.Context(), files.URL+"/file", 7); kind(err) != "refused" {
+	if _, err := newChannel(t, Config{Settings: Settings{AllowHTTP: true}}).Fetch(t.Context(), files.URL+"/file", 7); kind(err) != "refused" {
 		t.Errorf("this machine's own address: %v", err)
 	}
 }

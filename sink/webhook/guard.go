@@ -50,6 +50,12 @@ func newGuard(allow, deny []netip.Prefix, allowHTTP bool) *guard {
 	}
 }
 
+// GuardAllowing returns the Check of a sink.Dialer for an address that the operator has chosen. It
+// allows what webhooks may reach, plain HTTP, and some more networks.
+func (s *Settings) GuardAllowing(more []netip.Prefix) func(netip.AddrPort, netip.Addr) error {
+	return newGuard(slices.Concat(s.AllowCIDRs, more), s.DenyCIDRs, true).check
+}
+
 // check returns errForbidden if an address must not be called. to is where the connection ends.
 // dialed is the same, unless the network translates it.
 func (g *guard) check(to netip.AddrPort, dialed netip.Addr) error {

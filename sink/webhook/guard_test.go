@@ -198,7 +198,7 @@ func TestCheckAndService(t *testing.T) {
 			t.Errorf("%q: service %s, want %s", to, got, want.service)
 		}
 	}
-	c = newChannel(t, Config{AllowHTTP: true}, oldSecret)
+	c = newChannel(t, Config{Settings: Settings{AllowHTTP: true}}, oldSecret)
 	if f := c.Check(&message.Message{To: "http://example.org/"}); f != nil {
 		t.Errorf("allow_http has no effect: %v", f)
 	}

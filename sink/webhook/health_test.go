@@ -185,7 +185,8 @@ func TestSendToEndpoints(t *testing.T) {
 	g := newGroup(t, r.URL()+"/a?key=1", r.URL()+"/gone")
 	g.Change(endpoint.Change{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711"), "User-Agent": new("x")}})
 	w := newHealthWorld(g)
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true, Health: w.Health, Endpoints: g}, oldSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
+		Health: w.Health, Endpoints: g}, oldSecret)
 	send := func(to string) string {
 		_, err := c.Send(t.Context(), delivery(to, "{}"))
 		if err == nil {

@@ -28,7 +28,7 @@ func TestSwitchingProtocols(t *testing.T) {
 		_, _ = conn.Write([]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: anything\r\n\r\n"))
 		conns <- conn
 	}()
-	c := newChannel(t, Config{Allow: loopback, AllowHTTP: true, Timeout: 2 * time.Second}, newSecret)
+	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true, Timeout: 2 * time.Second}}, newSecret)
 	ended := make(chan error, 1)
 	ctx, cancel := context.WithCancel(t.Context())
 	go func() {

@@ -24,14 +24,33 @@ import (
 	"forebay/wal/message"
 )
 
+// Settings has the keys of the section channels.whatsapp, and of other senders of WhatsApp. Package
+// config explains the tags.
+type Settings struct {
+	Enabled       bool   `yaml:"enabled" sender:"-" change:"live"`
+	BaseURL       string `yaml:"base_url" default:"https://graph.facebook.com" change:"live"`
+	APIVersion    string `yaml:"api_version" default:"v23.0" change:"live"`
+	PhoneNumberID string `yaml:"phone_number_id" change:"live"`
+
+	AccessTokenFile string `yaml:"access_token_file" change:"live"` // for sending
+	AppSecretFile   string `yaml:"app_secret_file" change:"live"`   // for the signatures of reports
+	VerifyTokenFile string `yaml:"verify_token_file" change:"live"` // for subscribing to reports
+
+	MessagesPerSecond int    `yaml:"messages_per_second" sender:"-" default:"80" range:"1 10000" change:"live"`
+	UnknownOutcome    string `yaml:"unknown_outcome" sender:"-" oneof:"retry fail" change:"live"`
+	Fallback          string `yaml:"fallback" sender:"-" change:"live"`
+
+	// These are the contents of the files.
+	AccessToken message.Secret `yaml:"-"`
+	AppSecret   message.Secret `yaml:"-"`
+	VerifyToken message.Secret `yaml:"-"`
+}
+
 // Config configures a Channel. It has been checked.
 type Config struct {
-	BaseURL       string // of the Graph API
-	Version       string // such as v23.0
-	PhoneNumberID string
-	Token         string
-	Dialer        *sink.Dialer // nil means a default one
-	Proof         Proof
+	Settings
+	Dialer *sink.Dialer // nil means a default one
+	Proof  Proof
 }
 
 // Proof returns what nobody outside can know of a message that was sent from a number. Updates
@@ -69,10 +88,11 @@ var _ sink.Channel = (*Channel)(nil)
 
 // New makes a channel. It connects with the first Send.
 func New(c Config) (*Channel, error) {
-	if strings.ContainsFunc(c.Token, func(r rune) bool { return r <= ' ' || r > '~' }) {
+	token := c.AccessToken.Reveal()
+	if strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
 		return nil, errors.New("the file does not hold a token alone")
 	}
-	to, err := url.JoinPath(c.BaseURL, c.Version, c.PhoneNumberID, "messages")
+	to, err := url.JoinPath(c.BaseURL, c.APIVersion, c.PhoneNumberID, "messages")
 	if err != nil {
 		return nil, fmt.Errorf("whatsapp: base URL: %w", err)
 	}
@@ -81,7 +101,7 @@ func New(c Config) (*Channel, error) {
 		url:    to,
 		number: c.PhoneNumberID,
 		proof:  c.Proof,
-		token:  c.Token,
+		token:  token,
 		transport: &sink.Transport{New: func() *http.Transport {
 			return &http.Transport{
 				DialContext:         c.Dialer.DialContext,

@@ -32,7 +32,8 @@ func newWorld(t *testing.T) *world {
 	w := &world{meta: sinktest.NewWhatsApp(t, 1, rules), rules: rules}
 	w.meta.EveryoneWrote()
 	var err error
-	w.Channel, err = New(Config{Version: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, Token: sinktest.WhatsAppToken, Proof: proof})
+	w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
+		Proof: proof})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -221,7 +222,8 @@ func TestLimitsOfTheStandIn(t *testing.T) {
 	w := newWorld(t)
 	w.meta = sinktest.NewWhatsApp(t, 1, rules)
 	var err error
-	if w.Channel, err = New(Config{Version: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, Token: sinktest.WhatsAppToken, Proof: proof}); err != nil {
+	if w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
+		Proof: proof}); err != nil {
 		t.Fatal(err)
 	}
 	send := func(to string) (outcome, message.Failure) {
@@ -272,7 +274,8 @@ func TestLimitsOfTheStandIn(t *testing.T) {
 }
 
 func TestNothingLeftIsTransient(t *testing.T) {
-	other, err := New(Config{Version: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", Token: sinktest.WhatsAppToken, Proof: proof})
+	other, err := New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: sinktest.WhatsAppToken},
+		Proof: proof})
 	if err != nil {
 		t.Fatal(err)
 	}

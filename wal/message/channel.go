@@ -18,6 +18,7 @@ const (
 	ChannelWhatsApp Channel = 2
 	ChannelEmail    Channel = 3
 	ChannelWebhook  Channel = 4
+	ChannelHTTP     Channel = 5 // any service whose call the operator has configured
 
 	// ChannelUnknown stands for a channel of a newer version, where only its name was stored. No
 	// channel has a higher number: the embedded store uses the eighth bit for something else.
@@ -46,6 +47,7 @@ var channels = [...]traits{
 	ChannelEmail: {name: "email", section: true, senders: true, suppresses: true,
 		reportsFor: 7 * 24 * time.Hour}, // relays give up after 4 to 5 days (RFC 5321 §4.5.4.1)
 	ChannelWebhook: {name: "webhook", section: true},
+	ChannelHTTP:    {name: "http", senders: true, suppresses: true},
 }
 
 // Channels lists every channel in the order of their numbers.

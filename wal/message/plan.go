@@ -24,7 +24,7 @@ type Plan struct {
 	HighestPriority string `json:"highest_priority" default:"critical" oneof:"critical high normal low" change:"cluster"`
 	Mode            string `json:"mode" default:"enforce" oneof:"enforce shadow" change:"cluster"`
 	// Channels are sorted; empty means all.
-	Channels      []string `json:"channels,omitzero" oneof:"store whatsapp email webhook" change:"cluster"`
+	Channels      []string `json:"channels,omitzero" oneof:"store whatsapp email webhook http" change:"cluster"`
 	TextRetention Span     `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"` // 0: as long as the record
 	// Senders are for accounts without their own; empty means those of the channels.
 	Senders []string `json:"senders,omitzero" change:"cluster"`

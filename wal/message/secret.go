@@ -3,8 +3,59 @@ package message
 import (
 	"crypto/rand"
 	"encoding/base64"
+	"fmt"
+	"log/slog"
+	"net/url"
+	"strings"
 	"time"
 )
+
+// Secret is a setting that is never printed: formatting, logging or encoding it gives a
+// placeholder. Only Reveal returns the text. If the text is a URL, the placeholder shows its host,
+// because only the user, the path and the parameters are secret.
+type Secret string
+
+func (s Secret) Reveal() string { return string(s) }
+
+// String shows redacted in place of a secret, and hidden in place of what follows a URL's host.
+const (
+	redacted = "(redacted)"
+	hidden   = "/xxxxx"
+)
+
+// String returns a placeholder for the secret. For an empty secret, it returns "".
+func (s Secret) String() string {
+	if s == "" {
+		return ""
+	}
+	u, err := url.Parse(string(s))
+	// An @ after the host means that a character of the password was not escaped. Then the host is
+	// not the real one.
+	if err != nil || u.Host == "" || strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") {
+		return redacted
+	}
+	host := u.Scheme + "://" + u.Host
+	if strings.TrimSuffix(string(s), "/") == host {
+		return host
+	}
+	return host + hidden
+}
+
+// OrElse returns running if s is only what String has shown in place of a secret, and otherwise s.
+func (s Secret) OrElse(running Secret) Secret {
+	text := string(s)
+	if text == running.String() || text == redacted || strings.HasSuffix(text, hidden) {
+		return running
+	}
+	return s
+}
+
+// Format implements fmt.Formatter, so that no formatting verb can print the text.
+func (s Secret) Format(f fmt.State, _ rune) { fmt.Fprint(f, s.String()) }
+
+func (s Secret) LogValue() slog.Value { return slog.StringValue(s.String()) }
+
+func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
 // WebhookSecret is what webhooks are signed with (Standard Webhooks): those of an account, or those to one endpoint. It is
 // part of nothing that is shown and logged: whoever has it can forge what the receiver gets.

@@ -1,0 +1,96 @@
+package config
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// loadSender loads a file with the one sender a, whose keys begin in line 3.
+func loadSender(t *testing.T, keys string) (Config, Sources, error) {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "f.yaml")
+	text := "senders:\n  a:\n    " + strings.ReplaceAll(keys, "\n", "\n    ") + "\n"
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return Load(path, nil)
+}
+
+// TestMistakesOfSenders: each is reported once, with its line, and without a secret.
+func TestMistakesOfSenders(t *testing.T) {
+	const (
+		web  = "channel: http\nurl: https://sms.example/\n"
+		body = "channel: http\nbody: '{}'\n"
+		form = "headers: {Content-Type: application/x-www-form-urlencoded}\n"
+	)
+	for keys, want := range map[string]string{
+		"host: h":                          "3: senders.a.channel: is empty; write whatsapp or email or http",
+		"host: h\nchannel: mail":           `4: senders.a.channel: "mail" is not a channel with senders`,
+		"channel: email\nfrom: a@b.org":    "2: senders.a.host: is empty",
+		web + "body: '{}'\nhost: h":        "6: senders.a.host: unknown key for a sender of channel http",
+		web + "body: '{}'\nenabled: false": "6: senders.a.enabled: unknown key",
+
+		web:                                   "2: senders.a.body: is empty",
+		web + "body: '{{json .Bdoy}}'":        "5: senders.a.body: the template is wrong: at <.Bdoy>",
+		web + "body: |\n  [1,\n  {{jsno 1}}]": `7: senders.a.body: the template is wrong: function "jsno"`,
+		web + "body: |\n  [1,\n  2 3,\n  4]":  "7: senders.a.body: does not give JSON",
+		web + "body: '[1'":                    "5: senders.a.body: does not give JSON",
+		web + "body: '{{json .Token}}'":       "2: senders.a.token_file: is empty, but",
+
+		web + "body: |\n  [1,\n  \"{{.To}}\"]":     "7: senders.a.body: has a customer's text as it is",
+		web + `body: '["{{.Metadata.name}}"]'`:     "5: senders.a.body: has a customer's text as it is",
+		web + form + "body: a={{json .Body}}":      "6: senders.a.body: has a customer's text as it is",
+		body + "url: https://a.example/{{.To}}":    "5: senders.a.url: has a customer's text as it is",
+		body + "url: https://{{urlquery .To}}/":    "5: senders.a.url: must begin with https://HOST/",
+		body + "url: https://u:hunter2@a.example/": "5: senders.a.url: must not contain a user name",
+		body + "url: https://a.example/hunter2 x":  "5: senders.a.url: does not give a URL",
+
+		web + "body: '{}'\nheaders:\n  X-Key: '{{'": "7: senders.a.headers.X-Key: the template is wrong",
+		web + "body: '{}'\nid: sid":                 "6: senders.a.id: is not a JSON pointer",
+		web + "body: '{}'\nrefused: [200]":          "6: senders.a.refused: 200 is out of range",
+	} {
+		_, _, err := loadSender(t, keys)
+		if err == nil || !strings.Contains(err.Error(), "f.yaml:"+want) ||
+			strings.Contains(err.Error(), "\n") || strings.Contains(err.Error(), "hunter2") {
+			t.Errorf("%s\ngot  %v\nwant %s", keys, err, want)
+		}
+	}
+}
+
+// TestASenderShowsItsOwnKeys, and no secret that somebody has pasted into them.
+func TestASenderShowsItsOwnKeys(t *testing.T) {
+	const common = " per_second unknown_outcome fallback"
+	for keys, want := range map[string]string{
+		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a": "channel base_url " +
+			"api_version phone_number_id access_token_file app_secret_file verify_token_file" + common,
+		"url: https://a.example/hunter2\nheaders: {X-Key: hunter2}\nbody: |\n  {}\nrefused: [403]\n" +
+			"channel: http": "channel url method headers body from token_file id ok refused " +
+			"allow_cidrs" + common,
+	} {
+		c, sources, err := loadSender(t, keys)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var got []string
+		for _, l := range c.Leaves() {
+			if key, own := strings.CutPrefix(l.Key, "senders.a."); own {
+				got = append(got, key)
+			}
+		}
+		if strings.Join(got, " ") != want {
+			t.Errorf("got the keys %v, want %s", got, want)
+		}
+		shown, path := c.YAML(sources), filepath.Join(t.TempDir(), "shown.yaml")
+		if strings.Contains(shown, "hunter2") {
+			t.Errorf("a secret is shown:\n%s", shown)
+		}
+		if err := os.WriteFile(path, []byte(shown), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if _, _, err := Load(path, nil); err != nil {
+			t.Errorf("what is shown can't be read back: %v", err)
+		}
+	}
+}

@@ -1,0 +1,147 @@
+package gateway
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/go-json-experiment/json/jsontext"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+const maxRetryAfter = time.Hour
+
+// What the answers of a service mean. Nothing is known of it but HTTP (RFC 9110 §15).
+var (
+	taken = sink.Answer{End: sink.EndSent}
+	notOK = sink.Answer{End: sink.EndUnclear}.
+		As("invalid_content", "The service refused the message.")
+	refused = sink.Answer{End: sink.EndRefused}.
+		As("recipient_refused", "The recipient takes no messages from this sender.")
+	barred = sink.Answer{End: sink.EndStopped}.
+		As("channel_auth", "The service does not let the sender in.")
+	tooFast = sink.Answer{End: sink.EndThrottled}.
+		As("channel_rate_limited", "The service asks for fewer messages.")
+	away = sink.Answer{End: sink.EndLater, Health: sink.Failure}.
+		As("channel_unavailable", "The service is not available.")
+	later = sink.Answer{End: sink.EndLater}.
+		As("channel_unavailable", "The service could not handle the message.")
+	unwritable = sink.Answer{End: sink.EndRefused}.
+			As("invalid_content", "The message does not fit the sender's templates.")
+	forbidden = sink.Answer{End: sink.EndStopped, Before: true}.
+			As("channel_unavailable", "The sender may not reach the service's address.")
+	unconnected = sink.Answer{End: sink.EndLater, Before: true, Health: sink.Failure}.
+			As("channel_unavailable", "The service could not be reached.")
+	noAnswer = sink.Answer{End: sink.EndUnknown, Health: sink.Failure}.
+			As("channel_unavailable", "The service did not answer.")
+)
+
+// Answers returns what each kind of answer means.
+func Answers() []sink.Meaning {
+	return []sink.Meaning{
+		{Said: "2xx", Answer: taken},
+		{Said: "2xx, but the field in `ok` is not true", Answer: notOK},
+		{Said: "a status in `refused`", Answer: refused},
+		{Said: "401, 403", Answer: barred},
+		{Said: "429", Answer: tooFast},
+		{Said: "any other 4xx", Answer: notOK},
+		{Said: "502, 503, 504", Answer: away},
+		{Said: "any other", Answer: later},
+		{Said: "a template fails for this message", Answer: unwritable},
+		{Said: "a private address that is not in `allow_cidrs`", Answer: forbidden},
+		{Said: "no such host, connection refused, certificate not trusted", Answer: unconnected},
+		{Said: "connection lost or no answer in time", Answer: noAnswer},
+	}
+}
+
+type reply struct {
+	status int
+	after  time.Duration // what Retry-After asks for
+	body   []byte
+}
+
+func (s *Settings) meaning(r reply) sink.Answer {
+	switch status := r.status; {
+	case status/100 == 2 && s.OK != "" && valueAt(r.body, s.OK) != "true":
+		return notOK
+	case status/100 == 2:
+		return taken
+	case slices.Contains(s.Refused, status):
+		return refused
+	case status == http.StatusUnauthorized, status == http.StatusForbidden:
+		return barred
+	case status == http.StatusTooManyRequests:
+		return tooFast
+	case status/100 == 4:
+		return notOK
+	case status >= http.StatusBadGateway && status <= http.StatusGatewayTimeout:
+		return away
+	}
+	return later
+}
+
+// judge returns how an attempt has ended that got a reply.
+func (c *Channel) judge(r reply, m *message.Message, secrets []string) (sink.Sent, error) {
+	code, means := strconv.Itoa(r.status), c.settings.meaning(r)
+	if means.End == sink.EndSent {
+		// It counts even without an id: otherwise the message would be sent twice. The rest of the
+		// answer is not kept, as services speak of the operator's account and of prices there.
+		id := sink.Quote(valueAt(r.body, c.settings.ID), secrets...)
+		id = strings.ReplaceAll(id, " ", "_") // see message.ProviderName
+		return sink.Sent{ProviderID: id, ChannelCode: code}, nil
+	}
+	said := string(r.body)
+	cause := sink.Quote("the service answered "+code+" "+said, slices.Concat(secrets, private(m))...)
+	err := means.Err(code, r.after, errors.New(cause))
+	if means.End == sink.EndStopped {
+		return sink.Sent{}, err // the answer is about the operator's account
+	}
+	return sink.Sent{}, sink.Quoting(err, sink.Excerpt(said, secrets...))
+}
+
+// unanswered returns what a call without a reply means. left says that the service may have got
+// something of it.
+func unanswered(ctx context.Context, err error, left bool, secrets []string) error {
+	cause := errors.New(sink.Quote(err.Error(), secrets...))
+	means := unconnected
+	switch {
+	case errors.Is(err, errForbidden):
+		return forbidden.Err("", 0, cause)
+	case left:
+		means = noAnswer
+	}
+	return means.Unanswered(ctx, err, "The service did not answer in time.").Err("", 0, cause)
+}
+
+// valueAt returns the text, number or truth value to which a pointer leads in JSON, or "". It reads
+// no further than that, so the end of the JSON may be missing.
+func valueAt(body []byte, pointer string) string {
+	if pointer == "" {
+		return ""
+	}
+	depth := strings.Count(pointer, "/")
+	d := jsontext.NewDecoder(bytes.NewReader(body),
+		jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
+	for {
+		token, err := d.ReadToken()
+		if err != nil {
+			return ""
+		}
+		if d.StackDepth() != depth || !strings.ContainsRune(`"0tf`, rune(token.Kind())) {
+			continue
+		}
+		within, tokens := d.StackIndex(depth)
+		isName := within == '{' && tokens%2 == 1
+		value := token.String()
+		if !isName && string(d.StackPointer()) == pointer {
+			return value
+		}
+	}
+}
