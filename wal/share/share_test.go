@@ -99,6 +99,27 @@ func TestTurns(t *testing.T) {
 	})
 }
 
+// TestLine: whoever has least is next, and of equals the one that joined first.
+func TestLine(t *testing.T) {
+	var line Line[string]
+	places := map[string]*Place[string]{}
+	for _, name := range []string{"a", "b", "c", "d", "e"} {
+		places[name] = &Place[string]{}
+		line.Join(places[name], name, 2)
+	}
+	places["a"].Set(3)
+	places["d"].Set(1)
+	places["c"].Leave()
+	order := ""
+	for name, ok := line.Next(); ok; name, ok = line.Next() {
+		order += name
+		places[name].Leave()
+	}
+	if order != "dbea" {
+		t.Errorf("got the order %q, want dbea", order)
+	}
+}
+
 func TestSite(t *testing.T) {
 	for address, want := range map[string]string{
 		"192.0.2.1": "192.0.2.1", "::ffff:192.0.2.1": "192.0.2.1", "2001:db8:1:2:3:4:5:6": "2001:db8:1:2::", "fe80::1%eth0": "fe80::"} {
