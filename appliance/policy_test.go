@@ -70,7 +70,7 @@ func mayImport(from, to string) bool {
 	words := []string{"forebay/wal/message", "forebay/httpapi/problem", "forebay/raftstate/gate"}
 	pure := append(words, "forebay/wal/share", "forebay/raftstate/account", "forebay/raftstate/limiter",
 		"forebay/raftstate/endpoint", "forebay/raftstate/roster", "forebay/raftstate/history",
-		"forebay/sink/blame")
+		"forebay/sink/blame", "forebay/wal/safety")
 	switch {
 	case toRoom == "":
 		return true
