@@ -9,14 +9,15 @@ import (
 
 const forever time.Duration = math.MaxInt64 // until something changes
 
-// pace limits the calls of a channel to a number a second that an operator has set, and to what its service accepts. "Too
-// fast" is no failure. After such a complaint, the calls under way may end. Then the channel waits for a second, because
-// most services count by the second, and goes on a little slower than what was accepted. From there the pace rises, gently
-// at first, until the next complaint. If the service accepts nothing after the wait, it counts by the minute or longer. Then
+// pace limits the calls of a channel to a number a second that an operator has set, and to what its
+// service accepts. "Too fast" is no failure. After such a complaint, the calls under way may end.
+// Then the channel waits for a second, because most services count by the second, and goes on a
+// little slower than what was accepted. From there the pace rises, gently at first, until the next
+// complaint. If the service accepts nothing after the wait, it counts by the minute or longer. Then
 // the pace stays, and the wait grows with the time in which nothing was accepted.
 //
-// "Too many connections" limits the number of calls at once in the same way. If even a single call is too many, the channel
-// waits.
+// "Too many connections" limits the number of calls at once in the same way. If even a single call
+// is too many, the channel waits.
 type pace struct {
 	set   float64   // calls a second by the settings; 0 means no limit
 	empty time.Time // when the calls so far will have used up their time at the present rate
@@ -25,11 +26,12 @@ type pace struct {
 	since time.Time // when that complaint came
 	width float64   // calls at once; 0 means no limit
 
-	full    bool      // the service has complained, and the calls under way will show what it accepts
+	full    bool      // the service has complained; the calls under way will show what it accepts
 	until   time.Time // no call begins before
-	blocked time.Time // since when nothing was accepted; zero if something was after the last complaint
+	blocked time.Time // since when nothing was accepted; zero if something was since
 	still   bool      // the service has complained again since blocked
-	seconds [2]counted
+
+	thisSecond, lastSecond counted // what was accepted
 }
 
 type counted struct {
@@ -63,13 +65,14 @@ func (p *pace) rateAt(now time.Time, sharers int) float64 {
 // wait returns for how long no call may begin. under is the number of calls under way.
 func (p *pace) wait(now time.Time, under int) time.Duration {
 	switch {
-	case p.width > 0 && under >= int(p.width):
+	case p.tooMany(under):
 		return forever // until a call ends
 	case p.full && under > 0 && now.Sub(p.blocked) < breather:
 		return breather - now.Sub(p.blocked)
 	case p.full:
 		p.full = false
-		if until := now.Add(min(max(now.Sub(p.blocked)/8, breather), longBreath)); until.After(p.until) {
+		breath := min(max(now.Sub(p.blocked)/8, breather), longBreath)
+		if until := now.Add(breath); until.After(p.until) {
 			p.until = until
 		}
 	}
@@ -78,9 +81,12 @@ func (p *pace) wait(now time.Time, under int) time.Duration {
 
 // limits reports whether the pace has messages wait. under is the number of calls under way.
 func (p *pace) limits(now time.Time, under int) bool {
-	full := p.full || p.width > 0 && under >= int(p.width)
-	return full || p.until.After(now) || p.empty.After(now.Add(paceSlack))
+	waits := p.until.After(now) || p.empty.After(now.Add(paceSlack))
+	return waits || p.full || p.tooMany(under)
 }
+
+// tooMany reports whether the service takes no more calls than those under way.
+func (p *pace) tooMany(under int) bool { return p.width > 0 && under >= int(p.width) }
 
 func (p *pace) spend(now time.Time, sharers int) {
 	if p.empty.Before(now) {
@@ -90,15 +96,17 @@ func (p *pace) spend(now time.Time, sharers int) {
 }
 
 func (p *pace) taken(now time.Time) {
-	if now.Sub(p.seconds[0].from) >= time.Second {
-		p.seconds[1], p.seconds[0] = p.seconds[0], counted{from: now}
+	if now.Sub(p.thisSecond.from) >= time.Second {
+		p.lastSecond = p.thisSecond
+		p.thisSecond = counted{from: now}
 	}
-	p.seconds[0].n++
+	p.thisSecond.n++
 	if !p.full {
 		p.blocked = time.Time{}
 	}
 	if p.still {
-		p.still, p.empty = false, now
+		p.still = false
+		p.empty = now
 	}
 	if p.width > 0 {
 		p.width += 0.01 / p.width // one more after 100 calls for each
@@ -114,17 +122,20 @@ func (p *pace) tooFast(f *sink.Fault, under int, now time.Time) {
 	if f.After > 0 {
 		p.until = now.Add(f.After)
 	}
-	if p.complain(now) && !f.Connections {
+	news := p.complain(now)
+	if news && !f.Connections {
 		p.slower(now, p.took(now))
 	}
 }
 
-// complain notes a complaint, and has the calls under way end. It returns whether that says something new about the rate.
+// complain notes a complaint, and has the calls under way end. It returns whether that says
+// something new about the rate.
 func (p *pace) complain(now time.Time) (news bool) {
 	if p.full {
 		return false
 	}
-	p.full, p.still = true, !p.blocked.IsZero()
+	p.full = true
+	p.still = !p.blocked.IsZero()
 	if !p.still {
 		p.blocked = now
 	}
@@ -133,9 +144,9 @@ func (p *pace) complain(now time.Time) (news bool) {
 
 // took returns how many calls were accepted in the last second.
 func (p *pace) took(now time.Time) float64 {
-	took := p.seconds[0].n
-	if last := p.seconds[1]; now.Sub(last.from) < 2*time.Second {
-		took = max(took, last.n)
+	took := p.thisSecond.n
+	if now.Sub(p.lastSecond.from) < 2*time.Second {
+		took = max(took, p.lastSecond.n)
 	}
 	return took
 }
@@ -146,5 +157,6 @@ func (p *pace) slower(now time.Time, took float64) {
 	if p.rate > 0 {
 		took = max(took, 0.7*rate/0.95)
 	}
-	p.rate, p.since = max(0.95*min(rate, took), slowestRate), now
+	p.rate = max(0.95*min(rate, took), slowestRate)
+	p.since = now
 }

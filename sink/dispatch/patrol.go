@@ -2,16 +2,16 @@ package dispatch
 
 import (
 	"context"
-	"maps"
 	"slices"
 	"time"
 
 	"forebay/sink"
 	"forebay/wal/message"
+	"forebay/wal/safety"
 )
 
-// Overdue is a message that could be sent, and isn't: nothing holds it, and nothing comes before it. That is a fault of this
-// process or of the store.
+// Overdue is a message that could be sent, and isn't: nothing holds it, and nothing comes before
+// it. That is a fault of this process or of the store.
 type Overdue struct {
 	ID    message.ID // zero if the store can't be read
 	Since time.Time  // when it was first found like that
@@ -24,91 +24,123 @@ const (
 	overdueAfter = time.Minute
 )
 
-// patrol finds such messages. It is a net below memory and picker, so it doesn't rely on what these know: it looks at flows of
-// which a scan has found that something is ready, and at some of those in memory, and asks the store for their first messages.
-// While a channel has no time for more, others come first, and none of its messages is overdue.
+func (o Overdue) at(now time.Time) bool { return now.Sub(o.Since) >= overdueAfter }
+
+// patrol finds such messages. It is a net below memory and picker, so it doesn't rely on what these
+// know: it looks at flows of which a scan has found that something is ready, and at some of those
+// in memory, and asks the store for their first messages. While a channel has no time for more,
+// others come first, and none of its messages is overdue.
 type patrol struct {
-	*Dispatcher
+	net      *safety.Net
 	last     time.Time             // when it looked before
+	scanned  []sink.Flow           // that had something ready at the scans since then
 	suspects map[sink.Flow]Overdue // flows that should move, and the first message of each
+	unread   *Overdue              // since when the store can't be read; nil means that it can
+}
+
+// add has the patrol look at a flow that a scan has found.
+func (p *patrol) add(f sink.Flow) {
+	if len(p.scanned) < patrolFlows {
+		p.scanned = append(p.scanned, f)
+	}
 }
 
 // Overdue returns the messages that are overdue, the oldest first. There may be more of them.
 func (d *Dispatcher) Overdue() (all []Overdue) {
-	present := time.Now()
-	if x := d.unread.Load(); x != nil {
-		all = append(all, *x)
-	}
 	d.mu.Lock()
-	all = append(all, d.suspects...)
-	d.mu.Unlock()
-	all = slices.DeleteFunc(all, func(x Overdue) bool { return present.Sub(x.Since) < overdueAfter })
+	defer d.mu.Unlock()
+	present := time.Now()
+	if o := d.patrol.unread; o != nil && o.at(present) {
+		all = append(all, *o)
+	}
+	for _, o := range d.patrol.suspects {
+		if o.at(present) {
+			all = append(all, o)
+		}
+	}
 	slices.SortFunc(all, func(a, b Overdue) int { return a.Since.Compare(b.Since) })
 	return all
 }
 
-func (p *patrol) run(ctx context.Context) {
-	for p.last = time.Now(); sink.Wait(ctx, patrolEvery) == nil; {
-		now := time.Now()
-		p.look(ctx, now)
-		p.last = now
-	}
+// runPatrol looks for overdue messages until ctx ends.
+func (d *Dispatcher) runPatrol(ctx context.Context) {
+	_ = sink.Repeat(ctx, patrolEvery, patrolEvery, func() {
+		caught := d.findSuspects(ctx, time.Now())
+		if len(caught) > 0 {
+			d.patrol.net.Caught("a delivery is not sent, although nothing holds it or comes first",
+				"id", caught[0].ID, "since", caught[0].Since, "deliveries", len(caught))
+		}
+	})
 }
 
-// look finds the suspects anew. Whoever was one before, with the same message, keeps its time.
-func (p *patrol) look(ctx context.Context, now time.Time) {
-	p.mu.Lock()
-	heads := p.headsLocked(now)
-	p.mu.Unlock()
+// findSuspects finds the suspects anew. Whoever was one before, with the same message, keeps its
+// time. It returns those that have become overdue since the last look.
+func (d *Dispatcher) findSuspects(ctx context.Context, now time.Time) (caught []Overdue) {
+	d.mu.Lock()
+	heads := d.headsLocked(now)
+	before := d.patrol.last
+	d.patrol.last = now
+	d.mu.Unlock()
+
 	var found []*sink.Delivery
 	if len(heads) > 0 {
 		var err error
-		if found, err = p.cfg.Queue.Read(ctx, heads); err != nil {
-			return // the reader notes that, too
+		if found, err = d.cfg.Queue.Read(ctx, heads); err != nil {
+			return nil // the reader notes that, too
 		}
 	}
-	next := map[sink.Flow]Overdue{}
-	p.mu.Lock()
-	defer p.mu.Unlock()
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	suspects := map[sink.Flow]Overdue{}
 	for _, x := range found {
-		if i := p.items[x.Record.ID]; i != nil && i.phase != waiting {
+		if i := d.items[x.Record.ID]; i != nil && i.phase != waiting {
 			continue // it is being sent
 		}
-		o, known := p.suspects[x.Flow()]
-		if !known || o.ID != x.Record.ID {
+		o := d.patrol.suspects[x.Flow()]
+		if o.ID != x.Record.ID {
 			o = Overdue{ID: x.Record.ID, Since: now}
 		}
-		next[x.Flow()] = o
+		suspects[x.Flow()] = o
+		if o.at(now) && !o.at(before) {
+			caught = append(caught, o)
+		}
 	}
-	p.suspects = next
-	p.Dispatcher.suspects = slices.Collect(maps.Values(next))
+	d.patrol.suspects = suspects
+	return caught
 }
 
-// headsLocked returns where the first messages of flows are that should move: of the suspects, and of others.
-func (p *patrol) headsLocked(now time.Time) (heads []sink.Cursor) {
-	seen, hadTime := map[sink.Flow]bool{}, map[*channel]bool{}
-	for _, c := range p.channels {
-		hadTime[c] = p.hadTimeLocked(c)
+// headsLocked returns where the first messages of flows are that should move: of the suspects, and
+// of others.
+func (d *Dispatcher) headsLocked(now time.Time) (heads []sink.Cursor) {
+	hadTime := map[*channel]bool{}
+	for _, c := range d.channels {
+		hadTime[c] = d.hadTimeLocked(c)
 	}
+	seen := map[sink.Flow]bool{}
 	add := func(f sink.Flow) {
-		if len(heads) < patrolFlows && !seen[f] && hadTime[p.of(f.Destination)] && p.shouldMoveLocked(f, now) {
-			heads = append(heads, sink.Cursor{Flow: f, Limit: 1})
+		if seen[f] || len(heads) == patrolFlows {
+			return
 		}
 		seen[f] = true
+		if hadTime[d.channelLocked(f.Destination)] && d.shouldMoveLocked(f, now) {
+			heads = append(heads, sink.Cursor{Flow: f, Limit: 1})
+		}
 	}
-	for f := range p.suspects {
+	for f := range d.patrol.suspects {
 		add(f)
 	}
-	for _, f := range p.scanned {
+	for _, f := range d.patrol.scanned {
 		add(f)
 	}
-	p.scanned = nil
-	for _, c := range p.channels {
+	d.patrol.scanned = nil
+	for _, c := range d.channels {
 		looked := 0
-		for f := range c.flows { // in random order
-			if looked++; looked > patrolFlows || !hadTime[c] {
+		for f := range c.memory.flows { // in random order
+			if looked == patrolFlows || !hadTime[c] {
 				break
 			}
+			looked++
 			add(f)
 		}
 	}
@@ -116,27 +148,32 @@ func (p *patrol) headsLocked(now time.Time) (heads []sink.Cursor) {
 }
 
 // shouldMoveLocked reports whether nothing holds the messages of a flow.
-func (p *patrol) shouldMoveLocked(f sink.Flow, now time.Time) bool {
-	c := p.of(f.Destination)
-	if !p.servesLocked(f) || c.down(now) > 0 {
+func (d *Dispatcher) shouldMoveLocked(f sink.Flow, now time.Time) bool {
+	c := d.channelLocked(f.Destination)
+	if !d.servesLocked(f) || c.down(now) > 0 {
 		return false
 	}
-	if d := c.destinations[destinationName{f.Account, f.Destination}]; d != nil && d.calls >= d.width {
+	to := c.memory.destinations[destinationName{f.Account, f.Destination}]
+	if to != nil && to.full() {
 		return false
 	}
-	return p.holdLocked(c, f.Destination, sharedBy(f.Account, f.Destination), f.Tried, now).reason == ""
+	return d.holdLocked(f, now).reason == ""
 }
 
-// hadTimeLocked reports whether a channel had nothing to do for a moment, or has begun nothing although it has places.
-func (p *patrol) hadTimeLocked(c *channel) bool {
-	if c.idle.After(p.last) {
+// hadTimeLocked reports whether, since the last look, a channel had nothing to do for a moment, or
+// has begun nothing although it has places.
+func (d *Dispatcher) hadTimeLocked(c *channel) bool {
+	if c.idle.After(d.patrol.last) {
 		return true
 	}
+	if c.began.After(d.patrol.last) {
+		return false
+	}
 	calls := 0
-	for _, i := range p.items {
-		if i.phase == sending && i.flow != nil && c.flows[i.flow.Flow] == i.flow {
+	for _, i := range d.items {
+		if i.phase == sending && c.memory.flows[i.flow.Flow] == i.flow {
 			calls++
 		}
 	}
-	return !c.began.After(p.last) && calls < c.places[quick]
+	return calls < c.memory.picker.quick.size
 }

@@ -9,6 +9,7 @@ import (
 
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/wal/safety"
 )
 
 // forgetful is a store whose reader finds nothing: what is ready there doesn't get into memory.
@@ -43,11 +44,16 @@ func TestOverdue(t *testing.T) {
 			v := newTable().process(1, 1)
 			w := runOn(t, v, forgetful{v}, dispatch.Config{Settings: webhooks(&receiver{})})
 			defer w.stop()
+			w.nets.Expect(safety.Patrol)
 			began := time.Now()
 			v.insert(false, hook("a", "x", 1))
 			all := awaitOverdue(t, w, 2*time.Minute)
 			if len(all) != 1 || all[0].ID.IsZero() || all[0].Since.Sub(began) > 20*time.Second {
 				t.Errorf("got %+v, want the message", all)
+			}
+			time.Sleep(time.Minute)
+			if lines := w.nets.Catches(safety.Patrol); len(lines) != 1 {
+				t.Errorf("the patrol has told %q, want the message once", lines)
 			}
 		})
 	})

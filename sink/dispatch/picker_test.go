@@ -12,7 +12,6 @@ import (
 	"pgregory.net/rapid"
 
 	"forebay/sink"
-	"forebay/sink/blame"
 	"forebay/wal/message"
 )
 
@@ -51,7 +50,8 @@ func (e *events) Pop() any {
 
 // simulation runs a picker without a store or a network.
 type simulation struct {
-	*picker
+	*memory
+	epoch time.Time
 	events
 	now     time.Duration
 	arrived map[*item]time.Duration
@@ -63,8 +63,9 @@ type simulation struct {
 func newSimulation(places, slowPlaces int, senders []*sender) *simulation {
 	weights := map[string]int{}
 	s := &simulation{arrived: map[*item]time.Duration{}, of: map[*item]*sender{}, waits: map[*sender][]time.Duration{}, used: map[string]time.Duration{}}
-	s.picker = newPicker(time.Unix(0, 0), func(account string) int { return weights[account] }, blame.New(""))
-	s.places = [2]int{places, slowPlaces}
+	s.memory = newMemory(nil, func(account string) int { return weights[account] })
+	s.epoch = time.Unix(0, 0)
+	s.picker.quick.size, s.picker.slow.size = places, slowPlaces
 	for _, from := range senders {
 		weights[from.account] = from.weight
 		for _, at := range from.arrivals {
@@ -80,8 +81,7 @@ func everybody(*flow) bool { return true }
 func (s *simulation) run(until time.Duration) {
 	at := func(d time.Duration) time.Time { return s.epoch.Add(d) }
 	for s.now < until {
-		pause := s.resume(at(s.now))
-		for i := s.pick(at(s.now), everybody); i != nil; i = s.pick(at(s.now), everybody) {
+		for i := s.pick(at(s.now), math.MaxInt, everybody); i != nil; i = s.pick(at(s.now), math.MaxInt, everybody) {
 			from := s.of[i]
 			s.waits[from] = append(s.waits[from], s.now-s.arrived[i])
 			heap.Push(s, event{s.now + from.takes, from, i})
@@ -89,12 +89,7 @@ func (s *simulation) run(until time.Duration) {
 				heap.Push(s, event{at: s.now, from: from})
 			}
 		}
-		switch {
-		case s.Len() > 0 && (pause == forever || s.events[0].at <= s.now+pause):
-		case pause != forever:
-			s.now += pause
-			continue
-		default:
+		if s.Len() == 0 {
 			return
 		}
 		e := heap.Pop(s).(event)
@@ -111,7 +106,8 @@ func (s *simulation) run(until time.Duration) {
 		d := &sink.Delivery{Record: message.Record{Message: message.Message{Account: e.from.account, Priority: e.from.lane}, Destination: "webhook:x/" + e.from.to}}
 		i := &item{Delivery: d, flow: s.flow(d.Flow())}
 		s.arrived[i], s.of[i] = s.now, e.from
-		s.push(i)
+		i.flow.items = append(i.flow.items, i)
+		s.update(i.flow)
 	}
 }
 

@@ -17,22 +17,23 @@ import (
 // endpoint. It holds for a minute, and only for the accounts that were told. Their messages also
 // wait by themselves.
 type slowdowns struct {
-	told   []complaint // the last ones
-	news   int         // how many have come since something was slowed
-	last   time.Time   // when that was
+	told   []answer  // the last ones
+	news   int       // how many have come since something was slowed
+	last   time.Time // when that was
 	levels map[blame.Level]*slowed
 	taken  recent
 }
 
-type complaint struct {
-	id message.ID
-	at time.Time
-	blame.Shared
+// answer is one that a message has got: it was taken, or told that there are too many.
+type answer struct {
+	id     message.ID
+	at     time.Time
+	shared blame.Shared
 }
 
 // slowed is what has a pace.
 type slowed struct {
-	pace
+	pace     pace
 	accounts map[string]time.Time // for which it holds, and when they were last told
 	under    int                  // calls under way
 }
@@ -81,7 +82,7 @@ func (s *slowdowns) wait(x blame.Shared, now time.Time) (wait time.Duration) {
 
 func (s *slowdowns) begin(i *item, now time.Time) {
 	s.each(i.flow.destination.shared, now, func(l *slowed) {
-		l.spend(now, 1)
+		l.pace.spend(now, 1)
 		l.under++
 		i.slowed = append(i.slowed, l)
 	})
@@ -114,7 +115,7 @@ func (s *slowdowns) tooFast(id message.ID, x blame.Shared, began, now time.Time)
 	if again { // it says nothing new
 		return
 	}
-	s.told = append(s.told, complaint{id, now, x})
+	s.told = append(s.told, answer{id, now, x})
 	s.news++
 	if s.news < enoughTold {
 		return
@@ -125,20 +126,22 @@ func (s *slowdowns) tooFast(id message.ID, x blame.Shared, began, now time.Time)
 	}
 	name := s.suspect(x, told, now)
 	l := s.level(name, now)
-	if l.complain(now) {
-		l.slower(now, s.taken.most(name, now))
+	news := l.pace.complain(now)
+	if news {
+		l.pace.slower(now, s.taken.most(name, now))
 	}
 	for _, c := range told {
-		l.accounts[c.Account] = now
+		l.accounts[c.shared.Account] = now
 	}
-	s.news, s.last = 0, now
+	s.news = 0
+	s.last = now
 }
 
 // relatives returns the complaints about messages that share something with this one. For webhooks,
 // these are those of its endpoint.
-func (s *slowdowns) relatives(x blame.Shared) (told []complaint) {
+func (s *slowdowns) relatives(x blame.Shared) (told []answer) {
 	for _, c := range s.told {
-		if c.Endpoint == x.Endpoint && (x.Endpoint == "" || c.Account == x.Account) {
+		if c.shared.Endpoint == x.Endpoint && (x.Endpoint == "" || c.shared.Account == x.Account) {
 			told = append(told, c)
 		}
 	}
@@ -148,10 +151,10 @@ func (s *slowdowns) relatives(x blame.Shared) (told []complaint) {
 // suspect returns what is too fast: the smallest thing that all those who were told have in common.
 // But if more of its messages were taken in the meantime, that may be chance. Then it is what has a
 // pace already.
-func (s *slowdowns) suspect(x blame.Shared, told []complaint, now time.Time) blame.Level {
+func (s *slowdowns) suspect(x blame.Shared, told []answer, now time.Time) blame.Level {
 	var common []blame.Level
 	for _, name := range levelsOf(x) {
-		other := func(c complaint) bool { return !within(c.Shared, name) }
+		other := func(c answer) bool { return !within(c.shared, name) }
 		if !slices.ContainsFunc(told, other) {
 			common = append(common, name)
 		}
@@ -173,7 +176,7 @@ func (s *slowdowns) level(name blame.Level, now time.Time) *slowed {
 		return l
 	}
 	for old, l := range s.levels {
-		if now.Sub(l.since) > rememberFor {
+		if now.Sub(l.pace.since) > rememberFor {
 			delete(s.levels, old)
 		}
 	}
@@ -188,17 +191,12 @@ func (s *slowdowns) level(name blame.Level, now time.Time) *slowed {
 // recent has the messages that were taken last. If these are fewer than in a second, the pace
 // begins too low, and rises.
 type recent struct {
-	all  [1024]taken
+	all  [1024]answer
 	next int
 }
 
-type taken struct {
-	at time.Time
-	blame.Shared
-}
-
 func (r *recent) add(x blame.Shared, now time.Time) {
-	r.all[r.next%len(r.all)] = taken{now, x}
+	r.all[r.next%len(r.all)] = answer{at: now, shared: x}
 	r.next++
 }
 
@@ -206,7 +204,7 @@ func (r *recent) add(x blame.Shared, now time.Time) {
 func (r *recent) since(at time.Time, name blame.Level) (n int) {
 	for i := range r.all {
 		x := &r.all[i]
-		if x.at.After(at) && within(x.Shared, name) {
+		if x.at.After(at) && within(x.shared, name) {
 			n++
 		}
 	}
@@ -220,7 +218,7 @@ func (r *recent) most(name blame.Level, now time.Time) float64 {
 	for i := range r.all {
 		x := &r.all[i]
 		ago := int(now.Sub(x.at) / time.Second)
-		if ago < len(seconds) && within(x.Shared, name) {
+		if ago < len(seconds) && within(x.shared, name) {
 			seconds[ago]++
 		}
 	}

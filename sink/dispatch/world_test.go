@@ -15,6 +15,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
+	"forebay/wal/safety/safetytest"
 )
 
 // receiver is a channel that keeps a ledger of what was sent.
@@ -77,10 +78,12 @@ func (r *receiver) tally() (arrived, repeated int) {
 	return arrived, repeated
 }
 
-// world is a dispatcher at work on a view of a table.
+// world is a dispatcher at work on a view of a table. A catch of one of its safety nets fails the
+// test, unless that expects it.
 type world struct {
 	*dispatch.Dispatcher
 	v    *view
+	nets *safetytest.Watcher
 	stop func()
 }
 
@@ -92,7 +95,9 @@ func run(t testing.TB, v *view, cfg dispatch.Config) *world {
 // runOn is the same with another queue before the view.
 func runOn(t testing.TB, v *view, q sink.Queue, cfg dispatch.Config) *world {
 	t.Helper()
-	cfg.Queue, cfg.Logger, cfg.Settings = q, slog.New(slog.DiscardHandler), whole(cfg.Settings)
+	nets := safetytest.Watch(t)
+	v.nets = nets
+	cfg.Queue, cfg.Logger, cfg.Settings = q, slog.New(nets.Handler()), whole(cfg.Settings)
 	cfg.Weight = func(string) int { return 1 }
 	if cfg.Hold == nil {
 		cfg.Hold = func(string) string { return "" }
@@ -113,7 +118,7 @@ func runOn(t testing.TB, v *view, q sink.Queue, cfg dispatch.Config) *world {
 			t.Error(err)
 		}
 	}()
-	return &world{d, v, func() { cancel(); <-ended }}
+	return &world{d, v, nets, func() { cancel(); <-ended }}
 }
 
 // newGates returns those of a node that is its own group, with the usual settings.
