@@ -251,6 +251,7 @@ func (w *watch) ask(ctx context.Context, conn *pgx.Conn) error {
 	var readOnly, mayInsert, held bool
 	var clock time.Time
 	h, asked := w.Health(), time.Now()
+	before := h.Server
 	err := conn.QueryRow(ctx, askSQL, w.holder).Scan(&readOnly, &mayInsert, &clock, &held, &h.Unsafe, &h.Server, &w.waits)
 	switch {
 	case err != nil:
@@ -264,6 +265,9 @@ func (w *watch) ask(ctx context.Context, conn *pgx.Conn) error {
 	}
 	h.ClockAhead = message.Ahead(clock, asked, time.Now())
 	w.health.Store(&h)
+	if before != "" && h.Server != before {
+		w.owner.lookAgain() // a server that lagged behind has deliveries again that were over
+	}
 	return nil
 }
 
