@@ -112,6 +112,14 @@ func (l *Limits) Busiest(n int) []limiter.Busy {
 	return read(l.state, func(m *fsm) []limiter.Busy { return m.Limiter.Busiest(n) })
 }
 
+// Lapsed lists the accounts of which a node has let a lease run out after a cluster time. now is
+// the cluster time up to which that is known.
+func (l *Limits) Lapsed(node uint16, after int64) (accounts []string, now int64) {
+	m, done := l.state.read()
+	defer done()
+	return m.Limiter.Lapsed(node, after), m.Limiter.Now
+}
+
 // Of returns the limits of an account's plan. ok is false if there is no such account.
 func (l *Limits) Of(id string) (limits limiter.Limits, ok bool) {
 	return l.state.seen.Load().limitsOf(id)

@@ -18,6 +18,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
+	"forebay/wal/safety"
 )
 
 // body sends a message of about that many bytes and returns the status.
@@ -108,8 +109,8 @@ func TestSavedFileTakesEffect(t *testing.T) {
 			return strings.Contains(n.RunningConfig().YAML, "batch_size: "+size)
 		})
 	}
-	if missed := n.Metric("forebay_config_missed_events_total"); missed != 0 {
-		t.Errorf("%v changes had no event", missed)
+	if missed := n.Nets.Catches(safety.Files); len(missed) != 0 {
+		t.Errorf("changes had no event: %q", missed)
 	}
 }
 

@@ -30,7 +30,7 @@ var contract = map[string]string{
 	"store_query_duration_seconds": "query", "store_slow_queries_total": "query", "store_up": "", "store_pool_connections": "state",
 	"channel_attempts_total": "channel,outcome", "channel_duration_seconds": "channel", "breaker_state": "name", "breaker_transitions_total": "name,to",
 	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome", "raft_commands_total": "kind", "raft_apply_duration_seconds": "",
-	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "config_missed_events_total": "", "log_lines_dropped_total": "",
+	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "safety_net_catches_total": "net", "log_lines_dropped_total": "",
 }
 
 var sample = regexp.MustCompile(`^forebay_([a-z0-9_]+?)(?:\{([^}]*)\})? \S+$`)

@@ -21,6 +21,7 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/config"
 	"forebay/httpapi/admin"
+	"forebay/wal/safety/safetytest"
 )
 
 // Node is an appliance in this process.
@@ -31,6 +32,7 @@ type Node struct {
 	Key    string // of the account "acme"
 	Admin  Admin
 	Client *http.Client
+	Nets   *safetytest.Watcher // a catch of a safety net fails the test, unless it is expected here
 
 	tb     testing.TB
 	config config.Config
@@ -100,6 +102,8 @@ func launchWith(tb testing.TB, o appliance.Options) *Node {
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.NewTextHandler(tb.Output(), &slog.HandlerOptions{Level: slog.LevelWarn}))
 	}
+	n.Nets = safetytest.Watch(tb)
+	o.Logger = slog.New(slog.NewMultiHandler(o.Logger.Handler(), n.Nets.Handler()))
 	err := o.Config.ReadSecrets(config.Sources{})
 	if err == nil {
 		n.Appliance, err = appliance.New(o)

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"forebay/sink/sinktest/freeport"
+	"forebay/wal/safety/safetytest"
 )
 
 // Process is an appliance in a process of its own: the real binary.
@@ -30,6 +31,7 @@ type Process struct {
 	Dir       string // data_dir
 
 	Client *http.Client
+	Nets   *safetytest.Watcher // a catch of a safety net fails the test, unless it is expected here
 
 	tb    testing.TB
 	env   []string
@@ -121,6 +123,7 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 		// Not in the way of tests of other things.
 		"FOREBAY_RATE_LIMITING_TIERS={test: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}}")
 	p.env = append(p.env, settings...)
+	p.Nets = safetytest.Watch(tb)
 	tb.Cleanup(p.Kill)
 	return p
 }
@@ -239,6 +242,7 @@ func (p *Process) keepTail(r io.Reader) {
 	for lines.Scan() {
 		text := lines.Text()
 		fmt.Fprintln(all, text)
+		fmt.Fprintln(p.Nets, text)
 		p.mu.Lock()
 		if dying > 0 || strings.HasPrefix(text, "panic: ") || strings.HasPrefix(text, "fatal error: ") || strings.HasPrefix(text, "unexpected fault ") {
 			dying++

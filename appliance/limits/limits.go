@@ -5,8 +5,10 @@ package limits
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -17,7 +19,9 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/raftstate/limiter"
+	"forebay/sink"
 	"forebay/wal/message"
+	"forebay/wal/safety"
 )
 
 const returnGrace = time.Second // how long a stop waits for the group to take back what the node holds
@@ -27,6 +31,7 @@ type Limits struct {
 	group   *raftstate.Group
 	local   *limiter.Local
 	client  *limiter.Client
+	leases  *leaseNet
 	Enabled atomic.Bool
 	Refuse  atomic.Bool // rate_limiting.without_quorum
 
@@ -36,7 +41,9 @@ type Limits struct {
 }
 
 // New returns the limits of a node. reached is called when an account has used much of a quota, as far as the node knows that.
-func New(node uint16, group *raftstate.Group, c config.RateLimiting, reached func(quota string, percent int64), reg prometheus.Registerer) *Limits {
+func New(node uint16, group *raftstate.Group, c config.RateLimiting,
+	reached func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
+) *Limits {
 	r := &Limits{group: group}
 	r.local = limiter.NewLocal(limiter.LocalConfig{Window: group.Limits.Window, Plans: group.Limits.Of, Parts: r.parts})
 	r.Configure(c)
@@ -48,10 +55,22 @@ func New(node uint16, group *raftstate.Group, c config.RateLimiting, reached fun
 		}}, rand.Uint64())
 	r.client.Register(reg)
 	group.Limits.Follow(r.client)
+	r.leases = &leaseNet{
+		net:    safety.New(safety.Leases, logger, reg),
+		lapsed: func(after int64) ([]string, int64) { return group.Limits.Lapsed(node, after) },
+		contact: func() (bool, uint64) {
+			return r.client.Side() == limiter.Together, r.client.Stats().Failed
+		},
+	}
 	return r
 }
 
-func (r *Limits) Run(ctx context.Context) error { return r.client.Run(ctx, returnGrace) }
+func (r *Limits) Run(ctx context.Context) error {
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	watching.Go(func() { _ = sink.Repeat(ctx, 0, leasesEvery, r.leases.look) })
+	return r.client.Run(ctx, returnGrace)
+}
 
 // side returns who decides about limits now: the nodes together, this one alone, or nobody, so that messages are refused.
 func (r *Limits) side() limiter.Side {

@@ -2,6 +2,7 @@ package limits
 
 import (
 	"context"
+	"log/slog"
 	"sync"
 	"testing"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
+	"forebay/wal/safety/safetytest"
 )
 
 // TestAnAccountIsHeldToItsPlan: what is over the burst is refused with a time after which it may come again, what is left is
@@ -25,7 +27,8 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		t.Fatal(err)
 	}
 	ctx, stop := context.WithCancel(t.Context())
-	limits := New(1, group, config.RateLimiting{Enabled: true}, func(string, int64) {}, prometheus.NewRegistry())
+	limits := New(1, group, config.RateLimiting{Enabled: true}, func(string, int64) {},
+		slog.New(safetytest.Watch(t).Handler()), prometheus.NewRegistry())
 	var running sync.WaitGroup
 	for _, run := range []func(context.Context) error{group.Run, limits.Run} {
 		running.Go(func() {

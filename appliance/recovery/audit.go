@@ -19,6 +19,7 @@ import (
 	"forebay/sink/drain"
 	"forebay/wal"
 	"forebay/wal/message"
+	"forebay/wal/safety"
 )
 
 const (
@@ -41,12 +42,31 @@ type Auditor struct {
 	drain  *drain.Drain // stores again what the store has lost
 	former uint64       // see Guard; only later numbers are audited
 	logger *slog.Logger
+	daily  dailyNet
 
 	mends    atomic.Bool   // an audit stores messages again if the one before found that the store lacks what the log has
 	missing  atomic.Uint64 // see Missing
 	inLog    atomic.Uint64 // see InLog
 	good     atomic.Int64  // see Good; Unix seconds
 	writeOff writtenOff
+}
+
+// dailyNet tells when one of Run's audits misses messages without a known reason. A start is one,
+// and so is another server: these audits report what a crash or a failover has cost.
+type dailyNet struct {
+	net    *safety.Net
+	server string // of the last audit
+	sound  bool   // that has found every message
+}
+
+func (n *dailyNet) note(r *admin.Audit, server string) {
+	sound := r.Missing+r.InLog == 0
+	if !sound && n.sound && server == n.server {
+		n.net.Caught("the store has lost messages since the last audit, without a restart",
+			"missing", r.Missing, "in_log", r.InLog)
+	}
+	n.server = server
+	n.sound = sound
 }
 
 // findings are an audit, and all numbers that it misses: its own list is limited.
@@ -58,6 +78,7 @@ type findings struct {
 func (g *Guard) NewAuditor(store sink.Store, d *drain.Drain, r prometheus.Registerer) *Auditor {
 	a := &Auditor{node: g.cfg.Node, log: g.log, holds: g.log.Holds, store: store, drain: d, former: g.former, logger: g.logger,
 		writeOff: writtenOff{path: filepath.Join(g.cfg.DataDir, writtenOffFile)}}
+	a.daily.net = safety.New(safety.Audit, g.logger, r)
 	a.writeOff.read(g.logger)
 	r.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "forebay_audit_missing_messages",
@@ -121,6 +142,7 @@ func (a *Auditor) Run(ctx context.Context) error {
 			a.logger.Warn("the audit could not be made, and is tried again", "err", err)
 			return
 		}
+		a.daily.note(&r, a.store.Health().Server)
 		level := slog.LevelInfo
 		if r.Missing > 0 {
 			level = slog.LevelError

@@ -14,6 +14,8 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/sink"
 	"forebay/wal"
+	"forebay/wal/safety"
+	"forebay/wal/safety/safetytest"
 )
 
 // countedStore is a store that is asked for audits, and has nothing.
@@ -107,6 +109,33 @@ func (s *numbers) Count(_ context.Context, _ uint16, from, to uint64) (t sink.Ta
 		}
 	}
 	return t, nil
+}
+
+// TestTheDailyAuditTellsWhatItCatches: messages that go while the same server runs are a catch,
+// once. Those that are missing at a start, or on another server, are none.
+func TestTheDailyAuditTellsWhatItCatches(t *testing.T) {
+	log := safetytest.Watch(t)
+	log.Expect(safety.Audit)
+	n := dailyNet{net: safety.New(safety.Audit, slog.New(log.Handler()), nil)}
+	for i, step := range []struct {
+		server  string
+		found   admin.Audit
+		catches int // so far
+	}{
+		{"", admin.Audit{Missing: 1}, 0},
+		{"", admin.Audit{}, 0},
+		{"", admin.Audit{Missing: 1}, 1},
+		{"", admin.Audit{Missing: 1}, 1},
+		{"a", admin.Audit{}, 1},
+		{"b", admin.Audit{InLog: 1}, 1},
+		{"b", admin.Audit{}, 1},
+		{"b", admin.Audit{InLog: 1}, 2},
+	} {
+		n.note(&step.found, step.server)
+		if lines := log.Catches(safety.Audit); len(lines) != step.catches {
+			t.Fatalf("after audit %d: got %q, want %d catches", i+1, lines, step.catches)
+		}
+	}
 }
 
 // TestAuditOfAnEarlierLog: a machine was replaced while the database was down, so the numbers of its log begin at the time in ns,

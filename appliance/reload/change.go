@@ -170,7 +170,6 @@ type metrics struct {
 	version prometheus.Gauge
 	success prometheus.Gauge
 	reloads *prometheus.CounterVec
-	missed  prometheus.Counter
 }
 
 func newMetrics(r prometheus.Registerer) metrics {
@@ -185,9 +184,6 @@ func newMetrics(r prometheus.Registerer) metrics {
 		reloads: factory.NewCounterVec(prometheus.CounterOpts{Name: "forebay_config_reloads_total",
 			Help: "Changes of the configuration that were asked for, by outcome.",
 		}, []string{"outcome"}),
-		missed: factory.NewCounter(prometheus.CounterOpts{Name: "forebay_config_missed_events_total",
-			Help: "Changes of files without an event, which only a look at the files has found.",
-		}),
 	}
 	outcomes := []string{admin.ConfigApplied, admin.ConfigUnchanged, admin.ConfigRejected, admin.ConfigFailed}
 	for _, outcome := range outcomes {

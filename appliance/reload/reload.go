@@ -34,6 +34,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
+	"forebay/wal/safety"
 	"forebay/wal/sealed"
 )
 
@@ -70,6 +71,7 @@ type Reloads struct {
 	cfg     Config
 	cluster cluster
 	metrics metrics
+	net     *safety.Net // the look at the files
 	state   atomic.Pointer[state]
 	watch   func(paths []string) *watcher // the function of this name, except in tests
 
@@ -99,6 +101,7 @@ func Open(c Config) *Reloads {
 	c.Files.Environment = c.Start.Environment
 	history := readHistory(c.History, c.Logger)
 	r := &Reloads{cfg: c, cluster: cluster{c.Group}, metrics: newMetrics(c.Registerer), watch: watch}
+	r.net = safety.New(safety.Files, c.Logger, c.Registerer)
 	// If the files have changed since the start has read them, Run applies them at its first look.
 	r.seen = reading{Config: c.Start, missing: c.Missing.Error()}
 	if c.Refused != nil {

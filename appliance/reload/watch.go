@@ -82,8 +82,7 @@ func (r *Reloads) await(ctx context.Context, w *watcher, applied versions) {
 			continue
 		}
 		if !w.wait(ctx, settleTime) { // otherwise the event was on its way
-			r.metrics.missed.Inc()
-			r.cfg.Logger.Warn("configuration: a file has changed without an event",
+			r.net.Caught("a file has changed without an event",
 				"files", changed, "look_every", lookEvery, "err", cmp.Or(w.err, errNoEvents))
 		}
 		return

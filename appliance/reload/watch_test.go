@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -14,11 +15,12 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"forebay/appliance/config"
 	"forebay/httpapi/admin"
 	"forebay/raftstate"
+	"forebay/wal/safety"
+	"forebay/wal/safety/safetytest"
 )
 
 // alone is a group that holds nothing.
@@ -30,12 +32,13 @@ func (alone) Settings() (s raftstate.Settings, ready bool) { return s, false }
 type watchedFile struct {
 	dir, path string
 	reloads   *Reloads
+	nets      *safetytest.Watcher
 	logged    *bytes.Buffer // may be read when Run has ended
 }
 
 func batch(n int) string { return fmt.Sprintf("buffer: {batch_size: %d}\n", n) }
 
-// watchFile also checks at the end that an event has told of each change.
+// watchFile has the changes taken up until the test ends. One without an event fails the test.
 func watchFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	t.Helper()
 	w := openFile(t, prepare)
@@ -45,21 +48,19 @@ func watchFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	t.Cleanup(func() {
 		cancel()
 		running.Wait()
-		if missed := w.missed(); missed > 0 {
-			t.Errorf("%v changes had no event: %s", missed, w.logged)
-		}
 	})
 	return w
 }
 
 // missed returns how many changes had no event.
-func (w *watchedFile) missed() float64 { return testutil.ToFloat64(w.reloads.metrics.missed) }
+func (w *watchedFile) missed() int { return len(w.nets.Catches(safety.Files)) }
 
 func openFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "srv", "etc")
 	do(t, os.MkdirAll(dir, 0o700))
 	w := &watchedFile{dir: dir, path: filepath.Join(dir, "forebay.yaml"), logged: new(bytes.Buffer)}
+	w.nets = safetytest.Watch(t)
 	if prepare != nil {
 		prepare(dir)
 	} else {
@@ -70,7 +71,7 @@ func openFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	do(t, err)
 	w.reloads = Open(Config{Files: files, Start: start, History: filepath.Join(t.TempDir(), "history"), Group: alone{}, Taken: func(config.Config) {},
 		Check:  func(config.Config, config.Sources) error { return nil },
-		Logger: slog.New(slog.NewTextHandler(w.logged, nil)), Registerer: prometheus.NewRegistry()})
+		Logger: slog.New(slog.NewTextHandler(io.MultiWriter(w.logged, w.nets), nil)), Registerer: prometheus.NewRegistry()})
 	return w
 }
 
@@ -228,6 +229,7 @@ func TestLookNoticesWithoutEvents(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := openFile(t, nil)
+		w.nets.Expect(safety.Files)
 		w.reloads.watch = func([]string) *watcher { return &watcher{} }
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup

@@ -56,6 +56,13 @@ groups:
           summary: "The database refused {{ $value | humanize }} messages of {{ $labels.instance }} because of their content."
           what_to_do: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
 
+      - alert: ForebaySafetyNet
+        expr: increase(forebay_safety_net_catches_total{net!="files"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The safety net {{ $labels.net }} of {{ $labels.instance }} has caught something."
+          what_to_do: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
+
       - alert: ForebayTwoLeaders
         expr: sum by (job) (forebay_raft_leader) > 1
         for: 1m

@@ -72,6 +72,22 @@ tests:
               what_to_do: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
       - {alertname: ForebaySetAside, eval_time: 21m, exp_alerts: []}
 
+  - name: a safety net catches something; a file system without events is no fault
+    interval: 15s
+    input_series:
+      - {series: 'forebay_safety_net_catches_total{job="forebay",instance="a",net="scan"}', values: '0x39 1x60'}
+      - {series: 'forebay_safety_net_catches_total{job="forebay",instance="a",net="files"}', values: '0+1x100'}
+    alert_rule_test:
+      - {alertname: ForebaySafetyNet, eval_time: 9m55s, exp_alerts: []}
+      - alertname: ForebaySafetyNet
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, instance: a, net: scan}
+            exp_annotations:
+              summary: "The safety net scan of a has caught something."
+              what_to_do: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
+      - {alertname: ForebaySafetyNet, eval_time: 21m, exp_alerts: []}
+
   - name: one leader is right, two are not
     interval: 15s
     input_series: # a leads until 2m, nobody from 2m15s, both from 5m15s

@@ -22,6 +22,7 @@
 //	entry.go                   what a node knows and holds of one account
 //	exchange.go                its requests to the group
 //	look.go                    accounts that become idle, leases that end; what operators see
+//	lapsed.go                  leases that a node has let run out
 //	local.go                   without the group
 //	quota.go                   days and months; what clients see
 //

@@ -1,0 +1,70 @@
+package limits
+
+import (
+	"log/slog"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/raftstate/limiter"
+	"forebay/wal/safety"
+	"forebay/wal/safety/safetytest"
+)
+
+// TestALeaseThatRunsOut is a catch, unless the node has had trouble since it got the lease.
+func TestALeaseThatRunsOut(t *testing.T) {
+	for what, want := range map[string]int{
+		"forgotten": 1, "given back": 0, "of another node": 0, "cut off": 0, "alone": 0, "frozen": 0,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			state, began, seq := limiter.NewState(), time.Now(), map[uint16]uint64{}
+			plans := func(string) (limiter.Limits, bool) {
+				return limiter.Limits{Rate: 1000, Burst: 100, Concurrent: 10}, true
+			}
+			ask := func(node uint16, entries ...limiter.Entry) {
+				q := limiter.Request{Node: node, Session: 1, Seq: seq[node], Entries: entries}
+				state.Apply(time.Since(began).Milliseconds(), &limiter.Command{Request: q}, plans)
+				seq[node]++
+			}
+			log := safetytest.Watch(t)
+			log.Expect(safety.Leases)
+			together, failed := true, uint64(0)
+			n := &leaseNet{
+				net:     safety.New(safety.Leases, slog.New(log.Handler()), nil),
+				lapsed:  func(t int64) ([]string, int64) { return state.Lapsed(1, t), state.Now },
+				contact: func() (bool, uint64) { return together, failed },
+			}
+			looks := func(count int) {
+				for range count {
+					time.Sleep(leasesEvery)
+					ask(2)
+					n.look()
+				}
+			}
+			ask(1)
+			looks(3)
+			time.Sleep(time.Second)
+			holder := uint16(1)
+			if what == "of another node" {
+				holder = 2
+			}
+			ask(holder, limiter.Entry{Account: "acme", Want: 5, Slots: 1})
+			switch what {
+			case "given back":
+				ask(1, limiter.Entry{Account: "acme"})
+			case "cut off":
+				failed++
+			case "alone":
+				together = false
+				looks(1)
+				together = true
+			case "frozen":
+				time.Sleep(limiter.LeaseTime)
+			}
+			looks(20)
+			if lines := log.Catches(safety.Leases); len(lines) != want {
+				t.Errorf("%s: got %q, want %d catches", what, lines, want)
+			}
+		})
+	}
+}
