@@ -31,20 +31,24 @@ type entry struct {
 
 // pendingRequest is an entry's part in the request under way.
 type pendingRequest struct {
-	active   bool
-	epoch    uint32 // that of the lease; if it has changed since, the answer is out of date
-	slots    int64  // how many were asked for
-	inFlight int64  // how many were reported as in use: the group counts these, even if it grants fewer
+	active bool
+	epoch  uint32 // that of the lease; if it has changed since, the answer is out of date
+	slots  int64  // how many were asked for
+	// inFlight is how many were reported as in use. The group counts these, even if it grants
+	// fewer.
+	inFlight int64
 }
 
-// changeLocked sets the limits of the account's plan, and reports whether they are new. If so, the lease goes back to the group,
-// which will lend again within the new limits.
+// changeLocked sets the limits of the account's plan, and reports whether they are new. If so, the
+// lease goes back to the group, which will lend again within the new limits.
 func (e *entry) changeLocked(l Limits) (changed bool) {
 	if l == e.limits {
 		return false
 	}
 	e.lease.revoke()
-	e.limits, e.refusal, e.periods = l, refusal{}, nil
+	e.limits = l
+	e.refusal = refusal{}
+	e.periods = nil
 	return true
 }
 
@@ -59,7 +63,8 @@ func (e *entry) enterLocked(now time.Duration) {
 	e.demand.used = now
 }
 
-// fullLocked refuses a request for which there is no slot. Slots come back within a second, but tokens may take longer.
+// fullLocked refuses a request for which there is no slot. Slots come back within a second, but
+// tokens may take longer.
 func (e *entry) fullLocked(now time.Duration) Verdict {
 	v := Verdict{Reason: Concurrent, Retry: time.Second}
 	if e.refusal.reason != Allowed && e.lease.tokens.free == 0 {
@@ -71,7 +76,8 @@ func (e *entry) fullLocked(now time.Duration) Verdict {
 // lowLocked reports whether it is time to ask for tokens or to report those that were spent.
 func (e *entry) lowLocked() bool {
 	t := &e.lease.tokens
-	return t.free <= t.low || t.spent >= max(1, e.limits.Rate/leastReport, e.balance.Remaining/reportParts)
+	worthReporting := max(1, e.limits.Rate/leastReport, e.balance.grant.Remaining/reportParts)
+	return t.free <= t.low || t.spent >= worthReporting
 }
 
 // prepareLocked makes the entry's part of a request. What it gives back is not used any more.
@@ -79,15 +85,16 @@ func (e *entry) prepareLocked(now time.Duration) Entry {
 	e.lease.expire(now)
 	e.demand.measure(now)
 	t, s := &e.lease.tokens, &e.lease.slots
-	out := Entry{Account: e.account, Spent: t.spent, Busy: t.busy, InFlight: s.inFlight,
-		Want: e.waiting.tokens + e.waiting.slots} // a request that waits for a slot will want a token, too
+	out := Entry{Account: e.account, Spent: t.spent, Busy: t.busy, InFlight: s.inFlight}
+	// A request that waits for a slot will want a token, too.
+	out.Want = e.waiting.tokens + e.waiting.slots
 	t.spent = 0
 	if e.give && out.Want == 0 {
 		t.drop()
 		out.Slots = min(s.limit, s.inFlight)
 	} else {
 		cover := aloneCover
-		if e.balance.Remaining < e.limits.Rate/2 {
+		if e.balance.grant.Remaining < e.limits.Rate/2 {
 			cover = electCover
 		}
 		out.Ahead = e.demand.stock(cover, e.limits)
@@ -96,19 +103,26 @@ func (e *entry) prepareLocked(now time.Duration) Entry {
 	s.limit = min(s.limit, out.Slots)
 	out.Held = t.free + t.busy
 	e.queued, e.give = false, false
-	e.pending = pendingRequest{active: true, epoch: e.lease.epoch, slots: out.Slots, inFlight: out.InFlight}
+	e.pending = pendingRequest{
+		active:   true,
+		epoch:    e.lease.epoch,
+		slots:    out.Slots,
+		inFlight: out.InFlight,
+	}
 	return out
 }
 
-// acceptLocked processes the answer to what prepareLocked has made. The request was first sent at sent.
+// acceptLocked processes the answer to what prepareLocked has made. The request was first sent at
+// sent.
 func (e *entry) acceptLocked(g *Grant, sent, now time.Duration) {
 	asked := e.pending
 	e.pending = pendingRequest{}
 	e.lease.renew(g, asked, sent+nodeLease)
-	if asked.epoch == e.lease.epoch { // if not, the limits have changed, and the calls that wait ask again
+	// In another epoch the limits have changed, and the calls that wait ask again.
+	if asked.epoch == e.lease.epoch {
 		e.refusal.refuse(g, asked.slots, now)
 	}
-	e.balance = balance{*g, now}
+	e.balance = balance{grant: *g, at: now}
 	e.waiting.wake()
 	e.lease.expire(now)
 }
@@ -120,18 +134,20 @@ func (e *entry) loseLocked() {
 	e.waiting.wake() // the calls ask again
 }
 
-// lookLocked does what has to be done also without requests. It says whether to send a request to the group about this account,
-// and whether to forget the account.
+// lookLocked does what has to be done also without requests. It says whether to send a request to
+// the group about this account, and whether to forget the account.
 func (e *entry) lookLocked(now time.Duration) (exchange, forget bool) {
 	e.lease.expire(now)
 	s := &e.lease.slots
 	s.peak = max(s.inFlight, s.peak-max(1, s.peak/2)) // old peaks fade
 	holds := e.lease.holds()
-	if e.lease.tokens.busy == 0 && s.inFlight == 0 && e.waiting.none() && now-e.demand.used >= idleAfter {
+	unused := e.lease.tokens.busy == 0 && s.inFlight == 0 && e.waiting.none()
+	if unused && now-e.demand.used >= idleAfter {
 		e.give = holds
 		return holds, !holds && !e.queued && !e.pending.active
 	}
-	return (holds || s.inFlight > 0) && e.lease.until-now < nodeLease/2, false
+	halfOver := e.lease.until-now < nodeLease/2
+	return halfOver && (holds || s.inFlight > 0), false
 }
 
 // waiting is what calls on this node need, and wait for until the next answer about their account.
@@ -166,10 +182,11 @@ const (
 	bySecond
 )
 
-// waitFor waits until one of the signals comes, d has passed or ctx ends. A nil channel never signals.
+// waitFor waits until one of the signals comes, d has passed or ctx ends. A nil channel never
+// signals.
 //
-// A Client waits in no other way, and calls this through its field wait. A simulation replaces that, and so runs the same code
-// in its own time and order.
+// A Client waits in no other way, and calls this through its field wait. A simulation replaces
+// that, and so runs the same code in its own time and order.
 func waitFor(ctx context.Context, d time.Duration, first, second <-chan struct{}) woken {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -229,7 +246,7 @@ type lease struct {
 	tokens tokens
 	slots  slots
 	until  time.Duration // when it ends: nothing is admitted with it from then on
-	epoch  uint32        // how often it was revoked; tokens of an earlier epoch go back to the group
+	epoch  uint32        // how often it was revoked; earlier tokens go back to the group
 }
 
 // expire drops what is unused when the lease has ended.
@@ -240,8 +257,9 @@ func (l *lease) expire(now time.Duration) {
 	}
 }
 
-// revoke drops what the node holds and what the group is about to grant. Until the next answer, no request is admitted, even if
-// others end: the cluster may have more requests in flight than the new limits allow.
+// revoke drops what the node holds and what the group is about to grant. Until the next answer, no
+// request is admitted, even if others end: the cluster may have more requests in flight than the
+// new limits allow.
 func (l *lease) revoke() {
 	l.tokens.drop()
 	l.slots.limit = 0
@@ -270,8 +288,8 @@ func (l *lease) lose() {
 // holds reports whether there is something to give back or to report to the group.
 func (l *lease) holds() bool { return l.tokens.free > 0 || l.tokens.spent > 0 || l.slots.lent > 0 }
 
-// tokens are those that this node has of an account, one for each message. A token is busy while its message is being accepted.
-// Then it is spent, or free again if the message was refused.
+// tokens are those that this node has of an account, one for each message. A token is busy while
+// its message is being accepted. Then it is spent, or free again if the message was refused.
 type tokens struct {
 	free  int64
 	busy  int64
@@ -296,16 +314,20 @@ type slots struct {
 	lent     int64 // how many the group counts as this node's; at least limit
 }
 
-// need returns how many slots to ask for: enough for the requests that wait, and for a quarter more than the recent peak.
+// need returns how many slots to ask for: enough for the requests that wait, and for a quarter more
+// than the recent peak.
 func (s *slots) need(waiting, concurrent int64) int64 {
 	n := max(s.inFlight+waiting, s.peak) + max(1, s.peak/4)
 	return min(n, max(concurrent, s.inFlight))
 }
 
 const (
-	electCover = 4 * time.Second  // the node holds tokens for so long, at the usual demand: an election takes less
-	aloneCover = 10 * time.Second // and for so long if more than half of the plan is left, until it would go on without a leader
-	usualOver  = 10 * time.Second // the time over which the usual demand is averaged
+	// A node holds tokens for electCover, at the usual demand: an election takes less.
+	electCover = 4 * time.Second
+	// If more than half of the plan is left, it holds them until it would go on without a leader.
+	aloneCover = 10 * time.Second
+
+	usualOver = 10 * time.Second // the time over which the usual demand is averaged
 )
 
 // demand measures how fast an account uses tokens on this node.
@@ -323,10 +345,12 @@ func (d *demand) measure(now time.Duration) {
 	d.asked, d.taken = now, 0
 }
 
-// stock returns how many tokens to hold. That is the demand of twice the cover, as the node asks for more when half of them are
-// left, but at most a tenth of the plan and half of the bucket: after a single large batch, the demand is not the usual one.
+// stock returns how many tokens to hold. That is the demand of twice the cover, as the node asks
+// for more when half of them are left, but at most a tenth of the plan and half of the bucket:
+// after a single large batch, the demand is not the usual one.
 func (d *demand) stock(cover time.Duration, l Limits) int64 {
-	twice, least := int64(math.Ceil(2*d.usual*cover.Seconds())), l.Rate/leastParts
+	twice := int64(math.Ceil(2 * d.usual * cover.Seconds()))
+	least := l.Rate / leastParts
 	if l.Window > 0 {
 		least = min(least, max(quotaStock, l.Rate/quotaParts))
 	}

@@ -10,22 +10,27 @@ import (
 )
 
 const (
-	sendEvery       = 20 * time.Millisecond  // from an answer to the next request, which all nodes write to their disks
-	gatherFor       = 100 * time.Millisecond // how long entries are gathered for a request if nobody waits for one
+	// sendEvery is the pause between an answer and the next request, which all nodes write to their
+	// disks.
+	sendEvery = 20 * time.Millisecond
+	// gatherFor is how long entries are gathered for a request if nobody waits for one.
+	gatherFor = 100 * time.Millisecond
+
 	retryPause      = 50 * time.Millisecond
 	exchangeTimeout = time.Second // bounds one try: a leader that is gone does not say so
 	entriesARequest = 8192
 )
 
-// outgoing is the request under way. There is one at a time, and it is repeated until it is answered.
+// outgoing is the request under way. There is one at a time, and it is repeated until it is
+// answered.
 type outgoing struct {
 	request Request
 	entries []*entry
 	sent    time.Duration // taken just before it was first sent
 }
 
-// Run exchanges requests with the group until ctx ends. Then the node gives back everything that it holds, if the group answers
-// within grace.
+// Run exchanges requests with the group until ctx ends. Then the node gives back everything that it
+// holds, if the group answers within grace.
 func (s *Client) Run(ctx context.Context, grace time.Duration) error {
 	next := s.cfg.Now()
 	for ctx.Err() == nil {
@@ -33,7 +38,8 @@ func (s *Client) Run(ctx context.Context, grace time.Duration) error {
 		if now >= next {
 			s.follow(ctx)
 			if side := s.Side(); side != Nobody {
-				s.open(ctx, side) // even if nothing is needed, as it frees what an earlier process held
+				// Even if nothing is needed, a new session frees what an earlier process held.
+				s.open(ctx, side)
 			}
 			s.look(now)
 			next = now + lookEvery
@@ -52,8 +58,9 @@ func (s *Client) Run(ctx context.Context, grace time.Duration) error {
 	return nil
 }
 
-// round sends what is queued, until it is answered or ctx ends. If a request is still under way then, the next round begins with
-// it: it reports tokens as spent, which the group would otherwise take for given back.
+// round sends what is queued, until it is answered or ctx ends. If a request is still under way
+// then, the next round begins with it: it reports tokens as spent, which the group would otherwise
+// take for given back.
 func (s *Client) round(ctx context.Context) bool {
 	for ctx.Err() == nil {
 		side := s.Side()
@@ -81,7 +88,8 @@ func (s *Client) round(ctx context.Context) bool {
 func (s *Client) open(ctx context.Context, side Side) bool {
 	c := &s.sessions[side]
 	for c.session == 0 {
-		answer, err := s.ask(ctx, side, &Request{Node: c.node, Session: c.newest + 1, Nonce: c.nonce})
+		opening := Request{Node: c.node, Session: c.newest + 1, Nonce: c.nonce}
+		answer, err := s.ask(ctx, side, &opening)
 		if err != nil {
 			return false
 		}
@@ -96,13 +104,15 @@ func (s *Client) prepare(now time.Duration) *outgoing {
 	if len(entries) == 0 {
 		return nil
 	}
-	out := &outgoing{sent: now, entries: entries, request: s.sessions[s.Side()].request(len(entries))}
+	request := s.sessions[s.Side()].request(len(entries))
+	out := &outgoing{request: request, entries: entries, sent: now}
 	for i, e := range entries {
 		e.mu.Lock()
 		out.request.Entries[i] = e.prepareLocked(now)
 		e.mu.Unlock()
 	}
-	if s.Side() == Together && s.cfg.Local != nil { // Local counts whatever this node accepts, so that it can take over
+	// Local counts whatever this node accepts, so that it can take over.
+	if s.Side() == Together && s.cfg.Local != nil {
 		s.cfg.Local.note(out.request.Entries)
 	}
 	return out
@@ -116,24 +126,33 @@ func (s *Client) ask(ctx context.Context, side Side, q *Request) (*Answer, error
 		group = s.cfg.Local
 	}
 	answer, err := group.Exchange(ctx, q)
-	if err == nil && answer.Session == q.Session && q.Seq > 0 && (answer.Seq != q.Seq || len(answer.Grants) != len(q.Entries)) {
+	if err == nil && !answer.fits(q) {
 		err = errAnswer
 	}
 	if err != nil {
 		s.stats.failed.Add(1)
 		if side == s.Side() {
-			s.failing.CompareAndSwap(0, int64(s.cfg.Now())+1)
+			s.failing.CompareAndSwap(nil, new(s.cfg.Now()))
 		}
 		return nil, fmt.Errorf("exchange with the group: %w", err)
 	}
 	s.stats.answered.Add(1)
-	s.failing.Store(0)
+	s.failing.Store(nil)
 	return answer, nil
+}
+
+// fits reports whether a can be the answer to q.
+func (a *Answer) fits(q *Request) bool {
+	if a.Session != q.Session || q.Seq == 0 {
+		return true // it only names a session
+	}
+	return a.Seq == q.Seq && len(a.Grants) == len(q.Entries)
 }
 
 var errAnswer = errors.New("the answer is to another request")
 
-// accept processes the answer to out. If it names another session, this one is over, and so is everything that it was lent.
+// accept processes the answer to out. If it names another session, this one is over, and so is
+// everything that it was lent.
 func (s *Client) accept(out *outgoing, answer *Answer, now time.Duration) {
 	if answer.Session != out.request.Session {
 		s.sessions[s.Side()].lost(answer.Session)
@@ -153,7 +172,8 @@ func (s *Client) accept(out *outgoing, answer *Answer, now time.Duration) {
 	}
 }
 
-// giveBack returns everything that the node holds, so that the other nodes need not wait until the leases run out.
+// giveBack returns everything that the node holds, so that the other nodes need not wait until the
+// leases run out.
 func (s *Client) giveBack(ctx context.Context) {
 	if side := s.Side(); side == Nobody || s.sessions[side].session == 0 {
 		return // nothing is held
@@ -165,7 +185,8 @@ func (s *Client) giveBack(ctx context.Context) {
 		e.give = true
 		return e.lease.holds()
 	})
-	for s.round(ctx) {
+	for sent := true; sent; {
+		sent = s.round(ctx)
 	}
 }
 
@@ -178,8 +199,8 @@ type ownSession struct {
 	seq     uint64 // of the last request
 }
 
-// opened processes the answer to a request that opens a session. If it names that of another process, the next try is for the
-// session after that.
+// opened processes the answer to a request that opens a session. If it names that of another
+// process, the next try is for the session after that.
 func (c *ownSession) opened(a *Answer) {
 	if a.Session == c.newest+1 && a.Seq == c.nonce {
 		c.session, c.seq = a.Session, 0
@@ -205,8 +226,9 @@ type queue struct {
 	entries []*entry
 }
 
-// push puts e, which must be locked, into the next request. An entry that was dropped while the caller waited for its lock stays
-// out: it would report that the node holds nothing, and the group would take that for the report of the account's new entry.
+// push puts e, which must be locked, into the next request. An entry that was dropped while the
+// caller waited for its lock stays out: it would report that the node holds nothing, and the group
+// would take that for the report of the account's new entry.
 func (q *queue) push(e *entry) {
 	if e.queued || e.gone {
 		return
@@ -231,15 +253,17 @@ func (q *queue) next(n int) []*entry {
 	return list
 }
 
-// Reclaim has the node give back what it holds of these accounts and does not use, because other nodes need it. A client that
-// was refused there was told to come again in a second, and must be let in then.
+// Reclaim has the node give back what it holds of these accounts and does not use, because other
+// nodes need it. A client that was refused there was told to come again in a second, and must be
+// let in then.
 func (s *Client) Reclaim(accounts []string) {
 	for _, account := range accounts {
 		e := s.accounts.known(account)
 		if e == nil {
 			continue
 		}
-		if e.waiting.none() && (e.lease.tokens.free > 0 || e.lease.slots.lent > e.lease.slots.inFlight) {
+		spare := e.lease.tokens.free > 0 || e.lease.slots.lent > e.lease.slots.inFlight
+		if spare && e.waiting.none() {
 			e.give = true
 			s.queue.push(e)
 			signal(s.queue.hurry)

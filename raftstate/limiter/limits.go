@@ -8,16 +8,18 @@ type Limits struct {
 	Burst      int64 `json:"burst"`           // messages at once, ≥ 1
 	Concurrent int64 `json:"concurrent"`      // requests in flight, ≥ 1
 	Shadow     bool  `json:"shadow,omitzero"` // only count, and refuse nothing
-	Window     int64 `json:"window,omitzero"` // of a quota, ms; 0 for a plan, as all have the same window
+	Window     int64 `json:"window,omitzero"` // of a quota, ms; 0 for plans, which share one
 
 	// Quotas are messages in a month and in a day, and StoredUnits in a day; 0 means any number.
 	Quotas [len(calendar)]int64 `json:"-"`
-	Zone   string               `json:"-"` // the time zone in which these begin; empty means UTC
+	Zone   string               `json:"-"` // in which these begin; empty means UTC
 }
 
 // Part returns one of n equal parts of the limits. Each limit stays at least 1.
 func (l Limits) Part(n int64) Limits {
-	l.Rate, l.Burst, l.Concurrent = max(1, l.Rate/n), max(1, l.Burst/n), max(1, l.Concurrent/n)
+	l.Rate = max(1, l.Rate/n)
+	l.Burst = max(1, l.Burst/n)
+	l.Concurrent = max(1, l.Concurrent/n)
 	return l
 }
 
@@ -36,14 +38,21 @@ const (
 	overShadow  // for metrics: over a limit, and allowed because the plan refuses nothing
 )
 
-var reasonNames = [...]string{"allowed", "concurrent", "burst", "rate", "day", "month", "bytes", "unavailable", "shadow"}
+var reasonNames = [...]string{
+	"allowed", "concurrent", "burst", "rate", "day", "month", "bytes", "unavailable", "shadow",
+}
 
 func (r Reason) String() string { return reasonNames[r] }
 
 const (
-	LeaseTime = 2 * time.Minute    // how long a node may spend what it was lent after its last request, in cluster time
-	nodeLease = LeaseTime * 9 / 10 // when it stops by its own clock, which may be slow; messages also need time to reach the disk
-	slotGrace = time.Minute        // how much longer slots count, as the last requests may still be in flight
+	// LeaseTime is how long a node may spend what it was lent after its last request, in cluster
+	// time.
+	LeaseTime = 2 * time.Minute
+	// nodeLease is when it stops by its own clock, which may be slow. Messages also need time to
+	// reach the disk.
+	nodeLease = LeaseTime * 9 / 10
+	// slotGrace is how much longer slots count, as the last requests may still be in flight.
+	slotGrace = time.Minute
 )
 
 const DefaultWindow = time.Minute // until the group is told another
@@ -51,13 +60,14 @@ const DefaultWindow = time.Minute // until the group is told another
 const (
 	subWindows = 128 // into how many parts the window is divided to count what was spent
 
-	// A node reports what it has spent once that is a sixteenth of what is left: far from the limit, knowing it exactly is not
-	// worth a command. It need not report less than a 256th of Rate.
+	// A node reports what it has spent once that is a sixteenth of what is left: far from the
+	// limit, knowing it exactly is not worth a command. It need not report less than a 256th of
+	// Rate.
 	reportParts = 16
 	leastReport = 256
 
 	stockParts = 10 // a node holds at most this part of Rate
-	leastParts = 32 // and asks for this part at least, however little it uses, so that it need not ask often
+	leastParts = 32 // and asks for this part at least, so that it need not ask often
 )
 
 // hold returns how long a spent token counts, in ms: see the package comment.
@@ -68,7 +78,7 @@ type Entry struct {
 	Account  string `json:"account"`
 	Spent    int64  `json:"spent,omitzero"`     // accepted since the last report
 	Held     int64  `json:"held,omitzero"`      // tokens that it still has, with the busy ones
-	Busy     int64  `json:"busy,omitzero"`      // tokens of messages that are just being accepted, or refused
+	Busy     int64  `json:"busy,omitzero"`      // tokens of messages that are being accepted now
 	Want     int64  `json:"want,omitzero"`      // messages that wait for a token now
 	Ahead    int64  `json:"ahead,omitzero"`     // tokens that will be needed soon
 	Slots    int64  `json:"slots,omitzero"`     // how many requests it wants to admit at once
@@ -80,7 +90,7 @@ type Request struct {
 	Node    uint16  `json:"node"`
 	Session uint64  `json:"session"`
 	Seq     uint64  `json:"seq,omitzero"`
-	Nonce   uint64  `json:"nonce,omitzero"` // with Seq 0: tells two processes apart that open the same session
+	Nonce   uint64  `json:"nonce,omitzero"` // with Seq 0: tells apart who opens the same session
 	Entries []Entry `json:"entries,omitempty"`
 }
 
@@ -88,18 +98,21 @@ type Request struct {
 type Grant struct {
 	Tokens    int64  `json:"tokens,omitzero"`    // in addition to those that the node has
 	Slots     int64  `json:"slots,omitzero"`     // with those that the node has
-	Reason    Reason `json:"reason,omitzero"`    // why there are fewer tokens than Entry.Want; else Allowed
+	Reason    Reason `json:"reason,omitzero"`    // why there are fewer tokens than Entry.Want
 	Wait      int64  `json:"wait,omitzero"`      // ms until the next token, if there are fewer
 	Remaining int64  `json:"remaining,omitzero"` // tokens left in the window, for any node
 	Level     int64  `json:"level,omitzero"`     // tokens left in the bucket, for any node
-	Reset     int64  `json:"reset,omitzero"`     // ms until some of the window's tokens come back; 0 if none are spent
+	Reset     int64  `json:"reset,omitzero"`     // ms until tokens come back; 0 if none are spent
 	Elsewhere int64  `json:"elsewhere,omitzero"` // slots that other nodes have
 
-	Reached []int64 `json:"reached,omitempty"` // which stages of a quota its use has just come to, in percent; each is told once
+	// Reached has the stages of a quota that its use has just come to, in percent. Each is told
+	// once.
+	Reached []int64 `json:"reached,omitempty"`
 }
 
-// Answer is the group's answer to a Request. If Session is not that of the request, the node has a newer one, and the request
-// was not carried out. The answer to a request with Seq 0 has the session's nonce as its Seq.
+// Answer is the group's answer to a Request. If Session is not that of the request, the node has a
+// newer one, and the request was not carried out. The answer to a request with Seq 0 has the
+// session's nonce as its Seq.
 type Answer struct {
 	Session uint64  `json:"session"`
 	Seq     uint64  `json:"seq"`
@@ -108,8 +121,8 @@ type Answer struct {
 
 // Command is an entry of the replicated log.
 type Command struct {
-	// Here are the nodes that answer the leader. Each gets a share of the stock. What other nodes hold has to run out, as nobody
-	// can ask them to give it back.
+	// Here are the nodes that answer the leader. Each gets a share of the stock. What other nodes
+	// hold has to run out, as nobody can ask them to give it back.
 	Here    []uint16 `json:"here"`
 	Request Request  `json:"request"`
 }

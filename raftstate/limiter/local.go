@@ -31,7 +31,8 @@ func (l *Local) Exchange(_ context.Context, q *Request) (*Answer, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	plans := l.prepareLocked(q.Entries)
-	answer, _ := l.state.Apply(l.cfg.Now().Milliseconds(), &Command{Here: []uint16{q.Node}, Request: *q}, plans)
+	command := Command{Here: []uint16{q.Node}, Request: *q}
+	answer, _ := l.state.Apply(l.cfg.Now().Milliseconds(), &command, plans)
 	return &answer, nil
 }
 
@@ -48,10 +49,12 @@ func (l *Local) note(entries []Entry) {
 	l.state.sweep()
 }
 
-// prepareLocked returns this node's part of each plan, and makes the usages of the entries' accounts.
+// prepareLocked returns this node's part of each plan, and makes the usages of the entries'
+// accounts.
 //
-// The whole part counts as spent in the window before this process started: see the package comment. With a quota, the account
-// could then send nothing until the next day, so each process begins with the whole part of that.
+// The whole part counts as spent in the window before this process started: see the package
+// comment. With a quota, the account could then send nothing until the next day, so each process
+// begins with the whole part of that.
 func (l *Local) prepareLocked(entries []Entry) Plans {
 	now, parts := l.cfg.Now().Milliseconds(), l.cfg.Parts()
 	l.state.SetWindow(now, l.cfg.Window().Milliseconds())
@@ -91,8 +94,8 @@ func (s *State) note(account string, n int64, l Limits) {
 	a.Level = max(0, a.Level-n*window)
 }
 
-// assumeSpent gives a new account a usage in which all of Rate was spent evenly over the window that ended at 0, and all of
-// Burst at its end.
+// assumeSpent gives a new account a usage in which all of Rate was spent evenly over the window
+// that ended at 0, and all of Burst at its end.
 func (s *State) assumeSpent(account string, l Limits) {
 	if _, known := s.Usages[account]; known {
 		return
@@ -119,7 +122,10 @@ func (s *Client) Side() Side { return Side(s.side.Load()) }
 // follow notices when Config.Side changes. The node returns to the group only once that answers.
 func (s *Client) follow(ctx context.Context) {
 	from, to := s.Side(), s.cfg.Side()
-	if from == to || to == Together && from == Alone && !s.open(ctx, to) {
+	if from == to {
+		return
+	}
+	if from == Alone && to == Together && !s.open(ctx, to) {
 		return
 	}
 	s.under = nil
@@ -127,8 +133,9 @@ func (s *Client) follow(ctx context.Context) {
 		s.sessions[from].lost(max(s.sessions[from].session, s.sessions[from].newest))
 	}
 	s.side.Store(uint32(to))
-	s.failing.Store(0)
-	// All leases of the old side end. Local goes on counting what was spent of them, or may still be.
+	s.failing.Store(nil)
+	// All leases of the old side end. Local goes on counting what was spent of them, or may still
+	// be.
 	var spent []Entry
 	s.each(func(e *entry) (exchange bool) {
 		if n := e.lease.tokens.spent + e.lease.tokens.busy; n > 0 {

@@ -10,9 +10,12 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-const lookEvery = time.Second // how often a node looks at all its accounts, for leases that end and for accounts that are idle
+// lookEvery is how often a node looks at all its accounts, for leases that end and for accounts
+// that are idle.
+const lookEvery = time.Second
 
-// accounts are those that a node serves. An entry is locked while mu is held, so that nobody drops it in between.
+// accounts are those that a node serves. An entry is locked while mu is held, so that nobody drops
+// it in between.
 type accounts struct {
 	mu     sync.RWMutex // guards all below
 	byName map[string]*entry
@@ -41,7 +44,8 @@ func (a *accounts) lookup(account string, l Limits) *entry {
 	e := a.byName[account]
 	if e == nil {
 		// As far as this node knows, nothing of the plan has been used.
-		e = &entry{account: account, limits: l, balance: balance{Grant: Grant{Remaining: l.Rate, Level: l.Burst}}}
+		e = &entry{account: account, limits: l}
+		e.balance.grant = Grant{Remaining: l.Rate, Level: l.Burst}
 		a.byName[account] = e
 		a.list = append(a.list, e)
 	}
@@ -49,7 +53,8 @@ func (a *accounts) lookup(account string, l Limits) *entry {
 	return e
 }
 
-// forget drops the entries that are gone. Those that somebody has looked up meanwhile are not any more.
+// forget drops the entries that are gone. Those that somebody has looked up meanwhile are not any
+// more.
 func (a *accounts) forget() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -76,7 +81,8 @@ func (s *Client) look(now time.Duration) {
 	}
 }
 
-// each calls f with every entry, locked. f says whether the entry belongs into the next request to the group.
+// each calls f with every entry, locked. f says whether the entry belongs into the next request to
+// the group.
 func (s *Client) each(f func(*entry) (exchange bool)) {
 	s.accounts.mu.RLock()
 	list := slices.Clone(s.accounts.list)
@@ -102,7 +108,7 @@ func (s *stats) count(r Reason, n int64) { s.outcomes[r].Add(uint64(n)) }
 // Stats are counts since the start.
 type Stats struct {
 	Decided  map[Reason]uint64 // messages, and requests that were refused by Concurrent
-	Shadow   uint64            // messages that were admitted only because their plan refuses nothing
+	Shadow   uint64            // messages that were admitted only because their plan is in shadow
 	Answered uint64            // requests that the group has answered
 	Failed   uint64            // tries that it has not answered
 	Accounts int               // how many this node serves now
@@ -122,14 +128,17 @@ func (s *Client) Stats() Stats {
 
 func (s *Client) Register(reg prometheus.Registerer) {
 	counter := func(n *atomic.Uint64, name, help, outcome string) {
-		opts := prometheus.CounterOpts{Name: name, Help: help, ConstLabels: prometheus.Labels{"outcome": outcome}}
+		labels := prometheus.Labels{"outcome": outcome}
+		opts := prometheus.CounterOpts{Name: name, Help: help, ConstLabels: labels}
 		promauto.With(reg).NewCounterFunc(opts, func() float64 { return float64(n.Load()) })
 	}
 	for r := range s.stats.outcomes {
 		counter(&s.stats.outcomes[r], "forebay_limiter_decisions_total",
-			"Decisions about messages, and about requests that were too many in flight.", Reason(r).String())
+			"Decisions about messages, and about requests that were too many in flight.",
+			Reason(r).String())
 	}
-	const requests, help = "forebay_limiter_lease_requests_total", "Requests of this node to the group for tokens and slots."
+	const requests = "forebay_limiter_lease_requests_total"
+	const help = "Requests of this node to the group for tokens and slots."
 	counter(&s.stats.answered, requests, help, "answered")
 	counter(&s.stats.failed, requests, help, "failed")
 }

@@ -8,8 +8,8 @@ import (
 	_ "time/tzdata" // so that all nodes know the same zones
 )
 
-// Quota is what an account has left of its plan, as far as this node knows. The request that asks for it does not count, as it
-// ends with the answer.
+// Quota is what an account has left of its plan, as far as this node knows. The request that asks
+// for it does not count, as it ends with the answer.
 type Quota struct {
 	Limits     Limits
 	Rate       int64         // messages left in the window
@@ -25,15 +25,20 @@ type Quota struct {
 
 // balance is what was left of an account's plan, for any node, when the group last answered.
 type balance struct {
-	Grant
-	at time.Duration
+	grant Grant
+	at    time.Duration
 }
 
 // Quota returns that of the request's account.
 func (p *Pass) Quota(window time.Duration) Quota {
-	p.entry.mu.Lock()
-	defer p.entry.mu.Unlock()
-	return p.entry.quotaLocked(p.client.cfg.Now(), window, p.in)
+	e := p.window.entry
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	var itself int64
+	if p.inFlight {
+		itself = 1
+	}
+	return e.quotaLocked(p.client.cfg.Now(), window, itself)
 }
 
 // Quota returns that of an account.
@@ -44,15 +49,21 @@ func (s *Client) Quota(account string, l Limits, window time.Duration) Quota {
 }
 
 func (e *entry) quotaLocked(now, window time.Duration, itself int64) Quota {
-	l, b, stock := e.limits, &e.balance, e.lease.tokens.free
-	refilled := int64(float64(now-b.at) / float64(window) * float64(l.Rate))
+	l, left, stock := e.limits, &e.balance.grant, e.lease.tokens.free
+	refilled := int64(float64(now-e.balance.at) / float64(window) * float64(l.Rate))
 	flying := e.lease.slots.inFlight - itself
-	q := Quota{Limits: l, Concurrent: max(0, l.Concurrent-flying-b.Elsewhere), InFlight: flying, Stock: stock, Window: window,
-		Rate:   max(0, min(l.Rate, b.Remaining+stock)),
-		Burst:  max(0, min(l.Burst, b.Level+refilled+stock)),
-		Refill: time.Duration(float64(window) / float64(l.Rate) * float64(l.Burst)),
+	q := Quota{
+		Limits:     l,
+		Rate:       max(0, min(l.Rate, left.Remaining+stock)),
+		Burst:      max(0, min(l.Burst, left.Level+refilled+stock)),
+		Concurrent: max(0, l.Concurrent-flying-left.Elsewhere),
+		InFlight:   flying,
+		Stock:      stock,
+		Window:     window,
+		Refill:     time.Duration(float64(window) / float64(l.Rate) * float64(l.Burst)),
 	}
-	if stock == 0 && now < e.refusal.retryAt { // the group has refused, so there is nothing left, whatever the calculation says
+	// If the group has refused, there is nothing left, whatever the calculation says.
+	if stock == 0 && now < e.refusal.retryAt {
 		switch e.refusal.reason {
 		case Rate:
 			q.Rate = 0
@@ -60,8 +71,9 @@ func (e *entry) quotaLocked(now, window time.Duration, itself int64) Quota {
 			q.Burst = 0
 		}
 	}
-	switch resetAt := b.at + time.Duration(b.Reset)*time.Millisecond; {
-	case b.Reset > 0 && resetAt > now:
+	resetAt := e.balance.at + time.Duration(left.Reset)*time.Millisecond
+	switch {
+	case left.Reset > 0 && resetAt > now:
 		q.Reset = resetAt - now
 	case q.Rate < l.Rate:
 		q.Reset = window
@@ -110,7 +122,9 @@ func (s *Client) Correct(account string, u *Use) {
 	for i := range u.Holdings {
 		if h := &u.Holdings[i]; h.Node == s.cfg.Node {
 			spent := min(e.lease.tokens.spent, h.Tokens)
-			h.Tokens, u.Held, u.Spent = h.Tokens-spent, u.Held-spent, u.Spent+spent
+			h.Tokens -= spent
+			u.Held -= spent
+			u.Spent += spent
 		}
 	}
 }
@@ -139,12 +153,14 @@ func (s *State) Busiest(n int) []Busy {
 	return top
 }
 
-// A quota limits the messages of a calendar day or month, in the account's time zone, or what they store. To the State it is an account of its own,
-// with the date in its name and a window that is longer than the period. So whatever counts against it does so until the name is
-// not used any more, and everything that is true of windows is true of quotas. Only the code that needs a token has to know the
-// date.
+// A quota limits the messages of a calendar day or month, in the account's time zone, or what they
+// store. To the State it is an account of its own, with the date in its name and a window that is
+// longer than the period. So whatever counts against it does so until the name is not used any
+// more, and everything that is true of windows is true of quotas. Only the code that needs a token
+// has to know the date.
 
-// calendar has the periods that may have a quota. A client that is over both is told to try again after the first of them.
+// calendar has the periods that may have a quota. A client that is over both is told to try again
+// after the first of them.
 var calendar = [...]struct {
 	reason       Reason
 	layout       string // of the name; each has another length
@@ -157,15 +173,16 @@ var calendar = [...]struct {
 	{Bytes, "2006-01-02 bytes", 0, 1, 26 * time.Hour, StoredUnit},
 }
 
-// StoredUnit is how many bytes a token is good for that Pass.Store gets. What is stored is rounded up, as each message and entry
-// needs something beside its text.
+// StoredUnit is how many bytes a token is good for that Pass.Store gets. What is stored is rounded
+// up, as each message and entry needs something beside its text.
 const StoredUnit = 1 << 10
 
 const (
 	// unlimited is more than any quota, and few enough for the arithmetic of a usage over a month.
 	unlimited = 1_000_000_000
-	// A node holds so many tokens of a quota, or this part of it if that is more, while it does not know how many are used there.
-	// If it crashes, the account cannot use them until the period ends.
+	// A node holds so many tokens of a quota, or this part of it if that is more, while it does not
+	// know how many are used there. If it crashes, the account cannot use them until the period
+	// ends.
 	quotaStock, quotaParts = 8, 1024
 )
 
@@ -175,11 +192,21 @@ func (plans Plans) of(name string) (Limits, bool) {
 	l, ok := plans(account)
 	for i, c := range calendar {
 		if len(date) == len(c.layout) {
-			l = Limits{Rate: cmp.Or(l.Quotas[i], unlimited), Burst: max(l.Quotas[i], unlimited), Concurrent: unlimited,
-				Shadow: l.Shadow, Window: c.window.Milliseconds()}
+			l = l.quota(i)
 		}
 	}
 	return l, ok
+}
+
+// quota returns the limits of the quota for the period calendar[i].
+func (l Limits) quota(i int) Limits {
+	return Limits{
+		Rate:       cmp.Or(l.Quotas[i], unlimited),
+		Burst:      max(l.Quotas[i], unlimited),
+		Concurrent: unlimited,
+		Shadow:     l.Shadow,
+		Window:     calendar[i].window.Milliseconds(),
+	}
 }
 
 // Period is a day or month that has a quota.
@@ -216,10 +243,16 @@ func (s *Client) Periods(account string, l Limits) []Period {
 		begins, _ := time.ParseInLocation(c.layout, date, zone)
 		ends := begins.AddDate(0, c.months, c.days)
 		if l.Quotas[i] > 0 {
-			quota := account + "/" + date
-			limits, _ := Plans(func(string) (Limits, bool) { return l, true }).of(quota)
-			e.periods = append(e.periods, Period{Name: c.reason.String(), Limit: limits.Rate * c.unit, Ends: ends,
-				Length: ends.Sub(begins), Unit: c.unit, Reason: c.reason, Quota: quota, Limits: limits})
+			e.periods = append(e.periods, Period{
+				Name:   c.reason.String(),
+				Limit:  l.Quotas[i] * c.unit,
+				Ends:   ends,
+				Length: ends.Sub(begins),
+				Unit:   c.unit,
+				Reason: c.reason,
+				Quota:  account + "/" + date,
+				Limits: l.quota(i),
+			})
 		}
 	}
 	return e.periods

@@ -8,11 +8,12 @@ import (
 	"time"
 )
 
-// Plans returns the limits of an account, as of the command that is being applied, and false if there is no such account.
+// Plans returns the limits of an account, as of the command that is being applied, and false if
+// there is no such account.
 type Plans func(account string) (Limits, bool)
 
-// State is the replicated part: what counts against each account, and what the nodes hold. Snapshots have it as JSON. Several
-// goroutines may read it at once, if none changes it.
+// State is the replicated part: what counts against each account, and what the nodes hold.
+// Snapshots have it as JSON. Several goroutines may read it at once, if none changes it.
 type State struct {
 	Now    int64 `json:"now"`            // cluster time of the last command, ms; never decreases
 	Window int64 `json:"window"`         // ms; see SetWindow
@@ -34,15 +35,20 @@ type session struct {
 }
 
 func NewState() *State {
-	return &State{Window: DefaultWindow.Milliseconds(), Usages: map[string]*usage{}, Sessions: map[uint16]*session{}}
+	return &State{
+		Window:   DefaultWindow.Milliseconds(),
+		Usages:   map[string]*usage{},
+		Sessions: map[uint16]*session{},
+	}
 }
 
-// Clone returns a copy for a snapshot, which can be encoded while s changes. All commands wait for it, so usages are copied later,
-// each before its next change: see own.
+// Clone returns a copy for a snapshot, which can be encoded while s changes. All commands wait for
+// it, so usages are copied later, each before its next change: see own.
 func (s *State) Clone() *State {
 	s.cloned++
 	c := *s
-	c.Usages, c.Sessions = maps.Clone(s.Usages), make(map[uint16]*session, len(s.Sessions))
+	c.Usages = maps.Clone(s.Usages)
+	c.Sessions = make(map[uint16]*session, len(s.Sessions))
 	for node, n := range s.Sessions {
 		c.Sessions[node] = new(*n) // its last answer is only replaced as a whole
 	}
@@ -53,14 +59,17 @@ func (s *State) Clone() *State {
 func (s *State) own(account string, a *usage) *usage {
 	if a.cloned != s.cloned {
 		a = new(*a)
-		a.Spent, a.Holdings, a.cloned = slices.Clone(a.Spent), slices.Clone(a.Holdings), s.cloned
+		a.Spent = slices.Clone(a.Spent)
+		a.Holdings = slices.Clone(a.Holdings)
+		a.cloned = s.cloned
 		s.Usages[account] = a
 	}
 	return a
 }
 
-// SetWindow changes the window, in ms, at least 1. What was spent before counts for the new window. If a shorter window is made
-// longer again, what did not count any more is not known any more either.
+// SetWindow changes the window, in ms, at least 1. What was spent before counts for the new window.
+// If a shorter window is made longer again, what did not count any more is not known any more
+// either.
 func (s *State) SetWindow(stamp, window int64) {
 	s.Now = max(s.Now, stamp)
 	if window == s.Window {
@@ -80,8 +89,9 @@ func (s *State) SetWindow(stamp, window int64) {
 // window returns the window of limits, in ms.
 func (s *State) window(l Limits) int64 { return cmp.Or(l.Window, s.Window) }
 
-// Apply carries out a command. stamp is the leader's cluster time in ms. short lists the accounts, ascending, for which the node
-// was refused something that others hold: they should give back what they do not need.
+// Apply carries out a command. stamp is the leader's cluster time in ms. short lists the accounts,
+// ascending, for which the node was refused something that others hold: they should give back what
+// they do not need.
 func (s *State) Apply(stamp int64, c *Command, plans Plans) (answer Answer, short []string) {
 	s.Now = max(s.Now, stamp)
 	s.here = c.Here
@@ -123,7 +133,8 @@ func (s *State) request(q *Request, plans Plans) (answer Answer, short []string)
 		e := &q.Entries[i]
 		l, ok := plans.of(e.Account)
 		if !ok {
-			l = Limits{Rate: 1, Burst: 1, Concurrent: 1} // the account is deleted: the report counts, and nothing is lent
+			// The account is deleted: the report counts, and nothing is lent.
+			l = Limits{Rate: 1, Burst: 1, Concurrent: 1}
 		}
 		var lacks bool
 		answer.Grants[i], lacks = s.entry(q.Node, e, l, ok)
@@ -135,7 +146,8 @@ func (s *State) request(q *Request, plans Plans) (answer Answer, short []string)
 	return answer, short
 }
 
-// open begins a node's next session. The process of the last one is dead, and what it held counts as spent.
+// open begins a node's next session. The process of the last one is dead, and what it held counts
+// as spent.
 func (s *State) open(n *session, q *Request) {
 	if q.Session != n.Number+1 {
 		return
@@ -143,13 +155,15 @@ func (s *State) open(n *session, q *Request) {
 	*n = session{Number: q.Session, Nonce: q.Nonce}
 	for account, a := range s.Usages {
 		a = s.own(account, a)
-		// The bucket is filled up to now first. Only from now on does it have room for what is released.
+		// The bucket is filled up to now first. Only from now on does it have room for what is
+		// released.
 		a.advance(s.Now, s.window(a.Limits), a.Limits)
 		a.release(q.Node, s.Now, s.window(a.Limits))
 	}
 }
 
-// entry counts what a node reports about an account, and lends it what it needs, as far as that is there.
+// entry counts what a node reports about an account, and lends it what it needs, as far as that is
+// there.
 func (s *State) entry(node uint16, e *Entry, l Limits, grant bool) (g Grant, lacks bool) {
 	a, window := s.usage(e.Account, l), s.window(l)
 	a.advance(s.Now, window, l)
@@ -165,7 +179,8 @@ func (s *State) entry(node uint16, e *Entry, l Limits, grant bool) (g Grant, lac
 		lacks = s.lend(a, h, e, l, &g)
 	}
 	g.Elsewhere = a.slotsBeside(node)
-	// If more requests are in flight than the plan allows, no node admits one until there are fewer.
+	// If more requests are in flight than the plan allows, no node admits one until there are
+	// fewer.
 	g.Slots = min(h.Slots, max(0, l.Concurrent-g.Elsewhere))
 	g.Remaining = max(0, l.Rate-a.counted(s.Now, window))
 	g.Level = a.Level / window
@@ -179,8 +194,9 @@ func (s *State) entry(node uint16, e *Entry, l Limits, grant bool) (g Grant, lac
 	return g, lacks
 }
 
-// lend adds to a node's holding: first slots, then the tokens that calls wait for, then a stock, of which it leaves the other
-// nodes their share. lacks reports whether something was refused that other nodes hold.
+// lend adds to a node's holding: first slots, then the tokens that calls wait for, then a stock, of
+// which it leaves the other nodes their share. lacks reports whether something was refused that
+// other nodes hold.
 func (s *State) lend(a *usage, h *Holding, e *Entry, l Limits, g *Grant) (lacks bool) {
 	others, window := a.slotsBeside(h.Node), s.window(l)
 	room := max(0, l.Concurrent-others)
@@ -227,10 +243,11 @@ func (s *State) sweep() {
 	}
 }
 
-// Clock is cluster time, with which the leader stamps the group's commands. It goes on from the last stamp that was applied, and
-// never follows the wall clock. It is good for one term. If a node comes to lead again, Reset must set its clock anew, and the
-// time in between is not counted: a clock that had gone on by itself could be ahead of that of the last leader, and leases would
-// seem to end early.
+// Clock is cluster time, with which the leader stamps the group's commands. It goes on from the
+// last stamp that was applied, and never follows the wall clock. It is good for one term. If a node
+// comes to lead again, Reset must set its clock anew, and the time in between is not counted: a
+// clock that had gone on by itself could be ahead of that of the last leader, and leases would seem
+// to end early.
 type Clock struct {
 	Now func() time.Duration // as in Config
 
@@ -244,7 +261,8 @@ func (c *Clock) Reset(stamp, term uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.Now = clockOr(c.Now)
-	c.ahead, c.term = time.Duration(stamp)*time.Millisecond-c.Now(), term
+	c.ahead = time.Duration(stamp)*time.Millisecond - c.Now()
+	c.term = term
 }
 
 // Stamp returns the present cluster time, and false if the clock was not set for this term.

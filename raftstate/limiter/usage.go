@@ -10,8 +10,9 @@ type usage struct {
 	Spent []subWindow `json:"spent,omitempty"` // ascending by end
 	Total int64       `json:"total,omitzero"`  // the sum of Spent
 
-	// Level is how full the bucket is. A token has as many parts as the window has ms, so Rate parts flow in each ms. What is in
-	// the bucket and what nodes hold is together never more than Burst.
+	// Level is how full the bucket is. A token has as many parts as the window has ms, so Rate
+	// parts flow in each ms. What is in the bucket and what nodes hold is together never more than
+	// Burst.
 	Level  int64  `json:"level"`
 	Filled int64  `json:"filled"` // the time up to which the bucket has been filled
 	Limits Limits `json:"limits"` // those at that time
@@ -50,11 +51,14 @@ func (a *usage) advance(now, window int64, l Limits) {
 		n++
 	}
 	a.Spent = slices.Delete(a.Spent, 0, n)
-	a.Holdings = slices.DeleteFunc(a.Holdings, func(h Holding) bool { return h.Until+max(held, slotGrace.Milliseconds()) <= now })
+	counts := max(held, slotGrace.Milliseconds()) // how long after the end of its lease
+	a.Holdings = slices.DeleteFunc(a.Holdings, func(h Holding) bool {
+		return h.Until+counts <= now
+	})
 }
 
-// fill fills the bucket up to now, by the old or the new limits, whichever are lower. The bucket gets more room whenever a
-// holding ends, so this goes from one such end to the next.
+// fill fills the bucket up to now, by the old or the new limits, whichever are lower. The bucket
+// gets more room whenever a holding ends, so this goes from one such end to the next.
 func (a *usage) fill(now, window int64, l Limits) {
 	rate, burst := min(a.Limits.Rate, l.Rate), min(a.Limits.Burst, l.Burst)
 	for a.Filled < now {
@@ -125,7 +129,8 @@ func (a *usage) spend(n, at, window int64) {
 	}
 	end := (at + part - 1) / part * part
 	a.Total += n
-	if last := len(a.Spent) - 1; last >= 0 && a.Spent[last].End >= end { // it can be later if the window was longer before
+	// The last part can end later if the window was longer before.
+	if last := len(a.Spent) - 1; last >= 0 && a.Spent[last].End >= end {
 		a.Spent[last].N += n
 		return
 	}
@@ -147,7 +152,9 @@ func (a *usage) reach(l Limits) (reached []int64) {
 
 // holding returns the index of a node's holding, or where it would be inserted.
 func (a *usage) holding(node uint16) (i int, found bool) {
-	return slices.BinarySearchFunc(a.Holdings, node, func(h Holding, node uint16) int { return cmp.Compare(h.Node, node) })
+	return slices.BinarySearchFunc(a.Holdings, node, func(h Holding, node uint16) int {
+		return cmp.Compare(h.Node, node)
+	})
 }
 
 // settle processes a node's report. Tokens that the node has neither spent nor kept are free again.
@@ -183,16 +190,18 @@ func (a *usage) idle(now, window int64) bool {
 
 const reclaimTime = 900 // ms until nodes have given back what they do not use: see Reclaim
 
-// wait returns for how many ms a node gets no token, if nothing is accepted meanwhile, and because of which limit. Nodes that
-// are here give back what they do not use. What the others hold has to run out.
-func (a *usage) wait(node uint16, now, window int64, l Limits, here []uint16) (reason Reason, longest int64) {
+// wait returns for how many ms a node gets no token, if nothing is accepted meanwhile, and because
+// of which limit. Nodes that are here give back what they do not use. What the others hold has to
+// run out.
+func (a *usage) wait(node uint16, now, window int64, l Limits, here []uint16) (Reason, int64) {
 	var tokens, slots, until int64 // what nodes hold that are away
 	for i := range a.Holdings {
 		h := &a.Holdings[i]
 		if slices.Contains(here, h.Node) {
 			continue
 		}
-		slots, until = slots+h.Slots, max(until, h.Until)
+		slots += h.Slots
+		until = max(until, h.Until)
 		if h.active(now) {
 			tokens += h.Tokens
 		}
@@ -210,6 +219,7 @@ func (a *usage) wait(node uint16, now, window int64, l Limits, here []uint16) (r
 			waits[Burst] += reclaimTime
 		}
 	}
+	reason, longest := Allowed, int64(0)
 	for r, wait := range waits {
 		if wait > 0 && wait >= longest {
 			reason, longest = Reason(r), wait
@@ -241,7 +251,8 @@ func (a *usage) waitRate(node uint16, now, window int64, l Limits, here []uint16
 	}
 	slices.SortStableFunc(ends, func(x, y subWindow) int { return cmp.Compare(x.End, y.End) })
 	for _, s := range ends {
-		if over -= s.N; over <= 0 {
+		over -= s.N
+		if over <= 0 {
 			return s.End + hold(window) - now
 		}
 	}

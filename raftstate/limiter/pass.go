@@ -1,0 +1,178 @@
+package limiter
+
+import (
+	"context"
+	"time"
+)
+
+// Pass is a request in flight that was admitted. Leave must be called.
+type Pass struct {
+	client   *Client
+	inFlight bool    // from when it is admitted until Leave
+	window   share   // of the account's window
+	quotas   []share // of its days and months, since the last Take
+	stored   []share // of what it may store, since the last Stored
+	would    Reason  // why the request would have been refused if its plan were not in shadow
+}
+
+// limits returns those of the account now. They may have changed since Enter, as a batch can last
+// for hours.
+func (p *Pass) limits() Limits {
+	e := p.window.entry
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.limits
+}
+
+// counts reports whether the request uses up tokens. One that only a shadow has let in does not.
+func (p *Pass) counts(l Limits) bool { return p.would == Allowed || !l.Shadow }
+
+// Take gets tokens for up to n messages, and returns for how many. If there are fewer, the verdict
+// says why. A plan in shadow lets all messages through. Take waits for the group only if this node
+// has too few tokens. Settle must be called for all of them.
+func (p *Pass) Take(ctx context.Context, n int64) (got int64, v Verdict) {
+	l, stats := p.limits(), &p.client.stats
+	p.quotas = p.quotas[:0]
+	if p.counts(l) {
+		got, v = p.takeOfAll(ctx, l, n)
+	}
+	if l.Shadow {
+		stats.count(Allowed, n)
+		stats.count(overShadow, n-got)
+		return got, Verdict{}
+	}
+	stats.count(Allowed, got)
+	stats.count(v.Reason, n-got)
+	return got, v
+}
+
+// takeOfAll gets the same number of tokens of each quota and of the window: up to n, and as many as
+// the scarcest of them has.
+func (p *Pass) takeOfAll(ctx context.Context, l Limits, n int64) (got int64, v Verdict) {
+	s, e := p.client, p.window.entry
+	got = n
+	for _, period := range s.Periods(e.account, l) {
+		if period.Reason == Bytes {
+			continue // see Store
+		}
+		q, over := s.takeOfQuota(ctx, &period, got)
+		if q.taken < got {
+			got, v = q.taken, over
+		}
+		p.quotas = append(p.quotas, q)
+	}
+	e.mu.Lock()
+	over := p.window.take(ctx, s, got)
+	if p.window.taken < got {
+		got, v = p.window.taken, over
+	}
+	for i := range p.quotas {
+		p.quotas[i].settle(s, p.quotas[i].taken-got, 0)
+	}
+	return got, v
+}
+
+// takeOfQuota gets up to n tokens of a day or month. If there are fewer, the verdict says why.
+func (s *Client) takeOfQuota(ctx context.Context, period *Period, n int64) (share, Verdict) {
+	q := share{entry: s.accounts.lookup(period.Quota, period.Limits)}
+	v := q.take(ctx, s, n)
+	if q.taken < n && v.Reason != Unavailable {
+		v.Reason = period.Reason
+		v.Retry = min(v.Retry, period.Ends.Sub(s.cfg.Wall())+time.Second)
+	}
+	return q, v
+}
+
+// Settle says how many of the tokens from Take were spent on accepted messages. The others can be
+// used again. It must be called before the next Take.
+func (p *Pass) Settle(taken, accepted int64) {
+	p.window.settle(p.client, taken, accepted)
+	for i := range p.quotas {
+		p.quotas[i].settle(p.client, taken, accepted)
+	}
+}
+
+// Store gets tokens for something that the request is about to store, which needs n units of
+// StoredUnit bytes. It gets all of them, or none and a verdict that says why. Stored must be
+// called, once for all.
+func (p *Pass) Store(ctx context.Context, n int64) (v Verdict) {
+	s, l := p.client, p.limits()
+	if !p.counts(l) {
+		return v
+	}
+	for _, period := range s.Periods(p.window.entry.account, l) {
+		if period.Reason != Bytes {
+			continue
+		}
+		q, over := s.takeOfQuota(ctx, &period, n)
+		if q.taken == n {
+			p.stored = append(p.stored, q)
+			continue
+		}
+		q.settle(s, q.taken, 0)
+		if l.Shadow {
+			s.stats.count(overShadow, 1)
+			continue
+		}
+		s.stats.count(over.Reason, 1)
+		v = over
+	}
+	return v
+}
+
+// Stored says how many of the units from Store were used. The others can be used again.
+func (p *Pass) Stored(n int64) {
+	for _, q := range p.stored {
+		used := min(n, q.taken)
+		q.settle(p.client, q.taken, used)
+		n -= used
+	}
+	p.stored = p.stored[:0]
+}
+
+// Leave ends the request and frees its slot. It may be called again.
+func (p *Pass) Leave() {
+	if !p.inFlight {
+		return
+	}
+	p.inFlight = false
+	e := p.window.entry
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.lease.slots.inFlight--
+}
+
+// share is what a request has used of one limit.
+type share struct {
+	entry *entry
+	taken int64
+	epoch uint32 // that of the lease when the last tokens were taken
+}
+
+// take gets up to n tokens of the entry, which must be locked. It unlocks it.
+func (h *share) take(ctx context.Context, s *Client, n int64) (v Verdict) {
+	e, now := h.entry, s.cfg.Now()
+	defer e.mu.Unlock()
+	h.epoch = e.lease.epoch
+	e.demand.taken += n
+	e.demand.used = now
+	h.taken, v = s.awaitTokens(ctx, e, n, now)
+	s.restockLocked(e, now)
+	return v
+}
+
+func (h *share) settle(s *Client, taken, accepted int64) {
+	e := h.entry
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	t := &e.lease.tokens
+	t.busy -= taken
+	t.spent += accepted
+	if back := taken - accepted; back > 0 && h.epoch == e.lease.epoch {
+		t.free += back
+		e.lease.expire(s.cfg.Now())
+	}
+	if t.spent > 0 && e.lowLocked() {
+		s.queue.push(e)
+	}
+}
