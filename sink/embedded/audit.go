@@ -12,10 +12,11 @@ import (
 	"forebay/wal/message"
 )
 
-// An audit reads the messages themselves, so it also finds what Badger has lost without an error. A node's ids and numbers
-// rise together, except that callbacks have no number.
+// An audit reads the messages themselves, so it also finds what Badger has lost without an error. A
+// node's ids and numbers rise together, except that callbacks have no number.
 type audit struct {
-	*reader
+	tree   *tree
+	reader *reader
 	passed atomic.Pointer[place] // how far an audit has got
 }
 
@@ -24,15 +25,20 @@ type place struct {
 	id  message.ID
 }
 
-// numbered returns the messages of a node that have a number, with that number, from an id on. They are in order of their
-// spans of time, but not within a span.
-func (a *audit) numbered(ctx context.Context, v *snapshot, node uint16, from message.ID) iter.Seq2[uint64, item] {
+// numbered returns the messages of a node that have a number, with that number, from an id on. They
+// are in order of their spans of time, but not within a span.
+func (a *audit) numbered(
+	ctx context.Context, v *snapshot, node uint16, from message.ID,
+) iter.Seq2[uint64, item] {
 	return func(yield func(uint64, item) bool) {
 		for b := range blocks(ctx, v.txn, from) {
-			_ = a.legible(b.err) // its messages will be missing
+			_ = a.reader.legible(b.err) // its messages will be missing
 			for _, i := range b.items {
 				seq, _ := binary.Varint(i.data)
-				if seq != 0 && i.id.Node() == node && i.id.Compare(from) >= 0 && !yield(uint64(seq), i) {
+				if seq == 0 || i.id.Node() != node || i.id.Compare(from) < 0 {
+					continue
+				}
+				if !yield(uint64(seq), i) {
 					return
 				}
 			}
@@ -42,7 +48,7 @@ func (a *audit) numbered(ctx context.Context, v *snapshot, node uint16, from mes
 
 func (a *audit) FirstSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
 	first := place{}
-	err := a.view(ctx, "first_since", func(v *snapshot) error {
+	err := a.reader.view(ctx, "first_since", func(v *snapshot) error {
 		for seq, i := range a.numbered(ctx, v, node, message.FirstID(t)) {
 			if first.seq != 0 && spanOf(i.id) > spanOf(first.id) {
 				break
@@ -58,7 +64,7 @@ func (a *audit) FirstSince(ctx context.Context, node uint16, t time.Time) (uint6
 }
 
 func (a *audit) Kept(ctx context.Context) (kept time.Time, err error) {
-	err = a.view(ctx, "kept", func(v *snapshot) error {
+	err = a.reader.view(ctx, "kept", func(v *snapshot) error {
 		data, err := get(v.txn, headKey)
 		if err != nil {
 			return err
@@ -67,26 +73,31 @@ func (a *audit) Kept(ctx context.Context) (kept time.Time, err error) {
 		kept = time.UnixMilli(h.Kept)
 		return err
 	})
-	if keep := a.Tuning().Retention; keep > 0 && kept.Before(sink.Retained(keep)) {
+	if keep := a.tree.Tuning().Retention; keep > 0 && kept.Before(sink.Retained(keep)) {
 		kept = sink.Retained(keep)
 	}
 	return kept, err
 }
 
-// between calls visit with the messages of a node whose numbers are in [from, to]. An audit asks for one range after the
-// other, so if possible the search begins where the last range did.
-func (a *audit) between(ctx context.Context, op string, node uint16, from, to uint64, visit func(*snapshot, uint64, item)) error {
-	begin, first, last := *a.passed.Load(), place{}, uint64(math.MaxUint64)
+// between calls visit with the messages of a node whose numbers are in [from, to]. An audit asks
+// for one range after the other, so if possible the search begins where the last range did.
+func (a *audit) between(
+	ctx context.Context, op string, node uint16, from, to uint64,
+	visit func(*snapshot, uint64, item),
+) error {
+	begin := *a.passed.Load()
+	first := place{}                   // of the range
+	lastSpan := uint64(math.MaxUint64) // in which a message of the range can be
 	if begin.id.Node() != node || begin.seq > from {
 		begin = place{}
 	}
-	err := a.view(ctx, op, func(v *snapshot) error {
+	err := a.reader.view(ctx, op, func(v *snapshot) error {
 		for seq, i := range a.numbered(ctx, v, node, begin.id) {
 			switch {
-			case spanOf(i.id) > last:
+			case spanOf(i.id) > lastSpan:
 				return nil
 			case seq > to:
-				last = spanOf(i.id)
+				lastSpan = spanOf(i.id)
 			case seq >= from:
 				if first.seq == 0 || seq < first.seq {
 					first = place{seq, i.id}
@@ -103,7 +114,9 @@ func (a *audit) between(ctx context.Context, op string, node uint16, from, to ui
 }
 
 // Count implements sink.Store. A message that is damaged does not count as final.
-func (a *audit) Count(ctx context.Context, node uint16, from, to uint64) (tally sink.Tally, err error) {
+func (a *audit) Count(
+	ctx context.Context, node uint16, from, to uint64,
+) (tally sink.Tally, err error) {
 	err = a.between(ctx, "count", node, from, to, func(v *snapshot, _ uint64, i item) {
 		tally.Stored++
 		if r, err := decodeItem(v.txn, i); err == nil && r.Ended() {
@@ -113,9 +126,13 @@ func (a *audit) Count(ctx context.Context, node uint16, from, to uint64) (tally 
 	return tally, err
 }
 
-func (a *audit) Missing(ctx context.Context, node uint16, from, to uint64, limit int) (missing []uint64, err error) {
+func (a *audit) Missing(
+	ctx context.Context, node uint16, from, to uint64, limit int,
+) (missing []uint64, err error) {
 	there := map[uint64]uint64{} // a bit for each of 64 numbers
-	err = a.between(ctx, "missing", node, from, to, func(_ *snapshot, seq uint64, _ item) { there[seq/64] |= 1 << (seq % 64) })
+	err = a.between(ctx, "missing", node, from, to, func(_ *snapshot, seq uint64, _ item) {
+		there[seq/64] |= 1 << (seq % 64)
+	})
 	for seq := from; err == nil && seq <= to && len(missing) < limit; seq++ {
 		if there[seq/64]>>(seq%64)&1 == 0 {
 			missing = append(missing, seq)

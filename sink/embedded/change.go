@@ -39,8 +39,13 @@ func accountFlows(lane message.Priority, account string, more int) []byte {
 func flowOf(key []byte) sink.Flow {
 	account, rest, _ := bytes.Cut(key[2:], []byte{0})
 	destination, tried, _ := bytes.Cut(rest, []byte{0})
-	return sink.Flow{Queue: ours, Lane: message.Priority(key[1]), Account: string(account), Destination: string(destination),
-		Tried: tried[0] == 1}
+	return sink.Flow{
+		Queue:       ours,
+		Lane:        message.Priority(key[1]),
+		Account:     string(account),
+		Destination: string(destination),
+		Tried:       tried[0] == 1,
+	}
 }
 
 // waitingPrefix begins the keys of an account's messages that wait to be sent to an address.
@@ -48,7 +53,8 @@ func waitingPrefix(account, address string) []byte {
 	return namedPrefix(prefixWaiting, 0, account+" "+strings.ToLower(address))
 }
 
-// indexKeys returns the keys by which a message can be found because of its state, or its client_ref.
+// indexKeys returns the keys by which a message can be found because of its state, or its
+// client_ref.
 func indexKeys(r *record) (keys []indexKey) {
 	add := func(key, data []byte) { keys = append(keys, indexKey{key, data}) }
 	found := func(prefix []byte) {
@@ -76,7 +82,9 @@ func indexKeys(r *record) (keys []indexKey) {
 	if r.Channel.Suppresses() {
 		add(append(waitingPrefix(r.Account, r.To), r.ID[:]...), nil)
 	}
-	flow := flowPrefix(sink.Flow{Lane: r.Priority, Account: r.Account, Destination: r.Destination, Tried: r.Tried()})
+	flow := flowPrefix(sink.Flow{
+		Lane: r.Priority, Account: r.Account, Destination: r.Destination, Tried: r.Tried(),
+	})
 	if r.due == 0 {
 		add(append(flow, r.ID[:]...), nil)
 	} else {
@@ -92,7 +100,7 @@ func indexKeys(r *record) (keys []indexKey) {
 func (w *writer) prepare(in message.Record) text {
 	r := &record{Record: in, expires: message.Never}
 	if r.waits() {
-		now := w.store.cfg.Now().Node
+		now := w.tree.cfg.Now().Node
 		if d := r.Delay(); d > 0 {
 			r.due = now.Add(d)
 		}
@@ -105,8 +113,9 @@ func (w *writer) prepare(in message.Record) text {
 
 // add writes a new message with all its keys. The transaction must have room.
 func (w *writer) add(t text) {
-	w.fresh[t.ID], w.texts = t.record, append(w.texts, t)
-	h := &w.store.head
+	w.fresh[t.ID] = t.record
+	w.texts = append(w.texts, t)
+	h := &w.turns.head
 	h.Seq = max(h.Seq, t.Seq)
 	if t.ID.Compare(h.ID) > 0 {
 		h.ID = t.ID
@@ -121,11 +130,15 @@ func (w *writer) add(t text) {
 
 const maxStateBytes = 16 << 10 // of a state; a longer one keeps only its last 20 attempts
 
-// setState gives a message another state, and its delivery another due time (0: at once). It writes the state, the keys that
-// have changed, and what follows from the change.
-func (w *writer) setState(ctx context.Context, r *record, state message.State, due message.Instant) error {
+// setState gives a message another state, and its delivery another due time (0: at once). It writes
+// the state, the keys that have changed, and what follows from the change.
+func (w *writer) setState(
+	ctx context.Context, r *record, state message.State, due message.Instant,
+) error {
 	before, was := indexKeys(r), r.State
-	r.State, r.due, r.Destination = state, due, cmp.Or(r.moves, r.Destination)
+	r.State = state
+	r.due = due
+	r.Destination = cmp.Or(r.moves, r.Destination)
 	data := appendStanding(nil, r)
 	if len(data) > maxStateBytes {
 		r.Attempts = r.Attempts[max(len(r.Attempts)-20, 0):]
@@ -139,11 +152,12 @@ func (w *writer) setState(ctx context.Context, r *record, state message.State, d
 	return w.follow(ctx, r, &was)
 }
 
-// revive gives a new delivery to a message that its provider has given back, and returns when that is due.
+// revive gives a new delivery to a message that its provider has given back, and returns when that
+// is due.
 func (w *writer) revive(r *record, state message.State) message.Instant {
-	again, now := r.Record, w.store.cfg.Now().Node
+	again, now := r.Record, w.tree.cfg.Now().Node
 	again.State = state
-	again = w.store.cfg.Hooks.Again(again)
+	again = w.tree.cfg.Hooks.Again(again)
 	r.Destination = again.Destination
 	if left, ends := again.Left(); ends {
 		r.expires = now.Add(left)
@@ -152,8 +166,8 @@ func (w *writer) revive(r *record, state message.State) message.Instant {
 	return now.Add(again.Delay())
 }
 
-// follow adds what follows from a change of r: derived messages, and what its end does to the suppression list of its account. It
-// notes what has to be announced. was is the state before.
+// follow adds what follows from a change of r: derived messages, and what its end does to the
+// suppression list of its account. It notes what has to be announced. was is the state before.
 func (w *writer) follow(ctx context.Context, r *record, was *message.State) error {
 	w.count(2 * len(r.Account)) // for two counts of usage
 	for _, derived := range w.next.Change(&r.Record, was, r.ID.Node()) {
@@ -168,7 +182,7 @@ func (w *writer) follow(ctx context.Context, r *record, was *message.State) erro
 func (w *writer) askList(r *message.Record) error {
 	for _, address := range r.Listed() {
 		data, err := get(w.txn, append(accountPrefix(prefixListed, r.Account), address...))
-		if err = w.store.legible(err); err == nil && r.Status.Open() {
+		if err = w.reader.legible(err); err == nil && r.Status.Open() {
 			r.Suppress(message.Suppression{Address: address, Reason: string(data[8:])})
 		} else if err != nil && !errors.Is(err, sink.ErrNotFound) {
 			return err
@@ -177,12 +191,15 @@ func (w *writer) askList(r *message.Record) error {
 	return nil
 }
 
-// list adds an entry to an account's list, or removes it. The key without an address has the number of entries.
+// list adds an entry to an account's list, or removes it. The key without an address has the number
+// of entries.
 func (w *writer) list(l message.Suppression, most int) error {
 	number := accountPrefix(prefixListed, l.Account)
 	key := append(bytes.Clone(number), l.Address...)
-	_, missing := get(w.txn, key)
-	if l.Reason == "" && missing != nil || l.Reason == message.Unsubscribed && missing == nil {
+	_, err := get(w.txn, key)
+	listed := err == nil
+	removes := l.Reason == ""
+	if removes && !listed || l.Reason == message.Unsubscribed && listed {
 		return nil
 	}
 	n := 0
@@ -192,14 +209,14 @@ func (w *writer) list(l message.Suppression, most int) error {
 		return err
 	}
 	switch {
-	case l.Reason == "":
+	case removes:
 		w.delete(key)
 		n--
-	case missing != nil && n >= most:
+	case !listed && n >= most:
 		return message.ErrListFull
 	default:
 		w.set(key, append(binary.BigEndian.AppendUint64(nil, uint64(l.At.Unix())), l.Reason...))
-		if missing != nil {
+		if !listed {
 			n++
 		}
 	}
@@ -207,14 +224,15 @@ func (w *writer) list(l message.Suppression, most int) error {
 	return nil
 }
 
-// suppress changes the lists, and ends the messages that wait for an address on them. A list gets no more than most entries.
+// suppress changes the lists, and ends the messages that wait for an address on them. A list gets
+// no more than most entries.
 func (w *writer) suppress(ctx context.Context, list []message.Suppression, most int) error {
 	for _, l := range list {
 		if err := w.list(l, most); err != nil {
 			return err
 		}
 		ids := idsUnder(ctx, w.before.txn, waitingPrefix(l.Account, l.Address))
-		err := w.store.each(ctx, ids, w.read, func(r *record) error {
+		err := w.reader.each(ctx, ids, w.read, func(r *record) error {
 			next := r.Record
 			if err := w.askList(&next); err != nil || next.Status == r.Status {
 				return err
@@ -233,17 +251,18 @@ func (w *writer) suppress(ctx context.Context, list []message.Suppression, most 
 
 // inserts stores what the log hands out.
 type inserts struct {
-	*turns
+	tree    *tree
+	turns   *turns
 	highest [message.Lanes]message.ID // that was inserted in each lane; for the writer alone
 }
 
-// Insert implements sink.Store. A batch is one transaction with one sync, or several if it is larger than Badger's limit of
-// about 2 MiB.
+// Insert implements sink.Store. A batch is one transaction with one sync, or several if it is
+// larger than Badger's limit of about 2 MiB.
 func (in *inserts) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
 	results := make([]sink.Result, len(batch))
-	err := in.change(ctx, "insert", func(w *writer) (err error) {
-		if in.look(); in.full.Load() != nil {
-			return in.down()
+	err := in.turns.change(ctx, "insert", func(w *writer) (err error) {
+		if !in.tree.look() {
+			return in.tree.down()
 		}
 		now := time.Now().UTC().Truncate(time.Millisecond)
 		for i := 0; i < len(batch) && err == nil; i++ {
@@ -257,7 +276,9 @@ func (in *inserts) Insert(ctx context.Context, batch []message.Record) ([]sink.R
 	return results, nil
 }
 
-func (in *inserts) insert(ctx context.Context, w *writer, r message.Record, now time.Time) (sink.Result, error) {
+func (in *inserts) insert(
+	ctx context.Context, w *writer, r message.Record, now time.Time,
+) (sink.Result, error) {
 	known, lost := in.known(w, r.ID)
 	if !isDamaged(lost) && !errors.Is(lost, sink.ErrNotFound) {
 		return sink.Result{Outcome: sink.Known, State: known.State}, lost
@@ -271,7 +292,8 @@ func (in *inserts) insert(ctx context.Context, w *writer, r message.Record, now 
 	if !holder.IsZero() {
 		outcome = sink.Duplicate
 		first, err := w.read(holder)
-		r.BecomeDuplicate(holder, err != nil || first.Fingerprint == r.Fingerprint) // a damaged message counts as the same
+		same := err != nil || first.Fingerprint == r.Fingerprint // a damaged message counts as that
+		r.BecomeDuplicate(holder, same)
 	}
 	if err := w.askList(&r); err != nil {
 		return sink.Result{}, err
@@ -280,13 +302,15 @@ func (in *inserts) insert(ctx context.Context, w *writer, r message.Record, now 
 	if len(t.data) > MaxRecordBytes {
 		outcome = sink.SetAside
 		setAside(&r)
-		in.log.Error("message set aside: it is too large for the store", "id", r.ID)
+		in.tree.log.Error("message set aside: it is too large for the store", "id", r.ID)
 		t = w.prepare(r)
 	}
 	if err := w.room(ctx, len(t.data)+len(r.Endpoints)*deliveryBytes); err != nil {
 		return sink.Result{}, err
 	}
-	if w.add(t); isDamaged(lost) { // together with others, it could overwrite a block that has still more messages
+	w.add(t)
+	if isDamaged(lost) {
+		// Together with others, it could overwrite a block that has still more messages.
 		w.texts = w.texts[:len(w.texts)-1]
 		w.set(stateKey(r.ID), appendStanding(nil, t.record))
 		if known.ID != r.ID { // not only its state was damaged
@@ -300,9 +324,9 @@ func (in *inserts) insert(ctx context.Context, w *writer, r message.Record, now 
 	return sink.Result{Outcome: outcome, State: t.State}, err
 }
 
-// known returns the message if the store has it, or else sink.ErrNotFound. The log hands out each lane in order of ids. So a
-// message is new if its id is the highest of its lane, and need not be looked for. If only its state is damaged, the record
-// has its id.
+// known returns the message if the store has it, or else sink.ErrNotFound. The log hands out each
+// lane in order of ids. So a message is new if its id is the highest of its lane, and need not be
+// looked for. If only its state is damaged, the record has its id.
 func (in *inserts) known(w *writer, id message.ID) (record, error) {
 	if highest := &in.highest[id.Lane()]; id.Compare(*highest) > 0 {
 		*highest = id
@@ -310,15 +334,19 @@ func (in *inserts) known(w *writer, id message.ID) (record, error) {
 	}
 	r, err := w.read(id)
 	if isDamaged(err) {
-		in.log.Error("A damaged message is replaced by what the log still has of it.", "err", err)
+		in.tree.log.Error("A damaged message is replaced by what the log still has of it.",
+			"err", err)
 	}
 	return r, err
 }
 
-// claimant returns the message that has the idempotency key of r, or zero if r may be sent. A claim holds for messages whose
-// ids are less than IdempotencyTTL apart in time. The clock does not matter, so a backlog that drains late has the same outcomes.
-// takes says that r gets the claim: a message that comes very late does not take it from a newer one.
-func (in *inserts) claimant(w *writer, r *message.Record) (holder message.ID, takes bool, err error) {
+// claimant returns the message that has the idempotency key of r, or zero if r may be sent. A claim
+// holds for messages whose ids are less than IdempotencyTTL apart in time. The clock does not
+// matter, so a backlog that drains late has the same outcomes. takes says that r gets the claim: a
+// message that comes very late does not take it from a newer one.
+func (in *inserts) claimant(
+	w *writer, r *message.Record,
+) (holder message.ID, takes bool, err error) {
 	if r.IdempotencyKey == "" {
 		return holder, false, nil
 	}
@@ -327,17 +355,22 @@ func (in *inserts) claimant(w *writer, r *message.Record) (holder message.ID, ta
 		return holder, true, err
 	}
 	apart := r.AcceptedAt().Sub(holder.Time())
-	if holder == r.ID || apart.Abs() >= in.Tuning().IdempotencyTTL {
+	if holder == r.ID || apart.Abs() >= in.tree.Tuning().IdempotencyTTL {
 		return message.ID{}, apart >= 0, nil
 	}
 	return holder, false, nil
 }
 
-// setAside turns a record that is too large for the store into a failed one without texts. The configuration lets no such
-// message in, but it may have been changed since this one was accepted.
+// setAside turns a record that is too large for the store into a failed one without texts. The
+// configuration lets no such message in, but it may have been changed since this one was accepted.
 func setAside(r *message.Record) {
-	r.Status, r.FailedAt, r.DuplicateOf = message.Failed, r.StoredAt, message.ID{}
-	r.Error = &message.Failure{Code: "store_refused", Category: "store",
-		Message: fmt.Sprintf("the message is too long for the store, which takes %d bytes", MaxRecordBytes)}
-	r.Message, r.Attempts = r.Outline(), nil
+	const text = "the message is too long for the store, which takes %d bytes"
+	r.Status = message.Failed
+	r.FailedAt = r.StoredAt
+	r.DuplicateOf = message.ID{}
+	r.Error = &message.Failure{
+		Code: "store_refused", Category: "store", Message: fmt.Sprintf(text, MaxRecordBytes),
+	}
+	r.Message = r.Outline()
+	r.Attempts = nil
 }

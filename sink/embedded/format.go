@@ -70,14 +70,20 @@ func damagedAt(key []byte, err error) error {
 	return fmt.Errorf("%w %s: %w", badgerfile.ErrDamaged, what, err)
 }
 
-// seal returns the value for a key with data: a checksum and the data. The checksum is also over the key, so that a value
-// that turns up under another key does not count. Without data, the value is empty.
+// seal returns the value for a key with data: a checksum and the data. The checksum is also over
+// the key, so that a value that turns up under another key does not count. Without data, the value
+// is empty.
 func seal(key, data []byte) []byte {
 	if data == nil {
 		return nil
 	}
-	sum := crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, data)
-	return append(binary.BigEndian.AppendUint32(make([]byte, 0, sumLen+len(data)), sum), data...)
+	value := make([]byte, 0, sumLen+len(data))
+	value = binary.BigEndian.AppendUint32(value, checksum(key, data))
+	return append(value, data...)
+}
+
+func checksum(key, data []byte) uint32 {
+	return crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, data)
 }
 
 func unseal(key, value []byte) ([]byte, error) {
@@ -85,7 +91,7 @@ func unseal(key, value []byte) ([]byte, error) {
 		return nil, damagedAt(key, errShort)
 	}
 	data := value[sumLen:]
-	if binary.BigEndian.Uint32(value) != crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, data) {
+	if binary.BigEndian.Uint32(value) != checksum(key, data) {
 		return nil, damagedAt(key, errors.New("checksum mismatch"))
 	}
 	return data, nil
@@ -116,7 +122,9 @@ func accountPrefix(kind byte, account string) []byte {
 	return append(binary.AppendUvarint(append(key, kind), uint64(len(account))), account...)
 }
 
-func claimKey(account, key string) []byte { return append(accountPrefix(prefixClaim, account), key...) }
+func claimKey(account, key string) []byte {
+	return append(accountPrefix(prefixClaim, account), key...)
+}
 
 // refPrefix begins the keys of the messages with a client_ref.
 func refPrefix(ref string) []byte { return hashed([]byte{prefixRef}, ref) }
@@ -140,21 +148,24 @@ func timedKey(kind byte, at message.Instant, id message.ID) []byte {
 
 func keyID(key []byte) message.ID { return message.ID(key[len(key)-idLen:]) }
 
-// looked reports whether messages with a status have an index. Duplicates have none: they may come by the thousand.
+// looked reports whether messages with a status have an index. Duplicates have none: they may come
+// by the thousand.
 func looked(s message.Status) bool { return sink.EndedBadly(s) && s != message.Duplicate }
 
-// usageKey has the number of an account's messages that were accepted on a day and have a status. They are counted when they
-// are stored, and when their status changes. The numbers are kept when the messages are deleted.
+// usageKey has the number of an account's messages that were accepted on a day and have a status.
+// They are counted when they are stored, and when their status changes. The numbers are kept when
+// the messages are deleted.
 func usageKey(u sink.Usage) []byte {
 	days := uint32(u.Day.Unix() / daySeconds)
-	return append(binary.BigEndian.AppendUint32(accountPrefix(prefixUsage, u.Account), days), byte(u.Channel), byte(u.Status))
+	key := binary.BigEndian.AppendUint32(accountPrefix(prefixUsage, u.Account), days)
+	return append(key, byte(u.Channel), byte(u.Status))
 }
 
 type record struct {
 	message.Record
 	due     message.Instant // when its delivery is due; 0 means it is ready
 	expires message.Instant // when its delivery expires
-	moves   string          // the destination that the delivery gets with the next change; empty means that it keeps its own
+	moves   string          // its delivery's destination from the next change on; empty: the same
 }
 
 // waits reports whether the message still has to be sent, and so has a delivery.
@@ -174,7 +185,8 @@ func appendBytes[T string | []byte](dst []byte, b T) []byte {
 	return append(binary.AppendVarint(dst, int64(len(b))), b...)
 }
 
-// appendStanding appends the part of a message that changes: its state, and its delivery if it has one.
+// appendStanding appends the part of a message that changes: its state, and its delivery if it has
+// one.
 func appendStanding(dst []byte, r *record) []byte {
 	dst = appendBytes(dst, r.State.Append(make([]byte, 0, 64)))
 	if !r.waits() {
@@ -189,7 +201,8 @@ func appendStanding(dst []byte, r *record) []byte {
 func decodeRecord(id message.ID, data []byte) (r record, err error) {
 	rest := decoder{rest: data}
 	r.ID, r.Seq = id, uint64(rest.varint())
-	if ahead := rest.varint(); ahead != 0 { // the wall clock had been set back, while ids must go on increasing
+	if ahead := rest.varint(); ahead != 0 {
+		// The wall clock had been set back, while ids must go on increasing.
 		r.Accepted.Wall = int64(id.Millis()) - ahead
 	}
 	err = decodeStanding(&r, rest.bytes())
@@ -243,15 +256,17 @@ func (d *decoder) bytes() []byte {
 	return b
 }
 
-// A block has what one key says of several messages, or an index knows of them, in order of their ids.
+// A block has what one key says of several messages, or an index knows of them, in order of their
+// ids.
 //
 //	prefix · last id · first id → items, packed (S2)
 //	item: id (16) · length (4) · data
 //
-// Blocks may overlap, as messages of one time can be stored at different ones. But none reaches from one span of
-// time into the next, so a message is found by looking at the blocks of its span that end with its id or later.
+// Blocks may overlap, as messages of one time can be stored at different ones. But none reaches
+// from one span of time into the next, so a message is found by looking at the blocks of its span
+// that end with its id or later.
 const (
-	blockBytes = 32 << 10 // of a block of messages, unless a single one is larger: all of it is read for one
+	blockBytes = 32 << 10 // of a block, unless one message is larger: all of it is read for one
 	blockItems = 256      // in it, at most
 	spanBits   = 10       // of the milliseconds in an id: 1 s
 	itemHead   = idLen + 4
@@ -298,20 +313,25 @@ func unpack(key, data []byte) ([]item, error) {
 	}
 	all := make([]item, 0, 1+len(rest)/256)
 	for len(rest) > 0 {
-		if len(rest) < itemHead || uint64(binary.BigEndian.Uint32(rest[idLen:])) > uint64(len(rest)-itemHead) {
+		if len(rest) < itemHead {
 			return nil, damagedAt(key, errShort)
 		}
-		end := itemHead + int(binary.BigEndian.Uint32(rest[idLen:]))
+		size := binary.BigEndian.Uint32(rest[idLen:])
+		if uint64(size) > uint64(len(rest)-itemHead) {
+			return nil, damagedAt(key, errShort)
+		}
+		end := itemHead + int(size)
 		all = append(all, item{message.ID(rest[:idLen]), rest[itemHead:end:end]})
 		rest = rest[end:]
 	}
 	return all, nil
 }
 
-const summaryDerived = 0x80 // marks a message that was made for another one, in the byte of the channel
+// summaryDerived marks a message that was made for another one, in the byte of the channel.
+const summaryDerived = 0x80
 
-// summaryOf returns what an index knows of a message, so that a query reads hardly any others: hashes of its account, its
-// recipient in small letters and its client_ref, and its channel.
+// summaryOf returns what an index knows of a message, so that a query reads hardly any others:
+// hashes of its account, its recipient in small letters and its client_ref, and its channel.
 func summaryOf(r *message.Record) []byte {
 	s := make([]byte, 3*4+1)
 	for i, text := range [...]string{r.Account, strings.ToLower(r.To), r.ClientRef} {
@@ -328,18 +348,23 @@ func summaryOf(r *message.Record) []byte {
 func matcher(q *message.Query) func(s []byte) bool {
 	want := summaryOf(&message.Record{Message: message.Message{
 		Account: q.Account, To: q.To, ClientRef: q.ClientRef, Channel: q.Channel}})
+	asked := [...]bool{q.Account != "", q.To != "" && !q.Copied, q.ClientRef != ""}
 	return func(s []byte) bool {
-		for i, text := range [...]string{q.Account, q.To, q.ClientRef} {
-			if text != "" && !(q.Copied && i == 1) && !bytes.Equal(s[4*i:4*i+4], want[4*i:4*i+4]) {
+		for i := range asked {
+			if asked[i] && !bytes.Equal(s[4*i:4*i+4], want[4*i:4*i+4]) {
 				return false
 			}
 		}
-		return !(q.Submitted && s[12]&summaryDerived != 0) && (q.Channel == 0 || s[12]&^summaryDerived == want[12])
+		derived, channel := s[12]&summaryDerived != 0, s[12]&^summaryDerived
+		if q.Submitted && derived {
+			return false
+		}
+		return q.Channel == 0 || channel == want[12]
 	}
 }
 
-// Head says how far a store has got. Each transaction writes it. So the newest one tells which changes a directory has, and
-// if the log has noted a later Position, some changes are gone.
+// Head says how far a store has got. Each transaction writes it. So the newest one tells which
+// changes a directory has, and if the log has noted a later Position, some changes are gone.
 type Head struct {
 	Position uint64     // rises with each transaction
 	Seq      uint64     // highest number of a message
@@ -348,14 +373,16 @@ type Head struct {
 }
 
 func (h *Head) encode() []byte {
-	data, _ := binary.Append([]byte{formatVersion}, binary.BigEndian, h) // all fields have a fixed size
+	// There is no error, as all fields have a fixed size.
+	data, _ := binary.Append([]byte{formatVersion}, binary.BigEndian, h)
 	return data
 }
 
 // decodeHead returns an error if a version with another format has written the head.
 func decodeHead(data []byte) (h Head, err error) {
 	if len(data) == 0 || data[0] != formatVersion {
-		return h, fmt.Errorf("format %x, this program knows %d", data[:min(1, len(data))], formatVersion)
+		found := data[:min(1, len(data))]
+		return h, fmt.Errorf("format %x, this program knows %d", found, formatVersion)
 	}
 	_, err = binary.Decode(data[1:], binary.BigEndian, &h)
 	return h, err

@@ -15,13 +15,17 @@ import (
 	"forebay/wal/message"
 )
 
-// The queue is an index of the messages that still have to be sent. Like the other indexes it follows their states (see
-// indexKeys), so a message has a delivery exactly as long as it should.
+// The queue is an index of the messages that still have to be sent. Like the other indexes it
+// follows their states (see indexKeys), so a message has a delivery exactly as long as it should.
 type queue struct {
-	*turns
-	reports  *reports
-	owned    atomic.Pointer[sink.Ownership]
-	firstDue atomic.Int64 // an Instant before which nothing is due: so Wake need not pass the keys deleted there
+	tree    *tree
+	reader  *reader
+	turns   *turns
+	reports *reports
+	owned   atomic.Pointer[sink.Ownership]
+	// firstDue is an Instant before which nothing is due. So Wake need not pass the keys that were
+	// deleted there.
+	firstDue atomic.Int64
 }
 
 func (q *queue) Owned() *sink.Ownership { return q.owned.Load() }
@@ -31,9 +35,13 @@ func (q *queue) own(held bool) {
 	q.owned.Store(&sink.Ownership{Queues: []sink.QueueID{ours}, Held: held})
 }
 
-// Hold has the store send nothing until Release is called, like a restored one: it is an older copy.
+// Hold has the store send nothing until Release is called, like a restored one: it is an older
+// copy.
 func (q *queue) Hold(ctx context.Context) error {
-	err := q.change(ctx, "hold", func(w *writer) error { w.set(heldKey, []byte{}); return nil })
+	err := q.turns.change(ctx, "hold", func(w *writer) error {
+		w.set(heldKey, []byte{})
+		return nil
+	})
 	if err == nil {
 		q.own(true)
 	}
@@ -42,29 +50,35 @@ func (q *queue) Hold(ctx context.Context) error {
 
 // Release lets a store send again that was restored.
 func (q *queue) Release(ctx context.Context) error {
-	err := q.change(ctx, "release", func(w *writer) error { w.delete(heldKey); return nil })
+	err := q.turns.change(ctx, "release", func(w *writer) error {
+		w.delete(heldKey)
+		return nil
+	})
 	if err == nil {
 		q.own(false)
-		q.cfg.Hooks.Due(0)
+		q.tree.cfg.Hooks.Due(0)
 	}
 	return err
 }
 
 // Scan implements sink.Queue. It seeks once for each flow that has several deliveries.
-func (q *queue) Scan(ctx context.Context, after sink.Flow, limit int) (found []sink.Flow, err error) {
+func (q *queue) Scan(
+	ctx context.Context, after sink.Flow, limit int,
+) (found []sink.Flow, err error) {
 	lane := []byte{prefixReady, byte(after.Lane)}
 	from := lane
 	if after.Account != "" || after.Destination != "" {
 		from = past(flowPrefix(after))
 	}
-	err = q.view(ctx, "scan_queue", func(v *snapshot) error {
+	err = q.reader.view(ctx, "scan_queue", func(v *snapshot) error {
 		it := v.txn.NewIterator(badger.IteratorOptions{Prefix: lane})
 		defer it.Close()
 		for it.Seek(from); it.Valid() && len(found) < limit && ctx.Err() == nil; {
 			key := it.Item().Key()
 			flow := bytes.Clone(key[:len(key)-idLen])
 			found = append(found, flowOf(flow))
-			if it.Next(); it.ValidForPrefix(flow) {
+			it.Next()
+			if it.ValidForPrefix(flow) {
 				it.Seek(past(flow))
 			}
 		}
@@ -77,12 +91,12 @@ func (q *queue) Scan(ctx context.Context, after sink.Flow, limit int) (found []s
 func past(flow []byte) []byte { return append(flow, bytes.Repeat([]byte{0xff}, idLen+1)...) }
 
 func (q *queue) Read(ctx context.Context, from []sink.Cursor) (found []*sink.Delivery, err error) {
-	now := q.cfg.Now().Node
+	now := q.tree.cfg.Now().Node
 	add := func(r *record) error {
 		found = append(found, deliveryOf(r, now))
 		return nil
 	}
-	err = q.view(ctx, "read_queue", func(v *snapshot) error {
+	err = q.reader.view(ctx, "read_queue", func(v *snapshot) error {
 		it := v.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefixReady}})
 		defer it.Close()
 		for i := range from {
@@ -92,11 +106,13 @@ func (q *queue) Read(ctx context.Context, from []sink.Cursor) (found []*sink.Del
 				seek = append(seek, 0)
 			}
 			end := len(found) + from[i].Limit
-			if !it.ValidForPrefix(flow) || bytes.Compare(it.Item().Key(), seek) < 0 { // if not, it is there already
+			thereAlready := it.ValidForPrefix(flow) && bytes.Compare(it.Item().Key(), seek) >= 0
+			if !thereAlready {
 				it.Seek(seek)
 			}
 			for ; it.ValidForPrefix(flow) && len(found) < end; it.Next() {
-				if err := q.each(ctx, []message.ID{keyID(it.Item().Key())}, whole(v.read), add); err != nil {
+				id := keyID(it.Item().Key())
+				if err := q.reader.each(ctx, []message.ID{id}, whole(v.read), add); err != nil {
 					return fmt.Errorf("read delivery: %w", err)
 				}
 			}
@@ -128,12 +144,15 @@ func deliveryOf(r *record, now message.Instant) *sink.Delivery {
 	return d
 }
 
-func (q *queue) Wake(ctx context.Context, limit int) (ready []*sink.Delivery, next time.Duration, err error) {
-	err = q.change(ctx, "wake", func(w *writer) error {
+func (q *queue) Wake(
+	ctx context.Context, limit int,
+) (ready []*sink.Delivery, next time.Duration, err error) {
+	err = q.turns.change(ctx, "wake", func(w *writer) error {
 		var due []message.ID
-		now, from := q.cfg.Now().Node, timedKey(prefixLater, message.Instant(q.firstDue.Load()), message.ID{})
+		now := q.tree.cfg.Now().Node
+		from := timedKey(prefixLater, message.Instant(q.firstDue.Load()), message.ID{})
 		due, next = timed(ctx, w.before.txn, from, now, limit)
-		return q.each(ctx, due, whole(w.read), func(r *record) error {
+		return q.reader.each(ctx, due, whole(w.read), func(r *record) error {
 			if len(ready) == 0 {
 				q.firstDue.Store(int64(r.due))
 			}
@@ -154,10 +173,10 @@ func (q *queue) Wake(ctx context.Context, limit int) (ready []*sink.Delivery, ne
 }
 
 func (q *queue) Expired(ctx context.Context, limit int) (found []*sink.Delivery, err error) {
-	now := q.cfg.Now().Node
-	err = q.view(ctx, "expired", func(v *snapshot) error {
+	now := q.tree.cfg.Now().Node
+	err = q.reader.view(ctx, "expired", func(v *snapshot) error {
 		ids, _ := timed(ctx, v.txn, []byte{prefixExpires}, now, limit)
-		return q.each(ctx, ids, whole(v.read), func(r *record) error {
+		return q.reader.each(ctx, ids, whole(v.read), func(r *record) error {
 			found = append(found, deliveryOf(r, now))
 			return nil
 		})
@@ -166,13 +185,15 @@ func (q *queue) Expired(ctx context.Context, limit int) (found []*sink.Delivery,
 }
 
 // Waiting implements sink.Queue. It passes the keys of all deliveries that are due later.
-func (q *queue) Waiting(ctx context.Context, account string, visit func([]*sink.Delivery) error) error {
+func (q *queue) Waiting(
+	ctx context.Context, account string, visit func([]*sink.Delivery) error,
+) error {
 	var ids []message.ID
-	err := q.view(ctx, "waiting", func(v *snapshot) error {
+	err := q.reader.view(ctx, "waiting", func(v *snapshot) error {
 		for lane := range message.Priority(message.Lanes) {
 			ids = append(ids, idsUnder(ctx, v.txn, accountFlows(lane, account, 0))...)
 		}
-		for key, flow := range q.values(ctx, v.txn, []byte{prefixLater}, nil) {
+		for key, flow := range q.reader.values(ctx, v.txn, []byte{prefixLater}, nil) {
 			if flowOf(flow).Account == account {
 				ids = append(ids, keyID(key))
 			}
@@ -184,10 +205,10 @@ func (q *queue) Waiting(ctx context.Context, account string, visit func([]*sink.
 			break
 		}
 		var found []*sink.Delivery
-		err = q.view(ctx, "waiting", func(v *snapshot) error {
-			return q.each(ctx, some, whole(v.read), func(r *record) error {
+		err = q.reader.view(ctx, "waiting", func(v *snapshot) error {
+			return q.reader.each(ctx, some, whole(v.read), func(r *record) error {
 				if r.waits() {
-					found = append(found, deliveryOf(r, q.cfg.Now().Node))
+					found = append(found, deliveryOf(r, q.tree.cfg.Now().Node))
 				}
 				return nil
 			})
@@ -200,11 +221,11 @@ func (q *queue) Waiting(ctx context.Context, account string, visit func([]*sink.
 }
 
 func (q *queue) Record(ctx context.Context, changes []sink.Change) error {
-	return q.change(ctx, "record", func(w *writer) error {
+	return q.turns.change(ctx, "record", func(w *writer) error {
 		for i := range changes {
 			c := &changes[i]
 			r, err := w.read(c.Record.ID)
-			if err = q.legible(err); errors.Is(err, sink.ErrNotFound) {
+			if err = q.reader.legible(err); errors.Is(err, sink.ErrNotFound) {
 				continue // retention has deleted it
 			}
 			if err != nil {
@@ -214,7 +235,7 @@ func (q *queue) Record(ctx context.Context, changes []sink.Change) error {
 			state, heard := q.reports.hear(ctx, w, &r.Record, merged)
 			due := message.Instant(0)
 			if c.Again > 0 {
-				due = q.cfg.Now().Node.Add(c.Again)
+				due = q.tree.cfg.Now().Node.Add(c.Again)
 			}
 			if state.Status.Open() && !merged.Status.Open() {
 				due = w.revive(&r, state)
@@ -222,7 +243,8 @@ func (q *queue) Record(ctx context.Context, changes []sink.Change) error {
 			if r.waits() {
 				r.moves = c.Record.Destination
 			}
-			if !state.Same(&r.State) || due != r.due || r.moves != "" && r.moves != r.Destination {
+			moved := r.moves != "" && r.moves != r.Destination
+			if moved || due != r.due || !state.Same(&r.State) {
 				err = w.setState(ctx, &r, state, due)
 			}
 			if err != nil {
@@ -234,18 +256,20 @@ func (q *queue) Record(ctx context.Context, changes []sink.Change) error {
 	})
 }
 
-func (q *queue) Find(ctx context.Context, id message.ID) (d *sink.Delivery, node uint16, err error) {
-	err = q.view(ctx, "find_delivery", func(v *snapshot) error {
+func (q *queue) Find(
+	ctx context.Context, id message.ID,
+) (d *sink.Delivery, node uint16, err error) {
+	err = q.reader.view(ctx, "find_delivery", func(v *snapshot) error {
 		r, err := whole(v.read)(id)
 		if err == nil && !r.waits() {
 			err = sink.ErrNotFound
 		}
 		if err == nil {
-			d = deliveryOf(&r, q.cfg.Now().Node)
+			d = deliveryOf(&r, q.tree.cfg.Now().Node)
 		}
 		return err
 	})
-	return d, q.cfg.Node, err
+	return d, q.tree.cfg.Node, err
 }
 
 // Backlog implements sink.Queue. It passes the keys of all deliveries.
@@ -254,15 +278,16 @@ func (q *queue) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 	at := func(flow []byte) *sink.Backlog {
 		service := sink.ServiceOf(flowOf(flow).Destination)
 		if counts[service] == nil {
-			counts[service] = &sink.Backlog{Queue: ours, Node: q.cfg.Node, From: q.cfg.Node, Service: service}
+			node := q.tree.cfg.Node
+			counts[service] = &sink.Backlog{Queue: ours, Node: node, From: node, Service: service}
 		}
 		return counts[service]
 	}
-	err = q.view(ctx, "backlog", func(v *snapshot) error {
+	err = q.reader.view(ctx, "backlog", func(v *snapshot) error {
 		for item := range scan(ctx, v.txn, []byte{prefixReady}, nil) {
 			at(item.Key()[:len(item.Key())-idLen]).Ready++
 		}
-		for _, flow := range q.values(ctx, v.txn, []byte{prefixLater}, nil) {
+		for _, flow := range q.reader.values(ctx, v.txn, []byte{prefixLater}, nil) {
 			at(flow).Later++
 		}
 		return nil

@@ -20,14 +20,14 @@ import (
 
 // reader reads messages. What is damaged does not stop what is done with others.
 type reader struct {
-	*tree
+	tree  *tree
 	sound atomic.Bool // all tables were checked after a message had been missing: see named
 }
 
 // view runs a read on one snapshot. It fails if ctx ends, since a scan may have ended early then.
 func (r *reader) view(ctx context.Context, name string, read func(*snapshot) error) error {
-	defer r.metrics.Observe(name, time.Now(), r.Tuning().SlowQuery)
-	db, err := r.acquire(ctx)
+	defer r.tree.metrics.Observe(name, time.Now(), r.tree.Tuning().SlowQuery)
+	db, err := r.tree.acquire(ctx)
 	if err != nil {
 		return err
 	}
@@ -60,7 +60,8 @@ func (v *snapshot) close() {
 	v.txn.Discard()
 }
 
-// find returns a message as it stands in its block. If there is none, the error is sink.ErrNotFound.
+// find returns a message as it stands in its block. If there is none, the error is
+// sink.ErrNotFound.
 func (v *snapshot) find(id message.ID) (item, error) {
 	for _, block := range v.recent {
 		if i, there := search(block, id); there {
@@ -71,7 +72,8 @@ func (v *snapshot) find(id message.ID) (item, error) {
 		v.blocks = v.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefixMessage}})
 	}
 	missing := error(sink.ErrNotFound)
-	for v.blocks.Seek(append([]byte{prefixMessage}, id[:]...)); v.blocks.Valid(); v.blocks.Next() {
+	from := append([]byte{prefixMessage}, id[:]...)
+	for v.blocks.Seek(from); v.blocks.Valid(); v.blocks.Next() {
 		e := extentOf(v.blocks.Item().Key())
 		if spanOf(e.last()) != spanOf(id) {
 			break
@@ -94,7 +96,9 @@ func (v *snapshot) find(id message.ID) (item, error) {
 }
 
 func search(block []item, id message.ID) (item, bool) {
-	at, there := slices.BinarySearchFunc(block, id, func(i item, id message.ID) int { return i.id.Compare(id) })
+	at, there := slices.BinarySearchFunc(block, id, func(i item, id message.ID) int {
+		return i.id.Compare(id)
+	})
 	if !there {
 		return item{}, false
 	}
@@ -119,7 +123,8 @@ func decodeItem(txn *badger.Txn, i item) (record, error) {
 	return readState(txn, r)
 }
 
-// readState returns a message with the state that it has now, in place of the one with which it was stored.
+// readState returns a message with the state that it has now, in place of the one with which it was
+// stored.
 func readState(txn *badger.Txn, r record) (record, error) {
 	if r.Status == message.Stored { // nothing changes that any more
 		return r, nil
@@ -137,22 +142,24 @@ func readState(txn *badger.Txn, r record) (record, error) {
 	return r, err
 }
 
-// legible logs that something is damaged, and returns sink.ErrNotFound for it, so that it doesn't stop what is done with other
-// messages. If the log still has the message, it is inserted anew. Other errors stay as they are.
+// legible logs that something is damaged, and returns sink.ErrNotFound for it, so that it doesn't
+// stop what is done with other messages. If the log still has the message, it is inserted anew.
+// Other errors stay as they are.
 func (r *reader) legible(err error) error {
 	if !isDamaged(err) {
 		return err
 	}
-	r.log.Error("What is damaged in the store is passed over.", "err", err)
+	r.tree.log.Error("What is damaged in the store is passed over.", "err", err)
 	return sink.ErrNotFound
 }
 
-// named returns what it means that a message could not be read that an index names. Both are written together. So if the
-// message is not there, Badger has probably passed over a damaged block without an error, and all tables are checked. If
-// they are sound, the message was lost earlier, and the audit will tell.
+// named returns what it means that a message could not be read that an index names. Both are
+// written together. So if the message is not there, Badger has probably passed over a damaged block
+// without an error, and all tables are checked. If they are sound, the message was lost earlier,
+// and the audit will tell.
 func (r *reader) named(ctx context.Context, err error) error {
 	if errors.Is(err, sink.ErrNotFound) && !r.sound.Load() {
-		if err := r.checkTables(ctx); err != nil {
+		if err := r.tree.checkTables(ctx); err != nil {
 			return err
 		}
 		r.sound.Store(true)
@@ -178,12 +185,17 @@ func (r *reader) each(ctx context.Context, ids []message.ID, read func(message.I
 	return nil
 }
 
-// scan returns all items under a prefix, from a key on (nil: from the first). It ends early if ctx ends.
+// scan returns all items under a prefix, from a key on (nil: from the first). It ends early if ctx
+// ends.
 func scan(ctx context.Context, txn *badger.Txn, prefix, from []byte) iter.Seq[*badger.Item] {
 	return func(yield func(*badger.Item) bool) {
-		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix}) // prefetching would cost a goroutine for each value
+		// Prefetching would cost a goroutine for each value.
+		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix})
 		defer it.Close()
-		for it.Seek(from); it.Valid() && ctx.Err() == nil && yield(it.Item()); it.Next() {
+		for it.Seek(from); it.Valid() && ctx.Err() == nil; it.Next() {
+			if !yield(it.Item()) {
+				return
+			}
 		}
 	}
 }
@@ -198,7 +210,8 @@ type block struct {
 // blocks returns the blocks of messages that end with the id from or a later one, in that order.
 func blocks(ctx context.Context, txn *badger.Txn, from message.ID) iter.Seq[block] {
 	return func(yield func(block) bool) {
-		for i := range scan(ctx, txn, []byte{prefixMessage}, append([]byte{prefixMessage}, from[:]...)) {
+		first := append([]byte{prefixMessage}, from[:]...)
+		for i := range scan(ctx, txn, []byte{prefixMessage}, first) {
 			items, err := readBlock(i)
 			if !yield(block{extentOf(i.Key()), items, err}) {
 				return
@@ -208,11 +221,13 @@ func blocks(ctx context.Context, txn *badger.Txn, from message.ID) iter.Seq[bloc
 }
 
 // values is scan with the keys and their data. What can't be read is logged and left out.
-func (r *reader) values(ctx context.Context, txn *badger.Txn, prefix, from []byte) iter.Seq2[[]byte, []byte] {
+func (r *reader) values(
+	ctx context.Context, txn *badger.Txn, prefix, from []byte,
+) iter.Seq2[[]byte, []byte] {
 	return func(yield func(key, data []byte) bool) {
 		for item := range scan(ctx, txn, prefix, from) {
 			if data, err := dataOf(item); err != nil {
-				r.log.Error("What can't be read in the store is passed over.", "err", err)
+				r.tree.log.Error("What can't be read in the store is passed over.", "err", err)
 			} else if !yield(item.Key(), data) {
 				return
 			}
@@ -228,12 +243,13 @@ func idsUnder(ctx context.Context, txn *badger.Txn, prefix []byte) (ids []messag
 	return ids
 }
 
-// timed returns up to limit messages of an index by time whose time has come, from a key on. next says how long from now the
-// time of the next one is; it is negative if there is none.
+// timed returns up to limit messages of an index by time whose time has come, from a key on. next
+// says how long from now the time of the next one is; it is negative if there is none.
 func timed(ctx context.Context, txn *badger.Txn, from []byte, now message.Instant, limit int) (
 	ids []message.ID, next time.Duration) {
 	for item := range scan(ctx, txn, from[:1], from) {
-		if at := message.Instant(binary.BigEndian.Uint64(item.Key()[1:])); at > now || len(ids) == limit {
+		at := message.Instant(binary.BigEndian.Uint64(item.Key()[1:]))
+		if at > now || len(ids) == limit {
 			return ids, max(at.Sub(now), 0)
 		}
 		ids = append(ids, keyID(item.Key()))
@@ -241,8 +257,11 @@ func timed(ctx context.Context, txn *badger.Txn, from []byte, now message.Instan
 	return ids, -1
 }
 
-// Get implements sink.Store. For a message that is there and can't be read, the error is badgerfile.ErrDamaged.
-func (r *reader) Get(ctx context.Context, account string, id message.ID) (m message.Record, err error) {
+// Get implements sink.Store. For a message that is there and can't be read, the error is
+// badgerfile.ErrDamaged.
+func (r *reader) Get(
+	ctx context.Context, account string, id message.ID,
+) (m message.Record, err error) {
 	err = r.view(ctx, "get", func(v *snapshot) error {
 		found, err := v.read(id)
 		if err == nil && account != "" && found.Account != account {
@@ -256,9 +275,11 @@ func (r *reader) Get(ctx context.Context, account string, id message.ID) (m mess
 	return m, err
 }
 
-// newest returns the items of all blocks under a prefix that have first ≤ id < below, the newest first. A block that can't
-// be read is logged and left out.
-func (r *reader) newest(ctx context.Context, v *snapshot, prefix []byte, first, below message.ID) iter.Seq[item] {
+// newest returns the items of all blocks under a prefix that have first ≤ id < below, the newest
+// first. A block that can't be read is logged and left out.
+func (r *reader) newest(
+	ctx context.Context, v *snapshot, prefix []byte, first, below message.ID,
+) iter.Seq[item] {
 	return func(yield func(item) bool) {
 		it := v.txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true})
 		defer it.Close()
@@ -271,10 +292,11 @@ func (r *reader) newest(ctx context.Context, v *snapshot, prefix []byte, first, 
 			if it.Valid() {
 				e = extentOf(it.Item().Key())
 			}
-			for ; len(open) > 0 && (!it.Valid() || open[0].id.Compare(e.last()) > 0); open = open[1:] {
+			for len(open) > 0 && (!it.Valid() || open[0].id.Compare(e.last()) > 0) {
 				if !yield(open[0]) {
 					return
 				}
+				open = open[1:]
 			}
 			if !it.Valid() || e.last().Compare(first) < 0 {
 				return
@@ -290,13 +312,15 @@ func (r *reader) newest(ctx context.Context, v *snapshot, prefix []byte, first, 
 				}
 			}
 			slices.SortFunc(open, func(a, b item) int { return b.id.Compare(a.id) })
-			open = slices.CompactFunc(open, func(a, b item) bool { return a.id == b.id }) // the log may have brought one again
+			// The log may have brought one again.
+			open = slices.CompactFunc(open, func(a, b item) bool { return a.id == b.id })
 		}
 	}
 }
 
-// List implements sink.Store. It walks the index of a client_ref, of a status, or of the account, or all messages. A query
-// by other fields passes all that it finds there in its span of time, for as long as a list may take.
+// List implements sink.Store. It walks the index of a client_ref, of a status, or of the account,
+// or all messages. A query by other fields passes all that it finds there in its span of time, for
+// as long as a list may take.
 func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, err error) {
 	if q.Limit < 1 || q.Limit > 1000 {
 		return page, fmt.Errorf("list: limit %d, want 1 to 1000", q.Limit)
@@ -316,7 +340,8 @@ func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, 
 	err = r.view(ctx, "list", func(v *snapshot) error {
 		began, passed := time.Now(), 0
 		for i := range r.newest(ctx, v, prefix, first, below) {
-			if passed++; passed%2048 == 0 && time.Since(began) > r.cfg.searchTime {
+			passed++
+			if passed%2048 == 0 && time.Since(began) > r.tree.cfg.searchTime {
 				page.Next = i.id
 			}
 			var err error
@@ -348,15 +373,21 @@ func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, 
 }
 
 // Usage implements sink.Store. Its order is that of the keys.
-func (r *reader) Usage(ctx context.Context, q message.UsageQuery) (list []message.UsageCount, err error) {
+func (r *reader) Usage(
+	ctx context.Context, q message.UsageQuery,
+) (list []message.UsageCount, err error) {
 	prefix := accountPrefix(prefixUsage, q.Account)
 	err = r.view(ctx, "usage", func(v *snapshot) error {
 		for key, data := range r.values(ctx, v.txn, prefix, nil) {
 			tail := key[len(prefix):]
 			at := time.Unix(int64(binary.BigEndian.Uint32(tail))*daySeconds, 0).UTC()
 			if !at.Before(q.From) && at.Before(q.To) {
-				list = append(list, message.UsageCount{Day: at, Count: binary.BigEndian.Uint64(data),
-					Channel: message.Channel(tail[4]), Status: message.Status(tail[5])})
+				list = append(list, message.UsageCount{
+					Day:     at,
+					Channel: message.Channel(tail[4]),
+					Status:  message.Status(tail[5]),
+					Count:   binary.BigEndian.Uint64(data),
+				})
 			}
 		}
 		return nil

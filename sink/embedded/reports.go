@@ -14,12 +14,17 @@ import (
 	"forebay/wal/message"
 )
 
-// reports takes in what providers say of messages that were sent, and whom the accounts may not write to any more.
-type reports struct{ *turns }
+// reports takes in what providers say of messages that were sent, and whom the accounts may not
+// write to any more.
+type reports struct {
+	reader *reader
+	turns  *turns
+}
 
-// Report implements sink.Store. It has the writer's turn, so a report can't miss the record of the message's sending.
+// Report implements sink.Store. It has the writer's turn, so a report can't miss the record of the
+// message's sending.
 func (rs *reports) Report(ctx context.Context, reports []message.Report) error {
-	return rs.change(ctx, "report", func(w *writer) error {
+	return rs.turns.change(ctx, "report", func(w *writer) error {
 		for i := range reports {
 			if !reports[i].Valid() {
 				continue
@@ -44,30 +49,35 @@ func (rs *reports) Report(ctx context.Context, reports []message.Report) error {
 	})
 }
 
-// about returns the message that a report is about, or sink.ErrNotFound. Our own id counts for more than the provider's,
-// and the channel must be the same.
+// about returns the message that a report is about, or sink.ErrNotFound. Our own id counts for more
+// than the provider's, and the channel must be the same.
 func (rs *reports) about(ctx context.Context, w *writer, report *message.Report) (record, error) {
-	named := idsUnder(ctx, w.before.txn, namedPrefix(prefixProvider, report.Channel, report.ProviderID))
+	prefix := namedPrefix(prefixProvider, report.Channel, report.ProviderID)
+	named := idsUnder(ctx, w.before.txn, prefix)
 	for _, id := range append([]message.ID{report.ID}, named...) {
 		r, err := w.read(id)
-		if err == nil && r.Channel == report.Channel && (id == report.ID || r.ProviderID == report.ProviderID) {
+		meant := id == report.ID || r.ProviderID == report.ProviderID
+		if err == nil && meant && r.Channel == report.Channel {
 			return r, nil
 		}
-		if err = rs.legible(err); err != nil && !errors.Is(err, sink.ErrNotFound) {
+		if err = rs.reader.legible(err); err != nil && !errors.Is(err, sink.ErrNotFound) {
 			return record{}, err
 		}
 	}
 	return record{}, sink.ErrNotFound
 }
 
-func (rs *reports) Named(ctx context.Context, c message.Channel, names ...string) (list []message.Record, err error) {
-	err = rs.view(ctx, "named", func(v *snapshot) error {
+func (rs *reports) Named(
+	ctx context.Context, c message.Channel, names ...string,
+) (list []message.Record, err error) {
+	err = rs.reader.view(ctx, "named", func(v *snapshot) error {
 		var ids []message.ID
 		for _, name := range names {
 			ids = append(ids, idsUnder(ctx, v.txn, namedPrefix(prefixProvider, c, name))...)
 		}
-		return rs.each(ctx, ids, v.read, func(r *record) error {
-			if r.Channel == c && slices.Contains(names, r.ProviderID) { // the index has only hashes, and former names
+		return rs.reader.each(ctx, ids, v.read, func(r *record) error {
+			// The index has only hashes, and former names.
+			if r.Channel == c && slices.Contains(names, r.ProviderID) {
 				list = append(list, r.Record)
 			}
 			return nil
@@ -76,21 +86,24 @@ func (rs *reports) Named(ctx context.Context, c message.Channel, names ...string
 	return list, err
 }
 
-// keep keeps a report until Record brings the provider's id of its message. If the report names only our id, it is
-// about no message of this store, as messages are stored before they are sent.
+// keep keeps a report until Record brings the provider's id of its message. If the report names
+// only our id, it is about no message of this store, as messages are stored before they are sent.
 func (rs *reports) keep(ctx context.Context, w *writer, r *message.Report) error {
 	err := w.room(ctx, 0)
 	if err != nil || r.ProviderID == "" {
 		return err
 	}
-	key := binary.BigEndian.AppendUint64(namedPrefix(prefixEarly, r.Channel, r.ProviderID), uint64(r.At.UnixMilli()))
+	// The same report again has the same key.
+	key := namedPrefix(prefixEarly, r.Channel, r.ProviderID)
+	key = binary.BigEndian.AppendUint64(key, uint64(r.At.UnixMilli()))
+	key = append(key, byte(r.Status))
 	state := r.State()
-	w.setFor(sink.EarlyReports, append(key, byte(r.Status)), state.Append(nil)) // the same one again has the same key
+	w.setFor(sink.EarlyReports, key, state.Append(nil))
 	return nil
 }
 
-// hear merges the reports that were kept for a message into state, in order of their times. It returns their keys, which
-// must be deleted together with that change.
+// hear merges the reports that were kept for a message into state, in order of their times. It
+// returns their keys, which must be deleted together with that change.
 func (rs *reports) hear(ctx context.Context, w *writer, r *message.Record, state message.State) (
 	_ message.State, heard [][]byte) {
 	if state.ProviderID == "" || !r.Channel.Reported() {
@@ -99,7 +112,7 @@ func (rs *reports) hear(ctx context.Context, w *writer, r *message.Record, state
 	next := *r
 	next.State = state
 	prefix := namedPrefix(prefixEarly, r.Channel, state.ProviderID)
-	for key, data := range rs.values(ctx, w.before.txn, prefix, nil) {
+	for key, data := range rs.reader.values(ctx, w.before.txn, prefix, nil) {
 		early, _ := message.DecodeState(data) // its checksum was right
 		next.State = next.Heard(early, time.Now())
 		heard = append(heard, bytes.Clone(key))
@@ -107,10 +120,13 @@ func (rs *reports) hear(ctx context.Context, w *writer, r *message.Record, state
 	return next.State, heard
 }
 
-func (rs *reports) Unreported(ctx context.Context, t time.Time, limit int) (given []message.Record, err error) {
-	err = rs.change(ctx, "unreported", func(w *writer) error {
-		ids, _ := timed(ctx, w.before.txn, []byte{prefixSent}, message.Instant(t.UnixMilli())-1, limit)
-		return rs.each(ctx, ids, w.read, func(r *record) error {
+func (rs *reports) Unreported(
+	ctx context.Context, t time.Time, limit int,
+) (given []message.Record, err error) {
+	err = rs.turns.change(ctx, "unreported", func(w *writer) error {
+		latest := message.Instant(t.UnixMilli()) - 1
+		ids, _ := timed(ctx, w.before.txn, []byte{prefixSent}, latest, limit)
+		return rs.reader.each(ctx, ids, w.read, func(r *record) error {
 			err := w.setState(ctx, r, r.GivenUp(), 0)
 			given = append(given, r.Record)
 			return err
@@ -123,21 +139,30 @@ func (rs *reports) Unreported(ctx context.Context, t time.Time, limit int) (give
 }
 
 func (rs *reports) Suppress(ctx context.Context, list []message.Suppression, most int) error {
-	return rs.change(ctx, "suppress", func(w *writer) error { return w.suppress(ctx, list, cmp.Or(most, math.MaxInt)) })
+	return rs.turns.change(ctx, "suppress", func(w *writer) error {
+		return w.suppress(ctx, list, cmp.Or(most, math.MaxInt))
+	})
 }
 
-func (rs *reports) Suppressions(ctx context.Context, account, from string, limit int) (list []message.Suppression, err error) {
+func (rs *reports) Suppressions(
+	ctx context.Context, account, from string, limit int,
+) (list []message.Suppression, err error) {
 	prefix := accountPrefix(prefixListed, account)
-	err = rs.view(ctx, "suppressions", func(v *snapshot) error {
-		for key, data := range rs.values(ctx, v.txn, prefix, append(bytes.Clone(prefix), from...)) {
+	err = rs.reader.view(ctx, "suppressions", func(v *snapshot) error {
+		first := append(bytes.Clone(prefix), from...)
+		for key, data := range rs.reader.values(ctx, v.txn, prefix, first) {
 			if len(key) == len(prefix) {
 				continue // the number of entries
 			}
 			if len(list) == limit {
 				break
 			}
-			list = append(list, message.Suppression{Account: account, Address: string(key[len(prefix):]),
-				Reason: string(data[8:]), At: time.Unix(int64(binary.BigEndian.Uint64(data)), 0).UTC()})
+			list = append(list, message.Suppression{
+				Account: account,
+				Address: string(key[len(prefix):]),
+				Reason:  string(data[8:]),
+				At:      time.Unix(int64(binary.BigEndian.Uint64(data)), 0).UTC(),
+			})
 		}
 		return nil
 	})

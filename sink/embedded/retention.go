@@ -12,29 +12,36 @@ import (
 	"forebay/wal/message"
 )
 
-const retainAtOnce = 500 // how many messages are deleted or changed in one turn, about: inserts wait for that
+// retainAtOnce is about how many messages are deleted or changed in one turn. Inserts wait for
+// that.
+const retainAtOnce = 500
 
 // retention deletes what is too old, or must not be read any more.
 type retention struct {
-	*turns
-	began time.Time
+	tree   *tree
+	reader *reader
+	turns  *turns
+	began  time.Time
 }
+
+// now does not follow the wall clock: if that jumps, messages must not become old.
+func (rt *retention) now() time.Time { return rt.began.Add(time.Since(rt.began)) }
 
 // retain deletes all messages that are too old. Badger frees their space when it compacts.
 func (rt *retention) retain(ctx context.Context) error {
-	retention := rt.Tuning().Retention
+	retention := rt.tree.Tuning().Retention
 	if retention == 0 {
 		return nil
 	}
-	now := rt.began.Add(time.Since(rt.began)) // not the wall clock: if that jumps, messages must not become old
-	below := spanOf(message.FirstID(now.Add(-retention)))
+	below := spanOf(message.FirstID(rt.now().Add(-retention)))
 	var from message.ID // each turn begins behind the one before, and does not pass its tombstones
 	for more := true; more; {
 		more = false
-		err := rt.change(ctx, "retain", func(w *writer) error {
+		err := rt.turns.change(ctx, "retain", func(w *writer) error {
 			deleted := 0
 			for b := range blocks(ctx, w.before.txn, from) {
-				from, more = b.last(), deleted >= retainAtOnce
+				from = b.last()
+				more = deleted >= retainAtOnce
 				if more || spanOf(from) >= below {
 					break
 				}
@@ -43,14 +50,15 @@ func (rt *retention) retain(ctx context.Context) error {
 					err = rt.deleteBlock(ctx, w, b)
 				}
 				if isDamaged(err) {
-					rt.log.Error("Old messages can't be read, and are not deleted. An operator must look at them.", "err", err)
+					rt.tree.log.Error("Old messages can't be read, and are not deleted. "+
+						"An operator must look at them.", "err", err)
 					continue
 				}
 				if err != nil {
 					return err
 				}
 				deleted += len(b.items)
-				w.store.head.Kept = max(w.store.head.Kept, int64(below)<<spanBits)
+				w.turns.head.Kept = max(w.turns.head.Kept, int64(below)<<spanBits)
 			}
 			return nil
 		})
@@ -61,8 +69,8 @@ func (rt *retention) retain(ctx context.Context) error {
 	return nil
 }
 
-// deleteBlock deletes a block with all keys of its messages, unless one of them can't be read, or still has to be sent: itself,
-// or its text.
+// deleteBlock deletes a block with all keys of its messages, unless one of them can't be read, or
+// still has to be sent: itself, or its text.
 func (rt *retention) deleteBlock(ctx context.Context, w *writer, b block) error {
 	keys := [][]byte{append([]byte{prefixMessage}, b.extent[:]...)}
 	for _, i := range b.items {
@@ -90,7 +98,7 @@ func (rt *retention) awaited(ctx context.Context, v *snapshot, event *record) bo
 	}
 	q := message.Query{Event: event.ID}
 	first, below := q.Span()
-	for i := range rt.newest(ctx, v, []byte{prefixMessage}, first, below) {
+	for i := range rt.reader.newest(ctx, v, []byte{prefixMessage}, first, below) {
 		r, err := decodeItem(v.txn, i)
 		if err == nil && r.waits() {
 			return true
@@ -123,8 +131,8 @@ func (rt *retention) Erase(ctx context.Context, ids []message.ID) error {
 // dropTexts erases the texts of messages, if their plan keeps texts for less time than the rest.
 func (rt *retention) dropTexts(ctx context.Context) error {
 	var ids []message.ID
-	err := rt.view(ctx, "texts", func(v *snapshot) error {
-		now := message.Instant(rt.began.Add(time.Since(rt.began)).UnixMilli())
+	err := rt.reader.view(ctx, "texts", func(v *snapshot) error {
+		now := message.Instant(rt.now().UnixMilli())
 		ids, _ = timed(ctx, v.txn, []byte{prefixText}, now, math.MaxInt)
 		ids = slices.DeleteFunc(ids, func(id message.ID) bool {
 			r, err := v.read(id)
@@ -142,15 +150,18 @@ func (rt *retention) dropTexts(ctx context.Context) error {
 	})
 }
 
-// rewrite changes messages that are at their end, and writes their blocks anew. The old text is gone from the disk when
-// Badger has merged the tables. What can't be read is left as it is, and the error says so.
-func (rt *retention) rewrite(ctx context.Context, name string, ids []message.ID, edit func(*record)) (damage error) {
+// rewrite changes messages that are at their end, and writes their blocks anew. The old text is
+// gone from the disk when Badger has merged the tables. What can't be read is left as it is, and
+// the error says so.
+func (rt *retention) rewrite(
+	ctx context.Context, name string, ids []message.ID, edit func(*record),
+) (damage error) {
 	left := map[message.ID]bool{}
 	for _, id := range ids {
 		left[id] = true
 	}
 	for some := range slices.Chunk(ids, retainAtOnce) {
-		err := rt.change(ctx, name, func(w *writer) error {
+		err := rt.turns.change(ctx, name, func(w *writer) error {
 			for _, id := range some {
 				if !left[id] {
 					continue
@@ -171,17 +182,20 @@ func (rt *retention) rewrite(ctx context.Context, name string, ids []message.ID,
 }
 
 // rewriteBlock changes those messages that are left to be changed in the block of one of them.
-func (rt *retention) rewriteBlock(ctx context.Context, w *writer, id message.ID, left map[message.ID]bool,
-	edit func(*record)) error {
+func (rt *retention) rewriteBlock(
+	ctx context.Context, w *writer, id message.ID, left map[message.ID]bool, edit func(*record),
+) error {
 	v := &snapshot{txn: w.before.txn}
 	_, err := v.find(id)
-	if v.blocks.Close(); errors.Is(err, sink.ErrNotFound) {
+	v.blocks.Close()
+	if errors.Is(err, sink.ErrNotFound) {
 		return nil
 	}
 	texts := make([]text, len(v.recent[0]))
 	for n, i := range v.recent[0] { // all are read before anything is written
 		r, fault := decodeRecord(i.id, i.data)
-		texts[n], err = text{&r, i.data}, cmp.Or(err, fault)
+		texts[n] = text{&r, i.data}
+		err = cmp.Or(err, fault)
 	}
 	if err == nil { // otherwise the block is damaged and stays
 		err = w.room(ctx, MaxRecordBytes)
@@ -200,7 +214,8 @@ func (rt *retention) rewriteBlock(ctx context.Context, w *writer, id message.ID,
 			err = fault
 			continue
 		}
-		if edit(&r); r.IdempotencyKey != "" { // then its claim holds
+		edit(&r)
+		if r.IdempotencyKey != "" { // then its claim holds
 			keys = slices.DeleteFunc(keys, func(key []byte) bool { return key[0] == prefixClaim })
 		}
 		w.delete(keys...)

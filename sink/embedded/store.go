@@ -17,10 +17,12 @@ import (
 	"forebay/wal/message"
 )
 
-// ErrFailed means that Badger has failed. The process must start again, because what Badger has in memory may not be on disk.
+// ErrFailed means that Badger has failed. The process must start again, because what Badger has in
+// memory may not be on disk.
 var ErrFailed = errors.New("embedded store has failed")
 
-// Store implements sink.Store and sink.Queue on Badger. It is made of parts, each with its own state.
+// Store implements sink.Store and sink.Queue on Badger. It is made of parts, each with its own
+// state.
 type Store struct {
 	*tree
 	*reader
@@ -32,19 +34,15 @@ type Store struct {
 	*retention
 }
 
-// Open opens the store in its directory. If the disk has too little room, or checking the files takes longer than a moment,
-// the store is down until Run opens it. It returns an error if the directory is in use, damaged, or from another version.
+// Open opens the store in its directory. If the disk has too little room, or checking the files
+// takes longer than a moment, the store is down until Run opens it. It returns an error if the
+// directory is in use, damaged, or from another version.
 func Open(cfg Config) (*Store, error) {
 	cfg = cfg.withDefaults()
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		return nil, fmt.Errorf("make directory of embedded store: %w", err)
 	}
-	r := &reader{tree: &tree{cfg: cfg, log: cfg.Logger}}
-	r.metrics = sink.NewQueries(cfg.Registerer, cfg.Logger, func() sink.PoolStats { return sink.PoolStats{} })
-	r.failed, r.fail = context.WithCancelCause(context.Background())
-	t := &turns{reader: r, turn: make(chan struct{}, 1)}
-	p := &reports{t}
-	s := &Store{r.tree, r, &audit{reader: r}, t, &inserts{turns: t}, p, &queue{turns: t, reports: p}, &retention{t, time.Now()}}
+	s := newStore(cfg)
 	s.tune(cfg.Tuning)
 	s.owned.Store(&sink.Ownership{}) // until it is open
 	s.passed.Store(&place{})
@@ -56,9 +54,27 @@ func Open(cfg Config) (*Store, error) {
 	return s, nil
 }
 
-// open opens Badger if the disk has room and the files are whole. Open calls it first, and later only Run.
+func newStore(cfg Config) *Store {
+	t := &tree{cfg: cfg, log: cfg.Logger}
+	noPool := func() sink.PoolStats { return sink.PoolStats{} }
+	t.metrics = sink.NewQueries(cfg.Registerer, cfg.Logger, noPool)
+	t.failed, t.fail = context.WithCancelCause(context.Background())
+
+	s := &Store{tree: t}
+	s.reader = &reader{tree: t}
+	s.audit = &audit{tree: t, reader: s.reader}
+	s.turns = &turns{tree: t, reader: s.reader, turn: make(chan struct{}, 1)}
+	s.inserts = &inserts{tree: t, turns: s.turns}
+	s.reports = &reports{reader: s.reader, turns: s.turns}
+	s.queue = &queue{tree: t, reader: s.reader, turns: s.turns, reports: s.reports}
+	s.retention = &retention{tree: t, reader: s.reader, turns: s.turns, began: time.Now()}
+	return s
+}
+
+// open opens Badger if the disk has room and the files are whole. Open calls it first, and later
+// only Run.
 func (s *Store) open(ctx context.Context) error {
-	if s.look(); s.full.Load() != nil {
+	if !s.look() {
 		return nil // Run tries again
 	}
 	db, err := s.openFiles(ctx)
@@ -67,7 +83,8 @@ func (s *Store) open(ctx context.Context) error {
 	}
 	head, held, err := headOf(db.DB)
 	if err != nil {
-		return errors.Join(fmt.Errorf("open embedded store in %s: %w", s.cfg.Dir, err), db.Close())
+		err = fmt.Errorf("open embedded store in %s: %w", s.cfg.Dir, err)
+		return errors.Join(err, db.Close())
 	}
 	s.head = head
 	for lane := range s.highest {
@@ -78,11 +95,13 @@ func (s *Store) open(ctx context.Context) error {
 	return nil
 }
 
-// Run opens the store if Open could not, watches the disk, deletes what is too old and looks for damage.
+// Run opens the store if Open could not, watches the disk, deletes what is too old and looks for
+// damage.
 func (s *Store) Run(ctx context.Context) error {
 	look := time.NewTicker(time.Second)
 	defer look.Stop()
-	retained, checked := time.Time{}, time.Now() // all files were checked before Badger was opened
+	var retained time.Time
+	checked := time.Now() // all files were checked before Badger was opened
 	for {
 		if s.db.Load() == nil {
 			if err := s.open(ctx); err != nil && ctx.Err() == nil {
@@ -90,11 +109,10 @@ func (s *Store) Run(ctx context.Context) error {
 			}
 			s.cfg.Hooks.Due(0)
 		}
-		if s.look(); s.db.Load() != nil {
-			s.db.Load().Rest()
-			s.perform(ctx, &retained, time.Minute, "delete old messages", func(ctx context.Context) error {
-				return errors.Join(s.retain(ctx), s.dropTexts(ctx))
-			})
+		s.look()
+		if db := s.db.Load(); db != nil {
+			db.Rest()
+			s.perform(ctx, &retained, time.Minute, "delete old messages", s.deleteOld)
 			s.perform(ctx, &checked, 24*time.Hour, "look for damaged files", s.checkTables)
 		}
 		select {
@@ -107,8 +125,16 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 }
 
-// perform does something if it was last done long enough ago. It logs an error, unless the store is down.
-func (s *Store) perform(ctx context.Context, last *time.Time, every time.Duration, what string, do func(context.Context) error) {
+func (s *Store) deleteOld(ctx context.Context) error {
+	return errors.Join(s.retain(ctx), s.dropTexts(ctx))
+}
+
+// perform does something if it was last done long enough ago. It logs an error, unless the store is
+// down.
+func (s *Store) perform(
+	ctx context.Context, last *time.Time, every time.Duration, what string,
+	do func(context.Context) error,
+) {
 	if time.Since(*last) < every {
 		return
 	}
@@ -118,8 +144,8 @@ func (s *Store) perform(ctx context.Context, last *time.Time, every time.Duratio
 	}
 }
 
-// ReadHead reads the head of a store that no process has open, however large it is, and changes nothing. It returns the zero
-// head for a store that is new or not there.
+// ReadHead reads the head of a store that no process has open, however large it is, and changes
+// nothing. It returns the zero head for a store that is new or not there.
 func ReadHead(dir string) (h Head, err error) {
 	newest, value := uint64(0), []byte(nil)
 	err = badgerfile.Read(dir, headKey, false, func(e badgerfile.Entry) {
@@ -145,7 +171,8 @@ func ReadHead(dir string) (h Head, err error) {
 	return h, err
 }
 
-// headOf returns the head of an open store, and whether its messages are held. A new store gets its first head.
+// headOf returns the head of an open store, and whether its messages are held. A new store gets its
+// first head.
 func headOf(db *badger.DB) (h Head, held bool, err error) {
 	err = db.Update(func(txn *badger.Txn) error {
 		data, err := get(txn, headKey)
@@ -168,28 +195,36 @@ func headOf(db *badger.DB) (h Head, held bool, err error) {
 	return h, held, err
 }
 
-// Restore makes a store in dir from a backup, if all of that can be read. dir must not hold a store. Nobody knows what was
-// sent since the backup, so nothing is sent until Release is called.
+// Restore makes a store in dir from a backup, if all of that can be read. dir must not hold a
+// store. Nobody knows what was sent since the backup, so nothing is sent until Release is called.
 func Restore(r io.Reader, dir string) error {
 	return badgerfile.Replace(dir, func(fresh string) error {
 		return badgerfile.Load(treeOptions(fresh, usualMemTable), r, func(db *badger.DB) error {
 			if _, _, err := headOf(db); err != nil {
 				return err
 			}
-			return db.Update(func(txn *badger.Txn) error { return txn.Set(heldKey, seal(heldKey, []byte{})) })
+			return db.Update(func(txn *badger.Txn) error {
+				return txn.Set(heldKey, seal(heldKey, []byte{}))
+			})
 		})
 	})
 }
 
-// Salvage makes a store in dir of what can still be read of a damaged one. dir must not hold a store. The record that a
-// message was sent may be lost, so nothing is sent until Release is called.
+// Salvage makes a store in dir of what can still be read of a damaged one. dir must not hold a
+// store. The record that a message was sent may be lost, so nothing is sent until Release is
+// called.
 func Salvage(ctx context.Context, damaged, dir string) error {
 	return badgerfile.Replace(dir, func(fresh string) error {
-		kept := []byte{prefixMessage, prefixState, prefixClaim, prefixEarly, prefixUsage, prefixListed, headKey[0]}
-		err := badgerfile.Rebuild(treeOptions(fresh, usualMemTable), damaged, func(e badgerfile.Entry) bool {
+		kinds := []byte{ // all other keys follow from these
+			prefixMessage, prefixState, prefixClaim, prefixEarly, prefixUsage, prefixListed,
+			headKey[0],
+		}
+		keep := func(e badgerfile.Entry) bool {
 			_, err := unseal(e.Key, e.Value)
-			return bytes.IndexByte(kept, e.Key[0]) >= 0 && (e.Deleted || err == nil)
-		}, func(func(key, value []byte)) {})
+			return bytes.IndexByte(kinds, e.Key[0]) >= 0 && (e.Deleted || err == nil)
+		}
+		addNothing := func(func(key, value []byte)) {}
+		err := badgerfile.Rebuild(treeOptions(fresh, usualMemTable), damaged, keep, addNothing)
 		if err != nil {
 			return err
 		}

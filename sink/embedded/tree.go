@@ -22,23 +22,26 @@ import (
 	"forebay/wal/message"
 )
 
-const MaxRecordBytes = 1<<20 - 1<<10 // the size of the largest record that the store takes. A larger one is set aside
+// MaxRecordBytes is the size of the largest record that the store takes. A larger one is set aside.
+const MaxRecordBytes = 1<<20 - 1<<10
 
 // Config configures a Store. Only Dir is required.
 type Config struct {
 	Dir string // of this store alone; made if it is not there
 	sink.Tuning
-	// MemTable is the size of a memtable. There are three of them, and the cache of blocks is twice as large. A transaction
-	// may have 15 % of the size, and must take the largest record. Default 16 MiB.
+	// MemTable is the size of a memtable. There are three of them, and the cache of blocks is twice
+	// as large. A transaction may have 15 % of the size, and must take the largest record. Default
+	// 16 MiB.
 	MemTable int64
 
-	// Node is the number of the appliance. 0 is for tools: these don't call Run, so Open waits until all files are checked.
+	// Node is the number of the appliance. 0 is for tools: these don't call Run, so Open waits
+	// until all files are checked.
 	Node  uint16
 	Hooks sink.Hooks
 	// Reached is called with Head.Position when a transaction is durable. It must be quick.
 	Reached func(position uint64)
-	// Now reads the node's clocks. Deliveries are due and expire by its timeline, which must go on where it was when the
-	// store is opened again. Default: the wall clock.
+	// Now reads the node's clocks. Deliveries are due and expire by its timeline, which must go on
+	// where it was when the store is opened again. Default: the wall clock.
 	Now func() message.Reading
 
 	Logger     *slog.Logger          // nil means that nothing is logged
@@ -46,7 +49,7 @@ type Config struct {
 
 	free       func(dir string) (int64, error) // returns how much room the disk has
 	checkIn    time.Duration                   // how long Open may check files; Run checks the rest
-	searchTime time.Duration                   // how long a list looks for messages; the next page goes on from there
+	searchTime time.Duration                   // how long a list looks for one page of messages
 }
 
 const usualMemTable = 16 << 20
@@ -54,11 +57,10 @@ const usualMemTable = 16 << 20
 func (c Config) withDefaults() Config {
 	c.MemTable = cmp.Or(c.MemTable, usualMemTable)
 	c.searchTime = cmp.Or(c.searchTime, 100*time.Millisecond)
-	if c.checkIn == 0 {
-		if c.checkIn = time.Second; c.Node == 0 { // a start must not take longer the more is stored
-			c.checkIn = 24 * time.Hour
-		}
+	if c.Node == 0 {
+		c.checkIn = cmp.Or(c.checkIn, 24*time.Hour)
 	}
+	c.checkIn = cmp.Or(c.checkIn, time.Second) // a start must not take longer the more is stored
 	if c.Now == nil {
 		c.Now = func() message.Reading {
 			now := time.Now().UnixMilli()
@@ -82,14 +84,17 @@ type tree struct {
 	log     *slog.Logger
 	metrics *sink.Queries
 
-	db     atomic.Pointer[badgerfile.DB] // nil until it is open
-	full   atomic.Pointer[string]        // why the last look found no room; nil if there was room
-	failed context.Context               // ends when Badger has failed, with the reason. After that, nothing is written
+	db   atomic.Pointer[badgerfile.DB] // nil until it is open
+	full atomic.Pointer[string]        // why the last look found no room; nil if there was room
+
+	// failed ends when Badger has failed, with the reason. After that, nothing is written.
+	failed context.Context
 	fail   context.CancelCauseFunc
 }
 
-// openFiles checks the files and then opens Badger, which would silently drop what follows damage in one. It checks them under
-// Badger's lock, because a file that another process is writing would look damaged.
+// openFiles checks the files and then opens Badger, which would silently drop what follows damage
+// in one. It checks them under Badger's lock, because a file that another process is writing would
+// look damaged.
 func (t *tree) openFiles(ctx context.Context) (db *badgerfile.DB, err error) {
 	unlock, err := badgerfile.Lock(t.cfg.Dir)
 	if err != nil {
@@ -105,7 +110,8 @@ func (t *tree) openFiles(ctx context.Context) (db *badgerfile.DB, err error) {
 	if err = cmp.Or(first, err); err != nil {
 		return nil, err
 	}
-	db, err = badgerfile.Open(treeOptions(t.cfg.Dir, max(t.cfg.MemTable, badgerfile.WrittenWith(t.cfg.Dir))), t.log, t.fail)
+	memTable := max(t.cfg.MemTable, badgerfile.WrittenWith(t.cfg.Dir))
+	db, err = badgerfile.Open(treeOptions(t.cfg.Dir, memTable), t.log, t.fail)
 	if err != nil && !errors.Is(err, badgerfile.ErrInUse) && !errors.As(err, new(syscall.Errno)) {
 		err = damaged(err)
 	}
@@ -114,9 +120,11 @@ func (t *tree) openFiles(ctx context.Context) (db *badgerfile.DB, err error) {
 
 // damaged adds to an error that keeps the store from opening what to do about it.
 func damaged(err error) error {
-	return fmt.Errorf("%w; opening it would delete what can still be read, so nothing was changed: "+
-		"go on with all that can be read of it: `forebay restore --part store --as-is`, or go back to a backup and lose what "+
-		"has changed since: `forebay restore FILE --part store`. Both keep the damaged one beside it", err)
+	return fmt.Errorf("%w; opening it would delete what can still be read, "+
+		"so nothing was changed: "+
+		"go on with all that can be read of it: `forebay restore --part store --as-is`, "+
+		"or go back to a backup and lose what has changed since: "+
+		"`forebay restore FILE --part store`. Both keep the damaged one beside it", err)
 }
 
 func treeOptions(dir string, memTable int64) badger.Options {
@@ -125,16 +133,18 @@ func treeOptions(dir string, memTable int64) badger.Options {
 		WithMemTableSize(memTable).
 		WithNumMemtables(2).
 		WithNumCompactors(2).
-		WithValueThreshold(min(1<<20, badgerfile.MaxTransaction(memTable))). // every record is smaller: MaxRecordBytes
+		// Every record is smaller than this: see MaxRecordBytes.
+		WithValueThreshold(min(1<<20, badgerfile.MaxTransaction(memTable))).
 		WithValueLogFileSize(1 << 20).
 		WithCompression(options.None).    // our blocks are packed already
 		WithBlockCacheSize(2 * memTable). // messages of many accounts are read in no order
-		// Badger doubles its buffer for a block when a record does not fit. With its usual blocks of 4 KiB, a table of
-		// larger messages took three times its size in memory.
+		// Badger doubles its buffer for a block when a record does not fit. With its usual blocks
+		// of 4 KiB, a table of larger messages took three times its size in memory.
 		WithBlockSize(64 << 10).
-		WithChecksumVerificationMode(options.OnBlockRead). // otherwise damage may be taken for keys
+		WithChecksumVerificationMode(options.OnBlockRead). // or damage may be taken for keys
 		WithMetricsEnabled(false)
-	// Badger makes several tables at once and keeps their memory, so they must not grow with their level.
+	// Badger makes several tables at once and keeps their memory, so they must not grow with their
+	// level.
 	o.TableSizeMultiplier = 1
 	return o
 }
@@ -152,22 +162,24 @@ func (t *tree) acquire(ctx context.Context) (*badgerfile.DB, error) {
 }
 
 // look finds out whether there is room for more messages.
-func (t *tree) look() {
+func (t *tree) look() (room bool) {
 	var why *string
 	if free, err := t.cfg.free(t.cfg.Dir); err != nil || uint64(free) < t.Tuning().MinFreeBytes {
 		why = t.diskFull()
 	} else if t.Tuning().MaxTables > 0 && t.tables() >= t.Tuning().MaxTables {
-		why = new(fmt.Sprintf("the store has %d files, and the process may open and map hardly more: "+
-			"raise LimitNOFILE and vm.max_map_count and restart it, or lower database.retention", t.Tuning().MaxTables))
+		why = new(fmt.Sprintf("the store has %d files, and the process may open "+
+			"and map hardly more: raise LimitNOFILE and vm.max_map_count and restart it, "+
+			"or lower database.retention", t.Tuning().MaxTables))
 	}
 	if before := t.full.Swap(why); before == nil && why != nil {
 		t.log.Error("The store takes nothing more.", "err", *why)
 	}
+	return why == nil
 }
 
 func (t *tree) diskFull() *string {
-	return new(fmt.Sprintf("less than %d MiB are free on the disk of %s; free some, and it goes on by itself",
-		t.Tuning().MinFreeBytes>>20, t.cfg.Dir))
+	return new(fmt.Sprintf("less than %d MiB are free on the disk of %s; "+
+		"free some, and it goes on by itself", t.Tuning().MinFreeBytes>>20, t.cfg.Dir))
 }
 
 // tables returns how many tables Badger has; 0 while it is not open.
@@ -187,7 +199,8 @@ func (t *tree) tables() (n int) {
 func (t *tree) trouble(open bool) string {
 	switch fault, full := context.Cause(t.failed), t.full.Load(); {
 	case fault != nil:
-		return "Badger has failed and nothing more is written; see to the disk, then restart the appliance: " + fault.Error()
+		return "Badger has failed and nothing more is written; " +
+			"see to the disk, then restart the appliance: " + fault.Error()
 	case full != nil:
 		return *full
 	case !open:
@@ -204,7 +217,8 @@ func (t *tree) Health() sink.Health {
 	return sink.Health{Up: detail == "", Kind: "embedded", Detail: detail}
 }
 
-// checkTables looks for damage in all tables that Badger has open. If one is damaged, the store has failed.
+// checkTables looks for damage in all tables that Badger has open. If one is damaged, the store has
+// failed.
 func (t *tree) checkTables(ctx context.Context) error {
 	db, err := t.acquire(ctx)
 	if err != nil {
@@ -219,7 +233,8 @@ func (t *tree) checkTables(ctx context.Context) error {
 		err := badgerfile.CheckFile(path)
 		there := func(now badger.TableInfo) bool { return now.ID == file.ID }
 		switch {
-		case err == nil, !slices.ContainsFunc(db.Tables(), there): // it has been merged with others since
+		case err == nil:
+		case !slices.ContainsFunc(db.Tables(), there): // it has been merged with others since
 		case errors.Is(err, badgerfile.ErrDamaged):
 			t.fail(fmt.Errorf("%s: %w", path, err))
 			return t.down()
@@ -230,7 +245,8 @@ func (t *tree) checkTables(ctx context.Context) error {
 	return nil
 }
 
-// Backup writes a consistent copy of the store while it runs. The copy has no checksum: whoever keeps it must add one.
+// Backup writes a consistent copy of the store while it runs. The copy has no checksum: whoever
+// keeps it must add one.
 func (t *tree) Backup(ctx context.Context, w io.Writer) error {
 	db, err := t.acquire(ctx)
 	if err != nil {
