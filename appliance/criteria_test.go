@@ -54,7 +54,8 @@ func provenRows(t *testing.T, page, row string) map[string][]string {
 	rows := map[string][]string{}
 	for _, row := range regexp.MustCompile(row).FindAllStringSubmatch(string(table), -1) {
 		for _, name := range regexp.MustCompile("`((?:Test|Benchmark)[A-Za-z0-9_]+)`").FindAllStringSubmatch(row[0], -1) {
-			if rows[row[1]] = append(rows[row[1]], name[1]); declared[name[1]] == nil {
+			rows[row[1]] = append(rows[row[1]], name[1])
+			if declared[name[1]] == nil {
 				t.Errorf("%s: %s: names %s, which there is not", page, row[1], name[1])
 			}
 		}

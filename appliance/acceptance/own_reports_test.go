@@ -105,7 +105,8 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 			to := number(2 + i)
 			id := bob.Post(text(to))
 			bob.AwaitStatus(id, "sent")
-			if wamid, callback = meta.latest(); byName {
+			wamid, callback = meta.latest()
+			if byName {
 				callback = ""
 			} else {
 				wamid = ""

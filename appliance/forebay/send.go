@@ -221,7 +221,8 @@ func benchCommand(a *app) *cobra.Command {
 	flags.StringVar(&b.tier, "tier", "", "")
 	b.load.Rate = 1000
 	flags.Func("rate", "", func(text string) (err error) {
-		if b.load.Rate, err = strconv.ParseFloat(text, 64); text == "max" {
+		b.load.Rate, err = strconv.ParseFloat(text, 64)
+		if text == "max" {
 			b.load.Rate, err = 0, nil
 		} else if err != nil || b.load.Rate <= 0 {
 			err = errors.New("not a rate; write messages a second, or max")

@@ -213,7 +213,8 @@ func (i *inventory) replace(ctx context.Context, parts []string, b *backupFile, 
 			err = i.release(ctx, part)
 		case b.members[part] != nil:
 			var s wal.Summary
-			if s, err = b.restore(ctx, i, part); part == partLog {
+			s, err = b.restore(ctx, i, part)
+			if part == partLog {
 				done.Summary = &s
 			}
 			if r.Part != "" {

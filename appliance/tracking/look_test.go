@@ -33,7 +33,8 @@ func TestLook(t *testing.T) {
 		began, asked := time.Now(), 0
 		for _, owner := range []string{"good", "", "other"} {
 			n, err := look(t.Context(), &here, owner, func(context.Context) (int, error) { return 1, nil })
-			if asked += n; err != nil || !time.Now().Equal(began) {
+			asked += n
+			if err != nil || !time.Now().Equal(began) {
 				t.Errorf("%q is answered after %v: %v", owner, time.Since(began), err)
 			}
 		}

@@ -180,7 +180,8 @@ func TestRestoredGroup(t *testing.T) {
 				w.now = time.Duration(nodes.At) * time.Millisecond // cluster time goes on
 			}
 			restored.Live = !test.restarted
-			if w.now += Silence; test.refused {
+			w.now += Silence
+			if test.refused {
 				w.refused(&restored, "this one lacks the last 1h")
 				return
 			}

@@ -99,7 +99,8 @@ func readSES(text []byte) (list []Returned) {
 		list = append(list, Returned{Address: listedAs(address)})
 	}
 	for i := range list {
-		if list[i].ID = id; id.IsZero() { // the topic leaves out the headers
+		list[i].ID = id
+		if id.IsZero() { // the topic leaves out the headers
 			list[i].Names = namesOf(said.Mail.MessageID)
 		}
 	}

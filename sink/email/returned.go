@@ -90,7 +90,8 @@ func ParseReturned(mail io.Reader) (list []Returned) {
 		return nil
 	})
 	for i := range list {
-		if list[i].ID = id; id.IsZero() {
+		list[i].ID = id
+		if id.IsZero() {
 			list[i].Names = names
 		}
 	}

@@ -184,7 +184,8 @@ func TestParseMailgun(t *testing.T) {
 			list, err := g.Parse(body, key)
 			got := ""
 			for _, r := range list {
-				if got += said(r); r.ID != returnedID {
+				got += said(r)
+				if r.ID != returnedID {
 					t.Errorf("%s: of message %s", name, r.ID)
 				}
 			}

@@ -43,7 +43,8 @@ func (g *group) Use(_ context.Context, c history.Claim) (uint64, error) {
 // member starts a store of a group, and stops it like a process that crashes.
 func (g *group) member(t *testing.T, pg *sinktest.Postgres, url string, node uint16) process {
 	w := downWorld(t, pg, url, func(c *Config) {
-		if c.Node, c.Home = node, fmt.Sprint("home of ", node); g != nil {
+		c.Node, c.Home = node, fmt.Sprint("home of ", node)
+		if g != nil {
 			c.History = g
 		}
 		c.Holder = func(context.Context) string { return "g" }

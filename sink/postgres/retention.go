@@ -122,7 +122,8 @@ const partitionsSQL = `/* partitions */ SELECT name, (regexp_match(bounds, $$FRO
 func scanPartition(row pgx.CollectableRow) (p partition, err error) {
 	var first, end message.ID
 	err = row.Scan(&p.table, (*zeronull.UUID)(&first), (*zeronull.UUID)(&end))
-	if p.from, p.to = dayOf(first), math.MaxInt64; !end.IsZero() {
+	p.from, p.to = dayOf(first), math.MaxInt64
+	if !end.IsZero() {
 		p.to = day((end.Millis() + dayMillis - 1) / dayMillis)
 	}
 	return p, err

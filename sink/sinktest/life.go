@@ -114,7 +114,8 @@ func (s *suite) testErase(t *testing.T) {
 	}
 	s.insert(t, all...)
 	for i := range all {
-		if all[i].State = sentState(fmt.Sprint("wamid.", account, i)); i%4 == 0 {
+		all[i].State = sentState(fmt.Sprint("wamid.", account, i))
+		if i%4 == 0 {
 			all[i].State = message.State{Status: message.Failed, FailedAt: at(1), Error: &message.Failure{Code: "c", Message: "no " + all[i].To}}
 		}
 	}

@@ -171,7 +171,8 @@ func (s *suite) testListRare(t *testing.T) {
 		records = append(records, n.accept(m))
 	}
 	for i, res := range s.insert(t, records...) {
-		if records[i].State = res.State; records[i].To != "" {
+		records[i].State = res.State
+		if records[i].To != "" {
 			rare = append(rare, records[i])
 		}
 	}
