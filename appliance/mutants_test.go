@@ -43,7 +43,7 @@ var mutants = []mutant{
 		"if atOnce && b.shares.TryAcquire(holder, whole+ahead) {",
 		"if atOnce {"},
 	{"1.5", "a node knows its own messages only", "appliance/tracking/tracking.go",
-		"if node == t.Node {\n\t\treturn r, err",
+		"if node == t.cfg.Node {\n\t\treturn r, err",
 		"if node != 0 {\n\t\treturn r, err"},
 	{"2.1", "the capacity is the same on every machine", "appliance/config/memory.go",
 		"min(max(available/memoryPerSlot, minDerivedCapacity), maxDerivedCapacity)",

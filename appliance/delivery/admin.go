@@ -140,7 +140,8 @@ func (d *Delivery) callbackAddress(address string) (string, error) {
 	if address == "" {
 		return "", nil
 	}
-	if _, rule := message.ParseWebURL(address, d.cfg.Current().Channels.Webhook.AllowHTTP); rule != "" {
+	allowHTTP := d.cfg.Current().Channels.Webhook.AllowHTTP
+	if _, rule := message.ParseWebURL(address, allowHTTP); rule != "" {
 		if _, other := message.ParseWebURL(address, true); other == "" {
 			rule += ", as channels.webhook.allow_http is off"
 		}
@@ -187,15 +188,19 @@ func (d *Delivery) Breakers() []gate.Status {
 		}
 		known[s.Name] = s
 	}
-	return slices.SortedFunc(maps.Values(known), func(x, y gate.Status) int { return strings.Compare(x.Name, y.Name) })
+	return slices.SortedFunc(maps.Values(known), func(x, y gate.Status) int {
+		return strings.Compare(x.Name, y.Name)
+	})
 }
 
-// formerDatabase reports whether a service is the database, although none is configured any more: its breaker has no effect.
+// formerDatabase reports whether a service is the database, although none is configured any more:
+// its breaker has no effect.
 func (d *Delivery) formerDatabase(service string) bool {
 	return service == sink.DatabaseService && d.cfg.Current().Embedded()
 }
 
-// BreakerChecks returns the breakers for /readyz. degraded is true if one is open, except for those of webhook hosts.
+// BreakerChecks returns the breakers for /readyz. degraded is true if one is open, except for those
+// of webhook hosts.
 func (d *Delivery) BreakerChecks() (checks map[string]admin.BreakerCheck, degraded bool) {
 	checks = make(map[string]admin.BreakerCheck, len(gate.Names))
 	for name, s := range d.cfg.Group.Gates.Worst() {

@@ -23,7 +23,8 @@ import (
 
 type operation struct {
 	*cobra.Command
-	given    map[string]any         // what arguments and flags say: members of the body, or parameters if there is none
+	// given is what arguments and flags say: members of the body or, without one, parameters.
+	given    map[string]any
 	required string                 // the name of a flag
 	instead  string                 // the request that a flag has chosen
 	judge    func(answer any) error // decides by the answer whether the command has failed
@@ -31,12 +32,12 @@ type operation struct {
 
 type option func(*operation)
 
-// operation makes the command that sends a request, such as "POST /accounts/ID/cancel". Words in capitals are the arguments of
-// the use line. Arguments that are not in the path are sent by their names, as flags are. A body that is always the same may
-// follow the path.
+// operation makes the command that sends a request, such as "POST /accounts/ID/cancel". Words in
+// capitals are the arguments of the use line. Arguments that are not in the path are sent by their
+// names, as flags are. A body that is always the same may follow the path.
 func (a *app) operation(use, request string, text view, options ...option) *cobra.Command {
 	o := &operation{given: map[string]any{}}
-	o.Command = command(use, a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
+	send := func(ctx context.Context, c *admin.Client, args []string) error {
 		request, body, err := o.fill(cmp.Or(o.instead, request), args)
 		if err != nil {
 			return err
@@ -46,13 +47,15 @@ func (a *app) operation(use, request string, text view, options ...option) *cobr
 			return err
 		}
 		if answer == nil { // deleted: ID
-			answer, _ = json.Marshal(map[string]string{strings.TrimSuffix(o.Name(), "e") + "ed": strings.Join(args, " ")})
+			done := strings.TrimSuffix(o.Name(), "e") + "ed"
+			answer, _ = json.Marshal(map[string]string{done: strings.Join(args, " ")})
 		}
 		if err = a.print(answer, text); err == nil && o.judge != nil {
 			err = o.judge(answer)
 		}
 		return err
-	}))
+	}
+	o.Command = command(use, a.withClient(send))
 	o.add(options...)
 	return o.Command
 }
@@ -73,7 +76,8 @@ func (o *operation) fill(request string, args []string) (line string, body any, 
 			value, err = parseNode(text)
 		case "VERSION", "A", "B":
 			if value, err = strconv.ParseUint(text, 10, 64); err != nil {
-				err = usagef("%q is not a version; write a number from `forebay config history`", text)
+				err = usagef("%q is not a version; write a number from `forebay config history`",
+					text)
 			}
 		}
 		if err != nil {
@@ -176,7 +180,8 @@ func moment(text string) (any, error) {
 		t, err = time.Now().Add(-ago), nil
 	}
 	if err != nil {
-		return "", errors.New("not a time; write 2026-11-23, 2026-11-23T13:20:00Z, or how long ago: 15m, 2d")
+		return "", errors.New(
+			"not a time; write 2026-11-23, 2026-11-23T13:20:00Z, or how long ago: 15m, 2d")
 	}
 	return t.UTC().Format(time.RFC3339Nano), nil
 }
@@ -203,25 +208,31 @@ func noneMissing(x admin.Audit) error {
 	if x.Missing == 0 {
 		return nil
 	}
-	return fmt.Errorf("%d accepted messages are in neither log nor store, the first with number %d. "+
-		"If a disk was lost, or a part or the database was restored from a backup, that is why. Once you know the cause, "+
-		"`forebay audit --write-off` counts them as known",
+	return fmt.Errorf("%d accepted messages are in neither log nor store, the first with "+
+		"number %d. If a disk was lost, or a part or the database was restored from a backup, "+
+		"that is why. Once you know the cause, `forebay audit --write-off` counts them as known",
 		x.Missing, slices.Min(append(x.MissingNumbers, x.To)))
 }
 
 // operations are the commands that are a single request, as a table.
 func operations(a *app) []*cobra.Command {
-	account := columns("id", "tier", "suspended", "keys", "created_at", "name", "callback_url", "time_zone", "senders")
-	key := columns("id", "account", "test", "rights", "created_at", "last_used_at", "expires_at", "revoked_at", "label")
-	plan := columns("name", "requests_per_minute", "burst", "concurrent", "per_day", "per_month", "bytes_per_day", "endpoints",
-		"highest_priority", "channels", "senders", "text_retention", "mode", "api")
-	endpoint := columns("id", "account", "host", "state", "reason", "since", "disabled_at", "last_answer", "types", "headers",
-		"description")
-	sender := columns("name", "channel", "from", "fallback", "breaker", "queued", "sent", "failed", "stopped_for")
-	breaker := columns("name", "state", "open_on", "forced", "forced_by", "failures", "since", "next_probe", "reason")
+	account := columns("id", "tier", "suspended", "keys", "created_at", "name",
+		"callback_url", "time_zone", "senders")
+	key := columns("id", "account", "test", "rights", "created_at", "last_used_at",
+		"expires_at", "revoked_at", "label")
+	plan := columns("name", "requests_per_minute", "burst", "concurrent", "per_day", "per_month",
+		"bytes_per_day", "endpoints", "highest_priority", "channels", "senders", "text_retention",
+		"mode", "api")
+	endpoint := columns("id", "account", "host", "state", "reason", "since", "disabled_at",
+		"last_answer", "types", "headers", "description")
+	sender := columns("name", "channel", "from", "fallback", "breaker", "queued", "sent",
+		"failed", "stopped_for")
+	breaker := columns("name", "state", "open_on", "forced", "forced_by", "failures", "since",
+		"next_probe", "reason")
 	return []*cobra.Command{
 		group("account",
-			a.operation("create ID", "POST /accounts", account, required("tier"), text("name", "callback-url")),
+			a.operation("create ID", "POST /accounts", account,
+				required("tier"), text("name", "callback-url")),
 			a.operation("set ID", "PATCH /accounts/ID", account,
 				text("tier", "name", "callback-url", "time-zone"), flag("sender", "senders", asIs)),
 			a.operation("list", "GET /accounts", account),
@@ -235,14 +246,16 @@ func operations(a *app) []*cobra.Command {
 				a.operation("rotate ACCOUNT", "POST /accounts/ACCOUNT/secret", line("secret")))),
 		group("key",
 			a.operation("create [ACCOUNT]", "POST /accounts/ACCOUNT/keys", line("key"),
-				yes("platform"), yes("test"), text("prefix", "rights", "label"), flag("expires", "ttl-seconds", lifetime)),
+				yes("platform"), yes("test"), text("prefix", "rights", "label"),
+				flag("expires", "ttl-seconds", lifetime)),
 			a.operation("list [ACCOUNT]", "GET /accounts/ACCOUNT/keys", key),
 			a.operation("revoke KEYID", "DELETE /keys/KEYID", key)),
 		group("plan",
 			a.operation("list", "GET /plans", plan),
 			a.operation("set NAME", "PUT /plans/NAME", plan,
-				text("requests-per-minute", "burst", "concurrent", "per-day", "per-month", "bytes-per-day", "endpoints"),
-				text("highest-priority", "mode", "text-retention", "api"),
+				text("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
+				text("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
+				text("api"),
 				flag("channels", "channels", several), flag("senders", "senders", several))),
 		group("token",
 			a.operation("create NAME", "POST /tokens", line("token"), text("role")),
@@ -265,9 +278,11 @@ func operations(a *app) []*cobra.Command {
 			a.operation("auto NAME", "POST /breakers/NAME/auto", breaker)),
 		group("limits", a.operation("show ACCOUNT", "GET /limits/ACCOUNT", facts)),
 		group("database", a.operation("take", "POST /database/take", facts)),
-		a.operation("record", "GET /record", columns("time", "node", "actor", "remote", "what", "code")),
+		a.operation("record", "GET /record",
+			columns("time", "node", "actor", "remote", "what", "code")),
 		a.operation("erase", "POST /erasures", facts, text("to", "account")),
-		a.operation("audit", "GET /audit", facts, judged(noneMissing), flag("since", "since", moment), text("node"),
+		a.operation("audit", "GET /audit", facts, judged(noneMissing),
+			flag("since", "since", moment), text("node"),
 			instead("write-off", "POST /audit/write-off")),
 	}
 }

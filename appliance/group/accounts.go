@@ -41,7 +41,9 @@ func (g Group) ofAccounts() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /accounts", Words: "list the accounts",
 		Role: admin.Look, Billing: true,
-		Do: func(*admin.Request) (any, error) { return admin.ListOf(g.State.Access.Accounts(), nil) },
+		Do: func(*admin.Request) (any, error) {
+			return admin.ListOf(g.State.Access.Accounts(), nil)
+		},
 	}, {
 		Route: "POST /accounts", Words: "create an account",
 		Role: admin.Administer, Billing: true, Logged: "id tier name",
@@ -59,9 +61,12 @@ func (g Group) ofAccounts() []admin.Operation {
 		Role: admin.Administer, Billing: true, Logged: accountLogged,
 		Do: admin.With(g.changeAccount),
 	}, {
-		Route: "GET /accounts/:account/secret", Words: "read the webhook secret of account :account",
-		Role: admin.Administer, Discloses: true,
-		Do: func(x *admin.Request) (any, error) { return g.State.Webhooks.WebhookSecret(x.Account) },
+		Route: "GET /accounts/:account/secret",
+		Words: "read the webhook secret of account :account",
+		Role:  admin.Administer, Discloses: true,
+		Do: func(x *admin.Request) (any, error) {
+			return g.State.Webhooks.WebhookSecret(x.Account)
+		},
 	}, {
 		Route: "POST /accounts/:account/secret",
 		Words: "replace the webhook secret of account :account",
@@ -120,11 +125,12 @@ func (g Group) createAccount(x *admin.Request, body admin.CreateAccount) (any, e
 		}
 	}
 	x.Status = http.StatusCreated
+	changes := account.Changes{Tier: &body.Tier, Name: &body.Name, CallbackURL: &body.CallbackURL}
 	return g.update(x, account.UpdateAccount{
 		ID:      id,
 		If:      "0", // the version of an account that does not exist
 		Secret:  message.MintWebhookSecret(),
-		Changes: account.Changes{Tier: &body.Tier, Name: &body.Name, CallbackURL: &body.CallbackURL},
+		Changes: changes,
 	})
 }
 

@@ -76,7 +76,8 @@ func (r *Reloads) answerDiff(x *admin.Request) (any, error) {
 	from, badFrom := strconv.ParseUint(x.Query("from"), 10, 64)
 	to, badTo := strconv.ParseUint(x.Query("to"), 10, 64)
 	if badFrom != nil || badTo != nil {
-		return nil, httpapi.BadParameter("from", "must be the number of a version, and so must `to`")
+		return nil, httpapi.BadParameter("from",
+			"must be the number of a version, and so must `to`")
 	}
 	return r.DiffConfig(x.Context(), from, to)
 }

@@ -49,7 +49,7 @@ func (t *Tracker) ofAccounts() []admin.Operation {
 
 // cancelAccount cancels what waits, on all nodes. After an error some messages may be left.
 func (t *Tracker) cancelAccount(x *admin.Request) (any, error) {
-	if _, err := t.Group.Access.Account(x.Account); err != nil {
+	if _, err := t.cfg.Group.Access.Account(x.Account); err != nil {
 		return nil, err
 	}
 	counts, missed := admin.AskAll[int](x)
@@ -67,7 +67,7 @@ var errWaiting = problem.New(problem.Waiting,
 // deleteAccount deletes no account whose messages wait, unless it is told what becomes of them. It
 // cancels them once the account is suspended, so that nothing comes after.
 func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
-	access, waiting, match := t.Group.Access, x.Query("waiting"), x.Match()
+	access, waiting, match := t.cfg.Group.Access, x.Query("waiting"), x.Match()
 	if _, err := access.Account(x.Account); err != nil {
 		return nil, err
 	}
@@ -124,7 +124,7 @@ func (t *Tracker) waitsHere(ctx context.Context, owner string) (bool, error) {
 	if err != nil || len(ids) > 0 {
 		return len(ids) > 0, err
 	}
-	err = t.Store.Waiting(ctx, owner, func(all []*sink.Delivery) error {
+	err = t.cfg.Store.Waiting(ctx, owner, func(all []*sink.Delivery) error {
 		if slices.ContainsFunc(all, func(d *sink.Delivery) bool { return !d.Record.Callback }) {
 			return errWaits
 		}
@@ -146,7 +146,7 @@ func (t *Tracker) cancelAllHere(ctx context.Context, owner string) (int, error) 
 	if err != nil {
 		return inLog, err
 	}
-	queued, err := t.Dispatch.CancelAll(ctx, owner)
+	queued, err := t.cfg.Dispatch.CancelAll(ctx, owner)
 	return inLog + queued, err
 }
 
@@ -154,7 +154,7 @@ const cancelsAtOnce = 64 // so that they share the log's syncs
 
 // cancelInLog cancels messages that are in the log, but not those that have been stored meanwhile.
 func (t *Tracker) cancelInLog(ctx context.Context, ids []message.ID) (n int, err error) {
-	cancel := func(id message.ID) (message.Record, error) { return t.Drain.Cancel(ctx, id) }
+	cancel := func(id message.ID) (message.Record, error) { return t.cfg.Drain.Cancel(ctx, id) }
 	atOnce(cancelsAtOnce, ids, cancel, func(r message.Record, miss error) {
 		if miss == nil && r.Status == message.Canceled {
 			n++
@@ -166,21 +166,6 @@ func (t *Tracker) cancelInLog(ctx context.Context, ids []message.ID) (n int, err
 }
 
 const pageSize = 10 // messages, with all their texts: more may not fit one call
-
-// page is some messages, as one node gives them to another.
-type page struct {
-	Entries []message.Entry `json:"entries"`
-	Next    message.ID      `json:"next"`    // see message.Page
-	Backups []time.Time     `json:"backups"` // of that node, with the last page of an erasure
-}
-
-func pageOf(list message.Page) page {
-	p := page{Next: list.Next}
-	for i := range list.Records {
-		p.Entries = append(p.Entries, entryOf(&list.Records[i]))
-	}
-	return p
-}
 
 // queriesFor returns the queries that find all messages of a person: those of an account, or those
 // to an address and those of which it has got a copy.
@@ -220,12 +205,12 @@ func eachOf(
 			if err != nil {
 				return nil, err
 			}
-			for _, e := range p.Entries {
-				r, err := e.Record()
-				if err != nil {
-					return nil, err
-				}
-				if err := visit(&r); err != nil {
+			records, err := p.records()
+			if err != nil {
+				return nil, err
+			}
+			for i := range records {
+				if err := visit(&records[i]); err != nil {
 					return nil, err
 				}
 			}
@@ -247,8 +232,8 @@ func (t *Tracker) export(x *admin.Request, p admin.Person) (any, error) {
 		line := admin.CopiedMessage{Message: view(r), Content: contentOf(r)}
 		return json.MarshalEncode(out, line, json.Deterministic(true))
 	}
-	for _, m := range t.Group.Members.All() {
-		if t.Shared && m.Node != t.Node {
+	for _, m := range t.cfg.Group.Members.All() {
+		if t.cfg.Shared && m.Node != t.cfg.Node {
 			continue
 		}
 		if _, err := eachOf(x, m.Node, queries, write); err != nil {
@@ -273,7 +258,7 @@ func (t *Tracker) exportPage(ctx context.Context, request admin.NodeRequest) (an
 
 // unstored returns what a query matches in the log. That matters only before the first page.
 func (t *Tracker) unstored(ctx context.Context, q message.Query) ([]message.ID, error) {
-	if !q.Before.IsZero() || !t.Store.Health().Up {
+	if !q.Before.IsZero() || !t.cfg.Store.Health().Up {
 		return nil, nil
 	}
 	return t.searchLog(ctx, "", q.Account, func(m *message.Message) bool {
@@ -290,7 +275,7 @@ func (t *Tracker) listAfter(
 			return message.Page{}, err
 		}
 	}
-	return t.Store.List(ctx, q)
+	return t.cfg.Store.List(ctx, q)
 }
 
 const backupsStay = "These backups, and those of the database, still have the messages: delete " +
@@ -313,7 +298,7 @@ func (t *Tracker) eraseAll(x *admin.Request, p admin.Person) (any, error) {
 		}
 		return nil
 	}
-	for _, m := range t.Group.Members.All() {
+	for _, m := range t.cfg.Group.Members.All() {
 		backups, err := eachOf(x, m.Node, queries, count)
 		if err != nil {
 			return nil, err
@@ -348,7 +333,7 @@ func (t *Tracker) erasePage(ctx context.Context, request admin.NodeRequest) (any
 	if !p.Next.IsZero() {
 		return p, nil
 	}
-	p.Backups = t.Backups()
+	p.Backups = t.cfg.Backups()
 	return p, t.unsuppressEverywhere(ctx, message.ListedAs(q.To))
 }
 
@@ -357,10 +342,10 @@ func (t *Tracker) unsuppressEverywhere(ctx context.Context, address string) erro
 		return nil
 	}
 	var lists []message.Suppression
-	for _, id := range t.Group.Access.AccountIDs() {
+	for _, id := range t.cfg.Group.Access.AccountIDs() {
 		lists = append(lists, message.Suppression{Account: string(id), Address: address})
 	}
-	return t.Store.Suppress(ctx, lists, 0)
+	return t.cfg.Store.Suppress(ctx, lists, 0)
 }
 
 // erase erases messages, and what was made of them: the deliveries of events, and callbacks.
@@ -387,7 +372,7 @@ func (t *Tracker) erase(ctx context.Context, all []message.Record) error {
 			all = append(all, callbacks...)
 		}
 	}
-	return t.Store.Erase(ctx, ids)
+	return t.cfg.Store.Erase(ctx, ids)
 }
 
 // end cancels a message that is open. While it is being sent, end waits for the outcome.
@@ -411,7 +396,7 @@ func (t *Tracker) end(ctx context.Context, r message.Record) (message.Record, er
 func (t *Tracker) callbacksOf(ctx context.Context, id message.ID) (all []message.Record, _ error) {
 	q := message.Query{ClientRef: id.String(), Limit: 100, Outline: true}
 	for more := true; more; more = !q.Before.IsZero() {
-		found, err := t.Store.List(ctx, q)
+		found, err := t.cfg.Store.List(ctx, q)
 		if err != nil {
 			return nil, err
 		}

@@ -10,39 +10,41 @@ import (
 
 const mostDeliveries = 1000 // of an event that are listed; no account has as many endpoints
 
-// deliveries returns those of an event. Before the event is stored, they are accepted like itself. Then they are in its store.
-func (t *Tracker) deliveries(ctx context.Context, owner string, event *message.Record) (all []message.Record, err error) {
+// deliveries returns those of an event. Before the event is stored, they are accepted like itself.
+// Then they are in its store.
+func (t *Tracker) deliveries(
+	ctx context.Context, owner string, event *message.Record,
+) (all []message.Record, err error) {
 	q := question{event.ID, owner}
-	var entries []message.Entry
+	var p page
 	switch {
 	case event.Status.Open():
 		return event.Fanout(), nil
 	case event.Status != message.Stored:
 		return nil, nil // it was canceled or refused before, or is a duplicate
-	case t.Shared, event.ID.Node() == t.Node:
-		entries, err = t.deliveriesHere(ctx, q)
+	case t.cfg.Shared, event.ID.Node() == t.cfg.Node:
+		p, err = t.deliveriesHere(ctx, q)
 	default:
-		err = t.ask(ctx, event.ID.Node(), callDeliveries, q, &entries)
+		err = t.nodes.ask(ctx, event.ID.Node(), callDeliveries, q, &p)
 	}
-	for _, e := range entries {
-		r, bad := e.Record()
-		all, err = append(all, r), errors.Join(err, bad)
+	if err != nil {
+		return nil, err
 	}
-	return all, err
+	return p.records()
 }
 
-func (t *Tracker) deliveriesHere(ctx context.Context, q question) (entries []message.Entry, err error) {
-	page, err := look(ctx, t.local, q.Owner, func(ctx context.Context) (message.Page, error) {
+func (t *Tracker) deliveriesHere(ctx context.Context, q question) (page, error) {
+	list, err := look(ctx, t, q.Owner, func(ctx context.Context) (message.Page, error) {
 		return t.list(ctx, message.Query{Account: q.Owner, Event: q.ID, Limit: mostDeliveries})
 	})
-	for i := range page.Records {
-		entries = append(entries, entryOf(&page.Records[i]))
-	}
-	return entries, err
+	return pageOf(list), err
 }
 
-// cancelDeliveries cancels those of an event that can still be. The event itself is stored, and stays so.
-func (t *Tracker) cancelDeliveries(ctx context.Context, event message.Record) (message.Record, error) {
+// cancelDeliveries cancels those of an event that can still be. The event itself is stored, and
+// stays so.
+func (t *Tracker) cancelDeliveries(
+	ctx context.Context, event message.Record,
+) (message.Record, error) {
 	refusal := httpapi.ErrNotCancelable
 	for i := range event.Deliveries {
 		d := &event.Deliveries[i]

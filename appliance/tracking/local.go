@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"sync"
 	"time"
 
 	"forebay/httpapi"
@@ -17,7 +16,6 @@ import (
 	"forebay/sink/dispatch"
 	"forebay/sink/drain"
 	"forebay/wal/message"
-	"forebay/wal/share"
 )
 
 // Log is this node's log. Messages that are not there are sink.ErrNotFound.
@@ -46,7 +44,7 @@ type Store interface {
 type Config struct {
 	Node        uint16 // this one
 	Shared      bool   // all nodes have the same store
-	Log         Log    // the Tracker has another one in its place, if the nodes have to ask each other: see keyedLog
+	Log         Log    // see Tracker.Log
 	Store       Store
 	Drain       *drain.Drain
 	Dispatch    *dispatch.Dispatcher          // of this node's deliveries
@@ -58,50 +56,51 @@ type Config struct {
 	Logger      *slog.Logger
 }
 
-// local finds and changes what this node has in its log, in the store and in its queues.
-type local struct {
-	Config
-	*notifier            // of messages that the store has
-	searches  share.Pool // of the log
-	looks     share.Pool // places for questions of accounts
-}
-
 const (
-	looksAtOnce    = 8                      // questions of accounts to the store: more would delay the drain, and fill the memory
+	// looksAtOnce limits the questions of accounts to the store: more would delay the drain, and
+	// fill the memory.
+	looksAtOnce    = 8
 	searchesAtOnce = 2                      // one account has at most one
 	looksShare     = 4                      // they take at most a quarter of the connections
 	looksLimit     = 2 * time.Second        // until there is an answer
-	catchUpLimit   = 500 * time.Millisecond // how long a list waits until the newest message is stored
+	catchUpLimit   = 500 * time.Millisecond // how long a list waits for the newest message
 	backlog        = 1000                   // messages with which it does not wait for that
 )
 
 // Configure says how many connections the store may have.
-func (l *local) Configure(connections int) {
-	l.searches.SetSize(searchesAtOnce)
-	l.looks.SetSize(int64(max(1, min(looksAtOnce, connections/looksShare))))
+func (t *Tracker) Configure(connections int) {
+	t.searches.SetSize(searchesAtOnce)
+	t.looks.SetSize(int64(max(1, min(looksAtOnce, connections/looksShare))))
 }
 
-// look asks the store a question of an account. Only a few are asked at a time, and the accounts take turns. If owner is
-// empty, an operator asks, and does not wait.
-func look[T any](ctx context.Context, l *local, owner string, ask func(context.Context) (T, error)) (answer T, err error) {
+// look asks the store a question of an account. Only a few are asked at a time, and the accounts
+// take turns. If owner is empty, an operator asks, and does not wait.
+func look[T any](
+	ctx context.Context, t *Tracker, owner string, ask func(context.Context) (T, error),
+) (answer T, err error) {
 	if owner == "" {
 		return ask(ctx)
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, looksLimit, message.ErrBusy)
 	defer cancel()
-	if err := l.looks.Acquire(ctx, owner, 1); err != nil {
+	if err := t.looks.Acquire(ctx, owner, 1); err != nil {
 		return answer, fmt.Errorf("wait for a place: %w", err)
 	}
-	defer l.looks.Release(owner, 1)
+	defer t.looks.Release(owner, 1)
 	return ask(ctx)
 }
 
-// here looks for a message in this node's log, and then in the store. In this order it can't miss one that is just being stored.
-func (l *local) here(ctx context.Context, owner string, id message.ID) (r message.Record, err error) {
-	waiting, inLog := l.inLog(id)
+// here looks for a message in this node's log, and then in the store. In this order it can't miss
+// one that is just being stored.
+func (t *Tracker) here(
+	ctx context.Context, owner string, id message.ID,
+) (r message.Record, err error) {
+	waiting, inLog := t.inLog(id)
 	stored := false
-	if !inLog || l.Store.Health().Up { // a database that hangs would keep the client waiting
-		r, err = look(ctx, l, owner, func(ctx context.Context) (message.Record, error) { return l.Store.Get(ctx, "", id) })
+	if !inLog || t.cfg.Store.Health().Up { // a database that hangs would keep the client waiting
+		r, err = look(ctx, t, owner, func(ctx context.Context) (message.Record, error) {
+			return t.cfg.Store.Get(ctx, "", id)
+		})
 		stored = err == nil
 	}
 	if inLog && !stored {
@@ -114,176 +113,123 @@ func (l *local) here(ctx context.Context, owner string, id message.ID) (r messag
 		return message.Record{}, err
 	}
 	if stored && r.Status.Open() {
-		r.Destination = l.Destination(&r.Message)
-		r.State = l.Dispatch.Present(&r)
+		r.Destination = t.cfg.Destination(&r.Message)
+		r.State = t.cfg.Dispatch.Present(&r)
 	}
 	return r, nil
 }
 
 // inLog returns a message that waits for the store, or a copy of one.
-func (l *local) inLog(id message.ID) (message.Record, bool) {
-	entry, err := l.Log.Lookup(id)
+func (t *Tracker) inLog(id message.ID) (message.Record, bool) {
+	entry, err := t.Log.Lookup(id)
 	if err != nil {
 		return message.Record{}, false
 	}
 	r, err := entry.Record()
 	if err == nil && (r.Status == message.Accepted || r.Status == message.Queued) {
-		r.HoldReason, r.HoldCause = l.whyInLog(id)
+		r.HoldReason, r.HoldCause = t.whyInLog(id)
 	}
 	return r, err == nil
 }
 
 // whyInLog says why the store does not have a message yet.
-func (l *local) whyInLog(id message.ID) (reason, cause string) {
-	switch h := l.Store.Health(); {
+func (t *Tracker) whyInLog(id message.ID) (reason, cause string) {
+	isIt := func(r drain.Refused) bool { return r.ID == id }
+	switch h := t.cfg.Store.Health(); {
 	case !h.Up:
 		return sink.HoldStoreDown, "The store is down: " + h.Detail
-	case slices.ContainsFunc(l.Drain.Refused(), func(r drain.Refused) bool { return r.ID == id }):
-		return sink.HoldStoreDown, "The store refuses it; the journal says why. It is tried again after the next start."
-	case id.Node() != l.Node:
+	case slices.ContainsFunc(t.cfg.Drain.Refused(), isIt):
+		return sink.HoldStoreDown,
+			"The store refuses it; the journal says why. It is tried again after the next start."
+	case id.Node() != t.cfg.Node:
 		return sink.HoldNode, awayCause(id.Node())
 	}
-	return sink.HoldTurn, fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", l.Log.Waiting())
+	return sink.HoldTurn,
+		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.Log.Waiting())
 }
 
-func (l *local) Wait(ctx context.Context, id message.ID) (message.State, error) {
-	return l.notifier.wait(ctx, id, func() (message.State, bool, error) {
-		if _, err := l.Log.Lookup(id); !errors.Is(err, sink.ErrNotFound) {
+func (t *Tracker) Wait(ctx context.Context, id message.ID) (message.State, error) {
+	return t.notifier.wait(ctx, id, func() (message.State, bool, error) {
+		if _, err := t.Log.Lookup(id); !errors.Is(err, sink.ErrNotFound) {
 			return message.State{}, false, err
 		}
-		r, err := l.Store.Get(ctx, "", id)
+		r, err := t.cfg.Store.Get(ctx, "", id)
 		return r.State, err == nil, err
 	})
 }
 
-// notifier wakes requests that wait until their message is stored (Prefer: wait). It hears of that twice: from the store,
-// with the new state, and then from the drain, when the log has dropped the message. A request that begins to wait between
-// the two hears the second. One that begins later finds that the message is no longer in the log.
-type notifier struct {
-	mu      sync.Mutex // guards what follows
-	waiting map[message.ID][]chan message.State
-}
-
-func newNotifier() *notifier { return &notifier{waiting: map[message.ID][]chan message.State{}} }
-
-// Changed must be called with the records that the store has changed: see sink.Hooks.
-func (n *notifier) Changed(records []message.Record) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for i := 0; i < len(records) && len(n.waiting) > 0; i++ {
-		n.tellLocked(records[i].ID, records[i].State)
-	}
-}
-
-// Left must be called with the entries that the log has dropped because they are stored.
-func (n *notifier) Left(entries []message.Entry) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for i := 0; i < len(entries) && len(n.waiting) > 0; i++ {
-		n.tellLocked(entries[i].ID, message.State{})
-	}
-}
-
-func (n *notifier) tellLocked(id message.ID, state message.State) {
-	for _, c := range n.waiting[id] {
-		select {
-		case c <- state:
-		default: // it was woken already
-		}
-	}
-}
-
-// wait returns the message's state once it is stored. look returns the state if the log does not have the message any more.
-func (n *notifier) wait(ctx context.Context, id message.ID, look func() (state message.State, stored bool, err error)) (message.State, error) {
-	told := make(chan message.State, 1)
-	n.mu.Lock()
-	n.waiting[id] = append(n.waiting[id], told)
-	n.mu.Unlock()
-	defer n.forget(id, told)
-	for {
-		if state, stored, err := look(); stored || err != nil {
-			return state, err
-		}
-		select {
-		case state := <-told:
-			if state.Status != 0 {
-				return state, nil
-			}
-		case <-ctx.Done():
-			return message.State{}, context.Cause(ctx)
-		}
-	}
-}
-
-func (n *notifier) forget(id message.ID, told chan message.State) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.waiting[id] = slices.DeleteFunc(n.waiting[id], func(c chan message.State) bool { return c == told })
-	if len(n.waiting[id]) == 0 {
-		delete(n.waiting, id)
-	}
-}
-
 // Changed must be called with the records that the store has changed.
-func (l *local) Changed(records []message.Record) {
-	l.notifier.Changed(records)
+func (t *Tracker) Changed(records []message.Record) {
+	t.notifier.Changed(records)
 	var ids []message.ID
 	for i := range records {
 		if !records[i].Status.Open() {
 			ids = append(ids, records[i].ID)
 		}
 	}
-	l.Dispatch.Forget(ids)
+	t.cfg.Dispatch.Forget(ids)
 }
 
-func (l *local) Suppress(ctx context.Context, list []message.Suppression, most int) error {
-	_, err := look(ctx, l, list[0].Account, func(ctx context.Context) (struct{}, error) {
-		return struct{}{}, l.Store.Suppress(ctx, list, most)
+// Left must be called with the entries that the log has dropped because they are stored.
+func (t *Tracker) Left(entries []message.Entry) { t.notifier.Left(entries) }
+
+func (t *Tracker) Suppress(ctx context.Context, list []message.Suppression, most int) error {
+	_, err := look(ctx, t, list[0].Account, func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, t.cfg.Store.Suppress(ctx, list, most)
 	})
 	return err
 }
 
-func (l *local) Suppressions(ctx context.Context, account, from string, limit int) ([]message.Suppression, error) {
-	return look(ctx, l, account, func(ctx context.Context) ([]message.Suppression, error) {
-		return l.Store.Suppressions(ctx, account, from, limit)
+func (t *Tracker) Suppressions(
+	ctx context.Context, account, from string, limit int,
+) ([]message.Suppression, error) {
+	return look(ctx, t, account, func(ctx context.Context) ([]message.Suppression, error) {
+		return t.cfg.Store.Suppressions(ctx, account, from, limit)
 	})
 }
 
-func (l *local) catchUp(ctx context.Context, q *message.Query) {
-	if newest := l.Log.Newest(); q.Before.IsZero() && !newest.IsZero() && l.Log.Waiting() < backlog {
-		// A client that lists messages right after sending one expects to see it.
-		limited, cancel := context.WithTimeout(ctx, catchUpLimit)
-		_, _ = l.Wait(limited, newest)
-		cancel()
+// catchUp waits a moment for the newest message before the first page of a list. A client that lists
+// messages right after sending one expects to see it.
+func (t *Tracker) catchUp(ctx context.Context, q *message.Query) {
+	newest := t.Log.Newest()
+	if !q.Before.IsZero() || newest.IsZero() || t.Log.Waiting() >= backlog {
+		return
 	}
+	ctx, cancel := context.WithTimeout(ctx, catchUpLimit)
+	defer cancel()
+	_, _ = t.Wait(ctx, newest) // the list does without it
 }
 
 // present returns the state that a record from the store has at this moment.
-func (l *local) present(r *message.Record, sending []message.ID) message.State {
+func (t *Tracker) present(r *message.Record, sending []message.ID) message.State {
 	if !r.Status.Open() {
 		return r.State
 	}
-	r.Destination = l.Destination(&r.Message)
-	s := l.Dispatch.Present(r)
+	r.Destination = t.cfg.Destination(&r.Message)
+	s := t.cfg.Dispatch.Present(r)
 	if s.Status == message.Queued && slices.Contains(sending, r.ID) {
 		s.Status, s.HoldReason, s.NextAttemptAt = message.Sending, "", time.Time{}
 	}
 	return s
 }
 
-// beingSent returns the newest messages that are being sent and that the store lists as queued, at most one more than
-// the limit.
-func (l *local) beingSent(ctx context.Context, q message.Query, sending []message.ID) (all []message.Record, err error) {
+// beingSent returns the newest messages that are being sent and that the store lists as queued, at
+// most one more than the limit.
+func (t *Tracker) beingSent(
+	ctx context.Context, q message.Query, sending []message.ID,
+) (all []message.Record, err error) {
 	for _, id := range newest(sending, len(sending)) {
-		r, err := l.Store.Get(ctx, "", id)
+		r, err := t.cfg.Store.Get(ctx, "", id)
 		if err != nil && !errors.Is(err, sink.ErrNotFound) {
 			return nil, err
 		}
 		if err != nil || r.StatusAt(q.At) != message.Queued {
 			continue // it was sent meanwhile, or the store lists it as being sent
 		}
-		r.State, r.Message = l.present(&r, sending), r.Message.Outline()
-		if all = append(all, r); len(all) > q.Limit {
+		r.State = t.present(&r, sending)
+		r.Message = r.Message.Outline()
+		all = append(all, r)
+		if len(all) > q.Limit {
 			break
 		}
 	}
@@ -296,23 +242,18 @@ func newest(ids []message.ID, limit int) []message.ID {
 	return ids[:min(len(ids), limit)]
 }
 
-type findQuestion struct {
-	Owner string `json:"owner"`
-	Ref   string `json:"client_ref"`
-	Limit int    `json:"limit"`
-}
-
-func (l *local) findHere(ctx context.Context, q findQuestion) ([]message.ID, error) {
-	ids, err := l.searchLog(ctx, q.Owner, q.Ref, func(m *message.Message) bool {
-		return m.Account == q.Owner && m.ClientRef == q.Ref
+// findHere returns the open messages of an account that have a client_ref.
+func (t *Tracker) findHere(ctx context.Context, q message.Query) ([]message.ID, error) {
+	ids, err := t.searchLog(ctx, q.Account, q.ClientRef, func(m *message.Message) bool {
+		return m.Account == q.Account && m.ClientRef == q.ClientRef
 	})
 	if err != nil {
 		return nil, err
 	}
-	page, err := look(ctx, l, q.Owner, func(ctx context.Context) (message.Page, error) {
-		return l.Store.List(ctx, message.Query{Account: q.Owner, ClientRef: q.Ref, Limit: q.Limit, Outline: true})
+	page, err := look(ctx, t, q.Account, func(ctx context.Context) (message.Page, error) {
+		return t.cfg.Store.List(ctx, q)
 	})
-	if err != nil && !l.Store.Health().Up {
+	if err != nil && !t.cfg.Store.Health().Up {
 		return newest(ids, q.Limit), nil // what is in the log can be canceled without the store
 	}
 	for _, r := range page.Records {
@@ -323,15 +264,17 @@ func (l *local) findHere(ctx context.Context, q findQuestion) ([]message.ID, err
 	return newest(ids, q.Limit), err
 }
 
-// searchLog returns the messages in the log that match. All of them contain text. The search may read the whole log, so
-// accounts share a few places for it. An empty owner means an operator.
-func (l *local) searchLog(ctx context.Context, owner, text string, match func(*message.Message) bool) ([]message.ID, error) {
-	if err := l.searches.Acquire(ctx, owner, 1); err != nil {
+// searchLog returns the messages in the log that match. All of them contain text. The search may
+// read the whole log, so accounts share a few places for it. An empty owner means an operator.
+func (t *Tracker) searchLog(
+	ctx context.Context, owner, text string, match func(*message.Message) bool,
+) ([]message.ID, error) {
+	if err := t.searches.Acquire(ctx, owner, 1); err != nil {
 		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
-	defer l.searches.Release(owner, 1)
+	defer t.searches.Release(owner, 1)
 	part := []byte(text)
-	ids, err := l.Log.Find(ctx, func(payload []byte) bool {
+	ids, err := t.Log.Find(ctx, func(payload []byte) bool {
 		if !bytes.Contains(payload, part) { // this rules out most messages
 			return false
 		}
@@ -345,20 +288,23 @@ func (l *local) searchLog(ctx context.Context, owner, text string, match func(*m
 }
 
 // cancelHere cancels a message that is in this node's log or in a queue that it owns.
-func (l *local) cancelHere(ctx context.Context, owner string, id message.ID) (message.Record, error) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), askLimit) // goes on if the client hangs up
+func (t *Tracker) cancelHere(
+	ctx context.Context, owner string, id message.ID,
+) (message.Record, error) {
+	// This goes on if the client hangs up.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), askLimit)
 	defer cancel()
 	for {
-		r, err := l.here(ctx, owner, id) // is ErrNotFound if it is another account's
+		r, err := t.here(ctx, owner, id) // is ErrNotFound if it is another account's
 		if err != nil {
 			return r, err
 		}
 		if !r.Status.Open() && (r.Status != message.Canceled || !r.StoredAt.IsZero()) {
 			return ended(r)
 		}
-		r, err = l.Drain.Cancel(ctx, id)
+		r, err = t.cfg.Drain.Cancel(ctx, id)
 		if errors.Is(err, sink.ErrNotFound) {
-			r, err = l.Dispatch.Cancel(ctx, id)
+			r, err = t.cfg.Dispatch.Cancel(ctx, id)
 		}
 		switch {
 		case errors.Is(err, sink.ErrNotFound) && ctx.Err() == nil:

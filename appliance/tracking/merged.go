@@ -14,13 +14,8 @@ import (
 
 // This file has what the nodes put together if each has a store of its own.
 
-const (
-	callList  = "message/list"  // a page of what a node's store has
-	callUsage = "message/usage" // how many messages of an account it has
-
-	// listLimit is how long other nodes get for a page. A list goes without those that take longer.
-	listLimit = time.Second
-)
+// listLimit is how long other nodes get for a page. A list goes without those that take longer.
+const listLimit = time.Second
 
 type listQuestion struct {
 	message.Query
@@ -34,19 +29,19 @@ func (t *Tracker) List(ctx context.Context, q message.Query) (message.Page, erro
 }
 
 func (t *Tracker) listAll(ctx context.Context, q listQuestion) (message.Page, error) {
-	if t.Shared {
+	if t.cfg.Shared {
 		return t.listHere(ctx, q)
 	}
-	nodes := []raftstate.Member{{Node: t.Node}}
-	for _, m := range t.members.All() {
-		if m.Node != t.Node {
+	nodes := []raftstate.Member{{Node: t.cfg.Node}}
+	for _, m := range t.nodes.members.All() {
+		if m.Node != t.cfg.Node {
 			nodes = append(nodes, m)
 		}
 	}
 	var all message.Page
 	var failed error
 	atOnce(len(nodes), nodes, func(m raftstate.Member) (message.Page, error) {
-		if m.Node == t.Node {
+		if m.Node == t.cfg.Node {
 			return t.listHere(ctx, q)
 		}
 		err := httpapi.ErrAway
@@ -56,7 +51,7 @@ func (t *Tracker) listAll(ctx context.Context, q listQuestion) (message.Page, er
 				return page, nil
 			}
 		}
-		t.Logger.Debug("A node lists no messages.", "node", m.Node, "err", err)
+		t.cfg.Logger.Debug("A node lists no messages.", "node", m.Node, "err", err)
 		return message.Page{Unanswered: []uint16{m.Node}}, nil
 	}, func(page message.Page, err error) {
 		failed = errors.Join(failed, err)
@@ -90,29 +85,25 @@ func (t *Tracker) listHere(ctx context.Context, q listQuestion) (message.Page, e
 	if q.Operator {
 		owner = ""
 	}
-	return look(ctx, t.local, owner, func(ctx context.Context) (message.Page, error) {
+	return look(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
 		return t.list(ctx, q.Query)
 	})
 }
 
-func (t *Tracker) listThere(ctx context.Context, node uint16, q listQuestion) (
-	found message.Page, err error) {
+func (t *Tracker) listThere(
+	ctx context.Context, node uint16, q listQuestion,
+) (message.Page, error) {
 	ctx, cancel := context.WithTimeout(ctx, listLimit)
 	defer cancel()
 	var p page
-	if err := t.ask(ctx, node, callList, q, &p); err != nil {
-		return found, err
+	if err := t.nodes.ask(ctx, node, callList, q, &p); err != nil {
+		return message.Page{}, err
 	}
-	found.Next = p.Next
-	for _, e := range p.Entries {
-		r, err := e.Record()
-		if err != nil {
-			return found, err
-		}
-		r.Destination = t.Destination(&r.Message)
-		found.Records = append(found.Records, r)
+	records, err := p.records()
+	for i := range records {
+		records[i].Destination = t.cfg.Destination(&records[i].Message)
 	}
-	return found, nil
+	return message.Page{Records: records, Next: p.Next}, err
 }
 
 // answerList answers callList.
@@ -125,7 +116,7 @@ func (t *Tracker) answerList(ctx context.Context, q listQuestion) (page, error) 
 // if one does not answer, there is no answer, as a part of a bill looks like a whole one.
 func (t *Tracker) Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error) {
 	all, err := t.usageHere(ctx, q)
-	if t.Shared || err != nil {
+	if t.cfg.Shared || err != nil {
 		return all, err
 	}
 	sums := map[message.UsageCount]uint64{} // by what is counted
@@ -145,13 +136,19 @@ func (t *Tracker) Usage(ctx context.Context, q message.UsageQuery) ([]message.Us
 		all = append(all, c)
 	}
 	slices.SortFunc(all, func(a, b message.UsageCount) int {
-		return cmp.Or(a.Day.Compare(b.Day), cmp.Compare(a.Channel, b.Channel), cmp.Compare(a.Status, b.Status))
+		return cmp.Or(
+			a.Day.Compare(b.Day),
+			cmp.Compare(a.Channel, b.Channel),
+			cmp.Compare(a.Status, b.Status),
+		)
 	})
 	return all, err
 }
 
-func (t *Tracker) usageHere(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error) {
-	return look(ctx, t.local, q.Account, func(ctx context.Context) ([]message.UsageCount, error) {
-		return t.Store.Usage(ctx, q)
+func (t *Tracker) usageHere(
+	ctx context.Context, q message.UsageQuery,
+) ([]message.UsageCount, error) {
+	return look(ctx, t, q.Account, func(ctx context.Context) ([]message.UsageCount, error) {
+		return t.cfg.Store.Usage(ctx, q)
 	})
 }

@@ -18,16 +18,23 @@ import (
 	"forebay/wal/message"
 )
 
-// What nodes ask each other. All calls but the last one serve the public API.
+// callOperation asks for a node's share of what an operator wants: see admin.Operation.
+const callOperation = "operation"
+
+// What nodes ask each other on behalf of clients and providers. Operators who look for messages use
+// the same calls, without an owner.
 const (
 	callGet        = "message/get"
 	callCancel     = "message/cancel"
 	callFind       = "message/find"       // by client_ref
+	callList       = "message/list"       // a page of what a node's own store has
+	callUsage      = "message/usage"      // how many messages of an account that has
 	callDeliveries = "message/deliveries" // of an event
 	callSending    = "message/sending"    // what is being sent at this moment
 	callReports    = "message/reports"    // providers' reports, to be recorded
-	callOperation  = "operation"          // a node's share of what an operator asks for: see admin.Operation
+)
 
+const (
 	// askLimit is how long another node gets to answer.
 	askLimit = 5 * time.Second
 	// workLimit is how long it gets if it may have to go through many messages.
@@ -63,7 +70,7 @@ func answer[Q, A any](n nodes, call string, do func(context.Context, Q) (A, erro
 		case errors.Is(err, message.ErrNotFound):
 			return nil, &peernet.Error{Code: codeNoMessage, Detail: "there is no such message"}
 		case errors.Is(err, httpapi.ErrNotCancelable):
-			return nil, &peernet.Error{Code: codeTooLate, Detail: "it is too late to cancel the message"}
+			return nil, &peernet.Error{Code: codeTooLate, Detail: "it is too late to cancel it"}
 		case err != nil:
 			return nil, &peernet.Error{Code: codeUnavailable, Detail: err.Error()}
 		}
@@ -93,10 +100,38 @@ func entryOf(r *message.Record) message.Entry {
 		Progress: r.State.Append(nil)}
 }
 
-// ask calls another node. The error is ErrNotFound if there is no such node or message, ErrNotCancelable, ErrAway if
-// the node does not answer, or ErrUnavailable.
+// page is some messages, as one node gives them to another.
+type page struct {
+	Entries []message.Entry `json:"entries"`
+	Next    message.ID      `json:"next"`    // see message.Page
+	Backups []time.Time     `json:"backups"` // of that node, with the last page of an erasure
+}
+
+func pageOf(list message.Page) page {
+	p := page{Next: list.Next}
+	for i := range list.Records {
+		p.Entries = append(p.Entries, entryOf(&list.Records[i]))
+	}
+	return p
+}
+
+func (p page) records() ([]message.Record, error) {
+	var all []message.Record
+	for _, e := range p.Entries {
+		r, err := e.Record()
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, r)
+	}
+	return all, nil
+}
+
+// ask calls another node. The error is ErrNotFound if there is no such node or message,
+// ErrNotCancelable, ErrAway if the node does not answer, or ErrUnavailable.
 func (n nodes) ask(ctx context.Context, node uint16, call string, question, into any) error {
-	if !slices.ContainsFunc(n.members.All(), func(m raftstate.Member) bool { return m.Node == node }) {
+	isIt := func(m raftstate.Member) bool { return m.Node == node }
+	if !slices.ContainsFunc(n.members.All(), isIt) {
 		return message.ErrNotFound
 	}
 	body, err := json.Marshal(question)
@@ -127,30 +162,33 @@ func (n nodes) ask(ctx context.Context, node uint16, call string, question, into
 }
 
 // AnswerOperations has do answer the requests of operators that other nodes pass on.
-func (n nodes) AnswerOperations(
+func (t *Tracker) AnswerOperations(
 	do func(context.Context, admin.NodeRequest) (jsontext.Value, error),
 ) {
-	answer(n, callOperation, do)
+	answer(t.nodes, callOperation, do)
 }
 
 // AskNode implements admin.Nodes. Its errors are those of ask.
-func (n nodes) AskNode(
+func (t *Tracker) AskNode(
 	ctx context.Context, node uint16, q admin.NodeRequest,
 ) (text jsontext.Value, err error) {
-	err = n.ask(ctx, node, callOperation, q, &text)
+	err = t.nodes.ask(ctx, node, callOperation, q, &text)
 	return text, err
 }
 
 // AskOthers implements admin.Nodes.
-func (n nodes) AskOthers(
+func (t *Tracker) AskOthers(
 	ctx context.Context, q admin.NodeRequest, take func(jsontext.Value, error),
 ) {
-	askOthers(ctx, n, callOperation, q, take)
+	askOthers(ctx, t.nodes, callOperation, q, take)
 }
 
 // askOthers asks all other nodes at once. take gets one answer after the other.
-func askOthers[A any](ctx context.Context, n nodes, call string, question any, take func(A, error)) {
-	others := slices.DeleteFunc(slices.Clone(n.members.All()), func(m raftstate.Member) bool { return m.Node == n.own })
+func askOthers[A any](
+	ctx context.Context, n nodes, call string, question any, take func(A, error),
+) {
+	isOwn := func(m raftstate.Member) bool { return m.Node == n.own }
+	others := slices.DeleteFunc(slices.Clone(n.members.All()), isOwn)
 	atOnce(len(others), others, func(m raftstate.Member) (a A, err error) {
 		if !m.Reachable {
 			return a, fmt.Errorf("node %d: %w", m.Node, httpapi.ErrAway)

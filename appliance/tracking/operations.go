@@ -180,7 +180,7 @@ func (t *Tracker) requeue(
 	anew.OnlyOnce(id)
 	receipt, err := t.Log.Append(ctx, &anew)
 	if err == nil && !receipt.Replayed {
-		t.Requeued(&anew)
+		t.cfg.Requeued(&anew)
 	}
 	return receipt, err
 }
@@ -238,7 +238,7 @@ func (t *Tracker) usage(x *admin.Request) (any, error) {
 	q := message.UsageQuery{Account: string(owner), From: from, To: to}
 	counts, err := t.Usage(x.Context(), q)
 	if err == nil && len(counts) == 0 {
-		_, err = t.Group.Access.Account(owner)
+		_, err = t.cfg.Group.Access.Account(owner)
 	}
 	return httpapi.UsageOf(owner, from, counts), err
 }
@@ -262,7 +262,7 @@ func (t *Tracker) auditOf(query url.Values) (node uint16, since time.Time, err e
 	if err != nil {
 		return 0, since, httpapi.BadParameter("node", "must be the number of a node")
 	}
-	return cmp.Or(uint16(number), t.Node), since, nil
+	return cmp.Or(uint16(number), t.cfg.Node), since, nil
 }
 
 func (t *Tracker) auditHere(ctx context.Context, q admin.NodeRequest) (any, error) {
@@ -270,7 +270,7 @@ func (t *Tracker) auditHere(ctx context.Context, q admin.NodeRequest) (any, erro
 	if err != nil {
 		return nil, err
 	}
-	return t.AuditHere(ctx, node, since)
+	return t.cfg.AuditHere(ctx, node, since)
 }
 
 // audit has a node audit itself. If that node is gone, its messages are in the common store and in
@@ -280,18 +280,18 @@ func (t *Tracker) audit(x *admin.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if node == t.Node {
-		return t.AuditHere(x.Context(), node, since)
+	if node == t.cfg.Node {
+		return t.cfg.AuditHere(x.Context(), node, since)
 	}
 	own, err := admin.AskNode[admin.Audit](x, node, nil)
 	unknown := errors.Is(err, message.ErrNotFound)
 	noSuchNode := problem.New(problem.NotFound, fmt.Sprintf("there is no node %d, and no message "+
 		"that it has accepted; `forebay cluster status` lists the nodes", node))
-	if unknown && !t.Shared {
+	if unknown && !t.cfg.Shared {
 		return nil, noSuchNode
 	}
 	gone := unknown || errors.Is(err, httpapi.ErrAway)
-	if !gone || !t.Shared {
+	if !gone || !t.cfg.Shared {
 		return own, err
 	}
 	audits, missed := admin.AskAll[admin.Audit](x)
@@ -310,14 +310,14 @@ func (t *Tracker) audit(x *admin.Request) (any, error) {
 // release has the messages sent that have waited since the store was restored: those in the common
 // database for all nodes. If none are held, it does nothing.
 func (t *Tracker) release(x *admin.Request) (any, error) {
-	if held, ok := t.Store.(*embedded.Store); ok {
+	if held, ok := t.cfg.Store.(*embedded.Store); ok {
 		return nil, held.Release(x.Context())
 	}
-	return nil, t.Group.Database.Release(x.Context())
+	return nil, t.cfg.Group.Database.Release(x.Context())
 }
 
 func (t *Tracker) takeDatabase(x *admin.Request) (any, error) {
-	database, ok := t.Store.(interface{ Take(context.Context) error })
+	database, ok := t.cfg.Store.(interface{ Take(context.Context) error })
 	if !ok {
 		return nil, problem.New(problem.Invalid, "this appliance has no database: see database.url")
 	}

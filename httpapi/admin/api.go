@@ -8,7 +8,8 @@
 //
 //	a new operation                              the part that does it: see appliance/operations.go
 //	what an operation is, and its other nodes    operation.go
-//	listeners, health, metrics, the feed         handler.go, feed.go
+//	routers, health, metrics, the feed           handler.go, feed.go
+//	the admin socket, connections                listen.go
 //	how a request is read and answered           request.go
 //	what is logged and recorded, in which words  record.go
 //	who may call                                 auth.go
@@ -52,7 +53,8 @@ type CanceledAccount struct {
 	Canceled int `json:"canceled"` // number of messages
 }
 
-// What can happen to the waiting messages of an account that is deleted: DELETE /accounts/ID?waiting=
+// What can happen to the waiting messages of an account that is deleted: DELETE
+// /accounts/ID?waiting=
 const (
 	WaitingCancel = "cancel"
 	WaitingSend   = "send"
@@ -63,9 +65,9 @@ type CreateKey struct {
 	Label      string `json:"label,omitzero"`
 	Test       bool   `json:"test,omitzero"`
 	Rights     string `json:"rights,omitzero"`      // send, read or endpoints (default: all)
-	TTLSeconds int64  `json:"ttl_seconds,omitzero"` // how long the key is valid (default: until it is revoked)
+	TTLSeconds int64  `json:"ttl_seconds,omitzero"` // of the key (default: until it is revoked)
 	Platform   bool   `json:"platform,omitzero"`    // must be set for a platform key
-	Prefix     string `json:"prefix,omitzero"`      // with which the names of a platform key's accounts begin
+	Prefix     string `json:"prefix,omitzero"`      // of the names of a platform key's accounts
 }
 
 // CreatedKey is the answer to CreateKey. Secret is shown only here, and only the first time.
@@ -80,29 +82,32 @@ type CreatedToken struct {
 	Secret string `json:"token"`
 }
 
-// Audit compares all numbers that a node gave to accepted messages, from From to To, with the log and the store. Missing must
-// be 0.
+// Audit compares all numbers that a node gave to accepted messages, from From to To, with the log
+// and the store. Missing must be 0.
 type Audit struct {
-	Node           uint16   `json:"node"`
-	From           uint64   `json:"from"`
-	To             uint64   `json:"to"`
-	Accepted       uint64   `json:"accepted"`
-	Stored         uint64   `json:"stored"`
-	Final          uint64   `json:"final"`
-	Waiting        uint64   `json:"waiting"`              // in the log, and not in the store yet
-	InLog          uint64   `json:"in_log,omitzero"`      // the store has lost them, and gets them again from the log
+	Node     uint16 `json:"node"`
+	From     uint64 `json:"from"`
+	To       uint64 `json:"to"`
+	Accepted uint64 `json:"accepted"`
+	Stored   uint64 `json:"stored"`
+	Final    uint64 `json:"final"`
+	Waiting  uint64 `json:"waiting"` // in the log, and not in the store yet
+	// InLog are those that the store has lost. It gets them again from the log.
+	InLog          uint64   `json:"in_log,omitzero"`
 	WrittenOff     uint64   `json:"written_off,omitzero"` // in neither, as an operator knows
 	Missing        uint64   `json:"missing"`              // in neither
 	MissingNumbers []uint64 `json:"missing_numbers,omitzero"`
 }
 
-// Left says what a stop has left on this machine, and nowhere else. It is the answer to POST /drain?wait=true.
+// Left says what a stop has left on this machine, and nowhere else. It is the answer to POST
+// /drain?wait=true.
 type Left struct {
-	Log      int    `json:"log"`                // number of accepted messages that are not in the store
-	Outcomes int    `json:"outcomes"`           // number of messages that are not recorded as sent: they are sent again
-	Embedded bool   `json:"embedded"`           // the store is on this machine, too
-	Unsent   int    `json:"unsent"`             // number of messages in the embedded store that still have to be sent
-	CopiesOf uint16 `json:"copies_of,omitzero"` // a silent node of whose messages only copies on this machine are left
+	Log      int  `json:"log"`      // accepted messages that are not in the store
+	Outcomes int  `json:"outcomes"` // sent, and not recorded: they are sent again
+	Embedded bool `json:"embedded"` // the store is on this machine, too
+	Unsent   int  `json:"unsent"`   // messages there that still have to be sent
+	// CopiesOf is a silent node of whose messages only copies on this machine are left.
+	CopiesOf uint16 `json:"copies_of,omitzero"`
 }
 
 // Readiness is the answer to GET /readyz. Only if it is unready, the status is 503.
@@ -114,9 +119,10 @@ type Readiness struct {
 
 // Check is one part of Readiness. Detail is for operators.
 type Check struct {
-	Status   string                  `json:"status,omitzero"` // ok, degraded, failed
-	Detail   string                  `json:"detail,omitzero"`
-	Breakers map[string]BreakerCheck `json:",embed"` // by name; webhook has the worst state of all hosts
+	Status string `json:"status,omitzero"` // ok, degraded, failed
+	Detail string `json:"detail,omitzero"`
+	// Breakers are by name. That of webhook has the worst state of all hosts.
+	Breakers map[string]BreakerCheck `json:",embed"`
 }
 
 type BreakerCheck struct {
@@ -164,24 +170,27 @@ type RemovedMember struct {
 	Operators  []Operator `json:"operators"`
 }
 
-// LimitsView says how much of its plan an account has used in the whole cluster, and how much each node holds of it.
+// LimitsView says how much of its plan an account has used in the whole cluster, and how much each
+// node holds of it.
 type LimitsView struct {
-	Account           string        `json:"account"`
-	Tier              string        `json:"tier"`
-	RequestsPerMinute int64         `json:"requests_per_minute"`
-	Burst             int64         `json:"burst"`
-	Concurrent        int64         `json:"concurrent"`
-	Shadow            bool          `json:"shadow,omitzero"`
-	WindowSeconds     float64       `json:"window_seconds"`
-	Spent             int64         `json:"spent"`      // messages within the window
-	Held              int64         `json:"held"`       // messages that nodes may accept, or have accepted and not reported yet
-	Remaining         int64         `json:"remaining"`  // all others
-	BurstLeft         int64         `json:"burst_left"` // without what nodes hold
-	Slots             int64         `json:"slots"`      // requests in flight that nodes may have
-	Holdings          []HoldingView `json:"holdings"`
+	Account           string  `json:"account"`
+	Tier              string  `json:"tier"`
+	RequestsPerMinute int64   `json:"requests_per_minute"`
+	Burst             int64   `json:"burst"`
+	Concurrent        int64   `json:"concurrent"`
+	Shadow            bool    `json:"shadow,omitzero"`
+	WindowSeconds     float64 `json:"window_seconds"`
+	Spent             int64   `json:"spent"` // messages within the window
+	// Held are messages that nodes may accept, or have accepted and not reported yet.
+	Held      int64         `json:"held"`
+	Remaining int64         `json:"remaining"`  // all others
+	BurstLeft int64         `json:"burst_left"` // without what nodes hold
+	Slots     int64         `json:"slots"`      // requests in flight that nodes may have
+	Holdings  []HoldingView `json:"holdings"`
 
 	Quotas []limiter.Period `json:"quotas,omitempty"`
-	// Refused says why requests were answered 429 in the last 24 hours, on all nodes but those that are unanswered.
+	// Refused says why requests were answered 429 in the last 24 hours, on all nodes but those that
+	// are unanswered.
 	Refused    []httpapi.Limited `json:"refused,omitzero"`
 	Unanswered []string          `json:"unanswered,omitzero"`
 }

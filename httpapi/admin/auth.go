@@ -4,26 +4,17 @@ import (
 	"context"
 	"crypto/sha256"
 	"crypto/subtle"
-	"errors"
-	"fmt"
-	"io/fs"
-	"log/slog"
 	"net"
 	"net/http"
 	"net/netip"
-	"os"
-	"os/user"
 	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 	"time"
 
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
-	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
-	"forebay/wal/platform"
 )
 
 // The roles. Each of them but Billing may also do what the ones before it may.
@@ -38,14 +29,16 @@ const (
 var Roles = []struct{ Name, May string }{
 	{Watch, "may only read the status page, /status.json and /metrics"},
 	{Look, "may only read: messages, accounts, the configuration"},
-	{Operate, "may only read, cancel and requeue messages, test senders, force breakers, enable endpoints and " +
-		"take addresses off suppression lists"},
+	{Operate, "may only read, cancel and requeue messages, test senders, force breakers, " +
+		"enable endpoints and take addresses off suppression lists"},
 	{Administer, "may do everything"},
 	{Billing, "may only read and change accounts and plans, and read and revoke keys"},
 }
 
 func rank(role string) int {
-	return slices.IndexFunc(Roles, func(r struct{ Name, May string }) bool { return r.Name == role })
+	return slices.IndexFunc(Roles, func(r struct{ Name, May string }) bool {
+		return r.Name == role
+	})
 }
 
 // IsRole reports whether there is a role of this name.
@@ -59,8 +52,8 @@ func (o Operation) allows(role string) bool {
 	return IsRole(o.Role) && rank(role) >= rank(o.Role)
 }
 
-// TokenOf returns the hash that is stored of a token. White space around the token does not count. Without a token, the hash
-// is zero.
+// TokenOf returns the hash that is stored of a token. White space around the token does not count.
+// Without a token, the hash is zero.
 func TokenOf(text string) account.Hash {
 	text = strings.TrimSpace(text)
 	if text == "" {
@@ -98,10 +91,12 @@ func (h *Handler) caller(r *http.Request, op Operation) (caller, error) {
 	by, known := h.recognize(list, r)
 	switch {
 	case len(list) == 0:
-		err = problem.New(problem.Forbidden, "nobody has a token yet; create one on that machine: `forebay token create NAME`")
+		err = problem.New(problem.Forbidden,
+			"nobody has a token yet; create one on that machine: `forebay token create NAME`")
 	case !known:
-		err = problem.New(problem.Unauthenticated, "a valid token is needed: `forebay token create NAME` creates one; "+
-			"without a token, use http://127.0.0.1 or http://localhost on the appliance's machine, and no proxy")
+		err = problem.New(problem.Unauthenticated,
+			"a valid token is needed: `forebay token create NAME` creates one; without a token, "+
+				"use http://127.0.0.1 or http://localhost on the appliance's machine, and no proxy")
 	case !op.allows(by.role):
 		err = problem.New(problem.Forbidden, "this token "+allowed(by.role))
 	}
@@ -116,10 +111,11 @@ func allowed(role string) string {
 	return Roles[rank(role)].May
 }
 
-// recognize returns the operator whose token a request has, if there is one: as a bearer token, as the password of any user, or
-// as a session. The user's name is not verified; it only follows the token's name in parentheses. Two Authorization headers
-// count as none, as a proxy might go by the other one. But a session counts beside a password: browsers add by themselves the
-// password that has opened the page.
+// recognize returns the operator whose token a request has, if there is one: as a bearer token, as
+// the password of any user, or as a session. The user's name is not verified; it only follows the
+// token's name in parentheses. Two Authorization headers count as none, as a proxy might go by the
+// other one. But a session counts beside a password: browsers add by themselves the password that
+// has opened the page.
 func (h *Handler) recognize(all []Operator, r *http.Request) (by caller, known bool) {
 	user, text, basic := r.BasicAuth()
 	headers := len(r.Header["Authorization"])
@@ -131,7 +127,8 @@ func (h *Handler) recognize(all []Operator, r *http.Request) (by caller, known b
 	for i := range all {
 		o := &all[i]
 		if has && (basic || headers == 0) && open.token == o.Token {
-			return caller{open.actor, o.Role, o.Token, open.ends}, true
+			open.role = o.Role
+			return open, true
 		}
 		if headers == 1 && subtle.ConstantTimeCompare(sum[:], o.Token[:]) == 1 {
 			by, known = caller{actor: o.Name, role: o.Role, token: o.Token}, true
@@ -172,123 +169,10 @@ func isLocal(name string) bool {
 // speaks unless it is told otherwise, and no browser or scraper does.
 func proxied(r *http.Request) bool {
 	for name := range r.Header {
-		if strings.HasPrefix(name, "X-Forwarded") || slices.Contains([]string{"Forwarded", "Via", "X-Real-Ip"}, name) {
+		known := slices.Contains([]string{"Forwarded", "Via", "X-Real-Ip"}, name)
+		if known || strings.HasPrefix(name, "X-Forwarded") {
 			return true
 		}
 	}
 	return !r.ProtoAtLeast(1, 1)
-}
-
-const (
-	socketMode    = 0o660
-	readTimeout   = 30 * time.Second
-	idleTimeout   = 60 * time.Second
-	answerTimeout = time.Hour // until an answer begins, such as that of an audit
-	shutdownGrace = 5 * time.Second
-	// maxConnections is the limit for each listener, so that clients of the API keep their file descriptors and memory. Above
-	// it, connections are closed that have no request, or one that needs no token, such as those of open status pages.
-	maxConnections = 256
-)
-
-var ErrSocketInUse = errors.New("another process is serving it (is an appliance already running?)")
-
-// ListenSocket creates the admin socket at path, with mode 0660. It replaces a socket that a dead process has left there.
-func ListenSocket(path string) (net.Listener, error) {
-	if err := removeStale(path); err != nil {
-		return nil, fmt.Errorf("listen on admin socket %s: %w", path, err)
-	}
-	before := syscall.Umask(0o077) // holds for the whole process: others may make directories now, which need their x
-	l, err := net.Listen("unix", path)
-	syscall.Umask(before)
-	if err != nil {
-		return nil, fmt.Errorf("listen on admin socket %s: %w", path, err)
-	}
-	if err := os.Chmod(path, socketMode); err != nil {
-		return nil, errors.Join(fmt.Errorf("listen on admin socket: %w", err), l.Close())
-	}
-	return l, nil // closing it removes the file
-}
-
-func removeStale(path string) error {
-	info, err := os.Lstat(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	if info.Mode().Type() != fs.ModeSocket {
-		return errors.New("there is a file which is not a socket")
-	}
-	conn, err := net.DialTimeout("unix", path, time.Second)
-	if err == nil {
-		conn.Close()
-		return ErrSocketInUse
-	}
-	if !errors.Is(err, syscall.ECONNREFUSED) { // if its queue is full, or this user may not connect, somebody may serve it
-		return err
-	}
-	return os.Remove(path)
-}
-
-func isLoopback(a net.Addr) bool {
-	tcp, ok := a.(*net.TCPAddr)
-	return ok && tcp.IP.IsLoopback()
-}
-
-func run(ctx context.Context, l net.Listener, handler http.Handler, log *slog.Logger, grace time.Duration) error {
-	requests, cut := context.WithCancelCause(context.WithoutCancel(ctx))
-	defer cut(nil)
-	server := wire.New(wire.Config{NoEventLoop: true, AnswerTime: answerTimeout, Logger: log,
-		Always: func(*http.Request) bool { return false }, Refused: func(problem.Code) {}, MadeRoom: func() {},
-		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			ctx, cancel := context.WithCancelCause(r.Context())
-			defer cancel(nil)
-			defer context.AfterFunc(requests, func() { cancel(context.Cause(requests)) })()
-			handler.ServeHTTP(w, r.WithContext(ctx))
-		})})
-	server.SetLimits(wire.Limits{MaxConnections: maxConnections, ReadTimeout: readTimeout, IdleTimeout: idleTimeout})
-	served := make(chan error, 1)
-	go func() { served <- server.Serve(l) }()
-	select {
-	case err := <-served:
-		_ = server.Close() // the connections that it has taken
-		return fmt.Errorf("serve %s: %w", l.Addr(), err)
-	case <-ctx.Done():
-	}
-	// Requests in flight get some time to finish. Then long ones, such as a backup, are told to stop, and after that they are
-	// cut off.
-	defer time.AfterFunc(grace, func() { cut(errStopping) }).Stop()
-	end, cancel := context.WithTimeout(context.Background(), 2*grace)
-	defer cancel()
-	if server.Shutdown(end) != nil {
-		_ = server.Close() // as far as it goes
-	}
-	<-served
-	return nil
-}
-
-var errStopping = errors.New("the appliance is stopping")
-
-// peer returns the name of the caller that has connected to the admin socket, as the kernel knows it.
-func peer(c net.Conn) (string, error) {
-	unix, ok := c.(*net.UnixConn)
-	if !ok {
-		return "", fmt.Errorf("connection is a %T", c)
-	}
-	raw, err := unix.SyscallConn()
-	if err != nil {
-		return "", err
-	}
-	var id uint32
-	var idErr error
-	err = raw.Control(func(fd uintptr) { id, idErr = platform.PeerUser(int(fd)) })
-	if err := errors.Join(err, idErr); err != nil {
-		return "", err
-	}
-	uid := strconv.Itoa(int(id))
-	if u, err := user.LookupId(uid); err == nil {
-		return "uid=" + uid + "(" + u.Username + ")", nil
-	}
-	return "uid=" + uid, nil
 }

@@ -26,7 +26,8 @@ const (
 	maxAnswer     = 64 << 20         // bytes of an answer, unless it is streamed
 )
 
-// Client calls /admin/v1 of a running appliance. If the appliance refuses a request, the error is a *problem.Problem.
+// Client calls /admin/v1 of a running appliance. If the appliance refuses a request, the error is a
+// *problem.Problem.
 type Client struct {
 	http  *http.Client
 	base  string // without a slash at the end
@@ -36,11 +37,14 @@ type Client struct {
 
 func NewSocketClient(path string) *Client {
 	dialer := net.Dialer{Timeout: dialTimeout}
-	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return dialer.DialContext(ctx, "unix", path) }
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return dialer.DialContext(ctx, "unix", path)
+	}
 	return &Client{http: newHTTPClient(dial), base: "http://forebay", what: "admin socket " + path}
 }
 
-// NewClient returns a client of the ops listener at server, a URL. It uses the token, if there is one.
+// NewClient returns a client of the ops listener at server, a URL. It uses the token, if there is
+// one.
 func NewClient(server, token string) (*Client, error) {
 	u, err := url.Parse(server)
 	if err != nil || u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") {
@@ -51,17 +55,22 @@ func NewClient(server, token string) (*Client, error) {
 	return &Client{http: newHTTPClient(dial), base: base, token: token, what: base}, nil
 }
 
-func newHTTPClient(dial func(ctx context.Context, network, address string) (net.Conn, error)) *http.Client {
+func newHTTPClient(
+	dial func(ctx context.Context, network, address string) (net.Conn, error),
+) *http.Client {
 	return &http.Client{
 		Transport: &http.Transport{DialContext: dial, TLSHandshakeTimeout: dialTimeout},
 		// The appliance never redirects. If something else does, the token must not go there.
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		CheckRedirect: func(*http.Request, []*http.Request) error {
+			return http.ErrUseLastResponse
+		},
 	}
 }
 
 func (c *Client) Close() { c.http.CloseIdleConnections() }
 
-// Ask sends a request, such as "GET /accounts", with a body if there is one, and returns the answer.
+// Ask sends a request, such as "GET /accounts", with a body if there is one, and returns the
+// answer.
 func Ask[T any](ctx context.Context, c *Client, request string, body any) (answer T, err error) {
 	method, path, _ := strings.Cut(request, " ")
 	resp, err := c.do(ctx, method, path, body)
@@ -69,7 +78,8 @@ func Ask[T any](ctx context.Context, c *Client, request string, body any) (answe
 		return answer, err
 	}
 	defer resp.Body.Close()
-	// If a change of the configuration is refused, the answer says so in the same form as if it were made.
+	// If a change of the configuration is refused, the answer says so in the same form as if it
+	// were made.
 	configures := method == http.MethodPost && strings.HasPrefix(path, "/config/")
 	told := configures && resp.Header.Get("Content-Type") == "application/json"
 	if resp.StatusCode/100 != 2 && !told {
@@ -85,9 +95,10 @@ func Ask[T any](ctx context.Context, c *Client, request string, body any) (answe
 	return answer, nil
 }
 
-// ErrSilent means that a request was accepted, but never answered: systemd holds the sockets open, also while no appliance
-// can start.
-var ErrSilent = fmt.Errorf("nothing has come within %v; `journalctl -u forebay` says why", memoryTimeout)
+// ErrSilent means that a request was accepted, but never answered: systemd holds the sockets open,
+// also while no appliance can start.
+var ErrSilent = fmt.Errorf("nothing has come within %v; `journalctl -u forebay` says why",
+	memoryTimeout)
 
 // fromMemory is Ask for requests that a running appliance answers at once.
 func fromMemory[T any](ctx context.Context, c *Client, request string) (T, error) {
@@ -104,7 +115,8 @@ func (c *Client) Config(ctx context.Context) (RunningConfig, error) {
 	return fromMemory[RunningConfig](ctx, c, "GET /config")
 }
 
-// ErrUnreachable means that no appliance has answered. If the error is also fs.ErrPermission, the caller may not use the socket.
+// ErrUnreachable means that no appliance has answered. If the error is also fs.ErrPermission, the
+// caller may not use the socket.
 var ErrUnreachable = errors.New("no appliance answers")
 
 func (c *Client) do(ctx context.Context, method, path string, body any) (*http.Response, error) {
@@ -165,18 +177,23 @@ func (c *Client) Login(ctx context.Context) (session string, err error) {
 	return "", c.refusal(resp)
 }
 
-// refusal returns the problem in an answer. If a proxy or another program has answered, it has the code "unexpected".
+// refusal returns the problem in an answer. If a proxy or another program has answered, it has the
+// code "unexpected".
 func (c *Client) refusal(resp *http.Response) error {
 	kind, _, _ := mime.ParseMediaType(resp.Header.Get("Content-Type"))
-	if refused := new(problem.Problem); kind == problem.ContentType {
-		if err := json.UnmarshalRead(io.LimitReader(resp.Body, 1<<20), refused); err == nil && refused.Code != "" {
+	if kind == problem.ContentType {
+		refused := new(problem.Problem)
+		err := json.UnmarshalRead(io.LimitReader(resp.Body, 1<<20), refused)
+		if err == nil && refused.Code != "" {
 			return refused
 		}
 	}
-	return problem.New(problem.Unexpected, fmt.Sprintf("%s answered %s, but not as an appliance does", c.what, resp.Status))
+	return problem.New(problem.Unexpected,
+		fmt.Sprintf("%s answered %s, but not as an appliance does", c.what, resp.Status))
 }
 
-// Stream writes the answer to a request to w, and returns its size. After an error, the answer is not complete.
+// Stream writes the answer to a request to w, and returns its size. After an error, the answer is
+// not complete.
 func (c *Client) Stream(ctx context.Context, request string, body any, w io.Writer) (int64, error) {
 	method, path, _ := strings.Cut(request, " ")
 	resp, err := c.do(ctx, method, path, body)

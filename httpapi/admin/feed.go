@@ -28,9 +28,9 @@ func (h *Handler) history(x *Request) (any, error) {
 	return h.cfg.History(since), nil
 }
 
-// events streams the status as server-sent events (WHATWG HTML, section 9.2). Each event is a complete status, so a viewer
-// that connects again does not need those that it has missed, and Last-Event-ID is ignored. For its charts it has
-// /history.json.
+// events streams the status as server-sent events (WHATWG HTML, section 9.2). Each event is a
+// complete status, so a viewer that connects again does not need those that it has missed, and
+// Last-Event-ID is ignored. For its charts it has /history.json.
 func (h *Handler) events(x *Request) (any, error) {
 	x.begin("text/event-stream")
 	x.w.Header().Set("X-Accel-Buffering", "no") // otherwise a proxy would hold events back
@@ -38,14 +38,16 @@ func (h *Handler) events(x *Request) (any, error) {
 		return nil, nil // the viewer has left
 	}
 	_, newer := h.cfg.Latest()
-	event, err := json.Marshal(h.cfg.Status(), json.Deterministic(true)) // as it is now, not as it was a second ago
+	// The first event is the status as it is now, not as it was a second ago.
+	event, err := json.Marshal(h.cfg.Status(), json.Deterministic(true))
 	if err != nil {
 		return nil, err
 	}
 	control := http.NewResponseController(x.w)
 	for newer != nil {
 		control.SetWriteDeadline(time.Now().Add(feedWrite))
-		_, err := fmt.Fprintf(x.w, "id: %d\ndata: %s\n\n", time.Now().UnixMilli(), event) // it has no line breaks
+		// An event has no line breaks.
+		_, err := fmt.Fprintf(x.w, "id: %d\ndata: %s\n\n", time.Now().UnixMilli(), event)
 		if err != nil || control.Flush() != nil {
 			return nil, nil
 		}

@@ -86,7 +86,8 @@ func (h *Handler) ownOperations() []Operation {
 		Route: "GET /openapi.yaml", Words: "read the description of the routes for billing",
 		Role: Look, Billing: true,
 		Do: func(x *Request) (any, error) {
-			_, _ = x.Stream("application/yaml").Write(openAPI) // an error means that the caller has left
+			// An error means that the caller has left.
+			_, _ = x.Stream("application/yaml").Write(openAPI)
 			return nil, nil
 		},
 	}}
@@ -106,7 +107,8 @@ func (h *Handler) refusing(words string, err error) http.Handler {
 	return h.open(words, func(*Request) (any, error) { return nil, err })
 }
 
-// Socket returns the handler of the admin socket. The request's context names the caller (see WithActor).
+// Socket returns the handler of the admin socket. The request's context names the caller (see
+// WithActor).
 func (h *Handler) Socket() http.Handler {
 	r := h.router()
 	h.adminRoutes(r, peerOnly)
@@ -205,7 +207,8 @@ func (h *Handler) watchRoutes(r *httprouter.Router) {
 	}
 }
 
-// healthRoutes serves /healthz and /readyz to everybody. If detailed is set, the answers have the texts for operators.
+// healthRoutes serves /healthz and /readyz to everybody. If detailed is set, the answers have the
+// texts for operators.
 func (h *Handler) healthRoutes(r *httprouter.Router, detailed bool) {
 	healthz := h.open(statusWords, func(x *Request) (any, error) {
 		x.begin("text/plain; charset=utf-8")
@@ -234,7 +237,8 @@ func (h *Handler) ServeSocket(ctx context.Context, l net.Listener) error {
 	return run(ctx, l, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		actor, err := peer(wire.Conn(r.Context()))
 		if err != nil { // without an actor, every request is refused
-			h.cfg.Logger.ErrorContext(r.Context(), "admin: it is not known who the caller is", "error", err)
+			h.cfg.Logger.ErrorContext(r.Context(), "admin: it is not known who the caller is",
+				"error", err)
 		} else {
 			r = r.WithContext(WithActor(r.Context(), actor))
 		}
@@ -242,7 +246,8 @@ func (h *Handler) ServeSocket(ctx context.Context, l net.Listener) error {
 	}), h.cfg.Logger, h.grace)
 }
 
-// ServeOps serves the ops listener until ctx ends. Which routes need a token depends on its actual address.
+// ServeOps serves the ops listener until ctx ends. Which routes need a token depends on its actual
+// address.
 func (h *Handler) ServeOps(ctx context.Context, l net.Listener) error {
 	return run(ctx, l, h.Ops(isLoopback(l.Addr())), h.cfg.Logger, h.grace)
 }

@@ -22,8 +22,9 @@ type Person struct {
 }
 
 type Erasure struct {
-	Erased  int         `json:"erased"`  // messages
-	Backups []time.Time `json:"backups"` // that were made since the oldest message was accepted, as far as the nodes know
+	Erased int `json:"erased"` // messages
+	// Backups were made since the oldest message was accepted, as far as the nodes know.
+	Backups []time.Time `json:"backups"`
 	Next    string      `json:"next"`
 }
 
@@ -32,7 +33,8 @@ type CopiedMessage struct {
 	Content MessageContent `json:"content"`
 }
 
-// RequeueOrder is the body of POST /messages/requeue. As long as idempotency keys are kept, each message is requeued only once.
+// RequeueOrder is the body of POST /messages/requeue. As long as idempotency keys are kept, each
+// message is requeued only once.
 type RequeueOrder struct {
 	IDs      []message.ID `json:"ids"`               // 1 to MaxRequeue
 	Priority string       `json:"priority,omitzero"` // of the new messages; low

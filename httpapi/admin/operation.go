@@ -35,8 +35,8 @@ type Operation struct {
 	// *problem.Problem.
 	Do func(*Request) (any, error)
 
-	// Here is one node's share of the work, if other nodes have a share: Do asks for it with AskNode
-	// or AskAll. Nothing else of an operation can be called by another node.
+	// Here is one node's share of the work, if other nodes have a share: Do asks for it with
+	// AskNode or AskAll. Nothing else of an operation can be called by another node.
 	Here func(context.Context, NodeRequest) (any, error)
 	Long bool // Here may have to go through many messages, and gets minutes instead of seconds
 }

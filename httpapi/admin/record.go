@@ -28,8 +28,8 @@ const pathShown = "account key plan message breaker node sender endpoint name"
 
 const hidden = "…" // stands in the log for what was there, and is not shown
 
-// shownOf returns a body as it may be logged: the values of the others are hidden. If the body is free, so that the caller may
-// have made up their names, they are left out.
+// shownOf returns a body as it may be logged: the values of the others are hidden. If the body is
+// free, so that the caller may have made up their names, they are left out.
 func shownOf(body []byte, names []string, free bool) map[string]any {
 	said := map[string]any{}
 	_ = json.Unmarshal(body, &said) // decode has just done it
@@ -76,7 +76,8 @@ func (x *Request) what() string {
 	}
 	var members []string
 	for _, name := range slices.Sorted(maps.Keys(x.shownBody)) {
-		members = append(members, strings.ReplaceAll(name, "_", " ")+": "+inWords(x.shownBody[name]))
+		value := inWords(x.shownBody[name])
+		members = append(members, strings.ReplaceAll(name, "_", " ")+": "+value)
 	}
 	if len(members) > 0 {
 		words = append(words, "("+strings.Join(members, ", ")+")")
@@ -123,7 +124,8 @@ func (h *Handler) logged(x *Request, p *problem.Problem, err error) {
 		slog.String("actor", x.by.actor),
 		slog.String("request_id", x.id),
 	}
-	if remote := x.HTTP.RemoteAddr; remote != "" && remote != "@" { // callers on the socket have no address
+	// Callers on the socket have no address.
+	if remote := x.HTTP.RemoteAddr; remote != "" && remote != "@" {
 		attrs = append(attrs, slog.String("remote", remote))
 	}
 	if p != nil {
@@ -147,7 +149,7 @@ func (h *Handler) logged(x *Request, p *problem.Problem, err error) {
 		h.recorder.With("what", x.what()).LogAttrs(x.Context(), slog.LevelInfo, text, attrs...)
 	}
 	if level == slog.LevelError {
-		attrs = append(attrs, slog.Any("error", err)) // not for the record, which is kept for longer
+		attrs = append(attrs, slog.Any("error", err)) // not for the record, which is kept longer
 	}
 	h.cfg.Logger.LogAttrs(x.Context(), level, text, attrs...)
 }
@@ -157,8 +159,8 @@ const (
 	recordShown = 500      // lines
 )
 
-// Record is the file that says who did what, with a JSON object in each line. Lines are only added. A full file is kept as
-// Path.1 until the next one is full.
+// Record is the file that says who did what, with a JSON object in each line. Lines are only added.
+// A full file is kept as Path.1 until the next one is full.
 type Record struct {
 	Path string
 	Node uint16
@@ -167,7 +169,8 @@ type Record struct {
 	mu      sync.Mutex   // is held while a line is written
 }
 
-// Write adds a line. It does not sync the file: the disk may hang, and operators must be able to find out why.
+// Write adds a line. It does not sync the file: the disk may hang, and operators must be able to
+// find out why.
 func (r *Record) Write(line []byte) (n int, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -194,7 +197,8 @@ func (r *Record) Latest() (lines []jsontext.Value) {
 	return lines
 }
 
-// loginFails reports whether a failed login is recorded. That is so once a second, as otherwise anybody could fill the file.
+// loginFails reports whether a failed login is recorded. That is so once a second, as otherwise
+// anybody could fill the file.
 func (r *Record) loginFails() bool {
 	now := time.Now().Unix()
 	return r.refused.Swap(now) != now
@@ -204,7 +208,9 @@ func (r *Record) loginFails() bool {
 func recordOfAll(x *Request) (any, error) {
 	ofNodes, missed := AskAll[[]jsontext.Value](x)
 	lines := slices.Concat(ofNodes...)
-	slices.SortStableFunc(lines, func(a, b jsontext.Value) int { return timeOf(b).Compare(timeOf(a)) })
+	slices.SortStableFunc(lines, func(a, b jsontext.Value) int {
+		return timeOf(b).Compare(timeOf(a))
+	})
 	return List[jsontext.Value]{Data: lines, Unanswered: Unanswered(missed)}, nil
 }
 

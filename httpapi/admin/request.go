@@ -101,7 +101,8 @@ func (s stream) Write(p []byte) (int, error) {
 func (x *Request) AccountNamed(text string) (message.AccountID, error) {
 	name, ok := message.ParseAccountName(text)
 	if !ok {
-		return "", problem.New(problem.Invalid, fmt.Sprintf("%q is not the name of an account", text),
+		return "", problem.New(problem.Invalid,
+			fmt.Sprintf("%q is not the name of an account", text),
 			problem.Field{Pointer: "#/id", Detail: message.NameRule})
 	}
 	return x.handler.cfg.CurrentAccount(name), nil
@@ -166,8 +167,8 @@ func (h *Handler) serve(who authenticator, op Operation) http.Handler {
 		header.Set("Cache-Control", "no-store")
 		header.Set("X-Content-Type-Options", "nosniff")
 		if r.ContentLength == 0 {
-			// The read deadline of a request that has been read would end a long audit: net/http would think that its caller
-			// has gone.
+			// The read deadline of a request that has been read would end a long audit: net/http
+			// would think that its caller has gone.
 			http.NewResponseController(w).SetReadDeadline(time.Time{})
 		}
 		err := h.cfg.Refuse(problem.Contain(x.answer, who))
@@ -228,7 +229,8 @@ func (x *Request) changes() bool {
 	return x.HTTP.Method != http.MethodGet && x.HTTP.Method != http.MethodHead
 }
 
-// crossOrigin refuses changes that another site's page sends: the browser would add a stored password to them.
+// crossOrigin refuses changes that another site's page sends: the browser would add a stored
+// password to them.
 func crossOrigin(r *http.Request) error {
 	if err := http.NewCrossOriginProtection().Check(r); err != nil {
 		return problem.New(problem.Forbidden, "changes cannot come from another site's page")
@@ -240,7 +242,8 @@ func problemOf(err error) *problem.Problem {
 	if err == nil {
 		return nil
 	}
-	p := problem.New(problem.Unavailable, "a part of the appliance does not work at the moment; its log says which")
+	p := problem.New(problem.Unavailable,
+		"a part of the appliance does not work at the moment; its log says which")
 	given, ok := errors.AsType[*problem.Problem](err)
 	switch {
 	case ok && given.Cause == nil:
@@ -250,7 +253,8 @@ func problemOf(err error) *problem.Problem {
 	case errors.Is(err, httpapi.ErrNotCancelable):
 		p = problem.New(problem.NotCancelable, "the message is being sent, or is final already")
 	case errors.Is(err, httpapi.ErrAway):
-		p.Detail = "the message is on another node, which does not answer now; see `forebay cluster status`"
+		p.Detail = "the message is on another node, which does not answer now; " +
+			"see `forebay cluster status`"
 	case errors.Is(err, message.ErrUnavailable):
 		p.Detail = "the store does not answer now"
 	}

@@ -7,8 +7,6 @@ import (
 	"net/http"
 	"sync"
 	"time"
-
-	"forebay/raftstate/account"
 )
 
 // A browser that has shown a token gets a session in a cookie, so that a login survives a reload
@@ -23,29 +21,27 @@ const (
 // sessions are the logins at this node. They are only in memory, so nothing that is stored, backed
 // up or logged can stand for one. After a restart, people log in again.
 type sessions struct {
-	mu   sync.Mutex // guards open
-	open map[[sha256.Size]byte]session
-}
-
-type session struct {
-	token account.Hash // with which it began; it ends when nobody has that token any more
-	actor string
-	ends  time.Time
+	mu sync.Mutex // guards open
+	// open has who has logged in. A session ends early when nobody has its token any more.
+	open map[[sha256.Size]byte]caller
 }
 
 // begin returns the text of a new session, which only its browser has.
-func (s *sessions) begin(token account.Hash, actor string) string {
+func (s *sessions) begin(by caller) string {
 	now, text := time.Now(), rand.Text()
+	by.ends = now.Add(sessionLife)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	maps.DeleteFunc(s.open, func(_ [sha256.Size]byte, one session) bool { return !now.Before(one.ends) })
+	maps.DeleteFunc(s.open, func(_ [sha256.Size]byte, one caller) bool {
+		return !now.Before(one.ends)
+	})
 	if len(s.open) >= maxSessions {
 		s.dropOldestLocked()
 	}
 	if s.open == nil {
-		s.open = map[[sha256.Size]byte]session{}
+		s.open = map[[sha256.Size]byte]caller{}
 	}
-	s.open[sha256.Sum256([]byte(text))] = session{token, actor, now.Add(sessionLife)}
+	s.open[sha256.Sum256([]byte(text))] = by
 	return text
 }
 
@@ -61,7 +57,7 @@ func (s *sessions) dropOldestLocked() {
 
 // of returns the session whose cookie a request has. ok is false if there is none, or if it has
 // ended.
-func (s *sessions) of(r *http.Request) (one session, ok bool) {
+func (s *sessions) of(r *http.Request) (one caller, ok bool) {
 	cookie, err := r.Cookie(sessionCookie)
 	if err != nil {
 		return one, false
@@ -98,10 +94,11 @@ func (h *Handler) login(x *Request) (any, error) {
 	switch {
 	case link != "":
 		x.setSession(link, int(time.Until(by.ends)/time.Second))
-		x.w.Header().Set("Location", "./") // a relative path, as a proxy may have put the page below one of its own
+		// The path is relative, as a proxy may have put the page below one of its own.
+		x.w.Header().Set("Location", "./")
 		x.Status = http.StatusSeeOther
 	case by.ends.IsZero(): // a session does not begin another one
-		x.setSession(h.sessions.begin(by.token, by.actor), int(sessionLife/time.Second))
+		x.setSession(h.sessions.begin(by), int(sessionLife/time.Second))
 	}
 	return nil, nil
 }

@@ -126,7 +126,7 @@ func TestSessionEndsForGood(t *testing.T) {
 func TestManySessions(t *testing.T) {
 	s := &sessions{}
 	for range maxSessions + 10 {
-		s.begin(TokenOf("x"), "x")
+		s.begin(caller{actor: "x", token: TokenOf("x")})
 	}
 	if len(s.open) != maxSessions {
 		t.Errorf("%d sessions are open, want %d", len(s.open), maxSessions)

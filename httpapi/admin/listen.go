@@ -1,0 +1,153 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"os/user"
+	"strconv"
+	"syscall"
+	"time"
+
+	"forebay/httpapi/problem"
+	"forebay/httpapi/wire"
+	"forebay/wal/platform"
+)
+
+const (
+	socketMode    = 0o660
+	readTimeout   = 30 * time.Second
+	idleTimeout   = 60 * time.Second
+	answerTimeout = time.Hour // until an answer begins, such as that of an audit
+	shutdownGrace = 5 * time.Second
+	// maxConnections is the limit for each listener, so that clients of the API keep their file
+	// descriptors and memory. Above it, connections are closed that have no request, or one that
+	// needs no token, such as those of open status pages.
+	maxConnections = 256
+)
+
+var ErrSocketInUse = errors.New("another process is serving it (is an appliance already running?)")
+
+// ListenSocket creates the admin socket at path, with mode 0660. It replaces a socket that a dead
+// process has left there.
+func ListenSocket(path string) (net.Listener, error) {
+	if err := removeStale(path); err != nil {
+		return nil, fmt.Errorf("listen on admin socket %s: %w", path, err)
+	}
+	// The mask holds for the whole process. Others may make directories now, which need their x.
+	before := syscall.Umask(0o077)
+	l, err := net.Listen("unix", path)
+	syscall.Umask(before)
+	if err != nil {
+		return nil, fmt.Errorf("listen on admin socket %s: %w", path, err)
+	}
+	if err := os.Chmod(path, socketMode); err != nil {
+		return nil, errors.Join(fmt.Errorf("listen on admin socket: %w", err), l.Close())
+	}
+	return l, nil // closing it removes the file
+}
+
+func removeStale(path string) error {
+	info, err := os.Lstat(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	if info.Mode().Type() != fs.ModeSocket {
+		return errors.New("there is a file which is not a socket")
+	}
+	conn, err := net.DialTimeout("unix", path, time.Second)
+	if err == nil {
+		conn.Close()
+		return ErrSocketInUse
+	}
+	// If its queue is full, or this user may not connect, somebody may serve it.
+	if !errors.Is(err, syscall.ECONNREFUSED) {
+		return err
+	}
+	return os.Remove(path)
+}
+
+func isLoopback(a net.Addr) bool {
+	tcp, ok := a.(*net.TCPAddr)
+	return ok && tcp.IP.IsLoopback()
+}
+
+func run(
+	ctx context.Context, l net.Listener, handler http.Handler, log *slog.Logger,
+	grace time.Duration,
+) error {
+	requests, cut := context.WithCancelCause(context.WithoutCancel(ctx))
+	defer cut(nil)
+	serve := func(w http.ResponseWriter, r *http.Request) {
+		ctx, cancel := context.WithCancelCause(r.Context())
+		defer cancel(nil)
+		defer context.AfterFunc(requests, func() { cancel(context.Cause(requests)) })()
+		handler.ServeHTTP(w, r.WithContext(ctx))
+	}
+	server := wire.New(wire.Config{
+		Handler:     http.HandlerFunc(serve),
+		NoEventLoop: true,
+		AnswerTime:  answerTimeout,
+		Always:      func(*http.Request) bool { return false },
+		Refused:     func(problem.Code) {},
+		MadeRoom:    func() {},
+		Logger:      log,
+	})
+	server.SetLimits(wire.Limits{
+		MaxConnections: maxConnections,
+		ReadTimeout:    readTimeout,
+		IdleTimeout:    idleTimeout,
+	})
+	served := make(chan error, 1)
+	go func() { served <- server.Serve(l) }()
+	select {
+	case err := <-served:
+		_ = server.Close() // the connections that it has taken
+		return fmt.Errorf("serve %s: %w", l.Addr(), err)
+	case <-ctx.Done():
+	}
+	// Requests in flight get some time to finish. Then long ones, such as a backup, are told to
+	// stop, and after that they are cut off.
+	defer time.AfterFunc(grace, func() { cut(errStopping) }).Stop()
+	end, cancel := context.WithTimeout(context.Background(), 2*grace)
+	defer cancel()
+	if server.Shutdown(end) != nil {
+		_ = server.Close() // as far as it goes
+	}
+	<-served
+	return nil
+}
+
+var errStopping = errors.New("the appliance is stopping")
+
+// peer returns the name of the caller that has connected to the admin socket, as the kernel knows
+// it.
+func peer(c net.Conn) (string, error) {
+	unix, ok := c.(*net.UnixConn)
+	if !ok {
+		return "", fmt.Errorf("connection is a %T", c)
+	}
+	raw, err := unix.SyscallConn()
+	if err != nil {
+		return "", err
+	}
+	var id uint32
+	var idErr error
+	err = raw.Control(func(fd uintptr) { id, idErr = platform.PeerUser(int(fd)) })
+	if err := errors.Join(err, idErr); err != nil {
+		return "", err
+	}
+	uid := strconv.Itoa(int(id))
+	if u, err := user.LookupId(uid); err == nil {
+		return "uid=" + uid + "(" + u.Username + ")", nil
+	}
+	return "uid=" + uid, nil
+}
