@@ -16,21 +16,26 @@ import (
 	"forebay/wal/message"
 )
 
-// Badger's work grows with the number of keys. So a commit writes all its messages of a lane as one value, a block, which
-// holds a record for each of them, compressed together. The key sorts blocks by time, lane and id:
+// Badger's work grows with the number of keys. So a commit writes all its messages of a lane as one
+// value, a block, which holds a record for each of them, compressed together. The key sorts blocks
+// by time, lane and id:
 //
 //	1 byte    a
 //	8 bytes   span: the time in the ids in units of 4,096 ms
 //	1 byte    lane
 //	16 bytes  id of the last message
 //
-// A block never changes. It is deleted when all of its messages are complete; until then, the completions say which are.
+// A block never changes. It is deleted when all of its messages are complete; until then, the
+// completions say which are.
 //
-// The time comes before the lane so that new keys lie behind all old ones. With the lane first, the keys of each memtable
-// would lie between those of older blocks. Badger would then merge it with all of these, and rewrite a long backlog again
-// and again while messages are accepted. For the same reason no other kind of key comes before this one.
+// The time comes before the lane so that new keys lie behind all old ones. With the lane first, the
+// keys of each memtable would lie between those of older blocks. Badger would then merge it with
+// all of these, and rewrite a long backlog again and again while messages are accepted. For the
+// same reason no other kind of key comes before this one.
 const (
-	blockBytes = 64 << 10 // size of a block's records, unless a single one is larger: to read one, all are read
+	// blockBytes is the size of a block's records, unless a single one is larger: to read one, all
+	// are read.
+	blockBytes = 64 << 10
 
 	spanBits     = 12
 	laneAt       = 1 + 8
@@ -40,7 +45,7 @@ const (
 // block is what is remembered of a block while messages of it are in memory.
 type block struct {
 	last message.ID // its last message, from which its key follows
-	left int        // how many of its messages are not complete; only the writer changes it once Next has returned them
+	left int        // messages that are not complete; the writer's, once Next has returned any
 	size int        // in bytes
 }
 
@@ -64,7 +69,9 @@ func spanOf(id message.ID) uint64 { return id.Millis() >> spanBits }
 
 // laneKey returns the beginning of the keys of a lane in a span.
 func laneKey(dst []byte, span uint64, p message.Priority) []byte {
-	return append(binary.BigEndian.AppendUint64(append(dst, prefixBlock), span), byte(p))
+	dst = append(dst, prefixBlock)
+	dst = binary.BigEndian.AppendUint64(dst, span)
+	return append(dst, byte(p))
 }
 
 // record is one message in a block:
@@ -106,17 +113,20 @@ func (r record) entry() message.Entry {
 	return message.Entry{ID: r.id(), Seq: r.seq(), Accepted: r.accepted(), Payload: r[recordHead:]}
 }
 
-// pack makes the value of a block from its records, in the memory of dst if it fits there. It compresses them (S2): messages
-// of the same time are much alike, and Badger writes each byte up to three times, which costs more.
+// pack makes the value of a block from its records, in the memory of dst if it fits there. It
+// compresses them (S2): messages of the same time are much alike, and Badger writes each byte up to
+// three times, which costs more.
 func pack(dst, key, records []byte) []byte {
 	size := sealSize + s2.MaxEncodedLen(len(records))
 	value := slices.Grow(dst[:0], size)[:size]
-	value = value[:sealSize+len(s2.Encode(value[sealSize:], records))]
+	packed := s2.Encode(value[sealSize:], records)
+	value = value[:sealSize+len(packed)]
 	seal(value, key)
 	return value
 }
 
-// records returns the records in the value of a block, in the memory of dst if they fit there, and never in that of value.
+// records returns the records in the value of a block, in the memory of dst if they fit there, and
+// never in that of value.
 func records(dst, key, value []byte) (all []record, err error) {
 	if isCopy(key) { // its checksum is that of the key in its own log
 		key = blockKey(message.ID(key[laneAt+1:]))
@@ -129,18 +139,8 @@ func records(dst, key, value []byte) (all []record, err error) {
 	if err == nil {
 		body, err = s2.Decode(dst[:cap(dst)], body)
 	}
-	for rest := body; len(rest) > 0 && err == nil; {
-		end := recordHead
-		if len(rest) >= recordHead {
-			end += int(binary.BigEndian.Uint32(rest))
-		}
-		if end > len(rest) {
-			err = fmt.Errorf("%w: it is cut short", errDamaged)
-			break
-		}
-		if all, rest = append(all, rest[:end:end]), rest[end:]; all[len(all)-1].seq() == 0 {
-			err = fmt.Errorf("%w: a message has no number", errDamaged)
-		}
+	if err == nil {
+		all, err = splitRecords(body)
 	}
 	if err == nil && (len(all) == 0 || all[len(all)-1].id() != last) {
 		err = fmt.Errorf("%w: it ends with another message", errDamaged)
@@ -151,6 +151,30 @@ func records(dst, key, value []byte) (all []record, err error) {
 	return all, nil
 }
 
+func splitRecords(rest []byte) (all []record, err error) {
+	for len(rest) > 0 {
+		end := recordHead
+		if len(rest) >= recordHead {
+			end += int(binary.BigEndian.Uint32(rest))
+		}
+		if end > len(rest) {
+			return nil, fmt.Errorf("%w: it is cut short", errDamaged)
+		}
+		r := record(rest[:end:end])
+		if r.seq() == 0 {
+			return nil, fmt.Errorf("%w: a message has no number", errDamaged)
+		}
+		all = append(all, r)
+		rest = rest[end:]
+	}
+	return all, nil
+}
+
+// allBlocks returns an iterator over the blocks of all lanes.
+func allBlocks(txn *badger.Txn) *badger.Iterator {
+	return txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefixBlock}})
+}
+
 // laneIterator walks over the blocks of one lane in order.
 type laneIterator struct {
 	*badger.Iterator
@@ -159,7 +183,7 @@ type laneIterator struct {
 }
 
 func newLaneIterator(txn *badger.Txn, p message.Priority) *laneIterator {
-	return &laneIterator{Iterator: txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefixBlock}}), lane: p}
+	return &laneIterator{Iterator: allBlocks(txn), lane: p}
 }
 
 // seek goes to the block that has the message, or else to the next one.
@@ -220,10 +244,13 @@ func (b *batch) put(o *op, buffer func() []byte) {
 	k := b.open[o.lane]
 	if k == nil || len(k.records)+len(o.payload) > blockBytes || spanOf(k.last) != spanOf(o.id) {
 		k = &newBlock{block: new(block), records: buffer()}
-		b.open[o.lane], b.blocks = k, append(b.blocks, k)
+		b.open[o.lane] = k
+		b.blocks = append(b.blocks, k)
 	}
-	k.records, k.ops = appendRecord(k.records, o.entry()), append(k.ops, o)
-	k.last, k.left = o.id, len(k.ops)
+	k.records = appendRecord(k.records, o.entry())
+	k.ops = append(k.ops, o)
+	k.last = o.id
+	k.left++
 }
 
 func (o *op) entry() message.Entry {
@@ -272,7 +299,7 @@ var (
 
 // idempotencyKey separates the account from the key by a NUL, which no account contains.
 func idempotencyKey(account, key string) []byte {
-	return append(append(append([]byte{prefixKey}, account...), 0), key...)
+	return []byte(string(prefixKey) + account + "\x00" + key)
 }
 
 func stateKey(id message.ID) []byte { return append([]byte{prefixState}, id[:]...) }
@@ -300,7 +327,8 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 var errDamaged = badgerfile.ErrDamaged // wrapped by all errors that mean damaged data
 
-// seal writes length and checksum into the first sealSize bytes of a value, which are left free for them.
+// seal writes length and checksum into the first sealSize bytes of a value, which are left free for
+// them.
 func seal(value, key []byte) {
 	binary.BigEndian.PutUint32(value, uint32(len(value)-sealSize))
 	binary.BigEndian.PutUint32(value[4:], checksum(key, value[sealSize:]))
@@ -314,14 +342,16 @@ func checksum(key, says []byte) uint32 {
 func unseal(value, key []byte) ([]byte, error) {
 	switch {
 	case len(value) < sealSize || int(binary.BigEndian.Uint32(value)) != len(value)-sealSize:
-		return nil, fmt.Errorf("%w: the value has %d bytes, which is not the length that it gives", errDamaged, len(value))
+		return nil, fmt.Errorf("%w: the value has %d bytes, which is not the length that it gives",
+			errDamaged, len(value))
 	case checksum(key, value[sealSize:]) != binary.BigEndian.Uint32(value[4:]):
 		return nil, fmt.Errorf("%w: the checksum does not match", errDamaged)
 	}
 	return value[sealSize:], nil
 }
 
-// encode makes the value that is written under key. v consists of numbers, arrays and structs, or is a slice of these.
+// encode makes the value that is written under key. v consists of numbers, arrays and structs, or
+// is a slice of these.
 func encode(key []byte, v any) []byte {
 	value, err := binary.Append(make([]byte, sealSize, 128), binary.BigEndian, v)
 	if err != nil {

@@ -226,8 +226,8 @@ func TestAppendBatchLargerThanOneTransaction(t *testing.T) {
 	if err := l.Amend(t.Context(), got[20].ID, []byte("late")); !errors.Is(err, message.ErrNotFound) {
 		t.Fatalf("amend a complete message: %v", err)
 	}
-	if l.writer.completions.done != 1000 || l.writer.live() != 0 || l.Waiting() != 0 {
-		t.Fatalf("%d are complete, %d bytes live, %d wait", l.writer.completions.done, l.writer.live(), l.Waiting())
+	if l.writer.completions.done != 1000 || l.contents.live() != 0 || l.Waiting() != 0 {
+		t.Fatalf("%d are complete, %d bytes live, %d wait", l.writer.completions.done, l.contents.live(), l.Waiting())
 	}
 	closeTest(t, l)
 }

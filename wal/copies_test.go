@@ -110,8 +110,8 @@ func TestCopies(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.follow()
-	if left := c.held(); len(left) > 0 || c.holder.writer.states.Load() > 0 {
-		t.Errorf("%d copies and %d states are left of what is complete", len(left), c.holder.writer.states.Load())
+	if left := c.held(); len(left) > 0 || c.holder.contents.states.Load() > 0 {
+		t.Errorf("%d copies and %d states are left of what is complete", len(left), c.holder.contents.states.Load())
 	}
 	checkUses(t, c.holder, "waiting")
 }
@@ -119,7 +119,7 @@ func TestCopies(t *testing.T) {
 // checkUses holds the log to saying that its bytes are used for this, beside what was deleted, and for nothing else.
 func checkUses(t *testing.T, l *Log, want string) {
 	t.Helper()
-	all := l.writer.live()
+	all := l.contents.live()
 	u := l.Stats().Uses
 	var got []string
 	for _, use := range []struct {
@@ -170,8 +170,8 @@ func TestKept(t *testing.T) {
 		t.Fatal(err)
 	}
 	checkUses(t, l, "kept")
-	if err := l.Drop(t.Context(), l.Done()); err != nil || count() != 0 || l.writer.live() != 0 {
-		t.Errorf("dropped %v: %d blocks, %d bytes", err, count(), l.writer.live())
+	if err := l.Drop(t.Context(), l.Done()); err != nil || count() != 0 || l.contents.live() != 0 {
+		t.Errorf("dropped %v: %d blocks, %d bytes", err, count(), l.contents.live())
 	}
 }
 

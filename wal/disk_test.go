@@ -286,7 +286,7 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 	l := openTest(t, cfg)
 	defer closeTest(t, l)
 	measure := func() {
-		if _, err := l.measure(false); err != nil {
+		if _, err := l.space.measure(false); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -320,13 +320,13 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 		t.Fatal("a third of the log is dead, and nothing is done about it")
 	}
 	complete(l.Waiting())
-	for i := 0; i < 20 && l.short(); i++ {
+	for i := 0; i < 20 && l.space.short(); i++ {
 		round()
 		<-time.After(100 * time.Millisecond) // Badger makes a table of the memtable
 		measure()
 	}
-	if l.short() {
-		t.Errorf("%d KiB are still used by an empty log", l.used.Load()>>10)
+	if l.space.short() {
+		t.Errorf("%d KiB are still used by an empty log", l.space.used.Load()>>10)
 	}
 }
 

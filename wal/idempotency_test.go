@@ -234,7 +234,7 @@ func TestExpiredKeysFreeTheLog(t *testing.T) {
 		r := upkeepOf(l)
 		r.rounds = keysAfter
 		for range 2 { // the memtable is filled, then all is merged
-			_, err := l.measure(false)
+			_, err := l.space.measure(false)
 			if err == nil {
 				err = r.reclaim(t.Context())
 			}

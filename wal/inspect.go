@@ -51,13 +51,14 @@ func (e *DamagedError) Error() string {
 	for _, f := range e.Findings[:min(len(e.Findings), 3)] {
 		first = append(first, f.String())
 	}
-	return fmt.Sprintf("the log in %s is damaged (%d findings): %s. Nothing was changed. List all with `forebay wal verify`; "+
+	return fmt.Sprintf("the log in %s is damaged (%d findings): %s. Nothing was changed. "+
+		"List all with `forebay wal verify`; "+
 		"`forebay wal salvage` sets aside what can't be read and makes the rest usable",
 		e.Dir, len(e.Findings), strings.Join(first, "; "))
 }
 
-// highWater says how far the log had certainly come. It has a file of its own, so that a start notices if the end of the log
-// is missing.
+// highWater says how far the log had certainly come. It has a file of its own, so that a start
+// notices if the end of the log is missing.
 type highWater struct {
 	Format int        `json:"format"`
 	Node   uint16     `json:"node"`
@@ -68,7 +69,8 @@ type highWater struct {
 const highWaterName = "HIGHWATER"
 
 func writeHighWater(dir string, node uint16, h head) error {
-	return sealed.Write(filepath.Join(dir, highWaterName), highWater{formatVersion, node, h.Seq, h.ID})
+	mark := highWater{Format: formatVersion, Node: node, Seq: h.Seq, ID: h.ID}
+	return sealed.Write(filepath.Join(dir, highWaterName), mark)
 }
 
 // recovered is what inspect has found out about a log.
@@ -81,7 +83,7 @@ type recovered struct {
 	completions *completions
 
 	there   census // the messages that are not complete
-	lanes   [message.Lanes]laneScan
+	lanes   [message.Lanes]lane
 	live    uint64       // how many messages are not complete
 	done    []message.ID // the last messages of those blocks that are complete
 	largest int          // size of the largest record that is not complete, in bytes
@@ -90,24 +92,19 @@ type recovered struct {
 
 	// Only if the log is to be salvaged:
 	salvage bool
-	known   []landmark // ascending
+	known   []Issued // the messages that can be read, ascending: they tell when others came
 }
 
-type laneScan struct {
-	count int
-	since message.Instant // when the first was accepted
-}
-
-// landmark is a message that can be read. Numbers and ids rise together, so it tells when its neighbours were accepted.
-type landmark struct {
-	seq uint64
-	id  message.ID
-}
-
-// inspect checks a log that no process has open, and changes nothing. Every message that is not complete must be there, up to
-// the high-water mark at least. What is wrong is in found. With salvage it goes on after damage, to find out what can be saved.
+// inspect checks a log that no process has open, and changes nothing. Every message that is not
+// complete must be there, up to the high-water mark at least. What is wrong is in found. With
+// salvage it goes on after damage, to find out what can be saved.
 func inspect(dir string, salvage bool) (*recovered, error) {
-	r := &recovered{there: census{}, completions: &completions{}, salvage: salvage, room: make([]byte, 2*blockBytes)}
+	r := &recovered{
+		completions: &completions{},
+		there:       census{},
+		room:        make([]byte, 2*blockBytes),
+		salvage:     salvage,
+	}
 	err := sealed.Read(filepath.Join(dir, highWaterName), &r.mark)
 	marked := err == nil
 	switch {
@@ -116,7 +113,8 @@ func inspect(dir string, salvage bool) (*recovered, error) {
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err
 	case marked && r.mark.Format != formatVersion:
-		return nil, fmt.Errorf("the log in %s has format %d, this program knows %d", dir, r.mark.Format, formatVersion)
+		return nil, fmt.Errorf("the log in %s has format %d, this program knows %d",
+			dir, r.mark.Format, formatVersion)
 	}
 	err = badgerfile.Check(context.Background(), dbDir(dir), func(path string, fault error) {
 		r.find(filepath.Base(path), "%v", fault)
@@ -127,12 +125,14 @@ func inspect(dir string, salvage bool) (*recovered, error) {
 	if err := r.read(dbDir(dir)); err != nil {
 		return nil, err
 	}
-	if !marked && r.head.Seq > 0 && len(r.found) == 0 { // Open writes it before the first message is accepted
+	// Open writes the mark before the first message is accepted.
+	if !marked && r.head.Seq > 0 && len(r.found) == 0 {
 		r.find(highWaterName, "it is gone: whether the log is whole can't be told")
 	}
 	if r.head.Seq < r.mark.Seq {
-		r.find(highWaterName, "the log ends at number %d, and had come to %d by its high-water mark: "+
-			"the messages between are gone, if they were not complete. A log file (db/*.mem) is missing, or was cut short",
+		r.find(highWaterName, "the log ends at number %d, and had come to %d by its "+
+			"high-water mark: the messages between are gone, if they were not complete. "+
+			"A log file (db/*.mem) is missing, or was cut short",
 			r.head.Seq, r.mark.Seq)
 	}
 	return r, nil
@@ -146,7 +146,8 @@ func (r *recovered) find(where, format string, args ...any) {
 func (r *recovered) read(dir string) error {
 	latest := map[string]badgerfile.Entry{} // the latest version of each key
 	err := badgerfile.Read(dir, []byte{prefixState}, r.salvage, func(e badgerfile.Entry) {
-		if (e.Key[0] == prefixMeta || e.Key[0] == prefixState) && e.Version >= latest[string(e.Key)].Version {
+		wanted := e.Key[0] == prefixMeta || e.Key[0] == prefixState
+		if wanted && e.Version >= latest[string(e.Key)].Version {
 			e.Value = bytes.Clone(e.Value)
 			latest[string(e.Key)] = e
 		}
@@ -161,16 +162,17 @@ func (r *recovered) read(dir string) error {
 		}
 	}
 	var lost bool
-	if r.completions, lost = adopt(r.head, chunks); lost {
-		r.find("", "%d messages are complete by the log's count, and %d by their bitmaps: some of these are gone",
-			r.head.Done, r.completions.done)
+	r.completions, lost = adopt(r.head, chunks)
+	if lost {
+		r.find("", "%d messages are complete by the log's count, and %d by their bitmaps: "+
+			"some of these are gone", r.head.Done, r.completions.done)
 	}
 	err = badgerfile.Read(dir, nil, r.salvage, func(e badgerfile.Entry) {
 		if e.Key[0] == prefixBlock && !e.Deleted {
 			r.block(e.Key, e.Value, lost)
 		}
 	})
-	slices.SortFunc(r.known, func(a, b landmark) int { return cmp.Compare(a.seq, b.seq) })
+	slices.SortFunc(r.known, func(a, b Issued) int { return cmp.Compare(a.Seq, b.Seq) })
 	for _, g := range r.completions.missing(r.head.Seq, r.there) {
 		r.found = append(r.found, r.lost(g))
 	}
@@ -200,9 +202,9 @@ func (r *recovered) meta(key, value []byte, chunks map[uint64]*bitmap) {
 	}
 }
 
-// block takes in the messages of a block that are not complete. The same block may come twice, as a log file and the table
-// that was made of it can both be there. doubt means that a chunk of the completions is lost: then no message counts as
-// complete whose chunk is not there.
+// block takes in the messages of a block that are not complete. The same block may come twice, as a
+// log file and the table that was made of it can both be there. doubt means that a chunk of the
+// completions is lost: then no message counts as complete whose chunk is not there.
 func (r *recovered) block(key, value []byte, doubt bool) {
 	all, err := records(r.room, key, value)
 	if err != nil {
@@ -215,12 +217,13 @@ func (r *recovered) block(key, value []byte, doubt bool) {
 	complete := true
 	for _, m := range all {
 		if r.salvage {
-			r.known = append(r.known, landmark{m.seq(), m.id()})
+			r.known = append(r.known, Issued{m.seq(), m.id()})
 		}
 		chunk, _ := place(m.seq())
 		switch {
 		case m.seq() > r.head.Seq:
-			r.find("", "message %s has number %d, and the log ends at %d", m.id(), m.seq(), r.head.Seq)
+			const format = "message %s has number %d, and the log ends at %d"
+			r.find("", format, m.id(), m.seq(), r.head.Seq)
 			if !r.salvage {
 				continue
 			}
@@ -230,18 +233,8 @@ func (r *recovered) block(key, value []byte, doubt bool) {
 			continue
 		}
 		complete = false
-		if !r.there.add(m.seq()) {
-			continue
-		}
-		r.live++
-		r.largest = max(r.largest, len(m))
-		lane, at := &r.lanes[m.id().Lane()], m.accepted()
-		if lane.count == 0 || at.Node < lane.since {
-			lane.since = at.Node
-		}
-		lane.count++
-		if at.Node > r.head.At.Node { // if the head was lost
-			r.head.At = at
+		if first := r.there.add(m.seq()); first {
+			r.count(m)
 		}
 	}
 	if complete {
@@ -249,16 +242,31 @@ func (r *recovered) block(key, value []byte, doubt bool) {
 	}
 }
 
+// count takes in a message that is not complete.
+func (r *recovered) count(m record) {
+	r.live++
+	r.largest = max(r.largest, len(m))
+	lane, at := &r.lanes[m.id().Lane()], m.accepted()
+	if lane.onDisk == 0 || at.Node < lane.since {
+		lane.since = at.Node
+	}
+	lane.onDisk++
+	if at.Node > r.head.At.Node { // if the head was lost
+		r.head.At = at
+	}
+}
+
 // lost returns what is known of lost messages.
 func (r *recovered) lost(g Gap) Finding {
 	f := Finding{First: g.From, Last: g.To, Text: "accepted, not complete, and not in the log"}
-	at, _ := slices.BinarySearchFunc(r.known, g.From, func(k landmark, seq uint64) int { return cmp.Compare(k.seq, seq) })
+	bySeq := func(k Issued, seq uint64) int { return cmp.Compare(k.Seq, seq) }
+	at, _ := slices.BinarySearchFunc(r.known, g.From, bySeq)
 	if at > 0 {
-		f.After = r.known[at-1].id
+		f.After = r.known[at-1].ID
 		f.Text += "; accepted after " + f.After.Time().String()
 	}
 	if at < len(r.known) {
-		f.Before = r.known[at].id
+		f.Before = r.known[at].ID
 		f.Text += "; accepted before " + f.Before.Time().String()
 	}
 	return f

@@ -21,49 +21,56 @@ import (
 	"forebay/wal/message"
 )
 
-// ErrFailed is returned by all methods that write, once a write or a sync has failed. Package message has the other errors.
+// ErrFailed is returned by all methods that write, once a write or a sync has failed. Package
+// message has the other errors.
 var ErrFailed = errors.New("the log has failed and takes nothing more")
 
 const defaultMemTable = 8 << 20 // bytes; the largest message fits
 
-// Config says how a Log works. Zero fields take the defaults. Values are not checked here: package config has done that.
+// Config says how a Log works. Zero fields take the defaults. Values are not checked here: package
+// config has done that.
 type Config struct {
 	Dir  string // required; made if it is not there
 	Node uint16 // required, 1–65535: part of every ID
 
 	Limits
 
-	MemTable    int64         // size of one memtable in bytes; default 8 MiB. A message can have a seventh of that: see MaxRecord
-	CommitLimit time.Duration // how long a commit may take before its callers are told that the outcome is unknown; default 10 s
+	// MemTable is the size of one memtable in bytes; default 8 MiB. A message can have a seventh of
+	// that: see MaxRecord.
+	MemTable int64
+	// CommitLimit is how long a commit may take before its callers are told that the outcome is
+	// unknown; default 10 s.
+	CommitLimit time.Duration
 
 	Logger     *slog.Logger          // default: discards
 	Registerer prometheus.Registerer // default: no metrics
 
-	// Fatal is called once, when a write or a sync has failed or messages are gone. It must have the process end, without
-	// waiting for the log.
+	// Fatal is called once, when a write or a sync has failed or messages are gone. It must have
+	// the process end, without waiting for the log.
 	Fatal func(error)
 
-	// Copy is called before each commit, with the changes that another node needs for its copy of this log (copies.go), and
-	// with the last number and id of the commit. It must not block. The next commit begins after a pause at the earliest, so that
-	// more messages share it.
+	// Copy is called before each commit, with the changes that another node needs for its copy of
+	// this log (copies.go), and with the last number and id of the commit. It must not block. The
+	// next commit begins after a pause at the earliest, so that more messages share it.
 	Copy func(changes []byte, to Issued) (pause time.Duration)
 	// Keep leaves blocks on disk when all their messages are complete, until Drop: see Done.
 	Keep bool
 
-	commit func(*badger.Txn) error                        // replaced by tests
-	clock  func() (wall time.Time, elapsed time.Duration) // replaced by tests
-	often  time.Duration                                  // how often space is reclaimed; default reclaimEvery
-	slack  time.Duration                                  // see claimSlack
-	unsafe bool                                           // no syncs: shows that the test of power cuts notices lost messages
+	// Tests replace these.
+	commit func(*badger.Txn) error
+	clock  func() (wall time.Time, elapsed time.Duration)
+	often  time.Duration // how often space is reclaimed; default reclaimEvery
+	slack  time.Duration // see claimSlack
+	unsafe bool          // no syncs: shows that the test of power cuts notices lost messages
 }
 
 // Limits are the log's keys in the section buffer. Package config explains the tags.
 type Limits struct {
 	// Capacity is how many messages are kept in memory for Next.
 	Capacity int `yaml:"capacity" default:"auto" range:"1 10000000" change:"live"`
-	// Appends are refused once the log has MaxDiskBytes, or its file system has less free than
-	// MinFreeDiskBytes. The log never keeps less free than Badger needs.
-	MaxDiskBytes     message.Size `yaml:"max_disk_bytes" default:"10GiB" range:"128MiB" change:"live"`
+	// Appends are refused once the log has MaxDiskBytes.
+	MaxDiskBytes message.Size `yaml:"max_disk_bytes" default:"10GiB" range:"128MiB" change:"live"`
+	// So they are if its file system has less free than MinFreeDiskBytes, or than Badger needs.
 	MinFreeDiskBytes message.Size `yaml:"min_free_disk_bytes" default:"1GiB" change:"live"`
 	// IdempotencyTTL applies to the keys that are claimed from now on.
 	IdempotencyTTL time.Duration `yaml:"idempotency_ttl" default:"24h" range:"1s 30d" change:"live"`
@@ -81,7 +88,8 @@ func (c Config) withDefaults() Config {
 	c.CommitLimit = cmp.Or(c.CommitLimit, 10*time.Second)
 	c.MinFreeDiskBytes = max(c.MinFreeDiskBytes, message.Size(c.reserve()))
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
-	c.often, c.slack = cmp.Or(c.often, reclaimEvery), cmp.Or(c.slack, claimSlack)
+	c.often = cmp.Or(c.often, reclaimEvery)
+	c.slack = cmp.Or(c.slack, claimSlack)
 	if c.commit == nil {
 		c.commit = (*badger.Txn).Commit
 	}
@@ -91,7 +99,8 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// MaxRecord is the size in bytes of the largest encoded message that a log with memtables of this size takes.
+// MaxRecord is the size in bytes of the largest encoded message that a log with memtables of this
+// size takes.
 func MaxRecord(memTable int64) int {
 	return int(min(badgerfile.MaxTransaction(memTable), 1<<20)) - recordHead - 2*chunkSeqs/8 - 4096
 }
@@ -99,85 +108,84 @@ func MaxRecord(memTable int64) int {
 const MaxState = 4 << 10 // the largest encoded state that Amend takes, in bytes
 
 // Log is the durable buffer. All methods are safe for concurrent use.
-//
-// It is made of parts, each with its own state and lock. A method that needs only one part belongs to that one.
 type Log struct {
-	*core
-	*contents
-	*space
-	*stall
-	*reader
-	*prefetch
-	inbox  *inbox
-	writer *writer
+	cfg      Config
+	limits   atomic.Pointer[Limits] // what Configure was called with last; those of cfg before that
+	db       *badgerfile.DB
+	timeline timeline
+	failure  atomic.Pointer[error]
 
+	// The parts, each with its own state and lock:
+	inbox    *inbox
+	writer   *writer
+	contents *contents
+	prefetch *prefetch
+	space    *space
+	stall    *stall
+
+	duty     chan struct{} // wakes the upkeep; capacity 1
 	stop     context.CancelCauseFunc
 	running  sync.WaitGroup
 	closing  sync.Once
 	closeErr error
 }
 
-// core is what the parts of a log work with.
-type core struct {
-	cfg      Config
-	limits   atomic.Pointer[Limits] // what Configure was called with last; those of cfg before that
-	db       *badgerfile.DB
-	timeline timeline
-	duty     chan struct{} // wakes the upkeep; capacity 1
-	failure  atomic.Pointer[error]
-}
-
 // start makes the parts of a log from what Open has found on disk, and starts their goroutines.
-func (c *core) start(rec *recovered) *Log {
-	c.limits.Store(&c.cfg.Limits)
-	c.timeline = resume(c.cfg.clock, rec.head.At)
-	ctx, cancel := context.WithCancelCause(context.Background())
-	l := &Log{core: c, contents: newContents(c, rec), space: &space{core: c}, stall: newStall(c.cfg), stop: cancel}
+func (l *Log) start(rec *recovered) {
+	var ctx context.Context
+	ctx, l.stop = context.WithCancelCause(context.Background())
+	l.limits.Store(&l.cfg.Limits)
+	l.timeline = resume(l.cfg.clock, rec.head.At)
+
 	l.inbox = &inbox{wake: make(chan struct{}, 1)}
-	l.reader = &reader{c, l.contents, l.stall}
-	l.prefetch = newPrefetch(l.reader, rec, ctx.Done())
-	most := badgerfile.MaxTransaction(c.cfg.MemTable)
-	l.writer = &writer{core: c, contents: l.contents, inbox: l.inbox, space: l.space, stall: l.stall, prefetch: l.prefetch,
-		metrics: newMetrics(c.cfg.Registerer, l), last: rec.head.ID, maxBytes: most, maxCount: most / 100}
-	u := &upkeep{core: c, contents: l.contents, space: l.space, inbox: l.inbox}
-	full, _ := l.measure(false) // Stats must be right from the start; upkeep measures again, and logs an error
+	l.contents = newContents(l, rec)
+	l.prefetch = newPrefetch(l, rec, ctx.Done())
+	l.space = &space{log: l}
+	l.stall = newStall(l.cfg)
+	l.writer = newWriter(l, rec.head.ID)
+
+	// Stats must be right from the start. The upkeep measures again, and logs an error.
+	full, _ := l.space.measure(false)
 	begun := make(chan struct{})
 	l.running.Go(func() { l.contents.count(ctx, l.db, rec.done, begun) })
 	<-begun // what the writer changes is not in that count
 	l.running.Go(l.writer.run)
+	u := &upkeep{log: l}
 	l.running.Go(func() { u.run(ctx, full) })
 	l.running.Go(func() { u.reclaimLoop(ctx) })
-	return l
 }
 
-// fail must be called before anything is answered that may be wrong now. From then on the log refuses everything.
-func (c *core) fail(err error) {
-	if !c.failure.CompareAndSwap(nil, &err) {
+// fail must be called before anything is answered that may be wrong now. From then on the log
+// refuses everything.
+func (l *Log) fail(err error) {
+	if !l.failure.CompareAndSwap(nil, &err) {
 		return
 	}
-	c.cfg.Logger.Error("the log has failed; nothing more is accepted, the process must restart and verify it", "err", err)
-	if c.cfg.Fatal != nil {
-		c.cfg.Fatal(fmt.Errorf("%w: %w", ErrFailed, err))
+	l.cfg.Logger.Error("the log has failed; nothing more is accepted, "+
+		"the process must restart and verify it", "err", err)
+	if l.cfg.Fatal != nil {
+		l.cfg.Fatal(l.Err())
 	}
 }
 
-func (c *core) Err() error {
-	if p := c.failure.Load(); p != nil {
+// Err returns why the log has failed, or nil.
+func (l *Log) Err() error {
+	if p := l.failure.Load(); p != nil {
 		return fmt.Errorf("%w: %w", ErrFailed, *p)
 	}
 	return nil
 }
 
-func (c *core) wakeUpkeep() { signal(c.duty) }
+func (l *Log) wakeUpkeep() { signal(l.duty) }
 
 // Now is the present moment, by the wall clock and on the log's timeline.
-func (c *core) Now() message.Reading { return c.timeline.now() }
+func (l *Log) Now() message.Reading { return l.timeline.now() }
 
 // Limits returns what is in force.
-func (c *core) Limits() Limits { return *c.limits.Load() }
+func (l *Log) Limits() Limits { return *l.limits.Load() }
 
 // MemTable is larger than configured if a message that waits needs it.
-func (c *core) MemTable() int64 { return c.cfg.MemTable }
+func (l *Log) MemTable() int64 { return l.cfg.MemTable }
 
 // Configure changes the limits. If Capacity shrinks, the messages that are in memory stay there
 // until they are handed out.
@@ -188,8 +196,8 @@ func (l *Log) Configure(limits Limits) {
 	l.wakeUpkeep() // the new limits may allow appends again
 }
 
-// Close commits and answers what was appended before; later calls return ErrClosed. It waits for everybody who still reads,
-// such as a Backup. Closing twice is harmless.
+// Close commits and answers what was appended before; later calls return ErrClosed. It waits for
+// everybody who still reads, such as a Backup. Closing twice is harmless.
 func (l *Log) Close() error {
 	l.closing.Do(func() { l.closeErr = l.close() })
 	return l.closeErr
@@ -200,11 +208,12 @@ func (l *Log) close() error {
 	l.stop(message.ErrClosed)
 	l.running.Wait()
 	l.inbox.answering.Wait()
-	marked := writeHighWater(l.cfg.Dir, l.cfg.Node, l.highWater())
+	marked := writeHighWater(l.cfg.Dir, l.cfg.Node, l.contents.highWater())
 	err := errors.Join(l.db.Close(), l.db.Err())
 	if failed := l.Err(); failed != nil {
-		// Badger flushes what it has in memory when it closes. That this may have worked now does not change the error: what
-		// the failed write has left on disk is unknown until the next start has checked it.
+		// Badger flushes what it has in memory when it closes. That this may have worked now does
+		// not change the error: what the failed write has left on disk is unknown until the next
+		// start has checked it.
 		return errors.Join(failed, marked)
 	}
 	if err != nil {
@@ -216,8 +225,9 @@ func (l *Log) close() error {
 
 func dbDir(dir string) string { return filepath.Join(dir, "db") }
 
-// Open opens the log in cfg.Dir, or makes a new one there. First it checks that every message that must be there is there
-// and whole: if not, the error is a *DamagedError, and nothing was changed. Only one process can have the log open.
+// Open opens the log in cfg.Dir, or makes a new one there. First it checks that every message that
+// must be there is there and whole: if not, the error is a *DamagedError, and nothing was changed.
+// Only one process can have the log open.
 func Open(cfg Config) (*Log, error) {
 	cfg = cfg.withDefaults()
 	if err := os.MkdirAll(dbDir(cfg.Dir), 0o700); err != nil {
@@ -227,22 +237,27 @@ func Open(cfg Config) (*Log, error) {
 	if err != nil {
 		return nil, err
 	}
-	if least := max(badgerfile.WrittenWith(dbDir(cfg.Dir)), badgerfile.MemTableFor(int64(rec.largest))); least > cfg.MemTable {
+	beforeKill := badgerfile.WrittenWith(dbDir(cfg.Dir))
+	forLargest := badgerfile.MemTableFor(int64(rec.largest))
+	if least := max(beforeKill, forLargest); least > cfg.MemTable {
 		cfg.MemTable = least
 		cfg.MinFreeDiskBytes = max(cfg.MinFreeDiskBytes, message.Size(cfg.reserve()))
 	}
 	if err := writeHighWater(cfg.Dir, cfg.Node, rec.head); err != nil {
 		return nil, err
 	}
-	c := &core{cfg: cfg, duty: make(chan struct{}, 1)}
-	c.db, err = badgerfile.Open(badgerOptions(dbDir(cfg.Dir), cfg.MemTable), cfg.Logger, func(error) { c.wakeUpkeep() })
+	l := &Log{cfg: cfg, duty: make(chan struct{}, 1)}
+	options := badgerOptions(dbDir(cfg.Dir), cfg.MemTable)
+	l.db, err = badgerfile.Open(options, cfg.Logger, func(error) { l.wakeUpkeep() })
 	if err != nil {
 		return nil, fmt.Errorf("open the log's database: %w", err)
 	}
-	return c.start(rec), nil
+	l.start(rec)
+	return l, nil
 }
 
-// examine checks the log before Badger opens its files, since Badger would drop what is damaged without a word.
+// examine checks the log before Badger opens its files, since Badger would drop what is damaged
+// without a word.
 func (c Config) examine() (*recovered, error) {
 	unlock, err := lockLog(c.Dir)
 	if err != nil {
@@ -253,10 +268,13 @@ func (c Config) examine() (*recovered, error) {
 		return nil, err
 	}
 	// On a full disk Badger would wait for ever, without saying for what.
-	if free, err := badgerfile.FreeBytes(c.Dir); err != nil {
+	free, err := badgerfile.FreeBytes(c.Dir)
+	if err != nil {
 		return nil, err
-	} else if need := openTables * c.MemTable; free < need {
-		return nil, fmt.Errorf("the disk of %s is full: %d MiB free, %d MiB needed to open the log; free some space, start again",
+	}
+	if need := openTables * c.MemTable; free < need {
+		return nil, fmt.Errorf("the disk of %s is full: %d MiB free, "+
+			"%d MiB needed to open the log; free some space, start again",
 			c.Dir, free>>20, need>>20)
 	}
 	rec, err := inspect(c.Dir, false)
@@ -264,9 +282,11 @@ func (c Config) examine() (*recovered, error) {
 	case err != nil:
 		return nil, err
 	case rec.mark.Node != 0 && rec.mark.Node != c.Node: // 0 means there is no log yet
-		return nil, fmt.Errorf("the log in %s belongs to node %d, the configuration says node %d: set node back. "+
-			"If the log is there by mistake, move it to where it belongs, or its messages are not delivered; "+
-			"then `forebay restore FILE --part wal` restores this node's", c.Dir, rec.mark.Node, c.Node)
+		const advice = "set node back. If the log is there by mistake, " +
+			"move it to where it belongs, or its messages are not delivered; " +
+			"then `forebay restore FILE --part wal` restores this node's"
+		return nil, fmt.Errorf("the log in %s belongs to node %d, "+
+			"the configuration says node %d: %s", c.Dir, rec.mark.Node, c.Node, advice)
 	case len(rec.found) > 0:
 		return nil, &DamagedError{Dir: c.Dir, Findings: rec.found}
 	}
@@ -285,7 +305,8 @@ func lockLog(dir string) (unlock func(), err error) {
 	return unlock, err
 }
 
-// badgerOptions has Badger use little memory, and keep all values in its tree: its value log loses errors.
+// badgerOptions has Badger use little memory, and keep all values in its tree: its value log loses
+// errors.
 func badgerOptions(dir string, memTable int64) badger.Options {
 	o := badger.DefaultOptions(dir).
 		WithDetectConflicts(false). // one writer
@@ -295,22 +316,25 @@ func badgerOptions(dir string, memTable int64) badger.Options {
 		WithMemTableSize(memTable).
 		WithNumMemtables(2). // more would need more space on disk
 		WithNumCompactors(2).
-		// A compaction writes the new tables before it deletes the old ones. These sizes keep it within reserveTables.
+		// A compaction writes the new tables before it deletes the old ones. These sizes keep it
+		// within reserveTables.
 		WithNumLevelZeroTables(newTables).
 		WithNumLevelZeroTablesStall(2 * newTables).
 		WithBaseLevelSize((newTables - flushTables) * memTable).
 		WithBaseTableSize(TableSize(memTable)).
 		WithValueLogFileSize(1 << 20). // the smallest possible: it stays empty
 		WithMetricsEnabled(false)
-	// Badger makes up to eight tables in memory at once, and keeps that memory: so tables are small on all levels.
+	// Badger makes up to eight tables in memory at once, and keeps that memory: so tables are small
+	// on all levels.
 	o.TableSizeMultiplier = 1
 	// A transaction holds 15 % of a memtable: so no value ever reaches the value log.
 	return o.WithValueThreshold(min(badgerfile.MaxTransaction(memTable), 1<<20))
 }
 
-// A timeline measures how long messages wait and live, whatever is done to the wall clock. While the log is open it advances
-// with the monotonic clock. Each commit writes down where both clocks stand. The next Open goes on from there, and adds the
-// time that has passed since by the wall clock, as no other clock has run meanwhile.
+// A timeline measures how long messages wait and live, whatever is done to the wall clock. While
+// the log is open it advances with the monotonic clock. Each commit writes down where both clocks
+// stand. The next Open goes on from there, and adds the time that has passed since by the wall
+// clock, as no other clock has run meanwhile.
 type timeline struct {
 	clock func() (wall time.Time, elapsed time.Duration)
 	start message.Instant // where the timeline is when elapsed is 0
@@ -325,8 +349,8 @@ func systemClock() func() (time.Time, time.Duration) {
 	}
 }
 
-// resume continues the timeline from the last reading on disk, or begins one if that is zero. If the wall clock has been set
-// back since, no time counts as passed.
+// resume continues the timeline from the last reading on disk, or begins one if that is zero. If
+// the wall clock has been set back since, no time counts as passed.
 func resume(clock func() (time.Time, time.Duration), last message.Reading) timeline {
 	wall, elapsed := clock()
 	at := message.Instant(wall.UnixMilli())

@@ -65,7 +65,7 @@ func TestAppendNextCompleteReopen(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if s := l.Stats(); l.Waiting() != 0 || l.writer.live() != 0 {
+	if s := l.Stats(); l.Waiting() != 0 || l.contents.live() != 0 {
 		t.Fatalf("%+v", s)
 	}
 	if err := l.Close(); err != nil {

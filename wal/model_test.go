@@ -270,7 +270,7 @@ func (m *model) Check(t *rapid.T) {
 	if n := m.log.prefetch.count; n > m.cfg.Capacity+loadAtLeast {
 		t.Fatalf("%d records in memory", n)
 	}
-	if live := m.log.writer.live(); (live == 0) != (len(m.payload) == 0) {
+	if live := m.log.contents.live(); (live == 0) != (len(m.payload) == 0) {
 		t.Fatalf("%d bytes of %d messages", live, len(m.payload))
 	}
 }

@@ -29,7 +29,7 @@ type op struct {
 	lane        message.Priority
 	id          message.ID // opAppend: set by the writer
 	seq         uint64
-	payload     []byte // opAppend: the message; opAmend: its state; opPut: the value, empty to delete it
+	payload     []byte // the message, its state, or the value to put: none deletes the key
 	block       *block // opComplete: where the message is; nil if it was complete before
 	accepted    message.Reading
 	key         []byte // opAppend: of the idempotency key, if there is one; opPut: of the value
@@ -44,25 +44,29 @@ func (o *op) receipt() message.Receipt {
 	if o.err != nil {
 		return message.Receipt{Err: o.err}
 	}
-	return message.Receipt{ID: o.id, Seq: o.seq, AcceptedAt: o.accepted.Time(), Replayed: o.replayed}
+	at := o.accepted.Time()
+	return message.Receipt{ID: o.id, Seq: o.seq, AcceptedAt: at, Replayed: o.replayed}
 }
 
 // Append returns once the message is durable.
 //
-// If an earlier message of the account had the same IdempotencyKey, within Limits.IdempotencyTTL, nothing is written: the
-// receipt is the earlier one if the fingerprints are equal, and otherwise the error is ErrKeyMismatch. While the earlier
-// message is still being written, it is ErrInProgress.
+// If an earlier message of the account had the same IdempotencyKey, within Limits.IdempotencyTTL,
+// nothing is written: the receipt is the earlier one if the fingerprints are equal, and otherwise
+// the error is ErrKeyMismatch. While the earlier message is still being written, it is
+// ErrInProgress.
 //
-// Other errors are ErrFull, ErrStalled, ErrTooLarge, ErrFailed and ErrClosed. If ctx ends first, or the disk does not answer
-// in time (ErrUnanswered), the outcome is unknown: the message may have been accepted.
+// Other errors are ErrFull, ErrStalled, ErrTooLarge, ErrFailed and ErrClosed. If ctx ends first, or
+// the disk does not answer in time (ErrUnanswered), the outcome is unknown: the message may have
+// been accepted.
 func (l *Log) Append(ctx context.Context, m *message.Message) (message.Receipt, error) {
 	var out [1]message.Receipt
 	_ = l.AppendBatch(ctx, []*message.Message{m}, out[:]) // the receipt has the error, too
 	return out[0], out[0].Err
 }
 
-// AppendBatch appends several messages, in order. It fills out, which must be as long as ms, with their receipts: some may
-// have been accepted and others not. An error that concerns all of them is returned, too.
+// AppendBatch appends several messages, in order. It fills out, which must be as long as ms, with
+// their receipts: some may have been accepted and others not. An error that concerns all of them is
+// returned, too.
 func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
 	ops := make([]op, 0, len(ms))
 	at := make([]int, 0, len(ms)) // for each op, the index of its message
@@ -105,9 +109,12 @@ func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 	}
 }
 
-const maxKey = 2048 // the most bytes of an account and an idempotency key together; MaxRecord leaves room for them
+// maxKey is the most bytes of an account and an idempotency key together. MaxRecord leaves room for
+// them.
+const maxKey = 2048
 
-// prepare encodes the message into o. Until the request is answered, others with its idempotency key are ErrInProgress.
+// prepare encodes the message into o. Until the request is answered, others with its idempotency
+// key are ErrInProgress.
 func (l *Log) prepare(o *op, m *message.Message) error {
 	switch {
 	case l.failure.Load() != nil:
@@ -117,16 +124,19 @@ func (l *Log) prepare(o *op, m *message.Message) error {
 	case l.Stalled():
 		return message.ErrStalled
 	}
-	o.kind, o.lane, o.payload = opAppend, m.Priority, m.Append(make([]byte, 0, m.SizeHint()))
-	if size := recordHead + len(o.payload); size > MaxRecord(l.cfg.MemTable) {
-		return fmt.Errorf("%w: %d bytes, at most %d", message.ErrTooLarge, size, MaxRecord(l.cfg.MemTable))
+	o.kind, o.lane = opAppend, m.Priority
+	o.payload = m.Append(make([]byte, 0, m.SizeHint()))
+	size, most := recordHead+len(o.payload), MaxRecord(l.cfg.MemTable)
+	if size > most {
+		return fmt.Errorf("%w: %d bytes, at most %d", message.ErrTooLarge, size, most)
 	}
 	if m.IdempotencyKey == "" {
 		return nil
 	}
 	key := idempotencyKey(m.Account, m.IdempotencyKey)
 	if len(key) > maxKey {
-		return fmt.Errorf("%w: an idempotency key of %d bytes", message.ErrTooLarge, len(m.IdempotencyKey))
+		size := len(m.IdempotencyKey)
+		return fmt.Errorf("%w: an idempotency key of %d bytes", message.ErrTooLarge, size)
 	}
 	if _, held := l.inbox.keys.LoadOrStore(string(key), nil); held {
 		return message.ErrInProgress
@@ -135,7 +145,8 @@ func (l *Log) prepare(o *op, m *message.Message) error {
 	return nil
 }
 
-// Complete removes messages that the store has taken. The entries must come from Next. Completing twice is harmless.
+// Complete removes messages that the store has taken. The entries must come from Next. Completing
+// twice is harmless.
 func (l *Log) Complete(ctx context.Context, entries []message.Entry) error {
 	if len(entries) == 0 {
 		return nil
@@ -143,11 +154,13 @@ func (l *Log) Complete(ctx context.Context, entries []message.Entry) error {
 	return l.inbox.do(ctx, l.prefetch.completing(entries)...)
 }
 
-// Amend writes a new state beside a message, such as that it is canceled. Next and Lookup return it with the message. The
-// error is ErrNotFound if the message is complete or was never here, ErrFull, or ErrTooLarge (see MaxState).
+// Amend writes a new state beside a message, such as that it is canceled. Next and Lookup return it
+// with the message. The error is ErrNotFound if the message is complete or was never here, ErrFull,
+// or ErrTooLarge (see MaxState).
 func (l *Log) Amend(ctx context.Context, id message.ID, state []byte) error {
 	if len(state) > MaxState {
-		return fmt.Errorf("%w: message %s has a state of %d bytes", message.ErrTooLarge, id, len(state))
+		size := len(state)
+		return fmt.Errorf("%w: message %s has a state of %d bytes", message.ErrTooLarge, id, size)
 	}
 	if l.Full() {
 		return message.ErrFull
@@ -159,8 +172,9 @@ func (l *Log) Amend(ctx context.Context, id message.ID, state []byte) error {
 	return l.inbox.do(ctx, op{kind: opAmend, id: id, seq: e.Seq, lane: id.Lane(), payload: state})
 }
 
-// SelfCheck is for a watchdog: it has the writer commit and sync, as for a message, and returns an error if that fails or
-// does not happen before ctx ends. On a full disk it is enough that the writer answers.
+// SelfCheck is for a watchdog: it has the writer commit and sync, as for a message, and returns an
+// error if that fails or does not happen before ctx ends. On a full disk it is enough that the
+// writer answers.
 func (l *Log) SelfCheck(ctx context.Context) error {
 	if err := l.inbox.do(ctx); err != nil && !errors.Is(err, message.ErrFull) {
 		return fmt.Errorf("write self-check: %w", err)
@@ -168,16 +182,16 @@ func (l *Log) SelfCheck(ctx context.Context) error {
 	return nil
 }
 
-// NoteStore must be told how far the embedded store has come: by a number that rises with each change there. The next
-// commit, which follows soon, writes it down: see StorePosition.
+// NoteStore must be told how far the embedded store has come: by a number that rises with each
+// change there. The next commit, which follows soon, writes it down: see StorePosition.
 func (l *Log) NoteStore(position uint64) {
 	l.contents.store.Store(position)
 	l.wakeUpkeep()
 }
 
-// Advance has the next message get a number and an id behind the given ones, if the log has not come that far. An older copy
-// of a log must not issue numbers again that messages in the store have: an audit could not see if one of them is missing.
-// The numbers in between count as complete.
+// Advance has the next message get a number and an id behind the given ones, if the log has not
+// come that far. An older copy of a log must not issue numbers again that messages in the store
+// have: an audit could not see if one of them is missing. The numbers in between count as complete.
 func (l *Log) Advance(ctx context.Context, to Issued) error {
 	return l.inbox.do(ctx, op{kind: opAdvance, seq: to.Seq, id: to.ID})
 }
@@ -187,32 +201,48 @@ type metrics struct {
 	batch  prometheus.Histogram
 }
 
-func newMetrics(reg prometheus.Registerer, l *Log) metrics {
-	auto := promauto.With(reg)
+func newMetrics(l *Log) metrics {
+	auto := promauto.With(l.cfg.Registerer)
 	gauge := func(name, help string, labels prometheus.Labels, value func() float64) {
-		auto.NewGaugeFunc(prometheus.GaugeOpts{Name: "forebay_wal_" + name, Help: help, ConstLabels: labels}, value)
+		opts := prometheus.GaugeOpts{Name: "forebay_wal_" + name, Help: help, ConstLabels: labels}
+		auto.NewGaugeFunc(opts, value)
 	}
 	for lane := range message.Priority(message.Lanes) {
-		gauge("backlog_messages", "Messages accepted that the store does not have yet.", prometheus.Labels{"lane": lane.String()},
+		gauge("backlog_messages", "Messages accepted that the store does not have yet.",
+			prometheus.Labels{"lane": lane.String()},
 			func() float64 { return float64(l.Stats().Backlog[lane]) })
 	}
 	gauge("oldest_age_seconds", "Age of the oldest message that waits or is being stored.", nil,
 		func() float64 { return l.Stats().Oldest.Seconds() })
-	gauge("disk_bytes", "Allocated size of the log on disk.", nil, func() float64 { return float64(l.space.used.Load()) })
+	gauge("disk_bytes", "Allocated size of the log on disk.", nil,
+		func() float64 { return float64(l.space.used.Load()) })
+	gauge("disk_free_bytes", "Free space of the log's file system.", nil,
+		func() float64 { return float64(l.space.free.Load()) })
 	for use, of := range map[string]func(Uses) int64{
-		"waiting": func(u Uses) int64 { return u.Waiting }, "kept": func(u Uses) int64 { return u.Kept },
-		"copies": func(u Uses) int64 { return u.Copies }, "deleted": func(u Uses) int64 { return u.Deleted },
+		"waiting": func(u Uses) int64 { return u.Waiting },
+		"kept":    func(u Uses) int64 { return u.Kept },
+		"copies":  func(u Uses) int64 { return u.Copies },
+		"deleted": func(u Uses) int64 { return u.Deleted },
 	} {
-		gauge("used_bytes", "What the log's bytes on disk are used for.", prometheus.Labels{"use": use},
+		gauge("used_bytes", "What the log's bytes on disk are used for.",
+			prometheus.Labels{"use": use},
 			func() float64 { return float64(of(l.contents.uses(l.space.used.Load()))) })
 	}
-	gauge("disk_free_bytes", "Free space of the log's file system.", nil, func() float64 { return float64(l.space.free.Load()) })
 	return metrics{
-		append: auto.NewHistogram(prometheus.HistogramOpts{Name: "forebay_wal_append_duration_seconds",
-			Help: "Time of one group commit, from gathering to synced.", Buckets: prometheus.ExponentialBuckets(0.0002, 2, 14),
-			NativeHistogramBucketFactor: 1.1, NativeHistogramMaxBucketNumber: 160, NativeHistogramMinResetDuration: time.Hour}),
-		batch: auto.NewHistogram(prometheus.HistogramOpts{Name: "forebay_wal_batch_messages",
-			Help: "Messages accepted in one group commit.", Buckets: prometheus.ExponentialBuckets(1, 2, 14)}),
+		append: auto.NewHistogram(prometheus.HistogramOpts{
+			Name:    "forebay_wal_append_duration_seconds",
+			Help:    "Time of one group commit, from gathering to synced.",
+			Buckets: prometheus.ExponentialBuckets(0.0002, 2, 14),
+
+			NativeHistogramBucketFactor:     1.1,
+			NativeHistogramMaxBucketNumber:  160,
+			NativeHistogramMinResetDuration: time.Hour,
+		}),
+		batch: auto.NewHistogram(prometheus.HistogramOpts{
+			Name:    "forebay_wal_batch_messages",
+			Help:    "Messages accepted in one group commit.",
+			Buckets: prometheus.ExponentialBuckets(1, 2, 14),
+		}),
 	}
 }
 
@@ -229,12 +259,19 @@ type Stats struct {
 	LastSeq   uint64             // highest durable sequence number
 }
 
-// Stats takes longer the more messages are handed out and not complete: call it once a second, not with each request.
+// Stats takes longer the more messages are handed out and not complete: call it once a second, not
+// with each request.
 func (l *Log) Stats() Stats {
-	s := Stats{DiskBytes: l.space.used.Load(), FreeBytes: l.space.free.Load(), Full: l.Full(), LastSeq: l.Issued().Seq}
+	backlog, oldest := l.prefetch.backlog()
+	s := Stats{
+		Backlog:   backlog,
+		DiskBytes: l.space.used.Load(),
+		FreeBytes: l.space.free.Load(),
+		Full:      l.Full(),
+		LastSeq:   l.Issued().Seq,
+	}
 	s.Uses = l.contents.uses(s.DiskBytes)
-	var oldest message.Instant
-	if s.Backlog, oldest = l.prefetch.backlog(); oldest != message.Never {
+	if oldest != message.Never {
 		s.Oldest = max(l.Now().Node.Sub(oldest), 0)
 	}
 	return s

@@ -10,22 +10,25 @@ import (
 )
 
 const (
-	// A lane whose oldest message has waited for so long gets a tenth of every batch, whatever its priority.
+	// A lane whose oldest message has waited for so long gets a tenth of every batch, whatever its
+	// priority.
 	starving      = 30 * time.Second
 	starvingShare = 10
 
-	loadAtLeast = 2048 // messages are read back from disk at once: with fewer, the seek is most of the cost
+	// So many messages are read back from disk at once: with fewer, the seek is most of the cost.
+	loadAtLeast = 2048
 
 	batchShare = 4 // one call of Next returns at most a quarter of PrefetchBytes
 )
 
-// prefetch is the buffer of messages that Next returns. New messages stay in memory while there is room. After that they are
-// only on disk, and are read back in order. In each lane, all messages up to the one named loaded are in memory or were
-// returned by Next, and all after it are only on disk. A block is in memory whole or not at all.
+// prefetch is the buffer of messages that Next returns. New messages stay in memory while there is
+// room. After that they are only on disk, and are read back in order. In each lane, all messages up
+// to the one named loaded are in memory or were returned by Next, and all after it are only on
+// disk. A block is in memory whole or not at all.
 type prefetch struct {
-	*reader
+	log *Log
 
-	gather chan struct{} // held by the one call of Next that collects; the others wait; capacity 1
+	gather chan struct{} // held by the one call of Next that collects; capacity 1
 	wake   chan struct{} // gets an element with each commit; capacity 1
 	hurry  chan struct{} // see Hurry; capacity 1
 	closed <-chan struct{}
@@ -61,7 +64,8 @@ type lane struct {
 
 func (l *lane) waiting() int { return len(l.ready) + l.onDisk }
 
-// oldest returns when the first message that waits was accepted, or a time shortly before that; Never if none waits.
+// oldest returns when the first message that waits was accepted, or a time shortly before that;
+// Never if none waits.
 func (l *lane) oldest() message.Instant {
 	switch {
 	case len(l.ready) > 0:
@@ -72,11 +76,20 @@ func (l *lane) oldest() message.Instant {
 	return message.Never
 }
 
-func newPrefetch(r *reader, rec *recovered, closed <-chan struct{}) *prefetch {
-	b := &prefetch{reader: r, gather: make(chan struct{}, 1), wake: make(chan struct{}, 1), hurry: make(chan struct{}, 1),
-		closed: closed, capacity: r.cfg.Capacity, maxBytes: r.cfg.PrefetchBytes, taken: map[message.ID]taken{}}
+func newPrefetch(l *Log, rec *recovered, closed <-chan struct{}) *prefetch {
+	b := &prefetch{
+		log:      l,
+		gather:   make(chan struct{}, 1),
+		wake:     make(chan struct{}, 1),
+		hurry:    make(chan struct{}, 1),
+		closed:   closed,
+		capacity: l.cfg.Capacity,
+		maxBytes: l.cfg.PrefetchBytes,
+		lanes:    rec.lanes,
+		taken:    map[message.ID]taken{},
+	}
 	for i := range b.lanes {
-		b.lanes[i] = lane{onDisk: rec.lanes[i].count, durable: rec.head.ID, since: rec.lanes[i].since}
+		b.lanes[i].durable = rec.head.ID
 	}
 	signal(b.wake)
 	return b
@@ -94,7 +107,8 @@ func (b *prefetch) completing(entries []message.Entry) []op {
 	defer b.mu.Unlock()
 	ops := make([]op, len(entries))
 	for i, e := range entries {
-		ops[i] = op{kind: opComplete, id: e.ID, seq: e.Seq, lane: e.ID.Lane(), block: b.taken[e.ID].block}
+		block := b.taken[e.ID].block
+		ops[i] = op{kind: opComplete, id: e.ID, seq: e.Seq, lane: e.ID.Lane(), block: block}
 	}
 	return ops
 }
@@ -115,7 +129,8 @@ func (b *prefetch) committed(c *batch) {
 	signal(b.wake)
 }
 
-// appended keeps a new block in memory if there is room, unless messages before it are only on disk.
+// appended keeps a new block in memory if there is room, unless messages before it are only on
+// disk.
 func (b *prefetch) appended(k *newBlock) {
 	first, size := k.ops[0], int64(0)
 	for _, o := range k.ops {
@@ -123,7 +138,8 @@ func (b *prefetch) appended(k *newBlock) {
 	}
 	l := &b.lanes[first.lane]
 	l.durable = k.last
-	if l.onDisk > 0 || b.count+len(k.ops) > b.capacity || b.bytes+size > b.maxBytes {
+	fits := b.count+len(k.ops) <= b.capacity && b.bytes+size <= b.maxBytes
+	if l.onDisk > 0 || !fits {
 		if l.onDisk == 0 {
 			l.since = first.accepted.Node
 		}
@@ -139,7 +155,8 @@ func (b *prefetch) appended(k *newBlock) {
 }
 
 // Waiting returns how many messages Next has not returned yet.
-func (b *prefetch) Waiting() (n int) {
+func (l *Log) Waiting() (n int) {
+	b := l.prefetch
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for i := range b.lanes {
@@ -148,7 +165,8 @@ func (b *prefetch) Waiting() (n int) {
 	return n
 }
 
-// backlog returns how many messages of each lane are not complete, and when the oldest was accepted; Never if there is none.
+// backlog returns how many messages of each lane are not complete, and when the oldest was
+// accepted; Never if there is none.
 func (b *prefetch) backlog() (counts [message.Lanes]int, oldest message.Instant) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -164,13 +182,15 @@ func (b *prefetch) backlog() (counts [message.Lanes]int, oldest message.Instant)
 	return counts, oldest
 }
 
-// Next returns messages for the store. It blocks until there is one, and then for at most linger until there are max.
-// Messages of a higher priority come first, and those of the same priority in the order in which they were accepted. But a
-// lane whose oldest message has waited for 30 s gets a tenth of each batch. Fewer than max are returned if they are large.
-// No message is returned twice, until the log is opened again.
+// Next returns messages for the store. It blocks until there is one, and then for at most linger
+// until there are max. Messages of a higher priority come first, and those of the same priority in
+// the order in which they were accepted. But a lane whose oldest message has waited for 30 s gets a
+// tenth of each batch. Fewer than max are returned if they are large. No message is returned twice,
+// until the log is opened again.
 //
 // The error is the cause of ctx, ErrClosed, or that the log can't be read.
-func (b *prefetch) Next(ctx context.Context, max int, linger time.Duration) ([]message.Entry, error) {
+func (l *Log) Next(ctx context.Context, max int, linger time.Duration) ([]message.Entry, error) {
+	b := l.prefetch
 	select { // one call collects at a time
 	case b.gather <- struct{}{}:
 		defer func() { <-b.gather }()
@@ -181,7 +201,7 @@ func (b *prefetch) Next(ctx context.Context, max int, linger time.Duration) ([]m
 	}
 	var expired <-chan time.Time
 	for {
-		n := b.Waiting()
+		n := l.Waiting()
 		if n >= max || n > 0 && linger <= 0 {
 			return b.collect(max)
 		}
@@ -205,32 +225,37 @@ func (b *prefetch) Next(ctx context.Context, max int, linger time.Duration) ([]m
 }
 
 // Hurry has Next return what there is, without waiting for more.
-func (b *prefetch) Hurry() { signal(b.hurry) }
+func (l *Log) Hurry() { signal(l.prefetch.hurry) }
 
 // collect returns up to max messages. Only the call of Next that holds gather may call it.
 func (b *prefetch) collect(max int) (out []message.Entry, err error) {
-	shares, all, bytes := b.shares(max, b.Now().Node)
+	shares, all, bytes := b.shares(max, b.log.Now().Node)
 	for i, n := range shares {
 		if n == 0 {
 			continue
 		}
-		if out, err = b.takeFrom(message.Priority(i), n, bytes*int64(n)/int64(all), out); err != nil {
+		itsBytes := bytes * int64(n) / int64(all)
+		out, err = b.takeFrom(message.Priority(i), n, itsBytes, out)
+		if err != nil {
 			break
 		}
 	}
 	if err == nil {
-		err = b.addStates(out)
+		err = b.log.addStates(out)
 	}
 	if err != nil && len(out) > 0 { // the caller must get them, as they would not be returned again
-		b.cfg.Logger.Error("can't read the log back", "err", err)
+		b.log.cfg.Logger.Error("can't read the log back", "err", err)
 		return out, nil
 	}
 	return out, err
 }
 
-// shares returns how many messages of each lane a batch of max has: first a tenth of each lane that has waited too long, then
-// by priority. all is their sum, and bytes about how large the batch may be.
-func (b *prefetch) shares(max int, now message.Instant) (share [message.Lanes]int, all int, bytes int64) {
+// shares returns how many messages of each lane a batch of max has: first a tenth of each lane that
+// has waited too long, then by priority. all is their sum, and bytes about how large the batch may
+// be.
+func (b *prefetch) shares(
+	max int, now message.Instant,
+) (share [message.Lanes]int, all int, bytes int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	left := max
@@ -249,12 +274,16 @@ func (b *prefetch) shares(max int, now message.Instant) (share [message.Lanes]in
 	return share, max - left, b.maxBytes/batchShare + 1
 }
 
-// takeFrom adds up to n messages of a lane to out, and about so many bytes, but at least one message.
-func (b *prefetch) takeFrom(p message.Priority, n int, bytes int64, out []message.Entry) ([]message.Entry, error) {
+// takeFrom adds up to n messages of a lane to out, and about so many bytes, but at least one
+// message.
+func (b *prefetch) takeFrom(
+	p message.Priority, n int, bytes int64, out []message.Entry,
+) ([]message.Entry, error) {
 	for n > 0 && bytes >= 0 {
 		before := len(out)
 		out, bytes = b.take(p, n, bytes, out)
-		if n -= len(out) - before; n == 0 || bytes < 0 {
+		n -= len(out) - before
+		if n == 0 || bytes < 0 {
 			return out, nil
 		}
 		if loaded, err := b.load(p, n); err != nil || loaded == 0 {
@@ -264,8 +293,11 @@ func (b *prefetch) takeFrom(p message.Priority, n int, bytes int64, out []messag
 	return out, nil
 }
 
-// take adds up to n messages of a lane to out that are in memory. It returns how many bytes may still follow.
-func (b *prefetch) take(p message.Priority, n int, bytes int64, out []message.Entry) ([]message.Entry, int64) {
+// take adds up to n messages of a lane to out that are in memory. It returns how many bytes may
+// still follow.
+func (b *prefetch) take(
+	p message.Priority, n int, bytes int64, out []message.Entry,
+) ([]message.Entry, int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	l := &b.lanes[p]
@@ -281,8 +313,8 @@ func (b *prefetch) take(p message.Priority, n int, bytes int64, out []message.En
 	return out, bytes
 }
 
-// load reads messages of a lane that are only on disk into memory: at least n, if there are as many. It holds no lock
-// meanwhile, so the writer can go on.
+// load reads messages of a lane that are only on disk into memory: at least n, if there are as
+// many. It holds no lock meanwhile, so the writer can go on.
 func (b *prefetch) load(p message.Priority, n int) (int, error) {
 	b.mu.Lock()
 	lane, room := b.lanes[p], b.maxBytes-b.bytes
@@ -290,17 +322,20 @@ func (b *prefetch) load(p message.Priority, n int) (int, error) {
 	if lane.onDisk == 0 {
 		return 0, nil
 	}
-	found, more, err := b.read(p, lane.loaded, lane.durable, max(n, loadAtLeast), max(room, 1<<20))
-	missing := b.loaded(p, found, err == nil && !more, lane.durable)
-	if missing > 0 {
-		err = fmt.Errorf("%w: %d messages of lane %s are not where they were written", errDamaged, missing, p)
-		b.fail(err)
+	n, room = max(n, loadAtLeast), max(room, 1<<20)
+	found, more, err := b.log.read(p, lane.loaded, lane.durable, n, room)
+	all := err == nil && !more
+	if missing := b.loaded(p, found, all, lane.durable); missing > 0 {
+		err = fmt.Errorf("%w: %d messages of lane %s are not where they were written",
+			errDamaged, missing, p)
+		b.log.fail(err)
 	}
 	return len(found), err
 }
 
-// loaded keeps what load has found. If that should be all up to the message to, it returns how many are missing.
-func (b *prefetch) loaded(p message.Priority, found []queued, all bool, to message.ID) (missing int) {
+// loaded keeps what load has found. If that should be all up to the message to, it returns how many
+// are missing.
+func (b *prefetch) loaded(p message.Priority, found []queued, all bool, to message.ID) int {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	l := &b.lanes[p]
@@ -311,8 +346,10 @@ func (b *prefetch) loaded(p message.Priority, found []queued, all bool, to messa
 		b.bytes += int64(len(e.Payload))
 		l.loaded, l.since = e.block.last, e.Accepted.Node
 	}
-	if all && to == l.durable {
-		missing, l.onDisk = l.onDisk, 0
+	if !all || to != l.durable {
+		return 0
 	}
+	missing := l.onDisk
+	l.onDisk = 0
 	return missing
 }

@@ -103,13 +103,13 @@ func TestProperty06_FullMeansOnDiskOrRefused(t *testing.T) {
 // as it likes, over restarts.
 func TestProperty17_IDsAreUniqueValidAndAscending(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
-		w := writer{core: &core{cfg: Config{Node: uint16(rapid.IntRange(1, 65535).Draw(r, "node"))}}}
+		w := writer{log: &Log{cfg: Config{Node: uint16(rapid.IntRange(1, 65535).Draw(r, "node"))}}}
 		for range rapid.IntRange(1, 50).Draw(r, "moments") {
 			now := rapid.Uint64Range(1, 1<<41).Draw(r, "now")
 			for i := range rapid.SampledFrom([]int{1, 3, 5000}).Draw(r, "count") {
 				before, lane := w.last, message.Priority(i%message.Lanes)
 				id := w.issue(now, lane)
-				if id.Compare(before) <= 0 || !id.Valid() || id.Node() != w.cfg.Node || id.Lane() != lane {
+				if id.Compare(before) <= 0 || !id.Valid() || id.Node() != w.log.cfg.Node || id.Lane() != lane {
 					r.Fatalf("%s (node %d, lane %s) after %s", id, id.Node(), id.Lane(), before)
 				}
 				if back, err := message.ParseID(id.String()); err != nil || back != id {
@@ -117,7 +117,7 @@ func TestProperty17_IDsAreUniqueValidAndAscending(t *testing.T) {
 				}
 			}
 			if rapid.Bool().Draw(r, "restart") {
-				w = writer{core: w.core, last: w.last}
+				w = writer{log: w.log, last: w.last}
 			}
 		}
 	})

@@ -11,18 +11,14 @@ import (
 	"forebay/wal/message"
 )
 
-// reader reads what is in the database, while the writer goes on.
-type reader struct {
-	*core
-	*contents
-	stall *stall
-}
-
-// read returns the messages of a lane that follow the message from, up to the message to: whole blocks, until it has n
-// messages or about maxBytes; more says that others follow. If a block is damaged, the log fails.
-func (r *reader) read(p message.Priority, from, to message.ID, n int, maxBytes int64) (found []queued, more bool, err error) {
+// read returns the messages of a lane that follow the message from, up to the message to: whole
+// blocks, until it has n messages or about maxBytes; more says that others follow. If a block is
+// damaged, the log fails.
+func (l *Log) read(
+	p message.Priority, from, to message.ID, n int, maxBytes int64,
+) (found []queued, more bool, err error) {
 	found = make([]queued, 0, n)
-	err = r.db.Read(nil, func(txn *badger.Txn) error {
+	err = l.db.Read(nil, func(txn *badger.Txn) error {
 		it := newLaneIterator(txn, p)
 		defer it.Close()
 		for it.seek(from); it.Valid(); it.next() {
@@ -38,12 +34,12 @@ func (r *reader) read(p message.Priority, from, to message.ID, n int, maxBytes i
 			}
 			all, err := readRecords(it.Item())
 			if err != nil {
-				r.fail(err)
+				l.fail(err)
 				return err
 			}
 			k := &block{last: last, size: int(it.Item().ValueSize())}
 			for _, m := range all {
-				if !r.completions.isDone(m.seq()) {
+				if !l.contents.completions.isDone(m.seq()) {
 					found = append(found, queued{m.entry(), k})
 					k.left++
 					maxBytes -= int64(len(m))
@@ -64,11 +60,11 @@ func readRecords(item *badger.Item) (all []record, err error) {
 }
 
 // addStates adds to each message the state that Amend has written beside it.
-func (r *reader) addStates(entries []message.Entry) error {
-	if len(entries) == 0 || r.states.Load() == 0 {
+func (l *Log) addStates(entries []message.Entry) error {
+	if len(entries) == 0 || l.contents.states.Load() == 0 {
 		return nil
 	}
-	return r.db.Read(nil, func(txn *badger.Txn) (err error) {
+	return l.db.Read(nil, func(txn *badger.Txn) (err error) {
 		for i := range entries {
 			err = errors.Join(err, addState(txn, &entries[i]))
 		}
@@ -88,17 +84,18 @@ func addState(txn *badger.Txn, e *message.Entry) error {
 	return nil
 }
 
-// Lookup returns a message with its latest state, also one that another node has accepted and this one has a copy of. It is
-// ErrNotFound once it is complete.
-func (r *reader) Lookup(id message.ID) (e message.Entry, err error) {
-	lane, own := id.Lane(), id.Node() == r.cfg.Node
+// Lookup returns a message with its latest state, also one that another node has accepted and this
+// one has a copy of. It is ErrNotFound once it is complete.
+func (l *Log) Lookup(id message.ID) (e message.Entry, err error) {
+	lane, own := id.Lane(), id.Node() == l.cfg.Node
 	if !own {
 		lane += copyLanes
 	}
-	err = r.db.Read(r.stall.over(), func(txn *badger.Txn) error {
+	err = l.db.Read(l.stall.over(), func(txn *badger.Txn) error {
 		it := newLaneIterator(txn, lane)
 		defer it.Close()
-		if it.seek(id); !it.Valid() {
+		it.seek(id)
+		if !it.Valid() {
 			return message.ErrNotFound
 		}
 		all, err := readRecords(it.Item())
@@ -106,7 +103,7 @@ func (r *reader) Lookup(id message.ID) (e message.Entry, err error) {
 			return fmt.Errorf("look up message %s: %w", id, err)
 		}
 		for _, m := range all {
-			if m.id() == id && !(own && r.completions.isDone(m.seq())) {
+			if m.id() == id && !(own && l.contents.completions.isDone(m.seq())) {
 				e = m.entry()
 				return addState(txn, &e)
 			}
@@ -116,15 +113,16 @@ func (r *reader) Lookup(id message.ID) (e message.Entry, err error) {
 	return e, err
 }
 
-// Repeat returns the receipt of an earlier message of the account with the same IdempotencyKey, if there is one: see Append.
-func (r *reader) Repeat(m *message.Message) (answer message.Receipt, found bool, err error) {
+// Repeat returns the receipt of an earlier message of the account with the same IdempotencyKey, if
+// there is one: see Append.
+func (l *Log) Repeat(m *message.Message) (answer message.Receipt, found bool, err error) {
 	if m.IdempotencyKey == "" {
 		return answer, false, nil
 	}
 	key := idempotencyKey(m.Account, m.IdempotencyKey)
-	err = r.db.Read(r.stall.over(), func(txn *badger.Txn) error {
+	err = l.db.Read(l.stall.over(), func(txn *badger.Txn) error {
 		c, err := getClaim(txn, key)
-		if err != nil || c.Expiry <= r.Now().Node {
+		if err != nil || c.Expiry <= l.Now().Node {
 			return err
 		}
 		found = true
@@ -137,20 +135,21 @@ func (r *reader) Repeat(m *message.Message) (answer message.Receipt, found bool,
 	return answer, found, err
 }
 
-// Find returns the messages whose payloads match. It reads the whole log, so it is only for what is seldom asked. match must
-// not keep the payload. If a block is damaged, the log fails.
-func (r *reader) Find(ctx context.Context, match func(payload []byte) bool) (found []message.ID, err error) {
-	blocks, err := r.Blocks()
-	for _, last := range blocks[r.cfg.Node] {
-		entries, _, damage := r.Block(last)
+// Find returns the messages whose payloads match. It reads the whole log, so it is only for what is
+// seldom asked. match must not keep the payload. If a block is damaged, the log fails.
+func (l *Log) Find(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error) {
+	var found []message.ID
+	blocks, err := l.Blocks()
+	for _, last := range blocks[l.cfg.Node] {
+		entries, _, damage := l.Block(last)
 		if errors.Is(damage, errDamaged) {
-			r.fail(damage)
+			l.fail(damage)
 		}
 		if err = cmp.Or(damage, context.Cause(ctx)); err != nil {
 			return nil, fmt.Errorf("search the log: %w", err)
 		}
 		for _, e := range entries {
-			if match(e.Payload) && !r.completions.isDone(e.Seq) {
+			if match(e.Payload) && !l.contents.completions.isDone(e.Seq) {
 				found = append(found, e.ID)
 			}
 		}

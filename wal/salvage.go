@@ -25,19 +25,25 @@ type Summary struct {
 	Waiting  uint64 `json:"waiting"`  // messages that are not complete, and can be read
 	Complete uint64 `json:"complete"`
 
-	Damaged string `json:"damaged_log,omitzero"` // after Salvage: where the damaged log is now
-	Lost    uint64 `json:"lost,omitzero"`        // after Salvage: how many accepted messages could not be read
+	// After Salvage:
+	Damaged string `json:"damaged_log,omitzero"` // where the damaged log is now
+	Lost    uint64 `json:"lost,omitzero"`        // how many accepted messages could not be read
 
 	Findings []Finding `json:"findings"` // why the log does not open, or did not before Salvage
 }
 
 func (r *recovered) summary() Summary {
-	return Summary{Node: r.mark.Node, LastSeq: max(r.head.Seq, r.mark.Seq), Waiting: r.live,
-		Complete: r.head.Done, Findings: r.found}
+	return Summary{
+		Node:     r.mark.Node,
+		LastSeq:  max(r.head.Seq, r.mark.Seq),
+		Waiting:  r.live,
+		Complete: r.head.Done,
+		Findings: r.found,
+	}
 }
 
-// Verify checks the log in dir, which no process may have open, and changes nothing. Damage is no error, but stands in the
-// summary's findings.
+// Verify checks the log in dir, which no process may have open, and changes nothing. Damage is no
+// error, but stands in the summary's findings.
 func Verify(dir string) (s Summary, err error) {
 	unlock, err := lockLog(dir)
 	if err != nil {
@@ -54,9 +60,10 @@ func Verify(dir string) (s Summary, err error) {
 // ErrNothingToSalvage is returned for a log that opens as it is.
 var ErrNothingToSalvage = errors.New("the log is whole: there is nothing to salvage")
 
-// Salvage makes a damaged log usable: it writes every message that can be read to a new log, and keeps the damaged one beside
-// it. The findings name the accepted messages that could not be read. Nothing else will: in the new log they count as
-// complete. Salvage needs some 30 bytes of memory for each message.
+// Salvage makes a damaged log usable: it writes every message that can be read to a new log, and
+// keeps the damaged one beside it. The findings name the accepted messages that could not be read.
+// Nothing else will: in the new log they count as complete. Salvage needs some 30 bytes of memory
+// for each message.
 //
 // A log without findings is left alone: the error is ErrNothingToSalvage.
 func Salvage(dir string) (s Summary, err error) {
@@ -81,8 +88,8 @@ func Salvage(dir string) (s Summary, err error) {
 			lost += f.Last - f.First + 1
 		}
 	}
-	// The new log is made beside the damaged one, and then the two are exchanged. So there is a log in dir at every moment: if
-	// there were none, a start would begin an empty one.
+	// The new log is made beside the damaged one, and then the two are exchanged. So there is a log
+	// in dir at every moment: if there were none, a start would begin an empty one.
 	other := filepath.Clean(dir) + ".damaged-" + time.Now().UTC().Format("20060102T150405.000Z")
 	if err = r.rebuild(dir, other); err == nil {
 		err = platform.Exchange(other, dir)
@@ -95,19 +102,22 @@ func Salvage(dir string) (s Summary, err error) {
 	return s, z.SyncDir(filepath.Dir(other))
 }
 
-// rebuild writes what can be read of a log to a new one, in which everything else counts as complete.
+// rebuild writes what can be read of a log to a new one, in which everything else counts as
+// complete.
 func (r *recovered) rebuild(from, to string) error {
 	if err := os.MkdirAll(dbDir(to), 0o700); err != nil {
 		return err
 	}
-	err := badgerfile.Rebuild(badgerOptions(dbDir(to), defaultMemTable), dbDir(from), r.keeps, func(set func(key, value []byte)) {
+	addMeta := func(set func(key, value []byte)) {
 		r.complete()
 		for chunk, b := range r.completions.open {
 			set(chunkKey(chunk), encode(chunkKey(chunk), b[:]))
 		}
 		set(keyTimes, encode(keyTimes, r.times))
 		set(keyHead, encode(keyHead, r.head))
-	})
+	}
+	options := badgerOptions(dbDir(to), defaultMemTable)
+	err := badgerfile.Rebuild(options, dbDir(from), r.keeps, addMeta)
 	return errors.Join(err, writeHighWater(to, r.mark.Node, r.head))
 }
 
@@ -116,7 +126,8 @@ func (r *recovered) keeps(e badgerfile.Entry) bool {
 	switch e.Key[0] {
 	case prefixBlock:
 		all, err := records(nil, e.Key, e.Value)
-		return err == nil && (isCopy(e.Key) || slices.ContainsFunc(all, func(m record) bool { return r.there.has(m.seq()) }))
+		waits := func(m record) bool { return r.there.has(m.seq()) }
+		return err == nil && (isCopy(e.Key) || slices.ContainsFunc(all, waits))
 	case prefixKey, prefixState:
 		_, err := unseal(e.Value, e.Key)
 		return err == nil || e.Deleted
@@ -124,16 +135,17 @@ func (r *recovered) keeps(e badgerfile.Entry) bool {
 	return false
 }
 
-// complete marks everything as complete that is not there, up to the highest number that is known to have been issued.
+// complete marks everything as complete that is not there, up to the highest number that is known
+// to have been issued.
 func (r *recovered) complete() {
 	h := &r.head
-	reach := func(m landmark) {
-		h.Seq = max(h.Seq, m.seq)
-		if m.id.Compare(h.ID) > 0 {
-			h.ID = m.id
+	reach := func(m Issued) {
+		h.Seq = max(h.Seq, m.Seq)
+		if m.ID.Compare(h.ID) > 0 {
+			h.ID = m.ID
 		}
 	}
-	reach(landmark{r.mark.Seq, r.mark.ID})
+	reach(Issued{r.mark.Seq, r.mark.ID})
 	if n := len(r.known); n > 0 {
 		reach(r.known[n-1])
 	}
@@ -156,31 +168,34 @@ func (r *recovered) complete() {
 	}
 }
 
-// backupMagic is the beginning of a backup. The number of the node follows in 2 bytes, and then Badger's own format. There is
-// no checksum, since the file of which this is a part has one (package recovery).
+// backupMagic is the beginning of a backup. The number of the node follows in 2 bytes, and then
+// Badger's own format. There is no checksum, since the file of which this is a part has one
+// (package recovery).
 const backupMagic = "FBWAL\x00\x00" + string(rune(formatVersion))
 
 // Backup writes a copy of the log as it is at one moment, while the log is in use.
-func (r *reader) Backup(ctx context.Context, w io.Writer) error {
-	if _, err := w.Write(binary.BigEndian.AppendUint16([]byte(backupMagic), r.cfg.Node)); err != nil {
+func (l *Log) Backup(ctx context.Context, w io.Writer) error {
+	start := binary.BigEndian.AppendUint16([]byte(backupMagic), l.cfg.Node)
+	if _, err := w.Write(start); err != nil {
 		return err
 	}
-	if err := r.db.Backup(ctx, w); err != nil {
+	if err := l.db.Backup(ctx, w); err != nil {
 		return fmt.Errorf("back up the log: %w", err)
 	}
 	return nil
 }
 
-// Restore makes a log from a backup, in dir, which must be empty or not exist. Messages that were completed after the backup
-// are returned by Next again, which is harmless, as the store recognizes them. Advance must be told which numbers and ids the
-// node has issued since.
+// Restore makes a log from a backup, in dir, which must be empty or not exist. Messages that were
+// completed after the backup are returned by Next again, which is harmless, as the store recognizes
+// them. Advance must be told which numbers and ids the node has issued since.
 func Restore(r io.Reader, dir string) (s Summary, err error) {
 	err = badgerfile.Replace(dir, func(fresh string) error {
 		node, err := BackupNode(r)
 		if err != nil {
 			return err
 		}
-		err = badgerfile.Load(badgerOptions(dbDir(fresh), defaultMemTable), r, func(*badger.DB) error { return nil })
+		options := badgerOptions(dbDir(fresh), defaultMemTable)
+		err = badgerfile.Load(options, r, func(*badger.DB) error { return nil })
 		if err = errors.Join(err, writeHighWater(fresh, node, head{})); err != nil {
 			return err
 		}
@@ -203,7 +218,8 @@ func Restore(r io.Reader, dir string) (s Summary, err error) {
 // BackupNode reads from the beginning of a backup which node's log it is of.
 func BackupNode(r io.Reader) (node uint16, err error) {
 	var start [len(backupMagic) + 2]byte
-	if _, err := io.ReadFull(r, start[:]); err != nil || string(start[:len(backupMagic)]) != backupMagic {
+	_, err = io.ReadFull(r, start[:])
+	if err != nil || string(start[:len(backupMagic)]) != backupMagic {
 		return 0, errors.New("this is not a backup of a log")
 	}
 	return binary.BigEndian.Uint16(start[len(backupMagic):]), nil

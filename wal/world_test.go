@@ -142,7 +142,7 @@ func trySalvage(t testing.TB, dir string) (s Summary, err error) {
 
 // upkeepOf is what a log does regularly, for a test that does it by itself.
 func upkeepOf(l *Log) *upkeep {
-	return &upkeep{core: l.core, contents: l.contents, space: l.space, inbox: l.inbox}
+	return &upkeep{log: l}
 }
 
 func closeTest(t testing.TB, l *Log) {

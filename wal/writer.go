@@ -5,23 +5,34 @@ import (
 	"slices"
 	"time"
 
+	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
 
 // writer has the one goroutine that writes to the database.
 type writer struct {
-	*core
-	*contents
-	inbox    *inbox
-	space    *space
-	stall    *stall
-	prefetch *prefetch
-	metrics  metrics
+	log         *Log
+	contents    *contents    // of the log: only the writer changes them
+	completions *completions // of the contents
+	metrics     metrics
 
 	last               message.ID // the last one that was issued
 	resume             time.Time  // when the next commit may begin: see Config.Copy
 	buffers            [][]byte   // of former blocks, to be used again
 	maxBytes, maxCount int64      // how much fits one transaction
+}
+
+func newWriter(l *Log, last message.ID) *writer {
+	most := badgerfile.MaxTransaction(l.cfg.MemTable)
+	return &writer{
+		log:         l,
+		contents:    l.contents,
+		completions: l.contents.completions,
+		metrics:     newMetrics(l),
+		last:        last,
+		maxBytes:    most,
+		maxCount:    most / 100,
+	}
 }
 
 // run commits what comes into the inbox, until that is closed and empty.
@@ -30,31 +41,33 @@ func (w *writer) run() {
 	for {
 		var closed bool
 		time.Sleep(time.Until(w.resume))
-		reqs, closed = w.inbox.take(reqs)
+		reqs, closed = w.log.inbox.take(reqs)
 		switch {
 		case len(reqs) == 0 && closed:
 			return
 		case len(reqs) == 0:
-			<-w.inbox.wake // also when it is closed
-		case !w.db.Ready():
+			<-w.log.inbox.wake // also when it is closed
+		case !w.log.db.Ready():
 			reqs = w.awaitSpace(reqs, closed)
 		default:
-			w.stall.begin()
+			w.log.stall.begin()
 			reqs = w.commitBatch(reqs)
-			w.stall.end()
+			w.log.stall.end()
 		}
 	}
 }
 
 const spacePoll = 50 * time.Millisecond // how often a full disk is asked again
 
-// awaitSpace refuses appends, as the disk is full. Other requests free more space than they take: they wait for some, unless the
-// log is being closed.
+// awaitSpace refuses appends, as the disk is full. Other requests free more space than they take:
+// they wait for some, unless the log is being closed.
 func (w *writer) awaitSpace(reqs []*request, closed bool) []*request {
 	reqs = slices.DeleteFunc(reqs, func(r *request) bool {
-		refused := closed || len(r.ops) == 0 || r.next == 0 && r.ops[0].kind == opAppend
+		appends := len(r.ops) > 0 && r.ops[0].kind == opAppend
+		begun := r.next > 0
+		refused := closed || len(r.ops) == 0 || appends && !begun
 		if refused {
-			w.inbox.answer(r, message.ErrFull)
+			w.log.inbox.answer(r, message.ErrFull)
 		}
 		return refused
 	})
@@ -64,37 +77,51 @@ func (w *writer) awaitSpace(reqs []*request, closed bool) []*request {
 	return reqs
 }
 
-// commitBatch writes as many ops as fit one transaction, answers the requests that are done, and returns the others.
+// commitBatch writes as many ops as fit one transaction, answers the requests that are done, and
+// returns the others.
 func (w *writer) commitBatch(reqs []*request) []*request {
-	started := time.Now()
-	b := &batch{now: w.Now(), claimTTL: w.limits.Load().IdempotencyTTL, chunks: map[uint64]bool{}}
-	whole, err := 0, w.Err()
-	if err == nil {
-		b.txn = w.db.NewTransaction(true)
-		whole = w.fill(b, reqs)
-		err = w.finish(b)
-	}
+	whole, err := w.write(reqs)
 	if err != nil {
-		w.fail(err)
-		whole, err = len(reqs), w.Err()
-	} else {
-		w.publish(b)
-		if b.appended > 0 {
-			w.metrics.append.Observe(time.Since(started).Seconds())
-			w.metrics.batch.Observe(float64(b.appended))
-		}
+		w.log.fail(err)
+		whole = len(reqs)
+		err = w.log.Err()
 	}
 	for _, r := range reqs[:whole] {
-		w.inbox.answer(r, err)
+		w.log.inbox.answer(r, err)
 	}
 	return slices.Delete(reqs, 0, whole)
 }
 
-// fill adds ops to the batch until it is full, and returns how many requests are in it to their end.
+// write commits one transaction, and returns how many requests are in it to their end.
+func (w *writer) write(reqs []*request) (whole int, err error) {
+	if err := w.log.Err(); err != nil {
+		return 0, err
+	}
+	started := time.Now()
+	b := &batch{
+		now:      w.log.Now(),
+		claimTTL: w.log.limits.Load().IdempotencyTTL,
+		txn:      w.log.db.NewTransaction(true),
+		chunks:   map[uint64]bool{},
+	}
+	whole = w.fill(b, reqs)
+	if err := w.finish(b); err != nil {
+		return 0, err
+	}
+	w.publish(b)
+	if b.appended > 0 {
+		w.metrics.append.Observe(time.Since(started).Seconds())
+		w.metrics.batch.Observe(float64(b.appended))
+	}
+	return whole, nil
+}
+
+// fill adds ops to the batch until it is full, and returns how many requests are in it to their
+// end.
 func (w *writer) fill(b *batch, reqs []*request) (whole int) {
 	for _, r := range reqs {
 		for r.next < len(r.ops) {
-			if !w.add(b, &r.ops[r.next]) {
+			if added := w.add(b, &r.ops[r.next]); !added {
 				return whole
 			}
 			r.next++
@@ -104,26 +131,45 @@ func (w *writer) fill(b *batch, reqs []*request) (whole int) {
 	return whole
 }
 
-// add puts one op into the batch, unless that is full. The first op always fits: MaxRecord sees to that.
-func (w *writer) add(b *batch, o *op) bool {
-	const perEntry = 64 // at most, for the key, its version and what Badger adds
-	size, count := int64(recordHead+len(o.payload)+perEntry), int64(1)
+const (
+	perEntry   = 64 // bytes at most, for the key, its version and what Badger adds
+	chunkBytes = chunkSeqs / 8
+	// spareBytes of a transaction are kept for the chunks that appends begin, and for the head.
+	spareBytes = 2 * (chunkBytes + perEntry)
+)
+
+// cost returns how many bytes and entries an op may add to the batch.
+func (w *writer) cost(b *batch, o *op) (size, count int64) {
+	size, count = int64(recordHead+len(o.payload)+perEntry), 1
 	if o.key != nil {
-		size, count = size+int64(len(o.key))+2*perEntry, 2
+		size += int64(len(o.key)) + 2*perEntry
+		count++
 	}
-	if o.kind == opComplete && w.states.Load() > 0 { // it may delete a state and a block
-		size, count = size+perEntry, 2
-	}
-	if o.kind == opPut && len(o.payload) == 0 && w.states.Load() > 0 { // it may delete the states of all messages in the block
-		size, count = size+blockBytes, count+int64(blockBytes/recordHead)
+	amended := w.contents.states.Load() > 0
+	switch {
+	case amended && o.kind == opComplete: // it may delete a state and a block
+		size += perEntry
+		count++
+	case amended && o.kind == opPut && len(o.payload) == 0: // it may delete all states of a block
+		size += blockBytes
+		count += int64(blockBytes / recordHead)
 	}
 	if chunk, _ := place(o.seq); o.kind == opComplete && !b.chunks[chunk] {
-		size += chunkSeqs / 8
+		size += chunkBytes
 	}
-	if len(b.ops) > 0 && (b.bytes+size > w.maxBytes-2*(chunkSeqs/8+perEntry) || b.count+count > w.maxCount) {
+	return size, count
+}
+
+// add puts one op into the batch, unless that is full. The first op always fits: MaxRecord sees to
+// that.
+func (w *writer) add(b *batch, o *op) bool {
+	size, count := w.cost(b, o)
+	full := b.bytes+size > w.maxBytes-spareBytes || b.count+count > w.maxCount
+	if full && len(b.ops) > 0 {
 		return false
 	}
-	b.bytes, b.count = b.bytes+size, b.count+count
+	b.bytes += size
+	b.count += count
 	b.ops = append(b.ops, o)
 	switch o.kind {
 	case opAppend:
@@ -142,15 +188,17 @@ func (w *writer) add(b *batch, o *op) bool {
 	return true
 }
 
-// claimSlack is how much longer an idempotency key stays on disk than it is valid. Badger deletes it by the wall clock, which
-// may be set forward.
+// claimSlack is how much longer an idempotency key stays on disk than it is valid. Badger deletes
+// it by the wall clock, which may be set forward.
 const claimSlack = time.Hour
 
-// append writes a message, unless an earlier one has the same idempotency key: then it answers with that one.
+// append writes a message, unless an earlier one has the same idempotency key: then it answers with
+// that one.
 func (w *writer) append(b *batch, o *op) {
 	if o.key != nil {
 		c, err := getClaim(b.txn, o.key)
-		if b.note(err); c.Expiry > b.now.Node {
+		b.note(err)
+		if c.Expiry > b.now.Node {
 			o.id, o.accepted, o.replayed = c.ID, c.Accepted, true
 			if c.Fingerprint != o.fingerprint {
 				o.err = message.ErrKeyMismatch
@@ -158,13 +206,17 @@ func (w *writer) append(b *batch, o *op) {
 			return
 		}
 	}
-	o.seq, o.id, o.accepted = w.completions.issue(), w.issue(uint64(b.now.Wall), o.lane), b.now
+	o.seq = w.completions.issue()
+	o.id = w.issue(uint64(b.now.Wall), o.lane)
+	o.accepted = b.now
 	if chunk, bit := place(o.seq); bit == 0 {
 		b.chunks[chunk] = true // a new chunk must be on disk with its first message
 	}
 	b.put(o, w.buffer)
 	if o.key != nil {
-		b.setFor(b.claimTTL+w.cfg.slack, o.key, encode(o.key, claim{o.id, o.fingerprint, b.now, b.now.Node.Add(b.claimTTL)}))
+		expiry := b.now.Node.Add(b.claimTTL)
+		c := claim{ID: o.id, Fingerprint: o.fingerprint, Accepted: b.now, Expiry: expiry}
+		b.setFor(b.claimTTL+w.log.cfg.slack, o.key, encode(o.key, c))
 	}
 	b.appended++
 }
@@ -185,37 +237,51 @@ func (w *writer) complete(b *batch, o *op) {
 		return
 	}
 	b.chunks[chunk] = true
-	if o.block.left--; o.block.left == 0 {
-		b.changes = AppendForget(b.changes, o.block.last)
-		if w.cfg.Keep {
-			w.mu.Lock()
-			w.done = append(w.done, o.block.last)
-			w.mu.Unlock()
-			w.keptBytes.Add(int64(o.block.size))
-			return
-		}
-		b.delete(blockKey(o.block.last))
-		w.liveBytes.Add(-int64(o.block.size))
+	o.block.left--
+	if o.block.left == 0 {
+		w.completeBlock(b, o.block)
 	}
-	if k := stateKey(o.id); !w.cfg.Keep && w.states.Load() > 0 && b.has(k) {
+	if !w.log.cfg.Keep {
+		w.deleteState(b, o.id)
+	}
+}
+
+// completeBlock deletes a block whose messages are all complete, unless it is to be kept.
+func (w *writer) completeBlock(b *batch, k *block) {
+	b.changes = AppendForget(b.changes, k.last)
+	if w.log.cfg.Keep {
+		w.contents.keep(k)
+		return
+	}
+	b.delete(blockKey(k.last))
+	w.contents.liveBytes.Add(-int64(k.size))
+}
+
+// deleteState deletes what Amend has written beside a message, if anything.
+func (w *writer) deleteState(b *batch, id message.ID) {
+	if w.contents.states.Load() == 0 {
+		return
+	}
+	if k := stateKey(id); b.has(k) {
 		b.delete(k)
-		w.states.Add(-1)
+		w.contents.states.Add(-1)
 	}
 }
 
 // amend writes a state beside a message, unless the message is complete.
 func (w *writer) amend(b *batch, o *op) {
-	own := o.id.Node() == w.cfg.Node
+	own := o.id.Node() == w.log.cfg.Node
 	if own && w.completions.isDone(o.seq) {
 		o.err = message.ErrNotFound
 		return
 	}
 	k := stateKey(o.id)
 	if !b.has(k) {
-		w.states.Add(1)
+		w.contents.states.Add(1)
 	}
 	value := encode(k, o.payload)
-	if b.set(k, value); own {
+	b.set(k, value)
+	if own {
 		b.changes = appendChange(b.changes, k, value)
 	}
 }
@@ -230,7 +296,8 @@ func (w *writer) advance(b *batch, o *op) {
 		return
 	}
 	w.completions.skip(gap.To)
-	for _, seq := range []uint64{gap.From, gap.To} { // chunks between them are complete, and so they need not be written
+	// The chunks between these two are complete, and so they need not be written.
+	for _, seq := range []uint64{gap.From, gap.To} {
 		chunk, _ := place(seq)
 		b.chunks[chunk] = true
 	}
@@ -238,13 +305,15 @@ func (w *writer) advance(b *batch, o *op) {
 
 // issue makes the next ID: later than all before it, whatever the clock does.
 func (w *writer) issue(now uint64, lane message.Priority) message.ID {
+	const lastCounter = 4095 // of a millisecond
 	ms, counter := now, uint16(0)
-	if last := w.last.Millis(); ms <= last {
-		if ms, counter = last, w.last.Counter()+1; counter > 4095 {
-			ms, counter = last+1, 0 // the clock will catch up
-		}
+	if ms <= w.last.Millis() {
+		ms, counter = w.last.Millis(), w.last.Counter()+1
 	}
-	w.last = message.NewID(ms, counter, w.cfg.Node, lane, rand.Uint64())
+	if counter > lastCounter {
+		ms, counter = ms+1, 0 // the clock will catch up
+	}
+	w.last = message.NewID(ms, counter, w.log.cfg.Node, lane, rand.Uint64())
 	return w.last
 }
 
@@ -254,9 +323,9 @@ func (w *writer) finish(b *batch) error {
 		key := blockKey(k.last)
 		k.value = pack(w.buffer(), key, k.records)
 		k.size = len(k.value)
-		w.liveBytes.Add(int64(k.size))
+		w.contents.liveBytes.Add(int64(k.size))
 		b.set(key, k.value)
-		if w.cfg.Copy != nil {
+		if w.log.cfg.Copy != nil {
 			b.changes = appendChange(b.changes, key, k.value)
 		}
 	}
@@ -268,36 +337,50 @@ func (w *writer) finish(b *batch) error {
 			b.delete(k)
 		}
 	}
-	b.head = head{Seq: w.completions.last, Done: w.completions.done, ID: w.last, At: b.now, Store: w.store.Load()}
-	b.set(keyHead, encode(keyHead, b.head))
-	if b.appended > 0 && w.noteTime(moment{b.head.Seq - uint64(b.appended) + 1, b.now.Wall}) {
-		b.set(keyTimes, encode(keyTimes, w.times))
-	}
+	w.setHead(b)
 	if b.err != nil {
 		b.txn.Discard()
 		return b.err
 	}
-	if w.cfg.Copy != nil && len(b.changes) > 0 {
-		w.resume = time.Now().Add(w.cfg.Copy(b.changes, Issued{b.head.Seq, b.head.ID}))
+	if w.log.cfg.Copy != nil && len(b.changes) > 0 {
+		pause := w.log.cfg.Copy(b.changes, Issued{b.head.Seq, b.head.ID})
+		w.resume = time.Now().Add(pause)
 	}
-	if err := w.cfg.commit(b.txn); err != nil {
+	if err := w.log.cfg.commit(b.txn); err != nil {
 		return err
 	}
-	if w.cfg.unsafe {
+	if w.log.cfg.unsafe {
 		return nil
 	}
-	return w.db.Sync()
+	return w.log.db.Sync()
+}
+
+// setHead writes down how far the log has come with the batch, and now and then when that was.
+func (w *writer) setHead(b *batch) {
+	b.head = head{
+		Seq:   w.completions.last,
+		Done:  w.completions.done,
+		ID:    w.last,
+		At:    b.now,
+		Store: w.contents.store.Load(),
+	}
+	b.set(keyHead, encode(keyHead, b.head))
+	if b.appended == 0 {
+		return
+	}
+	first := b.head.Seq - uint64(b.appended) + 1
+	if noted := w.contents.noteTime(moment{first, b.now.Wall}); noted {
+		b.set(keyTimes, encode(keyTimes, w.contents.times))
+	}
 }
 
 // publish tells the other parts what was committed.
 func (w *writer) publish(b *batch) {
-	w.mu.Lock()
-	w.durable = b.head
-	w.mu.Unlock()
-	w.prefetch.committed(b)
+	w.contents.committed(b.head)
+	w.log.prefetch.committed(b)
 	for _, k := range b.blocks {
 		w.buffers = append(w.buffers, k.records[:0], k.value[:0])
 	}
-	w.space.wrote(b.bytes)
-	w.wakeUpkeep()
+	w.log.space.wrote(b.bytes)
+	w.log.wakeUpkeep()
 }

@@ -45,8 +45,11 @@ func (s *stopWriter) Write(p []byte) (n int, err error) {
 	return n, err
 }
 
-// create makes a database and calls fill to fill it. Errors that Badger only logs meanwhile are returned, too.
-func create(o badger.Options, open func(badger.Options) (*badger.DB, error), fill func(*badger.DB) error) error {
+// create makes a database and calls fill to fill it. Errors that Badger only logs meanwhile are
+// returned, too.
+func create(
+	o badger.Options, open func(badger.Options) (*badger.DB, error), fill func(*badger.DB) error,
+) error {
 	l := &logger{log: slog.New(slog.DiscardHandler), dir: o.Dir, tell: func(error) {}}
 	db, err := open(o.WithLogger(l))
 	if err != nil {
@@ -55,7 +58,8 @@ func create(o badger.Options, open func(badger.Options) (*badger.DB, error), fil
 	return errors.Join(fill(db), db.Close(), l.err())
 }
 
-// Load makes a database of a backup, and calls then with it. It reads r to its end, where a checksum may be verified.
+// Load makes a database of a backup, and calls then with it. It reads r to its end, where a
+// checksum may be verified.
 func Load(o badger.Options, r io.Reader, then func(*badger.DB) error) error {
 	return create(o, badger.Open, func(db *badger.DB) error {
 		const pending = 16 // batches
@@ -70,32 +74,43 @@ func Load(o badger.Options, r io.Reader, then func(*badger.DB) error) error {
 	})
 }
 
-// Rebuild makes a new database of those entries of a damaged one that keep selects, and of those that add sets.
-func Rebuild(o badger.Options, damaged string, keep func(Entry) bool, add func(set func(key, value []byte))) error {
-	return create(o, badger.OpenManaged, func(db *badger.DB) (err error) { // entries keep their versions
-		out, newest := db.NewManagedWriteBatch(), uint64(0)
+// Rebuild makes a new database of those entries of a damaged one that keep selects, and of those
+// that add sets.
+func Rebuild(
+	o badger.Options, damaged string, keep func(Entry) bool, add func(set func(key, value []byte)),
+) error {
+	open := badger.OpenManaged // so entries keep their versions
+	return create(o, open, func(db *badger.DB) (err error) {
+		out := db.NewManagedWriteBatch()
 		defer out.Cancel()
-		set := func(e *badger.Entry, version uint64) { err = cmp.Or(err, out.SetEntryAt(e, version)) }
+		var newest uint64
 		copied := Read(damaged, nil, true, func(e Entry) {
 			newest = max(newest, e.Version)
-			if !keep(e) {
-				return
-			}
-			if key := bytes.Clone(e.Key); e.Deleted {
-				err = cmp.Or(err, out.DeleteAt(key, e.Version))
-			} else {
-				set(&badger.Entry{Key: key, Value: bytes.Clone(e.Value), ExpiresAt: e.ExpiresAt}, e.Version)
+			if keep(e) {
+				err = cmp.Or(err, copyEntry(out, e))
 			}
 		})
-		add(func(key, value []byte) { set(badger.NewEntry(key, value), newest+1) })
-		if err = cmp.Or(err, copied); err == nil {
-			err = out.Flush()
+		add(func(key, value []byte) {
+			err = cmp.Or(err, out.SetEntryAt(badger.NewEntry(key, value), newest+1))
+		})
+		if err != nil || copied != nil {
+			return cmp.Or(err, copied)
 		}
-		return err
+		return out.Flush()
 	})
 }
 
-// Replace calls fill to make a directory beside dir, and then gives it the name dir. No files may be there.
+func copyEntry(out *badger.WriteBatch, e Entry) error {
+	key := bytes.Clone(e.Key)
+	if e.Deleted {
+		return out.DeleteAt(key, e.Version)
+	}
+	entry := &badger.Entry{Key: key, Value: bytes.Clone(e.Value), ExpiresAt: e.ExpiresAt}
+	return out.SetEntryAt(entry, e.Version)
+}
+
+// Replace calls fill to make a directory beside dir, and then gives it the name dir. No files may
+// be there.
 func Replace(dir string, fill func(fresh string) error) error {
 	if entries, _ := os.ReadDir(dir); len(entries) > 0 {
 		return fmt.Errorf("%w: %s is not empty; move it away first", fs.ErrExist, dir)

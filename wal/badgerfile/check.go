@@ -17,10 +17,11 @@ import (
 	"github.com/dgraph-io/badger/v4/table"
 )
 
-// Check checks all files of a database that no process has open, before Badger opens it: Badger silently drops what
-// follows damage, and deletes every table that the manifest doesn't name. Check calls report for each damaged file.
-// What a kill leaves is not damage: a log file or a manifest that ends within a change, and tables that the manifest
-// does not name yet, whose entries are still where they came from.
+// Check checks all files of a database that no process has open, before Badger opens it: Badger
+// silently drops what follows damage, and deletes every table that the manifest doesn't name. Check
+// calls report for each damaged file. What a kill leaves is not damage: a log file or a manifest
+// that ends within a change, and tables that the manifest does not name yet, whose entries are
+// still where they came from.
 func Check(ctx context.Context, dir string, report func(path string, fault error)) error {
 	manifest := filepath.Join(dir, badger.ManifestFilename)
 	tables, err := manifestTables(dir)
@@ -34,11 +35,13 @@ func Check(ctx context.Context, dir string, report func(path string, fault error
 		report(manifest, err)
 		return nil
 	}
-	if lost, err := lostEnd(dir, tables); err != nil {
+	lost, err := lostEnd(dir, tables)
+	if err != nil {
 		return err
-	} else if lost != "" {
-		report(manifest, fmt.Errorf("%w: its end is missing: it does not name %s, and Badger would delete that",
-			ErrDamaged, lost))
+	}
+	if lost != "" {
+		report(manifest, fmt.Errorf("%w: its end is missing: it does not name %s, "+
+			"and Badger would delete that", ErrDamaged, lost))
 	}
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -85,9 +88,12 @@ func checkFile(path string, data []byte) error {
 		head = make([]byte, 8)
 	}
 	if filepath.Base(path) == badger.KeyRegistryFileName {
-		head, data = []byte("Hello Badger"), data[min(16, len(data)):]
+		const ivSize = 16 // before the head
+		head = []byte("Hello Badger")
+		data = data[min(ivSize, len(data)):]
 	}
-	if (len(data) > 0 || filepath.Ext(path) == "") && !bytes.HasPrefix(data, head) {
+	stillborn := len(data) == 0 && filepath.Ext(path) != ""
+	if !stillborn && !bytes.HasPrefix(data, head) {
 		return fmt.Errorf("%w: it does not begin as Badger's files do", ErrDamaged)
 	}
 	if filepath.Ext(path) == ".mem" {
@@ -96,8 +102,8 @@ func checkFile(path string, data []byte) error {
 	return nil
 }
 
-// WrittenWith returns the size of the memtables that a killed database had; 0 means that it was closed cleanly. If it
-// is opened with smaller ones, Badger ends the process.
+// WrittenWith returns the size of the memtables that a killed database had; 0 means that it was
+// closed cleanly. If it is opened with smaller ones, Badger ends the process.
 func WrittenWith(dir string) (size int64) {
 	names, _ := filepath.Glob(filepath.Join(dir, "*.mem"))
 	for _, name := range names {
@@ -115,7 +121,8 @@ func HoldsData(dir string) bool {
 	return len(tables)+len(logs) > 0
 }
 
-// manifestTables returns the tables that the manifest names. Its last change may have been cut short.
+// manifestTables returns the tables that the manifest names. Its last change may have been cut
+// short.
 func manifestTables(dir string) (map[uint64]bool, error) {
 	path := filepath.Join(dir, badger.ManifestFilename)
 	data, err := os.ReadFile(path)
@@ -142,10 +149,10 @@ func manifestTables(dir string) (map[uint64]bool, error) {
 	return ids, nil
 }
 
-// lostEnd returns a table that a manifest no longer names because its end is missing. name is empty if there is none. A
-// kill leaves tables without a name, too, but their entries are elsewhere as well: a table that was just being made has
-// them from a log file or other tables, and one that was about to be deleted has given them to newer tables. The head
-// (HeadKey) tells which it is.
+// lostEnd returns a table that a manifest no longer names because its end is missing. name is empty
+// if there is none. A kill leaves tables without a name, too, but their entries are elsewhere as
+// well: a table that was just being made has them from a log file or other tables, and one that was
+// about to be deleted has given them to newer tables. The head (HeadKey) tells which it is.
 func lostEnd(dir string, named map[uint64]bool) (name string, err error) {
 	newest := slices.Max(append(slices.Collect(maps.Keys(named)), 0))
 	names, err := filepath.Glob(filepath.Join(dir, "*.sst"))
@@ -159,25 +166,30 @@ func lostEnd(dir string, named map[uint64]bool) (name string, err error) {
 				heads[e.Version] = true
 			}
 		}
-		if mapped(path, func(data []byte) error { return readTable(data, []byte(HeadKey), note) }) != nil || len(heads) == 0 {
+		readHeads := func(data []byte) error { return readTable(data, []byte(HeadKey), note) }
+		if err := mapped(path, readHeads); err != nil || len(heads) == 0 {
 			continue // the table was not finished
 		}
 		here := slices.Max(slices.Collect(maps.Keys(heads)))
 		clear(heads)
-		if Read(dir, []byte(HeadKey), false, note) == nil && !heads[here] { // Check finds an error again, and reports it
+		unreadable := Read(dir, []byte(HeadKey), false, note) // Check finds that again
+		if unreadable == nil && !heads[here] {
 			name = filepath.Base(path)
 		}
 	}
 	return name, err
 }
 
-// followed reports whether another whole change follows in what Badger takes for the manifest's last change, cut short.
+// followed reports whether another whole change follows in what Badger takes for the manifest's
+// last change, cut short.
 //
 //	4 bytes  length
 //	4 bytes  CRC-32C of what follows
 func followed(cut []byte) bool {
 	for at := 1; at+8 < len(cut); at++ {
-		n, sum, rest := binary.BigEndian.Uint32(cut[at:]), binary.BigEndian.Uint32(cut[at+4:]), cut[at+8:]
+		n := binary.BigEndian.Uint32(cut[at:])
+		sum := binary.BigEndian.Uint32(cut[at+4:])
+		rest := cut[at+8:]
 		if n > 0 && int64(n) <= int64(len(rest)) && crc32.Checksum(rest[:n], castagnoli) == sum {
 			return true
 		}

@@ -32,7 +32,8 @@ type DB struct {
 	stopped bool       // the compactors have stopped, see Rest
 }
 
-// Open waits for the lock, as Lock does, and for disk space. failed is called once, when Badger reports its first error.
+// Open waits for the lock, as Lock does, and for disk space. failed is called once, when Badger
+// reports its first error.
 func Open(o badger.Options, log *slog.Logger, failed func(error)) (*DB, error) {
 	unlock, err := Lock(o.Dir)
 	if err == nil {
@@ -51,7 +52,8 @@ func Open(o badger.Options, log *slog.Logger, failed func(error)) (*DB, error) {
 	return d, nil
 }
 
-// Err returns the first error that Badger has reported. After one, what it has in memory may not be on disk.
+// Err returns the first error that Badger has reported. After one, what it has in memory may not be
+// on disk.
 func (d *DB) Err() error { return d.log.err() }
 
 // Acquire keeps the database open until Release, as a read during a close is a segmentation fault.
@@ -68,8 +70,9 @@ func (d *DB) Acquire() error {
 // Release is called once for each Acquire.
 func (d *DB) Release() { d.users.Done() }
 
-// Read calls read with a transaction that sees everything committed before. Badger opens one only between two commits,
-// and a commit may not end while the disk hangs. If over is closed meanwhile, Read returns message.ErrStalled.
+// Read calls read with a transaction that sees everything committed before. Badger opens one only
+// between two commits, and a commit may not end while the disk hangs. If over is closed meanwhile,
+// Read returns message.ErrStalled.
 func (d *DB) Read(over <-chan struct{}, read func(*badger.Txn) error) error {
 	if err := d.Acquire(); err != nil {
 		return err
@@ -95,8 +98,9 @@ var errLeftOpen = errors.New("the disk is full or fails: " +
 
 const closeWait = 5 * time.Second // how long Close waits for a disk that takes nothing
 
-// Close waits for all who use the database, and closes it. If the disk refuses its last flush, or the directory is
-// gone, Badger tries again for ever. Close then returns an error, and the database closes once it can.
+// Close waits for all who use the database, and closes it. If the disk refuses its last flush, or
+// the directory is gone, Badger tries again for ever. Close then returns an error, and the database
+// closes once it can.
 func (d *DB) Close() error {
 	d.use.Lock()
 	already := d.closed
@@ -125,8 +129,8 @@ func (d *DB) Close() error {
 	}
 }
 
-// Ready reports whether a commit may begin; if not, the disk is full. The goroutine that commits calls it before each
-// commit, and Sync after it. A commit fills one memtable at most.
+// Ready reports whether a commit may begin; if not, the disk is full. The goroutine that commits
+// calls it before each commit, and Sync after it. A commit fills one memtable at most.
 func (d *DB) Ready() bool {
 	d.wake()
 	return d.journal.ready()
@@ -158,9 +162,10 @@ func (d *DB) wake() {
 	}
 }
 
-// Rest stops the compactors if nothing has been committed for a while and they have nothing left to do. Looking for
-// work twenty times a second was most of what an idle appliance did. Badger itself stops them in the same way for a
-// while. Rest must not be called during Flatten, nor twice at once.
+// Rest stops the compactors if nothing has been committed for a while and they have nothing left to
+// do. Looking for work twenty times a second was most of what an idle appliance did. Badger itself
+// stops them in the same way for a while. Rest must not be called during Flatten, nor twice at
+// once.
 func (d *DB) Rest() (stopped bool) {
 	d.rest.Lock()
 	used, stopped := d.used, d.stopped
@@ -176,7 +181,8 @@ func (d *DB) Rest() (stopped bool) {
 	stopCompactions(d.DB) // waits for one that is still at work; commits must not wait with it
 	d.rest.Lock()
 	defer d.rest.Unlock()
-	if d.stopped = d.used == used; !d.stopped {
+	d.stopped = d.used == used // otherwise a commit has begun meanwhile
+	if !d.stopped {
 		startCompactions(d.DB)
 	}
 	return d.stopped
@@ -192,7 +198,8 @@ func (d *DB) Flatten() error {
 // ErrInUse means that a process has the database open.
 var ErrInUse = errors.New("in use by another process; stop the appliance first")
 
-// lockWait is how long a lock is waited for: a child of this process may hold it from its fork to its exec.
+// lockWait is how long a lock is waited for: a child of this process may hold it from its fork to
+// its exec.
 const lockWait = 250 * time.Millisecond
 
 // Lock takes the lock that Badger takes on the directory of an open database.
@@ -217,11 +224,15 @@ func Lock(dir string) (unlock func(), err error) {
 		return nil, errors.Join(err, f.Close())
 	}
 	// Unlocked, and not only closed: a child would go on holding it.
-	return func() { _ = unix.Flock(int(f.Fd()), unix.LOCK_UN); f.Close() }, nil
+	return func() {
+		_ = unix.Flock(int(f.Fd()), unix.LOCK_UN)
+		f.Close()
+	}, nil
 }
 
-// RemoveStillborn removes empty log files, which a kill leaves right after they are created: with one, Badger does not
-// open the database. The caller holds the lock, as a running process may be about to write to them.
+// RemoveStillborn removes empty log files, which a kill leaves right after they are created: with
+// one, Badger does not open the database. The caller holds the lock, as a running process may be
+// about to write to them.
 func RemoveStillborn(dir string) error {
 	for _, pattern := range []string{"*.mem", "*.vlog"} {
 		names, _ := filepath.Glob(filepath.Join(dir, pattern)) // only a bad pattern is an error

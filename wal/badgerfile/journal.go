@@ -20,14 +20,16 @@ import (
 	"forebay/wal/syncguard"
 )
 
-// journal looks after the log files of a database's memtables, for the goroutine that commits. It syncs what was
-// committed, and makes room for the next file before a commit begins. The database is opened without SyncWrites:
-// otherwise Badger would sync a second file at each commit, which is always empty, and take about half as long again.
+// journal looks after the log files of a database's memtables, for the goroutine that commits. It
+// syncs what was committed, and makes room for the next file before a commit begins. The database
+// is opened without SyncWrites: otherwise Badger would sync a second file at each commit, which is
+// always empty, and take about half as long again.
 //
-// When its memtable is full, Badger continues in a new file. It makes that file during a commit, with its readers locked out,
-// and does not survive a failure. So we make the file before: an empty one, which Badger takes for new, with blocks beyond
-// its end. Another such file is the ballast. If the process is killed, RemoveStillborn removes both at the next start, which
-// so has space, even on a disk that others have filled. After a Close, LeaveBallast lays ballast for that.
+// When its memtable is full, Badger continues in a new file. It makes that file during a commit,
+// with its readers locked out, and does not survive a failure. So we make the file before: an empty
+// one, which Badger takes for new, with blocks beyond its end. Another such file is the ballast. If
+// the process is killed, RemoveStillborn removes both at the next start, which so has space, even
+// on a disk that others have filled. After a Close, LeaveBallast lays ballast for that.
 type journal struct {
 	dir      string
 	memTable int64
@@ -70,8 +72,8 @@ func (j *journal) ready() bool {
 	return !isFull(err)
 }
 
-// lay makes the next file, and reserves room in the manifest for the names of its tables: half a change would make the
-// manifest unreadable.
+// lay makes the next file, and reserves room in the manifest for the names of its tables: half a
+// change would make the manifest unreadable.
 func (j *journal) lay(path string) error {
 	const changes = 64 << 10 // bytes, for some thousand
 	manifest, err := os.OpenFile(filepath.Join(j.dir, badger.ManifestFilename), os.O_WRONLY, 0)
@@ -95,12 +97,15 @@ func (j *journal) lay(path string) error {
 }
 
 const (
-	ballastName   = "999999999.mem" // Badger never gets so far
-	ballastTables = 5               // size in memtables: with the next log file, what Badger may need to open
-	nextTables    = 2               // size of the next log file in memtables: what Badger maps
+	ballastName = "999999999.mem" // Badger never gets so far
+
+	// Sizes in memtables:
+	ballastTables = 5 // with the next log file, what Badger may need to open
+	nextTables    = 2 // of the next log file: what Badger maps
 )
 
-// LeaveBallast reserves, after the database was closed, the space that a kill would leave for the next start.
+// LeaveBallast reserves, after the database was closed, the space that a kill would leave for the
+// next start.
 func LeaveBallast(dir string, memTable int64) {
 	unlock, err := Lock(dir)
 	if err != nil {
@@ -184,16 +189,17 @@ func newestLog(dir string) (number int, path string, err error) {
 	return number, path, err
 }
 
-// Badger writes its files through memory: it makes a file without blocks, maps it, and writes to the mapping. If the
-// disk has no block left then, that is no error, but ends the process (SIGBUS). To measure the free space before does
-// not help, as another program may take it meanwhile. So a file gets its blocks before it is mapped, and the mapping
-// waits for them. It must not fail: a compaction that can't make a table goes on without it (levels.go, subcompact),
-// and the messages in it are gone.
+// Badger writes its files through memory: it makes a file without blocks, maps it, and writes to
+// the mapping. If the disk has no block left then, that is no error, but ends the process (SIGBUS).
+// To measure the free space before does not help, as another program may take it meanwhile. So a
+// file gets its blocks before it is mapped, and the mapping waits for them. It must not fail: a
+// compaction that can't make a table goes on without it (levels.go, subcompact), and the messages
+// in it are gone.
 //
 // Its log files are also mapped so that a sync writes only the pages that have changed.
 //
-// Badger has no hook for either. But it maps through unix.Mmap, which calls a function in a variable. If a new version of
-// either does not, TestAMappedFileHasItsBlocks fails.
+// Badger has no hook for either. But it maps through unix.Mmap, which calls a function in a
+// variable. If a new version of either does not, TestAMappedFileHasItsBlocks fails.
 
 const spacePoll = 50 * time.Millisecond // how often a full disk is asked again
 
@@ -211,13 +217,14 @@ var unixMapper *mapper
 // Before anything runs that may map a file: the variable has no lock.
 func init() {
 	mmap := unixMapper.mmap
-	unixMapper.mmap = func(addr, length uintptr, prot, flags, fd int, offset int64) (uintptr, error) {
+	unixMapper.mmap = func(addr, length uintptr, prot, flags, fd int, at int64) (uintptr, error) {
 		if prot&unix.PROT_WRITE == 0 || flags&unix.MAP_SHARED == 0 || fd < 0 {
-			return mmap(addr, length, prot, flags, fd, offset)
+			return mmap(addr, length, prot, flags, fd, at)
 		}
-		allocate(fd, offset, int64(length))
-		addr, err := mmap(addr, length, prot, flags, fd, offset)
-		if name, _ := os.Readlink(fmt.Sprintf("/proc/self/fd/%d", fd)); err == nil && filepath.Ext(name) == ".mem" {
+		allocate(fd, at, int64(length))
+		addr, err := mmap(addr, length, prot, flags, fd, at)
+		name, _ := os.Readlink(fmt.Sprintf("/proc/self/fd/%d", fd))
+		if err == nil && filepath.Ext(name) == ".mem" {
 			platform.SmallPages(addr, length)
 		}
 		return addr, err
@@ -231,13 +238,15 @@ func Waiting() bool { return waiting.Load() > 0 }
 
 // allocate returns once the file has its blocks, or if its file system can't allocate them ahead.
 func allocate(fd int, offset, length int64) {
-	if !isFull(fallocate(fd, offset, length)) {
+	err := fallocate(fd, offset, length)
+	if !isFull(err) {
 		return
 	}
 	waiting.Add(1)
 	defer waiting.Add(-1)
-	for isFull(fallocate(fd, offset, length)) {
+	for isFull(err) {
 		time.Sleep(spacePoll)
+		err = fallocate(fd, offset, length)
 	}
 }
 
@@ -252,8 +261,9 @@ func fallocate(fd int, offset, length int64) error {
 // isFull reports whether the error is that there is no space.
 func isFull(err error) bool { return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) }
 
-// logger is a database's logger. Badger reports some failed syncs, unreadable values and lost tables only here, before
-// the commit returns. It also calls the logger at moments when we can hold it up: see Debugf.
+// logger is a database's logger. Badger reports some failed syncs, unreadable values and lost
+// tables only here, before the commit returns. It also calls the logger at moments when we can hold
+// it up: see Debugf.
 type logger struct {
 	log     *slog.Logger
 	dir     string
@@ -269,11 +279,13 @@ func (l *logger) err() error {
 }
 
 func (l *logger) Errorf(format string, args ...any) {
-	err := errors.New(strings.TrimSpace(fmt.Sprintf(format, args...)))
-	if text := err.Error(); strings.Contains(text, "while creating table") && strings.Contains(text, unix.ENOSPC.Error()) {
+	text := strings.TrimSpace(fmt.Sprintf(format, args...))
+	noSpace := strings.Contains(text, unix.ENOSPC.Error())
+	if noSpace && strings.Contains(text, "while creating table") {
 		l.Warningf("%s", text) // there was no block for the name of a file: Badger tries again
 		return
 	}
+	err := errors.New(text)
 	if l.failure.CompareAndSwap(nil, &err) {
 		l.log.Error("the database reports an error", "dir", l.dir, "err", err)
 		l.tell(err)
@@ -286,21 +298,25 @@ func (l *logger) Warningf(format string, args ...any) {
 		l.Errorf(format, args...)
 		return
 	}
-	l.log.Warn("the database warns", "dir", l.dir, "err", strings.TrimSpace(fmt.Sprintf(format, args...)))
+	text := strings.TrimSpace(fmt.Sprintf(format, args...))
+	l.log.Warn("the database warns", "dir", l.dir, "err", text)
 }
 
 func (l *logger) Infof(string, ...any) {}
 
-// mergeRest is how long a compaction pauses after each table: otherwise its goroutines would hold up those that write.
+// mergeRest is how long a compaction pauses after each table: otherwise its goroutines would hold
+// up those that write.
 const mergeRest = 20 * time.Millisecond
 
-// Debugf is called by a compaction after each table, and is the only place where we can hold it up. The next file may
-// need a block for its name: if there is none, the compaction goes on without that table.
+// Debugf is called by a compaction after each table, and is the only place where we can hold it up.
+// The next file may need a block for its name: if there is none, the compaction goes on without
+// that table.
 func (l *logger) Debugf(format string, _ ...any) {
 	if !strings.Contains(format, "LOG Compact. Added") {
 		return
 	}
-	for time.Sleep(mergeRest); !l.room(); {
+	time.Sleep(mergeRest)
+	for !l.room() {
 		time.Sleep(spacePoll)
 	}
 }
@@ -315,7 +331,8 @@ func (l *logger) room() bool {
 func (l *logger) tellIfWaiting() (stop func() bool) {
 	return time.AfterFunc(time.Second, func() {
 		if Waiting() {
-			l.Warningf("the disk of %s is full: the database opens when there is space; free some", l.dir)
+			l.Warningf("the disk of %s is full: the database opens when there is space; free some",
+				l.dir)
 		}
 	}).Stop
 }

@@ -16,7 +16,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-const HeadKey = "xhead" // written by each transaction of ours, with how far the database has come
+// HeadKey is written by each transaction of ours, with how far the database has come.
+const HeadKey = "xhead"
 
 // Entry is one version of one key as it stands in a file.
 type Entry struct {
@@ -27,9 +28,10 @@ type Entry struct {
 	Deleted   bool
 }
 
-// Read calls fn for all versions of all keys from a given one on, in a database that no process has open, as Badger
-// would find them. With all, it calls fn for everything that can still be read, also in damaged files, in tables that
-// the manifest does not name, and of unfinished transactions. An entry is valid during the call.
+// Read calls fn for all versions of all keys from a given one on, in a database that no process has
+// open, as Badger would find them. With all, it calls fn for everything that can still be read,
+// also in damaged files, in tables that the manifest does not name, and of unfinished transactions.
+// An entry is valid during the call.
 func Read(dir string, from []byte, all bool, fn func(Entry)) error {
 	tables, err := manifestTables(dir)
 	if err != nil && !all && !errors.Is(err, fs.ErrNotExist) {
@@ -40,13 +42,18 @@ func Read(dir string, from []byte, all bool, fn func(Entry)) error {
 		return err
 	}
 	ours := func(e Entry) {
-		if len(e.Key) > 0 && e.Key[0] != '!' && bytes.Compare(e.Key, from) >= 0 { // '!': Badger's own keys
+		badgers := len(e.Key) == 0 || e.Key[0] == '!'
+		if !badgers && bytes.Compare(e.Key, from) >= 0 {
 			fn(e)
 		}
 	}
 	for _, f := range names {
 		id, isTable := table.ParseFileID(f.Name())
-		if isTable && !all && !tables[id] || !isTable && filepath.Ext(f.Name()) != ".mem" {
+		wanted := filepath.Ext(f.Name()) == ".mem"
+		if isTable {
+			wanted = all || tables[id]
+		}
+		if !wanted {
 			continue
 		}
 		err := mapped(filepath.Join(dir, f.Name()), func(data []byte) error {
@@ -75,7 +82,8 @@ func mapped(path string, read func(data []byte) error) error {
 	}
 	var data []byte
 	if info.Size() > 0 { // an empty file can't be mapped
-		if data, err = unix.Mmap(int(f.Fd()), 0, int(info.Size()), unix.PROT_READ, unix.MAP_SHARED); err != nil {
+		data, err = unix.Mmap(int(f.Fd()), 0, int(info.Size()), unix.PROT_READ, unix.MAP_SHARED)
+		if err != nil {
 			return fmt.Errorf("map %s: %w", path, err)
 		}
 		defer unix.Munmap(data)
@@ -83,7 +91,8 @@ func mapped(path string, read func(data []byte) error) error {
 	return guard(func() error { return read(data) })
 }
 
-// guard turns a panic over a damaged table, or over a page that the disk does not give, into an error.
+// guard turns a panic over a damaged table, or over a page that the disk does not give, into an
+// error.
 func guard(do func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
@@ -122,13 +131,25 @@ func readTable(data, from []byte, fn func(Entry)) error {
 	for i, start := range starts {
 		next := ""
 		if i+1 < len(starts) {
-			if next = starts[i+1]; bytes.Compare(y.ParseKey([]byte(next)), from) < 0 {
+			next = starts[i+1]
+			if bytes.Compare(y.ParseKey([]byte(next)), from) < 0 {
 				continue
 			}
 		}
 		err = errors.Join(err, guard(func() error { return readBlock(t, start, next, fn) }))
 	}
 	return err
+}
+
+// entryOf takes a key with its version, as it stands in a file.
+func entryOf(key, value []byte, expiresAt uint64, meta byte) Entry {
+	return Entry{
+		Key:       y.ParseKey(key),
+		Version:   y.ParseTs(key),
+		Value:     value,
+		ExpiresAt: expiresAt,
+		Deleted:   meta&bitDelete != 0,
+	}
 }
 
 // readBlock reads from one block's first key to the next block's. next is empty for the last block.
@@ -140,8 +161,7 @@ func readBlock(t *table.Table, from, next string, fn func(Entry)) error {
 		if next != "" && y.CompareKeys(key, []byte(next)) >= 0 {
 			break
 		}
-		fn(Entry{Key: y.ParseKey(key), Version: y.ParseTs(key), Value: v.Value, ExpiresAt: v.ExpiresAt,
-			Deleted: v.Meta&bitDelete != 0})
+		fn(entryOf(key, v.Value, v.ExpiresAt, v.Meta))
 	}
 	return nil
 }
@@ -157,14 +177,16 @@ const (
 	maxValueBytes = 1 << 21 // twice the largest of ours
 )
 
-// readMem calls fn for the entries of a log file's whole transactions; with all, for every whole entry. A .mem file is
-// a row of transactions, followed by zeros. Each is synced before the next begins. So if the last one is not whole, a
-// kill or a power cut has torn it, and it was never acknowledged. If one before it is not whole, it was damaged later.
-// Badger takes that for torn, too, and drops it and all that follows.
+// readMem calls fn for the entries of a log file's whole transactions; with all, for every whole
+// entry. A .mem file is a row of transactions, followed by zeros. Each is synced before the next
+// begins. So if the last one is not whole, a kill or a power cut has torn it, and it was never
+// acknowledged. If one before it is not whole, it was damaged later. Badger takes that for torn,
+// too, and drops it and all that follows.
 func readMem(data []byte, all bool, fn func(Entry)) (err error) {
 	data = data[:min(len(data), len(TrimZeros(data))+crc32.Size)] // a sum may end in zeros
 	var txn []Entry
-	version, broken := uint64(0), 0 // of the current transaction; where a part of it is missing
+	var version uint64 // of the current transaction; 0 between two
+	var broken int     // the first place where there is no whole entry; 0 if there is none
 	for at := memHeader; at < len(data); {
 		e, last, size := memEntry(data[at:])
 		if size == 0 {
@@ -195,7 +217,8 @@ func readMem(data []byte, all bool, fn func(Entry)) (err error) {
 	return err
 }
 
-// resync returns where the next whole entry begins, at from or after it; len(data) if there is none.
+// resync returns where the next whole entry begins, at from or after it; len(data) if there is
+// none.
 func resync(data []byte, from int) int {
 	for at := from; at+2 < len(data); at++ {
 		switch data[at] {
@@ -209,8 +232,8 @@ func resync(data []byte, from int) int {
 	return len(data)
 }
 
-// memEntry reads an entry. size is 0 if there is no whole one. last means that the entry, which is Badger's own, ends a
-// transaction.
+// memEntry reads an entry. size is 0 if there is no whole one. last means that the entry, which is
+// Badger's own, ends a transaction.
 //
 //	1 byte   meta
 //	1 byte   user meta
@@ -227,17 +250,21 @@ func memEntry(b []byte) (e Entry, last bool, size int) {
 		}
 		n[i], at = v, at+w
 	}
-	if n[0] < 8 || n[0] > maxKeyBytes || n[1] > maxValueBytes {
+	keySize, valueSize, expiresAt := n[0], n[1], n[2]
+	if keySize < 8 || keySize > maxKeyBytes || valueSize > maxValueBytes {
 		return e, false, 0
 	}
-	value := at + int(n[0])
-	end := value + int(n[1])
-	if end+crc32.Size > len(b) || crc32.Checksum(b[:end], castagnoli) != binary.BigEndian.Uint32(b[end:]) {
+	valueAt := at + int(keySize)
+	sumAt := valueAt + int(valueSize)
+	size = sumAt + crc32.Size
+	if size > len(b) {
 		return e, false, 0
 	}
-	key := b[at:value]
-	e = Entry{Key: y.ParseKey(key), Version: y.ParseTs(key), Value: b[value:end], ExpiresAt: n[2], Deleted: b[0]&bitDelete != 0}
-	return e, b[0]&bitFinTxn != 0, end + crc32.Size
+	if crc32.Checksum(b[:sumAt], castagnoli) != binary.BigEndian.Uint32(b[sumAt:]) {
+		return e, false, 0
+	}
+	meta := b[0]
+	return entryOf(b[at:valueAt], b[valueAt:sumAt], expiresAt, meta), meta&bitFinTxn != 0, size
 }
 
 var zeros [4096]byte

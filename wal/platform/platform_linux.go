@@ -1,5 +1,6 @@
-// Package platform has the system calls that the appliance needs on Linux, and simple substitutes for a developer's
-// Mac. There the appliance can be tried, but does not keep its promises when a disk is full or fails.
+// Package platform has the system calls that the appliance needs on Linux, and simple substitutes
+// for a developer's Mac. There the appliance can be tried, but does not keep its promises when a
+// disk is full or fails.
 package platform
 
 import (
@@ -15,11 +16,13 @@ func Allocate(fd int, offset, length int64) error {
 
 // PunchHole frees the blocks of a part of a file.
 func PunchHole(f *os.File, offset, length int64) {
-	_ = unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, offset, length)
+	const mode = unix.FALLOC_FL_PUNCH_HOLE | unix.FALLOC_FL_KEEP_SIZE
+	_ = unix.Fallocate(int(f.Fd()), mode, offset, length)
 }
 
-// SmallPages has the kernel cache a mapped file page by page. Otherwise it may read ahead into large folios, and a sync writes
-// all of a folio in which a byte has changed: with ext4 on Linux 6.18, we saw 484 KiB written for 25.
+// SmallPages has the kernel cache a mapped file page by page. Otherwise it may read ahead into
+// large folios, and a sync writes all of a folio in which a byte has changed: with ext4 on Linux
+// 6.18, we saw 484 KiB written for 25.
 func SmallPages(addr, length uintptr) {
 	_, _, _ = unix.Syscall(unix.SYS_MADVISE, addr, length, unix.MADV_RANDOM)
 }

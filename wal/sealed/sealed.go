@@ -1,5 +1,5 @@
-// Package sealed keeps small JSON files: a line of JSON, a space, and its CRC-32C in hex. A file is replaced as a
-// whole, so after a crash it is the old one or the new one.
+// Package sealed keeps small JSON files: a line of JSON, a space, and its CRC-32C in hex. A file is
+// replaced as a whole, so after a crash it is the old one or the new one.
 package sealed
 
 import (
@@ -19,8 +19,8 @@ var ErrDamaged = errors.New("damaged")
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Read reads into v what Write wrote. The error is ErrDamaged if the file has changed since, and fs.ErrNotExist if there is
-// none.
+// Read reads into v what Write wrote. The error is ErrDamaged if the file has changed since, and
+// fs.ErrNotExist if there is none.
 func Read(path string, v any) error {
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -42,7 +42,10 @@ func sumOf(text []byte) string { return fmt.Sprintf(" %08x\n", crc32.Checksum(te
 func Write(path string, v any) error {
 	text, err := json.Marshal(v, json.Deterministic(true))
 	if err == nil {
-		err = Replace(path, func(w io.Writer) error { _, err := w.Write(append(text, sumOf(text)...)); return err })
+		err = Replace(path, func(w io.Writer) error {
+			_, err := w.Write(append(text, sumOf(text)...))
+			return err
+		})
 	}
 	if err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
@@ -50,7 +53,8 @@ func Write(path string, v any) error {
 	return nil
 }
 
-// Replace durably replaces a file, which only its owner may read. After a crash it is the old one or the new one.
+// Replace durably replaces a file, which only its owner may read. After a crash it is the old one
+// or the new one.
 func Replace(path string, write func(io.Writer) error) error {
 	fresh := path + ".new"
 	_ = os.Remove(fresh) // left by a crash

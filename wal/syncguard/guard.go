@@ -1,10 +1,11 @@
 // Package syncguard checks, after a successful sync, whether the file system can be trusted.
 //
-// If ext4 aborts its journal during an fsync or msync (because the disk refuses a journal write, or the file system
-// is shut down), the call can return success although the data is gone after the next mount. The blocks were new,
-// the change that marks them as written is dropped with the journal, and the sync waited only for an older
-// transaction. We saw this on Linux 6.18 in 8 of 60 shutdowns and 2 of 60 aborts, with a process that syncs without
-// a pause. The abort is visible before the sync returns, so a check afterwards finds a false success.
+// If ext4 aborts its journal during an fsync or msync (because the disk refuses a journal write, or
+// the file system is shut down), the call can return success although the data is gone after the
+// next mount. The blocks were new, the change that marks them as written is dropped with the
+// journal, and the sync waited only for an older transaction. We saw this on Linux 6.18 in 8 of 60
+// shutdowns and 2 of 60 aborts, with a process that syncs without a pause. The abort is visible
+// before the sync returns, so a check afterwards finds a false success.
 package syncguard
 
 import (
@@ -17,7 +18,8 @@ import (
 	"forebay/wal/platform"
 )
 
-// Guard holds a file of the file system in question open. It is safe for concurrent use until Close.
+// Guard holds a file of the file system in question open. It is safe for concurrent use until
+// Close.
 type Guard struct{ file *os.File }
 
 // Open takes any regular file that is not empty and may be written. Nothing in it changes.
@@ -29,11 +31,11 @@ func Open(path string) (*Guard, error) {
 	return &Guard{f}, nil
 }
 
-// Check returns an error if the file system no longer takes writes. Then the sync before it does not count as done. A
-// check costs microseconds, and waits only where the journal does.
+// Check returns an error if the file system no longer takes writes. Then the sync before it does
+// not count as done. A check costs microseconds, and waits only where the journal does.
 func (w *Guard) Check() error {
-	// A write of no bytes changes nothing. A file system that was shut down refuses it. One whose journal is aborted
-	// does so since Linux 6.14; before that, it becomes read-only.
+	// A write of no bytes changes nothing. A file system that was shut down refuses it. One whose
+	// journal is aborted does so since Linux 6.14; before that, it becomes read-only.
 	_, err := unix.Pwrite(int(w.file.Fd()), nil, 0)
 	readOnly := false
 	if err == nil {
@@ -46,14 +48,15 @@ func (w *Guard) Check() error {
 		err = w.startChange()
 	}
 	if err != nil {
-		return fmt.Errorf("the file system of %s has failed, and a sync that it reported as done may not be: %w",
-			w.file.Name(), err)
+		return fmt.Errorf("the file system of %s has failed, "+
+			"and a sync that it reported as done may not be: %w", w.file.Name(), err)
 	}
 	return nil
 }
 
-// startChange starts a change of the file system's journal, which fails as soon as the journal is aborted, before
-// anything else shows it. It allocates space that the file has already, so it only changes the file's times.
+// startChange starts a change of the file system's journal, which fails as soon as the journal is
+// aborted, before anything else shows it. It allocates space that the file has already, so it only
+// changes the file's times.
 func (w *Guard) startChange() error {
 	err := platform.Allocate(int(w.file.Fd()), 0, 1)
 	if errors.Is(err, unix.EROFS) || errors.Is(err, unix.EIO) {
