@@ -232,6 +232,14 @@ func setParameter(q *message.Query, name, value string) (rule string) {
 	case "client_ref":
 		q.ClientRef = value
 		ok = filterText(value)
+	case "contains": // this and the next are for operators only
+		q.Contains = value
+		ok = filterText(value)
+	case "callbacks":
+		q.NoCallbacks = value == "false"
+		if value != "true" && value != "false" {
+			return "must be true or false"
+		}
 	case "accepted_after":
 		q.AcceptedAfter, ok = payload.ParseTime(value)
 	case "accepted_before":

@@ -26,11 +26,11 @@ func (t *Tracker) Operations() []admin.Operation {
 func (t *Tracker) ofMessages() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /messages", Words: "list messages",
-		Role: admin.Look, Discloses: true,
+		Role: admin.Look, Discloses: true, Followed: true,
 		Do: t.listAny,
 	}, {
 		Route: "GET /messages/:message", Words: "look at message :message",
-		Role: admin.Look, Discloses: true,
+		Role: admin.Look, Discloses: true, Followed: true,
 		Do: func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
 	}, {
 		Route: "GET /messages/:message/content", Words: "read the text of message :message",
@@ -142,7 +142,8 @@ func (t *Tracker) listAny(x *admin.Request) (any, error) {
 		q.Account = string(owner)
 		return t.listAll(x.Context(), listQuestion{Query: q, Operator: true})
 	}
-	page, err := httpapi.Select(x.HTTP.URL.RawQuery, []string{"account"}, list)
+	more := []string{"account", "contains", "callbacks"}
+	page, err := httpapi.Select(x.HTTP.URL.RawQuery, more, list)
 	if err != nil {
 		return nil, err
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
+	"github.com/julienschmidt/httprouter"
 
 	"forebay/wal/message"
 )
@@ -30,6 +31,9 @@ type Operation struct {
 	// Discloses means that the answer shows texts, recipients or secrets. Then its callers are
 	// recorded, like those of every change.
 	Discloses bool
+	// Followed means that the page or a command asks it again and again. A caller's same request is
+	// then recorded once a minute, as it would push all else out of the record.
+	Followed bool
 
 	// Do returns the answer, which is sent as JSON. If the caller is at fault, the error is a
 	// *problem.Problem.
@@ -73,6 +77,7 @@ func ListOf[T any](data []T, err error) (any, error) { return List[T]{Data: data
 type NodeRequest struct {
 	Route   string            `json:"route"`
 	Account message.AccountID `json:"account,omitzero"` // that the path names
+	Params  map[string]string `json:"params,omitzero"`  // the parts of the path, by their names
 	Query   url.Values        `json:"query,omitzero"`
 	Body    jsontext.Value    `json:"body,omitzero"` // from AskNode
 	Long    bool              `json:"-"`             // see Operation
@@ -101,8 +106,12 @@ func (h *Handler) AnswerNode(ctx context.Context, q NodeRequest) (jsontext.Value
 }
 
 func (x *Request) forNodes() NodeRequest {
-	query := x.HTTP.URL.Query()
-	return NodeRequest{Route: x.op.Route, Account: x.Account, Query: query, Long: x.op.Long}
+	params := map[string]string{}
+	for _, p := range httprouter.ParamsFromContext(x.Context()) {
+		params[p.Key] = p.Value
+	}
+	return NodeRequest{Route: x.op.Route, Account: x.Account, Params: params,
+		Query: x.HTTP.URL.Query(), Long: x.op.Long}
 }
 
 // AskNode has one node, which may be this one, do its share of a request. body may be nil.

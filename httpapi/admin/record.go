@@ -2,6 +2,7 @@ package admin
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -24,7 +25,7 @@ import (
 // What may be logged of a request is declared: the parts of paths here, by their names in the
 // routes, and the members of a body by its operation. Everything else may be a secret or a person's
 // address, and never gets into the log or the record.
-const pathShown = "account key plan message breaker node sender endpoint name"
+const pathShown = "account key plan message breaker node sender endpoint receiver name"
 
 const hidden = "…" // stands in the log for what was there, and is not shown
 
@@ -145,6 +146,9 @@ func (h *Handler) logged(x *Request, p *problem.Problem, err error) {
 		level, text = slog.LevelInfo, "admin: change"
 	}
 	attrs = append(attrs, x.notes...)
+	if x.op.Followed && p == nil {
+		recorded = h.cfg.Record.firstThisMinute(x.Actor() + " " + x.HTTP.URL.RequestURI())
+	}
 	if recorded {
 		h.recorder.With("what", x.what()).LogAttrs(x.Context(), slog.LevelInfo, text, attrs...)
 	}
@@ -167,6 +171,10 @@ type Record struct {
 
 	refused atomic.Int64 // when a login has failed last, in Unix seconds
 	mu      sync.Mutex   // is held while a line is written
+
+	readings sync.Mutex                 // guards what follows
+	minute   int64                      // in Unix minutes
+	read     map[[sha256.Size]byte]bool // who has read what in that minute
 }
 
 // Write adds a line. It does not sync the file: the disk may hang, and operators must be able to
@@ -220,4 +228,17 @@ func timeOf(line jsontext.Value) time.Time {
 	}
 	_ = json.Unmarshal(line, &entry) // without a time it comes last
 	return entry.Time
+}
+
+// firstThisMinute reports whether a reading has not been recorded yet in this minute.
+func (r *Record) firstThisMinute(reading string) bool {
+	key := sha256.Sum256([]byte(reading))
+	r.readings.Lock()
+	defer r.readings.Unlock()
+	if now := time.Now().Unix() / 60; now != r.minute {
+		r.minute, r.read = now, map[[sha256.Size]byte]bool{}
+	}
+	first := !r.read[key]
+	r.read[key] = true
+	return first
 }

@@ -52,6 +52,9 @@ const listSQL = `/* list */ SELECT id, selected, last FROM (SELECT id, row_numbe
 			AND ($5 = '' OR CASE WHEN $12 THEN lower($5) = ANY(string_to_array(copied_to, ' '))
 				ELSE lower(recipient) = lower($5) END)
 			AND ($6 = '' OR client_ref = $6) AND NOT ($7 AND derived)
+			AND ($14 = '' OR strpos(lower(client_ref), lower($14)) > 0
+				OR strpos(lower(recipient), lower($14)) > 0)
+			AND NOT ($15 AND derived AND event IS NULL)
 			AND ($13::uuid IS NULL OR event = $13), false) AS selected
 	FROM (SELECT id, status, scheduled_at, channel, recipient, client_ref, derived, event, copied_to FROM messages
 		WHERE ($1 = '' OR account = $1) AND id >= $8 AND id < $9 AND %s ORDER BY id DESC LIMIT $10) newest) looked
@@ -117,7 +120,7 @@ func (r *reader) search(ctx context.Context, conn *pgx.Conn, q *message.Query) (
 	for step := firstStep; ; step *= 2 {
 		looked, err := query(ctx, r.logger, conn, pgx.RowToStructByPos[candidate], sql,
 			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, step, q.Limit+1-len(ids), q.Copied,
-			(*zeronull.UUID)(&q.Event))
+			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks)
 		if err != nil {
 			return nil, next, err
 		}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -125,6 +126,8 @@ func (s *suite) testListFilters(t *testing.T) {
 		{AcceptedAfter: to, AcceptedBefore: from}, {Before: records[20].ID}, {Before: records[20].ID, AcceptedAfter: from, ClientRef: "ref"},
 		{AcceptedBefore: from, Before: records[20].ID}, {AcceptedBefore: to, Before: records[20].ID, Status: message.Stored},
 		{Status: message.Queued, Channel: message.ChannelWhatsApp, To: "+4915112345678", ClientRef: "Ref", AcceptedAfter: from, AcceptedBefore: to},
+		{Contains: "rE"}, {Contains: "B.exam"}, {Contains: "%"}, {Contains: "5678", NoCallbacks: true},
+		{NoCallbacks: true},
 		{Submitted: true}, {Submitted: true, Status: message.Queued}, {Submitted: true, ClientRef: "ref", AcceptedAfter: from},
 	}
 	for _, q := range queries {
@@ -275,6 +278,8 @@ func selectFrom(records []message.Record, q message.Query) message.Page {
 		if q.Account != "" && r.Account != q.Account || q.Status != 0 && status != q.Status ||
 			q.Channel != 0 && r.Channel != q.Channel || q.To != "" && r.To != q.To ||
 			q.ClientRef != "" && r.ClientRef != q.ClientRef || q.Submitted && r.Callback ||
+			q.NoCallbacks && r.Callback ||
+			!strings.Contains(strings.ToLower(r.ClientRef+"\n"+r.To), strings.ToLower(q.Contains)) ||
 			!q.AcceptedAfter.IsZero() && at.Before(q.AcceptedAfter) ||
 			!q.AcceptedBefore.IsZero() && !at.Before(q.AcceptedBefore) ||
 			!q.Before.IsZero() && bytes.Compare(r.ID[:], q.Before[:]) >= 0 {

@@ -18,6 +18,8 @@ type Query struct {
 	To             string // in lower or upper case
 	Copied         bool   // To gets a copy (cc, bcc), instead of the message itself
 	ClientRef      string
+	Contains       string // a part of ClientRef or To, in lower or upper case; no index has it
+	NoCallbacks    bool
 	Submitted      bool      // only messages that clients have submitted: see Message.Derived
 	Event          ID        // only deliveries of this event
 	AcceptedAfter  time.Time // inclusive; by the time in the ID, as records are sorted by it
@@ -32,10 +34,16 @@ func (q *Query) Matches(r *Record) bool {
 	return (q.Account == "" || r.Account == q.Account) && (q.Status == 0 || r.StatusAt(q.At) == q.Status) &&
 		(q.Channel == 0 || r.Channel == q.Channel) && (q.To == "" || q.reaches(&r.Message)) &&
 		(q.ClientRef == "" || r.ClientRef == q.ClientRef) && !(q.Submitted && r.Derived()) &&
+		(q.Contains == "" || q.isPartOf(r.ClientRef) || q.isPartOf(r.To)) &&
+		!(q.NoCallbacks && r.Callback) &&
 		(q.Event.IsZero() || r.Event == q.Event) &&
 		(q.AcceptedAfter.IsZero() || !r.ID.Time().Before(q.AcceptedAfter)) &&
 		(q.AcceptedBefore.IsZero() || r.ID.Time().Before(q.AcceptedBefore)) &&
 		(q.Before.IsZero() || bytes.Compare(r.ID[:], q.Before[:]) < 0)
+}
+
+func (q *Query) isPartOf(text string) bool {
+	return strings.Contains(strings.ToLower(text), strings.ToLower(q.Contains))
 }
 
 func (q *Query) reaches(m *Message) bool {
