@@ -56,6 +56,7 @@ var withoutCommand = map[string]string{
 	"GET /plans/:plan":                    "for billing systems",
 	"GET /openapi.yaml":                   "for billing systems",
 	"GET /messages/:message/content":      "for the page",
+	"POST /receivers/:receiver/try":       "for the page",
 
 	"DELETE /accounts/:account/suppressions/*address": "for the page",
 }

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/go-json-experiment/json"
 	"github.com/prometheus/client_golang/prometheus"
@@ -131,6 +132,8 @@ func TestOperationsAnswer(t *testing.T) {
 		{"GET /messages/" + id + "/content", "", "", 200, `{"body":"the text"}`, "read the text"},
 		{"GET /messages?account=acme&client_ref=r", "", "", 200, id, "list messages"},
 		{"GET /messages?account=b", "", "", 200, `{"data":[],`, "list messages"},
+		{"GET /messages?contains=R&callbacks=false", "", "", 200, id, "list messages"},
+		{"GET /messages?callbacks=some", "", "", 422, "true or false", "list messages"},
 		{"GET /messages?limit=0&colour=red", "", "", 400, `{"parameter":"colour"`, "list messages"},
 		{"POST /exports", `{"account":"acme"}`, "", 200, `"content":{"body":"the text"}}` + "\n",
 			"export messages with their texts (account: acme)"},
@@ -150,6 +153,7 @@ func TestOperationsAnswer(t *testing.T) {
 		{"POST /breakers/webhook:%5B::1%5D:443/auto", "", "", 404, `webhook:[::1]:443;`,
 			"let breaker webhook:[::1]:443 go"},
 		{"POST /breakers/email/kick", "", "", 404, `"not_found"`, "ask for a path"},
+		{"POST /receivers/none/try", "", "", 404, `"not_found"`, "send now what waits for none"},
 		{"GET /limits/acme", "", "", 200, `{"account":"acme","tier":"development"`, ""},
 		{"GET /cluster", "", "", 200, `"members":[{`, ""},
 		{"DELETE /cluster/members/four", "", "", 404, "no such node", "remove node four from"},
@@ -177,6 +181,20 @@ func TestOperationsAnswer(t *testing.T) {
 		if all := fmt.Sprintf("%s %s", d.log, d.record.Latest()); strings.Contains(all, secret) {
 			t.Errorf("%q is in the log or the record", secret)
 		}
+	}
+}
+
+// TestFollowingIsRecordedOnceAMinute: a list that is live must not push all else out of the record.
+func TestFollowingIsRecordedOnceAMinute(t *testing.T) {
+	t.Parallel()
+	d := newDesk(t, appliancetest.Start(t))
+	began := time.Now()
+	for range 20 {
+		operate(d.Socket(), "GET /messages", "")
+	}
+	most := 2 + int(time.Since(began).Minutes())
+	if lines := d.record.Latest(); len(lines) == 0 || len(lines) > most {
+		t.Errorf("the record has %s", lines)
 	}
 }
 

@@ -18,7 +18,7 @@ import (
 
 // Operations returns what operators can do with endpoints, senders and breakers.
 func (d *Delivery) Operations() []admin.Operation {
-	return slices.Concat(d.ofEndpoints(), d.ofSenders(), d.ofBreakers())
+	return slices.Concat(d.ofEndpoints(), d.ofReceivers(), d.ofSenders(), d.ofBreakers())
 }
 
 func (d *Delivery) ofEndpoints() []admin.Operation {

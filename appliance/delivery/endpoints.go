@@ -118,25 +118,28 @@ func (d *Delivery) service(destination string) (service string, there bool) {
 	return webhook.Service(e.URL), true
 }
 
-// moves has the endpoints that have moved, and whose messages have not been looked at since.
+// move is a destination of an account that has moved, or that an operator wants tried at once.
+type move struct{ account, destination string }
+
+// moves has those whose messages have not been looked at since.
 type moves struct {
 	sync.Mutex
-	accounts map[string]string // by the endpoint's id
-	more     chan struct{}     // capacity 1
+	all  map[move]bool
+	more chan struct{} // capacity 1
 }
 
-func (m *moves) add(e *endpoint.Endpoint) {
+func (m *moves) add(account, destination string) {
 	m.Lock()
-	m.accounts[e.ID] = e.Account
+	m.all[move{account, destination}] = true
 	m.Unlock()
 	sink.Signal(m.more)
 }
 
-func (m *moves) take() map[string]string {
+func (m *moves) take() map[move]bool {
 	m.Lock()
 	defer m.Unlock()
-	all := m.accounts
-	m.accounts = map[string]string{}
+	all := m.all
+	m.all = map[move]bool{}
 	return all
 }
 
@@ -145,15 +148,17 @@ const movePause = time.Second // after the store could not be asked
 // FollowEndpoints has what waits for an endpoint sent to its new address, or canceled, until ctx ends. If this process dies before
 // that, each message learns it when its own time comes.
 func (d *Delivery) FollowEndpoints(ctx context.Context) error {
-	d.cfg.Group.Endpoints.Follow(d.moves.add)
+	d.cfg.Group.Endpoints.Follow(func(e *endpoint.Endpoint) {
+		d.moves.add(e.Account, webhook.Destination(e.ID))
+	})
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-d.moves.more:
 		}
-		for id, account := range d.moves.take() {
-			for d.Moved(ctx, account, webhook.Destination(id)) != nil && sink.Wait(ctx, movePause) == nil {
+		for m := range d.moves.take() {
+			for d.Moved(ctx, m.account, m.destination) != nil && sink.Wait(ctx, movePause) == nil {
 			}
 		}
 	}

@@ -154,6 +154,31 @@ type WebhookStatus struct {
 	New       int `json:"new"`       // that have begun to fail, or were switched off, within the last 24 hours
 	Called    int `json:"called"`    // addresses that this node has called within the last two minutes; an estimate
 	Answered  int `json:"answered"`  // of these
+
+	Held HeldWebhooks `json:"held,omitzero"`
+}
+
+// HeldWebhooks are those of this node that wait for receivers whose last call has failed.
+type HeldWebhooks struct {
+	Messages  int        `json:"messages"`
+	Receivers int        `json:"receivers"`
+	Most      []Receiver `json:"most"` // the receivers for which the most wait, at most ten
+}
+
+// Receiver is an endpoint, or a host with all addresses on it that are no endpoints.
+type Receiver struct {
+	Name     string    `json:"name"` // webhook:ENDPOINT or webhook:HOST:PORT
+	Host     string    `json:"host"`
+	Endpoint string    `json:"endpoint,omitzero"`
+	Account  string    `json:"account,omitzero"` // of the endpoint
+	Messages int       `json:"messages"`         // that wait for it
+	Since    time.Time `json:"since"`            // when it began to fail, as far as this process knows
+	Cause    string    `json:"cause"`            // its last answer, or why there was none
+}
+
+// Tried is the answer to POST /receivers/NAME/try.
+type Tried struct {
+	Unanswered []string `json:"unanswered,omitempty"` // the nodes whose messages still wait, and why
 }
 
 type BreakerStatus = gate.Status

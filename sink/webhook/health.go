@@ -89,14 +89,14 @@ func nameOf(u *url.URL) string {
 func (h *Health) count(name string, x call) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	makeRoom(h.called)
+	makeRoom(h.called, maxSeen)
 	h.called[name] = x
 }
 
 // makeRoom removes any element of a map that is full.
-func makeRoom[V any](m map[string]V) {
+func makeRoom[K comparable, V any](m map[K]V, most int) {
 	for name := range m {
-		if len(m) < maxSeen {
+		if len(m) < most {
 			return
 		}
 		delete(m, name)
@@ -152,7 +152,7 @@ func (h *Health) judge(e *endpoint.Endpoint, x call) (next endpoint.Health, s *s
 		return next, s, false
 	}
 	if s == nil || s.version != e.Version {
-		makeRoom(h.failing)
+		makeRoom(h.failing, maxSeen)
 		s = &seen{version: e.Version}
 		h.failing[e.ID] = s
 	}

@@ -118,6 +118,13 @@ func serviceAt(u *url.URL) string {
 	return class + host
 }
 
+// HostIn returns the host that a service stands for, with its port unless that is the usual one.
+func HostIn(service string) string {
+	host := strings.TrimPrefix(service, class)
+	host = strings.TrimPrefix(strings.TrimPrefix(host, "https:"), "http:")
+	return strings.TrimSuffix(strings.TrimSuffix(host, ":443"), ":80")
+}
+
 // HostOf returns the host and port of an address.
 func HostOf(u *url.URL) string {
 	port := u.Port()

@@ -1,0 +1,109 @@
+package delivery
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/raftstate/gate"
+	"forebay/sink"
+	"forebay/sink/webhook"
+)
+
+const (
+	maxShownReceivers = 10
+	maxTriedAddresses = 100 // of one host; for each, all that waits of its account is read
+)
+
+// Held returns the webhooks of this node that wait for receivers whose last call has failed.
+func (d *Delivery) Held() (held admin.HeldWebhooks) {
+	waiting := map[string]int{}
+	for _, n := range *d.backlog.Load() {
+		if n.Node == d.cfg.Node {
+			waiting[n.Service] += n.Ready + n.Later
+		}
+	}
+	for _, f := range d.failures.All() {
+		name := sink.ServiceOf(f.Destination)
+		if waiting[name] == 0 {
+			continue
+		}
+		r := admin.Receiver{Name: name, Messages: waiting[name], Since: f.Since, Cause: f.Cause}
+		delete(waiting, name) // of the addresses of a host, the latest failure speaks for all
+		d.locate(&r)
+		held.Messages += r.Messages
+		held.Receivers++
+		held.Most = append(held.Most, r)
+	}
+	slices.SortFunc(held.Most, func(a, b admin.Receiver) int {
+		return cmp.Or(b.Messages-a.Messages, strings.Compare(a.Name, b.Name))
+	})
+	held.Most = held.Most[:min(len(held.Most), maxShownReceivers)]
+	return held
+}
+
+// locate adds where a receiver is and, if it is an endpoint, whose.
+func (d *Delivery) locate(r *admin.Receiver) {
+	id, ok := webhook.EndpointIn(r.Name)
+	if !ok {
+		r.Host = webhook.HostIn(r.Name)
+		return
+	}
+	r.Endpoint = id
+	if e, _ := d.cfg.Group.Endpoints.Get(id); e != nil {
+		shown := forOperators(e)
+		r.Account, r.Host = shown.Account, shown.Host
+	}
+}
+
+func (d *Delivery) ofReceivers() []admin.Operation {
+	return []admin.Operation{{
+		Route: "POST /receivers/:receiver/try", Words: "send now what waits for :receiver",
+		Role: admin.Operate,
+		Do:   d.tryReceiver,
+		Here: func(_ context.Context, q admin.NodeRequest) (any, error) {
+			return d.tryHere(q.Params["receiver"]), nil
+		},
+	}}
+}
+
+// tryReceiver has what waits for an admin.Receiver sent at once, by all nodes.
+func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
+	host, _ := d.service(x.Param("receiver"))
+	breaker := d.cfg.Group.Gates.Status(host)
+	if breaker.Forced == gate.ForcedOpen {
+		return nil, problem.New(problem.Invalid,
+			"its messages are paused by hand: `forebay breaker list` shows where")
+	}
+	known, missed := admin.AskAll[bool](x)
+	if !slices.Contains(known, true) {
+		return nil, problem.New(problem.NotFound,
+			"no receiver of this name fails: /status.json has those that do, in webhooks.held")
+	}
+	var err error
+	if breaker.State != gate.BreakerClosed {
+		err = d.cfg.Group.ForceBreaker(x.Context(), host, gate.Auto, x.Actor())
+	}
+	return admin.Tried{Unanswered: admin.Unanswered(missed)}, err
+}
+
+// tryHere does this node's share, in the background. It reports whether it knows the receiver.
+func (d *Delivery) tryHere(name string) bool {
+	if id, ok := webhook.EndpointIn(name); ok {
+		e, _ := d.cfg.Group.Endpoints.Get(id)
+		if e != nil {
+			d.moves.add(e.Account, name)
+		}
+		return e != nil
+	}
+	failures := slices.DeleteFunc(d.failures.All(), func(f webhook.Failure) bool {
+		return sink.ServiceOf(f.Destination) != name
+	})
+	for _, f := range failures[:min(len(failures), maxTriedAddresses)] {
+		d.moves.add(f.Account, f.Destination)
+	}
+	return len(failures) > 0
+}
