@@ -48,6 +48,10 @@ func policyWithin(sites string) string {
 		"; require-trusted-types-for 'script'"
 }
 
+// mailPolicy is for the frame that shows a mail's HTML: it may style itself, and load nothing.
+const mailPolicy = "sandbox allow-same-origin; default-src 'none'; style-src 'unsafe-inline'; " +
+	"img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'self'"
+
 type file struct {
 	body   []byte
 	kind   string
@@ -83,7 +87,11 @@ func Handler() http.Handler {
 	}
 	for _, name := range names {
 		f := embedded(static, name)
+		if name == "static/mail.html" {
+			f.policy = mailPolicy
+		}
 		if name == "static/index.html" {
+			f.policy += "; frame-src 'self'"
 			serve("/", f)
 			serve("/messages", f) // its code looks at the address
 			continue

@@ -49,7 +49,7 @@ func TestMessages(t *testing.T) {
 	await(t, ctx, `document.querySelectorAll("#found tr").length === 25`)
 	shoot(t, ctx, "messages-wide-light")
 	run(t, ctx, chromedp.Click("#found-more"))
-	await(t, ctx, `document.querySelectorAll("#found tr").length === 43 && document.getElementById("found-more").hidden`)
+	await(t, ctx, `document.querySelectorAll("#found tr").length === 42 && document.getElementById("found-more").hidden`)
 
 	const refs = `[...document.querySelectorAll("#found tr")].map((r) => r.dataset.id).join()`
 	run(t, ctx, chromedp.SendKeys("#find-text", "mia+orders@example.com"))
@@ -137,7 +137,9 @@ func TestOthersAddresses(t *testing.T) {
 	run(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	await(t, ctx, `document.getElementById("login").textContent === "Log out"`)
 	run(t, ctx, chromedp.Click("#endpoints-more summary"))
-	await(t, ctx, `document.querySelectorAll("#endpoints tr").length === 200 && /^customer-0h0.example.invalid:443.*503$/.test(document.querySelector("#endpoints tr").textContent)`)
+	await(t, ctx, `document.querySelectorAll("#endpoints li").length === 200 && /^h0.example.invalid:443customer-0.*down or too busy.*503/.test(document.querySelector("#endpoints li").textContent)`)
+	await(t, ctx, `document.querySelector("#endpoints a").search === "?endpoint=ep_0000000000000000"`)
+	sayYes(t, ctx, s, "#endpoints li:first-child button", "POST /receivers/webhook:ep_0000000000000000/try null")
 	w.check(t)
 }
 

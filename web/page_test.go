@@ -72,7 +72,7 @@ func TestChannelsSayWhyNothingGoes(t *testing.T) {
 	run(t, ctx, look(390, 844, "light"), chromedp.Navigate(s.URL+"/"))
 	await(t, ctx, `/^email stopped channel_auth,webhook working,whatsapp working throttled until .*\d\d:\d\d/.test([...document.querySelectorAll("#channels tr")].map((row) => row.firstElementChild.innerText.replace(/\s+/g, " ").trim()).join())`)
 	// The title is not said twice, and one goes from a figure to its messages, and has the relay tried at once.
-	await(t, ctx, `document.getElementById("verdict-more").textContent === "Its messages wait: connection refused." && document.getElementById("out-note").textContent === "3 wait for email"
+	await(t, ctx, `document.getElementById("verdict-more").textContent === "Its messages wait. Nothing listens at that address." && document.getElementById("out-note").textContent === "3 wait for email"
 		&& document.querySelector('#channels a[href="messages?channel=email&status=failed"]').textContent === "112" && document.querySelectorAll("#channels a[href]").length === 6 && !document.querySelector('#breakers [aria-label="Try now: the breaker of email"]').disabled`)
 	for _, words := range []string{"email stopped", "webhook working"} { // apart for who listens, too
 		if row := value[string](t, ctx, `document.getElementById("channels").textContent`); !strings.Contains(row, words) {
@@ -153,7 +153,7 @@ func TestLive(t *testing.T) {
 }
 
 // TestKeyboard: everything that a mouse can do here, keys can: the way into the
-// page, a chart read point by point, logging in, and a breaker held open.
+// page, a chart read point by point, logging in, and a service paused.
 func TestKeyboard(t *testing.T) {
 	s, ctx := newStage(t), browser(t)
 	w := watchPage(t, ctx, s.URL)
@@ -191,7 +191,7 @@ func TestKeyboard(t *testing.T) {
 	await(t, ctx, `!document.getElementById("login-dialog").open && document.getElementById("login").textContent === "Log out"`)
 	w.check(t)
 	// The breaker's button, and the question that follows.
-	await(t, ctx, `(document.querySelector('#breakers [aria-label="Hold open: the breaker of whatsapp"]')?.focus(), document.activeElement.dataset.verb === "open")`)
+	await(t, ctx, `(document.querySelector('#breakers [aria-label="Pause: the breaker of whatsapp"]')?.focus(), document.activeElement.dataset.verb === "open")`)
 	run(t, ctx, chromedp.KeyEvent(kb.Enter))
 	await(t, ctx, `document.getElementById("sure-dialog").open`)
 	shoot(t, ctx, "sure-wide-light")

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -33,6 +34,7 @@ type stage struct {
 	news      chan struct{} // closed when another status is played
 	messages  []object
 	endpoints []object
+	content   object // of every message
 }
 
 var columns = []string{"accepted_rate", "refused_rate", "p50", "p99", "backlog_critical", "backlog_high", "backlog_normal", "backlog_low",
@@ -40,6 +42,7 @@ var columns = []string{"accepted_rate", "refused_rate", "p50", "p99", "backlog_c
 
 func newStage(t *testing.T) *stage {
 	s := &stage{token: "the-admin-token", cut: make(chan struct{}), news: make(chan struct{})}
+	s.content = object{"subject": "Your order", "body": "It's on its way."}
 	s.play(healthy(), true)
 	mux := http.NewServeMux()
 	mux.Handle("/", web.Handler())
@@ -143,7 +146,7 @@ func (s *stage) admin(w http.ResponseWriter, r *http.Request) {
 		json.NewEncoder(w).Encode(s.find(r.URL.Query()))
 	case strings.HasSuffix(path, "/content"):
 		s.calls = append(s.calls, "GET "+path)
-		json.NewEncoder(w).Encode(object{"subject": "Your order", "body": "It's on its way."})
+		json.NewEncoder(w).Encode(s.content)
 	case strings.HasPrefix(path, "/messages/"):
 		for _, m := range s.messages {
 			if m["id"] == strings.TrimPrefix(path, "/messages/") {
@@ -153,6 +156,12 @@ func (s *stage) admin(w http.ResponseWriter, r *http.Request) {
 		}
 		w.WriteHeader(http.StatusNotFound)
 		fmt.Fprint(w, `{"code":"not_found"}`)
+	case path == "/record":
+		json.NewEncoder(w).Encode(object{"data": []object{
+			{"time": ago(0), "node": 1, "actor": "anna", "remote": "10.0.0.7", "code": "forbidden",
+				"request": "DELETE /admin/v1/accounts/acme", "what": "delete account acme"},
+			{"time": ago(time.Hour), "node": 2, "actor": "bob",
+				"request": "GET /admin/v1/messages", "what": "list messages"}}})
 	case path == "/endpoints":
 		json.NewEncoder(w).Encode(object{"data": s.endpoints})
 	default:
@@ -162,12 +171,16 @@ func (s *stage) admin(w http.ResponseWriter, r *http.Request) {
 
 // find is GET /messages, with the filters that the page uses.
 func (s *stage) find(q url.Values) object {
-	found, limit := []object{}, 25
+	found := []object{}
+	limit, _ := strconv.Atoi(q.Get("limit"))
 	for _, m := range s.messages {
 		matches := q.Get("cursor") == "" || fmt.Sprint(m["id"]) < q.Get("cursor")
 		for _, name := range []string{"account", "status", "channel", "to", "client_ref"} {
 			matches = matches && (!q.Has(name) || m[name] == q.Get(name))
 		}
+		matches = matches && (!q.Has("endpoint") || m["to"] == q.Get("endpoint")) &&
+			strings.Contains(fmt.Sprint(m["client_ref"], " ", m["to"]), q.Get("contains")) &&
+			(q.Get("callbacks") != "false" || m["callback"] != true)
 		if matches {
 			found = append(found, m)
 		}
@@ -206,6 +219,13 @@ func (s *stage) play(status object, past bool) {
 		s.hour = append(s.hour, []float64{t, in, number(intake["refused_rate"]) * share, .0016 * wave, .0065 * wave * (1 + .6*math.Max(0, math.Sin(x/13))),
 			lane("critical"), lane("high"), lane("normal"), lane("low"), stored, .012, .004, .1 + .6*share*number(status["_pressure"]), .31 + .03*math.Sin(x/80), 1, in / 20})
 	}
+}
+
+// hold has these messages listed from now on.
+func (s *stage) hold(messages []object) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.messages = messages
 }
 
 func number(v any) float64 {

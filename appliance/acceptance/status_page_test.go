@@ -204,7 +204,7 @@ func TestPageOfAnAdmin(t *testing.T) {
 	if r := n.ReloadConfig(); len(r.Applied) != 1 || r.Applied[0].Key != "http.admin_token_file" {
 		t.Fatalf("reload of a new token: %+v", r)
 	}
-	p.sure(`#breakers [aria-label="Hold open: the breaker of database"]`)
+	p.sure(`#breakers [aria-label="Pause: the breaker of database"]`)
 	p.says("Not done: a valid token is needed")
 	p.await(`document.getElementById("login").textContent === "Log in" && getComputedStyle(document.querySelector("#breakers .buttons")).display === "none"`)
 	if b := breakerOf(t, n, "database"); b.Forced != "" {
@@ -306,25 +306,25 @@ func adminRequeues(t *testing.T, p *page, n *appliancetest.Node, hooks *applianc
 func adminHoldsABreaker(t *testing.T, p *page, n *appliancetest.Node, hooks *appliancetest.HookReceiver) {
 	t.Helper()
 	// By keyboard: the button, the question's second button, yes.
-	p.await(`(document.querySelector('#breakers [aria-label="Hold open: the breaker of webhook"]')?.focus(), document.activeElement.dataset.verb === "open")`)
+	p.await(`(document.querySelector('#breakers [aria-label="Pause: the breaker of webhook"]')?.focus(), document.activeElement.dataset.verb === "open")`)
 	p.do("press Enter", chromedp.KeyEvent(kb.Enter), chromedp.WaitVisible("#sure-yes"), chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Enter))
 	p.says("Done")
-	p.await(`document.getElementById("breakers").textContent.includes("held open by token(Anna Müller) since")`)
+	p.await(`document.getElementById("breakers").textContent.includes("paused by token(Anna Müller) since")`)
 	if b := breakerOf(t, n, "webhook"); b.Forced != "open" || b.ForcedBy != "token(Anna Müller)" {
 		t.Errorf("the breaker is %+v", b)
 	}
 	held := n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/held", "body": "b"})
 	appliancetest.Eventually(t, time.Minute, "the message waits for the breaker", func() bool { return n.Show(held).Hold == "breaker_open" })
 	appliancetest.Eventually(t, time.Minute, "the alert breaker_forced fires", func() bool { return fires(n.Admin, "breaker_forced") })
-	p.await(verdict + ` === "The breaker of webhook is held open by hand." && document.getElementById("verdict-more").textContent.startsWith("The breaker of webhook is held open by token(Anna Müller). Its messages wait.")`)
+	p.await(verdict + ` === "Sending to webhook is paused by hand." && document.getElementById("verdict-more").textContent.startsWith("The breaker of webhook is held open by token(Anna Müller). Its messages wait.")`)
 	p.shoot("real-held")
 	if got := hooks.Got("/held"); len(got) != 0 {
 		t.Errorf("an open breaker lets %q through", got)
 	}
-	p.sure(`#breakers [aria-label="Hold closed: the breaker of webhook"]`)
+	p.sure(`#breakers [aria-label="Never pause: the breaker of webhook"]`)
 	appliancetest.Eventually(t, time.Minute, "the breaker is held closed", func() bool { return breakerOf(t, n, "webhook").Forced == "closed" })
 	n.AwaitStatus(held, "delivered")
-	p.await(`document.getElementById("breakers").textContent.includes("held closed by token(Anna Müller)")`)
+	p.await(`document.getElementById("breakers").textContent.includes("kept going by token(Anna Müller)")`)
 	p.sure(`#breakers [aria-label="Automatic: the breaker of webhook"]`)
 	appliancetest.Eventually(t, time.Minute, "the breaker is let go", func() bool {
 		b := breakerOf(t, n, "webhook")

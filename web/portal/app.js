@@ -1,9 +1,9 @@
 // The page for customers: it shows the view that the address names, and keeps it up to date.
-import { $, say } from "../static/dom.js";
+import { $, say, show } from "../static/dom.js";
 import { Refusal, currentKey, key, news } from "./api.js";
 import * as endpoint from "./endpoint.js";
 import * as overview from "./overview.js";
-import { platform, show } from "./parts.js";
+import { platform } from "./parts.js";
 
 // It asks and opens no feed, as feeds would use up the places that the account's plan has.
 const every = 5000; // ms

@@ -1,9 +1,9 @@
 // The deliveries of an endpoint, a page at a time, and one of them with its request and answers.
-import { $, el, list, mark, say, toast } from "../static/dom.js";
+import { $, el, list, mark, say, show, toast } from "../static/dom.js";
 import { tell } from "../static/story.js";
 import { count, took } from "../static/words.js";
 import { ask, changed, deliveriesOf } from "./api.js";
-import { coloured, drawTag, indented, onClick, redraw, show } from "./parts.js";
+import { coloured, drawTag, indented, onClick, redraw } from "./parts.js";
 import { answerTo, callsOf, second, standingOf } from "./state.js";
 
 const pageSize = 15;

@@ -1,10 +1,10 @@
 // One endpoint: how it is doing, a test event, switching it off and deleting it.
-import { $, el, mark, say, sure, toast } from "../static/dom.js";
+import { $, el, mark, say, show, sure, toast } from "../static/dom.js";
 import { took } from "../static/words.js";
 import { ask, catalogue, changed } from "./api.js";
 import * as deliveries from "./deliveries.js";
 import { openForm, wants } from "./form.js";
-import { coloured, drawAddress, drawTag, drawTypes, onClick, onSubmit, show } from "./parts.js";
+import { coloured, drawAddress, drawTag, drawTypes, onClick, onSubmit } from "./parts.js";
 import { openResend } from "./resend.js";
 import { showSecretOf } from "./signing.js";
 import { adviceFor, answerTo, codeOf, healthOf } from "./state.js";

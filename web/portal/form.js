@@ -1,7 +1,7 @@
 // Adding an endpoint, and changing one.
-import { $, el, mark, say, toast } from "../static/dom.js";
+import { $, el, mark, say, show, toast } from "../static/dom.js";
 import { ask, catalogue, changed } from "./api.js";
-import { onSubmit, show } from "./parts.js";
+import { onSubmit } from "./parts.js";
 
 let editing; // the endpoint; undefined for a new one
 

@@ -1,8 +1,8 @@
 // The list of endpoints.
-import { $, el, list, mark, say } from "../static/dom.js";
+import { $, el, list, mark, say, show } from "../static/dom.js";
 import { ask, deliveriesOf } from "./api.js";
 import { openForm } from "./form.js";
-import { drawAddress, drawTag, drawTypes, onClick, platform, show } from "./parts.js";
+import { drawAddress, drawTag, drawTypes, onClick, platform } from "./parts.js";
 import { healthOf } from "./state.js";
 
 // The page's requests count against the account's plan, so it looks at a few endpoints at a time.

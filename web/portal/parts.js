@@ -4,8 +4,6 @@ import { $, el, mark, say, toast } from "../static/dom.js";
 /** platform is the name of the product that the customer knows; it may be empty. */
 export const platform = $("platform").textContent;
 
-export const show = (id, shown) => mark($(id), "hidden", !shown);
-
 /** redraw fills an element anew, but only when what it shows has changed. */
 export function redraw(e, what, children) {
   const shown = JSON.stringify(what);

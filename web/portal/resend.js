@@ -1,9 +1,9 @@
 // Sending again all that an endpoint has missed.
-import { $, mark, say, toast } from "../static/dom.js";
+import { $, mark, say, show, toast } from "../static/dom.js";
 import { count, plural } from "../static/words.js";
 import { ask } from "./api.js";
 import { showNewest } from "./deliveries.js";
-import { onSubmit, show } from "./parts.js";
+import { onSubmit } from "./parts.js";
 
 const longestPause = 90; // seconds; a longer one is that of a quota, for which nobody waits here
 

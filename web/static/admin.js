@@ -103,6 +103,7 @@ export class Admin {
 
   /** act does one change, after the operator has said yes, and says what came of it. */
   async act(title, text, verb, method, path, body, done) {
+    if (!this.loggedIn) { this.ask(); return false; }
     if (!(await sure(title, text, verb))) return false;
     try {
       const answer = await this.call(method, path, body);
@@ -116,11 +117,26 @@ export class Admin {
 
   force(name, verb) {
     const what = {
-      open: ["Hold the breaker of " + name + " open?", "Nothing is sent to it until you set it back to automatic. Its messages wait.", "Hold open"],
-      close: ["Hold the breaker of " + name + " closed?", "Every message is sent, even if the service keeps failing, until you set it back to automatic.", "Hold closed"],
-      auto: ["Set the breaker of " + name + " to automatic?", "What waits is sent at once. The breaker opens again after repeated failures.", "Send at once"],
+      open: [`Pause ${name}?`, "Nothing is sent to it until you set it back to automatic. Its messages wait.", "Pause"],
+      close: [`Never pause ${name}?`, "Every message is sent, even if the service keeps failing, until you set it back to automatic.", "Never pause"],
+      auto: [`Send to ${name} now?`, "What waits is sent at once. After repeated failures it is paused automatically.", "Send at once"],
     }[verb];
     return this.act(...what, "POST", `/breakers/${encodeURIComponent(name)}/${verb}`, undefined, "Done; all nodes follow.");
+  }
+
+  tryNow(receiver) {
+    return this.act(`Try ${receiver.host} now?`, "What waits for it is sent at once. If it still fails, the messages wait again.", "Try now",
+      "POST", `/receivers/${encodeURIComponent(receiver.name)}/try`, undefined,
+      (answer) => (answer.unanswered ? "It is being tried, but not by all nodes: " + answer.unanswered.join("; ") : "It is being tried."));
+  }
+
+  /** offer makes a button do what an alert asks for, or hides it if this page cannot do that. */
+  offer(button, alert) {
+    const text = { breaker_open: "Try now", channel_stopped: "Try now", breaker_forced: "Set to automatic" }[alert?.name];
+    mark(button, "hidden", !text);
+    say(button, text);
+    mark(button, "aria-label", text && `${text}: ${alert.subject}`);
+    button.onclick = () => this.force(alert.subject, "auto");
   }
 
   rollback(version) {

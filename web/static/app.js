@@ -67,7 +67,9 @@ function drawVerdict() {
   mark($("sign-mark"), "d", sign);
   say($("verdict"), v.title);
   withCode($("verdict-more"), v.more);
+  say($("verdict-technical"), v.technical);
   withCode($("verdict-do-text"), v.todo);
+  admin.offer($("verdict-act"), v.alert);
   say($("verdict-do-title"), v.label ?? "What to do");
   mark($("verdict-do"), "hidden", !v.todo);
   // A screen reader is told when the sentence changes, not each second with every figure.
@@ -92,7 +94,7 @@ function draw() {
   say($("who-node"), `Node ${s.node}, version ${s.version}, up ${took(s.uptime)}, ${s.health}`);
   admin.api = (s.api_url ?? "").replace("://:", `://${location.hostname}:`);
   first(s, admin.api);
-  sections.alerts(s);
+  sections.alerts(s, admin);
   sections.way(s);
   sections.lanesPart(s);
   sections.pressure(s);
@@ -115,6 +117,7 @@ const feed = new Feed({
     if (points.length && Date.parse(status.at) / 1000 - points.at(-1).t > 15) fetchHistory();
     draw();
     drawCharts();
+    messages.hear(status);
   },
 });
 views.show();

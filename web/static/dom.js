@@ -39,6 +39,8 @@ export function mark(e, name, value) {
   if (e.getAttribute(name) !== text) e.setAttribute(name, text);
 }
 
+export const show = (id, shown) => mark($(id), "hidden", !shown);
+
 /**
  * list keeps the children of parent in step with items: each is made once, by its
  * key, and then changed, so that the focus and the reading position stay.

@@ -1,5 +1,7 @@
 // What happened to a message: search, and one message with its timeline.
-import { $, copy, el, facts, mark, say } from "./dom.js";
+import { explain, explainEnd } from "./causes.js";
+import { contentOf, named } from "./content.js";
+import { $, copy, el, facts, list, mark, say } from "./dom.js";
 import { tell } from "./story.js";
 import { count, moment, plural, took } from "./words.js";
 
@@ -23,18 +25,35 @@ const outcomes = {
 /** queryOf turns the text of the search into the filter that it means. */
 function queryOf(text) {
   if (!text) return {};
+  if (text.startsWith("ep_") && text.length === "ep_abcdefgh23456777".length) return { endpoint: text };
+  if (text.startsWith("//")) return { contains: text }; // a host, as the link of a receiver has it
   return /^\+|@|^https?:/.test(text) ? { to: text } : { client_ref: text };
 }
+
+/** widened returns a search for a whole reference or recipient as one for a part, or else null. */
+function widened(query) {
+  const text = query.get("client_ref") ?? query.get("to"), wider = new URLSearchParams(query);
+  if (!text) return null;
+  wider.delete("client_ref");
+  wider.delete("to");
+  wider.set("contains", text);
+  return wider;
+}
+
+const pageSize = 25;
+const mostAtOnce = 100;  // messages that the appliance lists
+const mostRounds = 5;    // of a search that finds nothing; after that, it goes on only when asked
+const calmFor = 2000;    // ms for which a list stays as it is
 
 const fields = { account: "find-account", status: "find-status", channel: "find-channel" };
 const times = { accepted_after: "find-after", accepted_before: "find-before" };
 
 export class Messages {
   constructor(admin, views) {
-    Object.assign(this, { admin, views, cursor: "", asked: 0 });
+    Object.assign(this, { admin, views, cursor: "", asked: 0, answered: 0, listed: { at: 0 }, requeued: new Set() });
     $("search").addEventListener("submit", (e) => { e.preventDefault(); this.searchAnew(); });
     $("search").addEventListener("input", () => { clearTimeout(this.typing); this.typing = setTimeout(() => this.searchAnew(), 250); });
-    $("found-more").addEventListener("click", () => this.search(true));
+    $("found-more").addEventListener("click", () => this.searchOn());
     $("found-requeue").addEventListener("click", () => this.requeueShown());
     $("message-requeue").addEventListener("click", () => this.requeue());
     $("message-cancel").addEventListener("click", () => this.cancel());
@@ -58,11 +77,23 @@ export class Messages {
     if (!inside) { $("found").replaceChildren(); mark($("message"), "hidden", true); return; }
     if (id) { mark($("message"), "hidden", this.message?.id !== id); this.load(id); return; }
     this.fillForm(new URLSearchParams(location.search));
-    this.search(false);
+    this.search();
+  }
+
+  /** hear lists anew if the status says that messages have come or moved on. */
+  hear(s) {
+    this.news = JSON.stringify([s.store.stored, s.channels?.map((c) => [c.sent, c.failed, c.queued, c.parked]),
+      s.raft.members?.map((m) => m.node !== s.node && [m.summary?.rate, m.summary?.unsent])]);
+    const shown = $("found").children.length;
+    const looked = !document.hidden && $("search-section").checkVisibility() && shown <= mostAtOnce;
+    const busy = this.asked !== this.answered || (s.pressure?.level ?? "normal") !== "normal";
+    const due = this.news !== this.listed.news && Date.now() - this.listed.at > calmFor;
+    if (looked && due && !busy) this.search(Math.max(pageSize, shown));
   }
 
   fillForm(query) {
-    $("find-text").value = query.get("to") ?? query.get("client_ref") ?? "";
+    $("find-text").value = query.get("to") ?? query.get("client_ref") ?? query.get("endpoint") ?? query.get("contains") ?? "";
+    $("find-callbacks").checked = query.get("callbacks") === "true";
     for (const [name, id] of Object.entries(fields)) $(id).value = query.get(name) ?? "";
     for (const [name, id] of Object.entries(times)) $(id).value = query.get(name) ? localTime(new Date(query.get(name))) : "";
   }
@@ -75,39 +106,59 @@ export class Messages {
     const query = new URLSearchParams(queryOf(text));
     for (const [name, id] of Object.entries(fields)) if ($(id).value.trim()) query.set(name, $(id).value.trim());
     for (const [name, id] of Object.entries(times)) if ($(id).value) query.set(name, new Date($(id).value).toISOString());
+    if ($("find-callbacks").checked) query.set("callbacks", "true");
     history.replaceState(null, "", "messages" + (query.size ? "?" + query : ""));
-    return this.search(false);
+    return this.search();
   }
 
-  async search(more) {
-    const mine = ++this.asked, query = new URLSearchParams(location.search);
-    query.set("limit", "25");
-    if (more) query.set("cursor", this.cursor);
-    let page;
-    try {
-      do { // until there is something to show: a page covers what could be searched in a moment
-        page = await this.admin.call("GET", "/messages?" + query);
-        query.set("cursor", page.next_cursor ?? "");
-      } while (page.has_more && !page.data?.length && mine === this.asked);
-    } catch (e) {
-      if (mine === this.asked) say($("found-note"), "The search failed: " + e.message);
-      return;
+  /** search lists what the address names: by a whole reference or recipient, or else by a part. */
+  search(limit = pageSize) {
+    this.listed = { news: this.news, at: Date.now() };
+    return this.list([], async (mine) => {
+      const query = new URLSearchParams(location.search);
+      if (!query.has("callbacks")) query.set("callbacks", "false");
+      query.set("limit", limit);
+      const page = await this.page(query, mine), wider = widened(query);
+      return page.data.length === 0 && !page.has_more && wider ? this.page(wider, mine) : page;
+    });
+  }
+
+  searchOn() {
+    const query = new URLSearchParams(this.query);
+    query.set("limit", pageSize);
+    query.set("cursor", this.cursor);
+    return this.list(this.found, (mine) => this.page(query, mine));
+  }
+
+  /** page asks until there is something to show: an answer covers what could be searched in a moment. */
+  async page(query, mine) {
+    for (let round = 1; ; round++) {
+      const page = await this.admin.call("GET", "/messages?" + query);
+      if (page.data.length || !page.has_more || round === mostRounds || mine !== this.asked) return { ...page, query };
+      query.set("cursor", page.next_cursor);
     }
+  }
+
+  /** list shows the messages that it is given, and behind them the page that ask returns. */
+  async list(before, ask) {
+    const mine = ++this.asked;
+    const page = await ask(mine).catch((failed) => ({ failed }));
     if (mine !== this.asked) return; // something else has been typed since
-    const rows = (page.data ?? []).map((m) => this.row(m));
-    if (more) $("found").append(...rows);
-    else $("found").replaceChildren(...rows);
-    this.cursor = page.next_cursor ?? "";
-    const shown = $("found").children.length;
+    this.answered = mine;
+    if (page.failed) { say($("found-note"), "The search failed: " + page.failed.message); return; }
+    Object.assign(this, { found: [...before, ...page.data], query: page.query, cursor: page.next_cursor });
+    // A row stays for as long as it says the same, and with it the focus.
+    list($("found"), this.found, (m) => [m.id, m.status, m.hold_reason], (m) => this.row(m),
+      (row, m) => mark(row, "data-again", again.has(m.status) && !this.requeued.has(m.id)));
     mark($("found-more"), "hidden", !page.has_more);
-    mark($("found-table"), "hidden", shown === 0);
+    mark($("found-table"), "hidden", this.found.length === 0);
     this.offerRequeue();
-    say($("found-note"), shown === 0 ? (location.search ? "No message matches." : "There are no messages yet.") : `${shown} shown, newest first${page.has_more ? "; there are more" : ""}.` + (page.unanswered ? ` Those of node ${page.unanswered.join(", ")} are missing, as it does not answer.` : ""));
+    say($("found-note"), noteOf(this.found.length, page));
   }
 
   row(m) {
     const why = m.error ? m.error.message || m.error.code : m.hold_reason ? "Waits for " + (waitsFor[m.hold_reason] ?? m.hold_reason) : "";
-    return el("tr", { "data-id": m.id, "data-again": again.has(m.status) },
+    return el("tr", { "data-id": m.id },
       el("td", {}, el("a", { href: addressOf(m.id), "data-view": true }, moment(m.accepted_at)), el("code", { class: "id" }, m.id)), el("td", {}, statusTag(m.status)),
       el("td", {}, el("div", { class: "name" }, m.account)), el("td", {}, m.channel + (m.callback ? ", callback" : m.event ? ", delivery" : "")),
       el("td", {}, m.to ?? m.type ?? "", m.client_ref ? el("small", {}, "Reference " + m.client_ref) : null, why ? el("small", {}, why) : null));
@@ -126,7 +177,8 @@ export class Messages {
     const done = await this.admin.act(`Send ${n} again?`, "They are submitted again, as new messages with low priority.", "Requeue " + n, "POST", "/messages/requeue", { ids: rows.map((r) => r.dataset.id) }, (answer) =>
       [`${plural(answer.requeued, "message is", "messages are")} in the queue again.`, answer.repeated ? `${count(answer.repeated)} had been requeued before.` : "", answer.refused?.length ? `${count(answer.refused.length)} were skipped: they are on their way, or their texts were deleted.` : ""].filter(Boolean).join(" "));
     if (!done) return;
-    for (const r of rows) mark(r, "data-again", false);
+    for (const r of rows) this.requeued.add(r.dataset.id);
+    for (const r of this.failedShown()) mark(r, "data-again", !this.requeued.has(r.dataset.id));
     this.offerRequeue();
   }
 
@@ -158,7 +210,9 @@ export class Messages {
     mark($("message-requeue"), "hidden", open.has(m.status) || m.status === "sending");
     mark($("message-cancel"), "hidden", !open.has(m.status) && !m.deliveries?.some((d) => open.has(d.status)));
     mark($("message-unlist"), "hidden", m.status !== "suppressed");
-    $("message-now").replaceChildren(statusTag(m.status), " " + nowOf(m));
+    const cause = explainEnd(m.hold_cause ?? "");
+    $("message-now").replaceChildren(statusTag(m.status), " " + nowOf(m, cause.plain));
+    say($("message-technical"), cause.technical);
     tell($("timeline"), eventsOf(m, callbacks));
     facts($("message-facts"), [["Id", m.id], ["Account", m.account + (m.test ? " (test key)" : "")], ["Channel", m.channel + (m.callback ? ", callback" : m.event ? ", delivery" : "")], ["Type", m.type], ["To", m.to], ["Event", m.event], ["Priority", m.priority], ["Reference", m.client_ref],
       ["Accepted by", "node " + m.node], ["Expires", m.expires_at ? moment(m.expires_at) : "never"], ["Provider's id", m.provider_id], ["Sent again from", m.resend_of], ["Duplicate of", m.duplicate_of],
@@ -193,9 +247,9 @@ export class Messages {
     if (!$("message-content").hidden) return this.hideText();
     const c = await this.content();
     if (!c) return undefined;
-    const parts = [["Subject", c.subject], ["Text", c.body], ["HTML", c.html], ...["template", "media", "reply_to", "cc", "bcc", "headers", "attachments"].map((name) => [name, c[name] && JSON.stringify(c[name], null, 2)])].filter(([, text]) => text);
-    $("message-content").replaceChildren(...parts.flatMap(([name, text]) => [el("h3", {}, name), el("pre", { tabindex: "0" }, text)]));
+    $("message-content").replaceChildren(...contentOf(c, this.message.to));
     mark($("message-content"), "hidden", false);
+    $("message-content").scrollIntoView({ block: "nearest" });
     return say($("message-text"), "Hide its text");
   }
 
@@ -209,7 +263,9 @@ export class Messages {
   async copyCurl() {
     const m = this.message, c = await this.content();
     if (!c) return;
-    const body = { channel: m.channel, type: m.type, to: m.to, ...c, priority: m.priority, client_ref: m.client_ref, metadata: m.metadata };
+    const name = (address) => named(c, address);
+    const people = { to: name(m.to), reply_to: name(c.reply_to), cc: c.cc?.map(name), bcc: c.bcc?.map(name), names: undefined };
+    const body = { channel: m.channel, type: m.type, ...c, ...people, priority: m.priority, client_ref: m.client_ref, metadata: m.metadata };
     await copy(curl(this.admin.api, body), "The command");
   }
 }
@@ -221,12 +277,21 @@ export function curl(api, body, key = "$FOREBAY_KEY") {
 
 const localTime = (t) => new Date(t - t.getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
 
+/** noteOf says what a list shows. */
+function noteOf(shown, page) {
+  const part = page.query.has("contains") ? ` with “${page.query.get("contains")}” in reference or recipient` : "";
+  const missing = page.unanswered ? ` Those of node ${page.unanswered.join(", ")} are missing, as it does not answer.` : "";
+  if (shown > 0) return `${shown} shown${part}, newest first${page.has_more ? "; there are more" : ""}.${missing}`;
+  if (page.has_more) return "None of the newest messages matches. “Show more” searches older ones." + missing;
+  return (location.search ? "No message matches." : "There are no messages yet.") + missing;
+}
+
 /** nowOf says in a sentence how the message stands. */
-function nowOf(m) {
+function nowOf(m, cause) {
   if (m.status === "sent" && !m.final) return "The provider has taken it; it may still report what became of it.";
   if (!open.has(m.status) && m.status !== "sending") return m.error ? [m.error.message || m.error.code, m.error.channel_code ? `(${m.error.channel_code})` : ""].join(" ") : "";
   const next = m.next_attempt_at ? ` Next attempt: ${moment(m.next_attempt_at)}.` : "";
-  return m.hold_reason ? `It waits for ${waitsFor[m.hold_reason] ?? m.hold_reason}${m.hold_cause ? ": " + m.hold_cause.replace(/\.$/, "") : ""}.${next}` : "It is on its way.";
+  return m.hold_reason ? `It waits for ${waitsFor[m.hold_reason] ?? m.hold_reason}.${cause ? ` ${cause.replace(/\.$/, "")}.` : ""}${next}` : "It is on its way.";
 }
 
 /** eventsOf returns everything that is known to have happened to a message. */
@@ -234,10 +299,11 @@ function eventsOf(m, callbacks) {
   const reached = (kind, steps) => steps.filter(([name]) => m[name]).map(([name, what]) => ({ at: m[name], what, kind }));
   const events = reached("", [["accepted_at", "Accepted, and safe on disk"], ["stored_at", "Stored"]]);
   for (const a of m.attempts ?? []) {
-    events.push({ at: a.at, what: `Attempt ${a.n}: ${outcomes[a.outcome] ?? a.outcome.replaceAll("_", " ")}`, more: [a.channel_code && "answer " + a.channel_code, "took " + took(a.duration_ms / 1000), a.cause, a.answer && `“${a.answer}”`].filter(Boolean).join(" · "), kind: a.outcome === "sent" ? "ok" : "warn" });
+    events.push({ at: a.at, what: `Attempt ${a.n}: ${outcomes[a.outcome] ?? a.outcome.replaceAll("_", " ")}`, more: [explain(a.cause ?? a.channel_code).plain, `It took ${took(a.duration_ms / 1000)}.`].filter(Boolean).join(" "),
+      quote: [a.cause ?? a.channel_code, a.answer].filter(Boolean).join("\n"), kind: a.outcome === "sent" ? "ok" : "warn" });
   }
   events.push(...reached("ok", [["sent_at", "Sent"], ["delivered_at", "Delivered"], ["read_at", "Read"]]));
-  if (m.failed_at) events.push({ at: m.failed_at, what: m.status[0].toUpperCase() + m.status.slice(1), more: m.error ? [m.error.code, m.error.message].filter(Boolean).join(": ") : "", kind: "bad" });
+  if (m.failed_at) events.push({ at: m.failed_at, what: m.status[0].toUpperCase() + m.status.slice(1), more: m.error?.message, quote: m.error?.code, kind: "bad" });
   for (const c of callbacks) events.push({ at: c.accepted_at, what: "Callback to " + c.to, more: c.status + (c.attempts?.length ? `, ${plural(c.attempts.length, "attempt", "attempts")}` : ""), link: addressOf(c.id) });
   for (const d of m.deliveries ?? []) events.push({ at: d.attempts?.at(-1)?.at ?? m.stored_at ?? m.accepted_at, what: "Delivery to " + d.endpoint, more: [d.status, d.attempts && plural(d.attempts.length, "attempt", "attempts"), d.error?.message].filter(Boolean).join(", "), link: addressOf(d.id) });
   if (!m.final && m.scheduled_at && new Date(m.scheduled_at) > Date.now()) events.push({ at: m.scheduled_at, what: "Will be sent", kind: "later" });

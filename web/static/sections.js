@@ -1,14 +1,14 @@
 // What each part of the page shows of a picture.
-import { $, el, facts, list, mark, say, withCode } from "./dom.js";
+import { explain, explainEnd } from "./causes.js";
+import { $, el, facts, list, mark, say, show, withCode } from "./dom.js";
 import { bytes, brief, count, moment, past, percent, plural, rate, sum, took } from "./words.js";
 import { alertTitle, headOf } from "./verdict.js";
 
 const lanes = ["critical", "high", "normal", "low"];
 const severityClass = { critical: "bad", warning: "warn", notice: "" };
-const show = (id, there) => mark($(id), "hidden", !there);
 
 /** alerts lists those beside the one that the sentence at the top is about; those of one kind are one. */
-export function alerts(s) {
+export function alerts(s, admin) {
   const kinds = Map.groupBy((s.alerts ?? []).filter((a) => a !== headOf(s)), (a) => a.name);
   show("alerts-section", kinds.size > 0);
   list($("alerts"), [...kinds.values()], ([a]) => a.name, () =>
@@ -19,9 +19,13 @@ export function alerts(s) {
     say(tag, a.severity);
     say(name, alertTitle(s, a) + (all.length > 1 ? `, and ${all.length - 1} more` : ""));
     say(since, "for " + past(all.map((x) => x.since).sort()[0], s.at));
-    list(texts, all, (x) => x.subject ?? "", () => el("div", {}, el("p"), el("p", { class: "do" })), (part, x) => {
-      say(part.firstElementChild, x.summary);
-      withCode(part.lastElementChild, x.what_to_do);
+    list(texts, all, (x) => x.subject ?? "", () => el("div", {}, el("p"), el("p", { class: "technical" }),
+      el("p", { class: "do" }, el("span"), " ", el("button", { class: "button", type: "button" }))), (part, x) => {
+      const [plain, technical, todo] = part.children, summary = explainEnd(x.summary);
+      say(plain, summary.plain);
+      say(technical, summary.technical);
+      withCode(todo.firstElementChild, x.what_to_do);
+      admin.offer(todo.lastElementChild, x);
     });
   });
 }
@@ -42,8 +46,9 @@ export function way(s) {
   const channels = s.channels ?? [];
   say($("out-rate"), rate(channels.reduce((n, c) => n + c.rate, 0)));
   const closed = channels.filter((c) => breakerOf(s, c) !== "closed"), held = closed.reduce((n, c) => n + c.queued, 0);
-  say($("out-note"), channels.length === 0 ? "no channel is enabled" : closed.length ? (held ? plural(held, "waits", "wait") : "waiting") + " for " + closed.map((c) => c.name).join(", ") : channels.map((c) => c.name).join(", "));
-  $("stop-out").classList.toggle("tense", closed.length > 0);
+  const failing = s.webhooks?.held?.messages;
+  say($("out-note"), failing && !closed.length ? plural(failing, "webhook waits", "webhooks wait") : channels.length === 0 ? "no channel is enabled" : closed.length ? (held ? plural(held, "waits", "wait") : "waiting") + " for " + closed.map((c) => c.name).join(", ") : channels.map((c) => c.name).join(", "));
+  $("stop-out").classList.toggle("tense", closed.length > 0 || failing > 0);
 }
 
 /** breakerOf is the state of a channel's own breaker. The status has the worst of all webhook hosts, which are other people's. */
@@ -89,13 +94,14 @@ export function pressure(s) {
 }
 
 export function store(s) {
-  const p = s.store.pool;
+  const p = s.store.pool, why = explain(s.store.down_since ? s.store.detail : "");
   facts($("store"), [
     ["Kind", s.store.kind === "postgres" ? "PostgreSQL" : "embedded"], ["State", s.store.up ? "up" : "down"],
-    ["Down for", s.store.down_since ? past(s.store.down_since, s.at) : ""], ["Why", s.store.down_since ? s.store.detail : ""],
+    ["Down for", s.store.down_since ? past(s.store.down_since, s.at) : ""], ["Why", why.plain || why.technical],
     ["Rows", rate(s.store.rate) + "/s"], ["Last batch", count(s.store.batch_size)], ["Time for a batch, p99", s.store.latency.p99 > 0 ? took(s.store.latency.p99) : "–"],
     ["Connections", p?.max ? `${p.acquired} busy, ${p.idle} idle, of ${p.max}` : ""],
   ]);
+  say($("store-technical"), why.plain && why.technical);
   $("store").classList.toggle("down", !s.store.up);
 }
 
@@ -122,7 +128,7 @@ export function channels(s) {
     [rate(c.rate), count(c.queued + c.in_flight), count(c.parked), count(c.failed)].forEach((text, i) => {
       const a = e.children[i + 1].firstElementChild, status = a.dataset.status;
       say(a, text);
-      mark(a, "href", status && text !== "0" ? `messages?channel=${c.name}&status=${status}` : false);
+      mark(a, "href", status && text !== "0" ? `messages?channel=${c.name}&status=${status}${c.name === "webhook" ? "&callbacks=true" : ""}` : false);
     });
     breakerTag(e.firstElementChild.firstElementChild, c.stopped_for ? "stopped" : breakerOf(s, c));
   });
@@ -135,16 +141,19 @@ export function breakers(s, admin) {
   show("breakers-empty", all.length === 0);
   list($("breakers"), all, (b) => b.name, (b) => {
     const force = (verb, text) => el("button", { class: "button", type: "button", "data-verb": verb, onclick: () => admin.force(b.name, verb) }, text);
-    return el("li", {}, el("span", { class: "tag" }), el("span", { class: "grow" }, b.name, el("small")), el("span", { class: "buttons" }, force("open", "Hold open"), force("close", "Hold closed"), force("auto", "Automatic")));
+    return el("li", {}, el("span", { class: "tag" }), el("span", { class: "grow" }, b.name, el("small"), el("small", { class: "technical" })), el("span", { class: "buttons" }, force("open", "Pause"), force("close", "Never pause"), force("auto", "Automatic")));
   }, (e, b) => {
     breakerTag(e.children[0], b.state);
-    say(e.children[1].lastElementChild, [
-      b.forced ? `held ${b.forced}${b.forced_by ? " by " + b.forced_by : ""} since ${moment(b.forced_at)}` : "", b.open_on?.length ? "on node " + b.open_on.join(", ") : "", b.state !== "closed" && b.since ? "for " + past(b.since, s.at) : "",
-      b.next_probe ? "tries again " + moment(b.next_probe) : "", b.reason,
+    const [state, technical] = e.children[1].children, why = explain(b.reason);
+    say(technical, why.technical);
+    say(state, [
+      b.forced ? `${b.forced === "open" ? "paused" : "kept going"}${b.forced_by ? " by " + b.forced_by : ""} since ${moment(b.forced_at)}` : "", b.open_on?.length ? "on node " + b.open_on.join(", ") : "", b.state !== "closed" && b.since ? "for " + past(b.since, s.at) : "",
+      b.next_probe ? "tries again " + moment(b.next_probe) : "", why.plain,
     ].filter(Boolean).join(" · "));
     mark(e.children[2], "hidden", !admin.loggedIn);
     for (const button of e.children[2].children) {
       const verb = button.dataset.verb;
+      if (verb === "open") say(button, b.state === "closed" ? "Pause" : "Keep paused");
       if (verb === "auto") say(button, b.forced || b.state === "closed" ? "Automatic" : "Try now");
       mark(button, "aria-label", button.textContent + ": the breaker of " + b.name);
       button.disabled = verb === "auto" ? !b.forced && b.state === "closed" : (b.forced === "open" && verb === "open") || (b.forced === "closed" && verb === "close");
@@ -211,6 +220,8 @@ export function record(admin) {
     const answer = await admin.call("GET", "/record").catch((e) => ({ failed: e.message }));
     say($("record-note"), answer.failed ?? (answer.unanswered ? "Not complete, as some nodes do not answer: " + answer.unanswered.join("; ") : ""));
     $("record").replaceChildren(...(answer.data ?? []).slice(0, 100).map((r) =>
-      el("li", {}, `${moment(r.time)}, node ${r.node}: ${r.actor || "somebody"}${r.remote ? ` (${r.remote})` : ""}: ${r.what}${r.code ? `, refused: ${r.code}` : ""}`)));
+      el("li", {}, el("span", { class: "grow" }, el("b", {}, r.actor || "Somebody"), ": " + r.what,
+        el("small", {}, [moment(r.time), "node " + r.node, r.remote && "from " + r.remote].filter(Boolean).join(" · "))),
+      r.code ? el("span", { class: "tag bad" }, "refused: " + r.code.replaceAll("_", " ")) : null)));
   });
 }

@@ -1,4 +1,5 @@
 // One sentence: is it well, and if not, what is to be done.
+import { explainEnd } from "./causes.js";
 import { count, moment, past, plural, rate, sum, took } from "./words.js";
 
 const signs = {
@@ -23,7 +24,7 @@ const headlines = {
   database_unsafe: () => "The database may lose what it has.",
   messages_held: () => "Messages are held.",
   breaker_open: (s, a) => ({ email: "The mail relay", whatsapp: "WhatsApp", database: "The database" }[a.subject] ?? a.subject) + " cannot be reached.",
-  breaker_forced: (s, a) => "The breaker of " + a.subject + " is held " + (s.breakers?.find((b) => b.name === a.subject)?.forced ?? "") + " by hand.",
+  breaker_forced: (s, a) => `Sending to ${a.subject} is ${s.breakers?.find((b) => b.name === a.subject)?.forced === "closed" ? "kept going" : "paused"} by hand.`,
   channel_stopped: (s, a) => "Channel " + a.subject + " has stopped.",
   mailbox_unread: (s, a) => "The mailbox of " + a.subject + " can't be read.",
   refused: (s, a) => "Messages by " + a.subject + " are refused.",
@@ -48,7 +49,7 @@ export const alertTitle = (s, a) => (headlines[a.name]?.(s, a) ?? a.name.replace
 /** headOf is the alert that the sentence is about: the first, if it is more than a notice. Why submissions are refused, the appliance says itself. */
 export const headOf = (s) => (s.health === "unready" ? [] : s.alerts ?? []).slice(0, 1).find((a) => a.severity !== "notice");
 
-/** verdictOf returns {state, title, more, todo} for a picture, or for none. */
+/** verdictOf returns {state, title, more, technical, todo, alert} for a picture, or for none. */
 export function verdictOf(s, link) {
   if (!s) {
     return link === "gone"
@@ -66,11 +67,11 @@ export function verdictOf(s, link) {
   }
   const head = headOf(s);
   if (head) {
-    const others = s.alerts.length - 1;
+    const others = s.alerts.length - 1, summary = explainEnd(head.summary);
     return {
       state: s.alerts.some((a) => a.severity === "critical") ? "bad" : "warn", title: headlines[head.name]?.(s, head) ?? alertTitle(s, head) + ".",
-      more: [beyond(alertTitle(s, head), head.summary), head.name === "database_down" ? safe(s) : "", others > 0 ? plural(others, "more alert", "more alerts") + " below." : ""].filter(Boolean).join(" "),
-      label: "What to do (started " + past(head.since, s.at) + " ago)", todo: head.what_to_do,
+      more: [beyond(alertTitle(s, head), summary.plain), head.name === "database_down" ? safe(s) : "", others > 0 ? plural(others, "more alert", "more alerts") + " below." : ""].filter(Boolean).join(" "),
+      label: "What to do (started " + past(head.since, s.at) + " ago)", todo: head.what_to_do, technical: summary.technical, alert: head,
     };
   }
   if (s.health !== "ready") {
@@ -80,6 +81,12 @@ export function verdictOf(s, link) {
   }
   if (s.log.last_seq === 0) {
     return { state: "ok", title: "Ready, and waiting for the first message.", more: "", todo: "" };
+  }
+  // Some receiver always fails, and that is for its owner to mend: so the sign stays green.
+  const held = s.webhooks?.held;
+  if (held) {
+    const more = `${plural(held.messages, "webhook waits", "webhooks wait")} for ${plural(held.receivers, "receiver that fails", "receivers that fail")}. They are tried again until they expire.`;
+    return { state: "ok", title: "The appliance is well, but webhooks wait.", more, todo: "" };
   }
   return { state: "ok", title: "All is well.", more: flow(s), todo: "" };
 }
@@ -91,8 +98,9 @@ const waiting = (s) => sum(s.log.backlog);
 const safe = (s) => `${plural(waiting(s), "message waits", "messages wait")} safely in the log.`;
 
 function flow(s) {
-  const out = waiting(s);
-  const held = out === 0 ? "none are waiting" : `${plural(out, "message is", "messages are")} on the way to the database`;
+  const of = (key) => sum(s.channels?.map((c) => c[key]));
+  const held = [[waiting(s), "on the way to the database"], [of("queued"), "waiting to be sent"], [of("parked"), "to be sent later"]]
+    .filter(([n]) => n > 0).map(([n, where]) => `${plural(n, "is", "are")} ${where}`).join(", ") || "none are waiting";
   if (s.intake.rate < 0.05) return `No messages are coming in; ${held}. ${count(s.intake.accepted_total)} accepted since the start.`;
   return `${rate(s.intake.rate)} messages a second are coming in, ${s.intake.latency.p50 > 0 ? `typically safe on disk within ${took(s.intake.latency.p50)}; ` : ""}${held}.`;
 }
