@@ -1,5 +1,5 @@
-// Package body bounds the memory for bodies: Budget does so for those of requests, Lines for streams, and Answers for
-// what clients do not read yet.
+// Package body bounds the memory for bodies: Budget does so for those of requests, Lines for
+// streams, and Answers for what clients do not read yet.
 package body
 
 import (
@@ -26,14 +26,17 @@ const (
 	reserveTimeout = 10 * time.Second
 )
 
-const Copies = 2 // how often a message is in memory while it is appended: decoded, and as a record of the log
+// Copies is how often a message is in memory while it is appended: decoded, and as a record of the
+// log.
+const Copies = 2
 
-// Budget reads request bodies, and bounds the memory that all of them take together with the messages that are made of
-// them. Memory is counted before it is taken, and shared by account. Only the first, small buffer of a body is not
-// counted: net/http has as much for each connection. A large body that finds no room goes to a file as it arrives, and
-// waits there. (To leave the body with its sender would cost more than it saves: the kernel holds 100 KiB of each
-// connection that nobody reads, and when it runs short of memory it drops what arrives, until senders try again only
-// once a minute.)
+// Budget reads request bodies, and bounds the memory that all of them take together with the
+// messages that are made of them. Memory is counted before it is taken, and shared by account. Only
+// the first, small buffer of a body is not counted: net/http has as much for each connection. A
+// large body that finds no room goes to a file as it arrives, and waits there. (To leave the body
+// with its sender would cost more than it saves: the kernel holds 100 KiB of each connection that
+// nobody reads, and when it runs short of memory it drops what arrives, until senders try again
+// only once a minute.)
 type Budget struct {
 	Spill *Spill // if it is nil, a body that finds no room is refused
 
@@ -43,11 +46,14 @@ type Budget struct {
 	large  sync.Pool    // of *[]byte, the memory of larger buffers
 }
 
-const largeBodies = "\x00" // marks the holder of an account's large bodies: they must not keep out its small ones
+// largeBodies marks the holder of an account's large bodies: they must not keep out its small ones.
+const largeBodies = "\x00"
 
 // Buffer holds a body. It belongs to the caller of Read until Put.
 type Buffer struct {
-	B       []byte // the body, which is complete after Keep: until then its beginning may be in a file
+	// B is the body, which is complete after Keep: until then its beginning may be in a file.
+	B []byte
+
 	holder  string // whom all of this memory counts for
 	counted int64
 	ahead   int64           // counted for the message that will be made of the body
@@ -70,17 +76,18 @@ func (b *Budget) Set(limit, total int64) {
 
 func (b *Budget) InUse() int64 { return b.shares.Used() }
 
-// Read reads the whole body of r. The buffer must be given back with Put when nothing points into it any more.
+// Read reads the whole body of r. The buffer must be given back with Put when nothing points into
+// it any more.
 func (b *Budget) Read(r *http.Request, holder string) (*Buffer, *problem.Problem) {
 	limit := b.limit.Load()
 	if r.ContentLength > limit {
-		return nil, closing(tooLarge(limit)) // the connection is closed, rather than reading what is announced
+		return nil, closing(tooLarge(limit)) // rather than reading what is announced
 	}
 	atOnce := b.Spill != nil && r.ContentLength > firstBuffer
 	buf := b.buffer(r.ContentLength, holder, atOnce)
 	buf.client = r.Context()
 	for {
-		if len(buf.B) == cap(buf.B) && (atOnce || !b.grow(buf, limit)) && !b.spill(buf) {
+		if made := b.makeRoom(buf, limit, atOnce); !made {
 			b.Put(buf)
 			return nil, Full()
 		}
@@ -99,13 +106,28 @@ func (b *Budget) Read(r *http.Request, holder string) (*Buffer, *problem.Problem
 	}
 }
 
-// buffer returns a Buffer for a body of this size, which is negative if it is unknown. If atOnce is set and there is
-// room, the Buffer has memory for the whole body from the beginning.
+// makeRoom sees to it that more can be read into the buffer: it grows, or goes to a file. One that
+// was to get its memory at once does not grow. makeRoom reports false if there is room nowhere.
+func (b *Budget) makeRoom(buf *Buffer, limit int64, atOnce bool) bool {
+	if len(buf.B) < cap(buf.B) {
+		return true
+	}
+	if !atOnce {
+		if grown := b.grow(buf, limit); grown {
+			return true
+		}
+	}
+	return b.spill(buf)
+}
+
+// buffer returns a Buffer for a body of this size, which is negative if it is unknown. If atOnce is
+// set and there is room, the Buffer has memory for the whole body from the beginning.
 func (b *Budget) buffer(size int64, holder string, atOnce bool) *Buffer {
 	if size < 0 || size > firstBuffer {
 		holder += largeBodies
 	}
-	whole, ahead := size+1, Copies*size // one byte more, to see the end of the body
+	whole := size + 1 // one byte more, to see the end of the body
+	ahead := Copies * size
 	if atOnce && b.shares.TryAcquire(holder, whole+ahead) {
 		return &Buffer{B: b.room(whole)[:0], holder: holder, counted: whole, ahead: ahead}
 	}
@@ -117,16 +139,19 @@ func (b *Budget) buffer(size int64, holder string, atOnce bool) *Buffer {
 	return buf
 }
 
-// room returns memory that may have been used before: clearing new memory costs as much as reading a body.
+// room returns memory that may have been used before: clearing new memory costs as much as reading
+// a body.
 func (b *Budget) room(size int64) []byte {
 	old, _ := b.large.Get().(*[]byte)
-	if old != nil && int64(cap(*old)) >= size && int64(cap(*old)) <= 2*size { // only size is counted
+	// Only size is counted, so it must not be much larger.
+	if old != nil && int64(cap(*old)) >= size && int64(cap(*old)) <= 2*size {
 		return (*old)[:size]
 	}
 	return make([]byte, size)
 }
 
-// grow doubles the buffer, up to one byte over the limit. It reports false if there is no room for that.
+// grow doubles the buffer, up to one byte over the limit. It reports false if there is no room for
+// that.
 func (b *Budget) grow(buf *Buffer, limit int64) bool {
 	size := max(min(2*int64(cap(buf.B)), limit+1), int64(cap(buf.B))+1)
 	if buf.spilled.size > 0 || !b.shares.TryAcquire(buf.holder, size-buf.counted) {
@@ -137,22 +162,25 @@ func (b *Budget) grow(buf *Buffer, limit int64) bool {
 	return true
 }
 
-// spill moves what has arrived of a body to a file, and gives back the memory. It reports false if it cannot.
+// spill moves what has arrived of a body to a file, and gives back the memory. It reports false if
+// it cannot.
 func (b *Budget) spill(buf *Buffer) bool {
 	if b.Spill == nil || !b.Spill.add(&buf.spilled, buf.holder, buf.B) {
 		return false
 	}
 	b.shares.Release(buf.holder, buf.counted+buf.ahead)
-	buf.ahead = 0
-	if buf.counted, buf.B = 0, buf.B[:0]; cap(buf.B) > firstBuffer {
+	buf.counted, buf.ahead = 0, 0
+	buf.B = buf.B[:0]
+	if cap(buf.B) > firstBuffer {
 		buf.B = make([]byte, 0, firstBuffer)
 	}
 	return true
 }
 
-// Keep counts the memory of the message that will be made of the body, until Release. A large body waits for room, if
-// necessary in a file, and is in memory afterwards. Keep reports false if there is no room for a small body, or in the
-// file for a large one, if the client hangs up, or if stop ends.
+// Keep counts the memory of the message that will be made of the body, until Release. A large body
+// waits for room, if necessary in a file, and is in memory afterwards. Keep reports false if there
+// is no room for a small body, or in the file for a large one, if the client hangs up, or if stop
+// ends.
 func (b *Budget) Keep(stop context.Context, buf *Buffer) (held Held, ok bool) {
 	size := buf.size()
 	held = Held{Copies * size, buf.holder}
@@ -163,25 +191,28 @@ func (b *Budget) Keep(stop context.Context, buf *Buffer) (held Held, ok bool) {
 	if buf.spilled.size == 0 && b.shares.TryAcquire(buf.holder, held.Bytes) {
 		return held, true
 	}
-	if size <= firstBuffer || !b.spill(buf) {
+	if size <= firstBuffer {
+		return Held{}, false
+	}
+	if spilled := b.spill(buf); !spilled {
 		return Held{}, false
 	}
 	wait, cancel := context.WithCancel(buf.client)
 	defer cancel()
 	defer context.AfterFunc(stop, cancel)()
-	if b.shares.Acquire(wait, buf.holder, size+held.Bytes) != nil {
+	if err := b.shares.Acquire(wait, buf.holder, size+held.Bytes); err != nil {
 		return Held{}, false
 	}
 	buf.counted, buf.B = size, b.room(size)
-	if b.Spill.read(&buf.spilled, buf.B) != nil {
+	if err := b.Spill.read(&buf.spilled, buf.B); err != nil {
 		b.Release(held)
 		return Held{}, false
 	}
 	return held, true
 }
 
-// Reserve waits until there is room for something other than a body, such as a line of a batch. It reports false if
-// there is none in time.
+// Reserve waits until there is room for something other than a body, such as a line of a batch. It
+// reports false if there is none in time.
 func (b *Budget) Reserve(ctx context.Context, h Held) bool {
 	if b.shares.TryAcquire(h.Holder, h.Bytes) {
 		return true
@@ -207,14 +238,15 @@ func (b *Budget) Put(buf *Buffer) {
 
 func Full() *problem.Problem {
 	const detail = "The appliance holds as many request bodies as it can."
-	return closing(&problem.Problem{Code: problem.Overloaded, Detail: detail, RetryAfter: time.Second})
+	return closing(problem.New(problem.Overloaded, detail).Retry(time.Second))
 }
 
 func Broken(err error) *problem.Problem {
-	p := &problem.Problem{Code: problem.Malformed, Detail: "The body did not arrive whole.", Cause: err}
+	p := problem.New(problem.Malformed, "The body did not arrive whole.")
 	if errors.Is(err, os.ErrDeadlineExceeded) {
-		p.Code, p.Detail = problem.RequestTimeout, "The body did not arrive in time."
+		p = problem.New(problem.RequestTimeout, "The body did not arrive in time.")
 	}
+	p.Cause = err
 	return closing(p)
 }
 
@@ -239,27 +271,34 @@ type Lines struct {
 	long   []byte // a line that is longer than the buffer of source
 }
 
-// NewLines returns the lines of source. Until Close, their memory counts with the large bodies of the account.
+// NewLines returns the lines of source. Until Close, their memory counts with the large bodies of
+// the account.
 func NewLines(source io.Reader, b *Budget, account string) (*Lines, *problem.Problem) {
 	holder := account + largeBodies
 	if !b.shares.TryAcquire(holder, lineBuffer) {
 		return nil, Full()
 	}
-	return &Lines{source: bufio.NewReaderSize(source, lineBuffer), budget: b, holder: holder, limit: int(b.limit.Load())}, nil
+	return &Lines{
+		source: bufio.NewReaderSize(source, lineBuffer),
+		budget: b,
+		holder: holder,
+		limit:  int(b.limit.Load()),
+	}, nil
 }
 
 func (l *Lines) Close() { l.budget.shares.Release(l.holder, int64(lineBuffer+cap(l.long))) }
 
-// Next returns the next line without its end (LF or CRLF). The line is valid until the following call. A line that is
-// over the limit, or finds no memory, is skipped and reported as a problem. At the end of the stream the error is
-// io.EOF; the last line may lack its LF.
+// Next returns the next line without its end (LF or CRLF). The line is valid until the following
+// call. A line that is over the limit, or finds no memory, is skipped and reported as a problem. At
+// the end of the stream the error is io.EOF; the last line may lack its LF.
 func (l *Lines) Next() (line []byte, p *problem.Problem, err error) {
 	l.long = l.long[:0]
 	for size := 0; ; {
 		part, err := l.source.ReadSlice('\n')
 		size += len(part)
 		ended := !errors.Is(err, bufio.ErrBufferFull)
-		if err != nil && ended && (!errors.Is(err, io.EOF) || size == 0) {
+		lastLine := errors.Is(err, io.EOF) && size > 0
+		if err != nil && ended && !lastLine {
 			return nil, nil, err
 		}
 		switch {
@@ -268,15 +307,19 @@ func (l *Lines) Next() (line []byte, p *problem.Problem, err error) {
 			p = tooLarge(int64(l.limit))
 		case ended && size == len(part):
 			line = part
-		case !l.keep(part):
-			p = Full()
 		default:
-			line = l.long
+			if kept := l.keep(part); kept {
+				line = l.long
+			} else {
+				p = Full()
+			}
 		}
 		if !ended {
 			continue
 		}
-		if line = bytes.TrimSuffix(bytes.TrimSuffix(line, []byte("\n")), []byte("\r")); len(line) > l.limit && p == nil {
+		line = bytes.TrimSuffix(line, []byte("\n"))
+		line = bytes.TrimSuffix(line, []byte("\r"))
+		if len(line) > l.limit && p == nil {
 			p = tooLarge(int64(l.limit))
 		}
 		return line, p, nil

@@ -14,21 +14,23 @@ const (
 	slotSize   = 1 << 20 // more than the largest body
 )
 
-// Spill is the disk space, shared by account, for what finds no room in memory: bodies, and answers that clients do not
-// read yet. Its files have no names, so they are gone when the process ends.
+// Spill is the disk space, shared by account, for what finds no room in memory: bodies, and answers
+// that clients do not read yet. Its files have no names, so they are gone when the process ends.
 type Spill struct {
 	dir    string
 	short  func() bool
 	shares share.Pool // bytes
 
-	mu     sync.Mutex // guards what follows
-	bodies *os.File   // has all bodies, each in a slot: with a file for each, every connection would need another descriptor
-	unused []int64    // free slots of bodies, by their offsets
+	mu sync.Mutex // guards what follows
+	// All bodies are in one file, each in a slot: with a file for each, every connection would need
+	// another descriptor.
+	bodies *os.File
+	unused []int64 // free slots of bodies, by their offsets
 	end    int64
 }
 
-// NewSpill returns a Spill that makes its files in dir or, if dir is empty, where temporary files are. Nothing more is
-// taken while short reports that disk or memory are short.
+// NewSpill returns a Spill that makes its files in dir or, if dir is empty, where temporary files
+// are. Nothing more is taken while short reports that disk or memory are short.
 func NewSpill(dir string, short func() bool) *Spill {
 	s := &Spill{dir: dir, short: short}
 	s.shares.SetSize(maxSpilled)
@@ -37,7 +39,8 @@ func NewSpill(dir string, short func() bool) *Spill {
 
 func (s *Spill) Size() int64 { return s.shares.Used() }
 
-// take counts the bytes by which a holder's part of a file grows. It reports false if there is no room for them.
+// take counts the bytes by which a holder's part of a file grows. It reports false if there is no
+// room for them.
 func (s *Spill) take(holder string, from, to int64) bool {
 	return to <= from || !s.short() && s.shares.TryAcquire(holder, to-from)
 }
@@ -75,7 +78,8 @@ type spilled struct {
 
 func (s *Spill) add(b *spilled, holder string, p []byte) (ok bool) {
 	to := b.size + int64(len(p))
-	if b.holder = holder; !s.take(holder, b.size, to) {
+	b.holder = holder
+	if taken := s.take(holder, b.size, to); !taken {
 		return false
 	}
 	if b.size == 0 {
@@ -109,15 +113,18 @@ func (s *Spill) remove(b *spilled) {
 
 const heldInMemory = 64 << 10 // how many bytes of answers a batch holds back without a file
 
-// Answers hold the answers to a batch until its client reads them. Most clients send all of a body first, and some
-// proxies stop sending the body once an answer begins. So answering begins when the body has ended, when the client has
-// asked for it, or when the client seems to wait, as it has sent nothing for a while. From then on, reading and sending
-// do not wait for each other.
+// Answers hold the answers to a batch until its client reads them. Most clients send all of a body
+// first, and some proxies stop sending the body once an answer begins. So answering begins when the
+// body has ended, when the client has asked for it, or when the client seems to wait, as it has
+// sent nothing for a while. From then on, reading and sending do not wait for each other.
 //
-// The newest answers are in memory. What does not fit there goes to a file. One goroutine calls Put, and another one Take.
+// The newest answers are in memory. What does not fit there goes to a file. One goroutine calls
+// Put, and another one Take.
 type Answers struct {
-	mu       sync.Mutex // guards what follows. It is held during file access, too, as whoever waits for it needs the file.
-	changed  sync.Cond  // of mu
+	// mu guards what follows. It is held during file access, too, as whoever waits for it needs
+	// the file.
+	mu       sync.Mutex
+	changed  sync.Cond // of mu
 	spill    *Spill
 	account  string
 	file     *os.File // made when it is first needed
@@ -125,7 +132,7 @@ type Answers struct {
 	from, to int64    // the part of file that has not been taken yet
 	memory   []byte   // the answers that follow those in file
 	begun    bool     // answers may be taken
-	waited   bool     // the client has sent nothing for a while: answers may be taken as soon as there are any
+	waited   bool     // the client has sent nothing for a while, so they may be taken, too
 	ended    bool     // there will be no more answers, or nobody will take them any more
 	err      error    // why they ended, if not regularly
 }
@@ -145,11 +152,15 @@ func (a *Answers) Waited(long bool) {
 	a.changed.Broadcast()
 }
 
-// Put adds a copy of text. If there is no room, it first waits for the client to read. It reports false after End.
+// Put adds a copy of text. If there is no room, it first waits for the client to read. It reports
+// false after End.
 func (a *Answers) Put(text []byte) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for !a.ended && len(a.memory) > 0 && len(a.memory)+len(text) > heldInMemory && !a.storeLocked() {
+	for !a.ended && len(a.memory) > 0 && len(a.memory)+len(text) > heldInMemory {
+		if stored := a.storeLocked(); stored {
+			break
+		}
 		a.begun = true
 		a.changed.Broadcast()
 		a.changed.Wait()
@@ -182,12 +193,13 @@ func (a *Answers) storeLocked() bool {
 	return true
 }
 
-// Take waits for answers that may be sent, and returns some of them. It uses the memory of buffer again. If it returns
-// nothing, there are no more answers, and the error says why, unless this is the regular end.
+// Take waits for answers that may be sent, and returns some of them. It uses the memory of buffer
+// again. If it returns nothing, there are no more answers, and the error says why, unless this is
+// the regular end.
 func (a *Answers) Take(buffer []byte) ([]byte, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for !a.ended && (!a.begun && !a.waited || len(a.memory) == 0 && a.from == a.to) {
+	for !a.ended && !a.readyLocked() {
 		a.changed.Wait()
 	}
 	a.begun = true
@@ -208,7 +220,14 @@ func (a *Answers) Take(buffer []byte) ([]byte, error) {
 	return taken, nil
 }
 
-// End says that there will be no more answers or, with an error, that nobody takes them any more. Only the first call counts.
+// readyLocked reports whether there are answers that may be sent.
+func (a *Answers) readyLocked() bool {
+	some := len(a.memory) > 0 || a.from < a.to
+	return some && (a.begun || a.waited)
+}
+
+// End says that there will be no more answers or, with an error, that nobody takes them any more.
+// Only the first call counts.
 func (a *Answers) End(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

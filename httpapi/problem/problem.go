@@ -1,5 +1,5 @@
-// Package problem has the answers to requests that are refused: problem details (RFC 9457), each with a stable code. What they
-// mean stands in problems.txt.
+// Package problem has the answers to requests that are refused: problem details (RFC 9457), each
+// with a stable code. What they mean stands in problems.txt.
 package problem
 
 import (
@@ -24,23 +24,32 @@ const ContentType = "application/problem+json"
 
 // Problem is a refusal. Status and title follow from the code. Clients decode it by its tags.
 type Problem struct {
-	Code       Code          `json:"code"`
-	Detail     string        `json:"detail"` // tells the client what is wrong with this request
-	Errors     []Field       `json:"errors"` // every field that breaks its rule
-	RetryAfter time.Duration `json:"-"`      // after this time the client may try again; zero if it need not try
-	Policy     string        `json:"-"`      // the limit that was exceeded, if it is not the one that goes with the code
-	Close      bool          `json:"-"`      // the connection cannot be used for another request
-	Cause      error         `json:"-"`      // goes into the log, and never to the client
+	Code   Code    `json:"code"`
+	Detail string  `json:"detail"` // tells the client what is wrong with this request
+	Errors []Field `json:"errors"` // every field that breaks its rule
+
+	RetryAfter time.Duration `json:"-"` // when the client may try again; zero if it need not try
+	Policy     string        `json:"-"` // the limit that was exceeded, if not that of the code
+	Close      bool          `json:"-"` // the connection cannot be used for another request
+	Cause      error         `json:"-"` // goes into the log, and never to the client
 }
 
 type Field struct {
-	Pointer   string `json:"pointer,omitzero"`   // to a member of the body, such as "#/to" (RFC 6901 §6)
-	Parameter string `json:"parameter,omitzero"` // or the name of a parameter in the query string
+	// Pointer leads to a member of the body, such as "#/to" (RFC 6901 §6). Or Parameter names one
+	// of the query string.
+	Pointer   string `json:"pointer,omitzero"`
+	Parameter string `json:"parameter,omitzero"`
 	Detail    string `json:"detail"`
 }
 
 func New(code Code, detail string, fields ...Field) *Problem {
 	return &Problem{Code: code, Detail: detail, Errors: fields}
+}
+
+// Retry sets after which time the client may try again, and returns the problem.
+func (p *Problem) Retry(after time.Duration) *Problem {
+	p.RetryAfter = after
+	return p
 }
 
 // Fault is the answer if the appliance itself is at fault. The client is not told the cause.
@@ -49,15 +58,16 @@ func Fault(cause error) *Problem {
 	return &Problem{Code: Unavailable, Detail: detail, RetryAfter: 5 * time.Second, Cause: cause}
 }
 
-// Panicked is the answer after a panic. It ends the connection, as nobody knows how much of the body was read.
+// Panicked is the answer after a panic. It ends the connection, as nobody knows how much of the
+// body was read.
 func Panicked(v any) *Problem {
 	p := Fault(fmt.Errorf("panic: %v\n%s", v, debug.Stack()))
 	p.Close = true
 	return p
 }
 
-// Contain calls a handler and turns a panic into a Problem. With http.ErrAbortHandler, a handler asks for its answer to be
-// cut off: that panic goes on.
+// Contain calls a handler and turns a panic into a Problem. With http.ErrAbortHandler, a handler
+// asks for its answer to be cut off: that panic goes on.
 func Contain[T any](handle func(T) error, x T) (err error) {
 	defer func() {
 		switch v := recover(); v {
@@ -135,8 +145,17 @@ func (p *Problem) AppendJSON(dst []byte, instance string) []byte {
 		Errors     []Field  `json:"errors,omitempty"`
 		Policies   []string `json:"violated-policies,omitempty"`
 		RetryAfter int64    `json:"retry_after_seconds,omitzero"`
-	}{"/problems/" + string(p.Code), kind.title, kind.status, p.Detail, instance, p.Code, p.Errors, policies, p.retrySeconds()},
-		jsontext.AllowInvalidUTF8(true)) // a client may have sent it; it is replaced
+	}{
+		Type:       "/problems/" + string(p.Code),
+		Title:      kind.title,
+		Status:     kind.status,
+		Detail:     p.Detail,
+		Instance:   instance,
+		Code:       p.Code,
+		Errors:     p.Errors,
+		Policies:   policies,
+		RetryAfter: p.retrySeconds(),
+	}, jsontext.AllowInvalidUTF8(true)) // a client may have sent it; it is replaced
 	return append(dst, text...)
 }
 
@@ -144,8 +163,8 @@ const HeaderRequestID = "X-Request-Id" // is in requests and in answers
 
 const maxRequestID = 128
 
-// RequestID returns the id of a request, which problems and log records name. It is the client's own if that has 1 to 128 visible
-// ASCII characters, and otherwise a new one.
+// RequestID returns the id of a request, which problems and log records name. It is the client's
+// own if that has 1 to 128 visible ASCII characters, and otherwise a new one.
 func RequestID(h http.Header) string {
 	given := h.Get(HeaderRequestID)
 	invisible := func(c rune) bool { return c <= ' ' || c >= 0x7f }
@@ -164,13 +183,15 @@ type Rule string
 
 func (r Rule) Error() string { return string(r) }
 
-// FromJSON is the answer to a body that json.Unmarshal refuses with err. It does not quote err, whose text is about Go.
+// FromJSON is the answer to a body that json.Unmarshal refuses with err. It does not quote err,
+// whose text is about Go.
 func FromJSON(err error) *Problem {
 	if syntactic, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
 		if errors.Is(err, jsontext.ErrDuplicateName) {
 			return unreadable(syntactic.JSONPointer, "occurs twice")
 		}
-		const detail = "The body is not one JSON value in UTF-8 (RFC 8259): it ends or is wrong at byte %d."
+		const detail = "The body is not one JSON value in UTF-8 (RFC 8259): " +
+			"it ends or is wrong at byte %d."
 		return New(Malformed, fmt.Sprintf(detail, syntactic.ByteOffset))
 	}
 	semantic, ok := errors.AsType[*json.SemanticError](err)
@@ -178,13 +199,15 @@ func FromJSON(err error) *Problem {
 		return New(Malformed, wrongJSON)
 	}
 	rule, ruled := errors.AsType[Rule](err)
-	switch at := semantic.JSONPointer; {
+	at := semantic.JSONPointer
+	switch {
 	case ruled:
 		return unreadable(at, string(rule))
 	case errors.Is(err, json.ErrUnknownName):
 		return unreadable(at, "is not known")
 	case errors.Is(err, strconv.ErrRange):
-		return New(Invalid, "A number is out of range.", Field{Pointer: Pointer(at), Detail: "is out of range"})
+		field := Field{Pointer: Pointer(at), Detail: "is out of range"}
+		return New(Invalid, "A number is out of range.", field)
 	case semantic.GoType != nil && semantic.GoType.Kind() == reflect.String:
 		return unreadable(at, "must be a string")
 	case semantic.GoType != nil && semantic.GoType.Kind() == reflect.Int64:
@@ -200,7 +223,8 @@ func unreadable(at jsontext.Pointer, detail string) *Problem {
 	return New(Malformed, wrongJSON, Field{Pointer: Pointer(at), Detail: detail})
 }
 
-// Pointer writes a JSON Pointer as a URI fragment (RFC 6901 §6). A long one is cut off, because clients choose the names in it.
+// Pointer writes a JSON Pointer as a URI fragment (RFC 6901 §6). A long one is cut off, because
+// clients choose the names in it.
 func Pointer(at jsontext.Pointer) string {
 	const longest = 80
 	text := string(at)
@@ -239,7 +263,8 @@ const (
 	Draining             Code = "draining"
 	Unavailable          Code = "unavailable"
 
-	ClientGone Code = "client_gone" // is only counted, as nginx does with 499: the client has left before its answer
+	// ClientGone is only counted, as nginx does with 499: the client has left before its answer.
+	ClientGone Code = "client_gone"
 )
 
 // The codes that only operators get.
@@ -250,7 +275,9 @@ const (
 	UnknownOutcome Code = "unknown_outcome"
 	Waiting        Code = "messages_waiting"
 	Outdated       Code = "outdated"
-	Unexpected     Code = "unexpected" // is never sent: our own client uses it if the answer is not an appliance's
+
+	// Unexpected is never sent: our own client uses it if the answer is not an appliance's.
+	Unexpected Code = "unexpected"
 )
 
 // kind is what all problems with the same code have in common.
@@ -259,7 +286,7 @@ type kind struct {
 	status int
 	policy string // the name in RateLimit fields of the limit that was exceeded
 	title  string
-	advice string // is shown at /problems/CODE; codes that clients of the public API never get have none
+	advice string // is shown at /problems/CODE; only the codes of the public API have one
 }
 
 //go:embed problems.txt

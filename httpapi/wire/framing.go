@@ -6,23 +6,27 @@ import (
 	"strconv"
 )
 
-// framing follows the bytes of an HTTP/1 connection closely enough to know where each request's head is. It refuses
-// heads that let two readers disagree about where the request ends (RFC 9112 §6, §11.2): those with both
-// Content-Length and Transfer-Encoding, with several of either, or with lines that end in a bare LF or are folded. It
-// also refuses expectations that cannot be met, and chunks whose extensions are not well-formed.
+// framing follows the bytes of an HTTP/1 connection closely enough to know where each request's
+// head is. It refuses heads that let two readers disagree about where the request ends (RFC 9112
+// §6, §11.2): those with both Content-Length and Transfer-Encoding, with several of either, or with
+// lines that end in a bare LF or are folded. It also refuses expectations that cannot be met, and
+// chunks whose extensions are not well-formed.
 //
-// net/http accepts some of these and keeps the connection. What is accepted here is a strict subset of what net/http
-// accepts, with the same meaning, so the two always agree on where a request begins. Following a body of known length
-// costs next to nothing; in a head, the end of each line must be searched for.
+// net/http accepts some of these and keeps the connection. What is accepted here is a strict subset
+// of what net/http accepts, with the same meaning, so the two always agree on where a request
+// begins. Following a body of known length costs next to nothing; in a head, the end of each line
+// must be searched for.
 type framing struct {
 	state   framingState
 	remain  int64  // bytes of the body or the chunk that are still to come
-	partial []byte // the beginning of a line whose end has not arrived; net/http's own limits bound its length
-	length  int64  // the Content-Length in this head, or -1
-	chunked bool   // this head has Transfer-Encoding: chunked
-	old     bool   // the version is not HTTP/1.1: net/http then ignores Transfer-Encoding
+	partial []byte // the beginning of a line whose end has not arrived; net/http bounds its length
 	ended   int    // requests that have been passed on to their end
-	unmet   bool   // the head was refused for its expectation, not for being ambiguous
+
+	// What the current head says:
+	sized   bool // it has a Content-Length, which is in remain
+	chunked bool // it has Transfer-Encoding: chunked
+	old     bool // the version is not HTTP/1.1: net/http then ignores Transfer-Encoding
+	unmet   bool // it was refused for its expectation, not for being ambiguous
 }
 
 type framingState uint8
@@ -48,14 +52,16 @@ func (f *framing) inHead() bool  { return f.state <= inHeader }
 
 func endsLine(c byte) bool { return c == '\r' || c == '\n' }
 
-// scan follows b and returns how many of its bytes may be passed on: all, or those before a line that is refused. After
-// a refusal scan must not be called again. It also stops after a request that is followed by an empty line.
+// scan follows b and returns how many of its bytes may be passed on: all, or those before a line
+// that is refused. After a refusal scan must not be called again. It also stops after a request
+// that is followed by an empty line.
 func (f *framing) scan(b []byte) int {
 	for i := 0; i < len(b); {
 		if f.state == inBody || f.state == inChunk {
 			n := min(f.remain, int64(len(b)-i))
 			i += int(n)
-			if f.remain -= n; f.remain > 0 {
+			f.remain -= n
+			if f.remain > 0 {
 				continue
 			}
 			if f.state == inBody {
@@ -78,7 +84,11 @@ func (f *framing) scan(b []byte) int {
 			line = append(f.partial, line...)
 			f.partial = nil
 		}
-		if len(line) == 0 || line[len(line)-1] != '\r' || !f.line(line[:len(line)-1]) {
+		line, withCR := bytes.CutSuffix(line, []byte("\r"))
+		if !withCR {
+			return i
+		}
+		if accepted := f.line(line); !accepted {
 			return i
 		}
 		i += end + 1
@@ -91,10 +101,11 @@ func (f *framing) line(l []byte) bool {
 	switch f.state {
 	case inRequestLine:
 		if bytes.IndexByte(l, '\r') >= 0 {
-			return false // net/http skips some of these lines, and takes the next one for the request line
+			return false // net/http skips some such lines, and takes the next for the request line
 		}
 		if len(l) > 0 { // net/http skips empty lines here, or refuses them itself
-			f.state, f.length, f.chunked = inHeader, -1, false
+			f.state = inHeader
+			f.sized, f.chunked = false, false
 			f.old = !bytes.HasSuffix(l, []byte("HTTP/1.1"))
 		}
 	case inHeader:
@@ -112,7 +123,10 @@ func (f *framing) line(l []byte) bool {
 	return true
 }
 
-func (f *framing) end() { f.state, f.ended = inRequestLine, f.ended+1 }
+func (f *framing) end() {
+	f.state = inRequestLine
+	f.ended++
+}
 
 const (
 	contentLength    = "content-length"
@@ -125,8 +139,8 @@ func (f *framing) header(l []byte) bool {
 		switch {
 		case f.chunked:
 			f.state = inChunkSize
-		case f.length > 0:
-			f.state, f.remain = inBody, f.length
+		case f.sized && f.remain > 0:
+			f.state = inBody
 		default:
 			f.end()
 		}
@@ -137,24 +151,25 @@ func (f *framing) header(l []byte) bool {
 		return false
 	case 'c', 'C':
 		if hasName(l, contentLength) {
-			length, ok := parseLength(string(bytes.Trim(l[len(contentLength)+1:], " \t")))
-			if f.length >= 0 || f.chunked {
+			if f.sized || f.chunked {
 				return false
 			}
-			f.length = length
+			length, ok := parseLength(string(valueOf(l, contentLength)))
+			f.sized = true
+			f.remain = length
 			return ok
 		}
 	case 't', 'T':
 		if hasName(l, transferEncoding) {
-			value := bytes.Trim(l[len(transferEncoding)+1:], " \t")
-			if f.chunked || f.length >= 0 || f.old || !bytes.EqualFold(value, []byte("chunked")) {
+			chunked := bytes.EqualFold(valueOf(l, transferEncoding), []byte("chunked"))
+			if f.chunked || f.sized || f.old || !chunked {
 				return false
 			}
 			f.chunked = true
 		}
 	case 'e', 'E':
 		if hasName(l, expect) {
-			f.unmet = !bytes.EqualFold(bytes.Trim(l[len(expect)+1:], " \t"), []byte("100-continue"))
+			f.unmet = !bytes.EqualFold(valueOf(l, expect), []byte("100-continue"))
 			return !f.unmet
 		}
 	}
@@ -165,8 +180,12 @@ func hasName(l []byte, name string) bool {
 	return len(l) > len(name) && l[len(name)] == ':' && bytes.EqualFold(l[:len(name)], []byte(name))
 }
 
+// valueOf returns the value of a field that has that name.
+func valueOf(l []byte, name string) []byte { return bytes.Trim(l[len(name)+1:], " \t") }
+
 func parseLength(value string) (int64, bool) {
-	n, err := strconv.ParseUint(value, 10, 60) // 60 bits: the sum with the length of a head still fits into an int64
+	const bits = 60 // so the sum with the length of a head still fits into an int64
+	n, err := strconv.ParseUint(value, 10, bits)
 	return int64(n), err == nil
 }
 

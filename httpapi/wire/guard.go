@@ -16,7 +16,8 @@ import (
 	"forebay/httpapi/problem"
 )
 
-// These limit how long a connection that is being closed is still read from. Without that, a reset would destroy the answer.
+// These limit how long a connection that is being closed is still read from. Without that, a reset
+// would destroy the answer.
 const (
 	lingerTime   = time.Second      // without a byte
 	lingerLimit  = 10 * time.Second // in all
@@ -25,18 +26,22 @@ const (
 
 // guard is a connection as net/http sees it. It does three things that net/http itself does not:
 //
-//   - it refuses ambiguous framing (see framing). To net/http it looks as if the client had sent nothing from
-//     the bad line on, so net/http answers the earlier requests and closes the connection. Then the refusal is sent;
+//   - it refuses ambiguous framing (see framing). To net/http it looks as if the client had sent
+//     nothing from the bad line on, so net/http answers the earlier requests and closes the
+//     connection. Then the refusal is sent;
 //   - it sends a problem in place of the plain text that net/http itself answers with;
 //   - it answers 408 if a head does not arrive in time.
 type guard struct {
 	net.Conn
-	server  *Server
-	holder  netip.AddrPort // see Limits.holder
-	closed  atomic.Bool
-	refused bool         // there were too many connections when it came: its first request is refused, see Config.Always
-	state   atomic.Int32 // guardOpen or one of the states after it
-	idle    idle
+	server *Server
+	holder netip.AddrPort // see Limits.holder
+	closed atomic.Bool
+	state  atomic.Int32 // guardOpen or one of the states after it
+	idle   idle
+
+	// There were too many connections when it came: its first request is refused, unless
+	// Config.Always lets it in.
+	refused bool
 
 	// Owned by the connection's goroutine.
 	begun    int  // requests that net/http has read the head of
@@ -44,14 +49,14 @@ type guard struct {
 
 	// Owned by the reader; net/http has one at a time.
 	early   []byte    // bytes that were read from the connection, but not passed to net/http yet
-	since   time.Time // when the first byte of the current request arrived, or of an empty line before it
+	since   time.Time // when the current request began, or an empty line before it
 	blank   bool      // only empty lines have arrived of the current request
 	framing framing
 }
 
 const (
 	guardOpen     int32 = iota
-	guardRefused        // a head was refused: nothing more is read, and the client must still be told
+	guardRefused        // a head was refused: nothing more is read; the client is told
 	guardEnding         // the answer that is being written is the last one
 	guardAnswered       // the last answer is written: net/http has no more to say
 )
@@ -63,7 +68,7 @@ var (
 
 func (g *guard) Read(p []byte) (n int, err error) {
 	defer func() {
-		if v := recover(); v != nil { // net/http may be reading in a goroutine that it does not protect
+		if v := recover(); v != nil { // net/http does not protect all goroutines that read
 			g.server.panicked(v)
 			g.state.Store(guardAnswered) // the client is not at fault, and is told nothing
 			n, err = 0, errPanicked
@@ -79,38 +84,54 @@ func (g *guard) Read(p []byte) (n int, err error) {
 	if n > 0 {
 		g.idle.stir()
 	}
-	// Plain HTTP begins with a method, and TLS with a number.
-	if plain, ok := errors.AsType[tls.RecordHeaderError](err); ok && plain.Conn != nil && plain.RecordHeader[0] >= 'A' {
-		g.state.Store(guardAnswered)
-		_, _ = plain.Conn.Write(g.server.answer(problem.New(problem.Malformed, "This port speaks TLS: use https.")))
+	g.refuseUnencrypted(err)
+	n, err = g.skipEmptyLines(p, n, err)
+	if good := g.framing.scan(p[:n]); good < n {
+		switch {
+		case good > 0 && g.framing.between() && endsLine(p[good]): // the next read returns the rest
+			g.early = append(bytes.Clone(p[good:n]), g.early...)
+		case g.framing.inHead():
+			g.state.Store(guardRefused)
+		default:
+			g.state.Store(guardEnding)
+			return good, errFraming // the handler answers the client
+		}
+		n = good
 	}
-	// An empty line between requests means nothing (RFC 9112 §2.2). net/http skips it only after a POST.
+	// While a request is answered, net/http reads one byte to notice if the client leaves, and ends
+	// that read with a deadline of its own: the client is not late then.
+	if err != nil && len(p) > 1 && g.framing.midHead() && errors.Is(err, os.ErrDeadlineExceeded) {
+		const detail = "The head of the request did not arrive in time."
+		g.send(problem.New(problem.RequestTimeout, detail))
+	}
+	return n, err
+}
+
+// refuseUnencrypted answers a client that speaks plain HTTP to a port with TLS, if that is why a
+// read has failed.
+func (g *guard) refuseUnencrypted(err error) {
+	record, ok := errors.AsType[tls.RecordHeaderError](err)
+	// Plain HTTP begins with a method, and TLS with a number.
+	if !ok || record.Conn == nil || record.RecordHeader[0] < 'A' {
+		return
+	}
+	g.state.Store(guardAnswered)
+	p := problem.New(problem.Malformed, "This port speaks TLS: use https.")
+	_, _ = record.Conn.Write(g.server.answer(p))
+}
+
+// skipEmptyLines takes the result of a read, and reads on while that has only empty lines. Between
+// requests they mean nothing (RFC 9112 §2.2), but net/http skips one only after a POST.
+func (g *guard) skipEmptyLines(p []byte, n int, err error) (int, error) {
 	for g.framing.between() && n > 0 && endsLine(p[0]) {
-		if n = copy(p, bytes.TrimLeft(p[:n], "\r\n")); n == 0 && err == nil {
+		n = copy(p, bytes.TrimLeft(p[:n], "\r\n"))
+		if n == 0 && err == nil {
 			g.blank = true
 			n, err = g.read(p)
 		}
 	}
-	g.blank = g.blank && n == 0
 	if n > 0 {
-		switch good := g.framing.scan(p[:n]); {
-		case good == n:
-		case good > 0 && g.framing.between() && endsLine(p[good]): // the next read returns the rest
-			g.early = append(bytes.Clone(p[good:n]), g.early...)
-			n = good
-		default:
-			if !g.framing.inHead() {
-				g.state.Store(guardEnding)
-				return good, errFraming // the handler answers the client
-			}
-			g.state.Store(guardRefused)
-			n = good
-		}
-	}
-	// While a request is answered, net/http reads one byte to notice if the client leaves, and ends that read with a
-	// deadline of its own: the client is not late then.
-	if err != nil && len(p) > 1 && g.framing.midHead() && errors.Is(err, os.ErrDeadlineExceeded) {
-		g.send(problem.New(problem.RequestTimeout, "The head of the request did not arrive in time."))
+		g.blank = false
 	}
 	return n, err
 }
@@ -119,11 +140,13 @@ func (g *guard) Read(p []byte) (n int, err error) {
 func (g *guard) read(p []byte) (n int, err error) {
 	if len(g.early) > 0 {
 		n = copy(p, g.early)
-		if g.early = g.early[n:]; len(g.early) == 0 {
+		g.early = g.early[n:]
+		if len(g.early) == 0 {
 			g.early = nil
 		}
 	} else {
-		if len(p) > 1 && g.framing.inHead() { // otherwise net/http only checks whether the client has left
+		// With one byte, net/http only checks whether the client has left.
+		if len(p) > 1 && g.framing.inHead() {
 			_ = g.Conn.SetReadDeadline(g.deadline()) // after an error here, the read fails, too
 		}
 		n, err = g.Conn.Read(p)
@@ -134,8 +157,9 @@ func (g *guard) read(p []byte) (n int, err error) {
 	return n, err
 }
 
-// deadline returns when the next request must have begun or, once it has begun, when its head must be complete. allow
-// sets the deadline for a body. (The time limits of net/http could not be changed, as it reads them without a lock.)
+// deadline returns when the next request must have begun or, once it has begun, when its head must
+// be complete. allow sets the deadline for a body. (The time limits of net/http could not be
+// changed, as it reads them without a lock.)
 func (g *guard) deadline() time.Time {
 	switch {
 	case g.framing.midHead(), g.blank:
@@ -146,8 +170,8 @@ func (g *guard) deadline() time.Time {
 	return time.Now().Add(g.server.limits.Load().IdleTimeout)
 }
 
-// Write passes an answer on. While no handler has a request, net/http writes only to say why it refuses one, and then
-// closes the connection: the client gets a problem in place of that text.
+// Write passes an answer on. While no handler has a request, net/http writes only to say why it
+// refuses one, and then closes the connection: the client gets a problem in place of that text.
 func (g *guard) Write(p []byte) (int, error) {
 	if g.handling {
 		return g.Conn.Write(p)
@@ -158,8 +182,9 @@ func (g *guard) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// answered is called when net/http begins to wait for the next request. If the body of the last one was not read to its
-// end, nothing more is read, as the rest of that body would be taken for a request.
+// answered is called when net/http begins to wait for the next request. If the body of the last one
+// was not read to its end, nothing more is read, as the rest of that body would be taken for a
+// request.
 func (g *guard) answered() {
 	g.handling = false
 	g.blank = false
@@ -168,7 +193,9 @@ func (g *guard) answered() {
 		g.state.CompareAndSwap(guardOpen, guardEnding)
 		return
 	}
-	if g.idle.begin(); g.framing.ended > g.begun || !g.framing.between() || len(g.early) > 0 {
+	g.idle.begin()
+	nextHasBegun := g.framing.ended > g.begun || !g.framing.between() || len(g.early) > 0
+	if nextHasBegun {
 		g.idle.stir()
 	}
 }
@@ -177,16 +204,17 @@ func (g *guard) answered() {
 func (g *guard) problemFor(answer []byte) *problem.Problem {
 	switch {
 	case g.framing.unmet:
-		return problem.New(problem.Malformed, "The only expectation that can be met is 100-continue.")
+		const detail = "The only expectation that can be met is 100-continue."
+		return problem.New(problem.Malformed, detail)
 	case g.state.Load() == guardRefused:
-		return problem.New(problem.Malformed,
-			"The head is ambiguous: send either Content-Length or Transfer-Encoding: chunked, once, and end lines with CRLF.")
+		return problem.New(problem.Malformed, "The head is ambiguous: send either Content-Length "+
+			"or Transfer-Encoding: chunked, once, and end lines with CRLF.")
 	}
 	status, _ := bytes.CutPrefix(answer, []byte("HTTP/1.1 "))
 	switch string(status[:min(3, len(status))]) {
 	case "431":
-		return &problem.Problem{Code: problem.HeadersTooLarge,
-			Detail: "The head of a request may have at most " + strconv.Itoa(maxHeaderBytes) + " bytes."}
+		return problem.New(problem.HeadersTooLarge,
+			"The head of a request may have at most "+strconv.Itoa(maxHeaderBytes)+" bytes.")
 	case "501":
 		return problem.New(problem.Malformed, "The only Transfer-Encoding is chunked.")
 	case "505":
@@ -195,7 +223,8 @@ func (g *guard) problemFor(answer []byte) *problem.Problem {
 	return problem.New(problem.Malformed, "The head is not well-formed HTTP/1.1.")
 }
 
-// send writes a problem as the last answer of the connection. It is called only while no handler is writing.
+// send writes a problem as the last answer of the connection. It is called only while no handler is
+// writing.
 func (g *guard) send(p *problem.Problem) {
 	g.state.Store(guardAnswered)
 	// If there is no room for a few hundred bytes, the client has stopped reading.
@@ -203,7 +232,8 @@ func (g *guard) send(p *problem.Problem) {
 	_, _ = g.Conn.Write(g.server.answer(p))
 }
 
-// Close lets the client receive the last answer before it closes the connection. A second call closes it at once.
+// Close lets the client receive the last answer before it closes the connection. A second call
+// closes it at once.
 func (g *guard) Close() error {
 	if g.closed.Swap(true) {
 		return g.Conn.Close()
@@ -228,8 +258,9 @@ func closeWrite(c net.Conn) error {
 	return nil
 }
 
-// linger ends the answer, and then reads what the client still sends, until the client stops or pauses, or lingerLimit
-// has passed. A connection that is closed with unread bytes is reset, and the client may see that instead of the answer.
+// linger ends the answer, and then reads what the client still sends, until the client stops or
+// pauses, or lingerLimit has passed. A connection that is closed with unread bytes is reset, and
+// the client may see that instead of the answer.
 func linger(c net.Conn) {
 	if closeWrite(c) != nil {
 		return
@@ -255,8 +286,8 @@ func withGuard(ctx context.Context, c net.Conn) context.Context {
 	return ctx
 }
 
-// guardOf returns the guard of a request's connection, or nil if the request is served without net/http: a plainConn
-// has a guard, too, but does not add it to the context.
+// guardOf returns the guard of a request's connection, or nil if the request is served without
+// net/http: a plainConn has a guard, too, but does not add it to the context.
 func guardOf(ctx context.Context) *guard {
 	g, _ := ctx.Value(guardKey{}).(*guard)
 	return g
@@ -265,16 +296,16 @@ func guardOf(ctx context.Context) *guard {
 // Conn returns the connection of a request that net/http serves.
 func Conn(ctx context.Context) net.Conn { return guardOf(ctx).Conn }
 
-// Hold keeps the connection of a request that was let in open until the request is answered. Connections that are not
-// held may be closed to make room for new ones.
+// Hold keeps the connection of a request that was let in open until the request is answered.
+// Connections that are not held may be closed to make room for new ones.
 func Hold(ctx context.Context) {
 	if g := guardOf(ctx); g != nil {
 		g.idle.end()
 	}
 }
 
-// allow starts the time limits for the body, if there is one, and for the answer. After the answer net/http lifts the
-// one for reading.
+// allow starts the time limits for the body, if there is one, and for the answer. After the answer
+// net/http lifts the one for reading.
 func (g *guard) allow(body bool) {
 	limit := g.server.limits.Load().ReadTimeout
 	if body {
@@ -283,15 +314,17 @@ func (g *guard) allow(body bool) {
 	_ = g.SetWriteDeadline(time.Now().Add(limit + g.server.cfg.AnswerTime + writeMargin))
 }
 
-// EndBody lifts the time limit for the body, which has arrived. From now on net/http reads only to notice if the client
-// leaves, and what is left of the limit would end the request while the log writes.
+// EndBody lifts the time limit for the body, which has arrived. From now on net/http reads only to
+// notice if the client leaves, and what is left of the limit would end the request while the log
+// writes.
 func EndBody(ctx context.Context) {
 	if g := guardOf(ctx); g != nil {
 		_ = g.SetReadDeadline(time.Time{})
 	}
 }
 
-// BeginAnswer starts the time limit for the answer anew, after the client had to wait for the appliance.
+// BeginAnswer starts the time limit for the answer anew, after the client had to wait for the
+// appliance.
 func BeginAnswer(ctx context.Context) {
 	if g := guardOf(ctx); g != nil {
 		_ = g.SetWriteDeadline(time.Now().Add(g.server.cfg.AnswerTime + writeMargin))

@@ -21,12 +21,16 @@ import (
 )
 
 const (
-	inputSize = 16 << 10 // a request that fills it goes to net/http: epoll would not tell of bytes that were left behind it
-	// restTimeout is how long the rest of a request may take to arrive. After that net/http takes over.
+	// A request that fills inputSize goes to net/http: epoll would not tell of bytes that were left
+	// behind it.
+	inputSize = 16 << 10
+	// restTimeout is how long the rest of a request may take to arrive. After that net/http takes
+	// over.
 	restTimeout = 100 * time.Millisecond
 )
 
-// plainConn is a connection that is served without net/http. Whoever owns its socket owns all of its fields.
+// plainConn is a connection that is served without net/http. Whoever owns its socket owns all of
+// its fields.
 type plainConn struct {
 	server  *Server
 	guard   *guard // goes to net/http with the connection, should that move there
@@ -34,6 +38,13 @@ type plainConn struct {
 	request plainRequest
 	answer  plainAnswer
 	input   *input // what has been read of a request, if anything
+}
+
+func newPlainConn(s *Server, g *guard) *plainConn {
+	c := &plainConn{server: s, guard: g}
+	c.answer = plainAnswer{server: s, conn: c, header: make(http.Header, 8)}
+	c.request.init(c, g.RemoteAddr().String())
+	return c
 }
 
 type input struct {
@@ -54,39 +65,46 @@ func (c *plainConn) ready(socket *reactor.Conn) {
 	}
 	n, err := socket.Read(c.input.b[c.input.n:])
 	c.input.n += n
+	begun := c.input.n > 0
+	expired := n == 0 && socket.Expired()
 	switch {
-	case errors.Is(err, io.EOF) && c.input.n > 0:
+	case errors.Is(err, io.EOF) && begun:
 		c.handOver()
-	case err != nil, n == 0 && socket.Expired() && (c.input.n == 0 || !waited):
+	case err != nil, expired && !begun, expired && !waited:
 		c.close()
-	case n == 0 && socket.Expired(): // net/http has answers for slow clients
+	case expired: // net/http has answers for slow clients
 		c.handOver()
-	case c.input.n == 0:
+	case !begun:
 		c.rest() // the connection was woken for bytes that had already been read
 	default:
 		c.take()
 	}
 }
 
-// take serves the request that was read if it is plain and whole. It waits for the rest of a plain one, and hands all
-// others over to net/http.
+// take serves the request that was read if it is plain and whole. It waits for the rest of a plain
+// one, and hands all others over to net/http.
 func (c *plainConn) take() {
 	text := c.input.b[:c.input.n]
-	text = bytes.TrimPrefix(text, []byte("\r\n")) // an empty line before a request means nothing (RFC 9112 §2.2)
+	// An empty line before a request means nothing (RFC 9112 §2.2).
+	text = bytes.TrimPrefix(text, []byte("\r\n"))
+	skipped := c.input.n - len(text)
 	plain, whole := c.request.parse(text)
+	fits := skipped+c.request.size < inputSize
 	left := restTimeout - time.Since(c.input.since)
 	switch {
-	case !plain || c.input.n-len(text)+c.request.size >= inputSize || !whole && left <= 0:
+	case !plain, !fits, !whole && left <= 0:
 		c.handOver()
 	case !whole:
 		c.socket.Rest(left)
 	default:
 		c.guard.idle.end()
-		c.request.handle(&c.answer, &c.request.Request, c.request.params) // the next request may begin before it returns
+		// The next request may begin before this returns.
+		c.request.handle(&c.answer, &c.request.Request, c.request.params)
 	}
 }
 
-// recoverPanic is deferred by functions that own the connection: a panic ends the connection, and not the process.
+// recoverPanic is deferred by functions that own the connection: a panic ends the connection, and
+// not the process.
 func (c *plainConn) recoverPanic() {
 	if v := recover(); v != nil {
 		c.server.panicked(v)
@@ -117,15 +135,16 @@ func (c *plainConn) send(abort bool) {
 	}
 }
 
-// sendSlowly sends the rest of an answer that the socket has no room for yet. It also sends the answers that end their
-// connection, which must stay open until the client has them.
+// sendSlowly sends the rest of an answer that the socket has no room for yet. It also sends the
+// answers that end their connection, which must stay open until the client has them.
 func (c *plainConn) sendSlowly(rest []byte, last bool) {
 	c.server.sending.Go(func() {
-		if !c.leave() {
+		if left := c.leave(); !left {
 			return
 		}
-		conn, err := c.guard.Conn, error(nil)
+		conn := c.guard.Conn
 		defer context.AfterFunc(c.server.cutOff, func() { _ = conn.Close() })()
+		var err error
 		if len(rest) > 0 {
 			_ = conn.SetWriteDeadline(time.Now().Add(writeMargin)) // an error shows at the write
 			if _, err = conn.Write(rest); err == nil {
@@ -166,12 +185,13 @@ func (c *plainConn) close() {
 func (c *plainConn) handOver() {
 	c.guard.early = bytes.Clone(c.input.b[:c.input.n])
 	c.release()
-	if c.leave() {
+	if left := c.leave(); left {
 		c.server.handoff.give(c.guard)
 	}
 }
 
-// leave takes the connection from the reactor. It reports false if the connection was lost on the way.
+// leave takes the connection from the reactor. It reports false if the connection was lost on the
+// way.
 func (c *plainConn) leave() bool {
 	c.guard.idle.socket.Store(nil)
 	c.guard.idle.end()
@@ -203,8 +223,9 @@ type plainAnswer struct {
 
 const largestAnswer = 16 << 10 // in bytes; a buffer that has grown larger is not reused
 
-// answerTexts holds buffers for answers. One is taken only when an answer is written, not during the wait for the log.
-var answerTexts = sync.Pool{New: func() any { b := make([]byte, 0, 1<<10); return &b }}
+// answerTexts holds buffers for answers. One is taken only when an answer is written, not during
+// the wait for the log.
+var answerTexts = sync.Pool{New: func() any { return new(make([]byte, 0, 1<<10)) }}
 
 func (w *plainAnswer) reset() {
 	clear(w.header)
@@ -233,20 +254,27 @@ func (w *plainAnswer) Write(body []byte) (int, error) {
 func (w *plainAnswer) appendHead(b []byte, length int) []byte {
 	b = append(b, "HTTP/1.1 "...)
 	b = strconv.AppendInt(b, int64(w.status), 10)
-	b = append(append(b, ' '), http.StatusText(w.status)...)
+	b = append(b, ' ')
+	b = append(b, http.StatusText(w.status)...)
 	for name, values := range w.header {
 		for _, value := range values {
-			b = append(append(append(append(b, "\r\n"...), name...), ": "...), value...)
+			b = append(b, "\r\n"...)
+			b = append(b, name...)
+			b = append(b, ": "...)
+			b = append(b, value...)
 		}
 	}
-	b = time.Now().UTC().AppendFormat(append(b, "\r\nDate: "...), http.TimeFormat)
-	b = strconv.AppendInt(append(b, "\r\nContent-Length: "...), int64(length), 10)
+	b = append(b, "\r\nDate: "...)
+	b = time.Now().UTC().AppendFormat(b, http.TimeFormat)
+	b = append(b, "\r\nContent-Length: "...)
+	b = strconv.AppendInt(b, int64(length), 10)
 	return append(b, "\r\n\r\n"...)
 }
 
 const maxFields = 24 // in a head; requests with more are unusual, and go to net/http
 
-// plainRequest is reused for the connection's next request: a handler may keep its strings, but nothing else of it.
+// plainRequest is reused for the connection's next request: a handler may keep its strings, but
+// nothing else of it.
 type plainRequest struct {
 	http.Request
 	conn   *plainConn
@@ -260,19 +288,29 @@ type plainRequest struct {
 
 func (r *plainRequest) init(c *plainConn, remote string) {
 	r.conn = c
-	r.Request = *(&http.Request{URL: &r.url, Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
-		Header: make(http.Header, 8), Body: r, RemoteAddr: remote}).WithContext(c.server.cutOff)
+	request := http.Request{
+		URL:        &r.url,
+		Proto:      "HTTP/1.1",
+		ProtoMajor: 1,
+		ProtoMinor: 1,
+		Header:     make(http.Header, 8),
+		Body:       r,
+		RemoteAddr: remote,
+	}
+	r.Request = *request.WithContext(c.server.cutOff)
 }
 
 // reset drops the request's strings, so that the text they are parts of can be freed.
 func (r *plainRequest) reset() {
 	clear(r.Header)
 	clear(r.values[:])
-	r.Host, r.RequestURI, r.url.Path, r.params, r.body = "", "", "", nil, nil
+	r.Host, r.RequestURI, r.url.Path = "", "", ""
+	r.params, r.body = nil, nil
 }
 
-// parse takes a request from what was read. It reports as plain whether the request can be served without net/http, as
-// far as is known, and nothing follows it; and as whole whether all of it has arrived.
+// parse takes a request from what was read. It reports as plain whether the request can be served
+// without net/http, as far as is known, and nothing follows it; and as whole whether all of it has
+// arrived.
 //
 // A request is plain if Config.Plain has a handler for it, and its head asks nothing of the server
 // itself: it has no transfer coding, no expectation, no wish for another protocol or for a wait,
@@ -302,23 +340,26 @@ func (r *plainRequest) requestLine(l string) bool {
 	if !ok {
 		return false
 	}
-	if r.handle, r.params = r.conn.server.cfg.Plain(method, path); r.handle == nil {
+	r.handle, r.params = r.conn.server.cfg.Plain(method, path)
+	if r.handle == nil {
 		return false
 	}
 	r.Method, r.RequestURI, r.url.Path = method, path, path
 	return true
 }
 
-// fields takes the header, each line of which ends with CRLF. It reports whether the request is still plain.
+// fields takes the header, each line of which ends with CRLF. It reports whether the request is
+// still plain.
 func (r *plainRequest) fields(head string) bool {
 	clear(r.Header)
-	r.Host, r.ContentLength = "", -1
+	r.Host, r.ContentLength = "", 0
 	for n := 0; head != ""; n++ {
 		var line string
 		line, head, _ = strings.Cut(head, "\r\n")
 		name, value, ok := strings.Cut(line, ":")
 		value = strings.Trim(value, " \t")
-		if !ok || n == maxFields || !httpguts.ValidHeaderFieldName(name) || !httpguts.ValidHeaderFieldValue(value) {
+		valid := httpguts.ValidHeaderFieldName(name) && httpguts.ValidHeaderFieldValue(value)
+		if !ok || !valid || n == maxFields {
 			return false
 		}
 		name = textproto.CanonicalMIMEHeaderKey(name)
@@ -335,14 +376,15 @@ func (r *plainRequest) fields(head string) bool {
 		r.values[n] = value
 		r.Header[name] = r.values[n : n+1 : n+1]
 	}
-	if r.ContentLength < 0 {
-		r.ContentLength = 0
-		return r.Method == http.MethodGet && r.Host != ""
+	method := http.MethodGet
+	if _, withBody := r.Header["Content-Length"]; withBody {
+		method = http.MethodPost
 	}
-	return r.Method == http.MethodPost && r.Host != ""
+	return r.Method == method && r.Host != ""
 }
 
-// plainField reports whether a request with this field is still plain, as the field asks nothing of the server itself.
+// plainField reports whether a request with this field is still plain, as the field asks nothing of
+// the server itself.
 func (r *plainRequest) plainField(name, value string) bool {
 	switch name {
 	case "Content-Length":
@@ -357,10 +399,12 @@ func (r *plainRequest) plainField(name, value string) bool {
 	return true
 }
 
-// Read reads the body. At the end of the body the input buffer goes back to the pool, before the wait for the log.
+// Read reads the body. At the end of the body the input buffer goes back to the pool, before the
+// wait for the log.
 func (r *plainRequest) Read(p []byte) (int, error) {
 	n := copy(p, r.body)
-	if r.body = r.body[n:]; len(r.body) == 0 {
+	r.body = r.body[n:]
+	if len(r.body) == 0 {
 		r.body = nil
 		r.conn.release()
 		return n, io.EOF

@@ -1,15 +1,17 @@
-// Package wire manages the connections of the HTTP servers: it decides what they may do, and what serves them.
+// Package wire manages the connections of the HTTP servers: it decides what they may do, and what
+// serves them.
 //
 //	Server ──► plain requests: plainConn, on package reactor
 //	      └──► all others: net/http, behind a guard
 //
-// Nearly every request is plain: it is small, of one of a few kinds, and arrives whole. Plain requests are served
-// without net/http, which spends as much time around a handler as the handler spends on a message, and keeps two
-// buffers and a stack for each connection, busy or not. (With a goroutine for each connection, but without net/http, a
-// request takes a quarter more processor time than with package reactor.) What is served here is a strict subset of
-// what net/http serves, with the same handlers and the same meaning; a differential test in package httpapi checks
-// this. At its first request of another kind, a connection moves to net/http, together with what was read of that
-// request, and stays there. Connections with TLS are served by net/http from the beginning.
+// Nearly every request is plain: it is small, of one of a few kinds, and arrives whole. Plain
+// requests are served without net/http, which spends as much time around a handler as the handler
+// spends on a message, and keeps two buffers and a stack for each connection, busy or not. (With a
+// goroutine for each connection, but without net/http, a request takes a quarter more processor
+// time than with package reactor.) What is served here is a strict subset of what net/http serves,
+// with the same handlers and the same meaning; a differential test in package httpapi checks this.
+// At its first request of another kind, a connection moves to net/http, together with what was read
+// of that request, and stays there. Connections with TLS are served by net/http from the beginning.
 //
 // There is no HTTP/2: the guard, which refuses ambiguous framing, sits between TLS and
 // net/http, which then speaks HTTP/1.1 only.
@@ -58,13 +60,18 @@ type Config struct {
 	// nothing else about them speaks against it. There may be none. Their answers are short, and
 	// their handler gets an Answer.
 	Plain       Finder
-	NoEventLoop bool                     // all requests go to net/http
-	Always      func(*http.Request) bool // reports whether a request is served even if there are too many connections
-	Linger      time.Duration            // how long connections without a request are kept at the end, as one may be on its way
-	AnswerTime  time.Duration            // the longest that a handler takes to answer, unless it sets a deadline of its own
-	Refused     func(problem.Code)       // counts the refusals that handlers do not see
-	MadeRoom    func()                   // counts connections without a request that were closed for new ones
-	Logger      *slog.Logger
+	NoEventLoop bool // all requests go to net/http
+	// Always reports whether a request is served even if there are too many connections.
+	Always func(*http.Request) bool
+
+	// Linger is how long connections without a request are kept at the end: one may be on its way.
+	Linger time.Duration
+	// AnswerTime is the longest that a handler takes, unless it sets a deadline of its own.
+	AnswerTime time.Duration
+
+	Refused  func(problem.Code) // counts the refusals that handlers do not see
+	MadeRoom func()             // counts idle connections that were closed for new ones
+	Logger   *slog.Logger
 }
 
 // Limits are the keys for connections in the section http. Package config explains the tags.
@@ -81,7 +88,8 @@ type Limits struct {
 
 func (s *Server) panicked(v any) {
 	if v != http.ErrAbortHandler { // that is how a handler says that its answer must be cut off
-		s.cfg.Logger.Error("a connection was ended by a panic", "panic", v, "stack", string(debug.Stack()))
+		s.cfg.Logger.Error("a connection was ended by a panic",
+			"panic", v, "stack", string(debug.Stack()))
 	}
 }
 
@@ -89,15 +97,17 @@ func (s *Server) panicked(v any) {
 func (s *Server) answer(p *problem.Problem) []byte {
 	s.cfg.Refused(p.Code)
 	id := problem.NewRequestID()
-	w := plainAnswer{server: s, header: http.Header{problem.HeaderRequestID: {id}, "Connection": {"close"}}}
+	header := http.Header{problem.HeaderRequestID: {id}, "Connection": {"close"}}
+	w := plainAnswer{server: s, header: header}
 	p.Write(&w, id)
 	return *w.text
 }
 
-// Server serves connections: plain requests by itself, all others by net/http. At most Limits.MaxConnections are open
-// at a time. For each new connection above that, the server closes one that has no request that was let in (see Hold):
-// one of the address that has most connections, and never of one that has fewer than the new one's. So whoever holds them,
-// somebody else always gets in. If there is none to close, the first request of the new connection is answered 503
+// Server serves connections: plain requests by itself, all others by net/http. At most
+// Limits.MaxConnections are open at a time. For each new connection above that, the server closes
+// one that has no request that was let in (see Hold): one of the address that has most connections,
+// and never of one that has fewer than the new one's. So whoever holds them, somebody else always
+// gets in. If there is none to close, the first request of the new connection is answered 503
 // overloaded, rather than left waiting in the kernel's queue, unless Config.Always lets it in.
 type Server struct {
 	Handler http.Handler // as in Config
@@ -108,10 +118,11 @@ type Server struct {
 	handoff handoff // passes connections to http
 
 	accepting sync.WaitGroup   // counts Serve while it runs
-	next      map[bool][]idler // used by Serve alone: connections that are to be closed next, see makeRoom
+	next      map[bool][]idler // what makeRoom closes next; only Serve uses it
 	sending   sync.WaitGroup   // answers that their clients take slowly
 
-	// ending ends when connections are to be closed after their next answer, and cutOff when all are to be cut off.
+	// ending ends when connections are to be closed after their next answer, and cutOff when all
+	// are to be cut off.
 	ending, cutOff context.Context
 	end, cut       context.CancelFunc
 
@@ -119,28 +130,37 @@ type Server struct {
 	open     map[*guard]struct{}
 	held     map[netip.AddrPort]int // how many of them each holder has
 	listener net.Listener           // that Serve accepts from
-	reactor  *reactor.Reactor       // has the connections that are not with http; nil before Serve and after Close
+	reactor  *reactor.Reactor       // has those that http has not; nil unless Serve has begun
 }
 
-const maxRefused = 64 // how many connections may be open only to be refused. More are closed without an answer.
+// maxRefused is how many connections may be open only to be refused. More are closed without an
+// answer.
+const maxRefused = 64
 
 // New returns a server. SetLimits must be called before the server is used.
 func New(cfg Config) *Server {
 	var protocols http.Protocols
 	protocols.SetHTTP1(true)
-	s := &Server{Handler: cfg.Handler, cfg: cfg, open: map[*guard]struct{}{}, held: map[netip.AddrPort]int{}, next: map[bool][]idler{},
-		handoff: handoff{conns: make(chan *guard), closed: make(chan struct{})}}
+	s := &Server{
+		Handler: cfg.Handler,
+		cfg:     cfg,
+		handoff: handoff{conns: make(chan *guard), closed: make(chan struct{})},
+		next:    map[bool][]idler{},
+		open:    map[*guard]struct{}{},
+		held:    map[netip.AddrPort]int{},
+	}
 	s.ending, s.end = context.WithCancel(context.Background())
 	s.cutOff, s.cut = context.WithCancel(context.Background())
+	mistakesOfClients := slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelDebug)
 	s.http = &http.Server{
 		Handler:        http.HandlerFunc(s.serveNetHTTP),
 		MaxHeaderBytes: maxHeaderBytes,
-		ErrorLog:       slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelDebug), // about clients' mistakes
+		ErrorLog:       mistakesOfClients,
 		ConnContext:    withGuard,
 		ConnState:      track,
 		Protocols:      &protocols,
 
-		DisableGeneralOptionsHandler: true, // OPTIONS * is answered and counted like all other requests
+		DisableGeneralOptionsHandler: true, // OPTIONS * is answered and counted like all others
 	}
 	return s
 }
@@ -153,12 +173,13 @@ func (s *Server) Active() int {
 	return len(s.open)
 }
 
-// Busy returns the number of connections with a request that was let in. Strangers cannot raise this number.
+// Busy returns the number of connections with a request that was let in. Strangers cannot raise
+// this number.
 func (s *Server) Busy() (n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for g := range s.open {
-		if g.idle.since.Load() == 0 {
+		if g.idle.get().state == waitsNot {
 			n++
 		}
 	}
@@ -183,10 +204,12 @@ func (s *Server) serveNetHTTP(w http.ResponseWriter, r *http.Request) {
 	s.Handler.ServeHTTP(w, r)
 }
 
-const acceptPause = 100 * time.Millisecond // how long Serve waits when it cannot accept, as files or memory are short
+// acceptPause is how long Serve waits when it cannot accept, as files or memory are short.
+const acceptPause = 100 * time.Millisecond
 
-// Serve accepts connections from l until the server is stopped or l is closed, and then returns http.ErrServerClosed.
-// Connections that are open by then are still served. Those with TLS must be of type *tls.Conn. Serve is called once.
+// Serve accepts connections from l until the server is stopped or l is closed, and then returns
+// http.ErrServerClosed. Connections that are open by then are still served. Those with TLS must be
+// of type *tls.Conn. Serve is called once.
 func (s *Server) Serve(l net.Listener) error {
 	r, err := s.start(l)
 	if err != nil {
@@ -224,37 +247,53 @@ func (s *Server) start(l net.Listener) (*reactor.Reactor, error) {
 	return r, nil
 }
 
+// take serves a new connection, if there is room for it.
 func (s *Server) take(r *reactor.Reactor, conn net.Conn) {
 	limits := s.limits.Load()
 	g := &guard{Conn: conn, server: s, holder: limits.holder(conn.RemoteAddr())}
-	switch over := s.Active() - limits.MaxConnections; {
-	case over < 0:
-	case !s.makeRoom(false, g.holder):
-		g.refused = true
-		if over >= maxRefused && !s.makeRoom(true, g.holder) {
-			_ = conn.Close()
-			return
-		}
-	case over >= maxRefused: // the limit was lowered: each new connection closes two old ones
-		s.makeRoom(false, g.holder)
+	if admitted := s.admit(g, limits); !admitted {
+		_ = conn.Close()
+		return
 	}
 	g.idle.begin() // before it is among the open ones, or it would count as busy
 	s.mu.Lock()
 	s.open[g] = struct{}{}
 	s.held[g.holder]++
 	s.mu.Unlock()
-	if _, encrypted := conn.(*tls.Conn); !encrypted && !g.refused && !s.cfg.NoEventLoop {
-		c := &plainConn{server: s, guard: g, answer: plainAnswer{server: s, header: make(http.Header, 8)}}
-		c.request.init(c, g.RemoteAddr().String())
-		c.answer.conn = c
-		var err error
-		if c.socket, err = r.Add(conn, c.ready); err == nil {
-			g.idle.socket.Store(c.socket)
-			c.socket.Rest(limits.ReadTimeout)
-			return
-		}
+	_, encrypted := conn.(*tls.Conn)
+	if encrypted || g.refused || s.cfg.NoEventLoop {
+		s.handoff.give(g)
+		return
 	}
-	s.handoff.give(g)
+	c := newPlainConn(s, g)
+	socket, err := r.Add(conn, c.ready)
+	if err != nil {
+		s.handoff.give(g)
+		return
+	}
+	c.socket = socket
+	g.idle.socket.Store(socket)
+	socket.Rest(limits.ReadTimeout)
+}
+
+// admit closes another connection if there are too many. If none can be closed, the new one is
+// marked as refused. It reports false if there is not even room for that.
+func (s *Server) admit(g *guard, limits *Limits) bool {
+	over := s.Active() - limits.MaxConnections
+	if over < 0 {
+		return true
+	}
+	if made := s.makeRoom(false, g.holder); made {
+		if over >= maxRefused { // the limit was lowered: each new connection closes two old ones
+			s.makeRoom(false, g.holder)
+		}
+		return true
+	}
+	g.refused = true
+	if over < maxRefused {
+		return true
+	}
+	return s.makeRoom(true, g.holder)
 }
 
 func (s *Server) closed(g *guard) {
@@ -264,23 +303,26 @@ func (s *Server) closed(g *guard) {
 		return
 	}
 	delete(s.open, g)
-	if s.held[g.holder]--; s.held[g.holder] == 0 {
+	s.held[g.holder]--
+	if s.held[g.holder] == 0 {
 		delete(s.held, g.holder)
 	}
 }
 
 const shutdownLook = 10 * time.Millisecond
 
-// HandOver stops accepting, and serves each open connection until it has had a last answer or ctx ends. If another
-// process holds the listening socket as well, new connections wait there for that process.
+// HandOver stops accepting, and serves each open connection until it has had a last answer or ctx
+// ends. If another process holds the listening socket as well, new connections wait there for that
+// process.
 func (s *Server) HandOver(ctx context.Context) {
 	s.stopAccepting()
-	for s.Active() > 0 && s.pause(ctx) {
+	for s.Active() > 0 && ctx.Err() == nil {
+		pause(ctx)
 	}
 }
 
-// Shutdown stops accepting, and waits until everything is answered. If ctx ends before that, Shutdown returns an error,
-// and Close must be called.
+// Shutdown stops accepting, and waits until everything is answered. If ctx ends before that,
+// Shutdown returns an error, and Close must be called.
 func (s *Server) Shutdown(ctx context.Context) error {
 	// http.Server.Shutdown would drop requests whose head has not been read yet.
 	reserve, cancel := context.WithTimeout(ctx, s.cfg.Linger)
@@ -289,27 +331,27 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	for s.Active() > 0 {
 		waiting, _ := s.idle()
 		for _, next := range waiting {
-			if next.since > 0 { // otherwise a part of a request has arrived
-				next.guard.closeIdle(next.since)
+			if next.wait.state == waitsSilent {
+				next.guard.closeIdle(next.wait)
 			}
 		}
-		if !s.pause(ctx) {
+		pause(ctx)
+		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
 	}
 	return s.Close()
 }
 
-func (s *Server) pause(ctx context.Context) bool {
+func pause(ctx context.Context) {
 	select {
 	case <-time.After(shutdownLook):
-		return true
 	case <-ctx.Done():
-		return false
 	}
 }
 
-// Close cuts off every connection. It waits for the handlers of plain requests, but not for those of net/http.
+// Close cuts off every connection. It waits for the handlers of plain requests, but not for those
+// of net/http.
 func (s *Server) Close() error {
 	s.stopAccepting()
 	s.cut()
@@ -352,9 +394,11 @@ func (h *handoff) give(g *guard) {
 
 // track follows what net/http does with a connection, for http.Server.ConnState.
 func track(c net.Conn, state http.ConnState) {
-	switch g := c.(*guard); state {
+	g := c.(*guard)
+	switch state {
 	case http.StateNew:
-		if g.idle.begin(); len(g.early) > 0 {
+		g.idle.begin()
+		if len(g.early) > 0 {
 			g.idle.stir()
 		}
 	case http.StateActive:

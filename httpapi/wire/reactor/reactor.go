@@ -1,13 +1,14 @@
 //go:build linux
 
-// Package reactor serves thousands of connections with a few goroutines: one waits for all connections, and those that
-// have something to read get a goroutine for as long as they need it. A connection that waits, for its client or for a
-// disk, has no goroutine, and so no stack that the garbage collector would have to look through.
+// Package reactor serves thousands of connections with a few goroutines: one waits for all
+// connections, and those that have something to read get a goroutine for as long as they need it. A
+// connection that waits, for its client or for a disk, has no goroutine, and so no stack that the
+// garbage collector would have to look through.
 //
-// A connection is either at rest, and watched by the reactor, or it has an owner. When the reactor calls the function
-// ready that was given to Add, the goroutine of that call becomes the owner. Ownership may be passed to other
-// goroutines, and ends with Rest, Detach or Close. Nobody but the owner touches the socket, so its descriptor cannot be
-// closed and reused while it is in use.
+// A connection is either at rest, and watched by the reactor, or it has an owner. When the reactor
+// calls the function ready that was given to Add, the goroutine of that call becomes the owner.
+// Ownership may be passed to other goroutines, and ends with Rest, Detach or Close. Nobody but the
+// owner touches the socket, so its descriptor cannot be closed and reused while it is in use.
 package reactor
 
 import (
@@ -54,7 +55,12 @@ func Open() (*Reactor, error) {
 	if err := unix.SetNonblock(fd, true); err != nil { // otherwise Go's poller does not watch it
 		return nil, errors.Join(fmt.Errorf("make an epoll: %w", err), unix.Close(fd))
 	}
-	r := &Reactor{epoll: fd, file: os.NewFile(uintptr(fd), "epoll"), conns: map[int32]*Conn{}, began: time.Now()}
+	r := &Reactor{
+		epoll: fd,
+		file:  os.NewFile(uintptr(fd), "epoll"),
+		began: time.Now(),
+		conns: map[int32]*Conn{},
+	}
 	r.sweeper = time.AfterFunc(time.Hour, r.sweep)
 	r.sweeper.Stop()
 	raw, err := r.file.SyscallConn()
@@ -66,9 +72,9 @@ func Open() (*Reactor, error) {
 	return r, nil
 }
 
-// Add takes over the socket of conn, closes conn, and returns a Conn that the caller owns. The reactor calls ready
-// whenever the Conn is at rest and there is something to read, or its time at rest is over. ready may block. After an
-// error, conn is unchanged.
+// Add takes over the socket of conn, closes conn, and returns a Conn that the caller owns. The
+// reactor calls ready whenever the Conn is at rest and there is something to read, or its time at
+// rest is over. ready may block. After an error, conn is unchanged.
 func (r *Reactor) Add(conn net.Conn, ready func(*Conn)) (*Conn, error) {
 	fd, err := duplicate(conn)
 	if err != nil {
@@ -105,7 +111,9 @@ func duplicate(conn net.Conn) (fd int, err error) {
 	}
 	raw, err := socket.SyscallConn()
 	if err == nil {
-		ended := raw.Control(func(old uintptr) { fd, err = unix.FcntlInt(old, unix.F_DUPFD_CLOEXEC, 0) })
+		ended := raw.Control(func(old uintptr) {
+			fd, err = unix.FcntlInt(old, unix.F_DUPFD_CLOEXEC, 0)
+		})
 		err = errors.Join(ended, err)
 	}
 	if err != nil {
@@ -114,28 +122,38 @@ func duplicate(conn net.Conn) (fd int, err error) {
 	return fd, nil
 }
 
+// watch wakes the connections that have something to read, until the epoll is closed.
 func (r *Reactor) watch(epoll syscall.RawConn) {
 	events := make([]unix.EpollEvent, harvest)
-	n, err := 0, error(nil)
+	var n int
+	var failed error
 	look := func(fd uintptr) bool {
-		n, err = unix.EpollWait(int(fd), events, 0)
-		return n > 0 || err != nil
+		n, failed = unix.EpollWait(int(fd), events, 0)
+		return n > 0 || failed != nil
 	}
-	for epoll.Read(look) == nil && err == nil {
-		r.mu.Lock()
-		for _, e := range events[:n] {
-			c := r.conns[e.Fd]
-			if c == nil { // the connection was closed meanwhile
-				continue
-			}
-			if e.Events&(unix.EPOLLRDHUP|unix.EPOLLHUP|unix.EPOLLERR) != 0 {
-				c.ended.Store(true)
-			}
-			if c.wake() {
-				r.workers.run(c)
-			}
+	for {
+		closed := epoll.Read(look)
+		if closed != nil || failed != nil {
+			return
 		}
-		r.mu.Unlock()
+		r.wake(events[:n])
+	}
+}
+
+func (r *Reactor) wake(events []unix.EpollEvent) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, e := range events {
+		c := r.conns[e.Fd]
+		if c == nil { // the connection was closed meanwhile
+			continue
+		}
+		if e.Events&(unix.EPOLLRDHUP|unix.EPOLLHUP|unix.EPOLLERR) != 0 {
+			c.ended.Store(true)
+		}
+		if rested := c.wake(); rested {
+			r.workers.run(c)
+		}
 	}
 }
 
@@ -158,7 +176,8 @@ func (r *Reactor) sweep() {
 	}
 }
 
-// Close cuts off all connections, waits until their owners have noticed, and ends the reactor. Add fails from then on.
+// Close cuts off all connections, waits until their owners have noticed, and ends the reactor. Add
+// fails from then on.
 func (r *Reactor) Close() error {
 	r.mu.Lock()
 	r.ending = true
@@ -181,11 +200,12 @@ func (r *Reactor) forget(c *Conn) {
 	r.open.Done()
 }
 
-// workers are the goroutines that serve connections. A few of them take one connection after the other, which saves
-// switching goroutines and new stacks. But a connection may make its goroutine wait, and at times all of them wait.
-// Then more and more goroutines are added to help, until the queue is empty. (Two other ways were tried: a goroutine
-// for each connection, and goroutines that wait for the next connection when they are done. A request then takes up to
-// a third more processor time.)
+// workers are the goroutines that serve connections. A few of them take one connection after the
+// other, which saves switching goroutines and new stacks. But a connection may make its goroutine
+// wait, and at times all of them wait. Then more and more goroutines are added to help, until the
+// queue is empty. (Two other ways were tried: a goroutine for each connection, and goroutines that
+// wait for the next connection when they are done. A request then takes up to a third more
+// processor time.)
 type workers struct {
 	queue   chan *Conn
 	running sync.WaitGroup
@@ -197,7 +217,7 @@ type workers struct {
 }
 
 const (
-	queued = 16 << 10         // connections; when the queue is full, each further one gets a goroutine of its own
+	queued = 16 << 10         // connections; each further one gets a goroutine of its own
 	stuck  = time.Millisecond // how long the queue must stand still before goroutines are added
 )
 
@@ -244,7 +264,8 @@ func (w *workers) look() {
 			w.running.Go(w.help)
 		}
 	}
-	w.watched.Swap(false) // only then look at the queue: whoever adds to it from now on sets the timer
+	// Only then look at the queue: whoever adds to it from now on sets the timer.
+	w.watched.Swap(false)
 	if len(w.queue) > 0 {
 		w.watch()
 	}
@@ -268,7 +289,8 @@ func (w *workers) close() {
 	w.running.Wait()
 }
 
-// Conn is a connection that a Reactor watches. Only its owner may call its methods, except for Expire.
+// Conn is a connection that a Reactor watches. Only its owner may call its methods, except for
+// Expire.
 type Conn struct {
 	reactor *Reactor
 	fd      int
@@ -285,14 +307,15 @@ const (
 	told          // it has an owner, and there has been something to read since
 )
 
-// wake is called when there is something to read. It reports whether the connection was at rest, so that ready must be called.
+// wake is called when there is something to read. It reports whether the connection was at rest, so
+// that ready must be called.
 func (c *Conn) wake() bool {
-	for {
-		switch state := c.state.Load(); {
-		case state == told:
+	for { // the owner may give the connection back at any moment
+		switch {
+		case c.state.CompareAndSwap(resting, taken):
+			return true
+		case c.state.CompareAndSwap(taken, told), c.state.Load() == told:
 			return false
-		case c.state.CompareAndSwap(state, state+1):
-			return state == resting
 		}
 	}
 }
@@ -302,14 +325,16 @@ func (c *Conn) expire(now int64) {
 	if !c.state.CompareAndSwap(resting, taken) {
 		return
 	}
-	if c.expired = c.until.Load() < now; !c.expired { // it has begun to rest anew since sweep looked
+	c.expired = c.until.Load() < now
+	if !c.expired { // it has begun to rest anew since sweep looked
 		c.giveBack()
 		return
 	}
 	c.reactor.workers.run(c)
 }
 
-// Expire ends the time at rest early. Anybody may call it. It reports false if the connection is not at rest.
+// Expire ends the time at rest early. Anybody may call it. It reports false if the connection is
+// not at rest.
 func (c *Conn) Expire() bool {
 	if !c.state.CompareAndSwap(resting, taken) {
 		return false
@@ -322,10 +347,11 @@ func (c *Conn) Expire() bool {
 // Expired reports whether ready was called because the time at rest was over.
 func (c *Conn) Expired() bool { return c.expired }
 
-// Read reads what has arrived, without waiting: it returns 0 and no error if that is nothing. The error is io.EOF if
-// the client has closed its side.
+// Read reads what has arrived, without waiting: it returns 0 and no error if that is nothing. The
+// error is io.EOF if the client has closed its side.
 func (c *Conn) Read(p []byte) (int, error) {
-	// If there is nothing to read, ended was set for an earlier connection with the same descriptor.
+	// If there is nothing to read, ended was set for an earlier connection with the same
+	// descriptor.
 	ended := c.ended.Swap(false)
 	switch n, err := syscall.Read(c.fd, p); {
 	case errors.Is(err, unix.EAGAIN):
@@ -354,10 +380,11 @@ func (c *Conn) Write(p []byte) (int, error) {
 	}
 }
 
-// Rest gives the connection back to the reactor until there is something to read, or limit has passed.
+// Rest gives the connection back to the reactor until there is something to read, or limit has
+// passed.
 func (c *Conn) Rest(limit time.Duration) {
 	c.expired = false
-	if c.ended.Load() { // the end may have come together with what was read, and there is no second event
+	if c.ended.Load() { // the end may have come with what was read, and there is no second event
 		c.state.Store(taken)
 		c.reactor.workers.run(c)
 		return
@@ -373,14 +400,16 @@ func (c *Conn) giveBack() {
 	}
 }
 
-// Detach takes the connection from the reactor, and returns it as a net.Conn. After an error the connection is closed.
+// Detach takes the connection from the reactor, and returns it as a net.Conn. After an error the
+// connection is closed.
 func (c *Conn) Detach() (net.Conn, error) {
 	// The socket stays open under another descriptor, so epoll would go on watching it.
 	err := unix.EpollCtl(c.reactor.epoll, unix.EPOLL_CTL_DEL, c.fd, nil)
 	c.reactor.forget(c)
 	f := os.NewFile(uintptr(c.fd), "socket")
 	conn, madeErr := net.FileConn(f)
-	if err = errors.Join(err, madeErr, f.Close()); err != nil && conn != nil {
+	err = errors.Join(err, madeErr, f.Close())
+	if err != nil && conn != nil {
 		err = errors.Join(err, conn.Close())
 	}
 	if err != nil {
