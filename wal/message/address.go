@@ -21,19 +21,22 @@ const (
 	maxLabel = 63
 )
 
-// The functions of this file return a problem, such as "must be an e-mail address". It is empty if the address is right.
+// The functions of this file return a problem, such as "must be an e-mail address". It is empty if
+// the address is right.
 
-// CleanAddress drops spaces and invisible characters at the edges, which people copy along from web pages.
+// CleanAddress drops spaces and invisible characters at the edges, which people copy along from web
+// pages.
 func CleanAddress(text string) string { return strings.TrimFunc(text, isInvisible) }
 
-// isInvisible reports whether a character can't be seen: a space, a mark of direction, or one without a width.
+// isInvisible reports whether a character can't be seen: a space, a mark of direction, or one
+// without a width.
 func isInvisible(r rune) bool {
 	if r < utf8.RuneSelf {
 		return r == ' ' || r >= '\t' && r <= '\r'
 	}
 	const blankBraille = 0x2800
-	return r == blankBraille ||
-		unicode.In(r, unicode.White_Space, unicode.Cf, unicode.Other_Default_Ignorable_Code_Point, unicode.Variation_Selector)
+	return r == blankBraille || unicode.In(r, unicode.White_Space, unicode.Cf,
+		unicode.Other_Default_Ignorable_Code_Point, unicode.Variation_Selector)
 }
 
 // checkVisible says which character can't be seen: to people, such an address looks right.
@@ -46,11 +49,12 @@ func checkVisible(text string) (problem string) {
 	if r == ' ' {
 		return "must not contain spaces"
 	}
-	return fmt.Sprintf("must not contain invisible characters; character %d is U+%04X", utf8.RuneCountInString(text[:at])+1, r)
+	nth := utf8.RuneCountInString(text[:at]) + 1
+	return fmt.Sprintf("must not contain invisible characters; character %d is U+%04X", nth, r)
 }
 
-// CheckPhone checks the shape of a phone number (E.164). No country code begins with 0: with a test key, a number that
-// begins with +000 chooses the outcome.
+// CheckPhone checks the shape of a phone number (E.164). No country code begins with 0: with a test
+// key, a number that begins with +000 chooses the outcome.
 func CheckPhone(text string) (problem string) {
 	const rule = "must be a number in E.164: + and 7 to 15 digits"
 	if problem := checkVisible(text); problem != "" {
@@ -68,11 +72,12 @@ func CheckPhone(text string) (problem string) {
 	return ""
 }
 
-// ParseEmail returns an e-mail address with its domain in ASCII (RFC 5890). utf8Local means that the part before the @ is
-// not ASCII: then the relay must know SMTPUTF8 (RFC 6531).
+// ParseEmail returns an e-mail address with its domain in ASCII (RFC 5890). utf8Local means that
+// the part before the @ is not ASCII: then the relay must know SMTPUTF8 (RFC 6531).
 //
-// Dots may stand anywhere in the local part. Japanese providers have given out addresses such as a..b@ and a.@, which must
-// be quoted in protocols: see PathOf. Nothing else that needs quotes is allowed: hardly anyone has it, and many forgeries do.
+// Dots may stand anywhere in the local part. Japanese providers have given out addresses such as
+// a..b@ and a.@, which must be quoted in protocols: see PathOf. Nothing else that needs quotes is
+// allowed: hardly anyone has it, and many forgeries do.
 func ParseEmail(text string) (address string, utf8Local bool, problem string) {
 	const rule = "must be an e-mail address, such as ann@example.org"
 	if problem := checkVisible(text); problem != "" {
@@ -84,21 +89,24 @@ func ParseEmail(text string) (address string, utf8Local bool, problem string) {
 		local = local[1 : at-1]
 	}
 	undotted := strings.ReplaceAll(local, ".", "") + text[at:]
-	if parsed, err := mail.ParseAddress(undotted); err != nil || parsed.Address != undotted || len(local) > maxLocal {
+	parsed, err := mail.ParseAddress(undotted)
+	if err != nil || parsed.Address != undotted || len(local) > maxLocal {
 		return "", false, rule
 	}
 	domain := asciiHost(text[at+1:])
-	if !strings.Contains(domain, ".") || strings.Contains(domain, "_") || len(local)+1+len(domain) > maxPath {
+	tooLong := len(local)+len("@")+len(domain) > maxPath
+	if !strings.Contains(domain, ".") || strings.Contains(domain, "_") || tooLong {
 		return "", false, rule
 	}
 	return local + "@" + domain, !isASCII(local), ""
 }
 
-// PathOf returns an address as SMTP and the headers of e-mails have it: in angle brackets, and quoted where it must be.
+// PathOf returns an address as SMTP and the headers of e-mails have it: in angle brackets, and
+// quoted where it must be.
 func PathOf(address string) string { return (&mail.Address{Address: address}).String() }
 
-// asciiHost returns a host name as DNS knows it, in lower-case ASCII without a final dot. It is empty if there can't be
-// such a host. Underscores are allowed: some resolvers know them.
+// asciiHost returns a host name as DNS knows it, in lower-case ASCII without a final dot. It is
+// empty if there can't be such a host. Underscores are allowed: some resolvers know them.
 func asciiHost(name string) string {
 	if !isASCII(name) || strings.Contains(name, "xn--") {
 		ascii, err := idna.Lookup.ToASCII(name)
@@ -116,7 +124,8 @@ func asciiHost(name string) string {
 		}
 		last = label
 	}
-	if len(name) > maxHost || strings.Trim(last, "0123456789") == "" { // no top-level domain is a number
+	numeric := strings.Trim(last, "0123456789") == "" // as no top-level domain is
+	if len(name) > maxHost || numeric {
 		return ""
 	}
 	return name
@@ -166,7 +175,8 @@ func SplitName(text string) (name, address, problem string) {
 	name = parsed.Name
 	if strings.ContainsFunc(name, unicode.IsControl) || strings.Contains(name, "=?") ||
 		!utf8.ValidString(name) || len(name) > maxName {
-		return "", address, fmt.Sprintf("must have a name of one line and at most %d bytes", maxName)
+		const rule = "must have a name of one line and at most %d bytes"
+		return "", address, fmt.Sprintf(rule, maxName)
 	}
 	return strings.Join(strings.Fields(name), " "), address, ""
 }
@@ -182,9 +192,9 @@ func WithoutName(text string) string {
 
 const MaxWebURL = 2048 // the length of an address that messages are posted to, in bytes
 
-// ParseWebURL reads an address that messages are posted to, and returns it as it is sent: scheme and host in
-// lower case, the host in ASCII (RFC 5890), escaped, without a fragment. So each address has one form, and none
-// breaks a request line. Whether the host exists is found out later.
+// ParseWebURL reads an address that messages are posted to, and returns it as it is sent: scheme
+// and host in lower case, the host in ASCII (RFC 5890), escaped, without a fragment. So each
+// address has one form, and none breaks a request line. Whether the host exists is found out later.
 func ParseWebURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	if len(text) > MaxWebURL {
 		return nil, fmt.Sprintf("must have at most %d bytes", MaxWebURL)
@@ -197,7 +207,7 @@ func ParseWebURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	switch {
 	case odd != nil:
 		return nil, "must have two hexadecimal digits after each %; write %25 for the % itself"
-	case err == nil && u.Scheme == "http" && !allowHTTP, err == nil && u.Scheme != "https" && u.Scheme != "http":
+	case err == nil && u.Scheme != "https" && !(allowHTTP && u.Scheme == "http"):
 		return nil, "must be an https URL"
 	case err != nil || u.Host == "":
 		return nil, "must be a URL with a host, such as https://example.org/hook"
@@ -235,7 +245,8 @@ func webHost(host string) string {
 	return addr.Unmap().String()
 }
 
-// escapeQuery escapes what a query may not have (RFC 3986 §3.4), except brackets, which many servers expect as they are.
+// escapeQuery escapes what a query may not have (RFC 3986 §3.4), except brackets, which many
+// servers expect as they are.
 func escapeQuery(query string) string {
 	const hex = "0123456789ABCDEF"
 	var b strings.Builder

@@ -6,9 +6,10 @@ import (
 	"time"
 )
 
-// An event is a webhook with a type and without a recipient: it goes to all endpoints of its account that want its
-// type. Which ones these are is decided when it is accepted. The store that takes the event makes a
-// delivery for each, in the same transaction, and the event itself is stored: that is its end.
+// An event is a webhook with a type and without a recipient: it goes to all endpoints of its
+// account that want its type. Which ones these are is decided when it is accepted. The store that
+// takes the event makes a delivery for each, in the same transaction, and the event itself is
+// stored: that is its end.
 //
 // A delivery is a message of its own, with a status of its own. Its text is that of the event: in
 // memory it carries it along, and the stores keep it once. So the text stays until nothing waits
@@ -30,8 +31,10 @@ func (r *Record) WebhookID() ID { return cmp.Or(r.ResendOf, r.Event, r.ID) }
 // sets the Endpoints. Of a delivery it is a webhook of its own.
 func (r *Record) Again(now time.Time) Message {
 	m := r.Message
-	m.ResendOf, m.Event, m.Endpoints = r.WebhookID(), ID{}, nil
-	m.SendAt, m.IdempotencyKey, m.Fingerprint = time.Time{}, "", Fingerprint{}
+	m.ResendOf = r.WebhookID()
+	m.Event, m.Endpoints = ID{}, nil
+	m.SendAt = time.Time{}
+	m.IdempotencyKey, m.Fingerprint = "", Fingerprint{}
 	if !m.TextUntil.IsZero() {
 		m.TextUntil = now.Add(m.TextUntil.Sub(r.AcceptedAt()))
 	}
@@ -44,16 +47,28 @@ func (r *Record) Fanout() []Record {
 	all := make([]Record, len(r.Endpoints))
 	for i, endpoint := range r.Endpoints {
 		d := &all[i]
-		d.ID, d.Accepted, d.Age, d.Status = r.ID.delivery(i+1), r.Accepted, r.Age, Accepted
-		d.Message = Message{Account: r.Account, Channel: r.Channel, Priority: r.Priority, Test: r.Test,
-			Event: r.ID, To: endpoint, Type: r.Type, SendAt: r.SendAt, TTL: r.TTL}
+		d.ID = r.ID.delivery(i + 1)
+		d.Accepted, d.Age = r.Accepted, r.Age
+		d.Status = Accepted
+		d.Message = Message{
+			Account:  r.Account,
+			Channel:  r.Channel,
+			Priority: r.Priority,
+			Test:     r.Test,
+			Event:    r.ID,
+			To:       endpoint,
+			Type:     r.Type,
+			SendAt:   r.SendAt,
+			TTL:      r.TTL,
+		}
 		d.Carry(&r.Message)
 	}
 	return all
 }
 
-// OnlyOnce has the log accept a copy of the message with this id a single time, as long as it knows idempotency keys, however
-// often somebody sends many messages again. Keys of clients are printable.
+// OnlyOnce has the log accept a copy of the message with this id a single time, as long as it knows
+// idempotency keys, however often somebody sends many messages again. Keys of clients are
+// printable.
 func (m *Message) OnlyOnce(id ID) {
 	m.IdempotencyKey, m.Fingerprint = "\x01again "+id.String(), Fingerprint(id)
 }
@@ -73,14 +88,15 @@ func (m Message) Kept() Message {
 }
 
 // delivery returns the ID of an event's nth delivery, from 1 to 65,535. Only its last two bytes
-// differ from the event's. So the deliveries lie beside their event, wherever messages are sorted by
-// ID, and are kept for as long.
+// differ from the event's. So the deliveries lie beside their event, wherever messages are sorted
+// by ID, and are kept for as long.
 func (id ID) delivery(n int) ID {
 	binary.BigEndian.PutUint16(id[14:], binary.BigEndian.Uint16(id[14:])+uint16(n))
 	return id
 }
 
-// family returns the range in which the IDs of an event and of its deliveries are: first ≤ id < below.
+// family returns the range in which the IDs of an event and of its deliveries are: first ≤ id <
+// below.
 func (id ID) family() (first, below ID) {
 	first, below = id, id
 	binary.BigEndian.PutUint16(first[14:], 0)

@@ -34,13 +34,15 @@ const (
 func NewID(ms uint64, counter, node uint16, lane Priority, random uint64) ID {
 	var id ID
 	hi := ms<<16 | 7<<12 | uint64(counter&maxCounter)
-	lo := uint64(0b10)<<62 | uint64(node)<<46 | uint64(lane&3)<<randomBits | random&(1<<randomBits-1)
+	lo := uint64(0b10)<<62 | uint64(node)<<46 | uint64(lane&3)<<randomBits
+	lo |= random & (1<<randomBits - 1)
 	binary.BigEndian.PutUint64(id[:8], hi)
 	binary.BigEndian.PutUint64(id[8:], lo)
 	return id
 }
 
-// RandomID makes an ID for a message that is not numbered. It does not sort among the others of its millisecond.
+// RandomID makes an ID for a message that is not numbered. It does not sort among the others of its
+// millisecond.
 func RandomID(now time.Time, node uint16, lane Priority) ID {
 	random := rand.Uint64()
 	return NewID(uint64(now.UnixMilli()), uint16(random>>randomBits), node, lane, random)
@@ -65,7 +67,8 @@ func (id ID) Lane() Priority { return Priority(id.lo() >> randomBits & 3) }
 // Compare orders IDs byte by byte: those of one node by acceptance.
 func (id ID) Compare(other ID) int { return bytes.Compare(id[:], other[:]) }
 
-// FirstID is less than or equal to every ID of a time at or after t, and greater than every earlier one.
+// FirstID is less than or equal to every ID of a time at or after t, and greater than every earlier
+// one.
 func FirstID(t time.Time) (id ID) {
 	ms := t.Add(time.Millisecond - 1).UnixMilli()
 	binary.BigEndian.PutUint64(id[:], uint64(min(max(ms, 0), 1<<48-1))<<16)
@@ -75,7 +78,8 @@ func FirstID(t time.Time) (id ID) {
 // Before returns the ID right before this one, in the order of Compare.
 func (id ID) Before() ID {
 	for i := len(id) - 1; i >= 0; i-- {
-		if id[i]--; id[i] != 0xff {
+		id[i]--
+		if id[i] != 0xff {
 			break
 		}
 	}
@@ -85,7 +89,8 @@ func (id ID) Before() ID {
 // next returns the ID right after this one, in the order of Compare.
 func (id ID) next() ID {
 	for i := len(id) - 1; i >= 0; i-- {
-		if id[i]++; id[i] != 0 {
+		id[i]++
+		if id[i] != 0 {
 			break
 		}
 	}
@@ -129,20 +134,23 @@ func (id *ID) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// ParseID reads the canonical form, in lower or upper case. The error is ErrBadID, also for a UUID that is not one of ours.
+// ParseID reads the canonical form, in lower or upper case. The error is ErrBadID, also for a UUID
+// that is not one of ours.
 func ParseID(s string) (ID, error) {
 	var id ID
 	if len(s) != 36 || s[8] != '-' || s[13] != '-' || s[18] != '-' || s[23] != '-' {
 		return ID{}, ErrBadID
 	}
-	if _, err := hex.Decode(id[:], []byte(s[:8]+s[9:13]+s[14:18]+s[19:23]+s[24:])); err != nil || !id.Valid() {
+	digits := s[:8] + s[9:13] + s[14:18] + s[19:23] + s[24:]
+	if _, err := hex.Decode(id[:], []byte(digits)); err != nil || !id.Valid() {
 		return ID{}, ErrBadID
 	}
 	return id, nil
 }
 
-// Instant is a moment on the timeline of one node, in ms. The timeline belongs to the data directory and never jumps,
-// whatever is done to the wall clock. So durations are measured on it. Instants of two nodes can't be compared.
+// Instant is a moment on the timeline of one node, in ms. The timeline belongs to the data
+// directory and never jumps, whatever is done to the wall clock. So durations are measured on it.
+// Instants of two nodes can't be compared.
 type Instant int64
 
 const Never Instant = math.MaxInt64 // later than every other moment
@@ -164,8 +172,8 @@ type Reading struct {
 	Node Instant
 }
 
-// Ahead returns by how much, at least, another machine's clock is ahead of ours. It is negative if that clock is
-// behind. theirs was read there between asked and answered.
+// Ahead returns by how much, at least, another machine's clock is ahead of ours. It is negative if
+// that clock is behind. theirs was read there between asked and answered.
 func Ahead(theirs, asked, answered time.Time) time.Duration {
 	switch {
 	case theirs.After(answered):

@@ -7,30 +7,37 @@ import (
 	"time"
 )
 
-// Plan is what an account may do. In the configuration, a tier has the same keys as in JSON; the other tags are rules
-// for package config.
+// Plan is what an account may do. In the configuration, a tier has the same keys as in JSON; the
+// other tags are rules for package config.
 type Plan struct {
-	Name              string `json:"name" yaml:"-"`
-	RequestsPerMinute int    `json:"requests_per_minute" range:"1 1000000000" change:"cluster"` // messages in any window
-	Burst             int    `json:"burst" range:"1 1000000000" change:"cluster"`               // messages at once
-	Concurrent        int    `json:"concurrent" range:"1 1000000000" change:"cluster"`          // requests in flight
+	Name string `json:"name" yaml:"-"`
+	// RequestsPerMinute counts messages in any window, Burst messages at once, and Concurrent
+	// requests in flight.
+	RequestsPerMinute int `json:"requests_per_minute" range:"1 1000000000" change:"cluster"`
+	Burst             int `json:"burst" range:"1 1000000000" change:"cluster"`
+	Concurrent        int `json:"concurrent" range:"1 1000000000" change:"cluster"`
 	// Messages in a day and in a month of the account's time zone; 0 means any number.
 	PerDay   int `json:"per_day,omitzero" range:"0 1000000000" change:"cluster"`
 	PerMonth int `json:"per_month,omitzero" range:"0 1000000000" change:"cluster"`
-	// BytesPerDay is what messages and lists may add to the store in such a day; 0 means any number. See StoredPerDay.
+	// BytesPerDay is what messages and lists may add to the store in such a day; 0 means any
+	// number. See StoredPerDay.
 	BytesPerDay Size `json:"bytes_per_day" default:"auto" range:"0 16TiB" change:"cluster"`
 	// Endpoints is how many endpoints an account may have.
-	Endpoints       int    `json:"endpoints" default:"100" range:"1 100000" change:"cluster"`
+	Endpoints int `json:"endpoints" default:"100" range:"1 100000" change:"cluster"`
+
 	HighestPriority string `json:"highest_priority" default:"critical" oneof:"critical high normal low" change:"cluster"`
-	Mode            string `json:"mode" default:"enforce" oneof:"enforce shadow" change:"cluster"`
+
+	Mode string `json:"mode" default:"enforce" oneof:"enforce shadow" change:"cluster"`
 	// Channels are sorted; empty means all.
-	Channels      []string `json:"channels,omitzero" oneof:"store whatsapp email webhook http" change:"cluster"`
-	TextRetention Span     `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"` // 0: as long as the record
+	Channels []string `json:"channels,omitzero" oneof:"store whatsapp email webhook http" change:"cluster"`
+	// TextRetention of 0 means as long as the record.
+	TextRetention Span `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"`
 	// Senders are for accounts without their own; empty means those of the channels.
 	Senders []string `json:"senders,omitzero" change:"cluster"`
 
-	API     bool   `json:"api" yaml:"-"`     // set by the API: files no longer change it
-	Version uint64 `json:"version" yaml:"-"` // grows with each change; in a configuration, 0 unless the API has set the plan
+	API bool `json:"api" yaml:"-"` // set by the API: files no longer change it
+	// Version grows with each change. In a configuration it is 0, unless the API has set the plan.
+	Version uint64 `json:"version" yaml:"-"`
 }
 
 // Span is a time.Duration that is a text in JSON, such as 168h0m0s.
@@ -60,10 +67,11 @@ func (p *Plan) Highest() Priority {
 	return highest
 }
 
-// Normal returns the plan in the one form that equal plans have: defaults filled in, channels sorted, each once. It
-// shares no memory with p.
+// Normal returns the plan in the one form that equal plans have: defaults filled in, channels
+// sorted, each once. It shares no memory with p.
 func (p Plan) Normal() Plan {
-	p.Mode, p.HighestPriority = cmp.Or(p.Mode, ModeEnforce), cmp.Or(p.HighestPriority, Critical.String())
+	p.Mode = cmp.Or(p.Mode, ModeEnforce)
+	p.HighestPriority = cmp.Or(p.HighestPriority, Critical.String())
 	p.Endpoints = cmp.Or(p.Endpoints, usualEndpoints)
 	p.Channels = slices.Compact(slices.Sorted(slices.Values(p.Channels))) // nil if there are none
 	p.Senders = append([]string(nil), p.Senders...)
@@ -86,7 +94,7 @@ type Principal struct {
 	Account     string // empty means that a platform key named none, or one that does not exist
 	Key         string // the id of the key that was shown
 	Platform    bool   // whether that is a platform key
-	Link        bool   // whether a link to the page for customers was shown, which that key has signed
+	Link        bool   // what was shown is a link to the customers' page, signed by that key
 	Rights      string // of the key: RightSend, RightRead or RightEndpoints; empty means all
 	Plan        Plan   // must not be changed
 	Test        bool   // a test key: its messages reach no provider
@@ -99,7 +107,8 @@ type Principal struct {
 const (
 	RightSend = "send" // all that changes something
 	RightRead = "read"
-	// RightEndpoints is for the account's endpoints, with their secrets and deliveries: so it is not part of the other two.
+	// RightEndpoints is for the account's endpoints, with their secrets and deliveries: so it is
+	// not part of the other two.
 	RightEndpoints = "endpoints"
 	RightAny       = "any" // what routes need that are for every key but those of RightEndpoints
 )

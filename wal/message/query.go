@@ -31,15 +31,22 @@ type Query struct {
 
 // Matches reports whether the query selects the record, whatever its limit.
 func (q *Query) Matches(r *Record) bool {
-	return (q.Account == "" || r.Account == q.Account) && (q.Status == 0 || r.StatusAt(q.At) == q.Status) &&
-		(q.Channel == 0 || r.Channel == q.Channel) && (q.To == "" || q.reaches(&r.Message)) &&
-		(q.ClientRef == "" || r.ClientRef == q.ClientRef) && !(q.Submitted && r.Derived()) &&
-		(q.Contains == "" || q.isPartOf(r.ClientRef) || q.isPartOf(r.To)) &&
-		!(q.NoCallbacks && r.Callback) &&
-		(q.Event.IsZero() || r.Event == q.Event) &&
-		(q.AcceptedAfter.IsZero() || !r.ID.Time().Before(q.AcceptedAfter)) &&
-		(q.AcceptedBefore.IsZero() || r.ID.Time().Before(q.AcceptedBefore)) &&
-		(q.Before.IsZero() || bytes.Compare(r.ID[:], q.Before[:]) < 0)
+	switch {
+	case q.Account != "" && r.Account != q.Account,
+		q.Status != 0 && r.StatusAt(q.At) != q.Status,
+		q.Channel != 0 && r.Channel != q.Channel,
+		q.To != "" && !q.reaches(&r.Message),
+		q.ClientRef != "" && r.ClientRef != q.ClientRef,
+		q.Contains != "" && !q.isPartOf(r.ClientRef) && !q.isPartOf(r.To),
+		q.Submitted && r.Derived(),
+		q.NoCallbacks && r.Callback,
+		!q.Event.IsZero() && r.Event != q.Event,
+		!q.AcceptedAfter.IsZero() && r.ID.Time().Before(q.AcceptedAfter),
+		!q.AcceptedBefore.IsZero() && !r.ID.Time().Before(q.AcceptedBefore),
+		!q.Before.IsZero() && r.ID.Compare(q.Before) >= 0:
+		return false
+	}
+	return true
 }
 
 func (q *Query) isPartOf(text string) bool {
@@ -50,11 +57,15 @@ func (q *Query) reaches(m *Message) bool {
 	if !q.Copied {
 		return strings.EqualFold(m.To, q.To)
 	}
+	if m.Parts == nil {
+		return false
+	}
 	same := func(to string) bool { return strings.EqualFold(to, q.To) }
-	return m.Parts != nil && (slices.ContainsFunc(m.Parts.CC, same) || slices.ContainsFunc(m.Parts.BCC, same))
+	return slices.ContainsFunc(m.Parts.CC, same) || slices.ContainsFunc(m.Parts.BCC, same)
 }
 
-// Span returns the IDs to which the query's times, its cursor and its event restrict it: first ≤ id < below.
+// Span returns the IDs to which the query's times, its cursor and its event restrict it: first ≤ id
+// < below.
 func (q *Query) Span() (first, below ID) {
 	if !q.AcceptedAfter.IsZero() {
 		first = FirstID(q.AcceptedAfter)
@@ -68,15 +79,16 @@ func (q *Query) Span() (first, below ID) {
 	}
 	if !q.Event.IsZero() {
 		from, to := q.Event.family()
-		first, below = slices.MaxFunc([]ID{first, from}, ID.Compare), slices.MinFunc([]ID{below, to}, ID.Compare)
+		first = slices.MaxFunc([]ID{first, from}, ID.Compare)
+		below = slices.MinFunc([]ID{below, to}, ID.Compare)
 	}
 	return first, below
 }
 
 type Page struct {
 	Records []Record
-	// Next is the Before of the next page; zero means there is none. Otherwise a page may have fewer records than the
-	// limit, even none, as the search for matching ones stops after a while.
+	// Next is the Before of the next page; zero means there is none. Otherwise a page may have
+	// fewer records than the limit, even none, as the search for matching ones stops after a while.
 	Next ID
 	// Unanswered are nodes that did not say in time which messages they have.
 	Unanswered []uint16
@@ -106,8 +118,9 @@ var (
 	ErrUnknownKey   = errors.New("unknown key") // or revoked
 	ErrOtherAccount = errors.New("the key is for another account")
 	// ErrBusy, ErrStalled and ErrUnanswered are ErrUnavailable, too.
-	ErrBusy       = fmt.Errorf("too much is asked of the store at once: %w", ErrUnavailable)
-	ErrStalled    = fmt.Errorf("the disk does not answer, and nothing is taken until it does: %w", ErrUnavailable)
+	ErrBusy    = fmt.Errorf("too much is asked of the store at once: %w", ErrUnavailable)
+	ErrStalled = fmt.Errorf("the disk does not answer, "+
+		"and nothing is taken until it does: %w", ErrUnavailable)
 	ErrUnanswered = fmt.Errorf("the log's disk did not answer in time: "+
 		"whether the message was taken is not known: %w", ErrUnavailable)
 )
@@ -116,7 +129,7 @@ var (
 type Suppression struct {
 	Account string    `json:"-"`
 	Address string    `json:"address"`    // in the form of ListedAs
-	Reason  string    `json:"reason"`     // one of Reasons; empty means the address is taken off the list
+	Reason  string    `json:"reason"`     // one of Reasons; empty takes the address off the list
 	At      time.Time `json:"created_at"` // when it came on the list; kept to the second
 }
 
@@ -124,14 +137,14 @@ type Suppression struct {
 const (
 	Bounced      = "bounce"
 	Complained   = "complaint"
-	Unsubscribed = "unsubscribe" // critical messages are sent all the same; it replaces no other reason
+	Unsubscribed = "unsubscribe" // does not stop critical messages, nor replace another reason
 	Manual       = "manual"
 )
 
 var Reasons = []string{Bounced, Complained, Unsubscribed, Manual} // all of them
 
-// ListedAs returns the form in which lists have an address. It is empty if that is neither an e-mail address nor a
-// phone number.
+// ListedAs returns the form in which lists have an address. It is empty if that is neither an
+// e-mail address nor a phone number.
 func ListedAs(address string) string {
 	if CheckPhone(address) == "" {
 		return address
@@ -150,14 +163,17 @@ func (m *Message) Listed() (all []string) {
 		all = slices.Concat(all, m.Parts.CC, m.Parts.BCC)
 	}
 	for i, address := range all {
-		if all[i] = strings.ToLower(address); !isASCII(address) || strings.HasPrefix(address, `"`) { // they were checked when the message was accepted
+		if isASCII(address) && !strings.HasPrefix(address, `"`) {
+			all[i] = strings.ToLower(address) // it was checked when the message was accepted
+		} else {
 			all[i] = ListedAs(address)
 		}
 	}
 	return all
 }
 
-// Suppress ends the message, as an address that it goes to is on the list. Critical messages ignore an unsubscription.
+// Suppress ends the message, as an address that it goes to is on the list. Critical messages ignore
+// an unsubscription.
 func (r *Record) Suppress(l Suppression) {
 	if l.Reason != Unsubscribed || r.Priority != Critical {
 		r.State = r.State.Canceled()
@@ -168,14 +184,22 @@ func (r *Record) Suppress(l Suppression) {
 }
 
 // ends are the codes of failures that put the recipient on the account's list.
-var ends = map[string]string{Bounced: Bounced, "invalid_recipient": Bounced, Complained: Complained, "opted_out": Unsubscribed}
+var ends = map[string]string{
+	Bounced:             Bounced,
+	"invalid_recipient": Bounced,
+	Complained:          Complained,
+	"opted_out":         Unsubscribed,
+}
 
-// Suppression returns what the end of a message adds to its account's list; nothing if it has no reason. If several
-// recipients were refused together, nobody knows which one it was.
-func (r *Record) Suppression() (l Suppression) {
-	if f := r.Error; f != nil && !f.Retryable && ends[f.Code] != "" && !r.Test &&
-		(r.Status == Undelivered || r.Status == Failed && r.Recipients() == 1) {
-		l = Suppression{r.Account, ListedAs(r.To), ends[f.Code], time.Now()}
+// Suppression returns what the end of a message adds to its account's list; nothing if it has no
+// reason. If several recipients were refused together, nobody knows which one it was.
+func (r *Record) Suppression() Suppression {
+	f := r.Error
+	if f == nil || f.Retryable || ends[f.Code] == "" || r.Test {
+		return Suppression{}
 	}
-	return l
+	if r.Status == Undelivered || r.Status == Failed && r.Recipients() == 1 {
+		return Suppression{r.Account, ListedAs(r.To), ends[f.Code], time.Now()}
+	}
+	return Suppression{}
 }

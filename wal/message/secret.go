@@ -57,8 +57,9 @@ func (s Secret) LogValue() slog.Value { return slog.StringValue(s.String()) }
 
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// WebhookSecret is what webhooks are signed with (Standard Webhooks): those of an account, or those to one endpoint. It is
-// part of nothing that is shown and logged: whoever has it can forge what the receiver gets.
+// WebhookSecret is what webhooks are signed with (Standard Webhooks): those of an account, or those
+// to one endpoint. It is part of nothing that is shown and logged: whoever has it can forge what
+// the receiver gets.
 type WebhookSecret struct {
 	Account   string    `json:"account,omitzero"`
 	Secret    string    `json:"secret"`            // whsec_…
@@ -68,8 +69,9 @@ type WebhookSecret struct {
 }
 
 const (
-	SecretPrefix  = "whsec_"
-	RotationGrace = 24 * time.Hour // how long a replaced secret still signs, until everybody has the new one
+	SecretPrefix = "whsec_"
+	// RotationGrace is how long a replaced secret still signs, until everybody has the new one.
+	RotationGrace = 24 * time.Hour
 )
 
 // MintWebhookSecret makes a new secret of 32 random bytes. Standard Webhooks allows 24 to 64.
@@ -82,7 +84,9 @@ func MintWebhookSecret() string {
 // Rotated returns the secret with another text. The old one signs too, for RotationGrace.
 func (s WebhookSecret) Rotated(text string, at time.Time) WebhookSecret {
 	if s.Secret != text { // else the command is repeated
-		s.Previous, s.Secret, s.RotatedAt, s.Until = s.Secret, text, at, at.Add(RotationGrace)
+		s.Previous, s.Secret = s.Secret, text
+		s.RotatedAt = at
+		s.Until = at.Add(RotationGrace)
 	}
 	return s
 }

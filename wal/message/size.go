@@ -34,9 +34,11 @@ func (s Size) String() string {
 func (s Size) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
 func (s *Size) UnmarshalText(text []byte) (err error) {
-	if *s = AutoSize; string(text) != "auto" {
-		*s, err = ParseSize(string(text))
+	if string(text) == "auto" {
+		*s = AutoSize
+		return nil
 	}
+	*s, err = ParseSize(string(text))
 	return err
 }
 
@@ -55,7 +57,8 @@ func ParseSize(text string) (Size, error) {
 		}
 		break
 	}
-	return 0, errors.New("not a size; write bytes or a whole number of KiB, MiB, GiB or TiB, for example 256KiB")
+	return 0, errors.New("not a size; write bytes or a whole number of KiB, MiB, GiB or TiB, " +
+		"for example 256KiB")
 }
 
 const (
@@ -64,9 +67,9 @@ const (
 	listedByRate = 1000
 )
 
-// StoredPerDay returns how many bytes an account on the plan may store in a day, and 0 if it may store any number. If the plan
-// leaves that to the appliance, they are enough for as many messages as it allows, with 16 KiB each. window is that in which
-// RequestsPerMinute are counted.
+// StoredPerDay returns how many bytes an account on the plan may store in a day, and 0 if it may
+// store any number. If the plan leaves that to the appliance, they are enough for as many messages
+// as it allows, with 16 KiB each. window is that in which RequestsPerMinute are counted.
 func (p *Plan) StoredPerDay(window time.Duration) int64 {
 	if p.BytesPerDay != AutoSize {
 		return int64(p.BytesPerDay)
@@ -75,8 +78,8 @@ func (p *Plan) StoredPerDay(window time.Duration) int64 {
 	return int64(min(maxPerDay, messages*usualSize))
 }
 
-// MostListed returns how many addresses an account on the plan may have on its suppression list. Those that bounces, complaints
-// and recipients add count, but are never refused.
+// MostListed returns how many addresses an account on the plan may have on its suppression list.
+// Those that bounces, complaints and recipients add count, but are never refused.
 func (p *Plan) MostListed() int { return listedByRate * p.RequestsPerMinute }
 
 const (
@@ -84,8 +87,8 @@ const (
 	deliverySize = 256 // bytes: a delivery has no text of its own
 )
 
-// Stored returns about how many bytes the message needs in the store, with the callbacks that report its changes, or the
-// deliveries of an event.
+// Stored returns about how many bytes the message needs in the store, with the callbacks that
+// report its changes, or the deliveries of an event.
 func (m *Message) Stored() int64 {
 	size := int64(m.SizeHint())
 	if m.IsEvent() {

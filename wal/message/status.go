@@ -7,11 +7,13 @@ import (
 	"time"
 )
 
-// Open reports whether the message is neither sent nor at an end. It may move to and fro between such statuses.
+// Open reports whether the message is neither sent nor at an end. It may move to and fro between
+// such statuses.
 func (s Status) Open() bool { return s >= Accepted && s <= Sending || s == Scheduled }
 
-// StatusAt returns the status at a time t that is not before the state was written. A scheduled message is queued once
-// its time has come, although nobody writes that down. If t is zero, it is the status as written.
+// StatusAt returns the status at a time t that is not before the state was written. A scheduled
+// message is queued once its time has come, although nobody writes that down. If t is zero, it is
+// the status as written.
 func (s *State) StatusAt(t time.Time) Status {
 	if s.Status == Scheduled && !t.Before(s.ScheduledAt) {
 		return Queued
@@ -27,11 +29,12 @@ func (s State) Due(t time.Time) State {
 	return s
 }
 
-// CodeNoReport is the code of the Failure of a message that was sent, but of which the provider never reported more.
+// CodeNoReport is the code of the Failure of a message that was sent, but of which the provider
+// never reported more.
 const CodeNoReport = "no_report"
 
-// Ended reports whether nothing of ours will change the status any more: the status is at an end, or the message is sent
-// and the wait for a report of it has been given up.
+// Ended reports whether nothing of ours will change the status any more: the status is at an end,
+// or the message is sent and the wait for a report of it has been given up.
 func (s *State) Ended() bool {
 	return s.Status.Ended() || s.Status == Sent && s.Error != nil && s.Error.Code == CodeNoReport
 }
@@ -48,8 +51,9 @@ func (r *Record) endedAsSent() bool { return r.Status == Sent && r.Channel.EndsA
 // Awaited is State.Awaited, where a report is sure to come.
 func (r *Record) Awaited() bool { return r.State.Awaited() && r.Channel.Reported() }
 
-// Final reports whether the message keeps its status for ever. If a provider has taken it, or may have, this is only so when
-// there is nothing left to report, or no time. The documentation of the statuses is in httpapi/openapi.yaml.
+// Final reports whether the message keeps its status for ever. If a provider has taken it, or may
+// have, this is only so when there is nothing left to report, or no time. The documentation of the
+// statuses is in httpapi/openapi.yaml.
 func (r *Record) Final(now time.Time) bool {
 	within := r.Channel.traits().reportsFor
 	switch {
@@ -117,12 +121,14 @@ func (s State) Canceled() State {
 	return s
 }
 
-// Merge returns the known state s of a message, updated by the news in. The status moves on along the table below, or stays:
-// repeated news, or news out of order, never moves it back, but still adds what was not known, such as a time or the
-// provider's id. Merging the same news again changes nothing.
+// Merge returns the known state s of a message, updated by the news in. The status moves on along
+// the table below, or stays: repeated news, or news out of order, never moves it back, but still
+// adds what was not known, such as a time or the provider's id. Merging the same news again changes
+// nothing.
 //
-// A message may have the statuses before sent more than once. Among these, the state with more attempts is the later one; if
-// both have as many, the news is. So such news must come from one source, in order. Reports may come in any order.
+// A message may have the statuses before sent more than once. Among these, the state with more
+// attempts is the later one; if both have as many, the news is. So such news must come from one
+// source, in order. Reports may come in any order.
 func (s State) Merge(in State) State {
 	if !in.Status.Valid() {
 		return s
@@ -163,13 +169,15 @@ func (s State) taken() bool {
 	return n > 0 && s.Attempts[n-1].Outcome == "sent"
 }
 
-// TooEarly reports whether a report can't be merged with s yet: a message that its provider gives back must first be
-// recorded as sent.
-func (r *Report) TooEarly(s State) bool { return r.Status == Queued && (s.Status.Open() || !s.taken()) }
+// TooEarly reports whether a report can't be merged with s yet: a message that its provider gives
+// back must first be recorded as sent.
+func (r *Report) TooEarly(s State) bool {
+	return r.Status == Queued && (s.Status.Open() || !s.taken())
+}
 
-// givenBack returns the state of a message that its provider had taken, but could not deliver for a reason that may
-// pass: it is sent again, after ever longer delays. The provider's id tells such a report from our own records, and
-// from reports about earlier attempts.
+// givenBack returns the state of a message that its provider had taken, but could not deliver for a
+// reason that may pass: it is sent again, after ever longer delays. The provider's id tells such a
+// report from our own records, and from reports about earlier attempts.
 func (s State) givenBack(in State) State {
 	s.Status, s.Error, s.HoldReason = Queued, in.Error, "retry"
 	s.NextAttemptAt = in.FailedAt.Add(time.Minute << min(len(s.Attempts), 8))
@@ -179,7 +187,9 @@ func (s State) givenBack(in State) State {
 
 // times returns when the message reached each status that has a time.
 func (s *State) times() [6]*time.Time {
-	return [...]*time.Time{&s.StoredAt, &s.ScheduledAt, &s.SentAt, &s.DeliveredAt, &s.ReadAt, &s.FailedAt}
+	return [...]*time.Time{
+		&s.StoredAt, &s.ScheduledAt, &s.SentAt, &s.DeliveredAt, &s.ReadAt, &s.FailedAt,
+	}
 }
 
 // fill adds what s does not know yet.
@@ -190,15 +200,25 @@ func (s *State) fill(in State) {
 			*known = *heard[i]
 		}
 	}
-	s.ProviderID, s.DuplicateOf = cmp.Or(s.ProviderID, in.ProviderID), cmp.Or(s.DuplicateOf, in.DuplicateOf)
-	if known, heard := len(s.Attempts), len(in.Attempts); heard > known ||
-		heard == known && heard > 0 && in.Attempts[heard-1].At.After(s.Attempts[known-1].At) {
-		s.Attempts = in.Attempts // of many, only the latest are kept
+	s.ProviderID = cmp.Or(s.ProviderID, in.ProviderID)
+	s.DuplicateOf = cmp.Or(s.DuplicateOf, in.DuplicateOf)
+	if newer(in.Attempts, s.Attempts) {
+		s.Attempts = in.Attempts
 	}
 }
 
-// Report is a provider's word about a message that it was given before. Reports come repeatedly, in any order, and
-// sometimes before our own record of the sending is written.
+// newer reports whether one list of attempts goes further than another. Of many, only the latest
+// are kept, so it need not be longer.
+func newer(heard, known []Attempt) bool {
+	n := len(heard)
+	if n != len(known) {
+		return n > len(known)
+	}
+	return n > 0 && heard[n-1].At.After(known[n-1].At)
+}
+
+// Report is a provider's word about a message that it was given before. Reports come repeatedly, in
+// any order, and sometimes before our own record of the sending is written.
 type Report struct {
 	Channel    Channel
 	ProviderID string // the provider's name for the message
@@ -241,8 +261,8 @@ func (s *State) Same(other *State) bool {
 	return string(s.Append(a[:0])) == string(other.Append(b[:0]))
 }
 
-// UsageQuery selects the messages of an account that were accepted from From until before To, both the beginning of a
-// day in UTC.
+// UsageQuery selects the messages of an account that were accepted from From until before To, both
+// the beginning of a day in UTC.
 type UsageQuery struct {
 	Account  string
 	From, To time.Time
@@ -277,10 +297,23 @@ const (
 	Suppressed  Status = 15
 )
 
-var statusNames = [...]string{Accepted: "accepted", Queued: "queued", Sending: "sending", Sent: "sent",
-	Delivered: "delivered", Read: "read", Undelivered: "undelivered", Failed: "failed", Rejected: "rejected",
-	Canceled: "canceled", Expired: "expired", Duplicate: "duplicate", Scheduled: "scheduled", Stored: "stored",
-	Suppressed: "suppressed"}
+var statusNames = [...]string{
+	Accepted:    "accepted",
+	Queued:      "queued",
+	Sending:     "sending",
+	Sent:        "sent",
+	Delivered:   "delivered",
+	Read:        "read",
+	Undelivered: "undelivered",
+	Failed:      "failed",
+	Rejected:    "rejected",
+	Canceled:    "canceled",
+	Expired:     "expired",
+	Duplicate:   "duplicate",
+	Scheduled:   "scheduled",
+	Stored:      "stored",
+	Suppressed:  "suppressed",
+}
 
 func (s Status) String() string {
 	if s.Valid() {
@@ -296,8 +329,8 @@ func ParseStatus(name string) (Status, bool) {
 	return Status(i), i > 0
 }
 
-// ahead has, for each status, all others that a message may still reach, in however many steps. Reports may leave out
-// steps, but never lead where the table does not.
+// ahead has, for each status, all others that a message may still reach, in however many steps.
+// Reports may leave out steps, but never lead where the table does not.
 var ahead = map[Status][]Status{
 	Accepted:  append([]Status{Scheduled, Stored}, aheadOfSending...),
 	Scheduled: aheadOfSending,
@@ -305,7 +338,8 @@ var ahead = map[Status][]Status{
 	Sending:   aheadOfSending, // a retry is queued again
 	Sent:      {Delivered, Read, Undelivered},
 	Delivered: {Read},
-	// What was given up may have arrived: the answer was lost, or late. A report of delivery is the last word.
+	// What was given up may have arrived: the answer was lost, or late. A report of delivery is the
+	// last word.
 	Undelivered: {Delivered, Read},
 	Failed:      {Delivered, Read},
 	Canceled:    {Delivered, Read},
