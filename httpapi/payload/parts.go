@@ -22,7 +22,7 @@ const (
 	maxCaption     = 1024
 	maxName        = 240      // the length of a file's name in bytes
 	maxHeaderValue = 16 << 10 // bytes; a long thread has hundreds of message IDs in References
-	maxHeaderWord  = 900      // bytes; a line of an e-mail has at most 998, and is folded at spaces only
+	maxHeaderWord  = 900      // bytes; a line has at most 998, and is folded at spaces only
 )
 
 // parts checks the fields that only some channels have, and puts them into the message.
@@ -36,9 +36,19 @@ func (v *validation) parts(m *message.Message, in *message.Parts) {
 		v.bad("#/sender", "is for these channels only: "+strings.Join(with, ", "))
 	}
 	fields := map[message.Channel]map[string]bool{
-		message.ChannelWhatsApp: {"template": in.Template != nil, "media": in.Media != nil, "in_reply_to": in.InReplyTo != ""},
-		message.ChannelEmail: {"reply_to": in.ReplyTo != "", "cc": len(in.CC) > 0, "bcc": len(in.BCC) > 0,
-			"headers": len(in.Headers) > 0, "attachments": len(in.Attachments) > 0, "unsubscribe": in.Unsubscribe},
+		message.ChannelWhatsApp: {
+			"template":    in.Template != nil,
+			"media":       in.Media != nil,
+			"in_reply_to": in.InReplyTo != "",
+		},
+		message.ChannelEmail: {
+			"reply_to":    in.ReplyTo != "",
+			"cc":          len(in.CC) > 0,
+			"bcc":         len(in.BCC) > 0,
+			"headers":     len(in.Headers) > 0,
+			"attachments": len(in.Attachments) > 0,
+			"unsubscribe": in.Unsubscribe,
+		},
 	}
 	for _, c := range message.Channels {
 		for _, field := range slices.Sorted(maps.Keys(fields[c])) {
@@ -51,16 +61,22 @@ func (v *validation) parts(m *message.Message, in *message.Parts) {
 	v.mail(m.Parts)
 }
 
+// notPlain reports whether a character is anything but visible ASCII.
+func notPlain(r rune) bool { return r <= ' ' || r > '~' }
+
 func (v *validation) whatsApp(m *message.Message) {
 	p := m.Parts
-	if m.Channel == message.ChannelWhatsApp && m.Body != "" && (p.Template != nil || p.Media != nil) {
+	withoutBody := p.Template != nil || p.Media != nil
+	if m.Channel == message.ChannelWhatsApp && m.Body != "" && withoutBody {
 		v.bad("#/body", "must not stand beside a template or media, which are sent without it")
 	}
 	if p.Template != nil && p.Media != nil {
-		v.bad("#/media", "must not stand beside a template, whose media is a parameter of its header")
+		const rule = "must not stand beside a template, whose media is a parameter of its header"
+		v.bad("#/media", rule)
 	}
-	if len(p.InReplyTo) > 512 || strings.ContainsFunc(p.InReplyTo, func(r rune) bool { return r <= ' ' || r > '~' }) {
-		v.bad("#/in_reply_to", "must be the ID that WhatsApp gave the other message, such as wamid.HBgL")
+	if len(p.InReplyTo) > 512 || strings.ContainsFunc(p.InReplyTo, notPlain) {
+		const rule = "must be the ID that WhatsApp gave the other message, such as wamid.HBgL"
+		v.bad("#/in_reply_to", rule)
 	}
 	if p.Template != nil {
 		v.template(p.Template)
@@ -70,7 +86,8 @@ func (v *validation) whatsApp(m *message.Message) {
 	}
 }
 
-// Meta writes the names of templates and languages in these forms. Examples of languages are en, fil and pt_BR.
+// Meta writes the names of templates and languages in these forms. Examples of languages are en,
+// fil and pt_BR.
 var (
 	templateName     = regexp.MustCompile(`^[a-z0-9_]{1,512}$`)
 	templateLanguage = regexp.MustCompile(`^[a-z]{2,3}(_[A-Z]{2,3})?$`)
@@ -92,12 +109,14 @@ func (v *validation) template(t *message.Template) {
 		return
 	}
 	if len(t.Parameters) > 0 {
-		v.bad(at+"parameters", "must not stand beside components, which have the parameters of the body, too")
+		const rule = "must not stand beside components, which have the parameters of the body, too"
+		v.bad(at+"parameters", rule)
 	}
 	v.components(at+"components", t.Components)
 }
 
-// component has the fields of Meta's components that can be checked. Meta adds others from time to time.
+// component has the fields of Meta's components that can be checked. Meta adds others from time to
+// time.
 type component struct {
 	Type       string `json:"type"`
 	SubType    string `json:"sub_type"`
@@ -113,7 +132,7 @@ type component struct {
 
 func (v *validation) components(at string, text []byte) {
 	var all []component
-	if err := json.Unmarshal(text, &all, json.WithUnmarshalers(json.UnmarshalFromFunc(withoutNUL))); err != nil {
+	if err := json.Unmarshal(text, &all, refuseNUL); err != nil {
 		v.bad(at, "must be a list of components as Meta's Cloud API defines them")
 		return
 	}
@@ -161,17 +180,20 @@ func (v *validation) media(m *message.Media) {
 	case m.Link != "":
 		v.bad("#/media/link", v.link(&m.Link))
 	}
-	if m.Caption != "" && (m.Type == "audio" || m.Type == "sticker") || longerThan(m.Caption, maxCaption) {
-		v.bad("#/media/caption", fmt.Sprintf("must have at most %d characters, and none for audio and stickers", maxCaption))
+	mayHaveCaption := m.Type != "audio" && m.Type != "sticker"
+	if m.Caption != "" && !mayHaveCaption || longerThan(m.Caption, maxCaption) {
+		const rule = "must have at most %d characters, and none for audio and stickers"
+		v.badf("#/media/caption", rule, maxCaption)
 	}
 	if m.Filename != "" && m.Type != "document" || len(m.Filename) > maxName {
-		v.bad("#/media/filename", fmt.Sprintf("is for a document only, and has at most %d bytes", maxName))
+		v.badf("#/media/filename", "is for a document only, and has at most %d bytes", maxName)
 	}
 }
 
-// link puts an address into the form in which it will be called. If the address breaks a rule, link returns that rule.
+// link puts an address into the form in which it will be called. If the address breaks a rule, link
+// returns that rule.
 func (v *validation) link(address *string) string {
-	u, rule := message.ParseWebURL(message.CleanAddress(*address), v.AllowHTTP)
+	u, rule := message.ParseWebURL(message.CleanAddress(*address), v.rules.AllowHTTP)
 	if rule == "" {
 		*address = u.String()
 	}
@@ -189,21 +211,23 @@ func (v *validation) mail(p *message.Parts) {
 		v.bad(fmt.Sprintf("#/bcc/%d", i), mailbox(&p.BCC[i], p))
 	}
 	most := maxRecipients
-	if v.Plan.Burst > 0 { // an e-mail with more recipients would never fit into the plan's burst
-		most = min(most, v.Plan.Burst)
+	if burst := v.rules.Plan.Burst; burst > 0 { // more recipients would never fit into it
+		most = min(most, burst)
 	}
 	if 1+len(p.CC)+len(p.BCC) > most {
-		v.bad("#/cc", fmt.Sprintf("must not be more than %d recipients together with to and bcc", most))
+		v.badf("#/cc", "must not be more than %d recipients together with to and bcc", most)
 	}
 	if p.Unsubscribe && len(p.CC)+len(p.BCC) > 0 {
-		v.bad("#/unsubscribe", "must not stand beside cc or bcc: all recipients would have the same link")
+		const rule = "must not stand beside cc or bcc: all recipients would have the same link"
+		v.bad("#/unsubscribe", rule)
 	}
 	for _, name := range slices.Sorted(maps.Keys(p.Headers)) {
 		p.Headers[name] = folding.ReplaceAllString(p.Headers[name], " ")
-		v.bad(problem.Pointer(jsontext.Pointer("/headers").AppendToken(name)), v.header(name, p.Headers[name]))
+		at := problem.Pointer(jsontext.Pointer("/headers").AppendToken(name))
+		v.bad(at, v.header(name, p.Headers[name]))
 	}
 	if len(p.Attachments) > maxAttachments {
-		v.bad("#/attachments", fmt.Sprintf("must be at most %d", maxAttachments))
+		v.badf("#/attachments", "must be at most %d", maxAttachments)
 		return
 	}
 	for i := range p.Attachments {
@@ -219,7 +243,7 @@ func mailbox(text *string, p *message.Parts) string {
 		return rule
 	}
 	*text = address
-	if name != "" && p.Names[address] == "" { // the first counts: a name in bcc must not replace it
+	if name != "" && p.Names[address] == "" { // a name in bcc must not replace an earlier one
 		if p.Names == nil {
 			p.Names = map[string]string{}
 		}
@@ -232,23 +256,30 @@ func mailbox(text *string, p *message.Parts) string {
 // safeHeaders are the headers that every client may set. All others belong to the e-mail itself, or
 // may be commands for a relay: SendGrid, for example, sends an e-mail to all recipients in its
 // header X-SMTPAPI. So only an operator, who knows the relays, can allow more: see Rules.Headers.
-var safeHeaders = strings.Fields(`Auto-Submitted Comments Feedback-ID Importance In-Reply-To Keywords List-Archive List-Help
-	List-ID List-Owner List-Post List-Subscribe List-Unsubscribe List-Unsubscribe-Post Organization Precedence Priority
-	References X-Auto-Response-Suppress X-Entity-Ref-ID X-Priority`)
+var safeHeaders = strings.Fields(`Auto-Submitted Comments Feedback-ID Importance In-Reply-To
+	Keywords List-Archive List-Help List-ID List-Owner List-Post List-Subscribe List-Unsubscribe
+	List-Unsubscribe-Post Organization Precedence Priority References X-Auto-Response-Suppress
+	X-Entity-Ref-ID X-Priority`)
 
-// folding matches where a header goes on in the next line (RFC 5322 §2.2.3). Clients copy headers from e-mails as they are.
+// folding matches where a header goes on in the next line (RFC 5322 §2.2.3). Clients copy headers
+// from e-mails as they are.
 var folding = regexp.MustCompile(`\r?\n[ \t]+`)
 
 func (v *validation) header(name, value string) string {
-	allowed := slices.Concat(safeHeaders, v.Headers)
+	allowed := slices.Concat(safeHeaders, v.rules.Headers)
+	same := func(s string) bool { return strings.EqualFold(s, name) }
+	tooLong := func(word string) bool { return len(word) > maxHeaderWord }
+	oneLine := !strings.ContainsFunc(value, unicode.IsControl)
 	switch {
-	case !slices.ContainsFunc(allowed, func(s string) bool { return strings.EqualFold(s, name) }):
-		return fmt.Sprintf("%q is not a header that can be set; leave it out, or ask the operator to add it to "+
-			"channels.email_headers. These can be set: %s", name, strings.Join(allowed, ", "))
-	case value == "" || len(value) > maxHeaderValue || strings.ContainsFunc(value, unicode.IsControl):
+	case !slices.ContainsFunc(allowed, same):
+		const rule = "%q is not a header that can be set; leave it out, " +
+			"or ask the operator to add it to channels.email_headers. These can be set: %s"
+		return fmt.Sprintf(rule, name, strings.Join(allowed, ", "))
+	case value == "" || len(value) > maxHeaderValue || !oneLine:
 		return fmt.Sprintf("must be one line of 1 to %d bytes", maxHeaderValue)
-	case slices.ContainsFunc(strings.Fields(value), func(word string) bool { return len(word) > maxHeaderWord }):
-		return fmt.Sprintf("must have a space after at most %d bytes, where its line can be broken", maxHeaderWord)
+	case slices.ContainsFunc(strings.Fields(value), tooLong):
+		const rule = "must have a space after at most %d bytes, where its line can be broken"
+		return fmt.Sprintf(rule, maxHeaderWord)
 	}
 	return ""
 }
@@ -256,10 +287,11 @@ func (v *validation) header(name, value string) string {
 func (v *validation) attachment(at string, a *message.Attachment) {
 	bad := func(r rune) bool { return strings.ContainsRune(`/\"`, r) || unicode.IsControl(r) }
 	if a.Filename == "" || len(a.Filename) > maxName || strings.ContainsFunc(a.Filename, bad) {
-		v.bad(at+"/filename", fmt.Sprintf(`must have 1 to %d bytes, without /, \ and "`, maxName))
+		v.badf(at+"/filename", `must have 1 to %d bytes, without /, \ and "`, maxName)
 	}
 	kind, _, err := mime.ParseMediaType(a.ContentType)
-	if a.ContentType != "" && (err != nil || !strings.Contains(kind, "/") || strings.HasPrefix(kind, "multipart/")) {
+	ofFile := err == nil && strings.Contains(kind, "/") && !strings.HasPrefix(kind, "multipart/")
+	if a.ContentType != "" && !ofFile {
 		v.bad(at+"/content_type", "must be a media type of a file, such as application/pdf")
 	}
 	switch {
@@ -268,8 +300,9 @@ func (v *validation) attachment(at string, a *message.Attachment) {
 	case a.URL != "":
 		v.bad(at+"/url", v.link(&a.URL))
 	}
-	bad = func(r rune) bool { return r <= ' ' || r > '~' || strings.ContainsRune("<>\"\\()", r) }
+	bad = func(r rune) bool { return notPlain(r) || strings.ContainsRune("<>\"\\()", r) }
 	if len(a.ContentID) > maxName || strings.ContainsFunc(a.ContentID, bad) {
-		v.bad(at+"/content_id", "must be plain characters without spaces or brackets, such as logo@example.org")
+		const rule = "must be plain characters without spaces or brackets, such as logo@example.org"
+		v.bad(at+"/content_id", rule)
 	}
 }
