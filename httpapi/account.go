@@ -23,13 +23,14 @@ import (
 
 // accounts answer what accounts ask about themselves, and change the lists that they keep.
 type accounts struct {
-	*admission
-	bodies  *body.Budget
-	limited *limitedCounts
+	cfg       *Config
+	admission *admission
+	bodies    *body.Budget
+	limited   *limitedCounts
 }
 
-// Usage is the answer to GET /v1/usage: the number of an account's messages in a month, by day (UTC), channel and status. Test
-// messages and callbacks are not counted.
+// Usage is the answer to GET /v1/usage: the number of an account's messages in a month, by day
+// (UTC), channel and status. Test messages and callbacks are not counted.
 type Usage struct {
 	Account string     `json:"account"`
 	Month   string     `json:"month"` // 2026-11
@@ -48,13 +49,18 @@ func UsageOf(account message.AccountID, month time.Time, counts []message.UsageC
 	u := Usage{Account: account.Name().String(), Month: month.Format("2006-01"), Data: []UsageDay{}}
 	for _, c := range counts {
 		u.Total += c.Count
-		u.Data = append(u.Data, UsageDay{c.Day.Format(time.DateOnly), c.Channel.String(), c.Status.String(), c.Count})
+		u.Data = append(u.Data, UsageDay{
+			Day:     c.Day.Format(time.DateOnly),
+			Channel: c.Channel.String(),
+			Status:  c.Status.String(),
+			Count:   c.Count,
+		})
 	}
 	return u
 }
 
-// CSV returns the counts as CSV (RFC 4180) with a line of column names. Nothing in it comes from clients, so no cell needs
-// quotes, or could be a formula for a spreadsheet.
+// CSV returns the counts as CSV (RFC 4180) with a line of column names. Nothing in it comes from
+// clients, so no cell needs quotes, or could be a formula for a spreadsheet.
 func (u Usage) CSV() []byte {
 	text := []byte("day,channel,status,count\n")
 	for _, d := range u.Data {
@@ -78,7 +84,8 @@ func (a accounts) usage(x *exchange) error {
 	if !ok {
 		return BadParameter("month", "must be a month, such as 2026-11")
 	}
-	counts, err := a.cfg.Life.Usage(x.r.Context(), message.UsageQuery{Account: x.who.Account, From: from, To: to})
+	q := message.UsageQuery{Account: x.who.Account, From: from, To: to}
+	counts, err := a.cfg.Life.Usage(x.r.Context(), q)
 	if err != nil {
 		return fmt.Errorf("count usage: %w", err)
 	}
@@ -113,7 +120,8 @@ func (x *exchange) nameCSV(name string) {
 // prefersCSV reports whether Accept names CSV but not JSON, or excludes JSON.
 func prefersCSV(accept []string) bool {
 	names := func(kind string) bool { return strings.Contains(strings.Join(accept, ","), kind) }
-	return accepts(accept, typeCSV) && (!accepts(accept, typeJSON) || names(typeCSV) && !names(typeJSON))
+	namesOnlyCSV := names(typeCSV) && !names(typeJSON)
+	return accepts(accept, typeCSV) && (namesOnlyCSV || !accepts(accept, typeJSON))
 }
 
 // Month reads a month as clients write it, such as 2026-11. Without a text, it is the current one.
@@ -121,7 +129,8 @@ func Month(text string, now time.Time) (from, to time.Time, ok bool) {
 	from = time.Date(now.UTC().Year(), now.UTC().Month(), 1, 0, 0, 0, 0, time.UTC)
 	if text != "" {
 		var err error
-		if from, err = time.Parse("2006-01", text); err != nil || from.Year() < 2000 || from.Year() > 9998 {
+		from, err = time.Parse("2006-01", text)
+		if err != nil || from.Year() < 2000 || from.Year() > 9998 {
 			return from, to, false
 		}
 	}
@@ -141,16 +150,20 @@ type limitsView struct {
 		BytesPerDay       int64 `json:"bytes_per_day,omitzero"`
 	} `json:"limits"`
 	Remaining map[string]int64 `json:"remaining,omitzero"` // by policy
-	Resets    map[string]int64 `json:"resets,omitzero"`    // seconds until some of it is given back; 0 if nothing was used
-	InFlight  int64            `json:"in_flight"`
-	Refused   []Limited        `json:"refused,omitzero"` // by this node
+	// Resets has the seconds until some of it is given back; 0 if nothing was used.
+	Resets   map[string]int64 `json:"resets,omitzero"`
+	InFlight int64            `json:"in_flight"`
+	Refused  []Limited        `json:"refused,omitzero"` // by this node
 }
 
 func (a accounts) limits(x *exchange) error {
 	plan := &x.who.Plan
 	v := limitsView{Plan: plan.Name, Mode: "off", Refused: a.limited.of(x.who.Account)}
-	v.Limits.PerDay, v.Limits.PerMonth = plan.PerDay, plan.PerMonth
-	v.Limits.RequestsPerMinute, v.Limits.Burst, v.Limits.Concurrent = plan.RequestsPerMinute, plan.Burst, plan.Concurrent
+	v.Limits.RequestsPerMinute = plan.RequestsPerMinute
+	v.Limits.Burst = plan.Burst
+	v.Limits.Concurrent = plan.Concurrent
+	v.Limits.PerDay = plan.PerDay
+	v.Limits.PerMonth = plan.PerMonth
 	q, limited := a.cfg.Limiter.Quota(&x.who)
 	if !limited {
 		return x.writeJSON(v)
@@ -158,7 +171,10 @@ func (a accounts) limits(x *exchange) error {
 	v.Mode = cmp.Or(plan.Mode, message.ModeEnforce)
 	v.Limits.WindowSeconds = wholeSeconds(q.Window)
 	v.Remaining = map[string]int64{
-		problem.PolicyMinute: q.Rate, problem.PolicyBurst: q.Burst, problem.PolicyConcurrent: q.Concurrent}
+		problem.PolicyMinute:     q.Rate,
+		problem.PolicyBurst:      q.Burst,
+		problem.PolicyConcurrent: q.Concurrent,
+	}
 	v.InFlight = q.InFlight
 	v.Resets = map[string]int64{problem.PolicyMinute: 0, problem.PolicyBurst: 0}
 	if q.Rate < int64(plan.RequestsPerMinute) {
@@ -171,7 +187,8 @@ func (a accounts) limits(x *exchange) error {
 		if p.Reason == limiter.Bytes {
 			v.Limits.BytesPerDay = p.Limit
 		}
-		v.Remaining[p.Name], v.Resets[p.Name] = p.Left, wholeSeconds(time.Until(p.Ends))
+		v.Remaining[p.Name] = p.Left
+		v.Resets[p.Name] = wholeSeconds(time.Until(p.Ends))
 	}
 	return x.writeJSON(v)
 }
@@ -180,7 +197,7 @@ const keyBytes = 1 << 10 // that a key needs, rather more than less
 
 func (a accounts) rotateKey(x *exchange) error {
 	var another string
-	err := a.storing(x, keyBytes, func() (err error) {
+	err := a.admission.storing(x, keyBytes, func() (err error) {
 		another, err = a.cfg.Keys.RotateKey(x.r.Context(), Bearer(x.r.Header))
 		return err
 	})
@@ -191,15 +208,34 @@ func (a accounts) rotateKey(x *exchange) error {
 }
 
 // withBody calls read with the body of a request that submits no message.
-func (a accounts) withBody(x *exchange, read func(text []byte) error) error {
-	buf, p := a.bodies.Read(x.r, x.who.Account)
+func (x *exchange) withBody(bodies *body.Budget, read func(text []byte) error) error {
+	buf, p := bodies.Read(x.r, x.who.Account)
 	x.received = true
 	if p != nil {
 		return p
 	}
-	defer a.bodies.Put(buf)
+	defer bodies.Put(buf)
 	wire.EndBody(x.r.Context())
 	return read(buf.B)
+}
+
+// readJSON reads a body, and returns its size.
+func (x *exchange) readJSON(bodies *body.Budget, into any) (size int, err error) {
+	err = x.withBody(bodies, func(text []byte) error {
+		size = len(text)
+		return unmarshal(text, into)
+	})
+	return size, err
+}
+
+// readOptional reads a body that may be missing.
+func (x *exchange) readOptional(bodies *body.Budget, into any) error {
+	return x.withBody(bodies, func(text []byte) error {
+		if len(text) == 0 {
+			return nil
+		}
+		return unmarshal(text, into)
+	})
 }
 
 func unmarshal(text []byte, into any) error {
@@ -209,11 +245,14 @@ func unmarshal(text []byte, into any) error {
 	return nil
 }
 
-const suppressionsAtOnce = 1000 // entries that are read or written at a time, so that a long list keeps nobody else waiting
+// suppressionsAtOnce is how many entries are read or written at a time, so that a long list keeps
+// nobody else waiting.
+const suppressionsAtOnce = 1000
 
 // suppressions answers GET /v1/suppressions: with a page as JSON, or with the whole list as CSV.
 func (a accounts) suppressions(x *exchange) error {
-	query := strings.ReplaceAll(filledIn(x.r.URL.RawQuery), "+", "%2B") // the cursor may be a phone number
+	// The cursor may be a phone number.
+	query := strings.ReplaceAll(filledIn(x.r.URL.RawQuery), "+", "%2B")
 	values, p := parameters(query, "limit", "cursor", "format")
 	if p != nil {
 		return p
@@ -223,7 +262,8 @@ func (a accounts) suppressions(x *exchange) error {
 		return p
 	}
 	q := message.Query{}
-	if rule := setParameter(&q, "limit", cmp.Or(values.Get("limit"), strconv.Itoa(defaultLimit))); rule != "" {
+	limit := cmp.Or(values.Get("limit"), strconv.Itoa(defaultLimit))
+	if rule := setParameter(&q, "limit", limit); rule != "" {
 		return BadParameter("limit", rule)
 	}
 	if asCSV {
@@ -234,16 +274,21 @@ func (a accounts) suppressions(x *exchange) error {
 		if err != nil {
 			return fmt.Errorf("read suppression list: %w", err)
 		}
-		if from, more = "", len(list) > q.Limit; more {
-			from, list = list[q.Limit].Address, list[:q.Limit]
+		from = ""
+		more = len(list) > q.Limit
+		if more {
+			from = list[q.Limit].Address
+			list = list[:q.Limit]
 		}
 		if !asCSV {
-			return x.writeJSON(Page[message.Suppression]{Data: list, HasMore: more, NextCursor: from})
+			page := Page[message.Suppression]{Data: list, HasMore: more, NextCursor: from}
+			return x.writeJSON(page)
 		}
 		text := []byte(nil)
 		if x.status == 0 {
 			x.nameCSV("suppressions")
-			x.status, text = http.StatusOK, []byte("address,reason,created_at\n")
+			x.status = http.StatusOK
+			text = []byte("address,reason,created_at\n")
 		}
 		for _, l := range list { // addresses have no commas or quotes
 			text = fmt.Appendf(text, "%s,%s,%s\n", l.Address, l.Reason, l.At.Format(time.RFC3339))
@@ -253,15 +298,21 @@ func (a accounts) suppressions(x *exchange) error {
 	return nil
 }
 
-const entryBytes = 100 // that an entry of a list needs beside its address, with its account and its place in an index
+// entryBytes is what an entry of a list needs beside its address, with its account and its place in
+// an index.
+const entryBytes = 100
 
-// suppress answers PUT and DELETE of /v1/suppressions/{address}, and PUT /v1/suppressions with a CSV.
+// suppress answers PUT and DELETE of /v1/suppressions/{address}, and PUT /v1/suppressions with a
+// CSV.
 func (a accounts) suppress(x *exchange) error {
 	address := strings.TrimPrefix(x.params.ByName("address"), "/") // see openAPIPath
 	list := []message.Suppression{{Account: x.who.Account, Address: message.ListedAs(address)}}
 	if x.r.Method == http.MethodPut {
-		read := func(text []byte) (err error) { list, err = readSuppressions(x, address, text); return err }
-		if err := a.withBody(x, read); err != nil {
+		err := x.withBody(a.bodies, func(text []byte) (err error) {
+			list, err = readSuppressions(x, address, text)
+			return err
+		})
+		if err != nil {
 			return err
 		}
 	}
@@ -274,7 +325,8 @@ func (a accounts) suppress(x *exchange) error {
 	return nil
 }
 
-// change adds addresses to the account's suppression list, or removes them. Only what is added needs room.
+// change adds addresses to the account's suppression list, or removes them. Only what is added
+// needs room.
 func (a accounts) change(x *exchange, list []message.Suppression) error {
 	if x.r.Method == http.MethodDelete {
 		return a.cfg.Life.Suppress(x.r.Context(), list, 0)
@@ -283,11 +335,16 @@ func (a accounts) change(x *exchange, list []message.Suppression) error {
 	for _, l := range list {
 		size += entryBytes + len(l.Address)
 	}
-	return a.storing(x, size, func() error { return a.cfg.Life.Suppress(x.r.Context(), list, x.who.Plan.MostListed()) })
+	return a.admission.storing(x, size, func() error {
+		return a.cfg.Life.Suppress(x.r.Context(), list, x.who.Plan.MostListed())
+	})
 }
 
-// readSuppressions reads the reason for one address or, without an address, lines of addresses, reasons and times.
-func readSuppressions(x *exchange, address string, text []byte) (list []message.Suppression, err error) {
+// readSuppressions reads the reason for one address or, without an address, lines of addresses,
+// reasons and times.
+func readSuppressions(
+	x *exchange, address string, text []byte,
+) (list []message.Suppression, err error) {
 	var in struct {
 		Reason string `json:"reason"`
 	}
@@ -309,18 +366,24 @@ func readSuppressions(x *exchange, address string, text []byte) (list []message.
 	}
 	for i, line := range lines {
 		line = append(line, "", "")
-		l := message.Suppression{Account: x.who.Account, Address: message.ListedAs(message.CleanAddress(line[0])),
-			Reason: cmp.Or(line[1], message.Manual), At: x.start}
+		l := message.Suppression{
+			Account: x.who.Account,
+			Address: message.ListedAs(message.CleanAddress(line[0])),
+			Reason:  cmp.Or(line[1], message.Manual),
+			At:      x.start,
+		}
 		ok := l.Address != "" && slices.Contains(message.Reasons, l.Reason)
 		if line[2] != "" && ok {
 			l.At, ok = payload.ParseTime(line[2])
 		}
 		if ok {
 			list = append(list, l)
-		} else if i > 0 || line[0] != "address" { // the first line may have the names of the columns
-			const rule = "Nothing was changed. Entry %d must be an e-mail address or a phone number with +. " +
+		} else if i > 0 || line[0] != "address" { // the first line may name the columns
+			const rule = "Nothing was changed. " +
+				"Entry %d must be an e-mail address or a phone number with +. " +
 				"It may have one of the reasons %s, and a time in RFC 3339."
-			return nil, problem.New(problem.Invalid, fmt.Sprintf(rule, i+1, strings.Join(message.Reasons, ", ")))
+			detail := fmt.Sprintf(rule, i+1, strings.Join(message.Reasons, ", "))
+			return nil, problem.New(problem.Invalid, detail)
 		}
 	}
 	return list, nil

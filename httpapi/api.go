@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"net/http"
 	"net/url"
-	"strconv"
 	"sync/atomic"
 	"time"
 
@@ -15,7 +14,6 @@ import (
 
 	"forebay/httpapi/body"
 	"forebay/httpapi/payload"
-	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
 	"forebay/raftstate/limiter"
 	"forebay/wal/message"
@@ -32,9 +30,12 @@ type API struct {
 	intake    *intake
 	lookups   lookups
 	accounts  accounts
-	hooks     body.Budget // for bodies without messages: anybody may call a hook, and must not use up the room for messages
 	limited   *limitedCounts
 	server    *wire.Server
+
+	// hooks is for bodies without messages: anybody may call a hook, and must not use up the room
+	// for messages.
+	hooks body.Budget
 }
 
 func New(cfg Config) (*API, error) {
@@ -42,31 +43,34 @@ func New(cfg Config) (*API, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &API{cfg: &cfg, lookups: lookups{&cfg}, limited: &limitedCounts{all: map[string][]Limited{}}}
+	a := &API{cfg: &cfg, lookups: lookups{&cfg}}
+	a.limited = &limitedCounts{all: map[string][]Limited{}}
 	a.adapter = &adapter{inForce: &a.inForce, metrics: m, logger: cfg.Logger, limited: a.limited}
-	a.admission = &admission{cfg: &cfg, reads: rates{whole: map[string]time.Time{}}, recheck: keyRecheck}
-	a.admission.drainCtx, a.admission.drain = context.WithCancel(context.Background())
-	a.accounts = accounts{a.admission, &a.hooks, a.limited}
+	a.admission = newAdmission(a.cfg)
+	a.accounts = accounts{cfg: a.cfg, admission: a.admission, bodies: &a.hooks, limited: a.limited}
+	a.intake = newIntake(a)
 	a.Feeds = newFeeds(a.admission)
-	in := &intake{admission: a.admission, adapter: a.adapter, refused: rates{whole: map[string]time.Time{}},
-		silence: silence, streamTimeout: streamTimeout}
-	in.bodies.Spill = body.NewSpill(cfg.SpillDir, func() bool { return cfg.Pressure() >= PressureCritical })
-	in.batchCtx, in.endBatches = context.WithCancel(context.Background())
-	a.intake = in
 	find := newRouter(a.routes(), a.serve)
-	a.server = wire.New(wire.Config{Handler: find, Plain: find.servesPlain, NoEventLoop: cfg.NoEventLoop,
-		Always: find.servesAlways, Linger: idleGrace, AnswerTime: maxWait, Logger: cfg.Logger,
-		Refused:  func(code problem.Code) { m.requests.WithLabelValues("connection", strconv.Itoa(code.Status())).Inc() },
-		MadeRoom: m.madeRoom.Inc})
+	a.server = wire.New(wire.Config{
+		Handler:     find,
+		Plain:       find.servesPlain,
+		Always:      find.servesAlways,
+		NoEventLoop: cfg.NoEventLoop,
+		Linger:      idleGrace,
+		AnswerTime:  maxWait,
+		Refused:     m.refuseConnection,
+		MadeRoom:    m.madeRoom.Inc,
+		Logger:      cfg.Logger,
+	})
 	a.Configure(cfg.Limits)
 	return a, nil
 }
 
 func (a *API) Server() *wire.Server { return a.server }
 
-// Drain refuses new submissions from now on, with 503 draining. Requests in flight are answered, and no longer wait for the
-// database. For the time of grace, batches are still read, so that each of their lines is refused by itself. Drain does not
-// block, and may be called again.
+// Drain refuses new submissions from now on, with 503 draining. Requests in flight are answered,
+// and no longer wait for the database. For the time of grace, batches are still read, so that each
+// of their lines is refused by itself. Drain does not block, and may be called again.
 func (a *API) Drain(grace time.Duration) {
 	a.admission.drain()
 	time.AfterFunc(grace, a.intake.endBatches)
@@ -87,12 +91,17 @@ func (a *API) Limits() Limits { return *a.inForce.Load() }
 
 const (
 	maxWait = 30 * time.Second // for Prefer: wait
-	// idleGrace is how long idle connections are kept when the server shuts down: a request may be on its way.
-	idleGrace     = 250 * time.Millisecond
-	writeMargin   = 15 * time.Second // how long a client may take to read events
-	streamTimeout = 60 * time.Second // how long a client may take for the next line of a batch, or to read answers
-	silence       = 2 * time.Second  // after this time without data, the client of a batch seems to wait for answers
-	keyRecheck    = time.Second      // how long a stream may go on after its key was revoked or its account suspended
+	// idleGrace is how long idle connections are kept when the server shuts down: a request may be
+	// on its way.
+	idleGrace = 250 * time.Millisecond
+	// writeMargin is how long a client may take to read events.
+	writeMargin = 15 * time.Second
+	// streamTimeout is how long a client may take for the next line of a batch, or to read answers.
+	streamTimeout = 60 * time.Second
+	// After silence without data, the client of a batch seems to wait for answers.
+	silence = 2 * time.Second
+	// keyRecheck is how long a stream may go on after its key was revoked or its account suspended.
+	keyRecheck = time.Second
 )
 
 // Limits are the API's keys in the section http. Package config explains the tags.
@@ -117,7 +126,7 @@ type Config struct {
 	Limits
 
 	NoEventLoop bool   // all requests go to net/http
-	SpillDir    string // for bodies that wait for memory, and for answers that clients do not read yet
+	SpillDir    string // for bodies that wait for memory, and answers that wait for their clients
 
 	Log       Log
 	Messages  Messages
@@ -127,12 +136,17 @@ type Config struct {
 	Portal    Portal
 	Hook      Hook
 	Limiter   Limiter
-	MaySend   func(*message.Message) bool // whether the account has the sender that the message names, or any
-	// Address decides who gets a webhook: if its address is that of one of the account's endpoints, it gets the endpoint's id.
-	// An event gets the ids of the endpoints that it goes to. It returns the rule that the recipient breaks, if any.
-	Address  func(*message.Message) (problem string)
-	Ready    func() (accepting bool, answer any) // for /readyz: whether messages are accepted, and the JSON to answer with
-	Pressure func() Pressure                     // is called for each message, and must return at once
+
+	// MaySend reports whether the account has the sender that the message names, or any.
+	MaySend func(*message.Message) bool
+	// Address decides who gets a webhook: if its address is that of one of the account's endpoints,
+	// it gets the endpoint's id. An event gets the ids of the endpoints that it goes to. It returns
+	// the rule that the recipient breaks, if any.
+	Address func(*message.Message) (problem string)
+	// Ready is for /readyz: whether messages are accepted, and the JSON to answer with.
+	Ready func() (accepting bool, answer any)
+	// Pressure is called for each message, and must return at once.
+	Pressure func() Pressure
 
 	Registerer prometheus.Registerer
 	Logger     *slog.Logger
@@ -145,29 +159,32 @@ type Log interface {
 	// Submit appends a message, but does not wait for that. It calls done once with the receipt,
 	// perhaps before it returns. done must not wait: other messages are answered after it.
 	Submit(m *message.Message, done func(message.Receipt))
-	// AppendBatch appends ms as one group, and returns once all of it is durable. out has the length of ms; out[i].Err says
-	// why ms[i] was not accepted, or may not have been. A message with an idempotency key may take 50 ms longer, or a second
-	// without a common store, as another node may know the key.
+	// AppendBatch appends ms as one group, and returns once all of it is durable. out has the
+	// length of ms; out[i].Err says why ms[i] was not accepted, or may not have been. A message
+	// with an idempotency key may take 50 ms longer, or a second without a common store, as another
+	// node may know the key.
 	AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error
-	// Repeat returns the answer to an earlier message of the account with the same idempotency key, if there was one. It writes
-	// nothing.
+	// Repeat returns the answer to an earlier message of the account with the same idempotency key,
+	// if there was one. It writes nothing.
 	Repeat(m *message.Message) (r message.Receipt, found bool, err error)
 }
 
 // Messages looks messages up, wherever they are now.
 type Messages interface {
-	// Get returns a message of the account, or ErrNotFound, also if it belongs to another account. The error is
-	// ErrUnavailable if the message may exist, but cannot be looked up now.
+	// Get returns a message of the account, or ErrNotFound, also if it belongs to another account.
+	// The error is ErrUnavailable if the message may exist, but cannot be looked up now.
 	Get(ctx context.Context, account string, id message.ID) (message.Record, error)
 	List(ctx context.Context, q message.Query) (message.Page, error) // newest first
 	// Wait returns when the message is in the database, or when ctx ends.
 	Wait(ctx context.Context, id message.ID) (message.State, error)
 }
 
-// Keys tells which account an API key belongs to. If the client is at fault, the error is a *problem.Problem.
+// Keys tells which account an API key belongs to. If the client is at fault, the error is a
+// *problem.Problem.
 type Keys interface {
-	// Authenticate is called for every request, so it must not block. The account is the one that a request with a platform
-	// key names. The error is ErrUnknownKey if the key is unknown or revoked, and ErrUnavailable if that is not known now.
+	// Authenticate is called for every request, so it must not block. The account is the one that a
+	// request with a platform key names. The error is ErrUnknownKey if the key is unknown or
+	// revoked, and ErrUnavailable if that is not known now.
 	Authenticate(key string, account message.AccountName) (message.Principal, error)
 	// Assign puts an account on a plan. It creates the account if there is none of that name.
 	Assign(ctx context.Context, account message.AccountName, plan string) error
@@ -181,8 +198,8 @@ type Keys interface {
 
 // Limiter holds accounts to their plans. It waits only if it has to ask other nodes.
 type Limiter interface {
-	// Enter counts another concurrent request of the account. If the verdict refuses it, the Pass is good for its Quota only.
-	// Without limits there is no Pass.
+	// Enter counts another concurrent request of the account. If the verdict refuses it, the Pass
+	// is good for its Quota only. Without limits there is no Pass.
 	Enter(ctx context.Context, who *message.Principal) (Pass, limiter.Verdict)
 	// Quota returns what an account has left. Without limits, ok is false.
 	Quota(who *message.Principal) (q limiter.Quota, ok bool)
@@ -190,13 +207,13 @@ type Limiter interface {
 
 // Pass belongs to a request in flight.
 type Pass interface {
-	// Take takes tokens for up to n messages, and returns how many it got. These must be settled. The verdict says why there were
-	// not enough.
+	// Take takes tokens for up to n messages, and returns how many it got. These must be settled.
+	// The verdict says why there were not enough.
 	Take(ctx context.Context, n int64) (int64, limiter.Verdict)
 	// Settle says how many of the admitted messages count. The tokens of the others are given back.
 	Settle(admitted, counted int64)
-	// Store takes what the plan allows to be stored, in units of limiter.StoredUnit bytes: all that are wanted, or none. Stored
-	// must be called.
+	// Store takes what the plan allows to be stored, in units of limiter.StoredUnit bytes: all that
+	// are wanted, or none. Stored must be called.
 	Store(ctx context.Context, units int64) limiter.Verdict
 	// Stored says how many units were used, of all that were taken.
 	Stored(units int64)
@@ -205,44 +222,51 @@ type Pass interface {
 	Leave()
 }
 
-// These errors have answers of their own, as those of package message have. All others are answered with 503 unavailable, and
-// logged.
+// These errors have answers of their own, as those of package message have. All others are answered
+// with 503 unavailable, and logged.
 var (
 	ErrNotCancelable = errors.New("too late to cancel")
 	ErrNotResendable = errors.New("the message is on its way, or its text is gone")
-	// ErrAway is an ErrUnavailable: only another node knows the message, and that node does not answer.
+	// ErrAway is an ErrUnavailable: only another node knows the message, and that node does not
+	// answer.
 	ErrAway = fmt.Errorf("its node does not answer: %w", message.ErrUnavailable)
 )
 
 // Life changes what becomes of messages that were accepted.
 type Life interface {
-	// Resendable returns a message of the account with its text, so that it can be sent again. If the message is not at its end,
-	// or its text was deleted, the error is ErrNotResendable.
+	// Resendable returns a message of the account with its text, so that it can be sent again. If
+	// the message is not at its end, or its text was deleted, the error is ErrNotResendable.
 	Resendable(ctx context.Context, account string, id message.ID) (message.Record, error)
-	// Cancel cancels a message of the account for good if it is not being sent yet, and returns it. It is no error if the
-	// message was canceled before. Otherwise the error is ErrNotFound, also if the message belongs to another account,
-	// ErrNotCancelable or ErrUnavailable.
+	// Cancel cancels a message of the account for good if it is not being sent yet, and returns it.
+	// It is no error if the message was canceled before. Otherwise the error is ErrNotFound, also
+	// if the message belongs to another account, ErrNotCancelable or ErrUnavailable.
 	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
-	// Find returns up to limit messages of the account with this client_ref that are not final yet, newest first, whether or
-	// not the store has them. If the error is ErrUnavailable, the messages of some nodes are missing.
+	// Find returns up to limit messages of the account with this client_ref that are not final yet,
+	// newest first, whether or not the store has them. If the error is ErrUnavailable, the messages
+	// of some nodes are missing.
 	Find(ctx context.Context, account, clientRef string, limit int) ([]message.ID, error)
 	Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error)
-	// Suppress changes an account's suppression list, and ends the waiting messages to addresses that are new on it. If the list
-	// would have more than most entries, it stays as it is, and the error is ErrListFull. 0 means any number.
+	// Suppress changes an account's suppression list, and ends the waiting messages to addresses
+	// that are new on it. If the list would have more than most entries, it stays as it is, and the
+	// error is ErrListFull. 0 means any number.
 	Suppress(ctx context.Context, list []message.Suppression, most int) error
-	// Suppressions returns up to limit entries of an account's list, in the order of their addresses, beginning with from.
-	Suppressions(ctx context.Context, account, from string, limit int) ([]message.Suppression, error)
+	// Suppressions returns up to limit entries of an account's list, in the order of their
+	// addresses, beginning with from.
+	Suppressions(
+		ctx context.Context, account, from string, limit int,
+	) ([]message.Suppression, error)
 }
 
-// Hook reads the reports of providers and the wishes of recipients. It knows the secrets and formats; this package only
-// passes the bytes on.
+// Hook reads the reports of providers and the wishes of recipients. It knows the secrets and
+// formats; this package only passes the bytes on.
 type Hook interface {
-	// Subscription answers Meta's check of who owns the hook: with the challenge to send back, if the request has the verify
-	// token.
+	// Subscription answers Meta's check of who owns the hook: with the challenge to send back, if
+	// the request has the verify token.
 	Subscription(query url.Values) (challenge string, ok bool)
-	// Receive reads a report about messages of a channel, and returns when what it says is durable. It does not keep the body.
+	// Receive reads a report about messages of a channel, and returns when what it says is durable.
+	// It does not keep the body.
 	Receive(ctx context.Context, channel string, head http.Header, body []byte) error
-	// Unsubscribe puts the recipient whose link has the token on the suppression list or, before the recipient has confirmed
-	// that, only checks the token. It may return ErrNotFound.
+	// Unsubscribe puts the recipient whose link has the token on the suppression list or, before
+	// the recipient has confirmed that, only checks the token. It may return ErrNotFound.
 	Unsubscribe(ctx context.Context, token string, confirmed bool) error
 }

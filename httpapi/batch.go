@@ -22,7 +22,7 @@ import (
 
 const (
 	maxQueuedLines = 1024    // of a batch that wait for the log
-	maxQueuedBytes = 2 << 20 // their size, as it is counted in bodies; one more line may come on top
+	maxQueuedBytes = 2 << 20 // their size, as bodies count it; one more line may come on top
 )
 
 // line is one line of a batch. Its answer is the problem or, if there is none, the receipt.
@@ -34,7 +34,8 @@ type line struct {
 	held    body.Held // until the line is answered
 }
 
-// batch is one stream of messages. One goroutine reads it, one appends its messages, and that of the request answers.
+// batch is one stream of messages. One goroutine reads it, one appends its messages, and that of
+// the request answers.
 type batch struct {
 	intake  *intake
 	x       *exchange
@@ -69,8 +70,17 @@ func (in *intake) submitBatch(x *exchange) error {
 	}
 	x.received = true // the batch reads the body itself
 	_, asked := preferred(x.r.Header, respondAsync)
-	b := &batch{intake: in, x: x, checked: x.start, control: control, from: from, asked: asked, freed: make(chan struct{}, 1),
-		queue: make(chan *line, maxQueuedLines), answers: body.NewAnswers(in.bodies.Spill, x.who.Account, asked)}
+	b := &batch{
+		intake:  in,
+		x:       x,
+		control: control,
+		asked:   asked,
+		queue:   make(chan *line, maxQueuedLines),
+		freed:   make(chan struct{}, 1),
+		answers: body.NewAnswers(in.bodies.Spill, x.who.Account, asked),
+		from:    from,
+		checked: x.start,
+	}
 	defer b.answers.Close()
 	lines, p := body.NewLines(b, &in.bodies, x.who.Account)
 	if p != nil {
@@ -95,15 +105,16 @@ func (b *batch) run() error {
 		end()
 	}
 	others.Wait()
-	b.intake.bodies.Release(body.Held{Bytes: b.held.Load(), Holder: b.x.who.Account}) // only a panic in decode leaves any
+	left := body.Held{Bytes: b.held.Load(), Holder: b.x.who.Account} // only after a panic in decode
+	b.intake.bodies.Release(left)
 	if b.cut {
 		wire.EndAfterAnswer(b.x.r.Context())
 	}
 	return err
 }
 
-// Read reads the client's body for Lines. The client gets the timeout for each line. If a deadline cannot be set, the
-// connection is closed, and the read fails anyway.
+// Read reads the client's body for Lines. The client gets the timeout for each line. If a deadline
+// cannot be set, the connection is closed, and the read fails anyway.
 func (b *batch) Read(p []byte) (int, error) {
 	if !b.inLine {
 		b.inLine = true
@@ -114,7 +125,7 @@ func (b *batch) Read(p []byte) (int, error) {
 	}
 	silent := time.AfterFunc(b.intake.silence, func() { b.answers.Waited(true) })
 	n, err := b.x.r.Body.Read(p)
-	if !silent.Stop() {
+	if stopped := silent.Stop(); !stopped {
 		b.answers.Waited(false)
 	}
 	return n, err
@@ -138,11 +149,12 @@ func (b *batch) readLines(index *int64) error {
 		b.inLine = false
 		text, p, err := b.lines.Next()
 		if errors.Is(err, io.EOF) {
-			// From now on net/http reads, to notice whether the client leaves. A deadline would end the request.
+			// From now on net/http reads, to notice whether the client leaves. A deadline would end
+			// the request.
 			_ = b.control.SetReadDeadline(time.Time{})
 			return nil
 		}
-		if err != nil && b.intake.draining() {
+		if err != nil && b.intake.admission.draining() {
 			return message.ErrClosed
 		}
 		if errors.Is(err, os.ErrDeadlineExceeded) {
@@ -155,9 +167,9 @@ func (b *batch) readLines(index *int64) error {
 		if len(text) == 0 && p == nil {
 			continue
 		}
-		if now := time.Now(); now.Sub(b.checked) >= b.intake.recheck {
+		if now := time.Now(); now.Sub(b.checked) >= b.intake.admission.recheck {
 			b.checked = now
-			if p := b.intake.recheckKey(b.x.r, &b.from.who); p != nil {
+			if p := b.intake.admission.recheckKey(b.x.r, &b.from.who); p != nil {
 				return p
 			}
 		}
@@ -169,29 +181,32 @@ func (b *batch) readLines(index *int64) error {
 	}
 }
 
-// slow waits while too many lines are on their way to the log, and then for the pause that the current pressure demands.
+// slow waits while too many lines are on their way to the log, and then for the pause that the
+// current pressure demands.
 func (b *batch) slow() {
 	for b.held.Load() > maxQueuedBytes {
 		<-b.freed
 	}
-	if !b.intake.draining() {
+	if !b.intake.admission.draining() {
 		time.Sleep(measures[b.intake.cfg.Pressure()].pause)
 	}
 }
 
 func (b *batch) decode(l *line, text []byte) *problem.Problem {
-	in, held := b.intake, body.Held{Bytes: body.Copies * int64(len(text)), Holder: b.x.who.Account}
-	if in.draining() {
+	in := b.intake
+	held := body.Held{Bytes: body.Copies * int64(len(text)), Holder: b.x.who.Account}
+	if in.admission.draining() {
 		return problemOf(message.ErrClosed)
 	}
-	if !in.bodies.Reserve(b.ending, held) {
+	if reserved := in.bodies.Reserve(b.ending, held); !reserved {
 		return body.Full()
 	}
 	l.held = held
 	b.held.Add(held.Bytes)
 	from := b.from
 	if from.key != "" {
-		// Each line has a key of its own, so that a batch that broke off can be sent again. No header can contain the separator.
+		// Each line has a key of its own, so that a batch that broke off can be sent again. No
+		// header can contain the separator.
 		from.key += "\x1f" + strconv.FormatInt(l.index, 10)
 	}
 	if p := in.decode(text, &l.message, &from, time.Now()); p != nil {
@@ -200,8 +215,8 @@ func (b *batch) decode(l *line, text []byte) *problem.Problem {
 	return shed(in.cfg.Pressure(), l.message.Priority)
 }
 
-// process appends and answers all lines that have gathered, again and again, until the queue is closed. After an error it only
-// empties the queue.
+// process appends and answers all lines that have gathered, again and again, until the queue is
+// closed. After an error it only empties the queue.
 func (b *batch) process() {
 	var err error
 	var group []*line
@@ -237,14 +252,15 @@ func (b *batch) pace(group []*line) {
 			refused++
 		}
 	}
-	if refused > 0 && !b.intake.draining() {
+	if refused > 0 && !b.intake.admission.draining() {
 		_, late := b.intake.refused.take(b.x.who.Account, refused, refusedLines, time.Second, true)
 		time.Sleep(late)
 	}
 }
 
-// take makes the messages of a group durable, and answers. A line that has arrived completely counts even if the stream
-// breaks off after it: net/http then ends the request's context, but the client may still read the answers.
+// take makes the messages of a group durable, and answers. A line that has arrived completely
+// counts even if the stream breaks off after it: net/http then ends the request's context, but the
+// client may still read the answers.
 func (b *batch) take(group []*line) error {
 	var lines []*line
 	for _, l := range group {
@@ -256,53 +272,76 @@ func (b *batch) take(group []*line) error {
 	return b.answer(group)
 }
 
-// append appends as many messages as the plan allows. Afterwards each one has a receipt or a problem.
+// append appends as many messages as the plan allows. Afterwards each one has a receipt or a
+// problem.
 func (b *batch) append(lines []*line) {
-	if b.x.pass != nil && len(lines) > 0 {
-		wanted := int64(0)
-		for _, l := range lines {
-			wanted += l.message.Recipients()
-		}
-		admitted, v := b.x.pass.Take(context.Background(), wanted)
-		defer func() { // also after a panic: then the tokens count as used
-			counted, stored := int64(0), int64(0)
-			for _, l := range lines {
-				if !l.receipt.Replayed && !refused(l.receipt.Err) {
-					counted, stored = counted+l.message.Recipients(), stored+units(&l.message)
-				}
-			}
-			b.x.pass.Settle(admitted, counted)
-			b.x.pass.Stored(stored)
-		}()
-		if p := limited(v); p != nil {
-			n, left := 0, admitted
-			for ; n < len(lines) && lines[n].message.Recipients() <= left; n++ {
-				left -= lines[n].message.Recipients()
-			}
-			b.limit(lines[n:], p)
-			lines = lines[:n]
-		}
-		if n, p := b.room(lines); p != nil {
-			b.limit(lines[n:], p)
-			lines = lines[:n]
+	if b.x.pass == nil || len(lines) == 0 {
+		b.write(lines)
+		return
+	}
+	var wanted int64
+	for _, l := range lines {
+		wanted += l.message.Recipients()
+	}
+	admitted, v := b.x.pass.Take(context.Background(), wanted)
+	defer func() { b.settle(lines, admitted) }() // also after a panic: then they count as used
+	if p := limited(v); p != nil {
+		n := covered(lines, admitted)
+		b.limit(lines[n:], p)
+		lines = lines[:n]
+	}
+	if n, p := b.room(lines); p != nil {
+		b.limit(lines[n:], p)
+		lines = lines[:n]
+	}
+	b.write(lines)
+}
+
+// covered returns for how many of the first lines there are enough tokens.
+func covered(lines []*line, tokens int64) int {
+	for i, l := range lines {
+		tokens -= l.message.Recipients()
+		if tokens < 0 {
+			return i
 		}
 	}
+	return len(lines)
+}
+
+// settle counts the lines that the log has taken, or may have, and gives the other tokens back.
+func (b *batch) settle(lines []*line, admitted int64) {
+	var counted, stored int64
+	for _, l := range lines {
+		if !l.receipt.Replayed && !refused(l.receipt.Err) {
+			counted += l.message.Recipients()
+			stored += units(&l.message)
+		}
+	}
+	b.x.pass.Settle(admitted, counted)
+	b.x.pass.Stored(stored)
+}
+
+// write gives lines to the log, and waits for their receipts.
+func (b *batch) write(lines []*line) {
 	if len(lines) == 0 {
 		return
 	}
-	messages, receipts := make([]*message.Message, len(lines)), make([]message.Receipt, len(lines))
+	messages := make([]*message.Message, len(lines))
 	for i, l := range lines {
 		messages[i] = &l.message
 	}
-	b.intake.cfg.Log.AppendBatch(context.Background(), messages, receipts)
+	receipts := make([]message.Receipt, len(lines)) // which have the error, too
+	_ = b.intake.cfg.Log.AppendBatch(context.Background(), messages, receipts)
 	for i, l := range lines {
-		if l.take(receipts[i]); l.problem == nil && !l.receipt.Replayed {
-			b.intake.metrics.accept(&l.message)
+		l.take(receipts[i])
+		if l.problem == nil && !l.receipt.Replayed {
+			b.intake.adapter.metrics.accept(&l.message)
 		}
 	}
 }
 
-// limit refuses messages that exceed a limit. If the batch was sent before, they get their first answers again.
+// limit refuses messages that exceed a limit. If the batch was sent before, they get their first
+// answers again.
 func (b *batch) limit(lines []*line, limited *problem.Problem) {
 	for _, l := range lines {
 		if receipt, found, err := b.intake.cfg.Log.Repeat(&l.message); found {
@@ -331,7 +370,7 @@ func (b *batch) answer(group []*line) error {
 			b.appendReceipt(&l.receipt)
 		}
 	}
-	if !b.answers.Put(b.out) {
+	if taken := b.answers.Put(b.out); !taken {
 		return errClientGone
 	}
 	return nil
@@ -351,12 +390,13 @@ func (b *batch) appendReceipt(r *message.Receipt) {
 }
 
 func (b *batch) appendProblem(p *problem.Problem) {
-	b.intake.note(b.x, p)
+	b.intake.adapter.note(b.x, p)
 	b.out = p.AppendJSON(append(b.out, `,"error":`...), b.x.requestID)
 	b.out = append(b.out, "}\n"...)
 }
 
-// send sends all answers, from the moment at which they may begin. The client must read each piece within streamTimeout.
+// send sends all answers, from the moment at which they may begin. The client must read each piece
+// within streamTimeout.
 func (b *batch) send() error {
 	var buffer []byte
 	for {

@@ -8,13 +8,14 @@ import (
 	"net/url"
 	"slices"
 
+	"forebay/httpapi/body"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/endpoint"
 	"forebay/wal/message"
 )
 
-// Endpoints are those of all accounts. What Get and Of return must not be changed. The errors are those of the group: a refused
-// command is a *problem.Problem.
+// Endpoints are those of all accounts. What Get and Of return must not be changed. The errors are
+// those of the group: a refused command is a *problem.Problem.
 type Endpoints interface {
 	Get(id string) (e *endpoint.Endpoint, deleted bool) // nil if there is none
 	Of(account message.AccountID) []*endpoint.Endpoint  // the oldest first
@@ -24,27 +25,33 @@ type Endpoints interface {
 	Delete(ctx context.Context, cmd endpoint.Delete) error
 	Switch(ctx context.Context, cmd endpoint.Switch) (*endpoint.Endpoint, error)
 	Rotate(ctx context.Context, cmd endpoint.Rotate) (*endpoint.Endpoint, error)
-	// Test posts an example event to an endpoint, even if that is switched off, and waits for the answer.
-	// Without a body, it makes one up.
-	Test(ctx context.Context, e *endpoint.Endpoint, eventType string, body []byte) (EndpointTest, error)
+	// Test posts an example event to an endpoint, even if that is switched off, and waits for the
+	// answer. Without a body, it makes one up.
+	Test(
+		ctx context.Context, e *endpoint.Endpoint, eventType string, body []byte,
+	) (EndpointTest, error)
 }
 
 // Endpoint is an endpoint as its account sees it.
 type Endpoint struct {
 	Account string `json:"account,omitzero"` // for operators
 	ID      string `json:"id"`
-	// URL may be the receiver's only secret. Who sees more than one account, or reads its events, gets only the host.
+	// URL may be the receiver's only secret. Who sees more than one account, or reads its events,
+	// gets only the host.
 	URL         string   `json:"url,omitzero"`
 	Host        string   `json:"host"` // and port, if it isn't the usual one
 	Description string   `json:"description,omitzero"`
 	Types       []string `json:"types"`
 	Headers     []string `json:"headers,omitzero"` // their names; nobody is shown the values
 
-	State      string            `json:"state"`                // endpoint.Healthy, endpoint.Failing or endpoint.Disabled
-	Since      message.Timestamp `json:"since,omitzero"`       // when it began to fail, without a success since then
-	LastAnswer string            `json:"last_answer,omitzero"` // when that was noted: a status, or the code of an error
+	// State is endpoint.Healthy, endpoint.Failing or endpoint.Disabled.
+	State string `json:"state"`
+	// Since is when it began to fail, without a success since then. LastAnswer is what it said when
+	// that was noted: a status, or the code of an error.
+	Since      message.Timestamp `json:"since,omitzero"`
+	LastAnswer string            `json:"last_answer,omitzero"`
 	DisabledAt message.Timestamp `json:"disabled_at,omitzero"`
-	Reason     string            `json:"reason,omitzero"` // why it was switched off, such as endpoint.Gone
+	Reason     string            `json:"reason,omitzero"` // why that was, such as endpoint.Gone
 
 	CreatedAt message.Timestamp `json:"created_at"`
 	UpdatedAt message.Timestamp `json:"updated_at"`
@@ -52,17 +59,28 @@ type Endpoint struct {
 
 // EndpointOf renders an endpoint with its address.
 func EndpointOf(e *endpoint.Endpoint) Endpoint {
-	v := Endpoint{ID: e.ID, URL: e.URL, Description: e.Description, Types: slices.Concat([]string{}, e.Types),
-		Headers: slices.Sorted(maps.Keys(e.Headers)), State: e.State(), LastAnswer: e.Answer, Reason: e.Reason,
-		Since: message.Timestamp{Time: e.Since}, DisabledAt: message.Timestamp{Time: e.DisabledAt},
-		CreatedAt: message.Timestamp{Time: e.CreatedAt}, UpdatedAt: message.Timestamp{Time: e.UpdatedAt}}
+	v := Endpoint{
+		ID:          e.ID,
+		URL:         e.URL,
+		Description: e.Description,
+		Types:       slices.Concat([]string{}, e.Types),
+		Headers:     slices.Sorted(maps.Keys(e.Headers)),
+		State:       e.State(),
+		Since:       message.Timestamp{Time: e.Since},
+		LastAnswer:  e.Answer,
+		DisabledAt:  message.Timestamp{Time: e.DisabledAt},
+		Reason:      e.Reason,
+		CreatedAt:   message.Timestamp{Time: e.CreatedAt},
+		UpdatedAt:   message.Timestamp{Time: e.UpdatedAt},
+	}
 	if u, err := url.Parse(e.URL); err == nil {
 		v.Host = u.Host
 	}
 	return v
 }
 
-// PatchEndpoint has the new values of an endpoint's settings. Those that are missing stay as they are.
+// PatchEndpoint has the new values of an endpoint's settings. Those that are missing stay as they
+// are.
 type PatchEndpoint struct {
 	URL         *string            `json:"url,omitzero"`
 	Description *string            `json:"description,omitzero"`
@@ -73,12 +91,19 @@ type PatchEndpoint struct {
 // CreateEndpoint has the settings of a new endpoint. Without types, it gets all events.
 type CreateEndpoint struct {
 	PatchEndpoint `json:",embed"`
-	Secret        string `json:"secret,omitzero"` // for receivers that have one already; otherwise it gets a new one
+	Secret        string `json:"secret,omitzero"` // if the receiver has one; otherwise one is made
 }
 
 // Command returns the command that makes the changes for an account. For operators, that is empty.
 func (p PatchEndpoint) Command(id string, account message.AccountID) endpoint.Change {
-	return endpoint.Change{ID: id, Account: account, URL: p.URL, Description: p.Description, Types: p.Types, Headers: p.Headers}
+	return endpoint.Change{
+		ID:          id,
+		Account:     account,
+		URL:         p.URL,
+		Description: p.Description,
+		Types:       p.Types,
+		Headers:     p.Headers,
+	}
 }
 
 // EndpointTest is what became of an example event.
@@ -91,7 +116,11 @@ type EndpointTest struct {
 }
 
 // endpoints answer what accounts ask about their endpoints, and change these.
-type endpoints struct{ accounts }
+type endpoints struct {
+	cfg       *Config
+	admission *admission
+	bodies    *body.Budget
+}
 
 func (a endpoints) list(x *exchange) error {
 	views := []Endpoint{}
@@ -129,23 +158,28 @@ func (a endpoints) get(_ *exchange, e *endpoint.Endpoint) (any, error) { return 
 
 func (a endpoints) secret(_ *exchange, e *endpoint.Endpoint) (any, error) { return e.Secret, nil }
 
-var errNotOnPage = problem.New(problem.Forbidden, "The key of a link cannot set headers or a secret.")
+var errNotOnPage = forbidden("The key of a link cannot set headers or a secret.")
 
 func (a endpoints) create(x *exchange) error {
 	var body CreateEndpoint
-	size := 0
-	if err := a.withBody(x, func(text []byte) error { size = len(text); return unmarshal(text, &body) }); err != nil {
+	size, err := x.readJSON(a.bodies, &body)
+	if err != nil {
 		return err
 	}
 	if x.who.Link && (body.Headers != nil || body.Secret != "") {
 		return errNotOnPage
 	}
 	if body.URL == nil {
-		return problem.New(problem.Invalid, "The endpoint is not valid.", problem.Field{Pointer: "#/url", Detail: "is required"})
+		return invalid("The endpoint is not valid.", "#/url", "is required")
 	}
-	cmd := endpoint.Create{Endpoint: endpoint.Endpoint{Account: x.who.Account, URL: *body.URL, Types: []string{endpoint.Every},
-		Secret: message.WebhookSecret{Secret: body.Secret}, Headers: map[string]string{},
-		PublicOnly: x.who.Link}}
+	cmd := endpoint.Create{Endpoint: endpoint.Endpoint{
+		Account:    x.who.Account,
+		URL:        *body.URL,
+		Types:      []string{endpoint.Every},
+		Secret:     message.WebhookSecret{Secret: body.Secret},
+		Headers:    map[string]string{},
+		PublicOnly: x.who.Link,
+	}}
 	if body.Description != nil {
 		cmd.Endpoint.Description = *body.Description
 	}
@@ -157,7 +191,9 @@ func (a endpoints) create(x *exchange) error {
 			cmd.Endpoint.Headers[name] = *value
 		}
 	}
-	e, err := a.store(x, size, func() (*endpoint.Endpoint, error) { return a.cfg.Endpoints.Create(x.r.Context(), cmd) })
+	e, err := a.store(x, size, func() (*endpoint.Endpoint, error) {
+		return a.cfg.Endpoints.Create(x.r.Context(), cmd)
+	})
 	if err != nil {
 		return err
 	}
@@ -166,8 +202,13 @@ func (a endpoints) create(x *exchange) error {
 }
 
 // store has the group change an endpoint, and counts the bytes that it needs for that.
-func (a endpoints) store(x *exchange, size int, change func() (*endpoint.Endpoint, error)) (e *endpoint.Endpoint, err error) {
-	err = a.storing(x, size, func() (err error) { e, err = change(); return err })
+func (a endpoints) store(
+	x *exchange, size int, change func() (*endpoint.Endpoint, error),
+) (e *endpoint.Endpoint, err error) {
+	err = a.admission.storing(x, size, func() (err error) {
+		e, err = change()
+		return err
+	})
 	if err != nil {
 		return nil, fmt.Errorf("change endpoint: %w", err)
 	}
@@ -176,8 +217,8 @@ func (a endpoints) store(x *exchange, size int, change func() (*endpoint.Endpoin
 
 func (a endpoints) change(x *exchange, e *endpoint.Endpoint) (any, error) {
 	var body PatchEndpoint
-	size := 0
-	if err := a.withBody(x, func(text []byte) error { size = len(text); return unmarshal(text, &body) }); err != nil {
+	size, err := x.readJSON(a.bodies, &body)
+	if err != nil {
 		return nil, err
 	}
 	if x.who.Link && body.Headers != nil {
@@ -185,7 +226,9 @@ func (a endpoints) change(x *exchange, e *endpoint.Endpoint) (any, error) {
 	}
 	cmd := body.Command(e.ID, message.AccountID(e.Account))
 	cmd.PublicOnly = x.who.Link
-	e, err := a.store(x, size, func() (*endpoint.Endpoint, error) { return a.cfg.Endpoints.Change(x.r.Context(), cmd) })
+	e, err = a.store(x, size, func() (*endpoint.Endpoint, error) {
+		return a.cfg.Endpoints.Change(x.r.Context(), cmd)
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -195,7 +238,8 @@ func (a endpoints) change(x *exchange, e *endpoint.Endpoint) (any, error) {
 func (a endpoints) delete(x *exchange) error {
 	e, err := a.find(x)
 	if err == nil {
-		err = a.cfg.Endpoints.Delete(x.r.Context(), endpoint.Delete{ID: e.ID, Account: message.AccountID(e.Account)})
+		cmd := endpoint.Delete{ID: e.ID, Account: message.AccountID(e.Account)}
+		err = a.cfg.Endpoints.Delete(x.r.Context(), cmd)
 	}
 	if err != nil {
 		return fmt.Errorf("delete endpoint: %w", err)
@@ -207,7 +251,8 @@ func (a endpoints) delete(x *exchange) error {
 // turn returns the answer to a request that switches an endpoint on or off.
 func (a endpoints) turn(off bool) handler {
 	return a.about(func(x *exchange, e *endpoint.Endpoint) (any, error) {
-		e, err := a.cfg.Endpoints.Switch(x.r.Context(), endpoint.Switch{ID: e.ID, Account: message.AccountID(e.Account), Off: off})
+		cmd := endpoint.Switch{ID: e.ID, Account: message.AccountID(e.Account), Off: off}
+		e, err := a.cfg.Endpoints.Switch(x.r.Context(), cmd)
 		if err != nil {
 			return nil, fmt.Errorf("switch endpoint: %w", err)
 		}
@@ -217,21 +262,13 @@ func (a endpoints) turn(off bool) handler {
 
 func (a endpoints) rotate(x *exchange, e *endpoint.Endpoint) (any, error) {
 	cmd := endpoint.Rotate{ID: e.ID, Account: message.AccountID(e.Account)}
-	e, err := a.store(x, keyBytes, func() (*endpoint.Endpoint, error) { return a.cfg.Endpoints.Rotate(x.r.Context(), cmd) })
+	e, err := a.store(x, keyBytes, func() (*endpoint.Endpoint, error) {
+		return a.cfg.Endpoints.Rotate(x.r.Context(), cmd)
+	})
 	if err != nil {
 		return nil, err
 	}
 	return e.Secret, nil
-}
-
-// readOptional reads a body that may be missing.
-func (a endpoints) readOptional(x *exchange, body any) error {
-	return a.withBody(x, func(text []byte) error {
-		if len(text) == 0 {
-			return nil
-		}
-		return unmarshal(text, body)
-	})
 }
 
 // EndpointDelivery is a message to an endpoint, with what the endpoint gets of it.
@@ -267,14 +304,15 @@ func (a endpoints) test(x *exchange, e *endpoint.Endpoint) (any, error) {
 	var body struct {
 		Type string `json:"type"`
 	}
-	if err := a.readOptional(x, &body); err != nil {
+	if err := x.readOptional(a.bodies, &body); err != nil {
 		return nil, err
 	}
 	if body.Type != "" && !endpoint.ValidType(body.Type) {
-		return nil, problem.New(problem.Invalid, "The type is not valid.", problem.Field{Pointer: "#/type", Detail: endpoint.TypeRule})
+		return nil, invalid("The type is not valid.", "#/type", endpoint.TypeRule)
 	}
 	x.waited = true
-	answer, err := a.cfg.Endpoints.Test(x.r.Context(), e, body.Type, a.cfg.Portal.example(body.Type))
+	example := a.cfg.Portal.example(body.Type)
+	answer, err := a.cfg.Endpoints.Test(x.r.Context(), e, body.Type, example)
 	if err != nil {
 		return nil, fmt.Errorf("test endpoint: %w", err)
 	}

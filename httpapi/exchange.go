@@ -16,6 +16,7 @@ import (
 
 	"github.com/julienschmidt/httprouter"
 
+	"forebay/httpapi/body"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
 	"forebay/wal/message"
@@ -33,12 +34,18 @@ type exchange struct {
 
 	status   int          // of the answer; 0 until it begins
 	code     problem.Code // of the answer, if it is a problem
-	waited   bool         // the client asked to wait, so the duration says nothing about the appliance
+	waited   bool         // the client asked to wait: the duration says nothing about the appliance
 	received bool         // the handler has read the body
-	values   []string     // of the answer's head, whose fields are slices of it; they nearly always fit into room
-	room     [8]string
+	values   []string     // of the answer's head, whose fields are slices of it
+	room     [8]string    // for values, which nearly always fit
+
+	// A message on its way into the log. The pass, the memory and the tokens must be given back.
 	message  message.Message
-	submission
+	pass     Pass // an account without limits has none
+	held     body.Held
+	admitted int64 // tokens that are not settled yet
+	receipt  message.Receipt
+	repeated bool // the receipt belongs to an earlier request, so nothing is written
 }
 
 // handler answers a request. If it returns an error, it has written nothing.
@@ -52,11 +59,11 @@ func (x *exchange) set(name, value string) {
 }
 
 // write sends the status and the body. If the client has left, net/http closes the connection.
-func (x *exchange) write(status int, body []byte) {
+func (x *exchange) write(status int, text []byte) {
 	x.finishBody()
 	x.status = status
 	x.w.WriteHeader(status)
-	_, _ = x.w.Write(body)
+	_, _ = x.w.Write(text)
 }
 
 // Limits for reading a body that nobody needs:
@@ -65,15 +72,17 @@ const (
 	unreadTimeout = 100 * time.Millisecond
 )
 
-// finishBody reads a body that no handler has read, so that the client can keep its connection. If the body is long or slow, the
-// connection ends with this answer: otherwise net/http would hold the answer back until the body has arrived.
+// finishBody reads a body that no handler has read, so that the client can keep its connection. If
+// the body is long or slow, the connection ends with this answer: otherwise net/http would hold the
+// answer back until the body has arrived.
 func (x *exchange) finishBody() {
 	if x.received || x.r.ContentLength == 0 {
 		return
 	}
 	if x.r.Header["Expect"] == nil { // with it, the client waits until it is asked for the body
 		control := http.NewResponseController(x.w)
-		_ = control.SetReadDeadline(time.Now().Add(unreadTimeout)) // plain requests have no deadlines: their bodies have arrived
+		// Plain requests have no deadlines: their bodies have arrived.
+		_ = control.SetReadDeadline(time.Now().Add(unreadTimeout))
 		_, err := io.CopyN(io.Discard, x.r.Body, mostUnread)
 		_ = control.SetReadDeadline(time.Time{})
 		if errors.Is(err, io.EOF) {
@@ -84,8 +93,11 @@ func (x *exchange) finishBody() {
 	wire.EndAfterAnswer(x.r.Context())
 }
 
-func (x *exchange) begin(rt *route, w http.ResponseWriter, r *http.Request, params httprouter.Params) {
-	*x = exchange{route: rt, w: w, r: r, params: params, start: time.Now(), requestID: problem.RequestID(r.Header)}
+func (x *exchange) begin(
+	rt *route, w http.ResponseWriter, r *http.Request, params httprouter.Params,
+) {
+	*x = exchange{route: rt, w: w, r: r, params: params, start: time.Now()}
+	x.requestID = problem.RequestID(r.Header)
 	x.values = x.room[:0]
 	x.set(problem.HeaderRequestID, x.requestID)
 }
@@ -110,7 +122,8 @@ func (a *adapter) end(x *exchange, err error) (abort bool) {
 	return abort
 }
 
-// refuse answers with a problem. If that is too late, it reports that the connection must be cut off.
+// refuse answers with a problem. If that is too late, it reports that the connection must be cut
+// off.
 func (a *adapter) refuse(x *exchange, err error) (abort bool) {
 	if x.r.Context().Err() != nil && errors.Is(err, context.Canceled) {
 		err = errClientGone
@@ -138,9 +151,9 @@ func (a *adapter) refuse(x *exchange, err error) (abort bool) {
 	return false
 }
 
-// note counts a refused request, or line of a batch, and logs the cause if the client is not told it. When a part of the
-// appliance fails, every request fails for the same reason. So there is at most one line a second, which says how many others
-// there were.
+// note counts a refused request, or line of a batch, and logs the cause if the client is not told
+// it. When a part of the appliance fails, every request fails for the same reason. So there is at
+// most one line a second, which says how many others there were.
 func (a *adapter) note(x *exchange, p *problem.Problem) {
 	if x.route.submits {
 		a.metrics.refuse(p.Code)
@@ -156,8 +169,11 @@ func (a *adapter) note(x *exchange, p *problem.Problem) {
 		return
 	}
 	a.logger.LogAttrs(x.r.Context(), slog.LevelError, "request refused",
-		slog.String("route", x.route.label), slog.String("code", string(p.Code)), slog.String("request_id", x.requestID),
-		slog.String("account", x.who.Account), slog.String("cause", p.Cause.Error()),
+		slog.String("route", x.route.label),
+		slog.String("code", string(p.Code)),
+		slog.String("request_id", x.requestID),
+		slog.String("account", x.who.Account),
+		slog.String("cause", p.Cause.Error()),
 		slog.Int64("others", a.causes.Swap(0)))
 }
 
@@ -181,24 +197,44 @@ var refusals = []struct {
 	retry  time.Duration
 	detail string
 }{
-	{message.ErrNotFound, problem.NotFound, 0, "There is no such message."},
+	{message.ErrNotFound, problem.NotFound, 0,
+		"There is no such message."},
 	{ErrAway, problem.Unavailable, 5 * time.Second,
-		"If there is such a message, it is on another node of the cluster, which does not answer now."},
+		"If there is such a message, it is on another node of the cluster, " +
+			"which does not answer now."},
 	{message.ErrBusy, problem.Overloaded, 2 * time.Second,
-		"There are too many questions about messages to answer this one in time. Ask again, or ask for a shorter period."},
+		"There are too many questions about messages to answer this one in time. " +
+			"Ask again, or ask for a shorter period."},
 	{message.ErrUnanswered, problem.Unavailable, 5 * time.Second,
-		"The disk did not answer in time, so the message may have been accepted. With an Idempotency-Key, send it again."},
-	{message.ErrOtherAccount, problem.Forbidden, 0, "This key is not for the account that Forebay-Account names."},
+		"The disk did not answer in time, so the message may have been accepted. " +
+			"With an Idempotency-Key, send it again."},
+	{message.ErrOtherAccount, problem.Forbidden, 0,
+		"This key is not for the account that Forebay-Account names."},
 	{message.ErrUnknownKey, problem.Unauthenticated, 0, unauthenticatedDetail},
-	{message.ErrInProgress, problem.InProgress, time.Second, "The first request with this Idempotency-Key is still under way."},
-	{ErrNotCancelable, problem.NotCancelable, 0, "The message is being sent, or is final already."},
-	{ErrNotResendable, problem.NotResendable, 0, "The message is still on its way, or its text has been deleted."},
-	{message.ErrKeyMismatch, problem.IdempotencyMismatch, 0, "This Idempotency-Key was used with another message."},
-	{message.ErrTooLarge, problem.TooLarge, 0, "The message is too large."},
-	{message.ErrListFull, problem.Invalid, 0, "The suppression list has as many addresses as the account's plan allows."},
-	{message.ErrFull, problem.StorageFull, 30 * time.Second, "The appliance has no room on its disk."},
-	{message.ErrClosed, problem.Draining, 5 * time.Second, "The appliance is shutting down. Another one may accept this."},
+	{message.ErrInProgress, problem.InProgress, time.Second,
+		"The first request with this Idempotency-Key is still under way."},
+	{ErrNotCancelable, problem.NotCancelable, 0,
+		"The message is being sent, or is final already."},
+	{ErrNotResendable, problem.NotResendable, 0,
+		"The message is still on its way, or its text has been deleted."},
+	{message.ErrKeyMismatch, problem.IdempotencyMismatch, 0,
+		"This Idempotency-Key was used with another message."},
+	{message.ErrTooLarge, problem.TooLarge, 0,
+		"The message is too large."},
+	{message.ErrListFull, problem.Invalid, 0,
+		"The suppression list has as many addresses as the account's plan allows."},
+	{message.ErrFull, problem.StorageFull, 30 * time.Second,
+		"The appliance has no room on its disk."},
+	{message.ErrClosed, problem.Draining, 5 * time.Second,
+		"The appliance is shutting down. Another one may accept this."},
 	{errClientGone, problem.ClientGone, 0, ""},
+}
+
+func forbidden(detail string) *problem.Problem { return problem.New(problem.Forbidden, detail) }
+
+// invalid is the problem with a body of which one member breaks its rule.
+func invalid(detail, pointer, rule string) *problem.Problem {
+	return problem.New(problem.Invalid, detail, problem.Field{Pointer: pointer, Detail: rule})
 }
 
 func problemOf(err error) *problem.Problem {
@@ -207,8 +243,10 @@ func problemOf(err error) *problem.Problem {
 	}
 	for _, r := range refusals {
 		if errors.Is(err, r.of) {
-			last := r.code == problem.Draining
-			return &problem.Problem{Code: r.code, Detail: r.detail, RetryAfter: r.retry, Close: last, Cause: err}
+			p := problem.New(r.code, r.detail).Retry(r.retry)
+			p.Close = r.code == problem.Draining
+			p.Cause = err
+			return p
 		}
 	}
 	return problem.Fault(err)
@@ -225,7 +263,8 @@ const (
 	maxIdempotencyKeyLength = 255
 )
 
-// The names of headers in canonical form: indexing the map with them is faster than Header.Get, which makes names canonical.
+// The names of headers in canonical form: indexing the map with them is faster than Header.Get,
+// which makes names canonical.
 const (
 	headerAuthorization  = "Authorization"
 	headerContentType    = "Content-Type"
@@ -238,12 +277,15 @@ const (
 	headerPlan           = "Forebay-Plan"
 )
 
-// singles are the fields that may be there only once. If there were two, a proxy might go by the other one.
-var singles = [...]string{headerAuthorization, headerContentType, headerIdempotencyKey, headerLastEventID, headerHubSignature,
-	headerAccount, headerPlan}
+// singles are the fields that may be there only once. If there were two, a proxy might go by the
+// other one.
+var singles = [...]string{
+	headerAuthorization, headerContentType, headerIdempotencyKey, headerLastEventID,
+	headerHubSignature, headerAccount, headerPlan,
+}
 
-// ambiguousHead refuses a request that can be understood in two ways, or that names no host (RFC 9112 §3.2). Plain requests
-// are never like that (see package wire).
+// ambiguousHead refuses a request that can be understood in two ways, or that names no host (RFC
+// 9112 §3.2). Plain requests are never like that (see package wire).
 func ambiguousHead(r *http.Request) *problem.Problem {
 	for _, name := range singles {
 		if len(r.Header[name]) > 1 {
@@ -266,8 +308,8 @@ func Bearer(h http.Header) string {
 	return strings.TrimLeft(v[len(scheme):], " ")
 }
 
-// IdempotencyKey reads the Idempotency-Key header, if there is one: 1 to 255 printable ASCII characters, bare or quoted (RFC 8941
-// §3.3.3). Both ways name the same key.
+// IdempotencyKey reads the Idempotency-Key header, if there is one: 1 to 255 printable ASCII
+// characters, bare or quoted (RFC 8941 §3.3.3). Both ways name the same key.
 func IdempotencyKey(h http.Header) (string, *problem.Problem) {
 	values := h[headerIdempotencyKey]
 	if len(values) == 0 {
@@ -280,8 +322,10 @@ func IdempotencyKey(h http.Header) (string, *problem.Problem) {
 		ok = err == nil
 	}
 	unprintable := func(c rune) bool { return c < ' ' || c >= 0x7f }
-	if !ok || key == "" || len(key) > maxIdempotencyKeyLength || strings.ContainsFunc(key, unprintable) {
-		return "", problem.New(problem.Malformed, "An Idempotency-Key is 1 to 255 printable ASCII characters, bare or quoted.")
+	fits := key != "" && len(key) <= maxIdempotencyKeyLength
+	if !ok || !fits || strings.ContainsFunc(key, unprintable) {
+		const rule = "An Idempotency-Key is 1 to 255 printable ASCII characters, bare or quoted."
+		return "", problem.New(problem.Malformed, rule)
 	}
 	return key, nil
 }
@@ -289,8 +333,8 @@ func IdempotencyKey(h http.Header) (string, *problem.Problem) {
 // validTrace is a traceparent (Trace Context §3.2) of version 00: trace, parent, flags.
 var validTrace = regexp.MustCompile(`^00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}$`)
 
-// traceParent returns the W3C traceparent of a request. If it is not valid, or there are several, it is ignored (Trace
-// Context §3.2.2.2).
+// traceParent returns the W3C traceparent of a request. If it is not valid, or there are several,
+// it is ignored (Trace Context §3.2.2.2).
 func traceParent(h http.Header) string {
 	v := h[headerTraceParent]
 	zero := func(id string) bool { return strings.Trim(id, "0") == "" }
@@ -335,13 +379,15 @@ func preferredWait(h http.Header) time.Duration {
 func checkContentType(h http.Header, want string) *problem.Problem {
 	if v := h.Get(headerContentType); v != want {
 		mediaType, params, err := mime.ParseMediaType(v)
-		if err != nil || mediaType != want || !strings.EqualFold(cmp.Or(params["charset"], "utf-8"), "utf-8") {
-			return &problem.Problem{Code: problem.UnsupportedMediaType, Detail: "Send Content-Type: " + want + "."}
+		utf8 := strings.EqualFold(cmp.Or(params["charset"], "utf-8"), "utf-8")
+		if err != nil || mediaType != want || !utf8 {
+			return problem.New(problem.UnsupportedMediaType, "Send Content-Type: "+want+".")
 		}
 	}
 	for _, enc := range h["Content-Encoding"] {
 		if enc != "" && !strings.EqualFold(enc, "identity") {
-			return problem.New(problem.UnsupportedMediaType, "Send the body without Content-Encoding.")
+			const detail = "Send the body without Content-Encoding."
+			return problem.New(problem.UnsupportedMediaType, detail)
 		}
 	}
 	return nil
@@ -350,11 +396,12 @@ func checkContentType(h http.Header, want string) *problem.Problem {
 // checkAccept refuses a request whose Accept excludes the type of the answer.
 func checkAccept(h http.Header, offer string) *problem.Problem {
 	values := h[headerAccept]
-	if len(values) == 0 || len(values) == 1 && (values[0] == "*/*" || values[0] == offer || values[0] == "") {
+	usual := len(values) == 1 && (values[0] == "*/*" || values[0] == offer || values[0] == "")
+	if len(values) == 0 || usual {
 		return nil
 	}
 	if !accepts(values, offer) {
-		return &problem.Problem{Code: problem.NotAcceptable, Detail: "The answer is " + offer + "."}
+		return problem.New(problem.NotAcceptable, "The answer is "+offer+".")
 	}
 	return nil
 }

@@ -13,7 +13,7 @@ import (
 
 // Limited says how often an account was refused (429) for one reason.
 type Limited struct {
-	Limit  string            `json:"limit"`  // the policy that was exceeded, as in violated-policies
+	Limit  string            `json:"limit"`  // that was exceeded, as in violated-policies
 	Count  uint64            `json:"count"`  // requests, and lines of batches
 	First  message.Timestamp `json:"first"`  // after an hour without any, counting begins anew
 	Last   message.Timestamp `json:"last"`   // those of the last 24 hours are known
@@ -45,7 +45,9 @@ func (c *limitedCounts) note(account string, p *problem.Problem) {
 	}
 	i := slices.IndexFunc(list, func(l Limited) bool { return l.Detail == p.Detail })
 	if i < 0 {
-		i, list = len(list), append(list, Limited{Limit: p.ViolatedPolicy(), Detail: p.Detail, First: now, Last: now})
+		i = len(list)
+		first := Limited{Limit: p.ViolatedPolicy(), Detail: p.Detail, First: now, Last: now}
+		list = append(list, first)
 		c.all[account] = list
 	}
 	l := &list[i]
@@ -56,10 +58,12 @@ func (c *limitedCounts) note(account string, p *problem.Problem) {
 	l.Count++
 }
 
-// forgetLocked makes room: it drops the accounts with no refusal in the last hour or, if there are none, any.
+// forgetLocked makes room: it drops the accounts with no refusal in the last hour or, if there are
+// none, any.
 func (c *limitedCounts) forgetLocked() {
+	recent := func(l Limited) bool { return time.Since(l.Last.Time) < limitedApart }
 	maps.DeleteFunc(c.all, func(_ string, list []Limited) bool {
-		return !slices.ContainsFunc(list, func(l Limited) bool { return time.Since(l.Last.Time) < limitedApart })
+		return !slices.ContainsFunc(list, recent)
 	})
 	for account := range c.all {
 		if len(c.all) < limitedAccounts {
@@ -69,7 +73,8 @@ func (c *limitedCounts) forgetLocked() {
 	}
 }
 
-// Limited returns why this node has refused requests of an account in the last 24 hours, the latest reason first.
+// Limited returns why this node has refused requests of an account in the last 24 hours, the latest
+// reason first.
 func (a *API) Limited(account string) []Limited { return a.limited.of(account) }
 
 func (c *limitedCounts) of(account string) []Limited {

@@ -17,21 +17,29 @@ import (
 	"forebay/wal/message"
 )
 
-// admission decides which requests get in: by their keys, the plans of their accounts, and the load.
+// admission decides which requests get in: by their keys, the plans of their accounts, and the
+// load.
 type admission struct {
 	cfg   *Config
 	reads rates // of requests that send no message
 
-	// drainCtx ends when API.Drain is called. It ends waits within requests, but not the requests themselves.
+	// drainCtx ends when API.Drain is called. It ends waits within requests, but not the requests
+	// themselves.
 	drainCtx context.Context
 	drain    context.CancelFunc
 	recheck  time.Duration // keyRecheck, except in tests
 }
 
+func newAdmission(cfg *Config) *admission {
+	a := &admission{cfg: cfg, reads: rates{whole: map[string]time.Time{}}, recheck: keyRecheck}
+	a.drainCtx, a.drain = context.WithCancel(context.Background())
+	return a
+}
+
 func (a *admission) draining() bool { return a.drainCtx.Err() != nil }
 
-// check finds out which account asks, and whether it may. Requests that change something are refused while the appliance
-// shuts down.
+// check finds out which account asks, and whether it may. Requests that change something are
+// refused while the appliance shuts down.
 func (a *admission) check(x *exchange) (err error) {
 	changes := x.r.Method != http.MethodGet && x.r.Method != http.MethodHead
 	if changes && a.draining() {
@@ -40,8 +48,9 @@ func (a *admission) check(x *exchange) (err error) {
 	if x.who, err = a.principal(x.r, true); err != nil {
 		return err
 	}
-	if !x.who.May(x.route.right) && !(x.route.shared && x.who.May(message.RightEndpoints)) {
-		return problem.New(problem.Forbidden, "This key may only "+x.who.Rights+".")
+	mayShared := x.route.shared && x.who.May(message.RightEndpoints)
+	if !x.who.May(x.route.right) && !mayShared {
+		return forbidden("This key may only " + x.who.Rights + ".")
 	}
 	if p := checkAccept(x.r.Header, x.route.answer); p != nil && x.route.answer != "" {
 		return p
@@ -54,9 +63,9 @@ func (a *admission) check(x *exchange) (err error) {
 	return nil
 }
 
-// principal returns the account that makes a request: the key's own or, with a platform key, the one that the request names.
-// With assign, that account also gets the plan that the request names. If the account is suspended, only its name is
-// returned, and an error.
+// principal returns the account that makes a request: the key's own or, with a platform key, the
+// one that the request names. With assign, that account also gets the plan that the request names.
+// If the account is suspended, only its name is returned, and an error.
 func (a *admission) principal(r *http.Request, assign bool) (message.Principal, error) {
 	key, text, plan := Bearer(r.Header), r.Header.Get(headerAccount), r.Header.Get(headerPlan)
 	name, valid := message.ParseAccountName(text)
@@ -66,11 +75,14 @@ func (a *admission) principal(r *http.Request, assign bool) (message.Principal, 
 	}
 	who, err := a.cfg.Keys.Authenticate(key, name)
 	if err == nil && named && !valid {
-		return message.Principal{}, problem.New(problem.Invalid, headerAccount+" "+message.NameRule+".")
+		detail := headerAccount + " " + message.NameRule + "."
+		return message.Principal{}, problem.New(problem.Invalid, detail)
 	}
-	if err == nil && assign && plan != "" && plan != who.Plan.Name && (named || !who.Platform) {
+	otherPlan := plan != "" && plan != who.Plan.Name
+	hasAccount := named || !who.Platform
+	if err == nil && assign && otherPlan && hasAccount {
 		if !who.Platform || !who.May(message.RightSend) {
-			return who, problem.New(problem.Forbidden, "This key may not change an account's plan.")
+			return who, forbidden("This key may not change an account's plan.")
 		}
 		if err = a.cfg.Keys.Assign(r.Context(), name, plan); err == nil {
 			who, err = a.cfg.Keys.Authenticate(key, name)
@@ -80,17 +92,20 @@ func (a *admission) principal(r *http.Request, assign bool) (message.Principal, 
 	case err != nil:
 		return message.Principal{}, fmt.Errorf("authenticate: %w", err)
 	case who.Account == "" && !named:
-		return who, problem.New(problem.Malformed, "This key is for many accounts. Name one: "+headerAccount+".")
+		const detail = "This key is for many accounts. Name one: " + headerAccount + "."
+		return who, problem.New(problem.Malformed, detail)
 	case who.Account == "":
-		return who, problem.New(problem.Invalid, "There is no such account. To create it, name its plan in "+headerPlan+".")
+		const detail = "There is no such account. To create it, name its plan in "
+		return who, problem.New(problem.Invalid, detail+headerPlan+".")
 	case who.Suspended:
-		return message.Principal{Account: who.Account}, problem.New(problem.Suspended, "The account is suspended.")
+		onlyName := message.Principal{Account: who.Account}
+		return onlyName, problem.New(problem.Suspended, "The account is suspended.")
 	}
 	return who, nil
 }
 
-// recheckKey checks during a long request whether its key is still valid, and what it allows now. If nobody can say that at the
-// moment, the request goes on as before.
+// recheckKey checks during a long request whether its key is still valid, and what it allows now.
+// If nobody can say that at the moment, the request goes on as before.
 func (a *admission) recheckKey(r *http.Request, who *message.Principal) *problem.Problem {
 	now, err := a.principal(r, false)
 	if err == nil {
@@ -103,8 +118,8 @@ func (a *admission) recheckKey(r *http.Request, who *message.Principal) *problem
 	return nil
 }
 
-// limited returns the problem that a verdict stands for, or nil if the request is admitted. After RetryAfter the client gets in,
-// unless another one of the same account was quicker.
+// limited returns the problem that a verdict stands for, or nil if the request is admitted. After
+// RetryAfter the client gets in, unless another one of the same account was quicker.
 func limited(v limiter.Verdict) *problem.Problem {
 	if v.Reason == limiter.Allowed { // this is nearly always so, and must not allocate anything
 		return nil
@@ -114,9 +129,11 @@ func limited(v limiter.Verdict) *problem.Problem {
 	case limiter.Rate:
 		p.Detail = "The account has sent as many messages as its plan allows in its window."
 	case limiter.Burst:
-		p.Code, p.Detail = problem.BurstLimited, "The account has sent as many messages at once as its plan allows."
+		p.Code = problem.BurstLimited
+		p.Detail = "The account has sent as many messages at once as its plan allows."
 	case limiter.Concurrent:
-		p.Code, p.Detail = problem.TooManyConcurrent, "The account has as many requests in flight as its plan allows."
+		p.Code = problem.TooManyConcurrent
+		p.Detail = "The account has as many requests in flight as its plan allows."
 	case limiter.Day, limiter.Month:
 		p.Policy = v.Reason.String()
 		p.Detail = "The account has sent as many messages as its plan allows in a " + p.Policy + "."
@@ -124,14 +141,17 @@ func limited(v limiter.Verdict) *problem.Problem {
 		p.Policy = v.Reason.String()
 		p.Detail = "The account has stored as many bytes as its plan allows in a day, or nearly."
 	default:
-		p.Code, p.Detail, p.Cause = problem.Unavailable, "The limits of the account cannot be checked at the moment.", errNoLimits
+		p.Code = problem.Unavailable
+		p.Detail = "The limits of the account cannot be checked at the moment."
+		p.Cause = errNoLimits
 	}
 	return p
 }
 
 var errNoLimits = errors.New("the group does not say what the account may still send")
 
-// enter counts the request among the account's concurrent ones, or refuses it. The caller must call leave.
+// enter counts the request among the account's concurrent ones, or refuses it. The caller must call
+// leave.
 func (a *admission) enter(x *exchange) error {
 	pass, v := a.cfg.Limiter.Enter(x.r.Context(), &x.who)
 	if p := limited(v); p != nil {
@@ -149,7 +169,8 @@ func (x *exchange) leave() {
 	}
 }
 
-// admit takes a token for each recipient of the message, and the room for it, and says in the answer's head what is left.
+// admit takes a token for each recipient of the message, and the room for it, and says in the
+// answer's head what is left.
 func (x *exchange) admit() error {
 	if x.pass == nil {
 		return nil
@@ -160,19 +181,22 @@ func (x *exchange) admit() error {
 	if p != nil {
 		x.pass.Settle(admitted, 0)
 		p = x.forAll(p, wanted, admitted)
-	} else if p = limited(x.pass.Store(context.Background(), units(&x.message))); p != nil {
-		x.pass.Settle(admitted, 0)
-	}
-	x.quota(x.pass)
-	if p != nil {
+		x.quota(x.pass)
 		return p
 	}
+	v = x.pass.Store(context.Background(), units(&x.message))
+	if p := limited(v); p != nil {
+		x.pass.Settle(admitted, 0)
+		x.quota(x.pass)
+		return p
+	}
+	x.quota(x.pass)
 	x.admitted = admitted
 	return nil
 }
 
-// forAll returns the problem for a message with several recipients that got too few tokens. The limiter has only said when
-// there is one more.
+// forAll returns the problem for a message with several recipients that got too few tokens. The
+// limiter has only said when there is one more.
 func (x *exchange) forAll(p *problem.Problem, wanted, got int64) *problem.Problem {
 	if wanted == 1 || p.Code == problem.Unavailable {
 		return p
@@ -180,7 +204,8 @@ func (x *exchange) forAll(p *problem.Problem, wanted, got int64) *problem.Proble
 	all, q := *p, x.pass.Quota()
 	all.RetryAfter += time.Duration(wanted-got-1) * q.Refill / time.Duration(x.who.Plan.Burst)
 	if wanted > q.Rate {
-		all.RetryAfter = max(all.RetryAfter, q.Window*51/50) // by then nothing counts any more, even if clocks differ
+		// By then nothing counts any more, even if clocks differ.
+		all.RetryAfter = max(all.RetryAfter, q.Window*51/50)
 	}
 	return &all
 }
@@ -188,7 +213,8 @@ func (x *exchange) forAll(p *problem.Problem, wanted, got int64) *problem.Proble
 // settle gives the tokens back if the log has refused the message, or had it already.
 func (x *exchange) settle() {
 	admitted := x.admitted
-	if x.admitted = 0; admitted == 0 {
+	x.admitted = 0
+	if admitted == 0 {
 		return
 	}
 	if x.receipt.Replayed || refused(x.receipt.Err) {
@@ -201,12 +227,16 @@ func (x *exchange) settle() {
 	x.pass.Stored(units(&x.message))
 }
 
-// notTaken are the errors after which it is certain that the log does not have the message. After others it may have it.
-var notTaken = []error{message.ErrInProgress, message.ErrKeyMismatch, message.ErrFull, message.ErrStalled, message.ErrClosed,
-	message.ErrTooLarge}
+// notTaken are the errors after which it is certain that the log does not have the message. After
+// others it may have it.
+var notTaken = []error{
+	message.ErrInProgress, message.ErrKeyMismatch, message.ErrTooLarge,
+	message.ErrFull, message.ErrStalled, message.ErrClosed,
+}
 
 func refused(err error) bool {
-	return err != nil && slices.ContainsFunc(notTaken, func(target error) bool { return errors.Is(err, target) })
+	is := func(target error) bool { return errors.Is(err, target) }
+	return err != nil && slices.ContainsFunc(notTaken, is)
 }
 
 // The names are written as in the draft, which is not net/http's canonical form.
@@ -224,9 +254,13 @@ func (x *exchange) quota(pass Pass) {
 
 // limits sets the header fields of draft-ietf-httpapi-ratelimit-headers.
 func (x *exchange) limits(plan *message.Plan, q limiter.Quota) {
-	text := appendLimit(make([]byte, 0, 128), problem.PolicyMinute, ";q=", int64(plan.RequestsPerMinute), ";w=", q.Window)
-	text = appendLimit(append(text, ','), problem.PolicyBurst, ";q=", int64(plan.Burst), ";w=", q.Refill)
-	text = strconv.AppendInt(append(text, `,"`+problem.PolicyConcurrent+`";q=`...), int64(plan.Concurrent), 10)
+	perMinute := int64(plan.RequestsPerMinute)
+	text := make([]byte, 0, 128)
+	text = appendLimit(text, problem.PolicyMinute, ";q=", perMinute, ";w=", q.Window)
+	text = append(text, ',')
+	text = appendLimit(text, problem.PolicyBurst, ";q=", int64(plan.Burst), ";w=", q.Refill)
+	text = append(text, `,"`+problem.PolicyConcurrent+`";q=`...)
+	text = strconv.AppendInt(text, int64(plan.Concurrent), 10)
 	text = append(text, `;qu="concurrent-requests"`...)
 	for _, p := range q.Periods {
 		text = appendLimit(append(text, ','), p.Name, ";q=", p.Limit, ";w=", p.Length)
@@ -240,11 +274,13 @@ func (x *exchange) limits(plan *message.Plan, q limiter.Quota) {
 	name, left, reset := problem.PolicyMinute, q.Rate, q.Reset
 	share := float64(left) / float64(plan.RequestsPerMinute)
 	if s := float64(q.Burst) / float64(plan.Burst); s < share {
-		name, left, reset, share = problem.PolicyBurst, q.Burst, q.Refill/time.Duration(plan.Burst), s
+		name, left, reset = problem.PolicyBurst, q.Burst, q.Refill/time.Duration(plan.Burst)
+		share = s
 	}
 	for _, p := range q.Periods {
 		if s := float64(p.Left) / float64(p.Limit); s < share {
-			name, left, reset, share = p.Name, p.Left, time.Until(p.Ends), s
+			name, left, reset = p.Name, p.Left, time.Until(p.Ends)
+			share = s
 		}
 	}
 	if s := float64(q.Concurrent) / float64(plan.Concurrent); s < share {
@@ -255,7 +291,9 @@ func (x *exchange) limits(plan *message.Plan, q limiter.Quota) {
 
 // appendLimit appends one limit: its name, a number of messages, and a time.
 func appendLimit(text []byte, name, count string, n int64, in string, d time.Duration) []byte {
-	text = append(append(append(text, '"'), name...), '"')
+	text = append(text, '"')
+	text = append(text, name...)
+	text = append(text, '"')
 	text = strconv.AppendInt(append(text, count...), n, 10)
 	return strconv.AppendInt(append(text, in...), wholeSeconds(d), 10)
 }
@@ -264,34 +302,41 @@ func appendLimit(text []byte, name, count string, n int64, in string, d time.Dur
 func wholeSeconds(d time.Duration) int64 { return max(1, int64((d+time.Second-1)/time.Second)) }
 
 const (
-	// readsPerMessage is how many questions an account may ask for each message that it may send: clients look a message up until
-	// it has arrived.
+	// readsPerMessage is how many questions an account may ask for each message that it may send:
+	// clients look a message up until it has arrived.
 	readsPerMessage = 20
-	// askTimeout bounds the wait for the limiter. After it, the question is answered without limits.
+	// askTimeout bounds the wait for the limiter. After it, the question is answered without
+	// limits.
 	askTimeout = 500 * time.Millisecond
-	// refusalDelay delays the answer to a client that asks too often. Otherwise, clients that ask again at once would cost
-	// more than those that are answered.
+	// refusalDelay delays the answer to a client that asks too often. Otherwise, clients that ask
+	// again at once would cost more than those that are answered.
 	refusalDelay = 100 * time.Millisecond
-	// refusedLines is how many lines of an account's batches may be refused in a second before they are read more slowly.
+	// refusedLines is how many lines of an account's batches may be refused in a second before they
+	// are read more slowly.
 	refusedLines = 50_000
 )
 
 // rates limits on this node how much an account does in any window of time.
 type rates struct {
-	mu    sync.Mutex           // guards what follows
-	whole map[string]time.Time // by account: when it may do as much again as if it had done nothing
+	mu sync.Mutex // guards what follows
+	// whole says when each account may do as much again as if it had done nothing.
+	whole map[string]time.Time
 	swept time.Time
 }
 
 const atOnce = 10 // a tenth of a limit may be used at once; the rest is spread over the window
 
-// take counts n more uses, of which a window may have no more than limit, and returns how many are left to be used at once.
-// If there were too many, wait is how long it takes until there is room; they count only if the caller waits for that.
-func (r *rates) take(account string, n, limit int, window time.Duration, waits bool) (left int64, wait time.Duration) {
+// take counts n more uses, of which a window may have no more than limit, and returns how many are
+// left to be used at once. If there were too many, wait is how long it takes until there is room;
+// they count only if the caller waits for that.
+func (r *rates) take(
+	account string, n, limit int, window time.Duration, waits bool,
+) (left int64, wait time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	now := time.Now()
-	each, most := max(1, window*atOnce/(atOnce-1)/time.Duration(limit)), window/(atOnce-1)
+	each := max(1, window*atOnce/(atOnce-1)/time.Duration(limit)) // the time that one use takes up
+	most := window / (atOnce - 1)                                 // that may be taken up ahead
 	if now.Sub(r.swept) > window {
 		r.swept = now
 		maps.DeleteFunc(r.whole, func(_ string, at time.Time) bool { return at.Before(now) })
@@ -303,7 +348,8 @@ func (r *rates) take(account string, n, limit int, window time.Duration, waits b
 	return int64(max(0, most-used) / each), max(0, used-most)
 }
 
-// ask counts a request that sends no message against the account's limits. The caller must call leave.
+// ask counts a request that sends no message against the account's limits. The caller must call
+// leave.
 func (a *admission) ask(x *exchange) error {
 	if x.route.free {
 		return nil
@@ -326,7 +372,9 @@ func (a *admission) ask(x *exchange) error {
 	plan.RequestsPerMinute *= readsPerMessage
 	plan.Burst = plan.RequestsPerMinute / atOnce
 	left, retry := a.reads.take(x.who.Account, 1, plan.RequestsPerMinute, q.Window, false)
-	q.Burst, q.Refill, q.Periods = left, q.Window/(atOnce-1), nil
+	q.Burst = left
+	q.Refill = q.Window / (atOnce - 1)
+	q.Periods = nil
 	q.Rate = left + int64(plan.RequestsPerMinute-plan.Burst)
 	x.limits(&plan, q)
 	if retry == 0 || plan.Mode == message.ModeShadow {
@@ -339,69 +387,4 @@ func (a *admission) ask(x *exchange) error {
 	p = limited(limiter.Verdict{Reason: limiter.Rate, Retry: retry})
 	p.Detail = "The account has asked as often as its plan allows."
 	return p
-}
-
-// Pressure is how loaded the appliance is. At each level, the measures of the lower ones apply, too.
-type Pressure uint8
-
-const (
-	PressureNormal   Pressure = iota
-	PressureElevated          // everything is accepted, and answers tell clients of the pressure
-	PressureHigh              // priority low and lists are refused, and batches are slowed down
-	PressureCritical          // only priority critical is accepted
-	PressureFull              // nothing is accepted, and no body is read
-	PressureStorage           // the same, because the disk limit is reached
-)
-
-const headerPressure = "Forebay-Pressure" // tells clients to slow down before they are refused
-
-func (p Pressure) String() string { return measures[p].name }
-
-var measures = [...]struct {
-	name  string
-	retry time.Duration // how long clients are asked to wait when their requests are refused
-	pause time.Duration // before each line of a batch is read: TCP's flow control then slows the client down
-}{
-	PressureNormal:   {name: "normal"},
-	PressureElevated: {name: "elevated"},
-	PressureHigh:     {"high", 2 * time.Second, 10 * time.Millisecond},
-	PressureCritical: {"critical", 5 * time.Second, 50 * time.Millisecond},
-	PressureFull:     {"critical", 5 * time.Second, 50 * time.Millisecond},
-	PressureStorage:  {"critical", 5 * time.Second, 50 * time.Millisecond},
-}
-
-// notePressure returns the current level, and puts it into the answer's header.
-func (a *admission) notePressure(x *exchange) Pressure {
-	level := a.cfg.Pressure()
-	if level > PressureNormal {
-		x.set(headerPressure, level.String())
-	}
-	return level
-}
-
-// shed refuses a message whose priority is too low for the level of pressure. It returns nil if the message is admitted.
-func shed(level Pressure, priority message.Priority) *problem.Problem {
-	detail := "The appliance is under high pressure and accepts no messages of priority low."
-	switch {
-	case level < PressureHigh:
-		return nil
-	case level == PressureHigh && priority != message.Low, level == PressureCritical && priority == message.Critical:
-		return nil
-	case level == PressureStorage:
-		return problemOf(message.ErrFull)
-	case level == PressureFull:
-		detail = "The appliance is at its memory limit and accepts nothing."
-	case level == PressureCritical:
-		detail = "The appliance is under critical pressure and accepts only messages of priority critical."
-	}
-	return &problem.Problem{Code: problem.Overloaded, Detail: detail, RetryAfter: measures[level].retry}
-}
-
-// refuseUnderPressure refuses what the appliance can do without (lists, counts, new feeds) while pressure is high.
-func (a *admission) refuseUnderPressure(x *exchange) *problem.Problem {
-	if level := a.notePressure(x); level >= PressureHigh {
-		return &problem.Problem{Code: problem.Overloaded, RetryAfter: measures[level].retry,
-			Detail: "The appliance is under pressure: lists and feeds must wait. Single messages can be looked up."}
-	}
-	return nil
 }

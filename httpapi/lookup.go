@@ -33,7 +33,10 @@ func (l lookups) get(x *exchange) error { return x.one(l.cfg.Messages.Get) }
 
 func (l lookups) cancel(x *exchange) error { return x.one(l.cfg.Life.Cancel) }
 
-func (x *exchange) one(get func(ctx context.Context, account string, id message.ID) (message.Record, error)) error {
+// one answers with the message that the path names, as get returns it.
+func (x *exchange) one(
+	get func(ctx context.Context, account string, id message.ID) (message.Record, error),
+) error {
 	id, err := message.ParseID(x.params.ByName("id"))
 	if err != nil {
 		return message.ErrNotFound // no message has such an id
@@ -52,7 +55,14 @@ func (x *exchange) viewOf(r *message.Record) View {
 	if x.who.May(message.RightRead) {
 		return v
 	}
-	return View{ID: v.ID, Channel: v.Channel, Status: v.Status, Final: v.Final, Priority: v.Priority, AcceptedAt: v.AcceptedAt}
+	return View{
+		ID:         v.ID,
+		Channel:    v.Channel,
+		Status:     v.Status,
+		Final:      v.Final,
+		Priority:   v.Priority,
+		AcceptedAt: v.AcceptedAt,
+	}
 }
 
 // deliveryView renders a message for a key that may see what was sent to endpoints. What the
@@ -88,13 +98,14 @@ func (l lookups) list(x *exchange) error {
 	page, err := Select(x.r.URL.RawQuery, nil, func(q message.Query) (message.Page, error) {
 		q.Account = x.who.Account
 		if !x.who.May(message.RightRead) && !endpoint.IsID(q.To) {
-			return message.Page{}, problem.New(problem.Forbidden, "This key may only list what was sent to an endpoint: add endpoint=ID.")
+			const detail = "This key may only list what was sent to an endpoint: add endpoint=ID."
+			return message.Page{}, forbidden(detail)
 		}
 		if x.who.Link {
 			q.Channel, q.ClientRef = message.ChannelWebhook, "" // it learns nothing by searching
 		}
-		// There are so many callbacks and deliveries that they would hide all other messages. They are listed only together with
-		// their channel or their endpoint.
+		// There are so many callbacks and deliveries that they would hide all other messages. They
+		// are listed only together with their channel or their endpoint.
 		q.Submitted = q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To)
 		return l.cfg.Messages.List(x.r.Context(), q)
 	})
@@ -105,7 +116,9 @@ func (l lookups) list(x *exchange) error {
 }
 
 // Select lists the messages that a query string selects. The parameters in more are allowed, too.
-func Select(raw string, more []string, list func(message.Query) (message.Page, error)) (page message.Page, err error) {
+func Select(
+	raw string, more []string, list func(message.Query) (message.Page, error),
+) (page message.Page, err error) {
 	var wrong *problem.Problem
 	valid := false
 	for _, raw := range readings(raw) {
@@ -128,9 +141,9 @@ func Select(raw string, more []string, list func(message.Query) (message.Page, e
 	return page, nil
 }
 
-// readings returns the two ways to read a query string with a plus sign. In a URL that somebody has written by hand, it
-// stands for itself (RFC 3986 §3.4), as in a phone number. Forms and most libraries write it for a space. The first reading
-// that selects anything counts.
+// readings returns the two ways to read a query string with a plus sign. In a URL that somebody has
+// written by hand, it stands for itself (RFC 3986 §3.4), as in a phone number. Forms and most
+// libraries write it for a space. The first reading that selects anything counts.
 func readings(raw string) []string {
 	if !strings.Contains(raw, "+") {
 		return []string{raw}
@@ -151,17 +164,21 @@ func (x *exchange) writeJSONStatus(status int, v any) error {
 	return nil
 }
 
-var parameterNames = []string{"status", "channel", "to", "endpoint", "client_ref", "accepted_after", "accepted_before", "limit", "cursor"}
+var parameterNames = []string{
+	"status", "channel", "to", "endpoint", "client_ref", "accepted_after", "accepted_before",
+	"limit", "cursor",
+}
 
-// filledIn leaves out empty parameters, as forms send them. It must not be used for requests that change messages: a filter
-// that is empty by mistake would select them all.
+// filledIn leaves out empty parameters, as forms send them. It must not be used for requests that
+// change messages: a filter that is empty by mistake would select them all.
 func filledIn(raw string) string {
-	parts := slices.DeleteFunc(strings.Split(raw, "&"), func(p string) bool { return strings.IndexByte(p, '=') == len(p)-1 })
+	empty := func(p string) bool { return strings.IndexByte(p, '=') == len(p)-1 }
+	parts := slices.DeleteFunc(strings.Split(raw, "&"), empty)
 	return strings.Join(parts, "&")
 }
 
-// parameters reads a query string in which each of the names may occur once. Others are refused: with a misspelled filter, a
-// list would have everything.
+// parameters reads a query string in which each of the names may occur once. Others are refused:
+// with a misspelled filter, a list would have everything.
 func parameters(raw string, names ...string) (url.Values, *problem.Problem) {
 	values, err := url.ParseQuery(raw)
 	if err != nil {
@@ -169,8 +186,9 @@ func parameters(raw string, names ...string) (url.Values, *problem.Problem) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if !slices.Contains(names, name) {
+			rule := "is not one of " + strings.Join(names, ", ")
 			return nil, problem.New(problem.Malformed, "The query string has an unknown parameter.",
-				problem.Field{Parameter: name, Detail: "is not one of " + strings.Join(names, ", ")})
+				problem.Field{Parameter: name, Detail: rule})
 		}
 		if len(values[name]) > 1 {
 			return nil, BadParameter(name, "occurs more than once")
@@ -180,7 +198,8 @@ func parameters(raw string, names ...string) (url.Values, *problem.Problem) {
 }
 
 func BadParameter(name, rule string) *problem.Problem {
-	return problem.New(problem.Invalid, "A parameter breaks its rule.", problem.Field{Parameter: name, Detail: rule})
+	field := problem.Field{Parameter: name, Detail: rule}
+	return problem.New(problem.Invalid, "A parameter breaks its rule.", field)
 }
 
 // ParseQuery reads the parameters of a list of messages. Those in more are allowed, too, and left
@@ -198,7 +217,8 @@ func ParseQuery(raw string, more ...string) (message.Query, *problem.Problem) {
 		}
 	}
 	if len(wrong) > 0 {
-		return q, problem.New(problem.Invalid, "Parameters break rules; all of them are listed.", wrong...)
+		const detail = "Parameters break rules; all of them are listed."
+		return q, problem.New(problem.Invalid, detail, wrong...)
 	}
 	if q.Channel == 0 || q.Channel == message.ChannelEmail {
 		q.To = message.WithoutName(q.To)
@@ -262,24 +282,30 @@ func setParameter(q *message.Query, name, value string) (rule string) {
 	case ok:
 		return ""
 	case strings.HasPrefix(name, "accepted_"):
-		return "must be a time in RFC 3339, such as 2026-11-23T13:20:00Z"
+		return timeRule
 	}
 	return textRule
 }
 
-const textRule = "must be text in UTF-8, not empty, without U+0000"
+const (
+	textRule = "must be text in UTF-8, not empty, without U+0000"
+	timeRule = "must be a time in RFC 3339, such as 2026-11-23T13:20:00Z"
+)
 
-// filterText reports whether a message can contain the text. The database does not accept other text.
+// filterText reports whether a message can contain the text. The database does not accept other
+// text.
 func filterText(s string) bool {
 	return s != "" && strings.ToValidUTF8(s, "") == s && !strings.Contains(s, "\x00")
 }
 
 // Canceled is the answer to POST /v1/messages/cancel. It has the canceled messages, newest first.
 type Canceled struct {
-	Canceled   int    `json:"canceled"`
-	Data       []View `json:"data"`
-	HasMore    bool   `json:"has_more"`            // there may be others that can be canceled: ask again
-	Incomplete bool   `json:"incomplete,omitzero"` // a node or the database did not answer, so there may be others
+	Canceled int    `json:"canceled"`
+	Data     []View `json:"data"`
+	// HasMore says that there may be others that can be canceled: the client is to ask again.
+	HasMore bool `json:"has_more"`
+	// Incomplete says that a node or the database did not answer, so there may be others.
+	Incomplete bool `json:"incomplete,omitzero"`
 }
 
 const (
@@ -287,8 +313,8 @@ const (
 	latestByRef = 100  // final messages with this client_ref among which it looks for canceled ones
 )
 
-// cancelByRef answers POST /v1/messages/cancel?client_ref=…. It cancels every message with this reference that can still be
-// canceled, and refuses the request only if there is none.
+// cancelByRef answers POST /v1/messages/cancel?client_ref=…. It cancels every message with this
+// reference that can still be canceled, and refuses the request only if there is none.
 func (l lookups) cancelByRef(x *exchange) error {
 	refusal := message.ErrNotFound
 	for _, raw := range readings(x.r.URL.RawQuery) {
@@ -313,15 +339,17 @@ func (l lookups) cancelByRef(x *exchange) error {
 	return refusal
 }
 
-// cancelAll cancels the messages with a reference that are not final yet. The logs know these. The newest others, in the
-// store, may have been canceled before. found says whether there are any messages with the reference.
+// cancelAll cancels the messages with a reference that are not final yet. The logs know these. The
+// newest others, in the store, may have been canceled before. found says whether there are any
+// messages with the reference.
 func (l lookups) cancelAll(x *exchange, ref string) (answer Canceled, found bool, err error) {
 	// The logs come first: a message that leaves its log in the meantime is in the store.
 	ids, away := l.cfg.Life.Find(x.r.Context(), x.who.Account, ref, maxByRef)
-	// HasMore does not count the messages in the store: they are final, and a client that asks again while there are more
-	// would never be done.
+	// HasMore does not count the messages in the store: they are final, and a client that asks
+	// again while there are more would never be done.
 	answer = Canceled{Data: []View{}, HasMore: len(ids) >= maxByRef}
-	page, err := l.cfg.Messages.List(x.r.Context(), message.Query{Account: x.who.Account, ClientRef: ref, Limit: latestByRef})
+	latest := message.Query{Account: x.who.Account, ClientRef: ref, Limit: latestByRef}
+	page, err := l.cfg.Messages.List(x.r.Context(), latest)
 	away = errors.Join(away, err)
 	for i := range page.Records {
 		if id := page.Records[i].ID; !slices.Contains(ids, id) {
@@ -336,7 +364,9 @@ func (l lookups) cancelAll(x *exchange, ref string) (answer Canceled, found bool
 			away = errors.Join(away, err)
 		}
 	}
-	answer.Canceled, answer.Incomplete, found = len(answer.Data), away != nil, len(ids) > 0
+	answer.Canceled = len(answer.Data)
+	answer.Incomplete = away != nil
+	found = len(ids) > 0
 	switch {
 	case answer.Canceled > 0:
 		return answer, found, nil

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -20,7 +21,9 @@ import (
 )
 
 // durationBuckets are in seconds, dense around the promise of 500 ms.
-var durationBuckets = []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .2, .35, .5, .75, 1, 2.5, 5, 10, 30}
+var durationBuckets = []float64{
+	.0005, .001, .0025, .005, .01, .025, .05, .1, .2, .35, .5, .75, 1, 2.5, 5, 10, 30,
+}
 
 type metrics struct {
 	requests, accepted, refused *prometheus.CounterVec
@@ -34,24 +37,32 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	var wrong error
 	register := func(c prometheus.Collector) { wrong = errors.Join(wrong, reg.Register(c)) }
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
-		c := prometheus.NewCounterVec(prometheus.CounterOpts{Namespace: "forebay", Name: name, Help: help}, labels)
+		opts := prometheus.CounterOpts{Namespace: "forebay", Name: name, Help: help}
+		c := prometheus.NewCounterVec(opts, labels)
 		register(c)
 		return c
 	}
 	m := &metrics{
-		requests: counter("http_requests_total", "Requests answered, by route and status.", "route", "code"),
+		requests: counter("http_requests_total",
+			"Requests answered, by route and status.", "route", "code"),
 		accepted: counter("messages_accepted_total",
-			"Messages submitted or requeued, by channel and priority. Callbacks are not counted.", "channel", "priority"),
+			"Messages submitted or requeued, by channel and priority. Callbacks are not counted.",
+			"channel", "priority"),
 		refused: counter("messages_refused_total", "Submissions refused, by code.", "code"),
 		madeRoom: counter("http_idle_connections_closed_total",
-			"Idle connections that were closed for new ones, because http.max_connections were open.").WithLabelValues(),
+			"Idle connections that were closed for new ones, "+
+				"because http.max_connections were open.").WithLabelValues(),
 		duration: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Namespace: "forebay", Name: "http_request_duration_seconds", Buckets: durationBuckets,
-			Help: "Time from the head of a request to the end of its answer, by route."}, []string{"route"}),
+			Namespace: "forebay",
+			Name:      "http_request_duration_seconds",
+			Help:      "Time from the head of a request to the end of its answer, by route.",
+			Buckets:   durationBuckets,
+		}, []string{"route"}),
 		single: prometheus.NewHistogram(prometheus.HistogramOpts{Buckets: durationBuckets}),
 	}
 	register(m.duration)
-	for _, code := range problem.Codes() { // otherwise Prometheus would not see the first refusal of a kind as an increase
+	// Otherwise Prometheus would not see the first refusal of a kind as an increase.
+	for _, code := range problem.Codes() {
 		m.refused.WithLabelValues(string(code))
 	}
 	if wrong != nil {
@@ -67,15 +78,22 @@ func (m *metrics) accept(msg *message.Message) {
 	m.accepted.WithLabelValues(msg.Channel.String(), msg.Priority.String()).Inc()
 }
 
-// refuse counts a message that was not accepted. If the client has left, it may have been, so it is not counted.
+// refuseConnection counts a refusal that no handler has seen.
+func (m *metrics) refuseConnection(code problem.Code) {
+	m.requests.WithLabelValues("connection", strconv.Itoa(code.Status())).Inc()
+}
+
+// refuse counts a message that was not accepted. If the client has left, it may have been, so it is
+// not counted.
 func (m *metrics) refuse(code problem.Code) {
 	if code != problem.ClientGone {
 		m.refused.WithLabelValues(string(code)).Inc()
 	}
 }
 
-// Totals returns how many messages were accepted since the start, how many were refused with each code that has occurred, and
-// how long single messages took to be accepted, unless the client asked to wait.
+// Totals returns how many messages were accepted since the start, how many were refused with each
+// code that has occurred, and how long single messages took to be accepted, unless the client asked
+// to wait.
 func (a *API) Totals() (accepted uint64, refused map[string]uint64, latency prometheus.Metric) {
 	for _, n := range counts(a.adapter.metrics.accepted) {
 		accepted += n
@@ -101,24 +119,35 @@ func counts(c *prometheus.CounterVec) map[string]uint64 {
 	return by
 }
 
-// log writes a line about a request. AccessLog says how many requests have one; at debug level, all have.
+// log writes a line about a request. AccessLog says how many requests have one; at debug level, all
+// have.
 func (a *adapter) log(x *exchange, took time.Duration) {
-	share, ctx, level := a.inForce.Load().AccessLog, x.r.Context(), slog.LevelInfo
-	if rand.Float64() >= share {
-		if level = slog.LevelDebug; !a.logger.Enabled(ctx, level) {
-			return
-		}
+	limits, ctx := a.inForce.Load(), x.r.Context()
+	level := slog.LevelDebug
+	if chosen := rand.Float64() < limits.AccessLog; chosen {
+		level = slog.LevelInfo
+	}
+	if !a.logger.Enabled(ctx, level) {
+		return
 	}
 	path, ok := ShownPath(x.route.path, x.r.URL.Path, pathShown)
 	if !ok { // there is no such route
 		path = hidden
 	}
 	attrs := []slog.Attr{
-		slog.String("client", a.inForce.Load().client(x.r)), slog.String("method", x.r.Method), slog.String("path", path),
-		slog.String("route", x.route.label), slog.Int("status", x.status), slog.Duration("took", took),
-		slog.String("request_id", x.requestID)}
+		slog.String("client", limits.client(x.r)),
+		slog.String("method", x.r.Method),
+		slog.String("path", path),
+		slog.String("route", x.route.label),
+		slog.Int("status", x.status),
+		slog.Duration("took", took),
+		slog.String("request_id", x.requestID),
+	}
 	for _, more := range [...]struct{ key, value string }{
-		{"account", x.who.Account}, {"code", string(x.code)}, {"user_agent", x.r.Header.Get("User-Agent")}} {
+		{"account", x.who.Account},
+		{"code", string(x.code)},
+		{"user_agent", x.r.Header.Get("User-Agent")},
+	} {
 		if more.value != "" {
 			attrs = append(attrs, slog.String(more.key, more.value))
 		}
@@ -131,8 +160,8 @@ func (a *adapter) log(x *exchange, took time.Duration) {
 
 const hidden = "…" // stands in logs for what was there, and is not shown
 
-// ShownPath returns a path as it may be logged: without the parts that have no name in shown. Those may be addresses of people,
-// or secrets. ok reports whether the path belongs to the route.
+// ShownPath returns a path as it may be logged: without the parts that have no name in shown. Those
+// may be addresses of people, or secrets. ok reports whether the path belongs to the route.
 func ShownPath(route, path, shown string) (text string, ok bool) {
 	names, parts := strings.Split(route, "/"), strings.Split(path, "/")
 	if len(names) != len(parts) {
@@ -150,14 +179,15 @@ func ShownPath(route, path, shown string) (text string, ok bool) {
 	return strings.Join(parts, "/"), true
 }
 
-// address returns the address that a request comes from. Each proxy adds the address that has connected to it. So the list is
-// read from its end, as long as a trusted proxy has written it: anybody could have made up the rest.
+// address returns the address that a request comes from. Each proxy adds the address that has
+// connected to it. So the list is read from its end, as long as a trusted proxy has written it:
+// anybody could have made up the rest.
 func (l *Limits) address(r *http.Request) (at netip.Addr, ok bool) {
 	if at, ok = addressOf(r.RemoteAddr); !ok {
 		return at, false
 	}
 	for _, text := range slices.Backward(forwardedFor(r.Header)) {
-		if !slices.ContainsFunc(l.Proxies, func(p netip.Prefix) bool { return p.Contains(at) }) {
+		if !l.IsProxy(at) {
 			break
 		}
 		before, ok := addressOf(text)
@@ -188,7 +218,8 @@ func forwardedFor(h http.Header) (list []string) {
 	for hop := range strings.SplitSeq(strings.Join(lines, ","), ",") {
 		node := ""
 		for pair := range strings.SplitSeq(hop, ";") {
-			if name, value, _ := strings.Cut(strings.TrimSpace(pair), "="); strings.EqualFold(name, "for") {
+			name, value, _ := strings.Cut(strings.TrimSpace(pair), "=")
+			if strings.EqualFold(name, "for") {
 				node = strings.Trim(value, `"`)
 			}
 		}

@@ -47,7 +47,7 @@ func (a endpoints) link(x *exchange) error {
 	order := struct {
 		TTL int64 `json:"ttl_seconds"`
 	}{linkSeconds}
-	if err := a.readOptional(x, &order); err != nil {
+	if err := x.readOptional(a.bodies, &order); err != nil {
 		return err
 	}
 	if order.TTL < 1 || order.TTL > maxLinkSeconds {

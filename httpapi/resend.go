@@ -1,9 +1,9 @@
 package httpapi
 
 import (
-	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"forebay/httpapi/body"
@@ -16,10 +16,12 @@ import (
 
 // Resending is the body of POST /v1/messages/{id}/resend, which may be missing.
 type Resending struct {
-	Endpoint string `json:"endpoint"` // of an event: the only one of the account's endpoints that gets it again
+	// Endpoint is the only one of the account's endpoints that gets an event again.
+	Endpoint string `json:"endpoint"`
 }
 
-// resend sends a message again. The new one goes the way of all others: within the plan's limits, and through the log.
+// resend sends a message again. The new one goes the way of all others: within the plan's limits,
+// and through the log.
 func (in *intake) resend(x *exchange) error {
 	defer in.release(x)
 	from, err := in.admitRequest(x)
@@ -27,7 +29,7 @@ func (in *intake) resend(x *exchange) error {
 		return err
 	}
 	var order Resending
-	if err = in.readOrder(x, &order); err != nil {
+	if err = x.readOptional(&in.bodies, &order); err != nil {
 		return err
 	}
 	id, err := message.ParseID(x.params.ByName("id"))
@@ -38,11 +40,12 @@ func (in *intake) resend(x *exchange) error {
 	if err != nil {
 		return fmt.Errorf("find the message %s: %w", id, err)
 	}
-	if !x.who.May(message.RightSend) && (sent.Channel != message.ChannelWebhook || !endpoint.IsID(sent.To)) {
-		return problem.New(problem.Forbidden, "This key may only send again what was sent to an endpoint.")
+	toEndpoint := sent.Channel == message.ChannelWebhook && endpoint.IsID(sent.To)
+	if !x.who.May(message.RightSend) && !toEndpoint {
+		return forbidden("This key may only send again what was sent to an endpoint.")
 	}
 	held := body.Held{Bytes: int64(sent.SizeHint()), Holder: x.who.Account}
-	if !in.bodies.Reserve(x.r.Context(), held) {
+	if reserved := in.bodies.Reserve(x.r.Context(), held); !reserved {
 		return body.Full()
 	}
 	x.held = held
@@ -56,22 +59,8 @@ func (in *intake) resend(x *exchange) error {
 	return in.append(x)
 }
 
-// readOrder reads a small body, which may be missing.
-func (in *intake) readOrder(x *exchange, order any) error {
-	buf, p := in.bodies.Read(x.r, x.who.Account)
-	x.received = true
-	if p != nil {
-		return p
-	}
-	defer in.bodies.Put(buf)
-	wire.EndBody(x.r.Context())
-	if len(buf.B) == 0 {
-		return nil
-	}
-	return unmarshal(buf.B, order)
-}
-
-// again makes the new message. What the account's plan or the appliance no longer has is refused, as for any other message.
+// again makes the new message. What the account's plan or the appliance no longer has is refused,
+// as for any other message.
 func (in *intake) again(x *exchange, sent *message.Record, order Resending, from *origin) error {
 	m := &x.message
 	*m = sent.Again(time.Now())
@@ -79,8 +68,8 @@ func (in *intake) again(x *exchange, sent *message.Record, order Resending, from
 	m.Priority = max(m.Priority, x.who.Plan.Highest())
 	if order.Endpoint != "" {
 		if m.Channel != message.ChannelWebhook || m.Type == "" {
-			return problem.New(problem.Invalid, "Only an event can be sent to one endpoint.",
-				problem.Field{Pointer: "#/endpoint", Detail: "is for events only"})
+			const detail = "Only an event can be sent to one endpoint."
+			return invalid(detail, "#/endpoint", "is for events only")
 		}
 		if !endpoint.IsID(order.Endpoint) { // an address would lead past the rules for endpoints
 			return problem.New(problem.Invalid, "The message cannot be sent again.",
@@ -89,17 +78,16 @@ func (in *intake) again(x *exchange, sent *message.Record, order Resending, from
 		m.To = order.Endpoint
 	}
 	if rule := in.cfg.Address(m); rule != "" {
-		return problem.New(problem.Invalid, "The message cannot be sent again.",
-			problem.Field{Pointer: "#/endpoint", Detail: rule})
+		return invalid("The message cannot be sent again.", "#/endpoint", rule)
 	}
 	channel := m.Channel.String()
 	switch {
 	case !x.who.Plan.Allows(channel):
-		return problem.New(problem.Forbidden, "The account's plan does not have channel "+channel+".")
+		return forbidden("The account's plan does not have channel " + channel + ".")
 	case !m.Test && !in.inForce.Load().Channels.Has(m.Channel):
-		return problem.New(problem.Forbidden, "The channel "+channel+" is not enabled on this appliance.")
+		return forbidden("The channel " + channel + " is not enabled on this appliance.")
 	case !in.cfg.MaySend(m):
-		return problem.New(problem.Forbidden, "The account no longer has the sender of this message.")
+		return forbidden("The account no longer has the sender of this message.")
 	}
 	if p := shed(in.cfg.Pressure(), m.Priority); p != nil {
 		return p
@@ -130,8 +118,8 @@ const (
 	mostResent = 200 // after which a request sends no further page, as each message costs a sync
 )
 
-// resendMany sends again what went to an endpoint, the newest first and with low priority. It goes as far as the account's plan
-// allows, and says where to go on.
+// resendMany sends again what went to an endpoint, the newest first and with low priority. It goes
+// as far as the account's plan allows, and says where to go on.
 func (in *intake) resendMany(x *exchange) error {
 	defer in.release(x)
 	from, err := in.admitRequest(x)
@@ -139,14 +127,20 @@ func (in *intake) resendMany(x *exchange) error {
 		return err
 	}
 	var order ResendingMany
-	if err = in.readOrder(x, &order); err != nil {
+	if err = x.readOptional(&in.bodies, &order); err != nil {
 		return err
 	}
 	id := x.params.ByName("id")
 	if e, _ := in.cfg.Endpoints.Get(id); e == nil || e.Account != x.who.Account {
 		return problem.New(problem.NotFound, "There is no such endpoint.")
 	}
-	q := message.Query{Account: x.who.Account, Channel: message.ChannelWebhook, To: id, Limit: resendPage, Outline: true}
+	q := message.Query{
+		Account: x.who.Account,
+		Channel: message.ChannelWebhook,
+		To:      id,
+		Limit:   resendPage,
+		Outline: true,
+	}
 	if p := order.selects(&q); p != nil {
 		return p
 	}
@@ -162,7 +156,7 @@ func (o *ResendingMany) selects(q *message.Query) *problem.Problem {
 	var wrong []problem.Field
 	var ok bool
 	if q.AcceptedAfter, ok = payload.ParseTime(o.Since); !ok {
-		wrong = append(wrong, problem.Field{Pointer: "#/since", Detail: "must be a time in RFC 3339, such as 2026-11-23T13:20:00Z"})
+		wrong = append(wrong, problem.Field{Pointer: "#/since", Detail: timeRule})
 	}
 	if o.Status != "" && o.Status != "failed" && o.Status != "all" {
 		wrong = append(wrong, problem.Field{Pointer: "#/status", Detail: "must be failed or all"})
@@ -170,24 +164,32 @@ func (o *ResendingMany) selects(q *message.Query) *problem.Problem {
 	if o.Cursor != "" {
 		var err error
 		if q.Before, err = message.ParseID(o.Cursor); err != nil {
-			wrong = append(wrong, problem.Field{Pointer: "#/cursor", Detail: "must be next_cursor of the previous answer"})
+			const rule = "must be next_cursor of the previous answer"
+			wrong = append(wrong, problem.Field{Pointer: "#/cursor", Detail: rule})
 		}
 	}
 	if wrong == nil {
 		return nil
 	}
-	return problem.New(problem.Invalid, "The request breaks rules; all of them are listed.", wrong...)
+	const detail = "The request breaks rules; all of them are listed."
+	return problem.New(problem.Invalid, detail, wrong...)
 }
 
+// failures are the statuses of the messages that are sent again unless all are asked for.
+var failures = []message.Status{message.Failed, message.Expired, message.Rejected}
+
 // resendAll returns an error together with what was sent before it.
-func (in *intake) resendAll(x *exchange, q message.Query, all bool, from *origin) (answer ResentMany, _ error) {
+func (in *intake) resendAll(
+	x *exchange, q message.Query, all bool, from *origin,
+) (answer ResentMany, _ error) {
 	for {
 		wire.BeginAnswer(x.r.Context())
 		page, err := in.cfg.Messages.List(x.r.Context(), q)
 		for i := 0; i < len(page.Records) && err == nil; i++ {
-			r, sent := &page.Records[i], false
-			failed := r.Status == message.Failed || r.Status == message.Expired || r.Status == message.Rejected
-			if failed || all && r.ResendOf.IsZero() { // a copy that has arrived need not arrive again
+			r := &page.Records[i]
+			failed := slices.Contains(failures, r.Status)
+			var sent bool
+			if failed || all && r.ResendOf.IsZero() { // a copy that has arrived need not come again
 				sent, err = in.resendOne(x, r.ID, from)
 			}
 			if sent {
@@ -208,7 +210,8 @@ func (in *intake) resendAll(x *exchange, q message.Query, all bool, from *origin
 	}
 }
 
-// resendOne sends one of many messages again, unless it is on its way, its text is gone, or somebody has done so before.
+// resendOne sends one of many messages again, unless it is on its way, its text is gone, or
+// somebody has done so before.
 func (in *intake) resendOne(x *exchange, id message.ID, from *origin) (sent bool, err error) {
 	r, err := in.cfg.Life.Resendable(x.r.Context(), x.who.Account, id)
 	if errors.Is(err, ErrNotResendable) {
@@ -226,15 +229,9 @@ func (in *intake) resendOne(x *exchange, id message.ID, from *origin) (sent bool
 	if err = in.take(x); err != nil || x.repeated {
 		return false, err
 	}
-	var receipt [1]message.Receipt
-	in.cfg.Log.AppendBatch(context.Background(), []*message.Message{&x.message}, receipt[:])
-	x.receipt = receipt[0]
-	x.settle()
-	if x.receipt.Err != nil {
-		return false, fmt.Errorf("append message: %w", x.receipt.Err)
-	}
-	if !x.receipt.Replayed {
-		in.metrics.accept(&x.message)
+	in.write(x)
+	if err = in.count(x); err != nil {
+		return false, err
 	}
 	return !x.receipt.Replayed, nil
 }

@@ -14,8 +14,8 @@ func units(m *message.Message) int64 { return unitsOf(m.Stored()) }
 
 func unitsOf(bytes int64) int64 { return (bytes + limiter.StoredUnit - 1) / limiter.StoredUnit }
 
-// room takes from the plan what the lines need in the store. If that is too much, it returns for how many of them there is
-// room.
+// room takes from the plan what the lines need in the store. If that is too much, it returns for
+// how many of them there is room.
 func (b *batch) room(lines []*line) (n int, p *problem.Problem) {
 	together := int64(0)
 	for _, l := range lines {
@@ -33,10 +33,12 @@ func (b *batch) room(lines []*line) (n int, p *problem.Problem) {
 	return n, nil
 }
 
-// storing has a request that sends no message store something of that many bytes. They count if it was stored, or may have
-// been.
+// storing has a request that sends no message store something of that many bytes. They count if it
+// was stored, or may have been.
 func (a *admission) storing(x *exchange, bytes int, store func() error) (err error) {
-	if x.pass == nil { // ask lets questions in if it gets no answer in time, but whoever stores something must wait for it
+	// ask lets questions in if it gets no answer in time. Whoever stores something must wait for
+	// it.
+	if x.pass == nil {
 		if err = a.enter(x); err != nil {
 			return err
 		}
@@ -50,7 +52,8 @@ func (a *admission) storing(x *exchange, bytes int, store func() error) (err err
 		return p
 	}
 	defer func() { x.pass.Stored(used) }() // also after a panic
-	if err = store(); err != nil && problemOf(err).Code.Status() < http.StatusInternalServerError {
+	err = store()
+	if err != nil && problemOf(err).Code.Status() < http.StatusInternalServerError {
 		used = 0
 	}
 	return err

@@ -1,28 +1,18 @@
 package httpapi
 
 import (
-	"fmt"
-	"maps"
-	"math/rand/v2"
-	"net/http"
-	"strconv"
-	"strings"
-	"sync"
 	"time"
 
-	"github.com/go-json-experiment/json"
-
-	"forebay/httpapi/problem"
 	"forebay/wal/message"
-	"forebay/wal/share"
 )
 
-// View is a message as its sender sees it: the Message of openapi.yaml. Times that have not come yet are left out.
+// View is a message as its sender sees it: the Message of openapi.yaml. Times that have not come
+// yet are left out.
 type View struct {
 	ID            message.ID        `json:"id"`
 	Channel       string            `json:"channel"`
 	Type          string            `json:"type,omitzero"`
-	Event         message.ID        `json:"event,omitzero"` // that this message delivers to an endpoint
+	Event         message.ID        `json:"event,omitzero"` // that it delivers to an endpoint
 	To            string            `json:"to,omitzero"`
 	Status        string            `json:"status"`
 	Final         bool              `json:"final"`
@@ -42,17 +32,17 @@ type View struct {
 	Hold          *message.Hold     `json:"hold,omitzero"`
 	ProviderID    string            `json:"provider_id,omitzero"`
 	DuplicateOf   message.ID        `json:"duplicate_of,omitzero"`
-	ResendOf      message.ID        `json:"resend_of,omitzero"` // the message or event that this one sends again
+	ResendOf      message.ID        `json:"resend_of,omitzero"` // what it sends again
 	Error         *message.Failure  `json:"error,omitzero"`
 	Attempts      []AttemptView     `json:"attempts,omitzero"`
-	Deliveries    []DeliveryView    `json:"deliveries,omitzero"` // of an event, only where it is shown alone
+	Deliveries    []DeliveryView    `json:"deliveries,omitzero"` // of an event that is shown alone
 
 	// For operators:
 	Account   string `json:"account,omitzero"`
 	Node      uint16 `json:"node,omitzero"`
 	Seq       uint64 `json:"seq,omitzero"`
 	Test      bool   `json:"test,omitzero"`
-	Callback  bool   `json:"callback,omitzero"`   // it reports the status of the message that client_ref names
+	Callback  bool   `json:"callback,omitzero"`   // it reports on the message that client_ref names
 	HoldCause string `json:"hold_cause,omitzero"` // what it waits for, in words
 	// WaitingSince is when something was last done for it.
 	WaitingSince message.Timestamp `json:"waiting_since,omitzero"`
@@ -65,7 +55,7 @@ type AttemptView struct {
 	ChannelCode string            `json:"channel_code,omitzero"`
 	DurationMS  int64             `json:"duration_ms"`
 	Answer      string            `json:"answer,omitzero"`
-	Cause       string            `json:"cause,omitzero"` // for operators, in the words of the service or of the system
+	Cause       string            `json:"cause,omitzero"` // for operators, as the service says it
 }
 
 // DeliveryView says what became of an event at one endpoint.
@@ -83,7 +73,16 @@ type DeliveryView struct {
 func deliveriesOf(event *message.Record) (views []DeliveryView) {
 	for i := range event.Deliveries {
 		v := ViewOf(&event.Deliveries[i])
-		views = append(views, DeliveryView{v.ID, v.To, v.Status, v.Final, v.NextAttemptAt, v.HoldReason, v.Error, v.Attempts})
+		views = append(views, DeliveryView{
+			ID:            v.ID,
+			Endpoint:      v.To,
+			Status:        v.Status,
+			Final:         v.Final,
+			NextAttemptAt: v.NextAttemptAt,
+			HoldReason:    v.HoldReason,
+			Error:         v.Error,
+			Attempts:      v.Attempts,
+		})
 	}
 	return views
 }
@@ -91,18 +90,38 @@ func deliveriesOf(event *message.Record) (views []DeliveryView) {
 // ViewOf renders a message for its sender, without its text.
 func ViewOf(r *message.Record) View {
 	v := View{
-		ID: r.ID, Channel: r.Channel.String(), Type: r.Type, Event: r.Event, To: r.To,
-		Status: r.Status.String(), Final: r.Final(time.Now()), Priority: r.Priority.String(),
-		ClientRef:  r.ClientRef,
-		AcceptedAt: message.Timestamp{Time: r.AcceptedAt()}, StoredAt: message.Timestamp{Time: r.StoredAt},
-		ScheduledAt: message.Timestamp{Time: r.ScheduledAt}, SentAt: message.Timestamp{Time: r.SentAt},
-		DeliveredAt: message.Timestamp{Time: r.DeliveredAt}, ReadAt: message.Timestamp{Time: r.ReadAt},
-		FailedAt: message.Timestamp{Time: r.FailedAt}, ExpiresAt: message.Timestamp{Time: r.ExpiresAt()},
+		ID:        r.ID,
+		Channel:   r.Channel.String(),
+		Type:      r.Type,
+		Event:     r.Event,
+		To:        r.To,
+		Status:    r.Status.String(),
+		Final:     r.Final(time.Now()),
+		Priority:  r.Priority.String(),
+		ClientRef: r.ClientRef,
+
+		AcceptedAt:    message.Timestamp{Time: r.AcceptedAt()},
+		StoredAt:      message.Timestamp{Time: r.StoredAt},
+		ScheduledAt:   message.Timestamp{Time: r.ScheduledAt},
+		SentAt:        message.Timestamp{Time: r.SentAt},
+		DeliveredAt:   message.Timestamp{Time: r.DeliveredAt},
+		ReadAt:        message.Timestamp{Time: r.ReadAt},
+		FailedAt:      message.Timestamp{Time: r.FailedAt},
+		ExpiresAt:     message.Timestamp{Time: r.ExpiresAt()},
 		NextAttemptAt: message.Timestamp{Time: r.NextAttemptAt},
-		HoldReason:    r.HoldReason, Hold: r.Hold, ProviderID: message.ProviderName(r.ProviderID), DuplicateOf: r.DuplicateOf, ResendOf: r.ResendOf,
+
+		HoldReason:  r.HoldReason,
+		Hold:        r.Hold,
+		ProviderID:  message.ProviderName(r.ProviderID),
+		DuplicateOf: r.DuplicateOf,
+		ResendOf:    r.ResendOf,
+		Error:       r.State.Error,
+		Attempts:    attemptsOf(r.Attempts),
+		Deliveries:  deliveriesOf(r),
 	}
 	if r.Status == message.Delivered || r.Status == message.Read {
-		v.FailedAt = message.Timestamp{} // a provider may report a failure too late, or for another device
+		// A provider may report a failure too late, or for another device.
+		v.FailedAt = message.Timestamp{}
 	}
 	v.inOrder()
 	if len(r.Metadata) > 0 {
@@ -111,14 +130,14 @@ func ViewOf(r *message.Record) View {
 			v.Metadata[p.Key] = p.Value
 		}
 	}
-	v.Error, v.Attempts, v.Deliveries = r.State.Error, attemptsOf(r.Attempts), deliveriesOf(r)
 	return v
 }
 
-// inOrder moves times so that the steps follow each other: providers report whole seconds, by clocks of their own.
+// inOrder moves times so that the steps follow each other: providers report whole seconds, by
+// clocks of their own.
 func (v *View) inOrder() {
 	steps := []*message.Timestamp{&v.SentAt, &v.DeliveredAt, &v.ReadAt}
-	if v.DeliveredAt.IsZero() && v.ReadAt.IsZero() { // otherwise the failure came before the delivery
+	if v.DeliveredAt.IsZero() && v.ReadAt.IsZero() { // otherwise it failed before it arrived
 		steps = append(steps, &v.FailedAt)
 	}
 	latest := v.AcceptedAt
@@ -133,278 +152,19 @@ func (v *View) inOrder() {
 	}
 }
 
-// attemptsOf renders and numbers attempts. Those that the service throttled do not count for the schedule, and are stored
-// with the number of the one before. Only the last attempts are stored, so the first number may be more than 1.
+// attemptsOf renders and numbers attempts. Those that the service throttled do not count for the
+// schedule, and are stored with the number of the one before. Only the last attempts are stored, so
+// the first number may be more than 1.
 func attemptsOf(list []message.Attempt) (views []AttemptView) {
 	for i, a := range list {
-		n := max(1, list[0].N) + i
-		views = append(views, AttemptView{N: n, At: message.Timestamp{Time: a.At}, Outcome: a.Outcome,
-			ChannelCode: a.ChannelCode, DurationMS: a.Duration.Milliseconds(), Answer: a.Answer})
+		views = append(views, AttemptView{
+			N:           max(1, list[0].N) + i,
+			At:          message.Timestamp{Time: a.At},
+			Outcome:     a.Outcome,
+			ChannelCode: a.ChannelCode,
+			DurationMS:  a.Duration.Milliseconds(),
+			Answer:      a.Answer,
+		})
 	}
 	return views
-}
-
-// Limits for the feeds of one node. Feeds may lose events; callbacks do not.
-const (
-	mostFeeds      = 1024            // at a time; they are shared by account
-	feedEvents     = 4096            // by which a reader may be behind
-	feedBytes      = 8 << 20         // of these events
-	feedMemory     = 5 * time.Minute // how long events are kept for an account after its last reader has left
-	feedKeepAlive  = 15              // seconds between signs of life
-	feedWriteBytes = 64 << 10        // of events that are written at once, approximately
-)
-
-// Event is what feeds and callbacks send: that the status of a message has changed, or one of the events below.
-type Event struct {
-	Type      string            `json:"type"`
-	Timestamp message.Timestamp `json:"timestamp"`
-	Account   string            `json:"account"` // whose callbacks may share an address with others'
-	Data      any               `json:"data"`    // a View or an Endpoint
-}
-
-func NewEvent(kind, account string, at time.Time, data any) Event {
-	return Event{kind, message.Timestamp{Time: at}, message.AccountID(account).Name().String(), data}
-}
-
-// The types of events that are not about a message.
-const (
-	EndpointFailing  = "endpoint.failing"  // if this goes on, the webhook endpoint is switched off
-	EndpointDisabled = "endpoint.disabled" // it was switched off: messages to it fail at once
-	QuotaReached     = "quota.reached"     // the account has used 80 or 100 % of a quota
-)
-
-// EventOf returns the event that a message has changed to its present status. It leaves out what services answered.
-func EventOf(r *message.Record, at time.Time) Event {
-	v := ViewOf(r)
-	for i := range v.Attempts {
-		v.Attempts[i].Answer = ""
-	}
-	return NewEvent("message."+r.Status.String(), r.Account, at, v)
-}
-
-// Publish sends the new status of messages to the feeds of their accounts. It never waits for a reader. There are no events
-// about callbacks and deliveries, as the account has not sent them, nor about the beginning of an attempt.
-func (f *Feeds) Publish(records []message.Record) {
-	now := time.Now()
-	for i := range records {
-		if r := &records[i]; !r.Derived() && r.Status != message.Sending && f.wanted(r.Account, now) {
-			f.PublishEvent(r.Account, EventOf(r, now))
-		}
-	}
-}
-
-// eventGap tells a reader that it has missed events.
-const eventGap = "event: gap\ndata: {\"detail\":\"some events are no longer in memory; list the messages instead\"}\n\n"
-
-const typeEvents = "text/event-stream"
-
-// serve answers GET /v1/events until the client leaves or falls behind, or the appliance drains.
-func (f *Feeds) serve(x *exchange) error {
-	if f.draining() {
-		return message.ErrClosed
-	}
-	if x.r.Method == http.MethodHead {
-		x.set(headerContentType, typeEvents)
-		x.write(http.StatusOK, nil)
-		return nil
-	}
-	reader, known := f.subscribe(x.who.Account, x.r.Header.Get(headerLastEventID))
-	if reader == nil {
-		return &problem.Problem{Code: problem.Overloaded, RetryAfter: 10 * time.Second,
-			Detail: "There are too many feeds of this account or on this appliance."}
-	}
-	defer f.leave(reader)
-	x.waited = true
-	x.set(headerContentType, typeEvents)
-	x.set("Cache-Control", "no-store")
-	x.set("X-Accel-Buffering", "no") // otherwise a proxy would hold events back
-	begin := []byte(": status changes of " + message.AccountID(x.who.Account).Name().String() + "\nretry: 2000\n\n")
-	if !known {
-		begin = append(begin, eventGap...)
-	}
-	x.status = http.StatusOK
-	f.feed(x, reader, begin)
-	return nil
-}
-
-// feed writes events as they come, as long as the key is valid. Each write has a deadline of its own.
-func (f *Feeds) feed(x *exchange, reader *feedReader, text []byte) {
-	control := http.NewResponseController(x.w)
-	recheck := time.NewTicker(f.recheck)
-	defer recheck.Stop()
-	more := ready
-	for checks := 0; ; {
-		if len(text) > 0 && writeEvents(x, control, text) != nil {
-			return
-		}
-		text = nil
-		select {
-		case <-more:
-			if text, more = f.next(reader); more == nil {
-				return // the reader has fallen behind
-			}
-		case <-recheck.C:
-			if f.recheckKey(x.r, &x.who) != nil || f.cfg.Pressure() >= PressureHigh {
-				return // the client may come back when the pressure is over
-			}
-			if checks++; checks%feedKeepAlive == 0 {
-				text = []byte(": alive\n\n")
-			}
-		case <-f.drainCtx.Done():
-			return
-		case <-x.r.Context().Done():
-			return
-		}
-	}
-}
-
-func writeEvents(x *exchange, control *http.ResponseController, text []byte) error {
-	_ = control.SetWriteDeadline(time.Now().Add(writeMargin)) // if this fails, the write does, too
-	if _, err := x.w.Write(text); err != nil {
-		return err
-	}
-	return control.Flush()
-}
-
-// Feeds have the latest events of all accounts that have readers. Each reader remembers its position among them, so publishing
-// waits for nobody. A reader that falls behind is disconnected, and can come back with Last-Event-ID.
-type Feeds struct {
-	*admission
-	epoch  string     // identifies this process: event numbers of an earlier one mean nothing here
-	places share.Pool // for readers
-
-	mu       sync.Mutex // guards what follows; nothing is encoded or written under it
-	events   []feedEvent
-	last     uint64 // number of the newest event; the numbers have no gaps
-	bytes    int    // of all events
-	accounts map[string]*accountFeed
-}
-
-type feedEvent struct {
-	account string
-	text    []byte // as it is sent
-}
-
-// accountFeed belongs to an account that has readers, or had some lately.
-type accountFeed struct {
-	readers   int
-	until     time.Time     // how long events are kept after the last reader has left
-	forgotten uint64        // number of the account's last event that is no longer kept
-	more      chan struct{} // is closed with the next event
-}
-
-// feedReader belongs to the request that reads.
-type feedReader struct {
-	account string
-	feed    *accountFeed
-	at      uint64 // number of the last event that it has read or skipped
-}
-
-var ready = func() <-chan struct{} { c := make(chan struct{}); close(c); return c }() // tells readers that there is more at once
-
-func newFeeds(who *admission) *Feeds {
-	f := &Feeds{admission: who, epoch: strconv.FormatUint(rand.Uint64(), 36), accounts: make(map[string]*accountFeed)}
-	f.places.SetSize(mostFeeds)
-	return f
-}
-
-// beforeLocked returns the number before the oldest event's.
-func (f *Feeds) beforeLocked() uint64 { return f.last - uint64(len(f.events)) }
-
-// wanted reports whether the account has readers, or had some a moment ago.
-func (f *Feeds) wanted(account string, now time.Time) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	a := f.accounts[account]
-	return a != nil && (a.readers > 0 || now.Before(a.until))
-}
-
-// PublishEvent sends an event to the account's feeds.
-func (f *Feeds) PublishEvent(account string, e Event) {
-	data, err := json.Marshal(e, json.Deterministic(true))
-	if err != nil {
-		return // this cannot happen: text that is not UTF-8 was never accepted
-	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	a := f.accounts[account]
-	if a == nil {
-		return
-	}
-	f.last++
-	text := fmt.Appendf(nil, "id: %s-%d\nevent: %s\ndata: %s\n\n", f.epoch, f.last, e.Type, data)
-	f.events, f.bytes = append(f.events, feedEvent{account, text}), f.bytes+len(text)
-	for len(f.events) > feedEvents || f.bytes > feedBytes {
-		f.forgetLocked()
-	}
-	close(a.more)
-	a.more = make(chan struct{})
-}
-
-func (f *Feeds) forgetLocked() {
-	oldest := f.events[0]
-	if a := f.accounts[oldest.account]; a != nil {
-		a.forgotten = max(a.forgotten, f.beforeLocked()+1)
-	}
-	f.bytes -= len(oldest.text)
-	f.events[0] = feedEvent{}
-	f.events = f.events[1:]
-}
-
-// next returns the account's next events, and a channel that is closed when there are more. If events are missing, because
-// the reader has fallen behind, that channel is nil.
-func (f *Feeds) next(r *feedReader) (text []byte, more <-chan struct{}) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if r.at < r.feed.forgotten {
-		return nil, nil
-	}
-	r.at = max(r.at, f.beforeLocked())
-	for _, e := range f.events[r.at-f.beforeLocked():] {
-		if len(text) >= feedWriteBytes {
-			return text, ready
-		}
-		r.at++
-		if e.account == r.account {
-			text = append(text, e.text...)
-		}
-	}
-	return text, r.feed.more
-}
-
-// subscribe adds a reader of the events after the one with the id since or, without an id, of new ones. If there are too many
-// readers, it returns none. known is false if events after since may be missing.
-func (f *Feeds) subscribe(account, since string) (r *feedReader, known bool) {
-	if !f.places.TryAcquire(account, 1) {
-		return nil, false
-	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	// Accounts whose readers left long ago are forgotten: their latest events were not kept.
-	now := time.Now()
-	maps.DeleteFunc(f.accounts, func(_ string, a *accountFeed) bool { return a.readers == 0 && !now.Before(a.until) })
-	a := f.accounts[account]
-	if a == nil { // an event without a text stands for those that were not kept
-		f.last++
-		f.events = append(f.events, feedEvent{account: account})
-		a = &accountFeed{more: make(chan struct{}), forgotten: f.last}
-		f.accounts[account] = a
-	}
-	a.readers++
-	r = &feedReader{account, a, f.last}
-	epoch, number, _ := strings.Cut(since, "-")
-	n, err := strconv.ParseUint(number, 10, 64)
-	if epoch != f.epoch || err != nil || n > f.last {
-		return r, since == ""
-	}
-	r.at = max(n, a.forgotten)
-	return r, r.at == n
-}
-
-func (f *Feeds) leave(r *feedReader) {
-	f.places.Release(r.account, 1)
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	r.feed.readers--
-	r.feed.until = time.Now().Add(feedMemory)
 }

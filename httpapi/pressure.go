@@ -1,0 +1,81 @@
+package httpapi
+
+import (
+	"time"
+
+	"forebay/httpapi/problem"
+	"forebay/wal/message"
+)
+
+// Pressure is how loaded the appliance is. At each level, the measures of the lower ones apply,
+// too.
+type Pressure uint8
+
+const (
+	PressureNormal   Pressure = iota
+	PressureElevated          // everything is accepted, and answers tell clients of the pressure
+	PressureHigh              // priority low and lists are refused, and batches are slowed down
+	PressureCritical          // only priority critical is accepted
+	PressureFull              // nothing is accepted, and no body is read
+	PressureStorage           // the same, because the disk limit is reached
+)
+
+// headerPressure tells clients to slow down before they are refused.
+const headerPressure = "Forebay-Pressure"
+
+func (p Pressure) String() string { return measures[p].name }
+
+var measures = [...]struct {
+	name  string
+	retry time.Duration // how long clients are asked to wait when their requests are refused
+	pause time.Duration // before each line of a batch is read: TCP then slows the client down
+}{
+	PressureNormal:   {name: "normal"},
+	PressureElevated: {name: "elevated"},
+	PressureHigh:     {"high", 2 * time.Second, 10 * time.Millisecond},
+	PressureCritical: {"critical", 5 * time.Second, 50 * time.Millisecond},
+	PressureFull:     {"critical", 5 * time.Second, 50 * time.Millisecond},
+	PressureStorage:  {"critical", 5 * time.Second, 50 * time.Millisecond},
+}
+
+// notePressure returns the current level, and puts it into the answer's header.
+func (a *admission) notePressure(x *exchange) Pressure {
+	level := a.cfg.Pressure()
+	if level > PressureNormal {
+		x.set(headerPressure, level.String())
+	}
+	return level
+}
+
+// shed refuses a message whose priority is too low for the level of pressure. It returns nil if the
+// message is admitted.
+func shed(level Pressure, priority message.Priority) *problem.Problem {
+	detail := "The appliance is under high pressure and accepts no messages of priority low."
+	switch {
+	case level < PressureHigh:
+		return nil
+	case level == PressureHigh && priority != message.Low:
+		return nil
+	case level == PressureCritical && priority == message.Critical:
+		return nil
+	case level == PressureStorage:
+		return problemOf(message.ErrFull)
+	case level == PressureFull:
+		detail = "The appliance is at its memory limit and accepts nothing."
+	case level == PressureCritical:
+		detail = "The appliance is under critical pressure " +
+			"and accepts only messages of priority critical."
+	}
+	return problem.New(problem.Overloaded, detail).Retry(measures[level].retry)
+}
+
+// refuseUnderPressure refuses what the appliance can do without (lists, counts, new feeds) while
+// pressure is high.
+func (a *admission) refuseUnderPressure(x *exchange) *problem.Problem {
+	if level := a.notePressure(x); level >= PressureHigh {
+		const detail = "The appliance is under pressure: lists and feeds must wait. " +
+			"Single messages can be looked up."
+		return problem.New(problem.Overloaded, detail).Retry(measures[level].retry)
+	}
+	return nil
+}
