@@ -19,6 +19,7 @@ import (
 var storesNothing = []string{
 	"POST /v1/messages/cancel", "POST /v1/messages/{id}/cancel", "DELETE /v1/suppressions/{address}",
 	"DELETE /v1/endpoints/{id}", "POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable", "POST /v1/endpoints/{id}/test",
+	"POST /v1/portal", // a link is signed, and kept nowhere
 }
 
 // TestEveryWriteNeedsRoom: an account that has used up the bytes of its plan can add nothing, by any operation in the document.
