@@ -29,6 +29,15 @@
 // Transactions lock messages before deliveries. A message has a delivery exactly as long as it is open: accepted, scheduled,
 // queued or sending. Both change together.
 //
+// # What a transaction costs
+//
+// With a few rows, little of the server's time goes into the rows. For one webhook, nearly half of
+// it went into parsing and planning; the rest is mostly opening the indexes of a partition, and
+// the commit. So the inserts whose plans never change are procedures, whose plans the server keeps.
+// Statements on messages are planned each time, as only then are the other partitions left out.
+// That makes recording an outcome dearer than inserting a message, and so the dispatcher gathers
+// outcomes for longer than the drain gathers messages. BenchmarkLatency in appliance measures both.
+//
 // # Rows that can't be read or written
 //
 // Somebody may change rows by hand, make rules against some, or run a newer version beside this one. Whatever works on many

@@ -100,6 +100,7 @@ func TestAtSize(t *testing.T) {
 	t.Parallel()
 	options := []sinktest.PostgresOption{sinktest.WithSetting("session_preload_libraries", "auto_explain"), sinktest.WithSetting("auto_explain.log_min_duration", "0"),
 		sinktest.WithSetting("auto_explain.log_analyze", "on"), sinktest.WithSetting("auto_explain.log_timing", "off"), sinktest.WithSetting("autovacuum", "off"),
+		sinktest.WithSetting("auto_explain.log_nested_statements", "on"), // those of procedures
 		sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "8GB")}
 	w := newWorld(t, func(c *Config) { c.Node, c.MaxPoolSize = 7, 1 }, options...)
 	calls := w.calls(t)

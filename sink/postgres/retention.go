@@ -279,8 +279,7 @@ func writeUsage(batch *pgx.Batch, usage map[sink.Usage]int64) {
 		}
 	}
 	if len(counts) > 0 {
-		batch.Queue(`/* count usage */ INSERT INTO usage_changes (account, day, channel, status, count)
-			SELECT unnest($1::text[]), unnest($2::date[]), unnest($3::text[]), unnest($4::text[]), unnest($5::int8[])`,
+		batch.Queue("/* count usage */ CALL count_usage($1, $2, $3, $4, $5)",
 			accounts, days, channels, statuses, counts)
 	}
 }
