@@ -126,6 +126,40 @@ func TestLateAnswer(t *testing.T) {
 	})
 }
 
+// countedRecords counts the transactions in which a queue records outcomes.
+type countedRecords struct {
+	sink.Queue
+	n atomic.Int32
+}
+
+func (q *countedRecords) Record(ctx context.Context, changes []sink.Change) error {
+	q.n.Add(1)
+	return q.Queue.Record(ctx, changes)
+}
+
+// TestOutcomesShareTransactions: a trickle of outcomes is recorded twenty times a second, and a
+// flood of them does not wait for that.
+func TestOutcomesShareTransactions(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v, r := newTable().process(1, 7), &receiver{}
+		records := &countedRecords{Queue: v}
+		defer runOn(t, v, records, dispatch.Config{Settings: webhooks(r)}).stop()
+		for i := range 200 {
+			v.insert(true, hook("a", "x", i))
+			time.Sleep(5 * time.Millisecond)
+		}
+		time.Sleep(50 * time.Millisecond)
+		if n := records.n.Load(); n > 22 || v.left() != 0 {
+			t.Errorf("%d transactions, and %d outcomes are left; want 22 at most, and 0", n, v.left())
+		}
+		v.insert(true, hooksTo("a", "x", 5000)...)
+		time.Sleep(200 * time.Millisecond)
+		if arrived, _ := r.tally(); arrived != 5200 {
+			t.Errorf("%d of 5200 have arrived", arrived)
+		}
+	})
+}
+
 // TestStoreDown: while the store takes no outcomes, only so many attempts are made that a
 // kill can repeat few. When it is back, all goes on, and nothing was sent twice.
 func TestStoreDown(t *testing.T) {
