@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -30,7 +31,9 @@ func BenchmarkLatency(b *testing.B) {
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]")
 	timeWebhooks(b, p.URL, p.Key, 1, time.Second) // after which the tables are there
 	addOldPartitions(b, pg)
-	timeWebhooks(b, p.URL, p.Key, 200, time.Second) // and the connections know them
+	// Otherwise the kernel writes all that to disk in the middle of a measurement.
+	syscall.Sync()
+	timeWebhooks(b, p.URL, p.Key, 200, time.Second) // so that the connections know the tables
 	for _, c := range []struct {
 		rate  int
 		cores string

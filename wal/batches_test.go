@@ -10,7 +10,8 @@ import (
 )
 
 // TestProperty07_BatchesAreFullOrTimedOut: under any load, what the drain gets is as much as it
-// asked for, or all there was when its time was up.
+// asked for, or all there was when its time was up. How much time it gives a batch depends on the
+// store: see TestBatchesFollowTheLoad in sink/drain.
 func TestProperty07_BatchesAreFullOrTimedOut(t *testing.T) {
 	t.Parallel()
 	l := openTest(t, Config{Dir: t.TempDir(), Node: 1})

@@ -182,11 +182,13 @@ func (b *prefetch) backlog() (counts [message.Lanes]int, oldest message.Instant)
 	return counts, oldest
 }
 
-// Next returns messages for the store. It blocks until there is one, and then for at most linger
-// until there are max. Messages of a higher priority come first, and those of the same priority in
-// the order in which they were accepted. But a lane whose oldest message has waited for 30 s gets a
-// tenth of each batch. Fewer than max are returned if they are large. No message is returned twice,
-// until the log is opened again.
+// Next returns messages for the store. For linger from the call, it waits until there are max;
+// after that, one is enough. So a message that comes after a quiet time waits for nothing.
+//
+// Messages of a higher priority come first, and those of the same priority in the order in which
+// they were accepted. But a lane whose oldest message has waited for 30 s gets a tenth of each
+// batch. Fewer than max are returned if they are large. No message is returned twice, until the log
+// is opened again.
 //
 // The error is the cause of ctx, ErrClosed, or that the log can't be read.
 func (l *Log) Next(ctx context.Context, max int, linger time.Duration) ([]message.Entry, error) {
@@ -199,23 +201,19 @@ func (l *Log) Next(ctx context.Context, max int, linger time.Duration) ([]messag
 	case <-b.closed:
 		return nil, message.ErrClosed
 	}
-	var expired <-chan time.Time
+	timer := time.NewTimer(linger)
+	defer timer.Stop()
 	for {
 		n := l.Waiting()
 		if n >= max || n > 0 && linger <= 0 {
 			return b.collect(max)
 		}
-		if n > 0 && expired == nil {
-			timer := time.NewTimer(linger)
-			defer timer.Stop()
-			expired = timer.C
-		}
 		select {
 		case <-b.wake:
 		case <-b.hurry:
 			linger = 0
-		case <-expired:
-			return b.collect(max)
+		case <-timer.C:
+			linger = 0
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		case <-b.closed:

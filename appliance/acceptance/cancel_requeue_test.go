@@ -54,7 +54,15 @@ func TestCancelAgainstTheAttempt(t *testing.T) {
 		for c := range 6 {
 			clients.Go(func() {
 				for i := c; i < messages; i += 6 {
-					if ids[i] = p.Target().Try(map[string]any{"channel": "webhook", "to": fmt.Sprintf("%s/%d", hooks.URL, i), "body": "x"}); ids[i] == "" {
+					to := fmt.Sprintf("%s/%d", hooks.URL, i)
+					fields := map[string]any{"channel": "webhook", "to": to, "body": "x"}
+					if i%2 == 0 {
+						// A message may be sent before its client has the answer. These are due in
+						// 1 ms to 4 s, so on any machine some cancels come just in time.
+						due := time.Now().Add(time.Millisecond << (i / 2 % 13))
+						fields["send_at"] = due.UTC().Format(time.RFC3339Nano)
+					}
+					if ids[i] = p.Target().Try(fields); ids[i] == "" {
 						continue
 					}
 					<-time.After(waits[i])

@@ -8,6 +8,14 @@
 // store's queue. After a crash before that, the log hands the message out again. If the store has it already, the store
 // recognizes it.
 //
+// # Batches
+//
+// A full batch is inserted at once, and so is a message that comes after a quiet time. Otherwise
+// inserts begin at least 8 ms apart, and keep the store busy for at most half of the time, but no
+// message waits for more than Tuning.BatchTimeout. The more messages come, the longer inserts take,
+// so the more come together, until batches are full. They grow further with the backlog, and
+// shrink if the store is slow.
+//
 // # While the store is down
 //
 // Each worker tries its batch again, at growing intervals, as far as the store's gate allows that; the nodes share it. If the
@@ -16,6 +24,4 @@
 //
 // Nothing new is sent in the meantime. A message with an idempotency key may also stand in another node's log, and only the
 // store can decide which of the two is sent.
-//
-// Batches grow with the backlog, and shrink if the store is slow.
 package drain

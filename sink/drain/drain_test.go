@@ -147,6 +147,71 @@ func TestBatchesAdapt(t *testing.T) {
 	}
 }
 
+// TestBatchesFollowTheLoad: at any rate and with any store, a message waits for others only as long
+// as that is worth it, and the store never gets a trickle of tiny batches.
+func TestBatchesFollowTheLoad(t *testing.T) {
+	const ms = time.Millisecond
+	for _, c := range []struct {
+		name        string
+		every, took time.Duration // from one message to the next, and for an insert
+		timeout     time.Duration
+		apart       time.Duration // how inserts should follow each other
+	}{
+		{"each goes at once", 50 * ms, 2 * ms, 100 * ms, 50 * ms},
+		{"a quick store", ms, ms, 100 * ms, 8 * ms},
+		{"a store that is far away", ms, 15 * ms, 100 * ms, 30 * ms},
+		{"a slow store", ms, 80 * ms, 100 * ms, 100 * ms},
+		{"a short timeout", ms, ms, 3 * ms, 3 * ms},
+		{"full batches", ms / 10, 15 * ms, 100 * ms, 20 * ms},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t)
+			w.store.Intercept = func(context.Context) error { time.Sleep(c.took); return nil }
+			tuning := drain.Tuning{BatchSize: 200, BatchTimeout: c.timeout}
+			defer w.start(drain.Config{Tuning: tuning}).stop()
+			time.Sleep(time.Second)
+			began := time.Now()
+			for time.Since(began) < time.Second {
+				w.accept(toStore, 1)
+				time.Sleep(c.every)
+				synctest.Wait()
+			}
+			calls := w.calls()
+			if waited := calls[0].at.Sub(began); waited != 0 {
+				t.Errorf("%s: the first message waited for %v", c.name, waited)
+			}
+			for i := len(calls) / 2; i < len(calls); i++ {
+				if apart := calls[i].at.Sub(calls[i-1].at); apart != c.apart {
+					t.Fatalf("%s: inserts are %v apart, want %v", c.name, apart, c.apart)
+				}
+			}
+		})
+	}
+}
+
+// TestSlowInsertDelaysNoOthers: one slow sync is no reason to wait longer for the next batch.
+func TestSlowInsertDelaysNoOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		var inserts atomic.Int32
+		w.store.Intercept = func(context.Context) error {
+			if inserts.Add(1) == 3 {
+				time.Sleep(45 * time.Millisecond)
+			}
+			return nil
+		}
+		defer w.start(drain.Config{Workers: 1}).stop()
+		for range 6 {
+			time.Sleep(60 * time.Millisecond)
+			w.accept(toStore, 1)
+			synctest.Wait()
+			if calls := w.calls(); len(calls) != 1 {
+				t.Fatalf("after %d inserts, a message waits", inserts.Load())
+			}
+		}
+	})
+}
+
 // TestUnreadableEntry: it stays in the log and holds up nobody.
 func TestUnreadableEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

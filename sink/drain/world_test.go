@@ -136,7 +136,8 @@ func (p *process) enter() error {
 
 // Next implements drain.Log.
 func (p *process) Next(ctx context.Context, most int, linger time.Duration) ([]message.Entry, error) {
-	for lingered := false; ; {
+	over := time.After(linger)
+	for lingered := linger <= 0; ; {
 		if err := p.enter(); err != nil {
 			return nil, err
 		}
@@ -153,13 +154,10 @@ func (p *process) Next(ctx context.Context, most int, linger time.Duration) ([]m
 			return out, nil
 		}
 		p.mu.Unlock()
-		if n > 0 {
-			wake = nil
-		}
 		select {
 		case <-wake:
-		case <-time.After(linger):
-			lingered = n > 0
+		case <-over:
+			lingered = true
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
