@@ -23,7 +23,7 @@ const (
 	largeBody = 16 << 10
 	maxAnswer = 1 << 20
 
-	usualHold = 5 * time.Second // after a refusal without Retry-After, such as of a suspended account
+	usualHold = 5 * time.Second // without Retry-After, as for a suspended account
 	maxHold   = time.Minute     // an account that has used up its month may get another plan
 )
 

@@ -79,8 +79,10 @@ func New(cfg Config) (*Relay, error) {
 		return nil, err
 	}
 	client := &http.Client{
-		Timeout:       requestTimeout,
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		Timeout: requestTimeout,
+		CheckRedirect: func(*http.Request, []*http.Request) error {
+			return http.ErrUseLastResponse // the key is for this URL only
+		},
 		Transport: &http.Transport{
 			TLSClientConfig:       cfg.TLS,
 			MaxIdleConnsPerHost:   turnsAtOnce,

@@ -150,7 +150,7 @@ func TestOutcomesShareTransactions(t *testing.T) {
 		}
 		time.Sleep(50 * time.Millisecond)
 		if n := records.n.Load(); n > 22 || v.left() != 0 {
-			t.Errorf("%d transactions, and %d outcomes are left; want 22 at most, and 0", n, v.left())
+			t.Errorf("%d transactions, %d outcomes left; want 22 at most, and 0", n, v.left())
 		}
 		v.insert(true, hooksTo("a", "x", 5000)...)
 		time.Sleep(200 * time.Millisecond)

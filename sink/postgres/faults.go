@@ -59,7 +59,7 @@ var causes = map[string]struct {
 	"42703":      {operator, "somebody has changed a table: restore it as the migrations made it"},
 	"42704":      {operator, "if database.url has a parameter of that name: remove it"},
 	"42804":      {operator, "somebody has changed a table: restore it as the migrations made it"},
-	"42883":      {operator, "somebody has removed a procedure: restore it as the migrations made it"},
+	"42883":      {operator, "a procedure is missing: restore it as the migrations made it"},
 	"42P01":      {operator, "somebody has removed a table: restore it from a backup, or name an empty database or schema"},
 	"42P06":      {operator, "the schema has something of that name, which is not the appliance's: name an empty database or schema"},
 	"42P07":      {operator, "the schema has something of that name, which is not the appliance's: name an empty database or schema"},
