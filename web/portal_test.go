@@ -178,7 +178,10 @@ func (c *customer) switchesOffAndDeletes() {
 // TestCustomerWithMuch has long texts and thousands of deliveries, a colour that can't be read on
 // white, no catalogue, and no mouse.
 func TestCustomerWithMuch(t *testing.T) {
-	c := newCustomer(t, "desktop", func(cfg *config.Config) { cfg.Portal.Colour, cfg.Portal.EventTypes = "#ffd60a", nil })
+	c := newCustomer(t, "desktop", func(cfg *config.Config) {
+		cfg.Portal.Colour, cfg.Portal.EventTypes = "#ffd60a", nil
+		cfg.RateLimiting.Window = time.Second
+	})
 	add := func(fields map[string]any) string {
 		return appliancetest.Endpoint[httpapi.Endpoint](c.node, "POST", "", fields).ID
 	}
@@ -247,14 +250,14 @@ func TestCustomerWithMuch(t *testing.T) {
 	c.sees("#request-head", "order.n4999")
 	audited("a delivery")
 
-	// This plan lets 20 go at once, and then hardly two a second: the page waits, and goes on until it is stopped.
+	// This plan lets 20 go at once: the page waits, and goes on until it is stopped.
 	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", admin.PatchAccount{Tier: new("basic")}); err != nil {
 		t.Fatal(err)
 	}
 	keys("#deliveries button", kb.Escape)
 	c.click("#resend")
 	c.click("#resend-go")
-	c.holds(`parseInt(document.getElementById("resend-progress").textContent) > 22`)
+	c.holds(`parseInt(document.getElementById("resend-progress").textContent) > 25`)
 	c.click("#resend-dialog [data-close]")
 	c.sees("#toast", "Stopped.", "events are sent again")
 }

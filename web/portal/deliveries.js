@@ -56,11 +56,13 @@ function drawPage() {
   mark($("newer"), "aria-disabled", String(before === 0));
   mark($("older"), "aria-disabled", String(!next));
   mark($("deliveries-table"), "aria-busy", false);
+  const resent = new Set(deliveries.map((d) => d.resend_of));
   list($("deliveries"), deliveries, (d) => d.id, row, (tr, d) => {
     const standing = standingOf(d);
+    const again = standing.kind !== "ok" && resent.has(d.event ?? d.id) ? "sent again since" : "";
     drawTag(tr.querySelector(".tag"), standing);
     say(tr.querySelector(".answer"), standing.answer);
-    say(tr.querySelector(".more"), standing.more);
+    say(tr.querySelector(".more"), [standing.more, again].filter(Boolean).join(", ").replace(/^s/, "S"));
   });
 }
 

@@ -32,6 +32,7 @@ export async function load(view, id) {
 function draw(health) {
   const off = endpoint.state === "disabled", locked = endpoint.reason === "operator";
   drawAddress($("address"), endpoint.url);
+  mark($("address"), "data-long", endpoint.url.length > 70);
   drawTag($("state"), health);
   say($("description"), endpoint.description);
   drawTypes($("types"), endpoint.types);
