@@ -32,7 +32,8 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 		{"sink/postgres/list.go", `IS NULL AND channel (.*?) AND`, reported},
 		{"sink/postgres/reports.go", `IS NULL AND channel (.*?) AND`, reported},
 	} {
-		lists := regexp.MustCompile(place.list).FindAllStringSubmatch(readText(t, "../"+place.file), -1)
+		text := readText(t, "../"+place.file)
+		lists := regexp.MustCompile(place.list).FindAllStringSubmatch(text, -1)
 		if len(lists) == 0 {
 			t.Errorf("%s has nothing like %s any more", place.file, place.list)
 		}
@@ -56,7 +57,8 @@ func wantChannels(t *testing.T, where, text string, has func(message.Channel) bo
 	t.Helper()
 	words := regexp.MustCompile(`\w+`).FindAllString(text, -1)
 	named := func(c message.Channel) bool { return slices.Contains(words, c.String()) }
-	if got, want := message.ChannelNames(named), message.ChannelNames(has); !slices.Equal(got, want) {
+	got, want := message.ChannelNames(named), message.ChannelNames(has)
+	if !slices.Equal(got, want) {
 		t.Errorf("%s names the channels %v, want %v", where, got, want)
 	}
 }

@@ -26,8 +26,12 @@ import (
 const twilioAccount = "AC0123456789abcdef0123456789abcdef"
 
 // providerTokens are what the stand-ins want, by the ends of the files' names in the manual.
-var providerTokens = map[string]string{"twilio": "hunter2f00d", "telegram": "110201543:hunter2-AAH_dq",
-	"slack": "xoxb-1-hunter2", "push": "hunter2-push"}
+var providerTokens = map[string]string{
+	"twilio":   "hunter2f00d",
+	"telegram": "110201543:hunter2-AAH_dq",
+	"slack":    "xoxb-1-hunter2",
+	"push":     "hunter2-push",
+}
 
 // providers stands in for Twilio, Telegram, Slack and somebody's gateway. Each takes and refuses
 // what its documentation says, in the words that it has there.
@@ -173,7 +177,8 @@ func TestProviders(t *testing.T) {
 	t.Cleanup(server.Close)
 	dir := t.TempDir()
 	setToken := func(name, token string) {
-		must(t, "write a token", os.WriteFile(filepath.Join(dir, "secret_"+name), []byte(token+"\n"), 0o600))
+		path := filepath.Join(dir, "secret_"+name)
+		must(t, "write a token", os.WriteFile(path, []byte(token+"\n"), 0o600))
 	}
 	for name, token := range providerTokens {
 		setToken(name, token)
@@ -186,9 +191,11 @@ func TestProviders(t *testing.T) {
 		"url: https://api.twilio.com", local, "url: https://api.telegram.org", local,
 		"url: https://slack.com", local, "http://10.0.4.7:8025", server.URL, "10.0.4.7", "127.0.0.1")
 	text := "channels: {webhook: {allow_http: true}}\nsenders:\n" +
-		"  closed: {channel: http, url: " + server.URL + "/push, body: '{}'}\n"
+		"  closed: {channel: http, url: " + server.URL + "/push, body: '{}'}\n" +
+		"  pasted: {channel: http, url: " + server.URL + "/xxxxx, body: '{}'}\n"
 	var examples []map[string]any
-	for _, block := range regexp.MustCompile("(?s)```(\\w*)\n(.*?)```").FindAllStringSubmatch(string(page), -1) {
+	blocks := regexp.MustCompile("(?s)```(\\w*)\n(.*?)```")
+	for _, block := range blocks.FindAllStringSubmatch(string(page), -1) {
 		if block[1] == "" {
 			text += here.Replace(block[2])
 			continue
@@ -204,7 +211,8 @@ func TestProviders(t *testing.T) {
 	})
 	var ids []string
 	post := func(sender, to string) string {
-		ids = append(ids, n.Post(map[string]any{"channel": "http", "sender": sender, "to": to, "body": "Hi"}))
+		m := map[string]any{"channel": "http", "sender": sender, "to": to, "body": "Hi"}
+		ids = append(ids, n.Post(m))
 		return ids[len(ids)-1]
 	}
 	await := func(id, what string, holds func(appliancetest.View) bool) {
@@ -213,8 +221,9 @@ func TestProviders(t *testing.T) {
 	}
 	stopped := func(v appliancetest.View) bool { return v.Hold == "channel_stopped" }
 
-	if status, _ := n.Submit(`{"channel": "http", "sender": "sms", "to": "1", "body": "b"}`); status != 403 {
-		t.Errorf("by a sender that the account does not have: %d", status)
+	code, _ := n.Submit(`{"channel": "http", "sender": "sms", "to": "1", "body": "b"}`)
+	if code != http.StatusForbidden {
+		t.Errorf("by a sender that the account does not have: %d", code)
 	}
 	_, err = n.Admin.PatchAccount(t.Context(), "acme",
 		admin.PatchAccount{Senders: new("sms,telegram,slack,push,closed")})
@@ -237,6 +246,11 @@ func TestProviders(t *testing.T) {
 		t.Errorf("the test of a sender: %+v, %v", tested, err)
 	}
 
+	_, err = n.Admin.TestSender(t.Context(), "pasted", "x")
+	if err == nil || !strings.Contains(err.Error(), "can't be used") {
+		t.Errorf("the test of a sender whose URL is only a placeholder: %v", err)
+	}
+
 	// What the providers refuse, or want later.
 	if v := n.AwaitStatus(post("sms", busyNumber), "sent"); v.Attempts[0].Outcome != "throttled" {
 		t.Errorf("after a 429: %+v", v)
@@ -252,14 +266,18 @@ func TestProviders(t *testing.T) {
 	setToken("twilio", "hunter2-old")
 	setToken("telegram", "1:hunter2-old")
 	n.ReloadConfig()
-	sms, chat, listed := post("sms", "+4915100000001"), post("telegram", "7"), post("sms", "+4915100000002")
+	sms := post("sms", "+4915100000001")
+	chat := post("telegram", "7")
+	listed := post("sms", "+4915100000002")
 	for _, id := range []string{sms, chat, listed} {
 		await(id, "a wrong token stops the sender", stopped)
 	}
-	appliancetest.Eventually(t, time.Minute, "an alert", func() bool { return fires(n.Admin, "channel_stopped") })
+	appliancetest.Eventually(t, time.Minute, "an alert",
+		func() bool { return fires(n.Admin, "channel_stopped") })
 	status, err := n.Admin.Status(t.Context())
 	must(t, "ask for the status", err)
-	if code, said := n.Ask("PUT", "/v1/suppressions/+4915100000002", `{"reason": "unsubscribe"}`); code/100 != 2 {
+	code, said := n.Ask("PUT", "/v1/suppressions/+4915100000002", `{"reason": "unsubscribe"}`)
+	if code/100 != 2 {
 		t.Errorf("put a number on the suppression list: %d %s", code, said)
 	}
 	setToken("twilio", providerTokens["twilio"])
@@ -272,7 +290,8 @@ func TestProviders(t *testing.T) {
 	// A private network is open to the sender that names it, and to nobody else.
 	await(post("closed", "x"), "a sender without allow_cidrs stops", stopped)
 	hook := n.Post(map[string]any{"channel": "webhook", "to": server.URL + "/push", "body": "{}"})
-	await(hook, "the webhook is turned down", func(v appliancetest.View) bool { return v.Error.Code != "" })
+	await(hook, "the webhook is turned down",
+		func(v appliancetest.View) bool { return v.Error.Code != "" })
 	if !p.call("a stranger") {
 		t.Error("the gateway was called by a webhook, or by a sender without allow_cidrs")
 	}

@@ -302,10 +302,8 @@ func Parse(text, name string, running Config) (Config, Sources, error) {
 	l.cfg.Alerts.WebhookURL = l.cfg.Alerts.WebhookURL.OrElse(running.Alerts.WebhookURL)
 	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.OrElse(running.Channels.ProxyURL)
 	for name, s := range l.cfg.Senders {
-		was := cmp.Or(running.Senders[name], new(Sender)).HTTP
-		s.HTTP.URL = s.HTTP.URL.OrElse(was.URL)
-		for header, value := range s.HTTP.Headers {
-			s.HTTP.Headers[header] = value.OrElse(was.Headers[header])
+		if other := running.Senders[name]; other != nil {
+			s.HTTP = s.HTTP.Recall(&other.HTTP)
 		}
 	}
 	l.cfg.Database.URL = "" // ReadSecrets sets it

@@ -185,7 +185,8 @@ func (v *validator) sender(s *Sender) {
 		needed("access_token_file", w.AccessTokenFile)
 	case message.ChannelHTTP:
 		for _, m := range s.HTTP.Mistakes() {
-			v.problems = append(v.problems, Problem{Key: section + m.Key, Line: m.Line, Message: m.Text})
+			p := Problem{Key: section + m.Key, Line: m.Line, Message: m.Text}
+			v.problems = append(v.problems, p)
 		}
 	default:
 		v.require(s.Channel != "", section+"channel", "is empty; %s", writeChannel)
@@ -194,10 +195,14 @@ func (v *validator) sender(s *Sender) {
 
 var writeChannel = "write " + strings.Join(message.ChannelNames(message.Channel.HasSenders), " or ")
 
-// sendersInClear returns a warning for each sender whose calls can be read on the internet.
-func sendersInClear(c *Config) (warnings []string) {
+// senderWarnings returns what is doubtful about senders of the channel http.
+func senderWarnings(c *Config) (warnings []string) {
 	for _, name := range slices.Sorted(maps.Keys(c.Senders)) {
 		s := &c.Senders[name].HTTP
+		if s.Withheld() {
+			warnings = append(warnings, sendersKey+"."+name+" sends nothing: its url or a header "+
+				"is only what `forebay config show` prints in place of a secret")
+		}
 		if inClear(s.Origin()) && len(s.AllowCIDRs) == 0 {
 			warnings = append(warnings, sendersKey+"."+name+
 				".url is not https, so messages and the token cross the network in clear text")

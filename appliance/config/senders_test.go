@@ -94,3 +94,31 @@ func TestASenderShowsItsOwnKeys(t *testing.T) {
 		}
 	}
 }
+
+// TestASenderFromTheHistory: a mistake in the files must not keep an appliance from starting with
+// what was last in force. The history lacks a sender's url and headers; the files may have them.
+func TestASenderFromTheHistory(t *testing.T) {
+	const keys = "channel: http\nurl: https://a.example/hunter2\nheaders: {X-Key: k}\nbody: '{}'"
+	then, _, err := loadSender(t, keys)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for mistake, usable := range map[[2]string]bool{
+		{"'{}'", "'{{'"}:     true,
+		{"'{}'", "'{}"}:      false, // no YAML
+		{"hunter2", "{{"}:    false,
+		{"a.example", "b.."}: false,
+		{"X-Key: k", "X: k"}: false,
+	} {
+		now, _, _ := loadSender(t, strings.Replace(keys, mistake[0], mistake[1], 1))
+		got, _, err := Parse(then.Text(), "version 1", now)
+		if err != nil {
+			t.Fatalf("with %s: %v", mistake[1], err)
+		}
+		s := got.Senders["a"].HTTP
+		whole := s.URL == "https://a.example/hunter2" && s.Headers["X-Key"] == "k"
+		if s.Withheld() == usable || whole != usable || s.Body != "{}" {
+			t.Errorf("with %s: got %+v, withheld: %v", mistake[1], s, s.Withheld())
+		}
+	}
+}

@@ -266,7 +266,7 @@ func Warnings(c Config, s Sources) []string {
 	whatsApp := c.Channels.WhatsApp
 	warn(whatsApp.Enabled && inClear(whatsApp.BaseURL),
 		"channels.whatsapp.base_url is not https, so messages and the access token cross the network in clear text")
-	warnings = append(warnings, sendersInClear(&c)...)
+	warnings = append(warnings, senderWarnings(&c)...)
 	const taken = "%s and %s are the same port: the appliance does not start unless systemd opens its sockets elsewhere"
 	warn(SamePort(c.HTTP.OpsListen, c.HTTP.Listen), "http.listen and http.ops_listen are the same port: there is no status page "+
 		"and there are no metrics, unless systemd opens the sockets elsewhere")

@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// TestAnAccountHasItsSenders: a message goes by the sender that it names, else by the account's, else by its plan's, else by
-// the channel's own; and an account may name only what is its own.
+// TestAnAccountHasItsSenders: a message goes by the sender that it names, else by the account's,
+// else by its plan's, else by the channel's own; and an account may name only what is its own.
 func TestAnAccountHasItsSenders(t *testing.T) {
 	t.Parallel()
 	plans := []account.Plan{
@@ -62,7 +62,8 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 			t.Errorf("%s, who names %q, sends by %s, and may: %v", c.account, c.named, by, d.MaySend(m))
 		}
 	}
-	// What comes back to an account's own sender speaks for that account; all other mailboxes are the operator's.
+	// What comes back to an account's own sender speaks for that account; all other mailboxes are
+	// the operator's.
 	for _, c := range []struct {
 		sender, account string
 		speaks          bool

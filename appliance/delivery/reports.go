@@ -25,8 +25,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Reports takes in what others say of messages that were sent, on whichever node, and what recipients want. It implements
-// httpapi.Hook.
+// Reports takes in what others say of messages that were sent, on whichever node, and what
+// recipients want. It implements httpapi.Hook.
 type Reports struct {
 	*Delivery
 	Messages interface { // wherever they are: see package tracking
@@ -92,8 +92,9 @@ func (h Reports) Receive(ctx context.Context, channel string, head http.Header, 
 	return errors.Join(err, h.Messages.Report(ctx, list))
 }
 
-// wish puts a person who wants no more messages from a number on the suppression lists of the accounts that have used it to write
-// to them, or takes them off again. Entries with another reason stay.
+// wish puts a person who wants no more messages from a number on the suppression lists of the
+// accounts that have used it to write to them, or takes them off again. Entries with another reason
+// stay.
 func (h Reports) wish(ctx context.Context, w whatsapp.Wish) error {
 	sent, err := h.cfg.Store.List(ctx, message.Query{To: w.To, Channel: message.ChannelWhatsApp, Limit: 100})
 	accounts := map[string]bool{}
@@ -201,7 +202,8 @@ func (h Reports) speaker(sender string) func(account string) bool {
 	return func(account string) bool { return len(owners()) == 0 || owners()[account] }
 }
 
-// ReadMailboxes looks for what has come back to the senders of e-mails. Of all nodes, the leader does it.
+// ReadMailboxes looks for what has come back to the senders of e-mails. Of all nodes, the leader
+// does it.
 func (h Reports) ReadMailboxes(ctx context.Context) error {
 	return sink.Repeat(ctx, 0, 4*time.Second, func() {
 		var all sync.WaitGroup
@@ -242,7 +244,8 @@ const (
 	sweepBatch     = 500
 )
 
-// AwaitReports ends the wait for reports that have not come in time. If the nodes share a store, only the leader does it.
+// AwaitReports ends the wait for reports that have not come in time. If the nodes share a store,
+// only the leader does it.
 func (d *Delivery) AwaitReports(ctx context.Context) error {
 	return sink.Repeat(ctx, 0, sweepEvery, func() {
 		if !d.cfg.Current().Embedded() && d.cfg.Group.Members.Leader() != d.cfg.Node {
@@ -254,7 +257,8 @@ func (d *Delivery) AwaitReports(ctx context.Context) error {
 	})
 }
 
-// GiveUp ends the wait for up to sweepBatch messages that were sent before t, and returns how many there were.
+// GiveUp ends the wait for up to sweepBatch messages that were sent before t, and returns how many
+// there were.
 func (d *Delivery) GiveUp(ctx context.Context, t time.Time) int {
 	records, err := d.cfg.Store.Unreported(ctx, t, sweepBatch)
 	switch {

@@ -98,7 +98,8 @@ func (c *Channel) judge(r reply, m *message.Message, secrets []string) (sink.Sen
 		return sink.Sent{ProviderID: id, ChannelCode: code}, nil
 	}
 	said := string(r.body)
-	cause := sink.Quote("the service answered "+code+" "+said, slices.Concat(secrets, private(m))...)
+	hidden := slices.Concat(secrets, private(m))
+	cause := sink.Quote("the service answered "+code+" "+said, hidden...)
 	err := means.Err(code, r.after, errors.New(cause))
 	if means.End == sink.EndStopped {
 		return sink.Sent{}, err // the answer is about the operator's account

@@ -1,5 +1,5 @@
-// Package gateway is the channel http: it sends messages through any service whose call an
-// operator can describe in the configuration, such as one for SMS, a chat, or a gateway of their own.
+// Package gateway is the channel http: it sends messages through any service whose call an operator
+// can describe in the configuration, such as one for SMS, a chat, or a gateway of their own.
 //
 // The call is made with the operator's token, from what customers have written. So a customer's
 // text must never be more than a value in it: the host is fixed, and Settings.Mistakes refuses a

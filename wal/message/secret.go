@@ -41,10 +41,14 @@ func (s Secret) String() string {
 	return host + hidden
 }
 
-// OrElse returns running if s is only what String has shown in place of a secret, and otherwise s.
+// IsPlaceholder reports whether s is only what String has shown in place of a secret.
+func (s Secret) IsPlaceholder() bool {
+	return s == redacted || strings.HasSuffix(string(s), hidden)
+}
+
+// OrElse returns running if s only stands for it, or for another secret, and otherwise s.
 func (s Secret) OrElse(running Secret) Secret {
-	text := string(s)
-	if text == running.String() || text == redacted || strings.HasSuffix(text, hidden) {
+	if s.IsPlaceholder() || string(s) == running.String() {
 		return running
 	}
 	return s
