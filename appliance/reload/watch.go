@@ -43,6 +43,7 @@ func (r *Reloads) follow(ctx context.Context, applied versions) versions {
 	// This comes before the look, so that no change is missed between the two. The watcher is a new
 	// one each time, because the configuration may name other files now, and a directory may be
 	// another one.
+	watched := r.state.Load()
 	w := r.watch(append(r.inputs(), r.cfg.Files.Directory()))
 	defer w.close()
 	now := r.settled(ctx)
@@ -50,7 +51,7 @@ func (r *Reloads) follow(ctx context.Context, applied versions) versions {
 		return applied
 	}
 	if maps.Equal(now, applied) {
-		r.await(ctx, w, applied)
+		r.await(ctx, w, watched, applied)
 		return applied
 	}
 	if _, err := r.Reload(ctx, SourceFile, r.owner()); err != nil {
@@ -74,12 +75,16 @@ func (r *Reloads) settled(ctx context.Context) versions {
 var errNoEvents = errors.New("the file system sends no events")
 
 // await returns after an event, when a look finds that the files have changed, or when ctx ends.
-func (r *Reloads) await(ctx context.Context, w *watcher, applied versions) {
+// watched is the state whose files w watches.
+func (r *Reloads) await(ctx context.Context, w *watcher, watched *state, applied versions) {
 	for !w.wait(ctx, lookEvery) {
 		changed := applied.differing(r.look())
 		if len(changed) == 0 {
 			r.lookForMissing(ctx)
 			continue
+		}
+		if r.state.Load() != watched {
+			return // a command has been carried out, after which other files may count
 		}
 		if !w.wait(ctx, settleTime) { // otherwise the event was on its way
 			r.net.Caught("a file has changed without an event",

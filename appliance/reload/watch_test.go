@@ -200,7 +200,7 @@ func TestEveryChangeHasAnEvent(t *testing.T) {
 				watcher := watch(append(w.reloads.inputs(), w.reloads.cfg.Files.Directory()))
 				before := w.reloads.look()
 				change(t, w.dir, batch(10+n))
-				w.reloads.await(t.Context(), watcher, before)
+				w.reloads.await(t.Context(), watcher, w.reloads.state.Load(), before)
 				watcher.close()
 				if w.missed() > 0 {
 					t.Fatalf("change %d had no event:\n%s", n, w.logged)
