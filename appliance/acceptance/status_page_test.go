@@ -56,7 +56,9 @@ func openPage(t *testing.T, url string) *page {
 	if chromium.err != nil {
 		t.Fatalf("start chromium (see `make deps`): %v", chromium.err)
 	}
-	ctx, closeTab := chromedp.NewContext(chromium.ctx)
+	// Each page has cookies of its own: to a browser all ports are one site, so that one test's
+	// login would end that of another.
+	ctx, closeTab := chromedp.NewContext(chromium.ctx, chromedp.WithNewBrowserContext())
 	p := &page{t: t, ctx: ctx}
 	t.Cleanup(func() {
 		_ = chromedp.Cancel(ctx)
