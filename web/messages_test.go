@@ -50,6 +50,7 @@ func TestMessages(t *testing.T) {
 	shoot(t, ctx, "messages-wide-light")
 	run(t, ctx, chromedp.Click("#found-more"))
 	await(t, ctx, `document.querySelectorAll("#found tr").length === 42 && document.getElementById("found-more").hidden`)
+	reads(t, ctx, "#found-note", "The list stands still")
 
 	const refs = `[...document.querySelectorAll("#found tr")].map((r) => r.dataset.id).join()`
 	run(t, ctx, chromedp.SendKeys("#find-text", "mia+orders@example.com"))

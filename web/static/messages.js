@@ -41,7 +41,6 @@ function widened(query) {
 }
 
 const pageSize = 25;
-const mostAtOnce = 100;  // messages that the appliance lists
 const mostRounds = 5;    // of a search that finds nothing; after that, it goes on only when asked
 const calmFor = 2000;    // ms for which a list stays as it is
 
@@ -84,11 +83,10 @@ export class Messages {
   hear(s) {
     this.news = JSON.stringify([s.store.stored, s.channels?.map((c) => [c.sent, c.failed, c.queued, c.parked]),
       s.raft.members?.map((m) => m.node !== s.node && [m.summary?.rate, m.summary?.unsent])]);
-    const shown = $("found").children.length;
-    const looked = !document.hidden && $("search-section").checkVisibility() && shown <= mostAtOnce;
+    const looked = !document.hidden && $("search-section").checkVisibility() && !this.listed.older;
     const busy = this.asked !== this.answered || (s.pressure?.level ?? "normal") !== "normal";
     const due = this.news !== this.listed.news && Date.now() - this.listed.at > calmFor;
-    if (looked && due && !busy) this.search(Math.max(pageSize, shown));
+    if (looked && due && !busy) this.search();
   }
 
   fillForm(query) {
@@ -112,18 +110,20 @@ export class Messages {
   }
 
   /** search lists what the address names: by a whole reference or recipient, or else by a part. */
-  search(limit = pageSize) {
+  search() {
     this.listed = { news: this.news, at: Date.now() };
     return this.list([], async (mine) => {
       const query = new URLSearchParams(location.search);
       if (!query.has("callbacks")) query.set("callbacks", "false");
-      query.set("limit", limit);
+      query.set("limit", pageSize);
       const page = await this.page(query, mine), wider = widened(query);
       return page.data.length === 0 && !page.has_more && wider ? this.page(wider, mine) : page;
     });
   }
 
+  /** searchOn adds older messages. The list then stands still, or they would be gone again at once. */
   searchOn() {
+    this.listed.older = true;
     const query = new URLSearchParams(this.query);
     query.set("limit", pageSize);
     query.set("cursor", this.cursor);
@@ -153,7 +153,7 @@ export class Messages {
     mark($("found-more"), "hidden", !page.has_more);
     mark($("found-table"), "hidden", this.found.length === 0);
     this.offerRequeue();
-    say($("found-note"), noteOf(this.found.length, page));
+    say($("found-note"), noteOf(this.found.length, page) + (this.listed.older ? " The list stands still until you search again." : ""));
   }
 
   row(m) {
