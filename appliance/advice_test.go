@@ -29,8 +29,9 @@ var followed = map[string]map[string]string{
 		"restore --part store %":      "TestWhatErrorsAdvise",
 		"restore FILE --part %":       "TestPartsOfADataDirectory",
 	},
-	"appliance/relay":    {"relay --print-schema": "TestRelayFollowsTheTransaction"},
-	"appliance/reload":   {"account set % --tier …": "TestReloadOfAPlanInUse", "config reload": "TestReloadCommands"},
+	"appliance/relay": {"relay --print-schema": "TestRelayFollowsTheTransaction"},
+	"appliance/reload": {"account set % --tier …": "TestReloadOfAPlanInUse", "config reload": "TestReloadCommands",
+		"config rollback %": "TestRollbackOfFilesThatTheServiceCannotWrite"},
 	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountStopsAndEnds"},
 	"appliance/watch": {
 		"audit --write-off":             "TestDatabaseGoneProcedure",

@@ -11,7 +11,7 @@ import (
 	"forebay/sink/postgres"
 )
 
-// This file says what each part does when its keys change, and what belongs to the whole cluster. See package reload.
+// This file hands the parts their settings while they run. See package reload.
 
 func (a *Appliance) openReloads() error {
 	a.reloads = reload.Open(reload.Config{
@@ -23,7 +23,7 @@ func (a *Appliance) openReloads() error {
 		Steps:      a.steps(a.options.Process),
 		Check:      Check,
 		Group:      a.group.Plans,
-		Taken:      a.applyAgain,
+		Record:     a.record.Logger(),
 		Logger:     a.logger.With("part", "configuration"),
 		Registerer: a.registry,
 	})
@@ -38,48 +38,33 @@ func (a *Appliance) Reload(ctx context.Context, source, who string) (admin.Confi
 	return a.reloads.Reload(ctx, source, who)
 }
 
-// applyAgain is called after every reload, even if no key has changed: a token file may be new, and channels that have
-// stopped try again. It is also called when another node has changed settings of the whole cluster.
-func (a *Appliance) applyAgain(c config.Config) {
-	a.drain.Configure(c.Buffer.Tuning)
-	a.delivery.Apply(c)
-	if err := a.store.Configure(c.Database.Tuning); err != nil {
-		a.logger.Error("the store's settings could not be applied again", "err", err)
-	}
-}
-
-// steps apply another configuration to a running appliance, in this order.
-//
-// Those that may fail come first: the group, whose answer takes longest, and the connection pool. The group's settings are
-// proposed only by a node in whose file they have changed: another node may be changing them at the same time.
+// steps hand each part of a running appliance its own settings. They run at every reload,
+// and when another node has changed settings of the whole cluster.
 func (a *Appliance) steps(process func(config.Config) error) []reload.Step {
 	if process == nil {
 		process = func(config.Config) error { return nil }
 	}
 	return []reload.Step{
-		{Name: "cluster",
-			Keys: []string{"rate_limiting.tiers", "rate_limiting.window", "rate_limiting.distributed", "circuit_breaker"},
-			Apply: func(ctx context.Context, c config.Config) error {
-				return a.group.Plans.Configure(ctx, reload.SettingsOf(c))
-			}},
-		{Name: "certificates", Apply: func(_ context.Context, c config.Config) error { return a.listeners.present(c.HTTP) }},
-		{Name: "store", Apply: func(_ context.Context, c config.Config) error { return a.store.Configure(c.Database.Tuning) }},
-		{Name: "log", Apply: func(_ context.Context, c config.Config) error { a.log.Configure(c.Buffer.Limits); return nil }},
-		{Name: "delivery", Apply: func(_ context.Context, c config.Config) error { a.delivery.Apply(c); return nil }},
-		{Name: "http", Apply: func(_ context.Context, c config.Config) error { // for the channels that are on now
+		{Name: "open files", Apply: func(c config.Config) error {
 			_, _, err := c.FileShares()
-			if err == nil {
-				a.api.Configure(c.HTTP.Limits)
-			}
 			return err
 		}},
-		{Name: "process", Apply: func(_ context.Context, c config.Config) error { return process(c) }},
-		{Name: "others, which take all that is valid", Apply: func(_ context.Context, c config.Config) error {
-			a.limits.Configure(c.RateLimiting)
+		{Name: "certificates", Apply: func(c config.Config) error {
+			return a.listeners.present(c.HTTP)
+		}},
+		{Name: "store", Apply: func(c config.Config) error {
+			return a.store.Configure(c.Database.Tuning)
+		}},
+		{Name: "parts that take all that is valid", Apply: func(c config.Config) error {
+			a.log.Configure(c.Buffer.Limits)
 			a.drain.Configure(c.Buffer.Tuning)
+			a.delivery.Apply(c)
+			a.api.Configure(c.HTTP.Limits) // after delivery, for the channels that are on now
+			a.limits.Configure(c.RateLimiting)
 			a.tracker.Configure(c.Database.MaxPoolSize)
 			return nil
 		}},
+		{Name: "process", Apply: process},
 	}
 }
 

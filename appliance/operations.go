@@ -39,7 +39,7 @@ func (a *Appliance) adminConfig() admin.Config {
 		Operators:      shared.Operators,
 		CurrentAccount: a.group.Access.CurrentAccount,
 		Refuse:         refuse,
-		Record:         &admin.Record{Path: a.path("record.jsonl"), Node: a.cfg.Node},
+		Record:         a.record,
 
 		Status:    a.watch.Status,
 		Latest:    a.watch.Latest,

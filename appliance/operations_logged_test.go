@@ -30,7 +30,7 @@ var shownNow = []string{
 	"POST /exports account", "POST /keys label prefix rights", "POST /messages/requeue priority",
 	"POST /tokens name role",
 	"PUT /accounts/:account name senders tier time_zone",
-	"PUT /plans/:plan api burst bytes_per_day channels concurrent endpoints highest_priority mode per_day per_month " +
+	"PUT /plans/:plan burst bytes_per_day channels concurrent endpoints highest_priority mode per_day per_month " +
 		"requests_per_minute senders text_retention",
 }
 

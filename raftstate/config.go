@@ -56,6 +56,8 @@ type Settings struct {
 	Alone  bool           `json:"alone,omitzero"` // each node counts only what it accepts itself
 	Gates  gate.Settings  `json:"gates"`
 	By     string         `json:"by"` // who has changed them
+
+	Filed []account.Plan `json:"-"` // see account.State; only Plans.Settings sets it
 }
 
 func (s Settings) Validate() (err error) {

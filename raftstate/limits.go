@@ -28,6 +28,7 @@ func (p *Plans) Settings() (s Settings, ready bool) {
 	defer done()
 	s = *m.known.Load()
 	s.Plans, s.By = m.Accounts.Plans(), m.Accounts.ChangedBy
+	s.Filed = m.Accounts.Filed
 	return s, p.state.ready.Load()
 }
 

@@ -116,7 +116,6 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 	whole, err := admin.Ask[admin.CreatedToken](ctx, third.Client, "POST /tokens", admin.Operator{Name: "shop", Role: admin.Administer})
 	must(t, "create another token", err)
 	createsOnce(t, c, whole.Secret)
-	before := c.Nodes[3].RunningConfig()
 	put := func(values map[string]any) error {
 		_, err := admin.Ask[any](ctx, b, "PUT /plans/basic", values)
 		return err
@@ -137,10 +136,6 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 	if got := drift(t, c.Nodes[3]); got != nil {
 		t.Errorf("a plan of the API drifts from the files: %q", got)
 	}
-	if r, err := third.RollbackConfig(ctx, before.Version); err != nil || r.Outcome != admin.ConfigApplied || changed(3) {
-		t.Errorf("roll back: %+v, %v", r, err)
-	}
-	appliancetest.Eventually(t, time.Minute, "all have it as it was", func() bool { return !changed(1) })
 	text := "/messages/" + c.Nodes[3].Post(map[string]any{"channel": "store", "body": "between us"}) + "/content"
 	if _, err := admin.Ask[any](ctx, third.Client, "GET "+text, nil); err != nil {
 		t.Errorf("read a text: %v", err)

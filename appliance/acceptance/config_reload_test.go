@@ -69,7 +69,7 @@ func TestReloadAnswers(t *testing.T) {
 		t.Errorf("after a rejected change: version %d, last error %q", c.Version, c.LastError)
 	}
 
-	// Back to the first version: the file says otherwise, so there is drift.
+	// Back to the first version: the broken file is replaced by the one of that version.
 	r, err := n.Admin.RollbackConfig(t.Context(), first)
 	must(t, "roll back", err)
 	if r.Outcome != admin.ConfigApplied || r.Version != first+2 {
@@ -79,8 +79,8 @@ func TestReloadAnswers(t *testing.T) {
 		t.Errorf("a large body: %d after the rollback", got)
 	}
 	c = n.RunningConfig()
-	if !slices.Contains(c.Drift, "http.max_body_bytes") {
-		t.Errorf("drift after a rollback: %q", c.Drift)
+	if text, _ := os.ReadFile(f.Path); len(c.Drift) > 0 || string(text) != f.Text("http: {max_body_bytes: 2KiB}\n") {
+		t.Errorf("after a rollback the drift is %q, and the file says %s", c.Drift, text)
 	}
 	list, err := n.Admin.ConfigHistory(t.Context())
 	must(t, "history", err)
@@ -320,6 +320,7 @@ func TestReloadWithTheDatabaseInAFile(t *testing.T) {
 		t.Fatalf("roll back: %+v, %v", r, err)
 	}
 	must(t, "write another address", os.WriteFile(url, []byte(pg.URL()+"&application_name=other\n"), 0o600))
+	f.Write(fmt.Sprintf(text, url, 500))
 	r := n.ReloadConfig()
 	if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.Keys(r.NeedsRestart)); diff != "" || r.Outcome != admin.ConfigApplied {
 		t.Errorf("with another address: %+v\n%s", r, diff)

@@ -71,7 +71,7 @@ func TestReloadCommands(t *testing.T) {
 		t.Errorf("diff: %v\n%s", err, out)
 	}
 	out, err = p.Command("config", "show").CombinedOutput()
-	if err != nil || !strings.Contains(string(out), "max_body_bytes: 2KiB") || !strings.Contains(string(out), "differ in: http.max_body_bytes") {
+	if err != nil || !strings.Contains(string(out), "max_body_bytes: 2KiB") || strings.Contains(string(out), "differ in") {
 		t.Errorf("show: %v\n%s", err, out)
 	}
 	write("http: {max_body_bytes: 4KiB}\nenvironment: staging\n")

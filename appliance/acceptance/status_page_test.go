@@ -349,7 +349,7 @@ func adminGoesBack(t *testing.T, p *page, n *appliancetest.Node, f *appliancetes
 	}
 	p.await(`document.getElementById("config").textContent.includes("Version` + fmt.Sprint(first+1) + `")`)
 	p.sure(back(first))
-	p.says(fmt.Sprintf("Configuration %d is running again, as version %d. The configuration file still has the other values", first, first+2))
+	p.says(fmt.Sprintf("Configuration %d is running again, as version %d.", first, first+2))
 	c := n.RunningConfig()
 	if c.Version != first+2 {
 		t.Errorf("version %d runs", c.Version)
@@ -362,8 +362,9 @@ func adminGoesBack(t *testing.T, p *page, n *appliancetest.Node, f *appliancetes
 	if list[0].Who != "token(Anna Müller)" || list[0].Source != "rollback" || list[0].Of != first {
 		t.Errorf("the history has %+v", list[0])
 	}
-	p.await(verdict + ` === "The configuration has drifted." || document.getElementById("config").textContent.includes("channels.whatsapp")`)
-	p.shoot("real-drift")
+	if text, _ := os.ReadFile(f.Path); strings.Contains(string(text), "whatsapp") {
+		t.Errorf("the file is not back: %s", text)
+	}
 	// A version that names a file that is gone is refused, and why is said.
 	must(t, "remove the file", os.Remove(meta))
 	p.sure(back(first + 1))

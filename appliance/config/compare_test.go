@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+
+	"forebay/httpapi/admin"
 )
 
 // A stored version is the whole configuration, except its secrets.
@@ -51,7 +53,7 @@ func TestParseAddresses(t *testing.T) {
 	}
 }
 
-func TestDiffAndMerge(t *testing.T) {
+func TestDiffAndKeeping(t *testing.T) {
 	from := defaults().derived(GiB)
 	to := from
 	to.Node, to.Buffer.BatchSize, to.HTTP.AdminTokenFile, to.HTTP.AdminToken = 2, 5, "/t", "hunter2"
@@ -72,19 +74,12 @@ func TestDiffAndMerge(t *testing.T) {
 	if d := Diff(to, to); len(d) != 0 {
 		t.Errorf("against itself: %+v", d)
 	}
-	merged := Merge(from, to, func(key string) bool { return key != "node" && !strings.HasPrefix(key, "rate_limiting.tiers") })
-	if merged.Node != from.Node || merged.Buffer.BatchSize != 5 || merged.HTTP.AdminToken != "hunter2" || len(merged.RateLimiting.Tiers) != 3 {
-		t.Errorf("merged: %+v", merged)
+	kept := to.Keeping(from, []admin.ConfigKey{{Key: "node"}, {Key: "http.admin_token_file"}})
+	if kept.Node != from.Node || kept.HTTP.AdminToken != "" || kept.Buffer.BatchSize != 5 || to.Node != 2 {
+		t.Errorf("kept: %+v", kept)
 	}
-	if diff := cmp.Diff(to, Merge(from, to, func(string) bool { return true }), networks); diff != "" {
-		t.Error(diff)
-	}
-	// What others have made of a tier stays when another one changes.
-	merged = Merge(from, to, func(key string) bool {
-		return key == "rate_limiting.tiers.gold" || key == "rate_limiting.tiers.premium"
-	})
-	if _, there := merged.RateLimiting.Tiers["premium"]; there || merged.RateLimiting.Tiers["gold"].Burst != 1 || merged.RateLimiting.Tiers["basic"].Burst == 21 {
-		t.Errorf("merged tiers: %+v", merged.RateLimiting.Tiers)
+	if !NeedsRestart("node") || NeedsRestart("buffer.batch_size") || NeedsRestart("rate_limiting.tiers.gold.mode") {
+		t.Error("of these keys, only node needs a restart")
 	}
 	// Only the content of a file has changed.
 	rotated := to

@@ -9,6 +9,7 @@
 //	a rule about several keys      validate.go
 //	a type of values               units.go, schema.go, json.go
 //	where values come from         load.go, units.go (secrets)
+//	how files are written          edits.go
 //	what a mistake is answered     decode.go
 //	what is read despite mistakes  salvage.go
 //	what a change touches          schema.go

@@ -8,7 +8,6 @@ import (
 	"io"
 	"io/fs"
 	"maps"
-	"os"
 	"path/filepath"
 	"reflect"
 	"regexp"
@@ -20,8 +19,9 @@ import (
 )
 
 type Sources struct {
-	Files     []string // the files that were read, in order
-	Empty     []string // those of them that have no content at all
+	Files     []string          // the files that were read, in order
+	Empty     []string          // those of them that have no content at all
+	Texts     map[string]string // what they said, by their names (see Edits). They may contain secrets
 	where     map[string]string
 	noOverlay string   // the path of the environment's overlay, if that file does not exist
 	unclear   []string // the top-level keys that are not known or could not be read; "" if nobody can say which
@@ -37,6 +37,7 @@ type Files struct {
 	// environment. A process stays in the environment in which it was started. Otherwise it could get a test's channels but
 	// keep production's database, and send production's messages through the test's channels.
 	Environment string
+	Edits       Edits // Load reads the files as they would be after these
 }
 
 // Path returns the configuration file to read: named (from --config), else FOREBAY_CONFIG, else DefaultPath.
@@ -63,7 +64,7 @@ func (f Files) Load() (Config, Sources, error) {
 
 // Inputs returns the paths of all files that Load reads or would read if they existed, and of the secret files that c names.
 func (f Files) Inputs(c Config) []string {
-	names, _ := filesIn(f.Directory(), dropInName)
+	names, _ := f.filesIn(f.Directory(), dropInName)
 	names = append(names, f.Path, f.overlay(f.environment(c)))
 	for _, l := range leaves(&c) {
 		if l.namesFile() && l.value.String() != "" {
@@ -82,20 +83,6 @@ var (
 	overlayName = regexp.MustCompile(`^forebay\.[a-z0-9_-]{1,32}\.ya?ml$`)
 )
 
-// filesIn returns the paths of the files in a directory whose names match, sorted. The directory need not exist.
-func filesIn(dir string, name *regexp.Regexp) (paths []string, err error) {
-	entries, err := os.ReadDir(dir)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("read configuration: %w", err)
-	}
-	for _, e := range entries {
-		if name.MatchString(e.Name()) {
-			paths = append(paths, filepath.Join(dir, e.Name()))
-		}
-	}
-	return paths, nil
-}
-
 func (f Files) environment(c Config) string {
 	return cmp.Or(f.Environment, Lookup(f.Environ, VariableName("environment")), c.Environment)
 }
@@ -112,7 +99,7 @@ type loader struct {
 }
 
 func newLoader(base Config, f Files) *loader {
-	return &loader{Files: f, cfg: base, sources: Sources{where: map[string]string{}}}
+	return &loader{Files: f, cfg: base, sources: Sources{Texts: map[string]string{}, where: map[string]string{}}}
 }
 
 func load(base Config, f Files, available Size) (Config, Sources, error) {
@@ -160,11 +147,12 @@ func (l *loader) follow() {
 }
 
 func (l *loader) file(name string) error {
-	content, err := os.ReadFile(name)
+	content, err := l.read(name)
 	if err != nil {
 		return fmt.Errorf("read configuration: %w", err)
 	}
 	l.sources.Files = append(l.sources.Files, name)
+	l.sources.Texts[l.Name(name)] = string(content)
 	if len(content) == 0 {
 		l.sources.Empty = append(l.sources.Empty, name)
 	}
@@ -216,7 +204,7 @@ func (l *loader) syntax(name string, err error) {
 // Warnings), because the name may be just a label. The default environment needs no overlay: its settings are those of the
 // file.
 func (l *loader) beside() error {
-	names, err := filesIn(l.Directory(), dropInName)
+	names, err := l.filesIn(l.Directory(), dropInName)
 	if err != nil {
 		return err
 	}
@@ -238,7 +226,7 @@ func (l *loader) beside() error {
 		return nil
 	}
 	l.sources.noOverlay = missing
-	others, err := filesIn(filepath.Dir(l.Path), overlayName)
+	others, err := l.filesIn(filepath.Dir(l.Path), overlayName)
 	others = slices.DeleteFunc(others, func(name string) bool { return name == filepath.Clean(l.Path) })
 	if len(others) > 0 {
 		where := l.sources.where["environment"]

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"forebay/httpapi/admin"
 	"forebay/wal/message"
 )
 
@@ -275,13 +276,6 @@ func text(v reflect.Value) string {
 	return fmt.Sprint(v.Interface())
 }
 
-// Change is one key whose value differs between two configurations, with secrets redacted. For a key ending in _file,
-// Old and New may name the same file: then its content has changed.
-type Change struct {
-	Key, Old, New string
-	Fixed         bool // the new value has no effect until the next start
-}
-
 func byKey(c *Config) map[string]Leaf {
 	all := map[string]Leaf{}
 	for _, l := range leaves(c) {
@@ -290,8 +284,9 @@ func byKey(c *Config) map[string]Leaf {
 	return all
 }
 
-// Diff lists the keys whose values differ. For the keys of a tier or sender that was added or removed, Old or New is empty.
-func Diff(from, to Config) (changes []Change) {
+// Diff lists the keys whose values differ, with secrets redacted. For the keys of a tier or sender
+// that was added or removed, Old or New is empty. A key also differs if the file that it names does.
+func Diff(from, to Config) (changes []admin.ConfigKey) {
 	if reflect.DeepEqual(from, to) { // this is the usual case, and the status asks every second
 		return nil
 	}
@@ -303,7 +298,7 @@ func Diff(from, to Config) (changes []Change) {
 		case i >= len(before) && was, was && is && old.equal(now): // the key is listed already, or its value is the same
 		case l.Key == "database.url" && from.Database.URLFile+to.Database.URLFile != "": // this is a copy of a file's content
 		default:
-			c := Change{Key: l.Key, Fixed: l.Change == "restart"}
+			c := admin.ConfigKey{Key: l.Key}
 			if was {
 				c.Old = old.Text()
 			}
@@ -328,37 +323,21 @@ func (l Leaf) equal(other Leaf) bool {
 		(l.content == nil || l.value.String() == "" || *l.content == *other.content)
 }
 
-// Merge returns base, but takes from next the values of those keys for which take returns true, and the content of the files
-// that these keys name. A tier or a sender is taken as a whole, for example if take("rate_limiting.tiers.NAME") is true.
-func Merge(base, next Config, take func(key string) bool) Config {
-	from := byKey(&next)
-	for _, l := range leaves(&base) {
-		if strings.HasPrefix(l.Key, tiersKey+".") || strings.HasPrefix(l.Key, sendersKey+".") || !take(l.Key) {
-			continue // see mergeSections
-		}
-		if l.Key == "database.url" && (base.Database.URLFile != "" || next.Database.URLFile != "") {
-			continue // it is set together with database.url_file
-		}
-		l.value.Set(from[l.Key].value)
-		if l.content != nil {
-			*l.content = *from[l.Key].content
-		}
-	}
-	base.RateLimiting.Tiers = mergeSections(base.RateLimiting.Tiers, next.RateLimiting.Tiers, tiersKey, take)
-	base.Senders = mergeSections(base.Senders, next.Senders, sendersKey, take)
-	return base
-}
+// NeedsRestart reports whether a new value of a key has no effect until the next start.
+func NeedsRestart(key string) bool { return byKey(&Config{})[key].Change == "restart" }
 
-func mergeSections[S any](base, next map[string]S, key string, take func(key string) bool) map[string]S {
-	merged := map[string]S{}
-	for from, sections := range map[bool]map[string]S{false: base, true: next} {
-		for name, section := range sections {
-			if take(key+"."+name) == from {
-				merged[name] = section
-			}
+// Keeping returns c with the values that running has for some keys, and with the content of the
+// files that these name. It is for keys that wait for a restart; none of them belongs to a plan or
+// a sender.
+func (c Config) Keeping(running Config, keys []admin.ConfigKey) Config {
+	to, from := byKey(&c), byKey(&running)
+	for _, k := range keys {
+		to[k.Key].value.Set(from[k.Key].value)
+		if content := to[k.Key].content; content != nil {
+			*content = *from[k.Key].content
 		}
 	}
-	return merged
+	return c
 }
 
 func (r RateLimiting) Plans() []Tier {
@@ -374,9 +353,7 @@ func (r RateLimiting) Plans() []Tier {
 func TiersOf(plans []Tier) map[string]Tier {
 	tiers := make(map[string]Tier, len(plans))
 	for _, p := range plans {
-		if !p.API {
-			p.Version = 0
-		}
+		p.Version = 0
 		tiers[p.Name] = p
 	}
 	return tiers

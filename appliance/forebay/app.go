@@ -8,8 +8,10 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"os/user"
 	"runtime"
 	"runtime/debug"
+	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -119,6 +121,22 @@ func (a *app) config() (config.Config, config.Sources, error) {
 	return config.Load(path, a.environ)
 }
 
+// person returns the login of whoever runs this command as another user, or "".
+func (a *app) person() string {
+	if name := a.env("SUDO_USER"); name != "" {
+		return name
+	}
+	uid, err := os.ReadFile("/proc/self/loginuid") // su does not change it
+	if err != nil || string(uid) == strconv.Itoa(os.Getuid()) {
+		return ""
+	}
+	login, err := user.LookupId(string(uid))
+	if err != nil {
+		return ""
+	}
+	return login.Username
+}
+
 func (a *app) client() (*admin.Client, error) {
 	if a.server == "" {
 		c, _, err := a.config()
@@ -127,7 +145,9 @@ func (a *app) client() (*admin.Client, error) {
 				err = nil // an appliance is running, with the configuration from before these mistakes
 			}
 		}
-		return admin.NewSocketClient(c.AdminSocket()), err
+		client := admin.NewSocketClient(c.AdminSocket())
+		client.Person = a.person()
+		return client, err
 	}
 	token := ""
 	if a.tokenFile != "" {

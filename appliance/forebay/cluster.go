@@ -148,7 +148,7 @@ func configCommand(a *app) *cobra.Command {
 		a.operation("reload", "POST /config/reload", facts, judged(inForce)),
 		a.operation("history", "GET /config/history", columns("version", "running", "at", "who", "source", "outcome", "changed")),
 		a.operation("diff A B", "GET /config/diff?from=A&to=B", facts),
-		a.operation("rollback VERSION", "POST /config/rollback", facts, judged(inForce)))
+		configRollbackCommand(a), configEditCommand(a))
 }
 
 type checked struct {
@@ -224,6 +224,8 @@ func verbatim(text string) view { return func(w io.Writer, _ any) { _, _ = io.Wr
 
 func inForce(r admin.ConfigResult) error {
 	switch {
+	case r.Outcome == admin.ConfigRejected && len(r.Rejected) == 0:
+		return errors.New(r.Detail)
 	case r.Outcome == admin.ConfigRejected:
 		return fmt.Errorf("the configuration was rejected (%d mistakes); the previous one is still running", len(r.Rejected))
 	case r.Outcome == admin.ConfigFailed:

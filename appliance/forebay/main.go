@@ -131,6 +131,7 @@ func root(a *app) *cobra.Command {
 var withoutServer = []string{
 	"forebay send", "forebay serve", "forebay version", "forebay config check", "forebay restore", "forebay wal verify",
 	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay relay",
+	"forebay config edit",
 }
 
 func versionCommand(a *app) *cobra.Command {

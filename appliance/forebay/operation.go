@@ -222,7 +222,7 @@ func operations(a *app) []*cobra.Command {
 		"expires_at", "revoked_at", "label")
 	plan := columns("name", "requests_per_minute", "burst", "concurrent", "per_day", "per_month",
 		"bytes_per_day", "endpoints", "highest_priority", "channels", "senders", "text_retention",
-		"mode", "api")
+		"mode")
 	endpoint := columns("id", "account", "host", "state", "reason", "since", "disabled_at",
 		"last_answer", "types", "headers", "description")
 	sender := columns("name", "channel", "from", "fallback", "breaker", "queued", "sent",
@@ -255,7 +255,6 @@ func operations(a *app) []*cobra.Command {
 			a.operation("set NAME", "PUT /plans/NAME", plan,
 				text("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
 				text("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
-				text("api"),
 				flag("channels", "channels", several), flag("senders", "senders", several))),
 		group("token",
 			a.operation("create NAME", "POST /tokens", line("token"), text("role")),

@@ -1,7 +1,6 @@
 package reload
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -18,46 +17,55 @@ import (
 // Step applies a configuration to a part of the appliance. To undo a step, Apply is called again
 // with the old configuration.
 type Step struct {
-	Name string
-	// The step runs if one of these keys or sections has changed. Without any, it always runs.
-	Keys  []string
-	Apply func(ctx context.Context, c config.Config) error
+	Name  string
+	Apply func(config.Config) error
 }
 
-// change puts next in force, as far as take selects its keys and they need no restart. The argument
-// files is the configuration that the files contain.
-func (r *Reloads) change(next, files config.Config, take func(key string) bool,
-	v admin.ConfigVersion) admin.ConfigResult {
+// change puts in force what the files say, as far as that needs no restart.
+func (r *Reloads) change(files config.Config, v admin.ConfigVersion) admin.ConfigResult {
 	s := *r.state.Load()
 	from := r.cluster.inForce(s.runs)
-	next, kept := r.cluster.keepPlans(next)
-	waiting := r.needRestart(from, next)
-	to := config.Merge(from, next, func(key string) bool {
-		waits := slices.ContainsFunc(waiting, func(k admin.ConfigKey) bool { return k.Key == key })
-		return take(key) && !waits
-	})
+	waiting := r.needRestart(from, files)
+	to := files.Keeping(from, waiting)
+	// Unless somebody has asked for a reload, the cluster hears of this node's files only if they
+	// have changed for it. They may be older than those of the other nodes.
+	asked := v.Source == SourceAdmin || v.Source == SourceSignal
+	propose := (asked || differ(s.files, files)) && differ(r.cluster.filed(from), files)
+	after, kept := r.cluster.after(to)
+	to = with(to, SettingsOf(from))
+	if propose {
+		to = after
+	}
 	// The new values must also fit the keys that do not change.
 	if err := to.Validate(); err != nil {
 		return r.reject(v, err)
 	}
-	result := admin.ConfigResult{Version: s.version, Applied: keysOf(config.Diff(from, to)),
+	result := admin.ConfigResult{Version: s.version, Applied: config.Diff(from, to),
 		NeedsRestart: waiting, Rejected: kept}
+	// The steps also run if no key has changed: channels that have stopped try again. The cluster
+	// comes last, because what it has agreed on is not for this node to take back.
+	var last []Step
+	if propose {
+		last = append(last, r.cluster.proposal(files, v.Who))
+	}
+	err := r.apply(from, to, last...)
 	s.lastError = ""
-	if len(result.Applied) == 0 {
-		s.files = files
+	switch {
+	case err != nil:
+		v.Outcome, v.Reason = admin.ConfigFailed, err.Error()
+		r.record(&s, to, result.Applied, &v)
+		s.lastError = v.Reason
+		takenBack(&result, v.Reason)
+	case len(result.Applied) == 0:
+		s.files, s.texts = files, v.Files
 		result.Outcome = admin.ConfigUnchanged
 		if len(kept) > 0 {
 			result.Outcome = admin.ConfigRejected
 		}
 		r.cfg.Logger.Info("configuration: nothing to apply",
 			"who", v.Who, "source", v.Source, "waiting_for_restart", len(waiting))
-	} else if failed, err := r.apply(from, to, result.Applied); err != nil {
-		v.Outcome, v.Reason = admin.ConfigFailed, fmt.Sprintf("step %q failed: %v", failed, err)
-		r.record(&s, to, result.Applied, &v)
-		s.lastError = v.Reason
-		takenBack(&result, v.Reason)
-	} else {
-		s.runs, s.files = to, files
+	default:
+		s.runs, s.files, s.texts = to, files, v.Files
 		r.enact(&s, result.Applied, v)
 		result.Outcome, result.Version = admin.ConfigApplied, s.version
 	}
@@ -72,9 +80,9 @@ func (r *Reloads) needRestart(from, next config.Config) (keys []admin.ConfigKey)
 		tooLarge := c.Key == "http.max_body_bytes" &&
 			!r.cfg.Start.TakesBodies(next.HTTP.MaxBodyBytes)
 		// What is missing has not started yet.
-		if c.Fixed && !r.lacks(c.Key) || tooLarge {
-			keys = append(keys, admin.ConfigKey{Key: c.Key, Old: c.Old, New: c.New,
-				Reason: "is fixed until the next start"})
+		if config.NeedsRestart(c.Key) && !r.lacks(c.Key) || tooLarge {
+			c.Reason = "is fixed until the next start"
+			keys = append(keys, c)
 		}
 	}
 	return keys
@@ -90,49 +98,25 @@ func takenBack(result *admin.ConfigResult, reason string) {
 	result.Applied = nil
 }
 
-const applyTimeout = 30 * time.Second
-
-// apply runs the steps that a change of these keys needs. If a step fails, apply undoes all that
-// have run and returns the name of the failed step.
-func (r *Reloads) apply(from, to config.Config, keys []admin.ConfigKey) (failed string, err error) {
-	ctx, cancel := context.WithTimeout(context.Background(), applyTimeout)
-	defer cancel()
-	var begun []Step
-	for _, s := range r.cfg.Steps {
-		if !s.needed(keys) {
-			continue
-		}
-		begun = append(begun, s)
-		if err = s.Apply(ctx, to.Complete()); err != nil {
-			return s.Name, errors.Join(err, r.undo(begun, from))
+// apply runs all steps, and then those that can't be undone. If one fails, apply undoes the others.
+func (r *Reloads) apply(from, to config.Config, last ...Step) error {
+	to = to.Complete()
+	for i, s := range slices.Concat(r.cfg.Steps, last) {
+		if err := s.Apply(to); err != nil {
+			begun := r.cfg.Steps[:min(i+1, len(r.cfg.Steps))] // the failed one may be half done
+			return errors.Join(fmt.Errorf("step %q failed: %w", s.Name, err), r.undo(begun, from))
 		}
 	}
-	return "", nil
+	return nil
 }
 
-// needed reports whether a change of these keys concerns the step.
-func (s Step) needed(changed []admin.ConfigKey) bool {
-	for _, k := range changed {
-		if slices.ContainsFunc(s.Keys, func(section string) bool { return within(k.Key, section) }) {
-			return true
-		}
-	}
-	return s.Keys == nil
-}
-
-// undo applies the old configuration to the steps that have begun, the last one first. That is the
-// one that has failed: it may be half done, but it may also fail again for the same reason.
+// undo applies the old configuration to some steps, the last one first.
 func (r *Reloads) undo(begun []Step, old config.Config) (err error) {
-	ctx, cancel := context.WithTimeout(context.Background(), applyTimeout)
-	defer cancel()
-	for i, s := range slices.Backward(begun) {
-		failed := s.Apply(ctx, old.Complete())
-		if failed == nil {
-			continue
-		}
-		r.cfg.Logger.Error("configuration: a step could not be taken back",
-			"step", s.Name, "err", failed)
-		if i < len(begun)-1 {
+	old = old.Complete()
+	for _, s := range slices.Backward(begun) {
+		if failed := s.Apply(old); failed != nil {
+			r.cfg.Logger.Error("configuration: a step could not be taken back",
+				"step", s.Name, "err", failed)
 			err = errors.Join(err, fmt.Errorf("take back step %q: %w", s.Name, failed))
 		}
 	}
@@ -140,7 +124,7 @@ func (r *Reloads) undo(begun []Step, old config.Config) (err error) {
 }
 
 func (r *Reloads) enact(s *state, changed []admin.ConfigKey, v admin.ConfigVersion) {
-	v.Outcome = admin.ConfigApplied
+	v.Outcome, v.Files = admin.ConfigApplied, s.texts
 	r.record(s, s.runs, changed, &v)
 	s.version, s.at = v.Version, v.At
 }

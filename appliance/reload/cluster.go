@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -24,6 +25,8 @@ type Group interface {
 	// Settings returns the settings in force, as far as this node knows them. If ready is true, it
 	// knows all of them.
 	Settings() (s raftstate.Settings, ready bool)
+	// Configure proposes what a configuration says of them, and returns when that is in force.
+	Configure(ctx context.Context, s raftstate.Settings) error
 	// OnPlan returns how many accounts are on a plan, and the name of the first of them.
 	OnPlan(name string) (n int, first string)
 	PutPlan(ctx context.Context, cmd account.PutPlan) (*message.Plan, error)
@@ -31,23 +34,29 @@ type Group interface {
 
 // SettingsOf returns the settings in a configuration that apply to all nodes.
 func SettingsOf(c config.Config) raftstate.Settings {
-	return raftstate.Settings{Plans: c.RateLimiting.Plans(), Window: c.RateLimiting.Window.Milliseconds(),
-		Alone: !c.RateLimiting.Distributed, Gates: c.CircuitBreaker, By: fmt.Sprintf("node %d", c.Node)}
+	return raftstate.Settings{
+		Plans:  c.RateLimiting.Plans(),
+		Window: c.RateLimiting.Window.Milliseconds(),
+		Alone:  !c.RateLimiting.Distributed,
+		Gates:  c.CircuitBreaker,
+		By:     fmt.Sprintf("node %d", c.Node),
+	}
 }
 
 // with returns c with the settings in s instead of its own.
 func with(c config.Config, s raftstate.Settings) config.Config {
 	c.RateLimiting.Tiers = config.TiersOf(s.Plans)
-	c.RateLimiting.Window, c.RateLimiting.Distributed = time.Duration(s.Window)*time.Millisecond, !s.Alone
+	c.RateLimiting.Window = time.Duration(s.Window) * time.Millisecond
+	c.RateLimiting.Distributed = !s.Alone
 	c.CircuitBreaker = s.Gates
 	return c
 }
 
 type cluster struct{ Group }
 
-func (g cluster) tiers() map[string]config.Tier {
-	s, _ := g.Settings()
-	return config.TiersOf(s.Plans)
+// differ reports whether two configurations say different things of the whole cluster.
+func differ(a, b config.Config) bool {
+	return len(config.Diff(with(a, SettingsOf(a)), with(a, SettingsOf(b)))) > 0
 }
 
 func (g cluster) inForce(c config.Config) config.Config {
@@ -57,58 +66,68 @@ func (g cluster) inForce(c config.Config) config.Config {
 	return c
 }
 
+// filed is inForce without what the API has changed about plans: it has what the files said that
+// the cluster has heard of last.
+func (g cluster) filed(c config.Config) config.Config {
+	s, ready := g.Settings()
+	if !ready {
+		return c
+	}
+	s.Plans = s.Filed
+	return with(c, s)
+}
+
 // begin returns the configuration that is in force after a start with c. A group of several nodes
 // keeps its settings; see raftstate.Config.
 func (g cluster) begin(c config.Config) config.Config {
 	if s, _ := g.Settings(); c.Cluster.Listen != "" && len(s.Plans) > 0 {
 		return with(c, s)
 	}
-	return g.files(c)
-}
-
-// files returns c, which was read from files, with the plans that the API has set.
-func (g cluster) files(c config.Config) config.Config {
-	c.RateLimiting.Tiers = maps.Clone(c.RateLimiting.Tiers)
-	for name, tier := range g.tiers() {
-		if tier.Version > 0 {
-			c.RateLimiting.Tiers[name] = tier
-		}
-	}
+	c, _ = g.after(c)
 	return c
 }
 
-// keepPlans returns c with the plans that it lacks but that must stay, because the API has set them
-// or accounts are on them. The problems in kept name the plans that stay because of accounts.
-func (g cluster) keepPlans(c config.Config) (with config.Config, kept []admin.ConfigProblem) {
-	if _, ready := g.Settings(); !ready {
-		return c, nil
-	}
-	tiers := maps.Clone(c.RateLimiting.Tiers)
-	for name, tier := range g.tiers() {
-		if known, there := tiers[name]; there || tier.Version > 0 {
-			if !there {
-				known = tier // the API has set this plan, and only the API can delete it
-			}
-			known.Version = tier.Version // this is the version on which the change is based
-			tiers[name] = known
-			continue
+// after returns c with the plans that the cluster will have once it has heard of c: see
+// account.State.SetPlans. The problems name the plans that stay because accounts are on them.
+func (g cluster) after(c config.Config) (_ config.Config, kept []admin.ConfigProblem) {
+	s, _ := g.Settings()
+	tiers, before := config.TiersOf(s.Plans), config.TiersOf(s.Filed)
+	for _, p := range c.RateLimiting.Plans() {
+		if !reflect.DeepEqual(p, before[p.Name].Normal()) {
+			tiers[p.Name] = p
 		}
+		delete(before, p.Name)
+	}
+	for _, name := range slices.Sorted(maps.Keys(before)) {
 		n, first := g.OnPlan(name)
 		users := fmt.Sprintf("%d accounts, %s among them", n, first)
 		switch n {
 		case 0:
+			delete(tiers, name)
 			continue
 		case 1:
 			users = "account " + first
 		}
-		tiers[name] = tier
-		kept = append(kept, admin.ConfigProblem{Key: planKeys + name, Reason: fmt.Sprintf(
-			"is in use by %s, and stays until no account has it: move each to another plan (`forebay account set %s --tier …`), "+
-				"then reload", users, first)})
+		const text = "is in use by %s, and stays until no account has it: move each to another " +
+			"plan (`forebay account set %s --tier …`), then reload"
+		reason := fmt.Sprintf(text, users, first)
+		kept = append(kept, admin.ConfigProblem{Key: planKeys + name, Reason: reason})
 	}
-	slices.SortFunc(kept, func(a, b admin.ConfigProblem) int { return strings.Compare(a.Key, b.Key) })
 	c.RateLimiting.Tiers = tiers
 	return c, kept
+}
+
+const agreeTimeout = 30 * time.Second
+
+// proposal is the step that tells the cluster what the files say.
+func (g cluster) proposal(files config.Config, who string) Step {
+	settings := SettingsOf(files)
+	settings.By = who + " on " + settings.By
+	return Step{Name: "cluster", Apply: func(config.Config) error {
+		ctx, cancel := context.WithTimeout(context.Background(), agreeTimeout)
+		defer cancel()
+		return g.Configure(ctx, settings)
+	}}
 }
 
 func (r *Reloads) Plans() []message.Plan {
@@ -134,8 +153,7 @@ func (r *Reloads) PutPlan(ctx context.Context, name string, values map[string]an
 		_ = json.Unmarshal(text, &merged)
 	}
 	maps.Copy(merged, values)
-	managed := fmt.Sprint(values["api"]) != "false"
-	maps.DeleteFunc(merged, func(key string, _ any) bool { return key == "name" || key == "api" || key == "version" })
+	maps.DeleteFunc(merged, func(key string, _ any) bool { return key == "name" || key == "version" })
 	text, err := json.Marshal(map[string]any{"rate_limiting": map[string]any{"tiers": map[string]any{name: merged}}})
 	if err != nil {
 		return nil, err
@@ -150,6 +168,5 @@ func (r *Reloads) PutPlan(ctx context.Context, name string, values map[string]an
 		return nil, p
 	}
 	plan := c.RateLimiting.Plans()[0]
-	plan.API = managed
 	return r.cluster.PutPlan(ctx, account.PutPlan{Plan: plan, If: match, By: who})
 }

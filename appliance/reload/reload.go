@@ -1,26 +1,27 @@
 // Package reload changes the configuration while the appliance runs.
 //
-// There are two configurations: the one in the files, and the one in force. They differ while keys
-// wait for a restart, and after a rollback. This difference is called drift. For everything that
-// belongs to the whole cluster, such as plans, the cluster's values are in force, whatever this
-// node's files say. If another node changes these values, the history of this node gets a new
-// version, too (see Follow). Once the API has set a plan, the files no longer count for that plan.
+// The files are the configuration. What they say is in force, with two exceptions: a key that needs
+// a restart keeps its value until then, and what belongs to the whole cluster is what the nodes
+// have agreed on (cluster.go). The status lists the keys that differ for these reasons.
+//
+// Each change is a version in the history, with the texts of its files. A rollback puts these back,
+// and is then a change like any other (rollback.go). So it lasts beyond a restart.
 //
 // fsnotify wakes the reload. A look at the files every few seconds is the net for file systems
 // without events, and says so when it was needed (see Run).
 //
-// When a file changes, only the keys that have changed in it are applied. When an operator asks for
-// a reload, all keys in the files are applied. A change is validated as a whole. Then the steps
-// whose keys differ are applied in order. If a step fails, all steps are undone, so that there is
-// always one consistent configuration in force.
+// A change is validated as a whole, and then applied in steps. If a step fails, all steps are
+// undone, so that there is always one consistent configuration in force (change.go).
 package reload
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"os"
 	"slices"
 	"strconv"
@@ -47,7 +48,7 @@ const (
 	SourceCluster  = "cluster"  // it was changed for all nodes, by the API or on another node
 )
 
-// Config has what Open needs to make Reloads. All fields are required.
+// Config has what Open needs to make Reloads. Fields are required unless they say otherwise.
 type Config struct {
 	Files   config.Files
 	Start   config.Config   // the configuration with which the appliance has started
@@ -58,10 +59,8 @@ type Config struct {
 	Group   Group
 	// Check returns an error if a start would refuse the configuration.
 	Check func(config.Config, config.Sources) error
-	// Taken is called with the configuration in force, after each reload and after each change by
-	// another node.
-	Taken func(config.Config)
 
+	Record     *slog.Logger // writes to the record of who did what; may be nil
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
@@ -82,45 +81,52 @@ type Reloads struct {
 
 type reading struct {
 	config.Config
-	refused string // why a start would refuse the configuration; empty if it would not
-	missing string // what it lacks
+	texts   map[string]string // of the files
+	refused string            // why a start would refuse the configuration; empty if it would not
+	missing string            // what it lacks
 }
 
 type state struct {
-	version     uint64
-	at          time.Time
-	runs, files config.Config
-	lastError   string                // the error of the last change, if that failed
-	missing     config.Problems       // why parts of the appliance are missing since the start
-	history     []admin.ConfigVersion // the newest first
+	version   uint64
+	at        time.Time
+	runs      config.Config
+	files     config.Config         // what the files said when they were last accepted
+	texts     map[string]string     // of these files
+	lastError string                // the error of the last change, if that failed
+	missing   config.Problems       // why parts of the appliance are missing since the start
+	history   []admin.ConfigVersion // the newest first
 }
 
 // Open reads the history. The configuration with which the appliance has started becomes a version,
 // if it is new.
 func Open(c Config) *Reloads {
 	c.Files.Environment = c.Start.Environment
+	c.Record = cmp.Or(c.Record, slog.New(slog.DiscardHandler))
 	history := readHistory(c.History, c.Logger)
-	r := &Reloads{cfg: c, cluster: cluster{c.Group}, metrics: newMetrics(c.Registerer), watch: watch}
+	r := &Reloads{cfg: c, cluster: cluster{c.Group}, watch: watch}
+	r.metrics = newMetrics(c.Registerer)
 	r.net = safety.New(safety.Files, c.Logger, c.Registerer)
-	// If the files have changed since the start has read them, Run applies them at its first look.
-	r.seen = reading{Config: c.Start, missing: c.Missing.Error()}
-	if c.Refused != nil {
-		r.seen = reading{refused: c.Refused.Error()}
-	}
-	if _, sources, _ := c.Files.Load(); c.Refused == nil {
-		r.empty = sources.Empty
-	}
 	s := state{at: time.Now(), runs: r.cluster.begin(c.Start), files: c.Start, history: history,
 		missing: c.Missing}
-	if c.Refused != nil {
-		s.lastError = oneLine(c.Refused)
+	if c.Refused == nil {
+		// If the files have changed since the start has read them, Run applies them at once.
+		_, sources, _ := c.Files.Load()
+		s.texts, r.empty = sources.Texts, sources.Empty
+		r.seen = reading{Config: c.Start, texts: s.texts, missing: c.Missing.Error()}
+	} else {
+		s.texts, s.lastError = lastApplied(history).Files, oneLine(c.Refused)
+		r.seen = reading{refused: c.Refused.Error()}
 	}
 	c.report()
-	if len(history) > 0 && history[0].YAML == s.runs.Text() && history[0].Outcome == admin.ConfigApplied {
-		s.version, s.at = history[0].Version, history[0].At
+	if last := lastApplied(history); last.YAML == s.runs.Text() {
+		s.version, s.at = last.Version, last.At
 	} else {
 		who := "uid=" + userName(strconv.Itoa(os.Getuid()))
-		r.enact(&s, r.sinceLast(&s), admin.ConfigVersion{Who: who, Source: SourceStart})
+		v, changed := admin.ConfigVersion{Who: who, Source: SourceStart}, r.sinceLast(&s)
+		r.enact(&s, changed, v)
+		if len(changed) > 0 {
+			r.note(v, admin.ConfigResult{Version: s.version, Applied: changed})
+		}
 	}
 	r.adopt(s)
 	return r
@@ -142,11 +148,13 @@ func (r *Reloads) Follow() {
 	s := *r.state.Load()
 	before := s.runs
 	s.runs = r.cluster.inForce(before)
-	if changed := keysOf(config.Diff(before, s.runs)); len(changed) > 0 {
+	if changed := config.Diff(before, s.runs); len(changed) > 0 {
 		shared, _ := r.cluster.Settings()
 		r.enact(&s, changed, admin.ConfigVersion{Who: shared.By, Source: SourceCluster})
 		r.adopt(s)
-		r.cfg.Taken(r.Current())
+		if err := r.apply(s.runs, s.runs); err != nil {
+			r.cfg.Logger.Error("configuration: a part refuses the cluster's settings", "err", err)
+		}
 	}
 }
 
@@ -154,110 +162,94 @@ func (r *Reloads) Follow() {
 // source and who.
 func (r *Reloads) Reload(_ context.Context, source, who string) (admin.ConfigResult, error) {
 	if r.cfg.Files.Path == "" {
-		return admin.ConfigResult{}, problem.New(problem.Invalid, "the appliance has no configuration file that it could reload")
+		const detail = "the appliance has no configuration file that it could reload"
+		return admin.ConfigResult{}, problem.New(problem.Invalid, detail)
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	return r.reload(admin.ConfigVersion{Source: source, Who: who}), nil
+}
+
+// reload is Reload for a caller that holds the lock.
+func (r *Reloads) reload(v admin.ConfigVersion) admin.ConfigResult {
 	s := r.state.Load()
-	next, warnings, missing, err := r.load(r.cfg.Files, source)
-	// If the files name another environment now, the next start will read that one's overlay.
-	if err == nil && next.Environment != r.cfg.Files.Environment {
-		anew := r.cfg.Files
-		anew.Environment = ""
-		_, warnings, missing, err = r.load(anew, source)
+	next, sources, missing, err := r.load(r.cfg.Files)
+	// A file that is rewritten in place is empty for a moment. An empty file would set every key to
+	// its default.
+	for _, name := range sources.Empty {
+		if err == nil && v.Source == SourceFile && !slices.Contains(r.empty, name) {
+			const text = "is empty, perhaps for a moment; if not, run `forebay config reload`"
+			err = config.Problems{{Where: name, Message: text}}
+		}
 	}
-	now := reading{Config: next, missing: missing.Error()}
+	now := reading{Config: next, texts: sources.Texts, missing: missing.Error()}
 	if err != nil {
 		now = reading{refused: err.Error()}
 	}
 	// Another reload may have read the change already, or the files may say the same as before.
-	if source == SourceFile && now.refused == r.seen.refused && now.missing == r.seen.missing &&
-		len(config.Diff(now.Config, r.seen.Config)) == 0 {
-		return admin.ConfigResult{Outcome: admin.ConfigUnchanged, Version: s.version}, nil
+	if v.Source == SourceFile && now.equal(r.seen) {
+		return admin.ConfigResult{Outcome: admin.ConfigUnchanged, Version: s.version}
 	}
 	r.seen = now
-	v := admin.ConfigVersion{Source: source, Who: who}
 	if err != nil {
-		return r.reject(v, err), nil
+		result := r.reject(v, err)
+		r.note(v, result)
+		return result
 	}
-	take := all
-	if source == SourceFile {
-		take = changedSince(s.files, next)
-	}
-	result := r.change(r.cluster.files(next), next, take, v)
-	result.Warnings = warnings
+	r.empty, v.Files = sources.Empty, sources.Texts
+	result := r.change(next, v)
+	result.Warnings = r.warnings(next, sources)
 	if result.Outcome != admin.ConfigFailed {
 		r.found(missing)
 	}
-	r.cfg.Taken(r.cluster.inForce(r.Current()).Complete())
-	return result, nil
+	if result.Outcome != admin.ConfigUnchanged || !maps.Equal(s.texts, sources.Texts) {
+		r.note(v, result)
+	}
+	return result
 }
 
-// load returns the configuration in the files, warnings about likely mistakes, why parts are still
-// missing, and why the configuration is refused.
-func (r *Reloads) load(files config.Files, source string) (
-	config.Config, []string, config.Problems, error) {
+func (a reading) equal(b reading) bool {
+	return a.refused == b.refused && a.missing == b.missing && maps.Equal(a.texts, b.texts) &&
+		len(config.Diff(a.Config, b.Config)) == 0
+}
+
+// load returns the configuration in the files, why parts are still missing, and why the
+// configuration is refused.
+func (r *Reloads) load(files config.Files) (config.Config, config.Sources, config.Problems, error) {
 	c, sources, found := files.Load()
 	missing, err := r.refuse(c, sources, found)
-	for _, name := range sources.Empty {
-		// A file that is rewritten in place is empty for a moment. An empty file would set every
-		// key to its default.
-		if err == nil && source == SourceFile && !slices.Contains(r.empty, name) {
-			err = config.Problems{{Where: name, Message: "is empty, perhaps for a moment; if not, run `forebay config reload`"}}
-		}
+	// If the files name another environment now, the next start will read that one's overlay.
+	if err == nil && c.Environment != files.Environment {
+		files.Environment = ""
+		missing, err = r.refuse(files.Load())
 	}
-	if err == nil {
-		r.empty = sources.Empty
-	}
-	return c, config.Warnings(c, sources), missing, err
+	return c, sources, missing, err
 }
 
-func (r *Reloads) RollbackConfig(_ context.Context, who string, version uint64) (admin.ConfigResult, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	old, err := r.version(version)
-	if err != nil {
-		return admin.ConfigResult{}, err
+// warnings returns likely mistakes in what the next start will read.
+func (r *Reloads) warnings(c config.Config, sources config.Sources) []string {
+	if files := r.cfg.Files; c.Environment != files.Environment {
+		files.Environment = ""
+		c, sources, _ = files.Load() // load has checked it
 	}
-	s := r.state.Load()
-	next, sources, err := config.Parse(old.YAML, fmt.Sprintf("version %d", version), s.runs)
-	if err == nil {
-		_, err = r.refuse(next, sources, next.ReadSecrets(sources))
-	}
-	v := admin.ConfigVersion{Source: SourceRollback, Who: who, Of: version}
-	if err != nil {
-		return r.reject(v, err), nil
-	}
-	result := r.change(next, s.files, changedAfter(version, s.history), v)
-	if result.Outcome == admin.ConfigApplied && len(r.drift()) > 0 {
-		result.Detail = "the configuration file still has the other values: change it, too, before the next reload or start"
-	}
-	return result, nil
+	return config.Warnings(c, sources)
 }
 
-func all(string) bool { return true }
-
-// changedSince selects the keys that differ between what the files said and what they say now.
-func changedSince(before, now config.Config) (take func(key string) bool) {
-	changes := config.Diff(before, now)
-	return func(key string) bool {
-		return slices.ContainsFunc(changes, func(c config.Change) bool { return within(c.Key, key) })
+// note writes into the record who has changed the files, and what came of it.
+func (r *Reloads) note(v admin.ConfigVersion, result admin.ConfigResult) {
+	var keys []string
+	for _, k := range slices.Concat(result.Applied, result.NeedsRestart) {
+		keys = append(keys, k.Key)
 	}
-}
-
-// changedAfter selects the keys that have changed since a version, according to this node's
-// history. This node must not take back other differences, such as those in the cluster's plans.
-func changedAfter(version uint64, history []admin.ConfigVersion) (take func(key string) bool) {
-	return func(key string) bool {
-		return slices.ContainsFunc(history, func(v admin.ConfigVersion) bool {
-			return v.Version > version && v.Outcome == admin.ConfigApplied &&
-				slices.ContainsFunc(v.Changed, func(c admin.ConfigKey) bool { return within(c.Key, key) })
-		})
+	what := "change the configuration"
+	if len(keys) > 0 {
+		what += " (" + strings.Join(keys, ", ") + ")"
 	}
-}
-
-func within(key, section string) bool {
-	return key == section || strings.HasPrefix(key, section+".")
+	line := r.cfg.Record.With("actor", v.Who, "what", what, "source", v.Source)
+	if result.Outcome == admin.ConfigRejected || result.Outcome == admin.ConfigFailed {
+		line = line.With("code", result.Outcome)
+	}
+	line.Info("configuration: change", "version", result.Version)
 }
 
 // reject reports that a configuration is not valid. The configuration in force stays as it is.
@@ -278,9 +270,8 @@ func (r *Reloads) reject(v admin.ConfigVersion, err error) admin.ConfigResult {
 
 func oneLine(err error) string { return strings.ReplaceAll(err.Error(), "\n", "; ") }
 
-// readHistory reads the versions of the configuration, the newest first. They contain no secrets,
-// only the names of the files with the secrets. A history that can't be read is kept beside the new
-// one. Should that fail, the new one can't be written either.
+// readHistory reads the versions of the configuration, the newest first. A history that can't be
+// read is kept beside the new one. Should that fail, the new one can't be written either.
 func readHistory(file string, logger *slog.Logger) (history []admin.ConfigVersion) {
 	err := sealed.Read(file, &history)
 	if err == nil || errors.Is(err, fs.ErrNotExist) {
@@ -294,19 +285,20 @@ func readHistory(file string, logger *slog.Logger) (history []admin.ConfigVersio
 func (r *Reloads) Config() admin.RunningConfig {
 	s := r.state.Load()
 	runs := r.cluster.inForce(s.runs)
-	return admin.RunningConfig{Version: s.version, LoadedAt: s.at.UTC(), File: r.cfg.Files.Path, Drift: r.drift(),
-		LastError: s.lastError, Values: runs.Tree(), YAML: runs.Text()}
+	return admin.RunningConfig{Version: s.version, LoadedAt: s.at.UTC(), File: r.cfg.Files.Path,
+		Drift: r.drift(), LastError: s.lastError, Values: runs.Tree(), YAML: runs.Text()}
 }
 
 const recentVersions = 10
 
 func (r *Reloads) Status(s *admin.Status) {
 	now := r.state.Load()
-	_, kept := r.cluster.keepPlans(r.cluster.files(now.files))
-	s.Config = admin.ConfigStatus{Version: now.version, LoadedAt: now.at, Drift: r.drift(), Rejected: kept,
-		LastError: now.lastError}
+	_, kept := r.cluster.after(now.files)
+	s.Config = admin.ConfigStatus{Version: now.version, LoadedAt: now.at, Drift: r.drift(),
+		Rejected: kept, LastError: now.lastError}
 	for _, v := range now.history[:min(len(now.history), recentVersions)] {
-		c := admin.ConfigChange{Version: v.Version, At: v.At, Who: v.Who, Source: v.Source, Outcome: v.Outcome}
+		c := admin.ConfigChange{Version: v.Version, At: v.At, Who: v.Who, Source: v.Source,
+			Outcome: v.Outcome}
 		for _, change := range v.Changed {
 			c.Changed = append(c.Changed, change.Key)
 		}
@@ -316,11 +308,11 @@ func (r *Reloads) Status(s *admin.Status) {
 
 const planKeys = "rate_limiting.tiers."
 
-// drift returns the keys for which the files have other values than those in force. A plan counts
-// as one key.
+// drift returns the keys that wait for a restart, and those for which the cluster has the values of
+// other files than this node's. A plan counts as one key.
 func (r *Reloads) drift() []string {
 	s, keys := r.state.Load(), []string{}
-	for _, c := range config.Diff(r.cluster.inForce(s.runs), r.cluster.files(s.files)) {
+	for _, c := range config.Diff(r.cluster.filed(s.runs), s.files) {
 		key := c.Key
 		if plan, ok := strings.CutPrefix(key, planKeys); ok {
 			plan, _, _ = strings.Cut(plan, ".")
@@ -339,7 +331,8 @@ func (r *Reloads) ConfigHistory(context.Context) ([]admin.ConfigVersion, error) 
 	s := r.state.Load()
 	list := slices.Clone(s.history)
 	for i := range list {
-		list[i].Running, list[i].YAML = list[i].Version == s.version, ""
+		list[i].Running = list[i].Version == s.version
+		list[i].YAML, list[i].Files = "", nil
 	}
 	return list, nil
 }
@@ -350,7 +343,8 @@ func (r *Reloads) version(number uint64) (admin.ConfigVersion, error) {
 			return v, nil
 		}
 	}
-	return admin.ConfigVersion{}, problem.New(problem.NotFound, "there is no such version; `forebay config history` lists them")
+	const detail = "there is no such version; `forebay config history` lists them"
+	return admin.ConfigVersion{}, problem.New(problem.NotFound, detail)
 }
 
 func (r *Reloads) DiffConfig(_ context.Context, from, to uint64) (admin.ConfigDiff, error) {
@@ -361,14 +355,15 @@ func (r *Reloads) DiffConfig(_ context.Context, from, to uint64) (admin.ConfigDi
 			return admin.ConfigDiff{}, err
 		}
 		if parsed[i], err = r.parse(v.YAML); err != nil {
-			const detail = "version %d was written by another version of forebay, and this one cannot read it"
+			const detail = "version %d was written by another version of forebay, " +
+				"and this one cannot read it"
 			return admin.ConfigDiff{}, problem.New(problem.Invalid, fmt.Sprintf(detail, number))
 		}
 	}
-	return admin.ConfigDiff{From: from, To: to, Changed: keysOf(config.Diff(parsed[0], parsed[1]))}, nil
+	return admin.ConfigDiff{From: from, To: to, Changed: config.Diff(parsed[0], parsed[1])}, nil
 }
 
-// parse reads a version to compare it with others. The history has no secrets, such as
+// parse reads a version to compare it with others. Its text has no secrets, such as
 // database.url. So all versions get the secrets of the start, and do not differ in them.
 func (r *Reloads) parse(text string) (config.Config, error) {
 	c, _, err := config.Parse(text, "history", r.cfg.Start)
@@ -378,22 +373,24 @@ func (r *Reloads) parse(text string) (config.Config, error) {
 // sinceLast returns the keys that this start has changed, compared with the last version that was
 // in force.
 func (r *Reloads) sinceLast(s *state) []admin.ConfigKey {
-	last := slices.IndexFunc(s.history, func(v admin.ConfigVersion) bool { return v.Outcome == admin.ConfigApplied })
-	if last < 0 {
+	last := lastApplied(s.history)
+	if last.Version == 0 {
 		return nil
 	}
-	before, err := r.parse(s.history[last].YAML)
+	before, err := r.parse(last.YAML)
 	now, err2 := r.parse(s.runs.Text())
 	if err != nil || err2 != nil {
 		return nil // the last version was written by a forebay that had other keys
 	}
-	return keysOf(config.Diff(before, now))
+	return config.Diff(before, now)
 }
 
-func keysOf(changes []config.Change) []admin.ConfigKey {
-	keys := make([]admin.ConfigKey, len(changes))
-	for i, c := range changes {
-		keys[i] = admin.ConfigKey{Key: c.Key, Old: c.Old, New: c.New}
+// lastApplied returns the newest version that was in force, or one with the number 0.
+func lastApplied(history []admin.ConfigVersion) admin.ConfigVersion {
+	for _, v := range history {
+		if v.Outcome == admin.ConfigApplied {
+			return v
+		}
 	}
-	return keys
+	return admin.ConfigVersion{}
 }

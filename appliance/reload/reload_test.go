@@ -2,10 +2,11 @@ package reload
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -26,7 +27,7 @@ type withWindow struct {
 
 func (w withWindow) Settings() (s raftstate.Settings, ready bool) {
 	s = SettingsOf(w.files)
-	s.Window = time.Hour.Milliseconds()
+	s.Window, s.Filed = time.Hour.Milliseconds(), s.Plans
 	return s, true
 }
 
@@ -40,7 +41,7 @@ func TestAnotherNodeChanges(t *testing.T) {
 	start.Cluster.Listen = "127.0.0.1:7070"
 	group, applied := &withWindow{files: start}, time.Duration(0)
 	r := Open(Config{Files: files, Start: start, History: filepath.Join(t.TempDir(), "history"), Group: group,
-		Taken:  func(c config.Config) { applied = c.CircuitBreaker.Timeout },
+		Steps:  []Step{{Apply: func(c config.Config) error { applied = c.Delivery.AttemptTimeout; return nil }}},
 		Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 	group.files.CircuitBreaker.Timeout = 7 * time.Second
 	if r.Follow(); applied != 7*time.Second {
@@ -58,7 +59,7 @@ func TestRollbackLeavesTheClusters(t *testing.T) {
 	start.Cluster.Listen = "127.0.0.1:7070"
 	history := filepath.Join(t.TempDir(), "history")
 	open := func() *Reloads {
-		r := Open(Config{Files: files, Start: start, History: history, Group: withWindow{files: start}, Taken: func(config.Config) {},
+		r := Open(Config{Files: files, Start: start, History: history, Group: withWindow{files: start},
 			Check:  func(config.Config, config.Sources) error { return nil },
 			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 		return r
@@ -74,6 +75,7 @@ func TestRollbackLeavesTheClusters(t *testing.T) {
 		t.Errorf("%+v", result)
 	}
 	// Nor after a restart, which finds another value in the files than in the last version.
+	put(t, files.Path, batch(3))
 	start.Buffer.BatchSize = 3
 	r = open()
 	result, err = r.RollbackConfig(t.Context(), "somebody", first)
@@ -92,9 +94,9 @@ func TestEveryChangeIsRecorded(t *testing.T) {
 	do(t, err)
 	var log bytes.Buffer
 	var fails error
-	r := Open(Config{Files: files, Start: start, History: filepath.Join(t.TempDir(), "history"), Group: alone{}, Taken: func(config.Config) {},
+	r := Open(Config{Files: files, Start: start, History: filepath.Join(t.TempDir(), "history"), Group: alone{},
 		Check:  func(config.Config, config.Sources) error { return nil },
-		Steps:  []Step{{Name: "a", Apply: func(context.Context, config.Config) error { return fails }}},
+		Steps:  []Step{{Name: "a", Apply: func(config.Config) error { return fails }}},
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewRegistry()})
 	for i, want := range []string{admin.ConfigApplied, admin.ConfigFailed} {
 		put(t, files.Path, batch(i+2))
@@ -111,5 +113,62 @@ func TestEveryChangeIsRecorded(t *testing.T) {
 		if !strings.Contains(log.String(), line) {
 			t.Errorf("no line of the log has %s:\n%s", line, log.String())
 		}
+	}
+}
+
+// TestRollbackPutsTheFilesBack, all of them and as they were, so that a start finds them.
+func TestRollbackPutsTheFilesBack(t *testing.T) {
+	const main, dropIn = "# a comment\nbuffer: {batch_size: 1}\n", "log: {level: warn}\n"
+	w := openFile(t, func(dir string) {
+		do(t, os.Mkdir(filepath.Join(dir, "conf.d"), 0o700))
+		put(t, filepath.Join(dir, "forebay.yaml"), main)
+		put(t, filepath.Join(dir, "conf.d", "10.yaml"), dropIn)
+	})
+	first := w.reloads.Config()
+	do(t, os.Chmod(w.path, 0o640))
+	do(t, os.Remove(filepath.Join(w.dir, "conf.d", "10.yaml")))
+	put(t, filepath.Join(w.dir, "conf.d", "20.yaml"), batch(2))
+	put(t, filepath.Join(w.dir, "forebay.production.yaml"), batch(3))
+	_, err := w.reloads.Reload(t.Context(), SourceAdmin, "anna")
+	do(t, err)
+	do(t, os.WriteFile(w.path, []byte("buffer: {"), 0o600)) // and now it is broken, too
+
+	result, err := w.reloads.RollbackConfig(t.Context(), "ben", first.Version)
+	do(t, err)
+	if result.Outcome != admin.ConfigApplied || result.Detail != "" || w.reloads.Config().YAML != first.YAML {
+		t.Errorf("got %+v", result)
+	}
+	_, sources, err := config.Load(w.path, nil)
+	do(t, err)
+	if !maps.Equal(sources.Texts, map[string]string{"forebay.yaml": main, "conf.d/10.yaml": dropIn}) {
+		t.Errorf("a start would read %q", sources.Texts)
+	}
+	for _, name := range []string{"forebay.yaml", "conf.d/10.yaml"} {
+		if info, err := os.Stat(filepath.Join(w.dir, name)); err != nil || info.Mode() != 0o640 {
+			t.Errorf("%s has lost its mode: %v, %v", name, info, err)
+		}
+	}
+	if text, err := os.ReadFile(filepath.Join(w.dir, "conf.d", "20.yaml.removed")); string(text) != batch(2) {
+		t.Errorf("the file that was added is lost: %v", err)
+	}
+	history, err := w.reloads.ConfigHistory(t.Context())
+	do(t, err)
+	if history[0].Files != nil {
+		t.Error("the history shows the texts of files, which may contain secrets")
+	}
+}
+
+// TestOnlyConfigurationFilesAreWritten: root must not write wherever the service tells it to.
+func TestOnlyConfigurationFilesAreWritten(t *testing.T) {
+	dir, text := t.TempDir(), "x"
+	for _, name := range []string{"../forebay.yaml", "conf.d/../../a.yaml", dir + "/a.yaml", "credentials/token", "a.yaml"} {
+		files := config.Files{Path: filepath.Join(dir, "etc", "forebay.yaml")}
+		files.Edits = config.Edits{"forebay.yaml": &text, name: &text}
+		if err := files.Write(); err == nil {
+			t.Errorf("%s was written", name)
+		}
+	}
+	if entries, _ := os.ReadDir(dir); len(entries) > 0 {
+		t.Errorf("refused edits have left %v", entries)
 	}
 }

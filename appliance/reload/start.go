@@ -78,12 +78,11 @@ func lastInForce(c config.Config) (config.Config, config.Sources, error) {
 	if err := sealed.Read(HistoryFile(c.DataDir), &history); err != nil {
 		return c, config.Sources{}, fmt.Errorf("read the configuration's history: %w", err)
 	}
-	for _, v := range history { // the newest first
-		if v.Outcome == admin.ConfigApplied {
-			return config.Parse(v.YAML, fmt.Sprintf("version %d", v.Version), c)
-		}
+	last := lastApplied(history)
+	if last.Version == 0 {
+		return c, config.Sources{}, errNoVersion
 	}
-	return c, config.Sources{}, errNoVersion
+	return config.Parse(last.YAML, fmt.Sprintf("version %d", last.Version), c)
 }
 
 // refuse returns which parts are still missing with a configuration, and why it can't be put in

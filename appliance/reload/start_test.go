@@ -33,7 +33,7 @@ func TestWhatIsMissingComesBack(t *testing.T) {
 	with, err := Begin(files.Load, check)
 	do(t, err)
 	r := Open(Config{Files: files, Start: with.Config, Refused: with.Refused, Missing: with.Missing, Check: check,
-		History: HistoryFile(dir), Group: alone{}, Taken: func(config.Config) {},
+		History: HistoryFile(dir), Group: alone{},
 		Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup

@@ -60,13 +60,15 @@ func (r *Reloads) follow(ctx context.Context, applied versions) versions {
 	return now
 }
 
-// settled returns the versions of the files once they have stayed the same for settleTime, or when
-// ctx ends.
+// settled returns the versions of the files once they have stayed the same for settleTime and no
+// command is changing them, or when ctx ends.
 func (r *Reloads) settled(ctx context.Context) versions {
 	for now := r.look(); ; {
 		before := now
 		err := sink.Wait(ctx, settleTime)
-		if now = r.look(); err != nil || maps.Equal(now, before) {
+		locked := r.cfg.Files.Locked()
+		now = r.look()
+		if err != nil || !locked && maps.Equal(now, before) {
 			return now
 		}
 	}
@@ -135,8 +137,8 @@ func (v versions) differing(now versions) (names []string) {
 	return names
 }
 
-// owner returns the name and the owner of the file that changed last. Who has changed the file
-// cannot be known.
+// owner returns the name and the owner of the file that changed last. Who has changed it is
+// known only if a command has done that, such as config edit.
 func (r *Reloads) owner() string {
 	var newest os.FileInfo
 	for _, name := range r.inputs() {

@@ -69,7 +69,7 @@ func openFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	files := config.Files{Path: w.path}
 	start, _, err := files.Load()
 	do(t, err)
-	w.reloads = Open(Config{Files: files, Start: start, History: filepath.Join(t.TempDir(), "history"), Group: alone{}, Taken: func(config.Config) {},
+	w.reloads = Open(Config{Files: files, Start: start, History: filepath.Join(t.TempDir(), "history"), Group: alone{},
 		Check:  func(config.Config, config.Sources) error { return nil },
 		Logger: slog.New(slog.NewTextHandler(io.MultiWriter(w.logged, w.nets), nil)), Registerer: prometheus.NewRegistry()})
 	return w
@@ -265,9 +265,8 @@ func TestWatchFollowsNewNames(t *testing.T) {
 	}
 }
 
-// TestFileChangesWhatIsChangedInIt: a rollback outlives another change of the file, until
-// somebody asks for all that the file says.
-func TestFileChangesWhatIsChangedInIt(t *testing.T) {
+// TestRollbackOutlivesAnotherChange of the file, which the watcher takes up.
+func TestRollbackOutlivesAnotherChange(t *testing.T) {
 	t.Parallel()
 	w := watchFile(t, nil)
 	put(t, w.path, batch(2))
@@ -275,14 +274,12 @@ func TestFileChangesWhatIsChangedInIt(t *testing.T) {
 	if r, err := w.reloads.RollbackConfig(t.Context(), "me", 1); err != nil || r.Outcome != admin.ConfigApplied {
 		t.Fatalf("roll back: %+v, %v", r, err)
 	}
-	put(t, w.path, batch(2)+"# a note\nhttp: {}\n")
-	put(t, w.path, "buffer: {batch_size: 2, capacity: 60000}\n")
-	w.await(t, "another key", func(c config.Config) bool { return c.Buffer.Capacity == 60000 })
+	text, err := os.ReadFile(w.path)
+	do(t, err)
+	put(t, w.path, string(text)+"log: {level: warn}\n")
+	w.await(t, "another key", func(c config.Config) bool { return c.Log.Level == "warn" })
 	if got := w.reloads.Current().Buffer.BatchSize; got != 1 {
 		t.Errorf("batch_size is %d: the rollback was undone by a change of another key", got)
-	}
-	if r, err := w.reloads.ReloadConfig(t.Context(), "me"); err != nil || len(r.Applied) != 1 || w.reloads.Current().Buffer.BatchSize != 2 {
-		t.Errorf("a reload that was asked for: %+v, %v", r, err)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -68,6 +69,13 @@ func WithActor(ctx context.Context, actor string) context.Context {
 	return context.WithValue(ctx, actorKey{}, actor)
 }
 
+// OnSocket reports whether a request has come by the admin socket.
+func OnSocket(ctx context.Context) bool { return ctx.Value(actorKey{}) != nil }
+
+const headerPerson = "Forebay-Person" // see Client.Person
+
+var loginName = regexp.MustCompile(`^[\w.@-]{1,64}$`)
+
 // caller is who makes a request.
 type caller struct {
 	actor string // for the log
@@ -79,6 +87,10 @@ type caller struct {
 // peerOnly accepts every caller that the kernel has named.
 func peerOnly(r *http.Request, _ Operation) (caller, error) {
 	if actor, ok := r.Context().Value(actorKey{}).(string); ok {
+		// With sudo, the kernel says root. Who that was is the caller's word, and comes second.
+		if person := r.Header.Get(headerPerson); loginName.MatchString(person) {
+			actor += " for " + person
+		}
 		return caller{actor: actor, role: Administer}, nil
 	}
 	return caller{}, problem.New(problem.Forbidden, "the kernel does not say who is calling")

@@ -29,6 +29,8 @@ const (
 // Client calls /admin/v1 of a running appliance. If the appliance refuses a request, the error is a
 // *problem.Problem.
 type Client struct {
+	Person string // the login of whoever calls the socket as another user, for example with sudo
+
 	http  *http.Client
 	base  string // without a slash at the end
 	token string // is not needed for the socket
@@ -134,6 +136,9 @@ func (c *Client) do(ctx context.Context, method, path string, body any) (*http.R
 	}
 	if body != nil {
 		req.Header.Set("Content-Type", "application/json")
+	}
+	if loginName.MatchString(c.Person) {
+		req.Header.Set(headerPerson, c.Person)
 	}
 	if c.token != "" {
 		req.Header.Set("Authorization", "Bearer "+c.token)

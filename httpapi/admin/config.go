@@ -26,6 +26,10 @@ type ConfigResult struct {
 	NeedsRestart []ConfigKey     `json:"needs_restart"`
 	Rejected     []ConfigProblem `json:"rejected"`           // with ConfigApplied, everything else took effect
 	Warnings     []string        `json:"warnings,omitempty"` // about settings that are valid, but probably mistakes
+
+	// Edits are the files that a rollback has to write, if the appliance can't. Only callers on its
+	// socket get them, as they may contain secrets. See config.Edits.
+	Edits map[string]*string `json:"edits,omitempty"`
 }
 
 type ConfigVersion struct {
@@ -38,7 +42,11 @@ type ConfigVersion struct {
 	Reason  string      `json:"reason,omitzero"`
 	Running bool        `json:"running"`
 	Changed []ConfigKey `json:"changed"`
-	YAML    string      `json:"yaml,omitzero"` // is only in the history's file
+
+	// These are only in the history's file: what was in force, without secrets, and the texts of
+	// the files that it came from.
+	YAML  string            `json:"yaml,omitzero"`
+	Files map[string]string `json:"files,omitzero"`
 }
 
 type ConfigDiff struct {

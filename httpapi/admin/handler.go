@@ -55,7 +55,7 @@ type Handler struct {
 
 func New(cfg Config) *Handler {
 	h := &Handler{cfg: cfg, metrics: metricsHandler(&cfg), grace: shutdownGrace}
-	h.recorder = slog.New(slog.NewJSONHandler(cfg.Record, nil)).With("node", cfg.Record.Node)
+	h.recorder = cfg.Record.Logger()
 	h.operations = slices.Concat(cfg.Operations, h.ownOperations())
 	h.paths = []string{"/", "/messages", "/metrics", "/status.json", "/events", "/history.json",
 		"/login", "/healthz", "/readyz"}

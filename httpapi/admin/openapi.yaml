@@ -93,7 +93,7 @@ paths:
         default: {$ref: "#/components/responses/Problem"}
     put:
       summary: Change a plan, or create one
-      description: From then on, the appliance ignores what configuration files say about this plan. `"api":false` reverses that.
+      description: The change holds until the next one, by this route or in a configuration file. A restart does not undo it.
       parameters: [{$ref: "#/components/parameters/IfMatch"}]
       requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/Plan"}}}}
       responses:
@@ -181,5 +181,4 @@ components:
         channels: {type: array, items: {enum: [store, whatsapp, email, webhook, http]}}
         senders: {type: array, items: {type: string}}
         text_retention: {type: string, description: "Such as 7d. 0s: as long as the record."}
-        api: {type: boolean, description: "If true, configuration files do not change this plan."}
         version: {type: integer}

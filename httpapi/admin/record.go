@@ -177,6 +177,11 @@ type Record struct {
 	read     map[[sha256.Size]byte]bool // who has read what in that minute
 }
 
+// Logger returns a logger whose lines go into the record.
+func (r *Record) Logger() *slog.Logger {
+	return slog.New(slog.NewJSONHandler(r, nil)).With("node", r.Node)
+}
+
 // Write adds a line. It does not sync the file: the disk may hang, and operators must be able to
 // find out why.
 func (r *Record) Write(line []byte) (n int, err error) {

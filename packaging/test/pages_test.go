@@ -44,7 +44,7 @@ func operate(m *machine) {
 	if said := m.follow("emergency", "Roll back a configuration", "diff 3 4", fmt.Sprint("diff ", now-1, " ", now), "rollback 3", fmt.Sprint("rollback ", now-1)); !strings.Contains(said, "1003") {
 		m.t.Errorf("no difference:\n%s", said)
 	}
-	m.run("sed -i 's/1003/1001/' /etc/forebay/conf.d/50-test.yaml && systemctl reload forebay")
+	m.run("grep -q 1001 /etc/forebay/conf.d/50-test.yaml && systemctl reload forebay") // the file is back
 	m.follow("deployment", "Addresses")
 	if taken := m.run("cat /proc/net/tcp"); !strings.Contains(taken, "0500000A:1F90") { // 10.0.0.5:8080
 		m.t.Errorf("nothing listens at the socket's new address:\n%s", taken)

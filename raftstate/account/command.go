@@ -3,6 +3,7 @@ package account
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"reflect"
 	"slices"
 	"strings"
@@ -116,7 +117,7 @@ func (c CreateKey) Validate() error {
 	return f.err("the key")
 }
 
-// PutPlan makes or replaces a plan. With Plan.API, only the API can change it from then on, and no file.
+// PutPlan makes or replaces a plan.
 type PutPlan struct {
 	Plan
 	If string `json:"if,omitzero"` // the version that it replaces; empty means any
@@ -149,22 +150,33 @@ func outdated(what string) Result {
 	return refuse(problem.Outdated, "%s has changed since: look at it, and decide again", what)
 }
 
-// SetPlans replaces all plans by those of a configuration. A plan that is missing in it stays while an account is on it, and is
-// deleted by a later SetPlans. A plan of the API is replaced only by a change of its present version.
+// SetPlans takes up what has changed about plans since the last configuration. So of a file and
+// PutPlan, the one counts that has changed a plan last, and a restart changes nothing.
+//
+// A plan that has left the configuration stays while an account is on it. A later SetPlans
+// deletes it.
 func (s *State) SetPlans(plans []Plan, by string) (none Result) {
-	next := make(map[string]*Plan, len(plans))
-	for name, have := range s.Tiers {
-		if n, _ := s.On(name); have.API || n > 0 {
-			next[name] = have
-		}
+	before := map[string]Plan{}
+	for _, p := range s.Filed {
+		before[p.Name] = p
 	}
+	var filed []Plan
 	for _, p := range plans {
-		have := s.Tiers[p.Name]
-		if p.API = have != nil && have.API; !p.API || p.Version == have.Version {
-			next[p.Name] = replaces(have, p)
+		p = p.Normal()
+		if !reflect.DeepEqual(p, before[p.Name].Normal()) {
+			s.Tiers[p.Name] = replaces(s.Tiers[p.Name], p)
+		}
+		filed = append(filed, p)
+		delete(before, p.Name)
+	}
+	for _, name := range slices.Sorted(maps.Keys(before)) {
+		if n, _ := s.On(name); n > 0 {
+			filed = append(filed, before[name])
+		} else {
+			delete(s.Tiers, name)
 		}
 	}
-	s.Tiers, s.ChangedBy = next, by
+	s.Filed, s.ChangedBy = filed, by
 	return none
 }
 

@@ -17,6 +17,8 @@ import (
 type State struct {
 	Tiers   map[string]*Plan              `json:"plans"`    // a plan is replaced as a whole, never changed
 	Records map[message.AccountID]*Record `json:"accounts"` // the record of "" has the platform keys, and no plan
+	// Filed has the plans as the last configuration had them: see SetPlans. It is never changed, only replaced.
+	Filed []Plan `json:"filed,omitzero"`
 	// Former has the deleted accounts by their ids, with the secrets that sign their remaining webhooks. An account that is in
 	// neither map may be in a backup that has not been restored yet.
 	//
@@ -62,7 +64,7 @@ func NewState() *State {
 func (s *State) Clone() *State {
 	s.cloned++
 	return &State{Tiers: maps.Clone(s.Tiers), Records: maps.Clone(s.Records), Former: maps.Clone(s.Former),
-		Operators: maps.Clone(s.Operators), ChangedBy: s.ChangedBy}
+		Operators: maps.Clone(s.Operators), Filed: s.Filed, ChangedBy: s.ChangedBy}
 }
 
 // own returns a record for a change: a copy, if a clone has it.

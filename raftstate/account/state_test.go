@@ -415,38 +415,33 @@ func TestSetPlansKeepsWhatIsInUse(t *testing.T) {
 	}
 }
 
-// TestPlansOfTheAPI: no file changes them, unless they are handed back; and a change that was made for another
-// version changes nothing.
-func TestPlansOfTheAPI(t *testing.T) {
+// TestTheLastChangeOfAPlanCounts, whether a file or the API has made it. A file that says the same
+// again changes nothing, and neither does a change that was made for another version.
+func TestTheLastChangeOfAPlanCounts(t *testing.T) {
 	s := NewState()
 	s.SetPlans(basic("basic", "gold"), "")
-	put := func(rate int, match string, api bool) Result {
-		p := basic("basic")[0]
-		p.RequestsPerMinute, p.API = rate, api
+	put := func(name string, rate int, match string) Result {
+		p := basic(name)[0]
+		p.RequestsPerMinute = rate
 		return s.PutPlan(PutPlan{Plan: p, If: match})
 	}
-	first := put(7, "1", true)
-	if again := put(7, "", true); first.Err != nil || again.Plan.Version != first.Plan.Version {
+	first := put("basic", 7, "1")
+	if again := put("basic", 7, ""); first.Err != nil || again.Plan.Version != first.Plan.Version {
 		t.Errorf("the same again is version %d, was %d", again.Plan.Version, first.Plan.Version)
 	}
-	if late := put(8, "1", true); late.Err == nil || late.Err.Code != problem.Outdated {
+	if late := put("basic", 8, "1"); late.Err == nil || late.Err.Code != problem.Outdated {
 		t.Errorf("for a version that is gone: %+v", late)
 	}
-	rate := func() int { return s.Tiers["basic"].RequestsPerMinute }
-	if s.SetPlans(basic("basic"), ""); rate() != 7 || s.Tiers["gold"] != nil {
-		t.Errorf("a file has changed the plan: %d", rate())
+	put("metered", 5, "")
+	s.SetPlans(basic("basic"), "")
+	if s.Tiers["basic"].RequestsPerMinute != 7 || s.Tiers["metered"] == nil || s.Tiers["gold"] != nil {
+		t.Errorf("after a file that has only lost gold: %+v", s.Plans())
 	}
-	if s.SetPlans(nil, ""); rate() != 7 {
-		t.Error("a file has removed the plan")
-	}
-	back := *first.Plan
-	back.RequestsPerMinute = 9
-	if s.SetPlans([]Plan{back}, ""); rate() != 9 || !s.Tiers["basic"].API {
-		t.Errorf("who knows the plan's version has not changed it: %+v", s.Tiers["basic"])
-	}
-	put(9, "", false)
-	if s.SetPlans(nil, ""); s.Tiers["basic"] != nil {
-		t.Error("a plan that was handed back stays")
+	edited := basic("basic")
+	edited[0].RequestsPerMinute = 9
+	s.SetPlans(edited, "")
+	if s.Tiers["basic"].RequestsPerMinute != 9 {
+		t.Errorf("after a file that has changed the plan: %+v", s.Tiers["basic"])
 	}
 }
 

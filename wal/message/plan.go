@@ -35,8 +35,7 @@ type Plan struct {
 	// Senders are for accounts without their own; empty means those of the channels.
 	Senders []string `json:"senders,omitzero" change:"cluster"`
 
-	API bool `json:"api" yaml:"-"` // set by the API: files no longer change it
-	// Version grows with each change. In a configuration it is 0, unless the API has set the plan.
+	// Version grows with each change. In a configuration it is 0.
 	Version uint64 `json:"version" yaml:"-"`
 }
 

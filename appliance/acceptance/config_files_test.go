@@ -1,0 +1,116 @@
+package acceptance
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"forebay/appliance/appliancetest"
+	"forebay/httpapi/admin"
+)
+
+// TestRollbackOfFilesThatTheServiceCannotWrite: as under the unit of the package, the service sees
+// its files read-only. A command that can write them rolls back, under the login behind sudo, and
+// that outlasts a crash. One that can't, as in Kubernetes, says why and changes nothing.
+func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
+	t.Parallel()
+	const good, bad = "buffer: {batch_size: 500}\n", "buffer: {batch_size: 501}\n"
+	etc, sandbox := t.TempDir(), t.TempDir()
+	file := filepath.Join(etc, "forebay.yaml")
+	must(t, "write the configuration", os.WriteFile(file, []byte(good), 0o600))
+	if err := unix.Mount(etc, sandbox, "", unix.MS_BIND, ""); err != nil {
+		t.Skipf("only root can mount a directory: %v", err)
+	}
+	t.Cleanup(func() { _ = unix.Unmount(sandbox, unix.MNT_DETACH) })
+	must(t, "make it read-only", unix.Mount("", sandbox, "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, ""))
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"),
+		"FOREBAY_CONFIG="+filepath.Join(sandbox, "forebay.yaml"))
+	run := func(environ []string, words ...string) (string, error) {
+		cmd := p.Command(words...)
+		cmd.Env = slices.Concat(cmd.Env, []string{"TMPDIR=" + t.TempDir()}, environ)
+		out, err := cmd.CombinedOutput()
+		return string(out), err
+	}
+	says := func(want string) {
+		t.Helper()
+		if text, err := os.ReadFile(file); string(text) != want {
+			t.Fatalf("the file says %q, want %q: %v", text, want, err)
+		}
+	}
+
+	out, err := run([]string{"EDITOR=/bin/sed -i s/size/sise/"}, "config", "edit", "--config", file)
+	if err == nil || !strings.Contains(out, "did you mean buffer.batch_size?") || !strings.Contains(out, "your text is in") {
+		t.Errorf("an edit with a mistake: %v\n%s", err, out)
+	}
+	says(good)
+	out, err = run([]string{"EDITOR=/bin/sed -i s/500/501/", "SUDO_USER=anna"}, "config", "edit", "--config", file)
+	must(t, "edit: "+out, err)
+	says(bad)
+
+	out, err = run(nil, "config", "rollback", "1")
+	if err == nil || !strings.Contains(out, "read-only file system") || !strings.Contains(out, "ConfigMap") {
+		t.Errorf("a rollback that nobody can write: %v\n%s", err, out)
+	}
+	says(bad)
+	out, err = run([]string{"SUDO_USER=ben"}, "config", "rollback", "1", "--config", file)
+	must(t, "roll back: "+out, err)
+	says(good)
+
+	p.Kill()
+	p.Start()
+	c := p.Admin()
+	defer c.Close()
+	history, err := c.ConfigHistory(t.Context())
+	must(t, "list the versions", err)
+	if len(history) != 3 || history[0].Of != 1 || !history[0].Running ||
+		!strings.HasSuffix(history[0].Who, " for ben") || !strings.HasSuffix(history[1].Who, " for anna") {
+		t.Errorf("after a crash the history is %+v", history)
+	}
+}
+
+// TestAChangedFileIsInTheRecordOfAllNodes. A rollback on that node takes the cluster back, too, and
+// leaves a plan alone that the API has changed meanwhile.
+func TestAChangedFileIsInTheRecordOfAllNodes(t *testing.T) {
+	t.Parallel()
+	const plans = "rate_limiting: {tiers: {development: {requests_per_minute: 1000, burst: 100, concurrent: 100}}}\n"
+	c, files := appliancetest.StartFileCluster(t, 3, plans)
+	ctx, one, two := t.Context(), c.Nodes[1], c.Nodes[2]
+	runs := func(texts ...string) {
+		t.Helper()
+		for number, n := range c.Nodes {
+			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d has %q", number, texts), func() bool {
+				yaml := n.RunningConfig().YAML
+				return !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(yaml, text) })
+			})
+		}
+	}
+	first := one.RunningConfig().Version
+	_, err := admin.Ask[any](ctx, two.Admin.Client, "PUT /plans/basic", map[string]any{"burst": 77})
+	must(t, "change a plan", err)
+	files[1].Write(plans + "circuit_breaker: {failure_threshold: 9}\n")
+	_, err = one.Reload(ctx, "file", "anna")
+	must(t, "take up the file", err)
+	runs("failure_threshold: 9\n", "burst: 77\n")
+
+	record, err := admin.Ask[admin.List[map[string]any]](ctx, two.Admin.Client, "GET /record", nil)
+	must(t, "read the record", err)
+	if !slices.ContainsFunc(record.Data, func(line map[string]any) bool {
+		return line["actor"] == "anna" && line["node"] == 1.0 &&
+			strings.Contains(fmt.Sprint(line["what"]), "circuit_breaker.failure_threshold")
+	}) {
+		t.Errorf("another node's record has %v", record.Data)
+	}
+
+	result, err := one.Admin.RollbackConfig(ctx, first)
+	must(t, "roll back", err)
+	if result.Outcome != admin.ConfigApplied || !strings.Contains(result.Detail, "rate_limiting.tiers.basic.burst") {
+		t.Errorf("rollback: %+v", result)
+	}
+	runs("failure_threshold: 5\n", "burst: 77\n")
+}

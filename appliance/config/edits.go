@@ -1,0 +1,216 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// Edits are new texts for configuration files; nil removes a file. A file's name is its path from
+// the directory of the main file, such as conf.d/20-database.yaml.
+type Edits map[string]*string
+
+// Name returns the name of the file at a path.
+func (f Files) Name(path string) string {
+	name, err := filepath.Rel(filepath.Dir(f.Path), path)
+	if err != nil {
+		return path
+	}
+	return name
+}
+
+// PathOf returns the path of the file with a name. It refuses names that are not those of
+// configuration files: root writes under names that it has got from the service.
+func (f Files) PathOf(name string) (string, error) {
+	dir, base := filepath.Split(name)
+	beside := dir == "" && (base == filepath.Base(f.Path) || overlayName.MatchString(base))
+	dropIn := dir == "conf.d/" && dropInName.MatchString(base)
+	if !beside && !dropIn {
+		return "", fmt.Errorf("%q is not a file of this configuration; these are %s, "+
+			"conf.d/NAME.yaml and forebay.ENVIRONMENT.yaml", name, filepath.Base(f.Path))
+	}
+	return filepath.Join(filepath.Dir(f.Path), name), nil
+}
+
+// read returns what a file would say after the edits.
+func (f Files) read(path string) ([]byte, error) {
+	text, edited := f.Edits[f.Name(path)]
+	switch {
+	case !edited:
+		return os.ReadFile(path)
+	case text == nil:
+		return nil, &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
+	}
+	return []byte(*text), nil
+}
+
+// filesIn returns the sorted paths of the files whose names match, in a directory as it would be
+// after the edits. The directory need not exist.
+func (f Files) filesIn(dir string, pattern *regexp.Regexp) ([]string, error) {
+	entries, err := os.ReadDir(dir)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("read configuration: %w", err)
+	}
+	there := map[string]bool{}
+	for _, e := range entries {
+		there[filepath.Join(dir, e.Name())] = true
+	}
+	for name, text := range f.Edits {
+		there[filepath.Join(filepath.Dir(f.Path), name)] = text != nil
+	}
+	var paths []string
+	for _, path := range slices.Sorted(maps.Keys(there)) {
+		if there[path] && filepath.Dir(path) == dir && pattern.MatchString(filepath.Base(path)) {
+			paths = append(paths, path)
+		}
+	}
+	return paths, nil
+}
+
+// EditsTo returns the edits after which Load would read these texts, and no others.
+func (f Files) EditsTo(texts map[string]string) (Edits, error) {
+	present, err := f.filesIn(f.Directory(), dropInName)
+	if err != nil {
+		return nil, err
+	}
+	overlay := f.overlay(f.Environment)
+	if _, err := os.Stat(overlay); err == nil {
+		present = append(present, overlay)
+	}
+	edits := Edits{}
+	for _, path := range present {
+		edits[f.Name(path)] = nil
+	}
+	for name, text := range texts {
+		edits[name] = &text
+		now, err := os.ReadFile(filepath.Join(filepath.Dir(f.Path), name))
+		if err == nil && string(now) == text {
+			delete(edits, name)
+		}
+	}
+	return edits, nil
+}
+
+// Write makes the edits. If this process may not make one of them, it makes none.
+//
+// A file keeps its owner and mode, and a new one gets those of the main file, so the service can
+// read it. A file that is removed is kept as NAME.removed.
+func (f Files) Write() error {
+	paths := map[string]*string{}
+	for name, text := range f.Edits {
+		path, err := f.PathOf(name)
+		if err != nil {
+			return err
+		}
+		if err := writable(path, text == nil); err != nil {
+			return err
+		}
+		paths[path] = text
+	}
+	for path, text := range paths {
+		if err := f.write(path, text); err != nil {
+			return fmt.Errorf("write %s: %w", path, err)
+		}
+	}
+	return nil
+}
+
+// writable returns why a file can't be written, made or removed.
+func writable(path string, remove bool) error {
+	subject := path
+	if remove {
+		subject = filepath.Dir(path)
+	}
+	err := unix.Access(subject, unix.W_OK)
+	for errors.Is(err, fs.ErrNotExist) && subject != filepath.Dir(subject) {
+		subject = filepath.Dir(subject)
+		err = unix.Access(subject, unix.W_OK)
+	}
+	if err != nil {
+		return fmt.Errorf("%s cannot be written: %w", path, err)
+	}
+	return nil
+}
+
+func (f Files) write(path string, text *string) error {
+	if text == nil {
+		return os.Rename(path, path+".removed")
+	}
+	if target, err := filepath.EvalSymlinks(path); err == nil {
+		path = target // a link stays one
+	}
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return err
+	}
+	like, err := os.Stat(path)
+	if err != nil {
+		like, _ = os.Stat(f.Path) // nil if that is gone, too
+	}
+	err = replace(path, *text, like)
+	// A file that is mounted by itself can't be replaced, nor can one in somebody else's directory.
+	mounted := errors.Is(err, unix.EBUSY) || errors.Is(err, unix.EROFS)
+	if mounted || errors.Is(err, fs.ErrPermission) {
+		return os.WriteFile(path, []byte(*text), 0o640)
+	}
+	return err
+}
+
+// replace writes a file with the owner and mode of another one, or else those of its directory.
+// After a crash it is the old one or the new one.
+func replace(path, text string, like fs.FileInfo) error {
+	dir, err := os.Open(filepath.Dir(path))
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	if like == nil {
+		if like, err = dir.Stat(); err != nil {
+			return err
+		}
+	}
+	fresh, err := os.CreateTemp(dir.Name(), ".forebay-")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(fresh.Name()) // it is still there only after an error
+	owner := like.Sys().(*syscall.Stat_t)
+	_, err = fresh.WriteString(text)
+	err = errors.Join(err, fresh.Chown(int(owner.Uid), int(owner.Gid)))
+	err = errors.Join(err, fresh.Chmod(like.Mode().Perm()&0o666), fresh.Sync(), fresh.Close())
+	if err != nil {
+		return err
+	}
+	if err := os.Rename(fresh.Name(), path); err != nil {
+		return err
+	}
+	return dir.Sync()
+}
+
+// Lock says that a command is changing the files, until it calls unlock or ends. Meanwhile the
+// appliance does not read them by itself: the command asks for that, and so says who it was.
+func (f Files) Lock() (unlock func(), err error) {
+	dir, err := os.Open(filepath.Dir(f.Path))
+	if err != nil {
+		return nil, fmt.Errorf("lock the configuration: %w", err)
+	}
+	_ = unix.Flock(int(dir.Fd()), unix.LOCK_EX) // without locks, a change may lack its author
+	return func() { _ = dir.Close() }, nil
+}
+
+// Locked reports whether a command has called Lock.
+func (f Files) Locked() bool {
+	dir, err := os.Open(filepath.Dir(f.Path))
+	if err != nil {
+		return false
+	}
+	defer dir.Close()
+	return errors.Is(unix.Flock(int(dir.Fd()), unix.LOCK_SH|unix.LOCK_NB), unix.EWOULDBLOCK)
+}

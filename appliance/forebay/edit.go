@@ -1,0 +1,198 @@
+package main
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"forebay/appliance"
+	"forebay/appliance/config"
+	"forebay/httpapi/admin"
+)
+
+// This file has the commands that write configuration files. They run with their caller's rights,
+// which the service does not have.
+
+func (a *app) files() config.Files {
+	return config.Files{Path: config.Path(a.configPath, a.environ), Environ: a.environ}
+}
+
+func configRollbackCommand(a *app) *cobra.Command {
+	return command("rollback VERSION", func(cmd *cobra.Command, args []string) error {
+		version, err := strconv.ParseUint(args[0], 10, 64)
+		if err != nil {
+			const text = "%q is not a version; write a number from `forebay config history`"
+			return usagef(text, args[0])
+		}
+		return a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
+			return a.rollBack(ctx, c, admin.RollbackConfig{Version: version})
+		})(cmd, args)
+	})
+}
+
+func (a *app) rollBack(ctx context.Context, c *admin.Client, to admin.RollbackConfig) error {
+	result, err := admin.Ask[admin.ConfigResult](ctx, c, "POST /config/rollback", to)
+	if err != nil {
+		return err
+	}
+	if len(result.Edits) == 0 {
+		return a.printChange(result)
+	}
+	// The appliance can't write its files, and has said what there is to write.
+	files := a.files()
+	files.Edits = result.Edits
+	running, err := c.Config(ctx)
+	if err != nil {
+		return err
+	}
+	if !sameDirectory(files.Path, running.File) {
+		return errors.New(result.Detail)
+	}
+	unlock, err := files.Lock()
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if err := write(files); err != nil {
+		return err
+	}
+	result, err = admin.Ask[admin.ConfigResult](ctx, c, "POST /config/rollback", to)
+	if err != nil {
+		return err
+	}
+	return a.printChange(result)
+}
+
+func sameDirectory(path, other string) bool {
+	here, errHere := os.Stat(filepath.Dir(path))
+	there, errThere := os.Stat(filepath.Dir(other))
+	return errHere == nil && errThere == nil && os.SameFile(here, there)
+}
+
+// write makes the edits, or says what to do if it can't.
+func write(files config.Files) error {
+	err := files.Write()
+	switch {
+	case errors.Is(err, fs.ErrPermission):
+		return fmt.Errorf("%w; run this with sudo", err)
+	case errors.Is(err, syscall.EROFS):
+		return fmt.Errorf("%w; change it where it comes from, for example in the ConfigMap", err)
+	}
+	return err
+}
+
+func (a *app) printChange(result admin.ConfigResult) error {
+	result.Edits = nil // they may contain secrets
+	if err := a.print(result, facts); err != nil {
+		return err
+	}
+	return inForce(result)
+}
+
+func configEditCommand(a *app) *cobra.Command {
+	return command("edit [FILE]", func(cmd *cobra.Command, args []string) error {
+		files := a.files()
+		path, err := files.PathOf(nameToEdit(files, args))
+		if err != nil {
+			return usageError{err}
+		}
+		before, err := os.ReadFile(path)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return fmt.Errorf("%w; run this with sudo", err)
+		}
+		draft, text, err := a.edit(cmd.Context(), before)
+		if err != nil {
+			return err
+		}
+		if text == string(before) {
+			fmt.Fprintln(a.stderr, path, "is unchanged")
+			return os.Remove(draft)
+		}
+		// The edit may name another socket, so this comes first. Its error is a mistake in the
+		// files, which the edit may correct.
+		client, _ := a.client()
+		defer client.Close()
+		files.Edits = config.Edits{files.Name(path): &text}
+		unlock, err := save(files, path, before)
+		if err != nil {
+			fmt.Fprintln(a.stderr, "nothing has changed; your text is in", draft)
+			return err
+		}
+		defer unlock()
+		_ = os.Remove(draft) // the file has its text now
+		ctx := cmd.Context()
+		result, err := admin.Ask[admin.ConfigResult](ctx, client, "POST /config/reload", nil)
+		if err != nil {
+			return fmt.Errorf("%s is saved, but not in force: %w", path, err)
+		}
+		return a.printChange(result)
+	})
+}
+
+// nameToEdit returns the file that the arguments name. Without any it is a drop-in if there is a
+// directory for them, because an upgrade of the package replaces the main file.
+func nameToEdit(files config.Files, args []string) string {
+	if len(args) > 0 {
+		return files.Name(args[0])
+	}
+	if _, err := os.Stat(files.Directory()); err == nil {
+		return "conf.d/50-local.yaml"
+	}
+	return filepath.Base(files.Path)
+}
+
+// edit runs the caller's editor on a copy of a text. It returns the copy's path and new text.
+func (a *app) edit(ctx context.Context, before []byte) (draft, text string, err error) {
+	file, err := os.CreateTemp(a.env("TMPDIR"), "forebay-*.yaml")
+	if err != nil {
+		return "", "", fmt.Errorf("make a copy to edit: %w", err)
+	}
+	_, err = file.Write(before)
+	if err := errors.Join(err, file.Close()); err != nil {
+		return "", "", fmt.Errorf("make a copy to edit: %w", err)
+	}
+	name := cmp.Or(a.env("VISUAL"), a.env("EDITOR"), "vi") // it may have arguments
+	editor := exec.CommandContext(ctx, "/bin/sh", "-c", name+` "$1"`, "sh", file.Name())
+	editor.Env, editor.Stdin, editor.Stdout, editor.Stderr = a.environ, a.stdin, a.stdout, a.stderr
+	if err := editor.Run(); err != nil {
+		_ = os.Remove(file.Name())
+		return "", "", fmt.Errorf("%s: %w; nothing has changed. EDITOR names the editor", name, err)
+	}
+	after, err := os.ReadFile(file.Name())
+	return file.Name(), string(after), err
+}
+
+// save writes the edits if they are valid, and nobody else has changed the file meanwhile. Then the
+// files stay locked until the caller unlocks them.
+func save(files config.Files, path string, before []byte) (unlock func(), err error) {
+	c, sources, err := files.Load()
+	err = config.Join(err, appliance.Check(c, sources))
+	_, err = config.Split(err, func(p config.Problem) bool { return p.Credential })
+	if err != nil {
+		return nil, err
+	}
+	unlock, err = files.Lock()
+	if err != nil {
+		return nil, err
+	}
+	if now, _ := os.ReadFile(path); bytes.Equal(now, before) {
+		err = write(files)
+	} else {
+		err = fmt.Errorf("somebody else has changed %s meanwhile", path)
+	}
+	if err != nil {
+		unlock()
+		return nil, err
+	}
+	return unlock, nil
+}
