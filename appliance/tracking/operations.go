@@ -299,13 +299,19 @@ func (t *Tracker) audit(x *admin.Request) (any, error) {
 	if len(audits) == 0 {
 		return nil, missed[0]
 	}
-	best := slices.MinFunc(audits, func(a, b admin.Audit) int {
-		return cmp.Compare(a.Missing, b.Missing)
-	})
+	best := bestAudit(audits)
 	if unknown && best.Accepted == 0 {
 		return nil, noSuchNode
 	}
 	return best, nil
+}
+
+// bestAudit returns the audit that misses the fewest messages and, of several such, knows the most:
+// a node without copies knows of no message, and so it misses none either.
+func bestAudit(audits []admin.Audit) admin.Audit {
+	return slices.MinFunc(audits, func(a, b admin.Audit) int {
+		return cmp.Or(cmp.Compare(a.Missing, b.Missing), cmp.Compare(b.Accepted, a.Accepted))
+	})
 }
 
 // release has the messages sent that have waited since the store was restored: those in the common
