@@ -303,11 +303,14 @@ func TestOneWordForHealth(t *testing.T) {
 			if r.Status != word || !strings.Contains(r.Reason, reason) {
 				return false
 			}
-			shown, err := chromedp.Run(p.ctx, chromedp.Evaluate[string](`["who-node", "verdict", "verdict-more"].map((id) => document.getElementById(id).textContent).join(" ")`))
+			shown, err := chromedp.Run(p.ctx, chromedp.Evaluate[string](`["who-node", "verdict", "verdict-more", "verdict-technical"].map((id) => document.getElementById(id).textContent).join(" ")`))
 			must(t, "read the page", err)
 			last = append(last, shown)
 			_, end, _ := strings.Cut(r.Reason, "; ") // the page says what is before that in its title
-			if !strings.Contains(shown, ", "+word+" ") || !strings.Contains(shown, cmp.Or(end, r.Reason)) || (word == admin.Ready) != strings.Contains(shown, "All is well") {
+			// A cause may stand in a line of its own.
+			sentence, cause, _ := strings.Cut(strings.TrimSuffix(cmp.Or(end, r.Reason), "."), ": ")
+			whole := strings.Contains(shown, sentence) && strings.Contains(shown, cause)
+			if !strings.Contains(shown, ", "+word+" ") || !whole || (word == admin.Ready) != strings.Contains(shown, "All is well") {
 				return false
 			}
 			said, err := exec.Command(appliancetest.Binary(t), "--config", file, "status").CombinedOutput()

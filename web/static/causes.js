@@ -14,7 +14,7 @@ const meanings = [
   [/i\/o timeout|deadline exceeded|timed out|timeout after|^channel_timeout$/i, "It did not answer in time."],
   [/^channel_unavailable$/, "It could not be reached."],
   [/connection reset|broken pipe|\bEOF\b/, "It broke off the connection."],
-  [/password authentication failed|\b535\b/, "It refuses the name or the password."],
+  [/password authentication failed|\b535[ -]"?5\.7\./, "It refuses the name or the password."],
   [/too many (clients|connections)/i, "It has too many connections."],
   [/no space left/i, "The disk is full."],
   [/greylist|graylist/i, "The mail server lets strangers wait, and takes the mail later."],
