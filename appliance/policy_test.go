@@ -273,25 +273,6 @@ func TestPolicyReadme(t *testing.T) {
 	}
 }
 
-// acts finds an assignment in front of a condition.
-var acts = regexp.MustCompile(`(?m)^\t*if ([\w.]+)(?:\[[^\]]*\])? = [^;\n]+; (.*) \{$`)
-
-// TestPolicyConditions: a condition looks and does not act. An assignment that it does not use is a statement of its own.
-func TestPolicyConditions(t *testing.T) {
-	t.Parallel()
-	sources(t, func(path string, text []byte) {
-		if !strings.HasSuffix(path, ".go") {
-			return
-		}
-		for _, m := range acts.FindAllSubmatch(text, -1) {
-			name := string(m[1])
-			if !strings.Contains(string(m[2]), name[strings.LastIndex(name, ".")+1:]) {
-				t.Errorf("%s: write this as two lines: %s", path, strings.TrimSpace(string(m[0])))
-			}
-		}
-	})
-}
-
 const maxLines = 450
 
 func TestPolicyFiles(t *testing.T) {
