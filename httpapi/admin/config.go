@@ -7,8 +7,12 @@ import (
 const (
 	ConfigApplied   = "applied"   // everything that can change without a restart has changed
 	ConfigUnchanged = "unchanged" // there was nothing to change
-	ConfigRejected  = "rejected"  // the configuration is not valid, or all its changes were refused; nothing has changed
-	ConfigFailed    = "failed"    // a part could not apply the change; the previous configuration is in force again
+	// ConfigRejected means that the configuration is not valid, or all its changes were refused;
+	// nothing has changed.
+	ConfigRejected = "rejected"
+	// ConfigFailed means that a part could not apply the change; the previous configuration is in
+	// force again.
+	ConfigFailed = "failed"
 )
 
 type ConfigKey struct {
@@ -19,13 +23,15 @@ type ConfigKey struct {
 }
 
 type ConfigResult struct {
-	Outcome      string          `json:"outcome"`
-	Version      uint64          `json:"version"` // the one in force now
-	Detail       string          `json:"detail,omitzero"`
-	Applied      []ConfigKey     `json:"applied"`
-	NeedsRestart []ConfigKey     `json:"needs_restart"`
-	Rejected     []ConfigProblem `json:"rejected"`           // with ConfigApplied, everything else took effect
-	Warnings     []string        `json:"warnings,omitempty"` // about settings that are valid, but probably mistakes
+	Outcome      string      `json:"outcome"`
+	Version      uint64      `json:"version"` // the one in force now
+	Detail       string      `json:"detail,omitzero"`
+	Applied      []ConfigKey `json:"applied"`
+	NeedsRestart []ConfigKey `json:"needs_restart"`
+	// Rejected has what was refused. With ConfigApplied, everything else took effect.
+	Rejected []ConfigProblem `json:"rejected"`
+	// Warnings are about settings that are valid, but probably mistakes.
+	Warnings []string `json:"warnings,omitempty"`
 
 	// Edits are the files that a rollback has to write, if the appliance can't. Only callers on its
 	// socket get them, as they may contain secrets. See config.Edits.

@@ -22,17 +22,20 @@ type Status struct {
 	Intake        IntakeStatus    `json:"intake"`
 	Log           LogStatus       `json:"log"`
 	Store         StoreStatus     `json:"store"`
-	Channels      []ChannelStatus `json:"channels"`          // by name
-	Stuck         []Stuck         `json:"stuck,omitzero"`    // messages that should go on and don't; some of each kind
-	Breakers      []BreakerStatus `json:"breakers,omitzero"` // by name
-	Webhooks      WebhookStatus   `json:"webhooks"`
-	Limiter       *LimiterStatus  `json:"limiter,omitzero"`
-	Raft          RaftStatus      `json:"raft"`
-	Memory        *MemoryStatus   `json:"memory,omitzero"`
-	Config        ConfigStatus    `json:"config"`
-	Alerts        []Alert         `json:"alerts"`           // that fire now, the worst first
-	APIURL        string          `json:"api_url"`          // without a host if the API listens on all addresses
-	DevKey        string          `json:"dev_key,omitzero"` // of the account that `forebay serve --dev` creates
+	Channels      []ChannelStatus `json:"channels"` // by name
+	// Stuck has messages that should go on and don't; some of each kind.
+	Stuck    []Stuck         `json:"stuck,omitzero"`
+	Breakers []BreakerStatus `json:"breakers,omitzero"` // by name
+	Webhooks WebhookStatus   `json:"webhooks"`
+	Limiter  *LimiterStatus  `json:"limiter,omitzero"`
+	Raft     RaftStatus      `json:"raft"`
+	Memory   *MemoryStatus   `json:"memory,omitzero"`
+	Config   ConfigStatus    `json:"config"`
+	Alerts   []Alert         `json:"alerts"` // that fire now, the worst first
+	// APIURL has no host if the API listens on all addresses.
+	APIURL string `json:"api_url"`
+	// DevKey is that of the account that `forebay serve --dev` creates.
+	DevKey string `json:"dev_key,omitzero"`
 }
 
 type Quantiles struct {
@@ -60,7 +63,8 @@ type IntakeStatus struct {
 	Refused       map[string]uint64 `json:"refused"` // by problem code
 	Latency       Quantiles         `json:"latency"`
 	RefusedRate   float64           `json:"refused_rate"` // refusals a second, lately
-	ErrorRate     float64           `json:"error_rate"`   // fraction of submissions answered 5xx, lately
+	// ErrorRate is the fraction of submissions answered 5xx, lately.
+	ErrorRate float64 `json:"error_rate"`
 }
 
 type LogStatus struct {
@@ -69,23 +73,33 @@ type LogStatus struct {
 	DiskBytes        uint64            `json:"disk_bytes"`                // allocated
 	DiskLimitBytes   uint64            `json:"disk_limit_bytes,omitzero"` // buffer.max_disk_bytes
 	FreeBytes        uint64            `json:"free_bytes,omitzero"`       // of the file system
-	MinFreeBytes     uint64            `json:"min_free_bytes,omitzero"`   // buffer.min_free_disk_bytes
-	Capacity         uint64            `json:"capacity,omitzero"`         // buffer.capacity
-	Backpressure     bool              `json:"backpressure"`
-	Uses             LogUses           `json:"uses,omitzero"`             // what the bytes on disk are
-	MissingMessages  uint64            `json:"missing_messages,omitzero"` // by the last audit: must be 0
-	MissingInLog     uint64            `json:"missing_in_log,omitzero"`   // the store had lost these by then, and gets them again
-	AuditedAt        time.Time         `json:"audited_at,omitzero"`       // the last audit that found every message
-	Full             bool              `json:"full"`                      // a disk limit is reached, so nothing is accepted
-	Alone            bool              `json:"alone,omitzero"`            // another machine should have copies now, and none has
-	LastSeq          uint64            `json:"last_seq"`                  // number of the latest message; 0 before the first one
-	AppendLatency    Quantiles         `json:"append_latency"`
+	// MinFreeBytes is buffer.min_free_disk_bytes.
+	MinFreeBytes uint64 `json:"min_free_bytes,omitzero"`
+	Capacity     uint64 `json:"capacity,omitzero"` // buffer.capacity
+	Backpressure bool   `json:"backpressure"`
+	// Uses says what the bytes on disk are.
+	Uses LogUses `json:"uses,omitzero"`
+	// MissingMessages is what the last audit did not find. It must be 0.
+	MissingMessages uint64 `json:"missing_messages,omitzero"`
+	// MissingInLog is what the store had lost by then, and gets again.
+	MissingInLog uint64 `json:"missing_in_log,omitzero"`
+	// AuditedAt is the time of the last audit that found every message.
+	AuditedAt time.Time `json:"audited_at,omitzero"`
+	// Full means that a disk limit is reached, so nothing is accepted.
+	Full bool `json:"full"`
+	// Alone means that another machine should have copies now, and none has.
+	Alone bool `json:"alone,omitzero"`
+	// LastSeq is the number of the latest message; 0 before the first one.
+	LastSeq       uint64    `json:"last_seq"`
+	AppendLatency Quantiles `json:"append_latency"`
 }
 
 // LogUses are the bytes of the log on disk, by what keeps them there.
 type LogUses struct {
 	Waiting uint64 `json:"waiting"` // messages that the store does not have yet
-	Kept    uint64 `json:"kept"`    // messages that the database took within the last minute, or that no good audit has found there
+	// Kept are messages that the database took within the last minute, or that no good audit has
+	// found there.
+	Kept    uint64 `json:"kept"`
 	Copies  uint64 `json:"copies"`  // of messages of other nodes
 	Deleted uint64 `json:"deleted"` // freed by the next compactions
 }
@@ -100,11 +114,16 @@ type StoreStatus struct {
 	Pool      PoolStatus `json:"pool"`            // the embedded store has none
 	DownSince *time.Time `json:"down_since"`      // null while it is up
 	Detail    string     `json:"detail,omitzero"` // why it is down
-	Held      bool       `json:"held,omitzero"`   // it was restored, and nothing is sent until an operator releases its messages
-	// ClockAheadSeconds is how far its clock is ahead of this node's at least, or behind it if that is negative.
+	// Held means that the store was restored, and nothing is sent until an operator releases its
+	// messages.
+	Held bool `json:"held,omitzero"`
+	// ClockAheadSeconds is how far its clock is ahead of this node's at least, or behind it if that
+	// is negative.
 	ClockAheadSeconds float64 `json:"clock_ahead_seconds,omitzero"`
-	Unsafe            string  `json:"unsafe,omitzero"` // settings with which a crash of its server may lose messages
-	// CutOff means that other nodes reach the database and this one doesn't. They store its messages.
+	// Unsafe names settings with which a crash of its server may lose messages.
+	Unsafe string `json:"unsafe,omitzero"`
+	// CutOff means that other nodes reach the database and this one doesn't. They store its
+	// messages.
 	CutOff bool `json:"cut_off,omitzero"`
 }
 
@@ -116,19 +135,25 @@ type PoolStatus struct {
 }
 
 type ChannelStatus struct {
-	Name           string    `json:"name"`    // whatsapp, email, webhook
-	Rate           float64   `json:"rate"`    // sent a second, lately
-	Breaker        string    `json:"breaker"` // closed, half-open or open; for webhook, the worst state of its hosts
-	Queued         uint64    `json:"queued"`  // due now
-	InFlight       uint64    `json:"in_flight"`
-	DueLater       uint64    `json:"parked"`                   // scheduled, or to be tried again later
-	Sent           uint64    `json:"sent"`                     // since the start
-	Failed         uint64    `json:"failed"`                   // since the start, without those that are tried again
-	StoppedFor     string    `json:"stopped_for,omitzero"`     // why it has stopped by itself, such as wrong credentials
-	Mailbox        string    `json:"mailbox,omitzero"`         // why the mailbox for e-mails that come back can't be read
-	ThrottledUntil time.Time `json:"throttled_until,omitzero"` // until then the service wants no messages
-	// Holds are accounts, templates, domains or senders for which the service refuses messages, at most 50. One message at a
-	// time is tried.
+	Name string  `json:"name"` // whatsapp, email, webhook
+	Rate float64 `json:"rate"` // sent a second, lately
+	// Breaker is closed, half-open or open; for webhook, the worst state of its hosts.
+	Breaker  string `json:"breaker"`
+	Queued   uint64 `json:"queued"` // due now
+	InFlight uint64 `json:"in_flight"`
+	// DueLater counts what is scheduled, or to be tried again later.
+	DueLater uint64 `json:"parked"`
+	Sent     uint64 `json:"sent"` // since the start
+	// Failed counts messages since the start, without those that are tried again.
+	Failed uint64 `json:"failed"`
+	// StoppedFor says why it has stopped by itself, such as wrong credentials.
+	StoppedFor string `json:"stopped_for,omitzero"`
+	// Mailbox says why the mailbox for e-mails that come back can't be read.
+	Mailbox string `json:"mailbox,omitzero"`
+	// ThrottledUntil is when the service wants messages again.
+	ThrottledUntil time.Time `json:"throttled_until,omitzero"`
+	// Holds are accounts, templates, domains or senders for which the service refuses messages, at
+	// most 50. One message at a time is tried.
 	Holds []blame.Hold `json:"holds,omitzero"`
 }
 
@@ -151,9 +176,12 @@ type WebhookStatus struct {
 	Endpoints int `json:"endpoints"` // of all accounts
 	Failing   int `json:"failing"`   // of these, for ten minutes at least
 	Disabled  int `json:"disabled"`  // that are switched off
-	New       int `json:"new"`       // that have begun to fail, or were switched off, within the last 24 hours
-	Called    int `json:"called"`    // addresses that this node has called within the last two minutes; an estimate
-	Answered  int `json:"answered"`  // of these
+	// New counts those that have begun to fail, or were switched off, within the last 24 hours.
+	New int `json:"new"`
+	// Called counts the addresses that this node has called within the last two minutes; an
+	// estimate.
+	Called   int `json:"called"`
+	Answered int `json:"answered"` // of these
 
 	Held HeldWebhooks `json:"held,omitzero"`
 }
@@ -167,18 +195,20 @@ type HeldWebhooks struct {
 
 // Receiver is an endpoint, or a host with all addresses on it that are no endpoints.
 type Receiver struct {
-	Name     string    `json:"name"` // webhook:ENDPOINT or webhook:HOST:PORT
-	Host     string    `json:"host"`
-	Endpoint string    `json:"endpoint,omitzero"`
-	Account  string    `json:"account,omitzero"` // of the endpoint
-	Messages int       `json:"messages"`         // that wait for it
-	Since    time.Time `json:"since"`            // when it began to fail, as far as this process knows
-	Cause    string    `json:"cause"`            // its last answer, or why there was none
+	Name     string `json:"name"` // webhook:ENDPOINT or webhook:HOST:PORT
+	Host     string `json:"host"`
+	Endpoint string `json:"endpoint,omitzero"`
+	Account  string `json:"account,omitzero"` // of the endpoint
+	Messages int    `json:"messages"`         // that wait for it
+	// Since is when it began to fail, as far as this process knows.
+	Since time.Time `json:"since"`
+	Cause string    `json:"cause"` // its last answer, or why there was none
 }
 
 // Tried is the answer to POST /receivers/NAME/try.
 type Tried struct {
-	Unanswered []string `json:"unanswered,omitempty"` // the nodes whose messages still wait, and why
+	// Unanswered names the nodes whose messages still wait, and why.
+	Unanswered []string `json:"unanswered,omitempty"`
 }
 
 type BreakerStatus = gate.Status
@@ -186,9 +216,10 @@ type BreakerStatus = gate.Status
 const (
 	LimiterDistributed = "distributed" // all nodes hold accounts to their plans together
 	LimiterLocal       = "local"       // each node does so by itself, as it is configured
-	LimiterShares      = "share"       // there is no quorum, and this node admits its share of the plans
-	LimiterRefuses     = "refuse"      // there is no quorum, and nothing is admitted
-	LimiterOff         = "off"
+	// LimiterShares means that there is no quorum, and this node admits its share of the plans.
+	LimiterShares  = "share"
+	LimiterRefuses = "refuse" // there is no quorum, and nothing is admitted
+	LimiterOff     = "off"
 )
 
 type LimiterStatus struct {
@@ -214,13 +245,17 @@ type MemoryStatus struct {
 }
 
 type ConfigStatus struct {
-	Version   uint64          `json:"version"`
-	LoadedAt  time.Time       `json:"loaded_at"`
-	Drift     []string        `json:"drift"`               // names the keys in which this node's file differs from what runs
-	Rejected  []ConfigProblem `json:"rejected,omitzero"`   // says of the keys in Drift that no reload puts in force why that is
-	LastError string          `json:"last_error,omitzero"` // of the last reload or start that could not use the files
-	Missing   []ConfigProblem `json:"missing,omitzero"`    // says which parts the appliance runs without, and why
-	History   []ConfigChange  `json:"history,omitzero"`    // the last few, newest first
+	Version  uint64    `json:"version"`
+	LoadedAt time.Time `json:"loaded_at"`
+	// Drift names the keys in which this node's file differs from what runs.
+	Drift []string `json:"drift"`
+	// Rejected says of the keys in Drift that no reload puts in force why that is.
+	Rejected []ConfigProblem `json:"rejected,omitzero"`
+	// LastError is that of the last reload or start that could not use the files.
+	LastError string `json:"last_error,omitzero"`
+	// Missing says which parts the appliance runs without, and why.
+	Missing []ConfigProblem `json:"missing,omitzero"`
+	History []ConfigChange  `json:"history,omitzero"` // the last few, newest first
 }
 
 type ConfigProblem struct {
@@ -239,12 +274,13 @@ type ConfigChange struct {
 }
 
 type Alert struct {
-	Name     string    `json:"name"`             // stable: database_down, backlog_age, …
-	Subject  string    `json:"subject,omitzero"` // the breaker, node or other thing that it is about, if there are several
-	Severity string    `json:"severity"`         // critical, warning or notice
-	Since    time.Time `json:"since"`            // when its condition became true
-	Summary  string    `json:"summary"`          // what is wrong, in one sentence
-	WhatToDo string    `json:"what_to_do"`       // what to do, with the command
+	Name string `json:"name"` // stable: database_down, backlog_age, …
+	// Subject is the breaker, node or other thing that it is about, if there are several.
+	Subject  string    `json:"subject,omitzero"`
+	Severity string    `json:"severity"`   // critical, warning or notice
+	Since    time.Time `json:"since"`      // when its condition became true
+	Summary  string    `json:"summary"`    // what is wrong, in one sentence
+	WhatToDo string    `json:"what_to_do"` // what to do, with the command
 }
 
 // The values of Alert.Severity, the worst first.
