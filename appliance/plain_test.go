@@ -6,6 +6,7 @@ import (
 	"go/token"
 	"go/types"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -26,12 +27,14 @@ func inCore(path string) bool {
 func TestPolicyColumns(t *testing.T) {
 	t.Parallel()
 	const most = 100
+	endsInTag := regexp.MustCompile(" `\\w+:\".*\"`$") // which can't be wrapped
 	sources(t, func(path string, text []byte) {
 		if !inCore(path) {
 			return
 		}
 		for i, line := range strings.Split(string(text), "\n") {
-			if n := utf8.RuneCountInString(line) + 3*strings.Count(line, "\t"); n > most {
+			n := utf8.RuneCountInString(line) + 3*strings.Count(line, "\t")
+			if n > most && !endsInTag.MatchString(line) {
 				t.Errorf("%s:%d has %d columns, at most %d are wanted", path, i+1, n, most)
 			}
 		}
