@@ -6,7 +6,7 @@
 //
 // Where a change belongs:
 //
-//	a new operation                              the part that does it: see appliance/operations.go
+//	a new operation                              the part that does it: appliance/operations.go
 //	what an operation is, and its other nodes    operation.go
 //	routers, health, metrics, the feed           handler.go, feed.go
 //	the admin socket, connections                listen.go

@@ -29,13 +29,13 @@
 //	w sent_at id                    → nothing; only for messages whose report may still arrive
 //	e channel hash(provider_id) at status
 //	                                → a report that came before the provider's id was known
-//	l text_until id                 → nothing; only for ended messages whose texts go before they do
+//	l text_until id                 → nothing; only for ended messages whose texts go first
 //	u account day channel status    → how many messages have come to that status, see usageKey
 //	s account address               → when and why the address was put on the suppression list;
 //	                                  without an address, the number of the account's entries
 //	b hash(account, to) id          → nothing; only for deliveries that suppression lists can end
 //	x "head"                        → how far the store has got, see Head
-//	x "held"                        → nothing; there while the messages of a restored store are held
+//	x "held"                        → nothing; there while a restored store sends nothing
 //
 // A flow is: lane · account · 0 · destination · 0 · whether its deliveries were tried before (1
 // byte).
