@@ -41,7 +41,10 @@ export async function ask(method, path, body) {
   let answer, text;
   try {
     answer = await fetch(v1 + path, {
-      method, cache: "no-store", redirect: "error", signal: AbortSignal.timeout(patience),
+      method,
+      cache: "no-store",
+      redirect: "error",
+      signal: AbortSignal.timeout(patience),
       headers: { Authorization: "Bearer " + key, "Content-Type": "application/json" },
       body: method === "GET" ? undefined : JSON.stringify(body ?? {}),
     });
@@ -51,7 +54,11 @@ export async function ask(method, path, body) {
   }
   if (answer.ok) return text ? JSON.parse(text) : {};
   let problem;
-  try { problem = JSON.parse(text); } catch { /* it is a proxy's page */ }
+  try {
+    problem = JSON.parse(text);
+  } catch {
+    /* it is a proxy's page */
+  }
   const refusal = new Refusal(answer.status, problem, Number(answer.headers.get("Retry-After")));
   if (answer.status === 401 || refusal.code === "suspended") {
     news.dispatchEvent(new CustomEvent("ended", { detail: refusal.code }));

@@ -8,8 +8,8 @@ import { platform } from "./parts.js";
 // It asks and opens no feed, as feeds would use up the places that the account's plan has.
 const every = 5000; // ms
 
-let asked = 0;  // counts the refreshes; only the latest one draws
-let shown;      // the query of the view that is drawn
+let asked = 0; // counts the refreshes; only the latest one draws
+let shown; // the query of the view that is drawn
 let timer;
 let moved = false; // the customer has gone from one view to another
 let ended = false;
@@ -31,7 +31,9 @@ function closeDialogs() {
 async function refresh() {
   clearTimeout(timer);
   if (ended) return;
-  const mine = ++asked, query = location.search, id = new URLSearchParams(query).get("endpoint");
+  const mine = ++asked,
+    query = location.search,
+    id = new URLSearchParams(query).get("endpoint");
   const view = {
     isNew: shown !== query,
     current: () => mine === asked,
@@ -48,7 +50,10 @@ async function refresh() {
   } catch (e) {
     if (!(e instanceof Refusal)) throw e;
     if (e.status === 404 && view.isNew && view.current()) return go("./", "replaceState");
-    trouble = e.status === 404 ? "This no longer exists." : "This page cannot be updated right now. It keeps trying.";
+    trouble =
+      e.status === 404
+        ? "This no longer exists."
+        : "This page cannot be updated right now. It keeps trying.";
   }
   if (!view.current()) return;
   say($("trouble"), trouble);
@@ -87,9 +92,17 @@ function end(title, text) {
 const home = platform || "the site that you came from";
 
 news.addEventListener("changed", (e) => (e.detail ? go(e.detail) : refresh()));
-news.addEventListener("ended", (e) => (e.detail === "suspended"
-  ? end("Your account is suspended", "No events are sent for now. Contact our support to find out more.")
-  : end("This link has expired", `Links to this page last only a short while. Open it again from ${home}. Your endpoints are not affected.`)));
+news.addEventListener("ended", (e) =>
+  e.detail === "suspended"
+    ? end(
+        "Your account is suspended",
+        "No events are sent for now. Contact our support to find out more.",
+      )
+    : end(
+        "This link has expired",
+        `Links to this page last only a short while. Open it again from ${home}. Your endpoints are not affected.`,
+      ),
+);
 
 addEventListener("popstate", arrive);
 document.addEventListener("visibilitychange", () => document.hidden || refresh());

@@ -10,9 +10,9 @@ const pageSize = 15;
 
 let endpointID;
 let cursors = []; // of the pages after the first, up to the one that is wanted
-let drawn;        // the page in the table: {cursors, deliveries, next}
-let off;          // the endpoint is switched off
-let opened;       // the id of the delivery in the dialog
+let drawn; // the page in the table: {cursors, deliveries, next}
+let off; // the endpoint is switched off
+let opened; // the id of the delivery in the dialog
 
 /** begin empties the table for another endpoint. */
 export function begin(id) {
@@ -47,8 +47,14 @@ async function pageAt(cursor, view) {
 }
 
 function drawPage() {
-  const { deliveries, next } = drawn, before = drawn.cursors.length;
-  say($("no-deliveries"), before ? "There are no older deliveries." : "No events yet. Each one appears here, with your server’s answer.");
+  const { deliveries, next } = drawn,
+    before = drawn.cursors.length;
+  say(
+    $("no-deliveries"),
+    before
+      ? "There are no older deliveries."
+      : "No events yet. Each one appears here, with your server’s answer.",
+  );
   show("no-deliveries", deliveries.length === 0);
   show("deliveries-table", deliveries.length > 0);
   show("pages", before > 0 || next);
@@ -57,22 +63,40 @@ function drawPage() {
   mark($("older"), "aria-disabled", String(!next));
   mark($("deliveries-table"), "aria-busy", false);
   const resent = new Set(deliveries.map((d) => d.resend_of));
-  list($("deliveries"), deliveries, (d) => d.id, row, (tr, d) => {
-    const standing = standingOf(d);
-    const again = standing.kind !== "ok" && resent.has(d.event ?? d.id) ? "sent again since" : "";
-    drawTag(tr.querySelector(".tag"), standing);
-    say(tr.querySelector(".answer"), standing.answer);
-    say(tr.querySelector(".more"), [standing.more, again].filter(Boolean).join(", ").replace(/^s/, "S"));
-  });
+  list(
+    $("deliveries"),
+    deliveries,
+    (d) => d.id,
+    row,
+    (tr, d) => {
+      const standing = standingOf(d);
+      const again = standing.kind !== "ok" && resent.has(d.event ?? d.id) ? "sent again since" : "";
+      drawTag(tr.querySelector(".tag"), standing);
+      say(tr.querySelector(".answer"), standing.answer);
+      say(
+        tr.querySelector(".more"),
+        [standing.more, again].filter(Boolean).join(", ").replace(/^s/, "S"),
+      );
+    },
+  );
 }
 
 const nameOf = (d) => d.type ?? "Webhook";
 
-const row = (d) => el("tr", { onclick: () => open(d.id) },
-  el("td", {}, el("button", { class: "event", "aria-haspopup": "dialog" }, nameOf(d)), d.resend_of ? el("small", {}, "resent") : null),
-  el("td", {}, el("span", { class: "tag" })),
-  el("td", {}, el("span", { class: "answer" }), el("small", { class: "more" })),
-  el("td", {}, el("time", { datetime: d.accepted_at }, second(d.accepted_at))));
+const row = (d) =>
+  el(
+    "tr",
+    { onclick: () => open(d.id) },
+    el(
+      "td",
+      {},
+      el("button", { class: "event", "aria-haspopup": "dialog" }, nameOf(d)),
+      d.resend_of ? el("small", {}, "resent") : null,
+    ),
+    el("td", {}, el("span", { class: "tag" })),
+    el("td", {}, el("span", { class: "answer" }), el("small", { class: "more" })),
+    el("td", {}, el("time", { datetime: d.accepted_at }, second(d.accepted_at))),
+  );
 
 function turnTo(wanted) {
   cursors = wanted;
@@ -80,7 +104,10 @@ function turnTo(wanted) {
   changed();
 }
 $("older").addEventListener("click", () => drawn.next && turnTo([...drawn.cursors, drawn.next]));
-$("newer").addEventListener("click", () => drawn.cursors.length && turnTo(drawn.cursors.slice(0, -1)));
+$("newer").addEventListener(
+  "click",
+  () => drawn.cursors.length && turnTo(drawn.cursors.slice(0, -1)),
+);
 
 /** showNewest turns to the first page, where what was sent again appears. */
 export const showNewest = () => turnTo([]);
@@ -97,19 +124,31 @@ function open(id) {
 
 async function loadOne() {
   const id = opened;
-  const { message: d, webhook_id: webhookID, body } = await ask("GET", `/endpoints/${endpointID}/deliveries/${id}`);
+  const {
+    message: d,
+    webhook_id: webhookID,
+    body,
+  } = await ask("GET", `/endpoints/${endpointID}/deliveries/${id}`);
   if (id !== opened) return;
   drawOne(d);
-  say($("request-head"), "webhook-id: " + webhookID + (d.type ? "\nforebay-event-type: " + d.type : ""));
+  say(
+    $("request-head"),
+    "webhook-id: " + webhookID + (d.type ? "\nforebay-event-type: " + d.type : ""),
+  );
   show("request-head", true);
-  redraw($("request-body"), id, () => (body ? coloured(indented(body)) : ["Its content is no longer kept."]));
+  redraw($("request-body"), id, () =>
+    body ? coloured(indented(body)) : ["Its content is no longer kept."],
+  );
 }
 
 function drawOne(d) {
   const standing = standingOf(d);
   say($("delivery-title"), nameOf(d));
   drawTag($("delivery-state"), standing);
-  say($("delivery-now"), standing.sentence + (d.final && off ? " To send it again, switch the endpoint on." : ""));
+  say(
+    $("delivery-now"),
+    standing.sentence + (d.final && off ? " To send it again, switch the endpoint on." : ""),
+  );
   show("delivery-resend", d.final && !off);
   tell($("timeline"), storyOf(d, standing), second);
 }
@@ -118,18 +157,27 @@ function storyOf(d, standing) {
   const events = [{ at: d.accepted_at, what: d.resend_of ? "Sent again" : "Event created" }];
   for (const a of callsOf(d)) {
     events.push({
-      at: a.at, what: answerTo(a, d.error), quote: a.answer, kind: a.outcome === "sent" ? "ok" : "bad",
+      at: a.at,
+      what: answerTo(a, d.error),
+      quote: a.answer,
+      kind: a.outcome === "sent" ? "ok" : "bad",
       more: `Attempt ${a.n}, ${took(a.duration_ms / 1000)}`,
     });
   }
-  if (d.failed_at) events.push({ at: d.failed_at, what: standing.label === "Missed" ? "Not sent" : "Given up" });
-  if (!d.final && d.next_attempt_at) events.push({ at: d.next_attempt_at, what: "Next try", kind: "later" });
+  if (d.failed_at)
+    events.push({ at: d.failed_at, what: standing.label === "Missed" ? "Not sent" : "Given up" });
+  if (!d.final && d.next_attempt_at)
+    events.push({ at: d.next_attempt_at, what: "Next try", kind: "later" });
   return events;
 }
 
-onClick("delivery-resend", async () => {
-  await ask("POST", `/messages/${opened}/resend`);
-  $("delivery-dialog").close();
-  toast("The event is sent again, as a new delivery.");
-  showNewest();
-}, "delivery-wrong");
+onClick(
+  "delivery-resend",
+  async () => {
+    await ask("POST", `/messages/${opened}/resend`);
+    $("delivery-dialog").close();
+    toast("The event is sent again, as a new delivery.");
+    showNewest();
+  },
+  "delivery-wrong",
+);

@@ -17,7 +17,8 @@ export async function load(view, id) {
   const e = await ask("GET", "/endpoints/" + encodeURIComponent(id));
   if (!view.current()) return;
   endpoint = e;
-  if (view.isNew) { // what is known is shown at once, as the deliveries may take a while
+  if (view.isNew) {
+    // what is known is shown at once, as the deliveries may take a while
     showSecretOf(e.id);
     deliveries.begin(e.id);
     draw(healthOf(e));
@@ -30,7 +31,8 @@ export async function load(view, id) {
 }
 
 function draw(health) {
-  const off = endpoint.state === "disabled", locked = endpoint.reason === "operator";
+  const off = endpoint.state === "disabled",
+    locked = endpoint.reason === "operator";
   drawAddress($("address"), endpoint.url);
   mark($("address"), "data-long", endpoint.url.length > 70);
   drawTag($("state"), health);
@@ -49,7 +51,12 @@ function draw(health) {
   mark($("resend"), "disabled", locked);
 
   say($("switch-title"), off ? "Switch this endpoint on" : "Switch this endpoint off");
-  say($("switch-text"), off ? "New events are sent to it again." : "Events are kept meanwhile, and you can resend them later.");
+  say(
+    $("switch-text"),
+    off
+      ? "New events are sent to it again."
+      : "Events are kept meanwhile, and you can resend them later.",
+  );
   say($("switch"), off ? "Switch on" : "Switch off");
   mark($("switch"), "disabled", locked);
 }
@@ -59,7 +66,8 @@ for (const id of ["resend", "problem-resend"]) onClick(id, () => openResend(endp
 
 onClick("switch", async () => {
   const off = endpoint.state !== "disabled";
-  const text = "Nothing is sent to it until you switch it on again. You can then resend what it has missed.";
+  const text =
+    "Nothing is sent to it until you switch it on again. You can then resend what it has missed.";
   if (off && !(await sure("Switch this endpoint off?", text, "Switch off"))) return;
   await ask("POST", path() + (off ? "/disable" : "/enable"));
   toast(off ? "The endpoint is switched off." : "The endpoint is switched on.");

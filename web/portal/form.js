@@ -10,7 +10,8 @@ export const wants = (patterns, type) =>
   patterns.some((p) => p === type || (p.endsWith("*") && type.startsWith(p.slice(0, -1))));
 
 export async function openForm(endpoint) {
-  const offered = await catalogue(), types = endpoint?.types ?? ["*"];
+  const offered = await catalogue(),
+    types = endpoint?.types ?? ["*"];
   const chosen = types.filter((type) => type !== "*");
   editing = endpoint;
   say($("form-title"), endpoint ? "Edit endpoint" : "Add an endpoint");
@@ -27,17 +28,24 @@ export async function openForm(endpoint) {
 
 /** groupsOf lays out the catalogue. What is chosen and not in there is offered, too: it must stay. */
 function groupsOf(offered, chosen) {
-  const box = (name, about, kind = "") => el("label", { class: "type " + kind },
-    el("input", { type: "checkbox", value: name, checked: chosen.includes(name) }),
-    el("span", {}, el("code", {}, name), about ? el("small", {}, about) : null));
+  const box = (name, about, kind = "") =>
+    el(
+      "label",
+      { class: "type " + kind },
+      el("input", { type: "checkbox", value: name, checked: chosen.includes(name) }),
+      el("span", {}, el("code", {}, name), about ? el("small", {}, about) : null),
+    );
   const groups = new Map();
   for (const t of offered) {
     const group = t.name.includes(".") ? t.name.split(".")[0] : "";
     groups.set(group, [...(groups.get(group) ?? []), box(t.name, t.description)]);
   }
-  const whole = (group) => (group ? [box(group + ".*", `All ${group} events, also those added later`, "whole")] : []);
+  const whole = (group) =>
+    group ? [box(group + ".*", `All ${group} events, also those added later`, "whole")] : [];
   const all = [...groups].map(([group, boxes]) => el("div", {}, ...whole(group), ...boxes));
-  const known = all.flatMap((div) => [...div.querySelectorAll("input")].map((input) => input.value));
+  const known = all.flatMap((div) =>
+    [...div.querySelectorAll("input")].map((input) => input.value),
+  );
   const others = chosen.filter((name) => !known.includes(name)).map((name) => box(name));
   return others.length ? [...all, el("div", {}, ...others)] : all;
 }
@@ -60,7 +68,10 @@ $("url").addEventListener("input", () => refuseAddress(""));
 
 function chosenTypes() {
   if ($("all").checked) return ["*"];
-  if (!hasCatalogue()) return $("typed").value.split(/[\s,]+/).filter(Boolean);
+  if (!hasCatalogue())
+    return $("typed")
+      .value.split(/[\s,]+/)
+      .filter(Boolean);
   return [...$("catalogue").querySelectorAll("input:checked:enabled")].map((input) => input.value);
 }
 
@@ -73,28 +84,40 @@ function refuseAddress(why) {
 
 /** sentenceOf turns the rule that an address breaks into a sentence. */
 function sentenceOf(rule) {
-  if (rule.startsWith("is the address of endpoint")) return "You have an endpoint with this address already.";
+  if (rule.startsWith("is the address of endpoint"))
+    return "You have an endpoint with this address already.";
   if (rule.includes("https URL")) return "The address must begin with https://.";
-  if (rule.includes("public host")) return "This address cannot be reached from the internet. To try your own computer, use a tunnel.";
+  if (rule.includes("public host"))
+    return "This address cannot be reached from the internet. To try your own computer, use a tunnel.";
   return `The address ${rule}.`;
 }
 
 onSubmit("form", "save", "form-wrong", async () => {
-  const url = $("url").value.trim(), types = chosenTypes();
+  const url = $("url").value.trim(),
+    types = chosenTypes();
   if (!url) return refuseAddress("Enter the address that events are sent to.");
   if (types.length === 0) throw new Error("Choose at least one event.");
   // An address that stays is not sent: the platform may have set one that a customer cannot.
-  const body = { url: url === editing?.url ? undefined : url, description: $("about").value.trim(), types };
+  const body = {
+    url: url === editing?.url ? undefined : url,
+    description: $("about").value.trim(),
+    types,
+  };
   let saved;
   try {
-    saved = await (editing ? ask("PATCH", "/endpoints/" + editing.id, body) : ask("POST", "/endpoints", body));
+    saved = await (editing
+      ? ask("PATCH", "/endpoints/" + editing.id, body)
+      : ask("POST", "/endpoints", body));
   } catch (e) {
     const [field] = e.fields;
     if (field?.pointer === "#/url") return refuseAddress(sentenceOf(field.detail));
-    if (field) e.message = `${field.pointer === "#/description" ? "The description" : "The events"} ${field.detail}.`;
+    if (field)
+      e.message = `${field.pointer === "#/description" ? "The description" : "The events"} ${field.detail}.`;
     throw e;
   }
   $("form-dialog").close();
-  toast(editing ? "Your changes are saved." : "The endpoint is added. Send a test event to try it.");
+  toast(
+    editing ? "Your changes are saved." : "The endpoint is added. Send a test event to try it.",
+  );
   return changed(editing ? undefined : "?endpoint=" + saved.id);
 });

@@ -30,20 +30,34 @@ function draw(all) {
   show("none", all.length === 0);
   show("endpoints", all.length > 0);
   show("add", all.length > 0);
-  list($("endpoints"), all, (e) => e.id, row, (li, e) => {
-    const health = healthOf(e, latest.get(e.id)?.deliveries), part = (name) => li.querySelector(name);
-    drawAddress(part("a"), e.url);
-    mark(part("a"), "title", e.url);
-    say(part(".about"), e.description);
-    drawTypes(part(".chips"), e.types, 3);
-    drawTag(part(".tag"), health);
-    say(part(".line"), health.line);
-  });
+  list(
+    $("endpoints"),
+    all,
+    (e) => e.id,
+    row,
+    (li, e) => {
+      const health = healthOf(e, latest.get(e.id)?.deliveries),
+        part = (name) => li.querySelector(name);
+      drawAddress(part("a"), e.url);
+      mark(part("a"), "title", e.url);
+      say(part(".about"), e.description);
+      drawTypes(part(".chips"), e.types, 3);
+      drawTag(part(".tag"), health);
+      say(part(".line"), health.line);
+    },
+  );
 }
 
-const row = (e) => el("li", {},
-  el("div", {},
-    el("a", { class: "address", href: "?endpoint=" + e.id, "data-view": true }),
-    el("p", { class: "about" }),
-    el("ul", { class: "chips", "aria-label": "Events" })),
-  el("div", { class: "health" }, el("span", { class: "tag" }), el("p", { class: "line" })));
+const row = (e) =>
+  el(
+    "li",
+    {},
+    el(
+      "div",
+      {},
+      el("a", { class: "address", href: "?endpoint=" + e.id, "data-view": true }),
+      el("p", { class: "about" }),
+      el("ul", { class: "chips", "aria-label": "Events" }),
+    ),
+    el("div", { class: "health" }, el("span", { class: "tag" }), el("p", { class: "line" })),
+  );

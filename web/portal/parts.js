@@ -63,9 +63,11 @@ export function onSubmit(form, button, wrong, work) {
 }
 
 const mostColoured = 50_000; // characters; more would keep a phone busy
-const keywords = "import|from|const|try|catch|except|return|def|func|package|if|require|do|end|rescue";
+const keywords =
+  "import|from|const|try|catch|except|return|def|func|package|if|require|do|end|rescue";
 const token = new RegExp(
-  `("(?:[^"\\\\\\n]|\\\\.)*"(?=:))|("(?:[^"\\\\\\n]|\\\\.)*")|((?://|#) .*)|\\b(${keywords})\\b`);
+  `("(?:[^"\\\\\\n]|\\\\.)*"(?=:))|("(?:[^"\\\\\\n]|\\\\.)*")|((?://|#) .*)|\\b(${keywords})\\b`,
+);
 
 /** coloured returns code or JSON with its names, texts, comments and keywords marked. */
 export function coloured(code) {
@@ -79,9 +81,13 @@ export function coloured(code) {
 
 /** indented lays JSON out. Numbers stay as they are written, which JSON.parse would not do. */
 export function indented(text) {
-  try { JSON.parse(text); } catch { return text; }
+  try {
+    JSON.parse(text);
+  } catch {
+    return text;
+  }
   let depth = 0;
-  const line = (by) => "\n" + "  ".repeat(Math.min(depth += by, 20));
+  const line = (by) => "\n" + "  ".repeat(Math.min((depth += by), 20));
   return text.replace(/"(?:[^"\\]|\\.)*"|\{\}|\[\]|[{}[\],:]|\s+/g, (part) => {
     if (part === "{" || part === "[") return part + line(1);
     if (part === "}" || part === "]") return line(-1) + part;

@@ -13,9 +13,12 @@ let opening = new AbortController(); // ends when the dialog is closed
 export function openResend(e) {
   endpoint = e;
   opening = new AbortController();
-  say($("resend-text"), (e.state === "disabled" ? "This switches the endpoint on. " : "") +
-    "Events that have failed or were missed are sent again, and those that wait are tried at once. " +
-    "Each keeps its webhook-id, so your server can tell if it has had one before.");
+  say(
+    $("resend-text"),
+    (e.state === "disabled" ? "This switches the endpoint on. " : "") +
+      "Events that have failed or were missed are sent again, and those that wait are tried at once. " +
+      "Each keeps its webhook-id, so your server can tell if it has had one before.",
+  );
   say($("resend-progress"), "");
   say($("resend-wrong"), "");
   drawSpan();
@@ -31,8 +34,12 @@ $("resend-span").addEventListener("change", drawSpan);
 $("resend-dialog").addEventListener("close", () => $("resend-dialog").open || opening.abort());
 
 onSubmit("resend-form", "resend-go", "resend-wrong", async () => {
-  const hours = $("resend-span").value, path = "/endpoints/" + endpoint.id, { signal } = opening;
-  const since = new Date(hours ? Date.now() - hours * 3600_000 : $("resend-since").value).toISOString();
+  const hours = $("resend-span").value,
+    path = "/endpoints/" + endpoint.id,
+    { signal } = opening;
+  const since = new Date(
+    hours ? Date.now() - hours * 3600_000 : $("resend-since").value,
+  ).toISOString();
   await ask("POST", path + "/enable"); // which also has all tried that waits
   let resent = 0;
   say($("resend-progress"), "Looking for missed events…");
@@ -40,10 +47,16 @@ onSubmit("resend-form", "resend-go", "resend-wrong", async () => {
     for (let part = { has_more: true }; part.has_more && !signal.aborted;) {
       part = await resendPart(path, { since, status: "failed", cursor: part.next_cursor }, signal);
       resent += part.resent;
-      say($("resend-progress"), `${count(resent)} sent again so far, as fast as your plan allows. Keep this page open.`);
+      say(
+        $("resend-progress"),
+        `${count(resent)} sent again so far, as fast as your plan allows. Keep this page open.`,
+      );
     }
   } catch (e) {
-    say($("resend-progress"), resent ? `${count(resent)} were sent again. They are left out if you repeat this today.` : "");
+    say(
+      $("resend-progress"),
+      resent ? `${count(resent)} were sent again. They are left out if you repeat this today.` : "",
+    );
     throw e;
   } finally {
     showNewest();

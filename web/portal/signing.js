@@ -4,8 +4,8 @@ import { ask } from "./api.js";
 import { coloured, onClick } from "./parts.js";
 import { minute } from "./state.js";
 
-let path;   // of the secret
-let shown;  // the secret, while the customer wants to see it
+let path; // of the secret
+let shown; // the secret, while the customer wants to see it
 
 /** showSecretOf turns to an endpoint. Its secret is fetched only when somebody asks for it. */
 export function showSecretOf(id) {
@@ -20,19 +20,26 @@ function draw(secret) {
   say($("secret-show"), secret ? "Hide" : "Show");
   mark($("secret-show"), "aria-label", secret ? "Hide the secret" : "Show the secret");
   const both = new Date(secret?.previous_until) > Date.now();
-  say($("secret-note"), both ? `The old secret works, too, until ${minute(secret.previous_until)}.` : "Keep it on your server only.");
+  say(
+    $("secret-note"),
+    both
+      ? `The old secret works, too, until ${minute(secret.previous_until)}.`
+      : "Keep it on your server only.",
+  );
 }
 
 /** reveal shows the secret that a request returns, unless another endpoint is shown by then. */
 async function reveal(method, more = "") {
-  const asked = path, secret = await ask(method, asked + more);
+  const asked = path,
+    secret = await ask(method, asked + more);
   if (asked === path) draw(secret);
 }
 
 onClick("secret-show", () => (shown ? draw(undefined) : reveal("GET")));
 onClick("secret-copy", async () => copy((shown ?? (await ask("GET", path))).secret, "The secret"));
 onClick("secret-rotate", async () => {
-  const text = "For 24 hours, events are signed with both the old secret and the new one. Put the new one on your server within that time.";
+  const text =
+    "For 24 hours, events are signed with both the old secret and the new one. Put the new one on your server within that time.";
   if (!(await sure("Replace the signing secret?", text, "Replace secret"))) return;
   await reveal("POST", "/rotate");
   toast("The secret is replaced.");
@@ -137,7 +144,21 @@ end
 const chosen = () => servers[$("languages").querySelector(":checked").value];
 const drawCode = () => $("code").replaceChildren(...coloured(chosen()));
 
-$("languages").append(...Object.keys(servers).map((name, i) => el("label", {},
-  el("input", { type: "radio", name: "language", value: name, checked: i === 0, onchange: drawCode }), name)));
+$("languages").append(
+  ...Object.keys(servers).map((name, i) =>
+    el(
+      "label",
+      {},
+      el("input", {
+        type: "radio",
+        name: "language",
+        value: name,
+        checked: i === 0,
+        onchange: drawCode,
+      }),
+      name,
+    ),
+  ),
+);
 drawCode();
 onClick("code-copy", () => copy(chosen(), "The code"));
