@@ -43,7 +43,7 @@ type route struct {
 func TestEveryRouteAsksForItsRight(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t)
-	theirs := n.Post(map[string]any{"channel": "store", "body": "private", "to": "ann@example.org"})
+	theirs := n.Post(map[string]any{"channel": "store", "body": "private", "to": "private-person@example.org"})
 	n.AwaitStatus(theirs, "stored")
 	all := credentials(t, n)
 	for _, op := range described(t, n) {
@@ -58,7 +58,7 @@ func TestEveryRouteAsksForItsRight(t *testing.T) {
 			case c.refused != 0 && status != c.refused, !denied:
 				t.Errorf("%s %s with %s: got %d %s, want %d", op.method, op.path, c.name, status, text, c.refused)
 			}
-			if strings.Contains(text, "ann@example.org") || strings.Contains(op.path, "{id}") && status < 300 {
+			if strings.Contains(text, "private-person@example.org") || strings.Contains(op.path, "{id}") && status < 300 {
 				t.Errorf("%s %s with %s gets at another account's message: %d %s", op.method, op.path, c.name, status, text)
 			}
 		}
