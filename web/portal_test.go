@@ -38,8 +38,11 @@ func TestCustomer(t *testing.T) {
 			witness.forgive() // the addresses that were refused
 			c.testsAndVerifies()
 			c.mendsAndResends()
-			c.switchesOffAndDeletes()
-			witness.check(t)
+			c.switchesOffAndOn()
+			witness.check(t) // not later: the page may ask for the endpoint just as it is deleted
+			c.click("#delete")
+			c.click("#sure-yes")
+			c.sees("#none")
 		})
 	}
 }
@@ -146,7 +149,7 @@ func (c *customer) mendsAndResends() {
 	}
 }
 
-func (c *customer) switchesOffAndDeletes() {
+func (c *customer) switchesOffAndOn() {
 	c.click("#switch")
 	c.click("#sure-yes")
 	c.sees("#problem", "switched off")
@@ -170,9 +173,6 @@ func (c *customer) switchesOffAndDeletes() {
 	c.sees("#deliveries tr", "invoice.overdue", "resent", "Delivered")
 	c.sees("#types", "invoice.*", "customer.created")
 	c.picture("13-mended")
-	c.click("#delete")
-	c.click("#sure-yes")
-	c.sees("#none")
 }
 
 // TestCustomerWithMuch has long texts and thousands of deliveries, a colour that can't be read on
