@@ -114,13 +114,17 @@ func withoutNull(v any) any {
 	return v
 }
 
+// run returns what a command writes to its standard output. That is without what go says when it
+// first has to download a module.
 func run(t *testing.T, dir, name string, args ...string) []byte {
 	t.Helper()
+	var remarks strings.Builder
 	cmd := exec.Command(name, args...)
 	cmd.Dir = dir
-	out, err := cmd.CombinedOutput()
+	cmd.Stderr = &remarks
+	out, err := cmd.Output()
 	if err != nil {
-		t.Fatalf("%s %s: %v\n%s", name, strings.Join(args, " "), err, out)
+		t.Fatalf("%s %s: %v\n%s%s", name, strings.Join(args, " "), err, out, &remarks)
 	}
 	return out
 }
