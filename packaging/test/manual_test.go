@@ -38,6 +38,7 @@ var elsewhere = map[string]string{
 	"forebay relay":                                   "TestRelayFollowsTheTransaction",
 	"forebay sender list":                             "TestSenders",
 	"forebay sender test":                             "TestSenders",
+	"forebay sender test sms":                         "TestProviders",
 	"forebay erase":                                   "TestAccountStopsAndEnds",
 	"forebay erase --to ann@example.org":              "TestAccountStopsAndEnds",
 	"forebay export --to ann@example.org > ann.jsonl": "TestAccountStopsAndEnds",

@@ -37,6 +37,7 @@ func TestPackage(t *testing.T) {
 	step("an operator's day", operate)
 	step("restart under load", restart)
 	step("reload", reload)
+	step("edit", edit)
 	step("kill", kill)
 	step("hang", hang)
 	step("starts that fail", failStarts)
@@ -139,6 +140,16 @@ func reload(m *machine) {
 	m.run("systemctl is-active forebay.service")
 	m.run(`sed -i 's/many/1001/' /etc/forebay/conf.d/50-test.yaml`)
 	m.run("systemctl reload forebay.service")
+}
+
+// edit changes the packaged file, which the service itself can't write.
+func edit(m *machine) {
+	m.run("EDITOR='sed -i 1i#edited' forebay config edit")
+	m.run("grep -qx '#edited' /etc/forebay/forebay.yaml")
+	m.fails("EDITOR='sed -i 1ibufer:' forebay config edit")
+	m.run("EDITOR='sed -i 1d' forebay config edit")
+	m.fails("grep -e bufer -e '#edited' /etc/forebay/forebay.yaml")
+	m.run("systemctl reload forebay.service") // it can still read the file
 }
 
 func kill(m *machine) {
