@@ -144,10 +144,10 @@ func reload(m *machine) {
 
 // edit changes the packaged file, which the service itself can't write.
 func edit(m *machine) {
-	m.run("EDITOR='sed -i 1i#edited' forebay config edit")
+	m.run("EDITOR='sed -i 1i#edited' forebay config edit forebay.yaml")
 	m.run("grep -qx '#edited' /etc/forebay/forebay.yaml")
-	m.fails("EDITOR='sed -i 1ibufer:' forebay config edit")
-	m.run("EDITOR='sed -i 1d' forebay config edit")
+	m.fails("EDITOR='sed -i 1ibufer:' forebay config edit forebay.yaml")
+	m.run("EDITOR='sed -i 1d' forebay config edit forebay.yaml")
 	m.fails("grep -e bufer -e '#edited' /etc/forebay/forebay.yaml")
 	m.run("systemctl reload forebay.service") // it can still read the file
 }
