@@ -12,8 +12,8 @@ import (
 func (s Status) Open() bool { return s >= Accepted && s <= Sending || s == Scheduled }
 
 // StatusAt returns the status at a time t that is not before the state was written. A scheduled
-// message is queued once its time has come, although nobody writes that down. If t is zero, it is
-// the status as written.
+// message is queued once its time has come, also before a store has written that down. If t is
+// zero, it is the status as written.
 func (s *State) StatusAt(t time.Time) Status {
 	if s.Status == Scheduled && !t.Before(s.ScheduledAt) {
 		return Queued
