@@ -9,7 +9,14 @@ import (
 //
 // A new channel needs a number and a row in the table below. What can't come from the table is
 // compared with it by TestChannelsAreNamedEverywhere in package appliance, which lists the places.
-// Package delivery connects a channel with the package that sends its messages.
+// Then it needs a package in sink that sends, checks and closes (sink/gateway is the smallest), and
+// a case wherever channels do different things:
+//
+//	httpapi/payload/decode.go        which recipients are valid
+//	appliance/config/senders.go      the settings of its senders, and their rules
+//	appliance/delivery/channels.go   how it is opened, where its messages go, how a sender is tried
+//	sink/simulated/channel.go        what test keys get
+//	sink/dispatch/answers_test.go    its answers, each beside a healthy account
 type Channel uint8
 
 // The channels. The numbers are written to disk; never renumber them.
