@@ -39,10 +39,8 @@ func ListenSocket(path string) (net.Listener, error) {
 	if err := removeStale(path); err != nil {
 		return nil, fmt.Errorf("listen on admin socket %s: %w", path, err)
 	}
-	// The mask holds for the whole process. Others may make directories now, which need their x.
-	before := syscall.Umask(0o077)
-	l, err := net.Listen("unix", path)
-	syscall.Umask(before)
+	config := net.ListenConfig{Control: onlyForTheOwner}
+	l, err := config.Listen(context.Background(), "unix", path)
 	if err != nil {
 		return nil, fmt.Errorf("listen on admin socket %s: %w", path, err)
 	}
@@ -50,6 +48,14 @@ func ListenSocket(path string) (net.Listener, error) {
 		return nil, errors.Join(fmt.Errorf("listen on admin socket: %w", err), l.Close())
 	}
 	return l, nil // closing it removes the file
+}
+
+// onlyForTheOwner keeps others out from the moment at which the socket's file is made: Linux gives
+// that the mode of the socket. A umask would do the same, but to every file of the process.
+func onlyForTheOwner(_, _ string, socket syscall.RawConn) error {
+	return socket.Control(func(fd uintptr) {
+		_ = syscall.Fchmod(int(fd), 0o600) // other systems refuse, and go by the usual umask
+	})
 }
 
 func removeStale(path string) error {
