@@ -68,9 +68,10 @@ func (a *Appliance) steps(process func(config.Config) error) []reload.Step {
 	}
 }
 
-// Check returns, as config.Problems, what New would refuse in a configuration that has been loaded with its secrets: it
-// makes the parts that need neither the data directory nor the network, and throws them away. It does not check what only
-// shows at the start: a port in use, a full disk, the process's file limit.
+// Check returns, as config.Problems, what New would refuse in a configuration that has been loaded
+// with its secrets: it makes the parts that need neither the data directory nor the network, and
+// throws them away. It does not check what only shows at the start: a port in use, a full disk, the
+// process's file limit.
 func Check(c config.Config, s config.Sources) error {
 	var found config.Problems
 	refuse := func(key string, missing bool, err error) {

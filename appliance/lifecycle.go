@@ -17,8 +17,8 @@ import (
 	"forebay/sink/postgres"
 )
 
-// lifecycle has what ends an appliance: somebody asks it to stop, or a part fails. After a failure the log is not drained, and
-// no part is waited for longer than failureGrace.
+// lifecycle has what ends an appliance: somebody asks it to stop, or a part fails. After a failure
+// the log is not drained, and no part is waited for longer than failureGrace.
 type lifecycle struct {
 	stopAsked chan struct{} // closed when somebody has asked
 	askOnce   sync.Once
@@ -34,8 +34,8 @@ type lifecycle struct {
 	closeErr  error // of the first close
 }
 
-// failureGrace is how long the parts get to end after one of them has failed: a disk that hangs must not
-// keep the process from being started again.
+// failureGrace is how long the parts get to end after one of them has failed: a disk that hangs
+// must not keep the process from being started again.
 const failureGrace = 3 * time.Second
 
 func newLifecycle() *lifecycle {
@@ -52,8 +52,8 @@ func (l *lifecycle) Left(ctx context.Context) (admin.Left, error) {
 	}
 }
 
-// findLeft finds out what is only on this machine, after the drain and delivery have ended. Until emptied, the store still gets
-// messages of other nodes that this one has copies of.
+// findLeft finds out what is only on this machine, after the drain and delivery have ended. Until
+// emptied, the store still gets messages of other nodes that this one has copies of.
 func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) admin.Left {
 	left := admin.Left{Outcomes: a.delivery.Unrecorded(), Embedded: a.cfg.Embedded()}
 	for _, n := range a.log.Stats().Backlog {
@@ -96,7 +96,8 @@ func (l *lifecycle) die(err error) {
 
 const unhurried = time.Minute // how long a Close without a stop may take
 
-// close calls release once, and returns its error every time. After a failure it waits for failureGrace only.
+// close calls release once, and returns its error every time. After a failure it waits for
+// failureGrace only.
 func (l *lifecycle) close(release func() error, limit time.Duration) error {
 	if l.failed.Load() {
 		limit = 0
@@ -164,7 +165,8 @@ func (p *parts) fail(err error) error {
 	return err
 }
 
-// join waits until every goroutine has returned; if Run returns an error, no longer than failureGrace.
+// join waits until every goroutine has returned; if Run returns an error, no longer than
+// failureGrace.
 func (p *parts) join(err error) {
 	if err == nil {
 		p.all.Wait()
@@ -214,8 +216,8 @@ func (p *phase) end(limit context.Context, cause error) {
 	}
 }
 
-// announce tells the service manager when the appliance is ready, and then feeds its watchdog. It may take hours until a group
-// has a leader, if most nodes are down.
+// announce tells the service manager when the appliance is ready, and then feeds its watchdog. It
+// may take hours until a group has a leader, if most nodes are down.
 func (a *Appliance) announce(ctx context.Context) error {
 	for {
 		wait, cancel := context.WithTimeout(ctx, time.Minute)
@@ -254,7 +256,8 @@ func (a *Appliance) announce(ctx context.Context) error {
 
 const feedsPerInterval = 3 // how often the watchdog is fed within its interval, so that one feed may fail
 
-// feedWatchdog tells the service manager that the appliance works, as long as the self-check succeeds.
+// feedWatchdog tells the service manager that the appliance works, as long as the self-check
+// succeeds.
 func (a *Appliance) feedWatchdog(ctx context.Context) error {
 	interval, err := daemon.SdWatchdogEnabled(false)
 	if err != nil {

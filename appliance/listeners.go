@@ -95,8 +95,8 @@ func (l *listeners) inherit(name, address string, logger *slog.Logger) net.Liste
 	return inherited
 }
 
-// present loads the certificates that new connections get. After an error nothing has changed. If that
-// for operators could not be read at the start, their listener waits for it.
+// present loads the certificates that new connections get. After an error nothing has changed. If
+// that for operators could not be read at the start, their listener waits for it.
 func (l *listeners) present(h config.HTTP) error {
 	api, err := loadCertificate(h.TLSCertFile, h.TLSKeyFile)
 	if err != nil {
@@ -159,8 +159,9 @@ func loadCertificate(cert, key string) (*tls.Config, error) {
 	return &tls.Config{Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12, NextProtos: []string{"http/1.1"}}, nil
 }
 
-// forClients opens the public API's port. Until then it is closed, as a client or proxy whose connection is refused tries another
-// node at once, while one that can connect sends a request that can't be served yet.
+// forClients opens the public API's port. Until then it is closed, as a client or proxy whose
+// connection is refused tries another node at once, while one that can connect sends a request that
+// can't be served yet.
 func (l *listeners) forClients() (net.Listener, error) {
 	if l.closed == "" {
 		return l.api, nil
@@ -169,14 +170,16 @@ func (l *listeners) forClients() (net.Listener, error) {
 	return &tlsListener{inner, &l.apiTLS}, err
 }
 
-// What follows begins and ends the public API so that a restart refuses nobody. If the service manager holds the port open,
-// clients wait in its queue. Otherwise load balancers must send them to other nodes, and learn from /readyz early enough.
+// What follows begins and ends the public API so that a restart refuses nobody. If the service
+// manager holds the port open, clients wait in its queue. Otherwise load balancers must send them
+// to other nodes, and learn from /readyz early enough.
 
 const (
 	accountsHeadStart = 10 * time.Second // how long clients on an inherited socket wait for the accounts to be loaded
 
-	// noticeShare: load balancers get a fifth of the shutdown time, five seconds by default, to notice that the node is not
-	// ready. On an inherited socket clients get as long for a last request on each connection.
+	// noticeShare: load balancers get a fifth of the shutdown time, five seconds by default, to
+	// notice that the node is not ready. On an inherited socket clients get as long for a last
+	// request on each connection.
 	noticeShare = 5
 )
 
@@ -202,7 +205,8 @@ func (a *Appliance) servePublic(ctx context.Context, public *wire.Server) error 
 	return err
 }
 
-// awaitAccounts waits until keys can be checked, but not for long if clients wait already. It returns false if ctx ends first.
+// awaitAccounts waits until keys can be checked, but not for long if clients wait already. It
+// returns false if ctx ends first.
 func (l *listeners) awaitAccounts(ctx context.Context, known func(context.Context) error) bool {
 	limited := ctx
 	if l.inherited["api"] != nil {
@@ -214,7 +218,8 @@ func (l *listeners) awaitAccounts(ctx context.Context, known func(context.Contex
 	return err == nil || ctx.Err() == nil && l.inherited["api"] != nil
 }
 
-// awaitBalancers gives load balancers time to notice that this node is not ready any more. It still serves meanwhile.
+// awaitBalancers gives load balancers time to notice that this node is not ready any more. It still
+// serves meanwhile.
 func (l *listeners) awaitBalancers(limit context.Context, c config.HTTP) {
 	if !l.serving.Load() {
 		return

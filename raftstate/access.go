@@ -16,12 +16,13 @@ import (
 // Access says who may use the appliance: accounts with their keys, and operators.
 type Access struct{ state *shared }
 
-// wallClock is the time that people see as that of a change. It comes from the node that proposes, and decides nothing.
+// wallClock is the time that people see as that of a change. It comes from the node that proposes,
+// and decides nothing.
 func wallClock() time.Time { return time.Now().UTC().Truncate(time.Millisecond) }
 
-// Authenticate returns the account that a key belongs to. With a platform key, it is the account of that name; other keys cannot
-// choose. A suspended account is no error. The errors are ErrNotReady and those of package message. It allocates nothing, except for
-// the key of a link.
+// Authenticate returns the account that a key belongs to. With a platform key, it is the account of
+// that name; other keys cannot choose. A suspended account is no error. The errors are ErrNotReady
+// and those of package message. It allocates nothing, except for the key of a link.
 func (a *Access) Authenticate(key string, name message.AccountName) (message.Principal, error) {
 	if !a.state.ready.Load() {
 		return message.Principal{}, ErrNotReady
@@ -75,8 +76,9 @@ func (m *fsm) authenticateLink(text string, named message.AccountName) (message.
 		Rights: message.RightEndpoints, Suspended: a.Suspended, TimeZone: a.TimeZone}, nil
 }
 
-// authenticate does the same work whatever is wrong with a key: one look-up, one hash, comparisons in constant time. It takes
-// only the lock of the accounts, and so does not wait while a command about thousands of limits is applied.
+// authenticate does the same work whatever is wrong with a key: one look-up, one hash, comparisons
+// in constant time. It takes only the lock of the accounts, and so does not wait while a command
+// about thousands of limits is applied.
 func (m *fsm) authenticate(text string, name message.AccountName) (message.Principal, error) {
 	id, secret, test, ok := account.ParseKey(text)
 	m.accounts.RLock()
@@ -103,8 +105,11 @@ func (m *fsm) authenticate(text string, name message.AccountName) (message.Princ
 	return p, nil
 }
 
-// UpdateAccount changes everything that cmd names, or nothing. If cmd has a secret, it makes an account that is not there.
-func (a *Access) UpdateAccount(ctx context.Context, cmd account.UpdateAccount) (account.Account, error) {
+// UpdateAccount changes everything that cmd names, or nothing. If cmd has a secret, it makes an
+// account that is not there.
+func (a *Access) UpdateAccount(
+	ctx context.Context, cmd account.UpdateAccount,
+) (account.Account, error) {
 	cmd.At = wallClock()
 	result, err := changed[account.Result](ctx, a.state, "update_account", cmd)
 	return result.Account, err
@@ -115,9 +120,12 @@ func (a *Access) DeleteAccount(ctx context.Context, cmd account.DeleteAccount) e
 	return a.state.change(ctx, "delete_account", cmd)
 }
 
-// CreateKey makes a key like k, with a secret and times of its own. If k has an id, that names the request: repeated, it makes
-// no second key. text is the key as its owner uses it. It is kept nowhere, and is empty if the key was there already.
-func (a *Access) CreateKey(ctx context.Context, k account.Key) (key account.Key, text string, err error) {
+// CreateKey makes a key like k, with a secret and times of its own. If k has an id, that names the
+// request: repeated, it makes no second key. text is the key as its owner uses it. It is kept
+// nowhere, and is empty if the key was there already.
+func (a *Access) CreateKey(
+	ctx context.Context, k account.Key,
+) (key account.Key, text string, err error) {
 	id, hash, text := account.MintKey(k)
 	k.ID, k.Secrets = id, []account.Secret{{Hash: hash, Signer: account.SignerOf(text)}}
 	k.CreatedAt, k.ExpiresAt, k.RevokedAt, k.LastUsedAt = wallClock(), time.Time{}, time.Time{}, time.Time{}
@@ -155,7 +163,8 @@ func (a *Access) RevokeKey(ctx context.Context, cmd account.RevokeKey) (account.
 	return result.Key.Shown(cmd.At), err
 }
 
-// Keys lists an account's keys, ascending by id, with those that were revoked. The error is that of Account.
+// Keys lists an account's keys, ascending by id, with those that were revoked. The error is that of
+// Account.
 func (a *Access) Keys(owner message.AccountID) ([]account.Key, error) {
 	m, done := a.state.read()
 	defer done()
@@ -172,7 +181,8 @@ type keysInUse struct {
 	ids map[string]bool
 }
 
-// tellOfKeys tells the group every second which keys are in use. If that fails, it tells it when they are used again.
+// tellOfKeys tells the group every second which keys are in use. If that fails, it tells it when
+// they are used again.
 func (a *Access) tellOfKeys(ctx context.Context) {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
@@ -215,8 +225,8 @@ func (a *Access) CurrentAccount(name message.AccountName) message.AccountID {
 	return read(a.state, func(m *fsm) message.AccountID { return m.Accounts.Current(name) })
 }
 
-// PlanOf returns an account and its plan, which must not be changed. The plan is nil if there is no such account. However many
-// accounts there are, this is quick.
+// PlanOf returns an account and its plan, which must not be changed. The plan is nil if there is no
+// such account. However many accounts there are, this is quick.
 func (a *Access) PlanOf(id string) (account.Account, *account.Plan) {
 	return a.state.seen.Load().planOf(id)
 }
@@ -231,8 +241,8 @@ func (m *fsm) planOf(id string) (account.Account, *account.Plan) {
 	return r.Account, m.Accounts.Tiers[r.Tier]
 }
 
-// FollowSuspended has f called whenever accounts may have been suspended or released. f must be quick, and of this package it
-// may call only PlanOf.
+// FollowSuspended has f called whenever accounts may have been suspended or released. f must be
+// quick, and of this package it may call only PlanOf.
 func (a *Access) FollowSuspended(f func()) { a.state.fsm.suspended.Store(&f) }
 
 func (m *fsm) suspendedChanged() {

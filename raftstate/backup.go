@@ -13,7 +13,8 @@ import (
 	"forebay/wal/sealed"
 )
 
-// Dump writes the state for a backup: with the addresses of the members, and without the secrets of keys.
+// Dump writes the state for a backup: with the addresses of the members, and without the secrets of
+// keys.
 func (g *Group) Dump(w io.Writer) error {
 	if !g.ready.Load() {
 		return ErrNotReady
@@ -33,11 +34,13 @@ func (g *Group) Dump(w io.Writer) error {
 	return nil
 }
 
-// backupFile has the state from a backup that an empty node brings. It counts only if no node has a group: see mayFound.
+// backupFile has the state from a backup that an empty node brings. It counts only if no node has a
+// group: see mayFound.
 const backupFile = "from-backup"
 
-// Restore has a node bring what Dump has written, from its next start on. dir must be empty or missing. former is the directory
-// where the node's previous state is now; empty means there was none. Keys that were revoked in that state stay revoked.
+// Restore has a node bring what Dump has written, from its next start on. dir must be empty or
+// missing. former is the directory where the node's previous state is now; empty means there was
+// none. Keys that were revoked in that state stay revoked.
 func Restore(node uint16, dir, former string, dump io.Reader) error {
 	s, err := decodeSnapshot(dump)
 	if err == nil {
@@ -59,8 +62,9 @@ func Restore(node uint16, dir, former string, dump io.Reader) error {
 	return nil
 }
 
-// openDisk opens a node's directory and returns the state that it has. That of a node which has never been in a group is from a
-// backup, or empty; then cfg gets the addresses that the backup has.
+// openDisk opens a node's directory and returns the state that it has. That of a node which has
+// never been in a group is from a backup, or empty; then cfg gets the addresses that the backup
+// has.
 func openDisk(cfg *Config) (*storage.Storage, *fsm, error) {
 	past := newFSM(cfg.Fatal, newMetrics(nil))
 	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, Check: checkCommand, FSM: past})
@@ -99,8 +103,8 @@ func (m *fsm) readBackup(cfg *Config) error {
 // Holds reports whether dir has the whole state of a node that has been in a group.
 func Holds(node uint16, dir string) bool { past, _ := stateIn(node, dir); return past != nil }
 
-// stateIn returns the state in a directory that no process has open, and what else storage.Open has found there. nil means that
-// there is none, or that it is not whole.
+// stateIn returns the state in a directory that no process has open, and what else storage.Open has
+// found there. nil means that there is none, or that it is not whole.
 func stateIn(node uint16, dir string) (*fsm, *storage.Storage) {
 	if _, err := os.Stat(filepath.Join(dir, storage.NodeFile)); err != nil {
 		return nil, nil

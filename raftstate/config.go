@@ -14,7 +14,8 @@ import (
 	"forebay/raftstate/roster"
 )
 
-// Config says how to open a Group. NodeID, Dir, Settings.Plans and Fatal must be set. It has been validated.
+// Config says how to open a Group. NodeID, Dir, Settings.Plans and Fatal must be set. It has been
+// validated.
 type Config struct {
 	NodeID uint16 // 1–65535; a directory belongs to one node for good
 	Dir    string // for this package alone; made if it is missing
@@ -22,17 +23,20 @@ type Config struct {
 	Settings Settings // proposed to the group by its first leader, and by a group of one at each start
 	Cluster  ClusterConfig
 
-	// Fatal must end the process. It is called at most once, from any goroutine, and must not call the Group.
+	// Fatal must end the process. It is called at most once, from any goroutine, and must not call
+	// the Group.
 	Fatal func(error)
 
-	// Note returns what this node tells the others about itself. It is called for each ping, so it must be quick.
+	// Note returns what this node tells the others about itself. It is called for each ping, so it
+	// must be quick.
 	Note func() *roster.Summary
 
 	Logger     *slog.Logger          // nil logs nothing
 	Registerer prometheus.Registerer // nil registers no metrics
 
-	// SnapshotThreshold is how many commands there are between two snapshots, usually 4096. Half as many stay in the log after a
-	// snapshot, so that a node that is only a little behind does not need all of it.
+	// SnapshotThreshold is how many commands there are between two snapshots, usually 4096. Half as
+	// many stay in the log after a snapshot, so that a node that is only a little behind does not
+	// need all of it.
 	SnapshotThreshold uint64
 }
 
@@ -67,7 +71,8 @@ func (s Settings) Validate() (err error) {
 	return err
 }
 
-// DefaultHeartbeat is how long a leader is usually silent at most. After one to two of them, the others elect another leader.
+// DefaultHeartbeat is how long a leader is usually silent at most. After one to two of them, the
+// others elect another leader.
 const DefaultHeartbeat = time.Second
 
 // ClusterConfig is the section cluster: how nodes reach each other. Package config explains the
@@ -75,14 +80,18 @@ const DefaultHeartbeat = time.Second
 type ClusterConfig struct {
 	// Listen is the cluster port, host:port, for raft and for calls between the nodes.
 	Listen string `yaml:"listen" change:"restart"`
-	// Advertise is the address at which other nodes reach this one: usually its address in Peers, or else Listen.
+	// Advertise is the address at which other nodes reach this one: usually its address in Peers,
+	// or else Listen.
 	Advertise string `yaml:"advertise" change:"restart"`
-	// Peers has the addresses of nodes. If this node is among them and all are empty, they found a group together. If not, an
-	// empty node joins their group once it is a member. Without peers, it founds a group that others can be added to.
+	// Peers has the addresses of nodes. If this node is among them and all are empty, they found a
+	// group together. If not, an empty node joins their group once it is a member. Without peers,
+	// it founds a group that others can be added to.
 	Peers map[uint16]string `yaml:"peers" change:"restart"`
-	// With these files, nodes prove who they are. Without them they speak plain text, which is for loopback only.
+	// With these files, nodes prove who they are. Without them they speak plain text, which is for
+	// loopback only.
 	peernet.TLSFiles
-	// Heartbeat is how long a leader may be silent, usually DefaultHeartbeat. An election takes one or two of them.
+	// Heartbeat is how long a leader may be silent, usually DefaultHeartbeat. An election takes one
+	// or two of them.
 	Heartbeat time.Duration `yaml:"-"`
 }
 

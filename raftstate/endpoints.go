@@ -9,8 +9,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Endpoints are those of all accounts, as this node knows them. What is returned must not be changed. Reading is quick, however
-// many there are.
+// Endpoints are those of all accounts, as this node knows them. What is returned must not be
+// changed. Reading is quick, however many there are.
 type Endpoints struct{ state *shared }
 
 // endpoints returns what f finds in the endpoints that this node goes by.
@@ -21,8 +21,8 @@ func endpoints[T any](s *shared, f func(*endpoint.State) T) T {
 	return f(m.Endpoints)
 }
 
-// Get returns an endpoint, or nil. Without one, deleted says that it was deleted: else it may come back from a backup, or this
-// node has not heard of it yet.
+// Get returns an endpoint, or nil. Without one, deleted says that it was deleted: else it may come
+// back from a backup, or this node has not heard of it yet.
 func (e *Endpoints) Get(id string) (have *endpoint.Endpoint, deleted bool) {
 	have = endpoints(e.state, func(s *endpoint.State) *endpoint.Endpoint {
 		_, deleted = s.Deleted[id]
@@ -36,8 +36,11 @@ func (e *Endpoints) Of(owner message.AccountID) []*endpoint.Endpoint {
 	return endpoints(e.state, func(s *endpoint.State) []*endpoint.Endpoint { return s.Of(owner) })
 }
 
-// Matching returns those endpoints of an account that get events of a type, also those that are switched off.
-func (e *Endpoints) Matching(owner message.AccountID, eventType string) (list []*endpoint.Endpoint) {
+// Matching returns those endpoints of an account that get events of a type, also those that are
+// switched off.
+func (e *Endpoints) Matching(
+	owner message.AccountID, eventType string,
+) (list []*endpoint.Endpoint) {
 	for _, one := range e.Of(owner) {
 		if one.Wants(eventType) {
 			list = append(list, one)
@@ -46,7 +49,8 @@ func (e *Endpoints) Matching(owner message.AccountID, eventType string) (list []
 	return list
 }
 
-// At returns the endpoint of an account with an address, or nil. The address is as message.ParseWebURL returns it.
+// At returns the endpoint of an account with an address, or nil. The address is as
+// message.ParseWebURL returns it.
 func (e *Endpoints) At(owner message.AccountID, address string) *endpoint.Endpoint {
 	for _, one := range e.Of(owner) {
 		if one.URL == address {
@@ -62,12 +66,13 @@ func (e *Endpoints) Count() (n int, sick []*endpoint.Endpoint) {
 	return n, sick
 }
 
-// Follow has f called with each endpoint whose messages go elsewhere from now on, or nowhere: its address has changed, or it was
-// switched on or off, or deleted. f must be quick, and must not call this package. A node that was away is not told what has
-// changed meanwhile.
+// Follow has f called with each endpoint whose messages go elsewhere from now on, or nowhere: its
+// address has changed, or it was switched on or off, or deleted. f must be quick, and must not call
+// this package. A node that was away is not told what has changed meanwhile.
 func (e *Endpoints) Follow(f func(*endpoint.Endpoint)) { e.state.fsm.moved.Store(&f) }
 
-// movedLocked tells this node that an endpoint has moved, unless the node is still applying old commands.
+// movedLocked tells this node that an endpoint has moved, unless the node is still applying old
+// commands.
 func (m *fsm) movedLocked(all ...*endpoint.Endpoint) {
 	f := m.moved.Load()
 	if f == nil || m.keeper == nil {
@@ -119,7 +124,8 @@ func (e *Endpoints) Rotate(ctx context.Context, cmd endpoint.Rotate) (*endpoint.
 	return e.change(ctx, "rotate_endpoint", cmd)
 }
 
-// Observe tells all nodes how an endpoint is doing. The error is a problem.Outdated if it has changed meanwhile.
+// Observe tells all nodes how an endpoint is doing. The error is a problem.Outdated if it has
+// changed meanwhile.
 func (e *Endpoints) Observe(ctx context.Context, cmd endpoint.Observe) (*endpoint.Endpoint, error) {
 	return e.change(ctx, "observe_endpoint", cmd)
 }

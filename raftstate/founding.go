@@ -30,7 +30,8 @@ type founding struct {
 
 const shortly = 100 * time.Millisecond // the pause between pings while a node waits to join, to be ready or to get its vote
 
-// enter has the node's disk belong to a group, as soon as that is possible. in is false if ctx has ended before.
+// enter has the node's disk belong to a group, as soon as that is possible. in is false if ctx has
+// ended before.
 func (f *founding) enter(ctx context.Context) (in bool, err error) {
 	var said reminder
 	for {
@@ -73,8 +74,9 @@ func (r *reminder) due(text string) bool {
 	return true
 }
 
-// mayFound reports whether this node is to found the group: all of its first members must be empty, and of these it must bring
-// the newest state from a backup. If several bring the same, the lowest number founds it.
+// mayFound reports whether this node is to found the group: all of its first members must be empty,
+// and of these it must bring the newest state from a backup. If several bring the same, the lowest
+// number founds it.
 func (f *founding) mayFound(others []uint16) bool {
 	for _, node := range others {
 		brings, empty := f.peers.get(node).brings()
@@ -89,14 +91,15 @@ func (f *founding) mayFound(others []uint16) bool {
 // found begins a group. Its other members join it when they can: see Members.admit.
 func (f *founding) found() error {
 	s := f.past.state
-	// Of two groups, the one that was founded later has the higher numbers. So nodes can tell which state is newer.
+	// Of two groups, the one that was founded later has the higher numbers. So nodes can tell which
+	// state is newer.
 	s.Index = max(s.Index+1, uint64(time.Now().UnixMilli()))
 	return f.establish(s, 1, f.cfg.Cluster.Peers)
 }
 
-// establish writes the first snapshot of a group, with its state and the addresses of its members. Only this node has a vote.
-// s.Index must be higher than that of all entries that this node has had. A crash leaves either what was there before, or the
-// group.
+// establish writes the first snapshot of a group, with its state and the addresses of its members.
+// Only this node has a vote. s.Index must be higher than that of all entries that this node has
+// had. A crash leaves either what was there before, or the group.
 func (f *founding) establish(s state, term uint64, members map[uint16]string) error {
 	here := raft.ServerAddress(cmp.Or(f.cfg.Cluster.Advertise, fmt.Sprintf("node-%d", f.cfg.NodeID)))
 	servers := []raft.Server{{ID: serverID(f.cfg.NodeID), Address: here}}
@@ -124,7 +127,8 @@ func (f *founding) forget() error {
 	return os.RemoveAll(filepath.Join(f.cfg.Dir, backupFile)) // there may be none
 }
 
-// join asks a node that knows a leader to let this one into the group. waits says why it is not in yet.
+// join asks a node that knows a leader to let this one into the group. waits says why it is not in
+// yet.
 func (f *founding) join(ctx context.Context, others []uint16) (group string, waits string) {
 	var with []uint16 // nodes that have a state, and no leader; the newest first
 	silent := false   // a node does not answer

@@ -16,7 +16,8 @@ import (
 // Plans say what accounts may do. With them go the other settings that are the same on all nodes.
 type Plans struct{ state *shared }
 
-// Configure changes the settings of the group. Plans that are left out stay while accounts are on them.
+// Configure changes the settings of the group. Plans that are left out stay while accounts are on
+// them.
 func (p *Plans) Configure(ctx context.Context, settings Settings) error {
 	_, err := p.state.propose(ctx, "settings", settings)
 	return err
@@ -53,8 +54,8 @@ type Limits struct {
 
 const callLease = "raft/lease"
 
-// Exchange has the leader carry out a node's request for tokens and slots. After an error it may have been carried out all the
-// same, so the same request must be repeated.
+// Exchange has the leader carry out a node's request for tokens and slots. After an error it may
+// have been carried out all the same, so the same request must be repeated.
 func (l *Limits) Exchange(ctx context.Context, q *limiter.Request) (*limiter.Answer, error) {
 	body, err := json.Marshal(q)
 	if err == nil {
@@ -67,8 +68,9 @@ func (l *Limits) Exchange(ctx context.Context, q *limiter.Request) (*limiter.Ans
 	return answer, decode(body, answer)
 }
 
-// answerLease is the leader's side of Exchange. A node repeats a request until it has an answer in time. If the request has been
-// carried out already, the state has the answer: on a slow disk, another command for it would be late again.
+// answerLease is the leader's side of Exchange. A node repeats a request until it has an answer in
+// time. If the request has been carried out already, the state has the answer: on a slow disk,
+// another command for it would be late again.
 func (l *Limits) answerLease(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var cmd limiter.Command
 	if err := decode(body, &cmd.Request); err != nil {
@@ -95,7 +97,8 @@ func (l *Limits) answerLease(ctx context.Context, from uint16, body []byte) ([]b
 // Follow has this node's limiter told when other nodes need what it holds, and when plans change.
 func (l *Limits) Follow(c *limiter.Client) { l.state.fsm.limits.Store(c) }
 
-// Alone reports whether each node holds accounts to their plans by itself, whatever the others accept.
+// Alone reports whether each node holds accounts to their plans by itself, whatever the others
+// accept.
 func (l *Limits) Alone() bool { return l.state.seen.Load().known.Load().Alone }
 
 // Window returns the length of the window in which messages are counted.
@@ -103,7 +106,8 @@ func (l *Limits) Window() time.Duration {
 	return time.Duration(l.state.seen.Load().known.Load().Window) * time.Millisecond
 }
 
-// Use returns what counts against an account in the whole group. On a follower, the last command may be missing.
+// Use returns what counts against an account in the whole group. On a follower, the last command
+// may be missing.
 func (l *Limits) Use(id string, limits limiter.Limits) limiter.Use {
 	return read(l.state, func(m *fsm) limiter.Use { return m.Limiter.Use(id, limits) })
 }
@@ -134,7 +138,8 @@ func (m *fsm) limitsOf(id string) (limiter.Limits, bool) {
 	return LimitsOf(plan, owner.TimeZone, time.Duration(m.known.Load().Window)*time.Millisecond), true
 }
 
-// LimitsOf returns the limits of a plan, for an account in a time zone. window is that of the group.
+// LimitsOf returns the limits of a plan, for an account in a time zone. window is that of the
+// group.
 func LimitsOf(p *message.Plan, zone string, window time.Duration) limiter.Limits {
 	stored := (p.StoredPerDay(window) + limiter.StoredUnit - 1) / limiter.StoredUnit
 	return limiter.Limits{Rate: int64(p.RequestsPerMinute), Burst: int64(p.Burst), Concurrent: int64(p.Concurrent),

@@ -43,7 +43,8 @@ type change struct {
 	Address string `json:"address,omitzero"`
 }
 
-// Members are the nodes of the group, with their votes. Any node may ask for a change, and the leader makes it.
+// Members are the nodes of the group, with their votes. Any node may ask for a change, and the
+// leader makes it.
 type Members struct {
 	*replica
 	peers     *peers
@@ -81,8 +82,9 @@ func (m *Members) All() (list []Member) {
 	return list
 }
 
-// AddMember makes a node a member. It gets a vote once it has caught up, unless there are five voters already. If the node is a
-// member, only its address changes. The error is a *peernet.Error with one of the codes above, or one of a change of accounts.
+// AddMember makes a node a member. It gets a vote once it has caught up, unless there are five
+// voters already. If the node is a member, only its address changes. The error is a *peernet.Error
+// with one of the codes above, or one of a change of accounts.
 func (m *Members) AddMember(ctx context.Context, node uint16, address string) error {
 	if _, _, err := net.SplitHostPort(address); node == 0 || err != nil {
 		return peernet.Refuse(CodeBadMember, "write a node, 1 to 65535, and the address of its cluster port, host:port")
@@ -95,11 +97,12 @@ func (m *Members) RemoveMember(ctx context.Context, node uint16) error {
 	return m.change(ctx, change{Op: "remove", Node: node})
 }
 
-// Transfer hands the leadership to another voter, or for 0 to the one that is most up to date. It returns when another node
-// leads.
+// Transfer hands the leadership to another voter, or for 0 to the one that is most up to date. It
+// returns when another node leads.
 //
-// It is for an operator who is about to stop the leader. After a transfer that fails, raft may refuse all changes until the
-// process is restarted (hashicorp/raft issue 696). Group.lead notices that, and ends the process.
+// It is for an operator who is about to stop the leader. After a transfer that fails, raft may
+// refuse all changes until the process is restarted (hashicorp/raft issue 696). Group.lead notices
+// that, and ends the process.
 func (m *Members) Transfer(ctx context.Context, to uint16) error {
 	before := m.Leader()
 	if before != 0 && before == to {
@@ -125,7 +128,8 @@ func (m *Members) Transfer(ctx context.Context, to uint16) error {
 	}
 }
 
-// change asks the leader for a change until it answers or time is up. Made twice, a change comes to the same as once.
+// change asks the leader for a change until it answers or time is up. Made twice, a change comes to
+// the same as once.
 func (m *Members) change(ctx context.Context, c change) error {
 	if err := m.state.leaderless(); err != nil {
 		return err
@@ -216,10 +220,12 @@ func (m *Members) remove(ctx context.Context, node uint16) error {
 	return m.await(ctx, func() error { return m.raft.RemoveServer(server.ID, 0, tryLimit).Error() })
 }
 
-// votersWithout counts the voters other than node, and how many of them answer now. That a node has answered lately is not
-// enough, as it may have died since: a change of members that no majority agrees to costs the group its leader.
+// votersWithout counts the voters other than node, and how many of them answer now. That a node has
+// answered lately is not enough, as it may have died since: a change of members that no majority
+// agrees to costs the group its leader.
 func (m *Members) votersWithout(ctx context.Context, node uint16) (voters, answer int) {
-	// Even if the caller has stopped waiting, the nodes get their time to answer: else they would all seem to be away.
+	// Even if the caller has stopped waiting, the nodes get their time to answer: else they would
+	// all seem to be away.
 	m.peers.pingAll(context.WithoutCancel(ctx), m.peers.others(), m.cfg.Cluster.pingLimit())
 	for _, n := range m.voters() {
 		if n != node {
@@ -232,8 +238,9 @@ func (m *Members) votersWithout(ctx context.Context, node uint16) (voters, answe
 	return voters, answer
 }
 
-// transfer hands the leadership only to a node that answers. With one that is away, raft would wait for a replication that
-// deliver holds back, and a second transfer to it would wait for ever, while all changes are refused.
+// transfer hands the leadership only to a node that answers. With one that is away, raft would wait
+// for a replication that deliver holds back, and a second transfer to it would wait for ever, while
+// all changes are refused.
 func (m *Members) transfer(ctx context.Context, to uint16) error {
 	if len(m.voters()) < 2 {
 		return peernet.Refuse(CodeBadMember, "there is no other node that could lead")
@@ -255,7 +262,8 @@ func (m *Members) transfer(ctx context.Context, to uint16) error {
 	return m.await(ctx, func() error { return m.raft.LeadershipTransferToServer(server.ID, server.Address).Error() })
 }
 
-// furthest returns the other voter that has most of the log, of those that answer. 0 means that none does.
+// furthest returns the other voter that has most of the log, of those that answer. 0 means that
+// none does.
 func (m *Members) furthest() (node uint16) {
 	var last uint64
 	for _, n := range m.voters() {
@@ -266,8 +274,9 @@ func (m *Members) furthest() (node uint16) {
 	return node
 }
 
-// handOver gives the leadership to another node. It must be the last thing that this one does: if the transfer fails, raft may
-// refuse all commands for as long as the process lives (hashicorp/raft issue 696).
+// handOver gives the leadership to another node. It must be the last thing that this one does: if
+// the transfer fails, raft may refuse all commands for as long as the process lives (hashicorp/raft
+// issue 696).
 func (m *Members) handOver() {
 	if !m.leads() || m.furthest() == 0 {
 		return
@@ -279,8 +288,9 @@ func (m *Members) handOver() {
 	}
 }
 
-// tend has the leader make one change of members, if there is one to make: a node that has moved gets its new address, and one
-// that has caught up its vote. more means that another change may soon be due.
+// tend has the leader make one change of members, if there is one to make: a node that has moved
+// gets its new address, and one that has caught up its vote. more means that another change may
+// soon be due.
 func (m *Members) tend(ctx context.Context) (more bool) {
 	ctx, cancel := context.WithTimeout(ctx, tryLimit)
 	defer cancel()
@@ -329,8 +339,9 @@ func (m *Members) answerJoin(ctx context.Context, from uint16, body []byte) ([]b
 	return []byte(m.disk.Group), nil
 }
 
-// lastHolder reports whether all other members are empty and bring backups that are not newer than this node's state. This node
-// needs one of their votes to lead, and without a leader nobody can let them in: so it lets them in itself.
+// lastHolder reports whether all other members are empty and bring backups that are not newer than
+// this node's state. This node needs one of their votes to lead, and without a leader nobody can
+// let them in: so it lets them in itself.
 func (m *Members) lastHolder() bool {
 	return !slices.ContainsFunc(m.peers.others(), func(node uint16) bool {
 		has, empty := m.peers.get(node).brings()
@@ -338,9 +349,10 @@ func (m *Members) lastHolder() bool {
 	})
 }
 
-// admit has the leader let in a member that is empty. The node does not remember its votes, so it has none until it has caught
-// up. Raft makes the change only if the members are still those by which it was decided: a change that comes late must not take
-// the vote from a node that has a state again.
+// admit has the leader let in a member that is empty. The node does not remember its votes, so it
+// has none until it has caught up. Raft makes the change only if the members are still those by
+// which it was decided: a change that comes late must not take the vote from a node that has a
+// state again.
 func (m *Members) admit(ctx context.Context, c change) error {
 	members := m.raft.GetConfiguration()
 	if err := members.Error(); err != nil {

@@ -48,8 +48,8 @@ type replica struct {
 func (r *replica) start(m raft.FSM, t raft.Transport) error {
 	conf := raftConfig(r.cfg)
 	if r.behind.Load() {
-		// The first entries of the log may name this node as the only voter. If it elected itself because of them, it would undo
-		// everything that the group has done since.
+		// The first entries of the log may name this node as the only voter. If it elected itself
+		// because of them, it would undo everything that the group has done since.
 		conf.HeartbeatTimeout, conf.ElectionTimeout = behindTimeout, behindTimeout
 	}
 	err := storage.Guard(r.disk.LogPath(), func() (err error) {
@@ -79,13 +79,14 @@ func raftConfig(cfg Config) *raft.Config {
 	conf.LocalID = serverID(cfg.NodeID)
 	conf.HeartbeatTimeout, conf.ElectionTimeout, conf.LeaderLeaseTimeout = beat, beat, beat/2
 	conf.CommitTimeout = min(conf.CommitTimeout, beat/10)
-	// A group of one asks nobody before an election. Raft's time for it would run while the node writes its own vote to a slow
-	// disk.
+	// A group of one asks nobody before an election. Raft's time for it would run while the node
+	// writes its own vote to a slow disk.
 	conf.PreVoteDisabled = cfg.Cluster.alone()
-	// A node that was removed keeps running, and says that it was, until it is stopped or added again.
+	// A node that was removed keeps running, and says that it was, until it is stopped or added
+	// again.
 	conf.ShutdownOnRemove = false
-	// A node that was replaced gets the last snapshot and then all later entries, batch by batch. On a busy machine a batch
-	// takes a good part of a second.
+	// A node that was replaced gets the last snapshot and then all later entries, batch by batch.
+	// On a busy machine a batch takes a good part of a second.
 	conf.SnapshotThreshold, conf.TrailingLogs = cfg.SnapshotThreshold, cfg.SnapshotThreshold/2
 	conf.SnapshotInterval, conf.MaxAppendEntries = snapshotLook, entriesAtOnce
 	// With a buffered channel, commands that are in it at shutdown would never be answered.
@@ -113,7 +114,8 @@ func nodeOf(id raft.ServerID) uint16 {
 	return uint16(n)
 }
 
-// servers returns the members by node, as this node knows them. A node that is empty or has just joined knows none.
+// servers returns the members by node, as this node knows them. A node that is empty or has just
+// joined knows none.
 func (r *replica) servers() map[uint16]raft.Server {
 	list := r.disk.Members
 	if r.started.Load() {
@@ -140,7 +142,8 @@ func (r *replica) voters() (nodes []uint16) {
 // Size returns how many members the group has, as far as this node knows. It is at least 1.
 func (r *replica) Size() int { return max(1, len(r.servers())) }
 
-// Leader returns the node that leads the group, as far as this one knows. 0 means that it knows of none.
+// Leader returns the node that leads the group, as far as this one knows. 0 means that it knows of
+// none.
 func (r *replica) Leader() uint16 {
 	if !r.started.Load() {
 		return 0
@@ -149,9 +152,10 @@ func (r *replica) Leader() uint16 {
 	return leaderIn(r.raft.State(), id)
 }
 
-// leaderIn returns the leader that raft names, unless this node is a candidate. When the leadership is transferred to a node,
-// the old leader's last heartbeat may arrive after the call to stand for election. Raft then names the old leader for as long as
-// the node is a candidate, which may be for ever.
+// leaderIn returns the leader that raft names, unless this node is a candidate. When the leadership
+// is transferred to a node, the old leader's last heartbeat may arrive after the call to stand for
+// election. Raft then names the old leader for as long as the node is a candidate, which may be for
+// ever.
 func leaderIn(state raft.RaftState, id raft.ServerID) uint16 {
 	if state == raft.Candidate {
 		return 0
@@ -170,8 +174,8 @@ func (r *replica) inOffice() bool {
 	return ok
 }
 
-// await runs wait, which waits for a future of raft, and returns its error. Futures know no deadline, and raft may never answer
-// them, so await returns errDeadline when ctx ends first.
+// await runs wait, which waits for a future of raft, and returns its error. Futures know no
+// deadline, and raft may never answer them, so await returns errDeadline when ctx ends first.
 func (r *replica) await(ctx context.Context, wait func() error) error {
 	r.mu.RLock()
 	if r.closed {
@@ -204,11 +208,12 @@ func (r *replica) close() (first bool) {
 	return first
 }
 
-// raftSink hands raft's log lines to slog. Warnings become infos, as a group of one always causes some.
+// raftSink hands raft's log lines to slog. Warnings become infos, as a group of one always causes
+// some.
 type raftSink struct{ log *slog.Logger }
 
-// ordinary are errors that raft logs many times a second while another node is away or gets a snapshot. The log already has one
-// line that says so (peers.record).
+// ordinary are errors that raft logs many times a second while another node is away or gets a
+// snapshot. The log already has one line that says so (peers.record).
 var ordinary = []string{"failed to get log", "failed to appendEntries to", "failed to heartbeat to", "failed to contact",
 	"failed to make requestVote RPC"}
 

@@ -60,8 +60,9 @@ func (s *shared) serve() {
 	s.once.Do(func() { close(s.first) })
 }
 
-// WaitLeader returns once the group has a leader and this node has caught up with it. From then on, keys are known and accounts
-// can be changed. It also returns, with the reason, when Config.Fatal has been called.
+// WaitLeader returns once the group has a leader and this node has caught up with it. From then on,
+// keys are known and accounts can be changed. It also returns, with the reason, when Config.Fatal
+// has been called.
 func (s *shared) WaitLeader(ctx context.Context) error {
 	select {
 	case <-s.halted.Done():
@@ -73,20 +74,21 @@ func (s *shared) WaitLeader(ctx context.Context) error {
 	}
 }
 
-// WithoutQuorum reports whether this node has had no leader that answers it for ten seconds. It then serves by what it knows:
-// accounts and keys are as its snapshot and its log have them.
+// WithoutQuorum reports whether this node has had no leader that answers it for ten seconds. It
+// then serves by what it knows: accounts and keys are as its snapshot and its log have them.
 func (s *shared) WithoutQuorum() bool { return s.lost.Load() }
 
-// Origin names the accounts that this node has. They keep that name after a restore or a recovery. Empty means none yet.
+// Origin names the accounts that this node has. They keep that name after a restore or a recovery.
+// Empty means none yet.
 func (s *shared) Origin() string { return *s.seen.Load().origin.Load() }
 
-// Seal is a secret that only the nodes of this group have. It stays the same for as long as Origin does. Unlike the names of
-// groups, it is never shown or logged.
+// Seal is a secret that only the nodes of this group have. It stays the same for as long as Origin
+// does. Unlike the names of groups, it is never shown or logged.
 func (s *shared) Seal() string { return read(s, func(m *fsm) string { return m.Seal }) }
 
-// propose has the group carry out a command, and returns what it came to in this node's own state. It tries until the command is
-// applied here, ctx ends or commandTimeout has passed. All tries have the same request id, and only the first that is applied
-// counts.
+// propose has the group carry out a command, and returns what it came to in this node's own state.
+// It tries until the command is applied here, ctx ends or commandTimeout has passed. All tries have
+// the same request id, and only the first that is applied counts.
 func (s *shared) propose(ctx context.Context, kind string, cmd any) (answer any, err error) {
 	defer func() {
 		if err != nil {
@@ -136,15 +138,17 @@ func (s *shared) propose(ctx context.Context, kind string, cmd any) (answer any,
 // refusable is what a command came to.
 type refusable interface{ Refusal() *problem.Problem }
 
-// change has the group carry out a command, once this node is ready. If a command makes no sense, the error is its own. If the
-// group refuses it, the error is a *problem.Problem.
+// change has the group carry out a command, once this node is ready. If a command makes no sense,
+// the error is its own. If the group refuses it, the error is a *problem.Problem.
 func (s *shared) change(ctx context.Context, kind string, cmd any) error {
 	_, err := changed[refusable](ctx, s, kind, cmd)
 	return err
 }
 
 // changed does the same, and returns what the command came to.
-func changed[R refusable](ctx context.Context, s *shared, kind string, cmd any) (result R, err error) {
+func changed[R refusable](
+	ctx context.Context, s *shared, kind string, cmd any,
+) (result R, err error) {
 	if err := s.leaderless(); err != nil {
 		return result, err
 	}
@@ -166,8 +170,8 @@ func changed[R refusable](ctx context.Context, s *shared, kind string, cmd any) 
 	return result, nil
 }
 
-// leaderless returns an error, for operators, if nothing can be changed because the group has lost its quorum. It is ErrNotReady
-// and a *peernet.Error.
+// leaderless returns an error, for operators, if nothing can be changed because the group has lost
+// its quorum. It is ErrNotReady and a *peernet.Error.
 func (s *shared) leaderless() error {
 	if !s.lost.Load() || s.replica.Leader() != 0 {
 		return nil
@@ -209,8 +213,8 @@ func (s *shared) answerPropose(ctx context.Context, from uint16, text []byte) ([
 	return nil, err
 }
 
-// knownToAll refuses a command of a version that a member does not know: that node would skip it, and the others would not. A
-// node that has not answered yet is taken to know the first version.
+// knownToAll refuses a command of a version that a member does not know: that node would skip it,
+// and the others would not. A node that has not answered yet is taken to know the first version.
 func (s *shared) knownToAll(version byte) error {
 	for _, node := range s.peers.others() {
 		if version > firstVersion && s.peers.get(node).Commands < version {
@@ -246,8 +250,9 @@ const (
 	spreadLook  = 5 * time.Millisecond   // the pause before it asks again
 )
 
-// spread waits until all other nodes that answer have applied what this one has. So whoever is told of a new key can use it on
-// any node at once. If that takes longer than spreadLimit, the change has been made all the same.
+// spread waits until all other nodes that answer have applied what this one has. So whoever is told
+// of a new key can use it on any node at once. If that takes longer than spreadLimit, the change
+// has been made all the same.
 func (s *shared) spread(ctx context.Context) {
 	index := s.fsm.index.Load()
 	ctx, cancel := context.WithTimeout(ctx, spreadLimit)

@@ -42,7 +42,8 @@ func (g *Group) Status() Status {
 	return s
 }
 
-// metrics of this package. Those of hashicorp/raft are off, as they would go through a sink of the whole process.
+// metrics of this package. Those of hashicorp/raft are off, as they would go through a sink of the
+// whole process.
 type metrics struct {
 	commands *prometheus.CounterVec // by kind
 	apply    prometheus.Histogram

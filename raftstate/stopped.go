@@ -23,8 +23,8 @@ const (
 	callLacks = "raft/lacks" // which of the caller's accounts does the node not have?
 )
 
-// stopped is a node whose appliance does not run, and which is about to give up its state, or to go on without the other nodes.
-// It asks them first.
+// stopped is a node whose appliance does not run, and which is about to give up its state, or to go
+// on without the other nodes. It asks them first.
 type stopped struct {
 	*peers
 	past   *fsm // nil if the state is missing or damaged
@@ -35,8 +35,8 @@ type stopped struct {
 	lacks  []string                       // accounts of this node that the leader does not have
 }
 
-// ask pings the other nodes. If some have a state, it waits until they have elected a leader. The nodes answer whichever group
-// they are in, because this one does not say in which it is.
+// ask pings the other nodes. If some have a state, it waits until they have elected a leader. The
+// nodes answer whichever group they are in, because this one does not say in which it is.
 func (s *stopped) ask(ctx context.Context) error {
 	for until := time.Now().Add(electWait * s.cfg.Cluster.Heartbeat); ; {
 		s.pingAll(ctx, s.others(), askLimit)
@@ -75,8 +75,9 @@ func openStopped(cfg Config, disk *storage.Storage, past *fsm) (*stopped, error)
 	return s, s.open(peernet.Backup{})
 }
 
-// Elsewhere returns the node from which this one gets its accounts if it begins anew. The appliance must be stopped. 0 means
-// that there is nothing to lose. The error says what would be lost, and what to do instead.
+// Elsewhere returns the node from which this one gets its accounts if it begins anew. The appliance
+// must be stopped. 0 means that there is nothing to lose. The error says what would be lost, and
+// what to do instead.
 func Elsewhere(ctx context.Context, cfg Config) (from uint16, err error) {
 	cfg = cfg.withDefaults()
 	past, disk := stateIn(cfg.NodeID, cfg.Dir)
@@ -126,8 +127,8 @@ func (s *stopped) compare(ctx context.Context) error {
 	return nil
 }
 
-// answerLacks answers a node that asks about its accounts, if this one leads and a majority follows it at this moment. Only
-// accounts that the other node has named are in the answer.
+// answerLacks answers a node that asks about its accounts, if this one leads and a majority follows
+// it at this moment. Only accounts that the other node has named are in the answer.
 func (a *Access) answerLacks(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
 	var has map[message.AccountID][]string
 	if err := json.Unmarshal(body, &has); err != nil {
@@ -165,12 +166,14 @@ func (s *stopped) nowhere() error {
 		"good, run `forebay cluster recover` here: the others then get the accounts from this node", missing)
 }
 
-// Recover makes this node a group of its own, with the state that it has, after the others are lost for good. The appliance must
-// not be running (storage.ErrInUse). Recover asks the others first, and refuses if one is not lost, or has newer accounts.
+// Recover makes this node a group of its own, with the state that it has, after the others are lost
+// for good. The appliance must not be running (storage.ErrInUse). Recover asks the others first,
+// and refuses if one is not lost, or has newer accounts.
 //
-// What only the lost nodes had is gone. What stands in this node's log counts, even if the group had not agreed upon it yet. The
-// group gets a new id, so a lost node that comes back with its state belongs to the old group and is refused. One that comes
-// back empty joins without a vote, as it is still a member. lost names these nodes.
+// What only the lost nodes had is gone. What stands in this node's log counts, even if the group
+// had not agreed upon it yet. The group gets a new id, so a lost node that comes back with its
+// state belongs to the old group and is refused. One that comes back empty joins without a vote, as
+// it is still a member. lost names these nodes.
 func Recover(ctx context.Context, cfg Config) (lost []uint16, err error) {
 	cfg = cfg.withDefaults()
 	cfg.Registerer = nil // nothing runs that could be measured
@@ -211,7 +214,8 @@ func Recover(ctx context.Context, cfg Config) (lost []uint16, err error) {
 	return lost, f.forget()
 }
 
-// mayRecover returns an error if the group is not lost, or if another node should go on in place of this one.
+// mayRecover returns an error if the group is not lost, or if another node should go on in place of
+// this one.
 func (s *stopped) mayRecover() error {
 	if n := s.leader.Node; n != 0 && (s.leader.Group == s.group || s.group == "") {
 		return fmt.Errorf("recover: refused: node %d answers, and leads the group: it is not lost. Start this node; "+

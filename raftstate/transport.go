@@ -14,13 +14,14 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// transport carries raft's calls between nodes (raft.Transport). They go through peernet, which checks each time who calls and
-// whether that node still belongs to the group. Nodes are called by their number, not by the address in raft's log, as a node
-// may have moved.
+// transport carries raft's calls between nodes (raft.Transport). They go through peernet, which
+// checks each time who calls and whether that node still belongs to the group. Nodes are called by
+// their number, not by the address in raft's log, as a node may have moved.
 //
-// Entries for a node that is away wait here until it answers again. If they failed instead, raft would pause for twice as long
-// after each failure, up to ten seconds, and nothing ends such a pause early: a node that came back would get no entries for the
-// rest of it, and would not be ready.
+// Entries for a node that is away wait here until it answers again. If they failed instead, raft
+// would pause for twice as long after each failure, up to ten seconds, and nothing ends such a
+// pause early: a node that came back would get no entries for the rest of it, and would not be
+// ready.
 type transport struct {
 	peers *peers
 	calls chan raft.RPC  // from other nodes
@@ -35,8 +36,11 @@ func (t *transport) EncodePeer(id raft.ServerID, _ raft.ServerAddress) []byte { 
 func (t *transport) DecodePeer(id []byte) raft.ServerAddress                  { return raft.ServerAddress(id) }
 func (t *transport) SetHeartbeatHandler(beat func(raft.RPC))                  { t.beat = beat }
 
-// AppendEntriesPipeline refuses: with pipelining, a follower can get stuck until the leader restarts (hashicorp/raft issue 612).
-func (t *transport) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
+// AppendEntriesPipeline refuses: with pipelining, a follower can get stuck until the leader
+// restarts (hashicorp/raft issue 612).
+func (t *transport) AppendEntriesPipeline(
+	raft.ServerID, raft.ServerAddress,
+) (raft.AppendPipeline, error) {
 	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
@@ -45,8 +49,10 @@ func (t *transport) RequestVote(id raft.ServerID, _ raft.ServerAddress, q *raft.
 	return t.call(id, q, r, nil)
 }
 
-func (t *transport) RequestPreVote(id raft.ServerID, _ raft.ServerAddress, q *raft.RequestPreVoteRequest,
-	r *raft.RequestPreVoteResponse) error {
+func (t *transport) RequestPreVote(
+	id raft.ServerID, _ raft.ServerAddress, q *raft.RequestPreVoteRequest,
+	r *raft.RequestPreVoteResponse,
+) error {
 	return t.call(id, q, r, nil)
 }
 
@@ -55,8 +61,10 @@ func (t *transport) TimeoutNow(id raft.ServerID, _ raft.ServerAddress, q *raft.T
 	return t.call(id, q, r, nil)
 }
 
-func (t *transport) AppendEntries(id raft.ServerID, _ raft.ServerAddress, q *raft.AppendEntriesRequest,
-	r *raft.AppendEntriesResponse) error {
+func (t *transport) AppendEntries(
+	id raft.ServerID, _ raft.ServerAddress, q *raft.AppendEntriesRequest,
+	r *raft.AppendEntriesResponse,
+) error {
 	if t.peers.replica.watch.Stalled() {
 		t.peers.beat(nodeOf(id), false)
 		return errStalled
@@ -69,8 +77,10 @@ func (t *transport) AppendEntries(id raft.ServerID, _ raft.ServerAddress, q *raf
 	return t.deliver(nodeOf(id), q.Term, func() error { return t.call(id, q, r, nil) })
 }
 
-func (t *transport) InstallSnapshot(id raft.ServerID, _ raft.ServerAddress, q *raft.InstallSnapshotRequest,
-	r *raft.InstallSnapshotResponse, content io.Reader) error {
+func (t *transport) InstallSnapshot(
+	id raft.ServerID, _ raft.ServerAddress, q *raft.InstallSnapshotRequest,
+	r *raft.InstallSnapshotResponse, content io.Reader,
+) error {
 	return t.deliver(nodeOf(id), q.Term, func() error {
 		text, err := io.ReadAll(content)
 		if err != nil {
@@ -83,7 +93,8 @@ func (t *transport) InstallSnapshot(id raft.ServerID, _ raft.ServerAddress, q *r
 // callPath returns the path under which nodes call each other with a request of raft's.
 func callPath(q any) string { return "raft/" + strings.TrimPrefix(fmt.Sprintf("%T", q), "*raft.") }
 
-// silence is how many heartbeats a call of raft's may take, but it gets a second at least. The next one has to wait for it.
+// silence is how many heartbeats a call of raft's may take, but it gets a second at least. The next
+// one has to wait for it.
 const silence = 3
 
 // call has another node's raft answer. The content of a snapshot follows the request.
@@ -139,14 +150,15 @@ func isHeartbeat(q *raft.AppendEntriesRequest) bool {
 const awaitLook = 25 * time.Millisecond // how often deliver looks whether a node is back
 
 var (
-	// errStalled is how a leader that cannot write stops leading: the others hear nothing from it and elect another. It follows
-	// that one as soon as its disk answers again.
+	// errStalled is how a leader that cannot write stops leading: the others hear nothing from it
+	// and elect another. It follows that one as soon as its disk answers again.
 	errStalled   = errors.New("the disk of this node does not answer: another is to lead")
 	errLeftAlone = errors.New("the node is away, and this one does not lead it any more")
 )
 
-// deliver sends to a node. While that is away, it waits, and gives up when the node is no member any more or this one does not
-// lead in the term. After a failure the node is pinged at once: so deliver knows that it is away before raft's pauses get long.
+// deliver sends to a node. While that is away, it waits, and gives up when the node is no member
+// any more or this one does not lead in the term. After a failure the node is pinged at once: so
+// deliver knows that it is away before raft's pauses get long.
 func (t *transport) deliver(node uint16, term uint64, send func() error) error {
 	r, look := t.peers.replica, time.NewTicker(awaitLook)
 	defer look.Stop()

@@ -23,8 +23,9 @@ import (
 // Dialer connects to services outside.
 type Dialer struct {
 	Names *Names
-	// Proxy is the only way out, if it isn't nil. It is asked for a tunnel (CONNECT) to the very address that was checked.
-	// If all addresses are allowed, it is asked for the name, which perhaps only the proxy can resolve.
+	// Proxy is the only way out, if it isn't nil. It is asked for a tunnel (CONNECT) to the very
+	// address that was checked. If all addresses are allowed, it is asked for the name, which
+	// perhaps only the proxy can resolve.
 	Proxy *url.URL
 	// Check decides whether a connection may be made to an address. dialed is the same address,
 	// unless the network translates it. nil means that all may be called.
@@ -85,7 +86,8 @@ func (d *Dialer) resolve(ctx context.Context, address string) (to []netip.AddrPo
 	return to, err
 }
 
-// connect tries the addresses one after the other, without waiting for an answer, and returns the first connection.
+// connect tries the addresses one after the other, without waiting for an answer, and returns the
+// first connection.
 func (d *Dialer) connect(ctx context.Context, to []netip.AddrPort) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(d.Timeout, connectTime))
 	defer cancel()
@@ -178,11 +180,12 @@ func (t *Transport) CloseIdleConnections() {
 	}
 }
 
-// Names resolves the names of hosts, and keeps the answers. Its zero value is ready for use. A lookup may take longer than
-// the call that needed it, for example while a name server is down. Then the next call finds the answer.
+// Names resolves the names of hosts, and keeps the answers. Its zero value is ready for use. A
+// lookup may take longer than the call that needed it, for example while a name server is down.
+// Then the next call finds the answer.
 //
-// An answer is used for namesFresh, and longer if there is no new one. Its TTL does not matter: Go's resolver hides it, and
-// a host that has moved must be noticed within a minute anyway.
+// An answer is used for namesFresh, and longer if there is no new one. Its TTL does not matter:
+// Go's resolver hides it, and a host that has moved must be noticed within a minute anyway.
 type Names struct {
 	mu      sync.Mutex
 	known   map[string]*addresses
@@ -264,9 +267,10 @@ func (n *Names) ask(host string, a *addresses) {
 	a.asking = nil
 }
 
-// find looks up a name with a dot as it is. Go, like all resolvers, would also try it within the machine's own domains (search in
-// resolv.conf), and in Kubernetes before the name itself. A wildcard there would get what is meant for a customer. Only names that
-// can't be public, such as SERVICE.NAMESPACE in Kubernetes, are completed, if they don't exist.
+// find looks up a name with a dot as it is. Go, like all resolvers, would also try it within the
+// machine's own domains (search in resolv.conf), and in Kubernetes before the name itself. A
+// wildcard there would get what is meant for a customer. Only names that can't be public, such as
+// SERVICE.NAMESPACE in Kubernetes, are completed, if they don't exist.
 func (n *Names) find(ctx context.Context, host string) ([]netip.Addr, error) {
 	resolve := n.resolve
 	if resolve == nil {
@@ -283,10 +287,12 @@ func (n *Names) find(ctx context.Context, host string) ([]netip.Addr, error) {
 	return resolve(ctx, "ip", host)
 }
 
-// wellKnown has the prefixes of IPv6 addresses that lead to IPv4 addresses (NAT64; RFC 6052 and 8215).
+// wellKnown has the prefixes of IPv6 addresses that lead to IPv4 addresses (NAT64; RFC 6052 and
+// 8215).
 var wellKnown = []netip.Prefix{netip.MustParsePrefix("64:ff9b::/96"), netip.MustParsePrefix("64:ff9b:1::/96")}
 
-// Translated returns the IPv4 address that an IPv6 address with one of the prefixes leads to, or addr itself.
+// Translated returns the IPv4 address that an IPv6 address with one of the prefixes leads to, or
+// addr itself.
 func Translated(addr netip.Addr, prefixes ...netip.Prefix) netip.Addr {
 	for _, p := range slices.Concat(prefixes, wellKnown) {
 		if p.Contains(addr) {

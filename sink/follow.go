@@ -6,34 +6,42 @@ import (
 	"forebay/wal/message"
 )
 
-// Hooks are the functions that a store calls when it changes messages. Each may be nil, and must be quick.
+// Hooks are the functions that a store calls when it changes messages. Each may be nil, and must be
+// quick.
 type Hooks struct {
-	// Callback returns the callback that tells the record's status, with its account, destination and payload, or nil if
-	// nobody wants one. It is called within the transaction that changes the status, possibly more than once, and must not
-	// call the store. All other hooks are called when the change is durable.
+	// Callback returns the callback that tells the record's status, with its account, destination
+	// and payload, or nil if nobody wants one. It is called within the transaction that changes the
+	// status, possibly more than once, and must not call the store. All other hooks are called when
+	// the change is durable.
 	Callback func(r *message.Record) *message.Record
-	// Destination returns the destination of a message (message.Record). The store has it only until the message is sent.
+	// Destination returns the destination of a message (message.Record). The store has it only
+	// until the message is sent.
 	Destination func(*message.Message) string
-	// Offer is called before new deliveries can be found in a queue of this process. The function that it returns must be
-	// called once: with those that are ready, when they are durable, or with none. In between, the deliveries may already be
-	// found, sent and recorded, because the answer of a database may be late.
+	// Offer is called before new deliveries can be found in a queue of this process. The function
+	// that it returns must be called once: with those that are ready, when they are durable, or
+	// with none. In between, the deliveries may already be found, sent and recorded, because the
+	// answer of a database may be late.
 	Offer func() func([]*Delivery)
-	// Due has the dispatcher look again after the given time, when an inserted delivery will be due. The last Wake could not
-	// know that. With 0, Owned has changed, or there may be deliveries that were not offered because an answer was lost.
+	// Due has the dispatcher look again after the given time, when an inserted delivery will be
+	// due. The last Wake could not know that. With 0, Owned has changed, or there may be deliveries
+	// that were not offered because an answer was lost.
 	Due func(in time.Duration)
 	// Changed gets the records whose status has changed. It must not keep the slice.
 	Changed func([]message.Record)
-	// Ended gets each message once when it is at its end: its status is final, or no report is waited for any more.
+	// Ended gets each message once when it is at its end: its status is final, or no report is
+	// waited for any more.
 	Ended func(*message.Record)
 }
 
-// Derived returns the messages that follow from a change of r, whose state was before: the deliveries of an event that is
-// stored, or else callbacks, which have ids of the given node. They are ready to be stored in the transaction that makes the
-// change.
+// Derived returns the messages that follow from a change of r, whose state was before: the
+// deliveries of an event that is stored, or else callbacks, which have ids of the given node. They
+// are ready to be stored in the transaction that makes the change.
 //
-// A message that has skipped the status sent has a callback for that, too. Callbacks and deliveries have no callbacks, and
-// neither has an attempt that begins, or that will be repeated.
-func (h *Hooks) Derived(r *message.Record, before *message.State, node uint16) (all []message.Record) {
+// A message that has skipped the status sent has a callback for that, too. Callbacks and deliveries
+// have no callbacks, and neither has an attempt that begins, or that will be repeated.
+func (h *Hooks) Derived(
+	r *message.Record, before *message.State, node uint16,
+) (all []message.Record) {
 	if r.IsEvent() && r.Status == message.Stored {
 		return h.deliveries(r)
 	}
@@ -70,7 +78,8 @@ func (h *Hooks) deliveries(event *message.Record) []message.Record {
 
 const backAtOnce = 10 * time.Millisecond // the shortest wait of a message that was given back
 
-// Again returns a message that its provider has given back, with a new delivery that is due at NextAttemptAt.
+// Again returns a message that its provider has given back, with a new delivery that is due at
+// NextAttemptAt.
 func (h *Hooks) Again(r message.Record) message.Record {
 	r.Destination, r.Age = h.Destination(&r.Message), time.Since(r.AcceptedAt())
 	left, ends := r.Left()
@@ -83,14 +92,14 @@ func (h *Hooks) Again(r message.Record) message.Record {
 	return r
 }
 
-// Changed reports whether a message has another status, or has come to its end with the same one, because no report will
-// follow.
+// Changed reports whether a message has another status, or has come to its end with the same one,
+// because no report will follow.
 func Changed(before, now *message.State) bool {
 	return before.Status != now.Status || !before.Ended() && now.Ended()
 }
 
-// Following is what follows from a transaction on messages. The store writes Deliveries, Listed and Usage in the same
-// transaction, and announces the rest when that is durable.
+// Following is what follows from a transaction on messages. The store writes Deliveries, Listed and
+// Usage in the same transaction, and announces the rest when that is durable.
 type Following struct {
 	Hooks      *Hooks
 	Deliveries []*Delivery           // new ones
@@ -101,7 +110,8 @@ type Following struct {
 	ended      []message.Record
 }
 
-// Usage is a kind of messages that are counted together. Only what clients have submitted counts, without test messages.
+// Usage is a kind of messages that are counted together. Only what clients have submitted counts,
+// without test messages.
 type Usage struct {
 	Account string
 	Day     time.Time // of acceptance, in UTC
@@ -113,7 +123,8 @@ func UsageOf(r *message.Record, s message.Status) Usage {
 	return Usage{r.Account, r.ID.Time().Truncate(24 * time.Hour), r.Channel, s}
 }
 
-// Change notes that r has a new state, and returns the messages that follow (Hooks.Derived). before is the state that it had.
+// Change notes that r has a new state, and returns the messages that follow (Hooks.Derived). before
+// is the state that it had.
 func (f *Following) Change(r *message.Record, before *message.State, node uint16) []message.Record {
 	if Changed(before, &r.State) {
 		f.changed = append(f.changed, *r)
@@ -146,7 +157,8 @@ func (f *Following) Deliver(r *message.Record, queue QueueID) {
 	f.Deliveries = append(f.Deliveries, d)
 }
 
-// Announce calls the hooks when everything is durable. offer is what Hooks.Offer has returned, or nil.
+// Announce calls the hooks when everything is durable. offer is what Hooks.Offer has returned, or
+// nil.
 func (f *Following) Announce(offer func([]*Delivery)) {
 	h := f.Hooks
 	if h.Changed != nil && len(f.changed) > 0 {
@@ -177,7 +189,8 @@ func (f *Following) Announce(offer func([]*Delivery)) {
 	}
 }
 
-// sentBefore returns a message as it was when it was sent. It returns false if the message has got no further than that.
+// sentBefore returns a message as it was when it was sent. It returns false if the message has got
+// no further than that.
 func sentBefore(r *message.Record) (sent message.Record, ok bool) {
 	if !message.Sent.CanReach(r.Status) {
 		return sent, false

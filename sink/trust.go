@@ -12,20 +12,23 @@ import (
 	"time"
 )
 
-// ClientTLS returns how connections to services and receivers are secured. Each field says why Go's default is not enough.
+// ClientTLS returns how connections to services and receivers are secured. Each field says why Go's
+// default is not enough.
 func ClientTLS() *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS12, // which Go could lower by GODEBUG
-		// Go reads the system's certificates once. An appliance runs for months, and a company's own authority is replaced in
-		// that time.
+		// Go reads the system's certificates once. An appliance runs for months, and a company's
+		// own authority is replaced in that time.
 		RootCAs: systemRoots.current(time.Now()),
-		// IIS and some gateways shake hands once more when they have seen the path of a request, to ask for a certificate. Go
-		// ends the call then, with the message already sent. Once is enough, and nobody can have us do it for ever.
+		// IIS and some gateways shake hands once more when they have seen the path of a request, to
+		// ask for a certificate. Go ends the call then, with the message already sent. Once is
+		// enough, and nobody can have us do it for ever.
 		Renegotiation: tls.RenegotiateOnceAsClient,
 	}
 }
 
-// These are where Go looks on Linux (crypto/x509/root_linux.go): the first file that exists, and all directories.
+// These are where Go looks on Linux (crypto/x509/root_linux.go): the first file that exists, and
+// all directories.
 var (
 	rootFiles = []string{"/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem",
 		"/etc/pki/tls/cacert.pem", "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem", "/etc/ssl/cert.pem"}
@@ -36,7 +39,8 @@ const rootsFresh = time.Minute
 
 var systemRoots roots
 
-// roots has the authorities that the system trusts. Where they are needed, their files are looked at again after rootsFresh.
+// roots has the authorities that the system trusts. Where they are needed, their files are looked
+// at again after rootsFresh.
 type roots struct {
 	mu    sync.Mutex // guards what follows
 	pool  *x509.CertPool

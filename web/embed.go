@@ -1,10 +1,10 @@
 // Package web is the status page and the page for customers: static files, with no build step and
 // nothing fetched from other sites.
 //
-// The status page (static/) has two views: the status at /, and messages at /messages, where ?id= names one of
-// them. It uses only routes of the same listener: /events for the live status, /history.json for the last
-// hour, /login, and /admin/v1 for what an operator does after that. All of its addresses are relative, so a
-// proxy may serve it below a path.
+// The status page (static/) has two views: the status at /, and messages at /messages, where ?id=
+// names one of them. It uses only routes of the same listener: /events for the live status,
+// /history.json for the last hour, /login, and /admin/v1 for what an operator does after that. All
+// of its addresses are relative, so a proxy may serve it below a path.
 //
 // The page for a platform's customers (portal/) is at /portal/ on the public listener. It uses only
 // /v1, with the key from its link, and borrows some files of the status page.

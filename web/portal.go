@@ -25,8 +25,8 @@ type portal struct {
 	index    string          // with places for what the settings say
 }
 
-// Portal serves the page for a platform's customers at /portal/, as the settings are at that moment.
-// The files have the same folders below /portal/assets/ as here.
+// Portal serves the page for a platform's customers at /portal/, as the settings are at that
+// moment. The files have the same folders below /portal/assets/ as here.
 func Portal(settings func() PortalSettings) http.Handler {
 	p := &portal{settings: settings, assets: map[string]file{}}
 	own, err := fs.Glob(portalFiles, "portal/*")

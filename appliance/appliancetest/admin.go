@@ -49,7 +49,9 @@ func (c Admin) CreateAccount(ctx context.Context, body admin.CreateAccount) (adm
 	return push[admin.Account](ctx, c, "/accounts", body)
 }
 
-func (c Admin) PatchAccount(ctx context.Context, id string, body admin.PatchAccount) (admin.Account, error) {
+func (c Admin) PatchAccount(
+	ctx context.Context, id string, body admin.PatchAccount,
+) (admin.Account, error) {
 	return ask[admin.Account](ctx, c, "PATCH", at("/accounts", id), body)
 }
 
@@ -66,7 +68,9 @@ func (c Admin) Keys(ctx context.Context, account string) ([]admin.Key, error) {
 	return all[admin.Key](ctx, c, keysOf(account))
 }
 
-func (c Admin) CreateKey(ctx context.Context, account string, body admin.CreateKey) (admin.CreatedKey, error) {
+func (c Admin) CreateKey(
+	ctx context.Context, account string, body admin.CreateKey,
+) (admin.CreatedKey, error) {
 	return push[admin.CreatedKey](ctx, c, keysOf(account), body)
 }
 
@@ -95,7 +99,9 @@ func (c Admin) WebhookSecret(ctx context.Context, account string) (message.Webho
 	return fetch[message.WebhookSecret](ctx, c, at("/accounts", account, "secret"))
 }
 
-func (c Admin) RotateWebhookSecret(ctx context.Context, account string) (message.WebhookSecret, error) {
+func (c Admin) RotateWebhookSecret(
+	ctx context.Context, account string,
+) (message.WebhookSecret, error) {
 	return push[message.WebhookSecret](ctx, c, at("/accounts", account, "secret"), nil)
 }
 

@@ -64,7 +64,9 @@ func (n *Node) Ask(method, path, body string, header ...string) (status int, tex
 	return status, text
 }
 
-func (t Target) ask(method, path, body string, header ...string) (status int, text string, err error) {
+func (t Target) ask(
+	method, path, body string, header ...string,
+) (status int, text string, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), answerTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, t.URL+path, strings.NewReader(body))

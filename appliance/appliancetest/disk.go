@@ -83,7 +83,8 @@ func (d *Disk) mount() {
 func (d *Disk) unmount() {
 	d.tb.Helper()
 	if d.mounted {
-		// A program that another test starts at this moment has the files of this process until it runs.
+		// A program that another test starts at this moment has the files of this process until it
+		// runs.
 		Eventually(d.tb, 30*time.Second, "the disk is no longer used", func() bool { return exec.Command("umount", d.Path).Run() == nil })
 		d.mounted = false
 	}

@@ -79,8 +79,8 @@ func WithWebhooks(c *config.Config) {
 	c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 200*time.Millisecond
 }
 
-// Endpoint asks the public API about the endpoints of the account "acme", and decodes the answer, which must be a success. The
-// path goes on after /v1/endpoints.
+// Endpoint asks the public API about the endpoints of the account "acme", and decodes the answer,
+// which must be a success. The path goes on after /v1/endpoints.
 func Endpoint[T any](n *Node, method, path string, fields map[string]any) (answer T) {
 	n.tb.Helper()
 	body := ""

@@ -177,7 +177,10 @@ func (t Target) Send(path string, fields map[string]any, header http.Header) (a 
 // other with a pause between them, until ctx ends; what is under way then is
 // waited for. next makes message number n, with random numbers that depend on
 // seed alone.
-func (l *Ledger) Load(ctx context.Context, t Target, connections int, pause time.Duration, seed uint64, next func(n int, r *rand.Rand) Submission) {
+func (l *Ledger) Load(
+	ctx context.Context, t Target, connections int, pause time.Duration, seed uint64,
+	next func(n int, r *rand.Rand) Submission,
+) {
 	var workers sync.WaitGroup
 	for w := range connections {
 		workers.Go(func() {

@@ -22,7 +22,8 @@ import (
 type Neighbour struct {
 	Shared string
 	Mail   bool // the good customer's messages are mails; else they are webhooks
-	// worst begins, and returns when it is under way. It goes on until ctx ends; h.running knows of it.
+	// worst begins, and returns when it is under way. It goes on until ctx ends; h.running knows of
+	// it.
 	worst func(h *Neighbourhood, ctx context.Context)
 }
 
@@ -111,9 +112,11 @@ func NewNeighbourhood(tb testing.TB) *Neighbourhood {
 	return h
 }
 
-// Beside sends the good customer's messages, n times one of each priority, while the neighbour does their
-// worst; nil means while nobody does. It returns how long each took to its receiver, sorted.
-func (h *Neighbourhood) Beside(other *Neighbour, mail bool, n int) (critical, normal []time.Duration) {
+// Beside sends the good customer's messages, n times one of each priority, while the neighbour does
+// their worst; nil means while nobody does. It returns how long each took to its receiver, sorted.
+func (h *Neighbourhood) Beside(
+	other *Neighbour, mail bool, n int,
+) (critical, normal []time.Duration) {
 	h.tb.Helper()
 	ctx, end := context.WithCancel(context.Background())
 	defer h.running.Wait()
@@ -132,8 +135,8 @@ func (h *Neighbourhood) Beside(other *Neighbour, mail bool, n int) (critical, no
 	return critical, normal
 }
 
-// post sends a message of the good customer's. The function that it returns waits until it has arrived, and
-// says how long it took.
+// post sends a message of the good customer's. The function that it returns waits until it has
+// arrived, and says how long it took.
 func (h *Neighbourhood) post(priority string, mail bool) (arrival func() time.Duration) {
 	h.tb.Helper()
 	m, times := map[string]any{"channel": "webhook", "to": h.hooks.URL() + "/x", "body": "x", "priority": priority}, h.hooks.Times

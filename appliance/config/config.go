@@ -23,12 +23,14 @@
 //	forebay.ENV.yaml    beside the file, ENV from FOREBAY_ENVIRONMENT or `environment:`
 //	environment         FOREBAY_SECTION_KEY, for example FOREBAY_BUFFER_CAPACITY
 //
-// Nothing is guessed. Unknown keys, values of the wrong type or out of range, and values that contradict each other are
-// Problems. They are all reported at once, each with its file and line, and with what to write instead. A null (`key:` or
-// `key: ~`) keeps the value from the layers below.
+// Nothing is guessed. Unknown keys, values of the wrong type or out of range, and values that
+// contradict each other are Problems. They are all reported at once, each with its file and line,
+// and with what to write instead. A null (`key:` or `key: ~`) keeps the value from the layers
+// below.
 //
-// Secrets come from files, which are named by keys that end in `_file`; ReadSecrets reads them. Everything that may contain a
-// secret, such as database.url, is a Secret, which no format verb, logger or encoder can print.
+// Secrets come from files, which are named by keys that end in `_file`; ReadSecrets reads them.
+// Everything that may contain a secret, such as database.url, is a Secret, which no format verb,
+// logger or encoder can print.
 package config
 
 import (
@@ -76,7 +78,8 @@ type Config struct {
 	Database       Database      `yaml:"database"`
 	Delivery       Delivery      `yaml:"delivery"`
 	Channels       Channels      `yaml:"channels"`
-	// Senders are senders beside those in channels.email and channels.whatsapp, by name. See AllSenders.
+	// Senders are senders beside those in channels.email and channels.whatsapp, by name. See
+	// AllSenders.
 	Senders map[string]*Sender `yaml:"senders" change:"live"`
 
 	Portal web.PortalSettings `yaml:"portal"`
@@ -158,7 +161,8 @@ type Log struct {
 	Format string `yaml:"format" default:"json" oneof:"json text" change:"live"`
 }
 
-// devDefaults are the defaults of `forebay serve --dev`, for a laptop: everything is on loopback, and under dir.
+// devDefaults are the defaults of `forebay serve --dev`, for a laptop: everything is on loopback,
+// and under dir.
 func devDefaults(dir string) Config {
 	c := defaults()
 	c.Environment = "development"

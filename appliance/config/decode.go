@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// decoder applies one YAML document, and reports all its problems at once. It goes no deeper than the schema, so an alias
-// that contains itself does no harm.
+// decoder applies one YAML document, and reports all its problems at once. It goes no deeper than
+// the schema, so an alias that contains itself does no harm.
 type decoder struct {
 	at       func(*yaml.Node) string // returns file:line, or the name of the environment variable
 	problems *Problems
@@ -51,7 +51,9 @@ func (d *decoder) value(n *yaml.Node, v reflect.Value, path string, auto bool) {
 var keyPattern = regexp.MustCompile(`^[\w.-]{1,64}$`)
 
 // pairs visits the keys of a mapping, and reports each that is repeated.
-func (d *decoder) pairs(n *yaml.Node, path, want string, visit func(key string, at, value *yaml.Node)) {
+func (d *decoder) pairs(
+	n *yaml.Node, path, want string, visit func(key string, at, value *yaml.Node),
+) {
 	if n.Kind != yaml.MappingNode {
 		d.fail(n, path, "is %s; write %s", describe(n), want)
 		return
@@ -147,8 +149,8 @@ func unknownKey(section reflect.Value, path, key string) string {
 	return "unknown key; " + suggestKey(path, key, keysOf(section))
 }
 
-// suggestKey suggests the most similar key in this section, or the same key in another one. Otherwise it lists the keys of
-// this section.
+// suggestKey suggests the most similar key in this section, or the same key in another one.
+// Otherwise it lists the keys of this section.
 func suggestKey(path, key string, section []field) string {
 	keys := make([]string, len(section))
 	for i, f := range section {
@@ -165,8 +167,8 @@ func suggestKey(path, key string, section []field) string {
 	return "known here: " + strings.Join(keys, ", ")
 }
 
-// named decodes a map. Plans and senders from lower layers stay, with all values that n does not mention. Any other map, such
-// as the list of nodes, is replaced as a whole.
+// named decodes a map. Plans and senders from lower layers stay, with all values that n does not
+// mention. Any other map, such as the list of nodes, is replaced as a whole.
 func (d *decoder) named(n *yaml.Node, v reflect.Value, path string) {
 	merged, sections := reflect.MakeMap(v.Type()), isSectionMap(v.Type())
 	for name, element := range v.Seq2() { // the map is not changed in place, because copies of a configuration share it
@@ -211,8 +213,8 @@ func (d *decoder) list(n *yaml.Node, v reflect.Value, path string) {
 	v.Set(list)
 }
 
-// scalar decodes a single value. A problem may quote the value, because it is never a secret: secrets are strings, and any
-// string is valid.
+// scalar decodes a single value. A problem may quote the value, because it is never a secret:
+// secrets are strings, and any string is valid.
 func (d *decoder) scalar(n *yaml.Node, v reflect.Value, path string, auto bool) {
 	if n.Kind == yaml.AliasNode {
 		n = n.Alias
@@ -281,8 +283,8 @@ func (p Problems) Error() string {
 	return strings.Join(lines, "\n")
 }
 
-// Join adds the problems in more to those in err. It leaves out problems that may only be consequences of those in err,
-// because a key of the same section is wrong.
+// Join adds the problems in more to those in err. It leaves out problems that may only be
+// consequences of those in err, because a key of the same section is wrong.
 func Join(err, more error) error {
 	var known, found Problems
 	if err != nil && !errors.As(err, &known) || !errors.As(more, &found) {
@@ -342,7 +344,8 @@ func (p Problems) locate(s Sources) Problems {
 	return p
 }
 
-// nearest returns the candidate that the user has probably meant by word, or "" if no candidate is similar enough.
+// nearest returns the candidate that the user has probably meant by word, or "" if no candidate is
+// similar enough.
 func nearest(word string, candidates []string) string {
 	best, limit := "", max(2, len(word)/3)+1
 	for _, c := range slices.Sorted(slices.Values(candidates)) {

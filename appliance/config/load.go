@@ -27,27 +27,31 @@ type Sources struct {
 	unclear   []string // the top-level keys that are not known or could not be read; "" if nobody can say which
 }
 
-// Where returns what has set a key: file:line, or an environment variable. For a key with its default, it returns "".
+// Where returns what has set a key: file:line, or an environment variable. For a key with its
+// default, it returns "".
 func (s Sources) Where(key string) string { return s.where[key] }
 
 type Files struct {
 	Path    string   // the configuration file; without one, nothing can be reloaded
 	Environ []string // as os.Environ gives it
-	// Environment is the name of the environment whose overlay is used. If it is empty, Environ or the files name the
-	// environment. A process stays in the environment in which it was started. Otherwise it could get a test's channels but
-	// keep production's database, and send production's messages through the test's channels.
+	// Environment is the name of the environment whose overlay is used. If it is empty, Environ or
+	// the files name the environment. A process stays in the environment in which it was started.
+	// Otherwise it could get a test's channels but keep production's database, and send
+	// production's messages through the test's channels.
 	Environment string
 	Edits       Edits // Load reads the files as they would be after these
 }
 
-// Path returns the configuration file to read: named (from --config), else FOREBAY_CONFIG, else DefaultPath.
+// Path returns the configuration file to read: named (from --config), else FOREBAY_CONFIG, else
+// DefaultPath.
 func Path(named string, environ []string) string {
 	return cmp.Or(named, Lookup(environ, "FOREBAY_CONFIG"), DefaultPath)
 }
 
-// Load builds a configuration from the file at path, the files beside it, and environ (in the form of os.Environ), and
-// validates it. It does not read the secrets: see ReadSecrets. After an error it also returns what could be read: an
-// appliance goes on while its file is broken, and commands must still find its admin socket.
+// Load builds a configuration from the file at path, the files beside it, and environ (in the form
+// of os.Environ), and validates it. It does not read the secrets: see ReadSecrets. After an error
+// it also returns what could be read: an appliance goes on while its file is broken, and commands
+// must still find its admin socket.
 func Load(path string, environ []string) (Config, Sources, error) {
 	return load(defaults(), Files{Path: path, Environ: environ}, AvailableMemory())
 }
@@ -62,7 +66,8 @@ func (f Files) Load() (Config, Sources, error) {
 	return c, sources, Join(err, c.ReadSecrets(sources))
 }
 
-// Inputs returns the paths of all files that Load reads or would read if they existed, and of the secret files that c names.
+// Inputs returns the paths of all files that Load reads or would read if they existed, and of the
+// secret files that c names.
 func (f Files) Inputs(c Config) []string {
 	names, _ := f.filesIn(f.Directory(), dropInName)
 	names = append(names, f.Path, f.overlay(f.environment(c)))
@@ -160,7 +165,8 @@ func (l *loader) file(name string) error {
 	return nil
 }
 
-// document applies one YAML document to the configuration. A file that has only comments changes nothing.
+// document applies one YAML document to the configuration. A file that has only comments changes
+// nothing.
 func (l *loader) document(name string, content []byte) {
 	var root, second yaml.Node
 	documents, err := yaml.NewLoader(bytes.NewReader(content))
@@ -182,7 +188,8 @@ func (l *loader) document(name string, content []byte) {
 	}
 }
 
-// apply decodes one layer of the configuration. The function at returns the place where a node of the layer stands.
+// apply decodes one layer of the configuration. The function at returns the place where a node of
+// the layer stands.
 func (l *loader) apply(n *yaml.Node, at func(*yaml.Node) string) {
 	d := decoder{at: at, problems: &l.problems, where: map[string]string{}}
 	d.value(n, reflect.ValueOf(&l.cfg).Elem(), "", false)
@@ -199,10 +206,10 @@ func (l *loader) syntax(name string, err error) {
 
 // beside applies the drop-ins, and the overlay of the environment, if there is one.
 //
-// If an overlay is missing, the environment's name may be misspelt, and a test machine could start with the production
-// database. So a missing overlay is a problem if the directory has other overlays. Otherwise it is only a warning (see
-// Warnings), because the name may be just a label. The default environment needs no overlay: its settings are those of the
-// file.
+// If an overlay is missing, the environment's name may be misspelt, and a test machine could start
+// with the production database. So a missing overlay is a problem if the directory has other
+// overlays. Otherwise it is only a warning (see Warnings), because the name may be just a label.
+// The default environment needs no overlay: its settings are those of the file.
 func (l *loader) beside() error {
 	names, err := l.filesIn(l.Directory(), dropInName)
 	if err != nil {
@@ -242,7 +249,8 @@ func (l *loader) beside() error {
 
 func (c Config) Leaves() []Leaf { return leaves(&c) }
 
-// YAML returns the whole configuration with its secrets redacted. A comment after each value that was set says where.
+// YAML returns the whole configuration with its secrets redacted. A comment after each value that
+// was set says where.
 func (c Config) YAML(s Sources) string {
 	var b strings.Builder
 	var open []string // the sections of the last line
@@ -273,7 +281,8 @@ func (c Config) YAML(s Sources) string {
 // Text returns the configuration as YAML that Parse reads, without secrets.
 func (c Config) Text() string { return c.YAML(Sources{}) }
 
-// Tree returns the configuration for JSON, with its secrets redacted. Durations and sizes are strings.
+// Tree returns the configuration for JSON, with its secrets redacted. Durations and sizes are
+// strings.
 func (c Config) Tree() (tree map[string]any) {
 	if err := yaml.Load([]byte(c.Text()), &tree); err != nil {
 		panic("config: it can't read what it has written: " + err.Error())
@@ -281,8 +290,9 @@ func (c Config) Tree() (tree map[string]any) {
 	return tree
 }
 
-// Parse reads the output of Text, on top of the defaults, and validates it. Secrets that the text lacks are taken from
-// running. These are the URLs for alerts and of the proxy, and the URL of the database if no file is named for it.
+// Parse reads the output of Text, on top of the defaults, and validates it. Secrets that the text
+// lacks are taken from running. These are the URLs for alerts and of the proxy, and the URL of the
+// database if no file is named for it.
 func Parse(text, name string, running Config) (Config, Sources, error) {
 	l := newLoader(defaults(), Files{})
 	l.cfg.RateLimiting.Tiers = map[string]Tier{} // so that there are only the tiers of the text
@@ -301,7 +311,8 @@ func Parse(text, name string, running Config) (Config, Sources, error) {
 	return l.finish(AvailableMemory())
 }
 
-// Lookup returns the value of a variable. If the variable is set more than once, the last value counts, as in a shell.
+// Lookup returns the value of a variable. If the variable is set more than once, the last value
+// counts, as in a shell.
 func Lookup(environ []string, name string) string {
 	for _, entry := range slices.Backward(environ) {
 		if value, ok := strings.CutPrefix(entry, name+"="); ok {
@@ -317,9 +328,10 @@ func VariableName(key string) string {
 
 var otherVariables = []string{"FOREBAY_CONFIG", "FOREBAY_KEY", "FOREBAY_URL"} // they have our prefix but belong to no key
 
-// linkVariables are the names of the variables that Kubernetes sets in a pod for each service of its namespace. Those for a
-// service called forebay-http begin with FOREBAY_HTTP_. Such a name, for example FOREBAY_CHANNELS_EMAIL_PORT, may also be that
-// of a key's variable; then the value shows which of the two it is.
+// linkVariables are the names of the variables that Kubernetes sets in a pod for each service of
+// its namespace. Those for a service called forebay-http begin with FOREBAY_HTTP_. Such a name, for
+// example FOREBAY_CHANNELS_EMAIL_PORT, may also be that of a key's variable; then the value shows
+// which of the two it is.
 var (
 	linkVariables = regexp.MustCompile(
 		`^FOREBAY_(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$`)

@@ -48,8 +48,9 @@ func (c Config) derived(available Size) Config {
 	return c
 }
 
-// Shares divides memory.limit among the parts of an appliance, so that they stay below it even when all are busy: each part
-// refuses work beyond its share. About a third is left for the runtime and for everything that has no limit of its own.
+// Shares divides memory.limit among the parts of an appliance, so that they stay below it even when
+// all are busy: each part refuses work beyond its share. About a third is left for the runtime and
+// for everything that has no limit of its own.
 type Shares struct {
 	Bodies      Size // for all request bodies together
 	Prefetch    Size // for messages that are read from the log before the store gets them
@@ -76,8 +77,8 @@ func (c Config) Shares() Shares {
 	}
 }
 
-// TakesBodies reports whether an appliance that was started with c can accept bodies of this size: each must fit into a
-// memtable, whose size is fixed at the start.
+// TakesBodies reports whether an appliance that was started with c can accept bodies of this size:
+// each must fit into a memtable, whose size is fixed at the start.
 func (c Config) TakesBodies(size Size) bool {
 	return badgerfile.MemTableFor(int64(size)) <= int64(c.Shares().MemTable)
 }
@@ -97,7 +98,8 @@ func (c Config) leastMemory() Size {
 
 func (c Config) Embedded() bool { return c.Database.URL.Reveal() == "" && c.Database.URLFile == "" }
 
-// AvailableMemory returns the machine's memory, or the lowest limit of this process's cgroups if that is lower.
+// AvailableMemory returns the machine's memory, or the lowest limit of this process's cgroups if
+// that is lower.
 func AvailableMemory() Size {
 	machine := GiB // if the machine's memory is not known
 	if all, err := platform.Memory(); err == nil {
@@ -106,8 +108,9 @@ func AvailableMemory() Size {
 	return min(machine, cgroupLimit(os.DirFS("/")))
 }
 
-// cgroupLimit returns the lowest limit of this process's cgroups (version 1 or 2). In a container, /proc/self/cgroup may have
-// the host's path; then the limit is in the root of the cgroup file system.
+// cgroupLimit returns the lowest limit of this process's cgroups (version 1 or 2). In a container,
+// /proc/self/cgroup may have the host's path; then the limit is in the root of the cgroup file
+// system.
 func cgroupLimit(root fs.FS) Size {
 	files := []string{"sys/fs/cgroup/memory.max", "sys/fs/cgroup/memory/memory.limit_in_bytes"}
 	text, _ := fs.ReadFile(root, "proc/self/cgroup") // if it cannot be read, only the root's limits count
@@ -135,8 +138,8 @@ func cgroupLimit(root fs.FS) Size {
 	return limit
 }
 
-// These are numbers of open and mapped files. Clients must never use up the process's limit: when no descriptor is free,
-// Badger can lose tables without an error.
+// These are numbers of open and mapped files. Clients must never use up the process's limit: when
+// no descriptor is free, Badger can lose tables without an error.
 const (
 	reserveFiles = 1024 // for listeners, raft, pipes and libraries
 	leastTables  = 1024 // for the embedded store, which also gets the files that clients do not need
@@ -144,9 +147,9 @@ const (
 	reserveMaps  = 2048 // for the runtime's heap and threads
 )
 
-// FileShares divides the process's limits for open and mapped files between clients and the tables of the embedded store.
-// Clients get no more connections than memory.limit allows. It returns an error if there is not enough for a full log and a
-// few clients.
+// FileShares divides the process's limits for open and mapped files between clients and the tables
+// of the embedded store. Clients get no more connections than memory.limit allows. It returns an
+// error if there is not enough for a full log and a few clients.
 func (c Config) FileShares() (clients, tables int, err error) {
 	var r unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &r); err != nil {

@@ -48,7 +48,8 @@ func (l *loader) salvage(name string, content []byte) {
 var identity = []string{"node", "environment", "data_dir"}
 
 // Identified reports whether c is the configuration of the same appliance as other. There may be
-// mistakes in the files that c was read from, but none may hide a key that says which appliance it is.
+// mistakes in the files that c was read from, but none may hide a key that says which appliance it
+// is.
 func (s Sources) Identified(c, other Config) bool {
 	for _, key := range identity {
 		hides := func(name string) bool { return name == "" || nearest(name, []string{key}) != "" }

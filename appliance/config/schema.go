@@ -76,8 +76,9 @@ type Leaf struct {
 
 func (l Leaf) namesFile() bool { return strings.HasSuffix(l.Key, "_file") }
 
-// leaves returns every value of c in the order of the schema. A list counts as one value, and so does a map of plain values.
-// All values can be set through their leaves, except those of a tier, which are copies.
+// leaves returns every value of c in the order of the schema. A list counts as one value, and so
+// does a map of plain values. All values can be set through their leaves, except those of a tier,
+// which are copies.
 func leaves(c *Config) []Leaf { return appendLeaves(nil, "", reflect.ValueOf(c).Elem()) }
 
 func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
@@ -105,7 +106,8 @@ func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
 	return dst
 }
 
-// isSection tells the items of a list that have keys from those that are one value, such as networks.
+// isSection tells the items of a list that have keys from those that are one value, such as
+// networks.
 func isSection(t reflect.Type) bool { return t.Kind() == reflect.Struct && t.Field(0).IsExported() }
 
 func isSectionMap(t reflect.Type) bool {
@@ -182,7 +184,8 @@ func (l Leaf) fault() string {
 
 func number(v reflect.Value) float64 { return v.Convert(reflect.TypeFor[float64]()).Float() }
 
-// setText parses text into v. If auto is true, the text may also be "auto". The error says how to write the value.
+// setText parses text into v. If auto is true, the text may also be "auto". The error says how to
+// write the value.
 func setText(v reflect.Value, text string, auto bool) error {
 	if auto && text == "auto" {
 		v.SetInt(Auto)
@@ -285,7 +288,8 @@ func byKey(c *Config) map[string]Leaf {
 }
 
 // Diff lists the keys whose values differ, with secrets redacted. For the keys of a tier or sender
-// that was added or removed, Old or New is empty. A key also differs if the file that it names does.
+// that was added or removed, Old or New is empty. A key also differs if the file that it names
+// does.
 func Diff(from, to Config) (changes []admin.ConfigKey) {
 	if reflect.DeepEqual(from, to) { // this is the usual case, and the status asks every second
 		return nil

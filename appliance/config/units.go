@@ -32,7 +32,8 @@ var (
 	daysPattern  = regexp.MustCompile(`^(\d{1,5})d(.*)$`)
 )
 
-// ParseDuration reads Go's form (100ms, 1h30m), also with days (1d12h), or hh:mm:ss.fff. The result is never negative.
+// ParseDuration reads Go's form (100ms, 1h30m), also with days (1d12h), or hh:mm:ss.fff. The result
+// is never negative.
 func ParseDuration(text string) (total time.Duration, err error) {
 	rest := clockPattern.ReplaceAllString(text, "${1}h${2}m${3}s")
 	if m := daysPattern.FindStringSubmatch(rest); m != nil {
@@ -55,7 +56,8 @@ func ParseDuration(text string) (total time.Duration, err error) {
 	return 0, errors.New("not a duration; write for example 100ms, 30s, 24h, 90d or 00:01:30.500")
 }
 
-// FormatDuration returns d in a form that ParseDuration reads, without zero parts: "90d", "1h30m", "100ms".
+// FormatDuration returns d in a form that ParseDuration reads, without zero parts: "90d", "1h30m",
+// "100ms".
 func FormatDuration(d time.Duration) string {
 	if d > day && d%day == 0 {
 		return strconv.FormatInt(int64(d/day), 10) + "d"
@@ -99,7 +101,8 @@ func parseNetwork(text string) (netip.Prefix, error) {
 
 type Secret = message.Secret
 
-// These match addresses that drivers read as they were meant. For others, drivers may show a part of the password.
+// These match addresses that drivers read as they were meant. For others, drivers may show a part
+// of the password.
 var (
 	databaseURL = regexp.MustCompile(strings.NewReplacer(
 		"CHAR", `(?:[^/?#@\s%]|%[0-9A-Fa-f]{2})`,
@@ -126,8 +129,8 @@ const maxSecret = 64 << 10 // the largest size of a secret file, in bytes
 
 const databaseFile = "database.url_file"
 
-// ReadSecrets reads the files named by the keys that end in _file, and checks that certificates and their keys match. It
-// returns all problems at once; files of disabled channels may be missing.
+// ReadSecrets reads the files named by the keys that end in _file, and checks that certificates and
+// their keys match. It returns all problems at once; files of disabled channels may be missing.
 func (c *Config) ReadSecrets(s Sources) error { return c.read(s, "") }
 
 func (c *Config) ReadDatabaseURL(s Sources) error { return c.read(s, databaseFile) }
@@ -163,7 +166,8 @@ func (c *Config) read(s Sources, only string) error {
 	return found.locate(s).err()
 }
 
-// IsCredential reports whether err means that one of systemd's credentials cannot be read. Only the service can read them.
+// IsCredential reports whether err means that one of systemd's credentials cannot be read. Only the
+// service can read them.
 func IsCredential(err error) bool {
 	file, ok := errors.AsType[*fs.PathError](err)
 	return ok && strings.HasPrefix(file.Path, "/run/credentials/") &&

@@ -25,7 +25,8 @@ func environmentName(s string) bool { return namePattern.MatchString(s) }
 
 const maxSocketPath = 107 // bytes; a sockaddr_un has no room for more
 
-// Validate checks all values, also those of parts that are switched off, and returns all problems at once. It reads no files.
+// Validate checks all values, also those of parts that are switched off, and returns all problems
+// at once. It reads no files.
 func (c *Config) Validate() error {
 	v := &validator{}
 	for _, l := range leaves(c) {
@@ -189,7 +190,8 @@ func (v *validator) cluster(c *raftstate.ClusterConfig, node uint16) {
 		v.require(peer > 0, key, "0 is not a node number; write 1 to 65535")
 		v.reachable(key, addr, c.Peers)
 	}
-	// If the peers do not include this node, they are the members of an existing cluster, which this node joins.
+	// If the peers do not include this node, they are the members of an existing cluster, which
+	// this node joins.
 	if n := len(c.Peers); c.Peers[node] != "" {
 		v.require(n == 1 || n == 3 || n == 5, "cluster.peers", "has %d nodes; a new cluster has one, three or five", n)
 	}

@@ -47,8 +47,9 @@ type Config struct {
 	Offer   func(context.Context, []message.Entry) error // gives messages to the store. An error means that it has not taken all
 }
 
-// callFollow is the call with which an owner sends a head and the changes of its log. The answer is empty, unless this is the
-// first call, the log is new, and the other node has copies of an earlier one. To find out, that node reads through its log.
+// callFollow is the call with which an owner sends a head and the changes of its log. The answer is
+// empty, unless this is the first call, the log is new, and the other node has copies of an earlier
+// one. To find out, that node reads through its log.
 const callFollow = "log/follow"
 
 // head says how far the owner's log has come.
@@ -104,15 +105,17 @@ type changes struct {
 	alone bool          // set before that: no node does
 }
 
-// NewCopier returns a Copier that may be given to a log as its wal.Config.Copy. Everything else needs its Config, too.
+// NewCopier returns a Copier that may be given to a log as its wal.Config.Copy. Everything else
+// needs its Config, too.
 func NewCopier(copies int) *Copier {
 	first := &changes{done: make(chan struct{})}
 	return &Copier{copies: copies, wake: make(chan struct{}, 1), next: first, sent: first, ended: first,
 		avoided: map[uint16]time.Time{}, heard: map[uint16]time.Time{}, answers: map[uint16]time.Duration{}}
 }
 
-// Committing is told what this node's log is about to commit: see wal.Config.Copy. If answers wait for the holder, commits begin
-// no faster than it usually answers. More would not be answered sooner, but cost both nodes time.
+// Committing is told what this node's log is about to commit: see wal.Config.Copy. If answers wait
+// for the holder, commits begin no faster than it usually answers. More would not be answered
+// sooner, but cost both nodes time.
 func (c *Copier) Committing(bytes []byte, to wal.Issued) (pause time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -134,8 +137,8 @@ func (c *Copier) callSoon() {
 	}
 }
 
-// Await returns once two machines have the log up to a message, if answers are to wait for that. It returns false if no other
-// node takes copies.
+// Await returns once two machines have the log up to a message, if answers are to wait for that. It
+// returns false if no other node takes copies.
 func (c *Copier) Await(id message.ID) bool {
 	if c.copies != 2 {
 		return true
@@ -153,8 +156,8 @@ func (c *Copier) Await(id message.ID) bool {
 	return !x.alone
 }
 
-// Confirmed returns once the holder knows all changes so far. It returns false if another node may have copies as well, which
-// does not know them.
+// Confirmed returns once the holder knows all changes so far. It returns false if another node may
+// have copies as well, which does not know them.
 func (c *Copier) Confirmed() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -170,10 +173,12 @@ func (c *Copier) Confirmed() bool {
 // Alone reports whether messages that another machine should have, too, are only on this one.
 func (c *Copier) Alone() bool { return c.alone.Load() }
 
-// Holder returns the node that has copies of the whole log. 0 means that none has, or that none is needed.
+// Holder returns the node that has copies of the whole log. 0 means that none has, or that none is
+// needed.
 func (c *Copier) Holder() uint16 { return uint16(c.whole.Load()) }
 
-// Former reports whether other nodes have copies of an earlier log of this node. It gives them five seconds to answer.
+// Former reports whether other nodes have copies of an earlier log of this node. It gives them five
+// seconds to answer.
 func (c *Copier) Former(ctx context.Context) bool {
 	for tries, until := 0, c.rounds.Load()+2; tries < 20 && c.copies != 1 && c.rounds.Load() < until; tries++ {
 		_ = sink.Wait(ctx, checkEvery)
@@ -183,7 +188,8 @@ func (c *Copier) Former(ctx context.Context) bool {
 	return c.replaced
 }
 
-// adopt has blocks of other nodes copied together with this log, as no other node has them. It replaces those of the last call.
+// adopt has blocks of other nodes copied together with this log, as no other node has them. It
+// replaces those of the last call.
 func (c *Copier) adopt(blocks []message.ID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -191,7 +197,8 @@ func (c *Copier) adopt(blocks []message.ID) {
 	c.orphans = blocks
 }
 
-// Run copies the log until ctx ends. One call is under way at a time: what is written meanwhile goes with the next.
+// Run copies the log until ctx ends. One call is under way at a time: what is written meanwhile
+// goes with the next.
 func (c *Copier) Run(ctx context.Context) error {
 	tick := time.NewTicker(checkEvery)
 	defer tick.Stop()
@@ -230,7 +237,8 @@ func (c *Copier) Run(ctx context.Context) error {
 	return nil
 }
 
-// deliver sends changes to the holder. If that fails, another node becomes the holder. It returns false if there is none.
+// deliver sends changes to the holder. If that fails, another node becomes the holder. It returns
+// false if there is none.
 func (c *Copier) deliver(ctx context.Context, x *changes) bool {
 	for c.wanted {
 		if others := c.candidates(); c.holder.node == 0 && len(others) > 0 {
@@ -315,8 +323,11 @@ func (c *Copier) call(ctx context.Context, node uint16, bytes []byte) error {
 	return nil
 }
 
-// sendPage sends the first blocks of a list to the holder, or has another node delete its copies of them. It returns the rest.
-func (c *Copier) sendPage(ctx context.Context, node uint16, blocks []message.ID) (rest []message.ID, err error) {
+// sendPage sends the first blocks of a list to the holder, or has another node delete its copies of
+// them. It returns the rest.
+func (c *Copier) sendPage(
+	ctx context.Context, node uint16, blocks []message.ID,
+) (rest []message.ID, err error) {
 	var page []byte
 	for ; len(blocks) > 0 && len(page) < backlogPage; blocks = blocks[1:] {
 		if node != c.holder.node {
@@ -338,7 +349,8 @@ func (c *Copier) sendPage(ctx context.Context, node uint16, blocks []message.ID)
 	return blocks, c.call(ctx, node, page)
 }
 
-// clearFormer has former holders delete their copies, once the present one or the store has everything.
+// clearFormer has former holders delete their copies, once the present one or the store has
+// everything.
 func (c *Copier) clearFormer(ctx context.Context) {
 	others := c.candidates()
 	if c.wanted && (c.holder.node == 0 && len(others) > 0 || len(c.holder.backlog) > 0) {

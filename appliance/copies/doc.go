@@ -2,19 +2,22 @@
 //
 // # Promise
 //
-// With buffer.copies: 2, a message is synced on two machines before its 202, unless the answer says Forebay-Copies: 1. With
-// auto, no answer waits, and what the store has not taken within a second is copied then. Once two machines have a message,
-// either of them may be lost for good: the store gets the message.
+// With buffer.copies: 2, a message is synced on two machines before its 202, unless the answer says
+// Forebay-Copies: 1. With auto, no answer waits, and what the store has not taken within a second
+// is copied then. Once two machines have a message, either of them may be lost for good: the store
+// gets the message.
 //
 // # How it works
 //
-// Each node owns its log. Its Copier sends all changes of that log, deletions included, to one other node: the holder. There
-// they are written to that node's log, beside its own messages (wal/copies.go).
+// Each node owns its log. Its Copier sends all changes of that log, deletions included, to one
+// other node: the holder. There they are written to that node's log, beside its own messages
+// (wal/copies.go).
 //
-// A Holder gives copies to the store when nobody else will: if their owner has been silent for a minute, or has come back
-// without them. The store knows each message by its ID and ignores those that it has. So two nodes may offer the same
-// message, and nodes need not agree on who does. While the store is down, such copies go to the holder's own holder, too, so
-// that they are not on one machine only.
+// A Holder gives copies to the store when nobody else will: if their owner has been silent for a
+// minute, or has come back without them. The store knows each message by its ID and ignores those
+// that it has. So two nodes may offer the same message, and nodes need not agree on who does. While
+// the store is down, such copies go to the holder's own holder, too, so that they are not on one
+// machine only.
 //
 // # What can happen
 //
@@ -30,8 +33,9 @@
 //
 // # Speed
 //
-// Two copies cost a second sync and a call for each 40 messages or so. If three nodes and their clients share two processors,
-// 100 connections get three quarters of the rate of one copy (BenchmarkCopies). They got two thirds before commits had to keep
-// the pace of the holder (Copier.Committing). This was tried there and left out: a protocol of our own in place of HTTP gives
-// 2 %, and more than one call at a time nothing.
+// Two copies cost a second sync and a call for each 40 messages or so. If three nodes and their
+// clients share two processors, 100 connections get three quarters of the rate of one copy
+// (BenchmarkCopies). They got two thirds before commits had to keep the pace of the holder
+// (Copier.Committing). This was tried there and left out: a protocol of our own in place of HTTP
+// gives 2 %, and more than one call at a time nothing.
 package copies

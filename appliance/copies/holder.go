@@ -59,8 +59,8 @@ func (h *Holder) follow(ctx context.Context, from uint16, body []byte) ([]byte, 
 	return make([]byte, min(len(blocks[from]), 1)), err
 }
 
-// Run gives the store the copies that nobody else will give to it, until ctx ends. While the store is down, it has them copied to
-// another node.
+// Run gives the store the copies that nobody else will give to it, until ctx ends. While the store
+// is down, it has them copied to another node.
 func (h *Holder) Run(ctx context.Context) error {
 	for wait := h.every; sink.Wait(ctx, wait) == nil; {
 		began, up := time.Now(), h.Up()
@@ -78,8 +78,8 @@ func (h *Holder) Run(ctx context.Context) error {
 	return nil
 }
 
-// Release gives the store the copies of all nodes that do not answer, as this one is about to stop. It returns a node of
-// which the store has not taken all messages by the given time, or 0.
+// Release gives the store the copies of all nodes that do not answer, as this one is about to stop.
+// It returns a node of which the store has not taken all messages by the given time, or 0.
 func (h *Holder) Release(ctx context.Context, by time.Time) uint16 {
 	offering, cancel := context.WithDeadline(ctx, by)
 	defer cancel()
@@ -95,9 +95,12 @@ func (h *Holder) Release(ctx context.Context, by time.Time) uint16 {
 	return rest[0].Node()
 }
 
-// rescue finds the copies that their owners will not give to the store, offers them to it if it is up, and returns those that
-// it has not taken. isLost says whether an owner is, given the time since it was last heard.
-func (h *Holder) rescue(ctx context.Context, up bool, isLost func(uint16, time.Duration) bool) (rest []message.ID, err error) {
+// rescue finds the copies that their owners will not give to the store, offers them to it if it is
+// up, and returns those that it has not taken. isLost says whether an owner is, given the time
+// since it was last heard.
+func (h *Holder) rescue(
+	ctx context.Context, up bool, isLost func(uint16, time.Duration) bool,
+) (rest []message.ID, err error) {
 	blocks, err := h.Log.Blocks()
 	delete(blocks, h.Node)
 	for node, list := range blocks {
@@ -114,8 +117,9 @@ func (h *Holder) rescue(ctx context.Context, up bool, isLost func(uint16, time.D
 					"node", node, "blocks", len(list))
 			}
 		}
-		// The owner itself takes care of what its log has. It no longer has what the store took long ago, and, if it has lost
-		// its log or came back with an older one, what lies behind the end of that.
+		// The owner itself takes care of what its log has. It no longer has what the store took
+		// long ago, and, if it has lost its log or came back with an older one, what lies behind
+		// the end of that.
 		list = slices.DeleteFunc(list, func(last message.ID) bool {
 			return last.Compare(o.Settled) > 0 && last.Compare(o.Issued) <= 0
 		})
@@ -133,8 +137,8 @@ func (h *Holder) rescue(ctx context.Context, up bool, isLost func(uint16, time.D
 	return rest, err
 }
 
-// offer gives the messages of blocks to the store, and deletes the blocks. If the store refuses some, it gets them in halves,
-// so that one bad message holds up no others.
+// offer gives the messages of blocks to the store, and deletes the blocks. If the store refuses
+// some, it gets them in halves, so that one bad message holds up no others.
 func (h *Holder) offer(ctx context.Context, blocks []message.ID) error {
 	var entries []message.Entry
 	for _, last := range blocks {

@@ -16,9 +16,10 @@ const (
 	claimQueries = 4                     // at once: the store may take longer to answer them
 )
 
-// Log is the log of a node that shares its store with others. If a request repeats an earlier one that another node has
-// accepted, it gets the same answer, provided that the store knows the earlier one and says so in time. Otherwise the message
-// is accepted, and its insert finds out whether it is a duplicate.
+// Log is the log of a node that shares its store with others. If a request repeats an earlier one
+// that another node has accepted, it gets the same answer, provided that the store knows the
+// earlier one and says so in time. Otherwise the message is accepted, and its insert finds out
+// whether it is a duplicate.
 type Log struct {
 	*wal.Log
 	copier    *Copier
@@ -81,7 +82,8 @@ func (l *Log) Repeat(m *message.Message) (r message.Receipt, found bool, err err
 	return r, found, err
 }
 
-// answerRepeats answers the messages whose idempotency keys were used before, and returns the indexes of the others.
+// answerRepeats answers the messages whose idempotency keys were used before, and returns the
+// indexes of the others.
 func (l *Log) answerRepeats(ms []*message.Message, out []message.Receipt) (rest []int) {
 	var accounts, keys []string
 	var at []int

@@ -20,7 +20,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Endpoints are those of all accounts, held to the configuration of this node. They implement httpapi.Endpoints.
+// Endpoints are those of all accounts, held to the configuration of this node. They implement
+// httpapi.Endpoints.
 type Endpoints struct {
 	*raftstate.Endpoints
 	delivery *Delivery
@@ -59,7 +60,8 @@ func (e Endpoints) address(text string, publicOnly bool) (string, error) {
 	return u.String(), nil
 }
 
-// Test posts an example event to an endpoint. What comes of it says nothing about the endpoint's health.
+// Test posts an example event to an endpoint. What comes of it says nothing about the endpoint's
+// health.
 func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType string, body []byte) (
 	answer httpapi.EndpointTest, err error) {
 	at, eventType := time.Now(), cmp.Or(eventType, "test")
@@ -82,7 +84,8 @@ func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType st
 	return answer, nil
 }
 
-// Address decides who gets a webhook or an event: see httpapi.Config. From then on, it goes wherever its endpoints are.
+// Address decides who gets a webhook or an event: see httpapi.Config. From then on, it goes
+// wherever its endpoints are.
 func (d *Delivery) Address(m *message.Message) (problem string) {
 	all := d.cfg.Group.Endpoints
 	switch id := message.AccountID(m.Account); {
@@ -104,8 +107,8 @@ func (d *Delivery) Address(m *message.Message) (problem string) {
 	return ""
 }
 
-// service returns the service behind a destination: see dispatch.Config. For an endpoint it is the host where that is now. What is
-// for one that is switched off goes to no host: it fails at once.
+// service returns the service behind a destination: see dispatch.Config. For an endpoint it is the
+// host where that is now. What is for one that is switched off goes to no host: it fails at once.
 func (d *Delivery) service(destination string) (service string, there bool) {
 	id, ok := webhook.EndpointIn(strings.TrimPrefix(destination, "test:"))
 	if !ok {
@@ -145,8 +148,8 @@ func (m *moves) take() map[move]bool {
 
 const movePause = time.Second // after the store could not be asked
 
-// FollowEndpoints has what waits for an endpoint sent to its new address, or canceled, until ctx ends. If this process dies before
-// that, each message learns it when its own time comes.
+// FollowEndpoints has what waits for an endpoint sent to its new address, or canceled, until ctx
+// ends. If this process dies before that, each message learns it when its own time comes.
 func (d *Delivery) FollowEndpoints(ctx context.Context) error {
 	d.cfg.Group.Endpoints.Follow(func(e *endpoint.Endpoint) {
 		d.moves.add(e.Account, webhook.Destination(e.ID))
@@ -164,7 +167,8 @@ func (d *Delivery) FollowEndpoints(ctx context.Context) error {
 	}
 }
 
-// warn tells an account that one of its endpoints fails: once after a day, and once when it is switched off.
+// warn tells an account that one of its endpoints fails: once after a day, and once when it is
+// switched off.
 func (d *Delivery) warn(ctx context.Context, failing *endpoint.Endpoint) {
 	data := httpapi.EndpointOf(failing)
 	data.URL = ""
@@ -175,8 +179,8 @@ func (d *Delivery) warn(ctx context.Context, failing *endpoint.Endpoint) {
 	d.tell(ctx, failing.Account, e, "endpoint", failing.ID, failing.Version)
 }
 
-// tell publishes an event in an account's feed and at its callback address. If several nodes publish an event with the same key,
-// the callback address gets it once.
+// tell publishes an event in an account's feed and at its callback address. If several nodes
+// publish an event with the same key, the callback address gets it once.
 func (d *Delivery) tell(ctx context.Context, account string, e httpapi.Event, key ...any) {
 	d.cfg.Publish(account, e)
 	owner, _ := d.cfg.Group.Access.PlanOf(account)

@@ -158,7 +158,9 @@ func (h Reports) about(ctx context.Context, b email.Returned) (message.Record, e
 // counts only for an address that the message was sent to. One about the recipient of a copy does
 // not change the status of the message. Who complains is put on the suppression list, although the
 // mail has arrived.
-func (h Reports) returned(ctx context.Context, b email.Returned, speaksFor func(account string) bool) error {
+func (h Reports) returned(
+	ctx context.Context, b email.Returned, speaksFor func(account string) bool,
+) error {
 	r, err := h.about(ctx, b)
 	at := slices.Index(r.Listed(), b.Address)
 	switch {

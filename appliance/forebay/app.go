@@ -58,8 +58,8 @@ func usagef(format string, args ...any) error { return usageError{fmt.Errorf(for
 
 type action = func(cmd *cobra.Command, args []string) error
 
-// command makes a command that takes the arguments of its use line: WORD is required, [WORD] is optional, and [WORD…] stands for
-// any number of them. Its texts are in help.txt.
+// command makes a command that takes the arguments of its use line: WORD is required, [WORD] is
+// optional, and [WORD…] stands for any number of them. Its texts are in help.txt.
 func command(use string, do action) *cobra.Command {
 	return &cobra.Command{Use: use, Args: checkArguments, RunE: do}
 }
@@ -109,8 +109,9 @@ func chooseCommand(cmd *cobra.Command, args []string) error {
 
 const devDir = "data" // of `forebay serve --dev`
 
-// config loads the configuration without its secrets, which the caller may not be allowed to read. If no file was named and the
-// usual one does not exist, it returns the configuration of `forebay serve --dev`.
+// config loads the configuration without its secrets, which the caller may not be allowed to read.
+// If no file was named and the usual one does not exist, it returns the configuration of `forebay
+// serve --dev`.
 func (a *app) config() (config.Config, config.Sources, error) {
 	path := config.Path(a.configPath, a.environ)
 	if path == config.DefaultPath && a.configPath == "" {
@@ -165,7 +166,9 @@ func (a *app) client() (*admin.Client, error) {
 }
 
 // withClient makes the action of a command that talks to the running appliance.
-func (a *app) withClient(talk func(ctx context.Context, c *admin.Client, args []string) error) action {
+func (a *app) withClient(
+	talk func(ctx context.Context, c *admin.Client, args []string) error,
+) action {
 	return func(cmd *cobra.Command, args []string) error {
 		c, err := a.client()
 		if errors.Is(err, fs.ErrPermission) {
@@ -183,7 +186,8 @@ func ownersOnly(err error) error {
 	return fmt.Errorf("%w; run this as root, or as a member of the group that may use it (forebay, with the package)", err)
 }
 
-// advise adds to an error what to do if the appliance was not reached, or did not accept the caller's token.
+// advise adds to an error what to do if the appliance was not reached, or did not accept the
+// caller's token.
 func (a *app) advise(err error) error {
 	if errors.Is(err, admin.ErrUnreachable) && a.server == "" {
 		if errors.Is(err, fs.ErrPermission) {

@@ -74,7 +74,8 @@ func clusterCertsCommand(a *app) *cobra.Command {
 	return cmd
 }
 
-// nodesFor returns the nodes that the arguments name or, if there are none, those of the configuration.
+// nodesFor returns the nodes that the arguments name or, if there are none, those of the
+// configuration.
 func nodesFor(a *app, cmd *cobra.Command, args []string) (nodes []uint16, err error) {
 	for _, arg := range args {
 		node, err := parseNode(arg)

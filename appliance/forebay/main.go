@@ -1,5 +1,5 @@
-// Command forebay is the appliance, and everything that an operator does with it. `forebay serve` runs it. The other commands
-// talk to a running appliance, check its files, or send messages.
+// Command forebay is the appliance, and everything that an operator does with it. `forebay serve`
+// runs it. The other commands talk to a running appliance, check its files, or send messages.
 //
 // Where a change belongs:
 //
@@ -12,8 +12,8 @@
 //	what all commands share                       app.go, print.go
 //	what --help and the manual pages say          help.txt
 //
-// Every command exits with 0 on success, 1 on failure, and 2 if the command line is invalid. An error is one line on standard
-// error that says what to do.
+// Every command exits with 0 on success, 1 on failure, and 2 if the command line is invalid. An
+// error is one line on standard error that says what to do.
 package main
 
 import (
@@ -126,8 +126,8 @@ func root(a *app) *cobra.Command {
 	return root
 }
 
-// withoutServer are the commands that ask no running appliance, or only its public API. They refuse --server: otherwise somebody
-// would believe that they work on that server.
+// withoutServer are the commands that ask no running appliance, or only its public API. They refuse
+// --server: otherwise somebody would believe that they work on that server.
 var withoutServer = []string{
 	"forebay send", "forebay serve", "forebay version", "forebay config check", "forebay restore", "forebay wal verify",
 	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay relay",

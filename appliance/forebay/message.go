@@ -165,8 +165,12 @@ func requeueable(text string) (any, error) {
 	return text, nil
 }
 
-// find adds to an order the messages that a filter selects now. Those that fail later are not part of it.
-func find(ctx context.Context, c *admin.Client, filter url.Values, callbacks bool, order *admin.RequeueOrder) error {
+// find adds to an order the messages that a filter selects now. Those that fail later are not part
+// of it.
+func find(
+	ctx context.Context, c *admin.Client, filter url.Values, callbacks bool,
+	order *admin.RequeueOrder,
+) error {
 	filter.Set("limit", "100")
 	for {
 		page, err := admin.Ask[httpapi.Page[struct {
@@ -188,8 +192,11 @@ func find(ctx context.Context, c *admin.Client, filter url.Values, callbacks boo
 	}
 }
 
-// requeue has all messages of an order requeued, as many each second as rate says. A dry run goes as fast as it can.
-func requeue(ctx context.Context, c *admin.Client, order admin.RequeueOrder, rate int) (total admin.RequeueAnswer, err error) {
+// requeue has all messages of an order requeued, as many each second as rate says. A dry run goes
+// as fast as it can.
+func requeue(
+	ctx context.Context, c *admin.Client, order admin.RequeueOrder, rate int,
+) (total admin.RequeueAnswer, err error) {
 	if order.DryRun {
 		rate = requeueStep
 	}

@@ -23,11 +23,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// view prints an answer for people. Most views are made from the answer's JSON, so that people, --output json and the manual
-// use the same words: see columns and facts.
+// view prints an answer for people. Most views are made from the answer's JSON, so that people,
+// --output json and the manual use the same words: see columns and facts.
 type view func(w io.Writer, answer any)
 
-// print writes an answer as JSON or with its view, as --output says. In JSON, a list is the member "data" of an object.
+// print writes an answer as JSON or with its view, as --output says. In JSON, a list is the member
+// "data" of an object.
 func (a *app) print(answer any, text view) error {
 	if a.output == "json" {
 		if _, raw := answer.(jsontext.Value); !raw && reflect.ValueOf(answer).Kind() == reflect.Slice {
@@ -67,8 +68,8 @@ func as[T any](answer any) (v T) {
 	return v
 }
 
-// treeOf returns an answer as --output json prints it. JSON is also YAML, whose nodes keep the order of members. The answer
-// came as JSON, so this can't fail.
+// treeOf returns an answer as --output json prints it. JSON is also YAML, whose nodes keep the
+// order of members. The answer came as JSON, so this can't fail.
 func treeOf(answer any) *yaml.Node {
 	text, _ := json.Marshal(answer, json.Deterministic(true))
 	var document yaml.Node
@@ -213,8 +214,8 @@ func cell(n *yaml.Node) string {
 	return cmp.Or(n.Value, "-")
 }
 
-// row writes cells for a tabwriter. Values may come from clients, so characters that could break the table or control the
-// terminal are replaced.
+// row writes cells for a tabwriter. Values may come from clients, so characters that could break
+// the table or control the terminal are replaced.
 func row(w io.Writer, cells ...any) {
 	texts := make([]string, len(cells))
 	for i, c := range cells {
@@ -223,7 +224,8 @@ func row(w io.Writer, cells ...any) {
 	fmt.Fprintln(w, strings.TrimRight(strings.Join(texts, "\t"), "\t"))
 }
 
-// visible replaces control characters and others that cannot be seen, except for the joiner within emoji.
+// visible replaces control characters and others that cannot be seen, except for the joiner within
+// emoji.
 func visible(s string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsGraphic(r) || r == '\u200d' {
@@ -242,8 +244,8 @@ func local(t time.Time) string {
 
 func isTerminal(stream any) bool { return terminalOf(stream) != nil }
 
-// terminalOf returns the size of the terminal behind a standard stream, or nil if there is none. (/dev/null is a character
-// device, too, but no terminal.)
+// terminalOf returns the size of the terminal behind a standard stream, or nil if there is none.
+// (/dev/null is a character device, too, but no terminal.)
 func terminalOf(stream any) *unix.Winsize {
 	if f, ok := stream.(*os.File); ok {
 		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil {
@@ -253,14 +255,16 @@ func terminalOf(stream any) *unix.Winsize {
 	return nil
 }
 
-// helpText has everything that --help and the manual pages say of a command, below the command's path: a line for lists of
-// commands, what its flags mean, and, where they are needed, more lines and indented examples. A flag that is not explained there
-// is explained further up, for several commands. Each example works as it stands if the account, node or message in it exists.
+// helpText has everything that --help and the manual pages say of a command, below the command's
+// path: a line for lists of commands, what its flags mean, and, where they are needed, more lines
+// and indented examples. A flag that is not explained there is explained further up, for several
+// commands. Each example works as it stands if the account, node or message in it exists.
 //
 //go:embed help.txt
 var helpText string
 
-// addHelp gives a command and those below it their texts. flags are the explanations from further up.
+// addHelp gives a command and those below it their texts. flags are the explanations from further
+// up.
 func addHelp(cmd *cobra.Command, flags map[string]string) {
 	_, text, found := strings.Cut(helpText, "== "+cmd.CommandPath()+"\n")
 	if !found {

@@ -45,8 +45,8 @@ type logReport struct {
 	Next string `json:"next,omitzero"`
 }
 
-// nextStep says what to do after a command that has changed a data directory. If root has just created that directory, it may
-// have to be given to the service's user first.
+// nextStep says what to do after a command that has changed a data directory. If root has just
+// created that directory, it may have to be given to the service's user first.
 func nextStep(dir string) string {
 	text := "start the appliance, then run `forebay audit`: it counts what is missing"
 	if info, err := os.Stat(dir); err == nil && os.Geteuid() == 0 && info.Sys().(*syscall.Stat_t).Uid == 0 {
@@ -55,8 +55,11 @@ func nextStep(dir string) string {
 	return text
 }
 
-// withLog makes the action of a command for the log in the directory that is named or, without one, in that of the configuration.
-func withLog(a *app, what string, do func(dir string) (wal.Summary, error), tell func(logReport) error) action {
+// withLog makes the action of a command for the log in the directory that is named or, without one,
+// in that of the configuration.
+func withLog(
+	a *app, what string, do func(dir string) (wal.Summary, error), tell func(logReport) error,
+) action {
 	return func(_ *cobra.Command, args []string) error {
 		report := logReport{Directory: strings.Join(args, "")}
 		if len(args) == 0 {

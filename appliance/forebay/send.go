@@ -63,8 +63,9 @@ func reachable(listen string) string {
 	return net.JoinHostPort(host, port)
 }
 
-// expect accepts only the certificate in a file. It is for connections to this machine's own appliance: its certificate is valid
-// for the name that other machines use, and perhaps signed by a CA that this one does not know.
+// expect accepts only the certificate in a file. It is for connections to this machine's own
+// appliance: its certificate is valid for the name that other machines use, and perhaps signed by a
+// CA that this one does not know.
 func expect(certFile string) (*tls.Config, error) {
 	content, err := os.ReadFile(certFile)
 	if err != nil {
@@ -164,7 +165,9 @@ func textOf(arg string, stdin io.Reader) (string, error) {
 	return string(content), nil
 }
 
-func post(ctx context.Context, url string, tls *tls.Config, header http.Header, m map[string]any) (jsontext.Value, error) {
+func post(
+	ctx context.Context, url string, tls *tls.Config, header http.Header, m map[string]any,
+) (jsontext.Value, error) {
 	body, err := json.Marshal(m, json.Deterministic(true))
 	if err != nil {
 		return nil, usagef("the message is not valid UTF-8: %w", err)
@@ -295,7 +298,9 @@ func bench(ctx context.Context, a *app, b *benchFlags) (err error) {
 func benchAccount(i int) string { return fmt.Sprintf("bench-%d-%d", os.Getpid(), i) }
 
 // createBenchAccounts prefers the plan for development: others would refuse most of the load.
-func createBenchAccounts(ctx context.Context, c *admin.Client, b *benchFlags) (keys []string, err error) {
+func createBenchAccounts(
+	ctx context.Context, c *admin.Client, b *benchFlags,
+) (keys []string, err error) {
 	tier := cmp.Or(b.tier, "development")
 	for i := range b.accounts {
 		account := admin.CreateAccount{ID: benchAccount(i), Tier: tier, Name: "forebay bench"}

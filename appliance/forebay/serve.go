@@ -138,7 +138,9 @@ func explain(err error, c config.Config) error {
 	return err
 }
 
-func reloadOnHangup(ctx context.Context, s *appliance.Appliance, signals <-chan os.Signal, logger *slog.Logger) (stop func()) {
+func reloadOnHangup(
+	ctx context.Context, s *appliance.Appliance, signals <-chan os.Signal, logger *slog.Logger,
+) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var done sync.WaitGroup
 	done.Go(func() {
@@ -159,10 +161,11 @@ func reloadOnHangup(ctx context.Context, s *appliance.Appliance, signals <-chan 
 	}
 }
 
-// systemd starts a service again at once after it has failed, because clients wait. If the reason stays, such as a full disk,
-// the pauses must get longer. systemd can do that by itself only from version 254 on (RestartSteps). So each start adds a
-// byte to a file in the runtime directory, which survives restarts, and a start that finds several bytes there waits first.
-// An operator who stops the service ends that wait, and the next start counts as the first.
+// systemd starts a service again at once after it has failed, because clients wait. If the reason
+// stays, such as a full disk, the pauses must get longer. systemd can do that by itself only from
+// version 254 on (RestartSteps). So each start adds a byte to a file in the runtime directory,
+// which survives restarts, and a start that finds several bytes there waits first. An operator who
+// stops the service ends that wait, and the next start counts as the first.
 
 const (
 	quickStarts = 3           // number of starts that fail in a row before the next one waits
@@ -177,7 +180,8 @@ func waitAfter(failed int64) time.Duration {
 	return min(time.Second<<min(failed-quickStarts, 10), longestWait)
 }
 
-// serveAgain runs serve, after a wait if the last starts have failed. Without a service manager there is no wait.
+// serveAgain runs serve, after a wait if the last starts have failed. Without a service manager
+// there is no wait.
 func serveAgain(ctx context.Context, a *app, serve func() error) error {
 	dir := a.env("RUNTIME_DIRECTORY") // systemd.exec(5)
 	if dir == "" {
@@ -207,7 +211,8 @@ func serveAgain(ctx context.Context, a *app, serve func() error) error {
 	return err
 }
 
-// newLogger makes the appliance's logger, which writes to q. set changes the level and the format of all its lines from then on.
+// newLogger makes the appliance's logger, which writes to q. set changes the level and the format
+// of all its lines from then on.
 func newLogger(q *logQueue) (logger *slog.Logger, set func(config.Log)) {
 	json, text := new(slog.LevelVar), new(slog.LevelVar) // the level of the format that is not used is out of reach
 	on := func(w io.Writer) *slog.Logger {
@@ -231,8 +236,9 @@ const (
 	lastLinesLimit = 2 * time.Second // how long the end of the process waits until the last lines are read
 )
 
-// logQueue writes the lines of the log. Whoever reads them may be slow, hang or be gone: no part of the appliance waits for that.
-// Lines for which there is no room are dropped, and a line says how many.
+// logQueue writes the lines of the log. Whoever reads them may be slow, hang or be gone: no part of
+// the appliance waits for that. Lines for which there is no room are dropped, and a line says how
+// many.
 type logQueue struct {
 	to      io.Writer
 	direct  atomic.Pointer[slog.Logger] // writes past the queue, for that line
@@ -289,7 +295,8 @@ const (
 	devTier    = "development"
 )
 
-// greet creates an account on an appliance that has just become ready, and prints commands that use it.
+// greet creates an account on an appliance that has just become ready, and prints commands that use
+// it.
 func greet(ctx context.Context, out io.Writer, c config.Config) error {
 	client := admin.NewSocketClient(c.AdminSocket())
 	defer client.Close()
@@ -309,7 +316,8 @@ func greet(ctx context.Context, out io.Writer, c config.Config) error {
 	return nil
 }
 
-// ensureKey returns the key in the file if that is still valid. Otherwise it creates the account if need be, and a new key.
+// ensureKey returns the key in the file if that is still valid. Otherwise it creates the account if
+// need be, and a new key.
 func ensureKey(ctx context.Context, c *admin.Client, file string) (string, error) {
 	const path = "/accounts/" + devAccount + "/keys"
 	keys, err := admin.Ask[admin.List[admin.Key]](ctx, c, "GET "+path, nil)
@@ -373,7 +381,8 @@ func greetingText(c config.Config, base, key, receiver, page string) string {
 	return b.String()
 }
 
-// receive starts a server that prints the webhooks that it gets, and returns its address. It runs until the process ends.
+// receive starts a server that prints the webhooks that it gets, and returns its address. It runs
+// until the process ends.
 func receive(out io.Writer) (string, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

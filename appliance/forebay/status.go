@@ -41,7 +41,8 @@ func statusCommand(a *app) *cobra.Command {
 	return cmd
 }
 
-// watchStatus prints the status every second until it is interrupted. It goes on while the appliance restarts.
+// watchStatus prints the status every second until it is interrupted. It goes on while the
+// appliance restarts.
 func watchStatus(ctx context.Context, a *app, c *admin.Client) error {
 	if _, err := c.Status(ctx); err != nil {
 		return err
@@ -84,8 +85,8 @@ func screen(out io.Writer, s admin.Status, unreachable error) error {
 	return nil
 }
 
-// fit lays out a table of two columns for a terminal. Lines for which there is no room are left out. There is no line feed at the
-// end, as that would scroll.
+// fit lays out a table of two columns for a terminal. Lines for which there is no room are left
+// out. There is no line feed at the end, as that would scroll.
 func fit(text string, size *unix.Winsize) string {
 	if size.Col == 0 || size.Row == 0 {
 		return text
@@ -189,9 +190,12 @@ func whatIsLeft(left admin.Left) error {
 	return nil
 }
 
-// untilGone returns when the appliance no longer answers and has released its data directory. If another process answers in its
-// place, again is true: systemd starts the service again, and keeps its sockets open.
-func untilGone(ctx context.Context, a *app, c *admin.Client, asked time.Time) (again bool, err error) {
+// untilGone returns when the appliance no longer answers and has released its data directory. If
+// another process answers in its place, again is true: systemd starts the service again, and keeps
+// its sockets open.
+func untilGone(
+	ctx context.Context, a *app, c *admin.Client, asked time.Time,
+) (again bool, err error) {
 	told := false
 	for {
 		s, err := c.Status(ctx)
@@ -213,8 +217,9 @@ func untilGone(ctx context.Context, a *app, c *admin.Client, asked time.Time) (a
 	}
 }
 
-// holdsData reports whether a process still uses the data directory: the log and the store are closed after the admin socket. It
-// returns false if that cannot be known: over TCP, or if the caller may not read the directory.
+// holdsData reports whether a process still uses the data directory: the log and the store are
+// closed after the admin socket. It returns false if that cannot be known: over TCP, or if the
+// caller may not read the directory.
 func holdsData(a *app) bool {
 	if a.server != "" {
 		return false
@@ -230,7 +235,8 @@ func holdsData(a *app) bool {
 	return errors.Is(err, badgerfile.ErrInUse)
 }
 
-// statusTable prints first what has to be done, and then the parts in the order in which a message passes through them.
+// statusTable prints first what has to be done, and then the parts in the order in which a message
+// passes through them.
 func statusTable(w io.Writer, s admin.Status) {
 	say := func(name, format string, args ...any) { row(w, name, fmt.Sprintf(format, args...)) }
 	health := cmp.Or(s.Health, "-")
@@ -307,10 +313,12 @@ func storeState(s *admin.StoreStatus) string {
 	return state
 }
 
-// breakerWords are the states of breakers as people understand them at once: "closed" sounds like switched off.
+// breakerWords are the states of breakers as people understand them at once: "closed" sounds like
+// switched off.
 var breakerWords = map[string]string{"closed": "working", "half-open": "being tried", "open": "paused"}
 
-// channelState says whether a channel sends. The channel's own breaker may be closed while those of some webhook hosts are open.
+// channelState says whether a channel sends. The channel's own breaker may be closed while those of
+// some webhook hosts are open.
 func channelState(c *admin.ChannelStatus, breakers []admin.BreakerStatus) string {
 	if c.StoppedFor != "" {
 		return "STOPPED: " + c.StoppedFor

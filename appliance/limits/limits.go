@@ -1,5 +1,6 @@
-// Package limits holds accounts to their plans on this node. It spends what the group has lent the node of an account's limit, or
-// counts by itself if the group can't be asked or is not to be: see Limits.side.
+// Package limits holds accounts to their plans on this node. It spends what the group has lent the
+// node of an account's limit, or counts by itself if the group can't be asked or is not to be: see
+// Limits.side.
 package limits
 
 import (
@@ -40,7 +41,8 @@ type Limits struct {
 	topAt time.Time
 }
 
-// New returns the limits of a node. reached is called when an account has used much of a quota, as far as the node knows that.
+// New returns the limits of a node. reached is called when an account has used much of a quota, as
+// far as the node knows that.
 func New(node uint16, group *raftstate.Group, c config.RateLimiting,
 	reached func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
 ) *Limits {
@@ -72,7 +74,8 @@ func (r *Limits) Run(ctx context.Context) error {
 	return r.client.Run(ctx, returnGrace)
 }
 
-// side returns who decides about limits now: the nodes together, this one alone, or nobody, so that messages are refused.
+// side returns who decides about limits now: the nodes together, this one alone, or nobody, so that
+// messages are refused.
 func (r *Limits) side() limiter.Side {
 	switch {
 	case r.group.Limits.Alone():
@@ -101,7 +104,9 @@ func (r *Limits) Configure(c config.RateLimiting) {
 // Refuses reports whether submissions are refused here because the group cannot be asked.
 func (r *Limits) Refuses() bool { return r.Enabled.Load() && r.client.Unavailable() }
 
-func (r *Limits) Enter(ctx context.Context, who *message.Principal) (httpapi.Pass, limiter.Verdict) {
+func (r *Limits) Enter(
+	ctx context.Context, who *message.Principal,
+) (httpapi.Pass, limiter.Verdict) {
 	if !r.Enabled.Load() {
 		return nil, limiter.Verdict{}
 	}
@@ -122,7 +127,8 @@ func (p *pass) Quota() limiter.Quota {
 	return q
 }
 
-// Quota implements httpapi.Limiter. It includes what other nodes have used, as far as the group knows.
+// Quota implements httpapi.Limiter. It includes what other nodes have used, as far as the group
+// knows.
 func (r *Limits) Quota(who *message.Principal) (limiter.Quota, bool) {
 	if !r.Enabled.Load() {
 		return limiter.Quota{}, false
@@ -138,13 +144,16 @@ func (r *Limits) Quota(who *message.Principal) (limiter.Quota, bool) {
 	return q, true
 }
 
-// left returns how many messages of a limit or quota this node may still accept, as far as the group knows.
+// left returns how many messages of a limit or quota this node may still accept, as far as the
+// group knows.
 func (r *Limits) left(q limiter.Quota, name string) int64 {
 	l, u := r.use(name, q.Limits)
 	return max(0, min(l.Rate, l.Rate-u.Spent-u.Held+q.Stock))
 }
 
-func (r *Limits) periods(account string, l limiter.Limits, left func(limiter.Quota, string) int64) []limiter.Period {
+func (r *Limits) periods(
+	account string, l limiter.Limits, left func(limiter.Quota, string) int64,
+) []limiter.Period {
 	list := slices.Clone(r.client.Periods(account, l))
 	for i := range list {
 		p := &list[i]
@@ -153,7 +162,8 @@ func (r *Limits) periods(account string, l limiter.Limits, left func(limiter.Quo
 	return list
 }
 
-// use returns what an account has used, and of which limits: when this node counts alone, these are its part.
+// use returns what an account has used, and of which limits: when this node counts alone, these are
+// its part.
 func (r *Limits) use(id string, l limiter.Limits) (limiter.Limits, limiter.Use) {
 	of := r.group.Limits.Use
 	if r.client.Side() == limiter.Alone {

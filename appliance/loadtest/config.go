@@ -19,7 +19,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Config says which messages to send, and where. For fields that are zero, withDefaults sets the defaults.
+// Config says which messages to send, and where. For fields that are zero, withDefaults sets the
+// defaults.
 type Config struct {
 	URL         string        // the address of the public API
 	TLS         *tls.Config   // for https; by default, the system's CAs must have signed the certificate for the host of URL
@@ -80,7 +81,8 @@ func (c Config) Validate() error {
 	return nil
 }
 
-// requests has the prepared parts of all requests. A request is a head, a rest, the number of the message, and an end.
+// requests has the prepared parts of all requests. A request is a head, a rest, the number of the
+// message, and an end.
 type requests struct {
 	ref   string   // the beginning of each client_ref, before the number
 	heads []string // one for each key
@@ -111,7 +113,8 @@ func newRequests(c Config, u *url.URL) *requests {
 	return r
 }
 
-// prose returns random letters that compress about as well as real text, unlike a run of one letter.
+// prose returns random letters that compress about as well as real text, unlike a run of one
+// letter.
 func prose(size int) string {
 	const letters = "eeeeeeetttttaaaaooooiiinnnsssrrhhdlucmfygpwbvk     "
 	var b strings.Builder
@@ -148,7 +151,8 @@ type answer struct {
 	close   bool   // the server closes the connection after this answer
 }
 
-// readAnswer reads one whole response from r (RFC 9112 §6). It must have a Content-Length, as the appliance's answers do.
+// readAnswer reads one whole response from r (RFC 9112 §6). It must have a Content-Length, as the
+// appliance's answers do.
 func readAnswer(r *bufio.Reader, wantID bool) (a answer, err error) {
 	line, err := readLine(r)
 	if err != nil {

@@ -1,17 +1,18 @@
-// Package loadtest sends messages to an appliance and measures its answers. `forebay bench`, the benchmarks and the crash
-// tests use it.
+// Package loadtest sends messages to an appliance and measures its answers. `forebay bench`, the
+// benchmarks and the crash tests use it.
 //
-// With a rate (an open loop), message i is due at start + i/rate, whatever the appliance does, and any free connection takes
-// the next message. Latency is measured from the moment the message was due. So a stall shows in every message that was due
-// during the stall, as real clients would see it. A message that was due before the end but never got a connection counts as
-// unsent.
+// With a rate (an open loop), message i is due at start + i/rate, whatever the appliance does, and
+// any free connection takes the next message. Latency is measured from the moment the message was
+// due. So a stall shows in every message that was due during the stall, as real clients would see
+// it. A message that was due before the end but never got a connection counts as unsent.
 //
-// Without a rate (a closed loop), each connection sends its next message as soon as the last one is answered. This finds the
-// highest throughput, but its latencies say little.
+// Without a rate (a closed loop), each connection sends its next message as soon as the last one is
+// answered. This finds the highest throughput, but its latencies say little.
 //
-// The generator often shares a machine with the appliance that it measures. So each connection is one goroutine with a small
-// buffer, requests are prepared before the start, and only the necessary part of an answer is read. (With net/http, the
-// generator was a tenth slower.) Messages are never sent again; a message without an answer may have been accepted.
+// The generator often shares a machine with the appliance that it measures. So each connection is
+// one goroutine with a small buffer, requests are prepared before the start, and only the necessary
+// part of an answer is read. (With net/http, the generator was a tenth slower.) Messages are never
+// sent again; a message without an answer may have been accepted.
 package loadtest
 
 import (
@@ -47,7 +48,8 @@ type run struct {
 	next  atomic.Uint64
 }
 
-// Run sends the messages and returns the measurements, also if ctx ends early. The Result counts errors of single messages.
+// Run sends the messages and returns the measurements, also if ctx ends early. The Result counts
+// errors of single messages.
 func Run(ctx context.Context, c Config) (Result, error) {
 	if err := c.Validate(); err != nil {
 		return Result{}, fmt.Errorf("check load test: %w", err)
@@ -70,7 +72,8 @@ func Run(ctx context.Context, c Config) (Result, error) {
 	}
 	r.ready.Wait()
 	if r.record.result.Errors[errConnect] >= uint64(c.Connections) {
-		// Not one connection could be made. A single error says this better than a table full of errors.
+		// Not one connection could be made. A single error says this better than a table full of
+		// errors.
 		cancel()
 		workers.Wait()
 		return Result{}, fmt.Errorf("connect to %s: %w; is the appliance running there?", r.addr, r.record.connect)
@@ -107,7 +110,8 @@ func (r *run) progress(ctx context.Context) {
 	}
 }
 
-// take returns the number of the next message and the time when it is due, which is zero in a closed loop.
+// take returns the number of the next message and the time when it is due, which is zero in a
+// closed loop.
 func (r *run) take() (i uint64, due time.Time, ok bool) {
 	i = r.next.Add(1) - 1
 	if r.cfg.Count > 0 && i >= r.cfg.Count {
@@ -175,7 +179,8 @@ func (r *run) work(ctx context.Context, number int) {
 			c.wait(ctx, wait)
 		}
 		now := time.Now()
-		// If the connection was free when the message was due, it sends, even if this goroutine wakes up late.
+		// If the connection was free when the message was due, it sends, even if this goroutine
+		// wakes up late.
 		if ctx.Err() != nil || wait <= 0 && r.over(now) {
 			return
 		}
@@ -202,7 +207,8 @@ func (r *run) send(ctx context.Context, c *connection, i uint64, due time.Time) 
 		return // the end of ctx had set a deadline in the past, which the new one may have replaced
 	}
 	_, err := c.Write(c.request)
-	// An answer is read even after a failed write: a server that refuses a request early answers and closes.
+	// An answer is read even after a failed write: a server that refuses a request early answers
+	// and closes.
 	a, readErr := readAnswer(c.reader, r.cfg.Acked != nil)
 	if err == nil || readErr == nil {
 		err = readErr

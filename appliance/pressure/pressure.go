@@ -1,14 +1,16 @@
-// Package pressure combines measurements of the appliance into one level. Every part that refuses work under load asks for
-// this level, and nothing else decides. httpapi.Pressure says what happens at each level.
+// Package pressure combines measurements of the appliance into one level. Every part that refuses
+// work under load asks for this level, and nothing else decides. httpapi.Pressure says what happens
+// at each level.
 //
-// Each signal is a fraction of its own limit, and has thresholds for the levels. The highest level that any signal causes
-// counts. A signal leaves a level only when it has fallen clearly below the threshold, so that the appliance does not switch
-// back and forth.
+// Each signal is a fraction of its own limit, and has thresholds for the levels. The highest level
+// that any signal causes counts. A signal leaves a level only when it has fallen clearly below the
+// threshold, so that the appliance does not switch back and forth.
 //
-// Not every signal can cause every level. Memory and disk can, because nothing else helps when they run out. A long or old
-// backlog and a slow store cause no more than elevated: absorbing an outage of the store is what the log is for. Connections
-// cause no more than high: the listener refuses those above the limit, and clients that are connected should be served. Only
-// memory can be full: if the disk is, the log itself refuses messages.
+// Not every signal can cause every level. Memory and disk can, because nothing else helps when they
+// run out. A long or old backlog and a slow store cause no more than elevated: absorbing an outage
+// of the store is what the log is for. Connections cause no more than high: the listener refuses
+// those above the limit, and clients that are connected should be served. Only memory can be full:
+// if the disk is, the log itself refuses messages.
 package pressure
 
 import (
@@ -75,7 +77,8 @@ var tops = [signals]Level{
 // Thresholds are the fractions of a signal's limit at which the levels begin.
 type Thresholds struct{ Elevated, High, Critical float64 }
 
-// relief is how far below its threshold a value must fall to leave a level. The backlog goes up and down with every batch.
+// relief is how far below its threshold a value must fall to leave a level. The backlog goes up and
+// down with every batch.
 const (
 	relief        = 1.0 / 16
 	backlogRelief = 1.0 / 8
@@ -192,7 +195,8 @@ func (g *Gauge) Of(s Signal) Level {
 	return g.levels[s]
 }
 
-// Status returns the last measurement for people. The signal with the highest level, and of these the highest value, comes first.
+// Status returns the last measurement for people. The signal with the highest level, and of these
+// the highest value, comes first.
 func (g *Gauge) Status() *admin.PressureStatus {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -273,9 +277,10 @@ func RuntimeMemory() uint64 {
 	return samples[0].Value.Uint64() - samples[1].Value.Uint64()
 }
 
-// ResidentMemory returns how many bytes of this process are in memory, without the mapped tables of the log, which the kernel
-// can drop. Unlike RuntimeMemory, it does not count memory that was never used, such as the rest of the buffers in which
-// Badger builds its tables. Without /proc, it returns RuntimeMemory.
+// ResidentMemory returns how many bytes of this process are in memory, without the mapped tables of
+// the log, which the kernel can drop. Unlike RuntimeMemory, it does not count memory that was never
+// used, such as the rest of the buffers in which Badger builds its tables. Without /proc, it
+// returns RuntimeMemory.
 func ResidentMemory() uint64 {
 	var size, all, shared uint64 // pages: proc(5), statm
 	text, err := os.ReadFile("/proc/self/statm")
@@ -293,17 +298,18 @@ const (
 	hugeHeap  = 640 << 20 // bytes of the heap that get huge pages: more than ten thousand connections need
 )
 
-// LimitMemory sets the runtime's soft limit below the first level of pressure, so that garbage is collected before it causes
-// pressure. GOMEMLIMIT takes precedence.
+// LimitMemory sets the runtime's soft limit below the first level of pressure, so that garbage is
+// collected before it causes pressure. GOMEMLIMIT takes precedence.
 func LimitMemory(cfg config.Config, env func(string) string) {
 	if env("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(int64(0.9 * cfg.Memory.Elevated * float64(cfg.Memory.Limit)))
 	}
 }
 
-// TuneRuntime tunes the Go runtime for a process that is one appliance. GOMEMLIMIT, GOGC and GOMAXPROCS take precedence. The
-// collector runs somewhat more often than by default, which saves a fifth of the memory for about 2 % of the processor time.
-// When it ran less often, the memory more than doubled, and nothing was gained, as using fresh memory costs as much.
+// TuneRuntime tunes the Go runtime for a process that is one appliance. GOMEMLIMIT, GOGC and
+// GOMAXPROCS take precedence. The collector runs somewhat more often than by default, which saves a
+// fifth of the memory for about 2 % of the processor time. When it ran less often, the memory more
+// than doubled, and nothing was gained, as using fresh memory costs as much.
 func TuneRuntime(cfg config.Config, env func(string) string) {
 	LimitMemory(cfg, env)
 	if env("GOGC") == "" {
@@ -312,8 +318,9 @@ func TuneRuntime(cfg config.Config, env func(string) string) {
 	if env("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < badgerfile.LeastProcs {
 		runtime.GOMAXPROCS(badgerfile.LeastProcs)
 	}
-	// The system gives huge pages only on request. The heap grows from its lowest address, so the range that is allocated
-	// here, and released at once, will be used later. With little memory, huge pages would cost too much.
+	// The system gives huge pages only on request. The heap grows from its lowest address, so the
+	// range that is allocated here, and released at once, will be used later. With little memory,
+	// huge pages would cost too much.
 	if cfg.Memory.Limit < 4*hugeHeap {
 		return
 	}
@@ -322,14 +329,15 @@ func TuneRuntime(cfg config.Config, env func(string) string) {
 	heap.WriteByte(0)
 	platform.HugePages(unsafe.Slice(unsafe.StringData(heap.String()), hugeHeap))
 	runtime.KeepAlive(&heap)
-	// If a collection ran during the allocation, it has counted this memory as used, and the next one would come too late.
+	// If a collection ran during the allocation, it has counted this memory as used, and the next
+	// one would come too late.
 	runtime.GC()
 }
 
 const tidying = 5 * time.Second
 
-// Tidy collects garbage while memory is short: the collector runs by itself only when more is allocated,
-// and until then messages would be refused because of garbage.
+// Tidy collects garbage while memory is short: the collector runs by itself only when more is
+// allocated, and until then messages would be refused because of garbage.
 func (g *Gauge) Tidy(ctx context.Context) error {
 	return sink.Repeat(ctx, tidying, tidying, func() {
 		if g.Of(Memory) > Normal {

@@ -33,7 +33,8 @@ const (
 	auditAgain = time.Minute // after an audit that failed or found messages missing; doubled each time, up to an hour
 )
 
-// Auditor checks that no accepted message is lost: each has a number, and each number must be in the log or in the store.
+// Auditor checks that no accepted message is lost: each has a number, and each number must be in
+// the log or in the store.
 type Auditor struct {
 	node   uint16
 	log    *wal.Log
@@ -94,11 +95,12 @@ func (g *Guard) NewAuditor(store sink.Store, d *drain.Drain, r prometheus.Regist
 // Missing returns how many messages the last full audit found missing.
 func (a *Auditor) Missing() uint64 { return a.missing.Load() }
 
-// InLog returns how many messages the store had lost by the last full audit, and the log still has. The next audit gives them to
-// the store again.
+// InLog returns how many messages the store had lost by the last full audit, and the log still has.
+// The next audit gives them to the store again.
 func (a *Auditor) InLog() uint64 { return a.inLog.Load() }
 
-// Good returns when the last full audit found every message; zero means that none has since the start.
+// Good returns when the last full audit found every message; zero means that none has since the
+// start.
 func (a *Auditor) Good() time.Time {
 	if at := a.good.Load(); at != 0 {
 		return time.Unix(at, 0).UTC()
@@ -106,8 +108,9 @@ func (a *Auditor) Good() time.Time {
 	return time.Time{}
 }
 
-// Run audits once the store is up after a start, as messages may have been lost before; when another server has taken
-// over as the database, as that may lack the newest messages; and once a day.
+// Run audits once the store is up after a start, as messages may have been lost before; when
+// another server has taken over as the database, as that may lack the newest messages; and once a
+// day.
 func (a *Auditor) Run(ctx context.Context) error {
 	var (
 		server string
@@ -155,9 +158,10 @@ func (a *Auditor) Run(ctx context.Context) error {
 	})
 }
 
-// Audit looks in the log and in the store for every number that this node has issued since the given time. A message
-// that is in neither is missing, unless retention has deleted it. The log says which numbers were issued, as the store
-// may have lost messages. Only the store knows which ones an earlier log of this node has issued.
+// Audit looks in the log and in the store for every number that this node has issued since the
+// given time. A message that is in neither is missing, unless retention has deleted it. The log
+// says which numbers were issued, as the store may have lost messages. Only the store knows which
+// ones an earlier log of this node has issued.
 func (a *Auditor) Audit(ctx context.Context, since time.Time) (admin.Audit, error) {
 	out, err := a.find(ctx, since)
 	if err == nil && since.IsZero() {
@@ -170,7 +174,8 @@ func (a *Auditor) Audit(ctx context.Context, since time.Time) (admin.Audit, erro
 	return out.Audit, err
 }
 
-// WriteOff audits all messages, and no longer counts those as missing that it misses now. The answer names them once more.
+// WriteOff audits all messages, and no longer counts those as missing that it misses now. The
+// answer names them once more.
 func (a *Auditor) WriteOff(ctx context.Context) (admin.Audit, error) {
 	out, err := a.find(ctx, time.Time{})
 	if err == nil && len(out.lost) > 0 {
@@ -212,9 +217,12 @@ func (a *Auditor) find(ctx context.Context, since time.Time) (findings, error) {
 	return out, err
 }
 
-// again looks for messages that the store lacks in what the log keeps, and returns the numbers of those that are not there. If
-// the audit before has found some, too, the store gets them again; otherwise inLog says how many there are.
-func (a *Auditor) again(ctx context.Context, missing []uint64) (gone []uint64, inLog uint64, err error) {
+// again looks for messages that the store lacks in what the log keeps, and returns the numbers of
+// those that are not there. If the audit before has found some, too, the store gets them again;
+// otherwise inLog says how many there are.
+func (a *Auditor) again(
+	ctx context.Context, missing []uint64,
+) (gone []uint64, inLog uint64, err error) {
 	if a.log == nil { // that of another node
 		return missing, 0, nil
 	}
@@ -242,8 +250,8 @@ func (a *Auditor) again(ctx context.Context, missing []uint64) (gone []uint64, i
 	return gone, 0, err
 }
 
-// auditEarlier audits the numbers of a log that no longer exists, up to last at most. Only the store knows how many that has
-// issued: they end before a whole stretch that the store lacks.
+// auditEarlier audits the numbers of a log that no longer exists, up to last at most. Only the
+// store knows how many that has issued: they end before a whole stretch that the store lacks.
 func (a *Auditor) auditEarlier(ctx context.Context, from, last uint64, out *findings) error {
 	out.From = from
 	for some := true; some && from <= last; from += auditStretch {
@@ -257,7 +265,9 @@ func (a *Auditor) auditEarlier(ctx context.Context, from, last uint64, out *find
 }
 
 // AuditOf audits any node. Another node's messages are in the store, or in copies on this one.
-func (a *Auditor) AuditOf(ctx context.Context, node uint16, since time.Time) (out admin.Audit, err error) {
+func (a *Auditor) AuditOf(
+	ctx context.Context, node uint16, since time.Time,
+) (out admin.Audit, err error) {
 	if node == a.node {
 		return a.Audit(ctx, since)
 	}
@@ -288,11 +298,14 @@ func (a *Auditor) AuditOf(ctx context.Context, node uint16, since time.Time) (ou
 	return out, err
 }
 
-// auditStretch audits a range of numbers. Unless all are known to be issued, missing ones at its end do not count: they
-// may never have been. It returns false if no number is left that counts.
-func (a *Auditor) auditStretch(ctx context.Context, from, to uint64, issued bool, out *findings) (some bool, err error) {
-	// A message leaves the log only when the store has it. So a message that was first not in the store, and then not
-	// in the log, was either stored in between, which a second look at the store shows, or is lost.
+// auditStretch audits a range of numbers. Unless all are known to be issued, missing ones at its
+// end do not count: they may never have been. It returns false if no number is left that counts.
+func (a *Auditor) auditStretch(
+	ctx context.Context, from, to uint64, issued bool, out *findings,
+) (some bool, err error) {
+	// A message leaves the log only when the store has it. So a message that was first not in the
+	// store, and then not in the log, was either stored in between, which a second look at the
+	// store shows, or is lost.
 	absent, err := a.store.Missing(ctx, a.node, from, to, auditStretch)
 	missing := slices.DeleteFunc(slices.Clone(absent), a.holds)
 	out.Waiting += uint64(len(absent) - len(missing))

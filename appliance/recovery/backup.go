@@ -24,11 +24,12 @@ import (
 	"forebay/wal/sealed"
 )
 
-// A backup is a zip file with a member for each part of the data directory, in this order: partState, partLog,
-// partStore. A database is not in it, as that has backups of its own.
+// A backup is a zip file with a member for each part of the data directory, in this order:
+// partState, partLog, partStore. A database is not in it, as that has backups of its own.
 
-// Backup writes a backup while the appliance runs. The log is backed up before the store: a message that moves from one
-// to the other meanwhile is then in both, which is harmless, and never in neither.
+// Backup writes a backup while the appliance runs. The log is backed up before the store: a message
+// that moves from one to the other meanwhile is then in both, which is harmless, and never in
+// neither.
 func (g *Guard) Backup(ctx context.Context, w io.Writer, store sink.Store) error {
 	z := zip.NewWriter(w)
 	writers := map[string]func(io.Writer) error{
@@ -112,7 +113,8 @@ func (b *backupFile) read(part string, use func(io.Reader) error) error {
 
 const restoreTimeout = time.Minute
 
-// backupParts are in the order in which they are restored: the log's numbers continue after those in the store.
+// backupParts are in the order in which they are restored: the log's numbers continue after those
+// in the store.
 var backupParts = []string{partStore, partState, partLog}
 
 type Replacement struct {
@@ -133,11 +135,12 @@ type Restored struct {
 	Loses        string `json:"loses,omitzero"`    // what was in the part and is not in the replacement
 }
 
-// Restore replaces the data directory of a stopped appliance, or a part of it, and keeps what was there. A backup is verified
-// before anything is changed. A restored log continues after the highest number in the store, so a database must answer.
+// Restore replaces the data directory of a stopped appliance, or a part of it, and keeps what was
+// there. A backup is verified before anything is changed. A restored log continues after the
+// highest number in the store, so a database must answer.
 //
-// In a cluster, a node keeps the accounts that it has: they are newer than those in the backup, and the other nodes
-// have them, too.
+// In a cluster, a node keeps the accounts that it has: they are newer than those in the backup, and
+// the other nodes have them, too.
 func Restore(ctx context.Context, cfg config.Config, r Replacement) (done Restored, err error) {
 	parts, b := backupParts, &backupFile{}
 	if r.Backup != "" {
@@ -193,7 +196,9 @@ func Restore(ctx context.Context, cfg config.Config, r Replacement) (done Restor
 	return done, err
 }
 
-func (i *inventory) replace(ctx context.Context, parts []string, b *backupFile, r Replacement, done *Restored) (err error) {
+func (i *inventory) replace(
+	ctx context.Context, parts []string, b *backupFile, r Replacement, done *Restored,
+) (err error) {
 	before, begun := i.parts, map[string]mark{}
 	if r.Part == "" {
 		begun[inDatabase] = mark{Any: !i.cfg.Embedded()}
@@ -226,7 +231,9 @@ func (i *inventory) replace(ctx context.Context, parts []string, b *backupFile, 
 }
 
 // restore puts one part in its place, which must be empty. The summary is of the log.
-func (b *backupFile) restore(ctx context.Context, inv *inventory, part string) (s wal.Summary, err error) {
+func (b *backupFile) restore(
+	ctx context.Context, inv *inventory, part string,
+) (s wal.Summary, err error) {
 	dir := partDir(inv.cfg, part)
 	err = b.read(part, func(r io.Reader) (err error) {
 		switch part {
@@ -245,7 +252,8 @@ func (b *backupFile) restore(ctx context.Context, inv *inventory, part string) (
 	return s, err
 }
 
-// accept lets the next start use what can be read of a part. kept is where a damaged part was moved.
+// accept lets the next start use what can be read of a part. kept is where a damaged part was
+// moved.
 func (i *inventory) accept(ctx context.Context, part string) (kept string, err error) {
 	dir := partDir(i.cfg, part)
 	if !holdsData(i.cfg, part) {
@@ -285,7 +293,8 @@ func (i *inventory) salvageStore(ctx context.Context) (kept string, err error) {
 	return kept, nil
 }
 
-// release lets the next start accept whatever is there of the part. A log continues after the last number that was issued.
+// release lets the next start accept whatever is there of the part. A log continues after the last
+// number that was issued.
 func (i *inventory) release(ctx context.Context, part string) error {
 	m := mark{Any: true}
 	if part == partLog {
@@ -306,7 +315,8 @@ func (i *inventory) release(ctx context.Context, part string) error {
 	return i.note(marks)
 }
 
-// keep moves parts into a directory of their own, from which they can be moved back. kept is empty if there are none.
+// keep moves parts into a directory of their own, from which they can be moved back. kept is empty
+// if there are none.
 func (i *inventory) keep(parts []string, had map[string]mark) (kept string, err error) {
 	there := slices.DeleteFunc(slices.Clone(parts), func(part string) bool {
 		_, err := os.Stat(partDir(i.cfg, part))
@@ -333,7 +343,8 @@ func (i *inventory) keep(parts []string, had map[string]mark) (kept string, err 
 	return kept, nil
 }
 
-// KeepOwner calls write. If root runs it, the files then go to the owner of dir: otherwise the service could not read them.
+// KeepOwner calls write. If root runs it, the files then go to the owner of dir: otherwise the
+// service could not read them.
 func KeepOwner(dir string, write func() error, dirs ...string) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 {
@@ -352,8 +363,8 @@ func KeepOwner(dir string, write func() error, dirs ...string) error {
 	return err
 }
 
-// Explain adds what to do to an error with which a start has failed: if the accounts are damaged, or if the appliance may not
-// read its own data, so that nobody begins anew.
+// Explain adds what to do to an error with which a start has failed: if the accounts are damaged,
+// or if the appliance may not read its own data, so that nobody begins anew.
 func Explain(c config.Config, err error) error {
 	if errors.As(err, new(*storage.DamagedError)) {
 		return fmt.Errorf("%w. %s", err, replace(c, partState))

@@ -8,8 +8,9 @@ import (
 	"forebay/raftstate"
 )
 
-// RecoverGroup makes this node a group of its own, after the other nodes are lost for good: see raftstate.Recover. Its appliance
-// must be stopped. The next start takes the accounts that are there, even if they had once come further.
+// RecoverGroup makes this node a group of its own, after the other nodes are lost for good: see
+// raftstate.Recover. Its appliance must be stopped. The next start takes the accounts that are
+// there, even if they had once come further.
 func RecoverGroup(ctx context.Context, c config.Config) (lost []uint16, err error) {
 	i, err := openInventory(c)
 	if err != nil {
@@ -24,8 +25,8 @@ func RecoverGroup(ctx context.Context, c config.Config) (lost []uint16, err erro
 	return lost, err
 }
 
-// giveUpState returns an error if the accounts of this node would be lost, should it begin anew without them. from says where
-// it gets them instead.
+// giveUpState returns an error if the accounts of this node would be lost, should it begin anew
+// without them. from says where it gets them instead.
 func (i *inventory) giveUpState(ctx context.Context) (from string, err error) {
 	node, err := raftstate.Elsewhere(ctx, i.cfg.Group())
 	switch {

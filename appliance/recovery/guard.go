@@ -1,5 +1,6 @@
-// Package recovery keeps the parts of a data directory together: the log, the replicated state and the embedded store.
-// It backs them up, restores and replaces them, and refuses a start that finds less than the last one left.
+// Package recovery keeps the parts of a data directory together: the log, the replicated state and
+// the embedded store. It backs them up, restores and replaces them, and refuses a start that finds
+// less than the last one left.
 //
 //	what a start checks, and notes for the next    guard.go, inventory.go
 //	backup, and restore of all parts or one        backup.go
@@ -29,8 +30,9 @@ type Guard struct {
 	former uint64 // last number in the embedded store, if a database has replaced it
 }
 
-// Open locks the data directory, and returns an error if a part of it is missing. It must be called before the parts
-// are opened, as each begins anew in an empty directory. Close must be called, also after an error.
+// Open locks the data directory, and returns an error if a part of it is missing. It must be called
+// before the parts are opened, as each begins anew in an empty directory. Close must be called,
+// also after an error.
 func Open(c config.Config, logger *slog.Logger) (*Guard, error) {
 	i, err := openInventory(c)
 	if err != nil {
@@ -42,8 +44,9 @@ func Open(c config.Config, logger *slog.Logger) (*Guard, error) {
 	return &Guard{inventory: i, logger: logger}, err
 }
 
-// Compare returns an error if a part is behind where it was before: it may be an older copy, or its newest file is
-// gone. The log knows how far the embedded store had come. The store must not be open yet.
+// Compare returns an error if a part is behind where it was before: it may be an older copy, or its
+// newest file is gone. The log knows how far the embedded store had come. The store must not be
+// open yet.
 func (g *Guard) Compare(log *wal.Log, group *raftstate.Group) (err error) {
 	g.log, g.group = log, group
 	if g.former, err = checkFormerStore(g.cfg); err != nil {
@@ -118,11 +121,14 @@ func (g *Guard) warn(err error) {
 
 const numbersWait = 5 * time.Second // how long a new log waits for the database
 
-// BeginNumbers must be called before messages are accepted. If the log is new, the database may have messages that an
-// earlier log of this node has accepted: the new numbers then continue after theirs. If the database is down, or other
-// nodes have copies of such messages, nobody knows the last number. Then the new ones begin at the Unix time in ns,
-// which no earlier number can have reached.
-func (g *Guard) BeginNumbers(ctx context.Context, store sink.Store, copied func(context.Context) bool) error {
+// BeginNumbers must be called before messages are accepted. If the log is new, the database may
+// have messages that an earlier log of this node has accepted: the new numbers then continue after
+// theirs. If the database is down, or other nodes have copies of such messages, nobody knows the
+// last number. Then the new ones begin at the Unix time in ns, which no earlier number can have
+// reached.
+func (g *Guard) BeginNumbers(
+	ctx context.Context, store sink.Store, copied func(context.Context) bool,
+) error {
 	if g.cfg.Embedded() || g.log.Issued().Seq > 0 {
 		return nil
 	}
@@ -139,7 +145,8 @@ func (g *Guard) BeginNumbers(ctx context.Context, store sink.Store, copied func(
 	return g.log.Advance(ctx, stored)
 }
 
-// FollowDatabase waits for the database, and has the log's numbers continue after those that the database has of this node.
+// FollowDatabase waits for the database, and has the log's numbers continue after those that the
+// database has of this node.
 func (g *Guard) FollowDatabase(ctx context.Context, store sink.Store) error {
 	if g.cfg.Embedded() || sink.AwaitUp(ctx, store) != nil || g.log.Issued().Seq == 0 { // a new log: see BeginNumbers
 		return nil
@@ -154,8 +161,9 @@ func (g *Guard) FollowDatabase(ctx context.Context, store sink.Store) error {
 	return nil
 }
 
-// followStore has the log's numbers continue after those that the store has of this node, so that none stands for two
-// messages. The store's are higher if the whole data directory is an older copy.
+// followStore has the log's numbers continue after those that the store has of this node, so that
+// none stands for two messages. The store's are higher if the whole data directory is an older
+// copy.
 func (g *Guard) followStore(ctx context.Context, stored wal.Issued) error {
 	log := g.log.Issued().Seq // asked after the store, which gets everything from the log
 	if stored.Seq <= log {

@@ -61,11 +61,13 @@ func holdsData(c config.Config, part string) bool {
 	return badgerfile.HoldsData(dir)
 }
 
-// An inventory remembers, in the file INVENTORY, which parts a data directory has. Each part begins anew in an empty
-// directory. So without an inventory nobody would notice that a part was lost with all that was in it.
+// An inventory remembers, in the file INVENTORY, which parts a data directory has. Each part begins
+// anew in an empty directory. So without an inventory nobody would notice that a part was lost with
+// all that was in it.
 //
-// The file is written before the first part is made. So if there is data without it, the inventory was lost: then all
-// parts must be there, and it is written again. An inventory is not safe for concurrent use.
+// The file is written before the first part is made. So if there is data without it, the inventory
+// was lost: then all parts must be there, and it is written again. An inventory is not safe for
+// concurrent use.
 type inventory struct {
 	cfg    config.Config
 	home   string          // see homeOf
@@ -89,7 +91,8 @@ const inventoryFile = "INVENTORY"
 
 func (i *inventory) file() string { return filepath.Join(i.cfg.DataDir, inventoryFile) }
 
-// openInventory locks the data directory, which must exist. The error is badgerfile.ErrInUse if another process uses it.
+// openInventory locks the data directory, which must exist. The error is badgerfile.ErrInUse if
+// another process uses it.
 func openInventory(c config.Config) (*inventory, error) {
 	unlock, err := badgerfile.Lock(c.DataDir)
 	if err != nil {
@@ -119,7 +122,8 @@ func openInventory(c config.Config) (*inventory, error) {
 	return i, nil
 }
 
-// homeOf returns the name of a data directory: the known one, unless the directory is a copy, which has another inode.
+// homeOf returns the name of a data directory: the known one, unless the directory is a copy, which
+// has another inode.
 func homeOf(dir, known string) string {
 	var at syscall.Stat_t
 	_ = syscall.Stat(dir, &at) // can't fail: the directory is open
@@ -173,7 +177,8 @@ func (i *inventory) note(marks map[string]mark) error {
 	return nil
 }
 
-// refuseForgotten is the error if the configuration no longer names the database: nobody would send the messages in it.
+// refuseForgotten is the error if the configuration no longer names the database: nobody would send
+// the messages in it.
 func (i *inventory) refuseForgotten() error {
 	begin := "--empty"
 	if holdsData(i.cfg, partStore) { // the store in use before the database
@@ -184,8 +189,8 @@ func (i *inventory) refuseForgotten() error {
 		"To go on without what the database has: `forebay restore --part store %s`", begin)
 }
 
-// refuse says what is wrong with a part, and what to do: first what loses least. old means that it can be used, but is an older
-// copy or another node's.
+// refuse says what is wrong with a part, and what to do: first what loses least. old means that it
+// can be used, but is an older copy or another node's.
 func refuse(c config.Config, part string, old bool, what string) error {
 	text := ""
 	if old && !(part == partState && inCluster(c)) { // a node of a cluster would have forgotten how it voted
@@ -285,8 +290,8 @@ func issuedByDatabase(ctx context.Context, cfg config.Config) (last wal.Issued, 
 	return last, errors.Join(<-ended, store.Close(), err)
 }
 
-// checkFormerStore returns an error if a database is configured and the embedded store still has messages to send: nobody
-// would send them. Otherwise it returns the last number in that store.
+// checkFormerStore returns an error if a database is configured and the embedded store still has
+// messages to send: nobody would send them. Otherwise it returns the last number in that store.
 func checkFormerStore(c config.Config) (last uint64, err error) {
 	dir := partDir(c, partStore)
 	if c.Embedded() || !badgerfile.HoldsData(dir) {

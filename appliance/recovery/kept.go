@@ -8,17 +8,20 @@ import (
 	"forebay/wal/message"
 )
 
-// keepFor is how long the log keeps messages that the database has taken: a standby that replaces it may lack the newest.
+// keepFor is how long the log keeps messages that the database has taken: a standby that replaces
+// it may lack the newest.
 const keepFor = time.Minute
 
-// keptBlocks frees the blocks that the log has kept although all of their messages are in the store.
+// keptBlocks frees the blocks that the log has kept although all of their messages are in the
+// store.
 type keptBlocks struct {
 	log   *wal.Log
 	next  []message.ID // to be freed
 	since time.Time    // when these were found
 }
 
-// release frees what was kept long enough, if the database is still the same one; or at once when disk space is short.
+// release frees what was kept long enough, if the database is still the same one; or at once when
+// disk space is short.
 func (k *keptBlocks) release(ctx context.Context, sameDatabase bool) {
 	log := k.log.Stats()
 	short := log.Full || log.DiskBytes > int64(k.log.Limits().MaxDiskBytes)/2

@@ -30,8 +30,8 @@ func addNumbers(spans []span, numbers []uint64) []span {
 
 const writtenOffFile = "WRITTEN-OFF"
 
-// writtenOff are this node's messages that an operator knows to be lost. The zero value has none. No number is ever given to
-// another message, so the file stays true whatever is restored.
+// writtenOff are this node's messages that an operator knows to be lost. The zero value has none.
+// No number is ever given to another message, so the file stays true whatever is restored.
 type writtenOff struct {
 	path string
 

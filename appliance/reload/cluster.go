@@ -146,7 +146,9 @@ func (r *Reloads) Plan(name string) (message.Plan, error) {
 
 // PutPlan creates a plan, or changes the values that are given. Its keys and values follow the same
 // rules as in the configuration. match is the version that is to be changed.
-func (r *Reloads) PutPlan(ctx context.Context, name string, values map[string]any, match, who string) (*message.Plan, error) {
+func (r *Reloads) PutPlan(
+	ctx context.Context, name string, values map[string]any, match, who string,
+) (*message.Plan, error) {
 	merged := map[string]any{}
 	if has, err := r.Plan(name); err == nil {
 		text, _ := json.Marshal(has)

@@ -25,14 +25,14 @@ type Beginning struct {
 // A start fails only if going on would lose messages or open a door to others:
 //
 //   - A part that the appliance can do without is left out. These are all that need a file, such as
-//     a token or a certificate, except where the key has the tag vital (see config.Config). The part
-//     comes back once its file is right.
+//     a token or a certificate, except where the key has the tag vital (see config.Config). The
+//     part comes back once its file is right.
 //   - If the files have any other mistake, the configuration that was last in force stays in force,
 //     as it would have without the restart. It must not be another appliance's, so the files must
 //     still say which appliance this is.
 //   - What is left ends the start: a first configuration with mistakes, a vital file, and whatever
-//     is wrong with the log, the store, the accounts or the data directory, which their own packages
-//     refuse.
+//     is wrong with the log, the store, the accounts or the data directory, which their own
+//     packages refuse.
 func Begin(load func() (config.Config, config.Sources, error),
 	check func(config.Config, config.Sources) error) (Beginning, error) {
 	c, sources, found := load()

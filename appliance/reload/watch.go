@@ -96,8 +96,8 @@ func (r *Reloads) await(ctx context.Context, w *watcher, watched *state, applied
 	}
 }
 
-// lookForMissing takes up what was missing, if it is there now. Its cause may be gone without a change
-// of these files: somebody may have changed who may read one.
+// lookForMissing takes up what was missing, if it is there now. Its cause may be gone without a
+// change of these files: somebody may have changed who may read one.
 func (r *Reloads) lookForMissing(ctx context.Context) {
 	if len(r.state.Load().missing) == 0 {
 		return

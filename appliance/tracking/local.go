@@ -188,8 +188,8 @@ func (t *Tracker) Suppressions(
 	})
 }
 
-// catchUp waits a moment for the newest message before the first page of a list. A client that lists
-// messages right after sending one expects to see it.
+// catchUp waits a moment for the newest message before the first page of a list. A client that
+// lists messages right after sending one expects to see it.
 func (t *Tracker) catchUp(ctx context.Context, q *message.Query) {
 	newest := t.Log.Newest()
 	if !q.Before.IsZero() || newest.IsZero() || t.Log.Waiting() >= backlog {

@@ -32,7 +32,8 @@ type alert struct {
 	found time.Time // when the problem was there last
 }
 
-// alerts turns problems, which come and go, into alerts, which fire and are resolved. It has no clock of its own.
+// alerts turns problems, which come and go, into alerts, which fire and are resolved. It has no
+// clock of its own.
 type alerts struct {
 	known  map[subject]*alert
 	settle time.Duration // see Config.Settle
@@ -43,7 +44,8 @@ const (
 	resolved = "alert.resolved"
 )
 
-// Notification is the JSON that is sent to alerts.webhook_url. An alert that becomes more severe fires again.
+// Notification is the JSON that is sent to alerts.webhook_url. An alert that becomes more severe
+// fires again.
 type Notification struct {
 	Type      string      `json:"type"` // alert.firing or alert.resolved
 	Timestamp time.Time   `json:"timestamp"`
@@ -82,8 +84,8 @@ func (e *alerts) step(now time.Time, problems []admin.Alert) (changes []Notifica
 	return changes
 }
 
-// firing returns the alerts that fire, the worst first. If submissions fail, an alert about the reason comes before the one
-// that says so.
+// firing returns the alerts that fire, the worst first. If submissions fail, an alert about the
+// reason comes before the one that says so.
 func (e *alerts) firing() []admin.Alert {
 	list := make([]admin.Alert, 0, len(e.known))
 	for _, a := range e.known {
@@ -116,7 +118,8 @@ const (
 	sendMaxDelay = 2 * time.Minute
 )
 
-// sender delivers notifications to one receiver, one after the other. If that hangs, nothing else has to wait.
+// sender delivers notifications to one receiver, one after the other. If that hangs, nothing else
+// has to wait.
 type sender struct {
 	client *http.Client
 	format func() string // alerts.format
@@ -185,8 +188,8 @@ func (s *sender) run(ctx context.Context) {
 
 var errRefused = errors.New("the receiver refuses it") // other notifications may still be accepted
 
-// deliver tries again until the receiver accepts or refuses the notification: the alert may be about the very reason why it
-// cannot be reached.
+// deliver tries again until the receiver accepts or refuses the notification: the alert may be
+// about the very reason why it cannot be reached.
 func (s *sender) deliver(ctx context.Context, n Notification) {
 	for delay := sendDelay; ; delay = min(2*delay, sendMaxDelay) {
 		target := s.target()
@@ -253,7 +256,8 @@ func (n *Notification) words() (title, do string) {
 
 type object = map[string]any
 
-// as returns the notification in the receiver's format (alerts.format). For PagerDuty, the address ends with the routing_key.
+// as returns the notification in the receiver's format (alerts.format). For PagerDuty, the address
+// ends with the routing_key.
 //
 //	slack      https://docs.slack.dev/messaging/sending-messages-using-incoming-webhooks
 //	teams      https://learn.microsoft.com/connectors/teams/#microsoft-teams-webhook

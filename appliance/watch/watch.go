@@ -1,11 +1,13 @@
-// Package watch looks at the appliance's status once a second, for alerts, charts and any number of viewers.
+// Package watch looks at the appliance's status once a second, for alerts, charts and any number of
+// viewers.
 //
 //	the last ten seconds, and the last hour        watch.go
 //	what is wrong                                  rules.go
 //	what alerts say, and what to do about it       alerts.txt
 //	when an alert fires, and who is told           alerts.go
 //
-// Nothing here is durable. After a restart, an alert whose cause is still there fires again, with a new Since.
+// Nothing here is durable. After a restart, an alert whose cause is still there fires again, with a
+// new Since.
 package watch
 
 import (
@@ -174,8 +176,8 @@ func newEvent(text func() []byte) *event {
 	return &event{sync.OnceValue(text), make(chan struct{})}
 }
 
-// Latest is that of admin.Config. Every five seconds, the status also has the new point of the history. It is empty before
-// the first look and after Run has ended.
+// Latest is that of admin.Config. Every five seconds, the status also has the new point of the
+// history. It is empty before the first look and after Run has ended.
 func (w *Watch) Latest() (status []byte, newer <-chan struct{}) {
 	e := w.latest.Load()
 	return e.text(), e.newer
@@ -200,8 +202,8 @@ type counts struct {
 	of map[string][]uint64
 }
 
-// begin begins another measurement. It keeps the one before, but no more than one for each second, even if a busy machine
-// makes ticks late.
+// begin begins another measurement. It keeps the one before, but no more than one for each second,
+// even if a busy machine makes ticks late.
 func (r *Recent) begin(now time.Time) {
 	if n := len(r.kept); r.now.of != nil && (n == 0 || r.now.at.Sub(r.kept[n-1].at) >= every*9/10) {
 		r.kept = append(r.kept[max(0, n+1-recentSeconds):], r.now)
@@ -209,8 +211,8 @@ func (r *Recent) begin(now time.Time) {
 	r.now = counts{now, map[string][]uint64{}}
 }
 
-// grown returns by how much counts have grown lately, and in how many seconds. In the first second it returns the counts
-// themselves, and 0.
+// grown returns by how much counts have grown lately, and in how many seconds. In the first second
+// it returns the counts themselves, and 0.
 func (r *Recent) grown(name string, now []uint64) (by []uint64, seconds float64) {
 	r.now.of[name] = now
 	if len(r.kept) == 0 || r.kept[0].of[name] == nil {
@@ -231,8 +233,8 @@ func (r *Recent) Rate(name string, count uint64) float64 {
 	return float64(by[0]) / seconds
 }
 
-// Quantiles estimates the quantiles of what a histogram has counted lately, linearly within its buckets. If that is nothing,
-// they are 0.
+// Quantiles estimates the quantiles of what a histogram has counted lately, linearly within its
+// buckets. If that is nothing, they are 0.
 func (r *Recent) Quantiles(name string, histogram prometheus.Metric) admin.Quantiles {
 	var m dto.Metric
 	if err := histogram.Write(&m); err != nil {
@@ -304,8 +306,8 @@ var columnNames = func() (names []string) {
 // point has a Unix time in seconds, and then the columns.
 type point []float64
 
-// History is the answer to GET /history.json. The oldest point comes first. There are none for times at which the appliance
-// did not run.
+// History is the answer to GET /history.json. The oldest point comes first. There are none for
+// times at which the appliance did not run.
 type History struct {
 	Columns []string `json:"columns"` // the names of a point's values
 	Points  []point  `json:"points"`

@@ -101,7 +101,8 @@ func natsStreams(urls string) int {
 	return 4
 }
 
-// openNATS publishes atomic batches: one sync each. With several servers each message has a copy on up to three.
+// openNATS publishes atomic batches: one sync each. With several servers each message has a copy on
+// up to three.
 func openNATS(urls string) (keeper, error) {
 	conn, err := nats.Connect(urls)
 	if err != nil {

@@ -20,8 +20,8 @@ import (
 
 const user = 65532 // without a name or rights anywhere else
 
-// writeImage writes an image with the binary, what it reads, and nothing that could be run beside it. Below
-// files are LICENCES and forebay.yaml.
+// writeImage writes an image with the binary, what it reads, and nothing that could be run beside
+// it. Below files are LICENCES and forebay.yaml.
 func writeImage(binary, arch, files, version, out string) error {
 	layer, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) {
 		var b bytes.Buffer

@@ -1,5 +1,5 @@
-// Command release makes what stands beside the binary in a release, so that the same commit always gives
-// the same bytes:
+// Command release makes what stands beside the binary in a release, so that the same commit always
+// gives the same bytes:
 //
 //	release image    BINARY FILES VERSION OUT   a container image for `podman load` and `docker load`
 //	release sbom     BINARY VERSION             the modules inside, as SPDX 2.3

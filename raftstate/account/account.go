@@ -1,12 +1,14 @@
-// Package account says who may use the appliance: accounts, their plans and their API keys, and operators.
+// Package account says who may use the appliance: accounts, their plans and their API keys, and
+// operators.
 //
-// State is a pure state machine: the same commands in the same order make the same State on every node, byte for byte in its
-// snapshot. So it has no clock and no random numbers (times, ids and secrets come with the commands), does no I/O, and never
-// depends on the order of a map.
+// State is a pure state machine: the same commands in the same order make the same State on every
+// node, byte for byte in its snapshot. So it has no clock and no random numbers (times, ids and
+// secrets come with the commands), does no I/O, and never depends on the order of a map.
 //
-// A command is checked in two places. Its Validate looks at the command alone, and only the leader and the node that proposes it
-// call it. The State's method decides only what depends on the state. So the rules of Validate (what a URL is, what is
-// printable) can change with a release, and nodes of two releases still come to the same state.
+// A command is checked in two places. Its Validate looks at the command alone, and only the leader
+// and the node that proposes it call it. The State's method decides only what depends on the state.
+// So the rules of Validate (what a URL is, what is printable) can change with a release, and nodes
+// of two releases still come to the same state.
 package account
 
 import (
@@ -90,8 +92,8 @@ func (k *Key) InForce(now time.Time) bool {
 // ends returns when the key was revoked or expires, and zero if it does not end.
 func (k *Key) ends() time.Time { return cmp.Or(k.RevokedAt, k.ExpiresAt) }
 
-// Shown returns the key as operators see it: with the name of its account, or PREFIX* for a platform key. One that has expired
-// is shown as revoked.
+// Shown returns the key as operators see it: with the name of its account, or PREFIX* for a
+// platform key. One that has expired is shown as revoked.
 func (k Key) Shown(now time.Time) Key {
 	if k.Account = message.AccountID(k.Account).Name().String(); k.Account == "" {
 		k.Account = k.Prefix + "*"

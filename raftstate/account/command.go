@@ -13,11 +13,11 @@ import (
 	"forebay/wal/message"
 )
 
-// The commands. Their fields are written to the replicated log, so once a command was released, a new field needs a new kind of
-// command: see commandKinds in package raftstate.
+// The commands. Their fields are written to the replicated log, so once a command was released, a
+// new field needs a new kind of command: see commandKinds in package raftstate.
 type (
-	// UpdateAccount changes all fields of an account that are not nil, or none. With a Secret from message.MintWebhookSecret, it makes
-	// the account if there is none.
+	// UpdateAccount changes all fields of an account that are not nil, or none. With a Secret from
+	// message.MintWebhookSecret, it makes the account if there is none.
 	UpdateAccount struct {
 		ID message.AccountID `json:"id"`
 		Changes
@@ -71,8 +71,8 @@ type (
 		If      string            `json:"if,omitzero"`
 	}
 
-	// RotateWebhookSecret gives an account a new secret, from message.MintWebhookSecret. Webhooks are signed with the old one, too, for
-	// RotationGrace.
+	// RotateWebhookSecret gives an account a new secret, from message.MintWebhookSecret. Webhooks
+	// are signed with the old one, too, for RotationGrace.
 	RotateWebhookSecret struct {
 		Account message.AccountID `json:"account"`
 		Secret  string            `json:"secret"`

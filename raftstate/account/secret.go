@@ -11,8 +11,9 @@ import (
 //	fb_live_ · id, 12 characters · _ · secret, 52 characters
 //	fb_test_
 //
-// Keys are found by their id, which is public. Of the secret, 256 random bits, only the SHA-256 is stored: a slow hash would add
-// nothing, and take time for each request. The prefix lets code scanners find keys that were committed.
+// Keys are found by their id, which is public. Of the secret, 256 random bits, only the SHA-256 is
+// stored: a slow hash would add nothing, and take time for each request. The prefix lets code
+// scanners find keys that were committed.
 const (
 	prefixLive = "fb_live_"
 	prefixTest = "fb_test_"
@@ -26,8 +27,8 @@ var encoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPaddin
 
 type Hash [sha256.Size]byte // the SHA-256 of a key's secret part
 
-// MintKey makes a new key like k. If k has an id, that of the new key follows from it. The caller shows the text once and does
-// not store it.
+// MintKey makes a new key like k. If k has an id, that of the new key follows from it. The caller
+// shows the text once and does not store it.
 func MintKey(k Key) (id string, hash Hash, text string) {
 	var random [8]byte // of which the id uses 60 bits
 	rand.Read(random[:])
@@ -51,7 +52,8 @@ func MintSecret(id string, test bool) (hash Hash, text string) {
 	return HashSecret(secret), prefix + id + "_" + secret
 }
 
-// ParseKey splits the text of a key without copying it, and reports whether it has the form of a key.
+// ParseKey splits the text of a key without copying it, and reports whether it has the form of a
+// key.
 func ParseKey(text string) (id, secret string, test, ok bool) {
 	if len(text) != keyLength || text[len(prefixLive)+idLength] != '_' {
 		return "", "", false, false

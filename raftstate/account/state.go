@@ -12,18 +12,20 @@ import (
 	"forebay/wal/message"
 )
 
-// State has all accounts, plans and operators. It is not safe for concurrent use. Snapshots have it as JSON. After reading one,
-// call Index.
+// State has all accounts, plans and operators. It is not safe for concurrent use. Snapshots have it
+// as JSON. After reading one, call Index.
 type State struct {
 	Tiers   map[string]*Plan              `json:"plans"`    // a plan is replaced as a whole, never changed
 	Records map[message.AccountID]*Record `json:"accounts"` // the record of "" has the platform keys, and no plan
-	// Filed has the plans as the last configuration had them: see SetPlans. It is never changed, only replaced.
+	// Filed has the plans as the last configuration had them: see SetPlans. It is never changed,
+	// only replaced.
 	Filed []Plan `json:"filed,omitzero"`
-	// Former has the deleted accounts by their ids, with the secrets that sign their remaining webhooks. An account that is in
-	// neither map may be in a backup that has not been restored yet.
+	// Former has the deleted accounts by their ids, with the secrets that sign their remaining
+	// webhooks. An account that is in neither map may be in a backup that has not been restored
+	// yet.
 	//
-	// No id is used again, as messages, counts, limits and keys of the deleted account stay under it. A new account of the same
-	// name gets another id: see Current.
+	// No id is used again, as messages, counts, limits and keys of the deleted account stay under
+	// it. A new account of the same name gets another id: see Current.
 	Former map[message.AccountID]WebhookSecret `json:"deleted"`
 
 	Operators map[string]Operator `json:"operators"`
@@ -43,7 +45,8 @@ type Record struct {
 	cloned   uint64 // what State.cloned was when this was copied
 }
 
-// Result is what a command came to: the changed account, key or plan, or an error if nothing was changed.
+// Result is what a command came to: the changed account, key or plan, or an error if nothing was
+// changed.
 type Result struct {
 	Err     *problem.Problem
 	Account Account
@@ -59,8 +62,9 @@ func NewState() *State {
 		Former: map[message.AccountID]WebhookSecret{}, Operators: map[string]Operator{}, owners: map[string]message.AccountID{}}
 }
 
-// Clone returns a copy for a snapshot, which can be encoded while s changes, and can't be changed itself. All commands wait for it,
-// so records are copied later, each before its next change: see own.
+// Clone returns a copy for a snapshot, which can be encoded while s changes, and can't be changed
+// itself. All commands wait for it, so records are copied later, each before its next change: see
+// own.
 func (s *State) Clone() *State {
 	s.cloned++
 	return &State{Tiers: maps.Clone(s.Tiers), Records: maps.Clone(s.Records), Former: maps.Clone(s.Former),
@@ -260,7 +264,8 @@ func (s *State) RevokeKey(c RevokeKey) Result {
 	return Result{Key: k}
 }
 
-// InForce returns the ids of the keys that are in force, by account. The platform keys are those of "".
+// InForce returns the ids of the keys that are in force, by account. The platform keys are those of
+// "".
 func (s *State) InForce(now time.Time) map[message.AccountID][]string {
 	all := map[message.AccountID][]string{}
 	for id, r := range s.Records {
@@ -275,8 +280,8 @@ func (s *State) InForce(now time.Time) map[message.AccountID][]string {
 	return all
 }
 
-// Lacks compares with what InForce has returned for another state. It names the accounts that are not in s, or lack a key there.
-// An account that was deleted is not missing.
+// Lacks compares with what InForce has returned for another state. It names the accounts that are
+// not in s, or lack a key there. An account that was deleted is not missing.
 func (s *State) Lacks(has map[message.AccountID][]string) (names []string) {
 	for _, id := range slices.Sorted(maps.Keys(has)) {
 		_, deleted := s.Former[id]
@@ -289,8 +294,9 @@ func (s *State) Lacks(has map[message.AccountID][]string) (names []string) {
 	return names
 }
 
-// RevokeAsIn is for a state from a backup that is to replace a newer one. It deletes the accounts that are deleted there, and
-// ends the keys and tokens that have ended there. Keys have the secrets that they have there.
+// RevokeAsIn is for a state from a backup that is to replace a newer one. It deletes the accounts
+// that are deleted there, and ends the keys and tokens that have ended there. Keys have the secrets
+// that they have there.
 func (s *State) RevokeAsIn(newer *State) {
 	for id := range newer.Former {
 		s.DeleteAccount(DeleteAccount{ID: id})
@@ -352,8 +358,9 @@ func (s *State) Accounts(now time.Time) []Account {
 	return list
 }
 
-// Key returns a key with its account and the account's plan, which must not be changed. For a platform key, it is the account
-// that has the name. Whatever does not exist is returned as its zero value.
+// Key returns a key with its account and the account's plan, which must not be changed. For a
+// platform key, it is the account that has the name. Whatever does not exist is returned as its
+// zero value.
 func (s *State) Key(id string, name message.AccountName) (k Key, a Account, plan *Plan) {
 	r := s.owner(id)
 	if r != nil {
@@ -368,7 +375,8 @@ func (s *State) Key(id string, name message.AccountName) (k Key, a Account, plan
 	return k, r.Account, s.Tiers[r.Tier]
 }
 
-// Keys lists an account's keys, ascending by id, with those that were revoked. The error is that of NoAccount.
+// Keys lists an account's keys, ascending by id, with those that were revoked. The error is that of
+// NoAccount.
 func (s *State) Keys(account message.AccountID) ([]Key, error) {
 	r := s.Records[account]
 	if r == nil {
@@ -397,8 +405,8 @@ func (s *State) On(plan string) (n int, first message.AccountID) {
 	return n, first
 }
 
-// Operator is a person or program with a token for the admin API over TCP. Its role says what it may do. Callers of the admin
-// socket need no token, as the kernel says who they are.
+// Operator is a person or program with a token for the admin API over TCP. Its role says what it
+// may do. Callers of the admin socket need no token, as the kernel says who they are.
 type Operator struct {
 	Name      string    `json:"name"`
 	Role      string    `json:"role"` // the node that proposes it has checked it

@@ -1,11 +1,13 @@
-// Package endpoint knows the addresses to which accounts have their events sent. An account of a platform's customer has a few
-// of them, each with the types of events that it wants, headers and secrets.
+// Package endpoint knows the addresses to which accounts have their events sent. An account of a
+// platform's customer has a few of them, each with the types of events that it wants, headers and
+// secrets.
 //
-// State is a pure state machine, as in package account: it has no clock, no random numbers and no I/O. Validate looks at a
-// command alone, and only the node that proposes it and the leader call it.
+// State is a pure state machine, as in package account: it has no clock, no random numbers and no
+// I/O. Validate looks at a command alone, and only the node that proposes it and the leader call
+// it.
 //
-// An Endpoint never changes: a command replaces it by another one. So whoever has got one may keep it and read it without a
-// lock.
+// An Endpoint never changes: a command replaces it by another one. So whoever has got one may keep
+// it and read it without a lock.
 package endpoint
 
 import (
@@ -49,7 +51,8 @@ type Endpoint struct {
 	Health `json:"health"`
 }
 
-// Health is how an endpoint is doing, as far as all nodes have to know it. It is zero if the endpoint works.
+// Health is how an endpoint is doing, as far as all nodes have to know it. It is zero if the
+// endpoint works.
 type Health struct {
 	Since  time.Time `json:"since,omitzero"`  // when it began to fail, without a success since then
 	Answer string    `json:"answer,omitzero"` // its last answer, such as 503, or why there was none; see message.Failure
@@ -121,8 +124,8 @@ const TypeRule = "must be a name like invoice.paid: letters, digits, '_' and '-'
 // ValidType reports whether events can have a type of this name.
 func ValidType(name string) bool { return len(name) <= MaxType && typeName.MatchString(name) }
 
-// Wants reports whether the endpoint gets events of a type: if its types have this name, all names that begin like it
-// (invoice.* for invoice.paid), or "*".
+// Wants reports whether the endpoint gets events of a type: if its types have this name, all names
+// that begin like it (invoice.* for invoice.paid), or "*".
 func (e *Endpoint) Wants(eventType string) bool {
 	return slices.ContainsFunc(e.Types, func(pattern string) bool {
 		group, all := strings.CutSuffix(pattern, Every)
@@ -138,7 +141,8 @@ type settings struct {
 	secret      string
 }
 
-// check returns the fields that break a rule. The address has been checked by the node that knows which are allowed.
+// check returns the fields that break a rule. The address has been checked by the node that knows
+// which are allowed.
 func (s settings) check() (f []problem.Field) {
 	add := func(field, rule string, args ...any) {
 		f = append(f, problem.Field{Pointer: "#/" + field, Detail: fmt.Sprintf(rule, args...)})
@@ -176,7 +180,8 @@ func (s settings) check() (f []problem.Field) {
 	return f
 }
 
-// ours are the headers that no account can set: the connection needs them, or the appliance sends them itself.
+// ours are the headers that no account can set: the connection needs them, or the appliance sends
+// them itself.
 var ours = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|user-agent|` +
 	`traceparent|(proxy|content|webhook|forebay)-.*)$`)
 

@@ -11,13 +11,14 @@ import (
 	"forebay/wal/message"
 )
 
-// State has the endpoints of all accounts. It is not safe for concurrent use. Snapshots have it as JSON. After reading one, call
-// Index.
+// State has the endpoints of all accounts. It is not safe for concurrent use. Snapshots have it as
+// JSON. After reading one, call Index.
 type State struct {
 	All map[string]*Endpoint `json:"endpoints"` // by id
 
-	// Deleted says when endpoints were deleted, by their ids, for as long as a message to one of them may wait. So such a
-	// message is canceled, and one to an endpoint that is in neither map is not: that one may come back from a backup.
+	// Deleted says when endpoints were deleted, by their ids, for as long as a message to one of
+	// them may wait. So such a message is canceled, and one to an endpoint that is in neither map
+	// is not: that one may come back from a backup.
 	Deleted map[string]time.Time `json:"deleted"`
 
 	of   map[message.AccountID][]*Endpoint // by account, the oldest first; a list never changes
@@ -27,8 +28,8 @@ type State struct {
 // maxWait is longer than any message waits: send_at may be 35 days ahead, and ttl_seconds 30 days.
 const maxWait = 70 * 24 * time.Hour
 
-// The commands. Account is whose endpoint it has to be; empty means that an operator changes it, whoever has it. At is the
-// proposer's clock.
+// The commands. Account is whose endpoint it has to be; empty means that an operator changes it,
+// whoever has it. At is the proposer's clock.
 type (
 	// Create makes an endpoint. All that State decides itself is empty: times, version, health.
 	Create struct {
@@ -72,8 +73,9 @@ type (
 		At      time.Time         `json:"at"`
 	}
 
-	// Observe says how an endpoint is doing, as a node has seen it. It counts only if the endpoint has not changed since. So
-	// nothing that was seen of a former address is said of the new one, and of several nodes one is first.
+	// Observe says how an endpoint is doing, as a node has seen it. It counts only if the endpoint
+	// has not changed since. So nothing that was seen of a former address is said of the new one,
+	// and of several nodes one is first.
 	Observe struct {
 		ID      string `json:"id"`
 		Version uint64 `json:"version"` // that the node has called
@@ -96,7 +98,8 @@ func NewState() *State {
 		sick: map[string]*Endpoint{}}
 }
 
-// Clone returns a copy for a snapshot, which can be encoded while s changes. It can't be changed itself.
+// Clone returns a copy for a snapshot, which can be encoded while s changes. It can't be changed
+// itself.
 func (s *State) Clone() *State { return &State{All: maps.Clone(s.All), Deleted: maps.Clone(s.Deleted)} }
 
 // Index completes a state that was read from a snapshot.
@@ -166,7 +169,8 @@ func (s *State) find(id string, account message.AccountID, at time.Time) (*Endpo
 	return &e, Result{}
 }
 
-// taken refuses an address that another endpoint of the account has: nobody could say which of the two is meant by it.
+// taken refuses an address that another endpoint of the account has: nobody could say which of the
+// two is meant by it.
 func (s *State) taken(e *Endpoint) Result {
 	for _, other := range s.Of(message.AccountID(e.Account)) {
 		if other.URL == e.URL && other.ID != e.ID {
@@ -195,7 +199,8 @@ func (s *State) Create(c Create, most int) Result {
 	return s.put(&e)
 }
 
-// Change carries out that command. What is known of the health of a former address says nothing about the new one.
+// Change carries out that command. What is known of the health of a former address says nothing
+// about the new one.
 func (s *State) Change(c Change) Result {
 	e, r := s.find(c.ID, c.Account, c.At)
 	if e == nil {
@@ -303,8 +308,8 @@ func (s *State) Observe(c Observe) Result {
 	return s.put(e)
 }
 
-// BecomeAsIn is for a state from a backup that is to replace a newer one. Each endpoint becomes as it is there: deleted, moved, or
-// with the secret that has replaced one that leaked.
+// BecomeAsIn is for a state from a backup that is to replace a newer one. Each endpoint becomes as
+// it is there: deleted, moved, or with the secret that has replaced one that leaked.
 func (s *State) BecomeAsIn(newer *State) {
 	for id, e := range s.All {
 		if now := newer.All[id]; now != nil {

@@ -6,10 +6,10 @@
 // be lost or sent twice.
 //
 // So the group gives out marks, which only rise, and who gets one writes it into the copy that the
-// group follows. A copy that lacks the last marks is an older one. The mark tells how long ago it was
-// parted from the others, in time during which the database was used. This is all that is needed;
-// but if the server says who it is (Copy.ID), another copy is known at once, and not only by the
-// next mark.
+// group follows. A copy that lacks the last marks is an older one. The mark tells how long ago it
+// was parted from the others, in time during which the database was used. This is all that is
+// needed; but if the server says who it is (Copy.ID), another copy is known at once, and not only
+// by the next mark.
 //
 //	what a node finds                      what follows
 //	the copy that the group follows        it is used
@@ -19,8 +19,8 @@
 //	an empty database, or the first one    the group follows it
 //
 // A mark is given out before it is written. So a database can't have a mark that the group does not
-// know, unless the group itself was restored from an older backup. After a crash in between, no copy
-// has the last mark. Nodes that use one go on, and others wait until Silence is over.
+// know, unless the group itself was restored from an older backup. After a crash in between, no
+// copy has the last mark. Nodes that use one go on, and others wait until Silence is over.
 //
 // # Messages that may have been sent
 //

@@ -34,12 +34,14 @@ func NodeFiles(node uint16) (cert, key string) {
 	return fmt.Sprintf("node-%d.pem", node), fmt.Sprintf("node-%d-key.pem", node)
 }
 
-// MakeCertificates makes a certificate for each of the nodes in dir, and first the authority that signs them, if its directory
-// (ca) has none. It replaces old certificates, and running nodes read the new ones by themselves. Only their owner can read the
-// keys. written has the paths of the new files.
+// MakeCertificates makes a certificate for each of the nodes in dir, and first the authority that
+// signs them, if its directory (ca) has none. It replaces old certificates, and running nodes read
+// the new ones by themselves. Only their owner can read the keys. written has the paths of the new
+// files.
 //
-// The authority's key is needed only to make more certificates. It belongs in a safe place, and not on one of the nodes: whoever
-// has it can be any node. If ca is another directory, dir has the authority's certificate, too, and all that nodes need.
+// The authority's key is needed only to make more certificates. It belongs in a safe place, and not
+// on one of the nodes: whoever has it can be any node. If ca is another directory, dir has the
+// authority's certificate, too, and all that nodes need.
 func MakeCertificates(ca, dir string, nodes []uint16) (written []string, err error) {
 	for _, d := range []string{ca, dir} {
 		if err := os.MkdirAll(d, 0o700); err != nil {
@@ -102,7 +104,8 @@ func certificate(name string, days int) *x509.Certificate {
 		NotBefore: time.Now().Add(-clockSkew), NotAfter: time.Now().AddDate(0, 0, days)}
 }
 
-// issue writes a new key and a certificate for it, signed by that of by. If by is zero, the new key signs the certificate.
+// issue writes a new key and a certificate for it, signed by that of by. If by is zero, the new key
+// signs the certificate.
 func issue(certPath, keyPath string, template *x509.Certificate, by tls.Certificate) error {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -125,8 +128,9 @@ func issue(certPath, keyPath string, template *x509.Certificate, by tls.Certific
 	return err
 }
 
-// TLSFiles are PEM files: this node's certificate and key, and the authorities that must have signed those of all nodes. The
-// certificate of node N is valid for NodeName(N). The files are read for each connection, so new ones need no restart.
+// TLSFiles are PEM files: this node's certificate and key, and the authorities that must have
+// signed those of all nodes. The certificate of node N is valid for NodeName(N). The files are read
+// for each connection, so new ones need no restart.
 type TLSFiles struct {
 	CertFile string `yaml:"tls_cert_file" change:"restart"`
 	KeyFile  string `yaml:"tls_key_file" change:"restart"`
@@ -163,8 +167,8 @@ func verify(chain []*x509.Certificate, authorities *x509.CertPool) error {
 	return err
 }
 
-// ends returns when the node's certificate expires, and when the authority does that has signed it. Of several in the file, the
-// last one counts. Both are zero if the files cannot be read.
+// ends returns when the node's certificate expires, and when the authority does that has signed it.
+// Of several in the file, the last one counts. Both are zero if the files cannot be read.
 func (f TLSFiles) ends() (certificate, authority time.Time) {
 	pair, err := tls.LoadX509KeyPair(f.CertFile, f.KeyFile)
 	if err != nil {
@@ -222,9 +226,9 @@ func (f TLSFiles) authorities() (*x509.CertPool, error) {
 // proof is the certificate of a node, with the authorities by which it was found good.
 type proof struct{ certificate, authorities string }
 
-// checkPeer returns an error if the certificate of a connection is not that of node, or if no authority has signed it. The
-// authorities may have changed since the connection was made, so they are read again. The signature is checked only once, as
-// that takes longer than the call.
+// checkPeer returns an error if the certificate of a connection is not that of node, or if no
+// authority has signed it. The authorities may have changed since the connection was made, so they
+// are read again. The signature is checked only once, as that takes longer than the call.
 func (n *Net) checkPeer(conn *tls.ConnectionState, node uint16) error {
 	shown := conn.PeerCertificates
 	if len(shown) == 0 || shown[0].VerifyHostname(NodeName(node)) != nil {

@@ -29,8 +29,8 @@ const (
 	headerGroup = "Forebay-Group"
 )
 
-// Handler answers calls of other nodes, and of this one. from is the node that asks. It gets an *Error as it is, and any other
-// error as one with CodeInternal.
+// Handler answers calls of other nodes, and of this one. from is the node that asks. It gets an
+// *Error as it is, and any other error as one with CodeInternal.
 type Handler func(ctx context.Context, from uint16, body []byte) ([]byte, error)
 
 // Error is the answer of a node that could not do what it was asked.
@@ -40,7 +40,8 @@ type Error struct {
 	Backup Backup `json:"backup,omitzero"` // with CodeEmpty: Config.Backup of the node
 }
 
-// Backup describes the state that an empty node brings from a backup. The zero value means that there is none.
+// Backup describes the state that an empty node brings from a backup. The zero value means that
+// there is none.
 type Backup struct {
 	Index  uint64 `json:"index"`  // of the last entry: the newer of two states has the higher one
 	Origin string `json:"origin"` // names the accounts in it
@@ -71,8 +72,9 @@ const (
 // ErrUnreachable means that the node did not answer. It may have done what it was asked.
 var ErrUnreachable = errors.New("node cannot be reached")
 
-// ErrNoCommonTLS comes with ErrUnreachable if something answers at the node's address, but one side does not accept the other's
-// certificate, or only one of them uses TLS. So the node may well be there.
+// ErrNoCommonTLS comes with ErrUnreachable if something answers at the node's address, but one side
+// does not accept the other's certificate, or only one of them uses TLS. So the node may well be
+// there.
 var ErrNoCommonTLS = errors.New("something answers there, and the two can't agree on TLS")
 
 type Config struct {
@@ -161,7 +163,8 @@ func (n *Net) Enter(group string) { n.group.Store(&group) }
 
 func (n *Net) ours() string { return *n.group.Load() }
 
-// Handle has h answer the calls for path, which is one or more words with slashes between. It may be called at any time.
+// Handle has h answer the calls for path, which is one or more words with slashes between. It may
+// be called at any time.
 func (n *Net) Handle(path string, h Handler) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -254,8 +257,9 @@ func (n *Net) answer(ctx context.Context, from uint16, path string, body []byte)
 	return answer, err
 }
 
-// Call asks a node, which may be this one, and returns what its Handler for path answers. The error is an *Error or wraps
-// ErrUnreachable. ctx should have a deadline, as a node that hangs never answers.
+// Call asks a node, which may be this one, and returns what its Handler for path answers. The error
+// is an *Error or wraps ErrUnreachable. ctx should have a deadline, as a node that hangs never
+// answers.
 func (n *Net) Call(ctx context.Context, node uint16, path string, body []byte) ([]byte, error) {
 	if node == n.cfg.Node {
 		return n.answer(ctx, node, path, body)
@@ -285,7 +289,9 @@ func (n *Net) Call(ctx context.Context, node uint16, path string, body []byte) (
 	return text, nil
 }
 
-func (n *Net) request(ctx context.Context, node uint16, path string, body io.Reader) (*http.Request, error) {
+func (n *Net) request(
+	ctx context.Context, node uint16, path string, body io.Reader,
+) (*http.Request, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, fmt.Sprintf("http://%d%s", node, path), body)
 	if err == nil {
 		r.Header.Set(headerFrom, strconv.Itoa(int(n.cfg.Node)))
@@ -338,7 +344,9 @@ func (n *Net) dial(ctx context.Context, node uint16) (net.Conn, error) {
 }
 
 // dialOne connects to an address, with TLS unless secure is nil.
-func dialOne(ctx context.Context, address string, limit time.Duration, secure *tls.Config) (net.Conn, error) {
+func dialOne(
+	ctx context.Context, address string, limit time.Duration, secure *tls.Config,
+) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	plain, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
@@ -353,8 +361,8 @@ func dialOne(ctx context.Context, address string, limit time.Duration, secure *t
 	return conn, nil
 }
 
-// CertificatesEnd returns when this node's certificate expires, and when the authority does that has signed it. Both are zero if
-// it has none.
+// CertificatesEnd returns when this node's certificate expires, and when the authority does that
+// has signed it. Both are zero if it has none.
 func (n *Net) CertificatesEnd() (certificate, authority time.Time) {
 	if n.cfg.TLS.set() {
 		certificate, authority = n.cfg.TLS.ends()

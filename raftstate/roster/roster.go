@@ -1,5 +1,5 @@
-// Package roster describes the nodes that share accounts, limits and breakers: as raftstate knows them, and as operators see
-// them.
+// Package roster describes the nodes that share accounts, limits and breakers: as raftstate knows
+// them, and as operators see them.
 package roster
 
 import (

@@ -4,8 +4,8 @@
 //	DIR/raft.db   the log and the vote, in bbolt (raft-boltdb); a commit takes two fsyncs
 //	DIR/snapshot  the newest snapshot
 //
-// Open reads all of it. If something is missing or damaged, it says what and does not start without it. Nothing is ever repaired
-// by deleting it. A Watchdog notices a disk that hangs.
+// Open reads all of it. If something is missing or damaged, it says what and does not start without
+// it. Nothing is ever repaired by deleting it. A Watchdog notices a disk that hangs.
 package storage
 
 import (
@@ -89,8 +89,8 @@ type Storage struct {
 	reads func(command []byte) error // Config.Check
 }
 
-// Open opens a directory, and makes it if it is missing. The error is a *DamagedError if a file cannot be read, and wraps
-// ErrInUse while another process has the directory.
+// Open opens a directory, and makes it if it is missing. The error is a *DamagedError if a file
+// cannot be read, and wraps ErrInUse while another process has the directory.
 func Open(cfg Config) (*Storage, error) {
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		return nil, fmt.Errorf("make directory: %w", err)
@@ -129,7 +129,8 @@ func (d *Storage) openLog(readOnly bool) error {
 			BoltOptions: &bbolt.Options{
 				ReadOnly: readOnly,
 				Timeout:  lockWait,
-				// Without this, each commit writes the list of free pages, which takes megabytes after a burst.
+				// Without this, each commit writes the list of free pages, which takes megabytes
+				// after a burst.
 				NoFreelistSync: true,
 				FreelistType:   bbolt.FreelistMapType,
 			},
@@ -144,8 +145,8 @@ func (d *Storage) openLog(readOnly bool) error {
 
 func (d *Storage) LogPath() string { return filepath.Join(d.Dir, LogFile) }
 
-// openError says what an error means with which the log was opened. If the disk refuses a write or a sync, the log is not
-// damaged: nothing is missing after the next start that works.
+// openError says what an error means with which the log was opened. If the disk refuses a write or
+// a sync, the log is not damaged: nothing is missing after the next start that works.
 func openError(path string, err error) error {
 	switch {
 	case errors.Is(err, bolterrors.ErrTimeout):
@@ -165,8 +166,9 @@ type owner struct {
 	Group string `json:"group"`
 }
 
-// readOwner returns the id of the directory's group, which is empty if it has none yet. It refuses the directory of another
-// node, and one without a log: raft would take that for a new one, without any accounts.
+// readOwner returns the id of the directory's group, which is empty if it has none yet. It refuses
+// the directory of another node, and one without a log: raft would take that for a new one, without
+// any accounts.
 func readOwner(dir, path string, node uint16) (string, error) {
 	var o owner
 	err := sealed.Read(filepath.Join(dir, NodeFile), &o)
@@ -196,9 +198,10 @@ func (d *Storage) Own(node uint16, group string) error {
 	return nil
 }
 
-// verify reads the newest snapshot and the whole log before anything is written to them. Every entry after the snapshot has to
-// be there and whole. Earlier ones may be missing, as the log does not have the entry with which a group begins. Damage in other
-// pages of the file shows when bbolt opens it for writing.
+// verify reads the newest snapshot and the whole log before anything is written to them. Every
+// entry after the snapshot has to be there and whole. Earlier ones may be missing, as the log does
+// not have the entry with which a group begins. Damage in other pages of the file shows when bbolt
+// opens it for writing.
 func (d *Storage) verify(cfg Config) error {
 	covered, err := d.restore(cfg)
 	if err != nil {
@@ -235,8 +238,8 @@ func (d *Storage) verify(cfg Config) error {
 	return err
 }
 
-// restore gives the snapshot to the FSM and returns the index of its last entry, or 0 if there is no snapshot. This node must be
-// one of the members that the snapshot names.
+// restore gives the snapshot to the FSM and returns the index of its last entry, or 0 if there is
+// no snapshot. This node must be one of the members that the snapshot names.
 func (d *Storage) restore(cfg Config) (covered uint64, err error) {
 	meta, content, err := d.Snapshots.Open("")
 	if errors.Is(err, fs.ErrNotExist) {
@@ -280,8 +283,8 @@ func (d *Storage) Close() error {
 	return nil
 }
 
-// Guard turns a panic of f into an error, and also the fault when f reads behind the end of a mapped file. That is how bbolt
-// reacts to damage.
+// Guard turns a panic of f into an error, and also the fault when f reads behind the end of a
+// mapped file. That is how bbolt reacts to damage.
 func Guard(path string, f func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
@@ -292,8 +295,8 @@ func Guard(path string, f func() error) (err error) {
 	return f()
 }
 
-// Snapshots keeps the newest snapshot (raft.SnapshotStore), in one file with raft's description of it. That names the members,
-// so it needs the same checksum as the state.
+// Snapshots keeps the newest snapshot (raft.SnapshotStore), in one file with raft's description of
+// it. That names the members, so it needs the same checksum as the state.
 type Snapshots struct {
 	path string
 
@@ -312,8 +315,10 @@ type sink struct {
 	meta  raft.SnapshotMeta
 }
 
-func (s *Snapshots) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration, membersIndex uint64,
-	_ raft.Transport) (raft.SnapshotSink, error) {
+func (s *Snapshots) Create(
+	version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
+	membersIndex uint64, _ raft.Transport,
+) (raft.SnapshotSink, error) {
 	return &sink{store: s, meta: raft.SnapshotMeta{Version: version, ID: strconv.FormatUint(index, 10), Index: index, Term: term,
 		Configuration: members, ConfigurationIndex: membersIndex}}, nil
 }

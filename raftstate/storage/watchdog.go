@@ -9,9 +9,10 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Watchdog watches raft's writes to the log. If a leader's disk hangs, raft goes on sending heartbeats, as another goroutine
-// does that. The node would keep the leadership for ever and answer nothing (hashicorp/raft issues 503, 612, 666). So whoever
-// sends heartbeats must ask Stalled first.
+// Watchdog watches raft's writes to the log. If a leader's disk hangs, raft goes on sending
+// heartbeats, as another goroutine does that. The node would keep the leadership for ever and
+// answer nothing (hashicorp/raft issues 503, 612, 666). So whoever sends heartbeats must ask
+// Stalled first.
 type Watchdog struct {
 	raft.LogStore
 	raft.StableStore
@@ -81,8 +82,8 @@ func (w *Watchdog) Set(key, val []byte) error {
 
 const termKey = "CurrentTerm" // under which raft stores its term
 
-// SetUint64 implements raft.StableStore. If raft cannot write its term, it panics and does not say why. So fatal says it, and
-// the goroutine ends here.
+// SetUint64 implements raft.StableStore. If raft cannot write its term, it panics and does not say
+// why. So fatal says it, and the goroutine ends here.
 func (w *Watchdog) SetUint64(key []byte, val uint64) error {
 	err := w.watch(func() error { return w.StableStore.SetUint64(key, val) })
 	if err != nil && string(key) == termKey && w.Running.Load() {

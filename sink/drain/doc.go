@@ -4,9 +4,9 @@
 //
 // # Promise
 //
-// A message leaves the log only when the store has it, and then at once: if it still has to be sent, it also stands in the
-// store's queue. After a crash before that, the log hands the message out again. If the store has it already, the store
-// recognizes it.
+// A message leaves the log only when the store has it, and then at once: if it still has to be
+// sent, it also stands in the store's queue. After a crash before that, the log hands the message
+// out again. If the store has it already, the store recognizes it.
 //
 // # Batches
 //
@@ -18,10 +18,11 @@
 //
 // # While the store is down
 //
-// Each worker tries its batch again, at growing intervals, as far as the store's gate allows that; the nodes share it. If the
-// store refuses a whole batch for another reason, the batch is tried again slowly and for ever, and the log says so: only an
-// operator may decide to drop messages. So an entry that can't be decoded stays in the log, too.
+// Each worker tries its batch again, at growing intervals, as far as the store's gate allows that;
+// the nodes share it. If the store refuses a whole batch for another reason, the batch is tried
+// again slowly and for ever, and the log says so: only an operator may decide to drop messages. So
+// an entry that can't be decoded stays in the log, too.
 //
-// Nothing new is sent in the meantime. A message with an idempotency key may also stand in another node's log, and only the
-// store can decide which of the two is sent.
+// Nothing new is sent in the meantime. A message with an idempotency key may also stand in another
+// node's log, and only the store can decide which of the two is sent.
 package drain

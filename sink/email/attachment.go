@@ -16,8 +16,9 @@ const (
 	maxLine = 998 // bytes without the end of the line (RFC 5322 §2.1.1)
 )
 
-// addAttachment adds a file. Its headers are ours, because the library puts encoded words into parameters, which RFC 2047 §5
-// forbids: programs that process mails then see the name =?UTF-8?q?=C3=9Cbersicht.pdf?=.
+// addAttachment adds a file. Its headers are ours, because the library puts encoded words into
+// parameters, which RFC 2047 §5 forbids: programs that process mails then see the name
+// =?UTF-8?q?=C3=9Cbersicht.pdf?=.
 func addAttachment(m *gomail.Msg, a *message.Attachment) {
 	kind, parameters := typeOf(a)
 	file := func(f *gomail.File) {
@@ -40,11 +41,11 @@ func addAttachment(m *gomail.Msg, a *message.Attachment) {
 	m.AttachReadSeeker(a.Filename, content, file, named("attachment"), encoding)
 }
 
-// typeOf returns the media type of a file with its parameters. Without one from the client, it is the one that this machine
-// knows for the end of the name.
+// typeOf returns the media type of a file with its parameters. Without one from the client, it is
+// the one that this machine knows for the end of the name.
 //
-// An attached mail must not be encoded (RFC 2046 §5.2.1): mail programs show it as an empty file. If it can't go as it is, it
-// becomes a file like any other.
+// An attached mail must not be encoded (RFC 2046 §5.2.1): mail programs show it as an empty file.
+// If it can't go as it is, it becomes a file like any other.
 func typeOf(a *message.Attachment) (kind string, parameters map[string]string) {
 	text := a.ContentType
 	if text == "" {
@@ -62,7 +63,8 @@ func typeOf(a *message.Attachment) (kind string, parameters map[string]string) {
 	return kind, parameters
 }
 
-// plainLines reports whether a text can go over SMTP as it is: in ASCII, and in lines of the usual length.
+// plainLines reports whether a text can go over SMTP as it is: in ASCII, and in lines of the usual
+// length.
 func plainLines(text []byte) bool {
 	for line := range bytes.Lines(text) {
 		line = bytes.TrimSuffix(bytes.TrimSuffix(line, []byte("\n")), []byte("\r"))

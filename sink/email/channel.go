@@ -36,11 +36,13 @@ type Config struct {
 	TLSConfig *tls.Config       // nil means the defaults
 	Names     *sink.Names       // nil means that the channel has its own
 	Tokens    http.RoundTripper // by which those of OAuth are fetched; nil means the default
-	// Fetch returns the file of an attachment, up to most bytes. Its error is the outcome of the attempt.
+	// Fetch returns the file of an attachment, up to most bytes. Its error is the outcome of the
+	// attempt.
 	Fetch func(ctx context.Context, url string, most int64) ([]byte, error)
 }
 
-// Channel sends mail, over as many connections as there are calls at once. It is safe for concurrent use.
+// Channel sends mail, over as many connections as there are calls at once. It is safe for
+// concurrent use.
 type Channel struct {
 	config Config
 	from   *mail.Address
@@ -97,7 +99,8 @@ func (c *Channel) closeIdle() {
 	goodbyes.Wait()
 }
 
-// takeIdle takes the connection that was used last, as that is most likely alive. It returns nil if there is none.
+// takeIdle takes the connection that was used last, as that is most likely alive. It returns nil if
+// there is none.
 func (c *Channel) takeIdle() (conn *connection) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -155,7 +158,8 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error)
 	return sent, err
 }
 
-// recipients returns the addresses in to, cc and bcc. utf8Local says that one of them needs SMTPUTF8.
+// recipients returns the addresses in to, cc and bcc. utf8Local says that one of them needs
+// SMTPUTF8.
 func recipients(m *message.Message) (to []string, utf8Local bool, problem string) {
 	all := []string{m.To}
 	if m.Parts != nil {
@@ -175,10 +179,11 @@ func invalid(channelCode, text string, cause error) error {
 	return refused.As("invalid_recipient", text).Err(channelCode, 0, cause)
 }
 
-// sendOver sends over a connection. again says that nothing of the mail went out, and that it may work over another
-// connection.
-func (c *Channel) sendOver(ctx context.Context, conn *connection, m *gomail.Msg, to []string, utf8Local bool) (
-	sent sink.Sent, err error, again bool) {
+// sendOver sends over a connection. again says that nothing of the mail went out, and that it may
+// work over another connection.
+func (c *Channel) sendOver(
+	ctx context.Context, conn *connection, m *gomail.Msg, to []string, utf8Local bool,
+) (sent sink.Sent, err error, again bool) {
 	if known, _ := conn.smtp.Extension("SMTPUTF8"); utf8Local && !known {
 		c.put(conn, true) // the library would send the mail nevertheless, which RFC 6531 §3.2 forbids
 		return sent, invalid("5.6.7", "The relay cannot take addresses that are not ASCII.", nil), false
@@ -208,8 +213,8 @@ func (c *Channel) sendOver(ctx context.Context, conn *connection, m *gomail.Msg,
 // answeredOK matches the last replies that have nothing but a name. A short word is none.
 var answeredOK = regexp.MustCompile(`(?i)^(?:2\.\d+\.\d+ )?ok:? +<?([\w.@+/-]{16,})>?$`)
 
-// queueID finds the relay's name for a mail in its last reply, such as "queued as X", "id=X" or "Ok X". Reports may name the mail
-// by it: see namesOf.
+// queueID finds the relay's name for a mail in its last reply, such as "queued as X", "id=X" or "Ok
+// X". Reports may name the mail by it: see namesOf.
 func queueID(response string) string {
 	if alone := answeredOK.FindStringSubmatch(response); alone != nil {
 		response = "id=" + alone[1]
@@ -228,7 +233,8 @@ func queueID(response string) string {
 // Check does nothing, because addresses are checked when a message is accepted.
 func (c *Channel) Check(*message.Message) *message.Failure { return nil }
 
-// Destination returns the destination of a mail: the sender, and the recipient's domain. See message.Record.
+// Destination returns the destination of a mail: the sender, and the recipient's domain. See
+// message.Record.
 func Destination(sender, to string) string {
 	_, domain, _ := strings.Cut(to, "@")
 	return sender + "/" + strings.ToLower(domain[strings.LastIndexByte(domain, '@')+1:])
@@ -283,11 +289,12 @@ func addParts(m *gomail.Msg, p *message.Parts) {
 	}
 }
 
-// plainSubject has only words that mail programs show as they are, and that are short enough to fold the header between them.
+// plainSubject has only words that mail programs show as they are, and that are short enough to
+// fold the header between them.
 var plainSubject = regexp.MustCompile(`^[!-~]{1,60}( [!-~]{1,60})*$`)
 
-// encodeSubject returns a subject that can be folded into short lines, and that mail programs show as it was written (RFC
-// 2047).
+// encodeSubject returns a subject that can be folded into short lines, and that mail programs show
+// as it was written (RFC 2047).
 func encodeSubject(subject string) string {
 	if plainSubject.MatchString(subject) && !strings.Contains(subject, "=?") { // which would be taken for something encoded
 		return subject
@@ -305,8 +312,8 @@ func encodeSubject(subject string) string {
 	return strings.Join(words, " ")
 }
 
-// date returns when the message was accepted, or when it was to be sent if that was later. So it is the same for all
-// attempts.
+// date returns when the message was accepted, or when it was to be sent if that was later. So it is
+// the same for all attempts.
 func date(r *message.Record) time.Time {
 	return slices.MaxFunc([]time.Time{r.AcceptedAt(), r.SendAt}, time.Time.Compare)
 }

@@ -76,8 +76,8 @@ var (
 			Text: "The mail relay did not say whether it took the mail."}}
 )
 
-// answers are the replies of relays (RFC 5321, 3463, 4954). The first one that matches counts. Codes that say what is meant come
-// before any words.
+// answers are the replies of relays (RFC 5321, 3463, 4954). The first one that matches counts.
+// Codes that say what is meant come before any words.
 var answers = []answer{
 	notConnected, notSetUp,
 	{atConnect, "4xx", atOnce, fewer},
@@ -149,8 +149,8 @@ func (a *answer) matches(at, code, enhanced, text string) bool {
 	return false
 }
 
-// address finds what may name a recipient or a domain, which customers choose: in angle brackets, with an @, or with a dot
-// before letters.
+// address finds what may name a recipient or a domain, which customers choose: in angle brackets,
+// with an @, or with a dot before letters.
 var address = regexp.MustCompile(`<[^>]*>|"[^"]*"@\S*|\S*@\S*|\S*\w\.[a-z-]{2,}\S*`)
 
 // plain returns the words of a reply, in lower case and without any address. to has the recipients.
@@ -172,7 +172,8 @@ func answerTo(at, code, enhanced, text string) *answer {
 	return &noReply
 }
 
-// enhancedCode is the code at the beginning of a reply's text (RFC 3463). Some relays send it without having announced it.
+// enhancedCode is the code at the beginning of a reply's text (RFC 3463). Some relays send it
+// without having announced it.
 var enhancedCode = regexp.MustCompile(`^[45]\.\d{1,3}\.\d{1,3}\b`)
 
 func replied(at string, reply *textproto.Error, to ...string) error {
@@ -200,7 +201,8 @@ func dialFault(ctx context.Context, err error) error {
 	return unanswered(ctx, notConnected, err)
 }
 
-// ofNetwork reports whether an error may pass by itself. Otherwise the relay and the configuration do not fit together.
+// ofNetwork reports whether an error may pass by itself. Otherwise the relay and the configuration
+// do not fit together.
 func ofNetwork(err error) bool {
 	var alert *net.OpError // by which one side of TLS refuses the other
 	if errors.Is(err, errPublic) || errors.As(err, &alert) && (alert.Op == "remote error" || alert.Op == "local error") {

@@ -33,8 +33,9 @@ const (
 	dialTime = 10 * time.Second
 )
 
-// steps are how long a relay may take for each step of the protocol (RFC 5321 §4.5.3.2). They are long on purpose: many relays
-// scan a mail before they answer, and whoever hangs up meanwhile sends it again, although it is delivered.
+// steps are how long a relay may take for each step of the protocol (RFC 5321 §4.5.3.2). They are
+// long on purpose: many relays scan a mail before they answer, and whoever hangs up meanwhile sends
+// it again, although it is delivered.
 type steps struct {
 	greeting time.Duration
 	command  time.Duration // EHLO, STARTTLS, each login, MAIL and each RCPT
@@ -46,7 +47,8 @@ type steps struct {
 var usualSteps = steps{greeting: 5 * time.Minute, command: 5 * time.Minute, data: 2 * time.Minute, block: 3 * time.Minute,
 	end: 10 * time.Minute}
 
-// Longest is how long an attempt may take. A relay that needs more is ill, even if each of its answers comes in time.
+// Longest is how long an attempt may take. A relay that needs more is ill, even if each of its
+// answers comes in time.
 const Longest = 30 * time.Minute
 
 // connection is a connection to the relay after the login. It has one user at a time.
@@ -116,9 +118,11 @@ func (c *Channel) dialer() *sink.Dialer {
 	return &sink.Dialer{Names: c.config.Names, Timeout: dialTime}
 }
 
-// transfer sends a mail, and returns the relay's last reply and how far the mail got. If one of the recipients is refused,
-// nobody gets the mail: so it can be sent again, and reaches nobody twice.
-func (c *connection) transfer(m *gomail.Msg, from string, to []string, each *steps) (response, at string, err error) {
+// transfer sends a mail, and returns the relay's last reply and how far the mail got. If one of the
+// recipients is refused, nobody gets the mail: so it can be sent again, and reaches nobody twice.
+func (c *connection) transfer(
+	m *gomail.Msg, from string, to []string, each *steps,
+) (response, at string, err error) {
 	c.raw.await(each.command)
 	if err = c.smtp.Mail(message.PathOf(from)); err != nil {
 		return "", atSender, err
@@ -177,8 +181,9 @@ func (c *connection) close(politely bool) {
 	_ = c.raw.Close()
 }
 
-// heloName returns the name with which the appliance greets the relay. Relays refuse a name without a domain. The machine's
-// full name is often in /etc/hosts or in DNS. If it has none, as in many containers, it gets the sender's domain.
+// heloName returns the name with which the appliance greets the relay. Relays refuse a name without
+// a domain. The machine's full name is often in /etc/hosts or in DNS. If it has none, as in many
+// containers, it gets the sender's domain.
 func (c *Channel) heloName(ctx context.Context) (string, error) {
 	if c.config.HeloName != "" {
 		return c.config.HeloName, nil
@@ -230,7 +235,8 @@ func (t *tokens) drop() {
 	<-t.turn
 }
 
-// get returns a valid token. If that may work later, the error is one of the network, or a reply of 4xx.
+// get returns a valid token. If that may work later, the error is one of the network, or a reply of
+// 4xx.
 func (t *tokens) get(ctx context.Context) (string, error) {
 	select {
 	case t.turn <- struct{}{}:

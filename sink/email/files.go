@@ -15,8 +15,8 @@ import (
 
 // A file of an attachment is in memory from when it is fetched until its mail was sent.
 const (
-	// maxFetched is how many bytes a mail may fetch: most relays and mailboxes accept 10 to 25 MB, and
-	// a quarter of that is encoding.
+	// maxFetched is how many bytes a mail may fetch: most relays and mailboxes accept 10 to 25 MB,
+	// and a quarter of that is encoding.
 	maxFetched = 15 << 20
 	smallMail  = 512 << 10 // bytes of a mail that needs no room among the large ones
 	fetches    = 32        // mails whose files are fetched, or wait to be sent

@@ -36,7 +36,8 @@ var mechanisms = []mechanism{
 	{xoauth, true, func(c *Config, token string) smtp.Auth { return smtp.XOAuth2Auth(c.Username, token) }},
 }
 
-// logins returns the mechanisms that a relay offers and that the channel can use. The one that worked last comes first.
+// logins returns the mechanisms that a relay offers and that the channel can use. The one that
+// worked last comes first.
 func (c *Channel) logins(offered string) []mechanism {
 	names := strings.Fields(strings.ToUpper(offered))
 	known := slices.DeleteFunc(slices.Clone(mechanisms), func(m mechanism) bool {
@@ -58,9 +59,10 @@ func (c *Channel) logins(offered string) []mechanism {
 
 // dial connects to the relay and logs in.
 //
-// Relays offer mechanisms that don't work there, such as CRAM-MD5 where passwords are stored as hashes. So after a refusal the
-// next one is tried, over another connection, as the library ends this one. If a relay has seen the password and says that it is
-// wrong, it is: to go on would only lock the user out earlier.
+// Relays offer mechanisms that don't work there, such as CRAM-MD5 where passwords are stored as
+// hashes. So after a refusal the next one is tried, over another connection, as the library ends
+// this one. If a relay has seen the password and says that it is wrong, it is: to go on would only
+// lock the user out earlier.
 func (c *Channel) dial(ctx context.Context) (*connection, error) {
 	name, err := c.heloName(ctx)
 	if err != nil {

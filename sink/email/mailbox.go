@@ -42,7 +42,9 @@ func (b *bounded) Read(p []byte) (int, error) {
 // mails are then deleted, and all others are marked as read. If take returns
 // message.ErrUnavailable, the next call reads the same mail again. After any other error the mail
 // stays in the mailbox, marked as read, and those after it are read nevertheless.
-func (c *Channel) ReadMailbox(ctx context.Context, take func(context.Context, Returned) error) error {
+func (c *Channel) ReadMailbox(
+	ctx context.Context, take func(context.Context, Returned) error,
+) error {
 	if c.config.IMAPAddress == "" {
 		return nil
 	}

@@ -24,7 +24,8 @@ type Returned struct {
 
 var (
 	statusCode = regexp.MustCompile(`\b[45]\.\d{1,3}\.\d{1,3}\b`)
-	// nobody matches the codes of RFC 3463 for an address that does not exist. For some relays, 5.0.0 says that, too.
+	// nobody matches the codes of RFC 3463 for an address that does not exist. For some relays,
+	// 5.0.0 says that, too.
 	nobody = regexp.MustCompile(`^5\.(0\.0|1\.([0-46]|10)|2\.1)$`)
 )
 
@@ -53,7 +54,8 @@ const (
 
 var errTooMuch = errors.New("no relay writes reports with so many parts")
 
-// ParseReturned reads a delivery status notification (RFC 3464) or a report of abuse (RFC 5965). It leaves out delays.
+// ParseReturned reads a delivery status notification (RFC 3464) or a report of abuse (RFC 5965). It
+// leaves out delays.
 func ParseReturned(mail io.Reader) (list []Returned) {
 	root, _ := gomessage.Read(io.LimitReader(mail, maxReturned)) // with a root, the error is only about the encoding of texts
 	if root == nil {
@@ -100,8 +102,9 @@ func ParseReturned(mail io.Reader) (list []Returned) {
 
 func listedAs(address string) string { return message.ListedAs(strings.Trim(address, " <>")) }
 
-// namesOf returns what a provider may call a mail that has this Message-ID. Some, such as Amazon SES, replace ours by their own
-// name for the mail and a domain. Their answer to the mail has the name: see queueID.
+// namesOf returns what a provider may call a mail that has this Message-ID. Some, such as Amazon
+// SES, replace ours by their own name for the mail and a domain. Their answer to the mail has the
+// name: see queueID.
 func namesOf(messageID string) []string {
 	whole := strings.Trim(messageID, " <>")
 	name, _, _ := strings.Cut(whole, "@")

@@ -14,9 +14,10 @@ import (
 	"forebay/sink"
 )
 
-// connecting keeps the calls that find no connection from all trying to make one at a server that has just refused. Without
-// it, a node with 50 callers tries 2,000 times a second, and delays a server that is starting. After a failure, one call at a
-// time tries, less and less often; the others get its error. While the database is down, only the watch tries.
+// connecting keeps the calls that find no connection from all trying to make one at a server that
+// has just refused. Without it, a node with 50 callers tries 2,000 times a second, and delays a
+// server that is starting. After a failure, one call at a time tries, less and less often; the
+// others get its error. While the database is down, only the watch tries.
 type connecting struct {
 	mu       sync.Mutex // guards what follows
 	failures int        // in a row
@@ -50,7 +51,8 @@ func (db *database) forCalls(p *pgxpool.Config) {
 	}
 }
 
-// try returns nil if a call may try to connect. After a failure, the next one is the only one for a while.
+// try returns nil if a call may try to connect. After a failure, the next one is the only one for a
+// while.
 func (c *connecting) try(now time.Time) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -14,20 +14,23 @@
 //	health, the schema                   watch.go
 //	from the log into the tables         store.go
 //
-// The tables are defined in migrations/, with the reasons. Nothing depends on the state of a session: there are no temporary
-// tables, LISTEN, session locks or session settings. So pgbouncer works in transaction mode.
+// The tables are defined in migrations/, with the reasons. Nothing depends on the state of a
+// session: there are no temporary tables, LISTEN, session locks or session settings. So pgbouncer
+// works in transaction mode.
 //
 // # Transactions
 //
-// Every call is a transaction (database.do). The server limits the time of its statements and the silence of its client, so a
-// node that is lost soon loses its locks; and no statement may read a whole table.
+// Every call is a transaction (database.do). The server limits the time of its statements and the
+// silence of its client, so a node that is lost soon loses its locks; and no statement may read a
+// whole table.
 //
-// Whatever changes messages uses owner.transact. It makes the change, writes in the same transaction what follows from it
-// (callbacks and deliveries), and announces it when it is durable. After a crash or a lost answer, a transaction has taken
-// effect completely or not at all. The caller repeats it, with the same result.
+// Whatever changes messages uses owner.transact. It makes the change, writes in the same
+// transaction what follows from it (callbacks and deliveries), and announces it when it is durable.
+// After a crash or a lost answer, a transaction has taken effect completely or not at all. The
+// caller repeats it, with the same result.
 //
-// Transactions lock messages before deliveries. A message has a delivery exactly as long as it is open: accepted, scheduled,
-// queued or sending. Both change together.
+// Transactions lock messages before deliveries. A message has a delivery exactly as long as it is
+// open: accepted, scheduled, queued or sending. Both change together.
 //
 // # What a transaction costs
 //
@@ -40,50 +43,56 @@
 //
 // # Rows that can't be read or written
 //
-// Somebody may change rows by hand, make rules against some, or run a newer version beside this one. Whatever works on many
-// rows goes on without the one that can't be read (query) or written (halve), and the log names it. If its message still has
-// to be sent, the delivery moves to queue 0, which nobody owns. An appliance that starts tries it again.
+// Somebody may change rows by hand, make rules against some, or run a newer version beside this
+// one. Whatever works on many rows goes on without the one that can't be read (query) or written
+// (halve), and the log names it. If its message still has to be sent, the delivery moves to queue
+// 0, which nobody owns. An appliance that starts tries it again.
 //
 // # Insert
 //
-// A batch claims its idempotency keys first. Messages that do not get their key are stored as duplicates. If the database
-// refuses a batch because of a row, the batch is halved until that row is alone, and the message is stored as failed,
-// without its texts. If it refuses even that, the message stays in the log.
+// A batch claims its idempotency keys first. Messages that do not get their key are stored as
+// duplicates. If the database refuses a batch because of a row, the batch is halved until that row
+// is alone, and the message is stored as failed, without its texts. If it refuses even that, the
+// message stays in the log.
 //
 // # Changes
 //
-// The dispatcher knows the state of a message, and one statement writes the new state over it. If the message has another
-// state by then, because a report came first or the answer to the same call was lost, it is locked and read, and the two are
-// merged. Reports are merged in the same way. They end a delivery if they prove that the message was sent.
+// The dispatcher knows the state of a message, and one statement writes the new state over it. If
+// the message has another state by then, because a report came first or the answer to the same call
+// was lost, it is locked and read, and the two are merged. Reports are merged in the same way. They
+// end a delivery if they prove that the message was sent.
 //
 // # Queues and their owners
 //
-// A queue is sent from by one start of an appliance, its owner, which raises beat every 5 s. Once 15 s have passed since it
-// sent the last beat that got through, it begins no attempt. Others take the queue over when they have seen the same beat
-// for 15 s plus the owner's longest attempt, so no message is under way at both. Time in which they could not ask does not
-// count. An appliance that starts takes back the queues of its data directory, without waiting.
+// A queue is sent from by one start of an appliance, its owner, which raises beat every 5 s. Once
+// 15 s have passed since it sent the last beat that got through, it begins no attempt. Others take
+// the queue over when they have seen the same beat for 15 s plus the owner's longest attempt, so no
+// message is under way at both. Time in which they could not ask does not count. An appliance that
+// starts takes back the queues of its data directory, without waiting.
 //
 //	begin ──► owns a queue ──(silent)──► another owns it ──(empty)──► gone
 //	            ▲                            │
 //	            └── next write: a new queue ◄┘
 //
-// Whoever inserts or postpones deliveries reads the row of their queue FOR KEY SHARE, and checks the owner; a take-over
-// locks the row FOR UPDATE. So nothing changes behind the new owner's back. A process that has lost its queue learns that
-// from its next beat or write, and makes a new one. Outcomes that it still records count, but the deliveries stay as the new
-// owner has them.
+// Whoever inserts or postpones deliveries reads the row of their queue FOR KEY SHARE, and checks
+// the owner; a take-over locks the row FOR UPDATE. So nothing changes behind the new owner's back.
+// A process that has lost its queue learns that from its next beat or write, and makes a new one.
+// Outcomes that it still records count, but the deliveries stay as the new owner has them.
 //
 // # Time
 //
-// Two messages compete for an idempotency key if they were accepted less than Tuning.IdempotencyTTL apart, no matter when
-// they arrive here. So a claim is kept for that long after the message was accepted, or after it was made if that was later.
+// Two messages compete for an idempotency key if they were accepted less than Tuning.IdempotencyTTL
+// apart, no matter when they arrive here. So a claim is kept for that long after the message was
+// accepted, or after it was made if that was later.
 //
-// A partition is dropped when its last day ended more than Tuning.Retention ago, and none of its rows was stored since then:
-// a backlog that arrives late is kept for as long as other messages. The numbers of its messages are kept for good. So a
-// node that comes back with an old log, or with copies of one, can't insert any of these messages again.
+// A partition is dropped when its last day ended more than Tuning.Retention ago, and none of its
+// rows was stored since then: a backlog that arrives late is kept for as long as other messages.
+// The numbers of its messages are kept for good. So a node that comes back with an old log, or with
+// copies of one, can't insert any of these messages again.
 //
 // # When the database is down
 //
-// Every call fails with a *sink.Down, and the caller repeats it. If an operator has to act, the log says from time to time
-// what to do. Run ends only for causes that can't pass: a schema from a newer version, a server that is too old, or an
-// encoding other than UTF-8.
+// Every call fails with a *sink.Down, and the caller repeats it. If an operator has to act, the log
+// says from time to time what to do. Run ends only for causes that can't pass: a schema from a
+// newer version, a server that is too old, or an encoding other than UTF-8.
 package postgres

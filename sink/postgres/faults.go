@@ -17,7 +17,8 @@ import (
 
 var errHeld = errors.New("the database belongs to another appliance") // of another group: see owner.hold
 
-// refused reports whether the database must be left alone: it is another group's, or a copy that the group does not follow.
+// refused reports whether the database must be left alone: it is another group's, or a copy that
+// the group does not follow.
 func refused(err error) bool { return errors.Is(err, errHeld) || errors.As(err, new(history.Refusal)) }
 
 const codeDiskFull = "53100"
@@ -33,9 +34,10 @@ const (
 	noPartition                  // the table has no partition for an id: make it, and repeat the call
 )
 
-// causes says of the error codes in appendix A of PostgreSQL's manual whose fault they are, and what an operator should do
-// (empty: see the server's log). A shorter entry stands for all codes that begin so; the longest one that fits counts. A
-// code without an entry is one that nobody has foreseen, and the operator's.
+// causes says of the error codes in appendix A of PostgreSQL's manual whose fault they are, and
+// what an operator should do (empty: see the server's log). A shorter entry stands for all codes
+// that begin so; the longest one that fits counts. A code without an entry is one that nobody has
+// foreseen, and the operator's.
 var causes = map[string]struct {
 	fault  fault
 	remedy string
@@ -109,8 +111,8 @@ func classify(err error) fault {
 	return of
 }
 
-// serverFull reports whether the server has too many connections. It says so, unless so many connect at once that the queue
-// of its socket is full.
+// serverFull reports whether the server has too many connections. It says so, unless so many
+// connect at once that the queue of its socket is full.
 func serverFull(err error) bool { return code(err) == "53300" || errors.Is(err, syscall.EAGAIN) }
 
 func remedy(err error) string {
@@ -141,7 +143,8 @@ func remedy(err error) string {
 	return causes["08"].remedy
 }
 
-// describe returns the text of err for operators. It leaves out the server's detail and context, which quote rows.
+// describe returns the text of err for operators. It leaves out the server's detail and context,
+// which quote rows.
 func describe(err error) string {
 	var pgErr *pgconn.PgError
 	if !errors.As(err, &pgErr) {
@@ -157,7 +160,8 @@ func describe(err error) string {
 // explain returns the text of err for operators, and what they can do.
 func explain(err error) string { return describe(err) + "; " + remedy(err) }
 
-// dialing returns the text of an error in one line. That of an attempt to connect has one for each address and TLS mode.
+// dialing returns the text of an error in one line. That of an attempt to connect has one for each
+// address and TLS mode.
 func dialing(err error) string {
 	var connecting *pgconn.ConnectError
 	if !errors.As(err, &connecting) {
@@ -177,7 +181,8 @@ func dialing(err error) string {
 	return "cannot connect: " + strings.Join(lines, "; ")
 }
 
-// lostQueue reports whether a statement was refused because its queue belongs to another process: see deliverSQL.
+// lostQueue reports whether a statement was refused because its queue belongs to another process:
+// see deliverSQL.
 func lostQueue(err error) bool {
 	var pgErr *pgconn.PgError
 	return errors.As(err, &pgErr) && pgErr.Code == "23502" && pgErr.TableName == "deliveries" && pgErr.ColumnName == "queue"

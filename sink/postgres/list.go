@@ -19,7 +19,9 @@ type reader struct {
 	searchTime time.Duration // see the constant; shorter in tests
 }
 
-func (r *reader) Get(ctx context.Context, account string, id message.ID) (found message.Record, err error) {
+func (r *reader) Get(
+	ctx context.Context, account string, id message.ID,
+) (found message.Record, err error) {
 	err = r.do(ctx, "get", func(ctx context.Context, conn *pgx.Conn) (err error) {
 		rows, _ := conn.Query(ctx, "/* get */ SELECT "+recordColumns+" FROM messages WHERE id = $1", id)
 		found, err = pgx.CollectOneRow(rows, scanRecord)
@@ -34,17 +36,19 @@ func (r *reader) Get(ctx context.Context, account string, id message.ID) (found 
 	return found, nil
 }
 
-// A list looks through the newest messages of one index, in ever longer steps, until it has a page or its time is over. So
-// it costs the same whatever the statistics say, and a search for something rare among millions returns several pages.
+// A list looks through the newest messages of one index, in ever longer steps, until it has a page
+// or its time is over. So it costs the same whatever the statistics say, and a search for something
+// rare among millions returns several pages.
 const (
 	firstStep  = 4000                  // messages
 	searchTime = 60 * time.Millisecond // no further step begins after that
 )
 
-// listSQL looks through up to $10 messages of an index, whose condition takes the place of %s. It returns those that the
-// query selects, and the last one if there may be more. The server plans it anew each time, without the conditions that the
-// arguments make true, and reads the index alone if that has all other columns. When the time of a scheduled message has
-// come, it counts as queued, though nobody writes that down (see message.State.StatusAt).
+// listSQL looks through up to $10 messages of an index, whose condition takes the place of %s. It
+// returns those that the query selects, and the last one if there may be more. The server plans it
+// anew each time, without the conditions that the arguments make true, and reads the index alone if
+// that has all other columns. When the time of a scheduled message has come, it counts as queued,
+// though nobody writes that down (see message.State.StatusAt).
 const listSQL = `/* list */ SELECT id, selected, last FROM (SELECT id, row_number() OVER () = $10 AS last,
 		coalesce((cardinality($2::text[]) = 0 OR status = ANY($2)
 				AND CASE WHEN status = 'scheduled' AND scheduled_at <= $3 THEN 'queued' ELSE status END = $2[1])
@@ -100,7 +104,9 @@ func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, 
 }
 
 // search returns the ids of a page, and where the next one begins.
-func (r *reader) search(ctx context.Context, conn *pgx.Conn, q *message.Query) (ids []message.ID, next message.ID, err error) {
+func (r *reader) search(
+	ctx context.Context, conn *pgx.Conn, q *message.Query,
+) (ids []message.ID, next message.ID, err error) {
 	channel, statuses := "", []string{}
 	if q.Channel != 0 {
 		channel = q.Channel.String()
@@ -142,13 +148,14 @@ func (r *reader) search(ctx context.Context, conn *pgx.Conn, q *message.Query) (
 	}
 }
 
-// seqRange returns a range of sequence numbers as the database can hold them. It has no 0, which is the number of callbacks.
+// seqRange returns a range of sequence numbers as the database can hold them. It has no 0, which is
+// the number of callbacks.
 func seqRange(from, to uint64) (int64, int64) {
 	return int64(max(1, min(from, math.MaxInt64))), int64(min(to, math.MaxInt64))
 }
 
-// countSQL counts the messages by an index, and then reads only those that are not at their end. There are two kinds of
-// these, and each has an index of its own.
+// countSQL counts the messages by an index, and then reads only those that are not at their end.
+// There are two kinds of these, and each has an index of its own.
 const countSQL = `/* count */ SELECT stored, stored - open FROM
 	(SELECT count(DISTINCT seq) AS stored FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) s,
 	(SELECT count(DISTINCT seq) AS open FROM (
@@ -157,32 +164,40 @@ const countSQL = `/* count */ SELECT stored, stored - open FROM
 		UNION ALL SELECT seq FROM messages
 			WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND node = $1 AND seq BETWEEN $2 AND $3) o) open`
 
-func (r *reader) Count(ctx context.Context, node uint16, from, to uint64) (tally sink.Tally, err error) {
+func (r *reader) Count(
+	ctx context.Context, node uint16, from, to uint64,
+) (tally sink.Tally, err error) {
 	first, last := seqRange(from, to)
 	err = r.row(ctx, "count", countSQL, []any{int32(node), first, last}, &tally.Stored, &tally.Final)
 	return tally, err
 }
 
-// missingSQL finds the gaps between the numbers that are there, and lists up to $4 numbers of each gap.
+// missingSQL finds the gaps between the numbers that are there, and lists up to $4 numbers of each
+// gap.
 const missingSQL = `/* missing */ SELECT generate_series(seq + 1, least(last, seq + $4)) AS missing FROM (
 		SELECT seq, lead(seq - 1, 1, $3) OVER (ORDER BY seq) AS last FROM (SELECT $2::bigint - 1 AS seq
 			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) there) gaps
 	WHERE last > seq ORDER BY missing LIMIT $4`
 
-func (r *reader) Missing(ctx context.Context, node uint16, from, to uint64, limit int) ([]uint64, error) {
+func (r *reader) Missing(
+	ctx context.Context, node uint16, from, to uint64, limit int,
+) ([]uint64, error) {
 	first, last := seqRange(from, to)
 	return ask(ctx, r.database, "missing", pgx.RowTo[uint64], missingSQL, int32(node), first, last, int64(limit))
 }
 
-// firstSinceSQL uses that a node's ids and numbers rise together. It first asks for the node's oldest and newest message: if
-// the node has joined or fallen silent since, a search by id would read all that other nodes have stored.
+// firstSinceSQL uses that a node's ids and numbers rise together. It first asks for the node's
+// oldest and newest message: if the node has joined or fallen silent since, a search by id would
+// read all that other nodes have stored.
 const firstSinceSQL = `/* first since */
 	SELECT seq FROM (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq LIMIT 1) oldest WHERE id >= $2
 	UNION ALL (SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND id >= $2
 		AND (SELECT id >= $2 FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC LIMIT 1) ORDER BY id LIMIT 1)
 	UNION ALL SELECT 0 LIMIT 1`
 
-func (r *reader) FirstSince(ctx context.Context, node uint16, t time.Time) (first uint64, err error) {
+func (r *reader) FirstSince(
+	ctx context.Context, node uint16, t time.Time,
+) (first uint64, err error) {
 	err = r.row(ctx, "first since", firstSinceSQL, []any{int32(node), message.FirstID(t)}, &first)
 	return first, err
 }
@@ -191,14 +206,17 @@ const issuedSQL = `/* issued */ (SELECT seq, id FROM messages WHERE node = $1 AN
 	UNION ALL (SELECT last, until FROM dropped_numbers WHERE node = $1 ORDER BY until DESC, first DESC LIMIT 1)
 	UNION ALL SELECT 0, '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC, 2 LIMIT 1`
 
-// Issued returns the highest number of a node's messages that the database ever had, and the message's id. If retention has
-// deleted the message, it is a later id. Zero means that there was none.
+// Issued returns the highest number of a node's messages that the database ever had, and the
+// message's id. If retention has deleted the message, it is a later id. Zero means that there was
+// none.
 func (r *reader) Issued(ctx context.Context, node uint16) (seq uint64, id message.ID, err error) {
 	err = r.row(ctx, "issued", issuedSQL, []any{int32(node)}, &seq, &id)
 	return seq, id, err
 }
 
-func (r *reader) Suppressions(ctx context.Context, account, from string, limit int) ([]message.Suppression, error) {
+func (r *reader) Suppressions(
+	ctx context.Context, account, from string, limit int,
+) ([]message.Suppression, error) {
 	return ask(ctx, r.database, "suppressions", pgx.RowToStructByPos[message.Suppression],
 		`/* suppressions */ SELECT account, address, reason, date_trunc('second', created_at) FROM suppressions
 		WHERE account = $1 AND address >= $2 ORDER BY address LIMIT $3`, account, from, limit)
@@ -218,7 +236,8 @@ const claimedSQL = `/* claimed */ SELECT id, fingerprint
 	FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS asked (account, key, n)
 	LEFT JOIN claims c ON c.account = asked.account AND c.key = asked.key AND accepted_at > $3 ORDER BY n`
 
-// Claimed returns which messages have the idempotency keys of accounts: another node may have accepted them.
+// Claimed returns which messages have the idempotency keys of accounts: another node may have
+// accepted them.
 func (r *reader) Claimed(ctx context.Context, accounts, keys []string) ([]Claim, error) {
 	return ask(ctx, r.database, "claimed", func(row pgx.CollectableRow) (c Claim, err error) {
 		err = row.Scan(c.targets()...)

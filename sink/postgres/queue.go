@@ -38,8 +38,9 @@ func (q *queue) Scan(ctx context.Context, after sink.Flow, limit int) ([]sink.Fl
 	}, scanSQL, after.Queue, int16(after.Lane), after.Account, after.Destination, after.Tried, limit)
 }
 
-// readSQL reads on in many flows at once. The index has them one after the other, and in each it goes on from a place. With
-// a condition on the flow itself, the server might go through the ids of all flows.
+// readSQL reads on in many flows at once. The index has them one after the other, and in each it
+// goes on from a place. With a condition on the flow itself, the server might go through the ids of
+// all flows.
 const readSQL = `/* read on */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
 			unnest($3::text[]) AS account, unnest($4::text[]) AS destination, unnest($5::bool[]) AS tried,
 			unnest($6::uuid[]) AS after, unnest($7::int4[]) AS n, generate_subscripts($1::int4[], 1) AS place) flow
@@ -69,7 +70,9 @@ func (q *queue) Expired(ctx context.Context, limit int) ([]*sink.Delivery, error
 		ORDER BY expires LIMIT $2`, q.Owned().Queues, limit)
 }
 
-func (q *queue) Waiting(ctx context.Context, account string, visit func([]*sink.Delivery) error) error {
+func (q *queue) Waiting(
+	ctx context.Context, account string, visit func([]*sink.Delivery) error,
+) error {
 	for after := (message.ID{}); ; {
 		found, err := q.readDeliveries(ctx, "waiting", "/* waiting */ SELECT "+deliveryColumns+` FROM deliveries
 			WHERE queue = ANY($1) AND account = $2 AND id > $3 ORDER BY id LIMIT 500`, q.Owned().Queues, account, after)
@@ -96,8 +99,11 @@ func (q *queue) Find(ctx context.Context, id message.ID) (*sink.Delivery, uint16
 	return found[0], uint16(node), nil
 }
 
-// readDeliveries reads deliveries by their deliveryColumns, and their messages, all as of one moment.
-func (q *queue) readDeliveries(ctx context.Context, op, sql string, args ...any) (found []*sink.Delivery, err error) {
+// readDeliveries reads deliveries by their deliveryColumns, and their messages, all as of one
+// moment.
+func (q *queue) readDeliveries(
+	ctx context.Context, op, sql string, args ...any,
+) (found []*sink.Delivery, err error) {
 	err = q.doAs(ctx, op, pgx.RepeatableRead, func(ctx context.Context, conn *pgx.Conn) (err error) {
 		found, err = q.collectDeliveries(ctx, conn, sql, args...)
 		return err
@@ -105,8 +111,11 @@ func (q *queue) readDeliveries(ctx context.Context, op, sql string, args ...any)
 	return found, err
 }
 
-// collectDeliveries reads deliveries and their messages. A delivery whose message can't be read is set aside.
-func (q *queue) collectDeliveries(ctx context.Context, conn *pgx.Conn, sql string, args ...any) ([]*sink.Delivery, error) {
+// collectDeliveries reads deliveries and their messages. A delivery whose message can't be read is
+// set aside.
+func (q *queue) collectDeliveries(
+	ctx context.Context, conn *pgx.Conn, sql string, args ...any,
+) ([]*sink.Delivery, error) {
 	asked := time.Now()
 	var ids []message.ID
 	found, err := query(ctx, q.logger, conn, func(row pgx.CollectableRow) (*sink.Delivery, error) {
@@ -143,8 +152,11 @@ func (q *queue) collectDeliveries(ctx context.Context, conn *pgx.Conn, sql strin
 	return found, err
 }
 
-// readMessages returns messages with their texts, also if these are their events'. Those that can't be read are missing.
-func (q *queue) readMessages(ctx context.Context, conn *pgx.Conn, ids []message.ID) (map[message.ID]*message.Record, error) {
+// readMessages returns messages with their texts, also if these are their events'. Those that can't
+// be read are missing.
+func (q *queue) readMessages(
+	ctx context.Context, conn *pgx.Conn, ids []message.ID,
+) (map[message.ID]*message.Record, error) {
 	// By a list of ids, the planner can leave most partitions out.
 	records, err := query(ctx, q.logger, conn, scanRecord,
 		"/* read messages */ SELECT "+recordColumns+" FROM messages WHERE id = ANY($1)", ids)
@@ -174,8 +186,8 @@ func (q *queue) readMessages(ctx context.Context, conn *pgx.Conn, ids []message.
 	return byID, err
 }
 
-// backlogSQL counts the deliveries in up to a thousand pages of the table, some 90,000. If there are more pages, it
-// estimates the whole by these.
+// backlogSQL counts the deliveries in up to a thousand pages of the table, some 90,000. If there
+// are more pages, it estimates the whole by these.
 const backlogSQL = `/* backlog */ SELECT queue, node, made_by, service, (ready * pages)::int8, (later * pages)::int8 FROM (
 		SELECT queue, split_part(destination, '/', 1) AS service, count(*) FILTER (WHERE due = '-infinity') AS ready,
 			count(*) FILTER (WHERE due > '-infinity') AS later
@@ -188,7 +200,8 @@ func (q *queue) Backlog(ctx context.Context) ([]sink.Backlog, error) {
 	return ask(ctx, q.database, "backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
 }
 
-// dueSQL finds the deliveries of this process that are due next, by the index: in each lane of each queue.
+// dueSQL finds the deliveries of this process that are due next, by the index: in each lane of each
+// queue.
 const dueSQL = `/* due */ SELECT id, due - now() FROM queues q CROSS JOIN generate_series(0, 3) lane CROSS JOIN LATERAL (
 		SELECT id, due FROM deliveries WHERE queue = q.queue AND priority = lane AND due > '-infinity' ORDER BY due LIMIT $2) d
 	WHERE owner = $1 ORDER BY due LIMIT $2`
@@ -198,17 +211,19 @@ type due struct {
 	In time.Duration // not positive if it is due already
 }
 
-// startSQL has scheduled messages queued, and then wakeSQL makes their deliveries ready, if this process still owns their
-// queue. Here, too, messages are locked before deliveries.
+// startSQL has scheduled messages queued, and then wakeSQL makes their deliveries ready, if this
+// process still owns their queue. Here, too, messages are locked before deliveries.
 const startSQL = `/* begin scheduled */ UPDATE messages SET status = 'queued', next_attempt_at = NULL, hold_reason = NULL
 	WHERE id = ANY($1) AND status = 'scheduled' RETURNING id`
 
 var wakeSQL = `/* wake */ UPDATE deliveries d SET due = '-infinity' WHERE id = ANY($1) AND due > '-infinity' AND due <= now()
 	AND ` + ownQueue("$2") + " RETURNING " + deliveryColumns
 
-// Wake implements sink.Queue. One list says what is due and what comes next: the first delivery in it that was not made
-// ready, because there are too many or because somebody else has changed it.
-func (q *queue) Wake(ctx context.Context, limit int) (ready []*sink.Delivery, next time.Duration, err error) {
+// Wake implements sink.Queue. One list says what is due and what comes next: the first delivery in
+// it that was not made ready, because there are too many or because somebody else has changed it.
+func (q *queue) Wake(
+	ctx context.Context, limit int,
+) (ready []*sink.Delivery, next time.Duration, err error) {
 	first, err := ask(ctx, q.database, "due", pgx.RowToStructByPos[due], dueSQL, q.id, limit+1)
 	var ids []message.ID
 	for _, d := range first {
@@ -235,7 +250,9 @@ func (q *queue) Wake(ctx context.Context, limit int) (ready []*sink.Delivery, ne
 }
 
 // makeReady makes those deliveries ready that are still due, and returns them.
-func (q *queue) makeReady(ctx context.Context, ids []message.ID) (ready []*sink.Delivery, err error) {
+func (q *queue) makeReady(
+	ctx context.Context, ids []message.ID,
+) (ready []*sink.Delivery, err error) {
 	err = q.transact(ctx, "wake", func(ctx context.Context, tx *transaction) error {
 		begun, err := query(ctx, q.logger, tx.Conn, pgx.RowTo[message.ID], startSQL, ids)
 		if err != nil {

@@ -17,8 +17,9 @@ import (
 
 // reports merges what the dispatcher and the providers say of messages.
 //
-// A report about a message may come at the moment at which its sending is recorded. So each of the two is first written for
-// good, and then looks for the other: the last one finds it, and merges it into the message.
+// A report about a message may come at the moment at which its sending is recorded. So each of the
+// two is first written for good, and then looks for the other: the last one finds it, and merges it
+// into the message.
 type reports struct{ *owner }
 
 func (rs *reports) Report(ctx context.Context, reports []message.Report) error {
@@ -137,9 +138,12 @@ func names(reports []report) (ids []message.ID, providers []string) {
 	return ids, providers
 }
 
-// findReports returns the kept reports that have an id in common with the given ones, the earliest first. Its subqueries
-// stand in arrays: so the server looks each id up in an index, however many other reports are kept.
-func (rs *reports) findReports(ctx context.Context, conn *pgx.Conn, sought []report) ([]report, error) {
+// findReports returns the kept reports that have an id in common with the given ones, the earliest
+// first. Its subqueries stand in arrays: so the server looks each id up in an index, however many
+// other reports are kept.
+func (rs *reports) findReports(
+	ctx context.Context, conn *pgx.Conn, sought []report,
+) ([]report, error) {
 	ids, providers := names(sought)
 	kept, err := query(ctx, rs.logger, conn, func(row pgx.CollectableRow) (r report, err error) {
 		err = row.Scan(append([]any{&r.number}, r.values()...)...)
@@ -151,14 +155,18 @@ func (rs *reports) findReports(ctx context.Context, conn *pgx.Conn, sought []rep
 	return kept, err
 }
 
-func (rs *reports) Named(ctx context.Context, c message.Channel, names ...string) ([]message.Record, error) {
+func (rs *reports) Named(
+	ctx context.Context, c message.Channel, names ...string,
+) ([]message.Record, error) {
 	return ask(ctx, rs.database, "named", scanRecord, "/* named */ SELECT "+recordColumns+` FROM messages
 		WHERE provider_id IS NOT NULL AND channel = $1 AND provider_id = ANY($2)
 		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))`, c.String(), names)
 }
 
 // findReported returns the ids of the messages that the reports may be about.
-func (rs *reports) findReported(ctx context.Context, conn *pgx.Conn, reports []report) ([]message.ID, error) {
+func (rs *reports) findReported(
+	ctx context.Context, conn *pgx.Conn, reports []report,
+) ([]message.ID, error) {
 	ids, _ := names(reports)
 	_, providers := names(slices.DeleteFunc(slices.Clone(reports), func(r report) bool { return !r.ID.IsZero() }))
 	if len(providers) == 0 {
@@ -186,8 +194,8 @@ func (rs *reports) Record(ctx context.Context, changes []sink.Change) error {
 	return rs.hearOf(ctx, all)
 }
 
-// recordEach records changes. If the database refuses one, because somebody has made a rule against a service's words, it is
-// recorded without these, or not at all.
+// recordEach records changes. If the database refuses one, because somebody has made a rule against
+// a service's words, it is recorded without these, or not at all.
 func (rs *reports) recordEach(ctx context.Context, all []change) error {
 	return halve(all, func(some []change) error { return rs.record(ctx, some) }, func(c change, reason error) error {
 		rs.logger.Error("the database refuses an outcome: it is recorded without texts", "id", c.ID, "reason", describe(reason))
@@ -212,8 +220,8 @@ func (c change) wordless() change {
 	return c
 }
 
-// record writes changes in one transaction. Messages that have another status than expected are read, and the change is
-// merged into the state that they have.
+// record writes changes in one transaction. Messages that have another status than expected are
+// read, and the change is merged into the state that they have.
 func (rs *reports) record(ctx context.Context, changes []change) error {
 	return rs.transact(ctx, "record", func(ctx context.Context, tx *transaction) error {
 		others, err := tx.change(ctx, changes)
@@ -239,7 +247,9 @@ func (rs *reports) record(ctx context.Context, changes []change) error {
 	})
 }
 
-func (rs *reports) Unreported(ctx context.Context, t time.Time, limit int) ([]message.Record, error) {
+func (rs *reports) Unreported(
+	ctx context.Context, t time.Time, limit int,
+) ([]message.Record, error) {
 	given, err := ask(ctx, rs.database, "unreported", scanRecord, "/* unreported */ SELECT "+recordColumns+` FROM messages
 		WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND sent_at < $1 ORDER BY sent_at LIMIT $2`, t, limit)
 	if err != nil || len(given) == 0 {
@@ -254,8 +264,8 @@ func (rs *reports) Unreported(ctx context.Context, t time.Time, limit int) ([]me
 	return given, rs.recordEach(ctx, changes)
 }
 
-// Suppress implements sink.Store. Until a transaction ends that adds entries to a list, no other can add any, as both change the
-// number of entries.
+// Suppress implements sink.Store. Until a transaction ends that adds entries to a list, no other
+// can add any, as both change the number of entries.
 func (rs *reports) Suppress(ctx context.Context, list []message.Suppression, most int) error {
 	return rs.transact(ctx, "suppress", func(ctx context.Context, tx *transaction) error {
 		tx.Listed = list

@@ -20,7 +20,8 @@ import (
 // retention makes the partitions of the table messages, and deletes what is old.
 type retention struct{ *database }
 
-// maintain does every minute what the tables need, until ctx ends. Whatever fails is done a minute later.
+// maintain does every minute what the tables need, until ctx ends. Whatever fails is done a minute
+// later.
 func (rt *retention) maintain(ctx context.Context) {
 	_ = sink.Repeat(ctx, 0, time.Minute, func() {
 		err := errors.Join(rt.do(ctx, "create partitions", rt.prepareDays), rt.sumUsage(ctx))
@@ -34,7 +35,8 @@ func (rt *retention) maintain(ctx context.Context) {
 	})
 }
 
-// sureOf returns the earlier one of now and the database's time: a clock that is ahead must not delete what all nodes have.
+// sureOf returns the earlier one of now and the database's time: a clock that is ahead must not
+// delete what all nodes have.
 func (rt *retention) sureOf(ctx context.Context, now time.Time) (sure time.Time, err error) {
 	err = rt.row(ctx, "read the clock", "/* clock */ SELECT least(now(), $1)", []any{now}, &sure)
 	return sure, err
@@ -58,8 +60,9 @@ type partition struct {
 // ours reports whether the appliance has made the partition, and not an operator.
 func (p partition) ours() bool { return p.table == p.from.begin().Format("messages_2006_01_02") }
 
-// daysEach returns how many days a partition has, so that a retention has 16 to 32 of them. A statement that looks into all
-// partitions locks each one and its indexes, and the server has room for some thousand locks.
+// daysEach returns how many days a partition has, so that a retention has 16 to 32 of them. A
+// statement that looks into all partitions locks each one and its indexes, and the server has room
+// for some thousand locks.
 func daysEach(retention time.Duration) day {
 	each := day(1)
 	for time.Duration(each)*32*24*time.Hour <= retention {
@@ -68,8 +71,8 @@ func daysEach(retention time.Duration) day {
 	return each
 }
 
-// newPartition returns the partition to be made for a day: of so many days, or of fewer if some of these have one already.
-// It returns false if the day has one.
+// newPartition returns the partition to be made for a day: of so many days, or of fewer if some of
+// these have one already. It returns false if the day has one.
 func newPartition(d, each day, there []partition) (p partition, ok bool) {
 	for ; each > 0 && !ok; each /= 2 {
 		p.from = d - d%each
@@ -80,7 +83,8 @@ func newPartition(d, each day, there []partition) (p partition, ok bool) {
 	return p, ok
 }
 
-// prepareDays makes the partitions from yesterday to three days ahead, enough for a weekend without anybody there.
+// prepareDays makes the partitions from yesterday to three days ahead, enough for a weekend without
+// anybody there.
 func (rt *retention) prepareDays(ctx context.Context, conn *pgx.Conn) (err error) {
 	today := dayAt(time.Now())
 	for d := today - 1; d <= today+3 && err == nil; d++ {
@@ -91,9 +95,9 @@ func (rt *retention) prepareDays(ctx context.Context, conn *pgx.Conn) (err error
 
 const migrationLock = 0x666f7265626179 // "forebay": the advisory lock for migrations and new partitions
 
-// prepareDay makes a partition for a day that has none. It attaches a new table, as CREATE TABLE … PARTITION OF would block
-// inserts. If an operator has detached a partition, its table is still there, and is attached again. The lock has one
-// appliance do this at a time.
+// prepareDay makes a partition for a day that has none. It attaches a new table, as CREATE TABLE …
+// PARTITION OF would block inserts. If an operator has detached a partition, its table is still
+// there, and is attached again. The lock has one appliance do this at a time.
 func (rt *retention) prepareDay(ctx context.Context, conn *pgx.Conn, d day) error {
 	if _, err := conn.Exec(ctx, fmt.Sprintf("SELECT pg_advisory_xact_lock(%d)", migrationLock)); err != nil {
 		return err
@@ -112,7 +116,8 @@ func (rt *retention) prepareDay(ctx context.Context, conn *pgx.Conn, d day) erro
 	return err
 }
 
-// partitionsSQL lists the partitions, the oldest first. An operator's own may have no bounds, or end within a day.
+// partitionsSQL lists the partitions, the oldest first. An operator's own may have no bounds, or
+// end within a day.
 const partitionsSQL = `/* partitions */ SELECT name, (regexp_match(bounds, $$FROM \('([^']*)$$))[1]::uuid,
 		(regexp_match(bounds, $$TO \('([^']*)$$))[1]::uuid
 	FROM (SELECT c.relname::text AS name, pg_get_expr(c.relpartbound, c.oid) AS bounds FROM pg_inherits i
@@ -129,7 +134,8 @@ func scanPartition(row pgx.CollectableRow) (p partition, err error) {
 	return p, err
 }
 
-// Kept implements sink.Store. The retention may have been shorter a while ago, so what was dropped counts, too.
+// Kept implements sink.Store. The retention may have been shorter a while ago, so what was dropped
+// counts, too.
 func (rt *retention) Kept(ctx context.Context) (time.Time, error) {
 	var dropped message.ID
 	err := rt.row(ctx, "last dropped", `/* last dropped */ SELECT until FROM dropped_numbers
@@ -137,7 +143,8 @@ func (rt *retention) Kept(ctx context.Context) (time.Time, error) {
 	return max(dayOf(dropped), dayAt(sink.Retained(rt.Tuning().Retention))).begin(), err
 }
 
-// dropPartitions drops the partitions that are past their retention. If one can't be, the others still are.
+// dropPartitions drops the partitions that are past their retention. If one can't be, the others
+// still are.
 func (rt *retention) dropPartitions(ctx context.Context, now time.Time) error {
 	cutoff := now.Add(-rt.Tuning().Retention)
 	all, err := ask(ctx, rt.database, "list partitions", scanPartition, partitionsSQL)
@@ -161,7 +168,8 @@ func (rt *retention) dropPartitions(ctx context.Context, now time.Time) error {
 	return err
 }
 
-// noteNumbersSQL notes the numbers of the next messages in a partition, in runs without gaps, and returns the last number.
+// noteNumbersSQL notes the numbers of the next messages in a partition, in runs without gaps, and
+// returns the last number.
 const noteNumbersSQL = `/* note numbers */ WITH part AS (SELECT node, seq FROM %s
 		WHERE seq > 0 AND (node, seq) > ($1, $2) ORDER BY node, seq LIMIT 250000),
 	runs AS (INSERT INTO dropped_numbers AS d SELECT node, '%s', min(seq), max(seq) FROM (
@@ -174,15 +182,17 @@ type numbered struct { // a message, by its number
 	Seq  int64
 }
 
-// dropPartition drops a partition, unless it has a message that still has to be sent, or rows that came late: these were
-// stored after cutoff, and are kept as long as others. First it notes the numbers behind the given one. If there are any, it
-// returns the last one that it has noted, and must be called again.
+// dropPartition drops a partition, unless it has a message that still has to be sent, or rows that
+// came late: these were stored after cutoff, and are kept as long as others. First it notes the
+// numbers behind the given one. If there are any, it returns the last one that it has noted, and
+// must be called again.
 //
-// Its lock on the partition keeps others from adding rows until it has ended. It does not wait long for that lock, because
-// inserts would wait behind it. The whole table is locked only by the last statements, which the server gets together: so
-// that lock never waits for this process.
-func (rt *retention) dropPartition(ctx context.Context, conn *pgx.Conn, p partition, cutoff time.Time,
-	behind numbered) (*numbered, error) {
+// Its lock on the partition keeps others from adding rows until it has ended. It does not wait long
+// for that lock, because inserts would wait behind it. The whole table is locked only by the last
+// statements, which the server gets together: so that lock never waits for this process.
+func (rt *retention) dropPartition(
+	ctx context.Context, conn *pgx.Conn, p partition, cutoff time.Time, behind numbered,
+) (*numbered, error) {
 	_, err := conn.Exec(ctx, `SET LOCAL lock_timeout = '1s'; SET LOCAL enable_bitmapscan = on;
 		LOCK TABLE `+p.table+" IN SHARE MODE")
 	if code(err) == "42P01" { // another appliance was first
@@ -210,8 +220,9 @@ func (rt *retention) dropPartition(ctx context.Context, conn *pgx.Conn, p partit
 	return nil, err
 }
 
-// dropTextsSQL erases the texts of messages that are at their end, if the plan keeps texts for less time than the rest. The text
-// of an event stays until its deliveries are at theirs: see message.Record.Fanout for their ids.
+// dropTextsSQL erases the texts of messages that are at their end, if the plan keeps texts for less
+// time than the rest. The text of an event stays until its deliveries are at theirs: see
+// message.Record.Fanout for their ids.
 var dropTextsSQL = "/* drop texts */ UPDATE messages SET text_until = NULL, " + strings.Join(texts, " = NULL, ") + ` = NULL,
 	attempts = (SELECT json_agg(a::jsonb - 'answer' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n))
 	WHERE id = ANY(ARRAY(SELECT id FROM messages m
@@ -239,8 +250,8 @@ func (rt *retention) Erase(ctx context.Context, ids []message.ID) error {
 	})
 }
 
-// dropRows deletes old texts, and old rows of the tables without partitions. A statement takes a thousand at a time, so that
-// none holds many locks or runs for long.
+// dropRows deletes old texts, and old rows of the tables without partitions. A statement takes a
+// thousand at a time, so that none holds many locks or runs for long.
 func (rt *retention) dropRows(ctx context.Context, now time.Time) (err error) {
 	rows := func(table, column string) string {
 		return fmt.Sprintf(`/* drop %[1]s */ DELETE FROM %[1]s WHERE %[2]s <= $1
@@ -263,9 +274,9 @@ func (rt *retention) dropRows(ctx context.Context, now time.Time) (err error) {
 	return err
 }
 
-// The messages that an account has had accepted on a day are counted by their statuses, in the transactions that change
-// these, and not when somebody asks. Each transaction adds rows of its own, so that none waits for another; every minute
-// they are summed up.
+// The messages that an account has had accepted on a day are counted by their statuses, in the
+// transactions that change these, and not when somebody asks. Each transaction adds rows of its
+// own, so that none waits for another; every minute they are summed up.
 
 // writeUsage adds the statement that writes the counts.
 func writeUsage(batch *pgx.Batch, usage map[sink.Usage]int64) {
@@ -284,7 +295,8 @@ func writeUsage(batch *pgx.Batch, usage map[sink.Usage]int64) {
 	}
 }
 
-// sumUsage sums up what transactions have counted. Several appliances may do so at the same time, each with other rows.
+// sumUsage sums up what transactions have counted. Several appliances may do so at the same time,
+// each with other rows.
 func (rt *retention) sumUsage(ctx context.Context) (err error) {
 	const most = 10000
 	for n := int64(most); n == most && err == nil; {
@@ -304,7 +316,9 @@ const usageSQL = `/* usage */ SELECT day, channel, status, sum(count)::int8 FROM
 			WHERE account = $1 AND day >= $2 AND day < $3) counts
 	GROUP BY day, channel, status HAVING sum(count) > 0`
 
-func (rt *retention) Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error) {
+func (rt *retention) Usage(
+	ctx context.Context, q message.UsageQuery,
+) ([]message.UsageCount, error) {
 	list, err := ask(ctx, rt.database, "usage", func(row pgx.CollectableRow) (c message.UsageCount, err error) {
 		err = row.Scan(&c.Day, channelIn(&c.Channel),
 			named[message.Status]{&c.Status, message.ParseStatus}, &c.Count)

@@ -18,8 +18,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Store implements sink.Store and sink.Queue on PostgreSQL. It is made of parts. A method that needs only one part belongs to
-// that one; the store itself inserts.
+// Store implements sink.Store and sink.Queue on PostgreSQL. It is made of parts. A method that
+// needs only one part belongs to that one; the store itself inserts.
 type Store struct {
 	*database
 	*reader
@@ -118,8 +118,8 @@ const droppedSQL = `/* dropped */ SELECT id FROM
 	WHERE seq <= (SELECT last FROM dropped_numbers d WHERE d.node = asked.node AND until > id AND first <= seq
 		ORDER BY until, first DESC LIMIT 1)`
 
-// withoutDropped returns the entries without those that the store had until retention deleted them. These come again with
-// a log that was away for as long, or with a copy or a backup of one.
+// withoutDropped returns the entries without those that the store had until retention deleted them.
+// These come again with a log that was away for as long, or with a copy or a backup of one.
 func (s *Store) withoutDropped(ctx context.Context, entries []*entry) ([]*entry, error) {
 	var old []row
 	for _, e := range entries {
@@ -137,8 +137,9 @@ func (s *Store) withoutDropped(ctx context.Context, entries []*entry) ([]*entry,
 	}), err
 }
 
-// witnessSQL inserts a copy of a message that the table has already: one of the last before an ID, of another account than a
-// given one if possible. It returns how many such messages there were, and how many copies the table took.
+// witnessSQL inserts a copy of a message that the table has already: one of the last before an ID,
+// of another account than a given one if possible. It returns how many such messages there were,
+// and how many copies the table took.
 var witnessSQL = func() string {
 	rest := strings.TrimPrefix(recordColumns, "id, ")
 	return "/* witness */ WITH old AS (SELECT " + rest + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
@@ -147,10 +148,11 @@ var witnessSQL = func() string {
 		"SELECT (SELECT count(*) FROM old), (SELECT count(*) FROM new)"
 }()
 
-// refuse notes that the database does not take a message even without its texts. Others must not wait for it. But if the
-// table takes no message at all any more, the batch fails, and is repeated until an operator has mended that. To tell the
-// two apart, the table is offered copies of messages that it has: of one of the last, and of others from ever longer ago. A
-// rule that is against all of these is not about this message.
+// refuse notes that the database does not take a message even without its texts. Others must not
+// wait for it. But if the table takes no message at all any more, the batch fails, and is repeated
+// until an operator has mended that. To tell the two apart, the table is offered copies of messages
+// that it has: of one of the last, and of others from ever longer ago. A rule that is against all
+// of these is not about this message.
 func (s *Store) refuse(ctx context.Context, e *entry, reason string) error {
 	for n, had := 0, 1; n < 20 && had > 0; n++ { // up to 8 years ago
 		now, taken := time.Now(), 0
@@ -172,8 +174,8 @@ func (s *Store) refuse(ctx context.Context, e *entry, reason string) error {
 	return errors.New("the table messages takes no row: " + reason)
 }
 
-// setAside turns a message that the database has refused into a failed one without texts. These are kept as bytes, which no
-// rule is likely to look into.
+// setAside turns a message that the database has refused into a failed one without texts. These are
+// kept as bytes, which no rule is likely to look into.
 func (e *entry) setAside(reason error) {
 	why := &message.Failure{Code: "store_refused", Category: "store", ChannelCode: code(reason),
 		Message: "the database has a rule against this message"}
@@ -188,8 +190,8 @@ func (e *entry) setAside(reason error) {
 	e.fresh = message.State{Status: message.Failed, Error: why, StoredAt: e.fresh.StoredAt, FailedAt: e.fresh.StoredAt}
 }
 
-// insert inserts entries in one transaction: by COPY, which costs about half as much as an INSERT, or by INSERT if that
-// fails because a row is there already.
+// insert inserts entries in one transaction: by COPY, which costs about half as much as an INSERT,
+// or by INSERT if that fails because a row is there already.
 func (s *Store) insert(ctx context.Context, entries []*entry) (err error) {
 	write := copyRows
 	for range 3 {
@@ -203,7 +205,8 @@ func (s *Store) insert(ctx context.Context, entries []*entry) (err error) {
 			if err := askLists(ctx, tx.Conn, len(entries), func(i int) *message.Record { return &entries[i].Record }); err != nil {
 				return err
 			}
-			// In the order of their ids: so two batches that overlap lock their rows in the same order.
+			// In the order of their ids: so two batches that overlap lock their rows in the same
+			// order.
 			byID := func(a, b *entry) int { return a.ID.Compare(b.ID) }
 			if err := write(ctx, tx, slices.SortedFunc(slices.Values(entries), byID)); err != nil {
 				return err
@@ -223,7 +226,8 @@ func (s *Store) insert(ctx context.Context, entries []*entry) (err error) {
 	return err
 }
 
-// makePartitions makes those that entries need and that are not there: the messages are old, or somebody has dropped one.
+// makePartitions makes those that entries need and that are not there: the messages are old, or
+// somebody has dropped one.
 func (s *Store) makePartitions(ctx context.Context, entries []*entry) {
 	days := make(map[day]bool)
 	for _, e := range entries {
@@ -303,8 +307,8 @@ func insertRows(ctx context.Context, tx *transaction, entries []*entry) error {
 	return err
 }
 
-// readKnown reads the states of entries that the table had already. It locks their rows: only a transaction that writes
-// waits for the standbys, and the one that inserted them may not have.
+// readKnown reads the states of entries that the table had already. It locks their rows: only a
+// transaction that writes waits for the standbys, and the one that inserted them may not have.
 func (s *Store) readKnown(ctx context.Context, entries []*entry) error {
 	known := make(map[message.ID]*entry)
 	for _, e := range entries {
@@ -329,9 +333,10 @@ func (s *Store) readKnown(ctx context.Context, entries []*entry) error {
 	return err
 }
 
-// claimSQL claims idempotency keys, and returns who has each of them now. A claim is taken over if it is as old as the TTL,
-// by the times at which the messages were accepted. Otherwise its row is written again as it is: so it is returned, and
-// locked until the end. The keys are in order, so that two transactions lock them in the same order.
+// claimSQL claims idempotency keys, and returns who has each of them now. A claim is taken over if
+// it is as old as the TTL, by the times at which the messages were accepted. Otherwise its row is
+// written again as it is: so it is returned, and locked until the end. The keys are in order, so
+// that two transactions lock them in the same order.
 const claimSQL = `/* claim */ INSERT INTO claims AS held (account, key, id, fingerprint, accepted_at, expires_at)
 	SELECT account, key, id, fingerprint, accepted_at, greatest(accepted_at, now()) + $6::interval FROM (
 		SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS key, unnest($3::uuid[]) AS id,
@@ -347,7 +352,8 @@ var claimColumns = columnsOf("account", "idempotency_key", "id", "fingerprint", 
 
 type claimKey struct{ account, key string }
 
-// claimKeys claims the idempotency keys of entries. An entry whose key another message has becomes its duplicate.
+// claimKeys claims the idempotency keys of entries. An entry whose key another message has becomes
+// its duplicate.
 func (s *Store) claimKeys(ctx context.Context, conn *pgx.Conn, entries []*entry) error {
 	ttl := s.Tuning().IdempotencyTTL
 	for len(entries) > 0 { // of entries with the same key, one after the other

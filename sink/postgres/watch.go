@@ -82,7 +82,8 @@ func (w *watch) Run(ctx context.Context) error {
 	return nil
 }
 
-// prepare connects, and makes what the database lacks. It tries again until that works, or never can.
+// prepare connects, and makes what the database lacks. It tries again until that works, or never
+// can.
 func (w *watch) prepare(ctx context.Context) error {
 	for n := 1; ; n++ {
 		err := w.own.AcquireFunc(ctx, func(conn *pgxpool.Conn) error { return w.setUp(ctx, conn.Conn()) })
@@ -99,7 +100,8 @@ func (w *watch) prepare(ctx context.Context) error {
 	}
 }
 
-// setUp makes what the database lacks: tables, a holder, the partitions of the next days, and a queue.
+// setUp makes what the database lacks: tables, a holder, the partitions of the next days, and a
+// queue.
 func (w *watch) setUp(ctx context.Context, conn *pgx.Conn) error {
 	steps := readMigrations(migrationFiles)
 	applied, err := migrate(ctx, conn, steps)
@@ -128,7 +130,8 @@ func (w *watch) setUp(ctx context.Context, conn *pgx.Conn) error {
 	return err
 }
 
-// setDown notes that the database is down, and why. A server whose disk is full often ends, and then only refuses connections.
+// setDown notes that the database is down, and why. A server whose disk is full often ends, and
+// then only refuses connections.
 func (w *watch) setDown(err error) {
 	text := explain(err)
 	if w.fullBefore && code(err) != codeDiskFull {
@@ -204,8 +207,8 @@ var (
 	errNoInsert = &pgconn.PgError{Severity: "ERROR", Code: "42501", Message: "permission denied for table messages"}
 )
 
-// look asks whether the database takes messages, and makes the owner's beat if that is due. If somebody has dropped the
-// database and created it again, it gets its tables.
+// look asks whether the database takes messages, and makes the owner's beat if that is due. If
+// somebody has dropped the database and created it again, it gets its tables.
 func (w *watch) look(ctx context.Context) error {
 	dialing, connected := context.WithTimeout(ctx, watchDials)
 	defer connected()
@@ -243,8 +246,8 @@ func (w *watch) followed(ctx context.Context, conn *pgx.Conn) error {
 	return w.follower.stay(ctx, conn.PgConn())
 }
 
-// ask returns an error if the database can't take messages: it is a standby, has lost the table or the right to write there,
-// or belongs to somebody else by now.
+// ask returns an error if the database can't take messages: it is a standby, has lost the table or
+// the right to write there, or belongs to somebody else by now.
 func (w *watch) ask(ctx context.Context, conn *pgx.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, w.within)
 	defer cancel()
@@ -286,8 +289,8 @@ const (
 //go:embed migrations/*.sql
 var migrationFiles embed.FS
 
-// migration is a step of the schema, from a file such as 0001_messages.sql. The database keeps its checksum, so it must
-// never change once it is released.
+// migration is a step of the schema, from a file such as 0001_messages.sql. The database keeps its
+// checksum, so it must never change once it is released.
 type migration struct{ name, sql, checksum string }
 
 func readMigrations(files fs.FS) (all []migration) {
@@ -299,7 +302,8 @@ func readMigrations(files fs.FS) (all []migration) {
 	return all
 }
 
-// migrate brings the schema up to date in one transaction. It waits while another appliance does so.
+// migrate brings the schema up to date in one transaction. It waits while another appliance does
+// so.
 func migrate(ctx context.Context, conn *pgx.Conn, steps []migration) (applied int, err error) {
 	if err := checkServer(ctx, conn); err != nil {
 		return 0, err

@@ -1,4 +1,5 @@
-// Package simulated takes the place of the services for test messages, and for all where channels.catch is set.
+// Package simulated takes the place of the services for test messages, and for all where
+// channels.catch is set.
 //
 // The recipient determines the outcome, by the last digit of a phone number that begins with
 // +000 (no real number does), the local part of an e-mail address, or the last part of a URL's

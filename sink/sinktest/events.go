@@ -28,8 +28,8 @@ func (q *queueSuite) deliveriesOf(t tb, event message.ID, limit int) []message.R
 	return page.Records
 }
 
-// testEvents: an event is stored with a delivery for each of its endpoints. These have its text, which is stored once, and
-// are sent like any other message. A repeat brings no more of them.
+// testEvents: an event is stored with a delivery for each of its endpoints. These have its text,
+// which is stored once, and are sent like any other message. A repeat brings no more of them.
 func (q *queueSuite) testEvents(t *testing.T) {
 	n, account := q.node(), q.account()
 	in := n.accept(event(account, "ep_a", "ep_b", "ep_c"))
@@ -75,7 +75,8 @@ func (q *queueSuite) testEvents(t *testing.T) {
 	q.checkCountedOnce(t, n, account)
 }
 
-// checkCountedOnce: for the audit, the usage and a list of what was submitted, the event is all there is.
+// checkCountedOnce: for the audit, the usage and a list of what was submitted, the event is all
+// there is.
 func (q *queueSuite) checkCountedOnce(t tb, n *node, account string) {
 	t.Helper()
 	tally, err := q.store.Count(context.Background(), n.number, 1, 10)
@@ -99,8 +100,8 @@ func (q *queueSuite) checkCountedOnce(t tb, n *node, account string) {
 	}
 }
 
-// testNoDeliveries: an event that is canceled, rejected, a duplicate, or wanted by nobody has no deliveries. One that is
-// scheduled has some that wait, and no others.
+// testNoDeliveries: an event that is canceled, rejected, a duplicate, or wanted by nobody has no
+// deliveries. One that is scheduled has some that wait, and no others.
 func (q *queueSuite) testNoDeliveries(t *testing.T) {
 	n, account := q.node(), q.account()
 	m := event(account, "ep_a", "ep_b")
@@ -130,8 +131,8 @@ func (q *queueSuite) testNoDeliveries(t *testing.T) {
 	}
 }
 
-// testEventsAtOnce: whoever brings the same events at the same time, each endpoint gets each of them once. Some have as many
-// endpoints as an account may have.
+// testEventsAtOnce: whoever brings the same events at the same time, each endpoint gets each of
+// them once. Some have as many endpoints as an account may have.
 func (q *queueSuite) testEventsAtOnce(t *testing.T) {
 	n, account := q.node(), q.account()
 	var all []message.Record

@@ -97,7 +97,8 @@ func (s *suite) testUpdate(t *testing.T) {
 	equal(t, "tally", tally, sink.Tally{Stored: 2, Final: 1})
 }
 
-// testErase: of what is erased only the number is left, whatever there was of it, and nothing else changes.
+// testErase: of what is erased only the number is left, whatever there was of it, and nothing else
+// changes.
 func (s *suite) testErase(t *testing.T) {
 	n, account, other := s.node(), s.account(), s.account()
 	var all []message.Record

@@ -142,7 +142,8 @@ func (s *suite) testListFilters(t *testing.T) {
 	}
 }
 
-// wholePage returns a whole page, which a store may give in several, and says whether there is another.
+// wholePage returns a whole page, which a store may give in several, and says whether there is
+// another.
 func wholePage(t tb, store sink.Store, q message.Query) (page message.Page) {
 	t.Helper()
 	for limit := q.Limit; ; {

@@ -32,8 +32,9 @@ func rowOf(m sink.Meaning) string {
 	return fmt.Sprintf("| %s | %s | %s | %s |\n", m.Said, end, code, m.Text)
 }
 
-// CheckManual compares a channel's table of answers with the one in the manual, which stands between the
-// comments <!-- NAME --> and <!-- end -->. With UPDATE_MANUAL=1 in the environment it writes it there.
+// CheckManual compares a channel's table of answers with the one in the manual, which stands
+// between the comments <!-- NAME --> and <!-- end -->. With UPDATE_MANUAL=1 in the environment it
+// writes it there.
 func CheckManual(t *testing.T, name string, answers []sink.Meaning) {
 	t.Helper()
 	page, err := os.ReadFile(manualPath)

@@ -300,8 +300,9 @@ func (p *Postgres) Outrun(standby *Postgres) {
 	standby.ExecSQL("SELECT pg_reload_conf()")
 }
 
-// FailOver kills the server. From then on its standby answers in its place, with what it has. What the server had is left to
-// the standby, which has stopped: Start makes it the old primary that comes back.
+// FailOver kills the server. From then on its standby answers in its place, with what it has. What
+// the server had is left to the standby, which has stopped: Start makes it the old primary that
+// comes back.
 func (p *Postgres) FailOver(standby *Postgres) {
 	p.tb.Helper()
 	p.Kill()

@@ -91,7 +91,9 @@ type queueSuite struct {
 // QueueSuite holds a store to what sink.Queue promises. open returns a new, empty store
 // with these hooks that does not run yet. spoil, if not nil, puts a text of others into a
 // state that the store refuses.
-func QueueSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, spoil func(*message.State)) {
+func QueueSuite(
+	t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, spoil func(*message.State),
+) {
 	heard := &Heard{}
 	store := open(t, heard.Hooks())
 	q := &queueSuite{suite: suite{store: store, heard: heard}, queue: store, spoil: spoil}
@@ -121,7 +123,9 @@ func letter(account, destination string) message.Message {
 
 // send accepts and inserts messages to a destination, and returns their deliveries as they
 // were offered.
-func (q *queueSuite) send(t tb, n *node, m message.Message, destination string, count int) []*sink.Delivery {
+func (q *queueSuite) send(
+	t tb, n *node, m message.Message, destination string, count int,
+) []*sink.Delivery {
 	t.Helper()
 	q.heard.take()
 	batch := make([]message.Record, count)
@@ -134,7 +138,8 @@ func (q *queueSuite) send(t tb, n *node, m message.Message, destination string, 
 	return offered
 }
 
-// flow is that of an account's messages of normal priority to a destination, as long as none was tried.
+// flow is that of an account's messages of normal priority to a destination, as long as none was
+// tried.
 func (q *queueSuite) flow(account, destination string) sink.Flow {
 	return sink.Flow{Queue: q.queue.Owned().Queues[0], Lane: message.Normal, Account: account, Destination: destination}
 }
@@ -310,8 +315,8 @@ func (q *queueSuite) testSchedule(t *testing.T) {
 	equal(t, "callbacks", q.callbacks(t, account, r.ID), []string{"queued", "scheduled"})
 }
 
-// testWakeDuringChange: a delivery is canceled while those are woken that are due. That hides none of
-// the others: Wake says that more are due for as long as any is.
+// testWakeDuringChange: a delivery is canceled while those are woken that are due. That hides none
+// of the others: Wake says that more are due for as long as any is.
 func (q *queueSuite) testWakeDuringChange(t *testing.T) {
 	n, account := q.node(), q.account()
 	m := letter(account, "a")

@@ -107,7 +107,9 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 }
 
 // checkModel compares what Scan finds of the accounts with what should be ready.
-func (q *queueSuite) checkModel(t tb, accounts []string, open map[message.ID]*sink.Delivery, ready map[message.ID]bool) {
+func (q *queueSuite) checkModel(
+	t tb, accounts []string, open map[message.ID]*sink.Delivery, ready map[message.ID]bool,
+) {
 	t.Helper()
 	for lane := range message.Priority(message.Lanes) {
 		for _, account := range accounts {

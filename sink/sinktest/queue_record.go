@@ -228,9 +228,9 @@ func (q *queueSuite) testEarly(t *testing.T) {
 	}
 }
 
-// testGivenBack: a message that the provider could not deliver after all is to be sent again, whether
-// that is reported before our record of the sending or after it; but not for a report that is
-// repeated. If it is delivered meanwhile, that is the end.
+// testGivenBack: a message that the provider could not deliver after all is to be sent again,
+// whether that is reported before our record of the sending or after it; but not for a report that
+// is repeated. If it is delivered meanwhile, that is the end.
 func (q *queueSuite) testGivenBack(t *testing.T) {
 	for _, early := range []bool{false, true} {
 		n, account := q.node(), q.account()

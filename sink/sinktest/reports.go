@@ -190,8 +190,8 @@ func (s *suite) testUnreported(t *testing.T) {
 	s.ended(t, 0, batch[5:]...)
 }
 
-// testSuppressions: a list stops what comes and what waits for its addresses, of its account alone, and learns from how
-// messages end.
+// testSuppressions: a list stops what comes and what waits for its addresses, of its account alone,
+// and learns from how messages end.
 func (s *suite) testSuppressions(t *testing.T) {
 	n, account, other := s.node(), s.account(), s.account()
 	ctx := context.Background()
@@ -256,8 +256,8 @@ func (s *suite) testSuppressions(t *testing.T) {
 	suppress("ann@example.org", message.Unsubscribed) // replaces no other reason
 	equal(t, "the list", reasons(), []string{"ann@example.org manual"})
 
-	// What becomes of messages: the first is refused, the second bounces, the third passes. One was refused before the store
-	// had it: that was down.
+	// What becomes of messages: the first is refused, the second bounces, the third passes. One was
+	// refused before the store had it: that was down.
 	refused, bounced, full := email(account, "c@example.org", message.Normal), email(account, "d@example.org", message.Normal), email(account, "e@example.org", message.Normal)
 	next, earlier := email(account, "d@example.org", message.Normal), email(account, "bob@example.org", message.Normal)
 	earlier.State = message.State{Status: message.Failed, FailedAt: at(20), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"}}
@@ -282,8 +282,8 @@ func (s *suite) testSuppressions(t *testing.T) {
 	status("one after the address was taken off", again, message.Queued)
 }
 
-// testFullList: a list gets no more entries than it may have, unless they come from recipients and providers. What is on it can
-// be changed and removed, and that makes room.
+// testFullList: a list gets no more entries than it may have, unless they come from recipients and
+// providers. What is on it can be changed and removed, and that makes room.
 func (s *suite) testFullList(t *testing.T) {
 	ctx, account := context.Background(), s.account()
 	add := func(most int, want error, addresses ...string) {

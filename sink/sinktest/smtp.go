@@ -74,7 +74,8 @@ type SMTPOptions struct {
 	NoUTF8   bool      // SMTPUTF8 is not offered
 	Broken   []string  // mechanisms that it offers beside PLAIN, and that refuse everybody
 	Step     step.Step // what it does at one step of the protocol; with TLS, up to STARTTLS
-	// Token reports whether a token of XOAUTH2 is good, which is then the only way to log in; nil means by password.
+	// Token reports whether a token of XOAUTH2 is good, which is then the only way to log in; nil
+	// means by password.
 	Token func(token string) bool
 }
 
@@ -254,8 +255,8 @@ func (brokenLogin) Next([]byte) (challenge []byte, done bool, err error) {
 	return nil, true, &smtp.SMTPError{Code: 535, EnhancedCode: smtp.EnhancedCode{5, 7, 8}, Message: "no secret in the database"}
 }
 
-// xoauth2 is the server's side, as Google and Microsoft document it: a refusal is explained first, and follows
-// the client's empty answer.
+// xoauth2 is the server's side, as Google and Microsoft document it: a refusal is explained first,
+// and follows the client's empty answer.
 type xoauth2 struct {
 	*smtpSession
 	told bool

@@ -217,7 +217,9 @@ func equal(t tb, what string, got, want any) {
 // checkStored holds a result to what becomes of a record that is stored as
 // itself or as a duplicate: a record that nobody has worked on becomes stored
 // or queued, one that is further along stays where it is.
-func checkStored(t tb, in message.Record, got sink.Result, outcome sink.Outcome, duplicateOf message.ID) {
+func checkStored(
+	t tb, in message.Record, got sink.Result, outcome sink.Outcome, duplicateOf message.ID,
+) {
 	t.Helper()
 	if got.Outcome != outcome {
 		t.Errorf("outcome of %s = %v, want %v", in.ID, got.Outcome, outcome)

@@ -56,7 +56,9 @@ type WebhookCall struct {
 }
 
 // NewWebhookReceiver starts one on a loopback port; every secret is good.
-func NewWebhookReceiver(t testing.TB, secure bool, rules *Rules, secrets ...string) *WebhookReceiver {
+func NewWebhookReceiver(
+	t testing.TB, secure bool, rules *Rules, secrets ...string,
+) *WebhookReceiver {
 	t.Helper()
 	r := &WebhookReceiver{Rules: rules, secrets: secrets, done: make(chan struct{})}
 	r.server = httptest.NewUnstartedServer(r)

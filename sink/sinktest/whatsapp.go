@@ -215,7 +215,9 @@ func (w *WhatsApp) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 }
 
 // check returns the code with which the real service would refuse the call.
-func (w *WhatsApp) check(req *http.Request, call *whatsappCall, decodeErr error) (code, subcode int, why string) {
+func (w *WhatsApp) check(
+	req *http.Request, call *whatsappCall, decodeErr error,
+) (code, subcode int, why string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	switch {
@@ -298,7 +300,9 @@ func graphError(rw http.ResponseWriter, status, code, subcode int, details strin
 	_ = json.NewEncoder(rw).Encode(map[string]any{"error": e})
 }
 
-func (w *WhatsApp) answer(rw http.ResponseWriter, req *http.Request, fault Fault, call *whatsappCall, body []byte) {
+func (w *WhatsApp) answer(
+	rw http.ResponseWriter, req *http.Request, fault Fault, call *whatsappCall, body []byte,
+) {
 	if rest, ok := strings.CutPrefix(string(fault), "graph "); ok {
 		var status, code, sub, after int
 		if _, err := fmt.Sscan(rest, &status, &code, &sub, &after); err != nil {

@@ -34,12 +34,13 @@ type answer struct {
 // works is what an answer of any status says about a host, which many customers may share.
 var works = sink.Answer{End: sink.EndLater, Health: sink.Success}
 
-// answers are those of receivers, by Standard Webhooks 1.0.0 ("Operational considerations"). Only 410 is a receiver's word
-// that it wants nothing more. All others also come from a proxy while a receiver is deployed anew, or from one that is being
-// repaired.
+// answers are those of receivers, by Standard Webhooks 1.0.0 ("Operational considerations"). Only
+// 410 is a receiver's word that it wants nothing more. All others also come from a proxy while a
+// receiver is deployed anew, or from one that is being repaired.
 //
-// Many receivers send a browser on after they have done their work, and do so here, too. So a redirected message is posted only
-// once more, and late enough for a proxy to have its receiver back.
+// Many receivers send a browser on after they have done their work, and do so here, too. So a
+// redirected message is posted only once more, and late enough for a proxy to have its receiver
+// back.
 var answers = []answer{
 	{"2xx", sink.Answer{End: sink.EndSent}},
 	{"410", sink.Answer{End: sink.EndRefused, Health: sink.Success}.
@@ -52,7 +53,8 @@ var answers = []answer{
 		As("recipient_refused", "The address answered with a redirect again. Redirects are not followed.")},
 	{"4xx", works.As("recipient_refused", "The address refused the message for now.")},
 	{otherStatus, works.As("channel_unavailable", "The address is not available.")},
-	// Only for now: where somebody must log in to the network first, every name leads to a private address.
+	// Only for now: where somebody must log in to the network first, every name leads to a private
+	// address.
 	{notPublic, sink.Answer{End: sink.EndLater}.As("invalid_recipient", "The address does not lead to a public host.")},
 	{unconnected, sink.Answer{End: sink.EndLater, Before: true, Health: sink.Failure}.
 		As("channel_unavailable", "The address could not be reached.")},
@@ -90,7 +92,8 @@ func actual(status int, body []byte) int {
 	return status
 }
 
-// judge returns what an answer means for the message, after earlier attempts; nil means it is delivered.
+// judge returns what an answer means for the message, after earlier attempts; nil means it is
+// delivered.
 func judge(status int, after time.Duration, earlier []message.Attempt) error {
 	code := strconv.Itoa(status)
 	kind := code[:1] + "xx"
@@ -101,7 +104,8 @@ func judge(status int, after time.Duration, earlier []message.Attempt) error {
 	return means(code, kind, otherStatus).Err(code, after, cause)
 }
 
-// unanswered returns what a call without an answer means. ctx is the context of the attempt, and call that of the call.
+// unanswered returns what a call without an answer means. ctx is the context of the attempt, and
+// call that of the call.
 func unanswered(ctx, call context.Context, err error, p *progress) error {
 	if errors.Is(err, errForbidden) {
 		return means(notPublic).Err("", 0, scrubbed(err))
@@ -117,13 +121,15 @@ func unanswered(ctx, call context.Context, err error, p *progress) error {
 	}
 	a = a.Unanswered(ctx, err, "The address did not answer in time.")
 	if unsure {
-		// That an old connection fails says nothing about the host, nor does a call that has only waited for a connection.
+		// That an old connection fails says nothing about the host, nor does a call that has only
+		// waited for a connection.
 		a.Health = sink.Neutral
 	}
 	return a.Err("", 0, scrubbed(err))
 }
 
-// scrubbed removes the address from an error, so that the same reason has the same text for all hosts.
+// scrubbed removes the address from an error, so that the same reason has the same text for all
+// hosts.
 func scrubbed(err error) error {
 	var network *net.OpError
 	if errors.As(err, &network) {

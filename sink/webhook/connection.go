@@ -49,7 +49,8 @@ func (c *Channel) secure(ctx context.Context, raw net.Conn, config *tls.Config) 
 	return conn, nil
 }
 
-// old allows what Go no longer does by default: TLS 1.0 and 1.1, and ciphers without forward secrecy.
+// old allows what Go no longer does by default: TLS 1.0 and 1.1, and ciphers without forward
+// secrecy.
 func old(config *tls.Config) {
 	config.MinVersion = tls.VersionTLS10
 	for _, suite := range slices.Concat(tls.CipherSuites(), tls.InsecureCipherSuites()) {
@@ -57,8 +58,11 @@ func old(config *tls.Config) {
 	}
 }
 
-// explain finds out whether a receiver that has ended the handshake would accept old TLS. It sends nothing.
-func (c *Channel) explain(ctx context.Context, address string, config *tls.Config, err error) error {
+// explain finds out whether a receiver that has ended the handshake would accept old TLS. It sends
+// nothing.
+func (c *Channel) explain(
+	ctx context.Context, address string, config *tls.Config, err error,
+) error {
 	var untrusted *tls.CertificateVerificationError
 	if config.MinVersion == tls.VersionTLS10 || errors.As(err, &untrusted) || errors.Is(err, context.DeadlineExceeded) {
 		return err
@@ -78,8 +82,9 @@ func (c *Channel) explain(ctx context.Context, address string, config *tls.Confi
 		err, tls.VersionName(s.Version), tls.CipherSuiteName(s.CipherSuite), config.ServerName)
 }
 
-// connection remembers the beginning of the answer to the last call. net/http drops answers that are not quite correct, or
-// that come before it has written everything. But their status has already said what became of the message.
+// connection remembers the beginning of the answer to the last call. net/http drops answers that
+// are not quite correct, or that come before it has written everything. But their status has
+// already said what became of the message.
 type connection struct {
 	net.Conn
 	ended   chan struct{} // closed when nothing more can be read

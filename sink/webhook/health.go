@@ -16,11 +16,14 @@ import (
 )
 
 type HealthConfig struct {
-	// Observe tells all nodes how an endpoint is doing, and returns it as it is then. It refuses if the endpoint has changed.
+	// Observe tells all nodes how an endpoint is doing, and returns it as it is then. It refuses if
+	// the endpoint has changed.
 	Observe func(context.Context, endpoint.Observe) (*endpoint.Endpoint, error)
-	// Limit is how long an endpoint may fail before it is switched off, and its messages fail. 0 means 5 days.
+	// Limit is how long an endpoint may fail before it is switched off, and its messages fail. 0
+	// means 5 days.
 	Limit time.Duration
-	// Warn is called when an endpoint has failed for a fifth of the limit, and when it is switched off. It may take a moment.
+	// Warn is called when an endpoint has failed for a fifth of the limit, and when it is switched
+	// off. It may take a moment.
 	Warn   func(context.Context, *endpoint.Endpoint)
 	Logger *slog.Logger
 }
@@ -33,9 +36,9 @@ const (
 	lately    = 2 * time.Minute
 )
 
-// Health follows the endpoints. It warns accounts about those that have failed for a day, and switches off those that have
-// failed for days, or that say that they are gone. If the other nodes can't be told, a later call does it. The addresses that
-// are an account's own are only counted.
+// Health follows the endpoints. It warns accounts about those that have failed for a day, and
+// switches off those that have failed for days, or that say that they are gone. If the other nodes
+// can't be told, a later call does it. The addresses that are an account's own are only counted.
 type Health struct {
 	HealthConfig
 
@@ -103,8 +106,8 @@ func makeRoom[K comparable, V any](m map[K]V, most int) {
 	}
 }
 
-// Lately returns how many addresses this node has called within the last two minutes, and how many of them have answered. If
-// there are very many, it counts some of them.
+// Lately returns how many addresses this node has called within the last two minutes, and how many
+// of them have answered. If there are very many, it counts some of them.
 func (h *Health) Lately() (called, answered int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -138,8 +141,8 @@ func (h *Health) note(ctx context.Context, e *endpoint.Endpoint, x call) {
 	}
 }
 
-// judge returns the health of an endpoint after a call, and whether it is news for the other nodes. e is the endpoint as it was
-// called.
+// judge returns the health of an endpoint after a call, and whether it is news for the other nodes.
+// e is the endpoint as it was called.
 func (h *Health) judge(e *endpoint.Endpoint, x call) (next endpoint.Health, s *seen, news bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -172,8 +175,9 @@ func (h *Health) judge(e *endpoint.Endpoint, x call) (next endpoint.Health, s *s
 	return next, s, news
 }
 
-// advance returns the health after another failure, the first of which was at since. It goes on by one stage at most. So an
-// endpoint that is seldom called is not switched off without a warning when it fails for the second time.
+// advance returns the health after another failure, the first of which was at since. It goes on by
+// one stage at most. So an endpoint that is seldom called is not switched off without a warning
+// when it fails for the second time.
 func (h *Health) advance(next endpoint.Health, since time.Time, x call) endpoint.Health {
 	next.Since, next.Answer = since, x.answer
 	switch failed := x.at.Sub(since); {

@@ -18,7 +18,8 @@ type Endpoints interface {
 	Get(id string) (e *endpoint.Endpoint, deleted bool)
 }
 
-// receiver is who gets a message: one of the account's endpoints, or else an address of the account's own.
+// receiver is who gets a message: one of the account's endpoints, or else an address of the
+// account's own.
 type receiver struct {
 	url      *url.URL
 	endpoint *endpoint.Endpoint // nil for the account's own address, which has no headers and is never switched off
@@ -50,8 +51,8 @@ func uncalled(text string, cause error) error {
 	return sink.Answer{End: sink.EndUncalled, Code: "channel_unavailable", Text: text}.Err("", 0, cause)
 }
 
-// Check validates the URL. If it has an IP address, this must be allowed; names are checked by Send. What an endpoint's address
-// is may change until then.
+// Check validates the URL. If it has an IP address, this must be allowed; names are checked by
+// Send. What an endpoint's address is may change until then.
 func (c *Channel) Check(m *message.Message) *message.Failure {
 	if endpoint.IsID(m.To) {
 		return nil
@@ -76,9 +77,10 @@ func (c *Channel) CheckAddress(address string) *message.Failure {
 
 const class = "webhook:" // with which the names of all destinations begin
 
-// Destination returns the destination of a webhook: see message.Record. For an endpoint it is webhook:ID, wherever that is now:
-// see EndpointIn. So what waits for an endpoint goes with it when its address changes. Any other address has its host, which has
-// a breaker, and a name of its own, as the address may be a secret.
+// Destination returns the destination of a webhook: see message.Record. For an endpoint it is
+// webhook:ID, wherever that is now: see EndpointIn. So what waits for an endpoint goes with it when
+// its address changes. Any other address has its host, which has a breaker, and a name of its own,
+// as the address may be a secret.
 func Destination(to string) string {
 	if endpoint.IsID(to) {
 		return class + to
@@ -105,8 +107,9 @@ func Service(address string) string {
 	return serviceAt(u)
 }
 
-// serviceAt names a host. Whoever calls a port with TLS that has none, or the other way round, must not close it for others: so
-// these are different services. Port 443 is taken to have TLS, and any other port not, unless the name says so.
+// serviceAt names a host. Whoever calls a port with TLS that has none, or the other way round, must
+// not close it for others: so these are different services. Port 443 is taken to have TLS, and any
+// other port not, unless the name says so.
 func serviceAt(u *url.URL) string {
 	host, usual := HostOf(u), "http"
 	if strings.HasSuffix(host, ":443") {

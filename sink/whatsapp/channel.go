@@ -143,7 +143,8 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error)
 
 func judge(r reply, to string) (sink.Sent, error) {
 	if r.status/100 == 2 && r.Error.Code == noCode {
-		// This counts even without Meta's id: otherwise the message would be sent twice. Its updates have our id.
+		// This counts even without Meta's id: otherwise the message would be sent twice. Its
+		// updates have our id.
 		sent := sink.Sent{ChannelCode: strconv.Itoa(r.status)}
 		if len(r.Messages) > 0 {
 			sent.ProviderID = r.Messages[0].ID
@@ -176,7 +177,8 @@ func (c *Channel) call(ctx context.Context, trace string, body []byte) (reply, e
 	if trace != "" {
 		req.Header.Set("Traceparent", trace)
 	}
-	// Without an Idempotency-Key: Meta has no such thing, and net/http would repeat the call by itself.
+	// Without an Idempotency-Key: Meta has no such thing, and net/http would repeat the call by
+	// itself.
 	resp, err := c.transport.RoundTrip(req)
 	if err != nil {
 		return reply{}, unanswered(ctx, err, left.Load())
@@ -185,7 +187,8 @@ func (c *Channel) call(ctx context.Context, trace string, body []byte) (reply, e
 	return read(resp, time.Now()), nil
 }
 
-// unanswered returns what a call without an answer means. left says that WhatsApp may have got something of it.
+// unanswered returns what a call without an answer means. left says that WhatsApp may have got
+// something of it.
 func unanswered(ctx context.Context, err error, left bool) error {
 	means := unconnected
 	if left {
@@ -194,8 +197,8 @@ func unanswered(ctx context.Context, err error, left bool) error {
 	return means.Unanswered(ctx, err, "WhatsApp did not answer in time.").Err("", 0, err)
 }
 
-// former matches numbers of old plans, by which WhatsApp still knows people: in Mexico mobile ones with a 1 before them, and
-// in Ivory Coast those with eight digits.
+// former matches numbers of old plans, by which WhatsApp still knows people: in Mexico mobile ones
+// with a 1 before them, and in Ivory Coast those with eight digits.
 var former = regexp.MustCompile(`^\+(521\d{10}|225\d{8})$`)
 
 // Check reports whether the number can exist in its country's plan.
@@ -203,7 +206,8 @@ func (c *Channel) Check(m *message.Message) *message.Failure {
 	if strings.HasPrefix(m.To, "+000") && m.Test {
 		return nil // such a recipient determines the outcome of a test
 	}
-	// Without the plus, Meta would put the sender's own country code before the number, and deliver to somebody else.
+	// Without the plus, Meta would put the sender's own country code before the number, and deliver
+	// to somebody else.
 	number, err := phonenumbers.Parse(m.To, "")
 	if !strings.HasPrefix(m.To, "+") || len(m.To) < len("+1234567") || err != nil ||
 		!phonenumbers.IsPossibleNumber(number) && !former.MatchString(m.To) {
@@ -215,8 +219,8 @@ func (c *Channel) Check(m *message.Message) *message.Failure {
 	return nil
 }
 
-// Destination returns the destination of a message: the sending number, the recipient's country and the template. WhatsApp
-// may refuse each of these by itself. See message.Record.
+// Destination returns the destination of a message: the sending number, the recipient's country and
+// the template. WhatsApp may refuse each of these by itself. See message.Record.
 func Destination(sender string, m *message.Message) string {
 	country := ""
 	if number, err := phonenumbers.Parse(m.To, ""); err == nil {
@@ -230,7 +234,8 @@ func Destination(sender string, m *message.Message) string {
 	return destination
 }
 
-// Meta accepts a message to the same recipient every 6 seconds, or a burst of 45 that must then be waited off.
+// Meta accepts a message to the same recipient every 6 seconds, or a burst of 45 that must then be
+// waited off.
 const (
 	pairEvery = 6 * time.Second
 	pairBurst = 45
@@ -249,7 +254,8 @@ type pair struct {
 	queued [message.Lanes]time.Time // by priority: the latest time for which a message was told to wait
 }
 
-// after returns the latest time for which a message of that priority or a higher one was told to wait.
+// after returns the latest time for which a message of that priority or a higher one was told to
+// wait.
 func (x *pair) after(p message.Priority) (last time.Time) {
 	for _, t := range x.queued[:p+1] {
 		if t.After(last) {
@@ -259,8 +265,9 @@ func (x *pair) after(p message.Priority) (last time.Time) {
 	return last
 }
 
-// take asks whether a message may be sent to a recipient now, and returns how long it must wait if not. Each message is told
-// a time of its own, by priority. Otherwise all would ask again every 6 seconds, and use up the channel's pace for nothing.
+// take asks whether a message may be sent to a recipient now, and returns how long it must wait if
+// not. Each message is told a time of its own, by priority. Otherwise all would ask again every 6
+// seconds, and use up the channel's pace for nothing.
 func (p *pairs) take(to string, priority message.Priority, now time.Time) (wait time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -289,8 +296,8 @@ func (p *pairs) take(to string, priority message.Priority, now time.Time) (wait 
 	return 0
 }
 
-// refused notes that Meta found the pace too high, so the burst is used up. The refused message waits longer after each
-// refusal, and others are tried at the usual pace.
+// refused notes that Meta found the pace too high, so the burst is used up. The refused message
+// waits longer after each refusal, and others are tried at the usual pace.
 func (p *pairs) refused(to string, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -308,7 +315,8 @@ func (p *pairs) setLocked(to string, x pair) {
 	}
 }
 
-// rankOf returns the priority by which a message waits for its recipient. A message that has waited keeps its place.
+// rankOf returns the priority by which a message waits for its recipient. A message that has waited
+// keeps its place.
 func rankOf(r *message.Record) message.Priority {
 	if n := len(r.Attempts); n > 0 && r.Attempts[n-1].Outcome == sink.EndThrottled.String() {
 		return message.Critical

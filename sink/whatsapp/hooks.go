@@ -17,8 +17,8 @@ import (
 	"forebay/wal/message"
 )
 
-// VerifySubscription returns the answer by which we prove to Meta that the hook is ours. It returns false if the verify
-// token is wrong.
+// VerifySubscription returns the answer by which we prove to Meta that the hook is ours. It returns
+// false if the verify token is wrong.
 func VerifySubscription(token string, query url.Values) (challenge string, ok bool) {
 	same := subtle.ConstantTimeCompare([]byte(token), []byte(query.Get("hub.verify_token"))) == 1
 	if token == "" || !same || query.Get("hub.mode") != "subscribe" {
@@ -71,7 +71,9 @@ const maxWishes = 1000 // in a body: Meta sends up to so many updates at once
 // ParseReports reads the body of a hook, whose signature must have been verified for the numbers
 // that its reports and wishes name. Updates that can't be read are named in odd. An error means
 // that the body is not Meta's.
-func ParseReports(body []byte, proof Proof) (reports []message.Report, wishes []Wish, odd []error, err error) {
+func ParseReports(
+	body []byte, proof Proof,
+) (reports []message.Report, wishes []Wish, odd []error, err error) {
 	var h hook
 	if err := json.Unmarshal(body, &h, lenient); err != nil {
 		return nil, nil, nil, fmt.Errorf("read WhatsApp's updates: %w", err)
@@ -134,8 +136,9 @@ func (u *update) report(number string, proof Proof) (message.Report, bool) {
 	return r, r.Valid()
 }
 
-// FaultOf returns what a report of a failure means, by the same table as for answers, or nil if it reports none. If the
-// fault is the WhatsApp account's, the channel stops, though Meta still accepts messages: it would refuse them later.
+// FaultOf returns what a report of a failure means, by the same table as for answers, or nil if it
+// reports none. If the fault is the WhatsApp account's, the channel stops, though Meta still
+// accepts messages: it would refuse them later.
 func FaultOf(r *message.Report) *sink.Fault {
 	if r.Failure == nil {
 		return nil

@@ -14,7 +14,7 @@ import (
 //
 //	httpapi/payload/decode.go        which recipients are valid
 //	appliance/config/senders.go      the settings of its senders, and their rules
-//	appliance/delivery/channels.go   how it is opened, where its messages go, how a sender is tried
+//	appliance/delivery/channels.go   how it is opened and tried, and where its messages go
 //	sink/simulated/channel.go        what test keys get
 //	sink/dispatch/answers_test.go    its answers, each beside a healthy account
 type Channel uint8

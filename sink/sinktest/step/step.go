@@ -1,5 +1,5 @@
-// Package step makes a mail relay slow, silent or odd at one step of SMTP. It stands between the connection and the server, and knows
-// no step after STARTTLS.
+// Package step makes a mail relay slow, silent or odd at one step of SMTP. It stands between the
+// connection and the server, and knows no step after STARTTLS.
 package step
 
 import (
