@@ -68,7 +68,7 @@ func TestPolicyConditions(t *testing.T) {
 					t.Errorf("%v: write this as two lines", places.Position(n.Pos()))
 				}
 			case *ast.ForStmt:
-				if inCore(path) && len(n.Body.List) == 0 {
+				if len(n.Body.List) == 0 && !strings.HasSuffix(path, "_test.go") {
 					t.Errorf("%v: the condition does the work", places.Position(n.Pos()))
 				}
 			}

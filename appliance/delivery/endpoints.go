@@ -161,7 +161,10 @@ func (d *Delivery) FollowEndpoints(ctx context.Context) error {
 		case <-d.moves.more:
 		}
 		for m := range d.moves.take() {
-			for d.Moved(ctx, m.account, m.destination) != nil && sink.Wait(ctx, movePause) == nil {
+			for d.Moved(ctx, m.account, m.destination) != nil {
+				if sink.Wait(ctx, movePause) != nil {
+					break
+				}
 			}
 		}
 	}
