@@ -156,6 +156,7 @@ func (m *manual) left(typed string) (left []string) {
 		case b.followed, b.page == "sending": // TestSendingExamples, in appliance
 		case b.page == "outbox": // TestRelayFollowsTheTransaction, in appliance
 		case b.page == "containers": // TestContainers
+		case b.page == "contributing": // examples of style, which nobody runs
 		case b.kind == "haproxy", b.kind == "nginx": // TestStopBehindALoadBalancer, in appliance
 		case b.kind != "sh":
 			left = append(left, b.page+", "+b.section+": the file "+strings.SplitN(b.text, "\n", 2)[0])
