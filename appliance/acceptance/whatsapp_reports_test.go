@@ -289,7 +289,7 @@ func TestClusterSharesThePace(t *testing.T) {
 	t.Parallel()
 	const perSecond, each = 40, 80
 	meta := freeWhatsApp(t, 1, nil)
-	meta.SetPace(time.Second/perSecond, perSecond/2)
+	meta.SetPace(time.Second/perSecond, perSecond) // a burst of one second, as Meta has
 	c := appliancetest.StartCluster(t, 2, withWhatsApp(t, meta), func(c *config.Config) { c.Channels.WhatsApp.MessagesPerSecond = perSecond })
 	for _, n := range c.Nodes {
 		appliancetest.Eventually(t, time.Minute, "the nodes reach each other", func() bool {
