@@ -17,8 +17,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/group"
 	"forebay/httpapi"
-	"forebay/httpapi/admin"
 	"forebay/sink"
 	"forebay/sink/email"
 	"forebay/sink/sinktest"
@@ -203,10 +203,10 @@ func (o outside) fromOneAndEach(b *testing.B, n int) (one, each float64) {
 	node := o.appliance(b)
 	keys := make([]string, n)
 	forAll(b, accountNames(n), func(i int, name string) error {
-		if _, err := node.Admin.CreateAccount(context.Background(), admin.CreateAccount{ID: name, Tier: "premium"}); err != nil {
+		if _, err := node.Admin.CreateAccount(context.Background(), group.CreateAccount{ID: name, Tier: "premium"}); err != nil {
 			return err
 		}
-		key, err := node.Admin.CreateKey(context.Background(), name, admin.CreateKey{Label: "bench"})
+		key, err := node.Admin.CreateKey(context.Background(), name, group.CreateKey{Label: "bench"})
 		keys[i] = key.Secret
 		return err
 	})

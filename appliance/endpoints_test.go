@@ -10,7 +10,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/appliance/group"
+	"forebay/appliance/watch"
+	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/sink/sinktest"
 )
@@ -25,7 +27,7 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 	})
 	told := appliancetest.NewHookReceiver(t)
 	address := told.URL + "/account"
-	_, err := n.Admin.PatchAccount(t.Context(), "acme", admin.PatchAccount{CallbackURL: &address})
+	_, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &address})
 	must(t, "set the callback address", err)
 	rules := sinktest.NewRules(t, 3).To("/gone", "410").To("/ill", "503")
 	r := sinktest.NewWebhookReceiver(t, false, rules)
@@ -44,13 +46,13 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 	}
 	awaitCount := func(failing, disabled int) {
 		t.Helper()
-		var s admin.Status
+		var s watch.Status
 		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%d endpoints fail and %d are off", failing, disabled), func() bool {
 			s, err = n.Admin.Status(t.Context())
 			must(t, "status", err)
 			return s.Webhooks.Failing == failing && s.Webhooks.Disabled == disabled
 		})
-		if slices.ContainsFunc(s.Alerts, func(a admin.Alert) bool { return a.Name != "acceptance_latency" }) { // that one is a busy machine's
+		if slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool { return a.Name != "acceptance_latency" }) { // that one is a busy machine's
 			t.Errorf("an account's address raises an alert: %+v", s.Alerts)
 		}
 	}
@@ -97,8 +99,8 @@ func TestCallbackOfAnAccountIsHeldToTheConfiguration(t *testing.T) {
 			options = append(options, appliancetest.WithWebhooks)
 		}
 		n := appliancetest.Start(t, options...)
-		_, patched := n.Admin.PatchAccount(t.Context(), "acme", admin.PatchAccount{CallbackURL: &plain})
-		_, created := n.Admin.CreateAccount(t.Context(), admin.CreateAccount{ID: "other", Tier: "development", CallbackURL: plain})
+		_, patched := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &plain})
+		_, created := n.Admin.CreateAccount(t.Context(), group.CreateAccount{ID: "other", Tier: "development", CallbackURL: plain})
 		for what, err := range map[string]error{"change": patched, "create": created} {
 			if allowed != (err == nil) || !allowed && !strings.Contains(err.Error(), "channels.webhook.allow_http") {
 				t.Errorf("allow_http %v: %s an account with %s: %v", allowed, what, plain, err)

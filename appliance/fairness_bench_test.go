@@ -10,7 +10,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/appliance/group"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
 )
@@ -18,9 +18,9 @@ import (
 // customer is an account of a node, with a key.
 func customer(b *testing.B, n *appliancetest.Node, name string) appliancetest.Target {
 	b.Helper()
-	_, err := n.Admin.CreateAccount(context.Background(), admin.CreateAccount{ID: name, Tier: "development"})
+	_, err := n.Admin.CreateAccount(context.Background(), group.CreateAccount{ID: name, Tier: "development"})
 	must2(b, err)
-	key, err := n.Admin.CreateKey(context.Background(), name, admin.CreateKey{Label: "bench"})
+	key, err := n.Admin.CreateKey(context.Background(), name, group.CreateKey{Label: "bench"})
 	must2(b, err)
 	return appliancetest.Target{URL: n.URL, Key: key.Secret, Client: n.Client}
 }

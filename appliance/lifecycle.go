@@ -12,7 +12,6 @@ import (
 
 	"github.com/coreos/go-systemd/v22/daemon"
 
-	"forebay/httpapi/admin"
 	"forebay/sink"
 	"forebay/sink/postgres"
 )
@@ -25,7 +24,7 @@ type lifecycle struct {
 	fatal     chan error // the first failure; capacity 1, as later ones follow from it
 
 	handedOver chan struct{} // closed when left is known
-	left       admin.Left
+	left       Left
 
 	draining atomic.Bool // the appliance is stopping: /readyz says so, and new submissions are refused soon
 	failed   atomic.Bool
@@ -42,20 +41,31 @@ func newLifecycle() *lifecycle {
 	return &lifecycle{stopAsked: make(chan struct{}), handedOver: make(chan struct{}), fatal: make(chan error, 1)}
 }
 
+// Left says what a stop has left on this machine, and nowhere else. It is the answer to POST
+// /drain?wait=true.
+type Left struct {
+	Log      int  `json:"log"`      // accepted messages that are not in the store
+	Outcomes int  `json:"outcomes"` // sent, and not recorded: they are sent again
+	Embedded bool `json:"embedded"` // the store is on this machine, too
+	Unsent   int  `json:"unsent"`   // messages there that still have to be sent
+	// CopiesOf is a silent node of whose messages only copies on this machine are left.
+	CopiesOf uint16 `json:"copies_of,omitzero"`
+}
+
 // Left waits until a stop has handed over what it can, and returns what it could not.
-func (l *lifecycle) Left(ctx context.Context) (admin.Left, error) {
+func (l *lifecycle) Left(ctx context.Context) (Left, error) {
 	select {
 	case <-l.handedOver:
 		return l.left, nil
 	case <-ctx.Done():
-		return admin.Left{}, context.Cause(ctx)
+		return Left{}, context.Cause(ctx)
 	}
 }
 
 // findLeft finds out what is only on this machine, after the drain and delivery have ended. Until
 // emptied, the store still gets messages of other nodes that this one has copies of.
-func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) admin.Left {
-	left := admin.Left{Outcomes: a.delivery.Unrecorded(), Embedded: a.cfg.Embedded()}
+func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) Left {
+	left := Left{Outcomes: a.delivery.Unrecorded(), Embedded: a.cfg.Embedded()}
 	for _, n := range a.log.Stats().Backlog {
 		left.Log += n
 	}
@@ -75,7 +85,7 @@ func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) admin.Left 
 		a.logger.Warn("The store did not take all messages. Keep the data directory: nobody else has them, "+
 			"and the next start with it hands them over.", "messages", left.Log, "data_dir", a.cfg.DataDir)
 	}
-	if database, ok := a.store.(*postgres.Store); ok && database.Health().Up && left == (admin.Left{}) {
+	if database, ok := a.store.(*postgres.Store); ok && database.Health().Up && left == (Left{}) {
 		if err := database.Leave(ctx); err != nil {
 			a.logger.Warn("The database was not told that this appliance has stopped. "+
 				"Others wait longer before they send what it still had to send.", "err", err)

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/group"
 	"forebay/appliance/loadtest"
-	"forebay/httpapi/admin"
 	"forebay/raftstate/limiter"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
@@ -67,10 +67,10 @@ func (c *limitedCluster) populate(accounts int) {
 	must2(c.B, err)
 	c.keys = make([]string, accounts)
 	forAll(c.B, accountNames(accounts), func(i int, name string) error {
-		if _, err := operator.CreateAccount(context.Background(), admin.CreateAccount{ID: name, Tier: "premium"}); err != nil {
+		if _, err := operator.CreateAccount(context.Background(), group.CreateAccount{ID: name, Tier: "premium"}); err != nil {
 			return err
 		}
-		key, err := operator.CreateKey(context.Background(), name, admin.CreateKey{Label: "bench"})
+		key, err := operator.CreateKey(context.Background(), name, group.CreateKey{Label: "bench"})
 		c.keys[i] = key.Secret
 		return err
 	})

@@ -7,6 +7,7 @@ import (
 	"forebay/appliance/group"
 	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/roster"
 	"forebay/web"
 )
 
@@ -22,7 +23,7 @@ func (a *Appliance) adminConfig() admin.Config {
 	shared := group.Group{
 		State:   a.group,
 		Current: a.current,
-		Status:  a.watch.Status,
+		Members: func() roster.Status { return a.watch.Status().Raft },
 		Check:   a.delivery.CheckAccount,
 	}
 	return admin.Config{
@@ -41,7 +42,7 @@ func (a *Appliance) adminConfig() admin.Config {
 		Refuse:         refuse,
 		Record:         a.record,
 
-		Status:    a.watch.Status,
+		Status:    func() any { return a.watch.Status() },
 		Latest:    a.watch.Latest,
 		History:   a.watch.History,
 		Readiness: a.status.readiness,

@@ -15,7 +15,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/group"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
 // The tests of the table of operations. Most of them go through all of it, so a new operation is
@@ -69,7 +71,7 @@ func operate(to http.Handler, request, body string, headers ...string) *httptest
 func (d *desk) token(t *testing.T, role string) []string {
 	t.Helper()
 	got := operate(d.Socket(), "POST /tokens", `{"name":"`+role+`s","role":"`+role+`"}`)
-	var made admin.CreatedToken
+	var made group.CreatedToken
 	must(t, "read the token", json.Unmarshal(got.Body.Bytes(), &made))
 	if got.Code != 201 || made.CreatedBy != "root" || strings.Contains(d.log.String(), made.Secret) {
 		t.Fatalf("create a token: %d %s; log %s", got.Code, got.Body, d.log)
@@ -298,12 +300,12 @@ func TestOperationsAskForTheirRole(t *testing.T) {
 	t.Parallel()
 	// Each of these may all that the ones before it may. Billing stands beside them.
 	ladder := map[string]int{admin.Watch: 1, admin.Look: 2, admin.Operate: 3, admin.Administer: 4}
-	var operators []admin.Operator
+	var operators []account.Operator
 	for _, role := range []string{"watch", "look", "operate", "administer", "billing", "root", ""} {
-		operators = append(operators, admin.Operator{Role: role, Token: admin.TokenOf("of-" + role)})
+		operators = append(operators, account.Operator{Role: role, Token: admin.TokenOf("of-" + role)})
 	}
 	d := newDesk(t, appliancetest.Start(t), func(c *admin.Config) {
-		c.Operators = func() []admin.Operator { return operators }
+		c.Operators = func() []account.Operator { return operators }
 		for i := range c.Operations {
 			c.Operations[i].Do = doNothing
 		}

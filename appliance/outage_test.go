@@ -11,7 +11,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/loadtest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/recovery"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -42,7 +42,7 @@ func (o outage) during(tb testing.TB, p *appliancetest.Process, pg *sinktest.Pos
 	tb.Helper()
 	c := p.Admin()
 	defer c.Close()
-	var before admin.Audit
+	var before recovery.Audit
 	appliancetest.Eventually(tb, time.Minute, "the store answers", func() (up bool) {
 		var err error
 		before, err = c.Audit(context.Background(), time.Time{})

@@ -16,8 +16,8 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/group"
 	"forebay/appliance/recovery"
-	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 	"forebay/wal"
 )
@@ -52,7 +52,7 @@ func makeDataDirs(t *testing.T) (d dataDirs) {
 	must(t, "stop", n.Stop())
 	copyDir(t, d.now, d.lastWeek)
 	n = appliancetest.StartIn(t, c)
-	_, err = n.Admin.CreateAccount(context.Background(), admin.CreateAccount{ID: "newcomer", Tier: "development"})
+	_, err = n.Admin.CreateAccount(context.Background(), group.CreateAccount{ID: "newcomer", Tier: "development"})
 	must(t, "make an account", err)
 	send(n, 4)
 	must(t, "stop", n.Stop())

@@ -24,6 +24,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/httpapi/admin"
+	"forebay/sink/dispatch"
 	"forebay/sink/sinktest"
 )
 
@@ -280,7 +281,7 @@ func (w *channelsWorld) takesMailgun(key string) func() bool {
 func (w *channelsWorld) asksMailbox(address string) func() bool {
 	return func() bool {
 		s, err := w.Admin.Status(w.t.Context())
-		return err == nil && slices.ContainsFunc(s.Channels, func(c admin.ChannelStatus) bool { return strings.Contains(c.Mailbox, address) })
+		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.Stats) bool { return strings.Contains(c.Mailbox, address) })
 	}
 }
 
@@ -290,7 +291,7 @@ func (w *channelsWorld) stops() {
 	w.mail()
 	appliancetest.Eventually(w.t, time.Minute, "the channel has stopped", func() bool {
 		s, err := w.Admin.Status(w.t.Context())
-		return err == nil && slices.ContainsFunc(s.Channels, func(c admin.ChannelStatus) bool { return strings.Contains(c.StoppedFor, "535") })
+		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.Stats) bool { return strings.Contains(c.Stopped, "535") })
 	})
 }
 

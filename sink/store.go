@@ -330,7 +330,13 @@ const (
 	HoldNode      = "node_away" // the node that has it does not respond
 )
 
-type PoolStats struct{ Acquired, Idle, Opening, Max uint64 } // numbers of connections to a database
+// PoolStats are numbers of connections to a database.
+type PoolStats struct {
+	Acquired uint64 `json:"acquired"`
+	Idle     uint64 `json:"idle"`
+	Opening  uint64 `json:"opening"`
+	Max      uint64 `json:"max"`
+}
 
 // Queries measures the calls to a store.
 type Queries struct {

@@ -20,7 +20,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/httpapi"
-	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
 // TestCustomer does all that the page is for, on both sizes of screen.
@@ -251,7 +251,7 @@ func TestCustomerWithMuch(t *testing.T) {
 	audited("a delivery")
 
 	// This plan lets 20 go at once: the page waits, and goes on until it is stopped.
-	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", admin.PatchAccount{Tier: new("basic")}); err != nil {
+	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", account.Changes{Tier: new("basic")}); err != nil {
 		t.Fatal(err)
 	}
 	keys("#deliveries button", kb.Escape)
@@ -312,7 +312,7 @@ func TestCustomerOnABadLine(t *testing.T) {
 	c.picture("18-expired")
 	c.do(chromedp.Navigate("about:blank"), chromedp.Navigate(c.link("")))
 	c.sees("#endpoints")
-	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", admin.PatchAccount{Suspended: new(true)}); err != nil {
+	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", account.Changes{Suspended: new(true)}); err != nil {
 		t.Fatal(err)
 	}
 	c.comesBack()

@@ -16,9 +16,12 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/group"
+	"forebay/appliance/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
 )
 
@@ -46,7 +49,7 @@ func TestAccountStopsAndEnds(t *testing.T) {
 	}
 	suspend := func(yes bool) {
 		t.Helper()
-		_, err := operator.PatchAccount(ctx, "acme", admin.PatchAccount{Suspended: &yes})
+		_, err := operator.PatchAccount(ctx, "acme", account.Changes{Suspended: &yes})
 		must(t, "suspend or resume", err)
 	}
 	suspend(true)
@@ -105,7 +108,7 @@ func TestAccountStopsAndEnds(t *testing.T) {
 func billing(t *testing.T, c *appliancetest.Cluster) {
 	t.Helper()
 	ctx, third := t.Context(), c.Nodes[3].Admin
-	token, err := admin.Ask[admin.CreatedToken](ctx, third.Client, "POST /tokens", admin.Operator{Name: "bills", Role: admin.Billing})
+	token, err := admin.Ask[group.CreatedToken](ctx, third.Client, "POST /tokens", account.Operator{Name: "bills", Role: admin.Billing})
 	must(t, "create a token", err)
 	b, err := admin.NewClient("http://"+c.Nodes[1].OpsAddr().String(), token.Secret)
 	must(t, "make a client", err)
@@ -113,7 +116,7 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 	if _, err := admin.Ask[any](ctx, b, "GET /messages", nil); !problem.Is(err, problem.Forbidden) {
 		t.Errorf("the billing system asks for messages: %v", err)
 	}
-	whole, err := admin.Ask[admin.CreatedToken](ctx, third.Client, "POST /tokens", admin.Operator{Name: "shop", Role: admin.Administer})
+	whole, err := admin.Ask[group.CreatedToken](ctx, third.Client, "POST /tokens", account.Operator{Name: "shop", Role: admin.Administer})
 	must(t, "create another token", err)
 	createsOnce(t, c, whole.Secret)
 	put := func(values map[string]any) error {
@@ -199,7 +202,7 @@ func createsOnce(t *testing.T, c *appliancetest.Cluster, token string) {
 // that waited is sent, and still each node proves that it has lost nothing. Others keep theirs.
 func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*appliancetest.Node) {
 	t.Helper()
-	ann, bob := admin.Person{To: hooks.URL + "/ann"}, admin.Person{To: hooks.URL + "/bob"}
+	ann, bob := tracking.Person{To: hooks.URL + "/ann"}, tracking.Person{To: hooks.URL + "/bob"}
 	hooks.Fail("/ann", 1<<30)
 	var ids []string
 	for i, n := range nodes {
@@ -213,7 +216,7 @@ func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*app
 	}
 	nodes[0].Post(map[string]any{"channel": "webhook", "to": bob.To, "body": "an answer to Ann's", "client_ref": ids[0]})
 	operator := nodes[0].Admin
-	copyOf := func(of admin.Person) string {
+	copyOf := func(of tracking.Person) string {
 		t.Helper()
 		var text strings.Builder
 		_, err := operator.Stream(t.Context(), "POST /exports", of, &text)
@@ -227,7 +230,7 @@ func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*app
 		}
 	}
 	nodes[0].BackUp(filepath.Join(t.TempDir(), "backup"))
-	answer, err := admin.Ask[admin.Erasure](t.Context(), operator.Client, "POST /erasures", ann)
+	answer, err := admin.Ask[tracking.Erasure](t.Context(), operator.Client, "POST /erasures", ann)
 	if err != nil || answer.Erased != len(ids) || len(answer.Backups) != 1 {
 		t.Errorf("erase: %+v, %v; want %d messages, and one backup that has them", answer, err, len(ids))
 	}
@@ -266,7 +269,7 @@ func TestPlatform(t *testing.T) {
 
 	const users = 1000
 	plans := []string{"basic", "premium", "enterprise"}
-	platform, err := admin.Ask[admin.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", admin.CreateKey{Platform: true, Prefix: "user-"})
+	platform, err := admin.Ask[group.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", group.CreateKey{Platform: true, Prefix: "user-"})
 	must(t, "make the platform's key", err)
 	for _, node := range c.Nodes {
 		node.Key = platform.Secret
@@ -290,7 +293,7 @@ func TestPlatform(t *testing.T) {
 
 	by := map[string]*admin.Client{}
 	for i, role := range []string{admin.Billing, admin.Look, admin.Administer} {
-		made, err := admin.Ask[admin.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", map[string]string{"name": role, "role": role})
+		made, err := admin.Ask[group.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", map[string]string{"name": role, "role": role})
 		must(t, "make a token", err)
 		by[role], err = admin.NewClient(c.Nodes[uint16(i+1)].OpsURL, made.Secret)
 		must(t, "use a token", err)
@@ -308,8 +311,8 @@ func TestPlatform(t *testing.T) {
 		{admin.Billing, "PATCH /accounts/user-7", map[string]string{"tier": "enterprise"}, `"tier":"enterprise"`},
 		{admin.Billing, "GET /messages?account=user-7", nil, "this token "},
 		{admin.Look, "GET /messages?account=user-7", nil, `"to":"user-7@example.org"`},
-		{admin.Look, "POST /erasures", admin.Person{Account: "user-7"}, "this token "},
-		{admin.Administer, "POST /erasures", admin.Person{Account: "user-7"}, `"erased":1,`},
+		{admin.Look, "POST /erasures", tracking.Person{Account: "user-7"}, "this token "},
+		{admin.Administer, "POST /erasures", tracking.Person{Account: "user-7"}, `"erased":1,`},
 		{admin.Look, "GET /messages?account=user-7", nil, `"data":[]`},
 		{admin.Look, "GET /messages?account=user-8", nil, `"to":"user-8@example.org"`},
 		{admin.Look, "GET /audit", nil, `"missing":0`},
@@ -346,7 +349,7 @@ func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.Hook
 	if time.Now().UTC().Hour() >= 10 { // so that midnight is far
 		zone = "Pacific/Kiritimati" // 14 hours later
 	}
-	var key admin.CreatedKey
+	var key group.CreatedKey
 	for _, step := range []struct {
 		role, request string
 		body          any
@@ -356,7 +359,7 @@ func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.Hook
 		{admin.Administer, "POST /accounts/metered/keys", nil},
 	} {
 		var err error
-		key, err = admin.Ask[admin.CreatedKey](t.Context(), by[step.role], step.request, step.body)
+		key, err = admin.Ask[group.CreatedKey](t.Context(), by[step.role], step.request, step.body)
 		must(t, step.request, err)
 	}
 	c.Await(key.Secret)
@@ -396,7 +399,7 @@ func erasesCopies(t *testing.T, n *appliancetest.Node) {
 			t.Errorf("put %s on the list: %d %s", address, status, text)
 		}
 	}
-	answer, err := admin.Ask[admin.Erasure](t.Context(), n.Admin.Client, "POST /erasures", admin.Person{To: "eve@example.org"})
+	answer, err := admin.Ask[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures", tracking.Person{To: "eve@example.org"})
 	if err != nil || answer.Erased != len(erased) {
 		t.Errorf("erase: %+v, %v, want %d messages", answer, err, len(erased))
 	}

@@ -17,8 +17,9 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/group"
 	"forebay/appliance/recovery"
-	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
@@ -159,7 +160,7 @@ func TestRestoreInACluster(t *testing.T) {
 		must(t, "restore", err)
 	}
 	create := func(n uint16, id string) {
-		_, err := cluster.Nodes[n].Admin.CreateAccount(t.Context(), admin.CreateAccount{ID: id, Tier: "development"})
+		_, err := cluster.Nodes[n].Admin.CreateAccount(t.Context(), group.CreateAccount{ID: id, Tier: "development"})
 		must(t, "create an account", err)
 	}
 	cluster.Nodes[2].BackUp(backUp(2))
@@ -182,7 +183,7 @@ func TestRestoreInACluster(t *testing.T) {
 		accounts, err := node.Admin.Accounts(t.Context())
 		must(t, "list the accounts", err)
 		for _, id := range []string{"later", "latest"} {
-			if !slices.ContainsFunc(accounts, func(a admin.Account) bool { return a.ID == id }) {
+			if !slices.ContainsFunc(accounts, func(a account.Account) bool { return a.ID == id }) {
 				t.Errorf("node %d lacks the account %s: %+v", n, id, accounts)
 			}
 		}

@@ -20,7 +20,7 @@ import (
 )
 
 // breakerOf is what an appliance says of one breaker.
-func breakerOf(t *testing.T, n *appliancetest.Node, name string) admin.BreakerStatus {
+func breakerOf(t *testing.T, n *appliancetest.Node, name string) gate.Status {
 	t.Helper()
 	list, err := n.Admin.Breakers(context.Background())
 	must(t, "list the breakers", err)
@@ -30,7 +30,7 @@ func breakerOf(t *testing.T, n *appliancetest.Node, name string) admin.BreakerSt
 		}
 	}
 	t.Fatalf("there is no breaker %s in %+v", name, list)
-	return admin.BreakerStatus{}
+	return gate.Status{}
 }
 
 // TestDatabaseBreaker: an outage opens the database's breaker, everything shows

@@ -17,7 +17,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/sink/dispatch"
 	"forebay/sink/sinktest"
 )
 
@@ -159,7 +159,7 @@ func TestMailToARealServer(t *testing.T) {
 	}
 	appliancetest.Eventually(t, time.Minute, "it is said that the mailbox can't be read", func() bool {
 		s, err := p.Admin().Status(t.Context())
-		return err == nil && slices.ContainsFunc(s.Channels, func(c admin.ChannelStatus) bool { return c.Name == "email" && c.Mailbox != "" })
+		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.Stats) bool { return c.Name == "email" && c.Mailbox != "" })
 	})
 	write(sinktest.SMTPPassword)
 	p.Kill()

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/raftstate/gate"
 	"forebay/sink/sinktest"
 )
 
@@ -52,21 +52,21 @@ func (o *hostOutage) send(nodes ...int) {
 }
 
 // breaker is the server's as a node has it.
-func (o *hostOutage) breaker(n int) admin.BreakerStatus {
+func (o *hostOutage) breaker(n int) gate.Status {
 	c := o.nodes[n].Admin()
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(o.Context(), 5*time.Second)
 	defer cancel()
 	list, err := c.Breakers(ctx)
 	if err != nil {
-		return admin.BreakerStatus{Reason: err.Error()}
+		return gate.Status{Reason: err.Error()}
 	}
 	for _, b := range list {
 		if b.Name == "whatsapp" {
 			return b
 		}
 	}
-	return admin.BreakerStatus{State: "closed"}
+	return gate.Status{State: "closed"}
 }
 
 // agree waits until these nodes have the breaker in a state; until then more is sent.

@@ -17,7 +17,6 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
 	"forebay/raftstate/gate"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -236,7 +235,7 @@ func openForAll(states string) bool {
 }
 
 // breakerIn is a breaker as a node lists it; one that it does not know is closed.
-func breakerIn(t *testing.T, n *appliancetest.Node, name string) admin.BreakerStatus {
+func breakerIn(t *testing.T, n *appliancetest.Node, name string) gate.Status {
 	t.Helper()
 	list, err := n.Admin.Breakers(t.Context())
 	must(t, "list the breakers", err)
@@ -245,7 +244,7 @@ func breakerIn(t *testing.T, n *appliancetest.Node, name string) admin.BreakerSt
 			return b
 		}
 	}
-	return admin.BreakerStatus{Name: name, State: "closed"}
+	return gate.Status{Name: name, State: "closed"}
 }
 
 // TestClusterForcedBreaker: an operator's word on one node is every node's, with
@@ -256,7 +255,7 @@ func TestClusterForcedBreaker(t *testing.T) {
 	want := func(when, state, forced string) {
 		t.Helper()
 		for number, n := range c.Nodes {
-			var b admin.BreakerStatus
+			var b gate.Status
 			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s: node %d has it %s", when, number, state), func() bool {
 				b = breakerIn(t, n, "email")
 				return string(b.State) == state && string(b.Forced) == forced

@@ -16,7 +16,7 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/limits"
 	"forebay/raftstate/limiter"
 	"forebay/sink/sinktest/freeport"
 )
@@ -168,7 +168,7 @@ func showsLimits(t *testing.T, nodes []operating, limit int) {
 	}
 	for _, o := range nodes {
 		o.sees("limits show small", fmt.Sprintf("spent                %d\nheld                 0\nremaining            0\n", limit))
-		var v admin.LimitsView
+		var v limits.View
 		must(t, "decode what it says", json.Unmarshal([]byte(o.does("limits show small --output json")), &v))
 		refused := uint64(0)
 		for _, r := range v.Refused {
@@ -177,7 +177,7 @@ func showsLimits(t *testing.T, nodes []operating, limit int) {
 		if refused < uint64(limit) || len(v.Unanswered) > 0 { // none of the nodes has refused so many alone
 			t.Errorf("the refusals of all nodes: %+v", v.Refused)
 		}
-		v = admin.LimitsView{}
+		v = limits.View{}
 		appliancetest.Eventually(t, time.Minute, "who holds what of the account is shown", func() bool {
 			must(t, "decode what it says", json.Unmarshal([]byte(o.does("limits show served --output json")), &v))
 			return len(v.Holdings) == 2 && v.Holdings[0].Node == 2 && v.Holdings[1].Node == 3

@@ -16,7 +16,10 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/group"
+	"forebay/appliance/watch"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
 	"forebay/wal/safety"
 )
@@ -120,7 +123,7 @@ func TestReloadProposesToTheGroup(t *testing.T) {
 	t.Parallel()
 	f := appliancetest.NewFile(t, "rate_limiting: {tiers: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
 	n := appliancetest.StartFile(t, f, nil)
-	_, err := n.Admin.CreateAccount(t.Context(), admin.CreateAccount{ID: "rich", Tier: "gold"})
+	_, err := n.Admin.CreateAccount(t.Context(), group.CreateAccount{ID: "rich", Tier: "gold"})
 	must(t, "create an account", err)
 	f.Write("")
 	n.ReloadConfig()
@@ -144,7 +147,7 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 	f := appliancetest.NewFile(t, gold)
 	n := appliancetest.StartFile(t, f, func(o *appliance.Options) { o.Unwatched = true })
 	for _, id := range []string{"rich", "poor"} {
-		_, err := n.Admin.CreateAccount(t.Context(), admin.CreateAccount{ID: id, Tier: "gold"})
+		_, err := n.Admin.CreateAccount(t.Context(), group.CreateAccount{ID: id, Tier: "gold"})
 		must(t, "create an account", err)
 	}
 	first := n.RunningConfig().Version
@@ -168,13 +171,13 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 	appliancetest.Eventually(t, time.Minute, "the alert says what to do", func() bool {
 		s, err := n.Admin.Status(t.Context())
 		must(t, "ask for the status", err)
-		return slices.ContainsFunc(s.Alerts, func(a admin.Alert) bool {
+		return slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool {
 			return a.Name == "config_drift" && strings.Contains(a.WhatToDo, "forebay account set poor --tier") && !strings.Contains(a.WhatToDo, "Correct the files")
 		})
 	})
 	basic := "basic"
 	for _, id := range []string{"rich", "poor"} {
-		_, err := n.Admin.PatchAccount(t.Context(), id, admin.PatchAccount{Tier: &basic})
+		_, err := n.Admin.PatchAccount(t.Context(), id, account.Changes{Tier: &basic})
 		must(t, "move an account", err)
 	}
 	if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied || len(r.Rejected) > 0 || drift(t, n) != nil {
@@ -251,7 +254,7 @@ func TestReloadThatHarms(t *testing.T) {
 	appliancetest.Eventually(t, time.Minute, "an alert names the command", func() bool {
 		s, err := n.Admin.Status(t.Context())
 		must(t, "ask for the status", err)
-		return slices.ContainsFunc(s.Alerts, func(a admin.Alert) bool {
+		return slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool {
 			return a.Name == "error_rate" && strings.Contains(a.WhatToDo, fmt.Sprintf("`forebay config rollback %d`", first))
 		})
 	})

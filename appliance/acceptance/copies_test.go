@@ -13,7 +13,7 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/recovery"
 	"forebay/sink/sinktest"
 )
 
@@ -60,7 +60,7 @@ func TestMachineLostWithItsLog(t *testing.T) {
 			}
 			pg.Start()
 			appliancetest.Eventually(t, time.Minute, "another node audits the lost one", func() bool {
-				var a admin.Audit
+				var a recovery.Audit
 				out, err := left.Command("audit", "--node", "1", "--output", "json").Output()
 				return err == nil && json.Unmarshal(out, &a) == nil && a.Node == 1 && a.Accepted >= uint64(len(ids)) && a.Missing == 0
 			})

@@ -16,7 +16,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/group"
+	"forebay/raftstate/roster"
 )
 
 // threeMachines are three appliances as processes, each on a machine of its own. A
@@ -68,14 +69,14 @@ func (w *threeMachines) start() {
 	}
 }
 
-func (w *threeMachines) status(n int) admin.RaftStatus {
+func (w *threeMachines) status(n int) roster.Status {
 	c := w.nodes[n].Admin()
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(w.Context(), time.Second)
 	defer cancel()
 	s, err := c.Cluster(ctx)
 	if err != nil {
-		return admin.RaftStatus{}
+		return roster.Status{}
 	}
 	return s
 }
@@ -107,7 +108,7 @@ func (w *threeMachines) create(n int) error {
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(w.Context(), 5*time.Second)
 	defer cancel()
-	_, err := c.CreateAccount(ctx, admin.CreateAccount{ID: id, Tier: "test"})
+	_, err := c.CreateAccount(ctx, group.CreateAccount{ID: id, Tier: "test"})
 	if err == nil {
 		w.made = append(w.made, id)
 	}

@@ -16,6 +16,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/recovery"
+	"forebay/appliance/watch"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/sink/sinktest"
@@ -50,7 +52,7 @@ func TestFullDiskOfTheDatabase(t *testing.T) {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "ask for the status", err)
 			return strings.Contains(s.Store.Detail, "the disk of the database server is full") &&
-				slices.ContainsFunc(s.Alerts, func(a admin.Alert) bool {
+				slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool {
 					return a.Name == "database_down" && strings.Contains(a.Summary, id) && strings.Contains(a.Summary, s.Store.Detail)
 				})
 		})
@@ -277,7 +279,7 @@ func TestAuditAfterChangeOfStore(t *testing.T) {
 	n := appliancetest.Start(t)
 	noNode := func() {
 		t.Helper()
-		a, err := admin.Ask[admin.Audit](t.Context(), n.Admin.Client, "GET /audit?node=9", nil)
+		a, err := admin.Ask[recovery.Audit](t.Context(), n.Admin.Client, "GET /audit?node=9", nil)
 		if !problem.Is(err, problem.NotFound) || !strings.Contains(err.Error(), "no node 9") {
 			t.Errorf("audit of a node that there is not: %+v %v", a, err)
 		}

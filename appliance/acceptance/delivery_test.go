@@ -13,6 +13,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/group"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -182,7 +183,7 @@ func TestTestKeys(t *testing.T) {
 		e.Enabled, e.Host, e.Port, e.TLS, e.From = true, mails.Host(), mails.Port(), "none", "noreply@example.org"
 	})
 	live := n.Key
-	key, err := n.Admin.CreateKey(t.Context(), "acme", admin.CreateKey{Test: true})
+	key, err := n.Admin.CreateKey(t.Context(), "acme", group.CreateKey{Test: true})
 	must(t, "make a test key", err)
 	n.Key = key.Secret
 	outcomes := []struct{ digit, name, status, code string }{{"1", "delivered", "delivered", ""}, {"2", "failed", "failed", "recipient_unreachable"},
@@ -242,7 +243,7 @@ func TestTestKeys(t *testing.T) {
 func TestDueLaterOfAChannel(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t, appliancetest.WithWebhooks)
-	later := func(want uint64) func() bool {
+	later := func(want int) func() bool {
 		return func() bool {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "ask for the status", err)

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/recovery"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
 	"forebay/wal/message"
@@ -202,7 +202,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	pg.ExecSQL("DELETE FROM messages WHERE seq BETWEEN 31 AND 40")
 	p.Start()
 	p.fails("audit", "10 accepted messages are in neither log nor store, the first with number 31. If a disk was lost")
-	var report admin.Audit
+	var report recovery.Audit
 	out, err := p.Command("audit", "--output", "json").Output()
 	if err == nil {
 		t.Error("an audit that misses messages succeeds")

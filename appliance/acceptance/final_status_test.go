@@ -15,7 +15,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/appliance/tracking"
 	"forebay/sink/embedded"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -67,7 +67,7 @@ func TestLifeOfMessages(t *testing.T) {
 	must(t, "read an id", err)
 	failed := []message.ID{batch[0].ID, batch[1].ID, batch[2].ID, batch[3].ID, unknown}
 	for i, dry := range []bool{true, false, false} {
-		a, err := n.Admin.Requeue(context.Background(), admin.RequeueOrder{IDs: failed, DryRun: dry})
+		a, err := n.Admin.Requeue(context.Background(), tracking.RequeueOrder{IDs: failed, DryRun: dry})
 		must(t, "requeue", err)
 		if a.Matched != 4 || len(a.Refused) != 1 || a.Requeued != []int{0, 4, 0}[i] || a.Repeated != []int{0, 0, 4}[i] {
 			t.Errorf("requeue, dry run %v: %+v", dry, a)

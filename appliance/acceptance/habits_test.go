@@ -15,6 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/tracking"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 )
@@ -77,8 +78,8 @@ func TestRecipientsWithNames(t *testing.T) {
 	n.AwaitStatus(n.Post(order), "suppressed") // for its copy
 
 	n.AwaitStatus(n.Post(map[string]any{"channel": "store", "to": ann, "body": "note"}), "stored")
-	erased, err := admin.Ask[admin.Erasure](t.Context(), n.Admin.Client, "POST /erasures",
-		admin.Person{To: ann})
+	erased, err := admin.Ask[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures",
+		tracking.Person{To: ann})
 	if err != nil || erased.Erased != 3 {
 		t.Errorf("erased %+v, %v; want two mails and a note", erased, err)
 	}

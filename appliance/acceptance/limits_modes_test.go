@@ -13,7 +13,10 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/group"
+	"forebay/appliance/limits"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
 // sendUntil sends messages of a key to a node until an answer is not 202, at most
@@ -47,7 +50,7 @@ func TestClusterRefusesWithoutQuorum(t *testing.T) {
 	appliancetest.Eventually(t, time.Minute, "the node holds something", func() bool {
 		held, err := n.Admin.Limits(t.Context(), "small")
 		must(t, "show the limits", err)
-		return slices.ContainsFunc(held.Holdings, func(h admin.HoldingView) bool { return h.Node == alone && h.Tokens > 0 })
+		return slices.ContainsFunc(held.Holdings, func(h limits.Holding) bool { return h.Node == alone && h.Tokens > 0 })
 	})
 	gone := []uint16{}
 	for _, node := range []uint16{1, 2, 3} {
@@ -184,7 +187,7 @@ func withinASecond(t *testing.T, c *appliancetest.Cluster, by uint16, what strin
 // accepted a message with it.
 func keyOnAll(t *testing.T, c *appliancetest.Cluster, by uint16) time.Duration {
 	began := time.Now()
-	key, err := c.Nodes[by].Admin.CreateKey(t.Context(), "acme", admin.CreateKey{})
+	key, err := c.Nodes[by].Admin.CreateKey(t.Context(), "acme", group.CreateKey{})
 	if err != nil {
 		t.Logf("make a key: %v", err)
 		return time.Since(began)
@@ -230,7 +233,7 @@ func TestClusterPlanChangesEverywhere(t *testing.T) {
 	change := func(tier string, holds func(number uint16, n *appliancetest.Node)) {
 		t.Helper()
 		inTime := withinASecond(t, c, by, "plan "+tier, func() {
-			_, err := c.Nodes[by].Admin.PatchAccount(t.Context(), "small", admin.PatchAccount{Tier: &tier})
+			_, err := c.Nodes[by].Admin.PatchAccount(t.Context(), "small", account.Changes{Tier: &tier})
 			must(t, "change the plan", err)
 			for number, n := range c.Nodes {
 				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d knows of plan %s", number, tier), func() bool { return onPlan(n, tier) })

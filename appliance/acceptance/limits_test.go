@@ -19,7 +19,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 )
 
@@ -224,7 +224,7 @@ func TestAPlanHasItsChannels(t *testing.T) {
 	if time.Now().UTC().Hour() >= 10 { // so that midnight is far
 		zone = "Pacific/Kiritimati" // 14 hours later
 	}
-	_, err := n.Admin.PatchAccount(t.Context(), "small", admin.PatchAccount{TimeZone: &zone, CallbackURL: &told})
+	_, err := n.Admin.PatchAccount(t.Context(), "small", account.Changes{TimeZone: &zone, CallbackURL: &told})
 	must(t, "give the account a time zone", err)
 	for body, want := range map[string]int{storeBody: 403, `{"channel":"webhook","to":"https://x.invalid/","body":"b"}`: 202} {
 		if a, text := submitAs(t, n, key, "/v1/messages", "application/json", body); a.status != want || want == 403 && a.Code != "forbidden" {
@@ -291,7 +291,7 @@ func TestLimitsChargeABatchByLine(t *testing.T) {
 	appliancetest.Eventually(t, time.Minute, "the status names it among the busiest, with what it has sent", func() bool {
 		status, err := n.Admin.Status(t.Context())
 		must(t, "ask for the status", err)
-		return slices.Contains(status.Limiter.TopAccounts, admin.TopAccount{Account: "small", Tier: "small", Rate: 30, Limit: 100})
+		return slices.Contains(status.Limiter.TopAccounts, limiter.Busy{Account: "small", Tier: "small", Counted: 30, Limit: 100})
 	})
 }
 

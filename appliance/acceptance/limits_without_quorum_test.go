@@ -176,7 +176,7 @@ func TestClusterGoesOnWithoutQuorum(t *testing.T) {
 	// The last leader may have granted that one.
 	appliancetest.Eventually(t, time.Minute, "the node holds accounts to its share", func() bool {
 		s, err := n.Admin.Status(t.Context())
-		return err == nil && s.Limiter.Mode == admin.LimiterShares
+		return err == nil && s.Limiter.Mode == limiter.ModeShare
 	})
 	began := time.Now()
 	taken, last := sendUntil(t, n, cold, plan)

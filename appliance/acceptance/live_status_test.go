@@ -26,7 +26,6 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/watch"
-	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 )
 
@@ -61,7 +60,7 @@ func (r *receiver) has(what string) bool {
 // fires reports whether an alert is in the status now.
 func fires(c appliancetest.Operator, name string) bool {
 	s, err := c.Status(context.Background())
-	return err == nil && slices.ContainsFunc(s.Alerts, func(a admin.Alert) bool { return a.Name == name })
+	return err == nil && slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool { return a.Name == name })
 }
 
 func alertComes(t *testing.T, c appliancetest.Operator, r *receiver, name string) {
@@ -160,7 +159,7 @@ func TestFeed(t *testing.T) {
 		if !ok {
 			continue
 		}
-		var s admin.Status
+		var s watch.Status
 		if err := json.Unmarshal([]byte(data), &s); err != nil || s.Node != 1 || s.Raft.Leader != 1 || s.Store.Kind != "embedded" {
 			t.Fatalf("event %s: %v", data, err)
 		}

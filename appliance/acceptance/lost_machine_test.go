@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/watch"
 	"forebay/raftstate/roster"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
@@ -91,7 +91,7 @@ func TestLostNode(t *testing.T) {
 	}
 	appliancetest.Eventually(t, time.Minute, "nothing is left to be done about it", func() bool {
 		status, err := left.Admin().Status(t.Context())
-		return err == nil && !slices.ContainsFunc(status.Alerts, func(a admin.Alert) bool { return strings.HasPrefix(a.Name, "raft") })
+		return err == nil && !slices.ContainsFunc(status.Alerts, func(a watch.Alert) bool { return strings.HasPrefix(a.Name, "raft") })
 	})
 }
 

@@ -11,8 +11,11 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/delivery"
+	"forebay/appliance/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
 // TestNothingSecretIsLogged has an appliance log as much as it can while it accepts, sends, fails and is administered. Every
@@ -50,7 +53,7 @@ func TestNothingSecretIsLogged(t *testing.T) {
 		}
 	}
 	url := "http://127.0.0.1:1/hush"
-	_, err := c.PatchAccount(t.Context(), "acme", admin.PatchAccount{CallbackURL: &url})
+	_, err := c.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &url})
 	must(t, "set a callback address", err)
 	list, err := c.Endpoints(t.Context(), "acme")
 	must(t, "list endpoints", err)
@@ -58,8 +61,8 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	_, err = admin.Ask[any](t.Context(), c.Client, "PATCH /endpoints/"+list[0].ID, change)
 	must(t, "change an endpoint", err)
 	for request, body := range map[string]any{"DELETE /accounts/acme/suppressions/hush@example.org": nil,
-		"POST /exports": admin.Person{To: "hush@example.org"}, "POST /erasures": admin.Person{To: "hush@example.org"},
-		"POST /senders/email/test": admin.TestSender{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
+		"POST /exports": tracking.Person{To: "hush@example.org"}, "POST /erasures": tracking.Person{To: "hush@example.org"},
+		"POST /senders/email/test": delivery.TestSender{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
 		"GET /hush": nil, "POST /hush/hush": nil} {
 		_, err = admin.Ask[any](t.Context(), c.Client, request, body)
 		t.Logf("%s: %v", request, err) // some must fail, and are logged as well

@@ -12,7 +12,11 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/group"
+	"forebay/appliance/recovery"
+	"forebay/appliance/tracking"
+	"forebay/raftstate/account"
+	"forebay/raftstate/limiter"
 	"forebay/wal/message"
 )
 
@@ -63,16 +67,16 @@ func (b *accountBook) change(ctx context.Context, c appliancetest.Admin) {
 func (b *accountBook) command(ctx context.Context, c appliancetest.Admin, a *bookedAccount) error {
 	switch what := b.r.IntN(10); {
 	case !a.exists:
-		_, err := c.CreateAccount(ctx, admin.CreateAccount{ID: a.id, Tier: a.tier})
+		_, err := c.CreateAccount(ctx, group.CreateAccount{ID: a.id, Tier: a.tier})
 		a.exists = err == nil
 		return err
 	case what == 0:
-		err := c.DeleteAccount(ctx, a.id, admin.WaitingSend)
+		err := c.DeleteAccount(ctx, a.id, tracking.WaitingSend)
 		a.exists = err != nil
 		return err
 	case what < 4:
 		tier := map[string]string{"test": "tight", "tight": "test"}[a.tier]
-		_, err := c.PatchAccount(ctx, a.id, admin.PatchAccount{Tier: &tier})
+		_, err := c.PatchAccount(ctx, a.id, account.Changes{Tier: &tier})
 		if err == nil {
 			a.tier = tier
 		}
@@ -86,7 +90,7 @@ func (b *accountBook) command(ctx context.Context, c appliancetest.Admin, a *boo
 			}
 		}
 	}
-	k, err := c.CreateKey(ctx, a.id, admin.CreateKey{})
+	k, err := c.CreateKey(ctx, a.id, group.CreateKey{})
 	if err == nil {
 		a.keys[k.ID] = &bookedKey{secret: k.Secret}
 	}
@@ -99,7 +103,7 @@ func (b *accountBook) compare(ctx context.Context, c appliancetest.Admin) error 
 	if err != nil {
 		return err
 	}
-	have := map[string]admin.Account{}
+	have := map[string]account.Account{}
 	for _, a := range list {
 		have[a.ID] = a
 	}
@@ -153,7 +157,7 @@ func (l *loneliness) look(ctx context.Context, p *appliancetest.Process) {
 	if l.last.IsZero() {
 		l.last = asked
 	}
-	if err != nil || s.Limiter == nil || s.Limiter.Mode != admin.LimiterDistributed {
+	if err != nil || s.Limiter == nil || s.Limiter.Mode != limiter.ModeDistributed {
 		l.alone = l.alone || err == nil
 		return
 	}
@@ -273,7 +277,7 @@ func (o *operations) wrong() (list []string) {
 // audits to say the same.
 func (o *operations) checkStore(lost int) error {
 	var missing uint64
-	var audits []admin.Audit
+	var audits []recovery.Audit
 	for _, p := range o.nodes[1:] {
 		c := p.Admin()
 		defer c.Close()

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/watch"
 	"forebay/sink/sinktest"
 )
 
@@ -99,7 +99,7 @@ func (o *operations) whole() {
 	o.Helper()
 	all, began := o.expected(), time.Now()
 	if o.copies == 1 {
-		o.each(3*time.Minute, "has stored what it had", func(s admin.Status) bool { return s.Log.OldestAgeSeconds < time.Since(began).Seconds() })
+		o.each(3*time.Minute, "has stored what it had", func(s watch.Status) bool { return s.Log.OldestAgeSeconds < time.Since(began).Seconds() })
 		o.lost = len(o.absent(all))
 		return
 	}
@@ -117,11 +117,11 @@ func (o *operations) whole() {
 // copied waits until each log is on two machines.
 func (o *operations) copied() {
 	o.Helper()
-	o.each(time.Minute, "has a copy of its log elsewhere", func(s admin.Status) bool { return !s.Log.Alone })
+	o.each(time.Minute, "has a copy of its log elsewhere", func(s watch.Status) bool { return !s.Log.Alone })
 }
 
 // each waits until that is true of the status of each node.
-func (o *operations) each(limit time.Duration, what string, is func(admin.Status) bool) {
+func (o *operations) each(limit time.Duration, what string, is func(watch.Status) bool) {
 	o.Helper()
 	for n, p := range o.nodes[1:] {
 		appliancetest.Eventually(o, limit, fmt.Sprintf("node %d %s", n+1, what), func() bool {

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/group"
 	"forebay/sink/sinktest"
 )
 
@@ -138,7 +138,7 @@ func (o *operations) removeAndAdd(n int) {
 	})
 	o.wait(3 * time.Second)
 	again("added", func(ctx context.Context) error {
-		_, err := c.AddMember(ctx, admin.AddMember{Node: uint16(n), Address: o.net.Address(n) + ":7000"})
+		_, err := c.AddMember(ctx, group.Member{Node: uint16(n), Address: o.net.Address(n) + ":7000"})
 		return err
 	})
 }

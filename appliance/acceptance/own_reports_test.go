@@ -15,7 +15,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
 )
 
@@ -65,7 +65,7 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 		n := appliancetest.Start(t, options...)
 		bob := *n
 		bob.Key = appliancetest.Account(t, n.Admin, "bob", "premium")
-		_, err := n.Admin.PatchAccount(t.Context(), "bob", admin.PatchAccount{Senders: new("wa-bob")})
+		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.Changes{Senders: new("wa-bob")})
 		must(t, "give bob his sender", err)
 
 		say := func(by, number, value string) {

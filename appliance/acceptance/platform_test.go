@@ -19,8 +19,8 @@ import (
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/group"
 	"forebay/httpapi"
-	"forebay/httpapi/admin"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -81,7 +81,7 @@ func newShop(t *testing.T, w world) *shop {
 	s.dead.Store(true)
 	s.Process = appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), w.settings("FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true", "FOREBAY_RATE_LIMITING_ENABLED=false", "FOREBAY_DELIVERY_BASE_DELAY=20ms", "FOREBAY_DELIVERY_MAX_DELAY=1s")...)
-	key, err := s.Admin().CreateKey(t.Context(), "", admin.CreateKey{Platform: true, Prefix: "customer-"})
+	key, err := s.Admin().CreateKey(t.Context(), "", group.CreateKey{Platform: true, Prefix: "customer-"})
 	must(t, "make the platform's key", err)
 	s.key = key.Secret
 	return s

@@ -18,8 +18,10 @@ import (
 	"github.com/getkin/kin-openapi/openapi3"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/group"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
 // linkOf asks for a link to the page for customers, and returns the header with its key.
@@ -64,7 +66,7 @@ func TestLinkIsRefusedEverywhereElse(t *testing.T) {
 
 	doc, err := openapi3.NewLoader().LoadFromFile("../../httpapi/admin/openapi.yaml")
 	must(t, "read the description for operators", err)
-	_, err = admin.Ask[admin.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", admin.Operator{Name: "a", Role: admin.Administer})
+	_, err = admin.Ask[group.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.Administer})
 	must(t, "create a token, without which everybody is refused", err)
 	ops := &appliancetest.Node{URL: n.OpsURL + "/admin/v1", Client: n.Client}
 	for path, item := range doc.Paths.Map() {

@@ -14,7 +14,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
 // posted has what an appliance has posted, by type, and checks each against /openapi.yaml.
@@ -75,7 +75,7 @@ func TestWhatIsPostedIsDescribed(t *testing.T) {
 	}
 	p.doc = doc
 	n.Key = smallAccount(t, n)
-	_, err = n.Admin.PatchAccount(t.Context(), "small", admin.PatchAccount{CallbackURL: &receiver.URL})
+	_, err = n.Admin.PatchAccount(t.Context(), "small", account.Changes{CallbackURL: &receiver.URL})
 	must(t, "set the callback address", err)
 	later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 	for _, m := range []map[string]any{

@@ -20,7 +20,7 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
 const twilioAccount = "AC0123456789abcdef0123456789abcdef"
@@ -226,7 +226,7 @@ func TestProviders(t *testing.T) {
 		t.Errorf("by a sender that the account does not have: %d", code)
 	}
 	_, err = n.Admin.PatchAccount(t.Context(), "acme",
-		admin.PatchAccount{Senders: new("sms,telegram,slack,push,closed")})
+		account.Changes{Senders: new("sms,telegram,slack,push,closed")})
 	must(t, "give the account the senders", err)
 
 	// Each example arrives once, as it was written, and has the provider's id.

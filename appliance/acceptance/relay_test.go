@@ -24,7 +24,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/appliance/group"
 	"forebay/httpapi/problem"
 	"forebay/sink/sinktest"
 )
@@ -318,7 +318,7 @@ func TestRelayGoesOnPastTrouble(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t, func(c *config.Config) { c.HTTP.MaxBodyBytes = 64 << 10 })
 	appliancetest.Account(t, a.node.Admin, "a-small", "basic")
-	key, err := a.node.Admin.CreateKey(t.Context(), "", admin.CreateKey{Platform: true})
+	key, err := a.node.Admin.CreateKey(t.Context(), "", group.CreateKey{Platform: true})
 	must(t, "make a platform key", err)
 	a.write("api.key", key.Secret)
 	const good = `{"channel":"store","body":"b"}`

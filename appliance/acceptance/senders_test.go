@@ -9,7 +9,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
 )
 
@@ -42,11 +42,11 @@ func TestSenders(t *testing.T) {
 		}
 	}
 	refused(n, "") // neither the account nor the plan has one, and channels.email is off
-	for account, senders := range map[string]string{"acme": "first", "other": "broken,second"} {
-		_, err := n.Admin.PatchAccount(t.Context(), account, admin.PatchAccount{Senders: &senders})
+	for name, senders := range map[string]string{"acme": "first", "other": "broken,second"} {
+		_, err := n.Admin.PatchAccount(t.Context(), name, account.Changes{Senders: &senders})
 		must(t, "give an account senders", err)
 	}
-	if _, err := n.Admin.PatchAccount(t.Context(), "acme", admin.PatchAccount{Senders: new("none")}); err == nil {
+	if _, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{Senders: new("none")}); err == nil {
 		t.Error("an account gets a sender that isn't there")
 	}
 	refused(n, "broken")

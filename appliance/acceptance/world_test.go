@@ -18,7 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/recovery"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -62,7 +62,7 @@ func (w world) rows(t *testing.T, dir string) []appliancetest.Row {
 func commandAudit(t *testing.T, p *appliancetest.Process) {
 	t.Helper()
 	out, err := p.Command("audit", "--output", "json").CombinedOutput()
-	var a admin.Audit
+	var a recovery.Audit
 	if err == nil {
 		err = json.Unmarshal(out, &a)
 	}

@@ -9,8 +9,18 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 
+	"forebay/appliance"
+	"forebay/appliance/delivery"
+	"forebay/appliance/group"
+	"forebay/appliance/limits"
+	"forebay/appliance/recovery"
+	"forebay/appliance/tracking"
+	"forebay/appliance/watch"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
+	"forebay/raftstate/gate"
+	"forebay/raftstate/roster"
 	"forebay/wal/message"
 )
 
@@ -37,26 +47,30 @@ func all[T any](ctx context.Context, c Admin, path string) ([]T, error) {
 	return answer.Data, err
 }
 
-func (c Admin) Accounts(ctx context.Context) ([]admin.Account, error) {
-	return all[admin.Account](ctx, c, "/accounts")
+func (c Admin) Status(ctx context.Context) (watch.Status, error) {
+	return admin.FromMemory[watch.Status](ctx, c.Client, "GET /status")
 }
 
-func (c Admin) Account(ctx context.Context, id string) (admin.Account, error) {
-	return fetch[admin.Account](ctx, c, at("/accounts", id))
+func (c Admin) Accounts(ctx context.Context) ([]account.Account, error) {
+	return all[account.Account](ctx, c, "/accounts")
 }
 
-func (c Admin) CreateAccount(ctx context.Context, body admin.CreateAccount) (admin.Account, error) {
-	return push[admin.Account](ctx, c, "/accounts", body)
+func (c Admin) Account(ctx context.Context, id string) (account.Account, error) {
+	return fetch[account.Account](ctx, c, at("/accounts", id))
+}
+
+func (c Admin) CreateAccount(ctx context.Context, body group.CreateAccount) (account.Account, error) {
+	return push[account.Account](ctx, c, "/accounts", body)
 }
 
 func (c Admin) PatchAccount(
-	ctx context.Context, id string, body admin.PatchAccount,
-) (admin.Account, error) {
-	return ask[admin.Account](ctx, c, "PATCH", at("/accounts", id), body)
+	ctx context.Context, id string, body account.Changes,
+) (account.Account, error) {
+	return ask[account.Account](ctx, c, "PATCH", at("/accounts", id), body)
 }
 
-func (c Admin) CancelAccount(ctx context.Context, id string) (admin.CanceledAccount, error) {
-	return push[admin.CanceledAccount](ctx, c, at("/accounts", id, "cancel"), nil)
+func (c Admin) CancelAccount(ctx context.Context, id string) (tracking.CanceledAccount, error) {
+	return push[tracking.CanceledAccount](ctx, c, at("/accounts", id, "cancel"), nil)
 }
 
 func (c Admin) DeleteAccount(ctx context.Context, id, waiting string) error {
@@ -64,14 +78,14 @@ func (c Admin) DeleteAccount(ctx context.Context, id, waiting string) error {
 	return err
 }
 
-func (c Admin) Keys(ctx context.Context, account string) ([]admin.Key, error) {
-	return all[admin.Key](ctx, c, keysOf(account))
+func (c Admin) Keys(ctx context.Context, owner string) ([]account.Key, error) {
+	return all[account.Key](ctx, c, keysOf(owner))
 }
 
 func (c Admin) CreateKey(
-	ctx context.Context, account string, body admin.CreateKey,
-) (admin.CreatedKey, error) {
-	return push[admin.CreatedKey](ctx, c, keysOf(account), body)
+	ctx context.Context, account string, body group.CreateKey,
+) (group.CreatedKey, error) {
+	return push[group.CreatedKey](ctx, c, keysOf(account), body)
 }
 
 // keysOf is the path of an account's keys; empty means of the platform keys.
@@ -82,12 +96,12 @@ func keysOf(account string) string {
 	return at("/accounts", account, "keys")
 }
 
-func (c Admin) RevokeKey(ctx context.Context, id string) (admin.Key, error) {
-	return ask[admin.Key](ctx, c, "DELETE", at("/keys", id), nil)
+func (c Admin) RevokeKey(ctx context.Context, id string) (account.Key, error) {
+	return ask[account.Key](ctx, c, "DELETE", at("/keys", id), nil)
 }
 
-func (c Admin) Limits(ctx context.Context, account string) (admin.LimitsView, error) {
-	return fetch[admin.LimitsView](ctx, c, at("/limits", account))
+func (c Admin) Limits(ctx context.Context, account string) (limits.View, error) {
+	return fetch[limits.View](ctx, c, at("/limits", account))
 }
 
 // Usage counts an account's messages of a month, such as 2026-11; empty means this one.
@@ -139,8 +153,8 @@ func (c Admin) CancelMessage(ctx context.Context, id string) (jsontext.Value, er
 	return push[jsontext.Value](ctx, c, at("/messages", id, "cancel"), nil)
 }
 
-func (c Admin) Requeue(ctx context.Context, order admin.RequeueOrder) (admin.RequeueAnswer, error) {
-	return push[admin.RequeueAnswer](ctx, c, "/messages/requeue", order)
+func (c Admin) Requeue(ctx context.Context, order tracking.RequeueOrder) (tracking.RequeueAnswer, error) {
+	return push[tracking.RequeueAnswer](ctx, c, "/messages/requeue", order)
 }
 
 func (c Admin) ReleaseMessages(ctx context.Context) error {
@@ -148,32 +162,32 @@ func (c Admin) ReleaseMessages(ctx context.Context) error {
 	return err
 }
 
-func (c Admin) Breakers(ctx context.Context) ([]admin.BreakerStatus, error) {
-	return all[admin.BreakerStatus](ctx, c, "/breakers")
+func (c Admin) Breakers(ctx context.Context) ([]gate.Status, error) {
+	return all[gate.Status](ctx, c, "/breakers")
 }
 
 // ForceBreaker puts a breaker where action says, on all nodes: open, close, or
 // auto, which lets it go by its own rules again.
-func (c Admin) ForceBreaker(ctx context.Context, name, action string) (admin.BreakerStatus, error) {
-	return push[admin.BreakerStatus](ctx, c, at("/breakers", name, action), nil)
+func (c Admin) ForceBreaker(ctx context.Context, name, action string) (gate.Status, error) {
+	return push[gate.Status](ctx, c, at("/breakers", name, action), nil)
 }
 
 // The methods that change the group return the members there then are.
 
-func (c Admin) Cluster(ctx context.Context) (admin.RaftStatus, error) {
-	return fetch[admin.RaftStatus](ctx, c, "/cluster")
+func (c Admin) Cluster(ctx context.Context) (roster.Status, error) {
+	return fetch[roster.Status](ctx, c, "/cluster")
 }
 
-func (c Admin) AddMember(ctx context.Context, body admin.AddMember) (admin.RaftStatus, error) {
-	return push[admin.RaftStatus](ctx, c, "/cluster/members", body)
+func (c Admin) AddMember(ctx context.Context, body group.Member) (roster.Status, error) {
+	return push[roster.Status](ctx, c, "/cluster/members", body)
 }
 
-func (c Admin) RemoveMember(ctx context.Context, node string) (admin.RaftStatus, error) {
-	return ask[admin.RaftStatus](ctx, c, "DELETE", at("/cluster/members", node), nil)
+func (c Admin) RemoveMember(ctx context.Context, node string) (roster.Status, error) {
+	return ask[roster.Status](ctx, c, "DELETE", at("/cluster/members", node), nil)
 }
 
-func (c Admin) Transfer(ctx context.Context, to uint16) (admin.RaftStatus, error) {
-	return push[admin.RaftStatus](ctx, c, "/cluster/transfer", admin.TransferLead{Node: to})
+func (c Admin) Transfer(ctx context.Context, to uint16) (roster.Status, error) {
+	return push[roster.Status](ctx, c, "/cluster/transfer", group.Member{Node: to})
 }
 
 // That a configuration was rejected or failed is told in the result, and is no error.
@@ -193,8 +207,8 @@ func (c Admin) DiffConfig(ctx context.Context, from, to uint64) (admin.ConfigDif
 	return fetch[admin.ConfigDiff](ctx, c, "/config/diff"+query("from", strconv.FormatUint(from, 10), "to", strconv.FormatUint(to, 10)))
 }
 
-func (c Admin) Audit(ctx context.Context, since time.Time) (admin.Audit, error) {
-	return fetch[admin.Audit](ctx, c, "/audit"+query("since", timeText(since)))
+func (c Admin) Audit(ctx context.Context, since time.Time) (recovery.Audit, error) {
+	return fetch[recovery.Audit](ctx, c, "/audit"+query("since", timeText(since)))
 }
 
 // Backup writes a backup to w, and returns its size.
@@ -208,8 +222,8 @@ func (c Admin) Drain(ctx context.Context) error {
 }
 
 // DrainAll returns when the stop has handed over what it can.
-func (c Admin) DrainAll(ctx context.Context) (admin.Left, error) {
-	return push[admin.Left](ctx, c, "/drain?wait=true", nil)
+func (c Admin) DrainAll(ctx context.Context) (appliance.Left, error) {
+	return push[appliance.Left](ctx, c, "/drain?wait=true", nil)
 }
 
 func (c Admin) TakeDatabase(ctx context.Context) error {
@@ -246,10 +260,10 @@ func timeText(t time.Time) string {
 	return t.UTC().Format(time.RFC3339Nano)
 }
 
-func (c Admin) Senders(ctx context.Context) ([]admin.Sender, error) {
-	return all[admin.Sender](ctx, c, "/senders")
+func (c Admin) Senders(ctx context.Context) ([]delivery.Sender, error) {
+	return all[delivery.Sender](ctx, c, "/senders")
 }
 
-func (c Admin) TestSender(ctx context.Context, name, to string) (admin.TestedSender, error) {
-	return push[admin.TestedSender](ctx, c, at("/senders", name, "test"), admin.TestSender{To: to})
+func (c Admin) TestSender(ctx context.Context, name, to string) (delivery.TestedSender, error) {
+	return push[delivery.TestedSender](ctx, c, at("/senders", name, "test"), delivery.TestSender{To: to})
 }

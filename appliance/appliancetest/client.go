@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/recovery"
+	"forebay/appliance/watch"
 	"forebay/httpapi/admin"
 )
 
@@ -246,8 +248,8 @@ func Keys(list []admin.ConfigKey) []string {
 
 // Operator is the admin API of an appliance.
 type Operator interface {
-	Audit(context.Context, time.Time) (admin.Audit, error)
-	Status(context.Context) (admin.Status, error)
+	Audit(context.Context, time.Time) (recovery.Audit, error)
+	Status(context.Context) (watch.Status, error)
 }
 
 // AwaitDrained waits until the log is empty: the store has everything.

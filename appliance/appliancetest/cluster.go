@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
 	"forebay/raftstate/roster"
 	"forebay/sink/sinktest/freeport"
 )
@@ -154,10 +153,10 @@ func (c *Cluster) Followers() []uint16 {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(c.Nodes)), func(n uint16) bool { return n == leader })
 }
 
-func (n *Node) raft() admin.RaftStatus {
+func (n *Node) raft() roster.Status {
 	s, err := n.Admin.Status(context.Background())
 	if err != nil {
-		return admin.RaftStatus{}
+		return roster.Status{}
 	}
 	return s.Raft
 }

@@ -20,7 +20,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/appliance/group"
 	"forebay/wal/safety/safetytest"
 )
 
@@ -160,13 +160,13 @@ func Account(tb testing.TB, c Admin, id, tier string) (key string) {
 		}
 	}()
 	Eventually(tb, time.Minute, "the account "+id+" has a key", func() bool {
-		if _, failure = c.CreateAccount(ctx, admin.CreateAccount{ID: id, Tier: tier}); failure != nil {
+		if _, failure = c.CreateAccount(ctx, group.CreateAccount{ID: id, Tier: tier}); failure != nil {
 			if _, err := c.Account(ctx, id); err != nil {
 				return false
 			}
 		}
-		var k admin.CreatedKey
-		k, failure = c.CreateKey(ctx, id, admin.CreateKey{Label: "test"})
+		var k group.CreatedKey
+		k, failure = c.CreateKey(ctx, id, group.CreateKey{Label: "test"})
 		key = k.Secret
 		return failure == nil
 	})

@@ -53,7 +53,7 @@ func (d *Delivery) ofSenders() []admin.Operation {
 	}, {
 		Route: "POST /senders/:sender/test", Words: "send a test message by sender :sender",
 		Role: admin.Operate,
-		Do: admin.With(func(x *admin.Request, body admin.TestSender) (any, error) {
+		Do: admin.With(func(x *admin.Request, body TestSender) (any, error) {
 			return d.TestSender(x.Context(), x.Param("sender"), body.To)
 		}),
 	}}

@@ -19,7 +19,7 @@ const (
 )
 
 // Held returns the webhooks of this node that wait for receivers whose last call has failed.
-func (d *Delivery) Held() (held admin.HeldWebhooks) {
+func (d *Delivery) Held() (held webhook.Held) {
 	waiting := map[string]int{}
 	for _, n := range *d.backlog.Load() {
 		if n.Node == d.cfg.Node {
@@ -31,14 +31,14 @@ func (d *Delivery) Held() (held admin.HeldWebhooks) {
 		if waiting[name] == 0 {
 			continue
 		}
-		r := admin.Receiver{Name: name, Messages: waiting[name], Since: f.Since, Cause: f.Cause}
+		r := webhook.Receiver{Name: name, Messages: waiting[name], Since: f.Since, Cause: f.Cause}
 		delete(waiting, name) // of the addresses of a host, the latest failure speaks for all
 		d.locate(&r)
 		held.Messages += r.Messages
 		held.Receivers++
 		held.Most = append(held.Most, r)
 	}
-	slices.SortFunc(held.Most, func(a, b admin.Receiver) int {
+	slices.SortFunc(held.Most, func(a, b webhook.Receiver) int {
 		return cmp.Or(b.Messages-a.Messages, strings.Compare(a.Name, b.Name))
 	})
 	held.Most = held.Most[:min(len(held.Most), maxShownReceivers)]
@@ -46,7 +46,7 @@ func (d *Delivery) Held() (held admin.HeldWebhooks) {
 }
 
 // locate adds where a receiver is and, if it is an endpoint, whose.
-func (d *Delivery) locate(r *admin.Receiver) {
+func (d *Delivery) locate(r *webhook.Receiver) {
 	id, ok := webhook.EndpointIn(r.Name)
 	if !ok {
 		r.Host = webhook.HostIn(r.Name)
@@ -70,7 +70,13 @@ func (d *Delivery) ofReceivers() []admin.Operation {
 	}}
 }
 
-// tryReceiver has what waits for an admin.Receiver sent at once, by all nodes.
+// Tried is the answer to POST /receivers/NAME/try.
+type Tried struct {
+	// Unanswered names the nodes whose messages still wait, and why.
+	Unanswered []string `json:"unanswered,omitempty"`
+}
+
+// tryReceiver has what waits for a webhook.Receiver sent at once, by all nodes.
 func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 	host, _ := d.service(x.Param("receiver"))
 	breaker := d.cfg.Group.Gates.Status(host)
@@ -87,7 +93,7 @@ func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 	if breaker.State != gate.BreakerClosed {
 		err = d.cfg.Group.ForceBreaker(x.Context(), host, gate.Auto, x.Actor())
 	}
-	return admin.Tried{Unanswered: admin.Unanswered(missed)}, err
+	return Tried{Unanswered: admin.Unanswered(missed)}, err
 }
 
 // tryHere does this node's share, in the background. It reports whether it knows the receiver.

@@ -82,14 +82,14 @@ func checkArguments(cmd *cobra.Command, args []string) error {
 	return usagef("%s takes %s, got %d; see `%[1]s --help`", cmd.CommandPath(), wanted, len(args))
 }
 
-// group makes a command that only has other commands below it.
-func group(name string, commands ...*cobra.Command) *cobra.Command {
+// menu makes a command that only has other commands below it.
+func menu(name string, commands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{Use: name, Args: cobra.ArbitraryArgs, RunE: chooseCommand}
 	cmd.AddCommand(commands...)
 	return cmd
 }
 
-// chooseCommand runs if no command of a group was named, or one that does not exist.
+// chooseCommand runs if no command of a menu was named, or one that does not exist.
 func chooseCommand(cmd *cobra.Command, args []string) error {
 	var names []string
 	for _, c := range cmd.Commands() {

@@ -15,15 +15,17 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
+	"forebay/appliance/group"
 	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/peernet"
+	"forebay/raftstate/roster"
 	"forebay/wal/badgerfile"
 )
 
 func clusterCommand(a *app) *cobra.Command {
-	return group("cluster",
+	return menu("cluster",
 		a.operation("status", "GET /cluster", memberTable),
 		a.operation("add NODE ADDRESS", "POST /cluster/members", memberTable),
 		a.operation("remove NODE", "DELETE /cluster/members/NODE", removedTable),
@@ -99,7 +101,7 @@ func nodesFor(a *app, cmd *cobra.Command, args []string) (nodes []uint16, err er
 
 // memberTable shows the nodes and, for each one that does not answer, what to do.
 func memberTable(w io.Writer, answer any) {
-	s := as[admin.RaftStatus](answer)
+	s := as[roster.Status](answer)
 	leader := "none"
 	if s.Leader != 0 {
 		leader = strconv.Itoa(int(s.Leader))
@@ -140,12 +142,12 @@ func removedTable(w io.Writer, answer any) {
 	memberTable(w, answer)
 	fmt.Fprint(w, "\nWhoever had control of the node could read everything, and create tokens and keys that are still valid.\n"+
 		"These people and systems have a token; revoke what you do not know with `forebay token revoke NAME`:\n\n")
-	columns("name", "role", "created_at", "created_by")(w, map[string]any{"data": as[admin.RemovedMember](answer).Operators})
+	columns("name", "role", "created_at", "created_by")(w, map[string]any{"data": as[group.RemovedMember](answer).Operators})
 	fmt.Fprint(w, "\nLook at the keys, too: `forebay key list` and `forebay key list ACCOUNT`.\n")
 }
 
 func configCommand(a *app) *cobra.Command {
-	return group("config", configCheckCommand(a), configShowCommand(a),
+	return menu("config", configCheckCommand(a), configShowCommand(a),
 		a.operation("reload", "POST /config/reload", facts, judged(inForce)),
 		a.operation("history", "GET /config/history", columns("version", "running", "at", "who", "source", "outcome", "changed")),
 		a.operation("diff A B", "GET /config/diff?from=A&to=B", facts),

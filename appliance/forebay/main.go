@@ -88,7 +88,7 @@ func execute(ctx context.Context, a *app, args []string) int {
 }
 
 func root(a *app) *cobra.Command {
-	root := group("forebay", append(operations(a),
+	root := menu("forebay", append(operations(a),
 		serveCommand(a), versionCommand(a), configCommand(a), sendCommand(a), messageCommand(a), exportCommand(a), usageCommand(a),
 		statusCommand(a), clusterCommand(a), walCommand(a), backupCommand(a), restoreCommand(a), drainCommand(a),
 		benchCommand(a), relayCommand(a), docsCommand(a))...)
@@ -143,7 +143,7 @@ func versionCommand(a *app) *cobra.Command {
 
 // docsCommand writes a manual page for each command. The package build uses it.
 func docsCommand(a *app) *cobra.Command {
-	docs := group("docs", command("man DIR", func(cmd *cobra.Command, args []string) error {
+	docs := menu("docs", command("man DIR", func(cmd *cobra.Command, args []string) error {
 		if err := writeManual(a, cmd.Root(), args[0]); err != nil {
 			return fmt.Errorf("forebay docs man: %w", err)
 		}

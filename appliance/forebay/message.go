@@ -15,6 +15,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/spf13/cobra"
 
+	"forebay/appliance/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/sink"
@@ -23,7 +24,7 @@ import (
 
 func messageCommand(a *app) *cobra.Command {
 	shown := columns("id", "accepted_at", "status", "channel", "priority", "account", "to", "client_ref")
-	return group("message",
+	return menu("message",
 		a.operation("show ID", "GET /messages/ID", facts),
 		a.operation("cancel ID", "POST /messages/ID/cancel", facts),
 		messageFollowCommand(a), messageRequeueCommand(a),
@@ -90,7 +91,7 @@ func messageFollowCommand(a *app) *cobra.Command {
 }
 
 func exportCommand(a *app) *cobra.Command {
-	var of admin.Person
+	var of tracking.Person
 	cmd := command("export", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
 		_, err := c.Stream(ctx, "POST /exports", of, a.stdout)
 		return err
@@ -116,7 +117,7 @@ func usageCommand(a *app) *cobra.Command {
 const requeueStep = 1000 // how many messages one request may requeue
 
 func messageRequeueCommand(a *app) *cobra.Command {
-	order, callbacks, rate, yes := admin.RequeueOrder{}, false, 0, false
+	order, callbacks, rate, yes := tracking.RequeueOrder{}, false, 0, false
 	o := &operation{given: map[string]any{}} // the selection
 	o.Command = command("requeue [ID…]", a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		if filtered := len(o.given) > 0 || callbacks; filtered == (len(args) > 0) || filtered && o.given["status"] == nil {
@@ -169,7 +170,7 @@ func requeueable(text string) (any, error) {
 // of it.
 func find(
 	ctx context.Context, c *admin.Client, filter url.Values, callbacks bool,
-	order *admin.RequeueOrder,
+	order *tracking.RequeueOrder,
 ) error {
 	filter.Set("limit", "100")
 	for {
@@ -195,8 +196,8 @@ func find(
 // requeue has all messages of an order requeued, as many each second as rate says. A dry run goes
 // as fast as it can.
 func requeue(
-	ctx context.Context, c *admin.Client, order admin.RequeueOrder, rate int,
-) (total admin.RequeueAnswer, err error) {
+	ctx context.Context, c *admin.Client, order tracking.RequeueOrder, rate int,
+) (total tracking.RequeueAnswer, err error) {
 	if order.DryRun {
 		rate = requeueStep
 	}
@@ -207,7 +208,7 @@ func requeue(
 		}
 		began := time.Now()
 		order.IDs = step
-		a, err := admin.Ask[admin.RequeueAnswer](ctx, c, "POST /messages/requeue", order)
+		a, err := admin.Ask[tracking.RequeueAnswer](ctx, c, "POST /messages/requeue", order)
 		if err != nil {
 			return total, err
 		}

@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"forebay/appliance/config"
+	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
 )
 
@@ -204,7 +205,7 @@ func judged[T any](judge func(T) error) option {
 	return func(o *operation) { o.judge = func(answer any) error { return judge(as[T](answer)) } }
 }
 
-func noneMissing(x admin.Audit) error {
+func noneMissing(x recovery.Audit) error {
 	if x.Missing == 0 {
 		return nil
 	}
@@ -230,7 +231,7 @@ func operations(a *app) []*cobra.Command {
 	breaker := columns("name", "state", "open_on", "forced", "forced_by", "failures", "since",
 		"next_probe", "reason")
 	return []*cobra.Command{
-		group("account",
+		menu("account",
 			a.operation("create ID", "POST /accounts", account,
 				required("tier"), text("name", "callback-url")),
 			a.operation("set ID", "PATCH /accounts/ID", account,
@@ -241,42 +242,42 @@ func operations(a *app) []*cobra.Command {
 			a.operation("resume ID", `PATCH /accounts/ID {"suspended":false}`, account),
 			a.operation("cancel ID", "POST /accounts/ID/cancel", facts),
 			a.operation("delete ID", "DELETE /accounts/ID", facts, text("waiting")),
-			group("secret",
+			menu("secret",
 				a.operation("show ACCOUNT", "GET /accounts/ACCOUNT/secret", line("secret")),
 				a.operation("rotate ACCOUNT", "POST /accounts/ACCOUNT/secret", line("secret")))),
-		group("key",
+		menu("key",
 			a.operation("create [ACCOUNT]", "POST /accounts/ACCOUNT/keys", line("key"),
 				yes("platform"), yes("test"), text("prefix", "rights", "label"),
 				flag("expires", "ttl-seconds", lifetime)),
 			a.operation("list [ACCOUNT]", "GET /accounts/ACCOUNT/keys", key),
 			a.operation("revoke KEYID", "DELETE /keys/KEYID", key)),
-		group("plan",
+		menu("plan",
 			a.operation("list", "GET /plans", plan),
 			a.operation("set NAME", "PUT /plans/NAME", plan,
 				text("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
 				text("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
 				flag("channels", "channels", several), flag("senders", "senders", several))),
-		group("token",
+		menu("token",
 			a.operation("create NAME", "POST /tokens", line("token"), text("role")),
 			a.operation("list", "GET /tokens", columns("name", "role", "created_at", "created_by")),
 			a.operation("revoke NAME", "DELETE /tokens/NAME", facts)),
-		group("endpoint",
+		menu("endpoint",
 			a.operation("list [ACCOUNT]", "GET /endpoints", endpoint),
 			a.operation("set ID", "PATCH /endpoints/ID", endpoint, text("url", "description"),
 				flag("types", "types", several), flag("headers", "headers", fromFile)),
 			a.operation("enable ID", "POST /endpoints/ID/enable", endpoint),
 			a.operation("disable ID", "POST /endpoints/ID/disable", endpoint)),
-		group("sender",
+		menu("sender",
 			a.operation("list", "GET /senders", sender),
 			a.operation("show NAME", "GET /senders/NAME", facts),
 			a.operation("test NAME", "POST /senders/NAME/test", facts, required("to"))),
-		group("breaker",
+		menu("breaker",
 			a.operation("list", "GET /breakers", breaker),
 			a.operation("open NAME", "POST /breakers/NAME/open", breaker),
 			a.operation("close NAME", "POST /breakers/NAME/close", breaker),
 			a.operation("auto NAME", "POST /breakers/NAME/auto", breaker)),
-		group("limits", a.operation("show ACCOUNT", "GET /limits/ACCOUNT", facts)),
-		group("database", a.operation("take", "POST /database/take", facts)),
+		menu("limits", a.operation("show ACCOUNT", "GET /limits/ACCOUNT", facts)),
+		menu("database", a.operation("take", "POST /database/take", facts)),
 		a.operation("record", "GET /record",
 			columns("time", "node", "actor", "remote", "what", "code")),
 		a.operation("erase", "POST /erasures", facts, text("to", "account")),

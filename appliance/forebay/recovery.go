@@ -19,7 +19,7 @@ import (
 )
 
 func walCommand(a *app) *cobra.Command {
-	return group("wal",
+	return menu("wal",
 		command("verify [DIR]", withLog(a, "verify", wal.Verify, func(r logReport) error {
 			if len(r.Findings) == 0 {
 				return a.print(r, func(w io.Writer, answer any) { facts(w, answer); row(w, "the log is whole") })

@@ -22,7 +22,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"forebay/appliance/config"
+	"forebay/appliance/group"
 	"forebay/appliance/loadtest"
+	"forebay/appliance/tracking"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
@@ -303,7 +305,7 @@ func createBenchAccounts(
 ) (keys []string, err error) {
 	tier := cmp.Or(b.tier, "development")
 	for i := range b.accounts {
-		account := admin.CreateAccount{ID: benchAccount(i), Tier: tier, Name: "forebay bench"}
+		account := group.CreateAccount{ID: benchAccount(i), Tier: tier, Name: "forebay bench"}
 		_, err := admin.Ask[any](ctx, c, "POST /accounts", account)
 		if b.tier == "" && problem.Is(err, problem.UnknownTier) {
 			tier, account.Tier = "enterprise", "enterprise"
@@ -312,7 +314,7 @@ func createBenchAccounts(
 		if err != nil {
 			return nil, fmt.Errorf("create account %s: %w", account.ID, err)
 		}
-		key, err := admin.Ask[admin.CreatedKey](ctx, c, "POST /accounts/"+account.ID+"/keys", admin.CreateKey{Label: "bench"})
+		key, err := admin.Ask[group.CreatedKey](ctx, c, "POST /accounts/"+account.ID+"/keys", group.CreateKey{Label: "bench"})
 		if err != nil {
 			return nil, fmt.Errorf("create key of account %s: %w", account.ID, err)
 		}
@@ -326,7 +328,7 @@ func deleteBenchAccounts(c *admin.Client, accounts int) (failed error) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	for i := range accounts {
-		_, err := admin.Ask[any](ctx, c, "DELETE /accounts/"+benchAccount(i)+"?waiting="+admin.WaitingCancel, nil)
+		_, err := admin.Ask[any](ctx, c, "DELETE /accounts/"+benchAccount(i)+"?waiting="+tracking.WaitingCancel, nil)
 		if err != nil && !problem.Is(err, problem.NotFound) {
 			failed = fmt.Errorf("delete account %s: %w", benchAccount(i), err)
 		}

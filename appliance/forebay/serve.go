@@ -27,10 +27,12 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
+	"forebay/appliance/group"
 	"forebay/appliance/pressure"
 	"forebay/appliance/reload"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 	"forebay/sink"
 	"forebay/wal/sealed"
 )
@@ -320,19 +322,19 @@ func greet(ctx context.Context, out io.Writer, c config.Config) error {
 // need be, and a new key.
 func ensureKey(ctx context.Context, c *admin.Client, file string) (string, error) {
 	const path = "/accounts/" + devAccount + "/keys"
-	keys, err := admin.Ask[admin.List[admin.Key]](ctx, c, "GET "+path, nil)
+	keys, err := admin.Ask[admin.List[account.Key]](ctx, c, "GET "+path, nil)
 	if problem.Is(err, problem.NotFound) {
-		_, err = admin.Ask[any](ctx, c, "POST /accounts", admin.CreateAccount{ID: devAccount, Tier: devTier, Name: "Development"})
+		_, err = admin.Ask[any](ctx, c, "POST /accounts", group.CreateAccount{ID: devAccount, Tier: devTier, Name: "Development"})
 	}
 	if err != nil {
 		return "", err
 	}
 	old, _ := os.ReadFile(file) // there is none before the first start
-	valid := func(k admin.Key) bool { return k.InForce(time.Now()) && strings.Contains(string(old), k.ID) }
+	valid := func(k account.Key) bool { return k.InForce(time.Now()) && strings.Contains(string(old), k.ID) }
 	if slices.ContainsFunc(keys.Data, valid) {
 		return strings.TrimSpace(string(old)), nil
 	}
-	key, err := admin.Ask[admin.CreatedKey](ctx, c, "POST "+path, admin.CreateKey{Label: "forebay serve --dev"})
+	key, err := admin.Ask[group.CreatedKey](ctx, c, "POST "+path, group.CreateKey{Label: "forebay serve --dev"})
 	if err != nil {
 		return "", err
 	}

@@ -17,38 +17,48 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
+	"forebay/appliance"
 	"forebay/appliance/config"
+	"forebay/appliance/watch"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
+	"forebay/raftstate/gate"
+	"forebay/raftstate/roster"
 	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
 
 func statusCommand(a *app) *cobra.Command {
-	var watch bool
+	var again bool
 	cmd := command("status", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-		if watch {
+		if again {
 			return watchStatus(ctx, a, c)
 		}
-		s, err := c.Status(ctx)
+		s, err := statusOf(ctx, c)
 		if err != nil {
 			return err
 		}
 		return a.print(s, func(w io.Writer, _ any) { statusTable(w, s) })
 	}))
-	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "")
+	cmd.Flags().BoolVarP(&again, "watch", "w", false, "")
 	return cmd
+}
+
+func statusOf(ctx context.Context, c *admin.Client) (watch.Status, error) {
+	return admin.FromMemory[watch.Status](ctx, c, "GET /status")
 }
 
 // watchStatus prints the status every second until it is interrupted. It goes on while the
 // appliance restarts.
 func watchStatus(ctx context.Context, a *app, c *admin.Client) error {
-	if _, err := c.Status(ctx); err != nil {
+	if _, err := statusOf(ctx, c); err != nil {
 		return err
 	}
 	for {
-		s, err := c.Status(ctx)
+		s, err := statusOf(ctx, c)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -66,7 +76,7 @@ func watchStatus(ctx context.Context, a *app, c *admin.Client) error {
 	}
 }
 
-func screen(out io.Writer, s admin.Status, unreachable error) error {
+func screen(out io.Writer, s watch.Status, unreachable error) error {
 	var picture bytes.Buffer
 	t := tabwriter.NewWriter(&picture, 0, 0, 2, ' ', 0)
 	if unreachable != nil {
@@ -138,7 +148,7 @@ func drainCommand(a *app) *cobra.Command {
 			return a.print(map[string]string{"state": "draining"}, func(w io.Writer, _ any) { row(w, "draining") })
 		}
 		asked := time.Now()
-		left, err := admin.Ask[admin.Left](ctx, c, "POST /drain?wait=true", nil)
+		left, err := admin.Ask[appliance.Left](ctx, c, "POST /drain?wait=true", nil)
 		if err != nil {
 			return err
 		}
@@ -153,7 +163,7 @@ func drainCommand(a *app) *cobra.Command {
 		needed := whatIsLeft(left)
 		err = a.print(struct {
 			State string `json:"state"`
-			admin.Left
+			appliance.Left
 		}{state, left}, func(w io.Writer, _ any) {
 			if row(w, state); !again && needed == nil {
 				row(w, whereAllIs(left))
@@ -165,14 +175,14 @@ func drainCommand(a *app) *cobra.Command {
 	return cmd
 }
 
-func whereAllIs(left admin.Left) string {
+func whereAllIs(left appliance.Left) string {
 	if left.Embedded {
 		return "every message is in the embedded store, which is in the data directory: keep that, or a backup"
 	}
 	return "the database has every message, and this machine nothing that is still needed"
 }
 
-func whatIsLeft(left admin.Left) error {
+func whatIsLeft(left appliance.Left) error {
 	switch {
 	case left.Log > 0:
 		return fmt.Errorf("%d accepted messages are left in the log, because the store did not take them: "+
@@ -198,7 +208,7 @@ func untilGone(
 ) (again bool, err error) {
 	told := false
 	for {
-		s, err := c.Status(ctx)
+		s, err := statusOf(ctx, c)
 		switch {
 		case err == nil && s.UptimeSeconds < time.Since(asked).Seconds():
 			return true, nil
@@ -237,7 +247,7 @@ func holdsData(a *app) bool {
 
 // statusTable prints first what has to be done, and then the parts in the order in which a message
 // passes through them.
-func statusTable(w io.Writer, s admin.Status) {
+func statusTable(w io.Writer, s watch.Status) {
 	say := func(name, format string, args ...any) { row(w, name, fmt.Sprintf(format, args...)) }
 	health := cmp.Or(s.Health, "-")
 	if s.Reason != "" && (len(s.Alerts) == 0 || s.Alerts[0].Summary != s.Reason) { // otherwise the next line says it
@@ -266,9 +276,11 @@ func statusTable(w io.Writer, s admin.Status) {
 	}
 	say("log", "%s; oldest %s; %s on disk; append in %s%s", strings.Join(lanes, ", "), seconds(s.Log.OldestAgeSeconds),
 		humanize.IBytes(s.Log.DiskBytes), quantiles(s.Log.AppendLatency), map[bool]string{true: "; NO SECOND COPY"}[s.Log.Alone])
-	if u := s.Log.Uses; u != (admin.LogUses{}) {
-		say("", "on disk: %s wait for the store, %s kept after it, %s copies of other nodes, %s deleted and not freed yet",
-			humanize.IBytes(u.Waiting), humanize.IBytes(u.Kept), humanize.IBytes(u.Copies), humanize.IBytes(u.Deleted))
+	if u := s.Log.Uses; u != (wal.Uses{}) {
+		size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
+		say("", "on disk: %s wait for the store, %s kept after it, %s copies of other nodes, "+
+			"%s deleted and not freed yet",
+			size(u.Waiting), size(u.Kept), size(u.Copies), size(u.Deleted))
 	}
 	row(w, "audit", audited(&s.Log))
 	say("store", "%s, %s; %.0f rows/s; the last batch had %.0f, batches take %s",
@@ -289,14 +301,14 @@ func statusTable(w io.Writer, s admin.Status) {
 	say("config", "version %d, loaded %s%s", s.Config.Version, local(s.Config.LoadedAt), drift)
 }
 
-func audited(l *admin.LogStatus) string {
+func audited(l *watch.LogStatus) string {
 	if l.AuditedAt.IsZero() {
 		return "none has found every message since the start"
 	}
 	return "the last that found every message was at " + local(l.AuditedAt)
 }
 
-func storeState(s *admin.StoreStatus) string {
+func storeState(s *watch.StoreStatus) string {
 	state := "up"
 	if s.Up && s.DownSince != nil {
 		state = "TAKES NO MESSAGES since " + local(*s.DownSince) + ": " + s.Detail
@@ -319,9 +331,9 @@ var breakerWords = map[string]string{"closed": "working", "half-open": "being tr
 
 // channelState says whether a channel sends. The channel's own breaker may be closed while those of
 // some webhook hosts are open.
-func channelState(c *admin.ChannelStatus, breakers []admin.BreakerStatus) string {
-	if c.StoppedFor != "" {
-		return "STOPPED: " + c.StoppedFor
+func channelState(c *dispatch.Stats, breakers []gate.Status) string {
+	if c.Stopped != "" {
+		return "STOPPED: " + c.Stopped
 	}
 	state := cmp.Or(breakerWords[c.Breaker], "-")
 	for _, b := range breakers {
@@ -339,7 +351,7 @@ func channelState(c *admin.ChannelStatus, breakers []admin.BreakerStatus) string
 }
 
 // cluster describes the nodes in one line; `forebay cluster status` says more.
-func cluster(r admin.RaftStatus) string {
+func cluster(r roster.Status) string {
 	if r.Leader == 0 {
 		return fmt.Sprintf("NO LEADER; this node is %s", r.Role)
 	}
@@ -355,7 +367,7 @@ func cluster(r admin.RaftStatus) string {
 	return text
 }
 
-func quantiles(q admin.Quantiles) string {
+func quantiles(q watch.Quantiles) string {
 	if q.P99 == 0 { // nothing has been measured
 		return "–"
 	}

@@ -4,17 +4,18 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/httpapi/admin"
+	"forebay/appliance/watch"
 	"forebay/raftstate/gate"
+	"forebay/sink/dispatch"
 )
 
 // TestStatusOfSomeHosts: the breaker of one webhook host does not look like that of all.
 func TestStatusOfSomeHosts(t *testing.T) {
-	host := admin.BreakerStatus{Name: "webhook:a.example:443", State: "open"}
+	host := gate.Status{Name: "webhook:a.example:443", State: "open"}
 	for own, want := range map[gate.BreakerState]string{gate.BreakerClosed: "paused for some hosts;", gate.BreakerOpen: "paused;"} {
 		var out strings.Builder
-		statusTable(&out, admin.Status{Channels: []admin.ChannelStatus{{Name: "webhook", Breaker: "open"}},
-			Breakers: []admin.BreakerStatus{{Name: "webhook", State: own}, host}})
+		statusTable(&out, watch.Status{Channels: []dispatch.Stats{{Name: "webhook", Breaker: "open"}},
+			Breakers: []gate.Status{{Name: "webhook", State: own}, host}})
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("with the channel's own breaker %s, want %q in:\n%s", own, want, &out)
 		}
@@ -25,7 +26,7 @@ func TestStatusOfSomeHosts(t *testing.T) {
 func TestStatusOfOneCopy(t *testing.T) {
 	for _, alone := range []bool{true, false} {
 		var out strings.Builder
-		if statusTable(&out, admin.Status{Log: admin.LogStatus{Alone: alone}}); strings.Contains(out.String(), "NO SECOND COPY") != alone {
+		if statusTable(&out, watch.Status{Log: watch.LogStatus{Alone: alone}}); strings.Contains(out.String(), "NO SECOND COPY") != alone {
 			t.Errorf("alone: %v, and it says:\n%s", alone, &out)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
+	"forebay/raftstate/roster"
 	"forebay/wal/message"
 )
 
@@ -20,7 +21,7 @@ import (
 type Group struct {
 	State   *raftstate.Group
 	Current func() config.Config
-	Status  func() admin.Status
+	Members func() roster.Status // as the status has them
 	// Check checks what only this node's configuration can tell, and cleans the values.
 	Check func(*account.Changes) error
 }
@@ -114,7 +115,15 @@ func mayRedirect(x *admin.Request) error {
 		"only the role "+admin.Administer+" may set callback_url, as callbacks name recipients")
 }
 
-func (g Group) createAccount(x *admin.Request, body admin.CreateAccount) (any, error) {
+// CreateAccount is the body of POST /accounts.
+type CreateAccount struct {
+	ID          string `json:"id"`
+	Tier        string `json:"tier"`
+	Name        string `json:"name,omitzero"`
+	CallbackURL string `json:"callback_url,omitzero"`
+}
+
+func (g Group) createAccount(x *admin.Request, body CreateAccount) (any, error) {
 	id, err := x.AccountNamed(body.ID)
 	if err != nil {
 		return nil, err
@@ -167,9 +176,25 @@ func (g Group) listKeys(x *admin.Request) (any, error) {
 	return admin.ListOf(g.State.Access.Keys(x.Account))
 }
 
+// CreateKey is the body of POST /accounts/ID/keys and, for platform keys, of POST /keys.
+type CreateKey struct {
+	Label      string `json:"label,omitzero"`
+	Test       bool   `json:"test,omitzero"`
+	Rights     string `json:"rights,omitzero"`      // send, read or endpoints (default: all)
+	TTLSeconds int64  `json:"ttl_seconds,omitzero"` // of the key (default: until it is revoked)
+	Platform   bool   `json:"platform,omitzero"`    // must be set for a platform key
+	Prefix     string `json:"prefix,omitzero"`      // of the names of a platform key's accounts
+}
+
+// CreatedKey is the answer to CreateKey. Secret is shown only here, and only the first time.
+type CreatedKey struct {
+	account.Key
+	Secret string `json:"key,omitzero"`
+}
+
 // createKey makes no second key for a request that is repeated with its Idempotency-Key. Only the
 // first answer has the secret.
-func (g Group) createKey(x *admin.Request, body admin.CreateKey) (any, error) {
+func (g Group) createKey(x *admin.Request, body CreateKey) (any, error) {
 	once, wrong := httpapi.IdempotencyKey(x.HTTP.Header)
 	if wrong != nil {
 		return nil, wrong
@@ -196,7 +221,7 @@ func (g Group) createKey(x *admin.Request, body admin.CreateKey) (any, error) {
 	} else {
 		x.Status = http.StatusCreated
 	}
-	return admin.CreatedKey{Key: key, Secret: secret}, nil
+	return CreatedKey{Key: key, Secret: secret}, nil
 }
 
 func (g Group) revokeKey(x *admin.Request) (any, error) {

@@ -11,6 +11,7 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
+	"forebay/raftstate/roster"
 )
 
 func (g Group) ofMembers() []admin.Operation {
@@ -29,7 +30,7 @@ func (g Group) ofMembers() []admin.Operation {
 	}, {
 		Route: "GET /cluster", Words: "list the nodes",
 		Role: admin.Look,
-		Do:   func(*admin.Request) (any, error) { return g.Status().Raft, nil },
+		Do:   func(*admin.Request) (any, error) { return g.Members(), nil },
 	}, {
 		Route: "POST /cluster/members", Words: "add a node to the cluster",
 		Role: admin.Administer, Logged: "node address",
@@ -66,6 +67,12 @@ func (g Group) listOperators() []account.Operator {
 	return all
 }
 
+// CreatedToken is the answer to POST /tokens. Secret is shown only here.
+type CreatedToken struct {
+	account.Operator
+	Secret string `json:"token"`
+}
+
 func (g Group) createToken(x *admin.Request, o account.Operator) (any, error) {
 	o.Role = cmp.Or(o.Role, admin.Look)
 	if !admin.IsRole(o.Role) {
@@ -81,20 +88,33 @@ func (g Group) createToken(x *admin.Request, o account.Operator) (any, error) {
 		return nil, err
 	}
 	x.Status = http.StatusCreated
-	return admin.CreatedToken{Operator: o, Secret: text}, nil
+	return CreatedToken{Operator: o, Secret: text}, nil
 }
 
 func (g Group) revokeToken(x *admin.Request) (any, error) {
 	return nil, g.State.Access.RemoveOperator(x.Context(), x.Param("name"))
 }
 
+// Member names a node that is to be added, or to lead.
+type Member struct {
+	Node    uint16 `json:"node,omitzero"`    // by default, the one that is most up to date leads
+	Address string `json:"address,omitzero"` // of its cluster port, host:port
+}
+
 // A change of the cluster is answered with the members that it has afterwards.
 
-func (g Group) addMember(x *admin.Request, body admin.AddMember) (any, error) {
+func (g Group) addMember(x *admin.Request, body Member) (any, error) {
 	if err := g.State.Members.AddMember(x.Context(), body.Node, body.Address); err != nil {
 		return nil, err
 	}
-	return g.Status().Raft, nil
+	return g.Members(), nil
+}
+
+// RemovedMember is the answer to DELETE /cluster/members/NODE. A member could make operators, who
+// outlive it: so it lists them.
+type RemovedMember struct {
+	roster.Status `json:",embed"`
+	Operators     []account.Operator `json:"operators"`
 }
 
 func (g Group) removeMember(x *admin.Request) (any, error) {
@@ -106,12 +126,12 @@ func (g Group) removeMember(x *admin.Request) (any, error) {
 	if err := g.State.Members.RemoveMember(x.Context(), uint16(node)); err != nil {
 		return nil, err
 	}
-	return admin.RemovedMember{RaftStatus: g.Status().Raft, Operators: g.listOperators()}, nil
+	return RemovedMember{Status: g.Members(), Operators: g.listOperators()}, nil
 }
 
-func (g Group) transfer(x *admin.Request, body admin.TransferLead) (any, error) {
+func (g Group) transfer(x *admin.Request, body Member) (any, error) {
 	if err := g.State.Members.Transfer(x.Context(), body.Node); err != nil {
 		return nil, err
 	}
-	return g.Status().Raft, nil
+	return g.Members(), nil
 }

@@ -17,7 +17,6 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/httpapi"
-	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/raftstate/limiter"
 	"forebay/sink"
@@ -178,23 +177,24 @@ func (r *Limits) use(id string, l limiter.Limits) (limiter.Limits, limiter.Use) 
 func (r *Limits) mode() string {
 	switch side := r.client.Side(); {
 	case !r.Enabled.Load():
-		return admin.LimiterOff
+		return limiter.ModeOff
 	case side == limiter.Together:
-		return admin.LimiterDistributed
+		return limiter.ModeDistributed
 	case side == limiter.Nobody:
-		return admin.LimiterRefuses
+		return limiter.ModeRefuse
 	case r.group.Limits.Alone():
-		return admin.LimiterLocal
+		return limiter.ModeLocal
 	}
-	return admin.LimiterShares
+	return limiter.ModeShare
 }
 
 const topAccounts = 10
 
 // Status is called by one goroutine at a time. rate turns a growing count into a rate.
-func (r *Limits) Status(rate func(name string, count uint64) float64) *admin.LimiterStatus {
+func (r *Limits) Status(rate func(name string, count uint64) float64) *limiter.Status {
 	stats := r.client.Stats()
-	l := &admin.LimiterStatus{Mode: r.mode(), Leases: uint64(stats.Accounts), CommandsPerSecond: rate("leases", stats.Answered)}
+	l := &limiter.Status{Mode: r.mode(), Leases: uint64(stats.Accounts),
+		CommandsPerSecond: rate("leases", stats.Answered)}
 	for reason, n := range stats.Decided {
 		if reason != limiter.Allowed {
 			l.Limited += n
@@ -210,32 +210,34 @@ func (r *Limits) Status(rate func(name string, count uint64) float64) *admin.Lim
 	for _, b := range r.top {
 		limits, _ := r.group.Limits.Of(b.Account)
 		owner, _ := r.group.Access.PlanOf(b.Account) // none if the account was deleted, but what it sent still counts
-		l.TopAccounts = append(l.TopAccounts, admin.TopAccount{Account: message.AccountID(b.Account).Name().String(), Tier: owner.Tier,
-			Rate: float64(b.Counted), Limit: uint64(limits.Rate)})
+		b.Account = message.AccountID(b.Account).Name().String()
+		b.Tier, b.Limit = owner.Tier, limits.Rate
+		l.TopAccounts = append(l.TopAccounts, b)
 	}
 	return l
 }
 
 const busiestEvery = 5 * time.Second // how old the list may get: making it holds up commands to the replicated state
 
-func (r *Limits) Limits(_ context.Context, owner message.AccountID) (admin.LimitsView, error) {
+func (r *Limits) Limits(_ context.Context, owner message.AccountID) (View, error) {
 	id := string(owner)
 	v, err := r.group.Access.Account(owner)
 	if err != nil {
-		return admin.LimitsView{}, err
+		return View{}, err
 	}
 	l, ok := r.group.Limits.Of(id)
 	if !ok {
-		return admin.LimitsView{}, errors.New("the account's plan is not there")
+		return View{}, errors.New("the account's plan is not there")
 	}
 	quotas := r.periods(id, l, r.left)
 	l, u := r.use(id, l)
-	out := admin.LimitsView{Quotas: quotas, Account: v.ID, Tier: v.Tier, RequestsPerMinute: l.Rate, Burst: l.Burst,
-		Concurrent: l.Concurrent, Shadow: l.Shadow, WindowSeconds: r.group.Limits.Window().Seconds(),
-		Spent: u.Spent, Held: u.Held, Remaining: max(0, l.Rate-u.Spent-u.Held),
-		BurstLeft: u.Level, Slots: u.Slots, Holdings: []admin.HoldingView{}}
+	out := View{Quotas: quotas, Account: v.ID, Tier: v.Tier,
+		RequestsPerMinute: l.Rate, Burst: l.Burst, Concurrent: l.Concurrent, Shadow: l.Shadow,
+		WindowSeconds: r.group.Limits.Window().Seconds(),
+		Spent:         u.Spent, Held: u.Held, Remaining: max(0, l.Rate-u.Spent-u.Held),
+		BurstLeft: u.Level, Slots: u.Slots, Holdings: []Holding{}}
 	for _, h := range u.Holdings {
-		out.Holdings = append(out.Holdings, admin.HoldingView{Node: h.Node, Tokens: h.Tokens, Slots: h.Slots,
+		out.Holdings = append(out.Holdings, Holding{Node: h.Node, Tokens: h.Tokens, Slots: h.Slots,
 			EndsInSeconds: float64(max(0, h.Until-u.Now)) / 1000})
 	}
 	return out, nil

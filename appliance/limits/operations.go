@@ -6,6 +6,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/limiter"
 )
 
 // Operations returns what operators can ask about limits. refused returns why this node has refused
@@ -19,6 +20,39 @@ func (r *Limits) Operations(refused func(account string) []httpapi.Limited) []ad
 			return refused(string(q.Account)), nil
 		},
 	}}
+}
+
+// View says how much of its plan an account has used in the whole cluster, and how much each
+// node holds of it.
+type View struct {
+	Account           string  `json:"account"`
+	Tier              string  `json:"tier"`
+	RequestsPerMinute int64   `json:"requests_per_minute"`
+	Burst             int64   `json:"burst"`
+	Concurrent        int64   `json:"concurrent"`
+	Shadow            bool    `json:"shadow,omitzero"`
+	WindowSeconds     float64 `json:"window_seconds"`
+	Spent             int64   `json:"spent"` // messages within the window
+	// Held are messages that nodes may accept, or have accepted and not reported yet.
+	Held      int64     `json:"held"`
+	Remaining int64     `json:"remaining"`  // all others
+	BurstLeft int64     `json:"burst_left"` // without what nodes hold
+	Slots     int64     `json:"slots"`      // requests in flight that nodes may have
+	Holdings  []Holding `json:"holdings"`
+
+	Quotas []limiter.Period `json:"quotas,omitempty"`
+	// Refused says why requests were answered 429 in the last 24 hours, on all nodes but those that
+	// are unanswered.
+	Refused    []httpapi.Limited `json:"refused,omitzero"`
+	Unanswered []string          `json:"unanswered,omitzero"`
+}
+
+// Holding is a limiter.Holding for people, who do not know the time of the cluster.
+type Holding struct {
+	Node          uint16  `json:"node"`
+	Tokens        int64   `json:"tokens"`
+	Slots         int64   `json:"slots"`
+	EndsInSeconds float64 `json:"ends_in_seconds"`
 }
 
 func (r *Limits) show(x *admin.Request) (any, error) {

@@ -34,7 +34,6 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/httpapi"
-	"forebay/httpapi/admin"
 	"forebay/sink"
 	"forebay/sink/drain"
 	"forebay/wal"
@@ -87,11 +86,17 @@ const (
 // usual are the thresholds of the signals for which operators set none.
 var usual = Thresholds{Elevated: 0.70, High: 0.85, Critical: 0.95}
 
+// Reading is the measurement of a signal.
 type Reading struct {
 	Value      float64    // fraction of the limit
 	Full       bool       // of memory: nothing more may be accepted
 	Detail     string     // the figures behind it, for people
 	Thresholds Thresholds // the usual ones, if there are none
+
+	// Status adds these:
+
+	Signal Signal
+	Level  Level // that this signal alone would cause
 }
 
 type Readings [signals]Reading
@@ -183,9 +188,10 @@ func (g *Gauge) measure() {
 		g.signal.WithLabelValues(Signal(s).String()).Set(r.Value)
 	}
 	if to != from {
-		worst := g.Status().Signals[0]
+		all, _ := g.Status()
+		worst := all[0]
 		g.cfg.Logger.Info("pressure", "from", from.String(), "to", to.String(),
-			"signal", worst.Name, "value", worst.Value, "detail", worst.Detail)
+			"signal", worst.Signal.String(), "value", worst.Value, "detail", worst.Detail)
 	}
 }
 
@@ -195,25 +201,19 @@ func (g *Gauge) Of(s Signal) Level {
 	return g.levels[s]
 }
 
-// Status returns the last measurement for people. The signal with the highest level, and of these
-// the highest value, comes first.
-func (g *Gauge) Status() *admin.PressureStatus {
+// Status returns the last measurement, and since when the level is as it is. The signal with the
+// highest level, and of these the highest value, comes first.
+func (g *Gauge) Status() (all []Reading, since time.Time) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	order := make([]Signal, signals)
-	for s := range signals {
-		order[s] = s
+	for s, r := range g.readings {
+		r.Signal, r.Level = Signal(s), g.levels[s]
+		all = append(all, r)
 	}
-	slices.SortStableFunc(order, func(a, b Signal) int {
-		return cmp.Or(cmp.Compare(g.levels[b], g.levels[a]), cmp.Compare(g.readings[b].Value, g.readings[a].Value))
+	slices.SortStableFunc(all, func(a, b Reading) int {
+		return cmp.Or(cmp.Compare(b.Level, a.Level), cmp.Compare(b.Value, a.Value))
 	})
-	s := &admin.PressureStatus{Level: g.levels.highest().String(), Since: g.since.UTC()}
-	for _, o := range order {
-		r := g.readings[o]
-		signal := admin.PressureSignal{Name: o.String(), Level: g.levels[o].String(), Value: r.Value, Detail: r.Detail}
-		s.Signals = append(s.Signals, signal)
-	}
-	return s
+	return all, g.since
 }
 
 const (

@@ -146,7 +146,7 @@ func TestGauge(t *testing.T) {
 		if level := set(0.96); level != Critical {
 			t.Errorf("got %v, want critical", level)
 		}
-		if s := g.Status(); s.Signals[0].Name != "memory" || s.Level != "critical" {
+		if s, _ := g.Status(); s[0].Signal != Memory || s[0].Level.String() != "critical" {
 			t.Errorf("got %+v, want memory first", s)
 		}
 		if level := set(1.01); level != Full {

@@ -14,7 +14,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"forebay/httpapi/admin"
 	"forebay/sink"
 	"forebay/sink/drain"
 	"forebay/wal"
@@ -32,6 +31,23 @@ const (
 	auditEvery = 24 * time.Hour
 	auditAgain = time.Minute // after an audit that failed or found messages missing; doubled each time, up to an hour
 )
+
+// Audit compares all numbers that a node gave to accepted messages, from From to To, with the log
+// and the store. Missing must be 0.
+type Audit struct {
+	Node     uint16 `json:"node"`
+	From     uint64 `json:"from"`
+	To       uint64 `json:"to"`
+	Accepted uint64 `json:"accepted"`
+	Stored   uint64 `json:"stored"`
+	Final    uint64 `json:"final"`
+	Waiting  uint64 `json:"waiting"` // in the log, and not in the store yet
+	// InLog are those that the store has lost. It gets them again from the log.
+	InLog          uint64   `json:"in_log,omitzero"`
+	WrittenOff     uint64   `json:"written_off,omitzero"` // in neither, as an operator knows
+	Missing        uint64   `json:"missing"`              // in neither
+	MissingNumbers []uint64 `json:"missing_numbers,omitzero"`
+}
 
 // Auditor checks that no accepted message is lost: each has a number, and each number must be in
 // the log or in the store.
@@ -60,7 +76,7 @@ type dailyNet struct {
 	sound  bool   // that has found every message
 }
 
-func (n *dailyNet) note(r *admin.Audit, server string) {
+func (n *dailyNet) note(r *Audit, server string) {
 	sound := r.Missing+r.InLog == 0
 	if !sound && n.sound && server == n.server {
 		n.net.Caught("the store has lost messages since the last audit, without a restart",
@@ -72,7 +88,7 @@ func (n *dailyNet) note(r *admin.Audit, server string) {
 
 // findings are an audit, and all numbers that it misses: its own list is limited.
 type findings struct {
-	admin.Audit
+	Audit
 	lost []span
 }
 
@@ -162,7 +178,7 @@ func (a *Auditor) Run(ctx context.Context) error {
 // given time. A message that is in neither is missing, unless retention has deleted it. The log
 // says which numbers were issued, as the store may have lost messages. Only the store knows which
 // ones an earlier log of this node has issued.
-func (a *Auditor) Audit(ctx context.Context, since time.Time) (admin.Audit, error) {
+func (a *Auditor) Audit(ctx context.Context, since time.Time) (Audit, error) {
 	out, err := a.find(ctx, since)
 	if err == nil && since.IsZero() {
 		a.missing.Store(out.Missing)
@@ -176,13 +192,13 @@ func (a *Auditor) Audit(ctx context.Context, since time.Time) (admin.Audit, erro
 
 // WriteOff audits all messages, and no longer counts those as missing that it misses now. The
 // answer names them once more.
-func (a *Auditor) WriteOff(ctx context.Context) (admin.Audit, error) {
+func (a *Auditor) WriteOff(ctx context.Context) (Audit, error) {
 	out, err := a.find(ctx, time.Time{})
 	if err == nil && len(out.lost) > 0 {
 		err = a.writeOff.add(out.lost)
 	}
 	if err != nil {
-		return admin.Audit{}, err
+		return Audit{}, err
 	}
 	a.missing.Store(0)
 	out.WrittenOff, out.Missing = out.WrittenOff+out.Missing, 0
@@ -203,7 +219,7 @@ func (a *Auditor) find(ctx context.Context, since time.Time) (findings, error) {
 	if err != nil {
 		return findings{}, fmt.Errorf("find the first message: %w", err)
 	}
-	out := findings{Audit: admin.Audit{Node: a.node, To: last}}
+	out := findings{Audit: Audit{Node: a.node, To: last}}
 	if begun := a.log.FirstSince(time.Time{}); stored > 0 && stored < begun { // it is a number of an earlier log
 		err = a.auditEarlier(ctx, max(stored, a.former+1), begun-1, &out)
 	} else if stored > 0 {
@@ -267,7 +283,7 @@ func (a *Auditor) auditEarlier(ctx context.Context, from, last uint64, out *find
 // AuditOf audits any node. Another node's messages are in the store, or in copies on this one.
 func (a *Auditor) AuditOf(
 	ctx context.Context, node uint16, since time.Time,
-) (out admin.Audit, err error) {
+) (out Audit, err error) {
 	if node == a.node {
 		return a.Audit(ctx, since)
 	}

@@ -11,7 +11,6 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"forebay/httpapi/admin"
 	"forebay/sink"
 	"forebay/wal"
 	"forebay/wal/safety"
@@ -119,17 +118,17 @@ func TestTheDailyAuditTellsWhatItCatches(t *testing.T) {
 	n := dailyNet{net: safety.New(safety.Audit, slog.New(log.Handler()), nil)}
 	for i, step := range []struct {
 		server  string
-		found   admin.Audit
+		found   Audit
 		catches int // so far
 	}{
-		{"", admin.Audit{Missing: 1}, 0},
-		{"", admin.Audit{}, 0},
-		{"", admin.Audit{Missing: 1}, 1},
-		{"", admin.Audit{Missing: 1}, 1},
-		{"a", admin.Audit{}, 1},
-		{"b", admin.Audit{InLog: 1}, 1},
-		{"b", admin.Audit{}, 1},
-		{"b", admin.Audit{InLog: 1}, 2},
+		{"", Audit{Missing: 1}, 0},
+		{"", Audit{}, 0},
+		{"", Audit{Missing: 1}, 1},
+		{"", Audit{Missing: 1}, 1},
+		{"a", Audit{}, 1},
+		{"b", Audit{InLog: 1}, 1},
+		{"b", Audit{}, 1},
+		{"b", Audit{InLog: 1}, 2},
 	} {
 		n.note(&step.found, step.server)
 		if lines := log.Catches(safety.Audit); len(lines) != step.catches {
@@ -155,7 +154,7 @@ func TestAuditOfAnEarlierLog(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		got, err := a.Audit(ctx, time.Time{})
-		want := admin.Audit{Node: 1, From: n + 3, To: begun, Accepted: 7, Stored: 4, Missing: 3, MissingNumbers: []uint64{n + 5, n + 7, n + 8}}
+		want := Audit{Node: 1, From: n + 3, To: begun, Accepted: 7, Stored: 4, Missing: 3, MissingNumbers: []uint64{n + 5, n + 7, n + 8}}
 		if diff := cmp.Diff(want, got); err != nil || diff != "" {
 			t.Errorf("%v\n%s", err, diff)
 		}

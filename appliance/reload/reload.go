@@ -291,10 +291,10 @@ func (r *Reloads) Config() admin.RunningConfig {
 
 const recentVersions = 10
 
-func (r *Reloads) Status(s *admin.Status) {
+func (r *Reloads) Status() admin.ConfigStatus {
 	now := r.state.Load()
 	_, kept := r.cluster.after(now.files)
-	s.Config = admin.ConfigStatus{Version: now.version, LoadedAt: now.at, Drift: r.drift(),
+	s := admin.ConfigStatus{Version: now.version, LoadedAt: now.at, Drift: r.drift(),
 		Rejected: kept, LastError: now.lastError}
 	for _, v := range now.history[:min(len(now.history), recentVersions)] {
 		c := admin.ConfigChange{Version: v.Version, At: v.At, Who: v.Who, Source: v.Source,
@@ -302,8 +302,9 @@ func (r *Reloads) Status(s *admin.Status) {
 		for _, change := range v.Changed {
 			c.Changed = append(c.Changed, change.Key)
 		}
-		s.Config.History = append(s.Config.History, c)
+		s.History = append(s.History, c)
 	}
+	return s
 }
 
 const planKeys = "rate_limiting.tiers."

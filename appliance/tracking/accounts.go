@@ -53,7 +53,7 @@ func (t *Tracker) cancelAccount(x *admin.Request) (any, error) {
 		return nil, err
 	}
 	counts, missed := admin.AskAll[int](x)
-	var answer admin.CanceledAccount
+	var answer CanceledAccount
 	for _, n := range counts {
 		answer.Canceled += n
 	}
@@ -71,10 +71,10 @@ func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
 	if _, err := access.Account(x.Account); err != nil {
 		return nil, err
 	}
-	if !slices.Contains([]string{"", admin.WaitingCancel, admin.WaitingSend}, waiting) {
+	if !slices.Contains([]string{"", WaitingCancel, WaitingSend}, waiting) {
 		return nil, errWaiting
 	}
-	if waiting == admin.WaitingCancel {
+	if waiting == WaitingCancel {
 		suspend := account.Changes{Suspended: new(true)}
 		update := account.UpdateAccount{ID: x.Account, Changes: suspend, If: match}
 		if _, err := access.UpdateAccount(x.Context(), update); err != nil {
@@ -82,7 +82,7 @@ func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
 		}
 		match = "" // the account has another version now
 	}
-	if waiting != admin.WaitingSend {
+	if waiting != WaitingSend {
 		left, missed := admin.AskAll[bool](x)
 		if len(missed) > 0 {
 			return nil, errors.Join(missed...)
@@ -97,7 +97,7 @@ func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
 // leftHere cancels the account's messages on this node if the request says so. Otherwise it reports
 // whether any of them wait.
 func (t *Tracker) leftHere(ctx context.Context, q admin.NodeRequest) (any, error) {
-	if q.Query.Get("waiting") == admin.WaitingCancel {
+	if q.Query.Get("waiting") == WaitingCancel {
 		_, err := t.cancelAllHere(ctx, string(q.Account))
 		return false, err
 	}
@@ -169,7 +169,7 @@ const pageSize = 10 // messages, with all their texts: more may not fit one call
 
 // queriesFor returns the queries that find all messages of a person: those of an account, or those
 // to an address and those of which it has got a copy.
-func queriesFor(x *admin.Request, p admin.Person) ([]message.Query, error) {
+func queriesFor(x *admin.Request, p Person) ([]message.Query, error) {
 	owner, err := x.AccountIfNamed(p.Account)
 	if err != nil {
 		return nil, err
@@ -222,14 +222,14 @@ func eachOf(
 }
 
 // export streams a copy of a person's messages, a line for each.
-func (t *Tracker) export(x *admin.Request, p admin.Person) (any, error) {
+func (t *Tracker) export(x *admin.Request, p Person) (any, error) {
 	queries, err := queriesFor(x, p)
 	if err != nil {
 		return nil, err
 	}
 	out := jsontext.NewEncoder(x.Stream("application/x-ndjson"))
 	write := func(r *message.Record) error {
-		line := admin.CopiedMessage{Message: view(r), Content: contentOf(r)}
+		line := CopiedMessage{Message: view(r), Content: contentOf(r)}
 		return json.MarshalEncode(out, line, json.Deterministic(true))
 	}
 	for _, m := range t.cfg.Group.Members.All() {
@@ -284,12 +284,12 @@ const backupsStay = "These backups, and those of the database, still have the me
 
 // eraseAll leaves nothing of a person's messages but their numbers. It cancels what waits, and
 // takes the address off all suppression lists.
-func (t *Tracker) eraseAll(x *admin.Request, p admin.Person) (any, error) {
+func (t *Tracker) eraseAll(x *admin.Request, p Person) (any, error) {
 	queries, err := queriesFor(x, p)
 	if err != nil {
 		return nil, err
 	}
-	answer := admin.Erasure{Next: backupsStay}
+	answer := Erasure{Next: backupsStay}
 	oldest := time.Now()
 	count := func(r *message.Record) error {
 		answer.Erased++

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"forebay/httpapi"
-	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/sink"
 	"forebay/sink/dispatch"
@@ -52,7 +51,6 @@ type Config struct {
 	Destination func(*message.Message) string // see message.Record: the store does not return it
 	Requeued    func(*message.Message)        // called with each message that was accepted anew
 	Backups     func() []time.Time            // when this node was backed up, as far as it knows
-	AuditHere   func(ctx context.Context, node uint16, since time.Time) (admin.Audit, error)
 	Logger      *slog.Logger
 }
 

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -58,11 +57,6 @@ func (t *Tracker) ofMessages() []admin.Operation {
 
 func (t *Tracker) ofStore() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /audit", Words: "check that no message is missing",
-		Role: admin.Look,
-		Do:   t.audit,
-		Here: t.auditHere, Long: true,
-	}, {
 		Route: "POST /messages/release", Words: "release the messages of a restored store",
 		Role: admin.Operate,
 		Do:   t.release,
@@ -101,8 +95,8 @@ func waitingSince(r *message.Record) time.Time {
 	return slices.MaxFunc([]time.Time{since, r.SentAt, r.DeliveredAt}, time.Time.Compare)
 }
 
-func contentOf(r *message.Record) admin.MessageContent {
-	return admin.MessageContent{Subject: r.Subject, Body: r.Body, HTML: r.HTML, Parts: r.Parts}
+func contentOf(r *message.Record) MessageContent {
+	return MessageContent{Subject: r.Subject, Body: r.Body, HTML: r.HTML, Parts: r.Parts}
 }
 
 // viewAfter does something with the message that the path names, and answers with its view.
@@ -186,16 +180,16 @@ func (t *Tracker) requeue(
 	return receipt, err
 }
 
-func (t *Tracker) requeueAll(x *admin.Request, order admin.RequeueOrder) (any, error) {
+func (t *Tracker) requeueAll(x *admin.Request, order RequeueOrder) (any, error) {
 	priority, known := message.ParsePriority(cmp.Or(order.Priority, message.Low.String()))
-	if !known || len(order.IDs) == 0 || len(order.IDs) > admin.MaxRequeue {
+	if !known || len(order.IDs) == 0 || len(order.IDs) > MaxRequeue {
 		return nil, problem.New(problem.Invalid, fmt.Sprintf("the order is not valid: name 1 to "+
-			"%d ids, and the priority critical, high, normal or low", admin.MaxRequeue))
+			"%d ids, and the priority critical, high, normal or low", MaxRequeue))
 	}
-	var answer admin.RequeueAnswer
+	var answer RequeueAnswer
 	defer func() { x.Note("requeued", answer.Requeued) }() // also those before an error
 	refuse := func(id message.ID, code string) {
-		answer.Refused = append(answer.Refused, admin.RequeueFailed{ID: id, Code: code})
+		answer.Refused = append(answer.Refused, RequeueFailed{ID: id, Code: code})
 	}
 	for _, id := range order.IDs {
 		receipt, err := t.requeue(x.Context(), id, priority, order.DryRun)
@@ -248,70 +242,6 @@ func (t *Tracker) unsuppress(x *admin.Request) (any, error) {
 	address := message.ListedAs(strings.TrimPrefix(x.Param("address"), "/"))
 	entry := message.Suppression{Account: string(x.Account), Address: address}
 	return nil, t.Suppress(x.Context(), []message.Suppression{entry}, 0)
-}
-
-// auditOf reads which node is to be audited, and since when. By default it is this one, with all of
-// its messages.
-func (t *Tracker) auditOf(query url.Values) (node uint16, since time.Time, err error) {
-	if text := query.Get("since"); text != "" {
-		since, err = time.Parse(time.RFC3339, text)
-		if err != nil {
-			return 0, since, httpapi.BadParameter("since", "must be an RFC 3339 time")
-		}
-	}
-	number, err := strconv.ParseUint(cmp.Or(query.Get("node"), "0"), 10, 16)
-	if err != nil {
-		return 0, since, httpapi.BadParameter("node", "must be the number of a node")
-	}
-	return cmp.Or(uint16(number), t.cfg.Node), since, nil
-}
-
-func (t *Tracker) auditHere(ctx context.Context, q admin.NodeRequest) (any, error) {
-	node, since, err := t.auditOf(q.Query)
-	if err != nil {
-		return nil, err
-	}
-	return t.cfg.AuditHere(ctx, node, since)
-}
-
-// audit has a node audit itself. If that node is gone, its messages are in the common store and in
-// copies on other nodes. Then all of them look, and the answer that misses the fewest counts.
-func (t *Tracker) audit(x *admin.Request) (any, error) {
-	node, since, err := t.auditOf(x.HTTP.URL.Query())
-	if err != nil {
-		return nil, err
-	}
-	if node == t.cfg.Node {
-		return t.cfg.AuditHere(x.Context(), node, since)
-	}
-	own, err := admin.AskNode[admin.Audit](x, node, nil)
-	unknown := errors.Is(err, message.ErrNotFound)
-	noSuchNode := problem.New(problem.NotFound, fmt.Sprintf("there is no node %d, and no message "+
-		"that it has accepted; `forebay cluster status` lists the nodes", node))
-	if unknown && !t.cfg.Shared {
-		return nil, noSuchNode
-	}
-	gone := unknown || errors.Is(err, httpapi.ErrAway)
-	if !gone || !t.cfg.Shared {
-		return own, err
-	}
-	audits, missed := admin.AskAll[admin.Audit](x)
-	if len(audits) == 0 {
-		return nil, missed[0]
-	}
-	best := bestAudit(audits)
-	if unknown && best.Accepted == 0 {
-		return nil, noSuchNode
-	}
-	return best, nil
-}
-
-// bestAudit returns the audit that misses the fewest messages and, of several such, knows the most:
-// a node without copies knows of no message, and so it misses none either.
-func bestAudit(audits []admin.Audit) admin.Audit {
-	return slices.MinFunc(audits, func(a, b admin.Audit) int {
-		return cmp.Or(cmp.Compare(a.Missing, b.Missing), cmp.Compare(b.Accepted, a.Accepted))
-	})
 }
 
 // release has the messages sent that have waited since the store was restored: those in the common

@@ -18,7 +18,6 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/httpapi/admin"
 	"forebay/sink"
 )
 
@@ -27,7 +26,7 @@ const holds = 3 * time.Second // how long there must be a problem until its aler
 type subject struct{ name, of string }
 
 type alert struct {
-	admin.Alert
+	Alert
 	fires bool
 	found time.Time // when the problem was there last
 }
@@ -47,19 +46,19 @@ const (
 // Notification is the JSON that is sent to alerts.webhook_url. An alert that becomes more severe
 // fires again.
 type Notification struct {
-	Type      string      `json:"type"` // alert.firing or alert.resolved
-	Timestamp time.Time   `json:"timestamp"`
-	Node      uint16      `json:"node"`
-	Version   string      `json:"version"`
-	Alert     admin.Alert `json:"alert"`
+	Type      string    `json:"type"` // alert.firing or alert.resolved
+	Timestamp time.Time `json:"timestamp"`
+	Node      uint16    `json:"node"`
+	Version   string    `json:"version"`
+	Alert     Alert     `json:"alert"`
 }
 
-func (e *alerts) step(now time.Time, problems []admin.Alert) (changes []Notification) {
+func (e *alerts) step(now time.Time, problems []Alert) (changes []Notification) {
 	for _, p := range problems {
 		key := subject{p.Name, p.Subject}
 		a := e.known[key]
 		if a == nil {
-			a = &alert{Alert: admin.Alert{Since: now.UTC()}}
+			a = &alert{Alert: Alert{Since: now.UTC()}}
 			e.known[key] = a
 		}
 		p.Since = a.Since
@@ -86,16 +85,16 @@ func (e *alerts) step(now time.Time, problems []admin.Alert) (changes []Notifica
 
 // firing returns the alerts that fire, the worst first. If submissions fail, an alert about the
 // reason comes before the one that says so.
-func (e *alerts) firing() []admin.Alert {
-	list := make([]admin.Alert, 0, len(e.known))
+func (e *alerts) firing() []Alert {
+	list := make([]Alert, 0, len(e.known))
 	for _, a := range e.known {
 		if a.fires {
 			list = append(list, a.Alert)
 		}
 	}
 	slices.SortFunc(list, worseFirst)
-	cause := slices.IndexFunc(list, func(a admin.Alert) bool {
-		return a.Name == "memory" || a.Name == "connections" || a.Name == "disk" && a.Severity == admin.SeverityCritical
+	cause := slices.IndexFunc(list, func(a Alert) bool {
+		return a.Name == "memory" || a.Name == "connections" || a.Name == "disk" && a.Severity == SeverityCritical
 	})
 	if cause > 0 && list[0].Name == "error_rate" {
 		list[0], list[cause] = list[cause], list[0]
@@ -103,12 +102,12 @@ func (e *alerts) firing() []admin.Alert {
 	return list
 }
 
-func rank(a admin.Alert) int {
-	return slices.Index([]string{admin.SeverityCritical, admin.SeverityWarning, admin.SeverityNotice}, a.Severity)
+func rank(a Alert) int {
+	return slices.Index([]string{SeverityCritical, SeverityWarning, SeverityNotice}, a.Severity)
 }
 
-func worseFirst(a, b admin.Alert) int {
-	name := func(a admin.Alert) string { return a.Name + " " + a.Subject }
+func worseFirst(a, b Alert) int {
+	name := func(a Alert) string { return a.Name + " " + a.Subject }
 	return cmp.Or(cmp.Compare(rank(a), rank(b)), a.Since.Compare(b.Since), cmp.Compare(name(a), name(b)))
 }
 

@@ -7,8 +7,6 @@ import (
 
 	"github.com/go-json-experiment/json"
 	"pgregory.net/rapid"
-
-	"forebay/httpapi/admin"
 )
 
 func newAlerts() alerts { return alerts{known: map[subject]*alert{}, settle: 10 * time.Second} }
@@ -16,9 +14,9 @@ func newAlerts() alerts { return alerts{known: map[subject]*alert{}, settle: 10 
 // TestAlert follows one problem, second by second.
 func TestAlert(t *testing.T) {
 	e := newAlerts()
-	c := admin.Alert{Name: "disk", Severity: admin.SeverityWarning, Summary: "a.", WhatToDo: "b."}
+	c := Alert{Name: "disk", Severity: SeverityWarning, Summary: "a.", WhatToDo: "b."}
 	second := 0
-	step := func(problems ...admin.Alert) []Notification {
+	step := func(problems ...Alert) []Notification {
 		second++
 		return e.step(noon.Add(time.Duration(second)*time.Second), problems)
 	}
@@ -31,8 +29,8 @@ func TestAlert(t *testing.T) {
 	if len(got) != 1 || got[0].Type != firing || got[0].Alert.Since != noon.Add(time.Second) || len(e.firing()) != 1 {
 		t.Fatalf("after %d s: %+v", second, got)
 	}
-	c.Severity = admin.SeverityCritical
-	if got := step(c); len(got) != 1 || got[0].Alert.Severity != admin.SeverityCritical {
+	c.Severity = SeverityCritical
+	if got := step(c); len(got) != 1 || got[0].Alert.Severity != SeverityCritical {
 		t.Fatalf("no change reported when it got worse: %+v", got)
 	}
 	step() // gone for a moment
@@ -64,7 +62,7 @@ func TestAlertsProperty(t *testing.T) {
 		held := map[string]time.Time{}
 		for range rapid.IntRange(1, 200).Draw(rt, "seconds") {
 			now = now.Add(time.Duration(rapid.IntRange(1, 4).Draw(rt, "step")) * time.Second)
-			var problems []admin.Alert
+			var problems []Alert
 			for _, name := range []string{"disk", "memory"} {
 				if !rapid.Bool().Draw(rt, name) {
 					if !fires[name] {
@@ -75,7 +73,7 @@ func TestAlertsProperty(t *testing.T) {
 				if _, ok := held[name]; !ok {
 					held[name] = now
 				}
-				problems = append(problems, admin.Alert{Name: name, Severity: admin.SeverityWarning})
+				problems = append(problems, Alert{Name: name, Severity: SeverityWarning})
 			}
 			for _, c := range e.step(now, problems) {
 				name, over := c.Alert.Name, c.Type == resolved
@@ -105,7 +103,7 @@ func TestAlertsProperty(t *testing.T) {
 
 // TestFormats: each receiver gets what its documentation asks for.
 func TestFormats(t *testing.T) {
-	n := Notification{Type: firing, Node: 2, Alert: admin.Alert{Name: "breaker_open", Subject: "email", Severity: admin.SeverityNotice, Summary: "a < b", WhatToDo: "Wait."}}
+	n := Notification{Type: firing, Node: 2, Alert: Alert{Name: "breaker_open", Subject: "email", Severity: SeverityNotice, Summary: "a < b", WhatToDo: "Wait."}}
 	for format, want := range map[string]string{
 		"slack":     `{"text":"*Forebay, node 2: a &lt; b*\nWait."}`,
 		"teams":     `"contentType":"application/vnd.microsoft.card.adaptive"`,

@@ -1,6 +1,7 @@
 // Package watch looks at the appliance's status once a second, for alerts, charts and any number of
 // viewers.
 //
+//	what the status has                            status.go
 //	the last ten seconds, and the last hour        watch.go
 //	what is wrong                                  rules.go
 //	what alerts say, and what to do about it       alerts.txt
@@ -28,7 +29,6 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
 	"forebay/sink"
 )
 
@@ -38,9 +38,9 @@ const (
 )
 
 type Config struct {
-	Status func(*Recent) admin.Status // measures the appliance; it must not block, and is never called twice at a time
-	Limits func() config.Alerts       // the configured thresholds and receivers
-	Way    http.RoundTripper          // how notifications are sent; by default, directly
+	Status func(*Recent) Status // measures the appliance; it must not block, and is never called twice at a time
+	Limits func() config.Alerts // the configured thresholds and receivers
+	Way    http.RoundTripper    // how notifications are sent; by default, directly
 	Mail   func(ctx context.Context, to, subject, text string) error
 	Settle time.Duration // how long the cause must be gone until an alert is resolved (default 10 s); only tests change it
 
@@ -50,7 +50,7 @@ type Config struct {
 
 // Watch watches the appliance. Its methods are safe for concurrent use.
 type Watch struct {
-	Head atomic.Pointer[admin.Alert] // the worst alert that fires, unless it is only a notice
+	Head atomic.Pointer[Alert] // the worst alert that fires, unless it is only a notice
 
 	cfg     Config
 	firing  *prometheus.GaugeVec
@@ -94,9 +94,9 @@ func (w *Watch) Run(ctx context.Context) error {
 	}
 }
 
-func (w *Watch) Status() admin.Status { return w.measure(time.Now()) }
+func (w *Watch) Status() Status { return w.measure(time.Now()) }
 
-func (w *Watch) measure(now time.Time) admin.Status {
+func (w *Watch) measure(now time.Time) Status {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.recent.begin(now)
@@ -108,8 +108,8 @@ func (w *Watch) look(now time.Time, n int) {
 	found := (&look{Status: &s, limits: w.cfg.Limits(), now: now}).problems()
 	changes := w.alerts.step(now, found)
 	s.Alerts = w.alerts.firing()
-	var head *admin.Alert
-	if len(s.Alerts) > 0 && s.Alerts[0].Severity != admin.SeverityNotice {
+	var head *Alert
+	if len(s.Alerts) > 0 && s.Alerts[0].Severity != SeverityNotice {
 		head = &s.Alerts[0]
 	}
 	w.Head.Store(head)
@@ -128,8 +128,8 @@ func (w *Watch) look(now time.Time, n int) {
 	}
 	next := newEvent(func() []byte {
 		encoded, err := json.Marshal(struct {
-			Status admin.Status `json:",embed"`
-			Point  point        `json:"point,omitzero"`
+			Status Status `json:",embed"`
+			Point  point  `json:"point,omitzero"`
 		}{s, added}, json.Deterministic(true))
 		if err != nil {
 			w.cfg.Logger.Error("cannot encode the status", "error", err)
@@ -139,7 +139,7 @@ func (w *Watch) look(now time.Time, n int) {
 	close(w.latest.Swap(next).newer)
 }
 
-func (w *Watch) tell(s *admin.Status, changes []Notification) {
+func (w *Watch) tell(s *Status, changes []Notification) {
 	for _, c := range changes {
 		level := slog.LevelWarn
 		if c.Type == resolved {
@@ -157,7 +157,7 @@ func (w *Watch) tell(s *admin.Status, changes []Notification) {
 	}
 }
 
-func (w *Watch) countAlerts(firing []admin.Alert) {
+func (w *Watch) countAlerts(firing []Alert) {
 	for _, name := range Names {
 		w.firing.WithLabelValues(name).Set(0)
 	}
@@ -191,7 +191,7 @@ const recentSeconds = 10
 
 // Recent calculates what has happened in the last ten seconds from counts since the start.
 type Recent struct {
-	Alerts []admin.Alert // that fire, as of the last look
+	Alerts []Alert // that fire, as of the last look
 
 	kept []counts // one for each second, the oldest first
 	now  counts
@@ -235,10 +235,10 @@ func (r *Recent) Rate(name string, count uint64) float64 {
 
 // Quantiles estimates the quantiles of what a histogram has counted lately, linearly within its
 // buckets. If that is nothing, they are 0.
-func (r *Recent) Quantiles(name string, histogram prometheus.Metric) admin.Quantiles {
+func (r *Recent) Quantiles(name string, histogram prometheus.Metric) Quantiles {
 	var m dto.Metric
 	if err := histogram.Write(&m); err != nil {
-		return admin.Quantiles{}
+		return Quantiles{}
 	}
 	buckets := m.GetHistogram().GetBucket()
 	all := make([]uint64, 0, len(buckets)+1)
@@ -257,9 +257,9 @@ func (r *Recent) Quantiles(name string, histogram prometheus.Metric) admin.Quant
 		return lower
 	}
 	if all[len(buckets)] == 0 {
-		return admin.Quantiles{}
+		return Quantiles{}
 	}
-	return admin.Quantiles{P50: quantile(0.5), P90: quantile(0.9), P99: quantile(0.99)}
+	return Quantiles{P50: quantile(0.5), P90: quantile(0.9), P99: quantile(0.99)}
 }
 
 const (
@@ -269,18 +269,18 @@ const (
 
 var columns = []struct {
 	name  string
-	value func(*admin.Status) float64
+	value func(*Status) float64
 }{
-	{"accepted_rate", func(s *admin.Status) float64 { return s.Intake.Rate }},
-	{"refused_rate", func(s *admin.Status) float64 { return s.Intake.RefusedRate }},
-	{"stored_rate", func(s *admin.Status) float64 { return s.Store.Rate }},
-	{"p50", func(s *admin.Status) float64 { return s.Intake.Latency.P50 }},
-	{"p99", func(s *admin.Status) float64 { return s.Intake.Latency.P99 }},
-	{"backlog_critical", func(s *admin.Status) float64 { return float64(s.Log.Backlog["critical"]) }},
-	{"backlog_high", func(s *admin.Status) float64 { return float64(s.Log.Backlog["high"]) }},
-	{"backlog_normal", func(s *admin.Status) float64 { return float64(s.Log.Backlog["normal"]) }},
-	{"backlog_low", func(s *admin.Status) float64 { return float64(s.Log.Backlog["low"]) }},
-	{"pressure", func(s *admin.Status) (highest float64) {
+	{"accepted_rate", func(s *Status) float64 { return s.Intake.Rate }},
+	{"refused_rate", func(s *Status) float64 { return s.Intake.RefusedRate }},
+	{"stored_rate", func(s *Status) float64 { return s.Store.Rate }},
+	{"p50", func(s *Status) float64 { return s.Intake.Latency.P50 }},
+	{"p99", func(s *Status) float64 { return s.Intake.Latency.P99 }},
+	{"backlog_critical", func(s *Status) float64 { return float64(s.Log.Backlog["critical"]) }},
+	{"backlog_high", func(s *Status) float64 { return float64(s.Log.Backlog["high"]) }},
+	{"backlog_normal", func(s *Status) float64 { return float64(s.Log.Backlog["normal"]) }},
+	{"backlog_low", func(s *Status) float64 { return float64(s.Log.Backlog["low"]) }},
+	{"pressure", func(s *Status) (highest float64) {
 		if s.Pressure != nil {
 			for _, signal := range s.Pressure.Signals {
 				highest = max(highest, signal.Value)
@@ -288,7 +288,7 @@ var columns = []struct {
 		}
 		return highest
 	}},
-	{"memory", func(s *admin.Status) float64 {
+	{"memory", func(s *Status) float64 {
 		if s.Memory == nil || s.Memory.LimitBytes == 0 {
 			return 0
 		}
@@ -318,7 +318,7 @@ type history struct {
 	points []point    // the oldest first
 }
 
-func (h *history) add(s *admin.Status) point {
+func (h *history) add(s *Status) point {
 	p := point{float64(s.At.Unix())}
 	for _, c := range columns {
 		p = append(p, math.Round(c.value(s)*1e5)/1e5) // a chart shows no more digits

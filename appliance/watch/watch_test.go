@@ -21,17 +21,16 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
 )
 
 // appliance has a status that a test can change while it is being watched.
 type appliance struct {
 	mu     sync.Mutex // guards status
-	status admin.Status
+	status Status
 	logs   bytes.Buffer
 }
 
-func (a *appliance) change(f func(*admin.Status)) {
+func (a *appliance) change(f func(*Status)) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	f(&a.status)
@@ -40,7 +39,7 @@ func (a *appliance) change(f func(*admin.Status)) {
 func (a *appliance) watch(t *testing.T, l config.Alerts) *Watch {
 	t.Helper()
 	a.status = well()
-	return New(Config{Status: func(r *Recent) admin.Status {
+	return New(Config{Status: func(r *Recent) Status {
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		a.status.At, a.status.Alerts = time.Now(), r.Alerts
@@ -101,7 +100,7 @@ func TestWatch(t *testing.T) {
 		reading.Go(func() {
 			for event, newer := w.Latest(); newer != nil; event, newer = w.Latest() {
 				var e struct {
-					Alerts []admin.Alert
+					Alerts []Alert
 					Point  []float64
 				}
 				if err := json.Unmarshal(event, &e); err != nil {
@@ -113,12 +112,12 @@ func TestWatch(t *testing.T) {
 				<-newer
 			}
 		})
-		a.change(func(s *admin.Status) { s.Store.Up = false })
+		a.change(func(s *Status) { s.Store.Up = false })
 		time.Sleep(30 * time.Second)
 		if s := w.Status(); len(s.Alerts) != 1 || s.Alerts[0].Name != "database_down" || testutil.ToFloat64(w.firing.WithLabelValues("database_down")) != 1 {
 			t.Errorf("alerts: %+v", s.Alerts)
 		}
-		a.change(func(s *admin.Status) { s.Store.Up = true })
+		a.change(func(s *Status) { s.Store.Up = true })
 		time.Sleep(30 * time.Second)
 		if s := w.Status(); len(s.Alerts) != 0 || testutil.ToFloat64(w.firing.WithLabelValues("database_down")) != 0 {
 			t.Errorf("alerts: %+v", s.Alerts)
@@ -140,7 +139,7 @@ func TestRecent(t *testing.T) {
 	var r Recent
 	h := prometheus.NewHistogram(prometheus.HistogramOpts{Buckets: []float64{.1, .2, .3}})
 	var rate float64
-	var took admin.Quantiles
+	var took Quantiles
 	for tenth := range 400 {
 		if at := noon.Add(time.Duration(tenth) * time.Second / 10); tenth%10 == 0 || tenth%7 == 0 {
 			r.begin(at)
@@ -182,10 +181,10 @@ func TestWebhook(t *testing.T) {
 	done := make(chan struct{})
 	go func() { w.sender.run(ctx); close(done) }()
 	now := time.Now()
-	a.change(func(s *admin.Status) { s.Store.Up = false })
+	a.change(func(s *Status) { s.Store.Up = false })
 	w.look(now, 0)
 	w.look(now.Add(holds), 1)
-	a.change(func(s *admin.Status) { s.Store.Up = true })
+	a.change(func(s *Status) { s.Store.Up = true })
 	w.look(now.Add(time.Minute), 2)
 	for _, want := range []string{"alert.firing", "alert.resolved"} {
 		select {
@@ -220,11 +219,11 @@ func TestWebhookGone(t *testing.T) {
 		go func() { w.sender.run(ctx); close(done) }()
 		for range 100 {
 			for _, kind := range []string{firing, resolved} {
-				w.sender.offer(Notification{Type: kind, Alert: admin.Alert{Name: "disk"}})
+				w.sender.offer(Notification{Type: kind, Alert: Alert{Name: "disk"}})
 			}
 			synctest.Wait()
 		}
-		w.sender.offer(Notification{Type: firing, Alert: admin.Alert{Name: "database_down"}})
+		w.sender.offer(Notification{Type: firing, Alert: Alert{Name: "database_down"}})
 		time.Sleep(7 * time.Hour)
 		cancel()
 		<-done
@@ -248,7 +247,7 @@ func TestRefusedAlert(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan struct{})
 		for _, name := range []string{"disk", "memory"} {
-			w.sender.offer(Notification{Type: "alert.firing", Alert: admin.Alert{Name: name}})
+			w.sender.offer(Notification{Type: "alert.firing", Alert: Alert{Name: name}})
 		}
 		go func() { w.sender.run(ctx); close(done) }()
 		time.Sleep(20 * time.Minute)

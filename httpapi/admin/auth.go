@@ -128,7 +128,7 @@ func allowed(role string) string {
 // token's name in parentheses. Two Authorization headers count as none, as a proxy might go by the
 // other one. But a session counts beside a password: browsers add by themselves the password that
 // has opened the page.
-func (h *Handler) recognize(all []Operator, r *http.Request) (by caller, known bool) {
+func (h *Handler) recognize(all []account.Operator, r *http.Request) (by caller, known bool) {
 	user, text, basic := r.BasicAuth()
 	headers := len(r.Header["Authorization"])
 	if !basic {

@@ -102,19 +102,15 @@ func Ask[T any](ctx context.Context, c *Client, request string, body any) (answe
 var ErrSilent = fmt.Errorf("nothing has come within %v; `journalctl -u forebay` says why",
 	memoryTimeout)
 
-// fromMemory is Ask for requests that a running appliance answers at once.
-func fromMemory[T any](ctx context.Context, c *Client, request string) (T, error) {
+// FromMemory is Ask for requests that a running appliance answers at once.
+func FromMemory[T any](ctx context.Context, c *Client, request string) (T, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, memoryTimeout, ErrSilent)
 	defer cancel()
 	return Ask[T](ctx, c, request, nil)
 }
 
-func (c *Client) Status(ctx context.Context) (Status, error) {
-	return fromMemory[Status](ctx, c, "GET /status")
-}
-
 func (c *Client) Config(ctx context.Context) (RunningConfig, error) {
-	return fromMemory[RunningConfig](ctx, c, "GET /config")
+	return FromMemory[RunningConfig](ctx, c, "GET /config")
 }
 
 // ErrUnreachable means that no appliance has answered. If the error is also fs.ErrPermission, the

@@ -16,6 +16,7 @@ import (
 
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
 
@@ -23,13 +24,13 @@ import (
 type Config struct {
 	Operations []Operation // of all parts
 	Nodes      Nodes
-	Operators  func() []Operator // who may call over TCP; each has a token
+	Operators  func() []account.Operator // who may call over TCP; each has a token
 	// CurrentAccount returns the id of the account that has a name now, or that would get it.
 	CurrentAccount func(message.AccountName) message.AccountID
 	Refuse         func(error) error // turns errors that the caller may see into problems
 	Record         *Record
 
-	Status func() Status
+	Status func() any
 	// Latest returns the status as JSON, and a channel that is closed when there is a newer one. At
 	// the end, there is no channel.
 	Latest    func() (status []byte, newer <-chan struct{})

@@ -110,7 +110,7 @@ func TestPrivateCauseStaysInTheLog(t *testing.T) {
 }
 
 func TestPanicIsAnsweredAndLogged(t *testing.T) {
-	w := newWorld(t, func(w *world) { w.cfg.Status = func() Status { panic("oh no") } })
+	w := newWorld(t, func(w *world) { w.cfg.Status = func() any { panic("oh no") } })
 	for _, handler := range []http.Handler{w.Socket(), w.Ops(true)} {
 		got := call(handler, "GET", "/admin/v1/status", "", "Authorization", "Bearer "+secretToken)
 		if got.Code != 503 || strings.Contains(got.Body.String(), "oh no") {

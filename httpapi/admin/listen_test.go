@@ -19,6 +19,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 )
 
 // serve runs f until the test ends.
@@ -116,19 +117,19 @@ func callAll(t *testing.T, c *Client) {
 			t.Errorf("%s: %v (-want +got):\n%s", what, err, diff)
 		}
 	}
-	list, err := Ask[List[Account]](ctx, c, "GET /accounts", nil)
-	same("accounts", []Account{acme}, list.Data, err)
-	a, err := Ask[Account](ctx, c, "GET /accounts/acme", nil)
+	list, err := Ask[List[account.Account]](ctx, c, "GET /accounts", nil)
+	same("accounts", []account.Account{acme}, list.Data, err)
+	a, err := Ask[account.Account](ctx, c, "GET /accounts/acme", nil)
 	same("account", acme, a, err)
-	a, err = Ask[Account](ctx, c, "POST /accounts", CreateAccount{ID: "b", Tier: "basic", Name: "B"})
-	same("create", Account{ID: "b", Tier: "basic", Name: "B", CreatedAt: birth}, a, err)
+	a, err = Ask[account.Account](ctx, c, "POST /accounts", newAccount{ID: "b", Tier: "basic", Name: "B"})
+	same("create", account.Account{ID: "b", Tier: "basic", Name: "B", CreatedAt: birth}, a, err)
 	yes := true
-	a, err = Ask[Account](ctx, c, "PATCH /accounts/acme", PatchAccount{Suspended: &yes})
+	a, err = Ask[account.Account](ctx, c, "PATCH /accounts/acme", account.Changes{Suspended: &yes})
 	same("patch", acme, a, err)
 	_, err = Ask[any](ctx, c, "DELETE /accounts/acme?waiting=cancel", nil)
 	same("delete", nil, nil, err)
-	status, err := c.Status(ctx)
-	same("status", "1.2.3", status.Version, err)
+	status, err := FromMemory[map[string]any](ctx, c, "GET /status")
+	same("status", "1.2.3", status["version"], err)
 	_, err = Ask[any](ctx, c, "POST /drain", nil)
 	same("drain", nil, nil, err)
 	var b bytes.Buffer
@@ -136,7 +137,7 @@ func callAll(t *testing.T, c *Client) {
 	same("backup", "backup", b.String(), err)
 	same("size", int64(6), n, nil)
 
-	_, err = Ask[Account](ctx, c, "GET /accounts/a%3Fb%23c", nil)
+	_, err = Ask[account.Account](ctx, c, "GET /accounts/a%3Fb%23c", nil)
 	refused, ok := errors.AsType[*problem.Problem](err)
 	if !ok || refused.Code != problem.Invalid || !strings.HasPrefix(refused.Error(), `"a?b#c" is not the name of an account: id `) {
 		t.Errorf("no account: got %v", err)
@@ -154,7 +155,7 @@ func TestClientGivesUp(t *testing.T) {
 	defer l.Close()
 	c := NewSocketClient(path)
 	defer c.Close()
-	if _, err := c.Status(t.Context()); !errors.Is(err, ErrUnreachable) || !strings.Contains(err.Error(), "journalctl -u forebay") {
+	if _, err := FromMemory[map[string]any](t.Context(), c, "GET /status"); !errors.Is(err, ErrUnreachable) || !strings.Contains(err.Error(), "journalctl -u forebay") {
 		t.Errorf("got %v", err)
 	}
 }
@@ -173,7 +174,7 @@ func TestClientSeesACutBackup(t *testing.T) {
 
 func TestClientErrorsSayWhatToDo(t *testing.T) {
 	c := NewSocketClient(filepath.Join(t.TempDir(), "none.sock"))
-	_, err := c.Status(t.Context())
+	_, err := FromMemory[map[string]any](t.Context(), c, "GET /status")
 	if !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "is it running?") || strings.Contains(err.Error(), "http://") {
 		t.Errorf("got %v", err)
 	}

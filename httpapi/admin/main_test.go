@@ -18,6 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
 
@@ -59,11 +60,11 @@ func newWorld(t testing.TB, options ...func(*world)) *world {
 	w.cfg = Config{
 		Operations:     w.operations(),
 		Nodes:          others{},
-		Operators:      func() []Operator { return w.tokens },
+		Operators:      func() []account.Operator { return w.tokens },
 		CurrentAccount: func(name message.AccountName) message.AccountID { return name.ID(1) },
 		Record:         &Record{Path: filepath.Join(t.TempDir(), "record.jsonl"), Node: 7},
 		Refuse:         func(err error) error { return err },
-		Status:         func() Status { return Status{Node: 7, Version: "1.2.3"} },
+		Status:         func() any { return map[string]any{"node": 7, "version": "1.2.3"} },
 		Readiness:      func() Readiness { return w.ready },
 		Gatherer:       reg,
 		Page:           http.NotFoundHandler(),
@@ -96,9 +97,9 @@ func (j *journal) String() string {
 }
 
 // tokens are those of operators.
-type tokens []Operator
+type tokens []account.Operator
 
-var acme = Account{ID: "acme", Name: "Acme", Tier: "basic", CreatedAt: birth, Keys: 1}
+var acme = account.Account{ID: "acme", Name: "Acme", Tier: "basic", CreatedAt: birth, Keys: 1}
 
 // operations are one of each kind. Those of the appliance are tested there.
 func (w *world) operations() []Operation {
@@ -110,13 +111,13 @@ func (w *world) operations() []Operation {
 	}
 	return []Operation{{
 		Route: "GET /accounts", Words: "list the accounts", Role: Look, Billing: true,
-		Do: func(*Request) (any, error) { return ListOf([]Account{acme}, nil) },
+		Do: func(*Request) (any, error) { return ListOf([]account.Account{acme}, nil) },
 	}, {
 		Route: "POST /accounts", Words: "create an account", Role: Administer, Logged: "id tier name",
-		Do: With(func(x *Request, body CreateAccount) (any, error) {
+		Do: With(func(x *Request, body newAccount) (any, error) {
 			x.Status = http.StatusCreated
 			x.Note("noted", true)
-			return Account{ID: body.ID, Name: body.Name, Tier: body.Tier, CreatedAt: birth}, nil
+			return account.Account{ID: body.ID, Name: body.Name, Tier: body.Tier, CreatedAt: birth}, nil
 		}),
 	}, {
 		Route: "GET /accounts/:account", Words: "look at account :account", Role: Look,
@@ -124,7 +125,7 @@ func (w *world) operations() []Operation {
 	}, {
 		Route: "PATCH /accounts/:account", Words: "change account :account", Role: Administer,
 		Logged: "suspended",
-		Do:     With(func(x *Request, _ PatchAccount) (any, error) { return find(x) }),
+		Do:     With(func(x *Request, _ account.Changes) (any, error) { return find(x) }),
 	}, {
 		Route: "DELETE /accounts/:account", Words: "delete account :account", Role: Administer,
 		Do: func(*Request) (any, error) { return nil, nil },
@@ -141,7 +142,7 @@ func (w *world) operations() []Operation {
 	}, {
 		Route: "POST /messages/requeue", Words: "send messages again", Role: Operate,
 		Logged: "ids priority",
-		Do:     With(func(*Request, RequeueOrder) (any, error) { return nil, nil }),
+		Do:     With(func(*Request, order) (any, error) { return nil, nil }),
 	}, {
 		Route: "GET /backup", Words: "make a backup", Role: Administer, Discloses: true,
 		Do: func(x *Request) (any, error) {
@@ -174,3 +175,15 @@ func (o others) AskOthers(ctx context.Context, q NodeRequest, take func(jsontext
 }
 
 var errPrivate = errors.New("dial db.internal: password hunter2")
+
+type newAccount struct {
+	ID          string `json:"id"`
+	Tier        string `json:"tier"`
+	Name        string `json:"name,omitzero"`
+	CallbackURL string `json:"callback_url,omitzero"`
+}
+
+type order struct {
+	IDs      []message.ID `json:"ids"`
+	Priority string       `json:"priority,omitzero"`
+}

@@ -129,9 +129,30 @@ func (s *Client) Correct(account string, u *Use) {
 	}
 }
 
+// The values of Status.Mode.
+const (
+	ModeDistributed = "distributed" // all nodes hold accounts to their plans together
+	ModeLocal       = "local"       // each node does so by itself, as it is configured
+	ModeShare       = "share"       // there is no quorum, and this node admits its share
+	ModeRefuse      = "refuse"      // there is no quorum, and nothing is admitted
+	ModeOff         = "off"
+)
+
+// Status is what operators see of a node's limiter.
+type Status struct {
+	Mode              string  `json:"mode"`
+	Leases            uint64  `json:"leases"` // that this node holds
+	CommandsPerSecond float64 `json:"commands_per_second"`
+	Limited           uint64  `json:"limited"`      // submissions refused since the start
+	TopAccounts       []Busy  `json:"top_accounts"` // the busiest first
+}
+
+// Busy is an account that sends much. Busiest leaves Tier and Limit to those who know its plan.
 type Busy struct {
-	Account string
-	Counted int64
+	Account string `json:"account"`
+	Tier    string `json:"tier"`
+	Counted int64  `json:"rate"`  // messages in the window
+	Limit   int64  `json:"limit"` // of those, on all nodes
 }
 
 // Busiest lists the n accounts with the most messages in the window, the busiest first.

@@ -1,9 +1,22 @@
-package admin
+package tracking
 
 import (
 	"time"
 
 	"forebay/wal/message"
+)
+
+// This file has the bodies and answers of the operations on messages.
+
+type CanceledAccount struct {
+	Canceled int `json:"canceled"` // number of messages
+}
+
+// What can happen to the waiting messages of an account that is deleted: DELETE
+// /accounts/ID?waiting=
+const (
+	WaitingCancel = "cancel"
+	WaitingSend   = "send"
 )
 
 const MaxRequeue = 1000 // messages in one RequeueOrder
