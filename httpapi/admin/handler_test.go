@@ -62,7 +62,7 @@ func TestRoutes(t *testing.T) {
 		"patch nothing":  {"PATCH", "/accounts/acme", `{}`, 200, acmeJSON, "admin: change"},
 		"delete":         {"DELETE", "/accounts/acme?waiting=cancel", "", 204, "", `request="DELETE /admin/v1/accounts/acme" actor="uid=0(root)"`},
 		"no message":     {"GET", "/messages/nonsense", "", 404, `"code":"not_found"`, ""},
-		"status":         {"GET", "/status", "", 200, `{"node":7,"version":"1.2.3","at":`, ""},
+		"status":         {"GET", "/status", "", 200, `{"node":7,"version":"1.2.3"}`, ""},
 		"backup":         {"GET", "/backup", "", 200, "backup", ""},
 		"drain":          {"POST", "/drain", "", 202, "", `request="POST /admin/v1/drain" actor="uid=0(root)"`},
 		"no method":      {"PUT", "/accounts", "", 405, `"code":"method_not_allowed"`, "code=method_not_allowed"},
