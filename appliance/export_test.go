@@ -192,7 +192,7 @@ func CallsAtStart(ctx context.Context, c config.Config) (codes map[string]string
 	}
 	defer func() { err = errors.Join(err, a.Close()) }()
 	codes = map[string]string{}
-	for _, path := range []string{"message/get", "message/cancel", "message/find", "message/reports"} {
+	for _, path := range []string{callOperation} {
 		_, err := a.group.Net.Call(ctx, c.Node, path, []byte("null"))
 		refusal, _ := errors.AsType[*peernet.Error](err)
 		codes[path] = "answered"

@@ -12,32 +12,46 @@ import (
 )
 
 func (a *Appliance) buildAdmin() error {
-	a.admin = admin.New(a.adminConfig())
-	a.tracker.AnswerOperations(a.admin.AnswerNode)
+	c := a.adminConfig()
+	a.admin = admin.New(c)
+	a.nodes.Operations = c.Operations
+	a.group.Net.Handle(callOperation, a.answerNode) // not before there is something to answer with
 	return nil
 }
 
-// adminConfig puts the table of operations together. To add one, declare it in the part that does
-// it. Then `go test ./appliance -run TestOperations` says what else it needs.
-func (a *Appliance) adminConfig() admin.Config {
-	shared := group.Group{
+// Operations returns the table of operations, for commands and documents. No appliance is behind
+// it, so its functions must not be called.
+func Operations() []admin.Operation { return new(Appliance).operations() }
+
+// operations puts the table together. To add an operation, declare it in the part that does it.
+// The parts may be nil: they must not be used before Do or Here is called.
+func (a *Appliance) operations() []admin.Operation {
+	return slices.Concat(
+		a.shared().Operations(),
+		a.tracker.Operations(),
+		a.delivery.Operations(),
+		a.limits.Operations(a.api.Limited),
+		a.reloads.Operations(),
+		recovery.Operations(a.guard, a.auditor),
+		admin.Operations(a.record),
+		a.ownOperations(),
+	)
+}
+
+func (a *Appliance) shared() group.Group {
+	return group.Group{
 		State:   a.group,
 		Current: a.current,
 		Members: func() roster.Status { return a.watch.Status().Raft },
 		Check:   a.delivery.CheckAccount,
 	}
+}
+
+func (a *Appliance) adminConfig() admin.Config {
 	return admin.Config{
-		Operations: slices.Concat(
-			shared.Operations(),
-			a.tracker.Operations(),
-			a.delivery.Operations(),
-			a.limits.Operations(a.api.Limited),
-			a.reloads.Operations(),
-			recovery.Operations(a.guard, a.auditor),
-			a.ownOperations(),
-		),
-		Nodes:          a.tracker,
-		Operators:      shared.Operators,
+		Operations:     a.operations(),
+		Nodes:          a.nodes,
+		Operators:      a.shared().Operators,
 		CurrentAccount: a.group.Access.CurrentAccount,
 		Refuse:         refuse,
 		Record:         a.record,

@@ -13,6 +13,7 @@ import (
 	"github.com/getkin/kin-openapi/openapi3"
 	"github.com/google/go-cmp/cmp"
 
+	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/httpapi/admin"
 )
@@ -26,7 +27,7 @@ const operationsPage = "../packaging/doc/admin.md"
 func TestOperationsAtEveryDoor(t *testing.T) {
 	t.Parallel()
 	d := newDesk(t, appliancetest.Start(t))
-	all := d.Operations()
+	all := appliance.Operations()
 	t.Run("words", func(t *testing.T) { checkWords(t, all) })
 	t.Run("manual", func(t *testing.T) { checkManual(t, all) })
 	t.Run("openapi", func(t *testing.T) { checkOpenAPI(t, d) })
@@ -40,6 +41,9 @@ func TestOperationsAtEveryDoor(t *testing.T) {
 		calls := regexp.MustCompile("[\"`](GET|POST|PUT|PATCH|DELETE) (/[^\"`? ]*)")
 		used := usedIn(t, all, calls, "forebay/*.go", "../httpapi/admin/client.go")
 		for _, op := range all {
+			if op.OnlyForNodes() {
+				continue
+			}
 			if _, excused := withoutCommand[op.Route]; used[op.Route] == excused {
 				t.Errorf("%s needs either a command, or a reason in withoutCommand", op.Route)
 			}
@@ -104,6 +108,9 @@ func checkManual(t *testing.T, all []admin.Operation) {
 			role += ", billing"
 		}
 		recorded := op.Discloses || !strings.HasPrefix(op.Route, "GET ")
+		if op.OnlyForNodes() {
+			continue
+		}
 		want += fmt.Sprintf("| %s | `%s` | %s | %s| %s|\n",
 			capitals(op.Words), capitals(op.Route), role, yes[recorded], yes[op.Here != nil])
 	}
@@ -128,7 +135,7 @@ func checkOpenAPI(t *testing.T, d *desk) {
 			documented = append(documented, method+" "+path)
 		}
 	}
-	for _, op := range d.Operations() {
+	for _, op := range ofOperators() {
 		if op.Billing {
 			declared = append(declared, parameter.ReplaceAllString(op.Route, "{$1}"))
 		}

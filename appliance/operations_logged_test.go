@@ -42,7 +42,7 @@ func TestOperationsLogOnlyWhatIsDeclared(t *testing.T) {
 	names := membersInSource(t)
 	var shown []string
 	n := appliancetest.Start(t)
-	for _, op := range newDesk(t, n).Operations() {
+	for _, op := range ofOperators() {
 		d := newDesk(t, n)
 		target, address := op.Route, false
 		for part := range strings.SplitSeq(op.Route, "/") {

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -14,6 +15,7 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/group"
 	"forebay/httpapi/admin"
@@ -22,6 +24,11 @@ import (
 
 // The tests of the table of operations. Most of them go through all of it, so a new operation is
 // covered as soon as it is declared.
+
+// ofOperators returns the table without what only nodes can ask for.
+func ofOperators() []admin.Operation {
+	return slices.DeleteFunc(appliance.Operations(), admin.Operation.OnlyForNodes)
+}
 
 // desk is an operator's way into a real appliance, with a log and a record that the test can read.
 type desk struct {
@@ -227,7 +234,7 @@ func TestOperationsTakeOnlyNamesForAccounts(t *testing.T) {
 		}
 	}
 	for _, name := range []string{"acme~1", "acme~2", "~", "ACME", ""} {
-		for _, op := range d.Operations() {
+		for _, op := range ofOperators() {
 			noPath := name == "" && strings.HasSuffix(op.Route, ":account") // such as /accounts/
 			if strings.Contains(op.Route, ":account") && !noPath {
 				refused(filled(op.Route, name), "")
@@ -317,7 +324,7 @@ func TestOperationsAskForTheirRole(t *testing.T) {
 		"an unknown session": {"Cookie", "forebay_session=x"},
 	}
 	for _, ops := range []http.Handler{d.Ops(true), d.Ops(false)} {
-		for _, op := range d.Operations() {
+		for _, op := range ofOperators() {
 			if ladder[op.Role] == 0 {
 				t.Errorf("%s is for the role %q, which does not exist", op.Route, op.Role)
 			}

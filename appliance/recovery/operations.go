@@ -74,7 +74,7 @@ func (a *Auditor) anywhere(x *admin.Request, shared bool) (any, error) {
 	if node == a.node {
 		return a.AuditOf(x.Context(), node, since)
 	}
-	own, err := admin.AskNode[Audit](x, node, nil)
+	own, err := admin.AskNode[Audit](x.Context(), x.Nodes, node, x.ForNodes(nil))
 	unknown := errors.Is(err, message.ErrNotFound)
 	noSuchNode := problem.New(problem.NotFound, fmt.Sprintf("there is no node %d, and no message "+
 		"that it has accepted; `forebay cluster status` lists the nodes", node))

@@ -38,12 +38,12 @@ func (t *Tracker) ofAccounts() []admin.Operation {
 		Route: "POST /erasures", Words: "erase messages",
 		Role: admin.Administer, Logged: "account",
 		Do:   admin.With(t.eraseAll),
-		Here: t.erasePage, Long: true,
+		Here: admin.HereWith(t.erasePage), Long: true,
 	}, {
 		Route: "POST /exports", Words: "export messages with their texts",
 		Role: admin.Look, Logged: "account",
 		Do:   admin.With(t.export),
-		Here: t.exportPage, Long: true,
+		Here: admin.HereWith(t.exportPage), Long: true,
 	}}
 }
 
@@ -201,7 +201,7 @@ func eachOf(
 ) (backups []time.Time, err error) {
 	for _, q := range queries {
 		for more := true; more; more = !q.Before.IsZero() {
-			p, err := admin.AskNode[page](x, node, q)
+			p, err := admin.AskNode[page](x.Context(), x.Nodes, node, x.ForNodes(q))
 			if err != nil {
 				return nil, err
 			}
@@ -243,11 +243,9 @@ func (t *Tracker) export(x *admin.Request, p Person) (any, error) {
 	return nil, nil
 }
 
-func (t *Tracker) exportPage(ctx context.Context, request admin.NodeRequest) (any, error) {
-	var q message.Query
-	if err := json.Unmarshal(request.Body, &q); err != nil {
-		return nil, err
-	}
+func (t *Tracker) exportPage(
+	ctx context.Context, _ admin.NodeRequest, q message.Query,
+) (any, error) {
 	ids, err := t.unstored(ctx, q)
 	if err != nil {
 		return nil, err
@@ -309,11 +307,9 @@ func (t *Tracker) eraseAll(x *admin.Request, p Person) (any, error) {
 	return answer, nil
 }
 
-func (t *Tracker) erasePage(ctx context.Context, request admin.NodeRequest) (any, error) {
-	var q message.Query
-	if err := json.Unmarshal(request.Body, &q); err != nil {
-		return nil, err
-	}
+func (t *Tracker) erasePage(
+	ctx context.Context, _ admin.NodeRequest, q message.Query,
+) (any, error) {
 	q.Outline = true
 	ids, err := t.unstored(ctx, q)
 	if err != nil {

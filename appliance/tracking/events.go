@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"forebay/httpapi"
+	"forebay/httpapi/admin"
 	"forebay/wal/message"
 )
 
@@ -15,7 +16,6 @@ const mostDeliveries = 1000 // of an event that are listed; no account has as ma
 func (t *Tracker) deliveries(
 	ctx context.Context, owner string, event *message.Record,
 ) (all []message.Record, err error) {
-	q := question{event.ID, owner}
 	var p page
 	switch {
 	case event.Status.Open():
@@ -23,9 +23,10 @@ func (t *Tracker) deliveries(
 	case event.Status != message.Stored:
 		return nil, nil // it was canceled or refused before, or is a duplicate
 	case t.cfg.Shared, event.ID.Node() == t.cfg.Node:
-		p, err = t.deliveriesHere(ctx, q)
+		p, err = t.deliveriesHere(ctx, owner, event.ID)
 	default:
-		err = t.nodes.ask(ctx, event.ID.Node(), callDeliveries, q, &p)
+		q := request(routeDeliveries, owner, event.ID)
+		p, err = admin.AskNode[page](ctx, t.cfg.Nodes, event.ID.Node(), q)
 	}
 	if err != nil {
 		return nil, err
@@ -33,9 +34,9 @@ func (t *Tracker) deliveries(
 	return p.records()
 }
 
-func (t *Tracker) deliveriesHere(ctx context.Context, q question) (page, error) {
-	list, err := look(ctx, t, q.Owner, func(ctx context.Context) (message.Page, error) {
-		return t.list(ctx, message.Query{Account: q.Owner, Event: q.ID, Limit: mostDeliveries})
+func (t *Tracker) deliveriesHere(ctx context.Context, owner string, id message.ID) (page, error) {
+	list, err := look(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
+		return t.list(ctx, message.Query{Account: owner, Event: id, Limit: mostDeliveries})
 	})
 	return pageOf(list), err
 }

@@ -53,15 +53,15 @@ func TestOneNodeTakesAKey(t *testing.T) {
 		for number := uint16(1); number <= 3; number++ {
 			log := &slowKeys{node: number, has: map[string]message.Receipt{}}
 			nodes[number] = &keyedLog{Log: log, own: number, claims: map[claimedKey]*claim{}}
-			nodes[number].ask = func(q keysQuestion) []keyAnswer {
-				known := make([]keyAnswer, len(q.Keys))
+			nodes[number].ask = func(q []keyQuestion) []keyAnswer {
+				known := make([]keyAnswer, len(q))
 				var mu sync.Mutex
 				var calls sync.WaitGroup
 				for other, l := range nodes {
 					if other != number {
 						calls.Go(func() {
 							pause()
-							answers := l.answer(q)
+							answers := l.answer(number, q)
 							pause()
 							mu.Lock()
 							defer mu.Unlock()

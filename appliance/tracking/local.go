@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"forebay/httpapi"
+	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/sink"
 	"forebay/sink/dispatch"
@@ -47,7 +48,8 @@ type Config struct {
 	Store       Store
 	Drain       *drain.Drain
 	Dispatch    *dispatch.Dispatcher          // of this node's deliveries
-	Group       *raftstate.Group              // by which the nodes ask each other
+	Group       *raftstate.Group              // has the accounts
+	Nodes       *admin.Nodes                  // asks the other nodes
 	Destination func(*message.Message) string // see message.Record: the store does not return it
 	Requeued    func(*message.Message)        // called with each message that was accepted anew
 	Backups     func() []time.Time            // when this node was backed up, as far as it knows
@@ -62,6 +64,7 @@ const (
 	looksShare     = 4                      // they take at most a quarter of the connections
 	looksLimit     = 2 * time.Second        // until there is an answer
 	catchUpLimit   = 500 * time.Millisecond // how long a list waits for the newest message
+	cancelLimit    = 5 * time.Second        // how long a cancel may take
 	backlog        = 1000                   // messages with which it does not wait for that
 )
 
@@ -241,14 +244,16 @@ func newest(ids []message.ID, limit int) []message.ID {
 }
 
 // findHere returns the open messages of an account that have a client_ref.
-func (t *Tracker) findHere(ctx context.Context, q message.Query) ([]message.ID, error) {
-	ids, err := t.searchLog(ctx, q.Account, q.ClientRef, func(m *message.Message) bool {
+func (t *Tracker) findHere(
+	ctx context.Context, owner string, q message.Query,
+) ([]message.ID, error) {
+	ids, err := t.searchLog(ctx, owner, q.ClientRef, func(m *message.Message) bool {
 		return m.Account == q.Account && m.ClientRef == q.ClientRef
 	})
 	if err != nil {
 		return nil, err
 	}
-	page, err := look(ctx, t, q.Account, func(ctx context.Context) (message.Page, error) {
+	page, err := look(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
 		return t.cfg.Store.List(ctx, q)
 	})
 	if err != nil && !t.cfg.Store.Health().Up {
@@ -290,7 +295,7 @@ func (t *Tracker) cancelHere(
 	ctx context.Context, owner string, id message.ID,
 ) (message.Record, error) {
 	// This goes on if the client hangs up.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), askLimit)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cancelLimit)
 	defer cancel()
 	for {
 		r, err := t.here(ctx, owner, id) // is ErrNotFound if it is another account's

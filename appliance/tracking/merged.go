@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"forebay/httpapi"
+	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/wal/message"
 )
@@ -17,23 +18,21 @@ import (
 // listLimit is how long other nodes get for a page. A list goes without those that take longer.
 const listLimit = time.Second
 
-type listQuestion struct {
-	message.Query
-	Operator bool `json:"operator"` // asks, and not the account
-}
-
 // List returns a page of the account's messages, the newest first. Without a common store, each
 // node adds those that it has.
 func (t *Tracker) List(ctx context.Context, q message.Query) (message.Page, error) {
-	return t.listAll(ctx, listQuestion{Query: q})
+	return t.listAll(ctx, q.Account, q)
 }
 
-func (t *Tracker) listAll(ctx context.Context, q listQuestion) (message.Page, error) {
+// listAll lists messages for the account that asks or, without one, for an operator.
+func (t *Tracker) listAll(
+	ctx context.Context, owner string, q message.Query,
+) (message.Page, error) {
 	if t.cfg.Shared {
-		return t.listHere(ctx, q)
+		return t.listHere(ctx, owner, q)
 	}
 	nodes := []raftstate.Member{{Node: t.cfg.Node}}
-	for _, m := range t.nodes.members.All() {
+	for _, m := range t.cfg.Nodes.Members() {
 		if m.Node != t.cfg.Node {
 			nodes = append(nodes, m)
 		}
@@ -42,12 +41,13 @@ func (t *Tracker) listAll(ctx context.Context, q listQuestion) (message.Page, er
 	var failed error
 	atOnce(len(nodes), nodes, func(m raftstate.Member) (message.Page, error) {
 		if m.Node == t.cfg.Node {
-			return t.listHere(ctx, q)
+			return t.listHere(ctx, owner, q)
 		}
 		err := httpapi.ErrAway
 		if m.Reachable {
 			var page message.Page
-			if page, err = t.listThere(ctx, m.Node, q); err == nil {
+			page, err = t.listThere(ctx, m.Node, request(routeList, owner, q))
+			if err == nil {
 				return page, nil
 			}
 		}
@@ -79,24 +79,22 @@ func newestOf(page message.Page, limit int) message.Page {
 }
 
 // listHere lists what the store of this node has.
-func (t *Tracker) listHere(ctx context.Context, q listQuestion) (message.Page, error) {
-	t.catchUp(ctx, &q.Query)
-	owner := q.Account
-	if q.Operator {
-		owner = ""
-	}
+func (t *Tracker) listHere(
+	ctx context.Context, owner string, q message.Query,
+) (message.Page, error) {
+	t.catchUp(ctx, &q)
 	return look(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
-		return t.list(ctx, q.Query)
+		return t.list(ctx, q)
 	})
 }
 
 func (t *Tracker) listThere(
-	ctx context.Context, node uint16, q listQuestion,
+	ctx context.Context, node uint16, q admin.NodeRequest,
 ) (message.Page, error) {
 	ctx, cancel := context.WithTimeout(ctx, listLimit)
 	defer cancel()
-	var p page
-	if err := t.nodes.ask(ctx, node, callList, q, &p); err != nil {
+	p, err := admin.AskNode[page](ctx, t.cfg.Nodes, node, q)
+	if err != nil {
 		return message.Page{}, err
 	}
 	records, err := p.records()
@@ -106,16 +104,16 @@ func (t *Tracker) listThere(
 	return message.Page{Records: records, Next: p.Next}, err
 }
 
-// answerList answers callList.
-func (t *Tracker) answerList(ctx context.Context, q listQuestion) (page, error) {
-	list, err := t.listHere(ctx, q)
+// pageHere is listHere for another node.
+func (t *Tracker) pageHere(ctx context.Context, owner string, q message.Query) (page, error) {
+	list, err := t.listHere(ctx, owner, q)
 	return pageOf(list), err
 }
 
 // Usage counts the account's messages. Without a common store, it adds up the counts of all nodes:
 // if one does not answer, there is no answer, as a part of a bill looks like a whole one.
 func (t *Tracker) Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error) {
-	all, err := t.usageHere(ctx, q)
+	all, err := t.usageHere(ctx, q.Account, q)
 	if t.cfg.Shared || err != nil {
 		return all, err
 	}
@@ -129,7 +127,7 @@ func (t *Tracker) Usage(ctx context.Context, q message.UsageQuery) ([]message.Us
 		}
 	}
 	add(all, nil)
-	askOthers(ctx, t.nodes, callUsage, q, add)
+	admin.AskOthers(ctx, t.cfg.Nodes, request(routeUsage, q.Account, q), add)
 	all = all[:0]
 	for c, n := range sums {
 		c.Count = n
@@ -146,9 +144,9 @@ func (t *Tracker) Usage(ctx context.Context, q message.UsageQuery) ([]message.Us
 }
 
 func (t *Tracker) usageHere(
-	ctx context.Context, q message.UsageQuery,
+	ctx context.Context, owner string, q message.UsageQuery,
 ) ([]message.UsageCount, error) {
-	return look(ctx, t, q.Account, func(ctx context.Context) ([]message.UsageCount, error) {
+	return look(ctx, t, owner, func(ctx context.Context) ([]message.UsageCount, error) {
 		return t.cfg.Store.Usage(ctx, q)
 	})
 }

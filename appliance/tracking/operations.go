@@ -19,34 +19,38 @@ import (
 
 // Operations returns what operators can do with the messages of all accounts.
 func (t *Tracker) Operations() []admin.Operation {
-	return slices.Concat(t.ofMessages(), t.ofAccounts(), t.ofStore())
+	return slices.Concat(t.ofMessages(), t.ofAccounts(), t.ofStore(), t.ofNodes())
 }
 
 func (t *Tracker) ofMessages() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /messages", Words: "list messages",
+		Route: routeList, Words: "list messages",
 		Role: admin.Look, Discloses: true, Followed: true,
-		Do: t.listAny,
+		Do:   t.listAny,
+		Here: forAccount(t.pageHere),
 	}, {
-		Route: "GET /messages/:message", Words: "look at message :message",
+		Route: routeGet, Words: "look at message :message",
 		Role: admin.Look, Discloses: true, Followed: true,
-		Do: func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
+		Do:   func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
+		Here: aboutOne(t.here),
 	}, {
 		Route: "GET /messages/:message/content", Words: "read the text of message :message",
 		Role: admin.Look, Discloses: true,
 		Do: t.content,
 	}, {
-		Route: "POST /messages/:message/cancel", Words: "cancel message :message",
+		Route: routeCancel, Words: "cancel message :message",
 		Role: admin.Operate,
 		Do:   func(x *admin.Request) (any, error) { return viewAfter(x, t.Cancel) },
+		Here: aboutOne(t.cancelHere),
 	}, {
 		Route: "POST /messages/requeue", Words: "send messages again",
 		Role: admin.Operate, Logged: "ids priority dry_run",
 		Do: admin.With(t.requeueAll),
 	}, {
-		Route: "GET /usage/:account", Words: "count the messages of account :account",
+		Route: routeUsage, Words: "count the messages of account :account",
 		Role: admin.Look,
 		Do:   t.usage,
+		Here: forAccount(t.usageHere),
 	}, {
 		Route: "DELETE /accounts/:account/suppressions/*address",
 		Words: "take an address off the suppression list of account :account",
@@ -134,7 +138,7 @@ func (t *Tracker) listAny(x *admin.Request) (any, error) {
 	}
 	list := func(q message.Query) (message.Page, error) {
 		q.Account = string(owner)
-		return t.listAll(x.Context(), listQuestion{Query: q, Operator: true})
+		return t.listAll(x.Context(), "", q)
 	}
 	more := []string{"account", "contains", "callbacks"}
 	page, err := httpapi.Select(x.HTTP.URL.RawQuery, more, list)

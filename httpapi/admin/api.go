@@ -8,7 +8,8 @@
 // Where a change belongs:
 //
 //	a new operation                              the part that does it: appliance/operations.go
-//	what an operation is, and its other nodes    operation.go
+//	what an operation is                         operation.go
+//	how nodes ask each other                     nodes.go
 //	routers, health, metrics, the feed           handler.go, feed.go
 //	the admin socket, connections                listen.go
 //	how a request is read and answered           request.go

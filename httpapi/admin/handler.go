@@ -22,8 +22,8 @@ import (
 
 // Config has everything that a Handler serves. All fields are required.
 type Config struct {
-	Operations []Operation // of all parts
-	Nodes      Nodes
+	Operations []Operation // of all parts, and those of this package
+	Nodes      *Nodes
 	Operators  func() []account.Operator // who may call over TCP; each has a token
 	// CurrentAccount returns the id of the account that has a name now, or that would get it.
 	CurrentAccount func(message.AccountName) message.AccountID
@@ -46,7 +46,7 @@ type Config struct {
 // Handler serves operators: Socket on the admin socket, and Ops on the ops listener.
 type Handler struct {
 	cfg        Config
-	operations []Operation // those of cfg, and its own
+	operations []Operation // those that operators can ask for
 	paths      []string    // of everything that it serves
 	sessions   sessions
 	recorder   *slog.Logger // writes to the record
@@ -57,7 +57,7 @@ type Handler struct {
 func New(cfg Config) *Handler {
 	h := &Handler{cfg: cfg, metrics: metricsHandler(&cfg), grace: shutdownGrace}
 	h.recorder = cfg.Record.Logger()
-	h.operations = slices.Concat(cfg.Operations, h.ownOperations())
+	h.operations = slices.DeleteFunc(slices.Clone(cfg.Operations), Operation.OnlyForNodes)
 	h.paths = []string{"/", "/messages", "/metrics", "/status.json", "/events", "/history.json",
 		"/login", "/healthz", "/readyz"}
 	for _, op := range h.operations {
@@ -67,22 +67,20 @@ func New(cfg Config) *Handler {
 	return h
 }
 
-// Operations returns all that operators can ask for. Callers must not change it.
-func (h *Handler) Operations() []Operation { return h.operations }
-
 //go:embed openapi.yaml
 var openAPI []byte // describes the routes for Billing
 
-func (h *Handler) ownOperations() []Operation {
+// Operations returns those that this package does itself.
+func Operations(record *Record) []Operation {
 	return []Operation{{
 		Route: "GET /status", Words: statusWords,
 		Role: Look,
-		Do:   h.status,
+		Do:   status,
 	}, {
 		Route: "GET /record", Words: "read who did what",
 		Role: Administer,
 		Do:   recordOfAll,
-		Here: func(context.Context, NodeRequest) (any, error) { return h.cfg.Record.Latest(), nil },
+		Here: func(context.Context, NodeRequest) (any, error) { return record.Latest(), nil },
 	}, {
 		Route: "GET /openapi.yaml", Words: "read the description of the routes for billing",
 		Role: Look, Billing: true,
@@ -96,7 +94,7 @@ func (h *Handler) ownOperations() []Operation {
 
 const statusWords = "look at the status"
 
-func (h *Handler) status(*Request) (any, error) { return h.cfg.Status(), nil }
+func status(x *Request) (any, error) { return x.handler.cfg.Status(), nil }
 
 // open serves what is no operation: anybody may ask for it who gets this far.
 func (h *Handler) open(words string, do func(*Request) (any, error)) http.Handler {
@@ -197,7 +195,7 @@ func (h *Handler) loginRoutes(r *httprouter.Router) {
 }
 
 func (h *Handler) watchRoutes(r *httprouter.Router) {
-	r.Handler(http.MethodGet, "/status.json", h.open(statusWords, h.status))
+	r.Handler(http.MethodGet, "/status.json", h.open(statusWords, status))
 	r.Handler(http.MethodGet, "/metrics", h.metrics)
 	r.Handler(http.MethodGet, "/events", h.open(statusWords, h.events))
 	r.Handler(http.MethodGet, "/history.json", h.open(statusWords, h.history))

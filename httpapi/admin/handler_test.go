@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"forebay/httpapi/problem"
+	"forebay/wal/message"
 )
 
 // call sends one request to handler as the peer "uid=0(root)", on this machine.
@@ -362,7 +363,7 @@ func TestRecordHasWords(t *testing.T) {
 // has torn one.
 func TestRecordOfAllNodes(t *testing.T) {
 	other := newWorld(t)
-	w := newWorld(t, func(w *world) { w.cfg.Nodes = others{2: other, 3: nil} })
+	w := newWorld(t, func(w *world) { w.cfg.Nodes = others{2: other, 3: nil}.nodes() })
 	const first, second, third = `{"time":"2026-01-01T00:00:01Z"}`, `{"time":"2026-01-01T00:00:02Z"}`,
 		`{"time":"2026-01-01T00:00:03Z"}`
 	io.WriteString(w.cfg.Record, first+"\n"+third+"\n"+`{"time":"20`)
@@ -376,8 +377,26 @@ func TestRecordOfAllNodes(t *testing.T) {
 // TestNodesCanAskOnlyForTheirShare: an operation without Here is out of their reach.
 func TestNodesCanAskOnlyForTheirShare(t *testing.T) {
 	w := newWorld(t)
-	if _, err := w.AnswerNode(t.Context(), NodeRequest{Route: "POST /drain"}); err == nil || w.drained {
+	_, err := w.cfg.Nodes.Answer(t.Context(), 2, []byte(`{"route":"POST /drain"}`))
+	if err == nil || w.drained {
 		t.Errorf("got %v, drained %v", err, w.drained)
+	}
+}
+
+// TestOnlyNodesCanAskForTheirOperations: even root on the socket finds no such path.
+func TestOnlyNodesCanAskForTheirOperations(t *testing.T) {
+	w := newWorld(t, func(w *world) { w.cfg.Nodes = others{2: newWorld(t)}.nodes() })
+	q := NodeRequest{Route: "NODE /echo", Account: "acme", Body: "hello"}
+	if got, err := AskNode[string](t.Context(), w.cfg.Nodes, 2, q); got != "7 acme hello" {
+		t.Errorf("a node gets %q, %v", got, err)
+	}
+	if _, err := AskNode[string](t.Context(), w.cfg.Nodes, 3, q); !errors.Is(err, message.ErrNotFound) {
+		t.Errorf("a node that is no member: %v", err)
+	}
+	for _, method := range []string{"NODE", "GET", "POST"} {
+		if got := call(w.Socket(), method, "/admin/v1/echo", ""); got.Code != 404 {
+			t.Errorf("%s: an operator gets %d %s", method, got.Code, got.Body)
+		}
 	}
 }
 

@@ -13,12 +13,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/go-json-experiment/json/jsontext"
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/goleak"
 
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
+	"forebay/raftstate/roster"
 	"forebay/wal/message"
 )
 
@@ -58,8 +58,7 @@ func newWorld(t testing.TB, options ...func(*world)) *world {
 	w.tokens = tokens{{Name: "token", Role: Administer, Token: TokenOf(secretToken + "\n")}, {Name: "token", Role: Watch, Token: TokenOf(readingToken)}}
 	reg := prometheus.NewPedanticRegistry()
 	w.cfg = Config{
-		Operations:     w.operations(),
-		Nodes:          others{},
+		Nodes:          others{}.nodes(),
 		Operators:      func() []account.Operator { return w.tokens },
 		CurrentAccount: func(name message.AccountName) message.AccountID { return name.ID(1) },
 		Record:         &Record{Path: filepath.Join(t.TempDir(), "record.jsonl"), Node: 7},
@@ -71,9 +70,11 @@ func newWorld(t testing.TB, options ...func(*world)) *world {
 		Logger:         slog.New(slog.NewTextHandler(w.logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
 		Registerer:     reg,
 	}
+	w.cfg.Operations = append(w.operations(), Operations(w.cfg.Record)...)
 	for _, o := range options {
 		o(w)
 	}
+	w.cfg.Nodes.Operations = w.cfg.Operations
 	w.Handler = New(w.cfg)
 	return w
 }
@@ -149,6 +150,11 @@ func (w *world) operations() []Operation {
 			return nil, w.backup(x.Context(), x.Stream("application/octet-stream"))
 		},
 	}, {
+		Route: "NODE /echo", Words: "say who has asked what",
+		Here: HereWith(func(_ context.Context, q NodeRequest, text string) (string, error) {
+			return fmt.Sprint(q.From, " ", q.Account, " ", text), nil
+		}),
+	}, {
 		Route: "POST /drain", Words: "stop the node", Role: Administer,
 		Do: func(x *Request) (any, error) {
 			w.drained = true
@@ -161,17 +167,19 @@ func (w *world) operations() []Operation {
 // others are the other nodes of a cluster. One that is nil does not answer.
 type others map[uint16]*world
 
-func (o others) AskNode(ctx context.Context, node uint16, q NodeRequest) (jsontext.Value, error) {
-	if o[node] == nil {
-		return nil, fmt.Errorf("node %d is away", node)
-	}
-	return o[node].AnswerNode(ctx, q)
-}
-
-func (o others) AskOthers(ctx context.Context, q NodeRequest, take func(jsontext.Value, error)) {
+// nodes returns the way to them from node 7.
+func (o others) nodes() *Nodes {
+	members := []roster.Member{{Node: 7, Reachable: true}}
 	for node := range o {
-		take(o.AskNode(ctx, node, q))
+		members = append(members, roster.Member{Node: node, Reachable: true})
 	}
+	call := func(ctx context.Context, node uint16, request []byte) ([]byte, error) {
+		if o[node] == nil {
+			return nil, fmt.Errorf("node %d is away", node)
+		}
+		return o[node].cfg.Nodes.Answer(ctx, 7, request)
+	}
+	return &Nodes{Own: 7, Members: func() []roster.Member { return members }, Call: call}
 }
 
 var errPrivate = errors.New("dial db.internal: password hunter2")

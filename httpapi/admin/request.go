@@ -32,6 +32,7 @@ type Request struct {
 	HTTP    *http.Request
 	Account message.AccountID // that the path names; empty if it names none
 	Status  int               // of the answer (default 200, or 204 without a body)
+	Nodes   *Nodes            // for AskNode
 
 	handler *Handler
 	op      Operation
@@ -161,7 +162,8 @@ func (x *Request) begin(kind string) {
 // who, anybody may call.
 func (h *Handler) serve(who authenticator, op Operation) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		x := &Request{HTTP: r, handler: h, op: op, w: w, id: problem.RequestID(r.Header)}
+		x := &Request{HTTP: r, Nodes: h.cfg.Nodes, handler: h, op: op, w: w}
+		x.id = problem.RequestID(r.Header)
 		header := w.Header()
 		header.Set(problem.HeaderRequestID, x.id)
 		header.Set("Cache-Control", "no-store")
