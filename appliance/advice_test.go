@@ -30,7 +30,7 @@ var followed = map[string]map[string]string{
 		"restore FILE --part %":       "TestPartsOfADataDirectory",
 	},
 	"appliance/relay": {"relay --print-schema": "TestRelayFollowsTheTransaction"},
-	"appliance/reload": {"account set % --tier …": "TestReloadOfAPlanInUse", "config reload": "TestReloadCommands",
+	"appliance/reload": {"config reload": "TestReloadCommands",
 		"config rollback %": "TestRollbackOfFilesThatTheServiceCannotWrite"},
 	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountStopsAndEnds"},
 	"appliance/watch": {
@@ -55,7 +55,8 @@ var followed = map[string]map[string]string{
 		"restore --part raft --empty": "TestAdviceInACluster",
 		"restore FILE --part raft":    "TestPartsOfADataDirectory",
 	},
-	"raftstate/account": {"account set ID": "TestAdminCommands", "token revoke NAME": "TestRoles"},
+	"raftstate/account": {"account set % --tier …": "TestReloadOfAPlanInUse",
+		"account set ID": "TestAdminCommands", "token revoke NAME": "TestRoles"},
 	"raftstate/peernet": {"cluster certs": "TestWhoIsLetIn", "restore --part raft --empty": "TestBeginAnewInAnotherGroup"},
 	"raftstate/roster":  {"cluster remove %": "TestAdviceInACluster"},
 	"raftstate/storage": {"restore FILE --part raft": "TestPartsOfADataDirectory"},

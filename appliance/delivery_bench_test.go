@@ -312,7 +312,7 @@ func emailsOutside(b *testing.B) outside {
 	b.Cleanup(func() { must2(b, client.Close()) })
 	return outside{message.Message{Account: "acme", Channel: message.ChannelEmail, To: "someone@example.com", Subject: "s", Body: "x"},
 		client, relay.Pause, relay.Slow, relay.Total, func(c *config.Config) {
-			c.Channels.Email = config.Email{Enabled: true, Host: relay.Host(), Port: relay.Port(), TLS: email.TLSNone, From: "forebay@example.org", Connections: benchWorkers}
+			c.Channels.Email = email.Settings{Enabled: true, Host: relay.Host(), Port: relay.Port(), TLS: email.TLSNone, From: "forebay@example.org", Connections: benchWorkers}
 		}, nil, ""}
 }
 

@@ -130,7 +130,7 @@ func (a *Appliance) storeFigures(f figures) {
 
 func (a *Appliance) limitFigures(f figures) {
 	agreed, _ := a.group.Plans.Settings()
-	for _, p := range agreed.Plans {
+	for _, p := range a.group.Plans.All() {
 		tier := "rate_limiting.tiers." + p.Name + "."
 		f.add(tier+"requests_per_minute", p.RequestsPerMinute)
 		f.add(tier+"burst", p.Burst)
@@ -149,7 +149,7 @@ func (a *Appliance) limitFigures(f figures) {
 	f.add("rate_limiting.distributed", !a.group.Limits.Alone())
 	f.add("rate_limiting.enabled", a.limits.Enabled.Load())
 	f.add("rate_limiting.without_quorum", map[bool]string{true: "refuse", false: "share"}[a.limits.Refuse.Load()])
-	b := agreed.Gates
+	b := agreed.CircuitBreaker
 	f.add("circuit_breaker.failure_threshold", b.Threshold)
 	f.add("circuit_breaker.timeout", b.Timeout, a.delivery.Settings().AttemptTimeout)
 	f.add("circuit_breaker.recovery_time", b.Recovery)

@@ -17,6 +17,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
+	"forebay/raftstate/gate"
 	"forebay/raftstate/limiter"
 	"forebay/sink/sinktest/freeport"
 	"forebay/wal/message"
@@ -51,9 +52,11 @@ func startMembers(b *testing.B) (members []*member) {
 		m := &member{registry: prometheus.NewRegistry()}
 		var err error
 		m.Group, err = raftstate.Open(raftstate.Config{NodeID: node, Dir: b.TempDir(), Registerer: m.registry,
-			Settings: raftstate.Settings{Plans: []account.Plan{{Name: "premium", RequestsPerMinute: 1000, Burst: 200, Concurrent: 100}}},
-			Cluster:  raftstate.ClusterConfig{Listen: address, Peers: peers},
-			Fatal:    func(err error) { b.Errorf("node %d: %v", node, err) }})
+			Settings: raftstate.Settings{CircuitBreaker: gate.DefaultSettings(), RateLimiting: raftstate.RateLimiting{
+				Distributed: true, Window: message.Span(time.Minute),
+				Tiers: map[string]message.Plan{"premium": {RequestsPerMinute: 1000, Burst: 200, Concurrent: 100}}}},
+			Cluster: raftstate.ClusterConfig{Listen: address, Peers: peers},
+			Fatal:   func(err error) { b.Errorf("node %d: %v", node, err) }})
 		must2(b, err)
 		m.client = limiter.NewClient(limiter.Config{Node: node, Group: m.Limits}, rand.Uint64())
 		m.Limits.Follow(m.client)

@@ -13,7 +13,7 @@ import (
 	"forebay/wal/message"
 )
 
-// Access says who may use the appliance: accounts with their keys, and operators.
+// Access says who may use the appliance: accounts with their keys and secrets, and operators.
 type Access struct{ state *shared }
 
 // wallClock is the time that people see as that of a change. It comes from the node that proposes,
@@ -175,6 +175,34 @@ func (a *Access) Keys(owner message.AccountID) ([]account.Key, error) {
 	return keys, err
 }
 
+// WebhookSecret returns the secrets of an account, also if the account was deleted. An account that
+// this node has never known is an error, and no reason to give up its webhooks: it may come back
+// from a backup.
+func (a *Access) WebhookSecret(id message.AccountID) (message.WebhookSecret, error) {
+	m, done := a.state.read()
+	defer done()
+	s, known := m.Accounts.Former[id]
+	if r := m.Accounts.Records[id]; r != nil {
+		s, known = r.Secret, true
+	}
+	if !known {
+		return s, account.NoAccount(id).Err
+	}
+	return s, nil
+}
+
+// RotateWebhookSecret gives an account another secret. Webhooks are signed with the old one, too,
+// for account.RotationGrace.
+func (a *Access) RotateWebhookSecret(
+	ctx context.Context, id message.AccountID,
+) (s message.WebhookSecret, err error) {
+	cmd := account.RotateWebhookSecret{Account: id, Secret: message.MintWebhookSecret(), At: wallClock()}
+	if err := a.state.change(ctx, "rotate_webhook_secret", cmd); err != nil {
+		return s, err
+	}
+	return a.WebhookSecret(id)
+}
+
 // keysInUse has the ids of keys of which the group is to be told that they are used.
 type keysInUse struct {
 	sync.Mutex
@@ -227,11 +255,11 @@ func (a *Access) CurrentAccount(name message.AccountName) message.AccountID {
 
 // PlanOf returns an account and its plan, which must not be changed. The plan is nil if there is no
 // such account. However many accounts there are, this is quick.
-func (a *Access) PlanOf(id string) (account.Account, *account.Plan) {
+func (a *Access) PlanOf(id string) (account.Account, *message.Plan) {
 	return a.state.seen.Load().planOf(id)
 }
 
-func (m *fsm) planOf(id string) (account.Account, *account.Plan) {
+func (m *fsm) planOf(id string) (account.Account, *message.Plan) {
 	m.accounts.RLock()
 	defer m.accounts.RUnlock()
 	r := m.Accounts.Records[message.AccountID(id)]

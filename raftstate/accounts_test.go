@@ -45,9 +45,9 @@ func TestAccountsAndKeys(t *testing.T) {
 		t.Errorf("after the update: got %+v, %v, told %d times", p, err, told.Load())
 	}
 
-	changed := plans("basic", "premium")
-	changed[1].Burst = 77
-	if err := w.Plans.Configure(ctx, Settings{Plans: changed}); err != nil {
+	changed := settings("basic")
+	changed.RateLimiting.Tiers["premium"] = message.Plan{RequestsPerMinute: 100, Burst: 77, Concurrent: 10}
+	if err := w.Plans.Configure(ctx, changed, ""); err != nil {
 		t.Errorf("set plans: %v", err)
 	}
 	if p, _ = w.Authenticate(text, noName); p.Plan.Burst != 77 {

@@ -237,7 +237,9 @@ func TestANewNodeCatchesUpInFewSteps(t *testing.T) {
 	for i := range 50 {
 		filling.Go(func() {
 			for j := range commands / 50 {
-				if _, err := leader.propose(t.Context(), "settings", Settings{Window: int64(1000 + i + j)}); err != nil {
+				s := settings()
+				s.RateLimiting.Window = message.Span(time.Duration(1000+i+j) * time.Millisecond)
+				if err := leader.Plans.Configure(t.Context(), s, ""); err != nil {
 					t.Error(err)
 				}
 			}

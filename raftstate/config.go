@@ -2,26 +2,27 @@ package raftstate
 
 import (
 	"cmp"
-	"errors"
 	"log/slog"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"forebay/raftstate/account"
-	"forebay/raftstate/gate"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
 )
 
-// Config says how to open a Group. NodeID, Dir, Settings.Plans and Fatal must be set. It has been
+// Config says how to open a Group. NodeID, Dir, Settings and Fatal must be set. It has been
 // validated.
 type Config struct {
 	NodeID uint16 // 1–65535; a directory belongs to one node for good
 	Dir    string // for this package alone; made if it is missing
 
-	Settings Settings // proposed to the group by its first leader, and by a group of one at each start
-	Cluster  ClusterConfig
+	// Settings are proposed to the group by its first leader, and by a group of one at each start.
+	Settings Settings
+	// KeepSettings has a group of one keep those that it has. It is for a start without the files.
+	KeepSettings bool
+
+	Cluster ClusterConfig
 
 	// Fatal must end the process. It is called at most once, from any goroutine, and must not call
 	// the Group.
@@ -47,28 +48,7 @@ func (c Config) withDefaults() Config {
 	c.SnapshotThreshold = cmp.Or(c.SnapshotThreshold, 4096)
 	c.Cluster.Heartbeat = cmp.Or(c.Cluster.Heartbeat, DefaultHeartbeat)
 	c.Cluster.Advertise = cmp.Or(c.Cluster.Advertise, c.Cluster.Peers[c.NodeID], c.Cluster.Listen)
-	if c.Settings.Gates == (gate.Settings{}) {
-		c.Settings.Gates = gate.DefaultSettings()
-	}
 	return c
-}
-
-// Settings are the same on all nodes.
-type Settings struct {
-	Plans  []account.Plan `json:"plans"`
-	Window int64          `json:"window"`         // in which messages are counted, ms; 0 leaves it as it is
-	Alone  bool           `json:"alone,omitzero"` // each node counts only what it accepts itself
-	Gates  gate.Settings  `json:"gates"`
-	By     string         `json:"by"` // who has changed them
-
-	Filed []account.Plan `json:"-"` // see account.State; only Plans.Settings sets it
-}
-
-func (s Settings) Validate() (err error) {
-	for _, p := range s.Plans {
-		err = errors.Join(err, p.Validate())
-	}
-	return err
 }
 
 // DefaultHeartbeat is how long a leader is usually silent at most. After one to two of them, the

@@ -28,7 +28,7 @@ func closedDir(t *testing.T, snapshot bool) string {
 }
 
 func reopen(dir string, node uint16) error {
-	g, err := Open(Config{NodeID: node, Dir: dir, Settings: Settings{Plans: plans("basic", "premium")}, Fatal: func(error) {}})
+	g, err := Open(Config{NodeID: node, Dir: dir, Settings: settings("basic", "premium"), Fatal: func(error) {}})
 	if err != nil {
 		return err
 	}
@@ -152,7 +152,7 @@ func TestDirectoryOfAnotherNode(t *testing.T) {
 func TestCrashWhileFounding(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	g, err := Open(Config{NodeID: 1, Dir: dir, Settings: Settings{Plans: plans("basic")}, Fatal: func(error) {}})
+	g, err := Open(Config{NodeID: 1, Dir: dir, Settings: settings("basic"), Fatal: func(error) {}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -38,9 +38,10 @@
 //	shared.go                      reading the state, and the way of a change to the leader
 //	readiness.go                   whether this node serves, also without a leader
 //	members.go                     adding and removing nodes, votes, handing over the leadership
-//	access.go, webhooks.go         accounts, keys and operators; the secrets of accounts
+//	access.go                      accounts, keys and operators; the secrets of accounts
 //	endpoints.go                   where the events of accounts go
-//	limits.go                      plans and settings; leases of the limiter
+//	settings.go                    the configuration that all nodes share, and plans
+//	limits.go                      leases of the limiter
 //	database.go                    the copy of the database that the group follows
 //	founding.go, backup.go         how an empty node enters a group; backups
 //	stopped.go                     what a stopped node asks the others before it begins anew, or goes on without them

@@ -390,7 +390,7 @@ func TestWhoWaitsSaysSo(t *testing.T) {
 // TestAFounderThatWasReplaced gets the beginning of its group first, in which it alone had a vote. It must not lead with that.
 func TestAFounderThatWasReplaced(t *testing.T) {
 	t.Parallel()
-	g, err := Open(Config{NodeID: 1, Dir: t.TempDir(), Settings: Settings{Plans: plans("basic")}, Fatal: func(error) {},
+	g, err := Open(Config{NodeID: 1, Dir: t.TempDir(), Settings: settings("basic"), Fatal: func(error) {},
 		Logger: slog.New(slog.DiscardHandler),
 		Cluster: ClusterConfig{Listen: freeport.Address(t),
 			Peers: map[uint16]string{1: freeport.Address(t), 2: freeport.Address(t)}, Heartbeat: testHeartbeat}})

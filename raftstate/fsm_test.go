@@ -53,7 +53,8 @@ func TestNoEntryEndsANode(t *testing.T) {
 		"unknown kind":  {kind: "later", body: []byte("{}")},
 		"unknown field": {kind: "delete_account", body: []byte(`{"id":"a","soft":true}`)},
 		"half a body":   {kind: "create_key", body: []byte("{")},
-		"no rate":       {kind: "settings", body: []byte(`{"plans":[{"name":"basic"}]}`)},
+		"no rate":       {kind: "settings", body: []byte(`{"settings":{"rate_limiting":{"window":"1s","tiers":{"basic":{}}}}}`)},
+		"no window":     {kind: "settings", body: []byte(`{"settings":{}}`)},
 	}
 	for name, c := range entries {
 		if c.check() == nil {
@@ -61,7 +62,8 @@ func TestNoEntryEndsANode(t *testing.T) {
 		}
 	}
 	for name := range commandKinds {
-		for _, body := range []string{"", "null", "{}", "[]", "7", `{"plans":[{}],"window":-1}`,
+		for _, body := range []string{"", "null", "{}", "[]", "7",
+			`{"settings":{"rate_limiting":{"window":"-1s","tiers":{"":{}}}}}`,
 			`{"items":[{}],"request":{"entries":[{}]}}`,
 			`{"request":{"seq":1,"entries":[{"account":"a","spent":-9223372036854775808}]}}`} {
 			entries[name+" "+body] = command{kind: name, body: []byte(body)}
@@ -72,8 +74,7 @@ func TestNoEntryEndsANode(t *testing.T) {
 	for name, c := range entries {
 		m := wholeFSM(t)
 		good := command{kind: "update_account", body: []byte(`{"id":"good","tier":"basic","secret":"s"}`)}
-		basic := `{"plans":[{"name":"basic","requests_per_minute":1,"burst":1,"concurrent":1}]}`
-		plans := command{kind: "settings", body: []byte(basic)}
+		plans := command{kind: "settings", body: jsonOf(t, configure{Settings: settings("basic")})}
 		applyAll(m, logOf(6, plans), logOf(7, c), &raft.Log{Index: 8, Type: raft.LogCommand, Data: reversion(long, firstVersion)},
 			logOf(9, plans), logOf(10, good))
 		if _, err := m.Accounts.Account("good", time.Now()); err != nil || m.Index != 10 {

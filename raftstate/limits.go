@@ -8,43 +8,9 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 	"forebay/wal/message"
 )
-
-// Plans say what accounts may do. With them go the other settings that are the same on all nodes.
-type Plans struct{ state *shared }
-
-// Configure changes the settings of the group. Plans that are left out stay while accounts are on
-// them.
-func (p *Plans) Configure(ctx context.Context, settings Settings) error {
-	_, err := p.state.propose(ctx, "settings", settings)
-	return err
-}
-
-// Settings returns those of the group, as far as this node knows. ready says that it has caught up.
-func (p *Plans) Settings() (s Settings, ready bool) {
-	m, done := p.state.read()
-	defer done()
-	s = *m.known.Load()
-	s.Plans, s.By = m.Accounts.Plans(), m.Accounts.ChangedBy
-	s.Filed = m.Accounts.Filed
-	return s, p.state.ready.Load()
-}
-
-func (p *Plans) PutPlan(ctx context.Context, cmd account.PutPlan) (*account.Plan, error) {
-	result, err := changed[account.Result](ctx, p.state, "put_plan", cmd)
-	return result.Plan, err
-}
-
-// OnPlan returns how many accounts are on a plan, and the name of the first.
-func (p *Plans) OnPlan(name string) (n int, first string) {
-	m, done := p.state.read()
-	defer done()
-	n, id := m.Accounts.On(name)
-	return n, id.Name().String()
-}
 
 // Limits hold accounts to their plans, on all nodes together.
 type Limits struct {
@@ -99,12 +65,12 @@ func (l *Limits) Follow(c *limiter.Client) { l.state.fsm.limits.Store(c) }
 
 // Alone reports whether each node holds accounts to their plans by itself, whatever the others
 // accept.
-func (l *Limits) Alone() bool { return l.state.seen.Load().known.Load().Alone }
+func (l *Limits) Alone() bool { return !l.state.seen.Load().known.Load().RateLimiting.Distributed }
 
 // Window returns the length of the window in which messages are counted.
-func (l *Limits) Window() time.Duration {
-	return time.Duration(l.state.seen.Load().known.Load().Window) * time.Millisecond
-}
+func (l *Limits) Window() time.Duration { return l.state.seen.Load().window() }
+
+func (m *fsm) window() time.Duration { return time.Duration(m.known.Load().RateLimiting.Window) }
 
 // Use returns what counts against an account in the whole group. On a follower, the last command
 // may be missing.
@@ -135,7 +101,7 @@ func (m *fsm) limitsOf(id string) (limiter.Limits, bool) {
 	if plan == nil {
 		return limiter.Limits{}, false
 	}
-	return LimitsOf(plan, owner.TimeZone, time.Duration(m.known.Load().Window)*time.Millisecond), true
+	return LimitsOf(plan, owner.TimeZone, m.window()), true
 }
 
 // LimitsOf returns the limits of a plan, for an account in a time zone. window is that of the

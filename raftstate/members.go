@@ -52,10 +52,8 @@ type Members struct {
 	transfers atomic.Int32 // of the leadership, under way
 }
 
-type Member = roster.Member
-
 // All lists the members, ascending by number.
-func (m *Members) All() (list []Member) {
+func (m *Members) All() (list []roster.Member) {
 	if !m.started.Load() {
 		return nil
 	}
@@ -69,7 +67,7 @@ func (m *Members) All() (list []Member) {
 		if here && m.cfg.Note != nil {
 			seen.Note = m.cfg.Note()
 		}
-		member := Member{Node: node, Address: string(server.Address), Role: strings.ToLower(server.Suffrage.String()),
+		member := roster.Member{Node: node, Address: string(server.Address), Role: strings.ToLower(server.Suffrage.String()),
 			Reachable: here || m.peers.reaches(node), ClockAheadSeconds: seen.ahead.Seconds(), Summary: seen.Note}
 		if member.Reachable {
 			member.Lag = new(last - min(seen.Applied, last))

@@ -13,10 +13,10 @@ import (
 	"github.com/hashicorp/raft"
 
 	"forebay/raftstate/account"
-	"forebay/raftstate/gate"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/storage"
 	"forebay/sink/sinktest/freeport"
+	"forebay/wal/message"
 )
 
 func (c *cluster) roles(node uint16) map[uint16]string {
@@ -172,7 +172,7 @@ func TestRecover(t *testing.T) {
 	c.agree()
 	c.stop(3)
 	c.leader() // node 3 may have been it
-	cfg := Config{NodeID: 3, Dir: c.dirs[3], Settings: Settings{Plans: plans("basic")}, Fatal: func(error) {},
+	cfg := Config{NodeID: 3, Dir: c.dirs[3], Settings: settings("basic"), Fatal: func(error) {},
 		Cluster: ClusterConfig{Listen: c.peers[3], Peers: c.peers}}
 	if _, err := Recover(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "leads the group") {
 		t.Fatalf("while a leader answers: got %v, want a refusal", err)
@@ -279,9 +279,9 @@ func TestClusterOverTLS(t *testing.T) {
 func TestALeaderKeepsWhatWasAgreed(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3).startAll(1, 2, 3)
-	agreed := []account.Plan{{Name: "agreed", RequestsPerMinute: 7, Burst: 3, Concurrent: 2}}
-	if err := c.nodes[c.follower()].Plans.Configure(t.Context(),
-		Settings{Plans: agreed, Window: 30_000, Gates: gate.DefaultSettings()}); err != nil {
+	agreed := settings("agreed")
+	agreed.RateLimiting.Window = message.Span(30 * time.Second)
+	if err := c.nodes[c.follower()].Plans.Configure(t.Context(), agreed, ""); err != nil {
 		t.Fatal(err)
 	}
 	to := c.follower()

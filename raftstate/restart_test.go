@@ -5,9 +5,11 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -62,12 +64,8 @@ func TestConfiguredPlansCountAtAStart(t *testing.T) {
 	w.populate(t, 1)
 	w.stop()
 
-	w = open(t, dir, func(c *Config) { c.Settings.Plans = plans("enterprise") }).wait(t)
-	var names []string
-	settings, _ := w.Plans.Settings()
-	for _, p := range settings.Plans {
-		names = append(names, p.Name)
-	}
+	w = open(t, dir, func(c *Config) { c.Settings = settings("enterprise") }).wait(t)
+	names := slices.Sorted(maps.Keys(w.Plans.All()))
 	if diff := gocmp.Diff([]string{"basic", "enterprise"}, names); diff != "" {
 		t.Errorf("plans after a changed configuration (-want +got):\n%s", diff)
 	}
@@ -192,7 +190,7 @@ func TestASnapshotOfAnotherVersion(t *testing.T) {
 // raft does not keep how far that goes, and a node that is behind would be ready at once.
 func TestANewLeaderDoesNotSayWhoHasCaughtUp(t *testing.T) {
 	t.Parallel()
-	g, err := Open(Config{NodeID: 1, Dir: closedDir(t, false), Settings: Settings{Plans: plans("basic")}, Fatal: func(error) {}})
+	g, err := Open(Config{NodeID: 1, Dir: closedDir(t, false), Settings: settings("basic"), Fatal: func(error) {}})
 	if err != nil {
 		t.Fatal(err)
 	}

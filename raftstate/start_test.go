@@ -24,7 +24,7 @@ func (s fullStore) SetUint64(key []byte, val uint64) error {
 // TestAStartOnAFullDisk fails, and nobody is told to restore a backup.
 func TestAStartOnAFullDisk(t *testing.T) {
 	t.Parallel()
-	cfg := Config{NodeID: 1, Dir: closedDir(t, false), Settings: Settings{Plans: plans("basic")}}.withDefaults()
+	cfg := Config{NodeID: 1, Dir: closedDir(t, false), Settings: settings("basic")}.withDefaults()
 	disk, _, err := openDisk(&cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -10,20 +10,18 @@ import (
 	"forebay/raftstate/roster"
 )
 
-type Status = roster.Status
-
 // Status does not wait for anything.
-func (g *Group) Status() Status {
+func (g *Group) Status() roster.Status {
 	certificate, authority := g.Net.CertificatesEnd()
 	if !g.replica.started.Load() {
-		s := Status{Role: "empty", CertificateEnds: certificate, AuthorityEnds: authority}
+		s := roster.Status{Role: "empty", CertificateEnds: certificate, AuthorityEnds: authority}
 		if waits := g.founding.waits.Load(); waits != nil {
 			s.Waits = *waits
 		}
 		return s
 	}
 	r := g.replica.raft
-	s := Status{
+	s := roster.Status{
 		Ready:           g.ready.Load(),
 		Role:            strings.ToLower(r.State().String()),
 		Term:            r.CurrentTerm(),

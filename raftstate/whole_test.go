@@ -43,7 +43,7 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 		kind = rapid.SampledFrom([]string{"settings", "update_account", "delete_account", "create_key", "revoke_key"}).Draw(t,
 			"account command")
 		cmd = map[string]any{
-			"settings":       Settings{Plans: plans("basic", "premium")},
+			"settings":       configure{Settings: settings("basic", "premium")},
 			"update_account": newAccount{ID: id, Tier: rapid.SampledFrom([]string{"basic", "premium"}).Draw(t, "tier")}.command(),
 			"delete_account": account.DeleteAccount{ID: message.AccountID(id)},
 			"create_key":     account.CreateKey{ID: "keyaaaaaaaaa", Account: id},
@@ -52,11 +52,12 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 	case "lease":
 		kind, cmd = "lease", leaseOf(t, node, id, open)
 	case "limits":
-		kind, cmd = "settings", Settings{Plans: plans("basic", "premium"),
-			Window: rapid.SampledFrom([]int64{1000, 60_000}).Draw(t, "window"),
-			Alone:  rapid.Bool().Draw(t, "alone"),
-			Gates: gate.Settings{Threshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
-				Recovery: time.Second}}
+		s := settings("basic", "premium")
+		s.RateLimiting.Window = message.Span(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).Draw(t, "window"))
+		s.RateLimiting.Distributed = rapid.Bool().Draw(t, "distributed")
+		s.CircuitBreaker = gate.Settings{Threshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
+			Recovery: time.Second}
+		kind, cmd = "settings", configure{Settings: s}
 	case "gates":
 		kind, cmd = "gates", gate.Report{Node: node, News: []gate.News{{Service: "email",
 			Closed: rapid.Bool().Draw(t, "closed")}}}
@@ -67,7 +68,7 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 	return kind, jsonOf(t, cmd)
 }
 
-func jsonOf(t *rapid.T, cmd any) []byte {
+func jsonOf(t rapid.TB, cmd any) []byte {
 	body, err := json.Marshal(cmd)
 	if err != nil {
 		t.Fatal(err)
@@ -103,7 +104,7 @@ func wholeLogs() *rapid.Generator[[]*raft.Log] {
 			c := command{kind: kind, request: requestID{byte(i), 2}, stamp: stamp, body: body}
 			logs = append(logs, &raft.Log{Index: uint64(i + 1), Type: raft.LogCommand, Data: c.encode()})
 		}
-		add("settings", jsonOf(t, Settings{Plans: plans("basic", "premium")}))
+		add("settings", jsonOf(t, configure{Settings: settings("basic", "premium")}))
 		for range rapid.IntRange(1, 80).Draw(t, "length") {
 			stamp += rapid.SampledFrom([]uint64{0, 1, 300, 1100, 61_000}).Draw(t, "wait")
 			if rapid.IntRange(0, 6).Draw(t, "repeat") == 0 {

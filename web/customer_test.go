@@ -23,6 +23,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/httpapi"
+	"forebay/wal/message"
 	"forebay/web"
 )
 
@@ -75,7 +76,7 @@ func newCustomer(t *testing.T, size string, options ...appliancetest.Option) *cu
 	t.Cleanup(func() { net.DefaultResolver = usual })
 
 	c.node = appliancetest.Start(t, append([]appliancetest.Option{appliancetest.WithWebhooks, func(cfg *config.Config) {
-		cfg.Channels.ProxyURL = config.Secret(proxy.URL)
+		cfg.Channels.ProxyURL = message.Secret(proxy.URL)
 		cfg.Delivery.BaseDelay, cfg.Delivery.MaxDelay = time.Hour, time.Hour // only the customer has anything tried again
 		cfg.Portal = web.PortalSettings{Name: "Northwind", Colour: "#635bff", LogoFile: write("logo.svg", []byte(logo)), EventTypes: catalogue}
 	}}, options...)...)

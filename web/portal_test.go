@@ -21,6 +21,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi"
 	"forebay/raftstate/account"
+	"forebay/wal/message"
 )
 
 // TestCustomer does all that the page is for, on both sizes of screen.
@@ -180,7 +181,7 @@ func (c *customer) switchesOffAndOn() {
 func TestCustomerWithMuch(t *testing.T) {
 	c := newCustomer(t, "desktop", func(cfg *config.Config) {
 		cfg.Portal.Colour, cfg.Portal.EventTypes = "#ffd60a", nil
-		cfg.RateLimiting.Window = time.Second
+		cfg.RateLimiting.Window = message.Span(time.Second)
 	})
 	add := func(fields map[string]any) string {
 		return appliancetest.Endpoint[httpapi.Endpoint](c.node, "POST", "", fields).ID

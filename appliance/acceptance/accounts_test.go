@@ -22,6 +22,7 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
+	"forebay/sink/email"
 	"forebay/sink/sinktest"
 )
 
@@ -261,7 +262,7 @@ func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*app
 func TestPlatform(t *testing.T) {
 	t.Parallel()
 	c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()), func(c *config.Config) {
-		c.Channels.Email = config.Email{Enabled: true, Host: "127.0.0.1", Port: 1, TLS: "starttls", From: "a@example.org", Connections: 1}
+		c.Channels.Email = email.Settings{Enabled: true, Host: "127.0.0.1", Port: 1, TLS: "starttls", From: "a@example.org", Connections: 1}
 	})
 	n, hooks := c.Nodes[1], appliancetest.NewHookReceiver(t)
 	erasesPerson(t, hooks, n)

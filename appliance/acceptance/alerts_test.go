@@ -27,6 +27,7 @@ import (
 	"forebay/raftstate/peernet"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
+	"forebay/wal/message"
 )
 
 // Each alert is raised here by what it is about, in real appliances, and seen to
@@ -73,15 +74,15 @@ func TestAlertsOfACluster(t *testing.T) {
 	r, certs := newReceiver(t), t.TempDir()
 	c := appliancetest.NewCluster(t, 3, func(c *config.Config) {
 		cert, key := peernet.NodeFiles(c.Node)
-		c.Alerts.WebhookURL = config.Secret(r.URL)
+		c.Alerts.WebhookURL = message.Secret(r.URL)
 		c.Cluster.CertFile, c.Cluster.KeyFile, c.Cluster.CAFile = filepath.Join(certs, cert), filepath.Join(certs, key), filepath.Join(certs, peernet.AuthorityFile)
 	})
 	clusterCerts(t, certs, "1", "2", "3")
 	endsSoon(t, certs, 2)
 	odd := func(c *config.Config) {
-		c.RateLimiting.Window = 30 * time.Second
+		c.RateLimiting.Window = message.Span(30 * time.Second)
 		c.CircuitBreaker.Threshold, c.CircuitBreaker.Recovery = 9, 90*time.Second
-		c.RateLimiting.Tiers = map[string]config.Tier{"development": c.RateLimiting.Tiers["development"], "premium": c.RateLimiting.Tiers["premium"],
+		c.RateLimiting.Tiers = map[string]message.Plan{"development": c.RateLimiting.Tiers["development"], "premium": c.RateLimiting.Tiers["premium"],
 			"enterprise": c.RateLimiting.Tiers["enterprise"], "basic": {RequestsPerMinute: 7, Burst: 7, Concurrent: 7, HighestPriority: "critical", Mode: "enforce"}}
 	}
 	c.Configure(3, odd)
@@ -240,7 +241,7 @@ func TestAlertsOfAConfiguration(t *testing.T) {
 func TestAlertOfMissingMessages(t *testing.T) {
 	t.Parallel()
 	pg, r := sinktest.StartPostgres(t), newReceiver(t)
-	n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Alerts.WebhookURL = config.Secret(r.URL) })
+	n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Alerts.WebhookURL = message.Secret(r.URL) })
 	for range 3 {
 		n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=30")
 	}

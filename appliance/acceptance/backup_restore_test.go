@@ -329,7 +329,7 @@ func TestDatabaseWaitsForTheEmbeddedStore(t *testing.T) {
 	must(t, "stop", n.Stop())
 
 	c := appliancetest.Config(n.Dir())
-	c.Database.URL = config.Secret("postgres://nobody@127.0.0.1:1/none")
+	c.Database.URL = message.Secret("postgres://nobody@127.0.0.1:1/none")
 	a, err := appliance.New(appliance.Options{Config: c})
 	if err == nil {
 		a.Close()

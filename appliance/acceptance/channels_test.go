@@ -18,7 +18,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/sink/dispatch"
+	"forebay/sink/email"
 	"forebay/sink/sinktest"
+	"forebay/wal/message"
 )
 
 // TestChannelsDeliver sends over each channel, with faults on the way, to
@@ -243,7 +245,7 @@ func TestMailToARealServer(t *testing.T) {
 func TestOperatorsSeeCauses(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t, func(c *config.Config) {
-		c.Channels.Email = config.Email{Enabled: true, Host: "127.0.0.1", Port: 1, TLS: "starttls", From: "a@example.org", Connections: 1}
+		c.Channels.Email = email.Settings{Enabled: true, Host: "127.0.0.1", Port: 1, TLS: "starttls", From: "a@example.org", Connections: 1}
 		c.Channels.Webhook.AllowHTTP, c.Channels.Webhook.AllowCIDRs = true, []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
 	})
 	running := n.Configuration()
@@ -300,7 +302,7 @@ func TestProxyForAll(t *testing.T) {
 	token := filepath.Join(t.TempDir(), "token")
 	must(t, "write the token", os.WriteFile(token, []byte(sinktest.WhatsAppToken), 0o600))
 	n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
-		c.Channels.ProxyURL, c.Alerts.WebhookURL, c.Alerts.P99Latency = config.Secret(proxy.URL), "https://alerts.example.org/", time.Microsecond
+		c.Channels.ProxyURL, c.Alerts.WebhookURL, c.Alerts.P99Latency = message.Secret(proxy.URL), "https://alerts.example.org/", time.Microsecond
 		w := &c.Channels.WhatsApp
 		w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, "https://graph.example.org", sinktest.WhatsAppNumber, token
 	})

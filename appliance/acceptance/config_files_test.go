@@ -114,3 +114,59 @@ func TestAChangedFileIsInTheRecordOfAllNodes(t *testing.T) {
 	}
 	runs("failure_threshold: 5\n", "burst: 77\n")
 }
+
+// TestAPlanBelongsToNobody: the commands and the file each change and delete the plans that the
+// other has made. No restart undoes that, not even one with a broken file.
+func TestAPlanBelongsToNobody(t *testing.T) {
+	t.Parallel()
+	const limits = "{requests_per_minute: 5, burst: 5, concurrent: 5}"
+	file := filepath.Join(t.TempDir(), "forebay.yaml")
+	write := func(text string) { must(t, "write the file", os.WriteFile(file, []byte(text), 0o600)) }
+	write("rate_limiting: {tiers: {gold: " + limits + "}}\n")
+	p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_CONFIG="+file)
+	p.Start()
+	run := func(line string) string {
+		t.Helper()
+		out, err := p.Output(strings.Fields(line)...)
+		must(t, line+": "+string(out), err)
+		return string(out)
+	}
+	has := func(when string, want map[string]bool) {
+		t.Helper()
+		list := run("plan list")
+		for name, there := range want {
+			if strings.Contains(list, name) != there {
+				t.Fatalf("%s: plan %s is there: %v, want %v\n%s", when, name, !there, there, list)
+			}
+		}
+	}
+	for _, name := range []string{"copper", "tin", "lead"} {
+		run("plan set " + name + " --requests-per-minute 1 --burst 1 --concurrent 1")
+	}
+	run("account create smith --tier copper")
+	out, err := p.Output("plan", "delete", "copper")
+	if err == nil || !strings.Contains(string(out), "in use by account smith") {
+		t.Errorf("a plan with an account is deleted: %v\n%s", err, out)
+	}
+	run("account set smith --tier basic")
+	run("plan delete copper")
+	run("plan delete gold")
+	left := map[string]bool{"gold": false, "copper": false, "tin": true, "lead": true}
+	has("after the commands", left)
+
+	p.Kill()
+	p.Start()
+	run("config reload")
+	has("after a restart and a reload", left)
+
+	p.Kill()
+	write("rate_limiting: {tiers: {gold: " + limits + "}}\nbuffer: {batch_sise: 1}\n")
+	p.Start()
+	write("rate_limiting: {tiers: {gold: " + limits + ", tin: " + limits + "}}\n")
+	run("config reload")
+	has("after a start with a broken file", left)
+
+	write("rate_limiting: {tiers: {gold: " + limits + "}}\n")
+	run("config reload")
+	has("after the file has lost one", map[string]bool{"tin": false, "lead": true})
+}

@@ -140,7 +140,7 @@ func TestReloadProposesToTheGroup(t *testing.T) {
 }
 
 // TestReloadOfAPlanInUse: a plan that accounts are on is left out of the file. It stays;
-// the answer and the alert say which accounts, and what to do; the rest of the file counts.
+// the alert names it, and the answer says which accounts, and what to do; the rest of the file counts.
 func TestReloadOfAPlanInUse(t *testing.T) {
 	t.Parallel()
 	const gold = "rate_limiting: {tiers: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n"
@@ -172,7 +172,8 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		s, err := n.Admin.Status(t.Context())
 		must(t, "ask for the status", err)
 		return slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool {
-			return a.Name == "config_drift" && strings.Contains(a.WhatToDo, "forebay account set poor --tier") && !strings.Contains(a.WhatToDo, "Correct the files")
+			return a.Name == "config_drift" && strings.Contains(a.Summary, "rate_limiting.tiers.gold") &&
+				strings.Contains(a.WhatToDo, "forebay config reload")
 		})
 	})
 	basic := "basic"

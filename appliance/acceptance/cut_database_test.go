@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/sink/sinktest"
+	"forebay/wal/message"
 )
 
 // TestNodeCutOffFromTheDatabase: one of three nodes can't reach the database any more, and the
@@ -25,7 +26,7 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 		wires[n] = appliancetest.NewWire(t, filepath.Join(pg.Dir(), ".s.PGSQL.5432"))
 	}
 	c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, func(c *config.Config) {
-		c.Database.URL = config.Secret(strings.Replace(pg.URL(), pg.Dir(), wires[c.Node].Dir, 1))
+		c.Database.URL = message.Secret(strings.Replace(pg.URL(), pg.Dir(), wires[c.Node].Dir, 1))
 		c.CircuitBreaker.Timeout = 5 * time.Second // others wait for it before they take over
 	})
 	cut := c.Nodes[3]

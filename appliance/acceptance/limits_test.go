@@ -21,14 +21,15 @@ import (
 	"forebay/appliance/config"
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
+	"forebay/wal/message"
 )
 
 // withLimits puts the account "small" on a plan of these limits.
-func withLimits(window time.Duration, t config.Tier) appliancetest.Option {
+func withLimits(window time.Duration, t message.Plan) appliancetest.Option {
 	return func(c *config.Config) {
 		t.Mode, t.HighestPriority = cmp.Or(t.Mode, "enforce"), cmp.Or(t.HighestPriority, "critical")
 		t.Endpoints = cmp.Or(t.Endpoints, 100)
-		c.RateLimiting.Window = window
+		c.RateLimiting.Window = message.Span(window)
 		c.RateLimiting.Tiers["small"] = t
 	}
 }
@@ -81,7 +82,7 @@ var (
 func TestLimitsAreExactAndRetryAfterSuffices(t *testing.T) {
 	t.Parallel()
 	const limit, window = 20, 5 * time.Second
-	n := appliancetest.Start(t, withLimits(window, config.Tier{RequestsPerMinute: limit, Burst: limit, Concurrent: 4}))
+	n := appliancetest.Start(t, withLimits(window, message.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 4}))
 	key := smallAccount(t, n)
 	took := 0
 	var refused limitedAnswer
@@ -152,7 +153,7 @@ func beginMessage(t *testing.T, n *appliancetest.Node, key string) (finish func(
 func TestClusterConcurrentRequests(t *testing.T) {
 	t.Parallel()
 	const concurrent = 6
-	c := appliancetest.StartCluster(t, 3, withLimits(time.Minute, config.Tier{RequestsPerMinute: 6000, Burst: 6000, Concurrent: concurrent}),
+	c := appliancetest.StartCluster(t, 3, withLimits(time.Minute, message.Plan{RequestsPerMinute: 6000, Burst: 6000, Concurrent: concurrent}),
 		func(c *config.Config) { c.HTTP.ReadTimeout = 2 * time.Minute }) // the bodies take their time
 	key := smallAccount(t, c.Nodes[c.Leader()])
 	c.Await(key)
@@ -187,7 +188,7 @@ func TestClusterConcurrentRequests(t *testing.T) {
 func TestTooManyInFlightIsSaidAtOnce(t *testing.T) {
 	t.Parallel()
 	const concurrent = 3
-	n := appliancetest.Start(t, withLimits(time.Minute, config.Tier{RequestsPerMinute: 600, Burst: 600, Concurrent: concurrent}))
+	n := appliancetest.Start(t, withLimits(time.Minute, message.Plan{RequestsPerMinute: 600, Burst: 600, Concurrent: concurrent}))
 	key := smallAccount(t, n)
 	var finish []func()
 	for range concurrent {
@@ -218,7 +219,7 @@ func TestTooManyInFlightIsSaidAtOnce(t *testing.T) {
 func TestAPlanHasItsChannels(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t, appliancetest.WithWebhooks, withLimits(time.Hour,
-		config.Tier{RequestsPerMinute: 100, Burst: 30, Concurrent: 4, PerDay: 5, Channels: []string{"email", "webhook"}}))
+		message.Plan{RequestsPerMinute: 100, Burst: 30, Concurrent: 4, PerDay: 5, Channels: []string{"email", "webhook"}}))
 	key, hooks := smallAccount(t, n), appliancetest.NewHookReceiver(t)
 	zone, told := "UTC", hooks.URL+"/told"
 	if time.Now().UTC().Hour() >= 10 { // so that midnight is far
@@ -273,7 +274,7 @@ func wantQuota(t *testing.T, n *appliancetest.Node, key, name string) {
 
 func TestLimitsChargeABatchByLine(t *testing.T) {
 	t.Parallel()
-	n := appliancetest.Start(t, withLimits(time.Hour, config.Tier{RequestsPerMinute: 100, Burst: 30, Concurrent: 4}))
+	n := appliancetest.Start(t, withLimits(time.Hour, message.Plan{RequestsPerMinute: 100, Burst: 30, Concurrent: 4}))
 	key := smallAccount(t, n)
 	_, text := submitAs(t, n, key, "/v1/messages/batch", "application/x-ndjson", strings.Repeat(storeBody+"\n", 50))
 	accepted, limited := 0, 0
@@ -300,7 +301,7 @@ func TestLimitsChargeABatchByLine(t *testing.T) {
 func TestClusterOneLimitForAllNodes(t *testing.T) {
 	t.Parallel()
 	const limit = 60
-	c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, config.Tier{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}))
+	c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, message.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}))
 	key := smallAccount(t, c.Nodes[c.Leader()])
 	c.Await(key)
 	takings := appliancetest.NewTakings()

@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/limiter"
+	"forebay/wal/message"
 )
 
 // TestClusterCountsAlone: rate_limiting.distributed: false. Each node counts by
@@ -22,7 +23,7 @@ import (
 func TestClusterCountsAlone(t *testing.T) {
 	t.Parallel()
 	const limit = 12
-	c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, config.Tier{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}),
+	c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, message.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}),
 		func(c *config.Config) { c.RateLimiting.Distributed = false })
 	key := smallAccount(t, c.Nodes[c.Leader()])
 	c.Await(key)
@@ -153,7 +154,7 @@ func TestWindowOfANodeThatCountsAlone(t *testing.T) {
 func TestClusterGoesOnWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	const plan, nodes, window = 30, 3, 20 * time.Second
-	c := appliancetest.StartCluster(t, nodes, withLimits(window, config.Tier{RequestsPerMinute: plan, Burst: plan, Concurrent: 30}))
+	c := appliancetest.StartCluster(t, nodes, withLimits(window, message.Plan{RequestsPerMinute: plan, Burst: plan, Concurrent: 30}))
 	cold := smallAccount(t, c.Nodes[c.Leader()])
 	c.Await(cold)
 	left := c.Followers()[0]

@@ -27,6 +27,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/watch"
 	"forebay/sink/sinktest"
+	"forebay/wal/message"
 )
 
 // receiver takes an appliance's alerts.
@@ -82,7 +83,7 @@ func TestAlertsOfAnOutage(t *testing.T) {
 	t.Parallel()
 	pg, r := sinktest.StartPostgres(t), newReceiver(t)
 	n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
-		c.Alerts.WebhookURL, c.Alerts.BacklogAge, c.Alerts.P99Latency = config.Secret(r.URL), 2*time.Second, time.Microsecond
+		c.Alerts.WebhookURL, c.Alerts.BacklogAge, c.Alerts.P99Latency = message.Secret(r.URL), 2*time.Second, time.Microsecond
 	})
 	if status, a := n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 		t.Fatalf("%d %+v", status, a)

@@ -43,7 +43,7 @@ func criticals(ledger *appliancetest.Ledger, target appliancetest.Target, prefix
 func TestProperty04_MemoryLimit(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		limit, body config.Size
+		limit, body message.Size
 		settings    []string
 		found       string // status of what was accepted
 	}{
@@ -54,7 +54,7 @@ func TestProperty04_MemoryLimit(t *testing.T) {
 	}
 }
 
-func testMemoryLimit(t *testing.T, limit, largest config.Size, settings []string, found string) {
+func testMemoryLimit(t *testing.T, limit, largest message.Size, settings []string, found string) {
 	seed := seedOf(t)
 	p := appliancetest.StartProcess(t, t.TempDir(), append(settings, "FOREBAY_MEMORY_LIMIT="+limit.String(),
 		"FOREBAY_HTTP_MAX_BODY_BYTES="+largest.String(), "FOREBAY_BUFFER_MAX_DISK_BYTES=8GiB")...)

@@ -17,6 +17,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
+	"forebay/sink/whatsapp"
 )
 
 // graph takes every message, and remembers what its updates return.
@@ -55,7 +56,7 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 		for account, number := range numbers {
 			secret := filepath.Join(dir, account)
 			must(t, "write a secret", os.WriteFile(secret, []byte(account+"-secret\n"), 0o600))
-			senders["wa-"+account] = &config.Sender{Channel: "whatsapp", WhatsApp: config.WhatsApp{BaseURL: server.URL, APIVersion: "v23.0",
+			senders["wa-"+account] = &config.Sender{Channel: "whatsapp", WhatsApp: whatsapp.Settings{BaseURL: server.URL, APIVersion: "v23.0",
 				PhoneNumberID: number, AccessTokenFile: secret, AppSecretFile: secret}}
 		}
 		options := []appliancetest.Option{func(c *config.Config) { c.Senders = senders }}

@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/raftstate/account"
+	"forebay/wal/message"
 )
 
 // posted has what an appliance has posted, by type, and checks each against /openapi.yaml.
@@ -66,8 +67,8 @@ func TestWhatIsPostedIsDescribed(t *testing.T) {
 	receiver := httptest.NewServer(p)
 	t.Cleanup(receiver.Close)
 	n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
-		c.Alerts.WebhookURL, c.Alerts.P99Latency = config.Secret(receiver.URL), time.Microsecond // too short
-	}, withLimits(time.Minute, config.Tier{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 10, PerDay: 20}))
+		c.Alerts.WebhookURL, c.Alerts.P99Latency = message.Secret(receiver.URL), time.Microsecond // too short
+	}, withLimits(time.Minute, message.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 10, PerDay: 20}))
 	status, text := n.Ask(http.MethodGet, "/openapi.yaml", "")
 	doc, err := openapi3.NewLoader().LoadFromData([]byte(text))
 	if status != http.StatusOK || err != nil {

@@ -10,6 +10,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/raftstate/account"
+	"forebay/sink/email"
 	"forebay/sink/sinktest"
 )
 
@@ -20,7 +21,7 @@ func TestSenders(t *testing.T) {
 	first := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true}, nil, nil)
 	second := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
 	relay := func(port int, change func(*config.Sender)) *config.Sender {
-		s := &config.Sender{Channel: "email", Email: config.Email{Host: "127.0.0.1", Port: port, TLS: "none", From: "a@example.org", ReplyTo: "b@example.org", Connections: 4}}
+		s := &config.Sender{Channel: "email", Email: email.Settings{Host: "127.0.0.1", Port: port, TLS: "none", From: "a@example.org", ReplyTo: "b@example.org", Connections: 4}}
 		change(s)
 		return s
 	}

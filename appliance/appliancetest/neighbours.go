@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
+	"forebay/sink/email"
 	"forebay/sink/sinktest"
 )
 
@@ -102,7 +103,7 @@ func NewNeighbourhood(tb testing.TB) *Neighbourhood {
 	h.Node = Start(tb, func(c *config.Config) {
 		c.HTTP.MaxConnections = neighbourConnections
 		c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}, true
-		c.Channels.Email = config.Email{Enabled: true, Host: h.relay.Host(), Port: h.relay.Port(), TLS: "none", From: "forebay@example.org", Connections: 8}
+		c.Channels.Email = email.Settings{Enabled: true, Host: h.relay.Host(), Port: h.relay.Port(), TLS: "none", From: "forebay@example.org", Connections: 8}
 		c.Delivery.Workers, c.Delivery.SlowCalls = 8, 100
 	})
 	h.good = h.Target()

@@ -21,6 +21,7 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/config"
 	"forebay/appliance/group"
+	"forebay/wal/message"
 	"forebay/wal/safety/safetytest"
 )
 
@@ -46,7 +47,7 @@ type Option func(*config.Config)
 
 // WithPostgres makes the node use the database at url.
 func WithPostgres(url string) Option {
-	return func(c *config.Config) { c.Database.URL = config.Secret(url) }
+	return func(c *config.Config) { c.Database.URL = message.Secret(url) }
 }
 
 // Config returns the configuration that test nodes start from: the defaults on

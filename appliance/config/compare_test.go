@@ -9,6 +9,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/httpapi/admin"
+	"forebay/wal/message"
 )
 
 // A stored version is the whole configuration, except its secrets.
@@ -40,7 +41,7 @@ func TestTextAndParse(t *testing.T) {
 
 // A version has the address of the proxy as it was then, but for what is secret in it.
 func TestParseAddresses(t *testing.T) {
-	for _, test := range [][3]Secret{ // then, now, back then
+	for _, test := range [][3]message.Secret{ // then, now, back then
 		{"", "http://wrong:1", ""},
 		{"http://proxy:1", "http://wrong:1", "http://proxy:1"},
 		{"http://u:hunter2@proxy:1", "http://u:hunter3@proxy:1", "http://u:hunter3@proxy:1"},
@@ -57,7 +58,7 @@ func TestDiffAndKeeping(t *testing.T) {
 	from := defaults().derived(GiB)
 	to := from
 	to.Node, to.Buffer.BatchSize, to.HTTP.AdminTokenFile, to.HTTP.AdminToken = 2, 5, "/t", "hunter2"
-	to.RateLimiting.Tiers = map[string]Tier{"basic": {RequestsPerMinute: 100, Burst: 21, Concurrent: 10, HighestPriority: "high", Mode: "enforce"}, "gold": {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, HighestPriority: "critical", Mode: "shadow"}}
+	to.RateLimiting.Tiers = map[string]message.Plan{"basic": {RequestsPerMinute: 100, Burst: 21, Concurrent: 10, HighestPriority: "high", Mode: "enforce"}, "gold": {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, HighestPriority: "critical", Mode: "shadow"}}
 	var keys []string
 	for _, c := range Diff(from, to) {
 		keys = append(keys, c.Key)

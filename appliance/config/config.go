@@ -106,10 +106,10 @@ type HTTP struct {
 	httpapi.Limits
 
 	// ReadSecrets sets these from the files. Certificates include their keys.
-	AdminToken Secret `yaml:"-"`
-	ReadToken  Secret `yaml:"-"`
-	TLSCert    Secret `yaml:"-"`
-	OpsTLSCert Secret `yaml:"-"`
+	AdminToken message.Secret `yaml:"-"`
+	ReadToken  message.Secret `yaml:"-"`
+	TLSCert    message.Secret `yaml:"-"`
+	OpsTLSCert message.Secret `yaml:"-"`
 }
 
 type Buffer struct {
@@ -120,25 +120,21 @@ type Buffer struct {
 }
 
 type Memory struct {
-	Limit    Size    `yaml:"limit" default:"auto" range:"128MiB" change:"live"` // see Shares
-	Elevated float64 `yaml:"elevated" default:"0.70" range:"0.0001 1" change:"live"`
-	High     float64 `yaml:"high" default:"0.85" range:"0.0001 1" change:"live"`
-	Critical float64 `yaml:"critical" default:"0.95" range:"0.0001 1" change:"live"`
+	Limit    message.Size `yaml:"limit" default:"auto" range:"128MiB" change:"live"` // see Shares
+	Elevated float64      `yaml:"elevated" default:"0.70" range:"0.0001 1" change:"live"`
+	High     float64      `yaml:"high" default:"0.85" range:"0.0001 1" change:"live"`
+	Critical float64      `yaml:"critical" default:"0.95" range:"0.0001 1" change:"live"`
 }
 
 type RateLimiting struct {
-	Enabled       bool            `yaml:"enabled" default:"true" change:"live"`
-	Distributed   bool            `yaml:"distributed" default:"true" change:"cluster"`
-	Window        time.Duration   `yaml:"window" default:"1m" range:"1s 1h" change:"cluster"`
-	WithoutQuorum string          `yaml:"without_quorum" default:"share" oneof:"share refuse" change:"live"`
-	Tiers         map[string]Tier `yaml:"tiers" change:"cluster"` // files can add plans, or change single values
+	Enabled       bool   `yaml:"enabled" default:"true" change:"live"`
+	WithoutQuorum string `yaml:"without_quorum" default:"share" oneof:"share refuse" change:"live"`
+	raftstate.RateLimiting
 }
 
-type Tier = message.Plan
-
 type Database struct {
-	URL     Secret `yaml:"url" change:"restart"` // ReadSecrets sets it from URLFile
-	URLFile string `yaml:"url_file" change:"restart"`
+	URL     message.Secret `yaml:"url" change:"restart"` // ReadSecrets sets it from URLFile
+	URLFile string         `yaml:"url_file" change:"restart"`
 	sink.Tuning
 }
 
@@ -148,12 +144,12 @@ type Delivery struct {
 }
 
 type Alerts struct {
-	WebhookURL Secret        `yaml:"webhook_url" change:"live"`
-	Format     string        `yaml:"format" default:"forebay" oneof:"forebay slack teams pagerduty" change:"live"`
-	Email      string        `yaml:"email" change:"live"`
-	P99Latency time.Duration `yaml:"p99_latency" default:"500ms" range:"1ms 1m" change:"live"`
-	ErrorRate  float64       `yaml:"error_rate" default:"0.01" range:"0.0001 1" change:"live"`
-	BacklogAge time.Duration `yaml:"backlog_age" default:"1m" range:"1s 7d" change:"live"`
+	WebhookURL message.Secret `yaml:"webhook_url" change:"live"`
+	Format     string         `yaml:"format" default:"forebay" oneof:"forebay slack teams pagerduty" change:"live"`
+	Email      string         `yaml:"email" change:"live"`
+	P99Latency time.Duration  `yaml:"p99_latency" default:"500ms" range:"1ms 1m" change:"live"`
+	ErrorRate  float64        `yaml:"error_rate" default:"0.01" range:"0.0001 1" change:"live"`
+	BacklogAge time.Duration  `yaml:"backlog_age" default:"1m" range:"1s 7d" change:"live"`
 }
 
 type Log struct {
@@ -188,11 +184,11 @@ func defaults() (c Config) {
 	c.RateLimiting.Tiers["basic"] = basic
 	c.RateLimiting.Tiers["premium"] = newTier(1000, 200, 100)
 	c.RateLimiting.Tiers["enterprise"] = newTier(10000, 2000, 1000)
-	c.RateLimiting.Tiers = TiersOf(c.RateLimiting.Plans())
+	c.RateLimiting.RateLimiting = c.RateLimiting.Normal()
 	return c
 }
 
-func newTier(perMinute, burst, concurrent int) (t Tier) {
+func newTier(perMinute, burst, concurrent int) (t message.Plan) {
 	setDefaults(&t)
 	t.RequestsPerMinute, t.Burst, t.Concurrent = perMinute, burst, concurrent
 	return t
@@ -213,7 +209,23 @@ func (c *Config) LogDir() string { return filepath.Join(c.DataDir, "wal") }
 
 // Group says where the replicated state of this node is, and how it reaches the other nodes.
 func (c *Config) Group() raftstate.Config {
-	return raftstate.Config{NodeID: c.Node, Dir: filepath.Join(c.DataDir, "raft"), Cluster: c.Cluster}
+	return raftstate.Config{NodeID: c.Node, Dir: filepath.Join(c.DataDir, "raft"),
+		Settings: c.Shared(), Cluster: c.Cluster}
+}
+
+// Shared returns the sections that belong to the whole cluster.
+func (c *Config) Shared() raftstate.Settings {
+	return raftstate.Settings{
+		RateLimiting:   c.RateLimiting.RateLimiting,
+		CircuitBreaker: c.CircuitBreaker,
+	}
+}
+
+// Sharing returns c with these sections in place of its own.
+func (c Config) Sharing(s raftstate.Settings) Config {
+	c.RateLimiting.RateLimiting = s.RateLimiting
+	c.CircuitBreaker = s.CircuitBreaker
+	return c
 }
 
 func (h *HTTP) Scheme() string {

@@ -15,6 +15,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 	"go.uber.org/goleak"
+
+	"forebay/wal/message"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -97,9 +99,9 @@ func TestSchemaIsTagged(t *testing.T) {
 
 func TestDerivedFromMemory(t *testing.T) {
 	for _, tc := range []struct {
-		available           Size
+		available           message.Size
 		capacity, threshold int
-		limit               Size
+		limit               message.Size
 	}{
 		{64 * GiB, 50000, 40000, 64 * GiB / 10 * 7},
 		{GiB, 50000, 40000, GiB / 10 * 7},
@@ -119,7 +121,7 @@ func TestDerivedFromMemory(t *testing.T) {
 
 // The default size of bodies grows with the memory, but never takes more of it for the memtables.
 func TestBodiesFollowMemory(t *testing.T) {
-	for limit, want := range map[string]Size{
+	for limit, want := range map[string]message.Size{
 		"192MiB": 256 * KiB, "256MiB": 319 * KiB, "410MiB": 512 * KiB, "64GiB": 512 * KiB,
 	} {
 		c, _, err := loadText(t, "memory: {limit: "+limit+"}")
@@ -145,7 +147,7 @@ func TestCgroupLimit(t *testing.T) {
 	file := func(s string) *fstest.MapFile { return &fstest.MapFile{Data: []byte(s)} }
 	for name, tc := range map[string]struct {
 		root fstest.MapFS
-		want Size
+		want message.Size
 	}{
 		"none":      {fstest.MapFS{}, math.MaxInt64},
 		"container": {fstest.MapFS{"proc/self/cgroup": file("0::/\n"), "sys/fs/cgroup/memory.max": file("536870912\n")}, 512 * MiB},
@@ -322,7 +324,7 @@ func FuzzLoad(f *testing.F) {
 		again := newLoader(defaults(), Files{})
 		again.document("again.yaml", []byte(shown))
 		for _, x := range []*Config{&c, &again.cfg} { // as finish does
-			x.RateLimiting.Tiers = TiersOf(x.RateLimiting.Plans())
+			x.RateLimiting.RateLimiting = x.RateLimiting.Normal()
 		}
 		if diff := cmp.Diff(c, again.cfg, networks); diff != "" || len(again.problems) > 0 {
 			t.Errorf("different after YAML and reading it again: %v\n%s\n%s", again.problems, diff, shown)

@@ -16,6 +16,8 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v4"
+
+	"forebay/wal/message"
 )
 
 type Sources struct {
@@ -107,7 +109,7 @@ func newLoader(base Config, f Files) *loader {
 	return &loader{Files: f, cfg: base, sources: Sources{Texts: map[string]string{}, where: map[string]string{}}}
 }
 
-func load(base Config, f Files, available Size) (Config, Sources, error) {
+func load(base Config, f Files, available message.Size) (Config, Sources, error) {
 	l := newLoader(base, f)
 	var unread error
 	if l.Path != "" {
@@ -128,7 +130,7 @@ func load(base Config, f Files, available Size) (Config, Sources, error) {
 	return c, sources, cmp.Or(unread, err)
 }
 
-func (l *loader) finish(available Size) (Config, Sources, error) {
+func (l *loader) finish(available message.Size) (Config, Sources, error) {
 	l.follow()
 	l.cfg = l.cfg.derived(available)
 	var found Problems
@@ -137,7 +139,7 @@ func (l *loader) finish(available Size) (Config, Sources, error) {
 	}
 	var invalid Problems
 	errors.As(l.cfg.Validate(), &invalid)
-	l.cfg.RateLimiting.Tiers = TiersOf(l.cfg.RateLimiting.Plans()) // puts each plan's channels in the cluster's order
+	l.cfg.RateLimiting.RateLimiting = l.cfg.RateLimiting.Normal() // as the group will have it
 	return l.cfg, l.sources, Join(l.problems.err(), append(found, invalid...).locate(l.sources).err())
 }
 
@@ -295,7 +297,7 @@ func (c Config) Tree() (tree map[string]any) {
 // database if no file is named for it.
 func Parse(text, name string, running Config) (Config, Sources, error) {
 	l := newLoader(defaults(), Files{})
-	l.cfg.RateLimiting.Tiers = map[string]Tier{} // so that there are only the tiers of the text
+	l.cfg.RateLimiting.Tiers = map[string]message.Plan{} // so that there are only the tiers of the text
 	l.document(name, []byte(text))
 	l.cfg.Alerts.WebhookURL = l.cfg.Alerts.WebhookURL.OrElse(running.Alerts.WebhookURL)
 	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.OrElse(running.Channels.ProxyURL)

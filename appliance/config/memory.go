@@ -13,6 +13,7 @@ import (
 
 	"forebay/wal"
 	"forebay/wal/badgerfile"
+	"forebay/wal/message"
 	"forebay/wal/platform"
 )
 
@@ -31,7 +32,7 @@ const (
 )
 
 // derived replaces Auto by values that depend on the available memory.
-func (c Config) derived(available Size) Config {
+func (c Config) derived(available message.Size) Config {
 	if c.Buffer.Capacity == Auto {
 		c.Buffer.Capacity = int(min(max(available/memoryPerSlot, minDerivedCapacity), maxDerivedCapacity))
 	}
@@ -42,7 +43,7 @@ func (c Config) derived(available Size) Config {
 		c.Memory.Limit = max(available/10*7, c.leastMemory())
 	}
 	if c.HTTP.MaxBodyBytes == Auto {
-		fits := Size(badgerfile.UsualRecord(int64(c.Memory.Limit))) / KiB * KiB
+		fits := message.Size(badgerfile.UsualRecord(int64(c.Memory.Limit))) / KiB * KiB
 		c.HTTP.MaxBodyBytes = min(max(fits, minDerivedBody), maxDerivedBody)
 	}
 	return c
@@ -52,12 +53,12 @@ func (c Config) derived(available Size) Config {
 // all are busy: each part refuses work beyond its share. About a third is left for the runtime and
 // for everything that has no limit of its own.
 type Shares struct {
-	Bodies      Size // for all request bodies together
-	Prefetch    Size // for messages that are read from the log before the store gets them
-	Batch       Size // for the messages of one insert into the store; there are up to four at once
-	Queue       Size // for the messages that wait for one channel
-	MemTable    Size // for a memtable of the log or of the embedded store, which have several of them
-	Connections int  // how many clients may be connected
+	Bodies      message.Size // for all request bodies together
+	Prefetch    message.Size // for messages that are read from the log before the store gets them
+	Batch       message.Size // for the messages of one insert into the store; there are up to four at once
+	Queue       message.Size // for the messages that wait for one channel
+	MemTable    message.Size // for a memtable of the log or of the embedded store, which have several of them
+	Connections int          // how many clients may be connected
 }
 
 const (
@@ -72,23 +73,23 @@ func (c Config) Shares() Shares {
 		Prefetch:    min(limit/10, 64*MiB),
 		Batch:       min(limit/64, 4*MiB),
 		Queue:       min(limit/48, 32*MiB),
-		MemTable:    Size(badgerfile.MemTable(int64(limit), int64(body))),
+		MemTable:    message.Size(badgerfile.MemTable(int64(limit), int64(body))),
 		Connections: int(limit / 2 / memoryPerClient),
 	}
 }
 
 // TakesBodies reports whether an appliance that was started with c can accept bodies of this size:
 // each must fit into a memtable, whose size is fixed at the start.
-func (c Config) TakesBodies(size Size) bool {
+func (c Config) TakesBodies(size message.Size) bool {
 	return badgerfile.MemTableFor(int64(size)) <= int64(c.Shares().MemTable)
 }
 
-func memoryFor(body Size) Size {
-	return max(minMemoryLimit, (Size(badgerfile.LeastMemory(int64(body)))+MiB-1)/MiB*MiB)
+func memoryFor(body message.Size) message.Size {
+	return max(minMemoryLimit, (message.Size(badgerfile.LeastMemory(int64(body)))+MiB-1)/MiB*MiB)
 }
 
 // leastMemory returns the smallest memory.limit with which all parts can keep to their shares.
-func (c Config) leastMemory() Size {
+func (c Config) leastMemory() message.Size {
 	least := memoryFor(c.HTTP.MaxBodyBytes)
 	if c.Embedded() {
 		least = max(least, minMemoryEmbedded)
@@ -100,10 +101,10 @@ func (c Config) Embedded() bool { return c.Database.URL.Reveal() == "" && c.Data
 
 // AvailableMemory returns the machine's memory, or the lowest limit of this process's cgroups if
 // that is lower.
-func AvailableMemory() Size {
+func AvailableMemory() message.Size {
 	machine := GiB // if the machine's memory is not known
 	if all, err := platform.Memory(); err == nil {
-		machine = Size(all)
+		machine = message.Size(all)
 	}
 	return min(machine, cgroupLimit(os.DirFS("/")))
 }
@@ -111,7 +112,7 @@ func AvailableMemory() Size {
 // cgroupLimit returns the lowest limit of this process's cgroups (version 1 or 2). In a container,
 // /proc/self/cgroup may have the host's path; then the limit is in the root of the cgroup file
 // system.
-func cgroupLimit(root fs.FS) Size {
+func cgroupLimit(root fs.FS) message.Size {
 	files := []string{"sys/fs/cgroup/memory.max", "sys/fs/cgroup/memory/memory.limit_in_bytes"}
 	text, _ := fs.ReadFile(root, "proc/self/cgroup") // if it cannot be read, only the root's limits count
 	for line := range strings.Lines(string(text)) {
@@ -127,12 +128,12 @@ func cgroupLimit(root fs.FS) Size {
 			files = append(files, path.Join(path.Dir(limit), group, path.Base(limit)))
 		}
 	}
-	limit := Size(math.MaxInt64)
+	limit := message.Size(math.MaxInt64)
 	for _, name := range files {
 		text, err := fs.ReadFile(root, name)
 		// "max" and the huge number of cgroup version 1 mean no limit.
 		if n, parseErr := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 63); err == nil && parseErr == nil && n > 0 {
-			limit = min(limit, Size(n))
+			limit = min(limit, message.Size(n))
 		}
 	}
 	return limit

@@ -71,7 +71,7 @@ type Leaf struct {
 	Change  string // how a change takes effect: live, cluster or restart
 	value   reflect.Value
 	tag     reflect.StructTag
-	content *Secret // gets the content of the file that the value names; its field has the same name, without File
+	content *message.Secret // gets the content of the file that the value names; its field has the same name, without File
 }
 
 func (l Leaf) namesFile() bool { return strings.HasSuffix(l.Key, "_file") }
@@ -98,7 +98,7 @@ func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
 			l := Leaf{Key: key, Change: f.tag.Get("change"), value: fv, tag: f.tag}
 			owner := v.FieldByIndex(f.index[:len(f.index)-1])
 			if content := owner.FieldByName(strings.TrimSuffix(f.name, "File")); l.namesFile() && content.IsValid() {
-				l.content = content.Addr().Interface().(*Secret)
+				l.content = content.Addr().Interface().(*message.Secret)
 			}
 			dst = append(dst, l)
 		}
@@ -111,7 +111,7 @@ func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
 func isSection(t reflect.Type) bool { return t.Kind() == reflect.Struct && t.Field(0).IsExported() }
 
 func isSectionMap(t reflect.Type) bool {
-	return t == reflect.TypeFor[map[string]Tier]() || t == reflect.TypeFor[map[string]*Sender]()
+	return t == reflect.TypeFor[map[string]message.Plan]() || t == reflect.TypeFor[map[string]*Sender]()
 }
 
 func setDefaults[Section any](s *Section) { defaultsOf(reflect.ValueOf(s).Elem()) }
@@ -196,7 +196,7 @@ func setText(v reflect.Value, text string, auto bool) error {
 		return parse(p, text, ParseDuration)
 	case *message.Span:
 		return parse((*time.Duration)(p), text, ParseDuration)
-	case *Size:
+	case *message.Size:
 		return parse(p, text, message.ParseSize)
 	case *netip.Prefix:
 		return parse(p, text, parseNetwork)
@@ -252,7 +252,7 @@ func text(v reflect.Value) string {
 			parts = append(parts, fmt.Sprintf(`"%d": %q`, k, x[k]))
 		}
 		return "{" + strings.Join(parts, ", ") + "}"
-	case map[string]Secret:
+	case map[string]message.Secret:
 		var parts []string
 		for _, k := range slices.Sorted(maps.Keys(x)) {
 			parts = append(parts, fmt.Sprintf("%q: %q", k, x[k].String()))
@@ -342,23 +342,4 @@ func (c Config) Keeping(running Config, keys []admin.ConfigKey) Config {
 		}
 	}
 	return c
-}
-
-func (r RateLimiting) Plans() []Tier {
-	plans := make([]Tier, 0, len(r.Tiers))
-	for _, name := range slices.Sorted(maps.Keys(r.Tiers)) {
-		p := r.Tiers[name].Normal()
-		p.Name = name
-		plans = append(plans, p)
-	}
-	return plans
-}
-
-func TiersOf(plans []Tier) map[string]Tier {
-	tiers := make(map[string]Tier, len(plans))
-	for _, p := range plans {
-		p.Version = 0
-		tiers[p.Name] = p
-	}
-	return tiers
 }

@@ -16,23 +16,18 @@ import (
 
 // Channels is the section channels. The package of each channel declares its keys.
 type Channels struct {
-	ProxyURL Secret `yaml:"proxy_url" change:"live"` // for all but mail relays, and for alerts
+	ProxyURL message.Secret `yaml:"proxy_url" change:"live"` // for all but mail relays, and for alerts
 	// Catch accepts messages for channels that have senders although they have none, and keeps them
 	// as if they had been delivered.
 	Catch bool `yaml:"catch" change:"live"`
 	// EmailHeaders are those that clients may set besides the usual ones.
 	EmailHeaders []string `yaml:"email_headers" change:"live"`
 
-	WhatsApp WhatsApp         `yaml:"whatsapp"`
-	Email    Email            `yaml:"email"`
-	Webhook  webhook.Settings `yaml:"webhook"`
-	Bounces  email.Bounces    `yaml:"bounces"`
+	WhatsApp whatsapp.Settings `yaml:"whatsapp"`
+	Email    email.Settings    `yaml:"email"`
+	Webhook  webhook.Settings  `yaml:"webhook"`
+	Bounces  email.Bounces     `yaml:"bounces"`
 }
-
-type (
-	WhatsApp = whatsapp.Settings
-	Email    = email.Settings
-)
 
 func (c *Channels) Proxy() *url.URL {
 	u, err := url.Parse(c.ProxyURL.Reveal())
@@ -49,9 +44,9 @@ func (c *Channels) Proxy() *url.URL {
 type Sender struct {
 	Channel string `yaml:"channel" oneof:"email whatsapp http" change:"live"`
 
-	Email    Email            `channel:"email"`
-	WhatsApp WhatsApp         `channel:"whatsapp"`
-	HTTP     gateway.Settings `channel:"http"`
+	Email    email.Settings    `channel:"email"`
+	WhatsApp whatsapp.Settings `channel:"whatsapp"`
+	HTTP     gateway.Settings  `channel:"http"`
 
 	PerSecond int `yaml:"per_second" range:"0 10000" change:"live"` // 0 means no limit
 	// UnknownOutcome overrides that of the section delivery, unless it is empty.
@@ -101,13 +96,13 @@ func (v *validator) channels(c *Channels) {
 	v.email("channels.email.", &c.Email)
 }
 
-func (v *validator) whatsApp(section string, w *WhatsApp) {
+func (v *validator) whatsApp(section string, w *whatsapp.Settings) {
 	v.url(section+"base_url", w.BaseURL)
 	v.require(!strings.Contains(w.BaseURL, "@"), section+"base_url",
 		"must not contain a user name or password")
 }
 
-func (v *validator) email(section string, e *Email) {
+func (v *validator) email(section string, e *email.Settings) {
 	full := strings.ContainsAny(e.HeloName, ".:") && !strings.ContainsAny(e.HeloName, " \t\r\n<>")
 	v.require(e.HeloName == "" || full, section+"helo_name",
 		"%s is not a full host name; write for example mail.example.org", excerpt(e.HeloName))

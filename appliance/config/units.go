@@ -16,13 +16,11 @@ import (
 	"forebay/wal/message"
 )
 
-type Size = message.Size
-
 const (
-	KiB Size = 1 << 10
-	MiB Size = 1 << 20
-	GiB Size = 1 << 30
-	TiB Size = 1 << 40
+	KiB message.Size = 1 << 10
+	MiB message.Size = 1 << 20
+	GiB message.Size = 1 << 30
+	TiB message.Size = 1 << 40
 )
 
 const day = 24 * time.Hour
@@ -99,8 +97,6 @@ func parseNetwork(text string) (netip.Prefix, error) {
 	return p, err
 }
 
-type Secret = message.Secret
-
 // These match addresses that drivers read as they were meant. For others, drivers may show a part
 // of the password.
 var (
@@ -115,7 +111,7 @@ var (
 )
 
 // databaseFault returns what is wrong with the address of a database, without quoting it, or "".
-func databaseFault(address Secret) string {
+func databaseFault(address message.Secret) string {
 	text := string(address)
 	if text == "" || databaseURL.MatchString(text) || !strings.Contains(text, "://") && databasePairs.MatchString(text) {
 		return ""
@@ -157,7 +153,7 @@ func (c *Config) read(s Sources, only string) error {
 			}
 			continue
 		}
-		*l.content = Secret(text)
+		*l.content = message.Secret(text)
 		if wrong := databaseFault(c.Database.URL); l.Key == databaseFile && wrong != "" {
 			found = append(found, Problem{Key: l.Key, Message: fmt.Sprintf("the content of %s %s", l.value, wrong), Missing: true})
 			c.Database.URL = ""

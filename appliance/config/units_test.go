@@ -36,7 +36,7 @@ func TestParseDuration(t *testing.T) {
 }
 
 func TestParseSize(t *testing.T) {
-	for text, want := range map[string]Size{"0": 0, "1000": 1000, "256KiB": 256 * KiB, "10 GiB": 10 * GiB, "1TiB": TiB} {
+	for text, want := range map[string]message.Size{"0": 0, "1000": 1000, "256KiB": 256 * KiB, "10 GiB": 10 * GiB, "1TiB": TiB} {
 		if got, err := message.ParseSize(text); err != nil || got != want {
 			t.Errorf("%q: got %v, %v; want %v", text, got, err, want)
 		}
@@ -57,7 +57,7 @@ func TestUnitsRoundTrip(t *testing.T) {
 		if got, err := ParseDuration(FormatDuration(d)); err != nil || got != d {
 			t.Fatalf("%s: got %v, %v; want %v", FormatDuration(d), got, err, d)
 		}
-		s := Size(rapid.Int64Range(0, 1<<62).Draw(t, "size"))
+		s := message.Size(rapid.Int64Range(0, 1<<62).Draw(t, "size"))
 		if got, err := message.ParseSize(s.String()); err != nil || got != s {
 			t.Fatalf("%s: got %v, %v; want %d", s, got, err, s)
 		}
@@ -71,7 +71,7 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 		"postgres://u:x?a=hunter2@h/d", "postgres://u:hunter2", "postgres://h/d?token=hunter2", "host=h password=x hunter2 dbname=d", "host=h password=x y=hunter2",
 		"host=h password='x' hunter2'"} {
 		c := defaults().derived(GiB)
-		c.Database.URL, c.HTTP.AdminToken, c.Channels.Email.Password = Secret(dsn), "hunter2", "hunter2"
+		c.Database.URL, c.HTTP.AdminToken, c.Channels.Email.Password = message.Secret(dsn), "hunter2", "hunter2"
 		var out bytes.Buffer
 		for _, verb := range []string{"%v", "%+v", "%#v", "%s", "%q", "%x", "%d", "%t"} {
 			fmt.Fprintf(&out, verb+"\n", c)
@@ -88,13 +88,13 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 		}
 		out.WriteString(c.YAML(Sources{}))
 		if strings.Contains(out.String(), "hunter2") || strings.Contains(out.String(), fmt.Sprintf("%x", "hunter2")) {
-			t.Errorf("%s: a secret was printed:\n%s", Secret(dsn), out.String())
+			t.Errorf("%s: a secret was printed:\n%s", message.Secret(dsn), out.String())
 		}
 	}
-	if got := Secret("postgres://u:p@h:5/d").String(); got != "postgres://h:5/xxxxx" {
+	if got := message.Secret("postgres://u:p@h:5/d").String(); got != "postgres://h:5/xxxxx" {
 		t.Errorf("got %s", got)
 	}
-	if Secret("").String() != "" {
+	if message.Secret("").String() != "" {
 		t.Error("an empty secret is shown as one")
 	}
 }
@@ -118,7 +118,7 @@ func TestSecretInTheWrongPlace(t *testing.T) {
 			t.Errorf("%s: got %v", text, err)
 		}
 	}
-	if got := Secret("https://u:hunter2@hooks.example/services/hunter2?a=b").String(); got != "https://hooks.example/xxxxx" {
+	if got := message.Secret("https://u:hunter2@hooks.example/services/hunter2?a=b").String(); got != "https://hooks.example/xxxxx" {
 		t.Errorf("got %s", got)
 	}
 }
@@ -144,7 +144,7 @@ func TestDatabaseURL(t *testing.T) {
 		"host=h password=a b dbname=d":                          "spaces",
 		"jdbc:postgresql://h/d":                                 "not the address",
 	} {
-		got := databaseFault(Secret(text))
+		got := databaseFault(message.Secret(text))
 		if !strings.Contains(got, want) || (got == "") != (want == "") {
 			t.Errorf("%s: got %q, want %q", text, got, want)
 		}

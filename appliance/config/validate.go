@@ -157,7 +157,7 @@ func (v *validator) memory(c *Config) {
 	}
 	need := memoryFor(c.HTTP.MaxBodyBytes)
 	v.require(!c.Embedded() || m.Limit >= minMemoryEmbedded, "memory.limit",
-		"%v is too small for the embedded store; write at least %v, or set database.url_file", m.Limit, Size(minMemoryEmbedded))
+		"%v is too small for the embedded store; write at least %v, or set database.url_file", m.Limit, message.Size(minMemoryEmbedded))
 	v.require(m.Limit >= need, "http.max_body_bytes",
 		"%v is too large for memory.limit, which is %v; lower it, or give the process %v", c.HTTP.MaxBodyBytes, m.Limit, need)
 }
@@ -245,7 +245,7 @@ func Warnings(c Config, s Sources) []string {
 		if !l.namesFile() {
 			continue
 		}
-		n := len(*cmp.Or(l.content, new(Secret)))
+		n := len(*cmp.Or(l.content, new(message.Secret)))
 		warn(strings.HasSuffix(l.Key, "_token_file") && n > 0 && n < enoughToken,
 			"%s has a token of %d characters, which can be guessed: try `openssl rand -hex 32 > %s`", l.Key, n, l.value)
 		info, err := os.Stat(l.value.String())

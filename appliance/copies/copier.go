@@ -11,8 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"forebay/raftstate"
 	"forebay/raftstate/peernet"
+	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/wal"
 	"forebay/wal/message"
@@ -41,7 +41,7 @@ type Config struct {
 	Node    uint16
 	Log     *wal.Log
 	Net     Net
-	Members func() []raftstate.Member // of the group
+	Members func() []roster.Member // of the group
 	Logger  *slog.Logger
 	Up      func() bool                                  // reports whether the store answers
 	Offer   func(context.Context, []message.Entry) error // gives messages to the store. An error means that it has not taken all

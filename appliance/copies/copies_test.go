@@ -12,8 +12,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/raftstate"
 	"forebay/raftstate/peernet"
+	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/wal"
 	"forebay/wal/message"
@@ -94,11 +94,11 @@ func newNetwork(t testing.TB) *network {
 
 func (n *node) Handle(_ string, h peernet.Handler) { n.answers = h }
 
-func (n *node) members() (list []raftstate.Member) {
+func (n *node) members() (list []roster.Member) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for i := range uint16(3) {
-		list = append(list, raftstate.Member{Node: i + 1, Reachable: n.nodes[i+1] != nil && !n.cut[i+1] && !n.cut[n.number]})
+		list = append(list, roster.Member{Node: i + 1, Reachable: n.nodes[i+1] != nil && !n.cut[i+1] && !n.cut[n.number]})
 	}
 	return list
 }

@@ -3,6 +3,7 @@ package delivery
 import (
 	"context"
 	"testing"
+	"time"
 
 	"forebay/appliance/config"
 	"forebay/raftstate"
@@ -16,11 +17,12 @@ import (
 // else by its plan's, else by the channel's own; and an account may name only what is its own.
 func TestAnAccountHasItsSenders(t *testing.T) {
 	t.Parallel()
-	plans := []account.Plan{
-		{Name: "plain", RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Channels: []string{"email"}},
-		{Name: "premium", RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Senders: []string{"fast"}},
+	limiting := raftstate.RateLimiting{Window: message.Span(time.Minute)}
+	limiting.Tiers = map[string]message.Plan{
+		"plain":   {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Channels: []string{"email"}},
+		"premium": {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Senders: []string{"fast"}},
 	}
-	group, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) }, Settings: raftstate.Settings{Plans: plans}})
+	group, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) }, Settings: raftstate.Settings{RateLimiting: limiting}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -34,8 +34,8 @@ import (
 	"time"
 
 	"forebay/httpapi/admin"
-	"forebay/raftstate"
 	"forebay/raftstate/peernet"
+	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -66,8 +66,8 @@ type Config struct {
 	Node     uint16
 	Database Database // as this node reaches it
 	Net      Net
-	Members  func() []raftstate.Member // of the group
-	Stored   func([]message.Record)    // gets what another node has stored for this one
+	Members  func() []roster.Member // of the group
+	Stored   func([]message.Record) // gets what another node has stored for this one
 }
 
 // Store is the database as long as any node reaches it. What is not in calls.go works only while
@@ -124,7 +124,7 @@ func (s *Store) helpers() (nodes []uint16) {
 	return nodes
 }
 
-func (s *Store) helps(m *raftstate.Member) bool {
+func (s *Store) helps(m *roster.Member) bool {
 	return m.Node != s.cfg.Node && m.Reachable && m.Summary != nil && m.Summary.Store
 }
 

@@ -13,7 +13,6 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/httpapi/admin"
-	"forebay/raftstate"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
 	"forebay/sink"
@@ -63,7 +62,7 @@ func newGroup(t *testing.T) *group {
 	return g
 }
 
-func (g *group) members() (all []raftstate.Member) {
+func (g *group) members() (all []roster.Member) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, number := range slices.Sorted(maps.Keys(g.nodes)) {
@@ -72,7 +71,7 @@ func (g *group) members() (all []raftstate.Member) {
 		if n.refuses {
 			says.Health = admin.Unready
 		}
-		all = append(all, raftstate.Member{Node: number, Reachable: true, Summary: says})
+		all = append(all, roster.Member{Node: number, Reachable: true, Summary: says})
 	}
 	return all
 }

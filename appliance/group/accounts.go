@@ -66,7 +66,7 @@ func (g Group) ofAccounts() []admin.Operation {
 		Words: "read the webhook secret of account :account",
 		Role:  admin.Administer, Discloses: true,
 		Do: func(x *admin.Request) (any, error) {
-			return g.State.Webhooks.WebhookSecret(x.Account)
+			return g.State.Access.WebhookSecret(x.Account)
 		},
 	}, {
 		Route: "POST /accounts/:account/secret",
@@ -169,7 +169,7 @@ func (g Group) update(x *admin.Request, change account.UpdateAccount) (any, erro
 
 func (g Group) rotateSecret(x *admin.Request) (any, error) {
 	x.Status = http.StatusCreated
-	return g.State.Webhooks.RotateWebhookSecret(x.Context(), x.Account)
+	return g.State.Access.RotateWebhookSecret(x.Context(), x.Account)
 }
 
 func (g Group) listKeys(x *admin.Request) (any, error) {

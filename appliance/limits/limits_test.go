@@ -20,9 +20,10 @@ import (
 // told, and a switch turns the limits off while the node runs.
 func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 	t.Parallel()
-	plan := account.Plan{Name: "small", RequestsPerMinute: 60, Burst: 3, Concurrent: 10}
+	plan := message.Plan{Name: "small", RequestsPerMinute: 60, Burst: 3, Concurrent: 10}
 	group, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) },
-		Settings: raftstate.Settings{Plans: []account.Plan{plan}, Window: time.Minute.Milliseconds(), Alone: true}})
+		Settings: raftstate.Settings{RateLimiting: raftstate.RateLimiting{Window: message.Span(time.Minute),
+			Tiers: map[string]message.Plan{plan.Name: plan}}}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -38,6 +38,7 @@ import (
 	"forebay/sink/drain"
 	"forebay/wal"
 	"forebay/wal/badgerfile"
+	"forebay/wal/message"
 	"forebay/wal/platform"
 )
 
@@ -266,8 +267,8 @@ func (p Parts) Readings() (r Readings) {
 	return r
 }
 
-func rough[N int64 | uint64](bytes N) config.Size {
-	return config.Size(bytes) / config.MiB * config.MiB
+func rough[N int64 | uint64](bytes N) message.Size {
+	return message.Size(bytes) / config.MiB * config.MiB
 }
 
 // RuntimeMemory returns how many bytes the Go runtime holds. They count against its soft limit.

@@ -24,15 +24,15 @@ type Step struct {
 // change puts in force what the files say, as far as that needs no restart.
 func (r *Reloads) change(files config.Config, v admin.ConfigVersion) admin.ConfigResult {
 	s := *r.state.Load()
-	from := r.cluster.inForce(s.runs)
+	from := r.inForce(s.runs)
 	waiting := r.needRestart(from, files)
 	to := files.Keeping(from, waiting)
 	// Unless somebody has asked for a reload, the cluster hears of this node's files only if they
 	// have changed for it. They may be older than those of the other nodes.
 	asked := v.Source == SourceAdmin || v.Source == SourceSignal
-	propose := (asked || differ(s.files, files)) && differ(r.cluster.filed(from), files)
-	after, kept := r.cluster.after(to)
-	to = with(to, SettingsOf(from))
+	propose := (asked || differ(s.files, files)) && differ(r.agreed(from), files)
+	after, kept := r.after(to)
+	to = to.Sharing(from.Shared())
 	if propose {
 		to = after
 	}
@@ -46,7 +46,7 @@ func (r *Reloads) change(files config.Config, v admin.ConfigVersion) admin.Confi
 	// comes last, because what it has agreed on is not for this node to take back.
 	var last []Step
 	if propose {
-		last = append(last, r.cluster.proposal(files, v.Who))
+		last = append(last, r.proposal(files, v.Who))
 	}
 	err := r.apply(from, to, last...)
 	s.lastError = ""

@@ -6,6 +6,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
 const planLogged = "requests_per_minute burst concurrent per_day per_month bytes_per_day " +
@@ -16,17 +17,24 @@ func (r *Reloads) Operations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /plans", Words: "list the plans",
 		Role: admin.Look, Billing: true,
-		Do: func(*admin.Request) (any, error) { return admin.ListOf(r.Plans(), nil) },
+		Do: func(*admin.Request) (any, error) { return admin.ListOf(r.plans(), nil) },
 	}, {
 		Route: "GET /plans/:plan", Words: "look at plan :plan",
 		Role: admin.Look, Billing: true,
-		Do: func(x *admin.Request) (any, error) { return r.Plan(x.Param("plan")) },
+		Do: func(x *admin.Request) (any, error) { return r.plan(x.Param("plan")) },
 	}, {
 		Route: "PUT /plans/:plan", Words: "change or create plan :plan",
 		Role: admin.Administer, Billing: true, Logged: planLogged,
 		Do: admin.With(func(x *admin.Request, values map[string]any) (any, error) {
-			return r.PutPlan(x.Context(), x.Param("plan"), values, x.Match(), x.Actor())
+			return r.putPlan(x.Context(), x.Param("plan"), values, x.Match(), x.Actor())
 		}),
+	}, {
+		Route: "DELETE /plans/:plan", Words: "delete plan :plan",
+		Role: admin.Administer, Billing: true,
+		Do: func(x *admin.Request) (any, error) {
+			cmd := account.DeletePlan{Name: x.Param("plan"), If: x.Match(), By: x.Actor()}
+			return nil, r.cfg.Group.Delete(x.Context(), cmd)
+		},
 	}, {
 		Route: "GET /config", Words: "look at the configuration",
 		Role: admin.Look,

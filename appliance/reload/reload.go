@@ -2,7 +2,8 @@
 //
 // The files are the configuration. What they say is in force, with two exceptions: a key that needs
 // a restart keeps its value until then, and what belongs to the whole cluster is what the nodes
-// have agreed on (cluster.go). The status lists the keys that differ for these reasons.
+// have agreed on (cluster.go). The status compares the files with that, and calls the keys that
+// differ drift. Plans can also be changed by the API, and the last change counts (plans.go).
 //
 // Each change is a version in the history, with the texts of its files. A rollback puts these back,
 // and is then a change like any other (rollback.go). So it lasts beyond a restart.
@@ -68,7 +69,6 @@ type Config struct {
 // Reloads changes the configuration. Its methods are safe for concurrent use.
 type Reloads struct {
 	cfg     Config
-	cluster cluster
 	metrics metrics
 	net     *safety.Net // the look at the files
 	state   atomic.Pointer[state]
@@ -103,10 +103,10 @@ func Open(c Config) *Reloads {
 	c.Files.Environment = c.Start.Environment
 	c.Record = cmp.Or(c.Record, slog.New(slog.DiscardHandler))
 	history := readHistory(c.History, c.Logger)
-	r := &Reloads{cfg: c, cluster: cluster{c.Group}, watch: watch}
+	r := &Reloads{cfg: c, watch: watch}
 	r.metrics = newMetrics(c.Registerer)
 	r.net = safety.New(safety.Files, c.Logger, c.Registerer)
-	s := state{at: time.Now(), runs: r.cluster.begin(c.Start), files: c.Start, history: history,
+	s := state{at: time.Now(), runs: r.begin(c.Start), files: c.Start, history: history,
 		missing: c.Missing}
 	if c.Refused == nil {
 		// If the files have changed since the start has read them, Run applies them at once.
@@ -116,6 +116,9 @@ func Open(c Config) *Reloads {
 	} else {
 		s.texts, s.lastError = lastApplied(history).Files, oneLine(c.Refused)
 		r.seen = reading{refused: c.Refused.Error()}
+		if agreed, _ := c.Group.Settings(); agreed.Given() {
+			s.files = s.files.Sharing(agreed) // the history also has the plans of the API
+		}
 	}
 	c.report()
 	if last := lastApplied(history); last.YAML == s.runs.Text() {
@@ -147,10 +150,9 @@ func (r *Reloads) Follow() {
 	defer r.mu.Unlock()
 	s := *r.state.Load()
 	before := s.runs
-	s.runs = r.cluster.inForce(before)
+	s.runs = r.inForce(before)
 	if changed := config.Diff(before, s.runs); len(changed) > 0 {
-		shared, _ := r.cluster.Settings()
-		r.enact(&s, changed, admin.ConfigVersion{Who: shared.By, Source: SourceCluster})
+		r.enact(&s, changed, admin.ConfigVersion{Who: r.cfg.Group.ChangedBy(), Source: SourceCluster})
 		r.adopt(s)
 		if err := r.apply(s.runs, s.runs); err != nil {
 			r.cfg.Logger.Error("configuration: a part refuses the cluster's settings", "err", err)
@@ -284,7 +286,7 @@ func readHistory(file string, logger *slog.Logger) (history []admin.ConfigVersio
 
 func (r *Reloads) Config() admin.RunningConfig {
 	s := r.state.Load()
-	runs := r.cluster.inForce(s.runs)
+	runs := r.inForce(s.runs)
 	return admin.RunningConfig{Version: s.version, LoadedAt: s.at.UTC(), File: r.cfg.Files.Path,
 		Drift: r.drift(), LastError: s.lastError, Values: runs.Tree(), YAML: runs.Text()}
 }
@@ -293,9 +295,8 @@ const recentVersions = 10
 
 func (r *Reloads) Status() admin.ConfigStatus {
 	now := r.state.Load()
-	_, kept := r.cluster.after(now.files)
 	s := admin.ConfigStatus{Version: now.version, LoadedAt: now.at, Drift: r.drift(),
-		Rejected: kept, LastError: now.lastError}
+		LastError: now.lastError}
 	for _, v := range now.history[:min(len(now.history), recentVersions)] {
 		c := admin.ConfigChange{Version: v.Version, At: v.At, Who: v.Who, Source: v.Source,
 			Outcome: v.Outcome}
@@ -305,23 +306,6 @@ func (r *Reloads) Status() admin.ConfigStatus {
 		s.History = append(s.History, c)
 	}
 	return s
-}
-
-const planKeys = "rate_limiting.tiers."
-
-// drift returns the keys that wait for a restart, and those for which the cluster has the values of
-// other files than this node's. A plan counts as one key.
-func (r *Reloads) drift() []string {
-	s, keys := r.state.Load(), []string{}
-	for _, c := range config.Diff(r.cluster.filed(s.runs), s.files) {
-		key := c.Key
-		if plan, ok := strings.CutPrefix(key, planKeys); ok {
-			plan, _, _ = strings.Cut(plan, ".")
-			key = planKeys + plan
-		}
-		keys = append(keys, key)
-	}
-	return slices.Compact(keys)
 }
 
 func (r *Reloads) ReloadConfig(ctx context.Context, who string) (admin.ConfigResult, error) {

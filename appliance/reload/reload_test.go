@@ -17,19 +17,24 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi/admin"
 	"forebay/raftstate"
+	"forebay/wal/message"
 )
 
 // withWindow is a group whose limits count over an hour, whatever this node's files say.
 type withWindow struct {
-	Group
+	alone
 	files config.Config
 }
 
 func (w withWindow) Settings() (s raftstate.Settings, ready bool) {
-	s = SettingsOf(w.files)
-	s.Window, s.Filed = time.Hour.Milliseconds(), s.Plans
+	s = w.files.Shared()
+	s.RateLimiting.Window = message.Span(time.Hour)
 	return s, true
 }
+
+func (w withWindow) All() map[string]message.Plan { return w.files.RateLimiting.Tiers }
+
+func (withWindow) ChangedBy() string { return "somebody on node 2" }
 
 // TestAnotherNodeChanges a setting of the whole cluster: the parts of this node get it, without a
 // reload here.

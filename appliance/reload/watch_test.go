@@ -19,6 +19,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi/admin"
 	"forebay/raftstate"
+	"forebay/wal/message"
 	"forebay/wal/safety"
 	"forebay/wal/safety/safetytest"
 )
@@ -27,6 +28,10 @@ import (
 type alone struct{ Group }
 
 func (alone) Settings() (s raftstate.Settings, ready bool) { return s, false }
+
+func (alone) After(s raftstate.Settings) (map[string]message.Plan, map[string]string) {
+	return s.RateLimiting.Tiers, nil
+}
 
 // watchedFile is a configuration file in a directory of its own, whose changes are taken up.
 type watchedFile struct {

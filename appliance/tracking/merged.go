@@ -9,7 +9,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/raftstate"
+	"forebay/raftstate/roster"
 	"forebay/wal/message"
 )
 
@@ -31,7 +31,7 @@ func (t *Tracker) listAll(
 	if t.cfg.Shared {
 		return t.listHere(ctx, owner, q)
 	}
-	nodes := []raftstate.Member{{Node: t.cfg.Node}}
+	nodes := []roster.Member{{Node: t.cfg.Node}}
 	for _, m := range t.cfg.Nodes.Members() {
 		if m.Node != t.cfg.Node {
 			nodes = append(nodes, m)
@@ -39,7 +39,7 @@ func (t *Tracker) listAll(
 	}
 	var all message.Page
 	var failed error
-	atOnce(len(nodes), nodes, func(m raftstate.Member) (message.Page, error) {
+	atOnce(len(nodes), nodes, func(m roster.Member) (message.Page, error) {
 		if m.Node == t.cfg.Node {
 			return t.listHere(ctx, owner, q)
 		}

@@ -135,10 +135,6 @@ func TestEveryAlert(t *testing.T) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: false, Queues: []roster.Queue{{Owner: 3, Waiting: 7}}})
 		}, "raft_member_away", "warning", "node 2", "7 taken over by node 3."},
 		{"drift", func(s *Status) { s.Config.Drift = []string{"rate_limiting.window"} }, "config_drift", "warning", "", "rate_limiting.window"},
-		{"a plan in use, and more", func(s *Status) {
-			s.Config.Drift = []string{"rate_limiting.tiers.gold", "rate_limiting.window"}
-			s.Config.Rejected = []admin.ConfigProblem{{Key: "rate_limiting.tiers.gold", Reason: "is in use"}}
-		}, "config_drift", "warning", "", "rate_limiting.tiers.gold is in use. Correct the files"},
 		{"a closed listener", func(s *Status) {
 			s.Config.Missing = []admin.ConfigProblem{{Key: "http.ops_listen", Reason: "the address is in use"}}
 		}, "part_missing", "warning", "http.ops_listen", "without a part. http.ops_listen: the address is in use. Correct"},

@@ -21,6 +21,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"forebay/appliance/config"
+	"forebay/wal/message"
 )
 
 // appliance has a status that a test can change while it is being watched.
@@ -51,7 +52,7 @@ func (a *appliance) watch(t *testing.T, l config.Alerts) *Watch {
 func (a *appliance) watchTelling(t *testing.T, url string) *Watch {
 	t.Helper()
 	s := limits
-	s.WebhookURL = config.Secret(url)
+	s.WebhookURL = message.Secret(url)
 	return a.watch(t, s)
 }
 

@@ -99,6 +99,13 @@ paths:
       responses:
         "200": {$ref: "#/components/responses/Plan"}
         default: {$ref: "#/components/responses/Problem"}
+    delete:
+      summary: Delete a plan
+      description: While an account is on the plan, the answer is 409 `in_use`. A restart does not bring the plan back, even if a configuration file has it.
+      parameters: [{$ref: "#/components/parameters/IfMatch"}]
+      responses:
+        "204": {description: The plan is deleted.}
+        default: {$ref: "#/components/responses/Problem"}
   /openapi.yaml:
     get:
       summary: This description

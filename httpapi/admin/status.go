@@ -9,8 +9,6 @@ type ConfigStatus struct {
 	LoadedAt time.Time `json:"loaded_at"`
 	// Drift names the keys in which this node's file differs from what runs.
 	Drift []string `json:"drift"`
-	// Rejected says of the keys in Drift that no reload puts in force why that is.
-	Rejected []ConfigProblem `json:"rejected,omitzero"`
 	// LastError is that of the last reload or start that could not use the files.
 	LastError string `json:"last_error,omitzero"`
 	// Missing says which parts the appliance runs without, and why.

@@ -270,6 +270,7 @@ const (
 // The codes that only operators get.
 const (
 	Exists         Code = "exists"
+	InUse          Code = "in_use"
 	TooMany        Code = "too_many"
 	UnknownTier    Code = "unknown_tier"
 	UnknownOutcome Code = "unknown_outcome"

@@ -35,6 +35,7 @@ var elsewhere = map[string]string{
 	"forebay cluster remove 3":                        "TestClusterMembersByCommand",
 	"forebay account delete":                          "TestAccountStopsAndEnds",
 	"forebay plan set":                                "TestAccountStopsAndEnds",
+	"forebay plan delete":                             "TestAPlanBelongsToNobody",
 	"forebay relay":                                   "TestRelayFollowsTheTransaction",
 	"forebay sender list":                             "TestSenders",
 	"forebay sender test":                             "TestSenders",

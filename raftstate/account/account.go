@@ -24,9 +24,6 @@ import (
 	"forebay/wal/message"
 )
 
-// Plan is what an account may do. An account has the name of its plan as its tier.
-type Plan = message.Plan
-
 // Version grows with each change. Clients see it as an ETag.
 type Version uint64
 

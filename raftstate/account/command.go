@@ -1,10 +1,7 @@
 package account
 
 import (
-	"errors"
 	"fmt"
-	"maps"
-	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -117,75 +114,9 @@ func (c CreateKey) Validate() error {
 	return f.err("the key")
 }
 
-// PutPlan makes or replaces a plan.
-type PutPlan struct {
-	Plan
-	If string `json:"if,omitzero"` // the version that it replaces; empty means any
-	By string `json:"by"`
-}
-
-func (c PutPlan) Validate() error {
-	var f fields
-	f.id("name", c.Name)
-	return errors.Join(f.err("the plan"), c.Plan.Validate())
-}
-
-// replaces returns p with the version that it gets when it replaces have, which may be nil.
-func replaces(have *Plan, p Plan) *Plan {
-	p = p.Normal()
-	if have == nil {
-		have = &Plan{}
-	}
-	p.Version = have.Version
-	if !reflect.DeepEqual(p, *have) {
-		p.Version++
-	}
-	return &p
-}
-
 // isVersion reports whether a change is for the present version. An empty one is for any.
 func isVersion(want string, is any) bool { return want == "" || want == fmt.Sprint(is) }
 
 func outdated(what string) Result {
 	return refuse(problem.Outdated, "%s has changed since: look at it, and decide again", what)
-}
-
-// SetPlans takes up what has changed about plans since the last configuration. So of a file and
-// PutPlan, the one counts that has changed a plan last, and a restart changes nothing.
-//
-// A plan that has left the configuration stays while an account is on it. A later SetPlans
-// deletes it.
-func (s *State) SetPlans(plans []Plan, by string) (none Result) {
-	before := map[string]Plan{}
-	for _, p := range s.Filed {
-		before[p.Name] = p
-	}
-	var filed []Plan
-	for _, p := range plans {
-		p = p.Normal()
-		if !reflect.DeepEqual(p, before[p.Name].Normal()) {
-			s.Tiers[p.Name] = replaces(s.Tiers[p.Name], p)
-		}
-		filed = append(filed, p)
-		delete(before, p.Name)
-	}
-	for _, name := range slices.Sorted(maps.Keys(before)) {
-		if n, _ := s.On(name); n > 0 {
-			filed = append(filed, before[name])
-		} else {
-			delete(s.Tiers, name)
-		}
-	}
-	s.Filed, s.ChangedBy = filed, by
-	return none
-}
-
-func (s *State) PutPlan(c PutPlan) Result {
-	have := s.Tiers[c.Name]
-	if have == nil && c.If != "" || have != nil && !isVersion(c.If, have.Version) {
-		return outdated("plan " + c.Name)
-	}
-	p := replaces(have, c.Plan)
-	s.Tiers[c.Name], s.ChangedBy = p, c.By
-	return Result{Plan: p}
 }

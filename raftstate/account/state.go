@@ -15,18 +15,15 @@ import (
 // State has all accounts, plans and operators. It is not safe for concurrent use. Snapshots have it
 // as JSON. After reading one, call Index.
 type State struct {
-	Tiers   map[string]*Plan              `json:"plans"`    // a plan is replaced as a whole, never changed
+	Tiers   map[string]*message.Plan      `json:"plans"`    // a plan is replaced as a whole, never changed
 	Records map[message.AccountID]*Record `json:"accounts"` // the record of "" has the platform keys, and no plan
-	// Filed has the plans as the last configuration had them: see SetPlans. It is never changed,
-	// only replaced.
-	Filed []Plan `json:"filed,omitzero"`
 	// Former has the deleted accounts by their ids, with the secrets that sign their remaining
 	// webhooks. An account that is in neither map may be in a backup that has not been restored
 	// yet.
 	//
 	// No id is used again, as messages, counts, limits and keys of the deleted account stay under
 	// it. A new account of the same name gets another id: see Current.
-	Former map[message.AccountID]WebhookSecret `json:"deleted"`
+	Former map[message.AccountID]message.WebhookSecret `json:"deleted"`
 
 	Operators map[string]Operator `json:"operators"`
 
@@ -38,8 +35,8 @@ type State struct {
 
 type Record struct {
 	Account
-	Keys   map[string]Key `json:"keys"`
-	Secret WebhookSecret  `json:"webhook_secret"`
+	Keys   map[string]Key        `json:"keys"`
+	Secret message.WebhookSecret `json:"webhook_secret"`
 	// Releases counts the suspensions that are over. A Link from before one of them stays ended.
 	Releases uint64 `json:"releases,omitzero"`
 	cloned   uint64 // what State.cloned was when this was copied
@@ -51,15 +48,15 @@ type Result struct {
 	Err     *problem.Problem
 	Account Account
 	Key     Key
-	Plan    *Plan // must not be changed
+	Plan    *message.Plan // must not be changed
 }
 
 // Refusal returns the error of a result, or nil.
 func (r Result) Refusal() *problem.Problem { return r.Err }
 
 func NewState() *State {
-	return &State{Tiers: map[string]*Plan{}, Records: map[message.AccountID]*Record{"": {Keys: map[string]Key{}}},
-		Former: map[message.AccountID]WebhookSecret{}, Operators: map[string]Operator{}, owners: map[string]message.AccountID{}}
+	return &State{Tiers: map[string]*message.Plan{}, Records: map[message.AccountID]*Record{"": {Keys: map[string]Key{}}},
+		Former: map[message.AccountID]message.WebhookSecret{}, Operators: map[string]Operator{}, owners: map[string]message.AccountID{}}
 }
 
 // Clone returns a copy for a snapshot, which can be encoded while s changes, and can't be changed
@@ -68,7 +65,7 @@ func NewState() *State {
 func (s *State) Clone() *State {
 	s.cloned++
 	return &State{Tiers: maps.Clone(s.Tiers), Records: maps.Clone(s.Records), Former: maps.Clone(s.Former),
-		Operators: maps.Clone(s.Operators), Filed: s.Filed, ChangedBy: s.ChangedBy}
+		Operators: maps.Clone(s.Operators), ChangedBy: s.ChangedBy}
 }
 
 // own returns a record for a change: a copy, if a clone has it.
@@ -126,7 +123,7 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	r := s.Records[c.ID]
 	if id := s.Current(c.ID.Name()); c.Secret != "" && s.Records[id] == nil {
 		r = &Record{Account: Account{ID: string(id), CreatedAt: c.At}, Keys: map[string]Key{},
-			Secret: WebhookSecret{Account: string(id), Secret: c.Secret, RotatedAt: c.At}}
+			Secret: message.WebhookSecret{Account: string(id), Secret: c.Secret, RotatedAt: c.At}}
 	}
 	switch {
 	case r == nil:
@@ -361,7 +358,7 @@ func (s *State) Accounts(now time.Time) []Account {
 // Key returns a key with its account and the account's plan, which must not be changed. For a
 // platform key, it is the account that has the name. Whatever does not exist is returned as its
 // zero value.
-func (s *State) Key(id string, name message.AccountName) (k Key, a Account, plan *Plan) {
+func (s *State) Key(id string, name message.AccountName) (k Key, a Account, plan *message.Plan) {
 	r := s.owner(id)
 	if r != nil {
 		k = r.Keys[id]
@@ -383,26 +380,6 @@ func (s *State) Keys(account message.AccountID) ([]Key, error) {
 		return nil, NoAccount(account).Err
 	}
 	return slices.SortedFunc(maps.Values(r.Keys), func(a, b Key) int { return cmp.Compare(a.ID, b.ID) }), nil
-}
-
-func (s *State) Plans() []Plan {
-	list := make([]Plan, 0, len(s.Tiers))
-	for _, name := range slices.Sorted(maps.Keys(s.Tiers)) {
-		list = append(list, *s.Tiers[name])
-	}
-	return list
-}
-
-// On returns how many accounts are on a plan, and the first of them by id.
-func (s *State) On(plan string) (n int, first message.AccountID) {
-	for id, r := range s.Records {
-		if r.Tier == plan {
-			if n++; first == "" || id < first {
-				first = id
-			}
-		}
-	}
-	return n, first
 }
 
 // Operator is a person or program with a token for the admin API over TCP. Its role says what it

@@ -19,12 +19,19 @@ import (
 	"forebay/wal/message"
 )
 
-func basic(names ...string) []Plan {
-	var plans []Plan
+func basic(names ...string) map[string]message.Plan {
+	plans := map[string]message.Plan{}
 	for _, n := range names {
-		plans = append(plans, Plan{Name: n, RequestsPerMinute: 100, Burst: 20, Concurrent: 10}.Normal())
+		plans[n] = message.Plan{Name: n, RequestsPerMinute: 100, Burst: 20, Concurrent: 10}.Normal()
 	}
 	return plans
+}
+
+// withPlans returns a new state that has plans of these names.
+func withPlans(names ...string) *State {
+	s := NewState()
+	s.Tiers, _ = s.PlansAfter(nil, basic(names...))
+	return s
 }
 
 func at(n int) time.Time { return time.UnixMilli(1_700_000_000_000 + int64(n)).UTC() }
@@ -89,15 +96,15 @@ func do[C any](apply func(*State, C) Result, c C) change {
 
 // model says the same as State with nothing but lists.
 type model struct {
-	plans    []Plan
+	plans    []message.Plan
 	accounts []Account
 	former   []string
 	keys     []Key
-	secrets  map[string]WebhookSecret
+	secrets  map[string]message.WebhookSecret
 }
 
 func (m *model) hasPlan(name string) bool {
-	return slices.ContainsFunc(m.plans, func(p Plan) bool { return p.Name == name })
+	return slices.ContainsFunc(m.plans, func(p message.Plan) bool { return p.Name == name })
 }
 
 func (m *model) account(id string) int {
@@ -106,16 +113,19 @@ func (m *model) account(id string) int {
 
 func (m *model) apply(cmd any) problem.Code {
 	switch c := cmd.(type) {
-	case []Plan:
-		next := slices.Clone(c)
-		for _, p := range m.plans {
-			inUse := slices.ContainsFunc(m.accounts, func(a Account) bool { return a.Tier == p.Name })
-			listed := slices.ContainsFunc(next, func(q Plan) bool { return q.Name == p.Name })
-			if inUse && !listed {
-				next = append(next, p)
-			}
+	case PutPlan:
+		if !m.hasPlan(c.Name) {
+			m.plans = append(m.plans, c.Plan)
 		}
-		m.plans = next
+	case DeletePlan:
+		if !m.hasPlan(c.Name) {
+			return problem.NotFound
+		}
+		if slices.ContainsFunc(m.accounts, func(a Account) bool { return a.Tier == c.Name }) {
+			return problem.InUse
+		}
+		m.plans = slices.DeleteFunc(m.plans, func(p message.Plan) bool { return p.Name == c.Name })
+		m.plans = append([]message.Plan(nil), m.plans...) // nil if there are none
 	case CreateAccount:
 		for n := 2; slices.Contains(m.former, c.ID); n++ {
 			c.ID = fmt.Sprintf("%s~%d", strings.Split(c.ID, "~")[0], n)
@@ -128,7 +138,7 @@ func (m *model) apply(cmd any) problem.Code {
 		}
 		m.accounts = append(m.accounts, Account{ID: c.ID, Tier: c.Tier, Name: c.Name, CallbackURL: c.CallbackURL,
 			CreatedAt: c.At})
-		m.secrets[c.ID] = WebhookSecret{Account: c.ID, Secret: c.Secret, RotatedAt: c.At}
+		m.secrets[c.ID] = message.WebhookSecret{Account: c.ID, Secret: c.Secret, RotatedAt: c.At}
 	case UpdateAccount:
 		id := string(c.ID)
 		if m.account(id) < 0 && c.Secret != "" {
@@ -199,7 +209,7 @@ func (m *model) apply(cmd any) problem.Code {
 			return problem.NotFound
 		}
 		if w := m.secrets[id]; w.Secret != c.Secret {
-			m.secrets[id] = WebhookSecret{Account: id, Secret: c.Secret, Previous: w.Secret, RotatedAt: c.At,
+			m.secrets[id] = message.WebhookSecret{Account: id, Secret: c.Secret, Previous: w.Secret, RotatedAt: c.At,
 				Until: c.At.Add(24 * time.Hour)}
 		}
 	}
@@ -227,8 +237,11 @@ func commands() *rapid.Generator[change] {
 	moment := rapid.Custom(func(t *rapid.T) time.Time { return at(rapid.IntRange(0, 1000).Draw(t, "at")) })
 	return rapid.OneOf(
 		rapid.Custom(func(t *rapid.T) change {
-			return do(func(s *State, plans []Plan) Result { return s.SetPlans(plans, "") },
-				basic(rapid.SliceOfNDistinct(tiers, 0, 3, rapid.ID[string]).Draw(t, "plans")...))
+			name := tiers.Draw(t, "plan")
+			return do((*State).PutPlan, PutPlan{Plan: basic(name)[name]})
+		}),
+		rapid.Custom(func(t *rapid.T) change {
+			return do((*State).DeletePlan, DeletePlan{Name: tiers.Draw(t, "plan")})
 		}),
 		rapid.Custom(func(t *rapid.T) change {
 			return do((*State).CreateAccount,
@@ -268,7 +281,7 @@ func commands() *rapid.Generator[change] {
 
 func TestStateAgreesWithModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s, m := NewState(), &model{secrets: map[string]WebhookSecret{}}
+		s, m := NewState(), &model{secrets: map[string]message.WebhookSecret{}}
 		for _, c := range rapid.SliceOfN(commands(), 1, 60).Draw(t, "commands") {
 			cmd := c.cmd
 			if v, ok := cmd.(interface{ Validate() error }); ok && v.Validate() != nil {
@@ -293,10 +306,13 @@ func TestStateAgreesWithModel(t *testing.T) {
 }
 
 func agree(t *rapid.T, s *State, m *model) {
-	slices.SortFunc(m.plans, func(a, b Plan) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(m.plans, func(a, b message.Plan) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(m.accounts, func(a, b Account) int { return cmp.Compare(a.ID, b.ID) })
 	slices.SortFunc(m.keys, func(a, b Key) int { return cmp.Compare(a.ID, b.ID) })
-	got := model{plans: s.Plans(), secrets: map[string]WebhookSecret{}}
+	got := model{secrets: map[string]message.WebhookSecret{}}
+	for _, name := range slices.Sorted(maps.Keys(s.Tiers)) {
+		got.plans = append(got.plans, *s.Tiers[name])
+	}
 	platform, err := s.Keys("")
 	if err != nil {
 		t.Fatal(err)
@@ -332,7 +348,7 @@ func agree(t *rapid.T, s *State, m *model) {
 
 // trim makes empty lists nil.
 func trim(m model) model {
-	return model{append([]Plan(nil), m.plans...), append([]Account(nil), m.accounts...), append([]string(nil), m.former...),
+	return model{append([]message.Plan(nil), m.plans...), append([]Account(nil), m.accounts...), append([]string(nil), m.former...),
 		append([]Key(nil), m.keys...), m.secrets}
 }
 
@@ -360,8 +376,7 @@ func TestSnapshotIsTheState(t *testing.T) {
 }
 
 func TestSnapshotRefusesWhatDoesNotFit(t *testing.T) {
-	s := NewState()
-	s.SetPlans(basic("basic"), "")
+	s := withPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", At: at(1)})
 	good := string(encode(t, s))
 	bad := strings.Replace(good, `"tier":"basic"`, `"tier":"gold"`, 1)
@@ -371,8 +386,7 @@ func TestSnapshotRefusesWhatDoesNotFit(t *testing.T) {
 }
 
 func TestRevokedKeysAreForgottenOldestFirst(t *testing.T) {
-	s := NewState()
-	s.SetPlans(basic("basic"), "")
+	s := withPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", At: at(0)})
 	for n := range MaxKeys + 2 {
 		s.CreateKey(CreateKey{ID: keyID(n), Account: "a", CreatedAt: at(n)})
@@ -389,8 +403,7 @@ func TestRevokedKeysAreForgottenOldestFirst(t *testing.T) {
 }
 
 func TestTooManyKeys(t *testing.T) {
-	s := NewState()
-	s.SetPlans(basic("basic"), "")
+	s := withPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", At: at(0)})
 	for n := range MaxKeys {
 		if r := s.CreateKey(CreateKey{ID: keyID(n), Account: "a"}); r.Err != nil {
@@ -402,26 +415,36 @@ func TestTooManyKeys(t *testing.T) {
 	}
 }
 
-func TestSetPlansKeepsWhatIsInUse(t *testing.T) {
-	s := NewState()
-	s.SetPlans(basic("basic", "gold"), "")
+// TestAPlanInUseStays, whether a file or the API deletes it.
+func TestAPlanInUseStays(t *testing.T) {
+	s := withPlans("basic", "gold")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "gold"})
-	for _, want := range []int{2, 1} {
-		s.SetPlans(basic("basic"), "")
-		if got := len(s.Plans()); got != want {
-			t.Errorf("got %d plans, want %d", got, want)
-		}
-		s.DeleteAccount(DeleteAccount{ID: "a"})
+	plans, kept := s.PlansAfter(basic("basic", "gold"), basic("basic"))
+	if plans["gold"] == nil || !strings.Contains(kept["gold"], "account a,") {
+		t.Errorf("by a file: %v, %q", plans, kept)
+	}
+	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err == nil || r.Err.Code != problem.InUse {
+		t.Errorf("by the API: %+v", r)
+	}
+	s.DeleteAccount(DeleteAccount{ID: "a"})
+	plans, kept = s.PlansAfter(basic("basic", "gold"), basic("basic"))
+	if plans["gold"] != nil || len(kept) > 0 {
+		t.Errorf("by a file, without the account: %v, %q", plans, kept)
+	}
+	if r := s.DeletePlan(DeletePlan{Name: "gold", If: "7"}); r.Err == nil || r.Err.Code != problem.Outdated {
+		t.Errorf("by the API, for another version: %+v", r)
+	}
+	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err != nil || s.Tiers["gold"] != nil {
+		t.Errorf("by the API, without the account: %+v", r)
 	}
 }
 
 // TestTheLastChangeOfAPlanCounts, whether a file or the API has made it. A file that says the same
 // again changes nothing, and neither does a change that was made for another version.
 func TestTheLastChangeOfAPlanCounts(t *testing.T) {
-	s := NewState()
-	s.SetPlans(basic("basic", "gold"), "")
+	s := withPlans("basic", "gold")
 	put := func(name string, rate int, match string) Result {
-		p := basic(name)[0]
+		p := basic(name)[name]
 		p.RequestsPerMinute = rate
 		return s.PutPlan(PutPlan{Plan: p, If: match})
 	}
@@ -433,13 +456,13 @@ func TestTheLastChangeOfAPlanCounts(t *testing.T) {
 		t.Errorf("for a version that is gone: %+v", late)
 	}
 	put("metered", 5, "")
-	s.SetPlans(basic("basic"), "")
+	s.Tiers, _ = s.PlansAfter(basic("basic", "gold"), basic("basic"))
 	if s.Tiers["basic"].RequestsPerMinute != 7 || s.Tiers["metered"] == nil || s.Tiers["gold"] != nil {
-		t.Errorf("after a file that has only lost gold: %+v", s.Plans())
+		t.Errorf("after a file that has only lost gold: %+v", s.Tiers)
 	}
-	edited := basic("basic")
-	edited[0].RequestsPerMinute = 9
-	s.SetPlans(edited, "")
+	edited := basic("basic")["basic"]
+	edited.RequestsPerMinute = 9
+	s.Tiers, _ = s.PlansAfter(basic("basic"), map[string]message.Plan{"basic": edited})
 	if s.Tiers["basic"].RequestsPerMinute != 9 {
 		t.Errorf("after a file that has changed the plan: %+v", s.Tiers["basic"])
 	}
@@ -447,8 +470,7 @@ func TestTheLastChangeOfAPlanCounts(t *testing.T) {
 
 // TestVersions: what is for another version of an account or key changes nothing, and using a key makes another.
 func TestVersions(t *testing.T) {
-	s := NewState()
-	s.SetPlans(basic("basic"), "")
+	s := withPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic"})
 	s.CreateKey(CreateKey{ID: keyID(1), Account: "a"})
 	s.UseKeys(UseKeys{IDs: []string{keyID(1)}, At: at(1)})
@@ -471,8 +493,7 @@ func TestVersions(t *testing.T) {
 
 // TestDeletedAccountsAreRemembered: an account of a former one's name has another id.
 func TestDeletedAccountsAreRemembered(t *testing.T) {
-	s := NewState()
-	s.SetPlans(basic("basic"), "")
+	s := withPlans("basic")
 	for _, id := range []string{"a", "b", "c"} {
 		s.CreateAccount(CreateAccount{ID: id, Tier: "basic"})
 	}

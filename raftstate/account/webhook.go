@@ -2,8 +2,6 @@ package account
 
 import "forebay/wal/message"
 
-type WebhookSecret = message.WebhookSecret
-
 const RotationGrace = message.RotationGrace // how long a replaced key or secret is still good, until everybody has the new one
 
 func (s *State) RotateWebhookSecret(c RotateWebhookSecret) Result {

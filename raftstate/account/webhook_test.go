@@ -9,8 +9,7 @@ import (
 )
 
 func TestWebhookSecretIsRotated(t *testing.T) {
-	s := NewState()
-	s.SetPlans(basic("basic"), "")
+	s := withPlans("basic")
 	one, two := message.MintWebhookSecret(), message.MintWebhookSecret()
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", Secret: one, At: at(0)})
 	secret := s.Records["a"].Secret

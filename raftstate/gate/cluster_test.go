@@ -29,13 +29,14 @@ type cluster struct {
 	stop    map[uint16]func()
 
 	pace     time.Duration // between two calls of a node
-	commands int           // reports of all nodes
+	settings Settings
+	commands int // reports of all nodes
 }
 
 func newCluster(t testing.TB, nodes ...uint16) *cluster {
 	c := &cluster{TB: t, nodes: nodes, state: NewState(), cut: map[uint16]bool{}, keepers: map[uint16]*Keeper{}, stop: map[uint16]func(){},
 		pace: 100 * time.Millisecond}
-	c.state.Settings = short
+	c.settings = short
 	for _, n := range nodes {
 		c.start(n)
 	}
@@ -49,7 +50,7 @@ func (c *cluster) change(command func(*State)) {
 	command(c.state)
 	for node, w := range c.keepers {
 		if !c.cut[node] {
-			w.Follow(c.state)
+			w.Follow(c.state, c.settings)
 		}
 	}
 }
@@ -64,7 +65,7 @@ func (c *cluster) setCut(node uint16, cut bool) {
 	defer c.mu.Unlock()
 	c.cut[node] = cut
 	if !cut {
-		c.keepers[node].Follow(c.state)
+		c.keepers[node].Follow(c.state, c.settings)
 	}
 }
 
@@ -101,7 +102,7 @@ func (c *cluster) start(node uint16) *Keeper {
 	k := New(Config{Node: node, Members: c.members, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
 	c.mu.Lock()
 	c.keepers[node] = k
-	k.Follow(c.state)
+	k.Follow(c.state, c.settings)
 	c.mu.Unlock()
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
@@ -393,7 +394,7 @@ func TestAShorterRecoveryTime(t *testing.T) {
 		c := newCluster(t, 1)
 		defer c.close()
 		c.call(1, fails...)
-		c.change(func(s *State) { s.Settings.Recovery = time.Second })
+		c.change(func(*State) { c.settings.Recovery = time.Second })
 		settle(time.Second)
 		c.call(1, Success)
 		c.want("after a probe", BreakerClosed)

@@ -81,11 +81,11 @@ func (k *Keeper) Hear(state *State, r Report) {
 
 // Follow takes in all that the group has: settings, orders of operators, and which gates are
 // closed.
-func (k *Keeper) Follow(state *State) {
+func (k *Keeper) Follow(state *State, settings Settings) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	now := time.Now()
-	k.configureLocked(state.Settings, now)
+	k.configureLocked(settings, now)
 	for name, c := range state.Closed {
 		k.followLocked(name, c, 0, now)
 	}

@@ -64,7 +64,7 @@
 // So in any window, at most Rate messages are accepted with what the group has lent, and at most
 // Rate/n by each of the n nodes that was alone in it.
 //
-// If each node is to count by itself at all times (State.Alone), Local does that, too, with whole
+// If each node is to count by itself at all times, Local does that, too, with whole
 // plans.
 //
 // # Why the limit holds

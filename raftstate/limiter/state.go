@@ -15,9 +15,8 @@ type Plans func(account string) (Limits, bool)
 // State is the replicated part: what counts against each account, and what the nodes hold.
 // Snapshots have it as JSON. Several goroutines may read it at once, if none changes it.
 type State struct {
-	Now    int64 `json:"now"`            // cluster time of the last command, ms; never decreases
-	Window int64 `json:"window"`         // ms; see SetWindow
-	Alone  bool  `json:"alone,omitzero"` // each node counts by itself, and asks for nothing
+	Now    int64 `json:"now"`    // cluster time of the last command, ms; never decreases
+	Window int64 `json:"window"` // ms; see SetWindow
 
 	Usages   map[string]*usage   `json:"usages"` // by account
 	Sessions map[uint16]*session `json:"sessions"`

@@ -137,7 +137,7 @@ func hold(k *gate.Keeper, service string, holds bool) {
 	}
 	s := gate.NewState()
 	s.Force(gate.Force{Service: service, To: to, Who: "olga", At: time.Now()})
-	k.Follow(s)
+	k.Follow(s, gate.Settings{}) // which leaves the keeper its own
 }
 
 // unreachable is the fault of a call to a service that can't be connected to.
