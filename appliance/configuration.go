@@ -6,7 +6,6 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/delivery"
 	"forebay/appliance/reload"
-	"forebay/httpapi/admin"
 	"forebay/raftstate/peernet"
 	"forebay/sink/postgres"
 )
@@ -34,7 +33,7 @@ func (a *Appliance) openReloads() error {
 func (a *Appliance) current() config.Config { return a.reloads.Current() }
 
 // Reload puts in force what the configuration's files say now. source and who go into the history.
-func (a *Appliance) Reload(ctx context.Context, source, who string) (admin.ConfigResult, error) {
+func (a *Appliance) Reload(ctx context.Context, source, who string) (reload.Result, error) {
 	return a.reloads.Reload(ctx, source, who)
 }
 

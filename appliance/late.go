@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"forebay/httpapi/admin"
+	"forebay/appliance/config"
 	"forebay/sink"
 )
 
@@ -86,13 +86,13 @@ func (l *lateListener) addr() net.Addr {
 }
 
 // missing says why the listener is not open, if it isn't.
-func (l *lateListener) missing() []admin.ConfigProblem {
+func (l *lateListener) missing() config.Problems {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.fault == nil {
 		return nil
 	}
-	return []admin.ConfigProblem{{Key: l.key, Reason: l.fault.Error()}}
+	return config.Problems{{Key: l.key, Message: l.fault.Error()}}
 }
 
 func (l *lateListener) close() error {

@@ -23,7 +23,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/appliance/reload"
 	"forebay/sink/dispatch"
 	"forebay/sink/sinktest"
 )
@@ -215,7 +215,7 @@ func (w *channelsWorld) secret(name string) string {
 }
 
 // put reloads with one key changed; empty means with none.
-func (w *channelsWorld) put(key, value string) admin.ConfigResult {
+func (w *channelsWorld) put(key, value string) reload.Result {
 	w.t.Helper()
 	all := maps.Clone(w.base)
 	if key != "" {
@@ -385,7 +385,7 @@ func TestReloadChannels(t *testing.T) {
 		if key != "email.connections" && c.shows() { // the control; of that one it is what else is seen below
 			t.Errorf("%s: what is to be seen after the change is there before it", l.Key)
 		}
-		if r := w.put(key, c.value); r.Outcome != admin.ConfigApplied || !slices.Contains(appliancetest.Keys(r.Applied), l.Key) {
+		if r := w.put(key, c.value); r.Outcome != reload.Applied || !slices.Contains(appliancetest.Keys(r.Applied), l.Key) {
 			t.Errorf("%s to %s: %+v", l.Key, c.value, r)
 			continue
 		}

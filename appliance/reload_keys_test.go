@@ -15,7 +15,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
+	"forebay/appliance/reload"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -172,7 +172,7 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 		if fixed {
 			list, other = other, list
 		}
-		if r.Outcome == admin.ConfigRejected || len(list) == 0 || !slices.Contains(appliancetest.Keys(list), l.Key) || slices.Contains(appliancetest.Keys(other), l.Key) {
+		if r.Outcome == reload.Rejected || len(list) == 0 || !slices.Contains(appliancetest.Keys(list), l.Key) || slices.Contains(appliancetest.Keys(other), l.Key) {
 			t.Errorf("%s [%s] to %s: %+v", l.Key, l.Change, value, r)
 			continue
 		}
@@ -193,7 +193,7 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 		} else {
 			f.Write("")
 		}
-		if r := n.ReloadConfig(); r.Outcome == admin.ConfigRejected || r.Outcome == admin.ConfigFailed {
+		if r := n.ReloadConfig(); r.Outcome == reload.Rejected || r.Outcome == reload.Failed {
 			t.Fatalf("%s back: %+v", l.Key, r)
 		}
 	}
@@ -214,7 +214,7 @@ func plain(value string) string {
 	return value
 }
 
-func valueOf(c admin.RunningConfig, key string) string {
+func valueOf(c reload.Status, key string) string {
 	var node any = c.Values
 	for _, part := range strings.Split(key, ".") {
 		m, ok := node.(map[string]any)
@@ -292,7 +292,7 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 		counts[r.Outcome]++
 		mu.Unlock()
 		if bad != nil {
-			if r.Outcome != admin.ConfigRejected || now.Version != old.Version || now.YAML != old.YAML {
+			if r.Outcome != reload.Rejected || now.Version != old.Version || now.YAML != old.YAML {
 				rt.Fatalf("%+v with %+v invalid: %+v", list, *bad, r)
 			}
 			for _, s := range list {
@@ -302,7 +302,7 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 			}
 			return
 		}
-		if r.Outcome != admin.ConfigApplied && r.Outcome != admin.ConfigUnchanged || len(r.NeedsRestart) != 0 {
+		if r.Outcome != reload.Applied && r.Outcome != reload.Unchanged || len(r.NeedsRestart) != 0 {
 			rt.Fatalf("%+v: %+v", list, r)
 		}
 		for _, s := range list {
@@ -313,7 +313,7 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 	}
 	rapid.Check(t, func(rt *rapid.T) { check(rt, false) })
 	rapid.Check(t, func(rt *rapid.T) { check(rt, true) })
-	if counts[admin.ConfigApplied] == 0 || counts[admin.ConfigRejected] == 0 {
+	if counts[reload.Applied] == 0 || counts[reload.Rejected] == 0 {
 		t.Errorf("not every outcome was seen: %v", counts)
 	}
 	t.Logf("outcomes: %v", counts)
@@ -360,7 +360,7 @@ func TestReloadUnderLoad(t *testing.T) {
 			k := reloads % 10
 			f.Write(fmt.Sprintf("http: {max_body_bytes: %dKiB, read_timeout: %ds, idle_timeout: %ds, max_connections: %d}\nbuffer: {capacity: %d, batch_size: %d, batch_timeout: %dms}\nrate_limiting: {tiers: {basic: {burst: %d}}}\n",
 				4+k, 5+k, 60+k, 5000+k, 1000+k, 100+k, 10+k, 20+k)) // room for all connections that the client may open
-			if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied {
+			if r := n.ReloadConfig(); r.Outcome != reload.Applied {
 				t.Errorf("reload %d: %+v", reloads, r)
 				done = true
 			}

@@ -10,7 +10,6 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
-	"forebay/httpapi/admin"
 	"forebay/wal/sealed"
 )
 
@@ -63,8 +62,8 @@ func TestWhatEndsAStart(t *testing.T) {
 				write(cmp.Or(c.before, good))
 				before, _, err := config.Load(files.Path, nil)
 				must(t, "load", err)
-				version := admin.ConfigVersion{Version: 1, Outcome: admin.ConfigApplied, YAML: before.Text()}
-				must(t, "write the history", sealed.Write(reload.HistoryFile(dir), []admin.ConfigVersion{version}))
+				version := reload.Version{Version: 1, Outcome: reload.Applied, YAML: before.Text()}
+				must(t, "write the history", sealed.Write(reload.HistoryFile(dir), []reload.Version{version}))
 			}
 			must(t, "remove the file", os.RemoveAll(files.Path))
 			if c.now != "" {

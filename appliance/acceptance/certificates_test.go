@@ -21,7 +21,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/reload"
 )
 
 // tlsClients are clients of a public API that speaks TLS: one that connects anew
@@ -138,7 +138,7 @@ func TestReloadCertificate(t *testing.T) {
 	_, stranger := selfSigned(t, time.Hour)
 	f.Write(strings.Replace(text, key, stranger, 1))
 	r := n.ReloadConfig()
-	if r.Outcome != admin.ConfigRejected || len(r.Rejected) != 1 || r.Rejected[0].Where != f.Path+":5" || r.Rejected[0].Key != "http.tls_cert_file" || !strings.Contains(r.Rejected[0].Reason, "private key does not match public key") {
+	if r.Outcome != reload.Rejected || len(r.Rejected) != 1 || r.Rejected[0].Where != f.Path+":5" || r.Rejected[0].Key != "http.tls_cert_file" || !strings.Contains(r.Rejected[0].Message, "private key does not match public key") {
 		t.Errorf("a key of another certificate: %+v", r)
 	}
 	if status, shown, err := c.submit(c.fresh); status != http.StatusAccepted || !bytes.Equal(shown, second) {
@@ -167,7 +167,7 @@ func TestReloadAdminToken(t *testing.T) {
 		t.Fatalf("at first: %d, and %d with another", asks("correct-horse"), asks("battery-staple"))
 	}
 	must(t, "write another", os.WriteFile(token, []byte("battery-staple\n"), 0o600))
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied || len(r.Applied) != 1 || strings.Contains(fmt.Sprint(r), "staple") {
+	if r := n.ReloadConfig(); r.Outcome != reload.Applied || len(r.Applied) != 1 || strings.Contains(fmt.Sprint(r), "staple") {
 		t.Errorf("reload: %+v", r)
 	}
 	if asks("correct-horse") != http.StatusUnauthorized || asks("battery-staple") != http.StatusOK {
@@ -175,7 +175,7 @@ func TestReloadAdminToken(t *testing.T) {
 	}
 	// An empty file is a mistake, not an open door and not a locked one.
 	must(t, "empty the file", os.WriteFile(token, nil, 0o600))
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigRejected || !strings.Contains(r.Rejected[0].Reason, "is empty; write the secret into it") {
+	if r := n.ReloadConfig(); r.Outcome != reload.Rejected || !strings.Contains(r.Rejected[0].Message, "is empty; write the secret into it") {
 		t.Errorf("reload of an empty file: %+v", r)
 	}
 	if got := asks("battery-staple"); got != http.StatusOK {
@@ -198,7 +198,7 @@ func TestOperatorsOverTLS(t *testing.T) {
 	token := filepath.Join(t.TempDir(), "token")
 	must(t, "write the token", os.WriteFile(token, []byte("reads\n"), 0o600))
 	f.Write(fmt.Sprintf("http: {ops_tls_cert_file: %q, ops_tls_key_file: %q, read_token_file: %q}\n", cert, key, token))
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied || len(r.Applied) != 3 {
+	if r := n.ReloadConfig(); r.Outcome != reload.Applied || len(r.Applied) != 3 {
 		t.Fatalf("reload: %+v", r)
 	}
 	client := newTLSClients(t, n, cert).fresh

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/reload"
 	"forebay/httpapi/admin"
 )
 
@@ -20,7 +21,7 @@ import (
 // that outlasts a crash. One that can't, as in Kubernetes, says why and changes nothing.
 func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
 	t.Parallel()
-	const good, bad = "buffer: {batch_size: 500}\n", "buffer: {batch_size: 501}\n"
+	const good, bad = "buffer: {batch_size: 500} # hush\n", "buffer: {batch_size: 501} # hush\n"
 	etc, sandbox := t.TempDir(), t.TempDir()
 	file := filepath.Join(etc, "forebay.yaml")
 	must(t, "write the configuration", os.WriteFile(file, []byte(good), 0o600))
@@ -58,14 +59,18 @@ func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
 		t.Errorf("a rollback that nobody can write: %v\n%s", err, out)
 	}
 	says(bad)
+	c := p.Admin()
+	defer c.Close()
+	refusal, err := admin.Ask[any](t.Context(), c.Client, "POST /config/rollback", reload.Rollback{Version: 1})
+	if text := fmt.Sprint(refusal, err); !strings.Contains(text, "cannot_write") || strings.Contains(text, "hush") {
+		t.Errorf("the refusal must not have the text of a file: %s", text)
+	}
 	out, err = run([]string{"SUDO_USER=ben"}, "config", "rollback", "1", "--config", file)
 	must(t, "roll back: "+out, err)
 	says(good)
 
 	p.Kill()
 	p.Start()
-	c := p.Admin()
-	defer c.Close()
 	history, err := c.ConfigHistory(t.Context())
 	must(t, "list the versions", err)
 	if len(history) != 3 || history[0].Of != 1 || !history[0].Running ||
@@ -109,7 +114,7 @@ func TestAChangedFileIsInTheRecordOfAllNodes(t *testing.T) {
 
 	result, err := one.Admin.RollbackConfig(ctx, first)
 	must(t, "roll back", err)
-	if result.Outcome != admin.ConfigApplied || !strings.Contains(result.Detail, "rate_limiting.tiers.basic.burst") {
+	if result.Outcome != reload.Applied || !strings.Contains(result.Detail, "rate_limiting.tiers.basic.burst") {
 		t.Errorf("rollback: %+v", result)
 	}
 	runs("failure_threshold: 5\n", "burst: 77\n")

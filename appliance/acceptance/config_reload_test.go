@@ -17,8 +17,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/group"
+	"forebay/appliance/reload"
 	"forebay/appliance/watch"
-	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
 	"forebay/wal/safety"
@@ -43,7 +43,7 @@ func TestReloadAnswers(t *testing.T) {
 	// The watcher may be quicker than the command: both tell the same story.
 	f.Write("node: 7\nhttp: {max_body_bytes: 8KiB}\nbuffer: {batch_size: 500}\n")
 	r := n.ReloadConfig()
-	if r.Outcome == admin.ConfigApplied {
+	if r.Outcome == reload.Applied {
 		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.Keys(r.Applied)); diff != "" {
 			t.Error(diff)
 		}
@@ -62,7 +62,7 @@ func TestReloadAnswers(t *testing.T) {
 	// What is not valid changes nothing, and every mistake is named.
 	f.Write("http: {max_body_bytes: 1MiB, read_timeout: 5}\nbufer: {}\n")
 	r = n.ReloadConfig()
-	if r.Outcome != admin.ConfigRejected || len(r.Rejected) != 3 || len(r.Applied) != 0 || !strings.Contains(fmt.Sprint(r.Rejected), "did you mean buffer?") {
+	if r.Outcome != reload.Rejected || len(r.Rejected) != 3 || len(r.Applied) != 0 || !strings.Contains(fmt.Sprint(r.Rejected), "did you mean buffer?") {
 		t.Errorf("invalid file: %+v", r)
 	}
 	if !strings.HasSuffix(r.Rejected[0].Where, "forebay.yaml:3") {
@@ -75,7 +75,7 @@ func TestReloadAnswers(t *testing.T) {
 	// Back to the first version: the broken file is replaced by the one of that version.
 	r, err := n.Admin.RollbackConfig(t.Context(), first)
 	must(t, "roll back", err)
-	if r.Outcome != admin.ConfigApplied || r.Version != first+2 {
+	if r.Outcome != reload.Applied || r.Version != first+2 {
 		t.Errorf("rollback: %+v", r)
 	}
 	if got := bodyOf(t, n, 4000); got != http.StatusRequestEntityTooLarge {
@@ -127,14 +127,14 @@ func TestReloadProposesToTheGroup(t *testing.T) {
 	must(t, "create an account", err)
 	f.Write("")
 	n.ReloadConfig()
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigRejected || !slices.Equal(drift(t, n), []string{"rate_limiting.tiers.gold"}) {
+	if r := n.ReloadConfig(); r.Outcome != reload.Rejected || !slices.Equal(drift(t, n), []string{"rate_limiting.tiers.gold"}) {
 		t.Errorf("with an account on the plan: %+v, drift %q", r, drift(t, n))
 	}
 	must(t, "delete the account", n.Admin.DeleteAccount(t.Context(), "rich", ""))
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied || drift(t, n) != nil {
+	if r := n.ReloadConfig(); r.Outcome != reload.Applied || drift(t, n) != nil {
 		t.Errorf("without one: %+v, drift %q", r, drift(t, n))
 	}
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigUnchanged {
+	if r := n.ReloadConfig(); r.Outcome != reload.Unchanged {
 		t.Errorf("once more: %+v", r)
 	}
 }
@@ -151,20 +151,20 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		must(t, "create an account", err)
 	}
 	first := n.RunningConfig().Version
-	says := func(what string, r admin.ConfigResult, outcome string, applied ...string) {
+	says := func(what string, r reload.Result, outcome string, applied ...string) {
 		t.Helper()
 		if r.Outcome != outcome || !slices.Equal(appliancetest.Keys(r.Applied), applied) || len(r.Rejected) != 1 || r.Rejected[0].Key != "rate_limiting.tiers.gold" ||
-			!strings.Contains(r.Rejected[0].Reason, "2 accounts, poor among them") || !strings.Contains(r.Rejected[0].Reason, "forebay account set poor --tier") {
+			!strings.Contains(r.Rejected[0].Message, "2 accounts, poor among them") || !strings.Contains(r.Rejected[0].Message, "forebay account set poor --tier") {
 			t.Errorf("%s: %+v", what, r)
 		}
 	}
 	f.Write("")
 	found, err := n.Reload(t.Context(), "file", "the watcher")
 	must(t, "take up the file", err)
-	says("found by the watcher", found, admin.ConfigRejected)
-	says("reload", n.ReloadConfig(), admin.ConfigRejected)
+	says("found by the watcher", found, reload.Rejected)
+	says("reload", n.ReloadConfig(), reload.Rejected)
 	f.Write("buffer: {batch_size: 500}\n")
-	says("with another change", n.ReloadConfig(), admin.ConfigApplied, "buffer.batch_size")
+	says("with another change", n.ReloadConfig(), reload.Applied, "buffer.batch_size")
 	if c := n.RunningConfig(); c.Version != first+1 || !slices.Equal(c.Drift, []string{"rate_limiting.tiers.gold"}) || !strings.Contains(c.YAML, "gold:") {
 		t.Errorf("running: version %d, drift %q\n%s", c.Version, c.Drift, c.YAML)
 	}
@@ -181,7 +181,7 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		_, err := n.Admin.PatchAccount(t.Context(), id, account.Changes{Tier: &basic})
 		must(t, "move an account", err)
 	}
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied || len(r.Rejected) > 0 || drift(t, n) != nil {
+	if r := n.ReloadConfig(); r.Outcome != reload.Applied || len(r.Rejected) > 0 || drift(t, n) != nil {
 		t.Errorf("with nobody on it: %+v, drift %q", r, drift(t, n))
 	}
 }
@@ -206,7 +206,7 @@ func TestReloadStepFails(t *testing.T) {
 	before := n.RunningConfig()
 	f.Write("log: {level: debug}\nhttp: {max_body_bytes: 8KiB}\n")
 	r := n.ReloadConfig()
-	if r.Outcome != admin.ConfigFailed || !strings.Contains(r.Detail, `step "process" failed`) || len(r.Applied) != 0 || len(r.Rejected) != 2 {
+	if r.Outcome != reload.Failed || !strings.Contains(r.Detail, `step "process" failed`) || len(r.Applied) != 0 || len(r.Rejected) != 2 {
 		t.Errorf("got %+v", r)
 	}
 	mu.Lock()
@@ -223,7 +223,7 @@ func TestReloadStepFails(t *testing.T) {
 	}
 	list, err := n.Admin.ConfigHistory(t.Context())
 	must(t, "history", err)
-	if !slices.ContainsFunc(list, func(v admin.ConfigVersion) bool {
+	if !slices.ContainsFunc(list, func(v reload.Version) bool {
 		return v.Outcome == "failed" && strings.Contains(v.Reason, "permission")
 	}) {
 		t.Errorf("the failure is not in the history: %+v", list)
@@ -249,7 +249,7 @@ func TestReloadThatHarms(t *testing.T) {
 	defer close(stop)
 	appliancetest.Eventually(t, 30*time.Second, "messages are accepted", func() bool { return ledger.Count("202") > 10 })
 	f.Write(patient + "buffer: {min_free_disk_bytes: 1000TiB}\n")
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied {
+	if r := n.ReloadConfig(); r.Outcome != reload.Applied {
 		t.Fatalf("reload: %+v", r)
 	}
 	appliancetest.Eventually(t, time.Minute, "an alert names the command", func() bool {
@@ -301,7 +301,7 @@ func TestReloadHistoryOutlivesRestart(t *testing.T) {
 	}
 	r, err := n.Admin.RollbackConfig(t.Context(), first)
 	must(t, "roll back", err)
-	if got := bodyOf(t, n, 4000); r.Outcome != admin.ConfigApplied || got != http.StatusRequestEntityTooLarge {
+	if got := bodyOf(t, n, 4000); r.Outcome != reload.Applied || got != http.StatusRequestEntityTooLarge {
 		t.Errorf("%+v, and a large body is answered %d", r, got)
 	}
 }
@@ -317,16 +317,16 @@ func TestReloadWithTheDatabaseInAFile(t *testing.T) {
 	n := appliancetest.StartFile(t, f, func(o *appliance.Options) { o.Unwatched = true })
 	first := n.RunningConfig().Version
 	f.Write(fmt.Sprintf(text, url, 500))
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied || len(r.NeedsRestart) > 0 {
+	if r := n.ReloadConfig(); r.Outcome != reload.Applied || len(r.NeedsRestart) > 0 {
 		t.Fatalf("reload: %+v", r)
 	}
-	if r, err := n.Admin.RollbackConfig(t.Context(), first); err != nil || r.Outcome != admin.ConfigApplied {
+	if r, err := n.Admin.RollbackConfig(t.Context(), first); err != nil || r.Outcome != reload.Applied {
 		t.Fatalf("roll back: %+v, %v", r, err)
 	}
 	must(t, "write another address", os.WriteFile(url, []byte(pg.URL()+"&application_name=other\n"), 0o600))
 	f.Write(fmt.Sprintf(text, url, 500))
 	r := n.ReloadConfig()
-	if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.Keys(r.NeedsRestart)); diff != "" || r.Outcome != admin.ConfigApplied {
+	if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.Keys(r.NeedsRestart)); diff != "" || r.Outcome != reload.Applied {
 		t.Errorf("with another address: %+v\n%s", r, diff)
 	}
 	if drift := n.RunningConfig().Drift; !slices.Equal(drift, []string{"database.url_file"}) {

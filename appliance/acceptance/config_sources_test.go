@@ -17,6 +17,7 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/reload"
 	"forebay/httpapi/admin"
 )
 
@@ -49,7 +50,7 @@ func TestReloadCommands(t *testing.T) {
 	appliancetest.Eventually(t, time.Minute, "SIGHUP, or the watch, puts the file in force", func() bool { return takes(12000, http.StatusAccepted) })
 
 	out, err := p.Command("config", "history", "--output", "json").CombinedOutput()
-	var history admin.List[admin.ConfigVersion]
+	var history admin.List[reload.Version]
 	must(t, "history: "+string(out), err)
 	must(t, "read the history", json.Unmarshal(out, &history))
 	first := history.Data[len(history.Data)-1]
@@ -136,7 +137,7 @@ func TestReloadBodiesTooLargeForTheLog(t *testing.T) {
 		write("node: 1\nmemory: {limit: 1GiB}\nhttp: {max_body_bytes: " + now.body + "}\nbuffer: {batch_size: " + now.batch + "}\n")
 		r, err := c.ReloadConfig(t.Context())
 		must(t, "reload", err)
-		if r.Outcome != admin.ConfigApplied || len(r.Applied) != now.applied || len(r.NeedsRestart) != 1 || r.NeedsRestart[0].Key != "http.max_body_bytes" {
+		if r.Outcome != reload.Applied || len(r.Applied) != now.applied || len(r.NeedsRestart) != 1 || r.NeedsRestart[0].Key != "http.max_body_bytes" {
 			t.Errorf("%s: %+v", now.body, r)
 		}
 	}
@@ -161,7 +162,7 @@ func TestReloadEnvironment(t *testing.T) {
 	overlay("staging", "http: {max_body_bytes: 2KiB}\ndatabase: {url: \"postgres://staging/\"}\n")
 	quiet := func(o *appliance.Options) { o.Unwatched = true }
 	n := appliancetest.StartFile(t, f, quiet)
-	answered := func(r admin.ConfigResult, applied, waits []string) {
+	answered := func(r reload.Result, applied, waits []string) {
 		t.Helper()
 		if diff := cmp.Diff(applied, appliancetest.Keys(r.Applied)); diff != "" {
 			t.Errorf("applied (-want +got):\n%s", diff)
@@ -194,7 +195,7 @@ func TestReloadEnvironment(t *testing.T) {
 
 	// A start would refuse the next one, as its overlay is missing and others are there.
 	f.WriteInstead("environment", "stagign", "")
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigRejected || !strings.Contains(r.Rejected[0].Reason, "has no overlay") {
+	if r := n.ReloadConfig(); r.Outcome != reload.Rejected || !strings.Contains(r.Rejected[0].Message, "has no overlay") {
 		t.Errorf("a misspelt environment: %+v", r)
 	}
 }
@@ -248,10 +249,10 @@ func TestCheckRefusesWhatAStartRefuses(t *testing.T) {
 			n := appliancetest.StartFile(t, running, func(o *appliance.Options) { o.Unwatched = true })
 			running.Write(test.text)
 			r := n.ReloadConfig()
-			if (r.Outcome == admin.ConfigRejected) != (test.want != "") {
+			if (r.Outcome == reload.Rejected) != (test.want != "") {
 				t.Fatalf("reload: %+v", r)
 			}
-			if test.want != "" && !strings.Contains(r.Rejected[0].Where+": "+r.Rejected[0].Key+": "+r.Rejected[0].Reason, strings.TrimPrefix(test.want, "forebay.yaml")) {
+			if test.want != "" && !strings.Contains(r.Rejected[0].Where+": "+r.Rejected[0].Key+": "+r.Rejected[0].Message, strings.TrimPrefix(test.want, "forebay.yaml")) {
 				t.Errorf("reload: %+v, want %q", r.Rejected, test.want)
 			}
 		})

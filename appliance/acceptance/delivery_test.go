@@ -14,7 +14,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/group"
-	"forebay/httpapi/admin"
+	"forebay/appliance/reload"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -272,7 +272,7 @@ func TestHoldReasonOfAChannelThatIsOff(t *testing.T) {
 	turn := func(on bool) {
 		t.Helper()
 		f.Write(fmt.Sprintf("channels: {webhook: {enabled: %v, allow_cidrs: [127.0.0.0/8], allow_http: true}}\n", on))
-		if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied {
+		if r := n.ReloadConfig(); r.Outcome != reload.Applied {
 			t.Fatalf("switch the channel, on: %v: %+v", on, r)
 		}
 	}

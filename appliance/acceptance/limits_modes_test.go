@@ -15,7 +15,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/group"
 	"forebay/appliance/limits"
-	"forebay/httpapi/admin"
+	"forebay/appliance/reload"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
@@ -104,7 +104,7 @@ func TestLimitsSwitchedOffAndOn(t *testing.T) {
 	set := func(on bool, mode string) {
 		t.Helper()
 		f.Write(fmt.Sprintf(text, on))
-		if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied {
+		if r := n.ReloadConfig(); r.Outcome != reload.Applied {
 			t.Fatalf("reload: %+v", r)
 		}
 		if _, text := submitAs(t, n, key, "/v1/limits", "", ""); !strings.Contains(text, `"mode":"`+mode+`"`) {
@@ -307,7 +307,7 @@ func TestClusterReload(t *testing.T) {
 			f.Write(tiers(limit))
 		}
 		inTime := withinASecond(t, c, by, fmt.Sprint("reload of limit ", limit), func() {
-			if r := c.Nodes[by].ReloadConfig(); r.Outcome != admin.ConfigApplied || len(r.Rejected) > 0 {
+			if r := c.Nodes[by].ReloadConfig(); r.Outcome != reload.Applied || len(r.Rejected) > 0 {
 				t.Fatalf("reload: %+v", r)
 			}
 			for number, n := range c.Nodes {

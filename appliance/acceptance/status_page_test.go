@@ -19,7 +19,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
-	"forebay/httpapi/admin"
+	"forebay/appliance/reload"
 	"forebay/sink/sinktest/freeport"
 )
 
@@ -341,7 +341,7 @@ func adminHoldsABreaker(t *testing.T, p *page, n *appliancetest.Node, hooks *app
 func adminGoesBack(t *testing.T, p *page, n *appliancetest.Node, f *appliancetest.File, base, meta string, first uint64) {
 	t.Helper()
 	f.Write(fmt.Sprintf(base, "8KiB") + fmt.Sprintf("  whatsapp: {enabled: true, api_version: v23.0, phone_number_id: \"1\", access_token_file: %q}\n", meta))
-	if r := n.ReloadConfig(); r.Outcome != admin.ConfigApplied {
+	if r := n.ReloadConfig(); r.Outcome != reload.Applied {
 		t.Fatalf("reload: %+v", r)
 	}
 	back := func(version uint64) string {

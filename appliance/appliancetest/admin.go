@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/group"
 	"forebay/appliance/limits"
 	"forebay/appliance/recovery"
+	"forebay/appliance/reload"
 	"forebay/appliance/tracking"
 	"forebay/appliance/watch"
 	"forebay/httpapi"
@@ -192,19 +193,19 @@ func (c Admin) Transfer(ctx context.Context, to uint16) (roster.Status, error) {
 
 // That a configuration was rejected or failed is told in the result, and is no error.
 
-func (c Admin) ReloadConfig(ctx context.Context) (admin.ConfigResult, error) {
-	return push[admin.ConfigResult](ctx, c, "/config/reload", nil)
+func (c Admin) ReloadConfig(ctx context.Context) (reload.Result, error) {
+	return push[reload.Result](ctx, c, "/config/reload", nil)
 }
 
-func (c Admin) RollbackConfig(ctx context.Context, version uint64) (admin.ConfigResult, error) {
-	return push[admin.ConfigResult](ctx, c, "/config/rollback", admin.RollbackConfig{Version: version})
+func (c Admin) RollbackConfig(ctx context.Context, version uint64) (reload.Result, error) {
+	return push[reload.Result](ctx, c, "/config/rollback", reload.Rollback{Version: version})
 }
-func (c Admin) ConfigHistory(ctx context.Context) ([]admin.ConfigVersion, error) {
-	return all[admin.ConfigVersion](ctx, c, "/config/history")
+func (c Admin) ConfigHistory(ctx context.Context) ([]reload.Version, error) {
+	return all[reload.Version](ctx, c, "/config/history")
 }
 
-func (c Admin) DiffConfig(ctx context.Context, from, to uint64) (admin.ConfigDiff, error) {
-	return fetch[admin.ConfigDiff](ctx, c, "/config/diff"+query("from", strconv.FormatUint(from, 10), "to", strconv.FormatUint(to, 10)))
+func (c Admin) DiffConfig(ctx context.Context, from, to uint64) (reload.Diff, error) {
+	return fetch[reload.Diff](ctx, c, "/config/diff"+query("from", strconv.FormatUint(from, 10), "to", strconv.FormatUint(to, 10)))
 }
 
 func (c Admin) Audit(ctx context.Context, since time.Time) (recovery.Audit, error) {

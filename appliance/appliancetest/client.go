@@ -11,7 +11,9 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/config"
 	"forebay/appliance/recovery"
+	"forebay/appliance/reload"
 	"forebay/appliance/watch"
 	"forebay/httpapi/admin"
 )
@@ -201,7 +203,7 @@ func (n *Node) Metric(prefix string) (sum float64) {
 }
 
 // ReloadConfig has the node take up what its configuration file says now.
-func (n *Node) ReloadConfig() admin.ConfigResult {
+func (n *Node) ReloadConfig() reload.Result {
 	n.tb.Helper()
 	r, err := n.Admin.ReloadConfig(context.Background())
 	n.must("reload", err)
@@ -209,9 +211,9 @@ func (n *Node) ReloadConfig() admin.ConfigResult {
 }
 
 // RunningConfig is the configuration that the node runs with.
-func (n *Node) RunningConfig() admin.RunningConfig {
+func (n *Node) RunningConfig() reload.Status {
 	n.tb.Helper()
-	c, err := n.Admin.Config(context.Background())
+	c, err := admin.FromMemory[reload.Status](context.Background(), n.Admin.Client, "GET /config")
 	n.must("show the configuration", err)
 	return c
 }
@@ -238,7 +240,7 @@ func (t Target) try(want int, fields map[string]any, header ...string) string {
 }
 
 // Keys are the names of settings.
-func Keys(list []admin.ConfigKey) []string {
+func Keys(list []config.Change) []string {
 	names := []string{}
 	for _, k := range list {
 		names = append(names, k.Key)

@@ -8,7 +8,6 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"forebay/httpapi/admin"
 	"forebay/wal/message"
 )
 
@@ -75,7 +74,7 @@ func TestDiffAndKeeping(t *testing.T) {
 	if d := Diff(to, to); len(d) != 0 {
 		t.Errorf("against itself: %+v", d)
 	}
-	kept := to.Keeping(from, []admin.ConfigKey{{Key: "node"}, {Key: "http.admin_token_file"}})
+	kept := to.Keeping(from, []Change{{Key: "node"}, {Key: "http.admin_token_file"}})
 	if kept.Node != from.Node || kept.HTTP.AdminToken != "" || kept.Buffer.BatchSize != 5 || to.Node != 2 {
 		t.Errorf("kept: %+v", kept)
 	}

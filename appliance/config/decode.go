@@ -252,14 +252,17 @@ func describe(n *yaml.Node) string {
 	return "a single value"
 }
 
+// Problem is something that is wrong with a configuration.
 type Problem struct {
-	Where      string `json:"where,omitempty"` // file:line, or the name of the environment variable
-	Key        string `json:"key,omitempty"`   // for example buffer.capacity; empty if the problem is the whole file
-	Message    string `json:"message"`         // what is wrong and what to do; contains no secret
-	Line       int    `json:"-"`               // of the key's value, from 1; 0 means all of it
-	Credential bool   `json:"-"`               // one of systemd's credentials cannot be read; see IsCredential
-	Alone      bool   `json:"-"`               // the problem does not depend on other keys
-	Missing    bool   `json:"-"`               // only a part is missing because of it: the appliance can start without that
+	// Key is for example buffer.capacity, and empty if the problem is the whole file.
+	Key     string `json:"key,omitzero"`
+	Where   string `json:"where,omitzero"` // file:line, or the name of the environment variable
+	Message string `json:"reason"`         // what is wrong and what to do; contains no secret
+
+	Line       int  `json:"-"` // of the key's value, from 1; 0 means all of it
+	Credential bool `json:"-"` // one of systemd's credentials cannot be read; see IsCredential
+	Alone      bool `json:"-"` // the problem does not depend on other keys
+	Missing    bool `json:"-"` // the appliance can start, but without a part
 }
 
 func (p Problem) String() string {

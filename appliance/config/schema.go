@@ -11,7 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"forebay/httpapi/admin"
 	"forebay/wal/message"
 )
 
@@ -287,10 +286,18 @@ func byKey(c *Config) map[string]Leaf {
 	return all
 }
 
+// Change is a key with its value before and after. Secrets are redacted.
+type Change struct {
+	Key    string `json:"key"`
+	Old    string `json:"old"`
+	New    string `json:"new"`
+	Reason string `json:"reason,omitzero"` // why it could not change
+}
+
 // Diff lists the keys whose values differ, with secrets redacted. For the keys of a tier or sender
 // that was added or removed, Old or New is empty. A key also differs if the file that it names
 // does.
-func Diff(from, to Config) (changes []admin.ConfigKey) {
+func Diff(from, to Config) (changes []Change) {
 	if reflect.DeepEqual(from, to) { // this is the usual case, and the status asks every second
 		return nil
 	}
@@ -302,7 +309,7 @@ func Diff(from, to Config) (changes []admin.ConfigKey) {
 		case i >= len(before) && was, was && is && old.equal(now): // the key is listed already, or its value is the same
 		case l.Key == "database.url" && from.Database.URLFile+to.Database.URLFile != "": // this is a copy of a file's content
 		default:
-			c := admin.ConfigKey{Key: l.Key}
+			c := Change{Key: l.Key}
 			if was {
 				c.Old = old.Text()
 			}
@@ -333,7 +340,7 @@ func NeedsRestart(key string) bool { return byKey(&Config{})[key].Change == "res
 // Keeping returns c with the values that running has for some keys, and with the content of the
 // files that these name. It is for keys that wait for a restart; none of them belongs to a plan or
 // a sender.
-func (c Config) Keeping(running Config, keys []admin.ConfigKey) Config {
+func (c Config) Keeping(running Config, keys []Change) Config {
 	to, from := byKey(&c), byKey(&running)
 	for _, k := range keys {
 		to[k.Key].value.Set(from[k.Key].value)

@@ -17,6 +17,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/group"
 	"forebay/appliance/recovery"
+	"forebay/appliance/reload"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/peernet"
@@ -155,10 +156,17 @@ func configCommand(a *app) *cobra.Command {
 }
 
 type checked struct {
-	OK       bool             `json:"ok"`
-	Files    []string         `json:"files"`
-	Problems []config.Problem `json:"problems"`
-	Warnings []string         `json:"warnings"`
+	OK       bool      `json:"ok"`
+	Files    []string  `json:"files"`
+	Problems []mistake `json:"problems"`
+	Warnings []string  `json:"warnings"`
+}
+
+// mistake is a config.Problem under the names that scripts know from `config check`.
+type mistake struct {
+	Where   string `json:"where,omitzero"`
+	Key     string `json:"key,omitzero"`
+	Message string `json:"message"`
 }
 
 func configCheckCommand(a *app) *cobra.Command {
@@ -172,7 +180,11 @@ func configCheckCommand(a *app) *cobra.Command {
 			func(p config.Problem) bool { return p.Credential })
 		var problems config.Problems
 		if errors.As(err, &problems) && a.output == "json" {
-			if err := a.print(checked{Files: sources.Files, Problems: problems}, nil); err != nil {
+			answer := checked{Files: sources.Files}
+			for _, p := range problems {
+				answer.Problems = append(answer.Problems, mistake{p.Where, p.Key, p.Message})
+			}
+			if err := a.print(answer, nil); err != nil {
 				return err
 			}
 			return fmt.Errorf("%s has %d problems", file, len(problems))
@@ -195,7 +207,7 @@ func configCheckCommand(a *app) *cobra.Command {
 
 func configShowCommand(a *app) *cobra.Command {
 	showRunning := a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-		r, err := c.Config(ctx)
+		r, err := admin.FromMemory[reload.Status](ctx, c, "GET /config")
 		if err != nil {
 			return err
 		}
@@ -225,13 +237,13 @@ func configShowCommand(a *app) *cobra.Command {
 
 func verbatim(text string) view { return func(w io.Writer, _ any) { _, _ = io.WriteString(w, text) } }
 
-func inForce(r admin.ConfigResult) error {
+func inForce(r reload.Result) error {
 	switch {
-	case r.Outcome == admin.ConfigRejected && len(r.Rejected) == 0:
+	case r.Outcome == reload.Rejected && len(r.Rejected) == 0:
 		return errors.New(r.Detail)
-	case r.Outcome == admin.ConfigRejected:
+	case r.Outcome == reload.Rejected:
 		return fmt.Errorf("the configuration was rejected (%d mistakes); the previous one is still running", len(r.Rejected))
-	case r.Outcome == admin.ConfigFailed:
+	case r.Outcome == reload.Failed:
 		return errors.New(r.Detail)
 	case len(r.Rejected) > 0:
 		return fmt.Errorf("not everything took effect: %d changes were rejected", len(r.Rejected))

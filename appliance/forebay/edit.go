@@ -17,6 +17,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
+	"forebay/appliance/reload"
 	"forebay/httpapi/admin"
 )
 
@@ -35,28 +36,31 @@ func configRollbackCommand(a *app) *cobra.Command {
 			return usagef(text, args[0])
 		}
 		return a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-			return a.rollBack(ctx, c, admin.RollbackConfig{Version: version})
+			return a.rollBack(ctx, c, reload.Rollback{Version: version})
 		})(cmd, args)
 	})
 }
 
-func (a *app) rollBack(ctx context.Context, c *admin.Client, to admin.RollbackConfig) error {
-	result, err := admin.Ask[admin.ConfigResult](ctx, c, "POST /config/rollback", to)
+func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.Rollback) error {
+	result, err := admin.Ask[reload.Result](ctx, c, "POST /config/rollback", to)
 	if err != nil {
 		return err
 	}
-	if len(result.Edits) == 0 {
+	if !result.CannotWrite || a.server != "" {
 		return a.printChange(result)
 	}
-	// The appliance can't write its files, and has said what there is to write.
-	files := a.files()
-	files.Edits = result.Edits
-	running, err := c.Config(ctx)
+	running, err := admin.FromMemory[reload.Status](ctx, c, "GET /config")
 	if err != nil {
 		return err
 	}
+	files := a.files()
 	if !sameDirectory(files.Path, running.File) {
 		return errors.New(result.Detail)
+	}
+	files.Environment = fmt.Sprint(running.Values["environment"])
+	files.Edits, err = editsTo(files, fmt.Sprint(running.Values["data_dir"]), to.Version)
+	if err != nil {
+		return err
 	}
 	unlock, err := files.Lock()
 	if err != nil {
@@ -66,11 +70,29 @@ func (a *app) rollBack(ctx context.Context, c *admin.Client, to admin.RollbackCo
 	if err := write(files); err != nil {
 		return err
 	}
-	result, err = admin.Ask[admin.ConfigResult](ctx, c, "POST /config/rollback", to)
+	result, err = admin.Ask[reload.Result](ctx, c, "POST /config/rollback", to)
 	if err != nil {
 		return err
 	}
 	return a.printChange(result)
+}
+
+// editsTo returns what has to be written for a rollback. It comes from the history's file and not
+// from the appliance, whose answers contain no secrets.
+func editsTo(files config.Files, dataDir string, version uint64) (config.Edits, error) {
+	history, err := reload.Stored(dataDir)
+	if errors.Is(err, fs.ErrPermission) {
+		return nil, fmt.Errorf("%w; run this with sudo", err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	for _, v := range history {
+		if v.Version == version && len(v.Files) > 0 {
+			return files.EditsTo(v.Files)
+		}
+	}
+	return nil, fmt.Errorf("%s does not have version %d", reload.HistoryFile(dataDir), version)
 }
 
 func sameDirectory(path, other string) bool {
@@ -91,8 +113,7 @@ func write(files config.Files) error {
 	return err
 }
 
-func (a *app) printChange(result admin.ConfigResult) error {
-	result.Edits = nil // they may contain secrets
+func (a *app) printChange(result reload.Result) error {
 	if err := a.print(result, facts); err != nil {
 		return err
 	}
@@ -131,7 +152,7 @@ func configEditCommand(a *app) *cobra.Command {
 		defer unlock()
 		_ = os.Remove(draft) // the file has its text now
 		ctx := cmd.Context()
-		result, err := admin.Ask[admin.ConfigResult](ctx, client, "POST /config/reload", nil)
+		result, err := admin.Ask[reload.Result](ctx, client, "POST /config/reload", nil)
 		if err != nil {
 			return fmt.Errorf("%s is saved, but not in force: %w", path, err)
 		}

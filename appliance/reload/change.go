@@ -4,14 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
-	"forebay/wal/sealed"
 )
 
 // Step applies a configuration to a part of the appliance. To undo a step, Apply is called again
@@ -21,8 +18,31 @@ type Step struct {
 	Apply func(config.Config) error
 }
 
+// The outcomes of a change.
+const (
+	Applied   = "applied"   // everything that can change without a restart has changed
+	Unchanged = "unchanged" // there was nothing to change
+	Rejected  = "rejected"  // it is not valid, or all of it was refused; nothing has changed
+	Failed    = "failed"    // a part could not apply it; what ran before is in force again
+)
+
+// Result is the answer to a reload or a rollback.
+type Result struct {
+	Outcome      string          `json:"outcome"`
+	Version      uint64          `json:"version"` // the one in force now
+	Detail       string          `json:"detail,omitzero"`
+	Applied      []config.Change `json:"applied"`
+	NeedsRestart []config.Change `json:"needs_restart"`
+	// Rejected has what was refused. With the outcome Applied, everything else took effect.
+	Rejected config.Problems `json:"rejected"`
+	// Warnings are about settings that are valid, but probably mistakes.
+	Warnings []string `json:"warnings,omitempty"`
+	// CannotWrite says that a rollback lacks nothing but the right to write the files.
+	CannotWrite bool `json:"cannot_write,omitzero"`
+}
+
 // change puts in force what the files say, as far as that needs no restart.
-func (r *Reloads) change(files config.Config, v admin.ConfigVersion) admin.ConfigResult {
+func (r *Reloads) change(files config.Config, v Version) Result {
 	s := *r.state.Load()
 	from := r.inForce(s.runs)
 	waiting := r.needRestart(from, files)
@@ -40,7 +60,7 @@ func (r *Reloads) change(files config.Config, v admin.ConfigVersion) admin.Confi
 	if err := to.Validate(); err != nil {
 		return r.reject(v, err)
 	}
-	result := admin.ConfigResult{Version: s.version, Applied: config.Diff(from, to),
+	result := Result{Version: s.version, Applied: config.Diff(from, to),
 		NeedsRestart: waiting, Rejected: kept}
 	// The steps also run if no key has changed: channels that have stopped try again. The cluster
 	// comes last, because what it has agreed on is not for this node to take back.
@@ -52,29 +72,29 @@ func (r *Reloads) change(files config.Config, v admin.ConfigVersion) admin.Confi
 	s.lastError = ""
 	switch {
 	case err != nil:
-		v.Outcome, v.Reason = admin.ConfigFailed, err.Error()
+		v.Outcome, v.Reason = Failed, err.Error()
 		r.record(&s, to, result.Applied, &v)
 		s.lastError = v.Reason
 		takenBack(&result, v.Reason)
 	case len(result.Applied) == 0:
 		s.files, s.texts = files, v.Files
-		result.Outcome = admin.ConfigUnchanged
+		result.Outcome = Unchanged
 		if len(kept) > 0 {
-			result.Outcome = admin.ConfigRejected
+			result.Outcome = Rejected
 		}
 		r.cfg.Logger.Info("configuration: nothing to apply",
 			"who", v.Who, "source", v.Source, "waiting_for_restart", len(waiting))
 	default:
 		s.runs, s.files, s.texts = to, files, v.Files
 		r.enact(&s, result.Applied, v)
-		result.Outcome, result.Version = admin.ConfigApplied, s.version
+		result.Outcome, result.Version = Applied, s.version
 	}
 	r.end(s, result.Outcome)
 	return result
 }
 
 // needRestart returns the keys that differ, and whose new values only the next start can apply.
-func (r *Reloads) needRestart(from, next config.Config) (keys []admin.ConfigKey) {
+func (r *Reloads) needRestart(from, next config.Config) (keys []config.Change) {
 	for _, c := range config.Diff(from, next) {
 		// A body must fit into a memtable of the log, whose size is fixed at the start.
 		tooLarge := c.Key == "http.max_body_bytes" &&
@@ -89,10 +109,10 @@ func (r *Reloads) needRestart(from, next config.Config) (keys []admin.ConfigKey)
 }
 
 // takenBack makes the result that of a change that has failed.
-func takenBack(result *admin.ConfigResult, reason string) {
-	result.Outcome, result.Detail = admin.ConfigFailed, reason+"; what ran before runs on"
+func takenBack(result *Result, reason string) {
+	result.Outcome, result.Detail = Failed, reason+"; what ran before runs on"
 	for _, k := range result.Applied {
-		problem := admin.ConfigProblem{Key: k.Key, Reason: "taken back"}
+		problem := config.Problem{Key: k.Key, Message: "taken back"}
 		result.Rejected = append(result.Rejected, problem)
 	}
 	result.Applied = nil
@@ -123,33 +143,6 @@ func (r *Reloads) undo(begun []Step, old config.Config) (err error) {
 	return err
 }
 
-func (r *Reloads) enact(s *state, changed []admin.ConfigKey, v admin.ConfigVersion) {
-	v.Outcome, v.Files = admin.ConfigApplied, s.texts
-	r.record(s, s.runs, changed, &v)
-	s.version, s.at = v.Version, v.At
-}
-
-const historyLimit = 100
-
-// record adds a version to the history. If the history cannot be written, this is only logged: the
-// disk may be full, and the change may be what helps.
-func (r *Reloads) record(s *state, c config.Config, changed []admin.ConfigKey,
-	v *admin.ConfigVersion) {
-	v.Version, v.At, v.YAML, v.Changed = 1, time.Now().UTC(), c.Text(), changed
-	if len(s.history) > 0 {
-		v.Version = s.history[0].Version + 1
-	}
-	kept := s.history[:min(len(s.history), historyLimit-1)]
-	s.history = append([]admin.ConfigVersion{*v}, kept...)
-	r.cfg.Logger.Info("configuration: "+v.Outcome,
-		"version", v.Version, "who", v.Who, "source", v.Source, "at", v.At, "reason", v.Reason,
-		"changes", changed)
-	if err := sealed.Write(r.cfg.History, s.history); err != nil {
-		r.cfg.Logger.Error("the configuration's history cannot be written; "+
-			"after a restart, nobody can go back to this version", "version", v.Version, "err", err)
-	}
-}
-
 type metrics struct {
 	version prometheus.Gauge
 	success prometheus.Gauge
@@ -169,7 +162,7 @@ func newMetrics(r prometheus.Registerer) metrics {
 			Help: "Changes of the configuration that were asked for, by outcome.",
 		}, []string{"outcome"}),
 	}
-	outcomes := []string{admin.ConfigApplied, admin.ConfigUnchanged, admin.ConfigRejected, admin.ConfigFailed}
+	outcomes := []string{Applied, Unchanged, Rejected, Failed}
 	for _, outcome := range outcomes {
 		m.reloads.WithLabelValues(outcome)
 	}

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
@@ -63,10 +62,10 @@ const planKeys = "rate_limiting.tiers."
 
 // after returns c with the plans that the group will have once it has heard of c. The problems name
 // the plans that stay because accounts are on them.
-func (r *Reloads) after(c config.Config) (_ config.Config, problems []admin.ConfigProblem) {
+func (r *Reloads) after(c config.Config) (_ config.Config, problems config.Problems) {
 	plans, kept := r.cfg.Group.After(c.Shared())
 	for _, name := range slices.Sorted(maps.Keys(kept)) {
-		problems = append(problems, admin.ConfigProblem{Key: planKeys + name, Reason: kept[name]})
+		problems = append(problems, config.Problem{Key: planKeys + name, Message: kept[name]})
 	}
 	c.RateLimiting.Tiers = plans
 	return c, problems
@@ -86,8 +85,8 @@ func (r *Reloads) proposal(files config.Config, who string) Step {
 
 // drift compares this node's files with its own keys as they run, and with the group's settings. It
 // returns the keys that differ. A plan counts as one key.
-func (r *Reloads) drift() []string {
-	s, keys := r.state.Load(), []string{}
+func (r *Reloads) drift(s *state) []string {
+	keys := []string{}
 	for _, c := range config.Diff(r.agreed(s.runs), s.files) {
 		key := c.Key
 		if plan, ok := strings.CutPrefix(key, planKeys); ok {

@@ -38,27 +38,25 @@ func (r *Reloads) Operations() []admin.Operation {
 	}, {
 		Route: "GET /config", Words: "look at the configuration",
 		Role: admin.Look,
-		Do:   func(*admin.Request) (any, error) { return r.Config(), nil },
+		Do:   func(*admin.Request) (any, error) { return r.running(), nil },
 	}, {
 		Route: "POST /config/reload", Words: "reload the configuration",
 		Role: admin.Administer,
 		Do: func(x *admin.Request) (any, error) {
-			result, err := r.ReloadConfig(x.Context(), x.Actor())
+			result, err := r.Reload(x.Context(), SourceAdmin, x.Actor())
 			return answerChange(x, result), err
 		},
 	}, {
 		Route: "POST /config/rollback", Words: "roll the configuration back",
 		Role: admin.Administer, Logged: "version",
-		Do: admin.With(func(x *admin.Request, body admin.RollbackConfig) (any, error) {
-			result, err := r.RollbackConfig(x.Context(), x.Actor(), body.Version)
+		Do: admin.With(func(x *admin.Request, body Rollback) (any, error) {
+			result, err := r.rollBack(x.Actor(), body.Version)
 			return answerChange(x, result), err
 		}),
 	}, {
 		Route: "GET /config/history", Words: "list the versions of the configuration",
 		Role: admin.Look,
-		Do: func(x *admin.Request) (any, error) {
-			return admin.ListOf(r.ConfigHistory(x.Context()))
-		},
+		Do:   func(x *admin.Request) (any, error) { return admin.ListOf(r.history(), nil) },
 	}, {
 		Route: "GET /config/diff", Words: "compare two versions of the configuration",
 		Role: admin.Look,
@@ -68,13 +66,13 @@ func (r *Reloads) Operations() []admin.Operation {
 
 // answerChange answers with the whole result in any case. If the change was refused, the status
 // says so.
-func answerChange(x *admin.Request, result admin.ConfigResult) any {
+func answerChange(x *admin.Request, result Result) any {
 	x.Note("outcome", result.Outcome)
 	x.Note("version", result.Version)
 	switch result.Outcome {
-	case admin.ConfigRejected:
+	case Rejected:
 		x.Status = http.StatusUnprocessableEntity
-	case admin.ConfigFailed:
+	case Failed:
 		x.Status = http.StatusConflict
 	}
 	return result
@@ -87,5 +85,5 @@ func (r *Reloads) answerDiff(x *admin.Request) (any, error) {
 		return nil, httpapi.BadParameter("from",
 			"must be the number of a version, and so must `to`")
 	}
-	return r.DiffConfig(x.Context(), from, to)
+	return r.diff(from, to)
 }

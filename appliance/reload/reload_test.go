@@ -15,7 +15,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/wal/message"
 )
@@ -74,16 +73,16 @@ func TestRollbackLeavesTheClusters(t *testing.T) {
 	put(t, files.Path, batch(2))
 	_, err = r.Reload(t.Context(), SourceFile, "the watcher")
 	do(t, err)
-	result, err := r.RollbackConfig(t.Context(), "somebody", first)
+	result, err := r.rollBack("somebody", first)
 	do(t, err)
-	if len(result.Applied) != 1 || result.Applied[0].Key != "buffer.batch_size" || result.Outcome != admin.ConfigApplied {
+	if len(result.Applied) != 1 || result.Applied[0].Key != "buffer.batch_size" || result.Outcome != Applied {
 		t.Errorf("%+v", result)
 	}
 	// Nor after a restart, which finds another value in the files than in the last version.
 	put(t, files.Path, batch(3))
 	start.Buffer.BatchSize = 3
 	r = open()
-	result, err = r.RollbackConfig(t.Context(), "somebody", first)
+	result, err = r.rollBack("somebody", first)
 	do(t, err)
 	if len(result.Applied) != 1 || result.Applied[0].Key != "buffer.batch_size" {
 		t.Errorf("after a restart: %+v", result)
@@ -103,14 +102,13 @@ func TestEveryChangeIsRecorded(t *testing.T) {
 		Check:  func(config.Config, config.Sources) error { return nil },
 		Steps:  []Step{{Name: "a", Apply: func(config.Config) error { return fails }}},
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewRegistry()})
-	for i, want := range []string{admin.ConfigApplied, admin.ConfigFailed} {
+	for i, want := range []string{Applied, Failed} {
 		put(t, files.Path, batch(i+2))
 		began := time.Now()
 		_, err := r.Reload(t.Context(), SourceAdmin, "anna")
 		do(t, err)
 		fails = errors.New("no")
-		history, err := r.ConfigHistory(t.Context())
-		do(t, err)
+		history := r.history()
 		if v := history[0]; v.Outcome != want || v.Who != "anna" || v.At.Before(began) || v.At.After(time.Now()) {
 			t.Errorf("%s: the history has %+v", want, v)
 		}
@@ -129,7 +127,7 @@ func TestRollbackPutsTheFilesBack(t *testing.T) {
 		put(t, filepath.Join(dir, "forebay.yaml"), main)
 		put(t, filepath.Join(dir, "conf.d", "10.yaml"), dropIn)
 	})
-	first := w.reloads.Config()
+	first := w.reloads.running()
 	do(t, os.Chmod(w.path, 0o640))
 	do(t, os.Remove(filepath.Join(w.dir, "conf.d", "10.yaml")))
 	put(t, filepath.Join(w.dir, "conf.d", "20.yaml"), batch(2))
@@ -138,9 +136,9 @@ func TestRollbackPutsTheFilesBack(t *testing.T) {
 	do(t, err)
 	do(t, os.WriteFile(w.path, []byte("buffer: {"), 0o600)) // and now it is broken, too
 
-	result, err := w.reloads.RollbackConfig(t.Context(), "ben", first.Version)
+	result, err := w.reloads.rollBack("ben", first.Version)
 	do(t, err)
-	if result.Outcome != admin.ConfigApplied || result.Detail != "" || w.reloads.Config().YAML != first.YAML {
+	if result.Outcome != Applied || result.Detail != "" || w.reloads.running().YAML != first.YAML {
 		t.Errorf("got %+v", result)
 	}
 	_, sources, err := config.Load(w.path, nil)
@@ -156,8 +154,7 @@ func TestRollbackPutsTheFilesBack(t *testing.T) {
 	if text, err := os.ReadFile(filepath.Join(w.dir, "conf.d", "20.yaml.removed")); string(text) != batch(2) {
 		t.Errorf("the file that was added is lost: %v", err)
 	}
-	history, err := w.reloads.ConfigHistory(t.Context())
-	do(t, err)
+	history := w.reloads.history()
 	if history[0].Files != nil {
 		t.Error("the history shows the texts of files, which may contain secrets")
 	}

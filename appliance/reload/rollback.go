@@ -1,12 +1,10 @@
 package reload
 
 import (
-	"context"
 	"fmt"
 	"strings"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 )
 
@@ -14,25 +12,29 @@ const cannotWrite = "%v. Nothing has changed. If root can write there, as with t
 	"`forebay config rollback %d` with sudo on that machine. Otherwise change the files where " +
 	"they come from, for example in the ConfigMap"
 
-// RollbackConfig puts the files of a version back, and reloads them. If they are no longer valid,
+// Rollback is the body of POST /config/rollback.
+type Rollback struct {
+	Version uint64 `json:"version"`
+}
+
+// rollBack puts the files of a version back, and reloads them. If they are no longer valid,
 // for example because a secret is gone, nothing changes.
 //
-// The package's service may not write its own configuration. It refuses, and tells a caller on its
-// socket what there is to write. The command writes that, and asks again.
-func (r *Reloads) RollbackConfig(ctx context.Context, who string, version uint64) (
-	admin.ConfigResult, error) {
+// The package's service may not write its own configuration. It refuses, and says so. The command
+// then takes the texts from the history's file, writes them, and asks again.
+func (r *Reloads) rollBack(who string, version uint64) (Result, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	old, err := r.version(version)
 	if err != nil {
-		return admin.ConfigResult{}, err
+		return Result{}, err
 	}
 	files := r.cfg.Files
 	if files.Path == "" || len(old.Files) == 0 {
 		const detail = "this version did not come from configuration files, so none can be put back"
-		return admin.ConfigResult{}, problem.New(problem.Invalid, detail)
+		return Result{}, problem.New(problem.Invalid, detail)
 	}
-	v := admin.ConfigVersion{Source: SourceRollback, Who: who, Of: version}
+	v := Version{Source: SourceRollback, Who: who, Of: version}
 	files.Edits, err = files.EditsTo(old.Files)
 	if err == nil {
 		_, _, _, err = r.load(files)
@@ -41,13 +43,8 @@ func (r *Reloads) RollbackConfig(ctx context.Context, who string, version uint64
 		return r.reject(v, err), nil
 	}
 	if err := files.Write(); err != nil {
-		refusal := admin.ConfigResult{Outcome: admin.ConfigRejected}
-		refusal.Version = r.state.Load().version
-		refusal.Detail = fmt.Sprintf(cannotWrite, err, version)
-		if admin.OnSocket(ctx) {
-			refusal.Edits = files.Edits
-		}
-		return refusal, nil
+		return Result{Outcome: Rejected, Version: r.state.Load().version, CannotWrite: true,
+			Detail: fmt.Sprintf(cannotWrite, err, version)}, nil
 	}
 	result := r.reload(v)
 	if keys := r.notBack(old); len(keys) > 0 && result.Detail == "" {
@@ -59,14 +56,11 @@ func (r *Reloads) RollbackConfig(ctx context.Context, who string, version uint64
 }
 
 // notBack returns the keys whose values in force are not those of a version.
-func (r *Reloads) notBack(old admin.ConfigVersion) (keys []string) {
+func (r *Reloads) notBack(old Version) []string {
 	then, errThen := r.parse(old.YAML)
 	now, errNow := r.parse(r.Current().Text())
 	if errThen != nil || errNow != nil {
 		return nil // the version was written by a forebay that had other keys
 	}
-	for _, k := range config.Diff(then, now) {
-		keys = append(keys, k.Key)
-	}
-	return keys
+	return keysOf(config.Diff(then, now))
 }

@@ -3,12 +3,9 @@ package reload
 import (
 	"errors"
 	"fmt"
-	"path/filepath"
 	"slices"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
-	"forebay/wal/sealed"
 )
 
 // Beginning is what an appliance starts with.
@@ -66,17 +63,14 @@ func without(c config.Config, s config.Sources, found error,
 	return config.Split(config.Join(found, check(c, s)), isMissing)
 }
 
-// HistoryFile returns the path of the history in a data directory.
-func HistoryFile(dataDir string) string { return filepath.Join(dataDir, "config-history") }
-
 var errNoVersion = errors.New("no configuration was in force yet")
 
 // lastInForce returns the configuration that was last in force in the data directory of c. It takes
 // the secrets that the history lacks from c.
 func lastInForce(c config.Config) (config.Config, config.Sources, error) {
-	var history []admin.ConfigVersion
-	if err := sealed.Read(HistoryFile(c.DataDir), &history); err != nil {
-		return c, config.Sources{}, fmt.Errorf("read the configuration's history: %w", err)
+	history, err := Stored(c.DataDir)
+	if err != nil {
+		return c, config.Sources{}, err
 	}
 	last := lastApplied(history)
 	if last.Version == 0 {
@@ -125,11 +119,4 @@ func (c *Config) report() {
 		c.Logger.Error("configuration: the appliance starts without a part",
 			"key", p.Key, "where", p.Where, "problem", p.Message)
 	}
-}
-
-func problemsOf(all config.Problems) (list []admin.ConfigProblem) {
-	for _, p := range all {
-		list = append(list, admin.ConfigProblem{Key: p.Key, Where: p.Where, Reason: p.Message})
-	}
-	return list
 }

@@ -17,7 +17,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/wal/message"
 	"forebay/wal/safety"
@@ -276,7 +275,7 @@ func TestRollbackOutlivesAnotherChange(t *testing.T) {
 	w := watchFile(t, nil)
 	put(t, w.path, batch(2))
 	w.awaitBatch(t, 2)
-	if r, err := w.reloads.RollbackConfig(t.Context(), "me", 1); err != nil || r.Outcome != admin.ConfigApplied {
+	if r, err := w.reloads.rollBack("me", 1); err != nil || r.Outcome != Applied {
 		t.Fatalf("roll back: %+v, %v", r, err)
 	}
 	text, err := os.ReadFile(w.path)
@@ -297,7 +296,7 @@ func TestAnEmptyFileIsBeingWritten(t *testing.T) {
 	if _, err := w.reloads.Reload(t.Context(), SourceFile, "me"); err != nil || w.reloads.Current().Buffer.BatchSize != 1 {
 		t.Errorf("an empty file was taken up, or %v", err)
 	}
-	if r, err := w.reloads.ReloadConfig(t.Context(), "me"); err != nil || r.Outcome != admin.ConfigApplied {
+	if r, err := w.reloads.Reload(t.Context(), SourceAdmin, "me"); err != nil || r.Outcome != Applied {
 		t.Errorf("a reload that was asked for: %+v, %v", r, err)
 	}
 }
@@ -328,14 +327,13 @@ func put(t *testing.T, path, content string) {
 // file does not stop a start.
 func TestHistoryOutlivesARestart(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "history")
-	open := func(size int) []admin.ConfigVersion {
+	open := func(size int) []Version {
 		t.Helper()
 		start, _, err := config.Load("", nil)
 		do(t, err)
 		start.Buffer.BatchSize = size
 		r := Open(Config{Start: start, History: file, Group: alone{}, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
-		list, err := r.ConfigHistory(t.Context())
-		do(t, err)
+		list := r.history()
 		return list
 	}
 	for n := range historyLimit + 5 {

@@ -3,7 +3,7 @@ package watch
 import (
 	"time"
 
-	"forebay/httpapi/admin"
+	"forebay/appliance/reload"
 	"forebay/raftstate/gate"
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/roster"
@@ -30,14 +30,14 @@ type Status struct {
 	Store         StoreStatus      `json:"store"`
 	Channels      []dispatch.Stats `json:"channels"` // by name
 	// Stuck has messages that should go on and don't; some of each kind.
-	Stuck    []Stuck            `json:"stuck,omitzero"`
-	Breakers []gate.Status      `json:"breakers,omitzero"` // by name
-	Webhooks WebhookStatus      `json:"webhooks"`
-	Limiter  *limiter.Status    `json:"limiter,omitzero"`
-	Raft     roster.Status      `json:"raft"`
-	Memory   *MemoryStatus      `json:"memory,omitzero"`
-	Config   admin.ConfigStatus `json:"config"`
-	Alerts   []Alert            `json:"alerts"` // that fire now, the worst first
+	Stuck    []Stuck         `json:"stuck,omitzero"`
+	Breakers []gate.Status   `json:"breakers,omitzero"` // by name
+	Webhooks WebhookStatus   `json:"webhooks"`
+	Limiter  *limiter.Status `json:"limiter,omitzero"`
+	Raft     roster.Status   `json:"raft"`
+	Memory   *MemoryStatus   `json:"memory,omitzero"`
+	Config   reload.Status   `json:"config"`
+	Alerts   []Alert         `json:"alerts"` // that fire now, the worst first
 	// APIURL has no host if the API listens on all addresses.
 	APIURL string `json:"api_url"`
 	// DevKey is that of the account that `forebay serve --dev` creates.

@@ -28,9 +28,7 @@
 // atMachine). Each change is logged with its author.
 package admin
 
-import (
-	"time"
-)
+import ()
 
 // Readiness is the answer to GET /readyz. Only if it is unready, the status is 503.
 type Readiness struct {
@@ -58,16 +56,6 @@ func (r Readiness) WithoutDetail() Readiness {
 		checks[name] = Check{Status: c.Status, Breakers: c.Breakers}
 	}
 	return Readiness{Status: r.Status, Checks: checks}
-}
-
-type RunningConfig struct {
-	Version   uint64         `json:"version"`
-	LoadedAt  time.Time      `json:"loaded_at"`
-	File      string         `json:"file,omitzero"`
-	Drift     []string       `json:"drift"` // keys for which the files have other values
-	LastError string         `json:"last_error,omitzero"`
-	Values    map[string]any `json:"values"` // without secrets
-	YAML      string         `json:"yaml"`   // the same as a text
 }
 
 const (

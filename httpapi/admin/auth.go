@@ -69,9 +69,6 @@ func WithActor(ctx context.Context, actor string) context.Context {
 	return context.WithValue(ctx, actorKey{}, actor)
 }
 
-// OnSocket reports whether a request has come by the admin socket.
-func OnSocket(ctx context.Context) bool { return ctx.Value(actorKey{}) != nil }
-
 const headerPerson = "Forebay-Person" // see Client.Person
 
 var loginName = regexp.MustCompile(`^[\w.@-]{1,64}$`)

@@ -109,10 +109,6 @@ func FromMemory[T any](ctx context.Context, c *Client, request string) (T, error
 	return Ask[T](ctx, c, request, nil)
 }
 
-func (c *Client) Config(ctx context.Context) (RunningConfig, error) {
-	return FromMemory[RunningConfig](ctx, c, "GET /config")
-}
-
 // ErrUnreachable means that no appliance has answered. If the error is also fs.ErrPermission, the
 // caller may not use the socket.
 var ErrUnreachable = errors.New("no appliance answers")

@@ -1,0 +1,146 @@
+package acceptance
+
+import (
+	"archive/zip"
+	"bytes"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/go-json-experiment/json/jsontext"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/reload"
+	"forebay/httpapi/admin"
+)
+
+// withPasswords is a configuration with a password in each place where one can be written.
+const withPasswords = `# the old password was hush
+database: {url: "postgres://forebay:hush@127.0.0.1:1/none"}
+alerts: {webhook_url: "http://127.0.0.1:1/hush"}
+channels: {proxy_url: "http://forebay:hush@127.0.0.1:1"}
+senders:
+  sms:
+    channel: http
+    url: https://sms.invalid/send?key=hush
+    headers: {Authorization: Basic hush}
+    body: '{"to": {{json .To}}}'
+`
+
+// TestPasswordsInTheFilesStayInTheHistory: the history has the files as they were written. Nothing
+// else has their passwords: no answer, no command, no line of the log, no other file, no backup.
+func TestPasswordsInTheFilesStayInTheHistory(t *testing.T) {
+	logs, data := t.TempDir(), filepath.Join(t.TempDir(), "data")
+	t.Setenv("FOREBAYTEST_LOGS", logs)
+	file, backup := filepath.Join(t.TempDir(), "forebay.yaml"), filepath.Join(t.TempDir(), "backup")
+	write := func(text string) { must(t, "write the file", os.WriteFile(file, []byte(text), 0o600)) }
+	write(withPasswords)
+	p := appliancetest.StartProcess(t, data, "FOREBAY_CONFIG="+file, "FOREBAY_LOG_LEVEL=debug")
+	lacks := func(what string, text []byte) {
+		t.Helper()
+		if i := bytes.Index(text, []byte("hush")); i >= 0 {
+			t.Errorf("%s shows a password: %s", what, text[max(0, i-200):i+4])
+		}
+	}
+	run := func(line, want string) {
+		t.Helper()
+		out, err := p.Output(strings.Fields(line)...)
+		lacks(line, out)
+		if !bytes.Contains(out, []byte(want)) {
+			t.Errorf("%s does not say %q: %v\n%s", line, want, err, out)
+		}
+	}
+
+	write(strings.ReplaceAll(withPasswords, "hush", "hush2"))
+	run("config reload", "database.url")
+	for _, mistake := range [][2]string{{`1/none"`, `1/none`}, {"webhook_url", "webhook_uri"}, {"proxy_url: ", "proxy_url:"}} {
+		write(strings.Replace(withPasswords, mistake[0], mistake[1], 1))
+		run("config reload", "rejected")
+		run("config check", "forebay.yaml:")
+	}
+	p.Kill()
+	p.Start() // with the mistake, and so from the history
+	run("config rollback 1", "applied")
+	for _, output := range []string{"", " --output json"} {
+		run("config diff 1 2"+output, "")
+		run("config history"+output, "alerts.webhook_url")
+		run("config show"+output, "proxy_url")
+		run("config show --file"+output, "proxy_url")
+		run("sender show sms"+output, "sms.invalid")
+		run("status"+output, "config")
+		run("record"+output, "senders.sms.url")
+	}
+
+	c := p.Admin()
+	defer c.Close()
+	for _, route := range append(plainRoutes(t), "GET /config/diff?from=1&to=2") {
+		body, err := admin.Ask[jsontext.Value](t.Context(), c.Client, route, nil)
+		lacks(route, fmt.Append(body, err)) // some fail without the database
+	}
+	for _, path := range []string{"/status.json", "/readyz", "/metrics"} {
+		answer, err := http.Get(p.OpsURL + path)
+		must(t, "ask for "+path, err)
+		lacks(path, readAll(t, answer.Body))
+	}
+
+	run("backup "+backup, "")
+	archive, err := zip.OpenReader(backup)
+	must(t, "open the backup", err)
+	defer archive.Close()
+	for _, part := range archive.File {
+		content, err := part.Open()
+		must(t, "open a part of the backup", err)
+		lacks("the backup's "+part.Name, readAll(t, content))
+	}
+
+	p.Kill()
+	history := reload.HistoryFile(data)
+	for _, dir := range []string{data, logs} {
+		must(t, "read "+dir, filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
+			if err != nil || !e.Type().IsRegular() || path == history {
+				return err
+			}
+			content, err := os.Open(path)
+			if err == nil {
+				lacks(path, readAll(t, content))
+			}
+			return err
+		}))
+	}
+	text, err := os.ReadFile(history)
+	must(t, "read the history", err)
+	info, err := os.Stat(history)
+	must(t, "look at the history", err)
+	if !bytes.Contains(text, []byte("hush2")) || info.Mode().Perm() != 0o600 {
+		t.Errorf("the history has the mode %v, and says %s", info.Mode(), text)
+	}
+}
+
+// plainRoutes returns all routes that only look, and need no name. TestOperations keeps the
+// manual's list of them whole.
+func plainRoutes(t *testing.T) (routes []string) {
+	manual, err := os.ReadFile("../../packaging/doc/admin.md")
+	must(t, "read the manual", err)
+	for _, found := range regexp.MustCompile("`(GET /[a-z/]+)`").FindAllStringSubmatch(string(manual), -1) {
+		routes = append(routes, found[1])
+	}
+	if !slices.Contains(routes, "GET /config/history") {
+		t.Fatalf("the manual's routes are %q", routes)
+	}
+	return routes
+}
+
+// readAll reads and closes r. The log's files are sparse, and have nothing beyond their beginning.
+func readAll(t *testing.T, r io.ReadCloser) []byte {
+	defer r.Close()
+	text, err := io.ReadAll(io.LimitReader(r, 8<<20))
+	must(t, "read", err)
+	return text
+}
