@@ -42,7 +42,7 @@ func (c *Channels) Proxy() *url.URL {
 // Of the fields with the tag channel, it has only that of its own channel, whose keys count as the
 // sender's. Keys with the tag sender:"-" are left out: only the section channels has them.
 type Sender struct {
-	Channel string `yaml:"channel" oneof:"email whatsapp http" change:"live"`
+	Channel string `yaml:"channel" change:"live"` // see validator.sender
 
 	Email    email.Settings    `channel:"email"`
 	WhatsApp whatsapp.Settings `channel:"whatsapp"`
@@ -184,7 +184,9 @@ func (v *validator) sender(s *Sender) {
 			v.problems = append(v.problems, p)
 		}
 	default:
-		v.require(s.Channel != "", section+"channel", "is empty; %s", writeChannel)
+		// No sender goes unchecked. A new channel needs a case: see TestEveryChannelChecksItsSenders.
+		v.problems.add("", section+"channel", "%s is not a channel with senders; %s",
+			excerpt(s.Channel), writeChannel)
 	}
 }
 

@@ -1,10 +1,14 @@
 package config
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
+
+	"forebay/wal/message"
 )
 
 // loadSender loads a file with the one sender a, whose keys begin in line 3.
@@ -16,6 +20,19 @@ func loadSender(t *testing.T, keys string) (Config, Sources, error) {
 		t.Fatal(err)
 	}
 	return Load(path, nil)
+}
+
+// TestEveryChannelChecksItsSenders: a sender with nothing but its channel lacks keys of its own. A
+// new channel needs its settings in Sender, and a case in validator.sender.
+func TestEveryChannelChecksItsSenders(t *testing.T) {
+	for _, channel := range message.ChannelNames(message.Channel.HasSenders) {
+		_, _, err := loadSender(t, "channel: "+channel)
+		problems, _ := errors.AsType[Problems](err)
+		ofChannel := func(p Problem) bool { return p.Key == "senders.a.channel" }
+		if len(problems) == 0 || slices.ContainsFunc(problems, ofChannel) {
+			t.Errorf("senders of the channel %s have no rules: %v", channel, err)
+		}
+	}
 }
 
 // TestMistakesOfSenders: each is reported once, with its line, and without a secret.
