@@ -255,7 +255,7 @@ func (x *exchange) quota(pass Pass) {
 // limits sets the header fields of draft-ietf-httpapi-ratelimit-headers.
 func (x *exchange) limits(plan *message.Plan, q limiter.Quota) {
 	perMinute := int64(plan.RequestsPerMinute)
-	text := make([]byte, 0, 128)
+	text := make([]byte, 0, 320) // both fields fit, so it stays on the stack
 	text = appendLimit(text, problem.PolicyMinute, ";q=", perMinute, ";w=", q.Window)
 	text = append(text, ',')
 	text = appendLimit(text, problem.PolicyBurst, ";q=", int64(plan.Burst), ";w=", q.Refill)
@@ -268,7 +268,7 @@ func (x *exchange) limits(plan *message.Plan, q limiter.Quota) {
 			text = append(text, `;qu="content-bytes"`...)
 		}
 	}
-	x.set(headerRateLimitPolicy, string(text))
+	policy := len(text)
 
 	// RateLimit has only the limit of which the smallest share is left.
 	name, left, reset := problem.PolicyMinute, q.Rate, q.Reset
@@ -286,7 +286,9 @@ func (x *exchange) limits(plan *message.Plan, q limiter.Quota) {
 	if s := float64(q.Concurrent) / float64(plan.Concurrent); s < share {
 		name, left, reset = problem.PolicyConcurrent, q.Concurrent, time.Second
 	}
-	x.set(headerRateLimit, string(appendLimit(text[:0], name, ";r=", left, ";t=", reset)))
+	both := string(appendLimit(text, name, ";r=", left, ";t=", reset))
+	x.set(headerRateLimitPolicy, both[:policy])
+	x.set(headerRateLimit, both[policy:])
 }
 
 // appendLimit appends one limit: its name, a number of messages, and a time.
