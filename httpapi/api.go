@@ -166,7 +166,7 @@ type Log interface {
 	AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error
 	// Repeat returns the answer to an earlier message of the account with the same idempotency key,
 	// if there was one. It writes nothing.
-	Repeat(m *message.Message) (r message.Receipt, found bool, err error)
+	Repeat(key message.Key) (r message.Receipt, found bool)
 }
 
 // Messages looks messages up, wherever they are now.

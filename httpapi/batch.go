@@ -344,8 +344,7 @@ func (b *batch) write(lines []*line) {
 // answers again.
 func (b *batch) limit(lines []*line, limited *problem.Problem) {
 	for _, l := range lines {
-		if receipt, found, err := b.intake.cfg.Log.Repeat(&l.message); found {
-			receipt.Err = err
+		if receipt, found := b.intake.cfg.Log.Repeat(l.message.Key()); found {
 			l.take(receipt)
 		} else {
 			l.problem = b.x.forAll(limited, l.message.Recipients(), 0)

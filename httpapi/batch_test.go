@@ -506,8 +506,8 @@ func (l countingLog) Submit(m *message.Message, done func(message.Receipt)) {
 	done(receipt)
 }
 
-func (countingLog) Repeat(*message.Message) (message.Receipt, bool, error) {
-	return message.Receipt{}, false, nil
+func (countingLog) Repeat(message.Key) (message.Receipt, bool) {
+	return message.Receipt{}, false
 }
 
 func (l countingLog) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {

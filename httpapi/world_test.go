@@ -116,17 +116,17 @@ func (l *memoryLog) AppendBatch(ctx context.Context, ms []*message.Message, out 
 	return nil
 }
 
-func (l *memoryLog) Repeat(m *message.Message) (message.Receipt, bool, error) {
+func (l *memoryLog) Repeat(key message.Key) (message.Receipt, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	at, found := l.keys[m.Account+"\x00"+m.IdempotencyKey]
+	at, found := l.keys[key.Account+"\x00"+key.Text]
 	switch {
-	case m.IdempotencyKey == "" || !found:
-		return message.Receipt{}, false, nil
-	case l.records[at].Fingerprint != m.Fingerprint:
-		return message.Receipt{}, true, message.ErrKeyMismatch
+	case key.Text == "" || !found:
+		return message.Receipt{}, false
+	case l.records[at].Fingerprint != key.Fingerprint:
+		return message.Receipt{Err: message.ErrKeyMismatch}, true
 	}
-	return message.Receipt{ID: l.records[at].ID, AcceptedAt: l.records[at].AcceptedAt(), Replayed: true}, true, nil
+	return message.Receipt{ID: l.records[at].ID, AcceptedAt: l.records[at].AcceptedAt(), Replayed: true}, true
 }
 
 func (l *memoryLog) all() []message.Record {

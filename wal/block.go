@@ -297,9 +297,9 @@ var (
 	keyTimes = []byte("xtimes")
 )
 
-// idempotencyKey separates the account from the key by a NUL, which no account contains.
-func idempotencyKey(account, key string) []byte {
-	return []byte(string(prefixKey) + account + "\x00" + key)
+// claimKey separates the account from the idempotency key by a NUL, which no account contains.
+func claimKey(key message.Key) []byte {
+	return []byte(string(prefixKey) + key.Account + "\x00" + key.Text)
 }
 
 func stateKey(id message.ID) []byte { return append([]byte{prefixState}, id[:]...) }

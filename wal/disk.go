@@ -182,16 +182,7 @@ func (s *stall) end() {
 }
 
 // Stalled reports whether appends are refused because the disk does not answer.
-func (l *Log) Stalled() bool { return l.stall.isLate() }
-
-func (s *stall) isLate() bool {
-	select {
-	case <-s.over():
-		return true
-	default:
-		return false
-	}
-}
+func (l *Log) Stalled() bool { return isClosed(l.stall.over()) }
 
 // upkeep is what a log has to do regularly, beside its writer.
 type upkeep struct {

@@ -45,6 +45,10 @@
 // The writer waits for nothing but the disk. Each request has a goroutine that waits for its
 // answer: that of the caller or, for a group of messages from Submit, one that calls them back.
 //
+// If other nodes may know an idempotency key (AskFirst), that goroutine asks them before it gives
+// the request to the writer. So messages gather in one place, the inbox, and a group is one
+// question, too. Messages without a key have groups of their own, and wait for no question.
+//
 // # Integrity
 //
 // Badger is watched, not trusted: package badgerfile says why, and what that takes.
@@ -67,12 +71,12 @@
 //	log.go          settings, clock, whether the log has failed; Open and Close
 //	operations.go   what callers have written (Append, Submit, Complete, Amend); metrics
 //	inbox.go        inbox: where requests wait for the writer, and messages gather in groups
-//	questions.go    Submit for logs that first ask others about idempotency keys
+//	keys.go         keys: idempotency keys on their way; AskFirst, Contest and Repeat
 //	writer.go       writer: the goroutine that commits
 //	block.go        what stands on disk, byte by byte
 //	completions.go  contents: which messages are complete, and how far the log has come
 //	prefetch.go     prefetch: what Next hands out, and in which order
-//	readback.go     what callers look up (Lookup, Find, Repeat)
+//	readback.go     what callers look up (Lookup, Find)
 //	disk.go         space: is the disk full? stall: does it answer? upkeep: the regular duties
 //	inspect.go      what Open checks
 //	salvage.go      verify, salvage, back up and restore

@@ -37,7 +37,8 @@ func TestIdempotencyKeyLifeCycle(t *testing.T) {
 		found bool
 		err   error
 	}{{keyed(1), true, nil}, {other, true, message.ErrKeyMismatch}, {keyed(2), false, nil}, {elsewhere, false, nil}, {&message.Message{Account: "a"}, false, nil}} {
-		r, found, err := l.Repeat(test.m)
+		r, found := l.Repeat(test.m.Key())
+		err := r.Err
 		if found != test.found || !errors.Is(err, test.err) || r.Replayed != (found && err == nil) || r.Replayed && r.ID != first.ID {
 			t.Errorf("Repeat of %q of %s: %+v, %v, %v", test.m.IdempotencyKey, test.m.Account, r, found, err)
 		}
@@ -85,7 +86,7 @@ func TestKeysLeaveTheDisk(t *testing.T) {
 	l := openTest(t, testConfig(t))
 	mustAppend(t, l, keyed(1))
 	err := l.db.View(func(txn *badger.Txn) error {
-		item, err := txn.Get(idempotencyKey("acme", keyed(1).IdempotencyKey))
+		item, err := txn.Get(claimKey(keyed(1).Key()))
 		if err == nil {
 			if life := time.Until(time.Unix(int64(item.ExpiresAt()), 0)); life < 24*time.Hour || life > 25*time.Hour {
 				t.Errorf("it stays for %v", life)

@@ -8,14 +8,17 @@ import (
 	"forebay/wal/message"
 )
 
-// request is what is written for one caller, or for one group. It gets one answer. Without ops,
-// only the head is written: see SelfCheck.
+// request is what is written for one caller, or for a group of messages from Submit. It gets one
+// answer. Without ops, only the head is written: see SelfCheck.
 type request struct {
-	ops    []op
-	next   int  // how many of the ops are committed
+	ops  []op
+	next int // how many of the ops are committed
+	err  error
+	done chan struct{} // is closed when the request is answered
+
+	asks   bool // others are asked about its idempotency keys before the writer gets it
 	urgent bool // its messages are critical: see overtake
-	err    error
-	done   chan struct{} // is closed when the request is answered
+	bytes  int  // of the messages of a group
 }
 
 func newRequest(ops []op) *request { return &request{ops: ops, done: make(chan struct{})} }
@@ -40,51 +43,52 @@ const (
 	groupBytes    = 1 << 20
 )
 
-// callers are those who wait for the messages of a group, in the order of these.
-type callers struct {
-	done  []func(message.Receipt)
-	bytes int // of their messages
-}
+func (r *request) full() bool { return len(r.ops) >= groupMessages || r.bytes >= groupBytes }
 
-func (c *callers) add(done func(message.Receipt), bytes int) {
-	c.done = append(c.done, done)
-	c.bytes += bytes
-}
-
-func (c *callers) full() bool { return len(c.done) >= groupMessages || c.bytes >= groupBytes }
-
-// group is a request that messages from Submit join, until it is full or the writer takes it.
-type group struct {
-	request *request
-	callers callers
-}
+// groups has those that were answered, for the memory of their ops.
+var groups = sync.Pool{New: func() any { return new(request) }}
 
 // inbox is where requests wait for the writer.
+//
+// Messages from Submit gather in groups. A group is open for more of them as long as it has to wait
+// anyway: for the writer or, if it asks about keys, for its turn to do that.
 type inbox struct {
-	keys      sync.Map       // idempotency keys whose first message is being written
+	keys      keys
 	wake      chan struct{}  // capacity 1
 	answering sync.WaitGroup // the goroutines of groups
 
 	mu     sync.Mutex // guards what follows, and a group for as long as it is open
-	reqs   []*request
-	open   *group // which messages join; nil if there is none
-	urgent *group // the same for critical messages
+	reqs   []*request // that the writer may take
+	open   []*request // the groups that messages join, one of each kind
 	closed bool
 }
 
 // submit gives the writer a request, and waits for the answer: see request.wait.
 func (b *inbox) submit(ctx context.Context, r *request, over <-chan struct{}) error {
-	b.mu.Lock()
-	closed := b.closed
-	if !closed {
-		b.addLocked(r)
-	}
-	b.mu.Unlock()
-	if closed {
-		b.answer(r, message.ErrClosed)
-		return message.ErrClosed
+	if err := b.add(r, over); err != nil {
+		b.answer(r, err)
+		return err
 	}
 	return r.wait(ctx, over)
+}
+
+// add asks about the keys of a request, if it has to, and then gives it to the writer.
+func (b *inbox) add(r *request, over <-chan struct{}) error {
+	if r.asks {
+		if err := b.keys.askOthers(r.ops); err != nil {
+			return err
+		}
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	switch {
+	case b.closed:
+		return message.ErrClosed
+	case isClosed(over):
+		return message.ErrStalled
+	}
+	b.addLocked(r)
+	return nil
 }
 
 func (b *inbox) addLocked(r *request) {
@@ -103,67 +107,83 @@ func (b *inbox) do(ctx context.Context, ops ...op) error {
 	return err
 }
 
-// join adds an append to the open group, or opens one. Unless it returns an error, done is called
-// once: when the writer has answered, or over is closed.
-func (b *inbox) join(o *op, done func(message.Receipt), over <-chan struct{}) error {
+// join adds an append to the open group of its kind, or opens one. Unless it returns an error, the
+// op's done is called once: when the writer has answered, or over is closed.
+func (b *inbox) join(o *op, over <-chan struct{}) error {
+	asks, urgent := b.keys.asksAbout(o), o.lane == message.Critical
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.closed {
-		b.releaseKey(o)
+		b.keys.release(o)
 		return message.ErrClosed
 	}
-	urgent := o.lane == message.Critical
-	open := &b.open
-	if urgent {
-		open = &b.urgent
+	at := slices.IndexFunc(b.open, func(g *request) bool {
+		return g.asks == asks && g.urgent == urgent
+	})
+	if at < 0 {
+		at = len(b.open)
+		b.openLocked(asks, urgent, over)
 	}
-	if *open == nil || (*open).callers.full() {
-		g := &group{request: newRequest(nil)}
-		g.request.urgent = urgent
-		b.addLocked(g.request)
-		b.answering.Go(func() { b.callBack(g, over) })
-		*open = g
+	g := b.open[at]
+	g.ops = append(g.ops, *o)
+	g.bytes += len(o.payload)
+	if g.full() {
+		b.open = slices.Delete(b.open, at, at+1)
 	}
-	g := *open
-	g.request.ops = append(g.request.ops, *o)
-	g.callers.add(done, len(o.payload))
 	return nil
 }
 
-// callBack waits for a group to be written, and gives each of its callers their receipt. It has a
-// goroutine of its own, so the writer does not wait for them, whatever they wait for.
-func (b *inbox) callBack(g *group, over <-chan struct{}) {
-	err := g.request.wait(context.Background(), over)
-	b.closeGroup(g) // if the disk hangs, the writer may not have taken it yet
-	for i, done := range g.callers.done {
-		if err != nil {
-			done(message.Receipt{Err: err})
-		} else {
-			done(g.request.ops[i].receipt())
-		}
+func (b *inbox) openLocked(asks, urgent bool, over <-chan struct{}) {
+	g := groups.Get().(*request)
+	*g = request{ops: g.ops[:0], done: make(chan struct{}), asks: asks, urgent: urgent}
+	b.open = append(b.open, g)
+	if !asks {
+		b.addLocked(g)
 	}
+	b.answering.Go(func() { b.callBack(g, over) })
 }
 
-func (b *inbox) closeGroup(g *group) {
+// callBack waits for a group to be written, and gives each of its callers their receipt. It has a
+// goroutine of its own, so the writer waits neither for them nor for a question.
+func (b *inbox) callBack(g *request, over <-chan struct{}) {
+	var err error
+	if g.asks {
+		b.keys.questions <- struct{}{}
+		b.closeGroup(g)
+		err = b.submit(context.Background(), g, over)
+		<-b.keys.questions // not before: asking faster than the disk writes makes only more work
+	} else {
+		err = g.wait(context.Background(), over)
+		b.closeGroup(g) // if the disk hangs, the writer may not have taken it yet
+	}
+	if err != nil { // the writer may still have the group
+		for i := range g.ops {
+			g.ops[i].done(message.Receipt{Err: err})
+		}
+		return
+	}
+	for i := range g.ops {
+		g.ops[i].done(g.ops[i].receipt())
+	}
+	clear(g.ops)
+	groups.Put(g)
+}
+
+func (b *inbox) closeGroup(g *request) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	switch g {
-	case b.open:
-		b.open = nil
-	case b.urgent:
-		b.urgent = nil
-	}
+	b.open = slices.DeleteFunc(b.open, func(open *request) bool { return open == g })
 }
 
 // take returns the requests that wait already, and those that have come since, in the order in
-// which they are to be written. It closes the open groups.
+// which they are to be written. It closes the groups among them.
 func (b *inbox) take(waiting []*request) (all []*request, closed bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	all = append(waiting, b.reqs...)
 	clear(b.reqs)
 	b.reqs = b.reqs[:0]
-	b.open, b.urgent = nil, nil
+	b.open = slices.DeleteFunc(b.open, func(g *request) bool { return !g.asks })
 	overtake(all)
 	return all, b.closed
 }
@@ -183,17 +203,9 @@ func overtake(reqs []*request) {
 func (b *inbox) answer(r *request, err error) {
 	r.err = err
 	for i := range r.ops {
-		b.releaseKey(&r.ops[i])
+		b.keys.release(&r.ops[i])
 	}
 	close(r.done)
-}
-
-// releaseKey has messages with the same idempotency key accepted again: until now they were
-// ErrInProgress.
-func (b *inbox) releaseKey(o *op) {
-	if o.key != nil {
-		b.keys.Delete(string(o.key))
-	}
 }
 
 // close has the inbox refuse all further requests.
@@ -202,6 +214,15 @@ func (b *inbox) close() {
 	b.closed = true
 	b.mu.Unlock()
 	signal(b.wake)
+}
+
+func isClosed(ch <-chan struct{}) bool {
+	select {
+	case <-ch:
+		return true
+	default:
+		return false
+	}
 }
 
 func signal(ch chan struct{}) {

@@ -25,19 +25,25 @@ const (
 
 // op is one change, which is written in one transaction.
 type op struct {
-	kind        opKind
-	lane        message.Priority
-	id          message.ID // opAppend: set by the writer
-	seq         uint64
-	payload     []byte // the message, its state, or the value to put: none deletes the key
-	block       *block // opComplete: where the message is; nil if it was complete before
-	accepted    message.Reading
-	key         []byte // opAppend: of the idempotency key, if there is one; opPut: of the value
-	fingerprint message.Fingerprint
+	kind     opKind
+	lane     message.Priority
+	id       message.ID // opAppend: set by the writer
+	seq      uint64
+	payload  []byte // the message, its state, or the value to put: none deletes the key
+	block    *block // opComplete: where the message is; nil if it was complete before
+	accepted message.Reading
+	key      []byte // opAppend: of the claim, if there is one; opPut: of the value
 
-	// Set by the writer:
+	reservation *reservation          // opAppend: of the idempotency key, if there is one
+	done        func(message.Receipt) // opAppend: of a caller of Submit
+
+	// Set by the writer, or by the answer to a question:
 	replayed bool  // id and accepted are those of an earlier message with the same idempotency key
 	err      error // why nothing was written
+}
+
+func (o *op) replay(id message.ID, accepted message.Reading) {
+	o.id, o.accepted, o.replayed = id, accepted, true
 }
 
 func (o *op) receipt() message.Receipt {
@@ -53,7 +59,7 @@ func (o *op) receipt() message.Receipt {
 // If an earlier message of the account had the same IdempotencyKey, within Limits.IdempotencyTTL,
 // nothing is written: the receipt is the earlier one if the fingerprints are equal, and otherwise
 // the error is ErrKeyMismatch. While the earlier message is still being written, it is
-// ErrInProgress.
+// ErrInProgress. Others may know the key, too: see AskFirst.
 //
 // Other errors are ErrFull, ErrStalled, ErrTooLarge, ErrFailed and ErrClosed. If ctx ends first, or
 // the disk does not answer in time (ErrUnanswered), the outcome is unknown: the message may have
@@ -68,26 +74,27 @@ func (l *Log) Append(ctx context.Context, m *message.Message) (message.Receipt, 
 // their receipts: some may have been accepted and others not. An error that concerns all of them is
 // returned, too.
 func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
-	ops := make([]op, 0, len(ms))
+	r := newRequest(make([]op, 0, len(ms)))
 	at := make([]int, 0, len(ms)) // for each op, the index of its message
 	for i, m := range ms {
 		var o op
 		err := l.prepare(&o, m)
 		out[i] = message.Receipt{Err: err}
 		if err == nil {
-			ops = append(ops, o)
+			r.ops = append(r.ops, o)
+			r.asks = r.asks || l.inbox.keys.asksAbout(&o)
 			at = append(at, i)
 		}
 	}
-	if len(ops) == 0 {
+	if len(r.ops) == 0 {
 		return nil
 	}
-	err := l.inbox.submit(ctx, newRequest(ops), l.stall.over())
+	err := l.inbox.submit(ctx, r, l.stall.over())
 	for j, i := range at {
 		if err != nil {
 			out[i].Err = err
 		} else {
-			out[i] = ops[j].receipt()
+			out[i] = r.ops[j].receipt()
 		}
 	}
 	return err
@@ -99,10 +106,10 @@ func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []mess
 // Messages that come while the writer is busy form a group, whose callers are called one after the
 // other. If done waits for something, it holds up the rest of its group, and nobody else.
 func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
-	var o op
+	o := op{done: done}
 	err := l.prepare(&o, m)
 	if err == nil {
-		err = l.inbox.join(&o, done, l.stall.over())
+		err = l.inbox.join(&o, l.stall.over())
 	}
 	if err != nil {
 		done(message.Receipt{Err: err})
@@ -113,8 +120,7 @@ func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 // them.
 const maxKey = 2048
 
-// prepare encodes the message into o. Until the request is answered, others with its idempotency
-// key are ErrInProgress.
+// prepare encodes the message into o, and reserves its idempotency key.
 func (l *Log) prepare(o *op, m *message.Message) error {
 	switch {
 	case l.failure.Load() != nil:
@@ -133,16 +139,7 @@ func (l *Log) prepare(o *op, m *message.Message) error {
 	if m.IdempotencyKey == "" {
 		return nil
 	}
-	key := idempotencyKey(m.Account, m.IdempotencyKey)
-	if len(key) > maxKey {
-		size := len(m.IdempotencyKey)
-		return fmt.Errorf("%w: an idempotency key of %d bytes", message.ErrTooLarge, size)
-	}
-	if _, held := l.inbox.keys.LoadOrStore(string(key), nil); held {
-		return message.ErrInProgress
-	}
-	o.key, o.fingerprint = key, m.Fingerprint
-	return nil
+	return l.inbox.keys.reserve(o, m.Key())
 }
 
 // Complete removes messages that the store has taken. The entries must come from Next. Completing

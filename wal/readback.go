@@ -113,28 +113,6 @@ func (l *Log) Lookup(id message.ID) (e message.Entry, err error) {
 	return e, err
 }
 
-// Repeat returns the receipt of an earlier message of the account with the same IdempotencyKey, if
-// there is one: see Append.
-func (l *Log) Repeat(m *message.Message) (answer message.Receipt, found bool, err error) {
-	if m.IdempotencyKey == "" {
-		return answer, false, nil
-	}
-	key := idempotencyKey(m.Account, m.IdempotencyKey)
-	err = l.db.Read(l.stall.over(), func(txn *badger.Txn) error {
-		c, err := getClaim(txn, key)
-		if err != nil || c.Expiry <= l.Now().Node {
-			return err
-		}
-		found = true
-		if c.Fingerprint != m.Fingerprint {
-			return message.ErrKeyMismatch
-		}
-		answer = message.Receipt{ID: c.ID, AcceptedAt: c.Accepted.Time(), Replayed: true}
-		return nil
-	})
-	return answer, found, err
-}
-
 // Find returns the messages whose payloads match. It reads the whole log, so it is only for what is
 // seldom asked. match must not keep the payload. If a block is damaged, the log fails.
 func (l *Log) Find(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error) {

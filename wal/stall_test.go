@@ -80,10 +80,10 @@ func TestSlowDiskIsNoHungOne(t *testing.T) {
 			l.begin()
 			time.Sleep(took)
 			synctest.Wait()
-			if late := took > time.Second; l.isLate() != late {
+			if late := took > time.Second; isClosed(l.over()) != late {
 				t.Errorf("after %v the writer is late: %v", took, !late)
 			}
-			if l.end(); l.isLate() {
+			if l.end(); isClosed(l.over()) {
 				t.Error("the writer is late after its end")
 			}
 			time.Sleep(time.Minute) // it rests

@@ -1,14 +1,11 @@
 package wal
 
 import (
-	"context"
 	"errors"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -172,39 +169,4 @@ func TestSubmitToAHungDisk(t *testing.T) {
 	if r := <-submit(l, testMessage(1)); r.Err != nil || r.Seq != 3 {
 		t.Errorf("afterwards: got %+v, want number 3", r)
 	}
-}
-
-// TestQuestionsAreShared: messages that come while all places are taken share one question, and a
-// panic costs only the messages of its own.
-func TestQuestionsAreShared(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var asked, answered atomic.Int64
-		answer := make(chan struct{})
-		q := NewQuestions(func(_ context.Context, ms []*message.Message, out []message.Receipt) error {
-			asked.Add(1)
-			<-answer
-			for i, m := range ms {
-				if m.Body == "" {
-					panic("on purpose")
-				}
-				out[i].Seq = uint64(len(m.Body))
-			}
-			return nil
-		})
-		n := cap(q.places) + 100
-		for i := range n {
-			q.Submit(&message.Message{Body: strings.Repeat("x", i)}, func(r message.Receipt) {
-				answered.Add(1)
-				if r.Seq != uint64(i) || (r.Err != nil) != (i == 0) {
-					t.Errorf("message %d: got %+v", i, r)
-				}
-			})
-			synctest.Wait()
-		}
-		close(answer)
-		synctest.Wait()
-		if want := cap(q.places) + 1; asked.Load() != int64(want) || answered.Load() != int64(n) {
-			t.Errorf("%d questions, %d answers; want %d and %d", asked.Load(), answered.Load(), want, n)
-		}
-	})
 }

@@ -192,19 +192,32 @@ func (w *writer) add(b *batch, o *op) bool {
 // it by the wall clock, which may be set forward.
 const claimSlack = time.Hour
 
-// append writes a message, unless an earlier one has the same idempotency key: then it answers with
-// that one.
+// claim reports whether a message with an idempotency key is to be written. If not, it has its
+// answer: that of another node, or of an earlier message here.
+func (w *writer) claim(b *batch, o *op) bool {
+	if o.replayed || o.err != nil {
+		return false
+	}
+	c, err := getClaim(b.txn, o.key)
+	b.note(err)
+	known := c.Expiry > b.now.Node
+	switch {
+	case known && c.Fingerprint == o.reservation.key.Fingerprint:
+		o.replay(c.ID, c.Accepted)
+	case known:
+		o.err = message.ErrKeyMismatch
+	case o.reservation.state.CompareAndSwap(pending, writing):
+		return true
+	default: // it has yielded
+		o.err = message.ErrInProgress
+	}
+	return false
+}
+
+// append writes a message, and the claim to its idempotency key.
 func (w *writer) append(b *batch, o *op) {
-	if o.key != nil {
-		c, err := getClaim(b.txn, o.key)
-		b.note(err)
-		if c.Expiry > b.now.Node {
-			o.id, o.accepted, o.replayed = c.ID, c.Accepted, true
-			if c.Fingerprint != o.fingerprint {
-				o.err = message.ErrKeyMismatch
-			}
-			return
-		}
+	if o.key != nil && !w.claim(b, o) {
+		return
 	}
 	o.seq = w.completions.issue()
 	o.id = w.issue(uint64(b.now.Wall), o.lane)
@@ -214,8 +227,12 @@ func (w *writer) append(b *batch, o *op) {
 	}
 	b.put(o, w.buffer)
 	if o.key != nil {
-		expiry := b.now.Node.Add(b.claimTTL)
-		c := claim{ID: o.id, Fingerprint: o.fingerprint, Accepted: b.now, Expiry: expiry}
+		c := claim{
+			ID:          o.id,
+			Fingerprint: o.reservation.key.Fingerprint,
+			Accepted:    b.now,
+			Expiry:      b.now.Node.Add(b.claimTTL),
+		}
 		b.setFor(b.claimTTL+w.log.cfg.slack, o.key, encode(o.key, c))
 	}
 	b.appended++

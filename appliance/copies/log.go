@@ -12,8 +12,9 @@ import (
 )
 
 const (
-	claimWait    = 50 * time.Millisecond // how long the store may take to say which message has an idempotency key
-	claimQueries = 4                     // at once: the store may take longer to answer them
+	// claimWait is how long the store may take to say which message has an idempotency key.
+	claimWait    = 50 * time.Millisecond
+	claimQueries = 4 // at once: the store may take longer to answer them
 )
 
 // Log is the log of a node that shares its store with others. If a request repeats an earlier one
@@ -22,98 +23,74 @@ const (
 // whether it is a duplicate.
 type Log struct {
 	*wal.Log
-	copier    *Copier
-	store     *postgres.Store
-	questions *wal.Questions
-	queries   chan struct{} // has an element for each query that is under way
+	copier  *Copier
+	store   *postgres.Store
+	queries chan struct{} // has an element for each query that is under way
 }
 
+// NewLog must be called before the log of the Copier gets its first message.
 func NewLog(c *Copier, store *postgres.Store) *Log {
 	l := &Log{Log: c.Log, copier: c, store: store, queries: make(chan struct{}, claimQueries)}
-	l.questions = wal.NewQuestions(l.AppendBatch)
+	l.AskFirst(l.askStore)
 	return l
 }
-
-func hasKey(m *message.Message) bool { return m.IdempotencyKey != "" }
 
 // Submit calls done once the message is on as many machines as buffer.copies asks for. The first
 // message of a group waits for the holder; by then that has the others, too.
 func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
-	if hasKey(m) {
-		l.questions.Submit(m, done)
-		return
-	}
+	keyed := m.IdempotencyKey != ""
 	l.Log.Submit(m, func(r message.Receipt) {
-		r.Alone = r.Err == nil && !l.copier.Await(r.ID)
+		if keyed {
+			l.Hurry() // the client may repeat the request elsewhere at once
+		}
+		l.awaitCopy(&r)
 		done(r)
 	})
 }
 
+// AppendBatch returns once the messages are on as many machines as buffer.copies asks for.
 func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
-	if !slices.ContainsFunc(ms, hasKey) {
-		return l.append(ctx, ms, out)
-	}
-	rest := l.answerRepeats(ms, out)
-	left, receipts := make([]*message.Message, len(rest)), make([]message.Receipt, len(rest))
-	for j, i := range rest {
-		left[j] = ms[i]
-	}
-	err := l.append(ctx, left, receipts)
-	l.Hurry() // the client may repeat the request elsewhere at once
-	for j, i := range rest {
-		out[i] = receipts[j]
-	}
-	return err
-}
-
-// append returns once the messages are on as many machines as buffer.copies asks for.
-func (l *Log) append(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
 	err := l.Log.AppendBatch(ctx, ms, out)
-	alone := len(out) > 0 && !l.copier.Await(slices.MaxFunc(out, func(a, b message.Receipt) int { return a.ID.Compare(b.ID) }).ID)
+	if slices.ContainsFunc(ms, func(m *message.Message) bool { return m.IdempotencyKey != "" }) {
+		l.Hurry() // as in Submit
+	}
 	for i := range out {
-		out[i].Alone = alone
+		l.awaitCopy(&out[i])
 	}
 	return err
 }
 
-func (l *Log) Repeat(m *message.Message) (r message.Receipt, found bool, err error) {
-	r, found, err = l.Log.Repeat(m)
-	r.Alone = found && !l.copier.Await(r.ID)
-	return r, found, err
+func (l *Log) Repeat(key message.Key) (r message.Receipt, found bool) {
+	r, found = l.Log.Repeat(key)
+	l.awaitCopy(&r)
+	return r, found
 }
 
-// answerRepeats answers the messages whose idempotency keys were used before, and returns the
-// indexes of the others.
-func (l *Log) answerRepeats(ms []*message.Message, out []message.Receipt) (rest []int) {
-	var accounts, keys []string
-	var at []int
-	for i, m := range ms {
-		if hasKey(m) {
-			accounts, keys, at = append(accounts, m.Account), append(keys, m.IdempotencyKey), append(at, i)
-		}
+// awaitCopy waits until the holder has the message of a receipt, if it is one of this node.
+func (l *Log) awaitCopy(r *message.Receipt) {
+	if r.Err == nil && r.ID.Node() == l.copier.Node {
+		r.Alone = !l.copier.Await(r.ID)
 	}
-	answered := make([]bool, len(ms))
-	for j, c := range l.ask(accounts, keys) {
-		i := at[j]
-		switch answered[i] = true; {
-		case c.ID == message.ID{}:
-			answered[i] = false
-		case c.Fingerprint != ms[i].Fingerprint:
-			out[i].Err = fmt.Errorf("%w: by message %s", message.ErrKeyMismatch, c.ID)
+}
+
+// askStore answers the messages whose idempotency keys the store knows.
+func (l *Log) askStore(keys []message.Key) []message.Receipt {
+	claims := l.claims(keys)
+	receipts := make([]message.Receipt, len(claims))
+	for i, c := range claims {
+		switch {
+		case c.ID.IsZero(): // nobody has used the key
+		case c.Fingerprint != keys[i].Fingerprint:
+			receipts[i].Err = fmt.Errorf("%w: by message %s", message.ErrKeyMismatch, c.ID)
 		default:
-			out[i] = message.Receipt{ID: c.ID, AcceptedAt: c.ID.Time(), Replayed: true}
+			receipts[i] = message.Receipt{ID: c.ID, AcceptedAt: c.ID.Time(), Replayed: true}
 		}
 	}
-	for i := range ms {
-		if !answered[i] {
-			rest = append(rest, i)
-		}
-	}
-	return rest
+	return receipts
 }
 
-// ask returns which messages have the keys, or nil if the store does not say so in time.
-func (l *Log) ask(accounts, keys []string) []postgres.Claim {
+// claims returns which messages have the keys, or nil if the store does not say so in time.
+func (l *Log) claims(keys []message.Key) []postgres.Claim {
 	if !l.store.Health().Up {
 		return nil
 	}
@@ -125,9 +102,15 @@ func (l *Log) ask(accounts, keys []string) []postgres.Claim {
 		return nil
 	}
 	answer := make(chan []postgres.Claim, 1)
-	go func() { // it may outlast ctx by a second, because a connection is not given up at once; the store's Close waits for it
+	// This may outlast ctx by a second, because a connection is not given up at once. The store's
+	// Close waits for it.
+	go func() {
 		defer func() { <-l.queries }()
-		claimed, err := l.store.Claimed(ctx, accounts, keys)
+		var accounts, texts []string
+		for _, key := range keys {
+			accounts, texts = append(accounts, key.Account), append(texts, key.Text)
+		}
+		claimed, err := l.store.Claimed(ctx, accounts, texts)
 		if err != nil {
 			claimed = nil
 		}

@@ -1,109 +1,111 @@
 package tracking
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"runtime"
 	"sync"
 	"testing"
-	"testing/synctest"
-	"time"
 
+	"forebay/httpapi/admin"
+	"forebay/wal"
 	"forebay/wal/message"
 )
 
-// slowKeys is a log that takes some time for each message.
-type slowKeys struct {
-	Log
-	node uint16
-	mu   sync.Mutex // guards has
-	has  map[string]message.Receipt
-}
-
-func (l *slowKeys) AppendBatch(_ context.Context, ms []*message.Message, out []message.Receipt) error {
-	time.Sleep(time.Duration(rand.IntN(5)) * time.Millisecond)
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for i, m := range ms {
-		if out[i] = l.has[m.IdempotencyKey]; !out[i].ID.IsZero() {
-			continue
+// keyLogs returns the logs of three nodes, which ask each other about keys while connected says so.
+func keyLogs(t *testing.T, connected func() bool) (logs []*wal.Log) {
+	var nodes []*Tracker
+	for number := uint16(1); number <= 3; number++ {
+		log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: number})
+		if err != nil {
+			t.Fatal(err)
 		}
-		out[i] = message.Receipt{ID: message.RandomID(time.Now(), l.node, message.Normal), AcceptedAt: time.Now()}
-		l.has[m.IdempotencyKey] = out[i]
+		t.Cleanup(func() { _ = log.Close() })
+		node := &Tracker{cfg: Config{Nodes: &admin.Nodes{Own: number}, Log: log}}
+		logs, nodes = append(logs, log), append(nodes, node)
+		log.AskFirst(func(keys []message.Key) []message.Receipt {
+			var all [][]keyAnswer
+			for _, i := range rand.Perm(len(nodes)) {
+				if nodes[i] != node && connected() {
+					answers, _ := nodes[i].keysHere(t.Context(), admin.NodeRequest{From: number}, keys)
+					all = append(all, answers)
+					letOthersRun()
+				}
+			}
+			return node.receipts(keys, all)
+		})
 	}
-	return nil
+	return logs
 }
 
-func (l *slowKeys) Repeat(m *message.Message) (r message.Receipt, found bool, err error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	r, found = l.has[m.IdempotencyKey]
-	r.Replayed = found
-	return r, found, nil
+func letOthersRun() {
+	for range rand.IntN(4) {
+		runtime.Gosched()
+	}
 }
 
 // TestOneNodeTakesAKey: clients send the same key to several nodes at almost the same time, and
 // repeat what is in progress. Whatever the order in which questions and answers arrive, one node
 // accepts the message at once, and all clients get its ID.
 func TestOneNodeTakesAKey(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		nodes := map[uint16]*keyedLog{}
-		pause := func() { time.Sleep(time.Duration(rand.IntN(5)) * time.Millisecond) }
-		for number := uint16(1); number <= 3; number++ {
-			log := &slowKeys{node: number, has: map[string]message.Receipt{}}
-			nodes[number] = &keyedLog{Log: log, own: number, claims: map[claimedKey]*claim{}}
-			nodes[number].ask = func(q []keyQuestion) []keyAnswer {
-				known := make([]keyAnswer, len(q))
-				var mu sync.Mutex
-				var calls sync.WaitGroup
-				for other, l := range nodes {
-					if other != number {
-						calls.Go(func() {
-							pause()
-							answers := l.answer(number, q)
-							pause()
-							mu.Lock()
-							defer mu.Unlock()
-							for i, a := range answers {
-								known[i] = known[i].and(a)
-							}
-						})
-					}
-				}
-				calls.Wait()
-				return known
-			}
-		}
-		for i := range 2000 {
-			key, ids, atOnce := fmt.Sprint("k", i), map[message.ID]bool{}, 0
-			var mu sync.Mutex
+	logs := keyLogs(t, func() bool { return true })
+	var keys sync.WaitGroup
+	for i := range 500 {
+		keys.Go(func() {
+			m := &message.Message{Account: "a", IdempotencyKey: fmt.Sprint("k", i)}
+			var first, last [4]message.Receipt
 			var clients sync.WaitGroup
-			for client := range 4 {
+			for client := range first {
 				clients.Go(func() {
-					pause()
-					l := nodes[uint16(client%3+1)]
-					m := &message.Message{Account: "a", IdempotencyKey: key}
-					r, err := l.Append(t.Context(), m)
-					first := err == nil
-					for ; errors.Is(err, message.ErrInProgress); r, err = l.Append(t.Context(), m) {
-						pause()
+					letOthersRun()
+					log := logs[client%len(logs)]
+					r, _ := log.Append(t.Context(), m)
+					first[client] = r
+					for errors.Is(r.Err, message.ErrInProgress) {
+						letOthersRun()
+						r, _ = log.Append(t.Context(), m)
 					}
-					mu.Lock()
-					defer mu.Unlock()
-					ids[r.ID] = true
-					if err != nil {
-						t.Errorf("client %d: %v", client, err)
-					}
-					if first {
-						atOnce++
-					}
+					last[client] = r
 				})
 			}
 			clients.Wait()
-			if len(ids) != 1 || atOnce == 0 {
-				t.Fatalf("the clients with key %s got %d IDs, want 1; %d got theirs at once", key, len(ids), atOnce)
+			atOnce := 0
+			for client, r := range last {
+				if r.Err != nil || r.ID != last[0].ID {
+					t.Errorf("key %d, client %d: got %+v, want %s", i, client, r, last[0].ID)
+				}
+				if first[client].Err == nil {
+					atOnce++
+				}
 			}
+			if atOnce == 0 {
+				t.Errorf("key %d: all nodes gave way", i)
+			}
+		})
+		if i%20 == 0 {
+			keys.Wait()
 		}
-	})
+	}
+	keys.Wait()
+}
+
+// TestAKeyThatTwoNodesHave: they could not ask each other. Each goes on with its own answer, and
+// the third node gives the earlier one.
+func TestAKeyThatTwoNodesHave(t *testing.T) {
+	connected := false
+	logs := keyLogs(t, func() bool { return connected })
+	m := &message.Message{Account: "a", IdempotencyKey: "k"}
+	one, _ := logs[0].Append(t.Context(), m)
+	two, _ := logs[1].Append(t.Context(), m)
+	earlier := one.ID
+	if two.ID.Compare(earlier) < 0 {
+		earlier = two.ID
+	}
+	connected = true
+	for i, want := range []message.ID{one.ID, two.ID, earlier} {
+		if r, _ := logs[i].Append(t.Context(), m); r.ID != want || !r.Replayed {
+			t.Errorf("node %d: got %+v, want %s again", i+1, r, want)
+		}
+	}
 }

@@ -28,10 +28,10 @@ type Log interface {
 	// Waiting is how many messages the store does not have yet.
 	Waiting() int
 	// These are the methods of wal.Log.
-	Submit(m *message.Message, done func(message.Receipt))
 	Append(ctx context.Context, m *message.Message) (message.Receipt, error)
-	AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error
-	Repeat(m *message.Message) (r message.Receipt, found bool, err error)
+	AskFirst(ask func([]message.Key) []message.Receipt)
+	Contest(key message.Key, yield bool) message.Receipt
+	Repeat(key message.Key) (r message.Receipt, found bool)
 }
 
 // Store is where messages are once they have left the log.
@@ -44,7 +44,7 @@ type Store interface {
 type Config struct {
 	Node        uint16 // this one
 	Shared      bool   // all nodes have the same store
-	Log         Log    // see Tracker.Log
+	Log         Log
 	Store       Store
 	Drain       *drain.Drain
 	Dispatch    *dispatch.Dispatcher          // of this node's deliveries
@@ -122,7 +122,7 @@ func (t *Tracker) here(
 
 // inLog returns a message that waits for the store, or a copy of one.
 func (t *Tracker) inLog(id message.ID) (message.Record, bool) {
-	entry, err := t.Log.Lookup(id)
+	entry, err := t.cfg.Log.Lookup(id)
 	if err != nil {
 		return message.Record{}, false
 	}
@@ -146,12 +146,12 @@ func (t *Tracker) whyInLog(id message.ID) (reason, cause string) {
 		return sink.HoldNode, awayCause(id.Node())
 	}
 	return sink.HoldTurn,
-		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.Log.Waiting())
+		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.cfg.Log.Waiting())
 }
 
 func (t *Tracker) Wait(ctx context.Context, id message.ID) (message.State, error) {
 	return t.notifier.wait(ctx, id, func() (message.State, bool, error) {
-		if _, err := t.Log.Lookup(id); !errors.Is(err, sink.ErrNotFound) {
+		if _, err := t.cfg.Log.Lookup(id); !errors.Is(err, sink.ErrNotFound) {
 			return message.State{}, false, err
 		}
 		r, err := t.cfg.Store.Get(ctx, "", id)
@@ -192,8 +192,8 @@ func (t *Tracker) Suppressions(
 // catchUp waits a moment for the newest message before the first page of a list. A client that
 // lists messages right after sending one expects to see it.
 func (t *Tracker) catchUp(ctx context.Context, q *message.Query) {
-	newest := t.Log.Newest()
-	if !q.Before.IsZero() || newest.IsZero() || t.Log.Waiting() >= backlog {
+	newest := t.cfg.Log.Newest()
+	if !q.Before.IsZero() || newest.IsZero() || t.cfg.Log.Waiting() >= backlog {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, catchUpLimit)
@@ -277,7 +277,7 @@ func (t *Tracker) searchLog(
 	}
 	defer t.searches.Release(owner, 1)
 	part := []byte(text)
-	ids, err := t.Log.Find(ctx, func(payload []byte) bool {
+	ids, err := t.cfg.Log.Find(ctx, func(payload []byte) bool {
 		if !bytes.Contains(payload, part) { // this rules out most messages
 			return false
 		}

@@ -59,7 +59,7 @@ func (slowLog) Find(context.Context, func([]byte) bool) ([]message.ID, error) {
 // TestSearches: one account has the whole log searched again and again. Another waits for its own search alone.
 func TestSearches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		here := Tracker{Log: slowLog{}}
+		here := Tracker{cfg: Config{Log: slowLog{}}}
 		here.Configure(200)
 		search := func(owner string) { _, _ = here.searchLog(t.Context(), owner, "x", nil) }
 		var greedy sync.WaitGroup
@@ -94,7 +94,7 @@ func (emptyStore) Waiting(context.Context, string, func([]*sink.Delivery) error)
 // TestWaitingInAFullLog: however long the search for an account's messages takes, it comes to its end.
 func TestWaitingInAFullLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tracker := &Tracker{Log: fullLog{}, cfg: Config{Store: emptyStore{}}}
+		tracker := &Tracker{cfg: Config{Log: fullLog{}, Store: emptyStore{}}}
 		tracker.Configure(200)
 		if w, err := tracker.waitsHere(t.Context(), "acme"); err != nil || w {
 			t.Errorf("%+v, %v", w, err)

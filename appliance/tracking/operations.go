@@ -177,7 +177,7 @@ func (t *Tracker) requeue(
 	anew := r.Again(time.Now())
 	anew.Priority = priority
 	anew.OnlyOnce(id)
-	receipt, err := t.Log.Append(ctx, &anew)
+	receipt, err := t.cfg.Log.Append(ctx, &anew)
 	if err == nil && !receipt.Replayed {
 		t.cfg.Requeued(&anew)
 	}

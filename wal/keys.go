@@ -1,0 +1,153 @@
+package wal
+
+import (
+	"fmt"
+	"runtime"
+	"runtime/debug"
+	"sync"
+	"sync/atomic"
+
+	"github.com/dgraph-io/badger/v4"
+
+	"forebay/wal/message"
+)
+
+// keys has the idempotency keys of the messages that are on their way to the disk, and knows whom
+// to ask about them. Once a message is written, its key is a claim in the database.
+type keys struct {
+	reserved sync.Map // of *reservation, by the key of the claim
+
+	ask       func([]message.Key) []message.Receipt // see AskFirst; nil if nobody is asked
+	questions chan struct{}                         // has an element for each group that has asked
+}
+
+// reservation lasts from when a message comes until it is answered. Meanwhile, other messages with
+// its key are ErrInProgress.
+type reservation struct {
+	key   message.Key
+	state atomic.Int32
+}
+
+// The states of a reservation. It leaves pending once, for one of the others.
+const (
+	pending int32 = iota
+	writing       // the writer has taken the message, which may not be synced yet
+	yielded       // another node goes first: see Contest
+)
+
+// reserve gives an append the key, unless another message has it.
+func (k *keys) reserve(o *op, key message.Key) error {
+	onDisk := claimKey(key)
+	if len(onDisk) > maxKey {
+		return fmt.Errorf("%w: an idempotency key of %d bytes", message.ErrTooLarge, len(key.Text))
+	}
+	r := &reservation{key: key}
+	if _, held := k.reserved.LoadOrStore(string(onDisk), r); held {
+		return message.ErrInProgress
+	}
+	o.key, o.reservation = onDisk, r
+	return nil
+}
+
+func (k *keys) release(o *op) {
+	if o.reservation != nil {
+		k.reserved.Delete(string(o.key))
+	}
+}
+
+// find returns nil if the key is not reserved.
+func (k *keys) find(key message.Key) *reservation {
+	value, _ := k.reserved.Load(string(claimKey(key)))
+	r, _ := value.(*reservation)
+	return r
+}
+
+// AskFirst is for a log whose clients may have sent the same message to another node. Before the
+// log writes messages with idempotency keys, it calls ask with all keys of a group or batch. It
+// must be called before the first append.
+//
+// ask must limit its time. It returns a receipt for each key, or none if nobody has answered. A
+// receipt that is Replayed or has an error is the answer to the message, which is not written.
+func (l *Log) AskFirst(ask func([]message.Key) []message.Receipt) {
+	atOnce := runtime.GOMAXPROCS(0) + 2 // some work while others wait for an answer or the disk
+	l.inbox.keys.ask = ask
+	l.inbox.keys.questions = make(chan struct{}, atOnce)
+}
+
+// asksAbout reports whether others must be asked before an op is written.
+func (k *keys) asksAbout(o *op) bool { return k.ask != nil && o.reservation != nil }
+
+// askOthers answers the ops whose keys others know.
+func (k *keys) askOthers(ops []op) (err error) {
+	defer func() { // a panic costs these messages, and not the process
+		if v := recover(); v != nil {
+			err = fmt.Errorf("ask about idempotency keys: panic: %v\n%s", v, debug.Stack())
+		}
+	}()
+	keyed := make([]*op, 0, len(ops))
+	question := make([]message.Key, 0, len(ops))
+	for i := range ops {
+		if o := &ops[i]; k.asksAbout(o) {
+			keyed = append(keyed, o)
+			question = append(question, o.reservation.key)
+		}
+	}
+	for i, r := range k.ask(question) {
+		o := keyed[i]
+		o.err = r.Err
+		if r.Replayed {
+			o.replay(r.ID, message.Reading{Wall: r.AcceptedAt.UnixMilli()})
+		}
+	}
+	return nil
+}
+
+// Contest answers another node that asks about a key. If this log has a message with it, the
+// receipt is that of Repeat. If one is on its way, the error is ErrInProgress. With yield, a
+// message that the writer has not taken yet gives way instead: it is that one which gets
+// ErrInProgress. The zero receipt means that the other node may go on.
+func (l *Log) Contest(key message.Key, yield bool) message.Receipt {
+	// The reservation is looked at first: when it ends, the claim is there.
+	var onItsWay error
+	if r := l.inbox.keys.find(key); r != nil {
+		if yield {
+			r.state.CompareAndSwap(pending, yielded)
+		}
+		if r.state.Load() != yielded {
+			onItsWay = message.ErrInProgress
+		}
+	}
+	if receipt, found := l.Repeat(key); found {
+		return receipt
+	}
+	return message.Receipt{Err: onItsWay}
+}
+
+// Repeat returns what Append would answer if an earlier message has the key. It asks nobody and
+// writes nothing. If the disk does not answer, nothing is found.
+func (l *Log) Repeat(key message.Key) (r message.Receipt, found bool) {
+	if key.Text == "" {
+		return r, false
+	}
+	var c claim
+	err := l.db.Read(l.stall.over(), func(txn *badger.Txn) (err error) {
+		c, err = getClaim(txn, claimKey(key))
+		return err
+	})
+	if err != nil || c.Expiry <= l.Now().Node {
+		return r, false
+	}
+	// A claim can be read from its commit on, but its message is durable only after the sync.
+	reserved := l.inbox.keys.find(key)
+	switch {
+	case reserved != nil && reserved.state.Load() == writing:
+		r.Err = message.ErrInProgress
+	case l.Err() != nil:
+		r.Err = l.Err()
+	case c.Fingerprint != key.Fingerprint:
+		r.Err = message.ErrKeyMismatch
+	default:
+		r = message.Receipt{ID: c.ID, AcceptedAt: c.Accepted.Time(), Replayed: true}
+	}
+	return r, true
+}
