@@ -110,21 +110,16 @@ func (r *Limits) Enter(
 		return nil, limiter.Verdict{}
 	}
 	p, v := r.client.Enter(ctx, who.Account, raftstate.LimitsOf(&who.Plan, who.TimeZone, r.group.Limits.Window()))
-	return &pass{Pass: p, account: who.Account, limit: r}, v
+	return &pass{Pass: p, limit: r}, v
 }
 
 // pass is an admitted request, for the public API.
 type pass struct {
 	limiter.Pass
-	account string
-	limit   *Limits
+	limit *Limits
 }
 
-func (p *pass) Quota() limiter.Quota {
-	q := p.Pass.Quota(p.limit.group.Limits.Window())
-	q.Periods = p.limit.periods(p.account, q.Limits, func(q limiter.Quota, _ string) int64 { return q.Rate })
-	return q
-}
+func (p *pass) Quota() limiter.Quota { return p.Pass.Quota(p.limit.group.Limits.Window()) }
 
 // Quota implements httpapi.Limiter. It includes what other nodes have used, as far as the group
 // knows.
@@ -139,7 +134,7 @@ func (r *Limits) Quota(who *message.Principal) (limiter.Quota, bool) {
 	if l, u := r.use(account, l); u.Spent+u.Held == 0 {
 		q.Burst = min(l.Burst, max(q.Burst, u.Level))
 	}
-	q.Periods = r.periods(account, l, r.left)
+	q.Periods = r.periods(account, l)
 	return q, true
 }
 
@@ -150,13 +145,11 @@ func (r *Limits) left(q limiter.Quota, name string) int64 {
 	return max(0, min(l.Rate, l.Rate-u.Spent-u.Held+q.Stock))
 }
 
-func (r *Limits) periods(
-	account string, l limiter.Limits, left func(limiter.Quota, string) int64,
-) []limiter.Period {
+func (r *Limits) periods(account string, l limiter.Limits) []limiter.Period {
 	list := slices.Clone(r.client.Periods(account, l))
 	for i := range list {
 		p := &list[i]
-		p.Left = p.Unit * left(r.client.Quota(p.Quota, p.Limits, p.Length), p.Quota)
+		p.Left = p.Unit * r.left(r.client.Quota(p.Quota, p.Limits, p.Length), p.Quota)
 	}
 	return list
 }
@@ -229,7 +222,7 @@ func (r *Limits) Limits(_ context.Context, owner message.AccountID) (View, error
 	if !ok {
 		return View{}, errors.New("the account's plan is not there")
 	}
-	quotas := r.periods(id, l, r.left)
+	quotas := r.periods(id, l)
 	l, u := r.use(id, l)
 	out := View{Quotas: quotas, Account: v.ID, Tier: v.Tier,
 		RequestsPerMinute: l.Rate, Burst: l.Burst, Concurrent: l.Concurrent, Shadow: l.Shadow,

@@ -15,13 +15,13 @@ type Pass struct {
 	would    Reason  // why the request would have been refused if its plan were not in shadow
 }
 
-// limits returns those of the account now. They may have changed since Enter, as a batch can last
-// for hours.
-func (p *Pass) limits() Limits {
+// limits returns those of the account now, and its periods. They may have changed since Enter, as a
+// batch can last for hours.
+func (p *Pass) limits() (Limits, []Period) {
 	e := p.window.entry
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.limits
+	return e.limits, p.client.periodsLocked(e, e.limits)
 }
 
 // counts reports whether the request uses up tokens. One that only a shadow has let in does not.
@@ -31,10 +31,11 @@ func (p *Pass) counts(l Limits) bool { return p.would == Allowed || !l.Shadow }
 // says why. A plan in shadow lets all messages through. Take waits for the group only if this node
 // has too few tokens. Settle must be called for all of them.
 func (p *Pass) Take(ctx context.Context, n int64) (got int64, v Verdict) {
-	l, stats := p.limits(), &p.client.stats
+	l, periods := p.limits()
+	stats := &p.client.stats
 	p.quotas = p.quotas[:0]
 	if p.counts(l) {
-		got, v = p.takeOfAll(ctx, l, n)
+		got, v = p.takeOfAll(ctx, periods, n)
 	}
 	if l.Shadow {
 		stats.count(Allowed, n)
@@ -48,10 +49,10 @@ func (p *Pass) Take(ctx context.Context, n int64) (got int64, v Verdict) {
 
 // takeOfAll gets the same number of tokens of each quota and of the window: up to n, and as many as
 // the scarcest of them has.
-func (p *Pass) takeOfAll(ctx context.Context, l Limits, n int64) (got int64, v Verdict) {
+func (p *Pass) takeOfAll(ctx context.Context, periods []Period, n int64) (got int64, v Verdict) {
 	s, e := p.client, p.window.entry
 	got = n
-	for _, period := range s.Periods(e.account, l) {
+	for _, period := range periods {
 		if period.Reason == Bytes {
 			continue // see Store
 		}
@@ -96,11 +97,12 @@ func (p *Pass) Settle(taken, accepted int64) {
 // StoredUnit bytes. It gets all of them, or none and a verdict that says why. Stored must be
 // called, once for all.
 func (p *Pass) Store(ctx context.Context, n int64) (v Verdict) {
-	s, l := p.client, p.limits()
+	s := p.client
+	l, periods := p.limits()
 	if !p.counts(l) {
 		return v
 	}
-	for _, period := range s.Periods(p.window.entry.account, l) {
+	for _, period := range periods {
 		if period.Reason != Bytes {
 			continue
 		}

@@ -20,7 +20,7 @@ type Quota struct {
 	Window     time.Duration // that of Rate
 	Reset      time.Duration // until some of the window's messages come back; 0 if none are used
 	Refill     time.Duration // how long an empty bucket takes to fill
-	Periods    []Period      // the day and the month, if they have a quota; the caller sets them
+	Periods    []Period      // the day and the month, if they have a quota; only from a Pass
 }
 
 // balance is what was left of an account's plan, for any node, when the group last answered.
@@ -29,16 +29,22 @@ type balance struct {
 	at    time.Duration
 }
 
-// Quota returns that of the request's account.
+// Quota returns that of the request's account, with its periods.
 func (p *Pass) Quota(window time.Duration) Quota {
-	e := p.window.entry
-	e.mu.Lock()
-	defer e.mu.Unlock()
+	s, e := p.client, p.window.entry
 	var itself int64
 	if p.inFlight {
 		itself = 1
 	}
-	return e.quotaLocked(p.client.cfg.Now(), window, itself)
+	e.mu.Lock()
+	q := e.quotaLocked(s.cfg.Now(), window, itself)
+	q.Periods = slices.Clone(s.periodsLocked(e, e.limits))
+	e.mu.Unlock()
+	for i := range q.Periods {
+		period := &q.Periods[i]
+		period.Left = period.Unit * s.Quota(period.Quota, period.Limits, period.Length).Rate
+	}
+	return q
 }
 
 // Quota returns that of an account.
@@ -219,6 +225,8 @@ func (plans Plans) of(name string) (Limits, bool) {
 	return l, ok
 }
 
+func (l Limits) hasQuota() bool { return l.Quotas != [len(calendar)]int64{} }
+
 // quota returns the limits of the quota for the period calendar[i].
 func (l Limits) quota(i int) Limits {
 	return Limits{
@@ -246,11 +254,19 @@ type Period struct {
 
 // Periods returns the present day and month of an account, as far as these have a quota.
 func (s *Client) Periods(account string, l Limits) []Period {
-	if l.Quotas == ([len(calendar)]int64{}) {
+	if !l.hasQuota() {
 		return nil
 	}
-	e, now := s.accounts.lookup(account, l), s.cfg.Wall()
+	e := s.accounts.lookup(account, l)
 	defer e.mu.Unlock()
+	return s.periodsLocked(e, l)
+}
+
+func (s *Client) periodsLocked(e *entry, l Limits) []Period {
+	if !l.hasQuota() {
+		return nil
+	}
+	now := s.cfg.Wall()
 	if n := len(e.periods); n > 0 && now.Before(e.periods[n-1].Ends) {
 		return e.periods
 	}
@@ -271,7 +287,7 @@ func (s *Client) Periods(account string, l Limits) []Period {
 				Length: ends.Sub(begins),
 				Unit:   c.unit,
 				Reason: c.reason,
-				Quota:  account + "/" + date,
+				Quota:  e.account + "/" + date,
 				Limits: l.quota(i),
 			})
 		}
