@@ -216,7 +216,7 @@ var unlimited = limiter.Limits{Rate: 100_000_000, Burst: 1_000_000, Concurrent: 
 func (g *stillGroup) Exchange(_ context.Context, q *limiter.Request) (*limiter.Answer, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	answer, _ := g.state.Apply(g.now.Milliseconds(), &limiter.Command{Here: []uint16{1}, Request: *q},
+	answer, _ := g.state.Apply(g.now.Milliseconds(), q,
 		func(string) (limiter.Limits, bool) { return unlimited, true })
 	return &answer, nil
 }
@@ -232,7 +232,7 @@ func (g *stillGroup) pass(d time.Duration) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.now += d
-	g.state.Apply(g.now.Milliseconds(), &limiter.Command{Here: []uint16{1}}, nil)
+	g.state.Apply(g.now.Milliseconds(), &limiter.Request{}, nil)
 }
 
 func (g *stillGroup) known() int {
@@ -326,7 +326,7 @@ func BenchmarkLimitMemory(b *testing.B) {
 	g.pass(limiter.LeaseTime / 2) // a minute without a request
 	appliancetest.Eventually(b, time.Minute, "the node has given back and forgotten what nobody uses", func() bool {
 		g.pass(100 * time.Millisecond) // it looks once a second, by this clock
-		return s.Stats().Accounts == 0
+		return s.Status().Leases == 0
 	})
 	if g.known() != accounts {
 		b.Fatalf("the group knows %d accounts, want all %d: their windows are not over", g.known(), accounts)

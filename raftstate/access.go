@@ -129,7 +129,7 @@ func (a *Access) CreateKey(
 	id, hash, text := account.MintKey(k)
 	k.ID, k.Secrets = id, []account.Secret{{Hash: hash, Signer: account.SignerOf(text)}}
 	k.CreatedAt, k.ExpiresAt, k.RevokedAt, k.LastUsedAt = wallClock(), time.Time{}, time.Time{}, time.Time{}
-	result, err := changed[account.Result](ctx, a.state, "create_key", account.CreateKey(k))
+	result, err := changed[account.Result](ctx, a.state, "create_key", k)
 	if made := result.Key.Secrets; err != nil || len(made) == 0 || made[0].Hash != hash {
 		text = ""
 	}

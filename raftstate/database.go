@@ -36,15 +36,14 @@ func (d *Database) Use(ctx context.Context, c history.Claim) (mark uint64, err e
 	if err := d.judge(ctx, c); err != nil {
 		return 0, err
 	}
-	result, err := d.state.propose(ctx, "use_database", c)
+	answer, err := d.state.propose(ctx, "use_database", c)
 	if err != nil {
 		return 0, err
 	}
-	answer := result.(history.Answer)
-	if answer.Refusal != "" {
-		return 0, answer.Refusal
+	if refusal, ok := answer.(history.Refusal); ok {
+		return 0, refusal
 	}
-	return answer.Mark, nil
+	return answer.(uint64), nil
 }
 
 // judge asks the leader first, as a copy that is refused for hours must not fill the log.
@@ -86,7 +85,13 @@ func (d *Database) Release(ctx context.Context) error {
 	return err
 }
 
-func (m *fsm) useDatabase(c history.Claim) any { return m.Database.Apply(m.Stamp, c) }
+func (m *fsm) useDatabase(c history.Claim) any {
+	mark, refusal := m.Database.Apply(m.Stamp, c)
+	if refusal != "" {
+		return refusal
+	}
+	return mark
+}
 
 func (m *fsm) releaseMessages(struct{}) any {
 	m.Database.Held = false

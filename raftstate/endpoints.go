@@ -131,18 +131,18 @@ func (e *Endpoints) Observe(ctx context.Context, cmd endpoint.Observe) (*endpoin
 }
 
 func (e *Endpoints) change(ctx context.Context, kind string, cmd any) (*endpoint.Endpoint, error) {
-	result, err := changed[endpoint.Result](ctx, e.state, kind, cmd)
-	return result.Endpoint, err
+	return changed[*endpoint.Endpoint](ctx, e.state, kind, cmd)
 }
 
 func (m *fsm) createEndpoint(c endpoint.Create) any {
 	id := message.AccountID(c.Endpoint.Account)
 	owner := m.Accounts.Records[id]
 	if owner == nil {
-		return endpoint.Result{Err: account.NoAccount(id).Err}
+		return account.NoAccount(id).Err
 	}
 	most := m.Accounts.Tiers[owner.Tier].Endpoints
-	return changeAccounts(m, func() endpoint.Result { return m.Endpoints.Create(c, most) })
+	result := changeAccounts(m, func() endpoint.Result { return m.Endpoints.Create(c, most) })
+	return m.endpointChanged(result)
 }
 
 func (m *fsm) deleteEndpoints(c account.DeleteAccount) {

@@ -14,10 +14,8 @@ func TestEndpointsOfAnAccount(t *testing.T) {
 	m.Accounts.PutPlan(account.PutPlan{Plan: message.Plan{Name: "small", Endpoints: 1}})
 	create := func(id, owner string) error {
 		r := m.createEndpoint(endpoint.Create{Endpoint: endpoint.Endpoint{ID: id, Account: owner, URL: "https://" + id}})
-		if r.(endpoint.Result).Err == nil {
-			return nil
-		}
-		return r.(endpoint.Result).Err
+		err, _ := r.(error)
+		return err
 	}
 	if create("one", "a") == nil {
 		t.Error("an account that is not there has got one")

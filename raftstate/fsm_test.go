@@ -21,10 +21,10 @@ func stateOf(t interface{ Fatalf(string, ...any) }, m *fsm) string {
 	if err != nil {
 		t.Fatalf("snapshot: %v", err)
 	}
-	return encoded(t, s.(snapshot))
+	return encoded(t, s.(state))
 }
 
-func encoded(t interface{ Fatalf(string, ...any) }, s snapshot) string {
+func encoded(t interface{ Fatalf(string, ...any) }, s state) string {
 	var text strings.Builder
 	if err := s.encode(&text); err != nil {
 		t.Fatalf("%v", err)
@@ -64,8 +64,8 @@ func TestNoEntryEndsANode(t *testing.T) {
 	for name := range commandKinds {
 		for _, body := range []string{"", "null", "{}", "[]", "7",
 			`{"settings":{"rate_limiting":{"window":"-1s","tiers":{"":{}}}}}`,
-			`{"items":[{}],"request":{"entries":[{}]}}`,
-			`{"request":{"seq":1,"entries":[{"account":"a","spent":-9223372036854775808}]}}`} {
+			`{"items":[{}],"entries":[{}]}`,
+			`{"seq":1,"entries":[{"account":"a","spent":-9223372036854775808}]}`} {
 			entries[name+" "+body] = command{kind: name, body: []byte(body)}
 		}
 	}

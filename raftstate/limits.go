@@ -38,16 +38,16 @@ func (l *Limits) Exchange(ctx context.Context, q *limiter.Request) (*limiter.Ans
 // time. If the request has been carried out already, the state has the answer: on a slow disk,
 // another command for it would be late again.
 func (l *Limits) answerLease(ctx context.Context, from uint16, body []byte) ([]byte, error) {
-	var cmd limiter.Command
-	if err := decode(body, &cmd.Request); err != nil {
+	var cmd limiter.Request
+	if err := decode(body, &cmd); err != nil {
 		return nil, err
 	}
-	if cmd.Request.Node != from {
-		return nil, fmt.Errorf("node %d asks in the name of node %d", from, cmd.Request.Node)
+	if cmd.Node != from {
+		return nil, fmt.Errorf("node %d asks in the name of node %d", from, cmd.Node)
 	}
 	m := l.state.fsm
 	m.mu.RLock()
-	answered, done := m.Limiter.Answered(&cmd.Request)
+	answered, done := m.Limiter.Answered(&cmd)
 	m.mu.RUnlock()
 	if done {
 		return json.Marshal(answered)
@@ -112,7 +112,7 @@ func LimitsOf(p *message.Plan, zone string, window time.Duration) limiter.Limits
 		Shadow: p.Mode == message.ModeShadow, Quotas: [3]int64{int64(p.PerMonth), int64(p.PerDay), stored}, Zone: zone}
 }
 
-func (m *fsm) lease(c limiter.Command) any {
+func (m *fsm) lease(c limiter.Request) any {
 	answer, short := m.Limiter.Apply(int64(m.Stamp), &c, m.limitsOf)
 	if s := m.limits.Load(); s != nil && len(short) > 0 {
 		s.Reclaim(short)

@@ -75,7 +75,7 @@ func (m *fsm) configure(c configure) any {
 	m.publishLocked()
 	m.plansChanged()
 	m.followGates()
-	return account.Result{}
+	return nil
 }
 
 // Plans say what accounts may do. With them go the other settings that are the same on all nodes.

@@ -12,7 +12,6 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/hashicorp/raft"
 
-	"forebay/httpapi/problem"
 	"forebay/raftstate/peernet"
 )
 
@@ -135,20 +134,15 @@ func (s *shared) propose(ctx context.Context, kind string, cmd any) (answer any,
 	}
 }
 
-// refusable is what a command came to.
-type refusable interface{ Refusal() *problem.Problem }
-
 // change has the group carry out a command, once this node is ready. If a command makes no sense,
 // the error is its own. If the group refuses it, the error is a *problem.Problem.
 func (s *shared) change(ctx context.Context, kind string, cmd any) error {
-	_, err := changed[refusable](ctx, s, kind, cmd)
+	_, err := changed[any](ctx, s, kind, cmd)
 	return err
 }
 
 // changed does the same, and returns what the command came to.
-func changed[R refusable](
-	ctx context.Context, s *shared, kind string, cmd any,
-) (result R, err error) {
+func changed[R any](ctx context.Context, s *shared, kind string, cmd any) (result R, err error) {
 	if err := s.leaderless(); err != nil {
 		return result, err
 	}
@@ -162,9 +156,11 @@ func changed[R refusable](
 	if err != nil {
 		return result, err
 	}
-	result = answer.(R)
-	if refusal := result.Refusal(); refusal != nil {
+	if refusal, ok := answer.(error); ok {
 		return result, refusal
+	}
+	if answer != nil {
+		result = answer.(R)
 	}
 	s.spread(ctx)
 	return result, nil

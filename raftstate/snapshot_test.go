@@ -18,16 +18,16 @@ func crowded(tb testing.TB, endpoints int) *fsm {
 	tb.Helper()
 	m := bareFSM(nil)
 	m.Accounts.PutPlan(account.PutPlan{Plan: message.Plan{Name: "basic", RequestsPerMinute: 1000, Burst: 100, Concurrent: 10}})
-	m.Limiter.Apply(0, &limiter.Command{Request: limiter.Request{Node: 1, Session: 1}}, m.limitsOf)
+	m.Limiter.Apply(0, &limiter.Request{Node: 1, Session: 1}, m.limitsOf)
 	at := time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC)
 	for n := range endpoints {
 		name := message.AccountID(fmt.Sprintf("customer-%d", n/3))
 		if n%3 == 0 {
 			m.Accounts.UpdateAccount(account.UpdateAccount{ID: name, Changes: account.Changes{Tier: new("basic")}, Secret: "whsec_", At: at})
-			m.Accounts.CreateKey(account.CreateKey{ID: fmt.Sprintf("key%09d", n), Account: string(name), CreatedAt: at,
+			m.Accounts.CreateKey(account.Key{ID: fmt.Sprintf("key%09d", n), Account: string(name), CreatedAt: at,
 				Secrets: []account.Secret{{}}})
-			m.Limiter.Apply(int64(n), &limiter.Command{Request: limiter.Request{Node: 1, Session: 1, Seq: uint64(n + 1),
-				Entries: []limiter.Entry{{Account: string(name), Want: 3}}}}, m.limitsOf)
+			m.Limiter.Apply(int64(n), &limiter.Request{Node: 1, Session: 1, Seq: uint64(n + 1),
+				Entries: []limiter.Entry{{Account: string(name), Want: 3}}}, m.limitsOf)
 		}
 		r := m.Endpoints.Create(endpoint.Create{At: at, Endpoint: endpoint.Endpoint{ID: fmt.Sprintf("ep_%016d", n),
 			Account: string(name), URL: fmt.Sprintf("https://hooks.customer-%d.example.org/forebay/events?token=%d", n/3, n),
@@ -57,11 +57,11 @@ func TestSnapshotsAreOfOneMoment(t *testing.T) {
 		m.Accounts.RotateWebhookSecret(account.RotateWebhookSecret{Account: id, Secret: "whsec_new", At: at})
 		m.Endpoints.Change(endpoint.Change{ID: to, Headers: map[string]*string{"Authorization": nil}, At: at})
 		m.Endpoints.Delete(endpoint.Delete{ID: fmt.Sprintf("ep_%016d", 3*n+1), At: at})
-		m.Limiter.Apply(100_000, &limiter.Command{Request: limiter.Request{Node: 1, Session: 1, Seq: uint64(1000 + n),
-			Entries: []limiter.Entry{{Account: string(id), Spent: 1, Want: 5}}}}, m.limitsOf)
+		m.Limiter.Apply(100_000, &limiter.Request{Node: 1, Session: 1, Seq: uint64(1000 + n),
+			Entries: []limiter.Entry{{Account: string(id), Spent: 1, Want: 5}}}, m.limitsOf)
 	}
 	m.Accounts.DeleteAccount(account.DeleteAccount{ID: "customer-1"})
-	if got := encoded(t, taken.(snapshot)); got != before {
+	if got := encoded(t, taken.(state)); got != before {
 		t.Error("the snapshot has changed since it was taken")
 	}
 	if stateOf(t, m) == before {
@@ -83,7 +83,7 @@ func TestCommandsDoNotWaitForSnapshots(t *testing.T) {
 			t.Fatal(err)
 		}
 		began = time.Now()
-		encoded(t, s.(snapshot))
+		encoded(t, s.(state))
 		encoding = min(encoding, time.Since(began))
 	}
 	t.Logf("taken in %v, encoded in %v", taking, encoding)

@@ -46,7 +46,7 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 			"settings":       configure{Settings: settings("basic", "premium")},
 			"update_account": newAccount{ID: id, Tier: rapid.SampledFrom([]string{"basic", "premium"}).Draw(t, "tier")}.command(),
 			"delete_account": account.DeleteAccount{ID: message.AccountID(id)},
-			"create_key":     account.CreateKey{ID: "keyaaaaaaaaa", Account: id},
+			"create_key":     account.Key{ID: "keyaaaaaaaaa", Account: id},
 			"revoke_key":     account.RevokeKey{ID: "keyaaaaaaaaa"},
 		}[kind]
 	case "lease":
@@ -76,7 +76,7 @@ func jsonOf(t rapid.TB, cmd any) []byte {
 	return body
 }
 
-func leaseOf(t *rapid.T, node uint16, id string, open sessions) limiter.Command {
+func leaseOf(t *rapid.T, node uint16, id string, open sessions) limiter.Request {
 	q := open[node]
 	if q == nil || rapid.IntRange(0, 7).Draw(t, "new session") == 0 {
 		next := &limiter.Request{Node: node, Session: 1, Nonce: rapid.Uint64().Draw(t, "nonce")}
@@ -91,7 +91,8 @@ func leaseOf(t *rapid.T, node uint16, id string, open sessions) limiter.Command 
 			Slots: n("slots")}}
 	}
 	open[node] = q
-	return limiter.Command{Here: []uint16{1, 2, 3}, Request: *q}
+	q.Here = []uint16{1, 2, 3}
+	return *q
 }
 
 // wholeLogs draws logs in which the commands of all parts meet, some repeated.

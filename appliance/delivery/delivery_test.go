@@ -47,7 +47,7 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 		}
 	}
 	d := &Delivery{cfg: Config{Group: group, Current: func() config.Config { return config.Config{} }}}
-	now := &Channels{on: map[string]channel{}, senders: map[string]config.Sender{}}
+	now := &Channels{on: map[string]sink.Channel{}, senders: map[string]config.Sender{}}
 	for _, name := range []string{"email", "fast", "private"} {
 		now.on[name], now.senders[name] = simulated.Channel{}, config.Sender{Channel: "email"}
 	}

@@ -23,7 +23,7 @@ func TestALeaseThatRunsOut(t *testing.T) {
 			}
 			ask := func(node uint16, entries ...limiter.Entry) {
 				q := limiter.Request{Node: node, Session: 1, Seq: seq[node], Entries: entries}
-				state.Apply(time.Since(began).Milliseconds(), &limiter.Command{Request: q}, plans)
+				state.Apply(time.Since(began).Milliseconds(), &q, plans)
 				seq[node]++
 			}
 			log := safetytest.Watch(t)

@@ -60,7 +60,8 @@ func New(node uint16, group *raftstate.Group, c config.RateLimiting,
 		net:    safety.New(safety.Leases, logger, reg),
 		lapsed: func(after int64) ([]string, int64) { return group.Limits.Lapsed(node, after) },
 		contact: func() (bool, uint64) {
-			return r.client.Side() == limiter.Together, r.client.Stats().Failed
+			_, failed := r.client.Requests()
+			return r.client.Side() == limiter.Together, failed
 		},
 	}
 	return r
@@ -185,14 +186,9 @@ const topAccounts = 10
 
 // Status is called by one goroutine at a time. rate turns a growing count into a rate.
 func (r *Limits) Status(rate func(name string, count uint64) float64) *limiter.Status {
-	stats := r.client.Stats()
-	l := &limiter.Status{Mode: r.mode(), Leases: uint64(stats.Accounts),
-		CommandsPerSecond: rate("leases", stats.Answered)}
-	for reason, n := range stats.Decided {
-		if reason != limiter.Allowed {
-			l.Limited += n
-		}
-	}
+	l := new(r.client.Status())
+	answered, _ := r.client.Requests()
+	l.Mode, l.CommandsPerSecond = r.mode(), rate("leases", answered)
 	busiest := r.group.Limits.Busiest
 	if r.client.Side() == limiter.Alone {
 		busiest = r.local.Busiest

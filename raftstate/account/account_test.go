@@ -29,7 +29,7 @@ func TestValidate(t *testing.T) {
 		"all broken":    {CreateAccount{ID: "-", Tier: "?", Name: "a\nb"}, []string{"id", "tier", "name"}},
 		"bad UTF-8":     {UpdateAccount{ID: "a", Changes: Changes{Name: text("\xff")}}, []string{"name"}},
 		"long name":     {UpdateAccount{ID: "a", Changes: Changes{Name: text(strings.Repeat("é", MaxName+1))}}, []string{"name"}},
-		"key label":     {CreateKey{ID: keyID(1), Label: "\x00"}, []string{"label"}},
+		"key label":     {Key{ID: keyID(1), Label: "\x00"}, []string{"label"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var got []string

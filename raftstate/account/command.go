@@ -41,9 +41,6 @@ type (
 		At time.Time         `json:"at"`
 	}
 
-	// CreateKey gives an account a key. Its id and hash come from MintKey.
-	CreateKey Key
-
 	// UseKeys notes that keys were used.
 	UseKeys struct {
 		IDs []string  `json:"ids"`
@@ -99,7 +96,8 @@ func (c UpdateAccount) Validate() error {
 // rights are those that a key may be restricted to. Empty means that it has all.
 var rights = []string{"", message.RightSend, message.RightRead, message.RightEndpoints}
 
-func (c CreateKey) Validate() error {
+// Validate checks a key that is to be made.
+func (c Key) Validate() error {
 	var f fields
 	f.text("label", c.Label, MaxLabel)
 	if !slices.Contains(rights, c.Rights) {

@@ -51,9 +51,6 @@ type Result struct {
 	Plan    *message.Plan // must not be changed
 }
 
-// Refusal returns the error of a result, or nil.
-func (r Result) Refusal() *problem.Problem { return r.Err }
-
 func NewState() *State {
 	return &State{Tiers: map[string]*message.Plan{}, Records: map[message.AccountID]*Record{"": {Keys: map[string]Key{}}},
 		Former: map[message.AccountID]message.WebhookSecret{}, Operators: map[string]Operator{}, owners: map[string]message.AccountID{}}
@@ -175,7 +172,8 @@ func (s *State) DeleteAccount(c DeleteAccount) Result {
 	return Result{}
 }
 
-func (s *State) CreateKey(c CreateKey) Result {
+// CreateKey gives an account a key. Its id and hash come from MintKey.
+func (s *State) CreateKey(c Key) Result {
 	id := message.AccountID(c.Account)
 	r := s.Records[id]
 	if r == nil {
@@ -192,7 +190,7 @@ func (s *State) CreateKey(c CreateKey) Result {
 	if r.view(c.CreatedAt).Keys >= MaxKeys {
 		return refuse(problem.TooMany, "account %s holds %d keys: revoke one first", c.Account, MaxKeys)
 	}
-	k := Key(c)
+	k := c
 	k.Version = 1
 	if k.TTL > 0 {
 		k.ExpiresAt = k.CreatedAt.Add(time.Duration(k.TTL) * time.Second)

@@ -174,7 +174,7 @@ func (m *model) apply(cmd any) problem.Code {
 		m.former = append(m.former, id)
 		m.keys = slices.DeleteFunc(m.keys, func(k Key) bool { return k.Account == id })
 		delete(m.secrets, id)
-	case CreateKey:
+	case Key:
 		if m.account(c.Account) < 0 && c.Account != "" {
 			return problem.NotFound
 		}
@@ -257,7 +257,7 @@ func commands() *rapid.Generator[change] {
 		}),
 		rapid.Custom(func(t *rapid.T) change { return do((*State).DeleteAccount, DeleteAccount{ID: owners.Draw(t, "id")}) }),
 		rapid.Custom(func(t *rapid.T) change {
-			return do((*State).CreateKey, CreateKey{ID: keys.Draw(t, "key"),
+			return do((*State).CreateKey, Key{ID: keys.Draw(t, "key"),
 				Account: rapid.OneOf(ids, rapid.Just("")).Draw(t, "id"), Secrets: []Secret{{Hash: Hash{1, 2}}}, Label: names.Draw(t, "label"),
 				Test:   rapid.Bool().Draw(t, "test"),
 				Rights: rapid.SampledFrom([]string{"", message.RightSend, message.RightRead}).Draw(t, "rights"),
@@ -389,7 +389,7 @@ func TestRevokedKeysAreForgottenOldestFirst(t *testing.T) {
 	s := withPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", At: at(0)})
 	for n := range MaxKeys + 2 {
-		s.CreateKey(CreateKey{ID: keyID(n), Account: "a", CreatedAt: at(n)})
+		s.CreateKey(Key{ID: keyID(n), Account: "a", CreatedAt: at(n)})
 		s.RevokeKey(RevokeKey{ID: keyID(n), At: at(n)})
 	}
 	if keys, err := s.Keys("a"); err != nil || len(keys) != MaxKeys {
@@ -406,11 +406,11 @@ func TestTooManyKeys(t *testing.T) {
 	s := withPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", At: at(0)})
 	for n := range MaxKeys {
-		if r := s.CreateKey(CreateKey{ID: keyID(n), Account: "a"}); r.Err != nil {
+		if r := s.CreateKey(Key{ID: keyID(n), Account: "a"}); r.Err != nil {
 			t.Fatalf("key %d: %v", n, r.Err)
 		}
 	}
-	if r := s.CreateKey(CreateKey{ID: keyID(MaxKeys), Account: "a"}); r.Err == nil || r.Err.Code != problem.TooMany {
+	if r := s.CreateKey(Key{ID: keyID(MaxKeys), Account: "a"}); r.Err == nil || r.Err.Code != problem.TooMany {
 		t.Errorf("one key too many: got %v, want %s", r.Err, problem.TooMany)
 	}
 }
@@ -472,7 +472,7 @@ func TestTheLastChangeOfAPlanCounts(t *testing.T) {
 func TestVersions(t *testing.T) {
 	s := withPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic"})
-	s.CreateKey(CreateKey{ID: keyID(1), Account: "a"})
+	s.CreateKey(Key{ID: keyID(1), Account: "a"})
 	s.UseKeys(UseKeys{IDs: []string{keyID(1)}, At: at(1)})
 	for i, step := range []struct {
 		result Result
@@ -520,7 +520,7 @@ func TestDeletedAccountsAreRemembered(t *testing.T) {
 // TestRevokedWhateverTheClock: a key that was revoked is out of force also on a node whose clock is behind.
 func TestRevokedWhateverTheClock(t *testing.T) {
 	s := NewState()
-	s.CreateKey(CreateKey{ID: keyID(1), CreatedAt: at(0)})
+	s.CreateKey(Key{ID: keyID(1), CreatedAt: at(0)})
 	if r := s.RevokeKey(RevokeKey{ID: keyID(1), At: at(100)}); r.Err != nil || r.Key.InForce(at(50)) {
 		t.Errorf("%+v is in force", r.Key)
 	}
@@ -531,7 +531,7 @@ func TestRevokedWhateverTheClock(t *testing.T) {
 func TestReplacedSecrets(t *testing.T) {
 	s := NewState()
 	hash := func(n int) Hash { return HashSecret(fmt.Sprint(n)) }
-	s.CreateKey(CreateKey{ID: keyID(1), Secrets: []Secret{{Hash: hash(0)}}, CreatedAt: at(0)})
+	s.CreateKey(Key{ID: keyID(1), Secrets: []Secret{{Hash: hash(0)}}, CreatedAt: at(0)})
 	replace := func(old, next int, when time.Time) *problem.Problem {
 		return s.ReplaceSecret(ReplaceSecret{ID: keyID(1), Old: hash(old), New: hash(next), At: when}).Err
 	}
@@ -571,7 +571,7 @@ func TestReplacedSecrets(t *testing.T) {
 // from whoever has it.
 func TestRestoreKeepsSecrets(t *testing.T) {
 	s := NewState()
-	s.CreateKey(CreateKey{ID: keyID(1), Secrets: []Secret{{Hash: HashSecret("old")}}})
+	s.CreateKey(Key{ID: keyID(1), Secrets: []Secret{{Hash: HashSecret("old")}}})
 	backup, err := restored(encode(t, s))
 	if err != nil {
 		t.Fatal(err)

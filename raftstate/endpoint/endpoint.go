@@ -133,39 +133,29 @@ func (e *Endpoint) Wants(eventType string) bool {
 	})
 }
 
-// settings are what an account chooses of an endpoint. Those that are nil are not chosen.
-type settings struct {
-	description *string
-	types       []string
-	headers     map[string]*string
-	secret      string
-}
-
 // check returns the fields that break a rule. The address has been checked by the node that knows
 // which are allowed.
-func (s settings) check() (f []problem.Field) {
+func (c Change) check() (f []problem.Field) {
 	add := func(field, rule string, args ...any) {
 		f = append(f, problem.Field{Pointer: "#/" + field, Detail: fmt.Sprintf(rule, args...)})
 	}
-	text := *cmp.Or(s.description, new(string))
+	text := *cmp.Or(c.Description, new(string))
 	odd := func(r rune) bool { return !unicode.IsPrint(r) }
 	if !utf8.ValidString(text) || utf8.RuneCountInString(text) > MaxDescription || strings.ContainsFunc(text, odd) {
 		add("description", "must be one line of at most %d characters", MaxDescription)
 	}
-	if len(s.types) > MaxTypes {
+	types := *cmp.Or(c.Types, new([]string))
+	if len(types) > MaxTypes {
 		add("types", "must be at most %d", MaxTypes)
 	}
-	for i, pattern := range s.types {
+	for i, pattern := range types {
 		if pattern != Every && !ValidType(strings.TrimSuffix(pattern, "."+Every)) {
 			add(fmt.Sprint("types/", i), "must be *, a type such as invoice.paid, or a group such as invoice.*")
 		}
 	}
-	if s.secret != "" && !validSecret(s.secret) {
-		add("secret", "must be whsec_ and 24 to 64 bytes in Base64")
-	}
 	size := 0
-	for _, name := range slices.Sorted(maps.Keys(s.headers)) {
-		value := *cmp.Or(s.headers[name], new("-"))
+	for _, name := range slices.Sorted(maps.Keys(c.Headers)) {
+		value := *cmp.Or(c.Headers[name], new("-"))
 		size += len(name) + len(value)
 		switch {
 		case !httpguts.ValidHeaderFieldName(name) || ours.MatchString(name):
@@ -185,8 +175,14 @@ func (s settings) check() (f []problem.Field) {
 var ours = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|user-agent|` +
 	`traceparent|(proxy|content|webhook|forebay)-.*)$`)
 
-// validSecret reports whether Standard Webhooks allows a secret.
-func validSecret(text string) bool {
-	key, err := base64.StdEncoding.DecodeString(strings.TrimPrefix(text, message.SecretPrefix))
-	return strings.HasPrefix(text, message.SecretPrefix) && err == nil && len(key) >= 24 && len(key) <= 64
+// checkSecret returns the field if Standard Webhooks does not allow a secret. Empty means that none
+// is chosen.
+func checkSecret(text string) []problem.Field {
+	encoded, hasPrefix := strings.CutPrefix(text, message.SecretPrefix)
+	key, err := base64.StdEncoding.DecodeString(encoded)
+	if text == "" || hasPrefix && err == nil && len(key) >= 24 && len(key) <= 64 {
+		return nil
+	}
+	const rule = "must be whsec_ and 24 to 64 bytes in Base64"
+	return []problem.Field{{Pointer: "#/secret", Detail: rule}}
 }

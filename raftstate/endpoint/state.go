@@ -90,9 +90,6 @@ type Result struct {
 	Moved    bool // its messages go elsewhere now, or nowhere: those that wait have to be looked at
 }
 
-// Refusal returns the error of a result, or nil.
-func (r Result) Refusal() *problem.Problem { return r.Err }
-
 func NewState() *State {
 	return &State{All: map[string]*Endpoint{}, Deleted: map[string]time.Time{}, of: map[message.AccountID][]*Endpoint{},
 		sick: map[string]*Endpoint{}}
@@ -326,15 +323,13 @@ func (c Create) Validate() error {
 	for name, value := range e.Headers {
 		headers[name] = &value
 	}
-	return invalid(settings{description: &e.Description, types: e.Types, headers: headers, secret: e.Secret.Secret}.check())
+	chosen := Change{Description: &e.Description, Types: &e.Types, Headers: headers}
+	return invalid(append(chosen.check(), checkSecret(e.Secret.Secret)...))
 }
 
-func (c Change) Validate() error {
-	types := *cmp.Or(c.Types, new([]string))
-	return invalid(settings{description: c.Description, types: types, headers: c.Headers}.check())
-}
+func (c Change) Validate() error { return invalid(c.check()) }
 
-func (c Rotate) Validate() error { return invalid(settings{secret: c.Secret}.check()) }
+func (c Rotate) Validate() error { return invalid(checkSecret(c.Secret)) }
 
 func invalid(fields []problem.Field) error {
 	if len(fields) == 0 {

@@ -88,12 +88,6 @@ func (s *State) Follows(c Copy) bool {
 // was given a mark writes it.
 func (s *State) isFollowed(c Copy) bool { return c.ID == s.Copy && c.Mark >= s.Mark }
 
-// Answer is that to a claim: why it is refused, or else the mark that the node must write.
-type Answer struct {
-	Mark    uint64
-	Refusal Refusal
-}
-
 // Judge says why a claim is refused at a given cluster time, or whether messages are held if it is
 // not.
 func (s *State) Judge(now uint64, c Claim) (hold bool, refusal Refusal) {
@@ -114,11 +108,11 @@ func (s *State) Judge(now uint64, c Claim) (hold bool, refusal Refusal) {
 }
 
 // Apply carries out a claim at a given cluster time. If it is not refused, the group follows the
-// copy and gives out a new mark.
-func (s *State) Apply(now uint64, c Claim) Answer {
+// copy and gives out a new mark, which the node must write.
+func (s *State) Apply(now uint64, c Claim) (mark uint64, refusal Refusal) {
 	hold, refusal := s.Judge(now, c)
 	if refusal != "" {
-		return Answer{Refusal: refusal}
+		return 0, refusal
 	}
 	if s.Address == "" || !s.isFollowed(c.Copy) {
 		s.Address = c.Address
@@ -128,7 +122,7 @@ func (s *State) Apply(now uint64, c Claim) Answer {
 	s.Mark = max(s.Mark, c.Mark) + max(used, 1)
 	s.Copy, s.Written, s.At = c.ID, c.Mark, now
 	s.Restored, s.Held = false, s.Held || hold
-	return Answer{Mark: s.Mark}
+	return s.Mark, ""
 }
 
 func ms(d time.Duration) uint64 { return uint64(d.Milliseconds()) }

@@ -24,15 +24,15 @@ func (w *world) use(c *Copy, d time.Duration) Refusal { return w.claim(c, d, Cla
 func (w *world) claim(c *Copy, d time.Duration, as Claim) Refusal {
 	for end := w.now + d; ; w.now += RenewEvery {
 		as.Copy = *c
-		answer := w.group.Apply(ms(w.now), as)
-		if answer.Refusal != "" {
-			return answer.Refusal
+		mark, refusal := w.group.Apply(ms(w.now), as)
+		if refusal != "" {
+			return refusal
 		}
 		as = Claim{}
 		if !w.group.Follows(*c) {
 			w.Fatalf("a node may use %+v, and the group does not follow it: %+v", *c, w.group)
 		}
-		c.Mark = answer.Mark
+		c.Mark = mark
 		if w.now >= end {
 			return ""
 		}

@@ -90,10 +90,9 @@ func TestMemoryOfAnIdleAccount(t *testing.T) {
 	plans := func(string) (Limits, bool) { return Limits{Rate: 1000, Burst: 200, Concurrent: 100}, true }
 	before := heap()
 	s := NewState()
-	s.Apply(1, &Command{Here: []uint16{1}, Request: Request{Node: 1, Session: 1}}, plans)
+	s.Apply(1, &Request{Node: 1, Session: 1}, plans)
 	for i, name := range names {
-		s.Apply(1, &Command{Here: []uint16{1},
-			Request: Request{Node: 1, Session: 1, Seq: uint64(i) + 1, Entries: []Entry{{Account: name, Want: 1, Slots: 1}}}},
+		s.Apply(1, &Request{Node: 1, Session: 1, Seq: uint64(i) + 1, Entries: []Entry{{Account: name, Want: 1, Slots: 1}}},
 			plans)
 	}
 	each := (heap() - before) / accounts
@@ -101,7 +100,7 @@ func TestMemoryOfAnIdleAccount(t *testing.T) {
 	if each > 400 {
 		t.Errorf("got %d bytes an account, want under 400", each)
 	}
-	s.Apply((LeaseTime + time.Hour).Milliseconds(), &Command{Here: []uint16{1}}, plans)
+	s.Apply((LeaseTime + time.Hour).Milliseconds(), &Request{}, plans)
 	if len(s.Usages) != 0 {
 		t.Errorf("%d accounts are still known when nothing of them counts", len(s.Usages))
 	}

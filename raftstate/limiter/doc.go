@@ -64,8 +64,7 @@
 // So in any window, at most Rate messages are accepted with what the group has lent, and at most
 // Rate/n by each of the n nodes that was alone in it.
 //
-// If each node is to count by itself at all times, Local does that, too, with whole
-// plans.
+// If each node is to count by itself at all times, Local does that, too, with whole plans.
 //
 // # Why the limit holds
 //
@@ -93,7 +92,7 @@
 // A client that is refused is told how long it takes until any node would admit it. If other nodes
 // hold what it needs, that is a second at most: by then they have given back what they do not use
 // (Reclaim), or the next answer says how long the window takes. What a dead node holds has to run
-// out. With each command, the leader says which nodes answer it (Command.Here). In the second or
+// out. With each command, the leader says which nodes answer it (Request.Here). In the second or
 // two before it notices that a node is gone, the wait is too short.
 //
 // A client that has just spent the whole Rate at once is told a little more than W, because tokens

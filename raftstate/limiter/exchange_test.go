@@ -44,17 +44,17 @@ func TestWhoWaitsIsNotKeptWaiting(t *testing.T) {
 		}
 		time.Sleep(sendEvery)
 		synctest.Wait()
-		before := s.Stats().Answered
+		before := s.stats.answered.Load()
 		p.Settle(1, 1)
 		p.Leave()
 		time.Sleep(gatherFor - time.Millisecond)
 		synctest.Wait()
-		if n := s.Stats().Answered; n != before {
+		if n := s.stats.answered.Load(); n != before {
 			t.Errorf("%d exchanges before the report has gathered", n-before)
 		}
 		time.Sleep(sendEvery)
 		synctest.Wait()
-		if n := s.Stats().Answered; n != before+1 {
+		if n := s.stats.answered.Load(); n != before+1 {
 			t.Errorf("%d exchanges, want one with the report", n-before)
 		}
 	})
@@ -119,7 +119,7 @@ func TestAStopDuringAReportLosesNothing(t *testing.T) {
 		p.Settle(got, got)
 		p.Leave()
 		time.Sleep(time.Second)
-		if failed := s.Stats().Failed; failed == 0 || got != 3 {
+		if failed := s.stats.failed.Load(); failed == 0 || got != 3 {
 			t.Fatalf("%d tokens, %+v, and %d reports have failed", got, v, failed)
 		}
 		go func() {

@@ -92,6 +92,10 @@ type Request struct {
 	Seq     uint64  `json:"seq,omitzero"`
 	Nonce   uint64  `json:"nonce,omitzero"` // with Seq 0: tells apart who opens the same session
 	Entries []Entry `json:"entries,omitempty"`
+
+	// Here are the nodes that answer the leader, which fills it in. Each gets a share of the stock.
+	// What other nodes hold has to run out, as nobody can ask them to give it back.
+	Here []uint16 `json:"here,omitempty"`
 }
 
 // Grant is the group's answer to an Entry.
@@ -117,12 +121,4 @@ type Answer struct {
 	Session uint64  `json:"session"`
 	Seq     uint64  `json:"seq"`
 	Grants  []Grant `json:"grants,omitempty"`
-}
-
-// Command is an entry of the replicated log.
-type Command struct {
-	// Here are the nodes that answer the leader. Each gets a share of the stock. What other nodes
-	// hold has to run out, as nobody can ask them to give it back.
-	Here    []uint16 `json:"here"`
-	Request Request  `json:"request"`
 }

@@ -31,7 +31,8 @@ func (l *Local) Exchange(_ context.Context, q *Request) (*Answer, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	plans := l.prepareLocked(q.Entries)
-	command := Command{Here: []uint16{q.Node}, Request: *q}
+	command := *q
+	command.Here = []uint16{q.Node}
 	answer, _ := l.state.Apply(l.cfg.Now().Milliseconds(), &command, plans)
 	return &answer, nil
 }

@@ -105,25 +105,21 @@ type stats struct {
 
 func (s *stats) count(r Reason, n int64) { s.outcomes[r].Add(uint64(n)) }
 
-// Stats are counts since the start.
-type Stats struct {
-	Decided  map[Reason]uint64 // messages, and requests that were refused by Concurrent
-	Shadow   uint64            // messages that were admitted only because their plan is in shadow
-	Answered uint64            // requests that the group has answered
-	Failed   uint64            // tries that it has not answered
-	Accounts int               // how many this node serves now
+// Requests returns how many requests the group has answered since the start, and how many tries it
+// has not.
+func (s *Client) Requests() (answered, failed uint64) {
+	return s.stats.answered.Load(), s.stats.failed.Load()
 }
 
-func (s *Client) Stats() Stats {
-	out := Stats{Decided: map[Reason]uint64{}, Shadow: s.stats.outcomes[overShadow].Load(),
-		Answered: s.stats.answered.Load(), Failed: s.stats.failed.Load()}
-	for r := Allowed; r <= Unavailable; r++ {
-		out.Decided[r] = s.stats.outcomes[r].Load()
+// Status has Leases and Limited. The caller knows the rest.
+func (s *Client) Status() (status Status) {
+	for r := Concurrent; r <= Unavailable; r++ {
+		status.Limited += s.stats.outcomes[r].Load()
 	}
 	s.accounts.mu.RLock()
 	defer s.accounts.mu.RUnlock()
-	out.Accounts = len(s.accounts.list)
-	return out
+	status.Leases = uint64(len(s.accounts.list))
+	return status
 }
 
 func (s *Client) Register(reg prometheus.Registerer) {

@@ -113,7 +113,7 @@ type wholeGroup struct {
 // Exchange implements Group.
 func (g *wholeGroup) Exchange(_ context.Context, q *Request) (*Answer, error) {
 	g.mu.Lock()
-	answer, short := g.state.Apply(time.Since(g.start).Milliseconds(), &Command{Here: []uint16{1, 2, 3}, Request: *q}, g.plans)
+	answer, short := g.state.Apply(time.Since(g.start).Milliseconds(), ofThree(*q), g.plans)
 	g.mu.Unlock()
 	for _, s := range g.nodes {
 		s.Reclaim(short)

@@ -41,7 +41,7 @@ func stateAfterHistory(t *testing.T) string {
 		sessions[node]++
 		held[node] = [accounts]int64{}
 		q := Request{Node: uint16(node), Session: sessions[node]}
-		s.Apply(now, &Command{Here: []uint16{1, 2, 3}, Request: q}, plans)
+		s.Apply(now, ofThree(q), plans)
 	}
 	for node := 1; node <= 3; node++ {
 		start(node)
@@ -59,7 +59,7 @@ func stateAfterHistory(t *testing.T) string {
 			InFlight: rng.Int64N(3)}
 		e.Slots = e.InFlight + rng.Int64N(3)
 		q := Request{Node: uint16(node), Session: sessions[node], Seq: uint64(step + 1), Entries: []Entry{e}}
-		answer, _ := s.Apply(now, &Command{Here: []uint16{1, 2, 3}, Request: q}, plans)
+		answer, _ := s.Apply(now, ofThree(q), plans)
 		*h += answer.Grants[0].Tokens
 	}
 	for _, n := range s.Sessions {
@@ -71,4 +71,10 @@ func stateAfterHistory(t *testing.T) string {
 	}
 	sum := sha256.Sum256(text)
 	return hex.EncodeToString(sum[:8])
+}
+
+// ofThree returns a request as the leader of three nodes that all answer passes it on.
+func ofThree(q Request) *Request {
+	q.Here = []uint16{1, 2, 3}
+	return &q
 }

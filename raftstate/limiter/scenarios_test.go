@@ -127,7 +127,7 @@ func TestScenario14HundredThousandColdAccounts(t *testing.T) {
 	if w.commands > 2000 {
 		t.Errorf("%d commands for them: they do not travel together", w.commands)
 	}
-	w.state.Apply((w.now + LeaseTime + time.Hour).Milliseconds(), &Command{}, w.plan)
+	w.state.Apply((w.now + LeaseTime + time.Hour).Milliseconds(), &Request{}, w.plan)
 	if n := len(w.state.Usages); n != 0 {
 		t.Errorf("%d accounts are still known when nothing of them counts", n)
 	}

@@ -66,14 +66,11 @@ func TestScenario27(t *testing.T) {
 				defer stop()
 				test.send(t, s)
 				time.Sleep(time.Second)
-				st := s.Stats()
-				if st.Shadow != test.over {
-					t.Errorf("%d counted as over the limit, want %d", st.Shadow, test.over)
+				if over := s.stats.outcomes[overShadow].Load(); over != test.over {
+					t.Errorf("%d counted as over the limit, want %d", over, test.over)
 				}
-				for _, r := range []Reason{Concurrent, Burst, Rate, Unavailable} {
-					if st.Decided[r] > 0 {
-						t.Errorf("%d refused: %v", st.Decided[r], r)
-					}
+				if refused := s.Status().Limited; refused > 0 {
+					t.Errorf("%d refused", refused)
 				}
 			})
 		})

@@ -413,13 +413,13 @@ func (w *world) apply(stamp int64, together []asked) (answers []Answer) {
 
 func (w *world) applyOne(stamp int64, q Request) Answer {
 	w.commands++
-	cmd := &Command{Request: q}
+	cmd := &q
 	for _, n := range w.nodes {
 		if !w.away(n.id) {
 			cmd.Here = append(cmd.Here, n.id)
 		}
 	}
-	w.spoilRequest(&cmd.Request)
+	w.spoilRequest(cmd)
 	answer, short := w.state.Apply(stamp, cmd, w.plan)
 	w.twin.Apply(stamp, cmd, w.plan)
 	w.spoilState(cmd)

@@ -45,18 +45,18 @@ func (w *world) spoilRequest(q *Request) {
 		if s := w.state.Sessions[q.Node]; s != nil && s.Number == q.Session && q.Seq > 0 && q.Seq < s.Last.Seq {
 			newest := s.Last.Seq
 			s.Last.Seq = q.Seq - 1
-			w.state.Apply(w.state.Now, &Command{Here: []uint16{1, 2, 3}, Request: *q}, w.plan)
+			w.state.Apply(w.state.Now, ofThree(*q), w.plan)
 			s.Last.Seq = newest
 		}
 	}
 }
 
 // spoilState is for mistakes in what a command leaves behind.
-func (w *world) spoilState(c *Command) {
+func (w *world) spoilState(c *Request) {
 	if w.bug != bugBurstAtGrant {
 		return
 	}
-	for _, e := range c.Request.Entries {
+	for _, e := range c.Entries {
 		if a := w.state.Usages[e.Account]; a != nil {
 			l, _ := w.plan(e.Account)
 			a.Level = max(a.Level, (l.Burst-1)*w.state.Window)

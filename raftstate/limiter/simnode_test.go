@@ -237,7 +237,7 @@ func (n *simNode) carry(q *Request, answered func(*Answer)) {
 		}
 		if n.cutUntil > w.now {
 			if n.alone != nil {
-				answer, _ := n.alone.Apply(w.now.Milliseconds(), &Command{Here: []uint16{1, 2, 3}, Request: *q}, w.plan)
+				answer, _ := n.alone.Apply(w.now.Milliseconds(), ofThree(*q), w.plan)
 				w.after(delay, n, func() { answered(&answer) })
 			}
 			continue

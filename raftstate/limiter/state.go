@@ -22,7 +22,7 @@ type State struct {
 	Sessions map[uint16]*session `json:"sessions"`
 	Swept    int64               `json:"swept"` // cluster time of the last sweep
 
-	here   []uint16 // Command.Here of the command that is being applied
+	here   []uint16 // Here of the request that is being applied
 	cloned uint64   // how often Clone was called
 }
 
@@ -88,13 +88,13 @@ func (s *State) SetWindow(stamp, window int64) {
 // window returns the window of limits, in ms.
 func (s *State) window(l Limits) int64 { return cmp.Or(l.Window, s.Window) }
 
-// Apply carries out a command. stamp is the leader's cluster time in ms. short lists the accounts,
+// Apply carries out a request. stamp is the leader's cluster time in ms. short lists the accounts,
 // ascending, for which the node was refused something that others hold: they should give back what
 // they do not need.
-func (s *State) Apply(stamp int64, c *Command, plans Plans) (answer Answer, short []string) {
+func (s *State) Apply(stamp int64, q *Request, plans Plans) (answer Answer, short []string) {
 	s.Now = max(s.Now, stamp)
-	s.here = c.Here
-	answer, short = s.request(&c.Request, plans)
+	s.here = q.Here
+	answer, short = s.request(q, plans)
 	s.sweep()
 	slices.Sort(short)
 	return answer, slices.Compact(short)

@@ -27,6 +27,9 @@ func (m *mortal) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error) 
 	return m.receiver.Send(ctx, d)
 }
 
+func (*mortal) Check(*message.Message) *message.Failure { return nil }
+func (*mortal) Close() error                            { return nil }
+
 // TestKilledAtAnyTime: a process is killed again and again while it sends, and another takes
 // its queue. Every message arrives, and only what was under way or unrecorded arrives twice.
 func TestKilledAtAnyTime(t *testing.T) {

@@ -138,6 +138,9 @@ func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.Sent, error) {
 	return sink.Sent{ProviderID: d.Record.ID.String(), Delivered: d.Record.Channel == message.ChannelWebhook}, nil
 }
 
+func (*model) Check(*message.Message) *message.Failure { return nil }
+func (*model) Close() error                            { return nil }
+
 // insert stores messages that are due after a time.
 func (m *model) insert(n int, in time.Duration, how func() string) (ids []message.ID) {
 	now, batch := time.Now(), make([]message.Record, n)

@@ -52,6 +52,9 @@ func (r *receiver) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error
 	return sink.Sent{Delivered: true}, nil
 }
 
+func (*receiver) Check(*message.Message) *message.Failure { return nil }
+func (*receiver) Close() error                            { return nil }
+
 func (r *receiver) set(answer func(ctx context.Context, d *sink.Delivery) error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

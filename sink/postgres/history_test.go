@@ -33,11 +33,11 @@ func (g *group) Use(_ context.Context, c history.Claim) (uint64, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	now := hurry * time.Since(g.began)
-	answer := g.known.Apply(uint64(now.Milliseconds()), c)
-	if answer.Refusal != "" {
-		return 0, answer.Refusal
+	mark, refusal := g.known.Apply(uint64(now.Milliseconds()), c)
+	if refusal != "" {
+		return 0, refusal
 	}
-	return answer.Mark, nil
+	return mark, nil
 }
 
 // member starts a store of a group, and stops it like a process that crashes.
