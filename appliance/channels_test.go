@@ -25,7 +25,7 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 		{"wal/message/plan.go", `json:"channels,omitzero" oneof:"(.*?)"`, all},
 		{"httpapi/openapi.yaml", `enum: \[(store, .*)\]`, all},
 		{"httpapi/openapi.yaml", `sender: \{.*description: "(.*) only\.`, senders},
-		{"httpapi/admin/openapi.yaml", `enum: \[(store, .*)\]`, all},
+		{"httpapi/admin/shapes.yaml", `enum: \[(store, .*)\]`, all},
 		{"appliance/forebay/help.txt", `--channel (store, .*) \(default`, all},
 		{"web/static/index.html", `(?s)id="find-channel"(.*?)</select>`, all},
 		{"sink/postgres/migrations/0001_messages.sql", `IS NULL AND channel (.*);`, reported},

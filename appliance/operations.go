@@ -71,7 +71,8 @@ func (a *Appliance) adminConfig() admin.Config {
 func (a *Appliance) ownOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "POST /drain", Words: "stop the node",
-		Role: admin.Administer,
+		Role:    admin.Administer,
+		Command: "drain",
 		Do: func(x *admin.Request) (any, error) {
 			a.Drain()
 			if x.Query("wait") == "true" {

@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/getkin/kin-openapi/openapi3"
+	"github.com/go-json-experiment/json"
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/appliance"
@@ -22,47 +23,55 @@ var update = flag.Bool("update", false, "write the table of operations into "+op
 
 const operationsPage = "../packaging/doc/admin.md"
 
-// TestOperationsAtEveryDoor holds what people use against the table of operations. The manual's
-// list is made from it. Commands, page and OpenAPI file are written by hand, for their readers.
+// TestOperationsAtEveryDoor: commands and documents are made from the table of operations, and the
+// page names its rows. This checks that the rows are fit for that.
 func TestOperationsAtEveryDoor(t *testing.T) {
 	t.Parallel()
-	d := newDesk(t, appliancetest.Start(t))
 	all := appliance.Operations()
+	t.Run("rows", func(t *testing.T) { checkRows(t, all) })
 	t.Run("words", func(t *testing.T) { checkWords(t, all) })
 	t.Run("manual", func(t *testing.T) { checkManual(t, all) })
-	t.Run("openapi", func(t *testing.T) { checkOpenAPI(t, d) })
+	t.Run("openapi", checkOpenAPI)
 	t.Run("page", func(t *testing.T) {
-		calls := regexp.MustCompile("\"(GET|POST|PUT|PATCH|DELETE)\",\\s+[\"`](/[^\"`?]*)")
-		if used := usedIn(t, all, calls, "../web/static/*.js"); len(used) < 8 {
-			t.Errorf("only %v were found: the test no longer finds the page's calls", used)
+		files, err := filepath.Glob("../web/static/*.js")
+		must(t, "find the scripts", err)
+		var scripts string
+		for _, file := range files {
+			scripts += readText(t, file)
 		}
-	})
-	t.Run("commands", func(t *testing.T) {
-		calls := regexp.MustCompile("[\"`](GET|POST|PUT|PATCH|DELETE) (/[^\"`? ]*)")
-		used := usedIn(t, all, calls, "forebay/*.go", "../httpapi/admin/client.go")
-		for _, op := range all {
-			if op.OnlyForNodes() {
-				continue
-			}
-			if _, excused := withoutCommand[op.Route]; used[op.Route] == excused {
-				t.Errorf("%s needs either a command, or a reason in withoutCommand", op.Route)
-			}
+		if named := routesIn(t, scripts, `"([A-Z]+ /.*?)"`); len(named) < 10 {
+			t.Errorf("only %v were found: the test no longer finds the page's calls", named)
 		}
 	})
 }
 
-// withoutCommand are the operations for which no command has a line, and why.
-var withoutCommand = map[string]string{
-	"GET /keys":                           "`key list` without an account leaves that part out",
-	"POST /keys":                          "so does `key create`",
-	"PUT /accounts/:account":              "for billing systems",
-	"DELETE /accounts/:account/keys/:key": "for billing systems",
-	"GET /plans/:plan":                    "for billing systems",
-	"GET /openapi.yaml":                   "for billing systems",
-	"GET /messages/:message/content":      "for the page",
-	"POST /receivers/:receiver/try":       "for the page",
+// routesIn returns the routes that a pattern finds in a text. Each must be in the table.
+func routesIn(t *testing.T, text, pattern string) (routes []string) {
+	for _, found := range regexp.MustCompile(pattern).FindAllStringSubmatch(text, -1) {
+		isIt := func(op admin.Operation) bool { return op.Route == found[1] }
+		if !slices.ContainsFunc(ofOperators(), isIt) {
+			t.Errorf("there is no operation %s", found[1])
+		}
+		routes = append(routes, found[1])
+	}
+	return routes
+}
 
-	"DELETE /accounts/:account/suppressions/*address": "for the page",
+func checkRows(t *testing.T, all []admin.Operation) {
+	seen := map[string]bool{}
+	for _, op := range all {
+		if seen[op.Route] {
+			t.Errorf("%s is there twice", op.Route)
+		}
+		seen[op.Route] = true
+		forOperators := op.Do != nil || op.Role != "" || op.Billing || op.Command != ""
+		if op.OnlyForNodes() && (forOperators || op.Here == nil) {
+			t.Errorf("%s is for nodes: it needs Here, and nothing of operators", op.Route)
+		}
+		if !op.OnlyForNodes() && op.Do == nil {
+			t.Errorf("%s has no Do", op.Route)
+		}
+	}
 }
 
 var parameter = regexp.MustCompile(`[:*](\w+)`)
@@ -88,7 +97,7 @@ func checkWords(t *testing.T, all []admin.Operation) {
 }
 
 func checkManual(t *testing.T, all []admin.Operation) {
-	const head = "| to | request | role | recorded | asks other nodes |\n|---|---|---|---|---|\n"
+	const head = "| to | request | command | role | recorded | asks other nodes |\n|---|---|---|---|---|---|\n"
 	capitals := func(text string) string {
 		return parameter.ReplaceAllStringFunc(text, func(p string) string {
 			return strings.ToUpper(p[1:])
@@ -102,6 +111,7 @@ func checkManual(t *testing.T, all []admin.Operation) {
 	}
 	before, _, _ := strings.Cut(readText(t, operationsPage), head)
 	want := before + head
+	ofNodes := "\nOnly nodes can ask each other to\n\n"
 	for _, op := range slices.SortedStableFunc(slices.Values(all), byPath) {
 		role := op.Role
 		if op.Billing {
@@ -109,11 +119,17 @@ func checkManual(t *testing.T, all []admin.Operation) {
 		}
 		recorded := op.Discloses || !strings.HasPrefix(op.Route, "GET ")
 		if op.OnlyForNodes() {
+			ofNodes += "- " + op.Words + "\n"
 			continue
 		}
-		want += fmt.Sprintf("| %s | `%s` | %s | %s| %s|\n",
-			capitals(op.Words), capitals(op.Route), role, yes[recorded], yes[op.Here != nil])
+		var commands []string
+		for _, line := range op.Commands() {
+			commands = append(commands, "`"+line+"` ")
+		}
+		want += fmt.Sprintf("| %s | `%s` | %s| %s | %s| %s|\n", capitals(op.Words),
+			capitals(op.Route), strings.Join(commands, "or "), role, yes[recorded], yes[op.Here != nil])
 	}
+	want += ofNodes
 	if *update {
 		must(t, "write the page", os.WriteFile(operationsPage, []byte(want), 0o644))
 	}
@@ -123,78 +139,49 @@ func checkManual(t *testing.T, all []admin.Operation) {
 	}
 }
 
-// checkOpenAPI: the document has the operations for the role billing, and nothing else.
-func checkOpenAPI(t *testing.T, d *desk) {
-	text := operate(d.Socket(), "GET /openapi.yaml", "").Body.Bytes()
-	doc, err := openapi3.NewLoader().LoadFromData(text)
-	must(t, "read the document", err)
-	must(t, "validate the document", doc.Validate(t.Context()))
-	var documented, declared []string
-	for path, item := range doc.Paths.Map() {
-		for method := range item.Operations() {
-			documented = append(documented, method+" "+path)
+// checkOpenAPI: a caller gets a valid document, with the operations that the role may use and
+// nothing else. /operations lists the same.
+func checkOpenAPI(t *testing.T) {
+	d := newDesk(t, appliancetest.Start(t))
+	shaped := routesIn(t, readText(t, "../httpapi/admin/shapes.yaml"), `(?m)^  ([A-Z]+ /\S*):( .*)?$`)
+	for _, role := range []string{admin.Billing, admin.Look, admin.Administer} {
+		token := d.token(t, role)
+		text := operate(d.Ops(false), "GET /openapi.yaml", "", token...).Body.Bytes()
+		doc, err := openapi3.NewLoader().LoadFromData(text)
+		must(t, "read the document", err)
+		must(t, "validate the document", doc.Validate(t.Context()))
+		var declared, documented, listed []string
+		for _, op := range ofOperators() {
+			if op.Allows(role) {
+				declared = append(declared, parameter.ReplaceAllString(op.Route, "{$1}"))
+			}
+			if role == admin.Billing && op.Billing && !slices.Contains(shaped, op.Route) {
+				t.Errorf("%s is for billing systems, and needs its answer in shapes.yaml", op.Route)
+			}
 		}
-	}
-	for _, op := range ofOperators() {
-		if op.Billing {
-			declared = append(declared, parameter.ReplaceAllString(op.Route, "{$1}"))
-		}
-	}
-	slices.Sort(documented)
-	slices.Sort(declared)
-	if diff := cmp.Diff(declared, documented); diff != "" {
-		t.Errorf("operations (-) and document (+) differ:\n%s", diff)
-	}
-}
-
-// usedIn returns the routes that some source files call. calls finds method and path. Each call
-// must be that of an operation.
-func usedIn(
-	t *testing.T, all []admin.Operation, calls *regexp.Regexp, patterns ...string,
-) map[string]bool {
-	var files []string
-	for _, pattern := range patterns {
-		found, err := filepath.Glob(pattern)
-		must(t, "find the files", err)
-		files = append(files, found...)
-	}
-	used := map[string]bool{}
-	for _, file := range files {
-		if strings.HasSuffix(file, "_test.go") {
-			continue
-		}
-		text := sewn.ReplaceAllString(readText(t, file), "/ARGUMENT/")
-		for _, call := range calls.FindAllStringSubmatch(text, -1) {
-			request, known := call[1]+" "+call[2], false
-			for _, op := range all {
-				if fits(request, op.Route) {
-					used[op.Route], known = true, true
+		for path, item := range doc.Paths.Map() {
+			for method, op := range item.Operations() {
+				documented = append(documented, method+" "+path)
+				if !strings.Contains(fmt.Sprint(*op.Security), "token:["+role+"]") {
+					t.Errorf("%s %s does not name the role %s", method, path, role)
 				}
 			}
-			if !known {
-				t.Errorf("%s calls %s, and there is no such operation", file, request)
+		}
+		var list admin.List[string]
+		text = operate(d.Ops(false), "GET /operations", "", token...).Body.Bytes()
+		must(t, "read the list", json.Unmarshal(text, &list))
+		for _, route := range list.Data {
+			listed = append(listed, parameter.ReplaceAllString(route, "{$1}"))
+		}
+		slices.Sort(declared)
+		for door, got := range map[string][]string{"document": documented, "list": listed} {
+			if diff := cmp.Diff(declared, slices.Sorted(slices.Values(got))); diff != "" {
+				t.Errorf("%s: operations (-) and %s (+) differ:\n%s", role, door, diff)
 			}
 		}
-	}
-	return used
-}
-
-// sewn finds a value that stands between two strings of a path.
-var sewn = regexp.MustCompile(`/" ?\+ ?[\w.()]+ ?\+ ?"/`)
-
-// fits reports whether a request in source code is one for a route. What the code fills in is
-// written in capitals, in ${…}, or after the end of the string.
-func fits(request, route string) bool {
-	have, want := strings.Split(request, "/"), strings.Split(route, "/")
-	if len(have) != len(want) || have[0] != want[0] {
-		return false
-	}
-	for i := 1; i < len(have); i++ {
-		computed := strings.HasPrefix(have[i], "${")
-		argument := have[i] == strings.ToUpper(have[i]) && parameter.MatchString(want[i])
-		if have[i] != want[i] && !computed && !argument {
-			return false
+		put := doc.Paths.Find("/accounts/{account}").Put
+		if role == admin.Billing && (put.RequestBody == nil || put.Responses.Status(201) == nil) {
+			t.Errorf("PUT /accounts/{account} has lost its shape")
 		}
 	}
-	return true
 }

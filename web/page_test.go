@@ -10,6 +10,8 @@ import (
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+
+	"forebay/httpapi/admin"
 )
 
 // TestScreens draws every state at three widths and in both schemes, without a
@@ -206,6 +208,30 @@ func TestKeyboard(t *testing.T) {
 	await(t, ctx, `document.getElementById("toast").textContent.startsWith("Done")`)
 	if calls := s.changes(); len(calls) != 1 || calls[0] != "POST /breakers/whatsapp/open null" {
 		t.Errorf("calls: %v", calls)
+	}
+	w.check(t)
+}
+
+// TestButtonsOfARole: the page offers what the table of operations allows the token's role.
+func TestButtonsOfARole(t *testing.T) {
+	s, ctx := newStage(t), browser(t)
+	w := watchPage(t, ctx, s.URL)
+	run(t, ctx, look(1440, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	await(t, ctx, verdict+` === "All is well."`)
+	const offered = `Object.entries({ breakers: "#breakers .buttons", record: "#record-more" })
+		.filter(([, what]) => !document.querySelector(what).hidden).map(([name]) => name).join()`
+	const button = `document.getElementById("login").textContent`
+	for role, want := range map[string]string{
+		admin.Look: "", admin.Operate: "breakers", admin.Administer: "breakers,record",
+	} {
+		s.mu.Lock()
+		s.role = role
+		s.mu.Unlock()
+		run(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
+		await(t, ctx, button+` === "Log out" && !document.getElementById("login-dialog").open`)
+		await(t, ctx, offered+` === "`+want+`"`)
+		run(t, ctx, chromedp.Click("#login"))
+		await(t, ctx, button+` === "Log in"`)
 	}
 	w.check(t)
 }

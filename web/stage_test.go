@@ -13,6 +13,8 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance"
+	"forebay/httpapi/admin"
 	"forebay/web"
 )
 
@@ -26,6 +28,7 @@ type stage struct {
 	token string
 
 	mu        sync.Mutex // guards what follows
+	role      string     // of the token
 	status    object
 	hour      []([]float64)
 	gone      bool
@@ -41,7 +44,7 @@ var columns = []string{"accepted_rate", "refused_rate", "p50", "p99", "backlog_c
 	"stored_rate", "store_p99", "append_p99", "pressure", "memory", "oldest_age", "delivered_rate"}
 
 func newStage(t *testing.T) *stage {
-	s := &stage{token: "the-admin-token", cut: make(chan struct{}), news: make(chan struct{})}
+	s := &stage{token: "the-admin-token", role: admin.Administer, cut: make(chan struct{}), news: make(chan struct{})}
 	s.content = object{"subject": "Your order", "body": "It's on its way."}
 	s.play(healthy(), true)
 	mux := http.NewServeMux()
@@ -142,6 +145,14 @@ func (s *stage) admin(w http.ResponseWriter, r *http.Request) {
 		text, _ := json.Marshal(body)
 		s.calls = append(s.calls, r.Method+" "+path+" "+string(text))
 		fmt.Fprint(w, `{}`)
+	case path == "/operations":
+		var routes []string
+		for _, op := range appliance.Operations() {
+			if op.Allows(s.role) {
+				routes = append(routes, op.Route)
+			}
+		}
+		json.NewEncoder(w).Encode(object{"data": routes})
 	case path == "/messages":
 		json.NewEncoder(w).Encode(s.find(r.URL.Query()))
 	case strings.HasSuffix(path, "/content"):

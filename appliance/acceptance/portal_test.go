@@ -15,8 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/getkin/kin-openapi/openapi3"
-
+	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/group"
 	"forebay/appliance/reload"
@@ -65,17 +64,14 @@ func TestLinkIsRefusedEverywhereElse(t *testing.T) {
 		}
 	}
 
-	doc, err := openapi3.NewLoader().LoadFromFile("../../httpapi/admin/openapi.yaml")
-	must(t, "read the description for operators", err)
-	_, err = admin.Ask[group.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.Administer})
+	_, err := admin.Ask[group.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.Administer})
 	must(t, "create a token, without which everybody is refused", err)
 	ops := &appliancetest.Node{URL: n.OpsURL + "/admin/v1", Client: n.Client}
-	for path, item := range doc.Paths.Map() {
-		for method := range item.Operations() {
-			op := route{method: method, path: regexp.MustCompile(`\{\w+\}`).ReplaceAllString(path, "acme")}
-			if status, text := call(t, ops, op, link, ""); status != http.StatusUnauthorized {
-				t.Errorf("%s /admin/v1%s: got %d %s", method, path, status, text)
-			}
+	for _, declared := range slices.DeleteFunc(appliance.Operations(), admin.Operation.OnlyForNodes) {
+		method, path, _ := strings.Cut(declared.Route, " ")
+		op := route{method: method, path: regexp.MustCompile(`[:*]\w+`).ReplaceAllString(path, "acme")}
+		if status, text := call(t, ops, op, link, ""); status != http.StatusUnauthorized {
+			t.Errorf("%s /admin/v1%s: got %d %s", method, path, status, text)
 		}
 	}
 }

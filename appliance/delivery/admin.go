@@ -24,35 +24,42 @@ func (d *Delivery) Operations() []admin.Operation {
 func (d *Delivery) ofEndpoints() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /endpoints", Words: "list endpoints",
-		Role: admin.Look,
-		Do:   d.listEndpoints,
+		Role:    admin.Look,
+		Command: "endpoint list [ACCOUNT]",
+		Do:      d.listEndpoints,
 	}, {
 		Route: "PATCH /endpoints/:endpoint", Words: "change endpoint :endpoint",
-		Role: admin.Administer,
-		Do:   admin.With(d.changeEndpoint),
+		Role:    admin.Administer,
+		Command: "endpoint set ID",
+		Do:      admin.With(d.changeEndpoint),
 	}, {
 		Route: "POST /endpoints/:endpoint/enable", Words: "enable endpoint :endpoint",
-		Role: admin.Operate,
-		Do:   func(x *admin.Request) (any, error) { return d.switchEndpoint(x, false) },
+		Role:    admin.Operate,
+		Command: "endpoint enable ID",
+		Do:      func(x *admin.Request) (any, error) { return d.switchEndpoint(x, false) },
 	}, {
 		Route: "POST /endpoints/:endpoint/disable", Words: "disable endpoint :endpoint",
-		Role: admin.Operate,
-		Do:   func(x *admin.Request) (any, error) { return d.switchEndpoint(x, true) },
+		Role:    admin.Operate,
+		Command: "endpoint disable ID",
+		Do:      func(x *admin.Request) (any, error) { return d.switchEndpoint(x, true) },
 	}}
 }
 
 func (d *Delivery) ofSenders() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /senders", Words: "list the senders",
-		Role: admin.Look,
-		Do:   func(*admin.Request) (any, error) { return admin.ListOf(d.Senders(), nil) },
+		Role:    admin.Look,
+		Command: "sender list",
+		Do:      func(*admin.Request) (any, error) { return admin.ListOf(d.Senders(), nil) },
 	}, {
 		Route: "GET /senders/:sender", Words: "look at sender :sender",
-		Role: admin.Look,
-		Do:   func(x *admin.Request) (any, error) { return d.Sender(x.Param("sender")) },
+		Role:    admin.Look,
+		Command: "sender show NAME",
+		Do:      func(x *admin.Request) (any, error) { return d.Sender(x.Param("sender")) },
 	}, {
 		Route: "POST /senders/:sender/test", Words: "send a test message by sender :sender",
-		Role: admin.Operate,
+		Role:    admin.Operate,
+		Command: "sender test NAME",
 		Do: admin.With(func(x *admin.Request, body TestSender) (any, error) {
 			return d.TestSender(x.Context(), x.Param("sender"), body.To)
 		}),
@@ -62,20 +69,24 @@ func (d *Delivery) ofSenders() []admin.Operation {
 func (d *Delivery) ofBreakers() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /breakers", Words: "list the breakers",
-		Role: admin.Look,
-		Do:   func(*admin.Request) (any, error) { return admin.ListOf(d.Breakers(), nil) },
+		Role:    admin.Look,
+		Command: "breaker list",
+		Do:      func(*admin.Request) (any, error) { return admin.ListOf(d.Breakers(), nil) },
 	}, {
 		Route: "POST /breakers/:breaker/open", Words: "hold breaker :breaker open",
-		Role: admin.Operate,
-		Do:   func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.ForcedOpen) },
+		Role:    admin.Operate,
+		Command: "breaker open NAME",
+		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.ForcedOpen) },
 	}, {
 		Route: "POST /breakers/:breaker/close", Words: "hold breaker :breaker closed",
-		Role: admin.Operate,
-		Do:   func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.ForcedClosed) },
+		Role:    admin.Operate,
+		Command: "breaker close NAME",
+		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.ForcedClosed) },
 	}, {
 		Route: "POST /breakers/:breaker/auto", Words: "let breaker :breaker go by its own rules",
-		Role: admin.Operate,
-		Do:   func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.Auto) },
+		Role:    admin.Operate,
+		Command: "breaker auto NAME",
+		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.Auto) },
 	}}
 }
 

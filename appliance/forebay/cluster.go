@@ -25,16 +25,6 @@ import (
 	"forebay/wal/badgerfile"
 )
 
-func clusterCommand(a *app) *cobra.Command {
-	return menu("cluster",
-		a.operation("status", "GET /cluster", memberTable),
-		a.operation("add NODE ADDRESS", "POST /cluster/members", memberTable),
-		a.operation("remove NODE", "DELETE /cluster/members/NODE", removedTable),
-		a.operation("transfer", "POST /cluster/transfer", memberTable,
-			flag("to", "node", func(text string) (any, error) { return parseNode(text) })),
-		clusterRecoverCommand(a), clusterCertsCommand(a))
-}
-
 func clusterRecoverCommand(a *app) *cobra.Command {
 	return command("recover", func(cmd *cobra.Command, _ []string) error {
 		c, _, err := a.config()
@@ -138,21 +128,15 @@ func memberTable(w io.Writer, answer any) {
 	}
 }
 
+var operatorTable = columns("name", "role", "created_at", "created_by")
+
 // removedTable also shows who can still log in: a node can do everything, also make operators.
 func removedTable(w io.Writer, answer any) {
 	memberTable(w, answer)
 	fmt.Fprint(w, "\nWhoever had control of the node could read everything, and create tokens and keys that are still valid.\n"+
 		"These people and systems have a token; revoke what you do not know with `forebay token revoke NAME`:\n\n")
-	columns("name", "role", "created_at", "created_by")(w, map[string]any{"data": as[group.RemovedMember](answer).Operators})
+	operatorTable(w, map[string]any{"data": as[group.RemovedMember](answer).Operators})
 	fmt.Fprint(w, "\nLook at the keys, too: `forebay key list` and `forebay key list ACCOUNT`.\n")
-}
-
-func configCommand(a *app) *cobra.Command {
-	return menu("config", configCheckCommand(a), configShowCommand(a),
-		a.operation("reload", "POST /config/reload", facts, judged(inForce)),
-		a.operation("history", "GET /config/history", columns("version", "running", "at", "who", "source", "outcome", "changed")),
-		a.operation("diff A B", "GET /config/diff?from=A&to=B", facts),
-		configRollbackCommand(a), configEditCommand(a))
 }
 
 type checked struct {
@@ -207,7 +191,7 @@ func configCheckCommand(a *app) *cobra.Command {
 
 func configShowCommand(a *app) *cobra.Command {
 	showRunning := a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-		r, err := admin.FromMemory[reload.Status](ctx, c, "GET /config")
+		r, err := admin.FromMemory[reload.Status](ctx, c, requestOf("config show"))
 		if err != nil {
 			return err
 		}

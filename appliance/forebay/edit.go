@@ -10,7 +10,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strconv"
 	"syscall"
 
 	"github.com/spf13/cobra"
@@ -30,10 +29,9 @@ func (a *app) files() config.Files {
 
 func configRollbackCommand(a *app) *cobra.Command {
 	return command("rollback VERSION", func(cmd *cobra.Command, args []string) error {
-		version, err := strconv.ParseUint(args[0], 10, 64)
+		version, err := parseVersion(args[0])
 		if err != nil {
-			const text = "%q is not a version; write a number from `forebay config history`"
-			return usagef(text, args[0])
+			return err
 		}
 		return a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
 			return a.rollBack(ctx, c, reload.Rollback{Version: version})
@@ -42,14 +40,14 @@ func configRollbackCommand(a *app) *cobra.Command {
 }
 
 func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.Rollback) error {
-	result, err := admin.Ask[reload.Result](ctx, c, "POST /config/rollback", to)
+	result, err := admin.Ask[reload.Result](ctx, c, requestOf("config rollback"), to)
 	if err != nil {
 		return err
 	}
 	if !result.CannotWrite || a.server != "" {
 		return a.printChange(result)
 	}
-	running, err := admin.FromMemory[reload.Status](ctx, c, "GET /config")
+	running, err := admin.FromMemory[reload.Status](ctx, c, requestOf("config show"))
 	if err != nil {
 		return err
 	}
@@ -70,7 +68,7 @@ func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.Rollback)
 	if err := write(files); err != nil {
 		return err
 	}
-	result, err = admin.Ask[reload.Result](ctx, c, "POST /config/rollback", to)
+	result, err = admin.Ask[reload.Result](ctx, c, requestOf("config rollback"), to)
 	if err != nil {
 		return err
 	}
@@ -152,7 +150,7 @@ func configEditCommand(a *app) *cobra.Command {
 		defer unlock()
 		_ = os.Remove(draft) // the file has its text now
 		ctx := cmd.Context()
-		result, err := admin.Ask[reload.Result](ctx, client, "POST /config/reload", nil)
+		result, err := admin.Ask[reload.Result](ctx, client, requestOf("config reload"), nil)
 		if err != nil {
 			return fmt.Errorf("%s is saved, but not in force: %w", path, err)
 		}

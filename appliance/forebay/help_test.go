@@ -3,12 +3,14 @@ package main
 import (
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"forebay/appliance"
 	"forebay/httpapi/admin"
 	"forebay/wal/message"
 )
@@ -65,6 +67,52 @@ func TestHelp(t *testing.T) {
 		if set.Flag(strings.ReplaceAll(name, "_", "-")) == nil && name != "name" && name != "version" {
 			t.Errorf("`plan set` can't set %s", name)
 		}
+	}
+}
+
+// TestOneRowMakesACommand: it needs nothing but its operation.
+func TestOneRowMakesACommand(t *testing.T) {
+	f := newFakeAdmin(t, map[string]string{"POST /accounts/a%2Fb/greetings": `{"greeted":3}`})
+	t.Chdir(f.dir)
+	var out strings.Builder
+	a := &app{stdout: &out}
+	all := root(a)
+	addOperations(a, all, []admin.Operation{{
+		Route: "POST /accounts/:account/greetings", Words: "greet account :account",
+		Role: admin.Operate, Command: "greeting send ACCOUNT TEXT",
+	}})
+	all.SetArgs([]string{"greeting", "send", "a/b", "hello"})
+	if err := all.ExecuteContext(t.Context()); err != nil || out.String() != "greeted  3\n" {
+		t.Errorf("got %q, %v", out.String(), err)
+	}
+	if got, want := f.last(t), `POST /accounts/a%2Fb/greetings {"text":"hello"}`; got != want {
+		t.Errorf("asked %s, want %s", got, want)
+	}
+	cmd, _, _ := all.Find([]string{"greeting", "send"})
+	addHelp(cmd, map[string]string{})
+	const want = "Greet account ACCOUNT.\n\nRequest: POST /admin/v1/accounts/ACCOUNT/greetings\n" +
+		"With --server, it needs the role operate."
+	if cmd.Long != want {
+		t.Errorf("the help is %q, want %q", cmd.Long, want)
+	}
+}
+
+// TestCommandsFitTheirOperations: each has the arguments that its row names, and options are for
+// commands that are made from the table.
+func TestCommandsFitTheirOperations(t *testing.T) {
+	unused := options()
+	for _, op := range appliance.Operations() {
+		for _, line := range op.Commands() {
+			name, args, _ := parseCommand(line)
+			delete(unused, name)
+			has := strings.Fields(commandAt(root(&app{}), name).Use)[1:]
+			if _, _, fills := filled(op.Route, args); !fills || !slices.Equal(has, args) {
+				t.Errorf("%s names `%s`, and the command takes %q", op.Route, line, has)
+			}
+		}
+	}
+	for name := range unused {
+		t.Errorf("there are options for `%s`, and no operation names it", name)
 	}
 }
 

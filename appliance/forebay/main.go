@@ -4,7 +4,9 @@
 // Where a change belongs:
 //
 //	running the appliance                         serve.go
-//	a command that is a single request            operation.go
+//	a command that is a single request            its operation: see appliance/operations.go
+//	its flags, and how it prints                  options.go
+//	how it is made from the operation             operation.go
 //	messages                                      message.go, send.go, relay.go
 //	cluster, configuration                        cluster.go
 //	backup, restore, the log's files              recovery.go
@@ -32,6 +34,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/cobra/doc"
 
+	"forebay/appliance"
 	"forebay/appliance/config"
 )
 
@@ -88,10 +91,16 @@ func execute(ctx context.Context, a *app, args []string) int {
 }
 
 func root(a *app) *cobra.Command {
-	root := menu("forebay", append(operations(a),
-		serveCommand(a), versionCommand(a), configCommand(a), sendCommand(a), messageCommand(a), exportCommand(a), usageCommand(a),
-		statusCommand(a), clusterCommand(a), walCommand(a), backupCommand(a), restoreCommand(a), drainCommand(a),
-		benchCommand(a), relayCommand(a), docsCommand(a))...)
+	// These commands do more than send one request. All others are made from the table.
+	root := menu("forebay",
+		serveCommand(a), versionCommand(a), sendCommand(a), exportCommand(a), statusCommand(a),
+		walCommand(a), backupCommand(a), restoreCommand(a), drainCommand(a), benchCommand(a),
+		relayCommand(a), docsCommand(a),
+		menu("message", messageFollowCommand(a), messageRequeueCommand(a)),
+		menu("cluster", clusterRecoverCommand(a), clusterCertsCommand(a)),
+		menu("config", configCheckCommand(a), configShowCommand(a), configRollbackCommand(a),
+			configEditCommand(a)))
+	addOperations(a, root, appliance.Operations())
 	root.SilenceUsage, root.SilenceErrors = true, true
 	root.InitDefaultCompletionCmd()
 	completion, _, _ := root.Find([]string{"completion"})

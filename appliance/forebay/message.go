@@ -22,17 +22,6 @@ import (
 	"forebay/wal/message"
 )
 
-func messageCommand(a *app) *cobra.Command {
-	shown := columns("id", "accepted_at", "status", "channel", "priority", "account", "to", "client_ref")
-	return menu("message",
-		a.operation("show ID", "GET /messages/ID", facts),
-		a.operation("cancel ID", "POST /messages/ID/cancel", facts),
-		messageFollowCommand(a), messageRequeueCommand(a),
-		a.operation("list", "GET /messages", shown, since, until, flag("limit", "limit", pageSize),
-			text("account", "status", "channel", "to", "client-ref", "cursor")),
-		a.operation("release", "POST /messages/release", facts))
-}
-
 // Flags that select messages by the time of their acceptance.
 var (
 	since = flag("since", "accepted_after", moment)
@@ -51,7 +40,7 @@ const followEvery = 500 * time.Millisecond // how often a followed message is lo
 func messageFollowCommand(a *app) *cobra.Command {
 	return command("follow ID", a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		for last := ""; ; {
-			m, err := admin.Ask[jsontext.Value](ctx, c, "GET /messages/"+url.PathEscape(args[0]), nil)
+			m, err := admin.Ask[jsontext.Value](ctx, c, requestOf("message follow", args...), nil)
 			if ctx.Err() != nil {
 				return nil // an interrupt ends it
 			}
@@ -93,7 +82,7 @@ func messageFollowCommand(a *app) *cobra.Command {
 func exportCommand(a *app) *cobra.Command {
 	var of tracking.Person
 	cmd := command("export", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-		_, err := c.Stream(ctx, "POST /exports", of, a.stdout)
+		_, err := c.Stream(ctx, requestOf("export"), of, a.stdout)
 		return err
 	}))
 	cmd.Flags().StringVar(&of.To, "to", "", "")
@@ -101,25 +90,18 @@ func exportCommand(a *app) *cobra.Command {
 	return cmd
 }
 
-func usageCommand(a *app) *cobra.Command {
-	table := func(w io.Writer, answer any) {
-		columns("day", "channel", "status", "count")(w, answer)
-		row(w, "", "", "all", cell(members(treeOf(answer))["total"]))
-	}
-	return a.operation("usage ACCOUNT", "GET /usage/ACCOUNT", table, flag("month", "month", func(text string) (any, error) {
-		if _, err := time.Parse("2006-01", text); err != nil {
-			return nil, errors.New("not a month; write for example 2026-11")
-		}
-		return text, nil
-	}), text("deleted"))
+func usageTable(w io.Writer, answer any) {
+	columns("day", "channel", "status", "count")(w, answer)
+	row(w, "", "", "all", cell(members(treeOf(answer))["total"]))
 }
 
 const requeueStep = 1000 // how many messages one request may requeue
 
 func messageRequeueCommand(a *app) *cobra.Command {
 	order, callbacks, rate, yes := tracking.RequeueOrder{}, false, 0, false
-	o := &operation{given: map[string]any{}} // the selection
-	o.Command = command("requeue [ID…]", a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
+	o := newOperation(command("requeue [ID…]", nil), nil, // its flags select the messages
+		text("channel", "account"), since, until, flag("status", "status", requeueable))
+	o.RunE = a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		if filtered := len(o.given) > 0 || callbacks; filtered == (len(args) > 0) || filtered && o.given["status"] == nil {
 			return usagef("forebay message requeue: which messages? Name them by ID, or select them with --status failed")
 		}
@@ -148,8 +130,7 @@ func messageRequeueCommand(a *app) *cobra.Command {
 			err = fmt.Errorf("%d of the messages cannot be requeued; the list above says why", len(total.Refused))
 		}
 		return err
-	}))
-	o.add(text("channel", "account"), since, until, flag("status", "status", requeueable))
+	})
 	flags := o.Flags()
 	flags.BoolVar(&callbacks, "callbacks", false, "")
 	flags.StringVar(&order.Priority, "priority", "low", "")
@@ -177,7 +158,7 @@ func find(
 		page, err := admin.Ask[httpapi.Page[struct {
 			ID       message.ID `json:"id"`
 			Callback bool       `json:"callback"`
-		}]](ctx, c, "GET /messages?"+filter.Encode(), nil)
+		}]](ctx, c, requestOf("message list")+"?"+filter.Encode(), nil)
 		if err != nil {
 			return err
 		}
@@ -208,7 +189,7 @@ func requeue(
 		}
 		began := time.Now()
 		order.IDs = step
-		a, err := admin.Ask[tracking.RequeueAnswer](ctx, c, "POST /messages/requeue", order)
+		a, err := admin.Ask[tracking.RequeueAnswer](ctx, c, requestOf("message requeue"), order)
 		if err != nil {
 			return total, err
 		}

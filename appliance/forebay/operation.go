@@ -1,45 +1,193 @@
 package main
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net/url"
-	"os"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"forebay/appliance/config"
-	"forebay/appliance/recovery"
+	"forebay/appliance"
 	"forebay/httpapi/admin"
 )
 
+// This file makes commands of the table of operations: see admin.Operation.Command.
+
+// addOperations adds the commands that a table names. Each sends one request and prints the answer.
+// One that is there already does more than that, and only has its request added to its help.
+func addOperations(a *app, root *cobra.Command, table []admin.Operation) {
+	all := options()
+	made := map[string]*operation{}
+	for _, op := range table {
+		for _, line := range op.Commands() {
+			name, args, flag := parseCommand(line)
+			cmd := commandAt(root, name)
+			if cmd.RunE == nil {
+				made[name] = newOperation(cmd, args, all[name]...)
+				cmd.RunE = a.withClient(made[name].send(a))
+				cmd.Short = summary(op.Words, args)
+				cmd.Example = "  forebay " + line
+			}
+			if o := made[name]; o != nil {
+				o.addRoute(op.Route, flag)
+			}
+			cmd.Long += "\n\n" + aboutRequest(op, args, flag)
+		}
+	}
+}
+
+// parseCommand takes "key list [ACCOUNT]" or "audit --write-off" apart.
+func parseCommand(line string) (name string, args []string, flag string) {
+	line, flag, _ = strings.Cut(line, " --")
+	words := strings.Fields(line)
+	first := slices.IndexFunc(words, func(word string) bool { return word == strings.ToUpper(word) })
+	if first < 0 {
+		return line, nil, flag
+	}
+	return strings.Join(words[:first], " "), words[first:], flag
+}
+
+// commandAt returns the command of a name such as "account secret show". It adds what is missing:
+// menus, and a command that does nothing yet.
+func commandAt(parent *cobra.Command, name string) *cobra.Command {
+	word, rest, deeper := strings.Cut(name, " ")
+	var cmd *cobra.Command
+	i := slices.IndexFunc(parent.Commands(), func(c *cobra.Command) bool { return c.Name() == word })
+	switch {
+	case i >= 0:
+		cmd = parent.Commands()[i]
+	case deeper:
+		cmd = menu(word)
+		parent.AddCommand(cmd)
+	default:
+		cmd = command(word, nil)
+		parent.AddCommand(cmd)
+	}
+	if deeper {
+		return commandAt(cmd, rest)
+	}
+	return cmd
+}
+
+var parameter = regexp.MustCompile(`[:*]\w+`) // in a route, or in the words of an operation
+
+// filled replaces the parameters in a text by values, in their order. It returns the values that
+// are left. ok is false if there are too few.
+func filled(text string, values []string) (_ string, left []string, ok bool) {
+	if len(parameter.FindAllString(text, -1)) > len(values) {
+		return "", nil, false
+	}
+	text = parameter.ReplaceAllStringFunc(text, func(string) string {
+		value := values[0]
+		values = values[1:]
+		return value
+	})
+	return text, values, true
+}
+
+// named replaces the parameters in a text by the names of a command's arguments.
+func named(text string, args []string) string {
+	text, _, _ = filled(text, args)
+	return strings.NewReplacer("[", "", "]", "").Replace(text)
+}
+
+func summary(words string, args []string) string {
+	return strings.ToUpper(words[:1]) + named(words, args)[1:]
+}
+
+// aboutRequest says in the help what a command asks for, and who may.
+func aboutRequest(op admin.Operation, args []string, flag string) string {
+	method, path := op.MethodAndPath()
+	head := "Request"
+	if flag != "" {
+		head += " with --" + flag
+	}
+	role := op.Role
+	if op.Billing {
+		role += " or " + admin.Billing
+	}
+	return fmt.Sprintf("%s: %s %s\nWith --server, it needs the role %s.",
+		head, method, named(path, args), role)
+}
+
+// requestFor returns the request for the first route that has enough arguments for its path, and
+// how many it has used.
+func requestFor(routes, args []string) (request string, used int) {
+	var escaped []string
+	for _, arg := range args {
+		escaped = append(escaped, url.PathEscape(arg))
+	}
+	for _, route := range routes {
+		if request, left, ok := filled(route, escaped); ok {
+			return request, len(args) - len(left)
+		}
+	}
+	panic(fmt.Sprintf("none of the routes %q fits %d arguments", routes, len(args)))
+}
+
+// requestOf returns the request that the table has for a command, such as "message show".
+func requestOf(command string, args ...string) string {
+	var routes []string
+	for _, op := range appliance.Operations() {
+		for _, line := range op.Commands() {
+			if name, _, flag := parseCommand(line); name == command && flag == "" {
+				routes = append(routes, op.Route)
+			}
+		}
+	}
+	request, _ := requestFor(routes, args)
+	return request
+}
+
+// operation is a command that sends one request.
 type operation struct {
 	*cobra.Command
+	routes []string // those that it may ask for: see requestFor
+	names  []string // of its arguments, under which those are sent that the path does not take
 	// given is what arguments and flags say: members of the body or, without one, parameters.
 	given    map[string]any
-	required string                 // the name of a flag
-	instead  string                 // the request that a flag has chosen
+	required string // the name of a flag
+	view     view
 	judge    func(answer any) error // decides by the answer whether the command has failed
 }
 
-type option func(*operation)
+func newOperation(cmd *cobra.Command, args []string, options ...option) *operation {
+	o := &operation{Command: cmd, given: map[string]any{}, view: facts}
+	for _, arg := range args {
+		o.Use += " " + arg
+		o.names = append(o.names, strings.ToLower(strings.Trim(arg, "[]")))
+	}
+	for _, set := range options {
+		set(o)
+	}
+	return o
+}
 
-// operation makes the command that sends a request, such as "POST /accounts/ID/cancel". Words in
-// capitals are the arguments of the use line. Arguments that are not in the path are sent by their
-// names, as flags are. A body that is always the same may follow the path.
-func (a *app) operation(use, request string, text view, options ...option) *cobra.Command {
-	o := &operation{given: map[string]any{}}
-	send := func(ctx context.Context, c *admin.Client, args []string) error {
-		request, body, err := o.fill(cmp.Or(o.instead, request), args)
+// addRoute adds a route. If it has a flag, that chooses it in place of all others.
+func (o *operation) addRoute(route, flag string) {
+	if flag == "" {
+		o.routes = append(o.routes, route)
+		return
+	}
+	o.Flags().BoolFunc(flag, "", func(text string) error {
+		chosen, err := strconv.ParseBool(text)
+		if chosen {
+			o.routes = []string{route}
+		}
+		return err
+	})
+}
+
+func (o *operation) send(a *app) func(context.Context, *admin.Client, []string) error {
+	return func(ctx context.Context, c *admin.Client, args []string) error {
+		request, body, err := o.fill(args)
 		if err != nil {
 			return err
 		}
@@ -51,61 +199,59 @@ func (a *app) operation(use, request string, text view, options ...option) *cobr
 			done := strings.TrimSuffix(o.Name(), "e") + "ed"
 			answer, _ = json.Marshal(map[string]string{done: strings.Join(args, " ")})
 		}
-		if err = a.print(answer, text); err == nil && o.judge != nil {
+		err = a.print(answer, o.view)
+		if err == nil && o.judge != nil {
 			err = o.judge(answer)
 		}
 		return err
 	}
-	o.Command = command(use, a.withClient(send))
-	o.add(options...)
-	return o.Command
 }
 
-func (o *operation) add(options ...option) {
-	for _, set := range options {
-		set(o)
-	}
-}
-
-func (o *operation) fill(request string, args []string) (line string, body any, err error) {
-	method, path, _ := strings.Cut(request, " ")
-	path, always, _ := strings.Cut(path, " ")
+// fill returns the request for a command line, and its body if it has one.
+func (o *operation) fill(args []string) (request string, body any, err error) {
+	request, inPath := requestFor(o.routes, args)
 	for i, text := range args {
-		value, name := any(text), strings.Trim(strings.Fields(o.Use)[i+1], "[]")
-		switch name {
-		case "NODE":
-			value, err = parseNode(text)
-		case "VERSION", "A", "B":
-			if value, err = strconv.ParseUint(text, 10, 64); err != nil {
-				err = usagef("%q is not a version; write a number from `forebay config history`",
-					text)
-			}
-		}
+		value, err := argument(strings.Fields(o.Use)[i+1], text)
 		if err != nil {
 			return "", nil, err
 		}
-		if before, after, there := strings.Cut(path, name); there {
-			path = before + url.PathEscape(text) + after
-		} else {
-			o.given[strings.ToLower(name)] = value
+		if i >= inPath {
+			o.given[o.names[i]] = value
 		}
 	}
-	path = strings.Replace(path, "/accounts/ACCOUNT", "", 1) // no account was named
 	if o.required != "" && o.given[o.required] == nil {
 		what, _ := pflag.UnquoteUsage(o.Flag(o.required))
 		return "", nil, usagef("%s: which %s? Add --%s", o.CommandPath(), what, o.required)
 	}
+	method, _, _ := strings.Cut(request, " ")
 	switch {
-	case always != "":
-		body = jsontext.Value(always)
 	case len(o.given) == 0 && method == "PATCH":
 		return "", nil, usagef("%s: nothing to change; see `%[1]s --help`", o.CommandPath())
-	case len(o.given) > 0 && (method == "GET" || method == "DELETE"):
-		path += "?" + o.parameters().Encode()
-	case len(o.given) > 0:
-		body = o.given
+	case len(o.given) == 0:
+		return request, nil, nil
+	case method == "GET" || method == "DELETE":
+		return request + "?" + o.parameters().Encode(), nil, nil
 	}
-	return method + " " + path, body, nil
+	return request, o.given, nil
+}
+
+// argument reads an argument. Its name in the use line says what it must be.
+func argument(name, text string) (any, error) {
+	switch name {
+	case "NODE":
+		return parseNode(text)
+	case "A", "B":
+		return parseVersion(text)
+	}
+	return text, nil
+}
+
+func parseVersion(text string) (uint64, error) {
+	version, err := strconv.ParseUint(text, 10, 64)
+	if err != nil {
+		return 0, usagef("%q is not a version; write a number from `forebay config history`", text)
+	}
+	return version, nil
 }
 
 func parseNode(text string) (uint16, error) {
@@ -119,171 +265,7 @@ func parseNode(text string) (uint16, error) {
 func (o *operation) parameters() url.Values {
 	all := url.Values{}
 	for name, value := range o.given {
-		all.Set(name, value.(string))
+		all.Set(name, fmt.Sprint(value))
 	}
 	return all
-}
-
-// text adds flags whose values are sent as they are, under the flags' names.
-func text(names ...string) option {
-	return func(o *operation) {
-		for _, name := range names {
-			flag(name, name, asIs)(o)
-		}
-	}
-}
-
-func required(name string) option {
-	return func(o *operation) { text(name)(o); o.required = name }
-}
-
-// flag adds a flag whose value is sent under another name, or in another form.
-func flag(name, as string, read func(string) (any, error)) option {
-	return func(o *operation) {
-		o.Flags().Func(name, "", func(text string) (err error) {
-			o.given[strings.ReplaceAll(as, "-", "_")], err = read(text)
-			return err
-		})
-	}
-}
-
-func yes(name string) option {
-	return func(o *operation) {
-		o.Flags().BoolFunc(name, "", func(text string) (err error) {
-			o.given[name], err = strconv.ParseBool(text)
-			return err
-		})
-	}
-}
-
-func asIs(text string) (any, error) { return text, nil }
-
-func lifetime(text string) (any, error) {
-	d, err := config.ParseDuration(text)
-	return int64(d.Seconds()), err
-}
-
-func fromFile(name string) (any, error) {
-	text, err := os.ReadFile(name)
-	return jsontext.Value(text), err
-}
-
-func several(text string) (any, error) {
-	return strings.FieldsFunc(text, func(r rune) bool { return r == ',' }), nil
-}
-
-func moment(text string) (any, error) {
-	t, err := time.Parse(time.RFC3339, text)
-	if err != nil {
-		t, err = time.ParseInLocation(time.DateOnly, text, time.Local)
-	}
-	if ago, agoErr := config.ParseDuration(text); err != nil && agoErr == nil {
-		t, err = time.Now().Add(-ago), nil
-	}
-	if err != nil {
-		return "", errors.New(
-			"not a time; write 2026-11-23, 2026-11-23T13:20:00Z, or how long ago: 15m, 2d")
-	}
-	return t.UTC().Format(time.RFC3339Nano), nil
-}
-
-// instead adds a flag with which the command sends another request.
-func instead(name, request string) option {
-	return func(o *operation) {
-		o.Flags().BoolFunc(name, "", func(text string) error {
-			is, err := strconv.ParseBool(text)
-			if is {
-				o.instead = request
-			}
-			return err
-		})
-	}
-}
-
-// judged makes the command fail for some answers, after it has printed them.
-func judged[T any](judge func(T) error) option {
-	return func(o *operation) { o.judge = func(answer any) error { return judge(as[T](answer)) } }
-}
-
-func noneMissing(x recovery.Audit) error {
-	if x.Missing == 0 {
-		return nil
-	}
-	return fmt.Errorf("%d accepted messages are in neither log nor store, the first with "+
-		"number %d. If a disk was lost, or a part or the database was restored from a backup, "+
-		"that is why. Once you know the cause, `forebay audit --write-off` counts them as known",
-		x.Missing, slices.Min(append(x.MissingNumbers, x.To)))
-}
-
-// operations are the commands that are a single request, as a table.
-func operations(a *app) []*cobra.Command {
-	account := columns("id", "tier", "suspended", "keys", "created_at", "name",
-		"callback_url", "time_zone", "senders")
-	key := columns("id", "account", "test", "rights", "created_at", "last_used_at",
-		"expires_at", "revoked_at", "label")
-	plan := columns("name", "requests_per_minute", "burst", "concurrent", "per_day", "per_month",
-		"bytes_per_day", "endpoints", "highest_priority", "channels", "senders", "text_retention",
-		"mode")
-	endpoint := columns("id", "account", "host", "state", "reason", "since", "disabled_at",
-		"last_answer", "types", "headers", "description")
-	sender := columns("name", "channel", "from", "fallback", "breaker", "queued", "sent",
-		"failed", "stopped_for")
-	breaker := columns("name", "state", "open_on", "forced", "forced_by", "failures", "since",
-		"next_probe", "reason")
-	return []*cobra.Command{
-		menu("account",
-			a.operation("create ID", "POST /accounts", account,
-				required("tier"), text("name", "callback-url")),
-			a.operation("set ID", "PATCH /accounts/ID", account,
-				text("tier", "name", "callback-url", "time-zone"), flag("sender", "senders", asIs)),
-			a.operation("list", "GET /accounts", account),
-			a.operation("show ID", "GET /accounts/ID", account),
-			a.operation("suspend ID", `PATCH /accounts/ID {"suspended":true}`, account),
-			a.operation("resume ID", `PATCH /accounts/ID {"suspended":false}`, account),
-			a.operation("cancel ID", "POST /accounts/ID/cancel", facts),
-			a.operation("delete ID", "DELETE /accounts/ID", facts, text("waiting")),
-			menu("secret",
-				a.operation("show ACCOUNT", "GET /accounts/ACCOUNT/secret", line("secret")),
-				a.operation("rotate ACCOUNT", "POST /accounts/ACCOUNT/secret", line("secret")))),
-		menu("key",
-			a.operation("create [ACCOUNT]", "POST /accounts/ACCOUNT/keys", line("key"),
-				yes("platform"), yes("test"), text("prefix", "rights", "label"),
-				flag("expires", "ttl-seconds", lifetime)),
-			a.operation("list [ACCOUNT]", "GET /accounts/ACCOUNT/keys", key),
-			a.operation("revoke KEYID", "DELETE /keys/KEYID", key)),
-		menu("plan",
-			a.operation("list", "GET /plans", plan),
-			a.operation("set NAME", "PUT /plans/NAME", plan,
-				text("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
-				text("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
-				flag("channels", "channels", several), flag("senders", "senders", several)),
-			a.operation("delete NAME", "DELETE /plans/NAME", facts)),
-		menu("token",
-			a.operation("create NAME", "POST /tokens", line("token"), text("role")),
-			a.operation("list", "GET /tokens", columns("name", "role", "created_at", "created_by")),
-			a.operation("revoke NAME", "DELETE /tokens/NAME", facts)),
-		menu("endpoint",
-			a.operation("list [ACCOUNT]", "GET /endpoints", endpoint),
-			a.operation("set ID", "PATCH /endpoints/ID", endpoint, text("url", "description"),
-				flag("types", "types", several), flag("headers", "headers", fromFile)),
-			a.operation("enable ID", "POST /endpoints/ID/enable", endpoint),
-			a.operation("disable ID", "POST /endpoints/ID/disable", endpoint)),
-		menu("sender",
-			a.operation("list", "GET /senders", sender),
-			a.operation("show NAME", "GET /senders/NAME", facts),
-			a.operation("test NAME", "POST /senders/NAME/test", facts, required("to"))),
-		menu("breaker",
-			a.operation("list", "GET /breakers", breaker),
-			a.operation("open NAME", "POST /breakers/NAME/open", breaker),
-			a.operation("close NAME", "POST /breakers/NAME/close", breaker),
-			a.operation("auto NAME", "POST /breakers/NAME/auto", breaker)),
-		menu("limits", a.operation("show ACCOUNT", "GET /limits/ACCOUNT", facts)),
-		menu("database", a.operation("take", "POST /database/take", facts)),
-		a.operation("record", "GET /record",
-			columns("time", "node", "actor", "remote", "what", "code")),
-		a.operation("erase", "POST /erasures", facts, text("to", "account")),
-		a.operation("audit", "GET /audit", facts, judged(noneMissing),
-			flag("since", "since", moment), text("node"),
-			instead("write-off", "POST /audit/write-off")),
-	}
 }

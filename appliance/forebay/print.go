@@ -255,29 +255,31 @@ func terminalOf(stream any) *unix.Winsize {
 	return nil
 }
 
-// helpText has everything that --help and the manual pages say of a command, below the command's
-// path: a line for lists of commands, what its flags mean, and, where they are needed, more lines
-// and indented examples. A flag that is not explained there is explained further up, for several
-// commands. Each example works as it stands if the account, node or message in it exists.
+// helpText has what --help and the manual pages say of a command beyond its operation, below the
+// command's path: a line for lists of commands, unless the operation's words will do; what its
+// flags mean; and, where they are needed, more lines and indented examples. A flag that is not
+// explained there is explained further up, for several commands. Each example works as it stands
+// if the account, node or message in it exists.
 //
 //go:embed help.txt
 var helpText string
 
-// addHelp gives a command and those below it their texts. flags are the explanations from further
-// up.
+// addHelp gives a command and those below it their texts, around what they have from their
+// operations. flags are the explanations from further up.
 func addHelp(cmd *cobra.Command, flags map[string]string) {
-	_, text, found := strings.Cut(helpText, "== "+cmd.CommandPath()+"\n")
-	if !found {
-		return // cobra's own commands
+	if cmd.Name() == "completion" {
+		return // it is cobra's own
 	}
+	_, text, _ := strings.Cut(helpText, "== "+cmd.CommandPath()+"\n")
 	text, _, _ = strings.Cut(text, "\n== ")
 	text, example, _ := strings.Cut(text, "\t")
-	head, long, _ := strings.Cut(text, "\n\n")
-	cmd.Short, head, _ = strings.Cut(strings.TrimSpace(head), "\n")
-	cmd.Long = cmd.Short + "."
-	if strings.TrimSpace(long) != "" {
-		cmd.Long += "\n\n" + strings.TrimSpace(long)
+	head, long, _ := strings.Cut("\n"+text, "\n\n")
+	head = strings.TrimSpace(head)
+	if head != "" && !strings.HasPrefix(head, "--") {
+		cmd.Short, head, _ = strings.Cut(head, "\n")
 	}
+	requests := cmd.Long
+	cmd.Long = strings.TrimSpace(cmd.Short+".\n\n"+strings.TrimSpace(long)) + requests
 	flags = maps.Clone(flags)
 	for line := range strings.Lines(head) {
 		name, usage, _ := strings.Cut(strings.TrimSpace(line), " ")

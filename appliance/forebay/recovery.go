@@ -90,14 +90,17 @@ func backupCommand(a *app) *cobra.Command {
 	cmd := command("backup FILE", a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		file := args[0]
 		if file == "-" {
-			_, err := c.Stream(ctx, "GET /backup", nil, a.stdout)
+			_, err := c.Stream(ctx, requestOf("backup"), nil, a.stdout)
 			return err
 		}
 		if _, err := os.Lstat(file); err == nil && !force {
 			return fmt.Errorf("%s exists; choose another name or add --force", file)
 		}
 		size := int64(0)
-		write := func(w io.Writer) (err error) { size, err = c.Stream(ctx, "GET /backup", nil, w); return err }
+		write := func(w io.Writer) (err error) {
+			size, err = c.Stream(ctx, requestOf("backup"), nil, w)
+			return err
+		}
 		if err := sealed.Replace(file, write); err != nil {
 			return fmt.Errorf("write backup: %w", err)
 		}

@@ -106,8 +106,12 @@ func sendCommand(a *app) *cobra.Command {
 	var idempotencyKey string
 	var wait int
 	var metadata map[string]string
-	m := &operation{given: map[string]any{"channel": "store"}} // the message
-	m.Command = command("send [TEXT]", func(cmd *cobra.Command, args []string) error {
+	seconds := func(text string) (any, error) { return strconv.Atoi(text) }
+	m := newOperation(command("send [TEXT]", nil), nil, // its flags make the message
+		always("channel", "store"), flag("ttl", "ttl-seconds", seconds),
+		text("channel", "to", "type", "subject", "html", "priority", "send-at", "sender"),
+		text("client-ref", "callback-url"))
+	m.RunE = func(cmd *cobra.Command, args []string) error {
 		maps.DeleteFunc(m.given, func(_ string, value any) bool { return value == "" }) // such as --priority "$UNSET" in a script
 		if len(args) == 0 && m.given["html"] == nil {
 			return usagef("forebay send: no text. Add the TEXT, or - to read it from standard input")
@@ -143,10 +147,7 @@ func sendCommand(a *app) *cobra.Command {
 			return err
 		}
 		return a.print(answer, facts)
-	})
-	seconds := func(text string) (any, error) { return strconv.Atoi(text) }
-	m.add(text("channel", "to", "type", "subject", "html", "priority", "send-at", "sender", "client-ref", "callback-url"),
-		flag("ttl", "ttl-seconds", seconds))
+	}
 	s.flags(m.Command)
 	m.Flags().StringToStringVar(&metadata, "metadata", nil, "")
 	m.Flags().StringVar(&idempotencyKey, "idempotency-key", "", "")
@@ -306,15 +307,16 @@ func createBenchAccounts(
 	tier := cmp.Or(b.tier, "development")
 	for i := range b.accounts {
 		account := group.CreateAccount{ID: benchAccount(i), Tier: tier, Name: "forebay bench"}
-		_, err := admin.Ask[any](ctx, c, "POST /accounts", account)
+		_, err := admin.Ask[any](ctx, c, requestOf("account create"), account)
 		if b.tier == "" && problem.Is(err, problem.UnknownTier) {
 			tier, account.Tier = "enterprise", "enterprise"
-			_, err = admin.Ask[any](ctx, c, "POST /accounts", account)
+			_, err = admin.Ask[any](ctx, c, requestOf("account create"), account)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("create account %s: %w", account.ID, err)
 		}
-		key, err := admin.Ask[group.CreatedKey](ctx, c, "POST /accounts/"+account.ID+"/keys", group.CreateKey{Label: "bench"})
+		request := requestOf("key create", account.ID)
+		key, err := admin.Ask[group.CreatedKey](ctx, c, request, group.CreateKey{Label: "bench"})
 		if err != nil {
 			return nil, fmt.Errorf("create key of account %s: %w", account.ID, err)
 		}
@@ -328,7 +330,8 @@ func deleteBenchAccounts(c *admin.Client, accounts int) (failed error) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	for i := range accounts {
-		_, err := admin.Ask[any](ctx, c, "DELETE /accounts/"+benchAccount(i)+"?waiting="+tracking.WaitingCancel, nil)
+		request := requestOf("account delete", benchAccount(i))
+		_, err := admin.Ask[any](ctx, c, request+"?waiting="+tracking.WaitingCancel, nil)
 		if err != nil && !problem.Is(err, problem.NotFound) {
 			failed = fmt.Errorf("delete account %s: %w", benchAccount(i), err)
 		}

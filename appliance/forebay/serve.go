@@ -321,20 +321,23 @@ func greet(ctx context.Context, out io.Writer, c config.Config) error {
 // ensureKey returns the key in the file if that is still valid. Otherwise it creates the account if
 // need be, and a new key.
 func ensureKey(ctx context.Context, c *admin.Client, file string) (string, error) {
-	const path = "/accounts/" + devAccount + "/keys"
-	keys, err := admin.Ask[admin.List[account.Key]](ctx, c, "GET "+path, nil)
+	keys, err := admin.Ask[admin.List[account.Key]](ctx, c, requestOf("key list", devAccount), nil)
 	if problem.Is(err, problem.NotFound) {
-		_, err = admin.Ask[any](ctx, c, "POST /accounts", group.CreateAccount{ID: devAccount, Tier: devTier, Name: "Development"})
+		body := group.CreateAccount{ID: devAccount, Tier: devTier, Name: "Development"}
+		_, err = admin.Ask[any](ctx, c, requestOf("account create"), body)
 	}
 	if err != nil {
 		return "", err
 	}
 	old, _ := os.ReadFile(file) // there is none before the first start
-	valid := func(k account.Key) bool { return k.InForce(time.Now()) && strings.Contains(string(old), k.ID) }
+	valid := func(k account.Key) bool {
+		return k.InForce(time.Now()) && strings.Contains(string(old), k.ID)
+	}
 	if slices.ContainsFunc(keys.Data, valid) {
 		return strings.TrimSpace(string(old)), nil
 	}
-	key, err := admin.Ask[group.CreatedKey](ctx, c, "POST "+path, group.CreateKey{Label: "forebay serve --dev"})
+	body := group.CreateKey{Label: "forebay serve --dev"}
+	key, err := admin.Ask[group.CreatedKey](ctx, c, requestOf("key create", devAccount), body)
 	if err != nil {
 		return "", err
 	}

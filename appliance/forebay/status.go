@@ -48,7 +48,7 @@ func statusCommand(a *app) *cobra.Command {
 }
 
 func statusOf(ctx context.Context, c *admin.Client) (watch.Status, error) {
-	return admin.FromMemory[watch.Status](ctx, c, "GET /status")
+	return admin.FromMemory[watch.Status](ctx, c, requestOf("status"))
 }
 
 // watchStatus prints the status every second until it is interrupted. It goes on while the
@@ -142,13 +142,13 @@ func drainCommand(a *app) *cobra.Command {
 	var wait bool
 	cmd := command("drain", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
 		if !wait {
-			if _, err := admin.Ask[any](ctx, c, "POST /drain", nil); err != nil {
+			if _, err := admin.Ask[any](ctx, c, requestOf("drain"), nil); err != nil {
 				return err
 			}
 			return a.print(map[string]string{"state": "draining"}, func(w io.Writer, _ any) { row(w, "draining") })
 		}
 		asked := time.Now()
-		left, err := admin.Ask[appliance.Left](ctx, c, "POST /drain?wait=true", nil)
+		left, err := admin.Ask[appliance.Left](ctx, c, requestOf("drain")+"?wait=true", nil)
 		if err != nil {
 			return err
 		}

@@ -42,21 +42,25 @@ func (g Group) ofAccounts() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /accounts", Words: "list the accounts",
 		Role: admin.Look, Billing: true,
+		Command: "account list",
 		Do: func(*admin.Request) (any, error) {
 			return admin.ListOf(g.State.Access.Accounts(), nil)
 		},
 	}, {
 		Route: "POST /accounts", Words: "create an account",
 		Role: admin.Administer, Billing: true, Logged: "id tier name",
-		Do: admin.With(g.createAccount),
+		Command: "account create ID",
+		Do:      admin.With(g.createAccount),
 	}, {
 		Route: "GET /accounts/:account", Words: "look at account :account",
 		Role: admin.Look, Billing: true,
-		Do: func(x *admin.Request) (any, error) { return g.State.Access.Account(x.Account) },
+		Command: "account show ID",
+		Do:      func(x *admin.Request) (any, error) { return g.State.Access.Account(x.Account) },
 	}, {
 		Route: "PATCH /accounts/:account", Words: "change account :account",
 		Role: admin.Administer, Billing: true, Logged: accountLogged,
-		Do: admin.With(g.changeAccount),
+		Command: "account set ID, account suspend ID, account resume ID",
+		Do:      admin.With(g.changeAccount),
 	}, {
 		Route: "PUT /accounts/:account", Words: "change or create account :account",
 		Role: admin.Administer, Billing: true, Logged: accountLogged,
@@ -65,14 +69,16 @@ func (g Group) ofAccounts() []admin.Operation {
 		Route: "GET /accounts/:account/secret",
 		Words: "read the webhook secret of account :account",
 		Role:  admin.Administer, Discloses: true,
+		Command: "account secret show ACCOUNT",
 		Do: func(x *admin.Request) (any, error) {
 			return g.State.Access.WebhookSecret(x.Account)
 		},
 	}, {
-		Route: "POST /accounts/:account/secret",
-		Words: "replace the webhook secret of account :account",
-		Role:  admin.Administer,
-		Do:    g.rotateSecret,
+		Route:   "POST /accounts/:account/secret",
+		Words:   "replace the webhook secret of account :account",
+		Role:    admin.Administer,
+		Command: "account secret rotate ACCOUNT",
+		Do:      g.rotateSecret,
 	}}
 }
 
@@ -81,27 +87,32 @@ func (g Group) ofKeys() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /accounts/:account/keys", Words: "list the keys of account :account",
 		Role: admin.Look, Billing: true,
-		Do: g.listKeys,
+		Command: "key list [ACCOUNT]",
+		Do:      g.listKeys,
 	}, {
 		Route: "POST /accounts/:account/keys", Words: "create a key for account :account",
 		Role: admin.Administer, Logged: keyLogged,
-		Do: admin.With(g.createKey),
+		Command: "key create [ACCOUNT]",
+		Do:      admin.With(g.createKey),
 	}, {
 		Route: "DELETE /accounts/:account/keys/:key", Words: "revoke key :key of account :account",
 		Role: admin.Administer, Billing: true,
 		Do: g.revokeKey,
 	}, {
 		Route: "GET /keys", Words: "list the platform keys",
-		Role: admin.Look,
-		Do:   g.listKeys,
+		Role:    admin.Look,
+		Command: "key list [ACCOUNT]",
+		Do:      g.listKeys,
 	}, {
 		Route: "POST /keys", Words: "create a platform key",
 		Role: admin.Administer, Logged: keyLogged,
-		Do: admin.With(g.createKey),
+		Command: "key create [ACCOUNT]",
+		Do:      admin.With(g.createKey),
 	}, {
 		Route: "DELETE /keys/:key", Words: "revoke key :key",
 		Role: admin.Administer, Billing: true,
-		Do: g.revokeKey,
+		Command: "key revoke KEYID",
+		Do:      g.revokeKey,
 	}}
 }
 

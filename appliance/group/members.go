@@ -17,32 +17,39 @@ import (
 func (g Group) ofMembers() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /tokens", Words: "list who has a token",
-		Role: admin.Administer,
-		Do:   func(*admin.Request) (any, error) { return admin.ListOf(g.listOperators(), nil) },
+		Role:    admin.Administer,
+		Command: "token list",
+		Do:      func(*admin.Request) (any, error) { return admin.ListOf(g.listOperators(), nil) },
 	}, {
 		Route: "POST /tokens", Words: "create a token",
 		Role: admin.Administer, Logged: "name role",
-		Do: admin.With(g.createToken),
+		Command: "token create NAME",
+		Do:      admin.With(g.createToken),
 	}, {
 		Route: "DELETE /tokens/:name", Words: "revoke the token of :name",
-		Role: admin.Administer,
-		Do:   g.revokeToken,
+		Role:    admin.Administer,
+		Command: "token revoke NAME",
+		Do:      g.revokeToken,
 	}, {
 		Route: "GET /cluster", Words: "list the nodes",
-		Role: admin.Look,
-		Do:   func(*admin.Request) (any, error) { return g.Members(), nil },
+		Role:    admin.Look,
+		Command: "cluster status",
+		Do:      func(*admin.Request) (any, error) { return g.Members(), nil },
 	}, {
 		Route: "POST /cluster/members", Words: "add a node to the cluster",
 		Role: admin.Administer, Logged: "node address",
-		Do: admin.With(g.addMember),
+		Command: "cluster add NODE ADDRESS",
+		Do:      admin.With(g.addMember),
 	}, {
 		Route: "DELETE /cluster/members/:node", Words: "remove node :node from the cluster",
-		Role: admin.Administer,
-		Do:   g.removeMember,
+		Role:    admin.Administer,
+		Command: "cluster remove NODE",
+		Do:      g.removeMember,
 	}, {
 		Route: "POST /cluster/transfer", Words: "hand the leadership to another node",
 		Role: admin.Administer, Logged: "node",
-		Do: admin.With(g.transfer),
+		Command: "cluster transfer",
+		Do:      admin.With(g.transfer),
 	}}
 }
 

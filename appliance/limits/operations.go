@@ -14,8 +14,9 @@ import (
 func (r *Limits) Operations(refused func(account string) []httpapi.Limited) []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /limits/:account", Words: "look at the limits of account :account",
-		Role: admin.Look,
-		Do:   r.show,
+		Role:    admin.Look,
+		Command: "limits show ACCOUNT",
+		Do:      r.show,
 		Here: func(_ context.Context, q admin.NodeRequest) (any, error) {
 			return refused(string(q.Account)), nil
 		},

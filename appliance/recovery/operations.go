@@ -21,6 +21,7 @@ func Operations(g *Guard, a *Auditor) []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /backup", Words: "make a backup",
 		Role: admin.Administer, Discloses: true,
+		Command: "backup FILE",
 		Do: func(x *admin.Request) (any, error) {
 			err := g.Backup(x.Context(), x.Stream("application/octet-stream"), a.store)
 			if err == nil {
@@ -30,13 +31,15 @@ func Operations(g *Guard, a *Auditor) []admin.Operation {
 		},
 	}, {
 		Route: "GET /audit", Words: "check that no message is missing",
-		Role: admin.Look,
-		Do:   func(x *admin.Request) (any, error) { return a.anywhere(x, !g.cfg.Embedded()) },
-		Here: a.auditHere, Long: true,
+		Role:    admin.Look,
+		Command: "audit",
+		Do:      func(x *admin.Request) (any, error) { return a.anywhere(x, !g.cfg.Embedded()) },
+		Here:    a.auditHere, Long: true,
 	}, {
 		Route: "POST /audit/write-off", Words: "write off the messages that are missing",
-		Role: admin.Operate,
-		Do:   func(x *admin.Request) (any, error) { return a.WriteOff(x.Context()) },
+		Role:    admin.Operate,
+		Command: "audit --write-off",
+		Do:      func(x *admin.Request) (any, error) { return a.WriteOff(x.Context()) },
 	}}
 }
 

@@ -17,7 +17,8 @@ func (r *Reloads) Operations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /plans", Words: "list the plans",
 		Role: admin.Look, Billing: true,
-		Do: func(*admin.Request) (any, error) { return admin.ListOf(r.plans(), nil) },
+		Command: "plan list",
+		Do:      func(*admin.Request) (any, error) { return admin.ListOf(r.plans(), nil) },
 	}, {
 		Route: "GET /plans/:plan", Words: "look at plan :plan",
 		Role: admin.Look, Billing: true,
@@ -25,23 +26,27 @@ func (r *Reloads) Operations() []admin.Operation {
 	}, {
 		Route: "PUT /plans/:plan", Words: "change or create plan :plan",
 		Role: admin.Administer, Billing: true, Logged: planLogged,
+		Command: "plan set NAME",
 		Do: admin.With(func(x *admin.Request, values map[string]any) (any, error) {
 			return r.putPlan(x.Context(), x.Param("plan"), values, x.Match(), x.Actor())
 		}),
 	}, {
 		Route: "DELETE /plans/:plan", Words: "delete plan :plan",
 		Role: admin.Administer, Billing: true,
+		Command: "plan delete NAME",
 		Do: func(x *admin.Request) (any, error) {
 			cmd := account.DeletePlan{Name: x.Param("plan"), If: x.Match(), By: x.Actor()}
 			return nil, r.cfg.Group.Delete(x.Context(), cmd)
 		},
 	}, {
 		Route: "GET /config", Words: "look at the configuration",
-		Role: admin.Look,
-		Do:   func(*admin.Request) (any, error) { return r.running(), nil },
+		Role:    admin.Look,
+		Command: "config show",
+		Do:      func(*admin.Request) (any, error) { return r.running(), nil },
 	}, {
 		Route: "POST /config/reload", Words: "reload the configuration",
-		Role: admin.Administer,
+		Role:    admin.Administer,
+		Command: "config reload",
 		Do: func(x *admin.Request) (any, error) {
 			result, err := r.Reload(x.Context(), SourceAdmin, x.Actor())
 			return answerChange(x, result), err
@@ -49,18 +54,21 @@ func (r *Reloads) Operations() []admin.Operation {
 	}, {
 		Route: "POST /config/rollback", Words: "roll the configuration back",
 		Role: admin.Administer, Logged: "version",
+		Command: "config rollback VERSION",
 		Do: admin.With(func(x *admin.Request, body Rollback) (any, error) {
 			result, err := r.rollBack(x.Actor(), body.Version)
 			return answerChange(x, result), err
 		}),
 	}, {
 		Route: "GET /config/history", Words: "list the versions of the configuration",
-		Role: admin.Look,
-		Do:   func(x *admin.Request) (any, error) { return admin.ListOf(r.history(), nil) },
+		Role:    admin.Look,
+		Command: "config history",
+		Do:      func(x *admin.Request) (any, error) { return admin.ListOf(r.history(), nil) },
 	}, {
 		Route: "GET /config/diff", Words: "compare two versions of the configuration",
-		Role: admin.Look,
-		Do:   r.answerDiff,
+		Role:    admin.Look,
+		Command: "config diff A B",
+		Do:      r.answerDiff,
 	}}
 }
 

@@ -21,10 +21,11 @@ import (
 // a share in them.
 func (t *Tracker) ofAccounts() []admin.Operation {
 	return []admin.Operation{{
-		Route: "POST /accounts/:account/cancel",
-		Words: "cancel all waiting messages of account :account",
-		Role:  admin.Operate,
-		Do:    t.cancelAccount,
+		Route:   "POST /accounts/:account/cancel",
+		Words:   "cancel all waiting messages of account :account",
+		Role:    admin.Operate,
+		Command: "account cancel ID",
+		Do:      t.cancelAccount,
 		Here: func(ctx context.Context, q admin.NodeRequest) (any, error) {
 			return t.cancelAllHere(ctx, string(q.Account))
 		},
@@ -32,18 +33,21 @@ func (t *Tracker) ofAccounts() []admin.Operation {
 	}, {
 		Route: "DELETE /accounts/:account", Words: "delete account :account",
 		Role: admin.Administer, Billing: true,
-		Do:   t.deleteAccount,
-		Here: t.leftHere, Long: true,
+		Command: "account delete ID",
+		Do:      t.deleteAccount,
+		Here:    t.leftHere, Long: true,
 	}, {
 		Route: "POST /erasures", Words: "erase messages",
 		Role: admin.Administer, Logged: "account",
-		Do:   admin.With(t.eraseAll),
-		Here: admin.HereWith(t.erasePage), Long: true,
+		Command: "erase",
+		Do:      admin.With(t.eraseAll),
+		Here:    admin.HereWith(t.erasePage), Long: true,
 	}, {
 		Route: "POST /exports", Words: "export messages with their texts",
 		Role: admin.Look, Logged: "account",
-		Do:   admin.With(t.export),
-		Here: admin.HereWith(t.exportPage), Long: true,
+		Command: "export",
+		Do:      admin.With(t.export),
+		Here:    admin.HereWith(t.exportPage), Long: true,
 	}}
 }
 

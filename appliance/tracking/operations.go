@@ -26,31 +26,36 @@ func (t *Tracker) ofMessages() []admin.Operation {
 	return []admin.Operation{{
 		Route: routeList, Words: "list messages",
 		Role: admin.Look, Discloses: true, Followed: true,
-		Do:   t.listAny,
-		Here: forAccount(t.pageHere),
+		Command: "message list",
+		Do:      t.listAny,
+		Here:    forAccount(t.pageHere),
 	}, {
 		Route: routeGet, Words: "look at message :message",
 		Role: admin.Look, Discloses: true, Followed: true,
-		Do:   func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
-		Here: aboutOne(t.here),
+		Command: "message show ID, message follow ID",
+		Do:      func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
+		Here:    aboutOne(t.here),
 	}, {
 		Route: "GET /messages/:message/content", Words: "read the text of message :message",
 		Role: admin.Look, Discloses: true,
 		Do: t.content,
 	}, {
 		Route: routeCancel, Words: "cancel message :message",
-		Role: admin.Operate,
-		Do:   func(x *admin.Request) (any, error) { return viewAfter(x, t.Cancel) },
-		Here: aboutOne(t.cancelHere),
+		Role:    admin.Operate,
+		Command: "message cancel ID",
+		Do:      func(x *admin.Request) (any, error) { return viewAfter(x, t.Cancel) },
+		Here:    aboutOne(t.cancelHere),
 	}, {
 		Route: "POST /messages/requeue", Words: "send messages again",
 		Role: admin.Operate, Logged: "ids priority dry_run",
-		Do: admin.With(t.requeueAll),
+		Command: "message requeue [ID…]",
+		Do:      admin.With(t.requeueAll),
 	}, {
 		Route: routeUsage, Words: "count the messages of account :account",
-		Role: admin.Look,
-		Do:   t.usage,
-		Here: forAccount(t.usageHere),
+		Role:    admin.Look,
+		Command: "usage ACCOUNT",
+		Do:      t.usage,
+		Here:    forAccount(t.usageHere),
 	}, {
 		Route: "DELETE /accounts/:account/suppressions/*address",
 		Words: "take an address off the suppression list of account :account",
@@ -62,12 +67,14 @@ func (t *Tracker) ofMessages() []admin.Operation {
 func (t *Tracker) ofStore() []admin.Operation {
 	return []admin.Operation{{
 		Route: "POST /messages/release", Words: "release the messages of a restored store",
-		Role: admin.Operate,
-		Do:   t.release,
+		Role:    admin.Operate,
+		Command: "message release",
+		Do:      t.release,
 	}, {
 		Route: "POST /database/take", Words: "take over the database of another appliance",
-		Role: admin.Administer,
-		Do:   t.takeDatabase,
+		Role:    admin.Administer,
+		Command: "database take",
+		Do:      t.takeDatabase,
 	}}
 }
 

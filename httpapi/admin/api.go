@@ -14,6 +14,7 @@
 //	the admin socket, connections                listen.go
 //	how a request is read and answered           request.go
 //	what is logged and recorded, in which words  record.go
+//	the OpenAPI document                         openapi.go, shapes.yaml
 //	who may call                                 auth.go
 //	logins at the status page                    session.go
 //	what /readyz says                            api.go

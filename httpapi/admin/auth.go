@@ -45,8 +45,8 @@ func rank(role string) int {
 // IsRole reports whether there is a role of this name.
 func IsRole(name string) bool { return rank(name) >= 0 }
 
-// allows reports whether a role may use the operation. A role that is not known may use nothing.
-func (o Operation) allows(role string) bool {
+// Allows reports whether a role may use the operation. A role that is not known may use nothing.
+func (o Operation) Allows(role string) bool {
 	if role == Billing {
 		return o.Billing
 	}
@@ -106,7 +106,7 @@ func (h *Handler) caller(r *http.Request, op Operation) (caller, error) {
 		err = problem.New(problem.Unauthenticated,
 			"a valid token is needed: `forebay token create NAME` creates one; without a token, "+
 				"use http://127.0.0.1 or http://localhost on the appliance's machine, and no proxy")
-	case !op.allows(by.role):
+	case !op.Allows(by.role):
 		err = problem.New(problem.Forbidden, "this token "+allowed(by.role))
 	}
 	return by, err

@@ -2,7 +2,6 @@ package admin
 
 import (
 	"context"
-	_ "embed"
 	"log/slog"
 	"net"
 	"net/http"
@@ -67,28 +66,27 @@ func New(cfg Config) *Handler {
 	return h
 }
 
-//go:embed openapi.yaml
-var openAPI []byte // describes the routes for Billing
-
 // Operations returns those that this package does itself.
 func Operations(record *Record) []Operation {
 	return []Operation{{
 		Route: "GET /status", Words: statusWords,
-		Role: Look,
-		Do:   status,
+		Role:    Look,
+		Command: "status",
+		Do:      status,
 	}, {
 		Route: "GET /record", Words: "read who did what",
-		Role: Administer,
-		Do:   recordOfAll,
-		Here: func(context.Context, NodeRequest) (any, error) { return record.Latest(), nil },
+		Role:    Administer,
+		Command: "record",
+		Do:      recordOfAll,
+		Here:    func(context.Context, NodeRequest) (any, error) { return record.Latest(), nil },
 	}, {
-		Route: "GET /openapi.yaml", Words: "read the description of the routes for billing",
+		Route: "GET /operations", Words: "list what one's role may ask for",
 		Role: Look, Billing: true,
-		Do: func(x *Request) (any, error) {
-			// An error means that the caller has left.
-			_, _ = x.Stream("application/yaml").Write(openAPI)
-			return nil, nil
-		},
+		Do: allowedRoutes,
+	}, {
+		Route: "GET /openapi.yaml", Words: "read the description of what one's role may ask for",
+		Role: Look, Billing: true,
+		Do: serveOpenAPI,
 	}}
 }
 

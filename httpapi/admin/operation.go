@@ -6,8 +6,8 @@ import (
 )
 
 // Operation is something that an operator, or another node, can ask for. The part that does it
-// declares it, once. Routes, rights, the record and what nodes ask each other all follow from these
-// declarations.
+// declares it, once. Routes, rights, the record, commands, documents and what nodes ask each other
+// all follow from these declarations.
 type Operation struct {
 	// Route is below /admin/v1, such as "GET /accounts/:account". With NODE in place of a method,
 	// only nodes can ask for it. Then it has nothing but Words and Here.
@@ -18,6 +18,12 @@ type Operation struct {
 
 	Role    string // the lowest one that may use it; without one, nobody may
 	Billing bool   // the role Billing may use it, too
+
+	// Command is the one that asks for it, such as "account show ID", or several with commas. It is
+	// made from this row. Its arguments fill the path, and those that are left are sent by their
+	// names. Operations can share a command: then a flag chooses, as in "audit --write-off", or the
+	// first whose path the arguments fill.
+	Command string
 
 	// Logged names the members of the body whose values may be logged. All others are taken for
 	// secrets, or addresses of people.
@@ -36,11 +42,19 @@ type Operation struct {
 	// Here is one node's share of the work, if other nodes have a share: see Nodes. Nothing else of
 	// an operation can be called by another node.
 	Here func(context.Context, NodeRequest) (any, error)
-	Long bool // Here may have to go through many messages, and gets minutes instead of seconds
+	Long bool // Here may go through many messages: it gets minutes, not seconds
 }
 
 // OnlyForNodes reports whether the operation is out of the reach of operators.
 func (o Operation) OnlyForNodes() bool { return strings.HasPrefix(o.Route, "NODE ") }
+
+// Commands returns those of Command, one by one.
+func (o Operation) Commands() []string {
+	if o.Command == "" {
+		return nil
+	}
+	return strings.Split(o.Command, ", ")
+}
 
 // MethodAndPath returns the two halves of the route. The path begins with /admin/v1.
 func (o Operation) MethodAndPath() (method, path string) {

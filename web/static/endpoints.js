@@ -31,7 +31,7 @@ export class Endpoints {
       return;
     }
     try {
-      const all = (await this.admin.call("GET", "/endpoints")).data ?? [], shown = all.slice(0, shownAtMost);
+      const all = (await this.admin.call("GET /endpoints")).data ?? [], shown = all.slice(0, shownAtMost);
       this.fill($("endpoints"), shown.map(asReceiver));
       say($("endpoints-note"), all.length > shown.length ? `The first ${shownAtMost} of ${count(all.length)}; forebay endpoint list has all.` : shown.length === 0 ? "None fails any more." : "");
     } catch (e) {
@@ -56,7 +56,7 @@ export class Endpoints {
       say(technical, cause.technical);
       say(link, r.messages ? plural(r.messages, "message waits", "messages wait") : "Its messages");
       mark(button, "aria-label", "Try now: " + r.host);
-      mark(button, "hidden", Boolean(r.off)); // nothing waits for one that is switched off
+      mark(button, "hidden", Boolean(r.off) || !this.admin.offers("POST /receivers/:receiver/try")); // nothing waits for one that is switched off
     });
   }
 }

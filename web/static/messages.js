@@ -133,7 +133,7 @@ export class Messages {
   /** page asks until there is something to show: an answer covers what could be searched in a moment. */
   async page(query, mine) {
     for (let round = 1; ; round++) {
-      const page = await this.admin.call("GET", "/messages?" + query);
+      const page = await this.admin.call("GET /messages", { query });
       if (page.data.length || !page.has_more || round === mostRounds || mine !== this.asked) return { ...page, query };
       query.set("cursor", page.next_cursor);
     }
@@ -168,13 +168,13 @@ export class Messages {
 
   offerRequeue() {
     const n = this.failedShown().length;
-    mark($("found-requeue"), "hidden", n === 0);
+    mark($("found-requeue"), "hidden", n === 0 || !this.admin.may("POST /messages/requeue"));
     say($("found-requeue"), n === 1 ? "Requeue the one that did not arrive" : `Requeue the ${n} that did not arrive`);
   }
 
   async requeueShown() {
     const rows = this.failedShown(), n = plural(rows.length, "message", "messages");
-    const done = await this.admin.act(`Send ${n} again?`, "They are submitted again, as new messages with low priority.", "Requeue " + n, "POST", "/messages/requeue", { ids: rows.map((r) => r.dataset.id) }, (answer) =>
+    const done = await this.admin.act(`Send ${n} again?`, "They are submitted again, as new messages with low priority.", "Requeue " + n, "POST /messages/requeue", { body: { ids: rows.map((r) => r.dataset.id) } }, (answer) =>
       [`${plural(answer.requeued, "message is", "messages are")} in the queue again.`, answer.repeated ? `${count(answer.repeated)} had been requeued before.` : "", answer.refused?.length ? `${count(answer.refused.length)} were skipped: they are on their way, or their texts were deleted.` : ""].filter(Boolean).join(" "));
     if (!done) return;
     for (const r of rows) this.requeued.add(r.dataset.id);
@@ -187,8 +187,9 @@ export class Messages {
     const mine = ++this.asked;
     let m, callbacks;
     try {
-      m = await this.admin.call("GET", "/messages/" + encodeURIComponent(id));
-      callbacks = m.callback ? [] : ((await this.admin.call("GET", `/messages?channel=webhook&limit=20&account=${encodeURIComponent(m.account)}&client_ref=${m.id}`)).data ?? []).filter((c) => c.callback);
+      m = await this.admin.call("GET /messages/:message", { path: [id] });
+      const query = { channel: "webhook", limit: 20, account: m.account, client_ref: m.id };
+      callbacks = m.callback ? [] : ((await this.admin.call("GET /messages", { query })).data ?? []).filter((c) => c.callback);
     } catch (e) {
       if (mine !== this.asked) return;
       mark($("message"), "hidden", true);
@@ -207,9 +208,10 @@ export class Messages {
 
   draw(m, callbacks) {
     mark($("message"), "hidden", false);
-    mark($("message-requeue"), "hidden", open.has(m.status) || m.status === "sending");
-    mark($("message-cancel"), "hidden", !open.has(m.status) && !m.deliveries?.some((d) => open.has(d.status)));
-    mark($("message-unlist"), "hidden", m.status !== "suppressed");
+    const offer = (id, route, fits) => mark($(id), "hidden", !fits || !this.admin.may(route));
+    offer("message-requeue", "POST /messages/requeue", !open.has(m.status) && m.status !== "sending");
+    offer("message-cancel", "POST /messages/:message/cancel", open.has(m.status) || m.deliveries?.some((d) => open.has(d.status)));
+    offer("message-unlist", "DELETE /accounts/:account/suppressions/*address", m.status === "suppressed");
     const cause = explainEnd(m.hold_cause ?? "");
     $("message-now").replaceChildren(statusTag(m.status), " " + nowOf(m, cause.plain));
     say($("message-technical"), cause.technical);
@@ -220,23 +222,23 @@ export class Messages {
   }
 
   async requeue() {
-    await this.admin.act("Send this message again?", "It is submitted again as a new message with low priority.", "Requeue", "POST", "/messages/requeue", { ids: [this.message.id] }, (answer) =>
+    await this.admin.act("Send this message again?", "It is submitted again as a new message with low priority.", "Requeue", "POST /messages/requeue", { body: { ids: [this.message.id] } }, (answer) =>
       answer.refused?.length ? "Not done: it is on its way, or its text was deleted." : answer.repeated ? "It was requeued before." : "It is in the queue again, as a new message.");
   }
 
   async cancel() {
-    if (await this.admin.act("Cancel this message?", "It will never be sent.", "Cancel it", "POST", `/messages/${this.message.id}/cancel`, undefined, "It is canceled.")) this.load(this.message.id);
+    if (await this.admin.act("Cancel this message?", "It will never be sent.", "Cancel it", "POST /messages/:message/cancel", { path: [this.message.id] }, "It is canceled.")) this.load(this.message.id);
   }
 
   async unlist() {
     const m = this.message, [address] = m.error.message.split(" ");
-    await this.admin.act(`Send to ${address} again?`, `The address is taken off the suppression list of ${m.account}. This message is not sent by that: requeue it.`, "Take off the list", "DELETE",
-      `/accounts/${encodeURIComponent(m.account)}/suppressions/${encodeURIComponent(address)}`, undefined, "It is off the list.");
+    await this.admin.act(`Send to ${address} again?`, `The address is taken off the suppression list of ${m.account}. This message is not sent by that: requeue it.`, "Take off the list",
+      "DELETE /accounts/:account/suppressions/*address", { path: [m.account, address] }, "It is off the list.");
   }
 
   async content() {
     try {
-      return await this.admin.call("GET", `/messages/${this.message.id}/content`);
+      return await this.admin.call("GET /messages/:message/content", { path: [this.message.id] });
     } catch (e) {
       say($("message-note"), "Its text could not be read: " + e.message);
       return undefined;

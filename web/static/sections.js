@@ -150,7 +150,7 @@ export function breakers(s, admin) {
       b.forced ? `${b.forced === "open" ? "paused" : "kept going"}${b.forced_by ? " by " + b.forced_by : ""} since ${moment(b.forced_at)}` : "", b.open_on?.length ? "on node " + b.open_on.join(", ") : "", b.state !== "closed" && b.since ? "for " + past(b.since, s.at) : "",
       b.next_probe ? "tries again " + moment(b.next_probe) : "", why.plain,
     ].filter(Boolean).join(" · "));
-    mark(e.children[2], "hidden", !admin.loggedIn);
+    mark(e.children[2], "hidden", !admin.mayForce());
     for (const button of e.children[2].children) {
       const verb = button.dataset.verb;
       if (verb === "open") say(button, b.state === "closed" ? "Pause" : "Keep paused");
@@ -209,7 +209,7 @@ export function config(s, admin) {
   list($("versions"), (s.config.history ?? []).slice(0, 6), (v) => v.version + v.outcome, (v) =>
     el("li", {}, el("span", { class: "grow" }, "Version " + v.version, el("small", {}, [moment(v.at), v.who, v.changed?.join(", "), v.outcome.replaceAll("_", " ")].filter(Boolean).join(" · "))),
       el("button", { class: "button", type: "button", "aria-label": "Go back to it: version " + v.version, onclick: () => admin.rollback(v.version) }, "Go back to it")),
-  (e, v) => mark(e.lastElementChild, "hidden", !admin.loggedIn || v.version === s.config.version));
+  (e, v) => mark(e.lastElementChild, "hidden", !admin.may("POST /config/rollback") || v.version === s.config.version));
 }
 
 /** record shows who has changed, read or tried what, once that is asked for. */
@@ -217,7 +217,7 @@ export function record(admin) {
   const more = $("record-more");
   more.addEventListener("toggle", async () => {
     if (!more.open) return;
-    const answer = await admin.call("GET", "/record").catch((e) => ({ failed: e.message }));
+    const answer = await admin.call("GET /record").catch((e) => ({ failed: e.message }));
     say($("record-note"), answer.failed ?? (answer.unanswered ? "Not complete, as some nodes do not answer: " + answer.unanswered.join("; ") : ""));
     $("record").replaceChildren(...(answer.data ?? []).slice(0, 100).map((r) =>
       el("li", {}, el("span", { class: "grow" }, el("b", {}, r.actor || "Somebody"), ": " + r.what,

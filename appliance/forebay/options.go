@@ -1,0 +1,190 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/go-json-experiment/json/jsontext"
+
+	"forebay/appliance/config"
+	"forebay/appliance/recovery"
+)
+
+// An option gives a command something that its operation does not say: a flag, or a way to print.
+type option func(*operation)
+
+// options returns those of the commands that have any. All others have no flags, and print facts.
+func options() map[string][]option {
+	account := prints(columns("id", "tier", "suspended", "keys", "created_at", "name",
+		"callback_url", "time_zone", "senders"))
+	key := prints(columns("id", "account", "test", "rights", "created_at", "last_used_at",
+		"expires_at", "revoked_at", "label"))
+	plan := prints(columns("name", "requests_per_minute", "burst", "concurrent", "per_day",
+		"per_month", "bytes_per_day", "endpoints", "highest_priority", "channels", "senders",
+		"text_retention", "mode"))
+	endpoint := prints(columns("id", "account", "host", "state", "reason", "since", "disabled_at",
+		"last_answer", "types", "headers", "description"))
+	breaker := prints(columns("name", "state", "open_on", "forced", "forced_by", "failures",
+		"since", "next_probe", "reason"))
+	return map[string][]option{
+		"account create": {account, required("tier"), text("name", "callback-url")},
+		"account set": {account, text("tier", "name", "callback-url", "time-zone"),
+			flag("sender", "senders", asIs)},
+		"account list":          {account},
+		"account show":          {account},
+		"account suspend":       {account, always("suspended", true)},
+		"account resume":        {account, always("suspended", false)},
+		"account delete":        {text("waiting")},
+		"account secret show":   {prints(line("secret"))},
+		"account secret rotate": {prints(line("secret"))},
+
+		"key create": {prints(line("key")), yes("platform"), yes("test"),
+			text("prefix", "rights", "label"), flag("expires", "ttl-seconds", lifetime)},
+		"key list":   {key},
+		"key revoke": {key},
+
+		"plan list": {plan},
+		"plan set": {plan,
+			text("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
+			text("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
+			flag("channels", "channels", several), flag("senders", "senders", several)},
+
+		"token create": {prints(line("token")), text("role")},
+		"token list":   {prints(operatorTable)},
+
+		"endpoint list": {endpoint},
+		"endpoint set": {endpoint, text("url", "description"),
+			flag("types", "types", several), flag("headers", "headers", fromFile)},
+		"endpoint enable":  {endpoint},
+		"endpoint disable": {endpoint},
+
+		"sender list": {prints(columns("name", "channel", "from", "fallback", "breaker", "queued",
+			"sent", "failed", "stopped_for"))},
+		"sender test": {required("to")},
+
+		"breaker list":  {breaker},
+		"breaker open":  {breaker},
+		"breaker close": {breaker},
+		"breaker auto":  {breaker},
+
+		"cluster status":   {prints(memberTable)},
+		"cluster add":      {prints(memberTable)},
+		"cluster remove":   {prints(removedTable)},
+		"cluster transfer": {prints(memberTable), flag("to", "node", node)},
+
+		"config reload": {judged(inForce)},
+		"config history": {prints(columns("version", "running", "at", "who", "source", "outcome",
+			"changed"))},
+		"config diff": {sentAs("from", "to")},
+
+		"message list": {since, until, flag("limit", "limit", pageSize),
+			text("account", "status", "channel", "to", "client-ref", "cursor"),
+			prints(columns("id", "accepted_at", "status", "channel", "priority", "account", "to",
+				"client_ref"))},
+
+		"usage":  {prints(usageTable), flag("month", "month", month), text("deleted")},
+		"record": {prints(columns("time", "node", "actor", "remote", "what", "code"))},
+		"erase":  {text("to", "account")},
+		"audit":  {judged(noneMissing), flag("since", "since", moment), text("node")},
+	}
+}
+
+func prints(text view) option { return func(o *operation) { o.view = text } }
+
+// always sends a member even if no flag says so.
+func always(name string, value any) option { return func(o *operation) { o.given[name] = value } }
+
+// sentAs gives the arguments other names in the request than they have in the use line.
+func sentAs(names ...string) option { return func(o *operation) { o.names = names } }
+
+// text adds flags whose values are sent as they are, under the flags' names.
+func text(names ...string) option {
+	return func(o *operation) {
+		for _, name := range names {
+			flag(name, name, asIs)(o)
+		}
+	}
+}
+
+func required(name string) option {
+	return func(o *operation) { text(name)(o); o.required = name }
+}
+
+// flag adds a flag whose value is sent under another name, or in another form.
+func flag(name, as string, read func(string) (any, error)) option {
+	return func(o *operation) {
+		o.Flags().Func(name, "", func(text string) (err error) {
+			o.given[strings.ReplaceAll(as, "-", "_")], err = read(text)
+			return err
+		})
+	}
+}
+
+func yes(name string) option {
+	return func(o *operation) {
+		o.Flags().BoolFunc(name, "", func(text string) (err error) {
+			o.given[name], err = strconv.ParseBool(text)
+			return err
+		})
+	}
+}
+
+func asIs(text string) (any, error) { return text, nil }
+
+func lifetime(text string) (any, error) {
+	d, err := config.ParseDuration(text)
+	return int64(d.Seconds()), err
+}
+
+func fromFile(name string) (any, error) {
+	text, err := os.ReadFile(name)
+	return jsontext.Value(text), err
+}
+
+func node(text string) (any, error) { return parseNode(text) }
+
+func month(text string) (any, error) {
+	if _, err := time.Parse("2006-01", text); err != nil {
+		return nil, errors.New("not a month; write for example 2026-11")
+	}
+	return text, nil
+}
+
+func several(text string) (any, error) {
+	return strings.FieldsFunc(text, func(r rune) bool { return r == ',' }), nil
+}
+
+func moment(text string) (any, error) {
+	t, err := time.Parse(time.RFC3339, text)
+	if err != nil {
+		t, err = time.ParseInLocation(time.DateOnly, text, time.Local)
+	}
+	if ago, agoErr := config.ParseDuration(text); err != nil && agoErr == nil {
+		t, err = time.Now().Add(-ago), nil
+	}
+	if err != nil {
+		return "", errors.New(
+			"not a time; write 2026-11-23, 2026-11-23T13:20:00Z, or how long ago: 15m, 2d")
+	}
+	return t.UTC().Format(time.RFC3339Nano), nil
+}
+
+// judged makes the command fail for some answers, after it has printed them.
+func judged[T any](judge func(T) error) option {
+	return func(o *operation) { o.judge = func(answer any) error { return judge(as[T](answer)) } }
+}
+
+func noneMissing(x recovery.Audit) error {
+	if x.Missing == 0 {
+		return nil
+	}
+	return fmt.Errorf("%d accepted messages are in neither log nor store, the first with "+
+		"number %d. If a disk was lost, or a part or the database was restored from a backup, "+
+		"that is why. Once you know the cause, `forebay audit --write-off` counts them as known",
+		x.Missing, slices.Min(append(x.MissingNumbers, x.To)))
+}
