@@ -274,14 +274,23 @@ func (e *entry) isNew() {
 }
 
 func copyRows(ctx context.Context, tx *transaction, entries []*entry) error {
-	values := make([]any, len(messageColumns)) // of one row after the other
+	// Most columns are empty in most messages, and each costs both sides time even then.
+	var columns []column
+	var names []string
+	for _, c := range messageColumns {
+		if slices.ContainsFunc(entries, func(e *entry) bool { return !c.isNull(&e.row) }) {
+			columns = append(columns, c)
+			names = append(names, c.name)
+		}
+	}
+	values := make([]any, len(columns)) // of one row after the other
 	rows := pgx.CopyFromSlice(len(entries), func(i int) ([]any, error) {
-		for c := range messageColumns {
-			values[c] = messageColumns[c].at(&entries[i].row)
+		for c := range columns {
+			values[c] = columns[c].at(&entries[i].row)
 		}
 		return values, nil
 	})
-	n, err := tx.CopyFrom(ctx, pgx.Identifier{"messages"}, strings.Split(recordColumns, ", "), rows)
+	n, err := tx.CopyFrom(ctx, pgx.Identifier{"messages"}, names, rows)
 	if err == nil && n != int64(len(entries)) {
 		err = &refusal{errors.New("the table kept only some rows")} // INSERT will tell which
 	}
