@@ -104,7 +104,7 @@ func benchmarkInsert(b *testing.B, pg *sinktest.Postgres, keyed bool, rows, conn
 // copyPlain is what a program would do that need not ask what is there already.
 func copyPlain(ctx context.Context, pool *pgxpool.Pool, batch []message.Record) error {
 	now := time.Now()
-	names := []string{"id", "seq", "accepted_at", "stored_at", "node", "test", "callback", "account", "channel", "priority", "status", "body"}
+	names := []string{"id", "seq", "accepted_at", "stored_at", "node", "test", "derived", "account", "channel", "priority", "status", "body"}
 	_, err := pool.CopyFrom(ctx, pgx.Identifier{"messages"}, names, pgx.CopyFromSlice(len(batch), func(i int) ([]any, error) {
 		r := &batch[i]
 		return []any{[16]byte(r.ID), int64(r.Seq), r.AcceptedAt(), now, int32(r.ID.Node()), r.Test, r.Callback, r.Account, "store", "normal", "stored", r.Body}, nil
