@@ -36,10 +36,17 @@
 //
 // With a few rows, little of the server's time goes into the rows. For one webhook, nearly half of
 // it went into parsing and planning; the rest is mostly opening the indexes of a partition, and
-// the commit. So the inserts whose plans never change are procedures, whose plans the server keeps.
+// the commit. So the inserts whose plans never change are in a procedure, whose plans the server
+// keeps.
 // Statements on messages are planned each time, as only then are the other partitions left out.
 // That makes recording an outcome dearer than inserting a message, and so the dispatcher gathers
 // outcomes for longer than the drain gathers messages. BenchmarkLatency in appliance measures both.
+//
+// What is left is mostly the price of any durable transaction. On a machine where an insert of two
+// webhooks costs the server 1.35 ms, a commit alone costs 0.4. Two ways were tried that bring it to
+// 1.15: preparing every statement on direct connections, and one procedure for the whole insert,
+// outside a transaction block. The first needs a second way to work behind a pooler. The second
+// needs a third way to insert, which messages with a key or an e-mail address can't take.
 //
 // # Rows that can't be read or written
 //

@@ -182,7 +182,7 @@ func dialing(err error) string {
 }
 
 // lostQueue reports whether a statement was refused because its queue belongs to another process:
-// see deliverSQL.
+// see followSQL.
 func lostQueue(err error) bool {
 	var pgErr *pgconn.PgError
 	return errors.As(err, &pgErr) && pgErr.Code == "23502" && pgErr.TableName == "deliveries" && pgErr.ColumnName == "queue"

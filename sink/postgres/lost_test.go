@@ -127,7 +127,7 @@ func testLostAnswers(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatalf("insert: %v", err)
 	}
 	batch = w.n.letters(10)
-	f.waits.Store(ptr("/* deliver */")) // is sent with the commit
+	f.waits.Store(ptr("/* follow */")) // is sent with the commit
 	var down *sink.Down
 	if err := insert(); !errors.As(err, &down) || !down.Undecided {
 		t.Errorf("insert without an answer: error %v, want undecided", err)
@@ -151,7 +151,7 @@ func testLostAnswers(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatalf("record: %v", err)
 	}
 	changes = changes[5:]
-	f.waits.Store(ptr("/* deliver */")) // is sent with the commit
+	f.waits.Store(ptr("/* follow */")) // is sent with the commit
 	told = again.Load()
 	if err := record(); !errors.As(err, &down) || !down.Undecided {
 		t.Errorf("record without an answer: error %v, want undecided", err)

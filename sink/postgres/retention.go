@@ -278,21 +278,22 @@ func (rt *retention) dropRows(ctx context.Context, now time.Time) (err error) {
 // transactions that change these, and not when somebody asks. Each transaction adds rows of its
 // own, so that none waits for another; every minute they are summed up.
 
-// writeUsage adds the statement that writes the counts.
-func writeUsage(batch *pgx.Batch, usage map[sink.Usage]int64) {
+// usageArrays returns the counts as arguments of followSQL.
+func usageArrays(usage map[sink.Usage]int64) []any {
 	var accounts, channels, statuses []string
 	var days []time.Time
 	var counts []int64
 	for u, n := range usage {
-		if n != 0 {
-			accounts, days, counts = append(accounts, cleaned(u.Account)), append(days, u.Day), append(counts, n)
-			channels, statuses = append(channels, u.Channel.String()), append(statuses, u.Status.String())
+		if n == 0 {
+			continue
 		}
+		accounts = append(accounts, cleaned(u.Account))
+		days = append(days, u.Day)
+		channels = append(channels, u.Channel.String())
+		statuses = append(statuses, u.Status.String())
+		counts = append(counts, n)
 	}
-	if len(counts) > 0 {
-		batch.Queue("/* count usage */ CALL count_usage($1, $2, $3, $4, $5)",
-			accounts, days, channels, statuses, counts)
-	}
+	return []any{accounts, days, channels, statuses, counts}
 }
 
 // sumUsage sums up what transactions have counted. Several appliances may do so at the same time,

@@ -237,25 +237,24 @@ COMMENT ON COLUMN dropped_numbers.until IS 'all ids of the partition were lower'
 
 -- Nearly every transaction ends with the two inserts below, and for a few rows it costs more to parse and plan them than to
 -- carry them out. A server keeps the plans of a procedure, also behind a pooler, where nothing can be prepared. Only a
--- statement whose best plan does not depend on the size of a table or on its arguments belongs here.
-
-CREATE PROCEDURE count_usage(accounts text[], days date[], channels text[], statuses text[], counts bigint[])
-LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
+-- statement whose best plan does not depend on the size of a table or on its arguments belongs here. The arrays are read
+-- by subscripts: with unnest, a plan made for the very arguments would look cheaper, and the server would make it each time.
+CREATE PROCEDURE add_following(
+    usage_accounts text[], days date[], channels text[], statuses text[], counts bigint[],
+    to_queue integer, caller uuid, ids uuid[], priorities integer[], delays bigint[],
+    accounts text[], destinations text[], were_tried boolean[], lives bigint[])
+LANGUAGE plpgsql AS $$
 BEGIN
     INSERT INTO usage_changes (account, day, channel, status, count)
-    SELECT unnest(accounts), unnest(days), unnest(channels), unnest(statuses), unnest(counts);
-END $$;
+    SELECT usage_accounts[i], days[i], channels[i], statuses[i], counts[i] FROM generate_subscripts(counts, 1) i;
 
--- If the caller no longer owns the queue, the new rows have none, which the table refuses. The lock makes a take-over wait
--- for the end of the caller's transaction. Delays and lives are in ms; a life that is NULL never ends.
-CREATE PROCEDURE add_deliveries(to_queue integer, caller uuid, ids uuid[], priorities integer[], delays bigint[],
-    accounts text[], destinations text[], were_tried boolean[], lives bigint[])
-LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
-BEGIN
-    INSERT INTO deliveries (id, queue, priority, due, account, destination, tried, expires)
-    SELECT id, (SELECT queue FROM queues WHERE queue = to_queue AND owner = caller FOR KEY SHARE), priority,
-        CASE WHEN delay > 0 THEN now() + delay * interval '1 ms' ELSE '-infinity' END, account, destination, tried,
-        now() + life * interval '1 ms'
-    FROM (SELECT unnest(ids) AS id, unnest(priorities) AS priority, unnest(delays) AS delay, unnest(accounts) AS account,
-        unnest(destinations) AS destination, unnest(were_tried) AS tried, unnest(lives) AS life) added;
+    -- If the caller no longer owns the queue, the new rows have none, which the table refuses. The lock makes a take-over
+    -- wait for the end of the caller's transaction. Delays and lives are in ms; a life that is NULL never ends.
+    IF cardinality(ids) > 0 THEN
+        INSERT INTO deliveries (id, queue, priority, due, account, destination, tried, expires)
+        SELECT ids[i], (SELECT queue FROM queues WHERE queue = to_queue AND owner = caller FOR KEY SHARE), priorities[i],
+            CASE WHEN delays[i] > 0 THEN now() + delays[i] * interval '1 ms' ELSE '-infinity' END,
+            accounts[i], destinations[i], were_tried[i], now() + lives[i] * interval '1 ms'
+        FROM generate_subscripts(ids, 1) i;
+    END IF;
 END $$;
