@@ -1,6 +1,7 @@
 package appliance_test
 
 import (
+	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 
 	"forebay/appliance/appliancetest"
 	"forebay/sink/sinktest"
@@ -22,7 +24,8 @@ import (
 )
 
 // BenchmarkLatency measures the time from the request until a webhook is with its receiver, and
-// what that costs PostgreSQL: the sooner a message is stored, the fewer share a transaction.
+// what that costs PostgreSQL: the sooner a message is stored, the fewer share a transaction. The
+// baseline is the least that anybody could write instead: see startPlainOutbox.
 func BenchmarkLatency(b *testing.B) {
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
 	p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"),
@@ -31,26 +34,80 @@ func BenchmarkLatency(b *testing.B) {
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]")
 	timeWebhooks(b, p.URL, p.Key, 1, time.Second) // after which the tables are there
 	addOldPartitions(b, pg)
+	plain := startPlainOutbox(b, pg)
+	// A server that has run for a while uses the files of its log again, and makes no new ones.
+	for range 6 {
+		pg.ExecSQL("SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()")
+	}
+	pg.ExecSQL("CHECKPOINT")
 	// Otherwise the kernel writes all that to disk in the middle of a measurement.
 	syscall.Sync()
-	timeWebhooks(b, p.URL, p.Key, 200, time.Second) // so that the connections know the tables
+	// The connections get to know the tables, and the audit that follows a start passes.
+	timeWebhooks(b, p.URL, p.Key, 1000, 5*time.Second)
 	for _, c := range []struct {
 		rate  int
 		cores string
 	}{{20, ""}, {200, "≤ 0.15"}, {1000, ""}} {
 		b.Run(fmt.Sprint("rate=", c.rate), func(b *testing.B) {
-			used, began := pg.ProcessorTime(), time.Now()
-			p50, p99 := timeWebhooks(b, p.URL, p.Key, c.rate, 8*time.Second)
-			cores := float64(pg.ProcessorTime()-used) / float64(time.Since(began))
+			measure := func(url string) (p50, p99, cores float64) {
+				used, began := pg.ProcessorTime(), time.Now()
+				p50, p99 = timeWebhooks(b, url, p.Key, c.rate, 8*time.Second)
+				return p50, p99, float64(pg.ProcessorTime()-used) / float64(time.Since(began))
+			}
+			p50, p99, cores := measure(p.URL)
+			plainP50, plainP99, plainCores := measure(plain)
 			b.ReportMetric(p50, "p50-ms")
 			b.ReportMetric(p99, "p99-ms")
 			b.ReportMetric(cores, "database-cores")
+			b.ReportMetric(plainP50, "plain-p50-ms")
+			b.ReportMetric(plainP99, "plain-p99-ms")
+			b.ReportMetric(cores/plainCores, "cores/plain")
 			name := fmt.Sprintf("webhooks through PostgreSQL, %d/s: ", c.rate)
 			report(name+"from the request to the receiver",
-				fmt.Sprintf("p50 %.1f ms, p99 %.1f ms", p50, p99), "≤ 10 ms, ≤ 40 ms")
-			report(name+"cores of the database", fmt.Sprintf("%.3f", cores), c.cores)
+				fmt.Sprintf("p50 %.1f ms, p99 %.1f ms (plain outbox: %.1f, %.1f)",
+					p50, p99, plainP50, plainP99), "≤ 10 ms, ≤ 40 ms")
+			report(name+"cores of the database",
+				fmt.Sprintf("%.3f (÷ plain outbox: %.2f)", cores, cores/plainCores), c.cores)
 		})
 	}
+}
+
+// startPlainOutbox starts a server that inserts a row for each webhook, posts it, and deletes the
+// row: two prepared statements on a table with one index. It returns its URL.
+func startPlainOutbox(b *testing.B, pg *sinktest.Postgres) string {
+	pool, err := pgxpool.New(b.Context(), pg.NewDatabase()+"&pool_max_conns=16&pool_min_conns=16")
+	must2(b, err)
+	b.Cleanup(pool.Close)
+	_, err = pool.Exec(b.Context(), "CREATE TABLE outbox (id bigserial PRIMARY KEY, body text)")
+	must2(b, err)
+	client := http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 1000}}
+	b.Cleanup(client.CloseIdleConnections)
+	pass := func(r *http.Request) error {
+		var m struct{ To, Body string }
+		if err := json.NewDecoder(r.Body).Decode(&m); err != nil {
+			return err
+		}
+		var id int64
+		const insert = "INSERT INTO outbox (body) VALUES ($1) RETURNING id"
+		if err := pool.QueryRow(r.Context(), insert, m.Body).Scan(&id); err != nil {
+			return err
+		}
+		resp, err := client.Post(m.To, "text/plain", strings.NewReader(m.Body))
+		if err != nil {
+			return err
+		}
+		resp.Body.Close()
+		_, err = pool.Exec(r.Context(), "DELETE FROM outbox WHERE id = $1", id)
+		return err
+	}
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := pass(r); err != nil {
+			b.Error(err)
+		}
+		w.WriteHeader(http.StatusAccepted)
+	}))
+	b.Cleanup(server.Close)
+	return server.URL
 }
 
 // addOldPartitions gives the table messages as many partitions as it has after three months.
