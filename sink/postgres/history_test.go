@@ -49,7 +49,7 @@ func (g *group) member(t *testing.T, pg *sinktest.Postgres, url string, node uin
 		}
 		c.Holder = func(context.Context) string { return "g" }
 	})
-	w.n.number, w.follower.renew = node, history.RenewEvery/hurry
+	w.n.number, w.watch.follower.renew = node, history.RenewEvery/hurry
 	return w.begin(t)
 }
 

@@ -13,16 +13,10 @@ import (
 	"forebay/wal/message"
 )
 
-// reader finds what clients and operators ask for.
-type reader struct {
-	*database
-	searchTime time.Duration // see the constant; shorter in tests
-}
-
-func (r *reader) Get(
+func (s *Store) Get(
 	ctx context.Context, account string, id message.ID,
 ) (found message.Record, err error) {
-	err = r.do(ctx, "get", func(ctx context.Context, conn *pgx.Conn) (err error) {
+	err = s.do(ctx, "get", func(ctx context.Context, conn *pgx.Conn) (err error) {
 		rows, _ := conn.Query(ctx, "/* get */ SELECT "+recordColumns+" FROM messages WHERE id = $1", id)
 		found, err = pgx.CollectOneRow(rows, scanRecord)
 		return err
@@ -81,7 +75,7 @@ func sourceOf(q *message.Query) string {
 	return "true"
 }
 
-func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, err error) {
+func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, err error) {
 	const most = 1000
 	if q.Limit < 1 || q.Limit > most {
 		return page, fmt.Errorf("list: limit %d is not within 1 and %d", q.Limit, most)
@@ -90,13 +84,13 @@ func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, 
 	if q.Outline {
 		columns = outlineColumns
 	}
-	err = r.do(ctx, "list", func(ctx context.Context, conn *pgx.Conn) error {
-		ids, next, err := r.search(ctx, conn, &q)
+	err = s.do(ctx, "list", func(ctx context.Context, conn *pgx.Conn) error {
+		ids, next, err := s.search(ctx, conn, &q)
 		page = message.Page{Next: next}
 		if err != nil || len(ids) == 0 {
 			return err
 		}
-		page.Records, err = query(ctx, r.logger, conn, scanRecord,
+		page.Records, err = query(ctx, s.logger, conn, scanRecord,
 			"/* listed */ SELECT "+columns+" FROM messages WHERE id = ANY($1) ORDER BY id DESC", ids)
 		return err
 	})
@@ -104,7 +98,7 @@ func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, 
 }
 
 // search returns the ids of a page, and where the next one begins.
-func (r *reader) search(
+func (s *Store) search(
 	ctx context.Context, conn *pgx.Conn, q *message.Query,
 ) (ids []message.ID, next message.ID, err error) {
 	channel, statuses := "", []string{}
@@ -124,7 +118,7 @@ func (r *reader) search(
 	}
 	sql, began := fmt.Sprintf(listSQL, sourceOf(q)), time.Now()
 	for step := firstStep; ; step *= 2 {
-		looked, err := query(ctx, r.logger, conn, pgx.RowToStructByPos[candidate], sql,
+		looked, err := query(ctx, s.logger, conn, pgx.RowToStructByPos[candidate], sql,
 			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, step, q.Limit+1-len(ids), q.Copied,
 			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks)
 		if err != nil {
@@ -142,7 +136,7 @@ func (r *reader) search(
 			return ids[:q.Limit], ids[q.Limit-1], nil
 		case !more:
 			return ids, next, nil
-		case time.Since(began) > r.searchTime:
+		case time.Since(began) > s.searchTime:
 			return ids, to, nil
 		}
 	}
@@ -164,11 +158,11 @@ const countSQL = `/* count */ SELECT stored, stored - open FROM
 		UNION ALL SELECT seq FROM messages
 			WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND node = $1 AND seq BETWEEN $2 AND $3) o) open`
 
-func (r *reader) Count(
+func (s *Store) Count(
 	ctx context.Context, node uint16, from, to uint64,
 ) (tally sink.Tally, err error) {
 	first, last := seqRange(from, to)
-	err = r.row(ctx, "count", countSQL, []any{int32(node), first, last}, &tally.Stored, &tally.Final)
+	err = s.row(ctx, "count", countSQL, []any{int32(node), first, last}, &tally.Stored, &tally.Final)
 	return tally, err
 }
 
@@ -179,11 +173,11 @@ const missingSQL = `/* missing */ SELECT generate_series(seq + 1, least(last, se
 			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) there) gaps
 	WHERE last > seq ORDER BY missing LIMIT $4`
 
-func (r *reader) Missing(
+func (s *Store) Missing(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) ([]uint64, error) {
 	first, last := seqRange(from, to)
-	return ask(ctx, r.database, "missing", pgx.RowTo[uint64], missingSQL, int32(node), first, last, int64(limit))
+	return ask(ctx, s.database, "missing", pgx.RowTo[uint64], missingSQL, int32(node), first, last, int64(limit))
 }
 
 // firstSinceSQL uses that a node's ids and numbers rise together. It first asks for the node's
@@ -195,10 +189,10 @@ const firstSinceSQL = `/* first since */
 		AND (SELECT id >= $2 FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC LIMIT 1) ORDER BY id LIMIT 1)
 	UNION ALL SELECT 0 LIMIT 1`
 
-func (r *reader) FirstSince(
+func (s *Store) FirstSince(
 	ctx context.Context, node uint16, t time.Time,
 ) (first uint64, err error) {
-	err = r.row(ctx, "first since", firstSinceSQL, []any{int32(node), message.FirstID(t)}, &first)
+	err = s.row(ctx, "first since", firstSinceSQL, []any{int32(node), message.FirstID(t)}, &first)
 	return first, err
 }
 
@@ -209,15 +203,15 @@ const issuedSQL = `/* issued */ (SELECT seq, id FROM messages WHERE node = $1 AN
 // Issued returns the highest number of a node's messages that the database ever had, and the
 // message's id. If retention has deleted the message, it is a later id. Zero means that there was
 // none.
-func (r *reader) Issued(ctx context.Context, node uint16) (seq uint64, id message.ID, err error) {
-	err = r.row(ctx, "issued", issuedSQL, []any{int32(node)}, &seq, &id)
+func (s *Store) Issued(ctx context.Context, node uint16) (seq uint64, id message.ID, err error) {
+	err = s.row(ctx, "issued", issuedSQL, []any{int32(node)}, &seq, &id)
 	return seq, id, err
 }
 
-func (r *reader) Suppressions(
+func (s *Store) Suppressions(
 	ctx context.Context, account, from string, limit int,
 ) ([]message.Suppression, error) {
-	return ask(ctx, r.database, "suppressions", pgx.RowToStructByPos[message.Suppression],
+	return ask(ctx, s.database, "suppressions", pgx.RowToStructByPos[message.Suppression],
 		`/* suppressions */ SELECT account, address, reason, date_trunc('second', created_at) FROM suppressions
 		WHERE account = $1 AND address >= $2 ORDER BY address LIMIT $3`, account, from, limit)
 }
@@ -238,9 +232,9 @@ const claimedSQL = `/* claimed */ SELECT id, fingerprint
 
 // Claimed returns which messages have the idempotency keys of accounts: another node may have
 // accepted them.
-func (r *reader) Claimed(ctx context.Context, accounts, keys []string) ([]Claim, error) {
-	return ask(ctx, r.database, "claimed", func(row pgx.CollectableRow) (c Claim, err error) {
+func (s *Store) Claimed(ctx context.Context, accounts, keys []string) ([]Claim, error) {
+	return ask(ctx, s.database, "claimed", func(row pgx.CollectableRow) (c Claim, err error) {
 		err = row.Scan(c.targets()...)
 		return c, err
-	}, claimedSQL, accounts, keys, time.Now().Add(-r.Tuning().IdempotencyTTL))
+	}, claimedSQL, accounts, keys, time.Now().Add(-s.Tuning().IdempotencyTTL))
 }

@@ -12,9 +12,6 @@ import (
 	"forebay/wal/message"
 )
 
-// queue finds what still has to be sent, and what is due.
-type queue struct{ *owner }
-
 const deliveryColumns = "id, queue, destination, expires - now()" // those that collectDeliveries reads
 
 // scanSQL finds the flows that follow a given one: it goes from one to the next by the index.
@@ -30,8 +27,8 @@ const scanSQL = `/* scan */ WITH RECURSIVE flow AS (
 			ORDER BY account, destination, tried LIMIT 1) next WHERE flow.n < $6)
 	SELECT account, destination, tried FROM flow ORDER BY n`
 
-func (q *queue) Scan(ctx context.Context, after sink.Flow, limit int) ([]sink.Flow, error) {
-	return ask(ctx, q.database, "scan", func(row pgx.CollectableRow) (sink.Flow, error) {
+func (s *Store) Scan(ctx context.Context, after sink.Flow, limit int) ([]sink.Flow, error) {
+	return ask(ctx, s.database, "scan", func(row pgx.CollectableRow) (sink.Flow, error) {
 		flow := after
 		err := row.Scan(&flow.Account, &flow.Destination, &flow.Tried)
 		return flow, err
@@ -50,7 +47,7 @@ const readSQL = `/* read on */ SELECT ` + deliveryColumns + ` FROM (SELECT unnes
 		ORDER BY account, destination, tried, id LIMIT flow.n) head
 	WHERE a = flow.account AND d = flow.destination AND t = flow.tried ORDER BY place, id`
 
-func (q *queue) Read(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery, error) {
+func (s *Store) Read(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery, error) {
 	if len(from) == 0 {
 		return nil, nil
 	}
@@ -61,21 +58,21 @@ func (q *queue) Read(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery,
 		queues[i], lanes[i], limits[i], after[i] = c.Queue, int32(c.Lane), int32(c.Limit), c.After
 		accounts[i], destinations[i], tried[i] = c.Account, c.Destination, c.Tried
 	}
-	return q.readDeliveries(ctx, "read on", readSQL, queues, lanes, accounts, destinations, tried, after, limits)
+	return s.readDeliveries(ctx, "read on", readSQL, queues, lanes, accounts, destinations, tried, after, limits)
 }
 
-func (q *queue) Expired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
-	return q.readDeliveries(ctx, "expired", "/* expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
+func (s *Store) Expired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
+	return s.readDeliveries(ctx, "expired", "/* expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
 		CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE queue = q AND expires <= now() ORDER BY expires LIMIT $2) d
-		ORDER BY expires LIMIT $2`, q.Owned().Queues, limit)
+		ORDER BY expires LIMIT $2`, s.Owned().Queues, limit)
 }
 
-func (q *queue) Waiting(
+func (s *Store) Waiting(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
 	for after := (message.ID{}); ; {
-		found, err := q.readDeliveries(ctx, "waiting", "/* waiting */ SELECT "+deliveryColumns+` FROM deliveries
-			WHERE queue = ANY($1) AND account = $2 AND id > $3 ORDER BY id LIMIT 500`, q.Owned().Queues, account, after)
+		found, err := s.readDeliveries(ctx, "waiting", "/* waiting */ SELECT "+deliveryColumns+` FROM deliveries
+			WHERE queue = ANY($1) AND account = $2 AND id > $3 ORDER BY id LIMIT 500`, s.Owned().Queues, account, after)
 		if err != nil || len(found) == 0 {
 			return err
 		}
@@ -86,13 +83,13 @@ func (q *queue) Waiting(
 	}
 }
 
-func (q *queue) Find(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
+func (s *Store) Find(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
 	var node int32
-	err := q.row(ctx, "find", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1", []any{id}, &node)
+	err := s.row(ctx, "find", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1", []any{id}, &node)
 	if err != nil {
 		return nil, 0, err
 	}
-	found, err := q.readDeliveries(ctx, "find", "/* find */ SELECT "+deliveryColumns+" FROM deliveries WHERE id = $1", id)
+	found, err := s.readDeliveries(ctx, "find", "/* find */ SELECT "+deliveryColumns+" FROM deliveries WHERE id = $1", id)
 	if err != nil || len(found) == 0 {
 		return nil, 0, cmp.Or(err, sink.ErrNotFound)
 	}
@@ -101,11 +98,11 @@ func (q *queue) Find(ctx context.Context, id message.ID) (*sink.Delivery, uint16
 
 // readDeliveries reads deliveries by their deliveryColumns, and their messages, all as of one
 // moment.
-func (q *queue) readDeliveries(
+func (s *Store) readDeliveries(
 	ctx context.Context, op, sql string, args ...any,
 ) (found []*sink.Delivery, err error) {
-	err = q.doAs(ctx, op, pgx.RepeatableRead, func(ctx context.Context, conn *pgx.Conn) (err error) {
-		found, err = q.collectDeliveries(ctx, conn, sql, args...)
+	err = s.doAs(ctx, op, pgx.RepeatableRead, func(ctx context.Context, conn *pgx.Conn) (err error) {
+		found, err = s.collectDeliveries(ctx, conn, sql, args...)
 		return err
 	})
 	return found, err
@@ -113,12 +110,12 @@ func (q *queue) readDeliveries(
 
 // collectDeliveries reads deliveries and their messages. A delivery whose message can't be read is
 // set aside.
-func (q *queue) collectDeliveries(
+func (s *Store) collectDeliveries(
 	ctx context.Context, conn *pgx.Conn, sql string, args ...any,
 ) ([]*sink.Delivery, error) {
 	asked := time.Now()
 	var ids []message.ID
-	found, err := query(ctx, q.logger, conn, func(row pgx.CollectableRow) (*sink.Delivery, error) {
+	found, err := query(ctx, s.logger, conn, func(row pgx.CollectableRow) (*sink.Delivery, error) {
 		d := &sink.Delivery{}
 		var left *time.Duration
 		err := row.Scan(&d.Record.ID, &d.Queue, &d.Record.Destination, &left)
@@ -131,7 +128,7 @@ func (q *queue) collectDeliveries(
 	if err != nil || len(found) == 0 {
 		return nil, err
 	}
-	byID, err := q.readMessages(ctx, conn, ids)
+	byID, err := s.readMessages(ctx, conn, ids)
 	if err != nil {
 		return nil, err
 	}
@@ -147,18 +144,18 @@ func (q *queue) collectDeliveries(
 		return false
 	})
 	if len(lost) > 0 {
-		err = q.setAside(ctx, conn, lost, "they are not in the table messages, or can't be read there")
+		err = s.setAside(ctx, conn, lost, "they are not in the table messages, or can't be read there")
 	}
 	return found, err
 }
 
 // readMessages returns messages with their texts, also if these are their events'. Those that can't
 // be read are missing.
-func (q *queue) readMessages(
+func (s *Store) readMessages(
 	ctx context.Context, conn *pgx.Conn, ids []message.ID,
 ) (map[message.ID]*message.Record, error) {
 	// By a list of ids, the planner can leave most partitions out.
-	records, err := query(ctx, q.logger, conn, scanRecord,
+	records, err := query(ctx, s.logger, conn, scanRecord,
 		"/* read messages */ SELECT "+recordColumns+" FROM messages WHERE id = ANY($1)", ids)
 	if err != nil {
 		return nil, err
@@ -175,7 +172,7 @@ func (q *queue) readMessages(
 	if len(events) == 0 {
 		return byID, nil
 	}
-	texts, err := q.readMessages(ctx, conn, events)
+	texts, err := s.readMessages(ctx, conn, events)
 	for id, r := range byID {
 		if event := texts[r.Event]; event != nil {
 			r.Carry(&event.Message)
@@ -196,8 +193,8 @@ const backlogSQL = `/* backlog */ SELECT queue, node, made_by, service, (ready *
 	JOIN queues USING (queue) CROSS JOIN (SELECT greatest(1, pg_relation_size('deliveries') / 8192e3) AS pages) size
 	ORDER BY queue, service`
 
-func (q *queue) Backlog(ctx context.Context) ([]sink.Backlog, error) {
-	return ask(ctx, q.database, "backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
+func (s *Store) Backlog(ctx context.Context) ([]sink.Backlog, error) {
+	return ask(ctx, s.database, "backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
 }
 
 // dueSQL finds the deliveries of this process that are due next, by the index: in each lane of each
@@ -221,10 +218,10 @@ var wakeSQL = `/* wake */ UPDATE deliveries d SET due = '-infinity' WHERE id = A
 
 // Wake implements sink.Queue. One list says what is due and what comes next: the first delivery in
 // it that was not made ready, because there are too many or because somebody else has changed it.
-func (q *queue) Wake(
+func (s *Store) Wake(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
-	first, err := ask(ctx, q.database, "due", pgx.RowToStructByPos[due], dueSQL, q.id, limit+1)
+	first, err := ask(ctx, s.database, "due", pgx.RowToStructByPos[due], dueSQL, s.id, limit+1)
 	var ids []message.ID
 	for _, d := range first {
 		if d.In <= 0 && len(ids) < limit {
@@ -234,13 +231,13 @@ func (q *queue) Wake(
 	woken := map[message.ID]bool{}
 	if len(ids) > 0 {
 		err = halve(ids, func(some []message.ID) error {
-			found, err := q.makeReady(ctx, some)
+			found, err := s.makeReady(ctx, some)
 			for _, d := range found {
 				woken[d.Record.ID] = true
 			}
 			ready = append(ready, found...)
 			return err
-		}, func(id message.ID, reason error) error { return q.giveUp(ctx, id, reason) })
+		}, func(id message.ID, reason error) error { return s.giveUp(ctx, id, reason) })
 	}
 	next = -1
 	if i := slices.IndexFunc(first, func(d due) bool { return !woken[d.ID] }); i >= 0 {
@@ -250,15 +247,15 @@ func (q *queue) Wake(
 }
 
 // makeReady makes those deliveries ready that are still due, and returns them.
-func (q *queue) makeReady(
+func (s *Store) makeReady(
 	ctx context.Context, ids []message.ID,
 ) (ready []*sink.Delivery, err error) {
-	err = q.transact(ctx, "wake", func(ctx context.Context, tx *transaction) error {
-		begun, err := query(ctx, q.logger, tx.Conn, pgx.RowTo[message.ID], startSQL, ids)
+	err = s.transact(ctx, "wake", func(ctx context.Context, tx *transaction) error {
+		begun, err := query(ctx, s.logger, tx.Conn, pgx.RowTo[message.ID], startSQL, ids)
 		if err != nil {
 			return err
 		}
-		ready, err = q.collectDeliveries(ctx, tx.Conn, wakeSQL, ids, q.id)
+		ready, err = s.collectDeliveries(ctx, tx.Conn, wakeSQL, ids, s.id)
 		for _, d := range ready {
 			if slices.Contains(begun, d.Record.ID) {
 				tx.note(&d.Record, &message.State{Status: message.Scheduled})

@@ -17,28 +17,25 @@ import (
 	"forebay/wal/message"
 )
 
-// retention makes the partitions of the table messages, and deletes what is old.
-type retention struct{ *database }
-
 // maintain does every minute what the tables need, until ctx ends. Whatever fails is done a minute
 // later.
-func (rt *retention) maintain(ctx context.Context) {
+func (db *database) maintain(ctx context.Context) {
 	_ = sink.Repeat(ctx, 0, time.Minute, func() {
-		err := errors.Join(rt.do(ctx, "create partitions", rt.prepareDays), rt.sumUsage(ctx))
-		now, errClock := rt.sureOf(ctx, time.Now())
+		err := errors.Join(db.do(ctx, "create partitions", db.prepareDays), db.sumUsage(ctx))
+		now, errClock := db.sureOf(ctx, time.Now())
 		if errClock == nil {
-			err = errors.Join(err, rt.dropPartitions(ctx, now), rt.dropRows(ctx, now))
+			err = errors.Join(err, db.dropPartitions(ctx, now), db.dropRows(ctx, now))
 		}
 		if err = errors.Join(err, errClock); err != nil && ctx.Err() == nil {
-			rt.logger.Warn("upkeep of the database fails", "error", err)
+			db.logger.Warn("upkeep of the database fails", "error", err)
 		}
 	})
 }
 
 // sureOf returns the earlier one of now and the database's time: a clock that is ahead must not
 // delete what all nodes have.
-func (rt *retention) sureOf(ctx context.Context, now time.Time) (sure time.Time, err error) {
-	err = rt.row(ctx, "read the clock", "/* clock */ SELECT least(now(), $1)", []any{now}, &sure)
+func (db *database) sureOf(ctx context.Context, now time.Time) (sure time.Time, err error) {
+	err = db.row(ctx, "read the clock", "/* clock */ SELECT least(now(), $1)", []any{now}, &sure)
 	return sure, err
 }
 
@@ -85,10 +82,10 @@ func newPartition(d, each day, there []partition) (p partition, ok bool) {
 
 // prepareDays makes the partitions from yesterday to three days ahead, enough for a weekend without
 // anybody there.
-func (rt *retention) prepareDays(ctx context.Context, conn *pgx.Conn) (err error) {
+func (db *database) prepareDays(ctx context.Context, conn *pgx.Conn) (err error) {
 	today := dayAt(time.Now())
 	for d := today - 1; d <= today+3 && err == nil; d++ {
-		err = rt.prepareDay(ctx, conn, d)
+		err = db.prepareDay(ctx, conn, d)
 	}
 	return err
 }
@@ -98,15 +95,15 @@ const migrationLock = 0x666f7265626179 // "forebay": the advisory lock for migra
 // prepareDay makes a partition for a day that has none. It attaches a new table, as CREATE TABLE …
 // PARTITION OF would block inserts. If an operator has detached a partition, its table is still
 // there, and is attached again. The lock has one appliance do this at a time.
-func (rt *retention) prepareDay(ctx context.Context, conn *pgx.Conn, d day) error {
+func (db *database) prepareDay(ctx context.Context, conn *pgx.Conn, d day) error {
 	if _, err := conn.Exec(ctx, fmt.Sprintf("SELECT pg_advisory_xact_lock(%d)", migrationLock)); err != nil {
 		return err
 	}
-	there, err := query(ctx, rt.logger, conn, scanPartition, partitionsSQL)
+	there, err := query(ctx, db.logger, conn, scanPartition, partitionsSQL)
 	if err != nil {
 		return err
 	}
-	p, ok := newPartition(d, daysEach(rt.Tuning().Retention), there)
+	p, ok := newPartition(d, daysEach(db.Tuning().Retention), there)
 	if !ok {
 		return nil
 	}
@@ -136,26 +133,26 @@ func scanPartition(row pgx.CollectableRow) (p partition, err error) {
 
 // Kept implements sink.Store. The retention may have been shorter a while ago, so what was dropped
 // counts, too.
-func (rt *retention) Kept(ctx context.Context) (time.Time, error) {
+func (db *database) Kept(ctx context.Context) (time.Time, error) {
 	var dropped message.ID
-	err := rt.row(ctx, "last dropped", `/* last dropped */ SELECT until FROM dropped_numbers
+	err := db.row(ctx, "last dropped", `/* last dropped */ SELECT until FROM dropped_numbers
 		UNION ALL SELECT '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC LIMIT 1`, nil, &dropped)
-	return max(dayOf(dropped), dayAt(sink.Retained(rt.Tuning().Retention))).begin(), err
+	return max(dayOf(dropped), dayAt(sink.Retained(db.Tuning().Retention))).begin(), err
 }
 
 // dropPartitions drops the partitions that are past their retention. If one can't be, the others
 // still are.
-func (rt *retention) dropPartitions(ctx context.Context, now time.Time) error {
-	cutoff := now.Add(-rt.Tuning().Retention)
-	all, err := ask(ctx, rt.database, "list partitions", scanPartition, partitionsSQL)
+func (db *database) dropPartitions(ctx context.Context, now time.Time) error {
+	cutoff := now.Add(-db.Tuning().Retention)
+	all, err := ask(ctx, db, "list partitions", scanPartition, partitionsSQL)
 	for _, p := range all {
 		if !p.ours() || p.to.begin().After(cutoff) {
 			continue
 		}
 		for at := new(numbered); at != nil; {
 			var next *numbered
-			failed := rt.do(ctx, "drop partition", func(ctx context.Context, conn *pgx.Conn) (err error) {
-				next, err = rt.dropPartition(ctx, conn, p, cutoff, *at)
+			failed := db.do(ctx, "drop partition", func(ctx context.Context, conn *pgx.Conn) (err error) {
+				next, err = db.dropPartition(ctx, conn, p, cutoff, *at)
 				return err
 			})
 			if failed != nil {
@@ -190,7 +187,7 @@ type numbered struct { // a message, by its number
 // Its lock on the partition keeps others from adding rows until it has ended. It does not wait long
 // for that lock, because inserts would wait behind it. The whole table is locked only by the last
 // statements, which the server gets together: so that lock never waits for this process.
-func (rt *retention) dropPartition(
+func (db *database) dropPartition(
 	ctx context.Context, conn *pgx.Conn, p partition, cutoff time.Time, behind numbered,
 ) (*numbered, error) {
 	_, err := conn.Exec(ctx, `SET LOCAL lock_timeout = '1s'; SET LOCAL enable_bitmapscan = on;
@@ -208,14 +205,14 @@ func (rt *retention) dropPartition(
 		return nil, err
 	}
 	sql := fmt.Sprintf(noteNumbersSQL, p.table, p.to.firstID())
-	noted, err := query(ctx, rt.logger, conn, pgx.RowToAddrOfStructByPos[numbered], sql, behind.Node, behind.Seq)
+	noted, err := query(ctx, db.logger, conn, pgx.RowToAddrOfStructByPos[numbered], sql, behind.Node, behind.Seq)
 	if err != nil || len(noted) > 0 {
 		return append(noted, nil)[0], err
 	}
 	_, err = conn.Exec(ctx, fmt.Sprintf("DELETE FROM deliveries WHERE id >= '%s' AND id < '%s'; DROP TABLE %s; COMMIT",
 		p.from.firstID(), p.to.firstID(), p.table))
 	if err == nil {
-		rt.logger.Info("partition dropped", "table", p.table, "retention", rt.Tuning().Retention)
+		db.logger.Info("partition dropped", "table", p.table, "retention", db.Tuning().Retention)
 	}
 	return nil, err
 }
@@ -243,8 +240,8 @@ var eraseSQL = func() string {
 	return "/* erase */ UPDATE messages SET " + sets + " WHERE id = ANY($1)"
 }()
 
-func (rt *retention) Erase(ctx context.Context, ids []message.ID) error {
-	return rt.do(ctx, "erase", func(ctx context.Context, conn *pgx.Conn) error {
+func (db *database) Erase(ctx context.Context, ids []message.ID) error {
+	return db.do(ctx, "erase", func(ctx context.Context, conn *pgx.Conn) error {
 		_, err := conn.Exec(ctx, eraseSQL, ids)
 		return err
 	})
@@ -252,7 +249,7 @@ func (rt *retention) Erase(ctx context.Context, ids []message.ID) error {
 
 // dropRows deletes old texts, and old rows of the tables without partitions. A statement takes a
 // thousand at a time, so that none holds many locks or runs for long.
-func (rt *retention) dropRows(ctx context.Context, now time.Time) (err error) {
+func (db *database) dropRows(ctx context.Context, now time.Time) (err error) {
 	rows := func(table, column string) string {
 		return fmt.Sprintf(`/* drop %[1]s */ DELETE FROM %[1]s WHERE %[2]s <= $1
 			AND %[2]s <= (SELECT max(%[2]s) FROM (SELECT %[2]s FROM %[1]s ORDER BY %[2]s LIMIT 1000) oldest)`, table, column)
@@ -261,10 +258,10 @@ func (rt *retention) dropRows(ctx context.Context, now time.Time) (err error) {
 		what, sql string
 		before    time.Time
 	}{{"claims", rows("claims", "expires_at"), now}, {"reports", rows("reports", "received_at"), now.Add(-sink.EarlyReports)},
-		{"usage", rows("usage", "day"), now.Add(-sink.UsageKept - rt.Tuning().Retention)}, {"texts", dropTextsSQL, now}} {
+		{"usage", rows("usage", "day"), now.Add(-sink.UsageKept - db.Tuning().Retention)}, {"texts", dropTextsSQL, now}} {
 		for deleted := int64(1); deleted > 0; {
 			deleted = 0
-			err = errors.Join(err, rt.do(ctx, "drop old "+old.what, func(ctx context.Context, conn *pgx.Conn) error {
+			err = errors.Join(err, db.do(ctx, "drop old "+old.what, func(ctx context.Context, conn *pgx.Conn) error {
 				tag, err := conn.Exec(ctx, old.sql, old.before)
 				deleted = tag.RowsAffected()
 				return err
@@ -298,10 +295,10 @@ func usageArrays(usage map[sink.Usage]int64) []any {
 
 // sumUsage sums up what transactions have counted. Several appliances may do so at the same time,
 // each with other rows.
-func (rt *retention) sumUsage(ctx context.Context) (err error) {
+func (db *database) sumUsage(ctx context.Context) (err error) {
 	const most = 10000
 	for n := int64(most); n == most && err == nil; {
-		err = rt.row(ctx, "sum up usage", `/* sum up usage */ WITH taken AS (DELETE FROM usage_changes WHERE number = ANY(ARRAY(
+		err = db.row(ctx, "sum up usage", `/* sum up usage */ WITH taken AS (DELETE FROM usage_changes WHERE number = ANY(ARRAY(
 					SELECT number FROM usage_changes ORDER BY number LIMIT $1 FOR UPDATE SKIP LOCKED)) RETURNING *),
 				summed AS (INSERT INTO usage AS sums (account, day, channel, status, count)
 					SELECT account, day, channel, status, sum(count) FROM taken GROUP BY 1, 2, 3, 4 ORDER BY 1, 2, 3, 4
@@ -317,10 +314,10 @@ const usageSQL = `/* usage */ SELECT day, channel, status, sum(count)::int8 FROM
 			WHERE account = $1 AND day >= $2 AND day < $3) counts
 	GROUP BY day, channel, status HAVING sum(count) > 0`
 
-func (rt *retention) Usage(
+func (db *database) Usage(
 	ctx context.Context, q message.UsageQuery,
 ) ([]message.UsageCount, error) {
-	list, err := ask(ctx, rt.database, "usage", func(row pgx.CollectableRow) (c message.UsageCount, err error) {
+	list, err := ask(ctx, db, "usage", func(row pgx.CollectableRow) (c message.UsageCount, err error) {
 		err = row.Scan(&c.Day, channelIn(&c.Channel),
 			named[message.Status]{&c.Status, message.ParseStatus}, &c.Count)
 		return c, err

@@ -18,16 +18,12 @@ import (
 	"forebay/wal/message"
 )
 
-// Store implements sink.Store and sink.Queue on PostgreSQL. It is made of parts. A method that
-// needs only one part belongs to that one; the store itself inserts.
+// Store implements sink.Store and sink.Queue on PostgreSQL. It is the owner of a queue in a
+// database, which a watch keeps an eye on.
 type Store struct {
-	*database
-	*reader
-	*retention
 	*owner
-	*queue
-	*reports
-	*watch
+	watch      *watch
+	searchTime time.Duration // see the constant; shorter in tests
 }
 
 var (
@@ -47,11 +43,14 @@ func New(cfg Config) (*Store, error) {
 	db.metrics = sink.NewQueries(cfg.Registerer, cfg.Logger, db.Pool)
 	db.tuning.Store(&cfg.Tuning)
 	db.health.Store(&sink.Health{Begins: true, Kind: "postgres", Detail: notReached})
-	r, o := &retention{db}, newOwner(db)
-	w := &watch{database: db, retention: r, owner: o, every: watchEvery, within: watchWithin}
+	o := newOwner(db)
+	w := &watch{database: db, owner: o, every: watchEvery, within: watchWithin}
 	w.follower = &follower{owner: o, renew: history.RenewEvery}
-	return &Store{db, &reader{db, searchTime}, r, o, &queue{o}, &reports{o}, w}, nil
+	return &Store{owner: o, watch: w, searchTime: searchTime}, nil
 }
+
+// Run implements sink.Store.
+func (s *Store) Run(ctx context.Context) error { return s.watch.run(ctx) }
 
 // Take makes the database this group's, whoever has it, and returns when that is done.
 func (s *Store) Take(ctx context.Context) error {

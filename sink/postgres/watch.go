@@ -34,7 +34,6 @@ var connectBackoff = sink.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Se
 // watch makes what the database lacks, looks at it every second, and makes the owner's beats.
 type watch struct {
 	*database
-	retention     *retention
 	owner         *owner
 	follower      *follower
 	own           *pgxpool.Pool // of one connection, so that the watch never waits for a busy pool
@@ -45,7 +44,7 @@ type watch struct {
 }
 
 // Run connects, makes what the database lacks, and then watches and maintains it.
-func (w *watch) Run(ctx context.Context) error {
+func (w *watch) run(ctx context.Context) error {
 	if w.cfg.AwaitURL != nil {
 		w.setHealth(false, "the database's address is not known")
 		if w.cfg.URL = w.cfg.AwaitURL(ctx); w.cfg.URL == "" {
@@ -76,7 +75,7 @@ func (w *watch) Run(ctx context.Context) error {
 	w.setHealth(true, "")
 	w.logger.Info("database is up")
 	var wg sync.WaitGroup
-	wg.Go(func() { w.retention.maintain(ctx) })
+	wg.Go(func() { w.maintain(ctx) })
 	w.loop(ctx)
 	wg.Wait()
 	return nil
@@ -115,7 +114,7 @@ func (w *watch) setUp(ctx context.Context, conn *pgx.Conn) error {
 		err = w.follower.write(ctx, conn.PgConn())
 	}
 	if err == nil {
-		err = within(ctx, conn, pgx.ReadCommitted, w.cfg.callTimeout, w.retention.prepareDays)
+		err = within(ctx, conn, pgx.ReadCommitted, w.cfg.callTimeout, w.prepareDays)
 	}
 	if err == nil { // this appliance may have its share in three quarters of the server's connections
 		var share int32
