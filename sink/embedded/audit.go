@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"iter"
 	"math"
-	"sync/atomic"
 	"time"
 
 	"forebay/sink"
@@ -14,12 +13,8 @@ import (
 
 // An audit reads the messages themselves, so it also finds what Badger has lost without an error. A
 // node's ids and numbers rise together, except that callbacks have no number.
-type audit struct {
-	tree   *tree
-	reader *reader
-	passed atomic.Pointer[place] // how far an audit has got
-}
 
+// place is a message in both orders.
 type place struct {
 	seq uint64
 	id  message.ID
@@ -27,12 +22,12 @@ type place struct {
 
 // numbered returns the messages of a node that have a number, with that number, from an id on. They
 // are in order of their spans of time, but not within a span.
-func (a *audit) numbered(
+func (s *Store) numbered(
 	ctx context.Context, v *snapshot, node uint16, from message.ID,
 ) iter.Seq2[uint64, item] {
 	return func(yield func(uint64, item) bool) {
 		for b := range blocks(ctx, v.txn, from) {
-			_ = a.reader.legible(b.err) // its messages will be missing
+			_ = s.legible(b.err) // its messages will be missing
 			for _, i := range b.items {
 				seq, _ := binary.Varint(i.data)
 				if seq == 0 || i.id.Node() != node || i.id.Compare(from) < 0 {
@@ -46,10 +41,10 @@ func (a *audit) numbered(
 	}
 }
 
-func (a *audit) FirstSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
+func (s *Store) FirstSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
 	first := place{}
-	err := a.reader.view(ctx, "first_since", func(v *snapshot) error {
-		for seq, i := range a.numbered(ctx, v, node, message.FirstID(t)) {
+	err := s.view(ctx, "first_since", func(v *snapshot) error {
+		for seq, i := range s.numbered(ctx, v, node, message.FirstID(t)) {
 			if first.seq != 0 && spanOf(i.id) > spanOf(first.id) {
 				break
 			}
@@ -59,12 +54,12 @@ func (a *audit) FirstSince(ctx context.Context, node uint16, t time.Time) (uint6
 		}
 		return nil
 	})
-	a.passed.Store(&first)
+	s.passed.Store(&first)
 	return first.seq, err
 }
 
-func (a *audit) Kept(ctx context.Context) (kept time.Time, err error) {
-	err = a.reader.view(ctx, "kept", func(v *snapshot) error {
+func (s *Store) Kept(ctx context.Context) (kept time.Time, err error) {
+	err = s.view(ctx, "kept", func(v *snapshot) error {
 		data, err := get(v.txn, headKey)
 		if err != nil {
 			return err
@@ -73,7 +68,7 @@ func (a *audit) Kept(ctx context.Context) (kept time.Time, err error) {
 		kept = time.UnixMilli(h.Kept)
 		return err
 	})
-	if keep := a.tree.Tuning().Retention; keep > 0 && kept.Before(sink.Retained(keep)) {
+	if keep := s.Tuning().Retention; keep > 0 && kept.Before(sink.Retained(keep)) {
 		kept = sink.Retained(keep)
 	}
 	return kept, err
@@ -81,18 +76,18 @@ func (a *audit) Kept(ctx context.Context) (kept time.Time, err error) {
 
 // between calls visit with the messages of a node whose numbers are in [from, to]. An audit asks
 // for one range after the other, so if possible the search begins where the last range did.
-func (a *audit) between(
+func (s *Store) between(
 	ctx context.Context, op string, node uint16, from, to uint64,
 	visit func(*snapshot, uint64, item),
 ) error {
-	begin := *a.passed.Load()
+	begin := *s.passed.Load()
 	first := place{}                   // of the range
 	lastSpan := uint64(math.MaxUint64) // in which a message of the range can be
 	if begin.id.Node() != node || begin.seq > from {
 		begin = place{}
 	}
-	err := a.reader.view(ctx, op, func(v *snapshot) error {
-		for seq, i := range a.numbered(ctx, v, node, begin.id) {
+	err := s.view(ctx, op, func(v *snapshot) error {
+		for seq, i := range s.numbered(ctx, v, node, begin.id) {
 			switch {
 			case spanOf(i.id) > lastSpan:
 				return nil
@@ -108,16 +103,16 @@ func (a *audit) between(
 		return nil
 	})
 	if first.seq != 0 {
-		a.passed.Store(&first)
+		s.passed.Store(&first)
 	}
 	return err
 }
 
 // Count implements sink.Store. A message that is damaged does not count as final.
-func (a *audit) Count(
+func (s *Store) Count(
 	ctx context.Context, node uint16, from, to uint64,
 ) (tally sink.Tally, err error) {
-	err = a.between(ctx, "count", node, from, to, func(v *snapshot, _ uint64, i item) {
+	err = s.between(ctx, "count", node, from, to, func(v *snapshot, _ uint64, i item) {
 		tally.Stored++
 		if r, err := decodeItem(v.txn, i); err == nil && r.Ended() {
 			tally.Final++
@@ -126,11 +121,11 @@ func (a *audit) Count(
 	return tally, err
 }
 
-func (a *audit) Missing(
+func (s *Store) Missing(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) (missing []uint64, err error) {
 	there := map[uint64]uint64{} // a bit for each of 64 numbers
-	err = a.between(ctx, "missing", node, from, to, func(_ *snapshot, seq uint64, _ item) {
+	err = s.between(ctx, "missing", node, from, to, func(_ *snapshot, seq uint64, _ item) {
 		there[seq/64] |= 1 << (seq % 64)
 	})
 	for seq := from; err == nil && seq <= to && len(missing) < limit; seq++ {

@@ -115,7 +115,7 @@ func (w *writer) prepare(in message.Record) text {
 func (w *writer) add(t text) {
 	w.fresh[t.ID] = t.record
 	w.texts = append(w.texts, t)
-	h := &w.turns.head
+	h := &w.tree.head
 	h.Seq = max(h.Seq, t.Seq)
 	if t.ID.Compare(h.ID) > 0 {
 		h.ID = t.ID
@@ -182,7 +182,7 @@ func (w *writer) follow(ctx context.Context, r *record, was *message.State) erro
 func (w *writer) askList(r *message.Record) error {
 	for _, address := range r.Listed() {
 		data, err := get(w.txn, append(accountPrefix(prefixListed, r.Account), address...))
-		if err = w.reader.legible(err); err == nil && r.Status.Open() {
+		if err = w.tree.legible(err); err == nil && r.Status.Open() {
 			r.Suppress(message.Suppression{Address: address, Reason: string(data[8:])})
 		} else if err != nil && !errors.Is(err, sink.ErrNotFound) {
 			return err
@@ -232,7 +232,7 @@ func (w *writer) suppress(ctx context.Context, list []message.Suppression, most 
 			return err
 		}
 		ids := idsUnder(ctx, w.before.txn, waitingPrefix(l.Account, l.Address))
-		err := w.reader.each(ctx, ids, w.read, func(r *record) error {
+		err := w.tree.each(ctx, ids, w.read, func(r *record) error {
 			next := r.Record
 			if err := w.askList(&next); err != nil || next.Status == r.Status {
 				return err
@@ -249,24 +249,17 @@ func (w *writer) suppress(ctx context.Context, list []message.Suppression, most 
 	return nil
 }
 
-// inserts stores what the log hands out.
-type inserts struct {
-	tree    *tree
-	turns   *turns
-	highest [message.Lanes]message.ID // that was inserted in each lane; for the writer alone
-}
-
 // Insert implements sink.Store. A batch is one transaction with one sync, or several if it is
 // larger than Badger's limit of about 2 MiB.
-func (in *inserts) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
+func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
 	results := make([]sink.Result, len(batch))
-	err := in.turns.change(ctx, "insert", func(w *writer) (err error) {
-		if !in.tree.look() {
-			return in.tree.down()
+	err := s.change(ctx, "insert", func(w *writer) (err error) {
+		if !s.look() {
+			return s.down()
 		}
 		now := time.Now().UTC().Truncate(time.Millisecond)
 		for i := 0; i < len(batch) && err == nil; i++ {
-			results[i], err = in.insert(ctx, w, batch[i], now)
+			results[i], err = s.insert(ctx, w, batch[i], now)
 		}
 		return err
 	})
@@ -276,15 +269,15 @@ func (in *inserts) Insert(ctx context.Context, batch []message.Record) ([]sink.R
 	return results, nil
 }
 
-func (in *inserts) insert(
+func (s *Store) insert(
 	ctx context.Context, w *writer, r message.Record, now time.Time,
 ) (sink.Result, error) {
-	known, lost := in.known(w, r.ID)
+	known, lost := s.known(w, r.ID)
 	if !isDamaged(lost) && !errors.Is(lost, sink.ErrNotFound) {
 		return sink.Result{Outcome: sink.Known, State: known.State}, lost
 	}
 	outcome := sink.New
-	holder, takes, err := in.claimant(w, &r)
+	holder, takes, err := s.claimant(w, &r)
 	if err != nil {
 		return sink.Result{}, err
 	}
@@ -302,7 +295,7 @@ func (in *inserts) insert(
 	if len(t.data) > MaxRecordBytes {
 		outcome = sink.SetAside
 		setAside(&r)
-		in.tree.log.Error("message set aside: it is too large for the store", "id", r.ID)
+		s.log.Error("message set aside: it is too large for the store", "id", r.ID)
 		t = w.prepare(r)
 	}
 	if err := w.room(ctx, len(t.data)+len(r.Endpoints)*deliveryBytes); err != nil {
@@ -327,14 +320,14 @@ func (in *inserts) insert(
 // known returns the message if the store has it, or else sink.ErrNotFound. The log hands out each
 // lane in order of ids. So a message is new if its id is the highest of its lane, and need not be
 // looked for. If only its state is damaged, the record has its id.
-func (in *inserts) known(w *writer, id message.ID) (record, error) {
-	if highest := &in.highest[id.Lane()]; id.Compare(*highest) > 0 {
+func (s *Store) known(w *writer, id message.ID) (record, error) {
+	if highest := &s.highest[id.Lane()]; id.Compare(*highest) > 0 {
 		*highest = id
 		return record{}, sink.ErrNotFound
 	}
 	r, err := w.read(id)
 	if isDamaged(err) {
-		in.tree.log.Error("A damaged message is replaced by what the log still has of it.",
+		s.log.Error("A damaged message is replaced by what the log still has of it.",
 			"err", err)
 	}
 	return r, err
@@ -344,7 +337,7 @@ func (in *inserts) known(w *writer, id message.ID) (record, error) {
 // holds for messages whose ids are less than IdempotencyTTL apart in time. The clock does not
 // matter, so a backlog that drains late has the same outcomes. takes says that r gets the claim: a
 // message that comes very late does not take it from a newer one.
-func (in *inserts) claimant(
+func (s *Store) claimant(
 	w *writer, r *message.Record,
 ) (holder message.ID, takes bool, err error) {
 	if r.IdempotencyKey == "" {
@@ -355,7 +348,7 @@ func (in *inserts) claimant(
 		return holder, true, err
 	}
 	apart := r.AcceptedAt().Sub(holder.Time())
-	if holder == r.ID || apart.Abs() >= in.tree.Tuning().IdempotencyTTL {
+	if holder == r.ID || apart.Abs() >= s.Tuning().IdempotencyTTL {
 		return message.ID{}, apart >= 0, nil
 	}
 	return holder, false, nil

@@ -1,17 +1,18 @@
 // Package embedded is the sink.Store and sink.Queue for an appliance without a database. It keeps
 // messages in Badger, where they can be queried until their retention ends.
 //
-// A Store is made of parts. Each has its own state, and needs only those that stand above it:
+// A Store has a tree, which is read through a snapshot, and changed by one writer at a time. What
+// is damaged does not stop what is done with others. Each file needs only those above it:
 //
 //	format.go     how keys and values look
-//	tree.go       tree: Badger, its files and their disk
-//	read.go       reader: messages as they were at one moment, lists
-//	audit.go      audit: what is missing
-//	writer.go     turns: who may write, and how a transaction is made
-//	change.go     inserts: what is new; and what follows from any change
-//	reports.go    reports: what providers say of messages
-//	queue.go      queue: what still has to be sent
-//	retention.go  retention: how long it is all stored
+//	tree.go       Badger, its files and their disk
+//	read.go       messages as they were at one moment, lists
+//	audit.go      what is missing
+//	writer.go     who may write, and how a transaction is made
+//	change.go     what is new; and what follows from any change
+//	reports.go    what providers say of messages
+//	queue.go      what still has to be sent
+//	retention.go  how long it is all stored
 //	store.go      how a store is opened, kept going, restored and salvaged
 //
 // # Keys

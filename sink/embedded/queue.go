@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -17,52 +16,42 @@ import (
 
 // The queue is an index of the messages that still have to be sent. Like the other indexes it
 // follows their states (see indexKeys), so a message has a delivery exactly as long as it should.
-type queue struct {
-	tree    *tree
-	reader  *reader
-	turns   *turns
-	reports *reports
-	owned   atomic.Pointer[sink.Ownership]
-	// firstDue is an Instant before which nothing is due. So Wake need not pass the keys that were
-	// deleted there.
-	firstDue atomic.Int64
-}
 
-func (q *queue) Owned() *sink.Ownership { return q.owned.Load() }
+func (s *Store) Owned() *sink.Ownership { return s.owned.Load() }
 
 // own publishes what this process may send: everything, unless the store is held.
-func (q *queue) own(held bool) {
-	q.owned.Store(&sink.Ownership{Queues: []sink.QueueID{ours}, Held: held})
+func (s *Store) own(held bool) {
+	s.owned.Store(&sink.Ownership{Queues: []sink.QueueID{ours}, Held: held})
 }
 
 // Hold has the store send nothing until Release is called, like a restored one: it is an older
 // copy.
-func (q *queue) Hold(ctx context.Context) error {
-	err := q.turns.change(ctx, "hold", func(w *writer) error {
+func (s *Store) Hold(ctx context.Context) error {
+	err := s.change(ctx, "hold", func(w *writer) error {
 		w.set(heldKey, []byte{})
 		return nil
 	})
 	if err == nil {
-		q.own(true)
+		s.own(true)
 	}
 	return err
 }
 
 // Release lets a store send again that was restored.
-func (q *queue) Release(ctx context.Context) error {
-	err := q.turns.change(ctx, "release", func(w *writer) error {
+func (s *Store) Release(ctx context.Context) error {
+	err := s.change(ctx, "release", func(w *writer) error {
 		w.delete(heldKey)
 		return nil
 	})
 	if err == nil {
-		q.own(false)
-		q.tree.cfg.Hooks.Due(0)
+		s.own(false)
+		s.cfg.Hooks.Due(0)
 	}
 	return err
 }
 
 // Scan implements sink.Queue. It seeks once for each flow that has several deliveries.
-func (q *queue) Scan(
+func (s *Store) Scan(
 	ctx context.Context, after sink.Flow, limit int,
 ) (found []sink.Flow, err error) {
 	lane := []byte{prefixReady, byte(after.Lane)}
@@ -70,7 +59,7 @@ func (q *queue) Scan(
 	if after.Account != "" || after.Destination != "" {
 		from = past(flowPrefix(after))
 	}
-	err = q.reader.view(ctx, "scan_queue", func(v *snapshot) error {
+	err = s.view(ctx, "scan_queue", func(v *snapshot) error {
 		it := v.txn.NewIterator(badger.IteratorOptions{Prefix: lane})
 		defer it.Close()
 		for it.Seek(from); it.Valid() && len(found) < limit && ctx.Err() == nil; {
@@ -90,13 +79,13 @@ func (q *queue) Scan(
 // past returns a key that comes after all keys of a flow.
 func past(flow []byte) []byte { return append(flow, bytes.Repeat([]byte{0xff}, idLen+1)...) }
 
-func (q *queue) Read(ctx context.Context, from []sink.Cursor) (found []*sink.Delivery, err error) {
-	now := q.tree.cfg.Now().Node
+func (s *Store) Read(ctx context.Context, from []sink.Cursor) (found []*sink.Delivery, err error) {
+	now := s.cfg.Now().Node
 	add := func(r *record) error {
 		found = append(found, deliveryOf(r, now))
 		return nil
 	}
-	err = q.reader.view(ctx, "read_queue", func(v *snapshot) error {
+	err = s.view(ctx, "read_queue", func(v *snapshot) error {
 		it := v.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefixReady}})
 		defer it.Close()
 		for i := range from {
@@ -112,7 +101,7 @@ func (q *queue) Read(ctx context.Context, from []sink.Cursor) (found []*sink.Del
 			}
 			for ; it.ValidForPrefix(flow) && len(found) < end; it.Next() {
 				id := keyID(it.Item().Key())
-				if err := q.reader.each(ctx, []message.ID{id}, whole(v.read), add); err != nil {
+				if err := s.each(ctx, []message.ID{id}, whole(v.read), add); err != nil {
 					return fmt.Errorf("read delivery: %w", err)
 				}
 			}
@@ -144,17 +133,17 @@ func deliveryOf(r *record, now message.Instant) *sink.Delivery {
 	return d
 }
 
-func (q *queue) Wake(
+func (s *Store) Wake(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
-	err = q.turns.change(ctx, "wake", func(w *writer) error {
+	err = s.change(ctx, "wake", func(w *writer) error {
 		var due []message.ID
-		now := q.tree.cfg.Now().Node
-		from := timedKey(prefixLater, message.Instant(q.firstDue.Load()), message.ID{})
+		now := s.cfg.Now().Node
+		from := timedKey(prefixLater, message.Instant(s.firstDue.Load()), message.ID{})
 		due, next = timed(ctx, w.before.txn, from, now, limit)
-		return q.reader.each(ctx, due, whole(w.read), func(r *record) error {
+		return s.each(ctx, due, whole(w.read), func(r *record) error {
 			if len(ready) == 0 {
-				q.firstDue.Store(int64(r.due))
+				s.firstDue.Store(int64(r.due))
 			}
 			state := r.State
 			state.HoldReason, state.NextAttemptAt = "", time.Time{}
@@ -172,11 +161,11 @@ func (q *queue) Wake(
 	return ready, next, nil
 }
 
-func (q *queue) Expired(ctx context.Context, limit int) (found []*sink.Delivery, err error) {
-	now := q.tree.cfg.Now().Node
-	err = q.reader.view(ctx, "expired", func(v *snapshot) error {
+func (s *Store) Expired(ctx context.Context, limit int) (found []*sink.Delivery, err error) {
+	now := s.cfg.Now().Node
+	err = s.view(ctx, "expired", func(v *snapshot) error {
 		ids, _ := timed(ctx, v.txn, []byte{prefixExpires}, now, limit)
-		return q.reader.each(ctx, ids, whole(v.read), func(r *record) error {
+		return s.each(ctx, ids, whole(v.read), func(r *record) error {
 			found = append(found, deliveryOf(r, now))
 			return nil
 		})
@@ -185,15 +174,15 @@ func (q *queue) Expired(ctx context.Context, limit int) (found []*sink.Delivery,
 }
 
 // Waiting implements sink.Queue. It passes the keys of all deliveries that are due later.
-func (q *queue) Waiting(
+func (s *Store) Waiting(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
 	var ids []message.ID
-	err := q.reader.view(ctx, "waiting", func(v *snapshot) error {
+	err := s.view(ctx, "waiting", func(v *snapshot) error {
 		for lane := range message.Priority(message.Lanes) {
 			ids = append(ids, idsUnder(ctx, v.txn, accountFlows(lane, account, 0))...)
 		}
-		for key, flow := range q.reader.values(ctx, v.txn, []byte{prefixLater}, nil) {
+		for key, flow := range s.values(ctx, v.txn, []byte{prefixLater}, nil) {
 			if flowOf(flow).Account == account {
 				ids = append(ids, keyID(key))
 			}
@@ -205,10 +194,10 @@ func (q *queue) Waiting(
 			break
 		}
 		var found []*sink.Delivery
-		err = q.reader.view(ctx, "waiting", func(v *snapshot) error {
-			return q.reader.each(ctx, some, whole(v.read), func(r *record) error {
+		err = s.view(ctx, "waiting", func(v *snapshot) error {
+			return s.each(ctx, some, whole(v.read), func(r *record) error {
 				if r.waits() {
-					found = append(found, deliveryOf(r, q.tree.cfg.Now().Node))
+					found = append(found, deliveryOf(r, s.cfg.Now().Node))
 				}
 				return nil
 			})
@@ -220,22 +209,22 @@ func (q *queue) Waiting(
 	return err
 }
 
-func (q *queue) Record(ctx context.Context, changes []sink.Change) error {
-	return q.turns.change(ctx, "record", func(w *writer) error {
+func (s *Store) Record(ctx context.Context, changes []sink.Change) error {
+	return s.change(ctx, "record", func(w *writer) error {
 		for i := range changes {
 			c := &changes[i]
 			r, err := w.read(c.Record.ID)
-			if err = q.reader.legible(err); errors.Is(err, sink.ErrNotFound) {
+			if err = s.legible(err); errors.Is(err, sink.ErrNotFound) {
 				continue // retention has deleted it
 			}
 			if err != nil {
 				return err
 			}
 			merged := r.Merge(c.State)
-			state, heard := q.reports.hear(ctx, w, &r.Record, merged)
+			state, heard := s.hear(ctx, w, &r.Record, merged)
 			due := message.Instant(0)
 			if c.Again > 0 {
-				due = q.tree.cfg.Now().Node.Add(c.Again)
+				due = s.cfg.Now().Node.Add(c.Again)
 			}
 			if state.Status.Open() && !merged.Status.Open() {
 				due = w.revive(&r, state)
@@ -256,38 +245,38 @@ func (q *queue) Record(ctx context.Context, changes []sink.Change) error {
 	})
 }
 
-func (q *queue) Find(
+func (s *Store) Find(
 	ctx context.Context, id message.ID,
 ) (d *sink.Delivery, node uint16, err error) {
-	err = q.reader.view(ctx, "find_delivery", func(v *snapshot) error {
+	err = s.view(ctx, "find_delivery", func(v *snapshot) error {
 		r, err := whole(v.read)(id)
 		if err == nil && !r.waits() {
 			err = sink.ErrNotFound
 		}
 		if err == nil {
-			d = deliveryOf(&r, q.tree.cfg.Now().Node)
+			d = deliveryOf(&r, s.cfg.Now().Node)
 		}
 		return err
 	})
-	return d, q.tree.cfg.Node, err
+	return d, s.cfg.Node, err
 }
 
 // Backlog implements sink.Queue. It passes the keys of all deliveries.
-func (q *queue) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
+func (s *Store) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 	counts := map[string]*sink.Backlog{}
 	at := func(flow []byte) *sink.Backlog {
 		service := sink.ServiceOf(flowOf(flow).Destination)
 		if counts[service] == nil {
-			node := q.tree.cfg.Node
+			node := s.cfg.Node
 			counts[service] = &sink.Backlog{Queue: ours, Node: node, From: node, Service: service}
 		}
 		return counts[service]
 	}
-	err = q.reader.view(ctx, "backlog", func(v *snapshot) error {
+	err = s.view(ctx, "backlog", func(v *snapshot) error {
 		for item := range scan(ctx, v.txn, []byte{prefixReady}, nil) {
 			at(item.Key()[:len(item.Key())-idLen]).Ready++
 		}
-		for _, flow := range q.reader.values(ctx, v.txn, []byte{prefixLater}, nil) {
+		for _, flow := range s.values(ctx, v.txn, []byte{prefixLater}, nil) {
 			at(flow).Later++
 		}
 		return nil

@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"iter"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -18,16 +17,10 @@ import (
 	"forebay/wal/message"
 )
 
-// reader reads messages. What is damaged does not stop what is done with others.
-type reader struct {
-	tree  *tree
-	sound atomic.Bool // all tables were checked after a message had been missing: see named
-}
-
 // view runs a read on one snapshot. It fails if ctx ends, since a scan may have ended early then.
-func (r *reader) view(ctx context.Context, name string, read func(*snapshot) error) error {
-	defer r.tree.metrics.Observe(name, time.Now(), r.tree.Tuning().SlowQuery)
-	db, err := r.tree.acquire(ctx)
+func (t *tree) view(ctx context.Context, name string, read func(*snapshot) error) error {
+	defer t.metrics.Observe(name, time.Now(), t.Tuning().SlowQuery)
+	db, err := t.acquire(ctx)
 	if err != nil {
 		return err
 	}
@@ -145,11 +138,11 @@ func readState(txn *badger.Txn, r record) (record, error) {
 // legible logs that something is damaged, and returns sink.ErrNotFound for it, so that it doesn't
 // stop what is done with other messages. If the log still has the message, it is inserted anew.
 // Other errors stay as they are.
-func (r *reader) legible(err error) error {
+func (t *tree) legible(err error) error {
 	if !isDamaged(err) {
 		return err
 	}
-	r.tree.log.Error("What is damaged in the store is passed over.", "err", err)
+	t.log.Error("What is damaged in the store is passed over.", "err", err)
 	return sink.ErrNotFound
 }
 
@@ -157,22 +150,22 @@ func (r *reader) legible(err error) error {
 // written together. So if the message is not there, Badger has probably passed over a damaged block
 // without an error, and all tables are checked. If they are sound, the message was lost earlier,
 // and the audit will tell.
-func (r *reader) named(ctx context.Context, err error) error {
-	if errors.Is(err, sink.ErrNotFound) && !r.sound.Load() {
-		if err := r.tree.checkTables(ctx); err != nil {
+func (t *tree) named(ctx context.Context, err error) error {
+	if errors.Is(err, sink.ErrNotFound) && !t.sound.Load() {
+		if err := t.checkTables(ctx); err != nil {
 			return err
 		}
-		r.sound.Store(true)
+		t.sound.Store(true)
 	}
-	return r.legible(err)
+	return t.legible(err)
 }
 
 // each calls visit with the messages that an index names. read reads them.
-func (r *reader) each(ctx context.Context, ids []message.ID, read func(message.ID) (record, error),
+func (t *tree) each(ctx context.Context, ids []message.ID, read func(message.ID) (record, error),
 	visit func(*record) error) error {
 	for _, id := range ids {
 		m, err := read(id)
-		if err = r.named(ctx, err); errors.Is(err, sink.ErrNotFound) {
+		if err = t.named(ctx, err); errors.Is(err, sink.ErrNotFound) {
 			continue
 		}
 		if err == nil {
@@ -221,13 +214,13 @@ func blocks(ctx context.Context, txn *badger.Txn, from message.ID) iter.Seq[bloc
 }
 
 // values is scan with the keys and their data. What can't be read is logged and left out.
-func (r *reader) values(
+func (t *tree) values(
 	ctx context.Context, txn *badger.Txn, prefix, from []byte,
 ) iter.Seq2[[]byte, []byte] {
 	return func(yield func(key, data []byte) bool) {
 		for item := range scan(ctx, txn, prefix, from) {
 			if data, err := dataOf(item); err != nil {
-				r.tree.log.Error("What can't be read in the store is passed over.", "err", err)
+				t.log.Error("What can't be read in the store is passed over.", "err", err)
 			} else if !yield(item.Key(), data) {
 				return
 			}
@@ -259,10 +252,10 @@ func timed(ctx context.Context, txn *badger.Txn, from []byte, now message.Instan
 
 // Get implements sink.Store. For a message that is there and can't be read, the error is
 // badgerfile.ErrDamaged.
-func (r *reader) Get(
+func (t *tree) Get(
 	ctx context.Context, account string, id message.ID,
 ) (m message.Record, err error) {
-	err = r.view(ctx, "get", func(v *snapshot) error {
+	err = t.view(ctx, "get", func(v *snapshot) error {
 		found, err := v.read(id)
 		if err == nil && account != "" && found.Account != account {
 			err = sink.ErrNotFound
@@ -277,7 +270,7 @@ func (r *reader) Get(
 
 // newest returns the items of all blocks under a prefix that have first ≤ id < below, the newest
 // first. A block that can't be read is logged and left out.
-func (r *reader) newest(
+func (t *tree) newest(
 	ctx context.Context, v *snapshot, prefix []byte, first, below message.ID,
 ) iter.Seq[item] {
 	return func(yield func(item) bool) {
@@ -305,7 +298,7 @@ func (r *reader) newest(
 				continue
 			}
 			items, err := readBlock(it.Item())
-			_ = r.legible(err)
+			_ = t.legible(err)
 			for _, i := range items {
 				if i.id.Compare(first) >= 0 && i.id.Compare(below) < 0 {
 					open = append(open, i)
@@ -321,7 +314,7 @@ func (r *reader) newest(
 // List implements sink.Store. It walks the index of a client_ref, of a status, or of the account,
 // or all messages. A query by other fields passes all that it finds there in its span of time, for
 // as long as a list may take.
-func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, err error) {
+func (t *tree) List(ctx context.Context, q message.Query) (page message.Page, err error) {
 	if q.Limit < 1 || q.Limit > 1000 {
 		return page, fmt.Errorf("list: limit %d, want 1 to 1000", q.Limit)
 	}
@@ -337,16 +330,16 @@ func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, 
 		may = func([]byte) bool { return true }
 	}
 	first, below := q.Span()
-	err = r.view(ctx, "list", func(v *snapshot) error {
+	err = t.view(ctx, "list", func(v *snapshot) error {
 		began, passed := time.Now(), 0
-		for i := range r.newest(ctx, v, prefix, first, below) {
+		for i := range t.newest(ctx, v, prefix, first, below) {
 			passed++
-			if passed%2048 == 0 && time.Since(began) > r.tree.cfg.searchTime {
+			if passed%2048 == 0 && time.Since(began) > t.cfg.searchTime {
 				page.Next = i.id
 			}
 			var err error
 			if may(i.data) {
-				err = r.each(ctx, []message.ID{i.id}, v.read, func(r *record) error {
+				err = t.each(ctx, []message.ID{i.id}, v.read, func(r *record) error {
 					switch {
 					case !q.Matches(&r.Record):
 					case len(page.Records) == q.Limit:
@@ -373,12 +366,12 @@ func (r *reader) List(ctx context.Context, q message.Query) (page message.Page, 
 }
 
 // Usage implements sink.Store. Its order is that of the keys.
-func (r *reader) Usage(
+func (t *tree) Usage(
 	ctx context.Context, q message.UsageQuery,
 ) (list []message.UsageCount, err error) {
 	prefix := accountPrefix(prefixUsage, q.Account)
-	err = r.view(ctx, "usage", func(v *snapshot) error {
-		for key, data := range r.values(ctx, v.txn, prefix, nil) {
+	err = t.view(ctx, "usage", func(v *snapshot) error {
+		for key, data := range t.values(ctx, v.txn, prefix, nil) {
 			tail := key[len(prefix):]
 			at := time.Unix(int64(binary.BigEndian.Uint32(tail))*daySeconds, 0).UTC()
 			if !at.Before(q.From) && at.Before(q.To) {

@@ -14,26 +14,19 @@ import (
 	"forebay/wal/message"
 )
 
-// reports takes in what providers say of messages that were sent, and whom the accounts may not
-// write to any more.
-type reports struct {
-	reader *reader
-	turns  *turns
-}
-
 // Report implements sink.Store. It has the writer's turn, so a report can't miss the record of the
 // message's sending.
-func (rs *reports) Report(ctx context.Context, reports []message.Report) error {
-	return rs.turns.change(ctx, "report", func(w *writer) error {
+func (s *Store) Report(ctx context.Context, reports []message.Report) error {
+	return s.change(ctx, "report", func(w *writer) error {
 		for i := range reports {
 			if !reports[i].Valid() {
 				continue
 			}
-			r, err := rs.about(ctx, w, &reports[i])
+			r, err := s.about(ctx, w, &reports[i])
 			merged := r.Heard(reports[i].State(), time.Now())
 			switch {
 			case errors.Is(err, sink.ErrNotFound), err == nil && reports[i].TooEarly(r.State):
-				err = rs.keep(ctx, w, &reports[i])
+				err = s.keep(ctx, w, &reports[i])
 			case err == nil && !merged.Same(&r.State):
 				due := r.due
 				if merged.Status.Open() && !r.Status.Open() {
@@ -51,7 +44,7 @@ func (rs *reports) Report(ctx context.Context, reports []message.Report) error {
 
 // about returns the message that a report is about, or sink.ErrNotFound. Our own id counts for more
 // than the provider's, and the channel must be the same.
-func (rs *reports) about(ctx context.Context, w *writer, report *message.Report) (record, error) {
+func (s *Store) about(ctx context.Context, w *writer, report *message.Report) (record, error) {
 	prefix := namedPrefix(prefixProvider, report.Channel, report.ProviderID)
 	named := idsUnder(ctx, w.before.txn, prefix)
 	for _, id := range append([]message.ID{report.ID}, named...) {
@@ -60,22 +53,22 @@ func (rs *reports) about(ctx context.Context, w *writer, report *message.Report)
 		if err == nil && meant && r.Channel == report.Channel {
 			return r, nil
 		}
-		if err = rs.reader.legible(err); err != nil && !errors.Is(err, sink.ErrNotFound) {
+		if err = s.legible(err); err != nil && !errors.Is(err, sink.ErrNotFound) {
 			return record{}, err
 		}
 	}
 	return record{}, sink.ErrNotFound
 }
 
-func (rs *reports) Named(
+func (s *Store) Named(
 	ctx context.Context, c message.Channel, names ...string,
 ) (list []message.Record, err error) {
-	err = rs.reader.view(ctx, "named", func(v *snapshot) error {
+	err = s.view(ctx, "named", func(v *snapshot) error {
 		var ids []message.ID
 		for _, name := range names {
 			ids = append(ids, idsUnder(ctx, v.txn, namedPrefix(prefixProvider, c, name))...)
 		}
-		return rs.reader.each(ctx, ids, v.read, func(r *record) error {
+		return s.each(ctx, ids, v.read, func(r *record) error {
 			// The index has only hashes, and former names.
 			if r.Channel == c && slices.Contains(names, r.ProviderID) {
 				list = append(list, r.Record)
@@ -88,7 +81,7 @@ func (rs *reports) Named(
 
 // keep keeps a report until Record brings the provider's id of its message. If the report names
 // only our id, it is about no message of this store, as messages are stored before they are sent.
-func (rs *reports) keep(ctx context.Context, w *writer, r *message.Report) error {
+func (s *Store) keep(ctx context.Context, w *writer, r *message.Report) error {
 	err := w.room(ctx, 0)
 	if err != nil || r.ProviderID == "" {
 		return err
@@ -104,7 +97,7 @@ func (rs *reports) keep(ctx context.Context, w *writer, r *message.Report) error
 
 // hear merges the reports that were kept for a message into state, in order of their times. It
 // returns their keys, which must be deleted together with that change.
-func (rs *reports) hear(ctx context.Context, w *writer, r *message.Record, state message.State) (
+func (s *Store) hear(ctx context.Context, w *writer, r *message.Record, state message.State) (
 	_ message.State, heard [][]byte) {
 	if state.ProviderID == "" || !r.Channel.Reported() {
 		return state, nil
@@ -112,7 +105,7 @@ func (rs *reports) hear(ctx context.Context, w *writer, r *message.Record, state
 	next := *r
 	next.State = state
 	prefix := namedPrefix(prefixEarly, r.Channel, state.ProviderID)
-	for key, data := range rs.reader.values(ctx, w.before.txn, prefix, nil) {
+	for key, data := range s.values(ctx, w.before.txn, prefix, nil) {
 		early, _ := message.DecodeState(data) // its checksum was right
 		next.State = next.Heard(early, time.Now())
 		heard = append(heard, bytes.Clone(key))
@@ -120,13 +113,13 @@ func (rs *reports) hear(ctx context.Context, w *writer, r *message.Record, state
 	return next.State, heard
 }
 
-func (rs *reports) Unreported(
+func (s *Store) Unreported(
 	ctx context.Context, t time.Time, limit int,
 ) (given []message.Record, err error) {
-	err = rs.turns.change(ctx, "unreported", func(w *writer) error {
+	err = s.change(ctx, "unreported", func(w *writer) error {
 		latest := message.Instant(t.UnixMilli()) - 1
 		ids, _ := timed(ctx, w.before.txn, []byte{prefixSent}, latest, limit)
-		return rs.reader.each(ctx, ids, w.read, func(r *record) error {
+		return s.each(ctx, ids, w.read, func(r *record) error {
 			err := w.setState(ctx, r, r.GivenUp(), 0)
 			given = append(given, r.Record)
 			return err
@@ -138,19 +131,19 @@ func (rs *reports) Unreported(
 	return given, nil
 }
 
-func (rs *reports) Suppress(ctx context.Context, list []message.Suppression, most int) error {
-	return rs.turns.change(ctx, "suppress", func(w *writer) error {
+func (s *Store) Suppress(ctx context.Context, list []message.Suppression, most int) error {
+	return s.change(ctx, "suppress", func(w *writer) error {
 		return w.suppress(ctx, list, cmp.Or(most, math.MaxInt))
 	})
 }
 
-func (rs *reports) Suppressions(
+func (s *Store) Suppressions(
 	ctx context.Context, account, from string, limit int,
 ) (list []message.Suppression, err error) {
 	prefix := accountPrefix(prefixListed, account)
-	err = rs.reader.view(ctx, "suppressions", func(v *snapshot) error {
+	err = s.view(ctx, "suppressions", func(v *snapshot) error {
 		first := append(bytes.Clone(prefix), from...)
-		for key, data := range rs.reader.values(ctx, v.txn, prefix, first) {
+		for key, data := range s.values(ctx, v.txn, prefix, first) {
 			if len(key) == len(prefix) {
 				continue // the number of entries
 			}

@@ -16,28 +16,20 @@ import (
 // that.
 const retainAtOnce = 500
 
-// retention deletes what is too old, or must not be read any more.
-type retention struct {
-	tree   *tree
-	reader *reader
-	turns  *turns
-	began  time.Time
-}
-
 // now does not follow the wall clock: if that jumps, messages must not become old.
-func (rt *retention) now() time.Time { return rt.began.Add(time.Since(rt.began)) }
+func (s *Store) now() time.Time { return s.began.Add(time.Since(s.began)) }
 
 // retain deletes all messages that are too old. Badger frees their space when it compacts.
-func (rt *retention) retain(ctx context.Context) error {
-	retention := rt.tree.Tuning().Retention
+func (s *Store) retain(ctx context.Context) error {
+	retention := s.Tuning().Retention
 	if retention == 0 {
 		return nil
 	}
-	below := spanOf(message.FirstID(rt.now().Add(-retention)))
+	below := spanOf(message.FirstID(s.now().Add(-retention)))
 	var from message.ID // each turn begins behind the one before, and does not pass its tombstones
 	for more := true; more; {
 		more = false
-		err := rt.turns.change(ctx, "retain", func(w *writer) error {
+		err := s.change(ctx, "retain", func(w *writer) error {
 			deleted := 0
 			for b := range blocks(ctx, w.before.txn, from) {
 				from = b.last()
@@ -47,10 +39,10 @@ func (rt *retention) retain(ctx context.Context) error {
 				}
 				err := b.err
 				if err == nil {
-					err = rt.deleteBlock(ctx, w, b)
+					err = s.deleteBlock(ctx, w, b)
 				}
 				if isDamaged(err) {
-					rt.tree.log.Error("Old messages can't be read, and are not deleted. "+
+					s.log.Error("Old messages can't be read, and are not deleted. "+
 						"An operator must look at them.", "err", err)
 					continue
 				}
@@ -58,7 +50,7 @@ func (rt *retention) retain(ctx context.Context) error {
 					return err
 				}
 				deleted += len(b.items)
-				w.turns.head.Kept = max(w.turns.head.Kept, int64(below)<<spanBits)
+				w.tree.head.Kept = max(w.tree.head.Kept, int64(below)<<spanBits)
 			}
 			return nil
 		})
@@ -71,14 +63,14 @@ func (rt *retention) retain(ctx context.Context) error {
 
 // deleteBlock deletes a block with all keys of its messages, unless one of them can't be read, or
 // still has to be sent: itself, or its text.
-func (rt *retention) deleteBlock(ctx context.Context, w *writer, b block) error {
+func (s *Store) deleteBlock(ctx context.Context, w *writer, b block) error {
 	keys := [][]byte{append([]byte{prefixMessage}, b.extent[:]...)}
 	for _, i := range b.items {
 		r, err := decodeItem(w.before.txn, i)
-		if err != nil || r.waits() || rt.awaited(ctx, w.before, &r) {
+		if err != nil || r.waits() || s.awaited(ctx, w.before, &r) {
 			return err
 		}
-		of, err := rt.keysOf(w, b.extent, &r)
+		of, err := s.keysOf(w, b.extent, &r)
 		if err != nil {
 			return err
 		}
@@ -92,13 +84,13 @@ func (rt *retention) deleteBlock(ctx context.Context, w *writer, b block) error 
 }
 
 // awaited reports whether a delivery of an event still has to be sent.
-func (rt *retention) awaited(ctx context.Context, v *snapshot, event *record) bool {
+func (s *Store) awaited(ctx context.Context, v *snapshot, event *record) bool {
 	if !event.IsEvent() {
 		return false
 	}
 	q := message.Query{Event: event.ID}
 	first, below := q.Span()
-	for i := range rt.reader.newest(ctx, v, []byte{prefixMessage}, first, below) {
+	for i := range s.newest(ctx, v, []byte{prefixMessage}, first, below) {
 		r, err := decodeItem(v.txn, i)
 		if err == nil && r.waits() {
 			return true
@@ -108,7 +100,7 @@ func (rt *retention) awaited(ctx context.Context, v *snapshot, event *record) bo
 }
 
 // keysOf returns all keys of a message but that of its block.
-func (rt *retention) keysOf(w *writer, at extent, r *record) ([][]byte, error) {
+func (s *Store) keysOf(w *writer, at extent, r *record) ([][]byte, error) {
 	keys := [][]byte{append(accountPrefix(prefixAccount, r.Account), at[:]...), stateKey(r.ID)}
 	for _, k := range indexKeys(r) {
 		keys = append(keys, k.key)
@@ -124,26 +116,26 @@ func (rt *retention) keysOf(w *writer, at extent, r *record) ([][]byte, error) {
 	return keys, err
 }
 
-func (rt *retention) Erase(ctx context.Context, ids []message.ID) error {
-	return rt.rewrite(ctx, "erase", ids, func(r *record) { r.Record = r.Erased() })
+func (s *Store) Erase(ctx context.Context, ids []message.ID) error {
+	return s.rewrite(ctx, "erase", ids, func(r *record) { r.Record = r.Erased() })
 }
 
 // dropTexts erases the texts of messages, if their plan keeps texts for less time than the rest.
-func (rt *retention) dropTexts(ctx context.Context) error {
+func (s *Store) dropTexts(ctx context.Context) error {
 	var ids []message.ID
-	err := rt.reader.view(ctx, "texts", func(v *snapshot) error {
-		now := message.Instant(rt.now().UnixMilli())
+	err := s.view(ctx, "texts", func(v *snapshot) error {
+		now := message.Instant(s.now().UnixMilli())
 		ids, _ = timed(ctx, v.txn, []byte{prefixText}, now, math.MaxInt)
 		ids = slices.DeleteFunc(ids, func(id message.ID) bool {
 			r, err := v.read(id)
-			return err == nil && rt.awaited(ctx, v, &r)
+			return err == nil && s.awaited(ctx, v, &r)
 		})
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	return rt.rewrite(ctx, "drop texts", ids, func(r *record) {
+	return s.rewrite(ctx, "drop texts", ids, func(r *record) {
 		if !r.waits() { // a report may have revived it meanwhile
 			r.Message, r.State, r.TextUntil = r.Outline(), r.WithoutAnswers(), time.Time{}
 		}
@@ -153,7 +145,7 @@ func (rt *retention) dropTexts(ctx context.Context) error {
 // rewrite changes messages that are at their end, and writes their blocks anew. The old text is
 // gone from the disk when Badger has merged the tables. What can't be read is left as it is, and
 // the error says so.
-func (rt *retention) rewrite(
+func (s *Store) rewrite(
 	ctx context.Context, name string, ids []message.ID, edit func(*record),
 ) (damage error) {
 	left := map[message.ID]bool{}
@@ -161,12 +153,12 @@ func (rt *retention) rewrite(
 		left[id] = true
 	}
 	for some := range slices.Chunk(ids, retainAtOnce) {
-		err := rt.turns.change(ctx, name, func(w *writer) error {
+		err := s.change(ctx, name, func(w *writer) error {
 			for _, id := range some {
 				if !left[id] {
 					continue
 				}
-				if err := rt.rewriteBlock(ctx, w, id, left, edit); isDamaged(err) {
+				if err := s.rewriteBlock(ctx, w, id, left, edit); isDamaged(err) {
 					damage = err
 				} else if err != nil {
 					return err
@@ -182,7 +174,7 @@ func (rt *retention) rewrite(
 }
 
 // rewriteBlock changes those messages that are left to be changed in the block of one of them.
-func (rt *retention) rewriteBlock(
+func (s *Store) rewriteBlock(
 	ctx context.Context, w *writer, id message.ID, left map[message.ID]bool, edit func(*record),
 ) error {
 	v := &snapshot{txn: w.before.txn}
@@ -209,7 +201,7 @@ func (rt *retention) rewriteBlock(
 		}
 		delete(left, t.ID)
 		r, fault := readState(w.txn, *t.record)
-		keys, missed := rt.keysOf(w, newExtent(texts[0].ID, texts[len(texts)-1].ID), &r)
+		keys, missed := s.keysOf(w, newExtent(texts[0].ID, texts[len(texts)-1].ID), &r)
 		if fault = cmp.Or(fault, missed); fault != nil {
 			err = fault
 			continue

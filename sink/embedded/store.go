@@ -8,6 +8,7 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"sync/atomic"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -21,17 +22,16 @@ import (
 // memory may not be on disk.
 var ErrFailed = errors.New("embedded store has failed")
 
-// Store implements sink.Store and sink.Queue on Badger. It is made of parts, each with its own
-// state.
+// Store implements sink.Store and sink.Queue on Badger.
 type Store struct {
 	*tree
-	*reader
-	*audit
-	*turns
-	*inserts
-	*reports
-	*queue
-	*retention
+	began time.Time // when it was opened
+
+	owned atomic.Pointer[sink.Ownership]
+	// firstDue is an Instant before which nothing is due. So Wake need not pass the keys that were
+	// deleted there.
+	firstDue atomic.Int64
+	passed   atomic.Pointer[place] // how far an audit has got
 }
 
 // Open opens the store in its directory. If the disk has too little room, or checking the files
@@ -55,20 +55,12 @@ func Open(cfg Config) (*Store, error) {
 }
 
 func newStore(cfg Config) *Store {
-	t := &tree{cfg: cfg, log: cfg.Logger}
+	t := &tree{cfg: cfg, log: cfg.Logger, turn: make(chan struct{}, 1)}
 	noPool := func() sink.PoolStats { return sink.PoolStats{} }
 	t.metrics = sink.NewQueries(cfg.Registerer, cfg.Logger, noPool)
 	t.failed, t.fail = context.WithCancelCause(context.Background())
 
-	s := &Store{tree: t}
-	s.reader = &reader{tree: t}
-	s.audit = &audit{tree: t, reader: s.reader}
-	s.turns = &turns{tree: t, reader: s.reader, turn: make(chan struct{}, 1)}
-	s.inserts = &inserts{tree: t, turns: s.turns}
-	s.reports = &reports{reader: s.reader, turns: s.turns}
-	s.queue = &queue{tree: t, reader: s.reader, turns: s.turns, reports: s.reports}
-	s.retention = &retention{tree: t, reader: s.reader, turns: s.turns, began: time.Now()}
-	return s
+	return &Store{tree: t, began: time.Now()}
 }
 
 // open opens Badger if the disk has room and the files are whole. Open calls it first, and later

@@ -367,7 +367,7 @@ func TestBadgerFailsInCommit(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer writer.end()
-	if _, err := w.inserts.insert(context.Background(), writer, w.accept(message.Message{}), time.Now()); err != nil {
+	if _, err := w.Store.insert(context.Background(), writer, w.accept(message.Message{}), time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	w.db.Load().Opts().Logger.Errorf("Error while curlf sync: %v\n", errors.New("input/output error"))
@@ -386,7 +386,7 @@ func TestEndedDuringACommit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := w.inserts.insert(t.Context(), writer, w.accept(message.Message{}), time.Now()); err != nil {
+	if _, err := w.Store.insert(t.Context(), writer, w.accept(message.Message{}), time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	for range blocks(t.Context(), writer.before.txn, message.ID{}) {

@@ -90,6 +90,12 @@ type tree struct {
 	// failed ends when Badger has failed, with the reason. After that, nothing is written.
 	failed context.Context
 	fail   context.CancelCauseFunc
+
+	sound atomic.Bool // all tables were checked after a message had been missing: see named
+
+	turn    chan struct{}             // held by the one writer, who alone may use what follows
+	head    Head                      // as the next transaction will write it
+	highest [message.Lanes]message.ID // that was inserted in each lane
 }
 
 // openFiles checks the files and then opens Badger, which would silently drop what follows damage
