@@ -315,6 +315,21 @@ func ServiceOf(destination string) string {
 	return service
 }
 
+// Stuck is a message that nothing holds, and that doesn't go on.
+type Stuck struct {
+	Kind  string     `json:"kind"`           // one of the below
+	ID    message.ID `json:"id,omitzero"`    // there may be more of them
+	Since time.Time  `json:"since"`          // when that was noticed
+	Cause string     `json:"cause,omitzero"` // the store's error
+}
+
+// The values of Stuck.Kind.
+const (
+	StuckUnsent  = "unsent"  // it isn't sent
+	StuckUnread  = "unread"  // messages can't be read from the store
+	StuckRefused = "refused" // the store refuses it
+)
+
 // Why a message waits (hold_reason).
 const (
 	HoldBreaker   = "breaker_open"

@@ -135,7 +135,7 @@ func (t *Tracker) inLog(id message.ID) (message.Record, bool) {
 
 // whyInLog says why the store does not have a message yet.
 func (t *Tracker) whyInLog(id message.ID) (reason, cause string) {
-	isIt := func(r drain.Refused) bool { return r.ID == id }
+	isIt := func(r sink.Stuck) bool { return r.ID == id }
 	switch h := t.cfg.Store.Health(); {
 	case !h.Up:
 		return sink.HoldStoreDown, "The store is down: " + h.Detail

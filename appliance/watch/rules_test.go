@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/reload"
 	"forebay/raftstate/gate"
 	"forebay/raftstate/roster"
+	"forebay/sink"
 	"forebay/sink/blame"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
@@ -154,13 +155,13 @@ func TestEveryAlert(t *testing.T) {
 		{"audit", func(s *Status) { s.Log.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay audit"},
 		{"audit, in the log", func(s *Status) { s.Log.MissingInLog = 3 }, "messages_returning", "warning", "", "gives them to it again"},
 		{"a message that isn't sent", func(s *Status) {
-			s.Stuck = []Stuck{{Kind: StuckUnsent, ID: message.ID{1}, Since: noon}}
+			s.Stuck = []sink.Stuck{{Kind: sink.StuckUnsent, ID: message.ID{1}, Since: noon}}
 		}, "messages_stuck", "critical", "unsent", "01000000-0000-0000-0000-000000000000 could have been sent since 12:00:00 UTC"},
 		{"a store that can't be read", func(s *Status) {
-			s.Stuck = []Stuck{{Kind: StuckUnread, Since: noon, Cause: "permission denied"}}
+			s.Stuck = []sink.Stuck{{Kind: sink.StuckUnread, Since: noon, Cause: "permission denied"}}
 		}, "messages_stuck", "critical", "unread", "are not sent: permission denied."},
 		{"a message that is refused", func(s *Status) {
-			s.Stuck = []Stuck{{Kind: StuckRefused, ID: message.ID{1}, Since: noon}}
+			s.Stuck = []sink.Stuck{{Kind: sink.StuckRefused, ID: message.ID{1}, Since: noon}}
 		}, "messages_stuck", "critical", "refused", "offered again"},
 		{"no copies", func(s *Status) { s.Log.Alone = true }, "messages_alone", "warning", "", "forebay cluster status"},
 	} {

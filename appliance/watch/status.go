@@ -11,7 +11,6 @@ import (
 	"forebay/sink/dispatch"
 	"forebay/sink/webhook"
 	"forebay/wal"
-	"forebay/wal/message"
 )
 
 // Status is the answer to GET /status and /status.json, and each event of the feed. Where a part
@@ -30,7 +29,7 @@ type Status struct {
 	Store         StoreStatus      `json:"store"`
 	Channels      []dispatch.Stats `json:"channels"` // by name
 	// Stuck has messages that should go on and don't; some of each kind.
-	Stuck    []Stuck         `json:"stuck,omitzero"`
+	Stuck    []sink.Stuck    `json:"stuck,omitzero"`
 	Breakers []gate.Status   `json:"breakers,omitzero"` // by name
 	Webhooks WebhookStatus   `json:"webhooks"`
 	Limiter  *limiter.Status `json:"limiter,omitzero"`
@@ -122,21 +121,6 @@ type StoreStatus struct {
 	// messages.
 	CutOff bool `json:"cut_off,omitzero"`
 }
-
-// Stuck is a message that nothing holds, and that doesn't go on.
-type Stuck struct {
-	Kind  string     `json:"kind"`           // one of the below
-	ID    message.ID `json:"id,omitzero"`    // there may be more of them
-	Since time.Time  `json:"since"`          // when that was noticed
-	Cause string     `json:"cause,omitzero"` // the store's error
-}
-
-// The values of Stuck.Kind.
-const (
-	StuckUnsent  = "unsent"  // it isn't sent
-	StuckUnread  = "unread"  // messages can't be read from the store
-	StuckRefused = "refused" // the store refuses it
-)
 
 type WebhookStatus struct {
 	Endpoints int `json:"endpoints"` // of all accounts

@@ -4,6 +4,7 @@ import (
 	"strings"
 	"time"
 
+	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/sink/blame"
 	"forebay/wal/message"
@@ -85,24 +86,24 @@ func (d *destination) first(turn int) (best *flow) {
 }
 
 // learn notes from the end of a call whether the destination is quick, and adapts its width.
-func (d *destination) learn(v sink.Verdict, began, now time.Time, most int) {
+func (d *destination) learn(v gate.Verdict, began, now time.Time, most int) {
 	took := now.Sub(began)
-	if v != sink.Neutral {
+	if v != gate.Neutral {
 		d.cost = max(took.Seconds(), minCost)
 	}
 	if d.service {
 		return
 	}
-	staysQuick := v == sink.Neutral && d.speed == quick
-	if took < slowCall && (v == sink.Success || staysQuick) {
+	staysQuick := v == gate.Neutral && d.speed == quick
+	if took < slowCall && (v == gate.Success || staysQuick) {
 		d.speed = quick
 	} else {
 		d.speed = slow
 	}
 	switch {
-	case v == sink.Success:
+	case v == gate.Success:
 		d.width = min(2*d.width, most)
-	case v == sink.Failure && !began.Before(d.failed): // calls that ran together count once
+	case v == gate.Failure && !began.Before(d.failed): // calls that ran together count once
 		d.width = max(d.width/2, 1)
 		d.failed = now
 	}

@@ -4,6 +4,7 @@ import (
 	"regexp"
 	"time"
 
+	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/sink/blame"
 	"forebay/wal/message"
@@ -26,7 +27,7 @@ const fallbackTime = 5 * time.Second
 // message was named is about the service. All else is about the message, or about what it has in
 // common with others: c.levels and c.slow decide that, and res.verdict says what it means for the
 // message.
-func (c *channel) judge(i *item, res *result, now time.Time) (service sink.Verdict) {
+func (c *channel) judge(i *item, res *result, now time.Time) (service gate.Verdict) {
 	if blames(res.fault) && c.levels.Works(i.Record.Account, now) {
 		res.fault = itsOwn(res.fault)
 	}
@@ -58,7 +59,7 @@ func (c *channel) judge(i *item, res *result, now time.Time) (service sink.Verdi
 	if opened {
 		c.probeSoon()
 	}
-	unanswered := f != nil && f.Health == sink.Failure && f.ChannelCode == ""
+	unanswered := f != nil && f.Health == gate.Failure && f.ChannelCode == ""
 	if unanswered && c.settings.Fallback != "" {
 		c.avoided = now.Add(fallbackTime) // without waiting for the gate
 	}
@@ -67,13 +68,13 @@ func (c *channel) judge(i *item, res *result, now time.Time) (service sink.Verdi
 
 // blames reports whether a fault that one message met looks like the service's.
 func blames(f *sink.Fault) bool {
-	return f != nil && !f.Before && (f.Health == sink.Failure || f.End == sink.EndStopped)
+	return f != nil && !f.Before && (f.Health == gate.Failure || f.End == sink.EndStopped)
 }
 
 // itsOwn returns what such a fault means if others get through: it is the message's own.
 func itsOwn(f *sink.Fault) *sink.Fault {
 	own := *f
-	own.Health = sink.Neutral
+	own.Health = gate.Neutral
 	if f.End == sink.EndStopped {
 		own.End = sink.EndLater
 		own.After = time.Minute
@@ -83,14 +84,14 @@ func itsOwn(f *sink.Fault) *sink.Fault {
 
 // healthOf returns what the end of a call says about its service, for the gate. Whatever the
 // service answers, it is there.
-func healthOf(f *sink.Fault) sink.Verdict {
+func healthOf(f *sink.Fault) gate.Verdict {
 	switch {
 	case f == nil:
-		return sink.Success
+		return gate.Success
 	case f.End == sink.EndStopped:
-		return sink.Barred
-	case f.Health == sink.Neutral && f.ChannelCode != "":
-		return sink.Success
+		return gate.Barred
+	case f.Health == gate.Neutral && f.ChannelCode != "":
+		return gate.Success
 	}
 	return f.Health
 }

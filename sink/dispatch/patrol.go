@@ -6,17 +6,8 @@ import (
 	"time"
 
 	"forebay/sink"
-	"forebay/wal/message"
 	"forebay/wal/safety"
 )
-
-// Overdue is a message that could be sent, and isn't: nothing holds it, and nothing comes before
-// it. That is a fault of this process or of the store.
-type Overdue struct {
-	ID    message.ID // zero if the store can't be read
-	Since time.Time  // when it was first found like that
-	Cause string     // why the store can't be read
-}
 
 const (
 	patrolEvery  = 15 * time.Second
@@ -24,18 +15,21 @@ const (
 	overdueAfter = time.Minute
 )
 
-func (o Overdue) at(now time.Time) bool { return now.Sub(o.Since) >= overdueAfter }
+func overdue(s sink.Stuck, now time.Time) bool { return now.Sub(s.Since) >= overdueAfter }
 
-// patrol finds such messages. It is a net below memory and picker, so it doesn't rely on what these
+// patrol finds messages that are overdue: they could be sent, and aren't, though nothing holds them
+// or comes before them. That is a fault of this process or of the store.
+//
+// It is a net below memory and picker, so it doesn't rely on what these
 // know: it looks at flows of which a scan has found that something is ready, and at some of those
 // in memory, and asks the store for their first messages. While a channel has no time for more,
 // others come first, and none of its messages is overdue.
 type patrol struct {
 	net      *safety.Net
-	last     time.Time             // when it looked before
-	scanned  []sink.Flow           // that had something ready at the scans since then
-	suspects map[sink.Flow]Overdue // flows that should move, and the first message of each
-	unread   *Overdue              // since when the store can't be read; nil means that it can
+	last     time.Time                // when it looked before
+	scanned  []sink.Flow              // that had something ready at the scans since then
+	suspects map[sink.Flow]sink.Stuck // flows that should move, and the first message of each
+	unread   *sink.Stuck              // since when the store can't be read; nil means that it can
 }
 
 // add has the patrol look at a flow that a scan has found.
@@ -46,19 +40,19 @@ func (p *patrol) add(f sink.Flow) {
 }
 
 // Overdue returns the messages that are overdue, the oldest first. There may be more of them.
-func (d *Dispatcher) Overdue() (all []Overdue) {
+func (d *Dispatcher) Overdue() (all []sink.Stuck) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	present := time.Now()
-	if o := d.patrol.unread; o != nil && o.at(present) {
+	if o := d.patrol.unread; o != nil && overdue(*o, present) {
 		all = append(all, *o)
 	}
 	for _, o := range d.patrol.suspects {
-		if o.at(present) {
+		if overdue(o, present) {
 			all = append(all, o)
 		}
 	}
-	slices.SortFunc(all, func(a, b Overdue) int { return a.Since.Compare(b.Since) })
+	slices.SortFunc(all, func(a, b sink.Stuck) int { return a.Since.Compare(b.Since) })
 	return all
 }
 
@@ -75,7 +69,7 @@ func (d *Dispatcher) runPatrol(ctx context.Context) {
 
 // findSuspects finds the suspects anew. Whoever was one before, with the same message, keeps its
 // time. It returns those that have become overdue since the last look.
-func (d *Dispatcher) findSuspects(ctx context.Context, now time.Time) (caught []Overdue) {
+func (d *Dispatcher) findSuspects(ctx context.Context, now time.Time) (caught []sink.Stuck) {
 	d.mu.Lock()
 	heads := d.headsLocked(now)
 	before := d.patrol.last
@@ -92,17 +86,17 @@ func (d *Dispatcher) findSuspects(ctx context.Context, now time.Time) (caught []
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	suspects := map[sink.Flow]Overdue{}
+	suspects := map[sink.Flow]sink.Stuck{}
 	for _, x := range found {
 		if i := d.items[x.Record.ID]; i != nil && i.phase != waiting {
 			continue // it is being sent
 		}
 		o := d.patrol.suspects[x.Flow()]
 		if o.ID != x.Record.ID {
-			o = Overdue{ID: x.Record.ID, Since: now}
+			o = sink.Stuck{Kind: sink.StuckUnsent, ID: x.Record.ID, Since: now}
 		}
 		suspects[x.Flow()] = o
-		if o.at(now) && !o.at(before) {
+		if overdue(o, now) && !overdue(o, before) {
 			caught = append(caught, o)
 		}
 	}

@@ -27,7 +27,7 @@ func (f forgetful) Read(ctx context.Context, from []sink.Cursor) ([]*sink.Delive
 
 // TestOverdue: a message that could be sent and isn't is found, and only that.
 func TestOverdue(t *testing.T) {
-	awaitOverdue := func(t *testing.T, w *world, within time.Duration) (all []dispatch.Overdue) {
+	awaitOverdue := func(t *testing.T, w *world, within time.Duration) (all []sink.Stuck) {
 		for range int(within / time.Second) {
 			time.Sleep(time.Second)
 			if all = w.Overdue(); len(all) > 0 {

@@ -3,7 +3,7 @@ package dispatch
 import (
 	"time"
 
-	"forebay/sink"
+	"forebay/raftstate/gate"
 	"forebay/wal/message"
 	"forebay/wal/share"
 )
@@ -239,7 +239,7 @@ func (p *picker) release(i *item, took float64) {
 }
 
 // done ends a call and learns from it.
-func (p *picker) done(i *item, v sink.Verdict, now time.Time) {
+func (p *picker) done(i *item, v gate.Verdict, now time.Time) {
 	p.release(i, max(now.Sub(i.began).Seconds(), minCost))
 	d := i.flow.destination
 	d.learn(v, i.began, now, max(p.quick.size, 1))

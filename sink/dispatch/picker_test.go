@@ -11,6 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -95,9 +96,9 @@ func (s *simulation) run(until time.Duration) {
 		e := heap.Pop(s).(event)
 		s.now = e.at
 		if e.call != nil {
-			v := sink.Success
+			v := gate.Success
 			if e.from.dead {
-				v = sink.Failure
+				v = gate.Failure
 			}
 			s.used[e.from.account] += e.from.takes
 			s.done(e.call, v, at(s.now))

@@ -75,7 +75,11 @@ func (r *reader) noteFailure(ctx context.Context, err error) {
 	r.d.mu.Lock()
 	r.d.excuseLocked() // the store may have done what it could not tell any more
 	if first {
-		r.d.patrol.unread = &Overdue{Since: time.Now(), Cause: err.Error()}
+		r.d.patrol.unread = &sink.Stuck{
+			Kind:  sink.StuckUnread,
+			Since: time.Now(),
+			Cause: err.Error(),
+		}
 	}
 	r.d.mu.Unlock()
 	if first {

@@ -145,7 +145,7 @@ func hold(k *gate.Keeper, service string, holds bool) {
 
 // unreachable is the fault of a call to a service that can't be connected to.
 func unreachable() error {
-	return sink.Answer{End: sink.EndLater, Before: true, Health: sink.Failure, Code: "code"}.Err("", 0, nil)
+	return sink.Answer{End: sink.EndLater, Before: true, Health: gate.Failure, Code: "code"}.Err("", 0, nil)
 }
 
 // Configure changes the settings; zero fields have the usual values.

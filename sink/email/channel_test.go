@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 )
@@ -99,7 +100,7 @@ func TestWhatRelaysSay(t *testing.T) {
 			defer cancel()
 			_, err := c.Send(ctx, d)
 			got, fault := outcomeOf(t, err)
-			if got != test.want || fault.Code != test.code || (err != nil && fault.Health == sink.Neutral) != test.neutral {
+			if got != test.want || fault.Code != test.code || (err != nil && fault.Health == gate.Neutral) != test.neutral {
 				t.Fatalf("got %s, %s, health %v (%v); want %s, %s, neutral %v", got, fault.Code, fault.Health, err, test.want, test.code, test.neutral)
 			}
 			if err != nil && (fault.Cause == nil || strings.Contains(err.Error(), to)) {

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/sink"
+	"forebay/raftstate/gate"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/step"
 )
@@ -66,7 +66,7 @@ func sendThrough(t *testing.T, does step.Step, times steps, want string) {
 	if got != want || s.Total() != taken {
 		t.Errorf("%+v: got %s (%v) and %d mails, want %s and %d", does, got, err, s.Total(), want, taken)
 	}
-	if does.Slow > times.command && (fault.Code != "channel_timeout" || fault.Health != sink.Failure) {
+	if does.Slow > times.command && (fault.Code != "channel_timeout" || fault.Health != gate.Failure) {
 		t.Errorf("%+v: got %+v, want a timeout of the relay", does, fault)
 	}
 }

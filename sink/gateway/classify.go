@@ -12,6 +12,7 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 
+	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -29,7 +30,7 @@ var (
 		As("channel_auth", "The service does not let the sender in.")
 	tooFast = sink.Answer{End: sink.EndThrottled}.
 		As("channel_rate_limited", "The service asks for fewer messages.")
-	away = sink.Answer{End: sink.EndLater, Health: sink.Failure}.
+	away = sink.Answer{End: sink.EndLater, Health: gate.Failure}.
 		As("channel_unavailable", "The service is not available.")
 	later = sink.Answer{End: sink.EndLater}.
 		As("channel_unavailable", "The service could not handle the message.")
@@ -37,9 +38,9 @@ var (
 			As("invalid_content", "The message does not fit the sender's templates.")
 	forbidden = sink.Answer{End: sink.EndStopped, Before: true}.
 			As("channel_unavailable", "The sender may not reach the service's address.")
-	unconnected = sink.Answer{End: sink.EndLater, Before: true, Health: sink.Failure}.
+	unconnected = sink.Answer{End: sink.EndLater, Before: true, Health: gate.Failure}.
 			As("channel_unavailable", "The service could not be reached.")
-	noAnswer = sink.Answer{End: sink.EndUnknown, Health: sink.Failure}.
+	noAnswer = sink.Answer{End: sink.EndUnknown, Health: gate.Failure}.
 			As("channel_unavailable", "The service did not answer.")
 )
 

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -150,7 +151,7 @@ func TestAnswers(t *testing.T) {
 				return
 			}
 			f := faultOf(t, err)
-			if f.Code != test.code || f.Health != sink.Success || f.Text == "" || f.Cause == nil {
+			if f.Code != test.code || f.Health != gate.Success || f.Text == "" || f.Cause == nil {
 				t.Errorf("got %+v; want %s, from a host that works, with a cause", f, test.code)
 			}
 			if f.After != test.after {
@@ -315,7 +316,7 @@ func TestUnreachableHosts(t *testing.T) {
 		r.URL():                       "x509: certificate signed by unknown authority",
 	} {
 		_, err := c.Send(t.Context(), delivery(to, "{}"))
-		if kind(err) != "later" || faultOf(t, err).Health != sink.Failure || !strings.Contains(err.Error(), cause) {
+		if kind(err) != "later" || faultOf(t, err).Health != gate.Failure || !strings.Contains(err.Error(), cause) {
 			t.Errorf("%s: got %s (%v), want later because of %q", to, kind(err), err, cause)
 		}
 	}
@@ -335,7 +336,7 @@ func TestCanceledIsNoEvidence(t *testing.T) {
 		}
 	}()
 	_, err := c.Send(ctx, delivery(r.URL(), "{}"))
-	if kind(err) != "unknown" || faultOf(t, err).Health != sink.Neutral {
+	if kind(err) != "unknown" || faultOf(t, err).Health != gate.Neutral {
 		t.Errorf("got %v", err)
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -32,7 +33,7 @@ type answer struct {
 }
 
 // works is what an answer of any status says about a host, which many customers may share.
-var works = sink.Answer{End: sink.EndLater, Health: sink.Success}
+var works = sink.Answer{End: sink.EndLater, Health: gate.Success}
 
 // answers are those of receivers, by Standard Webhooks 1.0.0 ("Operational considerations"). Only
 // 410 is a receiver's word that it wants nothing more. All others also come from a proxy while a
@@ -43,22 +44,22 @@ var works = sink.Answer{End: sink.EndLater, Health: sink.Success}
 // back.
 var answers = []answer{
 	{"2xx", sink.Answer{End: sink.EndSent}},
-	{"410", sink.Answer{End: sink.EndRefused, Health: sink.Success}.
+	{"410", sink.Answer{End: sink.EndRefused, Health: gate.Success}.
 		As("recipient_refused", "The address answered 410: it wants nothing more.")},
-	{"429", sink.Answer{End: sink.EndThrottled, Health: sink.Success}.
+	{"429", sink.Answer{End: sink.EndThrottled, Health: gate.Success}.
 		As("recipient_rate_limited", "The address asks for fewer messages.")},
-	{"3xx", sink.Answer{End: sink.EndLater, Health: sink.Success, Recipient: true, After: time.Hour}.
+	{"3xx", sink.Answer{End: sink.EndLater, Health: gate.Success, Recipient: true, After: time.Hour}.
 		As("recipient_refused", "The address answered with a redirect. Redirects are not followed.")},
-	{redirected, sink.Answer{End: sink.EndRefused, Health: sink.Success}.
+	{redirected, sink.Answer{End: sink.EndRefused, Health: gate.Success}.
 		As("recipient_refused", "The address answered with a redirect again. Redirects are not followed.")},
 	{"4xx", works.As("recipient_refused", "The address refused the message for now.")},
 	{otherStatus, works.As("channel_unavailable", "The address is not available.")},
 	// Only for now: where somebody must log in to the network first, every name leads to a private
 	// address.
 	{notPublic, sink.Answer{End: sink.EndLater}.As("invalid_recipient", "The address does not lead to a public host.")},
-	{unconnected, sink.Answer{End: sink.EndLater, Before: true, Health: sink.Failure}.
+	{unconnected, sink.Answer{End: sink.EndLater, Before: true, Health: gate.Failure}.
 		As("channel_unavailable", "The address could not be reached.")},
-	{noAnswer, sink.Answer{End: sink.EndUnknown, Health: sink.Success}.As("channel_unavailable", "The address did not answer.")},
+	{noAnswer, sink.Answer{End: sink.EndUnknown, Health: gate.Success}.As("channel_unavailable", "The address did not answer.")},
 }
 
 // Answers returns what each kind of answer means.
@@ -123,7 +124,7 @@ func unanswered(ctx, call context.Context, err error, p *progress) error {
 	if unsure {
 		// That an old connection fails says nothing about the host, nor does a call that has only
 		// waited for a connection.
-		a.Health = sink.Neutral
+		a.Health = gate.Neutral
 	}
 	return a.Err("", 0, scrubbed(err))
 }

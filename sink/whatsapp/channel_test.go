@@ -13,6 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"go.uber.org/goleak"
 
+	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -66,7 +67,7 @@ func outcomeOf(t *testing.T, err error) (outcome, message.Failure) {
 	if f == nil {
 		return outcome{Kind: "sent"}, message.Failure{}
 	}
-	return outcome{Kind: f.End.String(), Neutral: f.Health == sink.Neutral, After: f.After, Recipient: f.Recipient}, *f.Failure()
+	return outcome{Kind: f.End.String(), Neutral: f.Health == gate.Neutral, After: f.After, Recipient: f.Recipient}, *f.Failure()
 }
 
 // proof stands for the appliance's.
@@ -149,7 +150,7 @@ func TestEveryCode(t *testing.T) {
 			code, _ := strconv.Atoi(row.when)
 			w.rules.Every(1, sinktest.GraphError(status, code, 0))
 			_, err := w.Send(t.Context(), text(someone, "x"))
-			want := outcome{row.End.String(), row.Health == sink.Neutral, row.After, row.Recipient}
+			want := outcome{row.End.String(), row.Health == gate.Neutral, row.After, row.Recipient}
 			got, failure := outcomeOf(t, err)
 			if got != want || failure.Code != row.Code || failure.ChannelCode != row.when || failure.Message == "" || failure.Category == "" {
 				t.Errorf("code %s as %d: got %+v %+v, want %+v, %s", row.when, status, got, failure, want, row.Code)
