@@ -214,7 +214,7 @@ func plain(value string) string {
 	return value
 }
 
-func valueOf(c reload.Status, key string) string {
+func valueOf(c config.Status, key string) string {
 	var node any = c.Values
 	for _, part := range strings.Split(key, ".") {
 		m, ok := node.(map[string]any)

@@ -211,9 +211,9 @@ func (n *Node) ReloadConfig() reload.Result {
 }
 
 // RunningConfig is the configuration that the node runs with.
-func (n *Node) RunningConfig() reload.Status {
+func (n *Node) RunningConfig() config.Status {
 	n.tb.Helper()
-	c, err := admin.FromMemory[reload.Status](context.Background(), n.Admin.Client, "GET /config")
+	c, err := admin.FromMemory[config.Status](context.Background(), n.Admin.Client, "GET /config")
 	n.must("show the configuration", err)
 	return c
 }

@@ -14,6 +14,7 @@
 //	what is read despite mistakes  salvage.go
 //	what a change touches          schema.go
 //	how memory is divided          memory.go
+//	what the status says of it     status.go
 //
 // A configuration is built from layers. Each overrides the ones before:
 //

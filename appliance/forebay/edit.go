@@ -47,7 +47,7 @@ func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.Rollback)
 	if !result.CannotWrite || a.server != "" {
 		return a.printChange(result)
 	}
-	running, err := admin.FromMemory[reload.Status](ctx, c, requestOf("config show"))
+	running, err := admin.FromMemory[config.Status](ctx, c, requestOf("config show"))
 	if err != nil {
 		return err
 	}

@@ -1,61 +1,29 @@
 package reload
 
 import (
-	"time"
-
 	"forebay/appliance/config"
 )
 
-// Status says which configuration runs. It is a part of the node's status, and the answer to
-// GET /config.
-type Status struct {
-	Version  uint64    `json:"version"`
-	LoadedAt time.Time `json:"loaded_at"`
-	// Drift names the keys in which this node's files differ from what runs.
-	Drift []string `json:"drift"`
-	// LastError is that of the last reload or start that could not use the files.
-	LastError string `json:"last_error,omitzero"`
-
-	// Only the node's status has these.
-	Missing config.Problems `json:"missing,omitzero"` // why the appliance runs without parts
-	History []Summary       `json:"history,omitzero"` // the last few, newest first
-
-	// Only GET /config has these, as not everybody who may see the status may see values.
-	File   string         `json:"file,omitzero"`
-	Values map[string]any `json:"values,omitzero"` // without secrets
-	YAML   string         `json:"yaml,omitzero"`   // the same as a text
-}
-
-// Summary is a Version for the node's status: it names the keys, but not their values.
-type Summary struct {
-	Version uint64    `json:"version"`
-	At      time.Time `json:"at"`
-	Who     string    `json:"who,omitzero"`
-	Source  string    `json:"source,omitzero"`
-	Outcome string    `json:"outcome"`
-	Changed []string  `json:"changed,omitzero"`
-}
-
-func (r *Reloads) statusOf(s *state) Status {
-	return Status{Version: s.version, LoadedAt: s.at.UTC(), Drift: r.drift(s),
+func (r *Reloads) statusOf(s *state) config.Status {
+	return config.Status{Version: s.version, LoadedAt: s.at.UTC(), Drift: r.drift(s),
 		LastError: s.lastError}
 }
 
 const recentVersions = 10
 
 // Status returns the configuration's part of the node's status.
-func (r *Reloads) Status() Status {
+func (r *Reloads) Status() config.Status {
 	s := r.state.Load()
 	status := r.statusOf(s)
 	for _, v := range s.history[:min(len(s.history), recentVersions)] {
-		status.History = append(status.History, Summary{Version: v.Version, At: v.At, Who: v.Who,
-			Source: v.Source, Outcome: v.Outcome, Changed: keysOf(v.Changed)})
+		status.History = append(status.History, config.Summary{Version: v.Version, At: v.At,
+			Who: v.Who, Source: v.Source, Outcome: v.Outcome, Changed: keysOf(v.Changed)})
 	}
 	return status
 }
 
 // running returns the answer to GET /config.
-func (r *Reloads) running() Status {
+func (r *Reloads) running() config.Status {
 	s := r.state.Load()
 	status, runs := r.statusOf(s), r.inForce(s.runs)
 	status.File, status.Values, status.YAML = r.cfg.Files.Path, runs.Tree(), runs.Text()

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/reload"
 	"forebay/raftstate/gate"
 	"forebay/raftstate/roster"
 	"forebay/sink"
@@ -45,7 +44,7 @@ func TestEveryAlert(t *testing.T) {
 		{"slow answers", func(s *Status) { s.Intake.Latency.P99 = .6 }, "acceptance_latency", "warning", "", "600 ms"},
 		{"slow answers since a change", func(s *Status) {
 			s.Intake.Latency.P99, s.Config.Version, s.Config.LoadedAt = .6, 12, noon.Add(-20*time.Minute)
-			s.Config.History = []reload.Summary{{Version: 12, Outcome: "applied"}, {Version: 11, Outcome: "failed"}, {Version: 10, Outcome: "applied"}}
+			s.Config.History = []config.Summary{{Version: 12, Outcome: "applied"}, {Version: 11, Outcome: "failed"}, {Version: 10, Outcome: "applied"}}
 		}, "acceptance_latency", "warning", "", "Version 12 of the configuration is in force since 11:40 UTC. If it is worse since then: `forebay config rollback 10`."},
 		{"errors", func(s *Status) { s.Intake.ErrorRate = .02 }, "error_rate", "critical", "", "2.0 %"},
 		{"old backlog", func(s *Status) { s.Log.OldestAgeSeconds = 90 }, "backlog_age", "warning", "", "90 s"},

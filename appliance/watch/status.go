@@ -3,7 +3,7 @@ package watch
 import (
 	"time"
 
-	"forebay/appliance/reload"
+	"forebay/appliance/config"
 	"forebay/raftstate/gate"
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/roster"
@@ -35,7 +35,7 @@ type Status struct {
 	Limiter  *limiter.Status `json:"limiter,omitzero"`
 	Raft     roster.Status   `json:"raft"`
 	Memory   *MemoryStatus   `json:"memory,omitzero"`
-	Config   reload.Status   `json:"config"`
+	Config   config.Status   `json:"config"`
 	Alerts   []Alert         `json:"alerts"` // that fire now, the worst first
 	// APIURL has no host if the API listens on all addresses.
 	APIURL string `json:"api_url"`
