@@ -130,7 +130,7 @@ func admit(s *limiter.Client, name string, l limiter.Limits) error {
 	if v.Reason == limiter.Allowed {
 		var got int64
 		got, v = p.Take(context.Background(), 1)
-		p.Settle(got, got)
+		p.Settle(got)
 		p.Leave()
 	}
 	if v.Reason != limiter.Allowed {

@@ -211,7 +211,7 @@ type Pass interface {
 	// The verdict says why there were not enough.
 	Take(ctx context.Context, n int64) (int64, limiter.Verdict)
 	// Settle says how many of the admitted messages count. The tokens of the others are given back.
-	Settle(admitted, counted int64)
+	Settle(counted int64)
 	// Store takes what the plan allows to be stored, in units of limiter.StoredUnit bytes: all that
 	// are wanted, or none. Stored must be called.
 	Store(ctx context.Context, units int64) limiter.Verdict

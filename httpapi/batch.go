@@ -284,7 +284,7 @@ func (b *batch) append(lines []*line) {
 		wanted += l.message.Recipients()
 	}
 	admitted, v := b.x.pass.Take(context.Background(), wanted)
-	defer func() { b.settle(lines, admitted) }() // also after a panic: then they count as used
+	defer func() { b.settle(lines) }() // also after a panic: then they count as used
 	if p := limited(v); p != nil {
 		n := covered(lines, admitted)
 		b.limit(lines[n:], p)
@@ -309,7 +309,7 @@ func covered(lines []*line, tokens int64) int {
 }
 
 // settle counts the lines that the log has taken, or may have, and gives the other tokens back.
-func (b *batch) settle(lines []*line, admitted int64) {
+func (b *batch) settle(lines []*line) {
 	var counted, stored int64
 	for _, l := range lines {
 		if !l.receipt.Replayed && !refused(l.receipt.Err) {
@@ -317,7 +317,7 @@ func (b *batch) settle(lines []*line, admitted int64) {
 			stored += units(&l.message)
 		}
 	}
-	b.x.pass.Settle(admitted, counted)
+	b.x.pass.Settle(counted)
 	b.x.pass.Stored(stored)
 }
 

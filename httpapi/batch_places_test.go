@@ -44,22 +44,27 @@ func (s *places) count() (flying, entered int, admitted int64) {
 	return s.flying, s.entered, s.admitted
 }
 
-type place struct{ of *places }
+type place struct {
+	of    *places
+	taken int64
+}
 
 func (p *place) Take(_ context.Context, n int64) (int64, limiter.Verdict) {
 	p.of.mu.Lock()
 	defer p.of.mu.Unlock()
 	p.of.admitted += n
+	p.taken = n
 	return n, limiter.Verdict{}
 }
 
 func (p *place) Store(context.Context, int64) (v limiter.Verdict) { return v }
 func (p *place) Stored(int64)                                     {}
 
-func (p *place) Settle(admitted, _ int64) {
+func (p *place) Settle(int64) {
 	p.of.mu.Lock()
 	defer p.of.mu.Unlock()
-	p.of.admitted -= admitted
+	p.of.admitted -= p.taken
+	p.taken = 0
 }
 
 func (p *place) Quota() limiter.Quota { return limiter.Quota{Window: time.Minute, Refill: time.Minute} }

@@ -179,14 +179,14 @@ func (x *exchange) admit() error {
 	admitted, v := x.pass.Take(context.Background(), wanted)
 	p := limited(v)
 	if p != nil {
-		x.pass.Settle(admitted, 0)
+		x.pass.Settle(0)
 		p = x.forAll(p, wanted, admitted)
 		x.quota(x.pass)
 		return p
 	}
 	v = x.pass.Store(context.Background(), units(&x.message))
 	if p := limited(v); p != nil {
-		x.pass.Settle(admitted, 0)
+		x.pass.Settle(0)
 		x.quota(x.pass)
 		return p
 	}
@@ -218,12 +218,12 @@ func (x *exchange) settle() {
 		return
 	}
 	if x.receipt.Replayed || refused(x.receipt.Err) {
-		x.pass.Settle(admitted, 0)
+		x.pass.Settle(0)
 		x.pass.Stored(0)
 		x.quota(x.pass)
 		return
 	}
-	x.pass.Settle(admitted, admitted)
+	x.pass.Settle(admitted)
 	x.pass.Stored(units(&x.message))
 }
 

@@ -198,7 +198,7 @@ func TestLimitedIsAsDocumented(t *testing.T) {
 }
 
 // tokens is a limiter that has so many, for all.
-type tokens struct{ left, inFlight int64 }
+type tokens struct{ left, taken, inFlight int64 }
 
 func (l *tokens) Enter(context.Context, *Principal) (Pass, limiter.Verdict) {
 	l.inFlight++
@@ -207,7 +207,7 @@ func (l *tokens) Enter(context.Context, *Principal) (Pass, limiter.Verdict) {
 
 func (l *tokens) Take(_ context.Context, n int64) (int64, limiter.Verdict) {
 	got := min(n, l.left)
-	l.left -= got
+	l.left, l.taken = l.left-got, got
 	if got < n {
 		return got, limiter.Verdict{Reason: limiter.Burst, Retry: time.Second}
 	}
@@ -217,8 +217,8 @@ func (l *tokens) Take(_ context.Context, n int64) (int64, limiter.Verdict) {
 func (l *tokens) Store(context.Context, int64) (v limiter.Verdict) { return v }
 func (l *tokens) Stored(int64)                                     {}
 
-func (l *tokens) Settle(admitted, counted int64) { l.left += admitted - counted }
-func (l *tokens) Leave()                         { l.inFlight-- }
+func (l *tokens) Settle(counted int64) { l.left, l.taken = l.left+l.taken-counted, 0 }
+func (l *tokens) Leave()               { l.inFlight-- }
 func (l *tokens) Quota() limiter.Quota {
 	return limiter.Quota{Rate: 1000, Burst: l.left, Concurrent: 1000, Refill: 10 * time.Second}
 }

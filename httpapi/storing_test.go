@@ -149,7 +149,7 @@ func ask(t *testing.T, w *world, method, target, kind, body string) (code int, a
 type pass struct{ left, busy int64 }
 
 func (p *pass) Take(_ context.Context, n int64) (got int64, v limiter.Verdict) { return n, v }
-func (p *pass) Settle(int64, int64)                                            {}
+func (p *pass) Settle(int64)                                                   {}
 func (p *pass) Leave()                                                         {}
 
 func (p *pass) Quota() limiter.Quota {

@@ -63,7 +63,7 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 			if got == 0 && max(refused.Retry, late.Retry) <= 0 {
 				t.Error("a refusal does not say when to come again")
 			}
-			pass.Settle(got, got)
+			pass.Settle(got)
 			pass.Leave()
 			n += got
 		}

@@ -33,7 +33,7 @@ func decide(s *Client, account string) Verdict {
 		return v
 	}
 	got, v := p.Take(context.Background(), 1)
-	p.Settle(got, got)
+	p.Settle(got)
 	p.Leave()
 	return v
 }

@@ -45,7 +45,7 @@ func TestWhoWaitsIsNotKeptWaiting(t *testing.T) {
 		time.Sleep(sendEvery)
 		synctest.Wait()
 		before := s.stats.answered.Load()
-		p.Settle(1, 1)
+		p.Settle(1)
 		p.Leave()
 		time.Sleep(gatherFor - time.Millisecond)
 		synctest.Wait()
@@ -70,7 +70,7 @@ func TestWhatIsSpentIsReportedWithTheLease(t *testing.T) {
 		group := s.cfg.Group.(*Local)
 		p, _ := s.Enter(t.Context(), "calm", l)
 		got, _ := p.Take(t.Context(), 3)
-		p.Settle(got, got)
+		p.Settle(got)
 		p.Leave()
 		for _, test := range []struct {
 			after    time.Duration
@@ -116,7 +116,7 @@ func TestAStopDuringAReportLosesNothing(t *testing.T) {
 		p, _ := s.Enter(t.Context(), "a", l)
 		got, v := p.Take(t.Context(), 3)
 		group.muted.Store(true)
-		p.Settle(got, got)
+		p.Settle(got)
 		p.Leave()
 		time.Sleep(time.Second)
 		if failed := s.stats.failed.Load(); failed == 0 || got != 3 {
@@ -151,7 +151,7 @@ func TestTheLimitThatLastsLongestIsNamed(t *testing.T) {
 				p, _ := s.Enter(t.Context(), "a", test.limits)
 				defer p.Leave()
 				got, _ := p.Take(t.Context(), 5)
-				p.Settle(got, got)
+				p.Settle(got)
 				if more, v := p.Take(t.Context(), 1); got != 5 || more != 0 || v.Reason != test.want {
 					t.Errorf("%d taken, then %d: %v for %v, want %v", got, more, v.Reason, v.Retry, test.want)
 				}

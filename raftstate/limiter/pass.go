@@ -29,7 +29,7 @@ func (p *Pass) counts(l Limits) bool { return p.would == Allowed || !l.Shadow }
 
 // Take gets tokens for up to n messages, and returns for how many. If there are fewer, the verdict
 // says why. A plan in shadow lets all messages through. Take waits for the group only if this node
-// has too few tokens. Settle must be called for all of them.
+// has too few tokens. Settle must be called before the next Take.
 func (p *Pass) Take(ctx context.Context, n int64) (got int64, v Verdict) {
 	l, periods := p.limits()
 	stats := &p.client.stats
@@ -50,7 +50,7 @@ func (p *Pass) Take(ctx context.Context, n int64) (got int64, v Verdict) {
 // takeOfAll gets the same number of tokens of each quota and of the window: up to n, and as many as
 // the scarcest of them has.
 func (p *Pass) takeOfAll(ctx context.Context, periods []Period, n int64) (got int64, v Verdict) {
-	s, e := p.client, p.window.entry
+	s := p.client
 	got = n
 	for _, period := range periods {
 		if period.Reason == Bytes {
@@ -62,21 +62,31 @@ func (p *Pass) takeOfAll(ctx context.Context, periods []Period, n int64) (got in
 		}
 		p.quotas = append(p.quotas, q)
 	}
-	e.mu.Lock()
-	over := p.window.take(ctx, s, got)
+	over := p.takeOfWindow(ctx, got)
 	if p.window.taken < got {
 		got, v = p.window.taken, over
 	}
 	for i := range p.quotas {
-		p.quotas[i].settle(s, p.quotas[i].taken-got, 0)
+		p.quotas[i].keep(s, got)
 	}
 	return got, v
 }
 
+// takeOfWindow gets up to n tokens of the account's window. If there are fewer, the verdict says
+// why.
+func (p *Pass) takeOfWindow(ctx context.Context, n int64) Verdict {
+	e := p.window.entry
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return p.window.takeLocked(ctx, p.client, n)
+}
+
 // takeOfQuota gets up to n tokens of a day or month. If there are fewer, the verdict says why.
 func (s *Client) takeOfQuota(ctx context.Context, period *Period, n int64) (share, Verdict) {
-	q := share{entry: s.accounts.lookup(period.Quota, period.Limits)}
-	v := q.take(ctx, s, n)
+	e := s.accounts.lookup(period.Quota, period.Limits)
+	defer e.mu.Unlock()
+	q := share{entry: e}
+	v := q.takeLocked(ctx, s, n)
 	if q.taken < n && v.Reason != Unavailable {
 		v.Reason = period.Reason
 		v.Retry = min(v.Retry, period.Ends.Sub(s.cfg.Wall())+time.Second)
@@ -84,12 +94,11 @@ func (s *Client) takeOfQuota(ctx context.Context, period *Period, n int64) (shar
 	return q, v
 }
 
-// Settle says how many of the tokens from Take were spent on accepted messages. The others can be
-// used again. It must be called before the next Take.
-func (p *Pass) Settle(taken, accepted int64) {
-	p.window.settle(p.client, taken, accepted)
+// Settle says how many messages were accepted since Take. The other tokens can be used again.
+func (p *Pass) Settle(accepted int64) {
+	p.window.spend(p.client, accepted)
 	for i := range p.quotas {
-		p.quotas[i].settle(p.client, taken, accepted)
+		p.quotas[i].spend(p.client, accepted)
 	}
 }
 
@@ -111,7 +120,7 @@ func (p *Pass) Store(ctx context.Context, n int64) (v Verdict) {
 			p.stored = append(p.stored, q)
 			continue
 		}
-		q.settle(s, q.taken, 0)
+		q.giveBack(s)
 		if l.Shadow {
 			s.stats.count(overShadow, 1)
 			continue
@@ -126,7 +135,7 @@ func (p *Pass) Store(ctx context.Context, n int64) (v Verdict) {
 func (p *Pass) Stored(n int64) {
 	for _, q := range p.stored {
 		used := min(n, q.taken)
-		q.settle(p.client, q.taken, used)
+		q.spend(p.client, used)
 		n -= used
 	}
 	p.stored = p.stored[:0]
@@ -144,17 +153,17 @@ func (p *Pass) Leave() {
 	e.lease.slots.inFlight--
 }
 
-// share is what a request has used of one limit.
+// share is the tokens that a request has of one limit. They are busy until it spends them or gives
+// them back.
 type share struct {
 	entry *entry
 	taken int64
-	epoch uint32 // that of the lease when the last tokens were taken
+	epoch uint32 // that of the lease when they were taken
 }
 
-// take gets up to n tokens of the entry, which must be locked. It unlocks it.
-func (h *share) take(ctx context.Context, s *Client, n int64) (v Verdict) {
+// takeLocked gets up to n tokens. The entry is locked before and after, but not while it waits.
+func (h *share) takeLocked(ctx context.Context, s *Client, n int64) (v Verdict) {
 	e, now := h.entry, s.cfg.Now()
-	defer e.mu.Unlock()
 	h.epoch = e.lease.epoch
 	e.demand.taken += n
 	e.demand.used = now
@@ -163,14 +172,36 @@ func (h *share) take(ctx context.Context, s *Client, n int64) (v Verdict) {
 	return v
 }
 
-func (h *share) settle(s *Client, taken, accepted int64) {
+// spend counts n tokens as spent, and gives the others back. A plan in shadow may spend more than
+// it got.
+func (h *share) spend(s *Client, n int64) {
 	e := h.entry
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	t := &e.lease.tokens
-	t.busy -= taken
-	t.spent += accepted
-	if back := taken - accepted; back > 0 && h.epoch == e.lease.epoch {
+	used := min(n, h.taken)
+	h.taken -= used
+	e.lease.tokens.busy -= used
+	e.lease.tokens.spent += n
+	h.keepLocked(s, 0)
+}
+
+// giveBack gives all tokens back.
+func (h *share) giveBack(s *Client) { h.keep(s, 0) }
+
+// keep gives back all but n tokens.
+func (h *share) keep(s *Client, n int64) {
+	h.entry.mu.Lock()
+	defer h.entry.mu.Unlock()
+	h.keepLocked(s, n)
+}
+
+func (h *share) keepLocked(s *Client, n int64) {
+	e, t := h.entry, &h.entry.lease.tokens
+	back := h.taken - n
+	h.taken = n
+	t.busy -= back
+	// The tokens of a lease that was revoked meanwhile go back to the group, not to this node.
+	if back > 0 && h.epoch == e.lease.epoch {
 		t.free += back
 		e.lease.expire(s.cfg.Now())
 	}

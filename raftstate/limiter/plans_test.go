@@ -57,10 +57,10 @@ func TestWhatALoweringLeaves(t *testing.T) {
 			e.lease = lease{tokens: tokens{free: 20}, slots: slots{limit: 2}, until: time.Hour}
 			p, _ := s.Enter(t.Context(), "a", high)
 			other, _ := s.Enter(t.Context(), "a", high)
-			got, _ := p.Take(t.Context(), 5)
+			p.Take(t.Context(), 5)
 			s.Change(func(string) (Limits, bool) { return l, true })
 			other.Leave()
-			p.Settle(got, 2)
+			p.Settle(2)
 			want := int64(18)
 			if l == low {
 				want = 0

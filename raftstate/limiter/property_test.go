@@ -24,7 +24,7 @@ func spend(s *Client, account string, l Limits) (n int64, v Verdict) {
 			return n, v
 		}
 		got, v := p.Take(context.Background(), 1)
-		p.Settle(got, got)
+		p.Settle(got)
 		p.Leave()
 		if v.Reason != Allowed {
 			return n, v

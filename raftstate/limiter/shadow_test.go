@@ -14,7 +14,7 @@ func TestScenario27(t *testing.T) {
 	submit := func(s *Client, n int64) Pass {
 		p, _ := s.Enter(context.Background(), "a", l)
 		got, _ := p.Take(context.Background(), n)
-		p.Settle(got, got)
+		p.Settle(got)
 		return p
 	}
 	for name, test := range map[string]struct {

@@ -321,7 +321,7 @@ func (n *simNode) serve(r *request) {
 		if r.got > 0 && r.stores > 0 {
 			r.day = inBerlin(w.now)
 			if v := p.Store(context.Background(), r.stores); v.Reason != Allowed {
-				p.Settle(r.got, 0)
+				p.Settle(0)
 				r.got, r.take = 0, v
 			}
 		}
@@ -343,7 +343,7 @@ func (n *simNode) serve(r *request) {
 				counted = w.rng.Int64N(r.got)
 			}
 			n.accept(r, counted)
-			p.Settle(r.got, counted)
+			p.Settle(counted)
 			p.Stored(r.stores * min(1, counted))
 		}
 		p.Leave()
