@@ -79,10 +79,6 @@ func (f figures) add(key string, values ...any) {
 	}
 }
 
-func (a *Appliance) readings() pressure.Readings {
-	return pressure.Parts{Log: a.log, Drain: a.drain, Store: a.store, API: a.api, Current: a.current}.Readings()
-}
-
 func (a *Appliance) logFigures(f figures) {
 	log, drain := a.log.Limits(), a.drain.Tuning()
 	f.add("buffer.capacity", log.Capacity)

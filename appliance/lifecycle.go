@@ -29,6 +29,15 @@ type lifecycle struct {
 	draining atomic.Bool // the appliance is stopping: /readyz says so, and new submissions are refused soon
 	failed   atomic.Bool
 
+	// The goroutines of Run, in phases, which the stop ends one after the other:
+
+	base   *phase // what the others work with
+	drain  *phase // what takes messages from the log, and what may be interrupted
+	limits *phase // what has this node's share of the accounts' limits
+	watch  *phase // what shows operators the stop
+	all    sync.WaitGroup
+	logger *slog.Logger
+
 	closeOnce sync.Once
 	closeErr  error // of the first close
 }
@@ -148,53 +157,44 @@ func closeIf(made bool, part string, closePart func() error) error {
 	return nil
 }
 
-// parts are the goroutines of Run, in phases, which the stop ends one after the other.
-type parts struct {
-	*lifecycle
-	logger *slog.Logger
-	all    sync.WaitGroup
-
-	base   *phase // what the others work with
-	drain  *phase // what takes messages from the log, and what may be interrupted
-	limits *phase // what has this node's share of the accounts' limits
-	watch  *phase // what shows operators the stop
-}
-
-// begin returns the phases. They go on when ctx ends, as the stop that then begins needs them.
-func (l *lifecycle) begin(ctx context.Context, logger *slog.Logger) *parts {
-	p := &parts{lifecycle: l, logger: logger}
-	p.base = p.phase(context.WithoutCancel(ctx))
-	p.drain, p.limits, p.watch = p.phase(p.base.ctx), p.phase(p.base.ctx), p.phase(p.base.ctx)
-	return p
+// begin makes the phases. They go on when ctx ends, as the stop that then begins needs them.
+func (l *lifecycle) begin(ctx context.Context, logger *slog.Logger) {
+	l.logger = logger
+	l.base = l.newPhase(context.WithoutCancel(ctx))
+	l.drain = l.newPhase(l.base.ctx)
+	l.limits = l.newPhase(l.base.ctx)
+	l.watch = l.newPhase(l.base.ctx)
 }
 
 // fail ends every phase at once, and returns err for Run to return.
-func (p *parts) fail(err error) error {
-	p.failed.Store(true)
-	p.base.cancel(err)
+func (l *lifecycle) fail(err error) error {
+	l.failed.Store(true)
+	l.base.cancel(err)
 	return err
 }
 
 // join waits until every goroutine has returned; if Run returns an error, no longer than
 // failureGrace.
-func (p *parts) join(err error) {
+func (l *lifecycle) join(err error) {
 	if err == nil {
-		p.all.Wait()
-	} else if !within(failureGrace, p.all.Wait) {
-		p.logger.Error("parts did not end after the failure of one; the process ends without them")
+		l.all.Wait()
+	} else if !within(failureGrace, l.all.Wait) {
+		l.logger.Error(
+			"parts did not end after the failure of one; the process ends without them")
 	}
 }
 
+// phase is some of the goroutines of Run, which the stop ends together.
 type phase struct {
-	*parts
-	ctx     context.Context
-	cancel  context.CancelCauseFunc
-	awaited map[string]<-chan struct{} // by the names of the parts; closed when they have ended
+	lifecycle *lifecycle
+	ctx       context.Context
+	cancel    context.CancelCauseFunc
+	awaited   map[string]<-chan struct{} // by the names of the parts; closed when they have ended
 }
 
-func (p *parts) phase(parent context.Context) *phase {
+func (l *lifecycle) newPhase(parent context.Context) *phase {
 	ctx, cancel := context.WithCancelCause(parent)
-	return &phase{p, ctx, cancel, map[string]<-chan struct{}{}}
+	return &phase{l, ctx, cancel, map[string]<-chan struct{}{}}
 }
 
 // run starts a part for whose end the stop waits before it takes the next step.
@@ -205,10 +205,10 @@ func (p *phase) run(name string, part func(context.Context) error) {
 // runAside starts a part for whose end the stop does not wait.
 func (p *phase) runAside(name string, part func(context.Context) error) (ended <-chan struct{}) {
 	done := make(chan struct{})
-	p.all.Go(func() {
+	p.lifecycle.all.Go(func() {
 		defer close(done)
 		if err := part(p.ctx); err != nil {
-			p.die(fmt.Errorf("%s: %w", name, err))
+			p.lifecycle.die(fmt.Errorf("%s: %w", name, err))
 		}
 	})
 	return done
@@ -221,7 +221,7 @@ func (p *phase) end(limit context.Context, cause error) {
 		select {
 		case <-ended:
 		case <-limit.Done():
-			p.logger.Error("a part did not stop in time", "part", name)
+			p.lifecycle.logger.Error("a part did not stop in time", "part", name)
 		}
 	}
 }

@@ -14,7 +14,8 @@ import (
 func TestPhases(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		p := newLifecycle().begin(ctx, slog.New(slog.DiscardHandler))
+		p := newLifecycle()
+		p.begin(ctx, slog.New(slog.DiscardHandler))
 		ends := func(after time.Duration) func(context.Context) error {
 			return func(ctx context.Context) error {
 				<-ctx.Done()
@@ -55,18 +56,18 @@ func TestPhases(t *testing.T) {
 // and what hangs is not waited for.
 func TestFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLifecycle()
-		p := l.begin(t.Context(), slog.New(slog.DiscardHandler))
+		p := newLifecycle()
+		p.begin(t.Context(), slog.New(slog.DiscardHandler))
 		broken, disk := errors.New("broken"), make(chan struct{})
 		p.drain.run("fails", func(context.Context) error { return broken })
 		p.base.run("hangs", func(context.Context) error { <-disk; return nil })
-		err := p.fail(<-l.fatal)
+		err := p.fail(<-p.fatal)
 		if !errors.Is(err, broken) || !errors.Is(context.Cause(p.watch.ctx), broken) {
 			t.Errorf("the failure is %v, the cause of the end %v", err, context.Cause(p.watch.ctx))
 		}
 		began := time.Now()
 		p.join(err)
-		if err := l.close(func() error { <-disk; return nil }, unhurried); err == nil {
+		if err := p.close(func() error { <-disk; return nil }, unhurried); err == nil {
 			t.Error("close waited for what hangs")
 		}
 		if took := time.Since(began); took != 2*failureGrace {
@@ -74,7 +75,7 @@ func TestFailure(t *testing.T) {
 		}
 		close(disk)
 		p.all.Wait()
-		if err := l.close(nil, unhurried); err != nil {
+		if err := p.close(nil, unhurried); err != nil {
 			t.Errorf("a later close: %v", err)
 		}
 	})

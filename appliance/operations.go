@@ -59,7 +59,7 @@ func (a *Appliance) adminConfig() admin.Config {
 		Status:    func() any { return a.watch.Status() },
 		Latest:    a.watch.Latest,
 		History:   a.watch.History,
-		Readiness: a.status.readiness,
+		Readiness: a.readiness,
 		Gatherer:  a.registry,
 		Page:      web.Handler(),
 

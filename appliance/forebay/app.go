@@ -56,11 +56,9 @@ type usageError struct{ error }
 
 func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-type action = func(cmd *cobra.Command, args []string) error
-
 // command makes a command that takes the arguments of its use line: WORD is required, [WORD] is
 // optional, and [WORD…] stands for any number of them. Its texts are in help.txt.
-func command(use string, do action) *cobra.Command {
+func command(use string, do func(cmd *cobra.Command, args []string) error) *cobra.Command {
 	return &cobra.Command{Use: use, Args: checkArguments, RunE: do}
 }
 
@@ -168,7 +166,7 @@ func (a *app) client() (*admin.Client, error) {
 // withClient makes the action of a command that talks to the running appliance.
 func (a *app) withClient(
 	talk func(ctx context.Context, c *admin.Client, args []string) error,
-) action {
+) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		c, err := a.client()
 		if errors.Is(err, fs.ErrPermission) {

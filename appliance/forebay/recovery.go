@@ -59,7 +59,7 @@ func nextStep(dir string) string {
 // in that of the configuration.
 func withLog(
 	a *app, what string, do func(dir string) (wal.Summary, error), tell func(logReport) error,
-) action {
+) func(*cobra.Command, []string) error {
 	return func(_ *cobra.Command, args []string) error {
 		report := logReport{Directory: strings.Join(args, "")}
 		if len(args) == 0 {

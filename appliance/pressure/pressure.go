@@ -42,8 +42,6 @@ import (
 	"forebay/wal/platform"
 )
 
-type Level = httpapi.Pressure
-
 // The levels. forebay_pressure_level has the same numbers, but Critical instead of Full.
 const (
 	Normal   = httpapi.PressureNormal
@@ -71,7 +69,7 @@ func (s Signal) String() string {
 }
 
 // tops are the highest levels that the signals can cause; see the package comment.
-var tops = [signals]Level{
+var tops = [signals]httpapi.Pressure{
 	Backlog: Elevated, Log: Critical, Disk: Critical, Memory: Critical, Age: Elevated, Store: Elevated, Connections: High}
 
 // Thresholds are the fractions of a signal's limit at which the levels begin.
@@ -94,36 +92,48 @@ type Reading struct {
 	Detail     string     // the figures behind it, for people
 	Thresholds Thresholds // the usual ones, if there are none
 
-	// Status adds these:
+	// The gauge adds these:
 
 	Signal Signal
-	Level  Level // that this signal alone would cause
+	Level  httpapi.Pressure // that this signal alone would cause
 }
 
 type Readings [signals]Reading
 
-type levels [signals]Level
+func (all *Readings) highest() (level httpapi.Pressure) {
+	for _, r := range all {
+		level = max(level, r.Level)
+	}
+	return level
+}
 
-func (l levels) highest() Level { return slices.Max(l[:]) }
-
-func (before levels) next(readings *Readings) (now levels) {
-	for signal, r := range readings {
-		t, ease := cmp.Or(r.Thresholds, usual), relief
-		if Signal(signal) == Backlog {
-			ease = backlogRelief
-		}
-		for level, threshold := range []float64{Elevated: t.Elevated, High: t.High, Critical: t.Critical} {
-			l := Level(level)
-			stays := l <= before[signal] && r.Value > threshold*(1-ease)
-			if l != Normal && l <= tops[signal] && (r.Value >= threshold || stays) {
-				now[signal] = l
-			}
-		}
-		if r.Full {
-			now[signal] = Full
-		}
+// next returns new readings with their levels, which also depend on those before.
+func (before *Readings) next(measured *Readings) Readings {
+	now := *measured
+	for signal := range signals {
+		r := &now[signal]
+		r.Signal = signal
+		r.Level = r.levelAfter(before[signal].Level)
 	}
 	return now
+}
+
+func (r *Reading) levelAfter(before httpapi.Pressure) httpapi.Pressure {
+	if r.Full {
+		return Full
+	}
+	t, ease := cmp.Or(r.Thresholds, usual), relief
+	if r.Signal == Backlog {
+		ease = backlogRelief
+	}
+	thresholds := []float64{Elevated: t.Elevated, High: t.High, Critical: t.Critical}
+	for level := tops[r.Signal]; level > Normal; level-- {
+		stays := level <= before && r.Value > thresholds[level]*(1-ease)
+		if stays || r.Value >= thresholds[level] {
+			return level
+		}
+	}
+	return Normal
 }
 
 const Every = 250 * time.Millisecond // between two measurements, no more may arrive than the limits have room for
@@ -137,13 +147,12 @@ type Config struct {
 // Gauge measures the pressure. It is safe for concurrent use, and Level takes no lock.
 type Gauge struct {
 	cfg Config
-	now atomic.Uint32 // the Level
+	now atomic.Uint32 // the level
 
 	level  prometheus.Gauge
 	signal *prometheus.GaugeVec
 
 	mu       sync.Mutex // guards what follows
-	levels   levels
 	readings Readings
 	since    time.Time
 }
@@ -157,12 +166,13 @@ func New(cfg Config) *Gauge {
 		signal: metrics.NewGaugeVec(prometheus.GaugeOpts{Name: "forebay_pressure_signal",
 			Help: "Signals from which the pressure level follows, each as a fraction of its limit."}, []string{"signal"})}
 	for s := range signals {
+		g.readings[s].Signal = s
 		g.signal.WithLabelValues(s.String())
 	}
 	return g
 }
 
-func (g *Gauge) Level() Level { return Level(g.now.Load()) }
+func (g *Gauge) Level() httpapi.Pressure { return httpapi.Pressure(g.now.Load()) }
 
 func (g *Gauge) Run(ctx context.Context) error {
 	for {
@@ -176,8 +186,8 @@ func (g *Gauge) Run(ctx context.Context) error {
 func (g *Gauge) measure() {
 	readings, from := g.cfg.Measure(), g.Level()
 	g.mu.Lock()
-	g.levels, g.readings = g.levels.next(&readings), readings
-	to := g.levels.highest()
+	g.readings = g.readings.next(&readings)
+	to := g.readings.highest()
 	if to != from {
 		g.since = time.Now()
 	}
@@ -196,10 +206,10 @@ func (g *Gauge) measure() {
 	}
 }
 
-func (g *Gauge) Of(s Signal) Level {
+func (g *Gauge) Of(s Signal) httpapi.Pressure {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.levels[s]
+	return g.readings[s].Level
 }
 
 // Status returns the last measurement, and since when the level is as it is. The signal with the
@@ -207,10 +217,7 @@ func (g *Gauge) Of(s Signal) Level {
 func (g *Gauge) Status() (all []Reading, since time.Time) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	for s, r := range g.readings {
-		r.Signal, r.Level = Signal(s), g.levels[s]
-		all = append(all, r)
-	}
+	all = slices.Clone(g.readings[:])
 	slices.SortStableFunc(all, func(a, b Reading) int {
 		return cmp.Or(cmp.Compare(b.Level, a.Level), cmp.Compare(b.Value, a.Value))
 	})
@@ -222,16 +229,11 @@ const (
 	slowBatch = 3 * time.Second // is the limit for the duration of a batch; the drain makes slow batches smaller long before
 )
 
-type Parts struct {
-	Log     *wal.Log
-	Drain   *drain.Drain
-	Store   sink.Store
-	API     *httpapi.API
-	Current func() config.Config
-}
-
-func (p Parts) Readings() (r Readings) {
-	log, c := p.Log.Stats(), p.Current()
+// Measure reads all signals from the parts of an appliance.
+func Measure(
+	c config.Config, l *wal.Log, d *drain.Drain, store sink.Store, api *httpapi.API,
+) (r Readings) {
+	log := l.Stats()
 	b := c.Buffer
 	backlog := 0
 	for _, n := range log.Backlog {
@@ -246,7 +248,7 @@ func (p Parts) Readings() (r Readings) {
 	r[Backlog].Thresholds.Elevated = float64(b.BackpressureThreshold) / float64(b.Capacity)
 	of(Log, float64(log.DiskBytes), float64(b.MaxDiskBytes),
 		"%s of %s (buffer.max_disk_bytes)", rough(log.DiskBytes), b.MaxDiskBytes)
-	kept := int64(p.Log.Limits().MinFreeDiskBytes) // may be more than is configured
+	kept := int64(l.Limits().MinFreeDiskBytes) // may be more than is configured
 	of(Disk, float64(kept), float64(max(log.FreeBytes, kept)),
 		"%s free, %s are kept free (buffer.min_free_disk_bytes)", rough(log.FreeBytes), rough(kept))
 	memory, limit := RuntimeMemory(), uint64(c.Memory.Limit)
@@ -255,14 +257,15 @@ func (p Parts) Readings() (r Readings) {
 	r[Memory].Full = memory >= limit && ResidentMemory() >= limit
 	of(Age, log.Oldest.Seconds(), ageLimit*c.Alerts.BacklogAge.Seconds(),
 		"the oldest message waits for %v", log.Oldest.Round(time.Second))
-	batch, cause := p.Drain.Stats(), p.Store.Health().Detail
+	batch, cause := d.Stats(), store.Health().Detail
 	if !batch.DownSince.IsZero() {
 		batch.Latency = 0 // the store is down, not slow
 	}
 	of(Store, batch.Latency.Seconds(), slowBatch.Seconds(),
 		"a batch takes %v. %s", batch.Latency.Round(10*time.Millisecond), cause)
-	busy := p.API.Server().Busy() // idle connections do not count: they are closed when others need their place
-	connections := p.API.Limits().MaxConnections
+	// Idle connections do not count: they are closed when others need their place.
+	busy := api.Server().Busy()
+	connections := api.Limits().MaxConnections
 	of(Connections, float64(busy), float64(connections), "%d of %d connections have a request in progress", busy, connections)
 	return r
 }

@@ -16,6 +16,7 @@ import (
 	"pgregory.net/rapid"
 
 	"forebay/appliance/config"
+	"forebay/httpapi"
 	"forebay/wal/badgerfile"
 )
 
@@ -25,8 +26,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // and leaves a level only when the value has fallen clearly below the threshold.
 func TestEachSignalClimbsToItsTop(t *testing.T) {
 	for signal := range signals {
-		var s levels
-		set := func(v float64) Level {
+		var s Readings
+		set := func(v float64) httpapi.Pressure {
 			var r Readings
 			r[signal].Value = v
 			r[Backlog].Thresholds.Elevated = 0.8
@@ -36,7 +37,7 @@ func TestEachSignalClimbsToItsTop(t *testing.T) {
 		top := tops[signal]
 		for _, c := range []struct {
 			value float64
-			want  Level
+			want  httpapi.Pressure
 		}{
 			{0.1, Normal}, {0.69, Normal}, {0.8, Elevated}, {0.86, min(High, top)}, {0.96, min(Critical, top)}, {0.92, min(Critical, top)},
 			{0.86, min(High, top)}, {0.82, min(High, top)}, {0.76, Elevated}, {0.71, Elevated}, {0.5, Normal},
@@ -54,7 +55,7 @@ func TestEachSignalClimbsToItsTop(t *testing.T) {
 func TestProperty05_WindowBackpressure(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		threshold := rapid.Float64Range(0.05, 1).Draw(t, "threshold")
-		var s levels
+		var s Readings
 		for _, fill := range rapid.SliceOfN(rapid.Float64Range(0, 1.5), 1, 50).Draw(t, "fills") {
 			before := s.highest()
 			var r Readings
@@ -82,7 +83,7 @@ func TestProperty05_WindowBackpressure(t *testing.T) {
 func TestProperty04_MemoryShedsFirst(t *testing.T) {
 	exceeded := 0
 	rapid.Check(t, func(t *rapid.T) {
-		var s levels
+		var s Readings
 		used, wild := 0.0, 0.0
 		for _, tenths := range rapid.SliceOfN(rapid.IntRange(0, 10), 20, 400).Draw(t, "load") {
 			ask := float64(tenths) / 10
@@ -132,7 +133,7 @@ func TestGauge(t *testing.T) {
 		ctx, cancel := context.WithCancel(context.Background())
 		var running sync.WaitGroup
 		running.Go(func() { _ = g.Run(ctx) })
-		set := func(v float64) Level {
+		set := func(v float64) httpapi.Pressure {
 			mu.Lock()
 			memory = v
 			mu.Unlock()

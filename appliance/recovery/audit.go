@@ -44,9 +44,11 @@ type Audit struct {
 	Waiting  uint64 `json:"waiting"` // in the log, and not in the store yet
 	// InLog are those that the store has lost. It gets them again from the log.
 	InLog          uint64   `json:"in_log,omitzero"`
-	WrittenOff     uint64   `json:"written_off,omitzero"` // in neither, as an operator knows
-	Missing        uint64   `json:"missing"`              // in neither
-	MissingNumbers []uint64 `json:"missing_numbers,omitzero"`
+	WrittenOff     uint64   `json:"written_off,omitzero"`     // in neither, as an operator knows
+	Missing        uint64   `json:"missing"`                  // in neither
+	MissingNumbers []uint64 `json:"missing_numbers,omitzero"` // at most auditNamed
+
+	lost []span // all of them
 }
 
 // Auditor checks that no accepted message is lost: each has a number, and each number must be in
@@ -84,12 +86,6 @@ func (n *dailyNet) note(r *Audit, server string) {
 	}
 	n.server = server
 	n.sound = sound
-}
-
-// findings are an audit, and all numbers that it misses: its own list is limited.
-type findings struct {
-	Audit
-	lost []span
 }
 
 func (g *Guard) NewAuditor(store sink.Store, d *drain.Drain, r prometheus.Registerer) *Auditor {
@@ -187,7 +183,7 @@ func (a *Auditor) Audit(ctx context.Context, since time.Time) (Audit, error) {
 			a.good.Store(time.Now().Unix())
 		}
 	}
-	return out.Audit, err
+	return out, err
 }
 
 // WriteOff audits all messages, and no longer counts those as missing that it misses now. The
@@ -202,14 +198,14 @@ func (a *Auditor) WriteOff(ctx context.Context) (Audit, error) {
 	}
 	a.missing.Store(0)
 	out.WrittenOff, out.Missing = out.WrittenOff+out.Missing, 0
-	return out.Audit, nil
+	return out, nil
 }
 
-func (a *Auditor) find(ctx context.Context, since time.Time) (findings, error) {
+func (a *Auditor) find(ctx context.Context, since time.Time) (Audit, error) {
 	last := a.log.Stats().LastSeq
 	kept, err := a.store.Kept(ctx)
 	if err != nil {
-		return findings{}, fmt.Errorf("find out what retention has deleted: %w", err)
+		return Audit{}, fmt.Errorf("find out what retention has deleted: %w", err)
 	}
 	if since.Before(kept) {
 		since = kept
@@ -217,9 +213,9 @@ func (a *Auditor) find(ctx context.Context, since time.Time) (findings, error) {
 	first := a.log.FirstSince(since)
 	stored, err := a.store.FirstSince(ctx, a.node, since)
 	if err != nil {
-		return findings{}, fmt.Errorf("find the first message: %w", err)
+		return Audit{}, fmt.Errorf("find the first message: %w", err)
 	}
-	out := findings{Audit: Audit{Node: a.node, To: last}}
+	out := Audit{Node: a.node, To: last}
 	if begun := a.log.FirstSince(time.Time{}); stored > 0 && stored < begun { // it is a number of an earlier log
 		err = a.auditEarlier(ctx, max(stored, a.former+1), begun-1, &out)
 	} else if stored > 0 {
@@ -268,7 +264,7 @@ func (a *Auditor) again(
 
 // auditEarlier audits the numbers of a log that no longer exists, up to last at most. Only the
 // store knows how many that has issued: they end before a whole stretch that the store lacks.
-func (a *Auditor) auditEarlier(ctx context.Context, from, last uint64, out *findings) error {
+func (a *Auditor) auditEarlier(ctx context.Context, from, last uint64, out *Audit) error {
 	out.From = from
 	for some := true; some && from <= last; from += auditStretch {
 		var err error
@@ -306,9 +302,7 @@ func (a *Auditor) AuditOf(
 	if first > 0 && err == nil {
 		holds := func(seq uint64) bool { _, is := slices.BinarySearch(copied, seq); return is }
 		gone := &Auditor{node: node, store: a.store, holds: holds}
-		found := findings{Audit: out}
-		err = gone.auditEarlier(ctx, first, math.MaxInt64, &found)
-		out = found.Audit
+		err = gone.auditEarlier(ctx, first, math.MaxInt64, &out)
 		out.To = out.From + out.Accepted - 1
 	}
 	return out, err
@@ -317,7 +311,7 @@ func (a *Auditor) AuditOf(
 // auditStretch audits a range of numbers. Unless all are known to be issued, missing ones at its
 // end do not count: they may never have been. It returns false if no number is left that counts.
 func (a *Auditor) auditStretch(
-	ctx context.Context, from, to uint64, issued bool, out *findings,
+	ctx context.Context, from, to uint64, issued bool, out *Audit,
 ) (some bool, err error) {
 	// A message leaves the log only when the store has it. So a message that was first not in the
 	// store, and then not in the log, was either stored in between, which a second look at the

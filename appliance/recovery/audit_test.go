@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/google/go-cmp/cmp/cmpopts"
 
 	"forebay/sink"
 	"forebay/wal"
@@ -155,7 +156,7 @@ func TestAuditOfAnEarlierLog(t *testing.T) {
 		defer cancel()
 		got, err := a.Audit(ctx, time.Time{})
 		want := Audit{Node: 1, From: n + 3, To: begun, Accepted: 7, Stored: 4, Missing: 3, MissingNumbers: []uint64{n + 5, n + 7, n + 8}}
-		if diff := cmp.Diff(want, got); err != nil || diff != "" {
+		if diff := cmp.Diff(want, got, cmpopts.IgnoreUnexported(Audit{})); err != nil || diff != "" {
 			t.Errorf("%v\n%s", err, diff)
 		}
 	}

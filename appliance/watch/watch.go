@@ -52,16 +52,16 @@ type Config struct {
 type Watch struct {
 	Head atomic.Pointer[Alert] // the worst alert that fires, unless it is only a notice
 
-	cfg     Config
-	firing  *prometheus.GaugeVec
-	alerts  alerts // belongs to Run's goroutine
-	history history
-	sender  *sender // to alerts.webhook_url
-	mailer  *sender // to alerts.email
-	latest  atomic.Pointer[event]
+	cfg    Config
+	firing *prometheus.GaugeVec
+	alerts alerts  // belongs to Run's goroutine
+	sender *sender // to alerts.webhook_url
+	mailer *sender // to alerts.email
+	latest atomic.Pointer[event]
 
-	mu     sync.Mutex // guards recent; held while the appliance is measured
-	recent Recent
+	mu      sync.Mutex // guards what follows; held while the appliance is measured
+	recent  Recent
+	history History
 }
 
 func New(cfg Config) *Watch {
@@ -113,15 +113,15 @@ func (w *Watch) look(now time.Time, n int) {
 		head = &s.Alerts[0]
 	}
 	w.Head.Store(head)
+	var added point
 	w.mu.Lock()
 	w.recent.Alerts = s.Alerts
-	w.mu.Unlock()
-	w.tell(&s, changes)
-
-	var added point
 	if n%pointEvery == 0 {
 		added = w.history.add(&s)
 	}
+	w.mu.Unlock()
+	w.tell(&s, changes)
+
 	slow := s.Pressure != nil && (s.Pressure.Level == "high" || s.Pressure.Level == "critical")
 	if slow && n%slowEvery != 0 {
 		return
@@ -184,7 +184,9 @@ func (w *Watch) Latest() (status []byte, newer <-chan struct{}) {
 }
 
 func (w *Watch) History(since time.Time) any {
-	return History{Columns: columnNames, Points: w.history.since(since)}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.history.since(since)
 }
 
 const recentSeconds = 10
@@ -313,28 +315,21 @@ type History struct {
 	Points  []point  `json:"points"`
 }
 
-type history struct {
-	mu     sync.Mutex // guards what follows
-	points []point    // the oldest first
-}
-
-func (h *history) add(s *Status) point {
+func (h *History) add(s *Status) point {
 	p := point{float64(s.At.Unix())}
 	for _, c := range columns {
 		p = append(p, math.Round(c.value(s)*1e5)/1e5) // a chart shows no more digits
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	later := sort.Search(len(h.points), func(i int) bool { return h.points[i][0] >= p[0] }) // after the clock was set back
-	h.points = append(h.points[:later:later], p)
-	h.points = h.points[max(0, len(h.points)-points):]
+	// There are later points if the clock was set back.
+	later := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] >= p[0] })
+	h.Points = append(h.Points[:later:later], p)
+	h.Points = h.Points[max(0, len(h.Points)-points):]
 	return p
 }
 
-// since returns the points after t. They are never changed.
-func (h *history) since(t time.Time) []point {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	first := sort.Search(len(h.points), func(i int) bool { return h.points[i][0] > float64(t.Unix()) })
-	return slices.Clone(h.points[first:])
+// since returns the part after t. Its points are never changed.
+func (h *History) since(t time.Time) History {
+	after := float64(t.Unix())
+	first := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] > after })
+	return History{Columns: columnNames, Points: slices.Clone(h.Points[first:])}
 }

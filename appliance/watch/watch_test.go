@@ -59,14 +59,14 @@ func (a *appliance) watchTelling(t *testing.T, url string) *Watch {
 // TestHistoryAfterTheClockWasSetBack: the points stay in the order of time, and none is lost to it
 // that comes after.
 func TestHistoryAfterTheClockWasSetBack(t *testing.T) {
-	var h history
+	var h History
 	for _, at := range []int64{100, 105, 110, 102, 107} {
 		s := well()
 		s.At = time.Unix(at, 0)
 		h.add(&s)
 	}
 	var times []float64
-	for _, p := range h.since(time.Time{}) {
+	for _, p := range h.Points {
 		times = append(times, p[0])
 	}
 	if want := []float64{100, 102, 107}; !slices.Equal(times, want) {

@@ -99,7 +99,7 @@ shapes:
     responses:
       "200": {description: "All accounts, by id.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Account"}}}}}}}
   POST /accounts:
-    requestBody: {required: true, content: {application/json: {schema: {allOf: [{$ref: "#/components/schemas/AccountChange"}, {type: object, required: [id, tier], properties: {id: {type: string}}}]}}}}
+    requestBody: {required: true, content: {application/json: {schema: {type: object, required: [id, tier], properties: {id: {type: string}, tier: {type: string, description: The name of its plan.}, name: {type: string}}}}}}
     responses:
       "201": {$ref: "#/components/responses/Account"}
   GET /accounts/:account:
