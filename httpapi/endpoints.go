@@ -20,7 +20,7 @@ type Endpoints interface {
 	Get(id string) (e *endpoint.Endpoint, deleted bool) // nil if there is none
 	Of(account message.AccountID) []*endpoint.Endpoint  // the oldest first
 
-	Create(ctx context.Context, cmd endpoint.Create) (*endpoint.Endpoint, error)
+	Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error)
 	Change(ctx context.Context, cmd endpoint.Change) (*endpoint.Endpoint, error)
 	Delete(ctx context.Context, cmd endpoint.Delete) error
 	Switch(ctx context.Context, cmd endpoint.Switch) (*endpoint.Endpoint, error)
@@ -172,23 +172,23 @@ func (a endpoints) create(x *exchange) error {
 	if body.URL == nil {
 		return invalid("The endpoint is not valid.", "#/url", "is required")
 	}
-	cmd := endpoint.Create{Endpoint: endpoint.Endpoint{
+	cmd := endpoint.Endpoint{
 		Account:    x.who.Account,
 		URL:        *body.URL,
 		Types:      []string{endpoint.Every},
 		Secret:     message.WebhookSecret{Secret: body.Secret},
 		Headers:    map[string]string{},
 		PublicOnly: x.who.Link,
-	}}
+	}
 	if body.Description != nil {
-		cmd.Endpoint.Description = *body.Description
+		cmd.Description = *body.Description
 	}
 	if body.Types != nil {
-		cmd.Endpoint.Types = *body.Types
+		cmd.Types = *body.Types
 	}
 	for name, value := range body.Headers {
 		if value != nil {
-			cmd.Endpoint.Headers[name] = *value
+			cmd.Headers[name] = *value
 		}
 	}
 	e, err := a.store(x, size, func() (*endpoint.Endpoint, error) {

@@ -19,9 +19,9 @@ func newGroup(t *testing.T) group {
 	t.Helper()
 	g := group{endpoint.NewState()}
 	for name, owner := range map[string]string{"one": account, "other": "other"} {
-		_, err := result(g.State.Create(endpoint.Create{At: now(), Endpoint: endpoint.Endpoint{ID: "ep_" + name, Account: owner,
+		_, err := result(g.State.Create(endpoint.Endpoint{CreatedAt: now(), ID: "ep_" + name, Account: owner,
 			URL: "https://" + name + ".example/", Types: []string{"invoice.*"}, Headers: map[string]string{"X-Key": "hush"},
-			Secret: message.WebhookSecret{Secret: "whsec_first"}}}, 1))
+			Secret: message.WebhookSecret{Secret: "whsec_first"}}, 1))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -31,8 +31,8 @@ func newGroup(t *testing.T) group {
 
 func (g group) Get(id string) (*endpoint.Endpoint, bool) { return g.All[id], false }
 
-func (g group) Create(_ context.Context, c endpoint.Create) (*endpoint.Endpoint, error) {
-	c.Endpoint.ID, c.At = "ep_new", now()
+func (g group) Create(_ context.Context, c endpoint.Endpoint) (*endpoint.Endpoint, error) {
+	c.ID, c.CreatedAt = "ep_new", now()
 	return result(g.State.Create(c, 3))
 }
 

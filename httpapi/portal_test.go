@@ -21,7 +21,7 @@ func testPortal() Portal {
 func TestPortal(t *testing.T) {
 	const ours = "ep_abcdefghijklmnop"
 	doc, g := document(t), newGroup(t)
-	g.State.Create(endpoint.Create{At: now(), Endpoint: endpoint.Endpoint{ID: ours, Account: account, URL: "https://a.example/"}}, 2)
+	g.State.Create(endpoint.Endpoint{CreatedAt: now(), ID: ours, Account: account, URL: "https://a.example/"}, 2)
 	w := newWorld(t, func(c *Config) { c.Endpoints, c.Life = g, &memoryLife{} })
 	accept := func(m message.Message) message.ID {
 		m.Account, m.Channel = account, message.ChannelWebhook

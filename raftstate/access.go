@@ -196,7 +196,8 @@ func (a *Access) WebhookSecret(id message.AccountID) (message.WebhookSecret, err
 func (a *Access) RotateWebhookSecret(
 	ctx context.Context, id message.AccountID,
 ) (s message.WebhookSecret, err error) {
-	cmd := account.RotateWebhookSecret{Account: id, Secret: message.MintWebhookSecret(), At: wallClock()}
+	secret := message.MintWebhookSecret()
+	cmd := account.RotateWebhookSecret{Account: id, Secret: secret, At: wallClock()}
 	if err := a.state.change(ctx, "rotate_webhook_secret", cmd); err != nil {
 		return s, err
 	}

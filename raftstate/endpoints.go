@@ -84,12 +84,12 @@ func (m *fsm) movedLocked(all ...*endpoint.Endpoint) {
 }
 
 // Create makes an endpoint with a new id. Without a secret, it gets a new one.
-func (e *Endpoints) Create(ctx context.Context, cmd endpoint.Create) (*endpoint.Endpoint, error) {
-	cmd.At, cmd.Endpoint.ID = wallClock(), endpoint.MintID()
-	if cmd.Endpoint.Secret.Secret == "" {
-		cmd.Endpoint.Secret.Secret = message.MintWebhookSecret()
+func (e *Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error) {
+	cmd.CreatedAt, cmd.ID = wallClock(), endpoint.MintID()
+	if cmd.Secret.Secret == "" {
+		cmd.Secret.Secret = message.MintWebhookSecret()
 	}
-	cmd.Endpoint.Headers = canonical(cmd.Endpoint.Headers)
+	cmd.Headers = canonical(cmd.Headers)
 	return e.change(ctx, "create_endpoint", cmd)
 }
 
@@ -134,8 +134,8 @@ func (e *Endpoints) change(ctx context.Context, kind string, cmd any) (*endpoint
 	return changed[*endpoint.Endpoint](ctx, e.state, kind, cmd)
 }
 
-func (m *fsm) createEndpoint(c endpoint.Create) any {
-	id := message.AccountID(c.Endpoint.Account)
+func (m *fsm) createEndpoint(c endpoint.Endpoint) any {
+	id := message.AccountID(c.Account)
 	owner := m.Accounts.Records[id]
 	if owner == nil {
 		return account.NoAccount(id).Err

@@ -13,7 +13,7 @@ func TestEndpointsOfAnAccount(t *testing.T) {
 	m := bareFSM(nil)
 	m.Accounts.PutPlan(account.PutPlan{Plan: message.Plan{Name: "small", Endpoints: 1}})
 	create := func(id, owner string) error {
-		r := m.createEndpoint(endpoint.Create{Endpoint: endpoint.Endpoint{ID: id, Account: owner, URL: "https://" + id}})
+		r := m.createEndpoint(endpoint.Endpoint{ID: id, Account: owner, URL: "https://" + id})
 		err, _ := r.(error)
 		return err
 	}

@@ -67,7 +67,8 @@ func (m *Members) All() (list []roster.Member) {
 		if here && m.cfg.Note != nil {
 			seen.Note = m.cfg.Note()
 		}
-		member := roster.Member{Node: node, Address: string(server.Address), Role: strings.ToLower(server.Suffrage.String()),
+		member := roster.Member{Node: node, Address: string(server.Address),
+			Role:      strings.ToLower(server.Suffrage.String()),
 			Reachable: here || m.peers.reaches(node), ClockAheadSeconds: seen.ahead.Seconds(), Summary: seen.Note}
 		if member.Reachable {
 			member.Lag = new(last - min(seen.Applied, last))

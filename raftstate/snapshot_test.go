@@ -29,10 +29,10 @@ func crowded(tb testing.TB, endpoints int) *fsm {
 			m.Limiter.Apply(int64(n), &limiter.Request{Node: 1, Session: 1, Seq: uint64(n + 1),
 				Entries: []limiter.Entry{{Account: string(name), Want: 3}}}, m.limitsOf)
 		}
-		r := m.Endpoints.Create(endpoint.Create{At: at, Endpoint: endpoint.Endpoint{ID: fmt.Sprintf("ep_%016d", n),
+		r := m.Endpoints.Create(endpoint.Endpoint{CreatedAt: at, ID: fmt.Sprintf("ep_%016d", n),
 			Account: string(name), URL: fmt.Sprintf("https://hooks.customer-%d.example.org/forebay/events?token=%d", n/3, n),
 			Types: []string{"invoice.*", "user.created"}, Headers: map[string]string{"Authorization": strings.Repeat("x", 40)},
-			Secret: message.WebhookSecret{Secret: message.MintWebhookSecret()}}}, 3)
+			Secret: message.WebhookSecret{Secret: message.MintWebhookSecret()}}, 3)
 		if r.Err != nil {
 			tb.Fatal(r.Err)
 		}

@@ -4,6 +4,7 @@
 //
 //	a new key                      the struct of the part that uses it, which Config leads to,
 //	                               and packaging/forebay.yaml, which says what it is for
+//	a key that all nodes share     the same, with a struct that raftstate.Settings leads to
 //	what follows from other keys   complete.go
 //	channels and senders           senders.go
 //	a rule about several keys      validate.go

@@ -297,7 +297,7 @@ func (c Config) Tree() (tree map[string]any) {
 // database if no file is named for it.
 func Parse(text, name string, running Config) (Config, Sources, error) {
 	l := newLoader(defaults(), Files{})
-	l.cfg.RateLimiting.Tiers = map[string]message.Plan{} // so that there are only the tiers of the text
+	clear(l.cfg.RateLimiting.Tiers) // so that there are only the tiers of the text
 	l.document(name, []byte(text))
 	l.cfg.Alerts.WebhookURL = l.cfg.Alerts.WebhookURL.OrElse(running.Alerts.WebhookURL)
 	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.OrElse(running.Channels.ProxyURL)

@@ -55,9 +55,9 @@ func (c Config) derived(available message.Size) Config {
 type Shares struct {
 	Bodies      message.Size // for all request bodies together
 	Prefetch    message.Size // for messages that are read from the log before the store gets them
-	Batch       message.Size // for the messages of one insert into the store; there are up to four at once
+	Batch       message.Size // for the messages of one insert; there are up to four at once
 	Queue       message.Size // for the messages that wait for one channel
-	MemTable    message.Size // for a memtable of the log or of the embedded store, which have several of them
+	MemTable    message.Size // for each memtable of the log and of the embedded store
 	Connections int          // how many clients may be connected
 }
 

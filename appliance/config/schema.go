@@ -66,11 +66,12 @@ func join(path, key string) string {
 }
 
 type Leaf struct {
-	Key     string // for example rate_limiting.tiers.basic.burst
-	Change  string // how a change takes effect: live, cluster or restart
-	value   reflect.Value
-	tag     reflect.StructTag
-	content *message.Secret // gets the content of the file that the value names; its field has the same name, without File
+	Key    string // for example rate_limiting.tiers.basic.burst
+	Change string // how a change takes effect: live, cluster or restart
+	value  reflect.Value
+	tag    reflect.StructTag
+	// content gets that of the file that the value names. Its field has the same name without File.
+	content *message.Secret
 }
 
 func (l Leaf) namesFile() bool { return strings.HasSuffix(l.Key, "_file") }
@@ -110,7 +111,9 @@ func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
 func isSection(t reflect.Type) bool { return t.Kind() == reflect.Struct && t.Field(0).IsExported() }
 
 func isSectionMap(t reflect.Type) bool {
-	return t == reflect.TypeFor[map[string]message.Plan]() || t == reflect.TypeFor[map[string]*Sender]()
+	plans := reflect.TypeFor[map[string]message.Plan]()
+	senders := reflect.TypeFor[map[string]*Sender]()
+	return t == plans || t == senders
 }
 
 func setDefaults[Section any](s *Section) { defaultsOf(reflect.ValueOf(s).Elem()) }

@@ -157,7 +157,8 @@ func (v *validator) memory(c *Config) {
 	}
 	need := memoryFor(c.HTTP.MaxBodyBytes)
 	v.require(!c.Embedded() || m.Limit >= minMemoryEmbedded, "memory.limit",
-		"%v is too small for the embedded store; write at least %v, or set database.url_file", m.Limit, message.Size(minMemoryEmbedded))
+		"%v is too small for the embedded store; write at least %v, or set database.url_file",
+		m.Limit, message.Size(minMemoryEmbedded))
 	v.require(m.Limit >= need, "http.max_body_bytes",
 		"%v is too large for memory.limit, which is %v; lower it, or give the process %v", c.HTTP.MaxBodyBytes, m.Limit, need)
 }

@@ -29,12 +29,12 @@ type Endpoints struct {
 
 func (d *Delivery) Endpoints() Endpoints { return Endpoints{d.cfg.Group.Endpoints, d} }
 
-func (e Endpoints) Create(ctx context.Context, cmd endpoint.Create) (*endpoint.Endpoint, error) {
-	address, err := e.address(cmd.Endpoint.URL, cmd.Endpoint.PublicOnly)
+func (e Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error) {
+	address, err := e.address(cmd.URL, cmd.PublicOnly)
 	if err != nil {
 		return nil, err
 	}
-	cmd.Endpoint.URL = address
+	cmd.URL = address
 	return e.Endpoints.Create(ctx, cmd)
 }
 

@@ -5,9 +5,9 @@
 // have agreed on (cluster.go). The status compares the files with that, and calls the keys that
 // differ drift. Plans can also be changed by the API, and the last change counts (plans.go).
 //
-// Each change is a version in the history, with the texts of its files (history.go). A rollback puts
-// these back, and is then a change like any other (rollback.go). So it lasts beyond a restart. The
-// texts may contain secrets, so they never leave the data directory in any other way.
+// Each change is a version in the history, with the texts of its files (history.go). A rollback
+// puts these back, and is then a change like any other (rollback.go). So it lasts beyond a restart.
+// The texts may contain secrets, so they never leave the data directory in any other way.
 //
 // fsnotify wakes the reload. A look at the files every few seconds is the net for file systems
 // without events, and says so when it was needed (see Run).

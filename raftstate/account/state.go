@@ -15,8 +15,10 @@ import (
 // State has all accounts, plans and operators. It is not safe for concurrent use. Snapshots have it
 // as JSON. After reading one, call Index.
 type State struct {
-	Tiers   map[string]*message.Plan      `json:"plans"`    // a plan is replaced as a whole, never changed
-	Records map[message.AccountID]*Record `json:"accounts"` // the record of "" has the platform keys, and no plan
+	// Tiers are the plans. Each is replaced as a whole, and never changed.
+	Tiers map[string]*message.Plan `json:"plans"`
+	// Records are the accounts. That of "" has the platform keys, and no plan.
+	Records map[message.AccountID]*Record `json:"accounts"`
 	// Former has the deleted accounts by their ids, with the secrets that sign their remaining
 	// webhooks. An account that is in neither map may be in a backup that has not been restored
 	// yet.
@@ -52,8 +54,13 @@ type Result struct {
 }
 
 func NewState() *State {
-	return &State{Tiers: map[string]*message.Plan{}, Records: map[message.AccountID]*Record{"": {Keys: map[string]Key{}}},
-		Former: map[message.AccountID]message.WebhookSecret{}, Operators: map[string]Operator{}, owners: map[string]message.AccountID{}}
+	return &State{
+		Tiers:     map[string]*message.Plan{},
+		Records:   map[message.AccountID]*Record{"": {Keys: map[string]Key{}}},
+		Former:    map[message.AccountID]message.WebhookSecret{},
+		Operators: map[string]Operator{},
+		owners:    map[string]message.AccountID{},
+	}
 }
 
 // Clone returns a copy for a snapshot, which can be encoded while s changes, and can't be changed

@@ -319,7 +319,7 @@ func agree(t *rapid.T, s *State, m *model) {
 	}
 	got.keys = platform
 	for i := range got.plans {
-		got.plans[i].Version = 0 // see TestPlansOfTheAPI
+		got.plans[i].Version = 0 // see TestTheLastChangeOfAPlanCounts
 	}
 	for _, id := range slices.Sorted(maps.Keys(s.Records))[1:] { // "" has the platform keys
 		a := s.Records[id].Account

@@ -31,11 +31,6 @@ const maxWait = 70 * 24 * time.Hour
 // The commands. Account is whose endpoint it has to be; empty means that an operator changes it,
 // whoever has it. At is the proposer's clock.
 type (
-	// Create makes an endpoint. All that State decides itself is empty: times, version, health.
-	Create struct {
-		Endpoint Endpoint  `json:"endpoint"`
-		At       time.Time `json:"at"`
-	}
 
 	// Change changes those settings of an endpoint that are not nil.
 	Change struct {
@@ -180,8 +175,9 @@ func (s *State) taken(e *Endpoint) Result {
 }
 
 // Create carries out that command. most is how many endpoints the account may have.
-func (s *State) Create(c Create, most int) Result {
-	e := c.Endpoint
+// Create makes an endpoint, unless its account has the most that it may have. The endpoint is the
+// command, and CreatedAt is the proposer's clock.
+func (s *State) Create(e Endpoint, most int) Result {
 	if have := s.All[e.ID]; have != nil { // the command is repeated
 		return Result{Endpoint: have}
 	}
@@ -191,8 +187,8 @@ func (s *State) Create(c Create, most int) Result {
 	if r := s.taken(&e); r.Err != nil {
 		return r
 	}
-	e.CreatedAt, e.UpdatedAt, e.Version, e.Health = c.At, c.At, 1, Health{}
-	e.Secret.RotatedAt = c.At
+	e.UpdatedAt, e.Version, e.Health = e.CreatedAt, 1, Health{}
+	e.Secret.RotatedAt = e.CreatedAt
 	return s.put(&e)
 }
 
@@ -317,8 +313,8 @@ func (s *State) BecomeAsIn(newer *State) {
 	}
 }
 
-func (c Create) Validate() error {
-	e := &c.Endpoint
+// Validate checks an endpoint that is to be made.
+func (e Endpoint) Validate() error {
 	headers := make(map[string]*string, len(e.Headers))
 	for name, value := range e.Headers {
 		headers[name] = &value

@@ -25,9 +25,9 @@ func with(t *testing.T) *State {
 	return s
 }
 
-func creation(id, account string) Create {
-	return Create{At: at(0), Endpoint: Endpoint{ID: id, Account: account, URL: "https://" + id + "/", Types: []string{Every},
-		Secret: message.WebhookSecret{Secret: "first"}, Headers: map[string]string{"X-Key": "old", "X-Other": "kept"}}}
+func creation(id, account string) Endpoint {
+	return Endpoint{CreatedAt: at(0), ID: id, Account: account, URL: "https://" + id + "/", Types: []string{Every},
+		Secret: message.WebhookSecret{Secret: "first"}, Headers: map[string]string{"X-Key": "old", "X-Other": "kept"}}
 }
 
 func TestWants(t *testing.T) {
@@ -86,7 +86,7 @@ func TestCreate(t *testing.T) {
 		t.Errorf("repeated: %+v", again)
 	}
 	same := creation("two", "a")
-	same.Endpoint.URL = "https://one/"
+	same.URL = "https://one/"
 	if r := s.Create(same, 2); codeOf(r) != problem.Invalid || !strings.Contains(r.Err.Detail, "one") {
 		t.Errorf("with the address of another one: %+v", r)
 	}
@@ -226,7 +226,7 @@ func TestRules(t *testing.T) {
 		{"long headers", Endpoint{Headers: map[string]string{"X": strings.Repeat("x", maxHeaders)}}, "#/headers"},
 	} {
 		got := ""
-		if p, refused := errors.AsType[*problem.Problem](Create{Endpoint: c.e}.Validate()); refused {
+		if p, refused := errors.AsType[*problem.Problem](c.e.Validate()); refused {
 			got = p.Errors[0].Pointer
 		}
 		if got != c.wrong {
@@ -241,7 +241,7 @@ func TestRules(t *testing.T) {
 // TestHeadersThatCanBeSet: none that the connection or the signature needs, and nothing that would be another line.
 func TestHeadersThatCanBeSet(t *testing.T) {
 	refused := func(name, value string) bool {
-		return Create{Endpoint: Endpoint{Headers: map[string]string{name: value}}}.Validate() != nil
+		return Endpoint{Headers: map[string]string{name: value}}.Validate() != nil
 	}
 	for name, value := range map[string]string{"Authorization": "Basic dXNlcjpwYXNz", "X-Api-Key": "a b;c", "Cookie": "a=b",
 		"webhooks": "x"} {

@@ -27,7 +27,7 @@ func newGroup(t *testing.T, urls ...string) *group {
 	g := &group{State: endpoint.NewState()}
 	for i, url := range urls {
 		e := endpoint.Endpoint{ID: idOf(i), Account: "acme", URL: url, Secret: message.WebhookSecret{Secret: newSecret}}
-		if r := g.Create(endpoint.Create{Endpoint: e}, len(urls)); r.Err != nil {
+		if r := g.Create(e, len(urls)); r.Err != nil {
 			t.Fatal(r.Err)
 		}
 	}
