@@ -88,3 +88,17 @@ func TestDiffAndKeeping(t *testing.T) {
 		t.Errorf("a rotated secret: %+v", d)
 	}
 }
+
+// TestSharedHasTheClustersKeys, and no others: the tag and the replicated value agree.
+func TestSharedHasTheClustersKeys(t *testing.T) {
+	c := defaults()
+	shared := Config{}.Sharing(c.Shared())
+	has := byKey(&shared)
+	for _, l := range leaves(&c) {
+		other, there := has[l.Key]
+		unset := l.value.IsZero() || l.Text() == "[]" || l.Text() == "{}"
+		if !unset && (there && other.equal(l)) != (l.Change == "cluster") {
+			t.Errorf("%s changes by %q, which does not fit raftstate.Settings", l.Key, l.Change)
+		}
+	}
+}
