@@ -48,8 +48,11 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 		sections = append(sections, f.Tag.Get("yaml"))
 	}
 	wantChannels(t, "config.Channels", strings.Join(sections, " "), message.Channel.HasSection)
-	channel, _ := reflect.TypeFor[config.Sender]().FieldByName("Channel")
-	wantChannels(t, "config.Sender", channel.Tag.Get("oneof"), senders)
+	var settings []string
+	for f := range reflect.TypeFor[config.Sender]().Fields() {
+		settings = append(settings, f.Tag.Get("channel"))
+	}
+	wantChannels(t, "config.Sender", strings.Join(settings, " "), senders)
 }
 
 // wantChannels wants a text to name the channels that have a trait, and no others.
