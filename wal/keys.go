@@ -102,25 +102,34 @@ func (k *keys) askOthers(ops []op) (err error) {
 	return nil
 }
 
-// Contest answers another node that asks about a key. If this log has a message with it, the
-// receipt is that of Repeat. If one is on its way, the error is ErrInProgress. With yield, a
-// message that the writer has not taken yet gives way instead: it is that one which gets
-// ErrInProgress. The zero receipt means that the other node may go on.
-func (l *Log) Contest(key message.Key, yield bool) message.Receipt {
-	// The reservation is looked at first: when it ends, the claim is there.
-	var onItsWay error
-	if r := l.inbox.keys.find(key); r != nil {
+// Contest answers another node that asks about keys, with a receipt for each. If this log has a
+// message with the key, the receipt is that of Repeat. If one is on its way, the error is
+// ErrInProgress. With yield, a message that the writer has not taken yet gives way instead: it is
+// that one which gets ErrInProgress. The zero receipt means that the other node may go on.
+func (l *Log) Contest(keys []message.Key, yield bool) []message.Receipt {
+	receipts := make([]message.Receipt, len(keys))
+	for i, key := range keys { // reservations come first: when one ends, the claim is there
+		r := l.inbox.keys.find(key)
+		if r == nil {
+			continue
+		}
 		if yield {
 			r.state.CompareAndSwap(pending, yielded)
 		}
 		if r.state.Load() != yielded {
-			onItsWay = message.ErrInProgress
+			receipts[i].Err = message.ErrInProgress
 		}
 	}
-	if receipt, found := l.Repeat(key); found {
-		return receipt
-	}
-	return message.Receipt{Err: onItsWay}
+	// If the disk does not answer, this node knows as little as one that is away.
+	_ = l.db.Read(l.stall.over(), func(txn *badger.Txn) error {
+		for i, key := range keys {
+			if r, found := l.repeat(txn, key); found {
+				receipts[i] = r
+			}
+		}
+		return nil
+	})
+	return receipts
 }
 
 // Repeat returns what Append would answer if an earlier message has the key. It asks nobody and
@@ -129,11 +138,15 @@ func (l *Log) Repeat(key message.Key) (r message.Receipt, found bool) {
 	if key.Text == "" {
 		return r, false
 	}
-	var c claim
-	err := l.db.Read(l.stall.over(), func(txn *badger.Txn) (err error) {
-		c, err = getClaim(txn, claimKey(key))
-		return err
+	_ = l.db.Read(l.stall.over(), func(txn *badger.Txn) error {
+		r, found = l.repeat(txn, key)
+		return nil
 	})
+	return r, found
+}
+
+func (l *Log) repeat(txn *badger.Txn, key message.Key) (r message.Receipt, found bool) {
+	c, err := getClaim(txn, claimKey(key))
 	if err != nil || c.Expiry <= l.Now().Node {
 		return r, false
 	}

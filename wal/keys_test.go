@@ -90,10 +90,10 @@ func TestContest(t *testing.T) {
 	<-asked
 	yields := submit(l, keyed(2))
 	<-asked
-	if r := l.Contest(keyed(1).Key(), false); !errors.Is(r.Err, message.ErrInProgress) {
+	if r := l.Contest([]message.Key{keyed(1).Key()}, false)[0]; !errors.Is(r.Err, message.ErrInProgress) {
 		t.Errorf("without yield: got %+v, want ErrInProgress", r)
 	}
-	if r := l.Contest(keyed(2).Key(), true); r != (message.Receipt{}) {
+	if r := l.Contest([]message.Key{keyed(2).Key()}, true)[0]; r != (message.Receipt{}) {
 		t.Errorf("with yield: got %+v, want nothing", r)
 	}
 	release()
@@ -101,7 +101,7 @@ func TestContest(t *testing.T) {
 	if r := <-yields; !errors.Is(r.Err, message.ErrInProgress) || l.Waiting() != 1 {
 		t.Errorf("the one that gave way: got %+v, and %d messages in the log", r, l.Waiting())
 	}
-	if r := l.Contest(keyed(1).Key(), true); !r.Replayed || r.ID != first.ID {
+	if r := l.Contest([]message.Key{keyed(1).Key()}, true)[0]; !r.Replayed || r.ID != first.ID {
 		t.Errorf("when it is written: got %+v, want %+v again", r, first)
 	}
 }
@@ -129,7 +129,7 @@ func TestNoRepeatBeforeTheSync(t *testing.T) {
 	if r, found := l.Repeat(key); !found || !errors.Is(r.Err, message.ErrInProgress) {
 		t.Errorf("Repeat: got %+v, %v; want ErrInProgress", r, found)
 	}
-	if r := l.Contest(key, true); !errors.Is(r.Err, message.ErrInProgress) {
+	if r := l.Contest([]message.Key{key}, true)[0]; !errors.Is(r.Err, message.ErrInProgress) {
 		t.Errorf("Contest: got %+v, want ErrInProgress", r)
 	}
 	close(goOn)

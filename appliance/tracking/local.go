@@ -30,8 +30,7 @@ type Log interface {
 	// These are the methods of wal.Log.
 	Append(ctx context.Context, m *message.Message) (message.Receipt, error)
 	AskFirst(ask func([]message.Key) []message.Receipt)
-	Contest(key message.Key, yield bool) message.Receipt
-	Repeat(key message.Key) (r message.Receipt, found bool)
+	Contest(keys []message.Key, yield bool) []message.Receipt
 }
 
 // Store is where messages are once they have left the log.
