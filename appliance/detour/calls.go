@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/go-json-experiment/json"
@@ -27,60 +28,18 @@ const (
 	codeNotFound  = "not_found"
 )
 
-// parcel is a record on its way to another node, in the log's encodings.
-type parcel struct {
-	message.Entry
-	Destination string
-	Age         int64 // ns
+// change is what another node needs of a sink.Change.
+type change struct {
+	Record message.Record
+	State  message.State
+	Again  int64 // ns
 }
 
-func pack(r *message.Record) parcel {
-	e := message.Entry{ID: r.ID, Seq: r.Seq, Accepted: r.Accepted}
-	e.Payload, e.Progress = r.Message.Append(nil), r.State.Append(nil)
-	return parcel{e, r.Destination, int64(r.Age)}
+// question asks for one message.
+type question struct {
+	Account string
+	ID      message.ID
 }
-
-func (p *parcel) record() (message.Record, error) {
-	r, err := p.Entry.Record()
-	r.Destination, r.Age = p.Destination, time.Duration(p.Age)
-	return r, err
-}
-
-func packAll(records []message.Record) []parcel {
-	parcels := make([]parcel, len(records))
-	for i := range records {
-		parcels[i] = pack(&records[i])
-	}
-	return parcels
-}
-
-func unpackAll(parcels []parcel) (records []message.Record, err error) {
-	records = make([]message.Record, len(parcels))
-	for i := 0; i < len(parcels) && err == nil; i++ {
-		records[i], err = parcels[i].record()
-	}
-	return records, err
-}
-
-type (
-	result struct {
-		Outcome sink.Outcome
-		State   []byte // message.State.Append
-	}
-	change struct {
-		Record parcel
-		State  []byte
-		Again  int64 // ns
-	}
-	question struct {
-		Account string
-		ID      message.ID
-	}
-	page struct {
-		Records []parcel
-		Next    message.ID
-	}
-)
 
 // Insert implements sink.Store.
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
@@ -90,19 +49,17 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Resu
 		defer end()
 		return s.Database.Insert(ctx, batch)
 	}
-	var answers []result
-	err := s.ask(ctx, node, callInsert, packAll(batch), &answers)
-	if err == nil && len(answers) != len(batch) {
-		err = fmt.Errorf("node %d has %d results for %d messages", node, len(answers), len(batch))
-	}
-	results, stored := make([]sink.Result, len(answers)), make([]message.Record, len(answers))
-	for i := 0; i < len(answers) && err == nil; i++ {
-		results[i].Outcome, stored[i] = answers[i].Outcome, batch[i]
-		results[i].State, err = message.DecodeState(answers[i].State)
-		stored[i].State = results[i].State
-	}
-	if err != nil {
+	var results []sink.Result
+	if err := s.ask(ctx, node, callInsert, batch, &results); err != nil {
 		return nil, err
+	}
+	if len(results) != len(batch) {
+		const format = "node %d has %d results for %d messages"
+		return nil, fmt.Errorf(format, node, len(results), len(batch))
+	}
+	stored := slices.Clone(batch)
+	for i := range stored {
+		stored[i].State = results[i].State
 	}
 	s.cfg.Stored(stored)
 	return results, nil
@@ -119,7 +76,7 @@ func (s *Store) Record(ctx context.Context, changes []sink.Change) error {
 	}
 	packed := make([]change, len(changes))
 	for i, c := range changes {
-		packed[i] = change{pack(&c.Delivery.Record), c.State.Append(nil), int64(c.Again)}
+		packed[i] = change{c.Delivery.Record, c.State, int64(c.Again)}
 	}
 	return s.ask(ctx, node, callRecord, packed, new(struct{}))
 }
@@ -131,10 +88,7 @@ func (s *Store) Get(ctx context.Context, account string, id message.ID) (
 	if node == 0 {
 		return s.Database.Get(ctx, account, id)
 	}
-	var p parcel
-	if err = s.ask(ctx, node, callGet, question{account, id}, &p); err == nil {
-		r, err = p.record()
-	}
+	err = s.ask(ctx, node, callGet, question{account, id}, &r)
 	return r, err
 }
 
@@ -144,11 +98,7 @@ func (s *Store) List(ctx context.Context, q message.Query) (found message.Page, 
 	if node == 0 {
 		return s.Database.List(ctx, q)
 	}
-	var p page
-	if err = s.ask(ctx, node, callList, q, &p); err == nil {
-		found.Next = p.Next
-		found.Records, err = unpackAll(p.Records)
-	}
+	err = s.ask(ctx, node, callList, q, &found)
 	return found, err
 }
 
@@ -193,38 +143,18 @@ func (s *Store) ask(ctx context.Context, node uint16, call string, question, int
 
 // answerOthers has this node do for others what they ask.
 func (s *Store) answerOthers() {
-	answer(s, callInsert, func(ctx context.Context, parcels []parcel) ([]result, error) {
-		batch, err := unpackAll(parcels)
-		if err != nil {
-			return nil, err
-		}
-		results, err := s.Database.Insert(ctx, batch)
-		answers := make([]result, len(results))
-		for i, r := range results {
-			answers[i] = result{r.Outcome, r.State.Append(nil)}
-		}
-		return answers, err
-	})
+	answer(s, callInsert, s.Database.Insert)
+	answer(s, callList, s.Database.List)
 	answer(s, callRecord, func(ctx context.Context, packed []change) (none struct{}, err error) {
 		changes := make([]sink.Change, len(packed))
 		for i, c := range packed {
-			r, unread := c.Record.record()
-			state, wrong := message.DecodeState(c.State)
-			if err = errors.Join(unread, wrong); err != nil {
-				return none, err
-			}
-			d := &sink.Delivery{Record: r}
-			changes[i] = sink.Change{Delivery: d, State: state, Again: time.Duration(c.Again)}
+			d := &sink.Delivery{Record: c.Record}
+			changes[i] = sink.Change{Delivery: d, State: c.State, Again: time.Duration(c.Again)}
 		}
 		return none, s.Database.Record(ctx, changes)
 	})
-	answer(s, callGet, func(ctx context.Context, q question) (parcel, error) {
-		r, err := s.Database.Get(ctx, q.Account, q.ID)
-		return pack(&r), err
-	})
-	answer(s, callList, func(ctx context.Context, q message.Query) (page, error) {
-		found, err := s.Database.List(ctx, q)
-		return page{packAll(found.Records), found.Next}, err
+	answer(s, callGet, func(ctx context.Context, q question) (message.Record, error) {
+		return s.Database.Get(ctx, q.Account, q.ID)
 	})
 }
 

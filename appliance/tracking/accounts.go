@@ -198,6 +198,12 @@ func queriesFor(x *admin.Request, p Person) ([]message.Query, error) {
 	return queries, nil
 }
 
+// personPage has some messages of a person, as one node gives them to another.
+type personPage struct {
+	Page    message.Page
+	Backups []time.Time // of that node, with the last page of an erasure
+}
+
 // eachOf calls visit with the messages of a person that a node has, page by page. It returns the
 // times of that node's backups.
 func eachOf(
@@ -205,20 +211,16 @@ func eachOf(
 ) (backups []time.Time, err error) {
 	for _, q := range queries {
 		for more := true; more; more = !q.Before.IsZero() {
-			p, err := admin.AskNode[page](x.Context(), x.Nodes, node, x.ForNodes(q))
+			p, err := admin.AskNode[personPage](x.Context(), x.Nodes, node, x.ForNodes(q))
 			if err != nil {
 				return nil, err
 			}
-			records, err := p.records()
-			if err != nil {
-				return nil, err
-			}
-			for i := range records {
-				if err := visit(&records[i]); err != nil {
+			for i := range p.Page.Records {
+				if err := visit(&p.Page.Records[i]); err != nil {
 					return nil, err
 				}
 			}
-			q.Before = p.Next
+			q.Before = p.Page.Next
 			backups = p.Backups
 		}
 	}
@@ -255,7 +257,7 @@ func (t *Tracker) exportPage(
 		return nil, err
 	}
 	list, err := t.listAfter(ctx, ids, q)
-	return pageOf(list), err
+	return personPage{Page: list}, err
 }
 
 // unstored returns what a query matches in the log. That matters only before the first page.
@@ -326,11 +328,11 @@ func (t *Tracker) erasePage(
 	if err != nil {
 		return nil, err
 	}
-	p := pageOf(list)
+	p := personPage{Page: list}
 	if err := t.erase(ctx, list.Records); err != nil {
 		return nil, err
 	}
-	if !p.Next.IsZero() {
+	if !list.Next.IsZero() {
 		return p, nil
 	}
 	p.Backups = t.cfg.Backups()

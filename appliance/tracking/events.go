@@ -16,7 +16,7 @@ const mostDeliveries = 1000 // of an event that are listed; no account has as ma
 func (t *Tracker) deliveries(
 	ctx context.Context, owner string, event *message.Record,
 ) (all []message.Record, err error) {
-	var p page
+	var p message.Page
 	switch {
 	case event.Status.Open():
 		return event.Fanout(), nil
@@ -26,19 +26,17 @@ func (t *Tracker) deliveries(
 		p, err = t.deliveriesHere(ctx, owner, event.ID)
 	default:
 		q := request(routeDeliveries, owner, event.ID)
-		p, err = admin.AskNode[page](ctx, t.cfg.Nodes, event.ID.Node(), q)
+		p, err = admin.AskNode[message.Page](ctx, t.cfg.Nodes, event.ID.Node(), q)
 	}
-	if err != nil {
-		return nil, err
-	}
-	return p.records()
+	return p.Records, err
 }
 
-func (t *Tracker) deliveriesHere(ctx context.Context, owner string, id message.ID) (page, error) {
-	list, err := look(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
+func (t *Tracker) deliveriesHere(
+	ctx context.Context, owner string, id message.ID,
+) (message.Page, error) {
+	return look(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
 		return t.list(ctx, message.Query{Account: owner, Event: id, Limit: mostDeliveries})
 	})
-	return pageOf(list), err
 }
 
 // cancelDeliveries cancels those of an event that can still be. The event itself is stored, and

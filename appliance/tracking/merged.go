@@ -93,21 +93,14 @@ func (t *Tracker) listThere(
 ) (message.Page, error) {
 	ctx, cancel := context.WithTimeout(ctx, listLimit)
 	defer cancel()
-	p, err := admin.AskNode[page](ctx, t.cfg.Nodes, node, q)
+	p, err := admin.AskNode[message.Page](ctx, t.cfg.Nodes, node, q)
 	if err != nil {
 		return message.Page{}, err
 	}
-	records, err := p.records()
-	for i := range records {
-		records[i].Destination = t.cfg.Destination(&records[i].Message)
+	for i := range p.Records {
+		p.Records[i].Destination = t.cfg.Destination(&p.Records[i].Message)
 	}
-	return message.Page{Records: records, Next: p.Next}, err
-}
-
-// pageHere is listHere for another node.
-func (t *Tracker) pageHere(ctx context.Context, owner string, q message.Query) (page, error) {
-	list, err := t.listHere(ctx, owner, q)
-	return pageOf(list), err
+	return p, nil
 }
 
 // Usage counts the account's messages. Without a common store, it adds up the counts of all nodes:

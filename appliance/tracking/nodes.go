@@ -3,7 +3,6 @@ package tracking
 import (
 	"context"
 	"sync"
-	"time"
 
 	"forebay/httpapi/admin"
 	"forebay/wal/message"
@@ -59,55 +58,6 @@ func forAccount[Q, A any](
 	return admin.HereWith(func(ctx context.Context, q admin.NodeRequest, body Q) (A, error) {
 		return do(ctx, string(q.Account), body)
 	})
-}
-
-// aboutOne is forAccount for a function that returns one message of this node.
-func aboutOne(
-	do func(ctx context.Context, owner string, id message.ID) (message.Record, error),
-) func(context.Context, admin.NodeRequest) (any, error) {
-	return forAccount(func(ctx context.Context, owner string, id message.ID) (found, error) {
-		r, err := do(ctx, owner, id)
-		return found{entryOf(&r), r.Hold, r.HoldCause}, err
-	})
-}
-
-// found is a message in the log's encodings, and what they don't have.
-type found struct {
-	Entry     message.Entry `json:"entry"`
-	Hold      *message.Hold `json:"hold,omitzero"`
-	HoldCause string        `json:"hold_cause,omitzero"`
-}
-
-func entryOf(r *message.Record) message.Entry {
-	return message.Entry{ID: r.ID, Seq: r.Seq, Accepted: r.Accepted, Payload: r.Message.Append(nil),
-		Progress: r.State.Append(nil)}
-}
-
-// page is some messages, as one node gives them to another.
-type page struct {
-	Entries []message.Entry `json:"entries"`
-	Next    message.ID      `json:"next"`    // see message.Page
-	Backups []time.Time     `json:"backups"` // of that node, with the last page of an erasure
-}
-
-func pageOf(list message.Page) page {
-	p := page{Next: list.Next}
-	for i := range list.Records {
-		p.Entries = append(p.Entries, entryOf(&list.Records[i]))
-	}
-	return p
-}
-
-func (p page) records() ([]message.Record, error) {
-	var all []message.Record
-	for _, e := range p.Entries {
-		r, err := e.Record()
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, r)
-	}
-	return all, nil
 }
 
 // atOnce calls do for each item, up to most at a time. take gets one answer after the other.

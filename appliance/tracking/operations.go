@@ -28,13 +28,13 @@ func (t *Tracker) ofMessages() []admin.Operation {
 		Role: admin.Look, Discloses: true, Followed: true,
 		Command: "message list",
 		Do:      t.listAny,
-		Here:    forAccount(t.pageHere),
+		Here:    forAccount(t.listHere),
 	}, {
 		Route: routeGet, Words: "look at message :message",
 		Role: admin.Look, Discloses: true, Followed: true,
 		Command: "message show ID, message follow ID",
 		Do:      func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
-		Here:    aboutOne(t.here),
+		Here:    forAccount(t.here),
 	}, {
 		Route: "GET /messages/:message/content", Words: "read the text of message :message",
 		Role: admin.Look, Discloses: true,
@@ -44,7 +44,7 @@ func (t *Tracker) ofMessages() []admin.Operation {
 		Role:    admin.Operate,
 		Command: "message cancel ID",
 		Do:      func(x *admin.Request) (any, error) { return viewAfter(x, t.Cancel) },
-		Here:    aboutOne(t.cancelHere),
+		Here:    forAccount(t.cancelHere),
 	}, {
 		Route: "POST /messages/requeue", Words: "send messages again",
 		Role: admin.Operate, Logged: "ids priority dry_run",

@@ -1,0 +1,32 @@
+package message
+
+import (
+	"testing"
+	"time"
+
+	"github.com/go-json-experiment/json"
+	"github.com/google/go-cmp/cmp"
+)
+
+// TestAPageReachesAnotherNode: with all that its records say, also with text that is not UTF-8.
+func TestAPageReachesAnotherNode(t *testing.T) {
+	at := time.UnixMilli(1e12).UTC()
+	want := Page{Next: RandomID(at, 1, Low), Records: []Record{{
+		ID: RandomID(at, 2, High), Seq: 7, Accepted: Reading{Wall: 1e12, Node: 5},
+		Message: Message{Account: "a", Channel: ChannelEmail, Body: "\xff"},
+		State: State{Status: Queued, StoredAt: at, HoldReason: "held", HoldCause: "in words",
+			Hold: &Hold{Level: "domain", Name: "example.org", Since: Timestamp{at}}},
+		Destination: "email", Age: time.Minute,
+	}}, Unanswered: []uint16{3}}
+	text, err := json.Marshal(want)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var got Page
+	if err := json.Unmarshal(text, &got); err != nil {
+		t.Fatal(err)
+	}
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Error(diff)
+	}
+}
