@@ -91,7 +91,7 @@ type Page struct {
 	// fewer records than the limit, even none, as the search for matching ones stops after a while.
 	Next ID
 	// Unanswered are nodes that did not say in time which messages they have.
-	Unanswered []uint16
+	Unanswered []uint16 `json:",omitzero"`
 }
 
 // Receipt is a log's answer for one message.
