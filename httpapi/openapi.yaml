@@ -1099,7 +1099,7 @@ webhooks:
         The appliance posts this to the message's `callback_url` or, if it has none, to that of the account: once for each status
         that a message reaches after `accepted`, except `sending`. Answer with 2xx, or it is repeated. Callbacks may arrive in any
         order. If the provider reports a later status first, `message.sent` may come after it; the status that is furthest along
-        counts.
+        counts. A callback can arrive twice, even after a 2xx, so hearing a status twice must do no harm.
       requestBody:
         required: true
         content:
@@ -1199,8 +1199,8 @@ components:
       in: header
       description: |
         Makes it safe to repeat a request. For 24 hours (unless configured otherwise), a request with the same key and the same
-        payload returns the first answer again. Refusals are not remembered. A key is printable ASCII. Quotes around it are
-        ignored.
+        payload returns the first answer again, and does not count towards the plan. Refusals are not remembered. A key is
+        printable ASCII. Quotes around it are ignored.
       schema: {type: string, minLength: 1, maxLength: 513}
     Prefer:
       name: Prefer
