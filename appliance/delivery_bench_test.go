@@ -91,8 +91,8 @@ func BenchmarkDelivery(b *testing.B) {
 	}
 }
 
-// BenchmarkEvents is the processor time for an event to three endpoints, from its acceptance until all is recorded, beside that
-// for three webhooks to the same ones.
+// BenchmarkEvents is the processor time for an event to three endpoints, from its acceptance until
+// all is recorded, beside that for three webhooks to the same ones.
 func BenchmarkEvents(b *testing.B) {
 	total := 10_000
 	if testing.Short() {
@@ -299,7 +299,7 @@ func processorUsed() time.Duration {
 func webhooksOutside(b *testing.B) outside {
 	receiver := sinktest.NewWebhookReceiver(b, false, nil, benchSecret)
 	client := webhook.New(webhook.Config{Settings: webhook.Settings{Timeout: 15 * time.Second, AllowHTTP: true, AllowCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}},
-		Secrets: oneSecret{}})
+		Secret: oneSecret})
 	b.Cleanup(func() { must2(b, client.Close()) })
 	return outside{message.Message{Account: "acme", Channel: message.ChannelWebhook, To: receiver.URL() + "/x", Body: "x"},
 		client, receiver.Pause, receiver.Slow, receiver.Total, appliancetest.WithWebhooks, receiver.Trust, ""}
@@ -359,9 +359,7 @@ func awaitEnded(b *testing.B, node *appliancetest.Node, n int) {
 
 const benchSecret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 
-type oneSecret struct{}
-
-func (oneSecret) WebhookSecret(message.AccountID) (message.WebhookSecret, error) {
+func oneSecret(message.AccountID) (message.WebhookSecret, error) {
 	return message.WebhookSecret{Secret: benchSecret}, nil
 }
 

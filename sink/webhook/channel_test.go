@@ -39,7 +39,7 @@ func TestSendIsWhatReceiversExpect(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
 			c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
-				TLS: r.TLS(), Secrets: secret{Secret: newSecret, Previous: oldSecret, Until: time.Now().Add(time.Hour)}})
+				TLS: r.TLS(), Secret: secret{Secret: newSecret, Previous: oldSecret, Until: time.Now().Add(time.Hour)}.WebhookSecret})
 			d := delivery(r.URL()+"/hook?x=1", test.body)
 			d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 			sent, err := c.Send(t.Context(), d)
@@ -161,8 +161,8 @@ func TestAnswers(t *testing.T) {
 	}
 }
 
-// TestRedirectedTwice: a receiver may have done its work before it sends the caller on. So it gets a message once more, and
-// not for days. What it has answered in between does not count.
+// TestRedirectedTwice: a receiver may have done its work before it sends the caller on. So it gets
+// a message once more, and not for days. What it has answered in between does not count.
 func TestRedirectedTwice(t *testing.T) {
 	rules := sinktest.NewRules(t, 1)
 	rules.Every(1, "303")
@@ -192,7 +192,8 @@ func TestTeams(t *testing.T) {
 	}
 }
 
-// TestSentAgainWithTheFirstID: receivers remove duplicates by webhook-id, so it stays when somebody sends a message again.
+// TestSentAgainWithTheFirstID: receivers remove duplicates by webhook-id, so it stays when somebody
+// sends a message again.
 func TestSentAgainWithTheFirstID(t *testing.T) {
 	ids := make(chan string, 1)
 	r := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { ids <- r.Header.Get("webhook-id") }))
@@ -212,7 +213,8 @@ func TestSentAgainWithTheFirstID(t *testing.T) {
 	}
 }
 
-// TestEventAtAnEndpoint: receivers get its type, the id that it has at all endpoints, and JSON as JSON.
+// TestEventAtAnEndpoint: receivers get its type, the id that it has at all endpoints, and JSON as
+// JSON.
 func TestEventAtAnEndpoint(t *testing.T) {
 	r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
 	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
@@ -229,7 +231,8 @@ func TestEventAtAnEndpoint(t *testing.T) {
 	}
 }
 
-// TestAnswerIsKept: the sender may read what a receiver has answered, but not the secrets that it repeats.
+// TestAnswerIsKept: the sender may read what a receiver has answered, but not the secrets that it
+// repeats.
 func TestAnswerIsKept(t *testing.T) {
 	for _, status := range []int{http.StatusOK, http.StatusInternalServerError} {
 		r := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -240,7 +243,7 @@ func TestAnswerIsKept(t *testing.T) {
 		g := newGroup(t, r.URL+"/")
 		g.Change(endpoint.Change{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711")}})
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
-			Endpoints: g}, oldSecret)
+			Endpoint: g.Get}, oldSecret)
 		sent, err := c.Send(t.Context(), delivery(idOf(0), "{}"))
 		said := sent.Said
 		if err != nil {

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"forebay/raftstate/gate"
@@ -107,13 +108,13 @@ func judge(status int, after time.Duration, earlier []message.Attempt) error {
 
 // unanswered returns what a call without an answer means. ctx is the context of the attempt, and
 // call that of the call.
-func unanswered(ctx, call context.Context, err error, p *progress) error {
+func unanswered(ctx, call context.Context, err error, got *atomic.Pointer[connection]) error {
 	if errors.Is(err, errForbidden) {
 		return means(notPublic).Err("", 0, scrubbed(err))
 	}
 	a := means(unconnected)
 	unsure := call.Err() != nil
-	if conn := p.Load(); conn != nil {
+	if conn := got.Load(); conn != nil {
 		a = means(noAnswer)
 		var left bool
 		if left, unsure = conn.progress(); !left {

@@ -15,20 +15,9 @@ import (
 	"forebay/sink"
 )
 
-type HealthConfig struct {
-	// Observe tells all nodes how an endpoint is doing, and returns it as it is then. It refuses if
-	// the endpoint has changed.
-	Observe func(context.Context, endpoint.Observe) (*endpoint.Endpoint, error)
-	// Limit is how long an endpoint may fail before it is switched off, and its messages fail. 0
-	// means 5 days.
-	Limit time.Duration
-	// Warn is called when an endpoint has failed for a fifth of the limit, and when it is switched
-	// off. It may take a moment.
-	Warn   func(context.Context, *endpoint.Endpoint)
-	Logger *slog.Logger
-}
-
 const (
+	defaultLimit = 5 * 24 * time.Hour
+
 	warnPart  = 5                // an account is warned after this part of the limit, a fifth
 	tellAfter = 10 * time.Minute // when the other nodes are told of an endpoint that fails, and told again after a refusal
 	tellTime  = 5 * time.Second  // how long a call waits for that
@@ -40,7 +29,15 @@ const (
 // switches off those that have failed for days, or that say that they are gone. If the other nodes
 // can't be told, a later call does it. The addresses that are an account's own are only counted.
 type Health struct {
-	HealthConfig
+	// Observe tells all nodes how an endpoint is doing, and returns it as it is then. It refuses if
+	// the endpoint has changed.
+	Observe func(context.Context, endpoint.Observe) (*endpoint.Endpoint, error)
+	// Limit is how long an endpoint may fail before it is switched off, and its messages fail.
+	Limit time.Duration
+	// Warn is called when an endpoint has failed for a fifth of the limit, and when it is switched
+	// off. It may take a moment.
+	Warn   func(context.Context, *endpoint.Endpoint)
+	Logger *slog.Logger
 
 	mu      sync.Mutex       // guards what follows
 	failing map[string]*seen // endpoints that fail, by id
@@ -62,11 +59,14 @@ type call struct {
 	answer   string // see endpoint.Health
 }
 
-func NewHealth(c HealthConfig) *Health {
-	if c.Limit == 0 {
-		c.Limit = 5 * 24 * time.Hour
+// NewHealth returns a Health with the usual limit. Observe and Warn must be set before it is used.
+func NewHealth(logger *slog.Logger) *Health {
+	return &Health{
+		Limit:   defaultLimit,
+		Logger:  logger,
+		failing: map[string]*seen{},
+		called:  map[string]call{},
 	}
-	return &Health{HealthConfig: c, failing: map[string]*seen{}, called: map[string]call{}}
 }
 
 func (h *Health) observe(ctx context.Context, to receiver, status int, err error) {

@@ -59,11 +59,13 @@ type healthWorld struct {
 	told  []*endpoint.Endpoint
 }
 
-// newHealthWorld has the health of a process that has just begun. Endpoints may fail for a hundred hours.
+// newHealthWorld has the health of a process that has just begun. Endpoints may fail for a hundred
+// hours.
 func newHealthWorld(g *group) *healthWorld {
 	w := &healthWorld{group: g}
-	w.Health = NewHealth(HealthConfig{Observe: g.observe, Limit: 100 * time.Hour, Logger: slog.New(slog.DiscardHandler),
-		Warn: func(_ context.Context, e *endpoint.Endpoint) { w.told = append(w.told, e) }})
+	w.Health = NewHealth(slog.New(slog.DiscardHandler))
+	w.Observe, w.Limit = g.observe, 100*time.Hour
+	w.Warn = func(_ context.Context, e *endpoint.Endpoint) { w.told = append(w.told, e) }
 	return w
 }
 
@@ -93,7 +95,8 @@ func hours(n int) time.Time {
 	return time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC).Add(time.Duration(n) * time.Hour)
 }
 
-// TestWarnsAndThenSwitchesOff: after a fifth of the time and at the end, each once, over restarts too.
+// TestWarnsAndThenSwitchesOff: after a fifth of the time and at the end, each once, over restarts
+// too.
 func TestWarnsAndThenSwitchesOff(t *testing.T) {
 	g := newGroup(t, "https://a/")
 	var got []*endpoint.Endpoint
@@ -178,7 +181,8 @@ func TestARareEndpointIsWarnedFirst(t *testing.T) {
 	}
 }
 
-// TestSendToEndpoints: to each with its own secret and headers, where it is now, and to none that is off.
+// TestSendToEndpoints: to each with its own secret and headers, where it is now, and to none that
+// is off.
 func TestSendToEndpoints(t *testing.T) {
 	rules := sinktest.NewRules(t, 1).To("/gone", "410")
 	r := sinktest.NewWebhookReceiver(t, false, rules, newSecret)
@@ -186,7 +190,7 @@ func TestSendToEndpoints(t *testing.T) {
 	g.Change(endpoint.Change{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711"), "User-Agent": new("x")}})
 	w := newHealthWorld(g)
 	c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
-		Health: w.Health, Endpoints: g}, oldSecret)
+		Health: w.Health, Endpoint: g.Get}, oldSecret)
 	send := func(to string) string {
 		_, err := c.Send(t.Context(), delivery(to, "{}"))
 		if err == nil {

@@ -27,9 +27,9 @@ func (s secret) WebhookSecret(message.AccountID) (message.WebhookSecret, error) 
 func newChannel(t *testing.T, config Config, keys ...string) *Channel {
 	t.Helper()
 	config.UserAgent, config.Timeout = "Forebay", cmp.Or(config.Timeout, 15*time.Second)
-	if config.Secrets == nil {
+	if config.Secret == nil {
 		keys = append(keys, "", "")
-		config.Secrets = secret{Secret: keys[0], Previous: keys[1], Until: time.Now().Add(time.Hour)}
+		config.Secret = secret{Secret: keys[0], Previous: keys[1], Until: time.Now().Add(time.Hour)}.WebhookSecret
 	}
 	c := New(config)
 	t.Cleanup(func() {

@@ -12,12 +12,6 @@ import (
 	"forebay/wal/message"
 )
 
-// Endpoints has those of all accounts. It must not block.
-type Endpoints interface {
-	// Get returns an endpoint, or nil.
-	Get(id string) (e *endpoint.Endpoint, deleted bool)
-}
-
 // receiver is who gets a message: one of the account's endpoints, or else an address of the
 // account's own.
 type receiver struct {
@@ -32,11 +26,11 @@ type receiver struct {
 func (c *Channel) receiverOf(m *message.Message) (to receiver, err error) {
 	address := m.To
 	if endpoint.IsID(m.To) {
-		if to.endpoint, _ = c.config.Endpoints.Get(m.To); to.endpoint == nil { // the dispatcher cancels messages to deleted ones
+		if to.endpoint, _ = c.config.Endpoint(m.To); to.endpoint == nil { // the dispatcher cancels messages to deleted ones
 			return to, uncalled("The endpoint is not known here yet.", nil)
 		}
 		address, to.secrets, to.publicOnly = to.endpoint.URL, to.endpoint.Secret, to.endpoint.PublicOnly
-	} else if to.secrets, err = c.config.Secrets.WebhookSecret(message.AccountID(m.Account)); err != nil {
+	} else if to.secrets, err = c.config.Secret(message.AccountID(m.Account)); err != nil {
 		return to, uncalled("The signing secret is not at hand.", err) // the account may come back from a backup
 	}
 	if f := c.For(to.publicOnly).CheckAddress(address); f != nil {
