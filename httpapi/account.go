@@ -21,14 +21,6 @@ import (
 	"forebay/wal/message"
 )
 
-// accounts answer what accounts ask about themselves, and change the lists that they keep.
-type accounts struct {
-	cfg       *Config
-	admission *admission
-	bodies    *body.Budget
-	limited   *limitedCounts
-}
-
 // Usage is the answer to GET /v1/usage: the number of an account's messages in a month, by day
 // (UTC), channel and status. Test messages and callbacks are not counted.
 type Usage struct {
@@ -71,7 +63,7 @@ func (u Usage) CSV() []byte {
 
 const typeCSV = "text/csv"
 
-func (a accounts) usage(x *exchange) error {
+func (a *API) usage(x *exchange) error {
 	values, p := parameters(x.r.URL.RawQuery, "month", "format")
 	if p != nil {
 		return p
@@ -85,7 +77,7 @@ func (a accounts) usage(x *exchange) error {
 		return BadParameter("month", "must be a month, such as 2026-11")
 	}
 	q := message.UsageQuery{Account: x.who.Account, From: from, To: to}
-	counts, err := a.cfg.Life.Usage(x.r.Context(), q)
+	counts, err := a.cfg.Messages.Usage(x.r.Context(), q)
 	if err != nil {
 		return fmt.Errorf("count usage: %w", err)
 	}
@@ -156,7 +148,7 @@ type limitsView struct {
 	Refused  []Limited        `json:"refused,omitzero"` // by this node
 }
 
-func (a accounts) limits(x *exchange) error {
+func (a *API) showLimits(x *exchange) error {
 	plan := &x.who.Plan
 	v := limitsView{Plan: plan.Name, Mode: "off", Refused: a.limited.of(x.who.Account)}
 	v.Limits.RequestsPerMinute = plan.RequestsPerMinute
@@ -195,7 +187,7 @@ func (a accounts) limits(x *exchange) error {
 
 const keyBytes = 1 << 10 // that a key needs, rather more than less
 
-func (a accounts) rotateKey(x *exchange) error {
+func (a *API) rotateKey(x *exchange) error {
 	var another string
 	err := a.admission.storing(x, keyBytes, func() (err error) {
 		another, err = a.cfg.Keys.RotateKey(x.r.Context(), Bearer(x.r.Header))
@@ -250,7 +242,7 @@ func unmarshal(text []byte, into any) error {
 const suppressionsAtOnce = 1000
 
 // suppressions answers GET /v1/suppressions: with a page as JSON, or with the whole list as CSV.
-func (a accounts) suppressions(x *exchange) error {
+func (a *API) suppressions(x *exchange) error {
 	// The cursor may be a phone number.
 	query := strings.ReplaceAll(filledIn(x.r.URL.RawQuery), "+", "%2B")
 	values, p := parameters(query, "limit", "cursor", "format")
@@ -270,7 +262,7 @@ func (a accounts) suppressions(x *exchange) error {
 		q.Limit = suppressionsAtOnce
 	}
 	for from, more := values.Get("cursor"), true; more; {
-		list, err := a.cfg.Life.Suppressions(x.r.Context(), x.who.Account, from, q.Limit+1)
+		list, err := a.cfg.Messages.Suppressions(x.r.Context(), x.who.Account, from, q.Limit+1)
 		if err != nil {
 			return fmt.Errorf("read suppression list: %w", err)
 		}
@@ -304,11 +296,11 @@ const entryBytes = 100
 
 // suppress answers PUT and DELETE of /v1/suppressions/{address}, and PUT /v1/suppressions with a
 // CSV.
-func (a accounts) suppress(x *exchange) error {
+func (a *API) suppress(x *exchange) error {
 	address := strings.TrimPrefix(x.params.ByName("address"), "/") // see openAPIPath
 	list := []message.Suppression{{Account: x.who.Account, Address: message.ListedAs(address)}}
 	if x.r.Method == http.MethodPut {
-		err := x.withBody(a.bodies, func(text []byte) (err error) {
+		err := x.withBody(&a.others, func(text []byte) (err error) {
 			list, err = readSuppressions(x, address, text)
 			return err
 		})
@@ -317,7 +309,7 @@ func (a accounts) suppress(x *exchange) error {
 		}
 	}
 	for some := range slices.Chunk(list, suppressionsAtOnce) {
-		if err := a.change(x, some); err != nil {
+		if err := a.changeSuppressions(x, some); err != nil {
 			return fmt.Errorf("change suppression list: %w", err)
 		}
 	}
@@ -325,18 +317,18 @@ func (a accounts) suppress(x *exchange) error {
 	return nil
 }
 
-// change adds addresses to the account's suppression list, or removes them. Only what is added
-// needs room.
-func (a accounts) change(x *exchange, list []message.Suppression) error {
+// changeSuppressions adds addresses to the account's suppression list, or removes them. Only what
+// is added needs room.
+func (a *API) changeSuppressions(x *exchange, list []message.Suppression) error {
 	if x.r.Method == http.MethodDelete {
-		return a.cfg.Life.Suppress(x.r.Context(), list, 0)
+		return a.cfg.Messages.Suppress(x.r.Context(), list, 0)
 	}
 	size := 0
 	for _, l := range list {
 		size += entryBytes + len(l.Address)
 	}
 	return a.admission.storing(x, size, func() error {
-		return a.cfg.Life.Suppress(x.r.Context(), list, x.who.Plan.MostListed())
+		return a.cfg.Messages.Suppress(x.r.Context(), list, x.who.Plan.MostListed())
 	})
 }
 

@@ -28,14 +28,12 @@ type API struct {
 	adapter   *adapter
 	admission *admission
 	intake    *intake
-	lookups   lookups
-	accounts  accounts
 	limited   *limitedCounts
 	server    *wire.Server
 
-	// hooks is for bodies without messages: anybody may call a hook, and must not use up the room
+	// others is for bodies without messages. Anybody may call a hook, and must not use up the room
 	// for messages.
-	hooks body.Budget
+	others body.Budget
 }
 
 func New(cfg Config) (*API, error) {
@@ -43,11 +41,10 @@ func New(cfg Config) (*API, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &API{cfg: &cfg, lookups: lookups{&cfg}}
+	a := &API{cfg: &cfg}
 	a.limited = &limitedCounts{all: map[string][]Limited{}}
 	a.adapter = &adapter{inForce: &a.inForce, metrics: m, logger: cfg.Logger, limited: a.limited}
 	a.admission = newAdmission(a.cfg)
-	a.accounts = accounts{cfg: a.cfg, admission: a.admission, bodies: &a.hooks, limited: a.limited}
 	a.intake = newIntake(a)
 	a.Feeds = newFeeds(a.admission)
 	find := newRouter(a.routes(), a.serve)
@@ -83,7 +80,7 @@ func (a *API) Configure(l Limits) {
 	}
 	a.inForce.Store(&l)
 	a.intake.bodies.Set(int64(l.MaxBodyBytes), l.MaxBuffered)
-	a.hooks.Set(maxHookBytes, max(l.MaxBuffered/hookShare, 2*maxHookBytes))
+	a.others.Set(maxHookBytes, max(l.MaxBuffered/hookShare, 2*maxHookBytes))
 	a.server.SetLimits(l.Limits)
 }
 
@@ -131,7 +128,6 @@ type Config struct {
 	Log       Log
 	Messages  Messages
 	Keys      Keys
-	Life      Life
 	Endpoints Endpoints
 	Portal    Portal
 	Hook      Hook
@@ -169,7 +165,7 @@ type Log interface {
 	Repeat(key message.Key) (r message.Receipt, found bool)
 }
 
-// Messages looks messages up, wherever they are now.
+// Messages looks accepted messages up, wherever they are now, and changes what becomes of them.
 type Messages interface {
 	// Get returns a message of the account, or ErrNotFound, also if it belongs to another account.
 	// The error is ErrUnavailable if the message may exist, but cannot be looked up now.
@@ -177,6 +173,28 @@ type Messages interface {
 	List(ctx context.Context, q message.Query) (message.Page, error) // newest first
 	// Wait returns when the message is in the database, or when ctx ends.
 	Wait(ctx context.Context, id message.ID) (message.State, error)
+
+	// Resendable returns a message of the account with its text, so that it can be sent again. If
+	// the message is not at its end, or its text was deleted, the error is ErrNotResendable.
+	Resendable(ctx context.Context, account string, id message.ID) (message.Record, error)
+	// Cancel cancels a message of the account for good if it is not being sent yet, and returns it.
+	// It is no error if the message was canceled before. Otherwise the error is ErrNotFound, also
+	// if the message belongs to another account, ErrNotCancelable or ErrUnavailable.
+	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
+	// Find returns up to limit messages of the account with this client_ref that are not final yet,
+	// newest first, whether or not the store has them. If the error is ErrUnavailable, the messages
+	// of some nodes are missing.
+	Find(ctx context.Context, account, clientRef string, limit int) ([]message.ID, error)
+	Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error)
+	// Suppress changes an account's suppression list, and ends the waiting messages to addresses
+	// that are new on it. If the list would have more than most entries, it stays as it is, and the
+	// error is ErrListFull. 0 means any number.
+	Suppress(ctx context.Context, list []message.Suppression, most int) error
+	// Suppressions returns up to limit entries of an account's list, in the order of their
+	// addresses, beginning with from.
+	Suppressions(
+		ctx context.Context, account, from string, limit int,
+	) ([]message.Suppression, error)
 }
 
 // Keys tells which account an API key belongs to. If the client is at fault, the error is a
@@ -231,31 +249,6 @@ var (
 	// answer.
 	ErrAway = fmt.Errorf("its node does not answer: %w", message.ErrUnavailable)
 )
-
-// Life changes what becomes of messages that were accepted.
-type Life interface {
-	// Resendable returns a message of the account with its text, so that it can be sent again. If
-	// the message is not at its end, or its text was deleted, the error is ErrNotResendable.
-	Resendable(ctx context.Context, account string, id message.ID) (message.Record, error)
-	// Cancel cancels a message of the account for good if it is not being sent yet, and returns it.
-	// It is no error if the message was canceled before. Otherwise the error is ErrNotFound, also
-	// if the message belongs to another account, ErrNotCancelable or ErrUnavailable.
-	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
-	// Find returns up to limit messages of the account with this client_ref that are not final yet,
-	// newest first, whether or not the store has them. If the error is ErrUnavailable, the messages
-	// of some nodes are missing.
-	Find(ctx context.Context, account, clientRef string, limit int) ([]message.ID, error)
-	Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error)
-	// Suppress changes an account's suppression list, and ends the waiting messages to addresses
-	// that are new on it. If the list would have more than most entries, it stays as it is, and the
-	// error is ErrListFull. 0 means any number.
-	Suppress(ctx context.Context, list []message.Suppression, most int) error
-	// Suppressions returns up to limit entries of an account's list, in the order of their
-	// addresses, beginning with from.
-	Suppressions(
-		ctx context.Context, account, from string, limit int,
-	) ([]message.Suppression, error)
-}
 
 // Hook reads the reports of providers and the wishes of recipients. It knows the secrets and
 // formats; this package only passes the bytes on.

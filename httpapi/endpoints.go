@@ -8,7 +8,6 @@ import (
 	"net/url"
 	"slices"
 
-	"forebay/httpapi/body"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/endpoint"
 	"forebay/wal/message"
@@ -29,7 +28,7 @@ type Endpoints interface {
 	// answer. Without a body, it makes one up.
 	Test(
 		ctx context.Context, e *endpoint.Endpoint, eventType string, body []byte,
-	) (EndpointTest, error)
+	) (AttemptView, error)
 }
 
 // Endpoint is an endpoint as its account sees it.
@@ -106,23 +105,7 @@ func (p PatchEndpoint) Command(id string, account message.AccountID) endpoint.Ch
 	}
 }
 
-// EndpointTest is what became of an example event.
-type EndpointTest struct {
-	Outcome     string           `json:"outcome"` // as in the attempts of a message
-	ChannelCode string           `json:"channel_code,omitzero"`
-	DurationMS  int64            `json:"duration_ms"`
-	Answer      string           `json:"answer,omitzero"` // the first kilobyte, as plain text
-	Error       *message.Failure `json:"error,omitzero"`
-}
-
-// endpoints answer what accounts ask about their endpoints, and change these.
-type endpoints struct {
-	cfg       *Config
-	admission *admission
-	bodies    *body.Budget
-}
-
-func (a endpoints) list(x *exchange) error {
+func (a *API) listEndpoints(x *exchange) error {
 	views := []Endpoint{}
 	for _, e := range a.cfg.Endpoints.Of(message.AccountID(x.who.Account)) {
 		views = append(views, EndpointOf(e))
@@ -130,8 +113,8 @@ func (a endpoints) list(x *exchange) error {
 	return x.writeJSON(map[string][]Endpoint{"data": views})
 }
 
-// find returns the endpoint that the path names.
-func (a endpoints) find(x *exchange) (*endpoint.Endpoint, error) {
+// findEndpoint returns the endpoint that the path names.
+func (a *API) findEndpoint(x *exchange) (*endpoint.Endpoint, error) {
 	e, _ := a.cfg.Endpoints.Get(x.params.ByName("id"))
 	if e == nil || e.Account != x.who.Account {
 		return nil, problem.New(problem.NotFound, "There is no such endpoint.")
@@ -139,10 +122,10 @@ func (a endpoints) find(x *exchange) (*endpoint.Endpoint, error) {
 	return e, nil
 }
 
-// about returns a handler that answers with something of the endpoint that the path names.
-func (a endpoints) about(answer func(x *exchange, e *endpoint.Endpoint) (any, error)) handler {
+// aboutEndpoint returns a handler that answers with something of the endpoint that the path names.
+func (a *API) aboutEndpoint(answer func(x *exchange, e *endpoint.Endpoint) (any, error)) handler {
 	return func(x *exchange) error {
-		e, err := a.find(x)
+		e, err := a.findEndpoint(x)
 		if err != nil {
 			return err
 		}
@@ -154,15 +137,15 @@ func (a endpoints) about(answer func(x *exchange, e *endpoint.Endpoint) (any, er
 	}
 }
 
-func (a endpoints) get(_ *exchange, e *endpoint.Endpoint) (any, error) { return EndpointOf(e), nil }
+func getEndpoint(_ *exchange, e *endpoint.Endpoint) (any, error) { return EndpointOf(e), nil }
 
-func (a endpoints) secret(_ *exchange, e *endpoint.Endpoint) (any, error) { return e.Secret, nil }
+func endpointSecret(_ *exchange, e *endpoint.Endpoint) (any, error) { return e.Secret, nil }
 
 var errNotOnPage = forbidden("The key of a link cannot set headers or a secret.")
 
-func (a endpoints) create(x *exchange) error {
+func (a *API) createEndpoint(x *exchange) error {
 	var body CreateEndpoint
-	size, err := x.readJSON(a.bodies, &body)
+	size, err := x.readJSON(&a.others, &body)
 	if err != nil {
 		return err
 	}
@@ -191,7 +174,7 @@ func (a endpoints) create(x *exchange) error {
 			cmd.Headers[name] = *value
 		}
 	}
-	e, err := a.store(x, size, func() (*endpoint.Endpoint, error) {
+	e, err := a.storeEndpoint(x, size, func() (*endpoint.Endpoint, error) {
 		return a.cfg.Endpoints.Create(x.r.Context(), cmd)
 	})
 	if err != nil {
@@ -201,8 +184,8 @@ func (a endpoints) create(x *exchange) error {
 	return x.writeJSONStatus(http.StatusCreated, EndpointOf(e))
 }
 
-// store has the group change an endpoint, and counts the bytes that it needs for that.
-func (a endpoints) store(
+// storeEndpoint has the group change an endpoint, and counts the bytes that it needs for that.
+func (a *API) storeEndpoint(
 	x *exchange, size int, change func() (*endpoint.Endpoint, error),
 ) (e *endpoint.Endpoint, err error) {
 	err = a.admission.storing(x, size, func() (err error) {
@@ -215,9 +198,9 @@ func (a endpoints) store(
 	return e, nil
 }
 
-func (a endpoints) change(x *exchange, e *endpoint.Endpoint) (any, error) {
+func (a *API) changeEndpoint(x *exchange, e *endpoint.Endpoint) (any, error) {
 	var body PatchEndpoint
-	size, err := x.readJSON(a.bodies, &body)
+	size, err := x.readJSON(&a.others, &body)
 	if err != nil {
 		return nil, err
 	}
@@ -226,7 +209,7 @@ func (a endpoints) change(x *exchange, e *endpoint.Endpoint) (any, error) {
 	}
 	cmd := body.Command(e.ID, message.AccountID(e.Account))
 	cmd.PublicOnly = x.who.Link
-	e, err = a.store(x, size, func() (*endpoint.Endpoint, error) {
+	e, err = a.storeEndpoint(x, size, func() (*endpoint.Endpoint, error) {
 		return a.cfg.Endpoints.Change(x.r.Context(), cmd)
 	})
 	if err != nil {
@@ -235,8 +218,8 @@ func (a endpoints) change(x *exchange, e *endpoint.Endpoint) (any, error) {
 	return EndpointOf(e), nil
 }
 
-func (a endpoints) delete(x *exchange) error {
-	e, err := a.find(x)
+func (a *API) deleteEndpoint(x *exchange) error {
+	e, err := a.findEndpoint(x)
 	if err == nil {
 		cmd := endpoint.Delete{ID: e.ID, Account: message.AccountID(e.Account)}
 		err = a.cfg.Endpoints.Delete(x.r.Context(), cmd)
@@ -248,9 +231,9 @@ func (a endpoints) delete(x *exchange) error {
 	return nil
 }
 
-// turn returns the answer to a request that switches an endpoint on or off.
-func (a endpoints) turn(off bool) handler {
-	return a.about(func(x *exchange, e *endpoint.Endpoint) (any, error) {
+// switchEndpoint returns the answer to a request that switches an endpoint on or off.
+func (a *API) switchEndpoint(off bool) handler {
+	return a.aboutEndpoint(func(x *exchange, e *endpoint.Endpoint) (any, error) {
 		cmd := endpoint.Switch{ID: e.ID, Account: message.AccountID(e.Account), Off: off}
 		e, err := a.cfg.Endpoints.Switch(x.r.Context(), cmd)
 		if err != nil {
@@ -260,9 +243,9 @@ func (a endpoints) turn(off bool) handler {
 	})
 }
 
-func (a endpoints) rotate(x *exchange, e *endpoint.Endpoint) (any, error) {
+func (a *API) rotateSecret(x *exchange, e *endpoint.Endpoint) (any, error) {
 	cmd := endpoint.Rotate{ID: e.ID, Account: message.AccountID(e.Account)}
-	e, err := a.store(x, keyBytes, func() (*endpoint.Endpoint, error) {
+	e, err := a.storeEndpoint(x, keyBytes, func() (*endpoint.Endpoint, error) {
 		return a.cfg.Endpoints.Rotate(x.r.Context(), cmd)
 	})
 	if err != nil {
@@ -278,7 +261,7 @@ type EndpointDelivery struct {
 	Body      string     `json:"body,omitzero"` // missing if the text was deleted
 }
 
-func (a endpoints) delivery(x *exchange, e *endpoint.Endpoint) (any, error) {
+func (a *API) getDelivery(x *exchange, e *endpoint.Endpoint) (any, error) {
 	id, err := message.ParseID(x.params.ByName("message"))
 	if err != nil {
 		return nil, message.ErrNotFound // no message has such an id
@@ -300,11 +283,11 @@ func (a endpoints) delivery(x *exchange, e *endpoint.Endpoint) (any, error) {
 	return EndpointDelivery{x.deliveryView(&r), r.WebhookID(), r.Body}, nil
 }
 
-func (a endpoints) test(x *exchange, e *endpoint.Endpoint) (any, error) {
+func (a *API) testEndpoint(x *exchange, e *endpoint.Endpoint) (any, error) {
 	var body struct {
 		Type string `json:"type"`
 	}
-	if err := x.readOptional(a.bodies, &body); err != nil {
+	if err := x.readOptional(&a.others, &body); err != nil {
 		return nil, err
 	}
 	if body.Type != "" && !endpoint.ValidType(body.Type) {

@@ -55,8 +55,8 @@ func (g group) Rotate(_ context.Context, c endpoint.Rotate) (*endpoint.Endpoint,
 	return result(g.State.Rotate(c))
 }
 
-func (g group) Test(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (EndpointTest, error) {
-	return EndpointTest{Outcome: "later", ChannelCode: "503", DurationMS: 7, Answer: string(body),
+func (g group) Test(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (AttemptView, error) {
+	return AttemptView{Outcome: "later", ChannelCode: "503", DurationMS: 7, Answer: string(body),
 		Error: &message.Failure{Code: "channel_unavailable", Category: "channel", Message: e.URL + " " + eventType}}, nil
 }
 
@@ -69,7 +69,8 @@ func result(r endpoint.Result) (*endpoint.Endpoint, error) {
 
 func now() time.Time { return time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC) }
 
-// TestEndpoints: an account does all with its own endpoint, and nothing with that of another. No answer but that of secret has one.
+// TestEndpoints: an account does all with its own endpoint, and nothing with that of another. No
+// answer but that of secret has one.
 func TestEndpoints(t *testing.T) {
 	doc := document(t)
 	const first, times = `"url":"https://one.example/","host":"one.example"`, `"created_at":"2026-11-23T13:20:00.000Z",`

@@ -102,7 +102,7 @@ func (l *memoryLife) Usage(_ context.Context, q message.UsageQuery) ([]message.U
 
 func newLifeWorld(t fatalHelper, options ...func(*Config)) (*world, *memoryLife) {
 	life := &memoryLife{late: map[message.ID]bool{}, canceled: map[message.ID]bool{}}
-	w := newWorld(t, append(options, func(c *Config) { c.Life = life })...)
+	w := newWorld(t, append(options, func(c *Config) { c.Messages.(*memoryMessages).memoryLife = life })...)
 	life.w = w
 	return w, life
 }
@@ -266,7 +266,7 @@ func TestHook(t *testing.T) {
 	if len(hook.taken) != 2 || hook.taken[0] != "{}" {
 		t.Errorf("taken %d bodies, want the two that were answered with 200", len(hook.taken))
 	}
-	if used := w.hooks.InUse(); used != 0 {
+	if used := w.others.InUse(); used != 0 {
 		t.Errorf("%d bytes are still counted as buffered", used)
 	}
 }
@@ -370,7 +370,8 @@ func TestPlusFindsWhatItNames(t *testing.T) {
 	}
 }
 
-// TestSuppressions: what is put on the list comes back, page by page and as CSV, which can be put there again.
+// TestSuppressions: what is put on the list comes back, page by page and as CSV, which can be put
+// there again.
 func TestSuppressions(t *testing.T) {
 	w, life := newLifeWorld(t)
 	doc := document(t)

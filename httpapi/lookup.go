@@ -26,12 +26,9 @@ const (
 	maxLimit     = 100
 )
 
-// lookups find messages and cancel them.
-type lookups struct{ cfg *Config }
+func (a *API) getMessage(x *exchange) error { return x.one(a.cfg.Messages.Get) }
 
-func (l lookups) get(x *exchange) error { return x.one(l.cfg.Messages.Get) }
-
-func (l lookups) cancel(x *exchange) error { return x.one(l.cfg.Life.Cancel) }
+func (a *API) cancelMessage(x *exchange) error { return x.one(a.cfg.Messages.Cancel) }
 
 // one answers with the message that the path names, as get returns it.
 func (x *exchange) one(
@@ -94,7 +91,7 @@ func PageOf[T any](page message.Page, view func(*message.Record) T) Page[T] {
 	return answer
 }
 
-func (l lookups) list(x *exchange) error {
+func (a *API) listMessages(x *exchange) error {
 	page, err := Select(x.r.URL.RawQuery, nil, func(q message.Query) (message.Page, error) {
 		q.Account = x.who.Account
 		if !x.who.May(message.RightRead) && !endpoint.IsID(q.To) {
@@ -107,7 +104,7 @@ func (l lookups) list(x *exchange) error {
 		// There are so many callbacks and deliveries that they would hide all other messages. They
 		// are listed only together with their channel or their endpoint.
 		q.Submitted = q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To)
-		return l.cfg.Messages.List(x.r.Context(), q)
+		return a.cfg.Messages.List(x.r.Context(), q)
 	})
 	if err != nil {
 		return err
@@ -315,7 +312,7 @@ const (
 
 // cancelByRef answers POST /v1/messages/cancel?client_ref=…. It cancels every message with this
 // reference that can still be canceled, and refuses the request only if there is none.
-func (l lookups) cancelByRef(x *exchange) error {
+func (a *API) cancelByRef(x *exchange) error {
 	refusal := message.ErrNotFound
 	for _, raw := range readings(x.r.URL.RawQuery) {
 		values, p := parameters(raw, "client_ref")
@@ -326,7 +323,7 @@ func (l lookups) cancelByRef(x *exchange) error {
 		if !filterText(ref) {
 			return BadParameter("client_ref", textRule)
 		}
-		answer, found, err := l.cancelAll(x, ref)
+		answer, found, err := a.cancelAll(x, ref)
 		switch {
 		case err == nil:
 			return x.writeJSON(answer)
@@ -342,14 +339,14 @@ func (l lookups) cancelByRef(x *exchange) error {
 // cancelAll cancels the messages with a reference that are not final yet. The logs know these. The
 // newest others, in the store, may have been canceled before. found says whether there are any
 // messages with the reference.
-func (l lookups) cancelAll(x *exchange, ref string) (answer Canceled, found bool, err error) {
+func (a *API) cancelAll(x *exchange, ref string) (answer Canceled, found bool, err error) {
 	// The logs come first: a message that leaves its log in the meantime is in the store.
-	ids, away := l.cfg.Life.Find(x.r.Context(), x.who.Account, ref, maxByRef)
+	ids, away := a.cfg.Messages.Find(x.r.Context(), x.who.Account, ref, maxByRef)
 	// HasMore does not count the messages in the store: they are final, and a client that asks
 	// again while there are more would never be done.
 	answer = Canceled{Data: []View{}, HasMore: len(ids) >= maxByRef}
 	latest := message.Query{Account: x.who.Account, ClientRef: ref, Limit: latestByRef}
-	page, err := l.cfg.Messages.List(x.r.Context(), latest)
+	page, err := a.cfg.Messages.List(x.r.Context(), latest)
 	away = errors.Join(away, err)
 	for i := range page.Records {
 		if id := page.Records[i].ID; !slices.Contains(ids, id) {
@@ -357,7 +354,7 @@ func (l lookups) cancelAll(x *exchange, ref string) (answer Canceled, found bool
 		}
 	}
 	for _, id := range ids {
-		record, err := l.cfg.Life.Cancel(x.r.Context(), x.who.Account, id)
+		record, err := a.cfg.Messages.Cancel(x.r.Context(), x.who.Account, id)
 		if err == nil {
 			answer.Data = append(answer.Data, x.viewOf(&record))
 		} else if !errors.Is(err, ErrNotCancelable) && !errors.Is(err, message.ErrNotFound) {

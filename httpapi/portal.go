@@ -39,15 +39,15 @@ const (
 	maxLinkSeconds = 24 * 3600
 )
 
-// link answers POST /v1/portal. The key stands behind #, which browsers send to nobody.
-func (a endpoints) link(x *exchange) error {
+// portalLink answers POST /v1/portal. The key stands behind #, which browsers send to nobody.
+func (a *API) portalLink(x *exchange) error {
 	if x.who.Link {
 		return problem.New(problem.Forbidden, "The key of a link cannot make another link.")
 	}
 	order := struct {
 		TTL int64 `json:"ttl_seconds"`
 	}{linkSeconds}
-	if err := x.readOptional(a.bodies, &order); err != nil {
+	if err := x.readOptional(&a.others, &order); err != nil {
 		return err
 	}
 	if order.TTL < 1 || order.TTL > maxLinkSeconds {
@@ -68,7 +68,7 @@ func (a endpoints) link(x *exchange) error {
 	return x.writeJSON(PortalLink{base + "/portal/#" + key, message.Timestamp{Time: ends}})
 }
 
-func (a endpoints) eventTypes(x *exchange) error {
+func (a *API) eventTypes(x *exchange) error {
 	return x.writeJSON(map[string][]EventType{"data": a.cfg.Portal.EventTypes()})
 }
 

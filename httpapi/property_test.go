@@ -17,7 +17,7 @@ import (
 )
 
 // blockedMessages never answers: the database is gone, and so is what asks it.
-type blockedMessages struct{}
+type blockedMessages struct{ Messages }
 
 func (blockedMessages) Get(ctx context.Context, _ string, _ message.ID) (message.Record, error) {
 	<-ctx.Done()

@@ -12,8 +12,8 @@ import (
 	"forebay/raftstate/endpoint"
 )
 
-// TestReadsInAnyWindow: however an account asks, no window has more than its limit, a tenth of it is
-// there at once, and who waits as long as it is told gets in.
+// TestReadsInAnyWindow: however an account asks, no window has more than its limit, a tenth of it
+// is there at once, and who waits as long as it is told gets in.
 func TestReadsInAnyWindow(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		limit := rapid.IntRange(atOnce, 100).Draw(rt, "limit")
@@ -43,12 +43,12 @@ func TestReadsInAnyWindow(t *testing.T) {
 	})
 }
 
-// TestEveryRequestBelongsToThePlan: each route for accounts counts among the concurrent requests while
-// it lasts, and is refused with those who send; and how often they ask is limited.
+// TestEveryRequestBelongsToThePlan: each route for accounts counts among the concurrent requests
+// while it lasts, and is refused with those who send; and how often they ask is limited.
 func TestEveryRequestBelongsToThePlan(t *testing.T) {
 	plan := Plan{RequestsPerMinute: 1, Burst: 1, Concurrent: 1}
 	w := newWorld(t, func(c *Config) {
-		c.Limiter, c.Keys, c.Life, c.Endpoints = &places{limit: 1}, onPlan{plan: plan}, &memoryLife{}, group{endpoint.NewState()}
+		c.Limiter, c.Keys, c.Messages.(*memoryMessages).memoryLife, c.Endpoints = &places{limit: 1}, onPlan{plan: plan}, &memoryLife{}, group{endpoint.NewState()}
 	})
 	asked := 0
 	for _, rt := range w.routes() {

@@ -36,7 +36,7 @@ func (in *intake) resend(x *exchange) error {
 	if err != nil {
 		return message.ErrNotFound // no message has such an id
 	}
-	sent, err := in.cfg.Life.Resendable(x.r.Context(), x.who.Account, id)
+	sent, err := in.cfg.Messages.Resendable(x.r.Context(), x.who.Account, id)
 	if err != nil {
 		return fmt.Errorf("find the message %s: %w", id, err)
 	}
@@ -213,7 +213,7 @@ func (in *intake) resendAll(
 // resendOne sends one of many messages again, unless it is on its way, its text is gone, or
 // somebody has done so before.
 func (in *intake) resendOne(x *exchange, id message.ID, from *origin) (sent bool, err error) {
-	r, err := in.cfg.Life.Resendable(x.r.Context(), x.who.Account, id)
+	r, err := in.cfg.Messages.Resendable(x.r.Context(), x.who.Account, id)
 	if errors.Is(err, ErrNotResendable) {
 		return false, nil
 	}

@@ -11,8 +11,9 @@ import (
 	"forebay/raftstate/endpoint"
 )
 
-// TestOnlyWhatIsDeclaredIsLogged makes a request of every operation in the document, in which each text of the path, the query,
-// the head and the body is unique, and looks for these texts in the log and the metrics.
+// TestOnlyWhatIsDeclaredIsLogged makes a request of every operation in the document, in which each
+// text of the path, the query, the head and the body is unique, and looks for these texts in the
+// log and the metrics.
 func TestOnlyWhatIsDeclaredIsLogged(t *testing.T) {
 	t.Parallel()
 	declared := []string{"path-id", "head-X-Request-Id", "head-User-Agent"}
@@ -20,7 +21,7 @@ func TestOnlyWhatIsDeclaredIsLogged(t *testing.T) {
 		for method, operation := range item.Operations() {
 			for _, key := range []string{goodKey, "secret-key"} {
 				w := newWorld(t, func(c *Config) {
-					c.AccessLog, c.Life, c.Endpoints, c.Hook = 1, &memoryLife{}, group{endpoint.NewState()}, &memoryHook{}
+					c.AccessLog, c.Messages.(*memoryMessages).memoryLife, c.Endpoints, c.Hook = 1, &memoryLife{}, group{endpoint.NewState()}, &memoryHook{}
 				})
 				target, query, head := path, "?any=query-any", []string{"Authorization", "Bearer " + key, "User-Agent", "head-User-Agent"}
 				for _, p := range append(item.Parameters, operation.Parameters...) {

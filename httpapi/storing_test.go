@@ -15,15 +15,17 @@ import (
 	"forebay/wal/message"
 )
 
-// storesNothing are the operations of accounts that need no room: they only end or remove something.
+// storesNothing are the operations of accounts that need no room: they only end or remove
+// something.
 var storesNothing = []string{
 	"POST /v1/messages/cancel", "POST /v1/messages/{id}/cancel", "DELETE /v1/suppressions/{address}",
 	"DELETE /v1/endpoints/{id}", "POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable", "POST /v1/endpoints/{id}/test",
 	"POST /v1/portal", // a link is signed, and kept nowhere
 }
 
-// TestEveryWriteNeedsRoom: an account that has used up the bytes of its plan can add nothing, by any operation in the document.
-// Whoever adds one must count what it stores, or say above that it stores nothing.
+// TestEveryWriteNeedsRoom: an account that has used up the bytes of its plan can add nothing, by
+// any operation in the document. Whoever adds one must count what it stores, or say above that it
+// stores nothing.
 func TestEveryWriteNeedsRoom(t *testing.T) {
 	t.Parallel()
 	bodies := map[string][2]string{ // for operations that need a certain one
@@ -48,7 +50,7 @@ func TestEveryWriteNeedsRoom(t *testing.T) {
 					room.left = 0
 				}
 				w := newWorld(t, func(c *Config) {
-					c.Life, c.Endpoints, c.Limiter = life, all, passes{room}
+					c.Messages.(*memoryMessages).memoryLife, c.Endpoints, c.Limiter = life, all, passes{room}
 					c.Keys = onPlan{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 1000}}
 				})
 				to := &message.Message{Account: account, Channel: message.ChannelWebhook, To: "ep_one", Body: "sent before"}
@@ -80,7 +82,7 @@ func TestWhatIsRefusedNeedsNoRoom(t *testing.T) {
 	t.Parallel()
 	room := &pass{left: 1000}
 	w := newWorld(t, func(c *Config) {
-		c.Limiter, c.Life = passes{room}, &memoryLife{err: message.ErrListFull}
+		c.Limiter, c.Messages.(*memoryMessages).memoryLife = passes{room}, &memoryLife{err: message.ErrListFull}
 		c.Keys = onPlan{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 1000}}
 	})
 	w.log.fail = func(*message.Message) error { return message.ErrFull }

@@ -125,7 +125,7 @@ func TestHookBodiesTakeNoRoomFromClients(t *testing.T) {
 	eventually(t, "announced bodies are waited for", func() bool { return w.Server().Active() >= 50 })
 	refused := 0
 	for range 3 { // and these lack a byte of it
-		held := w.hooks.InUse()
+		held := w.others.InUse()
 		conn := send()
 		go io.WriteString(conn, body)
 		answer := make(chan string, 1)
@@ -142,15 +142,15 @@ func TestHookBodiesTakeNoRoomFromClients(t *testing.T) {
 				refused++
 				return true
 			default:
-				return w.hooks.InUse() >= held+sent
+				return w.others.InUse() >= held+sent
 			}
 		})
 		if rec := w.do("POST", "/v1/messages", hello); rec.Code != 202 {
 			t.Errorf("a client meanwhile: %d %s", rec.Code, rec.Body)
 		}
 	}
-	if room := int64(2 * maxHookBytes); refused == 0 || w.hooks.InUse() > room {
-		t.Errorf("%d of 3 were refused, %d bytes are held of %d", refused, w.hooks.InUse(), room)
+	if room := int64(2 * maxHookBytes); refused == 0 || w.others.InUse() > room {
+		t.Errorf("%d of 3 were refused, %d bytes are held of %d", refused, w.others.InUse(), room)
 	}
 }
 

@@ -48,14 +48,16 @@ type View struct {
 	WaitingSince message.Timestamp `json:"waiting_since,omitzero"`
 }
 
+// AttemptView is an attempt to send a message, or to post an example event to an endpoint.
 type AttemptView struct {
-	N           int               `json:"n"` // from 1
-	At          message.Timestamp `json:"at"`
+	N           int               `json:"n,omitzero"` // from 1; an example has no number, no time
+	At          message.Timestamp `json:"at,omitzero"`
 	Outcome     string            `json:"outcome"`
 	ChannelCode string            `json:"channel_code,omitzero"`
 	DurationMS  int64             `json:"duration_ms"`
 	Answer      string            `json:"answer,omitzero"`
 	Cause       string            `json:"cause,omitzero"` // for operators, as the service says it
+	Error       *message.Failure  `json:"error,omitzero"` // of an example; a message has its own
 }
 
 // DeliveryView says what became of an event at one endpoint.

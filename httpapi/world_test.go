@@ -137,6 +137,8 @@ func (l *memoryLog) all() []message.Record {
 
 // memoryMessages answers from a log.
 type memoryMessages struct {
+	*memoryLife // only in worlds that change messages
+
 	log  *memoryLog
 	err  error
 	get  func(context.Context) error // called first by Get

@@ -15,8 +15,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestEndpoints: each has a secret and headers of its own, by which address or id it is named, and no receiver's secret verifies
-// another's or the account's. One that is gone stays switched off over a restart.
+// TestEndpoints: each has a secret and headers of its own, by which address or id it is named, and
+// no receiver's secret verifies another's or the account's. One that is gone stays switched off
+// over a restart.
 func TestEndpoints(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t, appliancetest.WithWebhooks)
@@ -72,11 +73,11 @@ func TestEndpoints(t *testing.T) {
 	if e := appliancetest.Endpoint[httpapi.Endpoint](n, "GET", "/"+idGone, nil); e.Reason != endpoint.Gone || e.LastAnswer != "410" {
 		t.Errorf("the endpoint that is gone: %+v", e)
 	}
-	if answer := appliancetest.Endpoint[httpapi.EndpointTest](n, "POST", "/"+idGone+"/test", nil); answer.ChannelCode != "410" {
+	if answer := appliancetest.Endpoint[httpapi.AttemptView](n, "POST", "/"+idGone+"/test", nil); answer.ChannelCode != "410" {
 		t.Errorf("a test of it: %+v", answer)
 	}
 	rules.Clear()
-	if answer := appliancetest.Endpoint[httpapi.EndpointTest](n, "POST", "/"+idGone+"/test", map[string]any{"type": "a.b"}); answer.Outcome != "sent" {
+	if answer := appliancetest.Endpoint[httpapi.AttemptView](n, "POST", "/"+idGone+"/test", map[string]any{"type": "a.b"}); answer.Outcome != "sent" {
 		t.Errorf("a test after it came back: %+v", answer)
 	}
 	appliancetest.Endpoint[httpapi.Endpoint](n, "POST", "/"+idGone+"/enable", nil)
@@ -86,8 +87,9 @@ func TestEndpoints(t *testing.T) {
 	}
 }
 
-// TestEndpointMoves: what waits for an address that has been dead for long arrives at the new one within moments, although its next
-// try is hours away. What waits for an endpoint is canceled with it. Both also hold after a restart.
+// TestEndpointMoves: what waits for an address that has been dead for long arrives at the new one
+// within moments, although its next try is hours away. What waits for an endpoint is canceled with
+// it. Both also hold after a restart.
 func TestEndpointMoves(t *testing.T) {
 	for name, options := range map[string][]appliancetest.Option{"embedded": {}, "postgres": nil} {
 		t.Run(name, func(t *testing.T) {

@@ -63,7 +63,7 @@ func (e Endpoints) address(text string, publicOnly bool) (string, error) {
 // Test posts an example event to an endpoint. What comes of it says nothing about the endpoint's
 // health.
 func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType string, body []byte) (
-	answer httpapi.EndpointTest, err error) {
+	answer httpapi.AttemptView, err error) {
 	at, eventType := time.Now(), cmp.Or(eventType, "test")
 	if len(body) == 0 {
 		event := map[string]any{"type": eventType, "timestamp": message.Timestamp{Time: at},
@@ -76,7 +76,7 @@ func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType st
 		Message: message.Message{Account: to.Account, Channel: message.ChannelWebhook, To: to.ID, Type: eventType, Body: string(body)}}}
 	sent, err := e.delivery.InUse.Load().Web.Try(ctx, d)
 	fault := sink.FaultOf(err)
-	answer = httpapi.EndpointTest{Outcome: sink.EndOf(fault).String(), ChannelCode: sent.ChannelCode, Answer: sent.Said,
+	answer = httpapi.AttemptView{Outcome: sink.EndOf(fault).String(), ChannelCode: sent.ChannelCode, Answer: sent.Said,
 		DurationMS: time.Since(at).Milliseconds()}
 	if fault != nil {
 		answer.ChannelCode, answer.Answer, answer.Error = fault.ChannelCode, fault.Said, fault.Failure()

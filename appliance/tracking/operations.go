@@ -155,7 +155,7 @@ func (t *Tracker) listAny(x *admin.Request) (any, error) {
 	return httpapi.PageOf(page, view), nil
 }
 
-// Resendable implements httpapi.Life. A delivery has the text of its event.
+// Resendable implements httpapi.Messages. A delivery has the text of its event.
 func (t *Tracker) Resendable(
 	ctx context.Context, owner string, id message.ID,
 ) (message.Record, error) {

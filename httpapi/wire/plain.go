@@ -36,13 +36,13 @@ type plainConn struct {
 	guard   *guard // goes to net/http with the connection, should that move there
 	socket  *reactor.Conn
 	request plainRequest
-	answer  plainAnswer
+	answer  Answer
 	input   *input // what has been read of a request, if anything
 }
 
 func newPlainConn(s *Server, g *guard) *plainConn {
 	c := &plainConn{server: s, guard: g}
-	c.answer = plainAnswer{server: s, conn: c, header: make(http.Header, 8)}
+	c.answer = Answer{server: s, conn: c, header: make(http.Header, 8)}
 	c.request.init(c, g.RemoteAddr().String())
 	return c
 }
@@ -207,12 +207,7 @@ func (c *plainConn) leave() bool {
 // Answer is the http.ResponseWriter of a plain request. Its handler may return before the request
 // is answered. When it is, Send must be called once: it sends the answer or, if abort is set, cuts
 // the connection off.
-type Answer interface {
-	http.ResponseWriter
-	Send(abort bool)
-}
-
-type plainAnswer struct {
+type Answer struct {
 	server *Server
 	conn   *plainConn
 	header http.Header
@@ -227,7 +222,7 @@ const largestAnswer = 16 << 10 // in bytes; a buffer that has grown larger is no
 // the wait for the log.
 var answerTexts = sync.Pool{New: func() any { return new(make([]byte, 0, 1<<10)) }}
 
-func (w *plainAnswer) reset() {
+func (w *Answer) reset() {
 	clear(w.header)
 	if w.text != nil && cap(*w.text) <= largestAnswer {
 		answerTexts.Put(w.text)
@@ -235,12 +230,12 @@ func (w *plainAnswer) reset() {
 	w.status, w.text = 0, nil
 }
 
-func (w *plainAnswer) Send(abort bool)        { w.conn.send(abort) }
-func (w *plainAnswer) Header() http.Header    { return w.header }
-func (w *plainAnswer) WriteHeader(status int) { w.status = cmp.Or(w.status, status) }
+func (w *Answer) Send(abort bool)        { w.conn.send(abort) }
+func (w *Answer) Header() http.Header    { return w.header }
+func (w *Answer) WriteHeader(status int) { w.status = cmp.Or(w.status, status) }
 
 // Write implements http.ResponseWriter. It is called once.
-func (w *plainAnswer) Write(body []byte) (int, error) {
+func (w *Answer) Write(body []byte) (int, error) {
 	w.WriteHeader(http.StatusOK)
 	w.last = w.server.ending.Err() != nil || strings.EqualFold(w.header.Get("Connection"), "close")
 	if w.last {
@@ -251,7 +246,7 @@ func (w *plainAnswer) Write(body []byte) (int, error) {
 	return len(body), nil
 }
 
-func (w *plainAnswer) appendHead(b []byte, length int) []byte {
+func (w *Answer) appendHead(b []byte, length int) []byte {
 	b = append(b, "HTTP/1.1 "...)
 	b = strconv.AppendInt(b, int64(w.status), 10)
 	b = append(b, ' ')

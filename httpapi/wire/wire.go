@@ -50,16 +50,13 @@ const (
 	writeMargin    = 15 * time.Second // the time that a client gets to take an answer
 )
 
-// Finder finds the handler of a request, if it has one.
-type Finder = func(method, target string) (httprouter.Handle, httprouter.Params)
-
 // Config says what is served. All fields must be set, but Plain only if the event loop is used.
 type Config struct {
 	Handler http.Handler
 	// Plain returns the handler of requests with this target that are served without net/http, if
 	// nothing else about them speaks against it. There may be none. Their answers are short, and
-	// their handler gets an Answer.
-	Plain       Finder
+	// their handler gets an *Answer.
+	Plain       func(method, target string) (httprouter.Handle, httprouter.Params)
 	NoEventLoop bool // all requests go to net/http
 	// Always reports whether a request is served even if there are too many connections.
 	Always func(*http.Request) bool
@@ -98,7 +95,7 @@ func (s *Server) answer(p *problem.Problem) []byte {
 	s.cfg.Refused(p.Code)
 	id := problem.NewRequestID()
 	header := http.Header{problem.HeaderRequestID: {id}, "Connection": {"close"}}
-	w := plainAnswer{server: s, header: header}
+	w := Answer{server: s, header: header}
 	p.Write(&w, id)
 	return *w.text
 }

@@ -34,7 +34,7 @@ func newServer(logs io.Writer, options ...func(*Config, *Limits)) *Server {
 		plain.Handle(method, "/plain", func(w http.ResponseWriter, r *http.Request, _ httprouter.Params) {
 			_, _ = io.Copy(io.Discard, r.Body)
 			ok(w, r)
-			w.(Answer).Send(false)
+			w.(*Answer).Send(false)
 		})
 	}
 	cfg := Config{Handler: ok,
@@ -134,7 +134,7 @@ func TestPanicEndsOneConnection(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		wrap  func(net.Listener) net.Listener
-		plain Finder
+		plain func(method, target string) (httprouter.Handle, httprouter.Params)
 	}{
 		"net/http reads":       {func(l net.Listener) net.Listener { return wildListener{l} }, func(string, string) (httprouter.Handle, httprouter.Params) { return nil, nil }},
 		"the event loop reads": {func(l net.Listener) net.Listener { return l }, func(_, target string) (httprouter.Handle, httprouter.Params) { panic("on purpose, for " + target) }},
