@@ -1585,7 +1585,7 @@ components:
           type: [string, "null"]
           format: uri
           pattern: "^https:"
-          description: The appliance posts each status that the message reaches after `accepted` to this address, once. Callbacks can arrive in any order.
+          description: The appliance posts each status that the message reaches after `accepted` to this address. Callbacks can arrive in any order, and twice.
 
     Template:
       type: object

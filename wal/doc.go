@@ -48,6 +48,7 @@
 // If other nodes may know an idempotency key (AskFirst), that goroutine asks them before it gives
 // the request to the writer. So messages gather in one place, the inbox, and a group is one
 // question, too. Messages without a key have groups of their own, and wait for no question.
+// Only the lines of a batch come gathered already: package httpapi says why.
 //
 // # Integrity
 //
