@@ -28,10 +28,8 @@ const (
 	noAnswer    = "connection lost or no answer in time"
 )
 
-type answer struct {
-	answers string // a status (410), all of a kind (4xx), or one of the names above
-	sink.Answer
-}
+// row says what is meant by a status (410), all of a kind (4xx), or one of the names above.
+func row(said string, a sink.Answer) sink.Meaning { return sink.Meaning{Said: said, Answer: a} }
 
 // works is what an answer of any status says about a host, which many customers may share.
 var works = sink.Answer{End: sink.EndLater, Health: gate.Success}
@@ -43,39 +41,34 @@ var works = sink.Answer{End: sink.EndLater, Health: gate.Success}
 // Many receivers send a browser on after they have done their work, and do so here, too. So a
 // redirected message is posted only once more, and late enough for a proxy to have its receiver
 // back.
-var answers = []answer{
-	{"2xx", sink.Answer{End: sink.EndSent}},
-	{"410", sink.Answer{End: sink.EndRefused, Health: gate.Success}.
-		As("recipient_refused", "The address answered 410: it wants nothing more.")},
-	{"429", sink.Answer{End: sink.EndThrottled, Health: gate.Success}.
-		As("recipient_rate_limited", "The address asks for fewer messages.")},
-	{"3xx", sink.Answer{End: sink.EndLater, Health: gate.Success, Recipient: true, After: time.Hour}.
-		As("recipient_refused", "The address answered with a redirect. Redirects are not followed.")},
-	{redirected, sink.Answer{End: sink.EndRefused, Health: gate.Success}.
-		As("recipient_refused", "The address answered with a redirect again. Redirects are not followed.")},
-	{"4xx", works.As("recipient_refused", "The address refused the message for now.")},
-	{otherStatus, works.As("channel_unavailable", "The address is not available.")},
+var answers = []sink.Meaning{
+	row("2xx", sink.Answer{End: sink.EndSent}),
+	row("410", sink.Answer{End: sink.EndRefused, Health: gate.Success}.
+		As("recipient_refused", "The address answered 410: it wants nothing more.")),
+	row("429", sink.Answer{End: sink.EndThrottled, Health: gate.Success}.
+		As("recipient_rate_limited", "The address asks for fewer messages.")),
+	row("3xx", sink.Answer{End: sink.EndLater, Health: gate.Success, Recipient: true, After: time.Hour}.
+		As("recipient_refused", "The address answered with a redirect. Redirects are not followed.")),
+	row(redirected, sink.Answer{End: sink.EndRefused, Health: gate.Success}.
+		As("recipient_refused", "The address answered with a redirect again. Redirects are not followed.")),
+	row("4xx", works.As("recipient_refused", "The address refused the message for now.")),
+	row(otherStatus, works.As("channel_unavailable", "The address is not available.")),
 	// Only for now: where somebody must log in to the network first, every name leads to a private
 	// address.
-	{notPublic, sink.Answer{End: sink.EndLater}.As("invalid_recipient", "The address does not lead to a public host.")},
-	{unconnected, sink.Answer{End: sink.EndLater, Before: true, Health: gate.Failure}.
-		As("channel_unavailable", "The address could not be reached.")},
-	{noAnswer, sink.Answer{End: sink.EndUnknown, Health: gate.Success}.As("channel_unavailable", "The address did not answer.")},
+	row(notPublic, sink.Answer{End: sink.EndLater}.As("invalid_recipient", "The address does not lead to a public host.")),
+	row(unconnected, sink.Answer{End: sink.EndLater, Before: true, Health: gate.Failure}.
+		As("channel_unavailable", "The address could not be reached.")),
+	row(noAnswer, sink.Answer{End: sink.EndUnknown, Health: gate.Success}.As("channel_unavailable", "The address did not answer.")),
 }
 
 // Answers returns what each kind of answer means.
-func Answers() (all []sink.Meaning) {
-	for _, a := range answers {
-		all = append(all, sink.Meaning{Said: a.answers, Answer: a.Answer})
-	}
-	return all
-}
+func Answers() []sink.Meaning { return slices.Clone(answers) }
 
 // means returns the answer for the first of the names that has a row.
 func means(names ...string) sink.Answer {
 	for _, name := range names {
 		for _, a := range answers {
-			if a.answers == name {
+			if a.Said == name {
 				return a.Answer
 			}
 		}

@@ -140,28 +140,28 @@ func TestSendMedia(t *testing.T) {
 // TestEveryCode sends a message for every row of the table, by each HTTP status
 // that Meta is known to answer it with: the status must not matter.
 func TestEveryCode(t *testing.T) {
-	all := append([]row{}, rows...)
+	all := append([]sink.Meaning{}, rows...)
 	for code := 200; code < 300; code += 33 {
-		all = append(all, row{strconv.Itoa(code), unclear.As(auth, "")})
+		all = append(all, row(strconv.Itoa(code), unclear.As(auth, "")))
 	}
 	for _, row := range all {
 		for _, status := range []int{400, 401, 429, 500, 503} {
 			w := newWorld(t)
-			code, _ := strconv.Atoi(row.when)
+			code, _ := strconv.Atoi(row.Said)
 			w.rules.Every(1, sinktest.GraphError(status, code, 0))
 			_, err := w.Send(t.Context(), text(someone, "x"))
 			want := outcome{row.End.String(), row.Health == gate.Neutral, row.After, row.Recipient}
 			got, failure := outcomeOf(t, err)
-			if got != want || failure.Code != row.Code || failure.ChannelCode != row.when || failure.Message == "" || failure.Category == "" {
-				t.Errorf("code %s as %d: got %+v %+v, want %+v, %s", row.when, status, got, failure, want, row.Code)
+			if got != want || failure.Code != row.Code || failure.ChannelCode != row.Said || failure.Message == "" || failure.Category == "" {
+				t.Errorf("code %s as %d: got %+v %+v, want %+v, %s", row.Said, status, got, failure, want, row.Code)
 			}
 			if w.meta.Total() != 0 {
-				t.Errorf("code %s: the stand-in took it", row.when)
+				t.Errorf("code %s: the stand-in took it", row.Said)
 			}
 		}
 	}
 	for i := range rows[1:] {
-		if before, after := rows[i].when, rows[i+1].when; len(before) > len(after) || len(before) == len(after) && before >= after {
+		if before, after := rows[i].Said, rows[i+1].Said; len(before) > len(after) || len(before) == len(after) && before >= after {
 			t.Errorf("row %s is out of order", after)
 		}
 	}

@@ -2,6 +2,7 @@ package whatsapp
 
 import (
 	"net/http"
+	"slices"
 	"strconv"
 	"time"
 
@@ -41,103 +42,95 @@ const (
 )
 
 // row says what an answer means: an error with that code, or one described in words.
-type row struct {
-	when string
-	sink.Answer
-}
+func row(said string, a sink.Answer) sink.Meaning { return sink.Meaning{Said: said, Answer: a} }
 
 // rows are Meta's codes (Cloud API, "Error codes"), ascending.
-var rows = []row{
-	{"0", stopped.As(auth, "The WhatsApp account could not be authenticated.")},
-	{"1", unclear.As(down, "WhatsApp could not handle the request.")},
-	{"2", later.As(down, "WhatsApp is down or overloaded.")},
-	{"3", unclear.As(auth, "The WhatsApp account lacks a permission.")},
-	{"4", throttled.As(paced, "The app's call limit at WhatsApp is reached.")},
-	{"10", unclear.As(auth, "The WhatsApp account lacks a permission.")},
-	{"33", stopped.As(auth, "The sending number was deleted.")},
-	{"100", unclear.As(badBody, "WhatsApp refused a parameter of the message.")},
-	{"190", stopped.As(auth, "The access token for WhatsApp is no longer valid.")},
-	{"368", unclear.As(limited, "The WhatsApp account is blocked for a violation of policy.")},
-	{"80007", throttled.As(paced, "The WhatsApp account's limit is reached.")},
-	{"130403", refused.As("blocked", "The recipient is blocked by the business.")},
-	{"130429", throttled.As(paced, "The sending number's throughput is reached.")},
-	{"130472", refused.As(unreached, "The recipient is part of an experiment of WhatsApp's and gets no such messages.")},
-	{"130497", refused.As("blocked", "The account may not send to the recipient's country.")},
-	{"131000", later.As(down, "WhatsApp had an unknown error.")},
-	{"131005", unclear.As(auth, "The WhatsApp account lacks a permission.")},
-	{"131008", refused.As(badBody, "A parameter of the message is missing.")},
-	{"131009", refused.As(badBody, "A parameter of the message is not valid.")},
-	{"131016", later.As(down, "WhatsApp is not available.")},
-	{"131021", refused.As("invalid_recipient", "The recipient is the sending number itself.")},
-	{"131026", refused.As(unreached, "WhatsApp could not deliver to this number.")},
-	{"131031", unclear.As(limited, "The WhatsApp account is locked.")},
-	{"131037", unclear.As(limited, "The sending number's display name is not approved.")},
-	{"131042", unclear.As(billing, "The WhatsApp account has a payment problem.")},
-	{"131045", stopped.As(auth, "The sending number is not registered.")},
-	{"131047", refused.As("window_closed", "The recipient last wrote more than 24 hours ago: only a template may be sent.")},
-	{"131048", unclear.As(limited, "The sending number is restricted for messages marked as spam.")},
-	{"131049", refused.As(unreached, "WhatsApp held the message back so that the recipient gets fewer of the kind.")},
-	{"131050", refused.As("opted_out", "The recipient no longer wants messages of this business.")},
-	{"131051", refused.As(badBody, "The type of message is not supported.")},
-	{"131052", refused.As(badBody, "WhatsApp could not fetch the media.")},
-	{"131053", refused.As(badBody, "WhatsApp could not take the media.")},
-	{"131056", throttlePair.As("recipient_rate_limited", "Too many messages to this recipient in a short time.")},
-	{"131057", after(time.Minute).As(down, "The WhatsApp account is under maintenance.")},
-	{"131063", refused.As(template, "Marketing templates are switched off for this account.")},
-	{"131064", unclear.As(limited, "The account is limited for a template of the wrong category.")},
-	{"132000", refused.As(template, "The number of parameters is not the template's.")},
-	{"132001", refused.As(template, "The template does not exist in this language, or is not approved.")},
-	{"132005", refused.As(template, "The filled-in template is too long.")},
-	{"132007", refused.As(template, "The template breaks a policy of WhatsApp's.")},
-	{"132012", refused.As(template, "A parameter's format is not the template's.")},
-	{"132015", after(time.Hour).As(template, "The template is paused for low quality.")},
-	{"132016", refused.As(template, "The template is switched off for low quality.")},
-	{"132018", refused.As(template, "A parameter of the template is not valid.")},
-	{"132068", refused.As(template, "The flow is blocked.")},
-	{"132069", after(time.Hour).As(template, "The flow is throttled.")},
-	{"133004", later.As(down, "WhatsApp's server is not available for the moment.")},
-	{"133006", stopped.As(auth, "The sending number must be verified.")},
-	{"133010", stopped.As(auth, "The sending number is not registered.")},
-	{"133016", throttled.As(paced, "The sending number was registered too often.")},
-	{"134011", unclear.As(billing, "The terms of WhatsApp's payments are not accepted.")},
-	{"134101", after(2*time.Minute).As(template, "The template is still being synced.")},
-	{"135000", unclear.As(badBody, "WhatsApp found a parameter of the message wrong.")},
+var rows = []sink.Meaning{
+	row("0", stopped.As(auth, "The WhatsApp account could not be authenticated.")),
+	row("1", unclear.As(down, "WhatsApp could not handle the request.")),
+	row("2", later.As(down, "WhatsApp is down or overloaded.")),
+	row("3", unclear.As(auth, "The WhatsApp account lacks a permission.")),
+	row("4", throttled.As(paced, "The app's call limit at WhatsApp is reached.")),
+	row("10", unclear.As(auth, "The WhatsApp account lacks a permission.")),
+	row("33", stopped.As(auth, "The sending number was deleted.")),
+	row("100", unclear.As(badBody, "WhatsApp refused a parameter of the message.")),
+	row("190", stopped.As(auth, "The access token for WhatsApp is no longer valid.")),
+	row("368", unclear.As(limited, "The WhatsApp account is blocked for a violation of policy.")),
+	row("80007", throttled.As(paced, "The WhatsApp account's limit is reached.")),
+	row("130403", refused.As("blocked", "The recipient is blocked by the business.")),
+	row("130429", throttled.As(paced, "The sending number's throughput is reached.")),
+	row("130472", refused.As(unreached, "The recipient is part of an experiment of WhatsApp's and gets no such messages.")),
+	row("130497", refused.As("blocked", "The account may not send to the recipient's country.")),
+	row("131000", later.As(down, "WhatsApp had an unknown error.")),
+	row("131005", unclear.As(auth, "The WhatsApp account lacks a permission.")),
+	row("131008", refused.As(badBody, "A parameter of the message is missing.")),
+	row("131009", refused.As(badBody, "A parameter of the message is not valid.")),
+	row("131016", later.As(down, "WhatsApp is not available.")),
+	row("131021", refused.As("invalid_recipient", "The recipient is the sending number itself.")),
+	row("131026", refused.As(unreached, "WhatsApp could not deliver to this number.")),
+	row("131031", unclear.As(limited, "The WhatsApp account is locked.")),
+	row("131037", unclear.As(limited, "The sending number's display name is not approved.")),
+	row("131042", unclear.As(billing, "The WhatsApp account has a payment problem.")),
+	row("131045", stopped.As(auth, "The sending number is not registered.")),
+	row("131047", refused.As("window_closed", "The recipient last wrote more than 24 hours ago: only a template may be sent.")),
+	row("131048", unclear.As(limited, "The sending number is restricted for messages marked as spam.")),
+	row("131049", refused.As(unreached, "WhatsApp held the message back so that the recipient gets fewer of the kind.")),
+	row("131050", refused.As("opted_out", "The recipient no longer wants messages of this business.")),
+	row("131051", refused.As(badBody, "The type of message is not supported.")),
+	row("131052", refused.As(badBody, "WhatsApp could not fetch the media.")),
+	row("131053", refused.As(badBody, "WhatsApp could not take the media.")),
+	row("131056", throttlePair.As("recipient_rate_limited", "Too many messages to this recipient in a short time.")),
+	row("131057", after(time.Minute).As(down, "The WhatsApp account is under maintenance.")),
+	row("131063", refused.As(template, "Marketing templates are switched off for this account.")),
+	row("131064", unclear.As(limited, "The account is limited for a template of the wrong category.")),
+	row("132000", refused.As(template, "The number of parameters is not the template's.")),
+	row("132001", refused.As(template, "The template does not exist in this language, or is not approved.")),
+	row("132005", refused.As(template, "The filled-in template is too long.")),
+	row("132007", refused.As(template, "The template breaks a policy of WhatsApp's.")),
+	row("132012", refused.As(template, "A parameter's format is not the template's.")),
+	row("132015", after(time.Hour).As(template, "The template is paused for low quality.")),
+	row("132016", refused.As(template, "The template is switched off for low quality.")),
+	row("132018", refused.As(template, "A parameter of the template is not valid.")),
+	row("132068", refused.As(template, "The flow is blocked.")),
+	row("132069", after(time.Hour).As(template, "The flow is throttled.")),
+	row("133004", later.As(down, "WhatsApp's server is not available for the moment.")),
+	row("133006", stopped.As(auth, "The sending number must be verified.")),
+	row("133010", stopped.As(auth, "The sending number is not registered.")),
+	row("133016", throttled.As(paced, "The sending number was registered too often.")),
+	row("134011", unclear.As(billing, "The terms of WhatsApp's payments are not accepted.")),
+	row("134101", after(2*time.Minute).As(template, "The template is still being synced.")),
+	row("135000", unclear.As(badBody, "WhatsApp found a parameter of the message wrong.")),
 }
 
 var byCode = func() map[string]sink.Answer {
 	m := make(map[string]sink.Answer, len(rows))
 	for _, r := range rows {
-		m[r.when] = r.Answer
+		m[r.Said] = r.Answer
 	}
 	return m
 }()
 
 // Answers without a code that we know. Only for these does the HTTP status count.
 var (
-	wrongNumber = row{"100 with subcode 33", stopped.As(auth,
-		"The sending number's id is wrong, or the token gives no access to it.")}
-	noPermission = row{"200 to 299", unclear.As(auth, "The WhatsApp account lacks a permission.")}
-	tooMany      = row{"HTTP 429", throttled.As(paced, "WhatsApp asks for fewer messages.")}
-	notWell      = row{"HTTP 5xx with an unknown code, or is_transient", later.As(down, "WhatsApp is not available.")}
-	notUs        = row{"HTTP 401", stopped.As(auth, "WhatsApp refused the account.")}
-	notMeta      = row{"HTTP 2xx, 3xx, 5xx without an answer of the API", away.As(down,
-		"WhatsApp's address answered with something else.")}
-	anyOther    = row{"any other", unclear.As(badBody, "WhatsApp refused the message.")}
-	unconnected = row{"no connection", sink.Answer{End: sink.EndLater, Health: gate.Failure, Before: true}.
-			As(down, "WhatsApp could not be reached.")}
-	noAnswer = row{"connection lost or no answer in time",
-		sink.Answer{End: sink.EndUnknown, Health: gate.Failure}.As(down, "WhatsApp did not answer.")}
+	wrongNumber = row("100 with subcode 33", stopped.As(auth,
+		"The sending number's id is wrong, or the token gives no access to it."))
+	noPermission = row("200 to 299", unclear.As(auth, "The WhatsApp account lacks a permission."))
+	tooMany      = row("HTTP 429", throttled.As(paced, "WhatsApp asks for fewer messages."))
+	notWell      = row("HTTP 5xx with an unknown code, or is_transient", later.As(down, "WhatsApp is not available."))
+	notUs        = row("HTTP 401", stopped.As(auth, "WhatsApp refused the account."))
+	notMeta      = row("HTTP 2xx, 3xx, 5xx without an answer of the API", away.As(down,
+		"WhatsApp's address answered with something else."))
+	anyOther    = row("any other", unclear.As(badBody, "WhatsApp refused the message."))
+	unconnected = row("no connection", sink.Answer{End: sink.EndLater, Health: gate.Failure, Before: true}.
+			As(down, "WhatsApp could not be reached."))
+	noAnswer = row("connection lost or no answer in time",
+		sink.Answer{End: sink.EndUnknown, Health: gate.Failure}.As(down, "WhatsApp did not answer."))
 )
 
-var others = []row{wrongNumber, noPermission, tooMany, notWell, notUs, notMeta, anyOther, unconnected, noAnswer}
+var others = []sink.Meaning{wrongNumber, noPermission, tooMany, notWell, notUs, notMeta, anyOther, unconnected, noAnswer}
 
 // Answers returns what each code and each other kind of answer means.
-func Answers() (all []sink.Meaning) {
-	for _, r := range append(rows[:len(rows):len(rows)], others...) {
-		all = append(all, sink.Meaning{Said: r.when, Answer: r.Answer})
-	}
-	return all
-}
+func Answers() []sink.Meaning { return slices.Concat(rows, others) }
 
 func lookUp(status, code, subcode int, isTransient bool) sink.Answer {
 	known, ok := byCode[strconv.Itoa(code)]
