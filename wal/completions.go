@@ -119,8 +119,6 @@ func (c *completions) dropIfFull(chunk uint64) *bitmap {
 	return b
 }
 
-type Gap struct{ From, To uint64 } // all numbers between these, and they themselves
-
 type census map[uint64]*bitmap // the numbers of messages, by chunk
 
 // add reports whether the number is new.
@@ -143,8 +141,9 @@ func (c census) has(seq uint64) bool {
 	return c[chunk] != nil && c[chunk].get(bit)
 }
 
-// missing returns the numbers up to last that are neither complete nor there, ascending.
-func (c *completions) missing(last uint64, there census) (all []Gap) {
+// missing returns the numbers up to last that are neither complete nor there, ascending: a finding
+// without a text for each run of them.
+func (c *completions) missing(last uint64, there census) (all []Finding) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, chunk := range slices.Sorted(maps.Keys(c.open)) {
@@ -153,10 +152,10 @@ func (c *completions) missing(last uint64, there census) (all []Gap) {
 			if c.open[chunk].get(bit) || there.has(seq) {
 				continue
 			}
-			if n := len(all); n > 0 && all[n-1].To == seq-1 {
-				all[n-1].To = seq
+			if n := len(all); n > 0 && all[n-1].Last == seq-1 {
+				all[n-1].Last = seq
 			} else {
-				all = append(all, Gap{seq, seq})
+				all = append(all, Finding{First: seq, Last: seq})
 			}
 		}
 	}

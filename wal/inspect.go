@@ -173,8 +173,8 @@ func (r *recovered) read(dir string) error {
 		}
 	})
 	slices.SortFunc(r.known, func(a, b Issued) int { return cmp.Compare(a.Seq, b.Seq) })
-	for _, g := range r.completions.missing(r.head.Seq, r.there) {
-		r.found = append(r.found, r.lost(g))
+	for _, f := range r.completions.missing(r.head.Seq, r.there) {
+		r.found = append(r.found, r.lost(f))
 	}
 	return err
 }
@@ -256,11 +256,11 @@ func (r *recovered) count(m record) {
 	}
 }
 
-// lost returns what is known of lost messages.
-func (r *recovered) lost(g Gap) Finding {
-	f := Finding{First: g.From, Last: g.To, Text: "accepted, not complete, and not in the log"}
+// lost adds to a finding what is known of its lost messages.
+func (r *recovered) lost(f Finding) Finding {
+	f.Text = "accepted, not complete, and not in the log"
 	bySeq := func(k Issued, seq uint64) int { return cmp.Compare(k.Seq, seq) }
-	at, _ := slices.BinarySearchFunc(r.known, g.From, bySeq)
+	at, _ := slices.BinarySearchFunc(r.known, f.First, bySeq)
 	if at > 0 {
 		f.After = r.known[at-1].ID
 		f.Text += "; accepted after " + f.After.Time().String()

@@ -264,10 +264,11 @@ func TestCompletionsOfALongHistoryIsSmall(t *testing.T) {
 		t.Fatal("a right total is not believed")
 	}
 	if gone := l.missing(last, c); len(gone) > 0 {
-		t.Errorf("%d are missing", gone)
+		t.Errorf("%v are missing", gone)
 	}
-	if gone := l.missing(last, nil); !slices.Equal(gone, []Gap{{7, 7}, {last, last}}) {
-		t.Errorf("of an empty log %d are missing", gone)
+	want := []Finding{{First: 7, Last: 7}, {First: last, Last: last}}
+	if gone := l.missing(last, nil); !slices.Equal(gone, want) {
+		t.Errorf("of an empty log %v are missing", gone)
 	}
 	if l.isDone(7) || !l.isDone(8) || !l.isDone(9_000_000_000) || l.isDone(last) || len(l.open) != 2 {
 		t.Fatalf("%d chunks open", len(l.open))
@@ -312,11 +313,11 @@ func TestSalvageOfADamagedBlock(t *testing.T) {
 	if _, err := tryOpen(t, cfg); !errors.As(err, &damaged) {
 		t.Fatal(err)
 	}
-	var lost []Gap
+	var lost []Finding
 	s, err := trySalvage(t, cfg.Dir)
 	for _, f := range s.Findings {
 		if f.First > 0 {
-			lost = append(lost, Gap{f.First, f.Last})
+			lost = append(lost, Finding{First: f.First, Last: f.Last})
 			if f.After != taken[each-1].ID && !f.After.IsZero() || f.Before != taken[2*each].ID {
 				t.Errorf("%+v is between others than the last one before it and the next one that can be read", f)
 			}
@@ -325,8 +326,8 @@ func TestSalvageOfADamagedBlock(t *testing.T) {
 	if err != nil || s.Lost != each-1 || s.Waiting != each || s.Complete != blocks*each-each {
 		t.Fatalf("%+v, %v", s, err)
 	}
-	if want := []Gap{{taken[each+1].Seq, taken[each+3].Seq}}; !slices.Equal(lost, want) {
-		t.Errorf("%d are named as lost, want %d", lost, want)
+	if want := []Finding{{First: taken[each+1].Seq, Last: taken[each+3].Seq}}; !slices.Equal(lost, want) {
+		t.Errorf("%v are named as lost, want %v", lost, want)
 	}
 	l = openTest(t, cfg)
 	if back := drain(t, l); len(back) != each || back[0].ID != taken[2*each].ID {

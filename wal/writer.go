@@ -308,13 +308,13 @@ func (w *writer) advance(b *batch, o *op) {
 	if o.id.Compare(w.last) > 0 {
 		w.last = o.id
 	}
-	gap := Gap{w.completions.last + 1, o.seq}
-	if gap.To < gap.From {
+	first := w.completions.last + 1
+	if o.seq < first {
 		return
 	}
-	w.completions.skip(gap.To)
+	w.completions.skip(o.seq)
 	// The chunks between these two are complete, and so they need not be written.
-	for _, seq := range []uint64{gap.From, gap.To} {
+	for _, seq := range []uint64{first, o.seq} {
 		chunk, _ := place(seq)
 		b.chunks[chunk] = true
 	}
