@@ -21,8 +21,8 @@ type keys struct {
 	questions chan struct{}                         // has an element for each group that has asked
 }
 
-// reservation lasts from when a message comes until it is answered. Meanwhile, other messages with
-// its key are ErrInProgress.
+// reservation lasts from when a message comes until it is answered. Meanwhile, no other message
+// with its key is written.
 type reservation struct {
 	key   message.Key
 	state atomic.Int32
@@ -32,18 +32,22 @@ type reservation struct {
 const (
 	pending int32 = iota
 	writing       // the writer has taken the message, which may not be synced yet
-	yielded       // another node goes first: see Contest
+	yielded       // another message goes first: see reserve and Contest
 )
 
-// reserve gives an append the key, unless another message has it.
+// reserve gives an append the key. If another message has it, this one yields. It still gets the
+// first answer if the key turns out to be known, as the other may be a repeat, too.
 func (k *keys) reserve(o *op, key message.Key) error {
 	onDisk := claimKey(key)
 	if len(onDisk) > maxKey {
 		return fmt.Errorf("%w: an idempotency key of %d bytes", message.ErrTooLarge, len(key.Text))
 	}
 	r := &reservation{key: key}
-	if _, held := k.reserved.LoadOrStore(string(onDisk), r); held {
-		return message.ErrInProgress
+	if other, held := k.reserved.LoadOrStore(string(onDisk), r); held {
+		if other.(*reservation).state.Load() == writing {
+			return message.ErrInProgress
+		}
+		r.state.Store(yielded)
 	}
 	o.key, o.reservation = onDisk, r
 	return nil
@@ -51,7 +55,7 @@ func (k *keys) reserve(o *op, key message.Key) error {
 
 func (k *keys) release(o *op) {
 	if o.reservation != nil {
-		k.reserved.Delete(string(o.key))
+		k.reserved.CompareAndDelete(string(o.key), o.reservation)
 	}
 }
 

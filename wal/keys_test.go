@@ -106,6 +106,26 @@ func TestContest(t *testing.T) {
 	}
 }
 
+// TestRepeatsAtTheSameTime: a repeat that is on its way does not make another one "in progress".
+func TestRepeatsAtTheSameTime(t *testing.T) {
+	t.Parallel()
+	l := openTest(t, testConfig(t))
+	first := <-submit(l, keyed(1))
+	asked, release := holdQuestions(t, l)
+	one := submit(l, keyed(1))
+	<-asked
+	other := submit(l, keyed(1))
+	release()
+	for _, r := range []message.Receipt{<-one, <-other} {
+		if !r.Replayed || r.ID != first.ID {
+			t.Errorf("got %+v, want %+v again", r, first)
+		}
+	}
+	if l.Waiting() != 1 {
+		t.Errorf("%d messages in the log, want 1", l.Waiting())
+	}
+}
+
 // TestNoRepeatBeforeTheSync: between commit and sync a claim can be read, but a power cut would
 // take its message. So nobody gets its ID, and it is too late to give way.
 func TestNoRepeatBeforeTheSync(t *testing.T) {
