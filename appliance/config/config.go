@@ -122,10 +122,15 @@ type Buffer struct {
 }
 
 type Memory struct {
-	Limit    message.Size `yaml:"limit" default:"auto" range:"128MiB" change:"live"` // see Shares
-	Elevated float64      `yaml:"elevated" default:"0.70" range:"0.0001 1" change:"live"`
-	High     float64      `yaml:"high" default:"0.85" range:"0.0001 1" change:"live"`
-	Critical float64      `yaml:"critical" default:"0.95" range:"0.0001 1" change:"live"`
+	Limit message.Size `yaml:"limit" default:"auto" range:"128MiB" change:"live"` // see Shares
+	Thresholds
+}
+
+// Thresholds are the fractions of a limit at which the levels of pressure begin.
+type Thresholds struct {
+	Elevated float64 `yaml:"elevated" default:"0.70" range:"0.0001 1" change:"live"`
+	High     float64 `yaml:"high" default:"0.85" range:"0.0001 1" change:"live"`
+	Critical float64 `yaml:"critical" default:"0.95" range:"0.0001 1" change:"live"`
 }
 
 type RateLimiting struct {

@@ -72,9 +72,6 @@ func (s Signal) String() string {
 var tops = [signals]httpapi.Pressure{
 	Backlog: Elevated, Log: Critical, Disk: Critical, Memory: Critical, Age: Elevated, Store: Elevated, Connections: High}
 
-// Thresholds are the fractions of a signal's limit at which the levels begin.
-type Thresholds struct{ Elevated, High, Critical float64 }
-
 // relief is how far below its threshold a value must fall to leave a level. The backlog goes up and
 // down with every batch.
 const (
@@ -83,14 +80,14 @@ const (
 )
 
 // usual are the thresholds of the signals for which operators set none.
-var usual = Thresholds{Elevated: 0.70, High: 0.85, Critical: 0.95}
+var usual = config.Thresholds{Elevated: 0.70, High: 0.85, Critical: 0.95}
 
 // Reading is the measurement of a signal.
 type Reading struct {
-	Value      float64    // fraction of the limit
-	Full       bool       // of memory: nothing more may be accepted
-	Detail     string     // the figures behind it, for people
-	Thresholds Thresholds // the usual ones, if there are none
+	Value      float64           // fraction of the limit
+	Full       bool              // of memory: nothing more may be accepted
+	Detail     string            // the figures behind it, for people
+	Thresholds config.Thresholds // the usual ones, if there are none
 
 	// The gauge adds these:
 
@@ -253,7 +250,7 @@ func Measure(
 		"%s free, %s are kept free (buffer.min_free_disk_bytes)", rough(log.FreeBytes), rough(kept))
 	memory, limit := RuntimeMemory(), uint64(c.Memory.Limit)
 	of(Memory, float64(memory), float64(limit), "%s of %s (memory.limit)", rough(memory), rough(limit))
-	r[Memory].Thresholds = Thresholds{c.Memory.Elevated, c.Memory.High, c.Memory.Critical}
+	r[Memory].Thresholds = c.Memory.Thresholds
 	r[Memory].Full = memory >= limit && ResidentMemory() >= limit
 	of(Age, log.Oldest.Seconds(), ageLimit*c.Alerts.BacklogAge.Seconds(),
 		"the oldest message waits for %v", log.Oldest.Round(time.Second))
