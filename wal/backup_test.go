@@ -207,7 +207,7 @@ func TestAdvance(t *testing.T) {
 		for round := range uint64(3) {
 			l := openTest(t, cfg)
 			if round < 2 { // the second time it is there
-				if err := l.Advance(t.Context(), Issued{to, later}); err != nil {
+				if err := l.Advance(t.Context(), message.Issued{Seq: to, ID: later}); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -270,16 +270,10 @@ func (c *contents) highWater() head {
 	return c.durable
 }
 
-// Issued is a number with its id. They rise together, so the last one says how far a node has come.
-type Issued struct {
-	Seq uint64
-	ID  message.ID
-}
-
 // Issued returns those of the last commit.
-func (l *Log) Issued() Issued {
+func (l *Log) Issued() message.Issued {
 	h := l.contents.highWater()
-	return Issued{h.Seq, h.ID}
+	return message.Issued{Seq: h.Seq, ID: h.ID}
 }
 
 // StorePosition returns what NoteStore was told before the last commit. A store that has not come

@@ -25,7 +25,7 @@ type copied struct {
 func newCopied(t testing.TB) *copied {
 	c := &copied{t: t}
 	cfg := testConfig(t)
-	cfg.Copy = func(changes []byte, _ Issued) (pause time.Duration) {
+	cfg.Copy = func(changes []byte, _ message.Issued) (pause time.Duration) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.changes = append(c.changes, changes...)
@@ -180,7 +180,7 @@ func TestPauseBetweenCommits(t *testing.T) {
 	t.Parallel()
 	var commits atomic.Int32
 	cfg := testConfig(t)
-	cfg.Copy = func([]byte, Issued) time.Duration {
+	cfg.Copy = func([]byte, message.Issued) time.Duration {
 		commits.Add(1)
 		return time.Second
 	}

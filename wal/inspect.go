@@ -92,7 +92,7 @@ type recovered struct {
 
 	// Only if the log is to be salvaged:
 	salvage bool
-	known   []Issued // the messages that can be read, ascending: they tell when others came
+	known   []message.Issued // the messages that can be read, ascending: they tell when others came
 }
 
 // inspect checks a log that no process has open, and changes nothing. Every message that is not
@@ -172,7 +172,7 @@ func (r *recovered) read(dir string) error {
 			r.block(e.Key, e.Value, lost)
 		}
 	})
-	slices.SortFunc(r.known, func(a, b Issued) int { return cmp.Compare(a.Seq, b.Seq) })
+	slices.SortFunc(r.known, func(a, b message.Issued) int { return cmp.Compare(a.Seq, b.Seq) })
 	for _, f := range r.completions.missing(r.head.Seq, r.there) {
 		r.found = append(r.found, r.lost(f))
 	}
@@ -217,7 +217,7 @@ func (r *recovered) block(key, value []byte, doubt bool) {
 	complete := true
 	for _, m := range all {
 		if r.salvage {
-			r.known = append(r.known, Issued{m.seq(), m.id()})
+			r.known = append(r.known, message.Issued{Seq: m.seq(), ID: m.id()})
 		}
 		chunk, _ := place(m.seq())
 		switch {
@@ -259,7 +259,7 @@ func (r *recovered) count(m record) {
 // lost adds to a finding what is known of its lost messages.
 func (r *recovered) lost(f Finding) Finding {
 	f.Text = "accepted, not complete, and not in the log"
-	bySeq := func(k Issued, seq uint64) int { return cmp.Compare(k.Seq, seq) }
+	bySeq := func(k message.Issued, seq uint64) int { return cmp.Compare(k.Seq, seq) }
 	at, _ := slices.BinarySearchFunc(r.known, f.First, bySeq)
 	if at > 0 {
 		f.After = r.known[at-1].ID

@@ -52,7 +52,7 @@ type Config struct {
 	// Copy is called before each commit, with the changes that another node needs for its copy of
 	// this log (copies.go), and with the last number and id of the commit. It must not block. The
 	// next commit begins after a pause at the earliest, so that more messages share it.
-	Copy func(changes []byte, to Issued) (pause time.Duration)
+	Copy func(changes []byte, to message.Issued) (pause time.Duration)
 	// Keep leaves blocks on disk when all their messages are complete, until Drop: see Done.
 	Keep bool
 

@@ -189,7 +189,7 @@ func (l *Log) NoteStore(position uint64) {
 // Advance has the next message get a number and an id behind the given ones, if the log has not
 // come that far. An older copy of a log must not issue numbers again that messages in the store
 // have: an audit could not see if one of them is missing. The numbers in between count as complete.
-func (l *Log) Advance(ctx context.Context, to Issued) error {
+func (l *Log) Advance(ctx context.Context, to message.Issued) error {
 	return l.inbox.do(ctx, op{kind: opAdvance, seq: to.Seq, id: to.ID})
 }
 

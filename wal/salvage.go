@@ -15,6 +15,7 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 
 	"forebay/wal/badgerfile"
+	"forebay/wal/message"
 	"forebay/wal/platform"
 )
 
@@ -139,13 +140,13 @@ func (r *recovered) keeps(e badgerfile.Entry) bool {
 // to have been issued.
 func (r *recovered) complete() {
 	h := &r.head
-	reach := func(m Issued) {
+	reach := func(m message.Issued) {
 		h.Seq = max(h.Seq, m.Seq)
 		if m.ID.Compare(h.ID) > 0 {
 			h.ID = m.ID
 		}
 	}
-	reach(Issued{r.mark.Seq, r.mark.ID})
+	reach(message.Issued{Seq: r.mark.Seq, ID: r.mark.ID})
 	if n := len(r.known); n > 0 {
 		reach(r.known[n-1])
 	}

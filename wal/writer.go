@@ -360,7 +360,7 @@ func (w *writer) finish(b *batch) error {
 		return b.err
 	}
 	if w.log.cfg.Copy != nil && len(b.changes) > 0 {
-		pause := w.log.cfg.Copy(b.changes, Issued{b.head.Seq, b.head.ID})
+		pause := w.log.cfg.Copy(b.changes, message.Issued{Seq: b.head.Seq, ID: b.head.ID})
 		w.resume = time.Now().Add(pause)
 	}
 	if err := w.log.cfg.commit(b.txn); err != nil {

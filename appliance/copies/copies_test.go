@@ -429,7 +429,7 @@ func TestClocksApart(t *testing.T) {
 	n := newNetwork(t)
 	owner, second := n.start(1, n.dir(), 2), n.start(2, n.dir(), 2)
 	second.holder.silence = time.Hour
-	if err := owner.log.Advance(t.Context(), wal.Issued{ID: message.FirstID(time.Now().Add(72 * time.Hour))}); err != nil {
+	if err := owner.log.Advance(t.Context(), message.Issued{ID: message.FirstID(time.Now().Add(72 * time.Hour))}); err != nil {
 		t.Fatal(err)
 	}
 	n.eventually("node 2 copies node 1", func() bool { return owner.copier.Await(owner.accept(1)[0]) })
@@ -472,7 +472,7 @@ func TestSubmitWaitsForTheHolder(t *testing.T) {
 func TestAwaitDoesNotWaitForLaterCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // which fails if Await blocks
 		call := func(ms uint64) *changes {
-			to := wal.Issued{ID: message.NewID(ms, 0, 1, message.Normal, 0)}
+			to := message.Issued{ID: message.NewID(ms, 0, 1, message.Normal, 0)}
 			return &changes{to: to, done: make(chan struct{})}
 		}
 		c := NewCopier(2)

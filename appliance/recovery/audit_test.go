@@ -14,6 +14,7 @@ import (
 
 	"forebay/sink"
 	"forebay/wal"
+	"forebay/wal/message"
 	"forebay/wal/safety"
 	"forebay/wal/safety/safetytest"
 )
@@ -148,7 +149,7 @@ func TestAuditOfAnEarlierLog(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer log.Close()
-		if err := log.Advance(t.Context(), wal.Issued{Seq: begun}); err != nil {
+		if err := log.Advance(t.Context(), message.Issued{Seq: begun}); err != nil {
 			t.Fatal(err)
 		}
 		a := &Auditor{node: 1, log: log, holds: log.Holds, store: &numbers{has: []uint64{n + 3, n + 4, n + 6, n + 9}}, logger: slog.New(slog.DiscardHandler)}

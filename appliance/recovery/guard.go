@@ -17,6 +17,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/wal"
+	"forebay/wal/message"
 )
 
 // Guard refuses a start if something is missing that the last start has left in the data directory.
@@ -97,7 +98,7 @@ func (g *Guard) Opened() error {
 
 func (g *Guard) noteParts() error {
 	marks := map[string]mark{
-		partState:  {Issued: wal.Issued{Seq: g.group.Status().Applied}},
+		partState:  {Issued: message.Issued{Seq: g.group.Status().Applied}},
 		partLog:    {Issued: g.log.Issued()},
 		inDatabase: {Any: !g.cfg.Embedded()},
 	}
@@ -135,7 +136,7 @@ func (g *Guard) BeginNumbers(
 	asking, cancel := context.WithTimeout(ctx, numbersWait)
 	defer cancel()
 	err := sink.AwaitUp(asking, store)
-	var stored wal.Issued
+	var stored message.Issued
 	if err == nil {
 		stored, err = issued(asking, store, g.cfg.Node)
 	}
@@ -164,7 +165,7 @@ func (g *Guard) FollowDatabase(ctx context.Context, store sink.Store) error {
 // followStore has the log's numbers continue after those that the store has of this node, so that
 // none stands for two messages. The store's are higher if the whole data directory is an older
 // copy.
-func (g *Guard) followStore(ctx context.Context, stored wal.Issued) error {
+func (g *Guard) followStore(ctx context.Context, stored message.Issued) error {
 	log := g.log.Issued().Seq // asked after the store, which gets everything from the log
 	if stored.Seq <= log {
 		return nil

@@ -18,8 +18,8 @@ import (
 	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/sink/postgres"
-	"forebay/wal"
 	"forebay/wal/badgerfile"
+	"forebay/wal/message"
 	"forebay/wal/sealed"
 )
 
@@ -77,7 +77,7 @@ type inventory struct {
 
 // mark is how far a part has come. It never goes back.
 type mark struct {
-	wal.Issued
+	message.Issued
 	Any bool // the next start accepts whatever is there, even nothing: an operator wants that, or the part is new
 }
 
@@ -237,13 +237,12 @@ func loses(part string) string {
 const askTimeout = 10 * time.Second // for the embedded store to say what it still has to send
 
 // issued asks the database for the last message of a node.
-func issued(ctx context.Context, store sink.Store, node uint16) (last wal.Issued, err error) {
-	last.Seq, last.ID, err = store.(*postgres.Store).Issued(ctx, node)
-	return last, err
+func issued(ctx context.Context, store sink.Store, node uint16) (message.Issued, error) {
+	return store.(*postgres.Store).Issued(ctx, node)
 }
 
 // lastIssued asks the store of a stopped appliance for the last message of this node.
-func lastIssued(ctx context.Context, cfg config.Config) (last wal.Issued, err error) {
+func lastIssued(ctx context.Context, cfg config.Config) (last message.Issued, err error) {
 	if !cfg.Embedded() {
 		if last, err = issuedByDatabase(ctx, cfg); err != nil {
 			err = fmt.Errorf("find this node's last message number, "+
@@ -255,9 +254,9 @@ func lastIssued(ctx context.Context, cfg config.Config) (last wal.Issued, err er
 	return issuedBy(head, cfg.Node), err
 }
 
-func issuedBy(h embedded.Head, node uint16) (last wal.Issued) {
+func issuedBy(h embedded.Head, node uint16) (last message.Issued) {
 	if h.ID.Node() == node {
-		last = wal.Issued{Seq: h.Seq, ID: h.ID}
+		last = message.Issued{Seq: h.Seq, ID: h.ID}
 	}
 	return last
 }
@@ -266,7 +265,7 @@ func openStopped(cfg config.Config) (*embedded.Store, error) {
 	return embedded.Open(embedded.Config{Dir: partDir(cfg, partStore)})
 }
 
-func issuedByDatabase(ctx context.Context, cfg config.Config) (last wal.Issued, err error) {
+func issuedByDatabase(ctx context.Context, cfg config.Config) (last message.Issued, err error) {
 	url := cfg.Database.URL.Reveal()
 	if url == "" {
 		return last, errors.New("the database's address was not read from database.url_file")

@@ -14,12 +14,6 @@ import (
 // An audit reads the messages themselves, so it also finds what Badger has lost without an error. A
 // node's ids and numbers rise together, except that callbacks have no number.
 
-// place is a message in both orders.
-type place struct {
-	seq uint64
-	id  message.ID
-}
-
 // numbered returns the messages of a node that have a number, with that number, from an id on. They
 // are in order of their spans of time, but not within a span.
 func (s *Store) numbered(
@@ -42,20 +36,20 @@ func (s *Store) numbered(
 }
 
 func (s *Store) FirstSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
-	first := place{}
+	first := message.Issued{}
 	err := s.view(ctx, "first_since", func(v *snapshot) error {
 		for seq, i := range s.numbered(ctx, v, node, message.FirstID(t)) {
-			if first.seq != 0 && spanOf(i.id) > spanOf(first.id) {
+			if first.Seq != 0 && spanOf(i.id) > spanOf(first.ID) {
 				break
 			}
-			if first.seq == 0 || seq < first.seq {
-				first = place{seq, i.id}
+			if first.Seq == 0 || seq < first.Seq {
+				first = message.Issued{Seq: seq, ID: i.id}
 			}
 		}
 		return nil
 	})
 	s.passed.Store(&first)
-	return first.seq, err
+	return first.Seq, err
 }
 
 func (s *Store) Kept(ctx context.Context) (kept time.Time, err error) {
@@ -81,28 +75,28 @@ func (s *Store) between(
 	visit func(*snapshot, uint64, item),
 ) error {
 	begin := *s.passed.Load()
-	first := place{}                   // of the range
+	first := message.Issued{}          // of the range
 	lastSpan := uint64(math.MaxUint64) // in which a message of the range can be
-	if begin.id.Node() != node || begin.seq > from {
-		begin = place{}
+	if begin.ID.Node() != node || begin.Seq > from {
+		begin = message.Issued{}
 	}
 	err := s.view(ctx, op, func(v *snapshot) error {
-		for seq, i := range s.numbered(ctx, v, node, begin.id) {
+		for seq, i := range s.numbered(ctx, v, node, begin.ID) {
 			switch {
 			case spanOf(i.id) > lastSpan:
 				return nil
 			case seq > to:
 				lastSpan = spanOf(i.id)
 			case seq >= from:
-				if first.seq == 0 || seq < first.seq {
-					first = place{seq, i.id}
+				if first.Seq == 0 || seq < first.Seq {
+					first = message.Issued{Seq: seq, ID: i.id}
 				}
 				visit(v, seq, i)
 			}
 		}
 		return nil
 	})
-	if first.seq != 0 {
+	if first.Seq != 0 {
 		s.passed.Store(&first)
 	}
 	return err

@@ -103,7 +103,7 @@ func (w *world) usage(now time.Time) (all []message.UsageCount) {
 
 // clear empties the tree for the next run, whose numbers begin anew.
 func (w *world) clear() {
-	w.passed.Store(&place{})
+	w.passed.Store(&message.Issued{})
 	w.edit(func(txn *badger.Txn) error {
 		for item := range scan(context.Background(), txn, nil, nil) {
 			if item.Key()[0] != headKey[0] {

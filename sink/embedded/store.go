@@ -31,7 +31,7 @@ type Store struct {
 	// firstDue is an Instant before which nothing is due. So Wake need not pass the keys that were
 	// deleted there.
 	firstDue atomic.Int64
-	passed   atomic.Pointer[place] // how far an audit has got
+	passed   atomic.Pointer[message.Issued] // how far an audit has got
 }
 
 // Open opens the store in its directory. If the disk has too little room, or checking the files
@@ -45,7 +45,7 @@ func Open(cfg Config) (*Store, error) {
 	s := newStore(cfg)
 	s.tune(cfg.Tuning)
 	s.owned.Store(&sink.Ownership{}) // until it is open
-	s.passed.Store(&place{})
+	s.passed.Store(&message.Issued{})
 	ctx, cancel := context.WithTimeout(context.Background(), cfg.checkIn)
 	defer cancel()
 	if err := s.open(ctx); err != nil && ctx.Err() == nil {

@@ -203,9 +203,9 @@ const issuedSQL = `/* issued */ (SELECT seq, id FROM messages WHERE node = $1 AN
 // Issued returns the highest number of a node's messages that the database ever had, and the
 // message's id. If retention has deleted the message, it is a later id. Zero means that there was
 // none.
-func (s *Store) Issued(ctx context.Context, node uint16) (seq uint64, id message.ID, err error) {
-	err = s.row(ctx, "issued", issuedSQL, []any{int32(node)}, &seq, &id)
-	return seq, id, err
+func (s *Store) Issued(ctx context.Context, node uint16) (last message.Issued, err error) {
+	err = s.row(ctx, "issued", issuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
+	return last, err
 }
 
 func (s *Store) Suppressions(

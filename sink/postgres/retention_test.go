@@ -129,8 +129,8 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 	if r := w.insert(t, other); r[0].Outcome != sink.New {
 		t.Errorf("a new message with an old number is %s", r[0].Outcome)
 	}
-	if seq, _, err := w.Issued(t.Context(), 8); err != nil || seq != 42 {
-		t.Errorf("node 8 has come to number %d (%v), want 42", seq, err)
+	if last, err := w.Issued(t.Context(), 8); err != nil || last.Seq != 42 {
+		t.Errorf("node 8 has come to number %d (%v), want 42", last.Seq, err)
 	}
 
 	// A reader that holds the partition keeps it, and holds nobody else up.

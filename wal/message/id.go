@@ -185,3 +185,9 @@ func Ahead(theirs, asked, answered time.Time) time.Duration {
 }
 
 func (r Reading) Time() time.Time { return time.UnixMilli(r.Wall).UTC() }
+
+// Issued is a number with its id. They rise together, so the last one says how far a node has come.
+type Issued struct {
+	Seq uint64
+	ID  ID
+}
