@@ -105,7 +105,7 @@ type Following struct {
 	Deliveries []*Delivery           // new ones
 	Repeated   bool                  // some were inserted earlier, by a transaction whose answer was lost: these were not offered
 	Listed     []message.Suppression // changes of suppression lists
-	Usage      map[Usage]int64       // how many more messages there are of each kind
+	Usage      map[Usage]int64       // how many more of each kind; negative for a status left
 	changed    []message.Record
 	ended      []message.Record
 }
