@@ -200,6 +200,15 @@ func (c *Copier) adopt(blocks []message.ID) {
 // Run copies the log until ctx ends. One call is under way at a time: what is written meanwhile
 // goes with the next.
 func (c *Copier) Run(ctx context.Context) error {
+	// A repeated request may be about a message from before the start. The first call counts for
+	// all of these, or each would wait for a call of its own until something new is written.
+	last := c.Log.Issued()
+	c.mu.Lock()
+	if c.next.to.ID.IsZero() {
+		c.next.to = last
+	}
+	c.mu.Unlock()
+
 	tick := time.NewTicker(checkEvery)
 	defer tick.Stop()
 	for ctx.Err() == nil {

@@ -467,6 +467,22 @@ func TestSubmitWaitsForTheHolder(t *testing.T) {
 	})
 }
 
+// TestRepeatsAfterAStart: messages from before it wait for one call together, not for one each.
+func TestRepeatsAfterAStart(t *testing.T) {
+	t.Parallel()
+	n := newNetwork(t)
+	owner := n.start(1, n.dir(), 2)
+	ids := owner.accept(3)
+	owner.end()
+	c := n.start(1, owner.dir, 2).copier
+	c.Await(ids[0])
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if last := ids[len(ids)-1]; c.ended.to.ID.Compare(last) < 0 {
+		t.Errorf("the first call counts up to %s, want %s", c.ended.to.ID, last)
+	}
+}
+
 // TestAwaitDoesNotWaitForLaterCalls: otherwise each message of a group would wait for a call of
 // its own.
 func TestAwaitDoesNotWaitForLaterCalls(t *testing.T) {
