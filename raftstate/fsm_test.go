@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"forebay/raftstate/account"
+	"forebay/raftstate/storage"
 )
 
 func bareFSM(fatal func(error)) *fsm { return newFSM(fatal, newMetrics(nil)) }
@@ -149,5 +150,15 @@ func TestDeadlineLeavesTheOutcomeUnknown(t *testing.T) {
 	w.fsm.mu.Unlock()
 	if !errors.Is(err, ErrUnknownOutcome) {
 		t.Errorf("got %v, want ErrUnknownOutcome", err)
+	}
+}
+
+// TestCommandsOfOtherVersions: they are refused, and not skipped like those that make no sense.
+func TestCommandsOfOtherVersions(t *testing.T) {
+	for _, version := range []byte{firstVersion - 1, commandVersion + 1} {
+		err := checkCommand(reversion(newCommand("settings", []byte("{}")).encode(), version))
+		if !errors.Is(err, storage.ErrVersion) {
+			t.Errorf("version %d: got %v, want ErrVersion", version, err)
+		}
 	}
 }

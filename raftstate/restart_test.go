@@ -141,7 +141,7 @@ func TestACommandOfANewerVersion(t *testing.T) {
 	newer := &raft.Log{Index: w.raft.LastIndex() + 1, Term: 1, Type: raft.LogCommand,
 		Data: reversion(newCommand("later", nil).encode(), commandVersion+1)}
 	if err := w.watch.StoreLogs([]*raft.Log{newer}); err == nil ||
-		!strings.Contains(err.Error(), "this program knows 3: another version of forebay wrote it") {
+		!strings.Contains(err.Error(), "this program knows 4: another version of forebay wrote it") {
 		t.Errorf("store it: %v", err)
 	}
 	c.stop(node)

@@ -174,7 +174,6 @@ func (s *State) taken(e *Endpoint) Result {
 	return Result{}
 }
 
-// Create carries out that command. most is how many endpoints the account may have.
 // Create makes an endpoint, unless its account has the most that it may have. The endpoint is the
 // command, and CreatedAt is the proposer's clock.
 func (s *State) Create(e Endpoint, most int) Result {

@@ -70,7 +70,7 @@ var ErrInUse = errors.New("in use by another process (is an appliance running on
 type Config struct {
 	Dir   string
 	Node  uint16
-	Check func(command []byte) error // returns an error if a command is damaged or of a newer version
+	Check func(command []byte) error // returns an error if a command is damaged or of another version
 	FSM   raft.FSM                   // Open applies the newest snapshot and the whole log to it
 }
 
