@@ -196,7 +196,8 @@ type channelsWorld struct {
 
 func newChannelsWorld(t *testing.T) *channelsWorld {
 	w := &channelsWorld{t: t, graph: [2]*graph{newGraph(t), newGraph(t)}, relay: newRelay(t, "127.0.0.1:0"), port: newRelay(t, "127.0.0.1:0")}
-	w.host = newRelay(t, net.JoinHostPort("127.0.0.2", strconv.Itoa(w.relay.port())))
+	// The same port is free at an address from which no test connects.
+	w.host = newRelay(t, net.JoinHostPort("127.0.0.25", strconv.Itoa(w.relay.port())))
 	w.Node, w.file = appliancetest.StartUnwatched(t, "")
 	w.base = map[string]string{
 		"webhook.enabled": "true", "whatsapp.enabled": "true", "whatsapp.base_url": w.graph[0].URL, "whatsapp.phone_number_id": `"111"`, "whatsapp.messages_per_second": "10000",
@@ -354,7 +355,7 @@ func TestReloadChannels(t *testing.T) {
 		"whatsapp.unknown_outcome":     {"fail", nil, inForce("whatsapp.unknown_outcome", "fail")},
 		"email.unknown_outcome":        {"fail", nil, inForce("email.unknown_outcome", "fail")},
 		"email.enabled":                {"false", nil, w.refuses(`{"channel":"email","to":"a@example.org","subject":"s","body":"b"}`)},
-		"email.host":                   {"127.0.0.2", w.mail, w.host.heard("MAIL FROM")},
+		"email.host":                   {"127.0.0.25", w.mail, w.host.heard("MAIL FROM")},
 		"email.port":                   {strconv.Itoa(w.port.port()), w.mail, w.port.heard("MAIL FROM")},
 		"email.tls":                    {"starttls", w.mail, w.relay.heard("STARTTLS")},
 		"email.username":               {"another", w.mail, w.relay.heard("login /another/password")},
