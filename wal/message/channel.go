@@ -12,11 +12,14 @@ import (
 // Then it needs a package in sink that sends, checks and closes (sink/gateway is the smallest), and
 // a case wherever channels do different things:
 //
-//	httpapi/payload/decode.go        which recipients are valid
+//	httpapi/payload/decode.go        whether it needs a recipient, and which ones are valid
 //	appliance/config/senders.go      the settings of its senders, and their rules
 //	appliance/delivery/channels.go   how it is opened and tried, and where its messages go
 //	sink/simulated/channel.go        what test keys get
 //	sink/dispatch/answers_test.go    its answers, each beside a healthy account
+//
+// The manual needs its table of answers in delivery.md (see sink/email/manual_test.go), and
+// what "to" means in sending.md and httpapi/openapi.yaml.
 type Channel uint8
 
 // The channels. The numbers are written to disk; never renumber them.
