@@ -64,7 +64,7 @@ func coversEveryRow(t *testing.T) {
 			mine[strconv.Itoa(c.code)] = true
 		}
 	}
-	rows := regexp.MustCompile(`(?m)^\t\{"(\d+)", [a-zA-Z]+[.,(]`).FindAllStringSubmatch(string(source), -1)
+	rows := regexp.MustCompile(`(?m)^\trow\("(\d+)", [a-zA-Z]+[.,(]`).FindAllStringSubmatch(string(source), -1)
 	for _, row := range rows {
 		if !mine[row[1]] {
 			t.Errorf("code %s is in the channel's table, and is not tried the whole way", row[1])
