@@ -48,6 +48,26 @@ func TestSendsWhatIsOfferedAndWhatIsFound(t *testing.T) {
 	})
 }
 
+// TestScansGoOnAfterAnOutage: the rest between two scans grows with their cost. An outage in the
+// middle of one is no cost, or nothing would be found for thirty times as long.
+func TestScansGoOnAfterAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v, r := newTable().process(1, 7), &receiver{}
+		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
+		defer w.stop()
+		time.Sleep(time.Second)
+		v.fail(true)
+		time.Sleep(10 * time.Minute)
+		v.fail(false)
+		time.Sleep(time.Minute)
+		v.insert(false, hooksTo("lost", "c", 1)...)
+		time.Sleep(time.Minute)
+		if arrived, _ := r.tally(); arrived != 1 {
+			t.Errorf("%d messages have arrived, want 1", arrived)
+		}
+	})
+}
+
 // TestEverythingArrives: whatever the accounts, endpoints, sizes and priorities, with little
 // memory, endpoints that are slow or fail for a while, offers that get lost, and a store that
 // is slow or away now and then, each message arrives exactly once.

@@ -223,7 +223,7 @@ func (r *reader) scanOnLocked(ctx context.Context, c *channel) (did bool, err er
 		return false, nil
 	}
 	var found []sink.Flow
-	r.callLocked(func() { found, err = d.cfg.Queue.Scan(ctx, at.after, limit) })
+	v := r.callLocked(func() { found, err = d.cfg.Queue.Scan(ctx, at.after, limit) })
 	if err != nil {
 		m.scan.spans = append(m.scan.spans, at)
 		return true, err
@@ -238,6 +238,7 @@ func (r *reader) scanOnLocked(ctx context.Context, c *channel) (did bool, err er
 		m.miss(key)
 		d.patrol.add(key)
 	}
+	m.scan.took += time.Since(v.began)
 	m.scan.found(time.Now(), at, found, len(found) >= limit)
 	return true, nil
 }

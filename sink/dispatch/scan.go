@@ -11,12 +11,12 @@ import (
 // take-over, and later those for which there was no room. It goes round all queues and lanes. A
 // round for which there is no reason is a safety net: see nets.go.
 type scan struct {
-	spans   []span    // what is left of this round
-	began   time.Time // when this round began
-	net     bool      // this round had no reason, and none has come since
-	next    time.Time // when the next round begins at the latest
-	reason  bool      // the next round has one: it is known that memory may lack flows
-	hurried bool      // the next round does not wait for its time
+	spans   []span        // what is left of this round
+	took    time.Duration // by the store's answers in this round, not by waiting for it or for room
+	net     bool          // this round had no reason, and none has come since
+	next    time.Time     // when the next round begins at the latest
+	reason  bool          // the next round has one: it is known that memory may lack flows
+	hurried bool          // the next round does not wait for its time
 }
 
 // span is a part of a round: what follows a flow in its queue and lane.
@@ -28,7 +28,7 @@ type span struct {
 const (
 	scanFlows = 256 // at a time, if there is room
 	scanRest  = 30 * time.Second
-	scanShare = 30           // scanning without a reason takes a thirtieth of the time at most
+	scanShare = 30           // unless it is hurried, scanning takes a thirtieth of the time at most
 	lastText  = "\U0010FFFF" // comes after every destination
 )
 
@@ -53,7 +53,7 @@ func (s *scan) beginIfDue(now time.Time, queues []sink.QueueID) {
 	if len(s.spans) > 0 || !due {
 		return
 	}
-	*s = scan{began: now, next: now.Add(scanRest), net: !s.reason}
+	*s = scan{next: now.Add(scanRest), net: !s.reason}
 	for _, q := range queues {
 		for lane := range message.Priority(message.Lanes) {
 			s.spans = append(s.spans, span{after: sink.Flow{Queue: q, Lane: lane}})
@@ -83,7 +83,7 @@ func (s *scan) found(now time.Time, at span, flows []sink.Flow, more bool) {
 		}
 	}
 	if len(s.spans) == 0 {
-		s.next = now.Add(max(scanRest, scanShare*now.Sub(s.began)))
+		s.next = now.Add(max(scanRest, scanShare*s.took))
 	}
 }
 
