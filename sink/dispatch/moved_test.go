@@ -15,7 +15,10 @@ import (
 // endpoints says where the only endpoint is: a service, or nothing once it is deleted.
 type endpoints struct{ at atomic.Pointer[string] }
 
-func (e *endpoints) service(string) (string, bool) {
+func (e *endpoints) service(destination string) (string, bool) {
+	if destination != "webhook:ep_a" {
+		return sink.ServiceOf(destination), true
+	}
 	at := e.at.Load()
 	if at == nil {
 		return "webhook", false
@@ -42,8 +45,8 @@ func TestWhatWaitsForAnEndpoint(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					v, r, e := newTable().process(1, 7), &receiver{}, &endpoints{}
 					e.at.Store(new("webhook:old:443"))
-					r.set(func(context.Context, *sink.Delivery) error {
-						if *e.at.Load() == "webhook:old:443" {
+					r.set(func(_ context.Context, d *sink.Delivery) error {
+						if service, _ := e.service(d.Record.Destination); service != "webhook:new:443" {
 							return answer()
 						}
 						return nil
