@@ -82,6 +82,7 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 		}
 		all = append(all, a.ID)
 	}
+	slices.Sort(all) // within a millisecond, the IDs of two nodes do not say which came first
 	slices.Reverse(all)
 	type list struct {
 		Data       []struct{ ID string }
