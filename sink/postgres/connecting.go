@@ -37,8 +37,8 @@ func (db *database) forCalls(p *pgxpool.Config) {
 	validate(&p.ConnConfig.Config, db.isFollowed)
 	before, after := p.BeforeConnect, p.AfterConnect
 	p.BeforeConnect = func(ctx context.Context, c *pgx.ConnConfig) error {
-		if h := db.Health(); !h.Up && db.ready.Load() {
-			return withheld{errors.New(h.Detail)}
+		if !db.Health().Up && db.ready.Load() {
+			return db.down()
 		}
 		if err := db.connecting.try(time.Now()); err != nil {
 			return withheld{err}

@@ -37,6 +37,23 @@ func TestHysteresis(t *testing.T) {
 	}
 }
 
+// TestOneRemedy: a call that does not try, because the database is known to be down, says why and
+// what to do as the watch does, and adds no advice of its own.
+func TestOneRemedy(t *testing.T) {
+	s := newStore(t, "postgres://u@h/d", &journal{}, nil)
+	s.setHealth(true, "")
+	if err := s.open(); err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	s.ready.Store(true)
+	s.watch.setDown(errReadOnly)
+	_, err := s.Kept(t.Context())
+	if down, ok := errors.AsType[*sink.Down](err); !ok || down.Err.Error() != explain(errReadOnly) {
+		t.Errorf("error %q, want down with %q", err, explain(errReadOnly))
+	}
+}
+
 // TestNeverUp: without Run, or without a server, every call says that the store
 // is down, and Run ends when it is told to.
 func TestNeverUp(t *testing.T) {
