@@ -63,7 +63,7 @@ func TestFullDiskOfTheDatabase(t *testing.T) {
 	pg.Kill()
 	told("does not answer")
 	pg.Start()
-	pg.ExecSQL("DROP FUNCTION refuse CASCADE")
+	pg.ExecSQL(sinktest.DropTriggerSQL("refuse"))
 	n.AwaitStatus(message, "stored")
 	must(t, "stop", n.Stop())
 }
@@ -93,7 +93,7 @@ func TestDatabaseFaults(t *testing.T) {
 		{"paused", func() { pg.Pause() }, pg.Resume},
 		{"out of connections", func() { takeConnections(pg) }, func() { pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT -1") }},
 		{"read-only, as after a failover", func() { setReadOnly(pg, "SET default_transaction_read_only = on") }, func() { setReadOnly(pg, "RESET default_transaction_read_only") }},
-		{"its disk is full", func() { refuseInserts(pg, "53100") }, func() { pg.ExecSQL("DROP FUNCTION refuse CASCADE") }},
+		{"its disk is full", func() { refuseInserts(pg, "53100") }, func() { pg.ExecSQL(sinktest.DropTriggerSQL("refuse")) }},
 		{"table renamed by its operator", rename("messages", "elsewhere"), rename("elsewhere", "messages")},
 	} {
 		t.Run(strings.ReplaceAll(fault.name, " ", "_"), func(t *testing.T) {

@@ -255,7 +255,7 @@ func TestLevelsOfTheStore(t *testing.T) {
 	pg.ExecSQL("CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(3.6); RETURN NULL; END $$")
 	pg.ExecSQL("CREATE TRIGGER dawdle BEFORE INSERT ON messages FOR EACH STATEMENT EXECUTE FUNCTION dawdle()")
 	stands(t, n.Target(), n.Admin, elevated, "store")
-	pg.ExecSQL("DROP TRIGGER dawdle ON messages")
+	pg.ExecSQL(sinktest.DropTriggerSQL("dawdle"))
 	appliancetest.AwaitDrained(t, n.Admin)
 	stands(t, n.Target(), n.Admin, normal, "")
 }

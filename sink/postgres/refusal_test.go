@@ -23,7 +23,7 @@ func testRowRefused(t *testing.T, pg *sinktest.Postgres) {
 		"check": {"ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (body NOT LIKE 'bad%')", "ALTER TABLE messages DROP CONSTRAINT no_secrets"},
 		"trigger": {`CREATE OR REPLACE FUNCTION complain() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no_secrets'; END $$;
 			CREATE TRIGGER complain BEFORE INSERT ON messages FOR EACH ROW WHEN (NEW.body LIKE 'bad%') EXECUTE FUNCTION complain()`,
-			"DROP TRIGGER complain ON messages"},
+			sinktest.DropTriggerSQL("complain")},
 		"unique": {"CREATE UNIQUE INDEX no_secrets ON messages (id, left(body, 3)) WHERE body LIKE 'bad%'; " +
 			"ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (body NOT LIKE 'bad%')", "DROP INDEX no_secrets; ALTER TABLE messages DROP CONSTRAINT no_secrets"},
 	} {
@@ -183,7 +183,8 @@ func testSpoiledRows(t *testing.T, pg *sinktest.Postgres) {
 	}
 	w.exec(t, "INSERT INTO reports (channel, provider_id, status, at) VALUES ('webhook', 'provider 1', 'odd', now())")
 	refuse := func(id message.ID) {
-		w.exec(t, fmt.Sprintf("DROP TRIGGER IF EXISTS refuse ON messages; CREATE TRIGGER refuse BEFORE UPDATE ON messages FOR EACH ROW WHEN (OLD.id = '%s') EXECUTE FUNCTION refuse()", id))
+		w.exec(t, sinktest.DropTriggerSQL("refuse"))
+		w.exec(t, fmt.Sprintf("CREATE TRIGGER refuse BEFORE UPDATE ON messages FOR EACH ROW WHEN (OLD.id = '%s') EXECUTE FUNCTION refuse()", id))
 	}
 	refuse(sent[3].ID)
 	if err := w.Record(t.Context(), changes); err != nil {
@@ -208,7 +209,8 @@ func testSpoiledRows(t *testing.T, pg *sinktest.Postgres) {
 		}
 	}
 
-	w.exec(t, "DROP TRIGGER refuse ON messages; UPDATE messages SET status = 'queued' WHERE status = 'odd'")
+	w.exec(t, sinktest.DropTriggerSQL("refuse"))
+	w.exec(t, "UPDATE messages SET status = 'queued' WHERE status = 'odd'")
 	w.ends(t, w.ready(t))
 	again := downWorld(t, pg, w.url, func(c *Config) { c.Node = 7 })
 	sinktest.Start(t, again.Store)

@@ -146,6 +146,13 @@ func (p *Postgres) ExecSQL(sql string, args ...any) {
 	}
 }
 
+// DropTriggerSQL returns the statements that drop a trigger of the table messages, if it is there.
+// They lock the table first. DROP TRIGGER alone begins with the partitions, and so deadlocks with
+// an insert, which begins with the table.
+func DropTriggerSQL(name string) string {
+	return "LOCK TABLE messages; DROP TRIGGER IF EXISTS " + name + " ON messages"
+}
+
 // Start starts the server again after Stop or Kill and waits until it answers.
 func (p *Postgres) Start() {
 	p.tb.Helper()
