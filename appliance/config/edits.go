@@ -75,11 +75,15 @@ func (f Files) filesIn(dir string, pattern *regexp.Regexp) ([]string, error) {
 	return paths, nil
 }
 
-// EditsTo returns the edits after which Load would read these texts, and no others.
-func (f Files) EditsTo(texts map[string]string) (Edits, error) {
+// Restoring returns the files with the edits after which Load would read these texts, and no others.
+//
+// keptIn is the service's private file that had the texts. They may contain secrets, and nobody
+// remembers who could read them. So a file that comes back gets that file's group, and others can't
+// read it.
+func (f Files) Restoring(texts map[string]string, keptIn string) (Files, error) {
 	present, err := f.filesIn(f.Directory(), dropInName)
 	if err != nil {
-		return nil, err
+		return f, err
 	}
 	overlay := f.overlay(f.Environment)
 	if _, err := os.Stat(overlay); err == nil {
@@ -96,13 +100,13 @@ func (f Files) EditsTo(texts map[string]string) (Edits, error) {
 			delete(edits, name)
 		}
 	}
-	return edits, nil
+	f.Edits, f.keptIn = edits, keptIn
+	return f, nil
 }
 
 // Write makes the edits. If this process may not make one of them, it makes none.
 //
-// A file keeps its owner and mode, and a new one gets those of the main file, so the service can
-// read it. A file that is removed is kept as NAME.removed.
+// A file that is removed is kept as NAME.removed.
 func (f Files) Write() error {
 	paths := map[string]*string{}
 	for name, text := range f.Edits {
@@ -150,11 +154,7 @@ func (f Files) write(path string, text *string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
-	like, err := os.Stat(path)
-	if err != nil {
-		like, _ = os.Stat(f.Path) // nil if that is gone, too
-	}
-	err = replace(path, *text, like)
+	err := replace(path, *text, f.accessFor(path))
 	// A file that is mounted by itself can't be replaced, nor can one in somebody else's directory.
 	mounted := errors.Is(err, unix.EBUSY) || errors.Is(err, unix.EROFS)
 	if mounted || errors.Is(err, fs.ErrPermission) {
@@ -163,28 +163,53 @@ func (f Files) write(path string, text *string) error {
 	return err
 }
 
-// replace writes a file with the owner and mode of another one, or else those of its directory.
-// After a crash it is the old one or the new one.
-func replace(path, text string, like fs.FileInfo) error {
+// access says who may do what with a file.
+type access struct {
+	owner, group int
+	mode         fs.FileMode
+}
+
+func accessOf(path string) (a access, there bool) {
+	info, err := os.Stat(path)
+	if err != nil {
+		return a, false
+	}
+	sys := info.Sys().(*syscall.Stat_t)
+	return access{int(sys.Uid), int(sys.Gid), info.Mode().Perm() & 0o666}, true
+}
+
+// accessFor returns what a file is to have when it is written. It keeps what it has. A new one is
+// like the main file, or else like its directory, so the service can read it.
+func (f Files) accessFor(path string) access {
+	if own, there := accessOf(path); there {
+		return own
+	}
+	like, there := accessOf(f.Path)
+	if !there {
+		like, _ = accessOf(filepath.Dir(path))
+	}
+	if service, restored := accessOf(f.keptIn); restored {
+		like.group = service.group
+		like.mode &^= 0o007
+	}
+	return like
+}
+
+// replace writes a file. After a crash it is the old one or the new one.
+func replace(path, text string, a access) error {
 	dir, err := os.Open(filepath.Dir(path))
 	if err != nil {
 		return err
 	}
 	defer dir.Close()
-	if like == nil {
-		if like, err = dir.Stat(); err != nil {
-			return err
-		}
-	}
 	fresh, err := os.CreateTemp(dir.Name(), ".forebay-")
 	if err != nil {
 		return err
 	}
 	defer os.Remove(fresh.Name()) // it is still there only after an error
-	owner := like.Sys().(*syscall.Stat_t)
 	_, err = fresh.WriteString(text)
-	err = errors.Join(err, fresh.Chown(int(owner.Uid), int(owner.Gid)))
-	err = errors.Join(err, fresh.Chmod(like.Mode().Perm()&0o666), fresh.Sync(), fresh.Close())
+	err = errors.Join(err, fresh.Chown(a.owner, a.group), fresh.Chmod(a.mode))
+	err = errors.Join(err, fresh.Sync(), fresh.Close())
 	if err != nil {
 		return err
 	}

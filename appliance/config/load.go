@@ -42,6 +42,8 @@ type Files struct {
 	// production's messages through the test's channels.
 	Environment string
 	Edits       Edits // Load reads the files as they would be after these
+
+	keptIn string // the file from which the edits come, if they restore something: see Restoring
 }
 
 // Path returns the configuration file to read: named (from --config), else FOREBAY_CONFIG, else

@@ -56,7 +56,7 @@ func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.Rollback)
 		return errors.New(result.Detail)
 	}
 	files.Environment = fmt.Sprint(running.Values["environment"])
-	files.Edits, err = editsTo(files, fmt.Sprint(running.Values["data_dir"]), to.Version)
+	files, err = restoring(files, fmt.Sprint(running.Values["data_dir"]), to.Version)
 	if err != nil {
 		return err
 	}
@@ -75,22 +75,22 @@ func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.Rollback)
 	return a.printChange(result)
 }
 
-// editsTo returns what has to be written for a rollback. It comes from the history's file and not
-// from the appliance, whose answers contain no secrets.
-func editsTo(files config.Files, dataDir string, version uint64) (config.Edits, error) {
+// restoring returns the files with the edits of a rollback. These come from the history's file and
+// not from the appliance, whose answers contain no secrets.
+func restoring(files config.Files, dataDir string, version uint64) (config.Files, error) {
 	history, err := reload.Stored(dataDir)
 	if errors.Is(err, fs.ErrPermission) {
-		return nil, fmt.Errorf("%w; run this with sudo", err)
+		return files, fmt.Errorf("%w; run this with sudo", err)
 	}
 	if err != nil {
-		return nil, err
+		return files, err
 	}
 	for _, v := range history {
 		if v.Version == version && len(v.Files) > 0 {
-			return files.EditsTo(v.Files)
+			return files.Restoring(v.Files, reload.HistoryFile(dataDir))
 		}
 	}
-	return nil, fmt.Errorf("%s does not have version %d", reload.HistoryFile(dataDir), version)
+	return files, fmt.Errorf("%s does not have version %d", reload.HistoryFile(dataDir), version)
 }
 
 func sameDirectory(path, other string) bool {

@@ -3,6 +3,7 @@ package reload
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -77,8 +78,12 @@ func (r *Reloads) change(files config.Config, v Version) Result {
 		s.lastError = v.Reason
 		takenBack(&result, v.Reason)
 	case len(result.Applied) == 0:
+		edited, otherTexts := config.Diff(s.files, files), !maps.Equal(s.texts, v.Files)
 		s.files, s.texts = files, v.Files
-		result.Outcome = Unchanged
+		if otherTexts {
+			r.enact(&s, edited, v)
+		}
+		result.Outcome, result.Version = Unchanged, s.version
 		if len(kept) > 0 {
 			result.Outcome = Rejected
 		}

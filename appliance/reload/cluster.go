@@ -84,10 +84,15 @@ func (r *Reloads) proposal(files config.Config, who string) Step {
 }
 
 // drift compares this node's files with its own keys as they run, and with the group's settings. It
-// returns the keys that differ. A plan counts as one key.
+// returns the keys that differ.
 func (r *Reloads) drift(s *state) []string {
+	return keysAndPlans(config.Diff(r.agreed(s.runs), s.files))
+}
+
+// keysAndPlans returns the keys of changes. A plan counts as one key.
+func keysAndPlans(changes []config.Change) []string {
 	keys := []string{}
-	for _, c := range config.Diff(r.agreed(s.runs), s.files) {
+	for _, c := range changes {
 		key := c.Key
 		if plan, ok := strings.CutPrefix(key, planKeys); ok {
 			plan, _, _ = strings.Cut(plan, ".")

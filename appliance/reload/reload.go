@@ -5,9 +5,10 @@
 // have agreed on (cluster.go). The status compares the files with that, and calls the keys that
 // differ drift. Plans can also be changed by the API, and the last change counts (plans.go).
 //
-// Each change is a version in the history, with the texts of its files (history.go). A rollback
-// puts these back, and is then a change like any other (rollback.go). So it lasts beyond a restart.
-// The texts may contain secrets, so they never leave the data directory in any other way.
+// A version in the history is what was in force, and the texts of the files (history.go). When
+// either changes, there is another one, even for a comment. A rollback puts the texts back, and is
+// then a change like any other (rollback.go). So it lasts beyond a restart. The texts may contain
+// secrets, so they never leave the data directory in any other way.
 //
 // fsnotify wakes the reload. A look at the files every few seconds is the net for file systems
 // without events, and says so when it was needed (see Run).
@@ -118,7 +119,8 @@ func Open(c Config) *Reloads {
 		}
 	}
 	c.report()
-	if last := lastApplied(history); last.YAML == s.runs.Text() {
+	last := lastApplied(history)
+	if last.YAML == s.runs.Text() && maps.Equal(last.Files, s.texts) {
 		s.version, s.at = last.Version, last.At
 	} else {
 		who := "uid=" + userName(strconv.Itoa(os.Getuid()))
@@ -145,6 +147,11 @@ func (r *Reloads) Current() config.Config { return r.state.Load().runs }
 func (r *Reloads) Follow() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	r.followCluster()
+}
+
+// followCluster is Follow for a caller that holds the lock.
+func (r *Reloads) followCluster() {
 	s := *r.state.Load()
 	before := s.runs
 	s.runs = r.inForce(before)
@@ -171,6 +178,7 @@ func (r *Reloads) Reload(_ context.Context, source, who string) (Result, error) 
 
 // reload is Reload for a caller that holds the lock.
 func (r *Reloads) reload(v Version) Result {
+	r.followCluster() // or what others have just changed would be a part of this version
 	s := r.state.Load()
 	next, sources, missing, err := r.load(r.cfg.Files)
 	// A file that is rewritten in place is empty for a moment. An empty file would set every key to

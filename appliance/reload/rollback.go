@@ -35,7 +35,7 @@ func (r *Reloads) rollBack(who string, version uint64) (Result, error) {
 		return Result{}, problem.New(problem.Invalid, detail)
 	}
 	v := Version{Source: SourceRollback, Who: who, Of: version}
-	files.Edits, err = files.EditsTo(old.Files)
+	files, err = files.Restoring(old.Files, r.cfg.History)
 	if err == nil {
 		_, _, _, err = r.load(files)
 	}
@@ -62,5 +62,5 @@ func (r *Reloads) notBack(old Version) []string {
 	if errThen != nil || errNow != nil {
 		return nil // the version was written by a forebay that had other keys
 	}
-	return keysOf(config.Diff(then, now))
+	return keysAndPlans(config.Diff(then, now))
 }
