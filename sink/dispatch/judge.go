@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"cmp"
 	"regexp"
 	"time"
 
@@ -63,7 +64,39 @@ func (c *channel) judge(i *item, res *result, now time.Time) (service gate.Verdi
 	if unanswered && c.settings.Fallback != "" {
 		c.avoided = now.Add(fallbackTime) // without waiting for the gate
 	}
-	return healthOf(f)
+	service = healthOf(f)
+	switch {
+	case service == gate.Success:
+		clear(c.suspects)
+	case blames(f) && i.flow.destination.service:
+		c.suspects[i.Record.Account] = now
+	}
+	return service
+}
+
+// suspects says when the messages of accounts last met what looks like the service's fault. It is
+// empty once the service has answered.
+//
+// The fault may lie with those messages: a firewall answers 403 to one text, and nobody else is
+// sending who could show that. If the few tries of a closed gate went by priority, such an account
+// would get them all, and keep the gate closed for everybody. So accounts take turns.
+type suspects map[string]time.Time
+
+// first returns a flow that can send, of the account that has failed longest ago or never; or nil.
+func (s suspects) first(flows map[sink.Flow]*flow) (first *flow) {
+	for _, f := range flows {
+		if f.canSend() && (first == nil || s.compare(f, first) < 0) {
+			first = f
+		}
+	}
+	return first
+}
+
+func (s suspects) compare(a, b *flow) int {
+	return cmp.Or(
+		s[a.Account].Compare(s[b.Account]),
+		cmp.Compare(a.Lane, b.Lane),
+		a.items[0].Record.ID.Compare(b.items[0].Record.ID))
 }
 
 // blames reports whether a fault that one message met looks like the service's.
