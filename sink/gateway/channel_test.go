@@ -196,6 +196,55 @@ func TestSecretsStayHidden(t *testing.T) {
 	}
 }
 
+// TestAKeyAloneStaysHidden: a service repeats only the key that it does not like.
+func TestAKeyAloneStaysHidden(t *testing.T) {
+	const said = "no such channel, message or key: "
+	for key, s := range map[string]Settings{
+		"pasted":   {URL: "/hooks/T01/pasted/{{urlquery .To}}"},
+		"pas+ted/": {URL: "/?message={{urlquery .Body}}&key=pas%2Bted%2F&channel=sms"},
+		"Pasted":   {Headers: map[string]message.Secret{"X-Auth": `user="me", key="Pasted"`}},
+	} {
+		c := open(t, s, func(w http.ResponseWriter, _ *http.Request) {
+			http.Error(w, said+key, http.StatusBadRequest)
+		})
+		_, err := c.Send(t.Context(), to("+4915112345678", "Hello"))
+		if f := sink.FaultOf(err); f.Said != said+"…" || strings.Contains(err.Error(), key) {
+			t.Errorf("%s: the customer reads %q, and the operator %q", key, f.Said, err)
+		}
+	}
+}
+
+// TestEscaping: no branch of a template may write a customer's text as it is.
+func TestEscaping(t *testing.T) {
+	for value, safe := range map[string]bool{
+		`{{json .Body}}`:                       true,
+		`{{or .Metadata.a "b" | json}}`:        true,
+		`{{printf "[%s]" (json .To)}}`:         true,
+		`"{{urlquery .To}}{{.ID}}{{.From}}"`:   true,
+		`{{len .Body}}`:                        true,
+		`{{$a := .Body}}{{json $a}}`:           true,
+		`{{with .Body}}{{json .}}{{end}}`:      true,
+		`"{{html .Body}}"`:                     false,
+		`"{{slice .Body 0 1}}"`:                false,
+		`"{{.Body | printf "%.1s"}}"`:          false,
+		`"{{json .To | printf "%s%s" .Body}}"`: false,
+
+		`1{{if eq .Account "one"}}{{.Body}}{{end}}`:                              false,
+		`1{{if .Body}}{{else}}{{.To}}{{end}}`:                                    false,
+		`1{{with .Metadata}}{{if eq .ID "1"}}{{.ID}}{{end}}{{end}}`:              false,
+		`1{{range $k, $v := .Metadata}}{{if not $v}}{{$k}}{{end}}{{end}}`:        false,
+		`1{{define "a"}}{{.}}{{end}}{{if not .To}}{{template "a" .Body}}{{end}}`: false,
+	} {
+		s := Settings{URL: "https://a.example/", Method: http.MethodPost,
+			Body: "{{/* a\ncomment */}}[\n" + value + "]"}
+		got := s.Mistakes()
+		refused := len(got) == 1 && got[0].Line == 3 && got[0].Text == escapeAdvice("json")
+		if safe && len(got) > 0 || !safe && !refused {
+			t.Errorf("%s: got %v", value, got)
+		}
+	}
+}
+
 // TestCustomersCannotChangeTheCall: what escaping does not catch is refused before it is sent.
 func TestCustomersCannotChangeTheCall(t *testing.T) {
 	s := Settings{URL: "/users/{{urlquery .To}}/send",

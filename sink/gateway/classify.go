@@ -98,6 +98,7 @@ func (c *Channel) judge(r reply, m *message.Message, secrets []string) (sink.Sen
 		id = strings.ReplaceAll(id, " ", "_") // see message.ProviderName
 		return sink.Sent{ProviderID: id, ChannelCode: code}, nil
 	}
+	secrets = slices.Concat(secrets, c.pasted) // an id may well have a word of the path, though
 	said := string(r.body)
 	hidden := slices.Concat(secrets, private(m))
 	cause := sink.Quote("the service answered "+code+" "+said, hidden...)

@@ -9,6 +9,7 @@
 //	where a change belongs
 //	a setting, and what `config check` says of it    settings.go
 //	what templates can use, and how a call is made   request.go
+//	which templates are safe                         escaping.go
 //	how it is sent                                   channel.go
 //	what an answer means                             classify.go
 package gateway
