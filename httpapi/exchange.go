@@ -209,7 +209,8 @@ var refusals = []struct {
 		"The disk did not answer in time, so the message may have been accepted. " +
 			"With an Idempotency-Key, send it again."},
 	{message.ErrOtherAccount, problem.Forbidden, 0,
-		"This key is not for the account that Forebay-Account names."},
+		"This key may not name that account in Forebay-Account. " +
+			"With an account's own key, name none."},
 	{message.ErrUnknownKey, problem.Unauthenticated, 0, unauthenticatedDetail},
 	{message.ErrInProgress, problem.InProgress, time.Second,
 		"The first request with this Idempotency-Key is still under way."},

@@ -25,6 +25,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/group"
+	"forebay/appliance/relay"
 	"forebay/httpapi/problem"
 	"forebay/sink/sinktest"
 )
@@ -354,6 +355,41 @@ func TestRelayGoesOnPastTrouble(t *testing.T) {
 	a.awaitNone("id = 'small-22'") // after its burst, the account goes on at its plan's pace
 	a.exec("UPDATE forebay_outbox SET message = $1, problem = NULL WHERE id = 'field'", good)
 	a.awaitNone("id = 'field'")
+}
+
+// TestRelayTakesAnyText: no text of a customer fails the application's transaction or blocks the
+// outbox, whatever the encoding of its database is.
+func TestRelayTakesAnyText(t *testing.T) {
+	t.Parallel()
+	for _, encoding := range []string{"UTF8", "LATIN1"} {
+		a := newApplication(t)
+		a.pg.ExecSQL("CREATE DATABASE shop OWNER forebay TEMPLATE template0 LOCALE 'C' " +
+			"ENCODING " + encoding)
+		shop := strings.Replace(a.pg.URL(), "/forebay?", "/shop?", 1)
+		a.write("database.url", shop)
+		db, err := pgxpool.New(t.Context(), shop+"&client_encoding=UTF8")
+		must(t, "connect", err)
+		defer db.Close()
+		a.db = db
+		a.exec(relay.Schema)
+		for _, fields := range []string{
+			`"body":"Grüße","priority":"low"`,
+			`"body":"\"\u20ac\\u\\","priority":"high"`,
+			`"body":"half an emoji: \ud83d"`,
+			`"body":"b","\u0000\u20ac":1`,
+		} {
+			a.exec("INSERT INTO forebay_outbox (message) VALUES ($1)", `{"channel":"store",`+fields+`}`)
+		}
+		a.startRelay(a.node.URL)
+		a.awaitNone("problem IS NULL")
+		var bodies []string
+		for _, row := range a.stored() {
+			bodies = append(bodies, row.Body)
+		}
+		if want := []string{`"€\u\`, "Grüße"}; !slices.Equal(bodies, want) {
+			t.Errorf("%s: the appliance has %q, want %q", encoding, bodies, want)
+		}
+	}
 }
 
 // TestRelaySaysWhatToCorrect: a mistake that no waiting mends ends the relay, and costs no row.

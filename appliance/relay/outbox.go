@@ -33,6 +33,7 @@ func openPool(url string) (*pgxpool.Pool, error) {
 	c.ConnConfig.ConnectTimeout = requestTimeout
 	// Behind pgbouncer the next transaction may meet another server, so nothing is prepared.
 	c.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
+	c.ConnConfig.RuntimeParams["client_encoding"] = "UTF8" // the server would use the database's
 	if c.ConnConfig.RuntimeParams["application_name"] == "" {
 		c.ConnConfig.RuntimeParams["application_name"] = "forebay relay"
 	}
@@ -65,7 +66,7 @@ var beginSQL = fmt.Sprintf(`BEGIN ISOLATION LEVEL READ COMMITTED;
 // lockSQL has the order of the index in schema.sql.
 const lockSQL = `SELECT id, message::text FROM forebay_outbox
 	WHERE problem IS NULL AND coalesce(account, '') = $1
-	ORDER BY CASE message->>'priority'
+	ORDER BY CASE regexp_replace(message::text, '\\.', '', 'g')::json->>'priority'
 		WHEN 'critical' THEN 0 WHEN 'high' THEN 1 WHEN 'low' THEN 3 ELSE 2 END, created_at
 	LIMIT $2 FOR UPDATE SKIP LOCKED`
 
@@ -79,6 +80,17 @@ const (
 	deleteSQL  = "DELETE FROM forebay_outbox WHERE id = $1"
 	problemSQL = "UPDATE forebay_outbox SET problem = $2 WHERE id = $1"
 )
+
+// storable returns a problem as every encoding of a database can hold it. It may quote any part of
+// a message.
+func storable(problem string) string {
+	return strings.Map(func(r rune) rune {
+		if r < ' ' || r > '~' {
+			return '?'
+		}
+		return r
+	}, problem)
+}
 
 // misconfigured returns what to do about an error of the database that no waiting will mend, and
 // nil for any other error.

@@ -209,7 +209,7 @@ func (r *Relay) postRows(ctx context.Context, t *turn, rows []row, changes *pgx.
 		case refusal == nil:
 			changes.Queue(deleteSQL, m.ID)
 		case isFinal(refusal):
-			changes.Queue(problemSQL, m.ID, refusal.Error())
+			changes.Queue(problemSQL, m.ID, storable(refusal.Error()))
 			r.cfg.Logger.Warn("A row is refused for good. Its column problem says why.",
 				"id", m.ID, "account", t.account, "code", refusal.Code)
 		default:

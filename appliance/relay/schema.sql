@@ -10,9 +10,11 @@ CREATE TABLE forebay_outbox (
     -- Why the appliance will never take the row. Set it to NULL to have the row tried again.
     problem    text
 );
--- The rows that wait, in the order in which they are posted.
+-- The rows that wait, in the order in which they are posted. Escapes are taken out before the
+-- priority is read: ->> fails for some, such as \u0000, and would end your transaction.
 CREATE INDEX forebay_outbox_waiting ON forebay_outbox (
     coalesce(account, ''),
-    (CASE message->>'priority' WHEN 'critical' THEN 0 WHEN 'high' THEN 1 WHEN 'low' THEN 3 ELSE 2 END),
+    (CASE regexp_replace(message::text, '\\.', '', 'g')::json->>'priority'
+        WHEN 'critical' THEN 0 WHEN 'high' THEN 1 WHEN 'low' THEN 3 ELSE 2 END),
     created_at
 ) WHERE problem IS NULL;
