@@ -281,7 +281,8 @@ func (a *Appliance) feedWatchdog(ctx context.Context) error {
 	for {
 		checking, cancel := context.WithTimeout(ctx, interval/2)
 		err := a.log.SelfCheck(checking)
-		if cancel(); err == nil {
+		cancel()
+		if err == nil {
 			notify(daemon.SdNotifyWatchdog)
 		} else if ctx.Err() == nil {
 			a.logger.Error("the self-check failed; if it goes on, the service manager ends the process", "err", err)

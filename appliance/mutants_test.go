@@ -303,7 +303,8 @@ func TestMutants(t *testing.T) {
 					continue
 				}
 				failed := m.run(t, tests, folders)
-				if t.Logf("%s: %s", m.what, strings.Join(failed, ", ")); len(failed) == 0 {
+				t.Logf("%s: %s", m.what, strings.Join(failed, ", "))
+				if len(failed) == 0 {
 					t.Errorf("%s, and that fails none of %s", m.what, strings.Join(tests, ", "))
 				}
 				blind = slices.DeleteFunc(blind, func(name string) bool { return slices.Contains(failed, name) })

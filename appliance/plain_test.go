@@ -62,9 +62,7 @@ func TestPolicyConditions(t *testing.T) {
 		ast.Inspect(file, func(node ast.Node) bool {
 			switch n := node.(type) {
 			case *ast.IfStmt:
-				_, assigns := n.Init.(*ast.AssignStmt)
-				judged := assigns || n.Init != nil && inCore(path)
-				if judged && !feeds(n.Init, n.Cond) {
+				if n.Init != nil && !feeds(n.Init, n.Cond) {
 					t.Errorf("%v: write this as two lines", places.Position(n.Pos()))
 				}
 			case *ast.ForStmt:

@@ -164,7 +164,8 @@ func TestPolicyForeignInput(t *testing.T) {
 		}
 		for _, name := range p.GoFiles {
 			for _, f := range parses.FindAllStringSubmatch(readText(t, filepath.Join(p.Dir, name)), -1) {
-				if found++; !strings.Contains(tests, f[1]+"(") {
+				found++
+				if !strings.Contains(tests, f[1]+"(") {
 					t.Errorf("%s.%s has no test with hostile.Bounded", p.ImportPath, f[1])
 				}
 			}

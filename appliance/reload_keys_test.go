@@ -344,7 +344,8 @@ func TestReloadUnderLoad(t *testing.T) {
 				status, err := trySubmit(n, fmt.Sprintf(`{"channel":"store","body":"message %d"}`, i))
 				mu.Lock()
 				defer mu.Unlock()
-				if sent++; err != nil || status != 202 {
+				sent++
+				if err != nil || status != 202 {
 					failed = append(failed, fmt.Sprint(status, err))
 				}
 			})

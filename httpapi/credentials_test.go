@@ -78,7 +78,8 @@ func TestOnlyNamesNameAccounts(t *testing.T) {
 			}
 		}
 	}
-	if delete(heard, ""); len(heard) > 0 {
+	delete(heard, "")
+	if len(heard) > 0 {
 		t.Errorf("keys were asked about %v", heard)
 	}
 }

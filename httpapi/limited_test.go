@@ -51,7 +51,8 @@ func TestRefusalsAreForgotten(t *testing.T) {
 			t.Errorf("got %+v, want 3 in 100 minutes", got)
 		}
 		time.Sleep(61 * time.Minute)
-		if note("a"); c.of("a")[0].Count != 1 {
+		note("a")
+		if c.of("a")[0].Count != 1 {
 			t.Errorf("an hour later: got %+v, want a new count", c.of("a"))
 		}
 		for i := range 2 * limitedAccounts {

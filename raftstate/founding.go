@@ -49,7 +49,8 @@ func (f *founding) enter(ctx context.Context) (in bool, err error) {
 			f.peers.replica.behind.Store(true)
 			return true, f.disk.Own(f.cfg.NodeID, group)
 		}
-		if f.waits.Store(&waits); ctx.Err() == nil && said.due(waits) {
+		f.waits.Store(&waits)
+		if ctx.Err() == nil && said.due(waits) {
 			f.cfg.Logger.Warn("raft: this node has no state, and waits: " + waits)
 		}
 		if !f.peers.pause(ctx, shortly) {

@@ -26,7 +26,8 @@ func TestReadyWhileTheGroupGoesOn(t *testing.T) {
 	} {
 		r.peers.seen[2] = peer{pong: pong{Led: true, Member: look.member, Command: look.leader}, at: time.Now()}
 		s.fsm.index.Store(look.here)
-		if r.judge(); s.ready.Load() != look.want {
+		r.judge()
+		if s.ready.Load() != look.want {
 			t.Errorf("with %d of %d, member %v: got %v, want %v", look.here, look.leader, look.member, !look.want, look.want)
 		}
 	}

@@ -194,7 +194,8 @@ func TestPauseBetweenCommits(t *testing.T) {
 			}
 		})
 	}
-	if wg.Wait(); commits.Load() != 2 {
+	wg.Wait()
+	if commits.Load() != 2 {
 		t.Errorf("%d commits, want 2", commits.Load())
 	}
 }

@@ -251,7 +251,8 @@ func salvaged(t *testing.T, hurt string, before map[string]string, whole opened,
 		if !ok {
 			continue // it was complete: it is handed out again
 		}
-		if have++; sumOf(e.Payload) != want {
+		have++
+		if sumOf(e.Payload) != want {
 			t.Fatalf("%s came back with another payload", e.ID)
 		}
 	}

@@ -316,7 +316,8 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 		}
 	}
 	complete(l.Waiting() / 3)
-	if round(); !r.flushed {
+	round()
+	if !r.flushed {
 		t.Fatal("a third of the log is dead, and nothing is done about it")
 	}
 	complete(l.Waiting())

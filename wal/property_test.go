@@ -187,7 +187,8 @@ func TestProperty03_AnyLoadIsAnsweredWithinFewCommits(t *testing.T) {
 			return len(l.inbox.reqs) == n
 		})
 		close(all)
-		if answered.Wait(); commits.Load() > 25 {
+		answered.Wait()
+		if commits.Load() > 25 {
 			r.Fatalf("%d commits", commits.Load())
 		}
 	})

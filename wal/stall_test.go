@@ -83,7 +83,8 @@ func TestSlowDiskIsNoHungOne(t *testing.T) {
 			if late := took > time.Second; isClosed(l.over()) != late {
 				t.Errorf("after %v the writer is late: %v", took, !late)
 			}
-			if l.end(); isClosed(l.over()) {
+			l.end()
+			if isClosed(l.over()) {
 				t.Error("the writer is late after its end")
 			}
 			time.Sleep(time.Minute) // it rests

@@ -107,7 +107,8 @@ func TestHeaders(t *testing.T) {
 		if resp, err = s.Client().Do(again); err != nil {
 			t.Fatal(err)
 		}
-		if resp.Body.Close(); resp.StatusCode != http.StatusNotModified {
+		resp.Body.Close()
+		if resp.StatusCode != http.StatusNotModified {
 			t.Errorf("%s again: %d", path, resp.StatusCode)
 		}
 	}
@@ -116,7 +117,8 @@ func TestHeaders(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if resp.Body.Close(); resp.StatusCode != http.StatusNotFound {
+		resp.Body.Close()
+		if resp.StatusCode != http.StatusNotFound {
 			t.Errorf("%s: %d", path, resp.StatusCode)
 		}
 	}

@@ -375,7 +375,8 @@ func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.Hook
 		}
 	}
 	appliancetest.Eventually(t, time.Minute, "the day's messages are used up", func() bool { send(1); return taken.Count("202") >= perDay })
-	if send(5); taken.Count("202") != perDay {
+	send(5)
+	if taken.Count("202") != perDay {
 		t.Errorf("%d taken, want %d: %s", taken.Count("202"), perDay, taken.Summary())
 	}
 	appliancetest.Eventually(t, time.Minute, "the account is told at 80 and 100 %, once each", func() bool {

@@ -108,7 +108,8 @@ func TestReloadCertificate(t *testing.T) {
 			for ; ctx.Err() == nil; <-time.After(20 * time.Millisecond) {
 				status, shown, err := c.submit(c.fresh)
 				mu.Lock()
-				if sent[string(shown)]++; status != http.StatusAccepted {
+				sent[string(shown)]++
+				if status != http.StatusAccepted {
 					failed = append(failed, fmt.Sprint(status, " ", err))
 				}
 				mu.Unlock()

@@ -190,7 +190,8 @@ func TestEveryRuleIsTested(t *testing.T) {
 			if rule.Alert == "" {
 				continue // it records
 			}
-			if count++; alerts[rule.Alert] != (seen{true, true}) {
+			count++
+			if alerts[rule.Alert] != (seen{true, true}) {
 				t.Errorf("%s is not tested both to fire and not to: %+v", rule.Alert, alerts[rule.Alert])
 			}
 		}

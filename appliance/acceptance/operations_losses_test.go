@@ -331,7 +331,8 @@ func TestOperationsWithOneCopy(t *testing.T) {
 		t.Logf("%s node %d %s", time.Now().Format(time.TimeOnly), n, op.name)
 		op.do(n)
 		o.healed(n)
-		if t.Logf("%d messages are lost", o.lost); o.lost == 0 {
+		t.Logf("%d messages are lost", o.lost)
+		if o.lost == 0 {
 			t.Error("nothing is lost with one copy: that nothing is with two proves nothing")
 		}
 		o.mu.Lock()

@@ -270,7 +270,8 @@ func TestOperations(t *testing.T) {
 		t.Logf("%s node %d %s", time.Now().Format(time.TimeOnly), n, op.name)
 		op.do(n)
 		o.healed(n)
-		if done[op.name]++; len(order) == 1 {
+		done[op.name]++
+		if len(order) == 1 {
 			order = append(order, o.r.Perm(len(all))...)
 		}
 	}

@@ -233,7 +233,8 @@ func (s *shop) compare(most int) {
 		}
 		s.mu.Unlock()
 		slices.Sort(listed)
-		if slices.Sort(want); !slices.Equal(listed, want) || !slices.Equal(got, want) {
+		slices.Sort(want)
+		if !slices.Equal(listed, want) || !slices.Equal(got, want) {
 			s.t.Errorf("%s of %s: the list has %v, the receivers %v, want %v", id, s.owners[id], listed, got, want)
 		}
 	}

@@ -135,7 +135,8 @@ func TestLinkReachesPublicHostsOnly(t *testing.T) {
 		t.Errorf("the service inside was called %d times", got)
 	}
 	appliancetest.Endpoint[any](n, "PATCH", "/"+id, map[string]any{"url": named})
-	if ask("POST", "/v1/endpoints/"+id+"/test", "", 200, ""); connections.Load() == 0 {
+	ask("POST", "/v1/endpoints/"+id+"/test", "", 200, "")
+	if connections.Load() == 0 {
 		t.Error("the platform cannot call it either: nothing is proved")
 	}
 }

@@ -252,7 +252,8 @@ func TestProperty21_CriticalFirst(t *testing.T) {
 		found := 0
 		for _, row := range appliancetest.PostgresRows(t, pg.URL()) {
 			if at, ok := rank[row.ID]; ok {
-				if found++; at >= heldByWorkers {
+				found++
+				if at >= heldByWorkers {
 					rows = append(rows, row)
 				}
 			}

@@ -59,7 +59,8 @@ func TestSenders(t *testing.T) {
 	}
 	appliancetest.Eventually(t, 10*time.Second, "the mails go by the second sender", func() bool { return second.Total() >= len(ids) })
 	for _, id := range ids {
-		if n.AwaitStatus(id, "sent"); second.Times(id) != 1 || first.Times(id) != 0 {
+		n.AwaitStatus(id, "sent")
+		if second.Times(id) != 1 || first.Times(id) != 0 {
 			t.Errorf("%s went %d times by the second sender and %d times by the first", id, second.Times(id), first.Times(id))
 		}
 	}

@@ -152,7 +152,8 @@ func runExample(t *testing.T, command []string, file string, deaf bool, environm
 	}
 	answer, err := http.DefaultClient.Do(forged)
 	must(t, "send what is forged", err)
-	if answer.Body.Close(); answer.StatusCode != http.StatusUnauthorized {
+	answer.Body.Close()
+	if answer.StatusCode != http.StatusUnauthorized {
 		t.Errorf("what is forged is answered with %d", answer.StatusCode)
 	}
 }

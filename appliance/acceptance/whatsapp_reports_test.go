@@ -271,7 +271,8 @@ func TestClusterReportWhileItsNodeIsAway(t *testing.T) {
 		}
 		c.Start(1)
 		appliancetest.AwaitDrained(t, c.Nodes[1].Admin)
-		if meta.PostRefused(); meta.Unposted() > 0 {
+		meta.PostRefused()
+		if meta.Unposted() > 0 {
 			t.Errorf("%d updates were not taken once the node was back", meta.Unposted())
 		}
 		for _, id := range again {

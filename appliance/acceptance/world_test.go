@@ -58,7 +58,7 @@ func (w world) rows(t *testing.T, dir string) []appliancetest.Row {
 	return appliancetest.PostgresRows(t, w.pg.URL())
 }
 
-// commandAudit is checkAudit through `forebay audit`.
+// commandAudit is appliancetest.CheckAudit through `forebay audit`.
 func commandAudit(t *testing.T, p *appliancetest.Process) {
 	t.Helper()
 	out, err := p.Command("audit", "--output", "json").CombinedOutput()

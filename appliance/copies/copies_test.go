@@ -376,7 +376,8 @@ func TestNoBetterHolder(t *testing.T) {
 	}{{slowAnswer, 0, true}, {2 * slowAnswer, 0, false}, {2 * slowAnswer, 3 * slowAnswer / 2, true}, {4 * slowAnswer, 3 * slowAnswer / 2, false}} {
 		c := NewCopier(2)
 		c.Config, c.holder.node, c.answers = config, 2, map[uint16]time.Duration{2: x.holder, 3: x.other}
-		if c.check(); (c.holder.node == 2) != x.kept {
+		c.check()
+		if (c.holder.node == 2) != x.kept {
 			t.Errorf("answers take %v, and at another node %v: kept is %v", x.holder, x.other, !x.kept)
 		}
 	}
@@ -391,7 +392,8 @@ func TestOtherOrphans(t *testing.T) {
 	for node := range uint16(3) {
 		id := message.RandomID(time.Now(), 3+node, message.Normal)
 		c.adopt([]message.ID{id})
-		if c.check(); !slices.Contains(c.holder.backlog, id) {
+		c.check()
+		if !slices.Contains(c.holder.backlog, id) {
 			t.Errorf("the %d. block is not copied", node+1)
 		}
 	}

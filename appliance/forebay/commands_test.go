@@ -102,7 +102,8 @@ func TestAdminCommands(t *testing.T) {
 		t.Errorf("key create prints %q, want the key alone", o.stdout)
 	}
 	o = run(t, f.dir, nil, "account", "show", "nobody")
-	if oneErrorLine(t, o, "There is no such account. (not_found)"); o.code != 1 {
+	oneErrorLine(t, o, "There is no such account. (not_found)")
+	if o.code != 1 {
 		t.Errorf("exit code %d, want 1", o.code)
 	}
 }
@@ -374,7 +375,8 @@ func TestSend(t *testing.T) {
 	}
 	mu.Unlock()
 	o = run(t, t.TempDir(), env("busy"), "send", "x")
-	if oneErrorLine(t, o, "try again in 7 s: Too much at once. (overloaded)"); o.code != 1 {
+	oneErrorLine(t, o, "try again in 7 s: Too much at once. (overloaded)")
+	if o.code != 1 {
 		t.Errorf("exit code %d", o.code)
 	}
 	oneErrorLine(t, run(t, t.TempDir(), env("other"), "send", "x"), "The message breaks rules: to is no number (invalid)")
@@ -399,7 +401,8 @@ func TestBench(t *testing.T) {
 func TestBenchAccounts(t *testing.T) {
 	f := newFakeAdmin(t, nil)
 	o := run(t, f.dir, nil, "bench", "--accounts", "2")
-	if oneErrorLine(t, o, "create account bench-"); o.code != 1 {
+	oneErrorLine(t, o, "create account bench-")
+	if o.code != 1 {
 		t.Errorf("exit code %d", o.code)
 	}
 	if last := f.last(t); !strings.HasPrefix(last, "DELETE /accounts/bench-") {
@@ -415,7 +418,8 @@ func TestCommandsWithoutServer(t *testing.T) {
 	var look func(*cobra.Command)
 	look = func(c *cobra.Command) {
 		for _, sub := range c.Commands() {
-			if look(sub); !sub.HasSubCommands() && sub.IsAvailableCommand() && !strings.HasPrefix(sub.CommandPath(), "forebay completion ") {
+			look(sub)
+			if !sub.HasSubCommands() && sub.IsAvailableCommand() && !strings.HasPrefix(sub.CommandPath(), "forebay completion ") {
 				commands = append(commands, sub.CommandPath())
 			}
 		}

@@ -109,7 +109,8 @@ func (s *devServer) visit(t *testing.T, token string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if resp.Body.Close(); resp.StatusCode != http.StatusOK || path == s.page && resp.Request.URL.String() != root {
+		resp.Body.Close()
+		if resp.StatusCode != http.StatusOK || path == s.page && resp.Request.URL.String() != root {
 			t.Errorf("%s: %d at %s", path, resp.StatusCode, resp.Request.URL)
 		}
 	}

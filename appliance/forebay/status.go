@@ -165,7 +165,8 @@ func drainCommand(a *app) *cobra.Command {
 			State string `json:"state"`
 			appliance.Left
 		}{state, left}, func(w io.Writer, _ any) {
-			if row(w, state); !again && needed == nil {
+			row(w, state)
+			if !again && needed == nil {
 				row(w, whereAllIs(left))
 			}
 		})

@@ -26,7 +26,8 @@ func TestStatusOfSomeHosts(t *testing.T) {
 func TestStatusOfOneCopy(t *testing.T) {
 	for _, alone := range []bool{true, false} {
 		var out strings.Builder
-		if statusTable(&out, watch.Status{Log: watch.LogStatus{Alone: alone}}); strings.Contains(out.String(), "NO SECOND COPY") != alone {
+		statusTable(&out, watch.Status{Log: watch.LogStatus{Alone: alone}})
+		if strings.Contains(out.String(), "NO SECOND COPY") != alone {
 			t.Errorf("alone: %v, and it says:\n%s", alone, &out)
 		}
 	}

@@ -106,7 +106,8 @@ func TestEveryMessageOnce(t *testing.T) {
 				t.Fatalf("acknowledged: %q", line)
 			}
 		}
-		if slices.Sort(lines); len(slices.Compact(lines)) != 2000 {
+		slices.Sort(lines)
+		if len(slices.Compact(lines)) != 2000 {
 			t.Errorf("rate %v: %d acknowledgements written", rate, len(lines))
 		}
 	}

@@ -295,7 +295,8 @@ func (a *Auditor) AuditOf(
 		}
 		err = errors.Join(err, e)
 	}
-	if slices.Sort(copied); len(copied) > 0 && (first == 0 || copied[0] < first) {
+	slices.Sort(copied)
+	if len(copied) > 0 && (first == 0 || copied[0] < first) {
 		first = copied[0]
 	}
 	out.Node = node

@@ -48,7 +48,8 @@ func TestAnotherNodeChanges(t *testing.T) {
 		Steps:  []Step{{Apply: func(c config.Config) error { applied = c.Delivery.AttemptTimeout; return nil }}},
 		Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 	group.files.CircuitBreaker.Timeout = 7 * time.Second
-	if r.Follow(); applied != 7*time.Second {
+	r.Follow()
+	if applied != 7*time.Second {
 		t.Errorf("circuit_breaker.timeout is %v here, and 7s in the cluster", applied)
 	}
 }

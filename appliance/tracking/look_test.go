@@ -69,7 +69,8 @@ func TestSearches(t *testing.T) {
 		}
 		synctest.Wait()
 		began := time.Now()
-		if search("good"); time.Since(began) != time.Second {
+		search("good")
+		if time.Since(began) != time.Second {
 			t.Errorf("answered after %v", time.Since(began))
 		}
 	})

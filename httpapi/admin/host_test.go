@@ -73,7 +73,8 @@ func TestForeignNameWithoutToken(t *testing.T) {
 	for target, want := range map[string]int{"http://evil.example:9090/status.json": 403, "http://localhost:9090/status.json": 200, "http://evil.example:9090/healthz": 200} {
 		got, r := httptest.NewRecorder(), httptest.NewRequest("GET", target, nil)
 		r.RemoteAddr = "127.0.0.1:4711"
-		if w.Ops(true).ServeHTTP(got, r); got.Code != want {
+		w.Ops(true).ServeHTTP(got, r)
+		if got.Code != want {
 			t.Errorf("%s: %d %s, want %d", target, got.Code, got.Body, want)
 		}
 	}

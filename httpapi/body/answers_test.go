@@ -57,7 +57,8 @@ func TestHeldAnswers(t *testing.T) {
 		if got.String() != want.String() {
 			t.Fatalf("got %d bytes, want %d, or in another order", got.Len(), want.Len())
 		}
-		if a.Close(); h.Size() != taken {
+		a.Close()
+		if h.Size() != taken {
 			t.Fatalf("%d bytes are still counted", h.Size()-taken)
 		}
 	})

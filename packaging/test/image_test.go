@@ -138,7 +138,8 @@ func TestImage(t *testing.T) {
 	id, group, _ := strings.Cut(config.Config.User, ":")
 	uid, err1 := strconv.Atoi(id)
 	gid, err2 := strconv.Atoi(group)
-	if must(t, "read its user", errors.Join(err1, err2)); uid == 0 {
+	must(t, "read its user", errors.Join(err1, err2))
+	if uid == 0 {
 		t.Error("the image runs as root")
 	}
 	env := append(config.Config.Env, "FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=127.0.0.1:0")

@@ -214,7 +214,8 @@ func (s *State) Change(c Change) Result {
 		if headers == nil {
 			headers = map[string]string{}
 		}
-		if delete(headers, name); value != nil {
+		delete(headers, name)
+		if value != nil {
 			headers[name] = *value
 		}
 	}

@@ -308,7 +308,8 @@ func TestBarred(t *testing.T) {
 		defer c.close()
 		k := c.keepers[1]
 		c.call(1, Success, Barred)
-		if c.want("after one refusal", BreakerOpen); k.Barred("email") != "refused" {
+		c.want("after one refusal", BreakerOpen)
+		if k.Barred("email") != "refused" {
 			t.Errorf("barred because of %q", k.Barred("email"))
 		}
 		settle(short.Recovery)

@@ -120,7 +120,8 @@ func TestNobodyIsRefusedForWantOfALeader(t *testing.T) {
 			}
 			for _, r := range all {
 				unavailable := n.client.Unavailable()
-				if w.outcome(r); !r.done || r.verdict().Reason != test.want {
+				w.outcome(r)
+				if !r.done || r.verdict().Reason != test.want {
 					t.Errorf("got %v (done %v), want %v", r.verdict().Reason, r.done, test.want)
 				}
 				if test.want == Unavailable && !unavailable && !n.client.Unavailable() {

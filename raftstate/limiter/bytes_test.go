@@ -73,7 +73,8 @@ func TestBytesAreUsedUp(t *testing.T) {
 	if last := store(1, 100); last.Reason != Allowed {
 		t.Errorf("100 units of 100: refused for %v", last.Reason)
 	}
-	if w.run(w.now + v.Retry); store(2, 1000).Reason != Allowed {
+	w.run(w.now + v.Retry)
+	if store(2, 1000).Reason != Allowed {
 		t.Error("refused on the next day")
 	}
 	if w.stored["2026-03-28"] != 1000 {

@@ -94,7 +94,8 @@ func TestQuotaIsUsedUp(t *testing.T) {
 			if quotas[0] == quotas[1] {
 				want = "[80 80 100 100]"
 			}
-			if slices.Sort(told); fmt.Sprint(told) != want {
+			slices.Sort(told)
+			if fmt.Sprint(told) != want {
 				t.Errorf("the account was told of %v %%, want %s", told, want)
 			}
 			if use := w.state.Use("a", l); use.Spent > 50 {

@@ -116,7 +116,8 @@ func TestARefusalFromBeforeARaiseIsNotRepeated(t *testing.T) {
 				t.Errorf("it has no slot until %s", e.refusal.noSlots)
 			}
 			e.prepareLocked(2 * time.Second)
-			if e.acceptLocked(&Grant{Reason: Rate, Wait: 30_000}, 2*time.Second, 2*time.Second); e.refusal.reason != Rate {
+			e.acceptLocked(&Grant{Reason: Rate, Wait: 30_000}, 2*time.Second, 2*time.Second)
+			if e.refusal.reason != Rate {
 				t.Error("the answer after that is not taken as read")
 			}
 		})

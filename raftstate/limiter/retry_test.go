@@ -69,7 +69,8 @@ func TestRetryAfterWhatOtherNodesHold(t *testing.T) {
 			t.Errorf("%d %% used: %d accepted, then %d more, %d of %d in all; refused for %v and %v", used, got, more, all,
 				l.Rate, v.Reason, v.Retry)
 		}
-		if w.run(w.now + time.Second); v.Retry < 30*time.Second {
+		w.run(w.now + time.Second)
+		if v.Retry < 30*time.Second {
 			_, v = w.spend(w.nodes[2], "a")
 		}
 		if v.Reason != Rate || v.Retry < 30*time.Second {

@@ -170,7 +170,8 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 			return found && a.Holdings[i].Slots > 0
 		}
 		for !holds() {
-			if w.run(w.now + time.Millisecond); w.now > 10*time.Second {
+			w.run(w.now + time.Millisecond)
+			if w.now > 10*time.Second {
 				t.Fatalf("seed %d: the node holds nothing", seed)
 			}
 		}

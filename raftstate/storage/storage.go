@@ -222,7 +222,8 @@ func (d *Storage) verify(cfg Config) error {
 			var entry raft.Log
 			err = d.read(i, &entry, cfg.Check)
 			if i > covered && err == nil {
-				if cfg.FSM.Apply(&entry); entry.Type == raft.LogConfiguration {
+				cfg.FSM.Apply(&entry)
+				if entry.Type == raft.LogConfiguration {
 					d.Members = raft.DecodeConfiguration(entry.Data).Servers
 				}
 			} else if i <= covered && errors.Is(err, raft.ErrLogNotFound) {

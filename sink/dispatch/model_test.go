@@ -64,7 +64,8 @@ func testModel(t *testing.T, open func(*testing.T, sink.Hooks) sinktest.QueueSto
 			name = []string{"insert", "cancel", "take over", "report"}[m.rng.IntN(4)]
 		}
 		steps[name]()
-		if m.settle(); t.Failed() {
+		m.settle()
+		if t.Failed() {
 			t.Fatalf("after %s", name)
 		}
 	}

@@ -369,7 +369,8 @@ func TestStopEmptiesTheLog(t *testing.T) {
 			var calls atomic.Int32
 			hold := make(chan struct{})
 			w.store.Intercept = func(context.Context) error {
-				if <-hold; tc.fault != nil {
+				<-hold
+				if tc.fault != nil {
 					if n := calls.Add(1) - 1; n >= tc.from && n <= tc.to {
 						return tc.fault
 					}

@@ -163,7 +163,8 @@ func TestFilesComeInTurn(t *testing.T) {
 			t.Errorf("the last of %d mails comes after %v", mails, last)
 		}
 		time.Sleep(mails*turnEvery + time.Second)
-		if w.turn("b"); len(w.told) != 1 {
+		w.turn("b")
+		if len(w.told) != 1 {
 			t.Errorf("%d accounts are remembered", len(w.told))
 		}
 	})

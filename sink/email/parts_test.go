@@ -88,7 +88,8 @@ func TestFileNames(t *testing.T) {
 			t.Errorf("%s: got %s", name, got.Text)
 		}
 		files := map[string]string{}
-		if filesOf(t, m.Header.Get("Content-Type"), m.Body, files); files[name+" application/pdf "] != "x" {
+		filesOf(t, m.Header.Get("Content-Type"), m.Body, files)
+		if files[name+" application/pdf "] != "x" {
 			t.Errorf("%s: got %q", name, files)
 		}
 	}

@@ -150,7 +150,8 @@ func TestRetentionGivesSpaceBack(t *testing.T) {
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
 	for diskBytes(w.cfg.Dir) > 60<<20 { // it goes up and down between 22 and 41, however many rounds there are; if nothing were deleted there were 117
-		if <-tick.C; time.Now().After(deadline) {
+		<-tick.C
+		if time.Now().After(deadline) {
 			t.Fatalf("the empty store has %d MiB on disk", diskBytes(w.cfg.Dir)>>20)
 		}
 	}

@@ -31,7 +31,8 @@ func TestSlowQueries(t *testing.T) {
 		}
 		return testutil.ToFloat64(s.metrics.Slow.WithLabelValues("get"))
 	}
-	if ask(); ask() != 2 {
+	ask()
+	if ask() != 2 {
 		t.Errorf("%v slow queries are counted, want 2", testutil.ToFloat64(s.metrics.Slow.WithLabelValues("get")))
 	}
 	if text := log.String(); strings.Count(text, `msg="slow query" query=get duration_ms=`) != 1 || strings.Contains(text, "acme") {

@@ -133,7 +133,8 @@ func TestOneHistory(t *testing.T) {
 	}
 
 	control := (*group)(nil).member(t, db1, db1.URLOfBoth(db2), 4)
-	if control.stores(t); count(db1) != 3 {
+	control.stores(t)
+	if count(db1) != 3 {
 		t.Error("control: a node that knows of no history does not use the old primary, either")
 	}
 	control.stop()

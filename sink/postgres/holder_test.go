@@ -30,9 +30,11 @@ func (w *world) begin(t *testing.T) process {
 	ended := make(chan error, 1)
 	go func() { ended <- w.Run(ctx) }()
 	stop := func() {
-		if cancel(); ctx.Err() != nil {
+		cancel()
+		if ctx.Err() != nil {
 			err := <-ended
-			if ended <- err; err != nil {
+			ended <- err
+			if err != nil {
 				t.Errorf("run: %v", err)
 			}
 			w.Close()

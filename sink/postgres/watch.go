@@ -176,7 +176,8 @@ func (w *watch) loop(ctx context.Context) {
 // step changes the health after a look at the database, if the look before it said the same.
 func (w *watch) step(err error) {
 	up := w.Health().Up
-	if w.against++; up == (err == nil) {
+	w.against++
+	if up == (err == nil) {
 		w.against = 0
 	}
 	switch {

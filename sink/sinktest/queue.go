@@ -41,7 +41,8 @@ func (h *Heard) end(r *message.Record) {
 	if h.ended == nil {
 		h.ended = make(map[message.ID]int)
 	}
-	if h.ended[r.ID]++; !r.Ended() {
+	h.ended[r.ID]++
+	if !r.Ended() {
 		h.ended[r.ID] = -1
 	}
 }

@@ -43,7 +43,8 @@ func (g *group) Get(id string) (e *endpoint.Endpoint, deleted bool) {
 }
 
 func (g *group) observe(_ context.Context, c endpoint.Observe) (*endpoint.Endpoint, error) {
-	if g.told++; g.err != nil {
+	g.told++
+	if g.err != nil {
 		return nil, g.err
 	}
 	r := g.Observe(c)

@@ -20,7 +20,8 @@ func TestCompactorsEndWithTheDatabase(t *testing.T) {
 		t.Fatal(err)
 	}
 	db.used = time.Now().Add(-time.Hour)
-	if db.Rest(); !db.stopped {
+	db.Rest()
+	if !db.stopped {
 		t.Fatal("they do not rest")
 	}
 	if err := db.Flatten(); err != nil {

@@ -60,7 +60,8 @@ func TestAllocateAndPunchHole(t *testing.T) {
 	if _, err := f.Write(bytes.Repeat([]byte("x"), size)); err != nil || SyncData(f) != nil {
 		t.Fatal(err)
 	}
-	if PunchHole(f, 0, size); blocks(size) >= size {
+	PunchHole(f, 0, size)
+	if blocks(size) >= size {
 		t.Error("it has its blocks still")
 	}
 }
