@@ -202,6 +202,7 @@ func TestAKeyAloneStaysHidden(t *testing.T) {
 	for key, s := range map[string]Settings{
 		"pasted":   {URL: "/hooks/T01/pasted/{{urlquery .To}}"},
 		"pas+ted/": {URL: "/?message={{urlquery .Body}}&key=pas%2Bted%2F&channel=sms"},
+		"PASTED":   {Headers: map[string]message.Secret{"X-Auth": `{{basic "me" "PASTED"}}`}},
 		"Pasted":   {Headers: map[string]message.Secret{"X-Auth": `user="me", key="Pasted"`}},
 	} {
 		c := open(t, s, func(w http.ResponseWriter, _ *http.Request) {
@@ -241,6 +242,23 @@ func TestEscaping(t *testing.T) {
 		refused := len(got) == 1 && got[0].Line == 3 && got[0].Text == escapeAdvice("json")
 		if safe && len(got) > 0 || !safe && !refused {
 			t.Errorf("%s: got %v", value, got)
+		}
+	}
+}
+
+// TestEscapingGoesByTheType, however that is written, and even if the example gives no body.
+func TestEscapingGoesByTheType(t *testing.T) {
+	for kind, want := range map[string]string{
+		"":                                  escapeAdvice("json"),
+		"Application/JSON":                  escapeAdvice("json"),
+		"application/X-WWW-FORM-URLENCODED": escapeAdvice("urlquery"),
+		"{{if .To}}text/plain{{end}}":       "must be written out",
+	} {
+		s := Settings{URL: "https://a.example/", Method: http.MethodPost,
+			Headers: map[string]message.Secret{"content-type": message.Secret(kind)},
+			Body:    `{{if eq .Account "one"}}"{{.Body}}"{{end}}`}
+		if got := s.Mistakes(); len(got) != 1 || !strings.HasPrefix(got[0].Text, want) {
+			t.Errorf("%q: got %v", kind, got)
 		}
 	}
 }

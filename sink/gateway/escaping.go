@@ -32,6 +32,19 @@ var harmless = []string{"urlquery", "len", "not", "eq", "ne", "lt", "le", "gt", 
 // trusted are the fields in which no customer can write.
 var trusted = []string{".ID", ".Priority", ".From", ".Token"}
 
+// checkEscaping returns the first place where the URL or the body can get a customer's text as it
+// is. Headers have no values that a text could end: see call.check.
+func (s *Settings) checkEscaping(t *templates) (mistake *Mistake) {
+	escapes := map[string]string{"url": "urlquery", "body": escapeFor(s.mediaType())}
+	sources := s.templates()
+	for _, one := range t.all {
+		if escape := escapes[one.Name()]; escape != "" {
+			mistake = cmp.Or(mistake, unescaped(one, sources[one.Name()], escape))
+		}
+	}
+	return mistake
+}
+
 // unescaped returns a mistake if a template, with this source, can write a customer's text that has
 // not gone through the function escape.
 func unescaped(t *template.Template, source, escape string) *Mistake {
@@ -47,7 +60,8 @@ func unescaped(t *template.Template, source, escape string) *Mistake {
 
 func escapeAdvice(escape string) string {
 	text := fmt.Sprintf("has a customer's text as it is, with which they could change the call; "+
-		"write {{%s .Body}} in place of {{.Body}}, and likewise for the other fields", escape)
+		"write {{%s .Body}} in place of {{.Body}}, and likewise for other fields and for variables",
+		escape)
 	if escape == "json" {
 		text += ", without quotes around it; " +
 			"for another format than JSON, set the header Content-Type"
