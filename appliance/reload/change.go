@@ -80,12 +80,12 @@ func (r *Reloads) change(files config.Config, v Version) Result {
 	case len(result.Applied) == 0:
 		edited, otherTexts := config.Diff(s.files, files), !maps.Equal(s.texts, v.Files)
 		s.files, s.texts = files, v.Files
-		if otherTexts {
-			r.enact(&s, edited, v)
-		}
-		result.Outcome, result.Version = Unchanged, s.version
+		result.Outcome = Unchanged
 		if len(kept) > 0 {
 			result.Outcome = Rejected
+		} else if otherTexts {
+			r.enact(&s, edited, v)
+			result.Version = s.version
 		}
 		r.cfg.Logger.Info("configuration: nothing to apply",
 			"who", v.Who, "source", v.Source, "waiting_for_restart", len(waiting))
