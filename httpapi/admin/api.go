@@ -29,8 +29,6 @@
 // atMachine). Each change is logged with its author.
 package admin
 
-import ()
-
 // Readiness is the answer to GET /readyz. Only if it is unready, the status is 503.
 type Readiness struct {
 	Status string           `json:"status"`          // ready, degraded or unready

@@ -221,6 +221,21 @@ func TestRecord(t *testing.T) {
 	}
 }
 
+// TestStrangersCannotFillTheRecord, and so push out of it what operators have done.
+func TestStrangersCannotFillTheRecord(t *testing.T) {
+	w := newWorld(t)
+	long := strings.Repeat("X", 10_000)
+	for range 20 {
+		call(w.Ops(false), "DELETE", "/login", "")
+		call(w.Ops(false), long, "/login", "")
+		call(w.Ops(true), "POST", "/nothing", "")
+	}
+	call(w.Ops(false), long, "/admin/v1/accounts/"+long, "", "Authorization", "Bearer wrong")
+	if lines := w.cfg.Record.Latest(); len(lines) != 1 || len(lines[0]) > 500 {
+		t.Errorf("got %d lines, want a short one for the wrong token: %.300s", len(lines), lines[0])
+	}
+}
+
 func TestWithoutToken(t *testing.T) {
 	w := newWorld(t, func(w *world) { w.tokens = nil })
 	for target, want := range map[string][2]int{ // on loopback, elsewhere

@@ -2,6 +2,7 @@ package admin
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"maps"
 	"net/http"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -48,17 +50,39 @@ func shownOf(body []byte, names []string, free bool) map[string]any {
 
 // shown returns the method and path of a request as they may be logged.
 func (h *Handler) shown(r *http.Request) string {
+	method := cut(r.Method, len(http.MethodOptions))
 	for _, path := range h.paths {
 		if text, ok := httpapi.ShownPath(path, r.URL.Path, pathShown); ok {
-			return r.Method + " " + text
+			return method + " " + cut(withoutSecrets(text), longestPath)
 		}
 	}
-	return r.Method + " " + hidden
+	return method + " " + hidden
+}
+
+// People paste an API key or a token where its name belongs. The first has its id in it.
+var (
+	pastedKey   = regexp.MustCompile(`fb_(?:live|test)_([a-z2-7]{12})_[^/]*`)
+	pastedToken = regexp.MustCompile(`fb_(?:admin|link)_[^/]{26,}`)
+)
+
+// withoutSecrets returns a path, or a part of one, with an id in place of each API key, and without
+// tokens.
+func withoutSecrets(text string) string {
+	return pastedToken.ReplaceAllString(pastedKey.ReplaceAllString(text, "$1"), hidden)
+}
+
+// cut shortens a text that a caller has chosen to at most so many characters.
+func cut(text string, most int) string {
+	if runes := []rune(text); len(runes) > most {
+		return string(runes[:most]) + hidden
+	}
+	return text
 }
 
 const (
-	longestValue = 80 // characters of a value in words; the record has the whole body beside them
-	longestList  = 3  // items; of longer lists the words have only the number
+	longestPath  = 200 // characters
+	longestValue = 80  // characters of a value in words; the record has the whole body beside them
+	longestList  = 3   // items; of longer lists the words have only the number
 )
 
 // what says in words what a request asks for, such as "change account acme (tier: basic)". It uses
@@ -108,14 +132,7 @@ func inWords(value any) string {
 		}
 		return strings.Join(items, " ")
 	}
-	text := []rune(fmt.Sprint(value))
-	switch {
-	case len(text) == 0:
-		return "none"
-	case len(text) > longestValue:
-		return string(text[:longestValue]) + hidden
-	}
-	return string(text)
+	return cmp.Or(cut(fmt.Sprint(value), longestValue), "none")
 }
 
 // logged logs each change, each attempt at one, and every fault of the appliance itself.
@@ -140,6 +157,8 @@ func (h *Handler) logged(x *Request, p *problem.Problem, err error) {
 	case p != nil && (p.Code == problem.Unauthenticated || p.Code == problem.Forbidden):
 		level, text = slog.LevelWarn, "admin: access refused"
 		recorded = x.HTTP.Header.Get("Authorization") != "" && h.cfg.Record.loginFails()
+	case x.by.actor == "": // anybody can ask for this, as often as they like
+		recorded = false
 	case x.changes() && p != nil:
 		level, text = slog.LevelInfo, "admin: change refused"
 	case x.changes():

@@ -58,9 +58,10 @@ func (x *Request) Actor() string { return x.by.actor }
 // Role is the caller's.
 func (x *Request) Role() string { return x.by.role }
 
-// Param returns a part of the path. For the account, use the field Account.
+// Param returns a part of the path. For the account, use the field Account. It has no secret that
+// somebody has pasted there, as it may go into the group's log: a key stands for its id.
 func (x *Request) Param(name string) string {
-	return httprouter.ParamsFromContext(x.Context()).ByName(name)
+	return withoutSecrets(httprouter.ParamsFromContext(x.Context()).ByName(name))
 }
 
 // Query returns a parameter of the query string.

@@ -91,6 +91,7 @@ func (h *Handler) login(x *Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	x.by = by
 	switch {
 	case link != "":
 		x.setSession(link, int(time.Until(by.ends)/time.Second))
