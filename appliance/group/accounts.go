@@ -6,6 +6,7 @@ package group
 
 import (
 	"net/http"
+	"slices"
 
 	"forebay/appliance/config"
 	"forebay/httpapi"
@@ -237,5 +238,10 @@ func (g Group) createKey(x *admin.Request, body CreateKey) (any, error) {
 
 func (g Group) revokeKey(x *admin.Request) (any, error) {
 	revoke := account.RevokeKey{Account: x.Account, ID: x.Param("key"), If: x.Match()}
+	ofPlatform, _ := g.State.Access.Keys("") // only an account that does not exist is an error
+	named := func(k account.Key) bool { return k.ID == revoke.ID }
+	if x.Role() == admin.Billing && slices.ContainsFunc(ofPlatform, named) {
+		return nil, problem.New(problem.Forbidden, "this token may only revoke the keys of accounts")
+	}
 	return g.State.Access.RevokeKey(x.Context(), revoke)
 }
