@@ -329,6 +329,9 @@ func (t *Tracker) erasePage(
 		return nil, err
 	}
 	p := personPage{Page: list}
+	if err := t.eraseCallbacksElsewhere(ctx, list.Records); err != nil {
+		return nil, err
+	}
 	if err := t.erase(ctx, list.Records); err != nil {
 		return nil, err
 	}
@@ -375,6 +378,36 @@ func (t *Tracker) erase(ctx context.Context, all []message.Record) error {
 		}
 	}
 	return t.cfg.Store.Erase(ctx, ids)
+}
+
+// eraseCallbacksElsewhere erases the callbacks of messages in the stores of other nodes: one that
+// is requeued comes into that of the node that was asked.
+func (t *Tracker) eraseCallbacksElsewhere(ctx context.Context, of []message.Record) (err error) {
+	if t.cfg.Shared || len(of) == 0 {
+		return nil
+	}
+	var ids []message.ID
+	for i := range of {
+		ids = append(ids, of[i].ID)
+	}
+	admin.AskOthers(ctx, t.cfg.Nodes, request(routeCallbacks, "", ids),
+		func(_ any, miss error) { err = errors.Join(err, miss) })
+	return err
+}
+
+func (t *Tracker) eraseCallbacksHere(ctx context.Context, _ string, of []message.ID) (any, error) {
+	var all []message.Record
+	for _, id := range of {
+		callbacks, err := t.callbacksOf(ctx, id)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, callbacks...)
+	}
+	if len(all) == 0 {
+		return nil, nil
+	}
+	return nil, t.erase(ctx, all)
 }
 
 // end cancels a message that is open. While it is being sent, end waits for the outcome.

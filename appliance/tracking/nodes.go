@@ -20,6 +20,7 @@ const (
 	routeDeliveries = "NODE /deliveries"
 	routeReports    = "NODE /reports"
 	routeKeys       = "NODE /idempotency-keys"
+	routeCallbacks  = "NODE /erased-callbacks"
 )
 
 // ofNodes returns the operations that are only steps of others, so that only nodes ask for them.
@@ -43,6 +44,9 @@ func (t *Tracker) ofNodes() []admin.Operation {
 	}, {
 		Route: routeKeys, Words: "say which idempotency keys are taken",
 		Here: admin.HereWith(t.keysHere),
+	}, {
+		Route: routeCallbacks, Words: "erase the callbacks of another node's messages",
+		Here: forAccount(t.eraseCallbacksHere),
 	}}
 }
 
