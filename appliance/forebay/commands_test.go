@@ -191,11 +191,17 @@ func TestRequeueRate(t *testing.T) {
 func TestUsage(t *testing.T) {
 	dir := t.TempDir()
 	for args, want := range map[string]string{
-		"acount":                            `forebay: unknown command "acount"; did you mean account?`,
-		"usage acme --month 2026-13":        `not a month`,
-		"send":                              "Add the TEXT",
-		"send --html=":                      "Add the TEXT",
-		"account":                           "forebay account: which command?",
+		"acount":                     `forebay: unknown command "acount"; did you mean account?`,
+		"usage acme --month 2026-13": `not a month`,
+		"send":                       "Add the TEXT",
+		"send --html=":               "Add the TEXT",
+		"account":                    "forebay account: which command?",
+		"erase":                      "Add either --to or --account",
+		"export --to a --account b":  "Add either --to or --account",
+		"message requeue --status failed --account=": "is empty",
+		"key create":                        "Name an account",
+		"key create acme --platform":        "Name an account",
+		"key create acme --expires 500ms":   "at least 1s",
 		"account creat":                     "did you mean create?",
 		"completion tcsh":                   "unknown command",
 		"--colour":                          "unknown flag: --colour; see `forebay --help`",
@@ -443,7 +449,7 @@ func TestCommandsWithoutServer(t *testing.T) {
 		switch path {
 		case "forebay account create":
 			words = append(words, "--tier", "basic")
-		case "forebay sender test":
+		case "forebay sender test", "forebay erase", "forebay export":
 			words = append(words, "--to", "a@example.org")
 		case "forebay account set":
 			words = append(words, "--name", "n")

@@ -80,14 +80,17 @@ func messageFollowCommand(a *app) *cobra.Command {
 }
 
 func exportCommand(a *app) *cobra.Command {
-	var of tracking.Person
-	cmd := command("export", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-		_, err := c.Stream(ctx, requestOf("export"), of, a.stdout)
+	o := newOperation(command("export", nil), nil, filter("to", "account"), usable(whose))
+	o.routes = []string{requestOf("export")}
+	o.RunE = a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
+		request, body, err := o.fill(args)
+		if err != nil {
+			return err
+		}
+		_, err = c.Stream(ctx, request, body, a.stdout)
 		return err
-	}))
-	cmd.Flags().StringVar(&of.To, "to", "", "")
-	cmd.Flags().StringVar(&of.Account, "account", "", "")
-	return cmd
+	})
+	return o.Command
 }
 
 func usageTable(w io.Writer, answer any) {
@@ -100,7 +103,7 @@ const requeueStep = 1000 // how many messages one request may requeue
 func messageRequeueCommand(a *app) *cobra.Command {
 	order, callbacks, rate, yes := tracking.RequeueOrder{}, false, 0, false
 	o := newOperation(command("requeue [ID…]", nil), nil, // its flags select the messages
-		text("channel", "account"), since, until, flag("status", "status", requeueable))
+		filter("channel", "account"), since, until, flag("status", "status", requeueable))
 	o.RunE = a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		if filtered := len(o.given) > 0 || callbacks; filtered == (len(args) > 0) || filtered && o.given["status"] == nil {
 			return usagef("forebay message requeue: which messages? Name them by ID, or select them with --status failed")

@@ -153,7 +153,8 @@ type operation struct {
 	names  []string // of its arguments, under which those are sent that the path does not take
 	// given is what arguments and flags say: members of the body or, without one, parameters.
 	given    map[string]any
-	required string // the name of a flag
+	required string                                           // the name of a flag
+	check    func(given map[string]any, args []string) string // see usable
 	view     view
 	judge    func(answer any) error // decides by the answer whether the command has failed
 }
@@ -209,6 +210,11 @@ func (o *operation) send(a *app) func(context.Context, *admin.Client, []string) 
 
 // fill returns the request for a command line, and its body if it has one.
 func (o *operation) fill(args []string) (request string, body any, err error) {
+	if o.check != nil {
+		if wrong := o.check(o.given, args); wrong != "" {
+			return "", nil, usagef("%s: %s", o.CommandPath(), wrong)
+		}
+	}
 	request, inPath := requestFor(o.routes, args)
 	for i, text := range args {
 		value, err := argument(strings.Fields(o.Use)[i+1], text)
@@ -237,6 +243,9 @@ func (o *operation) fill(args []string) (request string, body any, err error) {
 
 // argument reads an argument. Its name in the use line says what it must be.
 func argument(name, text string) (any, error) {
+	if text == "" {
+		return nil, usagef("%s is empty", strings.Trim(name, "[]"))
+	}
 	switch name {
 	case "NODE":
 		return parseNode(text)

@@ -44,7 +44,8 @@ func options() map[string][]option {
 		"account secret rotate": {prints(line("secret"))},
 
 		"key create": {prints(line("key")), yes("platform"), yes("test"),
-			text("prefix", "rights", "label"), flag("expires", "ttl-seconds", lifetime)},
+			text("prefix", "rights", "label"), flag("expires", "ttl-seconds", lifetime),
+			usable(forWhom)},
 		"key list":   {key},
 		"key revoke": {key},
 
@@ -83,13 +84,13 @@ func options() map[string][]option {
 		"config diff": {sentAs("from", "to")},
 
 		"message list": {since, until, flag("limit", "limit", pageSize),
-			text("account", "status", "channel", "to", "client-ref", "cursor"),
+			filter("account", "status", "channel", "to", "client-ref"), text("cursor"),
 			prints(columns("id", "accepted_at", "status", "channel", "priority", "account", "to",
 				"client_ref"))},
 
 		"usage":  {prints(usageTable), flag("month", "month", month), text("deleted")},
 		"record": {prints(columns("time", "node", "actor", "remote", "what", "code"))},
-		"erase":  {text("to", "account")},
+		"erase":  {filter("to", "account"), usable(whose)},
 		"audit":  {judged(noneMissing), flag("since", "since", moment), text("node")},
 	}
 }
@@ -109,6 +110,42 @@ func text(names ...string) option {
 			flag(name, name, asIs)(o)
 		}
 	}
+}
+
+// filter is text for flags that select messages. An empty one would select all, and is more likely
+// a variable that is not set.
+func filter(names ...string) option {
+	return func(o *operation) {
+		for _, name := range names {
+			flag(name, name, notEmpty)(o)
+		}
+	}
+}
+
+func notEmpty(text string) (any, error) {
+	if text == "" {
+		return nil, errors.New("is empty; leave the flag out to select all")
+	}
+	return text, nil
+}
+
+// usable refuses a command line if check says what is wrong with it.
+func usable(check func(given map[string]any, args []string) string) option {
+	return func(o *operation) { o.check = check }
+}
+
+func forWhom(given map[string]any, args []string) string {
+	if platform := given["platform"] == true; platform == (len(args) > 0) {
+		return "for whom is the key? Name an account or, for all accounts, add --platform"
+	}
+	return ""
+}
+
+func whose(given map[string]any, _ []string) string {
+	if len(given) != 1 {
+		return "whose messages? Add either --to or --account"
+	}
+	return ""
 }
 
 func required(name string) option {
@@ -138,6 +175,9 @@ func asIs(text string) (any, error) { return text, nil }
 
 func lifetime(text string) (any, error) {
 	d, err := config.ParseDuration(text)
+	if err == nil && d < time.Second { // 0 would mean for ever
+		err = errors.New("write at least 1s, or leave the flag out")
+	}
 	return int64(d.Seconds()), err
 }
 
