@@ -50,7 +50,8 @@ func (a *admission) check(x *exchange) (err error) {
 	}
 	mayShared := x.route.shared && x.who.May(message.RightEndpoints)
 	if !x.who.May(x.route.right) && !mayShared {
-		return forbidden("This key may only " + x.who.Rights + ".")
+		return problem.New(problem.Forbidden, "This key may only "+x.who.Rights+".",
+			problem.Field{Parameter: "Authorization", Detail: "must be a key with more rights"})
 	}
 	if p := checkAccept(x.r.Header, x.route.answer); p != nil && x.route.answer != "" {
 		return p

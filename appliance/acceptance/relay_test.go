@@ -397,7 +397,10 @@ func TestRelaySaysWhatToCorrect(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t)
 	a.insert("", "order-", 1)
+	reader, err := a.node.Admin.CreateKey(t.Context(), "acme", group.CreateKey{Rights: "read"})
+	must(t, "make a key", err)
 	for _, c := range []struct{ database, key, want string }{
+		{a.pg.URL(), reader.Secret, "may not send"},
 		{a.pg.URL(), "fb_live_secret", "does not know the API key"},
 		{a.pg.NewDatabase(), a.node.Key, "--print-schema"},
 		{"postgres://shop:secret@db:port/shop", a.node.Key, "cannot be read"},

@@ -27,7 +27,7 @@ const (
 	maxHold   = time.Minute     // an account that has used up its month may get another plan
 )
 
-var errKey = errors.New("the appliance does not know the API key; " +
+var errKey = errors.New("the appliance does not know the API key, or it may not send; " +
 	"`forebay key list` shows which are valid")
 
 // rowFaults are the refusals that are about the row itself. Any other one may pass.
@@ -86,6 +86,10 @@ func readAnswer(response *http.Response) (*problem.Problem, error) {
 		return nil, fmt.Errorf("the answer %q is not an appliance's; check --url", response.Status)
 	}
 	if refusal.Code == problem.Unauthenticated {
+		return nil, errKey
+	}
+	ofKey := func(f problem.Field) bool { return f.Parameter == "Authorization" }
+	if slices.ContainsFunc(refusal.Errors, ofKey) {
 		return nil, errKey
 	}
 	if seconds, err := strconv.Atoi(response.Header.Get("Retry-After")); err == nil {

@@ -36,7 +36,7 @@ type Problem struct {
 
 type Field struct {
 	// Pointer leads to a member of the body, such as "#/to" (RFC 6901 §6). Or Parameter names one
-	// of the query string.
+	// of the query string, or a header.
 	Pointer   string `json:"pointer,omitzero"`
 	Parameter string `json:"parameter,omitzero"`
 	Detail    string `json:"detail"`
