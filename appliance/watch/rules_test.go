@@ -98,7 +98,10 @@ func TestEveryAlert(t *testing.T) {
 		}, "webhooks_failing", "critical", "", "Only 20 of the 200 webhook addresses that were called in the last two minutes took their message."},
 		{"channel stopped", func(s *Status) {
 			s.Channels = []dispatch.Stats{{Name: "whatsapp", Stopped: "bad credentials"}}
-		}, "channel_stopped", "critical", "whatsapp", "channels.whatsapp"},
+		}, "channel_stopped", "critical", "whatsapp", "Channel whatsapp has stopped: bad credentials"},
+		{"a sender that was removed", func(s *Status) {
+			s.ChannelsOff = map[string]int{"sms": 12}
+		}, "channel_off", "warning", "sms", "12 messages wait for sms"},
 		{"a mailbox that lets nobody in", func(s *Status) {
 			s.Channels = []dispatch.Stats{{Name: "acme-relay", Mailbox: "imap: NO Authentication failed."}}
 		}, "mailbox_unread", "warning", "acme-relay", "can't be read: imap: NO Authentication failed."},

@@ -28,6 +28,8 @@ type Status struct {
 	Log           LogStatus        `json:"log"`
 	Store         StoreStatus      `json:"store"`
 	Channels      []dispatch.Stats `json:"channels"` // by name
+	// ChannelsOff says how many messages wait for channels and senders that are not there.
+	ChannelsOff map[string]int `json:"channels_off,omitempty"`
 	// Stuck has messages that should go on and don't; some of each kind.
 	Stuck    []sink.Stuck    `json:"stuck,omitzero"`
 	Breakers []gate.Status   `json:"breakers,omitzero"` // by name
