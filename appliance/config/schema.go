@@ -319,7 +319,7 @@ func Diff(from, to Config) (changes []Change) {
 			if is {
 				c.New = now.Text()
 			}
-			if c.Old == c.New {
+			if was && is && c.Old == c.New {
 				c.Old, c.New = strings.TrimSpace(c.Old+" (old content)"), strings.TrimSpace(c.New+" (new content)")
 			}
 			changes = append(changes, c)
