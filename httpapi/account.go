@@ -298,6 +298,7 @@ const entryBytes = 100
 // CSV.
 func (a *API) suppress(x *exchange) error {
 	address := strings.TrimPrefix(x.params.ByName("address"), "/") // see openAPIPath
+	address = message.WithoutName(address)
 	list := []message.Suppression{{Account: x.who.Account, Address: message.ListedAs(address)}}
 	if x.r.Method == http.MethodPut {
 		err := x.withBody(&a.others, func(text []byte) (err error) {
@@ -360,7 +361,7 @@ func readSuppressions(
 		line = append(line, "", "")
 		l := message.Suppression{
 			Account: x.who.Account,
-			Address: message.ListedAs(message.CleanAddress(line[0])),
+			Address: message.ListedAs(message.CleanAddress(message.WithoutName(line[0]))),
 			Reason:  cmp.Or(line[1], message.Manual),
 			At:      x.start,
 		}

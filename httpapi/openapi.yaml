@@ -1533,7 +1533,7 @@ components:
             An e-mail address may have a name, here and in `cc`, `bcc` and `reply_to`, as in `Ann Example <ann@example.org>`. Only the
             e-mail shows the name. Answers, searches and the suppression list have the address alone.
         payload:
-          description: "`webhook` only. Any JSON value, which is sent exactly as it is written here. Use `body` for text."
+          description: "`webhook` only. Any JSON value but `null`, which is sent exactly as it is written here. Use `body` for text: it is sent as `text/plain`, unless it is a JSON object or array."
         body:
           type: [string, "null"]
           description: Required unless `template`, `media`, `html` or `payload` is given. For `whatsapp`, at most 4,096 characters, and not together with `template` or `media`.
@@ -1879,7 +1879,7 @@ components:
       required: [detail]
       properties:
         pointer: {type: string, description: "The field in the body (RFC 6901), for example `#/to`."}
-        parameter: {type: string, description: "The query parameter."}
+        parameter: {type: string, description: "The query parameter, or the header."}
         detail: {type: string}
 
     MessageEvent:

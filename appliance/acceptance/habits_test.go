@@ -73,7 +73,7 @@ func TestRecipientsWithNames(t *testing.T) {
 		}
 	}
 
-	n.Ask(http.MethodPut, "/v1/suppressions/bob@example.org", "")
+	n.Ask(http.MethodPut, "/v1/suppressions/Bob%20%3Cbob@example.org%3E", "")
 	n.AwaitStatus(n.Post(mailTo("Somebody Else <Bob@example.org>")), "suppressed")
 	n.AwaitStatus(n.Post(order), "suppressed") // for its copy
 
