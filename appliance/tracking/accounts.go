@@ -329,9 +329,6 @@ func (t *Tracker) erasePage(
 		return nil, err
 	}
 	p := personPage{Page: list}
-	if err := t.eraseCallbacksElsewhere(ctx, list.Records); err != nil {
-		return nil, err
-	}
 	if err := t.erase(ctx, list.Records); err != nil {
 		return nil, err
 	}
@@ -377,18 +374,24 @@ func (t *Tracker) erase(ctx context.Context, all []message.Record) error {
 			all = append(all, callbacks...)
 		}
 	}
+	// This comes first: once the messages are erased, a second try would not find them.
+	if err := t.eraseCallbacksElsewhere(ctx, all); err != nil {
+		return err
+	}
 	return t.cfg.Store.Erase(ctx, ids)
 }
 
 // eraseCallbacksElsewhere erases the callbacks of messages in the stores of other nodes: one that
 // is requeued comes into that of the node that was asked.
 func (t *Tracker) eraseCallbacksElsewhere(ctx context.Context, of []message.Record) (err error) {
-	if t.cfg.Shared || len(of) == 0 {
-		return nil
-	}
 	var ids []message.ID
 	for i := range of {
-		ids = append(ids, of[i].ID)
+		if !of[i].Derived() {
+			ids = append(ids, of[i].ID)
+		}
+	}
+	if t.cfg.Shared || len(ids) == 0 {
+		return nil
 	}
 	admin.AskOthers(ctx, t.cfg.Nodes, request(routeCallbacks, "", ids),
 		func(_ any, miss error) { err = errors.Join(err, miss) })

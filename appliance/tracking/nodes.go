@@ -46,6 +46,7 @@ func (t *Tracker) ofNodes() []admin.Operation {
 		Here: admin.HereWith(t.keysHere),
 	}, {
 		Route: routeCallbacks, Words: "erase the callbacks of another node's messages",
+		Long: true, // it waits for those that are being sent
 		Here: forAccount(t.eraseCallbacksHere),
 	}}
 }
