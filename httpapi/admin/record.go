@@ -61,8 +61,8 @@ func (h *Handler) shown(r *http.Request) string {
 
 // People paste an API key or a token where its name belongs. The first has its id in it.
 var (
-	pastedKey   = regexp.MustCompile(`fb_(?:live|test)_([a-z2-7]{12})_[^/]*`)
-	pastedToken = regexp.MustCompile(`fb_(?:admin|link)_[^/]{26,}`)
+	pastedKey   = regexp.MustCompile(`fb_(?:live|test)_([a-z2-7]{12})_[a-z2-7]{26}[^/]*`)
+	pastedToken = regexp.MustCompile(`fb_(?:admin_[A-Z2-7]{26}|link_[^/]{80})[^/]*`)
 )
 
 // withoutSecrets returns a path, or a part of one, with an id in place of each API key, and without
@@ -156,7 +156,7 @@ func (h *Handler) logged(x *Request, p *problem.Problem, err error) {
 		level, text = slog.LevelError, "admin: request failed"
 	case p != nil && (p.Code == problem.Unauthenticated || p.Code == problem.Forbidden):
 		level, text = slog.LevelWarn, "admin: access refused"
-		recorded = x.HTTP.Header.Get("Authorization") != "" && h.cfg.Record.loginFails()
+		recorded = x.HTTP.Header.Get("Authorization") != "" && h.cfg.Record.refusal(x.by.actor)
 	case x.by.actor == "": // anybody can ask for this, as often as they like
 		recorded = false
 	case x.changes() && p != nil:
@@ -188,7 +188,7 @@ type Record struct {
 	Path string
 	Node uint16
 
-	refused atomic.Int64 // when a login has failed last, in Unix seconds
+	refused atomic.Int64 // when an operator was refused last, in Unix seconds
 	mu      sync.Mutex   // is held while a line is written
 
 	readings sync.Mutex                 // guards what follows
@@ -229,9 +229,12 @@ func (r *Record) Latest() (lines []jsontext.Value) {
 	return lines
 }
 
-// loginFails reports whether a failed login is recorded. That is so once a second, as otherwise
-// anybody could fill the file.
-func (r *Record) loginFails() bool {
+// refusal reports whether it is recorded that an actor was refused. That is so once a second, and
+// for strangers once a minute, as otherwise they could push all else out of the record.
+func (r *Record) refusal(actor string) bool {
+	if actor == "" {
+		return r.firstThisMinute("")
+	}
 	now := time.Now().Unix()
 	return r.refused.Swap(now) != now
 }
