@@ -78,12 +78,13 @@ func (r *Reloads) change(files config.Config, v Version) Result {
 		s.lastError = v.Reason
 		takenBack(&result, v.Reason)
 	case len(result.Applied) == 0:
-		edited, otherTexts := config.Diff(s.files, files), !maps.Equal(s.texts, v.Files)
-		s.files, s.texts = files, v.Files
+		edited := config.Diff(s.files, files)
+		s.files = files
 		result.Outcome = Unchanged
 		if len(kept) > 0 {
 			result.Outcome = Rejected
-		} else if otherTexts {
+		} else if !maps.Equal(s.texts, v.Files) {
+			s.texts = v.Files
 			r.enact(&s, edited, v)
 			result.Version = s.version
 		}
