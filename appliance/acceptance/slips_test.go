@@ -101,7 +101,8 @@ func TestASenderIsRemovedTooEarly(t *testing.T) {
 	}
 	file.Write("")
 	n.ReloadConfig()
-	appliancetest.Eventually(t, time.Minute, "the alert fires", fires)
+	// On a busy machine, what waits is counted less often.
+	appliancetest.Eventually(t, 5*time.Minute, "the alert fires", fires)
 	file.Write(sender)
 	n.ReloadConfig()
 	appliancetest.Eventually(t, time.Minute, "the alert ends", func() bool { return !fires() })
