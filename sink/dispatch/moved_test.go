@@ -80,6 +80,45 @@ func TestWhatWaitsForAnEndpoint(t *testing.T) {
 	}
 }
 
+// TestMovedDuringAnAttempt, or while its outcome is being recorded: what the old address has
+// answered does not make the message wait.
+func TestMovedDuringAnAttempt(t *testing.T) {
+	const call, write = time.Second, 400 * time.Millisecond
+	for want, to := range map[message.Status]*string{
+		message.Delivered: new("webhook:new:443"), message.Canceled: nil,
+	} {
+		for _, after := range []time.Duration{call / 2, call + write/2} {
+			synctest.Test(t, func(t *testing.T) {
+				v, r, e := newTable().process(1, 7), &receiver{}, &endpoints{}
+				e.at.Store(new("webhook:old:443"))
+				called := make(chan bool, 1)
+				r.set(func(context.Context, *sink.Delivery) error {
+					if *e.at.Load() == "webhook:new:443" {
+						return nil
+					}
+					called <- true
+					time.Sleep(call)
+					return sink.Answer{End: sink.EndLater, Code: "code"}.Err("503", time.Hour, nil)
+				})
+				v.latency = write
+				w := run(t, v, dispatch.Config{Settings: webhooks(r), Service: e.service})
+				defer w.stop()
+				v.insert(true, toEndpoint(1)...)
+				<-called
+				time.Sleep(after)
+				e.at.Store(to)
+				if err := w.Moved(t.Context(), "acme", "webhook:ep_a"); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(10 * time.Second)
+				if n := v.count(); n[want] != 1 {
+					t.Errorf("moved %v after the call began: %v, want it %s", after, n, want)
+				}
+			})
+		}
+	}
+}
+
 // TestDeletedWhileTheNodeWasAway: nobody has told it, and nothing is sent to where the endpoint was.
 func TestDeletedWhileTheNodeWasAway(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

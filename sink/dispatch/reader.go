@@ -207,7 +207,11 @@ func (r *reader) endExpiredLocked(ctx context.Context) (did bool, err error) {
 	if len(group) == 0 {
 		return false, err
 	}
-	r.callLocked(func() { d.outcomes.write(ctx, group, d.recorded) })
+	r.callLocked(func() {
+		if d.outcomes.write(ctx, group) {
+			d.recorded(group)
+		}
+	})
 	return true, err
 }
 
