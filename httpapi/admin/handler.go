@@ -99,15 +99,16 @@ func (h *Handler) open(words string, do func(*Request) (any, error)) http.Handle
 	return h.serve(nil, Operation{Words: words, Do: do})
 }
 
-// refusing answers every request with err.
-func (h *Handler) refusing(words string, err error) http.Handler {
-	return h.open(words, func(*Request) (any, error) { return nil, err })
+// refusing answers every request with err. who names the caller for the record, unless it is nil.
+func (h *Handler) refusing(who authenticator, words string, err error) http.Handler {
+	refuse := func(*Request) (any, error) { return nil, err }
+	return h.serve(who, Operation{Words: words, Do: refuse})
 }
 
 // Socket returns the handler of the admin socket. The request's context names the caller (see
 // WithActor).
 func (h *Handler) Socket() http.Handler {
-	r := h.router()
+	r := h.router(peerOnly)
 	h.adminRoutes(r, peerOnly)
 	h.healthRoutes(r, true)
 	return r
@@ -133,7 +134,7 @@ func (h *Handler) Ops(loopback bool) http.Handler {
 func (h *Handler) opsRoutes(
 	detailed bool, closed func(Operation, http.Handler) http.Handler,
 ) http.Handler {
-	first, admin, watch := h.router(), h.router(), h.router()
+	first, admin, watch := h.router(nil), h.router(nil), h.router(nil)
 	h.healthRoutes(first, detailed)
 	h.loginRoutes(first)
 	h.watchRoutes(watch)
@@ -148,19 +149,19 @@ func (h *Handler) opsRoutes(
 func (h *Handler) closed(op Operation, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if _, err := h.caller(r, op); err != nil {
-			h.refusing("open the status page or the metrics", err).ServeHTTP(w, r)
+			h.refusing(nil, "open the status page or the metrics", err).ServeHTTP(w, r)
 			return
 		}
 		next.ServeHTTP(w, r)
 	})
 }
 
-func (h *Handler) router() *httprouter.Router {
+func (h *Handler) router(who authenticator) *httprouter.Router {
 	return &httprouter.Router{
 		HandleMethodNotAllowed: true,
-		NotFound: h.refusing("ask for a path that does not exist",
+		NotFound: h.refusing(who, "ask for a path that does not exist",
 			problem.New(problem.NotFound, "there is nothing at this path")),
-		MethodNotAllowed: h.refusing("use a method that a path does not have",
+		MethodNotAllowed: h.refusing(who, "use a method that a path does not have",
 			problem.New(problem.MethodNotAllowed, "this path does not have this method")),
 	}
 }
@@ -171,7 +172,7 @@ const adminPrefix = "/admin/v1"
 // the same method has a parameter, so the routes of a single message are in a router of their own,
 // behind r.
 func (h *Handler) adminRoutes(r *httprouter.Router, who authenticator) {
-	ofMessage := h.router()
+	ofMessage := h.router(nil)
 	ofMessage.NotFound = r.NotFound
 	ofMessage.MethodNotAllowed = r.MethodNotAllowed
 	r.NotFound = ofMessage
