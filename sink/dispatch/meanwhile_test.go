@@ -1,0 +1,89 @@
+package dispatch_test
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// suppress ends a message in the store, as a suppression list does.
+func suppress(t *testing.T, v *view, id message.ID) {
+	t.Helper()
+	d, _, err := v.Find(t.Context(), id)
+	if err == nil {
+		state := message.State{Status: message.Suppressed}
+		err = v.Record(t.Context(), []sink.Change{{Delivery: d, State: state}})
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestEndedDuringAnAttempt: the attempt goes on, but if it fails there is no other.
+func TestEndedDuringAnAttempt(t *testing.T) {
+	for _, want := range []message.Status{message.Canceled, message.Suppressed} {
+		for _, answer := range []*sink.Fault{putsOff, said(sink.EndStopped, "401")} {
+			t.Run(want.String()+"/"+answer.ChannelCode, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					calls := make(chan message.ID, 1000)
+					r := &receiver{answer: func(_ context.Context, d *sink.Delivery) error {
+						calls <- d.Record.ID
+						time.Sleep(time.Second)
+						return new(*answer)
+					}}
+					v := newTable().process(1, 7)
+					w := run(t, v, dispatch.Config{Settings: mails(r)})
+					defer w.stop()
+					v.insert(true, mailTo("a", "a.example", 1))
+					id := <-calls
+					if want == message.Suppressed {
+						suppress(t, v, id)
+						w.Forget([]message.ID{id})
+						time.Sleep(2 * time.Second)
+						w.Configure(mails(r)) // a sender that has stopped tries again at once
+					} else if _, err := w.CancelAll(t.Context(), "a"); err != nil {
+						t.Fatal(err)
+					}
+					time.Sleep(time.Hour)
+					if n := v.count(); n[want] != 1 || len(calls) > 0 {
+						t.Errorf("%v after %d more calls, want it %s after none", n, len(calls), want)
+					}
+				})
+			})
+		}
+	}
+}
+
+// TestSuppressedAtAnotherNode, which does not tell this one: a message that has waited in memory
+// is not sent.
+func TestSuppressedAtAnotherNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var calls atomic.Int32
+		r := &receiver{answer: func(context.Context, *sink.Delivery) error {
+			calls.Add(1)
+			time.Sleep(10 * time.Second)
+			return nil
+		}}
+		v := newTable().process(1, 7)
+		oneByOne := map[string]dispatch.ChannelSettings{"email": {Channel: r, Calls: 1}}
+		w := run(t, v, dispatch.Config{Settings: dispatch.Settings{Channels: oneByOne}})
+		defer w.stop()
+		all := []message.Record{mailTo("a", "a.example", 1), mailTo("a", "a.example", 2), mailTo("a", "a.example", 3)}
+		for i := range all {
+			all[i].ID = message.NewID(uint64(time.Now().UnixMilli()), uint16(i), 1, message.Normal, uint64(i+1))
+		}
+		v.insert(true, all...)
+		time.Sleep(time.Second)
+		suppress(t, v, all[1].ID)
+		time.Sleep(time.Hour)
+		if n := v.count(); calls.Load() != 2 || n[message.Suppressed] != 1 || v.left() != 0 {
+			t.Errorf("%v after %d calls, want the two others sent", n, calls.Load())
+		}
+	})
+}
