@@ -106,8 +106,8 @@ mutants: deps ## take out what keeps each criterion of the manual, and see its t
 race: deps ## run every test under the race detector
 	@CGO_ENABLED=1 $(GO) test -race -timeout 20m ./...
 
-bench: deps build ## measure, each figure beside its baseline
-	@$(GO) test -run '^$$' -bench . -benchtime 1x -timeout 60m ./appliance
+bench: deps build ## measure, each figure beside its baseline (an hour on two cores)
+	@$(GO) test -run '^$$' -bench . -benchtime 1x -timeout 120m ./appliance
 
 # A part of it: make compare RUN='Compare/connections=100$$', Compare/killed, Compare/cluster or Compare/receiver
 compare: deps ## measure beside Redis Streams, NATS JetStream, RabbitMQ, COPY into PostgreSQL and nginx (6 minutes)
