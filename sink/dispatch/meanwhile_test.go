@@ -60,6 +60,46 @@ func TestEndedDuringAnAttempt(t *testing.T) {
 	}
 }
 
+// TestCanceledBeforeTheCall: an account is suspended and its messages are canceled, as when it is
+// deleted, after one of them was picked and before it is sent.
+func TestCanceledBeforeTheCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const call = 10 * time.Second // after which the store is asked about the second message
+		r := &receiver{answer: func(context.Context, *sink.Delivery) error {
+			time.Sleep(call)
+			return nil
+		}}
+		var suspended atomic.Bool
+		hold := func(string) string {
+			if suspended.Load() {
+				return sink.HoldSuspended
+			}
+			return ""
+		}
+		v := newTable().process(1, 7)
+		oneByOne := map[string]dispatch.ChannelSettings{"email": {Channel: r, Calls: 1}}
+		w := run(t, v, dispatch.Config{Settings: dispatch.Settings{Channels: oneByOne}, Hold: hold})
+		defer w.stop()
+		v.insert(true, mailTo("a", "a.example", 1), mailTo("a", "a.example", 2))
+		time.Sleep(call - time.Second)
+		v.mu.Lock()
+		v.latency = 2 * time.Second
+		v.mu.Unlock()
+		time.Sleep(2 * time.Second) // the store has not answered yet
+		v.mu.Lock()
+		v.latency = 0
+		v.mu.Unlock()
+		suspended.Store(true)
+		if _, err := w.CancelAll(t.Context(), "a"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		if n := v.count(); n[message.Canceled] != 1 || v.left() != 0 {
+			t.Errorf("%v, want the second message canceled", n)
+		}
+	})
+}
+
 // TestSuppressedAtAnotherNode, which does not tell this one: a message that has waited in memory
 // is not sent.
 func TestSuppressedAtAnotherNode(t *testing.T) {
