@@ -37,8 +37,11 @@ func TestPatience(t *testing.T) {
 				v.insert(true, mailTo("a", "x.test", n))
 			}
 			time.Sleep(7 * time.Minute)
-			if r.most != want {
-				t.Errorf("%d calls at once after 7 minutes with a limit of %d, want %d", r.most, calls, want)
+			r.mu.Lock()
+			most := r.most
+			r.mu.Unlock()
+			if most != want {
+				t.Errorf("%d calls at once after 7 minutes with a limit of %d, want %d", most, calls, want)
 			}
 			time.Sleep(time.Hour)
 			if arrived, repeated := r.tally(); arrived != 12 || repeated != 0 {
