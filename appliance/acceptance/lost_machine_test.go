@@ -46,8 +46,9 @@ func threeWithDatabase(t *testing.T, urls [3]string, settings ...string) (nodes 
 }
 
 // TestLostNode kills one of three nodes with -9 under load, and deletes its disk. What it had
-// in the database is sent by the others, scheduled messages included. Sent twice are webhooks
-// alone, and of these no more than were in flight: delivery.unknown_outcome is fail.
+// in the database is sent by the others, scheduled messages included. Only what it may have been
+// sending has an unknown outcome, and is sent twice if it is a webhook: delivery.unknown_outcome
+// is fail.
 func TestLostNode(t *testing.T) {
 	t.Parallel()
 	const workers, clients, policy = 8, 30, "fail"
@@ -83,7 +84,12 @@ func TestLostNode(t *testing.T) {
 	if out := operator.does("cluster status"); !strings.Contains(out, "Node 1 does not answer. Messages that it still had to send: ") || !strings.Contains(out, "3. If it is not to be replaced: `forebay cluster remove 1`") {
 		t.Errorf("`forebay cluster status` says nothing of who has the lost node's messages, or what to do:\n%s", out)
 	}
-	s.await(t, left, l.acked, policy, workers)
+	s.await(t, left, l.acked, policy, unrecorded)
+	for id := range l.acked {
+		if !slices.Contains(l.atRisk, id) && (s.times(id) > 1 || cutOff(left.AsNode().Show(id))) {
+			t.Errorf("the lost node can't have been sending %s, but it has arrived %d times, or nobody knows", id, s.times(id))
+		}
+	}
 
 	operator.does("cluster remove 1")
 	if out := operator.does("cluster status"); strings.Contains(out, "does not answer") {
@@ -100,8 +106,14 @@ func TestLostNode(t *testing.T) {
 type lasting struct {
 	later time.Time // when scheduled messages are sent
 
-	mu    sync.Mutex // guards what follows
-	acked map[string]string
+	mu     sync.Mutex // guards what follows
+	acked  map[string]string
+	atRisk []string // taken by the node that will be lost, and not for later
+}
+
+// cutOff reports whether a message has failed because a process ended during its attempt.
+func cutOff(v appliancetest.View) bool {
+	return v.Status == "failed" && v.Error.Code == "outcome_unknown"
 }
 
 // send sends every fourth message for later, until stop is closed.
@@ -119,6 +131,9 @@ func (l *lasting) send(p *appliancetest.Process, s *services, client int, stop <
 		if id := p.Target().TryStored(order); id != "" {
 			l.mu.Lock()
 			l.acked[id] = order["channel"].(string)
+			if client%3 == 0 && order["send_at"] == nil {
+				l.atRisk = append(l.atRisk, id)
+			}
 			l.mu.Unlock()
 		}
 	}
@@ -126,7 +141,7 @@ func (l *lasting) send(p *appliancetest.Process, s *services, client int, stop <
 
 // TestCrashesInACluster lets three nodes and their database go through every fault, one after
 // the other in random order and under load. What was accepted arrives, or nobody can know
-// whether it has; only webhooks that were in flight arrive twice. FOREBAY_CRASH_ROUNDS has it
+// whether it has; only webhooks whose outcome was not recorded arrive twice. FOREBAY_CRASH_ROUNDS has it
 // run at all (make crash), once for every 20.
 func TestCrashesInACluster(t *testing.T) {
 	t.Parallel()
@@ -169,7 +184,7 @@ func TestCrashesInACluster(t *testing.T) {
 	}
 	close(stop)
 	load.Wait()
-	s.await(t, f.nodes[0], l.acked, policy, passes*len(faults)*workers)
+	s.await(t, f.nodes[0], l.acked, policy, passes*len(faults)*unrecorded)
 	for _, p := range f.nodes {
 		appliancetest.AwaitDrained(t, p.Admin())
 		commandAudit(t, p)
