@@ -18,6 +18,7 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 	"forebay/wal/message"
+	"forebay/wal/safety"
 )
 
 // accountBook makes changes to accounts and keys, and knows what must have become of them.
@@ -311,6 +312,12 @@ func (o *operations) control() {
 		c := p.Admin()
 		defer c.Close()
 		appliancetest.AwaitDrained(o.T, c)
+	}
+	for n, p := range o.nodes[1:] { // from here on, an audit that happens to be due has something to catch
+		if lines := p.Nets.Catches(safety.Audit); len(lines) > 0 {
+			o.Errorf("node %d has missed messages before any was deleted: %q", n+1, lines)
+		}
+		p.Nets.Expect(safety.Audit)
 	}
 	o.pg.ExecSQL("DELETE FROM messages WHERE id = ANY($1::uuid[])", gone)
 	if err := o.checkStore(len(gone)); err != nil {

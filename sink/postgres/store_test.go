@@ -29,6 +29,7 @@ func TestStore(t *testing.T) {
 		{"suite", testSuite}, {"queue", testQueueSuite}, {"take-over", testTakeOver}, {"starts", testStarts},
 		{"insert against take-over", testInsertAgainstTakeOver}, {"lost again", testLostAgain}, {"without a queue", testWithoutQueue}, {"lost answers", testLostAnswers},
 		{"kept for delivery", testKeptForDelivery}, {"claimed", testClaimed}, {"callback after loss", testCallbackAfterLoss}, {"aside callback", testAsideCallback}, {"migrate at once", testMigrateAtOnce}, {"unfit", testUnfit}, {"metrics", testMetrics},
+		{"names its server", testNamesServer},
 		{"row refused", testRowRefused}, {"outcome refused", testOutcomeRefused}, {"spoiled rows", testSpoiledRows}, {"not taken", testNotTaken}, {"one account not taken", testOneAccountNotTaken}, {"poison", testPoison}, {"locked", testLocked}, {"slow", testSlow}, {"lost node", testLostNode},
 		{"partitions on demand", testPartitionsOnDemand}, {"retention", testRetention}, {"texts go first", testTextsGoFirst}, {"text of an event", testTextOfAnEvent}, {"retention is no loss", testRetentionIsNoLoss}, {"clock ahead", testClockAhead}, {"timeout changes", testTimeoutChanges}, {"reclaim rows", testReclaimRows}, {"usage summed", testUsageSummed},
 		{"holder", testHolder}, {"commits are durable", testDurableCommits}, {"standby gone", testStandbyGone}, {"pgbouncer", testPgbouncer}, {"replaced", testReplaced},

@@ -110,6 +110,9 @@ func (w *watch) setUp(ctx context.Context, conn *pgx.Conn) error {
 	if err == nil {
 		err = w.owner.hold(ctx, conn)
 	}
+	if err == nil { // a store that is up knows its server
+		err = w.ask(ctx, conn)
+	}
 	if err == nil {
 		err = w.follower.write(ctx, conn.PgConn())
 	}

@@ -87,6 +87,17 @@ func TestNeverUp(t *testing.T) {
 	check()
 }
 
+// testNamesServer: a store that is up knows its server, before its first look at it. Whoever
+// compares that with a later one would else see a failover where there was none, or miss one.
+func testNamesServer(t *testing.T, pg *sinktest.Postgres) {
+	w := downWorld(t, pg, pg.NewDatabase(), nil)
+	w.watch.every = time.Hour
+	sinktest.Start(t, w.Store)
+	if h := w.Health(); h.Server == "" {
+		t.Errorf("health = %+v, want a server", h)
+	}
+}
+
 func testMetrics(t *testing.T, pg *sinktest.Postgres) {
 	registry := prometheus.NewPedanticRegistry()
 	w := newWorldOn(t, pg, func(c *Config) { c.Registerer, c.SlowQuery = registry, time.Nanosecond })
