@@ -54,10 +54,8 @@ func TestMessages(t *testing.T) {
 
 	const refs = `[...document.querySelectorAll("#found tr")].map((r) => r.dataset.id).join()`
 	run(t, ctx, chromedp.SendKeys("#find-text", "mia+orders@example.com"))
+	await(t, ctx, `location.search === "?to=`+url.QueryEscape("mia+orders@example.com")+`"`) // a part of it finds the same
 	await(t, ctx, refs+` === "`+id(0)+`"`)
-	if search := value[string](t, ctx, `location.search`); search != "?to="+url.QueryEscape("mia+orders@example.com") {
-		t.Errorf("the search is not in the address: %s", search)
-	}
 	// By keyboard: from the search over five more fields to the table, and to its first message.
 	for range 30 { // a time has a field for each of its parts
 		run(t, ctx, chromedp.KeyEvent(kb.Tab))

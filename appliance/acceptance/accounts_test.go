@@ -87,9 +87,11 @@ func TestAccountStopsAndEnds(t *testing.T) {
 			t.Errorf("node %d shows a message of the former account: %d", number, status)
 		}
 	}
-	if status, again := c.Nodes[1].Submit(once, "Idempotency-Key", "k"); status != http.StatusAccepted || again.ID == first.ID {
-		t.Errorf("a key of the former account: %d %+v, want another message", status, again)
+	status, again := c.Nodes[1].Submit(once, "Idempotency-Key", "k")
+	if status != http.StatusAccepted || again.ID == first.ID {
+		t.Fatalf("a key of the former account: %d %+v, want another message", status, again)
 	}
+	c.Nodes[1].AwaitStatus(again.ID, "stored")
 	anew := c.Nodes[2].Post(map[string]any{"channel": "store", "body": "x"})
 	c.Nodes[2].AwaitStatus(anew, "stored")
 	becomes(map[uint16]string{2: anew}, `"account":"acme"`) // the name by which operators can ask for more

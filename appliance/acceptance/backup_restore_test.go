@@ -173,6 +173,10 @@ func TestRestoreInACluster(t *testing.T) {
 
 	cluster.Nodes[1].BackUp(backUp(1))
 	create(2, "latest")
+	appliancetest.Eventually(t, time.Minute, "node 3 knows the account", func() bool {
+		_, err := cluster.Nodes[3].Admin.Account(t.Context(), "latest")
+		return err == nil
+	})
 	cluster.Nodes[3].BackUp(backUp(3)) // so this one is the newest
 	for _, n := range []uint16{1, 2, 3} {
 		restore(n, true)

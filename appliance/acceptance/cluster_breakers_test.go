@@ -201,7 +201,9 @@ func TestClusterBreakerOverARestart(t *testing.T) {
 		t.Helper()
 		for number, n := range c.Nodes {
 			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s, node %d knows that WhatsApp is down", when, number), func() bool {
-				return strings.Contains(breakerIn(t, n, "whatsapp").Reason, "503")
+				b := breakerIn(t, n, "whatsapp")
+				byTheGroup := b.State != "closed" && len(b.OpenOn) == 0
+				return byTheGroup && strings.Contains(b.Reason, "503")
 			})
 		}
 	}

@@ -68,6 +68,9 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 	}
 	send(cut, "Prefer", "wait=30")
 	arrived("before")
+	for id := range sent { // if that is not recorded yet, the next owner of the queue sends it again
+		cut.AwaitStatus(id, "delivered")
+	}
 	later := time.Now().Add(10 * time.Second).UTC().Format(time.RFC3339)
 	status, scheduled := cut.Submit(fmt.Sprintf(`{"channel":"webhook","to":%q,"body":"b","send_at":%q}`,
 		hooks.URL, later), "Prefer", "wait=30")

@@ -201,6 +201,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	lost := []uint64{31, 32, 33, 34, 35, 36, 37, 38, 39, 40}
 	pg.ExecSQL("DELETE FROM messages WHERE seq BETWEEN 31 AND 40")
 	p.Start()
+	p.AwaitStore()
 	p.fails("audit", "10 accepted messages are in neither log nor store, the first with number 31. If a disk was lost")
 	var report recovery.Audit
 	out, err := p.Command("audit", "--output", "json").Output()
@@ -219,6 +220,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	appliancetest.Seldom(t, time.Minute, "the alert is over", func() bool { return !strings.Contains(p.does("status"), "messages_missing") })
 	p.does("drain --wait")
 	p.Start()
+	p.AwaitStore()
 	p.does("audit") // they stay written off
 	pg.ExecSQL("DELETE FROM messages WHERE seq = 50")
 	p.fails("audit", "1 accepted messages are in neither log nor store, the first with number 50")

@@ -192,7 +192,9 @@ func TestClusterCountsEndsOnce(t *testing.T) {
 		for i := range 4 {
 			ids = append(ids, c.Nodes[1].Post(text(number(i))))
 		}
-		appliancetest.AwaitDrained(t, c.Nodes[1].Admin)
+		for _, id := range ids {
+			c.Nodes[1].AwaitStatus(id, "sent")
+		}
 		if got := endsOf(t, c.Nodes); got != "map[]" {
 			t.Errorf("%s have ended before any report, want none", got)
 		}

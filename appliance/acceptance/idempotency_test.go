@@ -48,7 +48,7 @@ func TestIdempotency(t *testing.T) {
 		n = n.Restart()
 		again("after a restart")
 
-		ids := concurrently(ledger, 60, 6, n.Target())
+		ids := concurrently(ledger, "same-", 60, 6, n.Target())
 		for key, answers := range ids {
 			distinct := slices.Compact(slices.Sorted(slices.Values(answers)))
 			if len(distinct) != 1 {
@@ -69,7 +69,7 @@ func TestIdempotency(t *testing.T) {
 
 // concurrently sends each of so many keyed messages several times at once, to the targets in
 // turn, and returns the ids by key.
-func concurrently(ledger *appliancetest.Ledger, keys, times int, targets ...appliancetest.Target) map[string][]string {
+func concurrently(ledger *appliancetest.Ledger, prefix string, keys, times int, targets ...appliancetest.Target) map[string][]string {
 	var mu sync.Mutex
 	ids := map[string][]string{}
 	var senders sync.WaitGroup
@@ -77,7 +77,7 @@ func concurrently(ledger *appliancetest.Ledger, keys, times int, targets ...appl
 		for i := range times {
 			senders.Go(func() {
 				target := targets[i%len(targets)]
-				s := appliancetest.Submission{Ref: fmt.Sprint("same-", k), Body: "b", Key: fmt.Sprint("same-", k)}
+				s := appliancetest.Submission{Ref: fmt.Sprint(prefix, k), Body: "b", Key: fmt.Sprint(prefix, k)}
 				a := ledger.Submit(target, s)
 				for a.Status == http.StatusConflict { // in progress: the client asks again
 					a = ledger.Submit(target, s)

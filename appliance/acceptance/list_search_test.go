@@ -2,6 +2,7 @@ package acceptance
 
 import (
 	"encoding/json"
+	"fmt"
 	"maps"
 	"net/http"
 	"net/http/httptest"
@@ -22,15 +23,13 @@ func listed(t *testing.T, n *appliancetest.Node, query url.Values) map[string]st
 	t.Helper()
 	all := map[string]string{}
 	for query = maps.Clone(query); ; {
-		status, text := n.Ask(http.MethodGet, "/v1/messages?"+query.Encode(), "")
+		text := n.Look("/v1/messages?" + query.Encode())
 		var page struct {
 			Data []json.RawMessage
 			More bool   `json:"has_more"`
 			Next string `json:"next_cursor"`
 		}
-		if err := json.Unmarshal([]byte(text), &page); err != nil || status != http.StatusOK {
-			t.Fatalf("list %v: %d %s", query, status, text)
-		}
+		must(t, "read "+text, json.Unmarshal([]byte(text), &page))
 		for _, m := range page.Data {
 			var v struct{ ID string }
 			must(t, "read a message", json.Unmarshal(m, &v))
@@ -78,9 +77,12 @@ func TestListHasWhatWasJustSent(t *testing.T) {
 		n.AwaitStatus(n.Post(map[string]any{"channel": "store", "body": "b"}), "stored") // the store is up
 		for range 3 {
 			for _, fields := range []map[string]any{{"channel": "store", "body": "b"}, {"channel": "webhook", "to": slow, "body": "b"}} {
-				if id := n.Post(fields); listed(t, n, url.Values{"limit": {"100"}})[id] == "" {
-					t.Errorf("%v is not in the list", fields)
-				}
+				unlessSlow(t, 500*time.Millisecond, func() error { // a list waits no longer
+					if id := n.Post(fields); listed(t, n, url.Values{"limit": {"100"}})[id] == "" {
+						return fmt.Errorf("%v is not in the list", fields)
+					}
+					return nil
+				})
 			}
 		}
 	})
@@ -136,7 +138,7 @@ func TestListTellsWhatIsTrueNow(t *testing.T) {
 				t.Errorf("limit %s: want (-), listed by status (+):\n%s", limit, diff)
 			}
 			for id, text := range listed(t, n, url.Values{"channel": {"webhook"}, "limit": {limit}}) {
-				if _, one := n.Ask(http.MethodGet, "/v1/messages/"+id, ""); one != text {
+				if one := n.Look("/v1/messages/" + id); one != text {
 					t.Errorf("limit %s: listed as %s\nand told as %s", limit, text, one)
 				}
 			}

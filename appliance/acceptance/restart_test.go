@@ -114,19 +114,20 @@ func TestStopSignals(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	p := appliancetest.StartProcess(t, dir)
 	ledger := appliancetest.NewLedger()
+	underLoad := func() {
+		before := ledger.Count("202")
+		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > before+100 })
+	}
 
 	loadWhile(ledger, p.Target(), 20, "once-", 1, func() {
-		<-time.After(300 * time.Millisecond)
+		underLoad()
 		stopGracefully(t, p)
 	})
-	if ledger.Count("202") == 0 {
-		t.Fatalf("nothing was accepted: %s", ledger.Summary())
-	}
 	p.Start()
 	must(t, "look up after SIGTERM", ledger.LookUp(p.Target(), ledger.Acked(), ""))
 
 	loadWhile(ledger, p.Target(), 20, "twice-", 2, func() {
-		<-time.After(300 * time.Millisecond)
+		underLoad()
 		p.Signal(syscall.SIGTERM)
 		p.Signal(syscall.SIGTERM)
 		if err := p.Wait(); err != nil && exitCode(err) != 1 {

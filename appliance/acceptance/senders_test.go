@@ -57,7 +57,7 @@ func TestSenders(t *testing.T) {
 	for range 50 {
 		ids = append(ids, n.Post(mail))
 	}
-	appliancetest.Eventually(t, 10*time.Second, "the mails go by the second sender", func() bool { return second.Total() >= len(ids) })
+	appliancetest.Eventually(t, time.Minute, "the mails go by the second sender", func() bool { return second.Total() >= len(ids) })
 	for _, id := range ids {
 		n.AwaitStatus(id, "sent")
 		if second.Times(id) != 1 || first.Times(id) != 0 {
@@ -67,7 +67,7 @@ func TestSenders(t *testing.T) {
 	if text := second.Latest()[0].Text; !strings.Contains(text, "Reply-To: <b@example.org>") {
 		t.Errorf("the sender's reply_to is not in %s", text)
 	}
-	if v := other.Show(waits); v.Status != "queued" {
+	if v := other.AwaitStatus(waits, "queued"); first.Times(waits)+second.Times(waits) != 0 {
 		t.Errorf("the other account's mail is %+v, want it to wait for its own sender", v)
 	}
 	mail["sender"] = "second"

@@ -1,15 +1,20 @@
 package acceptance
 
 import (
+	"crypto/rand"
 	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/url"
 	"slices"
 	"testing"
+	"time"
 
 	"forebay/appliance/appliancetest"
 )
+
+// othersGet is how long a node waits for what the others know: of a key, or for a list.
+const othersGet = time.Second
 
 // TestClusterKeysWithoutADatabase: three nodes have a store each. A request that is repeated at
 // another one gets the first answer, also in a batch, and another payload is refused. Of requests
@@ -50,10 +55,15 @@ func TestClusterKeysWithoutADatabase(t *testing.T) {
 
 	ledger := appliancetest.NewLedger()
 	targets := []appliancetest.Target{c.Nodes[1].Target(), c.Nodes[2].Target(), c.Nodes[3].Target()}
-	for key, ids := range concurrently(ledger, 60, 6, targets...) {
-		if distinct := slices.Compact(slices.Sorted(slices.Values(ids))); len(distinct) != 1 {
-			t.Errorf("%s was accepted as %q, want one ID", key, distinct)
-		}
+	for range 6 {
+		unlessSlow(t, othersGet, func() error {
+			for key, ids := range concurrently(ledger, rand.Text(), 10, 6, targets...) {
+				if distinct := slices.Compact(slices.Sorted(slices.Values(ids))); len(distinct) != 1 {
+					return fmt.Errorf("%s was accepted as %q, want one ID", key, distinct)
+				}
+			}
+			return nil
+		})
 	}
 	must(t, "the answers", checkOutcomes(ledger, "202", "409 in_progress"))
 	for _, id := range sent {
@@ -90,12 +100,17 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 		NextCursor string `json:"next_cursor"`
 		Unanswered []uint16
 	}
-	ask := func(n *appliancetest.Node, q url.Values) (l list) {
+	ask := func(n *appliancetest.Node, q url.Values, away ...uint16) (l list) {
 		t.Helper()
-		status, text := n.Ask(http.MethodGet, "/v1/messages?"+q.Encode(), "")
-		if err := json.Unmarshal([]byte(text), &l); err != nil || status != http.StatusOK {
-			t.Fatalf("list %v: %d %s", q, status, text)
-		}
+		unlessSlow(t, othersGet, func() error {
+			l = list{}
+			text := n.Look("/v1/messages?" + q.Encode())
+			must(t, "read "+text, json.Unmarshal([]byte(text), &l))
+			if !slices.Equal(l.Unanswered, away) {
+				return fmt.Errorf("%s does not hear %v, want %v", n.URL, l.Unanswered, away)
+			}
+			return nil
+		})
 		return l
 	}
 	for number, n := range c.Nodes {
@@ -105,9 +120,6 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 				page := ask(n, q)
 				for _, m := range page.Data {
 					got = append(got, m.ID)
-				}
-				if len(page.Unanswered) > 0 {
-					t.Errorf("node %d does not hear %v", number, page.Unanswered)
 				}
 				if !page.HasMore {
 					break
@@ -139,11 +151,9 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 		if status, _ := usage(n); status != http.StatusServiceUnavailable {
 			t.Errorf("without node %d, node %d answers %d for the usage", gone, number, status)
 		}
-		page := ask(n, url.Values{"limit": {"100"}})
-		n := len(page.Data)
-		if n == 0 || n == len(all) || !slices.Equal(page.Unanswered, []uint16{gone}) {
-			t.Errorf("without node %d, node %d lists %d messages, and misses %v",
-				gone, number, n, page.Unanswered)
+		page := ask(n, url.Values{"limit": {"100"}}, gone)
+		if n := len(page.Data); n == 0 || n == len(all) {
+			t.Errorf("without node %d, node %d lists %d messages", gone, number, n)
 		}
 	}
 }

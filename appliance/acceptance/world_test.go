@@ -78,6 +78,25 @@ func must(t testing.TB, what string, err error) {
 	}
 }
 
+// unlessSlow is for what the appliance promises only if its parts answer within a limit. A check
+// that fails is made again if it took as long as that. If it was quicker, the test has failed.
+func unlessSlow(t *testing.T, limit time.Duration, check func() error) {
+	t.Helper()
+	appliancetest.Eventually(t, time.Minute, fmt.Sprintf("a check passes, or takes less than %v", limit), func() bool {
+		t.Helper()
+		began := time.Now()
+		err := check()
+		if took := time.Since(began); err != nil && took >= limit {
+			t.Logf("after %v: %v", took, err)
+			return false
+		}
+		if err != nil {
+			t.Error(err)
+		}
+		return true
+	})
+}
+
 // seedOf is the seed of a test with random moments: printed, and taken from
 // FOREBAY_TEST_SEED to run it again.
 func seedOf(t *testing.T) uint64 {

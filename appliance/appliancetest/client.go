@@ -68,6 +68,21 @@ func (n *Node) Ask(method, path, body string, header ...string) (status int, tex
 	return status, text
 }
 
+// Look is Ask for a GET that must succeed. Like a client, it asks again after a 503: the store has
+// only so long for an answer.
+func (n *Node) Look(path string) (text string) {
+	n.tb.Helper()
+	var status int
+	Eventually(n.tb, time.Minute, path+" is answered", func() bool {
+		status, text = n.Ask(http.MethodGet, path, "")
+		return status != http.StatusServiceUnavailable
+	})
+	if status != http.StatusOK {
+		n.tb.Fatalf("GET %s: %d %s", path, status, text)
+	}
+	return text
+}
+
 func (t Target) ask(
 	method, path, body string, header ...string,
 ) (status int, text string, err error) {

@@ -264,6 +264,17 @@ func (p *Process) Log() string {
 	return strings.Join(p.tail, "\n")
 }
 
+// AwaitStore waits until the store is up. A process is ready without it.
+func (p *Process) AwaitStore() {
+	p.tb.Helper()
+	c := p.Admin()
+	defer c.Close()
+	Eventually(p.tb, time.Minute, "the store is up", func() bool {
+		s, err := c.Status(p.tb.Context())
+		return err == nil && s.Store.Up
+	})
+}
+
 // AwaitReady waits until /readyz says so.
 func (p *Process) AwaitReady(limit time.Duration) {
 	p.tb.Helper()

@@ -318,7 +318,7 @@ func TestFormerHolder(t *testing.T) {
 	t.Parallel()
 	n := newNetwork(t)
 	owner, second, third := n.start(1, n.dir(), 2), n.start(2, n.dir(), 2), n.start(3, n.dir(), 2)
-	n.eventually("node 2 copies node 1, and node 3 does not", func() bool { return !owner.copier.Alone() && owner.copier.Confirmed() })
+	n.eventually("node 2 copies node 1, and node 3 does not", func() bool { return owner.copier.Holder() == 2 && owner.copier.Confirmed() })
 	id := owner.accept(1)[0]
 	cut := func(is bool) {
 		n.mu.Lock()

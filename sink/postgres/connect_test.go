@@ -18,7 +18,7 @@ func TestFewTryToConnect(t *testing.T) {
 	f, through := newThief(t, pg, url)
 	w := downWorld(t, pg, through, func(c *Config) { c.MaxPoolSize, c.MinPoolSize = 100, 10 })
 	w.url = url
-	w.watch.every, w.watch.within = watchEvery, watchWithin
+	w.watch.every = watchEvery
 	sinktest.Start(t, w.Store)
 	ctx, stop := context.WithCancel(t.Context())
 	var callers sync.WaitGroup

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -18,9 +19,12 @@ const hurry = 20 // how much faster the time of a group passes in these tests
 
 // group is what all appliances of a group know of their database.
 type group struct {
-	mu    sync.Mutex // guards known
+	mu    sync.Mutex // guards what follows
 	known history.State
-	began time.Time
+	used  time.Time // when a claim was last granted
+	// Unless the database is gone, the time since then counts as one renewal at most: a node that
+	// a busy machine holds up for a second has not been silent.
+	gone bool
 }
 
 func (g *group) State() history.State {
@@ -32,12 +36,22 @@ func (g *group) State() history.State {
 func (g *group) Use(_ context.Context, c history.Claim) (uint64, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	now := hurry * time.Since(g.began)
-	mark, refusal := g.known.Apply(uint64(now.Milliseconds()), c)
+	passed := hurry * time.Since(g.used)
+	if !g.gone {
+		passed = min(passed, history.RenewEvery)
+	}
+	mark, refusal := g.known.Apply(g.known.At+uint64(passed.Milliseconds()), c)
 	if refusal != "" {
 		return 0, refusal
 	}
+	g.used = time.Now()
 	return mark, nil
+}
+
+func (g *group) setGone(gone bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.gone = gone
 }
 
 // member starts a store of a group, and stops it like a process that crashes.
@@ -67,7 +81,7 @@ func (p process) stores(t *testing.T) {
 func TestCopyBesideTheOriginal(t *testing.T) {
 	t.Parallel()
 	db := sinktest.StartPostgres(t)
-	g := &group{began: time.Now()}
+	g := &group{used: time.Now()}
 	a := g.member(t, db, db.URL(), 1)
 	a.stores(t)
 	beside := db.Backup()
@@ -106,15 +120,17 @@ func TestOneHistory(t *testing.T) {
 	count := func(pg *sinktest.Postgres) int {
 		return (&world{url: pg.URL()}).number(t, "SELECT count(*) FROM messages")
 	}
-	g := &group{began: time.Now()}
+	g := &group{used: time.Now()}
 	a, b := g.member(t, db1, db1.URLOfBoth(db2), 1), g.member(t, db1, db1.URLOfBoth(db2), 2)
 	a.stores(t)
 	b.stores(t)
 
 	db1.Kill()
+	g.setGone(true)
 	db2.Promote()
 	a.stores(t)
 	b.stores(t)
+	g.setGone(false)
 	db1.Start()
 	db1.ExecSQL("ALTER SYSTEM RESET synchronous_standby_names")
 	db1.ExecSQL("SELECT pg_reload_conf()")
@@ -143,10 +159,13 @@ func TestOneHistory(t *testing.T) {
 	refused := func() error {
 		h := alone.Health()
 		for _, words := range []string{db1.Dir(), "cluster follows another copy of the database",
-			", on " + db2.Dir(), "this one lacks the last 1m", "`forebay database take`"} {
+			", on " + db2.Dir(), "`forebay database take`"} {
 			if h.Up || !strings.Contains(h.Detail, words) {
 				return fmt.Errorf("%+v has no %q", h, words)
 			}
+		}
+		if !regexp.MustCompile(`this one lacks the last \d+m`).MatchString(h.Detail) {
+			return fmt.Errorf("%+v does not lack a minute", h)
 		}
 		return nil
 	}

@@ -99,7 +99,7 @@ func newStore(t *testing.T, url string, log *journal, change func(*Config)) *Sto
 	if err != nil {
 		t.Fatalf("new store: %v", err)
 	}
-	s.watch.every, s.watch.within = 50*time.Millisecond, 500*time.Millisecond
+	s.watch.every = 50 * time.Millisecond
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Logf("log of the store:\n%s", log)

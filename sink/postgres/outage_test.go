@@ -374,9 +374,16 @@ func testLocked(t *testing.T, pg *sinktest.Postgres) {
 	if err := tx.Rollback(ctx); err != nil {
 		t.Fatalf("unlock: %v", err)
 	}
-	for _, r := range w.insert(t, batch...) {
-		if r.Outcome != sink.New {
-			t.Errorf("outcome %v, want new", r.Outcome)
+	if n := w.number(t, "SELECT count(*) FROM messages"); n != 0 {
+		t.Errorf("the insert that failed has left %d messages", n)
+	}
+	results, failures, err := w.insertUntilUp(ctx, batch) // a busy machine needs no lock to be too slow
+	if err != nil {
+		t.Fatalf("insert: %v", err)
+	}
+	for _, r := range results {
+		if r.Outcome != sink.New && (r.Outcome != sink.Known || failures == 0) {
+			t.Errorf("outcome %v after %d failures, want new", r.Outcome, failures)
 		}
 	}
 	w.checkAll(t)

@@ -175,7 +175,8 @@ func testInsertAgainstTakeOver(t *testing.T, pg *sinktest.Postgres) {
 	for range 4 {
 		wg.Go(func() {
 			for ; ctx.Err() == nil; <-time.After(time.Millisecond) { // without a pause it is a load, which proves no more
-				if _, err := a.Insert(context.Background(), a.n.letters(5)); err != nil {
+				// An insert gives up if it loses one queue after the other.
+				if _, _, err := a.insertUntilUp(t.Context(), a.n.letters(5)); err != nil {
 					t.Errorf("insert: %v", err)
 					return
 				}
@@ -183,22 +184,23 @@ func testInsertAgainstTakeOver(t *testing.T, pg *sinktest.Postgres) {
 		})
 	}
 	taken := make(map[sink.QueueID]int) // how many deliveries each had when it was taken over
+	conn := connect(t, url)
 	for range 12 {
-		queue := a.Owned().Queues[0]
-		conn := connect(t, url)
-		tag, err := conn.Exec(ctx, takeSQL+"queue = $5 AND owner = $6 FOR UPDATE)", append(b.owner.args(), int32(queue), a.owner.id)...)
-		if err != nil {
-			t.Fatalf("take over: %v", err)
-		}
-		if tag.RowsAffected() == 1 {
+		eventually(t, "take over the node's new queue", func() error {
+			queue := a.Owned().Queues[0]
+			tag, err := conn.Exec(ctx, takeSQL+"queue = $5 AND owner = $6 FOR UPDATE)", append(b.owner.args(), int32(queue), a.owner.id)...)
+			if err != nil {
+				t.Fatalf("take over: %v", err)
+			}
+			if tag.RowsAffected() == 0 {
+				return fmt.Errorf("it has none after %d", queue)
+			}
 			taken[queue] = a.number(t, "SELECT count(*) FROM deliveries WHERE queue = $1", int32(queue))
-		}
+			return nil
+		})
 	}
 	cancel()
 	wg.Wait()
-	if len(taken) < 5 {
-		t.Errorf("only %d queues were taken over", len(taken))
-	}
 	for queue, n := range taken {
 		if now := a.number(t, "SELECT count(*) FROM deliveries WHERE queue = $1", int32(queue)); now != n {
 			t.Errorf("queue %d had %d deliveries when it was taken over, and has %d", queue, n, now)

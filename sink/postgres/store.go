@@ -44,7 +44,7 @@ func New(cfg Config) (*Store, error) {
 	db.tuning.Store(&cfg.Tuning)
 	db.health.Store(&sink.Health{Begins: true, Kind: "postgres", Detail: notReached})
 	o := newOwner(db)
-	w := &watch{database: db, owner: o, every: watchEvery, within: watchWithin}
+	w := &watch{database: db, owner: o, every: watchEvery}
 	w.follower = &follower{owner: o, renew: history.RenewEvery}
 	return &Store{owner: o, watch: w, searchTime: searchTime}, nil
 }

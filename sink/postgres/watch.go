@@ -34,13 +34,13 @@ var connectBackoff = sink.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Se
 // watch makes what the database lacks, looks at it every second, and makes the owner's beats.
 type watch struct {
 	*database
-	owner         *owner
-	follower      *follower
-	own           *pgxpool.Pool // of one connection, so that the watch never waits for a busy pool
-	fullBefore    bool          // it had no space left when it went down
-	against       int           // how many looks in a row have contradicted the health
-	waits         string        // what our longest statement waits for, if it takes long
-	every, within time.Duration // see the constants; shorter in tests
+	owner      *owner
+	follower   *follower
+	own        *pgxpool.Pool // of one connection, so that the watch never waits for a busy pool
+	fullBefore bool          // it had no space left when it went down
+	against    int           // how many looks in a row have contradicted the health
+	waits      string        // what our longest statement waits for, if it takes long
+	every      time.Duration // watchEvery; shorter in tests
 }
 
 // Run connects, makes what the database lacks, and then watches and maintains it.
@@ -244,7 +244,7 @@ func (w *watch) look(ctx context.Context) error {
 }
 
 func (w *watch) followed(ctx context.Context, conn *pgx.Conn) error {
-	ctx, cancel := context.WithTimeout(ctx, w.within)
+	ctx, cancel := context.WithTimeout(ctx, watchWithin)
 	defer cancel()
 	return w.follower.stay(ctx, conn.PgConn())
 }
@@ -252,7 +252,7 @@ func (w *watch) followed(ctx context.Context, conn *pgx.Conn) error {
 // ask returns an error if the database can't take messages: it is a standby, has lost the table or
 // the right to write there, or belongs to somebody else by now.
 func (w *watch) ask(ctx context.Context, conn *pgx.Conn) error {
-	ctx, cancel := context.WithTimeout(ctx, w.within)
+	ctx, cancel := context.WithTimeout(ctx, watchWithin)
 	defer cancel()
 	var readOnly, mayInsert, held bool
 	var clock time.Time
