@@ -18,7 +18,7 @@
 //
 // Where a change belongs:
 //
-//	what a connection may do, and for how long    wire.go, guard.go
+//	what a connection may do, and for how long    wire.go, guard.go, unsent.go
 //	start, stop, restart, too many connections    wire.go, idle.go
 //	what is refused as ambiguous                  framing.go
 //	what is served without net/http, and how      plain.go
@@ -252,6 +252,7 @@ func (s *Server) take(r *reactor.Reactor, conn net.Conn) {
 		_ = conn.Close()
 		return
 	}
+	limitUnsent(conn)
 	g.idle.begin() // before it is among the open ones, or it would count as busy
 	s.mu.Lock()
 	s.open[g] = struct{}{}
