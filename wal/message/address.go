@@ -140,11 +140,13 @@ func isASCII(s string) bool {
 	return true
 }
 
-// ParseMailbox reads a sender as people type it, also with a comma in a name without quotes.
+// ParseMailbox reads a sender as people type it: in a name without quotes, a comma doesn't begin
+// the next address, and a parenthesis is no comment that may be dropped.
 func ParseMailbox(text string) (*mail.Address, error) {
 	parsed, err := mail.ParseAddress(text)
 	name, address, named := strings.Cut(strings.TrimSuffix(strings.TrimSpace(text), ">"), "<")
-	if err != nil && named && strings.TrimFunc(name, unicode.IsPrint) == "" {
+	commented := strings.Contains(name, "(") && !strings.ContainsAny(name, `"=`)
+	if (err != nil || commented) && named && strings.TrimFunc(name, unicode.IsPrint) == "" {
 		if parsed, err = mail.ParseAddress(address); err == nil {
 			parsed.Name = strings.Trim(strings.TrimSpace(name), `"`)
 		}

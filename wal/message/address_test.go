@@ -172,6 +172,7 @@ func TestSplitName(t *testing.T) {
 		"ann@example.org":                                     "",
 		"<ann@example.org>":                                   "",
 		" Ann  Example < ann@example.org > ":                  "Ann Example",
+		"Ann (Sales) Example <ann@example.org>":               "Ann (Sales) Example",
 		"Example, Ann <ann@example.org>":                      "Example, Ann",
 		`"Ann \"<3\" Example" <ann@example.org>`:              `Ann "<3" Example`,
 		`"bob@example.org, or" <ann@example.org>`:             "bob@example.org, or",
