@@ -152,3 +152,33 @@ func TestErasingFindsARequeuedCallback(t *testing.T) {
 		t.Errorf("%d callbacks have the address, and %d after erasing; want 2 and 0", before, after)
 	}
 }
+
+// TestErasingWhileANodeIsAway fails, as that node may have a callback. But the person gets nothing
+// more, and a second try still finds the message.
+func TestErasingWhileANodeIsAway(t *testing.T) {
+	t.Parallel()
+	c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
+	n := c.Nodes[1]
+	id := n.Post(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b",
+		"send_at": time.Now().Add(time.Hour).Format(time.RFC3339)})
+	n.AwaitStatus(id, "scheduled")
+	erase := func() (tracking.Erasure, error) {
+		ann := tracking.Person{To: "http://127.0.0.1:1/"}
+		return admin.Ask[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures", ann)
+	}
+	c.Stop(3)
+	if done, err := erase(); err == nil {
+		t.Errorf("without node 3: %+v, want an error", done)
+	}
+	if v := n.Show(id); v.Status != "canceled" {
+		t.Errorf("after an erasure that has failed, the message is %s", v.Status)
+	}
+	c.Start(3)
+	appliancetest.Eventually(t, time.Minute, "the others hear node 3", func() bool {
+		status, _ := n.Ask(http.MethodGet, "/v1/usage", "")
+		return status == http.StatusOK
+	})
+	if done, err := erase(); err != nil || done.Erased != 1 {
+		t.Errorf("the second try: %+v, %v", done, err)
+	}
+}

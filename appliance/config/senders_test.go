@@ -141,3 +141,17 @@ func TestASenderFromTheHistory(t *testing.T) {
 		}
 	}
 }
+
+// TestDiffOfARemovedSender: its keys have no new value, not even those that had no old one.
+func TestDiffOfARemovedSender(t *testing.T) {
+	with, _, err := loadSender(t, "channel: http\nurl: https://example.org/\nbody: '{}'")
+	if err != nil {
+		t.Fatal(err)
+	}
+	without := with
+	without.Senders = nil
+	changes := Diff(with, without)
+	if len(changes) == 0 || slices.ContainsFunc(changes, func(c Change) bool { return c.New != "" }) {
+		t.Errorf("changes: %+v", changes)
+	}
+}

@@ -6,6 +6,9 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"forebay/raftstate"
+	"forebay/wal/message"
 )
 
 // TestOtherTextsAreAnotherVersion, also if nothing changes that runs. So going back by one version
@@ -91,5 +94,36 @@ func TestTheClustersChangeHasItsOwnVersion(t *testing.T) {
 		if v.Source != want.source || !slices.Equal(keysOf(v.Changed), []string{want.key}) {
 			t.Errorf("version %d is %+v, want %+v", v.Version, v, want)
 		}
+	}
+}
+
+// refusing is a group that doesn't let go of a plan, whatever the files say.
+type refusing struct{ *withWindow }
+
+func (refusing) After(s raftstate.Settings) (map[string]message.Plan, map[string]string) {
+	return s.RateLimiting.Tiers, map[string]string{"basic": "accounts have it"}
+}
+
+// TestARejectedEditIsInNoVersion, also not in the next one that the cluster makes. A rollback
+// would bring it back.
+func TestARejectedEditIsInNoVersion(t *testing.T) {
+	w := openFile(t, nil)
+	c := w.reloads.cfg
+	group := refusing{&withWindow{files: c.Start}}
+	c.Group, c.Registerer = group, nil
+	r := Open(c)
+	r.Follow()
+	put(t, w.path, batch(1)+"# rejected\n")
+	result, err := r.Reload(t.Context(), SourceFile, "anna")
+	do(t, err)
+	group.files.CircuitBreaker.Timeout = 7 * time.Second
+	r.Follow()
+	if next := r.running().Version; result.Outcome != Rejected || next != result.Version+1 {
+		t.Fatalf("%+v, and then version %d; want a rejection, and a new version", result, next)
+	}
+	_, err = r.rollBack("ben", r.running().Version)
+	do(t, err)
+	if text, err := os.ReadFile(w.path); string(text) != batch(1) {
+		t.Errorf("the cluster's version has the file %q, want %q: %v", text, batch(1), err)
 	}
 }
