@@ -53,7 +53,7 @@ func (o outage) during(tb testing.TB, p *appliancetest.Process, pg *sinktest.Pos
 	bulk.URL, bulk.Keys, bulk.Timeout = p.URL, []string{p.Key}, time.Minute
 	bulk.Priorities = []message.Priority{message.High, message.Normal, message.Normal, message.Low, message.Normal, message.High, message.Normal, message.Normal, message.Low}
 	const idle = 5 * time.Second // at most, of a connection: the appliance closes one without a first request after ten
-	urgent := loadtest.Config{URL: p.URL, Keys: bulk.Keys, Timeout: time.Minute, Connections: 50 * int(min(bulk.Duration, idle)/time.Second), Rate: 50, Duration: bulk.Duration,
+	urgent := loadtest.Config{URL: p.URL, Keys: bulk.Keys, Timeout: time.Minute, Connections: 50 * int(min(bulk.Duration, idle)/time.Second), Rate: 50, Count: uint64(50 * bulk.Duration.Seconds()),
 		Priorities: []message.Priority{message.Critical}}
 	var running sync.WaitGroup
 	send := func(c loadtest.Config, into *loadtest.Result) {

@@ -410,6 +410,7 @@ func TestReloadRepairsAChannel(t *testing.T) {
 	leaves := func(n int) {
 		t.Helper()
 		appliancetest.Eventually(t, 15*time.Second, "the mail is sent", func() bool { mails, _ := w.relay.count(); return mails == n })
+		w.AwaitStatus(w.sent[n-1], "sent") // until then the channel is still shown as stopped
 	}
 	password(wrong)
 	w.put("", "")

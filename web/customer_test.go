@@ -194,7 +194,9 @@ func (c *customer) holds(expression string) { c.t.Helper(); await(c.t, c.ctx, ex
 
 func (c *customer) click(selector string) {
 	c.t.Helper()
-	c.holds(fmt.Sprintf(`((e) => e?.checkVisibility() && !e.hasAttribute("aria-busy"))(document.querySelector(%q))`, selector))
+	// What is behind a dialog is visible, but takes no click.
+	c.holds(fmt.Sprintf(`((e) => !!e?.checkVisibility() && !e.hasAttribute("aria-busy") &&
+		(!document.querySelector(":modal") || !!e.closest(":modal")))(document.querySelector(%q))`, selector))
 	// It is brought away from the edge, where the last toast may cover it.
 	value[bool](c.t, c.ctx, fmt.Sprintf(`(document.querySelector(%q).scrollIntoView({block: "center"}), true)`, selector))
 	c.do(chromedp.Click(chromedp.CSS(selector)))

@@ -116,6 +116,7 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 	b, err := admin.NewClient("http://"+c.Nodes[1].OpsAddr().String(), token.Secret)
 	must(t, "make a client", err)
 	defer b.Close()
+	catchUp(t, c.Nodes[1])
 	if _, err := admin.Ask[any](ctx, b, "GET /messages", nil); !problem.Is(err, problem.Forbidden) {
 		t.Errorf("the billing system asks for messages: %v", err)
 	}
@@ -177,6 +178,7 @@ func createsOnce(t *testing.T, c *appliancetest.Cluster, token string) {
 		{2, "DELETE", "/accounts/shop?waiting=cancel", "", "If-Match ETAG", 204, ""},
 		{1, "GET", "/accounts/shop", "", "", 404, ""},
 	} {
+		catchUp(t, c.Nodes[step.node])
 		r, err := http.NewRequest(step.method, "http://"+c.Nodes[step.node].OpsAddr().String()+"/admin/v1"+strings.Replace(step.path, "KEY", key, 1), strings.NewReader(step.body))
 		must(t, "make a request", err)
 		name, value, _ := strings.Cut(step.headers, " ")
@@ -275,6 +277,7 @@ func TestPlatform(t *testing.T) {
 	platform, err := admin.Ask[group.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", group.CreateKey{Platform: true, Prefix: "user-"})
 	must(t, "make the platform's key", err)
 	for _, node := range c.Nodes {
+		catchUp(t, node)
 		node.Key = platform.Secret
 	}
 	var backend sync.WaitGroup
@@ -301,6 +304,7 @@ func TestPlatform(t *testing.T) {
 		by[role], err = admin.NewClient(c.Nodes[uint16(i+1)].OpsURL, made.Secret)
 		must(t, "use a token", err)
 		t.Cleanup(by[role].Close)
+		catchUp(t, c.Nodes[uint16(i+1)])
 	}
 	ask := func(role, request string, body any) string {
 		answer, err := admin.Ask[jsontext.Value](t.Context(), by[role], request, body)

@@ -49,10 +49,16 @@ func TestReloadCommands(t *testing.T) {
 	p.Signal(syscall.SIGHUP)
 	appliancetest.Eventually(t, time.Minute, "SIGHUP, or the watch, puts the file in force", func() bool { return takes(12000, http.StatusAccepted) })
 
-	out, err := p.Command("config", "history", "--output", "json").CombinedOutput()
+	var out []byte
+	var err error
 	var history admin.List[reload.Version]
-	must(t, "history: "+string(out), err)
-	must(t, "read the history", json.Unmarshal(out, &history))
+	appliancetest.Seldom(t, time.Minute, "the history has the change", func() bool { // it is applied first
+		out, err = p.Command("config", "history", "--output", "json").CombinedOutput()
+		must(t, "history: "+string(out), err)
+		history.Data = nil
+		must(t, "read the history", json.Unmarshal(out, &history))
+		return len(history.Data) >= 3
+	})
 	first := history.Data[len(history.Data)-1]
 	if len(history.Data) != 3 || first.Source != "start" || history.Data[1].Source != "file" || !strings.Contains(history.Data[1].Who, "forebay.yaml of uid=") {
 		t.Errorf("history: %s", out)
@@ -130,6 +136,9 @@ func TestReloadBodiesTooLargeForTheLog(t *testing.T) {
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_CONFIG="+file)
 	c := p.Admin()
 	defer c.Close()
+	unlock, err := config.Files{Path: file}.Lock() // or the watcher may be quicker than the command
+	must(t, "lock the configuration", err)
+	defer unlock()
 	for _, now := range []struct {
 		body, batch string
 		applied     int

@@ -32,17 +32,19 @@ func TestMachineLostWithItsLog(t *testing.T) {
 			pg.Stop(sinktest.Fast)
 			var ids []string
 			appliancetest.Eventually(t, time.Minute, "fifty messages are accepted", func() bool {
-				if id := lost.Target().Try(map[string]any{"channel": "store", "body": "b"}); id != "" {
-					ids = append(ids, id)
+				a := lost.Target().Send("", map[string]any{"channel": "store", "body": "b"}, nil)
+				if a.Status == http.StatusAccepted && (!a.Alone || !survives) { // if the holder is slow, the answer says so
+					ids = append(ids, a.ID)
 				}
 				return len(ids) == 50
 			})
 			lost.Kill()
 			must(t, "lose the disk", os.RemoveAll(lost.Dir))
 			for _, id := range ids {
-				var view any
-				if status, err := left.Target().Get("/v1/messages/"+id, &view); err != nil || (status == http.StatusOK) != survives {
-					t.Fatalf("look up a message of the lost node: %d %v %v", status, view, err)
+				if survives {
+					left.AsNode().Look("/v1/messages/" + id)
+				} else if status, text := left.AsNode().Ask(http.MethodGet, "/v1/messages/"+id, ""); status == http.StatusOK {
+					t.Fatalf("a message of which there was no copy is found: %s", text)
 				}
 			}
 			if !survives {

@@ -114,6 +114,10 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 		cut.AwaitStatus(id, "delivered")
 	}
 	for _, n := range c.Nodes {
+		appliancetest.Eventually(t, time.Minute, "the node itself reaches the database", func() bool { // no audit takes a detour
+			s, err := n.Admin.Status(t.Context())
+			return err == nil && s.Store.Up && !s.Store.CutOff
+		})
 		appliancetest.AwaitDrained(t, n.Admin)
 		appliancetest.CheckAudit(t, n.Admin)
 	}

@@ -96,6 +96,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 	for _, p := range []operating{first, second, third} {
 		p.AwaitReady(time.Minute)
 	}
+	awaitVotes(t, first.Process, second.Process, third.Process)
 	first.does("account create kept --tier test")
 	first.Key = strings.TrimSpace(first.does("key create kept"))
 	first.sends("before-", 50)

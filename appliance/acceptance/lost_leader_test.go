@@ -116,13 +116,14 @@ func TestClusterLeaderFails(t *testing.T) {
 		}
 		took <- time.Since(died)
 	}()
+	inTime := time.Since(died) < noPause // or the election may be over before they have waited so long
 	strangers.ask(w, 60, left)
 	leaderless := <-took
 	w.wantNoPause(warm, free, left, died)
 	slowest := strangers.took[len(strangers.took)-1]
 	t.Logf("leader killed: changes are taken after %v; of 60 cold accounts, median %v, slowest %v (target under 3s); not 202: %v", leaderless.Round(time.Millisecond),
 		strangers.took[len(strangers.took)/2].Round(time.Millisecond), slowest.Round(time.Millisecond), strangers.not)
-	if slowest < noPause {
+	if inTime && slowest < noPause {
 		t.Error("nobody had to wait for a leader: that warm accounts did not says nothing")
 	}
 	if len(strangers.not) > 0 && leaderless < limiter.WaitLimit { // a busy machine may need longer to elect one

@@ -38,11 +38,26 @@ func threeWithDatabase(t *testing.T, urls [3]string, settings ...string) (nodes 
 	for _, p := range nodes {
 		p.AwaitReady(time.Minute)
 	}
+	awaitVotes(t, nodes...)
 	nodes[0].Key = nodes[0].Account()
 	for _, p := range nodes[1:] {
 		p.Key = nodes[0].Key
 	}
 	return nodes
+}
+
+// awaitVotes waits until each node knows that all have a vote. They are ready before that.
+func awaitVotes(t *testing.T, nodes ...*appliancetest.Process) {
+	t.Helper()
+	voteless := func(m roster.Member) bool { return m.Role != "voter" && m.Role != "leader" }
+	for _, p := range nodes {
+		c := p.Admin()
+		appliancetest.Eventually(t, time.Minute, "all nodes have a vote", func() bool {
+			s, err := c.Status(t.Context())
+			return err == nil && len(s.Raft.Members) == len(nodes) && !slices.ContainsFunc(s.Raft.Members, voteless)
+		})
+		c.Close()
+	}
 }
 
 // TestLostNode kills one of three nodes with -9 under load, and deletes its disk. What it had
@@ -70,6 +85,11 @@ func TestLostNode(t *testing.T) {
 	lost.Kill()
 	must(t, "lose the disk", os.RemoveAll(lost.Dir))
 	<-time.After(time.Second)
+	appliancetest.Eventually(t, time.Minute, "so many are stored that some of their answers will be cut", func() bool {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		return len(l.acked) >= 300
+	})
 	close(stop)
 	load.Wait()
 

@@ -27,31 +27,39 @@ func TestClusterKeysWithoutADatabase(t *testing.T) {
 	send := func(node uint16, key string, fields map[string]any) appliancetest.Answer {
 		return c.Nodes[node].Target().Send("", fields, http.Header{"Idempotency-Key": {key}})
 	}
-	var sent []string
+	sent := map[string]bool{}
 	for _, nodes := range [][2]uint16{{1, 2}, {2, 1}, {3, 1}, {2, 3}} {
-		key := fmt.Sprint("at ", nodes)
-		first := send(nodes[0], key, message)
-		again := send(nodes[1], key, message)
-		same := again.ID == first.ID && again.Replayed && again.Status == http.StatusAccepted
-		if first.Status != http.StatusAccepted || !same {
-			t.Errorf("%s: %+v, and repeated %+v; want the same message", key, first, again)
-		}
-		other := send(nodes[1], key, map[string]any{"channel": "store", "body": "other"})
-		if other.Status != http.StatusUnprocessableEntity || other.Code != "idempotency_mismatch" {
-			t.Errorf("%s, with another payload: %+v", key, other)
-		}
-		sent = append(sent, first.ID)
+		unlessSlow(t, othersGet, func() error {
+			key := rand.Text()
+			first := send(nodes[0], key, message)
+			again := send(nodes[1], key, message)
+			sent[first.ID], sent[again.ID] = true, true
+			same := again.ID == first.ID && again.Replayed && again.Status == http.StatusAccepted
+			if first.Status != http.StatusAccepted || !same {
+				return fmt.Errorf("at %v: %+v, and repeated %+v; want the same message", nodes, first, again)
+			}
+			other := send(nodes[1], key, map[string]any{"channel": "store", "body": "other"})
+			if other.Status != http.StatusUnprocessableEntity || other.Code != "idempotency_mismatch" {
+				return fmt.Errorf("at %v, with another payload: %+v", nodes, other)
+			}
+			return nil
+		})
 	}
-	batch := func(node uint16) string {
+	delete(sent, "") // of a refusal
+	batch := func(node uint16, key string) string {
 		_, text := c.Nodes[node].Ask(http.MethodPost, "/v1/messages/batch", `{"channel":"store","body":"b"}`+"\n",
-			"Content-Type", "application/x-ndjson", "Idempotency-Key", "lines")
+			"Content-Type", "application/x-ndjson", "Idempotency-Key", key)
 		var a appliancetest.Reply
 		must(t, "read "+text, json.Unmarshal([]byte(text), &a))
 		return a.ID
 	}
-	if first, again := batch(1), batch(3); first == "" || again != first {
-		t.Errorf("a batch is accepted as %q, and repeated as %q", first, again)
-	}
+	unlessSlow(t, othersGet, func() error {
+		key := rand.Text()
+		if first, again := batch(1, key), batch(3, key); first == "" || again != first {
+			return fmt.Errorf("a batch is accepted as %q, and repeated as %q", first, again)
+		}
+		return nil
+	})
 
 	ledger := appliancetest.NewLedger()
 	targets := []appliancetest.Target{c.Nodes[1].Target(), c.Nodes[2].Target(), c.Nodes[3].Target()}
@@ -66,7 +74,7 @@ func TestClusterKeysWithoutADatabase(t *testing.T) {
 		})
 	}
 	must(t, "the answers", checkOutcomes(ledger, "202", "409 in_progress"))
-	for _, id := range sent {
+	for id := range sent {
 		c.Nodes[1].AwaitStatus(id, "delivered")
 	}
 	hooks.mu.Lock()

@@ -78,6 +78,14 @@ func must(t testing.TB, what string, err error) {
 	}
 }
 
+// catchUp returns when a node has all changes of the group so far. Whoever made them has waited for
+// that, but only for half a second. A node always waits for a change of its own.
+func catchUp(t *testing.T, n *appliancetest.Node) {
+	t.Helper()
+	_, err := n.Admin.ForceBreaker(t.Context(), "email", "auto")
+	must(t, "catch up", err)
+}
+
 // unlessSlow is for what the appliance promises only if its parts answer within a limit. A check
 // that fails is made again if it took as long as that. If it was quicker, the test has failed.
 func unlessSlow(t *testing.T, limit time.Duration, check func() error) {
