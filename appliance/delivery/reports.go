@@ -133,10 +133,27 @@ func (h Reports) receiveMail(ctx context.Context, head http.Header, body []byte)
 	if errors.Is(err, email.ErrForged) {
 		return problem.New(problem.Forbidden, "This does not come from who may say it.")
 	}
+	h.awaitName(ctx, back)
 	for _, b := range back { // the operator has chosen who says it, for all senders
 		err = errors.Join(err, h.returned(ctx, b, func(string) bool { return true }))
 	}
 	return err
+}
+
+// nameTime is well above the time for which the dispatcher lets outcomes gather.
+const nameTime = time.Second
+
+// awaitName waits a moment if the reports, which are all about one mail, have a name for it that
+// the store doesn't know. The name comes with the outcome of the attempt, and a provider that knows
+// the address to be dead may be quicker than that.
+func (h Reports) awaitName(ctx context.Context, back []email.Returned) {
+	if len(back) == 0 || len(back[0].Names) == 0 {
+		return
+	}
+	named, err := h.cfg.Store.Named(ctx, message.ChannelEmail, back[0].Names...)
+	if err == nil && len(named) == 0 {
+		_ = sink.Wait(ctx, nameTime) // if ctx has ended, the next question fails
+	}
 }
 
 // about returns the message that a report is about. Relays use their names for mails again, so by a
