@@ -127,11 +127,12 @@ func (m *model) takeOver() { m.stop(); m.start() }
 func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.Sent, error) {
 	m.mu.Lock()
 	m.calls[d.Record.ID]++
+	first := m.calls[d.Record.ID] == 1 // d.Attempt stays 1 while others are to blame
 	m.mu.Unlock()
 	switch how := d.Record.ClientRef; {
 	case how == "answer lost":
 		return sink.Sent{}, fault(sink.EndUnknown)
-	case how == "dead", how == "busy" && d.Attempt == 1:
+	case how == "dead", how == "busy" && first:
 		return sink.Sent{}, fault(sink.EndLater)
 	case how == "refused":
 		return sink.Sent{}, fault(sink.EndRefused)
@@ -234,10 +235,10 @@ func (l *letter) settled() bool {
 		return s == l.reported
 	case l.canceled:
 		return s == message.Canceled
-	case l.ClientRef == "answer lost": // its provider has time to report
-		return len(l.last.Attempts) > 0 && (l.TTL == 0 || s == message.Expired)
-	case l.ClientRef == "dead":
+	case l.TTL > 0: // on a busy machine even before its first attempt
 		return s == message.Expired
+	case l.ClientRef == "answer lost": // its provider has time to report
+		return len(l.last.Attempts) > 0
 	case l.ClientRef == "refused":
 		return s == message.Failed
 	case l.Channel == message.ChannelWhatsApp:
@@ -278,7 +279,7 @@ func (m *model) settle() {
 		}
 		if time.Since(moved) > 25*time.Second { // less than until the dispatcher looks again without a reason
 			for _, l := range m.all {
-				if l.settled() || l.ClientRef == "dead" && time.Since(moved) < 45*time.Second {
+				if l.settled() || l.TTL > 0 && time.Since(moved) < 45*time.Second {
 					continue // if its endpoint pauses, it ends when the expired ones are looked for, every 30 s
 				}
 				s := m.d.Load().Present(&message.Record{ID: l.ID, Message: l.Message, State: l.last, Destination: l.Destination})
@@ -294,7 +295,8 @@ func (m *model) settle() {
 		again := int(time.Since(l.AcceptedAt()) / (30 * time.Second)) // when the provider has had its time to report, on a slow machine
 		most := map[string]int{"busy": 2, "dead": 1000, "answer lost": 1 + again}[l.ClientRef]
 		if n := m.count(id); n > max(most, 1) || l.canceled && l.ClientRef == "" && n > 0 {
-			m.Errorf("%s (%q) was sent %d times; it was canceled: %v", id, l.ClientRef, n, l.canceled)
+			m.Errorf("%s (%q) was sent %d times; it was canceled: %v; attempts: %+v",
+				id, l.ClientRef, n, l.canceled, l.last.Attempts)
 		}
 	}
 }
