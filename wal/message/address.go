@@ -144,8 +144,9 @@ func isASCII(s string) bool {
 // the next address, and a parenthesis is no comment that may be dropped.
 func ParseMailbox(text string) (*mail.Address, error) {
 	parsed, err := mail.ParseAddress(text)
-	name, address, named := strings.Cut(strings.TrimSuffix(strings.TrimSpace(text), ">"), "<")
-	commented := strings.Contains(name, "(") && !strings.ContainsAny(name, `"=`)
+	open, addressLast := strings.CutSuffix(strings.TrimSpace(text), ">")
+	name, address, named := strings.Cut(open, "<")
+	commented := addressLast && strings.Contains(name, "(") && !strings.ContainsAny(name, `"=`)
 	if (err != nil || commented) && named && strings.TrimFunc(name, unicode.IsPrint) == "" {
 		if parsed, err = mail.ParseAddress(address); err == nil {
 			parsed.Name = strings.Trim(strings.TrimSpace(name), `"`)

@@ -196,3 +196,11 @@ func TestSplitName(t *testing.T) {
 		}
 	}
 }
+
+// TestMailboxWithALastComment: whoever writes a comment after the address means RFC 5322.
+func TestMailboxWithALastComment(t *testing.T) {
+	parsed, err := ParseMailbox("Ann (Sales) <ann@example.org> (at work)")
+	if err != nil || parsed.Address != "ann@example.org" {
+		t.Errorf("got %v, %v", parsed, err)
+	}
+}
