@@ -125,7 +125,8 @@ func (q *queueSuite) checkModel(
 			})
 			flow := q.flow(account, "")
 			flow.Lane = lane
-			_, found := q.scan(t, flow, 3, 100)
+			const flows = 6 // three destinations, with first tries and those that were tried before
+			_, found := q.scan(t, flow, flows, 100)
 			found = slices.DeleteFunc(found, func(d *sink.Delivery) bool { return d.Record.Account != account })
 			equal(t, "ready", idsOf(found), idsOf(want))
 			for i := range min(len(found), len(want)) {
