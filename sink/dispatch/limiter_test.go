@@ -3,6 +3,7 @@ package dispatch_test
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -82,7 +83,6 @@ func TestGoodMessagesAreNotDelayed(t *testing.T) {
 
 		{"200 messages at 1 a second", sms, []stream{{Count: 200}}, limitRate(1, byProvider), 6 * m, 250},
 		{"2000 messages at 14 a second", sms, []stream{{Count: 2000}}, limitRate(14, byProvider), 172 * s, 400},
-		{"5000 messages at 100 a second", sms, []stream{{Count: 5000}}, limitRate(100, byProvider), 60 * s, 900},
 		{"2000 mails, all rejected for 5 min", mail,
 			[]stream{{Count: 2000, Domains: 20}}, rejectDuring(0, 5*m, allMessages, refuses), 7 * m, 2200},
 	} {
@@ -101,6 +101,34 @@ func TestGoodMessagesAreNotDelayed(t *testing.T) {
 				t.Errorf("want at most %v and %d", c.within, c.maxRejected)
 			}
 		})
+	}
+}
+
+// TestBacklogDrainsAtTheProvidersRate sends 5,000 messages to a provider that accepts 100 a second,
+// which takes at least 50 s.
+//
+// The last message has its own bound. In about one run of 15, a single message gets so many 429s
+// in a row that the bucket of its recipient starts to limit. Such a message is deferred by up to
+// 10 s plus a random time of up to half its age (see channel.startRequest).
+func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
+	t.Parallel()
+	const length, drained = 10 * time.Minute, 55 * time.Second
+	x := traffic{channel: message.ChannelHTTP, length: length, provider: limitRate(100, byProvider),
+		messages: messagesOf(length, []stream{{Count: 5000}})}
+	x.run(t)
+	var accepted []time.Duration
+	for _, m := range x.messages {
+		accepted = append(accepted, cmp.Or(m.accepted, length))
+	}
+	slices.Sort(accepted)
+	if p99 := accepted[len(accepted)*99/100]; p99 > drained {
+		t.Errorf("99 %% of the messages were accepted after %v, want at most %v", p99, drained)
+	}
+	if last, bound := slices.Max(accepted), drained+10*time.Second+drained/2; last > bound {
+		t.Errorf("the last message was accepted after %v, want at most %v", last, bound)
+	}
+	if x.rejected > 900 {
+		t.Errorf("%d requests were rejected, want at most 900", x.rejected)
 	}
 }
 
