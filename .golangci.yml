@@ -52,13 +52,13 @@ linters:
           allow:
             # Pure.
             - forebay/wal/message
-            - forebay/wal/safety
-            - forebay/wal/share
+            - forebay/sink/anomaly
+            - forebay/raftstate/fairshare
             # For files on disk.
             - forebay/wal/badgerfile
-            - forebay/wal/platform
-            - forebay/wal/sealed
-            - forebay/wal/syncguard
+            - forebay/wal/disk
+            - forebay/wal/disk
+            - forebay/wal/disk
         httpapi:
           list-mode: lax
           files: ["!$test", "!${config-path}/httpapi/**", "!${config-path}/appliance/**"]
@@ -74,8 +74,8 @@ linters:
           allow:
             - forebay/raftstate/account
             - forebay/raftstate/endpoint
-            - forebay/raftstate/gate
-            - forebay/raftstate/history
+            - forebay/raftstate/breaker
+            - forebay/raftstate/fence
             - forebay/raftstate/limiter
             - forebay/raftstate/roster
         sink:
@@ -101,7 +101,7 @@ linters:
           files:
             - "!$test"
             - ${config-path}/httpapi/problem/*.go
-            - ${config-path}/raftstate/gate/*.go
+            - ${config-path}/raftstate/breaker/*.go
             - ${config-path}/wal/message/*.go
           deny:
             - {pkg: forebay/, desc: "a vocabulary package imports nothing of Forebay"}
@@ -115,7 +115,7 @@ linters:
             - {pkg: forebay/, desc: "a pure package imports only the vocabulary packages"}
           allow:
             - forebay/httpapi/problem
-            - forebay/raftstate/gate
+            - forebay/raftstate/breaker
             - forebay/wal/message
         appliance-components:
           list-mode: lax
@@ -143,13 +143,13 @@ linters:
             - "!$test"
             - "!${config-path}/appliance/{acceptance,appliancetest,testenv}/**"
             - "!${config-path}/sink/sinktest/**"
-            - "!${config-path}/wal/safety/safetytest/**"
+            - "!${config-path}/sink/anomaly/anomalytest/**"
           deny:
             - {pkg: forebay/appliance/acceptance, desc: "test code stays out of the binary"}
             - {pkg: forebay/appliance/appliancetest, desc: "test code stays out of the binary"}
             - {pkg: forebay/appliance/testenv, desc: "test code stays out of the binary"}
             - {pkg: forebay/sink/sinktest, desc: "test code stays out of the binary"}
-            - {pkg: forebay/wal/safety/safetytest, desc: "test code stays out of the binary"}
+            - {pkg: forebay/sink/anomaly/anomalytest, desc: "test code stays out of the binary"}
             - {pkg: testing, desc: "test code stays out of the binary"}
 
     forbidigo:

@@ -29,7 +29,7 @@ help: ## show this help
 build: ## build bin/forebay
 	@$(GO) list -m >/dev/null 2>&1 || { echo "This needs Go 1.26 or newer (https://go.dev/dl); here is: $$($(GO) version 2>&1)" >&2; exit 1; }
 	@test -e $(BIN) || echo 'Building $(BIN); the first time this takes some minutes.'
-	@$(GO) build -ldflags '-s -w -X main.version=$(VERSION)' -o $(BIN) ./appliance/forebay
+	@$(GO) build -ldflags '-s -w -X main.version=$(VERSION)' -o $(BIN) ./appliance/cmd/forebay
 
 run: build ## run an appliance on this machine, with an account ready to use; data under ./data
 	@exec $(BIN) serve --dev
@@ -88,7 +88,7 @@ compare: ## measure beside Redis Streams, NATS JetStream, RabbitMQ, COPY into Po
 
 lint: $(LINT) ## check the source with golangci-lint, and that the command also compiles for macOS
 	@$(LINT) run ./...
-	@GOOS=darwin $(GO) vet ./appliance/forebay
+	@GOOS=darwin $(GO) vet ./appliance/cmd/forebay
 
 $(LINT):
 	@GOBIN=$(CURDIR)/bin $(GO) install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(LINT_VERSION)

@@ -13,7 +13,7 @@ import (
 // test that does what is advised, in the situation in which it is. A format verb in a command is written as %.
 var followed = map[string]map[string]string{
 	"appliance/config": {"backup --force FILE": "TestRestoreAsksTheDatabase", "token create NAME": "TestServerWithToken"},
-	"appliance/forebay": {
+	"appliance/cmd/forebay": {
 		"audit --write-off":   "TestDatabaseGoneProcedure",
 		"cluster remove NODE": "TestLostQuorumProcedure",
 		"drain --wait":        "TestLostQuorumProcedure",
@@ -30,11 +30,11 @@ var followed = map[string]map[string]string{
 		"restore --part store %":      "TestWhatErrorsAdvise",
 		"restore FILE --part %":       "TestPartsOfADataDirectory",
 	},
-	"appliance/relay": {"relay --print-schema": "TestRelayFollowsTheTransaction"},
+	"appliance/outbox": {"relay --print-schema": "TestRelayFollowsTheTransaction"},
 	"appliance/reload": {"config reload": "TestReloadCommands",
 		"config rollback %": "TestRollbackOfFilesThatTheServiceCannotWrite"},
 	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountStopsAndEnds"},
-	"appliance/watch": {
+	"appliance/monitor": {
 		"audit --write-off":             "TestDatabaseGoneProcedure",
 		"breaker auto %":                "TestEmergencyProcedures",
 		"cluster add % ADDRESS":         "TestAdviceInACluster",

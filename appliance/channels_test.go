@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"forebay/appliance/config"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/wal/message"
 )
 
@@ -26,7 +26,7 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 		{"httpapi/openapi.yaml", `enum: \[(store, .*)\]`, all},
 		{"httpapi/openapi.yaml", `sender: \{.*description: "(.*) only\.`, senders},
 		{"httpapi/admin/shapes.yaml", `enum: \[(store, .*)\]`, all},
-		{"appliance/forebay/help.txt", `--channel (store, .*) \(default`, all},
+		{"appliance/cmd/forebay/help.txt", `--channel (store, .*) \(default`, all},
 		{"web/static/index.html", `(?s)id="find-channel"(.*?)</select>`, all},
 		{"sink/postgres/migrations/0001_messages.sql", `IS NULL AND channel (.*);`, reported},
 		{"sink/postgres/list.go", `IS NULL AND channel (.*?) AND`, reported},
@@ -42,7 +42,7 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 		}
 	}
 
-	wantChannels(t, "gate.Names", strings.Join(gate.Names, " "), message.Channel.HasSection)
+	wantChannels(t, "breaker.Names", strings.Join(breaker.Names, " "), message.Channel.HasSection)
 	var sections []string
 	for f := range reflect.TypeFor[config.Channels]().Fields() {
 		sections = append(sections, f.Tag.Get("yaml"))

@@ -132,8 +132,8 @@ func startNATS(b *testing.B, tools, address, dir, more string) *exec.Cmd {
 	return spawn(b, address, filepath.Join(tools, "nats-server"), "-c", config, "-l", filepath.Join(dir, "log"))
 }
 
-// cluster is a backend of three servers that is started once.
-func cluster(b *testing.B, url string, start func(dirs, clients []string) []*exec.Cmd) backend {
+// peerCluster is a backend of three servers that is started once.
+func peerCluster(b *testing.B, url string, start func(dirs, clients []string) []*exec.Cmd) backend {
 	var cmds []*exec.Cmd
 	return backend{begin: func(bool) (string, []int) {
 		var dirs, clients, urls []string
@@ -156,7 +156,7 @@ func cluster(b *testing.B, url string, start func(dirs, clients []string) []*exe
 }
 
 func natsCluster(b *testing.B, tools string) backend {
-	return cluster(b, "nats://", func(dirs, clients []string) (cmds []*exec.Cmd) {
+	return peerCluster(b, "nats://", func(dirs, clients []string) (cmds []*exec.Cmd) {
 		routes := []string{freeport.Address(b), freeport.Address(b), freeport.Address(b)}
 		for i := range clients {
 			cmds = append(cmds, startNATS(b, tools, clients[i], dirs[i], fmt.Sprintf("server_name: n%d\ncluster { name: compare, listen: %q, routes: [%q, %q, %q] }\n",
@@ -168,7 +168,7 @@ func natsCluster(b *testing.B, tools string) backend {
 
 // rabbitCluster runs Debian's RabbitMQ, which syncs what a quorum queue confirms.
 func rabbitCluster(b *testing.B, _ string) backend {
-	return cluster(b, "amqp://", func(dirs, clients []string) (cmds []*exec.Cmd) {
+	return peerCluster(b, "amqp://", func(dirs, clients []string) (cmds []*exec.Cmd) {
 		port := strconv.Itoa(freeport.Number(b))                                                           // where Erlang's nodes find each other
 		spawn(b, "127.0.0.1:"+port, "sh", "-c", "exec epmd -address 127.0.0.1 -port "+port+" 2>/dev/null") // it complains of whoever only looks
 		for i, dir := range dirs {

@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/group"
+	"forebay/appliance/monitor"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/watch"
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/sink/sinktest"
@@ -48,7 +48,7 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 		}
 		awaitCount := func(failing, disabled int) {
 			t.Helper()
-			var s watch.Status
+			var s monitor.Status
 			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%d endpoints fail and %d are off", failing, disabled), func() bool {
 				s, err = n.Admin.Status(t.Context())
 				must(t, "status", err)
@@ -104,7 +104,7 @@ func TestCallbackOfAnAccountIsHeldToTheConfiguration(t *testing.T) {
 			}
 			n := appliancetest.Start(t, options...)
 			_, patched := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &plain})
-			_, created := n.Admin.CreateAccount(t.Context(), group.CreateAccount{ID: "other", Tier: "development", CallbackURL: plain})
+			_, created := n.Admin.CreateAccount(t.Context(), cluster.CreateAccount{ID: "other", Tier: "development", CallbackURL: plain})
 			for what, err := range map[string]error{"change": patched, "create": created} {
 				if allowed != (err == nil) || !allowed && !strings.Contains(err.Error(), "channels.webhook.allow_http") {
 					t.Errorf("allow_http %v: %s an account with %s: %v", allowed, what, plain, err)

@@ -19,7 +19,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/raftstate/limiter"
 	"forebay/sink/sinktest/freeport"
 	"forebay/wal/message"
@@ -54,7 +54,7 @@ func startMembers(b *testing.B) (members []*member) {
 		m := &member{registry: prometheus.NewRegistry()}
 		var err error
 		m.Group, err = raftstate.Open(raftstate.Config{NodeID: node, Dir: b.TempDir(), Registerer: m.registry,
-			Settings: raftstate.Settings{CircuitBreaker: gate.DefaultSettings(), RateLimiting: raftstate.RateLimiting{
+			Settings: raftstate.Settings{CircuitBreaker: breaker.DefaultSettings(), RateLimiting: raftstate.RateLimiting{
 				Distributed: true, Window: message.Span(time.Minute),
 				Tiers: map[string]message.Plan{"premium": {RequestsPerMinute: 1000, Burst: 200, Concurrent: 100}}}},
 			Cluster: raftstate.ClusterConfig{Listen: address, Peers: peers},

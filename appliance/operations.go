@@ -4,7 +4,7 @@ import (
 	"net/http"
 	"slices"
 
-	"forebay/appliance/group"
+	"forebay/appliance/cluster"
 	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/roster"
@@ -38,8 +38,8 @@ func (a *Appliance) operations() []admin.Operation {
 	)
 }
 
-func (a *Appliance) shared() group.Group {
-	return group.Group{
+func (a *Appliance) shared() cluster.Group {
+	return cluster.Group{
 		State:   a.group,
 		Current: a.current,
 		Members: func() roster.Status { return a.watch.Status().Raft },

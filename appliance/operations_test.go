@@ -17,7 +17,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/group"
+	"forebay/appliance/cluster"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
@@ -79,7 +79,7 @@ func operate(to http.Handler, request, body string, headers ...string) *httptest
 func (d *desk) token(t *testing.T, role string) []string {
 	t.Helper()
 	got := operate(d.Socket(), "POST /tokens", `{"name":"`+role+`s","role":"`+role+`"}`)
-	var made group.CreatedToken
+	var made cluster.CreatedToken
 	must(t, "read the token", json.Unmarshal(got.Body.Bytes(), &made))
 	if got.Code != 201 || made.CreatedBy != "root" || strings.Contains(d.log.String(), made.Secret) {
 		t.Fatalf("create a token: %d %s; log %s", got.Code, got.Body, d.log)

@@ -72,7 +72,7 @@ var duties = []struct{ library, room, duty, test string }{
 func TestPolicyDuties(t *testing.T) {
 	t.Parallel()
 	tests, imports := declaredTests(t), map[string][]string{} // by room
-	for _, p := range goList(t, "-deps", "./appliance/forebay") {
+	for _, p := range goList(t, "-deps", "./appliance/cmd/forebay") {
 		if inside, ours := strings.CutPrefix(p.ImportPath, "forebay/"); ours {
 			imports[inside] = p.Imports
 		}

@@ -10,7 +10,7 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
-	"forebay/wal/sealed"
+	"forebay/wal/disk"
 )
 
 // TestWhatEndsAStart: only what would lose messages or open a door. Each case changes a configuration that was in force. What is
@@ -63,7 +63,7 @@ func TestWhatEndsAStart(t *testing.T) {
 				before, _, err := config.Load(files.Path, nil)
 				must(t, "load", err)
 				version := reload.Version{Version: 1, Outcome: reload.Applied, YAML: before.Text()}
-				must(t, "write the history", sealed.Write(reload.HistoryFile(dir), []reload.Version{version}))
+				must(t, "write the history", disk.Write(reload.HistoryFile(dir), []reload.Version{version}))
 			}
 			must(t, "remove the file", os.RemoveAll(files.Path))
 			if c.now != "" {

@@ -13,8 +13,8 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/httpapi/problem"
+	"forebay/raftstate/fairshare"
 	"forebay/wal/message"
-	"forebay/wal/share"
 )
 
 // Limits for the feeds of one node. Feeds may lose events; callbacks do not.
@@ -159,8 +159,8 @@ func writeEvents(x *exchange, control *http.ResponseController, text []byte) err
 // and can come back with Last-Event-ID.
 type Feeds struct {
 	admission *admission
-	epoch     string     // of this process: event numbers of an earlier one mean nothing here
-	places    share.Pool // for readers
+	epoch     string         // of this process: event numbers of an earlier one mean nothing here
+	places    fairshare.Pool // for readers
 
 	mu       sync.Mutex // guards what follows; nothing is encoded or written under it
 	events   []feedEvent

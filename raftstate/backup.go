@@ -10,7 +10,7 @@ import (
 	"path/filepath"
 
 	"forebay/raftstate/storage"
-	"forebay/wal/sealed"
+	"forebay/wal/disk"
 )
 
 // Dump writes the state for a backup: with the addresses of the members, and without the secrets of
@@ -54,7 +54,7 @@ func Restore(node uint16, dir, former string, dump io.Reader) error {
 		err = os.MkdirAll(dir, 0o700)
 	}
 	if err == nil {
-		err = sealed.Write(filepath.Join(dir, backupFile), s)
+		err = disk.Write(filepath.Join(dir, backupFile), s)
 	}
 	if err != nil {
 		return fmt.Errorf("restore raft state: %w", err)
@@ -82,7 +82,7 @@ func openDisk(cfg *Config) (*storage.Storage, *fsm, error) {
 // readBackup reads what Restore has left, if there is anything.
 func (m *fsm) readBackup(cfg *Config) error {
 	path := filepath.Join(cfg.Dir, backupFile)
-	err := sealed.Read(path, &m.state)
+	err := disk.Read(path, &m.state)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/raftstate/history"
+	"forebay/raftstate/fence"
 	"forebay/raftstate/peernet"
 )
 
@@ -23,13 +23,13 @@ const (
 )
 
 // State returns what this node knows.
-func (d *Database) State() history.State {
-	return read(d.state, func(m *fsm) history.State { return m.Database })
+func (d *Database) State() fence.State {
+	return read(d.state, func(m *fsm) fence.State { return m.Database })
 }
 
 // Use asks the group whether this node may use a copy. If it may, the node must write the mark
-// there. The error is a history.Refusal if it may not, and wraps ErrNotReady if there is no leader.
-func (d *Database) Use(ctx context.Context, c history.Claim) (mark uint64, err error) {
+// there. The error is a fence.Refusal if it may not, and wraps ErrNotReady if there is no leader.
+func (d *Database) Use(ctx context.Context, c fence.Claim) (mark uint64, err error) {
 	if d.peers.replica.Leader() == 0 {
 		return 0, fmt.Errorf("%w: no leader says which copy of the database to follow", ErrNotReady)
 	}
@@ -40,20 +40,20 @@ func (d *Database) Use(ctx context.Context, c history.Claim) (mark uint64, err e
 	if err != nil {
 		return 0, err
 	}
-	if refusal, ok := answer.(history.Refusal); ok {
+	if refusal, ok := answer.(fence.Refusal); ok {
 		return 0, refusal
 	}
 	return answer.(uint64), nil
 }
 
 // judge asks the leader first, as a copy that is refused for hours must not fill the log.
-func (d *Database) judge(ctx context.Context, c history.Claim) error {
+func (d *Database) judge(ctx context.Context, c fence.Claim) error {
 	body, err := json.Marshal(c)
 	if err == nil {
 		_, err = d.peers.askLeader(ctx, callJudge, body)
 	}
 	if e, ok := errors.AsType[*peernet.Error](err); ok && e.Code == codeParted {
-		return history.Refusal(e.Detail)
+		return fence.Refusal(e.Detail)
 	}
 	if err != nil {
 		return fmt.Errorf("%w: ask which copy of the database to follow: %w", ErrNotReady, err)
@@ -63,7 +63,7 @@ func (d *Database) judge(ctx context.Context, c history.Claim) error {
 
 // answerJudge is the leader's side of judge.
 func (d *Database) answerJudge(_ context.Context, _ uint16, body []byte) ([]byte, error) {
-	var c history.Claim
+	var c fence.Claim
 	if err := decode(body, &c); err != nil {
 		return nil, err
 	}
@@ -85,7 +85,7 @@ func (d *Database) Release(ctx context.Context) error {
 	return err
 }
 
-func (m *fsm) useDatabase(c history.Claim) any {
+func (m *fsm) useDatabase(c fence.Claim) any {
 	mark, refusal := m.Database.Apply(m.Stamp, c)
 	if refusal != "" {
 		return refusal

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/raftstate/history"
+	"forebay/raftstate/fence"
 )
 
 // TestAllNodesFollowOneDatabase: what one node has settled, all know. A copy that is refused for
@@ -17,7 +17,7 @@ func TestAllNodesFollowOneDatabase(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		first, second := c.nodes[c.leader()].Database, c.nodes[c.follower()].Database
-		db := history.Claim{Copy: history.Copy{ID: "db1", Address: "db1:5432", Live: true}}
+		db := fence.Claim{Copy: fence.Copy{ID: "db1", Address: "db1:5432", Live: true}}
 		var err error
 		if db.Mark, err = second.Use(t.Context(), db); err != nil {
 			t.Fatal(err)
@@ -29,12 +29,12 @@ func TestAllNodesFollowOneDatabase(t *testing.T) {
 		applied := c.nodes[c.leader()].Status().Applied
 		unmarked := db
 		unmarked.Mark = 0
-		if _, err := second.Use(t.Context(), unmarked); !errors.Is(err, history.MarkMissing) {
+		if _, err := second.Use(t.Context(), unmarked); !errors.Is(err, fence.MarkMissing) {
 			t.Errorf("before the mark is written: error %v, want MarkMissing", err)
 		}
-		other := history.Claim{Copy: history.Copy{ID: "db2", Address: "db2:5432", Mark: db.Mark}}
+		other := fence.Claim{Copy: fence.Copy{ID: "db2", Address: "db2:5432", Mark: db.Mark}}
 		for _, d := range []*Database{first, second} {
-			if _, err := d.Use(t.Context(), other); !errors.As(err, new(history.Refusal)) {
+			if _, err := d.Use(t.Context(), other); !errors.As(err, new(fence.Refusal)) {
 				t.Errorf("another copy: error %v, want a refusal", err)
 			}
 		}
@@ -55,7 +55,7 @@ func TestRestoredGroupMeetsItsDatabase(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		w := open(t, t.TempDir()).wait(t)
-		db := history.Claim{Copy: history.Copy{ID: "db", Live: true}}
+		db := fence.Claim{Copy: fence.Copy{ID: "db", Live: true}}
 		mark, err := w.Database.Use(t.Context(), db)
 		if err != nil {
 			t.Fatal(err)

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 )
 
 // TestBreakersAtAStart: a node that starts lets no call through a breaker that was held open,
@@ -19,7 +19,7 @@ func TestBreakersAtAStart(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				dir := t.TempDir()
 				w := open(t, dir).wait(t)
-				force := func(positions ...gate.Position) {
+				force := func(positions ...breaker.Position) {
 					for _, to := range positions {
 						if err := w.ForceBreaker(t.Context(), "email", to, "test"); err != nil {
 							t.Fatalf("force it %s: %v", to, err)
@@ -34,9 +34,9 @@ func TestBreakersAtAStart(t *testing.T) {
 						t.Fatalf("snapshot: %v", err)
 					}
 				}
-				force(gate.ForcedOpen, gate.Auto)
+				force(breaker.ForcedOpen, breaker.Auto)
 				snapshot(1)
-				force(gate.ForcedOpen, gate.ForcedClosed, gate.Auto, gate.ForcedOpen)
+				force(breaker.ForcedOpen, breaker.ForcedClosed, breaker.Auto, breaker.ForcedOpen)
 				snapshot(2)
 				w.stop()
 
@@ -45,7 +45,7 @@ func TestBreakersAtAStart(t *testing.T) {
 					// Replaying the log takes no virtual time, so check many times before the clock advances.
 					for range 1000 {
 						ready := again.ready.Load()
-						if phase := again.Gates.Status("email").State; phase != gate.BreakerOpen {
+						if phase := again.Gates.Status("email").State; phase != breaker.BreakerOpen {
 							t.Fatalf("ready: %v, and the breaker is %v, want it open", ready, phase)
 						}
 						if ready {
@@ -68,17 +68,17 @@ func TestBreakersThatChangedMeanwhile(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		away := c.follower()
 		leader := c.nodes[c.leader()]
-		force := func(service string, to gate.Position) {
+		force := func(service string, to breaker.Position) {
 			t.Helper()
 			if err := leader.ForceBreaker(t.Context(), service, to, "test"); err != nil {
 				t.Fatalf("force %s %s: %v", service, to, err)
 			}
 		}
-		force("email", gate.ForcedOpen)
+		force("email", breaker.ForcedOpen)
 		eventually(t, "the node knows", func() bool { return held(c.nodes[away], "email") })
 		c.stop(away)
-		force("email", gate.Auto)
-		force("whatsapp", gate.ForcedOpen)
+		force("email", breaker.Auto)
+		force("whatsapp", breaker.ForcedOpen)
 		var others []uint16
 		for n := range c.nodes {
 			others = append(others, n)
@@ -113,7 +113,7 @@ func TestBreakersThatChangedMeanwhile(t *testing.T) {
 }
 
 func held(w *world, service string) bool {
-	return w.Gates.Status(service).Forced == gate.ForcedOpen
+	return w.Gates.Status(service).Forced == breaker.ForcedOpen
 }
 
 // TestGatesOverARestart: what one node finds out, all know within half a second, and still when all nodes have started again,
@@ -131,7 +131,7 @@ func TestGatesOverARestart(t *testing.T) {
 			if !ok {
 				t.Fatal("no call may begin")
 			}
-			call.End(gate.Failure, "connection refused")
+			call.End(breaker.Failure, "connection refused")
 		}
 		know := func(when string) {
 			t.Helper()
@@ -150,7 +150,7 @@ func TestGatesOverARestart(t *testing.T) {
 			c.stop(n + 1)
 		}
 		back := c.start(2)
-		if s := back.Gates.Status("email"); s.State != gate.BreakerOpen {
+		if s := back.Gates.Status("email"); s.State != breaker.BreakerOpen {
 			t.Errorf("node 2 has forgotten it: %+v", s)
 		}
 		c.startAll(1, 3)

@@ -20,8 +20,8 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/storage"
+	"forebay/wal/disk"
 	"forebay/wal/message"
-	"forebay/wal/sealed"
 )
 
 func TestRestartKeepsAll(t *testing.T) {
@@ -182,7 +182,7 @@ func TestASnapshotOfAnotherVersion(t *testing.T) {
 		dir := closedDir(t, true)
 		path := filepath.Join(dir, storage.SnapshotFile)
 		var content map[string]any
-		if err := sealed.Read(path, &content); err != nil {
+		if err := disk.Read(path, &content); err != nil {
 			t.Fatal(err)
 		}
 		text, err := base64.StdEncoding.DecodeString(content["state"].(string))
@@ -190,7 +190,7 @@ func TestASnapshotOfAnotherVersion(t *testing.T) {
 			t.Fatal(err)
 		}
 		content["state"] = bytes.Replace(text, []byte(`"stamp"`), []byte(`"colour":1,"stamp"`), 1)
-		if err := sealed.Write(path, content); err != nil {
+		if err := disk.Write(path, content); err != nil {
 			t.Fatal(err)
 		}
 		wantVersion(t, dir, 1)

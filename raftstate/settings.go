@@ -7,15 +7,15 @@ import (
 	"time"
 
 	"forebay/raftstate/account"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/wal/message"
 )
 
 // Settings are the parts of the configuration that are the same on all nodes. The group replicates
 // them as the files of a node have given them. They are replaced as a whole, and never changed.
 type Settings struct {
-	RateLimiting   RateLimiting  `json:"rate_limiting"`
-	CircuitBreaker gate.Settings `json:"circuit_breaker"` // zero until the first leader sets it
+	RateLimiting   RateLimiting     `json:"rate_limiting"`
+	CircuitBreaker breaker.Settings `json:"circuit_breaker"` // zero until the first leader sets it
 }
 
 // RateLimiting has the keys of the section rate_limiting that are the same on all nodes. Package
@@ -41,7 +41,7 @@ func (r RateLimiting) Normal() RateLimiting {
 }
 
 // Given reports whether these are the settings of a configuration. A new group has none.
-func (s Settings) Given() bool { return s.CircuitBreaker != gate.Settings{} }
+func (s Settings) Given() bool { return s.CircuitBreaker != breaker.Settings{} }
 
 // configure is the command that replaces the settings.
 type configure struct {

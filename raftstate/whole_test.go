@@ -13,7 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"forebay/raftstate/account"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/raftstate/limiter"
 	"forebay/wal/message"
 )
@@ -21,8 +21,8 @@ import (
 // wholeFSM is an FSM with every part that an appliance's has.
 func wholeFSM(t interface{ Fatalf(string, ...any) }) *fsm {
 	m := newFSM(func(err error) { t.Fatalf("fatal: %v", err) }, newMetrics(nil))
-	m.keeper = gate.New(gate.Config{
-		Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: gate.DefaultSettings(),
+	m.keeper = breaker.New(breaker.Config{
+		Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: breaker.DefaultSettings(),
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	return m
@@ -55,15 +55,15 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 		s := settings("basic", "premium")
 		s.RateLimiting.Window = message.Span(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).Draw(t, "window"))
 		s.RateLimiting.Distributed = rapid.Bool().Draw(t, "distributed")
-		s.CircuitBreaker = gate.Settings{Threshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
+		s.CircuitBreaker = breaker.Settings{Threshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
 			Recovery: time.Second}
 		kind, cmd = "settings", configure{Settings: s}
 	case "gates":
-		kind, cmd = "gates", gate.Report{Node: node, News: []gate.News{{Service: "email",
+		kind, cmd = "gates", breaker.Report{Node: node, News: []breaker.News{{Service: "email",
 			Closed: rapid.Bool().Draw(t, "closed")}}}
 	case "force":
-		kind, cmd = "breaker_force", gate.Force{Service: "email", Who: "olga",
-			To: rapid.SampledFrom([]gate.Position{gate.ForcedOpen, gate.Auto, gate.Auto}).Draw(t, "to")}
+		kind, cmd = "breaker_force", breaker.Force{Service: "email", Who: "olga",
+			To: rapid.SampledFrom([]breaker.Position{breaker.ForcedOpen, breaker.Auto, breaker.Auto}).Draw(t, "to")}
 	}
 	return kind, jsonOf(t, cmd)
 }
@@ -196,7 +196,7 @@ func count(seen map[string]int, answer any, m *fsm) {
 			}
 		}
 	}
-	if m.Gates.Forced["email"].To == gate.ForcedOpen {
+	if m.Gates.Forced["email"].To == breaker.ForcedOpen {
 		seen["held breakers"]++
 	}
 	seen["closed gates"] += len(m.Gates.Closed)

@@ -13,8 +13,8 @@ import (
 	"strings"
 
 	"forebay/wal/badgerfile"
+	"forebay/wal/disk"
 	"forebay/wal/message"
-	"forebay/wal/sealed"
 )
 
 // Finding is something that is wrong with a log, such as damaged or missing messages.
@@ -70,7 +70,7 @@ const highWaterName = "HIGHWATER"
 
 func writeHighWater(dir string, node uint16, h head) error {
 	mark := highWater{Format: formatVersion, Node: node, Seq: h.Seq, ID: h.ID}
-	return sealed.Write(filepath.Join(dir, highWaterName), mark)
+	return disk.Write(filepath.Join(dir, highWaterName), mark)
 }
 
 // recovered is what inspect has found out about a log.
@@ -105,10 +105,10 @@ func inspect(dir string, salvage bool) (*recovered, error) {
 		room:        make([]byte, 2*blockBytes),
 		salvage:     salvage,
 	}
-	err := sealed.Read(filepath.Join(dir, highWaterName), &r.mark)
+	err := disk.Read(filepath.Join(dir, highWaterName), &r.mark)
 	marked := err == nil
 	switch {
-	case errors.Is(err, sealed.ErrDamaged):
+	case errors.Is(err, disk.ErrDamaged):
 		r.find(highWaterName, "%v", err)
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err

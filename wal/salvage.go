@@ -15,8 +15,8 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 
 	"forebay/wal/badgerfile"
+	"forebay/wal/disk"
 	"forebay/wal/message"
-	"forebay/wal/platform"
 )
 
 // Summary is what Verify and Salvage have found out about a log.
@@ -93,7 +93,7 @@ func Salvage(dir string) (s Summary, err error) {
 	// in dir at every moment: if there were none, a start would begin an empty one.
 	other := filepath.Clean(dir) + ".damaged-" + time.Now().UTC().Format("20060102T150405.000Z")
 	if err = r.rebuild(dir, other); err == nil {
-		err = platform.Exchange(other, dir)
+		err = disk.Exchange(other, dir)
 	}
 	if err != nil {
 		return s, errors.Join(fmt.Errorf("write the salvaged log: %w", err), os.RemoveAll(other))

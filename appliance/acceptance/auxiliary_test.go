@@ -12,8 +12,8 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/monitor"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/watch"
 )
 
 // TestCoreOutlivesAuxiliaryParts: while the appliance runs, it loses the listener of its status
@@ -40,7 +40,7 @@ func TestCoreOutlivesAuxiliaryParts(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "the appliance has met all three faults", func() bool {
 			s, err := n.Admin.Status(t.Context())
 			fires := func(name string) bool {
-				return slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool { return a.Name == name })
+				return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool { return a.Name == name })
 			}
 			met := fires("part_missing") && fires("config_reload_failed")
 			return err == nil && met && alerted.Load()

@@ -16,8 +16,8 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/group"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
@@ -147,45 +147,45 @@ func TestRestoreOverData(t *testing.T) {
 // once. What was changed since the backup holds as long as one node knows of it, and there is one cluster.
 func TestRestoreInACluster(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		cluster := appliancetest.StartCluster(t, 3)
+		nodes := appliancetest.StartCluster(t, 3)
 		backups := t.TempDir()
 		backUp := func(n uint16) string { return filepath.Join(backups, fmt.Sprint(n)) }
 		restore := func(n uint16, loseDisk bool) {
-			dir := cluster.Nodes[n].Dir()
-			cluster.Stop(n)
+			dir := nodes.Nodes[n].Dir()
+			nodes.Stop(n)
 			if loseDisk {
 				must(t, "lose the disk", os.RemoveAll(dir))
 			}
 			var c config.Config
-			cluster.Configure(n, func(next *config.Config) { c = *next })
+			nodes.Configure(n, func(next *config.Config) { c = *next })
 			_, err := recovery.Restore(t.Context(), c, recovery.Replacement{Backup: backUp(n)})
 			must(t, "restore", err)
 		}
 		create := func(n uint16, id string) {
-			_, err := cluster.Nodes[n].Admin.CreateAccount(t.Context(), group.CreateAccount{ID: id, Tier: "development"})
+			_, err := nodes.Nodes[n].Admin.CreateAccount(t.Context(), cluster.CreateAccount{ID: id, Tier: "development"})
 			must(t, "create an account", err)
 		}
-		cluster.Nodes[2].BackUp(backUp(2))
+		nodes.Nodes[2].BackUp(backUp(2))
 		create(1, "later")
 		for _, loseDisk := range []bool{false, true} {
 			restore(2, loseDisk)
-			cluster.Start(2)
+			nodes.Start(2)
 		}
-		cluster.Await(cluster.Key)
+		nodes.Await(nodes.Key)
 
-		cluster.Nodes[1].BackUp(backUp(1))
+		nodes.Nodes[1].BackUp(backUp(1))
 		create(2, "latest")
 		appliancetest.Eventually(t, time.Minute, "node 3 knows the account", func() bool {
-			_, err := cluster.Nodes[3].Admin.Account(t.Context(), "latest")
+			_, err := nodes.Nodes[3].Admin.Account(t.Context(), "latest")
 			return err == nil
 		})
-		cluster.Nodes[3].BackUp(backUp(3)) // so this one is the newest
+		nodes.Nodes[3].BackUp(backUp(3)) // so this one is the newest
 		for _, n := range []uint16{1, 2, 3} {
 			restore(n, true)
 		}
-		cluster.Start(1, 2, 3)
-		cluster.Await(cluster.Key)
-		for n, node := range cluster.Nodes {
+		nodes.Start(1, 2, 3)
+		nodes.Await(nodes.Key)
+		for n, node := range nodes.Nodes {
 			accounts, err := node.Admin.Accounts(t.Context())
 			must(t, "list the accounts", err)
 			for _, id := range []string{"later", "latest"} {
@@ -194,7 +194,7 @@ func TestRestoreInACluster(t *testing.T) {
 				}
 			}
 		}
-		if leader := cluster.Leader(); leader == 0 {
+		if leader := nodes.Leader(); leader == 0 {
 			t.Error("the nodes do not agree on a leader")
 		}
 	})

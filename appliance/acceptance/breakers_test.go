@@ -14,12 +14,12 @@ import (
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink/sinktest"
 )
 
 // breakerOf is what an appliance says of one breaker.
-func breakerOf(t *testing.T, n *appliancetest.Node, name string) gate.Status {
+func breakerOf(t *testing.T, n *appliancetest.Node, name string) breaker.Status {
 	t.Helper()
 	list, err := n.Admin.Breakers(context.Background())
 	must(t, "list the breakers", err)
@@ -29,7 +29,7 @@ func breakerOf(t *testing.T, n *appliancetest.Node, name string) gate.Status {
 		}
 	}
 	t.Fatalf("there is no breaker %s in %+v", name, list)
-	return gate.Status{}
+	return breaker.Status{}
 }
 
 // TestDatabaseBreaker: an outage opens the database's breaker, everything shows
@@ -39,7 +39,7 @@ func TestDatabaseBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
-			c.CircuitBreaker = gate.Settings{Threshold: 3, Timeout: 10 * time.Second, Recovery: time.Hour}
+			c.CircuitBreaker = breaker.Settings{Threshold: 3, Timeout: 10 * time.Second, Recovery: time.Hour}
 		})
 		ledger := appliancetest.NewLedger()
 		loadWhile(ledger, n.Target(), 4, "breaker-", 1, func() {

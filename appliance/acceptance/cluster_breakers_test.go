@@ -18,7 +18,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/sim"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -97,7 +97,7 @@ func TestClusterBreaker(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, m.URL, sinktest.WhatsAppNumber, token, 10_000
-			c.CircuitBreaker = gate.Settings{Threshold: 3, Timeout: 5 * time.Second, Recovery: 2 * time.Second}
+			c.CircuitBreaker = breaker.Settings{Threshold: 3, Timeout: 5 * time.Second, Recovery: 2 * time.Second}
 			// However often a message was the probe, its next attempt is due soon.
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 5*time.Second
 		})
@@ -239,7 +239,7 @@ func openForAll(states string) bool {
 }
 
 // breakerIn is a breaker as a node lists it; one that it does not know is closed.
-func breakerIn(t *testing.T, n *appliancetest.Node, name string) gate.Status {
+func breakerIn(t *testing.T, n *appliancetest.Node, name string) breaker.Status {
 	t.Helper()
 	list, err := n.Admin.Breakers(t.Context())
 	must(t, "list the breakers", err)
@@ -248,7 +248,7 @@ func breakerIn(t *testing.T, n *appliancetest.Node, name string) gate.Status {
 			return b
 		}
 	}
-	return gate.Status{Name: name, State: "closed"}
+	return breaker.Status{Name: name, State: "closed"}
 }
 
 // TestClusterForcedBreaker: an operator's word on one node is every node's, with
@@ -259,7 +259,7 @@ func TestClusterForcedBreaker(t *testing.T) {
 		want := func(when, state, forced string) {
 			t.Helper()
 			for number, n := range c.Nodes {
-				var b gate.Status
+				var b breaker.Status
 				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s: node %d has it %s", when, number, state), func() bool {
 					b = breakerIn(t, n, "email")
 					return string(b.State) == state && string(b.Forced) == forced

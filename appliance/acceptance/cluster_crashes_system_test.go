@@ -16,9 +16,9 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv"
-	"forebay/appliance/watch"
 	"forebay/raftstate/roster"
 	"forebay/sink/sinktest"
 )
@@ -214,7 +214,7 @@ func TestClusterStatusAdvisesOnALostNode(t *testing.T) {
 	}
 	appliancetest.Eventually(t, time.Minute, "no alert about the cluster is left", func() bool {
 		status, err := admin.Status(t.Context())
-		return err == nil && !slices.ContainsFunc(status.Alerts, func(a watch.Alert) bool { return strings.HasPrefix(a.Name, "raft") })
+		return err == nil && !slices.ContainsFunc(status.Alerts, func(a monitor.Alert) bool { return strings.HasPrefix(a.Name, "raft") })
 	})
 }
 

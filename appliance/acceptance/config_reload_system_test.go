@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/wal/safety"
+	"forebay/sink/anomaly"
 )
 
 // TestSavedFileTakesEffect without a command, and the file system has told the appliance of it.
@@ -22,7 +22,7 @@ func TestSavedFileTakesEffect(t *testing.T) {
 			return strings.Contains(n.RunningConfig().YAML, "batch_size: "+size)
 		})
 	}
-	if missed := n.Nets.Catches(safety.Files); len(missed) != 0 {
+	if missed := n.Nets.Catches(anomaly.Files); len(missed) != 0 {
 		t.Errorf("changes had no event: %q", missed)
 	}
 }

@@ -15,10 +15,10 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/group"
+	"forebay/appliance/monitor"
 	"forebay/appliance/reload"
-	"forebay/appliance/watch"
 	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
 )
@@ -104,7 +104,7 @@ func TestReloadProposesToTheGroup(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewFile(t, "rate_limiting: {tiers: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
 		n := appliancetest.StartFile(t, f, nil)
-		_, err := n.Admin.CreateAccount(t.Context(), group.CreateAccount{ID: "rich", Tier: "gold"})
+		_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccount{ID: "rich", Tier: "gold"})
 		must(t, "create an account", err)
 		f.Write("")
 		n.ReloadConfig()
@@ -129,7 +129,7 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		f := appliancetest.NewFile(t, gold)
 		n := appliancetest.StartFile(t, f, nil)
 		for _, id := range []string{"rich", "poor"} {
-			_, err := n.Admin.CreateAccount(t.Context(), group.CreateAccount{ID: id, Tier: "gold"})
+			_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccount{ID: id, Tier: "gold"})
 			must(t, "create an account", err)
 		}
 		first := n.RunningConfig().Version
@@ -153,7 +153,7 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "the alert says what to do", func() bool {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "ask for the status", err)
-			return slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool {
+			return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
 				return a.Name == "config_drift" && strings.Contains(a.Summary, "rate_limiting.tiers.gold") &&
 					strings.Contains(a.WhatToDo, "forebay config reload")
 			})
@@ -237,7 +237,7 @@ func TestReloadThatHarms(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "an alert names the command", func() bool {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "ask for the status", err)
-			return slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool {
+			return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
 				return a.Name == "error_rate" && strings.Contains(a.WhatToDo, fmt.Sprintf("`forebay config rollback %d`", first))
 			})
 		})

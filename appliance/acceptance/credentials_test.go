@@ -18,7 +18,7 @@ import (
 	"github.com/getkin/kin-openapi/openapi3"
 
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/group"
+	"forebay/appliance/cluster"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
@@ -75,7 +75,7 @@ func TestEveryRouteAsksForItsRight(t *testing.T) {
 func credentials(t *testing.T, n *appliancetest.Node) []credential {
 	t.Helper()
 	all := map[string]bool{message.RightSend: true, message.RightRead: true, message.RightAny: true, message.RightEndpoints: true}
-	create := func(account string, order group.CreateKey) group.CreatedKey {
+	create := func(account string, order cluster.CreateKey) cluster.CreatedKey {
 		t.Helper()
 		key, err := n.Admin.CreateKey(t.Context(), account, order)
 		must(t, "create a key", err)
@@ -84,15 +84,15 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 	for _, id := range []string{"other", "late"} {
 		appliancetest.Account(t, n.Admin, id, "development")
 	}
-	good, revoked, expired := create("other", group.CreateKey{}), create("other", group.CreateKey{}), create("other", group.CreateKey{TTLSeconds: 1})
+	good, revoked, expired := create("other", cluster.CreateKey{}), create("other", cluster.CreateKey{}), create("other", cluster.CreateKey{TTLSeconds: 1})
 	_, err := admin.Ask[any](t.Context(), n.Admin.Client, "DELETE /keys/"+revoked.ID, nil)
 	must(t, "revoke a key", err)
-	suspended, stop := create("late", group.CreateKey{}), true
+	suspended, stop := create("late", cluster.CreateKey{}), true
 	_, err = n.Admin.PatchAccount(t.Context(), "late", account.Changes{Suspended: &stop})
 	must(t, "suspend an account", err)
-	platform, err := admin.Ask[group.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", group.CreateKey{Platform: true, Prefix: "oth"})
+	platform, err := admin.Ask[cluster.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKey{Platform: true, Prefix: "oth"})
 	must(t, "create a platform key", err)
-	operator, err := admin.Ask[group.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.Administer})
+	operator, err := admin.Ask[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.Administer})
 	must(t, "create a token", err)
 	time.Sleep(time.Second) // the TTL of the key that expires
 	return []credential{
@@ -106,9 +106,9 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 		{name: "a platform key for others", key: platform.Secret, account: "acme", refused: 403},
 		{name: "a platform key", key: platform.Secret, account: "other", rights: all},
 		{name: "a key", key: good.Secret, rights: all},
-		{name: "a key that may read", key: create("other", group.CreateKey{Rights: message.RightRead}).Secret,
+		{name: "a key that may read", key: create("other", cluster.CreateKey{Rights: message.RightRead}).Secret,
 			rights: map[string]bool{message.RightRead: true, message.RightAny: true}},
-		{name: "a key that may send", key: create("other", group.CreateKey{Rights: message.RightSend}).Secret,
+		{name: "a key that may send", key: create("other", cluster.CreateKey{Rights: message.RightSend}).Secret,
 			rights: map[string]bool{message.RightSend: true, message.RightAny: true}},
 	}
 }
@@ -163,7 +163,7 @@ func call(t *testing.T, n *appliancetest.Node, op route, c credential, id string
 func TestNothingInABackupLogsIn(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		made, err := admin.Ask[group.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna", Role: admin.Administer})
+		made, err := admin.Ask[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna", Role: admin.Administer})
 		must(t, "create a token", err)
 		page, err := admin.NewClient(n.OpsURL, made.Secret)
 		must(t, "make a client", err)

@@ -16,10 +16,10 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/watch"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/sink/sinktest"
@@ -54,7 +54,7 @@ func TestFullDiskOfTheDatabase(t *testing.T) {
 				s, err := n.Admin.Status(t.Context())
 				must(t, "ask for the status", err)
 				return strings.Contains(s.Store.Detail, "the disk of the database server is full") &&
-					slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool {
+					slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
 						return a.Name == "database_down" && strings.Contains(a.Summary, id) && strings.Contains(a.Summary, s.Store.Detail)
 					})
 			})

@@ -16,8 +16,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/monitor"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/watch"
 	"forebay/sink/sinktest"
 )
 
@@ -71,7 +71,7 @@ func wantRejectionAlert(t *testing.T, n *appliancetest.Node, summary string) {
 	t.Helper()
 	s, err := n.Admin.Status(t.Context())
 	must(t, "read the status", err)
-	if !slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool {
+	if !slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
 		return a.Name == "messages_rejected" && strings.Contains(a.Summary, summary)
 	}) {
 		t.Errorf("no alert says %q: %+v", summary, s.Alerts)

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/group"
+	"forebay/appliance/cluster"
 	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
 )
@@ -148,7 +148,7 @@ func (c *machines) awaitChange(nodes ...int) {
 		defer cancel()
 		c.attempts++ // an attempt without a response may have succeeded, so each has its own ID
 		id := fmt.Sprint("account-", c.attempts)
-		_, err := c.admins[nodes[c.attempts%len(nodes)]].CreateAccount(ctx, group.CreateAccount{ID: id, Tier: "tight"})
+		_, err := c.admins[nodes[c.attempts%len(nodes)]].CreateAccount(ctx, cluster.CreateAccount{ID: id, Tier: "tight"})
 		if err == nil {
 			c.created = append(c.created, id)
 		}

@@ -27,9 +27,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/monitor"
 	"forebay/appliance/reload"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/watch"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -44,7 +44,7 @@ type receiver struct {
 func newReceiver(t *testing.T) *receiver {
 	r := &receiver{}
 	r.Server = sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, q *http.Request) {
-		var n watch.Notification
+		var n monitor.Notification
 		if err := json.NewDecoder(q.Body).Decode(&n); err != nil || n.Alert.WhatToDo == "" || n.Alert.Since.IsZero() || n.Alert.Severity == "" {
 			t.Errorf("notification %+v: %v", n, err)
 		}
@@ -65,7 +65,7 @@ func (r *receiver) has(what string) bool {
 // fires reports whether an alert is in the status now.
 func fires(c appliancetest.Operator, name string) bool {
 	s, err := c.Status(context.Background())
-	return err == nil && slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool { return a.Name == name })
+	return err == nil && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool { return a.Name == name })
 }
 
 func alertComes(t *testing.T, c appliancetest.Operator, r *receiver, name string) {
@@ -168,7 +168,7 @@ func TestFeed(t *testing.T) {
 			if !ok {
 				continue
 			}
-			var s watch.Status
+			var s monitor.Status
 			if err := json.Unmarshal([]byte(data), &s); err != nil || s.Node != 1 || s.Raft.Leader != 1 || s.Store.Kind != "embedded" {
 				t.Fatalf("event %s: %v", data, err)
 			}
@@ -179,7 +179,7 @@ func TestFeed(t *testing.T) {
 		if events < 4 {
 			t.Fatalf("%d events: %v", events, lines.Err())
 		}
-		var h watch.History
+		var h monitor.History
 		appliancetest.Eventually(t, time.Minute, "the last hour has a point", func() bool {
 			resp, err := n.Client.Get(n.OpsURL + "/history.json?since=0")
 			must(t, "ask for the history", err)

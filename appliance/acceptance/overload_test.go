@@ -18,9 +18,9 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/monitor"
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/watch"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -110,7 +110,7 @@ func signalValue(t *testing.T, c appliancetest.Operator, signal string) float64 
 	t.Helper()
 	s, err := c.Status(t.Context())
 	must(t, "ask for the status", err)
-	i := slices.IndexFunc(s.Pressure.Signals, func(s watch.PressureSignal) bool { return s.Name == signal })
+	i := slices.IndexFunc(s.Pressure.Signals, func(s monitor.PressureSignal) bool { return s.Name == signal })
 	return s.Pressure.Signals[i].Value
 }
 
@@ -321,7 +321,7 @@ func TestProperty05_BackpressureShows(t *testing.T) {
 			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("seed %d: %s at a fill of %d", seed, want, fill), func() bool {
 				status, err := n.Admin.Status(t.Context())
 				must(t, "ask for the status", err)
-				backlog := slices.IndexFunc(status.Pressure.Signals, func(s watch.PressureSignal) bool { return s.Name == "backlog" })
+				backlog := slices.IndexFunc(status.Pressure.Signals, func(s monitor.PressureSignal) bool { return s.Name == "backlog" })
 				return status.Pressure.Level == want && levelOf(t, n.Target()) == want && status.Log.Backpressure == (want == "elevated") &&
 					status.Pressure.Signals[backlog].Value >= float64(fill)/100
 			})
@@ -340,7 +340,7 @@ func TestProperty05_BackpressureShows(t *testing.T) {
 func TestSignalsAreThere(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		var status watch.Status
+		var status monitor.Status
 		appliancetest.Eventually(t, time.Minute, "all signals are measured", func() bool {
 			var err error
 			status, err = n.Admin.Status(t.Context())

@@ -16,7 +16,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/group"
+	"forebay/appliance/cluster"
 	"forebay/appliance/reload"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
@@ -64,7 +64,7 @@ func TestLinkIsRefusedEverywhereElse(t *testing.T) {
 			}
 		}
 
-		_, err := admin.Ask[group.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.Administer})
+		_, err := admin.Ask[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.Administer})
 		must(t, "create a token, without which everybody is refused", err)
 		ops := &appliancetest.Node{URL: n.OpsURL + "/admin/v1", Client: n.Client}
 		for _, declared := range slices.DeleteFunc(appliance.Operations(), admin.Operation.OnlyForNodes) {

@@ -14,9 +14,9 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/group"
-	"forebay/appliance/relay"
+	"forebay/appliance/outbox"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/sink/sinktest"
@@ -57,7 +57,7 @@ func (a *application) useDatabase(url, schema string) {
 
 // runRelay runs a relay in the simulation, until stop is called or the test ends.
 func (a *application) runRelay(url string) (stop func()) {
-	r, err := relay.New(relay.Config{
+	r, err := outbox.New(outbox.Config{
 		DatabaseURL: a.databaseURL, URL: url, Key: a.key, Dial: sim.Dialer(a.t),
 		Logger: slog.New(slog.NewTextHandler(a.t.Output(), nil)),
 	})
@@ -120,7 +120,7 @@ func (a *application) stored() []appliancetest.Row {
 // place, the rows stay as they are, and no transaction lasts from one request to the next.
 func TestRelayWaitsOutsideATransaction(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		a := newApplication(t, relay.Schema)
+		a := newApplication(t, outbox.Schema)
 		busy := func(w http.ResponseWriter) {
 			p := problem.Problem{Code: problem.Overloaded, RetryAfter: time.Second}
 			p.Write(w, "")
@@ -173,9 +173,9 @@ func TestRelayWaitsOutsideATransaction(t *testing.T) {
 // holds up the rows behind it.
 func TestRelayGoesOnPastTrouble(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		a := newApplication(t, relay.Schema, func(c *config.Config) { c.HTTP.MaxBodyBytes = 64 << 10 })
+		a := newApplication(t, outbox.Schema, func(c *config.Config) { c.HTTP.MaxBodyBytes = 64 << 10 })
 		appliancetest.Account(t, a.node.Admin, "a-small", "basic")
-		key, err := a.node.Admin.CreateKey(t.Context(), "", group.CreateKey{Platform: true})
+		key, err := a.node.Admin.CreateKey(t.Context(), "", cluster.CreateKey{Platform: true})
 		must(t, "make a platform key", err)
 		a.key = key.Secret
 		const good = `{"channel":"store","body":"b"}`
@@ -221,10 +221,10 @@ func TestRelayTakesAnyText(t *testing.T) {
 	for _, encoding := range []string{"UTF8", "LATIN1"} {
 		t.Run(encoding, func(t *testing.T) {
 			simulate(t, func(t *testing.T) {
-				a := newApplication(t, relay.Schema)
+				a := newApplication(t, outbox.Schema)
 				a.pg.ExecSQL("CREATE DATABASE shop OWNER forebay TEMPLATE template0 LOCALE 'C' " +
 					"ENCODING " + encoding)
-				a.useDatabase(strings.Replace(a.pg.URL(), "/forebay?", "/shop?", 1), relay.Schema)
+				a.useDatabase(strings.Replace(a.pg.URL(), "/forebay?", "/shop?", 1), outbox.Schema)
 				for _, fields := range []string{
 					`"body":"Grüße","priority":"low"`,
 					`"body":"\"\u20ac\\u\\","priority":"high"`,

@@ -15,10 +15,10 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/group"
+	"forebay/appliance/cluster"
+	"forebay/appliance/monitor"
 	"forebay/appliance/testenv/sim"
 	"forebay/appliance/tracking"
-	"forebay/appliance/watch"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
@@ -34,7 +34,7 @@ func TestASecretInPlaceOfItsName(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		ctx := t.Context()
-		token, err := admin.Ask[group.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
+		token, err := admin.Ask[cluster.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
 			account.Operator{Name: "anna", Role: admin.Look})
 		must(t, "make a token", err)
 		_, err = admin.Ask[any](ctx, n.Admin.Client, "DELETE /tokens/"+token.Secret, nil)
@@ -68,7 +68,7 @@ func TestBillingRevokesNoPlatformKey(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		ctx := t.Context()
-		token, err := admin.Ask[group.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
+		token, err := admin.Ask[cluster.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
 			account.Operator{Name: "bills", Role: admin.Billing})
 		must(t, "make a token", err)
 		billing, err := admin.NewClient(n.OpsURL, token.Secret)
@@ -76,7 +76,7 @@ func TestBillingRevokesNoPlatformKey(t *testing.T) {
 		billing.Dial = sim.Dialer(t)
 		defer billing.Close()
 		for _, owner := range []string{"acme", ""} {
-			key, err := n.Admin.CreateKey(ctx, owner, group.CreateKey{Platform: owner == ""})
+			key, err := n.Admin.CreateKey(ctx, owner, cluster.CreateKey{Platform: owner == ""})
 			must(t, "make a key", err)
 			_, err = admin.Ask[any](ctx, billing, "DELETE /keys/"+key.ID, nil)
 			if owner != "" && err != nil || owner == "" && !problem.Is(err, problem.Forbidden) {
@@ -99,7 +99,7 @@ func TestASenderIsRemovedTooEarly(t *testing.T) {
 		fires := func() bool {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "ask for the status", err)
-			return slices.ContainsFunc(s.Alerts, func(a watch.Alert) bool {
+			return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
 				return a.Name == "channel_off" && a.Subject == "sms"
 			})
 		}

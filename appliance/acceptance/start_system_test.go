@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/watch"
+	"forebay/appliance/monitor"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 )
@@ -118,7 +118,7 @@ func (c gone) startsWithout(t *testing.T, secret string) {
 	if !strings.HasPrefix(c.text, "database") {
 		n.AwaitStatus(id, "stored")
 	}
-	told := func(a watch.Alert) bool { return a.Name == c.alert && strings.Contains(a.Summary, c.says) }
+	told := func(a monitor.Alert) bool { return a.Name == c.alert && strings.Contains(a.Summary, c.says) }
 	alerted := func() bool {
 		s, err := operator.Status(t.Context())
 		return err == nil && slices.ContainsFunc(s.Alerts, told)

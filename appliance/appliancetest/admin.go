@@ -10,17 +10,17 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"forebay/appliance"
+	"forebay/appliance/cluster"
 	"forebay/appliance/delivery"
-	"forebay/appliance/group"
 	"forebay/appliance/limits"
+	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
 	"forebay/appliance/reload"
 	"forebay/appliance/tracking"
-	"forebay/appliance/watch"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/raftstate/roster"
 	"forebay/wal/message"
 )
@@ -48,8 +48,8 @@ func all[T any](ctx context.Context, c Admin, path string) ([]T, error) {
 	return answer.Data, err
 }
 
-func (c Admin) Status(ctx context.Context) (watch.Status, error) {
-	return admin.FromMemory[watch.Status](ctx, c.Client, "GET /status")
+func (c Admin) Status(ctx context.Context) (monitor.Status, error) {
+	return admin.FromMemory[monitor.Status](ctx, c.Client, "GET /status")
 }
 
 func (c Admin) Accounts(ctx context.Context) ([]account.Account, error) {
@@ -60,7 +60,7 @@ func (c Admin) Account(ctx context.Context, id string) (account.Account, error) 
 	return fetch[account.Account](ctx, c, at("/accounts", id))
 }
 
-func (c Admin) CreateAccount(ctx context.Context, body group.CreateAccount) (account.Account, error) {
+func (c Admin) CreateAccount(ctx context.Context, body cluster.CreateAccount) (account.Account, error) {
 	return push[account.Account](ctx, c, "/accounts", body)
 }
 
@@ -84,9 +84,9 @@ func (c Admin) Keys(ctx context.Context, owner string) ([]account.Key, error) {
 }
 
 func (c Admin) CreateKey(
-	ctx context.Context, account string, body group.CreateKey,
-) (group.CreatedKey, error) {
-	return push[group.CreatedKey](ctx, c, keysOf(account), body)
+	ctx context.Context, account string, body cluster.CreateKey,
+) (cluster.CreatedKey, error) {
+	return push[cluster.CreatedKey](ctx, c, keysOf(account), body)
 }
 
 // keysOf is the path of an account's keys; empty means of the platform keys.
@@ -163,14 +163,14 @@ func (c Admin) ReleaseMessages(ctx context.Context) error {
 	return err
 }
 
-func (c Admin) Breakers(ctx context.Context) ([]gate.Status, error) {
-	return all[gate.Status](ctx, c, "/breakers")
+func (c Admin) Breakers(ctx context.Context) ([]breaker.Status, error) {
+	return all[breaker.Status](ctx, c, "/breakers")
 }
 
 // ForceBreaker puts a breaker where action says, on all nodes: open, close, or
 // auto, which lets it go by its own rules again.
-func (c Admin) ForceBreaker(ctx context.Context, name, action string) (gate.Status, error) {
-	return push[gate.Status](ctx, c, at("/breakers", name, action), nil)
+func (c Admin) ForceBreaker(ctx context.Context, name, action string) (breaker.Status, error) {
+	return push[breaker.Status](ctx, c, at("/breakers", name, action), nil)
 }
 
 // The methods that change the group return the members there then are.
@@ -179,7 +179,7 @@ func (c Admin) Cluster(ctx context.Context) (roster.Status, error) {
 	return fetch[roster.Status](ctx, c, "/cluster")
 }
 
-func (c Admin) AddMember(ctx context.Context, body group.Member) (roster.Status, error) {
+func (c Admin) AddMember(ctx context.Context, body cluster.Member) (roster.Status, error) {
 	return push[roster.Status](ctx, c, "/cluster/members", body)
 }
 
@@ -188,7 +188,7 @@ func (c Admin) RemoveMember(ctx context.Context, node string) (roster.Status, er
 }
 
 func (c Admin) Transfer(ctx context.Context, to uint16) (roster.Status, error) {
-	return push[roster.Status](ctx, c, "/cluster/transfer", group.Member{Node: to})
+	return push[roster.Status](ctx, c, "/cluster/transfer", cluster.Member{Node: to})
 }
 
 // That a configuration was rejected or failed is told in the result, and is no error.

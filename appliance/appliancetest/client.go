@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"forebay/appliance/config"
+	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
 	"forebay/appliance/reload"
-	"forebay/appliance/watch"
 	"forebay/httpapi/admin"
 )
 
@@ -266,7 +266,7 @@ func Keys(list []config.Change) []string {
 // Operator is the admin API of an appliance.
 type Operator interface {
 	Audit(context.Context, time.Time) (recovery.Audit, error)
-	Status(context.Context) (watch.Status, error)
+	Status(context.Context) (monitor.Status, error)
 }
 
 // AwaitDrained waits until the log is empty: the store has everything.

@@ -18,8 +18,8 @@ import (
 	"testing"
 	"time"
 
+	"forebay/sink/anomaly/anomalytest"
 	"forebay/sink/sinktest/freeport"
-	"forebay/wal/safety/safetytest"
 )
 
 // Process is an appliance in a process of its own: the real binary.
@@ -31,7 +31,7 @@ type Process struct {
 	Dir       string // data_dir
 
 	Client *http.Client
-	Nets   *safetytest.Watcher // a catch of a safety net fails the test, unless it is expected here
+	Nets   *anomalytest.Watcher // a catch of a safety net fails the test, unless it is expected here
 
 	tb    testing.TB
 	env   []string
@@ -69,7 +69,7 @@ func Binary(tb testing.TB) string {
 			return
 		}
 		build.path = filepath.Join(dir, "forebay")
-		if out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", build.path, "forebay/appliance/forebay").CombinedOutput(); err != nil {
+		if out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", build.path, "forebay/appliance/cmd/forebay").CombinedOutput(); err != nil {
 			build.err = fmt.Errorf("%w: %s", err, out)
 		}
 	})
@@ -123,7 +123,7 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 		// Not in the way of tests of other things.
 		"FOREBAY_RATE_LIMITING_TIERS={test: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}}")
 	p.env = append(p.env, settings...)
-	p.Nets = safetytest.Watch(tb)
+	p.Nets = anomalytest.Watch(tb)
 	tb.Cleanup(p.Kill)
 	return p
 }

@@ -42,7 +42,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/raftstate"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/sink/drain"
@@ -72,14 +72,14 @@ type Config struct {
 	Environment string `yaml:"environment" default:"production" change:"restart"`
 	DataDir     string `yaml:"data_dir" default:"/var/lib/forebay" change:"restart"`
 
-	HTTP           HTTP          `yaml:"http"`
-	Buffer         Buffer        `yaml:"buffer"`
-	Memory         Memory        `yaml:"memory"`
-	RateLimiting   RateLimiting  `yaml:"rate_limiting"`
-	CircuitBreaker gate.Settings `yaml:"circuit_breaker"`
-	Database       Database      `yaml:"database"`
-	Delivery       Delivery      `yaml:"delivery"`
-	Channels       Channels      `yaml:"channels"`
+	HTTP           HTTP             `yaml:"http"`
+	Buffer         Buffer           `yaml:"buffer"`
+	Memory         Memory           `yaml:"memory"`
+	RateLimiting   RateLimiting     `yaml:"rate_limiting"`
+	CircuitBreaker breaker.Settings `yaml:"circuit_breaker"`
+	Database       Database         `yaml:"database"`
+	Delivery       Delivery         `yaml:"delivery"`
+	Channels       Channels         `yaml:"channels"`
 	// Senders are senders beside those in channels.email and channels.whatsapp, by name. See
 	// AllSenders.
 	Senders map[string]*Sender `yaml:"senders" change:"live"`

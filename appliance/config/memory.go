@@ -14,7 +14,6 @@ import (
 	"forebay/wal"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
-	"forebay/wal/platform"
 )
 
 const (
@@ -103,7 +102,7 @@ func (c Config) Embedded() bool { return c.Database.URL.Reveal() == "" && c.Data
 // that is lower.
 func AvailableMemory() message.Size {
 	machine := GiB // if the machine's memory is not known
-	if all, err := platform.Memory(); err == nil {
+	if all, err := machineMemory(); err == nil {
 		machine = message.Size(all)
 	}
 	return min(machine, cgroupLimit(os.DirFS("/")))

@@ -10,8 +10,8 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
+	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"
-	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -76,17 +76,17 @@ func (d *Delivery) ofBreakers() []admin.Operation {
 		Route: "POST /breakers/:breaker/open", Words: "hold breaker :breaker open",
 		Role:    admin.Operate,
 		Command: "breaker open NAME",
-		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.ForcedOpen) },
+		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.ForcedOpen) },
 	}, {
 		Route: "POST /breakers/:breaker/close", Words: "hold breaker :breaker closed",
 		Role:    admin.Operate,
 		Command: "breaker close NAME",
-		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.ForcedClosed) },
+		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.ForcedClosed) },
 	}, {
 		Route: "POST /breakers/:breaker/auto", Words: "let breaker :breaker go by its own rules",
 		Role:    admin.Operate,
 		Command: "breaker auto NAME",
-		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, gate.Auto) },
+		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.Auto) },
 	}}
 }
 
@@ -185,10 +185,10 @@ func (d *Delivery) CheckAccount(c *account.Changes) error {
 
 // Breakers lists those that this node knows, ascending by name. Those of the channels and the
 // database are listed even before their first call.
-func (d *Delivery) Breakers() []gate.Status {
-	known := map[string]gate.Status{}
-	for _, name := range gate.Names {
-		known[name] = gate.Status{Name: name, State: gate.BreakerClosed}
+func (d *Delivery) Breakers() []breaker.Status {
+	known := map[string]breaker.Status{}
+	for _, name := range breaker.Names {
+		known[name] = breaker.Status{Name: name, State: breaker.BreakerClosed}
 	}
 	for _, s := range d.cfg.Group.Gates.All() {
 		if d.formerDatabase(s.Name) {
@@ -199,7 +199,7 @@ func (d *Delivery) Breakers() []gate.Status {
 		}
 		known[s.Name] = s
 	}
-	return slices.SortedFunc(maps.Values(known), func(x, y gate.Status) int {
+	return slices.SortedFunc(maps.Values(known), func(x, y breaker.Status) int {
 		return strings.Compare(x.Name, y.Name)
 	})
 }
@@ -213,20 +213,20 @@ func (d *Delivery) formerDatabase(service string) bool {
 // BreakerChecks returns the breakers for /readyz. degraded is true if one is open, except for those
 // of webhook hosts.
 func (d *Delivery) BreakerChecks() (checks map[string]admin.BreakerCheck, degraded bool) {
-	checks = make(map[string]admin.BreakerCheck, len(gate.Names))
+	checks = make(map[string]admin.BreakerCheck, len(breaker.Names))
 	for name, s := range d.cfg.Group.Gates.Worst() {
 		if d.formerDatabase(name) {
-			s = gate.Status{Name: name, State: gate.BreakerClosed}
+			s = breaker.Status{Name: name, State: breaker.BreakerClosed}
 		}
 		checks[name] = admin.BreakerCheck{State: string(s.State)}
-		degraded = degraded || s.Name == name && s.State != gate.BreakerClosed
+		degraded = degraded || s.Name == name && s.State != breaker.BreakerClosed
 	}
 	return checks, degraded
 }
 
-func (d *Delivery) forceBreaker(x *admin.Request, position gate.Position) (any, error) {
+func (d *Delivery) forceBreaker(x *admin.Request, position breaker.Position) (any, error) {
 	name := x.Param("breaker")
-	if d.formerDatabase(name) && position != gate.Auto {
+	if d.formerDatabase(name) && position != breaker.Auto {
 		return nil, problem.New(problem.Invalid,
 			"there is no database: messages go to the embedded store, which no breaker stops")
 	}

@@ -8,7 +8,7 @@ import (
 
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/webhook"
 )
@@ -79,8 +79,8 @@ type Tried struct {
 // tryReceiver has what waits for a webhook.Receiver sent at once, by all nodes.
 func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 	host, _ := d.service(x.Param("receiver"))
-	breaker := d.cfg.Group.Gates.Status(host)
-	if breaker.Forced == gate.ForcedOpen {
+	status := d.cfg.Group.Gates.Status(host)
+	if status.Forced == breaker.ForcedOpen {
 		return nil, problem.New(problem.Invalid,
 			"its messages are paused by hand: `forebay breaker list` shows where")
 	}
@@ -90,8 +90,8 @@ func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 			"no receiver of this name fails: /status.json has those that do, in webhooks.held")
 	}
 	var err error
-	if breaker.State != gate.BreakerClosed {
-		err = d.cfg.Group.ForceBreaker(x.Context(), host, gate.Auto, x.Actor())
+	if status.State != breaker.BreakerClosed {
+		err = d.cfg.Group.ForceBreaker(x.Context(), host, breaker.Auto, x.Actor())
 	}
 	return Tried{Unanswered: admin.Unanswered(missed)}, err
 }

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"forebay/raftstate/limiter"
-	"forebay/wal/safety"
+	"forebay/sink/anomaly"
 )
 
 // leasesEvery is the time between two looks. The group remembers a lease for at least a minute
@@ -16,7 +16,7 @@ const leasesEvery = 15 * time.Second
 //
 // That a lease of a dead node runs out, or of one that was frozen or cut off, is no fault.
 type leaseNet struct {
-	net *safety.Net
+	net *anomaly.Net
 	// lapsed is raftstate.Limits.Lapsed for this node.
 	lapsed func(after int64) (accounts []string, now int64)
 	// contact returns whether the node asks its group for leases, and how often that has failed.

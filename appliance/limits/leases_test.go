@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"forebay/raftstate/limiter"
-	"forebay/wal/safety"
-	"forebay/wal/safety/safetytest"
+	"forebay/sink/anomaly"
+	"forebay/sink/anomaly/anomalytest"
 )
 
 // TestALeaseThatRunsOut is a catch, unless the node has had trouble since it got the lease.
@@ -26,11 +26,11 @@ func TestALeaseThatRunsOut(t *testing.T) {
 				state.Apply(time.Since(began).Milliseconds(), &q, plans)
 				seq[node]++
 			}
-			log := safetytest.Watch(t)
-			log.Expect(safety.Leases)
+			log := anomalytest.Watch(t)
+			log.Expect(anomaly.Leases)
 			together, failed := true, uint64(0)
 			n := &leaseNet{
-				net:     safety.New(safety.Leases, slog.New(log.Handler()), nil),
+				net:     anomaly.New(anomaly.Leases, slog.New(log.Handler()), nil),
 				lapsed:  func(t int64) ([]string, int64) { return state.Lapsed(1, t), state.Now },
 				contact: func() (bool, uint64) { return together, failed },
 			}
@@ -62,7 +62,7 @@ func TestALeaseThatRunsOut(t *testing.T) {
 				time.Sleep(limiter.LeaseTime)
 			}
 			looks(20)
-			if lines := log.Catches(safety.Leases); len(lines) != want {
+			if lines := log.Catches(anomaly.Leases); len(lines) != want {
 				t.Errorf("%s: got %q, want %d catches", what, lines, want)
 			}
 		})

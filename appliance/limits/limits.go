@@ -20,8 +20,8 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/limiter"
 	"forebay/sink"
+	"forebay/sink/anomaly"
 	"forebay/wal/message"
-	"forebay/wal/safety"
 )
 
 const returnGrace = time.Second // how long a stop waits for the group to take back what the node holds
@@ -57,7 +57,7 @@ func New(node uint16, group *raftstate.Group, c config.RateLimiting,
 	r.client.Register(reg)
 	group.Limits.Follow(r.client)
 	r.leases = &leaseNet{
-		net:    safety.New(safety.Leases, logger, reg),
+		net:    anomaly.New(anomaly.Leases, logger, reg),
 		lapsed: func(after int64) ([]string, int64) { return group.Limits.Lapsed(node, after) },
 		contact: func() (bool, uint64) {
 			_, failed := r.client.Requests()

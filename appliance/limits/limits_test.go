@@ -13,8 +13,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
+	"forebay/sink/anomaly/anomalytest"
 	"forebay/wal/message"
-	"forebay/wal/safety/safetytest"
 )
 
 // TestAnAccountIsHeldToItsPlan: what is over the burst is refused with a time after which it may come again, what is left is
@@ -31,7 +31,7 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		}
 		ctx, stop := context.WithCancel(t.Context())
 		limits := New(1, group, config.RateLimiting{Enabled: true}, func(string, int64) {},
-			slog.New(safetytest.Watch(t).Handler()), prometheus.NewRegistry())
+			slog.New(anomalytest.Watch(t).Handler()), prometheus.NewRegistry())
 		var running sync.WaitGroup
 		for _, run := range []func(context.Context) error{group.Run, limits.Run} {
 			running.Go(func() {

@@ -39,7 +39,6 @@ import (
 	"forebay/wal"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
-	"forebay/wal/platform"
 )
 
 // The levels. forebay_pressure_level has the same numbers, but Critical instead of Full.
@@ -328,7 +327,7 @@ func TuneRuntime(cfg config.Config, env func(string) string) {
 	var heap strings.Builder // unlike make, it does not clear the memory, which would use all of it
 	heap.Grow(hugeHeap)
 	heap.WriteByte(0)
-	platform.HugePages(unsafe.Slice(unsafe.StringData(heap.String()), hugeHeap))
+	adviseHugePages(unsafe.Slice(unsafe.StringData(heap.String()), hugeHeap))
 	runtime.KeepAlive(&heap)
 	// If a collection ran during the allocation, it has counted this memory as used, and the next
 	// one would come too late.

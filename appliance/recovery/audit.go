@@ -15,10 +15,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/sink"
+	"forebay/sink/anomaly"
 	"forebay/sink/drain"
 	"forebay/wal"
 	"forebay/wal/message"
-	"forebay/wal/safety"
 )
 
 const (
@@ -73,7 +73,7 @@ type Auditor struct {
 // dailyNet tells when one of Run's audits misses messages without a known reason. A start is one,
 // and so is another server: these audits report what a crash or a failover has cost.
 type dailyNet struct {
-	net    *safety.Net
+	net    *anomaly.Net
 	server string // of the last audit
 	sound  bool   // that has found every message
 }
@@ -91,7 +91,7 @@ func (n *dailyNet) note(r *Audit, server string) {
 func (g *Guard) NewAuditor(store sink.Store, d *drain.Drain, r prometheus.Registerer) *Auditor {
 	a := &Auditor{node: g.cfg.Node, log: g.log, holds: g.log.Holds, store: store, drain: d, former: g.former, logger: g.logger,
 		writeOff: writtenOff{path: filepath.Join(g.cfg.DataDir, writtenOffFile)}}
-	a.daily.net = safety.New(safety.Audit, g.logger, r)
+	a.daily.net = anomaly.New(anomaly.Audit, g.logger, r)
 	a.writeOff.read(g.logger)
 	r.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "forebay_audit_missing_messages",

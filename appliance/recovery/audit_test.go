@@ -13,10 +13,10 @@ import (
 	"github.com/google/go-cmp/cmp/cmpopts"
 
 	"forebay/sink"
+	"forebay/sink/anomaly"
+	"forebay/sink/anomaly/anomalytest"
 	"forebay/wal"
 	"forebay/wal/message"
-	"forebay/wal/safety"
-	"forebay/wal/safety/safetytest"
 )
 
 // logConfig is for a small WAL on real time, whose commit timeout does not fire on a stalled machine.
@@ -120,9 +120,9 @@ func (s *numbers) Count(_ context.Context, _ uint16, from, to uint64) (t sink.Ta
 // TestTheDailyAuditTellsWhatItCatches: messages that go while the same server runs are a catch,
 // once. Those that are missing at a start, or on another server, are none.
 func TestTheDailyAuditTellsWhatItCatches(t *testing.T) {
-	log := safetytest.Watch(t)
-	log.Expect(safety.Audit)
-	n := dailyNet{net: safety.New(safety.Audit, slog.New(log.Handler()), nil)}
+	log := anomalytest.Watch(t)
+	log.Expect(anomaly.Audit)
+	n := dailyNet{net: anomaly.New(anomaly.Audit, slog.New(log.Handler()), nil)}
 	for i, step := range []struct {
 		server  string
 		found   Audit
@@ -138,7 +138,7 @@ func TestTheDailyAuditTellsWhatItCatches(t *testing.T) {
 		{"b", Audit{InLog: 1}, 2},
 	} {
 		n.note(&step.found, step.server)
-		if lines := log.Catches(safety.Audit); len(lines) != step.catches {
+		if lines := log.Catches(anomaly.Audit); len(lines) != step.catches {
 			t.Fatalf("after audit %d: got %q, want %d catches", i+1, lines, step.catches)
 		}
 	}

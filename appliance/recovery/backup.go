@@ -21,7 +21,7 @@ import (
 	"forebay/sink/embedded"
 	"forebay/wal"
 	"forebay/wal/badgerfile"
-	"forebay/wal/sealed"
+	"forebay/wal/disk"
 )
 
 // A backup is a zip file with a member for each part of the data directory, in this order:
@@ -50,13 +50,13 @@ func (g *Guard) Backup(ctx context.Context, w io.Writer, store sink.Store) error
 	err := z.Close()
 	if err == nil { // a backup that can't be added to the list is still good
 		made := append(g.Backups(), time.Now().UTC())
-		_ = sealed.Write(filepath.Join(g.cfg.DataDir, "BACKUPS"), made[max(0, len(made)-1000):])
+		_ = disk.Write(filepath.Join(g.cfg.DataDir, "BACKUPS"), made[max(0, len(made)-1000):])
 	}
 	return err
 }
 
 func (g *Guard) Backups() (made []time.Time) {
-	_ = sealed.Read(filepath.Join(g.cfg.DataDir, "BACKUPS"), &made)
+	_ = disk.Read(filepath.Join(g.cfg.DataDir, "BACKUPS"), &made)
 	return made
 }
 
@@ -330,7 +330,7 @@ func (i *inventory) keep(parts []string, had map[string]mark) (kept string, err 
 	if err != nil {
 		kept = ""
 	} else {
-		err = sealed.Write(filepath.Join(kept, inventoryFile), contents{i.cfg.Node, i.home, had})
+		err = disk.Write(filepath.Join(kept, inventoryFile), contents{i.cfg.Node, i.home, had})
 	}
 	for _, part := range there {
 		if err == nil {

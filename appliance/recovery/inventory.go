@@ -19,8 +19,8 @@ import (
 	"forebay/sink/embedded"
 	"forebay/sink/postgres"
 	"forebay/wal/badgerfile"
+	"forebay/wal/disk"
 	"forebay/wal/message"
-	"forebay/wal/sealed"
 )
 
 // The parts of a data directory. Operators and backups call them the same.
@@ -101,12 +101,12 @@ func openInventory(c config.Config) (*inventory, error) {
 	i := &inventory{cfg: c, parts: map[string]mark{}, unlock: unlock}
 	used := partsOf(c)
 	var has contents
-	err = sealed.Read(i.file(), &has)
+	err = disk.Read(i.file(), &has)
 	i.home = homeOf(c.DataDir, has.Home)
 	switch {
 	case err == nil && has.Node == c.Node:
 		maps.Copy(i.parts, has.Parts)
-	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, sealed.ErrDamaged):
+	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrDamaged):
 		unlock()
 		return nil, err
 	case slices.ContainsFunc(used, func(part string) bool { return holdsData(c, part) }): // the inventory was lost
@@ -170,7 +170,7 @@ func (i *inventory) complete() bool {
 func (i *inventory) note(marks map[string]mark) error {
 	next := maps.Clone(i.parts)
 	maps.Copy(next, marks)
-	if err := sealed.Write(i.file(), contents{i.cfg.Node, i.home, next}); err != nil {
+	if err := disk.Write(i.file(), contents{i.cfg.Node, i.home, next}); err != nil {
 		return err
 	}
 	i.parts = next

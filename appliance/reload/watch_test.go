@@ -19,10 +19,10 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate"
+	"forebay/sink/anomaly"
+	"forebay/sink/anomaly/anomalytest"
+	"forebay/wal/disk"
 	"forebay/wal/message"
-	"forebay/wal/safety"
-	"forebay/wal/safety/safetytest"
-	"forebay/wal/sealed"
 )
 
 // alone is a group that holds nothing.
@@ -38,7 +38,7 @@ func (alone) After(s raftstate.Settings) (map[string]message.Plan, map[string]st
 type watchedFile struct {
 	dir, path string
 	reloads   *Reloads
-	nets      *safetytest.Watcher
+	nets      *anomalytest.Watcher
 	logged    *bytes.Buffer // may be read when Run has ended
 	events    *eventRelay   // set by watchFile
 }
@@ -115,14 +115,14 @@ func (w *watchedFile) checkBatch(t *testing.T, want int) {
 }
 
 // missed returns how many changes had no event.
-func (w *watchedFile) missed() int { return len(w.nets.Catches(safety.Files)) }
+func (w *watchedFile) missed() int { return len(w.nets.Catches(anomaly.Files)) }
 
 func openFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "srv", "etc")
 	do(t, os.MkdirAll(dir, 0o700))
 	w := &watchedFile{dir: dir, path: filepath.Join(dir, "forebay.yaml"), logged: new(bytes.Buffer)}
-	w.nets = safetytest.Watch(t)
+	w.nets = anomalytest.Watch(t)
 	if prepare != nil {
 		prepare(dir)
 	} else {
@@ -260,7 +260,7 @@ func TestLookNoticesWithoutEvents(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := openFile(t, nil)
-		w.nets.Expect(safety.Files)
+		w.nets.Expect(anomaly.Files)
 		w.reloads.watch = func([]string) *watcher { return &watcher{} }
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup
@@ -385,7 +385,7 @@ func TestHistoryOutlivesARestart(t *testing.T) {
 	for n := historyLimit - 5; n > 0; n-- {
 		earlier = append(earlier, Version{Version: uint64(n), Outcome: Applied})
 	}
-	do(t, sealed.Write(file, earlier))
+	do(t, disk.Write(file, earlier))
 	for n := historyLimit - 5; n < historyLimit+5; n++ {
 		open(n + 1)
 	}

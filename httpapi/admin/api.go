@@ -3,7 +3,7 @@
 //
 // It does not know what operators can do. Each part of the appliance declares that, as a list of
 // Operations, and this package makes routes, rights, the record and calls between nodes of them.
-// Bodies and answers are the parts' own, too; the status is that of appliance/watch.
+// Bodies and answers are the parts' own, too; the status is that of appliance/monitor.
 //
 // Where a change belongs:
 //

@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"forebay/httpapi/problem"
-	"forebay/wal/share"
+	"forebay/raftstate/fairshare"
 )
 
 const (
@@ -40,10 +40,10 @@ const Copies = 2
 type Budget struct {
 	Spill *Spill // if it is nil, a body that finds no room is refused
 
-	limit  atomic.Int64 // of one body, in bytes
-	shares share.Pool   // bytes
-	pool   sync.Pool    // of *Buffer, with up to largestReuse bytes
-	large  sync.Pool    // of *[]byte, the memory of larger buffers
+	limit  atomic.Int64   // of one body, in bytes
+	shares fairshare.Pool // bytes
+	pool   sync.Pool      // of *Buffer, with up to largestReuse bytes
+	large  sync.Pool      // of *[]byte, the memory of larger buffers
 }
 
 // largeBodies marks the holder of an account's large bodies: they must not keep out its small ones.

@@ -5,8 +5,8 @@ import (
 	"os"
 	"sync"
 
-	"forebay/wal/platform"
-	"forebay/wal/share"
+	"forebay/raftstate/fairshare"
+	"forebay/wal/disk"
 )
 
 const (
@@ -19,7 +19,7 @@ const (
 type Spill struct {
 	dir    string
 	short  func() bool
-	shares share.Pool // bytes
+	shares fairshare.Pool // bytes
 
 	mu sync.Mutex // guards what follows
 	// All bodies are in one file, each in a slot: with a file for each, every connection would need
@@ -103,7 +103,7 @@ func (s *Spill) remove(b *spilled) {
 	if b.size == 0 {
 		return
 	}
-	platform.PunchHole(s.bodies, b.at, slotSize)
+	disk.PunchHole(s.bodies, b.at, slotSize)
 	s.shares.Release(b.holder, b.size)
 	s.mu.Lock()
 	defer s.mu.Unlock()

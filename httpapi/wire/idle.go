@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"forebay/httpapi/wire/reactor"
-	"forebay/wal/share"
+	"forebay/raftstate/fairshare"
 )
 
 // idle tells whether a connection may be closed to make room: it waits for a request or for the
@@ -105,7 +105,7 @@ func (l *Limits) holder(at net.Addr) netip.AddrPort {
 	if l.IsProxy(from.Addr().Unmap()) {
 		return from
 	}
-	return netip.AddrPortFrom(share.Site(from.Addr()), 0)
+	return netip.AddrPortFrom(fairshare.Site(from.Addr()), 0)
 }
 
 // IsProxy reports whether an address is that of a trusted proxy.

@@ -10,8 +10,8 @@
 set -euo pipefail
 
 # The packages with the most concurrency. The system tier also runs their tests with -race.
-race_packages=(./wal ./httpapi ./httpapi/wire/... ./raftstate ./raftstate/gate ./raftstate/limiter
-	./raftstate/peernet ./sink/drain ./sink/dispatch ./sink/embedded ./appliance/copies)
+race_packages=(./wal ./httpapi ./httpapi/wire/... ./raftstate ./raftstate/breaker ./raftstate/limiter
+	./raftstate/peernet ./sink/drain ./sink/dispatch ./sink/embedded ./appliance/replication)
 
 # These tests change a member's address. hashicorp/raft 1.7.3 then reads the member's unchanged ID
 # without its lock (https://github.com/hashicorp/raft/issues/681), and Go's race detector cannot

@@ -14,7 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/sink/email"
@@ -385,7 +385,7 @@ func everyAnswer(t *testing.T, x trouble, answers []sink.Meaning) {
 			continue
 		}
 		answer := &sink.Fault{Answer: m.Answer, ChannelCode: m.Said}
-		if m.Health != gate.Neutral {
+		if m.Health != breaker.Neutral {
 			answer.ChannelCode = ""
 		}
 		same := behaviour{m.Answer.As("", ""), answer.ChannelCode != ""}

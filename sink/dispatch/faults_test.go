@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
@@ -23,7 +23,7 @@ type mortal struct {
 func (m *mortal) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error) {
 	if m.dead.Load() {
 		<-ctx.Done()
-		return sink.Sent{}, &sink.Fault{Answer: sink.Answer{End: sink.EndUnknown, Health: gate.Failure}}
+		return sink.Sent{}, &sink.Fault{Answer: sink.Answer{End: sink.EndUnknown, Health: breaker.Failure}}
 	}
 	return m.receiver.Send(ctx, d)
 }

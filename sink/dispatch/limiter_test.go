@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/common/expfmt"
 	"pgregory.net/rapid"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -30,7 +30,7 @@ func TestGoodMessagesAreNotDelayed(t *testing.T) {
 		quietChats = stream{Start: 2 * s, Interval: s / 5, Count: 200}
 	)
 	unavailable := said(sink.EndLater, "503")
-	unavailable.Health = gate.Failure
+	unavailable.Health = breaker.Failure
 	firstRequest := func(m *tracked) bool { return m.requests == 1 }
 	for _, c := range []struct {
 		name        string
@@ -195,7 +195,7 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 
 func TestEarlyProbesRespectRetryAfter(t *testing.T) {
 	unavailable := waits(sink.EndLater, 10*time.Minute, false)
-	unavailable.Health = gate.Failure
+	unavailable.Health = breaker.Failure
 	x := traffic{channel: message.ChannelHTTP, length: 3 * time.Minute, provider: rejectBad(unavailable),
 		messages: messagesOf(time.Hour, []stream{{Bad: true, Count: 5}, {Critical: true, Bad: true, Start: time.Second, Count: 1}})}
 	x.run(t)

@@ -6,7 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 )
@@ -17,7 +17,7 @@ func waitsFor(long time.Duration) func(context.Context, *sink.Delivery) error {
 		if sink.Wait(ctx, long) == nil {
 			return nil
 		}
-		return sink.Answer{End: sink.EndUnknown, Health: gate.Failure, Code: "code"}.Err("", 0, ctx.Err())
+		return sink.Answer{End: sink.EndUnknown, Health: breaker.Failure, Code: "code"}.Err("", 0, ctx.Err())
 	}
 }
 

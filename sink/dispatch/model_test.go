@@ -13,14 +13,14 @@ import (
 
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
+	"forebay/sink/anomaly/anomalytest"
 	"forebay/sink/dispatch"
 	"forebay/sink/embedded"
 	"forebay/sink/postgres"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
-	"forebay/wal/safety/safetytest"
 )
 
 // TestModel drives a dispatcher on each store with random operations, and holds them to three rules after
@@ -126,9 +126,9 @@ func (m *model) start() {
 	}})
 	settings := whole(dispatch.Settings{BaseDelay: 10 * time.Millisecond, Channels: map[string]dispatch.ChannelSettings{
 		"webhook": {Channel: m}, "whatsapp": {Channel: m, Reports: true}}})
-	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Gates: newGatesWith(gate.Settings{Threshold: 5, Timeout: time.Second, Recovery: 20 * time.Millisecond}), Sharers: func() int { return 1 },
+	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Gates: newGatesWith(breaker.Settings{Threshold: 5, Timeout: time.Second, Recovery: 20 * time.Millisecond}), Sharers: func() int { return 1 },
 		Weight: func(string) int { return 1 }, Hold: func(string) string { return "" },
-		Logger: slog.New(safetytest.Watch(m.T).Handler())})
+		Logger: slog.New(anomalytest.Watch(m.T).Handler())})
 	m.d.Store(d)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"forebay/sink"
+	"forebay/sink/anomaly"
 	"forebay/wal/message"
-	"forebay/wal/safety"
 )
 
 // nets tells what the reader finds although nobody has announced it. It scans the store, and asks
@@ -16,14 +16,14 @@ import (
 // after the commit. Or there may be a known reason why none came, such as an answer that was lost.
 // So a finding waits for an explanation, and is a catch if none comes. In doubt it is none.
 type nets struct {
-	scan, wake *safety.Net
+	scan, wake *anomaly.Net
 	findings   map[sink.Flow]finding
 	nothingDue bool // the store has said that nothing is due later, and nobody otherwise since
 }
 
 // finding is a delivery that was not announced.
 type finding struct {
-	net *safety.Net
+	net *anomaly.Net
 	id  message.ID // zero until the flow has been read, as a scan finds only flows
 	at  time.Time
 }
@@ -35,8 +35,8 @@ const (
 
 func newNets(cfg *Config) nets {
 	return nets{
-		scan:     safety.New(safety.Scan, cfg.Logger, cfg.Registerer),
-		wake:     safety.New(safety.Wake, cfg.Logger, cfg.Registerer),
+		scan:     anomaly.New(anomaly.Scan, cfg.Logger, cfg.Registerer),
+		wake:     anomaly.New(anomaly.Wake, cfg.Logger, cfg.Registerer),
 		findings: map[sink.Flow]finding{},
 	}
 }

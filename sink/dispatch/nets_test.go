@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"forebay/sink"
+	"forebay/sink/anomaly"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
-	"forebay/wal/safety"
 )
 
 // lateRecords is a store that answers a while after it has recorded something.
@@ -33,11 +33,11 @@ func TestNets(t *testing.T) {
 		plant func(w *world, v *view)
 		net   string // empty means that none catches anything
 	}{
-		"never offered": {net: safety.Scan, plant: func(_ *world, v *view) {
+		"never offered": {net: anomaly.Scan, plant: func(_ *world, v *view) {
 			v.insert(false, hook("a", "x", 0))
 		}},
-		"its time is never announced": {net: safety.Wake, plant: func(w *world, v *view) {
-			w.nets.Expect(safety.Wake)
+		"its time is never announced": {net: anomaly.Wake, plant: func(w *world, v *view) {
+			w.nets.Expect(anomaly.Wake)
 			v.hooks.Due = nil
 			v.hooks.Offer = nil
 			v.insert(true, scheduled())
@@ -82,7 +82,7 @@ func TestNets(t *testing.T) {
 				if arrived, repeated := r.tally(); arrived != 1 || repeated != 0 {
 					t.Errorf("%d arrived, %d repeatedly; want 1 and 0", arrived, repeated)
 				}
-				for _, net := range []string{safety.Scan, safety.Wake} {
+				for _, net := range []string{anomaly.Scan, anomaly.Wake} {
 					lines := w.nets.Catches(net)
 					if net != c.net && len(lines) > 0 {
 						t.Errorf("%s has caught %q", net, lines)

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"forebay/sink"
-	"forebay/wal/safety"
+	"forebay/sink/anomaly"
 )
 
 const (
@@ -25,7 +25,7 @@ func overdue(s sink.Stuck, now time.Time) bool { return now.Sub(s.Since) >= over
 // in memory, and asks the store for their first messages. While a channel has no time for more,
 // others come first, and none of its messages is overdue.
 type patrol struct {
-	net      *safety.Net
+	net      *anomaly.Net
 	last     time.Time                // when it looked before
 	scanned  []sink.Flow              // that had something ready at the scans since then
 	suspects map[sink.Flow]sink.Stuck // flows that should move, and the first message of each

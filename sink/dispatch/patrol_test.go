@@ -9,8 +9,8 @@ import (
 
 	"forebay/appliance/testenv"
 	"forebay/sink"
+	"forebay/sink/anomaly"
 	"forebay/sink/dispatch"
-	"forebay/wal/safety"
 )
 
 // forgetful is a store whose reader finds nothing: what is ready there doesn't get into memory.
@@ -46,14 +46,14 @@ func TestOverdue(t *testing.T) {
 			v.insert(false, hook("a", "x", 1)) // before the start, so that the first scan finds it
 			w := runOn(t, v, forgetful{v}, dispatch.Config{Settings: webhooks(&receiver{})})
 			defer w.stop()
-			w.nets.Expect(safety.Patrol)
+			w.nets.Expect(anomaly.Patrol)
 			began := time.Now()
 			all := awaitOverdue(t, w, 2*time.Minute)
 			if len(all) != 1 || all[0].ID.IsZero() || all[0].Since.Sub(began) > 20*time.Second {
 				t.Errorf("got %+v, want the message", all)
 			}
 			time.Sleep(time.Minute)
-			if lines := w.nets.Catches(safety.Patrol); len(lines) != 1 {
+			if lines := w.nets.Catches(anomaly.Patrol); len(lines) != 1 {
 				t.Errorf("the patrol has told %q, want the message once", lines)
 			}
 		})

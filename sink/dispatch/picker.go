@@ -3,9 +3,9 @@ package dispatch
 import (
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
+	"forebay/raftstate/fairshare"
 	"forebay/wal/message"
-	"forebay/wal/share"
 )
 
 // picker decides which of a channel's deliveries is next. It has no lock, no clock and no store.
@@ -18,11 +18,11 @@ import (
 //     priority comes first, then the account that has used the least call time for its weight. Its
 //     destinations take turns.
 //   - The slow places are for all others. The account with the fewest calls comes first, as far as
-//     share.Allows. Its destinations take turns, and every other turn is for one that was never
+//     fairshare.Allows. Its destinations take turns, and every other turn is for one that was never
 //     called: most of these answer at once, and then need no slow place any more.
 type picker struct {
 	quick, slow places
-	lines       [lines]share.Line[*account] // of the accounts that have something to send
+	lines       [lines]fairshare.Line[*account] // of the accounts that have something to send
 	// floor is the call time of the last account with a quick call. One that was idle begins there.
 	floor float64
 }
@@ -62,10 +62,10 @@ type account struct {
 	name      string
 	weight    float64
 	flows     int
-	used      float64                      // seconds of quick calls, divided by the weight
-	slowCalls int                          // under way
-	waiting   [lines][]*flow               // these take turns; some may have nothing to send now
-	places    [lines]share.Place[*account] // in picker.lines, as far as flows are waiting
+	used      float64                          // seconds of quick calls, divided by the weight
+	slowCalls int                              // under way
+	waiting   [lines][]*flow                   // these take turns; some may have nothing to send now
+	places    [lines]fairshare.Place[*account] // in picker.lines, as far as flows are waiting
 }
 
 // has returns how much the account has of what a line waits for.
@@ -160,7 +160,7 @@ func (p *picker) removeFirst(line int) *flow {
 		if !ok {
 			return nil
 		}
-		if forSlowPlaces(line) && !share.Allows(a.slowCalls, 1, p.slow.free()) {
+		if forSlowPlaces(line) && !fairshare.Allows(a.slowCalls, 1, p.slow.free()) {
 			return nil // those behind it have at least as many
 		}
 		for len(a.waiting[line]) > 0 {
@@ -239,7 +239,7 @@ func (p *picker) release(i *item, took float64) {
 }
 
 // done ends a call and learns from it.
-func (p *picker) done(i *item, v gate.Verdict, now time.Time) {
+func (p *picker) done(i *item, v breaker.Verdict, now time.Time) {
 	p.release(i, max(now.Sub(i.began).Seconds(), minCost))
 	d := i.flow.destination
 	d.learn(v, i.began, now, max(p.quick.size, 1))

@@ -11,7 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -96,9 +96,9 @@ func (s *simulation) run(until time.Duration) {
 		e := heap.Pop(s).(event)
 		s.now = e.at
 		if e.call != nil {
-			v := gate.Success
+			v := breaker.Success
 			if e.from.dead {
-				v = gate.Failure
+				v = breaker.Failure
 			}
 			s.used[e.from.account] += e.from.takes
 			s.done(e.call, v, at(s.now))

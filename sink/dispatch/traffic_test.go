@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
@@ -167,12 +167,12 @@ func (x *traffic) respond(m *tracked, now time.Duration) error {
 }
 
 // startBreakers runs the circuit breakers of a cluster with one node, with the default settings.
-func startBreakers() (k *gate.Keeper, stop func()) {
-	k, state := newGates(), gate.NewState()
+func startBreakers() (k *breaker.Keeper, stop func()) {
+	k, state := newGates(), breaker.NewState()
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
-		k.Run(ctx, func(_ context.Context, r gate.Report) error {
+		k.Run(ctx, func(_ context.Context, r breaker.Report) error {
 			state.Merge(r)
 			k.Hear(state, r)
 			return nil

@@ -11,11 +11,11 @@ import (
 	"testing"
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
+	"forebay/sink/anomaly/anomalytest"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
-	"forebay/wal/safety/safetytest"
 )
 
 // receiver is a channel that keeps a ledger of what was sent.
@@ -86,7 +86,7 @@ func (r *receiver) tally() (arrived, repeated int) {
 type world struct {
 	*dispatch.Dispatcher
 	v    *view
-	nets *safetytest.Watcher
+	nets *anomalytest.Watcher
 	stop func()
 }
 
@@ -98,7 +98,7 @@ func run(t testing.TB, v *view, cfg dispatch.Config) *world {
 // runOn is the same with another queue before the view.
 func runOn(t testing.TB, v *view, q sink.Queue, cfg dispatch.Config) *world {
 	t.Helper()
-	nets := safetytest.Watch(t)
+	nets := anomalytest.Watch(t)
 	v.nets = nets
 	cfg.Queue, cfg.Logger, cfg.Settings = q, slog.New(nets.Handler()), whole(cfg.Settings)
 	cfg.Weight = func(string) int { return 1 }
@@ -125,27 +125,27 @@ func runOn(t testing.TB, v *view, q sink.Queue, cfg dispatch.Config) *world {
 }
 
 // newGates returns those of a node that is its own group, with the usual settings.
-func newGates() *gate.Keeper { return newGatesWith(gate.DefaultSettings()) }
+func newGates() *breaker.Keeper { return newGatesWith(breaker.DefaultSettings()) }
 
-func newGatesWith(s gate.Settings) *gate.Keeper {
-	return gate.New(gate.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: s,
+func newGatesWith(s breaker.Settings) *breaker.Keeper {
+	return breaker.New(breaker.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: s,
 		Logger: slog.New(slog.DiscardHandler)})
 }
 
 // hold has an operator hold back the calls to a service, or not any more.
-func hold(k *gate.Keeper, service string, holds bool) {
-	to := gate.Auto
+func hold(k *breaker.Keeper, service string, holds bool) {
+	to := breaker.Auto
 	if holds {
-		to = gate.ForcedOpen
+		to = breaker.ForcedOpen
 	}
-	s := gate.NewState()
-	s.Force(gate.Force{Service: service, To: to, Who: "olga", At: time.Now()})
-	k.Follow(s, gate.Settings{}) // which leaves the keeper its own
+	s := breaker.NewState()
+	s.Force(breaker.Force{Service: service, To: to, Who: "olga", At: time.Now()})
+	k.Follow(s, breaker.Settings{}) // which leaves the keeper its own
 }
 
 // unreachable is the fault of a call to a service that can't be connected to.
 func unreachable() error {
-	return sink.Answer{End: sink.EndLater, Before: true, Health: gate.Failure, Code: "code"}.Err("", 0, nil)
+	return sink.Answer{End: sink.EndLater, Before: true, Health: breaker.Failure, Code: "code"}.Err("", 0, nil)
 }
 
 // Configure changes the settings; zero fields have the usual values.

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/drain"
 	"forebay/wal/message"
@@ -100,11 +100,11 @@ func TestFewCallsWhileDown(t *testing.T) {
 // TestSlowStore: that a store is slow is seen while it is, also by its gate, and not for ever after.
 func TestSlowStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		gates := gate.New(gate.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Logger: slog.New(slog.DiscardHandler),
-			Settings: gate.Settings{Threshold: 1, Timeout: 4 * time.Second, Recovery: time.Second}})
+		gates := breaker.New(breaker.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Logger: slog.New(slog.DiscardHandler),
+			Settings: breaker.Settings{Threshold: 1, Timeout: 4 * time.Second, Recovery: time.Second}})
 		var running sync.WaitGroup
 		ctx, cancel := context.WithCancel(t.Context())
-		running.Go(func() { gates.Run(ctx, func(context.Context, gate.Report) error { return nil }) })
+		running.Go(func() { gates.Run(ctx, func(context.Context, breaker.Report) error { return nil }) })
 		defer running.Wait()
 		defer cancel()
 		w := newWorld(t)
@@ -112,20 +112,20 @@ func TestSlowStore(t *testing.T) {
 		p := w.start(drain.Config{Gates: gates})
 		defer p.stop()
 		w.accept(toStore, 1)
-		state := func() gate.BreakerState { return gates.Status(sink.DatabaseService).State }
+		state := func() breaker.BreakerState { return gates.Status(sink.DatabaseService).State }
 		for after, want := range []time.Duration{3 * time.Second, 4 * time.Second, 0} {
 			time.Sleep([]time.Duration{3100 * time.Millisecond, 1500 * time.Millisecond, 12 * time.Second}[after])
 			if got := p.Stats().Latency; got.Truncate(time.Second) != want {
 				t.Errorf("look %d: an insert takes %v, want %v", after, got, want)
 			}
-			if open := state() == gate.BreakerOpen; open != (after == 1) {
+			if open := state() == breaker.BreakerOpen; open != (after == 1) {
 				t.Errorf("look %d: the breaker is open: %v", after, open)
 			}
 		}
 		w.store.Intercept = nil
 		w.accept(toStore, 1)
 		time.Sleep(time.Second)
-		if w.left() != 0 || state() != gate.BreakerClosed {
+		if w.left() != 0 || state() != breaker.BreakerClosed {
 			t.Errorf("%d messages are left, and the breaker is %s", w.left(), state())
 		}
 	})

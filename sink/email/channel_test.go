@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 )
@@ -100,7 +100,7 @@ func TestWhatRelaysSay(t *testing.T) {
 				defer cancel()
 				_, err := c.Send(ctx, d)
 				got, fault := outcomeOf(t, err)
-				if got != test.want || fault.Code != test.code || (err != nil && fault.Health == gate.Neutral) != test.neutral {
+				if got != test.want || fault.Code != test.code || (err != nil && fault.Health == breaker.Neutral) != test.neutral {
 					t.Fatalf("got %s, %s, health %v (%v); want %s, %s, neutral %v", got, fault.Code, fault.Health, err, test.want, test.code, test.neutral)
 				}
 				var wantElapsed time.Duration

@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 )
 
@@ -59,8 +59,8 @@ var (
 	unclear = sink.Answer{End: sink.EndUnclear}
 	later   = sink.Answer{End: sink.EndLater}
 	stopped = sink.Answer{End: sink.EndStopped}
-	alone   = sink.Answer{End: sink.EndLater, Recipient: true}      // it says nothing about other mails
-	away    = sink.Answer{End: sink.EndLater, Health: gate.Failure} // the relay itself
+	alone   = sink.Answer{End: sink.EndLater, Recipient: true}         // it says nothing about other mails
+	away    = sink.Answer{End: sink.EndLater, Health: breaker.Failure} // the relay itself
 
 	slower = sink.Answer{End: sink.EndThrottled}.As(paced, "The mail relay asks for fewer mails.")
 	fewer  = sink.Answer{End: sink.EndThrottled, Connections: true}.As(paced, "The mail relay takes fewer connections.")
@@ -76,7 +76,7 @@ var (
 		stopped.As(refusedUs, "The mail relay and the appliance are not set up for each other.")}
 	noReply      = answer{"", "connection lost", nil, away.As(unavailable, "The connection to the mail relay was lost.")}
 	noFinalReply = answer{atContent, "connection lost after the whole mail was sent", nil,
-		sink.Answer{End: sink.EndUnknown, Health: gate.Failure, Code: unavailable,
+		sink.Answer{End: sink.EndUnknown, Health: breaker.Failure, Code: unavailable,
 			Text: "The mail relay did not say whether it took the mail."}}
 )
 

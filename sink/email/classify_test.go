@@ -4,7 +4,7 @@ import (
 	"net/textproto"
 	"testing"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 )
 
@@ -71,7 +71,7 @@ func TestWordsInAddresses(t *testing.T) {
 		{450, "4.1.1 <rate@example.org>: Recipient address rejected: unverified address: connect to quota.example[192.0.2.1]:25: timed out"},
 	} {
 		f := sink.FaultOf(replied(atRecipient, &textproto.Error{Code: c.code, Msg: c.text}, "ann@no-limit.example"))
-		if f.End != sink.EndLater || f.Before || f.Health != gate.Neutral || f.After > 0 {
+		if f.End != sink.EndLater || f.Before || f.Health != breaker.Neutral || f.After > 0 {
 			t.Errorf("%d %s: %+v, want it to be tried again later, and nothing else", c.code, c.text, f.Answer)
 		}
 	}

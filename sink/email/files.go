@@ -8,9 +8,9 @@ import (
 	"sync"
 	"time"
 
+	"forebay/raftstate/fairshare"
 	"forebay/sink"
 	"forebay/wal/message"
-	"forebay/wal/share"
 )
 
 // A file of an attachment is in memory from when it is fetched until its mail was sent.
@@ -34,8 +34,8 @@ const (
 // account.
 type files struct {
 	fetch  func(ctx context.Context, url string, most int64) ([]byte, error)
-	places share.Pool
-	large  share.Pool
+	places fairshare.Pool
+	large  fairshare.Pool
 	run    context.Context // until the channel is closed
 	stop   context.CancelFunc
 	all    sync.WaitGroup

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/step"
@@ -46,7 +46,7 @@ func TestSteps(t *testing.T) {
 					if want := min(c.does.Slow, test.timeout); elapsed != want {
 						t.Errorf("the attempt took %v, want %v", elapsed, want)
 					}
-					if name == "silent" && (fault.Code != "channel_timeout" || fault.Health != gate.Failure) {
+					if name == "silent" && (fault.Code != "channel_timeout" || fault.Health != breaker.Failure) {
 						t.Errorf("got %+v, want a timeout of the relay", fault)
 					}
 				})

@@ -12,7 +12,7 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -30,7 +30,7 @@ var (
 		As("channel_auth", "The service does not let the sender in.")
 	tooFast = sink.Answer{End: sink.EndThrottled}.
 		As("channel_rate_limited", "The service asks for fewer messages.")
-	away = sink.Answer{End: sink.EndLater, Health: gate.Failure}.
+	away = sink.Answer{End: sink.EndLater, Health: breaker.Failure}.
 		As("channel_unavailable", "The service is not available.")
 	later = sink.Answer{End: sink.EndLater}.
 		As("channel_unavailable", "The service could not handle the message.")
@@ -38,9 +38,9 @@ var (
 			As("invalid_content", "The message does not fit the sender's templates.")
 	forbidden = sink.Answer{End: sink.EndStopped, Before: true}.
 			As("channel_unavailable", "The sender may not reach the service's address.")
-	unconnected = sink.Answer{End: sink.EndLater, Before: true, Health: gate.Failure}.
+	unconnected = sink.Answer{End: sink.EndLater, Before: true, Health: breaker.Failure}.
 			As("channel_unavailable", "The service could not be reached.")
-	noAnswer = sink.Answer{End: sink.EndUnknown, Health: gate.Failure}.
+	noAnswer = sink.Answer{End: sink.EndUnknown, Health: breaker.Failure}.
 			As("channel_unavailable", "The service did not answer.")
 )
 

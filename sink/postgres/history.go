@@ -9,17 +9,17 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"forebay/raftstate/history"
+	"forebay/raftstate/fence"
 	"forebay/sink"
 )
 
 // History is what a group of appliances knows of its database: see package history.
 type History interface {
 	// State returns what this node knows. It does not block.
-	State() history.State
+	State() fence.State
 	// Use asks the group whether a copy may be used. If it may, the mark must be written there. The
-	// error is a history.Refusal if it may not. After any other error it is not known.
-	Use(ctx context.Context, c history.Claim) (mark uint64, err error)
+	// error is a fence.Refusal if it may not. After any other error it is not known.
+	Use(ctx context.Context, c fence.Claim) (mark uint64, err error)
 }
 
 // validate has a pool keep only connections that pass a check. If the URL names several hosts, the
@@ -38,7 +38,7 @@ func validate(c *pgconn.Config, check pgconn.ValidateConnectFunc) {
 
 // found is what a server says of the copy of the database that it has.
 type found struct {
-	history.Copy
+	fence.Copy
 	standby  bool   // nobody can write there
 	holder   string // empty if the database has no tables yet
 	released bool   // see owner.hold
@@ -106,14 +106,14 @@ func (db *database) isFollowed(ctx context.Context, conn *pgconn.PgConn) error {
 	if err != nil || f.standby || known.Follows(f.Copy) {
 		return err
 	}
-	return history.Refusal("the cluster follows another copy of the database, on " + known.Address)
+	return fence.Refusal("the cluster follows another copy of the database, on " + known.Address)
 }
 
 // follower keeps this process to the copy of the database that its group follows.
 type follower struct {
 	*owner
 	mark   uint64    // that the group has given this process, to be written
-	used   uint64    // history.State.At, as last seen
+	used   uint64    // fence.State.At, as last seen
 	since  time.Time // when it was first seen so
 	copyID string    // of the copy that is followed
 }
@@ -129,7 +129,7 @@ func (o *follower) enter(ctx context.Context, conn *pgconn.PgConn) error {
 	o.mark = 0 // it belongs where the last connection led
 	for end := time.Now().Add(markWait); ; {
 		err := o.follow(ctx, conn, true)
-		late := !errors.Is(err, history.MarkMissing) || time.Now().After(end)
+		late := !errors.Is(err, fence.MarkMissing) || time.Now().After(end)
 		if late || sink.Wait(ctx, markLook) != nil {
 			return err
 		}
@@ -138,7 +138,7 @@ func (o *follower) enter(ctx context.Context, conn *pgconn.PgConn) error {
 
 // isServerOf reports whether the copy has the identity and the address of the one that the cluster
 // uses. Just after a failover, marks alone do not tell the old primary from the new one.
-func (f *found) isServerOf(known history.State) bool {
+func (f *found) isServerOf(known fence.State) bool {
 	return f.ID != "" && f.ID == known.Copy && f.Address == known.Address
 }
 
@@ -165,20 +165,20 @@ func (o *follower) follow(ctx context.Context, conn *pgconn.PgConn, entering boo
 		o.used, o.since = known.At, time.Now()
 	}
 	follows := known.Follows(f.Copy)
-	if entering || !follows || time.Since(o.since) >= history.RenewEvery {
+	if entering || !follows || time.Since(o.since) >= fence.RenewEvery {
 		f.Live = f.Live || foreign && f.released
-		claim := history.Claim{Copy: f.Copy, Foreign: foreign, Told: told}
+		claim := fence.Claim{Copy: f.Copy, Foreign: foreign, Told: told}
 		mark, err := o.cfg.History.Use(ctx, claim)
 		switch {
 		case err == nil:
 			o.mark, known = mark, o.cfg.History.State()
 		case !follows:
 			return err
-		case errors.Is(err, history.MarkMissing) && f.Live && f.Mark > 0 && f.isServerOf(known):
+		case errors.Is(err, fence.MarkMissing) && f.Live && f.Mark > 0 && f.isServerOf(known):
 			// The last mark may never be written. This is the server that the cluster uses, and it has
 			// run since it got the previous mark, so it is no clone or backup.
-		case entering && errors.As(err, new(history.Refusal)):
-			return history.MarkMissing // as far as this node knows, the cluster follows this copy
+		case entering && errors.As(err, new(fence.Refusal)):
+			return fence.MarkMissing // as far as this node knows, the cluster follows this copy
 		}
 	}
 	if told && !foreign {

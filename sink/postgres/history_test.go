@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/raftstate/history"
+	"forebay/raftstate/fence"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 )
@@ -19,17 +19,17 @@ import (
 // group is what all appliances of a group know of their database.
 type group struct {
 	mu       sync.Mutex // guards what follows
-	known    history.State
+	known    fence.State
 	loseMark bool // the next granted claim gets no response, as during a leader change
 }
 
-func (g *group) State() history.State {
+func (g *group) State() fence.State {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.known
 }
 
-func (g *group) Use(_ context.Context, c history.Claim) (uint64, error) {
+func (g *group) Use(_ context.Context, c fence.Claim) (uint64, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	mark, refusal := g.known.Apply(uint64(time.Since(sim.Start).Milliseconds()), c)
@@ -171,7 +171,7 @@ func TestOneHistory(t *testing.T) {
 			}
 			return nil
 		}
-		time.Sleep(time.Minute + 2*history.RenewEvery)
+		time.Sleep(time.Minute + 2*fence.RenewEvery)
 		eventually(t, "the old primary lacks more than the logs have", refused)
 		if _, err := alone.Insert(t.Context(), alone.n.records(1)); !errors.As(err, new(*sink.Down)) {
 			t.Errorf("insert into the old primary: error %v", err)
@@ -238,7 +238,7 @@ func TestNodeStartsAfterLostMark(t *testing.T) {
 		if h := starting.Health(); !h.Up {
 			t.Errorf("the node that starts does not use the database: %s", h.Detail)
 		}
-		for end := time.Now().Add(history.Silence - watchEvery); time.Now().Before(end); time.Sleep(markLook) {
+		for end := time.Now().Add(fence.Silence - watchEvery); time.Now().Before(end); time.Sleep(markLook) {
 			if misled.Health().Up {
 				t.Fatal("a node uses the clone")
 			}
@@ -256,7 +256,7 @@ func TestFirstMarkIsLost(t *testing.T) {
 		db := sinktest.StartPostgres(t)
 		g := &group{loseMark: true}
 		p := g.member(t, db, db.URL(), 1)
-		time.Sleep(history.Silence - markLook)
+		time.Sleep(fence.Silence - markLook)
 		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "wait: the cluster decides within 15s") {
 			t.Errorf("while the mark may still be written: %+v", h)
 		}

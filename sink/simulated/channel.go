@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -28,7 +28,7 @@ func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error) {
 		answer = sink.Answer{End: sink.EndRefused}.As("recipient_unreachable", "test messages to this recipient always fail")
 	case "slow":
 		if sink.Wait(ctx, 3*time.Second) != nil {
-			answer = sink.Answer{End: sink.EndLater, Health: gate.Failure}.As("channel_timeout", "the attempt took too long")
+			answer = sink.Answer{End: sink.EndLater, Health: breaker.Failure}.As("channel_timeout", "the attempt took too long")
 		}
 	case "throttled":
 		if len(r.Attempts) == 0 {

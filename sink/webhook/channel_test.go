@@ -15,8 +15,8 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"
-	"forebay/raftstate/gate"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -158,7 +158,7 @@ func TestAnswers(t *testing.T) {
 					return
 				}
 				f := faultOf(t, err)
-				if f.Code != test.code || f.Health != gate.Success || f.Text == "" || f.Cause == nil {
+				if f.Code != test.code || f.Health != breaker.Success || f.Text == "" || f.Cause == nil {
 					t.Errorf("got %+v; want %s, from a host that works, with a cause", f, test.code)
 				}
 				if f.After != test.after {
@@ -343,7 +343,7 @@ func TestUnreachableHosts(t *testing.T) {
 			r.URL():                       "x509: certificate signed by unknown authority",
 		} {
 			_, err := c.Send(t.Context(), delivery(to, "{}"))
-			if kind(err) != "later" || faultOf(t, err).Health != gate.Failure || !strings.Contains(err.Error(), cause) {
+			if kind(err) != "later" || faultOf(t, err).Health != breaker.Failure || !strings.Contains(err.Error(), cause) {
 				t.Errorf("%s: got %s (%v), want later because of %q", to, kind(err), err, cause)
 			}
 		}
@@ -358,7 +358,7 @@ func TestCanceledIsNoEvidence(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(time.Second, cancel) // the receiver has the message by then, and hangs
 		_, err := c.Send(ctx, delivery(r.URL(), "{}"))
-		if kind(err) != "unknown" || faultOf(t, err).Health != gate.Neutral {
+		if kind(err) != "unknown" || faultOf(t, err).Health != breaker.Neutral {
 			t.Errorf("got %v", err)
 		}
 	})

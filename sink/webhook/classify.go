@@ -12,7 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -32,7 +32,7 @@ const (
 func row(said string, a sink.Answer) sink.Meaning { return sink.Meaning{Said: said, Answer: a} }
 
 // works is what an answer of any status says about a host, which many customers may share.
-var works = sink.Answer{End: sink.EndLater, Health: gate.Success}
+var works = sink.Answer{End: sink.EndLater, Health: breaker.Success}
 
 // answers are those of receivers, by Standard Webhooks 1.0.0 ("Operational considerations"). Only
 // 410 is a receiver's word that it wants nothing more. All others also come from a proxy while a
@@ -43,22 +43,22 @@ var works = sink.Answer{End: sink.EndLater, Health: gate.Success}
 // back.
 var answers = []sink.Meaning{
 	row("2xx", sink.Answer{End: sink.EndSent}),
-	row("410", sink.Answer{End: sink.EndRefused, Health: gate.Success}.
+	row("410", sink.Answer{End: sink.EndRefused, Health: breaker.Success}.
 		As("recipient_refused", "The address answered 410: it wants nothing more.")),
-	row("429", sink.Answer{End: sink.EndThrottled, Health: gate.Success}.
+	row("429", sink.Answer{End: sink.EndThrottled, Health: breaker.Success}.
 		As("recipient_rate_limited", "The address asks for fewer messages.")),
-	row("3xx", sink.Answer{End: sink.EndLater, Health: gate.Success, Recipient: true, After: time.Hour}.
+	row("3xx", sink.Answer{End: sink.EndLater, Health: breaker.Success, Recipient: true, After: time.Hour}.
 		As("recipient_refused", "The address answered with a redirect. Redirects are not followed.")),
-	row(redirected, sink.Answer{End: sink.EndRefused, Health: gate.Success}.
+	row(redirected, sink.Answer{End: sink.EndRefused, Health: breaker.Success}.
 		As("recipient_refused", "The address answered with a redirect again. Redirects are not followed.")),
 	row("4xx", works.As("recipient_refused", "The address refused the message for now.")),
 	row(otherStatus, works.As("channel_unavailable", "The address is not available.")),
 	// Only for now: where somebody must log in to the network first, every name leads to a private
 	// address.
 	row(notPublic, sink.Answer{End: sink.EndLater}.As("invalid_recipient", "The address does not lead to a public host.")),
-	row(unconnected, sink.Answer{End: sink.EndLater, Before: true, Health: gate.Failure}.
+	row(unconnected, sink.Answer{End: sink.EndLater, Before: true, Health: breaker.Failure}.
 		As("channel_unavailable", "The address could not be reached.")),
-	row(noAnswer, sink.Answer{End: sink.EndUnknown, Health: gate.Success}.As("channel_unavailable", "The address did not answer.")),
+	row(noAnswer, sink.Answer{End: sink.EndUnknown, Health: breaker.Success}.As("channel_unavailable", "The address did not answer.")),
 }
 
 // Answers returns what each kind of answer means.
@@ -118,7 +118,7 @@ func unanswered(ctx, call context.Context, err error, got *atomic.Pointer[connec
 	if unsure {
 		// That an old connection fails says nothing about the host, nor does a call that has only
 		// waited for a connection.
-		a.Health = gate.Neutral
+		a.Health = breaker.Neutral
 	}
 	return a.Err("", 0, scrubbed(err))
 }

@@ -14,7 +14,7 @@ import (
 	"go.uber.org/goleak"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -68,7 +68,7 @@ func outcomeOf(t *testing.T, err error) (outcome, message.Failure) {
 	if f == nil {
 		return outcome{Kind: "sent"}, message.Failure{}
 	}
-	return outcome{Kind: f.End.String(), Neutral: f.Health == gate.Neutral, After: f.After, Recipient: f.Recipient}, *f.Failure()
+	return outcome{Kind: f.End.String(), Neutral: f.Health == breaker.Neutral, After: f.After, Recipient: f.Recipient}, *f.Failure()
 }
 
 // proof stands for the appliance's.
@@ -158,7 +158,7 @@ func TestEveryCode(t *testing.T) {
 				code, _ := strconv.Atoi(row.Said)
 				w.rules.Every(1, sinktest.GraphError(status, code, 0))
 				_, err := w.Send(t.Context(), text(someone, "x"))
-				want := outcome{row.End.String(), row.Health == gate.Neutral, row.After, row.Recipient}
+				want := outcome{row.End.String(), row.Health == breaker.Neutral, row.After, row.Recipient}
 				got, failure := outcomeOf(t, err)
 				if got != want || failure.Code != row.Code || failure.ChannelCode != row.Said || failure.Message == "" || failure.Category == "" {
 					t.Errorf("code %s as %d: got %+v %+v, want %+v, %s", row.Said, status, got, failure, want, row.Code)

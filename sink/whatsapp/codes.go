@@ -6,7 +6,7 @@ import (
 	"strconv"
 	"time"
 
-	"forebay/raftstate/gate"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 )
 
@@ -15,7 +15,7 @@ var (
 	refused      = sink.Answer{End: sink.EndRefused}
 	unclear      = sink.Answer{End: sink.EndUnclear} // the fault is the message's, or one of all our calls
 	later        = sink.Answer{End: sink.EndLater}
-	away         = sink.Answer{End: sink.EndLater, Health: gate.Failure} // WhatsApp itself could not be asked
+	away         = sink.Answer{End: sink.EndLater, Health: breaker.Failure} // WhatsApp itself could not be asked
 	throttled    = sink.Answer{End: sink.EndThrottled}
 	throttlePair = sink.Answer{End: sink.EndThrottled, Recipient: true}
 	stopped      = sink.Answer{End: sink.EndStopped} // the fault is that of the number or the token, whatever the message is
@@ -121,10 +121,10 @@ var (
 	notMeta      = row("HTTP 2xx, 3xx, 5xx without an answer of the API", away.As(down,
 		"WhatsApp's address answered with something else."))
 	anyOther    = row("any other", unclear.As(badBody, "WhatsApp refused the message."))
-	unconnected = row("no connection", sink.Answer{End: sink.EndLater, Health: gate.Failure, Before: true}.
+	unconnected = row("no connection", sink.Answer{End: sink.EndLater, Health: breaker.Failure, Before: true}.
 			As(down, "WhatsApp could not be reached."))
 	noAnswer = row("connection lost or no answer in time",
-		sink.Answer{End: sink.EndUnknown, Health: gate.Failure}.As(down, "WhatsApp did not answer."))
+		sink.Answer{End: sink.EndUnknown, Health: breaker.Failure}.As(down, "WhatsApp did not answer."))
 )
 
 var others = []sink.Meaning{wrongNumber, noPermission, tooMany, notWell, notUs, notMeta, anyOther, unconnected, noAnswer}

@@ -16,8 +16,7 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 	"golang.org/x/sys/unix"
 
-	"forebay/wal/platform"
-	"forebay/wal/syncguard"
+	"forebay/wal/disk"
 )
 
 // journal looks after the log files of a database's memtables, for the goroutine that commits. It
@@ -35,7 +34,7 @@ type journal struct {
 	memTable int64
 	now      *os.File // the file that Badger writes
 	next     *os.File // the one that it takes next; nil means there was no room yet
-	guard    *syncguard.Guard
+	guard    *disk.Guard
 	failed   error // why next could not be made, if not because the disk is full
 }
 
@@ -49,7 +48,7 @@ func (j *journal) open(o badger.Options) error {
 	if err != nil {
 		return err
 	}
-	if j.guard, err = syncguard.Open(filepath.Join(j.dir, badger.ManifestFilename)); err != nil {
+	if j.guard, err = disk.Open(filepath.Join(j.dir, badger.ManifestFilename)); err != nil {
 		return err
 	}
 	if j.now, err = os.OpenFile(path, os.O_RDWR, 0); err != nil {
@@ -148,7 +147,7 @@ func (j *journal) sync() error {
 		_ = j.now.Close() // what is in it was synced before
 		j.now, j.next = j.next, nil
 	}
-	if err := platform.SyncData(j.now); err != nil {
+	if err := disk.SyncData(j.now); err != nil {
 		return fmt.Errorf("sync %s: %w", j.now.Name(), err)
 	}
 	return j.guard.Check() // fails if that success was false
@@ -225,7 +224,7 @@ func init() {
 		addr, err := mmap(addr, length, prot, flags, fd, at)
 		name, _ := os.Readlink(fmt.Sprintf("/proc/self/fd/%d", fd))
 		if err == nil && filepath.Ext(name) == ".mem" {
-			platform.SmallPages(addr, length)
+			disk.SmallPages(addr, length)
 		}
 		return addr, err
 	}
@@ -252,7 +251,7 @@ func allocate(fd int, offset, length int64) {
 
 func fallocate(fd int, offset, length int64) error {
 	for {
-		if err := platform.Allocate(fd, offset, length); err != unix.EINTR {
+		if err := disk.Allocate(fd, offset, length); err != unix.EINTR {
 			return err
 		}
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // maxCalmDelay is how long the steady account's webhooks may take from request to arrival while the
-// cluster is healthy, whatever the other accounts do.
+// testCluster is healthy, whatever the other accounts do.
 const maxCalmDelay = time.Second
 
 // check returns the violations of the four guarantees, at most a few of each.

@@ -18,8 +18,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/monitor"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/watch"
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
@@ -38,9 +38,9 @@ const (
 	recoveryTimeout = 11 * time.Minute
 )
 
-// cluster is the system under test, with everything around it. Only the test's own goroutine calls
+// testCluster is the system under test, with everything around it. Only the test's own goroutine calls
 // the methods that start, stop or inspect nodes.
-type cluster struct {
+type testCluster struct {
 	*appliancetest.Cluster
 	t        *testing.T
 	seed     uint64
@@ -55,8 +55,8 @@ type cluster struct {
 	recorder *recorder
 }
 
-func startCluster(t *testing.T, seed uint64, replicas int) *cluster {
-	c := &cluster{
+func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
+	c := &testCluster{
 		t: t, seed: seed, random: rand.New(rand.NewPCG(seed, 0)), network: sim.Of(t),
 		postgres: sinktest.StartPostgres(t), certsDir: t.TempDir(),
 		configs: map[uint16]config.Config{}, keys: map[string]string{},
@@ -97,7 +97,7 @@ func startCluster(t *testing.T, seed uint64, replicas int) *cluster {
 
 func apiAddress(node uint16) string { return fmt.Sprint("127.0.0.1:", 8080+node) }
 
-func (c *cluster) must(what string, err error) {
+func (c *testCluster) must(what string, err error) {
 	c.t.Helper()
 	if err != nil {
 		c.t.Fatalf("seed %d: %s: %v", c.seed, what, err)
@@ -105,7 +105,7 @@ func (c *cluster) must(what string, err error) {
 }
 
 // run injects the faults in random order under load, and returns the complete history.
-func (c *cluster) run(faults []fault) *history {
+func (c *testCluster) run(faults []fault) *history {
 	stopWorkload := c.startWorkload()
 	c.stayCalm()
 	for _, i := range c.random.Perm(len(faults)) {
@@ -122,7 +122,7 @@ func (c *cluster) run(faults []fault) *history {
 	return c.finishHistory()
 }
 
-func (c *cluster) stayCalm() {
+func (c *testCluster) stayCalm() {
 	start := time.Now()
 	time.Sleep(calmPeriod)
 	c.recorder.update(func(h *history) { h.calm = append(h.calm, period{start, time.Now()}) })
@@ -140,9 +140,9 @@ func poll(condition func() bool) bool {
 }
 
 // awaitStatus waits until the condition holds for the status of all these nodes at the same time.
-func (c *cluster) awaitStatus(what string, nodes []uint16, condition func(watch.Status) bool) {
+func (c *testCluster) awaitStatus(what string, nodes []uint16, condition func(monitor.Status) bool) {
 	c.t.Helper()
-	var status watch.Status
+	var status monitor.Status
 	var err error
 	if !poll(func() bool {
 		return !slices.ContainsFunc(nodes, func(n uint16) bool {
@@ -155,20 +155,20 @@ func (c *cluster) awaitStatus(what string, nodes []uint16, condition func(watch.
 }
 
 // awaitQuorum waits until all nodes have a vote and a leader, and reach each other.
-func (c *cluster) awaitQuorum() {
+func (c *testCluster) awaitQuorum() {
 	c.t.Helper()
 	c.awaitStatus("all nodes are voters", allNodes, allAreVoters)
 }
 
-func allAreVoters(s watch.Status) bool {
+func allAreVoters(s monitor.Status) bool {
 	absent := func(m roster.Member) bool { return !m.Reachable || m.Role == "nonvoter" }
 	members := s.Raft.Members
 	return s.Raft.Leader != 0 && len(members) == len(allNodes) && !slices.ContainsFunc(members, absent)
 }
 
-func (c *cluster) awaitHealthy() {
+func (c *testCluster) awaitHealthy() {
 	c.t.Helper()
-	c.awaitStatus("all nodes are healthy", allNodes, func(s watch.Status) bool {
+	c.awaitStatus("all nodes are healthy", allNodes, func(s monitor.Status) bool {
 		drained := s.Store.Up && !s.Store.CutOff && s.Log.OldestAgeSeconds < 1
 		// A node that has a leader again keeps to its own share of the plans for up to a second.
 		rejoined := allAreVoters(s) && s.Limiter.Mode != limiter.ModeShare
@@ -178,7 +178,7 @@ func (c *cluster) awaitHealthy() {
 
 // awaitDeliveries waits until the messages of these kinds that have been accepted so far have
 // arrived or have failed. If they never do, the checker reports it.
-func (c *cluster) awaitDeliveries(kinds ...kind) {
+func (c *testCluster) awaitDeliveries(kinds ...kind) {
 	var pending []request
 	c.recorder.update(func(h *history) { pending = slices.Clone(h.requests) })
 	arrived := poll(func() bool {
@@ -203,7 +203,7 @@ func (c *cluster) awaitDeliveries(kinds ...kind) {
 }
 
 // readRows returns the messages in a database by their ID.
-func (c *cluster) readRows(database *sinktest.Postgres) map[string]appliancetest.Row {
+func (c *testCluster) readRows(database *sinktest.Postgres) map[string]appliancetest.Row {
 	rows := map[string]appliancetest.Row{}
 	for _, row := range appliancetest.PostgresRows(c.t, database.URL()) {
 		rows[row.ID] = row
@@ -212,7 +212,7 @@ func (c *cluster) readRows(database *sinktest.Postgres) map[string]appliancetest
 }
 
 // awaitStored waits until the database has all messages that have been accepted so far.
-func (c *cluster) awaitStored() {
+func (c *testCluster) awaitStored() {
 	var pending []request
 	c.recorder.update(func(h *history) {
 		pending = slices.DeleteFunc(slices.Clone(h.requests), func(r request) bool {
@@ -233,7 +233,7 @@ func (c *cluster) awaitStored() {
 }
 
 // finishHistory adds the final state of the database to the history. The workload has stopped.
-func (c *cluster) finishHistory() *history {
+func (c *testCluster) finishHistory() *history {
 	var missing uint64
 	for _, n := range allNodes {
 		appliancetest.AwaitDrained(c.t, c.Nodes[n].Admin)
@@ -249,7 +249,7 @@ func (c *cluster) finishHistory() *history {
 
 // checkNodesAgree checks that all nodes have the same replicated state, byte for byte, and that it
 // has every acknowledged change of an account.
-func (c *cluster) checkNodesAgree() {
+func (c *testCluster) checkNodesAgree() {
 	c.t.Helper()
 	// A snapshot begins with the cluster time of its last command. The limiter sends commands now
 	// and then even without load, so the snapshots are taken again until those times are equal.
@@ -272,7 +272,7 @@ func (c *cluster) checkNodesAgree() {
 	}
 }
 
-func (c *cluster) backUp(node uint16) []byte {
+func (c *testCluster) backUp(node uint16) []byte {
 	var backup bytes.Buffer
 	_, err := c.Nodes[node].Admin.Backup(c.t.Context(), &backup)
 	c.must("back up", err)
@@ -280,7 +280,7 @@ func (c *cluster) backUp(node uint16) []byte {
 }
 
 // readSnapshot returns a node's replicated state, as its backup has it.
-func (c *cluster) readSnapshot(node uint16) string {
+func (c *testCluster) readSnapshot(node uint16) string {
 	backup := c.backUp(node)
 	archive, err := zip.NewReader(bytes.NewReader(backup), int64(len(backup)))
 	c.must("open a backup", err)

@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/group"
+	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
-	"forebay/appliance/watch"
 	"forebay/raftstate/peernet"
 	"forebay/sink/sinktest"
 	"forebay/wal"
@@ -21,36 +21,36 @@ import (
 
 // rareFaults are the procedures of the manual, and combinations of faults.
 var rareFaults = []fault{
-	{"isolate", (*cluster).isolate},
-	{"kill two nodes", (*cluster).killTwo},
-	{"rolling restart", func(c *cluster, n uint16) { c.oneAtATime(n, c.restart) }},
-	{"replace a machine", (*cluster).replaceMachine},
-	{"remove a node and add it again", (*cluster).removeAndAdd},
-	{"restore each node in turn", func(c *cluster, n uint16) { c.oneAtATime(n, c.backUpAndRestore) }},
-	{"restore all nodes together", (*cluster).restoreAll},
-	{"salvage a corrupt WAL", (*cluster).salvageWAL},
-	{"replace the certificate authority", (*cluster).replaceAuthority},
-	{"point another cluster at the database", (*cluster).startForeignNode},
-	{"hang the database", (*cluster).hangDatabase},
-	{"crash the database without synchronous commit", (*cluster).crashAsynchronousDatabase},
-	{"fail over to a lagging standby", func(c *cluster, _ uint16) { c.failOver() }},
-	{"bring the old primary back", (*cluster).bringOldPrimaryBack},
-	{"return after the replica was stored", (*cluster).returnAfterTakeover},
-	{"isolate a node that has a backlog", (*cluster).isolateWithBacklog},
-	{"lose the follower and then the node", func(c *cluster, n uint16) { c.loseTwoInTurn(next(n), n) }},
-	{"lose the node and then its follower", func(c *cluster, n uint16) { c.loseTwoInTurn(n, next(n)) }},
-	{"lose the follower two minutes after the node", (*cluster).loseFollowerLater},
-	{"lose a node while its follower is unreachable", (*cluster).loseWithoutFollower},
+	{"isolate", (*testCluster).isolate},
+	{"kill two nodes", (*testCluster).killTwo},
+	{"rolling restart", func(c *testCluster, n uint16) { c.oneAtATime(n, c.restart) }},
+	{"replace a machine", (*testCluster).replaceMachine},
+	{"remove a node and add it again", (*testCluster).removeAndAdd},
+	{"restore each node in turn", func(c *testCluster, n uint16) { c.oneAtATime(n, c.backUpAndRestore) }},
+	{"restore all nodes together", (*testCluster).restoreAll},
+	{"salvage a corrupt WAL", (*testCluster).salvageWAL},
+	{"replace the certificate authority", (*testCluster).replaceAuthority},
+	{"point another cluster at the database", (*testCluster).startForeignNode},
+	{"hang the database", (*testCluster).hangDatabase},
+	{"crash the database without synchronous commit", (*testCluster).crashAsynchronousDatabase},
+	{"fail over to a lagging standby", func(c *testCluster, _ uint16) { c.failOver() }},
+	{"bring the old primary back", (*testCluster).bringOldPrimaryBack},
+	{"return after the replica was stored", (*testCluster).returnAfterTakeover},
+	{"isolate a node that has a backlog", (*testCluster).isolateWithBacklog},
+	{"lose the follower and then the node", func(c *testCluster, n uint16) { c.loseTwoInTurn(next(n), n) }},
+	{"lose the node and then its follower", func(c *testCluster, n uint16) { c.loseTwoInTurn(n, next(n)) }},
+	{"lose the follower two minutes after the node", (*testCluster).loseFollowerLater},
+	{"lose a node while its follower is unreachable", (*testCluster).loseWithoutFollower},
 }
 
-func (c *cluster) oneAtATime(first uint16, action func(n uint16)) {
+func (c *testCluster) oneAtATime(first uint16, action func(n uint16)) {
 	for _, n := range []uint16{first, next(first), next(next(first))} {
 		action(n)
 		c.awaitHealthy()
 	}
 }
 
-func (c *cluster) killTwo(n uint16) {
+func (c *testCluster) killTwo(n uint16) {
 	c.recorder.quorumLost(allNodes...)
 	c.Kill(n)
 	c.Kill(next(n))
@@ -59,26 +59,26 @@ func (c *cluster) killTwo(n uint16) {
 	c.Launch(next(n))
 }
 
-func (c *cluster) replaceMachine(n uint16) {
+func (c *testCluster) replaceMachine(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.Stop(n)
 	c.eraseDisk(n)
 	c.Launch(n)
 }
 
-func (c *cluster) removeAndAdd(n uint16) {
+func (c *testCluster) removeAndAdd(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.recorder.quorumLost(n)
 	admin := c.Nodes[next(n)].Admin
 	_, err := admin.RemoveMember(c.t.Context(), strconv.Itoa(int(n)))
 	c.must("remove a node", err)
 	c.sleepBetween(0, 20*time.Second)
-	_, err = admin.AddMember(c.t.Context(), group.Member{Node: n, Address: c.configs[n].Cluster.Listen})
+	_, err = admin.AddMember(c.t.Context(), cluster.Member{Node: n, Address: c.configs[n].Cluster.Listen})
 	c.must("add a node", err)
 }
 
 // restore stops a node and restores a backup, to the same disk or to an empty one.
-func (c *cluster) restore(n uint16, backup []byte) {
+func (c *testCluster) restore(n uint16, backup []byte) {
 	file := filepath.Join(c.t.TempDir(), "backup.zip")
 	c.must("write a backup", os.WriteFile(file, backup, 0o600))
 	c.Stop(n)
@@ -89,7 +89,7 @@ func (c *cluster) restore(n uint16, backup []byte) {
 	c.must("restore a backup", err)
 }
 
-func (c *cluster) backUpAndRestore(n uint16) {
+func (c *testCluster) backUpAndRestore(n uint16) {
 	defer c.othersStayAvailable(n)()
 	backup := c.backUp(n)
 	c.sleepBetween(0, 5*time.Second)
@@ -97,7 +97,7 @@ func (c *cluster) backUpAndRestore(n uint16) {
 	c.Launch(n)
 }
 
-func (c *cluster) restoreAll(uint16) {
+func (c *testCluster) restoreAll(uint16) {
 	// All disks may be erased, so accounts that were changed after the backups would be lost.
 	c.accounts.paused.Store(true)
 	defer c.accounts.paused.Store(false)
@@ -116,7 +116,7 @@ func (c *cluster) restoreAll(uint16) {
 }
 
 // salvageWAL flips a bit in the WAL of a node that has stopped gracefully, so no message waits.
-func (c *cluster) salvageWAL(n uint16) {
+func (c *testCluster) salvageWAL(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.Stop(n)
 	dir := filepath.Join(c.configs[n].DataDir, "wal")
@@ -136,7 +136,7 @@ func (c *cluster) salvageWAL(n uint16) {
 
 // replaceAuthority follows the manual's three steps while the nodes run. It then breaks all
 // connections, so that the nodes have to use the new certificates.
-func (c *cluster) replaceAuthority(uint16) {
+func (c *testCluster) replaceAuthority(uint16) {
 	newDir := c.t.TempDir()
 	_, err := peernet.MakeCertificates(newDir, newDir, allNodes)
 	c.must("make certificates", err)
@@ -166,7 +166,7 @@ func (c *cluster) replaceAuthority(uint16) {
 }
 
 // startForeignNode starts a separate installation with the same node number and database URL.
-func (c *cluster) startForeignNode(n uint16) {
+func (c *testCluster) startForeignNode(n uint16) {
 	foreign := appliancetest.Start(c.t, appliancetest.WithPostgres(c.postgres.URL()), func(cfg *config.Config) {
 		cfg.Node = n
 	})
@@ -181,14 +181,14 @@ func (c *cluster) startForeignNode(n uint16) {
 	}
 }
 
-func (c *cluster) hangDatabase(uint16) {
+func (c *testCluster) hangDatabase(uint16) {
 	c.postgres.Pause()
 	c.awaitDatabaseDown()
 	c.sleepThroughFault()
 	c.postgres.Resume()
 }
 
-func (c *cluster) crashAsynchronousDatabase(n uint16) {
+func (c *testCluster) crashAsynchronousDatabase(n uint16) {
 	c.postgres.ExecSQL("ALTER SYSTEM SET synchronous_commit = off")
 	c.postgres.ExecSQL("SELECT pg_reload_conf()")
 	c.sleepBetween(time.Second, 5*time.Second)
@@ -197,7 +197,7 @@ func (c *cluster) crashAsynchronousDatabase(n uint16) {
 }
 
 // failOver promotes a standby that lacks the last seconds. It returns the old primary, stopped.
-func (c *cluster) failOver() (oldPrimary *sinktest.Postgres) {
+func (c *testCluster) failOver() (oldPrimary *sinktest.Postgres) {
 	// Outcomes are committed with a short delay, so the standby may lack slightly older ones.
 	start := time.Now().Add(-time.Second)
 	standby := c.postgres.Standby()
@@ -214,7 +214,7 @@ func (c *cluster) failOver() (oldPrimary *sinktest.Postgres) {
 
 // bringOldPrimaryBack restarts each node with a URL that lists the old primary first. Although that
 // server takes writes, no node may use it.
-func (c *cluster) bringOldPrimaryBack(first uint16) {
+func (c *testCluster) bringOldPrimaryBack(first uint16) {
 	old := c.failOver()
 	old.Start()
 	before := len(c.readRows(old))
@@ -229,7 +229,7 @@ func (c *cluster) bringOldPrimaryBack(first uint16) {
 }
 
 // returnAfterTakeover restarts a node with its old WAL after its follower has stored the replica.
-func (c *cluster) returnAfterTakeover(n uint16) {
+func (c *testCluster) returnAfterTakeover(n uint16) {
 	c.postgres.Stop(sinktest.Fast)
 	c.awaitDatabaseDown()
 	c.Kill(n)
@@ -239,7 +239,7 @@ func (c *cluster) returnAfterTakeover(n uint16) {
 }
 
 // isolateWithBacklog makes both sides of a partition responsible for the same messages.
-func (c *cluster) isolateWithBacklog(n uint16) {
+func (c *testCluster) isolateWithBacklog(n uint16) {
 	c.network.Partition(appliancetest.Host(n), c.postgres.Host())
 	time.Sleep(5 * time.Second)
 	c.recorder.quorumLost(n)
@@ -249,14 +249,14 @@ func (c *cluster) isolateWithBacklog(n uint16) {
 	c.network.Heal()
 }
 
-func (c *cluster) awaitReplicas() {
+func (c *testCluster) awaitReplicas() {
 	c.awaitQuorum()
 	// A follower checks every 5 s for replicas that a replaced node lacks, and then passes them on.
 	time.Sleep(10 * time.Second)
-	c.awaitStatus("each WAL has a replica", allNodes, func(s watch.Status) bool { return !s.Log.Alone })
+	c.awaitStatus("each WAL has a replica", allNodes, func(s monitor.Status) bool { return !s.Log.Alone })
 }
 
-func (c *cluster) loseTwoInTurn(first, second uint16) {
+func (c *testCluster) loseTwoInTurn(first, second uint16) {
 	c.duringDatabaseOutage(second, func() {
 		c.loseMachine(first)
 		c.Launch(first)
@@ -266,7 +266,7 @@ func (c *cluster) loseTwoInTurn(first, second uint16) {
 }
 
 // loseFollowerLater relies on the follower having passed its replica on to the third node.
-func (c *cluster) loseFollowerLater(n uint16) {
+func (c *testCluster) loseFollowerLater(n uint16) {
 	c.duringDatabaseOutage(next(n), func() {
 		c.loseMachine(n)
 		time.Sleep(2 * time.Minute)
@@ -276,7 +276,7 @@ func (c *cluster) loseFollowerLater(n uint16) {
 	})
 }
 
-func (c *cluster) loseWithoutFollower(n uint16) {
+func (c *testCluster) loseWithoutFollower(n uint16) {
 	c.duringDatabaseOutage(n, func() {
 		c.recorder.quorumLost(allNodes...)
 		c.network.Isolate(appliancetest.Host(next(n)))

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/watch"
+	"forebay/appliance/monitor"
 	"forebay/sink/sinktest"
 )
 
@@ -14,32 +14,32 @@ import (
 // A fault checks that it had an effect, unless stopping a node or the database makes that obvious.
 type fault struct {
 	name   string
-	inject func(c *cluster, node uint16)
+	inject func(c *testCluster, node uint16)
 }
 
 var commonFaults = []fault{
-	{"restart", (*cluster).restart},
-	{"kill", (*cluster).killAndRestart},
-	{"kill the leader", func(c *cluster, _ uint16) { c.killAndRestart(c.Leader()) }},
-	{"isolate the leader", func(c *cluster, _ uint16) { c.isolate(c.Leader()) }},
-	{"stop the database", (*cluster).stopDatabase},
-	{"partition from the database", (*cluster).partitionFromDatabase},
-	{"partition two followers", (*cluster).partitionFollowers},
-	{"partition from the other nodes", (*cluster).partitionFromPeers},
-	{"lose a disk in a database outage", func(c *cluster, n uint16) {
+	{"restart", (*testCluster).restart},
+	{"kill", (*testCluster).killAndRestart},
+	{"kill the leader", func(c *testCluster, _ uint16) { c.killAndRestart(c.Leader()) }},
+	{"isolate the leader", func(c *testCluster, _ uint16) { c.isolate(c.Leader()) }},
+	{"stop the database", (*testCluster).stopDatabase},
+	{"partition from the database", (*testCluster).partitionFromDatabase},
+	{"partition two followers", (*testCluster).partitionFollowers},
+	{"partition from the other nodes", (*testCluster).partitionFromPeers},
+	{"lose a disk in a database outage", func(c *testCluster, n uint16) {
 		c.duringDatabaseOutage(n, func() { c.loseMachine(n) })
 	}},
 }
 
-func (c *cluster) sleepBetween(low, high time.Duration) { time.Sleep(between(c.random, low, high)) }
+func (c *testCluster) sleepBetween(low, high time.Duration) { time.Sleep(between(c.random, low, high)) }
 
 // sleepThroughFault waits for a time that may or may not be long enough for other nodes to take
 // over a silent node's queue, which they do after 45 s.
-func (c *cluster) sleepThroughFault() { c.sleepBetween(time.Second, time.Minute) }
+func (c *testCluster) sleepThroughFault() { c.sleepBetween(time.Second, time.Minute) }
 
 // othersStayAvailable records that the nodes other than n have to accept messages until the
 // returned function is called.
-func (c *cluster) othersStayAvailable(n uint16) (end func()) {
+func (c *testCluster) othersStayAvailable(n uint16) (end func()) {
 	start := time.Now()
 	return func() {
 		c.recorder.update(func(h *history) {
@@ -50,28 +50,28 @@ func (c *cluster) othersStayAvailable(n uint16) (end func()) {
 	}
 }
 
-func (c *cluster) restart(n uint16) {
+func (c *testCluster) restart(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.Stop(n)
 	c.sleepBetween(0, 5*time.Second)
 	c.Launch(n)
 }
 
-func (c *cluster) killAndRestart(n uint16) {
+func (c *testCluster) killAndRestart(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.Kill(n)
 	c.sleepThroughFault()
 	c.Launch(n)
 }
 
-func (c *cluster) awaitNoLeader(n uint16) {
-	c.awaitStatus("the node has lost its leader", []uint16{n}, func(s watch.Status) bool {
+func (c *testCluster) awaitNoLeader(n uint16) {
+	c.awaitStatus("the node has lost its leader", []uint16{n}, func(s monitor.Status) bool {
 		return s.Raft.Leader == 0
 	})
 }
 
 // isolate cuts a node off from everything but its clients.
-func (c *cluster) isolate(n uint16) {
+func (c *testCluster) isolate(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.recorder.quorumLost(n)
 	c.network.Isolate(appliancetest.Host(n))
@@ -84,7 +84,7 @@ func (c *cluster) isolate(n uint16) {
 }
 
 // partitionFromPeers leaves a node its clients, the database and the receivers.
-func (c *cluster) partitionFromPeers(n uint16) {
+func (c *testCluster) partitionFromPeers(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.recorder.quorumLost(n)
 	c.network.Partition(appliancetest.Host(n), appliancetest.Host(next(n)))
@@ -95,10 +95,10 @@ func (c *cluster) partitionFromPeers(n uint16) {
 }
 
 // partitionFollowers must not cause an election, because both followers still reach the leader.
-func (c *cluster) partitionFollowers(uint16) {
+func (c *testCluster) partitionFollowers(uint16) {
 	leader, followers := c.Leader(), c.Followers()
 	c.network.Partition(appliancetest.Host(followers[0]), appliancetest.Host(followers[1]))
-	c.awaitStatus("the followers miss each other", followers, func(s watch.Status) bool {
+	c.awaitStatus("the followers miss each other", followers, func(s monitor.Status) bool {
 		return !allAreVoters(s)
 	})
 	c.sleepBetween(5*time.Second, 15*time.Second)
@@ -108,21 +108,21 @@ func (c *cluster) partitionFollowers(uint16) {
 	c.network.Heal()
 }
 
-func (c *cluster) partitionFromDatabase(n uint16) {
+func (c *testCluster) partitionFromDatabase(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.network.Partition(appliancetest.Host(n), c.postgres.Host())
-	c.awaitStatus("the node misses the database", []uint16{n}, func(s watch.Status) bool {
+	c.awaitStatus("the node misses the database", []uint16{n}, func(s monitor.Status) bool {
 		return !s.Store.Up || s.Store.CutOff
 	})
 	c.sleepThroughFault()
 	c.network.Heal()
 }
 
-func (c *cluster) awaitDatabaseDown() {
-	c.awaitStatus("the nodes miss the database", allNodes, func(s watch.Status) bool { return !s.Store.Up })
+func (c *testCluster) awaitDatabaseDown() {
+	c.awaitStatus("the nodes miss the database", allNodes, func(s monitor.Status) bool { return !s.Store.Up })
 }
 
-func (c *cluster) stopDatabase(uint16) {
+func (c *testCluster) stopDatabase(uint16) {
 	for _, n := range allNodes[:2] { // any two calls cover all three nodes
 		defer c.othersStayAvailable(n)()
 	}
@@ -132,10 +132,10 @@ func (c *cluster) stopDatabase(uint16) {
 	c.postgres.Start()
 }
 
-func (c *cluster) eraseDisk(n uint16) { c.must("erase a disk", os.RemoveAll(c.configs[n].DataDir)) }
+func (c *testCluster) eraseDisk(n uint16) { c.must("erase a disk", os.RemoveAll(c.configs[n].DataDir)) }
 
 // loseMachine ends a node without warning, and its disk with it.
-func (c *cluster) loseMachine(n uint16) {
+func (c *testCluster) loseMachine(n uint16) {
 	c.Kill(n)
 	c.recorder.update(func(h *history) { h.diskLost[n] = time.Now() })
 	c.eraseDisk(n)
@@ -143,9 +143,9 @@ func (c *cluster) loseMachine(n uint16) {
 
 // duringDatabaseOutage calls lose while the WALs have messages that the database lacks. After that,
 // node n is down. The database and a replacement for n return in random order.
-func (c *cluster) duringDatabaseOutage(n uint16, lose func()) {
+func (c *testCluster) duringDatabaseOutage(n uint16, lose func()) {
 	c.postgres.Stop(sinktest.Fast)
-	c.awaitStatus("the WALs have a backlog", allNodes, func(s watch.Status) bool {
+	c.awaitStatus("the WALs have a backlog", allNodes, func(s monitor.Status) bool {
 		return s.Log.OldestAgeSeconds > 2
 	})
 	lose()

@@ -1,0 +1,144 @@
+package cluster
+
+import (
+	"cmp"
+	"crypto/rand"
+	"net/http"
+	"slices"
+	"strconv"
+	"time"
+
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
+	"forebay/raftstate/roster"
+)
+
+func (g Group) ofMembers() []admin.Operation {
+	return []admin.Operation{{
+		Route: "GET /tokens", Words: "list who has a token",
+		Role:    admin.Administer,
+		Command: "token list",
+		Do:      func(*admin.Request) (any, error) { return admin.ListOf(g.listOperators(), nil) },
+	}, {
+		Route: "POST /tokens", Words: "create a token",
+		Role: admin.Administer, Logged: "name role",
+		Command: "token create NAME",
+		Do:      admin.With(g.createToken),
+	}, {
+		Route: "DELETE /tokens/:name", Words: "revoke the token of :name",
+		Role:    admin.Administer,
+		Command: "token revoke NAME",
+		Do:      g.revokeToken,
+	}, {
+		Route: "GET /cluster", Words: "list the nodes",
+		Role:    admin.Look,
+		Command: "cluster status",
+		Do:      func(*admin.Request) (any, error) { return g.Members(), nil },
+	}, {
+		Route: "POST /cluster/members", Words: "add a node to the cluster",
+		Role: admin.Administer, Logged: "node address",
+		Command: "cluster add NODE ADDRESS",
+		Do:      admin.With(g.addMember),
+	}, {
+		Route: "DELETE /cluster/members/:node", Words: "remove node :node from the cluster",
+		Role:    admin.Administer,
+		Command: "cluster remove NODE",
+		Do:      g.removeMember,
+	}, {
+		Route: "POST /cluster/transfer", Words: "hand the leadership to another node",
+		Role: admin.Administer, Logged: "node",
+		Command: "cluster transfer",
+		Do:      admin.With(g.transfer),
+	}}
+}
+
+// Operators returns who may call over TCP: those of the whole group, and whoever has the tokens in
+// this node's files.
+func (g Group) Operators() []account.Operator {
+	h := g.Current().HTTP
+	inFiles := []account.Operator{
+		{Name: "token", Role: admin.Administer, Token: admin.TokenOf(h.AdminToken.Reveal())},
+		{Name: "token", Role: admin.Watch, Token: admin.TokenOf(h.ReadToken.Reveal())},
+	}
+	unset := func(o account.Operator) bool { return o.Token == account.Hash{} }
+	return append(slices.DeleteFunc(inFiles, unset), g.State.Access.Operators()...)
+}
+
+// listOperators lists who has a token, without the hashes.
+func (g Group) listOperators() []account.Operator {
+	all := g.Operators()
+	for i := range all {
+		all[i].Token = account.Hash{}
+	}
+	return all
+}
+
+// CreatedToken is the answer to POST /tokens. Secret is shown only here.
+type CreatedToken struct {
+	account.Operator
+	Secret string `json:"token"`
+}
+
+func (g Group) createToken(x *admin.Request, o account.Operator) (any, error) {
+	o.Role = cmp.Or(o.Role, admin.Look)
+	if !admin.IsRole(o.Role) {
+		const rule = "must be watch, look, operate, administer or billing"
+		return nil, problem.New(problem.Invalid, "the token is not valid",
+			problem.Field{Pointer: "#/role", Detail: rule})
+	}
+	text := "fb_admin_" + rand.Text()
+	o.Token = admin.TokenOf(text)
+	o.CreatedAt = time.Now().UTC().Truncate(time.Millisecond)
+	o.CreatedBy = x.Actor()
+	if err := g.State.Access.AddOperator(x.Context(), o); err != nil {
+		return nil, err
+	}
+	x.Status = http.StatusCreated
+	return CreatedToken{Operator: o, Secret: text}, nil
+}
+
+func (g Group) revokeToken(x *admin.Request) (any, error) {
+	return nil, g.State.Access.RemoveOperator(x.Context(), x.Param("name"))
+}
+
+// Member names a node that is to be added, or to lead.
+type Member struct {
+	Node    uint16 `json:"node,omitzero"`    // by default, the one that is most up to date leads
+	Address string `json:"address,omitzero"` // of its cluster port, host:port
+}
+
+// A change of the cluster is answered with the members that it has afterwards.
+
+func (g Group) addMember(x *admin.Request, body Member) (any, error) {
+	if err := g.State.Members.AddMember(x.Context(), body.Node, body.Address); err != nil {
+		return nil, err
+	}
+	return g.Members(), nil
+}
+
+// RemovedMember is the answer to DELETE /cluster/members/NODE. A member could make operators, who
+// outlive it: so it lists them.
+type RemovedMember struct {
+	roster.Status `json:",embed"`
+	Operators     []account.Operator `json:"operators"`
+}
+
+func (g Group) removeMember(x *admin.Request) (any, error) {
+	node, err := strconv.ParseUint(x.Param("node"), 10, 16)
+	if err != nil || node == 0 {
+		return nil, problem.New(problem.NotFound,
+			"there is no such node: write its number, 1 to 65535")
+	}
+	if err := g.State.Members.RemoveMember(x.Context(), uint16(node)); err != nil {
+		return nil, err
+	}
+	return RemovedMember{Status: g.Members(), Operators: g.listOperators()}, nil
+}
+
+func (g Group) transfer(x *admin.Request, body Member) (any, error) {
+	if err := g.State.Members.Transfer(x.Context(), body.Node); err != nil {
+		return nil, err
+	}
+	return g.Members(), nil
+}

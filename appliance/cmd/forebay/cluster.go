@@ -1,0 +1,236 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"forebay/appliance"
+	"forebay/appliance/cluster"
+	"forebay/appliance/config"
+	"forebay/appliance/recovery"
+	"forebay/appliance/reload"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/raftstate/peernet"
+	"forebay/raftstate/roster"
+	"forebay/wal/badgerfile"
+)
+
+func clusterRecoverCommand(a *app) *cobra.Command {
+	return command("recover", func(cmd *cobra.Command, _ []string) error {
+		c, _, err := a.config()
+		if err != nil {
+			return err
+		}
+		var lost []uint16
+		recover := func() (err error) { lost, err = recovery.RecoverGroup(cmd.Context(), c); return err }
+		err = recovery.KeepOwner(c.DataDir, recover)
+		if errors.Is(err, badgerfile.ErrInUse) {
+			return errors.New("recover: the appliance is running: stop it first, with `systemctl stop 'forebay*'`, " +
+				"or without systemd with `forebay drain --wait`")
+		}
+		if err != nil {
+			return err
+		}
+		return a.print(map[string][]uint16{"members": {c.Node}, "lost": lost}, func(w io.Writer, answer any) {
+			facts(w, answer)
+			row(w, "next", "start this node; machines that replace the lost ones join by themselves; "+
+				"for each that is not replaced, run `forebay cluster remove NODE`")
+		})
+	})
+}
+
+func clusterCertsCommand(a *app) *cobra.Command {
+	dir, ca := ".", ""
+	cmd := command("certs [NODE…]", func(cmd *cobra.Command, args []string) error {
+		nodes, err := nodesFor(a, cmd, args)
+		if err != nil {
+			return err
+		}
+		written, err := peernet.MakeCertificates(cmp.Or(ca, dir), dir, nodes)
+		if err != nil {
+			return err
+		}
+		return a.print(map[string][]string{"written": written}, facts)
+	})
+	cmd.Flags().StringVar(&dir, "dir", dir, "")
+	cmd.Flags().StringVar(&ca, "ca", ca, "")
+	return cmd
+}
+
+// nodesFor returns the nodes that the arguments name or, if there are none, those of the
+// configuration.
+func nodesFor(a *app, cmd *cobra.Command, args []string) (nodes []uint16, err error) {
+	for _, arg := range args {
+		node, err := parseNode(arg)
+		if err != nil {
+			return nil, err
+		}
+		nodes = append(nodes, node)
+	}
+	if len(nodes) > 0 {
+		return nodes, nil
+	}
+	c, _, err := a.config()
+	if err != nil {
+		return nil, err
+	}
+	if nodes = slices.Sorted(maps.Keys(c.Cluster.Peers)); len(nodes) == 0 {
+		return nil, usagef("%s: for which nodes? Name them, or set cluster.peers", cmd.CommandPath())
+	}
+	return nodes, nil
+}
+
+// memberTable shows the nodes and, for each one that does not answer, what to do.
+func memberTable(w io.Writer, answer any) {
+	s := as[roster.Status](answer)
+	leader := "none"
+	if s.Leader != 0 {
+		leader = strconv.Itoa(int(s.Leader))
+	}
+	row(w, "leader", leader)
+	row(w, "term", s.Term)
+	if s.Waits != "" {
+		row(w, "waits", s.Waits)
+	}
+	if !s.CertificateEnds.IsZero() {
+		row(w, "certificate", "ends "+local(s.CertificateEnds))
+	}
+	if !s.AuthorityEnds.IsZero() {
+		row(w, "authority", "ends "+local(s.AuthorityEnds))
+	}
+	row(w)
+	row(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "TO BE SENT")
+	for _, m := range s.Members {
+		reachable, lag := map[bool]string{true: "yes", false: "NO"}[m.Reachable], "-"
+		if m.Lag != nil {
+			lag = strconv.FormatUint(*m.Lag, 10)
+		}
+		row(w, m.Node, m.Address, m.Role, reachable, lag, cmp.Or(m.WaitingText(), "-"))
+	}
+	for _, m := range s.Members {
+		if m.Reachable {
+			continue
+		}
+		fmt.Fprintf(w, "\nNode %d does not answer. %s\n", m.Node, m.Inherited())
+		for i, step := range m.Steps(s.Leader != 0) {
+			fmt.Fprintf(w, "  %d. %s\n", i+1, step)
+		}
+	}
+}
+
+var operatorTable = columns("name", "role", "created_at", "created_by")
+
+// removedTable also shows who can still log in: a node can do everything, also make operators.
+func removedTable(w io.Writer, answer any) {
+	memberTable(w, answer)
+	fmt.Fprint(w, "\nWhoever had control of the node could read everything, and create tokens and keys that are still valid.\n"+
+		"These people and systems have a token; revoke what you do not know with `forebay token revoke NAME`:\n\n")
+	operatorTable(w, map[string]any{"data": as[cluster.RemovedMember](answer).Operators})
+	fmt.Fprint(w, "\nLook at the keys, too: `forebay key list` and `forebay key list ACCOUNT`.\n")
+}
+
+type checked struct {
+	OK       bool      `json:"ok"`
+	Files    []string  `json:"files"`
+	Problems []mistake `json:"problems"`
+	Warnings []string  `json:"warnings"`
+}
+
+// mistake is a config.Problem under the names that scripts know from `config check`.
+type mistake struct {
+	Where   string `json:"where,omitzero"`
+	Key     string `json:"key,omitzero"`
+	Message string `json:"message"`
+}
+
+func configCheckCommand(a *app) *cobra.Command {
+	return command("check [FILE]", func(_ *cobra.Command, args []string) error {
+		file := config.Path(a.configPath, a.environ)
+		if len(args) > 0 {
+			file = args[0]
+		}
+		c, sources, err := config.Files{Path: file, Environ: a.environ}.Load()
+		unread, err := config.Split(config.Join(err, appliance.Check(c, sources)),
+			func(p config.Problem) bool { return p.Credential })
+		var problems config.Problems
+		if errors.As(err, &problems) && a.output == "json" {
+			answer := checked{Files: sources.Files}
+			for _, p := range problems {
+				answer.Problems = append(answer.Problems, mistake{p.Where, p.Key, p.Message})
+			}
+			if err := a.print(answer, nil); err != nil {
+				return err
+			}
+			return fmt.Errorf("%s has %d problems", file, len(problems))
+		}
+		if err != nil {
+			return err
+		}
+		warnings := config.Warnings(c, sources)
+		for _, p := range unread {
+			warnings = append(warnings, "not checked: "+p.String())
+		}
+		return a.print(checked{OK: true, Files: sources.Files, Warnings: warnings}, func(w io.Writer, answer any) {
+			for _, text := range answer.(checked).Warnings {
+				row(w, "warning", text)
+			}
+			row(w, "ok", strings.Join(sources.Files, ", "))
+		})
+	})
+}
+
+func configShowCommand(a *app) *cobra.Command {
+	showRunning := a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
+		r, err := admin.FromMemory[config.Status](ctx, c, requestOf("config show"))
+		if err != nil {
+			return err
+		}
+		head := fmt.Sprintf("# version %d, since %s\n", r.Version, local(r.LoadedAt))
+		if len(r.Drift) > 0 {
+			head += "# the files differ in: " + strings.Join(r.Drift, ", ") + "\n"
+		}
+		return a.print(r, verbatim(head+r.YAML))
+	})
+	var file bool
+	cmd := command("show", func(cmd *cobra.Command, args []string) error {
+		if !file {
+			err := showRunning(cmd, args)
+			if err == nil || a.server != "" || errors.As(err, new(*problem.Problem)) {
+				return err
+			}
+		}
+		c, sources, err := a.config()
+		if err != nil {
+			return err
+		}
+		return a.print(c.Tree(), verbatim(c.YAML(sources)))
+	})
+	cmd.Flags().BoolVar(&file, "file", false, "")
+	return cmd
+}
+
+func verbatim(text string) view { return func(w io.Writer, _ any) { _, _ = io.WriteString(w, text) } }
+
+func inForce(r reload.Result) error {
+	switch {
+	case r.Outcome == reload.Rejected && len(r.Rejected) == 0:
+		return errors.New(r.Detail)
+	case r.Outcome == reload.Rejected:
+		return fmt.Errorf("the configuration was rejected (%d mistakes); the previous one is still running", len(r.Rejected))
+	case r.Outcome == reload.Failed:
+		return errors.New(r.Detail)
+	case len(r.Rejected) > 0:
+		return fmt.Errorf("not everything took effect: %d changes were rejected", len(r.Rejected))
+	}
+	return nil
+}

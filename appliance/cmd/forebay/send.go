@@ -1,0 +1,340 @@
+package main
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/http"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/go-json-experiment/json"
+	"github.com/go-json-experiment/json/jsontext"
+	"github.com/spf13/cobra"
+
+	"forebay/appliance/cluster"
+	"forebay/appliance/config"
+	"forebay/appliance/loadtest"
+	"forebay/appliance/tracking"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/wal/message"
+)
+
+type sender struct{ url, keyFile string }
+
+func (s *sender) flags(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&s.url, "url", "", "")
+	cmd.Flags().StringVar(&s.keyFile, "key-file", "", "")
+}
+
+func (s *sender) api(a *app) (string, *tls.Config, error) {
+	if url := cmp.Or(s.url, a.env("FOREBAY_URL")); url != "" {
+		return strings.TrimRight(url, "/"), &tls.Config{}, nil
+	}
+	c, _, err := a.config()
+	if err != nil { // perhaps only this user cannot read it
+		return "http://127.0.0.1:8080", &tls.Config{}, nil
+	}
+	if c.HTTP.TLSCertFile == "" {
+		return apiURL(c), &tls.Config{}, nil
+	}
+	own, err := expect(c.HTTP.TLSCertFile)
+	if err != nil {
+		return "", nil, fmt.Errorf("read the appliance's certificate: %w; or set --url to a name that it is valid for", err)
+	}
+	return apiURL(c), own, nil
+}
+
+func apiURL(c config.Config) string { return c.HTTP.Scheme() + "://" + reachable(c.HTTP.Listen) }
+
+func reachable(listen string) string {
+	host, port, _ := net.SplitHostPort(listen)
+	if config.Everywhere(host) {
+		host = "127.0.0.1"
+	}
+	return net.JoinHostPort(host, port)
+}
+
+// expect accepts only the certificate in a file. It is for connections to this machine's own
+// appliance: its certificate is valid for the name that other machines use, and perhaps signed by a
+// CA that this one does not know.
+func expect(certFile string) (*tls.Config, error) {
+	content, err := os.ReadFile(certFile)
+	if err != nil {
+		return nil, err
+	}
+	return &tls.Config{InsecureSkipVerify: true, VerifyConnection: func(c tls.ConnectionState) error {
+		for block, rest := pem.Decode(content); block != nil; block, rest = pem.Decode(rest) {
+			if bytes.Equal(block.Bytes, c.PeerCertificates[0].Raw) {
+				return nil
+			}
+		}
+		return fmt.Errorf("the certificate is not the one in %s", certFile)
+	}}, nil
+}
+
+func (s *sender) keys(a *app) ([]string, error) {
+	if s.keyFile == "" {
+		if key := a.env("FOREBAY_KEY"); key != "" {
+			return []string{key}, nil
+		}
+		return nil, usagef("no API key: add --key-file FILE or set FOREBAY_KEY; `forebay key create ACCOUNT` makes one")
+	}
+	content, err := os.ReadFile(s.keyFile)
+	if err != nil {
+		return nil, fmt.Errorf("read API key: %w", err)
+	}
+	keys := strings.Fields(string(content))
+	if len(keys) == 0 {
+		return nil, fmt.Errorf("%s contains no API key; `forebay key create ACCOUNT` makes one", s.keyFile)
+	}
+	return keys, nil
+}
+
+func sendCommand(a *app) *cobra.Command {
+	var s sender
+	var idempotencyKey string
+	var wait int
+	var metadata map[string]string
+	seconds := func(text string) (any, error) { return strconv.Atoi(text) }
+	m := newOperation(command("send [TEXT]", nil), nil, // its flags make the message
+		always("channel", "store"), flag("ttl", "ttl-seconds", seconds),
+		text("channel", "to", "type", "subject", "html", "priority", "send-at", "sender"),
+		text("client-ref", "callback-url"))
+	m.RunE = func(cmd *cobra.Command, args []string) error {
+		maps.DeleteFunc(m.given, func(_ string, value any) bool { return value == "" }) // such as --priority "$UNSET" in a script
+		if len(args) == 0 && m.given["html"] == nil {
+			return usagef("forebay send: no text. Add the TEXT, or - to read it from standard input")
+		}
+		if cmd.Flags().Changed("wait") && (wait < 1 || wait > 30) {
+			return usagef("--wait %d is out of range; write 1 to 30", wait)
+		}
+		keys, err := s.keys(a)
+		if err != nil {
+			return err
+		}
+		if len(metadata) > 0 {
+			m.given["metadata"] = metadata
+		}
+		if len(args) == 1 {
+			if m.given["body"], err = textOf(args[0], a.stdin); err != nil {
+				return err
+			}
+		}
+		header := http.Header{"Authorization": {"Bearer " + keys[0]}, "Content-Type": {"application/json"}}
+		if idempotencyKey != "" {
+			header.Set("Idempotency-Key", idempotencyKey)
+		}
+		if wait > 0 {
+			header.Set("Prefer", fmt.Sprintf("wait=%d", wait))
+		}
+		url, certificate, err := s.api(a)
+		if err != nil {
+			return err
+		}
+		answer, err := post(cmd.Context(), url+"/v1/messages", certificate, header, m.given)
+		if err != nil {
+			return err
+		}
+		return a.print(answer, facts)
+	}
+	s.flags(m.Command)
+	m.Flags().StringToStringVar(&metadata, "metadata", nil, "")
+	m.Flags().StringVar(&idempotencyKey, "idempotency-key", "", "")
+	m.Flags().IntVar(&wait, "wait", 0, "")
+	return m.Command
+}
+
+const maxText = 4 << 20 // bytes that are read from standard input at most; the API accepts fewer
+
+func textOf(arg string, stdin io.Reader) (string, error) {
+	if arg != "-" {
+		return arg, nil
+	}
+	content, err := io.ReadAll(io.LimitReader(stdin, maxText))
+	if err != nil {
+		return "", fmt.Errorf("read standard input: %w", err)
+	}
+	return string(content), nil
+}
+
+func post(
+	ctx context.Context, url string, tls *tls.Config, header http.Header, m map[string]any,
+) (jsontext.Value, error) {
+	body, err := json.Marshal(m, json.Deterministic(true))
+	if err != nil {
+		return nil, usagef("the message is not valid UTF-8: %w", err)
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
+	if err != nil {
+		return nil, usagef("--url: %w", err)
+	}
+	req.Header = header
+	client := http.Client{Timeout: time.Minute, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: tls}}
+	resp, err := client.Do(req)
+	if err != nil {
+		return nil, fmt.Errorf("send message: %w; is the appliance running there? If not, set --url or FOREBAY_URL", err)
+	}
+	defer resp.Body.Close()
+	answer, err := io.ReadAll(io.LimitReader(resp.Body, 1<<20))
+	if err != nil {
+		return nil, fmt.Errorf("read answer: %w", err)
+	}
+	if resp.StatusCode/100 == 2 && jsontext.Value(answer).IsValid() {
+		return answer, nil
+	}
+	refused := &problem.Problem{}
+	if json.Unmarshal(answer, refused) != nil || refused.Code == "" {
+		return nil, fmt.Errorf("%s answered %s, but not as an appliance does; check --url", url, resp.Status)
+	}
+	if after := resp.Header.Get("Retry-After"); after != "" {
+		return nil, fmt.Errorf("refused for now, try again in %s s: %w", after, refused)
+	}
+	return nil, refused
+}
+
+type benchFlags struct {
+	sender
+	accounts int
+	tier     string
+	load     loadtest.Config
+}
+
+func benchCommand(a *app) *cobra.Command {
+	var b benchFlags
+	cmd := command("bench", func(cmd *cobra.Command, _ []string) error {
+		if b.load.Count > 0 && !cmd.Flags().Changed("duration") {
+			b.load.Duration = 0
+		}
+		if b.accounts < 0 || b.accounts > 10_000 {
+			return usagef("--accounts %d is out of range; write 1 to 10000", b.accounts)
+		}
+		return bench(cmd.Context(), a, &b)
+	})
+	b.flags(cmd)
+	flags := cmd.Flags()
+	flags.IntVar(&b.accounts, "accounts", 0, "")
+	flags.StringVar(&b.tier, "tier", "", "")
+	b.load.Rate = 1000
+	flags.Func("rate", "", func(text string) (err error) {
+		b.load.Rate, err = strconv.ParseFloat(text, 64)
+		if text == "max" {
+			b.load.Rate, err = 0, nil
+		} else if err != nil || b.load.Rate <= 0 {
+			err = errors.New("not a rate; write messages a second, or max")
+		}
+		return err
+	})
+	flags.IntVarP(&b.load.Connections, "connections", "c", 64, "")
+	flags.DurationVarP(&b.load.Duration, "duration", "d", 10*time.Second, "")
+	flags.Uint64VarP(&b.load.Count, "count", "n", 0, "")
+	flags.DurationVar(&b.load.Timeout, "timeout", 10*time.Second, "")
+	flags.StringVar(&b.load.Channel, "channel", "store", "")
+	flags.StringVar(&b.load.To, "to", "", "")
+	flags.Func("priority", "", func(text string) error {
+		p, ok := message.ParsePriority(text)
+		if !ok {
+			return errors.New("there is no such priority; write critical, high, normal or low")
+		}
+		b.load.Priorities = append(b.load.Priorities, p)
+		return nil
+	})
+	flags.IntSliceVar(&b.load.Sizes, "size", nil, "")
+	return cmd
+}
+
+func bench(ctx context.Context, a *app, b *benchFlags) (err error) {
+	if b.load.URL, b.load.TLS, err = b.api(a); err != nil {
+		return err
+	}
+	if b.accounts > 0 {
+		c, clientErr := a.client()
+		if clientErr != nil {
+			return clientErr
+		}
+		defer c.Close()
+		defer func() { err = errors.Join(err, deleteBenchAccounts(c, b.accounts)) }()
+		if b.load.Keys, err = createBenchAccounts(ctx, c, b); err != nil {
+			return err
+		}
+	} else if b.keyFile == "" && a.env("FOREBAY_KEY") == "" {
+		return usagef("no API key: add --accounts 1 to create an account for the run, or --key-file FILE, or set FOREBAY_KEY")
+	} else if b.load.Keys, err = b.keys(a); err != nil {
+		return err
+	}
+	if err := b.load.Validate(); err != nil {
+		return usageError{err}
+	}
+	if isTerminal(a.stderr) {
+		before := uint64(0)
+		b.load.Progress = func(sent, ok uint64) {
+			fmt.Fprintf(a.stderr, "\r\x1b[K%d sent, %d accepted, %d/s", sent, ok, ok-before)
+			before = ok
+		}
+	}
+	result, err := loadtest.Run(ctx, b.load)
+	if b.load.Progress != nil {
+		fmt.Fprint(a.stderr, "\r\x1b[K") // the result takes its place
+	}
+	if err != nil {
+		return err
+	}
+	if err := a.print(result, facts); err != nil {
+		return err
+	}
+	if result.OK == 0 {
+		return errors.New("no message was accepted; the table above says why")
+	}
+	return nil
+}
+
+func benchAccount(i int) string { return fmt.Sprintf("bench-%d-%d", os.Getpid(), i) }
+
+// createBenchAccounts prefers the plan for development: others would refuse most of the load.
+func createBenchAccounts(
+	ctx context.Context, c *admin.Client, b *benchFlags,
+) (keys []string, err error) {
+	tier := cmp.Or(b.tier, "development")
+	for i := range b.accounts {
+		account := cluster.CreateAccount{ID: benchAccount(i), Tier: tier, Name: "forebay bench"}
+		_, err := admin.Ask[any](ctx, c, requestOf("account create"), account)
+		if b.tier == "" && problem.Is(err, problem.UnknownTier) {
+			tier, account.Tier = "enterprise", "enterprise"
+			_, err = admin.Ask[any](ctx, c, requestOf("account create"), account)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("create account %s: %w", account.ID, err)
+		}
+		request := requestOf("key create", account.ID)
+		key, err := admin.Ask[cluster.CreatedKey](ctx, c, request, cluster.CreateKey{Label: "bench"})
+		if err != nil {
+			return nil, fmt.Errorf("create key of account %s: %w", account.ID, err)
+		}
+		keys = append(keys, key.Secret)
+	}
+	return keys, nil
+}
+
+// deleteBenchAccounts runs after an interrupt, too, so it has a context of its own.
+func deleteBenchAccounts(c *admin.Client, accounts int) (failed error) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	for i := range accounts {
+		request := requestOf("account delete", benchAccount(i))
+		_, err := admin.Ask[any](ctx, c, request+"?waiting="+tracking.WaitingCancel, nil)
+		if err != nil && !problem.Is(err, problem.NotFound) {
+			failed = fmt.Errorf("delete account %s: %w", benchAccount(i), err)
+		}
+	}
+	return failed
+}

@@ -1,0 +1,380 @@
+package main
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
+
+	"forebay/appliance"
+	"forebay/appliance/config"
+	"forebay/appliance/monitor"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/raftstate/breaker"
+	"forebay/raftstate/roster"
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal"
+	"forebay/wal/badgerfile"
+	"forebay/wal/message"
+)
+
+func statusCommand(a *app) *cobra.Command {
+	var again bool
+	cmd := command("status", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
+		if again {
+			return watchStatus(ctx, a, c)
+		}
+		s, err := statusOf(ctx, c)
+		if err != nil {
+			return err
+		}
+		return a.print(s, func(w io.Writer, _ any) { statusTable(w, s) })
+	}))
+	cmd.Flags().BoolVarP(&again, "watch", "w", false, "")
+	return cmd
+}
+
+func statusOf(ctx context.Context, c *admin.Client) (monitor.Status, error) {
+	return admin.FromMemory[monitor.Status](ctx, c, requestOf("status"))
+}
+
+// watchStatus prints the status every second until it is interrupted. It goes on while the
+// appliance restarts.
+func watchStatus(ctx context.Context, a *app, c *admin.Client) error {
+	if _, err := statusOf(ctx, c); err != nil {
+		return err
+	}
+	for {
+		s, err := statusOf(ctx, c)
+		if ctx.Err() != nil {
+			return nil
+		}
+		if a.output == "json" {
+			if err == nil {
+				err = a.printJSON(s)
+			}
+			if err != nil {
+				return err
+			}
+		} else if err := screen(a.stdout, s, err); err != nil {
+			return err
+		}
+		_ = sink.Wait(ctx, time.Second)
+	}
+}
+
+func screen(out io.Writer, s monitor.Status, unreachable error) error {
+	var picture bytes.Buffer
+	t := tabwriter.NewWriter(&picture, 0, 0, 2, ' ', 0)
+	if unreachable != nil {
+		row(t, "unreachable", unreachable)
+	} else {
+		statusTable(t, s)
+	}
+	_ = t.Flush() // a buffer takes everything
+	text := picture.String()
+	if size := terminalOf(out); size != nil {
+		text = "\x1b[H\x1b[J" + fit(text, size)
+	}
+	if _, err := io.WriteString(out, text); err != nil {
+		return fmt.Errorf("write output: %w", err)
+	}
+	return nil
+}
+
+// fit lays out a table of two columns for a terminal. Lines for which there is no room are left
+// out. There is no line feed at the end, as that would scroll.
+func fit(text string, size *unix.Winsize) string {
+	if size.Col == 0 || size.Row == 0 {
+		return text
+	}
+	lines := strings.Split(strings.TrimSuffix(text, "\n"), "\n")
+	label := strings.LastIndex(lines[0], "  ") + 2 // in the first line, one word stands beside the label
+	var rows []string
+	for _, line := range lines {
+		rows = append(rows, wrap(line, int(size.Col), label)...)
+	}
+	return strings.Join(rows[:min(len(rows), int(size.Row))], "\n")
+}
+
+func wrap(line string, columns, indent int) (parts []string) {
+	if columns < 3*indent {
+		indent = 0
+	}
+	for rest := []rune(line); ; {
+		if len(rest) <= columns {
+			return append(parts, string(rest))
+		}
+		end := columns
+		for i := columns; i > indent; i-- {
+			if rest[i] == ' ' {
+				end = i
+				break
+			}
+		}
+		parts = append(parts, strings.TrimRight(string(rest[:end]), " "))
+		rest = []rune(strings.Repeat(" ", indent) + strings.TrimLeft(string(rest[end:]), " "))
+	}
+}
+
+func seconds(s float64) string {
+	d, unit := time.Duration(s*float64(time.Second)), time.Millisecond
+	if d >= time.Second {
+		unit = time.Second
+	}
+	return config.FormatDuration(d.Round(unit))
+}
+
+func drainCommand(a *app) *cobra.Command {
+	var wait bool
+	cmd := command("drain", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
+		if !wait {
+			if _, err := admin.Ask[any](ctx, c, requestOf("drain"), nil); err != nil {
+				return err
+			}
+			return a.print(map[string]string{"state": "draining"}, func(w io.Writer, _ any) { row(w, "draining") })
+		}
+		asked := time.Now()
+		left, err := admin.Ask[appliance.Left](ctx, c, requestOf("drain")+"?wait=true", nil)
+		if err != nil {
+			return err
+		}
+		state := "stopped"
+		again, err := untilGone(ctx, a, c, asked)
+		if err != nil {
+			return err
+		}
+		if again {
+			state = "restarted"
+		}
+		needed := whatIsLeft(left)
+		err = a.print(struct {
+			State string `json:"state"`
+			appliance.Left
+		}{state, left}, func(w io.Writer, _ any) {
+			row(w, state)
+			if !again && needed == nil {
+				row(w, whereAllIs(left))
+			}
+		})
+		return errors.Join(err, needed)
+	}))
+	cmd.Flags().BoolVar(&wait, "wait", false, "")
+	return cmd
+}
+
+func whereAllIs(left appliance.Left) string {
+	if left.Embedded {
+		return "every message is in the embedded store, which is in the data directory: keep that, or a backup"
+	}
+	return "the database has every message, and this machine nothing that is still needed"
+}
+
+func whatIsLeft(left appliance.Left) error {
+	switch {
+	case left.Log > 0:
+		return fmt.Errorf("%d accepted messages are left in the log, because the store did not take them: "+
+			"keep the data directory, and start the appliance there again when the store is up", left.Log)
+	case left.CopiesOf > 0:
+		return fmt.Errorf("node %d is silent, and copies of its messages are left here, because the database did not take "+
+			"them: keep the data directory, and start the appliance there again when the database is up, or start that node",
+			left.CopiesOf)
+	case left.Outcomes > 0:
+		return fmt.Errorf("%d messages were sent, but the store could not record that: they will be sent again", left.Outcomes)
+	case left.Unsent > 0:
+		return fmt.Errorf("%d messages in the embedded store still have to be sent, and only an appliance with this data "+
+			"directory can do that", left.Unsent)
+	}
+	return nil
+}
+
+// untilGone returns when the appliance no longer answers and has released its data directory. If
+// another process answers in its place, again is true: systemd starts the service again, and keeps
+// its sockets open.
+func untilGone(
+	ctx context.Context, a *app, c *admin.Client, asked time.Time,
+) (again bool, err error) {
+	told := false
+	for {
+		s, err := statusOf(ctx, c)
+		switch {
+		case err == nil && s.UptimeSeconds < time.Since(asked).Seconds():
+			return true, nil
+		case errors.Is(err, admin.ErrSilent): // systemd holds the socket until the next process is ready
+			if !told {
+				const text = "forebay: it has stopped, and the next process does not answer yet; `journalctl -u forebay` says why"
+				fmt.Fprintln(a.stderr, text)
+				told = true
+			}
+		case err != nil && !errors.As(err, new(*problem.Problem)) && !holdsData(a):
+			return false, context.Cause(ctx)
+		}
+		if err := sink.Wait(ctx, 100*time.Millisecond); err != nil {
+			return false, err
+		}
+	}
+}
+
+// holdsData reports whether a process still uses the data directory: the log and the store are
+// closed after the admin socket. It returns false if that cannot be known: over TCP, or if the
+// caller may not read the directory.
+func holdsData(a *app) bool {
+	if a.server != "" {
+		return false
+	}
+	c, _, err := a.config()
+	if err != nil {
+		return false
+	}
+	unlock, err := badgerfile.Lock(c.DataDir)
+	if err == nil {
+		unlock()
+	}
+	return errors.Is(err, badgerfile.ErrInUse)
+}
+
+// statusTable prints first what has to be done, and then the parts in the order in which a message
+// passes through them.
+func statusTable(w io.Writer, s monitor.Status) {
+	say := func(name, format string, args ...any) { row(w, name, fmt.Sprintf(format, args...)) }
+	health := cmp.Or(s.Health, "-")
+	if s.Reason != "" && (len(s.Alerts) == 0 || s.Alerts[0].Summary != s.Reason) { // otherwise the next line says it
+		health += ": " + s.Reason
+	}
+	row(w, "health", health)
+	for _, a := range s.Alerts {
+		say(a.Severity, "%s, since %s: %s", strings.TrimSpace(a.Name+" "+a.Subject), local(a.Since), a.Summary)
+		row(w, "", "→ "+a.WhatToDo)
+	}
+	say("node", "%d, version %s, up %s", s.Node, s.Version, seconds(s.UptimeSeconds))
+	if p := s.Pressure; p != nil && len(p.Signals) > 0 {
+		say("pressure", "%s, highest: %s at %.0f %% of its limit", p.Level, p.Signals[0].Name, 100*p.Signals[0].Value)
+	}
+	in := &s.Intake
+	say("intake", "%.0f/s, %d accepted since the start; answers take %s", in.Rate, in.AcceptedTotal, quantiles(in.Latency))
+	var refused, lanes []string
+	for _, code := range slices.Sorted(maps.Keys(in.Refused)) {
+		refused = append(refused, fmt.Sprintf("%s %d", code, in.Refused[code]))
+	}
+	if len(refused) > 0 {
+		row(w, "refused", strings.Join(refused, ", "))
+	}
+	for p := range message.Priority(message.Lanes) {
+		lanes = append(lanes, fmt.Sprintf("%s %d", p, s.Log.Backlog[p.String()]))
+	}
+	say("log", "%s; oldest %s; %s on disk; append in %s%s", strings.Join(lanes, ", "), seconds(s.Log.OldestAgeSeconds),
+		humanize.IBytes(s.Log.DiskBytes), quantiles(s.Log.AppendLatency), map[bool]string{true: "; NO SECOND COPY"}[s.Log.Alone])
+	if u := s.Log.Uses; u != (wal.Uses{}) {
+		size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
+		say("", "on disk: %s wait for the store, %s kept after it, %s copies of other nodes, "+
+			"%s deleted and not freed yet",
+			size(u.Waiting), size(u.Kept), size(u.Copies), size(u.Deleted))
+	}
+	row(w, "audit", audited(&s.Log))
+	say("store", "%s, %s; %.0f rows/s; the last batch had %.0f, batches take %s",
+		s.Store.Kind, storeState(&s.Store), s.Store.Rate, s.Store.BatchSize, quantiles(s.Store.Latency))
+	for _, c := range s.Channels {
+		say(c.Name, "%.0f/s, %s; %d queued, %d in flight, %d due later; %d sent, %d failed",
+			c.Rate, channelState(&c, s.Breakers), c.Queued, c.InFlight, c.DueLater, c.Sent, c.Failed)
+		for _, r := range c.Rejections {
+			say("", "%s %s: %d of the last %d first attempts rejected, since %s: %s",
+				r.Scope, r.Name, r.Rejected, r.Attempts, local(r.Since), r.Response)
+		}
+	}
+	row(w, "cluster", formatCluster(s.Raft))
+	drift := ""
+	if len(s.Config.Drift) > 0 {
+		drift = "; this node's files differ in " + strings.Join(s.Config.Drift, ", ")
+	}
+	say("config", "version %d, loaded %s%s", s.Config.Version, local(s.Config.LoadedAt), drift)
+}
+
+func audited(l *monitor.LogStatus) string {
+	if l.AuditedAt.IsZero() {
+		return "none has found every message since the start"
+	}
+	return "the last that found every message was at " + local(l.AuditedAt)
+}
+
+func storeState(s *monitor.StoreStatus) string {
+	state := "up"
+	if s.Up && s.DownSince != nil {
+		state = "TAKES NO MESSAGES since " + local(*s.DownSince) + ": " + s.Detail
+	}
+	if !s.Up {
+		state = "DOWN: " + s.Detail
+		if s.DownSince != nil {
+			state = "DOWN since " + local(*s.DownSince) + ": " + s.Detail
+		}
+	}
+	if s.Held {
+		state += ", RESTORED: its messages are held until `forebay message release`"
+	}
+	return state
+}
+
+// breakerWords are the states of breakers as people understand them at once: "closed" sounds like
+// switched off.
+var breakerWords = map[string]string{"closed": "working", "half-open": "being tried", "open": "paused"}
+
+// channelState says whether a channel sends. The channel's own breaker may be closed while those of
+// some webhook hosts are open.
+func channelState(c *dispatch.Stats, breakers []breaker.Status) string {
+	if c.Stopped != "" {
+		return "STOPPED: " + c.Stopped
+	}
+	state := cmp.Or(breakerWords[c.Breaker], "-")
+	for _, b := range breakers {
+		if b.Name == c.Name && b.State == "closed" && c.Breaker != "closed" {
+			state += " for some hosts"
+		}
+		if b.Name == c.Name && b.Reason != "" {
+			state += " (" + b.Reason + ")"
+		}
+	}
+	if !c.ThrottledUntil.IsZero() {
+		state += ", throttled by the service until " + local(c.ThrottledUntil)
+	}
+	return state
+}
+
+// cluster describes the nodes in one line; `forebay cluster status` says more.
+func formatCluster(r roster.Status) string {
+	if r.Leader == 0 {
+		return fmt.Sprintf("NO LEADER; this node is %s", r.Role)
+	}
+	if len(r.Members) <= 1 {
+		return "one node"
+	}
+	text := fmt.Sprintf("%d nodes, node %d leads", len(r.Members), r.Leader)
+	for _, m := range r.Members {
+		if !m.Reachable {
+			text += fmt.Sprintf(", node %d is AWAY", m.Node)
+		}
+	}
+	return text
+}
+
+func quantiles(q monitor.Quantiles) string {
+	if q.P99 == 0 { // nothing has been measured
+		return "–"
+	}
+	digits := 1
+	if q.P99 < 0.001 {
+		digits = 2
+	}
+	return fmt.Sprintf("p50 %.*f p90 %.*f p99 %.*f ms", digits, 1000*q.P50, digits, 1000*q.P90, digits, 1000*q.P99)
+}

@@ -1,0 +1,3 @@
+package pressure
+
+func adviseHugePages([]byte) {}

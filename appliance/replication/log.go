@@ -1,0 +1,125 @@
+package replication
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"forebay/sink/postgres"
+	"forebay/wal"
+	"forebay/wal/message"
+)
+
+const (
+	// claimWait is how long the store may take to say which message has an idempotency key.
+	claimWait    = 50 * time.Millisecond
+	claimQueries = 4 // at once: the store may take longer to answer them
+)
+
+// Log is the log of a node that shares its store with others. If a request repeats an earlier one
+// that another node has accepted, it gets the same answer, provided that the store knows the
+// earlier one and says so in time. Otherwise the message is accepted, and its insert finds out
+// whether it is a duplicate.
+type Log struct {
+	*wal.Log
+	copier  *Copier
+	store   *postgres.Store
+	queries chan struct{} // has an element for each query that is under way
+}
+
+// NewLog must be called before the log of the Copier gets its first message.
+func NewLog(c *Copier, store *postgres.Store) *Log {
+	l := &Log{Log: c.Log, copier: c, store: store, queries: make(chan struct{}, claimQueries)}
+	l.AskFirst(l.askStore)
+	return l
+}
+
+// Submit calls done once the message is on as many machines as buffer.copies asks for. The first
+// message of a group waits for the holder; by then that has the others, too.
+func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
+	keyed := m.IdempotencyKey != ""
+	l.Log.Submit(m, func(r message.Receipt) {
+		if keyed {
+			l.Hurry() // the client may repeat the request elsewhere at once
+		}
+		l.awaitCopy(&r)
+		done(r)
+	})
+}
+
+// AppendBatch returns once the messages are on as many machines as buffer.copies asks for.
+func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
+	err := l.Log.AppendBatch(ctx, ms, out)
+	if slices.ContainsFunc(ms, func(m *message.Message) bool { return m.IdempotencyKey != "" }) {
+		l.Hurry() // as in Submit
+	}
+	for i := range out {
+		l.awaitCopy(&out[i])
+	}
+	return err
+}
+
+func (l *Log) Repeat(key message.Key) (r message.Receipt, found bool) {
+	r, found = l.Log.Repeat(key)
+	l.awaitCopy(&r)
+	return r, found
+}
+
+// awaitCopy waits until the holder has the message of a receipt, if it is one of this node.
+func (l *Log) awaitCopy(r *message.Receipt) {
+	if r.Err == nil && r.ID.Node() == l.copier.Node {
+		r.Alone = !l.copier.Await(r.ID)
+	}
+}
+
+// askStore answers the messages whose idempotency keys the store knows.
+func (l *Log) askStore(keys []message.Key) []message.Receipt {
+	claims := l.claims(keys)
+	receipts := make([]message.Receipt, len(claims))
+	for i, c := range claims {
+		switch {
+		case c.ID.IsZero(): // nobody has used the key
+		case c.Fingerprint != keys[i].Fingerprint:
+			receipts[i].Err = fmt.Errorf("%w: by message %s", message.ErrKeyMismatch, c.ID)
+		default:
+			receipts[i] = message.Receipt{ID: c.ID, AcceptedAt: c.ID.Time(), Replayed: true}
+		}
+	}
+	return receipts
+}
+
+// claims returns which messages have the keys, or nil if the store does not say so in time.
+func (l *Log) claims(keys []message.Key) []postgres.Claim {
+	if !l.store.Health().Up {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), claimWait)
+	defer cancel()
+	select {
+	case l.queries <- struct{}{}:
+	case <-ctx.Done():
+		return nil
+	}
+	answer := make(chan []postgres.Claim, 1)
+	// This may outlast ctx by a second, because a connection is not given up at once. The store's
+	// Close waits for it.
+	go func() {
+		defer func() { <-l.queries }()
+		var accounts, texts []string
+		for _, key := range keys {
+			accounts, texts = append(accounts, key.Account), append(texts, key.Text)
+		}
+		claimed, err := l.store.Claimed(ctx, accounts, texts)
+		if err != nil {
+			claimed = nil
+		}
+		answer <- claimed
+	}()
+	select {
+	case claimed := <-answer:
+		return claimed
+	case <-ctx.Done():
+		return nil
+	}
+}

@@ -1,0 +1,55 @@
+// Package anomaly has safety nets say what they catch.
+//
+// A net is a regular look that is not needed while everything works: it finds what a fault
+// elsewhere has left lying. If it repaired that in silence, nobody would learn of the fault, and
+// things would only be slow now and then. So each catch is counted in one metric, and logged with
+// its cause. The worlds in which tests run watch the log, and fail on a catch that they don't
+// expect.
+//
+// A catch means a fault. So a net has caught nothing if there is a known reason for what it finds,
+// such as a crash or a lost connection, or if it was merely quicker than the ordinary way.
+//
+// To add a net, name it here, and describe it in monitoring.md and troubleshooting.md.
+package anomaly
+
+import (
+	"log/slog"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
+
+// The nets, as the label and the log call them.
+const (
+	Scan   = "scan"   // sink/dispatch: a ready delivery that was never announced
+	Wake   = "wake"   // sink/dispatch: a delivery whose time was never announced
+	Patrol = "patrol" // sink/dispatch: a delivery that could be sent, and isn't
+	Audit  = "audit"  // appliance/recovery: messages that the store has lost since the last audit
+	Leases = "leases" // appliance/limits: a lease that a working node has let run out
+	Files  = "files"  // appliance/reload: a file that has changed without an event
+)
+
+// Message is that of each line that tells of a catch. Its attribute "net" names the net.
+const Message = "a safety net has caught something"
+
+// Net tells of the catches of one net. It is safe for concurrent use.
+type Net struct {
+	logger  *slog.Logger
+	catches prometheus.Counter
+}
+
+// New returns the net with a name. reg may be nil.
+func New(name string, logger *slog.Logger, reg prometheus.Registerer) *Net {
+	catches := promauto.With(reg).NewCounter(prometheus.CounterOpts{
+		Name:        "forebay_safety_net_catches_total",
+		Help:        "Faults that a safety net has found. The log has the cause.",
+		ConstLabels: prometheus.Labels{"net": name},
+	})
+	return &Net{logger: logger.With("net", name), catches: catches}
+}
+
+// Caught tells of a catch. details are keys and values, as for a logger.
+func (n *Net) Caught(cause string, details ...any) {
+	n.catches.Inc()
+	n.logger.With("cause", cause).Warn(Message, details...)
+}

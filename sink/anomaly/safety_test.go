@@ -1,0 +1,60 @@
+package anomaly_test
+
+import (
+	"fmt"
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/testutil"
+
+	"forebay/sink/anomaly"
+	"forebay/sink/anomaly/anomalytest"
+)
+
+// judged is a test whose end and failures can be looked at.
+type judged struct {
+	testing.TB
+	end      func()
+	failures []string
+}
+
+func (j *judged) Cleanup(end func()) { j.end = end }
+
+func (j *judged) Errorf(format string, args ...any) {
+	j.failures = append(j.failures, fmt.Sprintf(format, args...))
+}
+
+// TestACatchIsTold: it is counted by its net, logged with its cause, and fails a test that does not
+// expect it, whatever the format of the log.
+func TestACatchIsTold(t *testing.T) {
+	test := &judged{TB: t}
+	w := anomalytest.Watch(test)
+	reg := prometheus.NewRegistry()
+	text := slog.New(w.Handler()).With("part", "any")
+	anomaly.New(anomaly.Scan, text, reg).Caught("planted")
+	anomaly.New(anomaly.Wake, text, reg)
+	anomaly.New(anomaly.Files, text, reg).Caught("in text")
+	anomaly.New(anomaly.Audit, slog.New(slog.NewJSONHandler(w, nil)), reg).Caught("in JSON")
+	text.Warn("something else", "net", "tcp")
+	w.Expect(anomaly.Scan)
+	test.end()
+
+	all := strings.Join(test.failures, "\n")
+	if len(test.failures) != 2 || !strings.Contains(all, "in text") ||
+		!strings.Contains(all, "in JSON") {
+		t.Errorf("want failures for the two catches that were not expected, got:\n%s", all)
+	}
+	const want = `
+# HELP forebay_safety_net_catches_total Faults that a safety net has found. The log has the cause.
+# TYPE forebay_safety_net_catches_total counter
+forebay_safety_net_catches_total{net="audit"} 1
+forebay_safety_net_catches_total{net="files"} 1
+forebay_safety_net_catches_total{net="scan"} 1
+forebay_safety_net_catches_total{net="wake"} 0
+`
+	if err := testutil.GatherAndCompare(reg, strings.NewReader(want)); err != nil {
+		t.Error(err)
+	}
+}

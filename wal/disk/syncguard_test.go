@@ -1,0 +1,59 @@
+package disk_test
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+
+	"forebay/wal/disk"
+)
+
+// TestAHealthyFileSystemIsBelieved: the look changes nothing of the file but its time.
+func TestAHealthyFileSystemIsBelieved(t *testing.T) {
+	t.Parallel()
+	path := filepath.Join(t.TempDir(), "log")
+	if err := os.WriteFile(path, []byte("what is in it"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	before, err := os.Stat(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	w, err := disk.Open(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := w.Check(); err != nil {
+		t.Error(err)
+	}
+	if err := w.Close(); err != nil {
+		t.Fatal(err)
+	}
+	after, err := os.Stat(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if text, err := os.ReadFile(path); err != nil || string(text) != "what is in it" || after.Size() != before.Size() {
+		t.Errorf("the file has changed: %q, %v, %d bytes; before %d", text, err, after.Size(), before.Size())
+	}
+	if _, err := disk.Open(path + "-missing"); err == nil {
+		t.Error("a file that is not there is taken as a guard")
+	}
+}
+
+func BenchmarkCheck(b *testing.B) {
+	path := filepath.Join(b.TempDir(), "log")
+	if err := os.WriteFile(path, nil, 0o600); err != nil {
+		b.Fatal(err)
+	}
+	w, err := disk.Open(path)
+	if err != nil {
+		b.Fatal(err)
+	}
+	defer w.Close()
+	for b.Loop() {
+		if err := w.Check(); err != nil {
+			b.Fatal(err)
+		}
+	}
+}
