@@ -50,14 +50,8 @@ linters:
           deny:
             - {pkg: forebay/wal, desc: "top-level folders meet in appliance"}
           allow:
-            # Pure.
             - forebay/wal/message
-            - forebay/sink/anomaly
-            - forebay/raftstate/fairshare
-            # For files on disk.
             - forebay/wal/badgerfile
-            - forebay/wal/disk
-            - forebay/wal/disk
             - forebay/wal/disk
         httpapi:
           list-mode: lax
@@ -75,6 +69,7 @@ linters:
             - forebay/raftstate/account
             - forebay/raftstate/endpoint
             - forebay/raftstate/breaker
+            - forebay/raftstate/fairshare
             - forebay/raftstate/fence
             - forebay/raftstate/limiter
             - forebay/raftstate/roster
@@ -109,8 +104,7 @@ linters:
           list-mode: lax
           files:
             - "!$test"
-            - ${config-path}/raftstate/{account,endpoint,history,limiter,roster}/*.go
-            - ${config-path}/wal/{safety,share}/*.go
+            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster}/*.go
           deny:
             - {pkg: forebay/, desc: "a pure package imports only the vocabulary packages"}
           allow:
@@ -122,16 +116,19 @@ linters:
           files:
             - "!$test"
             - ${config-path}/appliance/*/**
-            - "!${config-path}/appliance/{acceptance,appliancetest,forebay,testenv}/**"
+            - "!${config-path}/appliance/{acceptance,appliancetest,cmd,testenv}/**"
           deny:
             - {pkg: forebay/appliance, desc: "the components of appliance share only config"}
           allow:
             - forebay/appliance/config
         stores-and-channels:
           list-mode: lax
-          files: ["!$test", "${config-path}/sink/*/**", "!${config-path}/sink/sinktest/**"]
+          files: ["!$test", "${config-path}/sink/*/**", "!${config-path}/sink/{anomaly,sinktest}/**"]
           deny:
             - {pkg: forebay/sink/, desc: "stores and channels do not import each other"}
+          allow:
+            - forebay/sink/anomaly
+            - forebay/sink/retry
         public-api:
           list-mode: lax
           files: ["!$test", "${config-path}/httpapi/*.go"]

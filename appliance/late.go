@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 // lateListener is a listener for operators. If it can't be opened at the start, for example because
@@ -58,7 +58,7 @@ func (l *lateListener) serve(
 			}
 			l.fail(err)
 		}
-		if sink.Wait(ctx, openEvery) != nil {
+		if retry.Wait(ctx, openEvery) != nil {
 			return nil
 		}
 	}

@@ -12,8 +12,8 @@ import (
 
 	"github.com/coreos/go-systemd/v22/daemon"
 
-	"forebay/sink"
 	"forebay/sink/postgres"
+	"forebay/sink/retry"
 )
 
 // lifecycle has what ends an appliance: somebody asks it to stop, or a part fails. After a failure
@@ -246,7 +246,7 @@ func (a *Appliance) announce(ctx context.Context) error {
 		notify(extendTimeout(2 * time.Minute))
 	}
 	for !a.listeners.serving.Load() && !a.lifecycle.draining.Load() { // a new log first asks the database for its numbers
-		if sink.Wait(ctx, 10*time.Millisecond) != nil {
+		if retry.Wait(ctx, 10*time.Millisecond) != nil {
 			return nil
 		}
 	}

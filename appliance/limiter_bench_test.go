@@ -55,8 +55,8 @@ func startMembers(b *testing.B) (members []*member) {
 		var err error
 		m.Group, err = raftstate.Open(raftstate.Config{NodeID: node, Dir: b.TempDir(), Registerer: m.registry,
 			Settings: raftstate.Settings{CircuitBreaker: breaker.DefaultSettings(), RateLimiting: raftstate.RateLimiting{
-				Distributed: true, Window: message.Span(time.Minute),
-				Tiers: map[string]message.Plan{"premium": {RequestsPerMinute: 1000, Burst: 200, Concurrent: 100}}}},
+				Distributed: true, Window: account.Span(time.Minute),
+				Tiers: map[string]account.Plan{"premium": {RequestsPerMinute: 1000, Burst: 200, Concurrent: 100}}}},
 			Cluster: raftstate.ClusterConfig{Listen: address, Peers: peers},
 			Fatal:   func(err error) { b.Errorf("node %d: %v", node, err) }})
 		must2(b, err)

@@ -17,6 +17,7 @@ import (
 	"forebay/httpapi/payload"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 	"forebay/wal/message"
 )
@@ -160,7 +161,7 @@ func (a *API) showLimits(x *exchange) error {
 	if !limited {
 		return x.writeJSON(v)
 	}
-	v.Mode = cmp.Or(plan.Mode, message.ModeEnforce)
+	v.Mode = cmp.Or(plan.Mode, account.ModeEnforce)
 	v.Limits.WindowSeconds = wholeSeconds(q.Window)
 	v.Remaining = map[string]int64{
 		problem.PolicyMinute:     q.Rate,

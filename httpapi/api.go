@@ -15,6 +15,7 @@ import (
 	"forebay/httpapi/body"
 	"forebay/httpapi/payload"
 	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 	"forebay/wal/message"
 )
@@ -203,7 +204,7 @@ type Keys interface {
 	// Authenticate is called for every request, so it must not block. The account is the one that a
 	// request with a platform key names. The error is ErrUnknownKey if the key is unknown or
 	// revoked, and ErrUnavailable if that is not known now.
-	Authenticate(key string, account message.AccountName) (message.Principal, error)
+	Authenticate(key string, account message.AccountName) (account.Principal, error)
 	// Assign puts an account on a plan. It creates the account if there is none of that name.
 	Assign(ctx context.Context, account message.AccountName, plan string) error
 	// RotateKey replaces the text of a key. The old one stays valid for a day. It remains the same
@@ -218,9 +219,9 @@ type Keys interface {
 type Limiter interface {
 	// Enter counts another concurrent request of the account. If the verdict refuses it, the Pass
 	// is good for its Quota only. Without limits there is no Pass.
-	Enter(ctx context.Context, who *message.Principal) (Pass, limiter.Verdict)
+	Enter(ctx context.Context, who *account.Principal) (Pass, limiter.Verdict)
 	// Quota returns what an account has left. Without limits, ok is false.
-	Quota(who *message.Principal) (q limiter.Quota, ok bool)
+	Quota(who *account.Principal) (q limiter.Quota, ok bool)
 }
 
 // Pass belongs to a request in flight.

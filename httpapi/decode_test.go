@@ -61,7 +61,7 @@ func TestProperty18_PooledBuffersAreNotShared(t *testing.T) {
 func scribble(w *world) {
 	junk := strings.Repeat("!", 4<<10)
 	for range 4 {
-		if b, p := w.intake.bodies.Read(request("POST", "/v1/messages", junk), account); p == nil {
+		if b, p := w.intake.bodies.Read(request("POST", "/v1/messages", junk), testAccount); p == nil {
 			w.intake.bodies.Put(b)
 		}
 	}

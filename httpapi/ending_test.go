@@ -58,7 +58,7 @@ func TestStopWithoutWhoDoesNotRead(t *testing.T) {
 		w := newWorld(t, func(c *Config) { c.MaxBodyBytes = 8 << 20 })
 		server, connect := w.begin(t)
 		id := message.NewID(1, 1, 7, message.Normal, 1)
-		w.log.records = append(w.log.records, message.Record{ID: id, Message: message.Message{Account: account, ClientRef: strings.Repeat("x", size)}})
+		w.log.records = append(w.log.records, message.Record{ID: id, Message: message.Message{Account: testAccount, ClientRef: strings.Repeat("x", size)}})
 		conn := connect()
 		if tcp, ok := conn.(*net.TCPConn); ok {
 			if err := tcp.SetReadBuffer(4 << 10); err != nil {

@@ -18,7 +18,7 @@ type group struct{ *endpoint.State }
 func newGroup(t *testing.T) group {
 	t.Helper()
 	g := group{endpoint.NewState()}
-	for name, owner := range map[string]string{"one": account, "other": "other"} {
+	for name, owner := range map[string]string{"one": testAccount, "other": "other"} {
 		_, err := result(g.State.Create(endpoint.Endpoint{CreatedAt: now(), ID: "ep_" + name, Account: owner,
 			URL: "https://" + name + ".example/", Types: []string{"invoice.*"}, Headers: map[string]string{"X-Key": "hush"},
 			Secret: message.WebhookSecret{Secret: "whsec_first"}}, 1))

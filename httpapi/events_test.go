@@ -65,11 +65,11 @@ func TestEvents(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w := newWorld(t)
 		address := w.serve(t)
-		w.Feeds.Publish([]message.Record{changed(account, 1, message.Queued)}) // nobody listens
+		w.Feeds.Publish([]message.Record{changed(testAccount, 1, message.Queued)}) // nobody listens
 		next, leave := feedOf(t, address, "")
-		callback := changed(account, 6, message.Delivered)
+		callback := changed(testAccount, 6, message.Delivered)
 		callback.Callback = true
-		w.Feeds.Publish([]message.Record{callback, changed("other", 2, message.Queued), changed(account, 3, message.Sent), changed(account, 4, message.Delivered)})
+		w.Feeds.Publish([]message.Record{callback, changed("other", 2, message.Queued), changed(testAccount, 3, message.Sent), changed(testAccount, 4, message.Delivered)})
 		first, event, data := next()
 		if event != "message.sent" || !strings.Contains(data, `"type":"message.sent"`) || !strings.Contains(data, `"status":"sent"`) || strings.Contains(data, "secret") {
 			t.Errorf("first event %s %s, want the message that was sent, without its body", event, data)
@@ -79,7 +79,7 @@ func TestEvents(t *testing.T) {
 		}
 		leave()
 		eventually(t, "the feed is left", func() bool { w.Feeds.mu.Lock(); defer w.Feeds.mu.Unlock(); return w.Feeds.places.Used() == 0 })
-		w.Feeds.Publish([]message.Record{changed(account, 5, message.Read)})
+		w.Feeds.Publish([]message.Record{changed(testAccount, 5, message.Read)})
 
 		again, _ := feedOf(t, address, first)
 		for _, want := range []string{"message.delivered", "message.read"} {

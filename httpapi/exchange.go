@@ -19,6 +19,7 @@ import (
 	"forebay/httpapi/body"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
 
@@ -29,7 +30,7 @@ type exchange struct {
 	r         *http.Request
 	params    httprouter.Params
 	requestID string
-	who       message.Principal // is set when the key has been checked
+	who       account.Principal // is set when the key has been checked
 	start     time.Time
 
 	status   int          // of the answer; 0 until it begins

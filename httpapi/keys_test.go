@@ -35,7 +35,7 @@ func TestPlatformKey(t *testing.T) {
 			}
 		}
 		var lists []string
-		for _, name := range []string{"user-1", "user-2", account} {
+		for _, name := range []string{"user-1", "user-2", testAccount} {
 			rec := w.do("GET", "/v1/messages", "", "Authorization", "Bearer "+platformKey, "Forebay-Account", name, "Forebay-Plan", "basic")
 			lists = append(lists, strings.Repeat("x", strings.Count(rec.Body.String(), `"id"`)))
 		}

@@ -169,7 +169,7 @@ func TestUsage(t *testing.T) {
 		if err := json.Unmarshal(rec.Body.Bytes(), &got); err != nil {
 			t.Fatalf("answer %s: %v", rec.Body, err)
 		}
-		want := Usage{Account: account, Month: "2026-02", Total: 42, Data: []UsageDay{
+		want := Usage{Account: testAccount, Month: "2026-02", Total: 42, Data: []UsageDay{
 			{"2026-02-01", "email", "failed", 2}, {"2026-02-28", "email", "queued", 40}}}
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("usage (-want +got):\n%s", diff)

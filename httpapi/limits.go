@@ -13,6 +13,7 @@ import (
 
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 	"forebay/wal/message"
 )
@@ -47,7 +48,7 @@ func (a *admission) check(x *exchange) (err error) {
 	if x.who, err = a.principal(x.r, true); err != nil {
 		return err
 	}
-	mayShared := x.route.shared && x.who.May(message.RightEndpoints)
+	mayShared := x.route.shared && x.who.May(account.RightEndpoints)
 	if !x.who.May(x.route.right) && !mayShared {
 		return problem.New(problem.Forbidden, "This key may only "+x.who.Rights+".",
 			problem.Field{Parameter: "Authorization", Detail: "must be a key with more rights"})
@@ -66,22 +67,22 @@ func (a *admission) check(x *exchange) (err error) {
 // principal returns the account that makes a request: the key's own or, with a platform key, the
 // one that the request names. With assign, that account also gets the plan that the request names.
 // If the account is suspended, only its name is returned, and an error.
-func (a *admission) principal(r *http.Request, assign bool) (message.Principal, error) {
+func (a *admission) principal(r *http.Request, assign bool) (account.Principal, error) {
 	key, text, plan := Bearer(r.Header), r.Header.Get(headerAccount), r.Header.Get(headerPlan)
 	name, valid := message.ParseAccountName(text)
 	named := text != ""
 	if key == "" {
-		return message.Principal{}, problem.New(problem.Unauthenticated, unauthenticatedDetail)
+		return account.Principal{}, problem.New(problem.Unauthenticated, unauthenticatedDetail)
 	}
 	who, err := a.cfg.Keys.Authenticate(key, name)
 	if err == nil && named && !valid {
 		detail := headerAccount + " " + message.NameRule + "."
-		return message.Principal{}, problem.New(problem.Invalid, detail)
+		return account.Principal{}, problem.New(problem.Invalid, detail)
 	}
 	otherPlan := plan != "" && plan != who.Plan.Name
 	hasAccount := named || !who.Platform
 	if err == nil && assign && otherPlan && hasAccount {
-		if !who.Platform || !who.May(message.RightSend) {
+		if !who.Platform || !who.May(account.RightSend) {
 			return who, forbidden("This key may not change an account's plan.")
 		}
 		if err = a.cfg.Keys.Assign(r.Context(), name, plan); err == nil {
@@ -90,7 +91,7 @@ func (a *admission) principal(r *http.Request, assign bool) (message.Principal, 
 	}
 	switch {
 	case err != nil:
-		return message.Principal{}, fmt.Errorf("authenticate: %w", err)
+		return account.Principal{}, fmt.Errorf("authenticate: %w", err)
 	case who.Account == "" && !named:
 		const detail = "This key is for many accounts. Name one: " + headerAccount + "."
 		return who, problem.New(problem.Malformed, detail)
@@ -98,7 +99,7 @@ func (a *admission) principal(r *http.Request, assign bool) (message.Principal, 
 		const detail = "There is no such account. To create it, name its plan in "
 		return who, problem.New(problem.Invalid, detail+headerPlan+".")
 	case who.Suspended:
-		onlyName := message.Principal{Account: who.Account}
+		onlyName := account.Principal{Account: who.Account}
 		return onlyName, problem.New(problem.Suspended, "The account is suspended.")
 	}
 	return who, nil
@@ -106,7 +107,7 @@ func (a *admission) principal(r *http.Request, assign bool) (message.Principal, 
 
 // recheckKey checks during a long request whether its key is still valid, and what it allows now.
 // If nobody can say that at the moment, the request goes on as before.
-func (a *admission) recheckKey(r *http.Request, who *message.Principal) *problem.Problem {
+func (a *admission) recheckKey(r *http.Request, who *account.Principal) *problem.Problem {
 	now, err := a.principal(r, false)
 	if err == nil {
 		*who = now
@@ -253,7 +254,7 @@ func (x *exchange) quota(pass Pass) {
 }
 
 // limits sets the header fields of draft-ietf-httpapi-ratelimit-headers.
-func (x *exchange) limits(plan *message.Plan, q limiter.Quota) {
+func (x *exchange) limits(plan *account.Plan, q limiter.Quota) {
 	perMinute := int64(plan.RequestsPerMinute)
 	text := make([]byte, 0, 320) // both fields fit, so it stays on the stack
 	text = appendLimit(text, problem.PolicyMinute, ";q=", perMinute, ";w=", q.Window)
@@ -379,7 +380,7 @@ func (a *admission) ask(x *exchange) error {
 	q.Periods = nil
 	q.Rate = left + int64(plan.RequestsPerMinute-plan.Burst)
 	x.limits(&plan, q)
-	if retry == 0 || plan.Mode == message.ModeShadow {
+	if retry == 0 || plan.Mode == account.ModeShadow {
 		wire.Hold(x.r.Context())
 		return nil
 	}

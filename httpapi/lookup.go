@@ -17,6 +17,7 @@ import (
 
 	"forebay/httpapi/payload"
 	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/wal/message"
 )
@@ -49,7 +50,7 @@ func (x *exchange) one(
 // message than that.
 func (x *exchange) viewOf(r *message.Record) View {
 	v := ViewOf(r)
-	if x.who.May(message.RightRead) {
+	if x.who.May(account.RightRead) {
 		return v
 	}
 	return View{
@@ -94,7 +95,7 @@ func PageOf[T any](page message.Page, view func(*message.Record) T) Page[T] {
 func (a *API) listMessages(x *exchange) error {
 	page, err := Select(x.r.URL.RawQuery, nil, func(q message.Query) (message.Page, error) {
 		q.Account = x.who.Account
-		if !x.who.May(message.RightRead) && !endpoint.IsID(q.To) {
+		if !x.who.May(account.RightRead) && !endpoint.IsID(q.To) {
 			const detail = "This key may only list what was sent to an endpoint: add endpoint=ID."
 			return message.Page{}, forbidden(detail)
 		}

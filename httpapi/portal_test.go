@@ -22,10 +22,10 @@ func TestPortal(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const ours = "ep_abcdefghijklmnop"
 		doc, g := document(t), newGroup(t)
-		g.State.Create(endpoint.Endpoint{CreatedAt: now(), ID: ours, Account: account, URL: "https://a.example/"}, 2)
+		g.State.Create(endpoint.Endpoint{CreatedAt: now(), ID: ours, Account: testAccount, URL: "https://a.example/"}, 2)
 		w := newWorld(t, func(c *Config) { c.Endpoints, c.Messages.(*memoryMessages).memoryLife = g, &memoryLife{} })
 		accept := func(m message.Message) message.ID {
-			m.Account, m.Channel = account, message.ChannelWebhook
+			m.Account, m.Channel = testAccount, message.ChannelWebhook
 			r, _ := w.log.Append(t.Context(), &m)
 			return r.ID
 		}

@@ -113,7 +113,7 @@ func TestSmallBodiesFindRoom(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const budget = 2 << 20
 		w := newWorld(t, func(c *Config) { c.MaxBodyBytes, c.MaxBuffered = 256<<10, budget })
-		for _, holder := range []string{account + "\x00", "greedy", "greedy\x00"} {
+		for _, holder := range []string{testAccount + "\x00", "greedy", "greedy\x00"} {
 			held := body.Held{Bytes: 1 << 10, Holder: holder}
 			ended, end := context.WithCancel(t.Context())
 			end()
@@ -139,7 +139,7 @@ func TestFeedGivesWay(t *testing.T) {
 		start := time.Now()
 		address := w.serve(t)
 		next, leave := feedOf(t, address, "")
-		w.Feeds.Publish([]message.Record{changed(account, 1, message.Queued)})
+		w.Feeds.Publish([]message.Record{changed(testAccount, 1, message.Queued)})
 		seen, event, _ := next()
 		if event != "message.queued" {
 			t.Fatalf("got %s, want message.queued", event)
@@ -149,7 +149,7 @@ func TestFeedGivesWay(t *testing.T) {
 			t.Errorf("under high pressure: %s, want the end", event)
 		}
 		checkElapsed(t, start, keyRecheck)
-		w.Feeds.Publish([]message.Record{changed(account, 4, message.Delivered)})
+		w.Feeds.Publish([]message.Record{changed(testAccount, 4, message.Delivered)})
 		for _, path := range []string{"/v1/events", "/v1/usage?month=2026-11", "/v1/messages"} {
 			rec := w.do(http.MethodGet, path, "")
 			checkProblem(t, rec, string(problem.Overloaded))
@@ -159,7 +159,7 @@ func TestFeedGivesWay(t *testing.T) {
 		}
 		level.Store(uint32(PressureNormal))
 		back, leaveBack := feedOf(t, address, seen)
-		w.Feeds.Publish([]message.Record{changed(account, 5, message.Read)})
+		w.Feeds.Publish([]message.Record{changed(testAccount, 5, message.Read)})
 		for _, want := range []string{"message.delivered", "message.read"} {
 			if _, event, data := back(); event != want {
 				t.Errorf("after coming back: %s %s, want %s", event, data, want)

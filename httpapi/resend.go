@@ -10,6 +10,7 @@ import (
 	"forebay/httpapi/payload"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/wal/message"
 )
@@ -41,7 +42,7 @@ func (in *intake) resend(x *exchange) error {
 		return fmt.Errorf("find the message %s: %w", id, err)
 	}
 	toEndpoint := sent.Channel == message.ChannelWebhook && endpoint.IsID(sent.To)
-	if !x.who.May(message.RightSend) && !toEndpoint {
+	if !x.who.May(account.RightSend) && !toEndpoint {
 		return forbidden("This key may only send again what was sent to an endpoint.")
 	}
 	held := body.Held{Bytes: int64(sent.SizeHint()), Holder: x.who.Account}

@@ -36,7 +36,7 @@ func TestResend(t *testing.T) {
 				t.Errorf("sent again as %+v", r)
 			}
 		}
-		toEndpoint := &message.Message{Account: account, Channel: message.ChannelWebhook, To: "ep_abcdefghijklmnop", Body: "x"}
+		toEndpoint := &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "ep_abcdefghijklmnop", Body: "x"}
 		w.log.AppendBatch(t.Context(), []*message.Message{toEndpoint}, make([]message.Receipt, 1))
 		all := w.log.all()
 		delivery := all[len(all)-1].ID
@@ -81,7 +81,7 @@ func TestResendMany(t *testing.T) {
 			c.Endpoints, c.Keys = newGroup(t), onPlan{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 1000}}
 		})
 		for _, to := range []string{"ep_one", "ep_other", "ep_one"} {
-			m := &message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.High, To: to, Body: "x"}
+			m := &message.Message{Account: testAccount, Channel: message.ChannelWebhook, Priority: message.High, To: to, Body: "x"}
 			w.log.AppendBatch(t.Context(), []*message.Message{m}, make([]message.Receipt, 1))
 		}
 		first := w.log.all()[0].ID

@@ -55,7 +55,7 @@ func TestEveryWriteNeedsRoom(t *testing.T) {
 						c.Messages.(*memoryMessages).memoryLife, c.Endpoints, c.Limiter = life, all, passes{room}
 						c.Keys = onPlan{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 1000}}
 					})
-					to := &message.Message{Account: account, Channel: message.ChannelWebhook, To: "ep_one", Body: "sent before"}
+					to := &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "ep_one", Body: "sent before"}
 					w.log.AppendBatch(t.Context(), []*message.Message{to}, make([]message.Receipt, 1))
 					id := "ep_one"
 					if strings.HasPrefix(path, "/v1/messages") {

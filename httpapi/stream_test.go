@@ -76,7 +76,7 @@ func TestRevokedKeyEndsItsStreams(t *testing.T) {
 				if got := read(); !strings.Contains(got, `"id"`) {
 					t.Errorf("while the key cannot be looked up: %s, want an id", got)
 				}
-				w.Feeds.Publish([]message.Record{changed(account, 1, message.Sent)})
+				w.Feeds.Publish([]message.Record{changed(testAccount, 1, message.Sent)})
 				if _, event, _ := next(); event != "message.sent" {
 					t.Errorf("while the key cannot be looked up the feed tells %s", event)
 				}
@@ -156,7 +156,7 @@ func TestCancelByReferenceEnds(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w, life := newLifeWorld(t)
 		for range maxByRef + 1 {
-			receipt, err := w.log.Append(t.Context(), &message.Message{Account: account, Channel: message.ChannelStore, Body: "x", ClientRef: "r"})
+			receipt, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelStore, Body: "x", ClientRef: "r"})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -49,7 +49,7 @@ func TestMessageIsWhatWasSent(t *testing.T) {
 			t.Fatalf("got %d %s", rec.Code, rec.Body)
 		}
 		got := w.log.all()[0].Message
-		want := message.Message{Account: account, Channel: message.ChannelEmail, Priority: message.Critical, Test: true,
+		want := message.Message{Account: testAccount, Channel: message.ChannelEmail, Priority: message.Critical, Test: true,
 			To: "a@b.example", Subject: "sä", Body: "b", HTML: "<p>", SendAt: sendAt, TTL: time.Minute, ClientRef: "r",
 			Metadata: []message.Pair{{Key: "a", Value: "1"}, {Key: "b", Value: "2"}}, CallbackURL: "https://x.example/",
 			IdempotencyKey: `k"1`, TraceParent: trace, RequestID: rec.Header().Get("X-Request-Id")}
@@ -317,7 +317,7 @@ func TestListIsWhatWasSent(t *testing.T) {
 		w := newWorld(t)
 		for range 3 {
 			w.do("POST", "/v1/messages", `{"channel":"store","to":"+4915112345678","body":"b"}`)
-			if _, err := w.log.Append(t.Context(), &message.Message{Account: account, Channel: message.ChannelWebhook, To: "https://x.example/", Callback: true}); err != nil {
+			if _, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "https://x.example/", Callback: true}); err != nil {
 				t.Fatal(err)
 			}
 		}

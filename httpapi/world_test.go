@@ -14,16 +14,16 @@ import (
 	"testing"
 	"time"
 
-	"forebay/httpapi/payload"
-	"forebay/httpapi/problem"
-	"forebay/httpapi/wire"
-	"forebay/wal/message"
-
-	"forebay/raftstate/limiter"
-
 	"github.com/getkin/kin-openapi/openapi3filter"
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/goleak"
+
+	"forebay/httpapi/payload"
+	"forebay/httpapi/problem"
+	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
+	"forebay/raftstate/limiter"
+	"forebay/wal/message"
 )
 
 func TestMain(m *testing.M) {
@@ -40,13 +40,13 @@ const (
 	sendKey      = "fb_send"
 	readKey      = "fb_read"
 	endpointsKey = "fb_endpoints"
-	linkKey      = "fb_link_" + account
+	linkKey      = "fb_link_" + testAccount
 	platformKey  = "fb_platform"
 	suspendedKey = "fb_suspended"
 	brokenKey    = "fb_broken" // authentication fails for a private reason
 )
 
-const account = "acme"
+const testAccount = "acme"
 
 // memoryLog is a Log that keeps messages in memory.
 type memoryLog struct {
@@ -191,8 +191,8 @@ func readiness(status string) any {
 }
 
 type (
-	Plan      = message.Plan
-	Principal = message.Principal
+	Plan      = account.Plan
+	Principal = account.Principal
 )
 
 // memoryKeys are some fixed keys. The platform key is for accounts that are on a plan.
@@ -218,22 +218,22 @@ func (k memoryKeys) Authenticate(key string, name message.AccountName) (Principa
 	all := Plan{Channels: []string{"store", "email", "whatsapp"}}
 	switch key {
 	case goodKey:
-		return Principal{Account: account, Plan: Plan{Channels: all.Channels, TextRetention: message.Span(time.Hour)}, CallbackURL: "https://acme.example/status"}, nil
+		return Principal{Account: testAccount, Plan: Plan{Channels: all.Channels, TextRetention: account.Span(time.Hour)}, CallbackURL: "https://acme.example/status"}, nil
 	case sendKey:
-		return Principal{Account: account, Plan: all, Rights: message.RightSend}, nil
+		return Principal{Account: testAccount, Plan: all, Rights: account.RightSend}, nil
 	case readKey:
-		return Principal{Account: account, Plan: all, Rights: message.RightRead}, nil
+		return Principal{Account: testAccount, Plan: all, Rights: account.RightRead}, nil
 	case endpointsKey:
-		return Principal{Account: account, Plan: all, Rights: message.RightEndpoints}, nil
+		return Principal{Account: testAccount, Plan: all, Rights: account.RightEndpoints}, nil
 	case linkKey:
-		return Principal{Account: account, Rights: message.RightEndpoints, Link: true}, nil
+		return Principal{Account: testAccount, Rights: account.RightEndpoints, Link: true}, nil
 	case platformKey:
 		if k.plans[name.String()] == "" {
 			return Principal{Platform: true}, nil
 		}
 		return Principal{Account: name.String(), Platform: true, Plan: Plan{Name: k.plans[name.String()]}}, nil
 	case testKey:
-		return Principal{Account: account, Plan: all, Test: true}, nil
+		return Principal{Account: testAccount, Plan: all, Test: true}, nil
 	case suspendedKey:
 		return Principal{Account: "bad", Plan: all, Suspended: true}, nil
 	case brokenKey:

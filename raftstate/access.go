@@ -23,9 +23,9 @@ func wallClock() time.Time { return time.Now().UTC().Truncate(time.Millisecond) 
 // Authenticate returns the account that a key belongs to. With a platform key, it is the account of
 // that name; other keys cannot choose. A suspended account is no error. The errors are ErrNotReady
 // and those of package message. It allocates nothing, except for the key of a link.
-func (a *Access) Authenticate(key string, name message.AccountName) (message.Principal, error) {
+func (a *Access) Authenticate(key string, name message.AccountName) (account.Principal, error) {
 	if !a.state.ready.Load() {
-		return message.Principal{}, ErrNotReady
+		return account.Principal{}, ErrNotReady
 	}
 	if account.IsLink(key) {
 		return a.state.seen.Load().authenticateLink(key, name)
@@ -56,48 +56,48 @@ func (m *fsm) releasesLocked(id string) uint64 {
 
 // authenticateLink believes a link only as far as the key that has signed it reaches now: its
 // holder can sign anything.
-func (m *fsm) authenticateLink(text string, named message.AccountName) (message.Principal, error) {
+func (m *fsm) authenticateLink(text string, named message.AccountName) (account.Principal, error) {
 	link, signer, ok := account.ParseLink(text)
 	name := message.AccountID(link.Account).Name()
 	m.accounts.RLock()
 	key, a, plan := m.Accounts.Key(link.Key, name)
 	releases := m.releasesLocked(a.ID)
 	m.accounts.RUnlock()
-	now, maker := time.Now(), message.Principal{Rights: key.Rights}
+	now, maker := time.Now(), account.Principal{Rights: key.Rights}
 	switch {
-	case !ok, !key.Signs(signer, now), !maker.May(message.RightEndpoints),
+	case !ok, !key.Signs(signer, now), !maker.May(account.RightEndpoints),
 		plan == nil, a.ID != link.Account, !strings.HasPrefix(name.String(), key.Prefix),
 		releases != link.Releases, !now.Before(link.Ends):
-		return message.Principal{}, message.ErrUnknownKey
+		return account.Principal{}, message.ErrUnknownKey
 	case named.String() != "":
-		return message.Principal{}, message.ErrOtherAccount
+		return account.Principal{}, message.ErrOtherAccount
 	}
-	return message.Principal{Account: a.ID, Key: link.Key, Link: true, Plan: *plan, Test: key.Test,
-		Rights: message.RightEndpoints, Suspended: a.Suspended, TimeZone: a.TimeZone}, nil
+	return account.Principal{Account: a.ID, Key: link.Key, Link: true, Plan: *plan, Test: key.Test,
+		Rights: account.RightEndpoints, Suspended: a.Suspended, TimeZone: a.TimeZone}, nil
 }
 
 // authenticate does the same work whatever is wrong with a key: one look-up, one hash, comparisons
 // in constant time. It takes only the lock of the accounts, and so does not wait while a command
 // about thousands of limits is applied.
-func (m *fsm) authenticate(text string, name message.AccountName) (message.Principal, error) {
+func (m *fsm) authenticate(text string, name message.AccountName) (account.Principal, error) {
 	id, secret, test, ok := account.ParseKey(text)
 	m.accounts.RLock()
 	key, a, plan := m.Accounts.Key(id, name)
 	m.accounts.RUnlock()
 	now := time.Now()
 	if opens := key.Opens(secret, now); !opens || !ok || key.Test != test {
-		return message.Principal{}, message.ErrUnknownKey
+		return account.Principal{}, message.ErrUnknownKey
 	}
 	platform := key.Account == ""
 	if name.String() != "" && !(platform && strings.HasPrefix(name.String(), key.Prefix)) {
-		return message.Principal{}, message.ErrOtherAccount
+		return account.Principal{}, message.ErrOtherAccount
 	}
 	if now.Sub(key.LastUsedAt) >= time.Hour {
 		m.used.Lock()
 		m.used.ids[id] = true
 		m.used.Unlock()
 	}
-	p := message.Principal{Account: a.ID, Key: id, Platform: platform, Rights: key.Rights, Test: test,
+	p := account.Principal{Account: a.ID, Key: id, Platform: platform, Rights: key.Rights, Test: test,
 		Suspended: a.Suspended, CallbackURL: a.CallbackURL, TimeZone: a.TimeZone}
 	if plan != nil {
 		p.Plan = *plan
@@ -256,11 +256,11 @@ func (a *Access) CurrentAccount(name message.AccountName) message.AccountID {
 
 // PlanOf returns an account and its plan, which must not be changed. The plan is nil if there is no
 // such account. However many accounts there are, this is quick.
-func (a *Access) PlanOf(id string) (account.Account, *message.Plan) {
+func (a *Access) PlanOf(id string) (account.Account, *account.Plan) {
 	return a.state.seen.Load().planOf(id)
 }
 
-func (m *fsm) planOf(id string) (account.Account, *message.Plan) {
+func (m *fsm) planOf(id string) (account.Account, *account.Plan) {
 	m.accounts.RLock()
 	defer m.accounts.RUnlock()
 	r := m.Accounts.Records[message.AccountID(id)]

@@ -49,7 +49,7 @@ func TestAccountsAndKeys(t *testing.T) {
 		}
 
 		changed := settings("basic")
-		changed.RateLimiting.Tiers["premium"] = message.Plan{RequestsPerMinute: 100, Burst: 77, Concurrent: 10}
+		changed.RateLimiting.Tiers["premium"] = account.Plan{RequestsPerMinute: 100, Burst: 77, Concurrent: 10}
 		if err := w.Plans.Configure(ctx, changed, ""); err != nil {
 			t.Errorf("set plans: %v", err)
 		}

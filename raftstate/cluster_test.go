@@ -248,7 +248,7 @@ func TestANewNodeCatchesUpInFewSteps(t *testing.T) {
 			filling.Go(func() {
 				for j := range commands / 50 {
 					s := settings()
-					s.RateLimiting.Window = message.Span(time.Duration(1000+i+j) * time.Millisecond)
+					s.RateLimiting.Window = account.Span(time.Duration(1000+i+j) * time.Millisecond)
 					if err := leader.Plans.Configure(t.Context(), s, ""); err != nil {
 						t.Error(err)
 					}

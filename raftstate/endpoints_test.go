@@ -5,13 +5,12 @@ import (
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
-	"forebay/wal/message"
 )
 
 // TestEndpointsOfAnAccount: its plan says how many it may have, and they are deleted with it.
 func TestEndpointsOfAnAccount(t *testing.T) {
 	m := bareFSM(nil)
-	m.Accounts.PutPlan(account.PutPlan{Plan: message.Plan{Name: "small", Endpoints: 1}})
+	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "small", Endpoints: 1}})
 	create := func(id, owner string) error {
 		r := m.createEndpoint(endpoint.Endpoint{ID: id, Account: owner, URL: "https://" + id})
 		err, _ := r.(error)

@@ -20,7 +20,7 @@ func TestWhatComesOfAKeyIsThatKey(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		w := open(t, t.TempDir()).wait(t)
 		w.populate(t, 1)
-		like := account.Key{Account: "acct-0", Label: "x", Rights: message.RightRead, TTL: 3600}
+		like := account.Key{Account: "acct-0", Label: "x", Rights: account.RightRead, TTL: 3600}
 		made, first, err := w.CreateKey(t.Context(), like)
 		if err != nil {
 			t.Fatal(err)

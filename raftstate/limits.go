@@ -8,8 +8,8 @@ import (
 
 	"github.com/go-json-experiment/json"
 
+	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
-	"forebay/wal/message"
 )
 
 // Limits hold accounts to their plans, on all nodes together.
@@ -106,10 +106,10 @@ func (m *fsm) limitsOf(id string) (limiter.Limits, bool) {
 
 // LimitsOf returns the limits of a plan, for an account in a time zone. window is that of the
 // group.
-func LimitsOf(p *message.Plan, zone string, window time.Duration) limiter.Limits {
+func LimitsOf(p *account.Plan, zone string, window time.Duration) limiter.Limits {
 	stored := (p.StoredPerDay(window) + limiter.StoredUnit - 1) / limiter.StoredUnit
 	return limiter.Limits{Rate: int64(p.RequestsPerMinute), Burst: int64(p.Burst), Concurrent: int64(p.Concurrent),
-		Shadow: p.Mode == message.ModeShadow, Quotas: [3]int64{int64(p.PerMonth), int64(p.PerDay), stored}, Zone: zone}
+		Shadow: p.Mode == account.ModeShadow, Quotas: [3]int64{int64(p.PerMonth), int64(p.PerDay), stored}, Zone: zone}
 }
 
 func (m *fsm) lease(c limiter.Request) any {

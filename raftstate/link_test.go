@@ -35,10 +35,10 @@ func TestLinks(t *testing.T) {
 			must(nil, err)
 			return link
 		}
-		opens := func(what, link string) message.Principal {
+		opens := func(what, link string) account.Principal {
 			t.Helper()
 			p, err := w.Authenticate(link, noName)
-			if err != nil || !p.Link || p.Platform || p.Rights != message.RightEndpoints || p.Account != "acct-0" {
+			if err != nil || !p.Link || p.Platform || p.Rights != account.RightEndpoints || p.Account != "acct-0" {
 				t.Fatalf("%s: %+v, %v", what, p, err)
 			}
 			return p
@@ -50,7 +50,7 @@ func TestLinks(t *testing.T) {
 			}
 		}
 		id, own := key(account.Key{Account: "acct-0"})
-		_, reads := key(account.Key{Account: "acct-0", Rights: message.RightRead})
+		_, reads := key(account.Key{Account: "acct-0", Rights: account.RightRead})
 		_, platform := key(account.Key{Prefix: "acct-0"})
 		link := sign(own, "acct-0", later)
 		opens("of the account's key", link)

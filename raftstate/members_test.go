@@ -16,7 +16,6 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/storage"
-	"forebay/wal/message"
 )
 
 func (c *cluster) roles(node uint16) map[uint16]string {
@@ -295,7 +294,7 @@ func TestALeaderKeepsWhatWasAgreed(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		agreed := settings("agreed")
-		agreed.RateLimiting.Window = message.Span(30 * time.Second)
+		agreed.RateLimiting.Window = account.Span(30 * time.Second)
 		if err := c.nodes[c.follower()].Plans.Configure(t.Context(), agreed, ""); err != nil {
 			t.Fatal(err)
 		}

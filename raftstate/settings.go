@@ -8,7 +8,6 @@ import (
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
-	"forebay/wal/message"
 )
 
 // Settings are the parts of the configuration that are the same on all nodes. The group replicates
@@ -23,15 +22,15 @@ type Settings struct {
 type RateLimiting struct {
 	// If Distributed is false, each node counts only what it accepts itself.
 	Distributed bool         `json:"distributed" default:"true" change:"cluster"`
-	Window      message.Span `json:"window" default:"1m" range:"1s 1h" change:"cluster"`
+	Window      account.Span `json:"window" default:"1m" range:"1s 1h" change:"cluster"`
 	// Tiers are the plans in the files. The API changes plans too: Plans.All has those in force.
-	Tiers map[string]message.Plan `json:"tiers" change:"cluster"`
+	Tiers map[string]account.Plan `json:"tiers" change:"cluster"`
 }
 
 // Normal returns the keys in the one form that equal values have, in which each plan has its name.
 // They share no memory with r.
 func (r RateLimiting) Normal() RateLimiting {
-	tiers := make(map[string]message.Plan, len(r.Tiers))
+	tiers := make(map[string]account.Plan, len(r.Tiers))
 	for name, p := range r.Tiers {
 		p.Name = name
 		tiers[name] = p.Normal()
@@ -100,14 +99,14 @@ func (p *Plans) ChangedBy() string {
 }
 
 // All returns the plans that are in force, by name.
-func (p *Plans) All() map[string]message.Plan {
+func (p *Plans) All() map[string]account.Plan {
 	m, done := p.state.read()
 	defer done()
 	return copies(m.Accounts.Tiers)
 }
 
 // After returns what All would return after Configure, and why plans would not be deleted.
-func (p *Plans) After(s Settings) (all map[string]message.Plan, kept map[string]string) {
+func (p *Plans) After(s Settings) (all map[string]account.Plan, kept map[string]string) {
 	m, done := p.state.read()
 	defer done()
 	before, next := m.Settings.RateLimiting, s.RateLimiting.Normal()
@@ -115,15 +114,15 @@ func (p *Plans) After(s Settings) (all map[string]message.Plan, kept map[string]
 	return copies(plans), kept
 }
 
-func copies(plans map[string]*message.Plan) map[string]message.Plan {
-	all := make(map[string]message.Plan, len(plans))
+func copies(plans map[string]*account.Plan) map[string]account.Plan {
+	all := make(map[string]account.Plan, len(plans))
 	for name, p := range plans {
 		all[name] = *p
 	}
 	return all
 }
 
-func (p *Plans) Put(ctx context.Context, cmd account.PutPlan) (*message.Plan, error) {
+func (p *Plans) Put(ctx context.Context, cmd account.PutPlan) (*account.Plan, error) {
 	result, err := changed[account.Result](ctx, p.state, "put_plan", cmd)
 	return result.Plan, err
 }

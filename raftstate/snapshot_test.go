@@ -17,7 +17,7 @@ import (
 func crowded(tb testing.TB, endpoints int) *fsm {
 	tb.Helper()
 	m := bareFSM(nil)
-	m.Accounts.PutPlan(account.PutPlan{Plan: message.Plan{Name: "basic", RequestsPerMinute: 1000, Burst: 100, Concurrent: 10}})
+	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "basic", RequestsPerMinute: 1000, Burst: 100, Concurrent: 10}})
 	m.Limiter.Apply(0, &limiter.Request{Node: 1, Session: 1}, m.limitsOf)
 	at := time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC)
 	for n := range endpoints {

@@ -53,7 +53,7 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 		kind, cmd = "lease", leaseOf(t, node, id, open)
 	case "limits":
 		s := settings("basic", "premium")
-		s.RateLimiting.Window = message.Span(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).Draw(t, "window"))
+		s.RateLimiting.Window = account.Span(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).Draw(t, "window"))
 		s.RateLimiting.Distributed = rapid.Bool().Draw(t, "distributed")
 		s.CircuitBreaker = breaker.Settings{Threshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
 			Recovery: time.Second}

@@ -15,13 +15,14 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/sink/retry"
 )
 
 // TestDialer: a host with a dead address is reached by another.
 func TestDialer(t *testing.T) {
 	for name, dialDead := range map[string]func(context.Context) error{
 		"refused": func(context.Context) error { return syscall.ECONNREFUSED },
-		"silent":  func(ctx context.Context) error { return Wait(ctx, time.Hour) },
+		"silent":  func(ctx context.Context) error { return retry.Wait(ctx, time.Hour) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -189,7 +190,7 @@ func (d *Down) Is(target error) bool { return target == message.ErrUnavailable }
 func AwaitUp(ctx context.Context, store Store) error {
 	h := store.Health()
 	for ; !h.Up; h = store.Health() {
-		if Wait(ctx, 20*time.Millisecond) != nil {
+		if retry.Wait(ctx, 20*time.Millisecond) != nil {
 			return fmt.Errorf("it does not answer: %s", h.Detail)
 		}
 	}

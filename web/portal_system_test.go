@@ -23,7 +23,6 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi"
 	"forebay/raftstate/account"
-	"forebay/wal/message"
 )
 
 // TestCustomer does all that the page is for, on both sizes of screen.
@@ -183,7 +182,7 @@ func (c *customer) switchesOffAndOn() {
 func TestCustomerWithMuch(t *testing.T) {
 	c := newCustomer(t, "desktop", func(cfg *config.Config) {
 		cfg.Portal.Colour, cfg.Portal.EventTypes = "#ffd60a", nil
-		cfg.RateLimiting.Window = message.Span(time.Second)
+		cfg.RateLimiting.Window = account.Span(time.Second)
 	})
 	add := func(fields map[string]any) string {
 		// The page lists endpoints by age, and those of the same millisecond in random order.

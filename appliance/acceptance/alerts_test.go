@@ -18,6 +18,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -67,9 +68,9 @@ func TestAlertsOfACluster(t *testing.T) {
 		must(t, "make certificates", err)
 		endsSoon(t, certs, 2)
 		odd := func(c *config.Config) {
-			c.RateLimiting.Window = message.Span(30 * time.Second)
+			c.RateLimiting.Window = account.Span(30 * time.Second)
 			c.CircuitBreaker.Threshold, c.CircuitBreaker.Recovery = 9, 90*time.Second
-			c.RateLimiting.Tiers = map[string]message.Plan{"development": c.RateLimiting.Tiers["development"], "premium": c.RateLimiting.Tiers["premium"],
+			c.RateLimiting.Tiers = map[string]account.Plan{"development": c.RateLimiting.Tiers["development"], "premium": c.RateLimiting.Tiers["premium"],
 				"enterprise": c.RateLimiting.Tiers["enterprise"], "basic": {RequestsPerMinute: 7, Burst: 7, Concurrent: 7, HighestPriority: "critical", Mode: "enforce"}}
 		}
 		c.Configure(3, odd)

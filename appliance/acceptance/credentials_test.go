@@ -22,7 +22,6 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/wal/message"
 )
 
 // credential is a kind of key with which somebody calls a route.
@@ -74,7 +73,7 @@ func TestEveryRouteAsksForItsRight(t *testing.T) {
 // credentials are those of an account that has sent nothing.
 func credentials(t *testing.T, n *appliancetest.Node) []credential {
 	t.Helper()
-	all := map[string]bool{message.RightSend: true, message.RightRead: true, message.RightAny: true, message.RightEndpoints: true}
+	all := map[string]bool{account.RightSend: true, account.RightRead: true, account.RightAny: true, account.RightEndpoints: true}
 	create := func(account string, order cluster.CreateKey) cluster.CreatedKey {
 		t.Helper()
 		key, err := n.Admin.CreateKey(t.Context(), account, order)
@@ -106,10 +105,10 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 		{name: "a platform key for others", key: platform.Secret, account: "acme", refused: 403},
 		{name: "a platform key", key: platform.Secret, account: "other", rights: all},
 		{name: "a key", key: good.Secret, rights: all},
-		{name: "a key that may read", key: create("other", cluster.CreateKey{Rights: message.RightRead}).Secret,
-			rights: map[string]bool{message.RightRead: true, message.RightAny: true}},
-		{name: "a key that may send", key: create("other", cluster.CreateKey{Rights: message.RightSend}).Secret,
-			rights: map[string]bool{message.RightSend: true, message.RightAny: true}},
+		{name: "a key that may read", key: create("other", cluster.CreateKey{Rights: account.RightRead}).Secret,
+			rights: map[string]bool{account.RightRead: true, account.RightAny: true}},
+		{name: "a key that may send", key: create("other", cluster.CreateKey{Rights: account.RightSend}).Secret,
+			rights: map[string]bool{account.RightSend: true, account.RightAny: true}},
 	}
 }
 

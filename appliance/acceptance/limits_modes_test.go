@@ -16,7 +16,6 @@ import (
 	"forebay/appliance/limits"
 	"forebay/appliance/reload"
 	"forebay/raftstate/account"
-	"forebay/wal/message"
 )
 
 // sendUntil sends messages of a key to a node until an answer is not 202, at most
@@ -37,7 +36,7 @@ func sendUntil(t *testing.T, node *appliancetest.Node, key string, n int) (taken
 // with the others back it goes on.
 func TestClusterRefusesWithoutQuorum(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, message.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 30}),
+		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 30}),
 			func(c *config.Config) { c.RateLimiting.WithoutQuorum = "refuse" })
 		key := smallAccount(t, c.Nodes[c.Leader()])
 		c.Await(key)
@@ -127,7 +126,7 @@ func TestLimitsSwitchedOffAndOn(t *testing.T) {
 func TestShadowRefusesNothing(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit, sent, inBatch = 5, 20, 10
-		n := appliancetest.Start(t, withLimits(time.Hour, message.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 2, Mode: "shadow"}))
+		n := appliancetest.Start(t, withLimits(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 2, Mode: "shadow"}))
 		key := smallAccount(t, n)
 		for i := range sent {
 			if a, text := submitAs(t, n, key, "/v1/messages", "application/json", storeBody); a.status != http.StatusAccepted {
@@ -179,8 +178,8 @@ func withinASecond(t *testing.T, what string, change func()) {
 // pace, here 500/s.)
 func TestClusterPlanChangesEverywhere(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, withLimits(time.Minute, message.Plan{RequestsPerMinute: 9, Burst: 9, Concurrent: 30}), func(c *config.Config) {
-			c.RateLimiting.Tiers["large"] = message.Plan{RequestsPerMinute: 30000, Burst: 3000, Concurrent: 30, HighestPriority: "critical", Mode: "enforce"}
+		c := appliancetest.StartCluster(t, 3, withLimits(time.Minute, account.Plan{RequestsPerMinute: 9, Burst: 9, Concurrent: 30}), func(c *config.Config) {
+			c.RateLimiting.Tiers["large"] = account.Plan{RequestsPerMinute: 30000, Burst: 3000, Concurrent: 30, HighestPriority: "critical", Mode: "enforce"}
 		})
 		key := smallAccount(t, c.Nodes[c.Leader()])
 		c.Await(key)

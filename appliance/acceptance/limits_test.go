@@ -22,15 +22,14 @@ import (
 	"forebay/appliance/config"
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
-	"forebay/wal/message"
 )
 
 // withLimits puts the account "small" on a plan of these limits.
-func withLimits(window time.Duration, t message.Plan) appliancetest.Option {
+func withLimits(window time.Duration, t account.Plan) appliancetest.Option {
 	return func(c *config.Config) {
 		t.Mode, t.HighestPriority = cmp.Or(t.Mode, "enforce"), cmp.Or(t.HighestPriority, "critical")
 		t.Endpoints = cmp.Or(t.Endpoints, 100)
-		c.RateLimiting.Window = message.Span(window)
+		c.RateLimiting.Window = account.Span(window)
 		c.RateLimiting.Tiers["small"] = t
 	}
 }
@@ -83,7 +82,7 @@ var (
 func TestLimitsAreExactAndRetryAfterSuffices(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit, window = 20, 5 * time.Second
-		n := appliancetest.Start(t, withLimits(window, message.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 4}))
+		n := appliancetest.Start(t, withLimits(window, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 4}))
 		key := smallAccount(t, n)
 		took := 0
 		var refused limitedAnswer
@@ -154,7 +153,7 @@ func beginMessage(t *testing.T, n *appliancetest.Node, key string) (finish func(
 func TestClusterConcurrentRequests(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const concurrent = 6
-		c := appliancetest.StartCluster(t, 3, withLimits(time.Minute, message.Plan{RequestsPerMinute: 6000, Burst: 6000, Concurrent: concurrent}))
+		c := appliancetest.StartCluster(t, 3, withLimits(time.Minute, account.Plan{RequestsPerMinute: 6000, Burst: 6000, Concurrent: concurrent}))
 		key := smallAccount(t, c.Nodes[c.Leader()])
 		c.Await(key)
 		var finish []func()
@@ -189,7 +188,7 @@ func TestClusterConcurrentRequests(t *testing.T) {
 func TestTooManyInFlightIsSaidAtOnce(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const concurrent = 3
-		n := appliancetest.Start(t, withLimits(time.Minute, message.Plan{RequestsPerMinute: 600, Burst: 600, Concurrent: concurrent}))
+		n := appliancetest.Start(t, withLimits(time.Minute, account.Plan{RequestsPerMinute: 600, Burst: 600, Concurrent: concurrent}))
 		key := smallAccount(t, n)
 		var finish []func()
 		for range concurrent {
@@ -221,7 +220,7 @@ func TestTooManyInFlightIsSaidAtOnce(t *testing.T) {
 func TestAPlanHasItsChannels(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withLimits(time.Hour,
-			message.Plan{RequestsPerMinute: 100, Burst: 30, Concurrent: 4, PerDay: 5, Channels: []string{"email", "webhook"}}))
+			account.Plan{RequestsPerMinute: 100, Burst: 30, Concurrent: 4, PerDay: 5, Channels: []string{"email", "webhook"}}))
 		key, hooks := smallAccount(t, n), appliancetest.NewHookReceiver(t)
 		zone, told := "Pacific/Kiritimati", hooks.URL+"/told" // UTC+14
 		_, err := n.Admin.PatchAccount(t.Context(), "small", account.Changes{TimeZone: &zone, CallbackURL: &told})
@@ -274,7 +273,7 @@ func wantQuota(t *testing.T, n *appliancetest.Node, key, name string) {
 
 func TestLimitsChargeABatchByLine(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		n := appliancetest.Start(t, withLimits(time.Hour, message.Plan{RequestsPerMinute: 100, Burst: 30, Concurrent: 4}))
+		n := appliancetest.Start(t, withLimits(time.Hour, account.Plan{RequestsPerMinute: 100, Burst: 30, Concurrent: 4}))
 		key := smallAccount(t, n)
 		_, text := submitAs(t, n, key, "/v1/messages/batch", "application/x-ndjson", strings.Repeat(storeBody+"\n", 50))
 		accepted, limited := 0, 0
@@ -302,7 +301,7 @@ func TestLimitsChargeABatchByLine(t *testing.T) {
 func TestClusterOneLimitForAllNodes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 60
-		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, message.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}))
+		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}))
 		key := smallAccount(t, c.Nodes[c.Leader()])
 		c.Await(key)
 		takings := appliancetest.NewTakings()

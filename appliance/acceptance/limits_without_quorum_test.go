@@ -14,8 +14,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
+	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
-	"forebay/wal/message"
 )
 
 // TestClusterCountsAlone: rate_limiting.distributed: false. Each node counts by
@@ -23,7 +23,7 @@ import (
 func TestClusterCountsAlone(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 12
-		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, message.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}),
+		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}),
 			func(c *config.Config) { c.RateLimiting.Distributed = false })
 		key := smallAccount(t, c.Nodes[c.Leader()])
 		c.Await(key)
@@ -157,7 +157,7 @@ func TestWindowOfANodeThatCountsAlone(t *testing.T) {
 func TestClusterGoesOnWithoutQuorum(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const plan, nodes, window = 30, 3, 20 * time.Second
-		c := appliancetest.StartCluster(t, nodes, withLimits(window, message.Plan{RequestsPerMinute: plan, Burst: plan, Concurrent: 30}))
+		c := appliancetest.StartCluster(t, nodes, withLimits(window, account.Plan{RequestsPerMinute: plan, Burst: plan, Concurrent: 30}))
 		cold := smallAccount(t, c.Nodes[c.Leader()])
 		time.Sleep(time.Second) // for the key to replicate; c.Await would use the account on every node
 		leader, followers := c.Leader(), c.Followers()

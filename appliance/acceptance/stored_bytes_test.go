@@ -14,6 +14,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv"
+	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
 
@@ -65,7 +66,7 @@ func TestNobodyFillsTheDisk(t *testing.T) {
 		// A configuration file may not allow less than 4 MiB, so that any single message fits. The
 		// small writes would need thousands of requests for that much.
 		perDay := testenv.Rounds(256<<10, 5<<20)
-		n := appliancetest.Start(t, withLimits(time.Minute, message.Plan{
+		n := appliancetest.Start(t, withLimits(time.Minute, account.Plan{
 			RequestsPerMinute: 1_000_000, Burst: 100_000, Concurrent: 1000, BytesPerDay: message.Size(perDay),
 		}))
 		c, dir := n.Admin, n.Dir()

@@ -42,6 +42,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/raftstate"
+	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
@@ -195,7 +196,7 @@ func defaults() (c Config) {
 	return c
 }
 
-func newTier(perMinute, burst, concurrent int) (t message.Plan) {
+func newTier(perMinute, burst, concurrent int) (t account.Plan) {
 	setDefaults(&t)
 	t.RequestsPerMinute, t.Burst, t.Concurrent = perMinute, burst, concurrent
 	return t

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
 
@@ -119,7 +120,7 @@ func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
 func isSection(t reflect.Type) bool { return t.Kind() == reflect.Struct && t.Field(0).IsExported() }
 
 func isSectionMap(t reflect.Type) bool {
-	plans := reflect.TypeFor[map[string]message.Plan]()
+	plans := reflect.TypeFor[map[string]account.Plan]()
 	senders := reflect.TypeFor[map[string]*Sender]()
 	return t == plans || t == senders
 }
@@ -204,7 +205,7 @@ func setText(v reflect.Value, text string, auto bool) error {
 	switch p := v.Addr().Interface().(type) {
 	case *time.Duration:
 		return parse(p, text, ParseDuration)
-	case *message.Span:
+	case *account.Span:
 		return parse((*time.Duration)(p), text, ParseDuration)
 	case *message.Size:
 		return parse(p, text, message.ParseSize)
@@ -252,7 +253,7 @@ func text(v reflect.Value) string {
 	switch x := v.Interface().(type) {
 	case time.Duration:
 		return FormatDuration(x)
-	case message.Span:
+	case account.Span:
 		return FormatDuration(time.Duration(x))
 	case float64:
 		return strconv.FormatFloat(x, 'f', -1, 64)

@@ -19,8 +19,8 @@ import (
 func TestAnAccountHasItsSenders(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		limiting := raftstate.RateLimiting{Window: message.Span(time.Minute)}
-		limiting.Tiers = map[string]message.Plan{
+		limiting := raftstate.RateLimiting{Window: account.Span(time.Minute)}
+		limiting.Tiers = map[string]account.Plan{
 			"plain":   {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Channels: []string{"email"}},
 			"premium": {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Senders: []string{"fast"}},
 		}

@@ -16,6 +16,7 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/endpoint"
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
@@ -135,7 +136,7 @@ func (m *moves) add(account, destination string) {
 	m.Lock()
 	m.all[move{account, destination}] = true
 	m.Unlock()
-	sink.Signal(m.more)
+	retry.Signal(m.more)
 }
 
 func (m *moves) take() map[move]bool {
@@ -162,7 +163,7 @@ func (d *Delivery) FollowEndpoints(ctx context.Context) error {
 		}
 		for m := range d.moves.take() {
 			for d.Moved(ctx, m.account, m.destination) != nil {
-				if sink.Wait(ctx, movePause) != nil {
+				if retry.Wait(ctx, movePause) != nil {
 					break
 				}
 			}

@@ -21,6 +21,7 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/sink"
 	"forebay/sink/email"
+	"forebay/sink/retry"
 	"forebay/sink/whatsapp"
 	"forebay/wal/message"
 )
@@ -152,7 +153,7 @@ func (h Reports) awaitName(ctx context.Context, back []email.Returned) {
 	}
 	named, err := h.cfg.Store.Named(ctx, message.ChannelEmail, back[0].Names...)
 	if err == nil && len(named) == 0 {
-		_ = sink.Wait(ctx, nameTime) // if ctx has ended, the next question fails
+		_ = retry.Wait(ctx, nameTime) // if ctx has ended, the next question fails
 	}
 }
 
@@ -224,7 +225,7 @@ func (h Reports) speaker(sender string) func(account string) bool {
 // ReadMailboxes looks for what has come back to the senders of e-mails. Of all nodes, the leader
 // does it.
 func (h Reports) ReadMailboxes(ctx context.Context) error {
-	return sink.Repeat(ctx, 0, 4*time.Second, func() {
+	return retry.Repeat(ctx, 0, 4*time.Second, func() {
 		var all sync.WaitGroup
 		for name, c := range h.InUse.Load().on {
 			by, mails := c.(*email.Channel)
@@ -266,7 +267,7 @@ const (
 // AwaitReports ends the wait for reports that have not come in time. If the nodes share a store,
 // only the leader does it.
 func (d *Delivery) AwaitReports(ctx context.Context) error {
-	return sink.Repeat(ctx, 0, sweepEvery, func() {
+	return retry.Repeat(ctx, 0, sweepEvery, func() {
 		if !d.cfg.Current().Embedded() && d.cfg.Group.Members.Leader() != d.cfg.Node {
 			return
 		}

@@ -37,6 +37,7 @@ import (
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -99,7 +100,7 @@ func New(c Config) *Store {
 
 // Watch finds out which way is open, until ctx ends.
 func (s *Store) Watch(ctx context.Context) error {
-	return sink.Repeat(ctx, lookEvery, lookEvery, s.look)
+	return retry.Repeat(ctx, lookEvery, lookEvery, s.look)
 }
 
 func (s *Store) look() {

@@ -18,9 +18,10 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi"
 	"forebay/raftstate"
+	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
-	"forebay/sink"
 	"forebay/sink/anomaly"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -70,7 +71,7 @@ func New(node uint16, group *raftstate.Group, c config.RateLimiting,
 func (r *Limits) Run(ctx context.Context) error {
 	var watching sync.WaitGroup
 	defer watching.Wait()
-	watching.Go(func() { _ = sink.Repeat(ctx, 0, leasesEvery, r.leases.look) })
+	watching.Go(func() { _ = retry.Repeat(ctx, 0, leasesEvery, r.leases.look) })
 	return r.client.Run(ctx, returnGrace)
 }
 
@@ -105,7 +106,7 @@ func (r *Limits) Configure(c config.RateLimiting) {
 func (r *Limits) Refuses() bool { return r.Enabled.Load() && r.client.Unavailable() }
 
 func (r *Limits) Enter(
-	ctx context.Context, who *message.Principal,
+	ctx context.Context, who *account.Principal,
 ) (httpapi.Pass, limiter.Verdict) {
 	if !r.Enabled.Load() {
 		return nil, limiter.Verdict{}
@@ -124,7 +125,7 @@ func (p *pass) Quota() limiter.Quota { return p.Pass.Quota(p.limit.group.Limits.
 
 // Quota implements httpapi.Limiter. It includes what other nodes have used, as far as the group
 // knows.
-func (r *Limits) Quota(who *message.Principal) (limiter.Quota, bool) {
+func (r *Limits) Quota(who *account.Principal) (limiter.Quota, bool) {
 	if !r.Enabled.Load() {
 		return limiter.Quota{}, false
 	}

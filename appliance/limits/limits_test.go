@@ -22,10 +22,10 @@ import (
 func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		plan := message.Plan{Name: "small", RequestsPerMinute: 60, Burst: 3, Concurrent: 10}
+		plan := account.Plan{Name: "small", RequestsPerMinute: 60, Burst: 3, Concurrent: 10}
 		group, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) },
-			Settings: raftstate.Settings{RateLimiting: raftstate.RateLimiting{Window: message.Span(time.Minute),
-				Tiers: map[string]message.Plan{plan.Name: plan}}}})
+			Settings: raftstate.Settings{RateLimiting: raftstate.RateLimiting{Window: account.Span(time.Minute),
+				Tiers: map[string]account.Plan{plan.Name: plan}}}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -53,7 +53,7 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", Changes: account.Changes{Tier: &plan.Name}, Secret: message.MintWebhookSecret()}); err != nil {
 			t.Fatal(err)
 		}
-		who := &message.Principal{Account: "acme", Plan: plan}
+		who := &account.Principal{Account: "acme", Plan: plan}
 		admitted := func() (n int64) {
 			for range 5 {
 				pass, refused := limits.Enter(ctx, who)

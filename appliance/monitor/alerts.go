@@ -19,6 +19,7 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 const holds = 3 * time.Second // how long there must be a problem until its alert fires
@@ -207,7 +208,7 @@ func (s *sender) deliver(ctx context.Context, n Notification) {
 				return
 			}
 		}
-		if sink.Wait(ctx, rand.N(delay)) != nil {
+		if retry.Wait(ctx, rand.N(delay)) != nil {
 			return
 		}
 	}

@@ -29,7 +29,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"forebay/appliance/config"
-	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 const (
@@ -88,7 +88,7 @@ func (w *Watch) Run(ctx context.Context) error {
 	defer func() { close(w.latest.Swap(&event{text: func() []byte { return nil }}).newer) }()
 	for n := 0; ; n++ {
 		w.look(time.Now(), n)
-		if sink.Wait(ctx, every) != nil {
+		if retry.Wait(ctx, every) != nil {
 			return nil
 		}
 	}

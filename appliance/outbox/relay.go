@@ -36,7 +36,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 const (
@@ -133,7 +133,7 @@ func (r *Relay) Run(ctx context.Context) error {
 			r.cfg.Logger.Info("Rows are relayed again.")
 			complained = time.Time{}
 		}
-		if sink.Wait(ctx, pause) != nil {
+		if retry.Wait(ctx, pause) != nil {
 			return nil
 		}
 	}

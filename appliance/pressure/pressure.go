@@ -36,6 +36,7 @@ import (
 	"forebay/httpapi"
 	"forebay/sink"
 	"forebay/sink/drain"
+	"forebay/sink/retry"
 	"forebay/wal"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
@@ -173,7 +174,7 @@ func (g *Gauge) Level() httpapi.Pressure { return httpapi.Pressure(g.now.Load())
 func (g *Gauge) Run(ctx context.Context) error {
 	for {
 		g.measure()
-		if sink.Wait(ctx, Every) != nil {
+		if retry.Wait(ctx, Every) != nil {
 			return nil
 		}
 	}
@@ -339,7 +340,7 @@ const tidying = 5 * time.Second
 // Tidy collects garbage while memory is short: the collector runs by itself only when more is
 // allocated, and until then messages would be refused because of garbage.
 func (g *Gauge) Tidy(ctx context.Context) error {
-	return sink.Repeat(ctx, tidying, tidying, func() {
+	return retry.Repeat(ctx, tidying, tidying, func() {
 		if g.Of(Memory) > Normal {
 			debug.FreeOSMemory()
 		}

@@ -17,6 +17,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/anomaly"
 	"forebay/sink/drain"
+	"forebay/sink/retry"
 	"forebay/wal"
 	"forebay/wal/message"
 )
@@ -132,7 +133,7 @@ func (a *Auditor) Run(ctx context.Context) error {
 		whole  bool          // the last audit found that it has them all
 	)
 	kept := keptBlocks{log: a.log}
-	return sink.Repeat(ctx, auditLook, auditLook, func() {
+	return retry.Repeat(ctx, auditLook, auditLook, func() {
 		h := a.store.Health()
 		kept.release(ctx, whole && h.Up && h.Server == server)
 		if !h.Up || h.Server == server && time.Now().Before(due) {

@@ -12,7 +12,6 @@ import (
 	"forebay/appliance/config"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
-	"forebay/wal/message"
 )
 
 // Group has the settings and plans that all nodes share. raftstate.Plans explains its methods.
@@ -21,9 +20,9 @@ type Group interface {
 	Configure(ctx context.Context, s raftstate.Settings, by string) error
 	ChangedBy() string
 
-	All() map[string]message.Plan
-	After(raftstate.Settings) (all map[string]message.Plan, kept map[string]string)
-	Put(context.Context, account.PutPlan) (*message.Plan, error)
+	All() map[string]account.Plan
+	After(raftstate.Settings) (all map[string]account.Plan, kept map[string]string)
+	Put(context.Context, account.PutPlan) (*account.Plan, error)
 	Delete(context.Context, account.DeletePlan) error
 }
 

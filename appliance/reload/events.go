@@ -13,7 +13,7 @@ import (
 
 	"github.com/fsnotify/fsnotify"
 
-	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 // watcher tells that something has happened to files. It does not tell what: whoever is woken looks
@@ -52,13 +52,13 @@ func watch(paths []string) *watcher {
 			// paths. A new drop-in is in no list yet.
 			name := filepath.Base(event.Name)
 			if names[name] || strings.HasSuffix(name, ".yaml") {
-				sink.Signal(w.happened)
+				retry.Signal(w.happened)
 			}
 		}
 	})
 	w.reading.Go(func() {
 		for range w.events.Errors { // events may have been lost
-			sink.Signal(w.happened)
+			retry.Signal(w.happened)
 		}
 	})
 	for path := range watched {

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"forebay/raftstate"
-	"forebay/wal/message"
+	"forebay/raftstate/account"
 )
 
 // TestOtherTextsAreAnotherVersion, also if nothing changes that runs. So going back by one version
@@ -100,7 +100,7 @@ func TestTheClustersChangeHasItsOwnVersion(t *testing.T) {
 // refusing is a group that doesn't let go of a plan, whatever the files say.
 type refusing struct{ *withWindow }
 
-func (refusing) After(s raftstate.Settings) (map[string]message.Plan, map[string]string) {
+func (refusing) After(s raftstate.Settings) (map[string]account.Plan, map[string]string) {
 	return s.RateLimiting.Tiers, map[string]string{"basic": "accounts have it"}
 }
 

@@ -12,17 +12,16 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
-	"forebay/wal/message"
 )
 
 // This file has what the API does with plans. Follow notes each change in the history.
 
-func (r *Reloads) plans() []message.Plan {
-	byName := func(a, b message.Plan) int { return strings.Compare(a.Name, b.Name) }
+func (r *Reloads) plans() []account.Plan {
+	byName := func(a, b account.Plan) int { return strings.Compare(a.Name, b.Name) }
 	return slices.SortedFunc(maps.Values(r.cfg.Group.All()), byName)
 }
 
-func (r *Reloads) plan(name string) (message.Plan, error) {
+func (r *Reloads) plan(name string) (account.Plan, error) {
 	p, known := r.cfg.Group.All()[name]
 	if !known {
 		return p, account.NoPlan(name).Err
@@ -34,7 +33,7 @@ func (r *Reloads) plan(name string) (message.Plan, error) {
 // rules as in the configuration. match is the version that is to be changed.
 func (r *Reloads) putPlan(
 	ctx context.Context, name string, values map[string]any, match, who string,
-) (*message.Plan, error) {
+) (*account.Plan, error) {
 	merged := map[string]any{}
 	if has, err := r.plan(name); err == nil {
 		text, _ := json.Marshal(has)

@@ -17,7 +17,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/raftstate"
-	"forebay/wal/message"
+	"forebay/raftstate/account"
 )
 
 // withWindow is a group whose limits count over an hour, whatever this node's files say.
@@ -28,11 +28,11 @@ type withWindow struct {
 
 func (w withWindow) Settings() (s raftstate.Settings, ready bool) {
 	s = w.files.Shared()
-	s.RateLimiting.Window = message.Span(time.Hour)
+	s.RateLimiting.Window = account.Span(time.Hour)
 	return s, true
 }
 
-func (w withWindow) All() map[string]message.Plan { return w.files.RateLimiting.Tiers }
+func (w withWindow) All() map[string]account.Plan { return w.files.RateLimiting.Tiers }
 
 func (withWindow) ChangedBy() string { return "somebody on node 2" }
 

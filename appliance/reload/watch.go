@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 const (
@@ -65,7 +65,7 @@ func (r *Reloads) follow(ctx context.Context, applied versions) versions {
 func (r *Reloads) settled(ctx context.Context) versions {
 	for now := r.look(); ; {
 		before := now
-		err := sink.Wait(ctx, settleTime)
+		err := retry.Wait(ctx, settleTime)
 		locked := r.cfg.Files.Locked()
 		now = r.look()
 		if err != nil || !locked && maps.Equal(now, before) {

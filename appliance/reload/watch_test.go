@@ -19,10 +19,10 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate"
+	"forebay/raftstate/account"
 	"forebay/sink/anomaly"
 	"forebay/sink/anomaly/anomalytest"
 	"forebay/wal/disk"
-	"forebay/wal/message"
 )
 
 // alone is a group that holds nothing.
@@ -30,7 +30,7 @@ type alone struct{ Group }
 
 func (alone) Settings() (s raftstate.Settings, ready bool) { return s, false }
 
-func (alone) After(s raftstate.Settings) (map[string]message.Plan, map[string]string) {
+func (alone) After(s raftstate.Settings) (map[string]account.Plan, map[string]string) {
 	return s.RateLimiting.Tiers, nil
 }
 

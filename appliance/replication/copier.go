@@ -13,7 +13,7 @@ import (
 
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
-	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal"
 	"forebay/wal/message"
 )
@@ -181,7 +181,7 @@ func (c *Copier) Holder() uint16 { return uint16(c.whole.Load()) }
 // seconds to answer.
 func (c *Copier) Former(ctx context.Context) bool {
 	for tries, until := 0, c.rounds.Load()+2; tries < 20 && c.copies != 1 && c.rounds.Load() < until; tries++ {
-		_ = sink.Wait(ctx, checkEvery)
+		_ = retry.Wait(ctx, checkEvery)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()

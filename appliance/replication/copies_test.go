@@ -14,7 +14,7 @@ import (
 
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
-	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal"
 	"forebay/wal/message"
 )
@@ -109,7 +109,7 @@ func (n *node) Call(ctx context.Context, to uint16, _ string, body []byte) ([]by
 	ended := n.nodes[n.number] != n // its goroutines may still be stopping
 	away, late := ended || other == nil || n.cut[to] || n.cut[n.number], n.late[to]
 	n.mu.Unlock()
-	if away || sink.Wait(ctx, late) != nil {
+	if away || retry.Wait(ctx, late) != nil {
 		return nil, peernet.ErrUnreachable
 	}
 	return other.answers(ctx, n.number, slices.Clone(body))

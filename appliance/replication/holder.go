@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"forebay/raftstate/peernet"
-	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -66,7 +66,7 @@ func (h *Holder) follow(ctx context.Context, from uint16, body []byte) ([]byte, 
 // is down, it has them copied to another node.
 func (h *Holder) Run(ctx context.Context) error {
 	var pausedUntil time.Time // applies only while the store is down
-	for sink.Wait(ctx, rescueInterval) == nil {
+	for retry.Wait(ctx, rescueInterval) == nil {
 		began, up := time.Now(), h.Up()
 		if !up && began.Before(pausedUntil) {
 			continue

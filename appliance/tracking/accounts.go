@@ -14,6 +14,7 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -418,7 +419,7 @@ func (t *Tracker) end(ctx context.Context, r message.Record) (message.Record, er
 	for r.Status.Open() {
 		now, err := t.Cancel(ctx, "", r.ID)
 		if errors.Is(err, httpapi.ErrNotCancelable) {
-			if err := sink.Wait(ctx, 100*time.Millisecond); err != nil {
+			if err := retry.Wait(ctx, 100*time.Millisecond); err != nil {
 				return r, err
 			}
 			now, err = t.Get(ctx, "", r.ID)

@@ -77,12 +77,12 @@ func TestParseKeyRefuses(t *testing.T) {
 
 func TestNormalKeepsNoMemory(t *testing.T) {
 	channels := []string{"webhook", "email", "email"}
-	p := message.Plan{Name: "basic", Channels: channels}.Normal()
+	p := Plan{Name: "basic", Channels: channels}.Normal()
 	channels[0] = "changed"
-	if !slices.Equal(p.Channels, []string{"email", "webhook"}) || p.Mode != message.ModeEnforce {
+	if !slices.Equal(p.Channels, []string{"email", "webhook"}) || p.Mode != ModeEnforce {
 		t.Errorf("got %+v", p)
 	}
-	if p.Allows("store") || !p.Allows("email") || !(&message.Plan{}).Allows("store") {
+	if p.Allows("store") || !p.Allows("email") || !(&Plan{}).Allows("store") {
 		t.Error("Allows is not what the channels say")
 	}
 }

@@ -94,7 +94,7 @@ func (c UpdateAccount) Validate() error {
 }
 
 // rights are those that a key may be restricted to. Empty means that it has all.
-var rights = []string{"", message.RightSend, message.RightRead, message.RightEndpoints}
+var rights = []string{"", RightSend, RightRead, RightEndpoints}
 
 // Validate checks a key that is to be made.
 func (c Key) Validate() error {

@@ -1,128 +1,112 @@
 package account
 
 import (
-	"errors"
+	"cmp"
 	"fmt"
-	"maps"
-	"reflect"
+	"slices"
+	"time"
 
-	"forebay/httpapi/problem"
 	"forebay/wal/message"
 )
 
-// A plan belongs to nobody. The API and the configuration can each make, change and delete any
-// plan, and the last change counts. A plan that an account is on can't be deleted by either.
+// Plan is what an account may do. In the configuration, a tier has the same keys as in JSON; the
+// other tags are rules for package config.
+type Plan struct {
+	Name string `json:"name" yaml:"-"`
+	// RequestsPerMinute counts messages in any window, Burst messages at once, and Concurrent
+	// requests in flight.
+	RequestsPerMinute int `json:"requests_per_minute" range:"1 1000000000" change:"cluster"`
+	Burst             int `json:"burst" range:"1 1000000000" change:"cluster"`
+	Concurrent        int `json:"concurrent" range:"1 1000000000" change:"cluster"`
+	// Messages in a day and in a month of the account's time zone; 0 means any number.
+	PerDay   int `json:"per_day,omitzero" range:"0 1000000000" change:"cluster"`
+	PerMonth int `json:"per_month,omitzero" range:"0 1000000000" change:"cluster"`
+	// BytesPerDay is what messages and lists may add to the store in such a day; 0 means any
+	// number. See StoredPerDay.
+	BytesPerDay message.Size `json:"bytes_per_day" default:"auto" range:"0 16TiB" change:"cluster"`
+	// Endpoints is how many endpoints an account may have.
+	Endpoints int `json:"endpoints" default:"100" range:"1 100000" change:"cluster"`
 
-// PutPlan makes or replaces a plan.
-type PutPlan struct {
-	message.Plan
-	If string `json:"if,omitzero"` // the version that it replaces; empty means any
-	By string `json:"by"`
+	HighestPriority string `json:"highest_priority" default:"critical" oneof:"critical high normal low" change:"cluster"`
+
+	Mode string `json:"mode" default:"enforce" oneof:"enforce shadow" change:"cluster"`
+	// Channels are sorted; empty means all.
+	Channels []string `json:"channels,omitzero" oneof:"store whatsapp email webhook http" change:"cluster"`
+	// TextRetention of 0 means as long as the record.
+	TextRetention Span `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"`
+	// Senders are for accounts without their own; empty means those of the channels.
+	Senders []string `json:"senders,omitzero" change:"cluster"`
+
+	// Version grows with each change. In a configuration it is 0.
+	Version uint64 `json:"version" yaml:"-"`
 }
 
-func (c PutPlan) Validate() error {
-	var f fields
-	f.id("name", c.Name)
-	return errors.Join(f.err("the plan"), c.Plan.Validate())
+// Span is a time.Duration that is a text in JSON, such as 168h0m0s.
+type Span time.Duration
+
+func (s Span) MarshalText() ([]byte, error) { return []byte(time.Duration(s).String()), nil }
+
+func (s *Span) UnmarshalText(text []byte) error {
+	d, err := time.ParseDuration(string(text))
+	*s = Span(d)
+	return err
 }
 
-func (s *State) PutPlan(c PutPlan) Result {
-	have := s.Tiers[c.Name]
-	if have == nil && c.If != "" || have != nil && !isVersion(c.If, have.Version) {
-		return outdated("plan " + c.Name)
-	}
-	p := replaces(have, c.Plan)
-	s.Tiers[c.Name], s.ChangedBy = p, c.By
-	return Result{Plan: p}
+const (
+	ModeEnforce = "enforce" // messages over the limit are refused
+	ModeShadow  = "shadow"  // they are counted and reported, but not refused
+)
+
+const usualEndpoints = 100 // of an account whose plan says nothing else
+
+func (p *Plan) Allows(channel string) bool {
+	return len(p.Channels) == 0 || slices.Contains(p.Channels, channel)
 }
 
-// replaces returns p with the version that it gets when it replaces have, which may be nil.
-func replaces(have *message.Plan, p message.Plan) *message.Plan {
-	p = p.Normal()
-	if have == nil {
-		have = &message.Plan{}
-	}
-	p.Version = have.Version
-	if !reflect.DeepEqual(p, *have) {
-		p.Version++
-	}
-	return &p
+func (p *Plan) Highest() message.Priority {
+	highest, _ := message.ParsePriority(p.HighestPriority)
+	return highest
 }
 
-// DeletePlan deletes a plan that no account is on.
-type DeletePlan struct {
-	Name string `json:"name"`
-	If   string `json:"if,omitzero"`
-	By   string `json:"by"`
+// Normal returns the plan in the one form that equal plans have: defaults filled in, channels
+// sorted, each once. It shares no memory with p.
+func (p Plan) Normal() Plan {
+	p.Mode = cmp.Or(p.Mode, ModeEnforce)
+	p.HighestPriority = cmp.Or(p.HighestPriority, message.Critical.String())
+	p.Endpoints = cmp.Or(p.Endpoints, usualEndpoints)
+	p.Channels = slices.Compact(slices.Sorted(slices.Values(p.Channels))) // nil if there are none
+	p.Senders = append([]string(nil), p.Senders...)
+	return p
 }
 
-func (s *State) DeletePlan(c DeletePlan) Result {
-	have := s.Tiers[c.Name]
-	if have == nil {
-		return NoPlan(c.Name)
+// Validate refuses a plan with a limit of 0: the limiter divides by the rate.
+func (p Plan) Validate() error {
+	if min(p.RequestsPerMinute, p.Burst, p.Concurrent) < 1 {
+		return fmt.Errorf("plan %q: its limits must be at least 1", p.Name)
 	}
-	if !isVersion(c.If, have.Version) {
-		return outdated("plan " + c.Name)
-	}
-	if reason := s.inUse(c.Name); reason != "" {
-		return refuse(problem.InUse, "plan %s %s", c.Name, reason)
-	}
-	delete(s.Tiers, c.Name)
-	s.ChangedBy = c.By
-	return Result{}
+	return nil
 }
 
-// NoPlan is the refusal if there is no plan of that name.
-func NoPlan(name string) Result {
-	return refuse(problem.NotFound,
-		"there is no plan %s; `forebay plan list` shows those there are", name)
+// ETag returns the plan's version as an HTTP entity tag.
+func (p Plan) ETag() string { return fmt.Sprintf("%q", fmt.Sprint(p.Version)) }
+
+const (
+	usualSize    = 16 << 10 // bytes: few messages are larger
+	maxPerDay    = 16 << 40 // as in the rule for Plan.BytesPerDay
+	listedByRate = 1000
+)
+
+// StoredPerDay returns how many bytes an account on the plan may store in a day, and 0 if it may
+// store any number. If the plan leaves that to the appliance, they are enough for as many messages
+// as it allows, with 16 KiB each. window is that in which RequestsPerMinute are counted.
+func (p *Plan) StoredPerDay(window time.Duration) int64 {
+	if p.BytesPerDay != message.AutoSize {
+		return int64(p.BytesPerDay)
+	}
+	messages := float64(p.RequestsPerMinute) * float64(24*time.Hour) / float64(window)
+	return int64(min(maxPerDay, messages*usualSize))
 }
 
-// PlansAfter returns the plans as they are after a change of the configuration. It makes, changes
-// and deletes those in which the two configurations differ, and no others: so a restart or a reload
-// undoes nothing that the API has done. kept says, by name, why plans are not deleted.
-func (s *State) PlansAfter(before, after map[string]message.Plan) (
-	plans map[string]*message.Plan, kept map[string]string) {
-	plans, kept = maps.Clone(s.Tiers), map[string]string{}
-	for name, p := range after {
-		if !reflect.DeepEqual(p, before[name]) {
-			plans[name] = replaces(plans[name], p)
-		}
-	}
-	for name := range before {
-		if _, stays := after[name]; stays {
-			continue
-		}
-		if reason := s.inUse(name); reason != "" {
-			kept[name] = reason
-		} else {
-			delete(plans, name)
-		}
-	}
-	return plans, kept
-}
-
-// inUse returns why a plan can't be deleted, or "" if no account is on it.
-func (s *State) inUse(plan string) string {
-	var n int
-	var first message.AccountID
-	for id, r := range s.Records {
-		if r.Tier != plan {
-			continue
-		}
-		n++
-		if first == "" || id < first {
-			first = id
-		}
-	}
-	if n == 0 {
-		return ""
-	}
-	users := fmt.Sprintf("%d accounts, %s among them", n, first.Name())
-	if n == 1 {
-		users = "account " + first.Name().String()
-	}
-	const text = "is in use by %s, and stays until no account has it: move each to another " +
-		"plan (`forebay account set %s --tier …`), then try again"
-	return fmt.Sprintf(text, users, first.Name())
-}
+// MostListed returns how many addresses an account on the plan may have on its suppression list.
+// Those that bounces, complaints and recipients add count, but are never refused.
+func (p *Plan) MostListed() int { return listedByRate * p.RequestsPerMinute }

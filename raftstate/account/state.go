@@ -16,7 +16,7 @@ import (
 // as JSON. After reading one, call Index.
 type State struct {
 	// Tiers are the plans. Each is replaced as a whole, and never changed.
-	Tiers map[string]*message.Plan `json:"plans"`
+	Tiers map[string]*Plan `json:"plans"`
 	// Records are the accounts. That of "" has the platform keys, and no plan.
 	Records map[message.AccountID]*Record `json:"accounts"`
 	// Former has the deleted accounts by their ids, with the secrets that sign their remaining
@@ -50,12 +50,12 @@ type Result struct {
 	Err     *problem.Problem
 	Account Account
 	Key     Key
-	Plan    *message.Plan // must not be changed
+	Plan    *Plan // must not be changed
 }
 
 func NewState() *State {
 	return &State{
-		Tiers:     map[string]*message.Plan{},
+		Tiers:     map[string]*Plan{},
 		Records:   map[message.AccountID]*Record{"": {Keys: map[string]Key{}}},
 		Former:    map[message.AccountID]message.WebhookSecret{},
 		Operators: map[string]Operator{},
@@ -363,7 +363,7 @@ func (s *State) Accounts(now time.Time) []Account {
 // Key returns a key with its account and the account's plan, which must not be changed. For a
 // platform key, it is the account that has the name. Whatever does not exist is returned as its
 // zero value.
-func (s *State) Key(id string, name message.AccountName) (k Key, a Account, plan *message.Plan) {
+func (s *State) Key(id string, name message.AccountName) (k Key, a Account, plan *Plan) {
 	r := s.owner(id)
 	if r != nil {
 		k = r.Keys[id]

@@ -19,10 +19,10 @@ import (
 	"forebay/wal/message"
 )
 
-func basic(names ...string) map[string]message.Plan {
-	plans := map[string]message.Plan{}
+func basic(names ...string) map[string]Plan {
+	plans := map[string]Plan{}
 	for _, n := range names {
-		plans[n] = message.Plan{Name: n, RequestsPerMinute: 100, Burst: 20, Concurrent: 10}.Normal()
+		plans[n] = Plan{Name: n, RequestsPerMinute: 100, Burst: 20, Concurrent: 10}.Normal()
 	}
 	return plans
 }
@@ -96,7 +96,7 @@ func do[C any](apply func(*State, C) Result, c C) change {
 
 // model says the same as State with nothing but lists.
 type model struct {
-	plans    []message.Plan
+	plans    []Plan
 	accounts []Account
 	former   []string
 	keys     []Key
@@ -104,7 +104,7 @@ type model struct {
 }
 
 func (m *model) hasPlan(name string) bool {
-	return slices.ContainsFunc(m.plans, func(p message.Plan) bool { return p.Name == name })
+	return slices.ContainsFunc(m.plans, func(p Plan) bool { return p.Name == name })
 }
 
 func (m *model) account(id string) int {
@@ -124,8 +124,8 @@ func (m *model) apply(cmd any) problem.Code {
 		if slices.ContainsFunc(m.accounts, func(a Account) bool { return a.Tier == c.Name }) {
 			return problem.InUse
 		}
-		m.plans = slices.DeleteFunc(m.plans, func(p message.Plan) bool { return p.Name == c.Name })
-		m.plans = append([]message.Plan(nil), m.plans...) // nil if there are none
+		m.plans = slices.DeleteFunc(m.plans, func(p Plan) bool { return p.Name == c.Name })
+		m.plans = append([]Plan(nil), m.plans...) // nil if there are none
 	case CreateAccount:
 		for n := 2; slices.Contains(m.former, c.ID); n++ {
 			c.ID = fmt.Sprintf("%s~%d", strings.Split(c.ID, "~")[0], n)
@@ -260,7 +260,7 @@ func commands() *rapid.Generator[change] {
 			return do((*State).CreateKey, Key{ID: keys.Draw(t, "key"),
 				Account: rapid.OneOf(ids, rapid.Just("")).Draw(t, "id"), Secrets: []Secret{{Hash: Hash{1, 2}}}, Label: names.Draw(t, "label"),
 				Test:   rapid.Bool().Draw(t, "test"),
-				Rights: rapid.SampledFrom([]string{"", message.RightSend, message.RightRead}).Draw(t, "rights"),
+				Rights: rapid.SampledFrom([]string{"", RightSend, RightRead}).Draw(t, "rights"),
 				TTL:    rapid.SampledFrom([]int64{0, 1, 2}).Draw(t, "ttl"), CreatedAt: moment.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) change {
@@ -306,7 +306,7 @@ func TestStateAgreesWithModel(t *testing.T) {
 }
 
 func agree(t *rapid.T, s *State, m *model) {
-	slices.SortFunc(m.plans, func(a, b message.Plan) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(m.plans, func(a, b Plan) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(m.accounts, func(a, b Account) int { return cmp.Compare(a.ID, b.ID) })
 	slices.SortFunc(m.keys, func(a, b Key) int { return cmp.Compare(a.ID, b.ID) })
 	got := model{secrets: map[string]message.WebhookSecret{}}
@@ -348,7 +348,7 @@ func agree(t *rapid.T, s *State, m *model) {
 
 // trim makes empty lists nil.
 func trim(m model) model {
-	return model{append([]message.Plan(nil), m.plans...), append([]Account(nil), m.accounts...), append([]string(nil), m.former...),
+	return model{append([]Plan(nil), m.plans...), append([]Account(nil), m.accounts...), append([]string(nil), m.former...),
 		append([]Key(nil), m.keys...), m.secrets}
 }
 
@@ -462,7 +462,7 @@ func TestTheLastChangeOfAPlanCounts(t *testing.T) {
 	}
 	edited := basic("basic")["basic"]
 	edited.RequestsPerMinute = 9
-	s.Tiers, _ = s.PlansAfter(basic("basic"), map[string]message.Plan{"basic": edited})
+	s.Tiers, _ = s.PlansAfter(basic("basic"), map[string]Plan{"basic": edited})
 	if s.Tiers["basic"].RequestsPerMinute != 9 {
 		t.Errorf("after a file that has changed the plan: %+v", s.Tiers["basic"])
 	}

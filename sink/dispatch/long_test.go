@@ -9,12 +9,13 @@ import (
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/retry"
 )
 
 // waitsFor answers like a relay that needs so long after the whole mail has come.
 func waitsFor(long time.Duration) func(context.Context, *sink.Delivery) error {
 	return func(ctx context.Context, _ *sink.Delivery) error {
-		if sink.Wait(ctx, long) == nil {
+		if retry.Wait(ctx, long) == nil {
 			return nil
 		}
 		return sink.Answer{End: sink.EndUnknown, Health: breaker.Failure, Code: "code"}.Err("", 0, ctx.Err())

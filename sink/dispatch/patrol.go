@@ -7,6 +7,7 @@ import (
 
 	"forebay/sink"
 	"forebay/sink/anomaly"
+	"forebay/sink/retry"
 )
 
 const (
@@ -58,7 +59,7 @@ func (d *Dispatcher) Overdue() (all []sink.Stuck) {
 
 // runPatrol looks for overdue messages until ctx ends.
 func (d *Dispatcher) runPatrol(ctx context.Context) {
-	_ = sink.Repeat(ctx, patrolEvery, patrolEvery, func() {
+	_ = retry.Repeat(ctx, patrolEvery, patrolEvery, func() {
 		caught := d.findSuspects(ctx, time.Now())
 		if len(caught) > 0 {
 			d.patrol.net.Caught("a delivery is not sent, although nothing holds it or comes first",

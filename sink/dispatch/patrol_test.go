@@ -11,6 +11,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/anomaly"
 	"forebay/sink/dispatch"
+	"forebay/sink/retry"
 )
 
 // forgetful is a store whose reader finds nothing: what is ready there doesn't get into memory.
@@ -38,7 +39,7 @@ func TestOverdue(t *testing.T) {
 		return nil
 	}
 	slowly := func(d time.Duration) *receiver {
-		return &receiver{answer: func(ctx context.Context, _ *sink.Delivery) error { return sink.Wait(ctx, d) }}
+		return &receiver{answer: func(ctx context.Context, _ *sink.Delivery) error { return retry.Wait(ctx, d) }}
 	}
 	t.Run("lost to memory", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 const (
@@ -61,7 +62,7 @@ func (r *reader) step(ctx context.Context, do func() (did bool, err error)) {
 	case err != nil:
 		r.busy = true
 		r.noteFailure(ctx, err)
-		_ = sink.Wait(ctx, storeBackoff.Delay(r.failures, rand.Uint64()))
+		_ = retry.Wait(ctx, storeBackoff.Delay(r.failures, rand.Uint64()))
 	case did:
 		r.busy = true
 		r.noteSuccess()

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -23,7 +24,7 @@ func server(fetches *atomic.Int32) func(ctx context.Context, url string, most in
 		}
 		fetches.Add(1)
 		gone := sink.Answer{End: sink.EndLater, Code: "attachment_unavailable"}
-		if err := sink.Wait(ctx, seconds*time.Second); err != nil {
+		if err := retry.Wait(ctx, seconds*time.Second); err != nil {
 			return nil, gone.Err("", 0, err)
 		}
 		if size > most {
@@ -133,7 +134,7 @@ func TestFilesAreShared(t *testing.T) {
 						if end == sink.EndSent {
 							return
 						}
-						_ = sink.Wait(w.run, max(after, time.Second))
+						_ = retry.Wait(w.run, max(after, time.Second))
 					}
 				})
 				synctest.Wait() // next is not guarded

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/sink/sinktest"
 )
 
@@ -26,7 +26,7 @@ func TestFewTryToConnect(t *testing.T) {
 		for i := range 50 {
 			callers.Go(func() {
 				// The callers take turns, so that they need few connections while the database is up.
-				for pause := time.Duration(i) * 20_100 * time.Microsecond; sink.Wait(ctx, pause) == nil; {
+				for pause := time.Duration(i) * 20_100 * time.Microsecond; retry.Wait(ctx, pause) == nil; {
 					pause = time.Second
 					if _, err := w.Count(ctx, 1, 1, 10); err != nil {
 						pause = 10 * time.Millisecond

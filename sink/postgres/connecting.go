@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 // connecting keeps the calls that find no connection from all trying to make one at a server that
@@ -25,7 +25,7 @@ type connecting struct {
 	until    time.Time  // no call tries before
 }
 
-var callBackoff = sink.Backoff{Base: 50 * time.Millisecond, Max: time.Second}
+var callBackoff = retry.Backoff{Base: 50 * time.Millisecond, Max: time.Second}
 
 // withheld is the error of a call that has not tried to connect, with the reason why it would fail.
 type withheld struct{ error }

@@ -10,7 +10,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"forebay/raftstate/fence"
-	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 // History is what a group of appliances knows of its database: see package history.
@@ -130,7 +130,7 @@ func (o *follower) enter(ctx context.Context, conn *pgconn.PgConn) error {
 	for end := time.Now().Add(markWait); ; {
 		err := o.follow(ctx, conn, true)
 		late := !errors.Is(err, fence.MarkMissing) || time.Now().After(end)
-		if late || sink.Wait(ctx, markLook) != nil {
+		if late || retry.Wait(ctx, markLook) != nil {
 			return err
 		}
 	}

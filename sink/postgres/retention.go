@@ -14,13 +14,14 @@ import (
 	"github.com/jackc/pgx/v5/pgtype/zeronull"
 
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
 // maintain does every minute what the tables need, until ctx ends. Whatever fails is done a minute
 // later.
 func (db *database) maintain(ctx context.Context) {
-	_ = sink.Repeat(ctx, 0, time.Minute, func() {
+	_ = retry.Repeat(ctx, 0, time.Minute, func() {
 		err := errors.Join(db.do(ctx, "create partitions", db.prepareDays), db.sumUsage(ctx))
 		now, errClock := db.sureOf(ctx, time.Now())
 		if errClock == nil {

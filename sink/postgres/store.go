@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -56,7 +57,7 @@ func (s *Store) Take(ctx context.Context) error {
 		return nil
 	}
 	s.told.Store(true)
-	sink.Signal(s.kick)
+	retry.Signal(s.kick)
 	return sink.AwaitUp(ctx, s)
 }
 

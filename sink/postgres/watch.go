@@ -17,6 +17,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -29,7 +30,7 @@ const (
 
 const fullLately = time.Minute // how long an error about a full disk explains what follows
 
-var connectBackoff = sink.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Second} // between attempts to connect
+var connectBackoff = retry.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Second} // between attempts to connect
 
 // watch makes what the database lacks, looks at it every second, and makes the owner's beats.
 type watch struct {
@@ -92,7 +93,7 @@ func (w *watch) prepare(ctx context.Context) error {
 		w.complain(err)
 		w.setDown(err)
 		w.own.Reset() // the primary may be another host by then
-		if sink.Wait(ctx, connectBackoff.Delay(n, rand.Uint64())) != nil {
+		if retry.Wait(ctx, connectBackoff.Delay(n, rand.Uint64())) != nil {
 			return nil
 		}
 	}

@@ -15,6 +15,7 @@ import (
 
 	"forebay/raftstate/breaker"
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -27,7 +28,7 @@ func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error) {
 	case "failed":
 		answer = sink.Answer{End: sink.EndRefused}.As("recipient_unreachable", "test messages to this recipient always fail")
 	case "slow":
-		if sink.Wait(ctx, 3*time.Second) != nil {
+		if retry.Wait(ctx, 3*time.Second) != nil {
 			answer = sink.Answer{End: sink.EndLater, Health: breaker.Failure}.As("channel_timeout", "the attempt took too long")
 		}
 	case "throttled":

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 // TestSwitchingProtocols: a receiver that answers 101, which nobody asked for, and
@@ -25,7 +25,7 @@ func TestSwitchingProtocols(t *testing.T) {
 				_ = r.Body.Close()
 			}
 			_, _ = conn.Write([]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: anything\r\n\r\n"))
-			_ = sink.Wait(t.Context(), time.Hour)
+			_ = retry.Wait(t.Context(), time.Hour)
 		}()
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, newSecret)
 		began := time.Now()

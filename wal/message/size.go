@@ -5,7 +5,6 @@ import (
 	"math"
 	"strconv"
 	"strings"
-	"time"
 )
 
 // Size is a number of bytes. As a text, it is such as 256KiB.
@@ -60,27 +59,6 @@ func ParseSize(text string) (Size, error) {
 	return 0, errors.New("not a size; write bytes or a whole number of KiB, MiB, GiB or TiB, " +
 		"for example 256KiB")
 }
-
-const (
-	usualSize    = 16 << 10 // bytes: few messages are larger
-	maxPerDay    = 16 << 40 // as in the rule for Plan.BytesPerDay
-	listedByRate = 1000
-)
-
-// StoredPerDay returns how many bytes an account on the plan may store in a day, and 0 if it may
-// store any number. If the plan leaves that to the appliance, they are enough for as many messages
-// as it allows, with 16 KiB each. window is that in which RequestsPerMinute are counted.
-func (p *Plan) StoredPerDay(window time.Duration) int64 {
-	if p.BytesPerDay != AutoSize {
-		return int64(p.BytesPerDay)
-	}
-	messages := float64(p.RequestsPerMinute) * float64(24*time.Hour) / float64(window)
-	return int64(min(maxPerDay, messages*usualSize))
-}
-
-// MostListed returns how many addresses an account on the plan may have on its suppression list.
-// Those that bounces, complaints and recipients add count, but are never refused.
-func (p *Plan) MostListed() int { return listedByRate * p.RequestsPerMinute }
 
 const (
 	callbacks    = 4   // how many status changes of a message are usually reported

@@ -12,7 +12,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/httpapi/admin"
-	"forebay/wal/message"
+	"forebay/raftstate/account"
 )
 
 // TestHelp: every command and every flag is explained, every command has an example, and each of those is a valid command line.
@@ -62,7 +62,7 @@ func TestHelp(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for f := range reflect.TypeFor[message.Plan]().Fields() {
+	for f := range reflect.TypeFor[account.Plan]().Fields() {
 		name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
 		if set.Flag(strings.ReplaceAll(name, "_", "-")) == nil && name != "name" && name != "version" {
 			t.Errorf("`plan set` can't set %s", name)

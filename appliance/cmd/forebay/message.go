@@ -18,7 +18,7 @@ import (
 	"forebay/appliance/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -74,7 +74,7 @@ func messageFollowCommand(a *app) *cobra.Command {
 			if arrived || cell(v["final"]) == "yes" {
 				return nil
 			}
-			_ = sink.Wait(ctx, followEvery)
+			_ = retry.Wait(ctx, followEvery)
 		}
 	}))
 }
@@ -187,7 +187,7 @@ func requeue(
 	}
 	var next time.Time
 	for step := range slices.Chunk(order.IDs, rate) {
-		if err := sink.Wait(ctx, time.Until(next)); err != nil {
+		if err := retry.Wait(ctx, time.Until(next)); err != nil {
 			return total, err
 		}
 		began := time.Now()

@@ -33,7 +33,7 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
-	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/disk"
 )
 
@@ -195,7 +195,7 @@ func serveAgain(ctx context.Context, a *app, serve func() error) error {
 		wait := waitAfter(info.Size())
 		fmt.Fprintf(a.stderr, "forebay: the last %d starts have failed; trying again in %v "+
 			"(at once with `systemctl restart forebay`)\n", info.Size(), wait)
-		if sink.Wait(ctx, wait) != nil {
+		if retry.Wait(ctx, wait) != nil {
 			lives()
 			return nil
 		}

@@ -24,8 +24,8 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/roster"
-	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/retry"
 	"forebay/wal"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
@@ -72,7 +72,7 @@ func watchStatus(ctx context.Context, a *app, c *admin.Client) error {
 		} else if err := screen(a.stdout, s, err); err != nil {
 			return err
 		}
-		_ = sink.Wait(ctx, time.Second)
+		_ = retry.Wait(ctx, time.Second)
 	}
 }
 
@@ -222,7 +222,7 @@ func untilGone(
 		case err != nil && !errors.As(err, new(*problem.Problem)) && !holdsData(a):
 			return false, context.Cause(ctx)
 		}
-		if err := sink.Wait(ctx, 100*time.Millisecond); err != nil {
+		if err := retry.Wait(ctx, 100*time.Millisecond); err != nil {
 			return false, err
 		}
 	}

@@ -1,4 +1,4 @@
-package sink_test
+package retry_test
 
 import (
 	"math"
@@ -7,7 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/sink"
+	"forebay/sink/retry"
 )
 
 // TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap: a delay lies between half
@@ -15,7 +15,7 @@ import (
 // reach all of that range in order.
 func TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		b := sink.Backoff{Base: time.Duration(rapid.Int64Range(1, math.MaxInt64).Draw(t, "base"))}
+		b := retry.Backoff{Base: time.Duration(rapid.Int64Range(1, math.MaxInt64).Draw(t, "base"))}
 		b.Max = time.Duration(rapid.Int64Range(int64(b.Base), math.MaxInt64).Draw(t, "max"))
 		attempt := rapid.IntRange(1, math.MaxInt32).Draw(t, "attempt")
 		if rapid.Bool().Draw(t, "early") {
@@ -49,7 +49,7 @@ func TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap(t *testing.T) {
 // its tenth of the delays, so that those who failed together part.
 func TestProperty10_JitterIsUniform(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		b := sink.Backoff{Base: time.Millisecond, Max: time.Minute}
+		b := retry.Backoff{Base: time.Millisecond, Max: time.Minute}
 		attempt := rapid.IntRange(1, 40).Draw(t, "attempt")
 		ceiling := b.Ceiling(attempt)
 		var tenth [10]int
@@ -71,7 +71,7 @@ func TestProperty10_JitterIsUniform(t *testing.T) {
 // the latest after four hours more. A day costs few attempts.
 func TestProperty10_RetriesComeSoonAfterAnOutage(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		b := sink.Backoff{Base: time.Second, Max: 4 * time.Hour}
+		b := retry.Backoff{Base: time.Second, Max: 4 * time.Hour}
 		outage := time.Duration(rapid.Int64Range(0, int64(72*time.Hour)).Draw(t, "outage"))
 		if rapid.Bool().Draw(t, "short") {
 			outage %= 10 * time.Minute
