@@ -56,7 +56,7 @@ var followed = map[string]map[string]string{
 		"restore --part raft --empty": "TestAdviceInACluster",
 		"restore FILE --part raft":    "TestPartsOfADataDirectory",
 	},
-	"raftstate/account": {"account set % --tier …": "TestReloadOfAPlanInUse",
+	"raftstate/account": {"account set % --plan …": "TestReloadOfAPlanInUse",
 		"account set ID": "TestAdminCommands", "token revoke NAME": "TestRoles"},
 	"raftstate/peernet": {"cluster certs": "TestWhoIsLetIn", "restore --part raft --empty": "TestBeginAnewInAnotherGroup"},
 	"raftstate/roster":  {"cluster remove %": "TestAdviceInACluster"},

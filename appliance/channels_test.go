@@ -22,7 +22,7 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 		file, list string // the first group of the pattern has the names, each time it is found
 		has        func(message.Channel) bool
 	}{
-		{"wal/message/plan.go", `json:"channels,omitzero" oneof:"(.*?)"`, all},
+		{"raftstate/account/plan.go", `json:"channels,omitzero" oneof:"(.*?)"`, all},
 		{"httpapi/openapi.yaml", `enum: \[(store, .*)\]`, all},
 		{"httpapi/openapi.yaml", `sender: \{.*description: "(.*) only\.`, senders},
 		{"httpapi/admin/shapes.yaml", `enum: \[(store, .*)\]`, all},

@@ -127,7 +127,7 @@ func (a *Appliance) storeFigures(f figures) {
 func (a *Appliance) limitFigures(f figures) {
 	agreed, _ := a.group.Plans.Settings()
 	for _, p := range a.group.Plans.All() {
-		tier := "rate_limiting.tiers." + p.Name + "."
+		tier := "rate_limiting.plans." + p.Name + "."
 		f.add(tier+"requests_per_minute", p.RequestsPerMinute)
 		f.add(tier+"burst", p.Burst)
 		f.add(tier+"concurrent", p.Concurrent)

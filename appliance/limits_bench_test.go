@@ -44,7 +44,7 @@ func startLimitedCluster(b *testing.B, accounts int) *limitedCluster {
 	for n, address := range addresses {
 		p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_DATABASE_MAX_POOL_SIZE=8", "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_CONFIG="+c.file, fmt.Sprint("FOREBAY_NODE=", n+1),
 			"FOREBAY_CLUSTER_LISTEN="+address, "FOREBAY_CLUSTER_PEERS="+peers+"}",
-			"FOREBAY_RATE_LIMITING_TIERS={premium: {requests_per_minute: 1000, burst: 200, concurrent: 100}}")
+			"FOREBAY_RATE_LIMITING_PLANS={premium: {requests_per_minute: 1000, burst: 200, concurrent: 100}}")
 		p.Spawn()
 		c.nodes = append(c.nodes, p)
 	}

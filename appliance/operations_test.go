@@ -99,7 +99,7 @@ func TestOperationsAnswer(t *testing.T) {
 		keys, err := n.Admin.Keys(t.Context(), "acme")
 		must(t, "list the keys", err)
 		key := keys[0].ID
-		const newB = `{"id":"b","tier":"basic","name":"B"}`
+		const newB = `{"id":"b","plan":"basic","name":"B"}`
 		for _, step := range []struct {
 			request, body string
 			header        string // name: value
@@ -109,13 +109,13 @@ func TestOperationsAnswer(t *testing.T) {
 		}{
 			{"GET /accounts", "", "", 200, `{"data":[{"id":"acme",`, ""},
 			{"GET /accounts/none", "", "", 404, `"code":"not_found"`, ""},
-			{"POST /accounts", newB, "", 201, `{"id":"b","name":"B","tier":"basic"`,
-				"create an account (id: b, name: B, tier: basic)"},
+			{"POST /accounts", newB, "", 201, `{"id":"b","name":"B","plan":"basic"`,
+				"create an account (id: b, name: B, plan: basic)"},
 			{"POST /accounts", newB, "", 409, `"code":"exists"`, "create an account (id: b,"},
-			{"POST /accounts", `{"id":"c","tier":"gold"}`, "", 422, `"code":"unknown_tier"`, "create"},
-			{"PATCH /accounts/c", `{"tier":"basic"}`, "", 404, `"not_found"`, "change account c"},
-			{"PUT /accounts/c", `{"tier":"basic"}`, "", 201, `"id":"c"`, "change or create account c"},
-			{"PUT /accounts/c", `{"name":"C"}`, "", 200, `"name":"C","tier":"basic"`, "change or"},
+			{"POST /accounts", `{"id":"c","plan":"gold"}`, "", 422, `"code":"unknown_tier"`, "create"},
+			{"PATCH /accounts/c", `{"plan":"basic"}`, "", 404, `"not_found"`, "change account c"},
+			{"PUT /accounts/c", `{"plan":"basic"}`, "", 201, `"id":"c"`, "change or create account c"},
+			{"PUT /accounts/c", `{"name":"C"}`, "", 200, `"name":"C","plan":"basic"`, "change or"},
 			{"PUT /accounts/c", `{"name":"D"}`, `If-Match: "99999"`, 412, "", "change or"},
 			{"PATCH /accounts/c", `{"senders":"none"}`, "", 404, "there is no sender none", "change"},
 			{"PATCH /accounts/c", `{"suspended":true,"callback_url":"https://h.example/hunter2"}`, "",
@@ -165,7 +165,7 @@ func TestOperationsAnswer(t *testing.T) {
 				"let breaker webhook:[::1]:443 go"},
 			{"POST /breakers/email/kick", "", "", 404, `"not_found"`, "ask for a path"},
 			{"POST /receivers/none/try", "", "", 404, `"not_found"`, "send now what waits for none"},
-			{"GET /limits/acme", "", "", 200, `{"account":"acme","tier":"development"`, ""},
+			{"GET /limits/acme", "", "", 200, `{"account":"acme","plan":"development"`, ""},
 			{"GET /cluster", "", "", 200, `"members":[{`, ""},
 			{"DELETE /cluster/members/four", "", "", 404, "no such node", "remove node four from"},
 		} {
@@ -246,7 +246,7 @@ func TestOperationsTakeOnlyNamesForAccounts(t *testing.T) {
 					refused(filled(op.Route, name), "")
 				}
 			}
-			refused("POST /accounts", `{"id":"`+name+`","tier":"basic"}`)
+			refused("POST /accounts", `{"id":"`+name+`","plan":"basic"}`)
 			if name == "" { // elsewhere it may be left out
 				continue
 			}
@@ -295,9 +295,9 @@ func TestRoles(t *testing.T) {
 
 		// Callbacks name recipients, whom the role billing must not read.
 		for request, body := range map[string]string{
-			"POST /accounts":       `{"id":"b","tier":"basic"`,
-			"PUT /accounts/acme":   `{"tier":"basic"`,
-			"PATCH /accounts/acme": `{"tier":"basic"`,
+			"POST /accounts":       `{"id":"b","plan":"basic"`,
+			"PUT /accounts/acme":   `{"plan":"basic"`,
+			"PATCH /accounts/acme": `{"plan":"basic"`,
 		} {
 			const redirect = `,"callback_url":"https://shop.example/"}`
 			if got := operate(ops, request, body+redirect, tokens[admin.Billing]...); got.Code != 403 {

@@ -152,7 +152,7 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 		if _, ok := n.InForce(l.Key); l.Change != "restart" && !ok && proof(l.Key) == "" && !(pg == nil && slices.Contains(needsDatabase, l.Key)) {
 			t.Errorf("%s [%s]: nothing proves that it changes: give it a figure (InForce) or a test (provedBy)", l.Key, l.Change)
 		}
-		if slices.Contains(notAlone, l.Key) || strings.HasSuffix(l.Key, ".senders") || strings.HasPrefix(l.Key, "rate_limiting.tiers.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
+		if slices.Contains(notAlone, l.Key) || strings.HasSuffix(l.Key, ".senders") || strings.HasPrefix(l.Key, "rate_limiting.plans.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
 			continue // the last ones: this test's variables say them
 		}
 		if section, _, _ := strings.Cut(l.Key, "."); pg != nil && section != "database" && section != "buffer" && section != "memory" {
@@ -261,7 +261,7 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 			add("http.idle_timeout", duration(10*time.Second, time.Hour))
 			add("database.retention", duration(24*time.Hour, 90*24*time.Hour))
 			add("circuit_breaker.failure_threshold", number(1, 1000))
-			add("rate_limiting.tiers.basic.burst", number(1, 1000))
+			add("rate_limiting.plans.basic.burst", number(1, 1000))
 			return list
 		}
 		invalid := []setting{{"buffer.capacity", "0"}, {"buffer.batch_size", "many"}, {"http.read_timeout", "5"}, {"http.max_body_bytes", "3MiB"},
@@ -340,7 +340,7 @@ func reloadUnderLoad(t *testing.T, reloads int) {
 	n, f := appliancetest.StartUnwatched(t, "")
 	for i := range reloads {
 		k := i % 10
-		f.Write(fmt.Sprintf("http: {max_body_bytes: %dKiB, read_timeout: %ds, idle_timeout: %ds, max_connections: %d}\nbuffer: {capacity: %d, batch_size: %d, batch_timeout: %dms}\nrate_limiting: {tiers: {basic: {burst: %d}}}\n",
+		f.Write(fmt.Sprintf("http: {max_body_bytes: %dKiB, read_timeout: %ds, idle_timeout: %ds, max_connections: %d}\nbuffer: {capacity: %d, batch_size: %d, batch_timeout: %dms}\nrate_limiting: {plans: {basic: {burst: %d}}}\n",
 			4+k, 5+k, 60+k, 5000+k, 1000+k, 100+k, 10+k, 20+k))
 		var requests sync.WaitGroup
 		for client := range 5 {

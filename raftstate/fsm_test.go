@@ -56,7 +56,7 @@ func TestNoEntryEndsANode(t *testing.T) {
 		"unknown kind":  {kind: "later", body: []byte("{}")},
 		"unknown field": {kind: "delete_account", body: []byte(`{"id":"a","soft":true}`)},
 		"half a body":   {kind: "create_key", body: []byte("{")},
-		"no rate":       {kind: "settings", body: []byte(`{"settings":{"rate_limiting":{"window":"1s","tiers":{"basic":{}}}}}`)},
+		"no rate":       {kind: "settings", body: []byte(`{"settings":{"rate_limiting":{"window":"1s","plans":{"basic":{}}}}}`)},
 		"no window":     {kind: "settings", body: []byte(`{"settings":{}}`)},
 	}
 	for name, c := range entries {
@@ -66,7 +66,7 @@ func TestNoEntryEndsANode(t *testing.T) {
 	}
 	for name := range commandKinds {
 		for _, body := range []string{"", "null", "{}", "[]", "7",
-			`{"settings":{"rate_limiting":{"window":"-1s","tiers":{"":{}}}}}`,
+			`{"settings":{"rate_limiting":{"window":"-1s","plans":{"":{}}}}}`,
 			`{"items":[{}],"entries":[{}]}`,
 			`{"seq":1,"entries":[{"account":"a","spent":-9223372036854775808}]}`} {
 			entries[name+" "+body] = command{kind: name, body: []byte(body)}
@@ -76,7 +76,7 @@ func TestNoEntryEndsANode(t *testing.T) {
 	long[commandHead-1] = 255 // a name that is longer than all
 	for name, c := range entries {
 		m := wholeFSM(t)
-		good := command{kind: "update_account", body: []byte(`{"id":"good","tier":"basic","secret":"s"}`)}
+		good := command{kind: "update_account", body: []byte(`{"id":"good","plan":"basic","secret":"s"}`)}
 		plans := command{kind: "settings", body: jsonOf(t, configure{Settings: settings("basic")})}
 		applyAll(m, logOf(6, plans), logOf(7, c), &raft.Log{Index: 8, Type: raft.LogCommand, Data: reversion(long, firstVersion)},
 			logOf(9, plans), logOf(10, good))

@@ -24,7 +24,7 @@ type RateLimiting struct {
 	Distributed bool         `json:"distributed" default:"true" change:"cluster"`
 	Window      account.Span `json:"window" default:"1m" range:"1s 1h" change:"cluster"`
 	// Tiers are the plans in the files. The API changes plans too: Plans.All has those in force.
-	Tiers map[string]account.Plan `json:"tiers" change:"cluster"`
+	Tiers map[string]account.Plan `json:"plans" change:"cluster"`
 }
 
 // Normal returns the keys in the one form that equal values have, in which each plan has its name.

@@ -291,13 +291,13 @@ func healthy() object {
 			{"name": "whatsapp", "rate": 61.3, "breaker": "closed", "queued": 6, "in_flight": 6, "parked": 0, "sent": 5_403_117, "failed": 960}},
 		"breakers": []object{{"name": "webhook", "state": "closed"}, {"name": "email", "state": "closed", "failures": 0, "generation": 4}, {"name": "whatsapp", "state": "closed", "failures": 0, "generation": 2}, {"name": "webhook:hooks.example.com", "state": "closed", "failures": 1, "generation": 9}},
 		"limiter": object{"mode": "distributed", "leases": 214, "commands_per_second": 11.2, "limited": 18213, "top_accounts": []object{
-			{"account": "northwind", "tier": "enterprise", "rate": 7420, "limit": 10000}, {"account": "acme", "tier": "premium", "rate": 934, "limit": 1000}, {"account": "initech", "tier": "basic", "rate": 61, "limit": 100}}},
+			{"account": "northwind", "plan": "enterprise", "rate": 7420, "limit": 10000}, {"account": "acme", "plan": "premium", "rate": 934, "limit": 1000}, {"account": "initech", "plan": "basic", "rate": 61, "limit": 100}}},
 		"raft": object{"role": "leader", "term": 14, "leader": 1, "members": []object{
 			member(1, "leader", 1284.6, 285, 48), member(2, "voter", 1301.2, 301, 61), member(3, "voter", 1266.9, 254, 44)}},
 		"memory": object{"used_bytes": 612 << 20, "limit_bytes": 2 << 30},
 		"config": object{"version": 12, "loaded_at": ago(26 * time.Hour), "history": []object{
 			{"version": 12, "at": ago(26 * time.Hour), "who": "uid=0(root)", "source": "reload", "outcome": "applied", "changed": []string{"buffer.batch_size"}},
-			{"version": 11, "at": ago(75 * time.Hour), "who": "uid=0(root)", "source": "start", "outcome": "applied", "changed": []string{"rate_limiting.tiers.premium.burst"}}}},
+			{"version": 11, "at": ago(75 * time.Hour), "who": "uid=0(root)", "source": "start", "outcome": "applied", "changed": []string{"rate_limiting.plans.premium.burst"}}}},
 	}
 }
 

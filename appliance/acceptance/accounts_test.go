@@ -167,10 +167,10 @@ func createsOnce(t *testing.T, c *appliancetest.Cluster, token string) {
 		status                      int
 		want                        string
 	}{
-		{1, "PUT", "/accounts/shop", `{"tier":"basic","name":"Shop","senders":"nobody"}`, "", 404, "nobody"},
+		{1, "PUT", "/accounts/shop", `{"plan":"basic","name":"Shop","senders":"nobody"}`, "", 404, "nobody"},
 		{1, "GET", "/accounts/shop", "", "", 404, ""},
-		{1, "PUT", "/accounts/shop", `{"tier":"basic","name":"Shop","time_zone":"Europe/Berlin"}`, "", 201, `"name":"Shop"`},
-		{2, "PUT", "/accounts/shop", `{"tier":"basic","name":"Shop"}`, "", 200, `"time_zone":"Europe/Berlin"`},
+		{1, "PUT", "/accounts/shop", `{"plan":"basic","name":"Shop","time_zone":"Europe/Berlin"}`, "", 201, `"name":"Shop"`},
+		{2, "PUT", "/accounts/shop", `{"plan":"basic","name":"Shop"}`, "", 200, `"time_zone":"Europe/Berlin"`},
 		{2, "PATCH", "/accounts/shop", `{"name":"Store"}`, `If-Match "7"`, 412, `"outdated"`},
 		{1, "POST", "/accounts/shop/keys", `{"label":"a"}`, "Idempotency-Key k", 201, `"key":"fb_live_`},
 		{2, "POST", "/accounts/shop/keys", `{"label":"a"}`, "Idempotency-Key k", 200, `"label":"a"`},
@@ -320,7 +320,7 @@ func TestPlatform(t *testing.T) {
 			body          any
 			want          string
 		}{
-			{admin.Billing, "PATCH /accounts/user-7", map[string]string{"tier": "enterprise"}, `"tier":"enterprise"`},
+			{admin.Billing, "PATCH /accounts/user-7", map[string]string{"plan": "enterprise"}, `"plan":"enterprise"`},
 			{admin.Billing, "GET /messages?account=user-7", nil, "this token "},
 			{admin.Look, "GET /messages?account=user-7", nil, `"to":"user-7@example.org"`},
 			{admin.Look, "POST /erasures", tracking.Person{Account: "user-7"}, "this token "},
@@ -364,7 +364,7 @@ func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.Hook
 		body          any
 	}{
 		{admin.Billing, "PUT /plans/metered", map[string]any{"requests_per_minute": 1000, "burst": 1000, "concurrent": 100, "per_day": perDay}},
-		{admin.Administer, "PUT /accounts/metered", map[string]any{"tier": "metered", "time_zone": "Pacific/Kiritimati", "callback_url": hooks.URL + "/quota"}},
+		{admin.Administer, "PUT /accounts/metered", map[string]any{"plan": "metered", "time_zone": "Pacific/Kiritimati", "callback_url": hooks.URL + "/quota"}},
 		{admin.Administer, "POST /accounts/metered/keys", nil},
 	} {
 		var err error

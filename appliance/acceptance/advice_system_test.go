@@ -88,7 +88,7 @@ func TestAdviceInACluster(t *testing.T) {
 	for _, o := range nodes[1:] {
 		o.AwaitReady(time.Minute)
 	}
-	first.does("account create kept --tier test")
+	first.does("account create kept --plan test")
 	first.Key = strings.TrimSpace(first.does("key create kept"))
 	first.sends("before-", 30)
 
@@ -166,7 +166,7 @@ func TestAdviceOfRefusals(t *testing.T) {
 	t.Parallel()
 	p := operating{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_BUFFER_COPIES=2")}
 	backup := filepath.Join(t.TempDir(), "backup")
-	p.does("account create taken --tier test")
+	p.does("account create taken --plan test")
 	p.does("token create anna")
 	token := p.follows(p.advises("account list --server "+p.OpsURL, "token create"), "NAME", "ben --role look")
 	must(t, "write the token", os.WriteFile(backup+".token", []byte(token), 0o600))
@@ -177,7 +177,7 @@ func TestAdviceOfRefusals(t *testing.T) {
 		fill         []string
 		then         string // works afterwards; empty means line
 	}{
-		{"account create taken --tier test", "account set", []string{"ID", "taken --name Taken"}, "account show taken"},
+		{"account create taken --plan test", "account set", []string{"ID", "taken --name Taken"}, "account show taken"},
 		{"token create anna", "token revoke", []string{"NAME", "anna"}, ""},
 		{"send --url " + p.URL + " text", "key create", []string{"ACCOUNT", "taken"}, "key list taken"},
 		{"status", "breaker auto whatsapp", nil, ""},
@@ -192,7 +192,7 @@ func TestAdviceOfRefusals(t *testing.T) {
 	}
 
 	// A plan that is in use was taken out of the configuration.
-	p.Set("FOREBAY_RATE_LIMITING_TIERS={other: {requests_per_minute: 100, burst: 10, concurrent: 10}}")
+	p.Set("FOREBAY_RATE_LIMITING_PLANS={other: {requests_per_minute: 100, burst: 10, concurrent: 10}}")
 	p.Start()
 	for range 2 { // accounts have it, and one is named at a time
 		p.follows(p.advises("config reload", "account set"), "…", "other")

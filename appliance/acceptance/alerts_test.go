@@ -105,7 +105,7 @@ func apart(t *testing.T, c *appliancetest.Cluster) (agrees, differs *appliancete
 		// Node 3 is alone with its file, whichever file has won.
 		return slices.Equal(differ, []uint16{3}) || slices.Equal(agree, []uint16{3})
 	})
-	want := []string{"rate_limiting.window", "rate_limiting.tiers.basic", "circuit_breaker.failure_threshold", "circuit_breaker.recovery_time"}
+	want := []string{"rate_limiting.window", "rate_limiting.plans.basic", "circuit_breaker.failure_threshold", "circuit_breaker.recovery_time"}
 	if diff := gocmp.Diff(want, drift(t, c.Nodes[differ[0]])); diff != "" {
 		t.Errorf("drift (-want +got):\n%s", diff)
 	}

@@ -77,7 +77,7 @@ func TestClusterMembersByCommand(t *testing.T) {
 	t.Parallel()
 	const limit = 24
 	nodes, addresses := fourMachines(t, "FOREBAY_RATE_LIMITING_WINDOW=1h",
-		fmt.Sprintf("FOREBAY_RATE_LIMITING_TIERS={test: {requests_per_minute: 1000, burst: 1000, concurrent: 100}, "+
+		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={test: {requests_per_minute: 1000, burst: 1000, concurrent: 100}, "+
 			"small: {requests_per_minute: %d, burst: %[1]d, concurrent: 30}}", limit))
 	first, fourth := nodes[1], nodes[4]
 	appliancetest.Eventually(t, time.Minute, "the fourth runs, and is not ready before it is added", func() bool {
@@ -95,7 +95,7 @@ func TestClusterMembersByCommand(t *testing.T) {
 	fourth.AwaitReady(time.Minute)
 
 	// It takes changes and messages, and the limit is one.
-	fourth.does("account create small --tier small")
+	fourth.does("account create small --plan small")
 	key := strings.TrimSpace(fourth.does("key create small"))
 	spendOnAll(t, nodes[1:], key, limit)
 	showsLimits(t, nodes[1:], limit)
@@ -122,7 +122,7 @@ func TestClusterMembersByCommand(t *testing.T) {
 	nodes[3].Kill()
 	first.refused("cluster remove 2", 1, "no majority")
 	first.does("cluster remove 3")
-	first.does("account create after --tier test")
+	first.does("account create after --plan test")
 }
 
 // spendOnAll uses up a plan of so many messages on all nodes in turn: it is given
@@ -158,7 +158,7 @@ func spendOnAll(t *testing.T, nodes []operating, key string, limit int) {
 // of one that two nodes have served which of them holds what.
 func showsLimits(t *testing.T, nodes []operating, limit int) {
 	t.Helper()
-	nodes[0].does("account create served --tier test")
+	nodes[0].does("account create served --plan test")
 	key := strings.TrimSpace(nodes[0].does("key create served"))
 	const each = 3
 	for _, o := range nodes[1:3] {
@@ -211,5 +211,5 @@ func TestClusterOfOneHasNoMembersToChange(t *testing.T) {
 	o.refused("cluster remove 1", 1, "no majority")
 	o.refused("cluster remove 2", 1, "node 2 is not a member")
 	o.refused("cluster transfer", 1, "no other node that could lead")
-	o.does("account create after --tier test")
+	o.does("account create after --plan test")
 }

@@ -87,7 +87,7 @@ func TestAPlanBelongsToNobody(t *testing.T) {
 	const limits = "{requests_per_minute: 5, burst: 5, concurrent: 5}"
 	file := filepath.Join(t.TempDir(), "forebay.yaml")
 	write := func(text string) { must(t, "write the file", os.WriteFile(file, []byte(text), 0o600)) }
-	write("rate_limiting: {tiers: {gold: " + limits + "}}\n")
+	write("rate_limiting: {plans: {gold: " + limits + "}}\n")
 	p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_CONFIG="+file)
 	p.Start()
 	run := func(line string) string {
@@ -108,12 +108,12 @@ func TestAPlanBelongsToNobody(t *testing.T) {
 	for _, name := range []string{"copper", "tin", "lead"} {
 		run("plan set " + name + " --requests-per-minute 1 --burst 1 --concurrent 1")
 	}
-	run("account create smith --tier copper")
+	run("account create smith --plan copper")
 	out, err := p.Output("plan", "delete", "copper")
 	if err == nil || !strings.Contains(string(out), "in use by account smith") {
 		t.Errorf("a plan with an account is deleted: %v\n%s", err, out)
 	}
-	run("account set smith --tier basic")
+	run("account set smith --plan basic")
 	run("plan delete copper")
 	run("plan delete gold")
 	left := map[string]bool{"gold": false, "copper": false, "tin": true, "lead": true}
@@ -125,13 +125,13 @@ func TestAPlanBelongsToNobody(t *testing.T) {
 	has("after a restart and a reload", left)
 
 	p.Kill()
-	write("rate_limiting: {tiers: {gold: " + limits + "}}\nbuffer: {batch_sise: 1}\n")
+	write("rate_limiting: {plans: {gold: " + limits + "}}\nbuffer: {batch_sise: 1}\n")
 	p.Start()
-	write("rate_limiting: {tiers: {gold: " + limits + ", tin: " + limits + "}}\n")
+	write("rate_limiting: {plans: {gold: " + limits + ", tin: " + limits + "}}\n")
 	run("config reload")
 	has("after a start with a broken file", left)
 
-	write("rate_limiting: {tiers: {gold: " + limits + "}}\n")
+	write("rate_limiting: {plans: {gold: " + limits + "}}\n")
 	run("config reload")
 	has("after the file has lost one", map[string]bool{"tin": false, "lead": true})
 }

@@ -16,7 +16,7 @@ import (
 // leaves a plan alone that the API has changed meanwhile.
 func TestAChangedFileIsInTheRecordOfAllNodes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		const plans = "rate_limiting: {tiers: {development: {requests_per_minute: 1000, burst: 100, concurrent: 100}}}\n"
+		const plans = "rate_limiting: {plans: {development: {requests_per_minute: 1000, burst: 100, concurrent: 100}}}\n"
 		c, files := appliancetest.StartFileCluster(t, 3, plans)
 		ctx, one, two := t.Context(), c.Nodes[1], c.Nodes[2]
 		runs := func(texts ...string) {
@@ -47,7 +47,7 @@ func TestAChangedFileIsInTheRecordOfAllNodes(t *testing.T) {
 
 		result, err := one.Admin.RollbackConfig(ctx, first)
 		must(t, "roll back", err)
-		if result.Outcome != reload.Applied || !strings.Contains(result.Detail, "are not: rate_limiting.tiers.basic. ") {
+		if result.Outcome != reload.Applied || !strings.Contains(result.Detail, "are not: rate_limiting.plans.basic. ") {
 			t.Errorf("rollback: %+v", result)
 		}
 		runs("failure_threshold: 5\n", "burst: 77\n")

@@ -102,13 +102,13 @@ func TestReloadAnswers(t *testing.T) {
 // files say of the whole group, also if they have said so before.
 func TestReloadProposesToTheGroup(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		f := appliancetest.NewFile(t, "rate_limiting: {tiers: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
+		f := appliancetest.NewFile(t, "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
 		n := appliancetest.StartFile(t, f, nil)
 		_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccount{ID: "rich", Tier: "gold"})
 		must(t, "create an account", err)
 		f.Write("")
 		n.ReloadConfig()
-		if r := n.ReloadConfig(); r.Outcome != reload.Rejected || !slices.Equal(drift(t, n), []string{"rate_limiting.tiers.gold"}) {
+		if r := n.ReloadConfig(); r.Outcome != reload.Rejected || !slices.Equal(drift(t, n), []string{"rate_limiting.plans.gold"}) {
 			t.Errorf("with an account on the plan: %+v, drift %q", r, drift(t, n))
 		}
 		must(t, "delete the account", n.Admin.DeleteAccount(t.Context(), "rich", ""))
@@ -125,7 +125,7 @@ func TestReloadProposesToTheGroup(t *testing.T) {
 // the alert names it, and the answer says which accounts, and what to do; the rest of the file counts.
 func TestReloadOfAPlanInUse(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		const gold = "rate_limiting: {tiers: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n"
+		const gold = "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n"
 		f := appliancetest.NewFile(t, gold)
 		n := appliancetest.StartFile(t, f, nil)
 		for _, id := range []string{"rich", "poor"} {
@@ -135,8 +135,8 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		first := n.RunningConfig().Version
 		says := func(what string, r reload.Result, outcome string, applied ...string) {
 			t.Helper()
-			if r.Outcome != outcome || !slices.Equal(appliancetest.Keys(r.Applied), applied) || len(r.Rejected) != 1 || r.Rejected[0].Key != "rate_limiting.tiers.gold" ||
-				!strings.Contains(r.Rejected[0].Message, "2 accounts, poor among them") || !strings.Contains(r.Rejected[0].Message, "forebay account set poor --tier") {
+			if r.Outcome != outcome || !slices.Equal(appliancetest.Keys(r.Applied), applied) || len(r.Rejected) != 1 || r.Rejected[0].Key != "rate_limiting.plans.gold" ||
+				!strings.Contains(r.Rejected[0].Message, "2 accounts, poor among them") || !strings.Contains(r.Rejected[0].Message, "forebay account set poor --plan") {
 				t.Errorf("%s: %+v", what, r)
 			}
 		}
@@ -147,14 +147,14 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		says("reload", n.ReloadConfig(), reload.Rejected)
 		f.Write("buffer: {batch_size: 500}\n")
 		says("with another change", n.ReloadConfig(), reload.Applied, "buffer.batch_size")
-		if c := n.RunningConfig(); c.Version != first+1 || !slices.Equal(c.Drift, []string{"rate_limiting.tiers.gold"}) || !strings.Contains(c.YAML, "gold:") {
+		if c := n.RunningConfig(); c.Version != first+1 || !slices.Equal(c.Drift, []string{"rate_limiting.plans.gold"}) || !strings.Contains(c.YAML, "gold:") {
 			t.Errorf("running: version %d, drift %q\n%s", c.Version, c.Drift, c.YAML)
 		}
 		appliancetest.Eventually(t, time.Minute, "the alert says what to do", func() bool {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "ask for the status", err)
 			return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-				return a.Name == "config_drift" && strings.Contains(a.Summary, "rate_limiting.tiers.gold") &&
+				return a.Name == "config_drift" && strings.Contains(a.Summary, "rate_limiting.plans.gold") &&
 					strings.Contains(a.WhatToDo, "forebay config reload")
 			})
 		})

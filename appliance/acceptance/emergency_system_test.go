@@ -99,7 +99,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 		p.AwaitReady(time.Minute)
 	}
 	awaitVotes(t, first.Process, second.Process, third.Process)
-	first.does("account create kept --tier test")
+	first.does("account create kept --plan test")
 	first.Key = strings.TrimSpace(first.does("key create kept"))
 	first.sends("before-", 50)
 
@@ -116,7 +116,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 		must(t, "lose the disk", os.RemoveAll(p.Dir))
 	}
 	first.sees("status", "raft_no_leader")
-	first.fails("account create new --tier test", "forebay: ")
+	first.fails("account create new --plan test", "forebay: ")
 	first.does("drain --wait") // systemctl stop
 	first.does("cluster recover")
 	first.Start()
@@ -129,7 +129,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 	if out := first.does("cluster status"); strings.Contains(out, ports[2]) || strings.Contains(out, ports[3]) {
 		t.Errorf("the lost nodes are there after they were removed:\n%s", out)
 	}
-	first.does("account create new --tier test")
+	first.does("account create new --plan test")
 	first.sends("after-", 50) // with the key of before
 
 	// A new node, with a number of its own, joins.

@@ -27,7 +27,7 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	const window, rate, burst = 10 * time.Second, 100, 20
 	c := startMachines(t, "FOREBAY_RATE_LIMITING_WINDOW="+window.String(),
 		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=refuse", // so that no node adds its own share
-		fmt.Sprintf("FOREBAY_RATE_LIMITING_TIERS={tight: {requests_per_minute: %d, burst: %d, concurrent: 50}}", rate, burst))
+		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={tight: {requests_per_minute: %d, burst: %d, concurrent: 50}}", rate, burst))
 	key := appliancetest.Account(t, c.admins[1], "greedy", "tight")
 	accepted := appliancetest.NewTakings()
 	ctx, stop := context.WithCancel(t.Context())

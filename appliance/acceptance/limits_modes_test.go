@@ -93,7 +93,7 @@ func wantReadiness(t *testing.T, n *appliancetest.Node, status int, word string)
 func TestLimitsSwitchedOffAndOn(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 5
-		text := fmt.Sprintf("rate_limiting: {enabled: %%v, window: 1h, tiers: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
+		text := fmt.Sprintf("rate_limiting: {enabled: %%v, window: 1h, plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
 		f := appliancetest.NewFile(t, fmt.Sprintf(text, true))
 		n := appliancetest.StartFile(t, f, func(o *appliance.Options) { o.Unwatched = true })
 		key := smallAccount(t, n)
@@ -236,7 +236,7 @@ const (
 func TestClusterReload(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		tiers := func(limit int) string {
-			return fmt.Sprintf("rate_limiting: {window: 1h, tiers: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, "+
+			return fmt.Sprintf("rate_limiting: {window: 1h, plans: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, "+
 				"small: {requests_per_minute: %d, burst: %d, concurrent: 30}}}\n", limit, limit)
 		}
 		c, files := appliancetest.StartFileCluster(t, 3, tiers(9))

@@ -60,7 +60,7 @@ func TestClusterCountsAlone(t *testing.T) {
 func TestClusterCountsAloneAndTogether(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit, window = 20, 2 * time.Second
-		text := "rate_limiting: {distributed: %t, window: 2s, tiers: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, " +
+		text := "rate_limiting: {distributed: %t, window: 2s, plans: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, " +
 			"small: {requests_per_minute: 20, burst: 20, concurrent: 30}}}\n"
 		c, files := appliancetest.StartFileCluster(t, 3, fmt.Sprintf(text, true))
 		key := smallAccount(t, c.Nodes[c.Leader()])
@@ -129,7 +129,7 @@ func TestClusterCountsAloneAndTogether(t *testing.T) {
 func TestWindowOfANodeThatCountsAlone(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 5
-		text := fmt.Sprintf("rate_limiting: {distributed: false, window: %%s, tiers: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
+		text := fmt.Sprintf("rate_limiting: {distributed: false, window: %%s, plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
 		// Spending is counted in parts of the window, which are five seconds of this one.
 		f := appliancetest.NewFile(t, fmt.Sprintf(text, "10m"))
 		n := appliancetest.StartFile(t, f, func(o *appliance.Options) { o.Unwatched = true })

@@ -121,7 +121,7 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 	p.env = append(os.Environ(), "FOREBAY_CONFIG="+config, "FOREBAY_DATA_DIR="+dir, "FOREBAY_HTTP_LISTEN="+api,
 		"FOREBAY_HTTP_OPS_LISTEN="+ops, "FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB", "FOREBAY_HTTP_SHUTDOWN_DELAY=0s",
 		// Not in the way of tests of other things.
-		"FOREBAY_RATE_LIMITING_TIERS={test: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}}")
+		"FOREBAY_RATE_LIMITING_PLANS={test: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}}")
 	p.env = append(p.env, settings...)
 	p.Nets = anomalytest.Watch(tb)
 	tb.Cleanup(p.Kill)

@@ -29,7 +29,7 @@ type Group struct {
 
 // The members of bodies whose values may be logged.
 const (
-	accountLogged = "tier name time_zone suspended senders"
+	accountLogged = "plan name time_zone suspended senders"
 	keyLogged     = "label test rights ttl_seconds platform prefix"
 )
 
@@ -49,7 +49,7 @@ func (g Group) ofAccounts() []admin.Operation {
 		},
 	}, {
 		Route: "POST /accounts", Words: "create an account",
-		Role: admin.Administer, Billing: true, Logged: "id tier name",
+		Role: admin.Administer, Billing: true, Logged: "id plan name",
 		Command: "account create ID",
 		Do:      admin.With(g.createAccount),
 	}, {
@@ -130,7 +130,7 @@ func mayRedirect(x *admin.Request) error {
 // CreateAccount is the body of POST /accounts.
 type CreateAccount struct {
 	ID          string `json:"id"`
-	Tier        string `json:"tier"`
+	Tier        string `json:"plan"`
 	Name        string `json:"name,omitzero"`
 	CallbackURL string `json:"callback_url,omitzero"`
 }

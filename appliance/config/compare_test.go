@@ -16,7 +16,7 @@ import (
 func TestTextAndParse(t *testing.T) {
 	dir := tree(t, map[string]string{"token": "hunter2"})
 	c, sources, err := loadText(t, "node: 3\ndatabase: {url: 'postgres://u:hunter2@h/d'}\nhttp: {admin_token_file: "+filepath.Join(dir, "token")+"}\n"+
-		"rate_limiting: {tiers: {gold: {requests_per_minute: 1, burst: 2, concurrent: 3}}}")
+		"rate_limiting: {plans: {gold: {requests_per_minute: 1, burst: 2, concurrent: 3}}}")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -66,8 +66,8 @@ func TestDiffAndKeeping(t *testing.T) {
 			t.Errorf("a secret: %+v", c)
 		}
 	}
-	for _, want := range []string{"node", "buffer.batch_size", "http.admin_token_file", "rate_limiting.tiers.basic.burst",
-		"rate_limiting.tiers.premium.burst", "rate_limiting.tiers.gold.mode"} {
+	for _, want := range []string{"node", "buffer.batch_size", "http.admin_token_file", "rate_limiting.plans.basic.burst",
+		"rate_limiting.plans.premium.burst", "rate_limiting.plans.gold.mode"} {
 		if !slices.Contains(keys, want) {
 			t.Errorf("%s is not among %q", want, keys)
 		}
@@ -79,7 +79,7 @@ func TestDiffAndKeeping(t *testing.T) {
 	if kept.Node != from.Node || kept.HTTP.AdminToken != "" || kept.Buffer.BatchSize != 5 || to.Node != 2 {
 		t.Errorf("kept: %+v", kept)
 	}
-	if !NeedsRestart("node") || NeedsRestart("buffer.batch_size") || NeedsRestart("rate_limiting.tiers.gold.mode") {
+	if !NeedsRestart("node") || NeedsRestart("buffer.batch_size") || NeedsRestart("rate_limiting.plans.gold.mode") {
 		t.Error("of these keys, only node needs a restart")
 	}
 	// Only the content of a file has changed.

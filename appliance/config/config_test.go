@@ -239,7 +239,7 @@ node: 7
 data_dir: "/srv/#1: \"x\"\t\u007f"
 cluster: {listen: "localhost:7000", peers: {7: "a:1", 2: "b:2", 10: "c:3"}}
 channels: {email: {from: "A <a@example.org>"}, webhook: {allow_cidrs: [10.0.0.0/8, "::/0"]}}
-rate_limiting: {tiers: {basic: {burst: 21, channels: [webhook, email]}}}
+rate_limiting: {plans: {basic: {burst: 21, channels: [webhook, email]}}}
 `)
 	if err != nil {
 		t.Fatal(err)
@@ -301,7 +301,7 @@ func FuzzLoad(f *testing.F) {
 		f.Fatal(err)
 	}
 	for _, seed := range []string{string(sample), "", "a: &a [*a]", "http: &h {listen: x}\nbuffer: *h", "buffer:\n\tcapacity: 1",
-		"node: 1\n---\nnode: 2", "? [a]\n: b", "rate_limiting: {tiers: {x: ~}}", "cluster: {peers: {1: 2}}", "- x", "database: {url: 'postgres://u:p@h/d'}"} {
+		"node: 1\n---\nnode: 2", "? [a]\n: b", "rate_limiting: {plans: {x: ~}}", "cluster: {peers: {1: 2}}", "- x", "database: {url: 'postgres://u:p@h/d'}"} {
 		f.Add(seed, "FOREBAY_BUFFER_CAPACITY=100")
 	}
 	f.Fuzz(func(t *testing.T, text, variable string) {

@@ -361,7 +361,7 @@ func (l *loader) environment(environ []string) {
 }
 
 const (
-	tiersKey   = "rate_limiting.tiers"
+	tiersKey   = "rate_limiting.plans"
 	sendersKey = "senders"
 )
 

@@ -118,8 +118,8 @@ func TestLowerEndFollows(t *testing.T) {
 }
 
 func TestEnvironmentVariables(t *testing.T) {
-	c, _, err := loadText(t, "http: {listen: '[::1]:1'}", "FOREBAY_HTTP_LISTEN=[::1]:2", "FOREBAY_RATE_LIMITING_TIERS_BASIC_BURST=21", `FOREBAY_RATE_LIMITING_TIERS={gold: {requests_per_minute: 1, burst: 2, concurrent: 3}}`,
-		"FOREBAY_RATE_LIMITING_TIERS_GOLD_BURST=7", "FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[10.0.0.0/8]", "FOREBAY_DATABASE_URL=postgres://u:hunter2@h/d",
+	c, _, err := loadText(t, "http: {listen: '[::1]:1'}", "FOREBAY_HTTP_LISTEN=[::1]:2", "FOREBAY_RATE_LIMITING_PLANS_BASIC_BURST=21", `FOREBAY_RATE_LIMITING_PLANS={gold: {requests_per_minute: 1, burst: 2, concurrent: 3}}`,
+		"FOREBAY_RATE_LIMITING_PLANS_GOLD_BURST=7", "FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[10.0.0.0/8]", "FOREBAY_DATABASE_URL=postgres://u:hunter2@h/d",
 		"FOREBAY_BUFFER_CAPACITY=auto", "FOREBAY_BUFFER_MAX_DISK_BYTES=1GiB")
 	if err != nil {
 		t.Fatal(err)
@@ -138,7 +138,7 @@ func TestEnvironmentVariables(t *testing.T) {
 // and is not taken for a setting.
 func TestKubernetesVariables(t *testing.T) {
 	t.Parallel()
-	for _, service := range []string{"FOREBAY", "FOREBAY_HTTP", "FOREBAY_CLUSTER", "FOREBAY_DATABASE", "FOREBAY_CHANNELS_EMAIL", "FOREBAY_NODE", "FOREBAY_API", "FOREBAY_RATE_LIMITING_TIERS", "FOREBAY_HTTP_LISTEN"} {
+	for _, service := range []string{"FOREBAY", "FOREBAY_HTTP", "FOREBAY_CLUSTER", "FOREBAY_DATABASE", "FOREBAY_CHANNELS_EMAIL", "FOREBAY_NODE", "FOREBAY_API", "FOREBAY_RATE_LIMITING_PLANS", "FOREBAY_HTTP_LISTEN"} {
 		var environ []string
 		for _, link := range []string{"_SERVICE_HOST=10.96.0.1", "_SERVICE_PORT=8080", "_SERVICE_PORT_HTTP=8080", "_PORT=tcp://10.96.0.1:8080", "_PORT_8080_TCP=tcp://10.96.0.1:8080",
 			"_PORT_8080_TCP_PROTO=tcp", "_PORT_8080_TCP_PORT=8080", "_PORT_8080_TCP_ADDR=10.96.0.1", "_PORT_53_UDP=udp://10.96.0.1:53"} {
@@ -178,8 +178,8 @@ func TestProblems(t *testing.T) {
 		"advertised without port": {text: "cluster: {listen: '127.0.0.1:7000', advertise: '10.0.0.1:0'}", want: []string{`:1: cluster.advertise: "10.0.0.1:0" is not an address that other nodes can connect to`}},
 		"advertised loopback":     {text: "cluster: {listen: '127.0.0.1:7000', advertise: '127.0.0.1:7000', peers: {2: '10.0.0.2:7000'}}", want: []string{`:1: cluster.advertise: "127.0.0.1:7000" is loopback`}},
 		"a peer that is nowhere":  {text: "cluster: {listen: '127.0.0.1:7000', peers: {2: '0.0.0.0:7000'}}", want: []string{`cluster.peers.2: "0.0.0.0:7000" is not an address that other nodes can connect to`}},
-		"a plan's channel":        {text: "rate_limiting: {tiers: {basic: {channels: [store, emial]}}}", want: []string{":1: rate_limiting.tiers.basic.channels: \"emial\" is not known; did you mean email?"}},
-		"too large a plan":        {text: "rate_limiting: {tiers: {basic: {burst: 2000000000}}}", want: []string{":1: rate_limiting.tiers.basic.burst: 2000000000 is out of range; write 1 to 1000000000"}},
+		"a plan's channel":        {text: "rate_limiting: {plans: {basic: {channels: [store, emial]}}}", want: []string{":1: rate_limiting.plans.basic.channels: \"emial\" is not known; did you mean email?"}},
+		"too large a plan":        {text: "rate_limiting: {plans: {basic: {burst: 2000000000}}}", want: []string{":1: rate_limiting.plans.basic.burst: 2000000000 is out of range; write 1 to 1000000000"}},
 		"threshold":               {text: "buffer:\n  capacity: 1000\n  backpressure_threshold: 2000", want: []string{":3: buffer.backpressure_threshold: 2000 is out of range; write 1 to buffer.capacity, which is 1000"}},
 		"minus one for auto":      {text: "buffer: {capacity: -1}", want: []string{`:1: buffer.capacity: "-1" is not a whole number; write digits only`}},
 		"zero for auto":           {text: "buffer: {capacity: 0, backpressure_threshold: 1}", want: []string{`:1: buffer.capacity: 0 is out of range; write 1 to 10000000, or auto`, "which is 0"}},
@@ -200,13 +200,13 @@ func TestProblems(t *testing.T) {
 		"body, little memory":     {text: "database: {url_file: /x}\nmemory: {limit: 160MiB}\nhttp: {max_body_bytes: 512KiB}", want: []string{":3: http.max_body_bytes: 512KiB is too large for memory.limit, which is 160MiB; lower it, or give the process 205MiB"}},
 		"memory":                  {text: "memory: {high: 0.5, critical: 1.5}", want: []string{"memory.high: 0.5 is not greater than memory.elevated", "memory.critical: 1.5 is out of range"}},
 		"channel":                 {text: "channels: {email: {enabled: true, from: nobody}}", want: []string{"channels.email.from: \"nobody\" is not an address", "channels.email.host: is empty, but channels.email.enabled requires it"}},
-		"tier":                    {text: "rate_limiting:\n  tiers:\n    gold: {burst: 5}", want: []string{"tiers.gold.requests_per_minute: 0 is out of range", "tiers.gold.concurrent: 0 is out of range"}},
+		"tier":                    {text: "rate_limiting:\n  plans:\n    gold: {burst: 5}", want: []string{"plans.gold.requests_per_minute: 0 is out of range", "plans.gold.concurrent: 0 is out of range"}},
 		"environment":             {text: "environment: ../x", want: []string{`:1: environment: "../x" is not a valid name`}},
 		"address":                 {text: "http: {listen: 8080, ops_listen: 'a:b:c'}", want: []string{`http.listen: "8080" is not an address`, `http.ops_listen: "a:b:c" is not an address`}},
 		"variable":                {variable: "FOREBAY_BUFFER_CAPACITY=many", want: []string{`FOREBAY_BUFFER_CAPACITY: buffer.capacity: "many" is not a whole number`}},
 		"unknown variable":        {variable: "FOREBAY_BUFFER_CAPCITY=5", want: []string{"FOREBAY_BUFFER_CAPCITY: unknown variable; did you mean FOREBAY_BUFFER_CAPACITY?"}},
 		"near variable":           {variable: "FOREBAY_DATADIR=5", want: []string{"did you mean FOREBAY_DATA_DIR?"}},
-		"unknown tier":            {variable: "FOREBAY_RATE_LIMITING_TIERS_GOLD_BURST=5", want: []string{"FOREBAY_RATE_LIMITING_TIERS_GOLD_BURST: unknown variable: rate_limiting has no such key"}},
+		"unknown tier":            {variable: "FOREBAY_RATE_LIMITING_PLANS_GOLD_BURST=5", want: []string{"FOREBAY_RATE_LIMITING_PLANS_GOLD_BURST: unknown variable: rate_limiting has no such key"}},
 		"list variable":           {variable: "FOREBAY_CLUSTER_PEERS=x", want: []string{"FOREBAY_CLUSTER_PEERS: cluster.peers: is a single value"}},
 		"database":                {text: "database: {url: 'mysql://root:hunter2@h/d'}", want: []string{":1: database.url: is not the address of a PostgreSQL database"}},
 		"bad escape":              {text: "database: {url: 'postgres://u:hunter2%zz@h/d'}", want: []string{":1: database.url: is not the address of a PostgreSQL database"}},
@@ -284,11 +284,11 @@ func TestReadSecrets(t *testing.T) {
 // TestBytesPerDay: any single message must fit into what a plan lets an account store.
 func TestBytesPerDay(t *testing.T) {
 	for text, want := range map[string]string{"auto": "", "0": "", "4MiB": "", "5GiB": "", "1MiB": "too small", "17TiB": "out of range"} {
-		c, _, err := loadText(t, "rate_limiting: {tiers: {basic: {bytes_per_day: "+text+"}}}")
+		c, _, err := loadText(t, "rate_limiting: {plans: {basic: {bytes_per_day: "+text+"}}}")
 		if want == "" && (err != nil || c.RateLimiting.Tiers["basic"].BytesPerDay.String() != text) {
 			t.Errorf("%s: got %v, %v", text, c.RateLimiting.Tiers["basic"].BytesPerDay, err)
 		}
-		if want != "" && (err == nil || !strings.Contains(err.Error(), "rate_limiting.tiers.basic.bytes_per_day") || !strings.Contains(err.Error(), want)) {
+		if want != "" && (err == nil || !strings.Contains(err.Error(), "rate_limiting.plans.basic.bytes_per_day") || !strings.Contains(err.Error(), want)) {
 			t.Errorf("%s: got %v, want %s", text, err, want)
 		}
 	}

@@ -47,13 +47,13 @@ func reference(sample string) string {
 	for _, e := range sampleEntries(sample) {
 		name, rest, nested := strings.Cut(e.key, ".")
 		l, leaf := leaves[e.key]
-		switch plan, key, ofPlan := strings.Cut(strings.TrimPrefix(rest, "tiers."), "."); {
+		switch plan, key, ofPlan := strings.Cut(strings.TrimPrefix(rest, "plans."), "."); {
 		case !nested && leaf:
 			name = "top level"
-		case strings.HasPrefix(rest, "tiers.") && plan != "basic": // of which the sample says what the keys are for
+		case strings.HasPrefix(rest, "plans.") && plan != "basic": // of which the sample says what the keys are for
 			continue
-		case strings.HasPrefix(rest, "tiers.") && ofPlan:
-			e.key = "rate_limiting.tiers.PLAN." + key
+		case strings.HasPrefix(rest, "plans.") && ofPlan:
+			e.key = "rate_limiting.plans.PLAN." + key
 		}
 		if name != section {
 			section = name
@@ -106,7 +106,7 @@ You can also set every key by an environment variable: FOREBAY_ and the key in c
 FOREBAY_BUFFER_CAPACITY sets ` + "`buffer.capacity`" + `. The variables that Kubernetes sets for services (FOREBAY_PORT,
 FOREBAY_HTTP_SERVICE_HOST …) are ignored.
 
-The defaults of plans (` + "`rate_limiting.tiers.PLAN`" + `) are those of the plan basic.
+The defaults of plans (` + "`rate_limiting.plans.PLAN`" + `) are those of the plan basic.
 
 Durations are written as 100ms, 30s, 24h, 90d, or hh:mm:ss.fff. Sizes are bytes, or a whole number of KiB, MiB, GiB or
 TiB.

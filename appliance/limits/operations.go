@@ -27,7 +27,7 @@ func (r *Limits) Operations(refused func(account string) []httpapi.Limited) []ad
 // node holds of it.
 type View struct {
 	Account           string  `json:"account"`
-	Tier              string  `json:"tier"`
+	Tier              string  `json:"plan"`
 	RequestsPerMinute int64   `json:"requests_per_minute"`
 	Burst             int64   `json:"burst"`
 	Concurrent        int64   `json:"concurrent"`

@@ -57,7 +57,7 @@ func (r *Reloads) begin(c config.Config) config.Config {
 	return c
 }
 
-const planKeys = "rate_limiting.tiers."
+const planKeys = "rate_limiting.plans."
 
 // after returns c with the plans that the group will have once it has heard of c. The problems name
 // the plans that stay because accounts are on them.

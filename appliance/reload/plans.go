@@ -42,7 +42,7 @@ func (r *Reloads) putPlan(
 	maps.Copy(merged, values)
 	delete(merged, "name")
 	delete(merged, "version")
-	section := map[string]any{"tiers": map[string]any{name: merged}}
+	section := map[string]any{"plans": map[string]any{name: merged}}
 	text, err := json.Marshal(map[string]any{"rate_limiting": section})
 	if err != nil {
 		return nil, err

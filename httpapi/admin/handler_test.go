@@ -34,7 +34,7 @@ func call(handler http.Handler, method, target, body string, headers ...string) 
 	return w
 }
 
-const acmeJSON = `{"id":"acme","name":"Acme","tier":"basic","suspended":false,"created_at":"2023-11-14T22:13:20Z","keys":1}`
+const acmeJSON = `{"id":"acme","name":"Acme","plan":"basic","suspended":false,"created_at":"2023-11-14T22:13:20Z","keys":1}`
 
 // TestRoutes is the contract: request → status, body, log record.
 func TestRoutes(t *testing.T) {
@@ -50,12 +50,12 @@ func TestRoutes(t *testing.T) {
 		"list accounts":  {"GET", "/accounts", "", 200, `{"data":[` + acmeJSON + `]}`, ""},
 		"show account":   {"GET", "/accounts/acme", "", 200, acmeJSON, ""},
 		"show none":      {"GET", "/accounts/none", "", 404, problem("not_found", "Not found", "404", `,"detail":"there is no account none","instance":"req-1","code":"not_found"`), ""},
-		"create":         {"POST", "/accounts", `{"id":"b","tier":"basic","name":"B"}`, 201, `{"id":"b","name":"B","tier":"basic"`, `msg="admin: change" request="POST /admin/v1/accounts" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[id:b name:B tier:basic]" noted=true`},
-		"unknown member": {"POST", "/accounts", `{"id":"b","tier":"basic","admin":true}`, 400, `"errors":[{"pointer":"#/admin","detail":"is not known"}]`, "code=malformed"},
-		"wrong type":     {"POST", "/accounts", `{"id":7,"tier":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"must be a string"}]`, "code=malformed"},
-		"member twice":   {"POST", "/accounts", `{"id":"b","id":"c","tier":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"occurs twice"}]`, "code=malformed"},
-		"other case":     {"POST", "/accounts", `{"ID":"b","tier":"basic"}`, 400, `"pointer":"#/ID"`, "code=malformed"},
-		"trailing":       {"POST", "/accounts", `{"id":"b","tier":"basic"} {}`, 400, `"code":"malformed"`, "code=malformed"},
+		"create":         {"POST", "/accounts", `{"id":"b","plan":"basic","name":"B"}`, 201, `{"id":"b","name":"B","plan":"basic"`, `msg="admin: change" request="POST /admin/v1/accounts" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[id:b name:B plan:basic]" noted=true`},
+		"unknown member": {"POST", "/accounts", `{"id":"b","plan":"basic","admin":true}`, 400, `"errors":[{"pointer":"#/admin","detail":"is not known"}]`, "code=malformed"},
+		"wrong type":     {"POST", "/accounts", `{"id":7,"plan":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"must be a string"}]`, "code=malformed"},
+		"member twice":   {"POST", "/accounts", `{"id":"b","id":"c","plan":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"occurs twice"}]`, "code=malformed"},
+		"other case":     {"POST", "/accounts", `{"ID":"b","plan":"basic"}`, 400, `"pointer":"#/ID"`, "code=malformed"},
+		"trailing":       {"POST", "/accounts", `{"id":"b","plan":"basic"} {}`, 400, `"code":"malformed"`, "code=malformed"},
 		"bad UTF-8":      {"POST", "/accounts", "{\"id\":\"\xff\"}", 400, `"code":"malformed"`, "code=malformed"},
 		"too large":      {"POST", "/accounts", `{"id":"` + strings.Repeat("a", maxBody) + `"}`, 413, `"code":"too_large"`, "code=too_large"},
 		"patch":          {"PATCH", "/accounts/acme", `{"suspended":true,"callback_url":"https://h/?token=hunter2"}`, 200, acmeJSON, `request="PATCH /admin/v1/accounts/acme" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[callback_url:… suspended:true]"`},

@@ -114,7 +114,7 @@ func (w *world) operations() []Operation {
 		Route: "GET /accounts", Words: "list the accounts", Role: Look, Billing: true,
 		Do: func(*Request) (any, error) { return ListOf([]account.Account{acme}, nil) },
 	}, {
-		Route: "POST /accounts", Words: "create an account", Role: Administer, Logged: "id tier name",
+		Route: "POST /accounts", Words: "create an account", Role: Administer, Logged: "id plan name",
 		Do: With(func(x *Request, body newAccount) (any, error) {
 			x.Status = http.StatusCreated
 			x.Note("noted", true)
@@ -186,7 +186,7 @@ var errPrivate = errors.New("dial db.internal: password hunter2")
 
 type newAccount struct {
 	ID          string `json:"id"`
-	Tier        string `json:"tier"`
+	Tier        string `json:"plan"`
 	Name        string `json:"name,omitzero"`
 	CallbackURL string `json:"callback_url,omitzero"`
 }

@@ -42,18 +42,18 @@ components:
     AccountChange:
       type: object
       properties:
-        tier: {type: string, description: The name of its plan.}
+        plan: {type: string, description: The name of its plan.}
         name: {type: string}
         time_zone: {type: string, description: "Time zone for its daily and monthly quotas, such as Europe/Berlin. Default: UTC."}
         senders: {type: string, description: "Its own senders, separated by commas, the preferred one first. Empty: those of its plan."}
         suspended: {type: boolean}
     Account:
       type: object
-      required: [id, name, tier, suspended, created_at, keys]
+      required: [id, name, plan, suspended, created_at, keys]
       properties:
         id: {type: string}
         name: {type: string}
-        tier: {type: string}
+        plan: {type: string}
         callback_url: {type: string}
         time_zone: {type: string}
         senders: {type: string}
@@ -77,7 +77,7 @@ components:
         version: {type: integer}
     Plan:
       type: object
-      description: The fields are those of `rate_limiting.tiers.PLAN` in the configuration.
+      description: The fields are those of `rate_limiting.plans.PLAN` in the configuration.
       properties:
         name: {type: string}
         requests_per_minute: {type: integer}
@@ -99,7 +99,7 @@ shapes:
     responses:
       "200": {description: "All accounts, by id.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Account"}}}}}}}
   POST /accounts:
-    requestBody: {required: true, content: {application/json: {schema: {type: object, required: [id, tier], properties: {id: {type: string}, tier: {type: string, description: The name of its plan.}, name: {type: string}}}}}}
+    requestBody: {required: true, content: {application/json: {schema: {type: object, required: [id, plan], properties: {id: {type: string}, plan: {type: string, description: The name of its plan.}, name: {type: string}}}}}}
     responses:
       "201": {$ref: "#/components/responses/Account"}
   GET /accounts/:account:

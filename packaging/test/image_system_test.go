@@ -183,7 +183,7 @@ func TestImage(t *testing.T) {
 		env = append(env, "FOREBAY_URL=http://"+address)
 		return ready
 	})
-	run("account", "create", "acme", "--tier", "basic")
+	run("account", "create", "acme", "--plan", "basic")
 	run("cluster", "certs", "--dir", "/data/certs", "1", "2", "3")
 	must(t, "write secrets", errors.Join(os.Mkdir(root+"/secrets", 0o755), os.Symlink("/data/certs", root+"/certs"), os.Symlink("/data/certs", root+"/certificates"),
 		os.Symlink("node-1.pem", root+"/data/certs/node.pem"), os.Symlink("node-1-key.pem", root+"/data/certs/node-key.pem"), // as mounted

@@ -81,7 +81,7 @@ func begin(m *machine) {
 	m.run("dpkg -i /root/forebay_OLDER_amd64.deb")
 	m.awaitReady()
 	m.run("printf 'buffer: {batch_size: 1001}\n' > /etc/forebay/conf.d/50-test.yaml")
-	m.run("forebay account create first --tier premium && forebay key create first > /root/first.key")
+	m.run("forebay account create first --plan premium && forebay key create first > /root/first.key")
 	m.waits = m.send("--channel webhook --to https://example.org/ --send-at "+time.Now().Add(time.Hour).UTC().Format(time.RFC3339), "later")
 	m.underLoad(func() {})
 	m.audit()

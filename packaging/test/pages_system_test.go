@@ -31,7 +31,7 @@ func operate(m *machine) {
 	must(m.t, "read the keys", json.Unmarshal([]byte(m.run("forebay key list acme --output json")), &keys))
 	m.follow("emergency", "A key has leaked", "KEYID", keys.Data[0].ID)
 	m.follow("emergency", "Stop calling a service")
-	for _, command := range []string{"token create anna --role look", "token revoke anna", "record", "account show acme", "account set acme --tier enterprise", "limits show acme", "usage acme --deleted 1", "message list --status failed", "config reload"} {
+	for _, command := range []string{"token create anna --role look", "token revoke anna", "record", "account show acme", "account set acme --plan enterprise", "limits show acme", "usage acme --deleted 1", "message list --status failed", "config reload"} {
 		m.run("forebay " + command) // of the table of symptoms
 	}
 	// What the pages before this one have sent to nobody is still in the embedded store: it says so, too.
@@ -81,7 +81,7 @@ func salvage(m *machine) {
 	// Without its database, which the appliance has from its first start on, the log keeps all.
 	m.run(`systemctl stop 'forebay*' && rm -r /var/lib/forebay && printf 'database: {url: "postgres://127.0.0.1:1/gone"}\n' > /etc/forebay/conf.d/60-gone.yaml && systemctl start forebay`)
 	m.awaitReady()
-	m.run("forebay account create first --tier premium && forebay key create first > /root/first.key")
+	m.run("forebay account create first --plan premium && forebay key create first > /root/first.key")
 	m.send("", unpacked)
 	m.run("systemctl stop 'forebay*'")
 	m.flip("/var/lib/forebay/wal", unpacked)
@@ -110,7 +110,7 @@ func restore(m *machine) {
 		said, _ := m.try("forebay status; ls /run/credentials/forebay.service")
 		return strings.Contains(said, "postgres, up") && strings.Contains(said, "secret_smtp_password")
 	})
-	m.run("forebay account create first --tier premium && forebay key create first > /root/first.key")
+	m.run("forebay account create first --plan premium && forebay key create first > /root/first.key")
 	m.underLoad(func() {})
 	m.follow("deployment", "Restoring a backup", "sudo systemctl stop", m.sending()+"sudo systemctl stop",
 		"systemctl start forebay", "systemctl start forebay\nuntil forebay status | grep 'postgres, up'; do sleep 0.1; done") // nobody types the next command as soon

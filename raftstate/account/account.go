@@ -33,7 +33,7 @@ func (v Version) ETag() string { return fmt.Sprintf("%q", fmt.Sprint(uint64(v)))
 type Account struct {
 	ID          string    `json:"id"`
 	Name        string    `json:"name"`
-	Tier        string    `json:"tier"`                  // the name of its plan
+	Tier        string    `json:"plan"`                  // the name of its plan
 	CallbackURL string    `json:"callback_url,omitzero"` // the node that proposes it has checked it
 	TimeZone    string    `json:"time_zone,omitzero"`    // in which the days and months of its quotas begin; empty means UTC
 	Senders     string    `json:"senders,omitzero"`      // names with commas, preferred one first; empty means the plan's

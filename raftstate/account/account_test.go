@@ -20,13 +20,13 @@ func TestValidate(t *testing.T) {
 		want []string // fields
 	}{
 		"account":       {CreateAccount{ID: "a-1._x", Tier: "basic", Name: "Ä b"}, nil},
-		"empty account": {CreateAccount{}, []string{"id", "tier"}},
+		"empty account": {CreateAccount{}, []string{"id", "plan"}},
 		"upper case":    {CreateAccount{ID: "Acme", Tier: "basic"}, []string{"id"}},
 		"leading dot":   {CreateAccount{ID: ".a", Tier: "basic"}, []string{"id"}},
 		"slash":         {CreateAccount{ID: "a/b", Tier: "basic"}, []string{"id"}},
 		"longest id":    {CreateAccount{ID: strings.Repeat("a", message.MaxName), Tier: "basic"}, nil},
 		"long id":       {CreateAccount{ID: strings.Repeat("a", message.MaxName+1), Tier: "basic"}, []string{"id"}},
-		"all broken":    {CreateAccount{ID: "-", Tier: "?", Name: "a\nb"}, []string{"id", "tier", "name"}},
+		"all broken":    {CreateAccount{ID: "-", Tier: "?", Name: "a\nb"}, []string{"id", "plan", "name"}},
 		"bad UTF-8":     {UpdateAccount{ID: "a", Changes: Changes{Name: text("\xff")}}, []string{"name"}},
 		"long name":     {UpdateAccount{ID: "a", Changes: Changes{Name: text(strings.Repeat("é", MaxName+1))}}, []string{"name"}},
 		"key label":     {Key{ID: keyID(1), Label: "\x00"}, []string{"label"}},

@@ -26,7 +26,7 @@ type (
 
 	// Changes has the new values of an account's fields. Those that are nil stay as they are.
 	Changes struct {
-		Tier        *string `json:"tier,omitzero"`
+		Tier        *string `json:"plan,omitzero"`
 		Name        *string `json:"name,omitzero"`
 		CallbackURL *string `json:"callback_url,omitzero"`
 		TimeZone    *string `json:"time_zone,omitzero"`
@@ -80,7 +80,7 @@ func (c UpdateAccount) Validate() error {
 		f.id("id", c.ID.Name().String())
 	}
 	if c.Tier != nil {
-		f.id("tier", *c.Tier)
+		f.id("plan", *c.Tier)
 	}
 	if c.Name != nil {
 		f.text("name", *c.Name, MaxName)

@@ -123,6 +123,6 @@ func (s *State) inUse(plan string) string {
 		users = "account " + first.Name().String()
 	}
 	const text = "is in use by %s, and stays until no account has it: move each to another " +
-		"plan (`forebay account set %s --tier …`), then try again"
+		"plan (`forebay account set %s --plan …`), then try again"
 	return fmt.Sprintf(text, users, first.Name())
 }

@@ -379,7 +379,7 @@ func TestSnapshotRefusesWhatDoesNotFit(t *testing.T) {
 	s := withPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", At: at(1)})
 	good := string(encode(t, s))
-	bad := strings.Replace(good, `"tier":"basic"`, `"tier":"gold"`, 1)
+	bad := strings.Replace(good, `"plan":"basic"`, `"plan":"gold"`, 1)
 	if _, err := restored([]byte(bad)); err == nil || bad == good {
 		t.Errorf("an account on a tier that is not there: got %v", err)
 	}

@@ -156,7 +156,7 @@ type Status struct {
 // Busy is an account that sends much. Busiest leaves Tier and Limit to those who know its plan.
 type Busy struct {
 	Account string `json:"account"`
-	Tier    string `json:"tier"`
+	Tier    string `json:"plan"`
 	Counted int64  `json:"rate"`  // messages in the window
 	Limit   int64  `json:"limit"` // of those, on all nodes
 }

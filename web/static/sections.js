@@ -168,7 +168,7 @@ export function limiter(s) {
   const top = s.limiter.top_accounts ?? [];
   show("top-table", top.length);
   list($("top"), top, (a) => a.account, (a) => el("tr", {}, el("td"), el("td", { class: "n" }), el("td", { class: "n" })), (e, a) => {
-    say(e.children[0], a.account + " (" + a.tier + ")"); say(e.children[1], count(a.rate)); say(e.children[2], count(a.limit));
+    say(e.children[0], a.account + " (" + a.plan + ")"); say(e.children[1], count(a.rate)); say(e.children[2], count(a.limit));
   });
 }
 

@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	accountJSON = `{"id":"acme","name":"Acme \u001b[31mred","tier":"premium","suspended":true,"created_at":"2026-11-23T13:20:00Z","keys":2}`
+	accountJSON = `{"id":"acme","name":"Acme \u001b[31mred","plan":"premium","suspended":true,"created_at":"2026-11-23T13:20:00Z","keys":2}`
 	keyJSON     = `{"id":"k1","account":"acme","label":"ci","test":true,"created_at":"2026-11-23T13:20:00Z","revoked_at":"2026-11-24T13:20:00Z"}`
 	messageJSON = `{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","account":"acme","channel":"store","status":"stored","priority":"normal","client_ref":"r1","accepted_at":"2026-11-23T13:20:00.123Z","metadata":{"a":"b"}}`
 	statusJSON  = `{"node":1,"version":"v1","uptime":3661.5,"intake":{"rate":10,"accepted_total":12,"refused":{"overloaded":3},"latency":{"p50":0.001,"p90":0.002,"p99":0.003}},` +
@@ -49,8 +49,8 @@ func TestAdminCommands(t *testing.T) {
 		"GET /breakers": `{"data":[` + breakerJSON + `]}`, "POST /breakers/webhook:a.example:443/close": breakerJSON,
 	})
 	for _, tc := range []struct{ args, asked, want string }{
-		{"account create acme --tier premium --name Acme", `POST /accounts {"id":"acme","name":"Acme","tier":"premium"}`, "acme  premium  yes        2     2026-11-23 13:20:00  Acme �[31mred"},
-		{"account list", "GET /accounts", "ID    TIER     SUSPENDED  KEYS"},
+		{"account create acme --plan premium --name Acme", `POST /accounts {"id":"acme","name":"Acme","plan":"premium"}`, "acme  premium  yes        2     2026-11-23 13:20:00  Acme �[31mred"},
+		{"account list", "GET /accounts", "ID    PLAN     SUSPENDED  KEYS"},
 		{"account show acme", "GET /accounts/acme", "acme  premium"},
 		{"account set acme --callback-url=", `PATCH /accounts/acme {"callback_url":""}`, "acme  premium"},
 		{"account suspend acme", `PATCH /accounts/acme {"suspended":true}`, "premium  yes"},
@@ -147,7 +147,7 @@ func TestServerWithToken(t *testing.T) {
 // A reload that could not put everything in force is a failure, also if the rest was.
 func TestReloadRefused(t *testing.T) {
 	for outcome, want := range map[string]string{"applied": "1 changes were rejected", "rejected": "the configuration was rejected", "": ""} {
-		rejected := `{"key":"rate_limiting.tiers.gold","reason":"is in use by account rich"}`
+		rejected := `{"key":"rate_limiting.plans.gold","reason":"is in use by account rich"}`
 		if outcome == "" {
 			outcome, rejected = "unchanged", ""
 		}
@@ -212,7 +212,7 @@ func TestUsage(t *testing.T) {
 		"status --wat":                      "unknown flag: --wat; see `forebay status --help`",
 		"status now":                        "takes no arguments",
 		"account show":                      "forebay account show takes ID, got 0",
-		"account create acme":               "Add --tier",
+		"account create acme":               "Add --plan",
 		"account set acme":                  "nothing to change",
 		"status --output yaml":              "write text or json",
 		"status --token-file x":             "--token-file is for --server",
@@ -452,7 +452,7 @@ func TestCommandsWithoutServer(t *testing.T) {
 		words := append(strings.Fields(path)[1:], strings.Fields(arguments.Replace(strings.TrimPrefix(cmd.Use, cmd.Name())))...)
 		switch path {
 		case "forebay account create":
-			words = append(words, "--tier", "basic")
+			words = append(words, "--plan", "basic")
 		case "forebay sender test", "forebay erase", "forebay export":
 			words = append(words, "--to", "a@example.org")
 		case "forebay account set":

@@ -20,7 +20,7 @@ type option func(*operation)
 
 // options returns those of the commands that have any. All others have no flags, and print facts.
 func options() map[string][]option {
-	account := prints(columns("id", "tier", "suspended", "keys", "created_at", "name",
+	account := prints(columns("id", "plan", "suspended", "keys", "created_at", "name",
 		"callback_url", "time_zone", "senders"))
 	key := prints(columns("id", "account", "test", "rights", "created_at", "last_used_at",
 		"expires_at", "revoked_at", "label"))
@@ -32,8 +32,8 @@ func options() map[string][]option {
 	breaker := prints(columns("name", "state", "open_on", "forced", "forced_by", "failures",
 		"since", "next_probe", "reason"))
 	return map[string][]option{
-		"account create": {account, required("tier"), text("name", "callback-url")},
-		"account set": {account, text("tier", "name", "callback-url", "time-zone"),
+		"account create": {account, required("plan"), text("name", "callback-url")},
+		"account set": {account, text("plan", "name", "callback-url", "time-zone"),
 			flag("sender", "senders", asIs)},
 		"account list":          {account},
 		"account show":          {account},

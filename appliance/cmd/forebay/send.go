@@ -224,7 +224,7 @@ func benchCommand(a *app) *cobra.Command {
 	b.flags(cmd)
 	flags := cmd.Flags()
 	flags.IntVar(&b.accounts, "accounts", 0, "")
-	flags.StringVar(&b.tier, "tier", "", "")
+	flags.StringVar(&b.tier, "plan", "", "")
 	b.load.Rate = 1000
 	flags.Func("rate", "", func(text string) (err error) {
 		b.load.Rate, err = strconv.ParseFloat(text, 64)

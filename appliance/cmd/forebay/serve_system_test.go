@@ -125,7 +125,7 @@ func walkThrough(t *testing.T, dir string, env []string) {
 		}
 		return o.stdout
 	}
-	must("acme", "account", "create", "acme", "--tier", "development")
+	must("acme", "account", "create", "acme", "--plan", "development")
 	key := must("", "key", "create", "acme")
 	if err := os.WriteFile(filepath.Join(dir, "acme.key"), []byte(key), 0o600); err != nil {
 		t.Fatal(err)
@@ -140,7 +140,7 @@ func walkThrough(t *testing.T, dir string, env []string) {
 		t.Errorf("accounts of the bench are left:\n%s", out)
 	}
 	must("bytes", "backup", "backup")
-	if o := run(t, dir, env, "account", "create", "acme", "--tier", "basic"); o.code != 1 {
+	if o := run(t, dir, env, "account", "create", "acme", "--plan", "basic"); o.code != 1 {
 		t.Errorf("an account created twice: %+v", o)
 	} else {
 		oneErrorLine(t, o, "acme")
