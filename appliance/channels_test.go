@@ -24,7 +24,7 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 	}{
 		{"raftstate/account/plan.go", `json:"channels,omitzero" oneof:"(.*?)"`, all},
 		{"httpapi/openapi.yaml", `enum: \[(store, .*)\]`, all},
-		{"httpapi/openapi.yaml", `sender: \{.*description: "(.*) only\.`, senders},
+		{"httpapi/openapi.yaml", `provider: \{.*description: "(.*) only\.`, senders},
 		{"httpapi/admin/shapes.yaml", `enum: \[(store, .*)\]`, all},
 		{"appliance/cmd/forebay/help.txt", `--channel (store, .*) \(default`, all},
 		{"web/static/index.html", `(?s)id="find-channel"(.*?)</select>`, all},

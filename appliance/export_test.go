@@ -137,7 +137,7 @@ func (a *Appliance) limitFigures(f figures) {
 		f.add(tier+"endpoints", p.Endpoints)
 		f.add(tier+"mode", p.Mode)
 		f.add(tier+"channels", p.Channels)
-		f.add(tier+"senders", p.Senders)
+		f.add(tier+"providers", p.Senders)
 		f.add(tier+"highest_priority", p.HighestPriority)
 		f.add(tier+"text_retention", time.Duration(p.TextRetention))
 	}

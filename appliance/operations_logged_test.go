@@ -26,13 +26,13 @@ import (
 // shownNow are the members of bodies whose values are logged and recorded. A person must have looked at each: it can be neither
 // a secret nor an address of somebody.
 var shownNow = []string{
-	"PATCH /accounts/:account name plan senders time_zone", "POST /accounts id name plan",
+	"PATCH /accounts/:account name plan providers time_zone", "POST /accounts id name plan",
 	"POST /accounts/:account/keys label prefix rights", "POST /cluster/members address", "POST /erasures account",
 	"POST /exports account", "POST /keys label prefix rights", "POST /messages/requeue priority",
 	"POST /tokens name role",
-	"PUT /accounts/:account name plan senders time_zone",
+	"PUT /accounts/:account name plan providers time_zone",
 	"PUT /plans/:plan burst bytes_per_day channels concurrent endpoints highest_priority mode per_day per_month " +
-		"requests_per_minute senders text_retention",
+		"providers requests_per_minute text_retention",
 }
 
 // TestOperationsLogOnlyWhatIsDeclared sends every route bodies, paths and queries in which each text is unique, and looks for the

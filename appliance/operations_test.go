@@ -117,7 +117,7 @@ func TestOperationsAnswer(t *testing.T) {
 			{"PUT /accounts/c", `{"plan":"basic"}`, "", 201, `"id":"c"`, "change or create account c"},
 			{"PUT /accounts/c", `{"name":"C"}`, "", 200, `"name":"C","plan":"basic"`, "change or"},
 			{"PUT /accounts/c", `{"name":"D"}`, `If-Match: "99999"`, 412, "", "change or"},
-			{"PATCH /accounts/c", `{"senders":"none"}`, "", 404, "there is no sender none", "change"},
+			{"PATCH /accounts/c", `{"providers":"none"}`, "", 404, "there is no sender none", "change"},
 			{"PATCH /accounts/c", `{"suspended":true,"callback_url":"https://h.example/hunter2"}`, "",
 				200, `"suspended":true`, "change account c (callback url: …, suspended: yes)"},
 			{"POST /accounts/c/cancel", "", "", 200, `{"canceled":0}`,

@@ -152,7 +152,7 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 		if _, ok := n.InForce(l.Key); l.Change != "restart" && !ok && proof(l.Key) == "" && !(pg == nil && slices.Contains(needsDatabase, l.Key)) {
 			t.Errorf("%s [%s]: nothing proves that it changes: give it a figure (InForce) or a test (provedBy)", l.Key, l.Change)
 		}
-		if slices.Contains(notAlone, l.Key) || strings.HasSuffix(l.Key, ".senders") || strings.HasPrefix(l.Key, "rate_limiting.plans.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
+		if slices.Contains(notAlone, l.Key) || strings.HasSuffix(l.Key, ".providers") || strings.HasPrefix(l.Key, "rate_limiting.plans.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
 			continue // the last ones: this test's variables say them
 		}
 		if section, _, _ := strings.Cut(l.Key, "."); pg != nil && section != "database" && section != "buffer" && section != "memory" {

@@ -1542,7 +1542,7 @@ components:
         template: {anyOf: [{$ref: "#/components/schemas/Template"}, {type: "null"}], description: "`whatsapp` only. Replaces `body`; a message with both is refused."}
         media: {anyOf: [{$ref: "#/components/schemas/Media"}, {type: "null"}], description: "`whatsapp` only. A file, instead of a template."}
         in_reply_to: {type: [string, "null"], maxLength: 512, description: "`whatsapp` only. WhatsApp's ID of the message that you reply to."}
-        sender: {type: [string, "null"], description: "`email`, `whatsapp` and `http` only. One of the account's senders. Default: the first one."}
+        provider: {type: [string, "null"], description: "`email`, `whatsapp` and `http` only. One of the account's senders. Default: the first one."}
         reply_to: {type: [string, "null"], description: "`email` only. The address for replies."}
         cc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Each recipient counts as a message against the plan."}
         bcc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Recipients that the others do not see."}

@@ -28,7 +28,7 @@ const withPasswords = `# the old password was hush
 database: {url: "postgres://forebay:hush@127.0.0.1:1/none"}
 alerts: {webhook_url: "http://127.0.0.1:1/hush"}
 channels: {proxy_url: "http://forebay:hush@127.0.0.1:1"}
-senders:
+providers:
   sms:
     channel: http
     url: https://sms.invalid/send?key=hush
@@ -75,9 +75,9 @@ func TestPasswordsInTheFilesStayInTheHistory(t *testing.T) {
 		run("config history"+output, "alerts.webhook_url")
 		run("config show"+output, "proxy_url")
 		run("config show --file"+output, "proxy_url")
-		run("sender show sms"+output, "sms.invalid")
+		run("provider show sms"+output, "sms.invalid")
 		run("status"+output, "config")
-		run("record"+output, "senders.sms.url")
+		run("record"+output, "providers.sms.url")
 	}
 
 	c := p.Admin()

@@ -64,7 +64,7 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	must(t, "change an endpoint", err)
 	for request, body := range map[string]any{"DELETE /accounts/acme/suppressions/hush@example.org": nil,
 		"POST /exports": tracking.Person{To: "hush@example.org"}, "POST /erasures": tracking.Person{To: "hush@example.org"},
-		"POST /senders/email/test": delivery.TestSender{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
+		"POST /providers/email/test": delivery.TestSender{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
 		"GET /hush": nil, "POST /hush/hush": nil} {
 		_, err = admin.Ask[any](t.Context(), c.Client, request, body)
 		t.Logf("%s: %v", request, err) // some must fail, and are logged as well

@@ -186,10 +186,10 @@ func TestProviders(t *testing.T) {
 		page, err := os.ReadFile("../../packaging/doc/providers.md")
 		must(t, "read the page", err)
 		local := "allow_cidrs: [127.0.0.1/32]\n    url: " + server.URL
-		here := strings.NewReplacer("senders:\n", "", "/run/credentials/forebay.service", dir,
+		here := strings.NewReplacer("providers:\n", "", "/run/credentials/forebay.service", dir,
 			"url: https://api.twilio.com", local, "url: https://api.telegram.org", local,
 			"url: https://slack.com", local, "http://10.0.4.7:8025", server.URL, "10.0.4.7", "127.0.0.1")
-		text := "channels: {webhook: {allow_http: true}}\nsenders:\n" +
+		text := "channels: {webhook: {allow_http: true}}\nproviders:\n" +
 			"  closed: {channel: http, url: " + server.URL + "/push, body: '{}'}\n" +
 			"  pasted: {channel: http, url: " + server.URL + "/xxxxx, body: '{}'}\n"
 		var examples []map[string]any
@@ -210,7 +210,7 @@ func TestProviders(t *testing.T) {
 		})
 		var ids []string
 		post := func(sender, to string) string {
-			m := map[string]any{"channel": "http", "sender": sender, "to": to, "body": "Hi"}
+			m := map[string]any{"channel": "http", "provider": sender, "to": to, "body": "Hi"}
 			ids = append(ids, n.Post(m))
 			return ids[len(ids)-1]
 		}
@@ -220,7 +220,7 @@ func TestProviders(t *testing.T) {
 		}
 		stopped := func(v appliancetest.View) bool { return v.Hold == "channel_stopped" }
 
-		code, _ := n.Submit(`{"channel": "http", "sender": "sms", "to": "1", "body": "b"}`)
+		code, _ := n.Submit(`{"channel": "http", "provider": "sms", "to": "1", "body": "b"}`)
 		if code != http.StatusForbidden {
 			t.Errorf("by a sender that the account does not have: %d", code)
 		}
@@ -233,7 +233,7 @@ func TestProviders(t *testing.T) {
 		for _, m := range examples {
 			v := n.AwaitStatus(n.Post(m), "sent")
 			got = append(got, v.ProviderID)
-			if times := p.times(m["sender"].(string), m["to"], m["body"]); times != 1 || !v.Final {
+			if times := p.times(m["provider"].(string), m["to"], m["body"]); times != 1 || !v.Final {
 				t.Errorf("%v arrived %d times, and is %+v", m, times, v)
 			}
 		}

@@ -37,7 +37,7 @@ func TestSenders(t *testing.T) {
 		mail := map[string]any{"channel": "email", "to": "c@example.org", "subject": "s", "body": "b"}
 		refused := func(n *appliancetest.Node, sender string) {
 			t.Helper()
-			body := fmt.Sprintf(`{"channel": "email", "to": "c@example.org", "subject": "s", "body": "b", "sender": %q}`, sender)
+			body := fmt.Sprintf(`{"channel": "email", "to": "c@example.org", "subject": "s", "body": "b", "provider": %q}`, sender)
 			if status, r := n.Submit(body); status != http.StatusForbidden || r.Code != "forbidden" {
 				t.Errorf("by sender %q: %d %s, want it to be forbidden", sender, status, r.Code)
 			}
@@ -70,7 +70,7 @@ func TestSenders(t *testing.T) {
 		if v := other.AwaitStatus(waits, "queued"); first.Times(waits)+second.Times(waits) != 0 {
 			t.Errorf("the other account's mail is %+v, want it to wait for its own sender", v)
 		}
-		mail["sender"] = "second"
+		mail["provider"] = "second"
 		other.AwaitStatus(other.Post(mail), "sent")
 
 		list, err := n.Admin.Senders(t.Context())

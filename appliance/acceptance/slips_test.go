@@ -89,7 +89,7 @@ func TestBillingRevokesNoPlatformKey(t *testing.T) {
 // TestASenderIsRemovedTooEarly: an alert says that messages wait for it, until it is back.
 func TestASenderIsRemovedTooEarly(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		const sender = "senders: {sms: {channel: http, url: 'http://127.0.0.1:1/', body: '{}', " +
+		const sender = "providers: {sms: {channel: http, url: 'http://127.0.0.1:1/', body: '{}', " +
 			"allow_cidrs: [127.0.0.0/8]}}\n"
 		n, file := appliancetest.StartUnwatched(t, sender)
 		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{Senders: new("sms")})

@@ -262,9 +262,9 @@ func timeText(t time.Time) string {
 }
 
 func (c Admin) Senders(ctx context.Context) ([]delivery.Sender, error) {
-	return all[delivery.Sender](ctx, c, "/senders")
+	return all[delivery.Sender](ctx, c, "/providers")
 }
 
 func (c Admin) TestSender(ctx context.Context, name, to string) (delivery.TestedSender, error) {
-	return push[delivery.TestedSender](ctx, c, at("/senders", name, "test"), delivery.TestSender{To: to})
+	return push[delivery.TestedSender](ctx, c, at("/providers", name, "test"), delivery.TestSender{To: to})
 }

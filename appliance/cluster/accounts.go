@@ -29,7 +29,7 @@ type Group struct {
 
 // The members of bodies whose values may be logged.
 const (
-	accountLogged = "plan name time_zone suspended senders"
+	accountLogged = "plan name time_zone suspended providers"
 	keyLogged     = "label test rights ttl_seconds platform prefix"
 )
 

@@ -83,7 +83,7 @@ type Config struct {
 	Channels       Channels         `yaml:"channels"`
 	// Senders are senders beside those in channels.email and channels.whatsapp, by name. See
 	// AllSenders.
-	Senders map[string]*Sender `yaml:"senders" change:"live"`
+	Senders map[string]*Sender `yaml:"providers" change:"live"`
 
 	Portal web.PortalSettings `yaml:"portal"`
 

@@ -362,7 +362,7 @@ func (l *loader) environment(environ []string) {
 
 const (
 	tiersKey   = "rate_limiting.plans"
-	sendersKey = "senders"
+	sendersKey = "providers"
 )
 
 func (l *loader) variable(name, value string) {

@@ -142,7 +142,7 @@ func (v *validator) senders(c *Config) {
 	}
 	for name, t := range c.RateLimiting.Tiers {
 		for _, sender := range t.Senders {
-			v.require(all[sender].Channel != "", tiersKey+"."+name+".senders",
+			v.require(all[sender].Channel != "", tiersKey+"."+name+".providers",
 				"there is no sender %s", excerpt(sender))
 		}
 	}

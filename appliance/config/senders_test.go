@@ -15,7 +15,7 @@ import (
 func loadSender(t *testing.T, keys string) (Config, Sources, error) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "f.yaml")
-	text := "senders:\n  a:\n    " + strings.ReplaceAll(keys, "\n", "\n    ") + "\n"
+	text := "providers:\n  a:\n    " + strings.ReplaceAll(keys, "\n", "\n    ") + "\n"
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -28,7 +28,7 @@ func TestEveryChannelChecksItsSenders(t *testing.T) {
 	for _, channel := range message.ChannelNames(message.Channel.HasSenders) {
 		_, _, err := loadSender(t, "channel: "+channel)
 		problems, _ := errors.AsType[Problems](err)
-		ofChannel := func(p Problem) bool { return p.Key == "senders.a.channel" }
+		ofChannel := func(p Problem) bool { return p.Key == "providers.a.channel" }
 		if len(problems) == 0 || slices.ContainsFunc(problems, ofChannel) {
 			t.Errorf("senders of the channel %s have no rules: %v", channel, err)
 		}
@@ -43,32 +43,32 @@ func TestMistakesOfSenders(t *testing.T) {
 		form = "headers: {Content-Type: application/x-www-form-urlencoded}\n"
 	)
 	for keys, want := range map[string]string{
-		"host: h":                          "3: senders.a.channel: is empty; write whatsapp or email or http",
-		"host: h\nchannel: mail":           `4: senders.a.channel: "mail" is not a channel with senders`,
-		"channel: email\nfrom: a@b.org":    "2: senders.a.host: is empty",
-		web + "body: '{}'\nhost: h":        "6: senders.a.host: unknown key for a sender of channel http",
-		web + "body: '{}'\nenabled: false": "6: senders.a.enabled: unknown key",
+		"host: h":                          "3: providers.a.channel: is empty; write whatsapp or email or http",
+		"host: h\nchannel: mail":           `4: providers.a.channel: "mail" is not a channel with senders`,
+		"channel: email\nfrom: a@b.org":    "2: providers.a.host: is empty",
+		web + "body: '{}'\nhost: h":        "6: providers.a.host: unknown key for a sender of channel http",
+		web + "body: '{}'\nenabled: false": "6: providers.a.enabled: unknown key",
 
-		web:                                                   "2: senders.a.body: is empty",
-		web + "body: '{{json .Bdoy}}'":                        "5: senders.a.body: the template is wrong: at <.Bdoy>",
-		web + "body: |\n  [1,\n  {{jsno 1}}]":                 `7: senders.a.body: the template is wrong: function "jsno"`,
-		web + "body: |\n  [1,\n  2 3,\n  4]":                  "7: senders.a.body: does not give JSON",
-		web + "body: |\n  {{/* a\n  */}}[1,\n  2 3]":          "5: senders.a.body: does not give JSON",
-		web + `body: '[1 {{if eq .Priority "low"}}2{{end}}]'`: "5: senders.a.body: does not give JSON",
-		web + "body: '[1'":                                    "5: senders.a.body: does not give JSON",
-		web + "body: '{{json .Token}}'":                       "2: senders.a.token_file: is empty, but",
+		web:                                                   "2: providers.a.body: is empty",
+		web + "body: '{{json .Bdoy}}'":                        "5: providers.a.body: the template is wrong: at <.Bdoy>",
+		web + "body: |\n  [1,\n  {{jsno 1}}]":                 `7: providers.a.body: the template is wrong: function "jsno"`,
+		web + "body: |\n  [1,\n  2 3,\n  4]":                  "7: providers.a.body: does not give JSON",
+		web + "body: |\n  {{/* a\n  */}}[1,\n  2 3]":          "5: providers.a.body: does not give JSON",
+		web + `body: '[1 {{if eq .Priority "low"}}2{{end}}]'`: "5: providers.a.body: does not give JSON",
+		web + "body: '[1'":                                    "5: providers.a.body: does not give JSON",
+		web + "body: '{{json .Token}}'":                       "2: providers.a.token_file: is empty, but",
 
-		web + "body: |\n  [1,\n  \"{{.To}}\"]":     "7: senders.a.body: has a customer's text as it is",
-		web + `body: '["{{.Metadata.name}}"]'`:     "5: senders.a.body: has a customer's text as it is",
-		web + form + "body: a={{json .Body}}":      "6: senders.a.body: has a customer's text as it is",
-		body + "url: https://a.example/{{.To}}":    "5: senders.a.url: has a customer's text as it is",
-		body + "url: https://{{urlquery .To}}/":    "5: senders.a.url: must begin with https://HOST/",
-		body + "url: https://u:hunter2@a.example/": "5: senders.a.url: must not contain a user name",
-		body + "url: https://a.example/hunter2 x":  "5: senders.a.url: does not give a URL",
+		web + "body: |\n  [1,\n  \"{{.To}}\"]":     "7: providers.a.body: has a customer's text as it is",
+		web + `body: '["{{.Metadata.name}}"]'`:     "5: providers.a.body: has a customer's text as it is",
+		web + form + "body: a={{json .Body}}":      "6: providers.a.body: has a customer's text as it is",
+		body + "url: https://a.example/{{.To}}":    "5: providers.a.url: has a customer's text as it is",
+		body + "url: https://{{urlquery .To}}/":    "5: providers.a.url: must begin with https://HOST/",
+		body + "url: https://u:hunter2@a.example/": "5: providers.a.url: must not contain a user name",
+		body + "url: https://a.example/hunter2 x":  "5: providers.a.url: does not give a URL",
 
-		web + "body: '{}'\nheaders:\n  X-Key: '{{'": "7: senders.a.headers.X-Key: the template is wrong",
-		web + "body: '{}'\nid: sid":                 "6: senders.a.id: is not a JSON pointer",
-		web + "body: '{}'\nrefused: [200]":          "6: senders.a.refused: 200 is out of range",
+		web + "body: '{}'\nheaders:\n  X-Key: '{{'": "7: providers.a.headers.X-Key: the template is wrong",
+		web + "body: '{}'\nid: sid":                 "6: providers.a.id: is not a JSON pointer",
+		web + "body: '{}'\nrefused: [200]":          "6: providers.a.refused: 200 is out of range",
 	} {
 		_, _, err := loadSender(t, keys)
 		if err == nil || !strings.Contains(err.Error(), "f.yaml:"+want) ||
@@ -94,7 +94,7 @@ func TestASenderShowsItsOwnKeys(t *testing.T) {
 		}
 		var got []string
 		for _, l := range c.Leaves() {
-			if key, own := strings.CutPrefix(l.Key, "senders.a."); own {
+			if key, own := strings.CutPrefix(l.Key, "providers.a."); own {
 				got = append(got, key)
 			}
 		}

@@ -47,21 +47,21 @@ func (d *Delivery) ofEndpoints() []admin.Operation {
 
 func (d *Delivery) ofSenders() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /senders", Words: "list the senders",
+		Route: "GET /providers", Words: "list the providers",
 		Role:    admin.Look,
-		Command: "sender list",
+		Command: "provider list",
 		Do:      func(*admin.Request) (any, error) { return admin.ListOf(d.Senders(), nil) },
 	}, {
-		Route: "GET /senders/:sender", Words: "look at sender :sender",
+		Route: "GET /providers/:provider", Words: "look at provider :provider",
 		Role:    admin.Look,
-		Command: "sender show NAME",
-		Do:      func(x *admin.Request) (any, error) { return d.Sender(x.Param("sender")) },
+		Command: "provider show NAME",
+		Do:      func(x *admin.Request) (any, error) { return d.Sender(x.Param("provider")) },
 	}, {
-		Route: "POST /senders/:sender/test", Words: "send a test message by sender :sender",
+		Route: "POST /providers/:provider/test", Words: "send a test message by provider :provider",
 		Role:    admin.Operate,
-		Command: "sender test NAME",
+		Command: "provider test NAME",
 		Do: admin.With(func(x *admin.Request, body TestSender) (any, error) {
-			return d.TestSender(x.Context(), x.Param("sender"), body.To)
+			return d.TestSender(x.Context(), x.Param("provider"), body.To)
 		}),
 	}}
 }

@@ -242,7 +242,7 @@ func (l *look) configuration() {
 	}
 	for _, p := range l.Config.Missing {
 		section, _, _ := strings.Cut(p.Key, ".")
-		waits := slices.Contains([]string{"channels", "senders", "database"}, section)
+		waits := slices.Contains([]string{"channels", "providers", "database"}, section)
 		where := ""
 		if p.Where != "" {
 			where = " (" + p.Where + ")"

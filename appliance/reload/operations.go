@@ -10,7 +10,7 @@ import (
 )
 
 const planLogged = "requests_per_minute burst concurrent per_day per_month bytes_per_day " +
-	"endpoints highest_priority mode channels text_retention senders"
+	"endpoints highest_priority mode channels text_retention providers"
 
 // Operations returns what operators can do with the configuration and the plans.
 func (r *Reloads) Operations() []admin.Operation {

@@ -45,7 +45,7 @@ components:
         plan: {type: string, description: The name of its plan.}
         name: {type: string}
         time_zone: {type: string, description: "Time zone for its daily and monthly quotas, such as Europe/Berlin. Default: UTC."}
-        senders: {type: string, description: "Its own senders, separated by commas, the preferred one first. Empty: those of its plan."}
+        providers: {type: string, description: "Its own senders, separated by commas, the preferred one first. Empty: those of its plan."}
         suspended: {type: boolean}
     Account:
       type: object
@@ -56,7 +56,7 @@ components:
         plan: {type: string}
         callback_url: {type: string}
         time_zone: {type: string}
-        senders: {type: string}
+        providers: {type: string}
         suspended: {type: boolean}
         created_at: {type: string, format: date-time}
         keys: {type: integer, description: Number of valid keys.}
@@ -90,7 +90,7 @@ components:
         highest_priority: {enum: [critical, high, normal, low]}
         mode: {enum: [enforce, shadow]}
         channels: {type: array, items: {enum: [store, whatsapp, email, webhook, http]}}
-        senders: {type: array, items: {type: string}}
+        providers: {type: array, items: {type: string}}
         text_retention: {type: string, description: "Such as 7d. 0s: as long as the record."}
         version: {type: integer}
 

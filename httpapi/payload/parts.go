@@ -33,7 +33,7 @@ func (v *validation) parts(m *message.Message, in *message.Parts) {
 	m.Parts = new(*in)
 	if in.Sender != "" && !m.Channel.HasSenders() {
 		with := message.ChannelNames(message.Channel.HasSenders)
-		v.bad("#/sender", "is for these channels only: "+strings.Join(with, ", "))
+		v.bad("#/provider", "is for these channels only: "+strings.Join(with, ", "))
 	}
 	fields := map[message.Channel]map[string]bool{
 		message.ChannelWhatsApp: {

@@ -31,7 +31,7 @@ type (
 		CallbackURL *string `json:"callback_url,omitzero"`
 		TimeZone    *string `json:"time_zone,omitzero"`
 		Suspended   *bool   `json:"suspended,omitzero"`
-		Senders     *string `json:"senders,omitzero"`
+		Senders     *string `json:"providers,omitzero"`
 	}
 
 	// DeleteAccount deletes an account and all of its keys.

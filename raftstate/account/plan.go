@@ -35,7 +35,7 @@ type Plan struct {
 	// TextRetention of 0 means as long as the record.
 	TextRetention Span `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"`
 	// Senders are for accounts without their own; empty means those of the channels.
-	Senders []string `json:"senders,omitzero" change:"cluster"`
+	Senders []string `json:"providers,omitzero" change:"cluster"`
 
 	// Version grows with each change. In a configuration it is 0.
 	Version uint64 `json:"version" yaml:"-"`

@@ -252,7 +252,7 @@ func commands() *rapid.Generator[change] {
 			return do((*State).UpdateAccount,
 				UpdateAccount{owners.Draw(t, "id"), Changes{optional(tiers).Draw(t, "tier"), optional(names).Draw(t, "name"),
 					optional(urls).Draw(t, "url"), optional(rapid.SampledFrom([]string{"", "Europe/Berlin"})).Draw(t, "zone"),
-					optional(rapid.Bool()).Draw(t, "suspended"), optional(names).Draw(t, "senders")}, "",
+					optional(rapid.Bool()).Draw(t, "suspended"), optional(names).Draw(t, "providers")}, "",
 					rapid.SampledFrom([]string{"", "whsec_first"}).Draw(t, "secret"), moment.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) change { return do((*State).DeleteAccount, DeleteAccount{ID: owners.Draw(t, "id")}) }),

@@ -45,7 +45,7 @@ func TestAdminCommands(t *testing.T) {
 		"GET /messages?accepted_after=2026-11-01T00%3A00%3A00Z&accepted_before=2026-11-02T00%3A00%3A00Z&channel=email&limit=100&status=failed":           `{"data":[{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7e","callback":true}],"has_more":true,"next_cursor":"c2"}`,
 		"GET /messages?accepted_after=2026-11-01T00%3A00%3A00Z&accepted_before=2026-11-02T00%3A00%3A00Z&channel=email&cursor=c2&limit=100&status=failed": `{"data":[` + messageJSON + `],"has_more":false}`,
 		"POST /messages/requeue": `{"matched":3,"requeued":2,"repeated":1,"has_more":false}`,
-		"GET /status":            statusJSON, "GET /audit": auditJSON, "GET /audit?node=2": auditJSON, "POST /drain": "", "POST /database/take": `{"database":"taken"}`, "PUT /plans/gold": `{"name":"gold","senders":["a","b"]}`,
+		"GET /status":            statusJSON, "GET /audit": auditJSON, "GET /audit?node=2": auditJSON, "POST /drain": "", "POST /database/take": `{"database":"taken"}`, "PUT /plans/gold": `{"name":"gold","providers":["a","b"]}`,
 		"GET /breakers": `{"data":[` + breakerJSON + `]}`, "POST /breakers/webhook:a.example:443/close": breakerJSON,
 	})
 	for _, tc := range []struct{ args, asked, want string }{
@@ -76,7 +76,7 @@ func TestAdminCommands(t *testing.T) {
 		{"audit --node 2", "GET /audit?node=2", "missing   0"},
 		{"drain", "POST /drain", "draining"},
 		{"database take", "POST /database/take", "database  taken"},
-		{"plan set gold --senders a,b --text-retention 7d", `PUT /plans/gold {"senders":["a","b"],"text_retention":"7d"}`, "a, b"},
+		{"plan set gold --providers a,b --text-retention 7d", `PUT /plans/gold {"providers":["a","b"],"text_retention":"7d"}`, "a, b"},
 		{"breaker list", "GET /breakers", "2, 3     closed  olga"},
 		{"breaker close webhook:a.example:443", "POST /breakers/webhook:a.example:443/close", "webhook:a.example:443  open"},
 		{"key create acme --label ci", `POST /accounts/acme/keys {"label":"ci"}`, "fb_s3cret\n"},
@@ -453,7 +453,7 @@ func TestCommandsWithoutServer(t *testing.T) {
 		switch path {
 		case "forebay account create":
 			words = append(words, "--plan", "basic")
-		case "forebay sender test", "forebay erase", "forebay export":
+		case "forebay provider test", "forebay erase", "forebay export":
 			words = append(words, "--to", "a@example.org")
 		case "forebay account set":
 			words = append(words, "--name", "n")

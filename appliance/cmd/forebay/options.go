@@ -21,11 +21,11 @@ type option func(*operation)
 // options returns those of the commands that have any. All others have no flags, and print facts.
 func options() map[string][]option {
 	account := prints(columns("id", "plan", "suspended", "keys", "created_at", "name",
-		"callback_url", "time_zone", "senders"))
+		"callback_url", "time_zone", "providers"))
 	key := prints(columns("id", "account", "test", "rights", "created_at", "last_used_at",
 		"expires_at", "revoked_at", "label"))
 	plan := prints(columns("name", "requests_per_minute", "burst", "concurrent", "per_day",
-		"per_month", "bytes_per_day", "endpoints", "highest_priority", "channels", "senders",
+		"per_month", "bytes_per_day", "endpoints", "highest_priority", "channels", "providers",
 		"text_retention", "mode"))
 	endpoint := prints(columns("id", "account", "host", "state", "reason", "since", "disabled_at",
 		"last_answer", "types", "headers", "description"))
@@ -34,7 +34,7 @@ func options() map[string][]option {
 	return map[string][]option{
 		"account create": {account, required("plan"), text("name", "callback-url")},
 		"account set": {account, text("plan", "name", "callback-url", "time-zone"),
-			flag("sender", "senders", asIs)},
+			flag("provider", "providers", asIs)},
 		"account list":          {account},
 		"account show":          {account},
 		"account suspend":       {account, always("suspended", true)},
@@ -53,7 +53,7 @@ func options() map[string][]option {
 		"plan set": {plan,
 			text("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
 			text("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
-			flag("channels", "channels", several), flag("senders", "senders", several)},
+			flag("channels", "channels", several), flag("providers", "providers", several)},
 
 		"token create": {prints(line("token")), text("role")},
 		"token list":   {prints(operatorTable)},
@@ -64,9 +64,9 @@ func options() map[string][]option {
 		"endpoint enable":  {endpoint},
 		"endpoint disable": {endpoint},
 
-		"sender list": {prints(columns("name", "channel", "from", "fallback", "breaker", "queued",
+		"provider list": {prints(columns("name", "channel", "from", "fallback", "breaker", "queued",
 			"sent", "failed", "stopped_for"))},
-		"sender test": {required("to")},
+		"provider test": {required("to")},
 
 		"breaker list":  {breaker},
 		"breaker open":  {breaker},

@@ -109,7 +109,7 @@ func sendCommand(a *app) *cobra.Command {
 	seconds := func(text string) (any, error) { return strconv.Atoi(text) }
 	m := newOperation(command("send [TEXT]", nil), nil, // its flags make the message
 		always("channel", "store"), flag("ttl", "ttl-seconds", seconds),
-		text("channel", "to", "type", "subject", "html", "priority", "send-at", "sender"),
+		text("channel", "to", "type", "subject", "html", "priority", "send-at", "provider"),
 		text("client-ref", "callback-url"))
 	m.RunE = func(cmd *cobra.Command, args []string) error {
 		maps.DeleteFunc(m.given, func(_ string, value any) bool { return value == "" }) // such as --priority "$UNSET" in a script
