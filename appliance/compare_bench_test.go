@@ -193,7 +193,7 @@ func ourCluster(b *testing.B) contender {
 	var nodes []*appliancetest.Process
 	return contender{name: "forebay, two copies",
 		start: func() (string, string, []int) {
-			nodes = threeNodes(b, "FOREBAY_DATABASE_URL="+sinktest.StartPostgres(b, sinktest.WithFsync()).URL(), "FOREBAY_BUFFER_COPIES=2")
+			nodes = threeNodes(b, "FOREBAY_DATABASE_URL="+sinktest.StartPostgres(b, sinktest.WithFsync()).URL(), "FOREBAY_BUFFER_REPLICAS=2")
 			return nodes[0].URL, nodes[0].Key, []int{nodes[0].PID(), nodes[1].PID(), nodes[2].PID()}
 		},
 		kill: func() {

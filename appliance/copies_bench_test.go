@@ -60,7 +60,7 @@ func copiesBeside(b *testing.B, copies string, apart bool, database func() strin
 	b.Helper()
 	for range rounds {
 		for _, setting := range []string{"1", copies} {
-			nodes := threeNodes(b, database(), "FOREBAY_BUFFER_COPIES="+setting)
+			nodes := threeNodes(b, database(), "FOREBAY_BUFFER_REPLICAS="+setting)
 			if apart {
 				separate(b, nodes)
 			}

@@ -58,7 +58,7 @@ type Left struct {
 	Embedded bool `json:"embedded"` // the store is on this machine, too
 	Unsent   int  `json:"unsent"`   // messages there that still have to be sent
 	// CopiesOf is a silent node of whose messages only copies on this machine are left.
-	CopiesOf uint16 `json:"copies_of,omitzero"`
+	CopiesOf uint16 `json:"replicas_of,omitzero"`
 }
 
 // Left waits until a stop has handed over what it can, and returns what it could not.

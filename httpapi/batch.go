@@ -383,7 +383,7 @@ func (b *batch) appendReceipt(r *message.Receipt) {
 		b.out = append(b.out, `,"replayed":true`...)
 	}
 	if r.Alone {
-		b.out = append(b.out, `,"copies":1`...)
+		b.out = append(b.out, `,"replicas":1`...)
 	}
 	b.out = append(b.out, "}\n"...)
 }

@@ -125,7 +125,7 @@ func TestBatchLinesAreAsDocumented(t *testing.T) {
 		r := bufio.NewScanner(batchRequest(t, addr, strings.NewReader(hello+"\n{\n"+hello+"x"), "Idempotency-Key", "k").Body)
 		n := 0
 		for ; r.Scan(); n++ {
-			if alone := strings.Contains(r.Text(), `"copies":1`); alone != (n == 0) {
+			if alone := strings.Contains(r.Text(), `"replicas":1`); alone != (n == 0) {
 				t.Errorf("line %s says of a second copy that there is none: %v", r.Text(), alone)
 			}
 			var v any

@@ -51,7 +51,7 @@ paths:
             Location: {$ref: "#/components/headers/Location"}
             Preference-Applied: {$ref: "#/components/headers/PreferenceApplied"}
             Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}
-            Forebay-Copies: {$ref: "#/components/headers/Copies"}
+            Forebay-Replicas: {$ref: "#/components/headers/Replicas"}
             RateLimit: {$ref: "#/components/headers/RateLimit"}
             RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
             X-Request-Id: {$ref: "#/components/headers/RequestId"}
@@ -65,7 +65,7 @@ paths:
             Location: {$ref: "#/components/headers/Location"}
             Preference-Applied: {$ref: "#/components/headers/PreferenceApplied"}
             Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}
-            Forebay-Copies: {$ref: "#/components/headers/Copies"}
+            Forebay-Replicas: {$ref: "#/components/headers/Replicas"}
             RateLimit: {$ref: "#/components/headers/RateLimit"}
             RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
             X-Request-Id: {$ref: "#/components/headers/RequestId"}
@@ -289,7 +289,7 @@ paths:
             Location: {$ref: "#/components/headers/Location"}
             Preference-Applied: {$ref: "#/components/headers/PreferenceApplied"}
             Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}
-            Forebay-Copies: {$ref: "#/components/headers/Copies"}
+            Forebay-Replicas: {$ref: "#/components/headers/Replicas"}
             RateLimit: {$ref: "#/components/headers/RateLimit"}
             RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
             X-Request-Id: {$ref: "#/components/headers/RequestId"}
@@ -1225,7 +1225,7 @@ components:
       schema: {type: string, pattern: "^/v1/messages/[0-9a-f-]{36}$"}
     PreferenceApplied:
       schema: {type: string, pattern: "^wait=[0-9]+$"}
-    Copies:
+    Replicas:
       description: "The message is on one machine only, because no other machine can take a copy at the moment. Sent only if the appliance is configured to keep two copies."
       schema: {type: string, enum: ["1"]}
     IdempotentReplayed:
@@ -1680,7 +1680,7 @@ components:
         id: {$ref: "#/components/schemas/Id"}
         status: {type: string, enum: [accepted]}
         replayed: {type: boolean, description: "The message had already been accepted with the same `Idempotency-Key`."}
-        copies: {type: integer, enum: [1], description: "The message is on one machine only, as with the header `Forebay-Copies` for a single message."}
+        replicas: {type: integer, enum: [1], description: "The message is on one machine only, as with the header `Forebay-Replicas` for a single message."}
         error: {$ref: "#/components/schemas/Problem"}
 
     Message:

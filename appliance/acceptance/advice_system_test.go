@@ -164,7 +164,7 @@ func TestAdviceInACluster(t *testing.T) {
 // TestAdviceOfRefusals: a command is refused and says which other one helps. After that, it works.
 func TestAdviceOfRefusals(t *testing.T) {
 	t.Parallel()
-	p := operating{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_BUFFER_COPIES=2")}
+	p := operating{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_BUFFER_REPLICAS=2")}
 	backup := filepath.Join(t.TempDir(), "backup")
 	p.does("account create taken --plan test")
 	p.does("token create anna")

@@ -223,7 +223,7 @@ func TestClusterStatusAdvisesOnALostNode(t *testing.T) {
 func TestCommandsAccountForTheReplicaOfALostNode(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t)
-	nodes := threeWithDatabase(t, [3]string{pg.URL(), pg.URL(), pg.URL()}, "FOREBAY_BUFFER_COPIES=2")
+	nodes := threeWithDatabase(t, [3]string{pg.URL(), pg.URL(), pg.URL()}, "FOREBAY_BUFFER_REPLICAS=2")
 	lost, survivors := nodes[0], nodes[1:]
 	pg.Stop(sinktest.Fast)
 	appliancetest.Eventually(t, time.Minute, "a message is on two nodes", func() bool {

@@ -166,7 +166,7 @@ func (t Target) Send(path string, fields map[string]any, header http.Header) (a 
 		return Answer{Status: resp.StatusCode, Torn: true, Err: fmt.Errorf("%d %q: %w", resp.StatusCode, text, err)}
 	}
 	a = Answer{Status: resp.StatusCode, RetryAfter: resp.Header.Get("Retry-After"), Applied: resp.Header.Get("Preference-Applied"),
-		Replayed: resp.Header.Get("Idempotent-Replayed") == "true", Alone: resp.Header.Get("Forebay-Copies") == "1"}
+		Replayed: resp.Header.Get("Idempotent-Replayed") == "true", Alone: resp.Header.Get("Forebay-Replicas") == "1"}
 	a.ID, _ = parsed.ID.(string)
 	a.State, _ = parsed.Status.(string)
 	a.Code, _ = parsed.Code.(string)

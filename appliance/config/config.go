@@ -119,7 +119,7 @@ type Buffer struct {
 	wal.Limits
 	drain.Tuning
 	BackpressureThreshold int `yaml:"backpressure_threshold" default:"auto" range:"1" change:"live"`
-	Copies                int `yaml:"copies" default:"auto" range:"1 2" change:"restart"`
+	Copies                int `yaml:"replicas" default:"auto" range:"1 2" change:"restart"`
 }
 
 type Memory struct {

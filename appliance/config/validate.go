@@ -259,9 +259,9 @@ func Warnings(c Config, s Sources) []string {
 	warn(c.Embedded() && c.Cluster.Listen != "",
 		"the nodes of this cluster have no database in common, so each one keeps what it accepts: while it is away, its messages "+
 			"are not sent, and a request that is repeated elsewhere is accepted again; with its disk, they are lost, whatever "+
-			"buffer.copies says; set database.url_file, or back up each node every minute with `forebay backup --force FILE`")
+			"buffer.replicas says; set database.url_file, or back up each node every minute with `forebay backup --force FILE`")
 	warn(c.Embedded() && c.Cluster.Listen == "" && c.Buffer.Copies == 2,
-		"buffer.copies has no effect without a database: the embedded store is lost together with the disk that has the log; "+
+		"buffer.replicas has no effect without a database: the embedded store is lost together with the disk that has the log; "+
 			"back it up every minute with `forebay backup --force FILE`, or set database.url_file")
 	e := c.Channels.Email
 	warn(e.Enabled && e.TLS == "none" && !isLoopback(e.Host),
