@@ -14,7 +14,7 @@ import (
 var followed = map[string]map[string]string{
 	"appliance/config": {"backup --force FILE": "TestRestoreAsksTheDatabase", "token create NAME": "TestServerWithToken"},
 	"appliance/cmd/forebay": {
-		"audit --write-off":   "TestDatabaseGoneProcedure",
+		"verify --write-off":   "TestDatabaseGoneProcedure",
 		"cluster remove NODE": "TestLostQuorumProcedure",
 		"drain --wait":        "TestLostQuorumProcedure",
 		"key create ACCOUNT":  "TestLostQuorumProcedure",
@@ -30,12 +30,12 @@ var followed = map[string]map[string]string{
 		"restore --part store %":      "TestWhatErrorsAdvise",
 		"restore FILE --part %":       "TestPartsOfADataDirectory",
 	},
-	"appliance/outbox": {"relay --print-schema": "TestRelayFollowsTheTransaction"},
+	"appliance/outbox": {"outbox --print-schema": "TestRelayFollowsTheTransaction"},
 	"appliance/reload": {"config reload": "TestReloadCommands",
 		"config rollback %": "TestRollbackOfFilesThatTheServiceCannotWrite"},
 	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountStopsAndEnds"},
 	"appliance/monitor": {
-		"audit --write-off":             "TestDatabaseGoneProcedure",
+		"verify --write-off":             "TestDatabaseGoneProcedure",
 		"breaker auto %":                "TestEmergencyProcedures",
 		"cluster add % ADDRESS":         "TestAdviceInACluster",
 		"cluster certs":                 "TestCertificatesAreReadAgain",
@@ -66,12 +66,12 @@ var followed = map[string]map[string]string{
 		"restore --part store --as-is": "TestWhatErrorsAdvise",
 		"restore FILE --part store":    "TestWhatErrorsAdvise",
 	},
-	"sink/postgres": {"database take": "TestStrangerOnTheDatabase"},
+	"sink/postgres": {"database adopt": "TestStrangerOnTheDatabase"},
 	"wal":           {"restore FILE --part wal": "TestPartsOfADataDirectory", "wal salvage": "TestWhatErrorsAdvise"},
 }
 
 // asks are the commands that change nothing.
-var asks = regexp.MustCompile(`^(status|audit|serve|\w+ (list|show|status|verify|check|history|diff))\b`)
+var asks = regexp.MustCompile(`^(status|verify|serve|\w+ (list|show|status|verify|check|history|diff))\b`)
 
 // TestPolicyAdvice: whoever does what the appliance says loses nothing. So each command that it advises is one that a test has
 // followed, or changes nothing.

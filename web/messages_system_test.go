@@ -89,7 +89,7 @@ func TestMessages(t *testing.T) {
 	await(t, ctx, `document.getElementById("sure-dialog").open`)
 	run(t, ctx, chromedp.Click("#sure-yes"))
 	await(t, ctx, `document.getElementById("toast").textContent.startsWith("It is in the queue again")`)
-	if calls := s.changes(); len(calls) != 2 || calls[1] != `POST /messages/requeue {"ids":["`+id(0)+`"]}` {
+	if calls := s.changes(); len(calls) != 2 || calls[1] != `POST /messages/resend {"ids":["`+id(0)+`"]}` {
 		t.Errorf("calls: %v", calls)
 	}
 	run(t, ctx, look(390, 844, "dark"))

@@ -151,7 +151,7 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 	if _, err := admin.Ask[any](ctx, third.Client, "GET "+text, nil); err != nil {
 		t.Errorf("read a text: %v", err)
 	}
-	if lines, err := admin.Ask[admin.List[map[string]any]](ctx, third.Client, "GET /record", nil); err != nil || lines.Data[0]["request"] != "GET /admin/v1"+text || !strings.HasPrefix(fmt.Sprint(lines.Data[0]["actor"]), "uid=") {
+	if lines, err := admin.Ask[admin.List[map[string]any]](ctx, third.Client, "GET /audit-log", nil); err != nil || lines.Data[0]["request"] != "GET /admin/v1"+text || !strings.HasPrefix(fmt.Sprint(lines.Data[0]["actor"]), "uid=") {
 		t.Errorf("who has read a text is not in the record: %v, %v", lines.Data[:1], err)
 	}
 }
@@ -327,7 +327,7 @@ func TestPlatform(t *testing.T) {
 			{admin.Administer, "POST /erasures", tracking.Person{Account: "user-7"}, `"erased":1,`},
 			{admin.Look, "GET /messages?account=user-7", nil, `"data":[]`},
 			{admin.Look, "GET /messages?account=user-8", nil, `"to":"user-8@example.org"`},
-			{admin.Look, "GET /audit", nil, `"missing":0`},
+			{admin.Look, "GET /verify", nil, `"missing":0`},
 		} {
 			if got := ask(step.role, step.request, step.body); !strings.Contains(got, step.want) {
 				t.Errorf("%s: %s: %s, want %s", step.role, step.request, got, step.want)
@@ -339,7 +339,7 @@ func TestPlatform(t *testing.T) {
 		sellsADay(t, c, hooks, by)
 
 		// One answer says who did what at which node, and who does not answer.
-		all, err := admin.Ask[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /record", nil)
+		all, err := admin.Ask[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /audit-log", nil)
 		must(t, "ask for the record", err)
 		for _, want := range []string{`PUT /admin/v1/plans/metered","actor":"billing"`, `GET /admin/v1/messages","actor":"look"`, `POST /admin/v1/erasures","actor":"administer"`} {
 			if len(all.Unanswered) > 0 || !strings.Contains(fmt.Sprintf("%s", all.Data), want) {
@@ -347,7 +347,7 @@ func TestPlatform(t *testing.T) {
 			}
 		}
 		c.Stop(3)
-		all, err = admin.Ask[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /record", nil)
+		all, err = admin.Ask[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /audit-log", nil)
 		if err != nil || len(all.Unanswered) != 1 || !strings.Contains(all.Unanswered[0], "node 3: ") {
 			t.Errorf("without node 3: %v, %v", all.Unanswered, err)
 		}

@@ -82,7 +82,7 @@ func TestAdviceInACluster(t *testing.T) {
 		for _, o := range nodes {
 			o.AwaitReady(time.Minute)
 			o.sees("account list", "kept")
-			o.does("audit")
+			o.does("verify")
 		}
 	}
 	for _, o := range nodes[1:] {
@@ -199,7 +199,7 @@ func TestAdviceOfRefusals(t *testing.T) {
 	}
 	p.does("config reload")
 	p.isOver("config_drift")
-	p.does("audit")
+	p.does("verify")
 
 	// A restored store sends nothing until it is told to.
 	p.does("drain --wait")

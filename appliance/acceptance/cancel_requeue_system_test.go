@@ -48,10 +48,10 @@ func TestRequeueCommand(t *testing.T) {
 		}
 		command := func(wantCode int, want string, args ...string) {
 			t.Helper()
-			cmd := p.Command(append([]string{"message", "requeue"}, args...)...)
+			cmd := p.Command(append([]string{"message", "resend"}, args...)...)
 			out, _ := cmd.CombinedOutput()
 			if cmd.ProcessState.ExitCode() != wantCode || !strings.Contains(string(out), want) {
-				t.Errorf("forebay message requeue %q: exit code %d\n%swant %d and %q", args, cmd.ProcessState.ExitCode(), out, wantCode, want)
+				t.Errorf("forebay message resend %q: exit code %d\n%swant %d and %q", args, cmd.ProcessState.ExitCode(), out, wantCode, want)
 			}
 		}
 		filter := []string{"--status", "failed", "--channel", "webhook", "--since", "10m"}
@@ -63,9 +63,9 @@ func TestRequeueCommand(t *testing.T) {
 		if _, text := n.Ask("GET", "/v1/messages?client_ref=r", ""); strings.Count(text, `"id"`) != messages || arrived() != 0 {
 			t.Fatalf("before anybody agreed: %d arrived, %s", arrived(), text)
 		}
-		command(0, "requeued  12\nrepeated  0\n", filter...) // nobody there to ask
-		command(0, "requeued  0\nrepeated  12\n", append(filter, "--yes")...)
-		command(0, "requeued  0\nrepeated  1\n", failed[0], "--yes", "--priority", "high")
+		command(0, "resent  12\nrepeated  0\n", filter...) // nobody there to ask
+		command(0, "resent  0\nrepeated  12\n", append(filter, "--yes")...)
+		command(0, "resent  0\nrepeated  1\n", failed[0], "--yes", "--priority", "high")
 		command(1, "matched   2\n", failed[0], stored, unknown)
 		want := map[string]int{"failed normal": messages, "delivered low": messages}
 		appliancetest.Eventually(t, time.Minute, "the failed ones are as they were, and as many are delivered from lane low", func() bool {

@@ -36,7 +36,7 @@ func TestAChangedFileIsInTheRecordOfAllNodes(t *testing.T) {
 		must(t, "take up the file", err)
 		runs("failure_threshold: 9\n", "burst: 77\n")
 
-		record, err := admin.Ask[admin.List[map[string]any]](ctx, two.Admin.Client, "GET /record", nil)
+		record, err := admin.Ask[admin.List[map[string]any]](ctx, two.Admin.Client, "GET /audit-log", nil)
 		must(t, "read the record", err)
 		if !slices.ContainsFunc(record.Data, func(line map[string]any) bool {
 			return line["actor"] == "anna" && line["node"] == 1.0 &&

@@ -77,7 +77,7 @@ func TestPasswordsInTheFilesStayInTheHistory(t *testing.T) {
 		run("config show --file"+output, "proxy_url")
 		run("provider show sms"+output, "sms.invalid")
 		run("status"+output, "config")
-		run("record"+output, "providers.sms.url")
+		run("audit-log"+output, "providers.sms.url")
 	}
 
 	c := p.Admin()

@@ -195,7 +195,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	// It comes back as it was some messages ago.
 	pg.ExecSQL("CREATE TABLE kept AS SELECT * FROM messages WHERE seq > 70")
 	pg.ExecSQL("DELETE FROM messages WHERE seq > 70")
-	if out := strings.Join(strings.Fields(p.does("audit")), " "); !strings.Contains(out, "in log 10") || !strings.Contains(out, "missing 0") {
+	if out := strings.Join(strings.Fields(p.does("verify")), " "); !strings.Contains(out, "in log 10") || !strings.Contains(out, "missing 0") {
 		t.Errorf("the audit of what the log still has:\n%s", out)
 	}
 	pg.ExecSQL("INSERT INTO messages SELECT * FROM kept")
@@ -205,9 +205,9 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	pg.ExecSQL("DELETE FROM messages WHERE seq BETWEEN 31 AND 40")
 	p.Start()
 	p.AwaitStore()
-	p.fails("audit", "10 accepted messages are in neither log nor store, the first with number 31. If a disk was lost")
+	p.fails("verify", "10 accepted messages are in neither log nor store, the first with number 31. If a disk was lost")
 	var report recovery.Audit
-	out, err := p.Command("audit", "--output", "json").Output()
+	out, err := p.Command("verify", "--output", "json").Output()
 	if err == nil {
 		t.Error("an audit that misses messages succeeds")
 	}
@@ -216,7 +216,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 		t.Errorf("missing: %d, %v; want %v", report.Missing, report.MissingNumbers, lost)
 	}
 	p.sees("status", "messages_missing")
-	if out := strings.Join(strings.Fields(p.does("audit --write-off")), " "); !strings.Contains(out, "written off 10") ||
+	if out := strings.Join(strings.Fields(p.does("verify --write-off")), " "); !strings.Contains(out, "written off 10") ||
 		!strings.Contains(out, "missing 0") || !strings.Contains(out, "31") {
 		t.Errorf("what is written off:\n%s", out)
 	}
@@ -224,9 +224,9 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	p.does("drain --wait")
 	p.Start()
 	p.AwaitStore()
-	p.does("audit") // they stay written off
+	p.does("verify") // they stay written off
 	pg.ExecSQL("DELETE FROM messages WHERE seq = 50")
-	p.fails("audit", "1 accepted messages are in neither log nor store, the first with number 50")
+	p.fails("verify", "1 accepted messages are in neither log nor store, the first with number 50")
 }
 
 // TestEmergencyProcedures walks, on a real process and with the manual's own
@@ -301,7 +301,7 @@ func TestEmergencyProcedures(t *testing.T) {
 	if out := forebay("breaker list"); strings.Contains(out, "open by") {
 		t.Errorf("breaker list, after auto:\n%s", out)
 	}
-	if out := forebay("audit"); !strings.Contains(out, "missing   0") {
+	if out := forebay("verify"); !strings.Contains(out, "missing   0") {
 		t.Errorf("audit:\n%s", out)
 	}
 }

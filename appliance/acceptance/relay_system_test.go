@@ -30,7 +30,7 @@ import (
 // newCommandApplication prepares an application for `forebay relay`, which reads the database's
 // URL and the key from files. The outbox is made from the schema that the command prints.
 func newCommandApplication(t *testing.T) *commandApplication {
-	schema, err := exec.Command(appliancetest.Binary(t), "relay", "--print-schema").Output()
+	schema, err := exec.Command(appliancetest.Binary(t), "outbox", "--print-schema").Output()
 	must(t, "print the schema", err)
 	a := &commandApplication{application: newApplication(t, string(schema)), files: t.TempDir()}
 	a.write("database.url", a.databaseURL)
@@ -49,7 +49,7 @@ func (a *commandApplication) write(name, text string) {
 }
 
 func (a *commandApplication) relay(url string) *exec.Cmd {
-	cmd := exec.CommandContext(a.t.Context(), appliancetest.Binary(a.t), "relay",
+	cmd := exec.CommandContext(a.t.Context(), appliancetest.Binary(a.t), "outbox",
 		"--database-file", "database.url", "--key-file", "api.key", "--url", url)
 	cmd.Dir = a.files
 	return cmd

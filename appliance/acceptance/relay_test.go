@@ -148,7 +148,7 @@ func TestRelayWaitsOutsideATransaction(t *testing.T) {
 		})
 		// The last response has asked for a minute. Look between two of the relay's polls.
 		time.Sleep(time.Until(lastResponse.Load().Add(5*time.Second + 50*time.Millisecond)))
-		const relays = "pg_stat_activity WHERE application_name = 'forebay relay'"
+		const relays = "pg_stat_activity WHERE application_name = 'forebay outbox'"
 		if all, busy := a.count(relays), a.count(relays+" AND state <> 'idle'"); all == 0 || busy > 0 {
 			t.Errorf("%d of the relay's %d connections are not idle", busy, all)
 		}

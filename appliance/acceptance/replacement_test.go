@@ -47,7 +47,7 @@ func TestStrangerOnTheDatabase(t *testing.T) {
 			appliancetest.Seldom(t, time.Minute, "an alert says whose the database is, and what to do", func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Health == admin.Degraded && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-					return a.Name == "database_down" && strings.Contains(a.Summary, "belongs to another appliance") && strings.Contains(a.Summary, "forebay database take")
+					return a.Name == "database_down" && strings.Contains(a.Summary, "belongs to another appliance") && strings.Contains(a.Summary, "forebay database adopt")
 				})
 			})
 		}

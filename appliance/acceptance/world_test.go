@@ -63,13 +63,13 @@ func (w world) rows(t *testing.T, dir string) []appliancetest.Row {
 // commandAudit is appliancetest.CheckAudit through `forebay audit`.
 func commandAudit(t *testing.T, p *appliancetest.Process) {
 	t.Helper()
-	out, err := p.Command("audit", "--output", "json").CombinedOutput()
+	out, err := p.Command("verify", "--output", "json").CombinedOutput()
 	var a recovery.Audit
 	if err == nil {
 		err = json.Unmarshal(out, &a)
 	}
 	if err != nil || a.Missing != 0 || a.Waiting != 0 || a.Accepted != a.Stored {
-		t.Fatalf("forebay audit: %v\n%s\n%s", err, out, p.Log())
+		t.Fatalf("forebay verify: %v\n%s\n%s", err, out, p.Log())
 	}
 }
 

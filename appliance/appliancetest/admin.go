@@ -155,7 +155,7 @@ func (c Admin) CancelMessage(ctx context.Context, id string) (jsontext.Value, er
 }
 
 func (c Admin) Requeue(ctx context.Context, order tracking.RequeueOrder) (tracking.RequeueAnswer, error) {
-	return push[tracking.RequeueAnswer](ctx, c, "/messages/requeue", order)
+	return push[tracking.RequeueAnswer](ctx, c, "/messages/resend", order)
 }
 
 func (c Admin) ReleaseMessages(ctx context.Context) error {
@@ -209,7 +209,7 @@ func (c Admin) DiffConfig(ctx context.Context, from, to uint64) (reload.Diff, er
 }
 
 func (c Admin) Audit(ctx context.Context, since time.Time) (recovery.Audit, error) {
-	return fetch[recovery.Audit](ctx, c, "/audit"+query("since", timeText(since)))
+	return fetch[recovery.Audit](ctx, c, "/verify"+query("since", timeText(since)))
 }
 
 // Backup writes a backup to w, and returns its size.
@@ -228,7 +228,7 @@ func (c Admin) DrainAll(ctx context.Context) (appliance.Left, error) {
 }
 
 func (c Admin) TakeDatabase(ctx context.Context) error {
-	_, err := push[any](ctx, c, "/database/take", nil)
+	_, err := push[any](ctx, c, "/database/adopt", nil)
 	return err
 }
 

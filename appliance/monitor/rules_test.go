@@ -164,7 +164,7 @@ func TestEveryAlert(t *testing.T) {
 		{"clock of a node", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: true, ClockAheadSeconds: -2}, roster.Member{Node: 3, Reachable: true, ClockAheadSeconds: .9})
 		}, "clock", "warning", "node 2", "2.0 s behind"},
-		{"audit", func(s *Status) { s.Log.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay audit"},
+		{"audit", func(s *Status) { s.Log.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay verify"},
 		{"audit, in the log", func(s *Status) { s.Log.MissingInLog = 3 }, "messages_returning", "warning", "", "gives them to it again"},
 		{"a message that isn't sent", func(s *Status) {
 			s.Stuck = []sink.Stuck{{Kind: sink.StuckUnsent, ID: message.ID{1}, Since: noon}}

@@ -38,7 +38,7 @@ func openPool(url string, dial pgconn.DialFunc) (*pgxpool.Pool, error) {
 	c.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
 	c.ConnConfig.RuntimeParams["client_encoding"] = "UTF8" // the server would use the database's
 	if c.ConnConfig.RuntimeParams["application_name"] == "" {
-		c.ConnConfig.RuntimeParams["application_name"] = "forebay relay"
+		c.ConnConfig.RuntimeParams["application_name"] = "forebay outbox"
 	}
 	return pgxpool.NewWithConfig(context.Background(), c)
 }
@@ -103,7 +103,7 @@ func misconfigured(err error) error {
 	case !ok:
 		return nil
 	case fault.Code == "42P01", fault.Code == "42703": // there is no such table, or column
-		return fmt.Errorf("%w; make the table that `forebay relay --print-schema` prints", err)
+		return fmt.Errorf("%w; make the table that `forebay outbox --print-schema` prints", err)
 	case fault.Code == "42501":
 		return fmt.Errorf("%w; grant SELECT, UPDATE and DELETE on forebay_outbox", err)
 	case strings.HasPrefix(fault.Code, "28"), fault.Code == "3D000": // the login, or the database

@@ -30,15 +30,15 @@ func Operations(g *Guard, a *Auditor) []admin.Operation {
 			return nil, err
 		},
 	}, {
-		Route: "GET /audit", Words: "check that no message is missing",
+		Route: "GET /verify", Words: "check that no message is missing",
 		Role:    admin.Look,
-		Command: "audit",
+		Command: "verify",
 		Do:      func(x *admin.Request) (any, error) { return a.anywhere(x, !g.cfg.Embedded()) },
 		Here:    a.auditHere, Long: true,
 	}, {
-		Route: "POST /audit/write-off", Words: "write off the messages that are missing",
+		Route: "POST /verify/write-off", Words: "write off the messages that are missing",
 		Role:    admin.Operate,
-		Command: "audit --write-off",
+		Command: "verify --write-off",
 		Do:      func(x *admin.Request) (any, error) { return a.WriteOff(x.Context()) },
 	}}
 }

@@ -56,7 +56,7 @@ type RequeueOrder struct {
 
 type RequeueAnswer struct {
 	Matched  int             `json:"matched"`  // number of messages that are not refused
-	Requeued int             `json:"requeued"` // number of those that were requeued now
+	Requeued int             `json:"resent"` // number of those that were requeued now
 	Repeated int             `json:"repeated"` // number of those that had been requeued before
 	Refused  []RequeueFailed `json:"refused,omitzero"`
 }

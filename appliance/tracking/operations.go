@@ -46,9 +46,9 @@ func (t *Tracker) ofMessages() []admin.Operation {
 		Do:      func(x *admin.Request) (any, error) { return viewAfter(x, t.Cancel) },
 		Here:    forAccount(t.cancelHere),
 	}, {
-		Route: "POST /messages/requeue", Words: "send messages again",
+		Route: "POST /messages/resend", Words: "send messages again",
 		Role: admin.Operate, Logged: "ids priority dry_run",
-		Command: "message requeue [ID…]",
+		Command: "message resend [ID…]",
 		Do:      admin.With(t.requeueAll),
 	}, {
 		Route: routeUsage, Words: "count the messages of account :account",
@@ -71,9 +71,9 @@ func (t *Tracker) ofStore() []admin.Operation {
 		Command: "message release",
 		Do:      t.release,
 	}, {
-		Route: "POST /database/take", Words: "take over the database of another appliance",
+		Route: "POST /database/adopt", Words: "take over the database of another appliance",
 		Role:    admin.Administer,
-		Command: "database take",
+		Command: "database adopt",
 		Do:      t.takeDatabase,
 	}}
 }
@@ -274,5 +274,5 @@ func (t *Tracker) takeDatabase(x *admin.Request) (any, error) {
 	if err := database.Take(ctx); err != nil {
 		return nil, problem.New(problem.Unavailable, "the database can't be taken: "+err.Error())
 	}
-	return map[string]string{"database": "taken"}, nil
+	return map[string]string{"database": "adopted"}, nil
 }

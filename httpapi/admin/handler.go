@@ -74,9 +74,9 @@ func Operations(record *Record) []Operation {
 		Command: "status",
 		Do:      status,
 	}, {
-		Route: "GET /record", Words: "read who did what",
+		Route: "GET /audit-log", Words: "read who did what",
 		Role:    Administer,
-		Command: "record",
+		Command: "audit-log",
 		Do:      recordOfAll,
 		Here:    func(context.Context, NodeRequest) (any, error) { return record.Latest(), nil },
 	}, {

@@ -209,7 +209,7 @@ func TestRecord(t *testing.T) {
 		call(w.Ops(true), "POST", "/login", "", "Authorization", "Bearer wrong")
 	}
 	var answer List[map[string]any]
-	got := call(w.Socket(), "GET", "/admin/v1/record", "")
+	got := call(w.Socket(), "GET", "/admin/v1/audit-log", "")
 	if err := json.Unmarshal(got.Body.Bytes(), &answer); err != nil || len(answer.Data) < 3 || len(answer.Data) > 50 {
 		t.Fatalf("got %d %s, %v", got.Code, got.Body, err)
 	}
@@ -337,7 +337,7 @@ func TestWhatStandsNowhere(t *testing.T) {
 	w := newWorld(t)
 	for request, want := range map[string]int{
 		"GET /admin/v1/nothing": 404, "GET /nothing": 404, "GET /messages/": 404, "PUT /status.json": 405, "PATCH /admin/v1/status": 405,
-		"POST /admin/v1/messages/" + someID.String(): 405, "GET /admin/v1/messages/requeue": 405, "DELETE /admin/v1/messages": 405,
+		"POST /admin/v1/messages/" + someID.String(): 405, "GET /admin/v1/messages/resend": 405, "DELETE /admin/v1/messages": 405,
 	} {
 		method, path, _ := strings.Cut(request, " ")
 		if got := call(w.Ops(true), method, path, ""); got.Code != want || got.Header().Get("Content-Type") != problem.ContentType {
@@ -359,9 +359,9 @@ func TestRecordHasWords(t *testing.T) {
 		{"PATCH /accounts/acme", `{"suspended":true,"callback_url":"https://h/hunter2"}`,
 			"change account acme (callback url: …, suspended: yes)"},
 		{"DELETE /people/hunter2@example.org", "", "erase …"},
-		{"POST /messages/requeue", `{"ids":[` + id + `]}`,
+		{"POST /messages/resend", `{"ids":[` + id + `]}`,
 			"send messages again (ids: " + someID.String() + ")"},
-		{"POST /messages/requeue", `{"ids":[` + strings.Repeat(id+",", 4) + id + `],"priority":""}`,
+		{"POST /messages/resend", `{"ids":[` + strings.Repeat(id+",", 4) + id + `],"priority":""}`,
 			"send messages again (ids: 5 items, priority: none)"},
 	} {
 		w := newWorld(t)
@@ -384,7 +384,7 @@ func TestRecordOfAllNodes(t *testing.T) {
 	io.WriteString(w.cfg.Record, first+"\n"+third+"\n"+`{"time":"20`)
 	io.WriteString(other.cfg.Record, second+"\n")
 	want := `{"data":[` + third + "," + second + "," + first + `],"unanswered":["node 3 is away"]}`
-	if got := call(w.Socket(), "GET", "/admin/v1/record", "").Body.String(); got != want+"\n" {
+	if got := call(w.Socket(), "GET", "/admin/v1/audit-log", "").Body.String(); got != want+"\n" {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }

@@ -141,7 +141,7 @@ func (w *world) operations() []Operation {
 		Discloses: true,
 		Do:        func(*Request) (any, error) { return nil, message.ErrNotFound },
 	}, {
-		Route: "POST /messages/requeue", Words: "send messages again", Role: Operate,
+		Route: "POST /messages/resend", Words: "send messages again", Role: Operate,
 		Logged: "ids priority",
 		Do:     With(func(*Request, order) (any, error) { return nil, nil }),
 	}, {

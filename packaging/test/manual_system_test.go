@@ -38,7 +38,7 @@ var elsewhere = map[string]string{
 	"forebay account delete":                          "TestAccountStopsAndEnds",
 	"forebay plan set":                                "TestAccountStopsAndEnds",
 	"forebay plan delete":                             "TestAPlanBelongsToNobody",
-	"forebay relay":                                   "TestRelayFollowsTheTransaction",
+	"forebay outbox":                                   "TestRelayFollowsTheTransaction",
 	"forebay provider list":                             "TestSenders",
 	"forebay provider test":                             "TestSenders",
 	"forebay provider test sms":                         "TestProviders",
@@ -58,7 +58,7 @@ var elsewhere = map[string]string{
 	"sudo systemctl stop 'forebay*'":          "emergency, The cluster has lost its quorum",
 	"sudo -u forebay forebay cluster recover": "emergency, The cluster has lost its quorum",
 	"sudo systemctl start forebay":            "emergency, The cluster has lost its quorum",
-	"forebay message requeue":                 "TestRequeueCommand",
+	"forebay message resend":                 "TestRequeueCommand",
 	"forebay message release":                 "TestRestoredStoreHolds",
 }
 

@@ -31,7 +31,7 @@ func operate(m *machine) {
 	must(m.t, "read the keys", json.Unmarshal([]byte(m.run("forebay key list acme --output json")), &keys))
 	m.follow("emergency", "A key has leaked", "KEYID", keys.Data[0].ID)
 	m.follow("emergency", "Stop calling a service")
-	for _, command := range []string{"token create anna --role look", "token revoke anna", "record", "account show acme", "account set acme --plan enterprise", "limits show acme", "usage acme --deleted 1", "message list --status failed", "config reload"} {
+	for _, command := range []string{"token create anna --role look", "token revoke anna", "audit-log", "account show acme", "account set acme --plan enterprise", "limits show acme", "usage acme --deleted 1", "message list --status failed", "config reload"} {
 		m.run("forebay " + command) // of the table of symptoms
 	}
 	// What the pages before this one have sent to nobody is still in the embedded store: it says so, too.
@@ -87,7 +87,7 @@ func salvage(m *machine) {
 	m.flip("/var/lib/forebay/wal", unpacked)
 	m.fails("systemctl start forebay")
 	said := m.follow("emergency", "The log is damaged", "wal verify", "wal verify || true", // it fails if there is damage
-		"forebay audit", "forebay audit || true") // it fails if there was no other copy of the message
+		"forebay verify", "forebay verify || true") // it fails if there was no other copy of the message
 	for _, part := range []string{"damaged (1 findings)", "/var/lib/forebay/wal.damaged-"} {
 		if !strings.Contains(said, part) {
 			m.t.Errorf("the damage, and where the old log is: not said is %q:\n%s", part, said)

@@ -62,7 +62,7 @@ func (m *machine) audit() { m.t.Helper(); m.auditAfter(false) }
 func (m *machine) auditAfter(restored bool) {
 	m.t.Helper()
 	eventually(m.t, time.Minute, "the audit finds nothing waiting, and missing only what was given up", func() bool {
-		out, err := m.try("forebay audit --output json 2>/dev/null")
+		out, err := m.try("forebay verify --output json 2>/dev/null")
 		var a struct{ Accepted, Stored, Waiting, Missing uint64 }
 		return (err != nil) == restored && json.Unmarshal([]byte(out), &a) == nil && a.Accepted > 0 && a.Waiting == 0 && (a.Missing > 0) == restored && a.Stored+a.Missing == a.Accepted
 	})

@@ -127,10 +127,10 @@ func remedy(err error) string {
 		return fmt.Sprintf("wait: the cluster decides within %v", fence.Silence)
 	case errors.As(err, new(fence.Refusal)):
 		return "stop that server for good, or name only the right one in database.url; " +
-			"or, if the cluster is to go on with that copy, run `forebay database take`"
+			"or, if the cluster is to go on with that copy, run `forebay database adopt`"
 	case errors.Is(err, errHeld):
 		return "name another database in database.url; or, if this appliance is to take the place of that one, " +
-			"stop that one for good and run `forebay database take`"
+			"stop that one for good and run `forebay database adopt`"
 	case serverFull(err):
 		return causes["53300"].remedy
 	case strings.Contains(err.Error(), "require_auth"): // the driver has no type for it

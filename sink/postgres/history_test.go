@@ -161,7 +161,7 @@ func TestOneHistory(t *testing.T) {
 		refused := func() error {
 			h := alone.Health()
 			for _, words := range []string{db1.Dir(), "cluster follows another copy of the database",
-				", on " + db2.Dir(), "`forebay database take`"} {
+				", on " + db2.Dir(), "`forebay database adopt`"} {
 				if h.Up || !strings.Contains(h.Detail, words) {
 					return fmt.Errorf("%+v has no %q", h, words)
 				}
@@ -212,7 +212,7 @@ func TestOneHistory(t *testing.T) {
 // wantNoCopyReported fails the test if the store has blamed a second copy of the database.
 func (p process) wantNoCopyReported(t *testing.T) {
 	t.Helper()
-	for _, text := range []string{"another copy", "stop that server", "database take"} {
+	for _, text := range []string{"another copy", "stop that server", "database adopt"} {
 		if strings.Contains(p.log.String()+p.Health().Detail, text) {
 			t.Errorf("the only database is reported with %q", text)
 		}

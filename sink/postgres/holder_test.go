@@ -57,7 +57,7 @@ func (p process) isUp(t *testing.T) {
 func (p process) isRefused(t *testing.T) {
 	t.Helper()
 	eventually(t, "it is refused", func() error {
-		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "belongs to another appliance") || !strings.Contains(h.Detail, "`forebay database take`") {
+		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "belongs to another appliance") || !strings.Contains(h.Detail, "`forebay database adopt`") {
 			return fmt.Errorf("%+v", h)
 		}
 		return nil

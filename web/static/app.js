@@ -17,7 +17,7 @@ let points = [];      // of the last hour: {t, v: {column: value}}
 let columns = [];
 let link = "late", age, spoken;
 
-const admin = new Admin(() => { draw(); endpoints.load(); messages.show(); mark($("record-more"), "hidden", !admin.may("GET /record")); });
+const admin = new Admin(() => { draw(); endpoints.load(); messages.show(); mark($("record-more"), "hidden", !admin.may("GET /audit-log")); });
 sections.record(admin);
 const endpoints = new Endpoints(admin);
 const views = new Views(() => { messages.show(); drawTitle(); });

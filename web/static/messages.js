@@ -168,14 +168,14 @@ export class Messages {
 
   offerRequeue() {
     const n = this.failedShown().length;
-    mark($("found-requeue"), "hidden", n === 0 || !this.admin.may("POST /messages/requeue"));
+    mark($("found-requeue"), "hidden", n === 0 || !this.admin.may("POST /messages/resend"));
     say($("found-requeue"), n === 1 ? "Requeue the one that did not arrive" : `Requeue the ${n} that did not arrive`);
   }
 
   async requeueShown() {
     const rows = this.failedShown(), n = plural(rows.length, "message", "messages");
-    const done = await this.admin.act(`Send ${n} again?`, "They are submitted again, as new messages with low priority.", "Requeue " + n, "POST /messages/requeue", { body: { ids: rows.map((r) => r.dataset.id) } }, (answer) =>
-      [`${plural(answer.requeued, "message is", "messages are")} in the queue again.`, answer.repeated ? `${count(answer.repeated)} had been requeued before.` : "", answer.refused?.length ? `${count(answer.refused.length)} were skipped: they are on their way, or their texts were deleted.` : ""].filter(Boolean).join(" "));
+    const done = await this.admin.act(`Send ${n} again?`, "They are submitted again, as new messages with low priority.", "Requeue " + n, "POST /messages/resend", { body: { ids: rows.map((r) => r.dataset.id) } }, (answer) =>
+      [`${plural(answer.resent, "message is", "messages are")} in the queue again.`, answer.repeated ? `${count(answer.repeated)} had been requeued before.` : "", answer.refused?.length ? `${count(answer.refused.length)} were skipped: they are on their way, or their texts were deleted.` : ""].filter(Boolean).join(" "));
     if (!done) return;
     for (const r of rows) this.requeued.add(r.dataset.id);
     for (const r of this.failedShown()) mark(r, "data-again", !this.requeued.has(r.dataset.id));
@@ -209,7 +209,7 @@ export class Messages {
   draw(m, callbacks) {
     mark($("message"), "hidden", false);
     const offer = (id, route, fits) => mark($(id), "hidden", !fits || !this.admin.may(route));
-    offer("message-requeue", "POST /messages/requeue", !open.has(m.status) && m.status !== "sending");
+    offer("message-requeue", "POST /messages/resend", !open.has(m.status) && m.status !== "sending");
     offer("message-cancel", "POST /messages/:message/cancel", open.has(m.status) || m.deliveries?.some((d) => open.has(d.status)));
     offer("message-unlist", "DELETE /accounts/:account/suppressions/*address", m.status === "suppressed");
     const cause = explainEnd(m.hold_cause ?? "");
@@ -222,7 +222,7 @@ export class Messages {
   }
 
   async requeue() {
-    await this.admin.act("Send this message again?", "It is submitted again as a new message with low priority.", "Requeue", "POST /messages/requeue", { body: { ids: [this.message.id] } }, (answer) =>
+    await this.admin.act("Send this message again?", "It is submitted again as a new message with low priority.", "Requeue", "POST /messages/resend", { body: { ids: [this.message.id] } }, (answer) =>
       answer.refused?.length ? "Not done: it is on its way, or its text was deleted." : answer.repeated ? "It was requeued before." : "It is in the queue again, as a new message.");
   }
 

@@ -217,7 +217,7 @@ export function record(admin) {
   const more = $("record-more");
   more.addEventListener("toggle", async () => {
     if (!more.open) return;
-    const answer = await admin.call("GET /record").catch((e) => ({ failed: e.message }));
+    const answer = await admin.call("GET /audit-log").catch((e) => ({ failed: e.message }));
     say($("record-note"), answer.failed ?? (answer.unanswered ? "Not complete, as some nodes do not answer: " + answer.unanswered.join("; ") : ""));
     $("record").replaceChildren(...(answer.data ?? []).slice(0, 100).map((r) =>
       el("li", {}, el("span", { class: "grow" }, el("b", {}, r.actor || "Somebody"), ": " + r.what,

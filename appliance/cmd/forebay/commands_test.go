@@ -44,8 +44,8 @@ func TestAdminCommands(t *testing.T) {
 		"POST /messages/x/cancel":                          messageJSON, "GET /usage/acme?month=2026-11": `{"account":"acme","month":"2026-11","total":42,"data":[{"day":"2026-11-23","channel":"email","status":"failed","final":true,"count":42}]}`,
 		"GET /messages?accepted_after=2026-11-01T00%3A00%3A00Z&accepted_before=2026-11-02T00%3A00%3A00Z&channel=email&limit=100&status=failed":           `{"data":[{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7e","callback":true}],"has_more":true,"next_cursor":"c2"}`,
 		"GET /messages?accepted_after=2026-11-01T00%3A00%3A00Z&accepted_before=2026-11-02T00%3A00%3A00Z&channel=email&cursor=c2&limit=100&status=failed": `{"data":[` + messageJSON + `],"has_more":false}`,
-		"POST /messages/requeue": `{"matched":3,"requeued":2,"repeated":1,"has_more":false}`,
-		"GET /status":            statusJSON, "GET /audit": auditJSON, "GET /audit?node=2": auditJSON, "POST /drain": "", "POST /database/take": `{"database":"taken"}`, "PUT /plans/gold": `{"name":"gold","providers":["a","b"]}`,
+		"POST /messages/resend": `{"matched":3,"resent":2,"repeated":1,"has_more":false}`,
+		"GET /status":            statusJSON, "GET /verify": auditJSON, "GET /verify?node=2": auditJSON, "POST /drain": "", "POST /database/adopt": `{"database":"adopted"}`, "PUT /plans/gold": `{"name":"gold","providers":["a","b"]}`,
 		"GET /breakers": `{"data":[` + breakerJSON + `]}`, "POST /breakers/webhook:a.example:443/close": breakerJSON,
 	})
 	for _, tc := range []struct{ args, asked, want string }{
@@ -66,16 +66,16 @@ func TestAdminCommands(t *testing.T) {
 		{"message show x", "GET /messages/x", "accepted at  2026-11-23 13:20:00 ("},
 		{"message list --account acme --status stored --limit 5", "GET /messages?account=acme&limit=5&status=stored", "There are more: add --cursor c2"},
 		{"message cancel x", "POST /messages/x/cancel", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"},
-		{"message requeue --status failed --since 2026-11-01T00:00:00Z --until 2026-11-02T00:00:00Z --channel email --dry-run",
-			`POST /messages/requeue {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low","dry_run":true}`, "matched   3"},
+		{"message resend --status failed --since 2026-11-01T00:00:00Z --until 2026-11-02T00:00:00Z --channel email --dry-run",
+			`POST /messages/resend {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low","dry_run":true}`, "matched   3"},
 		{"usage acme --month 2026-11", "GET /usage/acme?month=2026-11", "2026-11-23  email    failed  42"},
 		{"status", "GET /status", "critical 1, high 2, normal 3, low 4; oldest 2s; 10 MiB on disk"},
 		{"status", "GET /status", "on disk: 1.0 MiB wait for the store, 3.0 MiB kept after it, 0 B copies of other nodes, 6.0 MiB deleted and not freed yet"},
 		{"status", "GET /status", "the last that found every message was at 2026-11-23 13:20:00"},
-		{"audit", "GET /audit", "missing   0"},
-		{"audit --node 2", "GET /audit?node=2", "missing   0"},
+		{"verify", "GET /verify", "missing   0"},
+		{"verify --node 2", "GET /verify?node=2", "missing   0"},
 		{"drain", "POST /drain", "draining"},
-		{"database take", "POST /database/take", "database  taken"},
+		{"database adopt", "POST /database/adopt", "database  adopted"},
 		{"plan set gold --providers a,b --text-retention 7d", `PUT /plans/gold {"providers":["a","b"],"text_retention":"7d"}`, "a, b"},
 		{"breaker list", "GET /breakers", "2, 3     closed  olga"},
 		{"breaker close webhook:a.example:443", "POST /breakers/webhook:a.example:443/close", "webhook:a.example:443  open"},
@@ -93,12 +93,12 @@ func TestAdminCommands(t *testing.T) {
 			isJSON(t, run(t, f.dir, nil, append(args, "--output", "json")...))
 		})
 	}
-	o := run(t, f.dir, nil, "message", "requeue", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f") // nobody there to ask
-	if o.code != 0 || !strings.Contains(o.stdout, "requeued  2") || o.stderr != "" {
-		t.Errorf("message requeue by id: %+v", o)
+	o := run(t, f.dir, nil, "message", "resend", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f") // nobody there to ask
+	if o.code != 0 || !strings.Contains(o.stdout, "resent  2") || o.stderr != "" {
+		t.Errorf("message resend by id: %+v", o)
 	}
-	if got, want := f.last(t), `POST /messages/requeue {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low"}`; got != want {
-		t.Errorf("message requeue by id asked %q, want %q", got, want)
+	if got, want := f.last(t), `POST /messages/resend {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low"}`; got != want {
+		t.Errorf("message resend by id asked %q, want %q", got, want)
 	}
 	if o := run(t, f.dir, nil, "key", "create", "acme"); o.stdout != "fb_s3cret\n" {
 		t.Errorf("key create prints %q, want the key alone", o.stdout)
@@ -111,8 +111,8 @@ func TestAdminCommands(t *testing.T) {
 }
 
 func TestAuditFailsOnLoss(t *testing.T) {
-	f := newFakeAdmin(t, map[string]string{"GET /audit": `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":2,"missing":1,"missing_numbers":[8]}`})
-	o := run(t, f.dir, nil, "audit")
+	f := newFakeAdmin(t, map[string]string{"GET /verify": `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":2,"missing":1,"missing_numbers":[8]}`})
+	o := run(t, f.dir, nil, "verify")
 	if o.code != 1 || !strings.Contains(o.stderr, "the first with number 8") || !strings.Contains(o.stdout, "missing          1") {
 		t.Errorf("got %+v", o)
 	}
@@ -168,8 +168,8 @@ func TestReloadRefused(t *testing.T) {
 
 // A message that was named and cannot be requeued is a failure.
 func TestRequeueRefused(t *testing.T) {
-	f := newFakeAdmin(t, map[string]string{"POST /messages/requeue": `{"matched":0,"refused":[{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","code":"not_found"}],"has_more":false}`})
-	o := run(t, f.dir, nil, "message", "requeue", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", "--yes")
+	f := newFakeAdmin(t, map[string]string{"POST /messages/resend": `{"matched":0,"refused":[{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","code":"not_found"}],"has_more":false}`})
+	o := run(t, f.dir, nil, "message", "resend", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", "--yes")
 	if o.code != 1 || !strings.Contains(o.stdout, "not_found") || !strings.Contains(o.stderr, "1 of the messages cannot be requeued") {
 		t.Errorf("got %+v", o)
 	}
@@ -178,14 +178,14 @@ func TestRequeueRefused(t *testing.T) {
 // Messages are requeued at the rate that was asked for, also those that were named.
 func TestRequeueRate(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		f := &fakeAdmin{answers: map[string]string{"POST /messages/requeue": `{"matched":1,"requeued":1,"has_more":false}`}}
+		f := &fakeAdmin{answers: map[string]string{"POST /messages/resend": `{"matched":1,"resent":1,"has_more":false}`}}
 		const id = "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7"
 		began := time.Now()
-		o := run(t, t.TempDir(), nil, "message", "requeue", id+"a", id+"b", id+"c", "--rate", "2", "--server", sim.NewServer(t, f).URL)
-		if took := time.Since(began); o.code != 0 || !strings.Contains(o.stdout, "requeued  2") || took != time.Second {
+		o := run(t, t.TempDir(), nil, "message", "resend", id+"a", id+"b", id+"c", "--rate", "2", "--server", sim.NewServer(t, f).URL)
+		if took := time.Since(began); o.code != 0 || !strings.Contains(o.stdout, "resent  2") || took != time.Second {
 			t.Errorf("after %v: %+v, want two requests, a second apart", took, o)
 		}
-		if got, want := f.last(t), `POST /messages/requeue {"ids":["`+id+`c"],"priority":"low"}`; got != want {
+		if got, want := f.last(t), `POST /messages/resend {"ids":["`+id+`c"],"priority":"low"}`; got != want {
 			t.Errorf("at last it asked %q, want %q", got, want)
 		}
 	})
@@ -202,7 +202,7 @@ func TestUsage(t *testing.T) {
 		"account":                    "forebay account: which command?",
 		"erase":                      "Add either --to or --account",
 		"export --to a --account b":  "Add either --to or --account",
-		"message requeue --status failed --account=": "is empty",
+		"message resend --status failed --account=": "is empty",
 		"key create":                        "Name an account",
 		"key create acme --platform":        "Name an account",
 		"key create acme --expires 500ms":   "at least 1s",
@@ -224,9 +224,9 @@ func TestUsage(t *testing.T) {
 		"status --server ftp://x":           "want a URL",
 		"message list --limit 0":            "write 1 to 100",
 		"message list --limit x":            "invalid argument",
-		"message requeue x --rate 0":        "--rate 0 is out of range; write 1 to 1000",
-		"message requeue x --account a":     "Name them by ID, or select them with --status",
-		"audit --since yesterday":           "not a time",
+		"message resend x --rate 0":        "--rate 0 is out of range; write 1 to 1000",
+		"message resend x --account a":     "Name them by ID, or select them with --status",
+		"verify --since yesterday":           "not a time",
 		"send hello":                        "set FOREBAY_KEY",
 		"send a b":                          "takes [TEXT], got 2",
 		"bench --rate fast":                 "write messages a second, or max",
@@ -463,8 +463,8 @@ func TestCommandsWithoutServer(t *testing.T) {
 			words = []string{"config", "diff", "1", "2"}
 		case "forebay bench":
 			words = append(words, "--accounts", "1")
-		case "forebay message requeue":
-			words = []string{"message", "requeue", "--status", "failed", "--yes"}
+		case "forebay message resend":
+			words = []string{"message", "resend", "--status", "failed", "--yes"}
 		}
 		o := run(t, t.TempDir(), nil, append(words, "--server", "http://127.0.0.1:1")...)
 		if o.code != 1 || !strings.Contains(o.stderr, "127.0.0.1:1") {

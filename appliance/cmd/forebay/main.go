@@ -139,7 +139,7 @@ func root(a *app) *cobra.Command {
 // --server: otherwise somebody would believe that they work on that server.
 var withoutServer = []string{
 	"forebay send", "forebay serve", "forebay version", "forebay config check", "forebay restore", "forebay wal verify",
-	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay relay",
+	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay outbox",
 	"forebay config edit",
 }
 

@@ -102,11 +102,11 @@ const requeueStep = 1000 // how many messages one request may requeue
 
 func messageRequeueCommand(a *app) *cobra.Command {
 	order, callbacks, rate, yes := tracking.RequeueOrder{}, false, 0, false
-	o := newOperation(command("requeue [ID…]", nil), nil, // its flags select the messages
+	o := newOperation(command("resend [ID…]", nil), nil, // its flags select the messages
 		filter("channel", "account"), since, until, flag("status", "status", requeueable))
 	o.RunE = a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		if filtered := len(o.given) > 0 || callbacks; filtered == (len(args) > 0) || filtered && o.given["status"] == nil {
-			return usagef("forebay message requeue: which messages? Name them by ID, or select them with --status failed")
+			return usagef("forebay message resend: which messages? Name them by ID, or select them with --status failed")
 		}
 		if rate < 1 || rate > requeueStep {
 			return usagef("--rate %d is out of range; write 1 to %d", rate, requeueStep)
@@ -192,7 +192,7 @@ func requeue(
 		}
 		began := time.Now()
 		order.IDs = step
-		a, err := admin.Ask[tracking.RequeueAnswer](ctx, c, requestOf("message requeue"), order)
+		a, err := admin.Ask[tracking.RequeueAnswer](ctx, c, requestOf("message resend"), order)
 		if err != nil {
 			return total, err
 		}

@@ -89,9 +89,9 @@ func options() map[string][]option {
 				"client_ref"))},
 
 		"usage":  {prints(usageTable), flag("month", "month", month), text("deleted")},
-		"record": {prints(columns("time", "node", "actor", "remote", "what", "code"))},
+		"audit-log": {prints(columns("time", "node", "actor", "remote", "what", "code"))},
 		"erase":  {filter("to", "account"), usable(whose)},
-		"audit":  {judged(noneMissing), flag("since", "since", moment), text("node")},
+		"verify":  {judged(noneMissing), flag("since", "since", moment), text("node")},
 	}
 }
 
@@ -225,6 +225,6 @@ func noneMissing(x recovery.Audit) error {
 	}
 	return fmt.Errorf("%d accepted messages are in neither log nor store, the first with "+
 		"number %d. If a disk was lost, or a part or the database was restored from a backup, "+
-		"that is why. Once you know the cause, `forebay audit --write-off` counts them as known",
+		"that is why. Once you know the cause, `forebay verify --write-off` counts them as known",
 		x.Missing, slices.Min(append(x.MissingNumbers, x.To)))
 }

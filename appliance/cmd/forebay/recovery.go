@@ -48,7 +48,7 @@ type logReport struct {
 // nextStep says what to do after a command that has changed a data directory. If root has just
 // created that directory, it may have to be given to the service's user first.
 func nextStep(dir string) string {
-	text := "start the appliance, then run `forebay audit`: it counts what is missing"
+	text := "start the appliance, then run `forebay verify`: it counts what is missing"
 	if info, err := os.Stat(dir); err == nil && os.Geteuid() == 0 && info.Sys().(*syscall.Stat_t).Uid == 0 {
 		text = "if the service does not run as root, `chown -R forebay: " + dir + "`; " + text
 	}

@@ -16,13 +16,13 @@ func relayCommand(a *app) *cobra.Command {
 	var s sender
 	var databaseFile string
 	var printSchema bool
-	cmd := command("relay", func(cmd *cobra.Command, _ []string) error {
+	cmd := command("outbox", func(cmd *cobra.Command, _ []string) error {
 		if printSchema {
 			_, err := io.WriteString(a.stdout, outbox.Schema)
 			return err
 		}
 		if databaseFile == "" {
-			return usagef("forebay relay: add --database-file FILE, " +
+			return usagef("forebay outbox: add --database-file FILE, " +
 				"which contains the URL of your application's PostgreSQL")
 		}
 		keys, err := s.keys(a)

@@ -133,7 +133,7 @@ func walkThrough(t *testing.T, dir string, env []string) {
 	must("stored", "send", "to acme's log", "--key-file", "acme.key", "--client-ref", "walk", "--wait", "30")
 	must("walk", "message", "list", "--account", "acme")
 	must("node", "status")
-	must("missing   0", "audit")
+	must("missing   0", "verify")
 	must("codes 202         200", "bench", "--key-file", "acme.key", "--count", "200", "--rate", "1000", "-c", "4")
 	must("codes 202         50", "bench", "--accounts", "3", "--count", "50", "--rate", "max", "-c", "4")
 	if out := must("acme", "account", "list"); strings.Contains(out, "bench-") {
