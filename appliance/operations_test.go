@@ -269,14 +269,14 @@ func TestRoles(t *testing.T) {
 			tokens[r.Name] = d.token(t, r.Name)
 		}
 		for request, allowed := range map[string]string{
-			"GET /accounts":                "look operate administer billing",
-			"GET /messages":                "look operate administer",
-			"POST /accounts/acme/keys":     "administer",
-			"PATCH /accounts/acme":         "administer billing",
-			"POST /accounts/acme/cancel":   "operate administer",
-			"GET /tokens":                  "administer",
-			"GET /backup":                  "administer",
-			"DELETE /cluster/members/none": "administer",
+			"GET /accounts":                "viewer operator admin billing",
+			"GET /messages":                "viewer operator admin",
+			"POST /accounts/acme/keys":     "admin",
+			"PATCH /accounts/acme":         "admin billing",
+			"POST /accounts/acme/cancel":   "operator admin",
+			"GET /tokens":                  "admin",
+			"GET /backup":                  "admin",
+			"DELETE /cluster/members/none": "admin",
 		} {
 			for role, token := range tokens {
 				got := operate(ops, request, "", token...)
@@ -288,7 +288,7 @@ func TestRoles(t *testing.T) {
 		if !strings.Contains(d.log.String(), `request="PATCH /admin/v1/accounts/acme" actor=billings`) {
 			t.Errorf("the log does not say who it was: %s", d.log)
 		}
-		operate(d.Socket(), "DELETE /tokens/looks", "")
+		operate(d.Socket(), "DELETE /tokens/viewers", "")
 		if got := operate(ops, "GET /accounts", "", tokens[admin.Look]...); got.Code != 401 {
 			t.Errorf("a revoked token: %d", got.Code)
 		}
@@ -318,7 +318,7 @@ func TestOperationsAskForTheirRole(t *testing.T) {
 		// Each of these may all that the ones before it may. Billing stands beside them.
 		ladder := map[string]int{admin.Watch: 1, admin.Look: 2, admin.Operate: 3, admin.Administer: 4}
 		var operators []account.Operator
-		for _, role := range []string{"watch", "look", "operate", "administer", "billing", "root", ""} {
+		for _, role := range []string{"metrics", "viewer", "operator", "admin", "billing", "root", ""} {
 			operators = append(operators, account.Operator{Role: role, Token: admin.TokenOf("of-" + role)})
 		}
 		d := newDesk(t, appliancetest.Start(t), func(c *admin.Config) {

@@ -36,7 +36,7 @@ var otherValues = map[string]string{
 }
 
 // notAlone are keys that change only with others, which other tests change.
-var notAlone = []string{"portal.logo_file", "database.url", "database.url_file", "http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file", "http.admin_token_file", "http.read_token_file", "cluster.listen",
+var notAlone = []string{"portal.logo_file", "database.url", "database.url_file", "http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file", "http.admin_token_file", "http.metrics_token_file", "cluster.listen",
 	"cluster.advertise", "cluster.peers", "cluster.tls_cert_file", "cluster.tls_key_file", "cluster.tls_ca_file",
 	"channels.whatsapp.enabled", "channels.email.enabled", "channels.email.username", "channels.email.password_file", "channels.email.oauth.token_url", "channels.bounces.secret_file", "channels.bounces.mailgun_key_file"}
 
@@ -44,7 +44,7 @@ var notAlone = []string{"portal.logo_file", "database.url", "database.url_file",
 // changes there does, where its part has no figure to be asked for.
 var provedBy = map[string]string{
 	"http.tls_cert_file": "TestReloadCertificate", "http.tls_key_file": "TestReloadCertificate", "http.admin_token_file": "TestReloadAdminToken",
-	"http.ops_tls_cert_file": "TestOperatorsOverTLS", "http.ops_tls_key_file": "TestOperatorsOverTLS", "http.read_token_file": "TestOperatorsOverTLS",
+	"http.ops_tls_cert_file": "TestOperatorsOverTLS", "http.ops_tls_key_file": "TestOperatorsOverTLS", "http.metrics_token_file": "TestOperatorsOverTLS",
 	"http.access_log": "TestAccessLog", "http.trusted_proxies": "TestAccessLog",
 	"portal":                   "TestPortalIsThePlatforms",
 	"http.shutdown_delay":      "TestStopBehindALoadBalancer",

@@ -341,7 +341,7 @@ func TestPlatform(t *testing.T) {
 		// One answer says who did what at which node, and who does not answer.
 		all, err := admin.Ask[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /audit-log", nil)
 		must(t, "ask for the record", err)
-		for _, want := range []string{`PUT /admin/v1/plans/metered","actor":"billing"`, `GET /admin/v1/messages","actor":"look"`, `POST /admin/v1/erasures","actor":"administer"`} {
+		for _, want := range []string{`PUT /admin/v1/plans/metered","actor":"billing"`, `GET /admin/v1/messages","actor":"viewer"`, `POST /admin/v1/erasures","actor":"admin"`} {
 			if len(all.Unanswered) > 0 || !strings.Contains(fmt.Sprintf("%s", all.Data), want) {
 				t.Errorf("the record lacks %s: %s, %v", want, all.Data, all.Unanswered)
 			}

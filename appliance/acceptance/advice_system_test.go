@@ -168,7 +168,7 @@ func TestAdviceOfRefusals(t *testing.T) {
 	backup := filepath.Join(t.TempDir(), "backup")
 	p.does("account create taken --plan test")
 	p.does("token create anna")
-	token := p.follows(p.advises("account list --server "+p.OpsURL, "token create"), "NAME", "ben --role look")
+	token := p.follows(p.advises("account list --server "+p.OpsURL, "token create"), "NAME", "ben --role viewer")
 	must(t, "write the token", os.WriteFile(backup+".token", []byte(token), 0o600))
 	p.does("account list --server " + p.OpsURL + " --token-file " + backup + ".token")
 	p.does("breaker open whatsapp")

@@ -201,7 +201,7 @@ func TestOperatorsOverTLS(t *testing.T) {
 		cert, key := selfSigned(t, time.Hour)
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("reads\n"), 0o600))
-		f.Write(fmt.Sprintf("http: {ops_tls_cert_file: %q, ops_tls_key_file: %q, read_token_file: %q}\n", cert, key, token))
+		f.Write(fmt.Sprintf("http: {ops_tls_cert_file: %q, ops_tls_key_file: %q, metrics_token_file: %q}\n", cert, key, token))
 		if r := n.ReloadConfig(); r.Outcome != reload.Applied || len(r.Applied) != 3 {
 			t.Fatalf("reload: %+v", r)
 		}

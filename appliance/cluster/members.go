@@ -83,7 +83,7 @@ type CreatedToken struct {
 func (g Group) createToken(x *admin.Request, o account.Operator) (any, error) {
 	o.Role = cmp.Or(o.Role, admin.Look)
 	if !admin.IsRole(o.Role) {
-		const rule = "must be watch, look, operate, administer or billing"
+		const rule = "must be metrics, viewer, operator, admin or billing"
 		return nil, problem.New(problem.Invalid, "the token is not valid",
 			problem.Field{Pointer: "#/role", Detail: rule})
 	}

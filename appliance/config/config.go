@@ -98,7 +98,7 @@ type HTTP struct {
 	OpsListen       string        `yaml:"ops_listen" default:"127.0.0.1:9090" change:"restart"`
 	AdminSocket     string        `yaml:"admin_socket" change:"restart"` // see Config.AdminSocket
 	AdminTokenFile  string        `yaml:"admin_token_file" change:"live"`
-	ReadTokenFile   string        `yaml:"read_token_file" change:"live"`
+	ReadTokenFile   string        `yaml:"metrics_token_file" change:"live"`
 	TLSCertFile     string        `yaml:"tls_cert_file" change:"live" vital:"keys would cross the network in clear text"`
 	TLSKeyFile      string        `yaml:"tls_key_file" change:"live"`
 	OpsTLSCertFile  string        `yaml:"ops_tls_cert_file" change:"live"`

@@ -230,7 +230,7 @@ func Warnings(c Config, s Sources) []string {
 		"create a file of that name with only a comment in it", c.Environment, s.noOverlay)
 	host, _, _ := net.SplitHostPort(c.HTTP.OpsListen)
 	warn(c.HTTP.OpsListen != "" && !isLoopback(host) && c.HTTP.AdminTokenFile == "" && c.HTTP.ReadTokenFile == "",
-		"http.ops_listen is not loopback, and http.admin_token_file and http.read_token_file are empty: everything there except "+
+		"http.ops_listen is not loopback, and http.admin_token_file and http.metrics_token_file are empty: everything there except "+
 			"health checks needs a token from `forebay token create NAME`")
 	clear := func(addr, cert string) bool {
 		host, _, err := net.SplitHostPort(addr)

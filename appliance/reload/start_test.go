@@ -22,7 +22,7 @@ func TestWhatIsMissingComesBack(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		dir := t.TempDir()
 		path, admin, read := filepath.Join(dir, "forebay.yaml"), filepath.Join(dir, "admin"), filepath.Join(dir, "read")
-		put(t, path, "http: {admin_token_file: "+admin+", read_token_file: "+read+"}\n")
+		put(t, path, "http: {admin_token_file: "+admin+", metrics_token_file: "+read+"}\n")
 		var allowed atomic.Bool
 		check := func(config.Config, config.Sources) error {
 			if allowed.Load() {
@@ -47,16 +47,16 @@ func TestWhatIsMissingComesBack(t *testing.T) {
 				t.Fatalf("missing are %q, want %q", keys, want)
 			}
 		}
-		lacks("http.admin_token_file", "http.read_token_file", "channels.email.from")
+		lacks("http.admin_token_file", "http.metrics_token_file", "channels.email.from")
 		events.apply(t, func() { put(t, admin, "secret") })
-		lacks("http.read_token_file", "channels.email.from")
+		lacks("http.metrics_token_file", "channels.email.from")
 		if token := r.Current().HTTP.AdminToken.Reveal(); token != "secret" {
 			t.Errorf("the token is %q", token)
 		}
 		allowed.Store(true)
 		time.Sleep(settleTime + lookEvery)
 		synctest.Wait()
-		lacks("http.read_token_file")
+		lacks("http.metrics_token_file")
 
 		do(t, os.Remove(admin))
 		result, err := r.Reload(t.Context(), SourceAdmin, "anna")
@@ -64,7 +64,7 @@ func TestWhatIsMissingComesBack(t *testing.T) {
 		if token := r.Current().HTTP.AdminToken.Reveal(); len(result.Rejected) != 1 || token != "secret" {
 			t.Errorf("without the file the token is %q, and the answer %+v", token, result)
 		}
-		lacks("http.read_token_file")
+		lacks("http.metrics_token_file")
 		events.apply(t, func() {
 			put(t, admin, "another")
 			put(t, read, "too")

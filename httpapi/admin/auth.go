@@ -20,10 +20,10 @@ import (
 
 // The roles. Each of them but Billing may also do what the ones before it may.
 const (
-	Watch      = "watch"
-	Look       = "look"
-	Operate    = "operate"
-	Administer = "administer"
+	Watch      = "metrics"
+	Look       = "viewer"
+	Operate    = "operator"
+	Administer = "admin"
 	Billing    = "billing"
 )
 

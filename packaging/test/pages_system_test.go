@@ -31,7 +31,7 @@ func operate(m *machine) {
 	must(m.t, "read the keys", json.Unmarshal([]byte(m.run("forebay key list acme --output json")), &keys))
 	m.follow("emergency", "A key has leaked", "KEYID", keys.Data[0].ID)
 	m.follow("emergency", "Stop calling a service")
-	for _, command := range []string{"token create anna --role look", "token revoke anna", "audit-log", "account show acme", "account set acme --plan enterprise", "limits show acme", "usage acme --deleted 1", "message list --status failed", "config reload"} {
+	for _, command := range []string{"token create anna --role viewer", "token revoke anna", "audit-log", "account show acme", "account set acme --plan enterprise", "limits show acme", "usage acme --deleted 1", "message list --status failed", "config reload"} {
 		m.run("forebay " + command) // of the table of symptoms
 	}
 	// What the pages before this one have sent to nobody is still in the embedded store: it says so, too.

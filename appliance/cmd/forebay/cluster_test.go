@@ -9,7 +9,7 @@ import (
 func TestClusterCommands(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{"GET /cluster": clusterJSON, "POST /cluster/members": clusterJSON,
 		"DELETE /cluster/members/4": strings.TrimSuffix(strings.TrimSpace(clusterJSON), "}") +
-			`,"operators":[{"name":"anna","role":"administer","created_at":"2026-11-23T10:00:00Z"}]}`, "POST /cluster/transfer": clusterJSON})
+			`,"operators":[{"name":"anna","role":"admin","created_at":"2026-11-23T10:00:00Z"}]}`, "POST /cluster/transfer": clusterJSON})
 	for _, tc := range []struct{ args, asked string }{
 		{"cluster status", "GET /cluster"},
 		{"cluster add 4 10.0.0.4:7000", `POST /cluster/members {"address":"10.0.0.4:7000","node":4}`},
@@ -30,7 +30,7 @@ func TestClusterCommands(t *testing.T) {
 			if tc.args == "cluster remove 4" { // whom the node may have let in
 				shown, access, _ := strings.Cut(o.stdout, "\nWhoever had control")
 				o.stdout = shown
-				if !strings.Contains(strings.Join(strings.Fields(access), " "), "NAME ROLE CREATED AT CREATED BY anna administer 2026-11-23") {
+				if !strings.Contains(strings.Join(strings.Fields(access), " "), "NAME ROLE CREATED AT CREATED BY anna admin 2026-11-23") {
 					t.Errorf("it does not say who has access:\n%s", access)
 				}
 			}

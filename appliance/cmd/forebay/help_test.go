@@ -91,7 +91,7 @@ func TestOneRowMakesACommand(t *testing.T) {
 	cmd, _, _ := all.Find([]string{"greeting", "send"})
 	addHelp(cmd, map[string]string{})
 	const want = "Greet account ACCOUNT.\n\nRequest: POST /admin/v1/accounts/ACCOUNT/greetings\n" +
-		"With --server, it needs the role operate."
+		"With --server, it needs the role operator."
 	if cmd.Long != want {
 		t.Errorf("the help is %q, want %q", cmd.Long, want)
 	}
