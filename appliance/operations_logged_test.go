@@ -27,8 +27,8 @@ import (
 // a secret nor an address of somebody.
 var shownNow = []string{
 	"PATCH /accounts/:account name plan providers time_zone", "POST /accounts id name plan",
-	"POST /accounts/:account/keys label prefix rights", "POST /cluster/members address", "POST /erasures account",
-	"POST /exports account", "POST /keys label prefix rights", "POST /messages/resend priority",
+	"POST /accounts/:account/keys label prefix scopes", "POST /cluster/members address", "POST /erasures account",
+	"POST /exports account", "POST /keys label prefix scopes", "POST /messages/resend priority",
 	"POST /tokens name role",
 	"PUT /accounts/:account name plan providers time_zone",
 	"PUT /plans/:plan burst bytes_per_day channels concurrent endpoints highest_priority mode per_day per_month " +

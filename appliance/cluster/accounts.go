@@ -30,7 +30,7 @@ type Group struct {
 // The members of bodies whose values may be logged.
 const (
 	accountLogged = "plan name time_zone suspended providers"
-	keyLogged     = "label test rights ttl_seconds platform prefix"
+	keyLogged     = "label test scopes ttl_seconds platform prefix"
 )
 
 // Operations returns what operators can ask of the group.
@@ -192,7 +192,7 @@ func (g Group) listKeys(x *admin.Request) (any, error) {
 type CreateKey struct {
 	Label      string `json:"label,omitzero"`
 	Test       bool   `json:"test,omitzero"`
-	Rights     string `json:"rights,omitzero"`      // send, read or endpoints (default: all)
+	Rights     string `json:"scopes,omitzero"`      // send, read or endpoints (default: all)
 	TTLSeconds int64  `json:"ttl_seconds,omitzero"` // of the key (default: until it is revoked)
 	Platform   bool   `json:"platform,omitzero"`    // must be set for a platform key
 	Prefix     string `json:"prefix,omitzero"`      // of the names of a platform key's accounts

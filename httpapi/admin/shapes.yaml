@@ -69,7 +69,7 @@ components:
         account: {type: string}
         label: {type: string}
         test: {type: boolean}
-        rights: {enum: [send, read]}
+        scopes: {enum: [send, read]}
         created_at: {type: string, format: date-time}
         last_used_at: {type: string, format: date-time}
         expires_at: {type: string, format: date-time}

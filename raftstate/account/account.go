@@ -52,7 +52,7 @@ type Key struct {
 	Secrets    []Secret  `json:"secrets,omitempty"` // the latest last; only replaced as a whole, as others read it without a lock
 	Label      string    `json:"label,omitzero"`
 	Test       bool      `json:"test"`
-	Rights     string    `json:"rights,omitzero"` // see Principal
+	Rights     string    `json:"scopes,omitzero"` // see Principal
 	TTL        int64     `json:"ttl,omitzero"`    // seconds until it expires; 0 means it does not
 	CreatedAt  time.Time `json:"created_at"`
 	LastUsedAt time.Time `json:"last_used_at,omitzero"` // may be up to an hour too early

@@ -101,7 +101,7 @@ func (c Key) Validate() error {
 	var f fields
 	f.text("label", c.Label, MaxLabel)
 	if !slices.Contains(rights, c.Rights) {
-		f.add("rights", "must be one of %s; a key without has all", strings.Join(rights[1:], ", "))
+		f.add("scopes", "must be one of %s; a key without has all", strings.Join(rights[1:], ", "))
 	}
 	if c.TTL < 0 || c.TTL > maxTTL {
 		f.add("ttl_seconds", "must be 1 to %d; a key without does not expire", maxTTL)

@@ -61,7 +61,7 @@ func TestAdminCommands(t *testing.T) {
 		{"key list acme", "GET /accounts/acme/keys", "k1  acme     yes   -       2026-11-23 13:20:00  -             -           2026-11-24 13:20:00  ci"},
 		{"key list", "GET /keys", "k2  user-*"},
 		{"key create --platform --prefix user-", `POST /keys {"platform":true,"prefix":"user-"}`, "fb_platform\n"},
-		{"key create acme --rights read --expires 90d", `POST /accounts/acme/keys {"rights":"read","ttl_seconds":7776000}`, "fb_s3cret\n"},
+		{"key create acme --scopes read --expires 90d", `POST /accounts/acme/keys {"scopes":"read","ttl_seconds":7776000}`, "fb_s3cret\n"},
 		{"key revoke k1", "DELETE /keys/k1", "REVOKED AT"},
 		{"message show x", "GET /messages/x", "accepted at  2026-11-23 13:20:00 ("},
 		{"message list --account acme --status stored --limit 5", "GET /messages?account=acme&limit=5&status=stored", "There are more: add --cursor c2"},

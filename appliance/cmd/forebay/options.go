@@ -22,7 +22,7 @@ type option func(*operation)
 func options() map[string][]option {
 	account := prints(columns("id", "plan", "suspended", "keys", "created_at", "name",
 		"callback_url", "time_zone", "providers"))
-	key := prints(columns("id", "account", "test", "rights", "created_at", "last_used_at",
+	key := prints(columns("id", "account", "test", "scopes", "created_at", "last_used_at",
 		"expires_at", "revoked_at", "label"))
 	plan := prints(columns("name", "requests_per_minute", "burst", "concurrent", "per_day",
 		"per_month", "bytes_per_day", "endpoints", "highest_priority", "channels", "providers",
@@ -44,7 +44,7 @@ func options() map[string][]option {
 		"account secret rotate": {prints(line("secret"))},
 
 		"key create": {prints(line("key")), yes("platform"), yes("test"),
-			text("prefix", "rights", "label"), flag("expires", "ttl-seconds", lifetime),
+			text("prefix", "scopes", "label"), flag("expires", "ttl-seconds", lifetime),
 			usable(forWhom)},
 		"key list":   {key},
 		"key revoke": {key},
