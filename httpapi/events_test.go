@@ -25,7 +25,7 @@ func feedOf(t *testing.T, address, since string) (next func() (id, event, data s
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	t.Cleanup(cancel)
-	r, err := http.NewRequestWithContext(ctx, "GET", "http://"+address+"/v1/events", nil)
+	r, err := http.NewRequestWithContext(ctx, "GET", "http://"+address+"/v1/stream", nil)
 	if err != nil {
 		t.Fatal(err)
 	}

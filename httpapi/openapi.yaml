@@ -316,7 +316,7 @@ paths:
         "431": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/Again"}
 
-  /v1/events:
+  /v1/stream:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
     get:
       tags: [messages]

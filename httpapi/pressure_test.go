@@ -150,7 +150,7 @@ func TestFeedGivesWay(t *testing.T) {
 		}
 		checkElapsed(t, start, keyRecheck)
 		w.Feeds.Publish([]message.Record{changed(testAccount, 4, message.Delivered)})
-		for _, path := range []string{"/v1/events", "/v1/usage?month=2026-11", "/v1/messages"} {
+		for _, path := range []string{"/v1/stream", "/v1/usage?month=2026-11", "/v1/messages"} {
 			rec := w.do(http.MethodGet, path, "")
 			checkProblem(t, rec, string(problem.Overloaded))
 			if rec.Header().Get("Retry-After") == "" {

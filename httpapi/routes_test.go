@@ -23,7 +23,7 @@ func TestAllowIsTrue(t *testing.T) {
 			"/v1/messages/batch":             "OPTIONS, POST",
 			"/v1/messages/cancel":            "OPTIONS, POST",
 			"/v1/messages/" + id + "/cancel": "OPTIONS, POST",
-			"/v1/events":                     "GET, HEAD, OPTIONS",
+			"/v1/stream":                     "GET, HEAD, OPTIONS",
 			"/hooks/whatsapp":                "GET, HEAD, OPTIONS, POST",
 			"/v1/messages/" + id + "/other":  "",
 			"/v1/messages/":                  "",

@@ -19,7 +19,7 @@ type Feed struct {
 func (n *Node) Events() *Feed {
 	n.tb.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
-	req, err := http.NewRequestWithContext(ctx, "GET", n.URL+"/v1/events", nil)
+	req, err := http.NewRequestWithContext(ctx, "GET", n.URL+"/v1/stream", nil)
 	n.must("make a request", err)
 	req.Header.Set("Authorization", "Bearer "+n.Key)
 	resp, err := n.Client.Do(req)

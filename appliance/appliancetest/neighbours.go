@@ -43,7 +43,7 @@ var Neighbours = []Neighbour{
 	{"memory for bodies: large and slow ones", false, func(h *Neighbourhood, ctx context.Context) {
 		h.hold(ctx, 100, h.head("POST /v1/messages", "Content-Type: application/json", "Content-Length: 250000")+strings.Repeat("x", 100_000))
 	}},
-	{"feeds", false, func(h *Neighbourhood, ctx context.Context) { h.hold(ctx, 200, h.head("GET /v1/events")) }},
+	{"feeds", false, func(h *Neighbourhood, ctx context.Context) { h.hold(ctx, 200, h.head("GET /v1/stream")) }},
 	{"disk for answers: batches that read none", false, func(h *Neighbourhood, ctx context.Context) {
 		for range 4 {
 			h.batch(ctx, "{\n", false)
