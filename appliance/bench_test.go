@@ -211,7 +211,7 @@ func sendBatches(b *testing.B, p *appliancetest.Process, d time.Duration) uint64
 	const lines, clients = 500, 8
 	var batch strings.Builder
 	for i := range lines {
-		fmt.Fprintf(&batch, `{"channel":"store","priority":%q,"body":%q}`+"\n", message.Priority(i%message.Lanes), strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512])
+		fmt.Fprintf(&batch, `{"channel":"archive","priority":%q,"body":%q}`+"\n", message.Priority(i%message.Lanes), strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512])
 	}
 	var sent atomic.Uint64
 	var all sync.WaitGroup

@@ -23,10 +23,10 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 		has        func(message.Channel) bool
 	}{
 		{"raftstate/account/plan.go", `json:"channels,omitzero" oneof:"(.*?)"`, all},
-		{"httpapi/openapi.yaml", `enum: \[(store, .*)\]`, all},
+		{"httpapi/openapi.yaml", `enum: \[(archive, .*)\]`, all},
 		{"httpapi/openapi.yaml", `provider: \{.*description: "(.*) only\.`, senders},
-		{"httpapi/admin/shapes.yaml", `enum: \[(store, .*)\]`, all},
-		{"appliance/cmd/forebay/help.txt", `--channel (store, .*) \(default`, all},
+		{"httpapi/admin/shapes.yaml", `enum: \[(archive, .*)\]`, all},
+		{"appliance/cmd/forebay/help.txt", `--channel (archive, .*) \(default`, all},
 		{"web/static/index.html", `(?s)id="find-channel"(.*?)</select>`, all},
 		{"sink/postgres/migrations/0001_messages.sql", `IS NULL AND channel (.*);`, reported},
 		{"sink/postgres/list.go", `IS NULL AND channel (.*?) AND`, reported},

@@ -115,7 +115,7 @@ func TestCallbackOfAnAccountIsHeldToTheConfiguration(t *testing.T) {
 			if got := a.CallbackURL == plain; got != allowed {
 				t.Errorf("allow_http %v: the account's address is %q", allowed, a.CallbackURL)
 			}
-			status, text := n.Ask(http.MethodPost, "/v1/messages", `{"channel":"store","body":"b","callback_url":"`+plain+`"}`)
+			status, text := n.Ask(http.MethodPost, "/v1/messages", `{"channel":"archive","body":"b","callback_url":"`+plain+`"}`)
 			if (status == http.StatusAccepted) != allowed {
 				t.Errorf("allow_http %v: a message with that address: %d %s", allowed, status, text)
 			}

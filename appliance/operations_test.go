@@ -94,7 +94,7 @@ func TestOperationsAnswer(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		d := newDesk(t, n)
-		id := n.Post(map[string]any{"channel": "store", "body": "the text", "client_ref": "r"})
+		id := n.Post(map[string]any{"channel": "archive", "body": "the text", "client_ref": "r"})
 		n.AwaitStatus(id, "stored")
 		keys, err := n.Admin.Keys(t.Context(), "acme")
 		must(t, "list the keys", err)

@@ -38,10 +38,10 @@ type dataDirs struct {
 func makeDataDirs(t *testing.T, root string) (d dataDirs) {
 	send := func(n *appliancetest.Node, stored int) {
 		for range stored {
-			n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=10")
+			n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		}
 		later := time.Now().Add(24 * time.Hour).UTC().Format(time.RFC3339)
-		n.Submit(`{"channel":"store","body":"waits","send_at":"` + later + `"}`)
+		n.Submit(`{"channel":"archive","body":"waits","send_at":"` + later + `"}`)
 	}
 	first := appliancetest.Start(t)
 	send(first, 3)
@@ -238,7 +238,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 		send := func(n *appliancetest.Node) {
 			t.Helper()
 			for range 3 {
-				n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=10")
+				n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 			}
 		}
 		replaced := func(while func(*appliancetest.Node)) {
@@ -255,7 +255,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 		pg.Stop(sinktest.Fast)
 		replaced(func(n *appliancetest.Node) { // the database can't say how far the numbers have come
 			for range 3 {
-				n.Submit(`{"channel":"store","body":"b"}`)
+				n.Submit(`{"channel":"archive","body":"b"}`)
 			}
 			pg.Start()
 			appliancetest.AwaitDrained(t, n.Admin)

@@ -93,7 +93,7 @@ func another(l config.Leaf) string {
 		return "normal"
 	}
 	if strings.HasSuffix(l.Key, ".channels") {
-		return "[store]"
+		return "[archive]"
 	}
 	if strings.HasSuffix(l.Key, ".bytes_per_day") {
 		return "5MiB"
@@ -346,7 +346,7 @@ func reloadUnderLoad(t *testing.T, reloads int) {
 		for client := range 5 {
 			requests.Go(func() {
 				for j := range 4 {
-					status, err := trySubmit(n, fmt.Sprintf(`{"channel":"store","body":"message %d.%d.%d"}`, i, client, j))
+					status, err := trySubmit(n, fmt.Sprintf(`{"channel":"archive","body":"message %d.%d.%d"}`, i, client, j))
 					if err != nil || status != http.StatusAccepted {
 						t.Errorf("submission during reload %d: status %d, error %v", i, status, err)
 					}

@@ -62,7 +62,7 @@ const closing = "Connection: close\r\n"
 func healthz(headers string) string { return "GET /healthz HTTP/1.1\r\nHost: x\r\n" + headers + "\r\n" }
 
 func TestAbuse(t *testing.T) {
-	smuggled := post(`{"channel":"store","body":"smuggled"}`, closing)
+	smuggled := post(`{"channel":"archive","body":"smuggled"}`, closing)
 	chunkedHello := fmt.Sprintf("%x\r\n%s\r\n0\r\n\r\n", len(hello), hello)
 	head := "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + goodKey + "\r\nContent-Type: application/json\r\n"
 	tests := []struct {
@@ -262,7 +262,7 @@ func TestTrickle(t *testing.T) { onNetHTTP(t, testTrickle) }
 func testTrickle(t *testing.T) {
 	const pieces = 500
 	timeout, start := expiringTimeout(t), time.Now()
-	text := post(`{"channel":"store","body":"` + strings.Repeat("x", pieces) + `"}`)
+	text := post(`{"channel":"archive","body":"` + strings.Repeat("x", pieces) + `"}`)
 	conn := newWorld(t, func(c *Config) { c.ReadTimeout = timeout }).dialAndSend(t, text[:len(text)-pieces])
 	var sender sync.WaitGroup
 	sender.Go(func() {

@@ -61,7 +61,7 @@ func TestBatchWholeLinesAreMessages(t *testing.T) {
 func TestBatchLineLimit(t *testing.T) {
 	const limit = 8 << 10
 	line := func(n int) string {
-		const head, tail = `{"channel":"store","body":"`, `"}`
+		const head, tail = `{"channel":"archive","body":"`, `"}`
 		return head + strings.Repeat("x", n-len(head)-len(tail)) + tail
 	}
 	for name, test := range map[string]struct{ body, want string }{

@@ -79,8 +79,8 @@ func TestBatch(t *testing.T) {
 			return nil
 		}
 		addr := w.serve(t)
-		body := hello + "\n\n" + `{"channel":"store"}` + "\r\n" + "  \t\n" + hello + "\r\n" + "{" + "\n" +
-			`{"channel":"store","body":"` + strings.Repeat("x", 100<<10) + `"}` + "\n" + `{"channel":"store","body":"full"}` + "\n" + hello
+		body := hello + "\n\n" + `{"channel":"archive"}` + "\r\n" + "  \t\n" + hello + "\r\n" + "{" + "\n" +
+			`{"channel":"archive","body":"` + strings.Repeat("x", 100<<10) + `"}` + "\n" + `{"channel":"archive","body":"full"}` + "\n" + hello
 		resp := batchRequest(t, addr, strings.NewReader(body), "Idempotency-Key", "b")
 		if resp.StatusCode != 200 || resp.Header.Get("Content-Type") != typeNDJSON {
 			t.Fatalf("got %d %v", resp.StatusCode, resp.Header)
@@ -482,7 +482,7 @@ func TestProperty19_BatchMemoryIsConstant(t *testing.T) {
 			var seen, high atomic.Int64
 			w := newWorld(t, func(c *Config) { c.Log = countingLog{&seen}; c.Logger = slog.New(slog.DiscardHandler) })
 			addr := w.serve(t)
-			line := `{"channel":"store","body":"` + strings.Repeat("x", size) + `"}` + "\n"
+			line := `{"channel":"archive","body":"` + strings.Repeat("x", size) + `"}` + "\n"
 			out, in := io.Pipe()
 			measured := make(chan struct{})
 			go func() {

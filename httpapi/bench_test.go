@@ -55,7 +55,7 @@ func benchConfig() Config {
 	return c
 }
 
-const benchBody = `{"channel":"store","to":"+4915112345678","priority":"normal","client_ref":"order-4711","metadata":{"campaign":"autumn","tenant":"north"},` +
+const benchBody = `{"channel":"archive","to":"+4915112345678","priority":"normal","client_ref":"order-4711","metadata":{"campaign":"autumn","tenant":"north"},` +
 	`"body":"Dear customer, your parcel has left our house and will be with you tomorrow between 9 and 12. You can follow it on our page, change the place where it is left, or choose another day. We thank you for your order and wish you much joy with it. If anything is not as it should be, simply answer our letter; somebody reads it."}`
 
 // BenchmarkSubmit holds the handler of a submission against a bare one that

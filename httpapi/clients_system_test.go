@@ -80,7 +80,7 @@ func TestBatchOfAnySize(t *testing.T) {
 	// Refused lines have long answers: more than the kernel takes for who does not read,
 	// while there is as much left to send.
 	const lines = 80_000
-	line := `{"channel":"store","body":"` + strings.Repeat("x", 100) + `","unknown":1}` + "\n"
+	line := `{"channel":"archive","body":"` + strings.Repeat("x", 100) + `","unknown":1}` + "\n"
 	var seen atomic.Int64
 	w := newWorld(t, func(c *Config) { c.Log = countingLog{&seen}; c.Logger = slog.New(slog.DiscardHandler) })
 	w.intake.silence = time.Hour // these clients never wait for answers before they have sent everything

@@ -27,7 +27,7 @@ func TestProperty18_PooledBuffersAreNotShared(t *testing.T) {
 		var all []sent
 		for i := range rapid.IntRange(2, 6).Draw(t, "messages") {
 			text := strings.Repeat(letter.Draw(t, "letter"), rapid.IntRange(1, 800).Draw(t, "length"))
-			body := `{"channel":"store","body":"` + text + `","metadata":{"k` + fmt.Sprint(i) + `":"` + text + `"}}`
+			body := `{"channel":"archive","body":"` + text + `","metadata":{"k` + fmt.Sprint(i) + `":"` + text + `"}}`
 			if rapid.IntRange(0, 4).Draw(t, "broken") == 0 {
 				body = body[:len(body)/2]
 			}
@@ -75,15 +75,15 @@ func TestNullIsNone(t *testing.T) {
 		addr := w.serve(t)
 		all := strings.ReplaceAll("to subject body html template media in_reply_to reply_to cc bcc headers attachments priority send_at ttl_seconds client_ref metadata callback_url", " ", `":null,"`)
 		for body, want := range map[string]int{
-			`{"channel":"store","body":"x","metadata":{"a":null,"b":"c"}}`:                                           202,
-			`{"channel":"store","` + strings.Replace(all, `"body":null`, `"body":"x"`, 1) + `":null}`:                202,
+			`{"channel":"archive","body":"x","metadata":{"a":null,"b":"c"}}`:                                           202,
+			`{"channel":"archive","` + strings.Replace(all, `"body":null`, `"body":"x"`, 1) + `":null}`:                202,
 			`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de","parameters":null}}`: 202,
 			`{"channel":"whatsapp","to":"+4915112345678","template":{"name":null,"language":"de"}}`:                  422,
 			`{"channel":null,"body":"x"}`:                       422,
-			`{"channel":"store","body":null}`:                   422,
-			`{"channel":"store","body":"x","to":null,"to":"y"}`: 400,
-			`{"channel":"store","body":"x","to":nul}`:           400,
-			`{"channel":"store","body":"x","unknown":null}`:     400,
+			`{"channel":"archive","body":null}`:                   422,
+			`{"channel":"archive","body":"x","to":null,"to":"y"}`: 400,
+			`{"channel":"archive","body":"x","to":nul}`:           400,
+			`{"channel":"archive","body":"x","unknown":null}`:     400,
 			"\ufeff" + hello:                                    202,
 		} {
 			if rec := w.do("POST", "/v1/messages", body); rec.Code != want {

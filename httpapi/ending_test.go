@@ -124,7 +124,7 @@ func TestPanicInTheLog(t *testing.T) {
 		}
 		addr := w.serve(t)
 		for ref, want := range map[string]string{"bad": "HTTP/1.1 503", "good": "HTTP/1.1 202"} {
-			heard := speak(t, addr, []string{post(`{"channel":"store","body":"x","client_ref":"` + ref + `"}`)}, 1)
+			heard := speak(t, addr, []string{post(`{"channel":"archive","body":"x","client_ref":"` + ref + `"}`)}, 1)
 			if len(heard.answers) != 1 || !strings.HasPrefix(heard.answers[0], want) {
 				t.Errorf("%s: got %q, want %s", ref, heard.answers, want)
 			}
@@ -169,7 +169,7 @@ func TestPanicInAnAnswer(t *testing.T) {
 func TestEveryWayOut(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {
-		const sent = `{"channel":"store","body":"x","priority":"low"}`
+		const sent = `{"channel":"archive","body":"x","priority":"low"}`
 		failing := func(err error) func(*Config, *memoryLog) {
 			return func(_ *Config, l *memoryLog) { l.fail = func(*message.Message) error { return err } }
 		}
@@ -182,7 +182,7 @@ func TestEveryWayOut(t *testing.T) {
 		}{
 			"accepted":           {body: sent, tokens: 5, used: 1, status: 202},
 			"not JSON":           {body: sent[:9], tokens: 5, status: 400},
-			"not valid":          {body: `{"channel":"store"}`, tokens: 5, status: 422},
+			"not valid":          {body: `{"channel":"archive"}`, tokens: 5, status: 422},
 			"no tokens":          {body: sent, status: 429},
 			"log full":           {body: sent, ill: failing(message.ErrFull), tokens: 5, status: 503},
 			"perhaps in the log": {body: sent, ill: failing(io.ErrUnexpectedEOF), tokens: 5, used: 1, status: 503},

@@ -112,8 +112,8 @@ func TestFastAnswersAreThoseOfNetHTTP(t *testing.T) {
 		"POST /v1/messages? HTTP/1.1", "POST  /v1/messages HTTP/1.1", "post /v1/messages HTTP/1.1", "POST /v1/messages/ HTTP/1.1", "PUT /v1/messages HTTP/1.1",
 		"POST http://x/v1/messages HTTP/1.1", "POST /v1/messages HTTP/1.1 ", "GET /v1/limits HTTP/1.1", "",
 	}))
-	body := rapid.SampledFrom([]string{hello, hello, `{"channel":"store"}`, `{"channel":"store","body":"x","priority":"low","client_ref":"r"}`, `{`, ``, `{"x":1}`,
-		`{"channel":"store","body":"` + strings.Repeat("long ", 1500) + `"}`, `{"channel":"store","body":"` + strings.Repeat("longer ", 3000) + `"}`})
+	body := rapid.SampledFrom([]string{hello, hello, `{"channel":"archive"}`, `{"channel":"archive","body":"x","priority":"low","client_ref":"r"}`, `{`, ``, `{"x":1}`,
+		`{"channel":"archive","body":"` + strings.Repeat("long ", 1500) + `"}`, `{"channel":"archive","body":"` + strings.Repeat("longer ", 3000) + `"}`})
 	host := rapid.SampledFrom([]string{"Host: x\r\n", "Host: x\r\n", "Host: x\r\n", "host: x.example:8080\r\n", "Host: a b\r\n", "Host:\r\n", ""})
 	rapid.Check(t, func(t *rapid.T) {
 		var text strings.Builder
@@ -171,8 +171,8 @@ func TestFastRequestFillsItsBuffer(t *testing.T) {
 		const inputSize = 16 << 10 // what package wire reads
 		addr := newWorld(t, func(c *Config) { c.MaxBodyBytes = 2 * inputSize }).serve(t)
 		for _, size := range []int{inputSize - 1, inputSize, inputSize + 1} {
-			request := post(`{"channel":"store","body":"` + strings.Repeat("x", size) + `"}`)
-			request = post(`{"channel":"store","body":"` + strings.Repeat("x", 2*size-len(request)) + `"}`)
+			request := post(`{"channel":"archive","body":"` + strings.Repeat("x", size) + `"}`)
+			request = post(`{"channel":"archive","body":"` + strings.Repeat("x", 2*size-len(request)) + `"}`)
 			heard := speak(t, addr, []string{request + post(hello)}, 2)
 			if len(request) != size || len(heard.answers) != 2 || !strings.HasPrefix(heard.answers[1], "HTTP/1.1 202") {
 				t.Errorf("%d bytes, want %d, and one more request: got %q", len(request), size, heard.answers)
@@ -223,7 +223,7 @@ func TestManyWaitForTheLog(t *testing.T) {
 		var all sync.WaitGroup
 		for i := range clients {
 			all.Go(func() {
-				heard := speak(t, addr, []string{post(fmt.Sprintf(`{"channel":"store","body":"x","client_ref":"%d"}`, i))}, 1)
+				heard := speak(t, addr, []string{post(fmt.Sprintf(`{"channel":"archive","body":"x","client_ref":"%d"}`, i))}, 1)
 				want := "HTTP/1.1 202"
 				if i == 7 {
 					want = "HTTP/1.1 503"
@@ -234,7 +234,7 @@ func TestManyWaitForTheLog(t *testing.T) {
 			})
 		}
 		eventually(t, "all wait for the log", func() bool {
-			return w.intake.bodies.InUse() >= clients*body.Copies*int64(len(`{"channel":"store","body":"x","client_ref":""}`))
+			return w.intake.bodies.InUse() >= clients*body.Copies*int64(len(`{"channel":"archive","body":"x","client_ref":""}`))
 		})
 		close(release)
 		all.Wait()
@@ -295,7 +295,7 @@ func TestProperty18_ClientsAtOnceGetTheirOwn(t *testing.T) {
 				clients.Go(func() {
 					for j, length := range messages {
 						text := strings.Repeat(string(rune('a'+i)), length) + fmt.Sprint(i, " ", j)
-						r, _ := http.NewRequest("POST", url, strings.NewReader(fmt.Sprintf(`{"channel":"store","body":%q}`, text)))
+						r, _ := http.NewRequest("POST", url, strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, text)))
 						r.Header.Set("Authorization", "Bearer "+goodKey)
 						r.Header.Set("Content-Type", typeJSON)
 						var answer struct{ ID string }

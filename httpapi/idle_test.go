@@ -247,7 +247,7 @@ func TestWaitingForRoomIsNoSlowness(t *testing.T) {
 		time.AfterFunc(3*readTime, func() { w.intake.bodies.Release(taken) })
 		start := time.Now()
 		c := w.dial(t, addr)
-		if got := c.ask(t, post(`{"channel":"store","body":"`+strings.Repeat("x", 7<<10)+`"}`)); got != 202 {
+		if got := c.ask(t, post(`{"channel":"archive","body":"`+strings.Repeat("x", 7<<10)+`"}`)); got != 202 {
 			t.Errorf("got %d, want 202", got)
 		}
 		checkElapsed(t, start, 3*readTime)

@@ -119,9 +119,9 @@ func (w *world) submitted(t *testing.T, body string) message.ID {
 func TestCancel(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w, life := newLifeWorld(t)
-		plain := w.submitted(t, `{"channel":"store","body":"x","client_ref":"r"}`)
-		late := w.submitted(t, `{"channel":"store","body":"y","client_ref":"r"}`)
-		alone := w.submitted(t, `{"channel":"store","body":"z","client_ref":"late"}`)
+		plain := w.submitted(t, `{"channel":"archive","body":"x","client_ref":"r"}`)
+		late := w.submitted(t, `{"channel":"archive","body":"y","client_ref":"r"}`)
+		alone := w.submitted(t, `{"channel":"archive","body":"z","client_ref":"late"}`)
 		life.late[late], life.late[alone] = true, true
 		for _, c := range []struct {
 			target string
@@ -292,10 +292,10 @@ func TestListBeforeAllIsEmpty(t *testing.T) {
 func TestCancelByReferenceWithoutAll(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w, life := newLifeWorld(t)
-		w.submitted(t, `{"channel":"store","body":"x","client_ref":"r"}`)
-		late := w.submitted(t, `{"channel":"store","body":"y","client_ref":"late"}`)
+		w.submitted(t, `{"channel":"archive","body":"x","client_ref":"r"}`)
+		late := w.submitted(t, `{"channel":"archive","body":"y","client_ref":"late"}`)
 		life.late[late] = true
-		w.submitted(t, `{"channel":"store","body":"x","client_ref":"a b"}`)
+		w.submitted(t, `{"channel":"archive","body":"x","client_ref":"a b"}`)
 		for _, test := range []struct {
 			away   error
 			ref    string
@@ -329,9 +329,9 @@ func TestPlusFindsWhatItNames(t *testing.T) {
 		w, life := newLifeWorld(t)
 		for _, body := range []string{
 			`{"channel":"email","to":"jane+news@example.org","subject":"s","body":"b","client_ref":"order+1"}`,
-			`{"channel":"store","body":"b","to":"Team A","client_ref":"order 2"}`,
-			`{"channel":"store","body":"b","client_ref":"both+3"}`, `{"channel":"store","body":"b","client_ref":"both 3"}`,
-			`{"channel":"store","body":"b","client_ref":"late+4"}`,
+			`{"channel":"archive","body":"b","to":"Team A","client_ref":"order 2"}`,
+			`{"channel":"archive","body":"b","client_ref":"both+3"}`, `{"channel":"archive","body":"b","client_ref":"both 3"}`,
+			`{"channel":"archive","body":"b","client_ref":"late+4"}`,
 		} {
 			id := w.submitted(t, body)
 			life.late[id] = strings.Contains(body, "late") || strings.Contains(body, "both")

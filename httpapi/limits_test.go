@@ -36,7 +36,7 @@ func TestRateLimitTellsWhatIsLeft(t *testing.T) {
 		w := newWorld(t, func(c *Config) {
 			c.Limiter, c.Keys = limiterOf{l}, onPlan{plan: Plan{RequestsPerMinute: 1000, Burst: 10, Concurrent: 1000}}
 		})
-		const other = `{"channel":"store","body":"other"}`
+		const other = `{"channel":"archive","body":"other"}`
 		for _, step := range []struct {
 			what, key, body string
 			status          int
@@ -119,7 +119,7 @@ func TestRepeatAtTheLimit(t *testing.T) {
 			key, body string
 			status    int
 			replayed  string
-		}{{"k", hello, 202, "true"}, {"k", `{"channel":"store","body":"other"}`, 422, ""}, {"new", hello, 429, ""}, {"", hello, 429, ""}} {
+		}{{"k", hello, 202, "true"}, {"k", `{"channel":"archive","body":"other"}`, 422, ""}, {"new", hello, 429, ""}, {"", hello, 429, ""}} {
 			if status, replayed := submit(step.key, step.body); status != step.status || replayed != step.replayed {
 				t.Errorf("%+v: got %d, replayed: %q", step, status, replayed)
 			}

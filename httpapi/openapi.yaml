@@ -42,7 +42,7 @@ paths:
           application/json:
             schema: {$ref: "#/components/schemas/Submission"}
             examples:
-              shortest: {value: {channel: store, body: Hello}}
+              shortest: {value: {channel: archive, body: Hello}}
       responses:
         "201":
           description: "The message is in the database. You get this answer only with `Prefer: wait`."
@@ -1477,7 +1477,7 @@ components:
     Channel:
       type: string
       description: "`http` is any other service that the operator has configured, such as one for SMS. Its `to` is whatever that service expects."
-      enum: [store, whatsapp, email, webhook, http]
+      enum: [archive, whatsapp, email, webhook, http]
     Priority:
       type: string
       enum: [critical, high, normal, low]
@@ -1495,7 +1495,7 @@ components:
         | status | what it means | what can follow |
         |---|---|---|
         | `accepted` | It is safe on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-        | `stored` | It is in the database. That is all there is to do on the channel `store`. | |
+        | `stored` | It is in the database. That is all there is to do on the channel `archive`. | |
         | `scheduled` | It waits for its `send_at`. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
         | `queued` | It waits to be sent, for the first time or again. `hold_reason` says what it waits for. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
         | `sending` | An attempt is under way. | `sent`, `queued`, `expired`, `failed` |
@@ -1528,7 +1528,7 @@ components:
             Without `to`, the message is an event: it goes to each endpoint of the account that wants this type."
         to:
           type: [string, "null"]
-          description: Required unless `channel` is `store`, or the message is an event (see `type`). A phone number in E.164 format
+          description: Required unless `channel` is `archive`, or the message is an event (see `type`). A phone number in E.164 format
             with +, an e-mail address, an https URL, or the id of one of the account's endpoints. Spaces and invisible characters at the beginning and end are removed. Elsewhere, they are refused.
             An e-mail address may have a name, here and in `cc`, `bcc` and `reply_to`, as in `Ann Example <ann@example.org>`. Only the
             e-mail shows the name. Answers, searches and the suppression list have the address alone.

@@ -23,7 +23,7 @@ func TestAdmission(t *testing.T) {
 		w := newWorld(t, func(c *Config) { c.Pressure = func() Pressure { return Pressure(level.Load()) } })
 		address := w.serve(t)
 		body := func(p message.Priority) string {
-			return `{"channel":"store","body":"b","priority":"` + p.String() + `"}`
+			return `{"channel":"archive","body":"b","priority":"` + p.String() + `"}`
 		}
 		for _, c := range []struct {
 			level    Pressure

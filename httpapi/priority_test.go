@@ -16,7 +16,7 @@ func TestHighestPriority(t *testing.T) {
 			message.Critical: {"critical": 202, "low": 202, "": 202}, message.High: {"critical": 403, "high": 202, "": 202}, message.Low: {"normal": 403, "low": 202, "": 202}} {
 			w := newWorld(t, func(c *Config) { c.Keys = upTo{highest: highest} })
 			for priority, status := range want {
-				text := `{"channel":"store","body":"x","priority":"` + priority + `"}`
+				text := `{"channel":"archive","body":"x","priority":"` + priority + `"}`
 				if priority == "" {
 					text = hello
 				}

@@ -38,7 +38,7 @@ func (blockedMessages) Wait(ctx context.Context, _ message.ID) (message.State, e
 // and ours. A client that asks to wait waits as long as it asked, no longer.
 func TestProperty16_AnswerWaitsForTheLogOnly(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		body := fmt.Sprintf(`{"channel":"store","body":%q,"priority":%q}`, rapid.StringMatching(`[a-z]{1,20}`).Draw(rt, "body"),
+		body := fmt.Sprintf(`{"channel":"archive","body":%q,"priority":%q}`, rapid.StringMatching(`[a-z]{1,20}`).Draw(rt, "body"),
 			rapid.SampledFrom([]string{"critical", "high", "normal", "low"}).Draw(rt, "priority"))
 		append := time.Duration(rapid.IntRange(0, 5000).Draw(rt, "append")) * time.Millisecond
 		wait := rapid.IntRange(0, 40).Draw(rt, "wait")
@@ -71,7 +71,7 @@ func TestProperty17_EveryAcceptedMessageHasItsID(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range n {
 			wg.Go(func() {
-				rec := w.callHandler("POST", "/v1/messages", fmt.Sprintf(`{"channel":"store","body":"%d"}`, i))
+				rec := w.callHandler("POST", "/v1/messages", fmt.Sprintf(`{"channel":"archive","body":"%d"}`, i))
 				var answer struct{ ID string }
 				if json.Unmarshal(rec.Body.Bytes(), &answer) == nil && rec.Code == 202 {
 					ids[i] = answer.ID
@@ -103,8 +103,8 @@ func TestProperty20_CountersAgree(t *testing.T) {
 		route        string
 	}{
 		{"/v1/messages", hello, nil, "", "202", "POST /v1/messages"},
-		{"/v1/messages", `{"channel":"store","body":"b","priority":"low"}`, nil, "", "202", "POST /v1/messages"},
-		{"/v1/messages", `{"channel":"store"}`, nil, "invalid", "422", "POST /v1/messages"},
+		{"/v1/messages", `{"channel":"archive","body":"b","priority":"low"}`, nil, "", "202", "POST /v1/messages"},
+		{"/v1/messages", `{"channel":"archive"}`, nil, "invalid", "422", "POST /v1/messages"},
 		{"/v1/messages", `{`, nil, "malformed", "400", "POST /v1/messages"},
 		{"/v1/messages", hello, []string{"Authorization", ""}, "unauthenticated", "401", "POST /v1/messages"},
 		{"/v1/messages/batch", hello, nil, "unsupported_media_type", "415", "POST /v1/messages/batch"},
@@ -124,9 +124,9 @@ func TestProperty20_CountersAgree(t *testing.T) {
 			case k.code != "":
 				refused[k.code]++
 			case i == 0:
-				accepted["store normal"]++
+				accepted["archive normal"]++
 			case i == 1:
-				accepted["store low"]++
+				accepted["archive low"]++
 			}
 		}
 		families, err := w.registry.Gather()
@@ -144,7 +144,7 @@ func TestProperty20_CountersAgree(t *testing.T) {
 			t.Fatalf("%v requests, %v observations", total, observed)
 		}
 		sum, byCode, _ := w.Totals()
-		if want := accepted["store normal"] + accepted["store low"]; float64(sum) != want {
+		if want := accepted["archive normal"] + accepted["archive low"]; float64(sum) != want {
 			t.Fatalf("intake: accepted %d, want %v", sum, want)
 		}
 		for code, n := range refused {

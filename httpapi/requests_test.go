@@ -15,7 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-const hello = `{"channel":"store","body":"hello"}`
+const hello = `{"channel":"archive","body":"hello"}`
 
 // pointers returns the places that a problem names.
 func pointers(t *testing.T, body []byte) []string {
@@ -52,7 +52,7 @@ func TestRequests(t *testing.T) {
 		{name: "everything", body: `{"channel":"email","to":"a@b.example","subject":"s","body":"b","html":"<p>","priority":"high",` +
 			`"send_at":"2030-01-02T03:04:05.678+02:00","ttl_seconds":60,"client_ref":"r","metadata":{"b":"2","a":"1"},"callback_url":"https://x.example/"}`,
 			status: 422, pointers: []string{"#/send_at"}}, // too far ahead
-		{name: "escapes", body: `{"ch\u0061nnel":"st\u006fre","body":"\ud83d\ude00\n"}`, status: 202},
+		{name: "escapes", body: `{"ch\u0061nnel":"arch\u0069ve","body":"\ud83d\ude00\n"}`, status: 202},
 		{name: "request id echoed", header: []string{"X-Request-Id", "abc-1"}, body: hello, status: 202, headers: map[string]string{"X-Request-Id": "abc-1"}},
 		{name: "charset", header: []string{"Content-Type", `Application/JSON; charset="UTF-8"`}, body: hello, status: 202},
 		{name: "accept", header: []string{"Accept", "text/html, application/*;q=0.5"}, body: hello, status: 202},
@@ -61,11 +61,11 @@ func TestRequests(t *testing.T) {
 		{name: "not JSON", body: "hello", status: 400, code: "malformed"},
 		{name: "array", body: "[]", status: 400, code: "malformed"},
 		{name: "null instead of an object", body: " null", status: 400, code: "malformed"},
-		{name: "cut", body: `{"channel":"store"`, status: 400, code: "malformed"},
+		{name: "cut", body: `{"channel":"archive"`, status: 400, code: "malformed"},
 		{name: "trailing", body: hello + "{}", status: 400, code: "malformed"},
 		{name: "trailing garbage", body: hello + "x", status: 400, code: "malformed"},
-		{name: "unknown field", body: `{"chanel":"store"}`, status: 400, code: "malformed", pointers: []string{"#/chanel"}},
-		{name: "case matters", body: `{"Channel":"store"}`, status: 400, code: "malformed", pointers: []string{"#/Channel"}},
+		{name: "unknown field", body: `{"chanel":"archive"}`, status: 400, code: "malformed", pointers: []string{"#/chanel"}},
+		{name: "case matters", body: `{"Channel":"archive"}`, status: 400, code: "malformed", pointers: []string{"#/Channel"}},
 		{name: "odd field", body: `{"a/b ~":1}`, status: 400, code: "malformed", pointers: []string{"#/a~1b%20~0"}},
 		{name: "twice", body: `{"body":"a","body":"b"}`, status: 400, code: "malformed", pointers: []string{"#/body"}},
 		{name: "wrong type", body: `{"body":1}`, status: 400, code: "malformed", pointers: []string{"#/body"}},
@@ -79,7 +79,7 @@ func TestRequests(t *testing.T) {
 		{name: "raw control", body: "{\"body\":\"\x01\"}", status: 400, code: "malformed"},
 		{name: "huge number", body: `{"ttl_seconds":1e999999}`, status: 400, code: "malformed", pointers: []string{"#/ttl_seconds"}},
 		{name: "fraction", body: `{"ttl_seconds":1.5}`, status: 400, code: "malformed", pointers: []string{"#/ttl_seconds"}},
-		{name: "overflow", body: `{"channel":"store","body":"b","ttl_seconds":9999999999999999999}`, status: 422, code: "invalid", pointers: []string{"#/ttl_seconds"}},
+		{name: "overflow", body: `{"channel":"archive","body":"b","ttl_seconds":9999999999999999999}`, status: 422, code: "invalid", pointers: []string{"#/ttl_seconds"}},
 		{name: "metadata types", body: `{"metadata":{"a":1}}`, status: 400, code: "malformed", pointers: []string{"#/metadata/a"}},
 		{name: "metadata twice", body: `{"metadata":{"a":"1","a":"2"}}`, status: 400, code: "malformed", pointers: []string{"#/metadata/a"}},
 		{name: "template types", body: `{"template":{"parameters":["a",1]}}`, status: 400, code: "malformed", pointers: []string{"#/template/parameters/1"}},
@@ -100,7 +100,7 @@ func TestRequests(t *testing.T) {
 		{name: "form", header: []string{"Content-Type", "application/x-www-form-urlencoded"}, body: hello, status: 415, code: "unsupported_media_type"},
 		{name: "latin", header: []string{"Content-Type", "application/json; charset=latin1"}, body: hello, status: 415, code: "unsupported_media_type"},
 		{name: "gzip", header: []string{"Content-Encoding", "gzip"}, body: hello, status: 415, code: "unsupported_media_type"},
-		{name: "too large", body: `{"channel":"store","body":"` + long + `"}`, status: 413, code: "too_large", headers: map[string]string{"Connection": "close"}},
+		{name: "too large", body: `{"channel":"archive","body":"` + long + `"}`, status: 413, code: "too_large", headers: map[string]string{"Connection": "close"}},
 
 		{name: "all rules", body: `{"channel":"email","to":"x","subject":"a\nb","template":{},"priority":"urgent","send_at":"tomorrow","ttl_seconds":0,` +
 			`"client_ref":"` + strings.Repeat("ä", 101) + `","metadata":{"":"v"},"callback_url":"http://x.example"}`, status: 422, code: "invalid",
@@ -108,14 +108,14 @@ func TestRequests(t *testing.T) {
 				"#/ttl_seconds", "#/client_ref", "#/metadata/", "#/callback_url"}},
 		{name: "no channel", body: `{}`, status: 422, code: "invalid", pointers: []string{"#/channel"}},
 		{name: "no such channel", body: `{"channel":"fax","body":"b"}`, status: 422, code: "invalid", pointers: []string{"#/channel"}},
-		{name: "no body", body: `{"channel":"store"}`, status: 422, code: "invalid", pointers: []string{"#/body"}},
-		{name: "html", body: `{"channel":"store","body":"b","html":"h","subject":"s"}`, status: 422, code: "invalid", pointers: []string{"#/html", "#/subject"}},
+		{name: "no body", body: `{"channel":"archive"}`, status: 422, code: "invalid", pointers: []string{"#/body"}},
+		{name: "html", body: `{"channel":"archive","body":"b","html":"h","subject":"s"}`, status: 422, code: "invalid", pointers: []string{"#/html", "#/subject"}},
 		{name: "template", body: `{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de"}}`, status: 202},
 		{name: "template and body", body: `{"channel":"whatsapp","to":"+4915112345678","body":"b","template":{"name":"n","language":"de"}}`, status: 422, code: "invalid", pointers: []string{"#/body"}},
-		{name: "17 pairs", body: `{"channel":"store","body":"b","metadata":{` + pairs(17) + `}}`, status: 422, code: "invalid", pointers: []string{"#/metadata"}},
-		{name: "16 pairs", body: `{"channel":"store","body":"b","metadata":{` + pairs(16) + `}}`, status: 202},
-		{name: "ttl over", body: `{"channel":"store","body":"b","ttl_seconds":2592001}`, status: 422, code: "invalid", pointers: []string{"#/ttl_seconds"}},
-		{name: "ttl of a fraction", body: `{"channel":"store","body":"b","ttl_seconds":1.0}`, status: 400, code: "malformed", pointers: []string{"#/ttl_seconds"}},
+		{name: "17 pairs", body: `{"channel":"archive","body":"b","metadata":{` + pairs(17) + `}}`, status: 422, code: "invalid", pointers: []string{"#/metadata"}},
+		{name: "16 pairs", body: `{"channel":"archive","body":"b","metadata":{` + pairs(16) + `}}`, status: 202},
+		{name: "ttl over", body: `{"channel":"archive","body":"b","ttl_seconds":2592001}`, status: 422, code: "invalid", pointers: []string{"#/ttl_seconds"}},
+		{name: "ttl of a fraction", body: `{"channel":"archive","body":"b","ttl_seconds":1.0}`, status: 400, code: "malformed", pointers: []string{"#/ttl_seconds"}},
 
 		{name: "in progress", fail: message.ErrInProgress, body: hello, status: 409, code: "in_progress", headers: map[string]string{"Retry-After": "1"}},
 		{name: "mismatch", fail: message.ErrKeyMismatch, body: hello, status: 422, code: "idempotency_mismatch"},
@@ -135,7 +135,7 @@ func TestRequests(t *testing.T) {
 		{name: "no id", method: "GET", target: "/v1/messages/1", status: 404, code: "not_found"},
 		{name: "no message", method: "GET", target: "/v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", status: 404, code: "not_found"},
 		{name: "get without key", method: "GET", target: "/v1/messages/1", header: []string{"Authorization", ""}, status: 401, code: "unauthenticated"},
-		{name: "list", method: "GET", target: "/v1/messages?status=stored&channel=store&to=x&accepted_after=2026-01-01T00:00:00Z", status: 200},
+		{name: "list", method: "GET", target: "/v1/messages?status=stored&channel=archive&to=x&accepted_after=2026-01-01T00:00:00Z", status: 200},
 		{name: "list unknown", method: "GET", target: "/v1/messages?state=stored", status: 400, code: "malformed", pointers: []string{"state"}},
 		{name: "list rules", method: "GET", target: "/v1/messages?status=x&channel=x&limit=0&to=%00&client_ref=%00&accepted_after=x&accepted_before=y", status: 422, code: "invalid",
 			pointers: []string{"accepted_after", "accepted_before", "channel", "client_ref", "limit", "status", "to"}},

@@ -14,7 +14,7 @@ func TestResend(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w, life := newLifeWorld(t)
 		first := w.submitted(t, `{"channel":"email","to":"a@b.example","subject":"s","body":"x","client_ref":"r","priority":"high","ttl_seconds":60,"metadata":{"k":"v"},"send_at":"`+time.Now().Add(time.Hour).Format(time.RFC3339)+`"}`)
-		waits := w.submitted(t, `{"channel":"store","body":"y"}`)
+		waits := w.submitted(t, `{"channel":"archive","body":"y"}`)
 		life.late[waits] = true
 		again := func(id message.ID, body string, header ...string) (int, string) {
 			rec := w.do("POST", "/v1/messages/"+id.String()+"/resend", body, header...)

@@ -241,7 +241,7 @@ func TestBodiesAreCounted(t *testing.T) {
 			t.Errorf("over the limit: got %d", rec.Code)
 		}
 		w.intake.bodies.Release(others)
-		for _, text := range []string{hello, "{", strings.Repeat("x", 9<<10), `{"channel":"store"}`} {
+		for _, text := range []string{hello, "{", strings.Repeat("x", 9<<10), `{"channel":"archive"}`} {
 			w.do("POST", "/v1/messages", text)
 		}
 		if n := w.intake.bodies.InUse(); n != 0 {
@@ -255,14 +255,14 @@ func TestGetAndList(t *testing.T) {
 		w := newWorld(t)
 		doc := document(t)
 		for i := range 5 {
-			w.do("POST", "/v1/messages", fmt.Sprintf(`{"channel":"store","to":"t","body":"b","client_ref":"r%d","metadata":{"k":"v"}}`, i%2))
+			w.do("POST", "/v1/messages", fmt.Sprintf(`{"channel":"archive","to":"t","body":"b","client_ref":"r%d","metadata":{"k":"v"}}`, i%2))
 		}
 		records := w.log.all()
 		r := request("GET", "/v1/messages/"+records[0].ID.String(), "")
 		rec := httptest.NewRecorder()
 		w.roundTrip(rec, r)
 		at := records[0].ID.Time().Format("2006-01-02T15:04:05.000Z")
-		want := `{"id":"` + records[0].ID.String() + `","channel":"store","to":"t","status":"accepted","final":false,"priority":"normal","client_ref":"r0","metadata":{"k":"v"},"accepted_at":"` + at + `"}`
+		want := `{"id":"` + records[0].ID.String() + `","channel":"archive","to":"t","status":"accepted","final":false,"priority":"normal","client_ref":"r0","metadata":{"k":"v"},"accepted_at":"` + at + `"}`
 		if rec.Code != 200 || rec.Body.String() != want {
 			t.Errorf("got %d %s\nwant %s", rec.Code, rec.Body, want)
 		}
@@ -316,7 +316,7 @@ func TestListIsWhatWasSent(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w := newWorld(t)
 		for range 3 {
-			w.do("POST", "/v1/messages", `{"channel":"store","to":"+4915112345678","body":"b"}`)
+			w.do("POST", "/v1/messages", `{"channel":"archive","to":"+4915112345678","body":"b"}`)
 			if _, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "https://x.example/", Callback: true}); err != nil {
 				t.Fatal(err)
 			}

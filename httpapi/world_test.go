@@ -215,7 +215,7 @@ func (memoryKeys) SignLink(_, account string, _ time.Time) (string, error) {
 }
 
 func (k memoryKeys) Authenticate(key string, name message.AccountName) (Principal, error) {
-	all := Plan{Channels: []string{"store", "email", "whatsapp"}}
+	all := Plan{Channels: []string{"archive", "email", "whatsapp"}}
 	switch key {
 	case goodKey:
 		return Principal{Account: testAccount, Plan: Plan{Channels: all.Channels, TextRetention: account.Span(time.Hour)}, CallbackURL: "https://acme.example/status"}, nil

@@ -32,7 +32,7 @@ func story() []object {
 		"accepted_at": at(time.Minute), "hold_reason": "breaker_open", "next_attempt_at": time.Now().Add(20 * time.Second).UTC(),
 	}}
 	for n := range 40 {
-		all = append(all, object{"id": id(3 + n), "account": "initech", "node": 1, "channel": "store", "status": "stored", "final": true, "priority": "normal", "accepted_at": at(-time.Duration(n) * time.Second)})
+		all = append(all, object{"id": id(3 + n), "account": "initech", "node": 1, "channel": "archive", "status": "stored", "final": true, "priority": "normal", "accepted_at": at(-time.Duration(n) * time.Second)})
 	}
 	return all
 }
@@ -152,7 +152,7 @@ func TestFirstMessage(t *testing.T) {
 	run(t, ctx, look(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
 	await(t, ctx, `document.getElementById("first-title").textContent === "Send the first message"`)
 	await(t, ctx, `document.getElementById("first-code").textContent !== ""`)
-	want := `curl -sS -w '\n' http://127.0.0.1:8080/v1/messages -H "Authorization: Bearer fb_live_dev" -H 'Content-Type: application/json' -d '{"channel":"store","body":"Hello, Forebay"}'`
+	want := `curl -sS -w '\n' http://127.0.0.1:8080/v1/messages -H "Authorization: Bearer fb_live_dev" -H 'Content-Type: application/json' -d '{"channel":"archive","body":"Hello, Forebay"}'`
 	if got := value[string](t, ctx, `document.getElementById("first-code").textContent`); got != want {
 		t.Errorf("the command is %s", got)
 	}

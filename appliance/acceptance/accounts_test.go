@@ -64,7 +64,7 @@ func TestAccountStopsAndEnds(t *testing.T) {
 		erasesPerson(t, hooks, c.Nodes[1], c.Nodes[2], c.Nodes[3])
 
 		c.Await(c.Key)
-		once := `{"channel":"store","body":"once"}`
+		once := `{"channel":"archive","body":"once"}`
 		_, first := c.Nodes[1].Submit(once, "Idempotency-Key", "k")
 		c.Nodes[1].AwaitStatus(first.ID, "stored")
 		if err := operator.DeleteAccount(ctx, "acme", ""); !problem.Is(err, problem.Waiting) {
@@ -94,7 +94,7 @@ func TestAccountStopsAndEnds(t *testing.T) {
 			t.Fatalf("a key of the former account: %d %+v, want another message", status, again)
 		}
 		c.Nodes[1].AwaitStatus(again.ID, "stored")
-		anew := c.Nodes[2].Post(map[string]any{"channel": "store", "body": "x"})
+		anew := c.Nodes[2].Post(map[string]any{"channel": "archive", "body": "x"})
 		c.Nodes[2].AwaitStatus(anew, "stored")
 		becomes(map[uint16]string{2: anew}, `"account":"acme"`) // the name by which operators can ask for more
 		counted := func(query string) uint64 {
@@ -147,7 +147,7 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 	if got := drift(t, c.Nodes[3]); got != nil {
 		t.Errorf("a plan of the API drifts from the files: %q", got)
 	}
-	text := "/messages/" + c.Nodes[3].Post(map[string]any{"channel": "store", "body": "between us"}) + "/content"
+	text := "/messages/" + c.Nodes[3].Post(map[string]any{"channel": "archive", "body": "between us"}) + "/content"
 	if _, err := admin.Ask[any](ctx, third.Client, "GET "+text, nil); err != nil {
 		t.Errorf("read a text: %v", err)
 	}
@@ -215,7 +215,7 @@ func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*app
 	hooks.Fail("/ann", 1<<30)
 	var ids []string
 	for i, n := range nodes {
-		for _, more := range []map[string]any{{}, {"channel": "store"}, {"send_at": time.Now().Add(time.Hour)}, {"to": bob.To}} {
+		for _, more := range []map[string]any{{}, {"channel": "archive"}, {"send_at": time.Now().Add(time.Hour)}, {"to": bob.To}} {
 			fields := map[string]any{"channel": "webhook", "to": ann.To, "body": fmt.Sprint("text ", i), "callback_url": hooks.URL + "/told"}
 			maps.Copy(fields, more)
 			if id := n.Post(fields); fields["to"] == ann.To {
@@ -289,7 +289,7 @@ func TestPlatform(t *testing.T) {
 			backend.Go(func() {
 				for user := part; user < users; user += 20 {
 					name := fmt.Sprint("user-", user)
-					if status, text := c.Nodes[uint16(part%3+1)].Ask("POST", "/v1/messages", `{"channel":"store","to":"`+name+`@example.org","body":"hello"}`,
+					if status, text := c.Nodes[uint16(part%3+1)].Ask("POST", "/v1/messages", `{"channel":"archive","to":"`+name+`@example.org","body":"hello"}`,
 						"Forebay-Account", name, "Forebay-Plan", plans[user%3]); status != http.StatusAccepted {
 						t.Errorf("%s sends: %d %s", name, status, text)
 					}

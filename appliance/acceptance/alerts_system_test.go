@@ -71,14 +71,14 @@ func TestOneWordForHealth(t *testing.T) {
 		_, err := n.Admin.ForceBreaker(t.Context(), breaker, position)
 		must(t, "hold a breaker", err)
 	}
-	n.AwaitStatus(n.Post(map[string]any{"channel": "store", "body": "b"}), "stored")
+	n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "b"}), "stored")
 	agree("nothing is wrong", admin.Ready, "")
 	hold("webhook", "open")
 	agree("a channel is held", admin.Degraded, "The breaker of webhook is held open")
 	hold("webhook", "auto")
 	hold("database", "open")
 	for range 40 {
-		n.Post(map[string]any{"channel": "store", "body": "b"})
+		n.Post(map[string]any{"channel": "archive", "body": "b"})
 	}
 	agree("more wait than the capacity", admin.Degraded, "") // because of that, or of the breaker
 	hold("database", "auto")

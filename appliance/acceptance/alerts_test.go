@@ -235,7 +235,7 @@ func TestAlertOfMissingMessages(t *testing.T) {
 		pg, r := sinktest.StartPostgres(t), newReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Alerts.WebhookURL = message.Secret(r.URL) })
 		for range 3 {
-			n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=30")
+			n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30")
 		}
 		audit := func(missing uint64) {
 			t.Helper()

@@ -108,11 +108,11 @@ func of(rows []appliancetest.Row, prefixes ...string) (some []appliancetest.Row)
 func TestRestoreOverData(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		early := n.Post(map[string]any{"channel": "store", "body": "b"})
+		early := n.Post(map[string]any{"channel": "archive", "body": "b"})
 		n.AwaitStatus(early, "stored")
 		file, key := filepath.Join(t.TempDir(), "backup.zip"), n.Key
 		n.BackUp(file)
-		late := n.Post(map[string]any{"channel": "store", "body": "b"})
+		late := n.Post(map[string]any{"channel": "archive", "body": "b"})
 		n.AwaitStatus(late, "stored")
 		if _, err := recovery.Restore(t.Context(), appliancetest.Config(n.Dir()), recovery.Replacement{Backup: file}); !errors.Is(err, badgerfile.ErrInUse) {
 			t.Errorf("while it runs: %v", err)
@@ -204,7 +204,7 @@ func TestRestoreInACluster(t *testing.T) {
 func TestRestoreRefuses(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=10")
+		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		file := filepath.Join(t.TempDir(), "backup.zip")
 		n.BackUp(file)
 		must(t, "stop", n.Stop())

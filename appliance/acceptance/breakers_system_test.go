@@ -27,13 +27,13 @@ func TestALockedTable(t *testing.T) {
 	n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 		c.CircuitBreaker = breaker.Settings{Threshold: 1, Timeout: time.Second, Recovery: time.Second}
 	})
-	n.AwaitStatus(n.Post(map[string]any{"channel": "store", "body": "before"}), "stored")
+	n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "before"}), "stored")
 	conn, err := pgx.Connect(t.Context(), pg.AdminURL())
 	must(t, "connect", err)
 	defer conn.Close(context.Background())
 	_, err = conn.Exec(t.Context(), "BEGIN; LOCK TABLE messages IN ACCESS EXCLUSIVE MODE")
 	must(t, "lock the table", err)
-	id := n.Post(map[string]any{"channel": "store", "body": "meanwhile"})
+	id := n.Post(map[string]any{"channel": "archive", "body": "meanwhile"})
 	appliancetest.Eventually(t, time.Minute, "the breaker opens while the insert waits", func() bool {
 		b := breakerOf(t, n, "database")
 		return b.State != "closed" && strings.Contains(b.Reason, "no answer within 1s")

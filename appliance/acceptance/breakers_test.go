@@ -79,7 +79,7 @@ func TestDatabaseBreaker(t *testing.T) {
 func TestADatabaseThatIsGivenUp(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"), func(c *config.Config) { c.CircuitBreaker.Threshold = 1 })
-		id := n.Post(map[string]any{"channel": "store", "body": "b"})
+		id := n.Post(map[string]any{"channel": "archive", "body": "b"})
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
 		must(t, "open the breaker", err)
 		must(t, "stop", n.Stop())

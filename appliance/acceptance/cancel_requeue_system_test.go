@@ -57,7 +57,7 @@ func TestRequeueCommand(t *testing.T) {
 		filter := []string{"--status", "failed", "--channel", "webhook", "--since", "10m"}
 		command(0, "matched   12\n", append(filter, "--dry-run")...)
 		command(0, "matched   0\n", "--status", "failed", "--channel", "email", "--dry-run")
-		stored, unknown := n.Post(map[string]any{"channel": "store", "body": "x"}), "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"
+		stored, unknown := n.Post(map[string]any{"channel": "archive", "body": "x"}), "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"
 		n.AwaitStatus(stored, "stored") // until then it can't be sent again
 		command(1, "matched   2\n", failed[0], stored, unknown, "--dry-run")
 		if _, text := n.Ask("GET", "/v1/messages?client_ref=r", ""); strings.Count(text, `"id"`) != messages || arrived() != 0 {

@@ -207,9 +207,9 @@ func TestCancelByReferenceWithoutAStore(t *testing.T) {
 		scheduled := n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})
 		n.AwaitStatus(scheduled, "scheduled")
 		pg.Stop(sinktest.Fast)
-		ids := []string{scheduled, n.Post(map[string]any{"channel": "store", "body": "b", "client_ref": "r"}),
+		ids := []string{scheduled, n.Post(map[string]any{"channel": "archive", "body": "b", "client_ref": "r"}),
 			n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})}
-		other := n.Post(map[string]any{"channel": "store", "body": "client_ref r", "client_ref": "rr"})
+		other := n.Post(map[string]any{"channel": "archive", "body": "client_ref r", "client_ref": "rr"})
 		cancel := func(ref string) (int, string) {
 			return n.Ask(http.MethodPost, "/v1/messages/cancel?client_ref="+ref, "")
 		}

@@ -50,7 +50,7 @@ func newTLSClients(t *testing.T, n *appliancetest.Node, certificates ...string) 
 
 // submit returns the status and the certificate that was shown.
 func (c *tlsClients) submit(client *http.Client) (status int, shown []byte, err error) {
-	req, err := http.NewRequest("POST", c.url+"/v1/messages", strings.NewReader(`{"channel":"store","body":"b"}`))
+	req, err := http.NewRequest("POST", c.url+"/v1/messages", strings.NewReader(`{"channel":"archive","body":"b"}`))
 	if err != nil {
 		return 0, nil, err
 	}

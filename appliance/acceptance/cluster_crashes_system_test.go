@@ -227,7 +227,7 @@ func TestCommandsAccountForTheReplicaOfALostNode(t *testing.T) {
 	lost, survivors := nodes[0], nodes[1:]
 	pg.Stop(sinktest.Fast)
 	appliancetest.Eventually(t, time.Minute, "a message is on two nodes", func() bool {
-		response := lost.Target().Send("", map[string]any{"channel": "store", "body": "b"}, nil)
+		response := lost.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
 		return response.Status == http.StatusAccepted && !response.Alone
 	})
 	lost.Kill()

@@ -89,7 +89,7 @@ func wantAccepted(t *testing.T, n *appliancetest.Node) {
 	var status int
 	var a appliancetest.Reply
 	appliancetest.Eventually(t, time.Minute, "the node can ask for the account's limits", func() bool {
-		status, a = n.Submit(`{"channel":"store","body":"from anywhere"}`)
+		status, a = n.Submit(`{"channel":"archive","body":"from anywhere"}`)
 		return status != http.StatusServiceUnavailable
 	})
 	if status != http.StatusAccepted {
@@ -105,7 +105,7 @@ func TestClusterAnyMessageOnAnyNode(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		ids := map[uint16]string{}
 		for number, n := range c.Nodes {
-			status, a := n.Submit(`{"channel":"store","body":"from anywhere"}`)
+			status, a := n.Submit(`{"channel":"archive","body":"from anywhere"}`)
 			if status != http.StatusAccepted {
 				t.Fatalf("node %d: got %d", number, status)
 			}
@@ -220,7 +220,7 @@ func TestClusterCancelOnAnyNode(t *testing.T) {
 		if status != http.StatusAccepted {
 			t.Fatalf("submit: %d", status)
 		}
-		status, stored := c.Nodes[1].Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=30")
+		status, stored := c.Nodes[1].Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30")
 		if status != http.StatusCreated {
 			t.Fatalf("submit and wait: %d", status)
 		}

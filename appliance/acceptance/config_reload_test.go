@@ -26,7 +26,7 @@ import (
 // body sends a message of about that many bytes and returns the status.
 func bodyOf(t *testing.T, n *appliancetest.Node, size int) int {
 	t.Helper()
-	status, _ := n.Submit(`{"channel":"store","body":"` + strings.Repeat("x", size) + `"}`)
+	status, _ := n.Submit(`{"channel":"archive","body":"` + strings.Repeat("x", size) + `"}`)
 	return status
 }
 

@@ -28,7 +28,7 @@ func TestReloadCommands(t *testing.T) {
 	write("http: {max_body_bytes: 2KiB}\n")
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_CONFIG="+file)
 	takes := func(size, status int) bool {
-		req, _ := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(fmt.Sprintf(`{"channel":"store","body":%q}`, strings.Repeat("x", size))))
+		req, _ := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, strings.Repeat("x", size))))
 		req.Header.Set("Authorization", "Bearer "+p.Key)
 		req.Header.Set("Content-Type", "application/json")
 		resp, err := p.Client.Do(req)

@@ -28,7 +28,7 @@ func TestMachineLostWithItsLog(t *testing.T) {
 				pg.Stop(sinktest.Fast)
 				var ids []string
 				for range 50 {
-					a := lost.Target().Send("", map[string]any{"channel": "store", "body": "b"}, nil)
+					a := lost.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
 					if a.Status != http.StatusAccepted || survives && a.Alone {
 						t.Fatalf("submit: %+v, want it accepted with %d copies", a, copies)
 					}
@@ -68,7 +68,7 @@ func TestMachineLostWithItsLog(t *testing.T) {
 				time.Sleep(time.Minute) // a follower stores its replica when the owner has been silent for so long
 				appliancetest.Seldom(t, time.Minute, "the database has the lost node's messages", allStored)
 				c.Start(1)
-				ids = append(ids, c.Nodes[1].Post(map[string]any{"channel": "store", "body": "b"}))
+				ids = append(ids, c.Nodes[1].Post(map[string]any{"channel": "archive", "body": "b"}))
 				appliancetest.Seldom(t, time.Minute, "the database has the new message, too", allStored)
 				numbers := map[string]string{}
 				for _, r := range rows {
@@ -90,7 +90,7 @@ func TestDatabaseLosesWhatItHad(t *testing.T) {
 		standby := primary.Standby()
 		n := appliancetest.Start(t, appliancetest.WithPostgres(primary.URLOfBoth(standby)))
 		send := func() string {
-			id := n.Target().TryStored(map[string]any{"channel": "store", "body": "b"})
+			id := n.Target().TryStored(map[string]any{"channel": "archive", "body": "b"})
 			if id == "" {
 				t.Fatal("a message is not stored")
 			}

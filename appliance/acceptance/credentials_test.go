@@ -44,7 +44,7 @@ type route struct {
 func TestEveryRouteAsksForItsRight(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		theirs := n.Post(map[string]any{"channel": "store", "body": "private", "to": "private-person@example.org"})
+		theirs := n.Post(map[string]any{"channel": "archive", "body": "private", "to": "private-person@example.org"})
 		n.AwaitStatus(theirs, "stored")
 		all := credentials(t, n)
 		for _, op := range described(t, n) {

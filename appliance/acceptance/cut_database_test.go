@@ -86,7 +86,7 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 		if strings.Count(list, `"id"`) < min(len(sent), 100) {
 			t.Errorf("the node lists %s, want %d messages", list, len(sent))
 		}
-		status, a := cut.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=30")
+		status, a := cut.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30")
 		if status != http.StatusCreated || a.Status != "stored" {
 			t.Errorf("a client that waits for the database gets %d %+v", status, a)
 		}

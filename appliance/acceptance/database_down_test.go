@@ -60,7 +60,7 @@ func TestFullDiskOfTheDatabase(t *testing.T) {
 			})
 		}
 		refuseInserts(pg, "53100")
-		message := n.Post(map[string]any{"channel": "store", "body": "b"})
+		message := n.Post(map[string]any{"channel": "archive", "body": "b"})
 		told("takes no messages")
 		pg.Kill()
 		told("does not answer")
@@ -159,7 +159,7 @@ func TestRefusedRow(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
-		if status, a := n.Submit(`{"channel":"store","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
 		}
 		pg.ExecSQL("ALTER TABLE messages ADD CONSTRAINT no_poison CHECK (body <> 'poison')")
@@ -168,7 +168,7 @@ func TestRefusedRow(t *testing.T) {
 		for i := range 300 {
 			s := appliancetest.Submission{Ref: fmt.Sprint("row-", i), Priority: message.Priority(i % message.Lanes), Body: fmt.Sprint("body ", i)}
 			if i%50 == 25 {
-				_, a := n.Submit(fmt.Sprintf(`{"channel":"store","body":"poison","client_ref":"poison-%d"}`, i))
+				_, a := n.Submit(fmt.Sprintf(`{"channel":"archive","body":"poison","client_ref":"poison-%d"}`, i))
 				poisoned = append(poisoned, a.ID)
 			}
 			if a := ledger.Submit(n.Target(), s); a.Status != http.StatusAccepted {
@@ -192,7 +192,7 @@ func TestRefusedRow(t *testing.T) {
 				t.Errorf("the answer names parts of the database: %q", v.Error.Message)
 			}
 		}
-		status, a := n.Submit(`{"channel":"store","body":"poison"}`, "Prefer", "wait=30")
+		status, a := n.Submit(`{"channel":"archive","body":"poison"}`, "Prefer", "wait=30")
 		if status != http.StatusCreated || a.Status != "failed" {
 			t.Errorf("Prefer: wait for a row that is refused: %d %+v", status, a)
 		}
@@ -241,7 +241,7 @@ func TestProperty16_AnswerDoesNotWaitForTheDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100))
-		if status, a := n.Submit(`{"channel":"store","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
 		}
 		ledger, round := appliancetest.NewLedger(), 0
@@ -289,13 +289,13 @@ func TestAuditAfterChangeOfStore(t *testing.T) {
 		}
 		noNode()
 		for range 20 {
-			n.AwaitStatus(n.Post(map[string]any{"channel": "store", "body": "b"}), "stored")
+			n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		}
 		must(t, "stop", n.Stop())
 		c := n.Configuration()
 		appliancetest.WithPostgres(sinktest.StartPostgres(t).URL())(&c)
 		n = appliancetest.StartIn(t, c)
-		n.AwaitStatus(n.Post(map[string]any{"channel": "store", "body": "b"}), "stored")
+		n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		audit, err := n.Admin.Audit(t.Context(), time.Time{})
 		if err != nil || audit.Accepted != 1 || audit.Missing != 0 || audit.Stored != 1 || audit.Final != 1 {
 			t.Errorf("audit: %+v %v, want the one message since then", audit, err)

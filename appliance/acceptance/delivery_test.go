@@ -167,7 +167,7 @@ func TestWhatTheDatabaseIsWaitedForSaysSo(t *testing.T) {
 			c.Database.ConnectionTimeout = 2 * time.Second
 		})
 		pg.Stop(sinktest.Fast)
-		id := n.Post(map[string]any{"channel": "store", "body": "b"})
+		id := n.Post(map[string]any{"channel": "archive", "body": "b"})
 		appliancetest.Eventually(t, time.Minute, "it waits for the store", func() bool {
 			v := n.Show(id)
 			return v.Status == "accepted" && v.Hold == "store_down"

@@ -245,7 +245,7 @@ func TestEmergencyProcedures(t *testing.T) {
 		return strings.TrimSpace(string(out))
 	}
 	sends := func(key string) int {
-		req, err := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(`{"channel":"store","body":"b"}`))
+		req, err := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(`{"channel":"archive","body":"b"}`))
 		must(t, "make a request", err)
 		req.Header.Set("Authorization", "Bearer "+key)
 		req.Header.Set("Content-Type", "application/json")
@@ -318,7 +318,7 @@ func TestDamagedLogProcedure(t *testing.T) {
 	id := regexp.MustCompile(`"id":"([^"]+)"`)
 	var ids []string
 	for i := range messages {
-		req, err := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(fmt.Sprintf(`{"channel":"store","body":"number-%02d-of-them"}`, i)))
+		req, err := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":"number-%02d-of-them"}`, i)))
 		must(t, "make a request", err)
 		req.Header.Set("Authorization", "Bearer "+p.Key)
 		req.Header.Set("Content-Type", "application/json")

@@ -57,7 +57,7 @@ func TestPageOfFailingReceivers(t *testing.T) {
 	p.await(listed + ` === "` + mailed + `"`)
 	p.click("#find-callbacks")
 	p.await(`document.getElementById("found").textContent.includes("webhook, callback")`)
-	live := n.Post(map[string]any{"channel": "store", "body": "b", "client_ref": "note-4711"})
+	live := n.Post(map[string]any{"channel": "archive", "body": "b", "client_ref": "note-4711"})
 	p.await(listed + `.includes("` + live + `")`)
 	p.click(`#found a[href="messages?id=` + mailed + `"]`)
 	p.do("read it", chromedp.Click("#message-text"))

@@ -120,7 +120,7 @@ func TestLifeOfMessages(t *testing.T) {
 			for _, c := range u.Data {
 				counts[c.Channel+" "+c.Status] += c.Count
 			}
-			if counts["store failed"] != 4 || counts["whatsapp read"] != 1 || counts["store stored"] != 4 {
+			if counts["archive failed"] != 4 || counts["whatsapp read"] != 1 || counts["archive stored"] != 4 {
 				t.Errorf("usage %v, want 4 failed, 4 stored and 1 read", counts)
 			}
 			must(t, "stop", n.Stop())

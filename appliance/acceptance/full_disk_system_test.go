@@ -138,7 +138,7 @@ func TestHungDisk(t *testing.T) {
 	const clients = 30 // more than there are goroutines that append
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_HTTP_SHUTDOWN_TIMEOUT=1s")
 	ask := func(method, path, key string) int {
-		req, err := http.NewRequest(method, p.URL+path, strings.NewReader(`{"channel":"store","body":"x"}`))
+		req, err := http.NewRequest(method, p.URL+path, strings.NewReader(`{"channel":"archive","body":"x"}`))
 		if err != nil {
 			t.Error(err)
 			return 0

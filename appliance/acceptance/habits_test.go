@@ -77,7 +77,7 @@ func TestRecipientsWithNames(t *testing.T) {
 		n.AwaitStatus(n.Post(mailTo("Somebody Else <Bob@example.org>")), "suppressed")
 		n.AwaitStatus(n.Post(order), "suppressed") // for its copy
 
-		n.AwaitStatus(n.Post(map[string]any{"channel": "store", "to": ann, "body": "note"}), "stored")
+		n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "to": ann, "body": "note"}), "stored")
 		erased, err := admin.Ask[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures",
 			tracking.Person{To: ann})
 		if err != nil || erased.Erased != 3 {

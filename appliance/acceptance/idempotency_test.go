@@ -34,7 +34,7 @@ func TestIdempotency(t *testing.T) {
 			if a := ledger.Submit(n.Target(), one); a.Status != http.StatusAccepted || a.ID != first.ID || !a.Replayed {
 				t.Errorf("the same again %s: %+v, want %s replayed", when, a, first.ID)
 			}
-			if status, a := n.Submit(`{"channel":"store","priority":"critical","client_ref":"one","body":"something else"}`, "Idempotency-Key", one.Key); status != 422 || a.Code != "idempotency_mismatch" {
+			if status, a := n.Submit(`{"channel":"archive","priority":"critical","client_ref":"one","body":"something else"}`, "Idempotency-Key", one.Key); status != 422 || a.Code != "idempotency_mismatch" {
 				t.Errorf("another payload %s: %d %+v", when, status, a)
 			}
 		}
@@ -102,7 +102,7 @@ func TestClaimsAcrossNodes(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		nodes := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL())).Nodes
 		one, two := nodes[1], nodes[2]
-		const body, other = `{"channel":"store","body":"once"}`, `{"channel":"store","body":"other"}`
+		const body, other = `{"channel":"archive","body":"once"}`, `{"channel":"archive","body":"other"}`
 		appliancetest.Eventually(t, time.Minute, "the second node has the database", func() bool {
 			s, err := two.Admin.Status(t.Context())
 			return err == nil && s.Store.Up

@@ -23,7 +23,7 @@ func TestActiveAccountsDoNotWaitForAnElection(t *testing.T) {
 		idle.Key = appliancetest.Account(t, follower.Admin, "idle", "premium")
 		responseTime := func(target appliancetest.Target) time.Duration {
 			start := time.Now()
-			response := target.Send("", map[string]any{"channel": "store", "body": "b"}, nil)
+			response := target.Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
 			if response.Status != http.StatusAccepted {
 				t.Errorf("got %+v, want 202", response)
 			}

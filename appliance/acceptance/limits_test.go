@@ -72,7 +72,7 @@ func submitAs(t *testing.T, n *appliancetest.Node, key, path, kind, body string)
 	return a, string(text)
 }
 
-const storeBody = `{"channel":"store","body":"x"}`
+const storeBody = `{"channel":"archive","body":"x"}`
 
 var (
 	policyForm = regexp.MustCompile(`^"minute";q=\d+;w=\d+,"burst";q=\d+;w=\d+,"concurrent";q=\d+;qu="concurrent-requests"$`)

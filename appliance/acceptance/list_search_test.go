@@ -68,9 +68,9 @@ func TestListHasWhatWasJustSent(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withPatience)
 		slow, letGo := blocking(t)
 		defer letGo()
-		n.AwaitStatus(n.Post(map[string]any{"channel": "store", "body": "b"}), "stored") // the store is up
+		n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "b"}), "stored") // the store is up
 		for range 3 {
-			for _, fields := range []map[string]any{{"channel": "store", "body": "b"}, {"channel": "webhook", "to": slow, "body": "b"}} {
+			for _, fields := range []map[string]any{{"channel": "archive", "body": "b"}, {"channel": "webhook", "to": slow, "body": "b"}} {
 				if id := n.Post(fields); listed(t, n, url.Values{"limit": {"100"}})[id] == "" {
 					t.Errorf("%v is not in the list", fields)
 				}

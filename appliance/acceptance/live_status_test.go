@@ -89,13 +89,13 @@ func TestAlertsOfAnOutage(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			c.Alerts.WebhookURL, c.Alerts.BacklogAge, c.Alerts.P99Latency = message.Secret(r.URL), 2*time.Second, time.Microsecond
 		})
-		if status, a := n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, a := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
 		}
 		none(t, n.Admin, "database_down", "backlog_age")
 		pg.Stop(sinktest.Fast)
 		appliancetest.Eventually(t, time.Minute, "the alert acceptance_latency fires", func() bool {
-			n.Submit(`{"channel":"store","body":"b"}`)
+			n.Submit(`{"channel":"archive","body":"b"}`)
 			return fires(n.Admin, "acceptance_latency")
 		})
 		alertComes(t, n.Admin, r, "database_down")
@@ -159,7 +159,7 @@ func TestFeed(t *testing.T) {
 		if kind := resp.Header.Get("Content-Type"); kind != "text/event-stream" {
 			t.Errorf("the feed is %s", kind)
 		}
-		n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=10")
+		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		lines := bufio.NewScanner(resp.Body)
 		lines.Buffer(nil, 1<<20)
 		events := 0

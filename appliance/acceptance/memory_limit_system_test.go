@@ -131,9 +131,9 @@ func TestSlowAndMany(t *testing.T) {
 			held = append(held, c)
 			fmt.Fprintf(c, "POST /v1/messages HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: 250000\r\n\r\n", p.Key)
 			_ = c.SetWriteDeadline(time.Now().Add(5 * time.Second))
-			_, _ = io.WriteString(c, `{"channel":"store","body":"`+half) // may be refused while it comes
+			_, _ = io.WriteString(c, `{"channel":"archive","body":"`+half) // may be refused while it comes
 		case i%10 == 1: // a batch with one line and the beginning of another
-			lines := `{"channel":"store","body":"a line of a batch"}` + "\n" + `{"channel":"store",`
+			lines := `{"channel":"archive","body":"a line of a batch"}` + "\n" + `{"channel":"archive",`
 			open("POST /v1/messages/batch HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer "+p.Key+"\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n",
 				fmt.Sprintf("%x\r\n%s\r\n", len(lines), lines))
 		default: // a head that does not end

@@ -66,10 +66,10 @@ func TestMetricsKeepTheContract(t *testing.T) {
 	t.Parallel()
 	stores(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, options...)
-		if status, a := n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, a := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
 		}
-		n.Submit(`{"channel":"store"}`)
+		n.Submit(`{"channel":"archive"}`)
 		found := labelsOf(n.Scrape())
 		for name, labels := range contract {
 			switch got, ok := found[name]; {
@@ -96,7 +96,7 @@ var metricName = regexp.MustCompile(`\b(forebay_[a-z0-9_]+)`)
 func TestPackagedQueries(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=10")
+		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		known := map[string]bool{}
 		for _, name := range slices.Concat(slices.Collect(maps.Keys(contract)), slices.Collect(maps.Keys(labelsOf(n.Scrape()))), []string{"audit_missing_messages"}) {
 			for _, suffix := range []string{"", "_bucket", "_sum", "_count"} {
@@ -257,7 +257,7 @@ func TestStatusKeepsTheContract(t *testing.T) {
 			must(t, "read "+url, err)
 			return body
 		}
-		if status, _ := n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, _ := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("a message before the outage: %d", status)
 		}
 		if status, _ := n.Submit(`{"channel":"nowhere"}`); status != http.StatusUnprocessableEntity {

@@ -59,7 +59,7 @@ func climb(t *testing.T, target appliancetest.Target) (r level) {
 		return resp
 	}
 	for p := range message.Priority(message.Lanes) {
-		resp := call(http.MethodPost, "/v1/messages", `{"channel":"store","body":"b","priority":"`+p.String()+`"}`)
+		resp := call(http.MethodPost, "/v1/messages", `{"channel":"archive","body":"b","priority":"`+p.String()+`"}`)
 		r.Pressure = resp.Header.Get("Forebay-Pressure")
 		switch resp.StatusCode {
 		case http.StatusAccepted:
@@ -127,7 +127,7 @@ func TestLevelsOfTheLog(t *testing.T) {
 		text := letters(r, 200_000)
 		accepted := 0
 		send := func() (taken bool) { // critical, so that none is refused before the log is full
-			status, answer := n.Ask("POST", "/v1/messages", `{"channel":"store","priority":"critical","body":"`+text[r.IntN(1000):]+`","callback_url":"`+hooks.URL+`/told"}`)
+			status, answer := n.Ask("POST", "/v1/messages", `{"channel":"archive","priority":"critical","body":"`+text[r.IntN(1000):]+`","callback_url":"`+hooks.URL+`/told"}`)
 			if taken = status == http.StatusAccepted; taken {
 				accepted++
 			} else if !strings.Contains(answer, "storage_full") {

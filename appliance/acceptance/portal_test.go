@@ -47,7 +47,7 @@ var onThePage = []string{"GET /v1/event-types", "GET /v1/endpoints", "POST /v1/e
 func TestLinkIsRefusedEverywhereElse(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		id := n.Post(map[string]any{"channel": "store", "body": "private"})
+		id := n.Post(map[string]any{"channel": "archive", "body": "private"})
 		n.AwaitStatus(id, "stored")
 		_, header := linkOf(t, n)
 		link := credential{key: strings.TrimPrefix(header[1], "Bearer ")}

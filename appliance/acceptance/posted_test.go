@@ -81,7 +81,7 @@ func TestWhatIsPostedIsDescribed(t *testing.T) {
 		must(t, "force a breaker, which raises an alert", err)
 		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 		for _, m := range []map[string]any{
-			{"channel": "store", "metadata": map[string]string{"order": "4711"}},
+			{"channel": "archive", "metadata": map[string]string{"order": "4711"}},
 			{"channel": "webhook", "to": "http://127.0.0.1:1/", "ttl_seconds": 1},
 			{"channel": "webhook", "to": "http://127.0.0.1:1/", "send_at": later},
 		} {

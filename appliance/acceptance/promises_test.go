@@ -29,7 +29,7 @@ func TestProperty02_OverCapacity(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100), func(c *config.Config) { c.HTTP.MaxBodyBytes = 8 * config.KiB })
-		if status, a := n.Submit(`{"channel":"store","body":"first","client_ref":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, a := n.Submit(`{"channel":"archive","body":"first","client_ref":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
 		}
 		ledger, round := appliancetest.NewLedger(), 0
@@ -92,12 +92,12 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 			bad := rapid.IntRange(0, 20).Draw(rt, "invalid")
 			sendAll(ledger, n.Target(), submissionsOf(rt, fmt.Sprintf("p20-%d-", round), 20, 100, 2000), 8)
 			for range bad {
-				if status, a := n.Submit(`{"channel":"store"}`); status != http.StatusUnprocessableEntity {
+				if status, a := n.Submit(`{"channel":"archive"}`); status != http.StatusUnprocessableEntity {
 					rt.Fatalf("%d %+v", status, a)
 				}
 			}
 			before := n.Metric(`forebay_messages_refused_total{code="invalid"}`)
-			n.Submit(`{"channel":"store"}`)
+			n.Submit(`{"channel":"archive"}`)
 			if after := n.Metric(`forebay_messages_refused_total{code="invalid"}`); after != before+1 {
 				rt.Fatalf("refused: %v, then %v", before, after)
 			}
@@ -138,7 +138,7 @@ func TestProperty20_EveryCountIsTheSame(t *testing.T) {
 		stored, failed, submitted := 0, []string{}, 0
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			for range rapid.IntRange(0, 10).Draw(rt, "stored") {
-				n.Post(map[string]any{"channel": "store", "body": "x"})
+				n.Post(map[string]any{"channel": "archive", "body": "x"})
 				stored++
 			}
 			for i := range rapid.IntRange(1, 5).Draw(rt, "rejected") { // for where they lead
@@ -192,7 +192,7 @@ func parseID(t *rapid.T, text string) message.ID {
 func TestMetricsAreClean(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=10")
+		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		problems, err := promlint.New(strings.NewReader(n.Scrape())).Lint()
 		must(t, "lint", err)
 		for _, p := range problems {
@@ -209,7 +209,7 @@ func TestProperty21_CriticalFirst(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100), func(c *config.Config) { c.Buffer.BatchSize = smallBatch })
-		if status, a := n.Submit(`{"channel":"store","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
 		}
 		ledger, round := appliancetest.NewLedger(), 0

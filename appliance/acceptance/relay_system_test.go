@@ -104,10 +104,10 @@ func TestRelayFollowsTheTransaction(t *testing.T) {
 	a.awaitNone("true")
 
 	a.exec(`INSERT INTO forebay_outbox (message) VALUES
-		('{"channel": "store", "body": "low", "priority": "low"}'),
-		('{"channel": "store", "body": "first"}'),
-		('{"channel": "store", "body": "second"}'),
-		('{"channel": "store", "body": "high", "priority": "high"}')`)
+		('{"channel": "archive", "body": "low", "priority": "low"}'),
+		('{"channel": "archive", "body": "first"}'),
+		('{"channel": "archive", "body": "second"}'),
+		('{"channel": "archive", "body": "high", "priority": "high"}')`)
 	a.awaitNone("true")
 	for _, block := range blocks[1:] {
 		a.exec(block[1])
@@ -168,7 +168,7 @@ func TestRelayKilled(t *testing.T) {
 			_, err := a.db.Exec(t.Context(), `WITH placed AS (INSERT INTO orders
 					SELECT gen_random_uuid() FROM generate_series(1, $1::int) RETURNING id)
 				INSERT INTO forebay_outbox (id, message) SELECT id,
-					json_build_object('channel', 'store', 'body', 'b', 'client_ref', id)
+					json_build_object('channel', 'archive', 'body', 'b', 'client_ref', id)
 				FROM placed`, orders/kills)
 			if err != nil {
 				return err

@@ -96,7 +96,7 @@ func (a *application) insert(account, prefix string, n int) {
 	a.t.Helper()
 	a.exec(`INSERT INTO forebay_outbox (id, account, message)
 		SELECT $2::text || n, nullif($1, ''),
-			jsonb_build_object('channel', 'store', 'body', 'b', 'client_ref', $2::text || n)
+			jsonb_build_object('channel', 'archive', 'body', 'b', 'client_ref', $2::text || n)
 		FROM generate_series(1, $3::int) n`, account, prefix, n)
 }
 
@@ -178,11 +178,11 @@ func TestRelayGoesOnPastTrouble(t *testing.T) {
 		key, err := a.node.Admin.CreateKey(t.Context(), "", cluster.CreateKey{Platform: true})
 		must(t, "make a platform key", err)
 		a.key = key.Secret
-		const good = `{"channel":"store","body":"b"}`
-		a.node.Submit(`{"channel":"store","body":"another"}`, "Idempotency-Key", "used")
-		large := `{"channel":"store","body":"` + strings.Repeat("x", 4<<20) + `"}`
+		const good = `{"channel":"archive","body":"b"}`
+		a.node.Submit(`{"channel":"archive","body":"another"}`, "Idempotency-Key", "used")
+		large := `{"channel":"archive","body":"` + strings.Repeat("x", 4<<20) + `"}`
 		bad := []struct{ id, account, message, problem string }{
-			{"field", "acme", `{"channel":"store","bdoy":"b"}`, "bdoy is not known"},
+			{"field", "acme", `{"channel":"archive","bdoy":"b"}`, "bdoy is not known"},
 			{"large", "acme", large, "too_large"},
 			{"used", "acme", good, "idempotency_mismatch"},
 			{"two\nlines", "acme", good, "Idempotency-Key"},
@@ -231,7 +231,7 @@ func TestRelayTakesAnyText(t *testing.T) {
 					`"body":"half an emoji: \ud83d"`,
 					`"body":"b","\u0000\u20ac":1`,
 				} {
-					a.exec("INSERT INTO forebay_outbox (message) VALUES ($1)", `{"channel":"store",`+fields+`}`)
+					a.exec("INSERT INTO forebay_outbox (message) VALUES ($1)", `{"channel":"archive",`+fields+`}`)
 				}
 				a.runRelay(a.node.URL)
 				a.awaitNone("problem IS NULL")

@@ -52,7 +52,7 @@ func TestStrangerOnTheDatabase(t *testing.T) {
 			})
 		}
 		refused(stranger)
-		id := stranger.Post(map[string]any{"channel": "store", "body": "kept"})
+		id := stranger.Post(map[string]any{"channel": "archive", "body": "kept"})
 		if rows := appliancetest.PostgresRows(t, pg.URL()); len(rows) != 1 || rows[0].ID != waiting {
 			t.Errorf("the database has %+v, want only the holder's message", rows)
 		}

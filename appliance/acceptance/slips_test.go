@@ -43,7 +43,7 @@ func TestASecretInPlaceOfItsName(t *testing.T) {
 		}
 		_, err = n.Admin.RevokeKey(ctx, n.Key)
 		must(t, "revoke a key by its text", err)
-		if status, _ := n.Submit(`{"channel":"store","body":"b"}`); status != http.StatusUnauthorized {
+		if status, _ := n.Submit(`{"channel":"archive","body":"b"}`); status != http.StatusUnauthorized {
 			t.Errorf("with the revoked key: %d", status)
 		}
 		must(t, "stop", n.Stop())
@@ -119,7 +119,7 @@ func TestErasingFindsARequeuedCallback(t *testing.T) {
 		const ann = "ann@example.org"
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		ctx, operator := t.Context(), c.Nodes[2].Admin
-		id := c.Nodes[3].Post(map[string]any{"channel": "store", "to": ann, "body": "b",
+		id := c.Nodes[3].Post(map[string]any{"channel": "archive", "to": ann, "body": "b",
 			"callback_url": "http://127.0.0.1:1/"})
 		type listed struct {
 			ID message.ID `json:"id"`

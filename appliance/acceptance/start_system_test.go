@@ -113,7 +113,7 @@ func (c gone) startsWithout(t *testing.T, secret string) {
 			t.Errorf("what waits for the part is answered %d", status)
 		}
 	}
-	id := n.Post(map[string]any{"channel": "store", "body": "b"})
+	id := n.Post(map[string]any{"channel": "archive", "body": "b"})
 	ids[id] = "stored"
 	if !strings.HasPrefix(c.text, "database") {
 		n.AwaitStatus(id, "stored")

@@ -147,7 +147,7 @@ func TestStatusPage(t *testing.T) {
 	p.do("try to log in", chromedp.Click("#login"), chromedp.SendKeys("#token", "anything"), chromedp.Click("#login-form .primary"))
 	p.await(`document.getElementById("login-wrong").textContent.includes("nobody has a token yet")`)
 	p.do("leave it", chromedp.Click("#login-cancel"))
-	n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=10")
+	n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 	p.await(verdict + ` === "All is well." && document.getElementById("intake").textContent.includes("Accepted since the start1")`)
 
 	must(t, "stop", n.Stop())
@@ -205,7 +205,7 @@ func TestPageOfAnAdmin(t *testing.T) {
 func TestPageUnderPressure(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t, withConnections(100))
-	n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=10")
+	n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 	p := openPage(t, n.OpsURL)
 	p.await(verdict + ` === "All is well."`)
 	begun := hold(t, n, 88)

@@ -35,14 +35,14 @@ func random(n int) string {
 // writes returns all ways to store something. The largest bodies are a fraction of perDay bytes.
 func writes(perDay int) map[string]write {
 	const json = "application/json"
-	message := func(int) string { return fmt.Sprintf(`{"channel":"store","body":%q}`, random(perDay/25)) }
+	message := func(int) string { return fmt.Sprintf(`{"channel":"archive","body":%q}`, random(perDay/25)) }
 	return map[string]write{
 		"messages": {"POST", "/v1/messages", json, message},
 		"batches": {"POST", "/v1/messages/batch", "application/x-ndjson", func(i int) string {
 			return strings.Repeat(message(i)+"\n", 3)
 		}},
 		"metadata": {"POST", "/v1/messages", json, func(int) string {
-			return fmt.Sprintf(`{"channel":"store","body":"x","metadata":{%q:%q}}`, random(64), random(512))
+			return fmt.Sprintf(`{"channel":"archive","body":"x","metadata":{%q:%q}}`, random(64), random(512))
 		}},
 		"lists": {"PUT", "/v1/suppressions", "text/csv", func(int) string {
 			var list strings.Builder
@@ -93,7 +93,7 @@ func TestNobodyFillsTheDisk(t *testing.T) {
 					t.Fatalf("%s: request %d is answered with %d %s", name, i, code, text)
 				}
 			}
-			const critical = `{"channel":"store","priority":"critical","body":"x"}`
+			const critical = `{"channel":"archive","priority":"critical","body":"x"}`
 			if code, text := send(n.Key, "POST", "/v1/messages", "application/json", critical); code != http.StatusAccepted {
 				t.Errorf("after all %s, another account gets %d %s", name, code, text)
 			}

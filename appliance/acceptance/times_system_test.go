@@ -24,7 +24,7 @@ func TestRecordedTimesAreTrue(t *testing.T) {
 	disk := p.StallDisk(sync)
 	began := time.Now()
 	for range requests {
-		n.Post(map[string]any{"channel": "store", "body": "b"})
+		n.Post(map[string]any{"channel": "archive", "body": "b"})
 	}
 	disk.End()
 	if disk.Seen() < requests {

@@ -33,13 +33,13 @@ func TestClusterKeysWithoutADatabase(t *testing.T) {
 			if first.Status != http.StatusAccepted || !same {
 				t.Fatalf("at %v: %+v, and repeated %+v; want the same message", nodes, first, again)
 			}
-			other := send(nodes[1], key, map[string]any{"channel": "store", "body": "other"})
+			other := send(nodes[1], key, map[string]any{"channel": "archive", "body": "other"})
 			if other.Status != http.StatusUnprocessableEntity || other.Code != "idempotency_mismatch" {
 				t.Fatalf("at %v, with another payload: %+v", nodes, other)
 			}
 		}
 		batch := func(node uint16, key string) string {
-			_, text := c.Nodes[node].Ask(http.MethodPost, "/v1/messages/batch", `{"channel":"store","body":"b"}`+"\n",
+			_, text := c.Nodes[node].Ask(http.MethodPost, "/v1/messages/batch", `{"channel":"archive","body":"b"}`+"\n",
 				"Content-Type", "application/x-ndjson", "Idempotency-Key", key)
 			var a appliancetest.Reply
 			must(t, "read "+text, json.Unmarshal([]byte(text), &a))
@@ -78,7 +78,7 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 		turns := []uint16{1, 3, 3, 2, 1}
 		for i := range 40 {
 			node := c.Nodes[turns[i%len(turns)]]
-			order := fmt.Sprintf(`{"channel":"store","body":"b","client_ref":"%d"}`, i%2)
+			order := fmt.Sprintf(`{"channel":"archive","body":"b","client_ref":"%d"}`, i%2)
 			status, a := node.Submit(order, "Prefer", "wait=30")
 			if status != http.StatusCreated {
 				t.Fatalf("submit: %d %+v", status, a)

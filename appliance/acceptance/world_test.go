@@ -129,7 +129,7 @@ func TestMessageReachesTheStore(t *testing.T) {
 	t.Parallel()
 	stores(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, options...)
-		status, a := n.Submit(`{"channel":"store","body":"hello","client_ref":"r1"}`)
+		status, a := n.Submit(`{"channel":"archive","body":"hello","client_ref":"r1"}`)
 		if status != 202 || a.Status != "accepted" {
 			t.Fatalf("%d %+v", status, a)
 		}
@@ -140,7 +140,7 @@ func TestMessageReachesTheStore(t *testing.T) {
 			_, v := n.Get("/v1/messages/" + a.ID)
 			return v.Status == "stored"
 		})
-		status, waited := n.Submit(`{"channel":"store","body":"hello again"}`, "Prefer", "wait=10")
+		status, waited := n.Submit(`{"channel":"archive","body":"hello again"}`, "Prefer", "wait=10")
 		if status != 201 || waited.Status != "stored" {
 			t.Fatalf("Prefer: wait: %d %+v", status, waited)
 		}

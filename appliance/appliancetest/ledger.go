@@ -134,7 +134,7 @@ func post(t Target, s Submission) (a Answer) {
 	if s.Wait > 0 {
 		header.Set("Prefer", "wait="+strconv.Itoa(s.Wait))
 	}
-	return t.Send("", map[string]any{"channel": "store", "priority": s.Priority.String(), "client_ref": s.Ref, "body": s.Body}, header)
+	return t.Send("", map[string]any{"channel": "archive", "priority": s.Priority.String(), "client_ref": s.Ref, "body": s.Body}, header)
 }
 
 // Send posts a message, or what is to become of one, to a path below /v1/messages.

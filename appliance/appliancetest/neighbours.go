@@ -51,11 +51,11 @@ var Neighbours = []Neighbour{
 	}},
 	{"lines of a batch: refused ones", false, func(h *Neighbourhood, ctx context.Context) {
 		for range 4 {
-			h.batch(ctx, `{"channel":"store","body":"x"}`+"\n", true)
+			h.batch(ctx, `{"channel":"archive","body":"x"}`+"\n", true)
 		}
 	}},
 	{"requests: messages over the limit", false, func(h *Neighbourhood, ctx context.Context) {
-		h.ask(ctx, http.MethodPost, "/v1/messages", `{"channel":"store","body":"x"}`)
+		h.ask(ctx, http.MethodPost, "/v1/messages", `{"channel":"archive","body":"x"}`)
 	}},
 	{"questions: usage", false, func(h *Neighbourhood, ctx context.Context) { h.ask(ctx, http.MethodGet, "/v1/usage", "") }},
 	{"questions: lists for an unused reference", false, func(h *Neighbourhood, ctx context.Context) {

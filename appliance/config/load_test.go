@@ -178,7 +178,7 @@ func TestProblems(t *testing.T) {
 		"advertised without port": {text: "cluster: {listen: '127.0.0.1:7000', advertise: '10.0.0.1:0'}", want: []string{`:1: cluster.advertise: "10.0.0.1:0" is not an address that other nodes can connect to`}},
 		"advertised loopback":     {text: "cluster: {listen: '127.0.0.1:7000', advertise: '127.0.0.1:7000', peers: {2: '10.0.0.2:7000'}}", want: []string{`:1: cluster.advertise: "127.0.0.1:7000" is loopback`}},
 		"a peer that is nowhere":  {text: "cluster: {listen: '127.0.0.1:7000', peers: {2: '0.0.0.0:7000'}}", want: []string{`cluster.peers.2: "0.0.0.0:7000" is not an address that other nodes can connect to`}},
-		"a plan's channel":        {text: "rate_limiting: {plans: {basic: {channels: [store, emial]}}}", want: []string{":1: rate_limiting.plans.basic.channels: \"emial\" is not known; did you mean email?"}},
+		"a plan's channel":        {text: "rate_limiting: {plans: {basic: {channels: [archive, emial]}}}", want: []string{":1: rate_limiting.plans.basic.channels: \"emial\" is not known; did you mean email?"}},
 		"too large a plan":        {text: "rate_limiting: {plans: {basic: {burst: 2000000000}}}", want: []string{":1: rate_limiting.plans.basic.burst: 2000000000 is out of range; write 1 to 1000000000"}},
 		"threshold":               {text: "buffer:\n  capacity: 1000\n  backpressure_threshold: 2000", want: []string{":3: buffer.backpressure_threshold: 2000 is out of range; write 1 to buffer.capacity, which is 1000"}},
 		"minus one for auto":      {text: "buffer: {capacity: -1}", want: []string{`:1: buffer.capacity: "-1" is not a whole number; write digits only`}},

@@ -89,7 +89,7 @@ components:
         endpoints: {type: integer, description: Endpoints that an account may have.}
         highest_priority: {enum: [critical, high, normal, low]}
         mode: {enum: [enforce, shadow]}
-        channels: {type: array, items: {enum: [store, whatsapp, email, webhook, http]}}
+        channels: {type: array, items: {enum: [archive, whatsapp, email, webhook, http]}}
         providers: {type: array, items: {type: string}}
         text_retention: {type: string, description: "Such as 7d. 0s: as long as the record."}
         version: {type: integer}

@@ -19,12 +19,12 @@ import (
 )
 
 func FuzzDecode(f *testing.F) {
-	for _, s := range []string{`{"channel":"store","body":"hello"}`, `{}`, `[]`, `{"channel":"email","to":"a@b.example","subject":"s","body":"b","metadata":{"b":"\u00e4","a":"1"},"ttl_seconds":1}`,
+	for _, s := range []string{`{"channel":"archive","body":"hello"}`, `{}`, `[]`, `{"channel":"email","to":"a@b.example","subject":"s","body":"b","metadata":{"b":"\u00e4","a":"1"},"ttl_seconds":1}`,
 		`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de","parameters":["1",""]},"send_at":"2026-11-23T13:20:00.1239Z"}`,
 		`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de","components":[{"type":"button","sub_type":"url","index":"0","parameters":[{"type":"text","text":"1"}]}]}}`,
 		`{"channel":"whatsapp","to":"+4915112345678","media":{"type":"image","link":"https://a.example/b.png"},"in_reply_to":"wamid.1"}`,
 		`{"channel":"email","to":"a@b.example","subject":"s","body":"b","cc":["c@b.example"],"headers":{"X-A":"b"},"attachments":[{"filename":"a.txt","content":"YQ=="}]}`,
-		`{"channel":"store","body":"\ud83d\ude00\u0000"}`, `{"body":"\ud800"}`, `{"to":null}`, "\ufeff{}", `{"channel":"store","body":"x","send_at":"0001-01-01T00:00:00Z"}`} {
+		`{"channel":"archive","body":"\ud83d\ude00\u0000"}`, `{"body":"\ud800"}`, `{"to":null}`, "\ufeff{}", `{"channel":"archive","body":"x","send_at":"0001-01-01T00:00:00Z"}`} {
 		f.Add([]byte(s))
 	}
 	now := time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC)
@@ -75,7 +75,7 @@ func stringsOf(m *message.Message) []string {
 func TestDecodeKeepsEveryCharacter(t *testing.T) {
 	text := rapid.StringOfN(rapid.Rune().Filter(func(r rune) bool { return r != 0 && utf8.ValidRune(r) }), 0, 40, -1)
 	rapid.Check(t, func(t *rapid.T) {
-		want := map[string]any{"channel": "store", "body": text.Draw(t, "body"), "to": text.Draw(t, "to"),
+		want := map[string]any{"channel": "archive", "body": text.Draw(t, "body"), "to": text.Draw(t, "to"),
 			"client_ref": text.Draw(t, "ref"), "metadata": rapid.MapOfN(text, text, 0, 5).Draw(t, "metadata")}
 		body, err := json.Marshal(want)
 		if err != nil {
@@ -182,7 +182,7 @@ func TestMetadata(t *testing.T) {
 		`{"a":"1","":"any"}`: {pointer: "#/metadata/"},
 	} {
 		var m message.Message
-		p := Read([]byte(`{"channel":"store","body":"x","metadata":`+text+`}`), &m, Rules{Enabled: Channels(message.ChannelStore)}, time.Now())
+		p := Read([]byte(`{"channel":"archive","body":"x","metadata":`+text+`}`), &m, Rules{Enabled: Channels(message.ChannelStore)}, time.Now())
 		if p != nil {
 			if len(p.Errors) != 1 || p.Errors[0].Pointer != want.pointer {
 				t.Errorf("%s: got %v", text, p)

@@ -152,7 +152,7 @@ func TestFramingAgreesWithNetHTTP(t *testing.T) {
 }
 
 func BenchmarkFraming(b *testing.B) {
-	body := `{"channel":"store","body":"` + strings.Repeat("x", 400) + `"}`
+	body := `{"channel":"archive","body":"` + strings.Repeat("x", 400) + `"}`
 	in := fmt.Appendf(nil, "POST /v1/messages HTTP/1.1\r\nHost: 127.0.0.1:8080\r\nUser-Agent: Go-http-client/1.1\r\nContent-Length: %d\r\n"+
 		"Authorization: Bearer fb_0123456789abcdef0123456789abcdef\r\nContent-Type: application/json\r\nAccept-Encoding: gzip\r\n\r\n%s", len(body), body)
 	var f framing

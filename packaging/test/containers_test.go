@@ -48,7 +48,7 @@ func TestContainers(t *testing.T) {
 	m.awaitRows("delivered|1", "stored|1")
 	m.run("docker kill packaging-forebay-2-1")
 	for range 20 {
-		post(`{"channel":"store","body":"with two"}`)
+		post(`{"channel":"archive","body":"with two"}`)
 	}
 	m.awaitRows("delivered|1", "stored|21")
 	compose("down")
@@ -56,7 +56,7 @@ func TestContainers(t *testing.T) {
 		t.Errorf("down leaves containers: %s", left)
 	}
 	compose("up --detach --wait proxy")
-	post(`{"channel":"store","body":"after a pause"}`)
+	post(`{"channel":"archive","body":"after a pause"}`)
 	m.awaitRows("delivered|1", "stored|22")
 	compose("down --volumes")
 }

@@ -82,7 +82,7 @@ func TestNormalKeepsNoMemory(t *testing.T) {
 	if !slices.Equal(p.Channels, []string{"email", "webhook"}) || p.Mode != ModeEnforce {
 		t.Errorf("got %+v", p)
 	}
-	if p.Allows("store") || !p.Allows("email") || !(&Plan{}).Allows("store") {
+	if p.Allows("archive") || !p.Allows("email") || !(&Plan{}).Allows("archive") {
 		t.Error("Allows is not what the channels say")
 	}
 }

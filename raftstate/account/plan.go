@@ -31,7 +31,7 @@ type Plan struct {
 
 	Mode string `json:"mode" default:"enforce" oneof:"enforce shadow" change:"cluster"`
 	// Channels are sorted; empty means all.
-	Channels []string `json:"channels,omitzero" oneof:"store whatsapp email webhook http" change:"cluster"`
+	Channels []string `json:"channels,omitzero" oneof:"archive whatsapp email webhook http" change:"cluster"`
 	// TextRetention of 0 means as long as the record.
 	TextRetention Span `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"`
 	// Senders are for accounts without their own; empty means those of the channels.

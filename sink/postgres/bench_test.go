@@ -107,7 +107,7 @@ func copyPlain(ctx context.Context, pool *pgxpool.Pool, batch []message.Record) 
 	names := []string{"id", "seq", "accepted_at", "stored_at", "node", "test", "derived", "account", "channel", "priority", "status", "body"}
 	_, err := pool.CopyFrom(ctx, pgx.Identifier{"messages"}, names, pgx.CopyFromSlice(len(batch), func(i int) ([]any, error) {
 		r := &batch[i]
-		return []any{[16]byte(r.ID), int64(r.Seq), r.AcceptedAt(), now, int32(r.ID.Node()), r.Test, r.Callback, r.Account, "store", "normal", "stored", r.Body}, nil
+		return []any{[16]byte(r.ID), int64(r.Seq), r.AcceptedAt(), now, int32(r.ID.Node()), r.Test, r.Callback, r.Account, "archive", "normal", "stored", r.Body}, nil
 	}))
 	return err
 }

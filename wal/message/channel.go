@@ -50,7 +50,7 @@ type traits struct {
 
 // channels is the one table of channels.
 var channels = [...]traits{
-	ChannelStore: {name: "store"},
+	ChannelStore: {name: "archive"},
 	ChannelWhatsApp: {name: "whatsapp", section: true, senders: true, suppresses: true,
 		reported:   true,
 		reportsFor: ReportsFor}, // WhatsApp tries to reach a phone for up to 30 days

@@ -13,7 +13,7 @@ export function first(s, api) {
   const there = s.log.last_seq < enough && s.health !== "unready" && !s.draining;
   mark($("first-section"), "hidden", !there);
   if (!there) return;
-  const send = curl(api, { channel: "store", body: "Hello, Forebay" }, s.dev_key);
+  const send = curl(api, { channel: "archive", body: "Hello, Forebay" }, s.dev_key);
   lines = s.dev_key ? send : "forebay account create acme --plan premium\nFOREBAY_KEY=$(forebay key create acme)\n" + send;
   say($("first-text"), s.dev_key ? "An account is ready. In a terminal on this machine:" : "On this machine, create an account and a key, and send with it:");
   say($("first-code"), lines);

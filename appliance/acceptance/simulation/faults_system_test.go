@@ -170,7 +170,7 @@ func (c *testCluster) startForeignNode(n uint16) {
 	foreign := appliancetest.Start(c.t, appliancetest.WithPostgres(c.postgres.URL()), func(cfg *config.Config) {
 		cfg.Node = n
 	})
-	id := foreign.Post(map[string]any{"channel": "store", "body": "b"})
+	id := foreign.Post(map[string]any{"channel": "archive", "body": "b"})
 	noticed := poll(func() bool {
 		s, err := foreign.Admin.Status(c.t.Context())
 		return err == nil && strings.Contains(s.Store.Detail, "belongs to another appliance")

@@ -22,7 +22,7 @@ import (
 const (
 	accountJSON = `{"id":"acme","name":"Acme \u001b[31mred","plan":"premium","suspended":true,"created_at":"2026-11-23T13:20:00Z","keys":2}`
 	keyJSON     = `{"id":"k1","account":"acme","label":"ci","test":true,"created_at":"2026-11-23T13:20:00Z","revoked_at":"2026-11-24T13:20:00Z"}`
-	messageJSON = `{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","account":"acme","channel":"store","status":"stored","priority":"normal","client_ref":"r1","accepted_at":"2026-11-23T13:20:00.123Z","metadata":{"a":"b"}}`
+	messageJSON = `{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","account":"acme","channel":"archive","status":"stored","priority":"normal","client_ref":"r1","accepted_at":"2026-11-23T13:20:00.123Z","metadata":{"a":"b"}}`
 	statusJSON  = `{"node":1,"version":"v1","uptime":3661.5,"intake":{"rate":10,"accepted_total":12,"refused":{"overloaded":3},"latency":{"p50":0.001,"p90":0.002,"p99":0.003}},` +
 		`"log":{"backlog":{"critical":1,"high":2,"normal":3,"low":4},"oldest_age_seconds":2,"disk_bytes":10485760,"uses":{"waiting":1048576,"kept":3145728,"copies":0,"deleted":6291456},"audited_at":"2026-11-23T13:20:00Z","append_latency":{"p50":0,"p90":0,"p99":0}},` +
 		`"store":{"kind":"postgres","up":false,"rate":0,"batch_size":0,"latency":{"p50":0,"p90":0,"p99":0},"down_since":"2026-11-23T13:20:00Z","detail":"connection refused"},` +
@@ -373,14 +373,14 @@ func TestSend(t *testing.T) {
 		t.Errorf("got %+v", o)
 	}
 	mu.Lock()
-	if body != `{"body":"héllo","channel":"store","metadata":{"a":"b"},"priority":"high"}` || got.Get("Prefer") != "wait=3" || got.Get("Idempotency-Key") != "i1" {
+	if body != `{"body":"héllo","channel":"archive","metadata":{"a":"b"},"priority":"high"}` || got.Get("Prefer") != "wait=3" || got.Get("Idempotency-Key") != "i1" {
 		t.Errorf("sent %s with %v", body, got)
 	}
 	mu.Unlock()
 	isJSON(t, run(t, t.TempDir(), env("good"), "send", "x", "-o", "json"))
 	run(t, t.TempDir(), env("good"), "send", "x", "--ttl", "0", "--priority", "") // the 0 is for the appliance to refuse
 	mu.Lock()
-	if want := `{"body":"x","channel":"store","ttl_seconds":0}`; body != want {
+	if want := `{"body":"x","channel":"archive","ttl_seconds":0}`; body != want {
 		t.Errorf("sent %s, want %s", body, want)
 	}
 	mu.Unlock()

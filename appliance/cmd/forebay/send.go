@@ -108,7 +108,7 @@ func sendCommand(a *app) *cobra.Command {
 	var metadata map[string]string
 	seconds := func(text string) (any, error) { return strconv.Atoi(text) }
 	m := newOperation(command("send [TEXT]", nil), nil, // its flags make the message
-		always("channel", "store"), flag("ttl", "ttl-seconds", seconds),
+		always("channel", "archive"), flag("ttl", "ttl-seconds", seconds),
 		text("channel", "to", "type", "subject", "html", "priority", "send-at", "provider"),
 		text("client-ref", "callback-url"))
 	m.RunE = func(cmd *cobra.Command, args []string) error {
@@ -239,7 +239,7 @@ func benchCommand(a *app) *cobra.Command {
 	flags.DurationVarP(&b.load.Duration, "duration", "d", 10*time.Second, "")
 	flags.Uint64VarP(&b.load.Count, "count", "n", 0, "")
 	flags.DurationVar(&b.load.Timeout, "timeout", 10*time.Second, "")
-	flags.StringVar(&b.load.Channel, "channel", "store", "")
+	flags.StringVar(&b.load.Channel, "channel", "archive", "")
 	flags.StringVar(&b.load.To, "to", "", "")
 	flags.Func("priority", "", func(text string) error {
 		p, ok := message.ParsePriority(text)

@@ -372,7 +372,7 @@ func greetingText(c config.Config, base, key, receiver, page string) string {
 			"-H 'Content-Type: application/json' -d '%s'\n\n", base, key, message)
 	}
 	fmt.Fprintf(&b, "\nforebay is ready. In another terminal, send a message, or a webhook that appears in this one:\n\n")
-	send(`{"channel":"store","body":"Hello, Forebay"}`)
+	send(`{"channel":"archive","body":"Hello, Forebay"}`)
 	send(`{"channel":"webhook","to":"` + receiver + `","body":"Hello, webhook"}`)
 	if page != "" {
 		fmt.Fprintf(&b, "The status page shows them:\n\n  %s\n\n", page)
