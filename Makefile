@@ -119,7 +119,7 @@ containers: test-tools system-programs image ## follow the manual's page on cont
 image: build ## build dist/forebay-image.tar, for podman load or docker load
 	@mkdir -p dist/image && cp packaging/forebay.yaml dist/image
 	@GOARCH= $(GO) -C packaging build -o ../dist/make-release ./release
-	@cd packaging && ../dist/make-release licences ../$(BIN) > ../dist/image/LICENCES
+	@cd packaging && ../dist/make-release licenses ../$(BIN) > ../dist/image/LICENSES
 	@dist/make-release image $(BIN) dist/image $(VERSION) dist/forebay-image.tar
 
 release: build ## build all that is published, for amd64 and arm64: archives, packages, images, contents, checksums; and try it
@@ -130,7 +130,7 @@ release: build ## build all that is published, for amd64 and arm64: archives, pa
 		mv dist/forebay-image.tar $(RELEASE)_$${arch}_image.tar; mv dist/forebay_*_$$arch.deb dist/release; \
 		dist/make-release sbom dist/$$arch/forebay $(VERSION) > $(RELEASE)_$$arch.spdx.json; \
 		FOREBAYTEST_IMAGE=$(CURDIR)/$(RELEASE)_$${arch}_image.tar GOARCH= $(GO) -C packaging test -tags system -count 1 -run TestImage ./test; \
-		cp dist/image/LICENCES packaging/forebay.yaml dist/$$arch; \
+		cp dist/image/LICENSES packaging/forebay.yaml dist/$$arch; \
 		tar --sort=name --mtime=@$(SOURCE_DATE_EPOCH) --owner=0 --group=0 --numeric-owner --mode=a+rX,u+w,go-w \
 			--transform="s,^$$arch,forebay," -C dist -c $$arch | gzip -9n > $(RELEASE)_$$arch.tar.gz; \
 	done

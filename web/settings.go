@@ -15,7 +15,7 @@ import (
 // PortalSettings make the page for customers the platform's own.
 type PortalSettings struct {
 	Name           string      `yaml:"name" change:"live"`
-	Colour         string      `yaml:"colour" change:"live"`
+	Colour         string      `yaml:"color" change:"live"`
 	LogoFile       string      `yaml:"logo_file" change:"live"`
 	FrameAncestors []string    `yaml:"frame_ancestors" change:"live"`
 	EventTypes     []EventType `yaml:"event_types" change:"live"`
@@ -41,7 +41,7 @@ const maxLogo = 256 << 10 // bytes
 
 // Check calls require for each rule, with the key that it is about and what to do if it is broken.
 func (s *PortalSettings) Check(require func(ok bool, key, format string, args ...any)) {
-	require(colourPattern.MatchString(s.Colour), "portal.colour",
+	require(colourPattern.MatchString(s.Colour), "portal.color",
 		`%.40q is not a colour; write it in quotes, for example "#635bff"`, s.Colour)
 	require(s.LogoFile == "" || s.logoKind() != "", "portal.logo_file",
 		"is not a picture; name a file that ends in .svg, .png, .jpg or .webp")

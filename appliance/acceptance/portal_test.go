@@ -169,7 +169,7 @@ func TestPortalIsThePlatforms(t *testing.T) {
 http: {public_url: "https://hooks.example.org/below/"}
 portal:
   name: Tom & <Jerry>
-  colour: "#ffd60a"
+  color: "#ffd60a"
   logo_file: ` + logo + `
   frame_ancestors: ["https://app.example.org", "*.example.net"]
   event_types:
@@ -187,7 +187,7 @@ portal:
 		if link, _ := linkOf(t, n); !strings.HasPrefix(link.URL, "https://hooks.example.org/below/portal/#fb_link_") {
 			t.Errorf("the link is %s", link.URL)
 		}
-		for _, wrong := range []string{`colour: red`, `logo_file: /nowhere/logo.png`, `logo_file: /etc/passwd`, `frame_ancestors: ["a; script-src *"]`,
+		for _, wrong := range []string{`color: red`, `logo_file: /nowhere/logo.png`, `logo_file: /etc/passwd`, `frame_ancestors: ["a; script-src *"]`,
 			`event_types: [{name: "a b"}]`, `event_types: [{name: a}, {name: a}]`, `event_types: [{nane: a}]`, `event_types: [a]`,
 			`event_types: [{name: a, example: text}]`, `event_types: [{name: a, example: &x [*x]}]`} {
 			f.Write("portal: {" + wrong + "}\n")

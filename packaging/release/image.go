@@ -21,7 +21,7 @@ import (
 const user = 65532 // without a name or rights anywhere else
 
 // writeImage writes an image with the binary, what it reads, and nothing that could be run beside
-// it. Below files are LICENCES and forebay.yaml.
+// it. Below files are LICENSES and forebay.yaml.
 func writeImage(binary, arch, files, version, out string) error {
 	layer, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) {
 		var b bytes.Buffer
@@ -91,7 +91,7 @@ func writeFiles(out io.Writer, binary, files string) error {
 		func() error {
 			return file("etc/passwd", 0o644, fmt.Appendf(nil, "root:x:0:0::/:/\nforebay:x:%d:%d::/data:/\n", user, user), nil)
 		},
-		func() error { return read("LICENCES", 0o644, filepath.Join(files, "LICENCES")) },
+		func() error { return read("LICENSES", 0o644, filepath.Join(files, "LICENSES")) },
 		func() error { return read("zoneinfo.zip", 0o644, zones) },
 		func() error { return read("forebay", 0o755, binary) },
 		w.Close,
