@@ -26,7 +26,7 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	t.Parallel()
 	const window, rate, burst = 10 * time.Second, 100, 20
 	c := startMachines(t, "FOREBAY_RATE_LIMITING_WINDOW="+window.String(),
-		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=refuse", // so that no node adds its own share
+		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=reject", // so that no node adds its own share
 		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={tight: {requests_per_minute: %d, burst: %d, concurrent: 50}}", rate, burst))
 	key := appliancetest.Account(t, c.admins[1], "greedy", "tight")
 	accepted := appliancetest.NewTakings()

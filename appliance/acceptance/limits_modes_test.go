@@ -37,7 +37,7 @@ func sendUntil(t *testing.T, node *appliancetest.Node, key string, n int) (taken
 func TestClusterRefusesWithoutQuorum(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 30}),
-			func(c *config.Config) { c.RateLimiting.WithoutQuorum = "refuse" })
+			func(c *config.Config) { c.RateLimiting.WithoutQuorum = "reject" })
 		key := smallAccount(t, c.Nodes[c.Leader()])
 		c.Await(key)
 		alone := c.Followers()[0]

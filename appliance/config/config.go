@@ -136,7 +136,7 @@ type Thresholds struct {
 
 type RateLimiting struct {
 	Enabled       bool   `yaml:"enabled" default:"true" change:"live"`
-	WithoutQuorum string `yaml:"without_quorum" default:"share" oneof:"share refuse" change:"live"`
+	WithoutQuorum string `yaml:"without_quorum" default:"share" oneof:"share reject" change:"live"`
 	raftstate.RateLimiting
 }
 

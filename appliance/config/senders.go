@@ -19,7 +19,7 @@ type Channels struct {
 	ProxyURL message.Secret `yaml:"proxy_url" change:"live"` // for all but mail relays, and for alerts
 	// Catch accepts messages for channels that have senders although they have none, and keeps them
 	// as if they had been delivered.
-	Catch bool `yaml:"catch" change:"live"`
+	Catch bool `yaml:"capture" change:"live"`
 	// EmailHeaders are those that clients may set besides the usual ones.
 	EmailHeaders []string `yaml:"email_headers" change:"live"`
 

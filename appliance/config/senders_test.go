@@ -66,9 +66,9 @@ func TestMistakesOfSenders(t *testing.T) {
 		body + "url: https://u:hunter2@a.example/": "5: providers.a.url: must not contain a user name",
 		body + "url: https://a.example/hunter2 x":  "5: providers.a.url: does not give a URL",
 
-		web + "body: '{}'\nheaders:\n  X-Key: '{{'": "7: providers.a.headers.X-Key: the template is wrong",
-		web + "body: '{}'\nid: sid":                 "6: providers.a.id: is not a JSON pointer",
-		web + "body: '{}'\nrefused: [200]":          "6: providers.a.refused: 200 is out of range",
+		web + "body: '{}'\nheaders:\n  X-Key: '{{'":   "7: providers.a.headers.X-Key: the template is wrong",
+		web + "body: '{}'\nid_pointer: sid":           "6: providers.a.id_pointer: is not a JSON pointer",
+		web + "body: '{}'\nrejection_statuses: [200]": "6: providers.a.rejection_statuses: 200 is out of range",
 	} {
 		_, _, err := loadSender(t, keys)
 		if err == nil || !strings.Contains(err.Error(), "f.yaml:"+want) ||
@@ -84,8 +84,8 @@ func TestASenderShowsItsOwnKeys(t *testing.T) {
 	for keys, want := range map[string]string{
 		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a": "channel base_url " +
 			"api_version phone_number_id access_token_file app_secret_file verify_token_file" + common,
-		"url: https://a.example/hunter2\nheaders: {X-Key: hunter2}\nbody: |\n  {}\nrefused: [403]\n" +
-			"channel: http": "channel url method headers body from token_file id ok refused " +
+		"url: https://a.example/hunter2\nheaders: {X-Key: hunter2}\nbody: |\n  {}\nrejection_statuses: [403]\n" +
+			"channel: http": "channel url method headers body from token_file id_pointer ok_pointer rejection_statuses " +
 			"allow_cidrs" + common,
 	} {
 		c, sources, err := loadSender(t, keys)

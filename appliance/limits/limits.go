@@ -98,7 +98,7 @@ func (r *Limits) parts() int64 {
 }
 
 func (r *Limits) Configure(c config.RateLimiting) {
-	r.Refuse.Store(c.WithoutQuorum == "refuse")
+	r.Refuse.Store(c.WithoutQuorum == "reject")
 	r.Enabled.Store(c.Enabled)
 }
 

@@ -48,8 +48,8 @@ var (
 func Answers() []sink.Meaning {
 	return []sink.Meaning{
 		{Said: "2xx", Answer: taken},
-		{Said: "2xx, but the field in `ok` is not true", Answer: notOK},
-		{Said: "a status in `refused`", Answer: refused},
+		{Said: "2xx, but the field in `ok_pointer` is not true", Answer: notOK},
+		{Said: "a status in `rejection_statuses`", Answer: refused},
 		{Said: "401, 403", Answer: barred},
 		{Said: "429", Answer: tooFast},
 		{Said: "any other 4xx", Answer: notOK},

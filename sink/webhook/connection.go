@@ -78,7 +78,7 @@ func (c *Channel) explain(
 	}
 	defer conn.Close()
 	s := conn.ConnectionState()
-	return fmt.Errorf("%v: the receiver only knows %s with %s; to allow that, an operator can add %s to channels.webhook.old_tls",
+	return fmt.Errorf("%v: the receiver only knows %s with %s; to allow that, an operator can add %s to channels.webhook.allow_legacy_tls",
 		err, tls.VersionName(s.Version), tls.CipherSuiteName(s.CipherSuite), config.ServerName)
 }
 
