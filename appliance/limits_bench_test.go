@@ -85,7 +85,7 @@ func (c *limitedCluster) restart(on bool) {
 	c.Helper()
 	for _, p := range c.nodes {
 		p.Kill()
-		if out, err := p.Command("restore", "--part", "wal", "--empty").CombinedOutput(); err != nil {
+		if out, err := p.Command("restore", "--component", "wal", "--empty").CombinedOutput(); err != nil {
 			c.Fatalf("begin the log anew: %v\n%s", err, out)
 		}
 		kept, _ := filepath.Glob(filepath.Join(p.Dir, "before-*"))

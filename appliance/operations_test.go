@@ -164,7 +164,7 @@ func TestOperationsAnswer(t *testing.T) {
 			{"POST /breakers/webhook:%5B::1%5D:443/auto", "", "", 404, `webhook:[::1]:443;`,
 				"let breaker webhook:[::1]:443 go"},
 			{"POST /breakers/email/kick", "", "", 404, `"not_found"`, "ask for a path"},
-			{"POST /receivers/none/try", "", "", 404, `"not_found"`, "send now what waits for none"},
+			{"POST /receivers/none/retry", "", "", 404, `"not_found"`, "send now what waits for none"},
 			{"GET /limits/acme", "", "", 200, `{"account":"acme","plan":"development"`, ""},
 			{"GET /cluster", "", "", 200, `"members":[{`, ""},
 			{"DELETE /cluster/members/four", "", "", 404, "no such node", "remove node four from"},

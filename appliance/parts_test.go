@@ -160,7 +160,7 @@ func replaceBy(path, other string) error {
 	return errors.Join(os.RemoveAll(path), os.Rename(path+".other", path))
 }
 
-var restoreAdvice = regexp.MustCompile("`forebay restore (FILE )?--part (raft|wal|store)( --empty| --as-is)?( --yes-lose-accounts)?`")
+var restoreAdvice = regexp.MustCompile("`forebay restore (FILE )?--component (raft|wal|store)( --empty| --as-is)?( --yes-lose-accounts)?`")
 
 func (d dataDirs) startOrMend(t *testing.T, c config.Config) {
 	t.Helper()
@@ -263,7 +263,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 		replaced(send)
 
 		must(t, "lose the log", os.RemoveAll(c.LogDir()))
-		if _, err := newAppliance(t, c); err == nil || !strings.Contains(err.Error(), "`forebay restore --part wal --empty`") {
+		if _, err := newAppliance(t, c); err == nil || !strings.Contains(err.Error(), "`forebay restore --component wal --empty`") {
 			t.Errorf("without its log: %v", err)
 		}
 		_, err := recovery.Restore(t.Context(), c, recovery.Replacement{Part: "wal", Empty: true})

@@ -155,10 +155,10 @@ func (s *stopped) nowhere() error {
 	case len(there) > 0:
 		return fmt.Errorf("node %d has the accounts, too, but no leader: start this node, and they may elect one", there[0])
 	case s.past == nil && missing == "":
-		return errors.New("there is no other node that has the accounts. If there is a backup: `forebay restore FILE --part raft`")
+		return errors.New("there is no other node that has the accounts. If there is a backup: `forebay restore FILE --component raft`")
 	case s.past == nil:
 		return fmt.Errorf("no other node is known to have the accounts: %s. Start those that had them; or, if there is a backup: "+
-			"`forebay restore FILE --part raft`", missing)
+			"`forebay restore FILE --component raft`", missing)
 	case missing == "":
 		return errors.New("there is no other node that has the accounts")
 	}
@@ -222,7 +222,7 @@ func (s *stopped) mayRecover() error {
 			"if it was removed, add it again: `forebay cluster add NODE ADDRESS`", n)
 	} else if n != 0 {
 		return fmt.Errorf("recover: refused: the others go on without this node, and node %d leads them. To have this node join "+
-			"them: `forebay restore --part raft --empty`", n)
+			"them: `forebay restore --component raft --empty`", n)
 	}
 	var refusal error
 	for _, node := range s.others() {
@@ -234,16 +234,16 @@ func (s *stopped) mayRecover() error {
 				"`forebay cluster certs`)", node, seen.err)
 		case brings.Index > s.last && brings.Origin == s.past.Origin:
 			return fmt.Errorf("recover: refused: node %d has newer accounts, from a backup. Recover that node instead, and have "+
-				"this one begin anew: `forebay restore --part raft --empty`", node)
+				"this one begin anew: `forebay restore --component raft --empty`", node)
 		case seen.away(): // or empty
 		case seen.Last > s.last:
 			return fmt.Errorf("recover: refused: node %d answers, too, and has newer accounts. Start this node, and they may elect "+
 				"a leader. If too many others are lost for that, stop both, recover and start node %[1]d, and have this one "+
-				"begin anew: `forebay restore --part raft --empty`", node)
+				"begin anew: `forebay restore --component raft --empty`", node)
 		default:
 			refusal = fmt.Errorf("recover: refused: node %d answers, too: start this node, and they may elect a leader. "+
 				"If too many others are lost for that, stop node %[1]d as well, recover and start this one, and have node %[1]d "+
-				"begin anew: `forebay restore --part raft --empty`", node)
+				"begin anew: `forebay restore --component raft --empty`", node)
 		}
 	}
 	return refusal

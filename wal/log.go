@@ -284,7 +284,7 @@ func (c Config) examine() (*recovered, error) {
 	case rec.mark.Node != 0 && rec.mark.Node != c.Node: // 0 means there is no log yet
 		const advice = "set node back. If the log is there by mistake, " +
 			"move it to where it belongs, or its messages are not delivered; " +
-			"then `forebay restore FILE --part wal` restores this node's"
+			"then `forebay restore FILE --component wal` restores this node's"
 		return nil, fmt.Errorf("the log in %s belongs to node %d, "+
 			"the configuration says node %d: %s", c.Dir, rec.mark.Node, c.Node, advice)
 	case len(rec.found) > 0:

@@ -140,7 +140,7 @@ func TestOthersAddresses(t *testing.T) {
 	run(t, ctx, chromedp.Click("#endpoints-more summary"))
 	await(t, ctx, `document.querySelectorAll("#endpoints li").length === 200 && /^h0.example.invalid:443customer-0.*down or too busy.*503/.test(document.querySelector("#endpoints li").textContent)`)
 	await(t, ctx, `document.querySelector("#endpoints a").search === "?endpoint=ep_0000000000000000"`)
-	sayYes(t, ctx, s, "#endpoints li:first-child button", "POST /receivers/webhook:ep_0000000000000000/try null")
+	sayYes(t, ctx, s, "#endpoints li:first-child button", "POST /receivers/webhook:ep_0000000000000000/retry null")
 	w.check(t)
 }
 

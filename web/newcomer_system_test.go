@@ -93,7 +93,7 @@ func TestWebhooksThatWait(t *testing.T) {
 		"Its server is down or too busy.\nthe receiver answered 503",
 		"Nothing listens at that address.\nconnect: connection refused")
 	bothSizes(t, ctx, "webhooks-wait")
-	sayYes(t, ctx, s, "#held li:last-child button", "POST /receivers/webhook:hooks.example.com:443/try null")
+	sayYes(t, ctx, s, "#held li:last-child button", "POST /receivers/webhook:hooks.example.com:443/retry null")
 	run(t, ctx, chromedp.Click(chromedp.CSS("#held li:last-child a")))
 	await(t, ctx, listed+` === "`+id(2)+`"`)
 	w.check(t)

@@ -105,14 +105,14 @@ func TestAdviceInACluster(t *testing.T) {
 	}
 	recover := second.advises("cluster status", "cluster recover")
 	first.does("drain --wait")
-	first.fails("restore --part raft --empty", "refused, as accounts would be lost")
+	first.fails("restore --component raft --empty", "refused, as accounts would be lost")
 	first.Start() // as the last one that has the accounts, it goes on without a leader
 	if again := first.advises("status", "cluster recover"); again != recover {
 		t.Errorf("node 2 advises %s, and node 1 %s", recover, again)
 	}
 	first.fails("cluster remove 2", "`forebay "+recover+"`")
 	first.does("drain --wait")
-	first.follows(first.advises("restore --part raft --empty", recover))
+	first.follows(first.advises("restore --component raft --empty", recover))
 	first.Start()
 	whole(first, second, third)
 
@@ -121,7 +121,7 @@ func TestAdviceInACluster(t *testing.T) {
 	must(t, "lose the disk", os.RemoveAll(second.Dir))
 	must(t, "put the old one back", os.Rename(old, second.Dir))
 	second.Spawn()
-	anew := second.advises("cluster status", "restore --part raft --empty")
+	anew := second.advises("cluster status", "restore --component raft --empty")
 	second.Kill()
 	second.fails("cluster recover", "the others go on without this node")
 	second.follows(anew)
@@ -131,7 +131,7 @@ func TestAdviceInACluster(t *testing.T) {
 	// A part of its disk is gone.
 	second.Kill()
 	must(t, "lose the accounts", os.RemoveAll(filepath.Join(second.Dir, "raft")))
-	second.follows(second.refusesToStart("restore --part raft"))
+	second.follows(second.refusesToStart("restore --component raft"))
 	second.Start()
 	whole(second)
 

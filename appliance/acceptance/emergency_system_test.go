@@ -200,7 +200,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	}
 	pg.ExecSQL("INSERT INTO messages SELECT * FROM kept")
 	p.does("drain --wait")
-	p.does("restore --part wal --empty")
+	p.does("restore --component wal --empty")
 	lost := []uint64{31, 32, 33, 34, 35, 36, 37, 38, 39, 40}
 	pg.ExecSQL("DELETE FROM messages WHERE seq BETWEEN 31 AND 40")
 	p.Start()

@@ -61,7 +61,7 @@ func (d *Delivery) locate(r *webhook.Receiver) {
 
 func (d *Delivery) ofReceivers() []admin.Operation {
 	return []admin.Operation{{
-		Route: "POST /receivers/:receiver/try", Words: "send now what waits for :receiver",
+		Route: "POST /receivers/:receiver/retry", Words: "send now what waits for :receiver",
 		Role: admin.Operate,
 		Do:   d.tryReceiver,
 		Here: func(_ context.Context, q admin.NodeRequest) (any, error) {

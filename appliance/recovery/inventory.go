@@ -186,7 +186,7 @@ func (i *inventory) refuseForgotten() error {
 	}
 	return fmt.Errorf("messages were stored in a database at the last start, and none is configured now. Nothing was changed. "+
 		"Set database.url or database.url_file again (of the files in conf.d, those count that end in .yaml). "+
-		"To go on without what the database has: `forebay restore --part store %s`", begin)
+		"To go on without what the database has: `forebay restore --component store %s`", begin)
 }
 
 // refuse says what is wrong with a part, and what to do: first what loses least. old means that it
@@ -194,7 +194,7 @@ func (i *inventory) refuseForgotten() error {
 func refuse(c config.Config, part string, old bool, what string) error {
 	text := ""
 	if old && !(part == partState && inCluster(c)) { // a node of a cluster would have forgotten how it voted
-		text = fmt.Sprintf("To go on with what is there: `forebay restore --part %s --as-is`. ", part)
+		text = fmt.Sprintf("To go on with what is there: `forebay restore --component %s --as-is`. ", part)
 	}
 	return fmt.Errorf("%s %s. Nothing was changed. If it was moved, put it back. %s%s",
 		partDir(c, part), what, text, replace(c, part))
@@ -203,14 +203,14 @@ func refuse(c config.Config, part string, old bool, what string) error {
 // replace says how to replace a part that can't be used.
 func replace(c config.Config, part string) string {
 	if part == partState && inCluster(c) {
-		return "To have this node get the accounts from the others: `forebay restore --part raft --empty`, which asks them first"
+		return "To have this node get the accounts from the others: `forebay restore --component raft --empty`, which asks them first"
 	}
 	begin := "--empty"
 	if part == partState {
 		begin += " --yes-lose-accounts"
 	}
-	return fmt.Sprintf("To restore it from a backup: `forebay restore FILE --part %s`. "+
-		"To begin it anew: `forebay restore --part %[1]s %s`, which loses %s", part, begin, loses(part))
+	return fmt.Sprintf("To restore it from a backup: `forebay restore FILE --component %s`. "+
+		"To begin it anew: `forebay restore --component %[1]s %s`, which loses %s", part, begin, loses(part))
 }
 
 // inCluster reports whether other nodes have the accounts, too.

@@ -37,7 +37,7 @@ func TestACrashInTheFirstStart(t *testing.T) {
 	if err := os.Remove(filepath.Join(c.DataDir, "INVENTORY")); err != nil {
 		t.Fatal(err)
 	}
-	if err := start(); err == nil || !strings.Contains(err.Error(), "`forebay restore --part wal --empty`") {
+	if err := start(); err == nil || !strings.Contains(err.Error(), "`forebay restore --component wal --empty`") {
 		t.Errorf("without the inventory: %v", err)
 	}
 }

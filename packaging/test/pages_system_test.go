@@ -138,7 +138,7 @@ func remove(m *machine) {
 	if said := m.run("apt install -y /root/forebay_VERSION_amd64.deb; journalctl --no-pager -u forebay.service | tail -n 20"); !strings.Contains(said, "Set database.url") {
 		m.t.Errorf("without its database it says\n%s", said)
 	}
-	m.run("systemctl stop 'forebay*' && forebay restore --part store --empty && chown -R forebay: /var/lib/forebay && systemctl start forebay")
+	m.run("systemctl stop 'forebay*' && forebay restore --component store --empty && chown -R forebay: /var/lib/forebay && systemctl start forebay")
 	m.awaitReady()
 	m.run("dpkg -P forebay") // nobody can be asked
 	m.run("test -d /var/lib/forebay/wal -a ! -e /etc/forebay")

@@ -212,7 +212,7 @@ func readOwner(dir, path string, node uint16) (string, error) {
 		return "", fmt.Errorf("read owner of raft state: %w", err)
 	case o.Node != node:
 		return "", fmt.Errorf("%s belongs to node %d, and this is node %d: set node in the configuration back, "+
-			"or replace the state with `forebay restore FILE --part raft`", dir, o.Node, node)
+			"or replace the state with `forebay restore FILE --component raft`", dir, o.Node, node)
 	}
 	if info, err := os.Stat(path); err != nil || info.Size() == 0 {
 		return "", &DamagedError{Path: path, Err: errors.Join(err, errors.New("it was there and is missing or empty now"))}

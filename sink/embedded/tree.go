@@ -128,9 +128,9 @@ func (t *tree) openFiles(ctx context.Context) (db *badgerfile.DB, err error) {
 func damaged(err error) error {
 	return fmt.Errorf("%w; opening it would delete what can still be read, "+
 		"so nothing was changed: "+
-		"go on with all that can be read of it: `forebay restore --part store --as-is`, "+
+		"go on with all that can be read of it: `forebay restore --component store --as-is`, "+
 		"or go back to a backup and lose what has changed since: "+
-		"`forebay restore FILE --part store`. Both keep the damaged one beside it", err)
+		"`forebay restore FILE --component store`. Both keep the damaged one beside it", err)
 }
 
 func treeOptions(dir string, memTable int64) badger.Options {

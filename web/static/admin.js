@@ -146,7 +146,7 @@ export class Admin {
 
   tryNow(receiver) {
     return this.act(`Try ${receiver.host} now?`, "What waits for it is sent at once. If it still fails, the messages wait again.", "Try now",
-      "POST /receivers/:receiver/try", { path: [receiver.name] },
+      "POST /receivers/:receiver/retry", { path: [receiver.name] },
       (answer) => (answer.unanswered ? "It is being tried, but not by all nodes: " + answer.unanswered.join("; ") : "It is being tried."));
   }
 

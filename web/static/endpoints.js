@@ -56,7 +56,7 @@ export class Endpoints {
       say(technical, cause.technical);
       say(link, r.messages ? plural(r.messages, "message waits", "messages wait") : "Its messages");
       mark(button, "aria-label", "Try now: " + r.host);
-      mark(button, "hidden", Boolean(r.off) || !this.admin.offers("POST /receivers/:receiver/try")); // nothing waits for one that is switched off
+      mark(button, "hidden", Boolean(r.off) || !this.admin.offers("POST /receivers/:receiver/retry")); // nothing waits for one that is switched off
     });
   }
 }

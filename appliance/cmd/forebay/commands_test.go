@@ -237,9 +237,9 @@ func TestUsage(t *testing.T) {
 		"wal verify a b":                    "takes [DIR], got 2",
 		"config check a b":                  "takes [FILE], got 2",
 		"restore":                           "needs FILE",
-		"restore --empty":                   "add --part",
-		"restore f --part wal --empty":      "either --empty or",
-		"restore --part wal":                "needs FILE",
+		"restore --empty":                   "add --component",
+		"restore f --component wal --empty":      "either --empty or",
+		"restore --component wal":                "needs FILE",
 	} {
 		if o := run(t, dir, nil, strings.Fields(args)...); o.code != 2 {
 			t.Errorf("%s: exit code %d, want 2: %+v", args, o.code, o)
@@ -259,7 +259,7 @@ func TestFailures(t *testing.T) {
 		"config check none.yaml":             "none.yaml: no such file",
 		"wal verify":                         "data/wal is not the directory of a log",
 		"restore none":                       "none",
-		"restore --part logs --empty":        "choose raft, wal or store",
+		"restore --component logs --empty":        "choose raft, wal or store",
 		"backup /tmp":                        "exists; choose another name",
 		"send x --key-file none":             "read API key",
 	} {

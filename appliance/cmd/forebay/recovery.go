@@ -126,7 +126,7 @@ func restoreCommand(a *app) *cobra.Command {
 		r.Backup = strings.Join(args, "")
 		return restore(cmd.Context(), a, c, r)
 	})
-	cmd.Flags().StringVar(&r.Part, "part", "", "")
+	cmd.Flags().StringVar(&r.Part, "component", "", "")
 	cmd.Flags().BoolVar(&r.Empty, "empty", false, "")
 	cmd.Flags().BoolVar(&r.AsIs, "as-is", false, "")
 	cmd.Flags().BoolVar(&r.LoseAccounts, "yes-lose-accounts", false, "")
@@ -170,7 +170,7 @@ func oneSource(r recovery.Replacement, args []string) error {
 	}
 	switch {
 	case r.Part == "" && (r.Empty || r.AsIs):
-		return usagef("forebay restore: --empty and --as-is are for a single part: add --part raft, wal or store")
+		return usagef("forebay restore: --empty and --as-is are for a single part: add --component raft, wal or store")
 	case sources != 1:
 		return usagef("forebay restore needs FILE, the backup; or, to replace a part without one, either --empty or --as-is")
 	}
