@@ -14,7 +14,7 @@ import (
 var followed = map[string]map[string]string{
 	"appliance/config": {"backup --force FILE": "TestRestoreAsksTheDatabase", "token create NAME": "TestServerWithToken"},
 	"appliance/cmd/forebay": {
-		"verify --write-off":   "TestDatabaseGoneProcedure",
+		"verify --write-off":  "TestDatabaseGoneProcedure",
 		"cluster remove NODE": "TestLostQuorumProcedure",
 		"drain --wait":        "TestLostQuorumProcedure",
 		"key create ACCOUNT":  "TestLostQuorumProcedure",
@@ -35,7 +35,7 @@ var followed = map[string]map[string]string{
 		"config rollback %": "TestRollbackOfFilesThatTheServiceCannotWrite"},
 	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountStopsAndEnds"},
 	"appliance/monitor": {
-		"verify --write-off":             "TestDatabaseGoneProcedure",
+		"verify --write-off":            "TestDatabaseGoneProcedure",
 		"breaker auto %":                "TestEmergencyProcedures",
 		"cluster add % ADDRESS":         "TestAdviceInACluster",
 		"cluster certs":                 "TestCertificatesAreReadAgain",
@@ -48,11 +48,11 @@ var followed = map[string]map[string]string{
 	},
 	"httpapi/admin": {"token create NAME": "TestServerWithToken"},
 	"raftstate": {
-		"cluster add % %":             "TestAdviceInACluster",
-		"cluster add NODE ADDRESS":    "TestAdviceInACluster",
-		"cluster certs":               "TestRecoverAsksWithGoodCertificates",
-		"cluster recover":             "TestAdviceInACluster",
-		"cluster remove %":            "TestAdviceInACluster",
+		"cluster add % %":                  "TestAdviceInACluster",
+		"cluster add NODE ADDRESS":         "TestAdviceInACluster",
+		"cluster certs":                    "TestRecoverAsksWithGoodCertificates",
+		"cluster recover":                  "TestAdviceInACluster",
+		"cluster remove %":                 "TestAdviceInACluster",
 		"restore --component raft --empty": "TestAdviceInACluster",
 		"restore FILE --component raft":    "TestPartsOfADataDirectory",
 	},

@@ -41,8 +41,8 @@ func BenchmarkCopies(b *testing.B) {
 	}
 	b.Run("auto", func(b *testing.B) {
 		busy100, busy1000, _ := copiesBeside(b, "auto", false, func() string { return "FOREBAY_DATABASE_URL=" + sinktest.StartPostgres(b, sinktest.WithFsync()).URL() })
-		report("copies: auto, 100 connections: throughput ÷ one copy", busy100.String(), "1, but for noise")
-		report("copies: auto, 1000 connections: throughput ÷ one copy", busy1000.String(), "1, but for noise")
+		report("replicas: auto, 100 connections: throughput ÷ one copy", busy100.String(), "1, but for noise")
+		report("replicas: auto, 1000 connections: throughput ÷ one copy", busy1000.String(), "1, but for noise")
 	})
 }
 

@@ -146,7 +146,7 @@ type limitsView struct {
 	// Resets has the seconds until some of it is given back; 0 if nothing was used.
 	Resets   map[string]int64 `json:"resets,omitzero"`
 	InFlight int64            `json:"in_flight"`
-	Refused  []Limited        `json:"refused,omitzero"` // by this node
+	Refused  []Limited        `json:"rejected,omitzero"` // by this node
 }
 
 func (a *API) showLimits(x *exchange) error {

@@ -75,16 +75,16 @@ func TestNullIsNone(t *testing.T) {
 		addr := w.serve(t)
 		all := strings.ReplaceAll("to subject body html template media in_reply_to reply_to cc bcc headers attachments priority send_at ttl_seconds client_ref metadata callback_url", " ", `":null,"`)
 		for body, want := range map[string]int{
-			`{"channel":"archive","body":"x","metadata":{"a":null,"b":"c"}}`:                                           202,
-			`{"channel":"archive","` + strings.Replace(all, `"body":null`, `"body":"x"`, 1) + `":null}`:                202,
+			`{"channel":"archive","body":"x","metadata":{"a":null,"b":"c"}}`:                                         202,
+			`{"channel":"archive","` + strings.Replace(all, `"body":null`, `"body":"x"`, 1) + `":null}`:              202,
 			`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de","parameters":null}}`: 202,
 			`{"channel":"whatsapp","to":"+4915112345678","template":{"name":null,"language":"de"}}`:                  422,
-			`{"channel":null,"body":"x"}`:                       422,
+			`{"channel":null,"body":"x"}`:                         422,
 			`{"channel":"archive","body":null}`:                   422,
 			`{"channel":"archive","body":"x","to":null,"to":"y"}`: 400,
 			`{"channel":"archive","body":"x","to":nul}`:           400,
 			`{"channel":"archive","body":"x","unknown":null}`:     400,
-			"\ufeff" + hello:                                    202,
+			"\ufeff" + hello: 202,
 		} {
 			if rec := w.do("POST", "/v1/messages", body); rec.Code != want {
 				t.Errorf("%s: got %d %s, want %d", body, rec.Code, rec.Body, want)

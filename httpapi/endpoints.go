@@ -48,7 +48,7 @@ type Endpoint struct {
 	// Since is when it began to fail, without a success since then. LastAnswer is what it said when
 	// that was noted: a status, or the code of an error.
 	Since      message.Timestamp `json:"since,omitzero"`
-	LastAnswer string            `json:"last_answer,omitzero"`
+	LastAnswer string            `json:"last_response,omitzero"`
 	DisabledAt message.Timestamp `json:"disabled_at,omitzero"`
 	Reason     string            `json:"reason,omitzero"` // why that was, such as endpoint.Gone
 

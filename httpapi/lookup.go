@@ -78,7 +78,7 @@ type Page[T any] struct {
 	HasMore    bool   `json:"has_more"`
 	NextCursor string `json:"next_cursor,omitzero"` // of the next page, if there is one
 	// Unanswered are nodes that do not answer, so that their messages are missing from the page.
-	Unanswered []uint16 `json:"unanswered,omitzero"`
+	Unanswered []uint16 `json:"unreachable_nodes,omitzero"`
 }
 
 func PageOf[T any](page message.Page, view func(*message.Record) T) Page[T] {

@@ -77,13 +77,13 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
         "408": {$ref: "#/components/responses/Problem"}
-        "409": {$ref: "#/components/responses/Again"}
+        "409": {$ref: "#/components/responses/RetryLater"}
         "413": {$ref: "#/components/responses/Problem"}
         "415": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
     get:
       tags: [messages]
       operationId: listMessages
@@ -121,9 +121,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/messages/batch:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -169,9 +169,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
         "415": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/messages/{id}:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -193,9 +193,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/messages/cancel:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -226,9 +226,9 @@ paths:
         "406": {$ref: "#/components/responses/Problem"}
         "409": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/messages/{id}/cancel:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -253,9 +253,9 @@ paths:
         "404": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
         "409": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/messages/{id}/resend:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -280,7 +280,7 @@ paths:
         required: false
         content:
           application/json:
-            schema: {$ref: "#/components/schemas/Resending"}
+            schema: {$ref: "#/components/schemas/ResendRequest"}
       responses:
         "201":
           description: "The new message is in the database. You get this answer only with `Prefer: wait`."
@@ -312,15 +312,15 @@ paths:
         "413": {$ref: "#/components/responses/Problem"}
         "415": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/stream:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
     get:
       tags: [messages]
-      operationId: followMessages
+      operationId: streamStatusUpdates
       security: [{key: [read]}]
       summary: Follow the status changes of this account's messages
       description: |
@@ -342,9 +342,9 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/usage:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -371,9 +371,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/endpoints:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -398,9 +398,9 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
     post:
       tags: [endpoints]
       operationId: createEndpoint
@@ -429,9 +429,9 @@ paths:
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/endpoints/{id}:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -452,9 +452,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
     patch:
       tags: [endpoints]
       operationId: changeEndpoint
@@ -484,9 +484,9 @@ paths:
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
     delete:
       tags: [endpoints]
       operationId: deleteEndpoint
@@ -501,9 +501,9 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/endpoints/{id}/secret:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -527,9 +527,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/endpoints/{id}/secret/rotate:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -552,9 +552,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/endpoints/{id}/resend:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -572,13 +572,13 @@ paths:
         required: true
         content:
           application/json:
-            schema: {$ref: "#/components/schemas/ResendingMany"}
+            schema: {$ref: "#/components/schemas/BulkResendRequest"}
       responses:
         "200":
           description: What was sent. If `has_more` is true, the request got no further, for example because of the plan's limits.
           content:
             application/json:
-              schema: {$ref: "#/components/schemas/ResentMany"}
+              schema: {$ref: "#/components/schemas/BulkResendResult"}
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -588,9 +588,9 @@ paths:
         "413": {$ref: "#/components/responses/Problem"}
         "415": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/endpoints/{id}/enable:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -614,9 +614,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/endpoints/{id}/disable:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -639,9 +639,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/endpoints/{id}/test:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -674,9 +674,9 @@ paths:
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/endpoints/{id}/deliveries/{message}:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -698,9 +698,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/event-types:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -721,9 +721,9 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/portal:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -760,9 +760,9 @@ paths:
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/suppressions:
     get:
@@ -791,9 +791,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
     put:
       tags: [account]
       operationId: importSuppressions
@@ -819,9 +819,9 @@ paths:
         "413": {$ref: "#/components/responses/Problem"}
         "415": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/suppressions/{address}:
     parameters:
@@ -850,9 +850,9 @@ paths:
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
     delete:
       tags: [account]
       operationId: unsuppress
@@ -862,9 +862,9 @@ paths:
         "204": {description: The address is not on the list.}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/keys:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -893,9 +893,9 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
         "409": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /hooks/whatsapp:
     get:
@@ -966,7 +966,7 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /unsubscribe/{token}:
     parameters:
@@ -980,7 +980,7 @@ paths:
       responses:
         "200": {description: The page., content: {text/html: {schema: {type: string}}}}
         "404": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
     post:
       tags: [appliance]
       operationId: unsubscribe
@@ -989,7 +989,7 @@ paths:
       responses:
         "200": {description: The recipient is on the list., content: {text/html: {schema: {type: string}}}}
         "404": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/limits:
     parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -1008,9 +1008,9 @@ paths:
               schema: {$ref: "#/components/schemas/Limits"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Limited"}
+        "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
-        "503": {$ref: "#/components/responses/Again"}
+        "503": {$ref: "#/components/responses/RetryLater"}
 
   /openapi.yaml:
     get:
@@ -1261,7 +1261,7 @@ components:
       content:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
-    Limited:
+    RateLimited:
       description: |
         The account has reached a limit of its plan: `rate_limited`, `burst_limited` or `too_many_concurrent`. Send the same request
         again after the time in Retry-After. It is then accepted, unless other clients of the account were faster. The refused
@@ -1280,7 +1280,7 @@ components:
       content:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
-    Again:
+    RetryLater:
       description: Refused for now. Send the same request again after the time in Retry-After.
       headers:
         Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
@@ -1306,7 +1306,7 @@ components:
           enum: [healthy, failing, disabled]
           description: "failing: for ten minutes or longer. disabled: messages to it fail at once."
         since: {type: string, format: date-time, description: "When it began to fail, without a success since then."}
-        last_answer: {type: string, description: "What it answered when that was noted: a status such as 503, or the code of an error."}
+        last_response: {type: string, description: "What it answered when that was noted: a status such as 503, or the code of an error."}
         disabled_at: {type: string, format: date-time}
         reason:
           type: string
@@ -1415,7 +1415,7 @@ components:
         outcome: {type: string, description: "As in the attempts of a message. `sent`: the receiver has taken the event."}
         channel_code: {type: string, description: "The status that the receiver answered, such as 204."}
         duration_ms: {type: integer}
-        answer: {type: string, description: "The first kilobyte of the receiver's answer, as plain text."}
+        response: {type: string, description: "The first kilobyte of the receiver's answer, as plain text."}
         error: {$ref: "#/components/schemas/Failure"}
     Limits:
       type: object
@@ -1453,7 +1453,7 @@ components:
             month: {type: integer, description: Until the month ends.}
             bytes: {type: integer, description: Until the day ends.}
         in_flight: {type: integer, description: Requests in flight on this node.}
-        refused:
+        rejected:
           type: array
           description: Why this node has answered 429 in the last 24 hours, the latest reason first.
           items:
@@ -1639,13 +1639,13 @@ components:
         url: {type: string, description: An https URL from which the file is fetched when the e-mail is sent.}
         content_id: {type: string, description: "A name by which `html` can show the file: `<img src=\"cid:…\">`."}
 
-    Resending:
+    ResendRequest:
       type: object
       additionalProperties: false
       properties:
         endpoint: {type: string, description: "Only for events: the ID of one endpoint. Only this one gets the event again."}
 
-    ResendingMany:
+    BulkResendRequest:
       type: object
       additionalProperties: false
       required: [since]
@@ -1653,7 +1653,7 @@ components:
         since: {type: string, format: date-time, description: Only messages that were accepted at this time or later.}
         status: {type: string, enum: [failed, all], default: failed, description: "failed: those that did not arrive."}
         cursor: {type: string, description: "`next_cursor` of the previous answer to the same request."}
-    ResentMany:
+    BulkResendResult:
       type: object
       additionalProperties: false
       required: [resent, has_more]
@@ -1781,7 +1781,7 @@ components:
             unknown: the message was sent, but no answer came."
         channel_code: {type: string}
         duration_ms: {type: integer, minimum: 0}
-        answer:
+        response:
           type: string
           description: "What the receiver, the mail relay or WhatsApp answered: the first kilobyte, as plain text. Only the last five
             attempts have it, and callbacks do not."
@@ -1841,7 +1841,7 @@ components:
         data: {type: array, items: {$ref: "#/components/schemas/Message"}}
         has_more: {type: boolean, description: "There may be older messages, even if this page is not full."}
         next_cursor: {type: string, description: "With `has_more`."}
-        unanswered:
+        unreachable_nodes:
           type: array
           items: {type: integer}
           description: >-
@@ -1921,7 +1921,7 @@ components:
           properties:
             period: {type: string, description: "A day or a month of the account's time zone, such as 2026-11-23 or 2026-11."}
             percent: {type: integer, enum: [80, 100]}
-            of: {type: string, enum: [bytes], description: "Only if it is about what may be stored in a day, and not about messages."}
+            unit: {type: string, enum: [bytes], description: "Only if it is about what may be stored in a day, and not about messages."}
     AlertEvent:
       type: object
       additionalProperties: false

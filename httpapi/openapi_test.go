@@ -189,7 +189,7 @@ func TestEventsAreDescribed(t *testing.T) {
 			if err := schema.VisitJSON(posted); err != nil {
 				t.Errorf("%s is not as described: %v", e.Type, err)
 			}
-			if strings.Contains(fmt.Sprint(posted), "answer") {
+			if strings.Contains(fmt.Sprint(posted), "response") {
 				t.Errorf("%s tells what a service answered", e.Type)
 			}
 		}

@@ -44,7 +44,7 @@ func TestPortal(t *testing.T) {
 			{sendKey, "POST", "/v1/portal", "", 403, ""},
 			{linkKey, "POST", "/v1/portal", "", 403, "another link"},
 			{linkKey, "GET", "/v1/event-types", "", 200, `[{"name":"a.b","example":{"total":12.50}},{"name":"c"}]`},
-			{linkKey, "POST", "/v1/endpoints/ep_one/test", `{"type":"a.b"}`, 200, `"answer":"{\"total\":12.50}"`},
+			{linkKey, "POST", "/v1/endpoints/ep_one/test", `{"type":"a.b"}`, 200, `"response":"{\"total\":12.50}"`},
 			{linkKey, "GET", "/v1/endpoints/" + ours + "/deliveries/" + delivery, "", 200, `"webhook_id":"` + event.String() + `","body":"of the event"`},
 			{linkKey, "GET", "/v1/endpoints/" + ours + "/deliveries/" + noted, "", 200, `"body":"x"`},
 			{linkKey, "GET", "/v1/endpoints/" + ours + "/deliveries/" + event.String(), "", 404, ""},

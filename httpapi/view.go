@@ -55,7 +55,7 @@ type AttemptView struct {
 	Outcome     string            `json:"outcome"`
 	ChannelCode string            `json:"channel_code,omitzero"`
 	DurationMS  int64             `json:"duration_ms"`
-	Answer      string            `json:"answer,omitzero"`
+	Answer      string            `json:"response,omitzero"`
 	Cause       string            `json:"cause,omitzero"` // for operators, as the service says it
 	Error       *message.Failure  `json:"error,omitzero"` // of an example; a message has its own
 }

@@ -126,7 +126,7 @@ func TestOthersAddresses(t *testing.T) {
 		host := fmt.Sprintf("h%d.example.invalid:443", n)
 		breakers = append(breakers, object{"name": "webhook:" + host, "state": "open"})
 		s.endpoints = append(s.endpoints, object{"account": fmt.Sprintf("customer-%d", n), "id": fmt.Sprintf("ep_%016x", n), "host": host, "state": "failing", "since": ago(time.Hour),
-			"last_answer": "503"})
+			"last_response": "503"})
 	}
 	status["breakers"] = breakers
 	s.play(status, true)

@@ -55,18 +55,18 @@ func TestRequeueCommand(t *testing.T) {
 			}
 		}
 		filter := []string{"--status", "failed", "--channel", "webhook", "--since", "10m"}
-		command(0, "matched   12\n", append(filter, "--dry-run")...)
-		command(0, "matched   0\n", "--status", "failed", "--channel", "email", "--dry-run")
+		command(0, "matched         12\n", append(filter, "--dry-run")...)
+		command(0, "matched         0\n", "--status", "failed", "--channel", "email", "--dry-run")
 		stored, unknown := n.Post(map[string]any{"channel": "archive", "body": "x"}), "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"
 		n.AwaitStatus(stored, "stored") // until then it can't be sent again
-		command(1, "matched   2\n", failed[0], stored, unknown, "--dry-run")
+		command(1, "matched         2\n", failed[0], stored, unknown, "--dry-run")
 		if _, text := n.Ask("GET", "/v1/messages?client_ref=r", ""); strings.Count(text, `"id"`) != messages || arrived() != 0 {
 			t.Fatalf("before anybody agreed: %d arrived, %s", arrived(), text)
 		}
-		command(0, "resent  12\nrepeated  0\n", filter...) // nobody there to ask
-		command(0, "resent  0\nrepeated  12\n", append(filter, "--yes")...)
-		command(0, "resent  0\nrepeated  1\n", failed[0], "--yes", "--priority", "high")
-		command(1, "matched   2\n", failed[0], stored, unknown)
+		command(0, "resent          12\nalready resent  0\n", filter...) // nobody there to ask
+		command(0, "resent          0\nalready resent  12\n", append(filter, "--yes")...)
+		command(0, "resent          0\nalready resent  1\n", failed[0], "--yes", "--priority", "high")
+		command(1, "matched         2\n", failed[0], stored, unknown)
 		want := map[string]int{"failed normal": messages, "delivered low": messages}
 		appliancetest.Eventually(t, time.Minute, "the failed ones are as they were, and as many are delivered from lane low", func() bool {
 			_, text := n.Ask("GET", "/v1/messages?client_ref=r&limit=100", "")

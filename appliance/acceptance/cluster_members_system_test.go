@@ -169,7 +169,7 @@ func showsLimits(t *testing.T, nodes []operating, limit int) {
 		}
 	}
 	for _, o := range nodes {
-		o.sees("limits show small", fmt.Sprintf("spent                %d\nheld                 0\nremaining            0\n", limit))
+		o.sees("limits show small", fmt.Sprintf("used                 %d\nleased               0\nremaining            0\n", limit))
 		var v limits.View
 		must(t, "decode what it says", json.Unmarshal([]byte(o.does("limits show small --output json")), &v))
 		refused := uint64(0)

@@ -89,9 +89,9 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 		slices.Reverse(all)
 		type list struct {
 			Data       []struct{ ID string }
-			HasMore    bool   `json:"has_more"`
-			NextCursor string `json:"next_cursor"`
-			Unanswered []uint16
+			HasMore    bool     `json:"has_more"`
+			NextCursor string   `json:"next_cursor"`
+			Unanswered []uint16 `json:"unreachable_nodes"`
 		}
 		ask := func(n *appliancetest.Node, q url.Values, away ...uint16) (l list) {
 			t.Helper()

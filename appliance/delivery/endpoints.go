@@ -211,7 +211,7 @@ func (d *Delivery) QuotaReached(quota string, percent int64) {
 	date, of, stored := strings.Cut(date, " ")
 	data := map[string]any{"period": date, "percent": percent}
 	if stored {
-		data["of"] = of
+		data["unit"] = of
 	}
 	e := httpapi.NewEvent(httpapi.QuotaReached, account, time.Now(), data)
 	d.behind.Go(func() { d.tell(context.Background(), account, e, quota, percent) })

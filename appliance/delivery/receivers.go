@@ -73,7 +73,7 @@ func (d *Delivery) ofReceivers() []admin.Operation {
 // Tried is the answer to POST /receivers/NAME/try.
 type Tried struct {
 	// Unanswered names the nodes whose messages still wait, and why.
-	Unanswered []string `json:"unanswered,omitempty"`
+	Unanswered []string `json:"unreachable_nodes,omitempty"`
 }
 
 // tryReceiver has what waits for a webhook.Receiver sent at once, by all nodes.

@@ -33,19 +33,19 @@ type View struct {
 	Concurrent        int64   `json:"concurrent"`
 	Shadow            bool    `json:"shadow,omitzero"`
 	WindowSeconds     float64 `json:"window_seconds"`
-	Spent             int64   `json:"spent"` // messages within the window
+	Spent             int64   `json:"used"` // messages within the window
 	// Held are messages that nodes may accept, or have accepted and not reported yet.
-	Held      int64     `json:"held"`
-	Remaining int64     `json:"remaining"`  // all others
-	BurstLeft int64     `json:"burst_left"` // without what nodes hold
-	Slots     int64     `json:"slots"`      // requests in flight that nodes may have
-	Holdings  []Holding `json:"holdings"`
+	Held      int64     `json:"leased"`
+	Remaining int64     `json:"remaining"`       // all others
+	BurstLeft int64     `json:"burst_remaining"` // without what nodes hold
+	Slots     int64     `json:"slots"`           // requests in flight that nodes may have
+	Holdings  []Holding `json:"leases"`
 
 	Quotas []limiter.Period `json:"quotas,omitempty"`
 	// Refused says why requests were answered 429 in the last 24 hours, on all nodes but those that
 	// are unanswered.
-	Refused    []httpapi.Limited `json:"refused,omitzero"`
-	Unanswered []string          `json:"unanswered,omitzero"`
+	Refused    []httpapi.Limited `json:"rejected,omitzero"`
+	Unanswered []string          `json:"unreachable_nodes,omitzero"`
 }
 
 // Holding is a limiter.Holding for people, who do not know the time of the cluster.

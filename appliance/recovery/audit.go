@@ -44,10 +44,10 @@ type Audit struct {
 	Final    uint64 `json:"final"`
 	Waiting  uint64 `json:"waiting"` // in the log, and not in the store yet
 	// InLog are those that the store has lost. It gets them again from the log.
-	InLog          uint64   `json:"in_log,omitzero"`
-	WrittenOff     uint64   `json:"written_off,omitzero"`     // in neither, as an operator knows
-	Missing        uint64   `json:"missing"`                  // in neither
-	MissingNumbers []uint64 `json:"missing_numbers,omitzero"` // at most auditNamed
+	InLog          uint64   `json:"in_wal,omitzero"`
+	WrittenOff     uint64   `json:"written_off,omitzero"`  // in neither, as an operator knows
+	Missing        uint64   `json:"missing"`               // in neither
+	MissingNumbers []uint64 `json:"missing_seqs,omitzero"` // at most auditNamed
 
 	lost []span // all of them
 }

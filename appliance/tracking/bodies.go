@@ -55,10 +55,10 @@ type RequeueOrder struct {
 }
 
 type RequeueAnswer struct {
-	Matched  int             `json:"matched"`  // number of messages that are not refused
-	Requeued int             `json:"resent"` // number of those that were requeued now
-	Repeated int             `json:"repeated"` // number of those that had been requeued before
-	Refused  []RequeueFailed `json:"refused,omitzero"`
+	Matched  int             `json:"matched"`        // number of messages that are not refused
+	Requeued int             `json:"resent"`         // number of those that were requeued now
+	Repeated int             `json:"already_resent"` // number of those that had been requeued before
+	Refused  []RequeueFailed `json:"rejected,omitzero"`
 }
 
 type RequeueFailed struct {

@@ -383,7 +383,7 @@ func TestRecordOfAllNodes(t *testing.T) {
 		`{"time":"2026-01-01T00:00:03Z"}`
 	io.WriteString(w.cfg.Record, first+"\n"+third+"\n"+`{"time":"20`)
 	io.WriteString(other.cfg.Record, second+"\n")
-	want := `{"data":[` + third + "," + second + "," + first + `],"unanswered":["node 3 is away"]}`
+	want := `{"data":[` + third + "," + second + "," + first + `],"unreachable_nodes":["node 3 is away"]}`
 	if got := call(w.Socket(), "GET", "/admin/v1/audit-log", "").Body.String(); got != want+"\n" {
 		t.Errorf("got %s, want %s", got, want)
 	}

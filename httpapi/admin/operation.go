@@ -78,7 +78,7 @@ func With[T any](do func(*Request, T) (any, error)) func(*Request) (any, error) 
 // List is the answer of an operation that lists things.
 type List[T any] struct {
 	Data       []T      `json:"data"`
-	Unanswered []string `json:"unanswered,omitempty"` // the nodes whose share is missing, and why
+	Unanswered []string `json:"unreachable_nodes,omitempty"` // the nodes whose share is missing, and why
 }
 
 func ListOf[T any](data []T, err error) (any, error) { return List[T]{Data: data}, err }

@@ -32,8 +32,8 @@ func TestEventRules(t *testing.T) {
 		`{"channel":"webhook","type":"a.b"}`:                                         "#/body",
 		`{"channel":"webhook","type":"a.b","payload":null}`:                          "#/body",
 		`{"channel":"webhook","type":"a.b","payload":{},"body":"x"}`:                 "#/payload",
-		`{"channel":"archive","payload":{}}`:                                           "#/payload",
-		`{"channel":"archive","type":"a.b","body":"x"}`:                                "#/type",
+		`{"channel":"archive","payload":{}}`:                                         "#/payload",
+		`{"channel":"archive","type":"a.b","body":"x"}`:                              "#/type",
 		`{"channel":"email","to":"a@b.example","subject":"s","body":"x","type":"a"}`: "#/type",
 	} {
 		var m message.Message

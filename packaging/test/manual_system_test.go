@@ -38,10 +38,10 @@ var elsewhere = map[string]string{
 	"forebay account delete":                          "TestAccountStopsAndEnds",
 	"forebay plan set":                                "TestAccountStopsAndEnds",
 	"forebay plan delete":                             "TestAPlanBelongsToNobody",
-	"forebay outbox":                                   "TestRelayFollowsTheTransaction",
-	"forebay provider list":                             "TestSenders",
-	"forebay provider test":                             "TestSenders",
-	"forebay provider test sms":                         "TestProviders",
+	"forebay outbox":                                  "TestRelayFollowsTheTransaction",
+	"forebay provider list":                           "TestSenders",
+	"forebay provider test":                           "TestSenders",
+	"forebay provider test sms":                       "TestProviders",
 	"forebay erase":                                   "TestAccountStopsAndEnds",
 	"forebay erase --to ann@example.org":              "TestAccountStopsAndEnds",
 	"forebay export --to ann@example.org > ann.jsonl": "TestAccountStopsAndEnds",
@@ -58,7 +58,7 @@ var elsewhere = map[string]string{
 	"sudo systemctl stop 'forebay*'":          "emergency, The cluster has lost its quorum",
 	"sudo -u forebay forebay cluster recover": "emergency, The cluster has lost its quorum",
 	"sudo systemctl start forebay":            "emergency, The cluster has lost its quorum",
-	"forebay message resend":                 "TestRequeueCommand",
+	"forebay message resend":                  "TestRequeueCommand",
 	"forebay message release":                 "TestRestoredStoreHolds",
 }
 

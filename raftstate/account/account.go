@@ -36,7 +36,7 @@ type Account struct {
 	Tier        string    `json:"plan"`                  // the name of its plan
 	CallbackURL string    `json:"callback_url,omitzero"` // the node that proposes it has checked it
 	TimeZone    string    `json:"time_zone,omitzero"`    // in which the days and months of its quotas begin; empty means UTC
-	Senders     string    `json:"providers,omitzero"`      // names with commas, preferred one first; empty means the plan's
+	Senders     string    `json:"providers,omitzero"`    // names with commas, preferred one first; empty means the plan's
 	Suspended   bool      `json:"suspended"`
 	CreatedAt   time.Time `json:"created_at"` // UTC, whole milliseconds
 	Keys        int       `json:"keys"`       // how many are in force; counted when somebody asks

@@ -159,7 +159,7 @@ function storyOf(d, standing) {
     events.push({
       at: a.at,
       what: answerTo(a, d.error),
-      quote: a.answer,
+      quote: a.response,
       kind: a.outcome === "sent" ? "ok" : "bad",
       more: `Attempt ${a.n}, ${took(a.duration_ms / 1000)}`,
     });

@@ -111,6 +111,6 @@ onSubmit("test-form", "test-send", "test-wrong", async () => {
   mark($("test-result"), "class", "result " + (arrived ? "ok" : "bad"));
   say($("test-verdict"), arrived ? "Your server has received it" : "The test has failed");
   say($("test-text"), arrived ? answer : answer + " " + adviceFor(codeOf(test, test.error)));
-  say($("test-answer"), test.answer);
+  say($("test-answer"), test.response);
   show("test-result", true);
 });

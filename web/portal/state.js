@@ -137,14 +137,14 @@ function failureOf(e, deliveries) {
           at: a.at,
           ok: a.outcome === "sent",
           code: codeOf(a, d.error),
-          said: a.answer,
+          said: a.response,
         })),
       ...(unreachable(d) ? [{ at: d.accepted_at, code: "" }] : []),
     ])
     .sort((a, b) => a.at.localeCompare(b.at));
   const failed = calls.slice(calls.findLastIndex((c) => c.ok) + 1);
   if (failed.length === 0 && !e.since) return undefined;
-  const last = failed.at(-1) ?? { code: e.last_answer ?? "" };
+  const last = failed.at(-1) ?? { code: e.last_response ?? "" };
   return { since: e.since ?? failed[0].at, code: last.code, said: last.said };
 }
 

@@ -147,7 +147,7 @@ export class Admin {
   tryNow(receiver) {
     return this.act(`Try ${receiver.host} now?`, "What waits for it is sent at once. If it still fails, the messages wait again.", "Try now",
       "POST /receivers/:receiver/retry", { path: [receiver.name] },
-      (answer) => (answer.unanswered ? "It is being tried, but not by all nodes: " + answer.unanswered.join("; ") : "It is being tried."));
+      (answer) => (answer.unreachable_nodes ? "It is being tried, but not by all nodes: " + answer.unreachable_nodes.join("; ") : "It is being tried."));
   }
 
   /** offer makes a button do what an alert asks for, or hides it if this page cannot do that. */

@@ -67,7 +67,7 @@ const messagesOf = (r) => new URLSearchParams(r.endpoint ? { endpoint: r.endpoin
 /** asReceiver returns an endpoint in the form that the status has for receivers. */
 function asReceiver(e) {
   const why = { gone: ": it is gone", account: " by its account", operator: " by an operator" }[e.reason] ?? "";
-  const answer = e.last_answer ?? "";
+  const answer = e.last_response ?? "";
   return {
     name: "webhook:" + e.id, endpoint: e.id, account: e.account, host: e.host, since: e.since,
     cause: /^\d/.test(answer) ? "the receiver answered " + answer : answer,

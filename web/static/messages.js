@@ -175,7 +175,7 @@ export class Messages {
   async requeueShown() {
     const rows = this.failedShown(), n = plural(rows.length, "message", "messages");
     const done = await this.admin.act(`Send ${n} again?`, "They are submitted again, as new messages with low priority.", "Requeue " + n, "POST /messages/resend", { body: { ids: rows.map((r) => r.dataset.id) } }, (answer) =>
-      [`${plural(answer.resent, "message is", "messages are")} in the queue again.`, answer.repeated ? `${count(answer.repeated)} had been requeued before.` : "", answer.refused?.length ? `${count(answer.refused.length)} were skipped: they are on their way, or their texts were deleted.` : ""].filter(Boolean).join(" "));
+      [`${plural(answer.resent, "message is", "messages are")} in the queue again.`, answer.already_resent ? `${count(answer.already_resent)} had been requeued before.` : "", answer.rejected?.length ? `${count(answer.rejected.length)} were skipped: they are on their way, or their texts were deleted.` : ""].filter(Boolean).join(" "));
     if (!done) return;
     for (const r of rows) this.requeued.add(r.dataset.id);
     for (const r of this.failedShown()) mark(r, "data-again", !this.requeued.has(r.dataset.id));
@@ -223,7 +223,7 @@ export class Messages {
 
   async requeue() {
     await this.admin.act("Send this message again?", "It is submitted again as a new message with low priority.", "Requeue", "POST /messages/resend", { body: { ids: [this.message.id] } }, (answer) =>
-      answer.refused?.length ? "Not done: it is on its way, or its text was deleted." : answer.repeated ? "It was requeued before." : "It is in the queue again, as a new message.");
+      answer.rejected?.length ? "Not done: it is on its way, or its text was deleted." : answer.already_resent ? "It was requeued before." : "It is in the queue again, as a new message.");
   }
 
   async cancel() {
@@ -282,7 +282,7 @@ const localTime = (t) => new Date(t - t.getTimezoneOffset() * 60_000).toISOStrin
 /** noteOf says what a list shows. */
 function noteOf(shown, page) {
   const part = page.query.has("contains") ? ` with “${page.query.get("contains")}” in reference or recipient` : "";
-  const missing = page.unanswered ? ` Those of node ${page.unanswered.join(", ")} are missing, as it does not answer.` : "";
+  const missing = page.unreachable_nodes ? ` Those of node ${page.unreachable_nodes.join(", ")} are missing, as it does not answer.` : "";
   if (shown > 0) return `${shown} shown${part}, newest first${page.has_more ? "; there are more" : ""}.${missing}`;
   if (page.has_more) return "None of the newest messages matches. “Show more” searches older ones." + missing;
   return (location.search ? "No message matches." : "There are no messages yet.") + missing;
@@ -302,7 +302,7 @@ function eventsOf(m, callbacks) {
   const events = reached("", [["accepted_at", "Accepted, and safe on disk"], ["stored_at", "Stored"]]);
   for (const a of m.attempts ?? []) {
     events.push({ at: a.at, what: `Attempt ${a.n}: ${outcomes[a.outcome] ?? a.outcome.replaceAll("_", " ")}`, more: [explain(a.cause ?? a.channel_code).plain, `It took ${took(a.duration_ms / 1000)}.`].filter(Boolean).join(" "),
-      quote: [a.cause ?? a.channel_code, a.answer].filter(Boolean).join("\n"), kind: a.outcome === "sent" ? "ok" : "warn" });
+      quote: [a.cause ?? a.channel_code, a.response].filter(Boolean).join("\n"), kind: a.outcome === "sent" ? "ok" : "warn" });
   }
   events.push(...reached("ok", [["sent_at", "Sent"], ["delivered_at", "Delivered"], ["read_at", "Read"]]));
   if (m.failed_at) events.push({ at: m.failed_at, what: m.status[0].toUpperCase() + m.status.slice(1), more: m.error?.message, quote: m.error?.code, kind: "bad" });

@@ -218,7 +218,7 @@ export function record(admin) {
   more.addEventListener("toggle", async () => {
     if (!more.open) return;
     const answer = await admin.call("GET /audit-log").catch((e) => ({ failed: e.message }));
-    say($("record-note"), answer.failed ?? (answer.unanswered ? "Not complete, as some nodes do not answer: " + answer.unanswered.join("; ") : ""));
+    say($("record-note"), answer.failed ?? (answer.unreachable_nodes ? "Not complete, as some nodes do not answer: " + answer.unreachable_nodes.join("; ") : ""));
     $("record").replaceChildren(...(answer.data ?? []).slice(0, 100).map((r) =>
       el("li", {}, el("span", { class: "grow" }, el("b", {}, r.actor || "Somebody"), ": " + r.what,
         el("small", {}, [moment(r.time), "node " + r.node, r.remote && "from " + r.remote].filter(Boolean).join(" · "))),

@@ -44,8 +44,8 @@ func TestAdminCommands(t *testing.T) {
 		"POST /messages/x/cancel":                          messageJSON, "GET /usage/acme?month=2026-11": `{"account":"acme","month":"2026-11","total":42,"data":[{"day":"2026-11-23","channel":"email","status":"failed","final":true,"count":42}]}`,
 		"GET /messages?accepted_after=2026-11-01T00%3A00%3A00Z&accepted_before=2026-11-02T00%3A00%3A00Z&channel=email&limit=100&status=failed":           `{"data":[{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7e","callback":true}],"has_more":true,"next_cursor":"c2"}`,
 		"GET /messages?accepted_after=2026-11-01T00%3A00%3A00Z&accepted_before=2026-11-02T00%3A00%3A00Z&channel=email&cursor=c2&limit=100&status=failed": `{"data":[` + messageJSON + `],"has_more":false}`,
-		"POST /messages/resend": `{"matched":3,"resent":2,"repeated":1,"has_more":false}`,
-		"GET /status":            statusJSON, "GET /verify": auditJSON, "GET /verify?node=2": auditJSON, "POST /drain": "", "POST /database/adopt": `{"database":"adopted"}`, "PUT /plans/gold": `{"name":"gold","providers":["a","b"]}`,
+		"POST /messages/resend": `{"matched":3,"resent":2,"already_resent":1,"has_more":false}`,
+		"GET /status":           statusJSON, "GET /verify": auditJSON, "GET /verify?node=2": auditJSON, "POST /drain": "", "POST /database/adopt": `{"database":"adopted"}`, "PUT /plans/gold": `{"name":"gold","providers":["a","b"]}`,
 		"GET /breakers": `{"data":[` + breakerJSON + `]}`, "POST /breakers/webhook:a.example:443/close": breakerJSON,
 	})
 	for _, tc := range []struct{ args, asked, want string }{
@@ -67,7 +67,7 @@ func TestAdminCommands(t *testing.T) {
 		{"message list --account acme --status stored --limit 5", "GET /messages?account=acme&limit=5&status=stored", "There are more: add --cursor c2"},
 		{"message cancel x", "POST /messages/x/cancel", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"},
 		{"message resend --status failed --since 2026-11-01T00:00:00Z --until 2026-11-02T00:00:00Z --channel email --dry-run",
-			`POST /messages/resend {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low","dry_run":true}`, "matched   3"},
+			`POST /messages/resend {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low","dry_run":true}`, "matched         3"},
 		{"usage acme --month 2026-11", "GET /usage/acme?month=2026-11", "2026-11-23  email    failed  42"},
 		{"status", "GET /status", "critical 1, high 2, normal 3, low 4; oldest 2s; 10 MiB on disk"},
 		{"status", "GET /status", "on disk: 1.0 MiB wait for the store, 3.0 MiB kept after it, 0 B copies of other nodes, 6.0 MiB deleted and not freed yet"},
@@ -94,7 +94,7 @@ func TestAdminCommands(t *testing.T) {
 		})
 	}
 	o := run(t, f.dir, nil, "message", "resend", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f") // nobody there to ask
-	if o.code != 0 || !strings.Contains(o.stdout, "resent  2") || o.stderr != "" {
+	if o.code != 0 || !strings.Contains(o.stdout, "resent          2") || o.stderr != "" {
 		t.Errorf("message resend by id: %+v", o)
 	}
 	if got, want := f.last(t), `POST /messages/resend {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low"}`; got != want {
@@ -111,9 +111,9 @@ func TestAdminCommands(t *testing.T) {
 }
 
 func TestAuditFailsOnLoss(t *testing.T) {
-	f := newFakeAdmin(t, map[string]string{"GET /verify": `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":2,"missing":1,"missing_numbers":[8]}`})
+	f := newFakeAdmin(t, map[string]string{"GET /verify": `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":2,"missing":1,"missing_seqs":[8]}`})
 	o := run(t, f.dir, nil, "verify")
-	if o.code != 1 || !strings.Contains(o.stderr, "the first with number 8") || !strings.Contains(o.stdout, "missing          1") {
+	if o.code != 1 || !strings.Contains(o.stderr, "the first with number 8") || !strings.Contains(o.stdout, "missing       1") {
 		t.Errorf("got %+v", o)
 	}
 }
@@ -168,7 +168,7 @@ func TestReloadRefused(t *testing.T) {
 
 // A message that was named and cannot be requeued is a failure.
 func TestRequeueRefused(t *testing.T) {
-	f := newFakeAdmin(t, map[string]string{"POST /messages/resend": `{"matched":0,"refused":[{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","code":"not_found"}],"has_more":false}`})
+	f := newFakeAdmin(t, map[string]string{"POST /messages/resend": `{"matched":0,"rejected":[{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","code":"not_found"}],"has_more":false}`})
 	o := run(t, f.dir, nil, "message", "resend", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", "--yes")
 	if o.code != 1 || !strings.Contains(o.stdout, "not_found") || !strings.Contains(o.stderr, "1 of the messages cannot be requeued") {
 		t.Errorf("got %+v", o)
@@ -182,7 +182,7 @@ func TestRequeueRate(t *testing.T) {
 		const id = "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7"
 		began := time.Now()
 		o := run(t, t.TempDir(), nil, "message", "resend", id+"a", id+"b", id+"c", "--rate", "2", "--server", sim.NewServer(t, f).URL)
-		if took := time.Since(began); o.code != 0 || !strings.Contains(o.stdout, "resent  2") || took != time.Second {
+		if took := time.Since(began); o.code != 0 || !strings.Contains(o.stdout, "resent          2") || took != time.Second {
 			t.Errorf("after %v: %+v, want two requests, a second apart", took, o)
 		}
 		if got, want := f.last(t), `POST /messages/resend {"ids":["`+id+`c"],"priority":"low"}`; got != want {
@@ -224,9 +224,9 @@ func TestUsage(t *testing.T) {
 		"status --server ftp://x":           "want a URL",
 		"message list --limit 0":            "write 1 to 100",
 		"message list --limit x":            "invalid argument",
-		"message resend x --rate 0":        "--rate 0 is out of range; write 1 to 1000",
-		"message resend x --account a":     "Name them by ID, or select them with --status",
-		"verify --since yesterday":           "not a time",
+		"message resend x --rate 0":         "--rate 0 is out of range; write 1 to 1000",
+		"message resend x --account a":      "Name them by ID, or select them with --status",
+		"verify --since yesterday":          "not a time",
 		"send hello":                        "set FOREBAY_KEY",
 		"send a b":                          "takes [TEXT], got 2",
 		"bench --rate fast":                 "write messages a second, or max",
@@ -238,8 +238,8 @@ func TestUsage(t *testing.T) {
 		"config check a b":                  "takes [FILE], got 2",
 		"restore":                           "needs FILE",
 		"restore --empty":                   "add --component",
-		"restore f --component wal --empty":      "either --empty or",
-		"restore --component wal":                "needs FILE",
+		"restore f --component wal --empty": "either --empty or",
+		"restore --component wal":           "needs FILE",
 	} {
 		if o := run(t, dir, nil, strings.Fields(args)...); o.code != 2 {
 			t.Errorf("%s: exit code %d, want 2: %+v", args, o.code, o)
@@ -259,7 +259,7 @@ func TestFailures(t *testing.T) {
 		"config check none.yaml":             "none.yaml: no such file",
 		"wal verify":                         "data/wal is not the directory of a log",
 		"restore none":                       "none",
-		"restore --component logs --empty":        "choose raft, wal or store",
+		"restore --component logs --empty":   "choose raft, wal or store",
 		"backup /tmp":                        "exists; choose another name",
 		"send x --key-file none":             "read API key",
 	} {

@@ -12,7 +12,7 @@ import (
 // attempts are a table, with what the service said.
 func TestMessageStory(t *testing.T) {
 	const waits = `{"id":"m1","account":"acme","channel":"email","status":"queued","final":false,"priority":"normal","hold_reason":"retry","next_attempt_at":"2026-11-23T13:25:00.000Z","accepted_at":"2026-11-23T13:20:00.123Z",
-		"attempts":[{"n":1,"at":"2026-11-23T13:20:01.000Z","outcome":"later","channel_code":"450 4.2.0","duration_ms":112,"cause":"greylisted","answer":"450 4.2.0 Greylisted\nTry again"}]}`
+		"attempts":[{"n":1,"at":"2026-11-23T13:20:01.000Z","outcome":"later","channel_code":"450 4.2.0","duration_ms":112,"cause":"greylisted","response":"450 4.2.0 Greylisted\nTry again"}]}`
 	failed := strings.NewReplacer(`"queued","final":false`, `"failed","final":true`, `"hold_reason":"retry","next_attempt_at":"2026-11-23T13:25:00.000Z",`,
 		`"error":{"code":"invalid_recipient","channel_code":"550 5.1.1","message":"No such mailbox."},`).Replace(waits)
 	var asked atomic.Int32

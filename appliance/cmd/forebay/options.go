@@ -28,7 +28,7 @@ func options() map[string][]option {
 		"per_month", "bytes_per_day", "endpoints", "highest_priority", "channels", "providers",
 		"text_retention", "mode"))
 	endpoint := prints(columns("id", "account", "host", "state", "reason", "since", "disabled_at",
-		"last_answer", "types", "headers", "description"))
+		"last_response", "types", "headers", "description"))
 	breaker := prints(columns("name", "state", "open_on", "forced", "forced_by", "failures",
 		"since", "next_probe", "reason"))
 	return map[string][]option{
@@ -79,7 +79,7 @@ func options() map[string][]option {
 		"cluster transfer": {prints(memberTable), flag("to", "node", node)},
 
 		"config reload": {judged(inForce)},
-		"config history": {prints(columns("version", "running", "at", "who", "source", "outcome",
+		"config history": {prints(columns("version", "running", "at", "actor", "source", "outcome",
 			"changed"))},
 		"config diff": {sentAs("from", "to")},
 
@@ -88,10 +88,10 @@ func options() map[string][]option {
 			prints(columns("id", "accepted_at", "status", "channel", "priority", "account", "to",
 				"client_ref"))},
 
-		"usage":  {prints(usageTable), flag("month", "month", month), text("deleted")},
+		"usage":     {prints(usageTable), flag("month", "month", month), text("deleted")},
 		"audit-log": {prints(columns("time", "node", "actor", "remote", "what", "code"))},
-		"erase":  {filter("to", "account"), usable(whose)},
-		"verify":  {judged(noneMissing), flag("since", "since", moment), text("node")},
+		"erase":     {filter("to", "account"), usable(whose)},
+		"verify":    {judged(noneMissing), flag("since", "since", moment), text("node")},
 	}
 }
 

@@ -102,7 +102,7 @@ func columns(names ...string) view {
 			row(w, "")
 			row(w, "There are more: add --cursor "+cell(cursor))
 		}
-		if silent := page["unanswered"]; silent != nil {
+		if silent := page["unreachable_nodes"]; silent != nil {
 			row(w, "")
 			row(w, "This is not complete, as some nodes do not answer: "+cell(silent))
 		}
@@ -145,7 +145,7 @@ func facts(w io.Writer, answer any) {
 		var names []string
 		for _, item := range tree[i].Content { // some may have members that others lack
 			for n := 0; n < len(item.Content); n += 2 {
-				if name := item.Content[n].Value; name != "answer" && !slices.Contains(names, name) {
+				if name := item.Content[n].Value; name != "response" && !slices.Contains(names, name) {
 					names = append(names, name)
 				}
 			}
@@ -161,12 +161,12 @@ func facts(w io.Writer, answer any) {
 func answers(w io.Writer, attempts []*yaml.Node) {
 	for _, attempt := range attempts {
 		a := members(attempt)
-		if a["answer"] == nil {
+		if a["response"] == nil {
 			continue
 		}
 		row(w, "")
 		row(w, "answer to attempt "+cell(a["n"])+":")
-		for line := range strings.Lines(a["answer"].Value) {
+		for line := range strings.Lines(a["response"].Value) {
 			row(w, "  "+strings.TrimRight(line, "\n"))
 		}
 	}

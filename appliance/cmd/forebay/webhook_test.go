@@ -10,7 +10,7 @@ import (
 // What the commands for webhooks ask, and what they print.
 func TestWebhookCommands(t *testing.T) {
 	const secret = `{"account":"acme","secret":"whsec_new","previous":"whsec_old","previous_until":"2026-11-24T13:20:00Z","rotated_at":"2026-11-23T13:20:00Z"}`
-	const one = `{"account":"acme","id":"ep_1","host":"a.example","types":["*"],"state":"disabled","last_answer":"503",` +
+	const one = `{"account":"acme","id":"ep_1","host":"a.example","types":["*"],"state":"disabled","last_response":"503",` +
 		`"since":"2026-11-23T13:20:00Z","disabled_at":"2026-11-24T13:20:00Z","reason":"failed"}`
 	f := newFakeAdmin(t, map[string]string{"GET /accounts/acme/secret": secret, "POST /accounts/acme/secret": secret,
 		"GET /endpoints?account=acme": `{"data":[` + one + `]}`, "GET /endpoints": `{"data":[]}`,
@@ -23,7 +23,7 @@ func TestWebhookCommands(t *testing.T) {
 		{"account secret show acme", "GET /accounts/acme/secret", "whsec_new\n"},
 		{"account secret rotate acme", "POST /accounts/acme/secret", "whsec_new\n"},
 		{"endpoint list acme", "GET /endpoints?account=acme", "ep_1  acme     a.example  disabled  failed"},
-		{"endpoint list", "GET /endpoints", "LAST ANSWER"},
+		{"endpoint list", "GET /endpoints", "LAST RESPONSE"},
 		{"endpoint set ep_1 --types invoice.*,user.new --headers " + headers,
 			`PATCH /endpoints/ep_1 {"headers":{"Authorization":"x"},"types":["invoice.*","user.new"]}`, "ep_1  acme"},
 		{"endpoint enable ep_1", "POST /endpoints/ep_1/enable", "ep_1  acme"},
