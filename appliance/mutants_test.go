@@ -72,7 +72,7 @@ var mutants = []mutant{
 	{"3.2", "an operation waits for a connection for a millisecond", "sink/postgres/database.go",
 		"conn, err := pool.Acquire(ctx)",
 		"brief, cancel := context.WithTimeout(ctx, time.Millisecond)\n\t\tconn, err := pool.Acquire(brief)\n\t\tcancel()"},
-	{"3.3", "delays do not grow", "sink/channel.go",
+	{"3.3", "delays do not grow", "sink/retry/retry.go",
 		"return b.Base << doublings",
 		"return b.Base"},
 	{"3.3", "a store that is down is asked all the time", "sink/drain/worker.go",
