@@ -1,18 +1,20 @@
--- The outbox from which Forebay relays messages, for PostgreSQL 13 and newer.
+-- The transactional outbox table. `forebay outbox` polls it and submits each row to Forebay.
+-- It requires PostgreSQL 13 or newer.
 CREATE TABLE forebay_outbox (
-    -- The Idempotency-Key: 1 to 255 printable ASCII characters.
+    -- Sent as the Idempotency-Key header: 1 to 255 printable ASCII characters.
     id         text        PRIMARY KEY DEFAULT gen_random_uuid(),
-    -- Whose message it is. Only a platform key needs it.
+    -- The account that the message belongs to. Required only if the poller uses a platform key.
     account    text,
-    -- What POST /v1/messages takes. Unlike jsonb, json keeps a payload as it was written.
+    -- The request body for POST /v1/messages. Unlike jsonb, json preserves a payload byte for byte.
     message    json        NOT NULL,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    -- Why the appliance will never take the row. Set it to NULL to have the row tried again.
+    -- Why Forebay permanently rejected the row. Set the column to NULL to retry the row.
     problem    text
 );
--- The rows that wait, in the order in which they are posted. Escapes are taken out before the
--- priority is read: ->> fails for some, such as \u0000, and would end your transaction.
-CREATE INDEX forebay_outbox_waiting ON forebay_outbox (
+-- This index holds the pending rows in the order in which they are submitted. The expression strips
+-- escape sequences before it reads the priority, because the ->> operator fails on some of them,
+-- such as \u0000, and that error would abort your transaction.
+CREATE INDEX forebay_outbox_pending ON forebay_outbox (
     coalesce(account, ''),
     (CASE regexp_replace(message::text, '\\.', '', 'g')::json->>'priority'
         WHEN 'critical' THEN 0 WHEN 'high' THEN 1 WHEN 'low' THEN 3 ELSE 2 END),

@@ -37,7 +37,7 @@ func (s *Store) numbered(
 
 func (s *Store) FirstSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
 	first := message.Issued{}
-	err := s.view(ctx, "first_since", func(v *snapshot) error {
+	err := s.view(ctx, "first_seq_since", func(v *snapshot) error {
 		for seq, i := range s.numbered(ctx, v, node, message.FirstID(t)) {
 			if first.Seq != 0 && spanOf(i.id) > spanOf(first.ID) {
 				break
@@ -53,7 +53,7 @@ func (s *Store) FirstSince(ctx context.Context, node uint16, t time.Time) (uint6
 }
 
 func (s *Store) Kept(ctx context.Context) (kept time.Time, err error) {
-	err = s.view(ctx, "kept", func(v *snapshot) error {
+	err = s.view(ctx, "read_retention_cutoff", func(v *snapshot) error {
 		data, err := get(v.txn, headKey)
 		if err != nil {
 			return err
@@ -119,7 +119,7 @@ func (s *Store) Missing(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) (missing []uint64, err error) {
 	there := map[uint64]uint64{} // a bit for each of 64 numbers
-	err = s.between(ctx, "missing", node, from, to, func(_ *snapshot, seq uint64, _ item) {
+	err = s.between(ctx, "find_missing", node, from, to, func(_ *snapshot, seq uint64, _ item) {
 		there[seq/64] |= 1 << (seq % 64)
 	})
 	for seq := from; err == nil && seq <= to && len(missing) < limit; seq++ {

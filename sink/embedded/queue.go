@@ -27,7 +27,7 @@ func (s *Store) own(held bool) {
 // Hold has the store send nothing until Release is called, like a restored one: it is an older
 // copy.
 func (s *Store) Hold(ctx context.Context) error {
-	err := s.change(ctx, "hold", func(w *writer) error {
+	err := s.change(ctx, "pause_delivery", func(w *writer) error {
 		w.set(heldKey, []byte{})
 		return nil
 	})
@@ -39,7 +39,7 @@ func (s *Store) Hold(ctx context.Context) error {
 
 // Release lets a store send again that was restored.
 func (s *Store) Release(ctx context.Context) error {
-	err := s.change(ctx, "release", func(w *writer) error {
+	err := s.change(ctx, "resume_delivery", func(w *writer) error {
 		w.delete(heldKey)
 		return nil
 	})
@@ -136,7 +136,7 @@ func deliveryOf(r *record, now message.Instant) *sink.Delivery {
 func (s *Store) Wake(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
-	err = s.change(ctx, "wake", func(w *writer) error {
+	err = s.change(ctx, "mark_ready", func(w *writer) error {
 		var due []message.ID
 		now := s.cfg.Now().Node
 		from := timedKey(prefixLater, message.Instant(s.firstDue.Load()), message.ID{})
@@ -163,7 +163,7 @@ func (s *Store) Wake(
 
 func (s *Store) Expired(ctx context.Context, limit int) (found []*sink.Delivery, err error) {
 	now := s.cfg.Now().Node
-	err = s.view(ctx, "expired", func(v *snapshot) error {
+	err = s.view(ctx, "list_expired", func(v *snapshot) error {
 		ids, _ := timed(ctx, v.txn, []byte{prefixExpires}, now, limit)
 		return s.each(ctx, ids, whole(v.read), func(r *record) error {
 			found = append(found, deliveryOf(r, now))
@@ -178,7 +178,7 @@ func (s *Store) Waiting(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
 	var ids []message.ID
-	err := s.view(ctx, "waiting", func(v *snapshot) error {
+	err := s.view(ctx, "list_pending", func(v *snapshot) error {
 		for lane := range message.Priority(message.Lanes) {
 			ids = append(ids, idsUnder(ctx, v.txn, accountFlows(lane, account, 0))...)
 		}
@@ -194,7 +194,7 @@ func (s *Store) Waiting(
 			break
 		}
 		var found []*sink.Delivery
-		err = s.view(ctx, "waiting", func(v *snapshot) error {
+		err = s.view(ctx, "list_pending", func(v *snapshot) error {
 			return s.each(ctx, some, whole(v.read), func(r *record) error {
 				if r.waits() {
 					found = append(found, deliveryOf(r, s.cfg.Now().Node))
@@ -210,7 +210,7 @@ func (s *Store) Waiting(
 }
 
 func (s *Store) Record(ctx context.Context, changes []sink.Change) error {
-	return s.change(ctx, "record", func(w *writer) error {
+	return s.change(ctx, "record_outcomes", func(w *writer) error {
 		for i := range changes {
 			c := &changes[i]
 			r, err := w.read(c.Record.ID)
@@ -272,7 +272,7 @@ func (s *Store) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 		}
 		return counts[service]
 	}
-	err = s.view(ctx, "backlog", func(v *snapshot) error {
+	err = s.view(ctx, "count_backlog", func(v *snapshot) error {
 		for item := range scan(ctx, v.txn, []byte{prefixReady}, nil) {
 			at(item.Key()[:len(item.Key())-idLen]).Ready++
 		}

@@ -63,7 +63,7 @@ func (s *Store) about(ctx context.Context, w *writer, report *message.Report) (r
 func (s *Store) Named(
 	ctx context.Context, c message.Channel, names ...string,
 ) (list []message.Record, err error) {
-	err = s.view(ctx, "named", func(v *snapshot) error {
+	err = s.view(ctx, "find_by_provider_id", func(v *snapshot) error {
 		var ids []message.ID
 		for _, name := range names {
 			ids = append(ids, idsUnder(ctx, v.txn, namedPrefix(prefixProvider, c, name))...)
@@ -116,7 +116,7 @@ func (s *Store) hear(ctx context.Context, w *writer, r *message.Record, state me
 func (s *Store) Unreported(
 	ctx context.Context, t time.Time, limit int,
 ) (given []message.Record, err error) {
-	err = s.change(ctx, "unreported", func(w *writer) error {
+	err = s.change(ctx, "list_unreported", func(w *writer) error {
 		latest := message.Instant(t.UnixMilli()) - 1
 		ids, _ := timed(ctx, w.before.txn, []byte{prefixSent}, latest, limit)
 		return s.each(ctx, ids, w.read, func(r *record) error {

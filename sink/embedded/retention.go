@@ -29,7 +29,7 @@ func (s *Store) retain(ctx context.Context) error {
 	var from message.ID // each turn begins behind the one before, and does not pass its tombstones
 	for more := true; more; {
 		more = false
-		err := s.change(ctx, "retain", func(w *writer) error {
+		err := s.change(ctx, "apply_retention", func(w *writer) error {
 			deleted := 0
 			for b := range blocks(ctx, w.before.txn, from) {
 				from = b.last()
@@ -123,7 +123,7 @@ func (s *Store) Erase(ctx context.Context, ids []message.ID) error {
 // dropTexts erases the texts of messages, if their plan keeps texts for less time than the rest.
 func (s *Store) dropTexts(ctx context.Context) error {
 	var ids []message.ID
-	err := s.view(ctx, "texts", func(v *snapshot) error {
+	err := s.view(ctx, "find_expired_texts", func(v *snapshot) error {
 		now := message.Instant(s.now().UnixMilli())
 		ids, _ = timed(ctx, v.txn, []byte{prefixText}, now, math.MaxInt)
 		ids = slices.DeleteFunc(ids, func(id message.ID) bool {
@@ -135,7 +135,7 @@ func (s *Store) dropTexts(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return s.rewrite(ctx, "drop texts", ids, func(r *record) {
+	return s.rewrite(ctx, "expire_texts", ids, func(r *record) {
 		if !r.waits() { // a report may have revived it meanwhile
 			r.Message, r.State, r.TextUntil = r.Outline(), r.WithoutAnswers(), time.Time{}
 		}

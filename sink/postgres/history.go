@@ -46,7 +46,7 @@ type found struct {
 
 // foundSQL reads what the appliance has written there. The server has run since the mark was
 // written if that notes its start.
-const foundSQL = "/* copy */ SELECT holder, mark, marked_by = " + bornSQL + ", released FROM holder"
+const foundSQL = "/* read_owner */ SELECT cluster_id, epoch, epoch_written_by = " + bornSQL + ", released FROM cluster_owner"
 
 // bornSQL is the start of the server, and the table messages: another one if a dump was
 // restored meanwhile.
@@ -55,13 +55,13 @@ const bornSQL = `concat(pg_postmaster_start_time(), ' ', to_regclass('messages')
 // copySQL names the copy: a standby that is promoted has another timeline from then on, and a dump
 // that is restored makes another database. Some managed servers refuse to say it. Then only the
 // marks tell copies apart. A standby has no answer.
-const copySQL = `/* which copy */ SELECT concat_ws('/', system_identifier,
+const copySQL = `/* identify_database */ SELECT concat_ws('/', system_identifier,
 		left(pg_walfile_name(pg_current_wal_lsn()), 8),
 		(SELECT oid FROM pg_database WHERE datname = current_database()))
 	FROM pg_control_system() WHERE NOT pg_is_in_recovery()`
 
-const markSQL = "/* mark */ UPDATE holder SET mark = $1, marked_by = " + bornSQL +
-	" WHERE mark < $1"
+const markSQL = "/* write_epoch */ UPDATE cluster_owner SET epoch = $1, epoch_written_by = " + bornSQL +
+	" WHERE epoch < $1"
 
 func (db *database) find(ctx context.Context, conn *pgconn.PgConn) (f found, err error) {
 	f.Address, f.Live = conn.Conn().RemoteAddr().String(), true

@@ -43,26 +43,26 @@ const (
 // anew each time, without the conditions that the arguments make true, and reads the index alone if
 // that has all other columns. When the time of a scheduled message has come, it counts as queued,
 // though nobody writes that down (see message.State.StatusAt).
-const listSQL = `/* list */ SELECT id, selected, last FROM (SELECT id, row_number() OVER () = $10 AS last,
+const listSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id, row_number() OVER () = $10 AS is_last,
 		coalesce((cardinality($2::text[]) = 0 OR status = ANY($2)
 				AND CASE WHEN status = 'scheduled' AND scheduled_at <= $3 THEN 'queued' ELSE status END = $2[1])
 			AND ($4 = '' OR channel = $4)
-			AND ($5 = '' OR CASE WHEN $12 THEN lower($5) = ANY(string_to_array(copied_to, ' '))
+			AND ($5 = '' OR CASE WHEN $12 THEN lower($5) = ANY(string_to_array(cc_bcc, ' '))
 				ELSE lower(recipient) = lower($5) END)
 			AND ($6 = '' OR client_ref = $6) AND NOT ($7 AND derived)
 			AND ($14 = '' OR strpos(lower(client_ref), lower($14)) > 0
 				OR strpos(lower(recipient), lower($14)) > 0)
 			AND NOT ($15 AND derived AND event IS NULL)
 			AND ($13::uuid IS NULL OR event = $13), false) AS selected
-	FROM (SELECT id, status, scheduled_at, channel, recipient, client_ref, derived, event, copied_to FROM messages
-		WHERE ($1 = '' OR account = $1) AND id >= $8 AND id < $9 AND %s ORDER BY id DESC LIMIT $10) newest) looked
-	WHERE selected OR last LIMIT $11`
+	FROM (SELECT id, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc FROM messages
+		WHERE ($1 = '' OR account = $1) AND id >= $8 AND id < $9 AND %s ORDER BY id DESC LIMIT $10) newest) examined
+	WHERE selected OR is_last LIMIT $11`
 
 // sourceOf returns the condition of the smallest index that has all messages of a query.
 func sourceOf(q *message.Query) string {
 	switch {
 	case q.Copied:
-		return "copied_to IS NOT NULL"
+		return "cc_bcc IS NOT NULL"
 	case q.ClientRef != "":
 		return "client_ref = $6"
 	case q.To != "":
@@ -91,7 +91,7 @@ func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, e
 			return err
 		}
 		page.Records, err = query(ctx, s.logger, conn, scanRecord,
-			"/* listed */ SELECT "+columns+" FROM messages WHERE id = ANY($1) ORDER BY id DESC", ids)
+			"/* read_page */ SELECT "+columns+" FROM messages WHERE id = ANY($1) ORDER BY id DESC", ids)
 		return err
 	})
 	return page, err
@@ -150,13 +150,13 @@ func seqRange(from, to uint64) (int64, int64) {
 
 // countSQL counts the messages by an index, and then reads only those that are not at their end.
 // There are two kinds of these, and each has an index of its own.
-const countSQL = `/* count */ SELECT stored, stored - open FROM
+const countSQL = `/* count */ SELECT stored, stored - pending FROM
 	(SELECT count(DISTINCT seq) AS stored FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) s,
-	(SELECT count(DISTINCT seq) AS open FROM (
+	(SELECT count(DISTINCT seq) AS pending FROM (
 		SELECT seq FROM messages
 			WHERE status IN ('accepted', 'scheduled', 'queued', 'sending') AND node = $1 AND seq BETWEEN $2 AND $3
 		UNION ALL SELECT seq FROM messages
-			WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND node = $1 AND seq BETWEEN $2 AND $3) o) open`
+			WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND node = $1 AND seq BETWEEN $2 AND $3) o) p`
 
 func (s *Store) Count(
 	ctx context.Context, node uint16, from, to uint64,
@@ -168,22 +168,22 @@ func (s *Store) Count(
 
 // missingSQL finds the gaps between the numbers that are there, and lists up to $4 numbers of each
 // gap.
-const missingSQL = `/* missing */ SELECT generate_series(seq + 1, least(last, seq + $4)) AS missing FROM (
-		SELECT seq, lead(seq - 1, 1, $3) OVER (ORDER BY seq) AS last FROM (SELECT $2::bigint - 1 AS seq
-			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) there) gaps
-	WHERE last > seq ORDER BY missing LIMIT $4`
+const missingSQL = `/* find_missing */ SELECT generate_series(seq + 1, least(gap_end, seq + $4)) AS missing FROM (
+		SELECT seq, lead(seq - 1, 1, $3) OVER (ORDER BY seq) AS gap_end FROM (SELECT $2::bigint - 1 AS seq
+			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) present) gaps
+	WHERE gap_end > seq ORDER BY missing LIMIT $4`
 
 func (s *Store) Missing(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) ([]uint64, error) {
 	first, last := seqRange(from, to)
-	return ask(ctx, s.database, "missing", pgx.RowTo[uint64], missingSQL, int32(node), first, last, int64(limit))
+	return ask(ctx, s.database, "find_missing", pgx.RowTo[uint64], missingSQL, int32(node), first, last, int64(limit))
 }
 
 // firstSinceSQL uses that a node's ids and numbers rise together. It first asks for the node's
 // oldest and newest message: if the node has joined or fallen silent since, a search by id would
 // read all that other nodes have stored.
-const firstSinceSQL = `/* first since */
+const firstSinceSQL = `/* first_seq_since */
 	SELECT seq FROM (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq LIMIT 1) oldest WHERE id >= $2
 	UNION ALL (SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND id >= $2
 		AND (SELECT id >= $2 FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC LIMIT 1) ORDER BY id LIMIT 1)
@@ -192,19 +192,19 @@ const firstSinceSQL = `/* first since */
 func (s *Store) FirstSince(
 	ctx context.Context, node uint16, t time.Time,
 ) (first uint64, err error) {
-	err = s.row(ctx, "first since", firstSinceSQL, []any{int32(node), message.FirstID(t)}, &first)
+	err = s.row(ctx, "first_seq_since", firstSinceSQL, []any{int32(node), message.FirstID(t)}, &first)
 	return first, err
 }
 
-const issuedSQL = `/* issued */ (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC, id DESC LIMIT 1)
-	UNION ALL (SELECT last, until FROM dropped_numbers WHERE node = $1 ORDER BY until DESC, first DESC LIMIT 1)
+const issuedSQL = `/* last_seq */ (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC, id DESC LIMIT 1)
+	UNION ALL (SELECT last_seq, id_upper_bound FROM dropped_seq_ranges WHERE node = $1 ORDER BY id_upper_bound DESC, first_seq DESC LIMIT 1)
 	UNION ALL SELECT 0, '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC, 2 LIMIT 1`
 
 // Issued returns the highest number of a node's messages that the database ever had, and the
 // message's id. If retention has deleted the message, it is a later id. Zero means that there was
 // none.
 func (s *Store) Issued(ctx context.Context, node uint16) (last message.Issued, err error) {
-	err = s.row(ctx, "issued", issuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
+	err = s.row(ctx, "last_seq", issuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
 	return last, err
 }
 
@@ -226,14 +226,14 @@ func (c *Claim) targets() []any {
 	return []any{(*zeronull.UUID)(&c.ID), (*zeronull.UUID)(&c.Fingerprint)}
 }
 
-const claimedSQL = `/* claimed */ SELECT id, fingerprint
-	FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS asked (account, key, n)
-	LEFT JOIN claims c ON c.account = asked.account AND c.key = asked.key AND accepted_at > $3 ORDER BY n`
+const claimedSQL = `/* find_claims */ SELECT id, fingerprint
+	FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS wanted (account, key, n)
+	LEFT JOIN claims c ON c.account = wanted.account AND c.key = wanted.key AND accepted_at > $3 ORDER BY n`
 
 // Claimed returns which messages have the idempotency keys of accounts: another node may have
 // accepted them.
 func (s *Store) Claimed(ctx context.Context, accounts, keys []string) ([]Claim, error) {
-	return ask(ctx, s.database, "claimed", func(row pgx.CollectableRow) (c Claim, err error) {
+	return ask(ctx, s.database, "find_claims", func(row pgx.CollectableRow) (c Claim, err error) {
 		err = row.Scan(c.targets()...)
 		return c, err
 	}, claimedSQL, accounts, keys, time.Now().Add(-s.Tuning().IdempotencyTTL))

@@ -91,7 +91,7 @@ func testLostAnswers(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatalf("insert: %v", err)
 	}
 	batch = w.n.letters(10)
-	f.waits.Store(ptr("/* follow */")) // is sent with the commit
+	f.waits.Store(ptr("/* insert_usage_and_deliveries */")) // is sent with the commit
 	var down *sink.Down
 	if err := insert(); !errors.As(err, &down) || !down.Undecided {
 		t.Errorf("insert without an answer: error %v, want undecided", err)
@@ -115,7 +115,7 @@ func testLostAnswers(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatalf("record: %v", err)
 	}
 	changes = changes[5:]
-	f.waits.Store(ptr("/* follow */")) // is sent with the commit
+	f.waits.Store(ptr("/* insert_usage_and_deliveries */")) // is sent with the commit
 	told = again.Load()
 	if err := record(); !errors.As(err, &down) || !down.Undecided {
 		t.Errorf("record without an answer: error %v, want undecided", err)

@@ -316,7 +316,7 @@ func TestReadOnly(t *testing.T) {
 		if _, err := w.Insert(context.Background(), batch); !errors.As(err, &down) {
 			t.Errorf("insert: error %v, want down", err)
 		}
-		if w.number(t, "SELECT count(*) FROM messages WHERE refused IS NOT NULL") != 0 {
+		if w.number(t, "SELECT count(*) FROM messages WHERE rejected_payload IS NOT NULL") != 0 {
 			t.Errorf("rows were set aside because the server is read-only")
 		}
 		w.pg.ExecSQL("ALTER SYSTEM RESET default_transaction_read_only")

@@ -252,7 +252,7 @@ func TestSilence(t *testing.T) {
 		w := newWorld(t, func(c *Config) { c.Node = 1 })
 		w.owner.beating.Lock() // of the store's own steps
 		defer w.owner.beating.Unlock()
-		w.exec(t, "INSERT INTO queues (made_by, node, home, owner, timeout_ms) VALUES (2, 2, 'node-2', $1, 5000)", [16]byte{1})
+		w.exec(t, "INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms) VALUES (2, 2, 'node-2', $1, 5000)", [16]byte{1})
 		conn := connect(t, w.url)
 		look := func(after time.Duration) int {
 			for queue, s := range w.owner.seen { // as if it was longer ago
@@ -271,7 +271,7 @@ func TestSilence(t *testing.T) {
 		}{{0, false, 0}, {time.Hour, false, 0}, {5 * time.Second, false, 0}, {5 * time.Second, true, 0}, {5 * time.Second, false, 0},
 			{5 * time.Second, false, 0}, {5 * time.Second, false, 0}, {4 * time.Second, false, 0}, {2 * time.Second, false, 1}} {
 			if step.beat {
-				w.exec(t, "UPDATE queues SET beat = beat + 1 WHERE node = 2")
+				w.exec(t, "UPDATE queues SET heartbeat = heartbeat + 1 WHERE node = 2")
 			}
 			if got := look(step.after); got != step.want {
 				t.Errorf("step %d: %d taken over, want %d", i, got, step.want)

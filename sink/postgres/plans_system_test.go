@@ -59,7 +59,7 @@ func (w *world) fill(t *testing.T) {
 	insert(*finished/5, "'queued', NULL")
 	w.exec(t, `INSERT INTO deliveries SELECT id, $1, 2, CASE WHEN seq % 2 = 0 THEN '-infinity' ELSE now() + seq * interval '1 h' END, account, 'webhook:a.example:443', false, now() + seq * interval '1 h'
 		FROM messages WHERE status = 'queued'`, w.Owned().Queues[0])
-	w.exec(t, `INSERT INTO reports (channel, provider_id, status, at) SELECT 'whatsapp', 'wamid.foreign' || i, 'delivered', now() FROM generate_series(1, $1::int) i`, *finished/5)
+	w.exec(t, `INSERT INTO reports (channel, provider_id, status, reported_at) SELECT 'whatsapp', 'wamid.foreign' || i, 'delivered', now() FROM generate_series(1, $1::int) i`, *finished/5)
 	w.exec(t, "INSERT INTO suppressions SELECT 'big', '+4930' || i, 'bounce', now() FROM generate_series(1, $1::int) i", *finished/5)
 	w.exec(t, `INSERT INTO usage SELECT account, accepted_at::date, channel, status, count(*) FROM messages WHERE NOT derived GROUP BY 1, 2, 3, 4 ON CONFLICT DO NOTHING`)
 }

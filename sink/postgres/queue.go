@@ -12,23 +12,23 @@ import (
 	"forebay/wal/message"
 )
 
-const deliveryColumns = "id, queue, destination, expires - now()" // those that collectDeliveries reads
+const deliveryColumns = "id, queue, destination, expires_at - now()" // those that collectDeliveries reads
 
 // scanSQL finds the flows that follow a given one: it goes from one to the next by the index.
-const scanSQL = `/* scan */ WITH RECURSIVE flow AS (
-		(SELECT account, destination, tried, 1 AS n FROM deliveries
-			WHERE queue = $1 AND priority = $2 AND due = '-infinity' AND (account, destination, tried) > ($3, $4, $5)
-			ORDER BY account, destination, tried LIMIT 1)
+const scanSQL = `/* scan_queue */ WITH RECURSIVE flow AS (
+		(SELECT account, destination, attempted, 1 AS n FROM deliveries
+			WHERE queue = $1 AND priority = $2 AND due_at = '-infinity' AND (account, destination, attempted) > ($3, $4, $5)
+			ORDER BY account, destination, attempted LIMIT 1)
 		UNION ALL
-		SELECT next.account, next.destination, next.tried, flow.n + 1 FROM flow CROSS JOIN LATERAL (
-			SELECT account, destination, tried FROM deliveries
-			WHERE queue = $1 AND priority = $2 AND due = '-infinity'
-				AND (account, destination, tried) > (flow.account, flow.destination, flow.tried)
-			ORDER BY account, destination, tried LIMIT 1) next WHERE flow.n < $6)
-	SELECT account, destination, tried FROM flow ORDER BY n`
+		SELECT next.account, next.destination, next.attempted, flow.n + 1 FROM flow CROSS JOIN LATERAL (
+			SELECT account, destination, attempted FROM deliveries
+			WHERE queue = $1 AND priority = $2 AND due_at = '-infinity'
+				AND (account, destination, attempted) > (flow.account, flow.destination, flow.attempted)
+			ORDER BY account, destination, attempted LIMIT 1) next WHERE flow.n < $6)
+	SELECT account, destination, attempted FROM flow ORDER BY n`
 
 func (s *Store) Scan(ctx context.Context, after sink.Flow, limit int) ([]sink.Flow, error) {
-	return ask(ctx, s.database, "scan", func(row pgx.CollectableRow) (sink.Flow, error) {
+	return ask(ctx, s.database, "scan_queue", func(row pgx.CollectableRow) (sink.Flow, error) {
 		flow := after
 		err := row.Scan(&flow.Account, &flow.Destination, &flow.Tried)
 		return flow, err
@@ -38,14 +38,14 @@ func (s *Store) Scan(ctx context.Context, after sink.Flow, limit int) ([]sink.Fl
 // readSQL reads on in many flows at once. The index has them one after the other, and in each it
 // goes on from a place. With a condition on the flow itself, the server might go through the ids of
 // all flows.
-const readSQL = `/* read on */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
-			unnest($3::text[]) AS account, unnest($4::text[]) AS destination, unnest($5::bool[]) AS tried,
-			unnest($6::uuid[]) AS after, unnest($7::int4[]) AS n, generate_subscripts($1::int4[], 1) AS place) flow
-	CROSS JOIN LATERAL (SELECT id, queue, expires, account AS a, destination AS d, tried AS t FROM deliveries
-		WHERE queue = flow.q AND priority = flow.p AND due = '-infinity'
-			AND (account, destination, tried, id) > (flow.account, flow.destination, flow.tried, flow.after)
-		ORDER BY account, destination, tried, id LIMIT flow.n) head
-	WHERE a = flow.account AND d = flow.destination AND t = flow.tried ORDER BY place, id`
+const readSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
+			unnest($3::text[]) AS account, unnest($4::text[]) AS destination, unnest($5::bool[]) AS attempted,
+			unnest($6::uuid[]) AS after, unnest($7::int4[]) AS n, generate_subscripts($1::int4[], 1) AS ordinal) flow
+	CROSS JOIN LATERAL (SELECT id, queue, expires_at, account AS a, destination AS d, attempted AS t FROM deliveries
+		WHERE queue = flow.q AND priority = flow.p AND due_at = '-infinity'
+			AND (account, destination, attempted, id) > (flow.account, flow.destination, flow.attempted, flow.after)
+		ORDER BY account, destination, attempted, id LIMIT flow.n) first_rows
+	WHERE a = flow.account AND d = flow.destination AND t = flow.attempted ORDER BY ordinal, id`
 
 func (s *Store) Read(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery, error) {
 	if len(from) == 0 {
@@ -58,20 +58,20 @@ func (s *Store) Read(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery,
 		queues[i], lanes[i], limits[i], after[i] = c.Queue, int32(c.Lane), int32(c.Limit), c.After
 		accounts[i], destinations[i], tried[i] = c.Account, c.Destination, c.Tried
 	}
-	return s.readDeliveries(ctx, "read on", readSQL, queues, lanes, accounts, destinations, tried, after, limits)
+	return s.readDeliveries(ctx, "read_queue", readSQL, queues, lanes, accounts, destinations, tried, after, limits)
 }
 
 func (s *Store) Expired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
-	return s.readDeliveries(ctx, "expired", "/* expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
-		CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE queue = q AND expires <= now() ORDER BY expires LIMIT $2) d
-		ORDER BY expires LIMIT $2`, s.Owned().Queues, limit)
+	return s.readDeliveries(ctx, "list_expired", "/* list_expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
+		CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE queue = q AND expires_at <= now() ORDER BY expires_at LIMIT $2) d
+		ORDER BY expires_at LIMIT $2`, s.Owned().Queues, limit)
 }
 
 func (s *Store) Waiting(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
 	for after := (message.ID{}); ; {
-		found, err := s.readDeliveries(ctx, "waiting", "/* waiting */ SELECT "+deliveryColumns+` FROM deliveries
+		found, err := s.readDeliveries(ctx, "list_pending", "/* list_pending */ SELECT "+deliveryColumns+` FROM deliveries
 			WHERE queue = ANY($1) AND account = $2 AND id > $3 ORDER BY id LIMIT 500`, s.Owned().Queues, account, after)
 		if err != nil || len(found) == 0 {
 			return err
@@ -85,11 +85,11 @@ func (s *Store) Waiting(
 
 func (s *Store) Find(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
 	var node int32
-	err := s.row(ctx, "find", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1", []any{id}, &node)
+	err := s.row(ctx, "find_delivery", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1", []any{id}, &node)
 	if err != nil {
 		return nil, 0, err
 	}
-	found, err := s.readDeliveries(ctx, "find", "/* find */ SELECT "+deliveryColumns+" FROM deliveries WHERE id = $1", id)
+	found, err := s.readDeliveries(ctx, "find_delivery", "/* find_delivery */ SELECT "+deliveryColumns+" FROM deliveries WHERE id = $1", id)
 	if err != nil || len(found) == 0 {
 		return nil, 0, cmp.Or(err, sink.ErrNotFound)
 	}
@@ -156,7 +156,7 @@ func (s *Store) readMessages(
 ) (map[message.ID]*message.Record, error) {
 	// By a list of ids, the planner can leave most partitions out.
 	records, err := query(ctx, s.logger, conn, scanRecord,
-		"/* read messages */ SELECT "+recordColumns+" FROM messages WHERE id = ANY($1)", ids)
+		"/* read_messages */ SELECT "+recordColumns+" FROM messages WHERE id = ANY($1)", ids)
 	if err != nil {
 		return nil, err
 	}
@@ -185,23 +185,23 @@ func (s *Store) readMessages(
 
 // backlogSQL counts the deliveries in up to a thousand pages of the table, some 90,000. If there
 // are more pages, it estimates the whole by these.
-const backlogSQL = `/* backlog */ SELECT queue, node, made_by, service, (ready * pages)::int8, (later * pages)::int8 FROM (
-		SELECT queue, split_part(destination, '/', 1) AS service, count(*) FILTER (WHERE due = '-infinity') AS ready,
-			count(*) FILTER (WHERE due > '-infinity') AS later
+const backlogSQL = `/* count_backlog */ SELECT queue, node, created_by, provider, (ready * factor)::int8, (deferred * factor)::int8 FROM (
+		SELECT queue, split_part(destination, '/', 1) AS provider, count(*) FILTER (WHERE due_at = '-infinity') AS ready,
+			count(*) FILTER (WHERE due_at > '-infinity') AS deferred
 		FROM deliveries TABLESAMPLE SYSTEM (least(100, 1e5 * 8192 / greatest(pg_relation_size('deliveries'), 1))) REPEATABLE (1)
 		GROUP BY 1, 2) waiting
-	JOIN queues USING (queue) CROSS JOIN (SELECT greatest(1, pg_relation_size('deliveries') / 8192e3) AS pages) size
-	ORDER BY queue, service`
+	JOIN queues USING (queue) CROSS JOIN (SELECT greatest(1, pg_relation_size('deliveries') / 8192e3) AS factor) size
+	ORDER BY queue, provider`
 
 func (s *Store) Backlog(ctx context.Context) ([]sink.Backlog, error) {
-	return ask(ctx, s.database, "backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
+	return ask(ctx, s.database, "count_backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
 }
 
 // dueSQL finds the deliveries of this process that are due next, by the index: in each lane of each
 // queue.
-const dueSQL = `/* due */ SELECT id, due - now() FROM queues q CROSS JOIN generate_series(0, 3) lane CROSS JOIN LATERAL (
-		SELECT id, due FROM deliveries WHERE queue = q.queue AND priority = lane AND due > '-infinity' ORDER BY due LIMIT $2) d
-	WHERE owner = $1 ORDER BY due LIMIT $2`
+const dueSQL = `/* list_due */ SELECT id, due_at - now() FROM queues q CROSS JOIN generate_series(0, 3) p CROSS JOIN LATERAL (
+		SELECT id, due_at FROM deliveries WHERE queue = q.queue AND priority = p AND due_at > '-infinity' ORDER BY due_at LIMIT $2) d
+	WHERE owner = $1 ORDER BY due_at LIMIT $2`
 
 type due struct {
 	ID message.ID
@@ -210,10 +210,10 @@ type due struct {
 
 // startSQL has scheduled messages queued, and then wakeSQL makes their deliveries ready, if this
 // process still owns their queue. Here, too, messages are locked before deliveries.
-const startSQL = `/* begin scheduled */ UPDATE messages SET status = 'queued', next_attempt_at = NULL, hold_reason = NULL
+const startSQL = `/* queue_scheduled */ UPDATE messages SET status = 'queued', next_attempt_at = NULL, hold_reason = NULL
 	WHERE id = ANY($1) AND status = 'scheduled' RETURNING id`
 
-var wakeSQL = `/* wake */ UPDATE deliveries d SET due = '-infinity' WHERE id = ANY($1) AND due > '-infinity' AND due <= now()
+var wakeSQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' WHERE id = ANY($1) AND due_at > '-infinity' AND due_at <= now()
 	AND ` + ownQueue("$2") + " RETURNING " + deliveryColumns
 
 // Wake implements sink.Queue. One list says what is due and what comes next: the first delivery in
@@ -221,7 +221,7 @@ var wakeSQL = `/* wake */ UPDATE deliveries d SET due = '-infinity' WHERE id = A
 func (s *Store) Wake(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
-	first, err := ask(ctx, s.database, "due", pgx.RowToStructByPos[due], dueSQL, s.id, limit+1)
+	first, err := ask(ctx, s.database, "list_due", pgx.RowToStructByPos[due], dueSQL, s.id, limit+1)
 	var ids []message.ID
 	for _, d := range first {
 		if d.In <= 0 && len(ids) < limit {
@@ -250,7 +250,7 @@ func (s *Store) Wake(
 func (s *Store) makeReady(
 	ctx context.Context, ids []message.ID,
 ) (ready []*sink.Delivery, err error) {
-	err = s.transact(ctx, "wake", func(ctx context.Context, tx *transaction) error {
+	err = s.transact(ctx, "mark_ready", func(ctx context.Context, tx *transaction) error {
 		begun, err := query(ctx, s.logger, tx.Conn, pgx.RowTo[message.ID], startSQL, ids)
 		if err != nil {
 			return err

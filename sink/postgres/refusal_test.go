@@ -70,13 +70,13 @@ func testOneRule(t *testing.T, w *world, account, rule, drop string, keyed bool)
 	if e == nil || e.Code != "store_refused" || e.Category != "store" || e.Retryable || strings.Contains(e.Message, "no_secrets") {
 		t.Errorf("error for the client = %+v", e)
 	}
-	if n := w.number(t, "SELECT count(*) FROM messages WHERE refused IS NOT NULL AND body IS NULL AND account = $1", account); n != 4 {
+	if n := w.number(t, "SELECT count(*) FROM messages WHERE rejected_payload IS NOT NULL AND body IS NULL AND account = $1", account); n != 4 {
 		t.Errorf("%d rows without their texts, want 4", n)
 	}
 	if log := w.log.String(); !strings.Contains(log, "no_secrets") || strings.Contains(log, "private") {
 		t.Errorf("the log does not name the rule, or quotes the message:\n%s", log)
 	}
-	if n := w.number(t, "SELECT count(*) FROM claims WHERE account = $1 AND id IN (SELECT id FROM messages WHERE refused IS NOT NULL)", account); n != 0 {
+	if n := w.number(t, "SELECT count(*) FROM claims WHERE account = $1 AND id IN (SELECT id FROM messages WHERE rejected_payload IS NOT NULL)", account); n != 0 {
 		t.Errorf("%d refused messages hold their key", n)
 	}
 	page, err := w.List(context.Background(), message.Query{Account: account, Status: message.Failed, Limit: 3})
@@ -182,7 +182,7 @@ func testSpoiledRows(t *testing.T, pg *sinktest.Postgres) {
 		changes = append(changes, sink.Change{Delivery: &sink.Delivery{Record: sent[i]}, State: state})
 		reports = append(reports, message.Report{Channel: message.ChannelWebhook, ProviderID: state.ProviderID, Status: message.Delivered, At: time.Now()})
 	}
-	w.exec(t, "INSERT INTO reports (channel, provider_id, status, at) VALUES ('webhook', 'provider 1', 'odd', now())")
+	w.exec(t, "INSERT INTO reports (channel, provider_id, status, reported_at) VALUES ('webhook', 'provider 1', 'odd', now())")
 	refuse := func(id message.ID) {
 		w.exec(t, sinktest.DropTriggerSQL("refuse"))
 		w.exec(t, fmt.Sprintf("CREATE TRIGGER refuse BEFORE UPDATE ON messages FOR EACH ROW WHEN (OLD.id = '%s') EXECUTE FUNCTION refuse()", id))

@@ -31,7 +31,7 @@ func (s *Store) Report(ctx context.Context, reports []message.Report) error {
 		return nil
 	}
 	err := halve(valid, func(some []report) error {
-		return s.do(ctx, "keep reports", func(ctx context.Context, conn *pgx.Conn) error {
+		return s.do(ctx, "insert_reports", func(ctx context.Context, conn *pgx.Conn) error {
 			rows := pgx.CopyFromSlice(len(some), func(i int) ([]any, error) { return some[i].values(), nil })
 			_, err := conn.CopyFrom(ctx, pgx.Identifier{"reports"}, reportColumns, rows)
 			return err
@@ -69,7 +69,7 @@ type report struct {
 	message.Report
 }
 
-var reportColumns = []string{"channel", "provider_id", "id", "status", "at", "error"}
+var reportColumns = []string{"channel", "provider_id", "message_id", "status", "reported_at", "error"}
 
 // values are the places in r of the reportColumns.
 func (r *report) values() []any {
@@ -88,7 +88,7 @@ func (s *Store) hear(ctx context.Context, sought []report) error {
 }
 
 func (s *Store) merge(ctx context.Context, sought []report) error {
-	return s.transact(ctx, "merge reports", func(ctx context.Context, tx *transaction) error {
+	return s.transact(ctx, "merge_reports", func(ctx context.Context, tx *transaction) error {
 		kept, err := s.findReports(ctx, tx.Conn, sought)
 		if err != nil || len(kept) == 0 {
 			return err
@@ -118,7 +118,7 @@ func (s *Store) merge(ctx context.Context, sought []report) error {
 		if _, err = tx.change(ctx, changes); err != nil || len(merged) == 0 {
 			return err
 		}
-		_, err = tx.Exec(ctx, "/* drop reports */ DELETE FROM reports WHERE number = ANY($1)", merged)
+		_, err = tx.Exec(ctx, "/* delete_reports */ DELETE FROM reports WHERE report_id = ANY($1)", merged)
 		return err
 	})
 }
@@ -146,8 +146,8 @@ func (s *Store) findReports(
 	kept, err := query(ctx, s.logger, conn, func(row pgx.CollectableRow) (r report, err error) {
 		err = row.Scan(append([]any{&r.number}, r.values()...)...)
 		return r, err
-	}, `/* find reports */ SELECT number, channel, provider_id, id, status, at, error FROM reports
-		WHERE number = ANY(ARRAY(SELECT number FROM reports WHERE id = ANY($1) UNION ALL SELECT number FROM reports
+	}, `/* find_reports */ SELECT report_id, channel, provider_id, message_id, status, reported_at, error FROM reports
+		WHERE report_id = ANY(ARRAY(SELECT report_id FROM reports WHERE message_id = ANY($1) UNION ALL SELECT report_id FROM reports
 			WHERE left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))))`, ids, providers)
 	slices.SortFunc(kept, func(a, b report) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.Status, b.Status)) })
 	return kept, err
@@ -156,7 +156,7 @@ func (s *Store) findReports(
 func (s *Store) Named(
 	ctx context.Context, c message.Channel, names ...string,
 ) ([]message.Record, error) {
-	return ask(ctx, s.database, "named", scanRecord, "/* named */ SELECT "+recordColumns+` FROM messages
+	return ask(ctx, s.database, "find_by_provider_id", scanRecord, "/* find_by_provider_id */ SELECT "+recordColumns+` FROM messages
 		WHERE provider_id IS NOT NULL AND channel = $1 AND provider_id = ANY($2)
 		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))`, c.String(), names)
 }
@@ -170,7 +170,7 @@ func (s *Store) findReported(
 	if len(providers) == 0 {
 		return ids, nil
 	}
-	found, err := query(ctx, s.logger, conn, pgx.RowTo[message.ID], `/* find reported */ SELECT id FROM messages
+	found, err := query(ctx, s.logger, conn, pgx.RowTo[message.ID], `/* find_reported */ SELECT id FROM messages
 		WHERE provider_id IS NOT NULL
 		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($1::text[]) p))`, providers)
 	return append(ids, found...), err
@@ -231,7 +231,7 @@ func wordless(s message.State) message.State {
 // record writes changes in one transaction. Messages that have another status than expected are
 // read, and the change is merged into the state that they have.
 func (s *Store) record(ctx context.Context, changes []sink.Change) error {
-	return s.transact(ctx, "record", func(ctx context.Context, tx *transaction) error {
+	return s.transact(ctx, "record_outcomes", func(ctx context.Context, tx *transaction) error {
 		others, err := tx.change(ctx, changes)
 		if err != nil || len(others) == 0 {
 			return err
@@ -260,7 +260,7 @@ func (s *Store) record(ctx context.Context, changes []sink.Change) error {
 func (s *Store) Unreported(
 	ctx context.Context, t time.Time, limit int,
 ) ([]message.Record, error) {
-	given, err := ask(ctx, s.database, "unreported", scanRecord, "/* unreported */ SELECT "+recordColumns+` FROM messages
+	given, err := ask(ctx, s.database, "list_unreported", scanRecord, "/* list_unreported */ SELECT "+recordColumns+` FROM messages
 		WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND sent_at < $1 ORDER BY sent_at LIMIT $2`, t, limit)
 	if err != nil || len(given) == 0 {
 		return nil, err
@@ -283,7 +283,7 @@ func (s *Store) Suppress(ctx context.Context, list []message.Suppression, most i
 			return err
 		}
 		n := 0
-		const sql = "/* listed */ SELECT entries FROM suppression_counts WHERE account = $1"
+		const sql = "/* count_suppressions */ SELECT entries FROM suppression_counts WHERE account = $1"
 		err = tx.QueryRow(ctx, sql, list[0].Account).Scan(&n)
 		if err == nil && n > most {
 			err = &answerError{message.ErrListFull}

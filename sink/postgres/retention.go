@@ -22,7 +22,7 @@ import (
 // later.
 func (db *database) maintain(ctx context.Context) {
 	_ = retry.Repeat(ctx, 0, time.Minute, func() {
-		err := errors.Join(db.do(ctx, "create partitions", db.prepareDays), db.sumUsage(ctx))
+		err := errors.Join(db.do(ctx, "create_partitions", db.prepareDays), db.sumUsage(ctx))
 		now, errClock := db.sureOf(ctx, time.Now())
 		if errClock == nil {
 			err = errors.Join(err, db.dropPartitions(ctx, now), db.dropRows(ctx, now))
@@ -36,7 +36,7 @@ func (db *database) maintain(ctx context.Context) {
 // sureOf returns the earlier one of now and the database's time: a clock that is ahead must not
 // delete what all nodes have.
 func (db *database) sureOf(ctx context.Context, now time.Time) (sure time.Time, err error) {
-	err = db.row(ctx, "read the clock", "/* clock */ SELECT least(now(), $1)", []any{now}, &sure)
+	err = db.row(ctx, "read_clock", "/* read_clock */ SELECT least(now(), $1)", []any{now}, &sure)
 	return sure, err
 }
 
@@ -116,10 +116,10 @@ func (db *database) prepareDay(ctx context.Context, conn *pgx.Conn, d day) error
 
 // partitionsSQL lists the partitions, the oldest first. An operator's own may have no bounds, or
 // end within a day.
-const partitionsSQL = `/* partitions */ SELECT name, (regexp_match(bounds, $$FROM \('([^']*)$$))[1]::uuid,
+const partitionsSQL = `/* list_partitions */ SELECT name, (regexp_match(bounds, $$FROM \('([^']*)$$))[1]::uuid,
 		(regexp_match(bounds, $$TO \('([^']*)$$))[1]::uuid
 	FROM (SELECT c.relname::text AS name, pg_get_expr(c.relpartbound, c.oid) AS bounds FROM pg_inherits i
-		JOIN pg_class c ON c.oid = i.inhrelid WHERE i.inhparent = 'messages'::regclass) parts
+		JOIN pg_class c ON c.oid = i.inhrelid WHERE i.inhparent = 'messages'::regclass) partitions
 	WHERE bounds <> 'DEFAULT' ORDER BY 2 NULLS FIRST`
 
 func scanPartition(row pgx.CollectableRow) (p partition, err error) {
@@ -136,7 +136,7 @@ func scanPartition(row pgx.CollectableRow) (p partition, err error) {
 // counts, too.
 func (db *database) Kept(ctx context.Context) (time.Time, error) {
 	var dropped message.ID
-	err := db.row(ctx, "last dropped", `/* last dropped */ SELECT until FROM dropped_numbers
+	err := db.row(ctx, "read_retention_cutoff", `/* read_retention_cutoff */ SELECT id_upper_bound FROM dropped_seq_ranges
 		UNION ALL SELECT '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC LIMIT 1`, nil, &dropped)
 	return max(dayOf(dropped), dayAt(sink.Retained(db.Tuning().Retention))).begin(), err
 }
@@ -145,14 +145,14 @@ func (db *database) Kept(ctx context.Context) (time.Time, error) {
 // still are.
 func (db *database) dropPartitions(ctx context.Context, now time.Time) error {
 	cutoff := now.Add(-db.Tuning().Retention)
-	all, err := ask(ctx, db, "list partitions", scanPartition, partitionsSQL)
+	all, err := ask(ctx, db, "list_partitions", scanPartition, partitionsSQL)
 	for _, p := range all {
 		if !p.ours() || p.to.begin().After(cutoff) {
 			continue
 		}
 		for at := new(numbered); at != nil; {
 			var next *numbered
-			failed := db.do(ctx, "drop partition", func(ctx context.Context, conn *pgx.Conn) (err error) {
+			failed := db.do(ctx, "drop_partition", func(ctx context.Context, conn *pgx.Conn) (err error) {
 				next, err = db.dropPartition(ctx, conn, p, cutoff, *at)
 				return err
 			})
@@ -168,12 +168,12 @@ func (db *database) dropPartitions(ctx context.Context, now time.Time) error {
 
 // noteNumbersSQL notes the numbers of the next messages in a partition, in runs without gaps, and
 // returns the last number.
-const noteNumbersSQL = `/* note numbers */ WITH part AS (SELECT node, seq FROM %s
+const noteNumbersSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT node, seq FROM %s
 		WHERE seq > 0 AND (node, seq) > ($1, $2) ORDER BY node, seq LIMIT 250000),
-	runs AS (INSERT INTO dropped_numbers AS d SELECT node, '%s', min(seq), max(seq) FROM (
-			SELECT node, seq, seq - dense_rank() OVER (PARTITION BY node ORDER BY seq) AS run FROM part) numbers
-		GROUP BY node, run ON CONFLICT (node, until, first) DO UPDATE SET last = greatest(d.last, excluded.last))
-	SELECT node, seq FROM part ORDER BY node DESC, seq DESC LIMIT 1`
+	ranges AS (INSERT INTO dropped_seq_ranges AS d SELECT node, '%s', min(seq), max(seq) FROM (
+			SELECT node, seq, seq - dense_rank() OVER (PARTITION BY node ORDER BY seq) AS range_key FROM chunk) numbered
+		GROUP BY node, range_key ON CONFLICT (node, id_upper_bound, first_seq) DO UPDATE SET last_seq = greatest(d.last_seq, excluded.last_seq))
+	SELECT node, seq FROM chunk ORDER BY node DESC, seq DESC LIMIT 1`
 
 type numbered struct { // a message, by its number
 	Node int32
@@ -198,7 +198,7 @@ func (db *database) dropPartition(
 	}
 	needed := true
 	if err == nil {
-		err = conn.QueryRow(ctx, "/* late rows */ SELECT EXISTS (SELECT FROM "+p.table+` WHERE stored_at > $1)
+		err = conn.QueryRow(ctx, "/* check_late_rows */ SELECT EXISTS (SELECT FROM "+p.table+` WHERE stored_at > $1)
 			OR EXISTS (SELECT FROM deliveries WHERE id >= $2 AND id < $3 AND queue > 0)`,
 			cutoff, p.from.firstID(), p.to.firstID()).Scan(&needed)
 	}
@@ -221,13 +221,13 @@ func (db *database) dropPartition(
 // dropTextsSQL erases the texts of messages that are at their end, if the plan keeps texts for less
 // time than the rest. The text of an event stays until its deliveries are at theirs: see
 // message.Record.Fanout for their ids.
-var dropTextsSQL = "/* drop texts */ UPDATE messages SET text_until = NULL, " + strings.Join(texts, " = NULL, ") + ` = NULL,
+var dropTextsSQL = "/* expire_texts */ UPDATE messages SET text_expires_at = NULL, " + strings.Join(texts, " = NULL, ") + ` = NULL,
 	attempts = (SELECT json_agg(a::jsonb - 'answer' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n))
 	WHERE id = ANY(ARRAY(SELECT id FROM messages m
-		WHERE text_until <= $1 AND status NOT IN ('accepted', 'scheduled', 'queued', 'sending')
+		WHERE text_expires_at <= $1 AND status NOT IN ('accepted', 'scheduled', 'queued', 'sending')
 			AND (status <> 'stored' OR NOT EXISTS (SELECT FROM deliveries d
 				WHERE d.id BETWEEN (left(m.id::text, 32) || '0000')::uuid AND (left(m.id::text, 32) || 'ffff')::uuid))
-		ORDER BY text_until LIMIT 1000))`
+		ORDER BY text_expires_at LIMIT 1000))`
 
 // eraseSQL does what message.Record.Erased does. It leaves the columns that can't be NULL.
 var eraseSQL = func() string {
@@ -252,7 +252,7 @@ func (db *database) Erase(ctx context.Context, ids []message.ID) error {
 // thousand at a time, so that none holds many locks or runs for long.
 func (db *database) dropRows(ctx context.Context, now time.Time) (err error) {
 	rows := func(table, column string) string {
-		return fmt.Sprintf(`/* drop %[1]s */ DELETE FROM %[1]s WHERE %[2]s <= $1
+		return fmt.Sprintf(`/* expire_%[1]s */ DELETE FROM %[1]s WHERE %[2]s <= $1
 			AND %[2]s <= (SELECT max(%[2]s) FROM (SELECT %[2]s FROM %[1]s ORDER BY %[2]s LIMIT 1000) oldest)`, table, column)
 	}
 	for _, old := range []struct {
@@ -262,7 +262,7 @@ func (db *database) dropRows(ctx context.Context, now time.Time) (err error) {
 		{"usage", rows("usage", "day"), now.Add(-sink.UsageKept - db.Tuning().Retention)}, {"texts", dropTextsSQL, now}} {
 		for deleted := int64(1); deleted > 0; {
 			deleted = 0
-			err = errors.Join(err, db.do(ctx, "drop old "+old.what, func(ctx context.Context, conn *pgx.Conn) error {
+			err = errors.Join(err, db.do(ctx, "expire_"+old.what, func(ctx context.Context, conn *pgx.Conn) error {
 				tag, err := conn.Exec(ctx, old.sql, old.before)
 				deleted = tag.RowsAffected()
 				return err
@@ -299,12 +299,12 @@ func usageArrays(usage map[sink.Usage]int64) []any {
 func (db *database) sumUsage(ctx context.Context) (err error) {
 	const most = 10000
 	for n := int64(most); n == most && err == nil; {
-		err = db.row(ctx, "sum up usage", `/* sum up usage */ WITH taken AS (DELETE FROM usage_changes WHERE number = ANY(ARRAY(
-					SELECT number FROM usage_changes ORDER BY number LIMIT $1 FOR UPDATE SKIP LOCKED)) RETURNING *),
+		err = db.row(ctx, "aggregate_usage", `/* aggregate_usage */ WITH moved AS (DELETE FROM usage_changes WHERE change_id = ANY(ARRAY(
+					SELECT change_id FROM usage_changes ORDER BY change_id LIMIT $1 FOR UPDATE SKIP LOCKED)) RETURNING *),
 				summed AS (INSERT INTO usage AS sums (account, day, channel, status, count)
-					SELECT account, day, channel, status, sum(count) FROM taken GROUP BY 1, 2, 3, 4 ORDER BY 1, 2, 3, 4
+					SELECT account, day, channel, status, sum(count) FROM moved GROUP BY 1, 2, 3, 4 ORDER BY 1, 2, 3, 4
 					ON CONFLICT (account, day, channel, status) DO UPDATE SET count = sums.count + excluded.count)
-				SELECT count(*) FROM taken`, []any{most}, &n)
+				SELECT count(*) FROM moved`, []any{most}, &n)
 	}
 	return err
 }

@@ -111,10 +111,10 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Resu
 }
 
 // droppedSQL finds the messages whose numbers are among those of dropped partitions.
-const droppedSQL = `/* dropped */ SELECT id FROM
-	(SELECT unnest($1::uuid[]) AS id, unnest($2::int4[]) AS node, unnest($3::int8[]) AS seq) asked
-	WHERE seq <= (SELECT last FROM dropped_numbers d WHERE d.node = asked.node AND until > id AND first <= seq
-		ORDER BY until, first DESC LIMIT 1)`
+const droppedSQL = `/* find_dropped */ SELECT id FROM
+	(SELECT unnest($1::uuid[]) AS id, unnest($2::int4[]) AS node, unnest($3::int8[]) AS seq) wanted
+	WHERE seq <= (SELECT last_seq FROM dropped_seq_ranges d WHERE d.node = wanted.node AND id_upper_bound > id AND first_seq <= seq
+		ORDER BY id_upper_bound, first_seq DESC LIMIT 1)`
 
 // withoutDropped returns the entries without those that the store had until retention deleted them.
 // These come again with a log that was away for as long, or with a copy or a backup of one.
@@ -128,7 +128,7 @@ func (s *Store) withoutDropped(ctx context.Context, entries []*entry) ([]*entry,
 	if len(old) == 0 {
 		return entries, nil
 	}
-	gone, err := ask(ctx, s.database, "dropped", pgx.RowTo[message.ID], droppedSQL, arrays(columnsOf("id", "node", "seq"), old)...)
+	gone, err := ask(ctx, s.database, "find_dropped", pgx.RowTo[message.ID], droppedSQL, arrays(columnsOf("id", "node", "seq"), old)...)
 	return slices.DeleteFunc(entries, func(e *entry) bool {
 		e.State, e.outcome = e.fresh, sink.Known // this is the result of those that are left out
 		return slices.Contains(gone, e.ID)
@@ -140,8 +140,8 @@ func (s *Store) withoutDropped(ctx context.Context, entries []*entry) ([]*entry,
 // and how many copies the table took.
 var witnessSQL = func() string {
 	rest := strings.TrimPrefix(recordColumns, "id, ")
-	return "/* witness */ WITH old AS (SELECT " + rest + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
-		"LIMIT 1000) last ORDER BY account IN ($3, ''), id DESC LIMIT 1), " +
+	return "/* probe_insert */ WITH old AS (SELECT " + rest + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
+		"LIMIT 1000) recent ORDER BY account IN ($3, ''), id DESC LIMIT 1), " +
 		"new AS (INSERT INTO messages (id, " + rest + ") SELECT $2::uuid, " + rest + " FROM old RETURNING 1) " +
 		"SELECT (SELECT count(*) FROM old), (SELECT count(*) FROM new)"
 }()
@@ -154,7 +154,7 @@ var witnessSQL = func() string {
 func (s *Store) refuse(ctx context.Context, e *entry, reason string) error {
 	for n, had := 0, 1; n < 20 && had > 0; n++ { // up to 8 years ago
 		now, taken := time.Now(), 0
-		err := s.do(ctx, "witness", func(ctx context.Context, conn *pgx.Conn) error {
+		err := s.do(ctx, "probe_insert", func(ctx context.Context, conn *pgx.Conn) error {
 			before, id := message.FirstID(now.Add(-time.Millisecond<<(2*n))), message.RandomID(now, e.ID.Node(), message.Normal)
 			err := conn.QueryRow(ctx, witnessSQL, before, id, cleaned(e.Account)).Scan(&had, &taken)
 			_, errBack := conn.Exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK") // some rules apply only at a commit
@@ -232,7 +232,7 @@ func (s *Store) makePartitions(ctx context.Context, entries []*entry) {
 		days[dayOf(e.ID)] = true
 	}
 	for d := range days {
-		if err := s.do(ctx, "create partition", func(ctx context.Context, conn *pgx.Conn) error {
+		if err := s.do(ctx, "create_partition", func(ctx context.Context, conn *pgx.Conn) error {
 			return s.prepareDay(ctx, conn, d)
 		}); err != nil {
 			s.logger.Warn("a day has no partition", "day", d.begin().Format(time.DateOnly), "error", err)
@@ -326,8 +326,8 @@ func (s *Store) readKnown(ctx context.Context, entries []*entry) error {
 	if len(known) == 0 {
 		return nil
 	}
-	found, err := ask(ctx, s.database, "read known", scanRecord,
-		"/* known */ SELECT "+outlineColumns+" FROM messages WHERE id = ANY($1) FOR KEY SHARE", slices.Collect(maps.Keys(known)))
+	found, err := ask(ctx, s.database, "read_existing", scanRecord,
+		"/* read_existing */ SELECT "+outlineColumns+" FROM messages WHERE id = ANY($1) FOR KEY SHARE", slices.Collect(maps.Keys(known)))
 	for _, r := range found {
 		known[r.ID].State = r.State
 		delete(known, r.ID)
@@ -344,15 +344,15 @@ func (s *Store) readKnown(ctx context.Context, entries []*entry) error {
 // it is as old as the TTL, by the times at which the messages were accepted. Otherwise its row is
 // written again as it is: so it is returned, and locked until the end. The keys are in order, so
 // that two transactions lock them in the same order.
-const claimSQL = `/* claim */ INSERT INTO claims AS held (account, key, id, fingerprint, accepted_at, expires_at)
+const claimSQL = `/* claim_keys */ INSERT INTO claims AS existing (account, key, id, fingerprint, accepted_at, expires_at)
 	SELECT account, key, id, fingerprint, accepted_at, greatest(accepted_at, now()) + $6::interval FROM (
 		SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS key, unnest($3::uuid[]) AS id,
 			unnest($4::uuid[]) AS fingerprint, unnest($5::timestamptz[]) AS accepted_at) new
 	ORDER BY account, key
 	ON CONFLICT (account, key) DO UPDATE SET (id, fingerprint, accepted_at, expires_at) = (
 		SELECT excluded.id, excluded.fingerprint, excluded.accepted_at, excluded.expires_at
-			WHERE excluded.accepted_at >= held.accepted_at + $6::interval
-		UNION ALL SELECT held.id, held.fingerprint, held.accepted_at, held.expires_at LIMIT 1)
+			WHERE excluded.accepted_at >= existing.accepted_at + $6::interval
+		UNION ALL SELECT existing.id, existing.fingerprint, existing.accepted_at, existing.expires_at LIMIT 1)
 	RETURNING account, key, id, fingerprint`
 
 var claimColumns = columnsOf("account", "idempotency_key", "id", "fingerprint", "accepted_at")

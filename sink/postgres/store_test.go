@@ -77,7 +77,7 @@ func TestBulkInsert(t *testing.T) {
 type statements struct{ atomic.Int64 }
 
 func (n *statements) TraceQueryStart(ctx context.Context, _ *pgx.Conn, q pgx.TraceQueryStartData) context.Context {
-	if strings.HasPrefix(q.SQL, "/* insert */") || strings.HasPrefix(q.SQL, "/* claim */") {
+	if strings.HasPrefix(q.SQL, "/* insert */") || strings.HasPrefix(q.SQL, "/* claim_keys */") {
 		n.Add(1)
 	}
 	return ctx

@@ -121,7 +121,7 @@ func (w *watch) setUp(ctx context.Context, conn *pgx.Conn) error {
 	}
 	if err == nil { // this appliance may have its share in three quarters of the server's connections
 		var share int32
-		err = conn.QueryRow(ctx, `/* share */ SELECT ((current_setting('max_connections')::int
+		err = conn.QueryRow(ctx, `/* connection_limit */ SELECT ((current_setting('max_connections')::int
 			- current_setting('superuser_reserved_connections')::int) * 3 / 4
 			/ greatest(count(DISTINCT node), 1))::int FROM queues`).Scan(&share)
 		w.connections.Store(max(share-1, 1)) // the watch has one
@@ -144,7 +144,7 @@ func (w *watch) setDown(err error) {
 
 // askSQL asks all that the watch wants to know. Its last column is watch.waits.
 const askSQL = `SELECT current_setting('transaction_read_only') = 'on', has_table_privilege('messages', 'INSERT'),
-	clock_timestamp(), $1 = '' OR EXISTS (SELECT FROM holder WHERE holder = $1),
+	clock_timestamp(), $1 = '' OR EXISTS (SELECT FROM cluster_owner WHERE cluster_id = $1),
 	concat_ws(', ', CASE current_setting('fsync') WHEN 'off' THEN 'fsync = off' END,
 		CASE current_setting('full_page_writes') WHEN 'off' THEN 'full_page_writes = off' END),
 	concat(pg_postmaster_start_time(), ' ', 'messages'::regclass::oid),
@@ -355,7 +355,7 @@ func migrate(ctx context.Context, conn *pgx.Conn, steps []migration) (applied in
 func checkServer(ctx context.Context, conn *pgx.Conn) error {
 	var version int
 	var encoding string
-	err := conn.QueryRow(ctx, `/* server */ SELECT current_setting('server_version_num')::int / 10000,
+	err := conn.QueryRow(ctx, `/* server_version */ SELECT current_setting('server_version_num')::int / 10000,
 		current_setting('server_encoding')`).Scan(&version, &encoding)
 	switch {
 	case err != nil:

@@ -1,157 +1,183 @@
--- What the appliance stores. Teams behind it read these tables; nobody but the
--- appliance writes them. The tables are made for some hundred million messages.
+-- Forebay's schema. Other applications may read these tables, but only Forebay writes to them.
+-- The tables are designed for several hundred million messages.
 
--- A range of ids is a range of time, because the first six bytes of an id are
--- its time of acceptance in ms. So the key that makes an insert repeatable is
--- also the one that lets whole days be dropped.
+-- A range of IDs is also a range of time, because the first six bytes of an ID are the time of
+-- acceptance in milliseconds. The primary key therefore serves two purposes: it makes inserts
+-- idempotent, and it is the partition key that lets retention drop whole days.
 CREATE TABLE messages (
-    id              uuid        NOT NULL,
-    seq             bigint      NOT NULL,
-    accepted_at     timestamptz NOT NULL,
-    stored_at       timestamptz NOT NULL,
-    node            integer     NOT NULL,
-    test            boolean     NOT NULL,
-    derived         boolean     NOT NULL,
-    account         text        NOT NULL,
-    channel         text        NOT NULL,
-    priority        text        NOT NULL,
-    status          text        NOT NULL,
-    event           uuid,
-    type            text,
-    recipient       text,
-    copied_to       text,
-    subject         text,
-    body            text,
-    html            text,
-    parts           json,
-    client_ref      text,
-    metadata        json,
-    callback_url    text,
-    idempotency_key text,
-    fingerprint     uuid,
-    trace_parent    text,
-    request_id      text,
-    resend_of       uuid,
-    text_until      timestamptz,
-    send_at         timestamptz,
-    ttl_seconds     integer,
-    scheduled_at    timestamptz,
-    sent_at         timestamptz,
-    delivered_at    timestamptz,
-    read_at         timestamptz,
-    failed_at       timestamptz,
-    next_attempt_at timestamptz,
-    hold_reason     text,
-    provider_id     text,
-    duplicate_of    uuid,
-    error           json,
-    attempts        json,
-    refused         bytea,
+    id               uuid        NOT NULL,
+    seq              bigint      NOT NULL,
+    accepted_at      timestamptz NOT NULL,
+    stored_at        timestamptz NOT NULL,
+    node             integer     NOT NULL,
+    test             boolean     NOT NULL,
+    derived          boolean     NOT NULL,
+    account          text        NOT NULL,
+    channel          text        NOT NULL,
+    priority         text        NOT NULL,
+    status           text        NOT NULL,
+    event            uuid,
+    type             text,
+    recipient        text,
+    cc_bcc           text,
+    subject          text,
+    body             text,
+    html             text,
+    parts            json,
+    client_ref       text,
+    metadata         json,
+    callback_url     text,
+    idempotency_key  text,
+    fingerprint      uuid,
+    trace_parent     text,
+    request_id       text,
+    resend_of        uuid,
+    text_expires_at  timestamptz,
+    send_at          timestamptz,
+    ttl_seconds      integer,
+    scheduled_at     timestamptz,
+    sent_at          timestamptz,
+    delivered_at     timestamptz,
+    read_at          timestamptz,
+    failed_at        timestamptz,
+    next_attempt_at  timestamptz,
+    hold_reason      text,
+    provider_id      text,
+    duplicate_of     uuid,
+    error            json,
+    attempts         json,
+    rejected_payload bytea,
     PRIMARY KEY (id)
 ) PARTITION BY RANGE (id);
 
-COMMENT ON TABLE messages IS 'Every message that forebay accepted, partitioned by days (UTC); empty text is NULL';
-COMMENT ON COLUMN messages.id IS 'UUIDv7; sorts by time of acceptance';
-COMMENT ON COLUMN messages.node IS 'number of the appliance that accepted the message';
-COMMENT ON COLUMN messages.seq IS 'dense number of acceptance on that appliance, from 1; 0: derived';
+COMMENT ON TABLE messages IS
+    'Every message that Forebay accepted, partitioned by UTC day. Empty strings are stored as NULL.';
+COMMENT ON COLUMN messages.id IS 'A UUIDv7, which sorts by time of acceptance.';
+COMMENT ON COLUMN messages.node IS 'The number of the node that accepted the message.';
+COMMENT ON COLUMN messages.seq IS
+    'The sequence number that the accepting node assigned: gapless, starting at 1. Derived messages have 0.';
 COMMENT ON COLUMN messages.derived IS
-    'made by the appliance for another message: a callback, or the delivery of an event; not counted as usage';
-COMMENT ON COLUMN messages.event IS 'the event that this message delivers to the endpoint in recipient; its text is there';
-COMMENT ON COLUMN messages.type IS 'what a webhook tells of, such as invoice.paid; without a recipient, it is an event';
-COMMENT ON COLUMN messages.status IS 'accepted, queued, sending, sent, delivered, read, undelivered, '
-    'failed, rejected, canceled, expired, duplicate, suppressed, scheduled or stored';
-COMMENT ON COLUMN messages.copied_to IS 'who gets a copy (cc, bcc): addresses in small letters, with spaces';
-COMMENT ON COLUMN messages.fingerprint IS '128 bits of the SHA-256 of what the client asked for; only with an idempotency key';
-COMMENT ON COLUMN messages.duplicate_of IS 'the message that had the idempotency key first';
-COMMENT ON COLUMN messages.refused IS 'what this message said, as the log has it: the database has refused its texts';
-COMMENT ON COLUMN messages.text_until IS
-    'from then on subject, body, html and parts are NULL; only where they go before the row does';
-COMMENT ON COLUMN messages.account IS 'empty: the message was erased, and only its number is left';
-COMMENT ON COLUMN messages.resend_of  IS 'the message or event that this one sends again';
+    'True if Forebay generated this message for another message: a status callback, or the delivery of an event '
+    'to one endpoint. Derived messages do not count as usage.';
+COMMENT ON COLUMN messages.event IS
+    'The ID of the event that this message delivers to the endpoint in the recipient column. '
+    'The content is stored in the row of the event.';
+COMMENT ON COLUMN messages.type IS
+    'The event type of a webhook, such as invoice.paid. A row with a type and no recipient is an event.';
+COMMENT ON COLUMN messages.status IS 'One of accepted, queued, sending, sent, delivered, read, undelivered, '
+    'failed, rejected, canceled, expired, duplicate, suppressed, scheduled or stored.';
+COMMENT ON COLUMN messages.cc_bcc IS 'The Cc and Bcc addresses of an email, in lowercase and separated by spaces.';
+COMMENT ON COLUMN messages.fingerprint IS
+    '128 bits of the SHA-256 hash of the submitted message. Set only if the message has an idempotency key.';
+COMMENT ON COLUMN messages.duplicate_of IS 'The ID of the earlier message that has the same idempotency key.';
+COMMENT ON COLUMN messages.rejected_payload IS
+    'The whole message in its WAL encoding. Set only if the database rejected the content of the message.';
+COMMENT ON COLUMN messages.text_expires_at IS
+    'When retention sets subject, body, html and parts to NULL. Set only if the content expires before the row.';
+COMMENT ON COLUMN messages.account IS
+    'The account that submitted the message. Empty if the message was erased; the row then only preserves '
+    'the sequence number.';
+COMMENT ON COLUMN messages.resend_of IS 'The ID of the message or event that this message resends.';
 
--- json and not jsonb: it takes every text that a message may have, in less time.
+-- The JSON columns use json rather than jsonb, because json accepts every string that a message
+-- may contain and is faster to insert.
 
--- A list finds by this index alone what it is to show.
+-- Listing an account's messages selects the rows of a page with an index-only scan of this index.
 CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived);
--- Operators look for these, too, and know no account; few accounts have the same.
+-- This index omits the account, because operators search by client_ref across accounts, and few
+-- accounts use the same value.
 CREATE INDEX messages_client_ref ON messages (client_ref, id) WHERE client_ref IS NOT NULL;
--- A recipient may be a long URL, and an index entry has to fit a third of a page. People write an address now so, now so.
+-- The recipient is truncated because it may be a long URL, and a B-tree entry must fit in a third
+-- of a page. It is lowercased because people capitalize addresses inconsistently.
 CREATE INDEX messages_recipient ON messages (lower(left(recipient, 200)), id) WHERE recipient IS NOT NULL;
-CREATE INDEX messages_copied_to ON messages (id) WHERE copied_to IS NOT NULL;
--- Most messages end well. Those that have not ended are looked for by account, and those that ended badly also without.
-CREATE INDEX messages_open ON messages (account, id) WHERE status IN ('accepted', 'scheduled', 'queued', 'sending');
-CREATE INDEX messages_ended_badly ON messages (status, account, id)
+CREATE INDEX messages_cc_bcc ON messages (id) WHERE cc_bcc IS NOT NULL;
+-- Most messages succeed, so these partial indexes stay small. Pending messages are searched by
+-- account. Unsuccessful messages are searched both by account and across accounts.
+CREATE INDEX messages_pending ON messages (account, id) WHERE status IN ('accepted', 'scheduled', 'queued', 'sending');
+CREATE INDEX messages_unsuccessful_by_account ON messages (status, account, id)
     WHERE status IN ('undelivered', 'failed', 'rejected', 'canceled', 'expired', 'duplicate', 'suppressed');
-CREATE INDEX messages_ended_badly_all ON messages (status, id)
+CREATE INDEX messages_unsuccessful ON messages (status, id)
     WHERE status IN ('undelivered', 'failed', 'rejected', 'canceled', 'expired', 'duplicate', 'suppressed');
--- The audit: which numbers are there. It reads the index alone, and of the messages only
--- those that are not at an end.
+-- Verification (`forebay verify`) checks which sequence numbers exist with an index-only scan of
+-- this index. It reads table rows only for messages that have no final status yet.
 CREATE INDEX messages_seq ON messages (node, seq) WHERE seq > 0;
--- Almost free, as rows come in the order of stored_at: for retention, and for
--- readers that follow the table.
+-- This index serves retention and applications that poll the table for new rows. A BRIN index
+-- costs almost nothing here, because rows are inserted in stored_at order.
 CREATE INDEX messages_stored_at ON messages USING brin (stored_at);
--- Providers name a message by their own id. It is theirs to make long.
+-- Delivery reports identify a message by the provider's ID. The ID is truncated because the
+-- provider controls its length.
 CREATE INDEX messages_provider_id ON messages (left(provider_id, 200)) WHERE provider_id IS NOT NULL;
-CREATE INDEX messages_text_until ON messages (text_until) WHERE text_until IS NOT NULL;
--- Those of which a report may still come; they leave the index when it does, or
--- when it is waited for no more. Only WhatsApp reports (message.Channel.Reported).
+CREATE INDEX messages_text_expires_at ON messages (text_expires_at) WHERE text_expires_at IS NOT NULL;
+-- This index holds the messages that still await a delivery report. A message leaves the index when
+-- its report arrives or Forebay stops waiting. Only WhatsApp messages await reports.
 CREATE INDEX messages_sent_at ON messages (sent_at) WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp';
 
--- What still has to be sent: one row for each such message, inserted, changed and deleted
--- in the transaction that changes the message.
+-- The delivery queue has one row for each message that still has to be sent. A row is inserted,
+-- updated and deleted in the same transaction that changes its message.
 CREATE TABLE deliveries (
     id          uuid        NOT NULL PRIMARY KEY,
     queue       integer     NOT NULL,
     priority    smallint    NOT NULL,
-    due         timestamptz NOT NULL,
+    due_at      timestamptz NOT NULL,
     account     text        COLLATE "C" NOT NULL,
     destination text        COLLATE "C" NOT NULL,
-    tried       boolean     NOT NULL,
-    expires     timestamptz
+    attempted   boolean     NOT NULL,
+    expires_at  timestamptz
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 50000, autovacuum_vacuum_cost_delay = 0);
--- Who is next: the ready ones of an account and destination lie together, in order of id. Those that
--- were tried before lie apart, as they may have to wait while others have their first try.
-CREATE INDEX deliveries_order ON deliveries (queue, priority, due, account, destination, tried, id);
-CREATE INDEX deliveries_expires ON deliveries (queue, expires) WHERE expires IS NOT NULL;
-COMMENT ON TABLE deliveries IS 'Messages that still have to be sent';
-COMMENT ON COLUMN deliveries.due IS '-infinity: ready to be sent';
-COMMENT ON COLUMN deliveries.destination IS 'what can be slow or dead by itself: a service, or an endpoint of one';
-COMMENT ON COLUMN deliveries.tried IS 'there was an attempt to send it';
+-- The dispatcher reads deliveries in the order of this index: the ready deliveries of one account
+-- and destination are adjacent and sorted by ID. Retries are kept apart from first attempts,
+-- because retries may have to wait while first attempts proceed.
+CREATE INDEX deliveries_order ON deliveries (queue, priority, due_at, account, destination, attempted, id);
+CREATE INDEX deliveries_expires_at ON deliveries (queue, expires_at) WHERE expires_at IS NOT NULL;
+COMMENT ON TABLE deliveries IS 'One row for each message that still has to be sent.';
+COMMENT ON COLUMN deliveries.due_at IS 'When the next attempt is due, or -infinity if the message is ready to be sent.';
+COMMENT ON COLUMN deliveries.destination IS
+    'The target that can be slow or down independently of other targets: a provider, or a webhook receiver.';
+COMMENT ON COLUMN deliveries.attempted IS 'True if there has been at least one attempt to send the message.';
 
--- Who sends what is in a queue. Its owner is one start of an appliance, and raises beat
--- every few seconds while it lives.
+-- Each delivery belongs to a queue, and only the queue's owner sends it. The owner is one Forebay
+-- process, identified by a random ID. It increments heartbeat every few seconds while it runs.
 CREATE TABLE queues (
-    queue      integer GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,
-    made_by    integer NOT NULL,
-    node       integer NOT NULL,
-    home       text    NOT NULL,
-    owner      uuid    NOT NULL,
-    beat       bigint  NOT NULL DEFAULT 0,
-    timeout_ms integer NOT NULL
+    queue       integer GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,
+    created_by  integer NOT NULL,
+    node        integer NOT NULL,
+    data_dir_id text    NOT NULL,
+    owner       uuid    NOT NULL,
+    heartbeat   bigint  NOT NULL DEFAULT 0,
+    timeout_ms  integer NOT NULL
 );
-COMMENT ON TABLE queues IS 'The queues of deliveries, and which appliance sends from each';
-COMMENT ON COLUMN queues.made_by IS 'number of the appliance that made the queue';
-COMMENT ON COLUMN queues.node IS 'number of the appliance that has it now';
-COMMENT ON COLUMN queues.home IS 'data directory of that appliance: who starts with it gets the queue back';
-COMMENT ON COLUMN queues.timeout_ms IS 'how long an attempt of the owner may take; 0: it has stopped, and none is under way';
+COMMENT ON TABLE queues IS 'The delivery queues, and the node that sends the messages of each queue.';
+COMMENT ON COLUMN queues.created_by IS 'The number of the node that created the queue.';
+COMMENT ON COLUMN queues.node IS 'The number of the node that owns the queue now.';
+COMMENT ON COLUMN queues.data_dir_id IS
+    'Identifies the data directory of the owning node. A process that starts with that directory reclaims the queue.';
+COMMENT ON COLUMN queues.timeout_ms IS
+    'The longest time that a delivery attempt by the owner can take. '
+    '0 means that the owner has stopped and no attempt is in flight.';
 
--- Whose database this is. Appliances of another group, with accounts of its own, leave it alone.
-CREATE TABLE holder (
-    one        boolean     PRIMARY KEY DEFAULT true CHECK (one),
-    holder     text        NOT NULL,
-    host       text        NOT NULL,
-    started_at timestamptz NOT NULL DEFAULT now(),
-    released   boolean     NOT NULL DEFAULT false,
-    mark       bigint      NOT NULL DEFAULT 0,
-    marked_by  text        NOT NULL DEFAULT ''
+-- This single-row table records which cluster owns the database. Nodes of any other cluster have
+-- different accounts, and do not modify the database.
+CREATE TABLE cluster_owner (
+    singleton        boolean     PRIMARY KEY DEFAULT true CHECK (singleton),
+    cluster_id       text        NOT NULL,
+    host             text        NOT NULL,
+    started_at       timestamptz NOT NULL DEFAULT now(),
+    released         boolean     NOT NULL DEFAULT false,
+    epoch            bigint      NOT NULL DEFAULT 0,
+    epoch_written_by text        NOT NULL DEFAULT ''
 );
-COMMENT ON TABLE holder IS 'The group of appliances that this database belongs to';
-COMMENT ON COLUMN holder.host IS 'where one of them was last started';
-COMMENT ON COLUMN holder.released IS 'the last of them has stopped in good order: whoever starts next may have it';
-COMMENT ON COLUMN holder.mark IS 'rises while the appliances use the database: an older copy of it has a lower one';
-COMMENT ON COLUMN holder.marked_by IS 'the start of the server that wrote the mark, and its table messages';
+COMMENT ON TABLE cluster_owner IS 'The Forebay cluster that owns this database. The table has at most one row.';
+COMMENT ON COLUMN cluster_owner.host IS 'The host on which a node of the cluster most recently started.';
+COMMENT ON COLUMN cluster_owner.released IS
+    'True if the last node of the cluster shut down cleanly. The next cluster that starts may then claim the database.';
+COMMENT ON COLUMN cluster_owner.epoch IS
+    'A fencing counter that increases while the cluster uses the database. A stale copy of the database has a lower epoch.';
+COMMENT ON COLUMN cluster_owner.epoch_written_by IS
+    'The start time of the PostgreSQL server and the OID of the messages table when the epoch was written. '
+    'A restart or a restore changes them.';
 
--- Who has an idempotency key. Unpartitioned: a key must be unique over all days.
+-- A claim assigns an idempotency key to the first message that used it. The table is not
+-- partitioned, because a key must be unique across all days.
 CREATE TABLE claims (
     account     text        NOT NULL,
     key         text        NOT NULL,
@@ -162,26 +188,28 @@ CREATE TABLE claims (
     PRIMARY KEY (account, key)
 );
 CREATE INDEX claims_expires_at ON claims (expires_at);
-COMMENT ON TABLE claims IS 'The message that has an idempotency key; rows go when they have expired';
+COMMENT ON TABLE claims IS 'Maps each idempotency key to the message that used it first. Expired rows are deleted.';
 
--- What providers report, until it is merged into its message: as a rule at once, and where the
--- message is not known yet by the provider's id, when that comes. Rows go when they are too old.
+-- A provider's delivery report stays here until it is merged into its message. That usually happens
+-- immediately. If no message has the report's provider_id yet, the merge happens when that ID is
+-- recorded. Reports that remain unmatched for too long are deleted.
 CREATE TABLE reports (
-    number      bigint      GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,
+    report_id   bigint      GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,
     received_at timestamptz NOT NULL DEFAULT now(),
     channel     text        NOT NULL,
     provider_id text,
-    id          uuid,
+    message_id  uuid,
     status      text        NOT NULL,
-    at          timestamptz,
+    reported_at timestamptz,
     error       json
 );
 CREATE INDEX reports_provider_id ON reports (left(provider_id, 200));
-CREATE INDEX reports_id ON reports (id);
+CREATE INDEX reports_message_id ON reports (message_id);
 CREATE INDEX reports_received_at ON reports (received_at);
-COMMENT ON TABLE reports IS 'What providers said of messages, until it is merged into them';
+COMMENT ON TABLE reports IS 'Delivery reports from providers that have not been merged into their messages yet.';
 
--- To whom an account sends nothing. Each insert asks it, in its own transaction.
+-- An account's suppression list holds the addresses that the account must not send to. The
+-- transaction that inserts a message also checks the list.
 CREATE TABLE suppressions (
     account    text        COLLATE "C" NOT NULL,
     address    text        COLLATE "C" NOT NULL,
@@ -193,13 +221,16 @@ CREATE TABLE suppression_counts (
     account text COLLATE "C" PRIMARY KEY,
     entries bigint NOT NULL
 );
-COMMENT ON TABLE suppression_counts IS 'How many addresses each list has; changed in the same transaction as the list';
-COMMENT ON TABLE suppressions IS 'Addresses to which nothing of an account is sent';
-COMMENT ON COLUMN suppressions.address IS 'in lower case, its domain in ASCII; or a phone number';
-COMMENT ON COLUMN suppressions.reason IS 'bounce, complaint, unsubscribe (critical messages are sent all the same) or manual';
+COMMENT ON TABLE suppression_counts IS
+    'The number of addresses on the suppression list of each account, updated in the same transaction as the list.';
+COMMENT ON TABLE suppressions IS 'The suppression lists: addresses to which Forebay does not send the messages of an account.';
+COMMENT ON COLUMN suppressions.address IS 'A lowercase email address with its domain in ASCII form, or a phone number.';
+COMMENT ON COLUMN suppressions.reason IS
+    'One of bounce, complaint, unsubscribe or manual. An unsubscribe entry does not block messages of critical priority.';
 
--- What was counted of messages, kept when they are gone. Each transaction that changes messages adds rows to
--- usage_changes, so that none waits for another; every minute these are summed up in usage.
+-- Usage counts outlive the messages that they count. Each transaction that changes messages appends
+-- rows to usage_changes instead of updating usage, so that transactions do not wait for each other's
+-- row locks. Once a minute, a background task aggregates those rows into usage.
 CREATE TABLE usage (
     account text   NOT NULL,
     day     date   NOT NULL,
@@ -210,51 +241,57 @@ CREATE TABLE usage (
 );
 CREATE INDEX usage_day ON usage (day);
 CREATE TABLE usage_changes (
-    number  bigint GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,
-    account text   NOT NULL,
-    day     date   NOT NULL,
-    channel text   NOT NULL,
-    status  text   NOT NULL,
-    count   bigint NOT NULL
+    change_id bigint GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,
+    account   text   NOT NULL,
+    day       date   NOT NULL,
+    channel   text   NOT NULL,
+    status    text   NOT NULL,
+    count     bigint NOT NULL
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000, autovacuum_vacuum_cost_delay = 0);
 CREATE INDEX usage_changes_account ON usage_changes (account, day);
 COMMENT ON TABLE usage IS
-    'How many messages of a day (without test messages and derived ones) have come to which status, '
-    'but for the last minute: add usage_changes';
-COMMENT ON TABLE usage_changes IS 'What was counted since usage was last summed up';
+    'Message counts by account, day, channel and status, excluding test messages and derived messages. '
+    'The counts lag by up to a minute; add usage_changes to get current values.';
+COMMENT ON TABLE usage_changes IS 'Changes to the message counts that have not been aggregated into the usage table yet.';
 
--- The numbers of messages whose partitions were dropped. An audit does not miss them. And a log, a copy or a backup of one
--- that comes back after retention must bring none of them again.
-CREATE TABLE dropped_numbers (
-    node  integer NOT NULL,
-    until uuid    NOT NULL,
-    first bigint  NOT NULL,
-    last  bigint  NOT NULL,
-    PRIMARY KEY (node, until, first)
+-- This table records the sequence numbers of the messages in dropped partitions, for two reasons.
+-- Verification must not report those messages as missing. And a WAL, a WAL replica or a WAL backup
+-- that comes back after the retention period must not insert them again.
+CREATE TABLE dropped_seq_ranges (
+    node           integer NOT NULL,
+    id_upper_bound uuid    NOT NULL,
+    first_seq      bigint  NOT NULL,
+    last_seq       bigint  NOT NULL,
+    PRIMARY KEY (node, id_upper_bound, first_seq)
 );
-COMMENT ON TABLE dropped_numbers IS 'Numbers of messages that were in dropped partitions, in runs without gaps';
-COMMENT ON COLUMN dropped_numbers.until IS 'all ids of the partition were lower';
+COMMENT ON TABLE dropped_seq_ranges IS
+    'The sequence numbers of the messages in partitions that retention dropped, as contiguous, inclusive ranges.';
+COMMENT ON COLUMN dropped_seq_ranges.id_upper_bound IS 'The exclusive upper bound of the message IDs in the dropped partition.';
 
--- Nearly every transaction ends with the two inserts below, and for a few rows it costs more to parse and plan them than to
--- carry them out. A server keeps the plans of a procedure, also behind a pooler, where nothing can be prepared. Only a
--- statement whose best plan does not depend on the size of a table or on its arguments belongs here. The arrays are read
--- by subscripts: with unnest, a plan made for the very arguments would look cheaper, and the server would make it each time.
-CREATE PROCEDURE add_following(
+-- Nearly every transaction ends with the two inserts below. For a few rows, parsing and planning
+-- them costs more than executing them. PostgreSQL caches the query plans of a procedure, even behind
+-- a connection pooler that rules out prepared statements. Add a statement to this procedure only if
+-- its best plan depends neither on table sizes nor on the arguments.
+--
+-- The arrays are read by subscript. With unnest, a custom plan for the actual arguments would look
+-- cheaper than the generic plan, and PostgreSQL would plan the statements again on every call.
+CREATE PROCEDURE insert_usage_and_deliveries(
     usage_accounts text[], days date[], channels text[], statuses text[], counts bigint[],
-    to_queue integer, caller uuid, ids uuid[], priorities integer[], delays bigint[],
-    accounts text[], destinations text[], were_tried boolean[], lives bigint[])
+    target_queue integer, queue_owner uuid, ids uuid[], priorities integer[], delays_ms bigint[],
+    accounts text[], destinations text[], attempted_flags boolean[], ttls_ms bigint[])
 LANGUAGE plpgsql AS $$
 BEGIN
     INSERT INTO usage_changes (account, day, channel, status, count)
     SELECT usage_accounts[i], days[i], channels[i], statuses[i], counts[i] FROM generate_subscripts(counts, 1) i;
 
-    -- If the caller no longer owns the queue, the new rows have none, which the table refuses. The lock makes a take-over
-    -- wait for the end of the caller's transaction. Delays and lives are in ms; a life that is NULL never ends.
+    -- If queue_owner no longer owns target_queue, the subquery returns NULL and the insert violates the
+    -- NOT NULL constraint on deliveries.queue. FOR KEY SHARE makes a takeover of the queue wait until
+    -- the caller's transaction ends. A NULL in ttls_ms means that the delivery never expires.
     IF cardinality(ids) > 0 THEN
-        INSERT INTO deliveries (id, queue, priority, due, account, destination, tried, expires)
-        SELECT ids[i], (SELECT queue FROM queues WHERE queue = to_queue AND owner = caller FOR KEY SHARE), priorities[i],
-            CASE WHEN delays[i] > 0 THEN now() + delays[i] * interval '1 ms' ELSE '-infinity' END,
-            accounts[i], destinations[i], were_tried[i], now() + lives[i] * interval '1 ms'
+        INSERT INTO deliveries (id, queue, priority, due_at, account, destination, attempted, expires_at)
+        SELECT ids[i], (SELECT queue FROM queues WHERE queue = target_queue AND owner = queue_owner FOR KEY SHARE), priorities[i],
+            CASE WHEN delays_ms[i] > 0 THEN now() + delays_ms[i] * interval '1 ms' ELSE '-infinity' END,
+            accounts[i], destinations[i], attempted_flags[i], now() + ttls_ms[i] * interval '1 ms'
         FROM generate_subscripts(ids, 1) i;
     END IF;
 END $$;
