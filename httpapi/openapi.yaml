@@ -1714,10 +1714,10 @@ components:
         hold_reason:
           type: string
           description: "What the message is waiting for. scheduled: its `send_at`; retry: the next attempt; store_down: the database;
-            breaker_open: a service that is down; throttled: a service that takes fewer messages; channel_stopped, channel_off: the
+            breaker_open: a service that is down; throttled: a service that takes fewer messages; channel_stopped, channel_disabled: the
             operator, because the channel has stopped or is disabled; suspended: the operator, who has suspended the account;
             retry_budget: its turn among retries, of which many were rejected (see `hold`);
-            turn: nothing but others, which come first; node_away: a node of the appliance that does not respond."
+            backlog: nothing but others, which come first; node_unreachable: a node of the appliance that does not respond."
         hold: {$ref: "#/components/schemas/Hold"}
         provider_id: {type: string}
         duplicate_of: {$ref: "#/components/schemas/Id"}
@@ -1776,8 +1776,8 @@ components:
         at: {$ref: "#/components/schemas/Time"}
         outcome:
           type: string
-          description: "refused: the recipient or the content is at fault; unclear: refused for a reason that is not clear yet;
-            later: the trouble may pass, so the message is retried; throttled: there were too many messages, so it is retried;
+          description: "permanent_failure: the recipient or the content is at fault; unclassified_failure: refused for a reason that is not clear yet;
+            temporary_failure: the trouble may pass, so the message is retried; throttled: there were too many messages, so it is retried;
             unknown: the message was sent, but no answer came."
         channel_code: {type: string}
         duration_ms: {type: integer, minimum: 0}

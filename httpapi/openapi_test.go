@@ -168,7 +168,7 @@ func TestEventsAreDescribed(t *testing.T) {
 		Metadata: []message.Pair{{Key: "k", Value: "v"}}},
 		State: message.State{StoredAt: at, SentAt: at, FailedAt: at, ProviderID: "number wamid", HoldReason: "retry",
 			Error:    &message.Failure{Code: "c", Category: "recipient", ChannelCode: "1", Message: "m"},
-			Attempts: []message.Attempt{{N: 1, At: at, Outcome: "later", ChannelCode: "1", Answer: "a"}}}}
+			Attempts: []message.Attempt{{N: 1, At: at, Outcome: "temporary_failure", ChannelCode: "1", Answer: "a"}}}}
 	events := map[string][]Event{
 		"quota":    {NewEvent(QuotaReached, "acme", at, map[string]any{"period": "2026-11", "percent": 80})},
 		"endpoint": {NewEvent(EndpointFailing, "acme", at, EndpointOf(newGroup(t).All["ep_one"]))},

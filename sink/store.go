@@ -339,11 +339,11 @@ const (
 	HoldRetry       = "retry"
 	HoldStoreDown   = "store_down"
 	HoldStopped     = "channel_stopped"
-	HoldOff         = "channel_off"
+	HoldOff         = "channel_disabled"
 	HoldSuspended   = "suspended"
-	HoldRetryBudget = "retry_budget" // many retries of similar messages were rejected
-	HoldTurn        = "turn"         // nothing holds it: others come first
-	HoldNode        = "node_away"    // the node that has it does not respond
+	HoldRetryBudget = "retry_budget"     // many retries of similar messages were rejected
+	HoldTurn        = "backlog"          // nothing holds it: others come first
+	HoldNode        = "node_unreachable" // the node that has it does not respond
 )
 
 // PoolStats are numbers of connections to a database.

@@ -22,8 +22,8 @@ func story() []object {
 		"id": id(0), "account": "acme", "node": 2, "seq": 41, "channel": "email", "to": "mia+orders@example.com", "status": "failed", "final": true, "priority": "high", "client_ref": "order-4711",
 		"metadata": object{"tenant": "north"}, "accepted_at": at(0), "stored_at": at(40 * time.Millisecond), "failed_at": at(22 * time.Minute), "expires_at": at(24 * time.Hour),
 		"error": object{"code": "invalid_recipient", "category": "recipient", "retryable": false, "channel_code": "550 5.1.1", "message": "The mailbox does not exist."},
-		"attempts": []object{{"n": 1, "at": at(time.Second), "outcome": "later", "channel_code": "450 4.2.0", "duration_ms": 112, "cause": "450 4.2.0 greylisted, try again in 300 seconds"},
-			{"n": 2, "at": at(6 * time.Minute), "outcome": "later", "channel_code": "450 4.2.0", "duration_ms": 96}, {"n": 3, "at": at(22 * time.Minute), "outcome": "refused", "channel_code": "550 5.1.1", "duration_ms": 210}},
+		"attempts": []object{{"n": 1, "at": at(time.Second), "outcome": "temporary_failure", "channel_code": "450 4.2.0", "duration_ms": 112, "cause": "450 4.2.0 greylisted, try again in 300 seconds"},
+			{"n": 2, "at": at(6 * time.Minute), "outcome": "temporary_failure", "channel_code": "450 4.2.0", "duration_ms": 96}, {"n": 3, "at": at(22 * time.Minute), "outcome": "permanent_failure", "channel_code": "550 5.1.1", "duration_ms": 210}},
 	}, {
 		"id": id(1), "account": "acme", "node": 2, "callback": true, "channel": "webhook", "to": "https://acme.example.com/forebay", "status": "delivered", "final": true, "priority": "high", "client_ref": id(0),
 		"accepted_at": at(22*time.Minute + time.Second), "attempts": []object{{"n": 1, "at": at(22*time.Minute + 2*time.Second), "outcome": "sent", "channel_code": "200", "duration_ms": 31}},

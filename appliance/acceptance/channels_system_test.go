@@ -78,7 +78,7 @@ func TestMailToARealServer(t *testing.T) {
 		}
 	}
 	// It is tried twice more, a minute apart, until it is its own fault.
-	if v := n.Show(nobody); v.Status != "queued" || v.Attempts[0].Outcome != "unclear" || v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
+	if v := n.Show(nobody); v.Status != "queued" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
 		t.Errorf("a recipient that is not there: %+v", v)
 	}
 	texts := server.Mails(t, len(ids))

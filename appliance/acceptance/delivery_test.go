@@ -297,13 +297,13 @@ func TestHoldReasonOfAChannelThatIsOff(t *testing.T) {
 		}
 		waits("breaker_open")
 		turn(false)
-		waits("channel_off")
+		waits("channel_disabled")
 		turn(true)
 		waits("breaker_open")
 		turn(false)
 		_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
 		must(t, "let the breaker go", err)
-		waits("channel_off")
+		waits("channel_disabled")
 		turn(true)
 		n.AwaitStatus(id, "delivered")
 		if got := len(r.Got("/held")); got != 1 {

@@ -258,7 +258,7 @@ func TestProviders(t *testing.T) {
 			t.Errorf("to somebody who has blocked the bot: %+v", v)
 		}
 		await(post("slack", "nowhere"), "Slack's 200 counts as a refusal", func(v appliancetest.View) bool {
-			return len(v.Attempts) > 0 && v.Attempts[0].Outcome == "unclear"
+			return len(v.Attempts) > 0 && v.Attempts[0].Outcome == "unclassified_failure"
 		})
 
 		// A wrong token stops its sender and tells the operator. The messages wait for the right one.

@@ -43,7 +43,7 @@ func TestEveryMessageHasAReason(t *testing.T) {
 		}
 		first := post("/slow", 0)
 		explained(first, "sending", "", "It is being sent since")
-		explained(post("/slow", 0), "queued", "turn", "taking 1 other message")
+		explained(post("/slow", 0), "queued", "backlog", "taking 1 other message")
 		explained(post("/slow", time.Hour), "scheduled", "scheduled", "at the time that was asked for")
 		explained(post("/busy", 0), "queued", "retry", "503")
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")

@@ -100,7 +100,7 @@ func TestASenderIsRemovedTooEarly(t *testing.T) {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "ask for the status", err)
 			return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-				return a.Name == "channel_off" && a.Subject == "sms"
+				return a.Name == "channel_disabled" && a.Subject == "sms"
 			})
 		}
 		file.Write("")

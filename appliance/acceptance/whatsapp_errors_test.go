@@ -96,7 +96,7 @@ func messageErrors(t *testing.T) {
 		all = append(all, expected{c.code, n.Post(text(to)), status, c.error, attempts})
 	}
 	for i, c := range graphRefused {
-		sent(c, 99, sinktest.GraphError([]int{400, 403, 500}[i%3], c.code, 0), "failed", "refused")
+		sent(c, 99, sinktest.GraphError([]int{400, 403, 500}[i%3], c.code, 0), "failed", "permanent_failure")
 	}
 	for _, c := range []graphCode{{131026, "recipient_unreachable"}, {131047, "window_closed"}, {131049, "recipient_unreachable"}, {131050, "opted_out"}} {
 		sent(c, 99, sinktest.GraphLater(c.code), "undelivered", "sent")
@@ -153,7 +153,7 @@ func slowErrors(t *testing.T) {
 			v = n.Show(id)
 			return v.Status == "queued" && len(v.Attempts) > 0
 		})
-		if v.Attempts[0].Outcome != "later" || v.Error.Code != c.error || v.Error.ChannelCode != strconv.Itoa(c.code) {
+		if v.Attempts[0].Outcome != "temporary_failure" || v.Error.Code != c.error || v.Error.ChannelCode != strconv.Itoa(c.code) {
 			t.Errorf("code %d: %+v, want it later, with %s", c.code, v, c.error)
 		}
 		if v.Hold != "retry" || v.Next.Sub(began) < time.Minute {
@@ -176,7 +176,7 @@ func unclearErrors(t *testing.T) {
 		id := refused(i, c)
 		var v appliancetest.View
 		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("code %d is met twice", c.code), func() bool { v = n.Show(id); return len(v.Attempts) > 1 })
-		if v.Status != "queued" || v.Hold != "retry" || v.Attempts[0].Outcome != "unclear" || v.Error.Code != c.error {
+		if v.Status != "queued" || v.Hold != "retry" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != c.error {
 			t.Errorf("code %d: %+v", c.code, v)
 		}
 		n.AwaitStatus(n.Post(text(number(100+i))), "sent") // others go on

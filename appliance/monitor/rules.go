@@ -303,7 +303,7 @@ func (l *look) channels() {
 		return // part_missing says why a channel is off
 	}
 	for _, name := range slices.Sorted(maps.Keys(l.ChannelsOff)) {
-		l.report("channel_off", "subject", name, "waiting", fmt.Sprint(l.ChannelsOff[name]))
+		l.report("channel_disabled", "subject", name, "waiting", fmt.Sprint(l.ChannelsOff[name]))
 	}
 }
 

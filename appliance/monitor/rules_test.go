@@ -100,7 +100,7 @@ func TestEveryAlert(t *testing.T) {
 		}, "channel_stopped", "critical", "whatsapp", "Channel whatsapp has stopped: bad credentials"},
 		{"a sender that was removed", func(s *Status) {
 			s.ChannelsOff = map[string]int{"sms": 12}
-		}, "channel_off", "warning", "sms", "12 messages wait for sms"},
+		}, "channel_disabled", "warning", "sms", "12 messages wait for sms"},
 		{"a mailbox that lets nobody in", func(s *Status) {
 			s.Channels = []dispatch.Stats{{Name: "acme-relay", Mailbox: "imap: NO Authentication failed."}}
 		}, "mailbox_unread", "warning", "acme-relay", "can't be read: imap: NO Authentication failed."},

@@ -14,7 +14,7 @@ import (
 func TestEndsAreSmall(t *testing.T) {
 	s, e, r := message.State{Status: message.Delivered}, ends{}, message.Record{}
 	for n := range keptAttempts {
-		s.Attempts = append(s.Attempts, message.Attempt{N: n + 1, At: time.Now(), Outcome: "later", Cause: strings.Repeat("x", 300)})
+		s.Attempts = append(s.Attempts, message.Attempt{N: n + 1, At: time.Now(), Outcome: "temporary_failure", Cause: strings.Repeat("x", 300)})
 	}
 	r.ID, r.Attempts = message.RandomID(time.Now(), 1, message.Normal), s.Attempts[:keptAttempts-1]
 	e.add(r.ID, s)

@@ -37,46 +37,46 @@ func TestWhatRelaysSay(t *testing.T) {
 		again            int // connections after a second mail: 1 if the first was kept
 	}{
 		{"", "", "sent", "", false, 1, 1},
-		{"", "rcpt 550 5.1.1", "refused", "invalid_recipient", true, 0, 1},
-		{"", "rcpt 550 5.1.2", "refused", "invalid_recipient", true, 0, 1},
-		{"", "rcpt 501 5.1.3", "refused", "invalid_recipient", true, 0, 1},
-		{"", "rcpt 551 5.1.6", "refused", "invalid_recipient", true, 0, 1},
-		{"", "rcpt 556 5.1.10", "refused", "invalid_recipient", true, 0, 1},
-		{"", "rcpt 550 5.2.1", "refused", "recipient_unreachable", true, 0, 1},
-		{"", "rcpt 552 5.2.2", "later", "recipient_unreachable", true, 0, 1},
-		{"", "rcpt 550", "unclear", "invalid_recipient", true, 0, 1},
-		{"", "rcpt 550 5.0.0", "unclear", "invalid_recipient", true, 0, 1},
-		{"", "rcpt 550 5.1.0", "unclear", "invalid_recipient", true, 0, 1},
-		{"", "rcpt 554 5.7.1", "unclear", "refused_by_policy", true, 0, 1}, // relaying denied
-		{"", "rcpt 504 5.5.2", "unclear", "invalid_recipient", true, 0, 1}, // Postfix about EHLO
-		{"", "rcpt 550 5.4.5", "unclear", "channel_restricted", true, 0, 1},
-		{"", "rcpt 530 5.7.0", "unclear", "channel_auth", true, 0, 1},
-		{"", "rcpt 450 4.2.2", "later", "recipient_unreachable", true, 0, 1},
-		{"", "rcpt 450", "later", "recipient_unreachable", true, 0, 1},
-		{"", "rcpt 450 4.2.0", "later", "recipient_rate_limited", true, 0, 1},
-		{"", "rcpt 451 4.7.1", "later", "recipient_rate_limited", true, 0, 1},
-		{"", "rcpt 451 4.3.0", "later", "channel_unavailable", true, 0, 1},
-		{"", "rcpt 452 4.3.1", "later", "channel_unavailable", true, 0, 1},
-		{"", "rcpt 552 5.5.3", "later", "channel_unavailable", true, 0, 1},
-		{"", "rcpt 421 4.3.2", "later", "channel_unavailable", true, 0, 2},
-		{"", "data 451 4.4.1", "later", "channel_unavailable", true, 0, 1},
-		{"", "data 554 5.7.1", "unclear", "refused_by_policy", true, 0, 1},
-		{"", "data 554", "unclear", "invalid_content", true, 0, 1},
-		{"", "data 552 5.3.4", "refused", "too_large", true, 0, 1},
-		{"", "data 554 5.6.0", "refused", "invalid_content", true, 0, 1},
-		{"", sinktest.FaultCutRcpt, "later", "channel_unavailable", false, 0, 2},
-		{"", sinktest.FaultCutBody, "later", "channel_unavailable", false, 0, 2},
+		{"", "rcpt 550 5.1.1", "permanent_failure", "invalid_recipient", true, 0, 1},
+		{"", "rcpt 550 5.1.2", "permanent_failure", "invalid_recipient", true, 0, 1},
+		{"", "rcpt 501 5.1.3", "permanent_failure", "invalid_recipient", true, 0, 1},
+		{"", "rcpt 551 5.1.6", "permanent_failure", "invalid_recipient", true, 0, 1},
+		{"", "rcpt 556 5.1.10", "permanent_failure", "invalid_recipient", true, 0, 1},
+		{"", "rcpt 550 5.2.1", "permanent_failure", "recipient_unreachable", true, 0, 1},
+		{"", "rcpt 552 5.2.2", "temporary_failure", "recipient_unreachable", true, 0, 1},
+		{"", "rcpt 550", "unclassified_failure", "invalid_recipient", true, 0, 1},
+		{"", "rcpt 550 5.0.0", "unclassified_failure", "invalid_recipient", true, 0, 1},
+		{"", "rcpt 550 5.1.0", "unclassified_failure", "invalid_recipient", true, 0, 1},
+		{"", "rcpt 554 5.7.1", "unclassified_failure", "refused_by_policy", true, 0, 1}, // relaying denied
+		{"", "rcpt 504 5.5.2", "unclassified_failure", "invalid_recipient", true, 0, 1}, // Postfix about EHLO
+		{"", "rcpt 550 5.4.5", "unclassified_failure", "channel_restricted", true, 0, 1},
+		{"", "rcpt 530 5.7.0", "unclassified_failure", "channel_auth", true, 0, 1},
+		{"", "rcpt 450 4.2.2", "temporary_failure", "recipient_unreachable", true, 0, 1},
+		{"", "rcpt 450", "temporary_failure", "recipient_unreachable", true, 0, 1},
+		{"", "rcpt 450 4.2.0", "temporary_failure", "recipient_rate_limited", true, 0, 1},
+		{"", "rcpt 451 4.7.1", "temporary_failure", "recipient_rate_limited", true, 0, 1},
+		{"", "rcpt 451 4.3.0", "temporary_failure", "channel_unavailable", true, 0, 1},
+		{"", "rcpt 452 4.3.1", "temporary_failure", "channel_unavailable", true, 0, 1},
+		{"", "rcpt 552 5.5.3", "temporary_failure", "channel_unavailable", true, 0, 1},
+		{"", "rcpt 421 4.3.2", "temporary_failure", "channel_unavailable", true, 0, 2},
+		{"", "data 451 4.4.1", "temporary_failure", "channel_unavailable", true, 0, 1},
+		{"", "data 554 5.7.1", "unclassified_failure", "refused_by_policy", true, 0, 1},
+		{"", "data 554", "unclassified_failure", "invalid_content", true, 0, 1},
+		{"", "data 552 5.3.4", "permanent_failure", "too_large", true, 0, 1},
+		{"", "data 554 5.6.0", "permanent_failure", "invalid_content", true, 0, 1},
+		{"", sinktest.FaultCutRcpt, "temporary_failure", "channel_unavailable", false, 0, 2},
+		{"", sinktest.FaultCutBody, "temporary_failure", "channel_unavailable", false, 0, 2},
 		{"", sinktest.FaultCutDot, "unknown", "channel_unavailable", false, 1, 2},
 		{"", sinktest.FaultHangDot, "unknown", "channel_timeout", false, 1, 2},
 		{"", sinktest.FaultBye, "sent", "", false, 1, 2},
-		{"greet 421", "", "later", "channel_unavailable", false, 0, 2},
-		{"greet 554", "", "stopped", "channel_auth", true, 0, 2},
-		{"auth 535 5.7.8", "", "stopped", "channel_auth", true, 0, 2},
-		{"auth 454 4.7.0", "", "later", "channel_unavailable", false, 0, 2},
-		{"mail 550 5.1.8", "", "unclear", "channel_auth", true, 0, 2},
-		{"mail 550 5.7.1", "", "unclear", "channel_auth", true, 0, 2},
-		{"mail 452 4.3.1", "", "later", "channel_unavailable", true, 0, 2},
-		{sinktest.FaultHangHelo, "", "later", "channel_timeout", false, 0, 2},
+		{"greet 421", "", "temporary_failure", "channel_unavailable", false, 0, 2},
+		{"greet 554", "", "channel_stopped", "channel_auth", true, 0, 2},
+		{"auth 535 5.7.8", "", "channel_stopped", "channel_auth", true, 0, 2},
+		{"auth 454 4.7.0", "", "temporary_failure", "channel_unavailable", false, 0, 2},
+		{"mail 550 5.1.8", "", "unclassified_failure", "channel_auth", true, 0, 2},
+		{"mail 550 5.7.1", "", "unclassified_failure", "channel_auth", true, 0, 2},
+		{"mail 452 4.3.1", "", "temporary_failure", "channel_unavailable", true, 0, 2},
+		{sinktest.FaultHangHelo, "", "temporary_failure", "channel_timeout", false, 0, 2},
 	} {
 		t.Run(fmt.Sprint(test.connection, test.mail), func(t *testing.T) {
 			t.Parallel()
@@ -143,11 +143,11 @@ func TestWaysToConnect(t *testing.T) {
 		"implicit":             {sinktest.SMTPOptions{Implicit: true}, func(c *Config) { c.TLS = TLSImplicit }, "sent"},
 		"none on loopback":     {sinktest.SMTPOptions{Plain: true}, func(c *Config) { c.TLS = TLSNone }, "sent"},
 		"no login":             {sinktest.SMTPOptions{NoAuth: true}, func(c *Config) { c.Username = "" }, "sent"},
-		"starttls not offered": {sinktest.SMTPOptions{Plain: true}, func(c *Config) {}, "stopped"},
-		"unknown certificate":  {sinktest.SMTPOptions{}, func(c *Config) { c.TLSConfig = nil }, "stopped"},
-		"unknown, implicit":    {sinktest.SMTPOptions{Implicit: true}, func(c *Config) { c.TLS, c.TLSConfig = TLSImplicit, nil }, "stopped"},
-		"wrong password":       {sinktest.SMTPOptions{}, func(c *Config) { c.Password = "wrong" }, "stopped"},
-		"nobody there":         {sinktest.SMTPOptions{}, func(c *Config) { c.Port = 1 }, "later"},
+		"starttls not offered": {sinktest.SMTPOptions{Plain: true}, func(c *Config) {}, "channel_stopped"},
+		"unknown certificate":  {sinktest.SMTPOptions{}, func(c *Config) { c.TLSConfig = nil }, "channel_stopped"},
+		"unknown, implicit":    {sinktest.SMTPOptions{Implicit: true}, func(c *Config) { c.TLS, c.TLSConfig = TLSImplicit, nil }, "channel_stopped"},
+		"wrong password":       {sinktest.SMTPOptions{}, func(c *Config) { c.Password = "wrong" }, "channel_stopped"},
+		"nobody there":         {sinktest.SMTPOptions{}, func(c *Config) { c.Port = 1 }, "temporary_failure"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -176,7 +176,7 @@ func TestClearTextStaysPrivate(t *testing.T) {
 	}
 	c := newChannel(t, Config{Settings: Settings{Host: "8.8.8.8", Port: 25, TLS: TLSNone, From: "a@example.org", HeloName: "a.example.org"}}) // refused before a packet is sent
 	_, err := c.Send(t.Context(), delivery(1, "a@example.org"))
-	if got, _ := outcomeOf(t, err); got != "stopped" || !strings.Contains(err.Error(), "channels.email.tls") {
+	if got, _ := outcomeOf(t, err); got != "channel_stopped" || !strings.Contains(err.Error(), "channels.email.tls") {
 		t.Errorf("got %s, %v", got, err)
 	}
 }

@@ -30,21 +30,21 @@ func TestTooFast(t *testing.T) {
 		{atContent, 421, "4.7.28 Gmail has detected an unusual rate of unsolicited mail originating from your IP address.", "rate"}, // Google
 		{atSender, 421, "4.7.0 Try again later, closing connection. (MAIL)", "rate"},
 		{atConnect, 454, "4.7.0 Too many login attempts, please try again later.", "connections"},
-		{atRecipient, 450, "4.2.1 The user you are trying to contact is receiving mail too quickly.", "later"},
-		{atRecipient, 452, "4.2.2 The email account that you tried to reach is over quota.", "later"},
+		{atRecipient, 450, "4.2.1 The user you are trying to contact is receiving mail too quickly.", "temporary_failure"},
+		{atRecipient, 452, "4.2.2 The email account that you tried to reach is over quota.", "temporary_failure"},
 		{atContent, 421, "4.7.0 [TSS04] Messages from 192.0.2.1 temporarily deferred due to unexpected volume or user complaints", "rate"}, // Yahoo
 		{atConnect, 421, "4.7.0 relay.example Error: too many connections from 192.0.2.1", "connections"},                                  // Postfix
 		{atSender, 450, "4.7.1 Error: too much mail from 192.0.2.1", "rate"},
 		{atRecipient, 450, "4.7.1 Error: too many recipients from 192.0.2.1", "rate"},
-		{atRecipient, 450, "4.2.0 <…>: Recipient address rejected: Greylisted, see http://postgrey.schweikert.ch/", "later"},
+		{atRecipient, 450, "4.2.0 <…>: Recipient address rejected: Greylisted, see http://postgrey.schweikert.ch/", "temporary_failure"},
 		{atConnect, 421, "Too many concurrent SMTP connections; please try again later.", "connections"}, // Exim
 		{atRecipient, 450, "Sender rate overlimit - 31.2 / 1m", "rate"},
-		{atRecipient, 451, "Temporary local problem - please try later", "later"},
+		{atRecipient, 451, "Temporary local problem - please try later", "temporary_failure"},
 		{atContent, 450, "4.7.0 Transmit rate limit exceeded, try again later", "rate"},                             // Strato
 		{atContent, 450, "Requested mail action not taken: mailbox unavailable. Mail send limit exceeded.", "rate"}, // IONOS
-		{atRecipient, 451, "4.7.1 Greylisting in action, please come back later", "later"},
-		{atRecipient, 450, "4.7.1 Please try again later", "later"}, // most likely greylisting, too
-		{atConnect, 421, "4.3.2 Service not available", "later"},
+		{atRecipient, 451, "4.7.1 Greylisting in action, please come back later", "temporary_failure"},
+		{atRecipient, 450, "4.7.1 Please try again later", "temporary_failure"}, // most likely greylisting, too
+		{atConnect, 421, "4.3.2 Service not available", "temporary_failure"},
 	} {
 		f := sink.FaultOf(replied(c.at, &textproto.Error{Code: c.code, Msg: c.text}, ""))
 		got := f.End.String()

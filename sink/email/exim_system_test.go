@@ -52,12 +52,12 @@ func TestRealServer(t *testing.T) {
 		}
 	}
 	_, err := c.Send(t.Context(), delivery(mails, "nobody@example.org"))
-	if got, fault := outcomeOf(t, err); got != "unclear" || fault.Code != "invalid_recipient" {
+	if got, fault := outcomeOf(t, err); got != "unclassified_failure" || fault.Code != "invalid_recipient" {
 		t.Errorf("an unknown user: got %s, %v", got, err)
 	}
 	config.Password = "wrong"
 	_, err = newChannel(t, config).Send(t.Context(), delivery(mails+1, "a@example.org"))
-	if got, fault := outcomeOf(t, err); got != "stopped" || !strings.HasPrefix(fault.ChannelCode, "535") {
+	if got, fault := outcomeOf(t, err); got != "channel_stopped" || !strings.HasPrefix(fault.ChannelCode, "535") {
 		t.Errorf("a wrong password: got %s, %v", got, err)
 	}
 }

@@ -22,7 +22,7 @@ func TestLogins(t *testing.T) {
 		"the first is broken":   {TLSStartTLS, sinktest.SMTPPassword, []string{"SCRAM-SHA-256"}, "sent", []string{"SCRAM-SHA-256", "PLAIN", "PLAIN"}},
 		"several are broken":    {TLSNone, sinktest.SMTPPassword, []string{"CRAM-MD5", "SCRAM-SHA-1"}, "sent", []string{"SCRAM-SHA-1", "CRAM-MD5", "PLAIN", "PLAIN"}},
 		"the last is broken":    {TLSStartTLS, sinktest.SMTPPassword, []string{"LOGIN"}, "sent", []string{"PLAIN", "PLAIN"}},
-		"wrong password":        {TLSStartTLS, "wrong", []string{"LOGIN", "CRAM-MD5"}, "stopped", []string{"PLAIN", "PLAIN"}},
+		"wrong password":        {TLSStartTLS, "wrong", []string{"LOGIN", "CRAM-MD5"}, "channel_stopped", []string{"PLAIN", "PLAIN"}},
 		"one that nobody knows": {TLSStartTLS, sinktest.SMTPPassword, []string{"GSSAPI"}, "sent", []string{"PLAIN", "PLAIN"}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -84,14 +84,14 @@ func TestOAuth(t *testing.T) {
 				p.lives = 3600
 				send("sent", 3)
 				p.revoked = true
-				send("stopped", 3)
+				send("channel_stopped", 3)
 				p.revoked = false
 				send("sent", 4)
 				c.tokens.drop()
 				p.fails = http.StatusServiceUnavailable
-				send("later", 4)
+				send("temporary_failure", 4)
 				p.fails = http.StatusUnauthorized
-				send("stopped", 4)
+				send("channel_stopped", 4)
 			})
 		})
 	}

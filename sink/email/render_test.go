@@ -110,7 +110,7 @@ func TestRelayWithoutUTF8(t *testing.T) {
 	s := sinktest.NewSMTP(t, sinktest.SMTPOptions{NoUTF8: true}, nil, nil)
 	c := newChannel(t, configOf(s))
 	_, err := c.Send(t.Context(), delivery(1, "ä@example.org"))
-	if got, fault := outcomeOf(t, err); got != "refused" || fault.ChannelCode != "5.6.7" {
+	if got, fault := outcomeOf(t, err); got != "permanent_failure" || fault.ChannelCode != "5.6.7" {
 		t.Errorf("got %s, %v", got, err)
 	}
 	if _, err := c.Send(t.Context(), delivery(2, "a@müller.example")); err != nil {

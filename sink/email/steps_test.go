@@ -21,13 +21,13 @@ func TestSteps(t *testing.T) {
 		timeout          time.Duration
 		silent, cut, odd string
 	}{
-		{step.Greeting, 5 * time.Minute, "later", "later", "stopped"},
-		{"EHLO", 5 * time.Minute, "later", "later", "sent"}, // to HELO
-		{"STARTTLS", 5 * time.Minute, "later", "later", "stopped"},
-		{"AUTH", 5 * time.Minute, "later", "later", "stopped"},
-		{"MAIL", 5 * time.Minute, "later", "later", "later"},
-		{"RCPT", 5 * time.Minute, "later", "later", "later"},
-		{"DATA", 2 * time.Minute, "later", "later", "later"},
+		{step.Greeting, 5 * time.Minute, "temporary_failure", "temporary_failure", "channel_stopped"},
+		{"EHLO", 5 * time.Minute, "temporary_failure", "temporary_failure", "sent"}, // to HELO
+		{"STARTTLS", 5 * time.Minute, "temporary_failure", "temporary_failure", "channel_stopped"},
+		{"AUTH", 5 * time.Minute, "temporary_failure", "temporary_failure", "channel_stopped"},
+		{"MAIL", 5 * time.Minute, "temporary_failure", "temporary_failure", "temporary_failure"},
+		{"RCPT", 5 * time.Minute, "temporary_failure", "temporary_failure", "temporary_failure"},
+		{"DATA", 2 * time.Minute, "temporary_failure", "temporary_failure", "temporary_failure"},
 		{step.Content, 10 * time.Minute, "unknown", "unknown", "unknown"},
 	} {
 		for name, c := range map[string]struct {

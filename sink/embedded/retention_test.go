@@ -373,7 +373,7 @@ func TestTextsGoFirst(t *testing.T) {
 		for i := range 600 { // several blocks
 			m := message.Message{To: "ann", Body: "hello", ClientRef: "r", IdempotencyKey: fmt.Sprint(i), TextUntil: time.Now().Add(time.Duration(i%3-1) * time.Hour).UTC().Truncate(time.Millisecond)}
 			r := w.accept(m)
-			r.Attempts = []message.Attempt{{N: 1, Outcome: "later", Answer: "hello"}}
+			r.Attempts = []message.Attempt{{N: 1, Outcome: "temporary_failure", Answer: "hello"}}
 			all = append(all, r)
 		}
 		w.insert(all...)

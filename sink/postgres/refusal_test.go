@@ -113,7 +113,7 @@ func testOutcomeRefused(t *testing.T, pg *sinktest.Postgres) {
 		batch[i].State = r.State
 		state := r.State
 		state.Status, state.Error = message.Failed, &message.Failure{Code: "gone", Message: "text"}
-		state.Attempts = []message.Attempt{{N: 1, Outcome: "refused", Cause: "text"}}
+		state.Attempts = []message.Attempt{{N: 1, Outcome: "permanent_failure", Cause: "text"}}
 		if i == 2 {
 			state.Error.Message, state.Attempts[0].Cause = "private", "private"
 		}

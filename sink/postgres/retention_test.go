@@ -319,7 +319,7 @@ func testTextsGoFirst(t *testing.T, pg *sinktest.Postgres) {
 	all := append(w.n.records(3), w.n.letters(1)...)
 	for i := range all {
 		all[i].TextUntil, all[i].Body = now.Add(time.Duration(i%3-1)*time.Hour), "hello"
-		all[i].Attempts = []message.Attempt{{N: 1, At: now, Outcome: "later", Answer: "hello"}, {N: 2, At: now, Outcome: "sent"}}
+		all[i].Attempts = []message.Attempt{{N: 1, At: now, Outcome: "temporary_failure", Answer: "hello"}, {N: 2, At: now, Outcome: "sent"}}
 	}
 	w.insert(t, all...)
 	if err := w.dropRows(t.Context(), now); err != nil {

@@ -63,7 +63,7 @@ func (q *queueSuite) testEvents(t *testing.T) {
 		}
 	}
 	q.record(t, sink.Change{Delivery: found[0], State: attempted(found[0].Record.State, message.Delivered, "sent")},
-		sink.Change{Delivery: found[1], State: attempted(found[1].Record.State, message.Queued, "later"), Again: time.Millisecond})
+		sink.Change{Delivery: found[1], State: attempted(found[1].Record.State, message.Queued, "temporary_failure"), Again: time.Millisecond})
 	if again := q.wake(t, found[1].Record.ID); again.Record.Body != in.Body {
 		t.Errorf("it is to be sent again as %+v, without the text", again.Record.Message)
 	}

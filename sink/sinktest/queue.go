@@ -164,8 +164,8 @@ func (q *queueSuite) waiting(t tb, account, destination string) []message.ID {
 func (q *queueSuite) testFirstTries(t *testing.T) {
 	n, account := q.node(), q.account()
 	all := q.send(t, n, letter(account, "a"), "email/a", 4)
-	q.record(t, sink.Change{Delivery: all[1], State: attempted(all[1].Record.State, message.Queued, "later")},
-		sink.Change{Delivery: all[2], State: attempted(all[2].Record.State, message.Queued, "later"), Again: time.Millisecond})
+	q.record(t, sink.Change{Delivery: all[1], State: attempted(all[1].Record.State, message.Queued, "temporary_failure")},
+		sink.Change{Delivery: all[2], State: attempted(all[2].Record.State, message.Queued, "temporary_failure"), Again: time.Millisecond})
 	time.Sleep(time.Millisecond)
 	if _, _, err := q.queue.Wake(context.Background(), 100); err != nil {
 		t.Fatalf("wake: %v", err)
@@ -325,7 +325,7 @@ func (q *queueSuite) testWakeDuringChange(t *testing.T) {
 	var changes []sink.Change
 	for _, d := range q.send(t, n, m, "webhook:a", 9) {
 		if !d.Record.Callback {
-			changes = append(changes, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "later"), Again: time.Duration(len(changes)+1) * time.Millisecond})
+			changes = append(changes, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "temporary_failure"), Again: time.Duration(len(changes)+1) * time.Millisecond})
 		}
 	}
 	q.record(t, changes...)

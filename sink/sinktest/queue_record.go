@@ -15,7 +15,7 @@ func (q *queueSuite) testRetry(t *testing.T) {
 	n, account := q.node(), q.account()
 	all := q.send(t, n, letter(account, "a"), "webhook:a", 3)
 	later, now, stays := all[0], all[1], all[2]
-	retry := attempted(later.Record.State, message.Queued, "later")
+	retry := attempted(later.Record.State, message.Queued, "temporary_failure")
 	q.record(t, sink.Change{Delivery: later, State: retry, Again: 200 * time.Millisecond}, sink.Change{Delivery: now, State: retry})
 	equal(t, "waiting", q.waiting(t, account, "webhook:a"), []message.ID{now.Record.ID, stays.Record.ID})
 	if d := q.wake(t, later.Record.ID); len(d.Record.Attempts) != 1 {
@@ -35,7 +35,7 @@ func (q *queueSuite) testWaiting(t *testing.T) {
 	low.Priority = message.Low
 	all = append(all, q.send(t, n, low, "webhook:b", 1)...)
 	q.send(t, n, letter(q.account(), "a"), "webhook:a", 1)
-	q.record(t, sink.Change{Delivery: all[0], State: attempted(all[0].Record.State, message.Queued, "later"), Again: time.Hour})
+	q.record(t, sink.Change{Delivery: all[0], State: attempted(all[0].Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
 	for _, want := range []int{len(all), 0} {
 		ids := map[message.ID]bool{}
 		err := q.queue.Waiting(context.Background(), account, func(some []*sink.Delivery) error {
@@ -61,7 +61,7 @@ func (q *queueSuite) testExpired(t *testing.T) {
 	all := q.send(t, n, m, "webhook:a", 2)
 	m.TTL = time.Hour
 	q.send(t, n, m, "webhook:a", 1)
-	q.record(t, sink.Change{Delivery: all[1], State: attempted(all[1].Record.State, message.Queued, "later"), Again: time.Hour})
+	q.record(t, sink.Change{Delivery: all[1], State: attempted(all[1].Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
 	time.Sleep(time.Millisecond) // a store may round the rest of a life up to that
 	for _, want := range [][]message.ID{idsOf(all), idsOf(all), nil} {
 		found, err := q.queue.Expired(context.Background(), 100)
@@ -78,11 +78,11 @@ func (q *queueSuite) testExpired(t *testing.T) {
 			t.Errorf("expired: %d found with limit 1, error %v", len(found), err)
 		}
 		if q.get(t, account, all[0].Record.ID).Status == message.Queued {
-			q.record(t, sink.Change{Delivery: all[0], State: attempted(all[0].Record.State, message.Queued, "later")})
+			q.record(t, sink.Change{Delivery: all[0], State: attempted(all[0].Record.State, message.Queued, "temporary_failure")})
 		}
 		if len(q.get(t, account, all[0].Record.ID).Attempts) > 0 && want != nil {
 			for _, d := range all {
-				q.record(t, sink.Change{Delivery: d, State: attempted(attempted(d.Record.State, message.Queued, "later"), message.Expired, "expired")})
+				q.record(t, sink.Change{Delivery: d, State: attempted(attempted(d.Record.State, message.Queued, "temporary_failure"), message.Expired, "expired")})
 			}
 			break
 		}
@@ -98,7 +98,7 @@ func (q *queueSuite) testRecord(t *testing.T) {
 	n, account := q.node(), q.account()
 	all := q.send(t, n, letter(account, "a"), "webhook:a", 4)
 	s := all[0].Record.State
-	failed := attempted(s, message.Failed, "refused")
+	failed := attempted(s, message.Failed, "permanent_failure")
 	failed.FailedAt, failed.Error = at(7), &message.Failure{Code: "gone", Category: "recipient", ChannelCode: "410", Message: "It is gone."}
 	delivered := attempted(s, message.Delivered, "sent")
 	delivered.SentAt, delivered.DeliveredAt = at(8), at(8)
@@ -114,7 +114,7 @@ func (q *queueSuite) testRecord(t *testing.T) {
 		q.find(t, all[i].Record.ID, i == 3)
 	}
 	// Two changes of one delivery: the later one counts.
-	q.record(t, sink.Change{Delivery: all[3], State: attempted(s, message.Queued, "later")}, sink.Change{Delivery: all[3], State: delivered})
+	q.record(t, sink.Change{Delivery: all[3], State: attempted(s, message.Queued, "temporary_failure")}, sink.Change{Delivery: all[3], State: delivered})
 	equal(t, "the later state", q.get(t, account, all[3].Record.ID).Status, message.Delivered)
 	q.find(t, all[3].Record.ID, false)
 	if err := q.queue.Record(context.Background(), nil); err != nil {
@@ -133,7 +133,7 @@ func (q *queueSuite) testMove(t *testing.T) {
 		equal(t, "waiting at the second", slices.Contains(q.waiting(t, account, "second/a"), d.Record.ID), true)
 		unnamed := *d // as whoever knows the message alone has it
 		unnamed.Record.Destination = ""
-		q.record(t, sink.Change{Delivery: &unnamed, State: attempted(d.Record.State, message.Queued, "later")})
+		q.record(t, sink.Change{Delivery: &unnamed, State: attempted(d.Record.State, message.Queued, "temporary_failure")})
 		found, _, err := q.queue.Find(context.Background(), d.Record.ID)
 		if err != nil || found.Record.Destination != "second/a" {
 			t.Errorf("found %+v, error %v, want it at the second", found, err)
@@ -165,7 +165,7 @@ func (q *queueSuite) testRecordAgain(t *testing.T) {
 		t.Errorf("%d offered and %d changed, want the callback and the message once", len(offered), len(changed))
 	}
 	// An outcome that comes late does not bring a message back.
-	q.record(t, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "later"), Again: time.Hour})
+	q.record(t, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
 	equal(t, "state", q.get(t, account, d.Record.ID).State, sent)
 	q.find(t, d.Record.ID, false)
 }
@@ -179,7 +179,7 @@ func (q *queueSuite) testRecordRefused(t *testing.T) {
 	all := q.send(t, n, letter(account, "a"), "webhook:a", 9)
 	var changes []sink.Change
 	for i, d := range all {
-		s := attempted(d.Record.State, message.Failed, "refused")
+		s := attempted(d.Record.State, message.Failed, "permanent_failure")
 		s.Error = &message.Failure{Code: "gone", Category: "recipient", Message: "text"}
 		if i == 4 {
 			q.spoil(&s)
@@ -284,8 +284,8 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 		d = all[1]
 	}
 	q.record(t, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Sending, "")})
-	q.record(t, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "later")})
-	sent := attempted(attempted(d.Record.State, message.Queued, "later"), message.Sent, "sent")
+	q.record(t, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "temporary_failure")})
+	sent := attempted(attempted(d.Record.State, message.Queued, "temporary_failure"), message.Sent, "sent")
 	sent.SentAt = at(3)
 	q.record(t, sink.Change{Delivery: d, State: sent})
 	q.report(t, message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID, Status: message.Delivered, At: at(9)})
@@ -347,7 +347,7 @@ func (q *queueSuite) testUnnumbered(t *testing.T) {
 func (q *queueSuite) testBacklog(t *testing.T) {
 	n, account := q.node(), q.account()
 	all := append(q.send(t, n, letter(account, "a"), "webhook:backlog.example:443/a", 3), q.send(t, n, letter(account, "a"), "webhook:backlog.example:443/b", 2)...)
-	q.record(t, sink.Change{Delivery: all[4], State: attempted(all[4].Record.State, message.Queued, "later"), Again: time.Hour})
+	q.record(t, sink.Change{Delivery: all[4], State: attempted(all[4].Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
 	for deadline := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) { // it may be some seconds old
 		list, err := q.queue.Backlog(context.Background())
 		if err != nil {

@@ -107,21 +107,21 @@ func TestAnswers(t *testing.T) {
 	}{
 		{"", "sent", "", 0},
 		{"200", "sent", "", 0},
-		{"302", "later", "recipient_refused", time.Hour},
-		{sinktest.FaultRedirect, "later", "recipient_refused", time.Hour},
-		{"400", "later", "recipient_refused", 0},
-		{"401", "later", "recipient_refused", 0},
-		{"404", "later", "recipient_refused", 0},
-		{"408", "later", "recipient_refused", 0},
-		{"410", "refused", "recipient_refused", 0},
-		{"413", "later", "recipient_refused", 0},
+		{"302", "temporary_failure", "recipient_refused", time.Hour},
+		{sinktest.FaultRedirect, "temporary_failure", "recipient_refused", time.Hour},
+		{"400", "temporary_failure", "recipient_refused", 0},
+		{"401", "temporary_failure", "recipient_refused", 0},
+		{"404", "temporary_failure", "recipient_refused", 0},
+		{"408", "temporary_failure", "recipient_refused", 0},
+		{"410", "permanent_failure", "recipient_refused", 0},
+		{"413", "temporary_failure", "recipient_refused", 0},
 		{"429", "throttled", "recipient_rate_limited", 0},
 		{"429 7", "throttled", "recipient_rate_limited", 7 * time.Second},
-		{"500", "later", "channel_unavailable", 0},
-		{"502", "later", "channel_unavailable", 0},
-		{"503 9", "later", "channel_unavailable", 9 * time.Second},
-		{"503 99999999", "later", "channel_unavailable", maxRetryAfter},
-		{"504 Fri, 31 Dec 1999 23:59:59 GMT", "later", "channel_unavailable", 0},
+		{"500", "temporary_failure", "channel_unavailable", 0},
+		{"502", "temporary_failure", "channel_unavailable", 0},
+		{"503 9", "temporary_failure", "channel_unavailable", 9 * time.Second},
+		{"503 99999999", "temporary_failure", "channel_unavailable", maxRetryAfter},
+		{"504 Fri, 31 Dec 1999 23:59:59 GMT", "temporary_failure", "channel_unavailable", 0},
 		{sinktest.FaultCut, "unknown", "channel_unavailable", 0},
 		{sinktest.FaultRefuse, "unknown", "channel_unavailable", 0},
 		{sinktest.FaultGarbage, "unknown", "channel_unavailable", 0},
@@ -177,10 +177,10 @@ func TestRedirectedTwice(t *testing.T) {
 		rules.Every(1, "303")
 		r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
-		for codes, want := range map[string]string{"": "later", "503": "later", "302": "refused", "302 503": "refused"} {
+		for codes, want := range map[string]string{"": "temporary_failure", "503": "temporary_failure", "302": "permanent_failure", "302 503": "permanent_failure"} {
 			d := delivery(r.URL()+"/hook", "{}")
 			for code := range strings.FieldsSeq(codes) {
-				d.Record.Attempts = append(d.Record.Attempts, message.Attempt{Outcome: "later", ChannelCode: code})
+				d.Record.Attempts = append(d.Record.Attempts, message.Attempt{Outcome: "temporary_failure", ChannelCode: code})
 			}
 			if _, err := c.Send(t.Context(), d); kind(err) != want {
 				t.Errorf("303 after %q: got %s (%v), want %s", codes, kind(err), err, want)
@@ -314,7 +314,7 @@ func TestLoopbackIsRefused(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		r := sinktest.NewWebhookReceiver(t, false, nil, oldSecret)
 		c := newChannel(t, Config{Settings: Settings{AllowHTTP: true}}, oldSecret)
-		for to, want := range map[string]string{r.URL(): "refused", "http://localhost" + r.URL()[len("http://127.0.0.1"):]: "later"} { // a name may lead elsewhere tomorrow
+		for to, want := range map[string]string{r.URL(): "permanent_failure", "http://localhost" + r.URL()[len("http://127.0.0.1"):]: "temporary_failure"} { // a name may lead elsewhere tomorrow
 			_, err := c.Send(t.Context(), delivery(to, "{}"))
 			if kind(err) != want || faultOf(t, err).Code != "invalid_recipient" {
 				t.Errorf("%s: got %v, want %s", to, err, want)
@@ -343,7 +343,7 @@ func TestUnreachableHosts(t *testing.T) {
 			r.URL():                       "x509: certificate signed by unknown authority",
 		} {
 			_, err := c.Send(t.Context(), delivery(to, "{}"))
-			if kind(err) != "later" || faultOf(t, err).Health != breaker.Failure || !strings.Contains(err.Error(), cause) {
+			if kind(err) != "temporary_failure" || faultOf(t, err).Health != breaker.Failure || !strings.Contains(err.Error(), cause) {
 				t.Errorf("%s: got %s (%v), want later because of %q", to, kind(err), err, cause)
 			}
 		}

@@ -63,7 +63,7 @@ func TestOldTLS(t *testing.T) {
 		known := r.Client().Transport.(*http.Transport).TLSClientConfig
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
 			TLS: known}, oldSecret)
-		if _, err := c.Send(t.Context(), delivery(r.URL, "{}")); kind(err) != "later" || !strings.Contains(err.Error(), "TLS 1.1") || !strings.Contains(err.Error(), "127.0.0.1 to channels.webhook.old_tls") {
+		if _, err := c.Send(t.Context(), delivery(r.URL, "{}")); kind(err) != "temporary_failure" || !strings.Contains(err.Error(), "TLS 1.1") || !strings.Contains(err.Error(), "127.0.0.1 to channels.webhook.old_tls") {
 			t.Errorf("got %v, want what to allow", err)
 		}
 		c = newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, OldTLS: []string{"127.0.0.1"}},

@@ -30,16 +30,16 @@ func TestFetch(t *testing.T) {
 		}))
 		defer files.Close()
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}})
-		for path, want := range map[string]string{"/file": "sent", "/moved": "sent", "/away": "refused", "/gone": "refused", "/busy": "later"} {
+		for path, want := range map[string]string{"/file": "sent", "/moved": "sent", "/away": "permanent_failure", "/gone": "permanent_failure", "/busy": "temporary_failure"} {
 			content, err := c.Fetch(t.Context(), files.URL+path, 7)
 			if got := kind(err); got != want || want == "sent" && string(content) != "content" {
 				t.Errorf("%s: got %s, %v and %q, want %s", path, got, err, content, want)
 			}
 		}
-		if _, err := c.Fetch(t.Context(), files.URL+"/file", 6); kind(err) != "refused" || !strings.Contains(sink.FaultOf(err).Text, "larger") {
+		if _, err := c.Fetch(t.Context(), files.URL+"/file", 6); kind(err) != "permanent_failure" || !strings.Contains(sink.FaultOf(err).Text, "larger") {
 			t.Errorf("a file that is too large: %v", err)
 		}
-		if _, err := newChannel(t, Config{Settings: Settings{AllowHTTP: true}}).Fetch(t.Context(), files.URL+"/file", 7); kind(err) != "refused" {
+		if _, err := newChannel(t, Config{Settings: Settings{AllowHTTP: true}}).Fetch(t.Context(), files.URL+"/file", 7); kind(err) != "permanent_failure" {
 			t.Errorf("this machine's own address: %v", err)
 		}
 	})

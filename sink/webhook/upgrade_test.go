@@ -30,7 +30,7 @@ func TestSwitchingProtocols(t *testing.T) {
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, newSecret)
 		began := time.Now()
 		_, err := c.Send(t.Context(), delivery("http://"+l.Addr().String()+"/", "x"))
-		if elapsed := time.Since(began); kind(err) != "later" || elapsed != 0 {
+		if elapsed := time.Since(began); kind(err) != "temporary_failure" || elapsed != 0 {
 			t.Errorf("the attempt ended as %s after %v (%v), want later, immediately", kind(err), elapsed, err)
 		}
 	})

@@ -106,12 +106,12 @@ func TestSendTemplate(t *testing.T) {
 		}{
 			"with parameters": {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711", "Tuesday"}}, "sent"},
 			"without":         {message.Template{Name: "hello", Language: "en"}, "sent"},
-			"too few":         {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711"}}, "refused"},
-			"not there":       {message.Template{Name: "order_shipped", Language: "de"}, "refused"},
+			"too few":         {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711"}}, "permanent_failure"},
+			"not there":       {message.Template{Name: "order_shipped", Language: "de"}, "permanent_failure"},
 			// As in Meta's reference for authentication templates.
 			"login code": {message.Template{Name: "login_code", Language: "en", Components: jsontext.Value(`[{"type":"body","parameters":[{"type":"text","text":"J$FpnYnP"}]},
 			{"type":"button","sub_type":"url","index":"0","parameters":[{"type":"text","text":"J$FpnYnP"}]}]`)}, "sent"},
-			"login code without its button": {message.Template{Name: "login_code", Language: "en", Parameters: []string{"J$FpnYnP"}}, "refused"},
+			"login code without its button": {message.Template{Name: "login_code", Language: "en", Parameters: []string{"J$FpnYnP"}}, "permanent_failure"},
 			"named parameters and a document": {message.Template{Name: "invoice", Language: "de", Components: jsontext.Value(`[{"type":"header","parameters":[{"type":"document","document":{"link":"https://a.example/1.pdf","filename":"1.pdf"}}]},
 			{"type":"body","parameters":[{"type":"text","parameter_name":"name","text":"Ada"},{"type":"text","parameter_name":"amount","text":"12 €"}]},
 			{"type":"button","sub_type":"url","index":0,"parameters":[{"type":"text","text":"inv/1"}]}]`)}, "sent"},
@@ -120,7 +120,7 @@ func TestSendTemplate(t *testing.T) {
 			d.Record.Parts = &message.Parts{Template: &test.template}
 			_, err := w.Send(t.Context(), d)
 			got, failure := outcomeOf(t, err)
-			if got.Kind != test.want || got.Kind == "refused" && failure.Code != "template_error" {
+			if got.Kind != test.want || got.Kind == "permanent_failure" && failure.Code != "template_error" {
 				t.Errorf("%s: got %+v %+v, want %s", name, got, failure, test.want)
 			}
 		}
@@ -184,20 +184,20 @@ func TestAnswersBesideTheTable(t *testing.T) {
 		want    outcome
 		taken   int
 	}{
-		{sinktest.GraphError(400, 100, 33), 1, outcome{Kind: "stopped", Neutral: true}, 0},
-		{sinktest.GraphError(400, 999999, 0), 1, outcome{Kind: "unclear", Neutral: true}, 0},
+		{sinktest.GraphError(400, 100, 33), 1, outcome{Kind: "channel_stopped", Neutral: true}, 0},
+		{sinktest.GraphError(400, 999999, 0), 1, outcome{Kind: "unclassified_failure", Neutral: true}, 0},
 		{sinktest.GraphError(429, 999999, 0), 1, outcome{Kind: "throttled", Neutral: true}, 0},
-		{sinktest.GraphError(500, 999999, 0), 1, outcome{Kind: "later", Neutral: true}, 0},
-		{sinktest.GraphError(401, 999999, 0), 1, outcome{Kind: "stopped", Neutral: true}, 0},
-		{sinktest.FaultHTML, 1, outcome{Kind: "later"}, 0},
+		{sinktest.GraphError(500, 999999, 0), 1, outcome{Kind: "temporary_failure", Neutral: true}, 0},
+		{sinktest.GraphError(401, 999999, 0), 1, outcome{Kind: "channel_stopped", Neutral: true}, 0},
+		{sinktest.FaultHTML, 1, outcome{Kind: "temporary_failure"}, 0},
 		{sinktest.FaultEmpty, 1, outcome{Kind: "sent"}, 1}, // taken, with no id
 		{sinktest.FaultNoID, 1, outcome{Kind: "sent"}, 1},
 		{sinktest.FaultHeld, 1, outcome{Kind: "sent"}, 1},
 		{sinktest.FaultHuge, 1, outcome{Kind: "sent"}, 1},
 		{sinktest.FaultTrickle, 1, outcome{Kind: "sent"}, 1}, // its header was whole
-		{sinktest.FaultRedirect, 1, outcome{Kind: "later"}, 0},
+		{sinktest.FaultRedirect, 1, outcome{Kind: "temporary_failure"}, 0},
 		{sinktest.GraphErrorAfter(429, 130429, 7), 1, outcome{Kind: "throttled", Neutral: true, After: 7 * time.Second}, 0},
-		{sinktest.GraphErrorAfter(503, 2, 7), 1, outcome{Kind: "later", Neutral: true, After: 7 * time.Second}, 0},
+		{sinktest.GraphErrorAfter(503, 2, 7), 1, outcome{Kind: "temporary_failure", Neutral: true, After: 7 * time.Second}, 0},
 		{sinktest.FaultCut, 1, outcome{Kind: "unknown"}, 1},
 		{sinktest.FaultHang, 1, outcome{Kind: "unknown"}, 1},
 		{sinktest.FaultRefuse, 1, outcome{Kind: "unknown"}, 0},
@@ -253,7 +253,7 @@ func TestLimitsOfTheStandIn(t *testing.T) {
 		template.Record.Parts = &message.Parts{Template: &message.Template{Name: "hello", Language: "en"}}
 		w.meta.Wrote("+4915112345679", time.Now().Add(-25*time.Hour))
 		for _, to := range []string{someone, "+4915112345679"} {
-			if got, f := send(to); got != (outcome{Kind: "refused", Neutral: true}) || f.Code != "window_closed" {
+			if got, f := send(to); got != (outcome{Kind: "permanent_failure", Neutral: true}) || f.Code != "window_closed" {
 				t.Errorf("text outside the window: got %+v %+v", got, f)
 			}
 		}
@@ -300,7 +300,7 @@ func TestNothingLeftIsTransient(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = other.Send(t.Context(), text(someone, "x"))
-		if got, _ := outcomeOf(t, err); got != (outcome{Kind: "later"}) {
+		if got, _ := outcomeOf(t, err); got != (outcome{Kind: "temporary_failure"}) {
 			t.Errorf("got %+v", got)
 		}
 	})

@@ -212,7 +212,7 @@ func TestRecordEnded(t *testing.T) {
 func TestFinalIsForEver(t *testing.T) {
 	const day = 24 * time.Hour
 	start := time.UnixMilli(1).UTC()
-	once, twice := []string{"later", "sent"}, []string{"unknown", "sent"}
+	once, twice := []string{"temporary_failure", "sent"}, []string{"unknown", "sent"}
 	for _, c := range []struct {
 		channel  Channel
 		test     bool
@@ -233,7 +233,7 @@ func TestFinalIsForEver(t *testing.T) {
 		{ChannelWhatsApp, false, Delivered, once, 30 * day},
 		{ChannelWhatsApp, false, Read, once, 0},
 		{ChannelWhatsApp, false, Undelivered, once, 0},
-		{ChannelWhatsApp, false, Failed, []string{"later", "refused"}, 0},
+		{ChannelWhatsApp, false, Failed, []string{"temporary_failure", "permanent_failure"}, 0},
 		{ChannelWhatsApp, false, Failed, []string{"unknown"}, 30 * day},
 		{ChannelWhatsApp, false, Canceled, nil, 0},
 		{ChannelWhatsApp, false, Canceled, []string{"unknown"}, 30 * day},

@@ -12,14 +12,14 @@ const addressOf = (id) => "messages?id=" + id;
 const statusTag = (status) => el("span", { class: "tag " + (again.has(status) ? "bad" : ["sent", "delivered", "read", "stored"].includes(status) ? "ok" : "") }, status);
 const waitsFor = {
   breaker_open: "its service to be reached again", throttled: "a rate limit", scheduled: "its time", retry: "the next attempt",
-  channel_stopped: "its channel, which has stopped", channel_off: "its channel, which is switched off", suspended: "its account, which is suspended",
+  channel_stopped: "its channel, which has stopped", channel_disabled: "its channel, which is switched off", suspended: "its account, which is suspended",
   retry_budget: "its turn in the retry budget", store_down: "the database",
-  turn: "its turn, as others come first", node_away: "its node, which does not respond",
+  backlog: "its turn, as others come first", node_unreachable: "its node, which does not respond",
 };
 
 // What an attempt came to.
 const outcomes = {
-  sent: "taken", refused: "refused for good", unclear: "refused", later: "to be tried again", throttled: "asked to wait", stopped: "the channel stopped", unknown: "no answer",
+  sent: "taken", permanent_failure: "refused for good", unclassified_failure: "refused", temporary_failure: "to be tried again", throttled: "asked to wait", channel_stopped: "the channel stopped", unknown: "no answer",
 };
 
 /** queryOf turns the text of the search into the filter that it means. */

@@ -26,7 +26,7 @@ const headlines = {
   breaker_open: (s, a) => ({ email: "The mail relay", whatsapp: "WhatsApp", database: "The database" }[a.subject] ?? a.subject) + " cannot be reached.",
   breaker_forced: (s, a) => `Sending to ${a.subject} is ${s.breakers?.find((b) => b.name === a.subject)?.forced === "closed" ? "kept going" : "paused"} by hand.`,
   channel_stopped: (s, a) => "Channel " + a.subject + " has stopped.",
-  channel_off: (s, a) => "Messages wait for " + a.subject + ", which is not configured.",
+  channel_disabled: (s, a) => "Messages wait for " + a.subject + ", which is not configured.",
   mailbox_unread: (s, a) => "The mailbox of " + a.subject + " can't be read.",
   refused: (s, a) => "Messages by " + a.subject + " are refused.",
   webhooks_failing: () => "Most webhook addresses fail.",

@@ -12,7 +12,7 @@ import (
 // attempts are a table, with what the service said.
 func TestMessageStory(t *testing.T) {
 	const waits = `{"id":"m1","account":"acme","channel":"email","status":"queued","final":false,"priority":"normal","hold_reason":"retry","next_attempt_at":"2026-11-23T13:25:00.000Z","accepted_at":"2026-11-23T13:20:00.123Z",
-		"attempts":[{"n":1,"at":"2026-11-23T13:20:01.000Z","outcome":"later","channel_code":"450 4.2.0","duration_ms":112,"cause":"greylisted","answer":"450 4.2.0 Greylisted\nTry again"}]}`
+		"attempts":[{"n":1,"at":"2026-11-23T13:20:01.000Z","outcome":"temporary_failure","channel_code":"450 4.2.0","duration_ms":112,"cause":"greylisted","answer":"450 4.2.0 Greylisted\nTry again"}]}`
 	failed := strings.NewReplacer(`"queued","final":false`, `"failed","final":true`, `"hold_reason":"retry","next_attempt_at":"2026-11-23T13:25:00.000Z",`,
 		`"error":{"code":"invalid_recipient","channel_code":"550 5.1.1","message":"No such mailbox."},`).Replace(waits)
 	var asked atomic.Int32
@@ -32,7 +32,7 @@ func TestMessageStory(t *testing.T) {
 		t.Errorf("follow: %+v", o)
 	}
 	o = run(t, t.TempDir(), nil, "message", "show", "m1", "--server", api.URL)
-	if o.code != 0 || !strings.Contains(o.stdout, "N  AT                   OUTCOME  CHANNEL CODE  DURATION MS  CAUSE\n1  2026-11-23 13:20:01  later    450 4.2.0     112          greylisted\n") ||
+	if o.code != 0 || !strings.Contains(o.stdout, "N  AT                   OUTCOME            CHANNEL CODE  DURATION MS  CAUSE\n1  2026-11-23 13:20:01  temporary_failure  450 4.2.0     112          greylisted\n") ||
 		!strings.Contains(o.stdout, "answer to attempt 1:\n  450 4.2.0 Greylisted\n  Try again\n") {
 		t.Errorf("show: %+v", o)
 	}
