@@ -1166,7 +1166,7 @@ webhooks:
               timestamp: "2026-11-23T13:20:03Z"
               node: 1
               version: "1.0.0"
-              alert: {name: disk, severity: warning, since: "2026-11-23T13:20:00Z", summary: The disk is filling up., what_to_do: Make room.}
+              alert: {name: disk, severity: warning, since: "2026-11-23T13:20:00Z", summary: The disk is filling up., remediation: Make room.}
       responses: {"2XX": {description: The appliance does not repeat it.}}
 
 components:
@@ -1935,11 +1935,11 @@ components:
     Alert:
       type: object
       additionalProperties: false
-      required: [name, severity, since, summary, what_to_do]
+      required: [name, severity, since, summary, remediation]
       properties:
         name: {type: string, description: "It never changes, so you can route by it."}
         subject: {type: string, description: "What it is about if there are several, such as a node."}
         severity: {type: string, enum: [critical, warning, notice]}
         since: {type: string, format: date-time}
         summary: {type: string}
-        what_to_do: {type: string}
+        remediation: {type: string}

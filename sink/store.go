@@ -326,9 +326,9 @@ type Stuck struct {
 
 // The values of Stuck.Kind.
 const (
-	StuckUnsent  = "unsent"  // it isn't sent
-	StuckUnread  = "unread"  // messages can't be read from the store
-	StuckRefused = "refused" // the store refuses it
+	StuckUnsent  = "unsent"     // it isn't sent
+	StuckUnread  = "unreadable" // messages can't be read from the store
+	StuckRefused = "rejected"   // the store refuses it
 )
 
 // Why a message waits (hold_reason).

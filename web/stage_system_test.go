@@ -327,7 +327,7 @@ func signal(name, level string, value float64) object {
 }
 
 func alert(name, subject, severity, summary, do string, since time.Duration) object {
-	return object{"name": name, "subject": subject, "severity": severity, "since": ago(since), "summary": summary, "what_to_do": do}
+	return object{"name": name, "subject": subject, "severity": severity, "since": ago(since), "summary": summary, "remediation": do}
 }
 
 func databaseDown() object {
@@ -351,7 +351,7 @@ func memberAway() object {
 	s["breakers"].([]object)[3] = object{"name": "webhook:hooks.example.com", "state": "open", "open_on": []int{1}, "since": ago(80 * time.Second), "failures": 5, "generation": 10, "reason": "timeout after 15 s", "next_probe": time.Now().Add(20 * time.Second)}
 	s["channels"].([]object)[1]["breaker"], s["channels"].([]object)[1]["parked"] = "open", 840
 	s["alerts"] = []object{
-		alert("raft_member_away", "node 2", "warning", "Node 2 (10.0.0.2:7000) does not respond.", "Start it, or repair the network; it catches up by itself. If it is gone for good: `forebay cluster remove 2`.", 2*time.Minute),
+		alert("raft_member_unreachable", "node 2", "warning", "Node 2 (10.0.0.2:7000) does not respond.", "Start it, or repair the network; it catches up by itself. If it is gone for good: `forebay cluster remove 2`.", 2*time.Minute),
 		alert("breaker_open", "email", "warning", "The mail relay cannot be reached from this node (1), but other nodes reach it; its messages wait: dial tcp 10.0.0.25:587: connect: connection refused.", "Check whether the mail relay is up, and the proxy, firewall and credentials on the way. The appliance tries again by itself in 20 s; `forebay breaker auto email` has it try at once.", 80*time.Second),
 		alert("breaker_open", "whatsapp", "warning", "WhatsApp cannot be reached from this node (1), but other nodes reach it; its messages wait: lookup graph.facebook.com: no such host.", "Check whether WhatsApp is up, and the proxy, firewall and credentials on the way. The appliance tries again by itself in 25 s; `forebay breaker auto whatsapp` has it try at once.", 70*time.Second)}
 	return s

@@ -138,7 +138,7 @@ func TestAdviceInACluster(t *testing.T) {
 	// A machine is gone for good, and then it is not: once with its disk, once without.
 	third.Kill()
 	first.follows(first.advises("status", "cluster remove 3"))
-	first.isOver("raft_member_away")
+	first.isOver("raft_member_unreachable")
 	third.Spawn()
 	first.follows(third.advises("status", "cluster add 3"), "ADDRESS", ports[3])
 	whole(third)
@@ -206,5 +206,5 @@ func TestAdviceOfRefusals(t *testing.T) {
 	p.does("restore " + backup)
 	p.Start()
 	p.follows(p.advises("status", "message release"))
-	p.isOver("messages_held")
+	p.isOver("delivery_paused")
 }

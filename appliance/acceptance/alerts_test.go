@@ -77,12 +77,12 @@ func TestAlertsOfACluster(t *testing.T) {
 		c.Start(1, 2, 3)
 		left, other := apart(t, c)
 		alertComes(t, other.Admin, r, "config_drift")
-		alertComes(t, c.Nodes[2].Admin, r, "certificate_ends")
-		none(t, c.Nodes[1].Admin, "certificate_ends")
+		alertComes(t, c.Nodes[2].Admin, r, "certificate_expiring")
+		none(t, c.Nodes[1].Admin, "certificate_expiring")
 		_, err = peernet.MakeCertificates(certs, certs, []uint16{2}) // and nothing else: nodes read it by themselves
 		must(t, "renew a certificate", err)
-		alertGoes(t, c.Nodes[2].Admin, r, "certificate_ends")
-		none(t, left.Admin, "config_drift", "raft_member_away", "raft_no_leader")
+		alertGoes(t, c.Nodes[2].Admin, r, "certificate_expiring")
+		none(t, left.Admin, "config_drift", "raft_member_unreachable", "raft_no_leader")
 		leftAlone(t, c, left, r)
 	})
 }
@@ -130,7 +130,7 @@ func leftAlone(t *testing.T, c *appliancetest.Cluster, left *appliancetest.Node,
 		}
 	}
 	c.Stop(gone[0])
-	alertComes(t, left.Admin, r, "raft_member_away")
+	alertComes(t, left.Admin, r, "raft_member_unreachable")
 	c.Stop(gone[1])
 	alertComes(t, left.Admin, r, "raft_no_leader")
 	for _, n := range gone { // they come back with one mind
@@ -139,7 +139,7 @@ func leftAlone(t *testing.T, c *appliancetest.Cluster, left *appliancetest.Node,
 		})
 	}
 	c.Start(gone...)
-	for _, name := range []string{"raft_no_leader", "raft_member_away"} {
+	for _, name := range []string{"raft_no_leader", "raft_member_unreachable"} {
 		alertGoes(t, left.Admin, r, name)
 	}
 	for number, n := range c.Nodes {

@@ -42,7 +42,7 @@ func TestCoreOutlivesAuxiliaryParts(t *testing.T) {
 			fires := func(name string) bool {
 				return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool { return a.Name == name })
 			}
-			met := fires("part_missing") && fires("config_reload_failed")
+			met := fires("component_unavailable") && fires("config_reload_failed")
 			return err == nil && met && alerted.Load()
 		})
 

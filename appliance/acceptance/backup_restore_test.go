@@ -262,7 +262,7 @@ func TestRestoredStoreHolds(t *testing.T) {
 		ids = append(ids, send())
 		n = n.Restart()
 		ids = append(ids, send())
-		appliancetest.Eventually(t, time.Minute, "the alert messages_held fires", func() bool { return fires(n.Admin, "messages_held") })
+		appliancetest.Eventually(t, time.Minute, "the alert delivery_paused fires", func() bool { return fires(n.Admin, "delivery_paused") })
 		for _, id := range ids {
 			appliancetest.Eventually(t, time.Minute, id+" waits", func() bool { return n.Show(id).Hold == "channel_stopped" })
 		}
@@ -273,7 +273,7 @@ func TestRestoredStoreHolds(t *testing.T) {
 		for _, id := range ids {
 			n.AwaitStatus(id, "delivered")
 		}
-		appliancetest.Eventually(t, time.Minute, "the alert is over", func() bool { return !fires(n.Admin, "messages_held") })
+		appliancetest.Eventually(t, time.Minute, "the alert is over", func() bool { return !fires(n.Admin, "delivery_paused") })
 		must(t, "stop", n.Stop())
 	})
 }

@@ -99,7 +99,7 @@ func TestClocksThatDiffer(t *testing.T) {
 			s, _ := p.Admin().Status(t.Context())
 			got = got[:0]
 			for _, a := range s.Alerts {
-				if a.Name == "clock" {
+				if a.Name == "clock_skew" {
 					got = append(got, a.Subject)
 				}
 			}

@@ -62,7 +62,7 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 						})
 					}
 					appliancetest.Eventually(t, time.Minute, "an alert says why", func() bool {
-						return fires(n.Admin, "messages_held")
+						return fires(n.Admin, "delivery_paused")
 					})
 					if calls := r.Got("/hook"); len(calls) != 3 {
 						t.Errorf("%d calls before the release, want 3 before the restore", len(calls))

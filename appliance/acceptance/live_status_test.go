@@ -121,14 +121,14 @@ func TestAlertOfACertificate(t *testing.T) {
 		if r := n.ReloadConfig(); r.Outcome != reload.Applied {
 			t.Fatalf("enable TLS: %+v", r)
 		}
-		appliancetest.Eventually(t, time.Minute, "the certificate's end is told", func() bool { return fires(c, "certificate_ends") })
+		appliancetest.Eventually(t, time.Minute, "the certificate's end is told", func() bool { return fires(c, "certificate_expiring") })
 
 		next, nextKey := selfSigned(t, 365*24*time.Hour)
 		must(t, "renew the certificate", errors.Join(os.Rename(next, cert), os.Rename(nextKey, key)))
 		if r := n.ReloadConfig(); len(r.Rejected) > 0 {
 			t.Fatalf("reload: %+v", r)
 		}
-		appliancetest.Eventually(t, time.Minute, "the alert clears", func() bool { return !fires(c, "certificate_ends") })
+		appliancetest.Eventually(t, time.Minute, "the alert clears", func() bool { return !fires(c, "certificate_expiring") })
 	})
 }
 

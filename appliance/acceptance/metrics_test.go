@@ -196,7 +196,7 @@ var statusContract = strings.Fields(`
 	limiter.leases limiter.commands_per_second limiter.top_accounts[].account
 	raft.role raft.term raft.leader raft.members[].node raft.members[].address raft.members[].role raft.members[].reachable raft.members[].lag
 	config.version config.loaded_at config.drift
-	alerts[].name alerts[].severity alerts[].since alerts[].what_to_do`)
+	alerts[].name alerts[].severity alerts[].since alerts[].remediation`)
 
 // readyContract is what /readyz promises to have.
 var readyContract = strings.Fields(`status checks.wal.status checks.store.status checks.raft.status checks.memory.status checks.disk.status checks.breakers.webhook.state`)

@@ -280,7 +280,7 @@ func (n Notification) as(format, address string) any {
 		return object{"routing_key": key, "event_action": map[string]string{firing: "trigger", resolved: "resolve"}[n.Type],
 			"dedup_key": fmt.Sprintf("forebay %d %s %s", n.Node, n.Alert.Name, n.Alert.Subject),
 			"payload": object{"summary": title[:min(len(title), 1024)], "source": fmt.Sprintf("forebay node %d", n.Node),
-				"severity": strings.Replace(n.Alert.Severity, "notice", "info", 1), "custom_details": object{"what_to_do": do}}}
+				"severity": strings.Replace(n.Alert.Severity, "notice", "info", 1), "custom_details": object{"remediation": do}}}
 	}
 	return n
 }

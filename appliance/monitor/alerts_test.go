@@ -107,7 +107,7 @@ func TestFormats(t *testing.T) {
 	for format, want := range map[string]string{
 		"slack":     `{"text":"*Forebay, node 2: a &lt; b*\nWait."}`,
 		"teams":     `"contentType":"application/vnd.microsoft.card.adaptive"`,
-		"pagerduty": `{"dedup_key":"forebay 2 breaker_open email","event_action":"trigger","payload":{"custom_details":{"what_to_do":"Wait."},"severity":"info","source":"forebay node 2","summary":"Forebay, node 2: a < b"},"routing_key":"R1"}`,
+		"pagerduty": `{"dedup_key":"forebay 2 breaker_open email","event_action":"trigger","payload":{"custom_details":{"remediation":"Wait."},"severity":"info","source":"forebay node 2","summary":"Forebay, node 2: a < b"},"routing_key":"R1"}`,
 		"forebay":   `{"type":"alert.firing"`,
 	} {
 		got, err := json.Marshal(n.as(format, "https://events.example/v2/enqueue?routing_key=R1"), json.Deterministic(true))

@@ -94,10 +94,10 @@ func (l *look) intake() {
 		l.report("messages_missing", "n", fmt.Sprint(l.Log.MissingMessages))
 	}
 	if l.Log.MissingInLog > 0 {
-		l.report("messages_returning", "n", fmt.Sprint(l.Log.MissingInLog))
+		l.report("database_lost_messages", "n", fmt.Sprint(l.Log.MissingInLog))
 	}
 	if l.Log.Alone {
-		l.report("messages_alone")
+		l.report("wal_unreplicated")
 	}
 	for _, m := range l.Stuck {
 		id := "messages_stuck"
@@ -188,18 +188,18 @@ func seconds(s float64) string {
 
 func (l *look) database() {
 	if l.Store.Held {
-		l.report("messages_held")
+		l.report("delivery_paused")
 	}
 	if l.Store.Unsafe != "" {
 		l.report("database_unsafe", "settings", l.Store.Unsafe)
 	}
-	id := variant("database_down", l.Store.Up, "refuses")
+	id := variant("database_down", l.Store.Up, "rejects_writes")
 	if l.Store.Kind == "embedded" {
 		id = "database_down/embedded"
 	}
 	switch {
 	case l.Store.CutOff:
-		l.report("database_cut_off", "detail", sentence(l.Store.Detail))
+		l.report("database_unreachable", "detail", sentence(l.Store.Detail))
 	case !l.Store.Up || l.Store.DownSince != nil && !l.heldOpen("database"): // there is an alert about breakers that are held open
 		l.report(id,
 			"detail", sentence(l.Store.Detail), "room", roomOf(l.Status))
@@ -247,14 +247,14 @@ func (l *look) configuration() {
 		if p.Where != "" {
 			where = " (" + p.Where + ")"
 		}
-		l.report(variant("part_missing", waits, "sending"), "subject", p.Key,
+		l.report(variant("component_unavailable", waits, "delivery"), "subject", p.Key,
 			"fault", p.Key+where+sentence(p.Message))
 	}
 	if l.Config.LastError != "" {
 		l.report("config_reload_failed", "error", sentence(l.Config.LastError))
 	}
-	l.certificate("certificate_ends", "", l.Raft.CertificateEnds, certificateWarns, certificateUrges)
-	l.certificate("certificate_ends/authority", "authority", l.Raft.AuthorityEnds, authorityWarns, authorityUrges)
+	l.certificate("certificate_expiring", "", l.Raft.CertificateEnds, certificateWarns, certificateUrges)
+	l.certificate("certificate_expiring/ca", "authority", l.Raft.AuthorityEnds, authorityWarns, authorityUrges)
 }
 
 func (l *look) certificate(id, subject string, ends time.Time, warns, urges time.Duration) {
@@ -293,14 +293,14 @@ func (l *look) breakers() {
 func (l *look) channels() {
 	for _, c := range l.Channels {
 		if c.Mailbox != "" {
-			l.report("mailbox_unread", "subject", c.Name, "reason", sentence(c.Mailbox))
+			l.report("mailbox_unreadable", "subject", c.Name, "reason", sentence(c.Mailbox))
 		}
 		if c.Stopped != "" {
 			l.report("channel_stopped", "subject", c.Name, "reason", sentence(c.Stopped))
 		}
 	}
 	if len(l.Config.Missing) > 0 {
-		return // part_missing says why a channel is off
+		return // component_unavailable says why a channel is off
 	}
 	for _, name := range slices.Sorted(maps.Keys(l.ChannelsOff)) {
 		l.report("channel_disabled", "subject", name, "waiting", fmt.Sprint(l.ChannelsOff[name]))
@@ -375,17 +375,17 @@ func (l *look) cluster() {
 	}
 	switch {
 	case l.Raft.Expelled:
-		l.report("raft_no_leader/expelled", "node", fmt.Sprint(l.Node))
+		l.report("raft_no_leader/not_member", "node", fmt.Sprint(l.Node))
 	case l.Raft.Leader != 0 && waits == "":
 	case len(l.Raft.Members) <= 1:
-		l.report("raft_no_leader/alone", "waits", waits)
+		l.report("raft_no_leader/single_node", "waits", waits)
 	default:
 		l.report("raft_no_leader", "waits", waits)
 	}
 	for _, m := range l.Raft.Members {
 		if !m.Reachable && m.Node != l.Node {
 			node := fmt.Sprint(m.Node)
-			l.report("raft_member_away", "subject", "node "+node, "node", node, "address", m.Address,
+			l.report("raft_member_unreachable", "subject", "node "+node, "node", node, "address", m.Address,
 				"left", strings.TrimRight(" "+m.Inherited(), " "), "steps", strings.Join(m.Steps(l.Raft.Leader != 0), " "))
 		}
 	}
@@ -396,9 +396,9 @@ const clockWarns = 1.0 // seconds between the clocks of two machines
 func (l *look) clocks() {
 	compare := func(subject, whose string, ahead float64) {
 		if ahead >= clockWarns {
-			l.report("clock", "subject", subject, "whose", whose, "difference", seconds(ahead)+" ahead of")
+			l.report("clock_skew", "subject", subject, "whose", whose, "difference", seconds(ahead)+" ahead of")
 		} else if ahead <= -clockWarns {
-			l.report("clock", "subject", subject, "whose", whose, "difference", seconds(-ahead)+" behind")
+			l.report("clock_skew", "subject", subject, "whose", whose, "difference", seconds(-ahead)+" behind")
 		}
 	}
 	if l.Store.Up {

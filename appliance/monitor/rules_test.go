@@ -53,7 +53,7 @@ func TestEveryAlert(t *testing.T) {
 		{"database down", func(s *Status) { s.Store.Up, s.Store.Detail = false, "connection refused" }, "database_down", "critical", "", "connection refused."},
 		{"database cut off", func(s *Status) {
 			s.Store.Up, s.Store.CutOff, s.Store.Detail = false, true, "i/o timeout"
-		}, "database_cut_off", "warning", "", "Only this node can't reach the database: i/o timeout. Other nodes store"},
+		}, "database_unreachable", "warning", "", "Only this node can't reach the database: i/o timeout. Other nodes store"},
 		{"slow database", func(s *Status) {
 			s.Pressure = pressed("elevated", PressureSignal{Name: "store", Level: "elevated", Value: 1, Detail: "a batch takes 3s. A statement waits for Lock relation of process 7."})
 		}, "database_slow", "warning", "", "at 100 % of the limit: a batch takes 3s. A statement waits for Lock relation of process 7. Nothing is refused"},
@@ -82,7 +82,7 @@ func TestEveryAlert(t *testing.T) {
 			s.Store.DownSince, s.Breakers = &noon, []breaker.Status{{Name: "database", State: "open", Forced: "open"}}
 		}, "breaker_forced", "warning", "database", "forebay breaker auto database"},
 		{"database without fsync", func(s *Status) { s.Store.Unsafe = "fsync = off" }, "database_unsafe", "critical", "", "runs with fsync = off"},
-		{"held", func(s *Status) { s.Store.Held = true }, "messages_held", "critical", "", "forebay message release"},
+		{"held", func(s *Status) { s.Store.Held = true }, "delivery_paused", "critical", "", "forebay message release"},
 		{"breaker forced", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", Forced: "open", ForcedBy: "uid=0(root)"}}
 		}, "breaker_forced", "warning", "email", "held open by uid=0(root). Its messages wait."},
@@ -103,7 +103,7 @@ func TestEveryAlert(t *testing.T) {
 		}, "channel_disabled", "warning", "sms", "12 messages wait for sms"},
 		{"a mailbox that lets nobody in", func(s *Status) {
 			s.Channels = []dispatch.Stats{{Name: "acme-relay", Mailbox: "imap: NO Authentication failed."}}
-		}, "mailbox_unread", "warning", "acme-relay", "can't be read: imap: NO Authentication failed."},
+		}, "mailbox_unreadable", "warning", "acme-relay", "can't be read: imap: NO Authentication failed."},
 		{"a provider that rejects all messages", func(s *Status) {
 			s.Channels = []dispatch.Stats{{Name: "email", Rejections: []dispatch.Rejections{
 				{Scope: "provider", Name: "email", Response: "550 go away"},
@@ -144,38 +144,38 @@ func TestEveryAlert(t *testing.T) {
 		}, "raft_no_leader", "critical", "", "forebay cluster recover"},
 		{"member away", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: false}, roster.Member{Node: 3, Reachable: true}, roster.Member{Node: 4, Reachable: true})
-		}, "raft_member_away", "warning", "node 2", "forebay cluster remove 2"},
+		}, "raft_member_unreachable", "warning", "node 2", "forebay cluster remove 2"},
 		{"member away, taken over", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: false, Queues: []roster.Queue{{Owner: 3, Waiting: 7}}})
-		}, "raft_member_away", "warning", "node 2", "7 taken over by node 3."},
+		}, "raft_member_unreachable", "warning", "node 2", "7 taken over by node 3."},
 		{"drift", func(s *Status) { s.Config.Drift = []string{"rate_limiting.window"} }, "config_drift", "warning", "", "rate_limiting.window"},
 		{"a closed listener", func(s *Status) {
 			s.Config.Missing = config.Problems{{Key: "http.ops_listen", Message: "the address is in use"}}
-		}, "part_missing", "warning", "http.ops_listen", "without a part. http.ops_listen: the address is in use. Correct"},
+		}, "component_unavailable", "warning", "http.ops_listen", "without a part. http.ops_listen: the address is in use. Correct"},
 		{"a token that is missing", func(s *Status) {
 			s.Config.Missing = config.Problems{{Key: "channels.whatsapp.access_token_file", Where: "a.yaml:3", Message: "/t does not exist"}}
-		}, "part_missing", "critical", "channels.whatsapp.access_token_file", "access_token_file (a.yaml:3): /t does not exist. Correct"},
+		}, "component_unavailable", "critical", "channels.whatsapp.access_token_file", "access_token_file (a.yaml:3): /t does not exist. Correct"},
 		{"failed reload", func(s *Status) { s.Config.LastError = "line 3: unknown key bufer" }, "config_reload_failed", "warning", "", "line 3"},
-		{"certificate", func(s *Status) { s.Raft.CertificateEnds = noon.Add(10 * 24 * time.Hour) }, "certificate_ends", "warning", "", "4 December 2026"},
-		{"certificate, soon", func(s *Status) { s.Raft.CertificateEnds = noon.Add(time.Hour) }, "certificate_ends", "critical", "", "forebay cluster certs"},
-		{"authority", func(s *Status) { s.Raft.AuthorityEnds = noon.Add(80 * 24 * time.Hour) }, "certificate_ends", "warning", "authority", "no node accepts another one"},
-		{"authority, soon", func(s *Status) { s.Raft.AuthorityEnds = noon.Add(20 * 24 * time.Hour) }, "certificate_ends", "critical", "authority", "--dir new-certs"},
-		{"clock of the database", func(s *Status) { s.Store.ClockAheadSeconds = 90 }, "clock", "warning", "database", "90 s ahead of"},
+		{"certificate", func(s *Status) { s.Raft.CertificateEnds = noon.Add(10 * 24 * time.Hour) }, "certificate_expiring", "warning", "", "4 December 2026"},
+		{"certificate, soon", func(s *Status) { s.Raft.CertificateEnds = noon.Add(time.Hour) }, "certificate_expiring", "critical", "", "forebay cluster certs"},
+		{"authority", func(s *Status) { s.Raft.AuthorityEnds = noon.Add(80 * 24 * time.Hour) }, "certificate_expiring", "warning", "authority", "no node accepts another one"},
+		{"authority, soon", func(s *Status) { s.Raft.AuthorityEnds = noon.Add(20 * 24 * time.Hour) }, "certificate_expiring", "critical", "authority", "--dir new-certs"},
+		{"clock of the database", func(s *Status) { s.Store.ClockAheadSeconds = 90 }, "clock_skew", "warning", "database", "90 s ahead of"},
 		{"clock of a node", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: true, ClockAheadSeconds: -2}, roster.Member{Node: 3, Reachable: true, ClockAheadSeconds: .9})
-		}, "clock", "warning", "node 2", "2.0 s behind"},
+		}, "clock_skew", "warning", "node 2", "2.0 s behind"},
 		{"audit", func(s *Status) { s.Log.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay audit"},
-		{"audit, in the log", func(s *Status) { s.Log.MissingInLog = 3 }, "messages_returning", "warning", "", "gives them to it again"},
+		{"audit, in the log", func(s *Status) { s.Log.MissingInLog = 3 }, "database_lost_messages", "warning", "", "gives them to it again"},
 		{"a message that isn't sent", func(s *Status) {
 			s.Stuck = []sink.Stuck{{Kind: sink.StuckUnsent, ID: message.ID{1}, Since: noon}}
 		}, "messages_stuck", "critical", "unsent", "01000000-0000-0000-0000-000000000000 could have been sent since 12:00:00 UTC"},
 		{"a store that can't be read", func(s *Status) {
 			s.Stuck = []sink.Stuck{{Kind: sink.StuckUnread, Since: noon, Cause: "permission denied"}}
-		}, "messages_stuck", "critical", "unread", "are not sent: permission denied."},
+		}, "messages_stuck", "critical", "unreadable", "are not sent: permission denied."},
 		{"a message that is refused", func(s *Status) {
 			s.Stuck = []sink.Stuck{{Kind: sink.StuckRefused, ID: message.ID{1}, Since: noon}}
-		}, "messages_stuck", "critical", "refused", "offered again"},
-		{"no copies", func(s *Status) { s.Log.Alone = true }, "messages_alone", "warning", "", "forebay cluster status"},
+		}, "messages_stuck", "critical", "rejected", "offered again"},
+		{"no copies", func(s *Status) { s.Log.Alone = true }, "wal_unreplicated", "warning", "", "forebay cluster status"},
 	} {
 		s := well()
 		test.change(&s)

@@ -147,10 +147,10 @@ type Alert struct {
 	Name string `json:"name"` // stable: database_down, backlog_age, …
 	// Subject is the breaker, node or other thing that it is about, if there are several.
 	Subject  string    `json:"subject,omitzero"`
-	Severity string    `json:"severity"`   // critical, warning or notice
-	Since    time.Time `json:"since"`      // when its condition became true
-	Summary  string    `json:"summary"`    // what is wrong, in one sentence
-	WhatToDo string    `json:"what_to_do"` // what to do, with the command
+	Severity string    `json:"severity"`    // critical, warning or notice
+	Since    time.Time `json:"since"`       // when its condition became true
+	Summary  string    `json:"summary"`     // what is wrong, in one sentence
+	WhatToDo string    `json:"remediation"` // what to do, with the command
 }
 
 // The values of Alert.Severity, the worst first.

@@ -147,7 +147,7 @@ func (w *Watch) tell(s *Status, changes []Notification) {
 		}
 		a := c.Alert
 		w.cfg.Logger.Log(context.Background(), level, c.Type, "alert", a.Name, "subject", a.Subject, "severity", a.Severity,
-			"since", a.Since, "summary", a.Summary, "what_to_do", a.WhatToDo)
+			"since", a.Since, "summary", a.Summary, "remediation", a.WhatToDo)
 		c.Node, c.Version = s.Node, s.Version
 		w.sender.offer(c)
 		w.mailer.offer(c)

@@ -25,21 +25,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Forebay on {{ $labels.instance }} does not answer."
-          what_to_do: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
+          remediation: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
 
       - alert: ForebayAlert
-        expr: forebay_alerts_firing{name=~"error_rate|messages_missing|database_down|database_unsafe|messages_held|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader"} > 0
+        expr: forebay_alerts_firing{name=~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader"} > 0
         labels: {severity: critical}
         annotations:
           summary: "Forebay on {{ $labels.instance }} raises the alert {{ $labels.name }}."
-          what_to_do: "Its status page, or `forebay status --output json`, says what to do."
+          remediation: "Its status page, or `forebay status --output json`, says what to do."
 
       - alert: ForebayAlert
-        expr: forebay_alerts_firing{name!~"error_rate|messages_missing|database_down|database_unsafe|messages_held|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader"} > 0
+        expr: forebay_alerts_firing{name!~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader"} > 0
         labels: {severity: warning}
         annotations:
           summary: "Forebay on {{ $labels.instance }} raises the alert {{ $labels.name }}."
-          what_to_do: "Its status page, or `forebay status --output json`, says what to do."
+          remediation: "Its status page, or `forebay status --output json`, says what to do."
 
       - alert: ForebayDiskFills
         expr: predict_linear(forebay_wal_disk_free_bytes[30m], 4 * 3600) < 0 and deriv(forebay_wal_disk_bytes[30m]) > 0
@@ -47,21 +47,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At this rate the disk of {{ $labels.instance }} will be full within four hours."
-          what_to_do: "Check that the database is up, so that the log can drain, or give the file system of data_dir more space."
+          remediation: "Check that the database is up, so that the log can drain, or give the file system of data_dir more space."
 
       - alert: ForebaySetAside
         expr: increase(forebay_store_rows_total{outcome="set_aside"}[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "The database refused {{ $value | humanize }} messages of {{ $labels.instance }} because of their content."
-          what_to_do: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
+          remediation: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
 
       - alert: ForebaySafetyNet
         expr: increase(forebay_safety_net_catches_total{net!="files"}[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "The safety net {{ $labels.net }} of {{ $labels.instance }} has caught something."
-          what_to_do: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
+          remediation: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
 
       - alert: ForebayTwoLeaders
         expr: sum by (job) (forebay_raft_leader) > 1
@@ -69,4 +69,4 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} nodes of {{ $labels.job }} claim to lead: they are separate clusters, or one is cut off."
-          what_to_do: "Compare `forebay cluster status` on each node."
+          remediation: "Compare `forebay cluster status` on each node."

@@ -18,7 +18,7 @@ tests:
           - exp_labels: {severity: critical, job: forebay, instance: "a:9090"}
             exp_annotations:
               summary: "Forebay on a:9090 does not answer."
-              what_to_do: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
+              remediation: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
       - {alertname: ForebayGone, eval_time: 5m30s, exp_alerts: []}
 
   - name: the appliance's own alerts are passed on, with their names, as long as they fire
@@ -34,7 +34,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay, instance: a, name: disk}
             exp_annotations:
               summary: "Forebay on a raises the alert disk."
-              what_to_do: "Its status page, or `forebay status --output json`, says what to do."
+              remediation: "Its status page, or `forebay status --output json`, says what to do."
       - {alertname: ForebayAlert, eval_time: 2m, exp_alerts: []}
 
   - name: the log will fill the disk within four hours; no alert for five hours, or if something else fills it
@@ -54,7 +54,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay, instance: a}
             exp_annotations:
               summary: "At this rate the disk of a will be full within four hours."
-              what_to_do: "Check that the database is up, so that the log can drain, or give the file system of data_dir more space."
+              remediation: "Check that the database is up, so that the log can drain, or give the file system of data_dir more space."
 
   - name: the database refuses a message because of its content
     interval: 15s
@@ -69,7 +69,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay, instance: a, outcome: set_aside}
             exp_annotations:
               summary: "The database refused 1 messages of a because of their content."
-              what_to_do: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
+              remediation: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
       - {alertname: ForebaySetAside, eval_time: 21m, exp_alerts: []}
 
   - name: a safety net catches something; a file system without events is no fault
@@ -85,7 +85,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay, instance: a, net: scan}
             exp_annotations:
               summary: "The safety net scan of a has caught something."
-              what_to_do: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
+              remediation: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
       - {alertname: ForebaySafetyNet, eval_time: 21m, exp_alerts: []}
 
   - name: one leader is right, two are not
@@ -101,7 +101,7 @@ tests:
           - exp_labels: {severity: critical, job: forebay}
             exp_annotations:
               summary: "2 nodes of forebay claim to lead: they are separate clusters, or one is cut off."
-              what_to_do: "Compare `forebay cluster status` on each node."
+              remediation: "Compare `forebay cluster status` on each node."
 
   - name: an alert that is critical in the appliance is critical here, and comes once
     interval: 15s
@@ -115,4 +115,4 @@ tests:
           - exp_labels: {severity: critical, job: forebay, instance: a, name: database_down}
             exp_annotations:
               summary: "Forebay on a raises the alert database_down."
-              what_to_do: "Its status page, or `forebay status --output json`, says what to do."
+              remediation: "Its status page, or `forebay status --output json`, says what to do."

@@ -18,10 +18,10 @@ type Status struct {
 	Leader          uint16    `json:"leader"` // 0 if this node knows of none
 	Applied         uint64    `json:"-"`      // index of the last entry that this node has applied
 	Members         []Member  `json:"members"`
-	Waits           string    `json:"waits,omitzero"`            // for what this node waits: a group, or a leader that answers
-	Expelled        bool      `json:"expelled,omitzero"`         // this node is not a member, or not yet, and refuses submissions
-	CertificateEnds time.Time `json:"certificate_ends,omitzero"` // when the first certificate of this node expires
-	AuthorityEnds   time.Time `json:"authority_ends,omitzero"`   // when the authority expires that the nodes trust
+	Waits           string    `json:"waits,omitzero"`                  // for what this node waits: a group, or a leader that answers
+	Expelled        bool      `json:"expelled,omitzero"`               // this node is not a member, or not yet, and refuses submissions
+	CertificateEnds time.Time `json:"certificate_expires_at,omitzero"` // when the first certificate of this node expires
+	AuthorityEnds   time.Time `json:"ca_expires_at,omitzero"`          // when the authority expires that the nodes trust
 }
 
 // Member is a node of the group.

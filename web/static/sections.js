@@ -24,7 +24,7 @@ export function alerts(s, admin) {
       const [plain, technical, todo] = part.children, summary = explainEnd(x.summary);
       say(plain, summary.plain);
       say(technical, summary.technical);
-      withCode(todo.firstElementChild, x.what_to_do);
+      withCode(todo.firstElementChild, x.remediation);
       admin.offer(todo.lastElementChild, x);
     });
   });

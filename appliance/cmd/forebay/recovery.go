@@ -136,7 +136,7 @@ func restoreCommand(a *app) *cobra.Command {
 func restore(ctx context.Context, a *app, c config.Config, r recovery.Replacement) error {
 	var report struct {
 		recovery.Restored
-		Held string `json:"messages_held,omitzero"`
+		Held string `json:"delivery_paused,omitzero"`
 		Next string `json:"next"`
 	}
 	restore := func() (err error) { report.Restored, err = recovery.Restore(ctx, c, r); return err }
