@@ -48,7 +48,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		accepted: counter("messages_accepted_total",
 			"Messages submitted or requeued, by channel and priority. Callbacks are not counted.",
 			"channel", "priority"),
-		refused: counter("messages_refused_total", "Submissions refused, by code.", "code"),
+		refused: counter("submissions_rejected_total", "Submissions refused, by code.", "code"),
 		madeRoom: counter("http_idle_connections_closed_total",
 			"Idle connections that were closed for new ones, "+
 				"because http.max_connections were open.").WithLabelValues(),

@@ -134,7 +134,7 @@ func TestProperty20_CountersAgree(t *testing.T) {
 			t.Fatal(err)
 		}
 		checkFamily(t, families, "forebay_http_requests_total", requests, "route", "code")
-		checkFamily(t, families, "forebay_messages_refused_total", refused, "code")
+		checkFamily(t, families, "forebay_submissions_rejected_total", refused, "code")
 		checkFamily(t, families, "forebay_messages_accepted_total", accepted, "channel", "priority")
 		observed := 0.0
 		for _, m := range family(families, "forebay_http_request_duration_seconds") {

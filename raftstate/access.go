@@ -226,7 +226,7 @@ func (a *Access) tellOfKeys(ctx context.Context) {
 		clear(used.ids)
 		used.Unlock()
 		if len(ids) > 0 {
-			_, _ = a.state.propose(ctx, "use_keys", account.UseKeys{IDs: ids, At: wallClock()})
+			_, _ = a.state.propose(ctx, "record_key_usage", account.UseKeys{IDs: ids, At: wallClock()})
 		}
 	}
 }

@@ -36,7 +36,7 @@ func (d *Database) Use(ctx context.Context, c fence.Claim) (mark uint64, err err
 	if err := d.judge(ctx, c); err != nil {
 		return 0, err
 	}
-	answer, err := d.state.propose(ctx, "use_database", c)
+	answer, err := d.state.propose(ctx, "claim_database", c)
 	if err != nil {
 		return 0, err
 	}

@@ -38,7 +38,7 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 	id := fmt.Sprintf("a%d", rapid.IntRange(0, 3).Draw(t, "account"))
 	node := uint16(rapid.IntRange(1, 3).Draw(t, "node"))
 	switch what := rapid.SampledFrom([]string{"account", "account", "lease", "lease", "lease", "lease", "limits",
-		"force", "gates", "gates"}).Draw(t, "part"); what {
+		"force", "breaker_report", "breaker_report"}).Draw(t, "part"); what {
 	case "account":
 		kind = rapid.SampledFrom([]string{"settings", "update_account", "delete_account", "create_key", "revoke_key"}).Draw(t,
 			"account command")
@@ -58,8 +58,8 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 		s.CircuitBreaker = breaker.Settings{Threshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
 			Recovery: time.Second}
 		kind, cmd = "settings", configure{Settings: s}
-	case "gates":
-		kind, cmd = "gates", breaker.Report{Node: node, News: []breaker.News{{Service: "email",
+	case "breaker_report":
+		kind, cmd = "breaker_report", breaker.Report{Node: node, News: []breaker.News{{Service: "email",
 			Closed: rapid.Bool().Draw(t, "closed")}}}
 	case "force":
 		kind, cmd = "breaker_force", breaker.Force{Service: "email", Who: "olga",

@@ -143,10 +143,10 @@ type Outcome string // what Insert did with a record; also a label of metrics
 
 const (
 	New       Outcome = "new"
-	Known     Outcome = "known"     // the store has it already, or had it until retention deleted it
-	Duplicate Outcome = "duplicate" // stored as a duplicate of the message that has its key
-	SetAside  Outcome = "set_aside" // stored as failed, because the store refuses its content
-	Refused   Outcome = "refused"   // not stored: the store refuses it even without its content
+	Known     Outcome = "already_stored" // the store has it already, or had it until retention deleted it
+	Duplicate Outcome = "duplicate"      // stored as a duplicate of the message that has its key
+	SetAside  Outcome = "quarantined"    // stored as failed, because the store refuses its content
+	Refused   Outcome = "rejected"       // not stored: the store refuses it even without its content
 )
 
 type Tally struct{ Stored, Final uint64 } // numbers of messages

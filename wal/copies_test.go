@@ -128,7 +128,7 @@ func checkUses(t *testing.T, l *Log, want string) {
 	for _, use := range []struct {
 		name  string
 		bytes int64
-	}{{"waiting", u.Waiting}, {"kept", u.Kept}, {"copies", u.Copies}} {
+	}{{"waiting", u.Waiting}, {"retained", u.Kept}, {"replicas", u.Copies}} {
 		if use.bytes > 0 {
 			got = append(got, use.name)
 		}
@@ -173,7 +173,7 @@ func TestKept(t *testing.T) {
 		if err := l.Complete(t.Context(), []message.Entry{last}); err != nil {
 			t.Fatal(err)
 		}
-		checkUses(t, l, "kept")
+		checkUses(t, l, "retained")
 		if err := l.Drop(t.Context(), l.Done()); err != nil || count() != 0 || l.contents.live() != 0 {
 			t.Errorf("dropped %v: %d blocks, %d bytes", err, count(), l.contents.live())
 		}

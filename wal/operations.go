@@ -206,7 +206,7 @@ func newMetrics(l *Log) metrics {
 	}
 	for lane := range message.Priority(message.Lanes) {
 		gauge("backlog_messages", "Messages accepted that the store does not have yet.",
-			prometheus.Labels{"lane": lane.String()},
+			prometheus.Labels{"priority": lane.String()},
 			func() float64 { return float64(l.Stats().Backlog[lane]) })
 	}
 	gauge("oldest_age_seconds", "Age of the oldest message that waits or is being stored.", nil,
@@ -216,13 +216,13 @@ func newMetrics(l *Log) metrics {
 	gauge("disk_free_bytes", "Free space of the log's file system.", nil,
 		func() float64 { return float64(l.space.free.Load()) })
 	for use, of := range map[string]func(Uses) int64{
-		"waiting": func(u Uses) int64 { return u.Waiting },
-		"kept":    func(u Uses) int64 { return u.Kept },
-		"copies":  func(u Uses) int64 { return u.Copies },
-		"deleted": func(u Uses) int64 { return u.Deleted },
+		"waiting":  func(u Uses) int64 { return u.Waiting },
+		"retained": func(u Uses) int64 { return u.Kept },
+		"replicas": func(u Uses) int64 { return u.Copies },
+		"deleted":  func(u Uses) int64 { return u.Deleted },
 	} {
 		gauge("used_bytes", "What the log's bytes on disk are used for.",
-			prometheus.Labels{"use": use},
+			prometheus.Labels{"kind": use},
 			func() float64 { return float64(of(l.contents.uses(l.space.used.Load()))) })
 	}
 	return metrics{

@@ -336,7 +336,7 @@ func databaseDown() object {
 	s["log"].(object)["backlog"] = object{"critical": 1204, "high": 96_310, "normal": 1_310_882, "low": 99_104}
 	s["log"].(object)["oldest_age_seconds"], s["log"].(object)["backpressure"], s["log"].(object)["disk_bytes"] = 395.0, true, 2<<30
 	s["store"] = object{"kind": "postgres", "up": false, "rate": 0, "batch_size": 214, "down_since": ago(6 * time.Minute), "detail": "connection refused", "latency": object{"p50": 0, "p90": 0, "p99": 0}, "pool": object{"acquired": 0, "idle": 0, "opening": 1, "max": 200}}
-	s["pressure"] = object{"level": "elevated", "since": ago(5 * time.Minute), "signals": []object{signal("backlog", "elevated", 10.15), signal("memory", "normal", .44), signal("log", "normal", .2), signal("connections", "normal", .02)}}
+	s["pressure"] = object{"level": "elevated", "since": ago(5 * time.Minute), "signals": []object{signal("backlog", "elevated", 10.15), signal("memory", "normal", .44), signal("wal", "normal", .2), signal("connections", "normal", .02)}}
 	s["alerts"] = []object{
 		alert("database_down", "", "critical", "The database does not answer: connection refused.", "Bring the database back; the appliance reconnects by itself (`forebay config show` has its address). Until then messages wait in the log, which has room for about 26 minutes at this rate.", 6*time.Minute),
 		alert("backlog_age", "", "warning", "The oldest message has been waiting for 7 minutes (limit 60 s). Nothing is lost.", "The database is down, so everything waits. The log drains by itself once the database is back.", 5*time.Minute)}

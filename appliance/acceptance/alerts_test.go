@@ -259,7 +259,7 @@ func TestAlertOfMissingMessages(t *testing.T) {
 		pg.ExecSQL("DELETE FROM messages WHERE seq = 2")
 		audit(1)
 		alertComes(t, n.Admin, r, "messages_missing")
-		if got := n.Metric("forebay_audit_missing_messages"); got != 1 {
+		if got := n.Metric("forebay_verification_missing_messages"); got != 1 {
 			t.Errorf("/metrics says %v missing, want 1", got)
 		}
 		pg.ExecSQL("INSERT INTO messages SELECT * FROM kept")

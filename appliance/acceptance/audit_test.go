@@ -42,8 +42,8 @@ func TestAStoreThatLostAll(t *testing.T) {
 		_, err := recovery.Restore(t.Context(), c, recovery.Replacement{Part: "store", Empty: true})
 		must(t, "begin the store anew", err)
 		n = appliancetest.StartIn(t, c)
-		appliancetest.Eventually(t, time.Minute, "the audit misses them", func() bool { return n.Metric("forebay_audit_missing_messages") == messages })
-		if at := n.Metric("forebay_audit_last_success_timestamp_seconds"); at != 0 {
+		appliancetest.Eventually(t, time.Minute, "the audit misses them", func() bool { return n.Metric("forebay_verification_missing_messages") == messages })
+		if at := n.Metric("forebay_verification_last_success_timestamp_seconds"); at != 0 {
 			t.Errorf("an audit since the start was good, at %v", at)
 		}
 	})

@@ -23,13 +23,13 @@ import (
 // contract are the metrics that operators may build on, with their labels.
 var contract = map[string]string{
 	"http_requests_total": "code,route", "http_request_duration_seconds": "route", "messages_accepted_total": "channel,priority",
-	"messages_refused_total": "code", "messages_final_total": "channel,status",
-	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_backlog_messages": "lane", "wal_oldest_age_seconds": "", "wal_disk_bytes": "", "wal_used_bytes": "use", "audit_last_success_timestamp_seconds": "", "wal_alone": "",
+	"submissions_rejected_total": "code", "messages_final_total": "channel,status",
+	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_backlog_messages": "priority", "wal_oldest_age_seconds": "", "wal_disk_bytes": "", "wal_used_bytes": "kind", "verification_last_success_timestamp_seconds": "", "wal_unreplicated": "",
 	"pressure_level": "", "pressure_signal": "signal", "store_batch_duration_seconds": "", "store_rows_total": "outcome",
 	"store_query_duration_seconds": "query", "store_slow_queries_total": "query", "store_up": "", "store_pool_connections": "state",
 	"channel_attempts_total": "channel,outcome", "channel_duration_seconds": "channel", "breaker_state": "name", "breaker_transitions_total": "name,to",
 	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome", "raft_commands_total": "kind", "raft_apply_duration_seconds": "",
-	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "safety_net_catches_total": "net", "log_lines_dropped_total": "",
+	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "anomalies_total": "check", "log_lines_dropped_total": "",
 }
 
 var sample = regexp.MustCompile(`^forebay_([a-z0-9_]+?)(?:\{([^}]*)\})? \S+$`)
@@ -98,7 +98,7 @@ func TestPackagedQueries(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"store","body":"b"}`, "Prefer", "wait=10")
 		known := map[string]bool{}
-		for _, name := range slices.Concat(slices.Collect(maps.Keys(contract)), slices.Collect(maps.Keys(labelsOf(n.Scrape()))), []string{"audit_missing_messages"}) {
+		for _, name := range slices.Concat(slices.Collect(maps.Keys(contract)), slices.Collect(maps.Keys(labelsOf(n.Scrape()))), []string{"verification_missing_messages"}) {
 			for _, suffix := range []string{"", "_bucket", "_sum", "_count"} {
 				known["forebay_"+name+suffix] = true
 			}

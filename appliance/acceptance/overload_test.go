@@ -140,7 +140,7 @@ func TestLevelsOfTheLog(t *testing.T) {
 			}
 		}
 		fill()
-		stands(t, n.Target(), n.Admin, full, "log", fill) // it packs what it has meanwhile
+		stands(t, n.Target(), n.Admin, full, "wal", fill) // it packs what it has meanwhile
 		_, err = n.Admin.ForceBreaker(t.Context(), "database", "auto")
 		must(t, "let the store go", err)
 		appliancetest.Eventually(t, time.Minute, "something is accepted again", func() bool {

@@ -96,9 +96,9 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 					rt.Fatalf("%d %+v", status, a)
 				}
 			}
-			before := n.Metric(`forebay_messages_refused_total{code="invalid"}`)
+			before := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`)
 			n.Submit(`{"channel":"store"}`)
-			if after := n.Metric(`forebay_messages_refused_total{code="invalid"}`); after != before+1 {
+			if after := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`); after != before+1 {
 				rt.Fatalf("refused: %v, then %v", before, after)
 			}
 			appliancetest.AwaitDrained(t, n.Admin)
@@ -114,7 +114,7 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 			answered := n.Metric(`forebay_http_requests_total{code="202",route="POST /v1/messages"}`)
 			asked := answered + n.Metric(`forebay_http_requests_total{code="422",route="POST /v1/messages"}`)
 			timed := n.Metric(`forebay_http_request_duration_seconds_count{route="POST /v1/messages"}`)
-			if refused := n.Metric(`forebay_messages_refused_total{code="invalid"}`); answered != want || timed != want+refused || asked != timed {
+			if refused := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`); answered != want || timed != want+refused || asked != timed {
 				rt.Fatalf("%v answers 202 (want %v), %v requests counted, %v timed (want %v)", answered, want, asked, timed, want+refused)
 			}
 			if batched, committed := n.Metric(`forebay_store_batch_messages_sum`), n.Metric(`forebay_wal_batch_messages_sum`); batched != want || committed != want {

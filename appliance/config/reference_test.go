@@ -87,7 +87,7 @@ The appliance also notices changes of the files that the configuration names, su
 
 Its file system tells it of changed files. Some file systems do not, for example NFS. Therefore the appliance also looks
 at the files every five seconds. If only this has found a change, the log names the file, and
-` + "`forebay_safety_net_catches_total`" + ` counts it.
+` + "`forebay_anomalies_total`" + ` counts it.
 
 **Mistakes do not keep the appliance from accepting messages.** If a file has a mistake, the configuration that was last
 in force stays in force, also after a restart. If only a secret, a certificate or a port is missing when the appliance

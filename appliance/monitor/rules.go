@@ -127,7 +127,7 @@ func (l *look) sinceChange() string {
 }
 
 // signals are the alerts for what runs out: see the package comment of pressure.
-var signals = map[string]string{"memory": "memory", "log": "disk", "disk": "disk", "store": "database_slow", "backlog": "backlog",
+var signals = map[string]string{"memory": "memory", "wal": "disk", "disk": "disk", "store": "database_slow", "backlog": "backlog",
 	"connections": "connections"}
 
 // resources names what runs out, and what is refused because of that. For some of it, the alert
@@ -155,7 +155,7 @@ func (l *look) resources() {
 			severity = SeverityWarning
 		}
 		seen[name] = true
-		disk := map[string]string{"log": "The log's room on disk", "disk": "The disk"}[s.Name]
+		disk := map[string]string{"wal": "The log's room on disk", "disk": "The disk"}[s.Name]
 		share := fmt.Sprintf("%.0f %%", 100*s.Value)
 		l.report(name, "disk", disk, "share", share, "detail", sentence(s.Detail), "then", then).Severity = severity
 	}

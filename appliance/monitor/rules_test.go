@@ -122,10 +122,10 @@ func TestEveryAlert(t *testing.T) {
 			}}}
 		}, "messages_rejected", "warning", "email/b.example", "all recent messages to b.example."},
 		{"disk full", func(s *Status) {
-			s.Log.Full, s.Pressure = true, pressed("critical", PressureSignal{Name: "disk", Level: "critical", Value: 1.1}, PressureSignal{Name: "log", Level: "elevated"})
+			s.Log.Full, s.Pressure = true, pressed("critical", PressureSignal{Name: "disk", Level: "critical", Value: 1.1}, PressureSignal{Name: "wal", Level: "elevated"})
 		}, "disk", "critical", "", "storage_full"},
 		{"disk filling", func(s *Status) {
-			s.Pressure = pressed("elevated", PressureSignal{Name: "log", Level: "elevated", Value: .8, Detail: "8GiB of 10GiB"}, PressureSignal{Name: "backlog", Level: "elevated", Value: 3})
+			s.Pressure = pressed("elevated", PressureSignal{Name: "wal", Level: "elevated", Value: .8, Detail: "8GiB of 10GiB"}, PressureSignal{Name: "backlog", Level: "elevated", Value: 3})
 		}, "disk", "warning", "", "at 80 % of the limit: 8GiB of 10GiB. Nothing is refused yet."},
 		{"memory", func(s *Status) {
 			s.Pressure = pressed("high", PressureSignal{Name: "memory", Level: "high", Value: .9}, PressureSignal{Name: "connections", Level: "elevated"})

@@ -65,7 +65,7 @@ const (
 )
 
 func (s Signal) String() string {
-	return [signals]string{"backlog", "log", "disk", "memory", "age", "store", "connections"}[s]
+	return [signals]string{"backlog", "wal", "disk", "memory", "age", "store", "connections"}[s]
 }
 
 // tops are the highest levels that the signals can cause; see the package comment.

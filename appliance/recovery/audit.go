@@ -95,11 +95,11 @@ func (g *Guard) NewAuditor(store sink.Store, d *drain.Drain, r prometheus.Regist
 	a.daily.net = anomaly.New(anomaly.Audit, g.logger, r)
 	a.writeOff.read(g.logger)
 	r.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "forebay_audit_missing_messages",
+		Name: "forebay_verification_missing_messages",
 		Help: "Accepted messages that the last whole audit found neither in the log nor in the store. Must be 0. " +
 			"Those that were written off do not count.",
 	}, func() float64 { return float64(a.Missing()) }), prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "forebay_audit_last_success_timestamp_seconds",
+		Name: "forebay_verification_last_success_timestamp_seconds",
 		Help: "When the last whole audit found every accepted message. 0: none has since the start.",
 	}, func() float64 { return float64(a.good.Load()) }))
 	return a

@@ -8,8 +8,8 @@ groups:
     rules:
       - record: forebay:accepted:rate1m
         expr: sum by (job, instance) (rate(forebay_messages_accepted_total[1m]))
-      - record: forebay:refused:rate1m
-        expr: sum by (job, instance, code) (rate(forebay_messages_refused_total[1m]))
+      - record: forebay:rejected:rate1m
+        expr: sum by (job, instance, code) (rate(forebay_submissions_rejected_total[1m]))
       - record: forebay:stored:rate1m
         expr: sum by (job, instance) (rate(forebay_store_rows_total[1m]))
       - record: forebay:submit_latency:p99_5m
@@ -19,7 +19,7 @@ groups:
 
   - name: forebay.alerts
     rules:
-      - alert: ForebayGone
+      - alert: ForebayDown
         expr: up{job=~".*forebay.*"} == 0
         for: 30s
         labels: {severity: critical}
@@ -41,7 +41,7 @@ groups:
           summary: "Forebay on {{ $labels.instance }} raises the alert {{ $labels.name }}."
           remediation: "Its status page, or `forebay status --output json`, says what to do."
 
-      - alert: ForebayDiskFills
+      - alert: ForebayDiskFillingUp
         expr: predict_linear(forebay_wal_disk_free_bytes[30m], 4 * 3600) < 0 and deriv(forebay_wal_disk_bytes[30m]) > 0
         for: 5m
         labels: {severity: warning}
@@ -49,21 +49,21 @@ groups:
           summary: "At this rate the disk of {{ $labels.instance }} will be full within four hours."
           remediation: "Check that the database is up, so that the log can drain, or give the file system of data_dir more space."
 
-      - alert: ForebaySetAside
-        expr: increase(forebay_store_rows_total{outcome="set_aside"}[10m]) > 0
+      - alert: ForebayMessagesQuarantined
+        expr: increase(forebay_store_rows_total{outcome="quarantined"}[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "The database refused {{ $value | humanize }} messages of {{ $labels.instance }} because of their content."
           remediation: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
 
-      - alert: ForebaySafetyNet
-        expr: increase(forebay_safety_net_catches_total{net!="files"}[10m]) > 0
+      - alert: ForebayAnomalyDetected
+        expr: increase(forebay_anomalies_total{check!="files"}[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "The safety net {{ $labels.net }} of {{ $labels.instance }} has caught something."
+          summary: "The safety net {{ $labels.check }} of {{ $labels.instance }} has caught something."
           remediation: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
 
-      - alert: ForebayTwoLeaders
+      - alert: ForebayMultipleLeaders
         expr: sum by (job) (forebay_raft_leader) > 1
         for: 1m
         labels: {severity: critical}

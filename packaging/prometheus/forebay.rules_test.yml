@@ -11,15 +11,15 @@ tests:
       - {series: 'up{job="forebay",instance="b:9090"}', values: '1x25'}
       - {series: 'up{job="node",instance="a:9100"}', values: '0x25'}
     alert_rule_test:
-      - {alertname: ForebayGone, eval_time: 2m40s, exp_alerts: []}
-      - alertname: ForebayGone
+      - {alertname: ForebayDown, eval_time: 2m40s, exp_alerts: []}
+      - alertname: ForebayDown
         eval_time: 2m45s
         exp_alerts:
           - exp_labels: {severity: critical, job: forebay, instance: "a:9090"}
             exp_annotations:
               summary: "Forebay on a:9090 does not answer."
               remediation: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
-      - {alertname: ForebayGone, eval_time: 5m30s, exp_alerts: []}
+      - {alertname: ForebayDown, eval_time: 5m30s, exp_alerts: []}
 
   - name: the appliance's own alerts are passed on, with their names, as long as they fire
     interval: 15s
@@ -47,8 +47,8 @@ tests:
       - {series: 'forebay_wal_disk_free_bytes{job="forebay",instance="c"}', values: '14000000000-60000000x10'}
       - {series: 'forebay_wal_disk_bytes{job="forebay",instance="c"}', values: '1000000000x10'}
     alert_rule_test:
-      - {alertname: ForebayDiskFills, eval_time: 5m55s, exp_alerts: []}
-      - alertname: ForebayDiskFills
+      - {alertname: ForebayDiskFillingUp, eval_time: 5m55s, exp_alerts: []}
+      - alertname: ForebayDiskFillingUp
         eval_time: 6m
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay, instance: a}
@@ -59,34 +59,34 @@ tests:
   - name: the database refuses a message because of its content
     interval: 15s
     input_series:
-      - {series: 'forebay_store_rows_total{job="forebay",instance="a",outcome="set_aside"}', values: '0x39 1x60'}
+      - {series: 'forebay_store_rows_total{job="forebay",instance="a",outcome="quarantined"}', values: '0x39 1x60'}
       - {series: 'forebay_store_rows_total{job="forebay",instance="a",outcome="new"}', values: '0+100x100'}
     alert_rule_test:
-      - {alertname: ForebaySetAside, eval_time: 9m55s, exp_alerts: []}
-      - alertname: ForebaySetAside
+      - {alertname: ForebayMessagesQuarantined, eval_time: 9m55s, exp_alerts: []}
+      - alertname: ForebayMessagesQuarantined
         eval_time: 10m
         exp_alerts:
-          - exp_labels: {severity: warning, job: forebay, instance: a, outcome: set_aside}
+          - exp_labels: {severity: warning, job: forebay, instance: a, outcome: quarantined}
             exp_annotations:
               summary: "The database refused 1 messages of a because of their content."
               remediation: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
-      - {alertname: ForebaySetAside, eval_time: 21m, exp_alerts: []}
+      - {alertname: ForebayMessagesQuarantined, eval_time: 21m, exp_alerts: []}
 
   - name: a safety net catches something; a file system without events is no fault
     interval: 15s
     input_series:
-      - {series: 'forebay_safety_net_catches_total{job="forebay",instance="a",net="scan"}', values: '0x39 1x60'}
-      - {series: 'forebay_safety_net_catches_total{job="forebay",instance="a",net="files"}', values: '0+1x100'}
+      - {series: 'forebay_anomalies_total{job="forebay",instance="a",check="ready_scan"}', values: '0x39 1x60'}
+      - {series: 'forebay_anomalies_total{job="forebay",instance="a",check="files"}', values: '0+1x100'}
     alert_rule_test:
-      - {alertname: ForebaySafetyNet, eval_time: 9m55s, exp_alerts: []}
-      - alertname: ForebaySafetyNet
+      - {alertname: ForebayAnomalyDetected, eval_time: 9m55s, exp_alerts: []}
+      - alertname: ForebayAnomalyDetected
         eval_time: 10m
         exp_alerts:
-          - exp_labels: {severity: warning, job: forebay, instance: a, net: scan}
+          - exp_labels: {severity: warning, job: forebay, instance: a, check: ready_scan}
             exp_annotations:
-              summary: "The safety net scan of a has caught something."
+              summary: "The safety net ready_scan of a has caught something."
               remediation: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
-      - {alertname: ForebaySafetyNet, eval_time: 21m, exp_alerts: []}
+      - {alertname: ForebayAnomalyDetected, eval_time: 21m, exp_alerts: []}
 
   - name: one leader is right, two are not
     interval: 15s
@@ -94,8 +94,8 @@ tests:
       - {series: 'forebay_raft_leader{job="forebay",instance="a"}', values: '1x8 0x11 1x20'}
       - {series: 'forebay_raft_leader{job="forebay",instance="b"}', values: '0x20 1x20'}
     alert_rule_test:
-      - {alertname: ForebayTwoLeaders, eval_time: 6m10s, exp_alerts: []}
-      - alertname: ForebayTwoLeaders
+      - {alertname: ForebayMultipleLeaders, eval_time: 6m10s, exp_alerts: []}
+      - alertname: ForebayMultipleLeaders
         eval_time: 6m15s
         exp_alerts:
           - exp_labels: {severity: critical, job: forebay}

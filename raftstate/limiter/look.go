@@ -135,6 +135,6 @@ func (s *Client) Register(reg prometheus.Registerer) {
 	}
 	const requests = "forebay_limiter_lease_requests_total"
 	const help = "Requests of this node to the group for tokens and slots."
-	counter(&s.stats.answered, requests, help, "answered")
+	counter(&s.stats.answered, requests, help, "succeeded")
 	counter(&s.stats.failed, requests, help, "failed")
 }

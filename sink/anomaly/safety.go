@@ -21,15 +21,15 @@ import (
 
 // The nets, as the label and the log call them.
 const (
-	Scan   = "scan"   // sink/dispatch: a ready delivery that was never announced
-	Wake   = "wake"   // sink/dispatch: a delivery whose time was never announced
-	Patrol = "patrol" // sink/dispatch: a delivery that could be sent, and isn't
-	Audit  = "audit"  // appliance/recovery: messages that the store has lost since the last audit
-	Leases = "leases" // appliance/limits: a lease that a working node has let run out
-	Files  = "files"  // appliance/reload: a file that has changed without an event
+	Scan   = "ready_scan"   // sink/dispatch: a ready delivery that was never announced
+	Wake   = "due_scan"     // sink/dispatch: a delivery whose time was never announced
+	Patrol = "watchdog"     // sink/dispatch: a delivery that could be sent, and isn't
+	Audit  = "verification" // appliance/recovery: messages that the store has lost since the last audit
+	Leases = "leases"       // appliance/limits: a lease that a working node has let run out
+	Files  = "files"        // appliance/reload: a file that has changed without an event
 )
 
-// Message is that of each line that tells of a catch. Its attribute "net" names the net.
+// Message is that of each line that tells of a catch. Its attribute "check" names the net.
 const Message = "a safety net has caught something"
 
 // Net tells of the catches of one net. It is safe for concurrent use.
@@ -41,11 +41,11 @@ type Net struct {
 // New returns the net with a name. reg may be nil.
 func New(name string, logger *slog.Logger, reg prometheus.Registerer) *Net {
 	catches := promauto.With(reg).NewCounter(prometheus.CounterOpts{
-		Name:        "forebay_safety_net_catches_total",
+		Name:        "forebay_anomalies_total",
 		Help:        "Faults that a safety net has found. The log has the cause.",
-		ConstLabels: prometheus.Labels{"net": name},
+		ConstLabels: prometheus.Labels{"check": name},
 	})
-	return &Net{logger: logger.With("net", name), catches: catches}
+	return &Net{logger: logger.With("check", name), catches: catches}
 }
 
 // Caught tells of a catch. details are keys and values, as for a logger.

@@ -37,7 +37,7 @@ func TestACatchIsTold(t *testing.T) {
 	anomaly.New(anomaly.Wake, text, reg)
 	anomaly.New(anomaly.Files, text, reg).Caught("in text")
 	anomaly.New(anomaly.Audit, slog.New(slog.NewJSONHandler(w, nil)), reg).Caught("in JSON")
-	text.Warn("something else", "net", "tcp")
+	text.Warn("something else", "check", "tcp")
 	w.Expect(anomaly.Scan)
 	test.end()
 
@@ -47,12 +47,12 @@ func TestACatchIsTold(t *testing.T) {
 		t.Errorf("want failures for the two catches that were not expected, got:\n%s", all)
 	}
 	const want = `
-# HELP forebay_safety_net_catches_total Faults that a safety net has found. The log has the cause.
-# TYPE forebay_safety_net_catches_total counter
-forebay_safety_net_catches_total{net="audit"} 1
-forebay_safety_net_catches_total{net="files"} 1
-forebay_safety_net_catches_total{net="scan"} 1
-forebay_safety_net_catches_total{net="wake"} 0
+# HELP forebay_anomalies_total Faults that a safety net has found. The log has the cause.
+# TYPE forebay_anomalies_total counter
+forebay_anomalies_total{check="verification"} 1
+forebay_anomalies_total{check="files"} 1
+forebay_anomalies_total{check="ready_scan"} 1
+forebay_anomalies_total{check="due_scan"} 0
 `
 	if err := testutil.GatherAndCompare(reg, strings.NewReader(want)); err != nil {
 		t.Error(err)

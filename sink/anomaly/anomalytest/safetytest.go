@@ -55,7 +55,7 @@ func (w *Watcher) Handler() slog.Handler {
 	return slog.NewTextHandler(w, &slog.HandlerOptions{Level: slog.LevelWarn})
 }
 
-var catch = regexp.MustCompile(regexp.QuoteMeta(anomaly.Message) + `".*?\bnet(?:=|":")(\w+)`)
+var catch = regexp.MustCompile(regexp.QuoteMeta(anomaly.Message) + `".*?\bcheck(?:=|":")(\w+)`)
 
 // Write reads one whole line.
 func (w *Watcher) Write(line []byte) (int, error) {
