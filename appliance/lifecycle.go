@@ -53,12 +53,12 @@ func newLifecycle() *lifecycle {
 // Left says what a stop has left on this machine, and nowhere else. It is the answer to POST
 // /drain?wait=true.
 type Left struct {
-	Log      int  `json:"log"`      // accepted messages that are not in the store
-	Outcomes int  `json:"outcomes"` // sent, and not recorded: they are sent again
-	Embedded bool `json:"embedded"` // the store is on this machine, too
-	Unsent   int  `json:"unsent"`   // messages there that still have to be sent
+	Log      int  `json:"wal"`                 // accepted messages that are not in the store
+	Outcomes int  `json:"unrecorded_outcomes"` // sent, and not recorded: they are sent again
+	Embedded bool `json:"embedded"`            // the store is on this machine, too
+	Unsent   int  `json:"unsent"`              // messages there that still have to be sent
 	// CopiesOf is a silent node of whose messages only copies on this machine are left.
-	CopiesOf uint16 `json:"copies_of,omitzero"`
+	CopiesOf uint16 `json:"replicas_of,omitzero"`
 }
 
 // Left waits until a stop has handed over what it can, and returns what it could not.

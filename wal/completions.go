@@ -230,10 +230,10 @@ func (c *contents) live() int64 {
 
 // Uses says what the log's bytes on disk are, as far as that is known.
 type Uses struct {
-	Waiting int64 `json:"waiting"` // blocks with messages that the store does not have yet
-	Kept    int64 `json:"kept"`    // those that it has, kept in case it loses them: see Config.Keep
-	Copies  int64 `json:"copies"`  // copies of other nodes' messages
-	Deleted int64 `json:"deleted"` // all else: deletions, and what the next compactions free
+	Waiting int64 `json:"waiting"`  // blocks with messages that the store does not have yet
+	Kept    int64 `json:"retained"` // those that it has, kept in case it loses them: see Config.Keep
+	Copies  int64 `json:"replicas"` // copies of other nodes' messages
+	Deleted int64 `json:"deleted"`  // all else: deletions, and what the next compactions free
 }
 
 // uses is zero for the first moments after a start.

@@ -27,7 +27,7 @@ type Summary struct {
 	Complete uint64 `json:"complete"`
 
 	// After Salvage:
-	Damaged string `json:"damaged_log,omitzero"` // where the damaged log is now
+	Damaged string `json:"corrupt_wal,omitzero"` // where the damaged log is now
 	Lost    uint64 `json:"lost,omitzero"`        // how many accepted messages could not be read
 
 	Findings []Finding `json:"findings"` // why the log does not open, or did not before Salvage

@@ -119,7 +119,7 @@ func TestOthersAddresses(t *testing.T) {
 	s, ctx := newStage(t), browser(t)
 	w := watchPage(t, ctx, s.URL)
 	status := healthy()
-	status["webhooks"] = object{"endpoints": 5000, "failing": 188, "disabled": 12, "new": 7, "called": 900, "answered": 880}
+	status["webhooks"] = object{"endpoints": 5000, "failing": 188, "disabled": 12, "newly_failing": 7, "attempted_urls": 900, "successful_urls": 880}
 	status["channels"].([]object)[1]["breaker"] = "open"
 	breakers := []object{{"name": "webhook", "state": "closed"}}
 	for n := range 200 {
@@ -160,13 +160,13 @@ func TestFirstMessage(t *testing.T) {
 	await(t, ctx, `document.getElementById("toast").textContent === "The command is copied."`)
 	status := empty()
 	status["intake"].(object)["accepted_total"], status["intake"].(object)["latency"] = 1, object{"p50": .001, "p90": .001, "p99": .0012}
-	status["log"].(object)["last_seq"] = 1
+	status["wal"].(object)["last_seq"] = 1
 	s.play(status, false)
 	await(t, ctx, `document.getElementById("first-title").textContent === "It has arrived" && document.querySelectorAll("#first-steps .done").length === 2`)
 	shoot(t, ctx, "first-message-wide-light")
 	// One that has had messages is not new because it was restarted.
 	status = empty()
-	status["log"].(object)["last_seq"] = 4711
+	status["wal"].(object)["last_seq"] = 4711
 	s.play(status, false)
 	await(t, ctx, verdict+` === "All is well." && document.getElementById("first-section").hidden`)
 	w.check(t)

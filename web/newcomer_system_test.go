@@ -71,8 +71,8 @@ func TestWebhooksThatWait(t *testing.T) {
 	s.hold(story())
 	quiet := func() object {
 		status := healthy()
-		status["log"].(object)["backlog"] = object{}
-		status["channels"] = []object{{"name": "webhook", "rate": 0, "queued": 30, "in_flight": 0, "parked": 400}}
+		status["wal"].(object)["backlog"] = object{}
+		status["channels"] = []object{{"name": "webhook", "rate": 0, "queued": 30, "in_flight": 0, "deferred": 400}}
 		return status
 	}
 	s.play(quiet(), true)
@@ -80,7 +80,7 @@ func TestWebhooksThatWait(t *testing.T) {
 	reads(t, ctx, "#verdict-more", "30 are waiting to be sent, 400 are to be sent later.")
 
 	status := quiet()
-	status["webhooks"].(object)["held"] = object{"messages": 430, "receivers": 2, "most": []object{
+	status["webhooks"].(object)["backlog"] = object{"messages": 430, "receivers": 2, "top_receivers": []object{
 		{"name": "webhook:ep_abcdefgh23456777", "endpoint": "ep_abcdefgh23456777", "account": "acme",
 			"host": "billing.acme.example", "messages": 400, "since": ago(time.Hour),
 			"cause": "the receiver answered 503 Service Unavailable"},

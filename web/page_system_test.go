@@ -67,7 +67,7 @@ func TestChannelsSayWhyNothingGoes(t *testing.T) {
 	w := watchPage(t, ctx, s.URL)
 	status := healthy()
 	channels := status["channels"].([]object)
-	channels[0]["stopped_for"] = "channel_auth"
+	channels[0]["stop_reason"] = "channel_auth"
 	channels[2]["throttled_until"] = time.Now().Add(20 * time.Minute).UTC()
 	status["breakers"].([]object)[1]["state"] = "open"
 	status["alerts"] = []object{alert("breaker_open", "email", "warning", "The mail relay cannot be reached; its messages wait: connection refused.", "Check it.", time.Minute)}

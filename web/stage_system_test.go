@@ -42,7 +42,7 @@ type stage struct {
 	content   object // of every message
 }
 
-var columns = []string{"accepted_rate", "refused_rate", "p50", "p99", "backlog_critical", "backlog_high", "backlog_normal", "backlog_low",
+var columns = []string{"accepted_rate", "rejected_rate", "p50", "p99", "backlog_critical", "backlog_high", "backlog_normal", "backlog_low",
 	"stored_rate", "store_p99", "append_p99", "pressure", "memory", "oldest_age", "delivered_rate"}
 
 func newStage(t *testing.T) *stage {
@@ -214,7 +214,7 @@ func (s *stage) play(status object, past bool) {
 	if !past {
 		return
 	}
-	intake, log := status["intake"].(object), status["log"].(object)
+	intake, log := status["intake"].(object), status["wal"].(object)
 	now := time.Now().Unix() / 5 * 5
 	down := status["store"].(object)["up"] == false
 	for i := range 719 {
@@ -229,7 +229,7 @@ func (s *stage) play(status object, past bool) {
 			share = math.Max(0, .3+.7*math.Sin(x/31))
 		}
 		lane := func(n string) float64 { return math.Round(number(log["backlog"].(object)[n]) * share) }
-		s.hour = append(s.hour, []float64{t, in, number(intake["refused_rate"]) * share, .0016 * wave, .0065 * wave * (1 + .6*math.Max(0, math.Sin(x/13))),
+		s.hour = append(s.hour, []float64{t, in, number(intake["rejected_rate"]) * share, .0016 * wave, .0065 * wave * (1 + .6*math.Max(0, math.Sin(x/13))),
 			lane("critical"), lane("high"), lane("normal"), lane("low"), stored, .012, .004, .1 + .6*share*number(status["_pressure"]), .31 + .03*math.Sin(x/80), 1, in / 20})
 	}
 }
@@ -277,18 +277,18 @@ func ago(d time.Duration) time.Time { return time.Now().Add(-d).UTC() }
 
 func healthy() object {
 	return object{
-		"node": 1, "version": "1.4.0", "at": time.Now().UTC(), "uptime": 270000, "health": "ready", "_pressure": .2, "api_url": "http://:8080",
-		"webhooks": object{"endpoints": 3412, "failing": 9, "disabled": 3, "new": 3, "called": 412, "answered": 410},
+		"node": 1, "version": "1.4.0", "at": time.Now().UTC(), "uptime_seconds": 270000, "health": "ready", "_pressure": .2, "api_url": "http://:8080",
+		"webhooks": object{"endpoints": 3412, "failing": 9, "disabled": 3, "newly_failing": 3, "attempted_urls": 412, "successful_urls": 410},
 		"pressure": object{"level": "normal", "since": ago(70 * time.Hour), "signals": []object{signal("memory", "normal", .31), signal("backlog", "normal", .04), signal("disk", "normal", .03), signal("connections", "normal", .02)}},
-		"intake": object{"rate": 1284.6, "accepted_total": 341_928_113, "refused": object{"rate_limited": 18213, "invalid": 412, "unauthenticated": 37}, "refused_rate": 0.02, "error_rate": 0.0,
+		"intake": object{"rate": 1284.6, "accepted_total": 341_928_113, "rejected": object{"rate_limited": 18213, "invalid": 412, "unauthenticated": 37}, "rejected_rate": 0.02, "error_rate": 0.0,
 			"latency": object{"p50": .0016, "p90": .0031, "p99": .0068}},
-		"log": object{"last_seq": 341_928_113, "backlog": object{"critical": 2, "high": 61, "normal": 204, "low": 18}, "oldest_age_seconds": .2, "disk_bytes": 48 << 20, "disk_limit_bytes": 10 << 30,
+		"wal": object{"last_seq": 341_928_113, "backlog": object{"critical": 2, "high": 61, "normal": 204, "low": 18}, "oldest_age_seconds": .2, "disk_bytes": 48 << 20, "disk_limit_bytes": 10 << 30,
 			"free_bytes": 212 << 30, "min_free_bytes": 1 << 30, "capacity": 50000, "backpressure": false, "full": false, "append_latency": object{"p50": .0009, "p90": .002, "p99": .0041}},
 		"store": object{"kind": "postgres", "up": true, "rate": 1281.2, "batch_size": 214, "latency": object{"p50": .0058, "p90": .009, "p99": .014}, "pool": object{"acquired": 3, "idle": 9, "opening": 0, "max": 200}},
 		"channels": []object{
-			{"name": "email", "rate": 24.1, "breaker": "closed", "queued": 3, "in_flight": 2, "parked": 0, "sent": 812_344, "failed": 112},
-			{"name": "webhook", "rate": 38.8, "breaker": "closed", "queued": 11, "in_flight": 8, "parked": 12, "sent": 2_112_002, "failed": 4031},
-			{"name": "whatsapp", "rate": 61.3, "breaker": "closed", "queued": 6, "in_flight": 6, "parked": 0, "sent": 5_403_117, "failed": 960}},
+			{"name": "email", "rate": 24.1, "breaker": "closed", "queued": 3, "in_flight": 2, "deferred": 0, "sent": 812_344, "failed": 112},
+			{"name": "webhook", "rate": 38.8, "breaker": "closed", "queued": 11, "in_flight": 8, "deferred": 12, "sent": 2_112_002, "failed": 4031},
+			{"name": "whatsapp", "rate": 61.3, "breaker": "closed", "queued": 6, "in_flight": 6, "deferred": 0, "sent": 5_403_117, "failed": 960}},
 		"breakers": []object{{"name": "webhook", "state": "closed"}, {"name": "email", "state": "closed", "failures": 0, "generation": 4}, {"name": "whatsapp", "state": "closed", "failures": 0, "generation": 2}, {"name": "webhook:hooks.example.com", "state": "closed", "failures": 1, "generation": 9}},
 		"limiter": object{"mode": "distributed", "leases": 214, "commands_per_second": 11.2, "limited": 18213, "top_accounts": []object{
 			{"account": "northwind", "tier": "enterprise", "rate": 7420, "limit": 10000}, {"account": "acme", "tier": "premium", "rate": 934, "limit": 1000}, {"account": "initech", "tier": "basic", "rate": 61, "limit": 100}}},
@@ -296,26 +296,26 @@ func healthy() object {
 			member(1, "leader", 1284.6, 285, 48), member(2, "voter", 1301.2, 301, 61), member(3, "voter", 1266.9, 254, 44)}},
 		"memory": object{"used_bytes": 612 << 20, "limit_bytes": 2 << 30},
 		"config": object{"version": 12, "loaded_at": ago(26 * time.Hour), "history": []object{
-			{"version": 12, "at": ago(26 * time.Hour), "who": "uid=0(root)", "source": "reload", "outcome": "applied", "changed": []string{"buffer.batch_size"}},
-			{"version": 11, "at": ago(75 * time.Hour), "who": "uid=0(root)", "source": "start", "outcome": "applied", "changed": []string{"rate_limiting.tiers.premium.burst"}}}},
+			{"version": 12, "at": ago(26 * time.Hour), "actor": "uid=0(root)", "source": "reload", "outcome": "applied", "changed": []string{"buffer.batch_size"}},
+			{"version": 11, "at": ago(75 * time.Hour), "actor": "uid=0(root)", "source": "start", "outcome": "applied", "changed": []string{"rate_limiting.tiers.premium.burst"}}}},
 	}
 }
 
 func member(node int, role string, rate float64, backlog, unsent int) object {
 	return object{"node": node, "address": fmt.Sprintf("10.0.0.%d:7000", node), "role": role, "reachable": true, "lag": 0,
-		"summary": object{"version": "1.4.0", "uptime": 270000, "health": "ready", "rate": rate, "backlog": backlog, "unsent": unsent, "alerts": 0}}
+		"summary": object{"version": "1.4.0", "uptime_seconds": 270000, "health": "ready", "rate": rate, "backlog": backlog, "unsent": unsent, "alerts": 0}}
 }
 
 func empty() object {
 	s := healthy()
-	s["uptime"] = 12
-	s["intake"] = object{"rate": 0, "accepted_total": 0, "refused": object{}, "refused_rate": 0, "error_rate": 0, "latency": object{"p50": 0, "p90": 0, "p99": 0}}
-	s["log"].(object)["backlog"], s["log"].(object)["oldest_age_seconds"] = object{"critical": 0, "high": 0, "normal": 0, "low": 0}, 0
-	s["log"].(object)["last_seq"] = 0
+	s["uptime_seconds"] = 12
+	s["intake"] = object{"rate": 0, "accepted_total": 0, "rejected": object{}, "rejected_rate": 0, "error_rate": 0, "latency": object{"p50": 0, "p90": 0, "p99": 0}}
+	s["wal"].(object)["backlog"], s["wal"].(object)["oldest_age_seconds"] = object{"critical": 0, "high": 0, "normal": 0, "low": 0}, 0
+	s["wal"].(object)["last_seq"] = 0
 	s["store"] = object{"kind": "embedded", "up": true, "rate": 0, "batch_size": 0, "latency": object{"p50": 0, "p90": 0, "p99": 0}}
 	s["raft"] = object{"role": "leader", "term": 2, "leader": 1, "members": []object{{"node": 1, "address": "", "role": "leader"}}}
 	s["config"] = object{"version": 1, "loaded_at": ago(12 * time.Second)}
-	s["dev_key"], s["webhooks"] = "fb_live_dev", object{"endpoints": 0, "failing": 0, "disabled": 0, "new": 0}
+	s["dev_key"], s["webhooks"] = "fb_live_dev", object{"endpoints": 0, "failing": 0, "disabled": 0, "newly_failing": 0}
 	for _, section := range []string{"channels", "breakers", "limiter", "pressure"} {
 		delete(s, section)
 	}
@@ -333,8 +333,8 @@ func alert(name, subject, severity, summary, do string, since time.Duration) obj
 func databaseDown() object {
 	s := healthy()
 	s["health"], s["_pressure"] = "degraded", .8
-	s["log"].(object)["backlog"] = object{"critical": 1204, "high": 96_310, "normal": 1_310_882, "low": 99_104}
-	s["log"].(object)["oldest_age_seconds"], s["log"].(object)["backpressure"], s["log"].(object)["disk_bytes"] = 395.0, true, 2<<30
+	s["wal"].(object)["backlog"] = object{"critical": 1204, "high": 96_310, "normal": 1_310_882, "low": 99_104}
+	s["wal"].(object)["oldest_age_seconds"], s["wal"].(object)["backpressure"], s["wal"].(object)["disk_bytes"] = 395.0, true, 2<<30
 	s["store"] = object{"kind": "postgres", "up": false, "rate": 0, "batch_size": 214, "down_since": ago(6 * time.Minute), "detail": "connection refused", "latency": object{"p50": 0, "p90": 0, "p99": 0}, "pool": object{"acquired": 0, "idle": 0, "opening": 1, "max": 200}}
 	s["pressure"] = object{"level": "elevated", "since": ago(5 * time.Minute), "signals": []object{signal("backlog", "elevated", 10.15), signal("memory", "normal", .44), signal("wal", "normal", .2), signal("connections", "normal", .02)}}
 	s["alerts"] = []object{
@@ -349,7 +349,7 @@ func memberAway() object {
 	s["raft"].(object)["members"].([]object)[1]["reachable"] = false
 	s["raft"].(object)["members"].([]object)[1]["queues"] = []object{{"owner": 3, "waiting": 413}}
 	s["breakers"].([]object)[3] = object{"name": "webhook:hooks.example.com", "state": "open", "open_on": []int{1}, "since": ago(80 * time.Second), "failures": 5, "generation": 10, "reason": "timeout after 15 s", "next_probe": time.Now().Add(20 * time.Second)}
-	s["channels"].([]object)[1]["breaker"], s["channels"].([]object)[1]["parked"] = "open", 840
+	s["channels"].([]object)[1]["breaker"], s["channels"].([]object)[1]["deferred"] = "open", 840
 	s["alerts"] = []object{
 		alert("raft_member_unreachable", "node 2", "warning", "Node 2 (10.0.0.2:7000) does not respond.", "Start it, or repair the network; it catches up by itself. If it is gone for good: `forebay cluster remove 2`.", 2*time.Minute),
 		alert("breaker_open", "email", "warning", "The mail relay cannot be reached from this node (1), but other nodes reach it; its messages wait: dial tcp 10.0.0.25:587: connect: connection refused.", "Check whether the mail relay is up, and the proxy, firewall and credentials on the way. The appliance tries again by itself in 20 s; `forebay breaker auto email` has it try at once.", 80*time.Second),
@@ -361,11 +361,11 @@ func backlogGrowing() object {
 	s := healthy()
 	s["health"], s["_pressure"] = "degraded", 1.5
 	s["memory"].(object)["used_bytes"] = 1700 << 20
-	s["intake"].(object)["rate"], s["intake"].(object)["refused_rate"] = 10480.0, 212.0
-	s["intake"].(object)["refused"].(object)["overloaded"] = 91233
+	s["intake"].(object)["rate"], s["intake"].(object)["rejected_rate"] = 10480.0, 212.0
+	s["intake"].(object)["rejected"].(object)["overloaded"] = 91233
 	s["store"].(object)["rate"], s["store"].(object)["latency"] = 4120.0, object{"p50": .42, "p90": .7, "p99": 1.3}
-	s["log"].(object)["backlog"] = object{"critical": 12, "high": 2410, "normal": 48_201, "low": 31_770}
-	s["log"].(object)["oldest_age_seconds"], s["log"].(object)["backpressure"] = 71.0, true
+	s["wal"].(object)["backlog"] = object{"critical": 12, "high": 2410, "normal": 48_201, "low": 31_770}
+	s["wal"].(object)["oldest_age_seconds"], s["wal"].(object)["backpressure"] = 71.0, true
 	s["pressure"] = object{"level": "high", "since": ago(time.Minute), "signals": []object{signal("memory", "high", .88), signal("backlog", "elevated", 1.65), signal("store", "elevated", .91), signal("disk", "normal", .2)}}
 	s["intake"].(object)["error_rate"] = .021
 	s["alerts"] = []object{

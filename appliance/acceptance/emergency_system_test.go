@@ -195,7 +195,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	// It comes back as it was some messages ago.
 	pg.ExecSQL("CREATE TABLE kept AS SELECT * FROM messages WHERE seq > 70")
 	pg.ExecSQL("DELETE FROM messages WHERE seq > 70")
-	if out := strings.Join(strings.Fields(p.does("audit")), " "); !strings.Contains(out, "in log 10") || !strings.Contains(out, "missing 0") {
+	if out := strings.Join(strings.Fields(p.does("audit")), " "); !strings.Contains(out, "in wal 10") || !strings.Contains(out, "missing 0") {
 		t.Errorf("the audit of what the log still has:\n%s", out)
 	}
 	pg.ExecSQL("INSERT INTO messages SELECT * FROM kept")

@@ -188,11 +188,11 @@ func TestEveryRuleIsTested(t *testing.T) {
 // statusContract is what the status promises to have, by the names that scripts
 // and the page read: [] is any element of a list that has one, * any name.
 var statusContract = strings.Fields(`
-	node version uptime health pressure.level pressure.signals[].name
-	intake.rate intake.accepted_total intake.refused.* intake.latency.p50 intake.latency.p90 intake.latency.p99
-	log.backlog.critical log.backlog.high log.backlog.normal log.backlog.low log.oldest_age_seconds log.disk_bytes log.append_latency.p99
+	node version uptime_seconds health pressure.level pressure.signals[].name
+	intake.rate intake.accepted_total intake.rejected.* intake.latency.p50 intake.latency.p90 intake.latency.p99
+	wal.backlog.critical wal.backlog.high wal.backlog.normal wal.backlog.low wal.oldest_age_seconds wal.disk_bytes wal.append_latency.p99
 	store.kind store.rate store.batch_size store.latency.p99 store.pool.max store.down_since
-	channels[].name channels[].rate channels[].breaker channels[].queued channels[].parked channels[].failed
+	channels[].name channels[].rate channels[].breaker channels[].queued channels[].deferred channels[].failed
 	limiter.leases limiter.commands_per_second limiter.top_accounts[].account
 	raft.role raft.term raft.leader raft.members[].node raft.members[].address raft.members[].role raft.members[].reachable raft.members[].lag
 	config.version config.loaded_at config.drift

@@ -13,8 +13,8 @@ type Status struct {
 	LastError string `json:"last_error,omitzero"`
 
 	// Only the node's status has these.
-	Missing Problems  `json:"missing,omitzero"` // why the appliance runs without parts
-	History []Summary `json:"history,omitzero"` // the last few, newest first
+	Missing Problems  `json:"component_errors,omitzero"` // why the appliance runs without parts
+	History []Summary `json:"history,omitzero"`          // the last few, newest first
 
 	// Only GET /config has these, as not everybody who may see the status may see values.
 	File   string         `json:"file,omitzero"`
@@ -26,7 +26,7 @@ type Status struct {
 type Summary struct {
 	Version uint64    `json:"version"`
 	At      time.Time `json:"at"`
-	Who     string    `json:"who,omitzero"`
+	Who     string    `json:"actor,omitzero"`
 	Source  string    `json:"source,omitzero"`
 	Outcome string    `json:"outcome"`
 	Changed []string  `json:"changed,omitzero"`

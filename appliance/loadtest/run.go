@@ -273,9 +273,9 @@ type Result struct {
 	Connections int               `json:"connections"`
 	Seconds     float64           `json:"seconds"` // from the start to the last answer
 	Sent        uint64            `json:"sent"`
-	OK          uint64            `json:"ok"`      // answers with a status of 2xx
-	Codes       map[int]uint64    `json:"codes"`   // number of answers by status
-	Refused     map[string]uint64 `json:"refused"` // number of answers by the code of their problem
+	OK          uint64            `json:"ok"`       // answers with a status of 2xx
+	Codes       map[int]uint64    `json:"codes"`    // number of answers by status
+	Refused     map[string]uint64 `json:"rejected"` // number of answers by the code of their problem
 	Errors      map[string]uint64 `json:"errors"`
 	Unsent      uint64            `json:"unsent"` // messages that were due, but no connection was free before the end
 	Reconnects  uint64            `json:"reconnects"`

@@ -19,17 +19,17 @@ type Status struct {
 	Node          uint16           `json:"node"`
 	Version       string           `json:"version"`
 	At            time.Time        `json:"at"` // when it was measured
-	UptimeSeconds float64          `json:"uptime"`
+	UptimeSeconds float64          `json:"uptime_seconds"`
 	Health        string           `json:"health"` // ready, degraded or unready, as in /readyz
 	Reason        string           `json:"reason,omitzero"`
 	Draining      bool             `json:"draining,omitzero"`
 	Pressure      *PressureStatus  `json:"pressure,omitzero"`
 	Intake        IntakeStatus     `json:"intake"`
-	Log           LogStatus        `json:"log"`
+	Log           LogStatus        `json:"wal"`
 	Store         StoreStatus      `json:"store"`
 	Channels      []dispatch.Stats `json:"channels"` // by name
 	// ChannelsOff says how many messages wait for channels and senders that are not there.
-	ChannelsOff map[string]int `json:"channels_off,omitempty"`
+	ChannelsOff map[string]int `json:"disabled_channels,omitempty"`
 	// Stuck has messages that should go on and don't; some of each kind.
 	Stuck    []sink.Stuck     `json:"stuck,omitzero"`
 	Breakers []breaker.Status `json:"breakers,omitzero"` // by name
@@ -67,9 +67,9 @@ type PressureSignal struct {
 type IntakeStatus struct {
 	Rate          float64           `json:"rate"` // accepted messages a second, lately
 	AcceptedTotal uint64            `json:"accepted_total"`
-	Refused       map[string]uint64 `json:"refused"` // by problem code
+	Refused       map[string]uint64 `json:"rejected"` // by problem code
 	Latency       Quantiles         `json:"latency"`
-	RefusedRate   float64           `json:"refused_rate"` // refusals a second, lately
+	RefusedRate   float64           `json:"rejected_rate"` // refusals a second, lately
 	// ErrorRate is the fraction of submissions answered 5xx, lately.
 	ErrorRate float64 `json:"error_rate"`
 }
@@ -85,17 +85,17 @@ type LogStatus struct {
 	Capacity     uint64 `json:"capacity,omitzero"` // buffer.capacity
 	Backpressure bool   `json:"backpressure"`
 	// Uses says what the bytes on disk are.
-	Uses wal.Uses `json:"uses,omitzero"`
+	Uses wal.Uses `json:"disk_usage,omitzero"`
 	// MissingMessages is what the last audit did not find. It must be 0.
 	MissingMessages uint64 `json:"missing_messages,omitzero"`
 	// MissingInLog is what the store had lost by then, and gets again.
-	MissingInLog uint64 `json:"missing_in_log,omitzero"`
+	MissingInLog uint64 `json:"missing_in_wal,omitzero"`
 	// AuditedAt is the time of the last audit that found every message.
-	AuditedAt time.Time `json:"audited_at,omitzero"`
+	AuditedAt time.Time `json:"verified_at,omitzero"`
 	// Full means that a disk limit is reached, so nothing is accepted.
 	Full bool `json:"full"`
 	// Alone means that another machine should have copies now, and none has.
-	Alone bool `json:"alone,omitzero"`
+	Alone bool `json:"unreplicated,omitzero"`
 	// LastSeq is the number of the latest message; 0 before the first one.
 	LastSeq       uint64    `json:"last_seq"`
 	AppendLatency Quantiles `json:"append_latency"`
@@ -113,15 +113,15 @@ type StoreStatus struct {
 	Detail    string         `json:"detail,omitzero"` // why it is down
 	// Held means that the store was restored, and nothing is sent until an operator releases its
 	// messages.
-	Held bool `json:"held,omitzero"`
+	Held bool `json:"delivery_paused,omitzero"`
 	// ClockAheadSeconds is how far its clock is ahead of this node's at least, or behind it if that
 	// is negative.
 	ClockAheadSeconds float64 `json:"clock_ahead_seconds,omitzero"`
 	// Unsafe names settings with which a crash of its server may lose messages.
-	Unsafe string `json:"unsafe,omitzero"`
+	Unsafe string `json:"unsafe_settings,omitzero"`
 	// CutOff means that other nodes reach the database and this one doesn't. They store its
 	// messages.
-	CutOff bool `json:"cut_off,omitzero"`
+	CutOff bool `json:"forwarding,omitzero"`
 }
 
 type WebhookStatus struct {
@@ -129,13 +129,13 @@ type WebhookStatus struct {
 	Failing   int `json:"failing"`   // of these, for ten minutes at least
 	Disabled  int `json:"disabled"`  // that are switched off
 	// New counts those that have begun to fail, or were switched off, within the last 24 hours.
-	New int `json:"new"`
+	New int `json:"newly_failing"`
 	// Called counts the addresses that this node has called within the last two minutes; an
 	// estimate.
-	Called   int `json:"called"`
-	Answered int `json:"answered"` // of these
+	Called   int `json:"attempted_urls"`
+	Answered int `json:"successful_urls"` // of these
 
-	Held webhook.Held `json:"held,omitzero"`
+	Held webhook.Held `json:"backlog,omitzero"`
 }
 
 type MemoryStatus struct {

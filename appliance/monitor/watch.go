@@ -274,7 +274,7 @@ var columns = []struct {
 	value func(*Status) float64
 }{
 	{"accepted_rate", func(s *Status) float64 { return s.Intake.Rate }},
-	{"refused_rate", func(s *Status) float64 { return s.Intake.RefusedRate }},
+	{"rejected_rate", func(s *Status) float64 { return s.Intake.RefusedRate }},
 	{"stored_rate", func(s *Status) float64 { return s.Store.Rate }},
 	{"p50", func(s *Status) float64 { return s.Intake.Latency.P50 }},
 	{"p99", func(s *Status) float64 { return s.Intake.Latency.P99 }},

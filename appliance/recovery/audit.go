@@ -44,10 +44,10 @@ type Audit struct {
 	Final    uint64 `json:"final"`
 	Waiting  uint64 `json:"waiting"` // in the log, and not in the store yet
 	// InLog are those that the store has lost. It gets them again from the log.
-	InLog          uint64   `json:"in_log,omitzero"`
-	WrittenOff     uint64   `json:"written_off,omitzero"`     // in neither, as an operator knows
-	Missing        uint64   `json:"missing"`                  // in neither
-	MissingNumbers []uint64 `json:"missing_numbers,omitzero"` // at most auditNamed
+	InLog          uint64   `json:"in_wal,omitzero"`
+	WrittenOff     uint64   `json:"written_off,omitzero"`  // in neither, as an operator knows
+	Missing        uint64   `json:"missing"`               // in neither
+	MissingNumbers []uint64 `json:"missing_seqs,omitzero"` // at most auditNamed
 
 	lost []span // all of them
 }
@@ -83,7 +83,7 @@ func (n *dailyNet) note(r *Audit, server string) {
 	sound := r.Missing+r.InLog == 0
 	if !sound && n.sound && server == n.server {
 		n.net.Caught("the store has lost messages since the last audit, without a restart",
-			"missing", r.Missing, "in_log", r.InLog)
+			"missing", r.Missing, "recoverable", r.InLog)
 	}
 	n.server = server
 	n.sound = sound
@@ -166,8 +166,8 @@ func (a *Auditor) Run(ctx context.Context) error {
 			level = slog.LevelWarn
 		}
 		a.logger.Log(ctx, level, "audit", "from", r.From, "to", r.To, "accepted", r.Accepted, "stored", r.Stored,
-			"final", r.Final, "waiting", r.Waiting, "in_log", r.InLog,
-			"missing", r.Missing, "missing_numbers", r.MissingNumbers)
+			"final", r.Final, "waiting", r.Waiting, "recoverable", r.InLog,
+			"missing", r.Missing, "missing_sequence_numbers", r.MissingNumbers)
 	})
 }
 

@@ -130,9 +130,9 @@ type Replacement struct {
 type Restored struct {
 	Dir          string `json:"directory"`
 	*wal.Summary        // of the log, if that was restored
-	Kept         string `json:"kept,omitzero"`     // directory to which the replaced parts were moved
-	Accounts     string `json:"accounts,omitzero"` // where the accounts come from
-	Loses        string `json:"loses,omitzero"`    // what was in the part and is not in the replacement
+	Kept         string `json:"old_data_moved_to,omitzero"` // directory to which the replaced parts were moved
+	Accounts     string `json:"accounts,omitzero"`          // where the accounts come from
+	Loses        string `json:"data_loss,omitzero"`         // what was in the part and is not in the replacement
 }
 
 // Restore replaces the data directory of a stopped appliance, or a part of it, and keeps what was

@@ -19,9 +19,9 @@ import (
 type Version struct {
 	Version uint64          `json:"version"`
 	At      time.Time       `json:"at"`
-	Who     string          `json:"who"`
+	Who     string          `json:"actor"`
 	Source  string          `json:"source"`
-	Of      uint64          `json:"of,omitzero"` // the version that a rollback went back to
+	Of      uint64          `json:"rollback_of,omitzero"` // the version that a rollback went back to
 	Outcome string          `json:"outcome"`
 	Reason  string          `json:"reason,omitzero"`
 	Running bool            `json:"running"`

@@ -38,7 +38,7 @@ type Erasure struct {
 	Erased int `json:"erased"` // messages
 	// Backups were made since the oldest message was accepted, as far as the nodes know.
 	Backups []time.Time `json:"backups"`
-	Next    string      `json:"next"`
+	Next    string      `json:"next_step"`
 }
 
 type CopiedMessage struct {

@@ -44,7 +44,7 @@ type Status struct {
 	Since     time.Time    `json:"since,omitzero"`      // when it came to this state
 	Failures  uint64       `json:"failures"`            // in a row
 	Reason    string       `json:"reason,omitzero"`     // that of the last failure, until there is a success
-	Refused   bool         `json:"refused,omitzero"`    // the service doesn't let us in: an operator has to act
+	Refused   bool         `json:"fatal,omitzero"`      // the service doesn't let us in: an operator has to act
 	NextProbe time.Time    `json:"next_probe,omitzero"` // when an open breaker allows the next call
 }
 

@@ -140,7 +140,7 @@ const (
 	ModeDistributed = "distributed" // all nodes hold accounts to their plans together
 	ModeLocal       = "local"       // each node does so by itself, as it is configured
 	ModeShare       = "share"       // there is no quorum, and this node admits its share
-	ModeRefuse      = "refuse"      // there is no quorum, and nothing is admitted
+	ModeRefuse      = "reject"      // there is no quorum, and nothing is admitted
 	ModeOff         = "off"
 )
 

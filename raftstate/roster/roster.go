@@ -18,8 +18,8 @@ type Status struct {
 	Leader          uint16    `json:"leader"` // 0 if this node knows of none
 	Applied         uint64    `json:"-"`      // index of the last entry that this node has applied
 	Members         []Member  `json:"members"`
-	Waits           string    `json:"waits,omitzero"`                  // for what this node waits: a group, or a leader that answers
-	Expelled        bool      `json:"expelled,omitzero"`               // this node is not a member, or not yet, and refuses submissions
+	Waits           string    `json:"waiting_for,omitzero"`            // for what this node waits: a group, or a leader that answers
+	Expelled        bool      `json:"not_member,omitzero"`             // this node is not a member, or not yet, and refuses submissions
 	CertificateEnds time.Time `json:"certificate_expires_at,omitzero"` // when the first certificate of this node expires
 	AuthorityEnds   time.Time `json:"ca_expires_at,omitzero"`          // when the authority expires that the nodes trust
 }
@@ -39,14 +39,14 @@ type Member struct {
 // Summary is what each node tells the others of itself.
 type Summary struct {
 	Version       string  `json:"version"`
-	UptimeSeconds float64 `json:"uptime"`
-	Health        string  `json:"health"`             // ready, degraded or unready
-	Rate          float64 `json:"rate"`               // accepted messages a second, lately
-	Backlog       uint64  `json:"backlog"`            // messages in its log
-	CopiesOn      uint16  `json:"copies_on,omitzero"` // another node that has copies of these
-	Unsent        uint64  `json:"unsent"`             // messages that it still has to send, now or later
-	Alerts        int     `json:"alerts"`             // that are more than a notice
-	Store         bool    `json:"store"`              // it reaches the database, or has a store of its own that works
+	UptimeSeconds float64 `json:"uptime_seconds"`
+	Health        string  `json:"health"`                 // ready, degraded or unready
+	Rate          float64 `json:"rate"`                   // accepted messages a second, lately
+	Backlog       uint64  `json:"backlog"`                // messages in its log
+	CopiesOn      uint16  `json:"replicated_to,omitzero"` // another node that has copies of these
+	Unsent        uint64  `json:"unsent"`                 // messages that it still has to send, now or later
+	Alerts        int     `json:"alerts"`                 // that are more than a notice
+	Store         bool    `json:"store_up"`               // it reaches the database, or has a store of its own that works
 }
 
 // Queue says how many of a node's messages wait, and which node sends them.

@@ -6,7 +6,7 @@ import "time"
 type Held struct {
 	Messages  int        `json:"messages"`
 	Receivers int        `json:"receivers"`
-	Most      []Receiver `json:"most"` // the receivers for which the most wait, at most ten
+	Most      []Receiver `json:"top_receivers"` // the receivers for which the most wait, at most ten
 }
 
 // Receiver is an endpoint, or a host with all addresses on it that are no endpoints.

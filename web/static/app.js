@@ -24,7 +24,7 @@ const views = new Views(() => { messages.show(); drawTitle(); });
 const messages = new Messages(admin, views);
 const perSecond = (v, axis) => brief(v) + (axis ? "" : "/s");
 const charts = [
-  new Chart({ title: "Messages", format: perSecond, series: [{ column: "accepted_rate", name: "accepted", colour: "water", area: true }, { column: "stored_rate", name: "stored", colour: "normal" }, { column: "refused_rate", name: "refused", colour: "bad" }] }),
+  new Chart({ title: "Messages", format: perSecond, series: [{ column: "accepted_rate", name: "accepted", colour: "water", area: true }, { column: "stored_rate", name: "stored", colour: "normal" }, { column: "rejected_rate", name: "refused", colour: "bad" }] }),
   new Chart({ title: "Time to a durable answer", format: (v) => (v === 0 ? "0" : took(v)), floor: 0.004, series: [{ column: "p50", name: "p50", colour: "water", area: true }, { column: "p99", name: "p99", colour: "critical" }] }),
   new Chart({ title: "Waiting in the log", format: (v) => brief(v), stacked: true, series: ["critical", "high", "normal", "low"].map((l) => ({ column: "backlog_" + l, name: l, colour: l, area: true })) }),
   new Chart({ title: "Pressure and memory", format: (v) => percent(v), floor: 0.2, series: [{ column: "pressure", name: "highest signal", colour: "water", area: true }, { column: "memory", name: "memory", colour: "normal" }] }),
@@ -91,7 +91,7 @@ function draw() {
   drawVerdict();
   if (!picture) return;
   const s = picture;
-  say($("who-node"), `Node ${s.node}, version ${s.version}, up ${took(s.uptime)}, ${s.health}`);
+  say($("who-node"), `Node ${s.node}, version ${s.version}, up ${took(s.uptime_seconds)}, ${s.health}`);
   admin.api = (s.api_url ?? "").replace("://:", `://${location.hostname}:`);
   first(s, admin.api);
   sections.alerts(s, admin);

@@ -17,7 +17,7 @@ export class Endpoints {
     mark($("part-endpoints"), "hidden", !s.channels?.some((c) => c.name === "webhook"));
     say($("endpoints-line"), lineOf(w));
     mark($("endpoints-more"), "hidden", bad === 0);
-    const most = w.held?.most ?? [], others = (w.held?.receivers ?? 0) - most.length;
+    const most = w.backlog?.top_receivers ?? [], others = (w.backlog?.receivers ?? 0) - most.length;
     mark($("held-section"), "hidden", most.length === 0);
     this.fill($("held"), most);
     say($("held-more"), others > 0 ? `And ${count(others)} more, for which fewer messages wait.` : "");
@@ -78,8 +78,8 @@ function asReceiver(e) {
 function lineOf(w) {
   const bad = (w.failing ?? 0) + (w.disabled ?? 0);
   if (!w.endpoints) return "There are none yet.";
-  if (!bad && w.held?.most.some((r) => r.endpoint)) return "Some fail, but none for long: see the top of this page.";
+  if (!bad && w.backlog?.top_receivers.some((r) => r.endpoint)) return "Some fail, but none for long: see the top of this page.";
   if (!bad) return w.endpoints === 1 ? "It works." : `All ${count(w.endpoints)} work.`;
   const off = w.disabled ? `, ${count(w.disabled)} of them switched off` : "";
-  return `${count(bad)} of ${plural(w.endpoints, "endpoint", "endpoints")} fail${bad === 1 ? "s" : ""}${off}; ${count(w.new ?? 0)} since yesterday. Their accounts are told.`;
+  return `${count(bad)} of ${plural(w.endpoints, "endpoint", "endpoints")} fail${bad === 1 ? "s" : ""}${off}; ${count(w.newly_failing ?? 0)} since yesterday. Their accounts are told.`;
 }

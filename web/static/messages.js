@@ -81,7 +81,7 @@ export class Messages {
 
   /** hear lists anew if the status says that messages have come or moved on. */
   hear(s) {
-    this.news = JSON.stringify([s.store.stored, s.channels?.map((c) => [c.sent, c.failed, c.queued, c.parked]),
+    this.news = JSON.stringify([s.store.stored, s.channels?.map((c) => [c.sent, c.failed, c.queued, c.deferred]),
       s.raft.members?.map((m) => m.node !== s.node && [m.summary?.rate, m.summary?.unsent])]);
     const looked = !document.hidden && $("search-section").checkVisibility() && !this.listed.older;
     const busy = this.asked !== this.answered || (s.pressure?.level ?? "normal") !== "normal";

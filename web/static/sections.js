@@ -31,14 +31,14 @@ export function alerts(s, admin) {
 }
 
 export function way(s) {
-  const waiting = sum(s.log.backlog), refused = s.intake.refused_rate;
+  const waiting = sum(s.wal.backlog), refused = s.intake.rejected_rate;
   say($("in-rate"), rate(s.intake.rate));
   say($("in-note"), refused >= 0.05 ? `${rate(refused)}/s refused` : s.intake.latency.p99 > 0 ? `99 % safe on disk within ${took(s.intake.latency.p99)}` : `${count(s.intake.accepted_total)} since the start`);
   $("stop-in").classList.toggle("tense", refused >= 0.05);
   say($("log-waiting"), brief(waiting));
-  say($("log-note"), waiting === 0 ? "none waiting" : `oldest: ${took(s.log.oldest_age_seconds)}${s.log.backpressure ? "; backpressure is on" : ""}`);
+  say($("log-note"), waiting === 0 ? "none waiting" : `oldest: ${took(s.wal.oldest_age_seconds)}${s.wal.backpressure ? "; backpressure is on" : ""}`);
   // The basin is full at buffer.capacity; a root makes small amounts visible.
-  const fill = s.log.capacity ? Math.min(1, Math.sqrt(waiting / s.log.capacity)) : 0;
+  const fill = s.wal.capacity ? Math.min(1, Math.sqrt(waiting / s.wal.capacity)) : 0;
   $("water-level").style.transform = `translateY(${(98 - 88 * fill).toFixed(1)}px)`;
   say($("store-rate"), rate(s.store.rate));
   say($("store-note"), s.store.up && s.store.batch_size === 0 ? "nothing yet" : s.store.up ? `a batch of ${count(s.store.batch_size)}` + (s.store.latency.p50 > 0 ? ` in ${took(s.store.latency.p50)}` : "") : "the database is down" + (s.store.down_since ? " for " + past(s.store.down_since, s.at) : ""));
@@ -46,7 +46,7 @@ export function way(s) {
   const channels = s.channels ?? [];
   say($("out-rate"), rate(channels.reduce((n, c) => n + c.rate, 0)));
   const closed = channels.filter((c) => breakerOf(s, c) !== "closed"), held = closed.reduce((n, c) => n + c.queued, 0);
-  const failing = s.webhooks?.held?.messages;
+  const failing = s.webhooks?.backlog?.messages;
   say($("out-note"), failing && !closed.length ? plural(failing, "webhook waits", "webhooks wait") : channels.length === 0 ? "no channel is enabled" : closed.length ? (held ? plural(held, "waits", "wait") : "waiting") + " for " + closed.map((c) => c.name).join(", ") : channels.map((c) => c.name).join(", "));
   $("stop-out").classList.toggle("tense", closed.length > 0 || failing > 0);
 }
@@ -55,20 +55,20 @@ export function way(s) {
 const breakerOf = (s, c) => s.breakers?.find((b) => b.name === c.name)?.state ?? (c.breaker || "closed");
 
 export function lanesPart(s) {
-  const all = sum(s.log.backlog);
+  const all = sum(s.wal.backlog);
   list($("lanes"), lanes, (l) => l, (l) =>
     el("tr", {}, el("td", {}, l), el("td", {}, el("span", { class: "track" }, el("span", { class: "c-" + l }))), el("td", { class: "n" })),
   (e, l) => {
-    const n = s.log.backlog[l] ?? 0;
+    const n = s.wal.backlog[l] ?? 0;
     e.children[1].firstElementChild.firstElementChild.style.transform = `scaleX(${all ? n / all : 0})`;
     say(e.children[2], count(n));
   });
   facts($("lanes-more"), [
-    ["Oldest waiting for", all ? took(s.log.oldest_age_seconds) : "–"],
-    ["On disk", s.log.disk_limit_bytes ? `${bytes(s.log.disk_bytes)} of ${bytes(s.log.disk_limit_bytes)}` : bytes(s.log.disk_bytes)],
-    ["Of that, waiting", s.log.uses ? bytes(s.log.uses.waiting) : ""], ["Kept after the store has it", s.log.uses?.kept ? bytes(s.log.uses.kept) : ""],
-    ["Copies of other nodes", s.log.uses?.copies ? bytes(s.log.uses.copies) : ""], ["Deleted, freed later", s.log.uses ? bytes(s.log.uses.deleted) : ""],
-    ["Disk free", s.log.free_bytes ? bytes(s.log.free_bytes) : ""], ["Last good audit", s.log.audited_at ? moment(s.log.audited_at) : ""], ["Append, p99", s.log.append_latency.p99 > 0 ? took(s.log.append_latency.p99) : "–"],
+    ["Oldest waiting for", all ? took(s.wal.oldest_age_seconds) : "–"],
+    ["On disk", s.wal.disk_limit_bytes ? `${bytes(s.wal.disk_bytes)} of ${bytes(s.wal.disk_limit_bytes)}` : bytes(s.wal.disk_bytes)],
+    ["Of that, waiting", s.wal.disk_usage ? bytes(s.wal.disk_usage.waiting) : ""], ["Kept after the store has it", s.wal.disk_usage?.retained ? bytes(s.wal.disk_usage.retained) : ""],
+    ["Copies of other nodes", s.wal.disk_usage?.replicas ? bytes(s.wal.disk_usage.replicas) : ""], ["Deleted, freed later", s.wal.disk_usage ? bytes(s.wal.disk_usage.deleted) : ""],
+    ["Disk free", s.wal.free_bytes ? bytes(s.wal.free_bytes) : ""], ["Last good audit", s.wal.verified_at ? moment(s.wal.verified_at) : ""], ["Append, p99", s.wal.append_latency.p99 > 0 ? took(s.wal.append_latency.p99) : "–"],
   ]);
 }
 
@@ -106,7 +106,7 @@ export function store(s) {
 }
 
 export function intake(s) {
-  const refused = Object.entries(s.intake.refused ?? {}).sort((a, b) => b[1] - a[1]);
+  const refused = Object.entries(s.intake.rejected ?? {}).sort((a, b) => b[1] - a[1]);
   facts($("intake"), [
     ["Accepted since the start", count(s.intake.accepted_total)], ...["p50", "p90", "p99"].map((q) => ["Time to answer, " + q, s.intake.latency[q] > 0 ? took(s.intake.latency[q]) : "–"]),
     ["Recent server errors", percent(s.intake.error_rate)],
@@ -124,13 +124,13 @@ function breakerTag(e, state) {
 export function channels(s) {
   show("part-channels", s.channels?.length);
   list($("channels"), s.channels ?? [], (c) => c.name, (c) => el("tr", {}, el("th", { scope: "row" }, c.name, " ", el("span"), el("small")), ...["", "queued", "", "failed"].map((status) => el("td", { class: "n" }, el("a", { "data-view": true, "data-status": status })))), (e, c) => {
-    say(e.firstElementChild.lastElementChild, c.stopped_for || (c.throttled_until ? "throttled until " + moment(c.throttled_until) : ""));
-    [rate(c.rate), count(c.queued + c.in_flight), count(c.parked), count(c.failed)].forEach((text, i) => {
+    say(e.firstElementChild.lastElementChild, c.stop_reason || (c.throttled_until ? "throttled until " + moment(c.throttled_until) : ""));
+    [rate(c.rate), count(c.queued + c.in_flight), count(c.deferred), count(c.failed)].forEach((text, i) => {
       const a = e.children[i + 1].firstElementChild, status = a.dataset.status;
       say(a, text);
       mark(a, "href", status && text !== "0" ? `messages?channel=${c.name}&status=${status}${c.name === "webhook" ? "&callbacks=true" : ""}` : false);
     });
-    breakerTag(e.firstElementChild.firstElementChild, c.stopped_for ? "stopped" : breakerOf(s, c));
+    breakerTag(e.firstElementChild.firstElementChild, c.stop_reason ? "stopped" : breakerOf(s, c));
   });
 }
 
@@ -164,7 +164,7 @@ export function breakers(s, admin) {
 export function limiter(s) {
   show("part-limiter", s.limiter);
   if (!s.limiter) return;
-  facts($("limiter"), [["Mode", { share: "equal share: no quorum", refuse: "refuses: no quorum" }[s.limiter.mode] ?? s.limiter.mode], ["Leases held", count(s.limiter.leases)], ["Raft commands", rate(s.limiter.commands_per_second) + "/s"], ["Refused since the start", count(s.limiter.limited)]]);
+  facts($("limiter"), [["Mode", { share: "equal share: no quorum", reject: "refuses: no quorum" }[s.limiter.mode] ?? s.limiter.mode], ["Leases held", count(s.limiter.leases)], ["Raft commands", rate(s.limiter.commands_per_second) + "/s"], ["Refused since the start", count(s.limiter.limited)]]);
   const top = s.limiter.top_accounts ?? [];
   show("top-table", top.length);
   list($("top"), top, (a) => a.account, (a) => el("tr", {}, el("td"), el("td", { class: "n" }), el("td", { class: "n" })), (e, a) => {
@@ -190,7 +190,7 @@ export function nodes(s) {
     say(log, m.summary ? count(n.backlog) : "–");
     say(unsent, unsentOf(m));
     say(version.firstElementChild, n.version ?? "–");
-    say(version.lastElementChild, away || !m.summary ? "" : "up " + took(n.uptime));
+    say(version.lastElementChild, away || !m.summary ? "" : "up " + took(n.uptime_seconds));
   });
   const there = all.filter((m) => m.summary && m.reachable !== false).map((m) => m.summary), total = (key) => there.reduce((sum, n) => sum + n[key], 0);
   list($("nodes-all"), [0], () => "all", () => el("tr", {}, el("th", { scope: "row" }, "Together"), el("td"), ...Array.from({ length: 3 }, () => el("td", { class: "n" })), el("td")), (e) =>
@@ -207,7 +207,7 @@ function unsentOf(m) {
 export function config(s, admin) {
   facts($("config"), [["Version", String(s.config.version)], ["Loaded", moment(s.config.loaded_at)], ["Drift", s.config.drift?.join(", ")], ["Last reload", s.config.last_error ? "failed: " + s.config.last_error : ""]]);
   list($("versions"), (s.config.history ?? []).slice(0, 6), (v) => v.version + v.outcome, (v) =>
-    el("li", {}, el("span", { class: "grow" }, "Version " + v.version, el("small", {}, [moment(v.at), v.who, v.changed?.join(", "), v.outcome.replaceAll("_", " ")].filter(Boolean).join(" · "))),
+    el("li", {}, el("span", { class: "grow" }, "Version " + v.version, el("small", {}, [moment(v.at), v.actor, v.changed?.join(", "), v.outcome.replaceAll("_", " ")].filter(Boolean).join(" · "))),
       el("button", { class: "button", type: "button", "aria-label": "Go back to it: version " + v.version, onclick: () => admin.rollback(v.version) }, "Go back to it")),
   (e, v) => mark(e.lastElementChild, "hidden", !admin.may("POST /config/rollback") || v.version === s.config.version));
 }

@@ -30,10 +30,10 @@ const headlines = {
   mailbox_unreadable: (s, a) => "The mailbox of " + a.subject + " can't be read.",
   refused: (s, a) => "Messages by " + a.subject + " are refused.",
   webhooks_failing: () => "Most webhook addresses fail.",
-  disk: (s) => (s.log.full ? "The disk is full." : "Disk space is low."),
+  disk: (s) => (s.wal.full ? "The disk is full." : "Disk space is low."),
   memory: refusing,
   connections: refusing,
-  raft_no_leader: (s) => (s.raft.expelled ? "This node is not in the cluster." : "The cluster has no leader."),
+  raft_no_leader: (s) => (s.raft.not_member ? "This node is not in the cluster." : "The cluster has no leader."),
   raft_member_unreachable: (s, a) => a.subject.replace(/^n/, "N") + " does not respond.",
   config_drift: () => "The configuration has drifted.",
   config_reload_failed: () => "The configuration files can't be used.",
@@ -80,11 +80,11 @@ export function verdictOf(s, link) {
     return { state: refuses ? "bad" : "warn", title: refuses ? "Submissions are refused." : "The appliance is degraded.", more: s.reason[0].toUpperCase() + s.reason.slice(1) + ".",
       todo: s.alerts?.length ? "The alerts below say what to do." : "If this does not change soon, run `forebay status`, then `journalctl -u forebay -n 50`." };
   }
-  if (s.log.last_seq === 0) {
+  if (s.wal.last_seq === 0) {
     return { state: "ok", title: "Ready, and waiting for the first message.", more: "", todo: "" };
   }
   // Some receiver always fails, and that is for its owner to mend: so the sign stays green.
-  const held = s.webhooks?.held;
+  const held = s.webhooks?.backlog;
   if (held) {
     const more = `${plural(held.messages, "webhook waits", "webhooks wait")} for ${plural(held.receivers, "receiver that fails", "receivers that fail")}. They are tried again until they expire.`;
     return { state: "ok", title: "The appliance is well, but webhooks wait.", more, todo: "" };
@@ -95,12 +95,12 @@ export function verdictOf(s, link) {
 /** beyond is what a summary says that the title above it has not said. */
 const beyond = (title, text) => (text.startsWith(title + "; ") ? text[title.length + 2].toUpperCase() + text.slice(title.length + 3) : text);
 
-const waiting = (s) => sum(s.log.backlog);
+const waiting = (s) => sum(s.wal.backlog);
 const safe = (s) => `${plural(waiting(s), "message waits", "messages wait")} safely in the log.`;
 
 function flow(s) {
   const of = (key) => sum(s.channels?.map((c) => c[key]));
-  const held = [[waiting(s), "on the way to the database"], [of("queued"), "waiting to be sent"], [of("parked"), "to be sent later"]]
+  const held = [[waiting(s), "on the way to the database"], [of("queued"), "waiting to be sent"], [of("deferred"), "to be sent later"]]
     .filter(([n]) => n > 0).map(([n, where]) => `${plural(n, "is", "are")} ${where}`).join(", ") || "none are waiting";
   if (s.intake.rate < 0.05) return `No messages are coming in; ${held}. ${count(s.intake.accepted_total)} accepted since the start.`;
   return `${rate(s.intake.rate)} messages a second are coming in, ${s.intake.latency.p50 > 0 ? `typically safe on disk within ${took(s.intake.latency.p50)}; ` : ""}${held}.`;

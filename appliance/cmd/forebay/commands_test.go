@@ -23,12 +23,12 @@ const (
 	accountJSON = `{"id":"acme","name":"Acme \u001b[31mred","tier":"premium","suspended":true,"created_at":"2026-11-23T13:20:00Z","keys":2}`
 	keyJSON     = `{"id":"k1","account":"acme","label":"ci","test":true,"created_at":"2026-11-23T13:20:00Z","revoked_at":"2026-11-24T13:20:00Z"}`
 	messageJSON = `{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","account":"acme","channel":"store","status":"stored","priority":"normal","client_ref":"r1","accepted_at":"2026-11-23T13:20:00.123Z","metadata":{"a":"b"}}`
-	statusJSON  = `{"node":1,"version":"v1","uptime":3661.5,"intake":{"rate":10,"accepted_total":12,"refused":{"overloaded":3},"latency":{"p50":0.001,"p90":0.002,"p99":0.003}},` +
-		`"log":{"backlog":{"critical":1,"high":2,"normal":3,"low":4},"oldest_age_seconds":2,"disk_bytes":10485760,"uses":{"waiting":1048576,"kept":3145728,"copies":0,"deleted":6291456},"audited_at":"2026-11-23T13:20:00Z","append_latency":{"p50":0,"p90":0,"p99":0}},` +
+	statusJSON  = `{"node":1,"version":"v1","uptime_seconds":3661.5,"intake":{"rate":10,"accepted_total":12,"rejected":{"overloaded":3},"latency":{"p50":0.001,"p90":0.002,"p99":0.003}},` +
+		`"wal":{"backlog":{"critical":1,"high":2,"normal":3,"low":4},"oldest_age_seconds":2,"disk_bytes":10485760,"disk_usage":{"waiting":1048576,"retained":3145728,"replicas":0,"deleted":6291456},"verified_at":"2026-11-23T13:20:00Z","append_latency":{"p50":0,"p90":0,"p99":0}},` +
 		`"store":{"kind":"postgres","up":false,"rate":0,"batch_size":0,"latency":{"p50":0,"p90":0,"p99":0},"down_since":"2026-11-23T13:20:00Z","detail":"connection refused"},` +
 		`"raft":{"role":"leader","term":2,"leader":1,"members":[{"node":1,"address":"local","role":"leader"}]},"config":{"version":1,"loaded_at":"2026-11-23T13:20:00Z"}}`
 	breakerJSON = `{"name":"webhook:a.example:443","state":"open","forced":"closed","forced_by":"olga","open_on":[2,3],"failures":5}`
-	clusterJSON = `{"role":"leader","term":7,"leader":2,"waits":"node 1 does not answer","members":[{"node":1,"address":"10.0.0.1:7000","role":"voter","reachable":false,"lag":12,"queues":[{"owner":1,"waiting":3},{"owner":2,"waiting":350}]},{"node":2,"address":"10.0.0.2:7000","role":"leader","reachable":true,"lag":0},{"node":4,"address":"10.0.0.4:7000","role":"nonvoter","reachable":true}]}`
+	clusterJSON = `{"role":"leader","term":7,"leader":2,"waiting_for":"node 1 does not answer","members":[{"node":1,"address":"10.0.0.1:7000","role":"voter","reachable":false,"lag":12,"queues":[{"owner":1,"waiting":3},{"owner":2,"waiting":350}]},{"node":2,"address":"10.0.0.2:7000","role":"leader","reachable":true,"lag":0},{"node":4,"address":"10.0.0.4:7000","role":"nonvoter","reachable":true}]}`
 	auditJSON   = `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":3,"missing":0}`
 )
 
@@ -36,7 +36,7 @@ const (
 func TestAdminCommands(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{
 		"POST /accounts": accountJSON, "GET /accounts": `{"data":[` + accountJSON + `]}`, "GET /accounts/acme": accountJSON, "PATCH /accounts/acme": accountJSON,
-		"POST /erasures":                       `{"erased":3,"backups":["2026-11-23T13:20:00Z"],"next":"delete it"}`,
+		"POST /erasures":                       `{"erased":3,"backups":["2026-11-23T13:20:00Z"],"next_step":"delete it"}`,
 		"DELETE /accounts/acme?waiting=cancel": "", "POST /accounts/acme/cancel": `{"canceled":3}`, "POST /accounts/acme/keys": `{"id":"k1","account":"acme","test":false,"created_at":"2026-11-23T13:20:00Z","key":"fb_s3cret"}`,
 		"POST /keys": `{"id":"k2","account":"user-*","test":false,"created_at":"2026-11-23T13:20:00Z","key":"fb_platform"}`, "GET /keys": `{"data":[{"id":"k2","account":"user-*"}]}`,
 		"GET /accounts/acme/keys": `{"data":[` + keyJSON + `]}`, "DELETE /keys/k1": keyJSON, "GET /messages/x": messageJSON,
@@ -111,7 +111,7 @@ func TestAdminCommands(t *testing.T) {
 }
 
 func TestAuditFailsOnLoss(t *testing.T) {
-	f := newFakeAdmin(t, map[string]string{"GET /audit": `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":2,"missing":1,"missing_numbers":[8]}`})
+	f := newFakeAdmin(t, map[string]string{"GET /audit": `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":2,"missing":1,"missing_seqs":[8]}`})
 	o := run(t, f.dir, nil, "audit")
 	if o.code != 1 || !strings.Contains(o.stderr, "the first with number 8") || !strings.Contains(o.stdout, "missing          1") {
 		t.Errorf("got %+v", o)

@@ -22,7 +22,7 @@ func TestDrainWaitsForTheNextProcess(t *testing.T) {
 				<-r.Context().Done() // the client has given up
 				return
 			}
-			_, _ = w.Write([]byte(`{"uptime":1}`))
+			_, _ = w.Write([]byte(`{"uptime_seconds":1}`))
 		}))
 		c, err := admin.NewClient(server.URL, "")
 		if err != nil {

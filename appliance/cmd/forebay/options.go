@@ -65,7 +65,7 @@ func options() map[string][]option {
 		"endpoint disable": {endpoint},
 
 		"sender list": {prints(columns("name", "channel", "from", "fallback", "breaker", "queued",
-			"sent", "failed", "stopped_for"))},
+			"sent", "failed", "stop_reason"))},
 		"sender test": {required("to")},
 
 		"breaker list":  {breaker},
@@ -79,7 +79,7 @@ func options() map[string][]option {
 		"cluster transfer": {prints(memberTable), flag("to", "node", node)},
 
 		"config reload": {judged(inForce)},
-		"config history": {prints(columns("version", "running", "at", "who", "source", "outcome",
+		"config history": {prints(columns("version", "running", "at", "actor", "source", "outcome",
 			"changed"))},
 		"config diff": {sentAs("from", "to")},
 

@@ -42,7 +42,7 @@ func walCommand(a *app) *cobra.Command {
 type logReport struct {
 	Directory string `json:"directory"`
 	wal.Summary
-	Next string `json:"next,omitzero"`
+	Next string `json:"next_step,omitzero"`
 }
 
 // nextStep says what to do after a command that has changed a data directory. If root has just
@@ -136,8 +136,8 @@ func restoreCommand(a *app) *cobra.Command {
 func restore(ctx context.Context, a *app, c config.Config, r recovery.Replacement) error {
 	var report struct {
 		recovery.Restored
-		Held string `json:"delivery_paused,omitzero"`
-		Next string `json:"next"`
+		Held string `json:"messages_paused,omitzero"`
+		Next string `json:"next_step"`
 	}
 	restore := func() (err error) { report.Restored, err = recovery.Restore(ctx, c, r); return err }
 	err := recovery.KeepOwner(c.DataDir, restore, c.LogDir())

@@ -148,7 +148,7 @@ func walkThrough(t *testing.T, dir string, env []string) {
 	if o := run(t, dir, env, "wal", "verify"); o.code != 1 {
 		t.Errorf("wal verify beside a running appliance: %+v", o)
 	}
-	must("messages held  nothing is sent", "restore", "backup", "--config", writeConfig(t, dir, filepath.Join(dir, "restored")))
+	must("messages paused  nothing is sent", "restore", "backup", "--config", writeConfig(t, dir, filepath.Join(dir, "restored")))
 }
 
 func writeConfig(t *testing.T, dir, dataDir string) string {
