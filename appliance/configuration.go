@@ -23,7 +23,7 @@ func (a *Appliance) openReloads() error {
 		Check:      Check,
 		Group:      a.group.Plans,
 		Record:     a.record.Logger(),
-		Logger:     a.logger.With("part", "configuration"),
+		Logger:     a.logger.With("component", "configuration"),
 		Registerer: a.registry,
 	})
 	return nil

@@ -221,7 +221,7 @@ func (p *phase) end(limit context.Context, cause error) {
 		select {
 		case <-ended:
 		case <-limit.Done():
-			p.lifecycle.logger.Error("a part did not stop in time", "part", name)
+			p.lifecycle.logger.Error("a part did not stop in time", "component", name)
 		}
 	}
 }

@@ -88,7 +88,7 @@ func (c *limitedCluster) restart(on bool) {
 		if out, err := p.Command("restore", "--part", "wal", "--empty").CombinedOutput(); err != nil {
 			c.Fatalf("begin the log anew: %v\n%s", err, out)
 		}
-		kept, _ := filepath.Glob(filepath.Join(p.Dir, "before-*"))
+		kept, _ := filepath.Glob(filepath.Join(p.Dir, "pre-restore-*"))
 		for _, dir := range kept {
 			must2(c.B, os.RemoveAll(dir))
 		}

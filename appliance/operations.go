@@ -63,7 +63,7 @@ func (a *Appliance) adminConfig() admin.Config {
 		Gatherer:  a.registry,
 		Page:      web.Handler(),
 
-		Logger:     a.logger.With("part", "admin"),
+		Logger:     a.logger.With("component", "admin"),
 		Registerer: a.registry,
 	}
 }

@@ -42,7 +42,7 @@ type desk struct {
 // newDesk serves the operations of a node. Only stopping it has no effect.
 func newDesk(t *testing.T, n *appliancetest.Node, options ...func(*admin.Config)) *desk {
 	d := &desk{node: n, log: new(bytes.Buffer)}
-	d.record = &admin.Record{Path: filepath.Join(t.TempDir(), "record.jsonl")}
+	d.record = &admin.Record{Path: filepath.Join(t.TempDir(), "audit.jsonl")}
 	c := n.AdminConfig()
 	c.Record = d.record
 	c.Logger = slog.New(slog.NewTextHandler(d.log, &slog.HandlerOptions{Level: slog.LevelDebug}))
@@ -184,7 +184,7 @@ func TestOperationsAnswer(t *testing.T) {
 			lines := d.record.Latest()
 			added := fmt.Sprintf("%s", lines[:len(lines)-before])
 			if step.what == "" && len(lines) > before ||
-				step.what != "" && !strings.Contains(added, `"what":"`+step.what) {
+				step.what != "" && !strings.Contains(added, `"action":"`+step.what) {
 				t.Errorf("%s: the record has %s, want %q", step.request, added, step.what)
 			}
 		}

@@ -175,7 +175,7 @@ func (a *adapter) note(x *exchange, p *problem.Problem) {
 		slog.String("request_id", x.requestID),
 		slog.String("account", x.who.Account),
 		slog.String("cause", p.Cause.Error()),
-		slog.Int64("others", a.causes.Swap(0)))
+		slog.Int64("suppressed", a.causes.Swap(0)))
 }
 
 // measure counts an answered request, and writes the access log.

@@ -140,7 +140,7 @@ func (a *adapter) log(x *exchange, took time.Duration) {
 		slog.String("path", path),
 		slog.String("route", x.route.label),
 		slog.Int("status", x.status),
-		slog.Duration("took", took),
+		slog.Duration("duration", took),
 		slog.String("request_id", x.requestID),
 	}
 	for _, more := range [...]struct{ key, value string }{

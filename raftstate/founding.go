@@ -45,7 +45,7 @@ func (f *founding) enter(ctx context.Context) (in bool, err error) {
 		}
 		group, waits := f.join(ctx, others)
 		if group != "" {
-			f.cfg.Logger.Info("raft: this node has joined the group", "group", group)
+			f.cfg.Logger.Info("raft: this node has joined the group", "raft_cluster_id", group)
 			f.peers.replica.behind.Store(true)
 			return true, f.disk.Own(f.cfg.NodeID, group)
 		}
@@ -118,7 +118,7 @@ func (f *founding) establish(s state, term uint64, members map[uint16]string) er
 	if err := errors.Join(s.encode(sink), sink.Close()); err != nil {
 		return fmt.Errorf("found group: %w", err)
 	}
-	f.cfg.Logger.Info("raft: this node has founded a group", "group", group, "entry", s.Index)
+	f.cfg.Logger.Info("raft: this node has founded a group", "raft_cluster_id", group, "index", s.Index)
 	return nil
 }
 

@@ -315,7 +315,7 @@ func (m *Members) tend(ctx context.Context) (more bool) {
 			m.cfg.Logger.Warn("raft: a member could not be changed", "node", node, "address", address, "error", err)
 			return false
 		}
-		m.cfg.Logger.Info("raft: a member has changed", "node", node, "address", address, "gets_vote", votes)
+		m.cfg.Logger.Info("raft: a member has changed", "node", node, "address", address, "voter", votes)
 		return true
 	}
 	return more

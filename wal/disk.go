@@ -336,7 +336,7 @@ func (u *upkeep) mark() error {
 func (u *upkeep) report(ctx context.Context, duty string, err error) {
 	if err != nil && ctx.Err() == nil && !errors.Is(err, message.ErrClosed) {
 		const text = "a regular duty of the log failed; it is tried again"
-		u.log.cfg.Logger.Error(text, "duty", duty, "err", err)
+		u.log.cfg.Logger.Error(text, "task", duty, "err", err)
 	}
 }
 

@@ -91,7 +91,7 @@ func Salvage(dir string) (s Summary, err error) {
 	}
 	// The new log is made beside the damaged one, and then the two are exchanged. So there is a log
 	// in dir at every moment: if there were none, a start would begin an empty one.
-	other := filepath.Clean(dir) + ".damaged-" + time.Now().UTC().Format("20060102T150405.000Z")
+	other := filepath.Clean(dir) + ".corrupt-" + time.Now().UTC().Format("20060102T150405.000Z")
 	if err = r.rebuild(dir, other); err == nil {
 		err = disk.Exchange(other, dir)
 	}

@@ -172,9 +172,9 @@ func (s *stage) admin(w http.ResponseWriter, r *http.Request) {
 	case path == "/record":
 		json.NewEncoder(w).Encode(object{"data": []object{
 			{"time": ago(0), "node": 1, "actor": "anna", "remote": "10.0.0.7", "code": "forbidden",
-				"request": "DELETE /admin/v1/accounts/acme", "what": "delete account acme"},
+				"request": "DELETE /admin/v1/accounts/acme", "action": "delete account acme"},
 			{"time": ago(time.Hour), "node": 2, "actor": "bob",
-				"request": "GET /admin/v1/messages", "what": "list messages"}}})
+				"request": "GET /admin/v1/messages", "action": "list messages"}}})
 	case path == "/endpoints":
 		json.NewEncoder(w).Encode(object{"data": s.endpoints})
 	default:

@@ -304,7 +304,7 @@ func testAccessLog(t *testing.T) {
 		t.Fatalf("%d lines, want 3: %v", len(got), got)
 	}
 	for i, client := range []string{"127.0.0.1", "198.51.100.7", "198.51.100.7"} {
-		if l := got[i]; l["client"] != client || l["method"] != "POST" || l["path"] != "/v1/messages" || l["account"] != "acme" || l["status"] == nil || l["request_id"] == nil || l["took"] == nil {
+		if l := got[i]; l["client"] != client || l["method"] != "POST" || l["path"] != "/v1/messages" || l["account"] != "acme" || l["status"] == nil || l["request_id"] == nil || l["duration"] == nil {
 			t.Errorf("line %d: %v, want the client %s", i+1, l, client)
 		}
 	}

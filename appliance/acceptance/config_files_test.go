@@ -40,7 +40,7 @@ func TestAChangedFileIsInTheRecordOfAllNodes(t *testing.T) {
 		must(t, "read the record", err)
 		if !slices.ContainsFunc(record.Data, func(line map[string]any) bool {
 			return line["actor"] == "anna" && line["node"] == 1.0 &&
-				strings.Contains(fmt.Sprint(line["what"]), "circuit_breaker.failure_threshold")
+				strings.Contains(fmt.Sprint(line["action"]), "circuit_breaker.failure_threshold")
 		}) {
 			t.Errorf("another node's record has %v", record.Data)
 		}

@@ -348,7 +348,7 @@ func TestDamagedLogProcedure(t *testing.T) {
 	if named := regexp.MustCompile(`(?m) not in the log.* [0-9]+ .*` + ids[6] + ` +` + ids[8]); err != nil || !named.Match(out) {
 		t.Errorf("salvage does not name what is lost: %v\n%s", err, out)
 	}
-	if kept, _ := filepath.Glob(filepath.Join(dir, "wal.damaged-*")); len(kept) != 1 {
+	if kept, _ := filepath.Glob(filepath.Join(dir, "wal.corrupt-*")); len(kept) != 1 {
 		t.Errorf("the damaged log is kept in %q, want one directory", kept)
 	}
 	p.Start()

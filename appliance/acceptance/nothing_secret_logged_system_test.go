@@ -83,7 +83,7 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	found := map[string]string{"metrics": metrics.String()}
 	files, err := filepath.Glob(logs + "/*")
 	must(t, "find the log", err)
-	for _, file := range append(files, filepath.Join(dir, "record.jsonl")) {
+	for _, file := range append(files, filepath.Join(dir, "audit.jsonl")) {
 		text, err := os.ReadFile(file)
 		must(t, "read "+file, err)
 		found[filepath.Base(file)] = string(text)

@@ -203,7 +203,7 @@ func (s *sender) deliver(ctx context.Context, n Notification) {
 		refused := errors.Is(err, errRefused) || sink.EndOf(sink.FaultOf(err)) == sink.EndRefused
 		if 2*delay >= sendMaxDelay && (refused || delay < sendMaxDelay) { // once
 			s.logger.Error("an alert cannot be delivered",
-				"alert", n.Alert.Name, "type", n.Type, "error", err, "trying_again", !refused)
+				"alert", n.Alert.Name, "type", n.Type, "error", err, "will_retry", !refused)
 			if refused {
 				return
 			}

@@ -233,7 +233,7 @@ func TestWebhookGone(t *testing.T) {
 		cancel()
 		<-done
 		logs := a.logs.String()
-		if strings.Contains(logs, "hunter2") || strings.Count(logs, "trying_again=true") != 1 {
+		if strings.Contains(logs, "hunter2") || strings.Count(logs, "will_retry=true") != 1 {
 			t.Errorf("the log says %s", logs)
 		}
 		if want := []string{"disk firing", "disk firing", "disk resolved", "database_down firing"}; !slices.Equal(away.taken, want) { // the first was on its way

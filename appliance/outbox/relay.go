@@ -221,7 +221,7 @@ func (r *Relay) postRows(ctx context.Context, t *turn, rows []row, changes *pgx.
 		default:
 			t.heldUntil = time.Now().Add(refusal.RetryAfter)
 			r.cfg.Logger.Info("The rows of an account wait.",
-				"account", t.account, "code", refusal.Code, "for", refusal.RetryAfter)
+				"account", t.account, "code", refusal.Code, "retry_after", refusal.RetryAfter)
 			return nil
 		}
 		t.done++

@@ -83,7 +83,7 @@ func (n *dailyNet) note(r *Audit, server string) {
 	sound := r.Missing+r.InLog == 0
 	if !sound && n.sound && server == n.server {
 		n.net.Caught("the store has lost messages since the last audit, without a restart",
-			"missing", r.Missing, "recoverable", r.InLog)
+			"missing", r.Missing, "in_wal", r.InLog)
 	}
 	n.server = server
 	n.sound = sound
@@ -166,8 +166,8 @@ func (a *Auditor) Run(ctx context.Context) error {
 			level = slog.LevelWarn
 		}
 		a.logger.Log(ctx, level, "audit", "from", r.From, "to", r.To, "accepted", r.Accepted, "stored", r.Stored,
-			"final", r.Final, "waiting", r.Waiting, "recoverable", r.InLog,
-			"missing", r.Missing, "missing_sequence_numbers", r.MissingNumbers)
+			"final", r.Final, "waiting", r.Waiting, "in_wal", r.InLog,
+			"missing", r.Missing, "missing_seqs", r.MissingNumbers)
 	})
 }
 
@@ -259,7 +259,7 @@ func (a *Auditor) again(
 	if !mends {
 		return gone, uint64(len(back)), err
 	}
-	a.logger.Warn("the store had lost messages", "numbers", len(gone)+len(back), "given_again", len(back))
+	a.logger.Warn("the store had lost messages", "lost", len(gone)+len(back), "recovered", len(back))
 	return gone, 0, err
 }
 

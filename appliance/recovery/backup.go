@@ -325,7 +325,7 @@ func (i *inventory) keep(parts []string, had map[string]mark) (kept string, err 
 	if len(there) == 0 {
 		return "", nil
 	}
-	kept = filepath.Join(i.cfg.DataDir, "before-"+time.Now().UTC().Format("20060102T150405.000Z"))
+	kept = filepath.Join(i.cfg.DataDir, "pre-restore-"+time.Now().UTC().Format("20060102T150405.000Z"))
 	err = os.Mkdir(kept, 0o700)
 	if err != nil {
 		kept = ""

@@ -171,6 +171,6 @@ func (g *Guard) followStore(ctx context.Context, stored message.Issued) error {
 		return nil
 	}
 	g.logger.Error("The store has later messages of this node than its log, which is an older copy. "+
-		"New messages get numbers behind those. See `forebay audit`.", "store", stored.Seq, "log", log)
+		"New messages get numbers behind those. See `forebay audit`.", "store_seq", stored.Seq, "wal_seq", log)
 	return g.log.Advance(ctx, stored)
 }

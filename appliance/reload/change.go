@@ -89,7 +89,7 @@ func (r *Reloads) change(files config.Config, v Version) Result {
 			result.Version = s.version
 		}
 		r.cfg.Logger.Info("configuration: nothing to apply",
-			"who", v.Who, "source", v.Source, "waiting_for_restart", len(waiting))
+			"actor", v.Who, "source", v.Source, "waiting_for_restart", len(waiting))
 	default:
 		s.runs, s.files, s.texts = to, files, v.Files
 		r.enact(&s, result.Applied, v)

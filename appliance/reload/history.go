@@ -53,7 +53,7 @@ func readHistory(file string, logger *slog.Logger) (history []Version) {
 		return history
 	}
 	logger.Error("the configuration's history can't be read; it begins anew, and the file is kept",
-		"file", file+".damaged", "err", errors.Join(err, os.Rename(file, file+".damaged")))
+		"file", file+".corrupt", "err", errors.Join(err, os.Rename(file, file+".corrupt")))
 	return nil
 }
 
@@ -76,7 +76,7 @@ func (r *Reloads) record(s *state, c config.Config, changed []config.Change,
 	kept := s.history[:min(len(s.history), historyLimit-1)]
 	s.history = append([]Version{*v}, kept...)
 	r.cfg.Logger.Info("configuration: "+v.Outcome,
-		"version", v.Version, "who", v.Who, "source", v.Source, "at", v.At, "reason", v.Reason,
+		"version", v.Version, "actor", v.Who, "source", v.Source, "at", v.At, "reason", v.Reason,
 		"changes", changed)
 	if err := disk.Write(r.cfg.History, s.history); err != nil {
 		r.cfg.Logger.Error("the configuration's history cannot be written; "+

@@ -255,7 +255,7 @@ func (r *Reloads) note(v Version, result Result) {
 	if len(keys) > 0 {
 		what += " (" + strings.Join(keys, ", ") + ")"
 	}
-	line := r.cfg.Record.With("actor", v.Who, "what", what, "source", v.Source)
+	line := r.cfg.Record.With("actor", v.Who, "action", what, "source", v.Source)
 	if result.Outcome == Rejected || result.Outcome == Failed {
 		line = line.With("code", result.Outcome)
 	}
@@ -265,7 +265,7 @@ func (r *Reloads) note(v Version, result Result) {
 // reject reports that a configuration is not valid. The configuration in force stays as it is.
 func (r *Reloads) reject(v Version, err error) Result {
 	r.cfg.Logger.Error("configuration: the change is rejected, and the old one stays in force",
-		"who", v.Who, "source", v.Source, "problems", err)
+		"actor", v.Who, "source", v.Source, "problems", err)
 	s := *r.state.Load()
 	s.lastError = oneLine(err)
 	result := Result{Outcome: Rejected, Version: s.version}

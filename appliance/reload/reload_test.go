@@ -133,7 +133,7 @@ func TestEveryChangeIsRecorded(t *testing.T) {
 		if v := history[0]; v.Outcome != want || v.Who != "anna" || v.At.Before(began) || v.At.After(time.Now()) {
 			t.Errorf("%s: the history has %+v", want, v)
 		}
-		line := fmt.Sprintf(`msg="configuration: %s" version=%d who=anna source=admin at=%s`, want, i+2, history[0].At.Format("2006-01-02T15:04:05"))
+		line := fmt.Sprintf(`msg="configuration: %s" version=%d actor=anna source=admin at=%s`, want, i+2, history[0].At.Format("2006-01-02T15:04:05"))
 		if !strings.Contains(log.String(), line) {
 			t.Errorf("no line of the log has %s:\n%s", line, log.String())
 		}

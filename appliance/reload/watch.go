@@ -90,7 +90,7 @@ func (r *Reloads) await(ctx context.Context, w *watcher, watched *state, applied
 		}
 		if !w.wait(ctx, settleTime) { // otherwise the event was on its way
 			r.net.Caught("a file has changed without an event",
-				"files", changed, "look_every", lookEvery, "err", cmp.Or(w.err, errNoEvents))
+				"files", changed, "poll_interval", lookEvery, "err", cmp.Or(w.err, errNoEvents))
 		}
 		return
 	}

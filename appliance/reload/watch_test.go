@@ -401,7 +401,7 @@ func TestHistoryOutlivesARestart(t *testing.T) {
 	if list := open(1); len(list) != 1 {
 		t.Errorf("after damage there are %d versions", len(list))
 	}
-	if _, err := os.Stat(file + ".damaged"); err != nil {
+	if _, err := os.Stat(file + ".corrupt"); err != nil {
 		t.Error(err)
 	}
 }

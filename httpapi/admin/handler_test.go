@@ -368,7 +368,7 @@ func TestRecordHasWords(t *testing.T) {
 		method, path, _ := strings.Cut(test.request, " ")
 		call(w.Socket(), method, "/admin/v1"+path, test.body)
 		lines := w.cfg.Record.Latest()
-		if len(lines) != 1 || !strings.Contains(string(lines[0]), `"what":"`+test.want+`"`) {
+		if len(lines) != 1 || !strings.Contains(string(lines[0]), `"action":"`+test.want+`"`) {
 			t.Errorf("%s: got %s, want %q", test.request, lines, test.want)
 		}
 	}

@@ -61,7 +61,7 @@ func newWorld(t testing.TB, options ...func(*world)) *world {
 		Nodes:          others{}.nodes(),
 		Operators:      func() []account.Operator { return w.tokens },
 		CurrentAccount: func(name message.AccountName) message.AccountID { return name.ID(1) },
-		Record:         &Record{Path: filepath.Join(t.TempDir(), "record.jsonl"), Node: 7},
+		Record:         &Record{Path: filepath.Join(t.TempDir(), "audit.jsonl"), Node: 7},
 		Refuse:         func(err error) error { return err },
 		Status:         func() any { return map[string]any{"node": 7, "version": "1.2.3"} },
 		Readiness:      func() Readiness { return w.ready },

@@ -169,7 +169,7 @@ func (h *Handler) logged(x *Request, p *problem.Problem, err error) {
 		recorded = h.cfg.Record.firstThisMinute(x.Actor() + " " + x.HTTP.URL.RequestURI())
 	}
 	if recorded {
-		h.recorder.With("what", x.what()).LogAttrs(x.Context(), slog.LevelInfo, text, attrs...)
+		h.recorder.With("action", x.what()).LogAttrs(x.Context(), slog.LevelInfo, text, attrs...)
 	}
 	if level == slog.LevelError {
 		attrs = append(attrs, slog.Any("error", err)) // not for the record, which is kept longer

@@ -69,7 +69,7 @@ func takeBack(m *machine) {
 	m.run("forebay message show " + m.waits)
 	m.fails("forebay message show " + later) // accepted after the backup
 
-	m.run("apt install -y /root/forebay_VERSION_amd64.deb && systemctl stop 'forebay*' && cd /var/lib/forebay && rm -r raft wal store INVENTORY && mv before-*/* . && rmdir before-* && systemctl start forebay")
+	m.run("apt install -y /root/forebay_VERSION_amd64.deb && systemctl stop 'forebay*' && cd /var/lib/forebay && rm -r raft wal store INVENTORY && mv pre-restore-*/* . && rmdir pre-restore-* && systemctl start forebay")
 	m.awaitReady()
 	m.audit()
 	m.run("forebay message show " + m.waits)
@@ -88,7 +88,7 @@ func salvage(m *machine) {
 	m.fails("systemctl start forebay")
 	said := m.follow("emergency", "The log is damaged", "wal verify", "wal verify || true", // it fails if there is damage
 		"forebay audit", "forebay audit || true") // it fails if there was no other copy of the message
-	for _, part := range []string{"damaged (1 findings)", "/var/lib/forebay/wal.damaged-"} {
+	for _, part := range []string{"damaged (1 findings)", "/var/lib/forebay/wal.corrupt-"} {
 		if !strings.Contains(said, part) {
 			m.t.Errorf("the damage, and where the old log is: not said is %q:\n%s", part, said)
 		}

@@ -189,10 +189,10 @@ func (k *Keeper) logLocked(s *service) {
 		k.cfg.Logger.Info("A service works again: its breaker is closed.", "service", s.name)
 	case s.Barred:
 		k.cfg.Logger.Error("A service refuses the appliance. Its messages wait until an operator acts.",
-			"service", s.name, "reason", s.Why, "next_try", s.Until)
+			"service", s.name, "reason", s.Why, "next_probe", s.Until)
 	default:
 		k.cfg.Logger.Warn("Calls to a service are paused: its breaker is open.",
-			"service", s.name, "failures", s.Fails, "reason", s.Why, "next_try", s.Until)
+			"service", s.name, "failures", s.Fails, "reason", s.Why, "next_probe", s.Until)
 	}
 }
 

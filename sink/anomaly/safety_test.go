@@ -32,7 +32,7 @@ func TestACatchIsTold(t *testing.T) {
 	test := &judged{TB: t}
 	w := anomalytest.Watch(test)
 	reg := prometheus.NewRegistry()
-	text := slog.New(w.Handler()).With("part", "any")
+	text := slog.New(w.Handler()).With("component", "any")
 	anomaly.New(anomaly.Scan, text, reg).Caught("planted")
 	anomaly.New(anomaly.Wake, text, reg)
 	anomaly.New(anomaly.Files, text, reg).Caught("in text")

@@ -105,7 +105,7 @@ func (w *watch) setUp(ctx context.Context, conn *pgx.Conn) error {
 	steps := readMigrations(migrationFiles)
 	applied, err := migrate(ctx, conn, steps)
 	if applied > 0 {
-		w.logger.Info("database migrated", "steps", applied, "schema", len(steps))
+		w.logger.Info("database migrated", "migrations", applied, "schema", len(steps))
 	}
 	if err == nil {
 		err = w.owner.hold(ctx, conn)
@@ -194,7 +194,7 @@ func (w *watch) step(err error) {
 	case err != nil:
 		w.fullBefore = time.Since(time.Unix(0, w.full.Load())) < fullLately
 		w.setDown(err)
-		w.logger.Warn("database is down", "error", describe(err), "remedy", remedy(err))
+		w.logger.Warn("database is down", "error", describe(err), "remediation", remedy(err))
 	default:
 		w.pool.Load().Reset() // its connections are from before
 		w.connecting.succeeded()

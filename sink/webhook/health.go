@@ -197,7 +197,7 @@ func (h *Health) tell(ctx context.Context, e *endpoint.Endpoint) {
 	if e.Off() {
 		log.Error("an endpoint is switched off; switch it on again with forebay endpoint enable", "reason", e.Reason)
 	} else {
-		log.Warn("an endpoint keeps failing and will be switched off", "switched_off_at", e.Since.Add(h.Limit))
+		log.Warn("an endpoint keeps failing and will be switched off", "disable_at", e.Since.Add(h.Limit))
 	}
 	h.Warn(ctx, e)
 }

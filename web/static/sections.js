@@ -220,7 +220,7 @@ export function record(admin) {
     const answer = await admin.call("GET /record").catch((e) => ({ failed: e.message }));
     say($("record-note"), answer.failed ?? (answer.unanswered ? "Not complete, as some nodes do not answer: " + answer.unanswered.join("; ") : ""));
     $("record").replaceChildren(...(answer.data ?? []).slice(0, 100).map((r) =>
-      el("li", {}, el("span", { class: "grow" }, el("b", {}, r.actor || "Somebody"), ": " + r.what,
+      el("li", {}, el("span", { class: "grow" }, el("b", {}, r.actor || "Somebody"), ": " + r.action,
         el("small", {}, [moment(r.time), "node " + r.node, r.remote && "from " + r.remote].filter(Boolean).join(" · "))),
       r.code ? el("span", { class: "tag bad" }, "refused: " + r.code.replaceAll("_", " ")) : null)));
   });

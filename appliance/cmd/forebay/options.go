@@ -89,7 +89,7 @@ func options() map[string][]option {
 				"client_ref"))},
 
 		"usage":  {prints(usageTable), flag("month", "month", month), text("deleted")},
-		"record": {prints(columns("time", "node", "actor", "remote", "what", "code"))},
+		"record": {prints(columns("time", "node", "actor", "remote", "action", "code"))},
 		"erase":  {filter("to", "account"), usable(whose)},
 		"audit":  {judged(noneMissing), flag("since", "since", moment), text("node")},
 	}
