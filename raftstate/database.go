@@ -19,7 +19,7 @@ type Database struct {
 
 const (
 	callJudge  = "raft/database"
-	codeParted = "parted" // the copy is refused
+	codeParted = "stale_database" // the copy is refused
 )
 
 // State returns what this node knows.

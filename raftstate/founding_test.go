@@ -347,7 +347,7 @@ func TestRemovedAndAddedAgain(t *testing.T) {
 				for n := range c.nodes {
 					for _, path := range []string{callMembers, callPropose, callLease} {
 						if _, err := c.nodes[gone].Net.Call(t.Context(), n, path, []byte("{}")); n != gone &&
-							!hasCode(err, "no_member") {
+							!hasCode(err, "not_member") {
 							return false
 						}
 					}

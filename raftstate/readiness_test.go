@@ -37,7 +37,7 @@ func TestReadyWhileTheGroupGoesOn(t *testing.T) {
 func TestPongOfAnEarlierVersion(t *testing.T) {
 	t.Parallel()
 	var p pong
-	if err := json.Unmarshal([]byte(`{"node":2,"leader":2,"led":true,"member":true,"note":"e30="}`), &p); err != nil || !p.Led {
+	if err := json.Unmarshal([]byte(`{"node":2,"leader":2,"caught_up":true,"member":true,"note":"e30="}`), &p); err != nil || !p.Led {
 		t.Errorf("got %+v %v", p, err)
 	}
 }

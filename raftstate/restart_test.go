@@ -208,7 +208,7 @@ func TestANewLeaderDoesNotSayWhoHasCaughtUp(t *testing.T) {
 		}
 		defer g.Close()
 		eventually(t, "raft leads", g.replica.leads)
-		if text, err := g.answerPing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"led":false`) {
+		if text, err := g.answerPing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"caught_up":false`) {
 			t.Errorf("it says that it leads, and has not taken the lead: Run does: %s, %v", text, err)
 		}
 	})

@@ -21,8 +21,8 @@ const (
 	retryPause     = 50 * time.Millisecond // between two tries
 
 	callPropose  = "raft/propose"
-	codeNotTaken = "not_taken"
-	codeRefused  = "refused" // every node would refuse the command
+	codeNotTaken = "not_applied"
+	codeRefused  = "rejected" // every node would refuse the command
 )
 
 // shared is the state that all nodes share, as this node reads and changes it.

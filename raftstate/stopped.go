@@ -20,7 +20,7 @@ const (
 	askLimit  = 5 * time.Second // how long the other nodes get to answer a stopped one
 	electWait = 5               // how many heartbeats those that have a state get to elect a leader
 
-	callLacks = "raft/lacks" // which of the caller's accounts does the node not have?
+	callLacks = "raft/missing-accounts" // which of the caller's accounts does the node not have?
 )
 
 // stopped is a node whose appliance does not run, and which is about to give up its state, or to go

@@ -24,7 +24,7 @@ const (
 
 	// Why another node has not done what it was asked.
 	codeDown      = "store_down"      // the database does not answer
-	codeUndecided = "store_undecided" // it may have done it
+	codeUndecided = "store_outcome_unknown" // it may have done it
 	codeNotFound  = "not_found"
 )
 

@@ -83,7 +83,7 @@ type mark struct {
 
 type contents struct {
 	Node  uint16          `json:"node"`
-	Home  string          `json:"home"`
+	Home  string          `json:"data_dir_id"`
 	Parts map[string]mark `json:"parts"`
 }
 

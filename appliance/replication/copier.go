@@ -50,7 +50,7 @@ type Config struct {
 // callFollow is the call with which an owner sends a head and the changes of its log. The answer is
 // empty, unless this is the first call, the log is new, and the other node has copies of an earlier
 // one. To find out, that node reads through its log.
-const callFollow = "log/follow"
+const callFollow = "wal/follow"
 
 // head says how far the owner's log has come.
 type head struct {

@@ -57,7 +57,7 @@ const (
 // use.
 type State struct {
 	Forced map[string]Force   `json:"forced"` // the last order of an operator, by service
-	Closed map[string]Closure `json:"closed"` // by service
+	Closed map[string]Closure `json:"open"` // by service
 }
 
 func NewState() *State { return &State{Forced: map[string]Force{}, Closed: map[string]Closure{}} }
@@ -70,14 +70,14 @@ func (s *State) Clone() *State {
 // Closure is a gate that at least one node found closed. Times are by the clocks of the nodes, and
 // for people only.
 type Closure struct {
-	On     []uint16  `json:"on"`              // these nodes, ascending
-	Tried  uint16    `json:"tried"`           // the node that tried last; those after it are next
+	On     []uint16  `json:"nodes"`              // these nodes, ascending
+	Tried  uint16    `json:"last_prober"`           // the node that tried last; those after it are next
 	Since  time.Time `json:"since"`           // when the first node found it closed
 	At     time.Time `json:"at"`              // when the last one tried
-	Wait   int64     `json:"wait"`            // how long the next try has to wait after that, in ms
-	Tries  int       `json:"tries"`           // how many have failed
-	Why    string    `json:"why"`             // the reason of the last failure
-	Barred bool      `json:"barred,omitzero"` // the service doesn't let us in
+	Wait   int64     `json:"wait_ms"`            // how long the next try has to wait after that, in ms
+	Tries  int       `json:"failures"`           // how many have failed
+	Why    string    `json:"reason"`             // the reason of the last failure
+	Barred bool      `json:"fatal,omitzero"` // the service doesn't let us in
 
 	// Version counts the reports about this breaker since it opened, from 1. Prober is the node
 	// that this version grants an early probe, or 0. See earlyProbes.
@@ -89,17 +89,17 @@ type Closure struct {
 type Report struct {
 	Node uint16    `json:"node"`
 	At   time.Time `json:"at"` // by the node's clock
-	News []News    `json:"news"`
+	News []News    `json:"updates"`
 }
 
 // News says how a gate stands on a node.
 type News struct {
 	Service string `json:"service"`
-	Closed  bool   `json:"closed,omitzero"`
-	Wait    int64  `json:"wait,omitzero"` // in ms: until the next try, or until one that is under way must have ended
-	Tries   int    `json:"tries,omitzero"`
-	Why     string `json:"why,omitzero"`
-	Barred  bool   `json:"barred,omitzero"`
+	Closed  bool   `json:"open,omitzero"`
+	Wait    int64  `json:"wait_ms,omitzero"` // in ms: until the next try, or until one that is under way must have ended
+	Tries   int    `json:"failures,omitzero"`
+	Why     string `json:"reason,omitzero"`
+	Barred  bool   `json:"fatal,omitzero"`
 
 	// Claim, if it is not 0, asks for an early probe instead of reporting a state. It is the last
 	// Closure.Version that the node has seen.
@@ -190,7 +190,7 @@ const (
 type Force struct {
 	Service string    `json:"service"`
 	To      Position  `json:"to"`
-	Who     string    `json:"who"`
+	Who     string    `json:"actor"`
 	At      time.Time `json:"at"` // by the clock of the operator's node; for people only
 }
 

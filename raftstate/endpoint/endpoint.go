@@ -55,7 +55,7 @@ type Endpoint struct {
 // endpoint works.
 type Health struct {
 	Since  time.Time `json:"since,omitzero"`  // when it began to fail, without a success since then
-	Answer string    `json:"answer,omitzero"` // its last answer, such as 503, or why there was none; see message.Failure
+	Answer string    `json:"response,omitzero"` // its last answer, such as 503, or why there was none; see message.Failure
 	Warned bool      `json:"warned,omitzero"` // its account was told that it will be switched off
 
 	DisabledAt time.Time `json:"disabled_at,omitzero"` // when it was switched off; zero means that it is not

@@ -56,7 +56,7 @@ type (
 	Switch struct {
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
-		Off     bool              `json:"off"`
+		Off     bool              `json:"disabled"`
 		At      time.Time         `json:"at"`
 	}
 

@@ -48,21 +48,21 @@ const (
 
 // State is what the group knows of its database. Its times are in ms of cluster time.
 type State struct {
-	Copy    string `json:"copy"`    // the ID of the one that the group follows
+	Copy    string `json:"database_id"`    // the ID of the one that the group follows
 	Address string `json:"address"` // where a node found it first; for operators
-	Mark    uint64 `json:"mark"`    // the last one that was given out; 0: no database yet
-	Written uint64 `json:"written"` // the last one that a node has read in this copy
-	At      uint64 `json:"at"`      // when a node last used the copy
+	Mark    uint64 `json:"epoch"`    // the last one that was given out; 0: no database yet
+	Written uint64 `json:"written_epoch"` // the last one that a node has read in this copy
+	At      uint64 `json:"used_at"`      // when a node last used the copy
 
 	Restored bool `json:"restored"` // from a backup, and has met no database since
-	Held     bool `json:"held"`     // nothing is sent until an operator releases the messages
+	Held     bool `json:"delivery_paused"`     // nothing is sent until an operator releases the messages
 }
 
 // Copy is what a node finds in a database.
 type Copy struct {
 	ID      string `json:"id"` // from the server; empty if it does not say
 	Address string `json:"address"`
-	Mark    uint64 `json:"mark"` // 0: the group has never used this database
+	Mark    uint64 `json:"epoch"` // 0: the group has never used this database
 	// Live means that this is surely no backup: the server has run since it got the mark, or the
 	// database has nothing to send.
 	Live bool `json:"live"`
@@ -72,7 +72,7 @@ type Copy struct {
 type Claim struct {
 	Copy
 	Foreign bool `json:"foreign"` // it was another group's until now
-	Told    bool `json:"told"`    // an operator wants the group to follow this copy
+	Told    bool `json:"adopt"`    // an operator wants the group to follow this copy
 }
 
 // Refusal says to operators why a copy is refused.

@@ -77,10 +77,10 @@ func hold(window int64) int64 { return window + window/500 + 1 }
 type Entry struct {
 	Account  string `json:"account"`
 	Spent    int64  `json:"spent,omitzero"`     // accepted since the last report
-	Held     int64  `json:"held,omitzero"`      // tokens that it still has, with the busy ones
-	Busy     int64  `json:"busy,omitzero"`      // tokens of messages that are being accepted now
-	Want     int64  `json:"want,omitzero"`      // messages that wait for a token now
-	Ahead    int64  `json:"ahead,omitzero"`     // tokens that will be needed soon
+	Held     int64  `json:"leased,omitzero"`      // tokens that it still has, with the busy ones
+	Busy     int64  `json:"in_use,omitzero"`      // tokens of messages that are being accepted now
+	Want     int64  `json:"wanted,omitzero"`      // messages that wait for a token now
+	Ahead    int64  `json:"prefetch,omitzero"`     // tokens that will be needed soon
 	Slots    int64  `json:"slots,omitzero"`     // how many requests it wants to admit at once
 	InFlight int64  `json:"in_flight,omitzero"` // how many it has admitted that have not ended
 }
@@ -95,7 +95,7 @@ type Request struct {
 
 	// Here are the nodes that answer the leader, which fills it in. Each gets a share of the stock.
 	// What other nodes hold has to run out, as nobody can ask them to give it back.
-	Here []uint16 `json:"here,omitempty"`
+	Here []uint16 `json:"reachable,omitempty"`
 }
 
 // Grant is the group's answer to an Entry.
@@ -103,15 +103,15 @@ type Grant struct {
 	Tokens    int64  `json:"tokens,omitzero"`    // in addition to those that the node has
 	Slots     int64  `json:"slots,omitzero"`     // with those that the node has
 	Reason    Reason `json:"reason,omitzero"`    // why there are fewer tokens than Entry.Want
-	Wait      int64  `json:"wait,omitzero"`      // ms until the next token, if there are fewer
+	Wait      int64  `json:"wait_ms,omitzero"`      // ms until the next token, if there are fewer
 	Remaining int64  `json:"remaining,omitzero"` // tokens left in the window, for any node
 	Level     int64  `json:"level,omitzero"`     // tokens left in the bucket, for any node
 	Reset     int64  `json:"reset,omitzero"`     // ms until tokens come back; 0 if none are spent
-	Elsewhere int64  `json:"elsewhere,omitzero"` // slots that other nodes have
+	Elsewhere int64  `json:"remote_slots,omitzero"` // slots that other nodes have
 
 	// Reached has the stages of a quota that its use has just come to, in percent. Each is told
 	// once.
-	Reached []int64 `json:"reached,omitempty"`
+	Reached []int64 `json:"thresholds_reached,omitempty"`
 }
 
 // Answer is the group's answer to a Request. If Session is not that of the request, the node has a

@@ -66,7 +66,7 @@ func stateAfterHistory(t *testing.T) string {
 		n.Last = Answer{} // which is the leader's to give
 	}
 	text := stateBytes(s)
-	if !bytes.Contains(text, []byte("holdings")) {
+	if !bytes.Contains(text, []byte("leases")) {
 		t.Fatalf("nobody holds anything at the end: %s", text)
 	}
 	sum := sha256.Sum256(text)

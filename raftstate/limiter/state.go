@@ -20,7 +20,7 @@ type State struct {
 
 	Usages   map[string]*usage   `json:"usages"` // by account
 	Sessions map[uint16]*session `json:"sessions"`
-	Swept    int64               `json:"swept"` // cluster time of the last sweep
+	Swept    int64               `json:"swept_at"` // cluster time of the last sweep
 
 	here   []uint16 // Here of the request that is being applied
 	cloned uint64   // how often Clone was called
@@ -28,9 +28,9 @@ type State struct {
 
 // session is that of a node's newest process.
 type session struct {
-	Number uint64 `json:"number"`
+	Number uint64 `json:"id"`
 	Nonce  uint64 `json:"nonce"`
-	Last   Answer `json:"last"` // to the newest request, as the node may repeat that
+	Last   Answer `json:"last_response"` // to the newest request, as the node may repeat that
 }
 
 func NewState() *State {

@@ -14,12 +14,12 @@ type usage struct {
 	// parts flow in each ms. What is in the bucket and what nodes hold is together never more than
 	// Burst.
 	Level  int64  `json:"level"`
-	Filled int64  `json:"filled"` // the time up to which the bucket has been filled
+	Filled int64  `json:"refilled_at"` // the time up to which the bucket has been filled
 	Limits Limits `json:"limits"` // those at that time
 
-	Reached int `json:"reached,omitzero"` // how many of the stages its use has come to
+	Reached int `json:"thresholds_reached,omitzero"` // how many of the stages its use has come to
 
-	Holdings []Holding `json:"holdings,omitempty"` // ascending by node
+	Holdings []Holding `json:"leases,omitempty"` // ascending by node
 
 	cloned uint64 // what State.cloned was when this was copied
 }
@@ -35,7 +35,7 @@ type Holding struct {
 	Node   uint16 `json:"node"`
 	Tokens int64  `json:"tokens,omitzero"`
 	Slots  int64  `json:"slots,omitzero"`
-	Until  int64  `json:"until"` // cluster time in ms; the node stops spending before
+	Until  int64  `json:"expires_at"` // cluster time in ms; the node stops spending before
 }
 
 // active reports whether the node may still spend it.

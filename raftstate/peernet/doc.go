@@ -6,7 +6,7 @@
 // group the asking node belongs:
 //
 //	Forebay-From, Forebay-To   numbers of nodes
-//	Forebay-Group              an id; empty if the node has no state
+//	Forebay-Raft-Cluster       an id; empty if the node has no state
 //
 // So a node notices if an address now belongs to another one, and nodes of different groups do not
 // talk to each other. An empty node answers no call, and may make only those in Config.Open.

@@ -194,7 +194,7 @@ func openError(path string, err error) error {
 
 type owner struct {
 	Node  uint16 `json:"node"`
-	Group string `json:"group"`
+	Group string `json:"raft_cluster_id"`
 }
 
 // readOwner returns the id of the directory's group, which is empty if it has none yet. It refuses
