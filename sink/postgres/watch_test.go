@@ -134,7 +134,7 @@ func testMetrics(t *testing.T, pg *sinktest.Postgres) {
 			}
 		}
 	}
-	for _, want := range []string{"forebay_store_query_duration_seconds insert", "forebay_store_query_duration_seconds read known",
+	for _, want := range []string{"forebay_store_query_duration_seconds insert", "forebay_store_query_duration_seconds read_existing",
 		"forebay_store_slow_queries_total insert", "forebay_store_pool_connections acquired", "forebay_store_pool_connections idle",
 		"forebay_store_pool_connections opening"} {
 		if !seen[want] {
