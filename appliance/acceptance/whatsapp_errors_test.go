@@ -103,7 +103,7 @@ func messageErrors(t *testing.T) {
 	}
 	sent(graphCode{132015, "template_error"}, 99, sinktest.FaultHeld, "queued", "sent") // reported later, and sent again
 	for i, c := range graphTransient {
-		sent(c, 2, sinktest.GraphError([]int{400, 500, 503}[i%3], c.code, 0), "went", "later later sent")
+		sent(c, 2, sinktest.GraphError([]int{400, 500, 503}[i%3], c.code, 0), "went", "temporary_failure temporary_failure sent")
 	}
 	var healthy []string
 	other := func() {

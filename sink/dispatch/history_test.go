@@ -23,7 +23,7 @@ func TestWhenAnUnclassifiedRejectionFails(t *testing.T) {
 		provider provider
 		outcomes string // if the message fails
 	}{
-		{"others to its destination are accepted", []stream{dead, good}, rejectBad(refuses), "unclear unclear refused"},
+		{"others to its destination are accepted", []stream{dead, good}, rejectBad(refuses), "unclassified_failure unclassified_failure permanent_failure"},
 		{"nothing else is sent", []stream{dead}, rejectBad(refuses), ""},
 		{"only another account's messages are accepted", []stream{dead, otherAccount}, rejectBad(refuses), ""},
 		{"the rejection is temporary", []stream{dead, good}, rejectBad(putsOff), ""},

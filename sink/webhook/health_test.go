@@ -201,7 +201,7 @@ func TestSendToEndpoints(t *testing.T) {
 			}
 			return kind(err) + " " + faultOf(t, err).Code
 		}
-		for _, want := range []string{"refused recipient_refused", "refused endpoint_disabled"} {
+		for _, want := range []string{"permanent_failure recipient_refused", "permanent_failure endpoint_disabled"} {
 			if got := send(idOf(1)); got != want {
 				t.Errorf("to one that is gone: %s, want %s", got, want)
 			}
@@ -209,7 +209,7 @@ func TestSendToEndpoints(t *testing.T) {
 		if got := send(idOf(0)); got != "" {
 			t.Errorf("to another one on that host: %s, wrong: %q", got, r.Wrong())
 		}
-		if got := send(idOf(2)); got != "uncalled channel_unavailable" {
+		if got := send(idOf(2)); got != "not_attempted channel_unavailable" {
 			t.Errorf("to one that this node does not know: %s", got)
 		}
 		g.Change(endpoint.Change{ID: idOf(0), URL: new(r.URL() + "/b")})
@@ -223,7 +223,7 @@ func TestSendToEndpoints(t *testing.T) {
 		if h := calls[1].Header; h.Get("Authorization") != "Bearer 4711" || h.Get("User-Agent") != "Forebay" {
 			t.Errorf("headers: %v", h)
 		}
-		if got := send(r.URL() + "/b"); got != "later recipient_refused" { // it accepts only the endpoint's secret
+		if got := send(r.URL() + "/b"); got != "temporary_failure recipient_refused" { // it accepts only the endpoint's secret
 			t.Errorf("the account's own secret: %q, want a refusal", got)
 		}
 	})
