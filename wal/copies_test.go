@@ -104,7 +104,7 @@ func TestCopies(t *testing.T) {
 		}
 		c.holder = openTest(t, c.holder.cfg)
 		check(40)
-		checkUses(t, c.holder, "waiting copies")
+		checkUses(t, c.holder, "waiting replicas")
 		if got := drain(t, c.holder); len(got) != 1 || got[0].ID != own.ID {
 			t.Errorf("the holder hands out %d messages, want its own", len(got))
 		}
@@ -165,7 +165,7 @@ func TestKept(t *testing.T) {
 		if got := drain(t, l); len(got) != 1 || got[0].ID != last.ID || count() != 40 {
 			t.Fatalf("after a start %d messages wait and %d blocks are there, want 1 and 40", len(got), count())
 		}
-		checkUses(t, l, "waiting kept")
+		checkUses(t, l, "waiting retained")
 		if err := l.Drop(t.Context(), l.Done()); err != nil || count() != 1 || !l.Holds(last.Seq) {
 			t.Fatalf("dropped %v: %d blocks are left, want that one which waits", err, count())
 		}
