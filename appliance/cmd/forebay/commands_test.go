@@ -56,7 +56,7 @@ func TestAdminCommands(t *testing.T) {
 		{"account suspend acme", `PATCH /accounts/acme {"suspended":true}`, "premium  yes"},
 		{"account resume acme", `PATCH /accounts/acme {"suspended":false}`, "acme"},
 		{"account cancel acme", "POST /accounts/acme/cancel", "canceled  3"},
-		{"erase --to a@b.example", `POST /erasures {"to":"a@b.example"}`, "erased   3\nbackups  2026-11-23 13:20:00\n"},
+		{"erase --to a@b.example", `POST /erasures {"to":"a@b.example"}`, "erased     3\nbackups    2026-11-23 13:20:00\n"},
 		{"account delete acme --waiting cancel", "DELETE /accounts/acme?waiting=cancel", "deleted  acme"},
 		{"key list acme", "GET /accounts/acme/keys", "k1  acme     yes   -       2026-11-23 13:20:00  -             -           2026-11-24 13:20:00  ci"},
 		{"key list", "GET /keys", "k2  user-*"},
@@ -113,7 +113,7 @@ func TestAdminCommands(t *testing.T) {
 func TestAuditFailsOnLoss(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{"GET /audit": `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":2,"missing":1,"missing_seqs":[8]}`})
 	o := run(t, f.dir, nil, "audit")
-	if o.code != 1 || !strings.Contains(o.stderr, "the first with number 8") || !strings.Contains(o.stdout, "missing          1") {
+	if o.code != 1 || !strings.Contains(o.stderr, "the first with number 8") || !strings.Contains(o.stdout, "missing       1") {
 		t.Errorf("got %+v", o)
 	}
 }
