@@ -119,7 +119,7 @@ func TestSnapshotsThatAreRefused(t *testing.T) {
 	saved := stateOf(t, bareFSM(nil))
 	for name, text := range map[string]string{
 		"version 99": strings.Replace(saved, fmt.Sprintf(`"version":%d`, snapshotVersion), `"version":99`, 1),
-		"colour":     strings.Replace(saved, `"stamp"`, `"colour":1,"stamp"`, 1),
+		"colour":     strings.Replace(saved, `"cluster_time"`, `"colour":1,"cluster_time"`, 1),
 		"EOF":        saved[:len(saved)-1],
 	} {
 		if err := bareFSM(nil).Restore(io.NopCloser(strings.NewReader(text))); err == nil ||

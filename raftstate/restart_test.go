@@ -189,7 +189,7 @@ func TestASnapshotOfAnotherVersion(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		content["state"] = bytes.Replace(text, []byte(`"stamp"`), []byte(`"colour":1,"stamp"`), 1)
+		content["state"] = bytes.Replace(text, []byte(`"cluster_time"`), []byte(`"colour":1,"cluster_time"`), 1)
 		if err := disk.Write(path, content); err != nil {
 			t.Fatal(err)
 		}

@@ -15,7 +15,7 @@ import (
 // otherwise needs another raftstate.commandVersion.
 func TestRulesStayAsTheyWere(t *testing.T) {
 	t.Parallel()
-	const want = "94625ceefd59eb6b"
+	const want = "8980787bfeea0c62"
 	if got := stateAfterHistory(t); got != want {
 		t.Errorf("the state's sum is %s, want %s", got, want)
 	}
