@@ -189,7 +189,7 @@ func TestASnapshotOfAnotherVersion(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		content["state"] = bytes.Replace(text, []byte(`"stamp"`), []byte(`"colour":1,"stamp"`), 1)
+		content["state"] = bytes.Replace(text, []byte(`"cluster_time"`), []byte(`"colour":1,"cluster_time"`), 1)
 		if err := disk.Write(path, content); err != nil {
 			t.Fatal(err)
 		}
@@ -208,7 +208,7 @@ func TestANewLeaderDoesNotSayWhoHasCaughtUp(t *testing.T) {
 		}
 		defer g.Close()
 		eventually(t, "raft leads", g.replica.leads)
-		if text, err := g.answerPing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"led":false`) {
+		if text, err := g.answerPing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"caught_up":false`) {
 			t.Errorf("it says that it leads, and has not taken the lead: Run does: %s, %v", text, err)
 		}
 	})

@@ -143,10 +143,10 @@ type Outcome string // what Insert did with a record; also a label of metrics
 
 const (
 	New       Outcome = "new"
-	Known     Outcome = "known"     // the store has it already, or had it until retention deleted it
-	Duplicate Outcome = "duplicate" // stored as a duplicate of the message that has its key
-	SetAside  Outcome = "set_aside" // stored as failed, because the store refuses its content
-	Refused   Outcome = "refused"   // not stored: the store refuses it even without its content
+	Known     Outcome = "already_stored" // the store has it already, or had it until retention deleted it
+	Duplicate Outcome = "duplicate"      // stored as a duplicate of the message that has its key
+	SetAside  Outcome = "quarantined"    // stored as failed, because the store refuses its content
+	Refused   Outcome = "rejected"       // not stored: the store refuses it even without its content
 )
 
 type Tally struct{ Stored, Final uint64 } // numbers of messages
@@ -326,9 +326,9 @@ type Stuck struct {
 
 // The values of Stuck.Kind.
 const (
-	StuckUnsent  = "unsent"  // it isn't sent
-	StuckUnread  = "unread"  // messages can't be read from the store
-	StuckRefused = "refused" // the store refuses it
+	StuckUnsent  = "unsent"     // it isn't sent
+	StuckUnread  = "unreadable" // messages can't be read from the store
+	StuckRefused = "rejected"   // the store refuses it
 )
 
 // Why a message waits (hold_reason).
@@ -339,11 +339,11 @@ const (
 	HoldRetry       = "retry"
 	HoldStoreDown   = "store_down"
 	HoldStopped     = "channel_stopped"
-	HoldOff         = "channel_off"
+	HoldOff         = "channel_disabled"
 	HoldSuspended   = "suspended"
-	HoldRetryBudget = "retry_budget" // many retries of similar messages were rejected
-	HoldTurn        = "turn"         // nothing holds it: others come first
-	HoldNode        = "node_away"    // the node that has it does not respond
+	HoldRetryBudget = "retry_budget"     // many retries of similar messages were rejected
+	HoldTurn        = "backlog"          // nothing holds it: others come first
+	HoldNode        = "node_unreachable" // the node that has it does not respond
 )
 
 // PoolStats are numbers of connections to a database.

@@ -22,8 +22,8 @@ func story() []object {
 		"id": id(0), "account": "acme", "node": 2, "seq": 41, "channel": "email", "to": "mia+orders@example.com", "status": "failed", "final": true, "priority": "high", "client_ref": "order-4711",
 		"metadata": object{"tenant": "north"}, "accepted_at": at(0), "stored_at": at(40 * time.Millisecond), "failed_at": at(22 * time.Minute), "expires_at": at(24 * time.Hour),
 		"error": object{"code": "invalid_recipient", "category": "recipient", "retryable": false, "channel_code": "550 5.1.1", "message": "The mailbox does not exist."},
-		"attempts": []object{{"n": 1, "at": at(time.Second), "outcome": "later", "channel_code": "450 4.2.0", "duration_ms": 112, "cause": "450 4.2.0 greylisted, try again in 300 seconds"},
-			{"n": 2, "at": at(6 * time.Minute), "outcome": "later", "channel_code": "450 4.2.0", "duration_ms": 96}, {"n": 3, "at": at(22 * time.Minute), "outcome": "refused", "channel_code": "550 5.1.1", "duration_ms": 210}},
+		"attempts": []object{{"n": 1, "at": at(time.Second), "outcome": "temporary_failure", "channel_code": "450 4.2.0", "duration_ms": 112, "cause": "450 4.2.0 greylisted, try again in 300 seconds"},
+			{"n": 2, "at": at(6 * time.Minute), "outcome": "temporary_failure", "channel_code": "450 4.2.0", "duration_ms": 96}, {"n": 3, "at": at(22 * time.Minute), "outcome": "permanent_failure", "channel_code": "550 5.1.1", "duration_ms": 210}},
 	}, {
 		"id": id(1), "account": "acme", "node": 2, "callback": true, "channel": "webhook", "to": "https://acme.example.com/forebay", "status": "delivered", "final": true, "priority": "high", "client_ref": id(0),
 		"accepted_at": at(22*time.Minute + time.Second), "attempts": []object{{"n": 1, "at": at(22*time.Minute + 2*time.Second), "outcome": "sent", "channel_code": "200", "duration_ms": 31}},
@@ -119,7 +119,7 @@ func TestOthersAddresses(t *testing.T) {
 	s, ctx := newStage(t), browser(t)
 	w := watchPage(t, ctx, s.URL)
 	status := healthy()
-	status["webhooks"] = object{"endpoints": 5000, "failing": 188, "disabled": 12, "new": 7, "called": 900, "answered": 880}
+	status["webhooks"] = object{"endpoints": 5000, "failing": 188, "disabled": 12, "newly_failing": 7, "attempted_urls": 900, "successful_urls": 880}
 	status["channels"].([]object)[1]["breaker"] = "open"
 	breakers := []object{{"name": "webhook", "state": "closed"}}
 	for n := range 200 {
@@ -160,13 +160,13 @@ func TestFirstMessage(t *testing.T) {
 	await(t, ctx, `document.getElementById("toast").textContent === "The command is copied."`)
 	status := empty()
 	status["intake"].(object)["accepted_total"], status["intake"].(object)["latency"] = 1, object{"p50": .001, "p90": .001, "p99": .0012}
-	status["log"].(object)["last_seq"] = 1
+	status["wal"].(object)["last_seq"] = 1
 	s.play(status, false)
 	await(t, ctx, `document.getElementById("first-title").textContent === "It has arrived" && document.querySelectorAll("#first-steps .done").length === 2`)
 	shoot(t, ctx, "first-message-wide-light")
 	// One that has had messages is not new because it was restarted.
 	status = empty()
-	status["log"].(object)["last_seq"] = 4711
+	status["wal"].(object)["last_seq"] = 4711
 	s.play(status, false)
 	await(t, ctx, verdict+` === "All is well." && document.getElementById("first-section").hidden`)
 	w.check(t)

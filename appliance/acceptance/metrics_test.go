@@ -23,13 +23,13 @@ import (
 // contract are the metrics that operators may build on, with their labels.
 var contract = map[string]string{
 	"http_requests_total": "code,route", "http_request_duration_seconds": "route", "messages_accepted_total": "channel,priority",
-	"messages_refused_total": "code", "messages_final_total": "channel,status",
-	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_backlog_messages": "lane", "wal_oldest_age_seconds": "", "wal_disk_bytes": "", "wal_used_bytes": "use", "audit_last_success_timestamp_seconds": "", "wal_alone": "",
+	"submissions_rejected_total": "code", "messages_final_total": "channel,status",
+	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_backlog_messages": "priority", "wal_oldest_age_seconds": "", "wal_disk_bytes": "", "wal_used_bytes": "kind", "verification_last_success_timestamp_seconds": "", "wal_unreplicated": "",
 	"pressure_level": "", "pressure_signal": "signal", "store_batch_duration_seconds": "", "store_rows_total": "outcome",
 	"store_query_duration_seconds": "query", "store_slow_queries_total": "query", "store_up": "", "store_pool_connections": "state",
 	"channel_attempts_total": "channel,outcome", "channel_duration_seconds": "channel", "breaker_state": "name", "breaker_transitions_total": "name,to",
 	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome", "raft_commands_total": "kind", "raft_apply_duration_seconds": "",
-	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "safety_net_catches_total": "net", "log_lines_dropped_total": "",
+	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "anomalies_total": "check", "log_lines_dropped_total": "",
 }
 
 var sample = regexp.MustCompile(`^forebay_([a-z0-9_]+?)(?:\{([^}]*)\})? \S+$`)
@@ -98,7 +98,7 @@ func TestPackagedQueries(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		known := map[string]bool{}
-		for _, name := range slices.Concat(slices.Collect(maps.Keys(contract)), slices.Collect(maps.Keys(labelsOf(n.Scrape()))), []string{"audit_missing_messages"}) {
+		for _, name := range slices.Concat(slices.Collect(maps.Keys(contract)), slices.Collect(maps.Keys(labelsOf(n.Scrape()))), []string{"verification_missing_messages"}) {
 			for _, suffix := range []string{"", "_bucket", "_sum", "_count"} {
 				known["forebay_"+name+suffix] = true
 			}
@@ -188,15 +188,15 @@ func TestEveryRuleIsTested(t *testing.T) {
 // statusContract is what the status promises to have, by the names that scripts
 // and the page read: [] is any element of a list that has one, * any name.
 var statusContract = strings.Fields(`
-	node version uptime health pressure.level pressure.signals[].name
-	intake.rate intake.accepted_total intake.refused.* intake.latency.p50 intake.latency.p90 intake.latency.p99
-	log.backlog.critical log.backlog.high log.backlog.normal log.backlog.low log.oldest_age_seconds log.disk_bytes log.append_latency.p99
+	node version uptime_seconds health pressure.level pressure.signals[].name
+	intake.rate intake.accepted_total intake.rejected.* intake.latency.p50 intake.latency.p90 intake.latency.p99
+	wal.backlog.critical wal.backlog.high wal.backlog.normal wal.backlog.low wal.oldest_age_seconds wal.disk_bytes wal.append_latency.p99
 	store.kind store.rate store.batch_size store.latency.p99 store.pool.max store.down_since
-	channels[].name channels[].rate channels[].breaker channels[].queued channels[].parked channels[].failed
+	channels[].name channels[].rate channels[].breaker channels[].queued channels[].deferred channels[].failed
 	limiter.leases limiter.commands_per_second limiter.top_accounts[].account
 	raft.role raft.term raft.leader raft.members[].node raft.members[].address raft.members[].role raft.members[].reachable raft.members[].lag
 	config.version config.loaded_at config.drift
-	alerts[].name alerts[].severity alerts[].since alerts[].what_to_do`)
+	alerts[].name alerts[].severity alerts[].since alerts[].remediation`)
 
 // readyContract is what /readyz promises to have.
 var readyContract = strings.Fields(`status checks.wal.status checks.store.status checks.raft.status checks.memory.status checks.disk.status checks.breakers.webhook.state`)

@@ -83,7 +83,7 @@ func (n *dailyNet) note(r *Audit, server string) {
 	sound := r.Missing+r.InLog == 0
 	if !sound && n.sound && server == n.server {
 		n.net.Caught("the store has lost messages since the last audit, without a restart",
-			"missing", r.Missing, "in_log", r.InLog)
+			"missing", r.Missing, "in_wal", r.InLog)
 	}
 	n.server = server
 	n.sound = sound
@@ -95,11 +95,11 @@ func (g *Guard) NewAuditor(store sink.Store, d *drain.Drain, r prometheus.Regist
 	a.daily.net = anomaly.New(anomaly.Audit, g.logger, r)
 	a.writeOff.read(g.logger)
 	r.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "forebay_audit_missing_messages",
+		Name: "forebay_verification_missing_messages",
 		Help: "Accepted messages that the last whole audit found neither in the log nor in the store. Must be 0. " +
 			"Those that were written off do not count.",
 	}, func() float64 { return float64(a.Missing()) }), prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "forebay_audit_last_success_timestamp_seconds",
+		Name: "forebay_verification_last_success_timestamp_seconds",
 		Help: "When the last whole audit found every accepted message. 0: none has since the start.",
 	}, func() float64 { return float64(a.good.Load()) }))
 	return a
@@ -166,8 +166,8 @@ func (a *Auditor) Run(ctx context.Context) error {
 			level = slog.LevelWarn
 		}
 		a.logger.Log(ctx, level, "audit", "from", r.From, "to", r.To, "accepted", r.Accepted, "stored", r.Stored,
-			"final", r.Final, "waiting", r.Waiting, "in_log", r.InLog,
-			"missing", r.Missing, "missing_numbers", r.MissingNumbers)
+			"final", r.Final, "waiting", r.Waiting, "in_wal", r.InLog,
+			"missing", r.Missing, "missing_seqs", r.MissingNumbers)
 	})
 }
 
@@ -259,7 +259,7 @@ func (a *Auditor) again(
 	if !mends {
 		return gone, uint64(len(back)), err
 	}
-	a.logger.Warn("the store had lost messages", "numbers", len(gone)+len(back), "given_again", len(back))
+	a.logger.Warn("the store had lost messages", "lost", len(gone)+len(back), "recovered", len(back))
 	return gone, 0, err
 }
 

@@ -132,7 +132,7 @@ type Restored struct {
 	*wal.Summary        // of the log, if that was restored
 	Kept         string `json:"old_data_moved_to,omitzero"` // directory to which the replaced parts were moved
 	Accounts     string `json:"accounts,omitzero"`          // where the accounts come from
-	Loses        string `json:"loses,omitzero"`             // what was in the part and is not in the replacement
+	Loses        string `json:"data_loss,omitzero"`         // what was in the part and is not in the replacement
 }
 
 // Restore replaces the data directory of a stopped appliance, or a part of it, and keeps what was
@@ -325,7 +325,7 @@ func (i *inventory) keep(parts []string, had map[string]mark) (kept string, err 
 	if len(there) == 0 {
 		return "", nil
 	}
-	kept = filepath.Join(i.cfg.DataDir, "before-"+time.Now().UTC().Format("20060102T150405.000Z"))
+	kept = filepath.Join(i.cfg.DataDir, "pre-restore-"+time.Now().UTC().Format("20060102T150405.000Z"))
 	err = os.Mkdir(kept, 0o700)
 	if err != nil {
 		kept = ""

@@ -15,7 +15,7 @@ import (
 // otherwise needs another raftstate.commandVersion.
 func TestRulesStayAsTheyWere(t *testing.T) {
 	t.Parallel()
-	const want = "94625ceefd59eb6b"
+	const want = "8980787bfeea0c62"
 	if got := stateAfterHistory(t); got != want {
 		t.Errorf("the state's sum is %s, want %s", got, want)
 	}
@@ -66,7 +66,7 @@ func stateAfterHistory(t *testing.T) string {
 		n.Last = Answer{} // which is the leader's to give
 	}
 	text := stateBytes(s)
-	if !bytes.Contains(text, []byte("holdings")) {
+	if !bytes.Contains(text, []byte("leases")) {
 		t.Fatalf("nobody holds anything at the end: %s", text)
 	}
 	sum := sha256.Sum256(text)

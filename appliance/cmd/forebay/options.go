@@ -65,7 +65,7 @@ func options() map[string][]option {
 		"endpoint disable": {endpoint},
 
 		"provider list": {prints(columns("name", "channel", "from", "fallback", "breaker", "queued",
-			"sent", "failed", "stopped_for"))},
+			"sent", "failed", "stop_reason"))},
 		"provider test": {required("to")},
 
 		"breaker list":  {breaker},
@@ -89,7 +89,7 @@ func options() map[string][]option {
 				"client_ref"))},
 
 		"usage":     {prints(usageTable), flag("month", "month", month), text("deleted")},
-		"audit-log": {prints(columns("time", "node", "actor", "remote", "what", "code"))},
+		"audit-log": {prints(columns("time", "node", "actor", "remote", "action", "code"))},
 		"erase":     {filter("to", "account"), usable(whose)},
 		"verify":    {judged(noneMissing), flag("since", "since", moment), text("node")},
 	}
