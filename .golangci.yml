@@ -58,8 +58,6 @@ linters:
           files: ["!$test", "!${config-path}/httpapi/**", "!${config-path}/appliance/**"]
           deny:
             - {pkg: forebay/httpapi, desc: "top-level folders meet in appliance"}
-          allow:
-            - forebay/httpapi/problem
         raftstate:
           list-mode: lax
           files: ["!$test", "!${config-path}/raftstate/**", "!${config-path}/appliance/**"]
@@ -72,6 +70,7 @@ linters:
             - forebay/raftstate/fairshare
             - forebay/raftstate/fence
             - forebay/raftstate/limiter
+            - forebay/raftstate/rejection
             - forebay/raftstate/roster
         sink:
           list-mode: lax
@@ -95,8 +94,7 @@ linters:
           list-mode: lax
           files:
             - "!$test"
-            - ${config-path}/httpapi/problem/*.go
-            - ${config-path}/raftstate/breaker/*.go
+            - ${config-path}/raftstate/{breaker,rejection}/*.go
             - ${config-path}/wal/message/*.go
           deny:
             - {pkg: forebay/, desc: "a vocabulary package imports nothing of Forebay"}
@@ -104,12 +102,12 @@ linters:
           list-mode: lax
           files:
             - "!$test"
+            - ${config-path}/httpapi/problem/*.go
             - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster}/*.go
           deny:
             - {pkg: forebay/, desc: "a pure package imports only the vocabulary packages"}
           allow:
-            - forebay/httpapi/problem
-            - forebay/raftstate/breaker
+            - forebay/raftstate/rejection
             - forebay/wal/message
         appliance-components:
           list-mode: lax

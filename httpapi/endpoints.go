@@ -14,7 +14,7 @@ import (
 )
 
 // Endpoints are those of all accounts. What Get and Of return must not be changed. The errors are
-// those of the group: a refused command is a *problem.Problem.
+// those of the group: a refused command is a *rejection.Error.
 type Endpoints interface {
 	Get(id string) (e *endpoint.Endpoint, deleted bool) // nil if there is none
 	Of(account message.AccountID) []*endpoint.Endpoint  // the oldest first

@@ -240,7 +240,7 @@ func invalid(detail, pointer, rule string) *problem.Problem {
 }
 
 func problemOf(err error) *problem.Problem {
-	if p, ok := errors.AsType[*problem.Problem](err); ok {
+	if p, ok := problem.FromError(err); ok {
 		return p
 	}
 	for _, r := range refusals {

@@ -2,14 +2,15 @@ package raftstate
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
-	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -147,7 +148,7 @@ func (a *Access) RotateKey(ctx context.Context, old string) (text string, err er
 	hash, text := account.MintSecret(id, test)
 	cmd := account.ReplaceSecret{ID: id, Old: account.HashSecret(secret), New: hash,
 		Signer: account.SignerOf(text), At: wallClock()}
-	if err = a.state.change(ctx, "replace_secret", cmd); problem.Is(err, problem.NotFound) {
+	if err = a.state.change(ctx, "replace_secret", cmd); errors.Is(err, rejection.NotFound) {
 		err = message.ErrUnknownKey
 	}
 	if err != nil {
@@ -242,7 +243,7 @@ func (a *Access) Accounts() []account.Account {
 	return read(a.state, func(m *fsm) []account.Account { return m.Accounts.Accounts(time.Now()) })
 }
 
-// Account returns an account. The error is a problem.NotFound if there is none with that id.
+// Account returns an account. The error is a rejection.NotFound if there is none with that id.
 func (a *Access) Account(id message.AccountID) (account.Account, error) {
 	m, done := a.state.read()
 	defer done()

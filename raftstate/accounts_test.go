@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -57,7 +57,7 @@ func TestAccountsAndKeys(t *testing.T) {
 			t.Errorf("after new plans: got burst %d, want 77", p.Plan.Burst)
 		}
 
-		if _, err := w.RevokeKey(ctx, account.RevokeKey{Account: "acct-0", ID: p.Key}); code(err) != problem.NotFound {
+		if _, err := w.RevokeKey(ctx, account.RevokeKey{Account: "acct-0", ID: p.Key}); code(err) != rejection.NotFound {
 			t.Errorf("revoke by another account: got %v", err)
 		}
 		key, err := w.RevokeKey(ctx, account.RevokeKey{ID: p.Key})
@@ -103,27 +103,27 @@ func TestRefusalsAreCodes(t *testing.T) {
 		gold := "gold"
 		for name, test := range map[string]struct {
 			do   func() error
-			want problem.Code
+			want rejection.Kind
 		}{
 			"exists": {func() error {
 				_, err := w.CreateAccount(ctx, newAccount{ID: "acct-0", Tier: "basic"})
 				return err
-			}, problem.Exists},
+			}, rejection.Exists},
 			"unknown tier": {func() error { _, err := w.CreateAccount(ctx, newAccount{ID: "b", Tier: "gold"}); return err },
-				problem.UnknownTier},
+				rejection.UnknownPlan},
 			"invalid": {func() error { _, err := w.CreateAccount(ctx, newAccount{ID: "B", Tier: "gold"}); return err },
-				problem.Invalid},
+				rejection.Invalid},
 			"update none": {func() error { _, err := w.UpdateAccount(ctx, account.UpdateAccount{ID: "none"}); return err },
-				problem.NotFound},
+				rejection.NotFound},
 			"update tier": {func() error {
 				_, err := w.UpdateAccount(ctx, account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Tier: &gold}})
 				return err
-			}, problem.UnknownTier},
-			"delete none": {func() error { return w.DeleteAccount(ctx, account.DeleteAccount{ID: "none"}) }, problem.NotFound},
+			}, rejection.UnknownPlan},
+			"delete none": {func() error { return w.DeleteAccount(ctx, account.DeleteAccount{ID: "none"}) }, rejection.NotFound},
 			"key of none": {func() error { _, _, err := w.CreateKey(ctx, account.Key{Account: "none"}); return err },
-				problem.NotFound},
-			"show none":    {func() error { _, err := w.Account("none"); return err }, problem.NotFound},
-			"keys of none": {func() error { _, err := w.Keys("none"); return err }, problem.NotFound},
+				rejection.NotFound},
+			"show none":    {func() error { _, err := w.Account("none"); return err }, rejection.NotFound},
+			"keys of none": {func() error { _, err := w.Keys("none"); return err }, rejection.NotFound},
 		} {
 			if got := code(test.do()); got != test.want {
 				t.Errorf("%s: got code %q, want %q", name, got, test.want)

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -74,7 +74,7 @@ func TestARepeatedRequestMakesOneKey(t *testing.T) {
 			t.Errorf("the first text: %v", err)
 		}
 		like.Label = "y"
-		if _, none, err := w.CreateKey(t.Context(), like); code(err) != problem.IdempotencyMismatch || none != "" {
+		if _, none, err := w.CreateKey(t.Context(), like); code(err) != rejection.IdempotencyMismatch || none != "" {
 			t.Errorf("another key for the same request: %q %v", none, err)
 		}
 		like.Account = "acct-1"

@@ -135,7 +135,7 @@ func (s *shared) propose(ctx context.Context, kind string, cmd any) (answer any,
 }
 
 // change has the group carry out a command, once this node is ready. If a command makes no sense,
-// the error is its own. If the group refuses it, the error is a *problem.Problem.
+// the error is its own. If the group refuses it, the error is a *rejection.Error.
 func (s *shared) change(ctx context.Context, kind string, cmd any) error {
 	_, err := changed[any](ctx, s, kind, cmd)
 	return err

@@ -36,7 +36,7 @@ type Operation struct {
 	Followed bool
 
 	// Do returns the answer, which is sent as JSON. If the caller is at fault, the error is a
-	// *problem.Problem.
+	// *problem.Problem or a *rejection.Error.
 	Do func(*Request) (any, error)
 
 	// Here is one node's share of the work, if other nodes have a share: see Nodes. Nothing else of

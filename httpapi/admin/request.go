@@ -250,7 +250,7 @@ func problemOf(err error) *problem.Problem {
 	}
 	p := problem.New(problem.Unavailable,
 		"a part of the appliance does not work at the moment; its log says which")
-	given, ok := errors.AsType[*problem.Problem](err)
+	given, ok := problem.FromError(err)
 	switch {
 	case ok && given.Cause == nil:
 		*p = *given

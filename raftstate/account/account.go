@@ -20,7 +20,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"forebay/httpapi/problem"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -115,17 +115,17 @@ const (
 )
 
 // fields gathers the invalid fields of a command.
-type fields []problem.Field
+type fields []rejection.Field
 
 func (f *fields) add(field, format string, args ...any) {
-	*f = append(*f, problem.Field{Pointer: "#/" + field, Detail: fmt.Sprintf(format, args...)})
+	*f = append(*f, rejection.Field{Name: field, Detail: fmt.Sprintf(format, args...)})
 }
 
 func (f fields) err(what string) error {
 	if len(f) == 0 {
 		return nil
 	}
-	return problem.New(problem.Invalid, what+" is not valid", f...)
+	return rejection.New(rejection.Invalid, what+" is not valid", f...)
 }
 
 // id checks the name of an account, a plan or an operator.

@@ -9,7 +9,7 @@ import (
 	gocmp "github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
-	"forebay/httpapi/problem"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -33,12 +33,12 @@ func TestValidate(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var got []string
-			if err, _ := errors.AsType[*problem.Problem](test.cmd.Validate()); err != nil {
-				if err.Code != problem.Invalid {
-					t.Errorf("got code %s, want %s", err.Code, problem.Invalid)
+			if err, _ := errors.AsType[*rejection.Error](test.cmd.Validate()); err != nil {
+				if err.Kind != rejection.Invalid {
+					t.Errorf("got kind %s, want %s", err.Kind, rejection.Invalid)
 				}
-				for _, f := range err.Errors {
-					got = append(got, strings.TrimPrefix(f.Pointer, "#/"))
+				for _, f := range err.Fields {
+					got = append(got, f.Name)
 				}
 			}
 			if diff := gocmp.Diff(test.want, got); diff != "" {

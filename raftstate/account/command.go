@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"forebay/httpapi/problem"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -116,5 +116,5 @@ func (c Key) Validate() error {
 func isVersion(want string, is any) bool { return want == "" || want == fmt.Sprint(is) }
 
 func outdated(what string) Result {
-	return refuse(problem.Outdated, "%s has changed since: look at it, and decide again", what)
+	return refuse(rejection.Outdated, "%s has changed since: look at it, and decide again", what)
 }

@@ -6,7 +6,7 @@ import (
 	"maps"
 	"reflect"
 
-	"forebay/httpapi/problem"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -65,7 +65,7 @@ func (s *State) DeletePlan(c DeletePlan) Result {
 		return outdated("plan " + c.Name)
 	}
 	if reason := s.inUse(c.Name); reason != "" {
-		return refuse(problem.InUse, "plan %s %s", c.Name, reason)
+		return refuse(rejection.InUse, "plan %s %s", c.Name, reason)
 	}
 	delete(s.Tiers, c.Name)
 	s.ChangedBy = c.By
@@ -74,7 +74,7 @@ func (s *State) DeletePlan(c DeletePlan) Result {
 
 // NoPlan is the refusal if there is no plan of that name.
 func NoPlan(name string) Result {
-	return refuse(problem.NotFound,
+	return refuse(rejection.NotFound,
 		"there is no plan %s; `forebay plan list` shows those there are", name)
 }
 

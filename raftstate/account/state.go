@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"forebay/httpapi/problem"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -47,7 +47,7 @@ type Record struct {
 // Result is what a command came to: the changed account, key or plan, or an error if nothing was
 // changed.
 type Result struct {
-	Err     *problem.Problem
+	Err     *rejection.Error
 	Account Account
 	Key     Key
 	Plan    *Plan // must not be changed
@@ -103,13 +103,13 @@ func (s *State) Index() error {
 	return nil
 }
 
-func refuse(code problem.Code, format string, args ...any) Result {
-	return Result{Err: problem.New(code, fmt.Sprintf(format, args...))}
+func refuse(kind rejection.Kind, format string, args ...any) Result {
+	return Result{Err: rejection.New(kind, fmt.Sprintf(format, args...))}
 }
 
 // NoAccount is the refusal if there is no account with that id.
 func NoAccount(id message.AccountID) Result {
-	return refuse(problem.NotFound, "there is no account %s; `forebay account list` shows those there are", id.Name())
+	return refuse(rejection.NotFound, "there is no account %s; `forebay account list` shows those there are", id.Name())
 }
 
 // Current returns the id of the account that has a name now, or that a new account of this name
@@ -133,11 +133,11 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	case r == nil:
 		return NoAccount(c.ID)
 	case c.If == "0" && r.Version > 0:
-		return refuse(problem.Exists, "account %s exists; `forebay account set ID` changes it", c.ID.Name())
+		return refuse(rejection.Exists, "account %s exists; `forebay account set ID` changes it", c.ID.Name())
 	case !isVersion(c.If, r.Version):
 		return outdated("account " + c.ID.Name().String())
 	case s.Tiers[*cmp.Or(c.Tier, &r.Tier)] == nil:
-		return refuse(problem.UnknownTier, "there is no plan %s; there are %s",
+		return refuse(rejection.UnknownPlan, "there is no plan %s; there are %s",
 			cmp.Or(*cmp.Or(c.Tier, &r.Tier), "without a name"), strings.Join(slices.Sorted(maps.Keys(s.Tiers)), ", "))
 	}
 	before := r.Account
@@ -190,12 +190,12 @@ func (s *State) CreateKey(c Key) Result {
 		k := owner.Keys[c.ID]
 		if k.Account != c.Account || k.Prefix != c.Prefix || k.Label != c.Label || k.Test != c.Test || k.Rights != c.Rights ||
 			k.TTL != c.TTL {
-			return refuse(problem.IdempotencyMismatch, "key %s was made with this Idempotency-Key, and is another", c.ID)
+			return refuse(rejection.IdempotencyMismatch, "key %s was made with this Idempotency-Key, and is another", c.ID)
 		}
 		return Result{Key: k}
 	}
 	if r.view(c.CreatedAt).Keys >= MaxKeys {
-		return refuse(problem.TooMany, "account %s holds %d keys: revoke one first", c.Account, MaxKeys)
+		return refuse(rejection.TooMany, "account %s holds %d keys: revoke one first", c.Account, MaxKeys)
 	}
 	k := c
 	k.Version = 1
@@ -225,7 +225,7 @@ func (s *State) UseKeys(c UseKeys) (none Result) {
 func (s *State) ReplaceSecret(c ReplaceSecret) Result {
 	r := s.owner(c.ID)
 	if r == nil {
-		return refuse(problem.NotFound, "there is no key %s", c.ID)
+		return refuse(rejection.NotFound, "there is no key %s", c.ID)
 	}
 	k := r.Keys[c.ID]
 	if slices.ContainsFunc(k.Secrets, func(s Secret) bool { return s.Hash == c.New }) { // the command is repeated
@@ -237,9 +237,9 @@ func (s *State) ReplaceSecret(c ReplaceSecret) Result {
 	old := slices.IndexFunc(inForce, func(s Secret) bool { return s.Hash == c.Old })
 	switch {
 	case old < 0 || !k.InForce(c.At):
-		return refuse(problem.NotFound, "key %s is not in force", c.ID)
+		return refuse(rejection.NotFound, "key %s is not in force", c.ID)
 	case len(inForce) >= MaxSecrets:
-		return refuse(problem.TooMany, "The key was replaced %d times lately. Ask for another one.", MaxSecrets-1)
+		return refuse(rejection.TooMany, "The key was replaced %d times lately. Ask for another one.", MaxSecrets-1)
 	case inForce[old].Until.IsZero():
 		inForce[old].Until = c.At.Add(RotationGrace)
 	}
@@ -251,7 +251,7 @@ func (s *State) ReplaceSecret(c ReplaceSecret) Result {
 func (s *State) RevokeKey(c RevokeKey) Result {
 	r := s.owner(c.ID)
 	if r == nil || c.Account != "" && string(c.Account) != r.ID {
-		return refuse(problem.NotFound, "there is no key %s; `forebay key list ACCOUNT` shows those of an account", c.ID)
+		return refuse(rejection.NotFound, "there is no key %s; `forebay key list ACCOUNT` shows those of an account", c.ID)
 	}
 	k := r.Keys[c.ID]
 	if !isVersion(c.If, k.Version) {
@@ -409,7 +409,7 @@ func (o Operator) Validate() error {
 
 func (s *State) AddOperator(o Operator) Result {
 	if _, taken := s.Operators[o.Name]; taken {
-		return refuse(problem.Exists, "%s has a token; `forebay token revoke NAME` takes it back", o.Name)
+		return refuse(rejection.Exists, "%s has a token; `forebay token revoke NAME` takes it back", o.Name)
 	}
 	s.Operators[o.Name] = o
 	return Result{}
@@ -417,7 +417,7 @@ func (s *State) AddOperator(o Operator) Result {
 
 func (s *State) RemoveOperator(c RemoveOperator) Result {
 	if _, known := s.Operators[c.Name]; !known {
-		return refuse(problem.NotFound, "%s has no token; `forebay token list` shows who has", c.Name)
+		return refuse(rejection.NotFound, "%s has no token; `forebay token list` shows who has", c.Name)
 	}
 	delete(s.Operators, c.Name)
 	return Result{}

@@ -15,7 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp/cmpopts"
 	"pgregory.net/rapid"
 
-	"forebay/httpapi/problem"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -111,7 +111,7 @@ func (m *model) account(id string) int {
 	return slices.IndexFunc(m.accounts, func(a Account) bool { return a.ID == id })
 }
 
-func (m *model) apply(cmd any) problem.Code {
+func (m *model) apply(cmd any) rejection.Kind {
 	switch c := cmd.(type) {
 	case PutPlan:
 		if !m.hasPlan(c.Name) {
@@ -119,10 +119,10 @@ func (m *model) apply(cmd any) problem.Code {
 		}
 	case DeletePlan:
 		if !m.hasPlan(c.Name) {
-			return problem.NotFound
+			return rejection.NotFound
 		}
 		if slices.ContainsFunc(m.accounts, func(a Account) bool { return a.Tier == c.Name }) {
-			return problem.InUse
+			return rejection.InUse
 		}
 		m.plans = slices.DeleteFunc(m.plans, func(p Plan) bool { return p.Name == c.Name })
 		m.plans = append([]Plan(nil), m.plans...) // nil if there are none
@@ -131,10 +131,10 @@ func (m *model) apply(cmd any) problem.Code {
 			c.ID = fmt.Sprintf("%s~%d", strings.Split(c.ID, "~")[0], n)
 		}
 		if m.account(c.ID) >= 0 {
-			return problem.Exists
+			return rejection.Exists
 		}
 		if !m.hasPlan(c.Tier) {
-			return problem.UnknownTier
+			return rejection.UnknownPlan
 		}
 		m.accounts = append(m.accounts, Account{ID: c.ID, Tier: c.Tier, Name: c.Name, CallbackURL: c.CallbackURL,
 			CreatedAt: c.At})
@@ -143,8 +143,8 @@ func (m *model) apply(cmd any) problem.Code {
 		id := string(c.ID)
 		if m.account(id) < 0 && c.Secret != "" {
 			if refused := m.apply(CreateAccount{ID: id, Tier: *cmp.Or(c.Tier, new("")), Secret: c.Secret,
-				At: c.At}); refused == problem.Exists {
-				return problem.NotFound // nobody has named the one after it
+				At: c.At}); refused == rejection.Exists {
+				return rejection.NotFound // nobody has named the one after it
 			} else if refused != "" {
 				return refused
 			}
@@ -152,10 +152,10 @@ func (m *model) apply(cmd any) problem.Code {
 		}
 		i := m.account(id)
 		if i < 0 {
-			return problem.NotFound
+			return rejection.NotFound
 		}
 		if c.Tier != nil && !m.hasPlan(*c.Tier) {
-			return problem.UnknownTier
+			return rejection.UnknownPlan
 		}
 		a := &m.accounts[i]
 		set(&a.Tier, c.Tier)
@@ -168,7 +168,7 @@ func (m *model) apply(cmd any) problem.Code {
 		id := string(c.ID)
 		i := m.account(id)
 		if i < 0 {
-			return problem.NotFound
+			return rejection.NotFound
 		}
 		m.accounts = slices.Delete(m.accounts, i, i+1)
 		m.former = append(m.former, id)
@@ -176,12 +176,12 @@ func (m *model) apply(cmd any) problem.Code {
 		delete(m.secrets, id)
 	case Key:
 		if m.account(c.Account) < 0 && c.Account != "" {
-			return problem.NotFound
+			return rejection.NotFound
 		}
 		if i := slices.IndexFunc(m.keys, func(k Key) bool { return k.ID == c.ID }); i >= 0 {
 			if k := m.keys[i]; k.Account != c.Account || k.Label != c.Label || k.Test != c.Test || k.Rights != c.Rights ||
 				k.TTL != c.TTL {
-				return problem.IdempotencyMismatch
+				return rejection.IdempotencyMismatch
 			}
 			return ""
 		}
@@ -198,7 +198,7 @@ func (m *model) apply(cmd any) problem.Code {
 	case RevokeKey:
 		i := slices.IndexFunc(m.keys, func(k Key) bool { return k.ID == c.ID })
 		if i < 0 || c.Account != "" && m.keys[i].Account != string(c.Account) {
-			return problem.NotFound
+			return rejection.NotFound
 		}
 		if k := &m.keys[i]; k.RevokedAt.IsZero() {
 			k.RevokedAt = c.At
@@ -206,7 +206,7 @@ func (m *model) apply(cmd any) problem.Code {
 	case RotateWebhookSecret:
 		id := string(c.Account)
 		if m.account(id) < 0 {
-			return problem.NotFound
+			return rejection.NotFound
 		}
 		if w := m.secrets[id]; w.Secret != c.Secret {
 			m.secrets[id] = message.WebhookSecret{Account: id, Secret: c.Secret, Previous: w.Secret, RotatedAt: c.At,
@@ -290,9 +290,9 @@ func TestStateAgreesWithModel(t *testing.T) {
 			before := encode(t, s)
 			result := c.apply(s)
 			want := m.apply(cmd)
-			var got problem.Code
+			var got rejection.Kind
 			if result.Err != nil {
-				got = result.Err.Code
+				got = result.Err.Kind
 				if !bytes.Equal(encode(t, s), before) {
 					t.Fatalf("%#v was refused and changed the state", cmd)
 				}
@@ -410,8 +410,8 @@ func TestTooManyKeys(t *testing.T) {
 			t.Fatalf("key %d: %v", n, r.Err)
 		}
 	}
-	if r := s.CreateKey(Key{ID: keyID(MaxKeys), Account: "a"}); r.Err == nil || r.Err.Code != problem.TooMany {
-		t.Errorf("one key too many: got %v, want %s", r.Err, problem.TooMany)
+	if r := s.CreateKey(Key{ID: keyID(MaxKeys), Account: "a"}); r.Err == nil || r.Err.Kind != rejection.TooMany {
+		t.Errorf("one key too many: got %v, want %s", r.Err, rejection.TooMany)
 	}
 }
 
@@ -423,7 +423,7 @@ func TestAPlanInUseStays(t *testing.T) {
 	if plans["gold"] == nil || !strings.Contains(kept["gold"], "account a,") {
 		t.Errorf("by a file: %v, %q", plans, kept)
 	}
-	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err == nil || r.Err.Code != problem.InUse {
+	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err == nil || r.Err.Kind != rejection.InUse {
 		t.Errorf("by the API: %+v", r)
 	}
 	s.DeleteAccount(DeleteAccount{ID: "a"})
@@ -431,7 +431,7 @@ func TestAPlanInUseStays(t *testing.T) {
 	if plans["gold"] != nil || len(kept) > 0 {
 		t.Errorf("by a file, without the account: %v, %q", plans, kept)
 	}
-	if r := s.DeletePlan(DeletePlan{Name: "gold", If: "7"}); r.Err == nil || r.Err.Code != problem.Outdated {
+	if r := s.DeletePlan(DeletePlan{Name: "gold", If: "7"}); r.Err == nil || r.Err.Kind != rejection.Outdated {
 		t.Errorf("by the API, for another version: %+v", r)
 	}
 	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err != nil || s.Tiers["gold"] != nil {
@@ -452,7 +452,7 @@ func TestTheLastChangeOfAPlanCounts(t *testing.T) {
 	if again := put("basic", 7, ""); first.Err != nil || again.Plan.Version != first.Plan.Version {
 		t.Errorf("the same again is version %d, was %d", again.Plan.Version, first.Plan.Version)
 	}
-	if late := put("basic", 8, "1"); late.Err == nil || late.Err.Code != problem.Outdated {
+	if late := put("basic", 8, "1"); late.Err == nil || late.Err.Kind != rejection.Outdated {
 		t.Errorf("for a version that is gone: %+v", late)
 	}
 	put("metered", 5, "")
@@ -476,16 +476,16 @@ func TestVersions(t *testing.T) {
 	s.UseKeys(UseKeys{IDs: []string{keyID(1)}, At: at(1)})
 	for i, step := range []struct {
 		result Result
-		want   problem.Code
+		want   rejection.Kind
 	}{
-		{s.RevokeKey(RevokeKey{ID: keyID(1), If: "1"}), problem.Outdated},
+		{s.RevokeKey(RevokeKey{ID: keyID(1), If: "1"}), rejection.Outdated},
 		{s.RevokeKey(RevokeKey{ID: keyID(1), If: "2"}), ""},
 		{s.UpdateAccount(UpdateAccount{ID: "a", Changes: Changes{Name: new("A")}, If: "1"}), ""},
-		{s.UpdateAccount(UpdateAccount{ID: "a", Changes: Changes{Name: new("B")}, If: "1"}), problem.Outdated},
-		{s.DeleteAccount(DeleteAccount{ID: "a", If: "1"}), problem.Outdated},
+		{s.UpdateAccount(UpdateAccount{ID: "a", Changes: Changes{Name: new("B")}, If: "1"}), rejection.Outdated},
+		{s.DeleteAccount(DeleteAccount{ID: "a", If: "1"}), rejection.Outdated},
 		{s.DeleteAccount(DeleteAccount{ID: "a", If: "2"}), ""},
 	} {
-		if err := step.result.Err; (err != nil) != (step.want != "") || err != nil && err.Code != step.want {
+		if err := step.result.Err; (err != nil) != (step.want != "") || err != nil && err.Kind != step.want {
 			t.Errorf("step %d: got %v, want %q", i, err, step.want)
 		}
 	}
@@ -532,16 +532,16 @@ func TestReplacedSecrets(t *testing.T) {
 	s := NewState()
 	hash := func(n int) Hash { return HashSecret(fmt.Sprint(n)) }
 	s.CreateKey(Key{ID: keyID(1), Secrets: []Secret{{Hash: hash(0)}}, CreatedAt: at(0)})
-	replace := func(old, next int, when time.Time) *problem.Problem {
+	replace := func(old, next int, when time.Time) *rejection.Error {
 		return s.ReplaceSecret(ReplaceSecret{ID: keyID(1), Old: hash(old), New: hash(next), At: when}).Err
 	}
 	later := at(0).Add(RotationGrace / 2)
-	for _, err := range []*problem.Problem{replace(0, 1, at(0)), replace(0, 2, later), replace(2, 3, later), replace(2, 3, later)} {
+	for _, err := range []*rejection.Error{replace(0, 1, at(0)), replace(0, 2, later), replace(2, 3, later), replace(2, 3, later)} {
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := replace(9, 10, later); err == nil || err.Code != problem.NotFound {
+	if err := replace(9, 10, later); err == nil || err.Kind != rejection.NotFound {
 		t.Errorf("a secret that the key does not have: %v", err)
 	}
 	k, _, _ := s.Key(keyID(1), message.AccountName{})
@@ -559,7 +559,7 @@ func TestReplacedSecrets(t *testing.T) {
 		t.Error("a secret that has ended made another")
 	}
 	for n := 5; ; n++ {
-		if err := replace(1, n, later); err != nil && (err.Code != problem.TooMany || n < MaxSecrets) {
+		if err := replace(1, n, later); err != nil && (err.Kind != rejection.TooMany || n < MaxSecrets) {
 			t.Fatalf("secret %d: %v", n, err)
 		} else if err != nil {
 			break

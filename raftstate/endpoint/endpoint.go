@@ -26,7 +26,7 @@ import (
 
 	"golang.org/x/net/http/httpguts"
 
-	"forebay/httpapi/problem"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -135,9 +135,9 @@ func (e *Endpoint) Wants(eventType string) bool {
 
 // check returns the fields that break a rule. The address has been checked by the node that knows
 // which are allowed.
-func (c Change) check() (f []problem.Field) {
+func (c Change) check() (f []rejection.Field) {
 	add := func(field, rule string, args ...any) {
-		f = append(f, problem.Field{Pointer: "#/" + field, Detail: fmt.Sprintf(rule, args...)})
+		f = append(f, rejection.Field{Name: field, Detail: fmt.Sprintf(rule, args...)})
 	}
 	text := *cmp.Or(c.Description, new(string))
 	odd := func(r rune) bool { return !unicode.IsPrint(r) }
@@ -177,12 +177,12 @@ var ours = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|trans
 
 // checkSecret returns the field if Standard Webhooks does not allow a secret. Empty means that none
 // is chosen.
-func checkSecret(text string) []problem.Field {
+func checkSecret(text string) []rejection.Field {
 	encoded, hasPrefix := strings.CutPrefix(text, message.SecretPrefix)
 	key, err := base64.StdEncoding.DecodeString(encoded)
 	if text == "" || hasPrefix && err == nil && len(key) >= 24 && len(key) <= 64 {
 		return nil
 	}
 	const rule = "must be whsec_ and 24 to 64 bytes in Base64"
-	return []problem.Field{{Pointer: "#/secret", Detail: rule}}
+	return []rejection.Field{{Name: "secret", Detail: rule}}
 }

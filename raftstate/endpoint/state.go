@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"forebay/httpapi/problem"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -80,7 +80,7 @@ type (
 
 // Result is what a command came to: the endpoint as it is now, or an error if nothing was changed.
 type Result struct {
-	Err      *problem.Problem
+	Err      *rejection.Error
 	Endpoint *Endpoint
 	Moved    bool // its messages go elsewhere now, or nowhere: those that wait have to be looked at
 }
@@ -143,15 +143,15 @@ func (s *State) remove(e *Endpoint) {
 	}
 }
 
-func refuse(code problem.Code, format string, args ...any) Result {
-	return Result{Err: problem.New(code, fmt.Sprintf(format, args...))}
+func refuse(kind rejection.Kind, format string, args ...any) Result {
+	return Result{Err: rejection.New(kind, fmt.Sprintf(format, args...))}
 }
 
 // find returns a copy of an endpoint for a command to change, or a refusal.
 func (s *State) find(id string, account message.AccountID, at time.Time) (*Endpoint, Result) {
 	have := s.All[id]
 	if have == nil || account != "" && have.Account != string(account) {
-		return nil, refuse(problem.NotFound, "There is no endpoint %s.", id)
+		return nil, refuse(rejection.NotFound, "There is no endpoint %s.", id)
 	}
 	e := *have
 	e.Version++
@@ -167,8 +167,8 @@ func (s *State) taken(e *Endpoint) Result {
 	for _, other := range s.Of(message.AccountID(e.Account)) {
 		if other.URL == e.URL && other.ID != e.ID {
 			rule := "is the address of endpoint " + other.ID
-			return Result{Err: problem.New(problem.Invalid, "The endpoint is not valid: url "+rule+".",
-				problem.Field{Pointer: "#/url", Detail: rule})}
+			return Result{Err: rejection.New(rejection.Invalid, "The endpoint is not valid: url "+rule+".",
+				rejection.Field{Name: "url", Detail: rule})}
 		}
 	}
 	return Result{}
@@ -181,7 +181,7 @@ func (s *State) Create(e Endpoint, most int) Result {
 		return Result{Endpoint: have}
 	}
 	if n := len(s.Of(message.AccountID(e.Account))); n >= most {
-		return refuse(problem.Forbidden, "The account has %d endpoints, and its plan allows no more.", n)
+		return refuse(rejection.Forbidden, "The account has %d endpoints, and its plan allows no more.", n)
 	}
 	if r := s.taken(&e); r.Err != nil {
 		return r
@@ -221,7 +221,7 @@ func (s *State) Change(c Change) Result {
 	}
 	e.Headers = headers
 	if sizeOf(headers) > maxHeaders {
-		return refuse(problem.Invalid, "The headers of endpoint %s would have more than %d bytes together.", e.ID, maxHeaders)
+		return refuse(rejection.Invalid, "The headers of endpoint %s would have more than %d bytes together.", e.ID, maxHeaders)
 	}
 	return s.put(e)
 }
@@ -267,7 +267,7 @@ func (s *State) Switch(c Switch) Result {
 	case e == nil:
 		return r
 	case c.Account != "" && e.Reason == ByOperator:
-		return refuse(problem.Forbidden, "An operator has switched endpoint %s off.", e.ID)
+		return refuse(rejection.Forbidden, "An operator has switched endpoint %s off.", e.ID)
 	case !c.Off:
 		e.Health = Health{}
 	case c.Account == "" && e.Reason != ByOperator:
@@ -295,7 +295,7 @@ func (s *State) Observe(c Observe) Result {
 		return r
 	}
 	if e.Version != c.Version+1 {
-		return refuse(problem.Outdated, "endpoint %s has changed since", e.ID)
+		return refuse(rejection.Outdated, "endpoint %s has changed since", e.ID)
 	}
 	e.Health = c.Health
 	return s.put(e)
@@ -327,9 +327,9 @@ func (c Change) Validate() error { return invalid(c.check()) }
 
 func (c Rotate) Validate() error { return invalid(checkSecret(c.Secret)) }
 
-func invalid(fields []problem.Field) error {
+func invalid(fields []rejection.Field) error {
 	if len(fields) == 0 {
 		return nil
 	}
-	return problem.New(problem.Invalid, "The endpoint is not valid.", fields...)
+	return rejection.New(rejection.Invalid, "The endpoint is not valid.", fields...)
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/google/go-cmp/cmp"
 
-	"forebay/httpapi/problem"
+	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
 
@@ -56,8 +56,8 @@ func TestWants(t *testing.T) {
 func TestWhoseEndpoint(t *testing.T) {
 	for _, c := range []struct {
 		account message.AccountID
-		want    problem.Code
-	}{{"a", ""}, {"", ""}, {"b", problem.NotFound}} {
+		want    rejection.Kind
+	}{{"a", ""}, {"", ""}, {"b", rejection.NotFound}} {
 		for name, change := range map[string]func(*State) Result{
 			"change": func(s *State) Result { return s.Change(Change{ID: "one", Account: c.account}) },
 			"delete": func(s *State) Result { return s.Delete(Delete{ID: "one", Account: c.account}) },
@@ -72,11 +72,11 @@ func TestWhoseEndpoint(t *testing.T) {
 	}
 }
 
-func codeOf(r Result) problem.Code {
+func codeOf(r Result) rejection.Kind {
 	if r.Err == nil {
 		return ""
 	}
-	return r.Err.Code
+	return r.Err.Kind
 }
 
 func TestCreate(t *testing.T) {
@@ -87,10 +87,10 @@ func TestCreate(t *testing.T) {
 	}
 	same := creation("two", "a")
 	same.URL = "https://one/"
-	if r := s.Create(same, 2); codeOf(r) != problem.Invalid || !strings.Contains(r.Err.Detail, "one") {
+	if r := s.Create(same, 2); codeOf(r) != rejection.Invalid || !strings.Contains(r.Err.Detail, "one") {
 		t.Errorf("with the address of another one: %+v", r)
 	}
-	if r := s.Create(creation("two", "a"), 1); codeOf(r) != problem.Forbidden {
+	if r := s.Create(creation("two", "a"), 1); codeOf(r) != rejection.Forbidden {
 		t.Errorf("more than the plan allows: %+v", r)
 	}
 	if r := s.Create(same, 2); r.Err == nil || s.Create(creation("two", "b"), 1).Err != nil {
@@ -128,14 +128,14 @@ func TestObserve(t *testing.T) {
 	if r := s.Observe(seen); r.Err != nil || r.Endpoint.State() != Failing {
 		t.Errorf("the first: %+v", r)
 	}
-	if r := s.Observe(seen); codeOf(r) != problem.Outdated {
+	if r := s.Observe(seen); codeOf(r) != rejection.Outdated {
 		t.Errorf("the second: %+v", r)
 	}
 	s.Change(Change{ID: "one", URL: new("https://moved/")})
 	if e := s.All["one"]; e.State() != Healthy {
 		t.Errorf("with another address, it is %s", e.State())
 	}
-	if r := s.Observe(Observe{ID: "one", Version: 2, Health: failing}); codeOf(r) != problem.Outdated {
+	if r := s.Observe(Observe{ID: "one", Version: 2, Health: failing}); codeOf(r) != rejection.Outdated {
 		t.Errorf("of the former address: %+v", r)
 	}
 }
@@ -148,12 +148,12 @@ func TestSwitch(t *testing.T) {
 		done   []Switch
 		state  string
 		reason string
-		last   problem.Code
+		last   rejection.Kind
 	}{
 		{"off", []Switch{off}, Disabled, ByAccount, ""},
 		{"off and on", []Switch{off, on}, Healthy, "", ""},
 		{"by an operator", []Switch{off, byOperator}, Disabled, ByOperator, ""},
-		{"on, but an operator has switched it off", []Switch{byOperator, on}, Disabled, ByOperator, problem.Forbidden},
+		{"on, but an operator has switched it off", []Switch{byOperator, on}, Disabled, ByOperator, rejection.Forbidden},
 		{"on by an operator", []Switch{byOperator, {ID: "one"}}, Healthy, "", ""},
 	} {
 		s, last := with(t), Result{}
@@ -219,15 +219,15 @@ func TestRules(t *testing.T) {
 		{"all", Endpoint{Description: "Büro", Types: []string{"*", "invoice.*", "user.new"},
 			Secret:  message.WebhookSecret{Secret: message.MintWebhookSecret()},
 			Headers: map[string]string{"Authorization": "Basic x"}}, ""},
-		{"two lines", Endpoint{Description: "a\nb"}, "#/description"},
-		{"half a group", Endpoint{Types: []string{"*", "invoice*"}}, "#/types/1"},
-		{"short secret", Endpoint{Secret: message.WebhookSecret{Secret: "whsec_AAAA"}}, "#/secret"},
-		{"other secret", Endpoint{Secret: message.WebhookSecret{Secret: strings.Repeat("A", 32)}}, "#/secret"},
-		{"long headers", Endpoint{Headers: map[string]string{"X": strings.Repeat("x", maxHeaders)}}, "#/headers"},
+		{"two lines", Endpoint{Description: "a\nb"}, "description"},
+		{"half a group", Endpoint{Types: []string{"*", "invoice*"}}, "types/1"},
+		{"short secret", Endpoint{Secret: message.WebhookSecret{Secret: "whsec_AAAA"}}, "secret"},
+		{"other secret", Endpoint{Secret: message.WebhookSecret{Secret: strings.Repeat("A", 32)}}, "secret"},
+		{"long headers", Endpoint{Headers: map[string]string{"X": strings.Repeat("x", maxHeaders)}}, "headers"},
 	} {
 		got := ""
-		if p, refused := errors.AsType[*problem.Problem](c.e.Validate()); refused {
-			got = p.Errors[0].Pointer
+		if p, refused := errors.AsType[*rejection.Error](c.e.Validate()); refused {
+			got = p.Fields[0].Name
 		}
 		if got != c.wrong {
 			t.Errorf("%s: refused for %q, want %q", c.name, got, c.wrong)

@@ -1,0 +1,41 @@
+package problem
+
+import (
+	"errors"
+
+	"forebay/raftstate/rejection"
+)
+
+// rejectionCodes maps each kind of rejection to the code that clients receive.
+var rejectionCodes = map[rejection.Kind]Code{
+	rejection.Invalid:             Invalid,
+	rejection.NotFound:            NotFound,
+	rejection.Exists:              Exists,
+	rejection.InUse:               InUse,
+	rejection.TooMany:             TooMany,
+	rejection.Forbidden:           Forbidden,
+	rejection.UnknownPlan:         UnknownTier,
+	rejection.Outdated:            Outdated,
+	rejection.IdempotencyMismatch: IdempotencyMismatch,
+}
+
+// FromError returns the Problem in err's chain or, if there is none, the Problem that corresponds
+// to a *rejection.Error in the chain. It returns false if the chain contains neither.
+func FromError(err error) (*Problem, bool) {
+	if p, ok := errors.AsType[*Problem](err); ok {
+		return p, true
+	}
+	rejected, ok := errors.AsType[*rejection.Error](err)
+	if !ok {
+		return nil, false
+	}
+	code, ok := rejectionCodes[rejected.Kind]
+	if !ok {
+		return Fault(err), true
+	}
+	p := New(code, rejected.Detail)
+	for _, field := range rejected.Fields {
+		p.Errors = append(p.Errors, Field{Pointer: "#/" + field.Name, Detail: field.Detail})
+	}
+	return p, true
+}

@@ -1,0 +1,41 @@
+package problem
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+
+	"forebay/raftstate/rejection"
+)
+
+func TestRejectionBecomesProblem(t *testing.T) {
+	rejected := rejection.New(rejection.Invalid, "The endpoint is not valid.",
+		rejection.Field{Name: "url", Detail: "is missing"}, rejection.Field{Name: "types/0", Detail: "is empty"})
+	p, ok := FromError(fmt.Errorf("create endpoint: %w", rejected))
+	if !ok {
+		t.Fatal("a wrapped rejection was not recognized")
+	}
+	want := New(Invalid, "The endpoint is not valid.",
+		Field{Pointer: "#/url", Detail: "is missing"}, Field{Pointer: "#/types/0", Detail: "is empty"})
+	if got, want := string(p.AppendJSON(nil, "id")), string(want.AppendJSON(nil, "id")); got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+	if _, ok := FromError(errors.New("disk failure")); ok {
+		t.Error("an unrelated error became a problem")
+	}
+}
+
+// An operator reads the same message whether a rejection was logged or came through the API.
+func TestRejectionAndProblemHaveSameMessage(t *testing.T) {
+	for kind := range rejectionCodes {
+		for _, fields := range [][]rejection.Field{nil, {{Name: "a", Detail: "is empty"}, {Name: "b", Detail: "is too long"}}} {
+			rejected := rejection.New(kind, "It failed.", fields...)
+			if p, _ := FromError(rejected); p.Error() != rejected.Error() {
+				t.Errorf("the problem says %q, the rejection %q", p, rejected)
+			}
+			if !errors.Is(rejected, kind) || errors.Is(rejected, rejection.Kind("other")) {
+				t.Errorf("errors.Is does not match %q by its kind", rejected)
+			}
+		}
+	}
+}

@@ -1,0 +1,59 @@
+// Package rejection defines the error with which the replicated state machines reject a command or
+// a lookup. A rejected command has changed nothing, and every node rejects it for the same reason.
+//
+// Test for a kind with errors.Is(err, rejection.NotFound), and read the details with errors.As.
+package rejection
+
+import "strings"
+
+// Kind is the reason for a rejection. It implements error so that it can be a target of errors.Is.
+type Kind string
+
+// The kinds of rejection. Their values appear in error messages.
+const (
+	Invalid             Kind = "invalid"              // the command fails validation
+	NotFound            Kind = "not_found"            // the object does not exist
+	Exists              Kind = "exists"               // the object to create already exists
+	InUse               Kind = "in_use"               // the object to delete is still referenced
+	TooMany             Kind = "too_many"             // a fixed limit on keys or secrets is reached
+	Forbidden           Kind = "forbidden"            // the plan or an operator disallows the change
+	UnknownPlan         Kind = "unknown_tier"         // the command names a plan that does not exist
+	Outdated            Kind = "outdated"             // the object is not at the expected version
+	IdempotencyMismatch Kind = "idempotency_mismatch" // the idempotency key belongs to another command
+)
+
+func (k Kind) Error() string { return string(k) }
+
+// Error is a rejection. All of its text may be shown to the client that sent the command.
+type Error struct {
+	Kind   Kind
+	Detail string
+	Fields []Field // the fields that fail validation, if any
+}
+
+// Field is a field of a command that fails validation.
+type Field struct {
+	Name   string // the field's JSON name; the parts of a nested name are separated by slashes
+	Detail string // the rule that the value breaks, such as "must not be empty"
+}
+
+// New returns a rejection of the given kind.
+func New(kind Kind, detail string, fields ...Field) *Error {
+	return &Error{Kind: kind, Detail: detail, Fields: fields}
+}
+
+// Error returns the detail, the invalid fields and the kind in one line.
+func (e *Error) Error() string {
+	text := e.Detail
+	if len(e.Fields) > 0 {
+		rules := make([]string, len(e.Fields))
+		for i, field := range e.Fields {
+			rules[i] = field.Name + " " + field.Detail
+		}
+		text = strings.TrimSuffix(text, ".") + ": " + strings.Join(rules, "; ")
+	}
+	return text + " (" + string(e.Kind) + ")"
+}
+
+// Is reports whether target is the rejection's Kind.
+func (e *Error) Is(target error) bool { return target == e.Kind }
