@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"net/netip"
@@ -22,6 +21,8 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 	gomail "github.com/wneessen/go-mail"
 	"github.com/wneessen/go-mail/smtp"
+	"golang.org/x/oauth2"
+	"golang.org/x/oauth2/clientcredentials"
 
 	"forebay/sink"
 	"forebay/wal/message"
@@ -247,43 +248,68 @@ func (t *tokens) get(ctx context.Context) (string, error) {
 	if time.Until(t.until) > tokenMargin {
 		return t.token, nil
 	}
-	form := url.Values{"grant_type": {"client_credentials"}, "client_id": {t.ClientID},
-		"client_secret": {t.ClientSecret.Reveal()}, "scope": {t.Scope}}
-	if t.RefreshToken != "" {
-		form.Set("grant_type", "refresh_token")
-		form.Set("refresh_token", t.RefreshToken.Reveal())
+	token, err := t.fetch(ctx)
+	if err != nil {
+		return "", tokenError(err)
 	}
-	for name := range form {
-		if form.Get(name) == "" {
-			form.Del(name)
+	t.token, t.until = token.AccessToken, token.Expiry // without an expiry, the token is used once
+	// Some providers replace the refresh token on every use.
+	t.RefreshToken = cmp.Or(message.Secret(token.RefreshToken), t.RefreshToken)
+	return t.token, nil
+}
+
+// fetch requests a new access token from the token endpoint.
+func (t *tokens) fetch(ctx context.Context) (*oauth2.Token, error) {
+	config := clientcredentials.Config{
+		TokenURL:     t.TokenURL,
+		ClientID:     t.ClientID,
+		ClientSecret: t.ClientSecret.Reveal(),
+		Scopes:       strings.Fields(t.Scope),
+		AuthStyle:    oauth2.AuthStyleInParams,
+	}
+	if t.RefreshToken != "" {
+		// oauth2.Config also has this grant, but would leave the scope out of the request.
+		config.EndpointParams = url.Values{
+			"grant_type":    {"refresh_token"},
+			"refresh_token": {t.RefreshToken.Reveal()},
 		}
 	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, t.TokenURL, strings.NewReader(form.Encode()))
-	if err != nil {
-		return "", err
+	client := &http.Client{
+		Transport: jsonTransport{cmp.Or(t.transport, http.DefaultTransport)},
+		Timeout:   dialTime,
 	}
-	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-	resp, err := (&http.Client{Transport: t.transport, Timeout: dialTime}).Do(req)
-	if err != nil {
-		return "", err
+	return config.Token(context.WithValue(ctx, oauth2.HTTPClient, client))
+}
+
+// jsonTransport labels every response as JSON, which is what RFC 6749 §5.1 requires of a token
+// endpoint. Package oauth2 would parse JSON that is labeled text/plain as a form.
+type jsonTransport struct{ base http.RoundTripper }
+
+func (t jsonTransport) RoundTrip(req *http.Request) (*http.Response, error) {
+	resp, err := t.base.RoundTrip(req)
+	if err == nil {
+		resp.Header.Set("Content-Type", "application/json")
 	}
-	defer resp.Body.Close()
-	var answer struct {
-		Token   string         `json:"access_token"`
-		Seconds jsontext.Value `json:"expires_in"`    // Microsoft's older endpoints write it as a string; it may be missing
-		Refresh string         `json:"refresh_token"` // some providers replace it each time
-		Error   jsontext.Value `json:"error"`         // a text or, from some, an object
-		Detail  string         `json:"error_description"`
+	return resp, err
+}
+
+// tokenError converts an error response of the token endpoint. A 5xx or 429 status becomes the SMTP
+// reply 454 (temporary authentication failure, RFC 4954 §6), so that the message is retried. The
+// result never wraps the *oauth2.RetrieveError, whose message can quote the whole response body,
+// and with it any secret that the endpoint echoes.
+func tokenError(err error) error {
+	rejected, ok := errors.AsType[*oauth2.RetrieveError](err)
+	if !ok {
+		return err
 	}
-	err = json.UnmarshalRead(io.LimitReader(resp.Body, 64<<10), &answer, jsontext.AllowDuplicateNames(true))
+	resp := rejected.Response
 	if resp.StatusCode >= 500 || resp.StatusCode == http.StatusTooManyRequests {
-		return "", &textproto.Error{Code: 454, Msg: "the token endpoint answered " + resp.Status}
+		return &textproto.Error{Code: 454, Msg: "the token endpoint answered " + resp.Status}
 	}
-	if err != nil || answer.Token == "" {
-		return "", fmt.Errorf("the token endpoint answered %s: %s %s", resp.Status, answer.Error, answer.Detail)
+	var body struct {
+		Error       jsontext.Value `json:"error"` // a string or, from some providers, an object
+		Description string         `json:"error_description"`
 	}
-	seconds, _ := strconv.ParseFloat(strings.Trim(string(answer.Seconds), `" `), 64) // 0 has the next login get another token
-	t.token, t.until = answer.Token, time.Now().Add(time.Duration(seconds)*time.Second)
-	t.RefreshToken = cmp.Or(message.Secret(answer.Refresh), t.RefreshToken)
-	return t.token, nil
+	_ = json.Unmarshal(rejected.Body, &body, jsontext.AllowDuplicateNames(true)) // both are optional
+	return fmt.Errorf("the token endpoint answered %s: %s %s", resp.Status, body.Error, body.Description)
 }

@@ -96,3 +96,27 @@ func TestOAuth(t *testing.T) {
 		})
 	}
 }
+
+// An endpoint that echoes the request must not get the client's secrets into an error.
+func TestTokenErrorsOmitSecrets(t *testing.T) {
+	for _, status := range []int{http.StatusOK, http.StatusBadRequest, http.StatusBadGateway} {
+		sim.Run(t, func(t *testing.T) {
+			endpoint := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if scope := r.PostFormValue("scope"); scope != "mail offline" {
+					t.Errorf("the refresh request has the scope %q", scope)
+				}
+				w.WriteHeader(status)
+				fmt.Fprint(w, "cannot handle ", r.PostForm)
+			}))
+			defer endpoint.Close()
+			source := tokens{
+				OAuth:     OAuth{TokenURL: endpoint.URL, Scope: "mail offline", ClientSecret: "hunter2", RefreshToken: "hunter3"},
+				transport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true},
+				turn:      make(chan struct{}, 1),
+			}
+			if _, err := source.get(t.Context()); err == nil || strings.Contains(err.Error(), "hunter") {
+				t.Errorf("status %d: got %v, want an error without secrets", status, err)
+			}
+		})
+	}
+}
