@@ -5,11 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"net/http"
 	"slices"
 	"strconv"
 	"sync"
 	"time"
+
+	"golang.org/x/time/rate"
 
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
@@ -31,7 +34,7 @@ type admission struct {
 }
 
 func newAdmission(cfg *Config) *admission {
-	a := &admission{cfg: cfg, reads: rates{whole: map[string]time.Time{}}}
+	a := &admission{cfg: cfg}
 	a.drainCtx, a.drain = context.WithCancel(context.Background())
 	return a
 }
@@ -322,9 +325,9 @@ const (
 // rates limits on this node how much an account does in any window of time.
 type rates struct {
 	mu sync.Mutex // guards what follows
-	// whole says when each account may do as much again as if it had done nothing.
-	whole map[string]time.Time
-	swept time.Time
+	// buckets has a token bucket for each account. A missing bucket is the same as a full one.
+	buckets map[string]*rate.Limiter
+	swept   time.Time
 }
 
 const atOnce = 10 // a tenth of a limit may be used at once; the rest is spread over the window
@@ -338,17 +341,45 @@ func (r *rates) take(
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	now := time.Now()
-	each := max(1, window*atOnce/(atOnce-1)/time.Duration(limit)) // the time that one use takes up
-	most := window / (atOnce - 1)                                 // that may be taken up ahead
 	if now.Sub(r.swept) > window {
 		r.swept = now
-		maps.DeleteFunc(r.whole, func(_ string, at time.Time) bool { return at.Before(now) })
+		maps.DeleteFunc(r.buckets, func(_ string, bucket *rate.Limiter) bool {
+			return bucket.TokensAt(now) >= float64(bucket.Burst())
+		})
 	}
-	used := max(0, r.whole[account].Sub(now)) + time.Duration(n)*each
-	if used <= most || waits {
-		r.whole[account] = now.Add(used)
+	bucket := r.bucketLocked(account, limit, window, now)
+	if waits {
+		for ; n > 0; n -= bucket.Burst() { // a single reservation cannot exceed the burst
+			wait = bucket.ReserveN(now, min(n, bucket.Burst())).DelayFrom(now)
+		}
+	} else if !bucket.AllowN(now, n) {
+		seconds := (float64(n) - bucket.TokensAt(now)) / float64(bucket.Limit())
+		return 0, time.Duration(math.Round(seconds * float64(time.Second)))
 	}
-	return int64(max(0, most-used) / each), max(0, used-most)
+	return int64(max(0, bucket.TokensAt(now))), wait
+}
+
+// bucketLocked returns the account's token bucket. Its burst and what it refills during one window
+// add up to limit. If the limit has changed, the same fraction of the burst stays used.
+func (r *rates) bucketLocked(
+	account string, limit int, window time.Duration, now time.Time,
+) *rate.Limiter {
+	refill := rate.Limit(float64(limit) * (atOnce - 1) / atOnce / window.Seconds())
+	burst := max(1, limit/atOnce)
+	old := r.buckets[account]
+	if old != nil && old.Limit() == refill && old.Burst() == burst {
+		return old
+	}
+	bucket := rate.NewLimiter(refill, burst)
+	if old != nil {
+		used := min(1, 1-old.TokensAt(now)/float64(old.Burst()))
+		bucket.ReserveN(now, int(used*float64(burst)))
+	}
+	if r.buckets == nil {
+		r.buckets = map[string]*rate.Limiter{}
+	}
+	r.buckets[account] = bucket
+	return bucket
 }
 
 // ask counts a request that sends no message against the account's limits. The caller must call

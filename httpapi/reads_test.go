@@ -20,7 +20,7 @@ func TestReadsInAnyWindow(t *testing.T) {
 		pauses := rapid.SliceOfN(rapid.IntRange(0, 5000), 1, 300).Draw(rt, "pauses in ms")
 		synctest.Test(t, func(t *testing.T) {
 			const window = time.Minute
-			r := rates{whole: map[string]time.Time{}}
+			var r rates
 			var let []time.Time
 			for i, pause := range pauses {
 				time.Sleep(time.Duration(pause) * time.Millisecond)
@@ -40,6 +40,25 @@ func TestReadsInAnyWindow(t *testing.T) {
 				}
 			}
 		})
+	})
+}
+
+func TestWaitingCallerMayExceedBurst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var r rates // a burst of 10, refilled at 90 a second
+		if _, wait := r.take("a", 100, 100, time.Second, true); wait != time.Second {
+			t.Errorf("got a wait of %v, want 1s", wait)
+		}
+	})
+}
+
+func TestChangedLimitKeepsUsedFraction(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var r rates
+		r.take("a", 5, 100, time.Minute, false) // half of the burst
+		if left, _ := r.take("a", 1, 1000, time.Minute, false); left != 49 {
+			t.Errorf("%d uses are left, want 49", left)
+		}
 	})
 }
 

@@ -4,6 +4,8 @@ import (
 	"math"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"forebay/sink"
 )
 
@@ -19,8 +21,8 @@ const forever time.Duration = math.MaxInt64 // until something changes
 // "Too many connections" limits the number of calls at once in the same way. If even a single call
 // is too many, the channel waits.
 type pace struct {
-	set   float64   // calls a second by the settings; 0 means no limit
-	empty time.Time // when the calls so far will have used up their time at the present rate
+	set    float64       // calls a second by the settings; 0 means no limit
+	bucket *rate.Limiter // spaces calls evenly, with a burst of 1; nil is the same as full
 
 	rate  float64   // calls a second right after the last complaint; 0 means that there was none
 	since time.Time // when that complaint came
@@ -76,12 +78,22 @@ func (p *pace) wait(now time.Time, under int) time.Duration {
 			p.until = until
 		}
 	}
-	return max(p.until.Sub(now), p.empty.Sub(now.Add(paceSlack)), 0)
+	return max(p.until.Sub(now), p.bucketDelay(now))
+}
+
+// bucketDelay returns how long the token bucket delays the next call. A call may begin up to
+// paceSlack before its token is available, so that late timers do not lower the rate.
+func (p *pace) bucketDelay(now time.Time) time.Duration {
+	if p.bucket == nil {
+		return 0
+	}
+	seconds := (1 - p.bucket.TokensAt(now)) / float64(p.bucket.Limit())
+	return max(time.Duration(math.Round(seconds*float64(time.Second)))-paceSlack, 0)
 }
 
 // limits reports whether the pace has messages wait. under is the number of calls under way.
 func (p *pace) limits(now time.Time, under int) bool {
-	waits := p.until.After(now) || p.empty.After(now.Add(paceSlack))
+	waits := p.until.After(now) || p.bucketDelay(now) > 0
 	return waits || p.full || p.tooMany(under)
 }
 
@@ -89,10 +101,12 @@ func (p *pace) limits(now time.Time, under int) bool {
 func (p *pace) tooMany(under int) bool { return p.width > 0 && under >= int(p.width) }
 
 func (p *pace) spend(now time.Time, sharers int) {
-	if p.empty.Before(now) {
-		p.empty = now
+	limit := min(rate.Limit(p.rateAt(now, sharers)), rate.Inf)
+	if p.bucket == nil {
+		p.bucket = rate.NewLimiter(limit, 1)
 	}
-	p.empty = p.empty.Add(time.Duration(float64(time.Second) / p.rateAt(now, sharers)))
+	p.bucket.SetLimitAt(now, limit)
+	p.bucket.ReserveN(now, 1)
 }
 
 func (p *pace) taken(now time.Time) {
@@ -106,7 +120,7 @@ func (p *pace) taken(now time.Time) {
 	}
 	if p.still {
 		p.still = false
-		p.empty = now
+		p.bucket = nil
 	}
 	if p.width > 0 {
 		p.width += 0.01 / p.width // one more after 100 calls for each

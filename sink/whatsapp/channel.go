@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
@@ -19,6 +20,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 	"github.com/nyaruka/phonenumbers"
+	"golang.org/x/time/rate"
 
 	"forebay/sink"
 	"forebay/wal/message"
@@ -242,7 +244,7 @@ const (
 	maxPairs  = 200_000 // recipients that are remembered; others are slowed down by Meta's refusals
 )
 
-// pairs keeps the pace for each recipient (GCRA).
+// pairs keeps a token bucket for each recipient.
 type pairs struct {
 	mu    sync.Mutex // guards what follows
 	known map[string]pair
@@ -250,9 +252,11 @@ type pairs struct {
 }
 
 type pair struct {
-	whole  time.Time                // when the burst is whole again
+	bucket *rate.Limiter
 	queued [message.Lanes]time.Time // by priority: the latest time for which a message was told to wait
 }
+
+func newPairBucket() *rate.Limiter { return rate.NewLimiter(rate.Every(pairEvery), pairBurst) }
 
 // after returns the latest time for which a message of that priority or a higher one was told to
 // wait.
@@ -274,16 +278,18 @@ func (p *pairs) take(to string, priority message.Priority, now time.Time) (wait 
 	if now.Sub(p.swept) >= time.Minute {
 		p.swept = now
 		for to, x := range p.known {
-			if now.After(x.whole) && now.After(x.after(message.Low)) {
+			if x.bucket.TokensAt(now) >= pairBurst && now.After(x.after(message.Low)) {
 				delete(p.known, to)
 			}
 		}
 	}
 	x := p.known[to]
-	if x.whole.Before(now) {
-		x.whole = now
+	if x.bucket == nil {
+		x.bucket = newPairBucket()
 	}
-	if free := x.whole.Add(pairEvery - pairBurst*pairEvery); free.After(now) {
+	if !x.bucket.AllowN(now, 1) {
+		missing := 1 - x.bucket.TokensAt(now)
+		free := now.Add(time.Duration(math.Round(missing * float64(pairEvery))))
 		if next := x.after(priority).Add(pairEvery); next.After(free) {
 			free = next
 		}
@@ -291,7 +297,6 @@ func (p *pairs) take(to string, priority message.Priority, now time.Time) (wait 
 		p.setLocked(to, x)
 		return free.Sub(now)
 	}
-	x.whole = x.whole.Add(pairEvery)
 	p.setLocked(to, x)
 	return 0
 }
@@ -302,7 +307,8 @@ func (p *pairs) refused(to string, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	x := p.known[to]
-	x.whole = now.Add(pairBurst * pairEvery)
+	x.bucket = newPairBucket()
+	x.bucket.ReserveN(now, pairBurst)
 	p.setLocked(to, x)
 }
 
