@@ -3,6 +3,7 @@ package appliancetest
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -17,6 +18,7 @@ import (
 type Cgroup struct {
 	tb    testing.TB
 	path  string
+	limit string // file with the limit
 	kills string // file with a line oom_kill
 }
 
@@ -27,12 +29,29 @@ func NewCgroup(tb testing.TB, bytes int64) *Cgroup {
 	testenv.Root(tb)
 	const root = "/sys/fs/cgroup"
 	g := &Cgroup{tb: tb, path: filepath.Join(root, "memory", fmt.Sprintf("forebay-test-%d-%d", os.Getpid(), time.Now().UnixNano()))}
-	limit := "memory.limit_in_bytes"
-	g.kills = "memory.oom_control"
+	g.limit, g.kills = "memory.limit_in_bytes", "memory.oom_control"
 	if _, err := os.Stat(filepath.Join(root, "memory")); err != nil {
 		g.path = filepath.Join(root, filepath.Base(g.path))
-		limit, g.kills = "memory.max", "memory.events"
-		if err := os.WriteFile(filepath.Join(root, "cgroup.subtree_control"), []byte("+memory"), 0o644); err != nil {
+		g.limit, g.kills = "memory.max", "memory.events"
+	}
+	g.create(bytes)
+	return g
+}
+
+// NewChild creates a control group below g. If bytes is 0, the child has no limit of its own.
+func (g *Cgroup) NewChild(bytes int64) *Cgroup {
+	g.tb.Helper()
+	child := *g
+	child.path = filepath.Join(g.path, "child")
+	child.create(bytes)
+	return &child
+}
+
+func (g *Cgroup) create(bytes int64) {
+	tb := g.tb
+	tb.Helper()
+	if g.limit == "memory.max" { // in version 2, the parent must enable the controller
+		if err := os.WriteFile(filepath.Join(filepath.Dir(g.path), "cgroup.subtree_control"), []byte("+memory"), 0o644); err != nil {
 			tb.Fatalf("have groups limit memory: %v", err)
 		}
 	}
@@ -42,10 +61,18 @@ func NewCgroup(tb testing.TB, bytes int64) *Cgroup {
 	tb.Cleanup(func() {
 		Eventually(tb, time.Minute, "the control group is empty", func() bool { return os.Remove(g.path) == nil })
 	})
-	if err := os.WriteFile(filepath.Join(g.path, limit), strconv.AppendInt(nil, bytes, 10), 0o644); err != nil {
+	if bytes == 0 {
+		return
+	}
+	if err := os.WriteFile(filepath.Join(g.path, g.limit), strconv.AppendInt(nil, bytes, 10), 0o644); err != nil {
 		tb.Fatalf("limit the memory of a control group: %v", err)
 	}
-	return g
+}
+
+// Command returns a command that runs a program, with its arguments, inside the control group.
+func (g *Cgroup) Command(args ...string) *exec.Cmd {
+	shell := []string{"-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(g.path, "cgroup.procs")}
+	return exec.Command("sh", append(shell, args...)...)
 }
 
 func (g *Cgroup) read(file string) string {

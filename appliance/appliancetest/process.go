@@ -170,7 +170,7 @@ func (p *Process) Spawn() {
 		p.cmd.Env = p.env
 	}
 	if p.in != nil {
-		p.cmd = exec.Command("sh", append([]string{"-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(p.in.path, "cgroup.procs")}, p.cmd.Args...)...)
+		p.cmd = p.in.Command(p.cmd.Args...)
 		p.cmd.Env = p.env
 	}
 	out, err := p.cmd.StderrPipe()

@@ -3,7 +3,6 @@ package config
 import (
 	"errors"
 	"fmt"
-	"math"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -11,7 +10,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/fstest"
 
 	"github.com/google/go-cmp/cmp"
 	"go.uber.org/goleak"
@@ -140,26 +138,6 @@ func TestThresholdFollowsCapacity(t *testing.T) {
 	c, _, err := loadText(t, "buffer: {capacity: 1000}")
 	if err != nil || c.Buffer.BackpressureThreshold != 800 {
 		t.Errorf("got %d, %v; want 800", c.Buffer.BackpressureThreshold, err)
-	}
-}
-
-func TestCgroupLimit(t *testing.T) {
-	file := func(s string) *fstest.MapFile { return &fstest.MapFile{Data: []byte(s)} }
-	for name, tc := range map[string]struct {
-		root fstest.MapFS
-		want message.Size
-	}{
-		"none":      {fstest.MapFS{}, math.MaxInt64},
-		"container": {fstest.MapFS{"proc/self/cgroup": file("0::/\n"), "sys/fs/cgroup/memory.max": file("536870912\n")}, 512 * MiB},
-		"unit below a slice": {fstest.MapFS{"proc/self/cgroup": file("0::/system.slice/forebay.service\n"),
-			"sys/fs/cgroup/system.slice/memory.max":                 file("1073741824\n"),
-			"sys/fs/cgroup/system.slice/forebay.service/memory.max": file("max\n")}, GiB},
-		"container, version 1": {fstest.MapFS{"proc/self/cgroup": file("4:cpu,memory:/a\n3:pids:/b\n"),
-			"sys/fs/cgroup/memory/memory.limit_in_bytes": file("268435456\n")}, 256 * MiB},
-	} {
-		if got := cgroupLimit(tc.root); got != tc.want {
-			t.Errorf("%s: got %v, want %v", name, got, tc.want)
-		}
 	}
 }
 

@@ -2,13 +2,9 @@ package config
 
 import (
 	"fmt"
-	"io/fs"
 	"math"
-	"os"
-	"path"
-	"strconv"
-	"strings"
 
+	"github.com/KimMachineGun/automemlimit/memlimit"
 	"golang.org/x/sys/unix"
 
 	"forebay/wal"
@@ -98,44 +94,21 @@ func (c Config) leastMemory() message.Size {
 
 func (c Config) Embedded() bool { return c.Database.URL.Reveal() == "" && c.Database.URLFile == "" }
 
-// AvailableMemory returns the machine's memory, or the lowest limit of this process's cgroups if
-// that is lower.
+// AvailableMemory returns the machine's memory or, if that is lower, the lowest memory limit of this
+// process's cgroup and its ancestors (cgroup v1 or v2).
+//
+// Only the providers of package memlimit are used. Importing its parent package, automemlimit, would
+// set GOMEMLIMIT as a side effect.
 func AvailableMemory() message.Size {
-	machine := GiB // if the machine's memory is not known
-	if all, err := machineMemory(); err == nil {
-		machine = message.Size(all)
+	available := GiB // if the machine's memory is not known
+	if total, err := memlimit.FromSystem(); err == nil {
+		available = message.Size(total)
 	}
-	return min(machine, cgroupLimit(os.DirFS("/")))
-}
-
-// cgroupLimit returns the lowest limit of this process's cgroups (version 1 or 2). In a container,
-// /proc/self/cgroup may have the host's path; then the limit is in the root of the cgroup file
-// system.
-func cgroupLimit(root fs.FS) message.Size {
-	files := []string{"sys/fs/cgroup/memory.max", "sys/fs/cgroup/memory/memory.limit_in_bytes"}
-	text, _ := fs.ReadFile(root, "proc/self/cgroup") // if it cannot be read, only the root's limits count
-	for line := range strings.Lines(string(text)) {
-		_, line, _ = strings.Cut(strings.TrimSpace(line), ":")
-		controller, group, _ := strings.Cut(line, ":")
-		limit := files[0] // version 2, which has one group for all controllers
-		if controller == "memory" {
-			limit = files[1]
-		} else if controller != "" {
-			continue
-		}
-		for group = path.Clean("/" + group); group != "/"; group = path.Dir(group) {
-			files = append(files, path.Join(path.Dir(limit), group, path.Base(limit)))
-		}
+	// An error means that there is no cgroup or no limit, or that the limit cannot be read.
+	if limit, err := memlimit.FromCgroup(); err == nil && limit > 0 && limit < uint64(available) {
+		available = message.Size(limit)
 	}
-	limit := message.Size(math.MaxInt64)
-	for _, name := range files {
-		text, err := fs.ReadFile(root, name)
-		// "max" and the huge number of cgroup version 1 mean no limit.
-		if n, parseErr := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 63); err == nil && parseErr == nil && n > 0 {
-			limit = min(limit, message.Size(n))
-		}
-	}
-	return limit
+	return available
 }
 
 // These are numbers of open and mapped files. Clients must never use up the process's limit: when
