@@ -9,6 +9,10 @@ BIN      := bin/forebay
 LINT_VERSION := v2.15.0
 LINT         := bin/golangci-lint-$(LINT_VERSION)
 
+# The SBOM generator is pinned, so that a commit always gives the same SBOM.
+SBOM_VERSION := v1.10.0
+SBOM         := bin/cyclonedx-gomod-$(SBOM_VERSION)
+
 TEST    := GO=$(GO) packaging/scripts/test.sh
 INSTALL := packaging/scripts/install-test-programs.sh
 # Benchmarks use an installed PostgreSQL.
@@ -122,13 +126,23 @@ image: build ## build dist/forebay-image.tar, for podman load or docker load
 	@cd packaging && ../dist/make-release licences ../$(BIN) > ../dist/image/LICENCES
 	@dist/make-release image $(BIN) dist/image $(VERSION) dist/forebay-image.tar
 
-release: build ## build all that is published, for amd64 and arm64: archives, packages, images, contents, checksums; and try it
+$(SBOM):
+	@GOBIN=$(CURDIR)/bin $(GO) install github.com/CycloneDX/cyclonedx-gomod/cmd/cyclonedx-gomod@$(SBOM_VERSION)
+	@mv bin/cyclonedx-gomod $@
+
+# The SBOM omits everything that depends on the time or on the build machine: the serial number, the
+# timestamp, the machine's GOARCH in package URLs, and the hashes of the generator's own executable.
+SBOM_FLAGS       := -json -std -noserial -notimestamp -short-purls -version $(VERSION)
+DROP_TOOL_HASHES := /"tools": \[/,/"externalReferences"/{/"hashes": \[/,/\]/d}
+
+release: build $(SBOM) ## build all that is published, for amd64 and arm64: archives, packages, images, contents, checksums; and try it
 	@$(INSTALL) qemu-aarch64-static=qemu-user-static
 	@rm -rf dist/release && mkdir -p dist/release
 	@set -e; umask 022; for arch in amd64 arm64; do \
 		$(MAKE) --no-print-directory BIN=dist/$$arch/forebay GOARCH=$$arch build image package DEB_ARCH=$$arch; \
 		mv dist/forebay-image.tar $(RELEASE)_$${arch}_image.tar; mv dist/forebay_*_$$arch.deb dist/release; \
-		dist/make-release sbom dist/$$arch/forebay $(VERSION) > $(RELEASE)_$$arch.spdx.json; \
+		$(SBOM) bin $(SBOM_FLAGS) -output $(RELEASE)_$$arch.cdx.json dist/$$arch/forebay; \
+		sed -i '$(DROP_TOOL_HASHES)' $(RELEASE)_$$arch.cdx.json; \
 		FOREBAYTEST_IMAGE=$(CURDIR)/$(RELEASE)_$${arch}_image.tar GOARCH= $(GO) -C packaging test -tags system -count 1 -run TestImage ./test; \
 		cp dist/image/LICENCES packaging/forebay.yaml dist/$$arch; \
 		tar --sort=name --mtime=@$(SOURCE_DATE_EPOCH) --owner=0 --group=0 --numeric-owner --mode=a+rX,u+w,go-w \

@@ -2,8 +2,7 @@
 // gives the same bytes:
 //
 //	release image    BINARY FILES VERSION OUT   a container image for `podman load` and `docker load`
-//	release sbom     BINARY VERSION             the modules inside, as SPDX 2.3
-//	release licences BINARY                     their licences, and Go's own
+//	release licences BINARY                     the licenses of Go and of the modules inside
 package main
 
 import (
@@ -29,7 +28,7 @@ func main() {
 
 func run(args []string) error {
 	if len(args) < 2 {
-		return errors.New("say image, sbom or licences, and the binary: see the package comment")
+		return errors.New("say image or licences, and the binary: see the package comment")
 	}
 	info, err := buildinfo.ReadFile(args[1])
 	if err != nil {
@@ -38,8 +37,6 @@ func run(args []string) error {
 	switch what, rest := args[0], args[2:]; {
 	case what == "image" && len(rest) == 3:
 		return writeImage(args[1], setting(info, "GOARCH"), rest[0], rest[1], rest[2])
-	case what == "sbom" && len(rest) == 1:
-		return writeSBOM(os.Stdout, info, rest[0])
 	case what == "licences" && len(rest) == 0:
 		return writeLicences(os.Stdout, info)
 	default:
