@@ -3,6 +3,7 @@ package config
 import (
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"maps"
 	"os"
@@ -12,6 +13,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"forebay/wal/disk"
 )
 
 // Edits are new texts for configuration files; nil removes a file. A file's name is its path from
@@ -154,7 +157,10 @@ func (f Files) write(path string, text *string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
-	err := replace(path, *text, f.accessFor(path))
+	err := disk.Replace(path, f.accessFor(path), func(w io.Writer) error {
+		_, err := io.WriteString(w, *text)
+		return err
+	})
 	// A file that is mounted by itself can't be replaced, nor can one in somebody else's directory.
 	mounted := errors.Is(err, unix.EBUSY) || errors.Is(err, unix.EROFS)
 	if mounted || errors.Is(err, fs.ErrPermission) {
@@ -163,24 +169,18 @@ func (f Files) write(path string, text *string) error {
 	return err
 }
 
-// access says who may do what with a file.
-type access struct {
-	owner, group int
-	mode         fs.FileMode
-}
-
-func accessOf(path string) (a access, there bool) {
+func accessOf(path string) (a disk.Permissions, there bool) {
 	info, err := os.Stat(path)
 	if err != nil {
 		return a, false
 	}
 	sys := info.Sys().(*syscall.Stat_t)
-	return access{int(sys.Uid), int(sys.Gid), info.Mode().Perm() & 0o666}, true
+	return disk.Permissions{UID: int(sys.Uid), GID: int(sys.Gid), Mode: info.Mode().Perm() & 0o666}, true
 }
 
 // accessFor returns what a file is to have when it is written. It keeps what it has. A new one is
 // like the main file, or else like its directory, so the service can read it.
-func (f Files) accessFor(path string) access {
+func (f Files) accessFor(path string) disk.Permissions {
 	if own, there := accessOf(path); there {
 		return own
 	}
@@ -189,34 +189,10 @@ func (f Files) accessFor(path string) access {
 		like, _ = accessOf(filepath.Dir(path))
 	}
 	if service, restored := accessOf(f.keptIn); restored {
-		like.group = service.group
-		like.mode &^= 0o007
+		like.GID = service.GID
+		like.Mode &^= 0o007
 	}
 	return like
-}
-
-// replace writes a file. After a crash it is the old one or the new one.
-func replace(path, text string, a access) error {
-	dir, err := os.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	fresh, err := os.CreateTemp(dir.Name(), ".forebay-")
-	if err != nil {
-		return err
-	}
-	defer os.Remove(fresh.Name()) // it is still there only after an error
-	_, err = fresh.WriteString(text)
-	err = errors.Join(err, fresh.Chown(a.owner, a.group), fresh.Chmod(a.mode))
-	err = errors.Join(err, fresh.Sync(), fresh.Close())
-	if err != nil {
-		return err
-	}
-	if err := os.Rename(fresh.Name(), path); err != nil {
-		return err
-	}
-	return dir.Sync()
 }
 
 // Lock says that a command is changing the files, until it calls unlock or ends. Meanwhile the

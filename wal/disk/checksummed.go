@@ -7,7 +7,6 @@ import (
 	"hash/crc32"
 	"io"
 	"os"
-	"path/filepath"
 
 	"github.com/go-json-experiment/json"
 )
@@ -40,7 +39,7 @@ func sumOf(text []byte) string { return fmt.Sprintf(" %08x\n", crc32.Checksum(te
 func Write(path string, v any) error {
 	text, err := json.Marshal(v, json.Deterministic(true))
 	if err == nil {
-		err = Replace(path, func(w io.Writer) error {
+		err = Replace(path, Private, func(w io.Writer) error {
 			_, err := w.Write(append(text, sumOf(text)...))
 			return err
 		})
@@ -49,26 +48,4 @@ func Write(path string, v any) error {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 	return nil
-}
-
-// Replace durably replaces a file, which only its owner may read. After a crash it is the old one
-// or the new one.
-func Replace(path string, write func(io.Writer) error) error {
-	fresh := path + ".new"
-	_ = os.Remove(fresh) // left by a crash
-	f, err := os.OpenFile(fresh, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
-	if err != nil {
-		return err
-	}
-	if err = errors.Join(write(f), f.Sync(), f.Close()); err == nil {
-		err = os.Rename(fresh, path)
-	}
-	if err != nil {
-		return errors.Join(err, os.Remove(fresh))
-	}
-	dir, err := os.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }

@@ -362,7 +362,10 @@ func devToken(c *config.Config) error {
 }
 
 func writePrivate(file, text string) error {
-	return disk.Replace(file, func(w io.Writer) error { _, err := fmt.Fprintln(w, text); return err })
+	return disk.Replace(file, disk.Private, func(w io.Writer) error {
+		_, err := fmt.Fprintln(w, text)
+		return err
+	})
 }
 
 func greetingText(c config.Config, base, key, receiver, page string) string {

@@ -1,0 +1,58 @@
+package disk
+
+import (
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+)
+
+// Permissions are the owner, the group and the mode of a file.
+type Permissions struct {
+	UID, GID int // -1 means the default for a file that this process creates
+	Mode     fs.FileMode
+}
+
+// Private permits only the process's own user to read and write a file.
+var Private = Permissions{UID: -1, GID: -1, Mode: 0o600}
+
+// Replace atomically and durably creates or replaces the file at path with what write produces.
+// After a crash, the file has either its old or its new contents. If path is a symbolic link, the
+// link itself is replaced.
+//
+// Replace writes to a hidden temporary file in the same directory, and first removes any that a
+// crash has left there. So one of two concurrent calls for the same path may fail, but the file is
+// never incomplete.
+func Replace(path string, perm Permissions, write func(io.Writer) error) error {
+	dir, err := os.Open(filepath.Dir(path))
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+
+	prefix := "." + filepath.Base(path) + ".forebay-"
+	names, _ := dir.Readdirnames(0) // a leftover file only wastes space
+	for _, name := range names {
+		if strings.HasPrefix(name, prefix) {
+			_ = os.Remove(filepath.Join(dir.Name(), name))
+		}
+	}
+
+	temp, err := os.CreateTemp(dir.Name(), prefix+"*")
+	if err != nil {
+		return err
+	}
+	err = write(temp)
+	if perm != Private { // CreateTemp makes it private, and some file systems reject these calls
+		err = errors.Join(err, temp.Chown(perm.UID, perm.GID), temp.Chmod(perm.Mode))
+	}
+	if err = errors.Join(err, temp.Sync(), temp.Close()); err == nil {
+		err = os.Rename(temp.Name(), path)
+	}
+	if err != nil {
+		return errors.Join(err, os.Remove(temp.Name()))
+	}
+	return dir.Sync()
+}
