@@ -151,8 +151,16 @@ const (
 
 type Tally struct{ Stored, Final uint64 } // numbers of messages
 
+// Health is the store's own account of its state, and the only source for whether it is up.
+//
+// A store that is up can still fail inserts, as a database with a full disk does. The drain reports
+// that in its statistics. The circuit breaker named DatabaseService only decides when the drain
+// tries an insert: it follows the results of inserts and Up, and an operator can force it.
 type Health struct {
-	Up     bool
+	Up bool
+	// DownSince is when the store was first found to be down. It is zero while Up is true.
+	DownSince time.Time
+
 	Begins bool   // since the start, the store has neither answered nor failed to
 	Kind   string // "postgres" or "embedded"
 	Detail string // why it is down or slow, for operators; may name hosts, but has no secrets

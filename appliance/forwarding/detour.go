@@ -179,6 +179,8 @@ func (s *Store) Withdrawn() bool {
 // node sees it.
 func (s *Store) Health() sink.Health {
 	h := s.Database.Health()
-	h.Up = h.Up || s.Helper() != 0
+	if !h.Up && s.Helper() != 0 {
+		h.Up, h.DownSince = true, time.Time{}
+	}
 	return h
 }

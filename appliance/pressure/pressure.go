@@ -255,7 +255,7 @@ func Measure(
 	of(Age, log.Oldest.Seconds(), ageLimit*c.Alerts.BacklogAge.Seconds(),
 		"the oldest message waits for %v", log.Oldest.Round(time.Second))
 	batch, cause := d.Stats(), store.Health().Detail
-	if !batch.DownSince.IsZero() {
+	if !batch.FailingSince.IsZero() {
 		batch.Latency = 0 // the store is down, not slow
 	}
 	of(Store, batch.Latency.Seconds(), slowBatch.Seconds(),

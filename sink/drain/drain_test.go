@@ -83,14 +83,14 @@ func TestFewCallsWhileDown(t *testing.T) {
 				if n := len(w.calls()); known && (taken > 1 || n > 0) || !known && (taken > 1+10 || n < 2*60 || n > 2*130) {
 					t.Errorf("%d calls in ten minutes, %d messages taken; want one call every 5 to 10 seconds for each of the first two batches", n, taken)
 				}
-				if p.Stats().DownSince.IsZero() != known {
+				if p.Stats().FailingSince.IsZero() != known {
 					t.Error("the store is said to be up")
 				}
 				w.store.SetDown("")
 				down.Store(false)
 				time.Sleep(11 * time.Second)
-				if w.left() != 0 || !p.Stats().DownSince.IsZero() {
-					t.Errorf("11 s after the store is up, %d messages are left, and it is said to be down since %v", w.left(), p.Stats().DownSince)
+				if w.left() != 0 || !p.Stats().FailingSince.IsZero() {
+					t.Errorf("11 s after the store is up, %d messages are left, and it is said to be down since %v", w.left(), p.Stats().FailingSince)
 				}
 			})
 		})

@@ -208,7 +208,7 @@ func TestDiskFull(t *testing.T) {
 		if !errors.As(err, &down) || !strings.Contains(err.Error(), "100 MiB") {
 			t.Errorf("insert: error %v, want down, and how much is to be free", err)
 		}
-		if h := w.Health(); h.Up || h.Detail == "" {
+		if h := w.Health(); h.Up || h.DownSince.IsZero() || h.Detail == "" {
 			t.Errorf("health = %+v, want down", h)
 		}
 		if _, err := w.Get(context.Background(), "", r.ID); err != nil {
@@ -254,7 +254,7 @@ func TestOpenOnFullDisk(t *testing.T) {
 		if _, err := w.Get(context.Background(), "", r.ID); !errors.As(err, &down) {
 			t.Errorf("get: error %v, want down", err)
 		}
-		if h := w.Health(); h.Up || h.Detail == "" {
+		if h := w.Health(); h.Up || h.DownSince.IsZero() || h.Detail == "" {
 			t.Errorf("health = %+v, want down", h)
 		}
 		w.setFree(1 << 40)

@@ -96,6 +96,8 @@ type tree struct {
 	turn    chan struct{}             // held by the one writer, who alone may use what follows
 	head    Head                      // as the next transaction will write it
 	highest [message.Lanes]message.ID // that was inserted in each lane
+
+	downSince atomic.Pointer[time.Time] // see sink.Health.DownSince; nil while up
 }
 
 // openFiles checks the files and then opens Badger, which would silently drop what follows damage
@@ -220,7 +222,16 @@ func (t *tree) down() error { return &sink.Down{Err: errors.New(t.trouble(false)
 
 func (t *tree) Health() sink.Health {
 	detail := t.trouble(t.db.Load() != nil)
-	return sink.Health{Up: detail == "", Kind: "embedded", Detail: detail}
+	if detail == "" {
+		t.downSince.Store(nil)
+		return sink.Health{Up: true, Kind: "embedded"}
+	}
+	since := t.downSince.Load()
+	if since == nil {
+		since = new(time.Now())
+		t.downSince.Store(since)
+	}
+	return sink.Health{DownSince: *since, Kind: "embedded", Detail: detail}
 }
 
 // checkTables looks for damage in all tables that Badger has open. If one is damaged, the store has

@@ -41,7 +41,7 @@ func New(cfg Config) (*Store, error) {
 	db := &database{cfg: cfg, logger: cfg.Logger, kick: make(chan struct{}, 1)}
 	db.metrics = sink.NewQueries(cfg.Registerer, cfg.Logger, db.Pool)
 	db.tuning.Store(&cfg.Tuning)
-	db.health.Store(&sink.Health{Begins: true, Kind: "postgres", Detail: notReached})
+	db.health.Store(&sink.Health{Begins: true, DownSince: time.Now(), Kind: "postgres", Detail: notReached})
 	o := newOwner(db)
 	w := &watch{database: db, owner: o}
 	w.follower = &follower{owner: o}

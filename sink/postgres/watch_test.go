@@ -33,7 +33,7 @@ func TestHysteresis(t *testing.T) {
 			err = nil
 		}
 		s.watch.step(err)
-		if h := s.Health(); h.Up != step.up || h.Kind != "postgres" || h.Up != (h.Detail == "") {
+		if h := s.Health(); h.Up != step.up || h.Kind != "postgres" || h.Up != (h.Detail == "") || h.Up != h.DownSince.IsZero() {
 			t.Errorf("health after look %d = %+v, want up %v", i+1, h, step.up)
 		}
 	}

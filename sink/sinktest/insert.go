@@ -242,7 +242,7 @@ func (s *suite) testCanceled(t *testing.T) {
 
 // testHealth: a store that is up says so, and which kind it is.
 func (s *suite) testHealth(t *testing.T) {
-	if h := s.store.Health(); !h.Up || h.Kind == "" || h.Detail != "" {
+	if h := s.store.Health(); !h.Up || !h.DownSince.IsZero() || h.Kind == "" || h.Detail != "" {
 		t.Errorf("health = %+v, want up, a kind and no complaint", h)
 	}
 }
