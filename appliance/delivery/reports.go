@@ -105,7 +105,10 @@ func (h Reports) wish(ctx context.Context, w whatsapp.Wish) error {
 		}
 	}
 	var list []message.Suppression
-	reason := map[string]string{"stop": message.Unsubscribed}[w.Value] // else "resume"
+	reason := "" // for "resume"
+	if w.Value == "stop" {
+		reason = message.Unsubscribed
+	}
 	for account := range accounts {
 		listed, miss := h.cfg.Store.Suppressions(ctx, account, w.To, 1)
 		other := len(listed) > 0 && listed[0].Address == w.To && listed[0].Reason != message.Unsubscribed

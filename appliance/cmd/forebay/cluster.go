@@ -111,7 +111,10 @@ func memberTable(w io.Writer, answer any) {
 	row(w)
 	row(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "TO BE SENT")
 	for _, m := range s.Members {
-		reachable, lag := map[bool]string{true: "yes", false: "NO"}[m.Reachable], "-"
+		reachable, lag := "NO", "-"
+		if m.Reachable {
+			reachable = "yes"
+		}
 		if m.Lag != nil {
 			lag = strconv.FormatUint(*m.Lag, 10)
 		}

@@ -157,10 +157,12 @@ type operation struct {
 	check    func(given map[string]any, args []string) string // see usable
 	view     view
 	judge    func(answer any) error // decides by the answer whether the command has failed
+
+	confirmation string // printed before the arguments if the response has no body
 }
 
 func newOperation(cmd *cobra.Command, args []string, options ...option) *operation {
-	o := &operation{Command: cmd, given: map[string]any{}, view: facts}
+	o := &operation{Command: cmd, given: map[string]any{}, view: facts, confirmation: "done"}
 	for _, arg := range args {
 		o.Use += " " + arg
 		o.names = append(o.names, strings.ToLower(strings.Trim(arg, "[]")))
@@ -197,8 +199,7 @@ func (o *operation) send(a *app) func(context.Context, *admin.Client, []string) 
 			return err
 		}
 		if answer == nil { // deleted: ID
-			done := strings.TrimSuffix(o.Name(), "e") + "ed"
-			answer, _ = json.Marshal(map[string]string{done: strings.Join(args, " ")})
+			answer, _ = json.Marshal(map[string]string{o.confirmation: strings.Join(args, " ")})
 		}
 		err = a.print(answer, o.view)
 		if err == nil && o.judge != nil {

@@ -39,7 +39,7 @@ func options() map[string][]option {
 		"account show":          {account},
 		"account suspend":       {account, always("suspended", true)},
 		"account resume":        {account, always("suspended", false)},
-		"account delete":        {text("waiting")},
+		"account delete":        {text("waiting"), confirms("deleted")},
 		"account secret show":   {prints(line("secret"))},
 		"account secret rotate": {prints(line("secret"))},
 
@@ -49,7 +49,8 @@ func options() map[string][]option {
 		"key list":   {key},
 		"key revoke": {key},
 
-		"plan list": {plan},
+		"plan list":   {plan},
+		"plan delete": {confirms("deleted")},
 		"plan set": {plan,
 			text("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
 			text("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
@@ -57,6 +58,7 @@ func options() map[string][]option {
 
 		"token create": {prints(line("token")), text("role")},
 		"token list":   {prints(operatorTable)},
+		"token revoke": {confirms("revoked")},
 
 		"endpoint list": {endpoint},
 		"endpoint set": {endpoint, text("url", "description"),
@@ -87,6 +89,7 @@ func options() map[string][]option {
 			filter("account", "status", "channel", "to", "client-ref"), text("cursor"),
 			prints(columns("id", "accepted_at", "status", "channel", "priority", "account", "to",
 				"client_ref"))},
+		"message release": {confirms("released")},
 
 		"usage":  {prints(usageTable), flag("month", "month", month), text("deleted")},
 		"record": {prints(columns("time", "node", "actor", "remote", "what", "code"))},
@@ -96,6 +99,9 @@ func options() map[string][]option {
 }
 
 func prints(text view) option { return func(o *operation) { o.view = text } }
+
+// confirms sets the word, such as "deleted", that a command prints if the response has no body.
+func confirms(word string) option { return func(o *operation) { o.confirmation = word } }
 
 // always sends a member even if no flag says so.
 func always(name string, value any) option { return func(o *operation) { o.given[name] = value } }

@@ -19,7 +19,6 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	"go.yaml.in/yaml/v4"
 	"golang.org/x/sys/unix"
 )
 
@@ -59,7 +58,7 @@ func (a *app) printJSON(v any, options ...json.Options) error {
 
 // line prints a single member of the answer, for scripts that take it from there.
 func line(name string) view {
-	return func(w io.Writer, answer any) { row(w, members(treeOf(answer))[name].Value) }
+	return func(w io.Writer, answer any) { row(w, members(treeOf(answer))[name].text) }
 }
 
 func as[T any](answer any) (v T) {
@@ -68,19 +67,55 @@ func as[T any](answer any) (v T) {
 	return v
 }
 
-// treeOf returns an answer as --output json prints it. JSON is also YAML, whose nodes keep the
-// order of members. The answer came as JSON, so this can't fail.
-func treeOf(answer any) *yaml.Node {
-	text, _ := json.Marshal(answer, json.Deterministic(true))
-	var document yaml.Node
-	_ = yaml.Load([]byte(visible(string(text))), &document)
-	return document.Content[0]
+// jsonNode is a decoded JSON value. Unlike a map, it keeps the members of an object in order.
+type jsonNode struct {
+	kind     jsontext.Kind
+	name     string      // the member name, if the value is a member of an object
+	text     string      // a scalar's text; strings are unquoted
+	children []*jsonNode // an object's members or an array's elements
 }
 
-func members(n *yaml.Node) map[string]*yaml.Node {
-	all := map[string]*yaml.Node{}
-	for i := 1; n.Kind == yaml.MappingNode && i < len(n.Content); i += 2 {
-		all[n.Content[i-1].Value] = n.Content[i]
+// treeOf returns a response as --output json prints it, with invisible characters replaced. The
+// response arrived as JSON, so encoding and decoding it cannot fail.
+func treeOf(answer any) *jsonNode {
+	text, _ := json.Marshal(answer, json.Deterministic(true))
+	return decodeNode(jsontext.NewDecoder(strings.NewReader(visible(string(text))),
+		jsontext.AllowDuplicateNames(true))) // names may differ only in invisible characters
+}
+
+// decodeNode reads the next value from a decoder of valid JSON.
+func decodeNode(dec *jsontext.Decoder) *jsonNode {
+	token, _ := dec.ReadToken()
+	n := &jsonNode{kind: token.Kind()}
+	switch n.kind {
+	case jsontext.KindBeginObject:
+		for dec.PeekKind() == jsontext.KindString {
+			name := decodeNode(dec).text
+			member := decodeNode(dec)
+			member.name = name
+			n.children = append(n.children, member)
+		}
+	case jsontext.KindBeginArray:
+		for dec.PeekKind() != jsontext.KindEndArray && dec.PeekKind() != jsontext.KindInvalid {
+			n.children = append(n.children, decodeNode(dec))
+		}
+	default:
+		n.text = token.String()
+		return n
+	}
+	_, _ = dec.ReadToken() // the closing bracket
+	return n
+}
+
+func (n *jsonNode) isObject() bool { return n.kind == jsontext.KindBeginObject }
+func (n *jsonNode) isArray() bool  { return n.kind == jsontext.KindBeginArray }
+
+func members(n *jsonNode) map[string]*jsonNode {
+	all := map[string]*jsonNode{}
+	if n.isObject() {
+		for _, member := range n.children {
+			all[member.name] = member
+		}
 	}
 	return all
 }
@@ -89,13 +124,13 @@ func members(n *yaml.Node) map[string]*yaml.Node {
 func columns(names ...string) view {
 	return func(w io.Writer, answer any) {
 		tree := treeOf(answer)
-		list := []*yaml.Node{tree}
+		list := []*jsonNode{tree}
 		page := members(tree)
 		if data := page["data"]; data != nil {
 			tree = data
 		}
-		if tree.Kind == yaml.SequenceNode {
-			list = tree.Content
+		if tree.isArray() {
+			list = tree.children
 		}
 		table(w, list, names)
 		if cursor := page["next_cursor"]; cursor != nil {
@@ -109,7 +144,7 @@ func columns(names ...string) view {
 	}
 }
 
-func table(w io.Writer, list []*yaml.Node, names []string) {
+func table(w io.Writer, list []*jsonNode, names []string) {
 	cells := make([]any, len(names))
 	for i, name := range names {
 		cells[i] = strings.ToUpper(words(name))
@@ -126,39 +161,37 @@ func table(w io.Writer, list []*yaml.Node, names []string) {
 
 // facts prints one thing: a line for each member, and a table for each list of things in it.
 func facts(w io.Writer, answer any) {
-	tree := treeOf(answer).Content
-	var lists []int
-	for i := 1; i < len(tree); i += 2 {
-		name, value := tree[i-1].Value, tree[i]
+	var lists []*jsonNode
+	for _, member := range treeOf(answer).children {
 		switch {
-		case value.Kind == yaml.SequenceNode && len(value.Content) > 0 && value.Content[0].Kind == yaml.MappingNode:
-			lists = append(lists, i)
-		case value.Kind == yaml.MappingNode:
-			for n := 1; n < len(value.Content); n += 2 {
-				fact(w, words(name+" "+value.Content[n-1].Value), value.Content[n])
+		case member.isArray() && len(member.children) > 0 && member.children[0].isObject():
+			lists = append(lists, member)
+		case member.isObject():
+			for _, nested := range member.children {
+				fact(w, words(member.name+" "+nested.name), nested)
 			}
 		default:
-			fact(w, words(name), value)
+			fact(w, words(member.name), member)
 		}
 	}
-	for _, i := range lists {
+	for _, list := range lists {
 		var names []string
-		for _, item := range tree[i].Content { // some may have members that others lack
-			for n := 0; n < len(item.Content); n += 2 {
-				if name := item.Content[n].Value; name != "answer" && !slices.Contains(names, name) {
-					names = append(names, name)
+		for _, item := range list.children { // some may have members that others lack
+			for _, member := range item.children {
+				if member.name != "answer" && !slices.Contains(names, member.name) {
+					names = append(names, member.name)
 				}
 			}
 		}
 		row(w, "")
-		row(w, words(tree[i-1].Value)+":")
-		table(w, tree[i].Content, names)
-		answers(w, tree[i].Content)
+		row(w, words(list.name)+":")
+		table(w, list.children, names)
+		answers(w, list.children)
 	}
 }
 
 // answers prints what services answered to the attempts in a list. These texts may have many lines.
-func answers(w io.Writer, attempts []*yaml.Node) {
+func answers(w io.Writer, attempts []*jsonNode) {
 	for _, attempt := range attempts {
 		a := members(attempt)
 		if a["answer"] == nil {
@@ -166,15 +199,15 @@ func answers(w io.Writer, attempts []*yaml.Node) {
 		}
 		row(w, "")
 		row(w, "answer to attempt "+cell(a["n"])+":")
-		for line := range strings.Lines(a["answer"].Value) {
+		for line := range strings.Lines(a["answer"].text) {
 			row(w, "  "+strings.TrimRight(line, "\n"))
 		}
 	}
 }
 
-func fact(w io.Writer, name string, value *yaml.Node) {
+func fact(w io.Writer, name string, value *jsonNode) {
 	text := cell(value)
-	if at, err := time.Parse(time.RFC3339Nano, value.Value); err == nil {
+	if at, err := time.Parse(time.RFC3339Nano, value.text); err == nil {
 		text += " (" + humanize.Time(at) + ")"
 	}
 	if text != "-" {
@@ -185,33 +218,36 @@ func fact(w io.Writer, name string, value *yaml.Node) {
 func words(name string) string { return strings.ReplaceAll(name, "_", " ") }
 
 // cell returns a value as text for a table. A thing in a list is represented by its first member.
-func cell(n *yaml.Node) string {
-	if n == nil || n.Tag == "!!null" {
+func cell(n *jsonNode) string {
+	if n == nil {
 		return "-"
 	}
 	var parts []string
-	switch n.Kind {
-	case yaml.SequenceNode:
-		for _, item := range n.Content {
-			if item.Kind == yaml.MappingNode && len(item.Content) > 0 {
-				item = item.Content[1]
+	switch n.kind {
+	case jsontext.KindNull:
+		return "-"
+	case jsontext.KindTrue:
+		return "yes"
+	case jsontext.KindFalse:
+		return "no"
+	case jsontext.KindBeginArray:
+		for _, item := range n.children {
+			if item.isObject() && len(item.children) > 0 {
+				item = item.children[0]
 			}
 			parts = append(parts, cell(item))
 		}
 		return cmp.Or(strings.Join(parts, ", "), "-")
-	case yaml.MappingNode:
-		for i := 1; i < len(n.Content); i += 2 {
-			parts = append(parts, cell(n.Content[i]))
+	case jsontext.KindBeginObject:
+		for _, member := range n.children {
+			parts = append(parts, cell(member))
 		}
 		return cmp.Or(strings.Join(parts, " "), "-")
 	}
-	if at, err := time.Parse(time.RFC3339Nano, n.Value); err == nil {
+	if at, err := time.Parse(time.RFC3339Nano, n.text); err == nil {
 		return local(at)
 	}
-	if n.Tag == "!!bool" {
-		return map[string]string{"true": "yes", "false": "no"}[n.Value]
-	}
-	return cmp.Or(n.Value, "-")
+	return cmp.Or(n.text, "-")
 }
 
 // row writes cells for a tabwriter. Values may come from clients, so characters that could break

@@ -275,8 +275,12 @@ func statusTable(w io.Writer, s monitor.Status) {
 	for p := range message.Priority(message.Lanes) {
 		lanes = append(lanes, fmt.Sprintf("%s %d", p, s.Log.Backlog[p.String()]))
 	}
+	replicaWarning := ""
+	if s.Log.Alone {
+		replicaWarning = "; NO SECOND COPY"
+	}
 	say("log", "%s; oldest %s; %s on disk; append in %s%s", strings.Join(lanes, ", "), seconds(s.Log.OldestAgeSeconds),
-		humanize.IBytes(s.Log.DiskBytes), quantiles(s.Log.AppendLatency), map[bool]string{true: "; NO SECOND COPY"}[s.Log.Alone])
+		humanize.IBytes(s.Log.DiskBytes), quantiles(s.Log.AppendLatency), replicaWarning)
 	if u := s.Log.Uses; u != (wal.Uses{}) {
 		size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 		say("", "on disk: %s wait for the store, %s kept after it, %s copies of other nodes, "+
