@@ -28,37 +28,3 @@
 // token. On loopback, that is so for requests that may not come from somebody at this machine (see
 // atMachine). Each change is logged with its author.
 package admin
-
-// Readiness is the answer to GET /readyz. Only if it is unready, the status is 503.
-type Readiness struct {
-	Status string           `json:"status"`          // ready, degraded or unready
-	Reason string           `json:"reason,omitzero"` // for operators
-	Checks map[string]Check `json:"checks"`
-}
-
-// Check is one part of Readiness. Detail is for operators.
-type Check struct {
-	Status string `json:"status,omitzero"` // ok, degraded, failed
-	Detail string `json:"detail,omitzero"`
-	// Breakers are by name. That of webhook has the worst state of all hosts.
-	Breakers map[string]BreakerCheck `json:",embed"`
-}
-
-type BreakerCheck struct {
-	State string `json:"state"` // closed, half-open, open
-}
-
-// WithoutDetail leaves out the texts for operators.
-func (r Readiness) WithoutDetail() Readiness {
-	checks := make(map[string]Check, len(r.Checks))
-	for name, c := range r.Checks {
-		checks[name] = Check{Status: c.Status, Breakers: c.Breakers}
-	}
-	return Readiness{Status: r.Status, Checks: checks}
-}
-
-const (
-	Ready    = "ready"
-	Degraded = "degraded"
-	Unready  = "unready"
-)

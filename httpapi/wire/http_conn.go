@@ -7,6 +7,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"net/http"
 	"net/netip"
 	"os"
 	"strconv"
@@ -335,5 +336,21 @@ func BeginAnswer(ctx context.Context) {
 func EndAfterAnswer(ctx context.Context) {
 	if g := guardOf(ctx); g != nil {
 		g.state.CompareAndSwap(guardOpen, guardEnding)
+	}
+}
+
+// track follows what net/http does with a connection, for http.Server.ConnState.
+func track(c net.Conn, state http.ConnState) {
+	g := c.(*guard)
+	switch state {
+	case http.StateNew:
+		g.idle.begin()
+		if len(g.early) > 0 {
+			g.idle.stir()
+		}
+	case http.StateActive:
+		g.begun++
+	case http.StateIdle:
+		g.answered()
 	}
 }

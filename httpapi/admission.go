@@ -4,12 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
-	"math"
 	"net/http"
 	"slices"
-	"strconv"
-	"sync"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -243,70 +239,6 @@ func refused(err error) bool {
 	return err != nil && slices.ContainsFunc(notTaken, is)
 }
 
-// The names are written as in the draft, which is not net/http's canonical form.
-const (
-	headerRateLimit       = "RateLimit"
-	headerRateLimitPolicy = "RateLimit-Policy"
-)
-
-// quota tells the client what its plan allows and what is left, if it has limits.
-func (x *exchange) quota(pass Pass) {
-	if pass != nil {
-		x.limits(&x.who.Plan, pass.Quota())
-	}
-}
-
-// limits sets the header fields of draft-ietf-httpapi-ratelimit-headers.
-func (x *exchange) limits(plan *account.Plan, q limiter.Quota) {
-	perMinute := int64(plan.RequestsPerMinute)
-	text := make([]byte, 0, 320) // both fields fit, so it stays on the stack
-	text = appendLimit(text, problem.PolicyMinute, ";q=", perMinute, ";w=", q.Window)
-	text = append(text, ',')
-	text = appendLimit(text, problem.PolicyBurst, ";q=", int64(plan.Burst), ";w=", q.Refill)
-	text = append(text, `,"`+problem.PolicyConcurrent+`";q=`...)
-	text = strconv.AppendInt(text, int64(plan.Concurrent), 10)
-	text = append(text, `;qu="concurrent-requests"`...)
-	for _, p := range q.Periods {
-		text = appendLimit(append(text, ','), p.Name, ";q=", p.Limit, ";w=", p.Length)
-		if p.Reason == limiter.Bytes {
-			text = append(text, `;qu="content-bytes"`...)
-		}
-	}
-	policy := len(text)
-
-	// RateLimit has only the limit of which the smallest share is left.
-	name, left, reset := problem.PolicyMinute, q.Rate, q.Reset
-	share := float64(left) / float64(plan.RequestsPerMinute)
-	if s := float64(q.Burst) / float64(plan.Burst); s < share {
-		name, left, reset = problem.PolicyBurst, q.Burst, q.Refill/time.Duration(plan.Burst)
-		share = s
-	}
-	for _, p := range q.Periods {
-		if s := float64(p.Left) / float64(p.Limit); s < share {
-			name, left, reset = p.Name, p.Left, time.Until(p.Ends)
-			share = s
-		}
-	}
-	if s := float64(q.Concurrent) / float64(plan.Concurrent); s < share {
-		name, left, reset = problem.PolicyConcurrent, q.Concurrent, time.Second
-	}
-	both := string(appendLimit(text, name, ";r=", left, ";t=", reset))
-	x.set(headerRateLimitPolicy, both[:policy])
-	x.set(headerRateLimit, both[policy:])
-}
-
-// appendLimit appends one limit: its name, a number of messages, and a time.
-func appendLimit(text []byte, name, count string, n int64, in string, d time.Duration) []byte {
-	text = append(text, '"')
-	text = append(text, name...)
-	text = append(text, '"')
-	text = strconv.AppendInt(append(text, count...), n, 10)
-	return strconv.AppendInt(append(text, in...), wholeSeconds(d), 10)
-}
-
-// wholeSeconds rounds up, to one at least.
-func wholeSeconds(d time.Duration) int64 { return max(1, int64((d+time.Second-1)/time.Second)) }
-
 const (
 	// readsPerMessage is how many questions an account may ask for each message that it may send:
 	// clients look a message up until it has arrived.
@@ -321,43 +253,6 @@ const (
 	// are read more slowly.
 	refusedLines = 50_000
 )
-
-// rates limits on this node how much an account does in any window of time.
-type rates struct {
-	mu sync.Mutex // guards what follows
-	// buckets has a token bucket for each account. A missing bucket is the same as a full one.
-	buckets map[string]*rate.Limiter
-	swept   time.Time
-}
-
-const atOnce = 10 // a tenth of a limit may be used at once; the rest is spread over the window
-
-// take counts n more uses, of which a window may have no more than limit, and returns how many are
-// left to be used at once. If there were too many, wait is how long it takes until there is room;
-// they count only if the caller waits for that.
-func (r *rates) take(
-	account string, n, limit int, window time.Duration, waits bool,
-) (left int64, wait time.Duration) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	now := time.Now()
-	if now.Sub(r.swept) > window {
-		r.swept = now
-		maps.DeleteFunc(r.buckets, func(_ string, bucket *rate.Limiter) bool {
-			return bucket.TokensAt(now) >= float64(bucket.Burst())
-		})
-	}
-	bucket := r.bucketLocked(account, limit, window, now)
-	if waits {
-		for ; n > 0; n -= bucket.Burst() { // a single reservation cannot exceed the burst
-			wait = bucket.ReserveN(now, min(n, bucket.Burst())).DelayFrom(now)
-		}
-	} else if !bucket.AllowN(now, n) {
-		seconds := (float64(n) - bucket.TokensAt(now)) / float64(bucket.Limit())
-		return 0, time.Duration(math.Round(seconds * float64(time.Second)))
-	}
-	return int64(max(0, bucket.TokensAt(now))), wait
-}
 
 // bucketLocked returns the account's token bucket. Its burst and what it refills during one window
 // add up to limit. If the limit has changed, the same fraction of the burst stays used.

@@ -17,6 +17,21 @@ import (
 	"forebay/wal/message"
 )
 
+// Feeds have the latest events of all accounts that have readers. Each reader remembers its
+// position among them, so publishing waits for nobody. A reader that falls behind is disconnected,
+// and can come back with Last-Event-ID.
+type Feeds struct {
+	admission *admission
+	epoch     string         // of this process: event numbers of an earlier one mean nothing here
+	places    fairshare.Pool // for readers
+
+	mu       sync.Mutex // guards what follows; nothing is encoded or written under it
+	events   []feedEvent
+	last     uint64 // number of the newest event; the numbers have no gaps
+	bytes    int    // of all events
+	accounts map[string]*accountFeed
+}
+
 // Limits for the feeds of one node. Feeds may lose events; callbacks do not.
 const (
 	mostFeeds      = 1024            // at a time; they are shared by account
@@ -27,36 +42,50 @@ const (
 	feedWriteBytes = 64 << 10        // of events that are written at once, approximately
 )
 
-// Event is what feeds and callbacks send: that the status of a message has changed, or one of the
-// events below.
-type Event struct {
-	Type      string            `json:"type"`
-	Timestamp message.Timestamp `json:"timestamp"`
-	Account   string            `json:"account"` // accounts may share the address of callbacks
-	Data      any               `json:"data"`    // a View or an Endpoint
+type feedEvent struct {
+	account string
+	text    []byte // as it is sent
 }
 
-func NewEvent(kind, account string, at time.Time, data any) Event {
-	name := message.AccountID(account).Name().String()
-	return Event{Type: kind, Timestamp: message.Timestamp{Time: at}, Account: name, Data: data}
+// accountFeed belongs to an account that has readers, or had some lately.
+type accountFeed struct {
+	readers   int
+	until     time.Time     // how long events are kept after the last reader has left
+	forgotten uint64        // number of the account's last event that is no longer kept
+	more      chan struct{} // is closed with the next event
 }
 
-// The types of events that are not about a message.
-const (
-	EndpointFailing  = "endpoint.failing"  // if this goes on, the webhook endpoint is switched off
-	EndpointDisabled = "endpoint.disabled" // it was switched off: messages to it fail at once
-	QuotaReached     = "quota.reached"     // the account has used 80 or 100 % of a quota
-)
+func (a *accountFeed) wanted(now time.Time) bool { return a.readers > 0 || now.Before(a.until) }
 
-// EventOf returns the event that a message has changed to its present status. It leaves out what
-// services answered.
-func EventOf(r *message.Record, at time.Time) Event {
-	v := ViewOf(r)
-	for i := range v.Attempts {
-		v.Attempts[i].Answer = ""
+// feedReader belongs to the request that reads.
+type feedReader struct {
+	account string
+	feed    *accountFeed
+	at      uint64 // number of the last event that it has read or skipped
+}
+
+// ready tells readers that there is more at once.
+var ready = func() <-chan struct{} {
+	c := make(chan struct{})
+	close(c)
+	return c
+}()
+
+func newFeeds(who *admission) *Feeds {
+	f := &Feeds{
+		admission: who,
+		epoch:     strconv.FormatUint(rand.Uint64(), 36),
+		accounts:  make(map[string]*accountFeed),
 	}
-	return NewEvent("message."+r.Status.String(), r.Account, at, v)
+	f.places.SetSize(mostFeeds)
+	return f
 }
+
+// eventGap tells a reader that it has missed events.
+const eventGap = "event: gap\n" +
+	`data: {"detail":"some events are no longer in memory; list the messages instead"}` + "\n\n"
+
+const typeEvents = "text/event-stream"
 
 // Publish sends the new status of messages to the feeds of their accounts. It never waits for a
 // reader. There are no events about callbacks and deliveries, as the account has not sent them, nor
@@ -70,12 +99,6 @@ func (f *Feeds) Publish(records []message.Record) {
 		}
 	}
 }
-
-// eventGap tells a reader that it has missed events.
-const eventGap = "event: gap\n" +
-	`data: {"detail":"some events are no longer in memory; list the messages instead"}` + "\n\n"
-
-const typeEvents = "text/event-stream"
 
 // serve answers GET /v1/events until the client leaves or falls behind, or the appliance drains.
 func (f *Feeds) serve(x *exchange) error {
@@ -141,71 +164,6 @@ func (f *Feeds) feed(x *exchange, reader *feedReader, text []byte) {
 			return
 		}
 	}
-}
-
-func writeEvents(x *exchange, control *http.ResponseController, text []byte) error {
-	if len(text) == 0 {
-		return nil
-	}
-	_ = control.SetWriteDeadline(time.Now().Add(writeMargin)) // if this fails, the write does, too
-	if _, err := x.w.Write(text); err != nil {
-		return err
-	}
-	return control.Flush()
-}
-
-// Feeds have the latest events of all accounts that have readers. Each reader remembers its
-// position among them, so publishing waits for nobody. A reader that falls behind is disconnected,
-// and can come back with Last-Event-ID.
-type Feeds struct {
-	admission *admission
-	epoch     string         // of this process: event numbers of an earlier one mean nothing here
-	places    fairshare.Pool // for readers
-
-	mu       sync.Mutex // guards what follows; nothing is encoded or written under it
-	events   []feedEvent
-	last     uint64 // number of the newest event; the numbers have no gaps
-	bytes    int    // of all events
-	accounts map[string]*accountFeed
-}
-
-type feedEvent struct {
-	account string
-	text    []byte // as it is sent
-}
-
-// accountFeed belongs to an account that has readers, or had some lately.
-type accountFeed struct {
-	readers   int
-	until     time.Time     // how long events are kept after the last reader has left
-	forgotten uint64        // number of the account's last event that is no longer kept
-	more      chan struct{} // is closed with the next event
-}
-
-func (a *accountFeed) wanted(now time.Time) bool { return a.readers > 0 || now.Before(a.until) }
-
-// feedReader belongs to the request that reads.
-type feedReader struct {
-	account string
-	feed    *accountFeed
-	at      uint64 // number of the last event that it has read or skipped
-}
-
-// ready tells readers that there is more at once.
-var ready = func() <-chan struct{} {
-	c := make(chan struct{})
-	close(c)
-	return c
-}()
-
-func newFeeds(who *admission) *Feeds {
-	f := &Feeds{
-		admission: who,
-		epoch:     strconv.FormatUint(rand.Uint64(), 36),
-		accounts:  make(map[string]*accountFeed),
-	}
-	f.places.SetSize(mostFeeds)
-	return f
 }
 
 // beforeLocked returns the number before the oldest event's.
@@ -309,4 +267,15 @@ func (f *Feeds) leave(r *feedReader) {
 	defer f.mu.Unlock()
 	r.feed.readers--
 	r.feed.until = time.Now().Add(feedMemory)
+}
+
+func writeEvents(x *exchange, control *http.ResponseController, text []byte) error {
+	if len(text) == 0 {
+		return nil
+	}
+	_ = control.SetWriteDeadline(time.Now().Add(writeMargin)) // if this fails, the write does, too
+	if _, err := x.w.Write(text); err != nil {
+		return err
+	}
+	return control.Flush()
 }
