@@ -61,9 +61,6 @@ type kind struct {
 	advice string // is shown at /problems/CODE; only the codes of the public API have one
 }
 
-//go:embed problems.txt
-var problems string
-
 // kinds has the sections of problems.txt. It is never changed.
 var kinds = func() (all []kind) {
 	for section := range strings.SplitSeq(strings.TrimSpace(problems), "\n\n") {

@@ -155,3 +155,6 @@ func (p *Problem) AppendJSON(dst []byte, instance string) []byte {
 	}, jsontext.AllowInvalidUTF8(true)) // a client may have sent it; it is replaced
 	return append(dst, text...)
 }
+
+//go:embed problems.txt
+var problems string
