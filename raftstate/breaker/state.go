@@ -6,45 +6,7 @@ import (
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/go-json-experiment/json"
 )
-
-// Settings are the same for the gates of all services in a group. The tags are for package config.
-//
-// A gate closes after Threshold failures in a row. A call that takes longer than Timeout has
-// failed. The first try comes after Recovery. While a new critical message is waiting, the cluster
-// also probes the service once in each CriticalProbeInterval; 0 turns these early probes off.
-type Settings struct {
-	Threshold int           `yaml:"failure_threshold" default:"5" range:"1 1000" change:"cluster"`
-	Timeout   time.Duration `yaml:"timeout" default:"30s" range:"100ms 10m" change:"cluster"`
-	Recovery  time.Duration `yaml:"recovery_time" default:"60s" range:"100ms 24h" change:"cluster"`
-
-	CriticalProbeInterval time.Duration `yaml:"critical_probe_interval" default:"5s" range:"0s 24h" change:"cluster"`
-}
-
-func DefaultSettings() Settings {
-	return Settings{
-		Threshold:             5,
-		Timeout:               30 * time.Second,
-		Recovery:              time.Minute,
-		CriticalProbeInterval: 5 * time.Second,
-	}
-}
-
-// MarshalJSON writes four numbers. Times are in nanoseconds.
-func (s Settings) MarshalJSON() ([]byte, error) {
-	return json.Marshal([4]int64{
-		int64(s.Threshold), int64(s.Timeout), int64(s.Recovery), int64(s.CriticalProbeInterval),
-	})
-}
-
-func (s *Settings) UnmarshalJSON(text []byte) error {
-	var n [4]int64
-	err := json.Unmarshal(text, &n)
-	*s = Settings{int(n[0]), time.Duration(n[1]), time.Duration(n[2]), time.Duration(n[3])}
-	return err
-}
 
 const (
 	mostClosed = 4096 // gates of which the group knows that they are closed; with more, nodes go by themselves
@@ -57,7 +19,7 @@ const (
 // use.
 type State struct {
 	Forced map[string]Force   `json:"forced"` // the last order of an operator, by service
-	Closed map[string]Closure `json:"open"` // by service
+	Closed map[string]Closure `json:"open"`   // by service
 }
 
 func NewState() *State { return &State{Forced: map[string]Force{}, Closed: map[string]Closure{}} }
@@ -70,13 +32,13 @@ func (s *State) Clone() *State {
 // Closure is a gate that at least one node found closed. Times are by the clocks of the nodes, and
 // for people only.
 type Closure struct {
-	On     []uint16  `json:"nodes"`              // these nodes, ascending
-	Tried  uint16    `json:"last_prober"`           // the node that tried last; those after it are next
-	Since  time.Time `json:"since"`           // when the first node found it closed
-	At     time.Time `json:"at"`              // when the last one tried
-	Wait   int64     `json:"wait_ms"`            // how long the next try has to wait after that, in ms
-	Tries  int       `json:"failures"`           // how many have failed
-	Why    string    `json:"reason"`             // the reason of the last failure
+	On     []uint16  `json:"nodes"`          // these nodes, ascending
+	Tried  uint16    `json:"last_prober"`    // the node that tried last; those after it are next
+	Since  time.Time `json:"since"`          // when the first node found it closed
+	At     time.Time `json:"at"`             // when the last one tried
+	Wait   int64     `json:"wait_ms"`        // how long the next try has to wait after that, in ms
+	Tries  int       `json:"failures"`       // how many have failed
+	Why    string    `json:"reason"`         // the reason of the last failure
 	Barred bool      `json:"fatal,omitzero"` // the service doesn't let us in
 
 	// Version counts the reports about this breaker since it opened, from 1. Prober is the node
