@@ -42,7 +42,7 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 		}
 	}
 
-	wantChannels(t, "breaker.Names", strings.Join(breaker.Names, " "), message.Channel.HasSection)
+	wantChannels(t, "breaker.Names", strings.Join(breaker.BuiltinNames, " "), message.Channel.HasSection)
 	var sections []string
 	for f := range reflect.TypeFor[config.Channels]().Fields() {
 		sections = append(sections, f.Tag.Get("yaml"))

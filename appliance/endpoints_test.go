@@ -25,7 +25,7 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
-			c.CircuitBreaker.Threshold = 1000 // a host behind an open breaker fails no more
+			c.CircuitBreaker.FailureThreshold = 1000 // a host behind an open breaker fails no more
 		})
 		told := appliancetest.NewHookReceiver(t)
 		address := told.URL + "/account"

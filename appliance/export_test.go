@@ -146,9 +146,9 @@ func (a *Appliance) limitFigures(f figures) {
 	f.add("rate_limiting.enabled", a.limits.Enabled.Load())
 	f.add("rate_limiting.without_quorum", map[bool]string{true: "reject", false: "share"}[a.limits.Refuse.Load()])
 	b := agreed.CircuitBreaker
-	f.add("circuit_breaker.failure_threshold", b.Threshold)
+	f.add("circuit_breaker.failure_threshold", b.FailureThreshold)
 	f.add("circuit_breaker.timeout", b.Timeout, a.delivery.Settings().AttemptTimeout)
-	f.add("circuit_breaker.recovery_time", b.Recovery)
+	f.add("circuit_breaker.recovery_time", b.RecoveryTime)
 	f.add("circuit_breaker.critical_probe_interval", b.CriticalProbeInterval)
 }
 

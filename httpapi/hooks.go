@@ -57,7 +57,7 @@ func (a *API) receiveReport(x *exchange, channel message.Channel) error {
 		return p
 	}
 	from, _ := a.inForce.Load().address(x.r)
-	buf, p := a.others.Read(x.r, fairshare.Site(from).String())
+	buf, p := a.others.Read(x.r, fairshare.SiteAddr(from).String())
 	if p != nil {
 		return p
 	}

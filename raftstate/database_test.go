@@ -26,7 +26,7 @@ func TestAllNodesFollowOneDatabase(t *testing.T) {
 			known := first.State()
 			return known.Follows(db.Copy)
 		})
-		applied := c.nodes[c.leader()].Status().Applied
+		applied := c.nodes[c.leader()].Status().AppliedIndex
 		unmarked := db
 		unmarked.Mark = 0
 		if _, err := second.Use(t.Context(), unmarked); !errors.Is(err, fence.MarkMissing) {
@@ -38,7 +38,7 @@ func TestAllNodesFollowOneDatabase(t *testing.T) {
 				t.Errorf("another copy: error %v, want a refusal", err)
 			}
 		}
-		if now := c.nodes[c.leader()].Status().Applied; now != applied {
+		if now := c.nodes[c.leader()].Status().AppliedIndex; now != applied {
 			t.Errorf("refusals have added %d entries to the log", now-applied)
 		}
 		other.Told = true

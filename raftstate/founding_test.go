@@ -129,7 +129,7 @@ func (c *cluster) wantWaiting(t *testing.T, what string, nodes ...uint16) {
 	t.Helper()
 	for _, n := range nodes {
 		w := c.nodes[n]
-		eventually(t, fmt.Sprintf("node %d says: %s", n, what), func() bool { return strings.Contains(w.Status().Waits, what) })
+		eventually(t, fmt.Sprintf("node %d says: %s", n, what), func() bool { return strings.Contains(w.Status().WaitingFor, what) })
 		if _, err := w.Authenticate("x", noName); !errors.Is(err, ErrNotReady) || w.Leader() != 0 {
 			t.Errorf("node %d: got %v and leader %d, want ErrNotReady and none", n, err, w.Leader())
 		}

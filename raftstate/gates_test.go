@@ -19,7 +19,7 @@ func TestBreakersAtAStart(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				dir := t.TempDir()
 				w := open(t, dir).wait(t)
-				force := func(positions ...breaker.Position) {
+				force := func(positions ...breaker.Mode) {
 					for _, to := range positions {
 						if err := w.ForceBreaker(t.Context(), "email", to, "test"); err != nil {
 							t.Fatalf("force it %s: %v", to, err)
@@ -45,7 +45,7 @@ func TestBreakersAtAStart(t *testing.T) {
 					// Replaying the log takes no virtual time, so check many times before the clock advances.
 					for range 1000 {
 						ready := again.ready.Load()
-						if phase := again.Gates.Status("email").State; phase != breaker.BreakerOpen {
+						if phase := again.Gates.Status("email").State; phase != breaker.StateOpen {
 							t.Fatalf("ready: %v, and the breaker is %v, want it open", ready, phase)
 						}
 						if ready {
@@ -68,7 +68,7 @@ func TestBreakersThatChangedMeanwhile(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		away := c.follower()
 		leader := c.nodes[c.leader()]
-		force := func(service string, to breaker.Position) {
+		force := func(service string, to breaker.Mode) {
 			t.Helper()
 			if err := leader.ForceBreaker(t.Context(), service, to, "test"); err != nil {
 				t.Fatalf("force %s %s: %v", service, to, err)
@@ -127,18 +127,18 @@ func TestGatesOverARestart(t *testing.T) {
 		}
 		began := time.Now()
 		for range 5 {
-			call, ok := c.nodes[2].Gates.Enter("email")
+			call, ok := c.nodes[2].Gates.Allow("email")
 			if !ok {
 				t.Fatal("no call may begin")
 			}
-			call.End(breaker.Failure, "connection refused")
+			call.Done(breaker.Failure, "connection refused")
 		}
 		know := func(when string) {
 			t.Helper()
 			for _, w := range c.nodes {
 				eventually(t, when, func() bool {
 					s := w.Gates.Status("email")
-					return s.Reason == "connection refused" && slices.Equal(s.OpenOn, []uint16{2})
+					return s.Reason == "connection refused" && slices.Equal(s.OpenOnNodes, []uint16{2})
 				})
 			}
 		}
@@ -150,7 +150,7 @@ func TestGatesOverARestart(t *testing.T) {
 			c.stop(n + 1)
 		}
 		back := c.start(2)
-		if s := back.Gates.Status("email"); s.State != breaker.BreakerOpen {
+		if s := back.Gates.Status("email"); s.State != breaker.StateOpen {
 			t.Errorf("node 2 has forgotten it: %+v", s)
 		}
 		c.startAll(1, 3)

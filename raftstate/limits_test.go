@@ -58,10 +58,10 @@ func TestALeaseIsCarriedOutOnce(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			applied := w.Status().Applied
+			applied := w.Status().AppliedIndex
 			again, err := w.Limits.Exchange(t.Context(), &q)
-			if diff := gocmp.Diff(first, again); err != nil || diff != "" || w.Status().Applied != applied {
-				t.Errorf("sequence %d again: %v, at %d after %d commands (-first +again):\n%s", q.Seq, err, w.Status().Applied,
+			if diff := gocmp.Diff(first, again); err != nil || diff != "" || w.Status().AppliedIndex != applied {
+				t.Errorf("sequence %d again: %v, at %d after %d commands (-first +again):\n%s", q.Seq, err, w.Status().AppliedIndex,
 					applied, diff)
 			}
 		}

@@ -80,7 +80,7 @@ func TestMembersComeAndGo(t *testing.T) {
 				}
 			}
 			_, err := c.nodes[gone].Authenticate(texts[0], noName)
-			return errors.Is(err, ErrNotReady) && c.nodes[gone].Status().Expelled
+			return errors.Is(err, ErrNotReady) && c.nodes[gone].Status().NotMember
 		})
 		c.stop(gone)
 		for n, w := range c.nodes {
@@ -241,7 +241,7 @@ func TestAGroupDoesNotGrowByItsConfiguration(t *testing.T) {
 		c.dirs[1] = dir
 		first, second := c.start(1).wait(t), c.start(2)
 		eventually(t, "node 2 says how it gets in", func() bool {
-			return strings.Contains(second.Status().Waits, "`forebay cluster add 2 "+c.peers[2]+"`")
+			return strings.Contains(second.Status().WaitingFor, "`forebay cluster add 2 "+c.peers[2]+"`")
 		})
 		if err := first.AddMember(t.Context(), 2, c.peers[2]); err != nil {
 			t.Fatalf("add: %v", err)

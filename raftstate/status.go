@@ -14,28 +14,28 @@ import (
 func (g *Group) Status() roster.Status {
 	certificate, authority := g.Net.CertificatesEnd()
 	if !g.replica.started.Load() {
-		s := roster.Status{Role: "empty", CertificateEnds: certificate, AuthorityEnds: authority}
+		s := roster.Status{Role: "empty", CertExpiresAt: certificate, CAExpiresAt: authority}
 		if waits := g.founding.waits.Load(); waits != nil {
-			s.Waits = *waits
+			s.WaitingFor = *waits
 		}
 		return s
 	}
 	r := g.replica.raft
 	s := roster.Status{
-		Ready:           g.ready.Load(),
-		Role:            strings.ToLower(r.State().String()),
-		Term:            r.CurrentTerm(),
-		Leader:          g.replica.Leader(),
-		Applied:         r.AppliedIndex(),
-		Members:         g.Members.All(),
-		Expelled:        g.readiness.expelled.Load(),
-		CertificateEnds: certificate,
-		AuthorityEnds:   authority,
+		Ready:         g.ready.Load(),
+		Role:          strings.ToLower(r.State().String()),
+		Term:          r.CurrentTerm(),
+		Leader:        g.replica.Leader(),
+		AppliedIndex:  r.AppliedIndex(),
+		Members:       g.Members.All(),
+		NotMember:     g.readiness.expelled.Load(),
+		CertExpiresAt: certificate,
+		CAExpiresAt:   authority,
 	}
 	if s.Leader == 0 && !g.peers.newer() {
-		s.Waits = g.peers.missing(g.peers.others())
+		s.WaitingFor = g.peers.missing(g.peers.others())
 	} else if s.Leader == 0 || g.WithoutQuorum() {
-		s.Waits = g.readiness.unready()
+		s.WaitingFor = g.readiness.unready()
 	}
 	return s
 }

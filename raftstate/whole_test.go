@@ -55,15 +55,15 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 		s := settings("basic", "premium")
 		s.RateLimiting.Window = account.Span(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).Draw(t, "window"))
 		s.RateLimiting.Distributed = rapid.Bool().Draw(t, "distributed")
-		s.CircuitBreaker = breaker.Settings{Threshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
-			Recovery: time.Second}
+		s.CircuitBreaker = breaker.Settings{FailureThreshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
+			RecoveryTime: time.Second}
 		kind, cmd = "settings", configure{Settings: s}
 	case "breaker_report":
-		kind, cmd = "breaker_report", breaker.Report{Node: node, News: []breaker.News{{Service: "email",
-			Closed: rapid.Bool().Draw(t, "closed")}}}
+		kind, cmd = "breaker_report", breaker.Report{Node: node, Updates: []breaker.Update{{Service: "email",
+			Open: rapid.Bool().Draw(t, "closed")}}}
 	case "force":
-		kind, cmd = "breaker_force", breaker.Force{Service: "email", Who: "olga",
-			To: rapid.SampledFrom([]breaker.Position{breaker.ForcedOpen, breaker.Auto, breaker.Auto}).Draw(t, "to")}
+		kind, cmd = "breaker_force", breaker.Override{Service: "email", Operator: "olga",
+			Mode: rapid.SampledFrom([]breaker.Mode{breaker.ForcedOpen, breaker.Auto, breaker.Auto}).Draw(t, "to")}
 	}
 	return kind, jsonOf(t, cmd)
 }
@@ -196,9 +196,9 @@ func count(seen map[string]int, answer any, m *fsm) {
 			}
 		}
 	}
-	if m.Gates.Forced["email"].To == breaker.ForcedOpen {
+	if m.Gates.Overrides["email"].Mode == breaker.ForcedOpen {
 		seen["held breakers"]++
 	}
-	seen["closed gates"] += len(m.Gates.Closed)
+	seen["closed gates"] += len(m.Gates.Open)
 	seen["accounts"] += len(m.Accounts.Accounts(time.Now()))
 }

@@ -69,7 +69,7 @@ func TestAlertsOfACluster(t *testing.T) {
 		endsSoon(t, certs, 2)
 		odd := func(c *config.Config) {
 			c.RateLimiting.Window = account.Span(30 * time.Second)
-			c.CircuitBreaker.Threshold, c.CircuitBreaker.Recovery = 9, 90*time.Second
+			c.CircuitBreaker.FailureThreshold, c.CircuitBreaker.RecoveryTime = 9, 90*time.Second
 			c.RateLimiting.Tiers = map[string]account.Plan{"development": c.RateLimiting.Tiers["development"], "premium": c.RateLimiting.Tiers["premium"],
 				"enterprise": c.RateLimiting.Tiers["enterprise"], "basic": {RequestsPerMinute: 7, Burst: 7, Concurrent: 7, HighestPriority: "critical", Mode: "enforce"}}
 		}

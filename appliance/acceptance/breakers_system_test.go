@@ -25,7 +25,7 @@ func TestALockedTable(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t)
 	n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
-		c.CircuitBreaker = breaker.Settings{Threshold: 1, Timeout: time.Second, Recovery: time.Second}
+		c.CircuitBreaker = breaker.Settings{FailureThreshold: 1, Timeout: time.Second, RecoveryTime: time.Second}
 	})
 	n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "before"}), "stored")
 	conn, err := pgx.Connect(t.Context(), pg.AdminURL())

@@ -39,7 +39,7 @@ func TestDatabaseBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
-			c.CircuitBreaker = breaker.Settings{Threshold: 3, Timeout: 10 * time.Second, Recovery: time.Hour}
+			c.CircuitBreaker = breaker.Settings{FailureThreshold: 3, Timeout: 10 * time.Second, RecoveryTime: time.Hour}
 		})
 		ledger := appliancetest.NewLedger()
 		loadWhile(ledger, n.Target(), 4, "breaker-", 1, func() {
@@ -78,7 +78,7 @@ func TestDatabaseBreaker(t *testing.T) {
 // is warned of it any more.
 func TestADatabaseThatIsGivenUp(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"), func(c *config.Config) { c.CircuitBreaker.Threshold = 1 })
+		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"), func(c *config.Config) { c.CircuitBreaker.FailureThreshold = 1 })
 		id := n.Post(map[string]any{"channel": "archive", "body": "b"})
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
 		must(t, "open the breaker", err)

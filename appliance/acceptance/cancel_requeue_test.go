@@ -100,7 +100,7 @@ func TestTimesOfAMessage(t *testing.T) {
 		hooks := appliancetest.NewHookReceiver(t)
 		hooks.Fail("/never", 1<<30)
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks, func(c *config.Config) {
-			c.CircuitBreaker.Threshold, c.Delivery.MaxAttempts = 1000, 100
+			c.CircuitBreaker.FailureThreshold, c.Delivery.MaxAttempts = 1000, 100
 		})...)
 		appliancetest.Eventually(t, time.Minute, "the store is up", func() bool {
 			_, r := readiness(t, n)

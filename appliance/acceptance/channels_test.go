@@ -34,7 +34,7 @@ func TestChannelsDeliver(t *testing.T) {
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte(sinktest.WhatsAppToken), 0o600))
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
-			c.CircuitBreaker.Threshold = 1000 // the faults are the messages' here, not the services'
+			c.CircuitBreaker.FailureThreshold = 1000 // the faults are the messages' here, not the services'
 			e := &c.Channels.Email
 			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, mails.Host(), mails.Port(), "none", "Forebay <noreply@example.org>"
 			w := &c.Channels.WhatsApp

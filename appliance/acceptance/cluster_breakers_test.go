@@ -97,7 +97,7 @@ func TestClusterBreaker(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, m.URL, sinktest.WhatsAppNumber, token, 10_000
-			c.CircuitBreaker = breaker.Settings{Threshold: 3, Timeout: 5 * time.Second, Recovery: 2 * time.Second}
+			c.CircuitBreaker = breaker.Settings{FailureThreshold: 3, Timeout: 5 * time.Second, RecoveryTime: 2 * time.Second}
 			// However often a message was the probe, its next attempt is due soon.
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 5*time.Second
 		})
@@ -111,7 +111,7 @@ func TestClusterBreaker(t *testing.T) {
 			for n := uint16(1); n <= 3; n++ {
 				if c.Nodes[n] != nil {
 					b := breakerIn(t, c.Nodes[n], "whatsapp")
-					all += fmt.Sprintf("%d:%s%v ", n, b.State, b.OpenOn)
+					all += fmt.Sprintf("%d:%s%v ", n, b.State, b.OpenOnNodes)
 				}
 			}
 			return all
@@ -203,7 +203,7 @@ func TestClusterBreakerOverARestart(t *testing.T) {
 			for number, n := range c.Nodes {
 				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s, node %d knows that WhatsApp is down", when, number), func() bool {
 					b := breakerIn(t, n, "whatsapp")
-					byTheGroup := b.State != "closed" && len(b.OpenOn) == 0
+					byTheGroup := b.State != "closed" && len(b.OpenOnNodes) == 0
 					return byTheGroup && strings.Contains(b.Reason, "503")
 				})
 			}

@@ -18,7 +18,7 @@ func TestDrainWithoutQuorum(t *testing.T) {
 		const waits = "a group is founded when all nodes in cluster.peers are there: node 2 does not answer, node 3 does not answer"
 		appliancetest.Eventually(t, time.Minute, "the node says for whom it waits", func() bool {
 			s, err := n.Admin.Cluster(t.Context())
-			return err == nil && s.Waits == waits
+			return err == nil && s.WaitingFor == waits
 		})
 		r, err := n.Client.Get(n.OpsURL + "/readyz")
 		must(t, "ask whether it is ready", err)

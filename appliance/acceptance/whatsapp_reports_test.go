@@ -28,7 +28,7 @@ func withWhatsApp(t *testing.T, meta *sinktest.WhatsApp) appliancetest.Option {
 		w := &c.Channels.WhatsApp
 		w.Enabled, w.BaseURL, w.PhoneNumberID, w.MessagesPerSecond = true, meta.URL(), sinktest.WhatsAppNumber, 10_000
 		w.AccessTokenFile, w.AppSecretFile = filepath.Join(dir, "token"), filepath.Join(dir, "app")
-		c.CircuitBreaker.Threshold = 1000 // the faults are the messages' here, not the service's
+		c.CircuitBreaker.FailureThreshold = 1000 // the faults are the messages' here, not the service's
 		c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 200*time.Millisecond
 	}
 }

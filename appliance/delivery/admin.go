@@ -187,14 +187,14 @@ func (d *Delivery) CheckAccount(c *account.Changes) error {
 // database are listed even before their first call.
 func (d *Delivery) Breakers() []breaker.Status {
 	known := map[string]breaker.Status{}
-	for _, name := range breaker.Names {
-		known[name] = breaker.Status{Name: name, State: breaker.BreakerClosed}
+	for _, name := range breaker.BuiltinNames {
+		known[name] = breaker.Status{Name: name, State: breaker.StateClosed}
 	}
-	for _, s := range d.cfg.Group.Gates.All() {
+	for _, s := range d.cfg.Group.Gates.Statuses() {
 		if d.formerDatabase(s.Name) {
 			continue
 		}
-		if s.Refused {
+		if s.Fatal {
 			s.Reason = "The channel has stopped: " + s.Reason
 		}
 		known[s.Name] = s
@@ -213,18 +213,18 @@ func (d *Delivery) formerDatabase(service string) bool {
 // BreakerChecks returns the breakers for /readyz. degraded is true if one is open, except for those
 // of webhook hosts.
 func (d *Delivery) BreakerChecks() (checks map[string]admin.BreakerCheck, degraded bool) {
-	checks = make(map[string]admin.BreakerCheck, len(breaker.Names))
-	for name, s := range d.cfg.Group.Gates.Worst() {
+	checks = make(map[string]admin.BreakerCheck, len(breaker.BuiltinNames))
+	for name, s := range d.cfg.Group.Gates.WorstStatuses() {
 		if d.formerDatabase(name) {
-			s = breaker.Status{Name: name, State: breaker.BreakerClosed}
+			s = breaker.Status{Name: name, State: breaker.StateClosed}
 		}
 		checks[name] = admin.BreakerCheck{State: string(s.State)}
-		degraded = degraded || s.Name == name && s.State != breaker.BreakerClosed
+		degraded = degraded || s.Name == name && s.State != breaker.StateClosed
 	}
 	return checks, degraded
 }
 
-func (d *Delivery) forceBreaker(x *admin.Request, position breaker.Position) (any, error) {
+func (d *Delivery) forceBreaker(x *admin.Request, position breaker.Mode) (any, error) {
 	name := x.Param("breaker")
 	if d.formerDatabase(name) && position != breaker.Auto {
 		return nil, problem.New(problem.Invalid,

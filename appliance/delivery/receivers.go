@@ -90,7 +90,7 @@ func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 			"no receiver of this name fails: /status.json has those that do, in webhooks.held")
 	}
 	var err error
-	if status.State != breaker.BreakerClosed {
+	if status.State != breaker.StateClosed {
 		err = d.cfg.Group.ForceBreaker(x.Context(), host, breaker.Auto, x.Actor())
 	}
 	return Tried{Unanswered: admin.Unanswered(missed)}, err

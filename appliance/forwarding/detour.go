@@ -134,7 +134,7 @@ func (s *Store) helpers() (nodes []uint16) {
 }
 
 func (s *Store) helps(m *roster.Member) bool {
-	return m.Node != s.cfg.Node && m.Reachable && m.Summary != nil && m.Summary.Store
+	return m.Node != s.cfg.Node && m.Reachable && m.Summary != nil && m.Summary.StoreHealthy
 }
 
 // Helper returns another node that reaches the database while this one doesn't, and otherwise 0.

@@ -67,7 +67,7 @@ func (g *group) members() (all []roster.Member) {
 	defer g.mu.Unlock()
 	for _, number := range slices.Sorted(maps.Keys(g.nodes)) {
 		n := g.nodes[number]
-		says := &roster.Summary{Health: admin.Ready, Store: n.way == open}
+		says := &roster.Summary{Health: admin.Ready, StoreHealthy: n.way == open}
 		if n.refuses {
 			says.Health = admin.Unready
 		}

@@ -253,8 +253,8 @@ func (l *look) configuration() {
 	if l.Config.LastError != "" {
 		l.report("config_reload_failed", "error", sentence(l.Config.LastError))
 	}
-	l.certificate("certificate_expiring", "", l.Raft.CertificateEnds, certificateWarns, certificateUrges)
-	l.certificate("certificate_expiring/ca", "authority", l.Raft.AuthorityEnds, authorityWarns, authorityUrges)
+	l.certificate("certificate_expiring", "", l.Raft.CertExpiresAt, certificateWarns, certificateUrges)
+	l.certificate("certificate_expiring/ca", "authority", l.Raft.CAExpiresAt, authorityWarns, authorityUrges)
 }
 
 func (l *look) certificate(id, subject string, ends time.Time, warns, urges time.Duration) {
@@ -276,12 +276,12 @@ func (l *look) breakers() {
 		case b.Forced != "":
 			l.report(variant("breaker_forced", b.Forced == "open", "open"),
 				"subject", b.Name, "position", string(b.Forced), "who", cmp.Or(b.ForcedBy, "an operator"))
-		case host, b.State == "closed", b.Refused: // likewise about a channel that has stopped
+		case host, b.State == "closed", b.Fatal: // likewise about a channel that has stopped
 		case b.Name == "database" && (!l.Store.Up || l.Store.DownSince != nil): // there is an alert about the database
 		default:
 			from := ""
-			if len(b.OpenOn) > 0 {
-				from = " from node " + strings.Trim(strings.ReplaceAll(fmt.Sprint(b.OpenOn), " ", ", "), "[]")
+			if len(b.OpenOnNodes) > 0 {
+				from = " from node " + strings.Trim(strings.ReplaceAll(fmt.Sprint(b.OpenOnNodes), " ", ", "), "[]")
 			}
 			services := map[string]string{"email": "The mail relay", "whatsapp": "WhatsApp", "database": "The database"}
 			l.report("breaker_open",
@@ -370,11 +370,11 @@ func (l *look) webhooks() {
 
 func (l *look) cluster() {
 	waits := ""
-	if l.Raft.Waits != "" {
-		waits = "It waits: " + l.Raft.Waits + ". "
+	if l.Raft.WaitingFor != "" {
+		waits = "It waits: " + l.Raft.WaitingFor + ". "
 	}
 	switch {
-	case l.Raft.Expelled:
+	case l.Raft.NotMember:
 		l.report("raft_no_leader/not_member", "node", fmt.Sprint(l.Node))
 	case l.Raft.Leader != 0 && waits == "":
 	case len(l.Raft.Members) <= 1:
@@ -386,7 +386,7 @@ func (l *look) cluster() {
 		if !m.Reachable && m.Node != l.Node {
 			node := fmt.Sprint(m.Node)
 			l.report("raft_member_unreachable", "subject", "node "+node, "node", node, "address", m.Address,
-				"left", strings.TrimRight(" "+m.Inherited(), " "), "steps", strings.Join(m.Steps(l.Raft.Leader != 0), " "))
+				"left", strings.TrimRight(" "+m.DescribePendingMessages(), " "), "steps", strings.Join(m.RecoverySteps(l.Raft.Leader != 0), " "))
 		}
 	}
 }

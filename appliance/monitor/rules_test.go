@@ -68,10 +68,10 @@ func TestEveryAlert(t *testing.T) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", Reason: "channel_unavailable: It says 421."}}
 		}, "breaker_open", "warning", "email", "The mail relay cannot be reached; its messages wait: channel_unavailable: It says 421. Check"},
 		{"breaker open here", func(s *Status) {
-			s.Breakers = []breaker.Status{{Name: "email", State: "open", OpenOn: []uint16{1, 3}}}
+			s.Breakers = []breaker.Status{{Name: "email", State: "open", OpenOnNodes: []uint16{1, 3}}}
 		}, "breaker_open", "warning", "email", "cannot be reached from node 1, 3; its messages wait."},
 		{"breaker open there", func(s *Status) {
-			s.Breakers = []breaker.Status{{Name: "email", State: "open", OpenOn: []uint16{2}}}
+			s.Breakers = []breaker.Status{{Name: "email", State: "open", OpenOnNodes: []uint16{2}}}
 		}, "breaker_open", "warning", "email", "node 2"},
 		{"breaker open everywhere", func(s *Status) { s.Breakers = []breaker.Status{{Name: "whatsapp", State: "open"}} }, "breaker_open", "warning", "whatsapp", "forebay breaker auto whatsapp"},
 		{"breaker at a probe", func(s *Status) { s.Breakers = []breaker.Status{{Name: "whatsapp", State: "half-open"}} }, "breaker_open", "warning", "whatsapp", "cannot be reached"},
@@ -137,8 +137,8 @@ func TestEveryAlert(t *testing.T) {
 			s.Pressure = pressed("high", PressureSignal{Name: "connections", Level: "high", Value: .9})
 		}, "connections", "warning", "", "http.max_connections"},
 		{"no leader", func(s *Status) { s.Raft.Leader = 0 }, "raft_no_leader", "critical", "", "journalctl"},
-		{"a leader that does not answer", func(s *Status) { s.Raft.Waits = "node 2 leads, and does not answer" }, "raft_no_leader", "critical", "", "It waits: node 2 leads"},
-		{"removed from the cluster", func(s *Status) { s.Raft.Expelled = true }, "raft_no_leader", "critical", "", "forebay cluster add"},
+		{"a leader that does not answer", func(s *Status) { s.Raft.WaitingFor = "node 2 leads, and does not answer" }, "raft_no_leader", "critical", "", "It waits: node 2 leads"},
+		{"removed from the cluster", func(s *Status) { s.Raft.NotMember = true }, "raft_no_leader", "critical", "", "forebay cluster add"},
 		{"no leader of three", func(s *Status) {
 			s.Raft.Leader, s.Raft.Members = 0, []roster.Member{{Reachable: true}, {Reachable: true}, {Reachable: true}}
 		}, "raft_no_leader", "critical", "", "forebay cluster recover"},
@@ -156,10 +156,10 @@ func TestEveryAlert(t *testing.T) {
 			s.Config.Missing = config.Problems{{Key: "channels.whatsapp.access_token_file", Where: "a.yaml:3", Message: "/t does not exist"}}
 		}, "component_unavailable", "critical", "channels.whatsapp.access_token_file", "access_token_file (a.yaml:3): /t does not exist. Correct"},
 		{"failed reload", func(s *Status) { s.Config.LastError = "line 3: unknown key bufer" }, "config_reload_failed", "warning", "", "line 3"},
-		{"certificate", func(s *Status) { s.Raft.CertificateEnds = noon.Add(10 * 24 * time.Hour) }, "certificate_expiring", "warning", "", "4 December 2026"},
-		{"certificate, soon", func(s *Status) { s.Raft.CertificateEnds = noon.Add(time.Hour) }, "certificate_expiring", "critical", "", "forebay cluster certs"},
-		{"authority", func(s *Status) { s.Raft.AuthorityEnds = noon.Add(80 * 24 * time.Hour) }, "certificate_expiring", "warning", "authority", "no node accepts another one"},
-		{"authority, soon", func(s *Status) { s.Raft.AuthorityEnds = noon.Add(20 * 24 * time.Hour) }, "certificate_expiring", "critical", "authority", "--dir new-certs"},
+		{"certificate", func(s *Status) { s.Raft.CertExpiresAt = noon.Add(10 * 24 * time.Hour) }, "certificate_expiring", "warning", "", "4 December 2026"},
+		{"certificate, soon", func(s *Status) { s.Raft.CertExpiresAt = noon.Add(time.Hour) }, "certificate_expiring", "critical", "", "forebay cluster certs"},
+		{"authority", func(s *Status) { s.Raft.CAExpiresAt = noon.Add(80 * 24 * time.Hour) }, "certificate_expiring", "warning", "authority", "no node accepts another one"},
+		{"authority, soon", func(s *Status) { s.Raft.CAExpiresAt = noon.Add(20 * 24 * time.Hour) }, "certificate_expiring", "critical", "authority", "--dir new-certs"},
 		{"clock of the database", func(s *Status) { s.Store.ClockAheadSeconds = 90 }, "clock_skew", "warning", "database", "90 s ahead of"},
 		{"clock of a node", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: true, ClockAheadSeconds: -2}, roster.Member{Node: 3, Reachable: true, ClockAheadSeconds: .9})

@@ -98,7 +98,7 @@ func (g *Guard) Opened() error {
 
 func (g *Guard) noteParts() error {
 	marks := map[string]mark{
-		partState:  {Issued: message.Issued{Seq: g.group.Status().Applied}},
+		partState:  {Issued: message.Issued{Seq: g.group.Status().AppliedIndex}},
 		partLog:    {Issued: g.log.Issued()},
 		inDatabase: {Any: !g.cfg.Embedded()},
 	}

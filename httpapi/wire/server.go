@@ -72,7 +72,7 @@ func (l *Limits) holder(at net.Addr) netip.AddrPort {
 	if l.IsProxy(from.Addr().Unmap()) {
 		return from
 	}
-	return netip.AddrPortFrom(fairshare.Site(from.Addr()), 0)
+	return netip.AddrPortFrom(fairshare.SiteAddr(from.Addr()), 0)
 }
 
 // IsProxy reports whether an address is that of a trusted proxy.

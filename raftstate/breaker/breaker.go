@@ -2,144 +2,148 @@ package breaker
 
 import "time"
 
-// Rule is all in which gates differ.
-type Rule struct {
-	Failures int           // so many in a row close the gate
-	Wait     time.Duration // before the first try; it doubles with each try that fails
-	Longest  time.Duration // of these waits
+// Policy is all in which gates differ.
+type Policy struct {
+	FailureThreshold int           // so many in a row close the gate
+	InitialBackoff   time.Duration // before the first try; it doubles with each try that fails
+	MaxBackoff       time.Duration // of these waits
 }
 
-func (r Rule) wait(tries int) time.Duration { return min(r.Wait<<min(tries, 20), r.Longest) }
+func (p Policy) backoff(failedProbes int) time.Duration {
+	return min(p.InitialBackoff<<min(failedProbes, 20), p.MaxBackoff)
+}
 
 type Phase uint8
 
 const (
-	Open    Phase = iota
-	Doubted       // another node found it closed: a single call shows whether it should be closed here, too
-	Closed
+	PhaseClosed  Phase = iota
+	PhaseSuspect       // another node found it closed: a single call shows whether it should be closed here, too
+	PhaseOpen
 )
 
-// Verdict is what a call says about what is behind a gate.
-type Verdict uint8
+// Outcome is what a call says about what is behind a gate.
+type Outcome uint8
 
 const (
-	Neutral Verdict = iota // nothing: it was not made, or was canceled
-	Success                // there was an answer
-	Failure                // there was none
-	Barred                 // there was one that holds for all calls, like a refused login
+	Neutral      Outcome = iota // nothing: it was not made, or was canceled
+	Success                     // there was an answer
+	Failure                     // there was none
+	FatalFailure                // there was one that holds for all calls, like a refused login
 )
 
-// Gate lets calls through as long as they are answered. The zero Gate is open.
-type Gate struct {
-	Phase  Phase
-	Trying bool      // a single call is under way, and all others wait for it, but not longer than it may take
-	Until  time.Time // no call begins before, unless the gate is open
-	Tries  int       // how many have failed since it closed
-	Fails  int       // in a row
-	Since  time.Time // when it last opened or closed; if calls have failed since it opened, when the first one did
-	Why    string    // the reason of the last failure; empty after a success
-	Barred bool      // the last one was Barred
-	Passed time.Time // when a call last got through
+// Breaker lets calls through as long as they are answered. The zero Gate is open.
+type Breaker struct {
+	Phase               Phase
+	Probing             bool      // a single call is under way, and all others wait for it, but not longer than it may take
+	BlockedUntil        time.Time // no call begins before, unless the gate is open
+	FailedProbes        int       // how many have failed since it closed
+	ConsecutiveFailures int       // in a row
+	ChangedAt           time.Time // when it last opened or closed; if calls have failed since it opened, when the first one did
+	Reason              string    // the reason of the last failure; empty after a success
+	Fatal               bool      // the last one was Barred
+	LastSuccess         time.Time // when a call last got through
 
-	turn uint64 // how often it has closed or opened: a call that began before says nothing
+	generation uint64 // how often it has closed or opened: a call that began before says nothing
 }
 
-// Pass is the permission for one call.
-type Pass struct {
-	began  time.Time
-	turn   uint64
-	single bool // all others wait for it
+// Permit is the permission for one call.
+type Permit struct {
+	startedAt  time.Time
+	generation uint64
+	isProbe    bool // all others wait for it
 }
 
-// Wait returns for how long no call may begin.
-func (g *Gate) Wait(now time.Time) time.Duration {
-	if g.Phase == Open {
+// BlockedFor returns for how long no call may begin.
+func (b *Breaker) BlockedFor(now time.Time) time.Duration {
+	if b.Phase == PhaseClosed {
 		return 0
 	}
-	return max(g.Until.Sub(now), 0)
+	return max(b.BlockedUntil.Sub(now), 0)
 }
 
-// Enter begins a call that ends within limit. It returns false if none may begin now.
-func (g *Gate) Enter(now time.Time, limit time.Duration) (p Pass, ok bool) {
-	if g.Wait(now) > 0 {
-		return p, false
+// Allow begins a call that ends within limit. It returns false if none may begin now.
+func (b *Breaker) Allow(now time.Time, timeout time.Duration) (permit Permit, ok bool) {
+	if b.BlockedFor(now) > 0 {
+		return permit, false
 	}
-	p = Pass{began: now, turn: g.turn, single: g.Phase != Open}
-	if p.single {
-		g.Trying, g.Until = true, now.Add(limit)
+	permit = Permit{startedAt: now, generation: b.generation, isProbe: b.Phase != PhaseClosed}
+	if permit.isProbe {
+		b.Probing, b.BlockedUntil = true, now.Add(timeout)
 	}
-	return p, true
+	return permit, true
 }
 
-// End learns from a call. It returns whether that has closed or opened the gate.
-func (g *Gate) End(p Pass, v Verdict, why string, r Rule, now time.Time) (changed bool) {
-	if p.turn != g.turn {
+// Record learns from a call. It returns whether that has closed or opened the gate.
+func (b *Breaker) Record(permit Permit, outcome Outcome, reason string, policy Policy, now time.Time) (changed bool) {
+	if permit.generation != b.generation {
 		return false
 	}
-	if v != Success && p.began.Before(g.Passed) { // another call got through in the meantime
-		v = Neutral
+	if outcome != Success && permit.startedAt.Before(b.LastSuccess) { // another call got through in the meantime
+		outcome = Neutral
 	}
-	switch v {
+	switch outcome {
 	case Success:
-		return g.pass(now)
-	case Failure, Barred:
-		return g.fail(v, why, r, now)
+		return b.recordSuccess(now)
+	case Failure, FatalFailure:
+		return b.recordFailure(outcome, reason, policy, now)
 	}
-	if p.single { // the next call is tried instead
-		g.Trying, g.Until = false, now
+	if permit.isProbe { // the next call is tried instead
+		b.Probing, b.BlockedUntil = false, now
 	}
 	return false
 }
 
-func (g *Gate) pass(now time.Time) (opened bool) {
-	opened = g.Phase == Closed
-	if g.Phase != Open {
-		g.Reopen(now)
+func (b *Breaker) recordSuccess(now time.Time) (recovered bool) {
+	recovered = b.Phase == PhaseOpen
+	if b.Phase != PhaseClosed {
+		b.Reset(now)
 	}
-	g.Passed, g.Fails, g.Why, g.Barred = now, 0, "", false
-	return opened
+	b.LastSuccess, b.ConsecutiveFailures, b.Reason, b.Fatal = now, 0, "", false
+	return recovered
 }
 
-func (g *Gate) fail(v Verdict, why string, r Rule, now time.Time) (closed bool) {
-	g.Fails++
-	if g.Fails == 1 && g.Phase == Open {
-		g.Since = now
+func (b *Breaker) recordFailure(outcome Outcome, reason string, policy Policy, now time.Time) (tripped bool) {
+	b.ConsecutiveFailures++
+	if b.ConsecutiveFailures == 1 && b.Phase == PhaseClosed {
+		b.ChangedAt = now
 	}
-	g.Why, g.Barred = why, v == Barred
-	if g.Phase == Open && g.Fails < r.Failures && v != Barred {
+	b.Reason, b.Fatal = reason, outcome == FatalFailure
+	if b.Phase == PhaseClosed && b.ConsecutiveFailures < policy.FailureThreshold && outcome != FatalFailure {
 		return false
 	}
-	return g.Close(r, now)
+	return b.Trip(policy, now)
 }
 
-// Close closes a gate. If it is closed already, a try has failed, and the next one comes later.
+// Trip closes a gate. If it is closed already, a try has failed, and the next one comes later.
 // Close returns whether the gate was open.
-func (g *Gate) Close(r Rule, now time.Time) (closed bool) {
-	closed = g.Phase != Closed
-	if closed {
-		g.Phase, g.Since = Closed, now
-		g.turn++
+func (b *Breaker) Trip(policy Policy, now time.Time) (tripped bool) {
+	tripped = b.Phase != PhaseOpen
+	if tripped {
+		b.Phase, b.ChangedAt = PhaseOpen, now
+		b.generation++
 	} else {
-		g.Tries++
+		b.FailedProbes++
 	}
-	g.Trying, g.Until = false, now.Add(r.wait(g.Tries))
-	return closed
+	b.Probing, b.BlockedUntil = false, now.Add(policy.backoff(b.FailedProbes))
+	return tripped
 }
 
-// Reopen opens a gate, whatever was found out.
-func (g *Gate) Reopen(now time.Time) { *g = Gate{turn: g.turn + 1, Since: now, Passed: g.Passed} }
+// Reset opens a gate, whatever was found out.
+func (b *Breaker) Reset(now time.Time) {
+	*b = Breaker{generation: b.generation + 1, ChangedAt: now, LastSuccess: b.LastSuccess}
+}
 
-// Doubt has a single call show whether an open gate should be closed.
-func (g *Gate) Doubt(now time.Time) {
-	if g.Phase == Open {
-		g.Phase, g.Until = Doubted, now
+// MarkSuspect has a single call show whether an open gate should be closed.
+func (b *Breaker) MarkSuspect(now time.Time) {
+	if b.Phase == PhaseClosed {
+		b.Phase, b.BlockedUntil = PhaseSuspect, now
 	}
 }
 
-// Hurry has the next try begin as soon as now, because there is reason to believe that it will get
+// ExpediteProbe has the next try begin as soon as now, because there is reason to believe that it will get
 // through.
-func (g *Gate) Hurry(now time.Time) {
-	if g.Phase != Open && !g.Trying && g.Until.After(now) {
-		g.Until = now
+func (b *Breaker) ExpediteProbe(now time.Time) {
+	if b.Phase != PhaseClosed && !b.Probing && b.BlockedUntil.After(now) {
+		b.BlockedUntil = now
 	}
 }

@@ -25,7 +25,7 @@ type cluster struct {
 	nodes   []uint16
 	state   *State
 	cut     map[uint16]bool
-	keepers map[uint16]*Keeper
+	keepers map[uint16]*Registry
 	stop    map[uint16]func()
 
 	pace     time.Duration // between two calls of a node
@@ -34,7 +34,7 @@ type cluster struct {
 }
 
 func newCluster(t testing.TB, nodes ...uint16) *cluster {
-	c := &cluster{TB: t, nodes: nodes, state: NewState(), cut: map[uint16]bool{}, keepers: map[uint16]*Keeper{}, stop: map[uint16]func(){},
+	c := &cluster{TB: t, nodes: nodes, state: NewState(), cut: map[uint16]bool{}, keepers: map[uint16]*Registry{}, stop: map[uint16]func(){},
 		pace: 100 * time.Millisecond}
 	c.settings = short
 	for _, n := range nodes {
@@ -50,13 +50,13 @@ func (c *cluster) change(command func(*State)) {
 	command(c.state)
 	for node, w := range c.keepers {
 		if !c.cut[node] {
-			w.Follow(c.state, c.settings)
+			w.Sync(c.state, c.settings)
 		}
 	}
 }
 
-func (c *cluster) force(service string, to Position) {
-	c.change(func(s *State) { s.Force(Force{Service: service, To: to, Who: "olga", At: time.Now()}) })
+func (c *cluster) force(service string, to Mode) {
+	c.change(func(s *State) { s.SetOverride(Override{Service: service, Mode: to, Operator: "olga", At: time.Now()}) })
 	settle(time.Second)
 }
 
@@ -65,7 +65,7 @@ func (c *cluster) setCut(node uint16, cut bool) {
 	defer c.mu.Unlock()
 	c.cut[node] = cut
 	if !cut {
-		c.keepers[node].Follow(c.state, c.settings)
+		c.keepers[node].Sync(c.state, c.settings)
 	}
 }
 
@@ -91,18 +91,18 @@ func (c *cluster) propose(_ context.Context, r Report) error {
 	c.state.Merge(got)
 	for node, k := range c.keepers {
 		if !c.cut[node] {
-			k.Hear(c.state, got)
+			k.ObserveReport(c.state, got)
 		}
 	}
 	return nil
 }
 
 // start starts a node, which takes in the group's state.
-func (c *cluster) start(node uint16) *Keeper {
+func (c *cluster) start(node uint16) *Registry {
 	k := New(Config{Node: node, Members: c.members, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
 	c.mu.Lock()
 	c.keepers[node] = k
-	k.Follow(c.state, c.settings)
+	k.Sync(c.state, c.settings)
 	c.mu.Unlock()
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
@@ -124,21 +124,21 @@ func (c *cluster) close() {
 }
 
 // call makes calls of e-mail that end so.
-func (c *cluster) call(node uint16, verdicts ...Verdict) {
+func (c *cluster) call(node uint16, verdicts ...Outcome) {
 	c.Helper()
 	for _, v := range verdicts {
-		call, ok := c.keepers[node].Enter("email")
+		call, ok := c.keepers[node].Allow("email")
 		if !ok {
 			c.Fatalf("node %d: no call may begin", node)
 		}
-		call.End(v, "refused")
+		call.Done(v, "refused")
 	}
 }
 
 // want wants the breaker of e-mail to be so on the nodes from 1 on.
-func (c *cluster) want(when string, states ...BreakerState) {
+func (c *cluster) want(when string, states ...CircuitState) {
 	c.Helper()
-	got := make([]BreakerState, len(states))
+	got := make([]CircuitState, len(states))
 	for i := range states {
 		got[i] = c.keepers[uint16(i+1)].Status("email").State
 	}
@@ -153,8 +153,8 @@ func settle(d time.Duration) {
 }
 
 var (
-	short = Settings{Threshold: 3, Timeout: 4 * time.Second, Recovery: time.Minute}
-	fails = []Verdict{Failure, Failure, Failure}
+	short = Settings{FailureThreshold: 3, Timeout: 4 * time.Second, RecoveryTime: time.Minute}
+	fails = []Outcome{Failure, Failure, Failure}
 )
 
 // traffic has each node make a call as soon as it may, by default ten times a second, and returns
@@ -162,15 +162,15 @@ var (
 func (c *cluster) traffic(d time.Duration, answers func(node uint16) bool) (calls int) {
 	for end := time.Now().Add(d); time.Now().Before(end); settle(c.pace) {
 		for node, k := range c.keepers {
-			call, ok := k.Enter("email")
+			call, ok := k.Allow("email")
 			if !ok {
 				continue
 			}
 			calls++
 			if answers(node) {
-				call.End(Success, "")
+				call.Done(Success, "")
 			} else {
-				call.End(Failure, "refused")
+				call.Done(Failure, "refused")
 			}
 		}
 	}
@@ -195,15 +195,15 @@ func TestAllNodesKnow(t *testing.T) {
 		c.call(2, fails...)
 		settle(500 * time.Millisecond)
 		for n, k := range c.keepers {
-			if s := k.Status("email"); !slices.Equal(s.OpenOn, []uint16{2}) || s.Reason != "refused" {
+			if s := k.Status("email"); !slices.Equal(s.OpenOnNodes, []uint16{2}) || s.Reason != "refused" {
 				t.Errorf("node %d knows %+v, want that it is open on node 2, and why", n, s)
 			}
 		}
 		if calls := c.traffic(time.Second, nobody); calls != 2 {
 			t.Errorf("the other nodes made %d calls, want one each", calls)
 		}
-		c.want("after one failure on each other node", BreakerOpen, BreakerOpen, BreakerOpen)
-		if s := c.keepers[1].Status("email"); len(s.OpenOn) != 0 || s.NextProbe.IsZero() {
+		c.want("after one failure on each other node", StateOpen, StateOpen, StateOpen)
+		if s := c.keepers[1].Status("email"); len(s.OpenOnNodes) != 0 || s.NextProbe.IsZero() {
 			t.Errorf("got %+v, want it open for all, and until when", s)
 		}
 		commands := c.commands
@@ -214,7 +214,7 @@ func TestAllNodesKnow(t *testing.T) {
 			t.Errorf("%d commands in an hour", commands)
 		}
 		c.traffic(205*time.Second, everybody)
-		c.want("when the service is back", BreakerClosed, BreakerClosed, BreakerClosed)
+		c.want("when the service is back", StateClosed, StateClosed, StateClosed)
 		if told.Load() == 0 {
 			t.Error("nobody was told that it may be called again")
 		}
@@ -233,7 +233,7 @@ func TestOverARestart(t *testing.T) {
 		for n := range uint16(3) {
 			c.start(n + 1)
 		}
-		c.want("started again", BreakerOpen, BreakerOpen, BreakerOpen)
+		c.want("started again", StateOpen, StateOpen, StateOpen)
 		if calls := c.traffic(20*time.Second, nobody); calls != 1 {
 			t.Errorf("%d calls in 20 s, want 1", calls)
 		}
@@ -250,16 +250,16 @@ func TestOneNodeIsIll(t *testing.T) {
 		if calls := c.traffic(10*time.Minute, well); calls < 2*5990 {
 			t.Errorf("the others made %d calls in ten minutes, want nearly 12,000", calls)
 		}
-		c.want("after failures on node 2", BreakerClosed, BreakerOpen, BreakerClosed)
+		c.want("after failures on node 2", StateClosed, StateOpen, StateClosed)
 		for n, k := range c.keepers {
-			if diff := cmp.Diff([]uint16{2}, k.Status("email").OpenOn); diff != "" {
+			if diff := cmp.Diff([]uint16{2}, k.Status("email").OpenOnNodes); diff != "" {
 				t.Errorf("open on, as node %d says (-want +got):\n%s", n, diff)
 			}
 		}
 		c.nodes = []uint16{1, 3}
-		c.change(func(s *State) { s.Retain(c.nodes) })
-		if on := c.keepers[1].Status("email").OpenOn; len(on) != 0 || len(c.state.Closed) != 0 {
-			t.Errorf("after node 2 has left the group: open on %v, and the group has %v", on, c.state.Closed)
+		c.change(func(s *State) { s.RetainMembers(c.nodes) })
+		if on := c.keepers[1].Status("email").OpenOnNodes; len(on) != 0 || len(c.state.Open) != 0 {
+			t.Errorf("after node 2 has left the group: open on %v, and the group has %v", on, c.state.Open)
 		}
 	})
 }
@@ -270,9 +270,9 @@ func TestASlowCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
 		defer c.close()
-		hang := func() (calls []*Call) {
+		hang := func() (calls []*Request) {
 			for range 100 {
-				call, ok := c.keepers[1].Enter("email")
+				call, ok := c.keepers[1].Allow("email")
 				if !ok {
 					t.Fatal("no call may begin")
 				}
@@ -284,18 +284,18 @@ func TestASlowCall(t *testing.T) {
 		settle(time.Second)
 		c.call(1, Success)
 		settle(short.Timeout)
-		c.want("though others got through", BreakerClosed)
+		c.want("though others got through", StateClosed)
 		slow = append(slow, hang()...)
 		settle(short.Timeout - time.Second)
-		c.want("before their time is over", BreakerClosed)
+		c.want("before their time is over", StateClosed)
 		settle(2 * time.Second)
-		c.want("when their time is over", BreakerOpen)
+		c.want("when their time is over", StateOpen)
 		for _, call := range slow[1:] {
-			call.End(Failure, "")
+			call.Done(Failure, "")
 		}
-		c.want("when they return without an answer", BreakerOpen)
-		slow[0].End(Success, "")
-		c.want("when an answer comes after all", BreakerClosed)
+		c.want("when they return without an answer", StateOpen)
+		slow[0].Done(Success, "")
+		c.want("when an answer comes after all", StateClosed)
 	})
 }
 
@@ -307,22 +307,22 @@ func TestBarred(t *testing.T) {
 		c := newCluster(t, 1)
 		defer c.close()
 		k := c.keepers[1]
-		c.call(1, Success, Barred)
-		c.want("after one refusal", BreakerOpen)
-		if k.Barred("email") != "refused" {
-			t.Errorf("barred because of %q", k.Barred("email"))
+		c.call(1, Success, FatalFailure)
+		c.want("after one refusal", StateOpen)
+		if k.FatalReason("email") != "refused" {
+			t.Errorf("barred because of %q", k.FatalReason("email"))
 		}
-		settle(short.Recovery)
+		settle(short.RecoveryTime)
 		c.call(1, Success)
-		c.want("when it is let in", BreakerClosed)
-		k.Bar("email", "no such number")
-		c.want("after a report", BreakerOpen)
-		settle(short.Recovery)
+		c.want("when it is let in", StateClosed)
+		k.TripFatal("email", "no such number")
+		c.want("after a report", StateOpen)
+		settle(short.RecoveryTime)
 		c.call(1, Success)
-		c.want("when the next message is accepted", BreakerOpen)
-		settle(ReportTime)
+		c.want("when the next message is accepted", StateOpen)
+		settle(ProviderReportDelay)
 		c.call(1, Success)
-		c.want("when no report has come", BreakerClosed)
+		c.want("when no report has come", StateClosed)
 	})
 }
 
@@ -337,15 +337,15 @@ func TestForcedOverARestart(t *testing.T) {
 		settle(24 * time.Hour)
 		for service, held := range map[string]bool{"webhook": true, "webhook:new.example.com:443": true, "email": false} {
 			s := one.Status(service)
-			if _, ok := one.Enter(service); ok == held || (s.Forced == ForcedOpen) != held || (s.ForcedBy == "olga") != held {
+			if _, ok := one.Allow(service); ok == held || (s.Forced == ForcedOpen) != held || (s.ForcedBy == "olga") != held {
 				t.Errorf("%s: called: %v, %+v; want it held: %v", service, ok, s, held)
 			}
 		}
 		c.force("webhook", Auto)
-		if call, ok := one.Enter("webhook:new.example.com:443"); !ok {
+		if call, ok := one.Allow("webhook:new.example.com:443"); !ok {
 			t.Error("not called after it was let go")
 		} else {
-			call.End(Success, "")
+			call.Done(Success, "")
 		}
 		c.force("email", ForcedClosed)
 		c.call(1, fails...)
@@ -361,15 +361,15 @@ func TestWithoutAGroup(t *testing.T) {
 		defer c.close()
 		c.setCut(1, true)
 		c.call(1, fails...)
-		settle(short.Recovery)
+		settle(short.RecoveryTime)
 		c.call(1, Success)
 		c.call(1, fails...)
 		settle(time.Second)
-		c.want("while node 1 is cut off", BreakerOpen, BreakerClosed)
+		c.want("while node 1 is cut off", StateOpen, StateClosed)
 		c.setCut(1, false)
 		settle(time.Second)
-		c.want("when it is back", BreakerOpen, BreakerClosed)
-		if s := c.keepers[2].Status("email"); !slices.Equal(s.OpenOn, []uint16{1}) {
+		c.want("when it is back", StateOpen, StateClosed)
+		if s := c.keepers[2].Status("email"); !slices.Equal(s.OpenOnNodes, []uint16{1}) {
 			t.Errorf("node 2 knows %+v", s)
 		}
 	})
@@ -383,9 +383,9 @@ func TestNobodyNeedsIt(t *testing.T) {
 		defer c.close()
 		c.traffic(5*time.Second, nobody)
 		settle(2 * time.Hour)
-		c.want("a message may wait for its next attempt", BreakerOpen, BreakerOpen)
+		c.want("a message may wait for its next attempt", StateOpen, StateOpen)
 		settle(time.Hour)
-		c.want("hours later", BreakerClosed, BreakerClosed)
+		c.want("hours later", StateClosed, StateClosed)
 	})
 }
 
@@ -395,26 +395,26 @@ func TestAShorterRecoveryTime(t *testing.T) {
 		c := newCluster(t, 1)
 		defer c.close()
 		c.call(1, fails...)
-		c.change(func(*State) { c.settings.Recovery = time.Second })
+		c.change(func(*State) { c.settings.RecoveryTime = time.Second })
 		settle(time.Second)
 		c.call(1, Success)
-		c.want("after a probe", BreakerClosed)
+		c.want("after a probe", StateClosed)
 	})
 }
 
 // TestReasonsAreShort: they go to the other nodes, and into lines for people.
 func TestReasonsAreShort(t *testing.T) {
 	k := newAlone(DefaultSettings())
-	call, _ := k.Enter("email")
-	call.End(Failure, strings.Repeat("ä\n", maxReason)+"\xff")
-	if reason := k.Status("email").Reason; len(reason) > maxReason || len(reason) < maxReason/2 || !utf8.ValidString(reason) ||
+	call, _ := k.Allow("email")
+	call.Done(Failure, strings.Repeat("ä\n", maxReasonBytes)+"\xff")
+	if reason := k.Status("email").Reason; len(reason) > maxReasonBytes || len(reason) < maxReasonBytes/2 || !utf8.ValidString(reason) ||
 		strings.Contains(reason, "\n") {
 		t.Errorf("the reason %q is no short line", reason)
 	}
 }
 
 // newAlone makes the breakers of a node that is its own group.
-func newAlone(s Settings) *Keeper {
+func newAlone(s Settings) *Registry {
 	return New(Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: s,
 		Logger: slog.New(slog.DiscardHandler)})
 }

@@ -27,7 +27,7 @@
 //     all wait. If it begins no call within a second, because it is away or has nothing to send,
 //     the next node may.
 //   - A new critical message can have an open breaker probed before its recovery time is over. The
-//     cluster grants these early probes one at a time: see earlyProbes.
+//     cluster grants these early probes one at a time: see earlyProbeState.
 //
 // A call that takes longer than Settings.Timeout counts as failed from then on, whenever it
 // returns. If another call got through since it began, a failure says nothing about the service.

@@ -10,7 +10,7 @@ const earlyInterval = 5 * time.Second
 
 // withOpenBreaker runs a test on a cluster whose e-mail breaker has just opened on every node,
 // after calls that ended with the verdict.
-func withOpenBreaker(t *testing.T, nodes []uint16, v Verdict, test func(*testing.T, *cluster)) {
+func withOpenBreaker(t *testing.T, nodes []uint16, v Outcome, test func(*testing.T, *cluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, nodes...)
 		defer c.close()
@@ -22,15 +22,15 @@ func withOpenBreaker(t *testing.T, nodes []uint16, v Verdict, test func(*testing
 
 // probeFor makes a call on every node whenever its breaker allows one, and returns the times of the
 // calls. A critical message arrives every 50 ms on each of the nodes in critical.
-func (c *cluster) probeFor(d time.Duration, v Verdict, critical ...uint16) (calls []time.Time) {
+func (c *cluster) probeFor(d time.Duration, v Outcome, critical ...uint16) (calls []time.Time) {
 	for end := time.Now().Add(d); time.Now().Before(end); settle(50 * time.Millisecond) {
 		for _, node := range critical {
 			c.keepers[node].RequestEarlyProbes("email")
 		}
 		for _, k := range c.keepers {
-			if call, ok := k.Enter("email"); ok {
+			if call, ok := k.Allow("email"); ok {
 				calls = append(calls, time.Now())
-				call.End(v, "connection refused")
+				call.Done(v, "connection refused")
 			}
 		}
 	}
@@ -56,9 +56,9 @@ func TestEarlyProbesShareOneIntervalAcrossTheCluster(t *testing.T) {
 func TestEarlyProbeClosesTheBreakerOnAllNodes(t *testing.T) {
 	withOpenBreaker(t, []uint16{1, 2, 3}, Failure, func(_ *testing.T, c *cluster) {
 		c.probeFor(10*time.Second, Success)
-		c.want("without a critical message", BreakerOpen, BreakerOpen, BreakerOpen)
+		c.want("without a critical message", StateOpen, StateOpen, StateOpen)
 		c.probeFor(time.Second, Success, 2)
-		c.want("after a critical message on node 2", BreakerClosed, BreakerClosed, BreakerClosed)
+		c.want("after a critical message on node 2", StateClosed, StateClosed, StateClosed)
 	})
 }
 
@@ -84,10 +84,10 @@ func TestFailedEarlyProbesLeaveTheRegularScheduleAlone(t *testing.T) {
 
 func TestNoEarlyProbe(t *testing.T) {
 	for name, x := range map[string]struct {
-		verdict Verdict
+		verdict Outcome
 		prepare func(*cluster)
 	}{
-		"after a rejected login": {Barred, func(*cluster) {}},
+		"after a rejected login": {FatalFailure, func(*cluster) {}},
 		"without quorum":         {Failure, func(c *cluster) { c.setCut(2, true) }},
 		"when forced open":       {Failure, func(c *cluster) { c.force("email", ForcedOpen) }},
 		"with an interval of 0": {Failure, func(c *cluster) {
@@ -107,12 +107,12 @@ func TestNoEarlyProbe(t *testing.T) {
 
 func TestOnlyTheFirstClaimForAVersionIsGranted(t *testing.T) {
 	s := NewState()
-	s.Merge(Report{Node: 1, News: []News{{Service: "email", Closed: true}}})
-	claim := []News{{Service: "email", Claim: s.Closed["email"].Version}, {Service: "other", Claim: 1}}
+	s.Merge(Report{Node: 1, Updates: []Update{{Service: "email", Open: true}}})
+	claim := []Update{{Service: "email", ClaimVersion: s.Open["email"].Version}, {Service: "other", ClaimVersion: 1}}
 	for _, node := range []uint16{2, 3, 2} {
-		s.Merge(Report{Node: node, News: claim})
+		s.Merge(Report{Node: node, Updates: claim})
 	}
-	if c := s.Closed["email"]; c.Prober != 2 || c.Version != 2 || len(s.Closed) != 1 {
-		t.Errorf("got %+v, want version 2 granted to node 2, and no other breaker", s.Closed)
+	if c := s.Open["email"]; c.EarlyProber != 2 || c.Version != 2 || len(s.Open) != 1 {
+		t.Errorf("got %+v, want version 2 granted to node 2, and no other breaker", s.Open)
 	}
 }

@@ -7,195 +7,195 @@ import (
 )
 
 const (
-	reportEvery  = 250 * time.Millisecond // at most one command of a node in this time
-	reportWithin = 2 * time.Second        // so long the group may take for one
-	turnTime     = time.Second            // how long a node leaves a try to the one before it
-	lately       = 10 * time.Second       // a node that got through since doubts nothing
+	reportInterval      = 250 * time.Millisecond // at most one command of a node in this time
+	reportTimeout       = 2 * time.Second        // so long the group may take for one
+	probeStagger        = time.Second            // how long a node leaves a try to the one before it
+	recentSuccessWindow = 10 * time.Second       // a node that got through since doubts nothing
 )
 
-// changedLocked has the metrics and the group told of what may have changed.
-func (k *Keeper) changedLocked(s *service) {
-	k.metrics.count(s)
-	k.untold[s] = struct{}{}
+// markChangedLocked has the metrics and the group told of what may have changed.
+func (reg *Registry) markChangedLocked(s *service) {
+	reg.metrics.recordTransition(s)
+	reg.unreported[s] = struct{}{}
 }
 
-// report tells the group what has changed here since the last report. If the group doesn't hear it,
+// sendReport tells the group what has changed here since the last report. If the group doesn't hear it,
 // the next one has it again.
-func (k *Keeper) report(ctx context.Context, propose func(context.Context, Report) error) {
-	r, about := k.news()
-	if len(r.News) == 0 {
+func (reg *Registry) sendReport(ctx context.Context, propose func(context.Context, Report) error) {
+	report, services := reg.buildReport()
+	if len(report.Updates) == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, reportWithin)
+	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
-	err := propose(ctx, r)
+	err := propose(ctx, report)
 	if err == nil {
 		return
 	}
-	k.cfg.Logger.Debug("The group could not be told which services work; this node goes by itself.", "err", err)
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	for _, s := range about {
-		s.told = time.Time{}
-		k.untold[s] = struct{}{}
+	reg.cfg.Logger.Debug("The group could not be told which services work; this node goes by itself.", "err", err)
+	reg.mu.Lock()
+	defer reg.mu.Unlock()
+	for _, s := range services {
+		s.reportedUntil = time.Time{}
+		reg.unreported[s] = struct{}{}
 	}
 }
 
-// news returns what the group has to be told, and about which services.
-func (k *Keeper) news() (r Report, about []*service) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
+// buildReport returns what the group has to be told, and about which services.
+func (reg *Registry) buildReport() (report Report, services []*service) {
+	reg.mu.Lock()
+	defer reg.mu.Unlock()
 	now := time.Now()
-	r = Report{Node: k.cfg.Node, At: now.UTC()}
-	for s := range k.untold {
-		if len(about) == mostNews {
+	report = Report{Node: reg.cfg.Node, At: now.UTC()}
+	for s := range reg.unreported {
+		if len(services) == maxUpdatesPerReport {
 			break
 		}
-		delete(k.untold, s)
-		known := slices.Contains(s.group.On, k.cfg.Node)
+		delete(reg.unreported, s)
+		reportedOpen := slices.Contains(s.replicated.Nodes, reg.cfg.Node)
 		switch {
-		case s.Phase == Closed && (!known || !s.told.Equal(s.Until)):
-			s.told = s.Until
-			r.News = append(r.News, News{Service: s.name, Closed: true, Wait: max(s.Until.Sub(now), 0).Milliseconds(),
-				Tries: s.Tries, Why: s.Why, Barred: s.Barred})
-		case s.Phase == Open && (known || s.confirmed && len(s.group.On) > 0):
-			r.News = append(r.News, News{Service: s.name})
+		case s.Phase == PhaseOpen && (!reportedOpen || !s.reportedUntil.Equal(s.BlockedUntil)):
+			s.reportedUntil = s.BlockedUntil
+			report.Updates = append(report.Updates, Update{Service: s.name, Open: true, BackoffMillis: max(s.BlockedUntil.Sub(now), 0).Milliseconds(),
+				FailedProbes: s.FailedProbes, Reason: s.Reason, Fatal: s.Fatal})
+		case s.Phase == PhaseClosed && (reportedOpen || s.confirmedHealthy && len(s.replicated.Nodes) > 0):
+			report.Updates = append(report.Updates, Update{Service: s.name})
 		default:
 			continue
 		}
-		s.confirmed = false
-		about = append(about, s)
+		s.confirmedHealthy = false
+		services = append(services, s)
 	}
-	k.claimEarlyProbesLocked(&r, now)
-	return r, about
+	reg.claimEarlyProbesLocked(&report, now)
+	return report, services
 }
 
-// Hear takes in what the group has after a report.
-func (k *Keeper) Hear(state *State, r Report) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
+// ObserveReport takes in what the group has after a report.
+func (reg *Registry) ObserveReport(state *State, report Report) {
+	reg.mu.Lock()
+	defer reg.mu.Unlock()
 	now := time.Now()
-	for _, n := range r.News {
-		k.followLocked(n.Service, state.Closed[n.Service], r.Node, now)
+	for _, update := range report.Updates {
+		reg.syncServiceLocked(update.Service, state.Open[update.Service], report.Node, now)
 	}
 }
 
-// Follow takes in all that the group has: settings, orders of operators, and which gates are
+// Sync takes in all that the group has: settings, orders of operators, and which gates are
 // closed.
-func (k *Keeper) Follow(state *State, settings Settings) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
+func (reg *Registry) Sync(state *State, settings Settings) {
+	reg.mu.Lock()
+	defer reg.mu.Unlock()
 	now := time.Now()
-	k.configureLocked(settings, now)
-	for name, c := range state.Closed {
-		k.followLocked(name, c, 0, now)
+	reg.applySettingsLocked(settings, now)
+	for name, replicated := range state.Open {
+		reg.syncServiceLocked(name, replicated, 0, now)
 	}
-	for name := range state.Forced {
-		k.serviceLocked(name, now)
+	for name := range state.Overrides {
+		reg.ensureServiceLocked(name, now)
 	}
-	for name, s := range k.services {
-		if _, closed := state.Closed[name]; !closed {
-			k.followLocked(name, Closure{}, 0, now)
+	for name, s := range reg.services {
+		if _, open := state.Open[name]; !open {
+			reg.syncServiceLocked(name, OpenBreaker{}, 0, now)
 		}
-		k.obeyLocked(s, state.Forced[name], now)
+		reg.applyOverrideLocked(s, state.Overrides[name], now)
 	}
 }
 
-// configureLocked takes in the group's settings. A shorter recovery time is also for gates that are
+// applySettingsLocked takes in the group's settings. A shorter recovery time is also for gates that are
 // closed now.
-func (k *Keeper) configureLocked(next Settings, now time.Time) {
-	if next == (Settings{}) || next == k.settings {
+func (reg *Registry) applySettingsLocked(settings Settings, now time.Time) {
+	if settings == (Settings{}) || settings == reg.settings {
 		return
 	}
-	k.settings = next
-	rule := k.rule()
-	for _, s := range k.services {
-		if at := now.Add(rule.wait(s.Tries)); s.Phase == Closed && !s.Trying && at.Before(s.Until) {
-			s.Until = at
-			k.tellLocked(s) // the subscriber waits for the next try, and asks again when that is
+	reg.settings = settings
+	policy := reg.policy()
+	for _, s := range reg.services {
+		if probeAt := now.Add(policy.backoff(s.FailedProbes)); s.Phase == PhaseOpen && !s.Probing && probeAt.Before(s.BlockedUntil) {
+			s.BlockedUntil = probeAt
+			reg.notifyLocked(s) // the subscriber waits for the next try, and asks again when that is
 		}
 	}
 }
 
-// obeyLocked takes in the last order of an operator. A gate for which that has changed starts open.
-func (k *Keeper) obeyLocked(s *service, f Force, now time.Time) {
-	if f.To == s.forced.To && f.At.Equal(s.forced.At) {
+// applyOverrideLocked takes in the last order of an operator. A gate for which that has changed starts open.
+func (reg *Registry) applyOverrideLocked(s *service, override Override, now time.Time) {
+	if override.Mode == s.override.Mode && override.At.Equal(s.override.At) {
 		return
 	}
-	s.forced = f
-	s.Reopen(now)
-	k.changedLocked(s)
-	k.tellLocked(s)
+	s.override = override
+	s.Reset(now)
+	reg.markChangedLocked(s)
+	reg.notifyLocked(s)
 }
 
-// followLocked takes in how the group has a gate after the report of a node; 0 means that it is not
+// syncServiceLocked takes in how the group has a gate after the report of a node; 0 means that it is not
 // known whose it was.
-func (k *Keeper) followLocked(name string, c Closure, by uint16, now time.Time) {
-	_, known := k.services[name]
-	s := k.serviceLocked(name, now)
+func (reg *Registry) syncServiceLocked(name string, replicated OpenBreaker, reporter uint16, now time.Time) {
+	_, known := reg.services[name]
+	s := reg.ensureServiceLocked(name, now)
 	if s == nil {
 		return
 	}
-	was, waits := s.group, s.Wait(now)
-	s.group = c
-	me := k.cfg.Node
-	here := slices.Contains(c.On, me)
-	granted := c.Version != was.Version && s.early.observe(c, me, now)
+	previous, blockedBefore := s.replicated, s.BlockedFor(now)
+	s.replicated = replicated
+	self := reg.cfg.Node
+	reportedOpen := slices.Contains(replicated.Nodes, self)
+	granted := replicated.Version != previous.Version && s.earlyProbe.observeVersion(replicated, self, now)
 	switch {
-	case !known && here:
-		k.resumeLocked(s, now)
-	case s.Phase == Closed && len(c.On) == 0:
-		if by != me && slices.Contains(was.On, me) {
-			s.Reopen(now) // another node got through; if only that one does, this gate soon closes again
+	case !known && reportedOpen:
+		reg.restoreOpenLocked(s, now)
+	case s.Phase == PhaseOpen && len(replicated.Nodes) == 0:
+		if reporter != self && slices.Contains(previous.Nodes, self) {
+			s.Reset(now) // another node got through; if only that one does, this gate soon closes again
 		}
-	case s.Phase == Closed && !s.Trying:
-		k.waitLocked(s, was, by, now)
-	case s.Phase == Open && now.Sub(s.Passed) > lately:
-		if slices.ContainsFunc(c.On, func(n uint16) bool { return n != me && !slices.Contains(was.On, n) }) {
-			s.Doubt(now)
+	case s.Phase == PhaseOpen && !s.Probing:
+		reg.scheduleProbeLocked(s, previous, reporter, now)
+	case s.Phase == PhaseClosed && now.Sub(s.LastSuccess) > recentSuccessWindow:
+		if slices.ContainsFunc(replicated.Nodes, func(node uint16) bool { return node != self && !slices.Contains(previous.Nodes, node) }) {
+			s.MarkSuspect(now)
 		}
 	}
-	k.metrics.count(s)
-	if here != (s.Phase == Closed) { // a report was lost, or came late
-		k.untold[s] = struct{}{}
+	reg.metrics.recordTransition(s)
+	if reportedOpen != (s.Phase == PhaseOpen) { // a report was lost, or came late
+		reg.unreported[s] = struct{}{}
 	}
-	if granted || known && s.Wait(now) < waits {
-		k.tellLocked(s)
+	if granted || known && s.BlockedFor(now) < blockedBefore {
+		reg.notifyLocked(s)
 	}
 }
 
-// resumeLocked has a process that has just started go on from where it was before.
-func (k *Keeper) resumeLocked(s *service, now time.Time) {
-	c := s.group
-	s.Close(k.rule(), now)
-	s.Since, s.Tries, s.Fails, s.Why, s.Barred = c.Since, c.Tries, 1, c.Why, c.Barred
-	s.Until = now.Add(k.turn(c.Tried))
-	s.told = s.Until
+// restoreOpenLocked has a process that has just started go on from where it was before.
+func (reg *Registry) restoreOpenLocked(s *service, now time.Time) {
+	replicated := s.replicated
+	s.Trip(reg.policy(), now)
+	s.ChangedAt, s.FailedProbes, s.ConsecutiveFailures, s.Reason, s.Fatal = replicated.OpenedAt, replicated.FailedProbes, 1, replicated.Reason, replicated.Fatal
+	s.BlockedUntil = now.Add(reg.probeDelay(replicated.LastProber))
+	s.reportedUntil = s.BlockedUntil
 }
 
-// waitLocked has a closed gate wait for its turn, after this node or another one has tried in vain.
-func (k *Keeper) waitLocked(s *service, was Closure, by uint16, now time.Time) {
-	c, me := s.group, k.cfg.Node
+// scheduleProbeLocked has a closed gate wait for its turn, after this node or another one has tried in vain.
+func (reg *Registry) scheduleProbeLocked(s *service, previous OpenBreaker, reporter uint16, now time.Time) {
+	current, self := s.replicated, reg.cfg.Node
 	switch {
-	case c.Tried != me && !c.At.Equal(was.At):
-		s.Tries = max(s.Tries, c.Tries)
-		s.Until = now.Add(time.Duration(c.Wait)*time.Millisecond + k.turn(c.Tried))
-	case by == me && len(c.On) > 1 && !c.At.Equal(was.At): // a claim leaves At unchanged
-		s.Until = s.Until.Add(k.turn(me))
+	case current.LastProber != self && !current.LastProbeAt.Equal(previous.LastProbeAt):
+		s.FailedProbes = max(s.FailedProbes, current.FailedProbes)
+		s.BlockedUntil = now.Add(time.Duration(current.BackoffMillis)*time.Millisecond + reg.probeDelay(current.LastProber))
+	case reporter == self && len(current.Nodes) > 1 && !current.LastProbeAt.Equal(previous.LastProbeAt): // a claim leaves At unchanged
+		s.BlockedUntil = s.BlockedUntil.Add(reg.probeDelay(self))
 	default:
 		return
 	}
-	s.told = s.Until
+	s.reportedUntil = s.BlockedUntil
 }
 
-// turn returns how long this node leaves the next try to others, if tried is the node that had the
+// probeDelay returns how long this node leaves the next try to others, if tried is the node that had the
 // last one.
-func (k *Keeper) turn(tried uint16) time.Duration {
-	members := k.cfg.Members()
+func (reg *Registry) probeDelay(lastProber uint16) time.Duration {
+	members := reg.cfg.Members()
 	slices.Sort(members)
-	me, last, all := slices.Index(members, k.cfg.Node), slices.Index(members, tried), len(members)
-	if me < 0 || all < 2 {
+	selfIndex, lastIndex, n := slices.Index(members, reg.cfg.Node), slices.Index(members, lastProber), len(members)
+	if selfIndex < 0 || n < 2 {
 		return 0
 	}
-	return time.Duration((me-last-1+all)%all) * turnTime
+	return time.Duration((selfIndex-lastIndex-1+n)%n) * probeStagger
 }

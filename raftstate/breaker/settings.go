@@ -12,18 +12,18 @@ import (
 // failed. The first try comes after Recovery. While a new critical message is waiting, the cluster
 // also probes the service once in each CriticalProbeInterval; 0 turns these early probes off.
 type Settings struct {
-	Threshold int           `yaml:"failure_threshold" default:"5" range:"1 1000" change:"cluster"`
-	Timeout   time.Duration `yaml:"timeout" default:"30s" range:"100ms 10m" change:"cluster"`
-	Recovery  time.Duration `yaml:"recovery_time" default:"60s" range:"100ms 24h" change:"cluster"`
+	FailureThreshold int           `yaml:"failure_threshold" default:"5" range:"1 1000" change:"cluster"`
+	Timeout          time.Duration `yaml:"timeout" default:"30s" range:"100ms 10m" change:"cluster"`
+	RecoveryTime     time.Duration `yaml:"recovery_time" default:"60s" range:"100ms 24h" change:"cluster"`
 
 	CriticalProbeInterval time.Duration `yaml:"critical_probe_interval" default:"5s" range:"0s 24h" change:"cluster"`
 }
 
 func DefaultSettings() Settings {
 	return Settings{
-		Threshold:             5,
+		FailureThreshold:      5,
 		Timeout:               30 * time.Second,
-		Recovery:              time.Minute,
+		RecoveryTime:          time.Minute,
 		CriticalProbeInterval: 5 * time.Second,
 	}
 }
@@ -31,13 +31,13 @@ func DefaultSettings() Settings {
 // MarshalJSON writes four numbers. Times are in nanoseconds.
 func (s Settings) MarshalJSON() ([]byte, error) {
 	return json.Marshal([4]int64{
-		int64(s.Threshold), int64(s.Timeout), int64(s.Recovery), int64(s.CriticalProbeInterval),
+		int64(s.FailureThreshold), int64(s.Timeout), int64(s.RecoveryTime), int64(s.CriticalProbeInterval),
 	})
 }
 
-func (s *Settings) UnmarshalJSON(text []byte) error {
-	var n [4]int64
-	err := json.Unmarshal(text, &n)
-	*s = Settings{int(n[0]), time.Duration(n[1]), time.Duration(n[2]), time.Duration(n[3])}
+func (s *Settings) UnmarshalJSON(data []byte) error {
+	var values [4]int64
+	err := json.Unmarshal(data, &values)
+	*s = Settings{int(values[0]), time.Duration(values[1]), time.Duration(values[2]), time.Duration(values[3])}
 	return err
 }

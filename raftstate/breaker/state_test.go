@@ -22,7 +22,7 @@ func TestMerge(t *testing.T) {
 		for range rapid.IntRange(1, 40).Draw(t, "reports") {
 			r := Report{Node: uint16(rapid.IntRange(1, 3).Draw(t, "node")), At: at}
 			for i := range rapid.IntRange(1, 5).Draw(t, "news") {
-				r.News = append(r.News, News{Service: fmt.Sprint(i), Closed: rapid.Bool().Draw(t, "closed")})
+				r.Updates = append(r.Updates, Update{Service: fmt.Sprint(i), Open: rapid.Bool().Draw(t, "closed")})
 			}
 			once.Merge(r)
 			twice.Merge(r)
@@ -37,11 +37,11 @@ func TestMerge(t *testing.T) {
 		}
 	})
 	s := NewState()
-	for i := range 2 * mostClosed {
-		s.Merge(Report{Node: 1, News: []News{{Service: fmt.Sprint(i), Closed: true}}})
+	for i := range 2 * maxOpenBreakers {
+		s.Merge(Report{Node: 1, Updates: []Update{{Service: fmt.Sprint(i), Open: true}}})
 	}
-	if len(s.Closed) != mostClosed {
-		t.Errorf("%d closed gates are kept, want %d at most", len(s.Closed), mostClosed)
+	if len(s.Open) != maxOpenBreakers {
+		t.Errorf("%d closed gates are kept, want %d at most", len(s.Open), maxOpenBreakers)
 	}
 }
 
@@ -88,8 +88,8 @@ func TestNodesAgree(t *testing.T) {
 			}
 			c.traffic(5*time.Minute, everybody)
 			for node, k := range c.keepers {
-				if s := k.Status("email"); s.State != BreakerClosed || len(s.OpenOn) > 0 || len(c.state.Closed) > 0 {
-					failed = fmt.Sprintf("node %d has %+v, and the group %v, long after all is well", node, s, c.state.Closed)
+				if s := k.Status("email"); s.State != StateClosed || len(s.OpenOnNodes) > 0 || len(c.state.Open) > 0 {
+					failed = fmt.Sprintf("node %d has %+v, and the group %v, long after all is well", node, s, c.state.Open)
 				}
 			}
 			c.traffic(8*time.Minute, nobody)

@@ -6,143 +6,143 @@ import (
 	"time"
 )
 
-// BreakerState is a gate as people know it. An open breaker is a closed gate: no call gets through.
-type BreakerState string
+// CircuitState is a gate as people know it. An open breaker is a closed gate: no call gets through.
+type CircuitState string
 
 const (
-	BreakerClosed   BreakerState = "closed"
-	BreakerHalfOpen BreakerState = "half-open" // a single call is under way, to find out whether the service is back
-	BreakerOpen     BreakerState = "open"
+	StateClosed   CircuitState = "closed"
+	StateHalfOpen CircuitState = "half-open" // a single call is under way, to find out whether the service is back
+	StateOpen     CircuitState = "open"
 )
 
-var breakerStates = []BreakerState{BreakerClosed, BreakerHalfOpen, BreakerOpen}
+var circuitStates = []CircuitState{StateClosed, StateHalfOpen, StateOpen}
 
-// level returns the state as forebay_breaker_state has it.
-func (b BreakerState) level() int { return slices.Index(breakerStates, b) }
+// severity returns the state as forebay_breaker_state has it.
+func (s CircuitState) severity() int { return slices.Index(circuitStates, s) }
 
-func (s *service) breaker() BreakerState {
+func (s *service) circuitState() CircuitState {
 	switch {
-	case s.held(), s.Phase == Closed && !s.Trying:
-		return BreakerOpen
-	case s.Phase == Closed:
-		return BreakerHalfOpen
+	case s.isForcedOpen(), s.Phase == PhaseOpen && !s.Probing:
+		return StateOpen
+	case s.Phase == PhaseOpen:
+		return StateHalfOpen
 	}
-	return BreakerClosed
+	return StateClosed
 }
 
 // Status is a breaker as operators see it.
 type Status struct {
-	Name      string       `json:"name"`               // the service: whatsapp, email, database, webhook:HOST
-	State     BreakerState `json:"state"`              // closed, half-open, open
-	Forced    Position     `json:"forced,omitzero"`    // open or closed, if an operator holds it so
-	ForcedBy  string       `json:"forced_by,omitzero"` // the operator who did that, or last set it to auto
-	ForcedAt  time.Time    `json:"forced_at,omitzero"`
-	OpenOn    []uint16     `json:"open_on,omitzero"`    // the nodes where it is open; left out if that is all or none
-	Since     time.Time    `json:"since,omitzero"`      // when it came to this state
-	Failures  uint64       `json:"failures"`            // in a row
-	Reason    string       `json:"reason,omitzero"`     // that of the last failure, until there is a success
-	Refused   bool         `json:"fatal,omitzero"`      // the service doesn't let us in: an operator has to act
-	NextProbe time.Time    `json:"next_probe,omitzero"` // when an open breaker allows the next call
+	Name        string       `json:"name"`               // the service: whatsapp, email, database, webhook:HOST
+	State       CircuitState `json:"state"`              // closed, half-open, open
+	Forced      Mode         `json:"forced,omitzero"`    // open or closed, if an operator holds it so
+	ForcedBy    string       `json:"forced_by,omitzero"` // the operator who did that, or last set it to auto
+	ForcedAt    time.Time    `json:"forced_at,omitzero"`
+	OpenOnNodes []uint16     `json:"open_on,omitzero"`    // the nodes where it is open; left out if that is all or none
+	Since       time.Time    `json:"since,omitzero"`      // when it came to this state
+	Failures    uint64       `json:"failures"`            // in a row
+	Reason      string       `json:"reason,omitzero"`     // that of the last failure, until there is a success
+	Fatal       bool         `json:"fatal,omitzero"`      // the service doesn't let us in: an operator has to act
+	NextProbe   time.Time    `json:"next_probe,omitzero"` // when an open breaker allows the next call
 }
 
-func (k *Keeper) statusOf(s *service, members []uint16) Status {
-	f := s.forced
-	if s.held() && f.To != ForcedOpen {
-		f = s.class.forced
+func (reg *Registry) statusOf(s *service, members []uint16) Status {
+	override := s.override
+	if s.isForcedOpen() && override.Mode != ForcedOpen {
+		override = s.class.override
 	}
-	status := Status{Name: s.name, State: s.breaker(), Since: s.Since.UTC(), Failures: uint64(s.Fails),
-		Forced: f.To, ForcedBy: f.Who, ForcedAt: f.At}
+	status := Status{Name: s.name, State: s.circuitState(), Since: s.ChangedAt.UTC(), Failures: uint64(s.ConsecutiveFailures),
+		Forced: override.Mode, ForcedBy: override.Operator, ForcedAt: override.At}
 	for _, node := range members {
-		if slices.Contains(s.group.On, node) || node == k.cfg.Node && s.Phase == Closed {
-			status.OpenOn = append(status.OpenOn, node)
+		if slices.Contains(s.replicated.Nodes, node) || node == reg.cfg.Node && s.Phase == PhaseOpen {
+			status.OpenOnNodes = append(status.OpenOnNodes, node)
 		}
 	}
-	slices.Sort(status.OpenOn)
-	if len(status.OpenOn) == len(members) {
-		status.OpenOn = nil
+	slices.Sort(status.OpenOnNodes)
+	if len(status.OpenOnNodes) == len(members) {
+		status.OpenOnNodes = nil
 	}
 	if status.Forced != "" {
 		return status
 	}
-	status.Reason, status.Refused = s.Why, s.Barred
-	if s.Phase == Closed {
-		status.NextProbe = s.Until.UTC()
+	status.Reason, status.Fatal = s.Reason, s.Fatal
+	if s.Phase == PhaseOpen {
+		status.NextProbe = s.BlockedUntil.UTC()
 	}
-	if s.Why == "" {
-		status.Reason, status.Refused = s.group.Why, s.group.Barred
+	if s.Reason == "" {
+		status.Reason, status.Fatal = s.replicated.Reason, s.replicated.Fatal
 	}
 	return status
 }
 
 // Status returns the breaker of a service, which may be unknown so far.
-func (k *Keeper) Status(name string) Status {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	s := k.services[name]
+func (reg *Registry) Status(name string) Status {
+	reg.mu.Lock()
+	defer reg.mu.Unlock()
+	s := reg.services[name]
 	if s == nil {
-		s = &service{name: name, class: k.services[classOf(name)]}
+		s = &service{name: name, class: reg.services[classOf(name)]}
 	}
-	return k.statusOf(s, k.cfg.Members())
+	return reg.statusOf(s, reg.cfg.Members())
 }
 
-// Closed reports whether there must be no call to a service now, and until when. A zero time means
+// OpenUntil reports whether there must be no call to a service now, and until when. A zero time means
 // that this is not known.
-func (k *Keeper) Closed(name string) (until time.Time, closed bool) {
-	if k == nil {
+func (reg *Registry) OpenUntil(name string) (until time.Time, open bool) {
+	if reg == nil {
 		return until, false
 	}
-	s := k.Status(name)
+	s := reg.Status(name)
 	return s.NextProbe, s.Forced == ForcedOpen || s.NextProbe.After(time.Now())
 }
 
-// Barred returns why a service doesn't let us in. It is empty if it does, as far as this node
+// FatalReason returns why a service doesn't let us in. It is empty if it does, as far as this node
 // knows.
-func (k *Keeper) Barred(name string) (why string) {
-	if k == nil {
+func (reg *Registry) FatalReason(name string) (reason string) {
+	if reg == nil {
 		return ""
 	}
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if s := k.services[name]; s != nil && s.Phase == Closed && s.Barred && s.forced.To == "" {
-		why = s.Why
+	reg.mu.Lock()
+	defer reg.mu.Unlock()
+	if s := reg.services[name]; s != nil && s.Phase == PhaseOpen && s.Fatal && s.override.Mode == "" {
+		reason = s.Reason
 	}
-	return why
+	return reason
 }
 
-func (k *Keeper) Knows(name string) bool {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.services[name] != nil || slices.Contains(Names, name)
+func (reg *Registry) Has(name string) bool {
+	reg.mu.Lock()
+	defer reg.mu.Unlock()
+	return reg.services[name] != nil || slices.Contains(BuiltinNames, name)
 }
 
-// All returns the breakers of all services that this node knows, by name.
-func (k *Keeper) All() []Status {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	members := k.cfg.Members()
-	list := make([]Status, 0, len(k.services))
-	for _, s := range k.services {
-		list = append(list, k.statusOf(s, members))
+// Statuses returns the breakers of all services that this node knows, by name.
+func (reg *Registry) Statuses() []Status {
+	reg.mu.Lock()
+	defer reg.mu.Unlock()
+	members := reg.cfg.Members()
+	list := make([]Status, 0, len(reg.services))
+	for _, s := range reg.services {
+		list = append(list, reg.statusOf(s, members))
 	}
 	slices.SortFunc(list, func(a, b Status) int { return strings.Compare(a.Name, b.Name) })
 	return list
 }
 
-// Names are the names of breakers in metrics and in answers about health, beside those of the
+// BuiltinNames are the names of breakers in metrics and in answers about health, beside those of the
 // senders that operators have named. The breakers of webhook hosts, which clients choose, are
 // counted together, and the worst is shown.
-var Names = []string{"database", "email", "webhook", "whatsapp"}
+var BuiltinNames = []string{"database", "email", "webhook", "whatsapp"}
 
-// Worst returns a breaker for each of Names and each sender. For webhooks, that is the host whose
+// WorstStatuses returns a breaker for each of Names and each sender. For webhooks, that is the host whose
 // breaker is furthest from closed.
-func (k *Keeper) Worst() map[string]Status {
-	worst := make(map[string]Status, len(Names))
-	for _, name := range Names {
-		worst[name] = Status{Name: name, State: BreakerClosed}
+func (reg *Registry) WorstStatuses() map[string]Status {
+	worst := make(map[string]Status, len(BuiltinNames))
+	for _, name := range BuiltinNames {
+		worst[name] = Status{Name: name, State: StateClosed}
 	}
-	for _, s := range k.All() {
+	for _, s := range reg.Statuses() {
 		name, _, _ := strings.Cut(s.Name, ":")
-		if have := worst[name].State.level(); s.Name == name && have <= s.State.level() || s.State.level() > have {
+		if worstSeverity := worst[name].State.severity(); s.Name == name && worstSeverity <= s.State.severity() || s.State.severity() > worstSeverity {
 			worst[name] = s
 		}
 	}

@@ -11,25 +11,25 @@ import (
 // are the dynamic thresholds of A. Choudhury and E. Hahne, 1998.) So a single holder gets half, two
 // get a third each, and something is always left for those who have less: only a holder that has
 // nothing gets the last place.
-func Allows[N int | int64](has, more, free N) bool { return has+more <= free }
+func Allows[N int | int64](usage, requested, free N) bool { return usage+requested <= free }
 
 // Pool is what is shared. The zero Pool has nothing; see SetSize.
 type Pool struct {
-	mu         sync.Mutex // guards what follows
-	size, used int64
-	held       map[string]int64  // by holder; those with 0 are left out
-	waiting    map[string]*queue // by holder; none is empty
-	line       Line[string]      // of the holders that wait
+	mu              sync.Mutex // guards what follows
+	size, used      int64
+	usageByTenant   map[string]int64     // by holder; those with 0 are left out
+	waitersByTenant map[string]*waitList // by holder; none is empty
+	queue           Queue[string]        // of the holders that wait
 }
 
-// queue has what one holder waits for, in order of arrival.
-type queue struct {
+// waitList has what one holder waits for, in order of arrival.
+type waitList struct {
 	waiters []*waiter
-	place   Place[string]
+	entry   Entry[string]
 }
 
 type waiter struct {
-	n       int64
+	amount  int64
 	granted chan struct{} // closed once it has what it waits for
 }
 
@@ -38,7 +38,7 @@ func (p *Pool) SetSize(n int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.size = n
-	p.grantLocked()
+	p.grantWaitersLocked()
 }
 
 func (p *Pool) Used() int64 {
@@ -49,26 +49,26 @@ func (p *Pool) Used() int64 {
 
 // TryAcquire gives n to a holder if it may have that now. What becomes free goes to those who wait
 // first.
-func (p *Pool) TryAcquire(holder string, n int64) bool {
+func (p *Pool) TryAcquire(tenant string, n int64) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if !p.allowsLocked(holder, n) {
+	if !p.allowsLocked(tenant, n) {
 		return false
 	}
-	p.countLocked(holder, n)
+	p.addUsageLocked(tenant, n)
 	return true
 }
 
 // Acquire waits until the holder gets n. If ctx ends before, it returns the cause, and the holder
 // gets nothing.
-func (p *Pool) Acquire(ctx context.Context, holder string, n int64) error {
-	if p.TryAcquire(holder, n) {
+func (p *Pool) Acquire(ctx context.Context, tenant string, n int64) error {
+	if p.TryAcquire(tenant, n) {
 		return nil
 	}
-	w := &waiter{n: n, granted: make(chan struct{})}
+	w := &waiter{amount: n, granted: make(chan struct{})}
 	p.mu.Lock()
-	p.addLocked(holder, w)
-	p.grantLocked() // enough may have become free meanwhile
+	p.addWaiterLocked(tenant, w)
+	p.grantWaitersLocked() // enough may have become free meanwhile
 	p.mu.Unlock()
 	select {
 	case <-w.granted:
@@ -82,96 +82,96 @@ func (p *Pool) Acquire(ctx context.Context, holder string, n int64) error {
 		return nil
 	default:
 	}
-	p.removeLocked(holder, w)
-	p.grantLocked()
+	p.removeWaiterLocked(tenant, w)
+	p.grantWaitersLocked()
 	return context.Cause(ctx)
 }
 
 // Release gives back what a holder was given, or a part of it.
-func (p *Pool) Release(holder string, n int64) {
+func (p *Pool) Release(tenant string, n int64) {
 	if n == 0 {
 		return
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.countLocked(holder, -n)
-	p.grantLocked()
+	p.addUsageLocked(tenant, -n)
+	p.grantWaitersLocked()
 }
 
-func (p *Pool) allowsLocked(holder string, n int64) bool {
-	return Allows(p.held[holder], n, p.size-p.used)
+func (p *Pool) allowsLocked(tenant string, n int64) bool {
+	return Allows(p.usageByTenant[tenant], n, p.size-p.used)
 }
 
-// countLocked notes that a holder has n more, or less if n is negative.
-func (p *Pool) countLocked(holder string, n int64) {
-	if p.held == nil {
-		p.held = map[string]int64{}
+// addUsageLocked notes that a holder has n more, or less if n is negative.
+func (p *Pool) addUsageLocked(tenant string, delta int64) {
+	if p.usageByTenant == nil {
+		p.usageByTenant = map[string]int64{}
 	}
-	p.used += n
-	has := p.held[holder] + n
-	if has > 0 {
-		p.held[holder] = has
+	p.used += delta
+	usage := p.usageByTenant[tenant] + delta
+	if usage > 0 {
+		p.usageByTenant[tenant] = usage
 	} else {
-		delete(p.held, holder)
+		delete(p.usageByTenant, tenant)
 	}
-	if q := p.waiting[holder]; q != nil {
-		q.place.Set(float64(has))
+	if list := p.waitersByTenant[tenant]; list != nil {
+		list.entry.SetUsage(float64(usage))
 	}
 }
 
-// grantLocked gives those who wait what they may have now.
-func (p *Pool) grantLocked() {
+// grantWaitersLocked gives those who wait what they may have now.
+func (p *Pool) grantWaitersLocked() {
 	for {
-		holder, ok := p.line.Next()
+		tenant, ok := p.queue.Peek()
 		if !ok {
 			return
 		}
-		q := p.waiting[holder]
-		w := q.waiters[0]
-		if !p.allowsLocked(holder, w.n) {
+		list := p.waitersByTenant[tenant]
+		w := list.waiters[0]
+		if !p.allowsLocked(tenant, w.amount) {
 			return
 		}
-		p.countLocked(holder, w.n)
-		p.removeLocked(holder, w)
+		p.addUsageLocked(tenant, w.amount)
+		p.removeWaiterLocked(tenant, w)
 		close(w.granted)
-		if q.place.Waits() { // it has had its turn, and goes behind its equals
-			q.place.Leave()
-			p.line.Join(&q.place, holder, float64(p.held[holder]))
+		if list.entry.IsQueued() { // it has had its turn, and goes behind its equals
+			list.entry.Remove()
+			p.queue.Push(&list.entry, tenant, float64(p.usageByTenant[tenant]))
 		}
 	}
 }
 
-func (p *Pool) addLocked(holder string, w *waiter) {
-	if p.waiting == nil {
-		p.waiting = map[string]*queue{}
+func (p *Pool) addWaiterLocked(tenant string, w *waiter) {
+	if p.waitersByTenant == nil {
+		p.waitersByTenant = map[string]*waitList{}
 	}
-	q := p.waiting[holder]
-	if q == nil {
-		q = &queue{}
-		p.waiting[holder] = q
-		p.line.Join(&q.place, holder, float64(p.held[holder]))
+	list := p.waitersByTenant[tenant]
+	if list == nil {
+		list = &waitList{}
+		p.waitersByTenant[tenant] = list
+		p.queue.Push(&list.entry, tenant, float64(p.usageByTenant[tenant]))
 	}
-	q.waiters = append(q.waiters, w)
+	list.waiters = append(list.waiters, w)
 }
 
-func (p *Pool) removeLocked(holder string, w *waiter) {
-	q := p.waiting[holder]
-	q.waiters = slices.DeleteFunc(q.waiters, func(other *waiter) bool { return other == w })
-	if len(q.waiters) == 0 {
-		q.place.Leave()
-		delete(p.waiting, holder)
+func (p *Pool) removeWaiterLocked(tenant string, w *waiter) {
+	list := p.waitersByTenant[tenant]
+	list.waiters = slices.DeleteFunc(list.waiters, func(other *waiter) bool { return other == w })
+	if len(list.waiters) == 0 {
+		list.entry.Remove()
+		delete(p.waitersByTenant, tenant)
 	}
 }
 
-const siteBits = 64 // how many bits of an IPv6 address identify a site: RFC 6177
+const ipv6SitePrefixBits = 64 // how many bits of an IPv6 address identify a site: RFC 6177
 
-// Site returns the holder for a client of which only the address is known. The whole IPv6 network
+// SiteAddr returns the holder for a client of which only the address is known. The whole IPv6 network
 // of a site is one holder.
-func Site(at netip.Addr) netip.Addr {
-	at = at.Unmap().WithZone("")
-	if !at.Is6() {
-		return at
+func SiteAddr(addr netip.Addr) netip.Addr {
+	addr = addr.Unmap().WithZone("")
+	if !addr.Is6() {
+		return addr
 	}
-	site, _ := at.Prefix(siteBits) // an IPv6 address has that many bits
+	site, _ := addr.Prefix(ipv6SitePrefixBits) // an IPv6 address has that many bits
 	return site.Addr()
 }

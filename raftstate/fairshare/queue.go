@@ -2,84 +2,84 @@ package fairshare
 
 import "container/heap"
 
-// Line has those who wait for their turn. The one that has least is next; of equals, the one that
+// Queue has those who wait for their turn. The one that has least is next; of equals, the one that
 // joined first. The zero Line is empty. It has no lock.
-type Line[T any] struct {
-	places   places[T]
+type Queue[T any] struct {
+	entries  entryHeap[T]
 	arrivals uint64
 }
 
-// Place is a holder's place in a Line. The zero Place is in none.
-type Place[T any] struct {
-	holder  T
-	has     float64
-	arrival uint64
-	line    *Line[T]
-	index   int
+// Entry is a holder's place in a Line. The zero Place is in none.
+type Entry[T any] struct {
+	tenant       T
+	usage        float64
+	arrivalOrder uint64
+	queue        *Queue[T]
+	index        int
 }
 
-// Join puts a holder into the line. p must be in none.
-func (l *Line[T]) Join(p *Place[T], holder T, has float64) {
-	l.arrivals++
-	*p = Place[T]{holder: holder, has: has, arrival: l.arrivals, line: l}
-	heap.Push(&l.places, p)
+// Push puts a holder into the line. p must be in none.
+func (q *Queue[T]) Push(e *Entry[T], tenant T, usage float64) {
+	q.arrivals++
+	*e = Entry[T]{tenant: tenant, usage: usage, arrivalOrder: q.arrivals, queue: q}
+	heap.Push(&q.entries, e)
 }
 
-// Next returns whose turn it is, or false if nobody waits. The holder stays in the line.
-func (l *Line[T]) Next() (holder T, ok bool) {
-	if len(l.places) == 0 {
-		return holder, false
+// Peek returns whose turn it is, or false if nobody waits. The holder stays in the line.
+func (q *Queue[T]) Peek() (tenant T, ok bool) {
+	if len(q.entries) == 0 {
+		return tenant, false
 	}
-	return l.places[0].holder, true
+	return q.entries[0].tenant, true
 }
 
-// Waits reports whether the place is in a line.
-func (p *Place[T]) Waits() bool { return p.line != nil }
+// IsQueued reports whether the place is in a line.
+func (e *Entry[T]) IsQueued() bool { return e.queue != nil }
 
-// Set notes how much the holder has now, if it waits.
-func (p *Place[T]) Set(has float64) {
-	if p.Waits() && has != p.has {
-		p.has = has
-		heap.Fix(&p.line.places, p.index)
-	}
-}
-
-// Leave takes the place out of its line, if it is in one.
-func (p *Place[T]) Leave() {
-	if p.Waits() {
-		heap.Remove(&p.line.places, p.index)
-		p.line = nil
+// SetUsage notes how much the holder has now, if it waits.
+func (e *Entry[T]) SetUsage(usage float64) {
+	if e.IsQueued() && usage != e.usage {
+		e.usage = usage
+		heap.Fix(&e.queue.entries, e.index)
 	}
 }
 
-// places implements heap.Interface.
-type places[T any] []*Place[T]
-
-func (h places[T]) Len() int { return len(h) }
-
-func (h places[T]) Less(i, j int) bool {
-	if h[i].has == h[j].has {
-		return h[i].arrival < h[j].arrival
+// Remove takes the place out of its line, if it is in one.
+func (e *Entry[T]) Remove() {
+	if e.IsQueued() {
+		heap.Remove(&e.queue.entries, e.index)
+		e.queue = nil
 	}
-	return h[i].has < h[j].has
 }
 
-func (h places[T]) Swap(i, j int) {
+// entryHeap implements heap.Interface.
+type entryHeap[T any] []*Entry[T]
+
+func (h entryHeap[T]) Len() int { return len(h) }
+
+func (h entryHeap[T]) Less(i, j int) bool {
+	if h[i].usage == h[j].usage {
+		return h[i].arrivalOrder < h[j].arrivalOrder
+	}
+	return h[i].usage < h[j].usage
+}
+
+func (h entryHeap[T]) Swap(i, j int) {
 	h[i], h[j] = h[j], h[i]
 	h[i].index = i
 	h[j].index = j
 }
 
-func (h *places[T]) Push(x any) {
-	p := x.(*Place[T])
-	p.index = len(*h)
-	*h = append(*h, p)
+func (h *entryHeap[T]) Push(x any) {
+	e := x.(*Entry[T])
+	e.index = len(*h)
+	*h = append(*h, e)
 }
 
-func (h *places[T]) Pop() any {
+func (h *entryHeap[T]) Pop() any {
 	last := len(*h) - 1
-	p := (*h)[last]
+	e := (*h)[last]
 	(*h)[last] = nil
 	*h = (*h)[:last]
-	return p
+	return e
 }

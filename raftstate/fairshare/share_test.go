@@ -93,27 +93,27 @@ func TestTurns(t *testing.T) {
 		}
 		p.Release("busy", 5)
 		all.Wait()
-		if p.Used() != 0 || len(p.held) != 0 || len(p.waiting) != 0 {
-			t.Errorf("%d are used, held by %v; %d wait", p.Used(), p.held, len(p.waiting))
+		if p.Used() != 0 || len(p.usageByTenant) != 0 || len(p.waitersByTenant) != 0 {
+			t.Errorf("%d are used, held by %v; %d wait", p.Used(), p.usageByTenant, len(p.waitersByTenant))
 		}
 	})
 }
 
 // TestLine: whoever has least is next, and of equals the one that joined first.
 func TestLine(t *testing.T) {
-	var line Line[string]
-	places := map[string]*Place[string]{}
+	var line Queue[string]
+	places := map[string]*Entry[string]{}
 	for _, name := range []string{"a", "b", "c", "d", "e"} {
-		places[name] = &Place[string]{}
-		line.Join(places[name], name, 2)
+		places[name] = &Entry[string]{}
+		line.Push(places[name], name, 2)
 	}
-	places["a"].Set(3)
-	places["d"].Set(1)
-	places["c"].Leave()
+	places["a"].SetUsage(3)
+	places["d"].SetUsage(1)
+	places["c"].Remove()
 	order := ""
-	for name, ok := line.Next(); ok; name, ok = line.Next() {
+	for name, ok := line.Peek(); ok; name, ok = line.Peek() {
 		order += name
-		places[name].Leave()
+		places[name].Remove()
 	}
 	if order != "dbea" {
 		t.Errorf("got the order %q, want dbea", order)
@@ -123,7 +123,7 @@ func TestLine(t *testing.T) {
 func TestSite(t *testing.T) {
 	for address, want := range map[string]string{
 		"192.0.2.1": "192.0.2.1", "::ffff:192.0.2.1": "192.0.2.1", "2001:db8:1:2:3:4:5:6": "2001:db8:1:2::", "fe80::1%eth0": "fe80::"} {
-		if got := Site(netip.MustParseAddr(address)).String(); got != want {
+		if got := SiteAddr(netip.MustParseAddr(address)).String(); got != want {
 			t.Errorf("%s: got %s, want %s", address, got, want)
 		}
 	}

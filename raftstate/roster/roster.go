@@ -12,16 +12,16 @@ import (
 
 // Status says how the group of nodes is doing, as one of them sees it.
 type Status struct {
-	Ready           bool      `json:"-"`    // this node serves
-	Role            string    `json:"role"` // leader, follower, candidate, shutdown, or empty: it is in no group yet
-	Term            uint64    `json:"term"`
-	Leader          uint16    `json:"leader"` // 0 if this node knows of none
-	Applied         uint64    `json:"-"`      // index of the last entry that this node has applied
-	Members         []Member  `json:"members"`
-	Waits           string    `json:"waiting_for,omitzero"`            // for what this node waits: a group, or a leader that answers
-	Expelled        bool      `json:"not_member,omitzero"`             // this node is not a member, or not yet, and refuses submissions
-	CertificateEnds time.Time `json:"certificate_expires_at,omitzero"` // when the first certificate of this node expires
-	AuthorityEnds   time.Time `json:"ca_expires_at,omitzero"`          // when the authority expires that the nodes trust
+	Ready         bool      `json:"-"`    // this node serves
+	Role          string    `json:"role"` // leader, follower, candidate, shutdown, or empty: it is in no group yet
+	Term          uint64    `json:"term"`
+	Leader        uint16    `json:"leader"` // 0 if this node knows of none
+	AppliedIndex  uint64    `json:"-"`      // index of the last entry that this node has applied
+	Members       []Member  `json:"members"`
+	WaitingFor    string    `json:"waiting_for,omitzero"`            // for what this node waits: a group, or a leader that answers
+	NotMember     bool      `json:"not_member,omitzero"`             // this node is not a member, or not yet, and refuses submissions
+	CertExpiresAt time.Time `json:"certificate_expires_at,omitzero"` // when the first certificate of this node expires
+	CAExpiresAt   time.Time `json:"ca_expires_at,omitzero"`          // when the authority expires that the nodes trust
 }
 
 // Member is a node of the group.
@@ -41,12 +41,12 @@ type Summary struct {
 	Version       string  `json:"version"`
 	UptimeSeconds float64 `json:"uptime_seconds"`
 	Health        string  `json:"health"`                 // ready, degraded or unready
-	Rate          float64 `json:"rate"`                   // accepted messages a second, lately
+	AcceptRate    float64 `json:"rate"`                   // accepted messages a second, lately
 	Backlog       uint64  `json:"backlog"`                // messages in its log
-	CopiesOn      uint16  `json:"replicated_to,omitzero"` // another node that has copies of these
+	ReplicaNode   uint16  `json:"replicated_to,omitzero"` // another node that has copies of these
 	Unsent        uint64  `json:"unsent"`                 // messages that it still has to send, now or later
 	Alerts        int     `json:"alerts"`                 // that are more than a notice
-	Store         bool    `json:"store_up"`               // it reaches the database, or has a store of its own that works
+	StoreHealthy  bool    `json:"store_up"`               // it reaches the database, or has a store of its own that works
 }
 
 // Queue says how many of a node's messages wait, and which node sends them.
@@ -55,45 +55,45 @@ type Queue struct {
 	Waiting uint64 `json:"waiting"`
 }
 
-func (m *Member) WaitingText() string {
-	var texts []string
+func (m *Member) DescribeQueues() string {
+	var parts []string
 	for _, q := range m.Queues {
 		text := strconv.FormatUint(q.Waiting, 10)
 		if q.Owner != m.Node {
 			text += fmt.Sprintf(" taken over by node %d", q.Owner)
 		}
-		texts = append(texts, text)
+		parts = append(parts, text)
 	}
-	return strings.Join(texts, ", ")
+	return strings.Join(parts, ", ")
 }
 
-func (m *Member) Inherited() string {
-	var texts []string
+func (m *Member) DescribePendingMessages() string {
+	var parts []string
 	if len(m.Queues) > 0 {
-		texts = append(texts, "Messages that it still had to send: "+m.WaitingText()+".")
+		parts = append(parts, "Messages that it still had to send: "+m.DescribeQueues()+".")
 	}
 	if slices.ContainsFunc(m.Queues, func(q Queue) bool { return q.Owner == m.Node }) {
-		texts = append(texts, "Another node takes them over within a minute.")
+		parts = append(parts, "Another node takes them over within a minute.")
 	}
-	if s := m.Summary; s != nil && s.Backlog > 0 && s.CopiesOn != 0 {
-		texts = append(texts, fmt.Sprintf("Its log had %d more. Node %d has copies of them, and stores them within two minutes.",
-			s.Backlog, s.CopiesOn))
+	if s := m.Summary; s != nil && s.Backlog > 0 && s.ReplicaNode != 0 {
+		parts = append(parts, fmt.Sprintf("Its log had %d more. Node %d has copies of them, and stores them within two minutes.",
+			s.Backlog, s.ReplicaNode))
 	} else if s != nil && s.Backlog > 0 {
-		texts = append(texts, fmt.Sprintf("Its log had %d more, which may be only on its disk.", s.Backlog))
+		parts = append(parts, fmt.Sprintf("Its log had %d more, which may be only on its disk.", s.Backlog))
 	}
-	return strings.Join(texts, " ")
+	return strings.Join(parts, " ")
 }
 
-// Steps says what to do about a node that does not answer. led means that the cluster has a leader.
-func (m *Member) Steps(led bool) []string {
-	remove := fmt.Sprintf("If it is not to be replaced: `forebay cluster remove %d`. Nothing else is needed.", m.Node)
-	if !led {
-		remove = "It can be removed once the cluster has a leader again."
+// RecoverySteps says what to do about a node that does not answer. led means that the cluster has a leader.
+func (m *Member) RecoverySteps(hasLeader bool) []string {
+	removeStep := fmt.Sprintf("If it is not to be replaced: `forebay cluster remove %d`. Nothing else is needed.", m.Node)
+	if !hasLeader {
+		removeStep = "It can be removed once the cluster has a leader again."
 	}
 	return []string{
 		"If its machine is there, start it (`sudo systemctl start forebay`) or repair the network. It catches up by itself.",
 		fmt.Sprintf("If the machine or its disk is lost, set up another one with `node: %d` and an empty data directory. "+
 			"It joins by itself.", m.Node),
-		remove,
+		removeStep,
 	}
 }

@@ -126,7 +126,7 @@ func (m *model) start() {
 	}})
 	settings := whole(dispatch.Settings{BaseDelay: 10 * time.Millisecond, Channels: map[string]dispatch.ChannelSettings{
 		"webhook": {Channel: m}, "whatsapp": {Channel: m, Reports: true}}})
-	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Gates: newGatesWith(breaker.Settings{Threshold: 5, Timeout: time.Second, Recovery: 20 * time.Millisecond}), Sharers: func() int { return 1 },
+	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Gates: newGatesWith(breaker.Settings{FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond}), Sharers: func() int { return 1 },
 		Weight: func(string) int { return 1 }, Hold: func(string) string { return "" },
 		Logger: slog.New(anomalytest.Watch(m.T).Handler())})
 	m.d.Store(d)

@@ -22,7 +22,7 @@ import (
 //     called: most of these answer at once, and then need no slow place any more.
 type picker struct {
 	quick, slow places
-	lines       [lines]fairshare.Line[*account] // of the accounts that have something to send
+	lines       [lines]fairshare.Queue[*account] // of the accounts that have something to send
 	// floor is the call time of the last account with a quick call. One that was idle begins there.
 	floor float64
 }
@@ -65,7 +65,7 @@ type account struct {
 	used      float64                          // seconds of quick calls, divided by the weight
 	slowCalls int                              // under way
 	waiting   [lines][]*flow                   // these take turns; some may have nothing to send now
-	places    [lines]fairshare.Place[*account] // in picker.lines, as far as flows are waiting
+	places    [lines]fairshare.Entry[*account] // in picker.lines, as far as flows are waiting
 }
 
 // has returns how much the account has of what a line waits for.
@@ -80,7 +80,7 @@ func (a *account) has(line int) float64 {
 func (a *account) charge(seconds float64) {
 	a.used += seconds / a.weight
 	for line := range a.places {
-		a.places[line].Set(a.has(line))
+		a.places[line].SetUsage(a.has(line))
 	}
 }
 
@@ -107,10 +107,10 @@ func (p *picker) add(f *flow) {
 	a := f.destination.account
 	line := lineOf(f)
 	a.waiting[line] = append(a.waiting[line], f)
-	if !a.places[line].Waits() {
+	if !a.places[line].IsQueued() {
 		a.used = max(a.used, p.floor)
 		a.charge(0)
-		p.lines[line].Join(&a.places[line], a, a.has(line))
+		p.lines[line].Push(&a.places[line], a, a.has(line))
 	}
 }
 
@@ -156,7 +156,7 @@ func (p *picker) pickFrom(line, turn int, may func(*flow) bool) *flow {
 // removeFirst removes the next flow that can send from a line. It returns nil if there is none.
 func (p *picker) removeFirst(line int) *flow {
 	for {
-		a, ok := p.lines[line].Next()
+		a, ok := p.lines[line].Peek()
 		if !ok {
 			return nil
 		}
@@ -174,7 +174,7 @@ func (p *picker) removeFirst(line int) *flow {
 			p.add(f)
 		}
 		a.waiting[line] = nil
-		a.places[line].Leave()
+		a.places[line].Remove()
 	}
 }
 
@@ -239,7 +239,7 @@ func (p *picker) release(i *item, took float64) {
 }
 
 // done ends a call and learns from it.
-func (p *picker) done(i *item, v breaker.Verdict, now time.Time) {
+func (p *picker) done(i *item, v breaker.Outcome, now time.Time) {
 	p.release(i, max(now.Sub(i.began).Seconds(), minCost))
 	d := i.flow.destination
 	d.learn(v, i.began, now, max(p.quick.size, 1))

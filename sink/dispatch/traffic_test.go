@@ -167,14 +167,14 @@ func (x *traffic) respond(m *tracked, now time.Duration) error {
 }
 
 // startBreakers runs the circuit breakers of a cluster with one node, with the default settings.
-func startBreakers() (k *breaker.Keeper, stop func()) {
+func startBreakers() (k *breaker.Registry, stop func()) {
 	k, state := newGates(), breaker.NewState()
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
 		k.Run(ctx, func(_ context.Context, r breaker.Report) error {
 			state.Merge(r)
-			k.Hear(state, r)
+			k.ObserveReport(state, r)
 			return nil
 		})
 	})

@@ -125,22 +125,22 @@ func runOn(t testing.TB, v *view, q sink.Queue, cfg dispatch.Config) *world {
 }
 
 // newGates returns those of a node that is its own group, with the usual settings.
-func newGates() *breaker.Keeper { return newGatesWith(breaker.DefaultSettings()) }
+func newGates() *breaker.Registry { return newGatesWith(breaker.DefaultSettings()) }
 
-func newGatesWith(s breaker.Settings) *breaker.Keeper {
+func newGatesWith(s breaker.Settings) *breaker.Registry {
 	return breaker.New(breaker.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: s,
 		Logger: slog.New(slog.DiscardHandler)})
 }
 
 // hold has an operator hold back the calls to a service, or not any more.
-func hold(k *breaker.Keeper, service string, holds bool) {
+func hold(k *breaker.Registry, service string, holds bool) {
 	to := breaker.Auto
 	if holds {
 		to = breaker.ForcedOpen
 	}
 	s := breaker.NewState()
-	s.Force(breaker.Force{Service: service, To: to, Who: "olga", At: time.Now()})
-	k.Follow(s, breaker.Settings{}) // which leaves the keeper its own
+	s.SetOverride(breaker.Override{Service: service, Mode: to, Operator: "olga", At: time.Now()})
+	k.Sync(s, breaker.Settings{}) // which leaves the keeper its own
 }
 
 // unreachable is the fault of a call to a service that can't be connected to.

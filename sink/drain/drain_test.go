@@ -101,7 +101,7 @@ func TestFewCallsWhileDown(t *testing.T) {
 func TestSlowStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		gates := breaker.New(breaker.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Logger: slog.New(slog.DiscardHandler),
-			Settings: breaker.Settings{Threshold: 1, Timeout: 4 * time.Second, Recovery: time.Second}})
+			Settings: breaker.Settings{FailureThreshold: 1, Timeout: 4 * time.Second, RecoveryTime: time.Second}})
 		var running sync.WaitGroup
 		ctx, cancel := context.WithCancel(t.Context())
 		running.Go(func() { gates.Run(ctx, func(context.Context, breaker.Report) error { return nil }) })
@@ -112,20 +112,20 @@ func TestSlowStore(t *testing.T) {
 		p := w.start(drain.Config{Gates: gates})
 		defer p.stop()
 		w.accept(toStore, 1)
-		state := func() breaker.BreakerState { return gates.Status(sink.DatabaseService).State }
+		state := func() breaker.CircuitState { return gates.Status(sink.DatabaseService).State }
 		for after, want := range []time.Duration{3 * time.Second, 4 * time.Second, 0} {
 			time.Sleep([]time.Duration{3100 * time.Millisecond, 1500 * time.Millisecond, 12 * time.Second}[after])
 			if got := p.Stats().Latency; got.Truncate(time.Second) != want {
 				t.Errorf("look %d: an insert takes %v, want %v", after, got, want)
 			}
-			if open := state() == breaker.BreakerOpen; open != (after == 1) {
+			if open := state() == breaker.StateOpen; open != (after == 1) {
 				t.Errorf("look %d: the breaker is open: %v", after, open)
 			}
 		}
 		w.store.Intercept = nil
 		w.accept(toStore, 1)
 		time.Sleep(time.Second)
-		if w.left() != 0 || state() != breaker.BreakerClosed {
+		if w.left() != 0 || state() != breaker.StateClosed {
 			t.Errorf("%d messages are left, and the breaker is %s", w.left(), state())
 		}
 	})

@@ -99,14 +99,14 @@ func memberTable(w io.Writer, answer any) {
 	}
 	row(w, "leader", leader)
 	row(w, "term", s.Term)
-	if s.Waits != "" {
-		row(w, "waits", s.Waits)
+	if s.WaitingFor != "" {
+		row(w, "waits", s.WaitingFor)
 	}
-	if !s.CertificateEnds.IsZero() {
-		row(w, "certificate", "ends "+local(s.CertificateEnds))
+	if !s.CertExpiresAt.IsZero() {
+		row(w, "certificate", "ends "+local(s.CertExpiresAt))
 	}
-	if !s.AuthorityEnds.IsZero() {
-		row(w, "authority", "ends "+local(s.AuthorityEnds))
+	if !s.CAExpiresAt.IsZero() {
+		row(w, "authority", "ends "+local(s.CAExpiresAt))
 	}
 	row(w)
 	row(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "TO BE SENT")
@@ -118,14 +118,14 @@ func memberTable(w io.Writer, answer any) {
 		if m.Lag != nil {
 			lag = strconv.FormatUint(*m.Lag, 10)
 		}
-		row(w, m.Node, m.Address, m.Role, reachable, lag, cmp.Or(m.WaitingText(), "-"))
+		row(w, m.Node, m.Address, m.Role, reachable, lag, cmp.Or(m.DescribeQueues(), "-"))
 	}
 	for _, m := range s.Members {
 		if m.Reachable {
 			continue
 		}
-		fmt.Fprintf(w, "\nNode %d does not answer. %s\n", m.Node, m.Inherited())
-		for i, step := range m.Steps(s.Leader != 0) {
+		fmt.Fprintf(w, "\nNode %d does not answer. %s\n", m.Node, m.DescribePendingMessages())
+		for i, step := range m.RecoverySteps(s.Leader != 0) {
 			fmt.Fprintf(w, "  %d. %s\n", i+1, step)
 		}
 	}

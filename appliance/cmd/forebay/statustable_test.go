@@ -12,7 +12,7 @@ import (
 // TestStatusOfSomeHosts: the breaker of one webhook host does not look like that of all.
 func TestStatusOfSomeHosts(t *testing.T) {
 	host := breaker.Status{Name: "webhook:a.example:443", State: "open"}
-	for own, want := range map[breaker.BreakerState]string{breaker.BreakerClosed: "paused for some hosts;", breaker.BreakerOpen: "paused;"} {
+	for own, want := range map[breaker.CircuitState]string{breaker.StateClosed: "paused for some hosts;", breaker.StateOpen: "paused;"} {
 		var out strings.Builder
 		statusTable(&out, monitor.Status{Channels: []dispatch.Stats{{Name: "webhook", Breaker: "open"}},
 			Breakers: []breaker.Status{{Name: "webhook", State: own}, host}})
