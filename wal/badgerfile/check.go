@@ -196,3 +196,26 @@ func followed(cut []byte) bool {
 	}
 	return false
 }
+
+var ErrDamaged = errors.New("damaged") // wrapped by everything that fails a check
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// RemoveStillborn removes empty log files, which a kill leaves right after they are created: with
+// one, Badger does not open the database. The caller holds the lock, as a running process may be
+// about to write to them.
+func RemoveStillborn(dir string) error {
+	for _, pattern := range []string{"*.mem", "*.vlog"} {
+		names, _ := filepath.Glob(filepath.Join(dir, pattern)) // only a bad pattern is an error
+		for _, name := range names {
+			info, err := os.Lstat(name)
+			if err == nil && info.Mode().IsRegular() && info.Size() == 0 {
+				err = os.Remove(name)
+			}
+			if err != nil {
+				return fmt.Errorf("remove an empty log file: %w", err)
+			}
+		}
+	}
+	return nil
+}

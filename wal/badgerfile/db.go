@@ -2,16 +2,13 @@ package badgerfile
 
 import (
 	"errors"
-	"fmt"
 	"log/slog"
 	"os"
-	"path/filepath"
 	"sync"
 	"time"
 	_ "unsafe" // for go:linkname
 
 	"github.com/dgraph-io/badger/v4"
-	"golang.org/x/sys/unix"
 
 	"forebay/wal/message"
 )
@@ -219,58 +216,4 @@ func (d *DB) Rest() (stopped bool) {
 func (d *DB) Flatten() error {
 	d.wake()
 	return d.DB.Flatten(1)
-}
-
-// ErrInUse means that a process has the database open.
-var ErrInUse = errors.New("in use by another process; stop the appliance first")
-
-// lockWait is how long a lock is waited for: the process that holds it may be exiting, or may
-// only be checking whether the directory is in use.
-const lockWait = 250 * time.Millisecond
-
-// Lock takes the lock on the directory of an open database. Badger's own tools take the same lock.
-// The error wraps ErrInUse if a process has it, fs.ErrNotExist if there is no directory.
-func Lock(dir string) (unlock func(), err error) {
-	f, err := os.Open(dir)
-	if err != nil {
-		return nil, err
-	}
-	deadline := time.Now().Add(lockWait)
-	for {
-		err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
-		if !errors.Is(err, unix.EWOULDBLOCK) || time.Now().After(deadline) {
-			break
-		}
-		time.Sleep(lockWait / 50) // flock has no time limit
-	}
-	if errors.Is(err, unix.EWOULDBLOCK) {
-		err = ErrInUse
-	}
-	if err != nil {
-		return nil, errors.Join(err, f.Close())
-	}
-	// Unlocked, and not only closed: a child would go on holding it.
-	return func() {
-		_ = unix.Flock(int(f.Fd()), unix.LOCK_UN)
-		f.Close()
-	}, nil
-}
-
-// RemoveStillborn removes empty log files, which a kill leaves right after they are created: with
-// one, Badger does not open the database. The caller holds the lock, as a running process may be
-// about to write to them.
-func RemoveStillborn(dir string) error {
-	for _, pattern := range []string{"*.mem", "*.vlog"} {
-		names, _ := filepath.Glob(filepath.Join(dir, pattern)) // only a bad pattern is an error
-		for _, name := range names {
-			info, err := os.Lstat(name)
-			if err == nil && info.Mode().IsRegular() && info.Size() == 0 {
-				err = os.Remove(name)
-			}
-			if err != nil {
-				return fmt.Errorf("remove an empty log file: %w", err)
-			}
-		}
-	}
-	return nil
 }

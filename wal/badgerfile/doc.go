@@ -20,12 +20,3 @@
 //   - Its compactors never rest: see DB.Rest.
 //   - It needs processors, memory and mappings: see needs.go.
 package badgerfile
-
-import (
-	"errors"
-	"hash/crc32"
-)
-
-var ErrDamaged = errors.New("damaged") // wrapped by everything that fails a check
-
-var castagnoli = crc32.MakeTable(crc32.Castagnoli)

@@ -59,23 +59,3 @@ func ParseSize(text string) (Size, error) {
 	return 0, errors.New("not a size; write bytes or a whole number of KiB, MiB, GiB or TiB, " +
 		"for example 256KiB")
 }
-
-const (
-	callbacks    = 4   // how many status changes of a message are usually reported
-	deliverySize = 256 // bytes: a delivery has no text of its own
-)
-
-// Stored returns about how many bytes the message needs in the store, with the callbacks that
-// report its changes, or the deliveries of an event.
-func (m *Message) Stored() int64 {
-	size := int64(m.SizeHint())
-	if m.IsEvent() {
-		return size + int64(len(m.Endpoints)*deliverySize)
-	}
-	if m.CallbackURL == "" {
-		return size
-	}
-	outline := *m
-	outline.Subject, outline.Body, outline.HTML, outline.Parts = "", "", "", nil
-	return size + callbacks*int64(outline.SizeHint())
-}

@@ -42,3 +42,13 @@ func (s *State) UnmarshalJSON(text []byte) (err error) {
 	}
 	return err
 }
+
+// Timestamp is a time as clients see it: in UTC, with milliseconds.
+type Timestamp struct{ time.Time }
+
+// TimestampLayout is RFC 3339, always with three decimals, so that it sorts as text.
+const TimestampLayout = "2006-01-02T15:04:05.000Z"
+
+func (t Timestamp) MarshalJSON() ([]byte, error) {
+	return append(t.UTC().AppendFormat([]byte{'"'}, TimestampLayout), '"'), nil
+}
