@@ -211,7 +211,7 @@ func sendBatches(b *testing.B, p *appliancetest.Process, d time.Duration) uint64
 	const lines, clients = 500, 8
 	var batch strings.Builder
 	for i := range lines {
-		fmt.Fprintf(&batch, `{"channel":"archive","priority":%q,"body":%q}`+"\n", message.Priority(i%message.Lanes), strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512])
+		fmt.Fprintf(&batch, `{"channel":"archive","priority":%q,"body":%q}`+"\n", message.Priority(i%message.NumPriorities), strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512])
 	}
 	var sent atomic.Uint64
 	var all sync.WaitGroup
@@ -271,7 +271,7 @@ func fill(b *testing.B, dir string, n int) {
 	const group = 2000
 	ms, out := make([]*message.Message, group), make([]message.Receipt, group)
 	for i := range ms {
-		ms[i] = &message.Message{Account: "acme", Channel: message.ChannelStore, Priority: message.Priority(i % message.Lanes), Body: strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512], ClientRef: "backlog"}
+		ms[i] = &message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.Priority(i % message.NumPriorities), Body: strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512], ClientRef: "backlog"}
 	}
 	for done := 0; done < n; done += group {
 		if err := l.AppendBatch(context.Background(), ms, out); err != nil {

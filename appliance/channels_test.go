@@ -16,8 +16,8 @@ import (
 // be made from it. Whoever adds a channel learns from this test where else it must be named.
 func TestChannelsAreNamedEverywhere(t *testing.T) {
 	t.Parallel()
-	all, senders := message.Channel.Valid, message.Channel.HasSenders
-	reported := message.Channel.Reported
+	all, senders := message.Channel.Valid, message.Channel.HasProviders
+	reported := message.Channel.HasDeliveryReports
 	for _, place := range []struct {
 		file, list string // the first group of the pattern has the names, each time it is found
 		has        func(message.Channel) bool
@@ -42,12 +42,12 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 		}
 	}
 
-	wantChannels(t, "breaker.Names", strings.Join(breaker.BuiltinNames, " "), message.Channel.HasSection)
+	wantChannels(t, "breaker.Names", strings.Join(breaker.BuiltinNames, " "), message.Channel.HasConfigSection)
 	var sections []string
 	for f := range reflect.TypeFor[config.Channels]().Fields() {
 		sections = append(sections, f.Tag.Get("yaml"))
 	}
-	wantChannels(t, "config.Channels", strings.Join(sections, " "), message.Channel.HasSection)
+	wantChannels(t, "config.Channels", strings.Join(sections, " "), message.Channel.HasConfigSection)
 	var settings []string
 	for f := range reflect.TypeFor[config.Sender]().Fields() {
 		settings = append(settings, f.Tag.Get("channel"))

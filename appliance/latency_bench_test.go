@@ -122,7 +122,7 @@ func addOldPartitions(b *testing.B, pg *sinktest.Postgres) {
 		from, to := today.AddDate(0, 0, -days-4), today.AddDate(0, 0, -days)
 		_, err := conn.Exec(b.Context(), fmt.Sprintf(
 			"CREATE TABLE old_%d PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')",
-			days, message.FirstID(from), message.FirstID(to)))
+			days, message.MinIDAt(from), message.MinIDAt(to)))
 		must2(b, err)
 	}
 }

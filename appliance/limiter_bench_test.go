@@ -182,7 +182,7 @@ func BenchmarkLimitCommands(b *testing.B) {
 	members := startMembers(b)
 	names := accountNames(limitedAccounts)
 	forAll(b, names, func(_ int, name string) error {
-		_, err := members[0].Access.UpdateAccount(context.Background(), account.UpdateAccount{ID: message.AccountID(name), Changes: account.Changes{Tier: new("premium")}, Secret: message.MintWebhookSecret()})
+		_, err := members[0].Access.UpdateAccount(context.Background(), account.UpdateAccount{ID: message.AccountID(name), Changes: account.Changes{Tier: new("premium")}, Secret: message.GenerateWebhookSecret()})
 		return err
 	})
 	l, ok := members[0].Limits.Of(names[0])

@@ -63,7 +63,7 @@ func TestWhatEndsAStart(t *testing.T) {
 				before, _, err := config.Load(files.Path, nil)
 				must(t, "load", err)
 				version := reload.Version{Version: 1, Outcome: reload.Applied, YAML: before.Text()}
-				must(t, "write the history", disk.Write(reload.HistoryFile(dir), []reload.Version{version}))
+				must(t, "write the history", disk.WriteChecksummedJSON(reload.HistoryFile(dir), []reload.Version{version}))
 			}
 			must(t, "remove the file", os.RemoveAll(files.Path))
 			if c.now != "" {

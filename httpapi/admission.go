@@ -175,7 +175,7 @@ func (x *exchange) admit() error {
 	if x.pass == nil {
 		return nil
 	}
-	wanted := x.message.Recipients()
+	wanted := x.message.RecipientCount()
 	admitted, v := x.pass.Take(context.Background(), wanted)
 	p := limited(v)
 	if p != nil {
@@ -230,8 +230,8 @@ func (x *exchange) settle() {
 // notTaken are the errors after which it is certain that the log does not have the message. After
 // others it may have it.
 var notTaken = []error{
-	message.ErrInProgress, message.ErrKeyMismatch, message.ErrTooLarge,
-	message.ErrFull, message.ErrStalled, message.ErrClosed,
+	message.ErrIdempotencyInProgress, message.ErrIdempotencyMismatch, message.ErrTooLarge,
+	message.ErrWALFull, message.ErrDiskStalled, message.ErrClosed,
 }
 
 func refused(err error) bool {

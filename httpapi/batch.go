@@ -281,7 +281,7 @@ func (b *batch) append(lines []*line) {
 	}
 	var wanted int64
 	for _, l := range lines {
-		wanted += l.message.Recipients()
+		wanted += l.message.RecipientCount()
 	}
 	admitted, v := b.x.pass.Take(context.Background(), wanted)
 	defer func() { b.settle(lines) }() // also after a panic: then they count as used
@@ -300,7 +300,7 @@ func (b *batch) append(lines []*line) {
 // covered returns for how many of the first lines there are enough tokens.
 func covered(lines []*line, tokens int64) int {
 	for i, l := range lines {
-		tokens -= l.message.Recipients()
+		tokens -= l.message.RecipientCount()
 		if tokens < 0 {
 			return i
 		}
@@ -313,7 +313,7 @@ func (b *batch) settle(lines []*line) {
 	var counted, stored int64
 	for _, l := range lines {
 		if !l.receipt.Replayed && !refused(l.receipt.Err) {
-			counted += l.message.Recipients()
+			counted += l.message.RecipientCount()
 			stored += units(&l.message)
 		}
 	}
@@ -344,10 +344,10 @@ func (b *batch) write(lines []*line) {
 // answers again.
 func (b *batch) limit(lines []*line, limited *problem.Problem) {
 	for _, l := range lines {
-		if receipt, found := b.intake.cfg.Log.Repeat(l.message.Key()); found {
+		if receipt, found := b.intake.cfg.Log.Repeat(l.message.ScopedIdempotencyKey()); found {
 			l.take(receipt)
 		} else {
-			l.problem = b.x.forAll(limited, l.message.Recipients(), 0)
+			l.problem = b.x.forAll(limited, l.message.RecipientCount(), 0)
 		}
 	}
 }
@@ -382,7 +382,7 @@ func (b *batch) appendReceipt(r *message.Receipt) {
 	if r.Replayed {
 		b.out = append(b.out, `,"replayed":true`...)
 	}
-	if r.Alone {
+	if r.Unreplicated {
 		b.out = append(b.out, `,"replicas":1`...)
 	}
 	b.out = append(b.out, "}\n"...)

@@ -74,7 +74,7 @@ func TestBatch(t *testing.T) {
 		w := newWorld(t)
 		w.log.fail = func(m *message.Message) error {
 			if m.Body == "full" {
-				return message.ErrFull
+				return message.ErrWALFull
 			}
 			return nil
 		}
@@ -537,7 +537,7 @@ func (l countingLog) Submit(m *message.Message, done func(message.Receipt)) {
 	done(receipt)
 }
 
-func (countingLog) Repeat(message.Key) (message.Receipt, bool) {
+func (countingLog) Repeat(message.IdempotencyKey) (message.Receipt, bool) {
 	return message.Receipt{}, false
 }
 

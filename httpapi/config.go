@@ -77,7 +77,7 @@ type Log interface {
 	AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error
 	// Repeat returns the answer to an earlier message of the account with the same idempotency key,
 	// if there was one. It writes nothing.
-	Repeat(key message.Key) (r message.Receipt, found bool)
+	Repeat(key message.IdempotencyKey) (r message.Receipt, found bool)
 }
 
 // Messages looks accepted messages up, wherever they are now, and changes what becomes of them.
@@ -103,7 +103,7 @@ type Messages interface {
 	Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error)
 	// Suppress changes an account's suppression list, and ends the waiting messages to addresses
 	// that are new on it. If the list would have more than most entries, it stays as it is, and the
-	// error is ErrListFull. 0 means any number.
+	// error is ErrSuppressionListFull. 0 means any number.
 	Suppress(ctx context.Context, list []message.Suppression, most int) error
 	// Suppressions returns up to limit entries of an account's list, in the order of their
 	// addresses, beginning with from.
@@ -116,7 +116,7 @@ type Messages interface {
 // *problem.Problem.
 type Keys interface {
 	// Authenticate is called for every request, so it must not block. The account is the one that a
-	// request with a platform key names. The error is ErrUnknownKey if the key is unknown or
+	// request with a platform key names. The error is ErrUnknownAPIKey if the key is unknown or
 	// revoked, and ErrUnavailable if that is not known now.
 	Authenticate(key string, account message.AccountName) (account.Principal, error)
 	// Assign puts an account on a plan. It creates the account if there is none of that name.

@@ -71,7 +71,7 @@ func TestOnlyNamesNameAccounts(t *testing.T) {
 				continue
 			}
 			for _, name := range []string{"user-ann~1", "user-ann~2", "user-ann~", "~1", "User-ann", "user-ann/x",
-				"user-ann x", "user-änn", "-user", strings.Repeat("u", message.MaxName+1)} {
+				"user-ann x", "user-änn", "-user", strings.Repeat("u", message.MaxNameLen+1)} {
 				rec := w.do(op.method, op.path, "", "Authorization", "Bearer "+platformKey,
 					headerAccount, name, headerPlan, "basic")
 				if rec.Code != 422 || !strings.Contains(rec.Body.String(), headerAccount) {

@@ -184,7 +184,7 @@ func TestEveryWayOut(t *testing.T) {
 			"not JSON":           {body: sent[:9], tokens: 5, status: 400},
 			"not valid":          {body: `{"channel":"archive"}`, tokens: 5, status: 422},
 			"no tokens":          {body: sent, status: 429},
-			"log full":           {body: sent, ill: failing(message.ErrFull), tokens: 5, status: 503},
+			"log full":           {body: sent, ill: failing(message.ErrWALFull), tokens: 5, status: 503},
 			"perhaps in the log": {body: sent, ill: failing(io.ErrUnexpectedEOF), tokens: 5, used: 1, status: 503},
 			"panic in the log": {body: sent, ill: func(_ *Config, l *memoryLog) {
 				l.inline, l.before = true, func([]*message.Message) { panic("on purpose") }

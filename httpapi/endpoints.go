@@ -273,12 +273,12 @@ func (a *API) getDelivery(x *exchange, e *endpoint.Endpoint) (any, error) {
 	if r.Channel != message.ChannelWebhook || r.To != e.ID {
 		return nil, message.ErrNotFound
 	}
-	if !r.Event.IsZero() {
-		event, err := a.cfg.Messages.Get(x.r.Context(), x.who.Account, r.Event)
+	if !r.EventID.IsZero() {
+		event, err := a.cfg.Messages.Get(x.r.Context(), x.who.Account, r.EventID)
 		if err != nil {
-			return nil, fmt.Errorf("find the event %s: %w", r.Event, err)
+			return nil, fmt.Errorf("find the event %s: %w", r.EventID, err)
 		}
-		r.Carry(&event.Message)
+		r.CopyEventContent(&event.Message)
 	}
 	return EndpointDelivery{x.deliveryView(&r), r.WebhookID(), r.Body}, nil
 }

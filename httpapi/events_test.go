@@ -68,7 +68,7 @@ func TestEvents(t *testing.T) {
 		w.Feeds.Publish([]message.Record{changed(testAccount, 1, message.Queued)}) // nobody listens
 		next, leave := feedOf(t, address, "")
 		callback := changed(testAccount, 6, message.Delivered)
-		callback.Callback = true
+		callback.IsCallback = true
 		w.Feeds.Publish([]message.Record{callback, changed("other", 2, message.Queued), changed(testAccount, 3, message.Sent), changed(testAccount, 4, message.Delivered)})
 		first, event, data := next()
 		if event != "message.sent" || !strings.Contains(data, `"type":"message.sent"`) || !strings.Contains(data, `"status":"sent"`) || strings.Contains(data, "secret") {

@@ -26,11 +26,11 @@ func TestEventsGetTheirEndpoints(t *testing.T) {
 			t.Fatalf("got %+v", lines)
 		}
 		for _, r := range w.log.all() {
-			if !slices.Equal(r.Endpoints, []string{"ep_of invoice.paid"}) || r.Body != `{"a":1}` {
+			if !slices.Equal(r.EndpointIDs, []string{"ep_of invoice.paid"}) || r.Body != `{"a":1}` {
 				t.Errorf("accepted as %+v", r.Message)
 			}
 			other := r.Message
-			other.Endpoints = nil
+			other.EndpointIDs = nil
 			if other.PayloadFingerprint() != r.PayloadFingerprint() {
 				t.Error("the endpoints are part of the fingerprint")
 			}

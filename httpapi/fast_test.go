@@ -215,7 +215,7 @@ func TestManyWaitForTheLog(t *testing.T) {
 		w.log.before = func([]*message.Message) { <-release }
 		w.log.fail = func(m *message.Message) error {
 			if m.ClientRef == "7" {
-				return message.ErrFull
+				return message.ErrWALFull
 			}
 			return nil
 		}

@@ -75,7 +75,7 @@ func (l *memoryLife) Suppress(_ context.Context, list []message.Suppression, _ i
 		return l.err
 	}
 	for _, s := range list {
-		s.At = s.At.UTC().Truncate(time.Second)
+		s.CreatedAt = s.CreatedAt.UTC().Truncate(time.Second)
 		l.listed = slices.DeleteFunc(l.listed, func(o message.Suppression) bool { return o.Account == s.Account && o.Address == s.Address })
 		if s.Reason != "" {
 			l.listed = append(l.listed, s)
@@ -436,7 +436,7 @@ func TestSuppressions(t *testing.T) {
 		before := slices.Clone(life.listed)
 		life.listed = nil
 		do("PUT", path, list, 204, "Content-Type", typeCSV)
-		if len(life.listed) != len(before) || !life.listed[2].At.Equal(before[2].At) {
+		if len(life.listed) != len(before) || !life.listed[2].CreatedAt.Equal(before[2].CreatedAt) {
 			t.Errorf("after the import of what was exported: %+v, want %+v", life.listed, before)
 		}
 		for query, status := range map[string]int{"limit=0": 422, "limit=x": 422, "format=xml": 422, "adress=x": 400} {

@@ -165,10 +165,10 @@ func TestEventsAreDescribed(t *testing.T) {
 	doc, at := document(t), time.Now()
 	r := message.Record{ID: message.NewID(1, 2, 3, message.High, 4), Message: message.Message{Account: "acme",
 		Channel: message.ChannelWhatsApp, To: "+4915112345678", ClientRef: "r", TTL: time.Hour, ResendOf: message.NewID(1, 2, 3, message.High, 5),
-		Metadata: []message.Pair{{Key: "k", Value: "v"}}},
+		Metadata: []message.MetadataPair{{Key: "k", Value: "v"}}},
 		State: message.State{StoredAt: at, SentAt: at, FailedAt: at, ProviderID: "number wamid", HoldReason: "retry",
 			Error:    &message.Failure{Code: "c", Category: "recipient", ChannelCode: "1", Message: "m"},
-			Attempts: []message.Attempt{{N: 1, At: at, Outcome: "temporary_failure", ChannelCode: "1", Answer: "a"}}}}
+			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "temporary_failure", ChannelCode: "1", Response: "a"}}}}
 	events := map[string][]Event{
 		"quota":    {NewEvent(QuotaReached, "acme", at, map[string]any{"period": "2026-11", "percent": 80})},
 		"endpoint": {NewEvent(EndpointFailing, "acme", at, EndpointOf(newGroup(t).All["ep_one"]))},

@@ -30,8 +30,8 @@ func TestPortal(t *testing.T) {
 			return r.ID
 		}
 		event := accept(message.Message{Type: "a.b", Body: "of the event"})
-		delivery := accept(message.Message{Type: "a.b", Event: event, To: ours}).String()
-		noted := accept(message.Message{To: ours, Body: "x", ClientRef: "hush", Metadata: []message.Pair{{Key: "k", Value: "hush"}}}).String()
+		delivery := accept(message.Message{Type: "a.b", EventID: event, To: ours}).String()
+		noted := accept(message.Message{To: ours, Body: "x", ClientRef: "hush", Metadata: []message.MetadataPair{{Key: "k", Value: "hush"}}}).String()
 		for _, c := range []struct {
 			key, method, path, sent string
 			status                  int

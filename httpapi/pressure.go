@@ -59,7 +59,7 @@ func shed(level Pressure, priority message.Priority) *problem.Problem {
 	case level == PressureCritical && priority == message.Critical:
 		return nil
 	case level == PressureStorage:
-		return problemOf(message.ErrFull)
+		return problemOf(message.ErrWALFull)
 	case level == PressureFull:
 		detail = "The appliance is at its memory limit and accepts nothing."
 	case level == PressureCritical:

@@ -114,7 +114,7 @@ func ParseQuery(raw string, more ...string) (message.Query, *problem.Problem) {
 		return q, problem.New(problem.Invalid, detail, wrong...)
 	}
 	if q.Channel == 0 || q.Channel == message.ChannelEmail {
-		q.To = message.WithoutName(q.To)
+		q.To = message.StripDisplayName(q.To)
 	}
 	return q, nil
 }
@@ -140,7 +140,7 @@ func setParameter(q *message.Query, name, value string) (rule string) {
 		if q.To != "" {
 			return "must not stand beside endpoint"
 		}
-		q.To = message.CleanAddress(value) // as the addresses of messages are
+		q.To = message.TrimAddress(value) // as the addresses of messages are
 		ok = filterText(q.To)
 	case "client_ref":
 		q.ClientRef = value

@@ -117,13 +117,13 @@ func TestRequests(t *testing.T) {
 		{name: "ttl over", body: `{"channel":"archive","body":"b","ttl_seconds":2592001}`, status: 422, code: "invalid", pointers: []string{"#/ttl_seconds"}},
 		{name: "ttl of a fraction", body: `{"channel":"archive","body":"b","ttl_seconds":1.0}`, status: 400, code: "malformed", pointers: []string{"#/ttl_seconds"}},
 
-		{name: "in progress", fail: message.ErrInProgress, body: hello, status: 409, code: "in_progress", headers: map[string]string{"Retry-After": "1"}},
-		{name: "mismatch", fail: message.ErrKeyMismatch, body: hello, status: 422, code: "idempotency_mismatch"},
+		{name: "in progress", fail: message.ErrIdempotencyInProgress, body: hello, status: 409, code: "in_progress", headers: map[string]string{"Retry-After": "1"}},
+		{name: "mismatch", fail: message.ErrIdempotencyMismatch, body: hello, status: 422, code: "idempotency_mismatch"},
 		{name: "log says too large", fail: message.ErrTooLarge, body: hello, status: 413, code: "too_large"},
-		{name: "storage full", fail: message.ErrFull, body: hello, status: 503, code: "storage_full", headers: map[string]string{"Retry-After": "30"}},
+		{name: "storage full", fail: message.ErrWALFull, body: hello, status: 503, code: "storage_full", headers: map[string]string{"Retry-After": "30"}},
 		{name: "log drains", fail: message.ErrClosed, body: hello, status: 503, code: "draining", headers: map[string]string{"Connection": "close", "Retry-After": "5"}},
-		{name: "disk hangs", fail: message.ErrStalled, body: hello, status: 503, code: "unavailable", headers: map[string]string{"Retry-After": "5"}},
-		{name: "outcome unknown", fail: message.ErrUnanswered, body: hello, status: 503, code: "unavailable", headers: map[string]string{"Retry-After": "5"}},
+		{name: "disk hangs", fail: message.ErrDiskStalled, body: hello, status: 503, code: "unavailable", headers: map[string]string{"Retry-After": "5"}},
+		{name: "outcome unknown", fail: message.ErrCommitTimeout, body: hello, status: 503, code: "unavailable", headers: map[string]string{"Retry-After": "5"}},
 		{name: "private", fail: errors.New("open /secret/path: boom"), body: hello, status: 503, code: "unavailable", headers: map[string]string{"Retry-After": "5"}},
 		{name: "keys fail", header: []string{"Authorization", "Bearer " + brokenKey}, body: hello, status: 503, code: "unavailable"},
 

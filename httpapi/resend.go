@@ -64,7 +64,7 @@ func (in *intake) resend(x *exchange) error {
 // as for any other message.
 func (in *intake) again(x *exchange, sent *message.Record, order Resending, from *origin) error {
 	m := &x.message
-	*m = sent.Again(time.Now())
+	*m = sent.NewResend(time.Now())
 	m.Test = m.Test || x.who.Test
 	m.Priority = max(m.Priority, x.who.Plan.Highest())
 	if order.Endpoint != "" {
@@ -225,7 +225,7 @@ func (in *intake) resendOne(x *exchange, id message.ID, from *origin) (sent bool
 		return false, err
 	}
 	x.message.Priority = message.Low
-	x.message.OnlyOnce(r.ID)
+	x.message.SetResendIdempotencyKey(r.ID)
 	x.receipt, x.repeated = message.Receipt{}, false
 	if err = in.take(x); err != nil || x.repeated {
 		return false, err

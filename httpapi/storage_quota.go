@@ -10,7 +10,7 @@ import (
 )
 
 // units returns how much of its plan's bytes a message uses.
-func units(m *message.Message) int64 { return unitsOf(m.Stored()) }
+func units(m *message.Message) int64 { return unitsOf(m.EstimatedStoreSize()) }
 
 func unitsOf(bytes int64) int64 { return (bytes + limiter.StoredUnit - 1) / limiter.StoredUnit }
 

@@ -46,7 +46,7 @@ func TestEveryWriteNeedsRoom(t *testing.T) {
 					continue
 				}
 				for _, full := range []bool{true, false} {
-					sent := &message.Record{ID: message.ID{1}, Message: message.Message{Channel: message.ChannelStore, Body: "hello"}}
+					sent := &message.Record{ID: message.ID{1}, Message: message.Message{Channel: message.ChannelArchive, Body: "hello"}}
 					life, all, room := &memoryLife{again: sent}, newGroup(t), &pass{left: 1000}
 					if full {
 						room.left = 0
@@ -86,10 +86,10 @@ func TestWhatIsRefusedNeedsNoRoom(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		room := &pass{left: 1000}
 		w := newWorld(t, func(c *Config) {
-			c.Limiter, c.Messages.(*memoryMessages).memoryLife = passes{room}, &memoryLife{err: message.ErrListFull}
+			c.Limiter, c.Messages.(*memoryMessages).memoryLife = passes{room}, &memoryLife{err: message.ErrSuppressionListFull}
 			c.Keys = onPlan{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 1000}}
 		})
-		w.log.fail = func(*message.Message) error { return message.ErrFull }
+		w.log.fail = func(*message.Message) error { return message.ErrWALFull }
 		checkProblem(t, w.do(http.MethodPost, "/v1/messages", hello), string(problem.StorageFull))
 		checkProblem(t, w.do(http.MethodPut, "/v1/suppressions/a@b.org", ""), string(problem.Invalid))
 		if room.left != 1000 || room.busy != 0 {

@@ -94,7 +94,7 @@ func (f *Feeds) Publish(records []message.Record) {
 	now := time.Now()
 	for i := range records {
 		r := &records[i]
-		if !r.Derived() && r.Status != message.Sending && f.wanted(r.Account, now) {
+		if !r.IsDerived() && r.Status != message.Sending && f.wanted(r.Account, now) {
 			f.PublishEvent(r.Account, EventOf(r, now))
 		}
 	}

@@ -31,7 +31,7 @@ func (k *keyring) Authenticate(key string, name message.AccountName) (Principal,
 	who, err := k.memoryKeys.Authenticate(key, name)
 	switch k.state.Load() {
 	case keyRevoked:
-		return Principal{}, message.ErrUnknownKey
+		return Principal{}, message.ErrUnknownAPIKey
 	case keySuspended:
 		who.Suspended = true
 	case keyUnclear:
@@ -156,7 +156,7 @@ func TestCancelByReferenceEnds(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w, life := newLifeWorld(t)
 		for range maxByRef + 1 {
-			receipt, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelStore, Body: "x", ClientRef: "r"})
+			receipt, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelArchive, Body: "x", ClientRef: "r"})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -51,7 +51,7 @@ func TestMessageIsWhatWasSent(t *testing.T) {
 		got := w.log.all()[0].Message
 		want := message.Message{Account: testAccount, Channel: message.ChannelEmail, Priority: message.Critical, Test: true,
 			To: "a@b.example", Subject: "sä", Body: "b", HTML: "<p>", SendAt: sendAt, TTL: time.Minute, ClientRef: "r",
-			Metadata: []message.Pair{{Key: "a", Value: "1"}, {Key: "b", Value: "2"}}, CallbackURL: "https://x.example/",
+			Metadata: []message.MetadataPair{{Key: "a", Value: "1"}, {Key: "b", Value: "2"}}, CallbackURL: "https://x.example/",
 			IdempotencyKey: `k"1`, TraceParent: trace, RequestID: rec.Header().Get("X-Request-Id")}
 		want.Fingerprint = want.PayloadFingerprint()
 		if diff := cmp.Diff(want, got); diff != "" {
@@ -66,7 +66,7 @@ func TestDefaults(t *testing.T) {
 		w.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`, "Idempotency-Key", "k")
 		w.do("POST", "/v1/messages", hello, "Traceparent", "00-00000000000000000000000000000000-b7ad6b7169203331-01")
 		records := w.log.all()
-		if m := records[0]; m.TTL != time.Hour || m.Priority != message.Normal || !m.SendAt.IsZero() || m.CallbackURL != "https://acme.example/status" || m.TextUntil.Sub(time.Now().Add(time.Hour)).Abs() > time.Minute {
+		if m := records[0]; m.TTL != time.Hour || m.Priority != message.Normal || !m.SendAt.IsZero() || m.CallbackURL != "https://acme.example/status" || m.ContentExpiresAt.Sub(time.Now().Add(time.Hour)).Abs() > time.Minute {
 			t.Errorf("got %+v", m)
 		}
 		if m := records[1]; m.TTL != 0 || m.TraceParent != "" || m.Fingerprint != (message.Fingerprint{}) {
@@ -317,7 +317,7 @@ func TestListIsWhatWasSent(t *testing.T) {
 		w := newWorld(t)
 		for range 3 {
 			w.do("POST", "/v1/messages", `{"channel":"archive","to":"+4915112345678","body":"b"}`)
-			if _, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "https://x.example/", Callback: true}); err != nil {
+			if _, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "https://x.example/", IsCallback: true}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -340,10 +340,10 @@ func TestViewHasEveryField(t *testing.T) {
 	at := time.Date(2026, 11, 23, 13, 20, 0, 5e6, time.UTC)
 	id := message.NewID(uint64(at.UnixMilli()), 1, 2, message.High, 3)
 	record := message.Record{ID: id,
-		Message: message.Message{Channel: message.ChannelEmail, Type: "a.b", Event: id, Priority: message.High, To: "t", ClientRef: "r", ResendOf: id, TTL: time.Hour, Metadata: []message.Pair{{Key: "k", Value: "v"}}},
+		Message: message.Message{Channel: message.ChannelEmail, Type: "a.b", EventID: id, Priority: message.High, To: "t", ClientRef: "r", ResendOf: id, TTL: time.Hour, Metadata: []message.MetadataPair{{Key: "k", Value: "v"}}},
 		State: message.State{Status: message.Failed, StoredAt: at, ScheduledAt: at, SentAt: at, DeliveredAt: at, ReadAt: at, FailedAt: at, NextAttemptAt: at,
 			HoldReason: "retry", Hold: &message.Hold{Scope: "provider", PerMinute: 16}, ProviderID: "p", DuplicateOf: id, Error: &message.Failure{Code: "c", Category: "provider", ChannelCode: "1", Message: "m"},
-			Attempts: []message.Attempt{{N: 1, At: at, Outcome: "failed", ChannelCode: "1", Duration: time.Second}}}}
+			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "failed", ChannelCode: "1", Duration: time.Second}}}}
 	record.Deliveries = []message.Record{record}
 	x := &exchange{w: httptest.NewRecorder(), r: request("GET", "/", "")}
 	if err := x.writeJSON(ViewOf(&record)); err != nil {

@@ -62,7 +62,7 @@ func (a *API) suppressions(x *exchange) error {
 			text = []byte("address,reason,created_at\n")
 		}
 		for _, l := range list { // addresses have no commas or quotes
-			text = fmt.Appendf(text, "%s,%s,%s\n", l.Address, l.Reason, l.At.Format(time.RFC3339))
+			text = fmt.Appendf(text, "%s,%s,%s\n", l.Address, l.Reason, l.CreatedAt.Format(time.RFC3339))
 		}
 		_, _ = x.w.Write(text) // an error means that the client has gone
 	}
@@ -77,8 +77,8 @@ const entryBytes = 100
 // CSV.
 func (a *API) suppress(x *exchange) error {
 	address := strings.TrimPrefix(x.params.ByName("address"), "/") // see openAPIPath
-	address = message.WithoutName(address)
-	list := []message.Suppression{{Account: x.who.Account, Address: message.ListedAs(address)}}
+	address = message.StripDisplayName(address)
+	list := []message.Suppression{{Account: x.who.Account, Address: message.NormalizeAddress(address)}}
 	if x.r.Method == http.MethodPut {
 		err := x.withBody(&a.others, func(text []byte) (err error) {
 			list, err = readSuppressions(x, address, text)
@@ -139,14 +139,14 @@ func readSuppressions(
 	for i, line := range lines {
 		line = append(line, "", "")
 		l := message.Suppression{
-			Account: x.who.Account,
-			Address: message.ListedAs(message.CleanAddress(message.WithoutName(line[0]))),
-			Reason:  cmp.Or(line[1], message.Manual),
-			At:      x.start,
+			Account:   x.who.Account,
+			Address:   message.NormalizeAddress(message.TrimAddress(message.StripDisplayName(line[0]))),
+			Reason:    cmp.Or(line[1], message.ReasonManual),
+			CreatedAt: x.start,
 		}
-		ok := l.Address != "" && slices.Contains(message.Reasons, l.Reason)
+		ok := l.Address != "" && slices.Contains(message.SuppressionReasons, l.Reason)
 		if line[2] != "" && ok {
-			l.At, ok = payload.ParseTime(line[2])
+			l.CreatedAt, ok = payload.ParseTime(line[2])
 		}
 		if ok {
 			list = append(list, l)
@@ -154,7 +154,7 @@ func readSuppressions(
 			const rule = "Nothing was changed. " +
 				"Entry %d must be an e-mail address or a phone number with +. " +
 				"It may have one of the reasons %s, and a time in RFC 3339."
-			detail := fmt.Sprintf(rule, i+1, strings.Join(message.Reasons, ", "))
+			detail := fmt.Sprintf(rule, i+1, strings.Join(message.SuppressionReasons, ", "))
 			return nil, problem.New(problem.Invalid, detail)
 		}
 	}

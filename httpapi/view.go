@@ -95,10 +95,10 @@ func ViewOf(r *message.Record) View {
 		ID:        r.ID,
 		Channel:   r.Channel.String(),
 		Type:      r.Type,
-		Event:     r.Event,
+		Event:     r.EventID,
 		To:        r.To,
 		Status:    r.Status.String(),
-		Final:     r.Final(time.Now()),
+		Final:     r.IsImmutable(time.Now()),
 		Priority:  r.Priority.String(),
 		ClientRef: r.ClientRef,
 
@@ -114,7 +114,7 @@ func ViewOf(r *message.Record) View {
 
 		HoldReason:  r.HoldReason,
 		Hold:        r.Hold,
-		ProviderID:  message.ProviderName(r.ProviderID),
+		ProviderID:  message.BareProviderID(r.ProviderID),
 		DuplicateOf: r.DuplicateOf,
 		ResendOf:    r.ResendOf,
 		Error:       r.State.Error,
@@ -160,12 +160,12 @@ func (v *View) inOrder() {
 func attemptsOf(list []message.Attempt) (views []AttemptView) {
 	for i, a := range list {
 		views = append(views, AttemptView{
-			N:           max(1, list[0].N) + i,
+			N:           max(1, list[0].Number) + i,
 			At:          message.Timestamp{Time: a.At},
 			Outcome:     a.Outcome,
 			ChannelCode: a.ChannelCode,
 			DurationMS:  a.Duration.Milliseconds(),
-			Answer:      a.Answer,
+			Answer:      a.Response,
 		})
 	}
 	return views

@@ -20,7 +20,7 @@ func TestAttemptsAreNumbered(t *testing.T) {
 	} {
 		var list []message.Attempt
 		for _, n := range test.kept {
-			list = append(list, message.Attempt{N: n})
+			list = append(list, message.Attempt{Number: n})
 		}
 		var got []int
 		for _, v := range attemptsOf(list) {

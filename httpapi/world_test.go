@@ -101,7 +101,7 @@ func (l *memoryLog) AppendBatch(ctx context.Context, ms []*message.Message, out 
 		key := m.Account + "\x00" + m.IdempotencyKey
 		if at, ok := l.keys[key]; ok && m.IdempotencyKey != "" {
 			if l.records[at].Fingerprint != m.Fingerprint {
-				out[i] = message.Receipt{Err: message.ErrKeyMismatch}
+				out[i] = message.Receipt{Err: message.ErrIdempotencyMismatch}
 			} else {
 				out[i] = message.Receipt{ID: l.records[at].ID, AcceptedAt: l.records[at].AcceptedAt(), Replayed: true}
 			}
@@ -111,20 +111,20 @@ func (l *memoryLog) AppendBatch(ctx context.Context, ms []*message.Message, out 
 		id := message.NewID(uint64(time.Now().UnixMilli()), uint16(l.counter&0xfff), 7, m.Priority, rand.Uint64())
 		l.keys[key] = len(l.records)
 		l.records = append(l.records, message.Record{ID: id, Seq: l.counter, Message: *m, State: message.State{Status: message.Accepted}})
-		out[i] = message.Receipt{ID: id, AcceptedAt: id.Time(), Alone: l.alone}
+		out[i] = message.Receipt{ID: id, AcceptedAt: id.Time(), Unreplicated: l.alone}
 	}
 	return nil
 }
 
-func (l *memoryLog) Repeat(key message.Key) (message.Receipt, bool) {
+func (l *memoryLog) Repeat(key message.IdempotencyKey) (message.Receipt, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	at, found := l.keys[key.Account+"\x00"+key.Text]
+	at, found := l.keys[key.Account+"\x00"+key.Value]
 	switch {
-	case key.Text == "" || !found:
+	case key.Value == "" || !found:
 		return message.Receipt{}, false
 	case l.records[at].Fingerprint != key.Fingerprint:
-		return message.Receipt{Err: message.ErrKeyMismatch}, true
+		return message.Receipt{Err: message.ErrIdempotencyMismatch}, true
 	}
 	return message.Receipt{ID: l.records[at].ID, AcceptedAt: l.records[at].AcceptedAt(), Replayed: true}, true
 }
@@ -165,7 +165,7 @@ func (m *memoryMessages) List(_ context.Context, q message.Query) (message.Page,
 	slices.Reverse(records)
 	for _, r := range records {
 		if r.Account != q.Account || !q.Before.IsZero() && bytes.Compare(r.ID[:], q.Before[:]) >= 0 || q.ClientRef != "" && r.ClientRef != q.ClientRef ||
-			q.Submitted && r.Derived() || q.To != "" && r.To != q.To {
+			q.Submitted && r.IsDerived() || q.To != "" && r.To != q.To {
 			continue
 		}
 		if len(page.Records) == q.Limit {
@@ -239,7 +239,7 @@ func (k memoryKeys) Authenticate(key string, name message.AccountName) (Principa
 	case brokenKey:
 		return Principal{}, io.ErrClosedPipe
 	}
-	return Principal{}, message.ErrUnknownKey
+	return Principal{}, message.ErrUnknownAPIKey
 }
 
 // world is an API on fakes.
@@ -270,11 +270,11 @@ func testConfig(log Log) Config {
 		Portal:   testPortal(),
 		Address: func(m *message.Message) string {
 			if m.IsEvent() {
-				m.Endpoints = []string{"ep_of " + m.Type}
+				m.EndpointIDs = []string{"ep_of " + m.Type}
 			}
 			return ""
 		},
-		MaySend: func(m *message.Message) bool { return m.Parts == nil || m.Parts.Sender != "another's" },
+		MaySend: func(m *message.Message) bool { return m.Parts == nil || m.Parts.Provider != "another's" },
 		Limits: Limits{Limits: wire.Limits{MaxConnections: 20000, ReadTimeout: 10 * time.Second, IdleTimeout: 75 * time.Second},
 			Channels: payload.Channels(message.Channels...), MaxBodyBytes: 256 << 10, DefaultTTL: 24 * time.Hour, WebhookTTL: 72 * time.Hour}}
 }

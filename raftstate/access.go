@@ -39,7 +39,7 @@ func (a *Access) Authenticate(key string, name message.AccountName) (account.Pri
 func (a *Access) SignLink(key, owner string, ends time.Time) (string, error) {
 	id, _, _, ok := account.ParseKey(key)
 	if !ok {
-		return "", message.ErrUnknownKey
+		return "", message.ErrUnknownAPIKey
 	}
 	m := a.state.seen.Load()
 	m.accounts.RLock()
@@ -69,9 +69,9 @@ func (m *fsm) authenticateLink(text string, named message.AccountName) (account.
 	case !ok, !key.Signs(signer, now), !maker.May(account.RightEndpoints),
 		plan == nil, a.ID != link.Account, !strings.HasPrefix(name.String(), key.Prefix),
 		releases != link.Releases, !now.Before(link.Ends):
-		return account.Principal{}, message.ErrUnknownKey
+		return account.Principal{}, message.ErrUnknownAPIKey
 	case named.String() != "":
-		return account.Principal{}, message.ErrOtherAccount
+		return account.Principal{}, message.ErrAccountMismatch
 	}
 	return account.Principal{Account: a.ID, Key: link.Key, Link: true, Plan: *plan, Test: key.Test,
 		Rights: account.RightEndpoints, Suspended: a.Suspended, TimeZone: a.TimeZone}, nil
@@ -87,11 +87,11 @@ func (m *fsm) authenticate(text string, name message.AccountName) (account.Princ
 	m.accounts.RUnlock()
 	now := time.Now()
 	if opens := key.Opens(secret, now); !opens || !ok || key.Test != test {
-		return account.Principal{}, message.ErrUnknownKey
+		return account.Principal{}, message.ErrUnknownAPIKey
 	}
 	platform := key.Account == ""
 	if name.String() != "" && !(platform && strings.HasPrefix(name.String(), key.Prefix)) {
-		return account.Principal{}, message.ErrOtherAccount
+		return account.Principal{}, message.ErrAccountMismatch
 	}
 	if now.Sub(key.LastUsedAt) >= time.Hour {
 		m.used.Lock()
@@ -143,13 +143,13 @@ func (a *Access) CreateKey(
 func (a *Access) RotateKey(ctx context.Context, old string) (text string, err error) {
 	id, secret, test, ok := account.ParseKey(old)
 	if !ok {
-		return "", message.ErrUnknownKey
+		return "", message.ErrUnknownAPIKey
 	}
 	hash, text := account.MintSecret(id, test)
 	cmd := account.ReplaceSecret{ID: id, Old: account.HashSecret(secret), New: hash,
 		Signer: account.SignerOf(text), At: wallClock()}
 	if err = a.state.change(ctx, "replace_secret", cmd); errors.Is(err, rejection.NotFound) {
-		err = message.ErrUnknownKey
+		err = message.ErrUnknownAPIKey
 	}
 	if err != nil {
 		return "", err
@@ -197,7 +197,7 @@ func (a *Access) WebhookSecret(id message.AccountID) (message.WebhookSecret, err
 func (a *Access) RotateWebhookSecret(
 	ctx context.Context, id message.AccountID,
 ) (s message.WebhookSecret, err error) {
-	secret := message.MintWebhookSecret()
+	secret := message.GenerateWebhookSecret()
 	cmd := account.RotateWebhookSecret{Account: id, Secret: secret, At: wallClock()}
 	if err := a.state.change(ctx, "rotate_webhook_secret", cmd); err != nil {
 		return s, err

@@ -64,7 +64,7 @@ func TestAccountsAndKeys(t *testing.T) {
 		if err != nil || key.InForce(time.Now()) {
 			t.Errorf("revoke: got %+v, %v", key, err)
 		}
-		if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownKey) {
+		if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
 			t.Errorf("authenticate with a revoked key: got %v, want ErrUnknownKey", err)
 		}
 		if keys, err := w.Keys("acct-1"); err != nil || len(keys) != 1 || keys[0].InForce(time.Now()) {
@@ -81,14 +81,14 @@ func TestDeletedAccountCannotAuthenticate(t *testing.T) {
 		if err := w.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}); err != nil {
 			t.Fatalf("delete: %v", err)
 		}
-		if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownKey) {
+		if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
 			t.Errorf("got %v, want ErrUnknownKey", err)
 		}
 		// Made again, it is another account: the old key stays dead.
 		if _, err := w.CreateAccount(t.Context(), newAccount{ID: "acct-0", Tier: "basic"}); err != nil {
 			t.Fatalf("create again: %v", err)
 		}
-		if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownKey) {
+		if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
 			t.Errorf("got %v, want ErrUnknownKey", err)
 		}
 	})
@@ -149,7 +149,7 @@ func TestAuthenticateRefuses(t *testing.T) {
 			"long":              strings.Repeat(live, 1000),
 		} {
 			p, err := w.Authenticate(text, noName)
-			if !errors.Is(err, message.ErrUnknownKey) || p.Account != "" {
+			if !errors.Is(err, message.ErrUnknownAPIKey) || p.Account != "" {
 				t.Errorf("%s: got %+v, %v", name, p, err)
 			}
 		}
@@ -276,7 +276,7 @@ func TestAuthenticateDoesNotAllocate(t *testing.T) {
 type newAccount struct{ ID, Tier string }
 
 func (a newAccount) command() account.UpdateAccount {
-	return account.UpdateAccount{ID: message.AccountID(a.ID), Changes: account.Changes{Tier: &a.Tier}, If: "0", Secret: message.MintWebhookSecret()}
+	return account.UpdateAccount{ID: message.AccountID(a.ID), Changes: account.Changes{Tier: &a.Tier}, If: "0", Secret: message.GenerateWebhookSecret()}
 }
 
 func (g *Access) CreateAccount(ctx context.Context, a newAccount) (account.Account, error) {

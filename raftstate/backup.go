@@ -54,7 +54,7 @@ func Restore(node uint16, dir, former string, dump io.Reader) error {
 		err = os.MkdirAll(dir, 0o700)
 	}
 	if err == nil {
-		err = disk.Write(filepath.Join(dir, backupFile), s)
+		err = disk.WriteChecksummedJSON(filepath.Join(dir, backupFile), s)
 	}
 	if err != nil {
 		return fmt.Errorf("restore raft state: %w", err)
@@ -82,7 +82,7 @@ func openDisk(cfg *Config) (*storage.Storage, *fsm, error) {
 // readBackup reads what Restore has left, if there is anything.
 func (m *fsm) readBackup(cfg *Config) error {
 	path := filepath.Join(cfg.Dir, backupFile)
-	err := disk.Read(path, &m.state)
+	err := disk.ReadChecksummedJSON(path, &m.state)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

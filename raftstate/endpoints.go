@@ -50,7 +50,7 @@ func (e *Endpoints) Matching(
 }
 
 // At returns the endpoint of an account with an address, or nil. The address is as
-// message.ParseWebURL returns it.
+// message.ParseWebhookURL returns it.
 func (e *Endpoints) At(owner message.AccountID, address string) *endpoint.Endpoint {
 	for _, one := range e.Of(owner) {
 		if one.URL == address {
@@ -87,7 +87,7 @@ func (m *fsm) movedLocked(all ...*endpoint.Endpoint) {
 func (e *Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error) {
 	cmd.CreatedAt, cmd.ID = wallClock(), endpoint.MintID()
 	if cmd.Secret.Secret == "" {
-		cmd.Secret.Secret = message.MintWebhookSecret()
+		cmd.Secret.Secret = message.GenerateWebhookSecret()
 	}
 	cmd.Headers = canonical(cmd.Headers)
 	return e.change(ctx, "create_endpoint", cmd)
@@ -120,7 +120,7 @@ func (e *Endpoints) Switch(ctx context.Context, cmd endpoint.Switch) (*endpoint.
 
 // Rotate gives an endpoint a new secret.
 func (e *Endpoints) Rotate(ctx context.Context, cmd endpoint.Rotate) (*endpoint.Endpoint, error) {
-	cmd.At, cmd.Secret = wallClock(), message.MintWebhookSecret()
+	cmd.At, cmd.Secret = wallClock(), message.GenerateWebhookSecret()
 	return e.change(ctx, "rotate_endpoint", cmd)
 }
 

@@ -156,7 +156,7 @@ func (c *cluster) recoverFrom(t *testing.T, kept uint16) {
 // compare wants on all nodes what those that kept their disk had.
 func (p past) compare(t *testing.T, c *cluster, kept []uint16) {
 	var accounts []string
-	older, newer := message.ErrUnknownKey, message.ErrUnknownKey
+	older, newer := message.ErrUnknownAPIKey, message.ErrUnknownAPIKey
 	switch {
 	case len(kept) == 0:
 	case len(kept) == 1 && kept[0] == 3: // the two that knew better are lost

@@ -48,10 +48,10 @@ func TestWhatComesOfAKeyIsThatKey(t *testing.T) {
 			t.Fatal(err)
 		}
 		for i, text := range texts {
-			if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownKey) {
+			if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
 				t.Errorf("text %d outlives the key: %v", i, err)
 			}
-			if _, err := w.RotateKey(t.Context(), text); !errors.Is(err, message.ErrUnknownKey) {
+			if _, err := w.RotateKey(t.Context(), text); !errors.Is(err, message.ErrUnknownAPIKey) {
 				t.Errorf("text %d of a revoked key was replaced: %v", i, err)
 			}
 		}

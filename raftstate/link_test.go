@@ -45,7 +45,7 @@ func TestLinks(t *testing.T) {
 		}
 		refused := func(what, link string) {
 			t.Helper()
-			if p, err := w.Authenticate(link, noName); !errors.Is(err, message.ErrUnknownKey) {
+			if p, err := w.Authenticate(link, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
 				t.Errorf("%s: %+v, %v", what, p, err)
 			}
 		}
@@ -96,7 +96,7 @@ func TestLinks(t *testing.T) {
 		link = account.Link{Key: platform[8:20], Account: "acct-0", Ends: later}.Sign(platform)
 		tier := w.Accounts()[0].Tier
 		must(nil, w.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}))
-		must(w.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Tier: &tier}, Secret: message.MintWebhookSecret()}))
+		must(w.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Tier: &tier}, Secret: message.GenerateWebhookSecret()}))
 		refused("of a deleted account whose name is used again", link)
 	})
 }

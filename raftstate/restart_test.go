@@ -123,7 +123,7 @@ func TestDumpAndRestore(t *testing.T) {
 			t.Fatal(err)
 		}
 		again := open(t, dir).wait(t)
-		for i, want := range []error{nil, message.ErrUnknownKey, message.ErrUnknownKey} {
+		for i, want := range []error{nil, message.ErrUnknownAPIKey, message.ErrUnknownAPIKey} {
 			if _, err := again.Authenticate(texts[i], noName); !errors.Is(err, want) {
 				t.Errorf("key %d: got %v, want %v", i, err, want)
 			}
@@ -182,7 +182,7 @@ func TestASnapshotOfAnotherVersion(t *testing.T) {
 		dir := closedDir(t, true)
 		path := filepath.Join(dir, storage.SnapshotFile)
 		var content map[string]any
-		if err := disk.Read(path, &content); err != nil {
+		if err := disk.ReadChecksummedJSON(path, &content); err != nil {
 			t.Fatal(err)
 		}
 		text, err := base64.StdEncoding.DecodeString(content["state"].(string))
@@ -190,7 +190,7 @@ func TestASnapshotOfAnotherVersion(t *testing.T) {
 			t.Fatal(err)
 		}
 		content["state"] = bytes.Replace(text, []byte(`"cluster_time"`), []byte(`"colour":1,"cluster_time"`), 1)
-		if err := disk.Write(path, content); err != nil {
+		if err := disk.WriteChecksummedJSON(path, content); err != nil {
 			t.Fatal(err)
 		}
 		wantVersion(t, dir, 1)

@@ -32,7 +32,7 @@ func crowded(tb testing.TB, endpoints int) *fsm {
 		r := m.Endpoints.Create(endpoint.Endpoint{CreatedAt: at, ID: fmt.Sprintf("ep_%016d", n),
 			Account: string(name), URL: fmt.Sprintf("https://hooks.customer-%d.example.org/forebay/events?token=%d", n/3, n),
 			Types: []string{"invoice.*", "user.created"}, Headers: map[string]string{"Authorization": strings.Repeat("x", 40)},
-			Secret: message.WebhookSecret{Secret: message.MintWebhookSecret()}}, 3)
+			Secret: message.WebhookSecret{Secret: message.GenerateWebhookSecret()}}, 3)
 		if r.Err != nil {
 			tb.Fatal(r.Err)
 		}

@@ -40,7 +40,7 @@ func (f *Following) Change(r *message.Record, before *message.State, node uint16
 			f.Listed = append(f.Listed, l)
 		}
 	}
-	if r.Status != before.Status && !r.Test && !r.Derived() {
+	if r.Status != before.Status && !r.Test && !r.IsDerived() {
 		if f.Usage == nil {
 			f.Usage = map[Usage]int64{}
 		}
@@ -50,7 +50,7 @@ func (f *Following) Change(r *message.Record, before *message.State, node uint16
 		}
 	}
 	old := message.Record{Message: message.Message{Channel: r.Channel, Test: r.Test}, State: *before}
-	if !old.Ended() && r.Ended() {
+	if !old.IsFinal() && r.IsFinal() {
 		f.ended = append(f.ended, *r)
 	}
 	return f.Hooks.Derived(r, before, node)
@@ -59,7 +59,7 @@ func (f *Following) Change(r *message.Record, before *message.State, node uint16
 // Deliver adds a delivery of r to a queue.
 func (f *Following) Deliver(r *message.Record, queue QueueID) {
 	d := &Delivery{Record: *r, Queue: queue}
-	if left, ends := r.Left(); ends {
+	if left, ends := r.RemainingTTL(); ends {
 		d.Expires = time.Now().Add(left)
 	}
 	f.Deliveries = append(f.Deliveries, d)
@@ -80,7 +80,7 @@ func (f *Following) Announce(offer func([]*Delivery)) {
 	var ready []*Delivery
 	next := time.Duration(-1)
 	for _, d := range f.Deliveries {
-		if delay := d.Record.Delay(); delay == 0 {
+		if delay := d.Record.RemainingDelay(); delay == 0 {
 			ready = append(ready, d)
 		} else if next < 0 || delay < next {
 			next = delay

@@ -29,8 +29,8 @@ func TestCallbacksFollowChanges(t *testing.T) {
 		{message.State{Status: message.Queued}, message.State{Status: message.Delivered}, []message.Status{message.Sent, message.Delivered}},
 		{message.State{Status: message.Sending}, message.State{Status: message.Failed}, []message.Status{message.Failed}},
 		{gone, message.State{Status: message.Delivered}, []message.Status{message.Delivered}},
-		{gone, gone.GivenUp(), []message.Status{message.Sent}},
-		{gone.GivenUp(), gone.GivenUp(), nil},
+		{gone, gone.WithReportTimeout(), []message.Status{message.Sent}},
+		{gone.WithReportTimeout(), gone.WithReportTimeout(), nil},
 	} {
 		told = nil
 		all := h.Derived(&message.Record{State: c.now}, &c.before, 3)
@@ -38,11 +38,11 @@ func TestCallbacksFollowChanges(t *testing.T) {
 			t.Errorf("%v to %v: told of %v, want %v", c.before.Status, c.now.Status, told, c.want)
 		}
 		for _, r := range all {
-			if !r.Callback || r.Seq != 0 || r.ID.Node() != 3 || r.ID.Lane() != message.High || r.Status != message.Queued {
+			if !r.IsCallback || r.Seq != 0 || r.ID.Node() != 3 || r.ID.Priority() != message.High || r.Status != message.Queued {
 				t.Errorf("callback %+v", r)
 			}
 		}
-		if all := h.Derived(&message.Record{State: c.now, Message: message.Message{Callback: true}}, &c.before, 3); all != nil {
+		if all := h.Derived(&message.Record{State: c.now, Message: message.Message{IsCallback: true}}, &c.before, 3); all != nil {
 			t.Error("a callback has callbacks")
 		}
 	}

@@ -45,8 +45,8 @@ func (h *Hooks) Derived(
 	if r.IsEvent() && r.Status == message.Stored {
 		return h.deliveries(r)
 	}
-	attempt := r.Status == message.Sending || before.Status == message.Sending && r.Status.Open()
-	if h.Callback == nil || r.Derived() || attempt || !Changed(before, &r.State) {
+	attempt := r.Status == message.Sending || before.Status == message.Sending && r.Status.IsPending()
+	if h.Callback == nil || r.IsDerived() || attempt || !Changed(before, &r.State) {
 		return nil
 	}
 	add := func(r *message.Record) {
@@ -55,11 +55,11 @@ func (h *Hooks) Derived(
 			return
 		}
 		now := time.Now().UTC().Truncate(time.Millisecond)
-		c.ID, c.Seq, c.Callback = message.RandomID(now, node, c.Priority), 0, true
+		c.ID, c.Seq, c.IsCallback = message.RandomID(now, node, c.Priority), 0, true
 		c.State = message.State{Status: message.Queued, StoredAt: now}
 		all = append(all, *c)
 	}
-	if sent, ok := sentBefore(r); ok && before.Status.Open() {
+	if sent, ok := sentBefore(r); ok && before.Status.IsPending() {
 		add(&sent)
 	}
 	add(r)
@@ -82,12 +82,12 @@ const backAtOnce = 10 * time.Millisecond // the shortest wait of a message that 
 // NextAttemptAt.
 func (h *Hooks) Again(r message.Record) message.Record {
 	r.Destination, r.Age = h.Destination(&r.Message), time.Since(r.AcceptedAt())
-	left, ends := r.Left()
+	left, ends := r.RemainingTTL()
 	if r.SendAt = r.NextAttemptAt; time.Until(r.SendAt) < backAtOnce {
 		r.SendAt = time.Now().Add(backAtOnce)
 	}
 	if ends {
-		r.TTL = max(left-r.Delay(), time.Millisecond)
+		r.TTL = max(left-r.RemainingDelay(), time.Millisecond)
 	}
 	return r
 }
@@ -95,7 +95,7 @@ func (h *Hooks) Again(r message.Record) message.Record {
 // Changed reports whether a message has another status, or has come to its end with the same one,
 // because no report will follow.
 func Changed(before, now *message.State) bool {
-	return before.Status != now.Status || !before.Ended() && now.Ended()
+	return before.Status != now.Status || !before.IsFinal() && now.IsFinal()
 }
 
 // sentBefore returns a message as it was when it was sent. It returns false if the message has got

@@ -41,7 +41,7 @@ type Store interface {
 	// Suppress changes the suppression lists of accounts, and ends the messages that wait for an
 	// address on them, in one transaction. The end of a message may do the same: see
 	// message.Record.Suppression. Insert asks the lists. If an account's list would have more than
-	// most entries, the error is message.ErrListFull; 0 means any number. With most, all entries
+	// most entries, the error is message.ErrSuppressionListFull; 0 means any number. With most, all entries
 	// are of one account.
 	Suppress(ctx context.Context, list []message.Suppression, most int) error
 
@@ -117,9 +117,9 @@ func Inserted(r *message.Record, now time.Time) message.State {
 	s.StoredAt = now
 	switch {
 	case r.Status != message.Accepted:
-	case r.Channel == message.ChannelStore, r.IsEvent():
+	case r.Channel == message.ChannelArchive, r.IsEvent():
 		s.Status = message.Stored
-	case r.Destination != "" && r.Delay() > 0:
+	case r.Destination != "" && r.RemainingDelay() > 0:
 		s.Status, s.HoldReason, s.ScheduledAt, s.NextAttemptAt = message.Scheduled, HoldScheduled, r.SendAt, r.SendAt
 	default:
 		s.Status = message.Queued
@@ -130,7 +130,7 @@ func Inserted(r *message.Record, now time.Time) message.State {
 // EndedBadly reports whether a message with this status has ended without having arrived. People
 // look for such messages, so the stores have an index of them.
 func EndedBadly(s message.Status) bool {
-	return s.Valid() && s.Ended() && s != message.Delivered && s != message.Read && s != message.Stored
+	return s.Valid() && s.IsFinal() && s != message.Delivered && s != message.Read && s != message.Stored
 }
 
 type Outcome string // what Insert did with a record; also a label of metrics

@@ -22,10 +22,10 @@ func TestAFullLogIsNotAmended(t *testing.T) {
 		for i := 0; err == nil; i++ {
 			_, err = l.Append(t.Context(), bigMessage(i, 20_000))
 		}
-		if !errors.Is(err, message.ErrFull) {
+		if !errors.Is(err, message.ErrWALFull) {
 			t.Fatal(err)
 		}
-		if err := l.Amend(t.Context(), r.ID, []byte("state")); !errors.Is(err, message.ErrFull) {
+		if err := l.Amend(t.Context(), r.ID, []byte("state")); !errors.Is(err, message.ErrWALFull) {
 			t.Errorf("amend a message in a full log: %v, want ErrFull", err)
 		}
 		if err := l.Complete(t.Context(), drain(t, l)); err != nil {

@@ -26,7 +26,7 @@ func backedUp(t *testing.T, n int) (backup []byte, before held, amended message.
 		if i%100 == 0 {
 			m = keyed(i)
 		}
-		before[mustAppend(t, l, m).ID] = m.Append(nil)
+		before[mustAppend(t, l, m).ID] = m.AppendEncoded(nil)
 	}
 	got, err := l.Next(t.Context(), 300, 0)
 	if err != nil {
@@ -217,7 +217,7 @@ func TestAdvance(t *testing.T) {
 			for round := range uint64(3) {
 				l := openTest(t, cfg)
 				if round < 2 { // the second time it is there
-					if err := l.Advance(t.Context(), message.Issued{Seq: to, ID: later}); err != nil {
+					if err := l.Advance(t.Context(), message.SeqPosition{Seq: to, ID: later}); err != nil {
 						t.Fatal(err)
 					}
 				}

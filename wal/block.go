@@ -50,7 +50,7 @@ type block struct {
 }
 
 func blockKey(last message.ID) []byte {
-	return append(laneKey(make([]byte, 0, blockKeySize), spanOf(last), last.Lane()), last[:]...)
+	return append(laneKey(make([]byte, 0, blockKeySize), spanOf(last), last.Priority()), last[:]...)
 }
 
 // lastOf returns the ID inside a block's key.
@@ -65,7 +65,7 @@ func lastOf(key []byte) (message.ID, error) {
 	return id, nil
 }
 
-func spanOf(id message.ID) uint64 { return id.Millis() >> spanBits }
+func spanOf(id message.ID) uint64 { return id.UnixMilli() >> spanBits }
 
 // laneKey returns the beginning of the keys of a lane in a span.
 func laneKey(dst []byte, span uint64, p message.Priority) []byte {
@@ -103,9 +103,9 @@ func appendRecord(dst []byte, e message.Entry) []byte {
 func (r record) seq() uint64    { return binary.BigEndian.Uint64(r[seqAt:]) }
 func (r record) id() message.ID { return message.ID(r[idAt:timesAt]) }
 
-func (r record) accepted() message.Reading {
+func (r record) accepted() message.ClockReading {
 	wall, node := binary.BigEndian.Uint64(r[timesAt:]), binary.BigEndian.Uint64(r[timesAt+8:])
-	return message.Reading{Wall: int64(wall), Node: message.Instant(node)}
+	return message.ClockReading{Wall: int64(wall), Node: message.Instant(node)}
 }
 
 // entry returns the message in the record. The payload shares the memory of the record.
@@ -218,7 +218,7 @@ func (l *laneIterator) skip() {
 type batch struct {
 	claimTTL time.Duration // how long new idempotency keys are valid
 	txn      *badger.Txn
-	now      message.Reading
+	now      message.ClockReading
 	ops      []*op
 	bytes    int64
 	count    int64
@@ -226,9 +226,9 @@ type batch struct {
 	appended int             // how many new messages there are
 	head     head
 	blocks   []*newBlock
-	open     [message.Lanes]*newBlock // the last one of each lane
-	changes  []byte                   // for Config.Copy
-	err      error                    // the first one: nothing may be committed then
+	open     [message.NumPriorities]*newBlock // the last one of each lane
+	changes  []byte                           // for Config.Copy
+	err      error                            // the first one: nothing may be committed then
 }
 
 // newBlock is a block to which messages are still added.
@@ -293,13 +293,13 @@ const (
 )
 
 var (
-	keyHead  = []byte(badgerfile.HeadKey)
+	keyHead  = []byte(badgerfile.CheckpointKey)
 	keyTimes = []byte("xtimes")
 )
 
 // claimKey separates the account from the idempotency key by a NUL, which no account contains.
-func claimKey(key message.Key) []byte {
-	return []byte(string(prefixKey) + key.Account + "\x00" + key.Text)
+func claimKey(key message.IdempotencyKey) []byte {
+	return []byte(string(prefixKey) + key.Account + "\x00" + key.Value)
 }
 
 func stateKey(id message.ID) []byte { return append([]byte{prefixState}, id[:]...) }
@@ -325,7 +325,7 @@ const sealSize = 8
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-var errDamaged = badgerfile.ErrDamaged // wrapped by all errors that mean damaged data
+var errDamaged = badgerfile.ErrCorrupt // wrapped by all errors that mean damaged data
 
 // seal writes length and checksum into the first sealSize bytes of a value, which are left free for
 // them.
@@ -375,7 +375,7 @@ func decode(value, key []byte, v any) error {
 type claim struct {
 	ID          message.ID
 	Fingerprint message.Fingerprint
-	Accepted    message.Reading
+	Accepted    message.ClockReading
 	Expiry      message.Instant
 }
 
@@ -404,6 +404,6 @@ type head struct {
 	Seq   uint64     // last sequence number issued
 	Done  uint64     // how many of them are complete
 	ID    message.ID // last ID issued
-	At    message.Reading
+	At    message.ClockReading
 	Store uint64 // how far the embedded store had come: everything that is complete was in it then
 }

@@ -30,7 +30,7 @@ const (
 	tellAmended   = 'm' // id, which is also the state
 	tellReady     = 'r'
 	tellFailed    = 'f'
-	tellFull      = 'x' // refused with ErrFull
+	tellFull      = 'x' // refused with ErrWALFull
 	tellSize      = 1 + 8 + 16
 )
 
@@ -75,7 +75,7 @@ func childWrite() error {
 				m := numbered(n)
 				out.tell(tellSubmit, n, message.ID{})
 				r, err := l.Append(background(), m)
-				if errors.Is(err, message.ErrFull) {
+				if errors.Is(err, message.ErrWALFull) {
 					out.tell(tellFull, n, message.ID{})
 					time.Sleep(time.Millisecond)
 					continue
@@ -139,7 +139,7 @@ type told struct {
 	amended   map[message.ID]bool
 	failed    bool
 
-	taken, refused atomic.Int64 // accepted, and refused with ErrFull: these can be read while the child runs
+	taken, refused atomic.Int64 // accepted, and refused with ErrWALFull: these can be read while the child runs
 }
 
 func newTold() *told {

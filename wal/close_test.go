@@ -39,7 +39,7 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 						if errors.Is(err, message.ErrClosed) {
 							return
 						}
-						if err != nil && !errors.Is(err, message.ErrInProgress) && !errors.Is(err, message.ErrNotFound) {
+						if err != nil && !errors.Is(err, message.ErrIdempotencyInProgress) && !errors.Is(err, message.ErrNotFound) {
 							t.Errorf("%s: %v", name, err)
 							return
 						}
@@ -226,7 +226,7 @@ func TestAppendBatchLargerThanOneTransaction(t *testing.T) {
 			if r.Err != nil || r.Seq != uint64(i+1) {
 				t.Fatalf("message %d: %+v", i, r)
 			}
-			want[r.ID] = ms[i].Append(nil)
+			want[r.ID] = ms[i].AppendEncoded(nil)
 		}
 		if commits < 3 {
 			t.Fatalf("%d commits: the batch fits a transaction, and proves nothing", commits)

@@ -271,9 +271,9 @@ func (c *contents) highWater() head {
 }
 
 // Issued returns those of the last commit.
-func (l *Log) Issued() message.Issued {
+func (l *Log) Issued() message.SeqPosition {
 	h := l.contents.highWater()
-	return message.Issued{Seq: h.Seq, ID: h.ID}
+	return message.SeqPosition{Seq: h.Seq, ID: h.ID}
 }
 
 // StorePosition returns what NoteStore was told before the last commit. A store that has not come

@@ -15,7 +15,7 @@ import (
 
 // copyLanes is added to the lane of a block that is a copy of another node's. So Next hands out
 // none of its messages: package copies of the appliance decides what happens to them.
-const copyLanes = message.Lanes
+const copyLanes = message.NumPriorities
 
 func isCopy(key []byte) bool {
 	return len(key) == blockKeySize && key[0] == prefixBlock && key[laneAt] >= copyLanes
@@ -58,7 +58,7 @@ func AppendForget(b []byte, last message.ID) []byte { return appendChange(b, blo
 
 // WriteCopies makes changes that another node sends, and returns once they are synced. The other
 // node's timeline is behind this one's by ahead. If the disk is full, only the deletions are made,
-// and the error is ErrFull.
+// and the error is ErrWALFull.
 func (l *Log) WriteCopies(
 	ctx context.Context, node uint16, ahead time.Duration, changes []byte,
 ) error {
@@ -75,7 +75,7 @@ func (l *Log) WriteCopies(
 			return fmt.Errorf("copy the log of node %d: %w", node, err)
 		}
 		if len(o.payload) > 0 && l.Full() {
-			full = message.ErrFull
+			full = message.ErrWALFull
 			continue
 		}
 		ops = append(ops, o)

@@ -26,7 +26,7 @@ type copied struct {
 func newCopied(t testing.TB) *copied {
 	c := &copied{t: t}
 	cfg := testConfig(t)
-	cfg.Copy = func(changes []byte, _ message.Issued) (pause time.Duration) {
+	cfg.Copy = func(changes []byte, _ message.SeqPosition) (pause time.Duration) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.changes = append(c.changes, changes...)
@@ -186,7 +186,7 @@ func TestPauseBetweenCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var commits atomic.Int32
 		cfg := testConfig(t)
-		cfg.Copy = func([]byte, message.Issued) time.Duration {
+		cfg.Copy = func([]byte, message.SeqPosition) time.Duration {
 			commits.Add(1)
 			return time.Second
 		}

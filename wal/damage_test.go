@@ -161,7 +161,7 @@ func places(t *testing.T, rnd *rand.Rand, path string) (at []int64) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n := int64(len(badgerfile.TrimZeros(data)))
+	n := int64(len(badgerfile.TrimTrailingZeros(data)))
 	if n == 0 {
 		return nil
 	}

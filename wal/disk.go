@@ -220,7 +220,7 @@ func (u *upkeep) reclaimLoop(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		u.log.db.Rest()
+		u.log.db.PauseCompactorsIfIdle()
 		if u.log.failure.Load() == nil {
 			u.report(ctx, "reclaim disk space", u.reclaim(ctx))
 		}
@@ -268,7 +268,7 @@ func (u *upkeep) reclaim(ctx context.Context) error {
 // writes. The first of the keys comes before all idempotency keys, so that the new table's range
 // covers these, too: otherwise a compaction would leave those that have expired where they are.
 func (u *upkeep) fillMemtable(ctx context.Context) error {
-	pad := make([]byte, min(256<<10, badgerfile.MaxTransaction(u.log.cfg.MemTable)/2))
+	pad := make([]byte, min(256<<10, badgerfile.MaxTransactionSize(u.log.cfg.MemTable)/2))
 	ops := make([]op, u.log.cfg.MemTable/int64(len(pad))+1)
 	for i := range ops {
 		ops[i] = op{kind: opPad, seq: uint64(i), payload: pad}

@@ -112,7 +112,7 @@ func TestALogThatReachedItsLimitResumesOnceDrained(t *testing.T) {
 		cfg.MaxDiskBytes = 12 << 20
 		l := openTest(t, cfg)
 		for i := 0; !l.Full(); i++ {
-			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); err != nil && !errors.Is(err, message.ErrFull) {
+			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); err != nil && !errors.Is(err, message.ErrWALFull) {
 				t.Fatal(err)
 			}
 			if l.Full() { // so far by an estimate; a measurement must confirm it
@@ -151,7 +151,7 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 			}
 		}
 		for i := 0; messageBytes(l.db) < 17<<20; i++ {
-			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); errors.Is(err, message.ErrFull) {
+			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); errors.Is(err, message.ErrWALFull) {
 				measure()
 			} else if err != nil {
 				t.Fatal(err)

@@ -20,7 +20,7 @@ func TestFind(t *testing.T) {
 		var want []message.ID
 		for i := range 800 {
 			m := testMessage(i)
-			m.Priority, m.ClientRef = message.Priority(i%message.Lanes), "other"
+			m.Priority, m.ClientRef = message.Priority(i%message.NumPriorities), "other"
 			if i%5 == 0 {
 				m.ClientRef = "looked-for"
 			}

@@ -164,7 +164,7 @@ func hog(t *testing.T, at string, leave int64) (free func()) {
 }
 
 // TestAFullDiskIsRefusedBeforeItIsFull runs on a small disk of its own: appends
-// until ErrFull, completes everything while it is full, is filled further from
+// until ErrWALFull, completes everything while it is full, is filled further from
 // outside, resumes by itself, and opens after a stop on a disk with nothing left.
 func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 	t.Parallel()
@@ -182,7 +182,7 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 				for i := w; ; i += 8 {
 					m := bigMessage(i, 20_000)
 					r, err := l.Append(t.Context(), m)
-					if errors.Is(err, message.ErrFull) {
+					if errors.Is(err, message.ErrWALFull) {
 						return
 					}
 					if err != nil {
@@ -190,7 +190,7 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 						return
 					}
 					mu.Lock()
-					want[r.ID] = m.Append(nil)
+					want[r.ID] = m.AppendEncoded(nil)
 					mu.Unlock()
 				}
 			})
@@ -234,8 +234,8 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 		eventually(t, "room for one more", func() bool { // it may be full again in between
 			r, err := l.Append(t.Context(), m)
 			if err == nil {
-				want[r.ID] = m.Append(nil)
-			} else if !errors.Is(err, message.ErrFull) {
+				want[r.ID] = m.AppendEncoded(nil)
+			} else if !errors.Is(err, message.ErrWALFull) {
 				t.Fatal(err)
 			}
 			return err == nil
@@ -251,7 +251,7 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 	if err := want.check(drain(t, l)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := l.Append(t.Context(), testMessage(0)); err != nil && !errors.Is(err, message.ErrFull) {
+	if _, err := l.Append(t.Context(), testMessage(0)); err != nil && !errors.Is(err, message.ErrWALFull) {
 		t.Fatal(err)
 	}
 	eventually(t, "a full disk is found full", func() bool { return l.Full() })

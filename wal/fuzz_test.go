@@ -13,9 +13,9 @@ import (
 func FuzzRecord(f *testing.F) {
 	id := message.NewID(1, 2, 7, message.Low, 3)
 	f.Add([]byte{}, id[:])
-	f.Add(blockOf(blockKey(id), message.Entry{ID: id, Seq: 8}, message.Entry{ID: id, Seq: 9, Accepted: message.Reading{Wall: 5, Node: 6}, Payload: []byte("payload")}), blockKey(id))
+	f.Add(blockOf(blockKey(id), message.Entry{ID: id, Seq: 8}, message.Entry{ID: id, Seq: 9, Accepted: message.ClockReading{Wall: 5, Node: 6}, Payload: []byte("payload")}), blockKey(id))
 	f.Add(encode([]byte("kacme\x00key"), claim{ID: id, Expiry: 7}), []byte("kacme\x00key"))
-	f.Add(encode(keyHead, head{Seq: 1, ID: id, At: message.Reading{Wall: 5, Node: 6}}), keyHead)
+	f.Add(encode(keyHead, head{Seq: 1, ID: id, At: message.ClockReading{Wall: 5, Node: 6}}), keyHead)
 	f.Add(encode(chunkKey(3), new(bitmap)[:]), chunkKey(3))
 	f.Fuzz(func(t *testing.T, value, key []byte) {
 		// The sum is made right half of the time, or the fuzzer gets nowhere.

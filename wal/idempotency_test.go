@@ -29,7 +29,7 @@ func TestIdempotencyKeyLifeCycle(t *testing.T) {
 		}
 		other := keyed(1)
 		other.Fingerprint[3]++
-		if _, err := l.Append(t.Context(), other); !errors.Is(err, message.ErrKeyMismatch) {
+		if _, err := l.Append(t.Context(), other); !errors.Is(err, message.ErrIdempotencyMismatch) {
 			t.Fatalf("another payload: %v", err)
 		}
 		elsewhere := keyed(1)
@@ -38,8 +38,8 @@ func TestIdempotencyKeyLifeCycle(t *testing.T) {
 			m     *message.Message
 			found bool
 			err   error
-		}{{keyed(1), true, nil}, {other, true, message.ErrKeyMismatch}, {keyed(2), false, nil}, {elsewhere, false, nil}, {&message.Message{Account: "a"}, false, nil}} {
-			r, found := l.Repeat(test.m.Key())
+		}{{keyed(1), true, nil}, {other, true, message.ErrIdempotencyMismatch}, {keyed(2), false, nil}, {elsewhere, false, nil}, {&message.Message{Account: "a"}, false, nil}} {
+			r, found := l.Repeat(test.m.ScopedIdempotencyKey())
 			err := r.Err
 			if found != test.found || !errors.Is(err, test.err) || r.Replayed != (found && err == nil) || r.Replayed && r.ID != first.ID {
 				t.Errorf("Repeat of %q of %s: %+v, %v, %v", test.m.IdempotencyKey, test.m.Account, r, found, err)
@@ -90,7 +90,7 @@ func TestKeysLeaveTheDisk(t *testing.T) {
 		l := openTest(t, testConfig(t))
 		mustAppend(t, l, keyed(1))
 		err := l.db.View(func(txn *badger.Txn) error {
-			item, err := txn.Get(claimKey(keyed(1).Key()))
+			item, err := txn.Get(claimKey(keyed(1).ScopedIdempotencyKey()))
 			if err == nil {
 				if life := time.Until(time.Unix(int64(item.ExpiresAt()), 0)); life != 24*time.Hour+claimSlack {
 					t.Errorf("it stays for %v", life)
@@ -118,7 +118,7 @@ func TestManyAppendsOfOneKeyGiveOneID(t *testing.T) {
 						ids.Store(r.ID, true)
 						return
 					}
-					if !errors.Is(err, message.ErrInProgress) {
+					if !errors.Is(err, message.ErrIdempotencyInProgress) {
 						t.Error(err)
 						return
 					}
@@ -159,11 +159,11 @@ func TestAWaiterThatGivesUpLetsNoSecondMessageThrough(t *testing.T) {
 		if err := <-gaveUp; !errors.Is(err, context.Canceled) {
 			t.Fatal(err)
 		}
-		if _, err := l.Append(t.Context(), keyed(1)); !errors.Is(err, message.ErrInProgress) {
+		if _, err := l.Append(t.Context(), keyed(1)); !errors.Is(err, message.ErrIdempotencyInProgress) {
 			t.Fatalf("while the first is being written: %v", err)
 		}
 		out := make([]message.Receipt, 2)
-		if err := l.AppendBatch(t.Context(), []*message.Message{keyed(1), keyed(1)}, out); err != nil || !errors.Is(out[0].Err, message.ErrInProgress) || !errors.Is(out[1].Err, message.ErrInProgress) {
+		if err := l.AppendBatch(t.Context(), []*message.Message{keyed(1), keyed(1)}, out); err != nil || !errors.Is(out[0].Err, message.ErrIdempotencyInProgress) || !errors.Is(out[1].Err, message.ErrIdempotencyInProgress) {
 			t.Fatalf("in a batch: %v, %+v", err, out)
 		}
 		close(leave)
@@ -191,7 +191,7 @@ func TestKeyAndMessageAreWrittenTogether(t *testing.T) {
 		closeTest(t, l)
 		mem := dbDir(dir) + "/00001.mem"
 		data := readFile(t, mem)
-		n := len(badgerfile.TrimZeros(data))
+		n := len(badgerfile.TrimTrailingZeros(data))
 		from := bytes.Index(data, []byte("key 1"))
 		for cut := from - 40; cut < n; cut += 11 {
 			cfg.Dir = crashCopy(t, dir)
@@ -268,7 +268,7 @@ func TestExpiredKeysFreeTheLog(t *testing.T) {
 			}
 			if out[0].Err == nil {
 				i += len(batch)
-			} else if !errors.Is(out[0].Err, message.ErrFull) || time.Since(first) > cfg.IdempotencyTTL {
+			} else if !errors.Is(out[0].Err, message.ErrWALFull) || time.Since(first) > cfg.IdempotencyTTL {
 				t.Fatal(out[0].Err)
 			} else {
 				merged() // the messages themselves take as much

@@ -32,7 +32,7 @@ func (r *request) wait(ctx context.Context, over <-chan struct{}) error {
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	case <-over:
-		return message.ErrUnanswered
+		return message.ErrCommitTimeout
 	}
 }
 
@@ -85,7 +85,7 @@ func (b *inbox) add(r *request, over <-chan struct{}) error {
 	case b.closed:
 		return message.ErrClosed
 	case isClosed(over):
-		return message.ErrStalled
+		return message.ErrDiskStalled
 	}
 	b.addLocked(r)
 	return nil

@@ -70,7 +70,7 @@ const highWaterName = "HIGHWATER"
 
 func writeHighWater(dir string, node uint16, h head) error {
 	mark := highWater{Format: formatVersion, Node: node, Seq: h.Seq, ID: h.ID}
-	return disk.Write(filepath.Join(dir, highWaterName), mark)
+	return disk.WriteChecksummedJSON(filepath.Join(dir, highWaterName), mark)
 }
 
 // recovered is what inspect has found out about a log.
@@ -83,7 +83,7 @@ type recovered struct {
 	completions *completions
 
 	there   census // the messages that are not complete
-	lanes   [message.Lanes]lane
+	lanes   [message.NumPriorities]lane
 	live    uint64       // how many messages are not complete
 	done    []message.ID // the last messages of those blocks that are complete
 	largest int          // size of the largest record that is not complete, in bytes
@@ -92,7 +92,7 @@ type recovered struct {
 
 	// Only if the log is to be salvaged:
 	salvage bool
-	known   []message.Issued // the messages that can be read, ascending: they tell when others came
+	known   []message.SeqPosition // the messages that can be read, ascending: they tell when others came
 }
 
 // inspect checks a log that no process has open, and changes nothing. Every message that is not
@@ -105,10 +105,10 @@ func inspect(dir string, salvage bool) (*recovered, error) {
 		room:        make([]byte, 2*blockBytes),
 		salvage:     salvage,
 	}
-	err := disk.Read(filepath.Join(dir, highWaterName), &r.mark)
+	err := disk.ReadChecksummedJSON(filepath.Join(dir, highWaterName), &r.mark)
 	marked := err == nil
 	switch {
-	case errors.Is(err, disk.ErrDamaged):
+	case errors.Is(err, disk.ErrCorrupt):
 		r.find(highWaterName, "%v", err)
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err
@@ -116,7 +116,7 @@ func inspect(dir string, salvage bool) (*recovered, error) {
 		return nil, fmt.Errorf("the log in %s has format %d, this program knows %d",
 			dir, r.mark.Format, formatVersion)
 	}
-	err = badgerfile.Check(context.Background(), dbDir(dir), func(path string, fault error) {
+	err = badgerfile.CheckDir(context.Background(), dbDir(dir), func(path string, fault error) {
 		r.find(filepath.Base(path), "%v", fault)
 	})
 	if err != nil || len(r.found) > 0 && !salvage {
@@ -145,7 +145,7 @@ func (r *recovered) find(where, format string, args ...any) {
 // read reads the database: first head, completions and states, then the messages.
 func (r *recovered) read(dir string) error {
 	latest := map[string]badgerfile.Entry{} // the latest version of each key
-	err := badgerfile.Read(dir, []byte{prefixState}, r.salvage, func(e badgerfile.Entry) {
+	err := badgerfile.ScanFiles(dir, []byte{prefixState}, r.salvage, func(e badgerfile.Entry) {
 		wanted := e.Key[0] == prefixMeta || e.Key[0] == prefixState
 		if wanted && e.Version >= latest[string(e.Key)].Version {
 			e.Value = bytes.Clone(e.Value)
@@ -167,12 +167,12 @@ func (r *recovered) read(dir string) error {
 		r.find("", "%d messages are complete by the log's count, and %d by their bitmaps: "+
 			"some of these are gone", r.head.Done, r.completions.done)
 	}
-	err = badgerfile.Read(dir, nil, r.salvage, func(e badgerfile.Entry) {
+	err = badgerfile.ScanFiles(dir, nil, r.salvage, func(e badgerfile.Entry) {
 		if e.Key[0] == prefixBlock && !e.Deleted {
 			r.block(e.Key, e.Value, lost)
 		}
 	})
-	slices.SortFunc(r.known, func(a, b message.Issued) int { return cmp.Compare(a.Seq, b.Seq) })
+	slices.SortFunc(r.known, func(a, b message.SeqPosition) int { return cmp.Compare(a.Seq, b.Seq) })
 	for _, f := range r.completions.missing(r.head.Seq, r.there) {
 		r.found = append(r.found, r.lost(f))
 	}
@@ -217,7 +217,7 @@ func (r *recovered) block(key, value []byte, doubt bool) {
 	complete := true
 	for _, m := range all {
 		if r.salvage {
-			r.known = append(r.known, message.Issued{Seq: m.seq(), ID: m.id()})
+			r.known = append(r.known, message.SeqPosition{Seq: m.seq(), ID: m.id()})
 		}
 		chunk, _ := place(m.seq())
 		switch {
@@ -246,7 +246,7 @@ func (r *recovered) block(key, value []byte, doubt bool) {
 func (r *recovered) count(m record) {
 	r.live++
 	r.largest = max(r.largest, len(m))
-	lane, at := &r.lanes[m.id().Lane()], m.accepted()
+	lane, at := &r.lanes[m.id().Priority()], m.accepted()
 	if lane.onDisk == 0 || at.Node < lane.since {
 		lane.since = at.Node
 	}
@@ -259,7 +259,7 @@ func (r *recovered) count(m record) {
 // lost adds to a finding what is known of its lost messages.
 func (r *recovered) lost(f Finding) Finding {
 	f.Text = "accepted, not complete, and not in the log"
-	bySeq := func(k message.Issued, seq uint64) int { return cmp.Compare(k.Seq, seq) }
+	bySeq := func(k message.SeqPosition, seq uint64) int { return cmp.Compare(k.Seq, seq) }
 	at, _ := slices.BinarySearchFunc(r.known, f.First, bySeq)
 	if at > 0 {
 		f.After = r.known[at-1].ID

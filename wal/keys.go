@@ -17,14 +17,14 @@ import (
 type keys struct {
 	reserved sync.Map // of *reservation, by the key of the claim
 
-	ask       func([]message.Key) []message.Receipt // see AskFirst; nil if nobody is asked
-	questions chan struct{}                         // has an element for each group that has asked
+	ask       func([]message.IdempotencyKey) []message.Receipt // see AskFirst; nil if nobody is asked
+	questions chan struct{}                                    // has an element for each group that has asked
 }
 
 // reservation lasts from when a message comes until it is answered. Meanwhile, no other message
 // with its key is written.
 type reservation struct {
-	key   message.Key
+	key   message.IdempotencyKey
 	state atomic.Int32
 }
 
@@ -37,15 +37,15 @@ const (
 
 // reserve gives an append the key. If another message has it, this one yields. It still gets the
 // first answer if the key turns out to be known, as the other may be a repeat, too.
-func (k *keys) reserve(o *op, key message.Key) error {
+func (k *keys) reserve(o *op, key message.IdempotencyKey) error {
 	onDisk := claimKey(key)
 	if len(onDisk) > maxKey {
-		return fmt.Errorf("%w: an idempotency key of %d bytes", message.ErrTooLarge, len(key.Text))
+		return fmt.Errorf("%w: an idempotency key of %d bytes", message.ErrTooLarge, len(key.Value))
 	}
 	r := &reservation{key: key}
 	if other, held := k.reserved.LoadOrStore(string(onDisk), r); held {
 		if other.(*reservation).state.Load() == writing {
-			return message.ErrInProgress
+			return message.ErrIdempotencyInProgress
 		}
 		r.state.Store(yielded)
 	}
@@ -60,7 +60,7 @@ func (k *keys) release(o *op) {
 }
 
 // find returns nil if the key is not reserved.
-func (k *keys) find(key message.Key) *reservation {
+func (k *keys) find(key message.IdempotencyKey) *reservation {
 	value, _ := k.reserved.Load(string(claimKey(key)))
 	r, _ := value.(*reservation)
 	return r
@@ -72,7 +72,7 @@ func (k *keys) find(key message.Key) *reservation {
 //
 // ask must limit its time. It returns a receipt for each key, or none if nobody has answered. A
 // receipt that is Replayed or has an error is the answer to the message, which is not written.
-func (l *Log) AskFirst(ask func([]message.Key) []message.Receipt) {
+func (l *Log) AskFirst(ask func([]message.IdempotencyKey) []message.Receipt) {
 	atOnce := runtime.GOMAXPROCS(0) + 2 // some work while others wait for an answer or the disk
 	l.inbox.keys.ask = ask
 	l.inbox.keys.questions = make(chan struct{}, atOnce)
@@ -89,7 +89,7 @@ func (k *keys) askOthers(ops []op) (err error) {
 		}
 	}()
 	keyed := make([]*op, 0, len(ops))
-	question := make([]message.Key, 0, len(ops))
+	question := make([]message.IdempotencyKey, 0, len(ops))
 	for i := range ops {
 		if o := &ops[i]; k.asksAbout(o) {
 			keyed = append(keyed, o)
@@ -100,7 +100,7 @@ func (k *keys) askOthers(ops []op) (err error) {
 		o := keyed[i]
 		o.err = r.Err
 		if r.Replayed {
-			o.replay(r.ID, message.Reading{Wall: r.AcceptedAt.UnixMilli()})
+			o.replay(r.ID, message.ClockReading{Wall: r.AcceptedAt.UnixMilli()})
 		}
 	}
 	return nil
@@ -108,9 +108,9 @@ func (k *keys) askOthers(ops []op) (err error) {
 
 // Contest answers another node that asks about keys, with a receipt for each. If this log has a
 // message with the key, the receipt is that of Repeat. If one is on its way, the error is
-// ErrInProgress. With yield, a message that the writer has not taken yet gives way instead: it is
-// that one which gets ErrInProgress. The zero receipt means that the other node may go on.
-func (l *Log) Contest(keys []message.Key, yield bool) []message.Receipt {
+// ErrIdempotencyInProgress. With yield, a message that the writer has not taken yet gives way instead: it is
+// that one which gets ErrIdempotencyInProgress. The zero receipt means that the other node may go on.
+func (l *Log) Contest(keys []message.IdempotencyKey, yield bool) []message.Receipt {
 	receipts := make([]message.Receipt, len(keys))
 	for i, key := range keys { // reservations come first: when one ends, the claim is there
 		r := l.inbox.keys.find(key)
@@ -121,7 +121,7 @@ func (l *Log) Contest(keys []message.Key, yield bool) []message.Receipt {
 			r.state.CompareAndSwap(pending, yielded)
 		}
 		if r.state.Load() != yielded {
-			receipts[i].Err = message.ErrInProgress
+			receipts[i].Err = message.ErrIdempotencyInProgress
 		}
 	}
 	// If the disk does not answer, this node knows as little as one that is away.
@@ -138,8 +138,8 @@ func (l *Log) Contest(keys []message.Key, yield bool) []message.Receipt {
 
 // Repeat returns what Append would answer if an earlier message has the key. It asks nobody and
 // writes nothing. If the disk does not answer, nothing is found.
-func (l *Log) Repeat(key message.Key) (r message.Receipt, found bool) {
-	if key.Text == "" {
+func (l *Log) Repeat(key message.IdempotencyKey) (r message.Receipt, found bool) {
+	if key.Value == "" {
 		return r, false
 	}
 	_ = l.db.Read(l.stall.over(), func(txn *badger.Txn) error {
@@ -149,7 +149,7 @@ func (l *Log) Repeat(key message.Key) (r message.Receipt, found bool) {
 	return r, found
 }
 
-func (l *Log) repeat(txn *badger.Txn, key message.Key) (r message.Receipt, found bool) {
+func (l *Log) repeat(txn *badger.Txn, key message.IdempotencyKey) (r message.Receipt, found bool) {
 	c, err := getClaim(txn, claimKey(key))
 	if err != nil || c.Expiry <= l.Now().Node {
 		return r, false
@@ -158,11 +158,11 @@ func (l *Log) repeat(txn *badger.Txn, key message.Key) (r message.Receipt, found
 	reserved := l.inbox.keys.find(key)
 	switch {
 	case reserved != nil && reserved.state.Load() == writing:
-		r.Err = message.ErrInProgress
+		r.Err = message.ErrIdempotencyInProgress
 	case l.Err() != nil:
 		r.Err = l.Err()
 	case c.Fingerprint != key.Fingerprint:
-		r.Err = message.ErrKeyMismatch
+		r.Err = message.ErrIdempotencyMismatch
 	default:
 		r = message.Receipt{ID: c.ID, AcceptedAt: c.Accepted.Time(), Replayed: true}
 	}

@@ -13,11 +13,11 @@ import (
 )
 
 // holdQuestions has the log ask, and gives no answer before release.
-func holdQuestions(t *testing.T, l *Log) (asked <-chan []message.Key, release func()) {
-	questions, until := make(chan []message.Key, 1000), make(chan struct{})
+func holdQuestions(t *testing.T, l *Log) (asked <-chan []message.IdempotencyKey, release func()) {
+	questions, until := make(chan []message.IdempotencyKey, 1000), make(chan struct{})
 	release = sync.OnceFunc(func() { close(until) })
 	t.Cleanup(release)
-	l.AskFirst(func(keys []message.Key) []message.Receipt {
+	l.AskFirst(func(keys []message.IdempotencyKey) []message.Receipt {
 		questions <- keys
 		<-until
 		return nil
@@ -67,9 +67,9 @@ func TestAnswersOfOthers(t *testing.T) {
 		l := openTest(t, testConfig(t))
 		at := time.UnixMilli(1e12).UTC()
 		known := message.Receipt{ID: message.RandomID(at, 9, message.Low), AcceptedAt: at, Replayed: true}
-		refused := message.Receipt{Err: message.ErrKeyMismatch}
+		refused := message.Receipt{Err: message.ErrIdempotencyMismatch}
 		answers := []message.Receipt{known, {}, refused}
-		l.AskFirst(func(keys []message.Key) []message.Receipt { return answers[:len(keys)] })
+		l.AskFirst(func(keys []message.IdempotencyKey) []message.Receipt { return answers[:len(keys)] })
 		out := make([]message.Receipt, 4)
 		_ = l.AppendBatch(t.Context(), []*message.Message{testMessage(0), keyed(1), keyed(2), keyed(3)}, out)
 		if out[0].Seq != 1 || out[1] != known || out[2].Seq != 2 || out[3] != refused || l.Waiting() != 2 {
@@ -96,18 +96,18 @@ func TestContest(t *testing.T) {
 		<-asked
 		yields := submit(l, keyed(2))
 		<-asked
-		if r := l.Contest([]message.Key{keyed(1).Key()}, false)[0]; !errors.Is(r.Err, message.ErrInProgress) {
+		if r := l.Contest([]message.IdempotencyKey{keyed(1).ScopedIdempotencyKey()}, false)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("without yield: got %+v, want ErrInProgress", r)
 		}
-		if r := l.Contest([]message.Key{keyed(2).Key()}, true)[0]; r != (message.Receipt{}) {
+		if r := l.Contest([]message.IdempotencyKey{keyed(2).ScopedIdempotencyKey()}, true)[0]; r != (message.Receipt{}) {
 			t.Errorf("with yield: got %+v, want nothing", r)
 		}
 		release()
 		first := <-stays
-		if r := <-yields; !errors.Is(r.Err, message.ErrInProgress) || l.Waiting() != 1 {
+		if r := <-yields; !errors.Is(r.Err, message.ErrIdempotencyInProgress) || l.Waiting() != 1 {
 			t.Errorf("the one that gave way: got %+v, and %d messages in the log", r, l.Waiting())
 		}
-		if r := l.Contest([]message.Key{keyed(1).Key()}, true)[0]; !r.Replayed || r.ID != first.ID {
+		if r := l.Contest([]message.IdempotencyKey{keyed(1).ScopedIdempotencyKey()}, true)[0]; !r.Replayed || r.ID != first.ID {
 			t.Errorf("when it is written: got %+v, want %+v again", r, first)
 		}
 	})
@@ -142,7 +142,7 @@ func TestNoRepeatBeforeTheSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		committed, goOn := make(chan struct{}), make(chan struct{})
-		key := keyed(1).Key()
+		key := keyed(1).ScopedIdempotencyKey()
 		hold := sync.OnceFunc(func() {
 			close(committed)
 			<-goOn
@@ -156,10 +156,10 @@ func TestNoRepeatBeforeTheSync(t *testing.T) {
 		l := openTest(t, cfg)
 		first := submit(l, keyed(1))
 		<-committed
-		if r, found := l.Repeat(key); !found || !errors.Is(r.Err, message.ErrInProgress) {
+		if r, found := l.Repeat(key); !found || !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("Repeat: got %+v, %v; want ErrInProgress", r, found)
 		}
-		if r := l.Contest([]message.Key{key}, true)[0]; !errors.Is(r.Err, message.ErrInProgress) {
+		if r := l.Contest([]message.IdempotencyKey{key}, true)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("Contest: got %+v, want ErrInProgress", r)
 		}
 		close(goOn)

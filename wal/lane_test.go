@@ -19,7 +19,7 @@ func TestLaneIteratorPassesOverOtherLanes(t *testing.T) {
 		var want []message.ID
 		err := l.db.Update(func(txn *badger.Txn) error {
 			for span := range uint64(40) {
-				for lane := range message.Priority(message.Lanes) {
+				for lane := range message.Priority(message.NumPriorities) {
 					if span%(uint64(lane)+1) != 0 {
 						continue
 					}

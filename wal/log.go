@@ -52,7 +52,7 @@ type Config struct {
 	// Copy is called before each commit, with the changes that another node needs for its copy of
 	// this log (copies.go), and with the last number and id of the commit. It must not block. The
 	// next commit begins after a pause at the earliest, so that more messages share it.
-	Copy func(changes []byte, to message.Issued) (pause time.Duration)
+	Copy func(changes []byte, to message.SeqPosition) (pause time.Duration)
 	// Keep leaves blocks on disk when all their messages are complete, until Drop: see Done.
 	Keep bool
 
@@ -102,7 +102,7 @@ func (c Config) withDefaults() Config {
 // MaxRecord is the size in bytes of the largest encoded message that a log with memtables of this
 // size takes.
 func MaxRecord(memTable int64) int {
-	return int(min(badgerfile.MaxTransaction(memTable), 1<<20)) - recordHead - 2*chunkSeqs/8 - 4096
+	return int(min(badgerfile.MaxTransactionSize(memTable), 1<<20)) - recordHead - 2*chunkSeqs/8 - 4096
 }
 
 const MaxState = 4 << 10 // the largest encoded state that Amend takes, in bytes
@@ -179,7 +179,7 @@ func (l *Log) Err() error {
 func (l *Log) wakeUpkeep() { signal(l.duty) }
 
 // Now is the present moment, by the wall clock and on the log's timeline.
-func (l *Log) Now() message.Reading { return l.timeline.now() }
+func (l *Log) Now() message.ClockReading { return l.timeline.now() }
 
 // Limits returns what is in force.
 func (l *Log) Limits() Limits { return *l.limits.Load() }
@@ -219,7 +219,7 @@ func (l *Log) close() error {
 	if err != nil {
 		return errors.Join(fmt.Errorf("close the log's database: %w", err), marked)
 	}
-	badgerfile.LeaveBallast(dbDir(l.cfg.Dir), l.cfg.MemTable)
+	badgerfile.ReserveBallast(dbDir(l.cfg.Dir), l.cfg.MemTable)
 	return marked
 }
 
@@ -237,8 +237,8 @@ func Open(cfg Config) (*Log, error) {
 	if err != nil {
 		return nil, err
 	}
-	beforeKill := badgerfile.WrittenWith(dbDir(cfg.Dir))
-	forLargest := badgerfile.MemTableFor(int64(rec.largest))
+	beforeKill := badgerfile.MemTableSizeBeforeCrash(dbDir(cfg.Dir))
+	forLargest := badgerfile.MinMemTableSize(int64(rec.largest))
 	if least := max(beforeKill, forLargest); least > cfg.MemTable {
 		cfg.MemTable = least
 		cfg.MinFreeDiskBytes = max(cfg.MinFreeDiskBytes, message.Size(cfg.reserve()))
@@ -264,7 +264,7 @@ func (c Config) examine() (*recovered, error) {
 		return nil, err
 	}
 	defer unlock()
-	if err := badgerfile.RemoveStillborn(dbDir(c.Dir)); err != nil {
+	if err := badgerfile.RemoveEmptyLogFiles(dbDir(c.Dir)); err != nil {
 		return nil, err
 	}
 	// On a full disk Badger would wait for ever, without saying for what.
@@ -295,7 +295,7 @@ func (c Config) examine() (*recovered, error) {
 
 // lockLog takes the lock that a process holds while it has the log open.
 func lockLog(dir string) (unlock func(), err error) {
-	unlock, err = badgerfile.Lock(dbDir(dir))
+	unlock, err = badgerfile.LockDir(dbDir(dir))
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, fmt.Errorf("there is no log in %s", dir)
@@ -328,7 +328,7 @@ func badgerOptions(dir string, memTable int64) badger.Options {
 	// on all levels.
 	o.TableSizeMultiplier = 1
 	// A transaction holds 15 % of a memtable: so no value ever reaches the value log.
-	return o.WithValueThreshold(min(badgerfile.MaxTransaction(memTable), 1<<20))
+	return o.WithValueThreshold(min(badgerfile.MaxTransactionSize(memTable), 1<<20))
 }
 
 // A timeline measures how long messages wait and live, whatever is done to the wall clock. While
@@ -351,16 +351,16 @@ func systemClock() func() (time.Time, time.Duration) {
 
 // resume continues the timeline from the last reading on disk, or begins one if that is zero. If
 // the wall clock has been set back since, no time counts as passed.
-func resume(clock func() (time.Time, time.Duration), last message.Reading) timeline {
+func resume(clock func() (time.Time, time.Duration), last message.ClockReading) timeline {
 	wall, elapsed := clock()
 	at := message.Instant(wall.UnixMilli())
-	if last != (message.Reading{}) {
+	if last != (message.ClockReading{}) {
 		at = last.Node + message.Instant(max(wall.UnixMilli()-last.Wall, 0))
 	}
 	return timeline{clock: clock, start: at.Add(-elapsed)}
 }
 
-func (t *timeline) now() message.Reading {
+func (t *timeline) now() message.ClockReading {
 	wall, elapsed := t.clock()
-	return message.Reading{Wall: max(wall.UnixMilli(), 1), Node: t.start.Add(elapsed)}
+	return message.ClockReading{Wall: max(wall.UnixMilli(), 1), Node: t.start.Add(elapsed)}
 }

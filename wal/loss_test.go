@@ -42,7 +42,7 @@ func TestLostAndCutFilesAreNamed(t *testing.T) {
 		return func(t *testing.T, dir string) {
 			t.Helper()
 			path := filepath.Join(dir, name)
-			n := int64(len(badgerfile.TrimZeros(readFile(t, path))))
+			n := int64(len(badgerfile.TrimTrailingZeros(readFile(t, path))))
 			if err := os.Truncate(path, keep(n)); err != nil {
 				t.Fatal(err)
 			}
@@ -120,7 +120,7 @@ func TestBlocksThatAreNoneAreNamed(t *testing.T) {
 	}{
 		"a short message key":  {[]byte("a\x01short"), 0},
 		"another lane's key":   {append(laneKey(nil, spanOf(id), 2), id[:]...), 1},
-		"no lane's key":        {append(laneKey(nil, spanOf(id), message.Lanes), id[:]...), 1},
+		"no lane's key":        {append(laneKey(nil, spanOf(id), message.NumPriorities), id[:]...), 1},
 		"another span's key":   {append(laneKey(nil, spanOf(id)+1, 1), id[:]...), 1},
 		"no id":                {append(laneKey(nil, 1<<63, 2), bytes.Repeat([]byte{0xff}, 16)...), 0},
 		"a number never given": {blockKey(id), 99},
@@ -199,7 +199,7 @@ func TestSmallerMemtablesAfterAKill(t *testing.T) {
 			want := held{}
 			for i := range 75 {
 				m := bigMessage(i, 20_000)
-				want[mustAppend(t, l, m).ID] = m.Append(nil)
+				want[mustAppend(t, l, m).ID] = m.AppendEncoded(nil)
 			}
 			dir := crashCopy(t, cfg.Dir)
 			closeTest(t, l)

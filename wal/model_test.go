@@ -26,7 +26,7 @@ type model struct {
 	made       int // messages so far
 	seq        uint64
 	last       message.ID
-	waiting    [message.Lanes][]message.ID // to be handed out, in order
+	waiting    [message.NumPriorities][]message.ID // to be handed out, in order
 	taken      map[message.ID]message.Entry
 	done       []message.ID
 	payload    held
@@ -66,7 +66,7 @@ func (m *model) open(t fataler) {
 func (m *model) message(t *rapid.T) *message.Message {
 	m.made++
 	msg := bigMessage(m.made, rapid.SampledFrom([]int{0, 10, 300, 20_000}).Draw(t, "size"))
-	msg.Priority = message.Priority(rapid.IntRange(0, message.Lanes-1).Draw(t, "lane"))
+	msg.Priority = message.Priority(rapid.IntRange(0, message.NumPriorities-1).Draw(t, "lane"))
 	if rapid.IntRange(0, 9).Draw(t, "webhook") == 0 {
 		msg.Channel = message.ChannelWebhook
 	}
@@ -78,12 +78,12 @@ func (m *model) message(t *rapid.T) *message.Message {
 }
 
 func (m *model) accepted(t fataler, msg *message.Message, r message.Receipt) {
-	if r.Seq != m.seq+1 || r.ID.Compare(m.last) <= 0 || !r.ID.Valid() || r.ID.Lane() != msg.Priority || r.ID.Node() != m.cfg.Node {
+	if r.Seq != m.seq+1 || r.ID.Compare(m.last) <= 0 || !r.ID.Valid() || r.ID.Priority() != msg.Priority || r.ID.Node() != m.cfg.Node {
 		m.fail(t, "receipt %+v after number %d, %s", r, m.seq, m.last)
 	}
 	m.seq, m.last = r.Seq, r.ID
 	m.waiting[msg.Priority] = append(m.waiting[msg.Priority], r.ID)
-	m.payload[r.ID], m.acceptedAt[r.ID] = msg.Append(nil), r.AcceptedAt
+	m.payload[r.ID], m.acceptedAt[r.ID] = msg.AppendEncoded(nil), r.AcceptedAt
 	if msg.IdempotencyKey != "" {
 		m.keys[msg.IdempotencyKey] = r.ID
 	}
@@ -129,7 +129,7 @@ func (m *model) Replay(t *rapid.T) {
 	again := testMessage(0)
 	again.IdempotencyKey = key
 	again.Fingerprint[0] = 1 // another payload
-	if _, err := m.log.Append(background(), again); !errors.Is(err, message.ErrKeyMismatch) {
+	if _, err := m.log.Append(background(), again); !errors.Is(err, message.ErrIdempotencyMismatch) {
 		t.Fatalf("another payload under %s: %v", key, err)
 	}
 	if id := m.keys[key]; m.payload[id] != nil {
@@ -156,7 +156,7 @@ func (m *model) Next(t *rapid.T) {
 	}
 	for i, e := range got {
 		if e.ID != want[i] {
-			t.Fatalf("message %d is %s of lane %s, want %s of lane %s", i, e.ID, e.ID.Lane(), want[i], want[i].Lane())
+			t.Fatalf("message %d is %s of lane %s, want %s of lane %s", i, e.ID, e.ID.Priority(), want[i], want[i].Priority())
 		}
 		m.take(t, e)
 	}
@@ -165,9 +165,9 @@ func (m *model) Next(t *rapid.T) {
 // nextBatch returns what a batch of at most n messages must contain. A lane whose oldest message
 // has waited more than 30 s gets a tenth of the batch, and the rest goes by priority.
 func (m *model) nextBatch(n int) (batch []message.ID) {
-	var reserved [message.Lanes]int
+	var reserved [message.NumPriorities]int
 	free := n
-	for lane := 1; lane < message.Lanes; lane++ {
+	for lane := 1; lane < message.NumPriorities; lane++ {
 		if w := m.waiting[lane]; len(w) > 0 && time.Since(m.acceptedAt[w[0]]) > 30*time.Second {
 			reserved[lane] = min(len(w), (n+9)/10, free)
 			free -= reserved[lane]
@@ -188,7 +188,7 @@ func (m *model) Sleep(t *rapid.T) {
 
 // take checks the content of e, which is the first message of its lane, and marks it as taken.
 func (m *model) take(t *rapid.T, e message.Entry) {
-	lane := e.ID.Lane()
+	lane := e.ID.Priority()
 	m.waiting[lane] = m.waiting[lane][1:]
 	if !bytes.Equal(e.Payload, m.payload[e.ID]) || string(e.Progress) != m.state[e.ID] {
 		t.Fatalf("%s has another payload or state %q, want %q", e.ID, e.Progress, m.state[e.ID])
@@ -266,7 +266,7 @@ func (m *model) Crash(t *rapid.T) {
 // untake: what was handed out and not completed is handed out again, in order.
 func (m *model) untake() {
 	for id := range m.taken {
-		m.waiting[id.Lane()] = append(m.waiting[id.Lane()], id)
+		m.waiting[id.Priority()] = append(m.waiting[id.Priority()], id)
 	}
 	clear(m.taken)
 	for lane := range m.waiting {

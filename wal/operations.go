@@ -31,7 +31,7 @@ type op struct {
 	seq      uint64
 	payload  []byte // the message, its state, or the value to put: none deletes the key
 	block    *block // opComplete: where the message is; nil if it was complete before
-	accepted message.Reading
+	accepted message.ClockReading
 	key      []byte // opAppend: of the claim, if there is one; opPut: of the value
 
 	reservation *reservation          // opAppend: of the idempotency key, if there is one
@@ -42,7 +42,7 @@ type op struct {
 	err      error // why nothing was written
 }
 
-func (o *op) replay(id message.ID, accepted message.Reading) {
+func (o *op) replay(id message.ID, accepted message.ClockReading) {
 	o.id, o.accepted, o.replayed = id, accepted, true
 }
 
@@ -58,11 +58,11 @@ func (o *op) receipt() message.Receipt {
 //
 // If an earlier message of the account had the same IdempotencyKey, within Limits.IdempotencyTTL,
 // nothing is written: the receipt is the earlier one if the fingerprints are equal, and otherwise
-// the error is ErrKeyMismatch. While the earlier message is still being written, it is
-// ErrInProgress. Others may know the key, too: see AskFirst.
+// the error is ErrIdempotencyMismatch. While the earlier message is still being written, it is
+// ErrIdempotencyInProgress. Others may know the key, too: see AskFirst.
 //
-// Other errors are ErrFull, ErrStalled, ErrTooLarge, ErrFailed and ErrClosed. If ctx ends first, or
-// the disk does not answer in time (ErrUnanswered), the outcome is unknown: the message may have
+// Other errors are ErrWALFull, ErrDiskStalled, ErrTooLarge, ErrFailed and ErrClosed. If ctx ends first, or
+// the disk does not answer in time (ErrCommitTimeout), the outcome is unknown: the message may have
 // been accepted.
 func (l *Log) Append(ctx context.Context, m *message.Message) (message.Receipt, error) {
 	var out [1]message.Receipt
@@ -126,12 +126,12 @@ func (l *Log) prepare(o *op, m *message.Message) error {
 	case l.failure.Load() != nil:
 		return l.Err()
 	case l.Full():
-		return message.ErrFull
+		return message.ErrWALFull
 	case l.Stalled():
-		return message.ErrStalled
+		return message.ErrDiskStalled
 	}
 	o.kind, o.lane = opAppend, m.Priority
-	o.payload = m.Append(make([]byte, 0, m.SizeHint()))
+	o.payload = m.AppendEncoded(make([]byte, 0, m.SizeHint()))
 	size, most := recordHead+len(o.payload), MaxRecord(l.cfg.MemTable)
 	if size > most {
 		return fmt.Errorf("%w: %d bytes, at most %d", message.ErrTooLarge, size, most)
@@ -139,7 +139,7 @@ func (l *Log) prepare(o *op, m *message.Message) error {
 	if m.IdempotencyKey == "" {
 		return nil
 	}
-	return l.inbox.keys.reserve(o, m.Key())
+	return l.inbox.keys.reserve(o, m.ScopedIdempotencyKey())
 }
 
 // Complete removes messages that the store has taken. The entries must come from Next. Completing
@@ -152,7 +152,7 @@ func (l *Log) Complete(ctx context.Context, entries []message.Entry) error {
 }
 
 // Amend writes a new state beside a message, such as that it is canceled. Next and Lookup return it
-// with the message. The error is ErrNotFound if the message is complete or was never here, ErrFull,
+// with the message. The error is ErrNotFound if the message is complete or was never here, ErrWALFull,
 // or ErrTooLarge (see MaxState).
 func (l *Log) Amend(ctx context.Context, id message.ID, state []byte) error {
 	if len(state) > MaxState {
@@ -160,20 +160,20 @@ func (l *Log) Amend(ctx context.Context, id message.ID, state []byte) error {
 		return fmt.Errorf("%w: message %s has a state of %d bytes", message.ErrTooLarge, id, size)
 	}
 	if l.Full() {
-		return message.ErrFull
+		return message.ErrWALFull
 	}
 	e, err := l.Lookup(id)
 	if err != nil {
 		return err
 	}
-	return l.inbox.do(ctx, op{kind: opAmend, id: id, seq: e.Seq, lane: id.Lane(), payload: state})
+	return l.inbox.do(ctx, op{kind: opAmend, id: id, seq: e.Seq, lane: id.Priority(), payload: state})
 }
 
 // SelfCheck is for a watchdog: it has the writer commit and sync, as for a message, and returns an
 // error if that fails or does not happen before ctx ends. On a full disk it is enough that the
 // writer answers.
 func (l *Log) SelfCheck(ctx context.Context) error {
-	if err := l.inbox.do(ctx); err != nil && !errors.Is(err, message.ErrFull) {
+	if err := l.inbox.do(ctx); err != nil && !errors.Is(err, message.ErrWALFull) {
 		return fmt.Errorf("write self-check: %w", err)
 	}
 	return nil
@@ -189,7 +189,7 @@ func (l *Log) NoteStore(position uint64) {
 // Advance has the next message get a number and an id behind the given ones, if the log has not
 // come that far. An older copy of a log must not issue numbers again that messages in the store
 // have: an audit could not see if one of them is missing. The numbers in between count as complete.
-func (l *Log) Advance(ctx context.Context, to message.Issued) error {
+func (l *Log) Advance(ctx context.Context, to message.SeqPosition) error {
 	return l.inbox.do(ctx, op{kind: opAdvance, seq: to.Seq, id: to.ID})
 }
 
@@ -204,7 +204,7 @@ func newMetrics(l *Log) metrics {
 		opts := prometheus.GaugeOpts{Name: "forebay_wal_" + name, Help: help, ConstLabels: labels}
 		auto.NewGaugeFunc(opts, value)
 	}
-	for lane := range message.Priority(message.Lanes) {
+	for lane := range message.Priority(message.NumPriorities) {
 		gauge("backlog_messages", "Messages accepted that the store does not have yet.",
 			prometheus.Labels{"priority": lane.String()},
 			func() float64 { return float64(l.Stats().Backlog[lane]) })
@@ -247,13 +247,13 @@ func newMetrics(l *Log) metrics {
 func (l *Log) AppendDuration() prometheus.Metric { return l.writer.metrics.append }
 
 type Stats struct {
-	Backlog   [message.Lanes]int // how many messages of each lane are not complete
-	Oldest    time.Duration      // age of the oldest of them; 0 if there are none
-	DiskBytes int64              // what the log takes of its disk
-	Uses      Uses               // what that is
-	FreeBytes int64              // what is left on the file system
-	Full      bool               // appends are refused for want of disk space
-	LastSeq   uint64             // highest durable sequence number
+	Backlog   [message.NumPriorities]int // how many messages of each lane are not complete
+	Oldest    time.Duration              // age of the oldest of them; 0 if there are none
+	DiskBytes int64                      // what the log takes of its disk
+	Uses      Uses                       // what that is
+	FreeBytes int64                      // what is left on the file system
+	Full      bool                       // appends are refused for want of disk space
+	LastSeq   uint64                     // highest durable sequence number
 }
 
 // Stats takes longer the more messages are handed out and not complete: call it once a second, not

@@ -36,7 +36,7 @@ type prefetch struct {
 	mu       sync.Mutex
 	capacity int
 	maxBytes int64
-	lanes    [message.Lanes]lane
+	lanes    [message.NumPriorities]lane
 	taken    map[message.ID]taken // handed out and not complete
 	count    int                  // records in memory, waiting
 	bytes    int64                // of the messages in memory, also of those in taken
@@ -108,7 +108,7 @@ func (b *prefetch) completing(entries []message.Entry) []op {
 	ops := make([]op, len(entries))
 	for i, e := range entries {
 		block := b.taken[e.ID].block
-		ops[i] = op{kind: opComplete, id: e.ID, seq: e.Seq, lane: e.ID.Lane(), block: block}
+		ops[i] = op{kind: opComplete, id: e.ID, seq: e.Seq, lane: e.ID.Priority(), block: block}
 	}
 	return ops
 }
@@ -167,7 +167,7 @@ func (l *Log) Waiting() (n int) {
 
 // backlog returns how many messages of each lane are not complete, and when the oldest was
 // accepted; Never if there is none.
-func (b *prefetch) backlog() (counts [message.Lanes]int, oldest message.Instant) {
+func (b *prefetch) backlog() (counts [message.NumPriorities]int, oldest message.Instant) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	oldest = message.Never
@@ -176,7 +176,7 @@ func (b *prefetch) backlog() (counts [message.Lanes]int, oldest message.Instant)
 		oldest = min(oldest, b.lanes[i].oldest())
 	}
 	for id, t := range b.taken {
-		counts[id.Lane()]++
+		counts[id.Priority()]++
 		oldest = min(oldest, t.accepted)
 	}
 	return counts, oldest
@@ -253,7 +253,7 @@ func (b *prefetch) collect(max int) (out []message.Entry, err error) {
 // be.
 func (b *prefetch) shares(
 	max int, now message.Instant,
-) (share [message.Lanes]int, all int, bytes int64) {
+) (share [message.NumPriorities]int, all int, bytes int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	left := max

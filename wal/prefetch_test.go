@@ -40,7 +40,7 @@ func TestFewLargeMessagesAreOneBatch(t *testing.T) {
 		l := openTest(t, cfg)
 		defer closeTest(t, l)
 		for i := range messages {
-			m := testMessage(i * message.Lanes) // all in one lane
+			m := testMessage(i * message.NumPriorities) // all in one lane
 			m.Body = strings.Repeat("x", size)
 			mustAppend(t, l, m)
 		}

@@ -41,7 +41,7 @@ func TestProperty02_OverCapacityNothingIsLostOrChanged(t *testing.T) {
 							return
 						}
 						mu.Lock()
-						want[receipt.ID] = m.Append(nil)
+						want[receipt.ID] = m.AppendEncoded(nil)
 						mu.Unlock()
 					}
 				})
@@ -68,7 +68,7 @@ func TestProperty02_OverCapacityNothingIsLostOrChanged(t *testing.T) {
 }
 
 // TestProperty06_FullMeansOnDiskOrRefused fills the log to its disk limit: every
-// append is either refused with ErrFull or there after a restart.
+// append is either refused with ErrWALFull or there after a restart.
 func TestProperty06_FullMeansOnDiskOrRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -85,8 +85,8 @@ func TestProperty06_FullMeansOnDiskOrRefused(t *testing.T) {
 				receipt, err := l.Append(background(), m)
 				switch {
 				case err == nil:
-					want[receipt.ID] = m.Append(nil)
-				case errors.Is(err, message.ErrFull):
+					want[receipt.ID] = m.AppendEncoded(nil)
+				case errors.Is(err, message.ErrWALFull):
 					refused++
 					time.Sleep(upkeepEvery) // the disk is measured again, which may end the rejections
 					synctest.Wait()
@@ -119,10 +119,10 @@ func TestProperty17_IDsAreUniqueValidAndAscending(t *testing.T) {
 		for range rapid.IntRange(1, 50).Draw(r, "moments") {
 			now := rapid.Uint64Range(1, 1<<41).Draw(r, "now")
 			for i := range rapid.SampledFrom([]int{1, 3, 5000}).Draw(r, "count") {
-				before, lane := w.last, message.Priority(i%message.Lanes)
+				before, lane := w.last, message.Priority(i%message.NumPriorities)
 				id := w.issue(now, lane)
-				if id.Compare(before) <= 0 || !id.Valid() || id.Node() != w.log.cfg.Node || id.Lane() != lane {
-					r.Fatalf("%s (node %d, lane %s) after %s", id, id.Node(), id.Lane(), before)
+				if id.Compare(before) <= 0 || !id.Valid() || id.Node() != w.log.cfg.Node || id.Priority() != lane {
+					r.Fatalf("%s (node %d, lane %s) after %s", id, id.Node(), id.Priority(), before)
 				}
 				if back, err := message.ParseID(id.String()); err != nil || back != id {
 					r.Fatalf("%s does not parse: %v", id, err)
@@ -217,7 +217,7 @@ func TestProperty21_HigherLanesFirstThenOrderOfAcceptance(t *testing.T) {
 			cfg := tinyConfig(t)
 			cfg.Capacity = rapid.IntRange(1, 60).Draw(r, "capacity")
 			l := openTest(t, cfg)
-			var waiting [message.Lanes][]message.ID
+			var waiting [message.NumPriorities][]message.ID
 			r.Repeat(map[string]func(*rapid.T){
 				"append": func(r *rapid.T) {
 					n := rapid.IntRange(1, 100).Draw(r, "n")
@@ -242,7 +242,7 @@ func TestProperty21_HigherLanesFirstThenOrderOfAcceptance(t *testing.T) {
 						r.Fatal(err)
 					}
 					for _, e := range got {
-						lane := e.ID.Lane()
+						lane := e.ID.Priority()
 						for higher := range lane {
 							if len(waiting[higher]) > 0 {
 								r.Fatalf("lane %s before lane %s", lane, higher)
@@ -296,7 +296,7 @@ func TestProperty21_AStarvingLaneGetsATenth(t *testing.T) {
 			}
 			lows := 0
 			for _, e := range got {
-				if e.ID.Lane() == low {
+				if e.ID.Priority() == low {
 					lows++
 				}
 			}
@@ -323,7 +323,7 @@ func TestABatchOfLargeMessagesEndsByBytes(t *testing.T) {
 		want := held{}
 		for i := range 60 {
 			m := bigMessage(i, 200_000)
-			want[mustAppend(t, l, m).ID] = m.Append(nil)
+			want[mustAppend(t, l, m).ID] = m.AppendEncoded(nil)
 		}
 		var all []message.Entry
 		for l.Waiting() > 0 {
@@ -335,7 +335,7 @@ func TestABatchOfLargeMessagesEndsByBytes(t *testing.T) {
 			for _, e := range got {
 				total += len(e.Payload)
 			}
-			if total > 1<<20+message.Lanes*210_000 {
+			if total > 1<<20+message.NumPriorities*210_000 {
 				t.Fatalf("a batch of %d bytes", total)
 			}
 			all = append(all, got...)
@@ -356,7 +356,7 @@ func TestRecordsAtTheLimitAreTakenAndAbovePolitelyRefused(t *testing.T) {
 			m := testMessage(2)
 			m.IdempotencyKey = string(bytes.Repeat([]byte("k"), 1900))
 			m.Body = ""
-			m.Body = string(bytes.Repeat([]byte("b"), MaxRecord(memTable)-recordHead-len(m.Append(nil))-4))
+			m.Body = string(bytes.Repeat([]byte("b"), MaxRecord(memTable)-recordHead-len(m.AppendEncoded(nil))-4))
 			r := mustAppend(t, l, m)
 			m.IdempotencyKey, m.Body = "", m.Body+string(make([]byte, 2000))
 			if _, err := l.Append(t.Context(), m); !errors.Is(err, message.ErrTooLarge) {

@@ -87,7 +87,7 @@ func addState(txn *badger.Txn, e *message.Entry) error {
 // Lookup returns a message with its latest state, also one that another node has accepted and this
 // one has a copy of. It is ErrNotFound once it is complete.
 func (l *Log) Lookup(id message.ID) (e message.Entry, err error) {
-	lane, own := id.Lane(), id.Node() == l.cfg.Node
+	lane, own := id.Priority(), id.Node() == l.cfg.Node
 	if !own {
 		lane += copyLanes
 	}

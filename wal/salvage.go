@@ -140,13 +140,13 @@ func (r *recovered) keeps(e badgerfile.Entry) bool {
 // to have been issued.
 func (r *recovered) complete() {
 	h := &r.head
-	reach := func(m message.Issued) {
+	reach := func(m message.SeqPosition) {
 		h.Seq = max(h.Seq, m.Seq)
 		if m.ID.Compare(h.ID) > 0 {
 			h.ID = m.ID
 		}
 	}
-	reach(message.Issued{Seq: r.mark.Seq, ID: r.mark.ID})
+	reach(message.SeqPosition{Seq: r.mark.Seq, ID: r.mark.ID})
 	if n := len(r.known); n > 0 {
 		reach(r.known[n-1])
 	}
@@ -190,13 +190,13 @@ func (l *Log) Backup(ctx context.Context, w io.Writer) error {
 // completed after the backup are returned by Next again, which is harmless, as the store recognizes
 // them. Advance must be told which numbers and ids the node has issued since.
 func Restore(r io.Reader, dir string) (s Summary, err error) {
-	err = badgerfile.Replace(dir, func(fresh string) error {
+	err = badgerfile.CreateDirAtomically(dir, func(fresh string) error {
 		node, err := BackupNode(r)
 		if err != nil {
 			return err
 		}
 		options := badgerOptions(dbDir(fresh), defaultMemTable)
-		err = badgerfile.Load(options, r, func(*badger.DB) error { return nil })
+		err = badgerfile.LoadBackup(options, r, func(*badger.DB) error { return nil })
 		if err = errors.Join(err, writeHighWater(fresh, node, head{})); err != nil {
 			return err
 		}

@@ -46,16 +46,16 @@ func TestHungDisk(t *testing.T) {
 				out := make([]message.Receipt, 2)
 				err = l.AppendBatch(patience, []*message.Message{testMessage(2), testMessage(3)}, out)
 				for _, r := range out {
-					if !errors.Is(r.Err, message.ErrUnanswered) || !r.ID.IsZero() {
+					if !errors.Is(r.Err, message.ErrCommitTimeout) || !r.ID.IsZero() {
 						t.Errorf("a batch, of one message: %+v", r)
 					}
 				}
 			}
-			if !errors.Is(err, message.ErrUnanswered) || !l.Stalled() {
+			if !errors.Is(err, message.ErrCommitTimeout) || !l.Stalled() {
 				t.Fatalf("%s, of a disk that hangs: %v, stalled %v", way, err, l.Stalled())
 			}
 			for range 100 {
-				if _, err := l.Append(patience, testMessage(4)); !errors.Is(err, message.ErrStalled) {
+				if _, err := l.Append(patience, testMessage(4)); !errors.Is(err, message.ErrDiskStalled) {
 					t.Fatalf("%s, meanwhile: %v", way, err)
 				}
 			}

@@ -77,7 +77,7 @@ func TestWhoWaitsIsAppendedTogether(t *testing.T) {
 		for i, receipt := range receipts {
 			r := <-receipt
 			e, err := l.Lookup(r.ID)
-			if r.Err != nil || err != nil || !slices.Equal(e.Payload, testMessage(i).Append(nil)) {
+			if r.Err != nil || err != nil || !slices.Equal(e.Payload, testMessage(i).AppendEncoded(nil)) {
 				t.Fatalf("message %d: got %+v, which is %q, %v", i, r, e.Payload, err)
 			}
 		}
@@ -166,11 +166,11 @@ func TestSubmitToAHungDisk(t *testing.T) {
 		time.Sleep(time.Second)
 		second := submit(l, testMessage(1))
 		for _, receipt := range []<-chan message.Receipt{first, second} {
-			if r := <-receipt; !errors.Is(r.Err, message.ErrUnanswered) || time.Since(start) != l.cfg.CommitLimit {
+			if r := <-receipt; !errors.Is(r.Err, message.ErrCommitTimeout) || time.Since(start) != l.cfg.CommitLimit {
 				t.Errorf("got %+v after %v, want ErrUnanswered after %v", r, time.Since(start), l.cfg.CommitLimit)
 			}
 		}
-		if r := <-submit(l, testMessage(1)); !errors.Is(r.Err, message.ErrStalled) {
+		if r := <-submit(l, testMessage(1)); !errors.Is(r.Err, message.ErrDiskStalled) {
 			t.Errorf("meanwhile: got %+v, want ErrStalled", r)
 		}
 		release()

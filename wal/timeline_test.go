@@ -49,7 +49,7 @@ func (c *movedClock) set(by time.Duration) {
 func TestTheTimelineMeasuresWhatPassed(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		c := &movedClock{wall: time.UnixMilli(rapid.Int64Range(1<<40, 1<<42).Draw(r, "wall"))}
-		line := resume(c.read, message.Reading{})
+		line := resume(c.read, message.ClockReading{})
 		begun, passed := line.now().Node, time.Duration(0)
 		for range rapid.IntRange(1, 30).Draw(r, "events") {
 			d := time.Duration(rapid.Int64Range(0, 1e9).Draw(r, "ms")) * time.Millisecond

@@ -130,7 +130,7 @@ func closeTest(t testing.TB, l *Log) {
 }
 
 func testMessage(i int) *message.Message {
-	return &message.Message{Account: "acme", Channel: message.ChannelStore, Priority: message.Priority(i % 4), Body: fmt.Sprintf("message %d", i)}
+	return &message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.Priority(i % 4), Body: fmt.Sprintf("message %d", i)}
 }
 
 // bigMessage has about n bytes that do not repeat.
@@ -234,7 +234,7 @@ func copyOnce(from, to string) error {
 		if err != nil {
 			return err
 		}
-		_, err = f.Write(badgerfile.TrimZeros(data))
+		_, err = f.Write(badgerfile.TrimTrailingZeros(data))
 		return errors.Join(err, f.Truncate(int64(len(data))), f.Close())
 	})
 }
@@ -321,9 +321,9 @@ func (h held) check(got []message.Entry) error {
 
 // inOrder checks that the entries of each lane ascend.
 func inOrder(got []message.Entry) error {
-	var last [message.Lanes]message.ID
+	var last [message.NumPriorities]message.ID
 	for _, e := range got {
-		if p := e.ID.Lane(); e.ID.Compare(last[p]) <= 0 {
+		if p := e.ID.Priority(); e.ID.Compare(last[p]) <= 0 {
 			return fmt.Errorf("%s after %s", e.ID, last[p])
 		} else {
 			last[p] = e.ID

@@ -23,7 +23,7 @@ type writer struct {
 }
 
 func newWriter(l *Log, last message.ID) *writer {
-	most := badgerfile.MaxTransaction(l.cfg.MemTable)
+	most := badgerfile.MaxTransactionSize(l.cfg.MemTable)
 	return &writer{
 		log:         l,
 		contents:    l.contents,
@@ -47,7 +47,7 @@ func (w *writer) run() {
 			return
 		case len(reqs) == 0:
 			<-w.log.inbox.wake // also when it is closed
-		case !w.log.db.Ready():
+		case !w.log.db.PrepareCommit():
 			reqs = w.awaitSpace(reqs, closed)
 		default:
 			w.log.stall.begin()
@@ -67,7 +67,7 @@ func (w *writer) awaitSpace(reqs []*request, closed bool) []*request {
 		begun := r.next > 0
 		refused := closed || len(r.ops) == 0 || appends && !begun
 		if refused {
-			w.log.inbox.answer(r, message.ErrFull)
+			w.log.inbox.answer(r, message.ErrWALFull)
 		}
 		return refused
 	})
@@ -205,11 +205,11 @@ func (w *writer) claim(b *batch, o *op) bool {
 	case known && c.Fingerprint == o.reservation.key.Fingerprint:
 		o.replay(c.ID, c.Accepted)
 	case known:
-		o.err = message.ErrKeyMismatch
+		o.err = message.ErrIdempotencyMismatch
 	case o.reservation.state.CompareAndSwap(pending, writing):
 		return true
 	default: // it has yielded
-		o.err = message.ErrInProgress
+		o.err = message.ErrIdempotencyInProgress
 	}
 	return false
 }
@@ -324,8 +324,8 @@ func (w *writer) advance(b *batch, o *op) {
 func (w *writer) issue(now uint64, lane message.Priority) message.ID {
 	const lastCounter = 4095 // of a millisecond
 	ms, counter := now, uint16(0)
-	if ms <= w.last.Millis() {
-		ms, counter = w.last.Millis(), w.last.Counter()+1
+	if ms <= w.last.UnixMilli() {
+		ms, counter = w.last.UnixMilli(), w.last.Counter()+1
 	}
 	if counter > lastCounter {
 		ms, counter = ms+1, 0 // the clock will catch up
@@ -360,7 +360,7 @@ func (w *writer) finish(b *batch) error {
 		return b.err
 	}
 	if w.log.cfg.Copy != nil && len(b.changes) > 0 {
-		pause := w.log.cfg.Copy(b.changes, message.Issued{Seq: b.head.Seq, ID: b.head.ID})
+		pause := w.log.cfg.Copy(b.changes, message.SeqPosition{Seq: b.head.Seq, ID: b.head.ID})
 		w.resume = time.Now().Add(pause)
 	}
 	if err := w.log.cfg.commit(b.txn); err != nil {

@@ -19,7 +19,7 @@ func TestAStoreThatLostAll(t *testing.T) {
 	simulateWorlds(t, func(t *testing.T, w world, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, options...)
 		const messages = 30
-		sendAll(appliancetest.NewLedger(), n.Target(), makeSubmissions("lost-", 1, slices.Repeat([]int{10}, messages), message.Lanes), 4)
+		sendAll(appliancetest.NewLedger(), n.Target(), makeSubmissions("lost-", 1, slices.Repeat([]int{10}, messages), message.NumPriorities), 4)
 		appliancetest.AwaitDrained(t, n.Admin)
 		appliancetest.CheckAudit(t, n.Admin)
 		if w.pg != nil {

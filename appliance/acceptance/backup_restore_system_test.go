@@ -27,7 +27,7 @@ func TestRestoreAsksTheDatabase(t *testing.T) {
 	p := appliancetest.StartProcess(t, dir, "FOREBAY_DATABASE_URL_FILE="+url, "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_DATABASE_MAX_POOL_SIZE=8")
 	send := func(prefix string) {
 		l := appliancetest.NewLedger()
-		sendAll(l, p.Target(), makeSubmissions(prefix, 1, make([]int, 50), message.Lanes), 4)
+		sendAll(l, p.Target(), makeSubmissions(prefix, 1, make([]int, 50), message.NumPriorities), 4)
 		a := p.Admin()
 		defer a.Close()
 		appliancetest.AwaitDrained(t, a)

@@ -36,13 +36,13 @@ func TestBackupUnderLoad(t *testing.T) {
 		messages := testenv.Rounds(60, 300)
 		first := appliancetest.Start(t, options...)
 		before, during := appliancetest.NewLedger(), appliancetest.NewLedger()
-		sendAll(before, first.Target(), makeSubmissions("stored-", 1, slices.Repeat([]int{700}, messages), message.Lanes), 8)
+		sendAll(before, first.Target(), makeSubmissions("stored-", 1, slices.Repeat([]int{700}, messages), message.NumPriorities), 8)
 		appliancetest.AwaitDrained(t, first.Admin)
 		if w.pg != nil {
 			synctest.Wait()
 			w.pg.Pause() // so that these wait in the log
 		}
-		sendAll(before, first.Target(), makeSubmissions("waiting-", 2, slices.Repeat([]int{700}, messages), message.Lanes), 8)
+		sendAll(before, first.Target(), makeSubmissions("waiting-", 2, slices.Repeat([]int{700}, messages), message.NumPriorities), 8)
 		file := filepath.Join(t.TempDir(), "backup.zip")
 		loadWhile(during, first.Target(), 4, "during-", 3, func() {
 			appliancetest.Eventually(t, time.Minute, "messages are taken", func() bool { return during.Count("202") > 50 })
@@ -69,7 +69,7 @@ func TestBackupUnderLoad(t *testing.T) {
 		appliancetest.AwaitDrained(t, second.Admin)
 		must(t, "look up all, drained", before.LookUp(old, before.Acked(), "stored"))
 		after := appliancetest.NewLedger()
-		sendAll(after, old, makeSubmissions("after-", 4, slices.Repeat([]int{700}, messages/3), message.Lanes), 8)
+		sendAll(after, old, makeSubmissions("after-", 4, slices.Repeat([]int{700}, messages/3), message.NumPriorities), 8)
 		appliancetest.AwaitDrained(t, second.Admin)
 		appliancetest.CheckAudit(t, second.Admin)
 		must(t, "stop", second.Stop())

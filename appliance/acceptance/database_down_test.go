@@ -144,7 +144,7 @@ func waiting(t *testing.T, n *appliancetest.Node, ledger *appliancetest.Ledger, 
 	acked := map[string]string{}
 	for i := range 20 {
 		ref := fmt.Sprintf("waiting-%d-%d", round, i)
-		a := ledger.Submit(n.Target(), appliancetest.Submission{Ref: ref, Priority: message.Priority(i % message.Lanes), Body: "w"})
+		a := ledger.Submit(n.Target(), appliancetest.Submission{Ref: ref, Priority: message.Priority(i % message.NumPriorities), Body: "w"})
 		if a.Status != http.StatusAccepted {
 			t.Fatalf("submit while the database is down: %+v", a)
 		}
@@ -166,7 +166,7 @@ func TestRefusedRow(t *testing.T) {
 		ledger := appliancetest.NewLedger()
 		var poisoned []string
 		for i := range 300 {
-			s := appliancetest.Submission{Ref: fmt.Sprint("row-", i), Priority: message.Priority(i % message.Lanes), Body: fmt.Sprint("body ", i)}
+			s := appliancetest.Submission{Ref: fmt.Sprint("row-", i), Priority: message.Priority(i % message.NumPriorities), Body: fmt.Sprint("body ", i)}
 			if i%50 == 25 {
 				_, a := n.Submit(fmt.Sprintf(`{"channel":"archive","body":"poison","client_ref":"poison-%d"}`, i))
 				poisoned = append(poisoned, a.ID)
@@ -270,7 +270,7 @@ func submissionsOf(rt *rapid.T, prefix string, least, most, max int) []appliance
 	return rapid.Custom(func(rt *rapid.T) []appliancetest.Submission {
 		seed := rapid.Uint64().Draw(rt, "seed")
 		sizes := rapid.SliceOfN(rapid.OneOf(rapid.IntRange(1, 300), rapid.IntRange(1, max)), least, most).Draw(rt, "sizes")
-		lane := rapid.SampledFrom([]int{message.Lanes, 0, 1, 2, 3}).Draw(rt, "lane") // Lanes: a mix
+		lane := rapid.SampledFrom([]int{message.NumPriorities, 0, 1, 2, 3}).Draw(rt, "lane") // Lanes: a mix
 		return makeSubmissions(prefix, seed, sizes, lane)
 	}).Draw(rt, "submissions")
 }

@@ -66,7 +66,7 @@ func (o operating) sees(line, part string) {
 func (o operating) sends(prefix string, n int) {
 	o.t.Helper()
 	l := appliancetest.NewLedger()
-	sendAll(l, o.Target(), makeSubmissions(prefix, 1, make([]int, n), message.Lanes), 4)
+	sendAll(l, o.Target(), makeSubmissions(prefix, 1, make([]int, n), message.NumPriorities), 4)
 	if got := len(l.Acked()); got != n {
 		o.t.Errorf("%s: %d of %d messages were accepted", prefix, got, n)
 	}
@@ -149,7 +149,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 	fourth.Key = first.Key
 	appliancetest.Eventually(t, time.Minute, "the new node knows the key", func() bool {
 		l := appliancetest.NewLedger()
-		sendAll(l, fourth.Target(), makeSubmissions("fourth-", 1, []int{1}, message.Lanes), 1)
+		sendAll(l, fourth.Target(), makeSubmissions("fourth-", 1, []int{1}, message.NumPriorities), 1)
 		return len(l.Acked()) == 1
 	})
 	for _, p := range []operating{first, fourth} {

@@ -49,14 +49,14 @@ func TestLifeOfMessages(t *testing.T) {
 		at := time.Now().Add(-time.Hour)
 		for i := range 6 {
 			r := message.Record{ID: message.NewID(uint64(at.UnixMilli()), uint16(i), 1, message.High, uint64(i)), Seq: uint64(1 + i),
-				Message: message.Message{Account: "acme", Channel: message.ChannelStore, Priority: message.High, Body: fmt.Sprint("failed ", i), ClientRef: "again"},
+				Message: message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.High, Body: fmt.Sprint("failed ", i), ClientRef: "again"},
 				State:   message.State{Status: message.Failed, FailedAt: at.UTC().Truncate(time.Millisecond), Error: &message.Failure{Code: "store_refused", Category: "store"}}}
 			if i == 4 {
 				r.Channel, r.To, r.State = message.ChannelWhatsApp, "+4915112345678",
-					message.State{Status: message.Sent, SentAt: at.UTC().Truncate(time.Millisecond), ProviderID: sinktest.WhatsAppNumber + " wamid.4", Attempts: []message.Attempt{{N: 1, At: at, Outcome: "sent"}}}
+					message.State{Status: message.Sent, SentAt: at.UTC().Truncate(time.Millisecond), ProviderID: sinktest.WhatsAppNumber + " wamid.4", Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "sent"}}}
 			}
 			if i == 5 { // of an account's messages, none is this
-				r.Channel, r.To, r.Callback = message.ChannelWebhook, "https://told.invalid/", true
+				r.Channel, r.To, r.IsCallback = message.ChannelWebhook, "https://told.invalid/", true
 			}
 			batch = append(batch, r)
 		}
@@ -253,7 +253,7 @@ func TestNoReport(t *testing.T) {
 		meta := freeWhatsApp(t, 1, nil)
 		n := appliancetest.Start(t, withWhatsApp(t, meta))
 		must(t, "stop", n.Stop())
-		old, young := sentAgo(message.ReportsFor+time.Minute, 3), sentAgo(message.ReportsFor-10*time.Minute, 3)
+		old, young := sentAgo(message.MaxReportWindow+time.Minute, 3), sentAgo(message.MaxReportWindow-10*time.Minute, 3)
 		past(t, n.Dir(), append(old, young...)...)
 		n = n.Restart()
 		for _, r := range old {
@@ -267,7 +267,7 @@ func TestNoReport(t *testing.T) {
 				t.Errorf("%s is given up before its time: %+v", r.ID, v)
 			}
 		}
-		body := sinktest.HookBody(map[string]any{"id": message.ProviderName(old[0].ProviderID), "status": "delivered", "timestamp": strconv.FormatInt(time.Now().Unix(), 10)})
+		body := sinktest.HookBody(map[string]any{"id": message.BareProviderID(old[0].ProviderID), "status": "delivered", "timestamp": strconv.FormatInt(time.Now().Unix(), 10)})
 		status, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HookSignature(sinktest.WhatsAppSecret, body))
 		if v := n.Show(old[0].ID.String()); status != 200 || v.Status != "sent" || !v.Final {
 			t.Errorf("after a late report (%d %s) it is %+v", status, text, v)

@@ -65,7 +65,7 @@ func testMemoryLimit(t *testing.T, limit, largest message.Size, settings []strin
 				}
 				body := text[:len(text)/8+r.IntN(len(text)*7/8)]
 				a := bulk.Submit(p.Target(), appliancetest.Submission{Ref: fmt.Sprintf("bulk-%d-%d", c, i),
-					Priority: message.Priority(1 + r.IntN(message.Lanes-1)), Body: body})
+					Priority: message.Priority(1 + r.IntN(message.NumPriorities-1)), Body: body})
 				sent.Add(int64(len(body)))
 				if a.Status != http.StatusAccepted {
 					time.Sleep(100 * time.Millisecond) // else most of the test would be refusals
@@ -264,11 +264,11 @@ func TestFileLimit(t *testing.T) {
 	ledger := appliancetest.NewLedger()
 	for crowd := range 3 {
 		_, stop := slowloris(t, address(p.URL), 400)
-		sendAll(ledger, once(p.Target()), makeSubmissions(fmt.Sprintf("crowd%d-", crowd), 1, slices.Repeat([]int{500}, 200), message.Lanes), 4)
+		sendAll(ledger, once(p.Target()), makeSubmissions(fmt.Sprintf("crowd%d-", crowd), 1, slices.Repeat([]int{500}, 200), message.NumPriorities), 4)
 		stop()
 	}
 	appliancetest.Eventually(t, time.Minute, "messages are taken when the crowd has gone", func() bool {
-		sendAll(ledger, once(p.Target()), makeSubmissions(fmt.Sprintf("after%d-", len(ledger.Acked())), 1, []int{500}, message.Lanes), 1)
+		sendAll(ledger, once(p.Target()), makeSubmissions(fmt.Sprintf("after%d-", len(ledger.Acked())), 1, []int{500}, message.NumPriorities), 1)
 		return ledger.Count("202") > 20
 	})
 	if strings.Contains(p.Log(), "too many open files") {

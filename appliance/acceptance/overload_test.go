@@ -58,7 +58,7 @@ func climb(t *testing.T, target appliancetest.Target) (r level) {
 		resp.Body.Close()
 		return resp
 	}
-	for p := range message.Priority(message.Lanes) {
+	for p := range message.Priority(message.NumPriorities) {
 		resp := call(http.MethodPost, "/v1/messages", `{"channel":"archive","body":"b","priority":"`+p.String()+`"}`)
 		r.Pressure = resp.Header.Get("Forebay-Pressure")
 		switch resp.StatusCode {
@@ -72,7 +72,7 @@ func climb(t *testing.T, target appliancetest.Target) (r level) {
 			t.Errorf("%s: got %d", p, resp.StatusCode)
 		}
 	}
-	if len(r.Accepted) < message.Lanes { // low goes first
+	if len(r.Accepted) < message.NumPriorities { // low goes first
 		a := appliancetest.NewLedger().Submit(target, appliancetest.Submission{Ref: "refused", Priority: message.Low, Body: "b"})
 		r.Code = a.Code
 	}
@@ -310,7 +310,7 @@ func TestProperty05_BackpressureShows(t *testing.T) {
 			must(t, "hold the store back", err)
 			for range fill {
 				sent++
-				if a := ledger.Submit(n.Target(), appliancetest.Submission{Ref: fmt.Sprint("p05-", sent), Priority: message.Priority(sent % message.Lanes), Body: "b"}); a.Status != http.StatusAccepted {
+				if a := ledger.Submit(n.Target(), appliancetest.Submission{Ref: fmt.Sprint("p05-", sent), Priority: message.Priority(sent % message.NumPriorities), Body: "b"}); a.Status != http.StatusAccepted {
 					t.Fatalf("round %d: %+v", round, a)
 				}
 			}

@@ -227,7 +227,7 @@ func TestProperty21_CriticalFirst(t *testing.T) {
 			// of acceptance and not of what comes later. So what is looked at are those
 			// accepted after as many as they can hold.
 			sizes := slices.Repeat([]int{rapid.IntRange(1, 50).Draw(rt, "size")}, heldByWorkers+rapid.IntRange(140, 180).Draw(rt, "count"))
-			answers := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-", round), rapid.Uint64().Draw(rt, "seed"), sizes, message.Lanes), 1)
+			answers := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-", round), rapid.Uint64().Draw(rt, "seed"), sizes, message.NumPriorities), 1)
 			pg.Start()
 			appliancetest.AwaitDrained(t, n.Admin)
 			rank := map[string]int{} // by id: place among those that waited
@@ -282,7 +282,7 @@ func inOrder(rows []appliancetest.Row) error {
 	const overtaken = heldByWorkers * 3 / 4 // of the other workers
 	rows = slices.Clone(rows)
 	slices.SortStableFunc(rows, func(a, b appliancetest.Row) int { return cmp.Compare(a.StoredAt, b.StoredAt) })
-	var later [message.Lanes]int // by lane: how many are still to come
+	var later [message.NumPriorities]int // by lane: how many are still to come
 	for _, row := range rows {
 		later[laneOf(row)]++
 	}
@@ -305,7 +305,7 @@ func TestInOrderCanFail(t *testing.T) {
 	t.Parallel()
 	var rows []appliancetest.Row
 	for i := range 1800 {
-		rows = append(rows, appliancetest.Row{Priority: message.Priority(i % message.Lanes).String(), StoredAt: int64(i)})
+		rows = append(rows, appliancetest.Row{Priority: message.Priority(i % message.NumPriorities).String(), StoredAt: int64(i)})
 	}
 	if inOrder(rows) == nil {
 		t.Error("rows that were stored as they came pass for ordered by priority")

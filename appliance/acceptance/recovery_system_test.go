@@ -90,7 +90,7 @@ func TestWhatErrorsAdvise(t *testing.T) {
 	must(t, "copy the binary "+string(out), err)
 	must(t, "write a configuration", os.WriteFile(filepath.Join(a.dir, "forebay.yaml"), []byte("node: 1\n"), 0o644))
 	for part := range 2 { // the first half is in a table, the second in a log file
-		sendAll(appliancetest.NewLedger(), a.process.Target(), makeSubmissions(fmt.Sprint(part, "-"), 1, make([]int, 100), message.Lanes), 4)
+		sendAll(appliancetest.NewLedger(), a.process.Target(), makeSubmissions(fmt.Sprint(part, "-"), 1, make([]int, 100), message.NumPriorities), 4)
 		c := a.process.Admin()
 		appliancetest.AwaitDrained(t, c)
 		c.Close()
@@ -115,7 +115,7 @@ func TestWhatErrorsAdvise(t *testing.T) {
 			names, _ := filepath.Glob(filepath.Join(data, part, "0*.mem"))
 			for _, name := range names {
 				text, err := os.ReadFile(name)
-				if n := len(badgerfile.TrimZeros(text)); err != nil || n > 0 {
+				if n := len(badgerfile.TrimTrailingZeros(text)); err != nil || n > 0 {
 					text[n/2] ^= 1
 					return os.WriteFile(name, text, 0o600)
 				}

@@ -24,7 +24,7 @@ func TestDrainSaysWhatIsLeft(t *testing.T) {
 		}
 	}
 	pg.Stop(sinktest.Fast)
-	sendAll(appliancetest.NewLedger(), p.Target(), makeSubmissions("left-", 1, make([]int, 20), message.Lanes), 4)
+	sendAll(appliancetest.NewLedger(), p.Target(), makeSubmissions("left-", 1, make([]int, 20), message.NumPriorities), 4)
 	drain(true, "20 accepted messages are left in the log")
 	pg.Start()
 	p.Start()

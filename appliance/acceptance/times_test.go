@@ -21,7 +21,7 @@ func TestAnswersDoNotWait(t *testing.T) {
 		ledger, sizes := appliancetest.NewLedger(), slices.Repeat([]int{100}, clients)
 		for round := range 3 {
 			began := time.Now()
-			sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprint(round, "-"), 1, sizes, message.Lanes), clients)
+			sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprint(round, "-"), 1, sizes, message.NumPriorities), clients)
 			if took := time.Since(began); took > limiterInterval {
 				t.Errorf("round %d: the last response came after %v, want at most %v", round, took, limiterInterval)
 			}

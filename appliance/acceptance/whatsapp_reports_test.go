@@ -92,7 +92,7 @@ func testStatusReports(t *testing.T, options ...appliancetest.Option) {
 	appliancetest.AwaitDrained(t, n.Admin)
 	final := 0
 	for _, id := range ids {
-		if s, _ := message.ParseStatus(n.Show(id).Status); s.Ended() {
+		if s, _ := message.ParseStatus(n.Show(id).Status); s.IsFinal() {
 			final++
 		}
 	}

@@ -165,8 +165,8 @@ func makeSubmissions(prefix string, seed uint64, sizes []int, lane int) []applia
 	out := make([]appliancetest.Submission, len(sizes))
 	for i, size := range sizes {
 		p := message.Priority(lane)
-		if lane >= message.Lanes {
-			p = message.Priority(r.IntN(message.Lanes))
+		if lane >= message.NumPriorities {
+			p = message.Priority(r.IntN(message.NumPriorities))
 		}
 		out[i] = appliancetest.Submission{Ref: fmt.Sprint(prefix, i), Priority: p, Body: appliancetest.Text(r, size)}
 	}

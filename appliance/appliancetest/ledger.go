@@ -204,7 +204,7 @@ func (l *Ledger) Load(
 // third of them with an idempotency key. Refs begin with prefix.
 func Mixed(prefix string, max int) func(n int, r *rand.Rand) Submission {
 	return func(n int, r *rand.Rand) Submission {
-		s := Submission{Ref: prefix + strconv.Itoa(n), Priority: message.Priority(r.IntN(message.Lanes)), Body: Text(r, 1+r.IntN(1+r.IntN(max)))}
+		s := Submission{Ref: prefix + strconv.Itoa(n), Priority: message.Priority(r.IntN(message.NumPriorities)), Body: Text(r, 1+r.IntN(1+r.IntN(max)))}
 		if n%3 == 0 {
 			s.Key = "key-" + s.Ref
 		}

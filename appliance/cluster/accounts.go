@@ -150,7 +150,7 @@ func (g Group) createAccount(x *admin.Request, body CreateAccount) (any, error) 
 	return g.update(x, account.UpdateAccount{
 		ID:      id,
 		If:      "0", // the version of an account that does not exist
-		Secret:  message.MintWebhookSecret(),
+		Secret:  message.GenerateWebhookSecret(),
 		Changes: changes,
 	})
 }
@@ -164,7 +164,7 @@ func (g Group) changeAccount(x *admin.Request, body account.Changes) (any, error
 	}
 	change := account.UpdateAccount{ID: x.Account, Changes: body, If: x.Match()}
 	if x.HTTP.Method == http.MethodPut {
-		change.Secret = message.MintWebhookSecret()
+		change.Secret = message.GenerateWebhookSecret()
 	}
 	if _, err := g.State.Access.Account(x.Account); err != nil {
 		x.Status = http.StatusCreated

@@ -36,12 +36,12 @@ func (c Config) Complete() Config {
 
 // On returns the channels for which messages are accepted.
 func (c *Config) On() []message.Channel {
-	on := []message.Channel{message.ChannelStore}
+	on := []message.Channel{message.ChannelArchive}
 	if c.Channels.Webhook.Enabled {
 		on = append(on, message.ChannelWebhook)
 	}
 	for _, channel := range message.Channels {
-		if c.Channels.Catch && channel.HasSenders() {
+		if c.Channels.Catch && channel.HasProviders() {
 			on = append(on, channel)
 		}
 	}

@@ -118,11 +118,11 @@ func (d *decoder) channelOf(n *yaml.Node, s *Sender, path string) bool {
 	switch {
 	case s.Channel == "":
 		d.fail(at, join(path, "channel"), "is empty; %s", writeChannel)
-	case !channel.HasSenders():
+	case !channel.HasProviders():
 		d.fail(at, join(path, "channel"), "%s is not a channel with senders; %s",
 			excerpt(s.Channel), writeChannel)
 	}
-	return channel.HasSenders()
+	return channel.HasProviders()
 }
 
 // locateLines notes where each line of a value stands. Only a block (|) keeps them apart.

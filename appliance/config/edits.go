@@ -157,7 +157,7 @@ func (f Files) write(path string, text *string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
-	err := disk.Replace(path, f.accessFor(path), func(w io.Writer) error {
+	err := disk.ReplaceFile(path, f.accessFor(path), func(w io.Writer) error {
 		_, err := io.WriteString(w, *text)
 		return err
 	})

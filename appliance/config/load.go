@@ -301,8 +301,8 @@ func Parse(text, name string, running Config) (Config, Sources, error) {
 	l := newLoader(defaults(), Files{})
 	clear(l.cfg.RateLimiting.Tiers) // so that there are only the tiers of the text
 	l.document(name, []byte(text))
-	l.cfg.Alerts.WebhookURL = l.cfg.Alerts.WebhookURL.OrElse(running.Alerts.WebhookURL)
-	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.OrElse(running.Channels.ProxyURL)
+	l.cfg.Alerts.WebhookURL = l.cfg.Alerts.WebhookURL.ResolvePlaceholder(running.Alerts.WebhookURL)
+	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.ResolvePlaceholder(running.Channels.ProxyURL)
 	for name, s := range l.cfg.Senders {
 		if other := running.Senders[name]; other != nil {
 			s.HTTP = s.HTTP.Recall(&other.HTTP)

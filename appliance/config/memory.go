@@ -38,7 +38,7 @@ func (c Config) derived(available message.Size) Config {
 		c.Memory.Limit = max(available/10*7, c.leastMemory())
 	}
 	if c.HTTP.MaxBodyBytes == Auto {
-		fits := message.Size(badgerfile.UsualRecord(int64(c.Memory.Limit))) / KiB * KiB
+		fits := message.Size(badgerfile.DefaultMaxRecordSize(int64(c.Memory.Limit))) / KiB * KiB
 		c.HTTP.MaxBodyBytes = min(max(fits, minDerivedBody), maxDerivedBody)
 	}
 	return c
@@ -68,7 +68,7 @@ func (c Config) Shares() Shares {
 		Prefetch:    min(limit/10, 64*MiB),
 		Batch:       min(limit/64, 4*MiB),
 		Queue:       min(limit/48, 32*MiB),
-		MemTable:    message.Size(badgerfile.MemTable(int64(limit), int64(body))),
+		MemTable:    message.Size(badgerfile.MemTableSize(int64(limit), int64(body))),
 		Connections: int(limit / 2 / memoryPerClient),
 	}
 }
@@ -76,11 +76,11 @@ func (c Config) Shares() Shares {
 // TakesBodies reports whether an appliance that was started with c can accept bodies of this size:
 // each must fit into a memtable, whose size is fixed at the start.
 func (c Config) TakesBodies(size message.Size) bool {
-	return badgerfile.MemTableFor(int64(size)) <= int64(c.Shares().MemTable)
+	return badgerfile.MinMemTableSize(int64(size)) <= int64(c.Shares().MemTable)
 }
 
 func memoryFor(body message.Size) message.Size {
-	return max(minMemoryLimit, (message.Size(badgerfile.LeastMemory(int64(body)))+MiB-1)/MiB*MiB)
+	return max(minMemoryLimit, (message.Size(badgerfile.MinMemory(int64(body)))+MiB-1)/MiB*MiB)
 }
 
 // leastMemory returns the smallest memory.limit with which all parts can keep to their shares.
@@ -135,16 +135,16 @@ func (c Config) FileShares() (clients, tables int, err error) {
 	if c.Embedded() {
 		needed, maps = needed+leastTables, maps+leastTables
 	}
-	if badgerfile.Mappings() < maps {
+	if badgerfile.MaxMapCount() < maps {
 		return 0, 0, fmt.Errorf("the process may have %d mappings, and needs %d: raise vm.max_map_count (sysctl), "+
-			"or lower buffer.max_disk_bytes", badgerfile.Mappings(), maps)
+			"or lower buffer.max_disk_bytes", badgerfile.MaxMapCount(), maps)
 	}
 	if most < needed+leastClients {
 		return 0, 0, fmt.Errorf("the process may open %d files, and needs %d for itself: raise LimitNOFILE (ulimit -n), "+
 			"or lower buffer.max_disk_bytes or database.max_pool_size", most, needed+leastClients)
 	}
 	clients = min(most-needed, c.Shares().Connections)
-	tables = leastTables + min(most-needed-min(clients, c.HTTP.MaxConnections), badgerfile.Mappings()-maps)
+	tables = leastTables + min(most-needed-min(clients, c.HTTP.MaxConnections), badgerfile.MaxMapCount()-maps)
 	tables = max(tables-tables/8, leastTables) // a compaction creates new tables before it deletes the old ones
 	return clients, tables, nil
 }

@@ -190,7 +190,7 @@ func (v *validator) sender(s *Sender) {
 	}
 }
 
-var writeChannel = "write " + strings.Join(message.ChannelNames(message.Channel.HasSenders), " or ")
+var writeChannel = "write " + strings.Join(message.ChannelNames(message.Channel.HasProviders), " or ")
 
 // senderWarnings returns what is doubtful about senders of the channel http.
 func senderWarnings(c *Config) (warnings []string) {

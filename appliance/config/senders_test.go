@@ -25,7 +25,7 @@ func loadSender(t *testing.T, keys string) (Config, Sources, error) {
 // TestEveryChannelChecksItsSenders: a sender with nothing but its channel lacks keys of its own. A
 // new channel needs its settings in Sender, and a case in validator.sender.
 func TestEveryChannelChecksItsSenders(t *testing.T) {
-	for _, channel := range message.ChannelNames(message.Channel.HasSenders) {
+	for _, channel := range message.ChannelNames(message.Channel.HasProviders) {
 		_, _, err := loadSender(t, "channel: "+channel)
 		problems, _ := errors.AsType[Problems](err)
 		ofChannel := func(p Problem) bool { return p.Key == "providers.a.channel" }

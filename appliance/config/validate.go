@@ -110,7 +110,7 @@ func (v *validator) url(key, text string) {
 	problem := "must be a URL; write https://host/path"
 	if err == nil {
 		u.User = nil
-		_, problem = message.ParseWebURL(u.String(), true)
+		_, problem = message.ParseWebhookURL(u.String(), true)
 	}
 	v.require(problem == "", key, "%s", problem)
 }

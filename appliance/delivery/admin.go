@@ -147,13 +147,13 @@ func (d *Delivery) switchEndpoint(x *admin.Request, off bool) (any, error) {
 // callbackAddress returns the address of an account's callbacks as it is kept, or refuses it by the
 // rules for messages.
 func (d *Delivery) callbackAddress(address string) (string, error) {
-	address = message.CleanAddress(address)
+	address = message.TrimAddress(address)
 	if address == "" {
 		return "", nil
 	}
 	allowHTTP := d.cfg.Current().Channels.Webhook.AllowHTTP
-	if _, rule := message.ParseWebURL(address, allowHTTP); rule != "" {
-		if _, other := message.ParseWebURL(address, true); other == "" {
+	if _, rule := message.ParseWebhookURL(address, allowHTTP); rule != "" {
+		if _, other := message.ParseWebhookURL(address, true); other == "" {
 			rule += ", as channels.webhook.allow_http is off"
 		}
 		return "", problem.New(problem.Invalid, "the account is not valid: callback_url "+rule,

@@ -44,7 +44,7 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 			t.Fatal(err)
 		}
 		for id, of := range map[string]struct{ plan, senders string }{"poor": {plan: "plain"}, "rich": {plan: "premium"}, "own": {"premium", "private"}} {
-			if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), Changes: account.Changes{Tier: &of.plan, Senders: &of.senders}, Secret: message.MintWebhookSecret()}); err != nil {
+			if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), Changes: account.Changes{Tier: &of.plan, Senders: &of.senders}, Secret: message.GenerateWebhookSecret()}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -61,7 +61,7 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 			{"poor", "", "email", true}, {"rich", "", "fast", true}, {"own", "", "private", true},
 			{"own", "private", "private", true}, {"own", "fast", "fast", false}, {"poor", "private", "private", false},
 		} {
-			m := &message.Message{Account: c.account, Channel: message.ChannelEmail, To: "a@example.org", Parts: &message.Parts{Sender: c.named}}
+			m := &message.Message{Account: c.account, Channel: message.ChannelEmail, To: "a@example.org", Parts: &message.Parts{Provider: c.named}}
 			if by := sink.ServiceOf(d.Destination(m)); by != c.by || d.MaySend(m) != c.may {
 				t.Errorf("%s, who names %q, sends by %s, and may: %v", c.account, c.named, by, d.MaySend(m))
 			}

@@ -52,12 +52,12 @@ func (e Endpoints) Change(ctx context.Context, cmd endpoint.Change) (*endpoint.E
 
 // address returns an address as it is kept, or refuses it by the rules for messages.
 func (e Endpoints) address(text string, publicOnly bool) (string, error) {
-	text = message.CleanAddress(text)
+	text = message.TrimAddress(text)
 	if f := e.delivery.InUse.Load().Web.For(publicOnly).CheckAddress(text); f != nil {
 		rule := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The address "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+rule+".", problem.Field{Pointer: "#/url", Detail: rule})
 	}
-	u, _ := message.ParseWebURL(text, true)
+	u, _ := message.ParseWebhookURL(text, true)
 	return u.String(), nil
 }
 
@@ -93,14 +93,14 @@ func (d *Delivery) Address(m *message.Message) (problem string) {
 	case m.Channel != message.ChannelWebhook:
 	case m.IsEvent():
 		for _, e := range all.Matching(id, m.Type) {
-			m.Endpoints = append(m.Endpoints, e.ID)
+			m.EndpointIDs = append(m.EndpointIDs, e.ID)
 		}
 	case endpoint.IsID(m.To):
 		if e, _ := all.Get(m.To); e == nil || e.Account != m.Account {
 			return "is no endpoint of this account"
 		}
 	case len(all.Of(id)) > 0:
-		u, _ := message.ParseWebURL(m.To, true) // it was checked
+		u, _ := message.ParseWebhookURL(m.To, true) // it was checked
 		if e := all.At(id, u.String()); e != nil {
 			m.To = e.ID
 		}
@@ -193,13 +193,13 @@ func (d *Delivery) tell(ctx context.Context, account string, e httpapi.Event, ke
 	}
 	body, err := json.Marshal(e, json.Deterministic(true))
 	m := &message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.High,
-		Callback: true, Type: e.Type, To: owner.CallbackURL, Body: string(body), TTL: d.cfg.Current().Channels.Webhook.DefaultTTL,
+		IsCallback: true, Type: e.Type, To: owner.CallbackURL, Body: string(body), TTL: d.cfg.Current().Channels.Webhook.DefaultTTL,
 		IdempotencyKey: "\x01" + fmt.Sprint(key...)} // no client's key begins with a control character
 	m.Fingerprint[0] = 1 // the same for every body, as bodies have the time in them
 	if err == nil {
 		_, err = d.cfg.Append(ctx, m)
 	}
-	if err != nil && ctx.Err() == nil && !errors.Is(err, message.ErrInProgress) && !errors.Is(err, message.ErrKeyMismatch) {
+	if err != nil && ctx.Err() == nil && !errors.Is(err, message.ErrIdempotencyInProgress) && !errors.Is(err, message.ErrIdempotencyMismatch) {
 		d.cfg.Logger.Warn("an account could not be told of something at its callback address",
 			"account", account, "event", e.Type, "err", err)
 	}

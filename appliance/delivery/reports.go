@@ -78,11 +78,11 @@ func (h Reports) Receive(ctx context.Context, channel string, head http.Header, 
 	for name, s := range senders {
 		signed[s.WhatsApp.PhoneNumberID] = append(signed[s.WhatsApp.PhoneNumberID], name)
 	}
-	list = slices.DeleteFunc(list, func(r message.Report) bool { return signed[r.Number] == nil })
+	list = slices.DeleteFunc(list, func(r message.Report) bool { return signed[r.PhoneNumberID] == nil })
 	wishes = slices.DeleteFunc(wishes, func(w whatsapp.Wish) bool { return signed[w.Number] == nil })
 	for i := range list {
 		if f := whatsapp.FaultOf(&list[i]); f != nil {
-			for _, name := range signed[list[i].Number] {
+			for _, name := range signed[list[i].PhoneNumberID] {
 				h.Reported(name, f)
 			}
 		}
@@ -107,14 +107,14 @@ func (h Reports) wish(ctx context.Context, w whatsapp.Wish) error {
 	var list []message.Suppression
 	reason := "" // for "resume"
 	if w.Value == "stop" {
-		reason = message.Unsubscribed
+		reason = message.ReasonUnsubscribe
 	}
 	for account := range accounts {
 		listed, miss := h.cfg.Store.Suppressions(ctx, account, w.To, 1)
-		other := len(listed) > 0 && listed[0].Address == w.To && listed[0].Reason != message.Unsubscribed
+		other := len(listed) > 0 && listed[0].Address == w.To && listed[0].Reason != message.ReasonUnsubscribe
 		err = errors.Join(err, miss)
 		if !other {
-			list = append(list, message.Suppression{Account: account, Address: w.To, Reason: reason, At: time.Now()})
+			list = append(list, message.Suppression{Account: account, Address: w.To, Reason: reason, CreatedAt: time.Now()})
 		}
 	}
 	return errors.Join(err, h.cfg.Store.Suppress(ctx, list, 0))
@@ -168,7 +168,7 @@ func (h Reports) about(ctx context.Context, b email.Returned) (message.Record, e
 	}
 	named, err := h.cfg.Store.Named(ctx, message.ChannelEmail, b.Names...)
 	for _, r := range named {
-		if slices.Contains(r.Listed(), b.Address) {
+		if slices.Contains(r.NormalizedRecipients(), b.Address) {
 			return r, nil
 		}
 	}
@@ -183,7 +183,7 @@ func (h Reports) returned(
 	ctx context.Context, b email.Returned, speaksFor func(account string) bool,
 ) error {
 	r, err := h.about(ctx, b)
-	at := slices.Index(r.Listed(), b.Address)
+	at := slices.Index(r.NormalizedRecipients(), b.Address)
 	switch {
 	case errors.Is(err, message.ErrNotFound), err == nil && r.Channel != message.ChannelEmail,
 		err == nil && !speaksFor(r.Account):
@@ -255,14 +255,14 @@ func (h Reports) Unsubscribe(ctx context.Context, token string, confirmed bool) 
 	}
 	r, err := h.Messages.Get(ctx, "", id)
 	if err == nil && confirmed {
-		err = h.Messages.Suppress(ctx, []message.Suppression{{Account: r.Account, Address: message.ListedAs(r.To),
-			Reason: message.Unsubscribed, At: time.Now()}}, 0)
+		err = h.Messages.Suppress(ctx, []message.Suppression{{Account: r.Account, Address: message.NormalizeAddress(r.To),
+			Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}}, 0)
 	}
 	return err
 }
 
 const (
-	reportPatience = message.ReportsFor // how long to wait for a report of a sent message
+	reportPatience = message.MaxReportWindow // how long to wait for a report of a sent message
 	sweepEvery     = time.Minute
 	sweepBatch     = 500
 )

@@ -50,7 +50,7 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		if err := group.WaitLeader(ctx); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", Changes: account.Changes{Tier: &plan.Name}, Secret: message.MintWebhookSecret()}); err != nil {
+		if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", Changes: account.Changes{Tier: &plan.Name}, Secret: message.GenerateWebhookSecret()}); err != nil {
 			t.Fatal(err)
 		}
 		who := &account.Principal{Account: "acme", Plan: plan}

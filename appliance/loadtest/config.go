@@ -49,7 +49,7 @@ func (c Config) withDefaults() Config {
 	c.URL = cmp.Or(c.URL, "http://127.0.0.1:8080")
 	c.Connections = cmp.Or(c.Connections, 64)
 	c.Timeout = cmp.Or(c.Timeout, 10*time.Second)
-	c.Channel = cmp.Or(c.Channel, message.ChannelStore.String())
+	c.Channel = cmp.Or(c.Channel, message.ChannelArchive.String())
 	if c.Dial == nil {
 		c.Dial = new(net.Dialer).DialContext
 	}

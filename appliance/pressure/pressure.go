@@ -316,8 +316,8 @@ func TuneRuntime(cfg config.Config, env func(string) string) {
 	if env("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
 	}
-	if env("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < badgerfile.LeastProcs {
-		runtime.GOMAXPROCS(badgerfile.LeastProcs)
+	if env("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < badgerfile.MinProcs {
+		runtime.GOMAXPROCS(badgerfile.MinProcs)
 	}
 	// The system gives huge pages only on request. The heap grows from its lowest address, so the
 	// range that is allocated here, and released at once, will be used later. With little memory,

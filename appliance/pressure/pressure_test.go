@@ -190,7 +190,7 @@ func TestTuneRuntime(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(100))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(1 << 40))
 	c := config.Config{Memory: config.Memory{Limit: 100 * config.MiB, Thresholds: usual}}
-	for set, want := range map[string][3]int64{"1": {1, 100, 1 << 40}, "": {badgerfile.LeastProcs, gcPercent, 63 << 20}} {
+	for set, want := range map[string][3]int64{"1": {1, 100, 1 << 40}, "": {badgerfile.MinProcs, gcPercent, 63 << 20}} {
 		TuneRuntime(c, func(string) string { return set })
 		got := [3]int64{int64(runtime.GOMAXPROCS(1)), int64(debug.SetGCPercent(100)), debug.SetMemoryLimit(1 << 40)}
 		if got != want {

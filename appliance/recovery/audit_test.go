@@ -154,7 +154,7 @@ func TestAuditOfAnEarlierLog(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer log.Close()
-		if err := log.Advance(t.Context(), message.Issued{Seq: begun}); err != nil {
+		if err := log.Advance(t.Context(), message.SeqPosition{Seq: begun}); err != nil {
 			t.Fatal(err)
 		}
 		a := &Auditor{node: 1, log: log, holds: log.Holds, store: &numbers{has: []uint64{n + 3, n + 4, n + 6, n + 9}}, logger: slog.New(slog.DiscardHandler)}

@@ -50,13 +50,13 @@ func (g *Guard) Backup(ctx context.Context, w io.Writer, store sink.Store) error
 	err := z.Close()
 	if err == nil { // a backup that can't be added to the list is still good
 		made := append(g.Backups(), time.Now().UTC())
-		_ = disk.Write(filepath.Join(g.cfg.DataDir, "BACKUPS"), made[max(0, len(made)-1000):])
+		_ = disk.WriteChecksummedJSON(filepath.Join(g.cfg.DataDir, "BACKUPS"), made[max(0, len(made)-1000):])
 	}
 	return err
 }
 
 func (g *Guard) Backups() (made []time.Time) {
-	_ = disk.Read(filepath.Join(g.cfg.DataDir, "BACKUPS"), &made)
+	_ = disk.ReadChecksummedJSON(filepath.Join(g.cfg.DataDir, "BACKUPS"), &made)
 	return made
 }
 
@@ -204,7 +204,7 @@ func (i *inventory) replace(
 		begun[inDatabase] = mark{Any: !i.cfg.Embedded()}
 	}
 	for _, part := range parts {
-		begun[part] = mark{Issued: i.parts[part].Issued, Any: r.Part == "" && b.members[part] == nil}
+		begun[part] = mark{SeqPosition: i.parts[part].SeqPosition, Any: r.Part == "" && b.members[part] == nil}
 	}
 	if err = i.note(begun); err == nil { // a start is refused until all parts are in place
 		if done.Kept, err = i.keep(parts, before); done.Kept != "" {
@@ -270,7 +270,7 @@ func (i *inventory) accept(ctx context.Context, part string) (kept string, err e
 		var store *embedded.Store
 		if store, err = openStopped(i.cfg); err == nil {
 			err = errors.Join(store.Hold(ctx), store.Close())
-		} else if errors.Is(err, badgerfile.ErrDamaged) {
+		} else if errors.Is(err, badgerfile.ErrCorrupt) {
 			kept, err = i.salvageStore(ctx)
 		}
 	}
@@ -302,7 +302,7 @@ func (i *inventory) release(ctx context.Context, part string) error {
 		if err != nil {
 			return err
 		}
-		m.Issued = i.parts[part].Issued
+		m.SeqPosition = i.parts[part].SeqPosition
 		m.Seq = max(m.Seq, stored.Seq)
 		if stored.ID.Compare(m.ID) > 0 {
 			m.ID = stored.ID
@@ -330,7 +330,7 @@ func (i *inventory) keep(parts []string, had map[string]mark) (kept string, err 
 	if err != nil {
 		kept = ""
 	} else {
-		err = disk.Write(filepath.Join(kept, inventoryFile), contents{i.cfg.Node, i.home, had})
+		err = disk.WriteChecksummedJSON(filepath.Join(kept, inventoryFile), contents{i.cfg.Node, i.home, had})
 	}
 	for _, part := range there {
 		if err == nil {

@@ -54,7 +54,7 @@ func (g *Guard) Compare(log *wal.Log, group *raftstate.Group) (err error) {
 		return err
 	}
 	if known := g.parts[partLog]; known.Any { // also on a first start, which so leaves a log that is not empty
-		if err := log.Advance(context.Background(), known.Issued); err != nil {
+		if err := log.Advance(context.Background(), known.SeqPosition); err != nil {
 			return err
 		}
 	}
@@ -98,8 +98,8 @@ func (g *Guard) Opened() error {
 
 func (g *Guard) noteParts() error {
 	marks := map[string]mark{
-		partState:  {Issued: message.Issued{Seq: g.group.Status().AppliedIndex}},
-		partLog:    {Issued: g.log.Issued()},
+		partState:  {SeqPosition: message.SeqPosition{Seq: g.group.Status().AppliedIndex}},
+		partLog:    {SeqPosition: g.log.Issued()},
 		inDatabase: {Any: !g.cfg.Embedded()},
 	}
 	if g.cfg.Embedded() {
@@ -136,7 +136,7 @@ func (g *Guard) BeginNumbers(
 	asking, cancel := context.WithTimeout(ctx, numbersWait)
 	defer cancel()
 	err := sink.AwaitUp(asking, store)
-	var stored message.Issued
+	var stored message.SeqPosition
 	if err == nil {
 		stored, err = issued(asking, store, g.cfg.Node)
 	}
@@ -165,7 +165,7 @@ func (g *Guard) FollowDatabase(ctx context.Context, store sink.Store) error {
 // followStore has the log's numbers continue after those that the store has of this node, so that
 // none stands for two messages. The store's are higher if the whole data directory is an older
 // copy.
-func (g *Guard) followStore(ctx context.Context, stored message.Issued) error {
+func (g *Guard) followStore(ctx context.Context, stored message.SeqPosition) error {
 	log := g.log.Issued().Seq // asked after the store, which gets everything from the log
 	if stored.Seq <= log {
 		return nil

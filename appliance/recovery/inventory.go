@@ -58,7 +58,7 @@ func holdsData(c config.Config, part string) bool {
 	case partLog:
 		dir = filepath.Join(dir, "db")
 	}
-	return badgerfile.HoldsData(dir)
+	return badgerfile.HasDataFiles(dir)
 }
 
 // An inventory remembers, in the file INVENTORY, which parts a data directory has. Each part begins
@@ -77,7 +77,7 @@ type inventory struct {
 
 // mark is how far a part has come. It never goes back.
 type mark struct {
-	message.Issued
+	message.SeqPosition
 	Any bool // the next start accepts whatever is there, even nothing: an operator wants that, or the part is new
 }
 
@@ -94,19 +94,19 @@ func (i *inventory) file() string { return filepath.Join(i.cfg.DataDir, inventor
 // openInventory locks the data directory, which must exist. The error is badgerfile.ErrInUse if
 // another process uses it.
 func openInventory(c config.Config) (*inventory, error) {
-	unlock, err := badgerfile.Lock(c.DataDir)
+	unlock, err := badgerfile.LockDir(c.DataDir)
 	if err != nil {
 		return nil, fmt.Errorf("the data directory %s: %w", c.DataDir, err)
 	}
 	i := &inventory{cfg: c, parts: map[string]mark{}, unlock: unlock}
 	used := partsOf(c)
 	var has contents
-	err = disk.Read(i.file(), &has)
+	err = disk.ReadChecksummedJSON(i.file(), &has)
 	i.home = homeOf(c.DataDir, has.Home)
 	switch {
 	case err == nil && has.Node == c.Node:
 		maps.Copy(i.parts, has.Parts)
-	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrDamaged):
+	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
 		return nil, err
 	case slices.ContainsFunc(used, func(part string) bool { return holdsData(c, part) }): // the inventory was lost
@@ -170,7 +170,7 @@ func (i *inventory) complete() bool {
 func (i *inventory) note(marks map[string]mark) error {
 	next := maps.Clone(i.parts)
 	maps.Copy(next, marks)
-	if err := disk.Write(i.file(), contents{i.cfg.Node, i.home, next}); err != nil {
+	if err := disk.WriteChecksummedJSON(i.file(), contents{i.cfg.Node, i.home, next}); err != nil {
 		return err
 	}
 	i.parts = next
@@ -237,12 +237,12 @@ func loses(part string) string {
 const askTimeout = 10 * time.Second // for the embedded store to say what it still has to send
 
 // issued asks the database for the last message of a node.
-func issued(ctx context.Context, store sink.Store, node uint16) (message.Issued, error) {
+func issued(ctx context.Context, store sink.Store, node uint16) (message.SeqPosition, error) {
 	return store.(*postgres.Store).Issued(ctx, node)
 }
 
 // lastIssued asks the store of a stopped appliance for the last message of this node.
-func lastIssued(ctx context.Context, cfg config.Config) (last message.Issued, err error) {
+func lastIssued(ctx context.Context, cfg config.Config) (last message.SeqPosition, err error) {
 	if !cfg.Embedded() {
 		if last, err = issuedByDatabase(ctx, cfg); err != nil {
 			err = fmt.Errorf("find this node's last message number, "+
@@ -254,9 +254,9 @@ func lastIssued(ctx context.Context, cfg config.Config) (last message.Issued, er
 	return issuedBy(head, cfg.Node), err
 }
 
-func issuedBy(h embedded.Head, node uint16) (last message.Issued) {
+func issuedBy(h embedded.Head, node uint16) (last message.SeqPosition) {
 	if h.ID.Node() == node {
-		last = message.Issued{Seq: h.Seq, ID: h.ID}
+		last = message.SeqPosition{Seq: h.Seq, ID: h.ID}
 	}
 	return last
 }
@@ -265,7 +265,7 @@ func openStopped(cfg config.Config) (*embedded.Store, error) {
 	return embedded.Open(embedded.Config{Dir: partDir(cfg, partStore)})
 }
 
-func issuedByDatabase(ctx context.Context, cfg config.Config) (last message.Issued, err error) {
+func issuedByDatabase(ctx context.Context, cfg config.Config) (last message.SeqPosition, err error) {
 	url := cfg.Database.URL.Reveal()
 	if url == "" {
 		return last, errors.New("the database's address was not read from database.url_file")
@@ -293,7 +293,7 @@ func issuedByDatabase(ctx context.Context, cfg config.Config) (last message.Issu
 // messages to send: nobody would send them. Otherwise it returns the last number in that store.
 func checkFormerStore(c config.Config) (last uint64, err error) {
 	dir := partDir(c, partStore)
-	if c.Embedded() || !badgerfile.HoldsData(dir) {
+	if c.Embedded() || !badgerfile.HasDataFiles(dir) {
 		return 0, nil
 	}
 	var store *embedded.Store

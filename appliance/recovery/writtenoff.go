@@ -41,7 +41,7 @@ type writtenOff struct {
 
 // read reads the file, which may be missing. Without it, an audit misses the messages again.
 func (w *writtenOff) read(logger *slog.Logger) {
-	if err := disk.Read(w.path, &w.spans); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := disk.ReadChecksummedJSON(w.path, &w.spans); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		logger.Warn("It is not known which messages were written off.", "err", err)
 	}
 }
@@ -50,7 +50,7 @@ func (w *writtenOff) add(lost []span) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	all := slices.Concat(w.spans, lost)
-	if err := disk.Write(w.path, all); err != nil {
+	if err := disk.WriteChecksummedJSON(w.path, all); err != nil {
 		return err
 	}
 	w.spans = all

@@ -39,7 +39,7 @@ func HistoryFile(dataDir string) string { return filepath.Join(dataDir, "config-
 // Stored returns the history in a data directory, the newest version first. Only the service and
 // root can read it.
 func Stored(dataDir string) (history []Version, err error) {
-	if err := disk.Read(HistoryFile(dataDir), &history); err != nil {
+	if err := disk.ReadChecksummedJSON(HistoryFile(dataDir), &history); err != nil {
 		return nil, fmt.Errorf("read the configuration's history: %w", err)
 	}
 	return history, nil
@@ -48,7 +48,7 @@ func Stored(dataDir string) (history []Version, err error) {
 // readHistory reads the versions of the configuration, the newest first. A history that can't be
 // read is kept beside the new one. Should that fail, the new one can't be written either.
 func readHistory(file string, logger *slog.Logger) (history []Version) {
-	err := disk.Read(file, &history)
+	err := disk.ReadChecksummedJSON(file, &history)
 	if err == nil || errors.Is(err, fs.ErrNotExist) {
 		return history
 	}
@@ -78,7 +78,7 @@ func (r *Reloads) record(s *state, c config.Config, changed []config.Change,
 	r.cfg.Logger.Info("configuration: "+v.Outcome,
 		"version", v.Version, "actor", v.Who, "source", v.Source, "at", v.At, "reason", v.Reason,
 		"changes", changed)
-	if err := disk.Write(r.cfg.History, s.history); err != nil {
+	if err := disk.WriteChecksummedJSON(r.cfg.History, s.history); err != nil {
 		r.cfg.Logger.Error("the configuration's history cannot be written; "+
 			"after a restart, nobody can go back to this version", "version", v.Version, "err", err)
 	}

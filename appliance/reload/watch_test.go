@@ -385,7 +385,7 @@ func TestHistoryOutlivesARestart(t *testing.T) {
 	for n := historyLimit - 5; n > 0; n-- {
 		earlier = append(earlier, Version{Version: uint64(n), Outcome: Applied})
 	}
-	do(t, disk.Write(file, earlier))
+	do(t, disk.WriteChecksummedJSON(file, earlier))
 	for n := historyLimit - 5; n < historyLimit+5; n++ {
 		open(n + 1)
 	}

@@ -100,7 +100,7 @@ type holding struct {
 // changes are sent with one call.
 type changes struct {
 	bytes []byte
-	to    message.Issued
+	to    message.SeqPosition
 	done  chan struct{} // closed when the holder has them, or no node takes copies
 	alone bool          // set before that: no node does
 }
@@ -116,7 +116,7 @@ func NewCopier(copies int) *Copier {
 // Committing is told what this node's log is about to commit: see wal.Config.Copy. If answers wait
 // for the holder, commits begin no faster than it usually answers. More would not be answered
 // sooner, but cost both nodes time.
-func (c *Copier) Committing(bytes []byte, to message.Issued) (pause time.Duration) {
+func (c *Copier) Committing(bytes []byte, to message.SeqPosition) (pause time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.next.to = to
@@ -404,7 +404,7 @@ func (c *Copier) check() {
 	}
 	delete(others, c.Node)
 	oldest := c.Log.Stats().Oldest
-	c.settled = message.FirstID(time.Now().Add(-oldest - calmAfter))
+	c.settled = message.MinIDAt(time.Now().Add(-oldest - calmAfter))
 	c.mu.Lock()
 	if oldest > lateAfter || len(c.orphans) > 0 {
 		c.late = time.Now()

@@ -150,7 +150,7 @@ func (n *node) end() {
 func (n *node) accept(count int) (ids []message.ID) {
 	n.t.Helper()
 	for range count {
-		r, err := n.log.Append(n.t.Context(), &message.Message{Account: "a", Channel: message.ChannelStore, Priority: message.Priority(len(ids) % 4), Body: "b"})
+		r, err := n.log.Append(n.t.Context(), &message.Message{Account: "a", Channel: message.ChannelArchive, Priority: message.Priority(len(ids) % 4), Body: "b"})
 		if err != nil {
 			n.t.Fatal(err)
 		}
@@ -455,7 +455,7 @@ func TestClocksApart(t *testing.T) {
 		n := newNetwork(t)
 		owner := n.start(1, n.dir(), 2)
 		n.start(2, n.dir(), 2)
-		if err := owner.log.Advance(t.Context(), message.Issued{ID: message.FirstID(time.Now().Add(72 * time.Hour))}); err != nil {
+		if err := owner.log.Advance(t.Context(), message.SeqPosition{ID: message.MinIDAt(time.Now().Add(72 * time.Hour))}); err != nil {
 			t.Fatal(err)
 		}
 		n.eventually("node 2 copies node 1", func() bool { return owner.copier.Await(owner.accept(1)[0]) })
@@ -481,7 +481,7 @@ func TestSubmitWaitsForTheHolder(t *testing.T) {
 			log.Submit(&message.Message{Account: "a", Body: "b"}, func(r message.Receipt) { receipt <- r })
 			return <-receipt
 		}
-		if r := submit(); r.Err != nil || !r.Alone {
+		if r := submit(); r.Err != nil || !r.Unreplicated {
 			t.Errorf("without another node: got %+v, want that it is alone", r)
 		}
 		n.mu.Lock()
@@ -491,7 +491,7 @@ func TestSubmitWaitsForTheHolder(t *testing.T) {
 		n.eventually("node 2 has a message when it is answered", func() bool {
 			r := submit()
 			_, err := holder.log.Lookup(r.ID)
-			return r.Err == nil && !r.Alone && err == nil
+			return r.Err == nil && !r.Unreplicated && err == nil
 		})
 	})
 }
@@ -519,7 +519,7 @@ func TestRepeatsAfterAStart(t *testing.T) {
 func TestAwaitDoesNotWaitForLaterCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // which fails if Await blocks
 		call := func(ms uint64) *changes {
-			to := message.Issued{ID: message.NewID(ms, 0, 1, message.Normal, 0)}
+			to := message.SeqPosition{ID: message.NewID(ms, 0, 1, message.Normal, 0)}
 			return &changes{to: to, done: make(chan struct{})}
 		}
 		c := NewCopier(2)
@@ -542,7 +542,7 @@ func TestCommitDuringFirstCall(t *testing.T) {
 		c := n.start(1, n.dir(), -1).copier
 		// A real commit would synchronize with the copier through the WAL and hide the race.
 		time.Sleep(checkEvery + callLimit/4)
-		c.Committing(nil, message.Issued{ID: message.FirstID(time.Now())})
+		c.Committing(nil, message.SeqPosition{ID: message.MinIDAt(time.Now())})
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if c.sent != c.next {

@@ -60,7 +60,7 @@ func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []mess
 	return err
 }
 
-func (l *Log) Repeat(key message.Key) (r message.Receipt, found bool) {
+func (l *Log) Repeat(key message.IdempotencyKey) (r message.Receipt, found bool) {
 	r, found = l.Log.Repeat(key)
 	l.awaitCopy(&r)
 	return r, found
@@ -69,19 +69,19 @@ func (l *Log) Repeat(key message.Key) (r message.Receipt, found bool) {
 // awaitCopy waits until the holder has the message of a receipt, if it is one of this node.
 func (l *Log) awaitCopy(r *message.Receipt) {
 	if r.Err == nil && r.ID.Node() == l.copier.Node {
-		r.Alone = !l.copier.Await(r.ID)
+		r.Unreplicated = !l.copier.Await(r.ID)
 	}
 }
 
 // askStore answers the messages whose idempotency keys the store knows.
-func (l *Log) askStore(keys []message.Key) []message.Receipt {
+func (l *Log) askStore(keys []message.IdempotencyKey) []message.Receipt {
 	claims := l.claims(keys)
 	receipts := make([]message.Receipt, len(claims))
 	for i, c := range claims {
 		switch {
 		case c.ID.IsZero(): // nobody has used the key
 		case c.Fingerprint != keys[i].Fingerprint:
-			receipts[i].Err = fmt.Errorf("%w: by message %s", message.ErrKeyMismatch, c.ID)
+			receipts[i].Err = fmt.Errorf("%w: by message %s", message.ErrIdempotencyMismatch, c.ID)
 		default:
 			receipts[i] = message.Receipt{ID: c.ID, AcceptedAt: c.ID.Time(), Replayed: true}
 		}
@@ -90,7 +90,7 @@ func (l *Log) askStore(keys []message.Key) []message.Receipt {
 }
 
 // claims returns which messages have the keys, or nil if the store does not say so in time.
-func (l *Log) claims(keys []message.Key) []postgres.Claim {
+func (l *Log) claims(keys []message.IdempotencyKey) []postgres.Claim {
 	if !l.store.Health().Up {
 		return nil
 	}
@@ -108,7 +108,7 @@ func (l *Log) claims(keys []message.Key) []postgres.Claim {
 		defer func() { <-l.queries }()
 		var accounts, texts []string
 		for _, key := range keys {
-			accounts, texts = append(accounts, key.Account), append(texts, key.Text)
+			accounts, texts = append(accounts, key.Account), append(texts, key.Value)
 		}
 		claimed, err := l.store.Claimed(ctx, accounts, texts)
 		if err != nil {

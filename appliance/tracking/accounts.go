@@ -112,11 +112,11 @@ func (t *Tracker) leftHere(ctx context.Context, q admin.NodeRequest) (any, error
 // openInLog returns the messages of an account that wait in this node's log.
 func (t *Tracker) openInLog(ctx context.Context, owner string) ([]message.ID, error) {
 	ids, err := t.searchLog(ctx, "", owner, func(m *message.Message) bool {
-		return m.Account == owner && !m.Callback
+		return m.Account == owner && !m.IsCallback
 	})
 	ended := func(id message.ID) bool {
 		r, there := t.inLog(id)
-		return !there || !r.Status.Open()
+		return !there || !r.Status.IsPending()
 	}
 	return slices.DeleteFunc(ids, ended), err
 }
@@ -130,7 +130,7 @@ func (t *Tracker) waitsHere(ctx context.Context, owner string) (bool, error) {
 		return len(ids) > 0, err
 	}
 	err = t.cfg.Store.Waiting(ctx, owner, func(all []*sink.Delivery) error {
-		if slices.ContainsFunc(all, func(d *sink.Delivery) bool { return !d.Record.Callback }) {
+		if slices.ContainsFunc(all, func(d *sink.Delivery) bool { return !d.Record.IsCallback }) {
 			return errWaits
 		}
 		return nil
@@ -179,7 +179,7 @@ func queriesFor(x *admin.Request, p Person) ([]message.Query, error) {
 	if err != nil {
 		return nil, err
 	}
-	to := message.CleanAddress(p.To)
+	to := message.TrimAddress(p.To)
 	if (to == "") == (owner == "") {
 		return nil, problem.New(problem.Invalid,
 			"say whose messages: `to` an address, or those of an `account`")
@@ -190,7 +190,7 @@ func queriesFor(x *admin.Request, p Person) ([]message.Query, error) {
 	}
 	// E-mails are kept under the address alone, and other messages under what was written.
 	var queries []message.Query
-	for _, address := range slices.Compact([]string{message.WithoutName(to), to}) {
+	for _, address := range slices.Compact([]string{message.StripDisplayName(to), to}) {
 		q.To = address
 		copied := q
 		copied.Copied = true
@@ -337,7 +337,7 @@ func (t *Tracker) erasePage(
 		return p, nil
 	}
 	p.Backups = t.cfg.Backups()
-	return p, t.unsuppressEverywhere(ctx, message.ListedAs(q.To))
+	return p, t.unsuppressEverywhere(ctx, message.NormalizeAddress(q.To))
 }
 
 func (t *Tracker) unsuppressEverywhere(ctx context.Context, address string) error {
@@ -367,7 +367,7 @@ func (t *Tracker) erase(ctx context.Context, all []message.Record) error {
 			}
 			all = append(all, deliveries...)
 		}
-		if !r.Derived() {
+		if !r.IsDerived() {
 			callbacks, err := t.callbacksOf(ctx, all[i].ID)
 			if err != nil {
 				return err
@@ -387,7 +387,7 @@ func (t *Tracker) erase(ctx context.Context, all []message.Record) error {
 func (t *Tracker) eraseCallbacksElsewhere(ctx context.Context, of []message.Record) (err error) {
 	var ids []message.ID
 	for i := range of {
-		if !of[i].Derived() {
+		if !of[i].IsDerived() {
 			ids = append(ids, of[i].ID)
 		}
 	}
@@ -416,7 +416,7 @@ func (t *Tracker) eraseCallbacksHere(ctx context.Context, _ string, of []message
 
 // end cancels a message that is open. While it is being sent, end waits for the outcome.
 func (t *Tracker) end(ctx context.Context, r message.Record) (message.Record, error) {
-	for r.Status.Open() {
+	for r.Status.IsPending() {
 		now, err := t.Cancel(ctx, "", r.ID)
 		if errors.Is(err, httpapi.ErrNotCancelable) {
 			if err := retry.Wait(ctx, 100*time.Millisecond); err != nil {
@@ -440,7 +440,7 @@ func (t *Tracker) callbacksOf(ctx context.Context, id message.ID) (all []message
 			return nil, err
 		}
 		for _, r := range found.Records {
-			if r.Callback { // clients may have given other messages the same client_ref
+			if r.IsCallback { // clients may have given other messages the same client_ref
 				all = append(all, r)
 			}
 		}

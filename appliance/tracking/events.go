@@ -18,7 +18,7 @@ func (t *Tracker) deliveries(
 ) (all []message.Record, err error) {
 	var p message.Page
 	switch {
-	case event.Status.Open():
+	case event.Status.IsPending():
 		return event.Fanout(), nil
 	case event.Status != message.Stored:
 		return nil, nil // it was canceled or refused before, or is a duplicate

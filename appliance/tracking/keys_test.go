@@ -26,7 +26,7 @@ func keyLogs(t *testing.T, connected func() bool) (logs []*wal.Log) {
 		t.Cleanup(func() { _ = log.Close() })
 		node := &Tracker{cfg: Config{Nodes: &admin.Nodes{Own: number}, Log: log}}
 		logs, nodes = append(logs, log), append(nodes, node)
-		log.AskFirst(func(keys []message.Key) []message.Receipt {
+		log.AskFirst(func(keys []message.IdempotencyKey) []message.Receipt {
 			var all [][]keyAnswer
 			for _, i := range rand.Perm(len(nodes)) {
 				if nodes[i] != node && connected() {
@@ -64,7 +64,7 @@ func TestOneNodeTakesAKey(t *testing.T) {
 					log := logs[client%len(logs)]
 					r, _ := log.Append(t.Context(), m)
 					first[client] = r
-					for errors.Is(r.Err, message.ErrInProgress) {
+					for errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 						letOthersRun()
 						r, _ = log.Append(t.Context(), m)
 					}

@@ -29,8 +29,8 @@ type Log interface {
 	Waiting() int
 	// These are the methods of wal.Log.
 	Append(ctx context.Context, m *message.Message) (message.Receipt, error)
-	AskFirst(ask func([]message.Key) []message.Receipt)
-	Contest(keys []message.Key, yield bool) []message.Receipt
+	AskFirst(ask func([]message.IdempotencyKey) []message.Receipt)
+	Contest(keys []message.IdempotencyKey, yield bool) []message.Receipt
 }
 
 // Store is where messages are once they have left the log.
@@ -81,7 +81,7 @@ func look[T any](
 	if owner == "" {
 		return ask(ctx)
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, looksLimit, message.ErrBusy)
+	ctx, cancel := context.WithTimeoutCause(ctx, looksLimit, message.ErrStoreBusy)
 	defer cancel()
 	if err := t.looks.Acquire(ctx, owner, 1); err != nil {
 		return answer, fmt.Errorf("wait for a place: %w", err)
@@ -112,7 +112,7 @@ func (t *Tracker) here(
 	if err != nil {
 		return message.Record{}, err
 	}
-	if stored && r.Status.Open() {
+	if stored && r.Status.IsPending() {
 		r.Destination = t.cfg.Destination(&r.Message)
 		r.State = t.cfg.Dispatch.Present(&r)
 	}
@@ -163,7 +163,7 @@ func (t *Tracker) Changed(records []message.Record) {
 	t.notifier.Changed(records)
 	var ids []message.ID
 	for i := range records {
-		if !records[i].Status.Open() {
+		if !records[i].Status.IsPending() {
 			ids = append(ids, records[i].ID)
 		}
 	}
@@ -202,7 +202,7 @@ func (t *Tracker) catchUp(ctx context.Context, q *message.Query) {
 
 // present returns the state that a record from the store has at this moment.
 func (t *Tracker) present(r *message.Record, sending []message.ID) message.State {
-	if !r.Status.Open() {
+	if !r.Status.IsPending() {
 		return r.State
 	}
 	r.Destination = t.cfg.Destination(&r.Message)
@@ -227,7 +227,7 @@ func (t *Tracker) beingSent(
 			continue // it was sent meanwhile, or the store lists it as being sent
 		}
 		r.State = t.present(&r, sending)
-		r.Message = r.Message.Outline()
+		r.Message = r.Message.WithoutContent()
 		all = append(all, r)
 		if len(all) > q.Limit {
 			break
@@ -259,7 +259,7 @@ func (t *Tracker) findHere(
 		return newest(ids, q.Limit), nil // what is in the log can be canceled without the store
 	}
 	for _, r := range page.Records {
-		if r.Status.Open() {
+		if r.Status.IsPending() {
 			ids = append(ids, r.ID)
 		}
 	}
@@ -301,7 +301,7 @@ func (t *Tracker) cancelHere(
 		if err != nil {
 			return r, err
 		}
-		if !r.Status.Open() && (r.Status != message.Canceled || !r.StoredAt.IsZero()) {
+		if !r.Status.IsPending() && (r.Status != message.Canceled || !r.StoredAt.IsZero()) {
 			return ended(r)
 		}
 		r, err = t.cfg.Drain.Cancel(ctx, id)

@@ -39,7 +39,7 @@ func TestLook(t *testing.T) {
 			}
 		}
 		for range cap(answers) {
-			if err := <-answers; !errors.Is(err, message.ErrBusy) {
+			if err := <-answers; !errors.Is(err, message.ErrStoreBusy) {
 				t.Errorf("a question that took too long: %v", err)
 			}
 		}

@@ -83,7 +83,7 @@ func view(r *message.Record) any {
 	v := httpapi.ViewOf(r)
 	v.Account = message.AccountID(r.Account).Name().String()
 	v.Node, v.Seq = r.ID.Node(), r.Seq
-	v.Test, v.Callback = r.Test, r.Callback
+	v.Test, v.Callback = r.Test, r.IsCallback
 	for i := range v.Attempts {
 		v.Attempts[i].Cause = r.Attempts[i].Cause
 	}
@@ -160,13 +160,13 @@ func (t *Tracker) Resendable(
 	ctx context.Context, owner string, id message.ID,
 ) (message.Record, error) {
 	r, err := t.Get(ctx, owner, id)
-	if err == nil && !r.Event.IsZero() {
+	if err == nil && !r.EventID.IsZero() {
 		var event message.Record
-		event, err = t.Get(ctx, owner, r.Event)
-		r.Carry(&event.Message)
+		event, err = t.Get(ctx, owner, r.EventID)
+		r.CopyEventContent(&event.Message)
 	}
 	hasText := r.Body != "" || r.HTML != "" || r.Parts != nil
-	if err == nil && (r.Status.Open() || !hasText || !r.Channel.Valid()) {
+	if err == nil && (r.Status.IsPending() || !hasText || !r.Channel.Valid()) {
 		err = httpapi.ErrNotResendable
 	}
 	return r, err
@@ -181,9 +181,9 @@ func (t *Tracker) requeue(
 	if err != nil || dry {
 		return message.Receipt{}, err
 	}
-	anew := r.Again(time.Now())
+	anew := r.NewResend(time.Now())
 	anew.Priority = priority
-	anew.OnlyOnce(id)
+	anew.SetResendIdempotencyKey(id)
 	receipt, err := t.cfg.Log.Append(ctx, &anew)
 	if err == nil && !receipt.Replayed {
 		t.cfg.Requeued(&anew)
@@ -209,7 +209,7 @@ func (t *Tracker) requeueAll(x *admin.Request, order RequeueOrder) (any, error) 
 			refuse(id, "not_found")
 		case errors.Is(err, httpapi.ErrNotResendable):
 			refuse(id, "not_resendable")
-		case errors.Is(err, message.ErrFull), errors.Is(err, message.ErrClosed):
+		case errors.Is(err, message.ErrWALFull), errors.Is(err, message.ErrClosed):
 			full := problem.New(problem.Unavailable,
 				"the log takes nothing now; what was requeued so far is repeated harmlessly")
 			return nil, fmt.Errorf("%w: %w", full, err)
@@ -250,7 +250,7 @@ func (t *Tracker) usage(x *admin.Request) (any, error) {
 }
 
 func (t *Tracker) unsuppress(x *admin.Request) (any, error) {
-	address := message.ListedAs(strings.TrimPrefix(x.Param("address"), "/"))
+	address := message.NormalizeAddress(strings.TrimPrefix(x.Param("address"), "/"))
 	entry := message.Suppression{Account: string(x.Account), Address: address}
 	return nil, t.Suppress(x.Context(), []message.Suppression{entry}, 0)
 }

@@ -47,7 +47,7 @@ func FuzzDecode(f *testing.F) {
 				t.Fatalf("accepted %q in %q", s, body)
 			}
 		}
-		again, err := message.Decode(m.Append(nil))
+		again, err := message.Decode(m.AppendEncoded(nil))
 		if err != nil {
 			t.Fatalf("accepted %q, and the codec does not: %v", body, err)
 		}
@@ -88,10 +88,10 @@ func TestDecodeKeepsEveryCharacter(t *testing.T) {
 		if p := Read(body, &m, Rules{}, time.Now()); p != nil && p.Code == problem.Malformed {
 			t.Fatalf("%s: %v", body, p)
 		}
-		if m.Body != want["body"] || m.To != message.CleanAddress(want["to"].(string)) || m.ClientRef != want["client_ref"] {
+		if m.Body != want["body"] || m.To != message.TrimAddress(want["to"].(string)) || m.ClientRef != want["client_ref"] {
 			t.Fatalf("%s: got %+v", body, m)
 		}
-		if diff := cmp.Diff(message.MetadataFrom(want["metadata"].(map[string]string)), m.Metadata); diff != "" {
+		if diff := cmp.Diff(message.MetadataFromMap(want["metadata"].(map[string]string)), m.Metadata); diff != "" {
 			t.Fatalf("metadata (-want +got):\n%s", diff)
 		}
 	})
@@ -151,9 +151,9 @@ func TestRecipients(t *testing.T) {
 		{message.ChannelWebhook, "https:///x", false},
 		{message.ChannelWebhook, "https://a.example/\n", true},
 		{message.ChannelWebhook, "https://a.example/?a=b c", false},
-		{message.ChannelStore, "anything at all", true},
-		{message.ChannelStore, "a\tb", false},
-		{message.ChannelStore, strings.Repeat("x", maxTo+1), false},
+		{message.ChannelArchive, "anything at all", true},
+		{message.ChannelArchive, "a\tb", false},
+		{message.ChannelArchive, strings.Repeat("x", maxTo+1), false},
 	}
 	for _, tt := range tests {
 		var v validation
@@ -166,13 +166,13 @@ func TestRecipients(t *testing.T) {
 
 func TestMetadata(t *testing.T) {
 	for text, want := range map[string]struct {
-		pairs   []message.Pair
+		pairs   []message.MetadataPair
 		pointer string // of what is refused
 	}{
 		`null`:               {},
 		`{}`:                 {},
 		`{"a":null}`:         {},
-		`{"b":"1","a":""}`:   {pairs: []message.Pair{{Key: "a"}, {Key: "b", Value: "1"}}},
+		`{"b":"1","a":""}`:   {pairs: []message.MetadataPair{{Key: "a"}, {Key: "b", Value: "1"}}},
 		`"x"`:                {pointer: "#/metadata"},
 		`["a","b"]`:          {pointer: "#/metadata"},
 		`{"a":"1","b/c":2}`:  {pointer: "#/metadata/b~1c"},
@@ -182,7 +182,7 @@ func TestMetadata(t *testing.T) {
 		`{"a":"1","":"any"}`: {pointer: "#/metadata/"},
 	} {
 		var m message.Message
-		p := Read([]byte(`{"channel":"archive","body":"x","metadata":`+text+`}`), &m, Rules{Enabled: Channels(message.ChannelStore)}, time.Now())
+		p := Read([]byte(`{"channel":"archive","body":"x","metadata":`+text+`}`), &m, Rules{Enabled: Channels(message.ChannelArchive)}, time.Now())
 		if p != nil {
 			if len(p.Errors) != 1 || p.Errors[0].Pointer != want.pointer {
 				t.Errorf("%s: got %v", text, p)

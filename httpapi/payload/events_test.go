@@ -15,7 +15,7 @@ func TestPayload(t *testing.T) {
 		if p := Read([]byte(body), &m, Rules{Enabled: Channels(message.ChannelWebhook)}, time.Now()); p != nil {
 			t.Errorf("%s: %v", value, p)
 		}
-		if m.Body != value || (m.Parts != nil && m.Parts.Payload) != marked || !m.IsEvent() {
+		if m.Body != value || (m.Parts != nil && m.Parts.BodyIsJSON) != marked || !m.IsEvent() {
 			t.Errorf("%s: got %+v", value, m)
 		}
 	}

@@ -27,12 +27,12 @@ const (
 
 // parts checks the fields that only some channels have, and puts them into the message.
 func (v *validation) parts(m *message.Message, in *message.Parts) {
-	if in.Empty() {
+	if in.IsEmpty() {
 		return
 	}
 	m.Parts = new(*in)
-	if in.Sender != "" && !m.Channel.HasSenders() {
-		with := message.ChannelNames(message.Channel.HasSenders)
+	if in.Provider != "" && !m.Channel.HasProviders() {
+		with := message.ChannelNames(message.Channel.HasProviders)
 		v.bad("#/provider", "is for these channels only: "+strings.Join(with, ", "))
 	}
 	fields := map[message.Channel]map[string]bool{
@@ -193,7 +193,7 @@ func (v *validation) media(m *message.Media) {
 // link puts an address into the form in which it will be called. If the address breaks a rule, link
 // returns that rule.
 func (v *validation) link(address *string) string {
-	u, rule := message.ParseWebURL(message.CleanAddress(*address), v.rules.AllowHTTP)
+	u, rule := message.ParseWebhookURL(message.TrimAddress(*address), v.rules.AllowHTTP)
 	if rule == "" {
 		*address = u.String()
 	}
@@ -238,16 +238,16 @@ func (v *validation) mail(p *message.Parts) {
 // mailbox leaves only the address in text, and moves a name that stands before it to the parts. It
 // returns the rule that the text breaks.
 func mailbox(text *string, p *message.Parts) string {
-	name, address, rule := message.SplitName(*text)
+	name, address, rule := message.SplitDisplayName(*text)
 	if rule != "" {
 		return rule
 	}
 	*text = address
-	if name != "" && p.Names[address] == "" { // a name in bcc must not replace an earlier one
-		if p.Names == nil {
-			p.Names = map[string]string{}
+	if name != "" && p.DisplayNames[address] == "" { // a name in bcc must not replace an earlier one
+		if p.DisplayNames == nil {
+			p.DisplayNames = map[string]string{}
 		}
-		p.Names[address] = name
+		p.DisplayNames[address] = name
 	}
 	_, _, rule = message.ParseEmail(address)
 	return rule

@@ -85,9 +85,9 @@ func check(m *message.Message, in *submission, rules Rules, now time.Time) *prob
 		v.badf("#/client_ref", "must have at most %d characters", maxClientRef)
 	}
 	v.metadata(m, in)
-	m.CallbackURL = message.CleanAddress(m.CallbackURL)
+	m.CallbackURL = message.TrimAddress(m.CallbackURL)
 	if m.CallbackURL != "" {
-		_, problem := message.ParseWebURL(m.CallbackURL, v.rules.AllowHTTP)
+		_, problem := message.ParseWebhookURL(m.CallbackURL, v.rules.AllowHTTP)
 		v.bad("#/callback_url", problem)
 	}
 	if len(v.errors) > 0 {
@@ -117,12 +117,12 @@ func (v *validation) channel(m *message.Message, in *submission) {
 }
 
 func (v *validation) recipient(m *message.Message, parts *message.Parts) {
-	m.To = message.CleanAddress(m.To)
+	m.To = message.TrimAddress(m.To)
 	if m.To == "" {
 		if m.Channel == message.ChannelWebhook && m.Type == "" {
 			v.bad("#/to", "is required, or a type: "+
 				"then the message is an event for the account's endpoints")
-		} else if m.Channel != message.ChannelStore && m.Channel != message.ChannelWebhook {
+		} else if m.Channel != message.ChannelArchive && m.Channel != message.ChannelWebhook {
 			v.bad("#/to", "is required")
 		}
 		return
@@ -135,7 +135,7 @@ func (v *validation) recipient(m *message.Message, parts *message.Parts) {
 		problem = mailbox(&m.To, parts)
 	case message.ChannelWebhook:
 		if !endpoint.IsID(m.To) {
-			_, problem = message.ParseWebURL(m.To, v.rules.AllowHTTP)
+			_, problem = message.ParseWebhookURL(m.To, v.rules.AllowHTTP)
 		}
 	default:
 		if len(m.To) > maxTo || strings.ContainsFunc(m.To, unicode.IsControl) {
@@ -165,7 +165,7 @@ func (v *validation) payload(m *message.Message, in *submission) {
 		v.bad("#/payload", "must not stand beside body, which is for text")
 	}
 	m.Body = string(in.Payload)
-	in.Parts.Payload = kind != '{' && kind != '['
+	in.Parts.BodyIsJSON = kind != '{' && kind != '['
 }
 
 func (v *validation) content(m *message.Message, in *submission) {
@@ -256,7 +256,7 @@ func (v *validation) metadata(m *message.Message, in *submission) {
 	if len(in.Metadata) > 0 { // an empty list stays nil: the codec does not tell the two apart
 		m.Metadata = in.Metadata
 	}
-	byKey := func(a, b message.Pair) int { return strings.Compare(a.Key, b.Key) }
+	byKey := func(a, b message.MetadataPair) int { return strings.Compare(a.Key, b.Key) }
 	slices.SortFunc(m.Metadata, byKey)
 	for _, p := range m.Metadata {
 		rule := ""

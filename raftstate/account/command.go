@@ -14,7 +14,7 @@ import (
 // new field needs a new kind of command: see commandKinds in package raftstate.
 type (
 	// UpdateAccount changes all fields of an account that are not nil, or none. With a Secret from
-	// message.MintWebhookSecret, it makes the account if there is none.
+	// message.GenerateWebhookSecret, it makes the account if there is none.
 	UpdateAccount struct {
 		ID message.AccountID `json:"id"`
 		Changes
@@ -65,7 +65,7 @@ type (
 		If      string            `json:"if,omitzero"`
 	}
 
-	// RotateWebhookSecret gives an account a new secret, from message.MintWebhookSecret. Webhooks
+	// RotateWebhookSecret gives an account a new secret, from message.GenerateWebhookSecret. Webhooks
 	// are signed with the old one, too, for RotationGrace.
 	RotateWebhookSecret struct {
 		Account message.AccountID `json:"account"`

@@ -210,7 +210,7 @@ func (m *model) apply(cmd any) rejection.Kind {
 		}
 		if w := m.secrets[id]; w.Secret != c.Secret {
 			m.secrets[id] = message.WebhookSecret{Account: id, Secret: c.Secret, Previous: w.Secret, RotatedAt: c.At,
-				Until: c.At.Add(24 * time.Hour)}
+				PreviousExpiresAt: c.At.Add(24 * time.Hour)}
 		}
 	}
 	return ""

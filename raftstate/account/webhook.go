@@ -2,7 +2,7 @@ package account
 
 import "forebay/wal/message"
 
-const RotationGrace = message.RotationGrace // how long a replaced key or secret is still good, until everybody has the new one
+const RotationGrace = message.RotationGracePeriod // how long a replaced key or secret is still good, until everybody has the new one
 
 func (s *State) RotateWebhookSecret(c RotateWebhookSecret) Result {
 	r := s.Records[c.Account]

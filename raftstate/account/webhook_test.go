@@ -10,10 +10,10 @@ import (
 
 func TestWebhookSecretIsRotated(t *testing.T) {
 	s := withPlans("basic")
-	one, two := message.MintWebhookSecret(), message.MintWebhookSecret()
+	one, two := message.GenerateWebhookSecret(), message.GenerateWebhookSecret()
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", Secret: one, At: at(0)})
 	secret := s.Records["a"].Secret
-	if !slices.Equal(secret.InForce(at(2)), []string{one}) {
+	if !slices.Equal(secret.ActiveSecrets(at(2)), []string{one}) {
 		t.Fatalf("got %+v", secret)
 	}
 	for range 2 { // a command may come twice
@@ -22,7 +22,7 @@ func TestWebhookSecretIsRotated(t *testing.T) {
 	secret = s.Records["a"].Secret
 	for after, want := range map[time.Duration][]string{0: {two, one}, RotationGrace - time.Millisecond: {two, one},
 		RotationGrace: {two}} {
-		if got := secret.InForce(at(5).Add(after)); !slices.Equal(got, want) {
+		if got := secret.ActiveSecrets(at(5).Add(after)); !slices.Equal(got, want) {
 			t.Errorf("%s after the rotation: got %q, want %q", after, got, want)
 		}
 	}

@@ -34,7 +34,7 @@ import (
 type Endpoint struct {
 	ID          string   `json:"id"`      // from MintID
 	Account     string   `json:"account"` // its id
-	URL         string   `json:"url"`     // as message.ParseWebURL returns it; no other endpoint of the account has it
+	URL         string   `json:"url"`     // as message.ParseWebhookURL returns it; no other endpoint of the account has it
 	Description string   `json:"description,omitzero"`
 	Types       []string `json:"types"` // of the events that it gets: see Wants
 	// Headers are sent beside the signature, by name. Their values are secrets.
@@ -54,9 +54,9 @@ type Endpoint struct {
 // Health is how an endpoint is doing, as far as all nodes have to know it. It is zero if the
 // endpoint works.
 type Health struct {
-	Since  time.Time `json:"since,omitzero"`  // when it began to fail, without a success since then
+	Since  time.Time `json:"since,omitzero"`    // when it began to fail, without a success since then
 	Answer string    `json:"response,omitzero"` // its last answer, such as 503, or why there was none; see message.Failure
-	Warned bool      `json:"warned,omitzero"` // its account was told that it will be switched off
+	Warned bool      `json:"warned,omitzero"`   // its account was told that it will be switched off
 
 	DisabledAt time.Time `json:"disabled_at,omitzero"` // when it was switched off; zero means that it is not
 	Reason     string    `json:"reason,omitzero"`      // why, such as Gone
@@ -178,7 +178,7 @@ var ours = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|trans
 // checkSecret returns the field if Standard Webhooks does not allow a secret. Empty means that none
 // is chosen.
 func checkSecret(text string) []rejection.Field {
-	encoded, hasPrefix := strings.CutPrefix(text, message.SecretPrefix)
+	encoded, hasPrefix := strings.CutPrefix(text, message.WebhookSecretPrefix)
 	key, err := base64.StdEncoding.DecodeString(encoded)
 	if text == "" || hasPrefix && err == nil && len(key) >= 24 && len(key) <= 64 {
 		return nil

@@ -60,7 +60,7 @@ type (
 		At      time.Time         `json:"at"`
 	}
 
-	// Rotate gives an endpoint another secret. The old one signs, too, for message.RotationGrace.
+	// Rotate gives an endpoint another secret. The old one signs, too, for message.RotationGracePeriod.
 	Rotate struct {
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`

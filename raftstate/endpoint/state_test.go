@@ -217,7 +217,7 @@ func TestRules(t *testing.T) {
 		wrong string // the field; empty means none
 	}{
 		{"all", Endpoint{Description: "Büro", Types: []string{"*", "invoice.*", "user.new"},
-			Secret:  message.WebhookSecret{Secret: message.MintWebhookSecret()},
+			Secret:  message.WebhookSecret{Secret: message.GenerateWebhookSecret()},
 			Headers: map[string]string{"Authorization": "Basic x"}}, ""},
 		{"two lines", Endpoint{Description: "a\nb"}, "description"},
 		{"half a group", Endpoint{Types: []string{"*", "invoice*"}}, "types/1"},

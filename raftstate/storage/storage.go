@@ -85,7 +85,7 @@ type Storage struct {
 	Members  []raft.Server // those of the group
 	HasState bool          // the node has been in a group
 
-	guard *disk.Guard                // watches the syncs of the log
+	guard *disk.SyncGuard            // watches the syncs of the log
 	reads func(command []byte) error // Config.Check
 }
 
@@ -109,7 +109,7 @@ func Open(cfg Config) (*Storage, error) {
 	if err := d.openLog(false, nil); err != nil {
 		return nil, err
 	}
-	if d.guard, err = disk.Open(path); err == nil {
+	if d.guard, err = disk.OpenSyncGuard(path); err == nil {
 		if d.HasState, err = raft.HasExistingState(d.Log, d.Log, d.Snapshots); err != nil {
 			err = &DamagedError{Path: path, Err: err}
 		} else if d.HasState && group == "" {
@@ -202,11 +202,11 @@ type owner struct {
 // any accounts.
 func readOwner(dir, path string, node uint16) (string, error) {
 	var o owner
-	err := disk.Read(filepath.Join(dir, NodeFile), &o)
+	err := disk.ReadChecksummedJSON(filepath.Join(dir, NodeFile), &o)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return "", nil
-	case errors.Is(err, disk.ErrDamaged):
+	case errors.Is(err, disk.ErrCorrupt):
 		return "", &DamagedError{Path: filepath.Join(dir, NodeFile), Err: err}
 	case err != nil:
 		return "", fmt.Errorf("read owner of raft state: %w", err)
@@ -222,7 +222,7 @@ func readOwner(dir, path string, node uint16) (string, error) {
 
 // Own writes down which node's directory it is, and the id of its group.
 func (d *Storage) Own(node uint16, group string) error {
-	if err := disk.Write(filepath.Join(d.Dir, NodeFile), owner{node, group}); err != nil {
+	if err := disk.WriteChecksummedJSON(filepath.Join(d.Dir, NodeFile), owner{node, group}); err != nil {
 		return fmt.Errorf("write owner of raft state: %w", err)
 	}
 	d.Group = group
@@ -368,7 +368,7 @@ func (s *sink) Close() error {
 		return err
 	}
 	s.meta.Size = int64(s.Len())
-	return disk.Write(s.store.path, snapshot{s.meta, s.Bytes()})
+	return disk.WriteChecksummedJSON(s.store.path, snapshot{s.meta, s.Bytes()})
 }
 
 func (s *Snapshots) List() ([]*raft.SnapshotMeta, error) {
@@ -382,6 +382,6 @@ func (s *Snapshots) List() ([]*raft.SnapshotMeta, error) {
 // Open returns the newest snapshot, whichever is asked for.
 func (s *Snapshots) Open(string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	var newest snapshot
-	err := disk.Read(s.path, &newest)
+	err := disk.ReadChecksummedJSON(s.path, &newest)
 	return &newest.Meta, io.NopCloser(bytes.NewReader(newest.State)), err
 }

@@ -101,7 +101,7 @@ func testEverythingArrives(t *testing.T, r *rand.Rand) {
 		batch := make([]message.Record, r.IntN(100))
 		for i := range batch {
 			batch[i] = hook(fmt.Sprint(r.IntN(accounts)), fmt.Sprint(r.IntN(endpoints)), i)
-			batch[i].Priority, batch[i].Body = message.Priority(r.IntN(message.Lanes)), strings.Repeat("x", r.IntN(1+r.IntN(20_000)))
+			batch[i].Priority, batch[i].Body = message.Priority(r.IntN(message.NumPriorities)), strings.Repeat("x", r.IntN(1+r.IntN(20_000)))
 		}
 		all += len(batch)
 		v.insert(r.IntN(3) > 0, batch...)

@@ -14,7 +14,7 @@ import (
 func TestEndsAreSmall(t *testing.T) {
 	s, e, r := message.State{Status: message.Delivered}, ends{}, message.Record{}
 	for n := range keptAttempts {
-		s.Attempts = append(s.Attempts, message.Attempt{N: n + 1, At: time.Now(), Outcome: "temporary_failure", Cause: strings.Repeat("x", 300)})
+		s.Attempts = append(s.Attempts, message.Attempt{Number: n + 1, At: time.Now(), Outcome: "temporary_failure", Cause: strings.Repeat("x", 300)})
 	}
 	r.ID, r.Attempts = message.RandomID(time.Now(), 1, message.Normal), s.Attempts[:keptAttempts-1]
 	e.add(r.ID, s)
@@ -32,20 +32,20 @@ func TestLastAnswersAreKept(t *testing.T) {
 	for n := range keptAttempts + 3 {
 		before := s.Attempts
 		s.Attempts = with(&s, result{at: time.Now(), sent: sink.Sent{Said: strconv.Itoa(n)}})
-		if len(before) > 0 && before[len(before)-1].Answer == "" {
+		if len(before) > 0 && before[len(before)-1].Response == "" {
 			t.Fatal("the list that others may read has changed")
 		}
 	}
 	kept := 0
 	for i, a := range s.Attempts {
-		if a.Answer != "" {
+		if a.Response != "" {
 			kept++
 		}
-		if last := i >= len(s.Attempts)-message.KeptAnswers; last != (a.Answer != "") {
-			t.Errorf("attempt %d of %d has the answer %q", i+1, len(s.Attempts), a.Answer)
+		if last := i >= len(s.Attempts)-message.MaxStoredResponses; last != (a.Response != "") {
+			t.Errorf("attempt %d of %d has the answer %q", i+1, len(s.Attempts), a.Response)
 		}
 	}
-	if kept != message.KeptAnswers {
-		t.Errorf("%d answers are kept, want %d", kept, message.KeptAnswers)
+	if kept != message.MaxStoredResponses {
+		t.Errorf("%d answers are kept, want %d", kept, message.MaxStoredResponses)
 	}
 }

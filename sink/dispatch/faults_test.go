@@ -341,7 +341,7 @@ func TestStoreForgetsOutcomes(t *testing.T) {
 			t.Errorf("the store has %v, want 2 delivered and 1 canceled", n)
 		}
 		back := all[0]
-		back.Attempts = []message.Attempt{{N: 1, Outcome: "sent"}}
+		back.Attempts = []message.Attempt{{Number: 1, Outcome: "sent"}}
 		v.insert(true, back)
 		v.await(0)
 		if _, repeated := r.tally(); repeated != 1 {

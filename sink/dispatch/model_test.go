@@ -213,7 +213,7 @@ func (m *model) cancel(id message.ID) {
 
 func (m *model) cancelSome() {
 	for id, l := range m.all {
-		if !l.last.Ended() && m.rng.IntN(2) == 0 {
+		if !l.last.IsFinal() && m.rng.IntN(2) == 0 {
 			m.cancel(id)
 		}
 	}
@@ -269,7 +269,7 @@ func (m *model) look(l *letter) {
 	if err != nil {
 		m.Fatal(err)
 	}
-	if l.last.Ended() && r.Status != l.last.Status && r.Status != l.reported {
+	if l.last.IsFinal() && r.Status != l.last.Status && r.Status != l.reported {
 		m.Errorf("%s (%q) moved back from %v to %v", l.ID, l.ClientRef, l.last.Status, r.Status)
 	}
 	l.last = r.State

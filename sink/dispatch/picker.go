@@ -40,9 +40,9 @@ func (p *places) free() int { return p.size - p.busy }
 // otherwise an account's important messages to dead destinations would keep its messages to new
 // ones waiting, however healthy these are.
 const (
-	slowLine    = message.Lanes
-	untriedLine = message.Lanes + 1
-	lines       = message.Lanes + 2
+	slowLine    = message.NumPriorities
+	untriedLine = message.NumPriorities + 1
+	lines       = message.NumPriorities + 2
 )
 
 // lineOf returns in which of its account's lines a flow belongs.

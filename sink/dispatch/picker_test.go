@@ -139,7 +139,7 @@ func randomSenders(r *rand.Rand) (healthy, all []*sender) {
 	for a := range 2 + r.IntN(40) {
 		account, weight := fmt.Sprint(a), []int{1, 1, 1, 4}[r.IntN(4)]
 		add := func(s sender, n int, burst bool) *sender {
-			s.account, s.weight, s.to, s.lane = account, weight, fmt.Sprint(a, len(all)), message.Priority(r.IntN(message.Lanes))
+			s.account, s.weight, s.to, s.lane = account, weight, fmt.Sprint(a, len(all)), message.Priority(r.IntN(message.NumPriorities))
 			at := time.Duration(r.IntN(int(20 * time.Second)))
 			for range n {
 				s.arrivals = append(s.arrivals, at)
@@ -231,7 +231,7 @@ func TestSharesAtSaturation(t *testing.T) {
 // lanes go on.
 func TestNobodyStarves(t *testing.T) {
 	var all []*sender
-	for lane := range message.Priority(message.Lanes) {
+	for lane := range message.Priority(message.NumPriorities) {
 		all = append(all, &sender{account: lane.String(), to: lane.String(), takes: 10 * time.Millisecond, lane: lane, arrivals: make([]time.Duration, 8), endless: true})
 	}
 	s := newSimulation(8, 8, all)

@@ -52,7 +52,7 @@ func (w *world) accept(m message.Message, n int) (ids []message.ID) {
 		m.Account = "a"
 	}
 	for range n {
-		ids = append(ids, w.put(m.Priority, m.Append(nil)))
+		ids = append(ids, w.put(m.Priority, m.AppendEncoded(nil)))
 	}
 	return ids
 }
@@ -63,14 +63,14 @@ func (w *world) put(lane message.Priority, payload []byte) message.ID {
 	w.seq++
 	now := time.Now().UnixMilli()
 	e := message.Entry{ID: message.NewID(uint64(now)+w.seq/4096, uint16(w.seq%4096), 1, lane, w.seq), Seq: w.seq, Payload: payload,
-		Accepted: message.Reading{Wall: now, Node: message.Instant(now)}}
+		Accepted: message.ClockReading{Wall: now, Node: message.Instant(now)}}
 	w.waiting, w.newest = append(w.waiting, e), e.ID
 	close(w.wake)
 	w.wake = make(chan struct{})
 	return e.ID
 }
 
-var toStore = message.Message{Channel: message.ChannelStore, Priority: message.Normal, Body: "hello"}
+var toStore = message.Message{Channel: message.ChannelArchive, Priority: message.Normal, Body: "hello"}
 
 func toHook(path string) message.Message {
 	return message.Message{Channel: message.ChannelWebhook, Priority: message.Normal, To: path, Body: "hello"}
@@ -224,9 +224,9 @@ func (p *process) Waiting() int {
 }
 
 // Now implements drain.Log.
-func (p *process) Now() message.Reading {
+func (p *process) Now() message.ClockReading {
 	now := time.Now().UnixMilli()
-	return message.Reading{Wall: now, Node: message.Instant(now)}
+	return message.ClockReading{Wall: now, Node: message.Instant(now)}
 }
 
 // storeOf is the store as a process sees it.

@@ -200,7 +200,7 @@ func (c *Channel) sendOver(
 	reply, ok := errors.AsType[*textproto.Error](err)
 	hidden := slices.Clone(to)
 	for _, address := range to {
-		hidden = append(hidden, strings.Trim(message.PathOf(address), "<>")) // as the relay quotes it
+		hidden = append(hidden, strings.Trim(message.SMTPPath(address), "<>")) // as the relay quotes it
 	}
 	outcome, keep := sendFault(ctx, at, err, hidden...)
 	// Relays accept only so many mails over a connection, or close it while it is idle.
@@ -243,7 +243,7 @@ func Destination(sender, to string) string {
 // render makes the mail for a message. It does not name the last bcc of its recipients.
 func render(r *message.Record, from *mail.Address, to []string, bcc int) (*gomail.Msg, error) {
 	m := gomail.NewMsg(gomail.WithNoDefaultUserAgent()) // in UTF-8, quoted-printable
-	sender := errors.Join(m.EnvelopeFrom(message.PathOf(from.Address)), m.From(from.String()))
+	sender := errors.Join(m.EnvelopeFrom(message.SMTPPath(from.Address)), m.From(from.String()))
 	if sender != nil {
 		return nil, fmt.Errorf("render mail: %w", sender)
 	}
@@ -251,7 +251,7 @@ func render(r *message.Record, from *mail.Address, to []string, bcc int) (*gomai
 	written := append([]string{r.To}, parts.CC...) // to has them with their domains in ASCII
 	named := make([]*mail.Address, len(to)-bcc)
 	for i := range named {
-		named[i] = &mail.Address{Name: parts.Names[written[i]], Address: to[i]}
+		named[i] = &mail.Address{Name: parts.DisplayNames[written[i]], Address: to[i]}
 	}
 	m.ToMailAddress(named[0])
 	m.CcMailAddress(named[1:]...)
@@ -279,7 +279,7 @@ func render(r *message.Record, from *mail.Address, to []string, bcc int) (*gomai
 // addParts adds what only some mails have. Headers of the message replace ours.
 func addParts(m *gomail.Msg, p *message.Parts) {
 	if address, _, _ := message.ParseEmail(p.ReplyTo); address != "" {
-		m.ReplyToMailAddress(&mail.Address{Name: p.Names[p.ReplyTo], Address: address})
+		m.ReplyToMailAddress(&mail.Address{Name: p.DisplayNames[p.ReplyTo], Address: address})
 	}
 	for name, value := range p.Headers {
 		m.SetGenHeader(gomail.Header(textproto.CanonicalMIMEHeaderKey(name)), value)

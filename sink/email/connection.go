@@ -125,12 +125,12 @@ func (c *connection) transfer(
 	m *gomail.Msg, from string, to []string, each *steps,
 ) (response, at string, err error) {
 	c.raw.await(each.command)
-	if err = c.smtp.Mail(message.PathOf(from)); err != nil {
+	if err = c.smtp.Mail(message.SMTPPath(from)); err != nil {
 		return "", atSender, err
 	}
 	for _, address := range to {
 		c.raw.await(each.command)
-		if err = c.smtp.Rcpt(message.PathOf(address)); err != nil {
+		if err = c.smtp.Rcpt(message.SMTPPath(address)); err != nil {
 			return "", atRecipient, err
 		}
 	}

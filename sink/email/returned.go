@@ -19,7 +19,7 @@ type Returned struct {
 	ID      message.ID       // zero means that the mail's Message-ID is none of ours
 	Names   []string         // if the ID is zero: what the mail's provider may call it, see namesOf
 	Address string           // the recipient, as in suppression lists; empty if the report doesn't name one
-	Failure *message.Failure // message.Bounced or message.Complained; nil means that the mail has arrived
+	Failure *message.Failure // message.ReasonBounce or message.ReasonComplaint; nil means that the mail has arrived
 }
 
 var (
@@ -36,11 +36,11 @@ func bounced(status, diagnostic string) *message.Failure {
 		code = cmp.Or(statusCode.FindString(diagnostic), code)
 	}
 	why := answerTo("", code[:min(1, len(code))]+"xx", code, "").Text
-	return &message.Failure{Code: message.Bounced, Category: "recipient", ChannelCode: code,
+	return &message.Failure{Code: message.ReasonBounce, Category: "recipient", ChannelCode: code,
 		Retryable: !nobody.MatchString(code), Message: "The e-mail came back. " + why}
 }
 
-var complained = &message.Failure{Code: message.Complained, Category: "recipient",
+var complained = &message.Failure{Code: message.ReasonComplaint, Category: "recipient",
 	Message: "The recipient has called the e-mail spam."}
 
 // Anybody can send a mail to the address of a sender. So what is read of it is limited, by far more
@@ -100,7 +100,7 @@ func ParseReturned(mail io.Reader) (list []Returned) {
 	return list
 }
 
-func listedAs(address string) string { return message.ListedAs(strings.Trim(address, " <>")) }
+func listedAs(address string) string { return message.NormalizeAddress(strings.Trim(address, " <>")) }
 
 // namesOf returns what a provider may call a mail that has this Message-ID. Some, such as Amazon
 // SES, replace ours by their own name for the mail and a domain. Their answer to the mail has the

@@ -36,14 +36,14 @@ func (s *Store) numbered(
 }
 
 func (s *Store) FirstSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
-	first := message.Issued{}
+	first := message.SeqPosition{}
 	err := s.view(ctx, "first_seq_since", func(v *snapshot) error {
-		for seq, i := range s.numbered(ctx, v, node, message.FirstID(t)) {
+		for seq, i := range s.numbered(ctx, v, node, message.MinIDAt(t)) {
 			if first.Seq != 0 && spanOf(i.id) > spanOf(first.ID) {
 				break
 			}
 			if first.Seq == 0 || seq < first.Seq {
-				first = message.Issued{Seq: seq, ID: i.id}
+				first = message.SeqPosition{Seq: seq, ID: i.id}
 			}
 		}
 		return nil
@@ -75,10 +75,10 @@ func (s *Store) between(
 	visit func(*snapshot, uint64, item),
 ) error {
 	begin := *s.passed.Load()
-	first := message.Issued{}          // of the range
+	first := message.SeqPosition{}     // of the range
 	lastSpan := uint64(math.MaxUint64) // in which a message of the range can be
 	if begin.ID.Node() != node || begin.Seq > from {
-		begin = message.Issued{}
+		begin = message.SeqPosition{}
 	}
 	err := s.view(ctx, op, func(v *snapshot) error {
 		for seq, i := range s.numbered(ctx, v, node, begin.ID) {
@@ -89,7 +89,7 @@ func (s *Store) between(
 				lastSpan = spanOf(i.id)
 			case seq >= from:
 				if first.Seq == 0 || seq < first.Seq {
-					first = message.Issued{Seq: seq, ID: i.id}
+					first = message.SeqPosition{Seq: seq, ID: i.id}
 				}
 				visit(v, seq, i)
 			}
@@ -108,7 +108,7 @@ func (s *Store) Count(
 ) (tally sink.Tally, err error) {
 	err = s.between(ctx, "count", node, from, to, func(v *snapshot, _ uint64, i item) {
 		tally.Stored++
-		if r, err := decodeItem(v.txn, i); err == nil && r.Ended() {
+		if r, err := decodeItem(v.txn, i); err == nil && r.IsFinal() {
 			tally.Final++
 		}
 	})

@@ -24,7 +24,7 @@ func TestBackupAndRestore(t *testing.T) {
 		var batch []message.Record
 		for i := range uint64(500) {
 			batch = append(batch, message.Record{ID: message.NewID(1_700_000_000_000+i, 0, 1, message.Normal, i), Seq: i + 1,
-				Message: message.Message{Account: "acme", Channel: message.ChannelStore, Priority: message.Normal, Body: "body"},
+				Message: message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.Normal, Body: "body"},
 				State:   message.State{Status: message.Accepted}})
 		}
 		if _, err := s.Insert(ctx, batch); err != nil {

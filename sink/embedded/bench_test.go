@@ -30,7 +30,7 @@ func batches(n, size, body int) [][]message.Record {
 	for i := range out {
 		for range size {
 			seq++
-			m := message.Message{Account: fmt.Sprint("account-", rng.IntN(100)), Channel: message.ChannelStore, Priority: message.Normal, Body: words(rng, body)}
+			m := message.Message{Account: fmt.Sprint("account-", rng.IntN(100)), Channel: message.ChannelArchive, Priority: message.Normal, Body: words(rng, body)}
 			out[i] = append(out[i], message.Record{ID: message.NewID(ms+seq/4000, uint16(seq%4000), 1, m.Priority, rng.Uint64()), Seq: seq,
 				Message: m, State: message.State{Status: message.Accepted}})
 		}
@@ -55,7 +55,7 @@ func BenchmarkInsert(b *testing.B) {
 					batch := slices.Clone(all[i%len(all)])
 					for j := range batch { // a later time each time round
 						id := batch[j].ID
-						batch[j].ID = message.NewID(id.Millis()+uint64(i/len(all))*100_000, id.Counter(), 1, message.Normal, uint64(j))
+						batch[j].ID = message.NewID(id.UnixMilli()+uint64(i/len(all))*100_000, id.Counter(), 1, message.Normal, uint64(j))
 						batch[j].Seq += uint64(i/len(all)) * 50_000
 					}
 					b.StartTimer()
@@ -80,7 +80,7 @@ func BenchmarkInsert(b *testing.B) {
 		run("bare", func(s *Store, batch []message.Record) error {
 			wb := s.db.Load().NewWriteBatch()
 			for j := range batch {
-				if err := wb.Set(batch[j].ID[:], batch[j].Message.Append(nil)); err != nil {
+				if err := wb.Set(batch[j].ID[:], batch[j].Message.AppendEncoded(nil)); err != nil {
 					return err
 				}
 			}

@@ -70,20 +70,20 @@ func indexKeys(r *record) (keys []indexKey) {
 	if r.ProviderID != "" {
 		add(append(namedPrefix(prefixProvider, r.Channel, r.ProviderID), r.ID[:]...), nil)
 	}
-	if r.Awaited() {
+	if r.AwaitsReport() {
 		add(timedKey(prefixSent, message.Instant(r.SentAt.UnixMilli()), r.ID), nil)
 	}
 	if !r.waits() {
-		if !r.TextUntil.IsZero() {
-			add(timedKey(prefixText, message.Instant(r.TextUntil.UnixMilli()), r.ID), nil)
+		if !r.ContentExpiresAt.IsZero() {
+			add(timedKey(prefixText, message.Instant(r.ContentExpiresAt.UnixMilli()), r.ID), nil)
 		}
 		return keys
 	}
-	if r.Channel.Suppresses() {
+	if r.Channel.UsesSuppressionList() {
 		add(append(waitingPrefix(r.Account, r.To), r.ID[:]...), nil)
 	}
 	flow := flowPrefix(sink.Flow{
-		Lane: r.Priority, Account: r.Account, Destination: r.Destination, Tried: r.Tried(),
+		Lane: r.Priority, Account: r.Account, Destination: r.Destination, Tried: r.HasAttempts(),
 	})
 	if r.due == 0 {
 		add(append(flow, r.ID[:]...), nil)
@@ -101,10 +101,10 @@ func (w *writer) prepare(in message.Record) text {
 	r := &record{Record: in, expires: message.Never}
 	if r.waits() {
 		now := w.tree.cfg.Now().Node
-		if d := r.Delay(); d > 0 {
+		if d := r.RemainingDelay(); d > 0 {
 			r.due = now.Add(d)
 		}
-		if left, ok := r.Left(); ok {
+		if left, ok := r.RemainingTTL(); ok {
 			r.expires = now.Add(left)
 		}
 	}
@@ -159,11 +159,11 @@ func (w *writer) revive(r *record, state message.State) message.Instant {
 	again.State = state
 	again = w.tree.cfg.Hooks.Again(again)
 	r.Destination = again.Destination
-	if left, ends := again.Left(); ends {
+	if left, ends := again.RemainingTTL(); ends {
 		r.expires = now.Add(left)
 	}
 	w.next.Deliver(&again, ours)
-	return now.Add(again.Delay())
+	return now.Add(again.RemainingDelay())
 }
 
 // follow adds what follows from a change of r: derived messages, and what its end does to the
@@ -180,9 +180,9 @@ func (w *writer) follow(ctx context.Context, r *record, was *message.State) erro
 
 // askList ends a message if an address that it is for is on the account's list.
 func (w *writer) askList(r *message.Record) error {
-	for _, address := range r.Listed() {
+	for _, address := range r.NormalizedRecipients() {
 		data, err := get(w.txn, append(accountPrefix(prefixListed, r.Account), address...))
-		if err = w.tree.legible(err); err == nil && r.Status.Open() {
+		if err = w.tree.legible(err); err == nil && r.Status.IsPending() {
 			r.Suppress(message.Suppression{Address: address, Reason: string(data[8:])})
 		} else if err != nil && !errors.Is(err, sink.ErrNotFound) {
 			return err
@@ -199,7 +199,7 @@ func (w *writer) list(l message.Suppression, most int) error {
 	_, err := get(w.txn, key)
 	listed := err == nil
 	removes := l.Reason == ""
-	if removes && !listed || l.Reason == message.Unsubscribed && listed {
+	if removes && !listed || l.Reason == message.ReasonUnsubscribe && listed {
 		return nil
 	}
 	n := 0
@@ -213,9 +213,9 @@ func (w *writer) list(l message.Suppression, most int) error {
 		w.delete(key)
 		n--
 	case !listed && n >= most:
-		return message.ErrListFull
+		return message.ErrSuppressionListFull
 	default:
-		w.set(key, append(binary.BigEndian.AppendUint64(nil, uint64(l.At.Unix())), l.Reason...))
+		w.set(key, append(binary.BigEndian.AppendUint64(nil, uint64(l.CreatedAt.Unix())), l.Reason...))
 		if !listed {
 			n++
 		}
@@ -286,7 +286,7 @@ func (s *Store) insert(
 		outcome = sink.Duplicate
 		first, err := w.read(holder)
 		same := err != nil || first.Fingerprint == r.Fingerprint // a damaged message counts as that
-		r.BecomeDuplicate(holder, same)
+		r.MarkDuplicate(holder, same)
 	}
 	if err := w.askList(&r); err != nil {
 		return sink.Result{}, err
@@ -298,7 +298,7 @@ func (s *Store) insert(
 		s.log.Error("message set aside: it is too large for the store", "id", r.ID)
 		t = w.prepare(r)
 	}
-	if err := w.room(ctx, len(t.data)+len(r.Endpoints)*deliveryBytes); err != nil {
+	if err := w.room(ctx, len(t.data)+len(r.EndpointIDs)*deliveryBytes); err != nil {
 		return sink.Result{}, err
 	}
 	w.add(t)
@@ -321,7 +321,7 @@ func (s *Store) insert(
 // lane in order of ids. So a message is new if its id is the highest of its lane, and need not be
 // looked for. If only its state is damaged, the record has its id.
 func (s *Store) known(w *writer, id message.ID) (record, error) {
-	if highest := &s.highest[id.Lane()]; id.Compare(*highest) > 0 {
+	if highest := &s.highest[id.Priority()]; id.Compare(*highest) > 0 {
 		*highest = id
 		return record{}, sink.ErrNotFound
 	}
@@ -364,6 +364,6 @@ func setAside(r *message.Record) {
 	r.Error = &message.Failure{
 		Code: "store_refused", Category: "store", Message: fmt.Sprintf(text, MaxRecordBytes),
 	}
-	r.Message = r.Outline()
+	r.Message = r.WithoutContent()
 	r.Attempts = nil
 }

@@ -30,7 +30,7 @@ func TestTextOfAnEvent(t *testing.T) {
 		}
 		body := make([]byte, 10<<10)
 		rand.Read(body)
-		event := w.accept(message.Message{Type: "a.b", Endpoints: endpoints, Body: string(body), TextUntil: time.Now().Add(-time.Hour)})
+		event := w.accept(message.Message{Type: "a.b", EndpointIDs: endpoints, Body: string(body), ContentExpiresAt: time.Now().Add(-time.Hour)})
 		event.Channel = message.ChannelWebhook
 		event = w.insert(event)[0]
 		size := int64(0)

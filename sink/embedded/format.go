@@ -45,13 +45,13 @@ const (
 )
 
 var (
-	headKey    = []byte(badgerfile.HeadKey)
+	headKey    = []byte(badgerfile.CheckpointKey)
 	heldKey    = []byte("xheld")
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
 	errShort   = errors.New("too short")
 )
 
-func isDamaged(err error) bool { return errors.Is(err, badgerfile.ErrDamaged) }
+func isDamaged(err error) bool { return errors.Is(err, badgerfile.ErrCorrupt) }
 
 // damagedAt returns the error that the value of a key is damaged.
 func damagedAt(key []byte, err error) error {
@@ -67,7 +67,7 @@ func damagedAt(key []byte, err error) error {
 	case prefixUsage:
 		what = fmt.Sprintf("count %q", key)
 	}
-	return fmt.Errorf("%w %s: %w", badgerfile.ErrDamaged, what, err)
+	return fmt.Errorf("%w %s: %w", badgerfile.ErrCorrupt, what, err)
 }
 
 // seal returns the value for a key with data: a checksum and the data. The checksum is also over
@@ -169,16 +169,16 @@ type record struct {
 }
 
 // waits reports whether the message still has to be sent, and so has a delivery.
-func (r *record) waits() bool { return r.Destination != "" && r.Status.Open() }
+func (r *record) waits() bool { return r.Destination != "" && r.Status.IsPending() }
 
 // appendRecord appends a message as it stands in a block, without its id.
 func appendRecord(dst []byte, r *record) []byte {
 	dst = binary.AppendVarint(dst, int64(r.Seq))
-	dst = binary.AppendVarint(dst, int64(r.ID.Millis())-r.AcceptedAt().UnixMilli())
+	dst = binary.AppendVarint(dst, int64(r.ID.UnixMilli())-r.AcceptedAt().UnixMilli())
 	dst = appendBytes(dst, appendStanding(make([]byte, 0, 96), r))
-	m := r.Kept()
-	m.Endpoints = nil // they have their deliveries
-	return m.Append(dst)
+	m := r.WithoutEventContent()
+	m.EndpointIDs = nil // they have their deliveries
+	return m.AppendEncoded(dst)
 }
 
 func appendBytes[T string | []byte](dst []byte, b T) []byte {
@@ -188,7 +188,7 @@ func appendBytes[T string | []byte](dst []byte, b T) []byte {
 // appendStanding appends the part of a message that changes: its state, and its delivery if it has
 // one.
 func appendStanding(dst []byte, r *record) []byte {
-	dst = appendBytes(dst, r.State.Append(make([]byte, 0, 64)))
+	dst = appendBytes(dst, r.State.AppendEncoded(make([]byte, 0, 64)))
 	if !r.waits() {
 		return dst
 	}
@@ -203,14 +203,14 @@ func decodeRecord(id message.ID, data []byte) (r record, err error) {
 	r.ID, r.Seq = id, uint64(rest.varint())
 	if ahead := rest.varint(); ahead != 0 {
 		// The wall clock had been set back, while ids must go on increasing.
-		r.Accepted.Wall = int64(id.Millis()) - ahead
+		r.Accepted.Wall = int64(id.UnixMilli()) - ahead
 	}
 	err = decodeStanding(&r, rest.bytes())
 	if err == nil {
 		r.Message, err = message.Decode(rest.rest)
 	}
 	if err != nil {
-		return record{}, fmt.Errorf("%w message %s: %w", badgerfile.ErrDamaged, id, err)
+		return record{}, fmt.Errorf("%w message %s: %w", badgerfile.ErrCorrupt, id, err)
 	}
 	return r, nil
 }
@@ -291,7 +291,7 @@ func extentOf(key []byte) extent { return extent(key[len(key)-extentLen:]) }
 func (e extent) last() message.ID  { return message.ID(e[:idLen]) }
 func (e extent) first() message.ID { return message.ID(e[idLen:]) }
 
-func spanOf(id message.ID) uint64 { return id.Millis() >> spanBits }
+func spanOf(id message.ID) uint64 { return id.UnixMilli() >> spanBits }
 
 func appendItem(dst []byte, id message.ID, data []byte) []byte {
 	dst = binary.BigEndian.AppendUint32(append(dst, id[:]...), uint32(len(data)))
@@ -338,7 +338,7 @@ func summaryOf(r *message.Record) []byte {
 		binary.BigEndian.PutUint32(s[4*i:], crc32.Checksum([]byte(text), castagnoli))
 	}
 	s[12] = byte(r.Channel)
-	if r.Derived() {
+	if r.IsDerived() {
 		s[12] |= summaryDerived
 	}
 	return s

@@ -83,7 +83,7 @@ func TestDamageIsSeen(t *testing.T) {
 
 // FuzzBlock: whatever is on disk, decoding ends in records or an error.
 func FuzzBlock(f *testing.F) {
-	r := record{Record: message.Record{ID: message.NewID(1, 1, 1, message.Normal, 1), Seq: 1, Message: message.Message{Account: "a", Channel: message.ChannelStore},
+	r := record{Record: message.Record{ID: message.NewID(1, 1, 1, message.Normal, 1), Seq: 1, Message: message.Message{Account: "a", Channel: message.ChannelArchive},
 		State: message.State{Status: message.Stored}}}
 	key, data := blockOf(&r)
 	f.Add(data)

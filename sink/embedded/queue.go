@@ -115,11 +115,11 @@ func (s *Store) Read(ctx context.Context, from []sink.Cursor) (found []*sink.Del
 func whole(read func(message.ID) (record, error)) func(message.ID) (record, error) {
 	return func(id message.ID) (record, error) {
 		r, err := read(id)
-		if err != nil || r.Event.IsZero() {
+		if err != nil || r.EventID.IsZero() {
 			return r, err
 		}
-		event, err := read(r.Event)
-		r.Carry(&event.Message)
+		event, err := read(r.EventID)
+		r.CopyEventContent(&event.Message)
 		return r, err
 	}
 }
@@ -179,7 +179,7 @@ func (s *Store) Waiting(
 ) error {
 	var ids []message.ID
 	err := s.view(ctx, "list_pending", func(v *snapshot) error {
-		for lane := range message.Priority(message.Lanes) {
+		for lane := range message.Priority(message.NumPriorities) {
 			ids = append(ids, idsUnder(ctx, v.txn, accountFlows(lane, account, 0))...)
 		}
 		for key, flow := range s.values(ctx, v.txn, []byte{prefixLater}, nil) {
@@ -226,14 +226,14 @@ func (s *Store) Record(ctx context.Context, changes []sink.Change) error {
 			if c.Again > 0 {
 				due = s.cfg.Now().Node.Add(c.Again)
 			}
-			if state.Status.Open() && !merged.Status.Open() {
+			if state.Status.IsPending() && !merged.Status.IsPending() {
 				due = w.revive(&r, state)
 			}
 			if r.waits() {
 				r.moves = c.Record.Destination
 			}
 			moved := r.moves != "" && r.moves != r.Destination
-			if moved || due != r.due || !state.Same(&r.State) {
+			if moved || due != r.due || !state.Equal(&r.State) {
 				err = w.setState(ctx, &r, state, due)
 			}
 			if err != nil {

@@ -32,7 +32,7 @@ func (t *tree) view(ctx context.Context, name string, read func(*snapshot) error
 		defer v.close()
 		return cmp.Or(read(v), context.Cause(ctx))
 	})
-	if errors.Is(err, message.ErrStalled) {
+	if errors.Is(err, message.ErrDiskStalled) {
 		err = cmp.Or(context.Cause(ctx), error(&sink.Down{Err: err}))
 	}
 	return err
@@ -251,7 +251,7 @@ func timed(ctx context.Context, txn *badger.Txn, from []byte, now message.Instan
 }
 
 // Get implements sink.Store. For a message that is there and can't be read, the error is
-// badgerfile.ErrDamaged.
+// badgerfile.ErrCorrupt.
 func (t *tree) Get(
 	ctx context.Context, account string, id message.ID,
 ) (m message.Record, err error) {
@@ -329,7 +329,7 @@ func (t *tree) List(ctx context.Context, q message.Query) (page message.Page, er
 	default: // the messages themselves have no summary
 		may = func([]byte) bool { return true }
 	}
-	first, below := q.Span()
+	first, below := q.IDRange()
 	err = t.view(ctx, "list", func(v *snapshot) error {
 		began, passed := time.Now(), 0
 		for i := range t.newest(ctx, v, prefix, first, below) {
@@ -345,7 +345,7 @@ func (t *tree) List(ctx context.Context, q message.Query) (page message.Page, er
 					case len(page.Records) == q.Limit:
 						page.Next = page.Records[q.Limit-1].ID
 					case q.Outline:
-						r.Message = r.Message.Outline()
+						r.Message = r.Message.WithoutContent()
 						fallthrough
 					default:
 						page.Records = append(page.Records, r.Record)

@@ -23,13 +23,13 @@ func (s *Store) Report(ctx context.Context, reports []message.Report) error {
 				continue
 			}
 			r, err := s.about(ctx, w, &reports[i])
-			merged := r.Heard(reports[i].State(), time.Now())
+			merged := r.MergeReport(reports[i].State(), time.Now())
 			switch {
-			case errors.Is(err, sink.ErrNotFound), err == nil && reports[i].TooEarly(r.State):
+			case errors.Is(err, sink.ErrNotFound), err == nil && reports[i].IsPremature(r.State):
 				err = s.keep(ctx, w, &reports[i])
-			case err == nil && !merged.Same(&r.State):
+			case err == nil && !merged.Equal(&r.State):
 				due := r.due
-				if merged.Status.Open() && !r.Status.Open() {
+				if merged.Status.IsPending() && !r.Status.IsPending() {
 					due = w.revive(&r, merged)
 				}
 				err = w.setState(ctx, &r, merged, due)
@@ -91,7 +91,7 @@ func (s *Store) keep(ctx context.Context, w *writer, r *message.Report) error {
 	key = binary.BigEndian.AppendUint64(key, uint64(r.At.UnixMilli()))
 	key = append(key, byte(r.Status))
 	state := r.State()
-	w.setFor(sink.EarlyReports, key, state.Append(nil))
+	w.setFor(sink.EarlyReports, key, state.AppendEncoded(nil))
 	return nil
 }
 
@@ -99,7 +99,7 @@ func (s *Store) keep(ctx context.Context, w *writer, r *message.Report) error {
 // returns their keys, which must be deleted together with that change.
 func (s *Store) hear(ctx context.Context, w *writer, r *message.Record, state message.State) (
 	_ message.State, heard [][]byte) {
-	if state.ProviderID == "" || !r.Channel.Reported() {
+	if state.ProviderID == "" || !r.Channel.HasDeliveryReports() {
 		return state, nil
 	}
 	next := *r
@@ -107,7 +107,7 @@ func (s *Store) hear(ctx context.Context, w *writer, r *message.Record, state me
 	prefix := namedPrefix(prefixEarly, r.Channel, state.ProviderID)
 	for key, data := range s.values(ctx, w.before.txn, prefix, nil) {
 		early, _ := message.DecodeState(data) // its checksum was right
-		next.State = next.Heard(early, time.Now())
+		next.State = next.MergeReport(early, time.Now())
 		heard = append(heard, bytes.Clone(key))
 	}
 	return next.State, heard
@@ -120,7 +120,7 @@ func (s *Store) Unreported(
 		latest := message.Instant(t.UnixMilli()) - 1
 		ids, _ := timed(ctx, w.before.txn, []byte{prefixSent}, latest, limit)
 		return s.each(ctx, ids, w.read, func(r *record) error {
-			err := w.setState(ctx, r, r.GivenUp(), 0)
+			err := w.setState(ctx, r, r.WithReportTimeout(), 0)
 			given = append(given, r.Record)
 			return err
 		})
@@ -151,10 +151,10 @@ func (s *Store) Suppressions(
 				break
 			}
 			list = append(list, message.Suppression{
-				Account: account,
-				Address: string(key[len(prefix):]),
-				Reason:  string(data[8:]),
-				At:      time.Unix(int64(binary.BigEndian.Uint64(data)), 0).UTC(),
+				Account:   account,
+				Address:   string(key[len(prefix):]),
+				Reason:    string(data[8:]),
+				CreatedAt: time.Unix(int64(binary.BigEndian.Uint64(data)), 0).UTC(),
 			})
 		}
 		return nil

@@ -25,7 +25,7 @@ func (s *Store) retain(ctx context.Context) error {
 	if retention == 0 {
 		return nil
 	}
-	below := spanOf(message.FirstID(s.now().Add(-retention)))
+	below := spanOf(message.MinIDAt(s.now().Add(-retention)))
 	var from message.ID // each turn begins behind the one before, and does not pass its tombstones
 	for more := true; more; {
 		more = false
@@ -89,7 +89,7 @@ func (s *Store) awaited(ctx context.Context, v *snapshot, event *record) bool {
 		return false
 	}
 	q := message.Query{Event: event.ID}
-	first, below := q.Span()
+	first, below := q.IDRange()
 	for i := range s.newest(ctx, v, []byte{prefixMessage}, first, below) {
 		r, err := decodeItem(v.txn, i)
 		if err == nil && r.waits() {
@@ -117,7 +117,7 @@ func (s *Store) keysOf(w *writer, at extent, r *record) ([][]byte, error) {
 }
 
 func (s *Store) Erase(ctx context.Context, ids []message.ID) error {
-	return s.rewrite(ctx, "erase", ids, func(r *record) { r.Record = r.Erased() })
+	return s.rewrite(ctx, "erase", ids, func(r *record) { r.Record = r.Tombstone() })
 }
 
 // dropTexts erases the texts of messages, if their plan keeps texts for less time than the rest.
@@ -137,7 +137,7 @@ func (s *Store) dropTexts(ctx context.Context) error {
 	}
 	return s.rewrite(ctx, "expire_texts", ids, func(r *record) {
 		if !r.waits() { // a report may have revived it meanwhile
-			r.Message, r.State, r.TextUntil = r.Outline(), r.WithoutAnswers(), time.Time{}
+			r.Message, r.State, r.ContentExpiresAt = r.WithoutContent(), r.WithoutResponses(), time.Time{}
 		}
 	})
 }

@@ -107,7 +107,7 @@ func (w *world) usage(now time.Time) (all []message.UsageCount) {
 
 // clear empties the tree for the next run, whose numbers begin anew.
 func (w *world) clear() {
-	w.passed.Store(&message.Issued{})
+	w.passed.Store(&message.SeqPosition{})
 	w.edit(func(txn *badger.Txn) error {
 		for item := range scan(context.Background(), txn, nil, nil) {
 			if item.Key()[0] != headKey[0] {
@@ -367,13 +367,13 @@ func TestTextsGoFirst(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, nil)
-		damaged := w.insert(w.accept(message.Message{Body: "hello", TextUntil: time.Now().Add(-2 * time.Hour)}))
+		damaged := w.insert(w.accept(message.Message{Body: "hello", ContentExpiresAt: time.Now().Add(-2 * time.Hour)}))
 		w.spoil([]byte{prefixMessage}, damaged[0].ID)
 		var all []message.Record
 		for i := range 600 { // several blocks
-			m := message.Message{To: "ann", Body: "hello", ClientRef: "r", IdempotencyKey: fmt.Sprint(i), TextUntil: time.Now().Add(time.Duration(i%3-1) * time.Hour).UTC().Truncate(time.Millisecond)}
+			m := message.Message{To: "ann", Body: "hello", ClientRef: "r", IdempotencyKey: fmt.Sprint(i), ContentExpiresAt: time.Now().Add(time.Duration(i%3-1) * time.Hour).UTC().Truncate(time.Millisecond)}
 			r := w.accept(m)
-			r.Attempts = []message.Attempt{{N: 1, Outcome: "temporary_failure", Answer: "hello"}}
+			r.Attempts = []message.Attempt{{Number: 1, Outcome: "temporary_failure", Response: "hello"}}
 			all = append(all, r)
 		}
 		w.insert(all...)
@@ -384,7 +384,7 @@ func TestTextsGoFirst(t *testing.T) {
 		}
 		for i := range all {
 			if i%3 < 2 {
-				all[i].Body, all[i].TextUntil, all[i].Attempts[0].Answer = "", time.Time{}, ""
+				all[i].Body, all[i].ContentExpiresAt, all[i].Attempts[0].Response = "", time.Time{}, ""
 			}
 		}
 		page, err := w.List(t.Context(), message.Query{ClientRef: "r", To: "ann", Limit: 1000})

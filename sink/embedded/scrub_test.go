@@ -112,7 +112,7 @@ func TestAFlippedBit(t *testing.T) {
 				t.Errorf("%s was changed (%v)", hurt, err)
 			}
 			if pattern == "*.mem" { // a table may end its process
-				if err := badgerfile.RemoveStillborn(cfg.Dir); err != nil {
+				if err := badgerfile.RemoveEmptyLogFiles(cfg.Dir); err != nil {
 					t.Fatal(err)
 				}
 				db, err := badger.Open(treeOptions(cfg.Dir, cfg.MemTable).WithLogger(nil))
@@ -188,7 +188,7 @@ func TestZeroedSector(t *testing.T) {
 		}
 		late.Close()
 
-		for !w.db.Load().Rest() { // else the table may be merged with others at this moment
+		for !w.db.Load().PauseCompactorsIfIdle() { // else the table may be merged with others at this moment
 			time.Sleep(time.Second)
 		}
 		path = zero(w.cfg.Dir)

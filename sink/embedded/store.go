@@ -31,7 +31,7 @@ type Store struct {
 	// firstDue is an Instant before which nothing is due. So Wake need not pass the keys that were
 	// deleted there.
 	firstDue atomic.Int64
-	passed   atomic.Pointer[message.Issued] // how far an audit has got
+	passed   atomic.Pointer[message.SeqPosition] // how far an audit has got
 }
 
 // Open opens the store in its directory. If the disk has too little room, or checking the files
@@ -45,7 +45,7 @@ func Open(cfg Config) (*Store, error) {
 	s := newStore(cfg)
 	s.tune(cfg.Tuning)
 	s.owned.Store(&sink.Ownership{}) // until it is open
-	s.passed.Store(&message.Issued{})
+	s.passed.Store(&message.SeqPosition{})
 	ctx, cancel := context.WithTimeout(context.Background(), cfg.checkIn)
 	defer cancel()
 	if err := s.open(ctx); err != nil && ctx.Err() == nil {
@@ -103,7 +103,7 @@ func (s *Store) Run(ctx context.Context) error {
 		}
 		s.look()
 		if db := s.db.Load(); db != nil {
-			db.Rest()
+			db.PauseCompactorsIfIdle()
 			s.perform(ctx, &retained, time.Minute, "delete old messages", s.deleteOld)
 			s.perform(ctx, &checked, 24*time.Hour, "look for damaged files", s.checkTables)
 		}
@@ -140,7 +140,7 @@ func (s *Store) perform(
 // nothing. It returns the zero head for a store that is new or not there.
 func ReadHead(dir string) (h Head, err error) {
 	newest, value := uint64(0), []byte(nil)
-	err = badgerfile.Read(dir, headKey, false, func(e badgerfile.Entry) {
+	err = badgerfile.ScanFiles(dir, headKey, false, func(e badgerfile.Entry) {
 		if bytes.Equal(e.Key, headKey) && e.Version > newest {
 			newest, value = e.Version, bytes.Clone(e.Value)
 		}
@@ -190,8 +190,8 @@ func headOf(db *badger.DB) (h Head, held bool, err error) {
 // Restore makes a store in dir from a backup, if all of that can be read. dir must not hold a
 // store. Nobody knows what was sent since the backup, so nothing is sent until Release is called.
 func Restore(r io.Reader, dir string) error {
-	return badgerfile.Replace(dir, func(fresh string) error {
-		return badgerfile.Load(treeOptions(fresh, usualMemTable), r, func(db *badger.DB) error {
+	return badgerfile.CreateDirAtomically(dir, func(fresh string) error {
+		return badgerfile.LoadBackup(treeOptions(fresh, usualMemTable), r, func(db *badger.DB) error {
 			if _, _, err := headOf(db); err != nil {
 				return err
 			}
@@ -206,7 +206,7 @@ func Restore(r io.Reader, dir string) error {
 // store. The record that a message was sent may be lost, so nothing is sent until Release is
 // called.
 func Salvage(ctx context.Context, damaged, dir string) error {
-	return badgerfile.Replace(dir, func(fresh string) error {
+	return badgerfile.CreateDirAtomically(dir, func(fresh string) error {
 		kinds := []byte{ // all other keys follow from these
 			prefixMessage, prefixState, prefixClaim, prefixEarly, prefixUsage, prefixListed,
 			headKey[0],

@@ -114,8 +114,8 @@ func TestRepeatsAreKnown(t *testing.T) {
 		w := newWorld(t, nil)
 		var first, late []message.Record
 		for i := range 400 {
-			r := w.accept(message.Message{Priority: message.Priority(i % message.Lanes), Body: "hello"})
-			if i%message.Lanes == int(message.Low) || i%7 == 0 {
+			r := w.accept(message.Message{Priority: message.Priority(i % message.NumPriorities), Body: "hello"})
+			if i%message.NumPriorities == int(message.Low) || i%7 == 0 {
 				late = append(late, r) // behind messages that were accepted later
 			} else {
 				first = append(first, r)

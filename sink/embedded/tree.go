@@ -42,7 +42,7 @@ type Config struct {
 	Reached func(position uint64)
 	// Now reads the node's clocks. Deliveries are due and expire by its timeline, which must go on
 	// where it was when the store is opened again. Default: the wall clock.
-	Now func() message.Reading
+	Now func() message.ClockReading
 
 	Logger     *slog.Logger          // nil means that nothing is logged
 	Registerer prometheus.Registerer // nil means that the metrics are not registered
@@ -62,9 +62,9 @@ func (c Config) withDefaults() Config {
 	}
 	c.checkIn = cmp.Or(c.checkIn, time.Second) // a start must not take longer the more is stored
 	if c.Now == nil {
-		c.Now = func() message.Reading {
+		c.Now = func() message.ClockReading {
 			now := time.Now().UnixMilli()
-			return message.Reading{Wall: now, Node: message.Instant(now)}
+			return message.ClockReading{Wall: now, Node: message.Instant(now)}
 		}
 	}
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
@@ -93,9 +93,9 @@ type tree struct {
 
 	sound atomic.Bool // all tables were checked after a message had been missing: see named
 
-	turn    chan struct{}             // held by the one writer, who alone may use what follows
-	head    Head                      // as the next transaction will write it
-	highest [message.Lanes]message.ID // that was inserted in each lane
+	turn    chan struct{}                     // held by the one writer, who alone may use what follows
+	head    Head                              // as the next transaction will write it
+	highest [message.NumPriorities]message.ID // that was inserted in each lane
 
 	downSince atomic.Pointer[time.Time] // see sink.Health.DownSince; nil while up
 }
@@ -104,13 +104,13 @@ type tree struct {
 // in one. It checks them under Badger's lock, because a file that another process is writing would
 // look damaged.
 func (t *tree) openFiles(ctx context.Context) (db *badgerfile.DB, err error) {
-	unlock, err := badgerfile.Lock(t.cfg.Dir)
+	unlock, err := badgerfile.LockDir(t.cfg.Dir)
 	if err != nil {
 		return nil, err
 	}
 	var first error
-	if err = badgerfile.RemoveStillborn(t.cfg.Dir); err == nil {
-		err = badgerfile.Check(ctx, t.cfg.Dir, func(path string, fault error) {
+	if err = badgerfile.RemoveEmptyLogFiles(t.cfg.Dir); err == nil {
+		err = badgerfile.CheckDir(ctx, t.cfg.Dir, func(path string, fault error) {
 			first = cmp.Or(first, damaged(fmt.Errorf("%s: %w", path, fault)))
 		})
 	}
@@ -118,7 +118,7 @@ func (t *tree) openFiles(ctx context.Context) (db *badgerfile.DB, err error) {
 	if err = cmp.Or(first, err); err != nil {
 		return nil, err
 	}
-	memTable := max(t.cfg.MemTable, badgerfile.WrittenWith(t.cfg.Dir))
+	memTable := max(t.cfg.MemTable, badgerfile.MemTableSizeBeforeCrash(t.cfg.Dir))
 	db, err = badgerfile.Open(treeOptions(t.cfg.Dir, memTable), t.log, t.fail)
 	if err != nil && !errors.Is(err, badgerfile.ErrInUse) && !errors.As(err, new(syscall.Errno)) {
 		err = damaged(err)
@@ -142,7 +142,7 @@ func treeOptions(dir string, memTable int64) badger.Options {
 		WithNumMemtables(2).
 		WithNumCompactors(2).
 		// Every record is smaller than this: see MaxRecordBytes.
-		WithValueThreshold(min(1<<20, badgerfile.MaxTransaction(memTable))).
+		WithValueThreshold(min(1<<20, badgerfile.MaxTransactionSize(memTable))).
 		WithValueLogFileSize(1 << 20).
 		WithCompression(options.None).    // our blocks are packed already
 		WithBlockCacheSize(2 * memTable). // messages of many accounts are read in no order
@@ -252,7 +252,7 @@ func (t *tree) checkTables(ctx context.Context) error {
 		switch {
 		case err == nil:
 		case !slices.ContainsFunc(db.Tables(), there): // it has been merged with others since
-		case errors.Is(err, badgerfile.ErrDamaged):
+		case errors.Is(err, badgerfile.ErrCorrupt):
 			t.fail(fmt.Errorf("%s: %w", path, err))
 			return t.down()
 		default:

@@ -103,7 +103,7 @@ func (w *world) accept(m message.Message) message.Record {
 	if m.Account == "" {
 		m.Account = "account"
 	}
-	m.Channel = message.ChannelStore
+	m.Channel = message.ChannelArchive
 	id := message.NewID(uint64(w.accepted.UnixMilli()), 1, 1, m.Priority, w.seq)
 	return message.Record{ID: id, Seq: w.seq, Message: m, State: message.State{Status: message.Accepted}}
 }

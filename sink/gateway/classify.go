@@ -95,7 +95,7 @@ func (c *Channel) judge(r reply, m *message.Message, secrets []string) (sink.Sen
 		// It counts even without an id: otherwise the message would be sent twice. The rest of the
 		// answer is not kept, as services speak of the operator's account and of prices there.
 		id := sink.Quote(valueAt(r.body, c.settings.ID), secrets...)
-		id = strings.ReplaceAll(id, " ", "_") // see message.ProviderName
+		id = strings.ReplaceAll(id, " ", "_") // see message.BareProviderID
 		return sink.Sent{ProviderID: id, ChannelCode: code}, nil
 	}
 	secrets = slices.Concat(secrets, c.pasted) // an id may well have a word of the path, though

@@ -107,7 +107,7 @@ func copyPlain(ctx context.Context, pool *pgxpool.Pool, batch []message.Record) 
 	names := []string{"id", "seq", "accepted_at", "stored_at", "node", "test", "derived", "account", "channel", "priority", "status", "body"}
 	_, err := pool.CopyFrom(ctx, pgx.Identifier{"messages"}, names, pgx.CopyFromSlice(len(batch), func(i int) ([]any, error) {
 		r := &batch[i]
-		return []any{[16]byte(r.ID), int64(r.Seq), r.AcceptedAt(), now, int32(r.ID.Node()), r.Test, r.Callback, r.Account, "archive", "normal", "stored", r.Body}, nil
+		return []any{[16]byte(r.ID), int64(r.Seq), r.AcceptedAt(), now, int32(r.ID.Node()), r.Test, r.IsCallback, r.Account, "archive", "normal", "stored", r.Body}, nil
 	}))
 	return err
 }
@@ -226,6 +226,6 @@ func ownTime(b *testing.B) time.Duration {
 
 func delivered(s message.State) message.State {
 	s.Status, s.SentAt, s.DeliveredAt = message.Delivered, s.StoredAt, s.StoredAt
-	s.Attempts = []message.Attempt{{N: 1, At: s.StoredAt, Outcome: "sent", ChannelCode: "200", Duration: time.Millisecond}}
+	s.Attempts = []message.Attempt{{Number: 1, At: s.StoredAt, Outcome: "sent", ChannelCode: "200", Duration: time.Millisecond}}
 	return s
 }

@@ -67,7 +67,7 @@ func sourceOf(q *message.Query) string {
 		return "client_ref = $6"
 	case q.To != "":
 		return "recipient IS NOT NULL AND lower(left(recipient, 200)) = lower(left($5, 200))"
-	case q.Account != "" && q.Status.Open():
+	case q.Account != "" && q.Status.IsPending():
 		return "status IN ('accepted', 'scheduled', 'queued', 'sending')"
 	case sink.EndedBadly(q.Status):
 		return "status = ($2::text[])[1]"
@@ -111,7 +111,7 @@ func (s *Store) search(
 	if q.Status == message.Queued && !q.At.IsZero() {
 		statuses = append(statuses, message.Scheduled.String())
 	}
-	from, to := q.Span()
+	from, to := q.IDRange()
 	type candidate struct {
 		ID             message.ID
 		Selected, Last bool
@@ -192,7 +192,7 @@ const firstSinceSQL = `/* first_seq_since */
 func (s *Store) FirstSince(
 	ctx context.Context, node uint16, t time.Time,
 ) (first uint64, err error) {
-	err = s.row(ctx, "first_seq_since", firstSinceSQL, []any{int32(node), message.FirstID(t)}, &first)
+	err = s.row(ctx, "first_seq_since", firstSinceSQL, []any{int32(node), message.MinIDAt(t)}, &first)
 	return first, err
 }
 
@@ -203,7 +203,7 @@ const issuedSQL = `/* last_seq */ (SELECT seq, id FROM messages WHERE node = $1 
 // Issued returns the highest number of a node's messages that the database ever had, and the
 // message's id. If retention has deleted the message, it is a later id. Zero means that there was
 // none.
-func (s *Store) Issued(ctx context.Context, node uint16) (last message.Issued, err error) {
+func (s *Store) Issued(ctx context.Context, node uint16) (last message.SeqPosition, err error) {
 	err = s.row(ctx, "last_seq", issuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
 	return last, err
 }

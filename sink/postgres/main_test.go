@@ -125,7 +125,7 @@ func (n *node) record(body string) message.Record {
 	n.seq++
 	ms := uint64(n.at.UnixMilli()) + n.seq/4096
 	return message.Record{ID: message.NewID(ms, uint16(n.seq%4096), n.number, message.Normal, n.seq*2654435761), Seq: n.seq,
-		Message: message.Message{Account: "account", Channel: message.ChannelStore, Priority: message.Normal, Body: body},
+		Message: message.Message{Account: "account", Channel: message.ChannelArchive, Priority: message.Normal, Body: body},
 		State:   message.State{Status: message.Accepted}}
 }
 

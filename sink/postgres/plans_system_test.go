@@ -225,7 +225,7 @@ func (w *world) calls(t *testing.T) []call {
 		{"count", 5000, func() error { _, err := w.Count(ctx, 9, 1000, 2000); return err }},
 		{"claimed", 10, func() error { _, err := w.Claimed(ctx, []string{"big"}, []string{"key"}); return err }},
 		{"suppress", 60, func() error {
-			return w.Suppress(ctx, []message.Suppression{{Account: "big", Address: "+4915177", Reason: message.Bounced, At: now}}, 1_000_000)
+			return w.Suppress(ctx, []message.Suppression{{Account: "big", Address: "+4915177", Reason: message.ReasonBounce, CreatedAt: now}}, 1_000_000)
 		}},
 		{"unsuppress", 20, func() error { return w.Suppress(ctx, []message.Suppression{{Account: "big", Address: "+4915177"}}, 0) }},
 		{"suppressions", 30, func() error { _, err := w.Suppressions(ctx, "big", "+49305", 20); return err }},

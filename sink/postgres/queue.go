@@ -165,8 +165,8 @@ func (s *Store) readMessages(
 	for i := range records {
 		r := &records[i]
 		byID[r.ID] = r
-		if !r.Event.IsZero() {
-			events = append(events, r.Event)
+		if !r.EventID.IsZero() {
+			events = append(events, r.EventID)
 		}
 	}
 	if len(events) == 0 {
@@ -174,9 +174,9 @@ func (s *Store) readMessages(
 	}
 	texts, err := s.readMessages(ctx, conn, events)
 	for id, r := range byID {
-		if event := texts[r.Event]; event != nil {
-			r.Carry(&event.Message)
-		} else if !r.Event.IsZero() {
+		if event := texts[r.EventID]; event != nil {
+			r.CopyEventContent(&event.Message)
+		} else if !r.EventID.IsZero() {
 			delete(byID, id)
 		}
 	}

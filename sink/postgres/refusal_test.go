@@ -113,7 +113,7 @@ func testOutcomeRefused(t *testing.T, pg *sinktest.Postgres) {
 		batch[i].State = r.State
 		state := r.State
 		state.Status, state.Error = message.Failed, &message.Failure{Code: "gone", Message: "text"}
-		state.Attempts = []message.Attempt{{N: 1, Outcome: "permanent_failure", Cause: "text"}}
+		state.Attempts = []message.Attempt{{Number: 1, Outcome: "permanent_failure", Cause: "text"}}
 		if i == 2 {
 			state.Error.Message, state.Attempts[0].Cause = "private", "private"
 		}
@@ -231,7 +231,7 @@ func testNotTaken(t *testing.T, pg *sinktest.Postgres) {
 		CREATE TRIGGER swallow BEFORE INSERT ON messages FOR EACH ROW WHEN (NEW.seq % 10 = 0) EXECUTE FUNCTION swallow();
 		ALTER TABLE messages ADD CHECK (account = 'account')`)
 	old := dayAt(time.Now()) - 200
-	w.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')", message.FirstID(old.begin().Add(12*time.Hour)), (old+10).firstID()))
+	w.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')", message.MinIDAt(old.begin().Add(12*time.Hour)), (old+10).firstID()))
 	batch := w.n.records(50)
 	batch[3].Account = "never"
 	batch[4].ID = message.NewID(uint64(old)*dayMillis, 1, 7, message.Normal, 1)
@@ -284,7 +284,7 @@ func testPoison(t *testing.T, pg *sinktest.Postgres) {
 			"key":         func(r *message.Record) { r.IdempotencyKey = poison },
 			"provider id": func(r *message.Record) { r.ProviderID = poison },
 			"parts":       func(r *message.Record) { r.Parts = &message.Parts{ReplyTo: poison} },
-			"metadata":    func(r *message.Record) { r.Metadata = []message.Pair{{Key: "k", Value: poison}} },
+			"metadata":    func(r *message.Record) { r.Metadata = []message.MetadataPair{{Key: "k", Value: poison}} },
 			"error":       func(r *message.Record) { r.Error = &message.Failure{Message: poison} },
 		} {
 			good, bad := w.n.record("good"), w.n.record("bad")

@@ -106,12 +106,12 @@ func (s *Store) merge(ctx context.Context, sought []report) error {
 		for _, m := range records {
 			next := m
 			for _, r := range kept { // the earliest first
-				if r.of(&m) && !r.TooEarly(next.State) {
-					next.State = next.Heard(r.State(), time.Now())
+				if r.of(&m) && !r.IsPremature(next.State) {
+					next.State = next.MergeReport(r.State(), time.Now())
 					merged = append(merged, r.number)
 				}
 			}
-			if !next.State.Same(&m.State) {
+			if !next.State.Equal(&m.State) {
 				changes = append(changes, changeOf(m, next.State, 0))
 			}
 		}
@@ -179,7 +179,7 @@ func (s *Store) findReported(
 func (s *Store) Record(ctx context.Context, changes []sink.Change) error {
 	latest := make(map[message.ID]sink.Change, len(changes))
 	for _, c := range changes {
-		if !c.Record.Status.Open() { // the state of a message at its end is never overwritten
+		if !c.Record.Status.IsPending() { // the state of a message at its end is never overwritten
 			c = merging(c)
 		}
 		latest[c.Record.ID] = c
@@ -223,7 +223,7 @@ func wordless(s message.State) message.State {
 	s.Attempts = slices.Clone(s.Attempts)
 	for i := range s.Attempts {
 		a := &s.Attempts[i]
-		a.ChannelCode, a.Cause, a.Answer = "", "", ""
+		a.ChannelCode, a.Cause, a.Response = "", "", ""
 	}
 	return s
 }
@@ -267,7 +267,7 @@ func (s *Store) Unreported(
 	}
 	changes := make([]sink.Change, len(given))
 	for i, r := range given {
-		given[i].State = r.GivenUp()
+		given[i].State = r.WithReportTimeout()
 		changes[i] = merging(changeOf(r, given[i].State, 0)) // a report may come at this moment
 	}
 	return given, s.recordEach(ctx, changes)
@@ -286,7 +286,7 @@ func (s *Store) Suppress(ctx context.Context, list []message.Suppression, most i
 		const sql = "/* count_suppressions */ SELECT entries FROM suppression_counts WHERE account = $1"
 		err = tx.QueryRow(ctx, sql, list[0].Account).Scan(&n)
 		if err == nil && n > most {
-			err = &answerError{message.ErrListFull}
+			err = &answerError{message.ErrSuppressionListFull}
 		}
 		return err
 	})

@@ -44,10 +44,10 @@ type day int64 // a number of days since 1970, in UTC
 
 const dayMillis = 24 * 60 * 60 * 1000
 
-func dayOf(id message.ID) day     { return day(id.Millis() / dayMillis) }
+func dayOf(id message.ID) day     { return day(id.UnixMilli() / dayMillis) }
 func dayAt(t time.Time) day       { return day(t.UnixMilli() / dayMillis) }
 func (d day) begin() time.Time    { return time.UnixMilli(int64(d) * dayMillis).UTC() }
-func (d day) firstID() message.ID { return message.FirstID(d.begin()) }
+func (d day) firstID() message.ID { return message.MinIDAt(d.begin()) }
 
 // partition is a part of the table messages, for the days from from to the day before to.
 type partition struct {
@@ -127,7 +127,7 @@ func scanPartition(row pgx.CollectableRow) (p partition, err error) {
 	err = row.Scan(&p.table, (*zeronull.UUID)(&first), (*zeronull.UUID)(&end))
 	p.from, p.to = dayOf(first), math.MaxInt64
 	if !end.IsZero() {
-		p.to = day((end.Millis() + dayMillis - 1) / dayMillis)
+		p.to = day((end.UnixMilli() + dayMillis - 1) / dayMillis)
 	}
 	return p, err
 }

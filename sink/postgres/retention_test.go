@@ -318,16 +318,16 @@ func testTextsGoFirst(t *testing.T, pg *sinktest.Postgres) {
 	now := time.Now().UTC().Truncate(time.Millisecond)
 	all := append(w.n.records(3), w.n.letters(1)...)
 	for i := range all {
-		all[i].TextUntil, all[i].Body = now.Add(time.Duration(i%3-1)*time.Hour), "hello"
-		all[i].Attempts = []message.Attempt{{N: 1, At: now, Outcome: "temporary_failure", Answer: "hello"}, {N: 2, At: now, Outcome: "sent"}}
+		all[i].ContentExpiresAt, all[i].Body = now.Add(time.Duration(i%3-1)*time.Hour), "hello"
+		all[i].Attempts = []message.Attempt{{Number: 1, At: now, Outcome: "temporary_failure", Response: "hello"}, {Number: 2, At: now, Outcome: "sent"}}
 	}
 	w.insert(t, all...)
 	if err := w.dropRows(t.Context(), now); err != nil {
 		t.Fatal(err)
 	}
 	for i, want := range []string{"", "", "hello", "hello"} {
-		if r, err := w.Get(t.Context(), "", all[i].ID); err != nil || r.Body != want || r.Account != all[i].Account || r.TextUntil.IsZero() != (want == "") ||
-			len(r.Attempts) != 2 || r.Attempts[0].N != 1 || r.Attempts[0].Answer != want {
+		if r, err := w.Get(t.Context(), "", all[i].ID); err != nil || r.Body != want || r.Account != all[i].Account || r.ContentExpiresAt.IsZero() != (want == "") ||
+			len(r.Attempts) != 2 || r.Attempts[0].Number != 1 || r.Attempts[0].Response != want {
 			t.Errorf("message %d: %+v, %v; want the text %q", i, r, err, want)
 		}
 	}
@@ -340,9 +340,9 @@ func testTextOfAnEvent(t *testing.T, pg *sinktest.Postgres) {
 	})
 	now := time.Now()
 	event := w.n.letters(1)[0]
-	event.To, event.Type, event.Destination, event.TextUntil = "", "a.b", "", now.Add(-time.Hour)
+	event.To, event.Type, event.Destination, event.ContentExpiresAt = "", "a.b", "", now.Add(-time.Hour)
 	for i := range 100 {
-		event.Endpoints = append(event.Endpoints, fmt.Sprint("ep_", i))
+		event.EndpointIDs = append(event.EndpointIDs, fmt.Sprint("ep_", i))
 	}
 	for range 400 {
 		event.Body += rand.Text()

@@ -155,7 +155,7 @@ func (s *Store) refuse(ctx context.Context, e *entry, reason string) error {
 	for n, had := 0, 1; n < 20 && had > 0; n++ { // up to 8 years ago
 		now, taken := time.Now(), 0
 		err := s.do(ctx, "probe_insert", func(ctx context.Context, conn *pgx.Conn) error {
-			before, id := message.FirstID(now.Add(-time.Millisecond<<(2*n))), message.RandomID(now, e.ID.Node(), message.Normal)
+			before, id := message.MinIDAt(now.Add(-time.Millisecond<<(2*n))), message.RandomID(now, e.ID.Node(), message.Normal)
 			err := conn.QueryRow(ctx, witnessSQL, before, id, cleaned(e.Account)).Scan(&had, &taken)
 			_, errBack := conn.Exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK") // some rules apply only at a commit
 			return cmp.Or(err, errBack)
@@ -183,8 +183,8 @@ func (e *entry) setAside(reason error) {
 	case strings.HasPrefix(why.ChannelCode, "54"):
 		why.Message = "a text of this message is too long for the database"
 	}
-	e.refused = e.Message.Append(nil)
-	e.Message = message.Message{Account: e.Account, Channel: e.Channel, Priority: e.Priority, Test: e.Test, Callback: e.Callback}
+	e.refused = e.Message.AppendEncoded(nil)
+	e.Message = message.Message{Account: e.Account, Channel: e.Channel, Priority: e.Priority, Test: e.Test, IsCallback: e.IsCallback}
 	e.fresh = message.State{Status: message.Failed, Error: why, StoredAt: e.fresh.StoredAt, FailedAt: e.fresh.StoredAt}
 }
 
@@ -251,7 +251,7 @@ func (tx *transaction) add(entries []*entry) error {
 		if err := whole.restore(); err != nil {
 			return err
 		}
-		if e.Destination != "" && e.Status.Open() {
+		if e.Destination != "" && e.Status.IsPending() {
 			tx.Deliver(&whole.Record, tx.queue)
 		}
 		tx.note(&whole.Record, &message.State{Status: message.Accepted})
@@ -386,7 +386,7 @@ func (s *Store) claimKeys(ctx context.Context, conn *pgx.Conn, entries []*entry)
 		var holder Claim
 		_, err := pgx.ForEachRow(rows, append([]any{&k.account, &k.key}, holder.targets()...), func() error {
 			if e := turn[k]; e != nil && e.ID != holder.ID && e.AcceptedAt().Sub(holder.ID.Time()).Abs() < ttl {
-				e.BecomeDuplicate(holder.ID, holder.Fingerprint == e.Fingerprint)
+				e.MarkDuplicate(holder.ID, holder.Fingerprint == e.Fingerprint)
 			}
 			return nil
 		})

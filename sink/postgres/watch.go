@@ -269,7 +269,7 @@ func (w *watch) ask(ctx context.Context, conn *pgx.Conn) error {
 	case !held:
 		return errTaken
 	}
-	h.ClockAhead = message.Ahead(clock, asked, time.Now())
+	h.ClockAhead = message.ClockSkew(clock, asked, time.Now())
 	w.health.Store(&h)
 	if before != "" && h.Server != before {
 		w.owner.lookAgain() // a server that lagged behind has deliveries again that were over

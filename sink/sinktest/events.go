@@ -14,7 +14,7 @@ import (
 // event is a message for these endpoints.
 func event(account string, endpoints ...string) message.Message {
 	return message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal, Type: "invoice.paid",
-		Endpoints: endpoints, Body: `{"total":12}`, Parts: &message.Parts{Payload: true}, TraceParent: "00-1-2-01", RequestID: "r",
+		EndpointIDs: endpoints, Body: `{"total":12}`, Parts: &message.Parts{BodyIsJSON: true}, TraceParent: "00-1-2-01", RequestID: "r",
 		TTL: time.Hour, CallbackURL: "webhook:callback", ClientRef: "ref " + account}
 }
 
@@ -48,15 +48,15 @@ func (q *queueSuite) testEvents(t *testing.T) {
 	listed := q.deliveriesOf(t, in.ID, 10)
 	for i, d := range slices.Concat(offered, found) {
 		r := d.Record
-		if r.To != []string{"ep_a", "ep_b", "ep_c"}[i%3] || r.Event != in.ID || r.WebhookID() != in.ID || r.Type != in.Type ||
-			r.Body != in.Body || !r.Parts.Payload || r.TraceParent != in.TraceParent || r.Status != message.Queued || r.Seq != 0 {
+		if r.To != []string{"ep_a", "ep_b", "ep_c"}[i%3] || r.EventID != in.ID || r.WebhookID() != in.ID || r.Type != in.Type ||
+			r.Body != in.Body || !r.Parts.BodyIsJSON || r.TraceParent != in.TraceParent || r.Status != message.Queued || r.Seq != 0 {
 			t.Errorf("delivery %d: %+v", i, r)
 		}
 		if left := time.Until(d.Expires); left != 59*time.Minute {
 			t.Errorf("it expires in %v, want an hour but for the minute that the event was in the log", left)
 		}
 		kept := q.get(t, account, r.ID)
-		equal(t, "in the store", kept.Message, r.Kept())
+		equal(t, "in the store", kept.Message, r.WithoutEventContent())
 		equal(t, "its state", kept.State, r.State)
 		if !slices.ContainsFunc(listed, func(l message.Record) bool { return l.ID == r.ID }) {
 			t.Errorf("%s is not among the deliveries of its event", r.ID)
@@ -108,7 +108,7 @@ func (q *queueSuite) testNoDeliveries(t *testing.T) {
 	keyed := m
 	keyed.IdempotencyKey = "key"
 	batch := []message.Record{n.accept(m), n.accept(m), n.accept(event(account)), n.accept(keyed), n.accept(keyed), n.accept(m)}
-	batch[0].State = batch[0].Canceled()
+	batch[0].State = batch[0].AsCanceled()
 	batch[1].State = message.State{Status: message.Rejected, FailedAt: at(1)}
 	batch[5].SendAt = batch[5].AcceptedAt().Add(time.Hour)
 	q.heard.take()
@@ -157,9 +157,9 @@ func (q *queueSuite) testEventsAtOnce(t *testing.T) {
 		for _, d := range q.deliveriesOf(t, r.ID, 1000) {
 			got[d.To]++
 		}
-		for _, e := range r.Endpoints {
+		for _, e := range r.EndpointIDs {
 			if got[e] != 1 {
-				t.Fatalf("%s gets an event for %d endpoints %d times", e, len(r.Endpoints), got[e])
+				t.Fatalf("%s gets an event for %d endpoints %d times", e, len(r.EndpointIDs), got[e])
 			}
 		}
 	}

@@ -27,7 +27,7 @@ func (s *suite) testFields(t *testing.T) {
 			in.Fingerprint = in.PayloadFingerprint()
 		}
 		if rapid.Bool().Draw(t, "clock set back") { // since then IDs are ahead of it
-			in.Accepted.Wall = int64(in.ID.Millis()) - rapid.Int64Range(1, 1e11).Draw(t, "by")
+			in.Accepted.Wall = int64(in.ID.UnixMilli()) - rapid.Int64Range(1, 1e11).Draw(t, "by")
 		}
 		res := s.insert(t, in)[0]
 		checkStored(t, in, res, sink.New, message.ID{})
@@ -56,7 +56,7 @@ func (s *suite) testLongFields(t *testing.T) {
 	for range 16 {
 		pairs[long(180)] = long(1500)
 	}
-	m.Metadata = message.MetadataFrom(pairs)
+	m.Metadata = message.MetadataFromMap(pairs)
 
 	in := n.accept(m)
 	res := s.insert(t, in)[0]

@@ -56,7 +56,7 @@ func at(ms int64) time.Time { return recent.Add(time.Duration(ms) * time.Millise
 // sentState is what we write when the provider has taken a message.
 func sentState(provider string) message.State {
 	return message.State{Status: message.Sent, SentAt: at(10), ProviderID: provider,
-		Attempts: []message.Attempt{{N: 1, At: at(5), Outcome: "sent", ChannelCode: "200", Duration: 1500 * time.Microsecond}}}
+		Attempts: []message.Attempt{{Number: 1, At: at(5), Outcome: "sent", ChannelCode: "200", Duration: 1500 * time.Microsecond}}}
 }
 
 // testUpdate: states are merged; what is not there is named; a repeat and an
@@ -70,7 +70,7 @@ func (s *suite) testUpdate(t *testing.T) {
 	up := func(r message.Record, state message.State) message.Record { r.State = state; return r }
 	retry := message.State{Status: message.Queued, NextAttemptAt: at(1000), HoldReason: "retry",
 		Error:    &message.Failure{Code: "unavailable", Category: "provider", Retryable: true, ChannelCode: "503"},
-		Attempts: []message.Attempt{{N: 1, At: at(1), Outcome: "transient"}}}
+		Attempts: []message.Attempt{{Number: 1, At: at(1), Outcome: "transient"}}}
 	want := a.State.Merge(message.State{Status: message.Sending}).Merge(retry)
 	s.update(t, up(a, message.State{Status: message.Sending}))
 	equal(t, "states", s.update(t, up(a, retry), up(unknown, retry)), []message.State{want, {}})
@@ -105,7 +105,7 @@ func (s *suite) testErase(t *testing.T) {
 	var all []message.Record
 	for i := range 30 {
 		m := mail([]string{account, other}[i%2])
-		m.To, m.ClientRef, m.Metadata = fmt.Sprintf("A%s%d@example.org", account[len("account-"):], i%3), "ref "+account, []message.Pair{{Key: "k", Value: "v"}}
+		m.To, m.ClientRef, m.Metadata = fmt.Sprintf("A%s%d@example.org", account[len("account-"):], i%3), "ref "+account, []message.MetadataPair{{Key: "k", Value: "v"}}
 		if i%3 > 0 {
 			m.Parts = &message.Parts{CC: []string{m.To[:1] + "@example.org"}, BCC: []string{"Copy-" + m.To}}
 		}
@@ -135,7 +135,7 @@ func (s *suite) testErase(t *testing.T) {
 	var ids []message.ID
 	for i := range all {
 		if all[i].To == to {
-			ids, all[i] = append(ids, all[i].ID), all[i].Erased()
+			ids, all[i] = append(ids, all[i].ID), all[i].Tombstone()
 		}
 	}
 	for range 2 { // again: nothing more
@@ -159,7 +159,7 @@ func (s *suite) testErase(t *testing.T) {
 		t.Errorf("missing: %v, %v", missing, err)
 	}
 	tally, err := s.store.Count(context.Background(), n.number, 1, 30)
-	equal(t, "tally", tally, sink.Tally{Stored: 30, Final: uint64(len(slices.DeleteFunc(all, func(r message.Record) bool { return !r.Ended() })))})
+	equal(t, "tally", tally, sink.Tally{Stored: 30, Final: uint64(len(slices.DeleteFunc(all, func(r message.Record) bool { return !r.IsFinal() })))})
 	if err != nil {
 		t.Error(err)
 	}
@@ -176,7 +176,7 @@ func (s *suite) testUsage(t *testing.T) {
 		if i%4 == 0 {
 			m = plain(m.Account)
 		}
-		m.Test, m.Callback = i%7 == 0, i%5 == 2
+		m.Test, m.IsCallback = i%7 == 0, i%5 == 2
 		records = append(records, n.accept(m))
 		n.wait(50 * time.Millisecond)
 		if i == 40 {
@@ -215,7 +215,7 @@ func (s *suite) testUsage(t *testing.T) {
 func usageOf(records []message.Record, q message.UsageQuery) []message.UsageCount {
 	counts := make(map[message.UsageCount]uint64)
 	for _, r := range records {
-		if at := r.AcceptedAt(); r.Account == q.Account && !r.Test && !r.Callback && !at.Before(q.From) && at.Before(q.To) {
+		if at := r.AcceptedAt(); r.Account == q.Account && !r.Test && !r.IsCallback && !at.Before(q.From) && at.Before(q.To) {
 			counts[message.UsageCount{Day: at.Truncate(24 * time.Hour), Channel: r.Channel, Status: r.Status}]++
 		}
 	}
@@ -344,7 +344,7 @@ func (m *lifeModel) report(report message.Report) (changed []message.Record) {
 		m.early = append(m.early, report)
 		return nil
 	}
-	if merged := r.Heard(report.State(), time.Now()); !merged.Same(&r.State) {
+	if merged := r.MergeReport(report.State(), time.Now()); !merged.Equal(&r.State) {
 		r.State = merged
 		changed = append(changed, *r)
 	}
@@ -362,7 +362,7 @@ func (m *lifeModel) hear(r *message.Record) {
 		if e.Channel != r.Channel || e.ProviderID != provider {
 			return false
 		}
-		r.State = r.Heard(e.State(), time.Now())
+		r.State = r.MergeReport(e.State(), time.Now())
 		return true
 	})
 }

@@ -60,7 +60,7 @@ func (s *suite) testListPages(t *testing.T) {
 		n := nodes[i%3]
 		n.ms = nodes[0].ms
 		m := plain(account)
-		m.Priority = message.Priority(i % message.Lanes)
+		m.Priority = message.Priority(i % message.NumPriorities)
 		records = append(records, n.accept(m))
 		if i%20 == 19 {
 			nodes[0].wait(time.Millisecond)
@@ -107,7 +107,7 @@ func (s *suite) testListFilters(t *testing.T) {
 		m.Channel = message.Channels[i%2]
 		m.To = []string{"", "+4915112345678", "+491511234567", "a@b.example"}[i%4]
 		m.ClientRef = []string{"", "ref", "Ref"}[i%3]
-		m.Callback = i%5 == 3
+		m.IsCallback = i%5 == 3
 		if i%8 == 7 {
 			m.IdempotencyKey = "same for all"
 		}
@@ -250,7 +250,7 @@ func (s *suite) testListEveryAccount(t *testing.T) {
 func (s *suite) testListOutlines(t *testing.T) {
 	n, account := s.node(), s.account()
 	m := mail(account)
-	m.Subject, m.HTML, m.ClientRef, m.Metadata = "subject", "<p>hello</p>", "ref", []message.Pair{{Key: "k", Value: "v"}}
+	m.Subject, m.HTML, m.ClientRef, m.Metadata = "subject", "<p>hello</p>", "ref", []message.MetadataPair{{Key: "k", Value: "v"}}
 	m.Parts = &message.Parts{Template: &message.Template{Name: "t", Language: "en", Parameters: []string{"p"}}, CC: []string{"c@example.org"}}
 	r := n.accept(m)
 	r.State = s.insert(t, r)[0].State
@@ -278,8 +278,8 @@ func selectFrom(records []message.Record, q message.Query) message.Page {
 		}
 		if q.Account != "" && r.Account != q.Account || q.Status != 0 && status != q.Status ||
 			q.Channel != 0 && r.Channel != q.Channel || q.To != "" && r.To != q.To ||
-			q.ClientRef != "" && r.ClientRef != q.ClientRef || q.Submitted && r.Callback ||
-			q.NoCallbacks && r.Callback ||
+			q.ClientRef != "" && r.ClientRef != q.ClientRef || q.Submitted && r.IsCallback ||
+			q.NoCallbacks && r.IsCallback ||
 			!strings.Contains(strings.ToLower(r.ClientRef+"\n"+r.To), strings.ToLower(q.Contains)) ||
 			!q.AcceptedAfter.IsZero() && at.Before(q.AcceptedAfter) ||
 			!q.AcceptedBefore.IsZero() && !at.Before(q.AcceptedBefore) ||
@@ -287,7 +287,7 @@ func selectFrom(records []message.Record, q message.Query) message.Page {
 			continue
 		}
 		if q.Outline {
-			r.Message = r.Message.Outline()
+			r.Message = r.Message.WithoutContent()
 		}
 		page.Records = append(page.Records, r)
 	}
@@ -323,7 +323,7 @@ func (s *suite) testCount(t *testing.T) {
 		for _, r := range batch {
 			if r.ID.Node() == c.node.number && r.Seq >= c.from && r.Seq <= c.to {
 				want.Stored++
-				if r.Channel == message.ChannelStore {
+				if r.Channel == message.ChannelArchive {
 					want.Final++
 				}
 			}

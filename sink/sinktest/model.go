@@ -60,7 +60,7 @@ func (m *model) insertBatch(t *rapid.T) {
 		}
 		msg := plain(rapid.SampledFrom(m.accounts).Draw(t, "account"))
 		msg.Channel = rapid.SampledFrom(message.Channels).Draw(t, "channel")
-		msg.Priority = message.Priority(rapid.IntRange(0, message.Lanes-1).Draw(t, "priority"))
+		msg.Priority = message.Priority(rapid.IntRange(0, message.NumPriorities-1).Draw(t, "priority"))
 		msg.To = rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "to")
 		msg.ClientRef = rapid.SampledFrom([]string{"", "r", "s"}).Draw(t, "client ref")
 		msg.IdempotencyKey = rapid.SampledFrom([]string{"", "", "k", "l", "m"}).Draw(t, "key")
@@ -151,7 +151,7 @@ func (m *model) count(t *rapid.T) {
 	for _, r := range m.records {
 		if r.ID.Node() == n.number && from <= r.Seq && r.Seq <= to {
 			want.Stored++
-			if r.Status.Ended() {
+			if r.Status.IsFinal() {
 				want.Final++
 			}
 		}
@@ -208,7 +208,7 @@ func payload(account string) *rapid.Generator[message.Message] {
 		m := message.Message{
 			Account:     account,
 			Channel:     rapid.SampledFrom(message.Channels).Draw(t, "channel"),
-			Priority:    message.Priority(rapid.IntRange(0, message.Lanes-1).Draw(t, "priority")),
+			Priority:    message.Priority(rapid.IntRange(0, message.NumPriorities-1).Draw(t, "priority")),
 			Test:        rapid.Bool().Draw(t, "test"),
 			To:          text(40).Draw(t, "to"),
 			Subject:     text(40).Draw(t, "subject"),
@@ -217,7 +217,7 @@ func payload(account string) *rapid.Generator[message.Message] {
 			SendAt:      instant().Draw(t, "send at"),
 			TTL:         time.Duration(rapid.Int64Range(0, 2_592_000).Draw(t, "ttl")) * time.Second,
 			ClientRef:   text(20).Draw(t, "client ref"),
-			Metadata:    message.MetadataFrom(rapid.MapOfN(text(10), text(10), 0, 4).Draw(t, "metadata")),
+			Metadata:    message.MetadataFromMap(rapid.MapOfN(text(10), text(10), 0, 4).Draw(t, "metadata")),
 			CallbackURL: text(40).Draw(t, "callback url"),
 			TraceParent: text(20).Draw(t, "traceparent"),
 			RequestID:   text(20).Draw(t, "request id"),
@@ -255,7 +255,7 @@ func progress() *rapid.Generator[message.State] {
 				Retryable: rapid.Bool().Draw(t, "retryable"), ChannelCode: text(10).Draw(t, "channel code"), Message: text(40).Draw(t, "message")}
 		}
 		for n := range rapid.IntRange(0, 3).Draw(t, "attempts") {
-			s.Attempts = append(s.Attempts, message.Attempt{N: n + 1,
+			s.Attempts = append(s.Attempts, message.Attempt{Number: n + 1,
 				At:      time.UnixMilli(rapid.Int64Range(1, 4_000_000_000_000).Draw(t, "at")).UTC(),
 				Outcome: text(10).Draw(t, "outcome"), ChannelCode: text(10).Draw(t, "channel code"),
 				Duration: time.Duration(rapid.Int64Range(0, 100_000_000).Draw(t, "µs")) * time.Microsecond, Cause: text(40).Draw(t, "cause")})
@@ -266,7 +266,7 @@ func progress() *rapid.Generator[message.State] {
 
 // plain is the smallest message of the account.
 func plain(account string) message.Message {
-	return message.Message{Account: account, Channel: message.ChannelStore, Priority: message.Normal, Body: "hello"}
+	return message.Message{Account: account, Channel: message.ChannelArchive, Priority: message.Normal, Body: "hello"}
 }
 
 // keyed is plain with an idempotency key.

@@ -43,7 +43,7 @@ func (h *Heard) end(r *message.Record) {
 		h.ended = make(map[message.ID]int)
 	}
 	h.ended[r.ID]++
-	if !r.Ended() {
+	if !r.IsFinal() {
 		h.ended[r.ID] = -1
 	}
 }
@@ -212,7 +212,7 @@ func (q *queueSuite) find(t tb, id message.ID, there bool) *sink.Delivery {
 // attempted is a state after one more attempt.
 func attempted(s message.State, status message.Status, outcome string) message.State {
 	s.Status = status
-	s.Attempts = append(slices.Clone(s.Attempts), message.Attempt{N: len(s.Attempts) + 1, At: at(int64(len(s.Attempts))), Outcome: outcome})
+	s.Attempts = append(slices.Clone(s.Attempts), message.Attempt{Number: len(s.Attempts) + 1, At: at(int64(len(s.Attempts))), Outcome: outcome})
 	return s
 }
 
@@ -221,7 +221,7 @@ func attempted(s message.State, status message.Status, outcome string) message.S
 func (q *queueSuite) testInsertDelivers(t *testing.T) {
 	n, account := q.node(), q.account()
 	m := letter(account, "a.example")
-	m.TTL, m.Metadata, m.Subject = time.Hour, []message.Pair{{Key: "k", Value: "v"}}, "subject"
+	m.TTL, m.Metadata, m.Subject = time.Hour, []message.MetadataPair{{Key: "k", Value: "v"}}, "subject"
 	offered := q.send(t, n, m, "webhook:a.example:443/1", 3)
 	if len(offered) != 3 {
 		t.Fatalf("%d deliveries offered, want 3", len(offered))
@@ -324,7 +324,7 @@ func (q *queueSuite) testWakeDuringChange(t *testing.T) {
 	m.CallbackURL = "webhook:callback"
 	var changes []sink.Change
 	for _, d := range q.send(t, n, m, "webhook:a", 9) {
-		if !d.Record.Callback {
+		if !d.Record.IsCallback {
 			changes = append(changes, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "temporary_failure"), Again: time.Duration(len(changes)+1) * time.Millisecond})
 		}
 	}
@@ -349,7 +349,7 @@ func (q *queueSuite) testWakeDuringChange(t *testing.T) {
 		}()
 		time.Sleep(50 * time.Millisecond) // until it waits for this transaction
 	})
-	q.record(t, sink.Change{Delivery: changes[0].Delivery, State: changes[0].State.Canceled()})
+	q.record(t, sink.Change{Delivery: changes[0].Delivery, State: changes[0].State.AsCanceled()})
 	all := <-woken
 	for next := time.Duration(0); next == 0; {
 		ready := 0

@@ -72,7 +72,7 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 		for range rapid.IntRange(1, 15).Draw(t, "steps") {
 			if len(open) == 0 || rapid.IntRange(0, 2).Draw(t, "insert") == 0 {
 				m := letter(rapid.SampledFrom(accounts).Draw(t, "account"), "a")
-				m.Priority = message.Priority(rapid.IntRange(0, message.Lanes-1).Draw(t, "priority"))
+				m.Priority = message.Priority(rapid.IntRange(0, message.NumPriorities-1).Draw(t, "priority"))
 				for _, d := range q.send(t, n, m, rapid.SampledFrom([]string{"email", "webhook:a/1", "webhook:a/2"}).Draw(t, "destination"), rapid.IntRange(1, 3).Draw(t, "count")) {
 					open[d.Record.ID], ready[d.Record.ID] = d, true
 				}
@@ -87,7 +87,7 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 			for _, id := range rapid.SliceOfNDistinct(rapid.SampledFrom(all), 1, len(all), rapid.ID).Draw(t, "recorded") {
 				d := *open[id]
 				c := sink.Change{Delivery: &d, State: attempted(d.Record.State, rapid.SampledFrom([]message.Status{message.Queued, message.Sending, message.Failed, message.Delivered}).Draw(t, "status"), "")}
-				if c.State.Status.Open() && rapid.Bool().Draw(t, "later") {
+				if c.State.Status.IsPending() && rapid.Bool().Draw(t, "later") {
 					c.Again = 1 << 42 // more than an hour
 				}
 				changes = append(changes, c)
@@ -98,7 +98,7 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 				next := *c.Delivery
 				next.Record.State = c.State
 				open[id], ready[id] = &next, c.Again == 0
-				if !c.State.Status.Open() {
+				if !c.State.Status.IsPending() {
 					delete(open, id)
 				}
 			}
@@ -112,7 +112,7 @@ func (q *queueSuite) checkModel(
 	t tb, accounts []string, open map[message.ID]*sink.Delivery, ready map[message.ID]bool,
 ) {
 	t.Helper()
-	for lane := range message.Priority(message.Lanes) {
+	for lane := range message.Priority(message.NumPriorities) {
 		for _, account := range accounts {
 			var want []*sink.Delivery
 			for id, d := range open {

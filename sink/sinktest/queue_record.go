@@ -42,7 +42,7 @@ func (q *queueSuite) testWaiting(t *testing.T) {
 			var changes []sink.Change
 			for _, d := range some {
 				ids[d.Record.ID] = true
-				changes = append(changes, sink.Change{Delivery: d, State: d.Record.State.Canceled()})
+				changes = append(changes, sink.Change{Delivery: d, State: d.Record.State.AsCanceled()})
 			}
 			return q.queue.Record(context.Background(), changes)
 		})
@@ -149,7 +149,7 @@ func (q *queueSuite) testRecordAgain(t *testing.T) {
 	all := q.send(t, n, m, "webhook:a", 2)
 	var d *sink.Delivery
 	for _, o := range all {
-		if !o.Record.Callback {
+		if !o.Record.IsCallback {
 			d = o
 			break
 		}
@@ -280,7 +280,7 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 		t.Fatalf("%d offered, want the message and its callback", len(all))
 	}
 	d := all[0]
-	if d.Record.Callback {
+	if d.Record.IsCallback {
 		d = all[1]
 	}
 	q.record(t, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Sending, "")})
@@ -294,7 +294,7 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 	// One that nobody reports of is told to be at its end.
 	other := q.send(t, n, m, "whatsapp", 1)
 	d = other[0]
-	if d.Record.Callback {
+	if d.Record.IsCallback {
 		d = other[1]
 	}
 	sent = attempted(d.Record.State, message.Sent, "sent")
@@ -315,7 +315,7 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 		t.Fatalf("read: %v", err)
 	}
 	for _, c := range found {
-		if !c.Record.Callback || c.Record.Seq != 0 || c.Record.Channel != message.ChannelWebhook {
+		if !c.Record.IsCallback || c.Record.Seq != 0 || c.Record.Channel != message.ChannelWebhook {
 			t.Errorf("callback %+v", c.Record)
 		}
 		q.record(t, sink.Change{Delivery: c, State: attempted(c.Record.State, message.Delivered, "sent")})

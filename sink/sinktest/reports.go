@@ -144,7 +144,7 @@ func (s *suite) testReportsRace(t *testing.T) {
 // testUnreported: what was sent long ago becomes final, in batches, and only that.
 func (s *suite) testUnreported(t *testing.T) {
 	n, account := s.node(), s.account()
-	first := recent.Add(2*time.Hour - message.ReportsFor) // before all other tests' messages
+	first := recent.Add(2*time.Hour - message.MaxReportWindow) // before all other tests' messages
 	var batch []message.Record
 	for i := range 7 {
 		r := n.accept(mail(account))
@@ -169,7 +169,7 @@ func (s *suite) testUnreported(t *testing.T) {
 			}
 			given = append(given, r.ID)
 			equal(t, "record", s.get(t, account, r.ID), r)
-			if r.Status != message.Sent || r.Error == nil || r.Error.Code != message.CodeNoReport || !r.Ended() {
+			if r.Status != message.Sent || r.Error == nil || r.Error.Code != message.CodeNoReport || !r.IsFinal() {
 				t.Errorf("%s is %v with %+v, want sent for good with %s", r.ID, r.Status, r.Error, message.CodeNoReport)
 			}
 		}
@@ -207,7 +207,7 @@ func (s *suite) testSuppressions(t *testing.T) {
 	}
 	suppress := func(address, reason string) {
 		t.Helper()
-		if err := s.store.Suppress(ctx, []message.Suppression{{Account: account, Address: address, Reason: reason, At: at(1)}}, 0); err != nil {
+		if err := s.store.Suppress(ctx, []message.Suppression{{Account: account, Address: address, Reason: reason, CreatedAt: at(1)}}, 0); err != nil {
 			t.Fatalf("suppress: %v", err)
 		}
 	}
@@ -215,7 +215,7 @@ func (s *suite) testSuppressions(t *testing.T) {
 		t.Helper()
 		got := s.get(t, r.Account, r.ID)
 		_, _, err := s.store.Find(ctx, r.ID)
-		if waits := err == nil; got.Status != want || waits != want.Open() || want == message.Suppressed && (got.Error == nil || got.FailedAt.IsZero()) {
+		if waits := err == nil; got.Status != want || waits != want.IsPending() || want == message.Suppressed && (got.Error == nil || got.FailedAt.IsZero()) {
 			t.Errorf("%s is %v for %+v, in the queue %v, want %v", what, got.Status, got.Error, waits, want)
 		}
 	}
@@ -234,7 +234,7 @@ func (s *suite) testSuppressions(t *testing.T) {
 	before, later, foreign, urgent := email(account, "Ann@Example.org", message.Normal), email(account, "ann@example.org", message.Normal), email(other, "ann@example.org", message.Normal), email(account, "ann@example.org", message.Critical)
 	later.SendAt = time.Now().Add(time.Hour)
 	s.insert(t, before, later, foreign, urgent)
-	suppress("ann@example.org", message.Unsubscribed)
+	suppress("ann@example.org", message.ReasonUnsubscribe)
 	status("what waited", before, message.Suppressed)
 	status("what was scheduled", later, message.Suppressed)
 	status("another account's", foreign, message.Queued)
@@ -251,9 +251,9 @@ func (s *suite) testSuppressions(t *testing.T) {
 	status("a critical one after", critical, message.Queued)
 	status("one to somebody else", free, message.Queued)
 
-	suppress("ann@example.org", message.Manual)
+	suppress("ann@example.org", message.ReasonManual)
 	status("a critical one, for a stronger reason", critical, message.Suppressed)
-	suppress("ann@example.org", message.Unsubscribed) // replaces no other reason
+	suppress("ann@example.org", message.ReasonUnsubscribe) // replaces no other reason
 	equal(t, "the list", reasons(), []string{"ann@example.org manual"})
 
 	// What becomes of messages: the first is refused, the second bounces, the third passes. One was
@@ -266,7 +266,7 @@ func (s *suite) testSuppressions(t *testing.T) {
 	bounced.State, full.State = sentState("d"+account), sentState("e"+account)
 	s.update(t, refused, bounced, full)
 	report := func(r message.Record, retryable bool) message.Report {
-		return message.Report{Channel: message.ChannelEmail, ID: r.ID, Status: message.Undelivered, At: at(30), Failure: &message.Failure{Code: message.Bounced, Category: "recipient", Retryable: retryable}}
+		return message.Report{Channel: message.ChannelEmail, ID: r.ID, Status: message.Undelivered, At: at(30), Failure: &message.Failure{Code: message.ReasonBounce, Category: "recipient", Retryable: retryable}}
 	}
 	s.report(t, report(bounced, false), report(full, true))
 	equal(t, "the list", reasons(), []string{"ann@example.org manual", "bob@example.org bounce", "c@example.org bounce", "d@example.org bounce"})
@@ -290,7 +290,7 @@ func (s *suite) testFullList(t *testing.T) {
 		t.Helper()
 		var list []message.Suppression
 		for _, a := range addresses {
-			list = append(list, message.Suppression{Account: account, Address: a + "@example.org", Reason: message.Manual, At: at(1)})
+			list = append(list, message.Suppression{Account: account, Address: a + "@example.org", Reason: message.ReasonManual, CreatedAt: at(1)})
 		}
 		if err := s.store.Suppress(ctx, list, most); !errors.Is(err, want) {
 			t.Errorf("add %v: %v, want %v", addresses, err, want)
@@ -303,14 +303,14 @@ func (s *suite) testFullList(t *testing.T) {
 		}
 	}
 	add(3, nil, "a", "b", "c")
-	add(3, message.ErrListFull, "d")
+	add(3, message.ErrSuppressionListFull, "d")
 	add(3, nil, "c")
 	wantList(3)
 	if err := s.store.Suppress(ctx, []message.Suppression{{Account: account, Address: "a@example.org"}}, 0); err != nil {
 		t.Fatal(err)
 	}
 	add(3, nil, "d")
-	add(3, message.ErrListFull, "e", "f")
+	add(3, message.ErrSuppressionListFull, "e", "f")
 	add(0, nil, "g")
 	wantList(4)
 }

@@ -252,7 +252,7 @@ func checkStored(
 	switch {
 	case outcome == sink.Duplicate:
 		want.Status, want.DuplicateOf = message.Duplicate, duplicateOf
-	case in.Status == message.Accepted && (in.Channel == message.ChannelStore || in.IsEvent()):
+	case in.Status == message.Accepted && (in.Channel == message.ChannelArchive || in.IsEvent()):
 		want.Status = message.Stored
 	case in.Status == message.Accepted:
 		want.Status = message.Queued

@@ -40,7 +40,7 @@ func TestSendIsWhatReceiversExpect(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
 				c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
-					TLS: r.TLS(), Secret: secret{Secret: newSecret, Previous: oldSecret, Until: time.Now().Add(time.Hour)}.WebhookSecret})
+					TLS: r.TLS(), Secret: secret{Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret})
 				d := delivery(r.URL()+"/hook?x=1", test.body)
 				d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 				sent, err := c.Send(t.Context(), d)
@@ -221,7 +221,7 @@ func TestSentAgainWithTheFirstID(t *testing.T) {
 			if id := <-ids; id != first.String() {
 				t.Errorf("sent again %d times with the id %s, want %s", n, id, first)
 			}
-			d.Record.Message = d.Record.Again(time.Now())
+			d.Record.Message = d.Record.NewResend(time.Now())
 			d.Record.ID = message.ID{n + 1}
 		}
 	})
@@ -235,11 +235,11 @@ func TestEventAtAnEndpoint(t *testing.T) {
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
 			TLS: r.TLS()}, oldSecret)
 		d := delivery(r.URL(), `"4711"`)
-		d.Record.Type, d.Record.Event, d.Record.Parts = "invoice.paid", message.ID{1}, &message.Parts{Payload: true}
+		d.Record.Type, d.Record.EventID, d.Record.Parts = "invoice.paid", message.ID{1}, &message.Parts{BodyIsJSON: true}
 		if _, err := c.Send(t.Context(), d); err != nil {
 			t.Fatal(err)
 		}
-		for header, want := range map[string]string{"Webhook-Id": d.Record.Event.String(), "Forebay-Event-Type": "invoice.paid", "Content-Type": "application/json"} {
+		for header, want := range map[string]string{"Webhook-Id": d.Record.EventID.String(), "Forebay-Event-Type": "invoice.paid", "Content-Type": "application/json"} {
 			if got := r.Calls()[0].Header.Get(header); got != want {
 				t.Errorf("%s: got %q, want %q", header, got, want)
 			}

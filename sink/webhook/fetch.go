@@ -24,7 +24,7 @@ func (c *Channel) Fetch(ctx context.Context, address string, most int64) ([]byte
 	req.Header.Set("User-Agent", c.config.UserAgent)
 	// Storage services redirect to the place of a file. The guard sees each address.
 	client := http.Client{Transport: c.transport, CheckRedirect: func(r *http.Request, via []*http.Request) error {
-		if _, problem := message.ParseWebURL(r.URL.String(), c.config.AllowHTTP); problem != "" || len(via) > 5 {
+		if _, problem := message.ParseWebhookURL(r.URL.String(), c.config.AllowHTTP); problem != "" || len(via) > 5 {
 			return fmt.Errorf("%w: redirected to an address that %s", errForbidden, problem)
 		}
 		return nil

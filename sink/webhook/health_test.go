@@ -235,7 +235,7 @@ func TestLately(t *testing.T) {
 		h := newHealthWorld(newGroup(t)).Health
 		for path, status := range map[string]int{"a": 200, "a?x=1": 200, "b": 500} {
 			to := receiver{}
-			to.url, _ = message.ParseWebURL("https://h.example/"+path, false)
+			to.url, _ = message.ParseWebhookURL("https://h.example/"+path, false)
 			h.observe(t.Context(), to, status, map[bool]error{true: errors.New(http.StatusText(status))}[status != 200])
 		}
 		if called, answered := h.Lately(); called != 2 || answered != 1 {

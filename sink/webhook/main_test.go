@@ -30,7 +30,7 @@ func newChannel(t *testing.T, config Config, keys ...string) *Channel {
 	config.UserAgent, config.Timeout = "Forebay", cmp.Or(config.Timeout, 15*time.Second)
 	if config.Secret == nil {
 		keys = append(keys, "", "")
-		config.Secret = secret{Secret: keys[0], Previous: keys[1], Until: time.Now().Add(time.Hour)}.WebhookSecret
+		config.Secret = secret{Secret: keys[0], Previous: keys[1], PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret
 	}
 	config.Names = sinktest.Names(t)
 	c := New(config)

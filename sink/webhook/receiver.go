@@ -36,7 +36,7 @@ func (c *Channel) receiverOf(m *message.Message) (to receiver, err error) {
 	if f := c.For(to.publicOnly).CheckAddress(address); f != nil {
 		return to, refused(f.Code, f.Message, nil)
 	}
-	to.url, _ = message.ParseWebURL(address, c.config.AllowHTTP)
+	to.url, _ = message.ParseWebhookURL(address, c.config.AllowHTTP)
 	return to, nil
 }
 
@@ -56,7 +56,7 @@ func (c *Channel) Check(m *message.Message) *message.Failure {
 
 // CheckAddress returns what is wrong with an address, as far as that needs no network, or nil.
 func (c *Channel) CheckAddress(address string) *message.Failure {
-	u, problem := message.ParseWebURL(address, c.config.AllowHTTP)
+	u, problem := message.ParseWebhookURL(address, c.config.AllowHTTP)
 	if problem == "" {
 		addr, err := netip.ParseAddr(u.Hostname())
 		if err == nil && errors.Is(c.guard.check(netip.AddrPortFrom(addr, 443), addr), errForbidden) {
@@ -79,7 +79,7 @@ func Destination(to string) string {
 	if endpoint.IsID(to) {
 		return class + to
 	}
-	u, problem := message.ParseWebURL(to, true)
+	u, problem := message.ParseWebhookURL(to, true)
 	if problem != "" {
 		return strings.TrimSuffix(class, ":") // the attempt will refuse it
 	}
@@ -94,7 +94,7 @@ func EndpointIn(destination string) (id string, ok bool) {
 
 // Service returns the service behind an address: its host, which has a breaker.
 func Service(address string) string {
-	u, problem := message.ParseWebURL(address, true)
+	u, problem := message.ParseWebhookURL(address, true)
 	if problem != "" {
 		return strings.TrimSuffix(class, ":")
 	}

@@ -65,7 +65,7 @@ func (p Proof) callback(number string, id message.ID) string {
 }
 
 // nameOf returns the name under which a message is known that has this one at Meta. Names are only
-// compared for the same number: see message.ProviderName.
+// compared for the same number: see message.BareProviderID.
 func nameOf(number, wamid string) string {
 	if wamid == "" {
 		return ""
@@ -253,7 +253,7 @@ type pairs struct {
 
 type pair struct {
 	bucket *rate.Limiter
-	queued [message.Lanes]time.Time // by priority: the latest time for which a message was told to wait
+	queued [message.NumPriorities]time.Time // by priority: the latest time for which a message was told to wait
 }
 
 func newPairBucket() *rate.Limiter { return rate.NewLimiter(rate.Every(pairEvery), pairBurst) }

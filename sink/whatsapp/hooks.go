@@ -107,7 +107,7 @@ func ParseReports(
 }
 
 func (u *update) report(number string, proof Proof) (message.Report, bool) {
-	r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: nameOf(number, u.ID), Number: number}
+	r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: nameOf(number, u.ID), PhoneNumberID: number}
 	switch u.Status {
 	case "sent":
 		r.Status = message.Sent

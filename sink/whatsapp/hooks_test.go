@@ -66,7 +66,7 @@ func TestParseReports(t *testing.T) {
 		return m
 	}
 	at := time.Unix(1795432800, 0).UTC()
-	want := message.Report{Channel: message.ChannelWhatsApp, ProviderID: sinktest.WhatsAppNumber + " wamid.1", ID: id, Status: message.Delivered, At: at, Number: sinktest.WhatsAppNumber}
+	want := message.Report{Channel: message.ChannelWhatsApp, ProviderID: sinktest.WhatsAppNumber + " wamid.1", ID: id, Status: message.Delivered, At: at, PhoneNumberID: sinktest.WhatsAppNumber}
 	edit := func(f func(*message.Report)) []message.Report {
 		r := want
 		f(&r)

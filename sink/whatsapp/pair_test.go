@@ -12,7 +12,7 @@ import (
 // must not stay in memory for as long as the recipient is remembered.
 func TestPairsKeepNoPayload(t *testing.T) {
 	m := message.Message{Account: "a", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "hello"}
-	payload := m.Append(nil)
+	payload := m.AppendEncoded(nil)
 	r, err := message.Entry{Payload: payload}.Record() // as the dispatcher gets it
 	if err != nil {
 		t.Fatal(err)

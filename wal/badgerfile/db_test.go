@@ -20,15 +20,15 @@ func TestCompactorsEndWithTheDatabase(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		db.used = time.Now().Add(-time.Hour)
-		db.Rest()
-		if !db.stopped {
+		db.lastCommit = time.Now().Add(-time.Hour)
+		db.PauseCompactorsIfIdle()
+		if !db.compactorsPaused {
 			t.Fatal("they do not rest")
 		}
 		if err := db.Flatten(); err != nil {
 			t.Fatal(err)
 		}
-		db.wake()
+		db.resumeCompactors()
 		if err := db.Close(); err != nil {
 			t.Fatal(err)
 		}
@@ -44,7 +44,7 @@ type restLogger struct {
 func (l *restLogger) Debugf(format string, args ...any) {
 	since := time.Now()
 	l.Logger.Debugf(format, args...)
-	if time.Since(since) >= mergeRest {
+	if time.Since(since) >= compactionPause {
 		l.rests.Add(1)
 	}
 }
@@ -56,7 +56,7 @@ func TestMergingRests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const memTable = 1 << 20
 		dir := t.TempDir()
-		l := &restLogger{Logger: &logger{log: slog.New(slog.DiscardHandler), dir: dir, tell: func(error) {}}}
+		l := &restLogger{Logger: &logger{log: slog.New(slog.DiscardHandler), dir: dir, onError: func(error) {}}}
 		db, err := badger.Open(badger.DefaultOptions(dir).WithMemTableSize(memTable).WithNumMemtables(2).WithBaseTableSize(memTable).
 			WithValueThreshold(100 << 10).WithValueLogFileSize(1 << 20).WithLogger(l))
 		if err != nil {
@@ -92,7 +92,7 @@ func TestACommitThatIsNotConfirmed(t *testing.T) {
 	}
 	defer db.Close()
 	commit := func() error {
-		if !db.Ready() {
+		if !db.PrepareCommit() {
 			t.Fatal("the disk is full")
 		}
 		if err := db.Update(func(txn *badger.Txn) error { return txn.Set([]byte("k"), nil) }); err != nil {
@@ -103,7 +103,7 @@ func TestACommitThatIsNotConfirmed(t *testing.T) {
 	if err := commit(); err != nil {
 		t.Fatal(err)
 	}
-	db.journal.guard.Close()
+	db.journal.syncGuard.Close()
 	if err := commit(); err == nil {
 		t.Error("it counts as durable")
 	}

@@ -14,7 +14,7 @@
 //     before the next log file is there (journal.go). This needs a file system with fallocate, such
 //     as ext4 or XFS.
 //   - It ends the process if it opens a database with smaller memtables than before a crash: see
-//     WrittenWith. So does a read during a close: see DB.Acquire.
+//     MemTableSizeBeforeCrash. So does a read during a close: see DB.Acquire.
 //   - Its value log reports no failed sync, returns unreadable values as empty ones, and finds
 //     nothing to reclaim in a queue. So all values are in the tree.
 //   - Its compactors never rest: see DB.Rest.

@@ -25,108 +25,108 @@ import (
 // When its memtable is full, Badger continues in a new file. It makes that file during a commit,
 // with its readers locked out, and does not survive a failure. So we make the file before: an empty
 // one, which Badger takes for new, with blocks beyond its end. Another such file is the ballast. If
-// the process is killed, RemoveStillborn removes both at the next start, which so has space, even
-// on a disk that others have filled. After a Close, LeaveBallast lays ballast for that.
+// the process is killed, RemoveEmptyLogFiles removes both at the next start, which so has space, even
+// on a disk that others have filled. After a Close, ReserveBallast lays ballast for that.
 type journal struct {
-	dir      string
-	memTable int64
-	now      *os.File // the file that Badger writes
-	next     *os.File // the one that it takes next; nil means there was no room yet
-	guard    *disk.Guard
-	failed   error // why next could not be made, if not because the disk is full
+	dir            string
+	memTableSize   int64
+	current        *os.File // the file that Badger writes
+	next           *os.File // the one that it takes next; nil means there was no room yet
+	syncGuard      *disk.SyncGuard
+	preallocateErr error // why next could not be made, if not because the disk is full
 }
 
 // open is called once Badger has opened the database.
-func (j *journal) open(o badger.Options) error {
-	j.dir, j.memTable = o.Dir, o.MemTableSize
-	_, path, err := newestLog(j.dir)
+func (j *journal) open(opts badger.Options) error {
+	j.dir, j.memTableSize = opts.Dir, opts.MemTableSize
+	_, path, err := newestLogFile(j.dir)
 	if err == nil {
 		err = z.SyncDir(j.dir) // Badger has made the file, but does not sync its name
 	}
 	if err != nil {
 		return err
 	}
-	if j.guard, err = disk.Open(filepath.Join(j.dir, badger.ManifestFilename)); err != nil {
+	if j.syncGuard, err = disk.OpenSyncGuard(filepath.Join(j.dir, badger.ManifestFilename)); err != nil {
 		return err
 	}
-	if j.now, err = os.OpenFile(path, os.O_RDWR, 0); err != nil {
-		return errors.Join(err, j.guard.Close())
+	if j.current, err = os.OpenFile(path, os.O_RDWR, 0); err != nil {
+		return errors.Join(err, j.syncGuard.Close())
 	}
 	return nil
 }
 
-func (j *journal) ready() bool {
+func (j *journal) ensureNextFile() bool {
 	if j.next != nil {
 		return true
 	}
-	number, _, err := newestLog(j.dir)
+	number, _, err := newestLogFile(j.dir)
 	if err == nil {
-		err = j.lay(filepath.Join(j.dir, fmt.Sprintf("%05d.mem", number+1)))
+		err = j.preallocateNextFile(filepath.Join(j.dir, fmt.Sprintf("%05d.mem", number+1)))
 	}
-	if err != nil && !isFull(err) {
-		j.failed = err // sync returns it
+	if err != nil && !isDiskFull(err) {
+		j.preallocateErr = err // sync returns it
 	}
-	return !isFull(err)
+	return !isDiskFull(err)
 }
 
-// lay makes the next file, and reserves room in the manifest for the names of its tables: half a
+// preallocateNextFile makes the next file, and reserves room in the manifest for the names of its tables: half a
 // change would make the manifest unreadable.
-func (j *journal) lay(path string) error {
-	const changes = 64 << 10 // bytes, for some thousand
+func (j *journal) preallocateNextFile(path string) error {
+	const manifestReserveBytes = 64 << 10 // bytes, for some thousand
 	manifest, err := os.OpenFile(filepath.Join(j.dir, badger.ManifestFilename), os.O_WRONLY, 0)
 	if err != nil {
 		return err
 	}
 	defer manifest.Close()
-	if err := reserve(manifest, changes); err != nil {
+	if err := preallocate(manifest, manifestReserveBytes); err != nil {
 		return err
 	}
 	next, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return err
 	}
-	if err := reserve(next, nextTables*j.memTable); err != nil {
+	if err := preallocate(next, nextFileMemTables*j.memTableSize); err != nil {
 		return errors.Join(err, next.Close(), os.Remove(path))
 	}
 	j.next = next
-	layBallast(j.dir, ballastTables*j.memTable)
+	createBallast(j.dir, ballastMemTables*j.memTableSize)
 	return nil
 }
 
 const (
-	ballastName = "999999999.mem" // Badger never gets so far
+	ballastFileName = "999999999.mem" // Badger never gets so far
 
 	// Sizes in memtables:
-	ballastTables = 5 // with the next log file, what Badger may need to open
-	nextTables    = 2 // of the next log file: what Badger maps
+	ballastMemTables  = 5 // with the next log file, what Badger may need to open
+	nextFileMemTables = 2 // of the next log file: what Badger maps
 )
 
-// LeaveBallast reserves, after the database was closed, the space that a kill would leave for the
+// ReserveBallast reserves, after the database was closed, the space that a kill would leave for the
 // next start.
-func LeaveBallast(dir string, memTable int64) {
-	unlock, err := Lock(dir)
+func ReserveBallast(dir string, memTableSize int64) {
+	unlock, err := LockDir(dir)
 	if err != nil {
 		return
 	}
 	defer unlock()
-	layBallast(dir, (ballastTables+nextTables)*memTable)
+	createBallast(dir, (ballastMemTables+nextFileMemTables)*memTableSize)
 }
 
-// layBallast makes the ballast if there is room.
-func layBallast(dir string, size int64) {
-	path := filepath.Join(dir, ballastName)
+// createBallast makes the ballast if there is room.
+func createBallast(dir string, size int64) {
+	path := filepath.Join(dir, ballastFileName)
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o600)
 	if err != nil { // it is there, as a rule
 		return
 	}
 	defer f.Close()
-	if reserve(f, size) != nil {
+	if preallocate(f, size) != nil {
 		_ = os.Remove(path)
 	}
 }
 
-// reserve allocates blocks beyond the end of a file, if the file system can.
-func reserve(f *os.File, size int64) error {
+// preallocate allocates blocks beyond the end of a file, if the file system can.
+func preallocate(f *os.File, size int64) error {
 	info, err := f.Stat()
 	if err != nil {
 		return err
@@ -138,41 +138,41 @@ func reserve(f *os.File, size int64) error {
 }
 
 func (j *journal) sync() error {
-	if j.failed != nil {
-		return fmt.Errorf("make the next log file: %w", j.failed)
+	if j.preallocateErr != nil {
+		return fmt.Errorf("make the next log file: %w", j.preallocateErr)
 	}
-	if j.taken() {
-		_ = j.now.Close() // what is in it was synced before
-		j.now, j.next = j.next, nil
+	if j.nextFileInUse() {
+		_ = j.current.Close() // what is in it was synced before
+		j.current, j.next = j.next, nil
 	}
-	if err := disk.SyncData(j.now); err != nil {
-		return fmt.Errorf("sync %s: %w", j.now.Name(), err)
+	if err := disk.SyncData(j.current); err != nil {
+		return fmt.Errorf("sync %s: %w", j.current.Name(), err)
 	}
-	return j.guard.Check() // fails if that success was false
+	return j.syncGuard.Check() // fails if that success was false
 }
 
-// taken reports whether Badger has begun to write the next file.
-func (j *journal) taken() bool {
+// nextFileInUse reports whether Badger has begun to write the next file.
+func (j *journal) nextFileInUse() bool {
 	var st unix.Stat_t
 	return j.next != nil && unix.Fstat(int(j.next.Fd()), &st) == nil && st.Size > 0
 }
 
 // close closes the files after the last commit.
 func (j *journal) close() {
-	_ = os.Remove(filepath.Join(j.dir, ballastName)) // the database may need the space to close
-	if j.next != nil && !j.taken() {
+	_ = os.Remove(filepath.Join(j.dir, ballastFileName)) // the database may need the space to close
+	if j.next != nil && !j.nextFileInUse() {
 		_ = os.Remove(j.next.Name())
 	}
-	for _, f := range []*os.File{j.now, j.next} {
+	for _, f := range []*os.File{j.current, j.next} {
 		if f != nil {
 			_ = f.Close() // nothing was written through it
 		}
 	}
-	_ = j.guard.Close()
+	_ = j.syncGuard.Close()
 }
 
-// newestLog finds the log file that Badger writes: it has the highest number.
-func newestLog(dir string) (number int, path string, err error) {
+// newestLogFile finds the log file that Badger writes: it has the highest number.
+func newestLogFile(dir string) (number int, path string, err error) {
 	entries, err := os.ReadDir(dir)
 	for _, e := range entries {
 		var n int
@@ -198,7 +198,7 @@ func newestLog(dir string) (number int, path string, err error) {
 // Badger has no hook for either. But it maps through unix.Mmap, which calls a function in a
 // variable. If a new version of either does not, TestAMappedFileHasItsBlocks fails.
 
-const spacePoll = 50 * time.Millisecond // how often a full disk is asked again
+const spacePollInterval = 50 * time.Millisecond // how often a full disk is asked again
 
 // mapper has the layout of the type of this name in package unix.
 type mapper struct {
@@ -214,12 +214,12 @@ var unixMapper *mapper
 // Before anything runs that may map a file: the variable has no lock.
 func init() {
 	mmap := unixMapper.mmap
-	unixMapper.mmap = func(addr, length uintptr, prot, flags, fd int, at int64) (uintptr, error) {
+	unixMapper.mmap = func(addr, length uintptr, prot, flags, fd int, offset int64) (uintptr, error) {
 		if prot&unix.PROT_WRITE == 0 || flags&unix.MAP_SHARED == 0 || fd < 0 {
-			return mmap(addr, length, prot, flags, fd, at)
+			return mmap(addr, length, prot, flags, fd, offset)
 		}
-		allocate(fd, at, int64(length))
-		addr, err := mmap(addr, length, prot, flags, fd, at)
+		allocateBlocking(fd, offset, int64(length))
+		addr, err := mmap(addr, length, prot, flags, fd, offset)
 		name, _ := os.Readlink(fmt.Sprintf("/proc/self/fd/%d", fd))
 		if err == nil && filepath.Ext(name) == ".mem" {
 			disk.SmallPages(addr, length)
@@ -228,21 +228,21 @@ func init() {
 	}
 }
 
-var waiting atomic.Int32 // counts the mappings that wait for space, on any disk
+var spaceWaiters atomic.Int32 // counts the mappings that wait for space, on any disk
 
-// Waiting reports whether Badger waits for space on a full disk.
-func Waiting() bool { return waiting.Load() > 0 }
+// WaitingForSpace reports whether Badger waits for space on a full disk.
+func WaitingForSpace() bool { return spaceWaiters.Load() > 0 }
 
-// allocate returns once the file has its blocks, or if its file system can't allocate them ahead.
-func allocate(fd int, offset, length int64) {
+// allocateBlocking returns once the file has its blocks, or if its file system can't allocate them ahead.
+func allocateBlocking(fd int, offset, length int64) {
 	err := fallocate(fd, offset, length)
-	if !isFull(err) {
+	if !isDiskFull(err) {
 		return
 	}
-	waiting.Add(1)
-	defer waiting.Add(-1)
-	for isFull(err) {
-		time.Sleep(spacePoll)
+	spaceWaiters.Add(1)
+	defer spaceWaiters.Add(-1)
+	for isDiskFull(err) {
+		time.Sleep(spacePollInterval)
 		err = fallocate(fd, offset, length)
 	}
 }
@@ -255,8 +255,8 @@ func fallocate(fd int, offset, length int64) error {
 	}
 }
 
-// isFull reports whether the error is that there is no space.
-func isFull(err error) bool { return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) }
+// isDiskFull reports whether the error is that there is no space.
+func isDiskFull(err error) bool { return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) }
 
 // FreeBytes returns what a process without privileges may still write on the file system of dir.
 func FreeBytes(dir string) (int64, error) {

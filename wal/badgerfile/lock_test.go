@@ -16,16 +16,16 @@ func TestLock(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		unlock, err := Lock(dir)
+		unlock, err := LockDir(dir)
 		if err != nil {
 			t.Fatal(err)
 		}
 		start := time.Now()
-		if _, err := Lock(dir); !errors.Is(err, ErrInUse) || time.Since(start) != lockWait+lockWait/50 {
+		if _, err := LockDir(dir); !errors.Is(err, ErrInUse) || time.Since(start) != lockTimeout+lockTimeout/50 {
 			t.Fatalf("a second lock: %v after %v", err, time.Since(start))
 		}
-		time.AfterFunc(lockWait/10, unlock)
-		unlock, err = Lock(dir)
+		time.AfterFunc(lockTimeout/10, unlock)
+		unlock, err = LockDir(dir)
 		if err != nil {
 			t.Fatalf("not waited for: %v", err)
 		}
@@ -43,14 +43,14 @@ func TestCloseReleasesLockDespiteInheritedDescriptor(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := Lock(dir); !errors.Is(err, ErrInUse) {
+		if _, err := LockDir(dir); !errors.Is(err, ErrInUse) {
 			t.Errorf("lock an open database: %v, want ErrInUse", err)
 		}
 		duplicateDescriptors(t, dir)
 		if err := db.Close(); err != nil {
 			t.Fatal(err)
 		}
-		unlock, err := Lock(dir)
+		unlock, err := LockDir(dir)
 		if err != nil {
 			t.Fatalf("lock a closed database: %v", err)
 		}

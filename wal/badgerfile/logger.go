@@ -15,14 +15,14 @@ import (
 // tables only here, before the commit returns. It also calls the logger at moments when we can hold
 // it up: see Debugf.
 type logger struct {
-	log     *slog.Logger
-	dir     string
-	tell    func(error) // of the first error
-	failure atomic.Pointer[error]
+	log      *slog.Logger
+	dir      string
+	onError  func(error) // of the first error
+	firstErr atomic.Pointer[error]
 }
 
 func (l *logger) err() error {
-	if p := l.failure.Load(); p != nil {
+	if p := l.firstErr.Load(); p != nil {
 		return *p
 	}
 	return nil
@@ -36,9 +36,9 @@ func (l *logger) Errorf(format string, args ...any) {
 		return
 	}
 	err := errors.New(text)
-	if l.failure.CompareAndSwap(nil, &err) {
+	if l.firstErr.CompareAndSwap(nil, &err) {
 		l.log.Error("the database reports an error", "dir", l.dir, "err", err)
-		l.tell(err)
+		l.onError(err)
 	}
 }
 
@@ -54,9 +54,9 @@ func (l *logger) Warningf(format string, args ...any) {
 
 func (l *logger) Infof(string, ...any) {}
 
-// mergeRest is how long a compaction pauses after each table: otherwise its goroutines would hold
+// compactionPause is how long a compaction pauses after each table: otherwise its goroutines would hold
 // up those that write.
-const mergeRest = 20 * time.Millisecond
+const compactionPause = 20 * time.Millisecond
 
 // Debugf is called by a compaction after each table, and is the only place where we can hold it up.
 // The next file may need a block for its name: if there is none, the compaction goes on without
@@ -65,22 +65,22 @@ func (l *logger) Debugf(format string, _ ...any) {
 	if !strings.Contains(format, "LOG Compact. Added") {
 		return
 	}
-	time.Sleep(mergeRest)
-	for !l.room() {
-		time.Sleep(spacePoll)
+	time.Sleep(compactionPause)
+	for !l.hasFreeSpace() {
+		time.Sleep(spacePollInterval)
 	}
 }
 
-func (l *logger) room() bool {
-	const names = 1 << 20 // more than they take, whoever else makes files
+func (l *logger) hasFreeSpace() bool {
+	const minFreeBytes = 1 << 20 // more than they take, whoever else makes files
 	free, err := FreeBytes(l.dir)
-	return !Waiting() && (err != nil || free >= names)
+	return !WaitingForSpace() && (err != nil || free >= minFreeBytes)
 }
 
-// tellIfWaiting tells the operator why a database does not open, until stop is called.
-func (l *logger) tellIfWaiting() (stop func() bool) {
+// warnIfWaitingForSpace tells the operator why a database does not open, until stop is called.
+func (l *logger) warnIfWaitingForSpace() (stop func() bool) {
 	return time.AfterFunc(time.Second, func() {
-		if Waiting() {
+		if WaitingForSpace() {
 			l.Warningf("the disk of %s is full: the database opens when there is space; free some",
 				l.dir)
 		}

@@ -9,7 +9,7 @@ import (
 // memFile makes a .mem file of whole transactions with three entries each, of which
 // all but the first have a user meta byte.
 func memFile(transactions int) []byte {
-	data := make([]byte, memHeader)
+	data := make([]byte, memFileHeaderSize)
 	for v := range uint64(transactions) {
 		for i := range byte(3) {
 			key := append([]byte{'a', i, byte(v)}, bytes.Repeat([]byte{0xff}, 7)...)
@@ -36,14 +36,14 @@ func FuzzMem(f *testing.F) {
 	f.Add(memFile(3)[:200])
 	f.Fuzz(func(t *testing.T, data []byte) {
 		whole, readable := 0, 0
-		_ = readMem(data, false, func(Entry) { whole++ })
-		_ = readMem(data, true, func(Entry) { readable++ })
+		_ = readMemFile(data, false, func(Entry) { whole++ })
+		_ = readMemFile(data, true, func(Entry) { readable++ })
 		if whole > readable {
 			t.Fatalf("%d entries of whole transactions, %d in all", whole, readable)
 		}
-		_ = followed(data)
-		_ = guard(func() error { return checkTable(data) })
-		_ = guard(func() error { return readTable(data, nil, func(Entry) {}) })
+		_ = containsValidChange(data)
+		_ = recoverCorruption(func() error { return checkTable(data) })
+		_ = recoverCorruption(func() error { return readTable(data, nil, func(Entry) {}) })
 	})
 }
 
@@ -51,16 +51,16 @@ func FuzzMem(f *testing.F) {
 // transaction may be torn. Of one that is, nothing is read.
 func TestTornAndDamagedLogFilesAreToldApart(t *testing.T) {
 	whole := memFile(3)
-	last := len(TrimZeros(memFile(2)))
+	last := len(TrimTrailingZeros(memFile(2)))
 	read := func(data []byte) (entries int, err error) {
-		err = readMem(data, false, func(Entry) { entries++ })
+		err = readMemFile(data, false, func(Entry) { entries++ })
 		return entries, err
 	}
 	if n, err := read(whole); err != nil || n != 9 {
 		t.Fatalf("%d entries, %v", n, err)
 	}
-	n := len(TrimZeros(whole))
-	for at := memHeader; at < n; at++ {
+	n := len(TrimTrailingZeros(whole))
+	for at := memFileHeaderSize; at < n; at++ {
 		for bit := range 8 {
 			hurt := bytes.Clone(whole)
 			hurt[at] ^= 1 << bit
@@ -80,9 +80,9 @@ func TestTornAndDamagedLogFilesAreToldApart(t *testing.T) {
 // TestOnlyTheDamagedEntryIsLost: reading resumes at the next entry, whatever its user meta byte.
 func TestOnlyTheDamagedEntryIsLost(t *testing.T) {
 	data := memFile(3)
-	data[memHeader+10] ^= 0xff // in the key of the first entry
+	data[memFileHeaderSize+10] ^= 0xff // in the key of the first entry
 	read := 0
-	if err := readMem(data, true, func(Entry) { read++ }); err == nil || read != 8 {
+	if err := readMemFile(data, true, func(Entry) { read++ }); err == nil || read != 8 {
 		t.Errorf("read %d entries, %v; want 8 and an error", read, err)
 	}
 }

@@ -14,17 +14,17 @@ import (
 func TestWhatBadgerNeeds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const record = 100 << 10
-		o := badger.DefaultOptions(t.TempDir()).WithMemTableSize(MemTableFor(record)).WithValueThreshold(record).WithValueLogFileSize(1 << 20)
+		o := badger.DefaultOptions(t.TempDir()).WithMemTableSize(MinMemTableSize(record)).WithValueThreshold(record).WithValueLogFileSize(1 << 20)
 		db, err := Open(o, slog.New(slog.DiscardHandler), func(err error) { t.Error(err) })
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer db.Close()
-		if got := db.MaxBatchSize(); got != o.MemTableSize*15/100 || got < record || MaxTransaction(o.MemTableSize) < record {
+		if got := db.MaxBatchSize(); got != o.MemTableSize*15/100 || got < record || MaxTransactionSize(o.MemTableSize) < record {
 			t.Errorf("a transaction may have %d bytes of a memtable of %d", got, o.MemTableSize)
 		}
 		for n := byte(0); len(db.Tables()) < 2; n++ {
-			if !db.Ready() {
+			if !db.PrepareCommit() {
 				t.Fatal("the disk is full")
 			}
 			if err := db.Update(func(txn *badger.Txn) error { return txn.Set([]byte{n}, make([]byte, record/2)) }); err != nil {

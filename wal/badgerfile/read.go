@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// HeadKey is written by each transaction of ours, with how far the database has come.
-const HeadKey = "xhead"
+// CheckpointKey is written by each transaction of ours, with how far the database has come.
+const CheckpointKey = "xhead"
 
 // Entry is one version of one key as it stands in a file.
 type Entry struct {
@@ -28,49 +28,49 @@ type Entry struct {
 	Deleted   bool
 }
 
-// Read calls fn for all versions of all keys from a given one on, in a database that no process has
+// ScanFiles calls fn for all versions of all keys from a given one on, in a database that no process has
 // open, as Badger would find them. With all, it calls fn for everything that can still be read,
 // also in damaged files, in tables that the manifest does not name, and of unfinished transactions.
 // An entry is valid during the call.
-func Read(dir string, from []byte, all bool, fn func(Entry)) error {
-	tables, err := manifestTables(dir)
-	if err != nil && !all && !errors.Is(err, fs.ErrNotExist) {
+func ScanFiles(dir string, from []byte, salvage bool, fn func(Entry)) error {
+	tables, err := readManifestTables(dir)
+	if err != nil && !salvage && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	names, err := os.ReadDir(dir)
+	files, err := os.ReadDir(dir)
 	if err != nil {
 		return err
 	}
-	ours := func(e Entry) {
-		badgers := len(e.Key) == 0 || e.Key[0] == '!'
-		if !badgers && bytes.Compare(e.Key, from) >= 0 {
+	visit := func(e Entry) {
+		isInternal := len(e.Key) == 0 || e.Key[0] == '!'
+		if !isInternal && bytes.Compare(e.Key, from) >= 0 {
 			fn(e)
 		}
 	}
-	for _, f := range names {
+	for _, f := range files {
 		id, isTable := table.ParseFileID(f.Name())
 		wanted := filepath.Ext(f.Name()) == ".mem"
 		if isTable {
-			wanted = all || tables[id]
+			wanted = salvage || tables[id]
 		}
 		if !wanted {
 			continue
 		}
-		err := mapped(filepath.Join(dir, f.Name()), func(data []byte) error {
+		err := withMappedFile(filepath.Join(dir, f.Name()), func(data []byte) error {
 			if isTable {
-				return readTable(data, from, ours)
+				return readTable(data, from, visit)
 			}
-			return readMem(data, all, ours)
+			return readMemFile(data, salvage, visit)
 		})
-		if err != nil && !all {
+		if err != nil && !salvage {
 			return fmt.Errorf("read %s: %w", f.Name(), err)
 		}
 	}
 	return nil
 }
 
-// mapped calls read with the content of a file. Only what read looks at is read from the disk.
-func mapped(path string, read func(data []byte) error) error {
+// withMappedFile calls read with the content of a file. Only what read looks at is read from the disk.
+func withMappedFile(path string, read func(data []byte) error) error {
 	f, err := os.Open(path)
 	if err != nil {
 		return err
@@ -88,25 +88,25 @@ func mapped(path string, read func(data []byte) error) error {
 		}
 		defer unix.Munmap(data)
 	}
-	return guard(func() error { return read(data) })
+	return recoverCorruption(func() error { return read(data) })
 }
 
-// guard turns a panic over a damaged table, or over a page that the disk does not give, into an
+// recoverCorruption turns a panic over a damaged table, or over a page that the disk does not give, into an
 // error.
-func guard(do func() error) (err error) {
+func recoverCorruption(fn func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if r := recover(); r != nil {
-			err = fmt.Errorf("%w: its index or a block cannot be read", ErrDamaged)
+			err = fmt.Errorf("%w: its index or a block cannot be read", ErrCorrupt)
 		}
 	}()
-	return do()
+	return fn()
 }
 
 func openTable(data []byte) (*table.Table, error) {
 	t, err := table.OpenInMemoryTable(data, 1, &table.Options{})
 	if err != nil {
-		return nil, fmt.Errorf("%w: its index can't be read", ErrDamaged)
+		return nil, fmt.Errorf("%w: its index can't be read", ErrCorrupt)
 	}
 	return t, nil
 }
@@ -115,7 +115,7 @@ func openTable(data []byte) (*table.Table, error) {
 func checkTable(data []byte) error {
 	t, err := openTable(data)
 	if err == nil && t.VerifyChecksum() != nil {
-		err = fmt.Errorf("%w: the checksum of a block does not match", ErrDamaged)
+		err = fmt.Errorf("%w: the checksum of a block does not match", ErrCorrupt)
 	}
 	return err
 }
@@ -136,13 +136,13 @@ func readTable(data, from []byte, fn func(Entry)) error {
 				continue
 			}
 		}
-		err = errors.Join(err, guard(func() error { return readBlock(t, start, next, fn) }))
+		err = errors.Join(err, recoverCorruption(func() error { return readBlock(t, start, next, fn) }))
 	}
 	return err
 }
 
-// entryOf takes a key with its version, as it stands in a file.
-func entryOf(key, value []byte, expiresAt uint64, meta byte) Entry {
+// newEntry takes a key with its version, as it stands in a file.
+func newEntry(key, value []byte, expiresAt uint64, meta byte) Entry {
 	return Entry{
 		Key:       y.ParseKey(key),
 		Version:   y.ParseTs(key),
@@ -161,13 +161,13 @@ func readBlock(t *table.Table, from, next string, fn func(Entry)) error {
 		if next != "" && y.CompareKeys(key, []byte(next)) >= 0 {
 			break
 		}
-		fn(entryOf(key, v.Value, v.ExpiresAt, v.Meta))
+		fn(newEntry(key, v.Value, v.ExpiresAt, v.Meta))
 	}
 	return nil
 }
 
 const (
-	memHeader = 20 // bytes at the beginning of a .mem file: key id, base IV
+	memFileHeaderSize = 20 // bytes at the beginning of a .mem file: key id, base IV
 
 	bitDelete = 1 << 0 // of an entry's meta byte
 	bitTxn    = 1 << 6 // part of a transaction
@@ -177,37 +177,37 @@ const (
 	maxValueBytes = 1 << 21 // twice the largest of ours
 )
 
-// readMem calls fn for the entries of a log file's whole transactions; with all, for every whole
+// readMemFile calls fn for the entries of a log file's whole transactions; with all, for every whole
 // entry. A .mem file is a row of transactions, followed by zeros. Each is synced before the next
 // begins. So if the last one is not whole, a kill or a power cut has torn it, and it was never
 // acknowledged. If one before it is not whole, it was damaged later. Badger takes that for torn,
 // too, and drops it and all that follows.
-func readMem(data []byte, all bool, fn func(Entry)) (err error) {
-	data = data[:min(len(data), len(TrimZeros(data))+crc32.Size)] // a sum may end in zeros
+func readMemFile(data []byte, salvage bool, fn func(Entry)) (err error) {
+	data = data[:min(len(data), len(TrimTrailingZeros(data))+crc32.Size)] // a sum may end in zeros
 	var txn []Entry
-	var version uint64 // of the current transaction; 0 between two
-	var broken int     // the first place where there is no whole entry; 0 if there is none
-	for at := memHeader; at < len(data); {
-		e, last, size := memEntry(data[at:])
+	var version uint64     // of the current transaction; 0 between two
+	var firstBadOffset int // the first place where there is no whole entry; 0 if there is none
+	for offset := memFileHeaderSize; offset < len(data); {
+		e, endsTxn, size := parseMemEntry(data[offset:])
 		if size == 0 {
-			if broken == 0 {
-				broken = at
+			if firstBadOffset == 0 {
+				firstBadOffset = offset
 			}
-			at = resync(data, at+1)
+			offset = findNextEntry(data, offset+1)
 			continue
 		}
-		at += size
+		offset += size
 		if version != 0 && e.Version != version && err == nil {
 			err = fmt.Errorf("%w: at byte %d an entry does not match its checksum; "+
-				"Badger would drop it and all after it", ErrDamaged, max(broken, memHeader))
+				"Badger would drop it and all after it", ErrCorrupt, max(firstBadOffset, memFileHeaderSize))
 		}
 		version = e.Version
 		switch {
-		case !last && all:
+		case !endsTxn && salvage:
 			fn(e)
-		case !last:
+		case !endsTxn:
 			txn = append(txn, e)
-		case broken == 0:
+		case firstBadOffset == 0:
 			for _, e := range txn {
 				fn(e)
 			}
@@ -217,22 +217,22 @@ func readMem(data []byte, all bool, fn func(Entry)) (err error) {
 	return err
 }
 
-// resync returns where the next whole entry begins, at from or after it; len(data) if there is
+// findNextEntry returns where the next whole entry begins, at from or after it; len(data) if there is
 // none.
-func resync(data []byte, from int) int {
-	for at := from; at+2 < len(data); at++ {
-		switch data[at] {
+func findNextEntry(data []byte, from int) int {
+	for offset := from; offset+2 < len(data); offset++ {
+		switch data[offset] {
 		case bitTxn, bitTxn | bitDelete, bitFinTxn:
-			const most = 1 // the highest user meta byte that is written
-			if _, _, size := memEntry(data[at:]); data[at+1] <= most && size > 0 {
-				return at
+			const maxUserMeta = 1 // the highest user meta byte that is written
+			if _, _, size := parseMemEntry(data[offset:]); data[offset+1] <= maxUserMeta && size > 0 {
+				return offset
 			}
 		}
 	}
 	return len(data)
 }
 
-// memEntry reads an entry. size is 0 if there is no whole one. last means that the entry, which is
+// parseMemEntry reads an entry. size is 0 if there is no whole one. last means that the entry, which is
 // Badger's own, ends a transaction.
 //
 //	1 byte   meta
@@ -240,37 +240,37 @@ func resync(data []byte, from int) int {
 //	uvarint  key length, value length, expiry
 //	         key, value
 //	4 bytes  CRC-32C of all that
-func memEntry(b []byte) (e Entry, last bool, size int) {
-	at := 2
-	var n [3]uint64
-	for i := range n {
-		v, w := binary.Uvarint(b[min(at, len(b)):])
-		if w <= 0 {
+func parseMemEntry(b []byte) (e Entry, endsTxn bool, size int) {
+	offset := 2
+	var header [3]uint64
+	for i := range header {
+		v, width := binary.Uvarint(b[min(offset, len(b)):])
+		if width <= 0 {
 			return e, false, 0
 		}
-		n[i], at = v, at+w
+		header[i], offset = v, offset+width
 	}
-	keySize, valueSize, expiresAt := n[0], n[1], n[2]
+	keySize, valueSize, expiresAt := header[0], header[1], header[2]
 	if keySize < 8 || keySize > maxKeyBytes || valueSize > maxValueBytes {
 		return e, false, 0
 	}
-	valueAt := at + int(keySize)
-	sumAt := valueAt + int(valueSize)
-	size = sumAt + crc32.Size
+	valueOffset := offset + int(keySize)
+	checksumOffset := valueOffset + int(valueSize)
+	size = checksumOffset + crc32.Size
 	if size > len(b) {
 		return e, false, 0
 	}
-	if crc32.Checksum(b[:sumAt], castagnoli) != binary.BigEndian.Uint32(b[sumAt:]) {
+	if crc32.Checksum(b[:checksumOffset], castagnoli) != binary.BigEndian.Uint32(b[checksumOffset:]) {
 		return e, false, 0
 	}
 	meta := b[0]
-	return entryOf(b[at:valueAt], b[valueAt:sumAt], expiresAt, meta), meta&bitFinTxn != 0, size
+	return newEntry(b[offset:valueOffset], b[valueOffset:checksumOffset], expiresAt, meta), meta&bitFinTxn != 0, size
 }
 
 var zeros [4096]byte
 
-// TrimZeros cuts off the zeros at the end, of which Badger's log files mostly consist.
-func TrimZeros(data []byte) []byte {
+// TrimTrailingZeros cuts off the zeros at the end, of which Badger's log files mostly consist.
+func TrimTrailingZeros(data []byte) []byte {
 	for len(data) >= len(zeros) && bytes.Equal(data[len(data)-len(zeros):], zeros[:]) {
 		data = data[:len(data)-len(zeros)]
 	}

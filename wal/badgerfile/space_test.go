@@ -34,7 +34,7 @@ func TestAMappedFileHasItsBlocks(t *testing.T) {
 		}
 		taken := map[string]bool{}
 		for i := range 100 {
-			if !db.Ready() {
+			if !db.PrepareCommit() {
 				t.Fatal("the disk is full")
 			}
 			taken[db.journal.next.Name()] = true
@@ -43,7 +43,7 @@ func TestAMappedFileHasItsBlocks(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if !db.Ready() || len(taken) < 4 {
+		if !db.PrepareCommit() || len(taken) < 4 {
 			t.Errorf("Badger took %d spare log files for 6 MiB", len(taken)-1)
 		}
 		synctest.Wait() // until no table is being created
@@ -63,8 +63,8 @@ func TestAMappedFileHasItsBlocks(t *testing.T) {
 		if got := blocks(t, db.journal.next.Name()); got < 2*memTable {
 			t.Errorf("the spare log file has blocks for %d bytes, want %d", got, 2*memTable)
 		}
-		if got := blocks(t, filepath.Join(dir, ballastName)); got < ballastTables*memTable {
-			t.Errorf("the ballast has %d bytes, want %d", got, ballastTables*memTable)
+		if got := blocks(t, filepath.Join(dir, ballastFileName)); got < ballastMemTables*memTable {
+			t.Errorf("the ballast has %d bytes, want %d", got, ballastMemTables*memTable)
 		}
 		if err := db.Close(); err != nil {
 			t.Fatal(err)

@@ -41,7 +41,7 @@ func TestASyncWritesOnlyWhatIsNew(t *testing.T) {
 	defer db.Close()
 	before := written(t)
 	for i := range commits {
-		if !db.Ready() {
+		if !db.PrepareCommit() {
 			t.Fatal("the disk is full")
 		}
 		err := db.Update(func(txn *badger.Txn) error { return txn.Set([]byte{byte(i)}, make([]byte, size)) })

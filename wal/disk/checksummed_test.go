@@ -14,10 +14,10 @@ func TestDamageIsNoticed(t *testing.T) {
 	type limit struct{ Burst int }
 	path := filepath.Join(t.TempDir(), "limit")
 	var got limit
-	if err := Read(path, &got); !errors.Is(err, fs.ErrNotExist) {
+	if err := ReadChecksummedJSON(path, &got); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("no file: %v", err)
 	}
-	if err := errors.Join(Write(path, limit{1}), Write(path, limit{100}), Read(path, &got)); err != nil || got.Burst != 100 {
+	if err := errors.Join(WriteChecksummedJSON(path, limit{1}), WriteChecksummedJSON(path, limit{100}), ReadChecksummedJSON(path, &got)); err != nil || got.Burst != 100 {
 		t.Fatalf("got %+v, %v", got, err)
 	}
 	whole, err := os.ReadFile(path)
@@ -29,7 +29,7 @@ func TestDamageIsNoticed(t *testing.T) {
 		if err := os.WriteFile(path, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := Read(path, &got); !errors.Is(err, ErrDamaged) {
+		if err := ReadChecksummedJSON(path, &got); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("%q: %v", content, err)
 		}
 	}

@@ -18,14 +18,14 @@ type Permissions struct {
 // Private permits only the process's own user to read and write a file.
 var Private = Permissions{UID: -1, GID: -1, Mode: 0o600}
 
-// Replace atomically and durably creates or replaces the file at path with what write produces.
+// ReplaceFile atomically and durably creates or replaces the file at path with what write produces.
 // After a crash, the file has either its old or its new contents. If path is a symbolic link, the
 // link itself is replaced.
 //
 // Replace writes to a hidden temporary file in the same directory, and first removes any that a
 // crash has left there. So one of two concurrent calls for the same path may fail, but the file is
 // never incomplete.
-func Replace(path string, perm Permissions, write func(io.Writer) error) error {
+func ReplaceFile(path string, perm Permissions, write func(io.Writer) error) error {
 	dir, err := os.Open(filepath.Dir(path))
 	if err != nil {
 		return err

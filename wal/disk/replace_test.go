@@ -26,7 +26,7 @@ func TestReplaceIsAtomicAndLeavesNoTemporaryFiles(t *testing.T) {
 		{groupReadable, "partial", io.ErrUnexpectedEOF, "first", 0o600},
 		{groupReadable, "second", nil, "second", 0o640},
 	} {
-		err := Replace(path, step.perm, func(w io.Writer) error {
+		err := ReplaceFile(path, step.perm, func(w io.Writer) error {
 			_, err := io.WriteString(w, step.text)
 			return errors.Join(err, step.writeErr)
 		})

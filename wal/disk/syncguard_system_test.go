@@ -30,7 +30,7 @@ type told struct {
 
 // syncUntilDead writes and syncs one record after another, as Badger does. It
 // closes reached when so many are synced.
-func syncUntilDead(m []byte, w *disk.Guard, many int, reached chan<- struct{}) (r told) {
+func syncUntilDead(m []byte, w *disk.SyncGuard, many int, reached chan<- struct{}) (r told) {
 	for i := 1; i*recordSize < len(m); i++ {
 		binary.LittleEndian.PutUint64(m[(i-1)*recordSize:], uint64(i))
 		if r.err = unix.Msync(m, unix.MS_SYNC); r.err != nil {
@@ -77,7 +77,7 @@ func round(t *testing.T, device *appliancetest.Disk, breakIt func(*appliancetest
 	if err := f.Sync(); err != nil {
 		t.Fatal(err)
 	}
-	w, err := disk.Open(path)
+	w, err := disk.OpenSyncGuard(path)
 	if err != nil {
 		t.Fatal(err)
 	}

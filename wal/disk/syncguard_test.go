@@ -19,7 +19,7 @@ func TestAHealthyFileSystemIsBelieved(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w, err := disk.Open(path)
+	w, err := disk.OpenSyncGuard(path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -36,7 +36,7 @@ func TestAHealthyFileSystemIsBelieved(t *testing.T) {
 	if text, err := os.ReadFile(path); err != nil || string(text) != "what is in it" || after.Size() != before.Size() {
 		t.Errorf("the file has changed: %q, %v, %d bytes; before %d", text, err, after.Size(), before.Size())
 	}
-	if _, err := disk.Open(path + "-missing"); err == nil {
+	if _, err := disk.OpenSyncGuard(path + "-missing"); err == nil {
 		t.Error("a file that is not there is taken as a guard")
 	}
 }
@@ -46,7 +46,7 @@ func BenchmarkCheck(b *testing.B) {
 	if err := os.WriteFile(path, nil, 0o600); err != nil {
 		b.Fatal(err)
 	}
-	w, err := disk.Open(path)
+	w, err := disk.OpenSyncGuard(path)
 	if err != nil {
 		b.Fatal(err)
 	}

@@ -15,18 +15,18 @@ import (
 
 // The limits of e-mail addresses (RFC 5321 §4.5.3.1) and of host names, in octets.
 const (
-	maxLocal = 64
-	maxPath  = 254 // 256 with the angle brackets
-	maxHost  = 253
-	maxLabel = 63
+	maxLocalPartLen = 64
+	maxPathLen      = 254 // 256 with the angle brackets
+	maxHostLen      = 253
+	maxLabelLen     = 63
 )
 
 // The functions of this file return a problem, such as "must be an e-mail address". It is empty if
 // the address is right.
 
-// CleanAddress drops spaces and invisible characters at the edges, which people copy along from web
+// TrimAddress drops spaces and invisible characters at the edges, which people copy along from web
 // pages.
-func CleanAddress(text string) string { return strings.TrimFunc(text, isInvisible) }
+func TrimAddress(text string) string { return strings.TrimFunc(text, isInvisible) }
 
 // isInvisible reports whether a character can't be seen: a space, a mark of direction, or one
 // without a width.
@@ -39,34 +39,34 @@ func isInvisible(r rune) bool {
 		unicode.Other_Default_Ignorable_Code_Point, unicode.Variation_Selector)
 }
 
-// checkVisible says which character can't be seen: to people, such an address looks right.
-func checkVisible(text string) (problem string) {
-	at := strings.IndexFunc(text, isInvisible)
-	if at < 0 {
+// checkNoInvisibleChars says which character can't be seen: to people, such an address looks right.
+func checkNoInvisibleChars(text string) (problem string) {
+	i := strings.IndexFunc(text, isInvisible)
+	if i < 0 {
 		return ""
 	}
-	r, _ := utf8.DecodeRuneInString(text[at:])
+	r, _ := utf8.DecodeRuneInString(text[i:])
 	if r == ' ' {
 		return "must not contain spaces"
 	}
-	nth := utf8.RuneCountInString(text[:at]) + 1
-	return fmt.Sprintf("must not contain invisible characters; character %d is U+%04X", nth, r)
+	position := utf8.RuneCountInString(text[:i]) + 1
+	return fmt.Sprintf("must not contain invisible characters; character %d is U+%04X", position, r)
 }
 
 // CheckPhone checks the shape of a phone number (E.164). No country code begins with 0: with a test
 // key, a number that begins with +000 chooses the outcome.
 func CheckPhone(text string) (problem string) {
 	const rule = "must be a number in E.164: + and 7 to 15 digits"
-	if problem := checkVisible(text); problem != "" {
+	if problem := checkNoInvisibleChars(text); problem != "" {
 		return problem
 	}
-	test := strings.HasPrefix(text, "+000")
-	least := len("+1234567")
-	if test {
-		least = len("+0001")
+	isTestNumber := strings.HasPrefix(text, "+000")
+	minLen := len("+1234567")
+	if isTestNumber {
+		minLen = len("+0001")
 	}
-	if len(text) < least || len(text) > len("+123456789012345") || text[0] != '+' ||
-		text[1] == '0' && !test || strings.Trim(text[1:], "0123456789") != "" {
+	if len(text) < minLen || len(text) > len("+123456789012345") || text[0] != '+' ||
+		text[1] == '0' && !isTestNumber || strings.Trim(text[1:], "0123456789") != "" {
 		return rule
 	}
 	return ""
@@ -80,7 +80,7 @@ func CheckPhone(text string) (problem string) {
 // allowed: hardly anyone has it, and many forgeries do.
 func ParseEmail(text string) (address string, utf8Local bool, problem string) {
 	const rule = "must be an e-mail address, such as ann@example.org"
-	if problem := checkVisible(text); problem != "" {
+	if problem := checkNoInvisibleChars(text); problem != "" {
 		return "", false, problem
 	}
 	at := max(strings.LastIndexByte(text, '@'), 0)
@@ -88,22 +88,22 @@ func ParseEmail(text string) (address string, utf8Local bool, problem string) {
 	if len(local) > 2 && local[0] == '"' && local[at-1] == '"' {
 		local = local[1 : at-1]
 	}
-	undotted := strings.ReplaceAll(local, ".", "") + text[at:]
-	parsed, err := mail.ParseAddress(undotted)
-	if err != nil || parsed.Address != undotted || len(local) > maxLocal {
+	withoutDots := strings.ReplaceAll(local, ".", "") + text[at:]
+	parsed, err := mail.ParseAddress(withoutDots)
+	if err != nil || parsed.Address != withoutDots || len(local) > maxLocalPartLen {
 		return "", false, rule
 	}
 	domain := asciiHost(text[at+1:])
-	tooLong := len(local)+len("@")+len(domain) > maxPath
+	tooLong := len(local)+len("@")+len(domain) > maxPathLen
 	if !strings.Contains(domain, ".") || strings.Contains(domain, "_") || tooLong {
 		return "", false, rule
 	}
 	return local + "@" + domain, !isASCII(local), ""
 }
 
-// PathOf returns an address as SMTP and the headers of e-mails have it: in angle brackets, and
+// SMTPPath returns an address as SMTP and the headers of e-mails have it: in angle brackets, and
 // quoted where it must be.
-func PathOf(address string) string { return (&mail.Address{Address: address}).String() }
+func SMTPPath(address string) string { return (&mail.Address{Address: address}).String() }
 
 // asciiHost returns a host name as DNS knows it, in lower-case ASCII without a final dot. It is
 // empty if there can't be such a host. Underscores are allowed: some resolvers know them.
@@ -116,16 +116,16 @@ func asciiHost(name string) string {
 		name = ascii
 	}
 	name = strings.TrimSuffix(strings.ToLower(name), ".")
-	last := ""
+	lastLabel := ""
 	for label := range strings.SplitSeq(name, ".") {
-		if label == "" || len(label) > maxLabel || label[0] == '-' || label[len(label)-1] == '-' ||
+		if label == "" || len(label) > maxLabelLen || label[0] == '-' || label[len(label)-1] == '-' ||
 			strings.Trim(label, "abcdefghijklmnopqrstuvwxyz0123456789-_") != "" {
 			return ""
 		}
-		last = label
+		lastLabel = label
 	}
-	numeric := strings.Trim(last, "0123456789") == "" // as no top-level domain is
-	if len(name) > maxHost || numeric {
+	numericTLD := strings.Trim(lastLabel, "0123456789") == "" // as no top-level domain is
+	if len(name) > maxHostLen || numericTLD {
 		return ""
 	}
 	return name
@@ -144,10 +144,10 @@ func isASCII(s string) bool {
 // the next address, and a parenthesis is no comment that may be dropped.
 func ParseMailbox(text string) (*mail.Address, error) {
 	parsed, err := mail.ParseAddress(text)
-	open, addressLast := strings.CutSuffix(strings.TrimSpace(text), ">")
-	name, address, named := strings.Cut(open, "<")
-	commented := addressLast && strings.Contains(name, "(") && !strings.ContainsAny(name, `"=`)
-	if (err != nil || commented) && named && strings.TrimFunc(name, unicode.IsPrint) == "" {
+	withoutBracket, endsWithBracket := strings.CutSuffix(strings.TrimSpace(text), ">")
+	name, address, hasName := strings.Cut(withoutBracket, "<")
+	hasParenthesis := endsWithBracket && strings.Contains(name, "(") && !strings.ContainsAny(name, `"=`)
+	if (err != nil || hasParenthesis) && hasName && strings.TrimFunc(name, unicode.IsPrint) == "" {
 		if parsed, err = mail.ParseAddress(address); err == nil {
 			parsed.Name = strings.Trim(strings.TrimSpace(name), `"`)
 		}
@@ -155,60 +155,60 @@ func ParseMailbox(text string) (*mail.Address, error) {
 	return parsed, err
 }
 
-const maxName = 200 // bytes of a name beside an address, which then fits into a line of a header
+const maxDisplayNameLen = 200 // bytes of a name beside an address, which then fits into a line of a header
 
-// SplitName separates a recipient such as "Ann Example <ann@example.org>" into its name and its
+// SplitDisplayName separates a recipient such as "Ann Example <ann@example.org>" into its name and its
 // address, which ParseEmail has yet to check. A text without angle brackets is all address.
-func SplitName(text string) (name, address, problem string) {
-	text = CleanAddress(text)
-	at := strings.LastIndexByte(text, '<')
-	if at < 0 || !strings.HasSuffix(text, ">") {
+func SplitDisplayName(text string) (name, address, problem string) {
+	text = TrimAddress(text)
+	bracket := strings.LastIndexByte(text, '<')
+	if bracket < 0 || !strings.HasSuffix(text, ">") {
 		return "", text, ""
 	}
-	written := text[:at]
-	address = CleanAddress(text[at+1 : len(text)-1])
+	rawName := text[:bracket]
+	address = TrimAddress(text[bracket+1 : len(text)-1])
 	// The real address stays out of this, as ParseEmail allows some that net/mail does not.
-	parsed, err := ParseMailbox(written + "<a@example.org>")
-	quoted := strings.HasPrefix(written, `"`)
-	list := !quoted && strings.Contains(written, "@") && strings.ContainsAny(written, ",;")
-	if err != nil || list {
+	parsed, err := ParseMailbox(rawName + "<a@example.org>")
+	quoted := strings.HasPrefix(rawName, `"`)
+	isList := !quoted && strings.Contains(rawName, "@") && strings.ContainsAny(rawName, ",;")
+	if err != nil || isList {
 		return "", address, "must be one recipient, such as Ann Example <ann@example.org>"
 	}
 	// A name may have been encoded (RFC 2047), even twice, so that only now it shows what it holds.
 	name = parsed.Name
 	if strings.ContainsFunc(name, unicode.IsControl) || strings.Contains(name, "=?") ||
-		!utf8.ValidString(name) || len(name) > maxName {
+		!utf8.ValidString(name) || len(name) > maxDisplayNameLen {
 		const rule = "must have a name of one line and at most %d bytes"
-		return "", address, fmt.Sprintf(rule, maxName)
+		return "", address, fmt.Sprintf(rule, maxDisplayNameLen)
 	}
 	return strings.Join(strings.Fields(name), " "), address, ""
 }
 
-// WithoutName returns the e-mail address of a recipient with a name, and any other text as it is.
-func WithoutName(text string) string {
-	_, address, _ := SplitName(text)
-	if ListedAs(address) == "" {
+// StripDisplayName returns the e-mail address of a recipient with a name, and any other text as it is.
+func StripDisplayName(text string) string {
+	_, address, _ := SplitDisplayName(text)
+	if NormalizeAddress(address) == "" {
 		return text
 	}
 	return address
 }
 
-const MaxWebURL = 2048 // the length of an address that messages are posted to, in bytes
+const MaxWebhookURLLen = 2048 // the length of an address that messages are posted to, in bytes
 
-// ParseWebURL reads an address that messages are posted to, and returns it as it is sent: scheme
+// ParseWebhookURL reads an address that messages are posted to, and returns it as it is sent: scheme
 // and host in lower case, the host in ASCII (RFC 5890), escaped, without a fragment. So each
 // address has one form, and none breaks a request line. Whether the host exists is found out later.
-func ParseWebURL(text string, allowHTTP bool) (u *url.URL, problem string) {
-	if len(text) > MaxWebURL {
-		return nil, fmt.Sprintf("must have at most %d bytes", MaxWebURL)
+func ParseWebhookURL(text string, allowHTTP bool) (u *url.URL, problem string) {
+	if len(text) > MaxWebhookURLLen {
+		return nil, fmt.Sprintf("must have at most %d bytes", MaxWebhookURLLen)
 	}
-	if problem := checkVisible(text); problem != "" {
+	if problem := checkNoInvisibleChars(text); problem != "" {
 		return nil, problem + "; inside a URL, write %20 for a space"
 	}
 	u, err := url.Parse(text)
-	_, odd := url.PathUnescape(text)
+	_, escapeErr := url.PathUnescape(text)
 	switch {
-	case odd != nil:
+	case escapeErr != nil:
 		return nil, "must have two hexadecimal digits after each %; write %25 for the % itself"
 	case err == nil && u.Scheme != "https" && !(allowHTTP && u.Scheme == "http"):
 		return nil, "must be an https URL"
@@ -217,7 +217,7 @@ func ParseWebURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	case u.User != nil:
 		return nil, "must not contain a user name or password"
 	}
-	host := webHost(u.Hostname())
+	host := canonicalHost(u.Hostname())
 	if host == "" {
 		return nil, "must name a host that can exist"
 	}
@@ -236,8 +236,8 @@ func ParseWebURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	return u, ""
 }
 
-// webHost returns the usual form of a host. It is empty if there can't be such a host.
-func webHost(host string) string {
+// canonicalHost returns the usual form of a host. It is empty if there can't be such a host.
+func canonicalHost(host string) string {
 	addr, err := netip.ParseAddr(host)
 	if err != nil {
 		return asciiHost(host)

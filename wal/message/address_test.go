@@ -24,14 +24,14 @@ func TestInvisibleCharacters(t *testing.T) {
 		{"+49151", "12345678", CheckPhone},
 		{"ann", "a@example.org", func(s string) string { _, _, p := ParseEmail(s); return p }},
 		{"anna@exa", "mple.org", func(s string) string { _, _, p := ParseEmail(s); return p }},
-		{"https://exa", "mple.org/", func(s string) string { _, p := ParseWebURL(s, false); return p }},
-		{"https://example.org/a", "b?c", func(s string) string { _, p := ParseWebURL(s, false); return p }},
-		{"https://example.org/a?b=", "c", func(s string) string { _, p := ParseWebURL(s, false); return p }},
+		{"https://exa", "mple.org/", func(s string) string { _, p := ParseWebhookURL(s, false); return p }},
+		{"https://example.org/a", "b?c", func(s string) string { _, p := ParseWebhookURL(s, false); return p }},
+		{"https://example.org/a?b=", "c", func(s string) string { _, p := ParseWebhookURL(s, false); return p }},
 	}
 	for _, kind := range kinds {
 		for _, c := range invisibles {
 			whole := kind.left + kind.right
-			if got := CleanAddress(c + c + whole + c); got != whole || kind.problem(got) != "" {
+			if got := TrimAddress(c + c + whole + c); got != whole || kind.problem(got) != "" {
 				t.Errorf("%+q around %s: got %+q, %q", c, whole, got, kind.problem(got))
 			}
 			problem := kind.problem(kind.left + c + kind.right)
@@ -85,43 +85,43 @@ func TestParseEmail(t *testing.T) {
 func TestParseWebURL(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
-		"https://x.example":                                   "https://x.example",
-		"HTTPS://X.Example.:0443/a":                           "https://x.example:443/a",
-		"https://x.example:/":                                 "https://x.example/",
-		"https://x.example:65535/a?b#c":                       "https://x.example:65535/a?b",
-		"https://[2001:DB8::1]:443/":                          "https://[2001:db8::1]:443/",
-		"https://[::ffff:192.0.2.1]/":                         "https://192.0.2.1/",
-		"https://bücher.example/ä?ö=ü":                        "https://xn--bcher-kva.example/%C3%A4?%C3%B6=%C3%BC",
-		`https://x.example/a?b[]="{1}"|2`:                     "https://x.example/a?b[]=%22%7B1%7D%22%7C2",
-		"https://x.example/a%2Fb?c=%20+d":                     "https://x.example/a%2Fb?c=%20+d",
-		"https://a_b.internal/":                               "https://a_b.internal/",
-		"https://x.example:0/":                                "",
-		"https://x.example:65536/":                            "",
-		"https://x.example:99999999999":                       "",
-		"https://u:p@x.example/":                              "",
-		"https://u@x.example/":                                "",
-		"https:///x":                                          "",
-		"https://:443/x":                                      "",
-		"https:x.example":                                     "",
-		"//x.example/":                                        "",
-		"x.example/hook":                                      "",
-		"http://x.example/":                                   "",
-		"ftp://x.example/":                                    "",
-		"https://x.example/?name=Jane Doe":                    "",
-		"https://x.example/\x01":                              "",
-		"https://x.example/?a=\x7f":                           "",
-		"https://x.example/100%":                              "",
-		"https://x.example/?a=100%":                           "",
-		"https://x..example/":                                 "",
-		"https://x.example\\@y.example/":                      "",
-		"https://127.1/":                                      "",
-		"https://[fe80::1%25eth0]/":                           "",
-		"https://" + strings.Repeat("a", 64) + ".o":           "",
-		"https://x.example/" + strings.Repeat("a", MaxWebURL): "",
+		"https://x.example":                         "https://x.example",
+		"HTTPS://X.Example.:0443/a":                 "https://x.example:443/a",
+		"https://x.example:/":                       "https://x.example/",
+		"https://x.example:65535/a?b#c":             "https://x.example:65535/a?b",
+		"https://[2001:DB8::1]:443/":                "https://[2001:db8::1]:443/",
+		"https://[::ffff:192.0.2.1]/":               "https://192.0.2.1/",
+		"https://bücher.example/ä?ö=ü":              "https://xn--bcher-kva.example/%C3%A4?%C3%B6=%C3%BC",
+		`https://x.example/a?b[]="{1}"|2`:           "https://x.example/a?b[]=%22%7B1%7D%22%7C2",
+		"https://x.example/a%2Fb?c=%20+d":           "https://x.example/a%2Fb?c=%20+d",
+		"https://a_b.internal/":                     "https://a_b.internal/",
+		"https://x.example:0/":                      "",
+		"https://x.example:65536/":                  "",
+		"https://x.example:99999999999":             "",
+		"https://u:p@x.example/":                    "",
+		"https://u@x.example/":                      "",
+		"https:///x":                                "",
+		"https://:443/x":                            "",
+		"https:x.example":                           "",
+		"//x.example/":                              "",
+		"x.example/hook":                            "",
+		"http://x.example/":                         "",
+		"ftp://x.example/":                          "",
+		"https://x.example/?name=Jane Doe":          "",
+		"https://x.example/\x01":                    "",
+		"https://x.example/?a=\x7f":                 "",
+		"https://x.example/100%":                    "",
+		"https://x.example/?a=100%":                 "",
+		"https://x..example/":                       "",
+		"https://x.example\\@y.example/":            "",
+		"https://127.1/":                            "",
+		"https://[fe80::1%25eth0]/":                 "",
+		"https://" + strings.Repeat("a", 64) + ".o": "",
+		"https://x.example/" + strings.Repeat("a", MaxWebhookURLLen): "",
 		"": "",
 	} {
 		got := ""
-		u, problem := ParseWebURL(text, false)
+		u, problem := ParseWebhookURL(text, false)
 		if u != nil {
 			got = u.String()
 		}
@@ -129,7 +129,7 @@ func TestParseWebURL(t *testing.T) {
 			t.Errorf("%q: got %q, %q, want %q", text, got, problem, want)
 		}
 	}
-	if _, problem := ParseWebURL("http://x.example/", true); problem != "" {
+	if _, problem := ParseWebhookURL("http://x.example/", true); problem != "" {
 		t.Error(problem)
 	}
 }
@@ -140,7 +140,7 @@ func TestWebURLMakesARequest(t *testing.T) {
 	t.Parallel()
 	part := rapid.StringOf(rapid.OneOf(rapid.Rune(), rapid.SampledFrom([]rune(" \t\r\n%/?#[]{}\"\\@:a1"))))
 	rapid.Check(t, func(t *rapid.T) {
-		u, problem := ParseWebURL("https://x.example"+rapid.SampledFrom([]string{"/", "/a?", "?", "/a#"}).Draw(t, "begin")+part.Draw(t, "rest"), false)
+		u, problem := ParseWebhookURL("https://x.example"+rapid.SampledFrom([]string{"/", "/a?", "?", "/a#"}).Draw(t, "begin")+part.Draw(t, "rest"), false)
 		if problem != "" {
 			t.Skip(problem)
 		}
@@ -160,7 +160,7 @@ func TestWebURLMakesARequest(t *testing.T) {
 		if err != nil || got.Host != "x.example" || got.URL.RawQuery != u.RawQuery {
 			t.Fatalf("read %v, %v", got, err)
 		}
-		if again, problem := ParseWebURL(u.String(), false); problem != "" || again.String() != u.String() {
+		if again, problem := ParseWebhookURL(u.String(), false); problem != "" || again.String() != u.String() {
 			t.Fatalf("%s becomes %s, %s", u, again, problem)
 		}
 	})
@@ -169,25 +169,25 @@ func TestWebURLMakesARequest(t *testing.T) {
 func TestSplitName(t *testing.T) {
 	const refused = "refused"
 	for text, want := range map[string]string{
-		"ann@example.org":                                     "",
-		"<ann@example.org>":                                   "",
-		" Ann  Example < ann@example.org > ":                  "Ann Example",
-		"Ann (Sales) Example <ann@example.org>":               "Ann (Sales) Example",
-		"Example, Ann <ann@example.org>":                      "Example, Ann",
-		`"Ann \"<3\" Example" <ann@example.org>`:              `Ann "<3" Example`,
-		`"bob@example.org, or" <ann@example.org>`:             "bob@example.org, or",
-		"ann@example.org <ann@example.org>":                   "ann@example.org",
-		"Änne Größe <ann@example.org>":                        "Änne Größe",
-		"=?utf-8?q?=C3=84nne?= <ann@example.org>":             "Änne",
-		"bob@example.org, Ann <ann@example.org>":              refused,
-		"Bob <bob@example.org>, Ann <ann@example.org>":        refused,
-		"Ann\r\nBcc: eve <ann@example.org>":                   refused,
-		"=?utf-8?q?Ann=0D=0ABcc=3A?= <ann@example.org>":       refused,
-		`"=?utf-8?q?Ann=0D=0ABcc=3A?=" <ann@example.org>`:     refused,
-		"=?utf-8?q?=FF?= <ann@example.org>":                   refused,
-		strings.Repeat("n", maxName+1) + " <ann@example.org>": refused,
+		"ann@example.org":                                               "",
+		"<ann@example.org>":                                             "",
+		" Ann  Example < ann@example.org > ":                            "Ann Example",
+		"Ann (Sales) Example <ann@example.org>":                         "Ann (Sales) Example",
+		"Example, Ann <ann@example.org>":                                "Example, Ann",
+		`"Ann \"<3\" Example" <ann@example.org>`:                        `Ann "<3" Example`,
+		`"bob@example.org, or" <ann@example.org>`:                       "bob@example.org, or",
+		"ann@example.org <ann@example.org>":                             "ann@example.org",
+		"Änne Größe <ann@example.org>":                                  "Änne Größe",
+		"=?utf-8?q?=C3=84nne?= <ann@example.org>":                       "Änne",
+		"bob@example.org, Ann <ann@example.org>":                        refused,
+		"Bob <bob@example.org>, Ann <ann@example.org>":                  refused,
+		"Ann\r\nBcc: eve <ann@example.org>":                             refused,
+		"=?utf-8?q?Ann=0D=0ABcc=3A?= <ann@example.org>":                 refused,
+		`"=?utf-8?q?Ann=0D=0ABcc=3A?=" <ann@example.org>`:               refused,
+		"=?utf-8?q?=FF?= <ann@example.org>":                             refused,
+		strings.Repeat("n", maxDisplayNameLen+1) + " <ann@example.org>": refused,
 	} {
-		name, address, problem := SplitName(text)
+		name, address, problem := SplitDisplayName(text)
 		if problem != "" {
 			name = refused
 		}

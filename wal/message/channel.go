@@ -24,7 +24,7 @@ type Channel uint8
 
 // The channels. The numbers are written to disk; never renumber them.
 const (
-	ChannelStore    Channel = 1 // kept in the database, nothing is sent
+	ChannelArchive  Channel = 1 // kept in the database, nothing is sent
 	ChannelWhatsApp Channel = 2
 	ChannelEmail    Channel = 3
 	ChannelWebhook  Channel = 4
@@ -35,44 +35,44 @@ const (
 	ChannelUnknown Channel = 127
 )
 
-// ReportsFor is the longest time for which any provider's reports are waited for.
-const ReportsFor = 30 * 24 * time.Hour
+// MaxReportWindow is the longest time for which any provider's reports are waited for.
+const MaxReportWindow = 30 * 24 * time.Hour
 
-// traits are what the rest of the program needs to know about a channel.
-type traits struct {
-	name       string
-	section    bool          // see HasSection
-	senders    bool          // see HasSenders
-	reported   bool          // see Reported
-	reportsFor time.Duration // how long after the last attempt a report may change the status
-	suppresses bool          // see Suppresses
+// channelTraits are what the rest of the program needs to know about a channel.
+type channelTraits struct {
+	name                string
+	hasConfigSection    bool          // see HasConfigSection
+	hasProviders        bool          // see HasProviders
+	hasDeliveryReports  bool          // see Reported
+	reportWindow        time.Duration // how long after the last attempt a report may change the status
+	usesSuppressionList bool          // see Suppresses
 }
 
-// channels is the one table of channels.
-var channels = [...]traits{
-	ChannelStore: {name: "archive"},
-	ChannelWhatsApp: {name: "whatsapp", section: true, senders: true, suppresses: true,
-		reported:   true,
-		reportsFor: ReportsFor}, // WhatsApp tries to reach a phone for up to 30 days
-	ChannelEmail: {name: "email", section: true, senders: true, suppresses: true,
-		reportsFor: 7 * 24 * time.Hour}, // relays give up after 4 to 5 days (RFC 5321 §4.5.4.1)
-	ChannelWebhook: {name: "webhook", section: true},
-	ChannelHTTP:    {name: "http", senders: true, suppresses: true},
+// traitsByChannel is the one table of channels.
+var traitsByChannel = [...]channelTraits{
+	ChannelArchive: {name: "archive"},
+	ChannelWhatsApp: {name: "whatsapp", hasConfigSection: true, hasProviders: true, usesSuppressionList: true,
+		hasDeliveryReports: true,
+		reportWindow:       MaxReportWindow}, // WhatsApp tries to reach a phone for up to 30 days
+	ChannelEmail: {name: "email", hasConfigSection: true, hasProviders: true, usesSuppressionList: true,
+		reportWindow: 7 * 24 * time.Hour}, // relays give up after 4 to 5 days (RFC 5321 §4.5.4.1)
+	ChannelWebhook: {name: "webhook", hasConfigSection: true},
+	ChannelHTTP:    {name: "http", hasProviders: true, usesSuppressionList: true},
 }
 
 // Channels lists every channel in the order of their numbers.
 var Channels = func() (all []Channel) {
-	for c := ChannelStore; c.Valid(); c++ {
+	for c := ChannelArchive; c.Valid(); c++ {
 		all = append(all, c)
 	}
 	return all
 }()
 
-// ChannelNames returns the names of the channels that have a trait, such as Channel.HasSenders.
+// ChannelNames returns the names of the channels that have a trait, such as Channel.HasProviders.
 // With Channel.Valid it returns all.
-func ChannelNames(has func(Channel) bool) (names []string) {
+func ChannelNames(hasTrait func(Channel) bool) (names []string) {
 	for _, c := range Channels {
-		if has(c) {
+		if hasTrait(c) {
 			names = append(names, c.String())
 		}
 	}
@@ -97,33 +97,33 @@ func ParseStoredChannel(name string) (Channel, bool) {
 
 // Valid reports whether this version knows the channel. A message of another one is kept and
 // shown like any other, and waits for a version that can send it.
-func (c Channel) Valid() bool { return c >= ChannelStore && int(c) < len(channels) }
+func (c Channel) Valid() bool { return c >= ChannelArchive && int(c) < len(traitsByChannel) }
 
-func (c Channel) traits() traits {
+func (c Channel) traits() channelTraits {
 	if !c.Valid() {
-		return traits{name: "unknown"}
+		return channelTraits{name: "unknown"}
 	}
-	return channels[c]
+	return traitsByChannel[c]
 }
 
 func (c Channel) String() string { return c.traits().name }
 
-// HasSection reports whether the channel is configured under channels.NAME. Then it is also a
+// HasConfigSection reports whether the channel is configured under channels.NAME. Then it is also a
 // service of that name, with a breaker and metrics that are always there.
-func (c Channel) HasSection() bool { return c.traits().section }
+func (c Channel) HasConfigSection() bool { return c.traits().hasConfigSection }
 
-// HasSenders reports whether messages go by one of the senders that the operator has configured,
+// HasProviders reports whether messages go by one of the senders that the operator has configured,
 // of which each account may use some.
-func (c Channel) HasSenders() bool { return c.traits().senders }
+func (c Channel) HasProviders() bool { return c.traits().hasProviders }
 
-// Reported reports whether the provider says what becomes of each message after it was sent. Mail
+// HasDeliveryReports reports whether the provider says what becomes of each message after it was sent. Mail
 // relays only speak of those that come back, if at all, and with a webhook there is nothing left
 // to say.
-func (c Channel) Reported() bool { return c.traits().reported }
+func (c Channel) HasDeliveryReports() bool { return c.traits().hasDeliveryReports }
 
-// Suppresses reports whether the account's suppression list applies to the channel's recipients.
-func (c Channel) Suppresses() bool { return c.traits().suppresses }
+// UsesSuppressionList reports whether the account's suppression list applies to the channel's recipients.
+func (c Channel) UsesSuppressionList() bool { return c.traits().usesSuppressionList }
 
-// EndsAsSent reports whether a message has done well once its provider has taken it, as there may
+// SentIsFinal reports whether a message has done well once its provider has taken it, as there may
 // never be a report of it.
-func (c Channel) EndsAsSent() bool { return c.HasSenders() && !c.Reported() }
+func (c Channel) SentIsFinal() bool { return c.HasProviders() && !c.HasDeliveryReports() }

@@ -23,22 +23,22 @@ func (t Instant) Sub(u Instant) time.Duration {
 	return time.Duration(t-u) * time.Millisecond
 }
 
-// Reading is one moment by two clocks of a node: the wall clock and the timeline.
-type Reading struct {
+// ClockReading is one moment by two clocks of a node: the wall clock and the timeline.
+type ClockReading struct {
 	Wall int64 // Unix ms
 	Node Instant
 }
 
-func (r Reading) Time() time.Time { return time.UnixMilli(r.Wall).UTC() }
+func (r ClockReading) Time() time.Time { return time.UnixMilli(r.Wall).UTC() }
 
-// Ahead returns by how much, at least, another machine's clock is ahead of ours. It is negative if
+// ClockSkew returns by how much, at least, another machine's clock is ahead of ours. It is negative if
 // that clock is behind. theirs was read there between asked and answered.
-func Ahead(theirs, asked, answered time.Time) time.Duration {
+func ClockSkew(remote, sentAt, receivedAt time.Time) time.Duration {
 	switch {
-	case theirs.After(answered):
-		return theirs.Sub(answered)
-	case theirs.Before(asked):
-		return theirs.Sub(asked)
+	case remote.After(receivedAt):
+		return remote.Sub(receivedAt)
+	case remote.Before(sentAt):
+		return remote.Sub(sentAt)
 	}
 	return 0
 }

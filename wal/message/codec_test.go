@@ -32,14 +32,14 @@ func drawMessage(t *rapid.T) Message {
 	text := rapid.StringN(0, 40, -1)
 	m := Message{
 		Account: text.Draw(t, "account"), Channel: rapid.SampledFrom(Channels).Draw(t, "channel"),
-		Priority: Priority(rapid.IntRange(0, Lanes-1).Draw(t, "priority")), Test: rapid.Bool().Draw(t, "test"),
+		Priority: Priority(rapid.IntRange(0, NumPriorities-1).Draw(t, "priority")), Test: rapid.Bool().Draw(t, "test"),
 		To: text.Draw(t, "to"), Subject: text.Draw(t, "subject"), Body: text.Draw(t, "body"), HTML: text.Draw(t, "html"),
 		SendAt: drawTime(t, "send at"), TTL: time.Duration(rapid.Int64Range(0, 1<<32).Draw(t, "ttl")) * time.Second,
 		ClientRef: text.Draw(t, "client ref"), CallbackURL: text.Draw(t, "callback"),
-		Metadata:       MetadataFrom(rapid.MapOfN(text, text, 0, 5).Draw(t, "metadata")),
+		Metadata:       MetadataFromMap(rapid.MapOfN(text, text, 0, 5).Draw(t, "metadata")),
 		IdempotencyKey: text.Draw(t, "key"), TraceParent: text.Draw(t, "trace"), RequestID: text.Draw(t, "request"),
-		ResendOf: drawID(t, "resend of"), Event: drawID(t, "event"), Type: text.Draw(t, "type"),
-		Endpoints: rapid.SliceOfN(text, 0, 4).Draw(t, "endpoints"),
+		ResendOf: drawID(t, "resend of"), EventID: drawID(t, "event"), Type: text.Draw(t, "type"),
+		EndpointIDs: rapid.SliceOfN(text, 0, 4).Draw(t, "endpoints"),
 	}
 	copy(m.Fingerprint[:], rapid.SliceOfN(rapid.Byte(), 0, 16).Draw(t, "fingerprint"))
 	if rapid.Bool().Draw(t, "templated") {
@@ -60,7 +60,7 @@ func drawState(t *rapid.T) State {
 		s.Error = &Failure{text.Draw(t, "code"), text.Draw(t, "category"), rapid.Bool().Draw(t, "retryable"), text.Draw(t, "channel code"), text.Draw(t, "text")}
 	}
 	for range rapid.IntRange(0, 4).Draw(t, "attempts") {
-		s.Attempts = append(s.Attempts, Attempt{N: rapid.IntRange(0, 1000).Draw(t, "n"), At: drawTime(t, "at"),
+		s.Attempts = append(s.Attempts, Attempt{Number: rapid.IntRange(0, 1000).Draw(t, "n"), At: drawTime(t, "at"),
 			Outcome: text.Draw(t, "outcome"), ChannelCode: text.Draw(t, "code"), Duration: time.Duration(rapid.IntRange(0, 1<<30).Draw(t, "took")) * time.Microsecond})
 	}
 	return s
@@ -69,7 +69,7 @@ func drawState(t *rapid.T) State {
 func TestMessagesComeBackAsTheyWere(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		m := drawMessage(r)
-		b := m.Append([]byte("before"))
+		b := m.AppendEncoded([]byte("before"))
 		if !bytes.HasPrefix(b, []byte("before")) {
 			r.Fatal("what was there is gone")
 		}
@@ -83,7 +83,7 @@ func TestMessagesComeBackAsTheyWere(t *testing.T) {
 		if diff := cmp.Diff(m, got, cmpopts.EquateEmpty()); diff != "" {
 			r.Fatal(diff)
 		}
-		if !bytes.Equal(got.Append(nil), b) {
+		if !bytes.Equal(got.AppendEncoded(nil), b) {
 			r.Fatal("equal messages have different bytes")
 		}
 	})
@@ -92,7 +92,7 @@ func TestMessagesComeBackAsTheyWere(t *testing.T) {
 func TestStatesComeBackAsTheyWere(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		s := drawState(r)
-		got, err := DecodeState(s.Append(nil))
+		got, err := DecodeState(s.AppendEncoded(nil))
 		if err != nil {
 			r.Fatal(err)
 		}
@@ -105,7 +105,7 @@ func TestStatesComeBackAsTheyWere(t *testing.T) {
 func TestEntriesDecodeToRecords(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		want := Record{ID: NewID(1, 2, 3, High, 4), Seq: 5, Message: drawMessage(r), State: drawState(r)}
-		e := Entry{ID: want.ID, Seq: want.Seq, Payload: want.Message.Append(nil), Progress: want.State.Append(nil)}
+		e := Entry{ID: want.ID, Seq: want.Seq, Payload: want.Message.AppendEncoded(nil), Progress: want.State.AppendEncoded(nil)}
 		got, err := e.Record()
 		if err != nil {
 			r.Fatal(err)
@@ -140,11 +140,11 @@ func TestFingerprintsTellPayloads(t *testing.T) {
 // FuzzDecode: no bytes make the decoders panic, and what decodes as a message
 // has one encoding, which decodes to the same.
 func FuzzDecode(f *testing.F) {
-	f.Add((&Message{Account: "acme", Channel: ChannelEmail, Metadata: []Pair{{"a", "b"}}, Parts: &Parts{Template: &Template{Name: "t"}}}).Append(nil))
-	f.Add((&State{Status: Sent, ProviderID: "p", Error: &Failure{Code: "c"}, Attempts: []Attempt{{N: 1}}}).Append(nil))
+	f.Add((&Message{Account: "acme", Channel: ChannelEmail, Metadata: []MetadataPair{{"a", "b"}}, Parts: &Parts{Template: &Template{Name: "t"}}}).AppendEncoded(nil))
+	f.Add((&State{Status: Sent, ProviderID: "p", Error: &Failure{Code: "c"}, Attempts: []Attempt{{Number: 1}}}).AppendEncoded(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if m, err := Decode(b); err == nil {
-			again, err := Decode(m.Append(nil))
+			again, err := Decode(m.AppendEncoded(nil))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -153,7 +153,7 @@ func FuzzDecode(f *testing.F) {
 			}
 		}
 		if s, err := DecodeState(b); err == nil {
-			again, err := DecodeState(s.Append(nil))
+			again, err := DecodeState(s.AppendEncoded(nil))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -169,8 +169,8 @@ func TestIDsKeepTheirPartsAndOrder(t *testing.T) {
 		ms, counter := rapid.Uint64Range(0, 1<<48-1).Draw(r, "ms"), uint16(rapid.IntRange(0, 4095).Draw(r, "counter"))
 		node, lane := uint16(rapid.IntRange(1, 65535).Draw(r, "node")), Priority(rapid.IntRange(0, 3).Draw(r, "lane"))
 		id := NewID(ms, counter, node, lane, rapid.Uint64().Draw(r, "random"))
-		if id.Millis() != ms || id.Counter() != counter || id.Node() != node || id.Lane() != lane || !id.Valid() || id.IsZero() {
-			r.Fatalf("%s: %d %d %d %s", id, id.Millis(), id.Counter(), id.Node(), id.Lane())
+		if id.UnixMilli() != ms || id.Counter() != counter || id.Node() != node || id.Priority() != lane || !id.Valid() || id.IsZero() {
+			r.Fatalf("%s: %d %d %d %s", id, id.UnixMilli(), id.Counter(), id.Node(), id.Priority())
 		}
 		for _, text := range []string{id.String(), string(bytes.ToUpper([]byte(id.String())))} {
 			if back, err := ParseID(text); err != nil || back != id {
@@ -195,7 +195,7 @@ func TestParseIDRefusesWhatIsNoneOfOurs(t *testing.T) {
 	for _, text := range []string{"", good[:35], good + "0", "x" + good[1:], good[:8] + "0" + good[9:],
 		"00000000-0000-0000-0000-000000000000", "00000000-0001-4002-8000-d00000000004", "00000000-0001-7002-c000-d00000000004",
 		"00000000-0001-7002-8000-100000000004"} {
-		if id, err := ParseID(text); err != ErrBadID {
+		if id, err := ParseID(text); err != ErrInvalidID {
 			t.Errorf("%q: %s, %v", text, id, err)
 		}
 	}
@@ -208,17 +208,17 @@ func TestStatusTransitions(t *testing.T) {
 		if back, ok := ParseStatus(s.String()); !ok || back != s {
 			t.Errorf("%s does not parse", s)
 		}
-		exits := len(ahead[s])
-		if s.Ended() && exits > 0 && slices.ContainsFunc(ahead[s], func(to Status) bool { return to != Delivered && to != Read }) {
+		exits := len(reachableFrom[s])
+		if s.IsFinal() && exits > 0 && slices.ContainsFunc(reachableFrom[s], func(to Status) bool { return to != Delivered && to != Read }) {
 			t.Errorf("%s is final and has %d ways out", s, exits)
 		}
-		if !s.Ended() && exits == 0 {
+		if !s.IsFinal() && exits == 0 {
 			t.Errorf("%s is not final and has no way out", s)
 		}
 		if s.CanReach(Accepted) {
 			t.Errorf("%s can become accepted", s)
 		}
-		if !s.Ended() && !slices.ContainsFunc(ahead[s], Status.Ended) {
+		if !s.IsFinal() && !slices.ContainsFunc(reachableFrom[s], Status.IsFinal) {
 			t.Errorf("%s never ends", s)
 		}
 	}
@@ -231,7 +231,7 @@ func TestStatusTransitions(t *testing.T) {
 // the account does not keep it there.
 func TestWhatARecordSharesWithItsPayload(t *testing.T) {
 	m := Message{Account: "acme", Channel: ChannelEmail, To: "a@b.example", Body: strings.Repeat("x", 1000)}
-	e := Entry{Payload: m.Append(nil)}
+	e := Entry{Payload: m.AppendEncoded(nil)}
 	r, err := e.Record()
 	if err != nil {
 		t.Fatal(err)

@@ -16,27 +16,27 @@ import (
 // for it any more.
 
 // IsEvent reports whether the message is an event: nothing is sent of it but its deliveries.
-func (m *Message) IsEvent() bool { return m.Type != "" && m.To == "" && !m.Derived() }
+func (m *Message) IsEvent() bool { return m.Type != "" && m.To == "" && !m.IsDerived() }
 
-// Derived reports whether the appliance has made the message for another one: it tells of that
+// IsDerived reports whether the appliance has made the message for another one: it tells of that
 // one's status, or delivers it. Nobody is told of its own status, and it doesn't count as usage.
-func (m *Message) Derived() bool { return m.Callback || !m.Event.IsZero() }
+func (m *Message) IsDerived() bool { return m.IsCallback || !m.EventID.IsZero() }
 
 // WebhookID returns the id by which receivers know a webhook, and recognize repeats: all endpoints
 // get an event with the same one, also when it is sent again.
-func (r *Record) WebhookID() ID { return cmp.Or(r.ResendOf, r.Event, r.ID) }
+func (r *Record) WebhookID() ID { return cmp.Or(r.ResendOf, r.EventID, r.ID) }
 
-// Again returns a new message with the same text for the same recipient, which is sent at once. It
+// NewResend returns a new message with the same text for the same recipient, which is sent at once. It
 // is accepted, stored and sent as any other. Of an event it is a new event, for which the caller
 // sets the Endpoints. Of a delivery it is a webhook of its own.
-func (r *Record) Again(now time.Time) Message {
+func (r *Record) NewResend(now time.Time) Message {
 	m := r.Message
 	m.ResendOf = r.WebhookID()
-	m.Event, m.Endpoints = ID{}, nil
+	m.EventID, m.EndpointIDs = ID{}, nil
 	m.SendAt = time.Time{}
 	m.IdempotencyKey, m.Fingerprint = "", Fingerprint{}
-	if !m.TextUntil.IsZero() {
-		m.TextUntil = now.Add(m.TextUntil.Sub(r.AcceptedAt()))
+	if !m.ContentExpiresAt.IsZero() {
+		m.ContentExpiresAt = now.Add(m.ContentExpiresAt.Sub(r.AcceptedAt()))
 	}
 	return m
 }
@@ -44,10 +44,10 @@ func (r *Record) Again(now time.Time) Message {
 // Fanout makes the deliveries of an event, one for each of its endpoints. It always makes the same
 // ones: who inserts them twice, inserts them once.
 func (r *Record) Fanout() []Record {
-	all := make([]Record, len(r.Endpoints))
-	for i, endpoint := range r.Endpoints {
-		d := &all[i]
-		d.ID = r.ID.delivery(i + 1)
+	deliveries := make([]Record, len(r.EndpointIDs))
+	for i, endpoint := range r.EndpointIDs {
+		d := &deliveries[i]
+		d.ID = r.ID.deliveryID(i + 1)
 		d.Accepted, d.Age = r.Accepted, r.Age
 		d.Status = Accepted
 		d.Message = Message{
@@ -55,51 +55,51 @@ func (r *Record) Fanout() []Record {
 			Channel:  r.Channel,
 			Priority: r.Priority,
 			Test:     r.Test,
-			Event:    r.ID,
+			EventID:  r.ID,
 			To:       endpoint,
 			Type:     r.Type,
 			SendAt:   r.SendAt,
 			TTL:      r.TTL,
 		}
-		d.Carry(&r.Message)
+		d.CopyEventContent(&r.Message)
 	}
-	return all
+	return deliveries
 }
 
-// OnlyOnce has the log accept a copy of the message with this id a single time, as long as it knows
+// SetResendIdempotencyKey has the log accept a copy of the message with this id a single time, as long as it knows
 // idempotency keys, however often somebody sends many messages again. Keys of clients are
 // printable.
-func (m *Message) OnlyOnce(id ID) {
+func (m *Message) SetResendIdempotencyKey(id ID) {
 	m.IdempotencyKey, m.Fingerprint = "\x01again "+id.String(), Fingerprint(id)
 }
 
-// Carry gives a delivery what it has from its event.
-func (m *Message) Carry(event *Message) {
+// CopyEventContent gives a delivery what it has from its event.
+func (m *Message) CopyEventContent(event *Message) {
 	m.Body, m.Parts, m.ResendOf = event.Body, event.Parts, event.ResendOf
 	m.TraceParent, m.RequestID = event.TraceParent, event.RequestID
 }
 
-// Kept returns the message as stores keep it: a delivery without what it has from its event.
-func (m Message) Kept() Message {
-	if !m.Event.IsZero() {
-		m.Carry(&Message{})
+// WithoutEventContent returns the message as stores keep it: a delivery without what it has from its event.
+func (m Message) WithoutEventContent() Message {
+	if !m.EventID.IsZero() {
+		m.CopyEventContent(&Message{})
 	}
 	return m
 }
 
-// delivery returns the ID of an event's nth delivery, from 1 to 65,535. Only its last two bytes
+// deliveryID returns the ID of an event's nth delivery, from 1 to 65,535. Only its last two bytes
 // differ from the event's. So the deliveries lie beside their event, wherever messages are sorted
 // by ID, and are kept for as long.
-func (id ID) delivery(n int) ID {
+func (id ID) deliveryID(n int) ID {
 	binary.BigEndian.PutUint16(id[14:], binary.BigEndian.Uint16(id[14:])+uint16(n))
 	return id
 }
 
-// family returns the range in which the IDs of an event and of its deliveries are: first ≤ id <
+// eventIDRange returns the range in which the IDs of an event and of its deliveries are: first ≤ id <
 // below.
-func (id ID) family() (first, below ID) {
-	first, below = id, id
+func (id ID) eventIDRange() (first, end ID) {
+	first, end = id, id
 	binary.BigEndian.PutUint16(first[14:], 0)
-	binary.BigEndian.PutUint16(below[14:], 1<<16-1)
-	return first, below.next()
+	binary.BigEndian.PutUint16(end[14:], 1<<16-1)
+	return first, end.next()
 }

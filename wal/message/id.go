@@ -22,7 +22,7 @@ import (
 // IDs of one node sort in the order of acceptance, byte by byte.
 type ID [16]byte
 
-var ErrBadID = errors.New("not a message id") // returned for text that is not an ID of ours
+var ErrInvalidID = errors.New("not a message id") // returned for text that is not an ID of ours
 
 const (
 	maxCounter = 1<<12 - 1
@@ -30,10 +30,10 @@ const (
 )
 
 // NewID puts an ID together: Unix time in ms, a counter up to 4095, and the low 44 bits of random.
-func NewID(ms uint64, counter, node uint16, lane Priority, random uint64) ID {
+func NewID(ms uint64, counter, node uint16, priority Priority, random uint64) ID {
 	var id ID
 	hi := ms<<16 | 7<<12 | uint64(counter&maxCounter)
-	lo := uint64(0b10)<<62 | uint64(node)<<46 | uint64(lane&3)<<randomBits
+	lo := uint64(0b10)<<62 | uint64(node)<<46 | uint64(priority&3)<<randomBits
 	lo |= random & (1<<randomBits - 1)
 	binary.BigEndian.PutUint64(id[:8], hi)
 	binary.BigEndian.PutUint64(id[8:], lo)
@@ -42,17 +42,17 @@ func NewID(ms uint64, counter, node uint16, lane Priority, random uint64) ID {
 
 // RandomID makes an ID for a message that is not numbered. It does not sort among the others of its
 // millisecond.
-func RandomID(now time.Time, node uint16, lane Priority) ID {
+func RandomID(now time.Time, node uint16, priority Priority) ID {
 	random := rand.Uint64()
-	return NewID(uint64(now.UnixMilli()), uint16(random>>randomBits), node, lane, random)
+	return NewID(uint64(now.UnixMilli()), uint16(random>>randomBits), node, priority, random)
 }
 
 func (id ID) hi() uint64 { return binary.BigEndian.Uint64(id[:8]) }
 func (id ID) lo() uint64 { return binary.BigEndian.Uint64(id[8:]) }
 
-// Millis is the time of acceptance as Unix time in milliseconds.
-func (id ID) Millis() uint64  { return id.hi() >> 16 }
-func (id ID) Time() time.Time { return time.UnixMilli(int64(id.Millis())).UTC() }
+// UnixMilli is the time of acceptance as Unix time in milliseconds.
+func (id ID) UnixMilli() uint64 { return id.hi() >> 16 }
+func (id ID) Time() time.Time   { return time.UnixMilli(int64(id.UnixMilli())).UTC() }
 
 // Counter is the number of the message within its millisecond, 0–4095.
 func (id ID) Counter() uint16 { return uint16(id.hi()) & maxCounter }
@@ -60,22 +60,22 @@ func (id ID) Counter() uint16 { return uint16(id.hi()) & maxCounter }
 // Node is the number of the appliance that issued the ID.
 func (id ID) Node() uint16 { return uint16(id.lo() >> 46) }
 
-// Lane is the priority that the message was accepted with.
-func (id ID) Lane() Priority { return Priority(id.lo() >> randomBits & 3) }
+// Priority is the priority that the message was accepted with.
+func (id ID) Priority() Priority { return Priority(id.lo() >> randomBits & 3) }
 
 // Compare orders IDs byte by byte: those of one node by acceptance.
 func (id ID) Compare(other ID) int { return bytes.Compare(id[:], other[:]) }
 
-// FirstID is less than or equal to every ID of a time at or after t, and greater than every earlier
+// MinIDAt is less than or equal to every ID of a time at or after t, and greater than every earlier
 // one.
-func FirstID(t time.Time) (id ID) {
+func MinIDAt(t time.Time) (id ID) {
 	ms := t.Add(time.Millisecond - 1).UnixMilli()
 	binary.BigEndian.PutUint64(id[:], uint64(min(max(ms, 0), 1<<48-1))<<16)
 	return id
 }
 
-// Before returns the ID right before this one, in the order of Compare.
-func (id ID) Before() ID {
+// Prev returns the ID right before this one, in the order of Compare.
+func (id ID) Prev() ID {
 	for i := len(id) - 1; i >= 0; i-- {
 		id[i]--
 		if id[i] != 0xff {
@@ -119,7 +119,7 @@ func (id ID) String() string {
 
 func (id ID) MarshalText() ([]byte, error) { return id.AppendText(make([]byte, 0, 36)) }
 
-// UnmarshalText returns ErrBadID for other forms. The nil UUID is the zero ID.
+// UnmarshalText returns ErrInvalidID for other forms. The nil UUID is the zero ID.
 func (id *ID) UnmarshalText(text []byte) error {
 	if string(text) == (ID{}).String() {
 		*id = ID{}
@@ -133,22 +133,22 @@ func (id *ID) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// ParseID reads the canonical form, in lower or upper case. The error is ErrBadID, also for a UUID
+// ParseID reads the canonical form, in lower or upper case. The error is ErrInvalidID, also for a UUID
 // that is not one of ours.
 func ParseID(s string) (ID, error) {
 	var id ID
 	if len(s) != 36 || s[8] != '-' || s[13] != '-' || s[18] != '-' || s[23] != '-' {
-		return ID{}, ErrBadID
+		return ID{}, ErrInvalidID
 	}
 	digits := s[:8] + s[9:13] + s[14:18] + s[19:23] + s[24:]
 	if _, err := hex.Decode(id[:], []byte(digits)); err != nil || !id.Valid() {
-		return ID{}, ErrBadID
+		return ID{}, ErrInvalidID
 	}
 	return id, nil
 }
 
-// Issued is a number with its id. They rise together, so the last one says how far a node has come.
-type Issued struct {
+// SeqPosition is a number with its id. They rise together, so the last one says how far a node has come.
+type SeqPosition struct {
 	Seq uint64
 	ID  ID
 }

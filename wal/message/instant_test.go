@@ -11,7 +11,7 @@ func TestAhead(t *testing.T) {
 	for _, test := range []struct{ theirs, want time.Duration }{ // from asked on
 		{-3 * time.Second, -3 * time.Second}, {0, 0}, {time.Second, 0}, {2 * time.Second, 0}, {5 * time.Second, 3 * time.Second},
 	} {
-		if got := Ahead(asked.Add(test.theirs), asked, answered); got != test.want {
+		if got := ClockSkew(asked.Add(test.theirs), asked, answered); got != test.want {
 			t.Errorf("a clock that says %v after the question, answered after 2 s: %v ahead, want %v", test.theirs, got, test.want)
 		}
 	}
@@ -22,7 +22,7 @@ func TestAhead(t *testing.T) {
 func TestLifeOfAMessage(t *testing.T) {
 	wall := time.UnixMilli(1_800_000_000_000).UTC()
 	r := Record{ID: NewID(uint64(wall.Add(24*time.Hour).UnixMilli()), 7, 1, Normal, 0), // the clock was set back by a day
-		Accepted: Reading{Wall: wall.UnixMilli(), Node: 5000}}
+		Accepted: ClockReading{Wall: wall.UnixMilli(), Node: 5000}}
 	check := func(what string, expires time.Time) {
 		t.Helper()
 		if !r.ExpiresAt().Equal(expires) || !r.AcceptedAt().Equal(wall) {

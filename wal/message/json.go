@@ -6,9 +6,9 @@ import (
 	"github.com/go-json-experiment/json"
 )
 
-// parcel is a Record on its way from one node to another: in the log's encodings, with what these
+// wireRecord is a Record on its way from one node to another: in the log's encodings, with what these
 // don't have. Clients and operators get other JSON: see httpapi.View.
-type parcel struct {
+type wireRecord struct {
 	Entry       Entry
 	Destination string `json:",omitzero"`
 	Age         int64  `json:",omitzero"` // ns
@@ -18,26 +18,26 @@ type parcel struct {
 // MarshalJSON is for calls between nodes. It leaves out the Deliveries.
 func (r Record) MarshalJSON() ([]byte, error) {
 	e := Entry{ID: r.ID, Seq: r.Seq, Accepted: r.Accepted}
-	e.Payload, e.Progress = r.Message.Append(nil), r.State.Append(nil)
-	return json.Marshal(parcel{e, r.Destination, int64(r.Age), r.HoldCause})
+	e.Payload, e.Progress = r.Message.AppendEncoded(nil), r.State.AppendEncoded(nil)
+	return json.Marshal(wireRecord{e, r.Destination, int64(r.Age), r.HoldCause})
 }
 
-func (r *Record) UnmarshalJSON(text []byte) (err error) {
-	var p parcel
-	if err = json.Unmarshal(text, &p); err != nil {
+func (r *Record) UnmarshalJSON(data []byte) (err error) {
+	var wire wireRecord
+	if err = json.Unmarshal(data, &wire); err != nil {
 		return err
 	}
-	*r, err = p.Entry.Record()
-	r.Destination, r.Age, r.HoldCause = p.Destination, time.Duration(p.Age), p.HoldCause
+	*r, err = wire.Entry.Record()
+	r.Destination, r.Age, r.HoldCause = wire.Destination, time.Duration(wire.Age), wire.HoldCause
 	return err
 }
 
 // MarshalJSON is for calls between nodes: what Append writes, in base64.
-func (s State) MarshalJSON() ([]byte, error) { return json.Marshal(s.Append(nil)) }
+func (s State) MarshalJSON() ([]byte, error) { return json.Marshal(s.AppendEncoded(nil)) }
 
-func (s *State) UnmarshalJSON(text []byte) (err error) {
+func (s *State) UnmarshalJSON(data []byte) (err error) {
 	var encoded []byte
-	if err = json.Unmarshal(text, &encoded); err == nil {
+	if err = json.Unmarshal(data, &encoded); err == nil {
 		*s, err = DecodeState(encoded)
 	}
 	return err

@@ -69,7 +69,7 @@ func drawEvent(t *rapid.T) State {
 	}
 	s := drawState(t)
 	if s.Status == Queued {
-		s.ProviderID = "" // only what a provider gives back has one: see State.givenBack
+		s.ProviderID = "" // only what a provider gives back has one: see State.requeuedByProvider
 	}
 	return s
 }
@@ -90,10 +90,10 @@ func TestPropertyTransitions(t *testing.T) {
 				!s.SentAt.IsZero() && !m.SentAt.Equal(s.SentAt) || !m.StoredAt.Equal(s.StoredAt) {
 				t.Fatalf("merge lost something:\n%s", cmp.Diff(s, m))
 			}
-			if again := m.Merge(events[i]); !again.Same(&m) {
+			if again := m.Merge(events[i]); !again.Equal(&m) {
 				t.Fatalf("the same again changed something:\n%s", cmp.Diff(m, again))
 			}
-			if s.Ended() && !m.Ended() {
+			if s.IsFinal() && !m.IsFinal() {
 				t.Fatalf("final %v became %v", s.Status, m.Status)
 			}
 			s = m
@@ -107,7 +107,7 @@ func TestPropertyTransitions(t *testing.T) {
 func TestPropertyReportsInAnyOrder(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		at := func(n int64) time.Time { return time.UnixMilli(n).UTC() }
-		sent := State{Status: Sent, SentAt: at(10), ProviderID: "p", Attempts: []Attempt{{N: 1, At: at(9), Outcome: "sent"}}}
+		sent := State{Status: Sent, SentAt: at(10), ProviderID: "p", Attempts: []Attempt{{Number: 1, At: at(9), Outcome: "sent"}}}
 		fates := [][]Report{
 			{{Status: Sent, At: at(11)}, {Status: Delivered, At: at(12)}, {Status: Read, At: at(13)}},
 			{{Status: Sent, At: at(11)}, {Status: Delivered, At: at(12)}},
@@ -136,7 +136,7 @@ func TestPropertyReportsInAnyOrder(t *testing.T) {
 }
 
 func TestMergeOpenStatuses(t *testing.T) {
-	one := []Attempt{{N: 1, At: time.UnixMilli(5).UTC(), Outcome: "transient"}}
+	one := []Attempt{{Number: 1, At: time.UnixMilli(5).UTC(), Outcome: "transient"}}
 	later := time.UnixMilli(9000).UTC()
 	queued := State{Status: Queued, Attempts: one, NextAttemptAt: later, HoldReason: "retry", Error: &Failure{Code: "busy"}}
 	for _, c := range []struct {
@@ -171,13 +171,13 @@ func TestMergeOpenStatuses(t *testing.T) {
 func TestMergeKeepsTheLatestAttempts(t *testing.T) {
 	attempts := func(from int) (all []Attempt) {
 		for n := from; n < from+20; n++ {
-			all = append(all, Attempt{N: n, At: time.UnixMilli(int64(n)).UTC()})
+			all = append(all, Attempt{Number: n, At: time.UnixMilli(int64(n)).UTC()})
 		}
 		return all
 	}
 	known, later := State{Status: Queued, Attempts: attempts(1)}, State{Status: Queued, Attempts: attempts(2)}
 	for _, s := range []State{known.Merge(later), later.Merge(known)} {
-		if last := s.Attempts[19].N; last != 21 {
+		if last := s.Attempts[19].Number; last != 21 {
 			t.Errorf("the last attempt is %d, want 21", last)
 		}
 	}
@@ -197,12 +197,12 @@ func TestRecordEnded(t *testing.T) {
 		{ChannelEmail, true, sent, false, false},
 		{ChannelEmail, false, State{Status: Sending}, false, false},
 		{ChannelWhatsApp, false, sent, false, true},
-		{ChannelWhatsApp, false, sent.GivenUp(), true, false},
+		{ChannelWhatsApp, false, sent.WithReportTimeout(), true, false},
 		{ChannelWebhook, false, sent, false, false},
 	} {
 		r := Record{Message: Message{Channel: c.channel, Test: c.test}, State: c.state}
-		if r.Ended() != c.final || r.Awaited() != c.awaited {
-			t.Errorf("%v, test %v, %v: ended %v, awaited %v; want %v, %v", c.channel, c.test, c.state.Status, r.Ended(), r.Awaited(), c.final, c.awaited)
+		if r.IsFinal() != c.final || r.AwaitsReport() != c.awaited {
+			t.Errorf("%v, test %v, %v: ended %v, awaited %v; want %v, %v", c.channel, c.test, c.state.Status, r.IsFinal(), r.AwaitsReport(), c.final, c.awaited)
 		}
 	}
 }
@@ -220,7 +220,7 @@ func TestFinalIsForEver(t *testing.T) {
 		attempts []string
 		final    time.Duration // after the last attempt; -1 means never
 	}{
-		{ChannelStore, false, Stored, nil, 0},
+		{ChannelArchive, false, Stored, nil, 0},
 		{ChannelWebhook, false, Delivered, once, 0},
 		{ChannelWebhook, false, Failed, twice, 0},
 		{ChannelEmail, false, Queued, once, -1},
@@ -240,16 +240,16 @@ func TestFinalIsForEver(t *testing.T) {
 	} {
 		r := Record{Message: Message{Channel: c.channel, Test: c.test}, State: State{Status: c.status}}
 		for i, outcome := range c.attempts {
-			r.Attempts = append(r.Attempts, Attempt{N: i + 1, At: start, Outcome: outcome})
+			r.Attempts = append(r.Attempts, Attempt{Number: i + 1, At: start, Outcome: outcome})
 		}
 		for _, after := range []time.Duration{0, 7*day - 1, 7 * day, 30*day - 1, 30 * day} {
 			now := start.Add(after)
-			final := r.Final(now)
+			final := r.IsImmutable(now)
 			if want := c.final >= 0 && after >= c.final; final != want {
 				t.Errorf("%v, %v after %v, %v later: final %v, want %v", c.channel, c.status, c.attempts, after, final, want)
 			}
 			for _, s := range []Status{Sent, Delivered, Read, Undelivered} {
-				if heard := r.Heard((&Report{Status: s, At: now}).State(), now); final && heard.Status != c.status {
+				if heard := r.MergeReport((&Report{Status: s, At: now}).State(), now); final && heard.Status != c.status {
 					t.Errorf("%v: a final %v became %v", c.channel, c.status, heard.Status)
 				}
 			}

@@ -5,7 +5,7 @@ import "github.com/go-json-experiment/json/jsontext"
 // Parts are what a message has beside its texts, each for one channel. The log and the stores keep
 // them as JSON, which only the channels and the checks of messages look into.
 type Parts struct {
-	Sender string `json:"provider,omitempty"` // see Channel.HasSenders; empty: the account's first
+	Provider string `json:"provider,omitempty"` // see Channel.HasProviders; empty: the account's first
 
 	// For WhatsApp.
 	Template  *Template `json:"template,omitempty"`
@@ -19,13 +19,13 @@ type Parts struct {
 	Headers     map[string]string `json:"headers,omitempty"`
 	Attachments []Attachment      `json:"attachments,omitempty"`
 	Unsubscribe bool              `json:"unsubscribe,omitempty"` // the mail gets a link of ours
-	// Names has the names of recipients, and of ReplyTo, by their addresses. Only the headers of
+	// DisplayNames has the names of recipients, and of ReplyTo, by their addresses. Only the headers of
 	// the mail show them: all else knows a person by the address alone.
-	Names map[string]string `json:"names,omitempty"`
+	DisplayNames map[string]string `json:"names,omitempty"`
 
-	// Payload says that the body of a webhook is JSON, although it looks like a text: a number, or
+	// BodyIsJSON says that the body of a webhook is JSON, although it looks like a text: a number, or
 	// a text in quotes.
-	Payload bool `json:"payload,omitempty"`
+	BodyIsJSON bool `json:"payload,omitempty"`
 }
 
 // Template names a message template of WhatsApp's, and fills it in by texts for its body or by
@@ -56,10 +56,10 @@ type Attachment struct {
 	ContentID   string `json:"content_id,omitempty"` // by which the HTML shows it (cid:)
 }
 
-func (p *Parts) Empty() bool {
-	return p.Sender == "" && p.Template == nil && p.Media == nil && p.InReplyTo == "" &&
+func (p *Parts) IsEmpty() bool {
+	return p.Provider == "" && p.Template == nil && p.Media == nil && p.InReplyTo == "" &&
 		p.ReplyTo == "" && len(p.CC)+len(p.BCC)+len(p.Headers)+len(p.Attachments) == 0 &&
-		len(p.Names) == 0 && !p.Unsubscribe && !p.Payload
+		len(p.DisplayNames) == 0 && !p.Unsubscribe && !p.BodyIsJSON
 }
 
 // sizeHint is about the size of the parts' encoding in bytes.
@@ -67,9 +67,9 @@ func (p *Parts) sizeHint() int {
 	if p == nil {
 		return 0
 	}
-	n := 500 + len(p.Sender) + len(p.InReplyTo) + len(p.ReplyTo) + sizeOf(p.CC) + sizeOf(p.BCC)
+	n := 500 + len(p.Provider) + len(p.InReplyTo) + len(p.ReplyTo) + stringsSizeHint(p.CC) + stringsSizeHint(p.BCC)
 	if t := p.Template; t != nil {
-		n += len(t.Name) + len(t.Language) + len(t.Components) + sizeOf(t.Parameters)
+		n += len(t.Name) + len(t.Language) + len(t.Components) + stringsSizeHint(t.Parameters)
 	}
 	if m := p.Media; m != nil {
 		n += len(m.Type) + len(m.Link) + len(m.ID) + len(m.Caption) + len(m.Filename)
@@ -77,7 +77,7 @@ func (p *Parts) sizeHint() int {
 	for name, value := range p.Headers {
 		n += 6 + len(name) + len(value)
 	}
-	for address, name := range p.Names {
+	for address, name := range p.DisplayNames {
 		n += 6 + len(address) + 2*len(name) // each character may need a backslash
 	}
 	for _, a := range p.Attachments {
@@ -87,7 +87,7 @@ func (p *Parts) sizeHint() int {
 	return n
 }
 
-func sizeOf(texts []string) (n int) {
+func stringsSizeHint(texts []string) (n int) {
 	for _, text := range texts {
 		n += 4 + len(text)
 	}

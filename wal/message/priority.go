@@ -16,13 +16,13 @@ const (
 	Normal   Priority = 2
 	Low      Priority = 3
 
-	Lanes = 4 // how many there are
+	NumPriorities = 4 // how many there are
 )
 
-var priorityNames = [Lanes]string{"critical", "high", "normal", "low"}
+var priorityNames = [NumPriorities]string{"critical", "high", "normal", "low"}
 
 func (p Priority) String() string {
-	if p < Lanes {
+	if p < NumPriorities {
 		return priorityNames[p]
 	}
 	return fmt.Sprintf("priority(%d)", uint8(p))

@@ -33,12 +33,12 @@ func (q *Query) Matches(r *Record) bool {
 	case q.Account != "" && r.Account != q.Account,
 		q.Status != 0 && r.StatusAt(q.At) != q.Status,
 		q.Channel != 0 && r.Channel != q.Channel,
-		q.To != "" && !q.reaches(&r.Message),
+		q.To != "" && !q.matchesRecipient(&r.Message),
 		q.ClientRef != "" && r.ClientRef != q.ClientRef,
-		q.Contains != "" && !q.isPartOf(r.ClientRef) && !q.isPartOf(r.To),
-		q.Submitted && r.Derived(),
-		q.NoCallbacks && r.Callback,
-		!q.Event.IsZero() && r.Event != q.Event,
+		q.Contains != "" && !q.matchesSubstring(r.ClientRef) && !q.matchesSubstring(r.To),
+		q.Submitted && r.IsDerived(),
+		q.NoCallbacks && r.IsCallback,
+		!q.Event.IsZero() && r.EventID != q.Event,
 		!q.AcceptedAfter.IsZero() && r.ID.Time().Before(q.AcceptedAfter),
 		!q.AcceptedBefore.IsZero() && !r.ID.Time().Before(q.AcceptedBefore),
 		!q.Before.IsZero() && r.ID.Compare(q.Before) >= 0:
@@ -47,40 +47,40 @@ func (q *Query) Matches(r *Record) bool {
 	return true
 }
 
-func (q *Query) isPartOf(text string) bool {
+func (q *Query) matchesSubstring(text string) bool {
 	return strings.Contains(strings.ToLower(text), strings.ToLower(q.Contains))
 }
 
-func (q *Query) reaches(m *Message) bool {
+func (q *Query) matchesRecipient(m *Message) bool {
 	if !q.Copied {
 		return strings.EqualFold(m.To, q.To)
 	}
 	if m.Parts == nil {
 		return false
 	}
-	same := func(to string) bool { return strings.EqualFold(to, q.To) }
-	return slices.ContainsFunc(m.Parts.CC, same) || slices.ContainsFunc(m.Parts.BCC, same)
+	isRecipient := func(to string) bool { return strings.EqualFold(to, q.To) }
+	return slices.ContainsFunc(m.Parts.CC, isRecipient) || slices.ContainsFunc(m.Parts.BCC, isRecipient)
 }
 
-// Span returns the IDs to which the query's times, its cursor and its event restrict it: first ≤ id
+// IDRange returns the IDs to which the query's times, its cursor and its event restrict it: first ≤ id
 // < below.
-func (q *Query) Span() (first, below ID) {
+func (q *Query) IDRange() (first, end ID) {
 	if !q.AcceptedAfter.IsZero() {
-		first = FirstID(q.AcceptedAfter)
+		first = MinIDAt(q.AcceptedAfter)
 	}
-	below = ID(bytes.Repeat([]byte{0xff}, len(below)))
+	end = ID(bytes.Repeat([]byte{0xff}, len(end)))
 	if !q.AcceptedBefore.IsZero() {
-		below = FirstID(q.AcceptedBefore)
+		end = MinIDAt(q.AcceptedBefore)
 	}
-	if !q.Before.IsZero() && q.Before.Compare(below) < 0 {
-		below = q.Before
+	if !q.Before.IsZero() && q.Before.Compare(end) < 0 {
+		end = q.Before
 	}
 	if !q.Event.IsZero() {
-		from, to := q.Event.family()
+		from, to := q.Event.eventIDRange()
 		first = slices.MaxFunc([]ID{first, from}, ID.Compare)
-		below = slices.MinFunc([]ID{below, to}, ID.Compare)
+		end = slices.MinFunc([]ID{end, to}, ID.Compare)
 	}
-	return first, below
+	return first, end
 }
 
 type Page struct {

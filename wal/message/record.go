@@ -14,7 +14,7 @@ type Record struct {
 
 	// Accepted is the time of acceptance. If Wall is 0, that is the time in the ID. The two differ
 	// only after the wall clock was set back, as IDs never go back. Only the log knows Node.
-	Accepted Reading
+	Accepted ClockReading
 
 	Message
 	State
@@ -39,8 +39,8 @@ func (r *Record) AcceptedAt() time.Time {
 	return r.Accepted.Time()
 }
 
-// delay returns how long after its acceptance the message may first be sent.
-func (r *Record) delay() time.Duration {
+// scheduledDelay returns how long after its acceptance the message may first be sent.
+func (r *Record) scheduledDelay() time.Duration {
 	if r.SendAt.IsZero() {
 		return 0
 	}
@@ -53,82 +53,82 @@ func (r *Record) ExpiresAt() time.Time {
 	if r.TTL == 0 {
 		return time.Time{}
 	}
-	return r.AcceptedAt().Add(r.delay() + r.TTL)
+	return r.AcceptedAt().Add(r.scheduledDelay() + r.TTL)
 }
 
-// Delay returns how long after it was offered to the store the message may first be sent; 0 means
+// RemainingDelay returns how long after it was offered to the store the message may first be sent; 0 means
 // at once.
-func (r *Record) Delay() time.Duration { return max(0, r.delay()-r.Age) }
+func (r *Record) RemainingDelay() time.Duration { return max(0, r.scheduledDelay()-r.Age) }
 
-// Left returns how long the message had until its end when it was offered to the store. left is
+// RemainingTTL returns how long the message had until its end when it was offered to the store. left is
 // negative if the message had expired; ok is false if it never does.
-func (r *Record) Left() (left time.Duration, ok bool) {
+func (r *Record) RemainingTTL() (remaining time.Duration, ok bool) {
 	if r.TTL == 0 {
 		return 0, false
 	}
-	return r.delay() + r.TTL - r.Age, true
+	return r.scheduledDelay() + r.TTL - r.Age, true
 }
 
-// Ended is State.Ended, and true for a message that was sent if its channel EndsAsSent.
-func (r *Record) Ended() bool { return r.State.Ended() || r.endedAsSent() }
+// IsFinal is State.Ended, and true for a message that was sent if its channel SentIsFinal.
+func (r *Record) IsFinal() bool { return r.State.IsFinal() || r.isFinalAsSent() }
 
-// endedAsSent is false for a test message, which goes on to delivered.
-func (r *Record) endedAsSent() bool { return r.Status == Sent && r.Channel.EndsAsSent() && !r.Test }
+// isFinalAsSent is false for a test message, which goes on to delivered.
+func (r *Record) isFinalAsSent() bool { return r.Status == Sent && r.Channel.SentIsFinal() && !r.Test }
 
-// Awaited is State.Awaited, where a report is sure to come.
-func (r *Record) Awaited() bool { return r.State.Awaited() && r.Channel.Reported() }
+// AwaitsReport is State.Awaited, where a report is sure to come.
+func (r *Record) AwaitsReport() bool { return r.State.AwaitsReport() && r.Channel.HasDeliveryReports() }
 
-// Final reports whether the message keeps its status for ever. If a provider has taken it, or may
+// IsImmutable reports whether the message keeps its status for ever. If a provider has taken it, or may
 // have, this is only so when there is nothing left to report, or no time. The documentation of the
 // statuses is in httpapi/openapi.yaml.
-func (r *Record) Final(now time.Time) bool {
-	within := r.Channel.traits().reportsFor
+func (r *Record) IsImmutable(now time.Time) bool {
+	reportWindow := r.Channel.traits().reportWindow
 	switch {
-	case r.Status.Open():
+	case r.Status.IsPending():
 		return false
-	case r.Test, within == 0:
-		return r.Status != Sent || r.endedAsSent() // others go on to delivered
-	case len(ahead[r.Status]) == 0, r.Status == Delivered && !r.Channel.Reported():
+	case r.Test, reportWindow == 0:
+		return r.Status != Sent || r.isFinalAsSent() // others go on to delivered
+	case len(reachableFrom[r.Status]) == 0, r.Status == Delivered && !r.Channel.HasDeliveryReports():
 		return true
-	case r.Status == Undelivered && r.sentOnce():
+	case r.Status == Undelivered && r.sentExactlyOnce():
 		return true
 	}
-	last := r.SentAt
+	lastHandoff := r.SentAt
 	for _, a := range r.Attempts {
-		if a.handedOver() && a.At.After(last) {
-			last = a.At
+		if a.mayHaveReachedProvider() && a.At.After(lastHandoff) {
+			lastHandoff = a.At
 		}
 	}
-	if r.DeliveredAt.After(last) { // reported before the attempt was recorded
-		last = r.DeliveredAt
+	if r.DeliveredAt.After(lastHandoff) { // reported before the attempt was recorded
+		lastHandoff = r.DeliveredAt
 	}
-	return now.Sub(last) >= within
+	return now.Sub(lastHandoff) >= reportWindow
 }
 
-// Heard returns the state of the message after what a report says (Report.State) is merged into it
+// MergeReport returns the state of the message after what a report says (Report.State) is merged into it
 // now. A final status stays.
-func (r *Record) Heard(report State, now time.Time) State {
+func (r *Record) MergeReport(report State, now time.Time) State {
 	s := r.Merge(report)
-	if s.Status != r.Status && r.Final(now) {
+	if s.Status != r.Status && r.IsImmutable(now) {
 		return r.State
 	}
 	return s
 }
 
-// Erased returns what is left of a record that nobody may read any more: its number, so that no
+// Tombstone returns what is left of a record that nobody may read any more: its number, so that no
 // audit misses it. It belongs to no account.
-func (r *Record) Erased() Record {
+func (r *Record) Tombstone() Record {
 	return Record{
 		ID:       r.ID,
 		Seq:      r.Seq,
 		Accepted: r.Accepted,
 		State:    State{Status: Stored, StoredAt: r.StoredAt},
 		Message: Message{
-			Channel:  r.Channel,
-			Priority: r.Priority,
-			Test:     r.Test,
-			Callback: r.Callback,
-			Event:    r.Event,
+			Channel:    r.Channel,
+			Priority:   r.Priority,
+			Test:       r.Test,
+			IsCallback: r.IsCallback,
+			EventID:    r.EventID,
 		},
 	}
 }
@@ -137,7 +137,7 @@ func (r *Record) Erased() Record {
 type Entry struct {
 	ID       ID
 	Seq      uint64
-	Accepted Reading
+	Accepted ClockReading
 	Payload  []byte // Message.Append; it does not change
 	Progress []byte // State.Append; empty means still accepted
 }
@@ -150,7 +150,7 @@ func (e Entry) Record() (Record, error) {
 	r := Record{ID: e.ID, Seq: e.Seq, Accepted: e.Accepted, State: State{Status: Accepted}}
 	var err error
 	payload := unsafe.String(unsafe.SliceData(e.Payload), len(e.Payload))
-	if r.Message, err = decode(payload); err != nil {
+	if r.Message, err = decodeString(payload); err != nil {
 		return Record{}, fmt.Errorf("decode message %s: %w", e.ID, err)
 	}
 	r.Account = strings.Clone(r.Account)
@@ -164,10 +164,10 @@ func (e Entry) Record() (Record, error) {
 
 // Receipt is a log's answer for one message.
 type Receipt struct {
-	ID         ID
-	Seq        uint64
-	AcceptedAt time.Time // by the wall clock of then, in UTC
-	Replayed   bool      // the ID is of an earlier message with the same idempotency key
-	Alone      bool      // the message is on this machine only, although it should be on two
-	Err        error     // why the message was not taken; nil means it is durable
+	ID           ID
+	Seq          uint64
+	AcceptedAt   time.Time // by the wall clock of then, in UTC
+	Replayed     bool      // the ID is of an earlier message with the same idempotency key
+	Unreplicated bool      // the message is on this machine only, although it should be on two
+	Err          error     // why the message was not taken; nil means it is durable
 }

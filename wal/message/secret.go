@@ -19,8 +19,8 @@ func (s Secret) Reveal() string { return string(s) }
 
 // String shows redacted in place of a secret, and hidden in place of what follows a URL's host.
 const (
-	redacted = "(redacted)"
-	hidden   = "/xxxxx"
+	redacted     = "(redacted)"
+	redactedPath = "/xxxxx"
 )
 
 // String returns a placeholder for the secret. For an empty secret, it returns "".
@@ -38,18 +38,18 @@ func (s Secret) String() string {
 	if strings.TrimSuffix(string(s), "/") == host {
 		return host
 	}
-	return host + hidden
+	return host + redactedPath
 }
 
 // IsPlaceholder reports whether s is only what String has shown in place of a secret.
 func (s Secret) IsPlaceholder() bool {
-	return s == redacted || strings.HasSuffix(string(s), hidden)
+	return s == redacted || strings.HasSuffix(string(s), redactedPath)
 }
 
-// OrElse returns running if s only stands for it, or for another secret, and otherwise s.
-func (s Secret) OrElse(running Secret) Secret {
-	if s.IsPlaceholder() || string(s) == running.String() {
-		return running
+// ResolvePlaceholder returns running if s only stands for it, or for another secret, and otherwise s.
+func (s Secret) ResolvePlaceholder(current Secret) Secret {
+	if s.IsPlaceholder() || string(s) == current.String() {
+		return current
 	}
 	return s
 }
@@ -65,39 +65,39 @@ func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 // to one endpoint. It is part of nothing that is shown and logged: whoever has it can forge what
 // the receiver gets.
 type WebhookSecret struct {
-	Account   string    `json:"account,omitzero"`
-	Secret    string    `json:"secret"`            // whsec_…
-	Previous  string    `json:"previous,omitzero"` // signs too, until Until
-	RotatedAt time.Time `json:"rotated_at"`        // when Secret was made
-	Until     time.Time `json:"previous_until,omitzero"`
+	Account           string    `json:"account,omitzero"`
+	Secret            string    `json:"secret"`            // whsec_…
+	Previous          string    `json:"previous,omitzero"` // signs too, until Until
+	RotatedAt         time.Time `json:"rotated_at"`        // when Secret was made
+	PreviousExpiresAt time.Time `json:"previous_until,omitzero"`
 }
 
 const (
-	SecretPrefix = "whsec_"
-	// RotationGrace is how long a replaced secret still signs, until everybody has the new one.
-	RotationGrace = 24 * time.Hour
+	WebhookSecretPrefix = "whsec_"
+	// RotationGracePeriod is how long a replaced secret still signs, until everybody has the new one.
+	RotationGracePeriod = 24 * time.Hour
 )
 
-// MintWebhookSecret makes a new secret of 32 random bytes. Standard Webhooks allows 24 to 64.
-func MintWebhookSecret() string {
+// GenerateWebhookSecret makes a new secret of 32 random bytes. Standard Webhooks allows 24 to 64.
+func GenerateWebhookSecret() string {
 	var random [32]byte
 	rand.Read(random[:])
-	return SecretPrefix + base64.StdEncoding.EncodeToString(random[:])
+	return WebhookSecretPrefix + base64.StdEncoding.EncodeToString(random[:])
 }
 
 // Rotated returns the secret with another text. The old one signs too, for RotationGrace.
-func (s WebhookSecret) Rotated(text string, at time.Time) WebhookSecret {
-	if s.Secret != text { // else the command is repeated
-		s.Previous, s.Secret = s.Secret, text
-		s.RotatedAt = at
-		s.Until = at.Add(RotationGrace)
+func (s WebhookSecret) Rotated(newSecret string, now time.Time) WebhookSecret {
+	if s.Secret != newSecret { // else the command is repeated
+		s.Previous, s.Secret = s.Secret, newSecret
+		s.RotatedAt = now
+		s.PreviousExpiresAt = now.Add(RotationGracePeriod)
 	}
 	return s
 }
 
-// InForce returns the secrets that sign at a moment, the newest first.
-func (s *WebhookSecret) InForce(now time.Time) []string {
-	if s.Previous != "" && now.Before(s.Until) {
+// ActiveSecrets returns the secrets that sign at a moment, the newest first.
+func (s *WebhookSecret) ActiveSecrets(now time.Time) []string {
+	if s.Previous != "" && now.Before(s.PreviousExpiresAt) {
 		return []string{s.Secret, s.Previous}
 	}
 	return []string{s.Secret}

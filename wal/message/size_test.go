@@ -14,11 +14,11 @@ func TestStored(t *testing.T) {
 	const n = 10_000
 	m := Message{Channel: ChannelEmail}
 	fields := fill(reflect.ValueOf(&m).Elem(), strings.Repeat("x", n))
-	if got, encoded := m.Stored(), int64(len(m.Append(nil))); fields < 25 || got < encoded || got > 6*encoded {
+	if got, encoded := m.EstimatedStoreSize(), int64(len(m.AppendEncoded(nil))); fields < 25 || got < encoded || got > 6*encoded {
 		t.Errorf("%d texts, encoded in %d bytes, count as %d", fields, encoded, got)
 	}
-	reported := Message{CallbackURL: "https://a.example", Metadata: []Pair{{Key: "a", Value: strings.Repeat("x", n)}}}
-	if got := reported.Stored(); got < (1+callbacks)*n {
+	reported := Message{CallbackURL: "https://a.example", Metadata: []MetadataPair{{Key: "a", Value: strings.Repeat("x", n)}}}
+	if got := reported.EstimatedStoreSize(); got < (1+typicalCallbackCount)*n {
 		t.Errorf("with callbacks: got %d", got)
 	}
 }

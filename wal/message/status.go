@@ -58,13 +58,13 @@ func ParseStatus(name string) (Status, bool) {
 	return Status(i), i > 0
 }
 
-// ahead has, for each status, all others that a message may still reach, in however many steps.
+// reachableFrom has, for each status, all others that a message may still reach, in however many steps.
 // Reports may leave out steps, but never lead where the table does not.
-var ahead = map[Status][]Status{
-	Accepted:  append([]Status{Scheduled, Stored}, aheadOfSending...),
-	Scheduled: aheadOfSending,
-	Queued:    aheadOfSending,
-	Sending:   aheadOfSending, // a retry is queued again
+var reachableFrom = map[Status][]Status{
+	Accepted:  append([]Status{Scheduled, Stored}, reachableFromSending...),
+	Scheduled: reachableFromSending,
+	Queued:    reachableFromSending,
+	Sending:   reachableFromSending, // a retry is queued again
 	Sent:      {Delivered, Read, Undelivered},
 	Delivered: {Read},
 	// What was given up may have arrived: the answer was lost, or late. A report of delivery is the
@@ -76,15 +76,15 @@ var ahead = map[Status][]Status{
 	Suppressed:  {Delivered, Read},
 }
 
-var aheadOfSending = []Status{Queued, Sending, Sent, Delivered, Read, Undelivered, Failed,
+var reachableFromSending = []Status{Queued, Sending, Sent, Delivered, Read, Undelivered, Failed,
 	Rejected, Canceled, Expired, Duplicate, Suppressed}
 
 // CanReach reports whether a message in status s may ever be in status t, over one step or several.
-func (s Status) CanReach(t Status) bool { return slices.Contains(ahead[s], t) }
+func (s Status) CanReach(target Status) bool { return slices.Contains(reachableFrom[s], target) }
 
-// Ended reports whether nothing of ours will change the status any more. A provider's report may.
-func (s Status) Ended() bool { return !s.Open() && s != Sent }
+// IsFinal reports whether nothing of ours will change the status any more. A provider's report may.
+func (s Status) IsFinal() bool { return !s.IsPending() && s != Sent }
 
-// Open reports whether the message is neither sent nor at an end. It may move to and fro between
+// IsPending reports whether the message is neither sent nor at an end. It may move to and fro between
 // such statuses.
-func (s Status) Open() bool { return s >= Accepted && s <= Sending || s == Scheduled }
+func (s Status) IsPending() bool { return s >= Accepted && s <= Sending || s == Scheduled }

@@ -23,11 +23,11 @@ func TestRemainingTime(t *testing.T) {
 		{name: "its time has come", sendAt: accepted.Add(time.Hour), age: 2 * time.Hour},
 	} {
 		r := Record{ID: RandomID(accepted, 7, High), Message: Message{SendAt: c.sendAt, TTL: c.ttl}, Age: c.age}
-		if r.ID.Node() != 7 || r.ID.Lane() != High || !r.ID.Valid() || !r.AcceptedAt().Equal(accepted) {
+		if r.ID.Node() != 7 || r.ID.Priority() != High || !r.ID.Valid() || !r.AcceptedAt().Equal(accepted) {
 			t.Errorf("%s: id %s", c.name, r.ID)
 		}
-		if left, ends := r.Left(); r.Delay() != c.delay || left != c.left || ends != c.ends {
-			t.Errorf("%s: delay %v, left %v %v; want %v, %v %v", c.name, r.Delay(), left, ends, c.delay, c.left, c.ends)
+		if left, ends := r.RemainingTTL(); r.RemainingDelay() != c.delay || left != c.left || ends != c.ends {
+			t.Errorf("%s: delay %v, left %v %v; want %v, %v %v", c.name, r.RemainingDelay(), left, ends, c.delay, c.left, c.ends)
 		}
 	}
 }

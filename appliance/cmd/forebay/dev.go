@@ -42,7 +42,7 @@ func channelsText(c config.Config) string {
 	for _, channel := range message.Channels {
 		fate := "refused: the channel is off"
 		switch {
-		case channel == message.ChannelStore:
+		case channel == message.ChannelArchive:
 			fate = "kept here"
 		case slices.Contains(sent, channel):
 			fate = "really sent"

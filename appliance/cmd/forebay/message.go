@@ -70,7 +70,7 @@ func messageFollowCommand(a *app) *cobra.Command {
 				return fmt.Errorf("message %s did not arrive: %s", args[0], now)
 			}
 			channel, _ := message.ParseChannel(cell(v["channel"]))
-			arrived := status == "delivered" || status == "sent" && channel.EndsAsSent()
+			arrived := status == "delivered" || status == "sent" && channel.SentIsFinal()
 			if arrived || cell(v["final"]) == "yes" {
 				return nil
 			}
@@ -144,7 +144,7 @@ func messageRequeueCommand(a *app) *cobra.Command {
 }
 
 func requeueable(text string) (any, error) {
-	if status, ok := message.ParseStatus(text); !ok || status.Open() {
+	if status, ok := message.ParseStatus(text); !ok || status.IsPending() {
 		return nil, errors.New("messages with this status can't be requeued; write for example failed, undelivered or expired")
 	}
 	return text, nil

@@ -101,7 +101,7 @@ func backupCommand(a *app) *cobra.Command {
 			size, err = c.Stream(ctx, requestOf("backup"), nil, w)
 			return err
 		}
-		if err := disk.Replace(file, disk.Private, write); err != nil {
+		if err := disk.ReplaceFile(file, disk.Private, write); err != nil {
 			return fmt.Errorf("write backup: %w", err)
 		}
 		return a.print(map[string]any{"file": file, "bytes": size}, facts)

@@ -362,7 +362,7 @@ func devToken(c *config.Config) error {
 }
 
 func writePrivate(file, text string) error {
-	return disk.Replace(file, disk.Private, func(w io.Writer) error {
+	return disk.ReplaceFile(file, disk.Private, func(w io.Writer) error {
 		_, err := fmt.Fprintln(w, text)
 		return err
 	})

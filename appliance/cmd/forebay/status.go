@@ -239,7 +239,7 @@ func holdsData(a *app) bool {
 	if err != nil {
 		return false
 	}
-	unlock, err := badgerfile.Lock(c.DataDir)
+	unlock, err := badgerfile.LockDir(c.DataDir)
 	if err == nil {
 		unlock()
 	}
@@ -272,7 +272,7 @@ func statusTable(w io.Writer, s monitor.Status) {
 	if len(refused) > 0 {
 		row(w, "refused", strings.Join(refused, ", "))
 	}
-	for p := range message.Priority(message.Lanes) {
+	for p := range message.Priority(message.NumPriorities) {
 		lanes = append(lanes, fmt.Sprintf("%s %d", p, s.Log.Backlog[p.String()]))
 	}
 	replicaWarning := ""
