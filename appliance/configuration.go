@@ -52,7 +52,7 @@ func (a *Appliance) steps(process func(config.Config) error) []reload.Step {
 			return a.listeners.present(c.HTTP)
 		}},
 		{Name: "store", Apply: func(c config.Config) error {
-			return a.store.Configure(c.Database.Tuning)
+			return a.store.Configure(c.Database.Settings)
 		}},
 		{Name: "parts that take all that is valid", Apply: func(c config.Config) error {
 			a.log.Configure(c.Buffer.Limits)

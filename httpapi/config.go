@@ -101,10 +101,10 @@ type Messages interface {
 	// of some nodes are missing.
 	Find(ctx context.Context, account, clientRef string, limit int) ([]message.ID, error)
 	Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error)
-	// Suppress changes an account's suppression list, and ends the waiting messages to addresses
+	// UpdateSuppressions changes an account's suppression list, and ends the waiting messages to addresses
 	// that are new on it. If the list would have more than most entries, it stays as it is, and the
 	// error is ErrSuppressionListFull. 0 means any number.
-	Suppress(ctx context.Context, list []message.Suppression, most int) error
+	UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error
 	// Suppressions returns up to limit entries of an account's list, in the order of their
 	// addresses, beginning with from.
 	Suppressions(

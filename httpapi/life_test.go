@@ -70,7 +70,7 @@ func (l *memoryLife) Find(_ context.Context, account, ref string, limit int) (id
 	return ids, l.away
 }
 
-func (l *memoryLife) Suppress(_ context.Context, list []message.Suppression, _ int) error {
+func (l *memoryLife) UpdateSuppressions(_ context.Context, list []message.Suppression, _ int) error {
 	if l.err != nil {
 		return l.err
 	}

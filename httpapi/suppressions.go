@@ -101,14 +101,14 @@ func (a *API) suppress(x *exchange) error {
 // is added needs room.
 func (a *API) changeSuppressions(x *exchange, list []message.Suppression) error {
 	if x.r.Method == http.MethodDelete {
-		return a.cfg.Messages.Suppress(x.r.Context(), list, 0)
+		return a.cfg.Messages.UpdateSuppressions(x.r.Context(), list, 0)
 	}
 	size := 0
 	for _, l := range list {
 		size += entryBytes + len(l.Address)
 	}
 	return a.admission.storing(x, size, func() error {
-		return a.cfg.Messages.Suppress(x.r.Context(), list, x.who.Plan.MostListed())
+		return a.cfg.Messages.UpdateSuppressions(x.r.Context(), list, x.who.Plan.MostListed())
 	})
 }
 

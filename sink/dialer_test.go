@@ -30,7 +30,7 @@ func TestDialer(t *testing.T) {
 				defer l.Close()
 				_, port, _ := net.SplitHostPort(l.Addr().String())
 				network := deadAddress{sim.Of(t).Host("node"), "127.0.0.9:" + port, dialDead}
-				d := Dialer{Names: &Names{Network: stubResolver{network, func(context.Context, string, string) ([]netip.Addr, error) {
+				d := Dialer{Resolver: &Resolver{Network: stubResolver{network, func(context.Context, string, string) ([]netip.Addr, error) {
 					return []netip.Addr{netip.MustParseAddr("127.0.0.9"), netip.MustParseAddr("127.0.0.1")}, nil
 				}}}}
 				began := time.Now()
@@ -39,8 +39,8 @@ func TestDialer(t *testing.T) {
 					t.Fatal(err)
 				}
 				conn.Close()
-				if elapsed := time.Since(began); elapsed != connectNext {
-					t.Errorf("connected after %v, want %v", elapsed, connectNext)
+				if elapsed := time.Since(began); elapsed != happyEyeballsDelay {
+					t.Errorf("connected after %v, want %v", elapsed, happyEyeballsDelay)
 				}
 			})
 		})
@@ -81,7 +81,7 @@ func TestProxy(t *testing.T) {
 				conn.Close()
 			}
 		}()
-		names := &Names{Network: stubResolver{sim.Of(t).Host("node"), func(context.Context, string, string) ([]netip.Addr, error) {
+		names := &Resolver{Network: stubResolver{sim.Of(t).Host("node"), func(context.Context, string, string) ([]netip.Addr, error) {
 			return []netip.Addr{here}, nil
 		}}}
 		proxy := &url.URL{Scheme: "http", Host: l.Addr().String(), User: url.UserPassword("a", "b")}
@@ -90,7 +90,7 @@ func TestProxy(t *testing.T) {
 			allowed string
 			want    string
 		}{{"192.0.2.0/24", "CONNECT 192.0.2.1:443 Basic YTpi"}, {"0.0.0.0/0", "CONNECT example.org:443 Basic YTpi"}, {"10.0.0.0/8", ""}} {
-			d := Dialer{Names: names, Proxy: proxy, Check: func(a netip.AddrPort, _ netip.Addr) error {
+			d := Dialer{Resolver: names, Proxy: proxy, CheckAddr: func(a netip.AddrPort, _ netip.Addr) error {
 				if !netip.MustParsePrefix(test.allowed).Contains(a.Addr()) {
 					return forbidden
 				}
@@ -118,7 +118,7 @@ func TestProxy(t *testing.T) {
 func TestTransport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dialed := 0
-		way := &Transport{New: func() *http.Transport {
+		way := &RotatingTransport{New: func() *http.Transport {
 			return &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
 				dialed++
 				ours, theirs := net.Pipe()

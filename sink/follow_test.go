@@ -11,7 +11,7 @@ import (
 // to another.
 func TestCallbacksFollowChanges(t *testing.T) {
 	var told []message.Status
-	h := Hooks{Callback: func(r *message.Record) *message.Record {
+	h := Hooks{NewCallback: func(r *message.Record) *message.Record {
 		told = append(told, r.Status)
 		return &message.Record{Message: message.Message{Account: r.Account, Priority: message.High}, Destination: "webhook:example.com:443/a"}
 	}}
@@ -33,7 +33,7 @@ func TestCallbacksFollowChanges(t *testing.T) {
 		{gone.WithReportTimeout(), gone.WithReportTimeout(), nil},
 	} {
 		told = nil
-		all := h.Derived(&message.Record{State: c.now}, &c.before, 3)
+		all := h.DerivedRecords(&message.Record{State: c.now}, &c.before, 3)
 		if !slices.Equal(told, c.want) || len(all) != len(c.want) {
 			t.Errorf("%v to %v: told of %v, want %v", c.before.Status, c.now.Status, told, c.want)
 		}
@@ -42,7 +42,7 @@ func TestCallbacksFollowChanges(t *testing.T) {
 				t.Errorf("callback %+v", r)
 			}
 		}
-		if all := h.Derived(&message.Record{State: c.now, Message: message.Message{IsCallback: true}}, &c.before, 3); all != nil {
+		if all := h.DerivedRecords(&message.Record{State: c.now, Message: message.Message{IsCallback: true}}, &c.before, 3); all != nil {
 			t.Error("a callback has callbacks")
 		}
 	}

@@ -108,11 +108,11 @@ func TestTranslated(t *testing.T) {
 		} {
 			var checked netip.AddrPort
 			var written netip.Addr
-			d := Dialer{Names: n, Check: func(a netip.AddrPort, dialed netip.Addr) error {
+			d := Dialer{Resolver: n, CheckAddr: func(a netip.AddrPort, dialed netip.Addr) error {
 				checked, written = a, dialed
 				return nil
 			}}
-			if _, err := d.resolve(t.Context(), test[0]); err != nil || checked.String() != test[1] || netip.AddrPortFrom(written, 443).String() != test[0] {
+			if _, err := d.resolveAllowed(t.Context(), test[0]); err != nil || checked.String() != test[1] || netip.AddrPortFrom(written, 443).String() != test[0] {
 				t.Errorf("%s: checked %s, error %v, want %s", test[0], checked, err, test[1])
 			}
 		}
@@ -121,7 +121,7 @@ func TestTranslated(t *testing.T) {
 			bits int
 		}{{"2001:db8:c000:221::", 32}, {"2001:db8:1c0:2:21::", 40}, {"2001:db8:122:c000:2:2100::", 48}, {"2001:db8:122:3c0:0:221::", 56},
 			{"2001:db8:122:344:c0:2:2100::", 64}, {"2001:db8:122:344::192.0.2.33", 96}} { // RFC 6052 §2.4
-			if got := embedded(netip.MustParseAddr(test.addr), test.bits); got != netip.MustParseAddr("192.0.2.33") {
+			if got := embeddedIPv4(netip.MustParseAddr(test.addr), test.bits); got != netip.MustParseAddr("192.0.2.33") {
 				t.Errorf("%s: got %s", test.addr, got)
 			}
 		}
@@ -129,8 +129,8 @@ func TestTranslated(t *testing.T) {
 }
 
 // namesResolvedBy returns Names on the real network, but with another resolver.
-func namesResolvedBy(lookup lookupFunc) *Names {
-	return &Names{Network: stubResolver{new(Names).network(), lookup}}
+func namesResolvedBy(lookup lookupFunc) *Resolver {
+	return &Resolver{Network: stubResolver{new(Resolver).network(), lookup}}
 }
 
 type lookupFunc func(ctx context.Context, network, host string) ([]netip.Addr, error)

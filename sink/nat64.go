@@ -6,47 +6,47 @@ import (
 	"slices"
 )
 
-// wellKnown has the prefixes of IPv6 addresses that lead to IPv4 addresses (NAT64; RFC 6052 and
+// wellKnownNAT64Prefixes has the prefixes of IPv6 addresses that lead to IPv4 addresses (NAT64; RFC 6052 and
 // 8215).
-var wellKnown = []netip.Prefix{netip.MustParsePrefix("64:ff9b::/96"), netip.MustParsePrefix("64:ff9b:1::/96")}
+var wellKnownNAT64Prefixes = []netip.Prefix{netip.MustParsePrefix("64:ff9b::/96"), netip.MustParsePrefix("64:ff9b:1::/96")}
 
-// Translated returns the IPv4 address that an IPv6 address with one of the prefixes leads to, or
+// UnmapNAT64 returns the IPv4 address that an IPv6 address with one of the prefixes leads to, or
 // addr itself.
-func Translated(addr netip.Addr, prefixes ...netip.Prefix) netip.Addr {
-	for _, p := range slices.Concat(prefixes, wellKnown) {
+func UnmapNAT64(addr netip.Addr, prefixes ...netip.Prefix) netip.Addr {
+	for _, p := range slices.Concat(prefixes, wellKnownNAT64Prefixes) {
 		if p.Contains(addr) {
-			return embedded(addr, p.Bits())
+			return embeddedIPv4(addr, p.Bits())
 		}
 	}
 	return addr
 }
 
-// embedded returns the IPv4 address behind a prefix of so many bits (RFC 6052 §2.2).
-func embedded(addr netip.Addr, bits int) netip.Addr {
-	from, to, at := addr.As16(), [4]byte{}, bits/8
-	for i := range to {
-		if at == 8 { // this byte is always 0
-			at++
+// embeddedIPv4 returns the IPv4 address behind a prefix of so many bits (RFC 6052 §2.2).
+func embeddedIPv4(addr netip.Addr, prefixBits int) netip.Addr {
+	ipv6, ipv4, offset := addr.As16(), [4]byte{}, prefixBits/8
+	for i := range ipv4 {
+		if offset == 8 { // this byte is always 0
+			offset++
 		}
-		to[i] = from[at]
-		at++
+		ipv4[i] = ipv6[offset]
+		offset++
 	}
-	return netip.AddrFrom4(to)
+	return netip.AddrFrom4(ipv4)
 }
 
-// translators finds the prefixes by which this network translates addresses (RFC 7050).
-func (n *Names) translators(ctx context.Context) (found []netip.Prefix) {
-	ctx, cancel := context.WithTimeout(ctx, 2*lookupGrace)
+// discoverNAT64Prefixes finds the prefixes by which this network translates addresses (RFC 7050).
+func (r *Resolver) discoverNAT64Prefixes(ctx context.Context) (prefixes []netip.Prefix) {
+	ctx, cancel := context.WithTimeout(ctx, 2*staleLookupWait)
 	defer cancel()
-	known := netip.MustParsePrefix("192.0.0.170/31") // the addresses of this name
-	list, _ := n.Lookup(ctx, "ipv4only.arpa")        // most networks translate nothing
-	for _, addr := range list {
+	wellKnownIPv4 := netip.MustParsePrefix("192.0.0.170/31") // the addresses of this name
+	addrs, _ := r.Lookup(ctx, "ipv4only.arpa")               // most networks translate nothing
+	for _, addr := range addrs {
 		for _, bits := range []int{96, 64, 56, 48, 40, 32} {
-			if addr.Is6() && known.Contains(embedded(addr, bits)) {
-				found = append(found, netip.PrefixFrom(addr, bits).Masked())
+			if addr.Is6() && wellKnownIPv4.Contains(embeddedIPv4(addr, bits)) {
+				prefixes = append(prefixes, netip.PrefixFrom(addr, bits).Masked())
 				break
 			}
 		}
 	}
-	return found
+	return prefixes
 }

@@ -10,43 +10,43 @@ import (
 	"forebay/wal/message"
 )
 
-type End uint8 // how an attempt has ended. The names are used in metrics, in a message's attempts and in the manual
+type Outcome uint8 // how an attempt has ended. The names are used in metrics, in a message's attempts and in the manual
 
 const (
-	EndSent      End = iota + 1 // the service has accepted the message
-	EndRefused                  // the fault is the recipient's or the content's: the message fails
-	EndUnclear                  // an unclassified rejection, such as a bare 550: the message is retried, and may fail later
-	EndLater                    // the cause may pass: the message is tried again until it expires
-	EndThrottled                // there were too many messages in a short time; this uses up no attempt
-	EndStopped                  // the service doesn't let us in at all: its messages wait until an operator acts
-	EndUnknown                  // the message was sent, but no answer came: the policy UnknownOutcome decides
-	EndUncalled                 // something on our side was not available: this is no attempt, and the message waits briefly
+	OutcomeSent           Outcome = iota + 1 // the service has accepted the message
+	OutcomeRejected                          // the fault is the recipient's or the content's: the message fails
+	OutcomeUnclassified                      // an unclassified rejection, such as a bare 550: the message is retried, and may fail later
+	OutcomeRetryLater                        // the cause may pass: the message is tried again until it expires
+	OutcomeThrottled                         // there were too many messages in a short time; this uses up no attempt
+	OutcomeChannelStopped                    // the service doesn't let us in at all: its messages wait until an operator acts
+	OutcomeUnknown                           // the message was sent, but no answer came: the policy UnknownOutcome decides
+	OutcomeNotAttempted                      // something on our side was not available: this is no attempt, and the message waits briefly
 )
 
-var endNames = [...]string{"", "sent", "permanent_failure", "unclassified_failure", "temporary_failure", "throttled", "channel_stopped", "unknown", "not_attempted"}
+var outcomeNames = [...]string{"", "sent", "permanent_failure", "unclassified_failure", "temporary_failure", "throttled", "channel_stopped", "unknown", "not_attempted"}
 
-func (e End) String() string { return endNames[e] }
+func (o Outcome) String() string { return outcomeNames[o] }
 
-// Answer is what a kind of answer means. Each channel has a table of them, which is also in
+// Classification is what a kind of answer means. Each channel has a table of them, which is also in
 // packaging/doc/delivery.md.
-type Answer struct {
-	End End
-	// Before means that it came before a message was named: it is about the service, and holds for
+type Classification struct {
+	Outcome Outcome
+	// ProviderWide means that it came before a message was named: it is about the service, and holds for
 	// all messages. Whatever is said to a message is about the message, or about what it has in
 	// common with others.
-	Before bool
-	// Health is breaker.Failure if the service could not be reached, or did not answer.
-	Health      breaker.Outcome
-	After       time.Duration // how long to wait at least, with EndLater and EndThrottled
-	Recipient   bool          // it is about this recipient alone, with EndLater and EndThrottled
-	Connections bool          // a throttle is for the calls at once, and not for those a second; only with Before
+	ProviderWide bool
+	// BreakerResult is breaker.Failure if the service could not be reached, or did not answer.
+	BreakerResult     breaker.Outcome
+	RetryAfter        time.Duration // how long to wait at least, with OutcomeRetryLater and OutcomeThrottled
+	RecipientOnly     bool          // it is about this recipient alone, with OutcomeRetryLater and OutcomeThrottled
+	LimitsConcurrency bool          // a throttle is for the calls at once, and not for those a second; only with Before
 	// Code and Text are for the message's sender. Codes never change, and each has a category. Text
 	// never contains our addresses, secrets or long texts from others.
 	Code, Text string
 }
 
-// categories says for each code whose matter it is.
-var categories = map[string]string{
+// categoryByCode says for each code whose matter it is.
+var categoryByCode = map[string]string{
 	"invalid_recipient": "recipient", "recipient_unreachable": "recipient", "recipient_refused": "recipient",
 	"blocked": "recipient", "opted_out": "recipient", "endpoint_disabled": "recipient", "invalid_content": "content",
 	"too_large": "content", "refused_by_policy": "content", "template_error": "content", "window_closed": "content",
@@ -56,99 +56,99 @@ var categories = map[string]string{
 	"channel_restricted": "account", "channel_billing": "account", "expired": "lifecycle",
 }
 
-// Meaning is a row of a channel's table of answers. The manual has these, and tests try each of
+// ResponseRule is a row of a channel's table of answers. The manual has these, and tests try each of
 // them.
-type Meaning struct {
-	Said string // a code, or a kind of answer in words
-	Answer
+type ResponseRule struct {
+	Response string // a code, or a kind of answer in words
+	Classification
 }
 
-func (a Answer) Category() string { return categories[a.Code] }
+func (c Classification) Category() string { return categoryByCode[c.Code] }
 
 // Failure returns what the message's sender reads.
-func (a Answer) Failure() *message.Failure {
-	return &message.Failure{Code: a.Code, Category: a.Category(), Message: a.Text, Retryable: a.End != EndRefused}
+func (c Classification) Failure() *message.Failure {
+	return &message.Failure{Code: c.Code, Category: c.Category(), Message: c.Text, Retryable: c.Outcome != OutcomeRejected}
 }
 
-// As returns an answer of the same kind with another code and text.
-func (a Answer) As(code, text string) Answer {
-	a.Code, a.Text = code, text
-	return a
+// WithReason returns an answer of the same kind with another code and text.
+func (c Classification) WithReason(code, text string) Classification {
+	c.Code, c.Text = code, text
+	return c
 }
 
-// Unanswered returns what it means that a call within ctx got no answer but err. text says that
+// ForNoResponse returns what it means that a call within ctx got no answer but err. text says that
 // there was no answer in time. If the call was canceled, nobody is at fault.
-func (a Answer) Unanswered(ctx context.Context, err error, text string) Answer {
-	var timeout net.Error
+func (c Classification) ForNoResponse(ctx context.Context, err error, timeoutText string) Classification {
+	var netErr net.Error
 	switch {
 	case ctx.Err() == context.Canceled:
-		a.Health = breaker.Neutral
-	case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded), errors.As(err, &timeout) && timeout.Timeout():
-		a.Code, a.Text = "channel_timeout", text
+		c.BreakerResult = breaker.Neutral
+	case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded), errors.As(err, &netErr) && netErr.Timeout():
+		c.Code, c.Text = "channel_timeout", timeoutText
 	}
-	return a
+	return c
 }
 
 // Err returns the error for an answer of this kind, with the service's own code. It returns nil if
 // the message was sent.
-func (a Answer) Err(code string, after time.Duration, cause error) error {
-	if a.End == EndSent {
+func (c Classification) Err(channelCode string, retryAfter time.Duration, cause error) error {
+	if c.Outcome == OutcomeSent {
 		return nil
 	}
-	a.After = max(after, a.After)
-	return &Fault{Answer: a, ChannelCode: code, Cause: cause}
+	c.RetryAfter = max(retryAfter, c.RetryAfter)
+	return &DeliveryError{Classification: c, ChannelCode: channelCode, Cause: cause}
 }
 
-// Fault is the error of an attempt that did not end as sent.
-type Fault struct {
-	Answer
+// DeliveryError is the error of an attempt that did not end as sent.
+type DeliveryError struct {
+	Classification
 	ChannelCode string // the service's own code; may be empty
 	// Cause says for operators what went wrong, in the words of the service or the system. It has
 	// no secrets and no recipients (see Quote), and may be nil.
-	Cause error
-	Said  string // the beginning of the answer for the message's account, from Excerpt; may be empty
+	Cause           error
+	ResponseExcerpt string // the beginning of the answer for the message's account, from Excerpt; may be empty
 }
 
-// Quoting adds the beginning of an answer to the fault that follows from it.
-func Quoting(err error, said string) error {
-	if f, ok := errors.AsType[*Fault](err); ok {
-		f.Said = said
+// WithResponseExcerpt adds the beginning of an answer to the fault that follows from it.
+func WithResponseExcerpt(err error, excerpt string) error {
+	if deliveryErr, ok := errors.AsType[*DeliveryError](err); ok {
+		deliveryErr.ResponseExcerpt = excerpt
 	}
 	return err
 }
 
-// FaultOf returns the fault for an error of Send, or nil if there is no error.
-func FaultOf(err error) *Fault {
-	if f, ok := errors.AsType[*Fault](err); ok || err == nil {
-		return f
+// AsDeliveryError returns the fault for an error of Send, or nil if there is no error.
+func AsDeliveryError(err error) *DeliveryError {
+	if deliveryErr, ok := errors.AsType[*DeliveryError](err); ok || err == nil {
+		return deliveryErr
 	}
-	unknown := Answer{End: EndLater, Health: breaker.Failure}.As("channel_unavailable", "the attempt failed for an unknown reason")
-	return &Fault{Answer: unknown, Cause: err}
+	unknown := Classification{Outcome: OutcomeRetryLater, BreakerResult: breaker.Failure}.WithReason("channel_unavailable", "the attempt failed for an unknown reason")
+	return &DeliveryError{Classification: unknown, Cause: err}
 }
 
-// EndOf returns how an attempt has ended. If f is nil, the message was sent.
-func EndOf(f *Fault) End {
-	if f == nil {
-		return EndSent
+// OutcomeOf returns how an attempt has ended. If f is nil, the message was sent.
+func OutcomeOf(err *DeliveryError) Outcome {
+	if err == nil {
+		return OutcomeSent
 	}
-	return f.End
+	return err.Outcome
 }
 
-func (f *Fault) Error() string {
-	text := f.Code
-	if f.ChannelCode != "" {
-		text += " (" + f.ChannelCode + ")"
+func (e *DeliveryError) Error() string {
+	text := e.Code
+	if e.ChannelCode != "" {
+		text += " (" + e.ChannelCode + ")"
 	}
-	if f.Cause != nil {
-		return text + ": " + f.Cause.Error()
+	if e.Cause != nil {
+		return text + ": " + e.Cause.Error()
 	}
-	return text + ": " + f.Text
+	return text + ": " + e.Text
 }
 
-func (f *Fault) Unwrap() error { return f.Cause }
+func (e *DeliveryError) Unwrap() error { return e.Cause }
 
-func (f *Fault) Failure() *message.Failure {
-	failure := f.Answer.Failure()
-	failure.ChannelCode = f.ChannelCode
+func (e *DeliveryError) Failure() *message.Failure {
+	failure := e.Classification.Failure()
+	failure.ChannelCode = e.ChannelCode
 	return failure
 }

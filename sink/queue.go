@@ -26,44 +26,44 @@ import (
 //
 // Errors are those of Store. All times are the store's, so the clocks of nodes are never compared.
 type Queue interface {
-	// Owned returns what this process owns now. It does not block. The pointer stays the same until
+	// Ownership returns what this process owns now. It does not block. The pointer stays the same until
 	// something changes.
-	Owned() *Ownership
+	Ownership() *Ownership
 
-	// Scan returns up to limit flows that follow after: by account, by destination, and then the
+	// ScanFlows returns up to limit flows that follow after: by account, by destination, and then the
 	// one whose deliveries were tried before. If after has neither account nor destination, Scan
 	// begins with the first flow of its queue and lane. If there are fewer flows than asked for,
 	// these are the last.
-	Scan(ctx context.Context, after Flow, limit int) ([]Flow, error)
+	ScanFlows(ctx context.Context, after Flow, limit int) ([]Flow, error)
 
-	// Read reads on in flows. It returns the deliveries flow by flow, in order of their ids.
-	Read(ctx context.Context, from []Cursor) ([]*Delivery, error)
+	// ReadFlows reads on in flows. It returns the deliveries flow by flow, in order of their ids.
+	ReadFlows(ctx context.Context, cursors []Cursor) ([]*Delivery, error)
 
-	// Wake makes up to limit deliveries ready whose time has come, in the queues of this process,
+	// PromoteDue makes up to limit deliveries ready whose time has come, in the queues of this process,
 	// and returns them. Scheduled messages are queued from then on. next says when the first of the
 	// other deliveries will be due: 0 means that it is due already, and a negative time that there
 	// is none.
-	Wake(ctx context.Context, limit int) (ready []*Delivery, next time.Duration, err error)
+	PromoteDue(ctx context.Context, limit int) (ready []*Delivery, nextDue time.Duration, err error)
 
-	// Expired returns up to limit deliveries in the queues of this process whose messages have
+	// ListExpired returns up to limit deliveries in the queues of this process whose messages have
 	// expired, ready or not. It changes nothing: the dispatcher knows whether an attempt is under
 	// way, and records the end.
-	Expired(ctx context.Context, limit int) ([]*Delivery, error)
+	ListExpired(ctx context.Context, limit int) ([]*Delivery, error)
 
-	// Record writes what became of deliveries, in one transaction: the states of their messages,
+	// RecordChanges writes what became of deliveries, in one transaction: the states of their messages,
 	// merged with the reports about them; when the deliveries are due again; and the callbacks that
 	// follow. A change that the store refuses is recorded alone, without the texts of others. If
 	// this process has lost the queue, the due time of the new owner stays. It is harmless to
 	// record the same again.
-	Record(ctx context.Context, changes []Change) error
+	RecordChanges(ctx context.Context, changes []Change) error
 
-	// Find returns the delivery of a message and the node that owns its queue, or ErrNotFound if
+	// FindDelivery returns the delivery of a message and the node that owns its queue, or ErrNotFound if
 	// nothing is left to be sent.
-	Find(ctx context.Context, id message.ID) (d *Delivery, node uint16, err error)
+	FindDelivery(ctx context.Context, id message.ID) (d *Delivery, node uint16, err error)
 
-	// Waiting calls visit with all deliveries of an account in the queues of this process, some
+	// VisitPending calls visit with all deliveries of an account in the queues of this process, some
 	// hundred at a time, ready or not. visit may record what becomes of them.
-	Waiting(ctx context.Context, account string, visit func([]*Delivery) error) error
+	VisitPending(ctx context.Context, account string, visit func([]*Delivery) error) error
 
 	// Backlog counts the deliveries by queue and service. If there are more than some 90,000, it
 	// may be an estimate.
@@ -75,11 +75,11 @@ type QueueID int32 // identifies a queue within a store
 // Ownership says what a process may send.
 type Ownership struct {
 	Queues []QueueID // new deliveries go to the first one; the others were taken over
-	// Until is the latest time at which an attempt may begin, on this process's monotonic clock;
+	// LeaseExpiry is the latest time at which an attempt may begin, on this process's monotonic clock;
 	// zero means that there is no limit. After that, another process may have taken the queues
 	// over.
-	Until time.Time
-	Held  bool // the store was restored from a backup: nothing may be sent until an operator releases it
+	LeaseExpiry time.Time
+	Paused      bool // the store was restored from a backup: nothing may be sent until an operator releases it
 }
 
 // Flow names the ready deliveries of an account to a destination in a lane of a queue. Those that
@@ -87,10 +87,10 @@ type Ownership struct {
 // first try.
 type Flow struct {
 	Queue       QueueID
-	Lane        message.Priority
+	Priority    message.Priority
 	Account     string
 	Destination string
-	Tried       bool
+	IsRetry     bool
 }
 
 // Cursor says where to read on in a flow.
@@ -127,8 +127,8 @@ func ServiceOf(destination string) string {
 	return service
 }
 
-// Stuck is a message that nothing holds, and that doesn't go on.
-type Stuck struct {
+// StuckMessage is a message that nothing holds, and that doesn't go on.
+type StuckMessage struct {
 	Kind  string     `json:"kind"`           // one of the below
 	ID    message.ID `json:"id,omitzero"`    // there may be more of them
 	Since time.Time  `json:"since"`          // when that was noticed
@@ -137,22 +137,22 @@ type Stuck struct {
 
 // The values of Stuck.Kind.
 const (
-	StuckUnsent  = "unsent"     // it isn't sent
-	StuckUnread  = "unreadable" // messages can't be read from the store
-	StuckRefused = "rejected"   // the store refuses it
+	StuckUnsent     = "unsent"     // it isn't sent
+	StuckUnreadable = "unreadable" // messages can't be read from the store
+	StuckRejected   = "rejected"   // the store refuses it
 )
 
 // Why a message waits (hold_reason).
 const (
-	HoldBreaker     = "breaker_open"
-	HoldThrottled   = "throttled"
-	HoldScheduled   = "scheduled"
-	HoldRetry       = "retry"
-	HoldStoreDown   = "store_down"
-	HoldStopped     = "channel_stopped"
-	HoldOff         = "channel_disabled"
-	HoldSuspended   = "suspended"
-	HoldRetryBudget = "retry_budget"     // many retries of similar messages were rejected
-	HoldTurn        = "backlog"          // nothing holds it: others come first
-	HoldNode        = "node_unreachable" // the node that has it does not respond
+	HoldBreakerOpen     = "breaker_open"
+	HoldThrottled       = "throttled"
+	HoldScheduled       = "scheduled"
+	HoldRetry           = "retry"
+	HoldStoreDown       = "store_down"
+	HoldChannelStopped  = "channel_stopped"
+	HoldChannelDisabled = "channel_disabled"
+	HoldSuspended       = "suspended"
+	HoldRetryBudget     = "retry_budget"     // many retries of similar messages were rejected
+	HoldInQueue         = "backlog"          // nothing holds it: others come first
+	HoldNodeUnreachable = "node_unreachable" // the node that has it does not respond
 )

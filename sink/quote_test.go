@@ -13,7 +13,7 @@ func TestQuote(t *testing.T) {
 		{"550 5.1.1 <a@b.example>: unknown\r\n\x00 user", "550 5.1.1 <…>: unknown user"},
 		{"\xff", "\uFFFD"},
 	} {
-		if got := sink.Quote(c.text, "a@b.example", ""); got != c.want {
+		if got := sink.Summarize(c.text, "a@b.example", ""); got != c.want {
 			t.Errorf("got %q, want %q", got, c.want)
 		}
 	}
@@ -21,7 +21,7 @@ func TestQuote(t *testing.T) {
 	for range 200 {
 		long += "ä€"
 	}
-	if got := sink.Quote(long); len(got) > 300 || len(got) < 290 {
+	if got := sink.Summarize(long); len(got) > 300 || len(got) < 290 {
 		t.Errorf("%d bytes", len(got))
 	}
 }
@@ -41,7 +41,7 @@ func TestExcerpt(t *testing.T) {
 		}
 	}
 	for _, long := range []string{strings.Repeat("x", 5000), strings.Repeat("ü", 5000), "x" + strings.Repeat("ü", 5000)} {
-		if got := sink.Excerpt(long); len(got) > sink.MaxExcerpt || len(got) < sink.MaxExcerpt-1 || !utf8.ValidString(got) {
+		if got := sink.Excerpt(long); len(got) > sink.MaxExcerptBytes || len(got) < sink.MaxExcerptBytes-1 || !utf8.ValidString(got) {
 			t.Errorf("%.10s… became %d bytes", long, len(got))
 		}
 	}

@@ -62,7 +62,7 @@ func TestSecondHandshake(t *testing.T) {
 		t.Fatalf("openssl ended before it said %q", what)
 	}
 	await("ACCEPT")
-	config := ClientTLS()
+	config := ClientTLSConfig()
 	config.InsecureSkipVerify = true
 	conn, err := tls.DialWithDialer(&net.Dialer{Timeout: time.Minute}, "tcp", address, config)
 	if err != nil {

@@ -9,40 +9,40 @@ import (
 	"unicode/utf8"
 )
 
-const maxQuote = 300 // bytes
+const maxSummaryBytes = 300 // bytes
 
-// Quote returns the words of a service as one short line for operators, without the texts in
+// Summarize returns the words of a service as one short line for operators, without the texts in
 // hidden.
-func Quote(text string, hidden ...string) string {
+func Summarize(text string, secrets ...string) string {
 	text = strings.ToValidUTF8(text, "\uFFFD")
-	for _, h := range hidden {
-		if h != "" {
-			text = strings.ReplaceAll(text, h, "…")
+	for _, secret := range secrets {
+		if secret != "" {
+			text = strings.ReplaceAll(text, secret, "…")
 		}
 	}
 	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return unicode.IsSpace(r) || !unicode.IsPrint(r) }), " ")
-	if len(text) <= maxQuote {
+	if len(text) <= maxSummaryBytes {
 		return text
 	}
-	end := maxQuote - len("…")
+	end := maxSummaryBytes - len("…")
 	for !utf8.RuneStart(text[end]) {
 		end--
 	}
 	return text[:end] + "…"
 }
 
-// MaxExcerpt is how much of an answer is kept, in bytes.
-const MaxExcerpt = 1024
+// MaxExcerptBytes is how much of an answer is kept, in bytes.
+const MaxExcerptBytes = 1024
 
 // Excerpt returns the beginning of an answer as plain text in lines, without the texts in hidden.
 // It has no characters that control a terminal or the direction of writing.
-func Excerpt(answer string, hidden ...string) string {
-	for _, h := range hidden {
-		if h != "" {
-			answer = strings.ReplaceAll(answer, h, "…")
+func Excerpt(response string, secrets ...string) string {
+	for _, secret := range secrets {
+		if secret != "" {
+			response = strings.ReplaceAll(response, secret, "…")
 		}
 	}
-	answer = strings.Map(func(r rune) rune {
+	response = strings.Map(func(r rune) rune {
 		switch {
 		case r == '\n' || unicode.IsPrint(r) && r != utf8.RuneError:
 			return r
@@ -50,26 +50,26 @@ func Excerpt(answer string, hidden ...string) string {
 			return ' '
 		}
 		return -1
-	}, strings.ReplaceAll(answer, "\r\n", "\n"))
-	answer = strings.TrimSpace(answer)
-	if len(answer) <= MaxExcerpt {
-		return answer
+	}, strings.ReplaceAll(response, "\r\n", "\n"))
+	response = strings.TrimSpace(response)
+	if len(response) <= MaxExcerptBytes {
+		return response
 	}
-	end := MaxExcerpt
-	for !utf8.RuneStart(answer[end]) {
+	end := MaxExcerptBytes
+	for !utf8.RuneStart(response[end]) {
 		end--
 	}
-	return answer[:end]
+	return response[:end]
 }
 
-// RetryAfter returns how long an answer asks us to wait (RFC 9110 §10.2.3), but no more than most.
-func RetryAfter(h http.Header, now time.Time, most time.Duration) time.Duration {
-	text := h.Get("Retry-After")
-	var after time.Duration
-	if seconds, err := strconv.ParseUint(text, 10, 31); err == nil {
-		after = time.Duration(seconds) * time.Second
-	} else if at, err := http.ParseTime(text); err == nil {
-		after = at.Sub(now)
+// ParseRetryAfter returns how long an answer asks us to wait (RFC 9110 §10.2.3), but no more than most.
+func ParseRetryAfter(h http.Header, now time.Time, maxDelay time.Duration) time.Duration {
+	value := h.Get("Retry-After")
+	var delay time.Duration
+	if seconds, err := strconv.ParseUint(value, 10, 31); err == nil {
+		delay = time.Duration(seconds) * time.Second
+	} else if retryAt, err := http.ParseTime(value); err == nil {
+		delay = retryAt.Sub(now)
 	}
-	return min(max(after, 0), most)
+	return min(max(delay, 0), maxDelay)
 }

@@ -2,9 +2,9 @@ package sink
 
 import "time"
 
-// Tuning has the keys of the section database, which can change while a store runs. Package config
+// Settings has the keys of the section database, which can change while a store runs. Package config
 // explains the tags.
-type Tuning struct {
+type Settings struct {
 	// The pool of connections to PostgreSQL. It has fewer than MaxPoolSize if the server has few.
 	MaxPoolSize       int           `yaml:"max_pool_size" default:"200" range:"1 10000" change:"live"`
 	MinPoolSize       int           `yaml:"min_pool_size" default:"10" range:"0" change:"live"`

@@ -6,34 +6,34 @@ import (
 	"time"
 )
 
-const connectionLife = 30 * time.Second // how long a connection is used for new calls, as a service may move to another address
+const maxConnectionAge = 30 * time.Second // how long a connection is used for new calls, as a service may move to another address
 
-// Transport is an http.Transport without old connections.
-type Transport struct {
+// RotatingTransport is an http.Transport without old connections.
+type RotatingTransport struct {
 	New func() *http.Transport
 
-	mu    sync.Mutex
-	now   *http.Transport
-	since time.Time
+	mu        sync.Mutex
+	current   *http.Transport
+	createdAt time.Time
 }
 
-func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
+func (t *RotatingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	t.mu.Lock()
-	if t.now == nil || time.Since(t.since) > connectionLife {
-		if t.now != nil {
-			t.now.CloseIdleConnections() // the others are closed after their calls
+	if t.current == nil || time.Since(t.createdAt) > maxConnectionAge {
+		if t.current != nil {
+			t.current.CloseIdleConnections() // the others are closed after their calls
 		}
-		t.now, t.since = t.New(), time.Now()
+		t.current, t.createdAt = t.New(), time.Now()
 	}
-	now := t.now
+	current := t.current
 	t.mu.Unlock()
-	return now.RoundTrip(r)
+	return current.RoundTrip(r)
 }
 
-func (t *Transport) CloseIdleConnections() {
+func (t *RotatingTransport) CloseIdleConnections() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.now != nil {
-		t.now.CloseIdleConnections()
+	if t.current != nil {
+		t.current.CloseIdleConnections()
 	}
 }

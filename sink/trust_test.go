@@ -23,10 +23,10 @@ func TestRenewedAuthority(t *testing.T) {
 	bundle := filepath.Join(dir, "bundle.pem")
 	t.Setenv("SSL_CERT_FILE", bundle)
 	t.Setenv("SSL_CERT_DIR", filepath.Join(dir, "none"))
-	var r roots
+	var r rootCACache
 	now := time.Now()
 	trusted := func() bool {
-		conn, err := tls.Dial("tcp", server.Listener.Addr().String(), &tls.Config{RootCAs: r.current(now)})
+		conn, err := tls.Dial("tcp", server.Listener.Addr().String(), &tls.Config{RootCAs: r.currentPool(now)})
 		if err == nil {
 			_ = conn.Close()
 		}
@@ -39,14 +39,14 @@ func TestRenewedAuthority(t *testing.T) {
 	if err := os.WriteFile(bundle, text, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	now = now.Add(rootsFresh + 1)
+	now = now.Add(rootCARefreshInterval + 1)
 	if !trusted() {
 		t.Error("the new authority is not trusted")
 	}
 	if err := os.Remove(bundle); err != nil {
 		t.Fatal(err)
 	}
-	now = now.Add(rootsFresh + 1)
+	now = now.Add(rootCARefreshInterval + 1)
 	if !trusted() {
 		t.Error("the former authority is not trusted while there is no file")
 	}

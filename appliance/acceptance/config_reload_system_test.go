@@ -22,7 +22,7 @@ func TestSavedFileTakesEffect(t *testing.T) {
 			return strings.Contains(n.RunningConfig().YAML, "batch_size: "+size)
 		})
 	}
-	if missed := n.Nets.Catches(anomaly.Files); len(missed) != 0 {
+	if missed := n.Nets.Anomalies(anomaly.CheckFiles); len(missed) != 0 {
 		t.Errorf("changes had no event: %q", missed)
 	}
 }

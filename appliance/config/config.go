@@ -143,7 +143,7 @@ type RateLimiting struct {
 type Database struct {
 	URL     message.Secret `yaml:"url" change:"restart"` // ReadSecrets sets it from URLFile
 	URLFile string         `yaml:"url_file" change:"restart"`
-	sink.Tuning
+	sink.Settings
 }
 
 type Delivery struct {

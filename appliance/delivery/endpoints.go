@@ -76,11 +76,11 @@ func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType st
 	d := &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.RandomID(at, e.delivery.cfg.Node, message.Normal),
 		Message: message.Message{Account: to.Account, Channel: message.ChannelWebhook, To: to.ID, Type: eventType, Body: string(body)}}}
 	sent, err := e.delivery.InUse.Load().Web.Try(ctx, d)
-	fault := sink.FaultOf(err)
-	answer = httpapi.AttemptView{Outcome: sink.EndOf(fault).String(), ChannelCode: sent.ChannelCode, Answer: sent.Said,
+	fault := sink.AsDeliveryError(err)
+	answer = httpapi.AttemptView{Outcome: sink.OutcomeOf(fault).String(), ChannelCode: sent.ChannelCode, Answer: sent.ResponseExcerpt,
 		DurationMS: time.Since(at).Milliseconds()}
 	if fault != nil {
-		answer.ChannelCode, answer.Answer, answer.Error = fault.ChannelCode, fault.Said, fault.Failure()
+		answer.ChannelCode, answer.Answer, answer.Error = fault.ChannelCode, fault.ResponseExcerpt, fault.Failure()
 	}
 	return answer, nil
 }

@@ -32,8 +32,8 @@ type Reports struct {
 	*Delivery
 	Messages interface { // wherever they are: see package tracking
 		Get(ctx context.Context, owner string, id message.ID) (message.Record, error)
-		Report(ctx context.Context, list []message.Report) error
-		Suppress(ctx context.Context, list []message.Suppression, most int) error
+		ApplyReports(ctx context.Context, list []message.Report) error
+		UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error
 	}
 }
 
@@ -60,7 +60,7 @@ func (h Reports) Receive(ctx context.Context, channel string, head http.Header, 
 	}
 	senders := h.numbers()
 	maps.DeleteFunc(senders, func(_ string, s config.Sender) bool {
-		return !sink.Signed(s.WhatsApp.AppSecret.Reveal(), head.Get("X-Hub-Signature-256"), "sha256=", body)
+		return !sink.VerifySignature(s.WhatsApp.AppSecret.Reveal(), head.Get("X-Hub-Signature-256"), "sha256=", body)
 	})
 	if len(senders) == 0 {
 		return problem.New(problem.Forbidden, "The signature is not of this body.")
@@ -90,7 +90,7 @@ func (h Reports) Receive(ctx context.Context, channel string, head http.Header, 
 	for _, w := range wishes {
 		err = errors.Join(err, h.wish(ctx, w))
 	}
-	return errors.Join(err, h.Messages.Report(ctx, list))
+	return errors.Join(err, h.Messages.ApplyReports(ctx, list))
 }
 
 // wish puts a person who wants no more messages from a number on the suppression lists of the
@@ -110,14 +110,14 @@ func (h Reports) wish(ctx context.Context, w whatsapp.Wish) error {
 		reason = message.ReasonUnsubscribe
 	}
 	for account := range accounts {
-		listed, miss := h.cfg.Store.Suppressions(ctx, account, w.To, 1)
+		listed, miss := h.cfg.Store.ListSuppressions(ctx, account, w.To, 1)
 		other := len(listed) > 0 && listed[0].Address == w.To && listed[0].Reason != message.ReasonUnsubscribe
 		err = errors.Join(err, miss)
 		if !other {
 			list = append(list, message.Suppression{Account: account, Address: w.To, Reason: reason, CreatedAt: time.Now()})
 		}
 	}
-	return errors.Join(err, h.cfg.Store.Suppress(ctx, list, 0))
+	return errors.Join(err, h.cfg.Store.UpdateSuppressions(ctx, list, 0))
 }
 
 // receiveMail takes in what Amazon SES, Mailgun, or a relay that knows the secret report of mails.
@@ -154,7 +154,7 @@ func (h Reports) awaitName(ctx context.Context, back []email.Returned) {
 	if len(back) == 0 || len(back[0].Names) == 0 {
 		return
 	}
-	named, err := h.cfg.Store.Named(ctx, message.ChannelEmail, back[0].Names...)
+	named, err := h.cfg.Store.FindByProviderID(ctx, message.ChannelEmail, back[0].Names...)
 	if err == nil && len(named) == 0 {
 		_ = retry.Wait(ctx, nameTime) // if ctx has ended, the next question fails
 	}
@@ -166,7 +166,7 @@ func (h Reports) about(ctx context.Context, b email.Returned) (message.Record, e
 	if len(b.Names) == 0 {
 		return h.Messages.Get(ctx, "", b.ID)
 	}
-	named, err := h.cfg.Store.Named(ctx, message.ChannelEmail, b.Names...)
+	named, err := h.cfg.Store.FindByProviderID(ctx, message.ChannelEmail, b.Names...)
 	for _, r := range named {
 		if slices.Contains(r.NormalizedRecipients(), b.Address) {
 			return r, nil
@@ -198,13 +198,13 @@ func (h Reports) returned(
 		r.Status = message.Delivered
 	}
 	if at <= 0 {
-		err = h.Messages.Report(ctx, []message.Report{{Channel: message.ChannelEmail, ID: r.ID, Status: r.Status,
+		err = h.Messages.ApplyReports(ctx, []message.Report{{Channel: message.ChannelEmail, ID: r.ID, Status: r.Status,
 			At: time.Now(), Failure: b.Failure}})
 	} else {
 		r.To = b.Address
 	}
 	if l := r.Suppression(); l.Reason != "" {
-		err = errors.Join(err, h.Messages.Suppress(ctx, []message.Suppression{l}, 0))
+		err = errors.Join(err, h.Messages.UpdateSuppressions(ctx, []message.Suppression{l}, 0))
 	}
 	return err
 }
@@ -255,7 +255,7 @@ func (h Reports) Unsubscribe(ctx context.Context, token string, confirmed bool) 
 	}
 	r, err := h.Messages.Get(ctx, "", id)
 	if err == nil && confirmed {
-		err = h.Messages.Suppress(ctx, []message.Suppression{{Account: r.Account, Address: message.NormalizeAddress(r.To),
+		err = h.Messages.UpdateSuppressions(ctx, []message.Suppression{{Account: r.Account, Address: message.NormalizeAddress(r.To),
 			Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}}, 0)
 	}
 	return err
@@ -283,7 +283,7 @@ func (d *Delivery) AwaitReports(ctx context.Context) error {
 // GiveUp ends the wait for up to sweepBatch messages that were sent before t, and returns how many
 // there were.
 func (d *Delivery) GiveUp(ctx context.Context, t time.Time) int {
-	records, err := d.cfg.Store.Unreported(ctx, t, sweepBatch)
+	records, err := d.cfg.Store.FinalizeUnreported(ctx, t, sweepBatch)
 	switch {
 	case errors.Is(err, message.ErrUnavailable), ctx.Err() != nil:
 	case err != nil:

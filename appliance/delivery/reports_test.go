@@ -21,7 +21,7 @@ type namedLater struct {
 	suppressed []message.Suppression
 }
 
-func (s *namedLater) Named(context.Context, message.Channel, ...string) ([]message.Record, error) {
+func (s *namedLater) FindByProviderID(context.Context, message.Channel, ...string) ([]message.Record, error) {
 	if time.Now().Before(s.from) {
 		return nil, nil
 	}
@@ -29,12 +29,12 @@ func (s *namedLater) Named(context.Context, message.Channel, ...string) ([]messa
 	return []message.Record{{Message: mail}}, nil
 }
 
-func (s *namedLater) Report(_ context.Context, list []message.Report) error {
+func (s *namedLater) ApplyReports(_ context.Context, list []message.Report) error {
 	s.reports = append(s.reports, list...)
 	return nil
 }
 
-func (s *namedLater) Suppress(_ context.Context, list []message.Suppression, _ int) error {
+func (s *namedLater) UpdateSuppressions(_ context.Context, list []message.Suppression, _ int) error {
 	s.suppressed = append(s.suppressed, list...)
 	return nil
 }

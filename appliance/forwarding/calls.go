@@ -23,7 +23,7 @@ const (
 	callLimit = 30 * time.Second // as for a call to the database
 
 	// Why another node has not done what it was asked.
-	codeDown      = "store_down"      // the database does not answer
+	codeDown      = "store_down"            // the database does not answer
 	codeUndecided = "store_outcome_unknown" // it may have done it
 	codeNotFound  = "not_found"
 )
@@ -42,14 +42,14 @@ type question struct {
 }
 
 // Insert implements sink.Store.
-func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
+func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	node := s.Helper()
 	if node == 0 {
 		ctx, end := s.untilCutOff(ctx)
 		defer end()
 		return s.Database.Insert(ctx, batch)
 	}
-	var results []sink.Result
+	var results []sink.InsertResult
 	if err := s.ask(ctx, node, callInsert, batch, &results); err != nil {
 		return nil, err
 	}
@@ -65,14 +65,14 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Resu
 	return results, nil
 }
 
-// Record implements sink.Queue. The other node does not own the deliveries. So those that have to
+// RecordChanges implements sink.Queue. The other node does not own the deliveries. So those that have to
 // be sent again are due when their owner finds them.
-func (s *Store) Record(ctx context.Context, changes []sink.Change) error {
+func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	node := s.Helper()
 	if node == 0 {
 		ctx, end := s.untilCutOff(ctx)
 		defer end()
-		return s.Database.Record(ctx, changes)
+		return s.Database.RecordChanges(ctx, changes)
 	}
 	packed := make([]change, len(changes))
 	for i, c := range changes {
@@ -134,9 +134,9 @@ func (s *Store) ask(ctx context.Context, node uint16, call string, question, int
 	case code == codeNotFound:
 		return sink.ErrNotFound
 	case code == codeDown, code == peernet.CodeUnknownCall:
-		return &sink.Down{Err: err}
+		return &sink.UnavailableError{Err: err}
 	case code == codeUndecided, errors.Is(err, peernet.ErrUnreachable):
-		return &sink.Down{Err: err, Undecided: true}
+		return &sink.UnavailableError{Err: err, OutcomeUnknown: true}
 	}
 	return err
 }
@@ -151,7 +151,7 @@ func (s *Store) answerOthers() {
 			d := &sink.Delivery{Record: c.Record}
 			changes[i] = sink.Change{Delivery: d, State: c.State, Again: time.Duration(c.Again)}
 		}
-		return none, s.Database.Record(ctx, changes)
+		return none, s.Database.RecordChanges(ctx, changes)
 	})
 	answer(s, callGet, func(ctx context.Context, q question) (message.Record, error) {
 		return s.Database.Get(ctx, q.Account, q.ID)
@@ -166,13 +166,13 @@ func answer[Q, A any](s *Store, call string, do func(context.Context, Q) (A, err
 			return nil, fmt.Errorf("read question: %w", err)
 		}
 		a, err := do(ctx, q)
-		down, isDown := errors.AsType[*sink.Down](err)
+		down, isDown := errors.AsType[*sink.UnavailableError](err)
 		switch {
 		case err == nil:
 			return json.Marshal(a)
 		case errors.Is(err, sink.ErrNotFound):
 			return nil, peernet.Refuse(codeNotFound, err.Error())
-		case isDown && down.Undecided:
+		case isDown && down.OutcomeUnknown:
 			return nil, peernet.Refuse(codeUndecided, err.Error())
 		case isDown:
 			return nil, peernet.Refuse(codeDown, err.Error())

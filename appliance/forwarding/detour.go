@@ -105,14 +105,14 @@ func (s *Store) Watch(ctx context.Context) error {
 
 func (s *Store) look() {
 	h := s.Database.Health()
-	away := !h.Up && !h.Begins && len(s.helpers()) > 0
+	away := !h.Up && !h.Starting && len(s.helpers()) > 0
 	s.mu.Lock()
 	reconnected := !away && !s.since.IsZero()
 	switch {
 	case away && s.since.IsZero():
 		s.since = time.Now()
 		why := errors.New("this node is cut off from the database")
-		s.cut(&sink.Down{Err: why, Undecided: true})
+		s.cut(&sink.UnavailableError{Err: why, OutcomeUnknown: true})
 	case reconnected:
 		s.since = time.Time{}
 		s.direct, s.cut = context.WithCancelCause(context.Background())

@@ -101,7 +101,7 @@ func (n *node) Health() sink.Health {
 	return sink.Health{Up: n.way == open}
 }
 
-func (n *node) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
+func (n *node) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	switch n.way {
@@ -111,14 +111,14 @@ func (n *node) Insert(ctx context.Context, batch []message.Record) ([]sink.Resul
 		n.mu.Lock()
 		return nil, context.Cause(ctx)
 	case closed:
-		return nil, &sink.Down{Err: errors.New("refused")}
+		return nil, &sink.UnavailableError{Err: errors.New("refused")}
 	}
-	results := make([]sink.Result, len(batch))
+	results := make([]sink.InsertResult, len(batch))
 	for i, r := range batch {
-		results[i].Outcome = sink.Known
+		results[i].Outcome = sink.InsertExisting
 		if _, known := n.stored[r.ID]; !known {
-			results[i].Outcome = sink.New
-			r.State = sink.Inserted(&r, time.Now().UTC())
+			results[i].Outcome = sink.InsertNew
+			r.State = sink.InitialState(&r, time.Now().UTC())
 			n.stored[r.ID] = r
 		}
 		results[i].State = n.stored[r.ID].State
@@ -126,11 +126,11 @@ func (n *node) Insert(ctx context.Context, batch []message.Record) ([]sink.Resul
 	return results, nil
 }
 
-func (n *node) Record(_ context.Context, changes []sink.Change) error {
+func (n *node) RecordChanges(_ context.Context, changes []sink.Change) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.way != open {
-		return &sink.Down{Err: errors.New("refused")}
+		return &sink.UnavailableError{Err: errors.New("refused")}
 	}
 	for _, c := range changes {
 		r := c.Delivery.Record
@@ -146,7 +146,7 @@ func (n *node) Get(_ context.Context, account string, id message.ID) (message.Re
 	r, known := n.stored[id]
 	switch {
 	case n.way != open:
-		return r, &sink.Down{Err: errors.New("refused")}
+		return r, &sink.UnavailableError{Err: errors.New("refused")}
 	case !known || r.Account != account:
 		return r, sink.ErrNotFound
 	}
@@ -195,20 +195,20 @@ func TestAnotherNodeStores(t *testing.T) {
 		n, began := g.nodes[3], time.Now()
 		r := record(1)
 		_, err := n.store.Insert(t.Context(), []message.Record{r})
-		down, ok := errors.AsType[*sink.Down](err)
-		if !ok || !down.Undecided || time.Since(began) > time.Second {
+		down, ok := errors.AsType[*sink.UnavailableError](err)
+		if !ok || !down.OutcomeUnknown || time.Since(began) > time.Second {
 			t.Fatalf("the insert under way: %v after %v; want soon that it may have taken effect", err, time.Since(began))
 		}
 		if !n.store.Health().Up {
 			t.Error("the store takes nothing, although others do")
 		}
-		for _, want := range []sink.Outcome{sink.New, sink.Known} {
+		for _, want := range []sink.InsertOutcome{sink.InsertNew, sink.InsertExisting} {
 			results, err := n.store.Insert(t.Context(), []message.Record{r})
 			if err != nil || len(results) != 1 || results[0].Outcome != want || results[0].State.Status != message.Queued {
 				t.Errorf("got %+v, %v; want it %s", results, err, want)
 			}
 		}
-		r.State = sink.Inserted(&r, g.stored[r.ID].StoredAt)
+		r.State = sink.InitialState(&r, g.stored[r.ID].StoredAt)
 		if d := cmp.Diff(r, g.stored[r.ID]); d != "" {
 			t.Errorf("another message was stored (-want +got):\n%s", d)
 		}
@@ -219,7 +219,7 @@ func TestAnotherNodeStores(t *testing.T) {
 		next := g.stored[r.ID].State
 		next.Status, next.SentAt = message.Sent, time.Now().UTC().Truncate(time.Millisecond)
 		stored := g.stored[r.ID]
-		err = n.store.Record(t.Context(), []sink.Change{{Delivery: &sink.Delivery{Record: stored}, State: next}})
+		err = n.store.RecordChanges(t.Context(), []sink.Change{{Delivery: &sink.Delivery{Record: stored}, State: next}})
 		stored.State = next
 		if d := cmp.Diff(stored, g.stored[r.ID]); d != "" || err != nil {
 			t.Errorf("an outcome is recorded: %v (-want +got):\n%s", err, d)
@@ -237,14 +237,14 @@ func TestAnotherNodeStores(t *testing.T) {
 
 		g.lost = true
 		_, err = n.store.Insert(t.Context(), []message.Record{record(2)})
-		if down, ok := errors.AsType[*sink.Down](err); !ok || !down.Undecided || len(g.stored) != 2 {
+		if down, ok := errors.AsType[*sink.UnavailableError](err); !ok || !down.OutcomeUnknown || len(g.stored) != 2 {
 			t.Errorf("a lost answer is %v, want that the message may be stored", err)
 		}
 		g.set(closed, closed, closed)
 		g.lost = false
 		time.Sleep(time.Second)
 		_, err = n.store.Insert(t.Context(), []message.Record{record(3)})
-		if down, ok := errors.AsType[*sink.Down](err); !ok || down.Undecided || n.store.Health().Up {
+		if down, ok := errors.AsType[*sink.UnavailableError](err); !ok || down.OutcomeUnknown || n.store.Health().Up {
 			t.Errorf("without a database: %v, want that nothing was stored", err)
 		}
 	})

@@ -16,7 +16,7 @@ const leasesEvery = 15 * time.Second
 //
 // That a lease of a dead node runs out, or of one that was frozen or cut off, is no fault.
 type leaseNet struct {
-	net *anomaly.Net
+	net *anomaly.Reporter
 	// lapsed is raftstate.Limits.Lapsed for this node.
 	lapsed func(after int64) (accounts []string, now int64)
 	// contact returns whether the node asks its group for leases, and how often that has failed.
@@ -42,7 +42,7 @@ func (n *leaseNet) look() {
 		n.known = clusterTime + limiter.LeaseTime.Milliseconds()
 	case len(accounts) > 0:
 		n.known = clusterTime
-		n.net.Caught("this node has neither renewed a lease nor given it back, and it has run out",
+		n.net.Report("this node has neither renewed a lease nor given it back, and it has run out",
 			"account", accounts[0], "accounts", len(accounts))
 	}
 }

@@ -27,10 +27,10 @@ func TestALeaseThatRunsOut(t *testing.T) {
 				seq[node]++
 			}
 			log := anomalytest.Watch(t)
-			log.Expect(anomaly.Leases)
+			log.Expect(anomaly.CheckLeases)
 			together, failed := true, uint64(0)
 			n := &leaseNet{
-				net:     anomaly.New(anomaly.Leases, slog.New(log.Handler()), nil),
+				net:     anomaly.New(anomaly.CheckLeases, slog.New(log.Handler()), nil),
 				lapsed:  func(t int64) ([]string, int64) { return state.Lapsed(1, t), state.Now },
 				contact: func() (bool, uint64) { return together, failed },
 			}
@@ -62,7 +62,7 @@ func TestALeaseThatRunsOut(t *testing.T) {
 				time.Sleep(limiter.LeaseTime)
 			}
 			looks(20)
-			if lines := log.Catches(anomaly.Leases); len(lines) != want {
+			if lines := log.Anomalies(anomaly.CheckLeases); len(lines) != want {
 				t.Errorf("%s: got %q, want %d catches", what, lines, want)
 			}
 		})

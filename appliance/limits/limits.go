@@ -58,7 +58,7 @@ func New(node uint16, group *raftstate.Group, c config.RateLimiting,
 	r.client.Register(reg)
 	group.Limits.Follow(r.client)
 	r.leases = &leaseNet{
-		net:    anomaly.New(anomaly.Leases, logger, reg),
+		net:    anomaly.New(anomaly.CheckLeases, logger, reg),
 		lapsed: func(after int64) ([]string, int64) { return group.Limits.Lapsed(node, after) },
 		contact: func() (bool, uint64) {
 			_, failed := r.client.Requests()

@@ -200,7 +200,7 @@ func (s *sender) deliver(ctx context.Context, n Notification) {
 		if err == nil || ctx.Err() != nil {
 			return
 		}
-		refused := errors.Is(err, errRefused) || sink.EndOf(sink.FaultOf(err)) == sink.EndRefused
+		refused := errors.Is(err, errRefused) || sink.OutcomeOf(sink.AsDeliveryError(err)) == sink.OutcomeRejected
 		if 2*delay >= sendMaxDelay && (refused || delay < sendMaxDelay) { // once
 			s.logger.Error("an alert cannot be delivered",
 				"alert", n.Alert.Name, "type", n.Type, "error", err, "will_retry", !refused)

@@ -167,13 +167,13 @@ func TestEveryAlert(t *testing.T) {
 		{"audit", func(s *Status) { s.Log.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay verify"},
 		{"audit, in the log", func(s *Status) { s.Log.MissingInLog = 3 }, "database_lost_messages", "warning", "", "gives them to it again"},
 		{"a message that isn't sent", func(s *Status) {
-			s.Stuck = []sink.Stuck{{Kind: sink.StuckUnsent, ID: message.ID{1}, Since: noon}}
+			s.Stuck = []sink.StuckMessage{{Kind: sink.StuckUnsent, ID: message.ID{1}, Since: noon}}
 		}, "messages_stuck", "critical", "unsent", "01000000-0000-0000-0000-000000000000 could have been sent since 12:00:00 UTC"},
 		{"a store that can't be read", func(s *Status) {
-			s.Stuck = []sink.Stuck{{Kind: sink.StuckUnread, Since: noon, Cause: "permission denied"}}
+			s.Stuck = []sink.StuckMessage{{Kind: sink.StuckUnreadable, Since: noon, Cause: "permission denied"}}
 		}, "messages_stuck", "critical", "unreadable", "are not sent: permission denied."},
 		{"a message that is refused", func(s *Status) {
-			s.Stuck = []sink.Stuck{{Kind: sink.StuckRefused, ID: message.ID{1}, Since: noon}}
+			s.Stuck = []sink.StuckMessage{{Kind: sink.StuckRejected, ID: message.ID{1}, Since: noon}}
 		}, "messages_stuck", "critical", "rejected", "offered again"},
 		{"no copies", func(s *Status) { s.Log.Alone = true }, "wal_unreplicated", "warning", "", "forebay cluster status"},
 	} {

@@ -31,14 +31,14 @@ type Status struct {
 	// ChannelsOff says how many messages wait for channels and senders that are not there.
 	ChannelsOff map[string]int `json:"disabled_channels,omitempty"`
 	// Stuck has messages that should go on and don't; some of each kind.
-	Stuck    []sink.Stuck     `json:"stuck,omitzero"`
-	Breakers []breaker.Status `json:"breakers,omitzero"` // by name
-	Webhooks WebhookStatus    `json:"webhooks"`
-	Limiter  *limiter.Status  `json:"limiter,omitzero"`
-	Raft     roster.Status    `json:"raft"`
-	Memory   *MemoryStatus    `json:"memory,omitzero"`
-	Config   config.Status    `json:"config"`
-	Alerts   []Alert          `json:"alerts"` // that fire now, the worst first
+	Stuck    []sink.StuckMessage `json:"stuck,omitzero"`
+	Breakers []breaker.Status    `json:"breakers,omitzero"` // by name
+	Webhooks WebhookStatus       `json:"webhooks"`
+	Limiter  *limiter.Status     `json:"limiter,omitzero"`
+	Raft     roster.Status       `json:"raft"`
+	Memory   *MemoryStatus       `json:"memory,omitzero"`
+	Config   config.Status       `json:"config"`
+	Alerts   []Alert             `json:"alerts"` // that fire now, the worst first
 	// APIURL has no host if the API listens on all addresses.
 	APIURL string `json:"api_url"`
 	// DevKey is that of the account that `forebay serve --dev` creates.

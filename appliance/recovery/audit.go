@@ -74,7 +74,7 @@ type Auditor struct {
 // dailyNet tells when one of Run's audits misses messages without a known reason. A start is one,
 // and so is another server: these audits report what a crash or a failover has cost.
 type dailyNet struct {
-	net    *anomaly.Net
+	net    *anomaly.Reporter
 	server string // of the last audit
 	sound  bool   // that has found every message
 }
@@ -82,7 +82,7 @@ type dailyNet struct {
 func (n *dailyNet) note(r *Audit, server string) {
 	sound := r.Missing+r.InLog == 0
 	if !sound && n.sound && server == n.server {
-		n.net.Caught("the store has lost messages since the last audit, without a restart",
+		n.net.Report("the store has lost messages since the last audit, without a restart",
 			"missing", r.Missing, "in_wal", r.InLog)
 	}
 	n.server = server
@@ -92,7 +92,7 @@ func (n *dailyNet) note(r *Audit, server string) {
 func (g *Guard) NewAuditor(store sink.Store, d *drain.Drain, r prometheus.Registerer) *Auditor {
 	a := &Auditor{node: g.cfg.Node, log: g.log, holds: g.log.Holds, store: store, drain: d, former: g.former, logger: g.logger,
 		writeOff: writtenOff{path: filepath.Join(g.cfg.DataDir, writtenOffFile)}}
-	a.daily.net = anomaly.New(anomaly.Audit, g.logger, r)
+	a.daily.net = anomaly.New(anomaly.CheckVerification, g.logger, r)
 	a.writeOff.read(g.logger)
 	r.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "forebay_verification_missing_messages",
@@ -135,8 +135,8 @@ func (a *Auditor) Run(ctx context.Context) error {
 	kept := keptBlocks{log: a.log}
 	return retry.Repeat(ctx, auditLook, auditLook, func() {
 		h := a.store.Health()
-		kept.release(ctx, whole && h.Up && h.Server == server)
-		if !h.Up || h.Server == server && time.Now().Before(due) {
+		kept.release(ctx, whole && h.Up && h.ServerID == server)
+		if !h.Up || h.ServerID == server && time.Now().Before(due) {
 			return
 		}
 		a.mends.Store(lacks)
@@ -144,7 +144,7 @@ func (a *Auditor) Run(ctx context.Context) error {
 		a.mends.Store(false)
 		lacks = r.InLog > 0
 		whole = err == nil && !lacks
-		server, due = h.Server, time.Now().Add(auditEvery)
+		server, due = h.ServerID, time.Now().Add(auditEvery)
 		if !whole || r.Missing > 0 { // another node may still be storing what is missing
 			pause = min(max(auditAgain, 2*pause), time.Hour)
 			due = time.Now().Add(pause)
@@ -158,7 +158,7 @@ func (a *Auditor) Run(ctx context.Context) error {
 			a.logger.Warn("the audit could not be made, and is tried again", "err", err)
 			return
 		}
-		a.daily.note(&r, a.store.Health().Server)
+		a.daily.note(&r, a.store.Health().ServerID)
 		level := slog.LevelInfo
 		if r.Missing > 0 {
 			level = slog.LevelError
@@ -204,7 +204,7 @@ func (a *Auditor) WriteOff(ctx context.Context) (Audit, error) {
 
 func (a *Auditor) find(ctx context.Context, since time.Time) (Audit, error) {
 	last := a.log.Stats().LastSeq
-	kept, err := a.store.Kept(ctx)
+	kept, err := a.store.RetentionCutoff(ctx)
 	if err != nil {
 		return Audit{}, fmt.Errorf("find out what retention has deleted: %w", err)
 	}
@@ -212,7 +212,7 @@ func (a *Auditor) find(ctx context.Context, since time.Time) (Audit, error) {
 		since = kept
 	}
 	first := a.log.FirstSince(since)
-	stored, err := a.store.FirstSince(ctx, a.node, since)
+	stored, err := a.store.FirstSequenceSince(ctx, a.node, since)
 	if err != nil {
 		return Audit{}, fmt.Errorf("find the first message: %w", err)
 	}
@@ -284,8 +284,8 @@ func (a *Auditor) AuditOf(
 	if node == a.node {
 		return a.Audit(ctx, since)
 	}
-	kept, err := a.store.Kept(ctx)
-	first, errFirst := a.store.FirstSince(ctx, node, slices.MaxFunc([]time.Time{since, kept}, time.Time.Compare))
+	kept, err := a.store.RetentionCutoff(ctx)
+	first, errFirst := a.store.FirstSequenceSince(ctx, node, slices.MaxFunc([]time.Time{since, kept}, time.Time.Compare))
 	blocks, errLog := a.log.Blocks()
 	err = errors.Join(err, errFirst, errLog)
 	var copied []uint64
@@ -318,12 +318,12 @@ func (a *Auditor) auditStretch(
 	// A message leaves the log only when the store has it. So a message that was first not in the
 	// store, and then not in the log, was either stored in between, which a second look at the
 	// store shows, or is lost.
-	absent, err := a.store.Missing(ctx, a.node, from, to, auditStretch)
+	absent, err := a.store.MissingSequences(ctx, a.node, from, to, auditStretch)
 	missing := slices.DeleteFunc(slices.Clone(absent), a.holds)
 	out.Waiting += uint64(len(absent) - len(missing))
 	if err == nil && len(missing) > 0 {
 		var still []uint64 // ascending
-		still, err = a.store.Missing(ctx, a.node, missing[0], missing[len(missing)-1], auditStretch)
+		still, err = a.store.MissingSequences(ctx, a.node, missing[0], missing[len(missing)-1], auditStretch)
 		missing = slices.DeleteFunc(missing, func(seq uint64) bool { _, gone := slices.BinarySearch(still, seq); return !gone })
 	}
 	for n := len(missing); !issued && n > 0 && missing[n-1] == to; n, to = n-1, to-1 {
@@ -334,9 +334,9 @@ func (a *Auditor) auditStretch(
 	if err == nil && len(missing) > 0 {
 		missing, inLog, err = a.again(ctx, missing)
 	}
-	var tally sink.Tally
+	var tally sink.MessageCounts
 	if err == nil {
-		tally, err = a.store.Count(ctx, a.node, from, to)
+		tally, err = a.store.CountInRange(ctx, a.node, from, to)
 	}
 	if err != nil {
 		return false, fmt.Errorf("audit: %w", err)

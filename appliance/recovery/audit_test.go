@@ -39,14 +39,16 @@ func (s *countedStore) Health() sink.Health {
 	return s.health
 }
 
-func (s *countedStore) Kept(context.Context) (time.Time, error) {
+func (s *countedStore) RetentionCutoff(context.Context) (time.Time, error) {
 	s.Lock()
 	defer s.Unlock()
 	s.asked = append(s.asked, time.Now())
 	return time.Time{}, s.err
 }
 
-func (s *countedStore) FirstSince(context.Context, uint16, time.Time) (uint64, error) { return 0, nil }
+func (s *countedStore) FirstSequenceSince(context.Context, uint16, time.Time) (uint64, error) {
+	return 0, nil
+}
 
 // TestWhenAuditsAreMade: soon after the start, when another server answers, and once a day. One that fails is
 // made again.
@@ -73,10 +75,10 @@ func TestWhenAuditsAreMade(t *testing.T) {
 			}
 			change()
 		}
-		after("while the store is down", time.Hour, 0, func() { s.health = sink.Health{Up: true, Server: "a"} })
+		after("while the store is down", time.Hour, 0, func() { s.health = sink.Health{Up: true, ServerID: "a"} })
 		after("it is up", 10*time.Second, 1, func() {})
 		after("for almost a day", 23*time.Hour, 1, func() {})
-		after("on the next day", time.Hour, 2, func() { s.health.Server, s.err = "b", sink.ErrNotFound })
+		after("on the next day", time.Hour, 2, func() { s.health.ServerID, s.err = "b", sink.ErrNotFound })
 		after("another server answers", 10*time.Second, 3, func() { s.err = nil })
 		after("it had failed", 2*time.Minute, 4, func() {})
 		after("at rest", 20*time.Hour, 4, cancel)
@@ -92,11 +94,11 @@ type numbers struct {
 	has []uint64
 }
 
-func (s *numbers) FirstSince(context.Context, uint16, time.Time) (uint64, error) {
+func (s *numbers) FirstSequenceSince(context.Context, uint16, time.Time) (uint64, error) {
 	return s.has[0], nil
 }
 
-func (s *numbers) Missing(ctx context.Context, _ uint16, from, to uint64, _ int) (missing []uint64, err error) {
+func (s *numbers) MissingSequences(ctx context.Context, _ uint16, from, to uint64, _ int) (missing []uint64, err error) {
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
@@ -108,7 +110,7 @@ func (s *numbers) Missing(ctx context.Context, _ uint16, from, to uint64, _ int)
 	return missing, nil
 }
 
-func (s *numbers) Count(_ context.Context, _ uint16, from, to uint64) (t sink.Tally, err error) {
+func (s *numbers) CountInRange(_ context.Context, _ uint16, from, to uint64) (t sink.MessageCounts, err error) {
 	for _, seq := range s.has {
 		if seq >= from && seq <= to {
 			t.Stored++
@@ -121,8 +123,8 @@ func (s *numbers) Count(_ context.Context, _ uint16, from, to uint64) (t sink.Ta
 // once. Those that are missing at a start, or on another server, are none.
 func TestTheDailyAuditTellsWhatItCatches(t *testing.T) {
 	log := anomalytest.Watch(t)
-	log.Expect(anomaly.Audit)
-	n := dailyNet{net: anomaly.New(anomaly.Audit, slog.New(log.Handler()), nil)}
+	log.Expect(anomaly.CheckVerification)
+	n := dailyNet{net: anomaly.New(anomaly.CheckVerification, slog.New(log.Handler()), nil)}
 	for i, step := range []struct {
 		server  string
 		found   Audit
@@ -138,7 +140,7 @@ func TestTheDailyAuditTellsWhatItCatches(t *testing.T) {
 		{"b", Audit{InLog: 1}, 2},
 	} {
 		n.note(&step.found, step.server)
-		if lines := log.Catches(anomaly.Audit); len(lines) != step.catches {
+		if lines := log.Anomalies(anomaly.CheckVerification); len(lines) != step.catches {
 			t.Fatalf("after audit %d: got %q, want %d catches", i+1, lines, step.catches)
 		}
 	}

@@ -135,7 +135,7 @@ func (g *Guard) BeginNumbers(
 	}
 	asking, cancel := context.WithTimeout(ctx, numbersWait)
 	defer cancel()
-	err := sink.AwaitUp(asking, store)
+	err := sink.WaitUntilUp(asking, store)
 	var stored message.SeqPosition
 	if err == nil {
 		stored, err = issued(asking, store, g.cfg.Node)
@@ -149,7 +149,7 @@ func (g *Guard) BeginNumbers(
 // FollowDatabase waits for the database, and has the log's numbers continue after those that the
 // database has of this node.
 func (g *Guard) FollowDatabase(ctx context.Context, store sink.Store) error {
-	if g.cfg.Embedded() || sink.AwaitUp(ctx, store) != nil || g.log.Issued().Seq == 0 { // a new log: see BeginNumbers
+	if g.cfg.Embedded() || sink.WaitUntilUp(ctx, store) != nil || g.log.Issued().Seq == 0 { // a new log: see BeginNumbers
 		return nil
 	}
 	stored, err := issued(ctx, store, g.cfg.Node)

@@ -270,9 +270,9 @@ func issuedByDatabase(ctx context.Context, cfg config.Config) (last message.SeqP
 	if url == "" {
 		return last, errors.New("the database's address was not read from database.url_file")
 	}
-	tuning := cfg.Database.Tuning
+	tuning := cfg.Database.Settings
 	tuning.MinPoolSize, tuning.MaxPoolSize = 0, 1
-	store, err := postgres.New(postgres.Config{URL: url, Tuning: tuning})
+	store, err := postgres.New(postgres.Config{URL: url, Settings: tuning})
 	if err != nil {
 		return last, err
 	}
@@ -282,7 +282,7 @@ func issuedByDatabase(ctx context.Context, cfg config.Config) (last message.SeqP
 		defer stop() // ends the wait after an error that a retry does not cure
 		ended <- store.Run(run)
 	}()
-	if err = sink.AwaitUp(run, store); err == nil {
+	if err = sink.WaitUntilUp(run, store); err == nil {
 		last, err = issued(run, store, cfg.Node)
 	}
 	stop()

@@ -67,7 +67,7 @@ type Config struct {
 type Reloads struct {
 	cfg     Config
 	metrics metrics
-	net     *anomaly.Net // the look at the files
+	net     *anomaly.Reporter // the look at the files
 	state   atomic.Pointer[state]
 	watch   func(paths []string) *watcher // the function of this name, except in tests
 
@@ -106,7 +106,7 @@ func Open(c Config) *Reloads {
 	history := readHistory(c.History, c.Logger)
 	r := &Reloads{cfg: c, watch: watch, changing: make(chan struct{}, 1)}
 	r.metrics = newMetrics(c.Registerer)
-	r.net = anomaly.New(anomaly.Files, c.Logger, c.Registerer)
+	r.net = anomaly.New(anomaly.CheckFiles, c.Logger, c.Registerer)
 	s := state{at: time.Now(), runs: r.begin(c.Start), files: c.Start, history: history,
 		missing: c.Missing}
 	if c.Refused == nil {

@@ -89,7 +89,7 @@ func (r *Reloads) await(ctx context.Context, w *watcher, watched *state, applied
 			return // a command has been carried out, after which other files may count
 		}
 		if !w.wait(ctx, settleTime) { // otherwise the event was on its way
-			r.net.Caught("a file has changed without an event",
+			r.net.Report("a file has changed without an event",
 				"files", changed, "poll_interval", lookEvery, "err", cmp.Or(w.err, errNoEvents))
 		}
 		return

@@ -115,7 +115,7 @@ func (w *watchedFile) checkBatch(t *testing.T, want int) {
 }
 
 // missed returns how many changes had no event.
-func (w *watchedFile) missed() int { return len(w.nets.Catches(anomaly.Files)) }
+func (w *watchedFile) missed() int { return len(w.nets.Anomalies(anomaly.CheckFiles)) }
 
 func openFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	t.Helper()
@@ -260,7 +260,7 @@ func TestLookNoticesWithoutEvents(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := openFile(t, nil)
-		w.nets.Expect(anomaly.Files)
+		w.nets.Expect(anomaly.CheckFiles)
 		w.reloads.watch = func([]string) *watcher { return &watcher{} }
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup

@@ -129,7 +129,7 @@ func (t *Tracker) waitsHere(ctx context.Context, owner string) (bool, error) {
 	if err != nil || len(ids) > 0 {
 		return len(ids) > 0, err
 	}
-	err = t.cfg.Store.Waiting(ctx, owner, func(all []*sink.Delivery) error {
+	err = t.cfg.Store.VisitPending(ctx, owner, func(all []*sink.Delivery) error {
 		if slices.ContainsFunc(all, func(d *sink.Delivery) bool { return !d.Record.IsCallback }) {
 			return errWaits
 		}
@@ -348,7 +348,7 @@ func (t *Tracker) unsuppressEverywhere(ctx context.Context, address string) erro
 	for _, id := range t.cfg.Group.Access.AccountIDs() {
 		lists = append(lists, message.Suppression{Account: string(id), Address: address})
 	}
-	return t.cfg.Store.Suppress(ctx, lists, 0)
+	return t.cfg.Store.UpdateSuppressions(ctx, lists, 0)
 }
 
 // erase erases messages, and what was made of them: the deliveries of events, and callbacks.

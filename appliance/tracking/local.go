@@ -134,7 +134,7 @@ func (t *Tracker) inLog(id message.ID) (message.Record, bool) {
 
 // whyInLog says why the store does not have a message yet.
 func (t *Tracker) whyInLog(id message.ID) (reason, cause string) {
-	isIt := func(r sink.Stuck) bool { return r.ID == id }
+	isIt := func(r sink.StuckMessage) bool { return r.ID == id }
 	switch h := t.cfg.Store.Health(); {
 	case !h.Up:
 		return sink.HoldStoreDown, "The store is down: " + h.Detail
@@ -142,9 +142,9 @@ func (t *Tracker) whyInLog(id message.ID) (reason, cause string) {
 		return sink.HoldStoreDown,
 			"The store refuses it; the journal says why. It is tried again after the next start."
 	case id.Node() != t.cfg.Node:
-		return sink.HoldNode, awayCause(id.Node())
+		return sink.HoldNodeUnreachable, awayCause(id.Node())
 	}
-	return sink.HoldTurn,
+	return sink.HoldInQueue,
 		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.cfg.Log.Waiting())
 }
 
@@ -173,9 +173,9 @@ func (t *Tracker) Changed(records []message.Record) {
 // Left must be called with the entries that the log has dropped because they are stored.
 func (t *Tracker) Left(entries []message.Entry) { t.notifier.Left(entries) }
 
-func (t *Tracker) Suppress(ctx context.Context, list []message.Suppression, most int) error {
+func (t *Tracker) UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error {
 	_, err := look(ctx, t, list[0].Account, func(ctx context.Context) (struct{}, error) {
-		return struct{}{}, t.cfg.Store.Suppress(ctx, list, most)
+		return struct{}{}, t.cfg.Store.UpdateSuppressions(ctx, list, most)
 	})
 	return err
 }
@@ -184,7 +184,7 @@ func (t *Tracker) Suppressions(
 	ctx context.Context, account, from string, limit int,
 ) ([]message.Suppression, error) {
 	return look(ctx, t, account, func(ctx context.Context) ([]message.Suppression, error) {
-		return t.cfg.Store.Suppressions(ctx, account, from, limit)
+		return t.cfg.Store.ListSuppressions(ctx, account, from, limit)
 	})
 }
 

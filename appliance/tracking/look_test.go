@@ -90,7 +90,9 @@ func (fullLog) Find(ctx context.Context, _ func([]byte) bool) ([]message.ID, err
 
 type emptyStore struct{ Store }
 
-func (emptyStore) Waiting(context.Context, string, func([]*sink.Delivery) error) error { return nil }
+func (emptyStore) VisitPending(context.Context, string, func([]*sink.Delivery) error) error {
+	return nil
+}
 
 // TestWaitingInAFullLog: however long the search for an account's messages takes, it comes to its end.
 func TestWaitingInAFullLog(t *testing.T) {

@@ -39,7 +39,7 @@ func (t *Tracker) ofNodes() []admin.Operation {
 	}, {
 		Route: routeReports, Words: "record what a provider reports",
 		Here: forAccount(func(ctx context.Context, _ string, list []message.Report) (any, error) {
-			return nil, t.cfg.Store.Report(ctx, list)
+			return nil, t.cfg.Store.ApplyReports(ctx, list)
 		}),
 	}, {
 		Route: routeKeys, Words: "say which idempotency keys are taken",

@@ -252,7 +252,7 @@ func (t *Tracker) usage(x *admin.Request) (any, error) {
 func (t *Tracker) unsuppress(x *admin.Request) (any, error) {
 	address := message.NormalizeAddress(strings.TrimPrefix(x.Param("address"), "/"))
 	entry := message.Suppression{Account: string(x.Account), Address: address}
-	return nil, t.Suppress(x.Context(), []message.Suppression{entry}, 0)
+	return nil, t.UpdateSuppressions(x.Context(), []message.Suppression{entry}, 0)
 }
 
 // release has the messages sent that have waited since the store was restored: those in the common

@@ -29,19 +29,19 @@ import (
 // These tests use virtual time. They are in the system tier because they simulate many hours of
 // traffic, which takes more CPU time than the default tier has.
 
-var greyed = &sink.Fault{Answer: sink.Answer{End: sink.EndLater, Recipient: true, After: time.Minute, Code: "code"}, ChannelCode: "450"}
+var greyed = &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeRetryLater, RecipientOnly: true, RetryAfter: time.Minute, Code: "code"}, ChannelCode: "450"}
 
 // trouble is what happens in a run.
 type trouble struct {
 	name     string
 	webhook  bool
-	gateway  bool                             // the messages go by a sender of the channel http, and have no domain
-	everyone bool                             // the healthy account's messages have it, too
-	make     func(i int) (m mailOf)           // the troubled messages
-	answers  func() func(*parcel) *sink.Fault // for each run; asked for every call
-	loads    []load                           // nil means the usual ones
-	over     time.Duration                    // when it ends; 0 means never
-	length   time.Duration                    // 0 means 15 minutes; troubled messages come in the first half
+	gateway  bool                                     // the messages go by a sender of the channel http, and have no domain
+	everyone bool                                     // the healthy account's messages have it, too
+	make     func(i int) (m mailOf)                   // the troubled messages
+	answers  func() func(*parcel) *sink.DeliveryError // for each run; asked for every call
+	loads    []load                                   // nil means the usual ones
+	over     time.Duration                            // when it ends; 0 means never
+	length   time.Duration                            // 0 means 15 minutes; troubled messages come in the first half
 
 	inTime float64       // of the healthy messages, within ten seconds
 	after  time.Duration // 95 % of the troubled messages have arrived so long after the trouble; 0 means that none can
@@ -192,17 +192,17 @@ func (x *trouble) measure(sum *tally, all []*parcel, length time.Duration) {
 }
 
 // always has troubled messages answered so, for as long as there is trouble.
-func (x trouble) always(f *sink.Fault) trouble {
-	return x.with(func() func(*parcel, time.Duration) *sink.Fault {
-		return func(*parcel, time.Duration) *sink.Fault { return f }
+func (x trouble) always(f *sink.DeliveryError) trouble {
+	return x.with(func() func(*parcel, time.Duration) *sink.DeliveryError {
+		return func(*parcel, time.Duration) *sink.DeliveryError { return f }
 	})
 }
 
 // with has troubled messages answered by a function that also gets the time since the beginning.
-func (x trouble) with(answers func() func(*parcel, time.Duration) *sink.Fault) trouble {
-	x.answers = func() func(*parcel) *sink.Fault {
+func (x trouble) with(answers func() func(*parcel, time.Duration) *sink.DeliveryError) trouble {
+	x.answers = func() func(*parcel) *sink.DeliveryError {
 		began, f := time.Now(), answers()
-		return func(m *parcel) *sink.Fault {
+		return func(m *parcel) *sink.DeliveryError {
 			now := time.Since(began)
 			if !m.sick || now < begins || x.over > 0 && now >= x.over {
 				return nil
@@ -214,10 +214,10 @@ func (x trouble) with(answers func() func(*parcel, time.Duration) *sink.Fault) t
 }
 
 // takes has a limit for a number of messages in any second.
-func (x trouble) takes(perSecond int, f *sink.Fault) trouble {
-	return x.with(func() func(*parcel, time.Duration) *sink.Fault {
+func (x trouble) takes(perSecond int, f *sink.DeliveryError) trouble {
+	return x.with(func() func(*parcel, time.Duration) *sink.DeliveryError {
 		var taken []time.Duration
-		return func(_ *parcel, now time.Duration) *sink.Fault {
+		return func(_ *parcel, now time.Duration) *sink.DeliveryError {
 			taken = slices.DeleteFunc(taken, func(at time.Duration) bool { return now-at >= time.Second })
 			if len(taken) >= perSecond {
 				return f
@@ -229,20 +229,20 @@ func (x trouble) takes(perSecond int, f *sink.Fault) trouble {
 }
 
 // takesOfAll has a limit for all messages in any second, whosever they are.
-func (x trouble) takesOfAll(perSecond int, f *sink.Fault) trouble {
+func (x trouble) takesOfAll(perSecond int, f *sink.DeliveryError) trouble {
 	limited := x.takes(perSecond, f)
-	x.answers = func() func(*parcel) *sink.Fault {
+	x.answers = func() func(*parcel) *sink.DeliveryError {
 		answers := limited.answers()
-		return func(m *parcel) *sink.Fault { return answers(&parcel{mailOf: m.mailOf, sick: true}) }
+		return func(m *parcel) *sink.DeliveryError { return answers(&parcel{mailOf: m.mailOf, sick: true}) }
 	}
 	return x
 }
 
 // pairs takes one message in six seconds.
-func (x trouble) pairs(f *sink.Fault) trouble {
-	return x.with(func() func(*parcel, time.Duration) *sink.Fault {
+func (x trouble) pairs(f *sink.DeliveryError) trouble {
+	return x.with(func() func(*parcel, time.Duration) *sink.DeliveryError {
 		last := -time.Minute
-		return func(_ *parcel, now time.Duration) *sink.Fault {
+		return func(_ *parcel, now time.Duration) *sink.DeliveryError {
 			if now-last < 6*time.Second {
 				return f
 			}
@@ -253,10 +253,10 @@ func (x trouble) pairs(f *sink.Fault) trouble {
 }
 
 // flaps has a third of all calls meet a broken machine of the service.
-func (x trouble) flaps(f *sink.Fault) trouble {
-	return x.with(func() func(*parcel, time.Duration) *sink.Fault {
+func (x trouble) flaps(f *sink.DeliveryError) trouble {
+	return x.with(func() func(*parcel, time.Duration) *sink.DeliveryError {
 		r := rand.New(rand.NewPCG(3, 4))
-		return func(*parcel, time.Duration) *sink.Fault {
+		return func(*parcel, time.Duration) *sink.DeliveryError {
 			if r.IntN(3) == 0 {
 				return f
 			}
@@ -266,10 +266,10 @@ func (x trouble) flaps(f *sink.Fault) trouble {
 }
 
 // greylists puts off each message for five minutes from its first try on.
-func (x trouble) greylists(f *sink.Fault) trouble {
-	return x.with(func() func(*parcel, time.Duration) *sink.Fault {
+func (x trouble) greylists(f *sink.DeliveryError) trouble {
+	return x.with(func() func(*parcel, time.Duration) *sink.DeliveryError {
 		first := map[*parcel]time.Duration{}
-		return func(m *parcel, now time.Duration) *sink.Fault {
+		return func(m *parcel, now time.Duration) *sink.DeliveryError {
 			if _, known := first[m]; !known {
 				first[m] = now
 			}
@@ -314,7 +314,7 @@ var troubles = []trouble{
 	trouble{name: "everybody: 550 for 5 min", everyone: true, make: oneAccount, over: fiveMinutes, after: 2 * time.Minute}.always(refuses),
 	trouble{name: "everybody: no connection for 5 min", everyone: true, make: oneAccount, over: fiveMinutes, after: 4 * time.Minute}.always(noRelay),
 	trouble{name: "a number takes one message in 6 s, 131056", make: oneRecipient, inTime: 0.95}.pairs(
-		&sink.Fault{Answer: sink.Answer{End: sink.EndThrottled, Recipient: true, Code: "code"}, ChannelCode: "131056"}),
+		&sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeThrottled, RecipientOnly: true, Code: "code"}, ChannelCode: "131056"}),
 	trouble{name: "the sender takes less than both send, 421", make: oneAccount, inTime: 0.95,
 		loads: []load{{1, 6, 2}}}.takesOfAll(5, tooFast),
 	trouble{name: "everybody: one of three machines says 451", everyone: true, make: oneAccount, after: time.Minute}.flaps(putsOff),
@@ -374,25 +374,25 @@ func TestEveryAnswer(t *testing.T) {
 	t.Run("http", func(t *testing.T) { everyAnswer(t, trouble{gateway: true}, gateway.Answers()) })
 }
 
-func everyAnswer(t *testing.T, x trouble, answers []sink.Meaning) {
+func everyAnswer(t *testing.T, x trouble, answers []sink.ResponseRule) {
 	type behaviour struct {
-		sink.Answer
+		sink.Classification
 		answered bool
 	}
 	tried := map[behaviour]string{} // answers that differ only in their words are the same to the dispatcher
 	for _, m := range answers {
-		if m.Before || m.End == sink.EndSent { // what comes before a message is named can't be about one account
+		if m.ProviderWide || m.Outcome == sink.OutcomeSent { // what comes before a message is named can't be about one account
 			continue
 		}
-		answer := &sink.Fault{Answer: m.Answer, ChannelCode: m.Said}
-		if m.Health != breaker.Neutral {
+		answer := &sink.DeliveryError{Classification: m.Classification, ChannelCode: m.Response}
+		if m.BreakerResult != breaker.Neutral {
 			answer.ChannelCode = ""
 		}
-		same := behaviour{m.Answer.As("", ""), answer.ChannelCode != ""}
+		same := behaviour{m.Classification.WithReason("", ""), answer.ChannelCode != ""}
 		if tried[same] == "" {
-			t.Run(m.Said, func(t *testing.T) { beside(t, x, answer) })
+			t.Run(m.Response, func(t *testing.T) { beside(t, x, answer) })
 		}
-		tried[same] += m.Said + " "
+		tried[same] += m.Response + " "
 	}
 	for _, said := range tried {
 		t.Log("the same: ", said)
@@ -404,7 +404,7 @@ func everyAnswer(t *testing.T, x trouble, answers []sink.Meaning) {
 	}
 }
 
-func beside(t *testing.T, x trouble, answer *sink.Fault) {
+func beside(t *testing.T, x trouble, answer *sink.DeliveryError) {
 	t.Parallel()
 	for name, to := range map[string]func(int) mailOf{"recipient": oneRecipient, "domain": oneDomain, "account": oneAccount} {
 		if x.gateway && name == "domain" {

@@ -44,13 +44,13 @@ func BenchmarkDispatch(b *testing.B) {
 					for i := range changes {
 						changes[i] = sink.Change{Delivery: all[i], State: message.State{Status: message.Delivered}}
 					}
-					if err := v.Record(b.Context(), changes); err != nil {
+					if err := v.RecordChanges(b.Context(), changes); err != nil {
 						b.Fatal(err)
 					}
 					all = all[n:]
 				}
 			}
-			v.hooks.Offer = func() func([]*sink.Delivery) { return end }
+			v.hooks.BeginOffer = func() func([]*sink.Delivery) { return end }
 			began := cpu()
 			for n := 0; n < b.N; n += batch {
 				v.insert(true, messages(accounts, n)[:min(batch, b.N-n)]...)

@@ -31,7 +31,7 @@ func TestLastAnswersAreKept(t *testing.T) {
 	var s message.State
 	for n := range keptAttempts + 3 {
 		before := s.Attempts
-		s.Attempts = with(&s, result{at: time.Now(), sent: sink.Sent{Said: strconv.Itoa(n)}})
+		s.Attempts = with(&s, result{at: time.Now(), sent: sink.SendResult{ResponseExcerpt: strconv.Itoa(n)}})
 		if len(before) > 0 && before[len(before)-1].Response == "" {
 			t.Fatal("the list that others may read has changed")
 		}

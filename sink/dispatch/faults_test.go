@@ -20,16 +20,16 @@ type mortal struct {
 	dead atomic.Bool
 }
 
-func (m *mortal) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error) {
+func (m *mortal) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	if m.dead.Load() {
 		<-ctx.Done()
-		return sink.Sent{}, &sink.Fault{Answer: sink.Answer{End: sink.EndUnknown, Health: breaker.Failure}}
+		return sink.SendResult{}, &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure}}
 	}
 	return m.receiver.Send(ctx, d)
 }
 
-func (*mortal) Check(*message.Message) *message.Failure { return nil }
-func (*mortal) Close() error                            { return nil }
+func (*mortal) Validate(*message.Message) *message.Failure { return nil }
+func (*mortal) Close() error                               { return nil }
 
 // TestKilledAtAnyTime: a process is killed again and again while it sends, and another takes
 // its queue. Every message arrives, and only what was under way or unrecorded arrives twice.
@@ -104,8 +104,8 @@ func TestLateAnswer(t *testing.T) {
 		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
 		defer w.stop()
 		time.Sleep(time.Second) // until it has looked for what there was before
-		offer := v.hooks.Offer
-		v.hooks.Offer = func() func([]*sink.Delivery) {
+		offer := v.hooks.BeginOffer
+		v.hooks.BeginOffer = func() func([]*sink.Delivery) {
 			stored := offer()
 			return func(all []*sink.Delivery) { time.Sleep(400 * time.Millisecond); stored(all) }
 		}
@@ -136,9 +136,9 @@ type countedRecords struct {
 	n atomic.Int32
 }
 
-func (q *countedRecords) Record(ctx context.Context, changes []sink.Change) error {
+func (q *countedRecords) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	q.n.Add(1)
-	return q.Queue.Record(ctx, changes)
+	return q.Queue.RecordChanges(ctx, changes)
 }
 
 // TestOutcomesShareTransactions: a trickle of outcomes is recorded twenty times a second, and a
@@ -229,7 +229,7 @@ func TestNoAttemptWithoutTheRight(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 			return nil
 		}}
-		v.set(func(o *sink.Ownership) { o.Held = true })
+		v.set(func(o *sink.Ownership) { o.Paused = true })
 		v.insert(false, hooksTo("a", "x", 20_000)...)
 		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
 		defer w.stop()
@@ -237,7 +237,7 @@ func TestNoAttemptWithoutTheRight(t *testing.T) {
 		if arrived, _ := r.tally(); arrived != 0 {
 			t.Fatalf("%d arrived while the queues were held", arrived)
 		}
-		v.set(func(o *sink.Ownership) { o.Held, o.Until = false, time.Now().Add(15*time.Second) })
+		v.set(func(o *sink.Ownership) { o.Paused, o.LeaseExpiry = false, time.Now().Add(15*time.Second) })
 		time.Sleep(15*time.Second + 10*time.Millisecond)
 		synctest.Wait()
 		before, _ := r.tally()
@@ -246,7 +246,7 @@ func TestNoAttemptWithoutTheRight(t *testing.T) {
 			t.Fatalf("%d arrived until the right to send ended, %d a minute later", before, after)
 		}
 		v.mu.Lock()
-		v.owned = &sink.Ownership{Queues: v.owned.Queues, Until: time.Now().Add(time.Hour)} // nobody is told
+		v.owned = &sink.Ownership{Queues: v.owned.Queues, LeaseExpiry: time.Now().Add(time.Hour)} // nobody is told
 		v.mu.Unlock()
 		time.Sleep(2 * time.Second)
 		if after, _ := r.tally(); after == before {
@@ -360,7 +360,7 @@ func TestStop(t *testing.T) {
 			case <-time.After(map[string]time.Duration{"webhook:x.test:443/slow": 5 * time.Second, "webhook:x.test:443/dead": time.Hour}[d.Record.Destination]):
 				return nil
 			case <-ctx.Done():
-				return fault(sink.EndLater)
+				return fault(sink.OutcomeRetryLater)
 			}
 		})
 		w := run(t, v, dispatch.Config{Settings: webhooks(r)})

@@ -111,7 +111,7 @@ func (h *responseHistory) recordAccepted(r route, earlier []message.Attempt, now
 
 // recordRejected records that the provider has rejected a message after these earlier attempts.
 func (h *responseHistory) recordRejected(
-	r route, earlier []message.Attempt, f *sink.Fault, now time.Time,
+	r route, earlier []message.Attempt, f *sink.DeliveryError, now time.Time,
 ) {
 	h.sweep(now)
 	// A message is counted once, so that a few bad messages do not look like an outage.
@@ -121,7 +121,7 @@ func (h *responseHistory) recordRejected(
 		if s == nil {
 			continue
 		}
-		s.lastRejected, s.temporary = now, f.End == sink.EndLater
+		s.lastRejected, s.temporary = now, f.Outcome == sink.OutcomeRetryLater
 		s.response = f.ChannelCode
 		if f.Cause != nil {
 			s.response = f.Cause.Error()
@@ -130,7 +130,7 @@ func (h *responseHistory) recordRejected(
 			s.addFirstAttempt(true)
 			s.updateMajority(now)
 		}
-		if isNew && f.End != sink.EndRefused {
+		if isNew && f.Outcome != sink.OutcomeRejected {
 			s.extendStreak(r.account, now)
 		}
 	}
@@ -205,7 +205,7 @@ func (h *responseHistory) isPermanent(r route, earlier []message.Attempt, now ti
 
 func countUnclassified(attempts []message.Attempt) (n int) {
 	for _, a := range attempts {
-		if a.Outcome == sink.EndUnclear.String() {
+		if a.Outcome == sink.OutcomeUnclassified.String() {
 			n++
 		}
 	}

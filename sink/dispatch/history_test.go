@@ -55,8 +55,8 @@ func TestAnOutageUsesNoAttempts(t *testing.T) {
 func TestRejectionsInTheStatus(t *testing.T) {
 	const s, length = time.Second, 2 * time.Minute
 	other := stream{Account: 1, Interval: s, Count: 200}
-	permanent := said(sink.EndRefused, "550 5.1.1")
-	greylist := func(m *tracked, now time.Duration) *sink.Fault {
+	permanent := said(sink.OutcomeRejected, "550 5.1.1")
+	greylist := func(m *tracked, now time.Duration) *sink.DeliveryError {
 		if now < m.firstAttempt+10*s {
 			return putsOff
 		}

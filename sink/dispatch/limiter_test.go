@@ -29,8 +29,8 @@ func TestGoodMessagesAreNotDelayed(t *testing.T) {
 		normal     = stream{Start: 21 * s, Interval: 20 * s, Count: 10}
 		quietChats = stream{Start: 2 * s, Interval: s / 5, Count: 200}
 	)
-	unavailable := said(sink.EndLater, "503")
-	unavailable.Health = breaker.Failure
+	unavailable := said(sink.OutcomeRetryLater, "503")
+	unavailable.BreakerResult = breaker.Failure
 	firstRequest := func(m *tracked) bool { return m.requests == 1 }
 	for _, c := range []struct {
 		name        string
@@ -152,7 +152,7 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 			Domains:    rapid.SampledFrom([]int{1, 20}).Draw(t, "domains"),
 		}
 	}), 2, 6)
-	responses := map[string]*sink.Fault{"550": refuses, "451": putsOff, "421": tooFast}
+	responses := map[string]*sink.DeliveryError{"550": refuses, "451": putsOff, "421": tooFast}
 	anyResponse := rapid.SampledFrom([]string{"550", "451", "421"})
 	keys := map[string]func(*tracked) string{
 		"recipient": byRecipient, "domain": byDomain, "account": byAccount, "provider": byProvider}
@@ -194,8 +194,8 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 }
 
 func TestEarlyProbesRespectRetryAfter(t *testing.T) {
-	unavailable := waits(sink.EndLater, 10*time.Minute, false)
-	unavailable.Health = breaker.Failure
+	unavailable := waits(sink.OutcomeRetryLater, 10*time.Minute, false)
+	unavailable.BreakerResult = breaker.Failure
 	x := traffic{channel: message.ChannelHTTP, length: 3 * time.Minute, provider: rejectBad(unavailable),
 		messages: messagesOf(time.Hour, []stream{{Bad: true, Count: 5}, {Critical: true, Bad: true, Start: time.Second, Count: 1}})}
 	x.run(t)
@@ -211,7 +211,7 @@ func TestLimitsAreVisible(t *testing.T) {
 		reason, limiter, scope string
 		perMinute              int
 		stream                 stream
-		response               *sink.Fault
+		response               *sink.DeliveryError
 	}{
 		{sink.HoldThrottled, "rate_limit", "recipient", 6, stream{Bad: true, Count: 20, Recipients: 1}, tooFast},
 		{sink.HoldThrottled, "rate_limit", "destination", 12, stream{Bad: true, Count: 200}, tooFast},
@@ -225,7 +225,7 @@ func TestLimitsAreVisible(t *testing.T) {
 			x.config.Registerer = registry
 			x.inspect = func(w *world) {
 				r := x.record(x.messages[0])
-				r.Status, r.Attempts = message.Queued, []message.Attempt{{Outcome: c.response.End.String()}}
+				r.Status, r.Attempts = message.Queued, []message.Attempt{{Outcome: c.response.Outcome.String()}}
 				s := w.Present(&r)
 				t.Log(s.HoldCause)
 				if s.HoldReason != c.reason || s.Hold == nil || s.Hold.Scope != c.scope ||

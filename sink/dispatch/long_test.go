@@ -18,7 +18,7 @@ func waitsFor(long time.Duration) func(context.Context, *sink.Delivery) error {
 		if retry.Wait(ctx, long) == nil {
 			return nil
 		}
-		return sink.Answer{End: sink.EndUnknown, Health: breaker.Failure, Code: "code"}.Err("", 0, ctx.Err())
+		return sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure, Code: "code"}.Err("", 0, ctx.Err())
 	}
 }
 
@@ -67,10 +67,10 @@ func TestPatienceEndsWithTheRightToSend(t *testing.T) {
 		v := newTable().process(1, 7)
 		w := run(t, v, dispatch.Config{Settings: settings})
 		defer w.stop()
-		v.set(func(o *sink.Ownership) { o.Until = began.Add(15 * time.Second) })
+		v.set(func(o *sink.Ownership) { o.LeaseExpiry = began.Add(15 * time.Second) })
 		v.insert(true, mailTo("a", "x.test", 0))
 		time.Sleep(10 * time.Second)
-		v.set(func(o *sink.Ownership) { o.Until = began.Add(5 * time.Minute) }) // the last renewal
+		v.set(func(o *sink.Ownership) { o.LeaseExpiry = began.Add(5 * time.Minute) }) // the last renewal
 		time.Sleep(10 * time.Minute)
 		if want := 5*time.Minute + 30*time.Second; ended != want {
 			t.Errorf("the attempt ended after %v, want %v", ended, want)

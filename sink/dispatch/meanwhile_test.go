@@ -15,10 +15,10 @@ import (
 // suppress ends a message in the store, as a suppression list does.
 func suppress(t *testing.T, v *view, id message.ID) {
 	t.Helper()
-	d, _, err := v.Find(t.Context(), id)
+	d, _, err := v.FindDelivery(t.Context(), id)
 	if err == nil {
 		state := message.State{Status: message.Suppressed}
-		err = v.Record(t.Context(), []sink.Change{{Delivery: d, State: state}})
+		err = v.RecordChanges(t.Context(), []sink.Change{{Delivery: d, State: state}})
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -28,7 +28,7 @@ func suppress(t *testing.T, v *view, id message.ID) {
 // TestEndedDuringAnAttempt: the attempt goes on, but if it fails there is no other.
 func TestEndedDuringAnAttempt(t *testing.T) {
 	for _, want := range []message.Status{message.Canceled, message.Suppressed} {
-		for _, answer := range []*sink.Fault{said(sink.EndLater, "451"), said(sink.EndStopped, "401")} {
+		for _, answer := range []*sink.DeliveryError{said(sink.OutcomeRetryLater, "451"), said(sink.OutcomeChannelStopped, "401")} {
 			t.Run(want.String()+"/"+answer.ChannelCode, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					calls := make(chan message.ID, 1000)

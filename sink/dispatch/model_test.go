@@ -45,7 +45,7 @@ func embeddedOpener(t *testing.T) opener {
 	return func(hooks sink.Hooks) sinktest.QueueStore {
 		if store == nil {
 			var err error
-			if store, err = embedded.Open(embedded.Config{Dir: t.TempDir(), Node: 7, Hooks: hooks, Tuning: sink.Tuning{IdempotencyTTL: time.Hour}}); err != nil {
+			if store, err = embedded.Open(embedded.Config{Dir: t.TempDir(), Node: 7, Hooks: hooks, Settings: sink.Settings{IdempotencyTTL: time.Hour}}); err != nil {
 				t.Fatal(err)
 			}
 			sinktest.Start(t, store)
@@ -58,7 +58,7 @@ func embeddedOpener(t *testing.T) opener {
 func postgresOpener(t *testing.T) opener {
 	url := sinktest.StartPostgres(t).URL()
 	return func(hooks sink.Hooks) sinktest.QueueStore {
-		store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Network: sinktest.Network(t), Tuning: sink.Tuning{MaxPoolSize: 8,
+		store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Network: sinktest.Network(t), Settings: sink.Settings{MaxPoolSize: 8,
 			ConnectionTimeout: time.Minute, Retention: 90 * 24 * time.Hour, IdempotencyTTL: time.Hour, AttemptTimeout: time.Minute}})
 		if err != nil {
 			t.Fatal(err)
@@ -110,11 +110,11 @@ type model struct {
 
 // start begins the life of a process.
 func (m *model) start() {
-	m.store = m.open(sink.Hooks{Due: func(in time.Duration) {
+	m.store = m.open(sink.Hooks{OnDue: func(in time.Duration) {
 		if d := m.d.Load(); d != nil {
 			d.Due(in)
 		}
-	}, Offer: func() func([]*sink.Delivery) {
+	}, BeginOffer: func() func([]*sink.Delivery) {
 		stored := m.d.Load().Offer()
 		return func(all []*sink.Delivery) {
 			if m.late.Load() {
@@ -139,24 +139,24 @@ func (m *model) start() {
 func (m *model) takeOver() { m.stop(); m.start() }
 
 // Send implements sink.Channel: a message's reference says how it goes.
-func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.Sent, error) {
+func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	m.mu.Lock()
 	m.calls[d.Record.ID]++
 	first := m.calls[d.Record.ID] == 1 // d.Attempt stays 1 during an outage
 	m.mu.Unlock()
 	switch how := d.Record.ClientRef; {
 	case how == "answer lost":
-		return sink.Sent{}, fault(sink.EndUnknown)
+		return sink.SendResult{}, fault(sink.OutcomeUnknown)
 	case how == "dead", how == "busy" && first:
-		return sink.Sent{}, fault(sink.EndLater)
+		return sink.SendResult{}, fault(sink.OutcomeRetryLater)
 	case how == "refused":
-		return sink.Sent{}, fault(sink.EndRefused)
+		return sink.SendResult{}, fault(sink.OutcomeRejected)
 	}
-	return sink.Sent{ProviderID: d.Record.ID.String(), Delivered: d.Record.Channel == message.ChannelWebhook}, nil
+	return sink.SendResult{ProviderID: d.Record.ID.String(), Delivered: d.Record.Channel == message.ChannelWebhook}, nil
 }
 
-func (*model) Check(*message.Message) *message.Failure { return nil }
-func (*model) Close() error                            { return nil }
+func (*model) Validate(*message.Message) *message.Failure { return nil }
+func (*model) Close() error                               { return nil }
 
 // insert stores messages that are due after a time.
 func (m *model) insert(n int, in time.Duration, how func() string) (ids []message.ID) {
@@ -232,7 +232,7 @@ func (m *model) reportSome() {
 			reports = append(reports, message.Report{Channel: message.ChannelWhatsApp, ID: id, Status: s, At: time.Now().UTC().Truncate(time.Millisecond)})
 		}
 	}
-	if err := m.store.Report(m.Context(), reports); err != nil {
+	if err := m.store.ApplyReports(m.Context(), reports); err != nil {
 		m.Fatal(err)
 	}
 }

@@ -16,14 +16,14 @@ import (
 // after the commit. Or there may be a known reason why none came, such as an answer that was lost.
 // So a finding waits for an explanation, and is a catch if none comes. In doubt it is none.
 type nets struct {
-	scan, wake *anomaly.Net
+	scan, wake *anomaly.Reporter
 	findings   map[sink.Flow]finding
 	nothingDue bool // the store has said that nothing is due later, and nobody otherwise since
 }
 
 // finding is a delivery that was not announced.
 type finding struct {
-	net *anomaly.Net
+	net *anomaly.Reporter
 	id  message.ID // zero until the flow has been read, as a scan finds only flows
 	at  time.Time
 }
@@ -35,8 +35,8 @@ const (
 
 func newNets(cfg *Config) nets {
 	return nets{
-		scan:     anomaly.New(anomaly.Scan, cfg.Logger, cfg.Registerer),
-		wake:     anomaly.New(anomaly.Wake, cfg.Logger, cfg.Registerer),
+		scan:     anomaly.New(anomaly.CheckScan, cfg.Logger, cfg.Registerer),
+		wake:     anomaly.New(anomaly.CheckDue, cfg.Logger, cfg.Registerer),
 		findings: map[sink.Flow]finding{},
 	}
 }
@@ -104,7 +104,7 @@ func (d *Dispatcher) tellFindings(patience time.Duration) {
 		if f.net == d.nets.wake {
 			cause = "a delivery was due in the store, and nobody had announced its time"
 		}
-		f.net.Caught(cause, "id", f.id, "account", key.Account, "queue", key.Queue)
+		f.net.Report(cause, "id", f.id, "account", key.Account, "queue", key.Queue)
 	}
 }
 

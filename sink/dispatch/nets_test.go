@@ -16,9 +16,9 @@ import (
 // lateRecords is a store that answers a while after it has recorded something.
 type lateRecords struct{ *view }
 
-func (l lateRecords) Record(ctx context.Context, changes []sink.Change) error {
+func (l lateRecords) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	defer time.Sleep(3 * time.Second)
-	return l.view.Record(ctx, changes)
+	return l.view.RecordChanges(ctx, changes)
 }
 
 // TestNets: a delivery that the store never announces is sent all the same, and the net that has
@@ -33,17 +33,17 @@ func TestNets(t *testing.T) {
 		plant func(w *world, v *view)
 		net   string // empty means that none catches anything
 	}{
-		"never offered": {net: anomaly.Scan, plant: func(_ *world, v *view) {
+		"never offered": {net: anomaly.CheckScan, plant: func(_ *world, v *view) {
 			v.insert(false, hook("a", "x", 0))
 		}},
-		"its time is never announced": {net: anomaly.Wake, plant: func(w *world, v *view) {
-			w.nets.Expect(anomaly.Wake)
-			v.hooks.Due = nil
-			v.hooks.Offer = nil
+		"its time is never announced": {net: anomaly.CheckDue, plant: func(w *world, v *view) {
+			w.nets.Expect(anomaly.CheckDue)
+			v.hooks.OnDue = nil
+			v.hooks.BeginOffer = nil
 			v.insert(true, scheduled())
 		}},
 		"offered a minute late": {plant: func(w *world, v *view) {
-			v.hooks.Offer = func() func([]*sink.Delivery) {
+			v.hooks.BeginOffer = func() func([]*sink.Delivery) {
 				stored := w.Offer()
 				return func(all []*sink.Delivery) {
 					time.Sleep(time.Minute)
@@ -53,8 +53,8 @@ func TestNets(t *testing.T) {
 			v.insert(true, hook("a", "x", 0))
 		}},
 		"its time is announced just after the look": {plant: func(w *world, v *view) {
-			v.hooks.Offer = nil
-			v.hooks.Due = func(in time.Duration) {
+			v.hooks.BeginOffer = nil
+			v.hooks.OnDue = func(in time.Duration) {
 				time.Sleep(21 * time.Second)
 				w.Due(in)
 			}
@@ -82,8 +82,8 @@ func TestNets(t *testing.T) {
 				if arrived, repeated := r.tally(); arrived != 1 || repeated != 0 {
 					t.Errorf("%d arrived, %d repeatedly; want 1 and 0", arrived, repeated)
 				}
-				for _, net := range []string{anomaly.Scan, anomaly.Wake} {
-					lines := w.nets.Catches(net)
+				for _, net := range []string{anomaly.CheckScan, anomaly.CheckDue} {
+					lines := w.nets.Anomalies(net)
 					if net != c.net && len(lines) > 0 {
 						t.Errorf("%s has caught %q", net, lines)
 					}
@@ -103,7 +103,7 @@ func TestWokenBeforeTheAnswer(t *testing.T) {
 		v, r := newTable().process(1, 7), &receiver{}
 		r.set(func(_ context.Context, d *sink.Delivery) error {
 			if d.Attempt == 1 {
-				return fault(sink.EndLater)
+				return fault(sink.OutcomeRetryLater)
 			}
 			return nil
 		})
@@ -127,7 +127,7 @@ func TestProbesGoRound(t *testing.T) {
 		back := time.Now().Add(time.Minute)
 		r.set(func(_ context.Context, d *sink.Delivery) error {
 			if time.Now().Before(back) || d.Record.Body == "a x 0" {
-				answer := sink.Answer{End: sink.EndLater, Code: "busy"}
+				answer := sink.Classification{Outcome: sink.OutcomeRetryLater, Code: "busy"}
 				return answer.Err("503", 0, nil)
 			}
 			return nil

@@ -72,7 +72,7 @@ func TestNoGoodMailFails(t *testing.T) {
 			if c.whatsApp {
 				x.channel = message.ChannelWhatsApp
 			}
-			x.provider = func(n *tracked, now time.Duration) *sink.Fault {
+			x.provider = func(n *tracked, now time.Duration) *sink.DeliveryError {
 				if n.Bad || inOutage(n, now) || random.Float64() < c.randomRejection {
 					return refuses
 				}

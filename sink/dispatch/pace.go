@@ -128,16 +128,16 @@ func (p *pace) taken(now time.Time) {
 }
 
 // tooFast notes a complaint. under is the number of the other calls under way.
-func (p *pace) tooFast(f *sink.Fault, under int, now time.Time) {
-	if f.Connections && under > 0 {
+func (p *pace) tooFast(f *sink.DeliveryError, under int, now time.Time) {
+	if f.LimitsConcurrency && under > 0 {
 		p.width = float64(under)
 		return
 	}
-	if f.After > 0 {
-		p.until = now.Add(f.After)
+	if f.RetryAfter > 0 {
+		p.until = now.Add(f.RetryAfter)
 	}
 	news := p.complain(now)
-	if news && !f.Connections {
+	if news && !f.LimitsConcurrency {
 		p.slower(now, p.took(now))
 	}
 }

@@ -16,7 +16,7 @@ const (
 	overdueAfter = time.Minute
 )
 
-func overdue(s sink.Stuck, now time.Time) bool { return now.Sub(s.Since) >= overdueAfter }
+func overdue(s sink.StuckMessage, now time.Time) bool { return now.Sub(s.Since) >= overdueAfter }
 
 // patrol finds messages that are overdue: they could be sent, and aren't, though nothing holds them
 // or comes before them. That is a fault of this process or of the store.
@@ -26,11 +26,11 @@ func overdue(s sink.Stuck, now time.Time) bool { return now.Sub(s.Since) >= over
 // in memory, and asks the store for their first messages. While a channel has no time for more,
 // others come first, and none of its messages is overdue.
 type patrol struct {
-	net      *anomaly.Net
-	last     time.Time                // when it looked before
-	scanned  []sink.Flow              // that had something ready at the scans since then
-	suspects map[sink.Flow]sink.Stuck // flows that should move, and the first message of each
-	unread   *sink.Stuck              // since when the store can't be read; nil means that it can
+	net      *anomaly.Reporter
+	last     time.Time                       // when it looked before
+	scanned  []sink.Flow                     // that had something ready at the scans since then
+	suspects map[sink.Flow]sink.StuckMessage // flows that should move, and the first message of each
+	unread   *sink.StuckMessage              // since when the store can't be read; nil means that it can
 }
 
 // add has the patrol look at a flow that a scan has found.
@@ -41,7 +41,7 @@ func (p *patrol) add(f sink.Flow) {
 }
 
 // Overdue returns the messages that are overdue, the oldest first. There may be more of them.
-func (d *Dispatcher) Overdue() (all []sink.Stuck) {
+func (d *Dispatcher) Overdue() (all []sink.StuckMessage) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	present := time.Now()
@@ -53,7 +53,7 @@ func (d *Dispatcher) Overdue() (all []sink.Stuck) {
 			all = append(all, o)
 		}
 	}
-	slices.SortFunc(all, func(a, b sink.Stuck) int { return a.Since.Compare(b.Since) })
+	slices.SortFunc(all, func(a, b sink.StuckMessage) int { return a.Since.Compare(b.Since) })
 	return all
 }
 
@@ -62,7 +62,7 @@ func (d *Dispatcher) runPatrol(ctx context.Context) {
 	_ = retry.Repeat(ctx, patrolEvery, patrolEvery, func() {
 		caught := d.findSuspects(ctx, time.Now())
 		if len(caught) > 0 {
-			d.patrol.net.Caught("a delivery is not sent, although nothing holds it or comes first",
+			d.patrol.net.Report("a delivery is not sent, although nothing holds it or comes first",
 				"id", caught[0].ID, "since", caught[0].Since, "deliveries", len(caught))
 		}
 	})
@@ -70,7 +70,7 @@ func (d *Dispatcher) runPatrol(ctx context.Context) {
 
 // findSuspects finds the suspects anew. Whoever was one before, with the same message, keeps its
 // time. It returns those that have become overdue since the last look.
-func (d *Dispatcher) findSuspects(ctx context.Context, now time.Time) (caught []sink.Stuck) {
+func (d *Dispatcher) findSuspects(ctx context.Context, now time.Time) (caught []sink.StuckMessage) {
 	d.mu.Lock()
 	heads := d.headsLocked(now)
 	before := d.patrol.last
@@ -80,21 +80,21 @@ func (d *Dispatcher) findSuspects(ctx context.Context, now time.Time) (caught []
 	var found []*sink.Delivery
 	if len(heads) > 0 {
 		var err error
-		if found, err = d.cfg.Queue.Read(ctx, heads); err != nil {
+		if found, err = d.cfg.Queue.ReadFlows(ctx, heads); err != nil {
 			return nil // the reader notes that, too
 		}
 	}
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	suspects := map[sink.Flow]sink.Stuck{}
+	suspects := map[sink.Flow]sink.StuckMessage{}
 	for _, x := range found {
 		if i := d.items[x.Record.ID]; i != nil && i.phase != waiting {
 			continue // it is being sent
 		}
 		o := d.patrol.suspects[x.Flow()]
 		if o.ID != x.Record.ID {
-			o = sink.Stuck{Kind: sink.StuckUnsent, ID: x.Record.ID, Since: now}
+			o = sink.StuckMessage{Kind: sink.StuckUnsent, ID: x.Record.ID, Since: now}
 		}
 		suspects[x.Flow()] = o
 		if overdue(o, now) && !overdue(o, before) {

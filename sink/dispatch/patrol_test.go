@@ -18,18 +18,18 @@ import (
 // The patrol, which reads single messages, finds it.
 type forgetful struct{ *view }
 
-func (f forgetful) Read(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery, error) {
+func (f forgetful) ReadFlows(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery, error) {
 	for _, c := range from {
 		if c.Limit > 1 {
 			return nil, nil
 		}
 	}
-	return f.view.Read(ctx, from)
+	return f.view.ReadFlows(ctx, from)
 }
 
 // TestOverdue: a message that could be sent and isn't is found, and only that.
 func TestOverdue(t *testing.T) {
-	awaitOverdue := func(t *testing.T, w *world, within time.Duration) (all []sink.Stuck) {
+	awaitOverdue := func(t *testing.T, w *world, within time.Duration) (all []sink.StuckMessage) {
 		for range int(within / time.Second) {
 			time.Sleep(time.Second)
 			if all = w.Overdue(); len(all) > 0 {
@@ -47,14 +47,14 @@ func TestOverdue(t *testing.T) {
 			v.insert(false, hook("a", "x", 1)) // before the start, so that the first scan finds it
 			w := runOn(t, v, forgetful{v}, dispatch.Config{Settings: webhooks(&receiver{})})
 			defer w.stop()
-			w.nets.Expect(anomaly.Patrol)
+			w.nets.Expect(anomaly.CheckWatchdog)
 			began := time.Now()
 			all := awaitOverdue(t, w, 2*time.Minute)
 			if len(all) != 1 || all[0].ID.IsZero() || all[0].Since.Sub(began) > 20*time.Second {
 				t.Errorf("got %+v, want the message", all)
 			}
 			time.Sleep(time.Minute)
-			if lines := w.nets.Catches(anomaly.Patrol); len(lines) != 1 {
+			if lines := w.nets.Anomalies(anomaly.CheckWatchdog); len(lines) != 1 {
 				t.Errorf("the patrol has told %q, want the message once", lines)
 			}
 		})

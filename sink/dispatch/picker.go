@@ -49,7 +49,7 @@ const (
 func lineOf(f *flow) int {
 	switch f.destination.speed {
 	case quick:
-		return int(f.Lane)
+		return int(f.Priority)
 	case untried:
 		return untriedLine
 	}

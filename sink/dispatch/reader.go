@@ -76,8 +76,8 @@ func (r *reader) noteFailure(ctx context.Context, err error) {
 	r.d.mu.Lock()
 	r.d.excuseLocked() // the store may have done what it could not tell any more
 	if first {
-		r.d.patrol.unread = &sink.Stuck{
-			Kind:  sink.StuckUnread,
+		r.d.patrol.unread = &sink.StuckMessage{
+			Kind:  sink.StuckUnreadable,
 			Since: time.Now(),
 			Cause: err.Error(),
 		}
@@ -130,7 +130,7 @@ func (r *reader) readOnLocked(ctx context.Context, c *channel) (did bool, err er
 		return false, nil
 	}
 	var found []*sink.Delivery
-	v := r.callLocked(func() { found, err = d.cfg.Queue.Read(ctx, from) })
+	v := r.callLocked(func() { found, err = d.cfg.Queue.ReadFlows(ctx, from) })
 	for _, at := range from { // found has the deliveries flow by flow
 		n := 0
 		for n < len(found) && found[n].Flow() == at.Flow {
@@ -163,7 +163,7 @@ func (r *reader) wakeDueLocked(ctx context.Context) (did bool, err error) {
 	d.nets.nothingDue = true // until the answer, or anybody else, says otherwise
 	var ready []*sink.Delivery
 	var next time.Duration
-	v := r.callLocked(func() { ready, next, err = d.cfg.Queue.Wake(ctx, wakeMost) })
+	v := r.callLocked(func() { ready, next, err = d.cfg.Queue.PromoteDue(ctx, wakeMost) })
 	unexpected := onlyNet && d.nets.nothingDue
 	for _, x := range ready {
 		news := d.newsLocked(v, x)
@@ -187,12 +187,12 @@ func (r *reader) endExpiredLocked(ctx context.Context) (did bool, err error) {
 	d := r.d
 	present := time.Now()
 	owned := d.ownedLocked()
-	if present.Before(r.expire) || len(owned.Queues) == 0 || owned.Held {
+	if present.Before(r.expire) || len(owned.Queues) == 0 || owned.Paused {
 		return false, nil
 	}
 	r.expire = present.Add(expiredRest)
 	var found []*sink.Delivery
-	v := r.callLocked(func() { found, err = d.cfg.Queue.Expired(ctx, expiredMost) })
+	v := r.callLocked(func() { found, err = d.cfg.Queue.ListExpired(ctx, expiredMost) })
 	if len(found) >= expiredMost {
 		r.expire = present // there may be more
 	}
@@ -228,7 +228,7 @@ func (r *reader) scanOnLocked(ctx context.Context, c *channel) (did bool, err er
 		return false, nil
 	}
 	var found []sink.Flow
-	v := r.callLocked(func() { found, err = d.cfg.Queue.Scan(ctx, at.after, limit) })
+	v := r.callLocked(func() { found, err = d.cfg.Queue.ScanFlows(ctx, at.after, limit) })
 	if err != nil {
 		m.scan.spans = append(m.scan.spans, at)
 		return true, err

@@ -56,7 +56,7 @@ func (s *scan) beginIfDue(now time.Time, queues []sink.QueueID) {
 	*s = scan{next: now.Add(scanRest), net: !s.reason}
 	for _, q := range queues {
 		for lane := range message.Priority(message.NumPriorities) {
-			s.spans = append(s.spans, span{after: sink.Flow{Queue: q, Lane: lane}})
+			s.spans = append(s.spans, span{after: sink.Flow{Queue: q, Priority: lane}})
 		}
 	}
 }

@@ -45,7 +45,7 @@ func TestAccountsTakeTurnsAtAStoppedSender(t *testing.T) {
 						refusals--
 					}
 					called = append(called, d.Record.Account)
-					return said(sink.EndStopped, "403")
+					return said(sink.OutcomeChannelStopped, "403")
 				}}
 				v := newTable().process(1, 7)
 				w := run(t, v, dispatch.Config{Settings: mails(r)})

@@ -11,7 +11,7 @@ import (
 // TestRejectionsUseBoundedMemory has one account send to ever new recipients and domains.
 func TestRejectionsUseBoundedMemory(t *testing.T) {
 	history, limiter, now := newResponseHistory(), newLimiter(&rateLimit), time.Now()
-	rejection := &sink.Fault{Answer: sink.Answer{End: sink.EndUnclear}}
+	rejection := &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassified}}
 	for i := range maxHistoryScopes {
 		now = now.Add(100 * time.Millisecond)
 		r := route{"a", fmt.Sprint("email/", i)}

@@ -20,10 +20,10 @@ import (
 
 // Responses of a provider.
 var (
-	refuses = said(sink.EndUnclear, "550")
-	putsOff = said(sink.EndLater, "451")
-	tooFast = said(sink.EndThrottled, "421")
-	noRelay = sink.FaultOf(unreachable())
+	refuses = said(sink.OutcomeUnclassified, "550")
+	putsOff = said(sink.OutcomeRetryLater, "451")
+	tooFast = said(sink.OutcomeThrottled, "421")
+	noRelay = sink.AsDeliveryError(unreachable())
 )
 
 // stream is a series of similar messages. Its fields are exported so that rapid prints them.
@@ -52,7 +52,7 @@ type tracked struct {
 }
 
 // provider returns the response to a request, or nil to accept the message.
-type provider func(m *tracked, now time.Duration) *sink.Fault
+type provider func(m *tracked, now time.Duration) *sink.DeliveryError
 
 // traffic describes a run, and has its results afterwards.
 type traffic struct {
@@ -154,7 +154,7 @@ func (x *traffic) respond(m *tracked, now time.Duration) error {
 		m.accepted = now
 		x.accepted++
 		return nil
-	case f.End == sink.EndThrottled:
+	case f.Outcome == sink.OutcomeThrottled:
 		x.firstThrottled[m.Account] = cmp.Or(x.firstThrottled[m.Account], now)
 		if !m.Critical || m.requests > 1 {
 			x.throttled++
@@ -182,8 +182,8 @@ func startBreakers() (k *breaker.Registry, stop func()) {
 }
 
 // rejectDuring gives the response to the selected messages from one time until another.
-func rejectDuring(from, until time.Duration, selected func(*tracked) bool, f *sink.Fault) provider {
-	return func(m *tracked, now time.Duration) *sink.Fault {
+func rejectDuring(from, until time.Duration, selected func(*tracked) bool, f *sink.DeliveryError) provider {
+	return func(m *tracked, now time.Duration) *sink.DeliveryError {
 		if now >= from && now < until && selected(m) {
 			return f
 		}
@@ -191,7 +191,7 @@ func rejectDuring(from, until time.Duration, selected func(*tracked) bool, f *si
 	}
 }
 
-func rejectBad(f *sink.Fault) provider {
+func rejectBad(f *sink.DeliveryError) provider {
 	return rejectDuring(0, 1000*time.Hour, func(m *tracked) bool { return m.Bad }, f)
 }
 
@@ -201,11 +201,11 @@ func allMessages(*tracked) bool { return true }
 // Retry-After: 1.
 func limitRate(n int, key func(*tracked) string) provider {
 	accepted := map[string][]time.Duration{}
-	return func(m *tracked, now time.Duration) *sink.Fault {
+	return func(m *tracked, now time.Duration) *sink.DeliveryError {
 		k := key(m)
 		accepted[k] = slices.DeleteFunc(accepted[k], func(at time.Duration) bool { return now-at >= time.Second })
 		if len(accepted[k]) >= n {
-			return waits(sink.EndThrottled, time.Second, false)
+			return waits(sink.OutcomeThrottled, time.Second, false)
 		}
 		accepted[k] = append(accepted[k], now)
 		return nil
@@ -219,7 +219,7 @@ func byProvider(*tracked) string    { return "" }
 
 // firstRejection returns the first response of the providers that is a rejection.
 func firstRejection(providers ...provider) provider {
-	return func(m *tracked, now time.Duration) *sink.Fault {
+	return func(m *tracked, now time.Duration) *sink.DeliveryError {
 		for _, p := range providers {
 			if f := p(m, now); f != nil {
 				return f

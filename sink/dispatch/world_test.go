@@ -28,7 +28,7 @@ type receiver struct {
 	answer func(ctx context.Context, d *sink.Delivery) error // nil means all is well at once
 }
 
-func (r *receiver) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error) {
+func (r *receiver) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	r.mu.Lock()
 	if r.got == nil {
 		r.got = map[message.ID]int{}
@@ -45,15 +45,15 @@ func (r *receiver) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error
 	defer r.mu.Unlock()
 	r.under--
 	if err != nil {
-		return sink.Sent{}, err
+		return sink.SendResult{}, err
 	}
 	r.got[d.Record.ID]++
 	r.order = append(r.order, d.Record.Body)
-	return sink.Sent{Delivered: true}, nil
+	return sink.SendResult{Delivered: true}, nil
 }
 
-func (*receiver) Check(*message.Message) *message.Failure { return nil }
-func (*receiver) Close() error                            { return nil }
+func (*receiver) Validate(*message.Message) *message.Failure { return nil }
+func (*receiver) Close() error                               { return nil }
 
 func (r *receiver) set(answer func(ctx context.Context, d *sink.Delivery) error) {
 	r.mu.Lock()
@@ -112,7 +112,7 @@ func runOn(t testing.TB, v *view, q sink.Queue, cfg dispatch.Config) *world {
 		cfg.Sharers = func() int { return 1 }
 	}
 	d := dispatch.New(cfg)
-	v.hooks = sink.Hooks{Offer: d.Offer, Due: d.Due}
+	v.hooks = sink.Hooks{BeginOffer: d.Offer, OnDue: d.Due}
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() {
@@ -145,7 +145,7 @@ func hold(k *breaker.Registry, service string, holds bool) {
 
 // unreachable is the fault of a call to a service that can't be connected to.
 func unreachable() error {
-	return sink.Answer{End: sink.EndLater, Before: true, Health: breaker.Failure, Code: "code"}.Err("", 0, nil)
+	return sink.Classification{Outcome: sink.OutcomeRetryLater, ProviderWide: true, BreakerResult: breaker.Failure, Code: "code"}.Err("", 0, nil)
 }
 
 // Configure changes the settings; zero fields have the usual values.
@@ -188,6 +188,6 @@ func (w *world) Waits(r *message.Record) (reason string, until time.Time) {
 }
 
 // said is an answer of the service.
-func said(end sink.End, code string) *sink.Fault {
-	return &sink.Fault{Answer: sink.Answer{End: end, Code: "code", Text: "text"}, ChannelCode: code}
+func said(end sink.Outcome, code string) *sink.DeliveryError {
+	return &sink.DeliveryError{Classification: sink.Classification{Outcome: end, Code: "code", Text: "text"}, ChannelCode: code}
 }

@@ -23,7 +23,7 @@ import (
 // in the end, and leaves the log only then.
 func TestEachCallMayFail(t *testing.T) {
 	faults := map[string]error{
-		"down":    &sink.Down{Err: errors.New("connection refused")},
+		"down":    &sink.UnavailableError{Err: errors.New("connection refused")},
 		"refused": errors.New("relation does not exist"),
 	}
 	for name, fault := range faults {
@@ -64,7 +64,7 @@ func TestFewCallsWhileDown(t *testing.T) {
 					if down.Load() {
 						// As with a real store, the next worker already waits for a batch when this fails.
 						time.Sleep(time.Millisecond)
-						return &sink.Down{Err: errors.New("a test")}
+						return &sink.UnavailableError{Err: errors.New("a test")}
 					}
 					return nil
 				}
@@ -112,7 +112,7 @@ func TestSlowStore(t *testing.T) {
 		p := w.start(drain.Config{Gates: gates})
 		defer p.stop()
 		w.accept(toStore, 1)
-		state := func() breaker.CircuitState { return gates.Status(sink.DatabaseService).State }
+		state := func() breaker.CircuitState { return gates.Status(sink.DatabaseBreakerName).State }
 		for after, want := range []time.Duration{3 * time.Second, 4 * time.Second, 0} {
 			time.Sleep([]time.Duration{3100 * time.Millisecond, 1500 * time.Millisecond, 12 * time.Second}[after])
 			if got := p.Stats().Latency; got.Truncate(time.Second) != want {
@@ -262,7 +262,7 @@ func TestRefusedAfterAnOutage(t *testing.T) {
 		w := newWorld(t)
 		var calls atomic.Int32
 		w.store.Intercept = func(context.Context) error {
-			return map[int32]error{1: &sink.Down{Err: errors.New("a test")}, 2: errors.New("a test")}[calls.Add(1)]
+			return map[int32]error{1: &sink.UnavailableError{Err: errors.New("a test")}, 2: errors.New("a test")}[calls.Add(1)]
 		}
 		p := w.start(drain.Config{Workers: 2, Tuning: drain.Tuning{BatchSize: 10}})
 		defer p.stop()
@@ -353,7 +353,7 @@ func TestStop(t *testing.T) {
 // TestStopEmptiesTheLog: what waits goes to the store before the drain ends, also past a call that
 // fails. A store that is down, or refuses it, holds up nobody for long.
 func TestStopEmptiesTheLog(t *testing.T) {
-	down, refused := &sink.Down{Err: errors.New("connection refused")}, errors.New("relation does not exist")
+	down, refused := &sink.UnavailableError{Err: errors.New("connection refused")}, errors.New("relation does not exist")
 	for name, tc := range map[string]struct {
 		fault    error
 		from, to int32 // of the calls, which fail
@@ -451,15 +451,15 @@ func TestCancel(t *testing.T) {
 			t.Fatalf("the store may have it: %v", err)
 		default:
 		}
-		hang <- &sink.Down{Err: errors.New("connection refused")} // it hasn't
+		hang <- &sink.UnavailableError{Err: errors.New("connection refused")} // it hasn't
 		time.Sleep(time.Second)
 		if err := <-offered; err != nil {
 			t.Errorf("after the store has said that it does not have it: %v", err)
 		}
-		hang <- &sink.Down{Err: errors.New("connection reset"), Undecided: true}
+		hang <- &sink.UnavailableError{Err: errors.New("connection reset"), OutcomeUnknown: true}
 		lost := cancel(p, ids[1])
 		time.Sleep(time.Second)
-		hang <- &sink.Down{Err: errors.New("connection refused")} // says nothing of the call before
+		hang <- &sink.UnavailableError{Err: errors.New("connection refused")} // says nothing of the call before
 		time.Sleep(time.Second)
 		select {
 		case err := <-lost:
@@ -495,7 +495,7 @@ func TestCancelWithAFullLog(t *testing.T) {
 			p := w.start(drain.Config{Workers: 1, Tuning: drain.Tuning{BatchSize: taken}})
 			synctest.Wait()
 			ids = append(ids, w.accept(toHook("a"), 2-taken)...)
-			hang <- &sink.Down{Err: errors.New("connection refused")}
+			hang <- &sink.UnavailableError{Err: errors.New("connection refused")}
 			if _, err := p.Cancel(t.Context(), ids[1]); err == nil {
 				t.Error("canceled, and the log has not been told")
 			}

@@ -30,10 +30,10 @@ func (m *memory) SetDown(why string) {
 func (m *memory) Health() sink.Health {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return sink.Health{Up: m.down == "", Begins: m.down == begins, Detail: m.down}
+	return sink.Health{Up: m.down == "", Starting: m.down == begins, Detail: m.down}
 }
 
-func (m *memory) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
+func (m *memory) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	if m.Intercept != nil {
 		if err := m.Intercept(ctx); err != nil {
 			return nil, err
@@ -42,26 +42,26 @@ func (m *memory) Insert(ctx context.Context, batch []message.Record) ([]sink.Res
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.down != "" {
-		return nil, &sink.Down{Err: errors.New(m.down)}
+		return nil, &sink.UnavailableError{Err: errors.New(m.down)}
 	}
-	results := make([]sink.Result, len(batch))
+	results := make([]sink.InsertResult, len(batch))
 	for i, r := range batch {
 		if r.Account == "never" {
-			results[i].Outcome = sink.Refused
+			results[i].Outcome = sink.InsertRejected
 			continue
 		}
-		outcome := sink.Known
+		outcome := sink.InsertExisting
 		if _, ok := m.records[r.ID]; !ok {
-			outcome = sink.New
+			outcome = sink.InsertNew
 			if r.Status == message.Accepted {
 				r.Status = message.Queued
 			}
 			m.records[r.ID] = r
 		}
-		results[i] = sink.Result{Outcome: outcome, State: m.records[r.ID].State}
+		results[i] = sink.InsertResult{Outcome: outcome, State: m.records[r.ID].State}
 	}
 	if m.Lost != nil && m.Lost() {
-		return nil, &sink.Down{Err: errors.New("connection reset"), Undecided: true}
+		return nil, &sink.UnavailableError{Err: errors.New("connection reset"), OutcomeUnknown: true}
 	}
 	return results, nil
 }
@@ -73,7 +73,7 @@ func (m *memory) Get(_ context.Context, _ string, id message.ID) (message.Record
 	r, ok := m.records[id]
 	switch {
 	case m.down != "":
-		return r, &sink.Down{Err: errors.New(m.down)}
+		return r, &sink.UnavailableError{Err: errors.New(m.down)}
 	case !ok:
 		return r, sink.ErrNotFound
 	}

@@ -232,7 +232,7 @@ func (p *process) Now() message.ClockReading {
 // storeOf is the store as a process sees it.
 type storeOf struct{ *process }
 
-func (s storeOf) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
+func (s storeOf) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	if err := s.enter(); err != nil {
 		return nil, err
 	}

@@ -34,7 +34,7 @@ const (
 type Config struct {
 	Settings
 	TLSConfig *tls.Config       // nil means the defaults
-	Names     *sink.Names       // nil means that the channel has its own
+	Names     *sink.Resolver    // nil means that the channel has its own
 	Tokens    http.RoundTripper // by which those of OAuth are fetched; nil means the default
 	// Fetch returns the file of an attachment, up to most bytes. Its error is the outcome of the
 	// attempt.
@@ -68,7 +68,7 @@ func New(c Config) (*Channel, error) {
 	if err != nil || from.Address == "" {
 		return nil, errors.New("email: the sender is not an e-mail address")
 	}
-	c.Names = cmp.Or(c.Names, &sink.Names{})
+	c.Names = cmp.Or(c.Names, &sink.Resolver{})
 	channel := &Channel{config: c, from: from, files: newFiles(c.Fetch), steps: usualSteps,
 		tokens: tokens{OAuth: c.OAuth, transport: c.Tokens, turn: make(chan struct{}, 1)}}
 	channel.unused = time.AfterFunc(maxIdle, channel.closeIdle)
@@ -123,10 +123,10 @@ func (c *Channel) put(conn *connection, good bool) {
 	}
 }
 
-func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error) {
+func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	to, utf8Local, problem := recipients(&d.Record.Message)
 	if problem != "" {
-		return sink.Sent{}, invalid("", "The address "+problem+".", nil)
+		return sink.SendResult{}, invalid("", "The address "+problem+".", nil)
 	}
 	bcc := 0
 	if d.Record.Parts != nil {
@@ -135,14 +135,14 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error)
 	r, release, err := c.files.add(ctx, d.Record)
 	defer release()
 	if err != nil {
-		return sink.Sent{}, err
+		return sink.SendResult{}, err
 	}
 	m, err := render(&r, c.from, to, bcc)
 	if err == nil && c.config.ReplyTo != "" && (r.Parts == nil || r.Parts.ReplyTo == "") {
 		err = m.ReplyTo(c.config.ReplyTo)
 	}
 	if err != nil {
-		return sink.Sent{}, invalid("", "The mail cannot be written.", err)
+		return sink.SendResult{}, invalid("", "The mail cannot be written.", err)
 	}
 	if conn := c.takeIdle(); conn != nil {
 		sent, err, again := c.sendOver(ctx, conn, m, to, utf8Local)
@@ -152,7 +152,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error)
 	}
 	conn, err := c.dial(ctx)
 	if err != nil {
-		return sink.Sent{}, dialFault(ctx, err)
+		return sink.SendResult{}, dialFault(ctx, err)
 	}
 	sent, err, _ := c.sendOver(ctx, conn, m, to, utf8Local)
 	return sent, err
@@ -176,14 +176,14 @@ func recipients(m *message.Message) (to []string, utf8Local bool, problem string
 }
 
 func invalid(channelCode, text string, cause error) error {
-	return refused.As("invalid_recipient", text).Err(channelCode, 0, cause)
+	return refused.WithReason("invalid_recipient", text).Err(channelCode, 0, cause)
 }
 
 // sendOver sends over a connection. again says that nothing of the mail went out, and that it may
 // work over another connection.
 func (c *Channel) sendOver(
 	ctx context.Context, conn *connection, m *gomail.Msg, to []string, utf8Local bool,
-) (sent sink.Sent, err error, again bool) {
+) (sent sink.SendResult, err error, again bool) {
 	if known, _ := conn.smtp.Extension("SMTPUTF8"); utf8Local && !known {
 		c.put(conn, true) // the library would send the mail nevertheless, which RFC 6531 §3.2 forbids
 		return sent, invalid("5.6.7", "The relay cannot take addresses that are not ASCII.", nil), false
@@ -195,7 +195,7 @@ func (c *Channel) sendOver(
 	aborted := !stop()
 	if err == nil {
 		c.put(conn, !aborted)
-		return sink.Sent{ProviderID: queueID(response), ChannelCode: "250", Said: sink.Excerpt("250 " + response)}, nil, false
+		return sink.SendResult{ProviderID: queueID(response), ChannelCode: "250", ResponseExcerpt: sink.Excerpt("250 " + response)}, nil, false
 	}
 	reply, ok := errors.AsType[*textproto.Error](err)
 	hidden := slices.Clone(to)
@@ -204,7 +204,7 @@ func (c *Channel) sendOver(
 	}
 	outcome, keep := sendFault(ctx, at, err, hidden...)
 	// Relays accept only so many mails over a connection, or close it while it is idle.
-	passes := !ok || reply.Code == 421 || reply.Code/100 == 4 && sink.EndOf(sink.FaultOf(outcome)) != sink.EndThrottled
+	passes := !ok || reply.Code == 421 || reply.Code/100 == 4 && sink.OutcomeOf(sink.AsDeliveryError(outcome)) != sink.OutcomeThrottled
 	again = !aborted && at == atSender && passes
 	c.put(conn, keep && !aborted && conn.reset(&c.steps))
 	return sent, outcome, again
@@ -230,8 +230,8 @@ func queueID(response string) string {
 	return ""
 }
 
-// Check does nothing, because addresses are checked when a message is accepted.
-func (c *Channel) Check(*message.Message) *message.Failure { return nil }
+// Validate does nothing, because addresses are checked when a message is accepted.
+func (c *Channel) Validate(*message.Message) *message.Failure { return nil }
 
 // Destination returns the destination of a mail: the sender, and the recipient's domain. See
 // message.Record.

@@ -16,13 +16,13 @@ import (
 )
 
 // outcomeOf names an outcome and returns what it carries.
-func outcomeOf(t *testing.T, err error) (string, sink.Fault) {
+func outcomeOf(t *testing.T, err error) (string, sink.DeliveryError) {
 	t.Helper()
-	f := sink.FaultOf(err)
+	f := sink.AsDeliveryError(err)
 	if f == nil {
-		return "sent", sink.Fault{}
+		return "sent", sink.DeliveryError{}
 	}
-	return f.End.String(), *f
+	return f.Outcome.String(), *f
 }
 
 // TestWhatRelaysSay has a row for each behaviour of a relay, what it means, and
@@ -100,8 +100,8 @@ func TestWhatRelaysSay(t *testing.T) {
 				defer cancel()
 				_, err := c.Send(ctx, d)
 				got, fault := outcomeOf(t, err)
-				if got != test.want || fault.Code != test.code || (err != nil && fault.Health == breaker.Neutral) != test.neutral {
-					t.Fatalf("got %s, %s, health %v (%v); want %s, %s, neutral %v", got, fault.Code, fault.Health, err, test.want, test.code, test.neutral)
+				if got != test.want || fault.Code != test.code || (err != nil && fault.BreakerResult == breaker.Neutral) != test.neutral {
+					t.Fatalf("got %s, %s, health %v (%v); want %s, %s, neutral %v", got, fault.Code, fault.BreakerResult, err, test.want, test.code, test.neutral)
 				}
 				var wantElapsed time.Duration
 				if test.code == "channel_timeout" {

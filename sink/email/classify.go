@@ -30,7 +30,7 @@ type answer struct {
 	at      string // the step at which it counts; empty means at each
 	replies string // codes (550, 5xx) and enhanced codes (5.1.1, 5.6.x); x stands for any digit or number
 	words   words  // the text must have one of them; nil means any text will do
-	sink.Answer
+	sink.Classification
 }
 
 type words []string // what relays say where their codes leave it open; looked for where no address is
@@ -55,28 +55,28 @@ const (
 )
 
 var (
-	refused = sink.Answer{End: sink.EndRefused}
-	unclear = sink.Answer{End: sink.EndUnclear}
-	later   = sink.Answer{End: sink.EndLater}
-	stopped = sink.Answer{End: sink.EndStopped}
-	alone   = sink.Answer{End: sink.EndLater, Recipient: true}         // it says nothing about other mails
-	away    = sink.Answer{End: sink.EndLater, Health: breaker.Failure} // the relay itself
+	refused = sink.Classification{Outcome: sink.OutcomeRejected}
+	unclear = sink.Classification{Outcome: sink.OutcomeUnclassified}
+	later   = sink.Classification{Outcome: sink.OutcomeRetryLater}
+	stopped = sink.Classification{Outcome: sink.OutcomeChannelStopped}
+	alone   = sink.Classification{Outcome: sink.OutcomeRetryLater, RecipientOnly: true}            // it says nothing about other mails
+	away    = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Failure} // the relay itself
 
-	slower = sink.Answer{End: sink.EndThrottled}.As(paced, "The mail relay asks for fewer mails.")
-	fewer  = sink.Answer{End: sink.EndThrottled, Connections: true}.As(paced, "The mail relay takes fewer connections.")
-	full   = alone.As(unreachable, "The recipient's mailbox cannot take mail now.")
-	grey   = sink.Answer{End: sink.EndLater, Recipient: true, After: time.Minute}. // most relays that greylist want five minutes
-		As("recipient_rate_limited", "The mail relay asks to come back later.")
+	slower = sink.Classification{Outcome: sink.OutcomeThrottled}.WithReason(paced, "The mail relay asks for fewer mails.")
+	fewer  = sink.Classification{Outcome: sink.OutcomeThrottled, LimitsConcurrency: true}.WithReason(paced, "The mail relay takes fewer connections.")
+	full   = alone.WithReason(unreachable, "The recipient's mailbox cannot take mail now.")
+	grey   = sink.Classification{Outcome: sink.OutcomeRetryLater, RecipientOnly: true, RetryAfter: time.Minute}. // most relays that greylist want five minutes
+		WithReason("recipient_rate_limited", "The mail relay asks to come back later.")
 )
 
 // Failures without a reply.
 var (
-	notConnected = answer{atConnect, "no connection", nil, away.As(unavailable, "The mail relay could not be reached.")}
+	notConnected = answer{atConnect, "no connection", nil, away.WithReason(unavailable, "The mail relay could not be reached.")}
 	notSetUp     = answer{atConnect, "certificate not trusted, STARTTLS or login not offered", nil,
-		stopped.As(refusedUs, "The mail relay and the appliance are not set up for each other.")}
-	noReply      = answer{"", "connection lost", nil, away.As(unavailable, "The connection to the mail relay was lost.")}
+		stopped.WithReason(refusedUs, "The mail relay and the appliance are not set up for each other.")}
+	noReply      = answer{"", "connection lost", nil, away.WithReason(unavailable, "The connection to the mail relay was lost.")}
 	noFinalReply = answer{atContent, "connection lost after the whole mail was sent", nil,
-		sink.Answer{End: sink.EndUnknown, Health: breaker.Failure, Code: unavailable,
+		sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure, Code: unavailable,
 			Text: "The mail relay did not say whether it took the mail."}}
 )
 
@@ -86,27 +86,27 @@ var answers = []answer{
 	notConnected, notSetUp,
 	{atConnect, "4xx", atOnce, fewer},
 	{atConnect, "4xx", tooFast, slower},
-	{atConnect, "4xx", nil, away.As(unavailable, "The mail relay is not available.")},
-	{atConnect, "5xx", nil, stopped.As(refusedUs, "The mail relay refused the appliance or its login.")},
+	{atConnect, "4xx", nil, away.WithReason(unavailable, "The mail relay is not available.")},
+	{atConnect, "5xx", nil, stopped.WithReason(refusedUs, "The mail relay refused the appliance or its login.")},
 
-	{"", "5.6.x", nil, refused.As("invalid_content", "The relay refused the content of the mail.")},
-	{atSender, "5xx", nil, unclear.As(refusedUs, "The mail relay refused the sender.")},
-	{"", "5.1.1 5.1.2 5.1.3 5.1.6 5.1.10", nil, refused.As("invalid_recipient", "The recipient's address does not exist.")},
-	{"", "5.2.1", nil, refused.As(unreachable, "The recipient's mailbox is switched off.")},
-	{"", "5.2.3 5.3.4", nil, refused.As("too_large", "The mail is too large for the relay or the recipient.")},
-	{"", "53x", nil, unclear.As(refusedUs, "The mail relay asks for another login or for encryption.")},
-	{"", "5.4.5", nil, unclear.As("channel_restricted", "The quota at the mail relay is used up.")},
+	{"", "5.6.x", nil, refused.WithReason("invalid_content", "The relay refused the content of the mail.")},
+	{atSender, "5xx", nil, unclear.WithReason(refusedUs, "The mail relay refused the sender.")},
+	{"", "5.1.1 5.1.2 5.1.3 5.1.6 5.1.10", nil, refused.WithReason("invalid_recipient", "The recipient's address does not exist.")},
+	{"", "5.2.1", nil, refused.WithReason(unreachable, "The recipient's mailbox is switched off.")},
+	{"", "5.2.3 5.3.4", nil, refused.WithReason("too_large", "The mail is too large for the relay or the recipient.")},
+	{"", "53x", nil, unclear.WithReason(refusedUs, "The mail relay asks for another login or for encryption.")},
+	{"", "5.4.5", nil, unclear.WithReason("channel_restricted", "The quota at the mail relay is used up.")},
 
-	{"", "5.2.2", nil, alone.As(unreachable, "The recipient's mailbox is full.")},
-	{"", "5.3.1 5.3.2 5.5.3", nil, later.As(unavailable, "The mail relay takes no mail now.")},
-	{"", "5.7.x", nil, unclear.As("refused_by_policy", "The mail was refused by a policy of the relay or the recipient.")},
-	{atRecipient, "5xx", nil, unclear.As("invalid_recipient", "The relay refused the recipient.")},
-	{"", "5xx", nil, unclear.As("invalid_content", "The relay refused the mail.")},
+	{"", "5.2.2", nil, alone.WithReason(unreachable, "The recipient's mailbox is full.")},
+	{"", "5.3.1 5.3.2 5.5.3", nil, later.WithReason(unavailable, "The mail relay takes no mail now.")},
+	{"", "5.7.x", nil, unclear.WithReason("refused_by_policy", "The mail was refused by a policy of the relay or the recipient.")},
+	{atRecipient, "5xx", nil, unclear.WithReason("invalid_recipient", "The relay refused the recipient.")},
+	{"", "5xx", nil, unclear.WithReason("invalid_content", "The relay refused the mail.")},
 
-	{"", "4.1.x", nil, later.As(unreachable, "The recipient's domain cannot take mail now.")},
+	{"", "4.1.x", nil, later.WithReason(unreachable, "The recipient's domain cannot take mail now.")},
 	{"", "4.2.0", nil, grey},
 	{"", "4.2.x", nil, full},
-	{"", "4.5.3", nil, alone.As("too_large", "The mail has more recipients than the relay takes.")},
+	{"", "4.5.3", nil, alone.WithReason("too_large", "The mail has more recipients than the relay takes.")},
 	{"", "432", concurrency, fewer},
 	{atSender, "4xx", concurrency, fewer},
 	{"", "432", nil, slower},
@@ -114,13 +114,13 @@ var answers = []answer{
 	{"", "4xx", slices.Concat(tooFast, atOnce), slower},
 	{"", "421", words{" 4.7."}, slower},
 	{"", "4.7.x", nil, grey},
-	{"", "450", nil, later.As(unreachable, "The recipient's mailbox cannot take mail now.")},
-	{"", "4xx", nil, later.As(unavailable, "The mail relay is not available.")},
+	{"", "450", nil, later.WithReason(unreachable, "The recipient's mailbox cannot take mail now.")},
+	{"", "4xx", nil, later.WithReason(unavailable, "The mail relay is not available.")},
 	noReply, noFinalReply,
 }
 
 // Answers returns what each kind of reply means.
-func Answers() (all []sink.Meaning) {
+func Answers() (all []sink.ResponseRule) {
 	for _, a := range answers {
 		said := a.replies
 		switch {
@@ -132,7 +132,7 @@ func Answers() (all []sink.Meaning) {
 		if a.words != nil {
 			said += " with “" + strings.Join(a.words, "”, “") + "”"
 		}
-		all = append(all, sink.Meaning{Said: said, Answer: a.outcome()})
+		all = append(all, sink.ResponseRule{Response: said, Classification: a.outcome()})
 	}
 	return all
 }
@@ -184,16 +184,16 @@ var enhancedCode = regexp.MustCompile(`^[45]\.\d{1,3}\.\d{1,3}\b`)
 
 func replied(at string, reply *textproto.Error, to ...string) error {
 	code, enhanced := strconv.Itoa(reply.Code), enhancedCode.FindString(reply.Msg)
-	cause := errors.New(sink.Quote("the relay answered to "+at+": "+code+" "+reply.Msg, to...))
+	cause := errors.New(sink.Summarize("the relay answered to "+at+": "+code+" "+reply.Msg, to...))
 	err := answerTo(at, code, enhanced, plain(reply.Msg, to)).outcome().Err(strings.TrimSpace(code+" "+enhanced), 0, cause)
-	return sink.Quoting(err, sink.Excerpt(code+" "+reply.Msg))
+	return sink.WithResponseExcerpt(err, sink.Excerpt(code+" "+reply.Msg))
 }
 
 // outcome returns what the answer means. On connecting, no mail was named yet. A connection limit
 // applies to the whole relay, whenever the relay reports it.
-func (a *answer) outcome() sink.Answer {
-	means := a.Answer
-	means.Before = a.at == atConnect || means.Connections
+func (a *answer) outcome() sink.Classification {
+	means := a.Classification
+	means.ProviderWide = a.at == atConnect || means.LimitsConcurrency
 	return means
 }
 
@@ -203,7 +203,7 @@ func dialFault(ctx context.Context, err error) error {
 		return replied(atConnect, reply)
 	}
 	if ctx.Err() == nil && !ofNetwork(err) {
-		return notSetUp.outcome().Err("", 0, errors.New(sink.Quote(err.Error())))
+		return notSetUp.outcome().Err("", 0, errors.New(sink.Summarize(err.Error())))
 	}
 	return unanswered(ctx, notConnected, err)
 }
@@ -223,8 +223,8 @@ func ofNetwork(err error) bool {
 
 // unanswered returns the error for a failure without a reply.
 func unanswered(ctx context.Context, failure answer, err error, to ...string) error {
-	cause := errors.New(sink.Quote(err.Error(), to...))
-	return failure.outcome().Unanswered(ctx, err, "The mail relay did not answer in time.").Err("", 0, cause)
+	cause := errors.New(sink.Summarize(err.Error(), to...))
+	return failure.outcome().ForNoResponse(ctx, err, "The mail relay did not answer in time.").Err("", 0, cause)
 }
 
 // sendFault returns why a mail was not taken, and whether its connection can be used again.

@@ -46,10 +46,10 @@ func TestTooFast(t *testing.T) {
 		{atRecipient, 450, "4.7.1 Please try again later", "temporary_failure"}, // most likely greylisting, too
 		{atConnect, 421, "4.3.2 Service not available", "temporary_failure"},
 	} {
-		f := sink.FaultOf(replied(c.at, &textproto.Error{Code: c.code, Msg: c.text}, ""))
-		got := f.End.String()
-		if f.End == sink.EndThrottled {
-			got = map[bool]string{true: "connections", false: "rate"}[f.Connections]
+		f := sink.AsDeliveryError(replied(c.at, &textproto.Error{Code: c.code, Msg: c.text}, ""))
+		got := f.Outcome.String()
+		if f.Outcome == sink.OutcomeThrottled {
+			got = map[bool]string{true: "connections", false: "rate"}[f.LimitsConcurrency]
 		}
 		if got != c.means {
 			t.Errorf("%d %s: %s, want %s", c.code, c.text, got, c.means)
@@ -70,9 +70,9 @@ func TestWordsInAddresses(t *testing.T) {
 		{451, `"too many"@example.org: no`},
 		{450, "4.1.1 <rate@example.org>: Recipient address rejected: unverified address: connect to quota.example[192.0.2.1]:25: timed out"},
 	} {
-		f := sink.FaultOf(replied(atRecipient, &textproto.Error{Code: c.code, Msg: c.text}, "ann@no-limit.example"))
-		if f.End != sink.EndLater || f.Before || f.Health != breaker.Neutral || f.After > 0 {
-			t.Errorf("%d %s: %+v, want it to be tried again later, and nothing else", c.code, c.text, f.Answer)
+		f := sink.AsDeliveryError(replied(atRecipient, &textproto.Error{Code: c.code, Msg: c.text}, "ann@no-limit.example"))
+		if f.Outcome != sink.OutcomeRetryLater || f.ProviderWide || f.BreakerResult != breaker.Neutral || f.RetryAfter > 0 {
+			t.Errorf("%d %s: %+v, want it to be tried again later, and nothing else", c.code, c.text, f.Classification)
 		}
 	}
 }

@@ -78,7 +78,7 @@ func (t *timed) await(step time.Duration) { _ = t.SetReadDeadline(time.Now().Add
 func (c *Channel) connect(ctx context.Context, name string) (_ *connection, err error) {
 	dialer := c.dialer()
 	if c.config.TLS == TLSNone {
-		dialer.Check = private
+		dialer.CheckAddr = private
 	}
 	raw, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(c.config.Host, strconv.Itoa(c.config.Port)))
 	if err != nil {
@@ -116,7 +116,7 @@ func (c *Channel) connect(ctx context.Context, name string) (_ *connection, err 
 
 // dialer connects to the relay and to its mailbox.
 func (c *Channel) dialer() *sink.Dialer {
-	return &sink.Dialer{Names: c.config.Names, Timeout: dialTime}
+	return &sink.Dialer{Resolver: c.config.Names, Timeout: dialTime}
 }
 
 // transfer sends a mail, and returns the relay's last reply and how far the mail got. If one of the
@@ -167,7 +167,7 @@ func private(to netip.AddrPort, _ netip.Addr) error {
 }
 
 func (c *Channel) tlsConfig() *tls.Config {
-	config := cmp.Or(c.config.TLSConfig.Clone(), sink.ClientTLS())
+	config := cmp.Or(c.config.TLSConfig.Clone(), sink.ClientTLSConfig())
 	config.ServerName = c.config.Host
 	return config
 }
@@ -197,7 +197,7 @@ func (c *Channel) heloName(ctx context.Context) (string, error) {
 	return fullName(ctx, c.config.Names, host, domain), nil
 }
 
-func fullName(ctx context.Context, names *sink.Names, host, domain string) string {
+func fullName(ctx context.Context, names *sink.Resolver, host, domain string) string {
 	if isFull(host) {
 		return host
 	}

@@ -74,7 +74,7 @@ func (f *files) close() {
 }
 
 // add returns a message with the files of its attachments. Call release when it was sent. The error
-// is the outcome of the attempt; it is EndUncalled while the files are being fetched.
+// is the outcome of the attempt; it is OutcomeNotAttempted while the files are being fetched.
 func (f *files) add(ctx context.Context, r message.Record) (
 	_ message.Record, release func(), err error) {
 	release = func() {}
@@ -119,7 +119,7 @@ func (f *files) add(ctx context.Context, r message.Record) (
 }
 
 func unready(text string, after time.Duration) error {
-	waits := sink.Answer{End: sink.EndUncalled, Code: "attachment_unavailable", Text: text}
+	waits := sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "attachment_unavailable", Text: text}
 	return waits.Err("", after, nil)
 }
 
@@ -223,7 +223,7 @@ func (f *files) free(j *job) {
 // them again.
 func (f *files) get(run context.Context, j *job) error {
 	err := f.getUpTo(run, j, smallMail)
-	if !errors.Is(err, sink.ErrTooLarge) {
+	if !errors.Is(err, sink.ErrFileTooLarge) {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(run, fetchTime)

@@ -23,12 +23,12 @@ func server(fetches *atomic.Int32) func(ctx context.Context, url string, most in
 			return nil, err
 		}
 		fetches.Add(1)
-		gone := sink.Answer{End: sink.EndLater, Code: "attachment_unavailable"}
+		gone := sink.Classification{Outcome: sink.OutcomeRetryLater, Code: "attachment_unavailable"}
 		if err := retry.Wait(ctx, seconds*time.Second); err != nil {
 			return nil, gone.Err("", 0, err)
 		}
 		if size > most {
-			return nil, gone.Err("", 0, sink.ErrTooLarge)
+			return nil, gone.Err("", 0, sink.ErrFileTooLarge)
 		}
 		return []byte(strings.Repeat("x", int(size))), nil
 	}
@@ -62,17 +62,17 @@ func (w *filesWorld) mail(account string, seconds, size int) message.Record {
 }
 
 // try makes an attempt to send. It returns how it ended and how long it had its place.
-func (w *filesWorld) try(r message.Record) (end sink.End, held, after time.Duration) {
+func (w *filesWorld) try(r message.Record) (end sink.Outcome, held, after time.Duration) {
 	began := time.Now()
 	got, release, err := w.add(w.t.Context(), r)
 	defer release()
-	if f := sink.FaultOf(err); f != nil {
-		return f.End, time.Since(began), f.After
+	if f := sink.AsDeliveryError(err); f != nil {
+		return f.Outcome, time.Since(began), f.RetryAfter
 	}
 	if len(got.Parts.Attachments[0].Content) == 0 || r.Parts.Attachments[0].Content != nil {
 		w.t.Errorf("got %+v, and the message is %+v", got.Parts, r.Parts)
 	}
-	return sink.EndSent, time.Since(began), 0
+	return sink.OutcomeSent, time.Since(began), 0
 }
 
 // TestFilesInTheBackground: a mail is sent at once if its files come soon. Otherwise it gives its place back, and has them when
@@ -80,34 +80,34 @@ func (w *filesWorld) try(r message.Record) (end sink.End, held, after time.Durat
 func TestFilesInTheBackground(t *testing.T) {
 	withFiles(t, func(w *filesWorld) {
 		for size := range map[int]bool{1: true, smallMail + 1: true, maxFetched: true} {
-			if end, held, _ := w.try(w.mail("a", 0, size)); end != sink.EndSent || held > 0 {
+			if end, held, _ := w.try(w.mail("a", 0, size)); end != sink.OutcomeSent || held > 0 {
 				t.Errorf("%d bytes: %s after %v", size, end, held)
 			}
 		}
 		slow := w.mail("a", 5, 1)
 		end, held, _ := w.try(slow)
-		if end != sink.EndUncalled || held != firstWait {
+		if end != sink.OutcomeNotAttempted || held != firstWait {
 			t.Errorf("first: %s after %v", end, held)
 		}
 		tries := 1
-		for ; end == sink.EndUncalled; tries++ {
+		for ; end == sink.OutcomeNotAttempted; tries++ {
 			time.Sleep(time.Second)
 			synctest.Wait()
 			if end, held, _ = w.try(slow); held > 0 {
 				t.Errorf("try %d had its place for %v", tries+1, held)
 			}
 		}
-		if end != sink.EndSent || tries != 6 {
+		if end != sink.OutcomeSent || tries != 6 {
 			t.Errorf("after %d tries: %s", tries, end)
 		}
-		if end, _, _ = w.try(w.mail("a", 0, maxFetched+1)); end != sink.EndLater {
+		if end, _, _ = w.try(w.mail("a", 0, maxFetched+1)); end != sink.OutcomeRetryLater {
 			t.Errorf("too large: %s", end)
 		}
 		dead := w.mail("a", 60, 1)
-		for end = sink.EndUncalled; end == sink.EndUncalled; time.Sleep(time.Second) {
+		for end = sink.OutcomeNotAttempted; end == sink.OutcomeNotAttempted; time.Sleep(time.Second) {
 			end, _, _ = w.try(dead)
 		}
-		if end != sink.EndLater {
+		if end != sink.OutcomeRetryLater {
 			t.Errorf("a dead server: %s", end)
 		}
 		before := w.fetches.Load()
@@ -128,10 +128,10 @@ func TestFilesAreShared(t *testing.T) {
 				w.all.Go(func() {
 					for mail := w.mail(fmt.Sprint("slow", n/20), 15, size); w.run.Err() == nil; {
 						end, held, after := w.try(mail)
-						if held > firstWait || end == sink.EndLater {
+						if held > firstWait || end == sink.OutcomeRetryLater {
 							t.Errorf("a slow mail had its place for %v: %s", held, end)
 						}
-						if end == sink.EndSent {
+						if end == sink.OutcomeSent {
 							return
 						}
 						_ = retry.Wait(w.run, max(after, time.Second))
@@ -144,7 +144,7 @@ func TestFilesAreShared(t *testing.T) {
 			}
 			for range 100 {
 				time.Sleep(700 * time.Millisecond)
-				if end, held, _ := w.try(w.mail("other", 0, 1)); end != sink.EndSent || held > 0 {
+				if end, held, _ := w.try(w.mail("other", 0, 1)); end != sink.OutcomeSent || held > 0 {
 					t.Fatalf("another's mail: %s after %v", end, held)
 				}
 			}

@@ -160,7 +160,7 @@ func (g *Mailgun) Parse(body []byte, key string) ([]Returned, error) {
 	}
 	err := json.Unmarshal(body, &m, json.MatchCaseInsensitiveNames(true))
 	e, s := &m.Event, m.Signature
-	if err != nil || !sink.Signed(key, s.Signature, "", []byte(s.Timestamp+s.Token)) {
+	if err != nil || !sink.VerifySignature(key, s.Signature, "", []byte(s.Timestamp+s.Token)) {
 		return nil, ErrForged
 	}
 	seconds, err := strconv.ParseInt(s.Timestamp, 10, 64)

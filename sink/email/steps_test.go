@@ -46,7 +46,7 @@ func TestSteps(t *testing.T) {
 					if want := min(c.does.Slow, test.timeout); elapsed != want {
 						t.Errorf("the attempt took %v, want %v", elapsed, want)
 					}
-					if name == "silent" && (fault.Code != "channel_timeout" || fault.Health != breaker.Failure) {
+					if name == "silent" && (fault.Code != "channel_timeout" || fault.BreakerResult != breaker.Failure) {
 						t.Errorf("got %+v, want a timeout of the relay", fault)
 					}
 				})
@@ -67,7 +67,7 @@ func TestSteps(t *testing.T) {
 
 // sendThrough sends a mail through a relay that misbehaves at one step and checks the outcome. It
 // returns the fault, if any, and the duration of the attempt.
-func sendThrough(t *testing.T, does step.Step, want string) (sink.Fault, time.Duration) {
+func sendThrough(t *testing.T, does step.Step, want string) (sink.DeliveryError, time.Duration) {
 	t.Helper()
 	plain, login := does.At != "STARTTLS", does.At == "AUTH"
 	s := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: plain, NoAuth: !login, Step: does}, nil, nil)

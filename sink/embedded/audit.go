@@ -35,7 +35,7 @@ func (s *Store) numbered(
 	}
 }
 
-func (s *Store) FirstSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
+func (s *Store) FirstSequenceSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
 	first := message.SeqPosition{}
 	err := s.view(ctx, "first_seq_since", func(v *snapshot) error {
 		for seq, i := range s.numbered(ctx, v, node, message.MinIDAt(t)) {
@@ -52,7 +52,7 @@ func (s *Store) FirstSince(ctx context.Context, node uint16, t time.Time) (uint6
 	return first.Seq, err
 }
 
-func (s *Store) Kept(ctx context.Context) (kept time.Time, err error) {
+func (s *Store) RetentionCutoff(ctx context.Context) (kept time.Time, err error) {
 	err = s.view(ctx, "read_retention_cutoff", func(v *snapshot) error {
 		data, err := get(v.txn, headKey)
 		if err != nil {
@@ -62,8 +62,8 @@ func (s *Store) Kept(ctx context.Context) (kept time.Time, err error) {
 		kept = time.UnixMilli(h.Kept)
 		return err
 	})
-	if keep := s.Tuning().Retention; keep > 0 && kept.Before(sink.Retained(keep)) {
-		kept = sink.Retained(keep)
+	if keep := s.Tuning().Retention; keep > 0 && kept.Before(sink.RetentionCutoff(keep)) {
+		kept = sink.RetentionCutoff(keep)
 	}
 	return kept, err
 }
@@ -102,10 +102,10 @@ func (s *Store) between(
 	return err
 }
 
-// Count implements sink.Store. A message that is damaged does not count as final.
-func (s *Store) Count(
+// CountInRange implements sink.Store. A message that is damaged does not count as final.
+func (s *Store) CountInRange(
 	ctx context.Context, node uint16, from, to uint64,
-) (tally sink.Tally, err error) {
+) (tally sink.MessageCounts, err error) {
 	err = s.between(ctx, "count", node, from, to, func(v *snapshot, _ uint64, i item) {
 		tally.Stored++
 		if r, err := decodeItem(v.txn, i); err == nil && r.IsFinal() {
@@ -115,7 +115,7 @@ func (s *Store) Count(
 	return tally, err
 }
 
-func (s *Store) Missing(
+func (s *Store) MissingSequences(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) (missing []uint64, err error) {
 	there := map[uint64]uint64{} // a bit for each of 64 numbers

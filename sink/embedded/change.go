@@ -21,9 +21,9 @@ const ours sink.QueueID = 1 // the only queue of an embedded store
 
 // flowPrefix begins the keys of a flow. Neither accounts nor destinations have a NUL in them.
 func flowPrefix(f sink.Flow) []byte {
-	key := accountFlows(f.Lane, f.Account, len(f.Destination)+2+idLen+1)
+	key := accountFlows(f.Priority, f.Account, len(f.Destination)+2+idLen+1)
 	key = append(append(key, f.Destination...), 0)
-	if f.Tried {
+	if f.IsRetry {
 		return append(key, 1)
 	}
 	return append(key, 0)
@@ -41,10 +41,10 @@ func flowOf(key []byte) sink.Flow {
 	destination, tried, _ := bytes.Cut(rest, []byte{0})
 	return sink.Flow{
 		Queue:       ours,
-		Lane:        message.Priority(key[1]),
+		Priority:    message.Priority(key[1]),
 		Account:     string(account),
 		Destination: string(destination),
-		Tried:       tried[0] == 1,
+		IsRetry:     tried[0] == 1,
 	}
 }
 
@@ -83,7 +83,7 @@ func indexKeys(r *record) (keys []indexKey) {
 		add(append(waitingPrefix(r.Account, r.To), r.ID[:]...), nil)
 	}
 	flow := flowPrefix(sink.Flow{
-		Lane: r.Priority, Account: r.Account, Destination: r.Destination, Tried: r.HasAttempts(),
+		Priority: r.Priority, Account: r.Account, Destination: r.Destination, IsRetry: r.HasAttempts(),
 	})
 	if r.due == 0 {
 		add(append(flow, r.ID[:]...), nil)
@@ -124,7 +124,7 @@ func (w *writer) add(t text) {
 	w.count(2*itemHead + len(t.Account)) // for the one of its account
 	w.replaceKeys(nil, indexKeys(t.record))
 	if t.waits() {
-		w.next.Deliver(&t.Record, ours)
+		w.next.AddDelivery(&t.Record, ours)
 	}
 }
 
@@ -157,12 +157,12 @@ func (w *writer) setState(
 func (w *writer) revive(r *record, state message.State) message.Instant {
 	again, now := r.Record, w.tree.cfg.Now().Node
 	again.State = state
-	again = w.tree.cfg.Hooks.Again(again)
+	again = w.tree.cfg.Hooks.PrepareRedelivery(again)
 	r.Destination = again.Destination
 	if left, ends := again.RemainingTTL(); ends {
 		r.expires = now.Add(left)
 	}
-	w.next.Deliver(&again, ours)
+	w.next.AddDelivery(&again, ours)
 	return now.Add(again.RemainingDelay())
 }
 
@@ -170,11 +170,11 @@ func (w *writer) revive(r *record, state message.State) message.Instant {
 // suppression list of its account. It notes what has to be announced. was is the state before.
 func (w *writer) follow(ctx context.Context, r *record, was *message.State) error {
 	w.count(2 * len(r.Account)) // for two counts of usage
-	for _, derived := range w.next.Change(&r.Record, was, r.ID.Node()) {
+	for _, derived := range w.next.RecordChange(&r.Record, was, r.ID.Node()) {
 		w.add(w.prepare(derived))
 	}
-	listed := w.next.Listed
-	w.next.Listed = nil
+	listed := w.next.Suppressions
+	w.next.Suppressions = nil
 	return w.suppress(ctx, listed, math.MaxInt)
 }
 
@@ -251,8 +251,8 @@ func (w *writer) suppress(ctx context.Context, list []message.Suppression, most 
 
 // Insert implements sink.Store. A batch is one transaction with one sync, or several if it is
 // larger than Badger's limit of about 2 MiB.
-func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
-	results := make([]sink.Result, len(batch))
+func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	results := make([]sink.InsertResult, len(batch))
 	err := s.change(ctx, "insert", func(w *writer) (err error) {
 		if !s.look() {
 			return s.down()
@@ -271,35 +271,35 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Resu
 
 func (s *Store) insert(
 	ctx context.Context, w *writer, r message.Record, now time.Time,
-) (sink.Result, error) {
+) (sink.InsertResult, error) {
 	known, lost := s.known(w, r.ID)
 	if !isDamaged(lost) && !errors.Is(lost, sink.ErrNotFound) {
-		return sink.Result{Outcome: sink.Known, State: known.State}, lost
+		return sink.InsertResult{Outcome: sink.InsertExisting, State: known.State}, lost
 	}
-	outcome := sink.New
+	outcome := sink.InsertNew
 	holder, takes, err := s.claimant(w, &r)
 	if err != nil {
-		return sink.Result{}, err
+		return sink.InsertResult{}, err
 	}
-	r.State = sink.Inserted(&r, now)
+	r.State = sink.InitialState(&r, now)
 	if !holder.IsZero() {
-		outcome = sink.Duplicate
+		outcome = sink.InsertDuplicate
 		first, err := w.read(holder)
 		same := err != nil || first.Fingerprint == r.Fingerprint // a damaged message counts as that
 		r.MarkDuplicate(holder, same)
 	}
 	if err := w.askList(&r); err != nil {
-		return sink.Result{}, err
+		return sink.InsertResult{}, err
 	}
 	t := w.prepare(r)
 	if len(t.data) > MaxRecordBytes {
-		outcome = sink.SetAside
+		outcome = sink.InsertQuarantined
 		setAside(&r)
 		s.log.Error("message set aside: it is too large for the store", "id", r.ID)
 		t = w.prepare(r)
 	}
 	if err := w.room(ctx, len(t.data)+len(r.EndpointIDs)*deliveryBytes); err != nil {
-		return sink.Result{}, err
+		return sink.InsertResult{}, err
 	}
 	w.add(t)
 	if isDamaged(lost) {
@@ -310,11 +310,11 @@ func (s *Store) insert(
 			w.writeBlock([]text{t})
 		}
 	}
-	if takes && outcome == sink.New {
+	if takes && outcome == sink.InsertNew {
 		w.set(claimKey(r.Account, r.IdempotencyKey), r.ID[:])
 	}
 	err = w.follow(ctx, t.record, &message.State{Status: message.Accepted})
-	return sink.Result{Outcome: outcome, State: t.State}, err
+	return sink.InsertResult{Outcome: outcome, State: t.State}, err
 }
 
 // known returns the message if the store has it, or else sink.ErrNotFound. The log hands out each

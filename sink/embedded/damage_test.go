@@ -41,13 +41,13 @@ func TestDamagePassed(t *testing.T) {
 		report := func(id message.ID, provider string) message.Report {
 			return message.Report{Channel: message.ChannelWhatsApp, ID: id, ProviderID: provider, Status: message.Delivered, At: at.Add(time.Second)}
 		}
-		if err := w.Report(context.Background(), []message.Report{report(batch[0].ID, ""), report(message.ID{}, "same")}); err != nil {
+		if err := w.ApplyReports(context.Background(), []message.Report{report(batch[0].ID, ""), report(message.ID{}, "same")}); err != nil {
 			t.Errorf("report: %v", err)
 		}
 		if r, err := w.Get(context.Background(), "a", batch[1].ID); err != nil || r.Status != message.Delivered {
 			t.Errorf("the second is %v, %v, want delivered", r.Status, err)
 		}
-		if _, err := w.Unreported(context.Background(), at.Add(time.Hour), 10); err != nil {
+		if _, err := w.FinalizeUnreported(context.Background(), at.Add(time.Hour), 10); err != nil {
 			t.Errorf("unreported: %v", err)
 		}
 		if !contains(w.log, batch[0].ID.String()) {
@@ -205,7 +205,7 @@ func TestDamageListed(t *testing.T) {
 		if page, err := w.List(context.Background(), message.Query{Account: "a", Limit: 10}); err != nil || len(page.Records) != 2 {
 			t.Errorf("with a damaged index: %d messages, %v, want those that it still names", len(page.Records), err)
 		}
-		if seq, err := w.FirstSince(context.Background(), batch[1].ID.Node(), batch[1].ID.Time()); err != nil || seq != batch[2].Seq {
+		if seq, err := w.FirstSequenceSince(context.Background(), batch[1].ID.Node(), batch[1].ID.Time()); err != nil || seq != batch[2].Seq {
 			t.Errorf("first since the damaged one: %d, %v, want %d", seq, err, batch[2].Seq)
 		}
 	})
@@ -223,7 +223,7 @@ func TestDamagedClaimsAndCounts(t *testing.T) {
 			if err := txn.Set(claimKey("b", "k"), []byte("rubbish")); err != nil {
 				return err
 			}
-			return txn.Set(usageKey(sink.UsageOf(&r, message.Stored)), []byte("rubbish"))
+			return txn.Set(usageKey(sink.UsageKeyOf(&r, message.Stored)), []byte("rubbish"))
 		})
 		w.insert(w.accept(message.Message{Account: "b"}))
 		if err := w.retain(context.Background()); err != nil {

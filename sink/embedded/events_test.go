@@ -43,7 +43,7 @@ func TestTextOfAnEvent(t *testing.T) {
 		if size > 100<<10 {
 			t.Errorf("an event of 10 KiB for 600 endpoints takes %d bytes", size)
 		}
-		waiting, err := w.Read(t.Context(), []sink.Cursor{{Flow: sink.Flow{Queue: ours, Lane: event.Priority, Account: event.Account, Destination: "webhook"}, Limit: 1000}})
+		waiting, err := w.ReadFlows(t.Context(), []sink.Cursor{{Flow: sink.Flow{Queue: ours, Priority: event.Priority, Account: event.Account, Destination: "webhook"}, Limit: 1000}})
 		if err != nil || len(waiting) != len(endpoints) {
 			t.Fatalf("%d deliveries, %v", len(waiting), err)
 		}
@@ -59,7 +59,7 @@ func TestTextOfAnEvent(t *testing.T) {
 		old(true)
 		for i, d := range waiting {
 			waiting[i].Record.Status = message.Delivered
-			if err := w.Record(t.Context(), []sink.Change{{Delivery: d, State: d.Record.State}}); err != nil {
+			if err := w.RecordChanges(t.Context(), []sink.Change{{Delivery: d, State: d.Record.State}}); err != nil {
 				t.Fatal(err)
 			}
 			if i == 0 || i == len(waiting)-2 {

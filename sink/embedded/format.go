@@ -150,12 +150,12 @@ func keyID(key []byte) message.ID { return message.ID(key[len(key)-idLen:]) }
 
 // looked reports whether messages with a status have an index. Duplicates have none: they may come
 // by the thousand.
-func looked(s message.Status) bool { return sink.EndedBadly(s) && s != message.Duplicate }
+func looked(s message.Status) bool { return sink.IsFinalFailure(s) && s != message.Duplicate }
 
 // usageKey has the number of an account's messages that were accepted on a day and have a status.
 // They are counted when they are stored, and when their status changes. The numbers are kept when
 // the messages are deleted.
-func usageKey(u sink.Usage) []byte {
+func usageKey(u sink.UsageKey) []byte {
 	days := uint32(u.Day.Unix() / daySeconds)
 	key := binary.BigEndian.AppendUint32(accountPrefix(prefixUsage, u.Account), days)
 	return append(key, byte(u.Channel), byte(u.Status))

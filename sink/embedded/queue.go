@@ -17,11 +17,11 @@ import (
 // The queue is an index of the messages that still have to be sent. Like the other indexes it
 // follows their states (see indexKeys), so a message has a delivery exactly as long as it should.
 
-func (s *Store) Owned() *sink.Ownership { return s.owned.Load() }
+func (s *Store) Ownership() *sink.Ownership { return s.owned.Load() }
 
 // own publishes what this process may send: everything, unless the store is held.
 func (s *Store) own(held bool) {
-	s.owned.Store(&sink.Ownership{Queues: []sink.QueueID{ours}, Held: held})
+	s.owned.Store(&sink.Ownership{Queues: []sink.QueueID{ours}, Paused: held})
 }
 
 // Hold has the store send nothing until Release is called, like a restored one: it is an older
@@ -45,16 +45,16 @@ func (s *Store) Release(ctx context.Context) error {
 	})
 	if err == nil {
 		s.own(false)
-		s.cfg.Hooks.Due(0)
+		s.cfg.Hooks.OnDue(0)
 	}
 	return err
 }
 
-// Scan implements sink.Queue. It seeks once for each flow that has several deliveries.
-func (s *Store) Scan(
+// ScanFlows implements sink.Queue. It seeks once for each flow that has several deliveries.
+func (s *Store) ScanFlows(
 	ctx context.Context, after sink.Flow, limit int,
 ) (found []sink.Flow, err error) {
-	lane := []byte{prefixReady, byte(after.Lane)}
+	lane := []byte{prefixReady, byte(after.Priority)}
 	from := lane
 	if after.Account != "" || after.Destination != "" {
 		from = past(flowPrefix(after))
@@ -79,7 +79,7 @@ func (s *Store) Scan(
 // past returns a key that comes after all keys of a flow.
 func past(flow []byte) []byte { return append(flow, bytes.Repeat([]byte{0xff}, idLen+1)...) }
 
-func (s *Store) Read(ctx context.Context, from []sink.Cursor) (found []*sink.Delivery, err error) {
+func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) (found []*sink.Delivery, err error) {
 	now := s.cfg.Now().Node
 	add := func(r *record) error {
 		found = append(found, deliveryOf(r, now))
@@ -133,7 +133,7 @@ func deliveryOf(r *record, now message.Instant) *sink.Delivery {
 	return d
 }
 
-func (s *Store) Wake(
+func (s *Store) PromoteDue(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
 	err = s.change(ctx, "mark_ready", func(w *writer) error {
@@ -161,7 +161,7 @@ func (s *Store) Wake(
 	return ready, next, nil
 }
 
-func (s *Store) Expired(ctx context.Context, limit int) (found []*sink.Delivery, err error) {
+func (s *Store) ListExpired(ctx context.Context, limit int) (found []*sink.Delivery, err error) {
 	now := s.cfg.Now().Node
 	err = s.view(ctx, "list_expired", func(v *snapshot) error {
 		ids, _ := timed(ctx, v.txn, []byte{prefixExpires}, now, limit)
@@ -173,8 +173,8 @@ func (s *Store) Expired(ctx context.Context, limit int) (found []*sink.Delivery,
 	return found, err
 }
 
-// Waiting implements sink.Queue. It passes the keys of all deliveries that are due later.
-func (s *Store) Waiting(
+// VisitPending implements sink.Queue. It passes the keys of all deliveries that are due later.
+func (s *Store) VisitPending(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
 	var ids []message.ID
@@ -209,7 +209,7 @@ func (s *Store) Waiting(
 	return err
 }
 
-func (s *Store) Record(ctx context.Context, changes []sink.Change) error {
+func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	return s.change(ctx, "record_outcomes", func(w *writer) error {
 		for i := range changes {
 			c := &changes[i]
@@ -245,7 +245,7 @@ func (s *Store) Record(ctx context.Context, changes []sink.Change) error {
 	})
 }
 
-func (s *Store) Find(
+func (s *Store) FindDelivery(
 	ctx context.Context, id message.ID,
 ) (d *sink.Delivery, node uint16, err error) {
 	err = s.view(ctx, "find_delivery", func(v *snapshot) error {

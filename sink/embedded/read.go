@@ -33,7 +33,7 @@ func (t *tree) view(ctx context.Context, name string, read func(*snapshot) error
 		return cmp.Or(read(v), context.Cause(ctx))
 	})
 	if errors.Is(err, message.ErrDiskStalled) {
-		err = cmp.Or(context.Cause(ctx), error(&sink.Down{Err: err}))
+		err = cmp.Or(context.Cause(ctx), error(&sink.UnavailableError{Err: err}))
 	}
 	return err
 }

@@ -14,9 +14,9 @@ import (
 	"forebay/wal/message"
 )
 
-// Report implements sink.Store. It has the writer's turn, so a report can't miss the record of the
+// ApplyReports implements sink.Store. It has the writer's turn, so a report can't miss the record of the
 // message's sending.
-func (s *Store) Report(ctx context.Context, reports []message.Report) error {
+func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) error {
 	return s.change(ctx, "report", func(w *writer) error {
 		for i := range reports {
 			if !reports[i].Valid() {
@@ -60,7 +60,7 @@ func (s *Store) about(ctx context.Context, w *writer, report *message.Report) (r
 	return record{}, sink.ErrNotFound
 }
 
-func (s *Store) Named(
+func (s *Store) FindByProviderID(
 	ctx context.Context, c message.Channel, names ...string,
 ) (list []message.Record, err error) {
 	err = s.view(ctx, "find_by_provider_id", func(v *snapshot) error {
@@ -91,7 +91,7 @@ func (s *Store) keep(ctx context.Context, w *writer, r *message.Report) error {
 	key = binary.BigEndian.AppendUint64(key, uint64(r.At.UnixMilli()))
 	key = append(key, byte(r.Status))
 	state := r.State()
-	w.setFor(sink.EarlyReports, key, state.AppendEncoded(nil))
+	w.setFor(sink.EarlyReportRetention, key, state.AppendEncoded(nil))
 	return nil
 }
 
@@ -113,7 +113,7 @@ func (s *Store) hear(ctx context.Context, w *writer, r *message.Record, state me
 	return next.State, heard
 }
 
-func (s *Store) Unreported(
+func (s *Store) FinalizeUnreported(
 	ctx context.Context, t time.Time, limit int,
 ) (given []message.Record, err error) {
 	err = s.change(ctx, "list_unreported", func(w *writer) error {
@@ -131,13 +131,13 @@ func (s *Store) Unreported(
 	return given, nil
 }
 
-func (s *Store) Suppress(ctx context.Context, list []message.Suppression, most int) error {
+func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error {
 	return s.change(ctx, "suppress", func(w *writer) error {
 		return w.suppress(ctx, list, cmp.Or(most, math.MaxInt))
 	})
 }
 
-func (s *Store) Suppressions(
+func (s *Store) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) (list []message.Suppression, err error) {
 	prefix := accountPrefix(prefixListed, account)

@@ -84,7 +84,7 @@ func TestRetentionDeletesWhatIsOldAndNothingElse(t *testing.T) {
 					t.Errorf("record (-want +got):\n%s", diff)
 				}
 			}
-			if tally := w.count(); w.seq > 0 && tally != (sink.Tally{Stored: uint64(len(young)), Final: uint64(len(young))}) {
+			if tally := w.count(); w.seq > 0 && tally != (sink.MessageCounts{Stored: uint64(len(young)), Final: uint64(len(young))}) {
 				t.Errorf("tally = %+v, want %d", tally, len(young))
 			}
 			w.clear()
@@ -209,16 +209,16 @@ func TestRetentionIsNoLoss(t *testing.T) {
 		if n := w.keys()[prefixMessage]; n != 2 {
 			t.Fatalf("%d messages are left, want the one that waits and the new one", n)
 		}
-		kept, err := w.Kept(t.Context())
+		kept, err := w.RetentionCutoff(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.tune(sink.Tuning{Retention: 90 * 24 * time.Hour}) // what was deleted before stays so
-		if later, err := w.Kept(t.Context()); err != nil || time.Since(later) > 25*time.Hour {
+		w.tune(sink.Settings{Retention: 90 * 24 * time.Hour}) // what was deleted before stays so
+		if later, err := w.RetentionCutoff(t.Context()); err != nil || time.Since(later) > 25*time.Hour {
 			t.Errorf("with a longer retention everything since %v counts (%v)", later, err)
 		}
-		first, err := w.FirstSince(t.Context(), 1, kept)
-		if missing, failed := w.Missing(t.Context(), 1, first, w.seq, 100); err != nil || failed != nil || len(missing) > 0 {
+		first, err := w.FirstSequenceSince(t.Context(), 1, kept)
+		if missing, failed := w.MissingSequences(t.Context(), 1, first, w.seq, 100); err != nil || failed != nil || len(missing) > 0 {
 			t.Errorf("from %d on, %v are missing (%v, %v)", first, missing, err, failed)
 		}
 	})
@@ -281,12 +281,12 @@ func TestAuditFindsWhatIsLost(t *testing.T) {
 		if diff := cmp.Diff(lost, w.missing()); diff != "" {
 			t.Errorf("missing (-want +got):\n%s", diff)
 		}
-		if want := (sink.Tally{Stored: 2994, Final: 2994}); w.count() != want {
+		if want := (sink.MessageCounts{Stored: 2994, Final: 2994}); w.count() != want {
 			t.Errorf("tally = %+v, want %+v", w.count(), want)
 		}
 		for from := uint64(1); from <= 3000; from += 500 { // stretch by stretch, as an audit does
-			tally, err := w.Count(context.Background(), 1, from, from+499)
-			missing, failed := w.Missing(context.Background(), 1, from, from+499, 500)
+			tally, err := w.CountInRange(context.Background(), 1, from, from+499)
+			missing, failed := w.MissingSequences(context.Background(), 1, from, from+499, 500)
 			if err != nil || failed != nil || tally.Stored+uint64(len(missing)) != 500 {
 				t.Errorf("from %d on %d are stored and %d missing, want 500 in all (%v, %v)", from, tally.Stored, len(missing), err, failed)
 			}
@@ -310,7 +310,7 @@ func TestInsertPassesDamage(t *testing.T) {
 		if err != nil {
 			t.Fatalf("insert: %v", err)
 		}
-		if results[0].Outcome != sink.New || results[1].Outcome != sink.Duplicate || results[1].State.DuplicateOf != again.ID {
+		if results[0].Outcome != sink.InsertNew || results[1].Outcome != sink.InsertDuplicate || results[1].State.DuplicateOf != again.ID {
 			t.Errorf("results = %+v", results)
 		}
 		if got := w.missing(); len(got) > 0 {
@@ -329,11 +329,11 @@ func TestCountsExpire(t *testing.T) {
 		w := newWorld(t, func(c *Config) { c.Retention = 24 * time.Hour })
 		w.insert(w.accept(message.Message{}))
 		report := message.Report{Channel: message.ChannelWhatsApp, ProviderID: "x", Status: message.Delivered, At: time.Now()}
-		if err := w.Report(context.Background(), []message.Report{report}); err != nil {
+		if err := w.ApplyReports(context.Background(), []message.Report{report}); err != nil {
 			t.Fatalf("report: %v", err)
 		}
 		w.edit(func(txn *badger.Txn) error {
-			for kind, want := range map[byte]time.Duration{prefixUsage: sink.UsageKept + 24*time.Hour, prefixEarly: sink.EarlyReports, prefixMessage: 0} {
+			for kind, want := range map[byte]time.Duration{prefixUsage: sink.UsageRetention + 24*time.Hour, prefixEarly: sink.EarlyReportRetention, prefixMessage: 0} {
 				for item := range scan(context.Background(), txn, []byte{kind}, nil) {
 					left := time.Until(time.Unix(int64(item.ExpiresAt()), 0))
 					if want == 0 && item.ExpiresAt() != 0 || want != 0 && (left > want || left < want-time.Hour) {

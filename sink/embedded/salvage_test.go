@@ -47,8 +47,8 @@ func TestSalvage(t *testing.T) {
 				t.Errorf("%s, byte %d: %d are missing, %d there and %d listed", pattern, at, len(lost), keys[prefixMessage], keys[prefixAccount])
 			}
 			counts, err := other.Backlog(t.Context())
-			if there := len(lost) == 0 || lost[len(lost)-1] != w.seq; err != nil || there && (len(counts) != 1 || counts[0].Ready != 1) || !other.Owned().Held {
-				t.Errorf("%s, byte %d: %+v waits, held: %v (%v)", pattern, at, counts, other.Owned().Held, err)
+			if there := len(lost) == 0 || lost[len(lost)-1] != w.seq; err != nil || there && (len(counts) != 1 || counts[0].Ready != 1) || !other.Ownership().Paused {
+				t.Errorf("%s, byte %d: %+v waits, held: %v (%v)", pattern, at, counts, other.Ownership().Paused, err)
 			}
 			t.Logf("%s, byte %d: %d of %d lost", pattern, at, len(lost), messages+2)
 			other.close()

@@ -19,7 +19,7 @@ import (
 // real time because a query takes no virtual time.
 func TestSlowQueries(t *testing.T) {
 	var log bytes.Buffer
-	s, err := Open(Config{Dir: t.TempDir(), Tuning: sink.Tuning{SlowQuery: time.Nanosecond}, checkIn: time.Hour,
+	s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{SlowQuery: time.Nanosecond}, checkIn: time.Hour,
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewPedanticRegistry()})
 	if err != nil {
 		t.Fatal(err)

@@ -43,7 +43,7 @@ func Open(cfg Config) (*Store, error) {
 		return nil, fmt.Errorf("make directory of embedded store: %w", err)
 	}
 	s := newStore(cfg)
-	s.tune(cfg.Tuning)
+	s.tune(cfg.Settings)
 	s.owned.Store(&sink.Ownership{}) // until it is open
 	s.passed.Store(&message.SeqPosition{})
 	ctx, cancel := context.WithTimeout(context.Background(), cfg.checkIn)
@@ -57,7 +57,7 @@ func Open(cfg Config) (*Store, error) {
 func newStore(cfg Config) *Store {
 	t := &tree{cfg: cfg, log: cfg.Logger, turn: make(chan struct{}, 1)}
 	noPool := func() sink.PoolStats { return sink.PoolStats{} }
-	t.metrics = sink.NewQueries(cfg.Registerer, cfg.Logger, noPool)
+	t.metrics = sink.NewQueryMetrics(cfg.Registerer, cfg.Logger, noPool)
 	t.failed, t.fail = context.WithCancelCause(context.Background())
 
 	return &Store{tree: t, began: time.Now()}
@@ -99,7 +99,7 @@ func (s *Store) Run(ctx context.Context) error {
 			if err := s.open(ctx); err != nil && ctx.Err() == nil {
 				return err
 			}
-			s.cfg.Hooks.Due(0)
+			s.cfg.Hooks.OnDue(0)
 		}
 		s.look()
 		if db := s.db.Load(); db != nil {
@@ -131,7 +131,7 @@ func (s *Store) perform(
 		return
 	}
 	*last = time.Now()
-	if err := do(ctx); err != nil && ctx.Err() == nil && !errors.As(err, new(*sink.Down)) {
+	if err := do(ctx); err != nil && ctx.Err() == nil && !errors.As(err, new(*sink.UnavailableError)) {
 		s.log.Error("The store cannot "+what+".", "err", err)
 	}
 }

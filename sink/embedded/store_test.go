@@ -36,7 +36,7 @@ func TestMain(m *testing.M) {
 func TestConformance(t *testing.T) {
 	t.Parallel()
 	sinktest.StoreSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
-		s, err := Open(Config{Dir: t.TempDir(), Tuning: sink.Tuning{IdempotencyTTL: time.Minute}, Hooks: hooks, searchTime: -1})
+		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Hooks: hooks, searchTime: -1})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -47,7 +47,7 @@ func TestConformance(t *testing.T) {
 func TestQueueConformance(t *testing.T) {
 	t.Parallel()
 	sinktest.QueueSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
-		s, err := Open(Config{Dir: t.TempDir(), Tuning: sink.Tuning{IdempotencyTTL: time.Minute}, Node: 7, Hooks: hooks})
+		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Node: 7, Hooks: hooks})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -121,7 +121,7 @@ func TestRepeatsAreKnown(t *testing.T) {
 				first = append(first, r)
 			}
 		}
-		check := func(when string, batch []message.Record, want sink.Outcome) {
+		check := func(when string, batch []message.Record, want sink.InsertOutcome) {
 			t.Helper()
 			results, err := w.Insert(context.Background(), batch)
 			if err != nil {
@@ -133,12 +133,12 @@ func TestRepeatsAreKnown(t *testing.T) {
 				}
 			}
 		}
-		check("at first", first, sink.New)
-		check("again", first, sink.Known)
+		check("at first", first, sink.InsertNew)
+		check("again", first, sink.InsertExisting)
 		w.reopen()
-		check("late", late[:50], sink.New)
-		check("after a restart", append(slices.Clone(late[:50]), first...), sink.Known)
-		check("the rest", late[50:], sink.New)
+		check("late", late[:50], sink.InsertNew)
+		check("after a restart", append(slices.Clone(late[:50]), first...), sink.InsertExisting)
+		check("the rest", late[50:], sink.InsertNew)
 		if got := w.count(); got.Stored != 400 {
 			t.Errorf("%d are stored, want 400", got.Stored)
 		}
@@ -204,7 +204,7 @@ func TestDiskFull(t *testing.T) {
 		r := w.insert(w.accept(message.Message{Body: "hello"}))[0]
 		w.setFree(100<<20 - 1)
 		_, err := w.Insert(context.Background(), []message.Record{w.accept(message.Message{})})
-		var down *sink.Down
+		var down *sink.UnavailableError
 		if !errors.As(err, &down) || !strings.Contains(err.Error(), "100 MiB") {
 			t.Errorf("insert: error %v, want down, and how much is to be free", err)
 		}
@@ -235,7 +235,7 @@ func TestTooManyTables(t *testing.T) {
 		for err == nil {
 			_, err = w.Insert(t.Context(), []message.Record{w.accept(message.Message{Body: noise(100_000)})})
 		}
-		if !errors.As(err, new(*sink.Down)) || !strings.Contains(err.Error(), "LimitNOFILE") || w.tables() < 3 {
+		if !errors.As(err, new(*sink.UnavailableError)) || !strings.Contains(err.Error(), "LimitNOFILE") || w.tables() < 3 {
 			t.Fatalf("with %d tables: %v", w.tables(), err)
 		}
 	})
@@ -250,7 +250,7 @@ func TestOpenOnFullDisk(t *testing.T) {
 		r := w.insert(w.accept(message.Message{Body: "hello"}))[0]
 		w.setFree(1)
 		w.reopen()
-		var down *sink.Down
+		var down *sink.UnavailableError
 		if _, err := w.Get(context.Background(), "", r.ID); !errors.As(err, &down) {
 			t.Errorf("get: error %v, want down", err)
 		}
@@ -279,7 +279,7 @@ func TestBadgerFails(t *testing.T) {
 			t.Errorf("run: error %v, want that of Badger", err)
 		}
 		_, err := w.Insert(context.Background(), []message.Record{w.accept(message.Message{})})
-		var down *sink.Down
+		var down *sink.UnavailableError
 		if !errors.As(err, &down) || !strings.Contains(err.Error(), "restart") {
 			t.Errorf("insert: error %v, want down and what to do", err)
 		}
@@ -397,7 +397,7 @@ func TestBadgerFailsInCommit(t *testing.T) {
 			t.Fatal(err)
 		}
 		w.db.Load().Opts().Logger.Errorf("Error while curlf sync: %v\n", errors.New("input/output error"))
-		if err := writer.commit(context.Background()); !errors.As(err, new(*sink.Down)) {
+		if err := writer.commit(context.Background()); !errors.As(err, new(*sink.UnavailableError)) {
 			t.Errorf("commit: error %v, want down", err)
 		}
 	})

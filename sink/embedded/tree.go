@@ -28,7 +28,7 @@ const MaxRecordBytes = 1<<20 - 1<<10
 // Config configures a Store. Only Dir is required.
 type Config struct {
 	Dir string // of this store alone; made if it is not there
-	sink.Tuning
+	sink.Settings
 	// MemTable is the size of a memtable. There are three of them, and the cache of blocks is twice
 	// as large. A transaction may have 15 % of the size, and must take the largest record. Default
 	// 16 MiB.
@@ -68,8 +68,8 @@ func (c Config) withDefaults() Config {
 		}
 	}
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
-	if c.Hooks.Due == nil {
-		c.Hooks.Due = func(time.Duration) {}
+	if c.Hooks.OnDue == nil {
+		c.Hooks.OnDue = func(time.Duration) {}
 	}
 	if c.free == nil {
 		c.free = badgerfile.FreeBytes
@@ -80,9 +80,9 @@ func (c Config) withDefaults() Config {
 // tree is Badger, which has all that the store keeps, and whether it can be used.
 type tree struct {
 	cfg     Config
-	tuning  atomic.Pointer[sink.Tuning]
+	tuning  atomic.Pointer[sink.Settings]
 	log     *slog.Logger
-	metrics *sink.Queries
+	metrics *sink.QueryMetrics
 
 	db   atomic.Pointer[badgerfile.DB] // nil until it is open
 	full atomic.Pointer[string]        // why the last look found no room; nil if there was room
@@ -218,7 +218,7 @@ func (t *tree) trouble(open bool) string {
 }
 
 // down returns the error of a call that is not possible now.
-func (t *tree) down() error { return &sink.Down{Err: errors.New(t.trouble(false))} }
+func (t *tree) down() error { return &sink.UnavailableError{Err: errors.New(t.trouble(false))} }
 
 func (t *tree) Health() sink.Health {
 	detail := t.trouble(t.db.Load() != nil)
@@ -287,16 +287,16 @@ func (t *tree) Close() error {
 }
 
 // Configure changes the tuning. It never fails, unlike that of the store in PostgreSQL.
-func (t *tree) Configure(n sink.Tuning) error {
+func (t *tree) Configure(n sink.Settings) error {
 	t.tune(n)
 	return nil
 }
 
-func (t *tree) tune(n sink.Tuning) {
+func (t *tree) tune(n sink.Settings) {
 	if n.Retention > 0 { // a message must be there as long as it holds its key
 		n.Retention = max(n.Retention, n.IdempotencyTTL)
 	}
 	t.tuning.Store(&n)
 }
 
-func (t *tree) Tuning() sink.Tuning { return *t.tuning.Load() }
+func (t *tree) Tuning() sink.Settings { return *t.tuning.Load() }

@@ -53,7 +53,7 @@ func (l *lines) String() string {
 
 func newWorld(t testing.TB, change func(*Config)) *world {
 	w := &world{t: t, freeNow: 1 << 40, accepted: time.Now().Add(-time.Hour), log: new(lines)}
-	w.cfg = Config{Dir: t.TempDir(), Tuning: sink.Tuning{IdempotencyTTL: 24 * time.Hour, MinFreeBytes: 512 << 20}, Logger: slog.New(slog.NewTextHandler(w.log, nil))}
+	w.cfg = Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: 24 * time.Hour, MinFreeBytes: 512 << 20}, Logger: slog.New(slog.NewTextHandler(w.log, nil))}
 	w.cfg.free = func(string) (int64, error) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
@@ -128,7 +128,7 @@ func (w *world) record(batch ...message.Record) {
 	for i := range batch {
 		changes[i] = sink.Change{Delivery: &sink.Delivery{Record: batch[i]}, State: batch[i].State}
 	}
-	if err := w.Record(context.Background(), changes); err != nil {
+	if err := w.RecordChanges(context.Background(), changes); err != nil {
 		w.t.Fatalf("record: %v", err)
 	}
 }
@@ -196,16 +196,16 @@ func (w *world) edit(change func(*badger.Txn) error) {
 // missing returns which of all numbers so far the store lacks.
 func (w *world) missing() []uint64 {
 	w.t.Helper()
-	got, err := w.Missing(context.Background(), 1, 1, w.seq, int(w.seq))
+	got, err := w.MissingSequences(context.Background(), 1, 1, w.seq, int(w.seq))
 	if err != nil {
 		w.t.Fatalf("missing: %v", err)
 	}
 	return got
 }
 
-func (w *world) count() sink.Tally {
+func (w *world) count() sink.MessageCounts {
 	w.t.Helper()
-	tally, err := w.Count(context.Background(), 1, 1, w.seq)
+	tally, err := w.CountInRange(context.Background(), 1, 1, w.seq)
 	if err != nil {
 		w.t.Fatalf("count: %v", err)
 	}

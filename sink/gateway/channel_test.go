@@ -39,7 +39,7 @@ func open(t *testing.T, s Settings, service http.HandlerFunc) *Channel {
 		s.Body = cmp.Or(s.Body, `{"to": {{json .To}}, "text": {{json .Body}}}`)
 	}
 	s.TokenFile, s.Token = "file", token
-	c, err := New(s, sink.Dialer{Names: sinktest.Names(t)})
+	c, err := New(s, sink.Dialer{Resolver: sinktest.Names(t)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -59,26 +59,26 @@ func TestAnswers(t *testing.T) {
 			settings Settings
 			status   int
 			body     string
-			want     sink.End
+			want     sink.Outcome
 			id       string
 		}{
-			{Settings{}, 204, "", sink.EndSent, ""},
+			{Settings{}, 204, "", sink.OutcomeSent, ""},
 			{Settings{ID: "/a/1/id"}, 201, `{"id": 1, "a": [{"id": 2}, {"x": "id", "id": 9007199254740993}]}`,
-				sink.EndSent, "9007199254740993"},
-			{Settings{ID: "/id"}, 200, `<html>`, sink.EndSent, ""},
-			{slack, 200, `{"ok": true, "ts": "1.2"}`, sink.EndSent, "1.2"},
-			{slack, 200, `{"ok": false, "error": "channel_not_found"}`, sink.EndUnclear, ""},
-			{slack, 200, `{"inner": {"ok": true}}`, sink.EndUnclear, ""},
-			{slack, 200, `<html>`, sink.EndUnclear, ""},
-			{Settings{}, 302, "", sink.EndLater, ""},
-			{Settings{}, 400, "", sink.EndUnclear, ""},
-			{Settings{}, 401, "", sink.EndStopped, ""},
-			{Settings{}, 403, "", sink.EndStopped, ""},
-			{Settings{Refused: []int{403}}, 403, "", sink.EndRefused, ""},
-			{Settings{}, 404, "", sink.EndUnclear, ""},
-			{Settings{}, 429, "", sink.EndThrottled, ""},
-			{Settings{}, 500, "", sink.EndLater, ""},
-			{Settings{}, 503, "", sink.EndLater, ""},
+				sink.OutcomeSent, "9007199254740993"},
+			{Settings{ID: "/id"}, 200, `<html>`, sink.OutcomeSent, ""},
+			{slack, 200, `{"ok": true, "ts": "1.2"}`, sink.OutcomeSent, "1.2"},
+			{slack, 200, `{"ok": false, "error": "channel_not_found"}`, sink.OutcomeUnclassified, ""},
+			{slack, 200, `{"inner": {"ok": true}}`, sink.OutcomeUnclassified, ""},
+			{slack, 200, `<html>`, sink.OutcomeUnclassified, ""},
+			{Settings{}, 302, "", sink.OutcomeRetryLater, ""},
+			{Settings{}, 400, "", sink.OutcomeUnclassified, ""},
+			{Settings{}, 401, "", sink.OutcomeChannelStopped, ""},
+			{Settings{}, 403, "", sink.OutcomeChannelStopped, ""},
+			{Settings{Refused: []int{403}}, 403, "", sink.OutcomeRejected, ""},
+			{Settings{}, 404, "", sink.OutcomeUnclassified, ""},
+			{Settings{}, 429, "", sink.OutcomeThrottled, ""},
+			{Settings{}, 500, "", sink.OutcomeRetryLater, ""},
+			{Settings{}, 503, "", sink.OutcomeRetryLater, ""},
 		} {
 			var calls atomic.Int32
 			channel := open(t, c.settings, func(w http.ResponseWriter, _ *http.Request) {
@@ -89,13 +89,13 @@ func TestAnswers(t *testing.T) {
 				_, _ = io.WriteString(w, c.body)
 			})
 			sent, err := channel.Send(t.Context(), to("+4915112345678", "Hello"))
-			f := sink.FaultOf(err)
-			if sink.EndOf(f) != c.want || sent.ProviderID != c.id || calls.Load() != 1 {
+			f := sink.AsDeliveryError(err)
+			if sink.OutcomeOf(f) != c.want || sent.ProviderID != c.id || calls.Load() != 1 {
 				t.Errorf("%d %s: %v as %q after %d calls, want %v as %q",
-					c.status, c.body, sink.EndOf(f), sent.ProviderID, calls.Load(), c.want, c.id)
+					c.status, c.body, sink.OutcomeOf(f), sent.ProviderID, calls.Load(), c.want, c.id)
 			}
-			if f != nil && (f.After != 7*time.Second || f.ChannelCode != fmt.Sprint(c.status)) {
-				t.Errorf("%d %s: code %s, again after %v", c.status, c.body, f.ChannelCode, f.After)
+			if f != nil && (f.RetryAfter != 7*time.Second || f.ChannelCode != fmt.Sprint(c.status)) {
+				t.Errorf("%d %s: code %s, again after %v", c.status, c.body, f.ChannelCode, f.RetryAfter)
 			}
 		}
 	})
@@ -111,18 +111,18 @@ func hangUp(w http.ResponseWriter, last string) {
 // TestWithoutAnAnswer: it is told apart whether the service may have got the message.
 func TestWithoutAnAnswer(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		end := func(c *Channel) sink.End {
+		end := func(c *Channel) sink.Outcome {
 			_, err := c.Send(t.Context(), to("a", "b"))
-			return sink.EndOf(sink.FaultOf(err))
+			return sink.OutcomeOf(sink.AsDeliveryError(err))
 		}
 		cutShort := func(w http.ResponseWriter, r *http.Request) {
 			_, _ = io.Copy(io.Discard, r.Body)
 			hangUp(w, "HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{")
 		}
-		if got := end(open(t, Settings{}, cutShort)); got != sink.EndSent {
+		if got := end(open(t, Settings{}, cutShort)); got != sink.OutcomeSent {
 			t.Errorf("half a 200: %v", got)
 		}
-		if got := end(open(t, Settings{OK: "/ok"}, cutShort)); got != sink.EndUnknown {
+		if got := end(open(t, Settings{OK: "/ok"}, cutShort)); got != sink.OutcomeUnknown {
 			t.Errorf("half a 200 that must be read: %v", got)
 		}
 
@@ -132,16 +132,16 @@ func TestWithoutAnAnswer(t *testing.T) {
 				hangUp(w, "")
 			}
 		})
-		if a, b := end(get), end(get); a != sink.EndSent || b != sink.EndUnknown || calls.Load() != 2 {
+		if a, b := end(get), end(get); a != sink.OutcomeSent || b != sink.OutcomeUnknown || calls.Load() != 2 {
 			t.Errorf("a GET whose answer is lost: %v, %v, %d calls", a, b, calls.Load())
 		}
 
 		closed := Settings{URL: "http://127.0.0.1:1/", Method: http.MethodGet}
-		for want, check := range map[sink.End]func(netip.AddrPort, netip.Addr) error{
-			sink.EndLater:   nil,
-			sink.EndStopped: func(netip.AddrPort, netip.Addr) error { return io.EOF },
+		for want, check := range map[sink.Outcome]func(netip.AddrPort, netip.Addr) error{
+			sink.OutcomeRetryLater:     nil,
+			sink.OutcomeChannelStopped: func(netip.AddrPort, netip.Addr) error { return io.EOF },
 		} {
-			c, err := New(closed, sink.Dialer{Names: sinktest.Names(t), Check: check})
+			c, err := New(closed, sink.Dialer{Resolver: sinktest.Names(t), CheckAddr: check})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -186,8 +186,8 @@ func TestSecretsStayHidden(t *testing.T) {
 				})
 				sent, err := c.Send(t.Context(), to("+4915112345678", "Hello"))
 				shown := fmt.Sprint(sent, err)
-				if f := sink.FaultOf(err); f != nil {
-					shown += f.Said
+				if f := sink.AsDeliveryError(err); f != nil {
+					shown += f.ResponseExcerpt
 				}
 				for _, part := range []string{"12345:", "12345%", "cr+et", basic, "pasted"} {
 					if strings.Contains(shown, part) {
@@ -216,8 +216,8 @@ func TestAKeyAloneStaysHidden(t *testing.T) {
 				http.Error(w, said+key, http.StatusBadRequest)
 			})
 			_, err := c.Send(t.Context(), to("+4915112345678", "Hello"))
-			if f := sink.FaultOf(err); f.Said != said+"…" || strings.Contains(err.Error(), key) {
-				t.Errorf("%s: the customer reads %q, and the operator %q", key, f.Said, err)
+			if f := sink.AsDeliveryError(err); f.ResponseExcerpt != said+"…" || strings.Contains(err.Error(), key) {
+				t.Errorf("%s: the customer reads %q, and the operator %q", key, f.ResponseExcerpt, err)
 			}
 		}
 	})
@@ -278,7 +278,7 @@ func TestCustomersCannotChangeTheCall(t *testing.T) {
 			Headers: map[string]message.Secret{"X-Text": "{{.Body}}"}}
 		c := open(t, s, func(_ http.ResponseWriter, r *http.Request) { t.Errorf("%s is called", r.URL) })
 		for _, d := range []*sink.Delivery{to("..", "a"), to("../admin", "a"), to("a", "b\r\nX-Admin: 1")} {
-			if _, err := c.Send(t.Context(), d); sink.EndOf(sink.FaultOf(err)) != sink.EndRefused {
+			if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomeRejected {
 				t.Errorf("%q, %q: %v", d.Record.To, d.Record.Body, err)
 			}
 		}

@@ -154,7 +154,7 @@ func BenchmarkDeliver(b *testing.B) {
 			for i, r := range batch {
 				changes[i] = sink.Change{Delivery: &sink.Delivery{Record: r}, State: delivered(r.State)}
 			}
-			return s.Record(ctx, changes)
+			return s.RecordChanges(ctx, changes)
 		},
 		"plain": func(batch []message.Record) error {
 			ids := make([][16]byte, len(batch))

@@ -87,7 +87,7 @@ func TestPasswordInClearText(t *testing.T) {
 // TestPoolConfig: the parameters of a session are those of the URL, and the pool is that of the
 // configuration.
 func TestPoolConfig(t *testing.T) {
-	cfg := Config{URL: "postgres://u:p@h/d?statement_timeout=7000&pool_max_conns=3&connect_timeout=1", Tuning: sink.Tuning{MaxPoolSize: 20, MinPoolSize: 2, ConnectionTimeout: 30 * time.Second}}
+	cfg := Config{URL: "postgres://u:p@h/d?statement_timeout=7000&pool_max_conns=3&connect_timeout=1", Settings: sink.Settings{MaxPoolSize: 20, MinPoolSize: 2, ConnectionTimeout: 30 * time.Second}}
 	cfg.URL += "&default_query_exec_mode=simple_protocol&description_cache_capacity=0&keepalives=1&gssencmode=disable"
 	p, err := cfg.poolConfig()
 	if err != nil {

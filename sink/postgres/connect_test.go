@@ -28,7 +28,7 @@ func TestFewTryToConnect(t *testing.T) {
 				// The callers take turns, so that they need few connections while the database is up.
 				for pause := time.Duration(i) * 20_100 * time.Microsecond; retry.Wait(ctx, pause) == nil; {
 					pause = time.Second
-					if _, err := w.Count(ctx, 1, 1, 10); err != nil {
+					if _, err := w.CountInRange(ctx, 1, 1, 10); err != nil {
 						pause = 10 * time.Millisecond
 					}
 				}

@@ -99,7 +99,7 @@
 //
 // # When the database is down
 //
-// Every call fails with a *sink.Down, and the caller repeats it. If an operator has to act, the log
+// Every call fails with a *sink.UnavailableError, and the caller repeats it. If an operator has to act, the log
 // says from time to time what to do. Run ends only for causes that can't pass: a schema from a
 // newer version, a server that is too old, or an encoding other than UTF-8.
 package postgres

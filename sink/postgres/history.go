@@ -209,12 +209,12 @@ func (o *owner) noteHeld(held bool) {
 	o.beating.Lock()
 	defer o.beating.Unlock()
 	next := *o.owned.Load()
-	if next.Held == held {
+	if next.Paused == held {
 		return
 	}
-	next.Held = held
+	next.Paused = held
 	o.owned.Store(&next)
-	if due := o.cfg.Hooks.Due; due != nil && !held {
+	if due := o.cfg.Hooks.OnDue; due != nil && !held {
 		due(0)
 	}
 }

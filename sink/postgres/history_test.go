@@ -173,7 +173,7 @@ func TestOneHistory(t *testing.T) {
 		}
 		time.Sleep(time.Minute + 2*fence.RenewEvery)
 		eventually(t, "the old primary lacks more than the logs have", refused)
-		if _, err := alone.Insert(t.Context(), alone.n.records(1)); !errors.As(err, new(*sink.Down)) {
+		if _, err := alone.Insert(t.Context(), alone.n.records(1)); !errors.As(err, new(*sink.UnavailableError)) {
 			t.Errorf("insert into the old primary: error %v", err)
 		}
 
@@ -191,7 +191,7 @@ func TestOneHistory(t *testing.T) {
 		})
 		for _, p := range []process{a, b, alone} {
 			eventually(t, "what may have been sent is held", func() error {
-				if !p.Owned().Held {
+				if !p.Ownership().Paused {
 					return errors.New("it is not")
 				}
 				return nil
@@ -201,7 +201,7 @@ func TestOneHistory(t *testing.T) {
 		g.known.Held = false
 		g.mu.Unlock()
 		eventually(t, "it is released", func() error {
-			if a.Owned().Held {
+			if a.Ownership().Paused {
 				return errors.New("it is not")
 			}
 			return nil

@@ -62,7 +62,7 @@ func (p process) isRefused(t *testing.T) {
 		}
 		return nil
 	})
-	if _, err := p.Insert(t.Context(), p.n.records(1)); !errors.As(err, new(*sink.Down)) {
+	if _, err := p.Insert(t.Context(), p.n.records(1)); !errors.As(err, new(*sink.UnavailableError)) {
 		t.Errorf("insert into another's database: error %v", err)
 	}
 }
@@ -75,18 +75,18 @@ func testHolder(t *testing.T, pg *sinktest.Postgres) {
 	a := startOf(t, pg, url, "a")
 	a.isUp(t)
 	a.insert(t, a.n.letters(5)...)
-	queue := a.Owned().Queues[0]
+	queue := a.Ownership().Queues[0]
 	stranger := startOf(t, pg, url, "b")
 	stranger.isRefused(t)
 	a.stop()
-	if n := a.number(t, "SELECT count(*) FROM queues WHERE queue = $1 AND owner = $2 AND timeout_ms > 0", int32(queue), a.owner.id); n != 1 || len(stranger.Owned().Queues) > 0 {
-		t.Errorf("the stranger has queues %v; of its owner's queue there are %d", stranger.Owned().Queues, n)
+	if n := a.number(t, "SELECT count(*) FROM queues WHERE queue = $1 AND owner = $2 AND timeout_ms > 0", int32(queue), a.owner.id); n != 1 || len(stranger.Ownership().Queues) > 0 {
+		t.Errorf("the stranger has queues %v; of its owner's queue there are %d", stranger.Ownership().Queues, n)
 	}
 	startOf(t, pg, url, "c").isRefused(t) // after a crash of its holder, too
 
 	a = startOf(t, pg, url, "a")
 	a.isUp(t)
-	if got := a.Owned().Queues; len(got) != 1 || got[0] != queue || len(a.ready(t)) != 5 {
+	if got := a.Ownership().Queues; len(got) != 1 || got[0] != queue || len(a.ready(t)) != 5 {
 		t.Errorf("the next start has queues %v with %d deliveries, want %d with 5", got, len(a.ready(t)), queue)
 	}
 	early, conn := downWorld(t, pg, url, nil), connect(t, url)

@@ -69,7 +69,7 @@ func sourceOf(q *message.Query) string {
 		return "recipient IS NOT NULL AND lower(left(recipient, 200)) = lower(left($5, 200))"
 	case q.Account != "" && q.Status.IsPending():
 		return "status IN ('accepted', 'scheduled', 'queued', 'sending')"
-	case sink.EndedBadly(q.Status):
+	case sink.IsFinalFailure(q.Status):
 		return "status = ($2::text[])[1]"
 	}
 	return "true"
@@ -158,9 +158,9 @@ const countSQL = `/* count */ SELECT stored, stored - pending FROM
 		UNION ALL SELECT seq FROM messages
 			WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND node = $1 AND seq BETWEEN $2 AND $3) o) p`
 
-func (s *Store) Count(
+func (s *Store) CountInRange(
 	ctx context.Context, node uint16, from, to uint64,
-) (tally sink.Tally, err error) {
+) (tally sink.MessageCounts, err error) {
 	first, last := seqRange(from, to)
 	err = s.row(ctx, "count", countSQL, []any{int32(node), first, last}, &tally.Stored, &tally.Final)
 	return tally, err
@@ -173,7 +173,7 @@ const missingSQL = `/* find_missing */ SELECT generate_series(seq + 1, least(gap
 			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) present) gaps
 	WHERE gap_end > seq ORDER BY missing LIMIT $4`
 
-func (s *Store) Missing(
+func (s *Store) MissingSequences(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) ([]uint64, error) {
 	first, last := seqRange(from, to)
@@ -189,7 +189,7 @@ const firstSinceSQL = `/* first_seq_since */
 		AND (SELECT id >= $2 FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC LIMIT 1) ORDER BY id LIMIT 1)
 	UNION ALL SELECT 0 LIMIT 1`
 
-func (s *Store) FirstSince(
+func (s *Store) FirstSequenceSince(
 	ctx context.Context, node uint16, t time.Time,
 ) (first uint64, err error) {
 	err = s.row(ctx, "first_seq_since", firstSinceSQL, []any{int32(node), message.MinIDAt(t)}, &first)
@@ -208,7 +208,7 @@ func (s *Store) Issued(ctx context.Context, node uint16) (last message.SeqPositi
 	return last, err
 }
 
-func (s *Store) Suppressions(
+func (s *Store) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) ([]message.Suppression, error) {
 	return ask(ctx, s.database, "suppressions", pgx.RowToStructByPos[message.Suppression],

@@ -68,12 +68,12 @@ func testLostAnswers(t *testing.T, pg *sinktest.Postgres) {
 	var again atomic.Int32 // how often the dispatcher had to look for what was not offered
 	w := downWorld(t, pg, pg.NewDatabase(), func(c *Config) {
 		c.Node, c.MaxPoolSize, c.Network = 7, 1, f
-		c.Hooks.Due = func(in time.Duration) {
+		c.Hooks.OnDue = func(in time.Duration) {
 			if in == 0 {
 				again.Add(1)
 			}
 		}
-		c.Hooks.Callback = func(r *message.Record) *message.Record {
+		c.Hooks.NewCallback = func(r *message.Record) *message.Record {
 			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Priority: message.Normal, Body: r.Status.String()}, Destination: "webhook:c"}
 		}
 	})
@@ -92,8 +92,8 @@ func testLostAnswers(t *testing.T, pg *sinktest.Postgres) {
 	}
 	batch = w.n.letters(10)
 	f.waits.Store(ptr("/* insert_usage_and_deliveries */")) // is sent with the commit
-	var down *sink.Down
-	if err := insert(); !errors.As(err, &down) || !down.Undecided {
+	var down *sink.UnavailableError
+	if err := insert(); !errors.As(err, &down) || !down.OutcomeUnknown {
 		t.Errorf("insert without an answer: error %v, want undecided", err)
 	}
 	if n := w.number(t, "SELECT count(*) FROM deliveries WHERE account = 'account'"); n != 20 {
@@ -110,14 +110,14 @@ func testLostAnswers(t *testing.T, pg *sinktest.Postgres) {
 		d := &sink.Delivery{Record: batch[i]}
 		changes = append(changes, sink.Change{Delivery: d, State: delivered(d.Record.State)})
 	}
-	record := func() error { return w.Record(context.Background(), changes[:5]) }
+	record := func() error { return w.RecordChanges(context.Background(), changes[:5]) }
 	if err := record(); err != nil {
 		t.Fatalf("record: %v", err)
 	}
 	changes = changes[5:]
 	f.waits.Store(ptr("/* insert_usage_and_deliveries */")) // is sent with the commit
 	told = again.Load()
-	if err := record(); !errors.As(err, &down) || !down.Undecided {
+	if err := record(); !errors.As(err, &down) || !down.OutcomeUnknown {
 		t.Errorf("record without an answer: error %v, want undecided", err)
 	}
 	if again.Load() == told {

@@ -62,7 +62,7 @@ type world struct {
 
 // testConfig is a configuration for tests: a small pool.
 func testConfig(url string) Config {
-	return Config{URL: url, Tuning: sink.Tuning{MaxPoolSize: 8, MinPoolSize: 1, ConnectionTimeout: 30 * time.Second,
+	return Config{URL: url, Settings: sink.Settings{MaxPoolSize: 8, MinPoolSize: 1, ConnectionTimeout: 30 * time.Second,
 		SlowQuery: 200 * time.Millisecond, Retention: 90 * 24 * time.Hour, IdempotencyTTL: 24 * time.Hour, AttemptTimeout: time.Minute}}
 }
 
@@ -138,7 +138,7 @@ func (n *node) records(count int) []message.Record {
 }
 
 // insert inserts a batch that must succeed at once.
-func (w *world) insert(t *testing.T, batch ...message.Record) []sink.Result {
+func (w *world) insert(t *testing.T, batch ...message.Record) []sink.InsertResult {
 	t.Helper()
 	results, err := w.Insert(context.Background(), batch)
 	if err != nil {
@@ -148,12 +148,12 @@ func (w *world) insert(t *testing.T, batch ...message.Record) []sink.Result {
 }
 
 // insertUntilUp repeats an insert for as long as the store is down.
-func (w *world) insertUntilUp(ctx context.Context, batch []message.Record) (results []sink.Result, failures int, err error) {
+func (w *world) insertUntilUp(ctx context.Context, batch []message.Record) (results []sink.InsertResult, failures int, err error) {
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for {
 		results, err = w.Insert(ctx, batch)
-		var down *sink.Down
+		var down *sink.UnavailableError
 		if err == nil || !errors.As(err, &down) {
 			return results, failures, err
 		}
@@ -169,11 +169,11 @@ func (w *world) insertUntilUp(ctx context.Context, batch []message.Record) (resu
 // checkAll holds the store to having each of the node's messages exactly once.
 func (w *world) checkAll(t *testing.T) {
 	t.Helper()
-	tally, err := w.Count(context.Background(), w.n.number, 1, w.n.seq)
+	tally, err := w.CountInRange(context.Background(), w.n.number, 1, w.n.seq)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	if want := (sink.Tally{Stored: w.n.seq, Final: w.n.seq}); tally != want {
+	if want := (sink.MessageCounts{Stored: w.n.seq, Final: w.n.seq}); tally != want {
 		t.Errorf("tally = %+v, want %+v", tally, want)
 	}
 	if rows := w.number(t, "SELECT count(*) FROM messages"); rows != int(w.n.seq) {

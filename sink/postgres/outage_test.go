@@ -50,7 +50,7 @@ func TestOutages(t *testing.T) {
 						return
 					}
 					for _, r := range results {
-						if r.Outcome != sink.New && r.Outcome != sink.Known {
+						if r.Outcome != sink.InsertNew && r.Outcome != sink.InsertExisting {
 							t.Errorf("outcome %v", r.Outcome)
 						}
 					}
@@ -178,7 +178,7 @@ func operate(ctx context.Context, s *Store, kind int, batch []message.Record) (e
 	case 3:
 		_, err = s.List(ctx, message.Query{Account: "account", Limit: 1})
 	case 4:
-		_, err = s.Count(ctx, 1, 1, 10)
+		_, err = s.CountInRange(ctx, 1, 1, 10)
 	}
 	return err
 }
@@ -270,7 +270,7 @@ func TestServerTaken(t *testing.T) {
 			}
 			return nil
 		})
-		var down *sink.Down
+		var down *sink.UnavailableError
 		if _, err := w.Insert(ctx, w.n.records(1)); !errors.As(err, &down) {
 			t.Errorf("insert: error %v, want down", err)
 		}
@@ -312,7 +312,7 @@ func TestReadOnly(t *testing.T) {
 			return nil
 		})
 		batch := w.n.records(5)
-		var down *sink.Down
+		var down *sink.UnavailableError
 		if _, err := w.Insert(context.Background(), batch); !errors.As(err, &down) {
 			t.Errorf("insert: error %v, want down", err)
 		}
@@ -323,7 +323,7 @@ func TestReadOnly(t *testing.T) {
 		reloadConfig(w.pg)
 		eventually(t, "health", w.healthIs(true))
 		for _, r := range w.insert(t, batch...) {
-			if r.Outcome != sink.New {
+			if r.Outcome != sink.InsertNew {
 				t.Errorf("outcome %v, want new", r.Outcome)
 			}
 		}
@@ -344,7 +344,7 @@ func testLocked(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatalf("lock: %v", err)
 	}
 	batch := w.n.records(5)
-	var down *sink.Down
+	var down *sink.UnavailableError
 	began := time.Now()
 	if _, err := w.Insert(ctx, batch); !errors.As(err, &down) {
 		t.Errorf("insert: error %v, want down", err)
@@ -363,7 +363,7 @@ func testLocked(t *testing.T, pg *sinktest.Postgres) {
 		t.Errorf("the insert that failed has left %d messages", n)
 	}
 	for _, r := range w.insert(t, batch...) {
-		if r.Outcome != sink.New {
+		if r.Outcome != sink.InsertNew {
 			t.Errorf("outcome %v, want new", r.Outcome)
 		}
 	}

@@ -45,10 +45,10 @@ func (n *node) letters(count int) []message.Record {
 // ready returns the deliveries that a node finds in its queues.
 func (w *world) ready(t *testing.T) (all []*sink.Delivery) {
 	t.Helper()
-	for _, q := range w.Owned().Queues {
-		flows, err := w.Scan(context.Background(), sink.Flow{Queue: q, Lane: message.Normal}, 100)
+	for _, q := range w.Ownership().Queues {
+		flows, err := w.ScanFlows(context.Background(), sink.Flow{Queue: q, Priority: message.Normal}, 100)
 		for _, f := range flows {
-			found, errRead := w.Read(context.Background(), []sink.Cursor{{Flow: f, Limit: 10_000}})
+			found, errRead := w.ReadFlows(context.Background(), []sink.Cursor{{Flow: f, Limit: 10_000}})
 			all, err = append(all, found...), errors.Join(err, errRead)
 		}
 		if err != nil {
@@ -65,7 +65,7 @@ func (w *world) ends(t *testing.T, all []*sink.Delivery) {
 	for _, d := range all {
 		changes = append(changes, sink.Change{Delivery: d, State: message.State{Status: message.Delivered, Attempts: make([]message.Attempt, 1)}})
 	}
-	if err := w.Record(context.Background(), changes); err != nil {
+	if err := w.RecordChanges(context.Background(), changes); err != nil {
 		t.Fatalf("record: %v", err)
 	}
 }
@@ -83,13 +83,13 @@ func testTakeOver(t *testing.T, pg *sinktest.Postgres) {
 	if len(of) != 19 || len(b.ready(t)) != 0 {
 		t.Fatalf("%d ready at their node, %d at the other", len(of), len(b.ready(t)))
 	}
-	lost := a.Owned().Queues[0]
+	lost := a.Ownership().Queues[0]
 
 	a.setSilent(true)
-	until := a.Owned().Until
+	until := a.Ownership().LeaseExpiry
 	eventually(t, "take-over", func() error {
-		if !slices.Contains(b.Owned().Queues, lost) {
-			return fmt.Errorf("%v", b.Owned().Queues)
+		if !slices.Contains(b.Ownership().Queues, lost) {
+			return fmt.Errorf("%v", b.Ownership().Queues)
 		}
 		return nil
 	})
@@ -100,21 +100,21 @@ func testTakeOver(t *testing.T, pg *sinktest.Postgres) {
 	if got := b.ready(t); len(got) != 19 {
 		t.Fatalf("%d ready at the new owner, want 19", len(got))
 	}
-	if _, node, err := b.Find(context.Background(), batch[19].ID); err != nil || node != 2 {
+	if _, node, err := b.FindDelivery(context.Background(), batch[19].ID); err != nil || node != 2 {
 		t.Errorf("the scheduled message is at node %d, error %v", node, err)
 	}
 	a.setSilent(false) // it does not know yet
 
 	late := sink.Change{Delivery: of[0], State: of[0].Record.State, Again: time.Hour}
 	late.State.Attempts = make([]message.Attempt, 1)
-	if err := a.Record(context.Background(), []sink.Change{late}); err != nil {
+	if err := a.RecordChanges(context.Background(), []sink.Change{late}); err != nil {
 		t.Fatalf("record late: %v", err)
 	}
 	if r, err := a.Get(context.Background(), "", of[0].Record.ID); err != nil || len(r.Attempts) != 1 {
 		t.Errorf("the late attempt is not in the message: %d attempts, error %v", len(r.Attempts), err)
 	}
 	a.insert(t, a.n.letters(5)...)
-	if now := a.Owned().Queues; len(now) != 1 || now[0] == lost || len(a.ready(t)) != 5 {
+	if now := a.Ownership().Queues; len(now) != 1 || now[0] == lost || len(a.ready(t)) != 5 {
 		t.Errorf("the node that woke up has queues %v with %d deliveries, want a new one with 5", now, len(a.ready(t)))
 	}
 	got := b.ready(t)
@@ -122,7 +122,7 @@ func testTakeOver(t *testing.T, pg *sinktest.Postgres) {
 		t.Errorf("%d ready at the new owner after the late record, want 19", len(got))
 	}
 	// An adopted queue goes when it is empty.
-	scheduled, _, err := b.Find(context.Background(), batch[19].ID)
+	scheduled, _, err := b.FindDelivery(context.Background(), batch[19].ID)
 	if err != nil {
 		t.Fatalf("find: %v", err)
 	}
@@ -132,7 +132,7 @@ func testTakeOver(t *testing.T, pg *sinktest.Postgres) {
 	}
 	b.ends(t, []*sink.Delivery{scheduled})
 	eventually(t, "the empty queue", func() error {
-		if queues := b.Owned().Queues; len(queues) != 1 {
+		if queues := b.Ownership().Queues; len(queues) != 1 {
 			return fmt.Errorf("%v", queues)
 		}
 		return nil
@@ -146,9 +146,9 @@ func testStarts(t *testing.T, pg *sinktest.Postgres) {
 	first := newNode(t, pg, url, 1)
 	batch := first.n.letters(10)
 	first.insert(t, batch...)
-	queue := first.Owned().Queues[0]
+	queue := first.Ownership().Queues[0]
 	again := newNode(t, pg, url, 1)
-	if got := again.Owned().Queues; !slices.Equal(got, []sink.QueueID{queue}) || len(again.ready(t)) != 10 {
+	if got := again.Ownership().Queues; !slices.Equal(got, []sink.QueueID{queue}) || len(again.ready(t)) != 10 {
 		t.Fatalf("the new start has queues %v with %d deliveries, want %d with 10", got, len(again.ready(t)), queue)
 	}
 	var concurrent []process
@@ -162,8 +162,8 @@ func testStarts(t *testing.T, pg *sinktest.Postgres) {
 	last := newNode(t, pg, url, 1)
 	time.Sleep(beatEvery + watchEvery) // the earlier starts notice their loss with the next beat
 	synctest.Wait()
-	if n := len(first.Owned().Queues) + len(again.Owned().Queues); n != 2 || slices.Equal(first.Owned().Queues, again.Owned().Queues) {
-		t.Errorf("queues %v and %v of starts that have lost theirs", first.Owned().Queues, again.Owned().Queues)
+	if n := len(first.Ownership().Queues) + len(again.Ownership().Queues); n != 2 || slices.Equal(first.Ownership().Queues, again.Ownership().Queues) {
+		t.Errorf("queues %v and %v of starts that have lost theirs", first.Ownership().Queues, again.Ownership().Queues)
 	}
 	if got := last.ready(t); len(got) != 10 || len(first.ready(t))+len(again.ready(t)) != 0 {
 		t.Errorf("the last start has %d deliveries, the others %d and %d", len(got), len(first.ready(t)), len(again.ready(t)))
@@ -193,7 +193,7 @@ func testInsertAgainstTakeOver(t *testing.T, pg *sinktest.Postgres) {
 			})
 		}
 		<-inserted // the node has a queue again, and the other inserts are in flight
-		queue := a.Owned().Queues[0]
+		queue := a.Ownership().Queues[0]
 		tag, err := conn.Exec(t.Context(), takeSQL+"queue = $5 AND owner = $6 FOR UPDATE)", append(b.owner.args(), int32(queue), a.owner.id)...)
 		if err != nil || tag.RowsAffected() != 1 {
 			t.Fatalf("take over queue %d: %d rows, error %v", queue, tag.RowsAffected(), err)
@@ -223,7 +223,7 @@ func testLostAgain(t *testing.T, pg *sinktest.Postgres) {
 	w.exec(t, `CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.queue := NULL; RETURN NEW; END $$;
 		CREATE TRIGGER lose BEFORE INSERT ON deliveries FOR EACH ROW EXECUTE FUNCTION lose()`)
 	batch := w.n.letters(1)
-	if _, err := w.Insert(t.Context(), batch); !errors.As(err, new(*sink.Down)) {
+	if _, err := w.Insert(t.Context(), batch); !errors.As(err, new(*sink.UnavailableError)) {
 		t.Errorf("insert: error %v, want that the store is down", err)
 	}
 	w.exec(t, "DROP TRIGGER lose ON deliveries")
@@ -262,7 +262,7 @@ func TestSilence(t *testing.T) {
 			if err := w.owner.adoptLocked(context.Background(), conn); err != nil {
 				t.Fatalf("look at others: %v", err)
 			}
-			return len(w.Owned().Queues) - 1
+			return len(w.Ownership().Queues) - 1
 		}
 		for i, step := range []struct {
 			after time.Duration
@@ -283,7 +283,7 @@ func TestSilence(t *testing.T) {
 // testWithoutQueue: a tool's store takes no deliveries, and takes nobody's queue.
 func testWithoutQueue(t *testing.T, pg *sinktest.Postgres) {
 	w := newWorldOn(t, pg, nil)
-	var down *sink.Down
+	var down *sink.UnavailableError
 	if _, err := w.Insert(context.Background(), w.n.letters(1)); err == nil || errors.As(err, &down) {
 		t.Errorf("insert a delivery without a queue: error %v", err)
 	}

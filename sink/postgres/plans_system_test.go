@@ -58,7 +58,7 @@ func (w *world) fill(t *testing.T) {
 	insert(*finished, "CASE WHEN i % 1000 = 5 THEN 'failed' ELSE 'delivered' END, 'wamid.' || i")
 	insert(*finished/5, "'queued', NULL")
 	w.exec(t, `INSERT INTO deliveries SELECT id, $1, 2, CASE WHEN seq % 2 = 0 THEN '-infinity' ELSE now() + seq * interval '1 h' END, account, 'webhook:a.example:443', false, now() + seq * interval '1 h'
-		FROM messages WHERE status = 'queued'`, w.Owned().Queues[0])
+		FROM messages WHERE status = 'queued'`, w.Ownership().Queues[0])
 	w.exec(t, `INSERT INTO reports (channel, provider_id, status, reported_at) SELECT 'whatsapp', 'wamid.foreign' || i, 'delivered', now() FROM generate_series(1, $1::int) i`, *finished/5)
 	w.exec(t, "INSERT INTO suppressions SELECT 'big', '+4930' || i, 'bounce', now() FROM generate_series(1, $1::int) i", *finished/5)
 	w.exec(t, `INSERT INTO usage SELECT account, accepted_at::date, channel, status, count(*) FROM messages WHERE NOT derived GROUP BY 1, 2, 3, 4 ON CONFLICT DO NOTHING`)
@@ -178,7 +178,7 @@ type call struct {
 
 // calls are those that appliances, clients and operators make all the time.
 func (w *world) calls(t *testing.T) []call {
-	ctx, flow := context.Background(), sink.Flow{Queue: w.Owned().Queues[0], Lane: message.Normal}
+	ctx, flow := context.Background(), sink.Flow{Queue: w.Ownership().Queues[0], Priority: message.Normal}
 	list := func(name string, most int, q message.Query) call {
 		return call{"list " + name, most, func() error {
 			q.Limit, q.Outline, q.At = 20, true, time.Now()
@@ -200,35 +200,37 @@ func (w *world) calls(t *testing.T) []call {
 			changes[i] = sink.Change{Delivery: &sink.Delivery{Record: batch[i]}, State: state}
 		}
 		changes[1].Delivery.Record.Status = message.Sending
-		err = w.Record(ctx, changes)
-		errReport := w.Report(ctx, []message.Report{{Channel: message.ChannelWebhook, ProviderID: changes[1].State.ProviderID, Status: message.Delivered, At: time.Now()},
+		err = w.RecordChanges(ctx, changes)
+		errReport := w.ApplyReports(ctx, []message.Report{{Channel: message.ChannelWebhook, ProviderID: changes[1].State.ProviderID, Status: message.Delivered, At: time.Now()},
 			{Channel: message.ChannelWhatsApp, ProviderID: "wamid.foreign7", Status: message.Read, At: time.Now()}})
 		return errors.Join(err, errReport)
 	}
 	now := time.Now()
 	return []call{
 		{"deliver", 400, deliver},
-		{"scan", 40, func() error { _, err := w.Scan(ctx, flow, 10); return err }},
+		{"scan", 40, func() error { _, err := w.ScanFlows(ctx, flow, 10); return err }},
 		{"read", 100, func() error {
 			at := flow
 			at.Account, at.Destination = "big", "webhook:a.example:443"
-			_, err := w.Read(ctx, []sink.Cursor{{Flow: at, Limit: 10}})
+			_, err := w.ReadFlows(ctx, []sink.Cursor{{Flow: at, Limit: 10}})
 			return err
 		}},
-		{"wake", 200, func() error { _, _, err := w.Wake(ctx, 10); return err }},
-		{"expired", 100, func() error { _, err := w.Expired(ctx, 10); return err }},
-		{"named", 100, func() error { _, err := w.Named(ctx, message.ChannelWhatsApp, "wamid.7"); return err }},
-		{"unreported", 100, func() error { _, err := w.Unreported(ctx, now.Add(-dayLong), 10); return err }},
+		{"wake", 200, func() error { _, _, err := w.PromoteDue(ctx, 10); return err }},
+		{"expired", 100, func() error { _, err := w.ListExpired(ctx, 10); return err }},
+		{"named", 100, func() error { _, err := w.FindByProviderID(ctx, message.ChannelWhatsApp, "wamid.7"); return err }},
+		{"unreported", 100, func() error { _, err := w.FinalizeUnreported(ctx, now.Add(-dayLong), 10); return err }},
 		{"backlog", 150_000, func() error { _, err := w.Backlog(ctx); return err }},
-		{"first since", 50, func() error { _, err := w.FirstSince(ctx, w.n.number, now.Add(-60*dayLong)); return err }},
-		{"missing", 2500, func() error { _, err := w.Missing(ctx, 9, 1000, 2000, 10); return err }},
-		{"count", 5000, func() error { _, err := w.Count(ctx, 9, 1000, 2000); return err }},
+		{"first since", 50, func() error { _, err := w.FirstSequenceSince(ctx, w.n.number, now.Add(-60*dayLong)); return err }},
+		{"missing", 2500, func() error { _, err := w.MissingSequences(ctx, 9, 1000, 2000, 10); return err }},
+		{"count", 5000, func() error { _, err := w.CountInRange(ctx, 9, 1000, 2000); return err }},
 		{"claimed", 10, func() error { _, err := w.Claimed(ctx, []string{"big"}, []string{"key"}); return err }},
 		{"suppress", 60, func() error {
-			return w.Suppress(ctx, []message.Suppression{{Account: "big", Address: "+4915177", Reason: message.ReasonBounce, CreatedAt: now}}, 1_000_000)
+			return w.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177", Reason: message.ReasonBounce, CreatedAt: now}}, 1_000_000)
 		}},
-		{"unsuppress", 20, func() error { return w.Suppress(ctx, []message.Suppression{{Account: "big", Address: "+4915177"}}, 0) }},
-		{"suppressions", 30, func() error { _, err := w.Suppressions(ctx, "big", "+49305", 20); return err }},
+		{"unsuppress", 20, func() error {
+			return w.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177"}}, 0)
+		}},
+		{"suppressions", 30, func() error { _, err := w.ListSuppressions(ctx, "big", "+49305", 20); return err }},
 		{"usage", 5000, func() error {
 			_, err := w.Usage(ctx, message.UsageQuery{Account: "big", From: now.Add(-31 * dayLong), To: now})
 			return err

@@ -27,12 +27,12 @@ const scanSQL = `/* scan_queue */ WITH RECURSIVE flow AS (
 			ORDER BY account, destination, attempted LIMIT 1) next WHERE flow.n < $6)
 	SELECT account, destination, attempted FROM flow ORDER BY n`
 
-func (s *Store) Scan(ctx context.Context, after sink.Flow, limit int) ([]sink.Flow, error) {
+func (s *Store) ScanFlows(ctx context.Context, after sink.Flow, limit int) ([]sink.Flow, error) {
 	return ask(ctx, s.database, "scan_queue", func(row pgx.CollectableRow) (sink.Flow, error) {
 		flow := after
-		err := row.Scan(&flow.Account, &flow.Destination, &flow.Tried)
+		err := row.Scan(&flow.Account, &flow.Destination, &flow.IsRetry)
 		return flow, err
-	}, scanSQL, after.Queue, int16(after.Lane), after.Account, after.Destination, after.Tried, limit)
+	}, scanSQL, after.Queue, int16(after.Priority), after.Account, after.Destination, after.IsRetry, limit)
 }
 
 // readSQL reads on in many flows at once. The index has them one after the other, and in each it
@@ -47,7 +47,7 @@ const readSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELECT un
 		ORDER BY account, destination, attempted, id LIMIT flow.n) first_rows
 	WHERE a = flow.account AND d = flow.destination AND t = flow.attempted ORDER BY ordinal, id`
 
-func (s *Store) Read(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery, error) {
+func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery, error) {
 	if len(from) == 0 {
 		return nil, nil
 	}
@@ -55,24 +55,24 @@ func (s *Store) Read(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery,
 	queues, lanes, limits, after := make([]sink.QueueID, n), make([]int32, n), make([]int32, n), make([]message.ID, n)
 	accounts, destinations, tried := make([]string, n), make([]string, n), make([]bool, n)
 	for i, c := range from {
-		queues[i], lanes[i], limits[i], after[i] = c.Queue, int32(c.Lane), int32(c.Limit), c.After
-		accounts[i], destinations[i], tried[i] = c.Account, c.Destination, c.Tried
+		queues[i], lanes[i], limits[i], after[i] = c.Queue, int32(c.Priority), int32(c.Limit), c.After
+		accounts[i], destinations[i], tried[i] = c.Account, c.Destination, c.IsRetry
 	}
 	return s.readDeliveries(ctx, "read_queue", readSQL, queues, lanes, accounts, destinations, tried, after, limits)
 }
 
-func (s *Store) Expired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
+func (s *Store) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
 	return s.readDeliveries(ctx, "list_expired", "/* list_expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
 		CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE queue = q AND expires_at <= now() ORDER BY expires_at LIMIT $2) d
-		ORDER BY expires_at LIMIT $2`, s.Owned().Queues, limit)
+		ORDER BY expires_at LIMIT $2`, s.Ownership().Queues, limit)
 }
 
-func (s *Store) Waiting(
+func (s *Store) VisitPending(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
 	for after := (message.ID{}); ; {
 		found, err := s.readDeliveries(ctx, "list_pending", "/* list_pending */ SELECT "+deliveryColumns+` FROM deliveries
-			WHERE queue = ANY($1) AND account = $2 AND id > $3 ORDER BY id LIMIT 500`, s.Owned().Queues, account, after)
+			WHERE queue = ANY($1) AND account = $2 AND id > $3 ORDER BY id LIMIT 500`, s.Ownership().Queues, account, after)
 		if err != nil || len(found) == 0 {
 			return err
 		}
@@ -83,7 +83,7 @@ func (s *Store) Waiting(
 	}
 }
 
-func (s *Store) Find(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
+func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
 	var node int32
 	err := s.row(ctx, "find_delivery", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1", []any{id}, &node)
 	if err != nil {
@@ -216,9 +216,9 @@ const startSQL = `/* queue_scheduled */ UPDATE messages SET status = 'queued', n
 var wakeSQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' WHERE id = ANY($1) AND due_at > '-infinity' AND due_at <= now()
 	AND ` + ownQueue("$2") + " RETURNING " + deliveryColumns
 
-// Wake implements sink.Queue. One list says what is due and what comes next: the first delivery in
+// PromoteDue implements sink.Queue. One list says what is due and what comes next: the first delivery in
 // it that was not made ready, because there are too many or because somebody else has changed it.
-func (s *Store) Wake(
+func (s *Store) PromoteDue(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
 	first, err := ask(ctx, s.database, "list_due", pgx.RowToStructByPos[due], dueSQL, s.id, limit+1)

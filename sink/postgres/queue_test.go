@@ -60,14 +60,14 @@ func testClaimed(t *testing.T, pg *sinktest.Postgres) {
 func testAsideCallback(t *testing.T, pg *sinktest.Postgres) {
 	w := newWorldOn(t, pg, func(c *Config) {
 		c.Node = 7
-		c.Hooks.Callback = func(r *message.Record) *message.Record {
+		c.Hooks.NewCallback = func(r *message.Record) *message.Record {
 			return &message.Record{Message: message.Message{Account: r.Account, Channel: message.ChannelWebhook, Body: r.Status.String()}, Destination: "webhook:c"}
 		}
 	})
 	bad := w.n.record("body")
 	bad.ClientRef = noise(8000)
 	for _, r := range w.insert(t, bad) {
-		if r.Outcome != sink.SetAside {
+		if r.Outcome != sink.InsertQuarantined {
 			t.Errorf("outcome %v, want set aside", r.Outcome)
 		}
 	}
@@ -81,7 +81,7 @@ func testAsideCallback(t *testing.T, pg *sinktest.Postgres) {
 func testCallbackAfterLoss(t *testing.T, pg *sinktest.Postgres) {
 	w := newWorldOn(t, pg, func(c *Config) {
 		c.Node = 7
-		c.Hooks.Callback = func(r *message.Record) *message.Record {
+		c.Hooks.NewCallback = func(r *message.Record) *message.Record {
 			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Body: r.Status.String()}, Destination: "webhook:c"}
 		}
 	})
@@ -92,7 +92,7 @@ func testCallbackAfterLoss(t *testing.T, pg *sinktest.Postgres) {
 		state := r.State
 		state.Status, state.Error = message.Failed, &message.Failure{Code: "gone", Message: "The text."}
 		r.Status = known
-		if err := w.Record(context.Background(), []sink.Change{{Delivery: &sink.Delivery{Record: r}, State: state}}); err != nil {
+		if err := w.RecordChanges(context.Background(), []sink.Change{{Delivery: &sink.Delivery{Record: r}, State: state}}); err != nil {
 			t.Fatalf("record: %v", err)
 		}
 		if got, err := w.Get(context.Background(), "", r.ID); err != nil || got.Error == nil || got.Error.Message != "The text." {

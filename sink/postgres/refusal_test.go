@@ -55,15 +55,15 @@ func testOneRule(t *testing.T, w *world, account, rule, drop string, keyed bool)
 	}
 	results := w.insert(t, append(batch, before)...)
 	for i := range batch {
-		want := sink.New
+		want := sink.InsertNew
 		if bad[i] {
-			want = sink.SetAside
+			want = sink.InsertQuarantined
 		}
 		if results[i].Outcome != want {
 			t.Errorf("outcome of %d = %v, want %v", i, results[i].Outcome, want)
 		}
 	}
-	if diff := cmp.Diff(sink.Result{Outcome: sink.Known, State: stored.State}, results[40]); diff != "" {
+	if diff := cmp.Diff(sink.InsertResult{Outcome: sink.InsertExisting, State: stored.State}, results[40]); diff != "" {
 		t.Errorf("repeat of what was stored before the rule (-want +got):\n%s", diff)
 	}
 	e := results[0].State.Error
@@ -87,13 +87,13 @@ func testOneRule(t *testing.T, w *world, account, rule, drop string, keyed bool)
 	// A repeat changes nothing.
 	again := w.insert(t, batch...)
 	for i := range batch {
-		if want := (sink.Result{Outcome: sink.Known, State: results[i].State}); !cmp.Equal(want, again[i]) {
+		if want := (sink.InsertResult{Outcome: sink.InsertExisting, State: results[i].State}); !cmp.Equal(want, again[i]) {
 			t.Errorf("repeat of %d (-want +got):\n%s", i, cmp.Diff(want, again[i]))
 		}
 	}
 	w.exec(t, drop)
-	tally, err := w.Count(context.Background(), w.n.number, first, w.n.seq)
-	if err != nil || tally != (sink.Tally{Stored: 41, Final: 41}) {
+	tally, err := w.CountInRange(context.Background(), w.n.number, first, w.n.seq)
+	if err != nil || tally != (sink.MessageCounts{Stored: 41, Final: 41}) {
 		t.Errorf("tally = %+v, error %v, want all 41", tally, err)
 	}
 	page, err = w.List(context.Background(), message.Query{Account: account, Limit: 1000})
@@ -119,7 +119,7 @@ func testOutcomeRefused(t *testing.T, pg *sinktest.Postgres) {
 		}
 		changes = append(changes, sink.Change{Delivery: &sink.Delivery{Record: batch[i]}, State: state})
 	}
-	if err := w.Record(t.Context(), changes); err != nil {
+	if err := w.RecordChanges(t.Context(), changes); err != nil {
 		t.Fatalf("record: %v", err)
 	}
 	for i, r := range batch {
@@ -165,7 +165,7 @@ func testSpoiledRows(t *testing.T, pg *sinktest.Postgres) {
 	time.Sleep(time.Until(scheduled[0].SendAt))
 	var woken []*sink.Delivery
 	eventually(t, "all others are woken", func() error {
-		found, next, err := w.Wake(t.Context(), 10)
+		found, next, err := w.PromoteDue(t.Context(), 10)
 		if woken = append(woken, found...); err != nil || len(woken) != 3 || next >= 0 {
 			return fmt.Errorf("%d are woken, the next is due in %v, error %v", len(woken), next, err)
 		}
@@ -188,11 +188,11 @@ func testSpoiledRows(t *testing.T, pg *sinktest.Postgres) {
 		w.exec(t, fmt.Sprintf("CREATE TRIGGER refuse BEFORE UPDATE ON messages FOR EACH ROW WHEN (OLD.id = '%s') EXECUTE FUNCTION refuse()", id))
 	}
 	refuse(sent[3].ID)
-	if err := w.Record(t.Context(), changes); err != nil {
+	if err := w.RecordChanges(t.Context(), changes); err != nil {
 		t.Errorf("record: %v", err)
 	}
 	refuse(sent[4].ID)
-	if err := w.Report(t.Context(), reports); err != nil {
+	if err := w.ApplyReports(t.Context(), reports); err != nil {
 		t.Errorf("report: %v", err)
 	}
 	delivered := 0
@@ -215,7 +215,7 @@ func testSpoiledRows(t *testing.T, pg *sinktest.Postgres) {
 	w.ends(t, w.ready(t))
 	again := downWorld(t, pg, w.url, func(c *Config) { c.Node = 7 })
 	sinktest.Start(t, again.Store)
-	if _, _, err := again.Wake(t.Context(), 10); err != nil {
+	if _, _, err := again.PromoteDue(t.Context(), 10); err != nil {
 		t.Errorf("wake: %v", err)
 	}
 	if found := again.ready(t); len(found) != 4 {
@@ -236,7 +236,7 @@ func testNotTaken(t *testing.T, pg *sinktest.Postgres) {
 	batch[3].Account = "never"
 	batch[4].ID = message.NewID(uint64(old)*dayMillis, 1, 7, message.Normal, 1)
 	for i, r := range w.insert(t, batch...) {
-		if refused := batch[i].Seq%10 == 0 || i == 3 || i == 4; refused != (r.Outcome == sink.Refused) || !refused && r.Outcome != sink.New {
+		if refused := batch[i].Seq%10 == 0 || i == 3 || i == 4; refused != (r.Outcome == sink.InsertRejected) || !refused && r.Outcome != sink.InsertNew {
 			t.Errorf("outcome of %d is %v", i, r.Outcome)
 		}
 	}
@@ -265,7 +265,7 @@ func testOneAccountNotTaken(t *testing.T, pg *sinktest.Postgres) {
 	w.exec(t, "ALTER TABLE messages ADD CHECK (account <> 'account') NOT VALID")
 	batch := w.n.records(2)
 	batch[1].Account = "other"
-	if r := w.insert(t, batch...); r[0].Outcome != sink.Refused || r[1].Outcome != sink.New {
+	if r := w.insert(t, batch...); r[0].Outcome != sink.InsertRejected || r[1].Outcome != sink.InsertNew {
 		t.Errorf("outcomes %v and %v, want refused and new", r[0].Outcome, r[1].Outcome)
 	}
 }
@@ -290,7 +290,7 @@ func testPoison(t *testing.T, pg *sinktest.Postgres) {
 			good, bad := w.n.record("good"), w.n.record("bad")
 			spoil(&bad)
 			for i, r := range w.insert(t, bad, good) {
-				if r.Outcome != sink.New {
+				if r.Outcome != sink.InsertNew {
 					t.Errorf("%s %q: outcome %d is %v", field, poison, i, r.Outcome)
 				}
 			}
@@ -299,7 +299,7 @@ func testPoison(t *testing.T, pg *sinktest.Postgres) {
 			}
 		}
 		// A question with poison in it is the asker's fault, not an outage.
-		var down *sink.Down
+		var down *sink.UnavailableError
 		if _, err := w.List(context.Background(), message.Query{Account: poison, Limit: 1}); err == nil || errors.As(err, &down) {
 			t.Errorf("list of account %q: error %v", poison, err)
 		}

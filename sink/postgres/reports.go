@@ -15,12 +15,12 @@ import (
 	"forebay/wal/message"
 )
 
-// Report implements sink.Store.
+// ApplyReports implements sink.Store.
 //
 // A report about a message may come at the moment at which its sending is recorded. So each of the
 // two is first written for good, and then looks for the other: the last one finds it, and merges it
 // into the message.
-func (s *Store) Report(ctx context.Context, reports []message.Report) error {
+func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) error {
 	var valid []report
 	for _, r := range reports {
 		if r.Valid() {
@@ -153,7 +153,7 @@ func (s *Store) findReports(
 	return kept, err
 }
 
-func (s *Store) Named(
+func (s *Store) FindByProviderID(
 	ctx context.Context, c message.Channel, names ...string,
 ) ([]message.Record, error) {
 	return ask(ctx, s.database, "find_by_provider_id", scanRecord, "/* find_by_provider_id */ SELECT "+recordColumns+` FROM messages
@@ -176,7 +176,7 @@ func (s *Store) findReported(
 	return append(ids, found...), err
 }
 
-func (s *Store) Record(ctx context.Context, changes []sink.Change) error {
+func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	latest := make(map[message.ID]sink.Change, len(changes))
 	for _, c := range changes {
 		if !c.Record.Status.IsPending() { // the state of a message at its end is never overwritten
@@ -257,7 +257,7 @@ func (s *Store) record(ctx context.Context, changes []sink.Change) error {
 	})
 }
 
-func (s *Store) Unreported(
+func (s *Store) FinalizeUnreported(
 	ctx context.Context, t time.Time, limit int,
 ) ([]message.Record, error) {
 	given, err := ask(ctx, s.database, "list_unreported", scanRecord, "/* list_unreported */ SELECT "+recordColumns+` FROM messages
@@ -273,11 +273,11 @@ func (s *Store) Unreported(
 	return given, s.recordEach(ctx, changes)
 }
 
-// Suppress implements sink.Store. Until a transaction ends that adds entries to a list, no other
+// UpdateSuppressions implements sink.Store. Until a transaction ends that adds entries to a list, no other
 // can add any, as both change the number of entries.
-func (s *Store) Suppress(ctx context.Context, list []message.Suppression, most int) error {
+func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error {
 	return s.transact(ctx, "suppress", func(ctx context.Context, tx *transaction) error {
-		tx.Listed = list
+		tx.Suppressions = list
 		err := tx.changeLists(ctx)
 		if err != nil || most == 0 || !tx.resized {
 			return err

@@ -132,13 +132,13 @@ func scanPartition(row pgx.CollectableRow) (p partition, err error) {
 	return p, err
 }
 
-// Kept implements sink.Store. The retention may have been shorter a while ago, so what was dropped
+// RetentionCutoff implements sink.Store. The retention may have been shorter a while ago, so what was dropped
 // counts, too.
-func (db *database) Kept(ctx context.Context) (time.Time, error) {
+func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 	var dropped message.ID
 	err := db.row(ctx, "read_retention_cutoff", `/* read_retention_cutoff */ SELECT id_upper_bound FROM dropped_seq_ranges
 		UNION ALL SELECT '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC LIMIT 1`, nil, &dropped)
-	return max(dayOf(dropped), dayAt(sink.Retained(db.Tuning().Retention))).begin(), err
+	return max(dayOf(dropped), dayAt(sink.RetentionCutoff(db.Tuning().Retention))).begin(), err
 }
 
 // dropPartitions drops the partitions that are past their retention. If one can't be, the others
@@ -258,8 +258,8 @@ func (db *database) dropRows(ctx context.Context, now time.Time) (err error) {
 	for _, old := range []struct {
 		what, sql string
 		before    time.Time
-	}{{"claims", rows("claims", "expires_at"), now}, {"reports", rows("reports", "received_at"), now.Add(-sink.EarlyReports)},
-		{"usage", rows("usage", "day"), now.Add(-sink.UsageKept - db.Tuning().Retention)}, {"texts", dropTextsSQL, now}} {
+	}{{"claims", rows("claims", "expires_at"), now}, {"reports", rows("reports", "received_at"), now.Add(-sink.EarlyReportRetention)},
+		{"usage", rows("usage", "day"), now.Add(-sink.UsageRetention - db.Tuning().Retention)}, {"texts", dropTextsSQL, now}} {
 		for deleted := int64(1); deleted > 0; {
 			deleted = 0
 			err = errors.Join(err, db.do(ctx, "expire_"+old.what, func(ctx context.Context, conn *pgx.Conn) error {
@@ -277,7 +277,7 @@ func (db *database) dropRows(ctx context.Context, now time.Time) (err error) {
 // own, so that none waits for another; every minute they are summed up.
 
 // usageArrays returns the counts as arguments of followSQL.
-func usageArrays(usage map[sink.Usage]int64) []any {
+func usageArrays(usage map[sink.UsageKey]int64) []any {
 	var accounts, channels, statuses []string
 	var days []time.Time
 	var counts []int64

@@ -55,7 +55,7 @@ func testPartitionsOnDemand(t *testing.T, pg *sinktest.Postgres) {
 	w.checkAll(t)
 	w.exec(t, "DROP TABLE "+w.tableOf(t, batch[0].ID))
 	for i, r := range w.insert(t, batch...) {
-		if want := map[bool]sink.Outcome{true: sink.New, false: sink.Known}[i < 2]; r.Outcome != want {
+		if want := map[bool]sink.InsertOutcome{true: sink.InsertNew, false: sink.InsertExisting}[i < 2]; r.Outcome != want {
 			t.Errorf("outcome of %d = %v, want %v", i, r.Outcome, want)
 		}
 	}
@@ -118,15 +118,15 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 	// What was dropped does not come again, nor are its numbers; what comes for the first time does, also from the same day.
 	w.n.at = now.Add(-13 * dayLong)
 	late := w.n.record("body")
-	for _, want := range []sink.Outcome{sink.New, sink.Known} {
-		if r := w.insert(t, records[13], late, records[11]); r[0].Outcome != sink.Known || r[1].Outcome != want || r[2].Outcome != sink.Known {
+	for _, want := range []sink.InsertOutcome{sink.InsertNew, sink.InsertExisting} {
+		if r := w.insert(t, records[13], late, records[11]); r[0].Outcome != sink.InsertExisting || r[1].Outcome != want || r[2].Outcome != sink.InsertExisting {
 			t.Errorf("outcomes %+v, want that the second is %s, and the others known", r, want)
 		}
 	}
 	// Of another appliance that has this database now, a message may have the number of one that was dropped.
 	other := records[13]
 	other.ID = message.RandomID(now, 7, message.Normal)
-	if r := w.insert(t, other); r[0].Outcome != sink.New {
+	if r := w.insert(t, other); r[0].Outcome != sink.InsertNew {
 		t.Errorf("a new message with an old number is %s", r[0].Outcome)
 	}
 	if last, err := w.Issued(t.Context(), 8); err != nil || last.Seq != 42 {
@@ -143,7 +143,7 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}
-	var down *sink.Down
+	var down *sink.UnavailableError
 	if err := w.dropPartitions(context.Background(), now); !errors.As(err, &down) {
 		t.Errorf("drop a partition that is read: error %v, want down", err)
 	}
@@ -183,11 +183,11 @@ func testRetentionIsNoLoss(t *testing.T, pg *sinktest.Postgres) {
 		if err := w.Configure(tuning); err != nil {
 			t.Fatal(err)
 		}
-		kept, err := w.Kept(t.Context())
+		kept, err := w.RetentionCutoff(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if first, err := w.FirstSince(t.Context(), 7, kept); err != nil || first != young.Seq {
+		if first, err := w.FirstSequenceSince(t.Context(), 7, kept); err != nil || first != young.Seq {
 			t.Errorf("with a retention of %v an audit begins at %d (%v), want %d", retention, first, err, young.Seq)
 		}
 	}

@@ -39,9 +39,9 @@ func New(cfg Config) (*Store, error) {
 		return nil, fmt.Errorf("configure PostgreSQL: %w", err)
 	}
 	db := &database{cfg: cfg, logger: cfg.Logger, kick: make(chan struct{}, 1)}
-	db.metrics = sink.NewQueries(cfg.Registerer, cfg.Logger, db.Pool)
-	db.tuning.Store(&cfg.Tuning)
-	db.health.Store(&sink.Health{Begins: true, DownSince: time.Now(), Kind: "postgres", Detail: notReached})
+	db.metrics = sink.NewQueryMetrics(cfg.Registerer, cfg.Logger, db.Pool)
+	db.tuning.Store(&cfg.Settings)
+	db.health.Store(&sink.Health{Starting: true, DownSince: time.Now(), Kind: "postgres", Detail: notReached})
 	o := newOwner(db)
 	w := &watch{database: db, owner: o}
 	w.follower = &follower{owner: o}
@@ -58,16 +58,16 @@ func (s *Store) Take(ctx context.Context) error {
 	}
 	s.told.Store(true)
 	retry.Signal(s.kick)
-	return sink.AwaitUp(ctx, s)
+	return sink.WaitUntilUp(ctx, s)
 }
 
 type entry struct {
 	row                   // as it will be stored, or is
 	fresh   message.State // its state before the claims and the suppression lists were asked
-	outcome sink.Outcome
+	outcome sink.InsertOutcome
 }
 
-func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Result, error) {
+func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	if len(batch) == 0 {
 		return nil, nil
 	}
@@ -76,7 +76,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Resu
 	for i := range batch {
 		r := &batch[i]
 		if byID[r.ID] == nil { // if a record is in the batch twice, the first one counts
-			byID[r.ID] = &entry{row: rowOf(*r), fresh: sink.Inserted(r, now)}
+			byID[r.ID] = &entry{row: rowOf(*r), fresh: sink.InitialState(r, now)}
 			entries = append(entries, byID[r.ID])
 		}
 	}
@@ -90,7 +90,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Resu
 		if fault, refused := errors.AsType[*refusal](err); refused {
 			return s.refuse(ctx, e, describe(fault.err))
 		}
-		if err == nil && e.outcome == sink.SetAside { // otherwise the database had the message already
+		if err == nil && e.outcome == sink.InsertQuarantined { // otherwise the database had the message already
 			s.logger.Error("message set aside: the database refuses it", "id", e.ID, "reason", describe(reason))
 		}
 		return err
@@ -101,11 +101,11 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Resu
 	if err != nil {
 		return nil, err
 	}
-	results := make([]sink.Result, len(batch))
+	results := make([]sink.InsertResult, len(batch))
 	for i := range batch {
 		e := byID[batch[i].ID]
-		results[i] = sink.Result{Outcome: e.outcome, State: e.State}
-		e.outcome = sink.Known // if it is in the batch once more
+		results[i] = sink.InsertResult{Outcome: e.outcome, State: e.State}
+		e.outcome = sink.InsertExisting // if it is in the batch once more
 	}
 	return results, nil
 }
@@ -130,7 +130,7 @@ func (s *Store) withoutDropped(ctx context.Context, entries []*entry) ([]*entry,
 	}
 	gone, err := ask(ctx, s.database, "find_dropped", pgx.RowTo[message.ID], droppedSQL, arrays(columnsOf("id", "node", "seq"), old)...)
 	return slices.DeleteFunc(entries, func(e *entry) bool {
-		e.State, e.outcome = e.fresh, sink.Known // this is the result of those that are left out
+		e.State, e.outcome = e.fresh, sink.InsertExisting // this is the result of those that are left out
 		return slices.Contains(gone, e.ID)
 	}), err
 }
@@ -164,7 +164,7 @@ func (s *Store) refuse(ctx context.Context, e *entry, reason string) error {
 			return err
 		}
 		if err == nil && (taken > 0 || had == 0 && n == 0) { // an empty table says nothing against others
-			e.outcome = sink.Refused
+			e.outcome = sink.InsertRejected
 			s.logger.Error("the database refuses a message even without its texts", "id", e.ID, "reason", reason)
 			return nil
 		}
@@ -195,7 +195,7 @@ func (s *Store) insert(ctx context.Context, entries []*entry) (err error) {
 	for range 3 {
 		err = s.transact(ctx, "insert", func(ctx context.Context, tx *transaction) error {
 			for _, e := range entries {
-				e.State, e.outcome = e.fresh, sink.Known // until the database says that it is new
+				e.State, e.outcome = e.fresh, sink.InsertExisting // until the database says that it is new
 			}
 			if err := s.claimKeys(ctx, tx.Conn, entries); err != nil {
 				return err
@@ -243,8 +243,8 @@ func (s *Store) makePartitions(ctx context.Context, entries []*entry) {
 // add notes what follows from the entries that are new.
 func (tx *transaction) add(entries []*entry) error {
 	for _, e := range entries {
-		if e.outcome == sink.Known {
-			tx.Repeated = true
+		if e.outcome == sink.InsertExisting {
+			tx.HasReplayedInserts = true
 			continue
 		}
 		whole := e.row
@@ -252,7 +252,7 @@ func (tx *transaction) add(entries []*entry) error {
 			return err
 		}
 		if e.Destination != "" && e.Status.IsPending() {
-			tx.Deliver(&whole.Record, tx.queue)
+			tx.AddDelivery(&whole.Record, tx.queue)
 		}
 		tx.note(&whole.Record, &message.State{Status: message.Accepted})
 	}
@@ -263,11 +263,11 @@ func (tx *transaction) add(entries []*entry) error {
 func (e *entry) isNew() {
 	switch {
 	case e.refused != nil:
-		e.outcome = sink.SetAside
+		e.outcome = sink.InsertQuarantined
 	case e.Status == message.Duplicate:
-		e.outcome = sink.Duplicate
+		e.outcome = sink.InsertDuplicate
 	default:
-		e.outcome = sink.New
+		e.outcome = sink.InsertNew
 	}
 }
 
@@ -319,7 +319,7 @@ func insertRows(ctx context.Context, tx *transaction, entries []*entry) error {
 func (s *Store) readKnown(ctx context.Context, entries []*entry) error {
 	known := make(map[message.ID]*entry)
 	for _, e := range entries {
-		if e.outcome == sink.Known {
+		if e.outcome == sink.InsertExisting {
 			known[e.ID] = e
 		}
 	}

@@ -38,10 +38,10 @@ func TestBehindPgbouncer(t *testing.T) {
 				changes := make([]sink.Change, len(batch))
 				for i, r := range batch {
 					r.State = results[i].State
-					changes[i] = sink.Change{Delivery: &sink.Delivery{Record: r, Queue: w.Owned().Queues[0]}, State: r.State}
+					changes[i] = sink.Change{Delivery: &sink.Delivery{Record: r, Queue: w.Ownership().Queues[0]}, State: r.State}
 					changes[i].State.Status, changes[i].State.SentAt = message.Sent, r.StoredAt
 				}
-				if err := w.Record(t.Context(), changes); err != nil {
+				if err := w.RecordChanges(t.Context(), changes); err != nil {
 					t.Error(err)
 				}
 				if r, err := w.Get(t.Context(), "", batch[0].ID); err != nil || r.Status != message.Sent {

@@ -55,7 +55,7 @@ func (w *watch) run(ctx context.Context) error {
 		w.holder = w.cfg.Holder(ctx)
 	}
 	var err error
-	w.own, err = w.newPool(sink.Tuning{MaxPoolSize: 1, ConnectionTimeout: min(w.Tuning().ConnectionTimeout, dialsEnd)},
+	w.own, err = w.newPool(sink.Settings{MaxPoolSize: 1, ConnectionTimeout: min(w.Tuning().ConnectionTimeout, dialsEnd)},
 		func(p *pgxpool.Config) { validate(&p.ConnConfig.Config, w.follower.enter) })
 	if err == nil {
 		defer w.own.Close()
@@ -257,8 +257,8 @@ func (w *watch) ask(ctx context.Context, conn *pgx.Conn) error {
 	var readOnly, mayInsert, held bool
 	var clock time.Time
 	h, asked := w.Health(), time.Now()
-	before := h.Server
-	err := conn.QueryRow(ctx, askSQL, w.holder).Scan(&readOnly, &mayInsert, &clock, &held, &h.Unsafe, &h.Server, &w.waits)
+	before := h.ServerID
+	err := conn.QueryRow(ctx, askSQL, w.holder).Scan(&readOnly, &mayInsert, &clock, &held, &h.UnsafeSettings, &h.ServerID, &w.waits)
 	switch {
 	case err != nil:
 		return err
@@ -269,9 +269,9 @@ func (w *watch) ask(ctx context.Context, conn *pgx.Conn) error {
 	case !held:
 		return errTaken
 	}
-	h.ClockAhead = message.ClockSkew(clock, asked, time.Now())
+	h.ClockSkew = message.ClockSkew(clock, asked, time.Now())
 	w.health.Store(&h)
-	if before != "" && h.Server != before {
+	if before != "" && h.ServerID != before {
 		w.owner.lookAgain() // a server that lagged behind has deliveries again that were over
 	}
 	return nil

@@ -50,8 +50,8 @@ func TestOneRemedy(t *testing.T) {
 	defer s.Close()
 	s.ready.Store(true)
 	s.watch.setDown(errReadOnly)
-	_, err := s.Kept(t.Context())
-	if down, ok := errors.AsType[*sink.Down](err); !ok || down.Err.Error() != explain(errReadOnly) {
+	_, err := s.RetentionCutoff(t.Context())
+	if down, ok := errors.AsType[*sink.UnavailableError](err); !ok || down.Err.Error() != explain(errReadOnly) {
 		t.Errorf("error %q, want down with %q", err, explain(errReadOnly))
 	}
 }
@@ -66,7 +66,7 @@ func TestNeverUp(t *testing.T) {
 		check := func() {
 			t.Helper()
 			for kind := range 5 {
-				var down *sink.Down
+				var down *sink.UnavailableError
 				if err := operate(ctx, s, kind, n.records(1)); !errors.As(err, &down) {
 					t.Errorf("operation %d: error %v, want down", kind, err)
 				}
@@ -96,7 +96,7 @@ func TestNeverUp(t *testing.T) {
 func testNamesServer(t *testing.T, pg *sinktest.Postgres) {
 	w := downWorld(t, pg, pg.NewDatabase(), nil)
 	sinktest.Start(t, w.Store)
-	if h := w.Health(); h.Server == "" {
+	if h := w.Health(); h.ServerID == "" {
 		t.Errorf("health = %+v, want a server", h)
 	}
 }

@@ -16,8 +16,8 @@ type Backoff struct {
 	Max  time.Duration // maximum before any retry, ≥ Base
 }
 
-// Ceiling returns the longest delay before the given retry, counted from 1.
-func (b Backoff) Ceiling(attempt int) time.Duration {
+// MaxDelay returns the longest delay before the given retry, counted from 1.
+func (b Backoff) MaxDelay(attempt int) time.Duration {
 	doublings := max(attempt-1, 0)
 	if doublings >= 63 || b.Max>>doublings < b.Base { // shifting Base up could overflow
 		return b.Max
@@ -28,14 +28,14 @@ func (b Backoff) Ceiling(attempt int) time.Duration {
 // Delay returns how long to wait before the given retry, counted from 1. random must be 64 random
 // bits.
 func (b Backoff) Delay(attempt int, random uint64) time.Duration {
-	ceiling := b.Ceiling(attempt)
-	part, _ := bits.Mul64(random, uint64(ceiling/2)+1)
-	return ceiling - ceiling/2 + time.Duration(part)
+	ceiling := b.MaxDelay(attempt)
+	jitter, _ := bits.Mul64(random, uint64(ceiling/2)+1)
+	return ceiling - ceiling/2 + time.Duration(jitter)
 }
 
 // Wait waits for the given time. If ctx ends before that, it returns the cause.
-func Wait(ctx context.Context, t time.Duration) error {
-	timer := time.NewTimer(t)
+func Wait(ctx context.Context, d time.Duration) error {
+	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
 	case <-ctx.Done():
@@ -54,9 +54,9 @@ func Signal(c chan struct{}) {
 }
 
 // Repeat calls do after the first time and then at intervals, until ctx ends.
-func Repeat(ctx context.Context, first, every time.Duration, do func()) error {
-	for wait := first; Wait(ctx, wait) == nil; wait = every {
-		do()
+func Repeat(ctx context.Context, initialDelay, interval time.Duration, fn func()) error {
+	for wait := initialDelay; Wait(ctx, wait) == nil; wait = interval {
+		fn()
 	}
 	return nil
 }

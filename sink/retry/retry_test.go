@@ -26,11 +26,11 @@ func TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap(t *testing.T) {
 		if want > float64(b.Max) {
 			want = float64(b.Max)
 		}
-		ceiling := b.Ceiling(attempt)
+		ceiling := b.MaxDelay(attempt)
 		if got := float64(ceiling); math.Abs(got-want) > want*1e-9 {
 			t.Fatalf("ceiling of retry %d of %+v = %v, want %v", attempt, b, ceiling, time.Duration(want))
 		}
-		if next := b.Ceiling(attempt + 1); next < ceiling || next > b.Max {
+		if next := b.MaxDelay(attempt + 1); next < ceiling || next > b.Max {
 			t.Fatalf("ceiling falls from %v to %v, or passes %v", ceiling, next, b.Max)
 		}
 		least := ceiling - ceiling/2
@@ -51,7 +51,7 @@ func TestProperty10_JitterIsUniform(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Millisecond, Max: time.Minute}
 		attempt := rapid.IntRange(1, 40).Draw(t, "attempt")
-		ceiling := b.Ceiling(attempt)
+		ceiling := b.MaxDelay(attempt)
 		var tenth [10]int
 		const draws = 1000
 		for i := range uint64(draws) { // evenly spaced random numbers

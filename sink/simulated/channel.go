@@ -21,28 +21,28 @@ import (
 
 type Channel struct{}
 
-func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error) {
+func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	r := &d.Record
-	answer := sink.Answer{End: sink.EndSent}
+	answer := sink.Classification{Outcome: sink.OutcomeSent}
 	switch wishOf(&r.Message) {
 	case "failed":
-		answer = sink.Answer{End: sink.EndRefused}.As("recipient_unreachable", "test messages to this recipient always fail")
+		answer = sink.Classification{Outcome: sink.OutcomeRejected}.WithReason("recipient_unreachable", "test messages to this recipient always fail")
 	case "slow":
 		if retry.Wait(ctx, 3*time.Second) != nil {
-			answer = sink.Answer{End: sink.EndLater, Health: breaker.Failure}.As("channel_timeout", "the attempt took too long")
+			answer = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Failure}.WithReason("channel_timeout", "the attempt took too long")
 		}
 	case "throttled":
 		if len(r.Attempts) == 0 {
-			answer = sink.Answer{End: sink.EndThrottled, Recipient: true, After: time.Second}.
-				As("recipient_rate_limited", "the first attempt of test messages to this recipient is always throttled")
+			answer = sink.Classification{Outcome: sink.OutcomeThrottled, RecipientOnly: true, RetryAfter: time.Second}.
+				WithReason("recipient_rate_limited", "the first attempt of test messages to this recipient is always throttled")
 		}
 	}
-	return sink.Sent{ProviderID: "test-" + r.ID.String(), ChannelCode: "test", Delivered: true}, answer.Err("test", 0, nil)
+	return sink.SendResult{ProviderID: "test-" + r.ID.String(), ChannelCode: "test", Delivered: true}, answer.Err("test", 0, nil)
 }
 
-// Check accepts every message, because no address is called.
-func (Channel) Check(*message.Message) *message.Failure { return nil }
-func (Channel) Close() error                            { return nil }
+// Validate accepts every message, because no address is called.
+func (Channel) Validate(*message.Message) *message.Failure { return nil }
+func (Channel) Close() error                               { return nil }
 
 // wishOf returns the outcome that the recipient asks for.
 func wishOf(m *message.Message) string {

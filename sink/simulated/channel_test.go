@@ -16,20 +16,20 @@ func TestRecipientsDecide(t *testing.T) {
 		channel  message.Channel
 		to       string
 		attempts int
-		want     sink.End
+		want     sink.Outcome
 	}{
-		{message.ChannelWhatsApp, "+0001231", 0, sink.EndSent},
-		{message.ChannelWhatsApp, "+0001232", 0, sink.EndRefused},
-		{message.ChannelWhatsApp, "+4915112345672", 0, sink.EndSent}, // somebody's
-		{message.ChannelEmail, "Failed@example.org", 0, sink.EndRefused},
-		{message.ChannelEmail, "anybody@example.org", 0, sink.EndSent},
-		{message.ChannelWebhook, "https://example.org/a/failed?x=1", 0, sink.EndRefused},
-		{message.ChannelWebhook, "https://example.org/a/throttled", 0, sink.EndThrottled},
-		{message.ChannelWebhook, "https://example.org/a/throttled", 1, sink.EndSent},
+		{message.ChannelWhatsApp, "+0001231", 0, sink.OutcomeSent},
+		{message.ChannelWhatsApp, "+0001232", 0, sink.OutcomeRejected},
+		{message.ChannelWhatsApp, "+4915112345672", 0, sink.OutcomeSent}, // somebody's
+		{message.ChannelEmail, "Failed@example.org", 0, sink.OutcomeRejected},
+		{message.ChannelEmail, "anybody@example.org", 0, sink.OutcomeSent},
+		{message.ChannelWebhook, "https://example.org/a/failed?x=1", 0, sink.OutcomeRejected},
+		{message.ChannelWebhook, "https://example.org/a/throttled", 0, sink.OutcomeThrottled},
+		{message.ChannelWebhook, "https://example.org/a/throttled", 1, sink.OutcomeSent},
 	} {
 		d := &sink.Delivery{Record: message.Record{Message: message.Message{Channel: tc.channel, To: tc.to}}}
 		d.Record.Attempts = make([]message.Attempt, tc.attempts)
-		if _, err := (Channel{}).Send(t.Context(), d); sink.EndOf(sink.FaultOf(err)) != tc.want {
+		if _, err := (Channel{}).Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != tc.want {
 			t.Errorf("%s after %d attempts: %v, want %v", tc.to, tc.attempts, err, tc.want)
 		}
 	}
@@ -39,11 +39,11 @@ func TestRecipientsDecide(t *testing.T) {
 func TestSlowRecipient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := &sink.Delivery{Record: message.Record{Message: message.Message{Channel: message.ChannelEmail, To: "slow@example.org"}}}
-		for limit, want := range map[time.Duration]sink.End{2 * time.Second: sink.EndLater, 4 * time.Second: sink.EndSent} {
+		for limit, want := range map[time.Duration]sink.Outcome{2 * time.Second: sink.OutcomeRetryLater, 4 * time.Second: sink.OutcomeSent} {
 			ctx, cancel := context.WithTimeout(t.Context(), limit)
 			_, err := Channel{}.Send(ctx, d)
 			cancel()
-			if got := sink.EndOf(sink.FaultOf(err)); got != want {
+			if got := sink.OutcomeOf(sink.AsDeliveryError(err)); got != want {
 				t.Errorf("within %v: %v, want %v", limit, got, want)
 			}
 		}

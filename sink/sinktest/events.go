@@ -36,12 +36,12 @@ func (q *queueSuite) testEvents(t *testing.T) {
 	in.Age = time.Minute
 	q.heard.take()
 	stored := q.insert(t, in)[0]
-	checkStored(t, in, stored, sink.New, message.ID{})
+	checkStored(t, in, stored, sink.InsertNew, message.ID{})
 	offered, changed, _ := q.heard.take()
 	if len(offered) != 3 || len(changed) != 1 {
 		t.Fatalf("%d offered and %d changed, want three deliveries and the event", len(offered), len(changed))
 	}
-	found, err := q.queue.Read(context.Background(), []sink.Cursor{{Flow: q.flow(account, "webhook"), Limit: 10}})
+	found, err := q.queue.ReadFlows(context.Background(), []sink.Cursor{{Flow: q.flow(account, "webhook"), Limit: 10}})
 	if err != nil || len(found) != 3 {
 		t.Fatalf("read: %d deliveries, error %v", len(found), err)
 	}
@@ -67,7 +67,7 @@ func (q *queueSuite) testEvents(t *testing.T) {
 	if again := q.wake(t, found[1].Record.ID); again.Record.Body != in.Body {
 		t.Errorf("it is to be sent again as %+v, without the text", again.Record.Message)
 	}
-	if again := q.insert(t, in)[0]; again.Outcome != sink.Known || again.State.Status != message.Stored {
+	if again := q.insert(t, in)[0]; again.Outcome != sink.InsertExisting || again.State.Status != message.Stored {
 		t.Errorf("repeat: %v %v", again.Outcome, again.State.Status)
 	}
 	equal(t, "deliveries after a repeat", len(q.deliveriesOf(t, in.ID, 10)), 3)
@@ -79,8 +79,8 @@ func (q *queueSuite) testEvents(t *testing.T) {
 // there is.
 func (q *queueSuite) checkCountedOnce(t tb, n *node, account string) {
 	t.Helper()
-	tally, err := q.store.Count(context.Background(), n.number, 1, 10)
-	if err != nil || tally != (sink.Tally{Stored: 1, Final: 1}) {
+	tally, err := q.store.CountInRange(context.Background(), n.number, 1, 10)
+	if err != nil || tally != (sink.MessageCounts{Stored: 1, Final: 1}) {
 		t.Errorf("tally %+v, error %v", tally, err)
 	}
 	usage, err := q.store.Usage(context.Background(),

@@ -30,7 +30,7 @@ func (s *suite) testFields(t *testing.T) {
 			in.Accepted.Wall = int64(in.ID.UnixMilli()) - rapid.Int64Range(1, 1e11).Draw(t, "by")
 		}
 		res := s.insert(t, in)[0]
-		checkStored(t, in, res, sink.New, message.ID{})
+		checkStored(t, in, res, sink.InsertNew, message.ID{})
 		in.State = res.State
 		equal(t, "record", s.get(t, account, in.ID), in)
 	})
@@ -60,7 +60,7 @@ func (s *suite) testLongFields(t *testing.T) {
 
 	in := n.accept(m)
 	res := s.insert(t, in)[0]
-	checkStored(t, in, res, sink.New, message.ID{})
+	checkStored(t, in, res, sink.InsertNew, message.ID{})
 	in.State = res.State
 	equal(t, "record", s.get(t, account, in.ID), in)
 	page, err := s.store.List(context.Background(), message.Query{Account: account, To: m.To, ClientRef: m.ClientRef, Limit: 2})
@@ -78,7 +78,7 @@ func (s *suite) testProgress(t *testing.T) {
 		in.Channel = message.ChannelEmail
 		in.State = progress().Draw(t, "state")
 		res := s.insert(t, in)[0]
-		checkStored(t, in, res, sink.New, message.ID{})
+		checkStored(t, in, res, sink.InsertNew, message.ID{})
 		in.State = res.State
 		equal(t, "record", s.get(t, account, in.ID), in)
 	})
@@ -94,9 +94,9 @@ func (s *suite) testKnown(t *testing.T) {
 	changed.Body, changed.Status = "changed", message.Failed
 	c := n.accept(plain(account))
 	again := s.insert(t, c, changed, b, c)
-	checkStored(t, c, again[0], sink.New, message.ID{})
-	equal(t, "repeats", again[1:], []sink.Result{{Outcome: sink.Known, State: first[0].State},
-		{Outcome: sink.Known, State: first[1].State}, {Outcome: sink.Known, State: again[0].State}})
+	checkStored(t, c, again[0], sink.InsertNew, message.ID{})
+	equal(t, "repeats", again[1:], []sink.InsertResult{{Outcome: sink.InsertExisting, State: first[0].State},
+		{Outcome: sink.InsertExisting, State: first[1].State}, {Outcome: sink.InsertExisting, State: again[0].State}})
 	a.State = first[0].State
 	equal(t, "record", s.get(t, account, a.ID), a)
 }
@@ -126,7 +126,7 @@ func (s *suite) testSetAside(t *testing.T) {
 	results := s.insert(t, batch...)
 	for i, r := range batch {
 		if !bad[i] {
-			checkStored(t, r, results[i], sink.New, message.ID{})
+			checkStored(t, r, results[i], sink.InsertNew, message.ID{})
 			r.State = results[i].State
 			equal(t, "record beside a bad one", s.get(t, account, r.ID), r)
 			continue
@@ -134,18 +134,18 @@ func (s *suite) testSetAside(t *testing.T) {
 		s.checkSetAside(t, r, results[i])
 	}
 	for i, again := range s.insert(t, batch...) {
-		equal(t, "repeat", again, sink.Result{Outcome: sink.Known, State: results[i].State})
+		equal(t, "repeat", again, sink.InsertResult{Outcome: sink.InsertExisting, State: results[i].State})
 	}
-	tally, err := s.store.Count(context.Background(), n.number, 1, n.seq)
+	tally, err := s.store.CountInRange(context.Background(), n.number, 1, n.seq)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	equal(t, "tally", tally, sink.Tally{Stored: 10, Final: 10})
+	equal(t, "tally", tally, sink.MessageCounts{Stored: 10, Final: 10})
 }
 
-func (s *suite) checkSetAside(t *testing.T, in message.Record, res sink.Result) {
+func (s *suite) checkSetAside(t *testing.T, in message.Record, res sink.InsertResult) {
 	t.Helper()
-	if res.Outcome != sink.SetAside || res.State.Status != message.Failed || res.State.FailedAt.IsZero() ||
+	if res.Outcome != sink.InsertQuarantined || res.State.Status != message.Failed || res.State.FailedAt.IsZero() ||
 		res.State.Error == nil || res.State.Error.Category != "store" || res.State.Error.Retryable {
 		t.Errorf("result of a bad record: %v %+v %+v, want it set aside as failed, by the store, for good", res.Outcome, res.State, res.State.Error)
 	}
@@ -187,7 +187,7 @@ func (s *suite) testConcurrentInserts(t *testing.T) {
 			defer mu.Unlock()
 			for i, res := range results {
 				seen[batch[i].ID]++
-				if res.Outcome == sink.New {
+				if res.Outcome == sink.InsertNew {
 					news[batch[i].ID]++
 				}
 				if res.State.Status != message.Stored {
@@ -202,19 +202,19 @@ func (s *suite) testConcurrentInserts(t *testing.T) {
 			t.Errorf("record %d was inserted %d times and new %d times, want once", r.Seq, seen[r.ID], news[r.ID])
 		}
 	}
-	tally, err := s.store.Count(context.Background(), n.number, 1, n.seq)
+	tally, err := s.store.CountInRange(context.Background(), n.number, 1, n.seq)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	equal(t, "tally", tally, sink.Tally{Stored: n.seq, Final: n.seq})
+	equal(t, "tally", tally, sink.MessageCounts{Stored: n.seq, Final: n.seq})
 }
 
 // insertRetrying repeats an insert that says it may be repeated: two
 // transactions that meet head on may end in one of them being Down.
-func (s *suite) insertRetrying(batch []message.Record) (results []sink.Result, err error) {
+func (s *suite) insertRetrying(batch []message.Record) (results []sink.InsertResult, err error) {
 	for range 20 {
 		results, err = s.store.Insert(context.Background(), batch)
-		if down := (*sink.Down)(nil); !errors.As(err, &down) {
+		if down := (*sink.UnavailableError)(nil); !errors.As(err, &down) {
 			break
 		}
 	}
@@ -230,14 +230,14 @@ func (s *suite) testCanceled(t *testing.T) {
 	_, insertErr := s.store.Insert(ctx, []message.Record{r})
 	_, getErr := s.store.Get(ctx, account, r.ID)
 	_, listErr := s.store.List(ctx, message.Query{Account: account, Limit: 1})
-	_, countErr := s.store.Count(ctx, n.number, 1, 1)
-	_, missingErr := s.store.Missing(ctx, n.number, 1, 1, 1)
+	_, countErr := s.store.CountInRange(ctx, n.number, 1, 1)
+	_, missingErr := s.store.MissingSequences(ctx, n.number, 1, 1, 1)
 	for name, err := range map[string]error{"insert": insertErr, "get": getErr, "list": listErr, "count": countErr, "missing": missingErr} {
 		if !errors.Is(err, context.Canceled) {
 			t.Errorf("%s: error %v, want context canceled", name, err)
 		}
 	}
-	checkStored(t, r, s.insert(t, r)[0], sink.New, message.ID{})
+	checkStored(t, r, s.insert(t, r)[0], sink.InsertNew, message.ID{})
 }
 
 // testHealth: a store that is up says so, and which kind it is.
@@ -254,16 +254,16 @@ func (s *suite) testClaims(t *testing.T) {
 	n1, n2 := s.node(), s.node()
 	mine, other := s.account(), s.account()
 	first := n1.accept(keyed(mine, "key"))
-	checkStored(t, first, s.insert(t, first)[0], sink.New, message.ID{})
+	checkStored(t, first, s.insert(t, first)[0], sink.InsertNew, message.ID{})
 
 	again := n2.accept(keyed(mine, "key"))
 	theirs := n2.accept(keyed(other, "key"))
 	longer := n2.accept(keyed(mine, "key2"))
 	batch := []message.Record{again, theirs, longer}
 	results := s.insert(t, batch...)
-	checkStored(t, again, results[0], sink.Duplicate, first.ID)
-	checkStored(t, theirs, results[1], sink.New, message.ID{})
-	checkStored(t, longer, results[2], sink.New, message.ID{})
+	checkStored(t, again, results[0], sink.InsertDuplicate, first.ID)
+	checkStored(t, theirs, results[1], sink.InsertNew, message.ID{})
+	checkStored(t, longer, results[2], sink.InsertNew, message.ID{})
 	for i, r := range batch {
 		r.State = results[i].State
 		equal(t, "record", s.get(t, r.Account, r.ID), r)
@@ -272,11 +272,11 @@ func (s *suite) testClaims(t *testing.T) {
 	// duplicate of the first, not of the second.
 	third := n1.accept(keyed(mine, "key"))
 	repeats := s.insert(t, again, first, third)
-	equal(t, "repeat of the duplicate", repeats[0], sink.Result{Outcome: sink.Known, State: results[0].State})
-	if repeats[1].Outcome != sink.Known || repeats[1].State.Status != message.Stored {
+	equal(t, "repeat of the duplicate", repeats[0], sink.InsertResult{Outcome: sink.InsertExisting, State: results[0].State})
+	if repeats[1].Outcome != sink.InsertExisting || repeats[1].State.Status != message.Stored {
 		t.Errorf("repeat of the first: %v %v, want known and stored", repeats[1].Outcome, repeats[1].State.Status)
 	}
-	checkStored(t, third, repeats[2], sink.Duplicate, first.ID)
+	checkStored(t, third, repeats[2], sink.InsertDuplicate, first.ID)
 
 	// Another payload is not what its sender takes for delivered.
 	changed := keyed(mine, "key")
@@ -299,10 +299,10 @@ func (s *suite) testClaimsInOneBatch(t *testing.T) {
 	newer := n2.accept(keyed(account, "key"))
 	between := n2.accept(keyed(account, "another"))
 	results := s.insert(t, newer, between, older, newer)
-	checkStored(t, newer, results[0], sink.New, message.ID{})
-	checkStored(t, between, results[1], sink.New, message.ID{})
-	checkStored(t, older, results[2], sink.Duplicate, newer.ID)
-	equal(t, "repeat", results[3], sink.Result{Outcome: sink.Known, State: results[0].State})
+	checkStored(t, newer, results[0], sink.InsertNew, message.ID{})
+	checkStored(t, between, results[1], sink.InsertNew, message.ID{})
+	checkStored(t, older, results[2], sink.InsertDuplicate, newer.ID)
+	equal(t, "repeat", results[3], sink.InsertResult{Outcome: sink.InsertExisting, State: results[0].State})
 }
 
 // testClaimsRace: of many nodes that bring the same keys at once, each key has
@@ -312,7 +312,7 @@ func (s *suite) testClaimsRace(t *testing.T) {
 	account := s.account()
 	type outcome struct {
 		record message.Record
-		result sink.Result
+		result sink.InsertResult
 	}
 	var mu sync.Mutex
 	byKey := make(map[string][]outcome)
@@ -374,9 +374,9 @@ func (s *suite) testClaimEnds(t *testing.T) {
 	n.wait(time.Millisecond)
 	later := n.accept(keyed(account, "key"))
 	results := s.insert(t, first, late, within, after, later)
-	checkStored(t, first, results[0], sink.New, message.ID{})
-	checkStored(t, late, results[1], sink.New, message.ID{})
-	checkStored(t, within, results[2], sink.Duplicate, first.ID)
-	checkStored(t, after, results[3], sink.New, message.ID{})
-	checkStored(t, later, results[4], sink.Duplicate, after.ID)
+	checkStored(t, first, results[0], sink.InsertNew, message.ID{})
+	checkStored(t, late, results[1], sink.InsertNew, message.ID{})
+	checkStored(t, within, results[2], sink.InsertDuplicate, first.ID)
+	checkStored(t, after, results[3], sink.InsertNew, message.ID{})
+	checkStored(t, later, results[4], sink.InsertDuplicate, after.ID)
 }

@@ -34,7 +34,7 @@ func (s *suite) update(t tb, batch ...message.Record) []message.State {
 		r.State = message.State{}
 		changes[i].Delivery = &sink.Delivery{Record: r}
 	}
-	if err := s.store.Record(context.Background(), changes); err != nil {
+	if err := s.store.RecordChanges(context.Background(), changes); err != nil {
 		t.Fatalf("record %d states: %v", len(batch), err)
 	}
 	states := make([]message.State, len(batch))
@@ -91,11 +91,11 @@ func (s *suite) testUpdate(t *testing.T) {
 		t.Fatalf("list: %v", err)
 	}
 	equal(t, "page of the sent", page, message.Page{Records: []message.Record{up(a, want)}})
-	tally, err := s.store.Count(context.Background(), n.number, 1, 3)
+	tally, err := s.store.CountInRange(context.Background(), n.number, 1, 3)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	equal(t, "tally", tally, sink.Tally{Stored: 2, Final: 1})
+	equal(t, "tally", tally, sink.MessageCounts{Stored: 2, Final: 1})
 }
 
 // testErase: of what is erased only the number is left, whatever there was of it, and nothing else
@@ -155,11 +155,11 @@ func (s *suite) testErase(t *testing.T) {
 		equal(t, fmt.Sprintf("those that %+v selects", q), page.Records, want)
 	}
 	equal(t, "usage", usage(), before)
-	if missing, err := s.store.Missing(context.Background(), n.number, 1, 30, 10); err != nil || len(missing) > 0 {
+	if missing, err := s.store.MissingSequences(context.Background(), n.number, 1, 30, 10); err != nil || len(missing) > 0 {
 		t.Errorf("missing: %v, %v", missing, err)
 	}
-	tally, err := s.store.Count(context.Background(), n.number, 1, 30)
-	equal(t, "tally", tally, sink.Tally{Stored: 30, Final: uint64(len(slices.DeleteFunc(all, func(r message.Record) bool { return !r.IsFinal() })))})
+	tally, err := s.store.CountInRange(context.Background(), n.number, 1, 30)
+	equal(t, "tally", tally, sink.MessageCounts{Stored: 30, Final: uint64(len(slices.DeleteFunc(all, func(r message.Record) bool { return !r.IsFinal() })))})
 	if err != nil {
 		t.Error(err)
 	}
@@ -249,7 +249,7 @@ func (s *suite) testLifeModel(t *testing.T) {
 				r := some.Draw(t, "insert")
 				got := s.insert(t, r)[0]
 				want, added := model.insert(r)
-				if (got.Outcome == sink.New) != added || got.State.Status != want.Status {
+				if (got.Outcome == sink.InsertNew) != added || got.State.Status != want.Status {
 					t.Fatalf("insert: %v %v, want %v, new: %v", got.Outcome, got.State.Status, want.Status, added)
 				}
 			case 1:
@@ -376,7 +376,7 @@ func (s *suite) testNamed(t *testing.T) {
 	r.State, other.State = sentState(name), sentState(name+"2")
 	r.State = s.update(t, r, other)[0]
 	for c, want := range map[message.Channel][]message.Record{message.ChannelWhatsApp: {r}, message.ChannelEmail: nil} {
-		got, err := s.store.Named(t.Context(), c, "nobody's", name)
+		got, err := s.store.FindByProviderID(t.Context(), c, "nobody's", name)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -319,7 +319,7 @@ func (s *suite) testCount(t *testing.T) {
 		from, to uint64
 	}{{n, 1, 100}, {n, 0, math.MaxUint64}, {n, 1, 1}, {n, 2, 2}, {n, 10, 10}, {n, 9, 11}, {n, 20, 63}, {n, 64, 65}, {n, 101, 5000},
 		{n, 50, 40}, {silent, 1, 100}} {
-		var want sink.Tally
+		var want sink.MessageCounts
 		for _, r := range batch {
 			if r.ID.Node() == c.node.number && r.Seq >= c.from && r.Seq <= c.to {
 				want.Stored++
@@ -328,7 +328,7 @@ func (s *suite) testCount(t *testing.T) {
 				}
 			}
 		}
-		got, err := s.store.Count(context.Background(), c.node.number, c.from, c.to)
+		got, err := s.store.CountInRange(context.Background(), c.node.number, c.from, c.to)
 		if err != nil {
 			t.Fatalf("count %d to %d: %v", c.from, c.to, err)
 		}
@@ -366,7 +366,7 @@ func (s *suite) testMissing(t *testing.T) {
 		{n, 2000, 1 << 40, 3, []uint64{2500, 2501, 2502}}, {silent, 7, 9, 100, []uint64{7, 8, 9}},
 		{silent, 1, math.MaxInt64, 2, []uint64{1, 2}},
 	} {
-		got, err := s.store.Missing(context.Background(), c.node.number, c.from, c.to, c.limit)
+		got, err := s.store.MissingSequences(context.Background(), c.node.number, c.from, c.to, c.limit)
 		if err != nil {
 			t.Fatalf("missing %d to %d: %v", c.from, c.to, err)
 		}
@@ -399,7 +399,7 @@ func (s *suite) testFirstSince(t *testing.T) {
 		want uint64
 	}{{n, time.Time{}, 6}, {other, time.Time{}, 1}, {n, at(1), 6}, {n, at(6), 6}, {n, at(6).Add(1), 7}, {n, at(9).Add(-1), 9},
 		{n, at(20), 20}, {n, at(20).Add(time.Millisecond), 0}, {silent, time.Time{}, 0}} {
-		got, err := store.FirstSince(context.Background(), c.node.number, c.t)
+		got, err := store.FirstSequenceSince(context.Background(), c.node.number, c.t)
 		if err != nil {
 			t.Fatalf("first since: %v", err)
 		}

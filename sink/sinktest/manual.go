@@ -14,28 +14,28 @@ import (
 const manualPath = "../../packaging/doc/delivery.md"
 
 // rowOf returns an answer as the manual has it.
-func rowOf(m sink.Meaning) string {
-	end := m.End.String()
+func rowOf(m sink.ResponseRule) string {
+	end := m.Outcome.String()
 	switch {
-	case m.Recipient:
+	case m.RecipientOnly:
 		end += ", for this recipient"
-	case m.End == sink.EndThrottled && m.Before:
+	case m.Outcome == sink.OutcomeThrottled && m.ProviderWide:
 		end += ", for the whole sender"
 	}
-	if m.After > 0 {
-		end += ", for at least " + strings.TrimSuffix(strings.TrimSuffix(m.After.Round(time.Second).String(), "0s"), "0m")
+	if m.RetryAfter > 0 {
+		end += ", for at least " + strings.TrimSuffix(strings.TrimSuffix(m.RetryAfter.Round(time.Second).String(), "0s"), "0m")
 	}
 	code := ""
 	if m.Code != "" {
 		code = "`" + m.Code + "`"
 	}
-	return fmt.Sprintf("| %s | %s | %s | %s |\n", m.Said, end, code, m.Text)
+	return fmt.Sprintf("| %s | %s | %s | %s |\n", m.Response, end, code, m.Text)
 }
 
 // CheckManual compares a channel's table of answers with the one in the manual, which stands
 // between the comments <!-- NAME --> and <!-- end -->. With UPDATE_MANUAL=1 in the environment it
 // writes it there.
-func CheckManual(t *testing.T, name string, answers []sink.Meaning) {
+func CheckManual(t *testing.T, name string, answers []sink.ResponseRule) {
 	t.Helper()
 	page, err := os.ReadFile(manualPath)
 	if err != nil {

@@ -75,15 +75,15 @@ func (m *model) insertBatch(t *rapid.T) {
 	}
 }
 
-func (m *model) apply(t *rapid.T, in message.Record, res sink.Result) {
+func (m *model) apply(t *rapid.T, in message.Record, res sink.InsertResult) {
 	if at, ok := m.stored[in.ID]; ok {
-		equal(t, "repeat", res, sink.Result{Outcome: sink.Known, State: m.records[at].State})
+		equal(t, "repeat", res, sink.InsertResult{Outcome: sink.InsertExisting, State: m.records[at].State})
 		return
 	}
-	outcome, claim := sink.New, in.Account+"\x00"+in.IdempotencyKey
+	outcome, claim := sink.InsertNew, in.Account+"\x00"+in.IdempotencyKey
 	if in.IdempotencyKey != "" {
 		if _, ok := m.claims[claim]; ok {
-			outcome = sink.Duplicate
+			outcome = sink.InsertDuplicate
 		} else {
 			m.claims[claim] = in.ID
 		}
@@ -147,7 +147,7 @@ func (m *model) seqRange(t *rapid.T) (n *node, from, to uint64) {
 
 func (m *model) count(t *rapid.T) {
 	n, from, to := m.seqRange(t)
-	var want sink.Tally
+	var want sink.MessageCounts
 	for _, r := range m.records {
 		if r.ID.Node() == n.number && from <= r.Seq && r.Seq <= to {
 			want.Stored++
@@ -156,7 +156,7 @@ func (m *model) count(t *rapid.T) {
 			}
 		}
 	}
-	got, err := m.store.Count(context.Background(), n.number, from, to)
+	got, err := m.store.CountInRange(context.Background(), n.number, from, to)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
@@ -178,7 +178,7 @@ func (m *model) missing(t *rapid.T) {
 			want = append(want, seq)
 		}
 	}
-	got, err := m.store.Missing(context.Background(), n.number, from, to, limit)
+	got, err := m.store.MissingSequences(context.Background(), n.number, from, to, limit)
 	if err != nil {
 		t.Fatalf("missing: %v", err)
 	}

@@ -17,4 +17,4 @@ func Network(tb testing.TB) sink.Network {
 }
 
 // Names returns a resolver for a channel under test. The channel then connects through [Network].
-func Names(tb testing.TB) *sink.Names { return &sink.Names{Network: Network(tb)} }
+func Names(tb testing.TB) *sink.Resolver { return &sink.Resolver{Network: Network(tb)} }

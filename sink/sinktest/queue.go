@@ -53,7 +53,7 @@ func (h *Heard) end(r *message.Record) {
 func (h *Heard) Hooks() sink.Hooks {
 	return sink.Hooks{
 		Destination: func(m *message.Message) string { return m.Channel.String() },
-		Callback: func(r *message.Record) *message.Record {
+		NewCallback: func(r *message.Record) *message.Record {
 			if r.CallbackURL == "" {
 				return nil
 			}
@@ -67,10 +67,10 @@ func (h *Heard) Hooks() sink.Hooks {
 			return &message.Record{Message: message.Message{Account: r.Account, Channel: message.ChannelWebhook, Priority: r.Priority, To: r.CallbackURL,
 				Body: r.ID.String() + " " + r.Status.String(), TTL: 72 * time.Hour}, Destination: r.CallbackURL}
 		},
-		Offer:   func() func([]*sink.Delivery) { return h.offer },
-		Changed: func(all []message.Record) { h.mu.Lock(); defer h.mu.Unlock(); h.changed = append(h.changed, all...) },
-		Ended:   h.end,
-		Due:     func(in time.Duration) { h.mu.Lock(); defer h.mu.Unlock(); h.due = append(h.due, in) },
+		BeginOffer:     func() func([]*sink.Delivery) { return h.offer },
+		OnStatusChange: func(all []message.Record) { h.mu.Lock(); defer h.mu.Unlock(); h.changed = append(h.changed, all...) },
+		OnFinal:        h.end,
+		OnDue:          func(in time.Duration) { h.mu.Lock(); defer h.mu.Unlock(); h.due = append(h.due, in) },
 	}
 }
 
@@ -142,7 +142,7 @@ func (q *queueSuite) send(
 // flow is that of an account's messages of normal priority to a destination, as long as none was
 // tried.
 func (q *queueSuite) flow(account, destination string) sink.Flow {
-	return sink.Flow{Queue: q.queue.Owned().Queues[0], Lane: message.Normal, Account: account, Destination: destination}
+	return sink.Flow{Queue: q.queue.Ownership().Queues[0], Priority: message.Normal, Account: account, Destination: destination}
 }
 
 // waiting returns the ids that are ready, whether they were tried before or not.
@@ -150,8 +150,8 @@ func (q *queueSuite) waiting(t tb, account, destination string) []message.ID {
 	t.Helper()
 	fresh := q.flow(account, destination)
 	tried := fresh
-	tried.Tried = true
-	found, err := q.queue.Read(context.Background(), []sink.Cursor{{Flow: fresh, Limit: 1000}, {Flow: tried, Limit: 1000}})
+	tried.IsRetry = true
+	found, err := q.queue.ReadFlows(context.Background(), []sink.Cursor{{Flow: fresh, Limit: 1000}, {Flow: tried, Limit: 1000}})
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}
@@ -167,13 +167,13 @@ func (q *queueSuite) testFirstTries(t *testing.T) {
 	q.record(t, sink.Change{Delivery: all[1], State: attempted(all[1].Record.State, message.Queued, "temporary_failure")},
 		sink.Change{Delivery: all[2], State: attempted(all[2].Record.State, message.Queued, "temporary_failure"), Again: time.Millisecond})
 	time.Sleep(time.Millisecond)
-	if _, _, err := q.queue.Wake(context.Background(), 100); err != nil {
+	if _, _, err := q.queue.PromoteDue(context.Background(), 100); err != nil {
 		t.Fatalf("wake: %v", err)
 	}
 	flows, heads := q.scan(t, q.flow(account, ""), 2, 10)
 	fresh := q.flow(account, "email/a")
 	tried := fresh
-	tried.Tried = true
+	tried.IsRetry = true
 	equal(t, "flows", flows, []sink.Flow{fresh, tried})
 	want := []message.ID{all[0].Record.ID, all[3].Record.ID, all[1].Record.ID, all[2].Record.ID}
 	equal(t, "first tries, then the others", idsOf(heads), want)
@@ -194,7 +194,7 @@ func idsOf(all []*sink.Delivery) (ids []message.ID) {
 // record records changes that must not fail.
 func (q *queueSuite) record(t tb, changes ...sink.Change) {
 	t.Helper()
-	if err := q.queue.Record(context.Background(), changes); err != nil {
+	if err := q.queue.RecordChanges(context.Background(), changes); err != nil {
 		t.Fatalf("record: %v", err)
 	}
 }
@@ -202,7 +202,7 @@ func (q *queueSuite) record(t tb, changes ...sink.Change) {
 // find returns a delivery that must be there, or nil if none may be.
 func (q *queueSuite) find(t tb, id message.ID, there bool) *sink.Delivery {
 	t.Helper()
-	d, node, err := q.queue.Find(context.Background(), id)
+	d, node, err := q.queue.FindDelivery(context.Background(), id)
 	if (err == nil) != there || err == nil && node == 0 {
 		t.Fatalf("find %s: node %d, error %v, want it there: %v", id, node, err, there)
 	}
@@ -226,7 +226,7 @@ func (q *queueSuite) testInsertDelivers(t *testing.T) {
 	if len(offered) != 3 {
 		t.Fatalf("%d deliveries offered, want 3", len(offered))
 	}
-	found, err := q.queue.Read(context.Background(), []sink.Cursor{{Flow: q.flow(account, "webhook:a.example:443/1"), Limit: 10}})
+	found, err := q.queue.ReadFlows(context.Background(), []sink.Cursor{{Flow: q.flow(account, "webhook:a.example:443/1"), Limit: 10}})
 	if err != nil || len(found) != 3 {
 		t.Fatalf("read: %d deliveries, error %v", len(found), err)
 	}
@@ -236,7 +236,7 @@ func (q *queueSuite) testInsertDelivers(t *testing.T) {
 		got.Age = want.Record.Age
 		equal(t, "record", got, want.Record)
 		equal(t, "record in the store", q.get(t, account, got.ID).State, got.State)
-		if got.Status != message.Queued || d.Queue != q.queue.Owned().Queues[0] {
+		if got.Status != message.Queued || d.Queue != q.queue.Ownership().Queues[0] {
 			t.Errorf("delivery in queue %d with status %v", d.Queue, got.Status)
 		}
 		for _, d := range []*sink.Delivery{d, want} {
@@ -250,7 +250,7 @@ func (q *queueSuite) testInsertDelivers(t *testing.T) {
 	repeat := offered[0].Record
 	repeat.State = message.State{Status: message.Accepted}
 	q.heard.take()
-	if res := q.insert(t, repeat)[0]; res.Outcome != sink.Known || res.State.Status != message.Delivered {
+	if res := q.insert(t, repeat)[0]; res.Outcome != sink.InsertExisting || res.State.Status != message.Delivered {
 		t.Errorf("repeat: %v %v", res.Outcome, res.State.Status)
 	}
 	if offered, changed, _ := q.heard.take(); len(offered)+len(changed) != 0 {
@@ -275,7 +275,7 @@ func (q *queueSuite) testNothingToSend(t *testing.T) {
 	results := q.insert(t, batch...)
 	offered, changed, _ := q.heard.take()
 	equal(t, "offered", idsOf(offered), []message.ID{batch[3].ID})
-	if results[4].Outcome != sink.Duplicate || len(changed) != len(batch) {
+	if results[4].Outcome != sink.InsertDuplicate || len(changed) != len(batch) {
 		t.Errorf("outcome %v, %d changed, want a duplicate and all", results[4].Outcome, len(changed))
 	}
 	for i, r := range batch {
@@ -332,7 +332,7 @@ func (q *queueSuite) testWakeDuringChange(t *testing.T) {
 	time.Sleep(10 * time.Millisecond) // until all are due
 
 	wake := func() (ready int, next time.Duration) {
-		found, next, err := q.queue.Wake(context.Background(), 5)
+		found, next, err := q.queue.PromoteDue(context.Background(), 5)
 		if err != nil {
 			t.Errorf("wake: %v", err)
 		}
@@ -372,7 +372,7 @@ func (h *Heard) hold(within func()) {
 func (q *queueSuite) wake(t tb, id message.ID) *sink.Delivery {
 	t.Helper()
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); {
-		ready, next, err := q.queue.Wake(context.Background(), 100)
+		ready, next, err := q.queue.PromoteDue(context.Background(), 100)
 		if err != nil {
 			t.Fatalf("wake: %v", err)
 		}
@@ -393,7 +393,7 @@ func (q *queueSuite) wake(t tb, id message.ID) *sink.Delivery {
 // callbacks returns the statuses that callbacks tell of a message, in order.
 func (q *queueSuite) callbacks(t tb, account string, id message.ID) (told []string) {
 	t.Helper()
-	found, err := q.queue.Read(context.Background(), []sink.Cursor{{Flow: q.flow(account, "webhook:callback"), Limit: 1000}})
+	found, err := q.queue.ReadFlows(context.Background(), []sink.Cursor{{Flow: q.flow(account, "webhook:callback"), Limit: 1000}})
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}

@@ -41,7 +41,7 @@ func (q *queueSuite) testFlows(t *testing.T) {
 		}
 		equal(t, fmt.Sprintf("flows in pages of %d", limit), got, want)
 	}
-	rest, err := q.queue.Read(context.Background(), []sink.Cursor{{Flow: q.flow("flow-b", "email"), After: want[17], Limit: 5}, {Flow: q.flow("flow-a", "email"), After: want[0], Limit: 1}, {Flow: q.flow("flow-a", "none"), Limit: 1}})
+	rest, err := q.queue.ReadFlows(context.Background(), []sink.Cursor{{Flow: q.flow("flow-b", "email"), After: want[17], Limit: 5}, {Flow: q.flow("flow-a", "email"), After: want[0], Limit: 1}, {Flow: q.flow("flow-a", "none"), Limit: 1}})
 	if err != nil || len(rest) != 2 || rest[0].Record.Account != "flow-b" || rest[1].Record.ID != want[1] {
 		t.Errorf("read on: %v, error %v", idsOf(rest), err)
 	}
@@ -50,12 +50,12 @@ func (q *queueSuite) testFlows(t *testing.T) {
 // scan returns flows, and the first deliveries of each.
 func (q *queueSuite) scan(t tb, after sink.Flow, limit, each int) ([]sink.Flow, []*sink.Delivery) {
 	t.Helper()
-	flows, err := q.queue.Scan(context.Background(), after, limit)
+	flows, err := q.queue.ScanFlows(context.Background(), after, limit)
 	from := make([]sink.Cursor, len(flows))
 	for i, f := range flows {
 		from[i] = sink.Cursor{Flow: f, Limit: each}
 	}
-	heads, errRead := q.queue.Read(context.Background(), from)
+	heads, errRead := q.queue.ReadFlows(context.Background(), from)
 	if err != nil || errRead != nil {
 		t.Fatalf("scan: %v, %v", err, errRead)
 	}
@@ -125,7 +125,7 @@ func (q *queueSuite) checkModel(
 					cmp.Compare(min(len(a.Record.Attempts), 1), min(len(b.Record.Attempts), 1)), a.Record.ID.Compare(b.Record.ID))
 			})
 			flow := q.flow(account, "")
-			flow.Lane = lane
+			flow.Priority = lane
 			const flows = 6 // three destinations, with first tries and those that were tried before
 			_, found := q.scan(t, flow, flows, 100)
 			found = slices.DeleteFunc(found, func(d *sink.Delivery) bool { return d.Record.Account != account })

@@ -22,7 +22,7 @@ func (q *queueSuite) testRetry(t *testing.T) {
 		t.Errorf("woken with %d attempts, want 1", len(d.Record.Attempts))
 	}
 	equal(t, "waiting", q.waiting(t, account, "webhook:a"), idsOf(all))
-	if ready, next, err := q.queue.Wake(context.Background(), 100); err != nil || len(ready) != 0 || next >= 0 {
+	if ready, next, err := q.queue.PromoteDue(context.Background(), 100); err != nil || len(ready) != 0 || next >= 0 {
 		t.Errorf("wake: %d ready, next in %v, error %v; want nothing", len(ready), next, err)
 	}
 }
@@ -38,13 +38,13 @@ func (q *queueSuite) testWaiting(t *testing.T) {
 	q.record(t, sink.Change{Delivery: all[0], State: attempted(all[0].Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
 	for _, want := range []int{len(all), 0} {
 		ids := map[message.ID]bool{}
-		err := q.queue.Waiting(context.Background(), account, func(some []*sink.Delivery) error {
+		err := q.queue.VisitPending(context.Background(), account, func(some []*sink.Delivery) error {
 			var changes []sink.Change
 			for _, d := range some {
 				ids[d.Record.ID] = true
 				changes = append(changes, sink.Change{Delivery: d, State: d.Record.State.AsCanceled()})
 			}
-			return q.queue.Record(context.Background(), changes)
+			return q.queue.RecordChanges(context.Background(), changes)
 		})
 		if err != nil || len(ids) != want {
 			t.Errorf("%d wait, error %v, want %d", len(ids), err, want)
@@ -64,7 +64,7 @@ func (q *queueSuite) testExpired(t *testing.T) {
 	q.record(t, sink.Change{Delivery: all[1], State: attempted(all[1].Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
 	time.Sleep(time.Millisecond) // a store may round the rest of a life up to that
 	for _, want := range [][]message.ID{idsOf(all), idsOf(all), nil} {
-		found, err := q.queue.Expired(context.Background(), 100)
+		found, err := q.queue.ListExpired(context.Background(), 100)
 		if err != nil {
 			t.Fatalf("expired: %v", err)
 		}
@@ -74,7 +74,7 @@ func (q *queueSuite) testExpired(t *testing.T) {
 		if want == nil {
 			break
 		}
-		if found, err = q.queue.Expired(context.Background(), 1); err != nil || len(found) != 1 {
+		if found, err = q.queue.ListExpired(context.Background(), 1); err != nil || len(found) != 1 {
 			t.Errorf("expired: %d found with limit 1, error %v", len(found), err)
 		}
 		if q.get(t, account, all[0].Record.ID).Status == message.Queued {
@@ -87,7 +87,7 @@ func (q *queueSuite) testExpired(t *testing.T) {
 			break
 		}
 	}
-	if found, err := q.queue.Expired(context.Background(), 100); err != nil || len(found) != 0 {
+	if found, err := q.queue.ListExpired(context.Background(), 100); err != nil || len(found) != 0 {
 		t.Errorf("%d are still expired, error %v", len(found), err)
 	}
 }
@@ -117,7 +117,7 @@ func (q *queueSuite) testRecord(t *testing.T) {
 	q.record(t, sink.Change{Delivery: all[3], State: attempted(s, message.Queued, "temporary_failure")}, sink.Change{Delivery: all[3], State: delivered})
 	equal(t, "the later state", q.get(t, account, all[3].Record.ID).Status, message.Delivered)
 	q.find(t, all[3].Record.ID, false)
-	if err := q.queue.Record(context.Background(), nil); err != nil {
+	if err := q.queue.RecordChanges(context.Background(), nil); err != nil {
 		t.Errorf("record nothing: %v", err)
 	}
 }
@@ -134,7 +134,7 @@ func (q *queueSuite) testMove(t *testing.T) {
 		unnamed := *d // as whoever knows the message alone has it
 		unnamed.Record.Destination = ""
 		q.record(t, sink.Change{Delivery: &unnamed, State: attempted(d.Record.State, message.Queued, "temporary_failure")})
-		found, _, err := q.queue.Find(context.Background(), d.Record.ID)
+		found, _, err := q.queue.FindDelivery(context.Background(), d.Record.ID)
 		if err != nil || found.Record.Destination != "second/a" {
 			t.Errorf("found %+v, error %v, want it at the second", found, err)
 		}
@@ -300,7 +300,7 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 	sent = attempted(d.Record.State, message.Sent, "sent")
 	sent.SentAt = at(3)
 	q.record(t, sink.Change{Delivery: d, State: sent})
-	if _, err := q.store.Unreported(context.Background(), at(4), 100); err != nil {
+	if _, err := q.store.FinalizeUnreported(context.Background(), at(4), 100); err != nil {
 		t.Fatalf("unreported: %v", err)
 	}
 	equal(t, "callbacks", q.callbacks(t, account, d.Record.ID), []string{"queued", "sent", "sent"})
@@ -310,7 +310,7 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 	q.insert(t, rejected)
 	equal(t, "callbacks", q.callbacks(t, account, rejected.ID), []string{"rejected"})
 
-	found, err := q.queue.Read(context.Background(), []sink.Cursor{{Flow: q.flow(account, "webhook:callback"), Limit: 100}})
+	found, err := q.queue.ReadFlows(context.Background(), []sink.Cursor{{Flow: q.flow(account, "webhook:callback"), Limit: 100}})
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}
@@ -329,15 +329,15 @@ func (q *queueSuite) testUnnumbered(t *testing.T) {
 	m := letter(account, "a")
 	m.CallbackURL = "webhook:callback"
 	q.send(t, n, m, "webhook:a", 5)
-	tally, err := q.store.Count(context.Background(), n.number, 0, 100)
-	if err != nil || tally != (sink.Tally{Stored: 5}) {
+	tally, err := q.store.CountInRange(context.Background(), n.number, 0, 100)
+	if err != nil || tally != (sink.MessageCounts{Stored: 5}) {
 		t.Errorf("tally %+v, error %v, want the 5 messages", tally, err)
 	}
-	missing, err := q.store.Missing(context.Background(), n.number, 1, 6, 10)
+	missing, err := q.store.MissingSequences(context.Background(), n.number, 1, 6, 10)
 	if err != nil || len(missing) != 1 || missing[0] != 6 {
 		t.Errorf("missing %v, error %v, want 6", missing, err)
 	}
-	first, err := q.store.FirstSince(context.Background(), n.number, time.Time{})
+	first, err := q.store.FirstSequenceSince(context.Background(), n.number, time.Time{})
 	if err != nil || first != 1 {
 		t.Errorf("first %d, error %v", first, err)
 	}
@@ -355,7 +355,7 @@ func (q *queueSuite) testBacklog(t *testing.T) {
 		}
 		for _, b := range list {
 			if b.Service == "webhook:backlog.example:443" {
-				want := sink.Backlog{Queue: q.queue.Owned().Queues[0], Node: b.Node, From: b.Node, Service: b.Service, Ready: 4, Later: 1}
+				want := sink.Backlog{Queue: q.queue.Ownership().Queues[0], Node: b.Node, From: b.Node, Service: b.Service, Ready: 4, Later: 1}
 				equal(t, "backlog", b, want)
 				return
 			}

@@ -18,7 +18,7 @@ import (
 // report brings reports that must not fail.
 func (s *suite) report(t tb, reports ...message.Report) {
 	t.Helper()
-	if err := s.store.Report(context.Background(), reports); err != nil {
+	if err := s.store.ApplyReports(context.Background(), reports); err != nil {
 		t.Fatalf("report: %v", err)
 	}
 }
@@ -121,13 +121,13 @@ func (s *suite) testReportsRace(t *testing.T) {
 		batch[i].State = sentState(fmt.Sprint("race ", account, i))
 		provider := batch[i].ProviderID
 		wg.Go(func() {
-			if err := s.store.Record(context.Background(), []sink.Change{{Delivery: &sink.Delivery{Record: known}, State: batch[i].State}}); err != nil {
+			if err := s.store.RecordChanges(context.Background(), []sink.Change{{Delivery: &sink.Delivery{Record: known}, State: batch[i].State}}); err != nil {
 				t.Errorf("record: %v", err)
 			}
 		})
 		wg.Go(func() {
 			report := message.Report{Channel: message.ChannelWhatsApp, ProviderID: provider, Status: message.Delivered, At: at(30)}
-			if err := s.store.Report(context.Background(), []message.Report{report}); err != nil {
+			if err := s.store.ApplyReports(context.Background(), []message.Report{report}); err != nil {
 				t.Errorf("report: %v", err)
 			}
 		})
@@ -156,7 +156,7 @@ func (s *suite) testUnreported(t *testing.T) {
 	s.report(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[0].ProviderID, Status: message.Delivered, At: at(0)})
 	var given []message.ID
 	for n := 1; n > 0; {
-		records, err := s.store.Unreported(context.Background(), first.Add(5*time.Millisecond), 3)
+		records, err := s.store.FinalizeUnreported(context.Background(), first.Add(5*time.Millisecond), 3)
 		if err != nil {
 			t.Fatalf("unreported: %v", err)
 		}
@@ -177,11 +177,11 @@ func (s *suite) testUnreported(t *testing.T) {
 	want := []message.ID{batch[1].ID, batch[2].ID, batch[3].ID, batch[4].ID}
 	slices.SortFunc(given, message.ID.Compare)
 	equal(t, "given up", given, want)
-	tally, err := s.store.Count(context.Background(), n.number, 1, n.seq)
+	tally, err := s.store.CountInRange(context.Background(), n.number, 1, n.seq)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	equal(t, "tally", tally, sink.Tally{Stored: 7, Final: 5})
+	equal(t, "tally", tally, sink.MessageCounts{Stored: 7, Final: 5})
 	s.report(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[1].ProviderID, Status: message.Delivered, At: at(0)})
 	if got := s.get(t, account, batch[1].ID); got.Status != message.Delivered || got.Error != nil {
 		t.Errorf("a late report made it %v with %+v, want delivered", got.Status, got.Error)
@@ -207,21 +207,21 @@ func (s *suite) testSuppressions(t *testing.T) {
 	}
 	suppress := func(address, reason string) {
 		t.Helper()
-		if err := s.store.Suppress(ctx, []message.Suppression{{Account: account, Address: address, Reason: reason, CreatedAt: at(1)}}, 0); err != nil {
+		if err := s.store.UpdateSuppressions(ctx, []message.Suppression{{Account: account, Address: address, Reason: reason, CreatedAt: at(1)}}, 0); err != nil {
 			t.Fatalf("suppress: %v", err)
 		}
 	}
 	status := func(what string, r message.Record, want message.Status) {
 		t.Helper()
 		got := s.get(t, r.Account, r.ID)
-		_, _, err := s.store.Find(ctx, r.ID)
+		_, _, err := s.store.FindDelivery(ctx, r.ID)
 		if waits := err == nil; got.Status != want || waits != want.IsPending() || want == message.Suppressed && (got.Error == nil || got.FailedAt.IsZero()) {
 			t.Errorf("%s is %v for %+v, in the queue %v, want %v", what, got.Status, got.Error, waits, want)
 		}
 	}
 	reasons := func() (found []string) {
 		t.Helper()
-		list, err := s.store.Suppressions(ctx, account, "", 100)
+		list, err := s.store.ListSuppressions(ctx, account, "", 100)
 		if err != nil {
 			t.Fatalf("list: %v", err)
 		}
@@ -243,7 +243,7 @@ func (s *suite) testSuppressions(t *testing.T) {
 
 	after, copied, critical, free := email(account, "ann@example.org", message.Normal), email(account, "bob@example.org", message.Normal, "ANN@example.org"), email(account, "ann@example.org", message.Critical), email(account, "bob@example.org", message.Normal)
 	results := s.insert(t, after, copied, critical, free)
-	if results[0].Outcome != sink.New || results[0].State.Status != message.Suppressed {
+	if results[0].Outcome != sink.InsertNew || results[0].State.Status != message.Suppressed {
 		t.Errorf("the insert says %+v, want a new message that is suppressed", results[0])
 	}
 	status("what came after", after, message.Suppressed)
@@ -272,7 +272,7 @@ func (s *suite) testSuppressions(t *testing.T) {
 	equal(t, "the list", reasons(), []string{"ann@example.org manual", "bob@example.org bounce", "c@example.org bounce", "d@example.org bounce"})
 	status("what waited for the one that bounced", next, message.Suppressed)
 	status("what waited for the one that was refused before", free, message.Suppressed)
-	if page, err := s.store.Suppressions(ctx, account, "c", 1); err != nil || len(page) != 1 || page[0].Address != "c@example.org" || page[0].Account != account {
+	if page, err := s.store.ListSuppressions(ctx, account, "c", 1); err != nil || len(page) != 1 || page[0].Address != "c@example.org" || page[0].Account != account {
 		t.Errorf("from c on: %+v, %v", page, err)
 	}
 
@@ -292,13 +292,13 @@ func (s *suite) testFullList(t *testing.T) {
 		for _, a := range addresses {
 			list = append(list, message.Suppression{Account: account, Address: a + "@example.org", Reason: message.ReasonManual, CreatedAt: at(1)})
 		}
-		if err := s.store.Suppress(ctx, list, most); !errors.Is(err, want) {
+		if err := s.store.UpdateSuppressions(ctx, list, most); !errors.Is(err, want) {
 			t.Errorf("add %v: %v, want %v", addresses, err, want)
 		}
 	}
 	wantList := func(want int) {
 		t.Helper()
-		if list, err := s.store.Suppressions(ctx, account, "", 100); err != nil || len(list) != want {
+		if list, err := s.store.ListSuppressions(ctx, account, "", 100); err != nil || len(list) != want {
 			t.Errorf("%d entries, %v; want %d", len(list), err, want)
 		}
 	}
@@ -306,7 +306,7 @@ func (s *suite) testFullList(t *testing.T) {
 	add(3, message.ErrSuppressionListFull, "d")
 	add(3, nil, "c")
 	wantList(3)
-	if err := s.store.Suppress(ctx, []message.Suppression{{Account: account, Address: "a@example.org"}}, 0); err != nil {
+	if err := s.store.UpdateSuppressions(ctx, []message.Suppression{{Account: account, Address: "a@example.org"}}, 0); err != nil {
 		t.Fatal(err)
 	}
 	add(3, nil, "d")

@@ -61,7 +61,7 @@ func (s *suite) ended(t tb, times int, all ...message.Record) {
 func StoreSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, opts ...Option) {
 	sim.Run(t, func(t *testing.T) {
 		heard := &Heard{}
-		s := &suite{store: open(t, sink.Hooks{Ended: heard.end}), heard: heard}
+		s := &suite{store: open(t, sink.Hooks{OnFinal: heard.end}), heard: heard}
 		for _, o := range opts {
 			o(s)
 		}
@@ -207,7 +207,7 @@ func (n *node) accept(m message.Message) message.Record {
 }
 
 // insert inserts a batch that must not fail.
-func (s *suite) insert(t tb, batch ...message.Record) []sink.Result {
+func (s *suite) insert(t tb, batch ...message.Record) []sink.InsertResult {
 	t.Helper()
 	results, err := s.store.Insert(context.Background(), batch)
 	if err != nil {
@@ -242,7 +242,7 @@ func equal(t tb, what string, got, want any) {
 // itself or as a duplicate: a record that nobody has worked on becomes stored
 // or queued, one that is further along stays where it is.
 func checkStored(
-	t tb, in message.Record, got sink.Result, outcome sink.Outcome, duplicateOf message.ID,
+	t tb, in message.Record, got sink.InsertResult, outcome sink.InsertOutcome, duplicateOf message.ID,
 ) {
 	t.Helper()
 	if got.Outcome != outcome {
@@ -250,7 +250,7 @@ func checkStored(
 	}
 	want := in.State
 	switch {
-	case outcome == sink.Duplicate:
+	case outcome == sink.InsertDuplicate:
 		want.Status, want.DuplicateOf = message.Duplicate, duplicateOf
 	case in.Status == message.Accepted && (in.Channel == message.ChannelArchive || in.IsEvent()):
 		want.Status = message.Stored

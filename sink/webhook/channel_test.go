@@ -25,7 +25,7 @@ import (
 var loopback = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8"), netip.MustParsePrefix("::1/128")}
 
 // kind names the outcome that an error stands for.
-func kind(err error) string { return sink.EndOf(sink.FaultOf(err)).String() }
+func kind(err error) string { return sink.OutcomeOf(sink.AsDeliveryError(err)).String() }
 
 func TestSendIsWhatReceiversExpect(t *testing.T) {
 	for name, test := range map[string]struct{ body, contentType string }{
@@ -158,11 +158,11 @@ func TestAnswers(t *testing.T) {
 					return
 				}
 				f := faultOf(t, err)
-				if f.Code != test.code || f.Health != breaker.Success || f.Text == "" || f.Cause == nil {
+				if f.Code != test.code || f.BreakerResult != breaker.Success || f.Text == "" || f.Cause == nil {
 					t.Errorf("got %+v; want %s, from a host that works, with a cause", f, test.code)
 				}
-				if f.After != test.after {
-					t.Errorf("got a wait of %s, want %s", f.After, test.after)
+				if f.RetryAfter != test.after {
+					t.Errorf("got a wait of %s, want %s", f.RetryAfter, test.after)
 				}
 			})
 		})
@@ -262,20 +262,20 @@ func TestAnswerIsKept(t *testing.T) {
 			c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
 				Endpoint: g.Get}, oldSecret)
 			sent, err := c.Send(t.Context(), delivery(idOf(0), "{}"))
-			said := sent.Said
+			said := sent.ResponseExcerpt
 			if err != nil {
-				said = faultOf(t, err).Said
+				said = faultOf(t, err).ResponseExcerpt
 			}
-			if !strings.HasPrefix(said, "no stock\nkey …, xxx") || len(said) > sink.MaxExcerpt {
+			if !strings.HasPrefix(said, "no stock\nkey …, xxx") || len(said) > sink.MaxExcerptBytes {
 				t.Errorf("%d: kept %d bytes, %.40q", status, len(said), said)
 			}
 		}
 	})
 }
 
-func faultOf(t *testing.T, err error) *sink.Fault {
+func faultOf(t *testing.T, err error) *sink.DeliveryError {
 	t.Helper()
-	f := sink.FaultOf(err)
+	f := sink.AsDeliveryError(err)
 	if f == nil {
 		t.Fatal("no fault")
 	}
@@ -289,7 +289,7 @@ func TestRetryAfter(t *testing.T) {
 		"2000000000":                    maxRetryAfter,
 		"Tue, 24 Nov 2026 12:00:30 GMT": 30 * time.Second, "Tue, 24 Nov 2026 11:00:00 GMT": 0, "Tue, 24 Nov 2099 11:00:00 GMT": maxRetryAfter,
 	} {
-		if got := sink.RetryAfter(http.Header{"Retry-After": {text}}, now, maxRetryAfter); got != want {
+		if got := sink.ParseRetryAfter(http.Header{"Retry-After": {text}}, now, maxRetryAfter); got != want {
 			t.Errorf("%q: got %s, want %s", text, got, want)
 		}
 	}
@@ -343,7 +343,7 @@ func TestUnreachableHosts(t *testing.T) {
 			r.URL():                       "x509: certificate signed by unknown authority",
 		} {
 			_, err := c.Send(t.Context(), delivery(to, "{}"))
-			if kind(err) != "temporary_failure" || faultOf(t, err).Health != breaker.Failure || !strings.Contains(err.Error(), cause) {
+			if kind(err) != "temporary_failure" || faultOf(t, err).BreakerResult != breaker.Failure || !strings.Contains(err.Error(), cause) {
 				t.Errorf("%s: got %s (%v), want later because of %q", to, kind(err), err, cause)
 			}
 		}
@@ -358,7 +358,7 @@ func TestCanceledIsNoEvidence(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(time.Second, cancel) // the receiver has the message by then, and hangs
 		_, err := c.Send(ctx, delivery(r.URL(), "{}"))
-		if kind(err) != "unknown" || faultOf(t, err).Health != breaker.Neutral {
+		if kind(err) != "unknown" || faultOf(t, err).BreakerResult != breaker.Neutral {
 			t.Errorf("got %v", err)
 		}
 	})

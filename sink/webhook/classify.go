@@ -29,10 +29,12 @@ const (
 )
 
 // row says what is meant by a status (410), all of a kind (4xx), or one of the names above.
-func row(said string, a sink.Answer) sink.Meaning { return sink.Meaning{Said: said, Answer: a} }
+func row(said string, a sink.Classification) sink.ResponseRule {
+	return sink.ResponseRule{Response: said, Classification: a}
+}
 
 // works is what an answer of any status says about a host, which many customers may share.
-var works = sink.Answer{End: sink.EndLater, Health: breaker.Success}
+var works = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Success}
 
 // answers are those of receivers, by Standard Webhooks 1.0.0 ("Operational considerations"). Only
 // 410 is a receiver's word that it wants nothing more. All others also come from a proxy while a
@@ -41,35 +43,35 @@ var works = sink.Answer{End: sink.EndLater, Health: breaker.Success}
 // Many receivers send a browser on after they have done their work, and do so here, too. So a
 // redirected message is posted only once more, and late enough for a proxy to have its receiver
 // back.
-var answers = []sink.Meaning{
-	row("2xx", sink.Answer{End: sink.EndSent}),
-	row("410", sink.Answer{End: sink.EndRefused, Health: breaker.Success}.
-		As("recipient_refused", "The address answered 410: it wants nothing more.")),
-	row("429", sink.Answer{End: sink.EndThrottled, Health: breaker.Success}.
-		As("recipient_rate_limited", "The address asks for fewer messages.")),
-	row("3xx", sink.Answer{End: sink.EndLater, Health: breaker.Success, Recipient: true, After: time.Hour}.
-		As("recipient_refused", "The address answered with a redirect. Redirects are not followed.")),
-	row(redirected, sink.Answer{End: sink.EndRefused, Health: breaker.Success}.
-		As("recipient_refused", "The address answered with a redirect again. Redirects are not followed.")),
-	row("4xx", works.As("recipient_refused", "The address refused the message for now.")),
-	row(otherStatus, works.As("channel_unavailable", "The address is not available.")),
+var answers = []sink.ResponseRule{
+	row("2xx", sink.Classification{Outcome: sink.OutcomeSent}),
+	row("410", sink.Classification{Outcome: sink.OutcomeRejected, BreakerResult: breaker.Success}.
+		WithReason("recipient_refused", "The address answered 410: it wants nothing more.")),
+	row("429", sink.Classification{Outcome: sink.OutcomeThrottled, BreakerResult: breaker.Success}.
+		WithReason("recipient_rate_limited", "The address asks for fewer messages.")),
+	row("3xx", sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Success, RecipientOnly: true, RetryAfter: time.Hour}.
+		WithReason("recipient_refused", "The address answered with a redirect. Redirects are not followed.")),
+	row(redirected, sink.Classification{Outcome: sink.OutcomeRejected, BreakerResult: breaker.Success}.
+		WithReason("recipient_refused", "The address answered with a redirect again. Redirects are not followed.")),
+	row("4xx", works.WithReason("recipient_refused", "The address refused the message for now.")),
+	row(otherStatus, works.WithReason("channel_unavailable", "The address is not available.")),
 	// Only for now: where somebody must log in to the network first, every name leads to a private
 	// address.
-	row(notPublic, sink.Answer{End: sink.EndLater}.As("invalid_recipient", "The address does not lead to a public host.")),
-	row(unconnected, sink.Answer{End: sink.EndLater, Before: true, Health: breaker.Failure}.
-		As("channel_unavailable", "The address could not be reached.")),
-	row(noAnswer, sink.Answer{End: sink.EndUnknown, Health: breaker.Success}.As("channel_unavailable", "The address did not answer.")),
+	row(notPublic, sink.Classification{Outcome: sink.OutcomeRetryLater}.WithReason("invalid_recipient", "The address does not lead to a public host.")),
+	row(unconnected, sink.Classification{Outcome: sink.OutcomeRetryLater, ProviderWide: true, BreakerResult: breaker.Failure}.
+		WithReason("channel_unavailable", "The address could not be reached.")),
+	row(noAnswer, sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Success}.WithReason("channel_unavailable", "The address did not answer.")),
 }
 
 // Answers returns what each kind of answer means.
-func Answers() []sink.Meaning { return slices.Clone(answers) }
+func Answers() []sink.ResponseRule { return slices.Clone(answers) }
 
 // means returns the answer for the first of the names that has a row.
-func means(names ...string) sink.Answer {
+func means(names ...string) sink.Classification {
 	for _, name := range names {
 		for _, a := range answers {
-			if a.Said == name {
-				return a.Answer
+			if a.Response == name {
+				return a.Classification
 			}
 		}
 	}
@@ -111,14 +113,14 @@ func unanswered(ctx, call context.Context, err error, got *atomic.Pointer[connec
 		a = means(noAnswer)
 		var left bool
 		if left, unsure = conn.progress(); !left {
-			a.End = sink.EndLater // nothing of the message was sent
+			a.Outcome = sink.OutcomeRetryLater // nothing of the message was sent
 		}
 	}
-	a = a.Unanswered(ctx, err, "The address did not answer in time.")
+	a = a.ForNoResponse(ctx, err, "The address did not answer in time.")
 	if unsure {
 		// That an old connection fails says nothing about the host, nor does a call that has only
 		// waited for a connection.
-		a.Health = breaker.Neutral
+		a.BreakerResult = breaker.Neutral
 	}
 	return a.Err("", 0, scrubbed(err))
 }

@@ -26,7 +26,7 @@ func (c *Channel) connect(ctx context.Context, address, secured string) (net.Con
 	if secured == "" {
 		return &connection{Conn: raw, ended: make(chan struct{})}, nil
 	}
-	config := cmp.Or(c.config.TLS.Clone(), sink.ClientTLS())
+	config := cmp.Or(c.config.TLS.Clone(), sink.ClientTLSConfig())
 	config.ServerName = secured
 	if slices.ContainsFunc(c.config.OldTLS, func(host string) bool { return strings.EqualFold(host, secured) }) {
 		old(config)

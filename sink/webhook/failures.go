@@ -36,7 +36,7 @@ func (f *Failures) note(ctx context.Context, r *message.Record, err error) {
 		return
 	}
 	key := [2]string{r.Account, r.Destination}
-	fault := sink.FaultOf(err)
+	fault := sink.AsDeliveryError(err)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if fault == nil {
@@ -48,7 +48,7 @@ func (f *Failures) note(ctx context.Context, r *message.Record, err error) {
 	}
 	cause := fault.Text
 	if fault.Cause != nil {
-		cause = sink.Quote(fault.Cause.Error())
+		cause = sink.Summarize(fault.Cause.Error())
 	}
 	now := time.Now().UTC()
 	since := cmp.Or(f.all[key].Since, now)

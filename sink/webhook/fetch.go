@@ -13,13 +13,13 @@ import (
 
 // Fetch returns the file at an address from a client, such as that of an attachment, up to most
 // bytes. The same addresses are allowed as for messages. Its error is the outcome for the message
-// that needs the file; it is sink.ErrTooLarge, too, if there is more.
+// that needs the file; it is sink.ErrFileTooLarge, too, if there is more.
 func (c *Channel) Fetch(ctx context.Context, address string, most int64) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.config.Timeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
 	if err != nil {
-		return nil, unfetched(sink.EndRefused, "its address can't be used", err)
+		return nil, unfetched(sink.OutcomeRejected, "its address can't be used", err)
 	}
 	req.Header.Set("User-Agent", c.config.UserAgent)
 	// Storage services redirect to the place of a file. The guard sees each address.
@@ -32,27 +32,27 @@ func (c *Channel) Fetch(ctx context.Context, address string, most int64) ([]byte
 	resp, err := client.Do(req)
 	switch {
 	case errors.Is(err, errForbidden):
-		return nil, unfetched(sink.EndRefused, "its address does not lead to a public host", scrubbed(err))
+		return nil, unfetched(sink.OutcomeRejected, "its address does not lead to a public host", scrubbed(err))
 	case err != nil:
-		return nil, unfetched(sink.EndLater, "its address does not answer", scrubbed(err))
+		return nil, unfetched(sink.OutcomeRetryLater, "its address does not answer", scrubbed(err))
 	}
 	defer resp.Body.Close()
 	switch answer := fmt.Sprintf("its address answered %d", resp.StatusCode); {
 	case resp.StatusCode >= 500, resp.StatusCode == http.StatusTooManyRequests:
-		return nil, unfetched(sink.EndLater, answer, nil)
+		return nil, unfetched(sink.OutcomeRetryLater, answer, nil)
 	case resp.StatusCode != http.StatusOK:
-		return nil, unfetched(sink.EndRefused, answer, nil)
+		return nil, unfetched(sink.OutcomeRejected, answer, nil)
 	}
 	content, err := io.ReadAll(io.LimitReader(resp.Body, most+1))
 	if err != nil {
-		return nil, unfetched(sink.EndLater, "the connection to its address was lost", scrubbed(err))
+		return nil, unfetched(sink.OutcomeRetryLater, "the connection to its address was lost", scrubbed(err))
 	}
 	if int64(len(content)) > most {
-		return nil, unfetched(sink.EndRefused, fmt.Sprintf("the files are larger than %d MiB", most>>20), sink.ErrTooLarge)
+		return nil, unfetched(sink.OutcomeRejected, fmt.Sprintf("the files are larger than %d MiB", most>>20), sink.ErrFileTooLarge)
 	}
 	return content, nil
 }
 
-func unfetched(end sink.End, why string, cause error) error {
-	return sink.Answer{End: end, Code: "attachment_unavailable", Text: "A file can't be fetched: " + why + "."}.Err("", 0, cause)
+func unfetched(end sink.Outcome, why string, cause error) error {
+	return sink.Classification{Outcome: end, Code: "attachment_unavailable", Text: "A file can't be fetched: " + why + "."}.Err("", 0, cause)
 }

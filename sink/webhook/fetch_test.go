@@ -36,7 +36,7 @@ func TestFetch(t *testing.T) {
 				t.Errorf("%s: got %s, %v and %q, want %s", path, got, err, content, want)
 			}
 		}
-		if _, err := c.Fetch(t.Context(), files.URL+"/file", 6); kind(err) != "permanent_failure" || !strings.Contains(sink.FaultOf(err).Text, "larger") {
+		if _, err := c.Fetch(t.Context(), files.URL+"/file", 6); kind(err) != "permanent_failure" || !strings.Contains(sink.AsDeliveryError(err).Text, "larger") {
 			t.Errorf("a file that is too large: %v", err)
 		}
 		if _, err := newChannel(t, Config{Settings: Settings{AllowHTTP: true}}).Fetch(t.Context(), files.URL+"/file", 7); kind(err) != "permanent_failure" {

@@ -60,7 +60,7 @@ func (s *Settings) GuardAllowing(more []netip.Prefix) func(netip.AddrPort, netip
 // dialed is the same, unless the network translates it.
 func (g *guard) check(to netip.AddrPort, dialed netip.Addr) error {
 	// An IPv4 address may be written as an IPv6 address, or with a zone.
-	addr := sink.Translated(to.Addr().Unmap().WithZone(""))
+	addr := sink.UnmapNAT64(to.Addr().Unmap().WithZone(""))
 	if within(g.allow, addr) {
 		return nil
 	}

@@ -191,7 +191,7 @@ func TestCheckAndService(t *testing.T) {
 		"":                                 {false, "webhook"},
 	} {
 		m := &message.Message{To: to}
-		if got := c.Check(m) == nil; got != want.good {
+		if got := c.Validate(m) == nil; got != want.good {
 			t.Errorf("%q: good %v, want %v", to, got, want.good)
 		}
 		if got := sink.ServiceOf(Destination(to)); got != want.service {
@@ -199,7 +199,7 @@ func TestCheckAndService(t *testing.T) {
 		}
 	}
 	c = newChannel(t, Config{Settings: Settings{AllowHTTP: true}}, oldSecret)
-	if f := c.Check(&message.Message{To: "http://example.org/"}); f != nil {
+	if f := c.Validate(&message.Message{To: "http://example.org/"}); f != nil {
 		t.Errorf("allow_http has no effect: %v", f)
 	}
 }

@@ -74,7 +74,7 @@ func (h *Health) observe(ctx context.Context, to receiver, status int, err error
 		return
 	}
 	x := call{at: time.Now().UTC().Truncate(time.Millisecond), ok: err == nil, gone: status == http.StatusGone}
-	if f := sink.FaultOf(err); f != nil {
+	if f := sink.AsDeliveryError(err); f != nil {
 		x.answer = cmp.Or(f.ChannelCode, f.Code)
 	}
 	h.count(nameOf(to.url), x)

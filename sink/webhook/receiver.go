@@ -42,12 +42,12 @@ func (c *Channel) receiverOf(m *message.Message) (to receiver, err error) {
 
 // uncalled is the fault if this node can't say who gets a message. That is no attempt.
 func uncalled(text string, cause error) error {
-	return sink.Answer{End: sink.EndUncalled, Code: "channel_unavailable", Text: text}.Err("", 0, cause)
+	return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable", Text: text}.Err("", 0, cause)
 }
 
-// Check validates the URL. If it has an IP address, this must be allowed; names are checked by
+// Validate validates the URL. If it has an IP address, this must be allowed; names are checked by
 // Send. What an endpoint's address is may change until then.
-func (c *Channel) Check(m *message.Message) *message.Failure {
+func (c *Channel) Validate(m *message.Message) *message.Failure {
 	if endpoint.IsID(m.To) {
 		return nil
 	}
@@ -64,7 +64,7 @@ func (c *Channel) CheckAddress(address string) *message.Failure {
 		}
 	}
 	if problem != "" {
-		return sink.Answer{End: sink.EndRefused, Code: "invalid_recipient", Text: "The address " + problem + "."}.Failure()
+		return sink.Classification{Outcome: sink.OutcomeRejected, Code: "invalid_recipient", Text: "The address " + problem + "."}.Failure()
 	}
 	return nil
 }

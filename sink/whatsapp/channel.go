@@ -82,7 +82,7 @@ type Channel struct {
 	number    string
 	proof     Proof
 	token     string
-	transport *sink.Transport
+	transport *sink.RotatingTransport
 	pairs     pairs
 }
 
@@ -98,16 +98,16 @@ func New(c Config) (*Channel, error) {
 	if err != nil {
 		return nil, fmt.Errorf("whatsapp: base URL: %w", err)
 	}
-	c.Dialer = cmp.Or(c.Dialer, &sink.Dialer{Names: &sink.Names{}})
+	c.Dialer = cmp.Or(c.Dialer, &sink.Dialer{Resolver: &sink.Resolver{}})
 	return &Channel{
 		url:    to,
 		number: c.PhoneNumberID,
 		proof:  c.Proof,
 		token:  token,
-		transport: &sink.Transport{New: func() *http.Transport {
+		transport: &sink.RotatingTransport{New: func() *http.Transport {
 			return &http.Transport{
 				DialContext:         c.Dialer.DialContext,
-				TLSClientConfig:     sink.ClientTLS(),
+				TLSClientConfig:     sink.ClientTLSConfig(),
 				TLSHandshakeTimeout: 5 * time.Second,
 				MaxIdleConnsPerHost: 64,
 				IdleConnTimeout:     90 * time.Second,
@@ -122,18 +122,18 @@ func (c *Channel) Close() error {
 	return nil
 }
 
-func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error) {
+func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	to := d.Record.To
 	if wait := c.pairs.take(to, rankOf(&d.Record), time.Now()); wait > 0 {
-		return sink.Sent{}, lookUp(0, tooOften, 0, false).Err("", wait, nil)
+		return sink.SendResult{}, lookUp(0, tooOften, 0, false).Err("", wait, nil)
 	}
 	body, err := render(c.proof.callback(c.number, d.Record.ID), &d.Record.Message)
 	if err != nil {
-		return sink.Sent{}, refused.As(badBody, "The message cannot be written as JSON.").Err("", 0, err)
+		return sink.SendResult{}, refused.WithReason(badBody, "The message cannot be written as JSON.").Err("", 0, err)
 	}
 	r, err := c.call(ctx, d.Record.TraceParent, body)
 	if err != nil {
-		return sink.Sent{}, err
+		return sink.SendResult{}, err
 	}
 	if r.Error.Code == tooOften {
 		c.pairs.refused(to, time.Now())
@@ -143,11 +143,11 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.Sent, error)
 	return sent, err
 }
 
-func judge(r reply, to string) (sink.Sent, error) {
+func judge(r reply, to string) (sink.SendResult, error) {
 	if r.status/100 == 2 && r.Error.Code == noCode {
 		// This counts even without Meta's id: otherwise the message would be sent twice. Its
 		// updates have our id.
-		sent := sink.Sent{ChannelCode: strconv.Itoa(r.status)}
+		sent := sink.SendResult{ChannelCode: strconv.Itoa(r.status)}
 		if len(r.Messages) > 0 {
 			sent.ProviderID = r.Messages[0].ID
 		}
@@ -158,9 +158,9 @@ func judge(r reply, to string) (sink.Sent, error) {
 		code = "HTTP " + strconv.Itoa(r.status)
 	}
 	text := strings.Join([]string{"WhatsApp answered HTTP", strconv.Itoa(r.status), r.Error.Message, r.Error.Data.Details}, " ")
-	cause := errors.New(sink.Quote(text, to, strings.TrimPrefix(to, "+")))
+	cause := errors.New(sink.Summarize(text, to, strings.TrimPrefix(to, "+")))
 	err := lookUp(r.status, r.Error.Code, r.Error.Subcode, r.Error.Transient).Err(code, r.after, cause)
-	return sink.Sent{}, sink.Quoting(err, sink.Excerpt(r.Error.Message+"\n"+r.Error.Data.Details))
+	return sink.SendResult{}, sink.WithResponseExcerpt(err, sink.Excerpt(r.Error.Message+"\n"+r.Error.Data.Details))
 }
 
 func (c *Channel) call(ctx context.Context, trace string, body []byte) (reply, error) {
@@ -196,15 +196,15 @@ func unanswered(ctx context.Context, err error, left bool) error {
 	if left {
 		means = noAnswer
 	}
-	return means.Unanswered(ctx, err, "WhatsApp did not answer in time.").Err("", 0, err)
+	return means.ForNoResponse(ctx, err, "WhatsApp did not answer in time.").Err("", 0, err)
 }
 
 // former matches numbers of old plans, by which WhatsApp still knows people: in Mexico mobile ones
 // with a 1 before them, and in Ivory Coast those with eight digits.
 var former = regexp.MustCompile(`^\+(521\d{10}|225\d{8})$`)
 
-// Check reports whether the number can exist in its country's plan.
-func (c *Channel) Check(m *message.Message) *message.Failure {
+// Validate reports whether the number can exist in its country's plan.
+func (c *Channel) Validate(m *message.Message) *message.Failure {
 	if strings.HasPrefix(m.To, "+000") && m.Test {
 		return nil // such a recipient determines the outcome of a test
 	}
@@ -213,10 +213,10 @@ func (c *Channel) Check(m *message.Message) *message.Failure {
 	number, err := phonenumbers.Parse(m.To, "")
 	if !strings.HasPrefix(m.To, "+") || len(m.To) < len("+1234567") || err != nil ||
 		!phonenumbers.IsPossibleNumber(number) && !former.MatchString(m.To) {
-		return refused.As("invalid_recipient", "The number cannot exist in its country's plan.").Failure()
+		return refused.WithReason("invalid_recipient", "The number cannot exist in its country's plan.").Failure()
 	}
 	if m.Parts == nil && strings.TrimSpace(m.Body) == "" {
-		return refused.As(badBody, "The text is empty or only space.").Failure()
+		return refused.WithReason(badBody, "The text is empty or only space.").Failure()
 	}
 	return nil
 }
@@ -324,7 +324,7 @@ func (p *pairs) setLocked(to string, x pair) {
 // rankOf returns the priority by which a message waits for its recipient. A message that has waited
 // keeps its place.
 func rankOf(r *message.Record) message.Priority {
-	if n := len(r.Attempts); n > 0 && r.Attempts[n-1].Outcome == sink.EndThrottled.String() {
+	if n := len(r.Attempts); n > 0 && r.Attempts[n-1].Outcome == sink.OutcomeThrottled.String() {
 		return message.Critical
 	}
 	return r.Priority
@@ -410,7 +410,7 @@ const maxWait = 24 * time.Hour
 
 // askedWait returns how long Retry-After or Meta's usage header ask us to wait.
 func askedWait(h http.Header, now time.Time) time.Duration {
-	wait := sink.RetryAfter(h, now, maxWait)
+	wait := sink.ParseRetryAfter(h, now, maxWait)
 	// X-Business-Use-Case-Usage: per business account, in minutes.
 	var usage map[string][]struct {
 		Minutes int `json:"estimated_time_to_regain_access"`

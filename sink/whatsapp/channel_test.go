@@ -35,7 +35,7 @@ func newWorld(t *testing.T) *world {
 	w.meta.EveryoneWrote()
 	var err error
 	w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
-		Proof: proof, Dialer: &sink.Dialer{Names: sinktest.Names(t)}})
+		Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Names(t)}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -64,11 +64,11 @@ type outcome struct {
 
 func outcomeOf(t *testing.T, err error) (outcome, message.Failure) {
 	t.Helper()
-	f := sink.FaultOf(err)
+	f := sink.AsDeliveryError(err)
 	if f == nil {
 		return outcome{Kind: "sent"}, message.Failure{}
 	}
-	return outcome{Kind: f.End.String(), Neutral: f.Health == breaker.Neutral, After: f.After, Recipient: f.Recipient}, *f.Failure()
+	return outcome{Kind: f.Outcome.String(), Neutral: f.BreakerResult == breaker.Neutral, After: f.RetryAfter, Recipient: f.RecipientOnly}, *f.Failure()
 }
 
 // proof stands for the appliance's.
@@ -148,28 +148,28 @@ func TestSendMedia(t *testing.T) {
 // that Meta is known to answer it with: the status must not matter.
 func TestEveryCode(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		all := append([]sink.Meaning{}, rows...)
+		all := append([]sink.ResponseRule{}, rows...)
 		for code := 200; code < 300; code += 33 {
-			all = append(all, row(strconv.Itoa(code), unclear.As(auth, "")))
+			all = append(all, row(strconv.Itoa(code), unclear.WithReason(auth, "")))
 		}
 		for _, row := range all {
 			for _, status := range []int{400, 401, 429, 500, 503} {
 				w := newWorld(t)
-				code, _ := strconv.Atoi(row.Said)
+				code, _ := strconv.Atoi(row.Response)
 				w.rules.Every(1, sinktest.GraphError(status, code, 0))
 				_, err := w.Send(t.Context(), text(someone, "x"))
-				want := outcome{row.End.String(), row.Health == breaker.Neutral, row.After, row.Recipient}
+				want := outcome{row.Outcome.String(), row.BreakerResult == breaker.Neutral, row.RetryAfter, row.RecipientOnly}
 				got, failure := outcomeOf(t, err)
-				if got != want || failure.Code != row.Code || failure.ChannelCode != row.Said || failure.Message == "" || failure.Category == "" {
-					t.Errorf("code %s as %d: got %+v %+v, want %+v, %s", row.Said, status, got, failure, want, row.Code)
+				if got != want || failure.Code != row.Code || failure.ChannelCode != row.Response || failure.Message == "" || failure.Category == "" {
+					t.Errorf("code %s as %d: got %+v %+v, want %+v, %s", row.Response, status, got, failure, want, row.Code)
 				}
 				if w.meta.Total() != 0 {
-					t.Errorf("code %s: the stand-in took it", row.Said)
+					t.Errorf("code %s: the stand-in took it", row.Response)
 				}
 			}
 		}
 		for i := range rows[1:] {
-			if before, after := rows[i].Said, rows[i+1].Said; len(before) > len(after) || len(before) == len(after) && before >= after {
+			if before, after := rows[i].Response, rows[i+1].Response; len(before) > len(after) || len(before) == len(after) && before >= after {
 				t.Errorf("row %s is out of order", after)
 			}
 		}
@@ -241,7 +241,7 @@ func TestLimitsOfTheStandIn(t *testing.T) {
 		w.meta = sinktest.NewWhatsApp(t, 1, rules)
 		var err error
 		if w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
-			Proof: proof, Dialer: &sink.Dialer{Names: sinktest.Names(t)}}); err != nil {
+			Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Names(t)}}); err != nil {
 			t.Fatal(err)
 		}
 		send := func(to string) (outcome, message.Failure) {
@@ -295,7 +295,7 @@ func TestLimitsOfTheStandIn(t *testing.T) {
 func TestNothingLeftIsTransient(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		other, err := New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: sinktest.WhatsAppToken},
-			Proof: proof, Dialer: &sink.Dialer{Names: sinktest.Names(t)}})
+			Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Names(t)}})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -28,7 +28,7 @@ func TestCheck(t *testing.T) {
 		"not for a live":                {message.Message{To: "+00000000001", Body: "x"}, "invalid_recipient"},
 	} {
 		got := ""
-		if f := new(Channel).Check(&test.m); f != nil {
+		if f := new(Channel).Validate(&test.m); f != nil {
 			got = f.Code
 		}
 		if got != test.want {

@@ -117,8 +117,8 @@ func (u *update) report(number string, proof Proof) (message.Report, bool) {
 		r.Status = message.Read
 	case "failed":
 		r.Status, r.Failure = message.Undelivered, u.failure()
-		switch sink.EndOf(FaultOf(&r)) {
-		case sink.EndStopped, sink.EndLater, sink.EndThrottled: // the message is sent again, as after such an answer
+		switch sink.OutcomeOf(FaultOf(&r)) {
+		case sink.OutcomeChannelStopped, sink.OutcomeRetryLater, sink.OutcomeThrottled: // the message is sent again, as after such an answer
 			r.Status, r.Failure.Retryable = message.Queued, true
 		}
 	default: // "deleted", for example
@@ -139,7 +139,7 @@ func (u *update) report(number string, proof Proof) (message.Report, bool) {
 // FaultOf returns what a report of a failure means, by the same table as for answers, or nil if it
 // reports none. If the fault is the WhatsApp account's, the channel stops, though Meta still
 // accepts messages: it would refuse them later.
-func FaultOf(r *message.Report) *sink.Fault {
+func FaultOf(r *message.Report) *sink.DeliveryError {
 	if r.Failure == nil {
 		return nil
 	}
@@ -149,9 +149,9 @@ func FaultOf(r *message.Report) *sink.Fault {
 	}
 	a := lookUp(200, code, 0, false)
 	if a.Category() == "account" {
-		a.End = sink.EndStopped
+		a.Outcome = sink.OutcomeChannelStopped
 	}
-	return sink.FaultOf(a.Err(r.Failure.ChannelCode, 0, nil))
+	return sink.AsDeliveryError(a.Err(r.Failure.ChannelCode, 0, nil))
 }
 
 func (u *update) failure() *message.Failure {
@@ -160,10 +160,10 @@ func (u *update) failure() *message.Failure {
 		code = u.Errors[0].Code
 	}
 	if code == noCode {
-		return refused.As(unreached, "WhatsApp could not deliver the message and did not say why.").Failure()
+		return refused.WithReason(unreached, "WhatsApp could not deliver the message and did not say why.").Failure()
 	}
 	a := lookUp(200, code, 0, false)
-	a.End = sink.EndRefused // the message comes again only if report says so
+	a.Outcome = sink.OutcomeRejected // the message comes again only if report says so
 	f := a.Failure()
 	f.ChannelCode = strconv.Itoa(code)
 	return f

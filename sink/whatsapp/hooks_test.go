@@ -28,7 +28,7 @@ func TestVerifySignature(t *testing.T) {
 		"none":         {"app-secret", "", string(body), false},
 		"no secret":    {"", sinktest.HookSignature("", body), string(body), false},
 	} {
-		if got := sink.Signed(test.secret, test.header, "sha256=", []byte(test.body)); got != test.want {
+		if got := sink.VerifySignature(test.secret, test.header, "sha256=", []byte(test.body)); got != test.want {
 			t.Errorf("%s: got %v", name, got)
 		}
 	}

@@ -12,22 +12,22 @@ import (
 
 // Watcher reads a log, as text or as JSON. It is safe for concurrent use.
 type Watcher struct {
-	mu       sync.Mutex          // guards what follows
-	catches  map[string][]string // lines, by net
-	expected map[string]bool
+	mu           sync.Mutex          // guards what follows
+	linesByCheck map[string][]string // lines, by net
+	expected     map[string]bool
 }
 
 // Watch returns a Watcher that judges when the test ends. Call it before arranging for whatever
 // writes the log to be stopped then, so that it sees the last lines, too.
 func Watch(tb testing.TB) *Watcher {
-	w := &Watcher{catches: map[string][]string{}, expected: map[string]bool{}}
+	w := &Watcher{linesByCheck: map[string][]string{}, expected: map[string]bool{}}
 	tb.Cleanup(func() {
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		for net, lines := range w.catches {
-			if !w.expected[net] {
+		for check, lines := range w.linesByCheck {
+			if !w.expected[check] {
 				tb.Errorf("the safety net %q has caught something. Find the fault, or if the test "+
-					"plants it, call Expect:\n%s", net, strings.Join(lines, "\n"))
+					"plants it, call Expect:\n%s", check, strings.Join(lines, "\n"))
 			}
 		}
 	})
@@ -35,17 +35,17 @@ func Watch(tb testing.TB) *Watcher {
 }
 
 // Expect says that the test plants a fault which a net may catch.
-func (w *Watcher) Expect(net string) {
+func (w *Watcher) Expect(check string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.expected[net] = true
+	w.expected[check] = true
 }
 
-// Catches returns the lines in which a net has told of a catch.
-func (w *Watcher) Catches(net string) []string {
+// Anomalies returns the lines in which a net has told of a catch.
+func (w *Watcher) Anomalies(check string) []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.catches[net]
+	return w.linesByCheck[check]
 }
 
 // Handler returns a handler whose lines w reads.
@@ -53,15 +53,15 @@ func (w *Watcher) Handler() slog.Handler {
 	return slog.NewTextHandler(w, &slog.HandlerOptions{Level: slog.LevelWarn})
 }
 
-var catch = regexp.MustCompile(regexp.QuoteMeta(anomaly.Message) + `".*?\bcheck(?:=|":")(\w+)`)
+var anomalyPattern = regexp.MustCompile(regexp.QuoteMeta(anomaly.LogMessage) + `".*?\bcheck(?:=|":")(\w+)`)
 
 // Write reads one whole line.
 func (w *Watcher) Write(line []byte) (int, error) {
-	if m := catch.FindSubmatch(line); m != nil {
-		net := string(m[1])
+	if m := anomalyPattern.FindSubmatch(line); m != nil {
+		check := string(m[1])
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		w.catches[net] = append(w.catches[net], strings.TrimSpace(string(line)))
+		w.linesByCheck[check] = append(w.linesByCheck[check], strings.TrimSpace(string(line)))
 	}
 	return len(line), nil
 }
