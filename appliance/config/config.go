@@ -242,3 +242,8 @@ func (h *HTTP) Scheme() string {
 	}
 	return "http"
 }
+
+const (
+	tiersKey   = "rate_limiting.plans"
+	sendersKey = "providers"
+)

@@ -1,8 +1,6 @@
 package config
 
 import (
-	"cmp"
-	"errors"
 	"fmt"
 	"reflect"
 	"regexp"
@@ -138,35 +136,6 @@ func (d *decoder) locateLines(n *yaml.Node, key string) {
 
 func lineOf(key string, line int) string { return fmt.Sprint(key, ":", line) }
 
-// unknownKey says what is wrong with a key that a section does not have.
-func unknownKey(section reflect.Value, path, key string) string {
-	for _, f := range fieldsOf(section.Type()) {
-		if f.key == key {
-			return fmt.Sprintf("unknown key for a sender of channel %s; it is one of channel %s",
-				section.FieldByName("Channel"), f.channel)
-		}
-	}
-	return "unknown key; " + suggestKey(path, key, keysOf(section))
-}
-
-// suggestKey suggests the most similar key in this section, or the same key in another one.
-// Otherwise it lists the keys of this section.
-func suggestKey(path, key string, section []field) string {
-	keys := make([]string, len(section))
-	for i, f := range section {
-		keys[i] = f.key
-	}
-	if near := nearest(key, keys); near != "" {
-		return "did you mean " + join(path, near) + "?"
-	}
-	for _, l := range leaves(new(defaults())) {
-		if strings.HasSuffix(l.Key, "."+key) {
-			return "did you mean " + l.Key + "?"
-		}
-	}
-	return "known here: " + strings.Join(keys, ", ")
-}
-
 // named decodes a map. Plans and senders from lower layers stay, with all values that n does not
 // mention. Any other map, such as the list of nodes, is replaced as a whole.
 func (d *decoder) named(n *yaml.Node, v reflect.Value, path string) {
@@ -250,134 +219,4 @@ func describe(n *yaml.Node) string {
 		return "a list"
 	}
 	return "a single value"
-}
-
-// Problem is something that is wrong with a configuration.
-type Problem struct {
-	// Key is for example buffer.capacity, and empty if the problem is the whole file.
-	Key     string `json:"key,omitzero"`
-	Where   string `json:"where,omitzero"` // file:line, or the name of the environment variable
-	Message string `json:"reason"`         // what is wrong and what to do; contains no secret
-
-	Line       int  `json:"-"` // of the key's value, from 1; 0 means all of it
-	Credential bool `json:"-"` // one of systemd's credentials cannot be read; see IsCredential
-	Alone      bool `json:"-"` // the problem does not depend on other keys
-	Missing    bool `json:"-"` // the appliance can start, but without a part
-}
-
-func (p Problem) String() string {
-	var parts []string
-	for _, part := range []string{p.Where, p.Key, p.Message} {
-		if part != "" {
-			parts = append(parts, part)
-		}
-	}
-	return strings.Join(parts, ": ")
-}
-
-// Problems is the error of Load, Validate and ReadSecrets. It lists everything that is wrong.
-type Problems []Problem
-
-func (p Problems) Error() string {
-	lines := make([]string, len(p))
-	for i, problem := range p {
-		lines[i] = problem.String()
-	}
-	return strings.Join(lines, "\n")
-}
-
-// Join adds the problems in more to those in err. It leaves out problems that may only be
-// consequences of those in err, because a key of the same section is wrong.
-func Join(err, more error) error {
-	var known, found Problems
-	if err != nil && !errors.As(err, &known) || !errors.As(more, &found) {
-		return cmp.Or(err, more)
-	}
-	all := slices.Clone(known)
-	for _, p := range found {
-		if !slices.ContainsFunc(known, p.mayFollow) {
-			all = append(all, p)
-		}
-	}
-	return all.err()
-}
-
-func (p Problem) mayFollow(from Problem) bool {
-	end := strings.LastIndexByte(from.Key, '.')
-	return from.Key == "" || from.Key == p.Key || !p.Alone && end > 0 && strings.Contains(p.Key+" "+p.Message, from.Key[:end+1])
-}
-
-// Split separates the problems for which is returns true from all others.
-func Split(err error, is func(Problem) bool) (found Problems, rest error) {
-	var all, others Problems
-	if !errors.As(err, &all) {
-		return nil, err
-	}
-	for _, p := range all {
-		if is(p) {
-			found = append(found, p)
-		} else {
-			others = append(others, p)
-		}
-	}
-	return found, others.err()
-}
-
-// err returns nil for an empty list, because an empty Problems would not be nil as an error.
-func (p Problems) err() error {
-	if len(p) == 0 {
-		return nil
-	}
-	return p
-}
-
-func (p *Problems) add(where, key, format string, args ...any) {
-	*p = append(*p, Problem{Where: where, Key: key, Message: fmt.Sprintf(format, args...)})
-}
-
-func (p Problems) locate(s Sources) Problems {
-	for i := range p {
-		key := p[i].Key
-		p[i].Where = cmp.Or(p[i].Where, s.where[lineOf(key, p[i].Line)], s.where[key])
-		if rest, ofSender := strings.CutPrefix(key, sendersKey+"."); ofSender {
-			name, _, _ := strings.Cut(rest, ".") // where the sender begins, if it lacks the key
-			p[i].Where = cmp.Or(p[i].Where, s.where[join(sendersKey, name)])
-		}
-	}
-	return p
-}
-
-// nearest returns the candidate that the user has probably meant by word, or "" if no candidate is
-// similar enough.
-func nearest(word string, candidates []string) string {
-	best, limit := "", max(2, len(word)/3)+1
-	for _, c := range slices.Sorted(slices.Values(candidates)) {
-		if d := distance(word, c); d < limit {
-			best, limit = c, d
-		}
-	}
-	return best
-}
-
-func distance(a, b string) int {
-	if len(a) > 100 {
-		return 100 // too long for a misspelt key
-	}
-	row := make([]int, len(b)+1)
-	for j := range row {
-		row[j] = j
-	}
-	for i := range len(a) {
-		diagonal := row[0]
-		row[0] = i + 1
-		for j := range len(b) {
-			change := diagonal
-			if a[i] != b[j] {
-				change++
-			}
-			diagonal = row[j+1]
-			row[j+1] = min(row[j]+1, diagonal+1, change)
-		}
-	}
-	return row[len(b)]
 }

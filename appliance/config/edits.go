@@ -5,11 +5,8 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"maps"
 	"os"
 	"path/filepath"
-	"regexp"
-	"slices"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -20,63 +17,6 @@ import (
 // Edits are new texts for configuration files; nil removes a file. A file's name is its path from
 // the directory of the main file, such as conf.d/20-database.yaml.
 type Edits map[string]*string
-
-// Name returns the name of the file at a path.
-func (f Files) Name(path string) string {
-	name, err := filepath.Rel(filepath.Dir(f.Path), path)
-	if err != nil {
-		return path
-	}
-	return name
-}
-
-// PathOf returns the path of the file with a name. It refuses names that are not those of
-// configuration files: root writes under names that it has got from the service.
-func (f Files) PathOf(name string) (string, error) {
-	dir, base := filepath.Split(name)
-	beside := dir == "" && (base == filepath.Base(f.Path) || overlayName.MatchString(base))
-	dropIn := dir == "conf.d/" && dropInName.MatchString(base)
-	if !beside && !dropIn {
-		return "", fmt.Errorf("%q is not a file of this configuration; these are %s, "+
-			"conf.d/NAME.yaml and forebay.ENVIRONMENT.yaml", name, filepath.Base(f.Path))
-	}
-	return filepath.Join(filepath.Dir(f.Path), name), nil
-}
-
-// read returns what a file would say after the edits.
-func (f Files) read(path string) ([]byte, error) {
-	text, edited := f.Edits[f.Name(path)]
-	switch {
-	case !edited:
-		return os.ReadFile(path)
-	case text == nil:
-		return nil, &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
-	}
-	return []byte(*text), nil
-}
-
-// filesIn returns the sorted paths of the files whose names match, in a directory as it would be
-// after the edits. The directory need not exist.
-func (f Files) filesIn(dir string, pattern *regexp.Regexp) ([]string, error) {
-	entries, err := os.ReadDir(dir)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("read configuration: %w", err)
-	}
-	there := map[string]bool{}
-	for _, e := range entries {
-		there[filepath.Join(dir, e.Name())] = true
-	}
-	for name, text := range f.Edits {
-		there[filepath.Join(filepath.Dir(f.Path), name)] = text != nil
-	}
-	var paths []string
-	for _, path := range slices.Sorted(maps.Keys(there)) {
-		if there[path] && filepath.Dir(path) == dir && pattern.MatchString(filepath.Base(path)) {
-			paths = append(paths, path)
-		}
-	}
-	return paths, nil
-}
 
 // Restoring returns the files with the edits after which Load would read these texts, and no others.
 //
@@ -193,25 +133,4 @@ func (f Files) accessFor(path string) disk.Permissions {
 		like.Mode &^= 0o007
 	}
 	return like
-}
-
-// Lock says that a command is changing the files, until it calls unlock or ends. Meanwhile the
-// appliance does not read them by itself: the command asks for that, and so says who it was.
-func (f Files) Lock() (unlock func(), err error) {
-	dir, err := os.Open(filepath.Dir(f.Path))
-	if err != nil {
-		return nil, fmt.Errorf("lock the configuration: %w", err)
-	}
-	_ = unix.Flock(int(dir.Fd()), unix.LOCK_EX) // without locks, a change may lack its author
-	return func() { _ = dir.Close() }, nil
-}
-
-// Locked reports whether a command has called Lock.
-func (f Files) Locked() bool {
-	dir, err := os.Open(filepath.Dir(f.Path))
-	if err != nil {
-		return false
-	}
-	defer dir.Close()
-	return errors.Is(unix.Flock(int(dir.Fd()), unix.LOCK_SH|unix.LOCK_NB), unix.EWOULDBLOCK)
 }

@@ -10,9 +10,7 @@ import (
 	"maps"
 	"path/filepath"
 	"reflect"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 
 	"go.yaml.in/yaml/v4"
@@ -33,25 +31,6 @@ type Sources struct {
 // default, it returns "".
 func (s Sources) Where(key string) string { return s.where[key] }
 
-type Files struct {
-	Path    string   // the configuration file; without one, nothing can be reloaded
-	Environ []string // as os.Environ gives it
-	// Environment is the name of the environment whose overlay is used. If it is empty, Environ or
-	// the files name the environment. A process stays in the environment in which it was started.
-	// Otherwise it could get a test's channels but keep production's database, and send
-	// production's messages through the test's channels.
-	Environment string
-	Edits       Edits // Load reads the files as they would be after these
-
-	keptIn string // the file from which the edits come, if they restore something: see Restoring
-}
-
-// Path returns the configuration file to read: named (from --config), else FOREBAY_CONFIG, else
-// DefaultPath.
-func Path(named string, environ []string) string {
-	return cmp.Or(named, Lookup(environ, "FOREBAY_CONFIG"), DefaultPath)
-}
-
 // Load builds a configuration from the file at path, the files beside it, and environ (in the form
 // of os.Environ), and validates it. It does not read the secrets: see ReadSecrets. After an error
 // it also returns what could be read: an appliance goes on while its file is broken, and commands
@@ -68,36 +47,6 @@ func LoadDev(dir string, environ []string) (Config, Sources, error) {
 func (f Files) Load() (Config, Sources, error) {
 	c, sources, err := load(defaults(), f, AvailableMemory())
 	return c, sources, Join(err, c.ReadSecrets(sources))
-}
-
-// Inputs returns the paths of all files that Load reads or would read if they existed, and of the
-// secret files that c names.
-func (f Files) Inputs(c Config) []string {
-	names, _ := f.filesIn(f.Directory(), dropInName)
-	names = append(names, f.Path, f.overlay(f.environment(c)))
-	for _, l := range leaves(&c) {
-		if l.namesFile() && l.value.String() != "" {
-			names = append(names, l.value.String())
-		}
-	}
-	slices.Sort(names)
-	return slices.Compact(names)
-}
-
-func (f Files) Directory() string { return filepath.Join(filepath.Dir(f.Path), "conf.d") }
-
-var (
-	dropInName = regexp.MustCompile(`^[^.].*\.yaml$`)
-	// overlayName also matches .yml, which is not read but was probably meant as an overlay.
-	overlayName = regexp.MustCompile(`^forebay\.[a-z0-9_-]{1,32}\.ya?ml$`)
-)
-
-func (f Files) environment(c Config) string {
-	return cmp.Or(f.Environment, Lookup(f.Environ, VariableName("environment")), c.Environment)
-}
-
-func (f Files) overlay(environment string) string {
-	return filepath.Join(filepath.Dir(f.Path), "forebay."+filepath.Base(environment)+".yaml")
 }
 
 type loader struct {
@@ -251,49 +200,6 @@ func (l *loader) beside() error {
 	return err
 }
 
-func (c Config) Leaves() []Leaf { return leaves(&c) }
-
-// YAML returns the whole configuration with its secrets redacted. A comment after each value that
-// was set says where.
-func (c Config) YAML(s Sources) string {
-	var b strings.Builder
-	var open []string // the sections of the last line
-	for _, l := range leaves(&c) {
-		parts := strings.Split(l.Key, ".")
-		sections, key := parts[:len(parts)-1], parts[len(parts)-1]
-		same := 0
-		for same < len(open) && same < len(sections) && open[same] == sections[same] {
-			same++
-		}
-		for i := same; i < len(sections); i++ {
-			fmt.Fprintf(&b, "%s%s:\n", strings.Repeat("  ", i), sections[i])
-		}
-		open = sections
-		value := l.Text()
-		if l.value.Kind() == reflect.String {
-			value = strconv.Quote(value) // Go's escapes are a subset of those of YAML's double quotes
-		}
-		fmt.Fprintf(&b, "%s%s: %s", strings.Repeat("  ", len(sections)), key, value)
-		if from := s.Where(l.Key); from != "" {
-			b.WriteString("  # " + from)
-		}
-		b.WriteByte('\n')
-	}
-	return b.String()
-}
-
-// Text returns the configuration as YAML that Parse reads, without secrets.
-func (c Config) Text() string { return c.YAML(Sources{}) }
-
-// Tree returns the configuration for JSON, with its secrets redacted. Durations and sizes are
-// strings.
-func (c Config) Tree() (tree map[string]any) {
-	if err := yaml.Load([]byte(c.Text()), &tree); err != nil {
-		panic("config: it can't read what it has written: " + err.Error())
-	}
-	return tree
-}
-
 // Parse reads the output of Text, on top of the defaults, and validates it. Secrets that the text
 // lacks are taken from running. These are the URLs for alerts and of the proxy, and the URL of the
 // database if no file is named for it.
@@ -313,97 +219,4 @@ func Parse(text, name string, running Config) (Config, Sources, error) {
 		l.cfg.Database.URL = running.Database.URL
 	}
 	return l.finish(AvailableMemory())
-}
-
-// Lookup returns the value of a variable. If the variable is set more than once, the last value
-// counts, as in a shell.
-func Lookup(environ []string, name string) string {
-	for _, entry := range slices.Backward(environ) {
-		if value, ok := strings.CutPrefix(entry, name+"="); ok {
-			return value
-		}
-	}
-	return ""
-}
-
-func VariableName(key string) string {
-	return "FOREBAY_" + strings.ToUpper(strings.ReplaceAll(key, ".", "_"))
-}
-
-var otherVariables = []string{"FOREBAY_CONFIG", "FOREBAY_KEY", "FOREBAY_URL"} // they have our prefix but belong to no key
-
-// linkVariables are the names of the variables that Kubernetes sets in a pod for each service of
-// its namespace. Those for a service called forebay-http begin with FOREBAY_HTTP_. Such a name, for
-// example FOREBAY_CHANNELS_EMAIL_PORT, may also be that of a key's variable; then the value shows
-// which of the two it is.
-var (
-	linkVariables = regexp.MustCompile(
-		`^FOREBAY_(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$`)
-	linkAddress = regexp.MustCompile(`^(tcp|udp|sctp)://`)
-)
-
-// environment applies the environment variables: each is a layer of its own. An empty variable
-// counts as unset, because compose files pass on unset variables as empty ones.
-func (l *loader) environment(environ []string) {
-	set := map[string]string{}
-	for _, entry := range environ {
-		name, value, _ := strings.Cut(entry, "=")
-		link := linkVariables.MatchString(name) || strings.HasSuffix(name, "_PORT") && linkAddress.MatchString(value)
-		if strings.HasPrefix(name, "FOREBAY_") && !link && !slices.Contains(otherVariables, name) {
-			set[name] = value
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(set)) { // the variable for all plans comes before those for their keys
-		if set[name] != "" {
-			l.variable(name, set[name])
-		}
-	}
-}
-
-const (
-	tiersKey   = "rate_limiting.plans"
-	sendersKey = "providers"
-)
-
-func (l *loader) variable(name, value string) {
-	keys := map[string]string{VariableName(tiersKey): tiersKey, VariableName(sendersKey): sendersKey}
-	inline := keys[name] != ""
-	for _, leaf := range leaves(&l.cfg) {
-		keys[VariableName(leaf.Key)] = leaf.Key
-		if kind := leaf.value.Kind(); VariableName(leaf.Key) == name {
-			inline = kind == reflect.Slice || kind == reflect.Map
-		}
-	}
-	key, known := keys[name]
-	if !known {
-		l.unknownVariable(name, keys)
-		return
-	}
-	at := func(*yaml.Node) string { return name }
-	node := &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: value}
-	if inline {
-		var document yaml.Node
-		if err := yaml.Load([]byte(value), &document); err != nil || len(document.Content) == 0 {
-			l.problems.add(name, key, "cannot be read; write a list as [a, b] and a map as {name: value}")
-			return
-		}
-		node = document.Content[0]
-	}
-	for _, part := range slices.Backward(strings.Split(key, ".")) {
-		node = &yaml.Node{Kind: yaml.MappingNode, Content: []*yaml.Node{{Kind: yaml.ScalarNode, Value: part}, node}}
-	}
-	l.apply(node, at)
-}
-
-func (l *loader) unknownVariable(name string, keys map[string]string) {
-	if near := nearest(name, slices.Collect(maps.Keys(keys))); near != "" && distance(name, near) <= 2 {
-		l.problems.add(name, "", "unknown variable; did you mean %s?", near)
-		return
-	}
-	for _, key := range keys {
-		if section, _, nested := strings.Cut(key, "."); nested && strings.HasPrefix(name, VariableName(section)+"_") {
-			l.problems.add(name, "", "unknown variable: %s has no such key", section)
-			return
-		}
-	}
 }

@@ -3,7 +3,6 @@ package config
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"net/netip"
 	"reflect"
 	"slices"
@@ -152,47 +151,6 @@ func mustSet(v reflect.Value, text string) {
 
 func isAuto(tag reflect.StructTag) bool { return tag.Get("default") == "auto" }
 
-// fault checks the value by the tags of its field, and returns what is wrong with it, or "".
-func (l Leaf) fault() string {
-	if words := strings.Fields(l.tag.Get("oneof")); len(words) > 0 {
-		given := []string{}
-		if l.value.Kind() == reflect.Slice {
-			given = l.value.Interface().([]string)
-		} else if l.value.String() != "" || l.tag.Get("default") != "" {
-			given = []string{l.value.String()}
-		}
-		for _, word := range given {
-			if !slices.Contains(words, word) {
-				if near := nearest(word, words); near != "" {
-					return excerpt(word) + " is not known; did you mean " + near + "?"
-				}
-				return excerpt(word) + " is not known; write " + strings.Join(words, " or ")
-			}
-		}
-	}
-	limits := strings.Fields(l.tag.Get("range"))
-	if len(limits) == 0 || isAuto(l.tag) && number(l.value) == Auto {
-		return ""
-	}
-	bounds := make([]float64, len(limits))
-	for i, text := range limits {
-		limit := reflect.New(l.value.Type()).Elem()
-		mustSet(limit, text)
-		bounds[i] = number(limit)
-	}
-	hint := ""
-	if isAuto(l.tag) {
-		hint = ", or auto"
-	}
-	switch x := number(l.value); {
-	case len(bounds) == 1 && x < bounds[0]:
-		return fmt.Sprintf("%s is too small; write at least %s%s", l.Text(), limits[0], hint)
-	case len(bounds) == 2 && (x < bounds[0] || x > bounds[1]):
-		return fmt.Sprintf("%s is out of range; write %s to %s%s", l.Text(), limits[0], limits[1], hint)
-	}
-	return ""
-}
-
 func number(v reflect.Value) float64 { return v.Convert(reflect.TypeFor[float64]()).Float() }
 
 // setText parses text into v. If auto is true, the text may also be "auto". The error says how to
@@ -241,124 +199,4 @@ func parse[T any](into *T, text string, read func(string) (T, error)) (err error
 	return err
 }
 
-func (l Leaf) Text() string {
-	if isAuto(l.tag) && number(l.value) == Auto {
-		return "auto"
-	}
-	return text(l.value)
-}
-
-// text is the inverse of setText. It writes lists and maps in YAML's one-line form.
-func text(v reflect.Value) string {
-	switch x := v.Interface().(type) {
-	case time.Duration:
-		return FormatDuration(x)
-	case account.Span:
-		return FormatDuration(time.Duration(x))
-	case float64:
-		return strconv.FormatFloat(x, 'f', -1, 64)
-	case map[uint16]string:
-		var parts []string
-		for _, k := range slices.Sorted(maps.Keys(x)) {
-			parts = append(parts, fmt.Sprintf(`"%d": %q`, k, x[k]))
-		}
-		return "{" + strings.Join(parts, ", ") + "}"
-	case map[string]message.Secret:
-		var parts []string
-		for _, k := range slices.Sorted(maps.Keys(x)) {
-			parts = append(parts, fmt.Sprintf("%q: %q", k, x[k].String()))
-		}
-		return "{" + strings.Join(parts, ", ") + "}"
-	}
-	if v.Kind() == reflect.Slice {
-		parts := make([]string, v.Len())
-		for i := range parts {
-			parts[i] = text(v.Index(i))
-			if !isSection(v.Type().Elem()) {
-				parts[i] = strconv.Quote(parts[i])
-			}
-		}
-		return "[" + strings.Join(parts, ", ") + "]"
-	}
-	if isSection(v.Type()) {
-		var parts []string
-		for _, f := range fieldsOf(v.Type()) {
-			parts = append(parts, f.key+": "+strconv.Quote(text(v.FieldByIndex(f.index))))
-		}
-		return "{" + strings.Join(parts, ", ") + "}"
-	}
-	return fmt.Sprint(v.Interface())
-}
-
-func byKey(c *Config) map[string]Leaf {
-	all := map[string]Leaf{}
-	for _, l := range leaves(c) {
-		all[l.Key] = l
-	}
-	return all
-}
-
-// Change is a key with its value before and after. Secrets are redacted.
-type Change struct {
-	Key    string `json:"key"`
-	Old    string `json:"old"`
-	New    string `json:"new"`
-	Reason string `json:"reason,omitzero"` // why it could not change
-}
-
-// Diff lists the keys whose values differ, with secrets redacted. For the keys of a tier or sender
-// that was added or removed, Old or New is empty. A key also differs if the file that it names
-// does.
-func Diff(from, to Config) (changes []Change) {
-	if reflect.DeepEqual(from, to) { // this is the usual case, and the status asks every second
-		return nil
-	}
-	before, after := byKey(&from), byKey(&to)
-	for i, l := range append(leaves(&from), leaves(&to)...) {
-		old, was := before[l.Key]
-		now, is := after[l.Key]
-		switch {
-		case i >= len(before) && was, was && is && old.equal(now): // the key is listed already, or its value is the same
-		case l.Key == "database.url" && from.Database.URLFile+to.Database.URLFile != "": // this is a copy of a file's content
-		default:
-			c := Change{Key: l.Key}
-			if was {
-				c.Old = old.Text()
-			}
-			if is {
-				c.New = now.Text()
-			}
-			if was && is && c.Old == c.New {
-				c.Old, c.New = strings.TrimSpace(c.Old+" (old content)"), strings.TrimSpace(c.New+" (new content)")
-			}
-			changes = append(changes, c)
-		}
-	}
-	return changes
-}
-
-// equal reports whether two leaves have the same value, and name files with the same content.
-func (l Leaf) equal(other Leaf) bool {
-	if l.value.Kind() == reflect.Slice && l.value.Len()+other.value.Len() == 0 {
-		return true // one of the two may be nil, which is no difference here
-	}
-	return reflect.DeepEqual(l.value.Interface(), other.value.Interface()) &&
-		(l.content == nil || l.value.String() == "" || *l.content == *other.content)
-}
-
-// NeedsRestart reports whether a new value of a key has no effect until the next start.
-func NeedsRestart(key string) bool { return byKey(&Config{})[key].Change == "restart" }
-
-// Keeping returns c with the values that running has for some keys, and with the content of the
-// files that these name. It is for keys that wait for a restart; none of them belongs to a plan or
-// a sender.
-func (c Config) Keeping(running Config, keys []Change) Config {
-	to, from := byKey(&c), byKey(&running)
-	for _, k := range keys {
-		to[k.Key].value.Set(from[k.Key].value)
-		if content := to[k.Key].content; content != nil {
-			*content = *from[k.Key].content
-		}
-	}
-	return c
-}
+func (c Config) Leaves() []Leaf { return leaves(&c) }

@@ -1,12 +1,11 @@
 package config
 
 import (
-	"cmp"
 	"fmt"
 	"net"
 	"net/netip"
 	"net/url"
-	"os"
+	"reflect"
 	"regexp"
 	"slices"
 	"strconv"
@@ -217,66 +216,67 @@ func (v *validator) reachable(key, addr string, peers map[uint16]string) {
 	}
 }
 
-const enoughToken = 16 // characters; a shorter token can be guessed
+// These match addresses that drivers read as they were meant. For others, drivers may show a part
+// of the password.
+var (
+	databaseURL = regexp.MustCompile(strings.NewReplacer(
+		"CHAR", `(?:[^/?#@\s%]|%[0-9A-Fa-f]{2})`,
+		"HOST", `(?:\[[0-9A-Fa-f:.]+\]|(?:[^/?#@\s%:\[,]|%[0-9A-Fa-f]{2})*)(?::\d*)?`,
+		"REST", `(?:[/?](?:[^#@\s%]|%[0-9A-Fa-f]{2})*)?`,
+	).Replace(`^postgres(?:ql)?://(?:CHAR*@)?HOST(?:,HOST)*REST$`))
+	// databasePairs matches pairs of keyword = value, as libpq reads them.
+	databasePairs = regexp.MustCompile(
+		`(?s)^\s*(?:[A-Za-z_.]+\s*=\s*(?:'(?:[^'\\]|\\.)*'|(?:\\.|[^\s\\'])(?:\\.|[^\s\\])*|)(?:\s+|$))+$`)
+)
 
-func Warnings(c Config, s Sources) []string {
-	var warnings []string
-	warn := func(doubtful bool, format string, args ...any) {
-		if doubtful {
-			warnings = append(warnings, fmt.Sprintf(format, args...))
+// databaseFault returns what is wrong with the address of a database, without quoting it, or "".
+func databaseFault(address message.Secret) string {
+	text := string(address)
+	if text == "" || databaseURL.MatchString(text) || !strings.Contains(text, "://") && databasePairs.MatchString(text) {
+		return ""
+	}
+	return "is not the address of a PostgreSQL database; write postgres://user:password@host:5432/database, and in user and " +
+		"password %23 for #, %40 for @, %2F for /, %3A for :, %3F for ?, %25 for % and %20 for a space; or host=… dbname=…, " +
+		"with a value that has spaces or quotes as 'it\\'s one'"
+}
+
+// fault checks the value by the tags of its field, and returns what is wrong with it, or "".
+func (l Leaf) fault() string {
+	if words := strings.Fields(l.tag.Get("oneof")); len(words) > 0 {
+		given := []string{}
+		if l.value.Kind() == reflect.Slice {
+			given = l.value.Interface().([]string)
+		} else if l.value.String() != "" || l.tag.Get("default") != "" {
+			given = []string{l.value.String()}
+		}
+		for _, word := range given {
+			if !slices.Contains(words, word) {
+				if near := nearest(word, words); near != "" {
+					return excerpt(word) + " is not known; did you mean " + near + "?"
+				}
+				return excerpt(word) + " is not known; write " + strings.Join(words, " or ")
+			}
 		}
 	}
-	warn(s.noOverlay != "", "environment is %q and there is no %s, so it has no settings of its own; if that is what you want, "+
-		"create a file of that name with only a comment in it", c.Environment, s.noOverlay)
-	host, _, _ := net.SplitHostPort(c.HTTP.OpsListen)
-	warn(c.HTTP.OpsListen != "" && !isLoopback(host) && c.HTTP.AdminTokenFile == "" && c.HTTP.ReadTokenFile == "",
-		"http.ops_listen is not loopback, and http.admin_token_file and http.metrics_token_file are empty: everything there except "+
-			"health checks needs a token from `forebay token create NAME`")
-	clear := func(addr, cert string) bool {
-		host, _, err := net.SplitHostPort(addr)
-		return err == nil && !isLoopback(host) && cert == ""
+	limits := strings.Fields(l.tag.Get("range"))
+	if len(limits) == 0 || isAuto(l.tag) && number(l.value) == Auto {
+		return ""
 	}
-	warn(clear(c.HTTP.Listen, c.HTTP.TLSCertFile) && len(c.HTTP.Proxies) == 0,
-		"http.listen is open to other machines without TLS: keys and messages cross the network in clear text; "+
-			"set http.tls_cert_file and tls_key_file, or http.trusted_proxies if a proxy does TLS")
-	warn(clear(c.HTTP.OpsListen, c.HTTP.OpsTLSCertFile),
-		"http.ops_listen is open to other machines without TLS: anybody on the network can read the tokens; "+
-			"set http.ops_tls_cert_file and ops_tls_key_file")
-	for _, l := range leaves(&c) {
-		if !l.namesFile() {
-			continue
-		}
-		n := len(*cmp.Or(l.content, new(message.Secret)))
-		warn(strings.HasSuffix(l.Key, "_token_file") && n > 0 && n < enoughToken,
-			"%s has a token of %d characters, which can be guessed: try `openssl rand -hex 32 > %s`", l.Key, n, l.value)
-		info, err := os.Stat(l.value.String())
-		public := strings.HasSuffix(l.Key, "_cert_file") || strings.HasSuffix(l.Key, "_ca_file")
-		warn(err == nil && !public && info.Mode().Perm()&0o004 != 0,
-			"%s contains a secret and everybody can read it: run `chmod o-r` on it", l.value)
+	bounds := make([]float64, len(limits))
+	for i, text := range limits {
+		limit := reflect.New(l.value.Type()).Elem()
+		mustSet(limit, text)
+		bounds[i] = number(limit)
 	}
-	warn(slices.ContainsFunc(c.Channels.Webhook.AllowCIDRs, func(p netip.Prefix) bool { return p.Bits() == 0 }),
-		"channels.webhook.allow_cidrs has every address: clients can make the appliance call any machine of your network")
-	warn(c.Embedded() && c.Cluster.Listen != "",
-		"the nodes of this cluster have no database in common, so each one keeps what it accepts: while it is away, its messages "+
-			"are not sent, and a request that is repeated elsewhere is accepted again; with its disk, they are lost, whatever "+
-			"buffer.replicas says; set database.url_file, or back up each node every minute with `forebay backup --force FILE`")
-	warn(c.Embedded() && c.Cluster.Listen == "" && c.Buffer.Copies == 2,
-		"buffer.replicas has no effect without a database: the embedded store is lost together with the disk that has the log; "+
-			"back it up every minute with `forebay backup --force FILE`, or set database.url_file")
-	e := c.Channels.Email
-	warn(e.Enabled && e.TLS == "none" && !isLoopback(e.Host),
-		"channels.email.tls is none, so e-mails and the relay's password cross the network in clear text")
-	whatsApp := c.Channels.WhatsApp
-	warn(whatsApp.Enabled && inClear(whatsApp.BaseURL),
-		"channels.whatsapp.base_url is not https, so messages and the access token cross the network in clear text")
-	warnings = append(warnings, senderWarnings(&c)...)
-	const taken = "%s and %s are the same port: the appliance does not start unless systemd opens its sockets elsewhere"
-	warn(SamePort(c.HTTP.OpsListen, c.HTTP.Listen), "http.listen and http.ops_listen are the same port: there is no status page "+
-		"and there are no metrics, unless systemd opens the sockets elsewhere")
-	warn(SamePort(c.Cluster.Listen, c.HTTP.Listen), taken, "http.listen", "cluster.listen")
-	warn(SamePort(c.Cluster.Listen, c.HTTP.OpsListen), taken, "http.ops_listen", "cluster.listen")
-	available := AvailableMemory()
-	warn(c.Memory.Limit > available,
-		"memory.limit is %v, but the machine or cgroup has only %v: the process may be killed", c.Memory.Limit, available)
-	return warnings
+	hint := ""
+	if isAuto(l.tag) {
+		hint = ", or auto"
+	}
+	switch x := number(l.value); {
+	case len(bounds) == 1 && x < bounds[0]:
+		return fmt.Sprintf("%s is too small; write at least %s%s", l.Text(), limits[0], hint)
+	case len(bounds) == 2 && (x < bounds[0] || x > bounds[1]):
+		return fmt.Sprintf("%s is out of range; write %s to %s%s", l.Text(), limits[0], limits[1], hint)
+	}
+	return ""
 }

@@ -6,9 +6,6 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
-
 	"forebay/appliance/config"
 )
 
@@ -147,45 +144,4 @@ func (r *Reloads) undo(begun []Step, old config.Config) (err error) {
 		}
 	}
 	return err
-}
-
-type metrics struct {
-	version prometheus.Gauge
-	success prometheus.Gauge
-	reloads *prometheus.CounterVec
-}
-
-func newMetrics(r prometheus.Registerer) metrics {
-	factory := promauto.With(r)
-	gauge := func(name, help string) prometheus.Gauge {
-		return factory.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
-	}
-	m := metrics{
-		version: gauge("forebay_config_version", "The version of the configuration that runs."),
-		success: gauge("forebay_config_last_reload_success",
-			"Whether the last change took effect (1) or not (0)."),
-		reloads: factory.NewCounterVec(prometheus.CounterOpts{Name: "forebay_config_reloads_total",
-			Help: "Changes of the configuration that were asked for, by outcome.",
-		}, []string{"outcome"}),
-	}
-	outcomes := []string{Applied, Unchanged, Rejected, Failed}
-	for _, outcome := range outcomes {
-		m.reloads.WithLabelValues(outcome)
-	}
-	return m
-}
-
-func (r *Reloads) adopt(s state) {
-	s.runs = s.runs.Complete()
-	r.state.Store(&s)
-	r.metrics.version.Set(float64(s.version))
-	r.metrics.success.Set(1)
-	if s.lastError != "" {
-		r.metrics.success.Set(0)
-	}
-}
-
-func (r *Reloads) end(s state, outcome string) {
-	r.adopt(s)
-	r.metrics.reloads.WithLabelValues(outcome).Inc()
 }

@@ -277,3 +277,18 @@ func (r *Reloads) reject(v Version, err error) Result {
 }
 
 func oneLine(err error) string { return strings.ReplaceAll(err.Error(), "\n", "; ") }
+
+func (r *Reloads) adopt(s state) {
+	s.runs = s.runs.Complete()
+	r.state.Store(&s)
+	r.metrics.version.Set(float64(s.version))
+	r.metrics.success.Set(1)
+	if s.lastError != "" {
+		r.metrics.success.Set(0)
+	}
+}
+
+func (r *Reloads) end(s state, outcome string) {
+	r.adopt(s)
+	r.metrics.reloads.WithLabelValues(outcome).Inc()
+}

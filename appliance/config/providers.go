@@ -191,19 +191,3 @@ func (v *validator) sender(s *Sender) {
 }
 
 var writeChannel = "write " + strings.Join(message.ChannelNames(message.Channel.HasProviders), " or ")
-
-// senderWarnings returns what is doubtful about senders of the channel http.
-func senderWarnings(c *Config) (warnings []string) {
-	for _, name := range slices.Sorted(maps.Keys(c.Senders)) {
-		s := &c.Senders[name].HTTP
-		if s.Withheld() {
-			warnings = append(warnings, sendersKey+"."+name+" sends nothing: its url or a header "+
-				"is only what `forebay config show` prints in place of a secret")
-		}
-		if inClear(s.Origin()) && len(s.AllowCIDRs) == 0 {
-			warnings = append(warnings, sendersKey+"."+name+
-				".url is not https, so messages and the token cross the network in clear text")
-		}
-	}
-	return warnings
-}

@@ -1,0 +1,100 @@
+package config
+
+import (
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"forebay/wal/message"
+)
+
+const maxSecret = 64 << 10 // the largest size of a secret file, in bytes
+
+const databaseFile = "database.url_file"
+
+// ReadSecrets reads the files named by the keys that end in _file, and checks that certificates and
+// their keys match. It returns all problems at once; files of disabled channels may be missing.
+func (c *Config) ReadSecrets(s Sources) error { return c.read(s, "") }
+
+func (c *Config) ReadDatabaseURL(s Sources) error { return c.read(s, databaseFile) }
+
+func (c *Config) read(s Sources, only string) error {
+	var found Problems
+	all := byKey(c)
+	for _, l := range leaves(c) {
+		if l.content == nil || l.value.String() == "" || !strings.HasPrefix(l.Key, only) {
+			continue
+		}
+		text, err := "", error(nil)
+		if pair, isCert := all[strings.Replace(l.Key, "cert", "key", 1)]; isCert && pair.Key != l.Key {
+			text, err = readPair(l.value.String(), pair)
+		} else {
+			text, err = readSecret(l.value.String())
+		}
+		off := strings.HasPrefix(l.Key, "channels.email.") && !c.Channels.Email.Enabled ||
+			strings.HasPrefix(l.Key, "channels.whatsapp.") && !c.Channels.WhatsApp.Enabled
+		if err != nil {
+			if !off {
+				found = append(found, Problem{Key: l.Key, Message: err.Error(), Credential: IsCredential(err),
+					Missing: l.tag.Get("vital") == ""})
+			}
+			continue
+		}
+		*l.content = message.Secret(text)
+		if wrong := databaseFault(c.Database.URL); l.Key == databaseFile && wrong != "" {
+			found = append(found, Problem{Key: l.Key, Message: fmt.Sprintf("the content of %s %s", l.value, wrong), Missing: true})
+			c.Database.URL = ""
+		}
+	}
+	return found.locate(s).err()
+}
+
+// IsCredential reports whether err means that one of systemd's credentials cannot be read. Only the
+// service can read them.
+func IsCredential(err error) bool {
+	file, ok := errors.AsType[*fs.PathError](err)
+	return ok && strings.HasPrefix(file.Path, "/run/credentials/") &&
+		(errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission))
+}
+
+func readSecret(path string) (string, error) {
+	content, err := os.ReadFile(path)
+	text := strings.TrimRight(string(content), "\r\n")
+	switch {
+	case IsCredential(err):
+		return "", fmt.Errorf("%w; systemd gives it to the service alone, from /etc/forebay/credentials, when that starts", err)
+	case err != nil && !filepath.IsAbs(path): // the path is not quoted, because many write the secret itself here
+		return "", errors.New("is not the path of a file that can be read; write the secret into a file, and its path here")
+	case errors.Is(err, fs.ErrNotExist):
+		return "", fmt.Errorf("%s does not exist; create it with the secret in it", path)
+	case errors.Is(err, fs.ErrPermission):
+		return "", fmt.Errorf("%s cannot be read by this user; change its owner or run as the service's user", path)
+	case err != nil:
+		return "", fmt.Errorf("read secret: %w", err)
+	case text == "":
+		return "", fmt.Errorf("%s is empty; write the secret into it", path)
+	case len(text) > maxSecret || strings.ContainsAny(text, "\r\n\x00"):
+		return "", fmt.Errorf("%s has more than one line, or a very long one; write only the secret into it", path)
+	}
+	return text, nil
+}
+
+// readPair returns a certificate with its key, so that a change of either is noticed.
+func readPair(path string, of Leaf) (string, error) {
+	cert, err := os.ReadFile(path)
+	if err != nil {
+		return "", err
+	}
+	key, err := os.ReadFile(of.value.String())
+	if err != nil {
+		return "", err
+	}
+	if _, err := tls.X509KeyPair(cert, key); err != nil {
+		return "", fmt.Errorf("cannot be used with %s: %w", of.Key, err)
+	}
+	return string(cert) + string(key), nil
+}
