@@ -261,7 +261,7 @@ func stored(b *testing.B, p *appliancetest.Process) uint64 {
 func fill(b *testing.B, dir string, n int) {
 	b.Helper()
 	must2(b, os.MkdirAll(dir, 0o700))
-	first, err := recovery.Open(config.Config{Node: 1, DataDir: dir}, slog.New(slog.DiscardHandler)) // else a start would miss the other parts
+	first, err := recovery.Open(config.Config{NodeID: 1, DataDir: dir}, slog.New(slog.DiscardHandler)) // else a start would miss the other parts
 	must2(b, err)
 	must2(b, first.Close())
 	l, err := wal.Open(wal.Config{Dir: filepath.Join(dir, "wal"), Node: 1})

@@ -49,7 +49,7 @@ func TestChannelsAreNamedEverywhere(t *testing.T) {
 	}
 	wantChannels(t, "config.Channels", strings.Join(sections, " "), message.Channel.HasConfigSection)
 	var settings []string
-	for f := range reflect.TypeFor[config.Sender]().Fields() {
+	for f := range reflect.TypeFor[config.Provider]().Fields() {
 		settings = append(settings, f.Tag.Get("channel"))
 	}
 	wantChannels(t, "config.Sender", strings.Join(settings, " "), senders)

@@ -14,17 +14,17 @@ import (
 
 func (a *Appliance) openReloads() error {
 	a.reloads = reload.Open(reload.Config{
-		Files:      a.options.Files,
-		Start:      a.cfg,
-		Refused:    a.options.Refused,
-		Missing:    a.options.Missing,
-		History:    reload.HistoryFile(a.cfg.DataDir),
-		Steps:      a.steps(a.options.Process),
-		Check:      Check,
-		Group:      a.group.Plans,
-		Record:     a.record.Logger(),
-		Logger:     a.logger.With("component", "configuration"),
-		Registerer: a.registry,
+		Files:              a.options.Files,
+		StartupConfig:      a.cfg,
+		FilesErr:           a.options.Refused,
+		DisabledComponents: a.options.Missing,
+		HistoryFile:        reload.HistoryFile(a.cfg.DataDir),
+		Steps:              a.steps(a.options.Process),
+		Check:              Check,
+		Cluster:            a.group.Plans,
+		AuditLog:           a.record.Logger(),
+		Logger:             a.logger.With("component", "configuration"),
+		Registerer:         a.registry,
 	})
 	return nil
 }
@@ -45,7 +45,7 @@ func (a *Appliance) steps(process func(config.Config) error) []reload.Step {
 	}
 	return []reload.Step{
 		{Name: "open files", Apply: func(c config.Config) error {
-			_, _, err := c.FileShares()
+			_, _, err := c.FileBudget()
 			return err
 		}},
 		{Name: "certificates", Apply: func(c config.Config) error {
@@ -75,11 +75,11 @@ func Check(c config.Config, s config.Sources) error {
 	var found config.Problems
 	refuse := func(key string, missing bool, err error) {
 		if err != nil {
-			found = append(found, config.Problem{Where: s.Where(key), Key: key, Message: err.Error(),
-				Credential: config.IsCredential(err), Missing: missing})
+			found = append(found, config.Problem{Location: s.Location(key), Key: key, Message: err.Error(),
+				UnreadableCredential: config.IsCredentialError(err), DisablesComponent: missing})
 		}
 	}
-	for _, sender := range c.AllSenders() {
+	for _, sender := range c.AllProviders() {
 		key, err := delivery.TrySender(sender)
 		refuse(key, true, err)
 	}

@@ -94,11 +94,11 @@ func (a *Appliance) logFigures(f figures) {
 // shareFigures add to memory.limit the parts that have not the share of it that a
 // configuration gives them.
 func (a *Appliance) shareFigures(f figures, c config.Config) {
-	want, drain := c.Shares(), a.drain.Tuning()
+	want, drain := c.MemoryBudget(), a.drain.Tuning()
 	for part, has := range map[string][2]int64{
-		"bodies": {int64(want.Bodies), a.api.Limits().MaxBuffered}, "prefetch": {int64(want.Prefetch), a.log.Limits().PrefetchBytes},
-		"batch": {int64(want.Batch), int64(drain.MaxBatchBytes)},
-		"queue": {int64(want.Queue), int64(a.delivery.Settings().Memory)},
+		"bodies": {int64(want.RequestBodies), a.api.Limits().MaxBuffered}, "prefetch": {int64(want.Prefetch), a.log.Limits().PrefetchBytes},
+		"batch": {int64(want.InsertBatch), int64(drain.MaxBatchBytes)},
+		"queue": {int64(want.ChannelQueue), int64(a.delivery.Settings().Memory)},
 	} {
 		if has[0] != has[1] {
 			f.add("memory.limit", fmt.Sprintf("%s: %d in place of %d", part, has[1], has[0]))
@@ -190,7 +190,7 @@ func CallsAtStart(ctx context.Context, o Options) (codes map[string]string, err 
 	defer func() { err = errors.Join(err, a.Close()) }()
 	codes = map[string]string{}
 	for _, path := range []string{callOperation} {
-		_, err := a.group.Net.Call(ctx, o.Config.Node, path, []byte("null"))
+		_, err := a.group.Net.Call(ctx, o.Config.NodeID, path, []byte("null"))
 		refusal, _ := errors.AsType[*peernet.Error](err)
 		codes[path] = "answered"
 		if refusal != nil {

@@ -74,7 +74,7 @@ func (l *lifecycle) Left(ctx context.Context) (Left, error) {
 // findLeft finds out what is only on this machine, after the drain and delivery have ended. Until
 // emptied, the store still gets messages of other nodes that this one has copies of.
 func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) Left {
-	left := Left{Outcomes: a.delivery.Unrecorded(), Embedded: a.cfg.Embedded()}
+	left := Left{Outcomes: a.delivery.Unrecorded(), Embedded: a.cfg.UsesEmbeddedStore()}
 	for _, n := range a.log.Stats().Backlog {
 		left.Log += n
 	}
@@ -253,7 +253,7 @@ func (a *Appliance) announce(ctx context.Context) error {
 	if a.lifecycle.draining.Load() {
 		return nil
 	}
-	a.logger.Info("ready", "version", a.options.Version, "node", a.cfg.Node, "api", a.Addr().String(), "data_dir", a.cfg.DataDir,
+	a.logger.Info("ready", "version", a.options.Version, "node", a.cfg.NodeID, "api", a.Addr().String(), "data_dir", a.cfg.DataDir,
 		"waiting", a.log.Waiting(), "started_in", time.Since(a.started).Round(time.Millisecond).String())
 	notify(daemon.SdNotifyReady)
 	if a.options.Ready != nil {

@@ -63,7 +63,7 @@ func makeDataDirs(t *testing.T, root string) (d dataDirs) {
 	send(n, 4)
 	must(t, "stop", n.Stop())
 
-	other := appliancetest.Start(t, func(c *config.Config) { c.Node = 2 })
+	other := appliancetest.Start(t, func(c *config.Config) { c.NodeID = 2 })
 	send(other, 1)
 	must(t, "stop", other.Stop())
 	d.other = filepath.Join(root, "other")
@@ -181,7 +181,7 @@ func (d dataDirs) startOrMend(t *testing.T, c config.Config) {
 	if salvage {
 		c.DataDir = whole + "-salvaged"
 		appliancetest.CopyDir(t, whole, c.DataDir)
-		_, err := wal.Salvage(c.LogDir())
+		_, err := wal.Salvage(c.WALDir())
 		must(t, "salvage", err)
 		d.goesOn(t, c, "salvage")
 	}
@@ -223,7 +223,7 @@ func (d dataDirs) start(t *testing.T, c config.Config, accounts int) (h applianc
 
 // newAppliance creates an appliance in the simulation of t, and does not run it.
 func newAppliance(t *testing.T, c config.Config) (*appliance.Appliance, error) {
-	return appliance.New(appliance.Options{Config: c, Network: sim.Of(t).Host(appliancetest.Host(c.Node)), Unwatched: true})
+	return appliance.New(appliance.Options{Config: c, Network: sim.Of(t).Host(appliancetest.Host(c.NodeID)), Unwatched: true})
 }
 
 // TestNumbersGoOnBehindTheDatabase: a new data directory of a node that there was before,
@@ -262,7 +262,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 		})
 		replaced(send)
 
-		must(t, "lose the log", os.RemoveAll(c.LogDir()))
+		must(t, "lose the log", os.RemoveAll(c.WALDir()))
 		if _, err := newAppliance(t, c); err == nil || !strings.Contains(err.Error(), "`forebay restore --component wal --empty`") {
 			t.Errorf("without its log: %v", err)
 		}

@@ -391,7 +391,7 @@ func TestReloadChannels(t *testing.T) {
 			if key != "email.connections" && c.shows() { // the control; of that one it is what else is seen below
 				t.Errorf("%s: what is to be seen after the change is there before it", l.Key)
 			}
-			if r := w.put(key, c.value); r.Outcome != reload.Applied || !slices.Contains(appliancetest.Keys(r.Applied), l.Key) {
+			if r := w.put(key, c.value); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.Keys(r.Applied), l.Key) {
 				t.Errorf("%s to %s: %+v", l.Key, c.value, r)
 				continue
 			}

@@ -149,8 +149,8 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 	loaded, _, err := f.Files().Load()
 	must(t, "load", err)
 	for _, l := range loaded.Leaves() {
-		if _, ok := n.InForce(l.Key); l.Change != "restart" && !ok && proof(l.Key) == "" && !(pg == nil && slices.Contains(needsDatabase, l.Key)) {
-			t.Errorf("%s [%s]: nothing proves that it changes: give it a figure (InForce) or a test (provedBy)", l.Key, l.Change)
+		if _, ok := n.InForce(l.Key); l.ChangeMode != "restart" && !ok && proof(l.Key) == "" && !(pg == nil && slices.Contains(needsDatabase, l.Key)) {
+			t.Errorf("%s [%s]: nothing proves that it changes: give it a figure (InForce) or a test (provedBy)", l.Key, l.ChangeMode)
 		}
 		if slices.Contains(notAlone, l.Key) || strings.HasSuffix(l.Key, ".providers") || strings.HasPrefix(l.Key, "rate_limiting.plans.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
 			continue // the last ones: this test's variables say them
@@ -173,12 +173,12 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 		before := n.RunningConfig()
 		r := n.ReloadConfig()
 		list, other := r.Applied, r.NeedsRestart
-		fixed := l.Change == "restart"
+		fixed := l.ChangeMode == "restart"
 		if fixed {
 			list, other = other, list
 		}
-		if r.Outcome == reload.Rejected || len(list) == 0 || !slices.Contains(appliancetest.Keys(list), l.Key) || slices.Contains(appliancetest.Keys(other), l.Key) {
-			t.Errorf("%s [%s] to %s: %+v", l.Key, l.Change, value, r)
+		if r.Outcome == reload.OutcomeRejected || len(list) == 0 || !slices.Contains(appliancetest.Keys(list), l.Key) || slices.Contains(appliancetest.Keys(other), l.Key) {
+			t.Errorf("%s [%s] to %s: %+v", l.Key, l.ChangeMode, value, r)
 			continue
 		}
 		after := n.RunningConfig()
@@ -198,7 +198,7 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 		} else {
 			f.Write("")
 		}
-		if r := n.ReloadConfig(); r.Outcome == reload.Rejected || r.Outcome == reload.Failed {
+		if r := n.ReloadConfig(); r.Outcome == reload.OutcomeRejected || r.Outcome == reload.OutcomeFailed {
 			t.Fatalf("%s back: %+v", l.Key, r)
 		}
 	}
@@ -295,7 +295,7 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 			counts[r.Outcome]++
 			mu.Unlock()
 			if bad != nil {
-				if r.Outcome != reload.Rejected || now.Version != old.Version || now.YAML != old.YAML {
+				if r.Outcome != reload.OutcomeRejected || now.Version != old.Version || now.YAML != old.YAML {
 					rt.Fatalf("%+v with %+v invalid: %+v", list, *bad, r)
 				}
 				for _, s := range list {
@@ -305,7 +305,7 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 				}
 				return
 			}
-			if r.Outcome != reload.Applied && r.Outcome != reload.Unchanged || len(r.NeedsRestart) != 0 {
+			if r.Outcome != reload.OutcomeApplied && r.Outcome != reload.OutcomeUnchanged || len(r.NeedsRestart) != 0 {
 				rt.Fatalf("%+v: %+v", list, r)
 			}
 			for _, s := range list {
@@ -320,7 +320,7 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 				check(rt, &bad)
 			}
 		})
-		if counts[reload.Applied] == 0 || counts[reload.Rejected] == 0 {
+		if counts[reload.OutcomeApplied] == 0 || counts[reload.OutcomeRejected] == 0 {
 			t.Errorf("not every outcome was seen: %v", counts)
 		}
 		t.Logf("outcomes: %v", counts)
@@ -355,7 +355,7 @@ func reloadUnderLoad(t *testing.T, reloads int) {
 		}
 		r := n.ReloadConfig()
 		requests.Wait()
-		if r.Outcome != reload.Applied {
+		if r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("reload %d: %+v", i, r)
 		}
 		time.Sleep(20 * time.Millisecond)

@@ -62,7 +62,7 @@ func TestWhatEndsAStart(t *testing.T) {
 				write(cmp.Or(c.before, good))
 				before, _, err := config.Load(files.Path, nil)
 				must(t, "load", err)
-				version := reload.Version{Version: 1, Outcome: reload.Applied, YAML: before.Text()}
+				version := reload.Version{Version: 1, Outcome: reload.OutcomeApplied, YAML: before.YAML()}
 				must(t, "write the history", disk.WriteChecksummedJSON(reload.HistoryFile(dir), []reload.Version{version}))
 			}
 			must(t, "remove the file", os.RemoveAll(files.Path))
@@ -72,14 +72,14 @@ func TestWhatEndsAStart(t *testing.T) {
 			if c.dropIn {
 				must(t, "make a directory where a file should be", os.MkdirAll(filepath.Join(dir, "conf.d", "10.yaml"), 0o700))
 			}
-			with, err := reload.Begin(files.Load, appliance.Check)
+			with, err := reload.LoadStartup(files.Load, appliance.Check)
 			switch {
 			case c.ends != "" && (err == nil || !strings.Contains(err.Error(), c.ends)):
 				t.Errorf("got %v, want a refusal that says %q", err, c.ends)
-			case c.ends == "" && (err != nil || with.Config.Node != 2 || with.Config.Buffer.BatchSize != 7 || with.Config.DataDir != dir):
-				t.Errorf("got %v, node %d, batches of %d", err, with.Config.Node, with.Config.Buffer.BatchSize)
-			case c.ends == "" && (with.Refused != nil) != (c.now != good && !c.fresh || c.variable != "" || c.dropIn):
-				t.Errorf("the files are refused: %v", with.Refused)
+			case c.ends == "" && (err != nil || with.Config.NodeID != 2 || with.Config.Buffer.BatchSize != 7 || with.Config.DataDir != dir):
+				t.Errorf("got %v, node %d, batches of %d", err, with.Config.NodeID, with.Config.Buffer.BatchSize)
+			case c.ends == "" && (with.FilesErr != nil) != (c.now != good && !c.fresh || c.variable != "" || c.dropIn):
+				t.Errorf("the files are refused: %v", with.FilesErr)
 			}
 		})
 	}

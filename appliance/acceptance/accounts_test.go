@@ -142,7 +142,7 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 	}
 	appliancetest.Eventually(t, time.Minute, "another node's history has the change", func() bool {
 		list, err := third.ConfigHistory(ctx)
-		return err == nil && list[0].Source == "cluster" && list[0].Who == "bills" && list[0].Running && changed(3)
+		return err == nil && list[0].Source == "cluster" && list[0].Actor == "bills" && list[0].Running && changed(3)
 	})
 	if got := drift(t, c.Nodes[3]); got != nil {
 		t.Errorf("a plan of the API drifts from the files: %q", got)

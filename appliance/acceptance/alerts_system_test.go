@@ -26,7 +26,7 @@ func TestOneWordForHealth(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t, sinktest.WithFsync())
 	c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
-		c.Buffer.Copies, c.Buffer.Capacity, c.Buffer.BackpressureThreshold = 2, 20, 15
+		c.Buffer.Replicas, c.Buffer.Capacity, c.Buffer.BackpressureThreshold = 2, 20, 15
 		c.Alerts.P99Latency, c.Alerts.BacklogAge = time.Hour, time.Hour // these depend on the speed of the machine, and are not the subject here
 	})
 	n := c.Nodes[1]

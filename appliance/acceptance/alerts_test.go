@@ -60,7 +60,7 @@ func TestAlertsOfACluster(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		r, certs := newReceiver(t), t.TempDir()
 		c := appliancetest.NewCluster(t, 3, func(c *config.Config) {
-			cert, key := peernet.NodeFiles(c.Node)
+			cert, key := peernet.NodeFiles(c.NodeID)
 			c.Alerts.WebhookURL = message.Secret(r.URL)
 			c.Cluster.CertFile, c.Cluster.KeyFile, c.Cluster.CAFile = filepath.Join(certs, cert), filepath.Join(certs, key), filepath.Join(certs, peernet.AuthorityFile)
 		})

@@ -209,7 +209,7 @@ func TestRestoreRefuses(t *testing.T) {
 		n.BackUp(file)
 		must(t, "stop", n.Stop())
 		other := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
-		other.Node++
+		other.NodeID++
 		if _, err := recovery.Restore(context.Background(), other, recovery.Replacement{Backup: file}); err == nil || !strings.Contains(err.Error(), "it is of node 1, and the configuration says node 2") {
 			t.Errorf("as another node: %v", err)
 		}

@@ -140,7 +140,7 @@ func TestReloadCertificate(t *testing.T) {
 		_, stranger := selfSigned(t, time.Hour)
 		f.Write(strings.Replace(text, key, stranger, 1))
 		r := n.ReloadConfig()
-		if r.Outcome != reload.Rejected || len(r.Rejected) != 1 || r.Rejected[0].Where != f.Path+":4" || r.Rejected[0].Key != "http.tls_cert_file" || !strings.Contains(r.Rejected[0].Message, "private key does not match public key") {
+		if r.Outcome != reload.OutcomeRejected || len(r.Rejected) != 1 || r.Rejected[0].Location != f.Path+":4" || r.Rejected[0].Key != "http.tls_cert_file" || !strings.Contains(r.Rejected[0].Message, "private key does not match public key") {
 			t.Errorf("a key of another certificate: %+v", r)
 		}
 		if status, shown, err := c.submit(c.fresh); status != http.StatusAccepted || !bytes.Equal(shown, second) {
@@ -170,7 +170,7 @@ func TestReloadAdminToken(t *testing.T) {
 			t.Fatalf("at first: %d, and %d with another", asks("correct-horse"), asks("battery-staple"))
 		}
 		must(t, "write another", os.WriteFile(token, []byte("battery-staple\n"), 0o600))
-		if r := n.ReloadConfig(); r.Outcome != reload.Applied || len(r.Applied) != 1 || strings.Contains(fmt.Sprint(r), "staple") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Applied) != 1 || strings.Contains(fmt.Sprint(r), "staple") {
 			t.Errorf("reload: %+v", r)
 		}
 		if asks("correct-horse") != http.StatusUnauthorized || asks("battery-staple") != http.StatusOK {
@@ -178,7 +178,7 @@ func TestReloadAdminToken(t *testing.T) {
 		}
 		// An empty file is a mistake, not an open door and not a locked one.
 		must(t, "empty the file", os.WriteFile(token, nil, 0o600))
-		if r := n.ReloadConfig(); r.Outcome != reload.Rejected || !strings.Contains(r.Rejected[0].Message, "is empty; write the secret into it") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !strings.Contains(r.Rejected[0].Message, "is empty; write the secret into it") {
 			t.Errorf("reload of an empty file: %+v", r)
 		}
 		if got := asks("battery-staple"); got != http.StatusOK {
@@ -202,7 +202,7 @@ func TestOperatorsOverTLS(t *testing.T) {
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("reads\n"), 0o600))
 		f.Write(fmt.Sprintf("http: {ops_tls_cert_file: %q, ops_tls_key_file: %q, metrics_token_file: %q}\n", cert, key, token))
-		if r := n.ReloadConfig(); r.Outcome != reload.Applied || len(r.Applied) != 3 {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Applied) != 3 {
 			t.Fatalf("reload: %+v", r)
 		}
 		client := newTLSClients(t, n, cert).fresh

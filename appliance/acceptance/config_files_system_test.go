@@ -62,7 +62,7 @@ func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
 	says(bad)
 	c := p.Admin()
 	defer c.Close()
-	refusal, err := admin.Ask[any](t.Context(), c.Client, "POST /config/rollback", reload.Rollback{Version: 1})
+	refusal, err := admin.Ask[any](t.Context(), c.Client, "POST /config/rollback", reload.RollbackRequest{Version: 1})
 	if text := fmt.Sprint(refusal, err); !strings.Contains(text, "cannot_write") || strings.Contains(text, "hush") {
 		t.Errorf("the refusal must not have the text of a file: %s", text)
 	}
@@ -74,8 +74,8 @@ func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
 	p.Start()
 	history, err := c.ConfigHistory(t.Context())
 	must(t, "list the versions", err)
-	if len(history) != 3 || history[0].Of != 1 || !history[0].Running ||
-		!strings.HasSuffix(history[0].Who, " for ben") || !strings.HasSuffix(history[1].Who, " for anna") {
+	if len(history) != 3 || history[0].RollbackTarget != 1 || !history[0].Running ||
+		!strings.HasSuffix(history[0].Actor, " for ben") || !strings.HasSuffix(history[1].Actor, " for anna") {
 		t.Errorf("after a crash the history is %+v", history)
 	}
 }

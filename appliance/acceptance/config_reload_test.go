@@ -41,7 +41,7 @@ func TestReloadAnswers(t *testing.T) {
 
 		f.Write("node: 7\nhttp: {max_body_bytes: 8KiB}\nbuffer: {batch_size: 500}\n")
 		r := n.ReloadConfig()
-		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.Keys(r.Applied)); diff != "" || r.Outcome != reload.Applied {
+		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.Keys(r.Applied)); diff != "" || r.Outcome != reload.OutcomeApplied {
 			t.Errorf("reload: %+v\n%s", r, diff)
 		}
 		if diff := cmp.Diff([]string{"node"}, appliancetest.Keys(r.NeedsRestart)); diff != "" {
@@ -58,11 +58,11 @@ func TestReloadAnswers(t *testing.T) {
 		// What is not valid changes nothing, and every mistake is named.
 		f.Write("http: {max_body_bytes: 1MiB, read_timeout: 5}\nbufer: {}\n")
 		r = n.ReloadConfig()
-		if r.Outcome != reload.Rejected || len(r.Rejected) != 3 || len(r.Applied) != 0 || !strings.Contains(fmt.Sprint(r.Rejected), "did you mean buffer?") {
+		if r.Outcome != reload.OutcomeRejected || len(r.Rejected) != 3 || len(r.Applied) != 0 || !strings.Contains(fmt.Sprint(r.Rejected), "did you mean buffer?") {
 			t.Errorf("invalid file: %+v", r)
 		}
-		if !strings.HasSuffix(r.Rejected[0].Where, "forebay.yaml:3") {
-			t.Errorf("the place of the mistake is %q", r.Rejected[0].Where)
+		if !strings.HasSuffix(r.Rejected[0].Location, "forebay.yaml:3") {
+			t.Errorf("the place of the mistake is %q", r.Rejected[0].Location)
 		}
 		if c := n.RunningConfig(); c.Version != first+1 || c.LastError == "" {
 			t.Errorf("after a rejected change: version %d, last error %q", c.Version, c.LastError)
@@ -71,7 +71,7 @@ func TestReloadAnswers(t *testing.T) {
 		// Back to the first version: the broken file is replaced by the one of that version.
 		r, err := n.Admin.RollbackConfig(t.Context(), first)
 		must(t, "roll back", err)
-		if r.Outcome != reload.Applied || r.Version != first+2 {
+		if r.Outcome != reload.OutcomeApplied || r.Version != first+2 {
 			t.Errorf("rollback: %+v", r)
 		}
 		if got := bodyOf(t, n, 4000); got != http.StatusRequestEntityTooLarge {
@@ -83,13 +83,13 @@ func TestReloadAnswers(t *testing.T) {
 		}
 		list, err := n.Admin.ConfigHistory(t.Context())
 		must(t, "history", err)
-		if len(list) != 3 || list[0].Source != "rollback" || list[0].Of != first || !list[0].Running || list[2].Source != "start" ||
-			!strings.HasPrefix(list[0].Who, "uid=") || list[1].Outcome != "applied" {
+		if len(list) != 3 || list[0].Source != "rollback" || list[0].RollbackTarget != first || !list[0].Running || list[2].Source != "start" ||
+			!strings.HasPrefix(list[0].Actor, "uid=") || list[1].Outcome != "applied" {
 			t.Errorf("history: %+v", list)
 		}
 		d, err := n.Admin.DiffConfig(t.Context(), first, first+1)
 		must(t, "diff", err)
-		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.Keys(d.Changed)); diff != "" {
+		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.Keys(d.Changes)); diff != "" {
 			t.Error(diff)
 		}
 		if _, err := n.Admin.RollbackConfig(t.Context(), 999); err == nil || !strings.Contains(err.Error(), "not_found") {
@@ -108,14 +108,14 @@ func TestReloadProposesToTheGroup(t *testing.T) {
 		must(t, "create an account", err)
 		f.Write("")
 		n.ReloadConfig()
-		if r := n.ReloadConfig(); r.Outcome != reload.Rejected || !slices.Equal(drift(t, n), []string{"rate_limiting.plans.gold"}) {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !slices.Equal(drift(t, n), []string{"rate_limiting.plans.gold"}) {
 			t.Errorf("with an account on the plan: %+v, drift %q", r, drift(t, n))
 		}
 		must(t, "delete the account", n.Admin.DeleteAccount(t.Context(), "rich", ""))
-		if r := n.ReloadConfig(); r.Outcome != reload.Applied || drift(t, n) != nil {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || drift(t, n) != nil {
 			t.Errorf("without one: %+v, drift %q", r, drift(t, n))
 		}
-		if r := n.ReloadConfig(); r.Outcome != reload.Unchanged {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeUnchanged {
 			t.Errorf("once more: %+v", r)
 		}
 	})
@@ -143,10 +143,10 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		f.Write("")
 		found, err := n.Reload(t.Context(), "file", "the watcher")
 		must(t, "take up the file", err)
-		says("found by the watcher", found, reload.Rejected)
-		says("reload", n.ReloadConfig(), reload.Rejected)
+		says("found by the watcher", found, reload.OutcomeRejected)
+		says("reload", n.ReloadConfig(), reload.OutcomeRejected)
 		f.Write("buffer: {batch_size: 500}\n")
-		says("with another change", n.ReloadConfig(), reload.Applied, "buffer.batch_size")
+		says("with another change", n.ReloadConfig(), reload.OutcomeApplied, "buffer.batch_size")
 		if c := n.RunningConfig(); c.Version != first+1 || !slices.Equal(c.Drift, []string{"rate_limiting.plans.gold"}) || !strings.Contains(c.YAML, "gold:") {
 			t.Errorf("running: version %d, drift %q\n%s", c.Version, c.Drift, c.YAML)
 		}
@@ -163,7 +163,7 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 			_, err := n.Admin.PatchAccount(t.Context(), id, account.Changes{Tier: &basic})
 			must(t, "move an account", err)
 		}
-		if r := n.ReloadConfig(); r.Outcome != reload.Applied || len(r.Rejected) > 0 || drift(t, n) != nil {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Rejected) > 0 || drift(t, n) != nil {
 			t.Errorf("with nobody on it: %+v, drift %q", r, drift(t, n))
 		}
 	})
@@ -189,7 +189,7 @@ func TestReloadStepFails(t *testing.T) {
 		before := n.RunningConfig()
 		f.Write("log: {level: debug}\nhttp: {max_body_bytes: 8KiB}\n")
 		r := n.ReloadConfig()
-		if r.Outcome != reload.Failed || !strings.Contains(r.Detail, `step "process" failed`) || len(r.Applied) != 0 || len(r.Rejected) != 2 {
+		if r.Outcome != reload.OutcomeFailed || !strings.Contains(r.Detail, `step "process" failed`) || len(r.Applied) != 0 || len(r.Rejected) != 2 {
 			t.Errorf("got %+v", r)
 		}
 		mu.Lock()
@@ -231,7 +231,7 @@ func TestReloadThatHarms(t *testing.T) {
 		defer close(stop)
 		appliancetest.Eventually(t, 30*time.Second, "messages are accepted", func() bool { return ledger.Count("202") > 10 })
 		f.Write("buffer: {min_free_disk_bytes: 1000TiB}\n")
-		if r := n.ReloadConfig(); r.Outcome != reload.Applied {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("reload: %+v", r)
 		}
 		appliancetest.Eventually(t, time.Minute, "an alert names the command", func() bool {
@@ -279,12 +279,12 @@ func TestReloadHistoryOutlivesRestart(t *testing.T) {
 		history, err := n.Admin.ConfigHistory(t.Context())
 		must(t, "list the versions", err)
 		v := history[0]
-		if diff := cmp.Diff([]string{"http.max_body_bytes"}, appliancetest.Keys(v.Changed)); !v.Running || v.Version != first+1 || diff != "" {
+		if diff := cmp.Diff([]string{"http.max_body_bytes"}, appliancetest.Keys(v.Changes)); !v.Running || v.Version != first+1 || diff != "" {
 			t.Errorf("another configuration: %+v\n%s", v, diff)
 		}
 		r, err := n.Admin.RollbackConfig(t.Context(), first)
 		must(t, "roll back", err)
-		if got := bodyOf(t, n, 4000); r.Outcome != reload.Applied || got != http.StatusRequestEntityTooLarge {
+		if got := bodyOf(t, n, 4000); r.Outcome != reload.OutcomeApplied || got != http.StatusRequestEntityTooLarge {
 			t.Errorf("%+v, and a large body is answered %d", r, got)
 		}
 	})
@@ -301,16 +301,16 @@ func TestReloadWithTheDatabaseInAFile(t *testing.T) {
 		n := appliancetest.StartFile(t, f, nil)
 		first := n.RunningConfig().Version
 		f.Write(fmt.Sprintf(text, url, 500))
-		if r := n.ReloadConfig(); r.Outcome != reload.Applied || len(r.NeedsRestart) > 0 {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.NeedsRestart) > 0 {
 			t.Fatalf("reload: %+v", r)
 		}
-		if r, err := n.Admin.RollbackConfig(t.Context(), first); err != nil || r.Outcome != reload.Applied {
+		if r, err := n.Admin.RollbackConfig(t.Context(), first); err != nil || r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("roll back: %+v, %v", r, err)
 		}
 		must(t, "write another address", os.WriteFile(url, []byte(pg.URL()+"&application_name=other\n"), 0o600))
 		f.Write(fmt.Sprintf(text, url, 500))
 		r := n.ReloadConfig()
-		if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.Keys(r.NeedsRestart)); diff != "" || r.Outcome != reload.Applied {
+		if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.Keys(r.NeedsRestart)); diff != "" || r.Outcome != reload.OutcomeApplied {
 			t.Errorf("with another address: %+v\n%s", r, diff)
 		}
 		if drift := n.RunningConfig().Drift; !slices.Equal(drift, []string{"database.url_file"}) {

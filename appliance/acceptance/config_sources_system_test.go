@@ -58,7 +58,7 @@ func TestReloadCommands(t *testing.T) {
 		return len(history.Data) >= 3
 	})
 	first := history.Data[len(history.Data)-1]
-	if len(history.Data) != 3 || first.Source != "start" || history.Data[1].Source != "file" || !strings.Contains(history.Data[1].Who, "forebay.yaml of uid=") {
+	if len(history.Data) != 3 || first.Source != "start" || history.Data[1].Source != "file" || !strings.Contains(history.Data[1].Actor, "forebay.yaml of uid=") {
 		t.Errorf("history: %s", out)
 	}
 
@@ -144,7 +144,7 @@ func TestReloadBodiesTooLargeForTheLog(t *testing.T) {
 		write("node: 1\nmemory: {limit: 1GiB}\nhttp: {max_body_bytes: " + now.body + "}\nbuffer: {batch_size: " + now.batch + "}\n")
 		r, err := c.ReloadConfig(t.Context())
 		must(t, "reload", err)
-		if r.Outcome != reload.Applied || len(r.Applied) != now.applied || len(r.NeedsRestart) != 1 || r.NeedsRestart[0].Key != "http.max_body_bytes" {
+		if r.Outcome != reload.OutcomeApplied || len(r.Applied) != now.applied || len(r.NeedsRestart) != 1 || r.NeedsRestart[0].Key != "http.max_body_bytes" {
 			t.Errorf("%s: %+v", now.body, r)
 		}
 	}

@@ -62,7 +62,7 @@ func TestReloadEnvironment(t *testing.T) {
 
 		// A start would refuse the next one, as its overlay is missing and others are there.
 		f.WriteInstead("environment", "stagign", "")
-		if r := n.ReloadConfig(); r.Outcome != reload.Rejected || !strings.Contains(r.Rejected[0].Message, "has no overlay") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !strings.Contains(r.Rejected[0].Message, "has no overlay") {
 			t.Errorf("a misspelt environment: %+v", r)
 		}
 	})
@@ -109,7 +109,7 @@ func TestCheckRefusesWhatAStartRefuses(t *testing.T) {
 						must(t, "close", a.Close())
 					}
 					var found config.Problems
-					if !errors.As(err, &found) || (fault == nil) != found[0].Missing {
+					if !errors.As(err, &found) || (fault == nil) != found[0].DisablesComponent {
 						t.Errorf("the check says %+v, and a start %v", found, fault)
 					}
 				}
@@ -117,10 +117,10 @@ func TestCheckRefusesWhatAStartRefuses(t *testing.T) {
 				n := appliancetest.StartFile(t, running, nil)
 				running.Write(test.text)
 				r := n.ReloadConfig()
-				if (r.Outcome == reload.Rejected) != (test.want != "") {
+				if (r.Outcome == reload.OutcomeRejected) != (test.want != "") {
 					t.Fatalf("reload: %+v", r)
 				}
-				if test.want != "" && !strings.Contains(r.Rejected[0].Where+": "+r.Rejected[0].Key+": "+r.Rejected[0].Message, strings.TrimPrefix(test.want, "forebay.yaml")) {
+				if test.want != "" && !strings.Contains(r.Rejected[0].Location+": "+r.Rejected[0].Key+": "+r.Rejected[0].Message, strings.TrimPrefix(test.want, "forebay.yaml")) {
 					t.Errorf("reload: %+v, want %q", r.Rejected, test.want)
 				}
 			})

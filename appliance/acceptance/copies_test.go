@@ -23,7 +23,7 @@ func TestMachineLostWithItsLog(t *testing.T) {
 			simulate(t, func(t *testing.T) {
 				pg := sinktest.StartPostgres(t)
 				url := pg.URL()
-				c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(url), func(c *config.Config) { c.Buffer.Copies = copies })
+				c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(url), func(c *config.Config) { c.Buffer.Replicas = copies })
 				lost := c.Nodes[1]
 				pg.Stop(sinktest.Fast)
 				var ids []string

@@ -283,7 +283,7 @@ func TestHoldReasonOfAChannelThatIsOff(t *testing.T) {
 		turn := func(on bool) {
 			t.Helper()
 			f.Write(fmt.Sprintf("channels: {webhook: {enabled: %v, allow_cidrs: [127.0.0.0/8], allow_http: true}}\n", on))
-			if r := n.ReloadConfig(); r.Outcome != reload.Applied {
+			if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 				t.Fatalf("switch the channel, on: %v: %+v", on, r)
 			}
 		}

@@ -103,7 +103,7 @@ func TestLimitsSwitchedOffAndOn(t *testing.T) {
 		set := func(on bool, mode string) {
 			t.Helper()
 			f.Write(fmt.Sprintf(text, on))
-			if r := n.ReloadConfig(); r.Outcome != reload.Applied {
+			if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 				t.Fatalf("reload: %+v", r)
 			}
 			if _, text := submitAs(t, n, key, "/v1/limits", "", ""); !strings.Contains(text, `"mode":"`+mode+`"`) {
@@ -257,7 +257,7 @@ func TestClusterReload(t *testing.T) {
 				f.Write(tiers(limit))
 			}
 			withinASecond(t, fmt.Sprint("reload of limit ", limit), func() {
-				if r := c.Nodes[by].ReloadConfig(); r.Outcome != reload.Applied || len(r.Rejected) > 0 {
+				if r := c.Nodes[by].ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Rejected) > 0 {
 					t.Fatalf("reload: %+v", r)
 				}
 				for number, n := range c.Nodes {

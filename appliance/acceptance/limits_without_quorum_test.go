@@ -81,7 +81,7 @@ func TestClusterCountsAloneAndTogether(t *testing.T) {
 			for _, f := range files {
 				f.Write(fmt.Sprintf(text, together))
 			}
-			if r := c.Nodes[by].ReloadConfig(); r.Outcome != reload.Applied || !slices.Equal(appliancetest.Keys(r.Applied), []string{"rate_limiting.distributed"}) || len(r.NeedsRestart) > 0 {
+			if r := c.Nodes[by].ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Equal(appliancetest.Keys(r.Applied), []string{"rate_limiting.distributed"}) || len(r.NeedsRestart) > 0 {
 				t.Fatalf("reload: %+v", r)
 			}
 			for number, n := range c.Nodes {
@@ -138,7 +138,7 @@ func TestWindowOfANodeThatCountsAlone(t *testing.T) {
 			t.Fatalf("message %d in ten minutes: got %d, want 429", limit+1, last.status)
 		}
 		f.Write(fmt.Sprintf(text, "1s"))
-		if r := n.ReloadConfig(); r.Outcome != reload.Applied || !slices.Contains(appliancetest.Keys(r.Applied), "rate_limiting.window") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.Keys(r.Applied), "rate_limiting.window") {
 			t.Fatalf("reload: %+v", r)
 		}
 		appliancetest.Eventually(t, time.Minute, "it is let in", func() bool {

@@ -118,7 +118,7 @@ func TestAlertOfACertificate(t *testing.T) {
 		n, f := appliancetest.StartUnwatched(t, "")
 		c := n.Admin
 		f.Write(fmt.Sprintf("http: {tls_cert_file: %q, tls_key_file: %q}\n", cert, key))
-		if r := n.ReloadConfig(); r.Outcome != reload.Applied {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("enable TLS: %+v", r)
 		}
 		appliancetest.Eventually(t, time.Minute, "the certificate's end is told", func() bool { return fires(c, "certificate_expiring") })

@@ -52,14 +52,14 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 		server := sim.NewServer(t, meta)
 		defer server.Close()
 		dir := t.TempDir()
-		numbers, senders := map[string]string{"acme": "111", "bob": "222"}, map[string]*config.Sender{}
+		numbers, senders := map[string]string{"acme": "111", "bob": "222"}, map[string]*config.Provider{}
 		for account, number := range numbers {
 			secret := filepath.Join(dir, account)
 			must(t, "write a secret", os.WriteFile(secret, []byte(account+"-secret\n"), 0o600))
-			senders["wa-"+account] = &config.Sender{Channel: "whatsapp", WhatsApp: whatsapp.Settings{BaseURL: server.URL, APIVersion: "v23.0",
+			senders["wa-"+account] = &config.Provider{Channel: "whatsapp", WhatsApp: whatsapp.Settings{BaseURL: server.URL, APIVersion: "v23.0",
 				PhoneNumberID: number, AccessTokenFile: secret, AppSecretFile: secret}}
 		}
-		options = append(options, func(c *config.Config) { c.Senders = senders })
+		options = append(options, func(c *config.Config) { c.Providers = senders })
 		n := appliancetest.Start(t, options...)
 		bob := *n
 		bob.Key = appliancetest.Account(t, n.Admin, "bob", "premium")

@@ -177,7 +177,7 @@ portal:
     - {name: ping, example: '{"as": "text"}'}
     - name: bare
 `)
-		if r := n.ReloadConfig(); r.Outcome != reload.Applied {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("reload: %+v", r)
 		}
 		has("/portal/", "frame-ancestors https://app.example.org *.example.net;", "Tom &amp; &lt;Jerry&gt;", `<img src="logo"`)
@@ -191,7 +191,7 @@ portal:
 			`event_types: [{name: "a b"}]`, `event_types: [{name: a}, {name: a}]`, `event_types: [{nane: a}]`, `event_types: [a]`,
 			`event_types: [{name: a, example: text}]`, `event_types: [{name: a, example: &x [*x]}]`} {
 			f.Write("portal: {" + wrong + "}\n")
-			if r := n.ReloadConfig(); r.Outcome != reload.Rejected {
+			if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected {
 				t.Errorf("%s: %+v", wrong, r)
 			}
 		}

@@ -20,16 +20,18 @@ func TestSenders(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		first := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true}, nil, nil)
 		second := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
-		relay := func(port int, change func(*config.Sender)) *config.Sender {
-			s := &config.Sender{Channel: "email", Email: email.Settings{Host: "127.0.0.1", Port: port, TLS: "none", From: "a@example.org", ReplyTo: "b@example.org", Connections: 4}}
+		relay := func(port int, change func(*config.Provider)) *config.Provider {
+			s := &config.Provider{Channel: "email", Email: email.Settings{Host: "127.0.0.1", Port: port, TLS: "none", From: "a@example.org", ReplyTo: "b@example.org", Connections: 4}}
 			change(s)
 			return s
 		}
 		n := appliancetest.Start(t, func(c *config.Config) {
-			c.Senders = map[string]*config.Sender{
-				"first":  relay(first.Port(), func(s *config.Sender) { s.Email.Username, s.Email.Password, s.Fallback = "forebay", "wrong", "second" }),
-				"second": relay(second.Port(), func(*config.Sender) {}),
-				"broken": relay(1, func(*config.Sender) {}),
+			c.Providers = map[string]*config.Provider{
+				"first": relay(first.Port(), func(s *config.Provider) {
+					s.Email.Username, s.Email.Password, s.Fallback = "forebay", "wrong", "second"
+				}),
+				"second": relay(second.Port(), func(*config.Provider) {}),
+				"broken": relay(1, func(*config.Provider) {}),
 			}
 		})
 		other := *n

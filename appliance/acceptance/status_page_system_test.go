@@ -311,7 +311,7 @@ func adminHoldsABreaker(t *testing.T, p *page, n *appliancetest.Node, hooks *app
 func adminGoesBack(t *testing.T, p *page, n *appliancetest.Node, f *appliancetest.File, base, meta string, first uint64) {
 	t.Helper()
 	f.Write(fmt.Sprintf(base, "8KiB") + fmt.Sprintf("  whatsapp: {enabled: true, api_version: v23.0, phone_number_id: \"1\", access_token_file: %q}\n", meta))
-	if r := n.ReloadConfig(); r.Outcome != reload.Applied {
+	if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 		t.Fatalf("reload: %+v", r)
 	}
 	back := func(version uint64) string {
@@ -329,7 +329,7 @@ func adminGoesBack(t *testing.T, p *page, n *appliancetest.Node, f *appliancetes
 	}
 	list, err := n.Admin.ConfigHistory(t.Context())
 	must(t, "history", err)
-	if list[0].Who != "token(Anna Müller)" || list[0].Source != "rollback" || list[0].Of != first {
+	if list[0].Actor != "token(Anna Müller)" || list[0].Source != "rollback" || list[0].RollbackTarget != first {
 		t.Errorf("the history has %+v", list[0])
 	}
 	if text, _ := os.ReadFile(f.Path); strings.Contains(string(text), "whatsapp") {

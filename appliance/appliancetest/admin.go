@@ -198,7 +198,7 @@ func (c Admin) ReloadConfig(ctx context.Context) (reload.Result, error) {
 }
 
 func (c Admin) RollbackConfig(ctx context.Context, version uint64) (reload.Result, error) {
-	return push[reload.Result](ctx, c, "/config/rollback", reload.Rollback{Version: version})
+	return push[reload.Result](ctx, c, "/config/rollback", reload.RollbackRequest{Version: version})
 }
 func (c Admin) ConfigHistory(ctx context.Context) ([]reload.Version, error) {
 	return all[reload.Version](ctx, c, "/config/history")

@@ -71,7 +71,7 @@ func NewCluster(tb testing.TB, n int, options ...Option) *Cluster {
 func (c *Cluster) Add(node uint16, address string, peers map[uint16]string, options ...Option) {
 	c.tb.Helper()
 	cfg := Config(c.tb.TempDir())
-	cfg.Node = node
+	cfg.NodeID = node
 	cfg.Cluster.Listen, cfg.Cluster.Peers = address, maps.Clone(peers)
 	for _, o := range options {
 		o(&cfg)

@@ -23,7 +23,7 @@ func TestTextAndParse(t *testing.T) {
 	if err := c.ReadSecrets(sources); err != nil {
 		t.Fatal(err)
 	}
-	text := c.Text()
+	text := c.YAML()
 	if strings.Contains(text, "hunter2") {
 		t.Errorf("a secret in:\n%s", text)
 	}
@@ -46,18 +46,18 @@ func TestParseAddresses(t *testing.T) {
 		{"http://proxy:1", "http://wrong:1", "http://proxy:1"},
 		{"http://u:hunter2@proxy:1", "http://u:hunter3@proxy:1", "http://u:hunter3@proxy:1"},
 	} {
-		then, now := defaults().derived(GiB), defaults().derived(GiB)
+		then, now := defaults().resolveAuto(GiB), defaults().resolveAuto(GiB)
 		then.Channels.ProxyURL, now.Channels.ProxyURL = test[0], test[1]
-		if got, _, err := Parse(then.Text(), "version 1", now); err != nil || got.Channels.ProxyURL != test[2] {
+		if got, _, err := Parse(then.YAML(), "version 1", now); err != nil || got.Channels.ProxyURL != test[2] {
 			t.Errorf("%q, now %q: got %q, %v", test[0].Reveal(), test[1].Reveal(), got.Channels.ProxyURL.Reveal(), err)
 		}
 	}
 }
 
 func TestDiffAndKeeping(t *testing.T) {
-	from := defaults().derived(GiB)
+	from := defaults().resolveAuto(GiB)
 	to := from
-	to.Node, to.Buffer.BatchSize, to.HTTP.AdminTokenFile, to.HTTP.AdminToken = 2, 5, "/t", "hunter2"
+	to.NodeID, to.Buffer.BatchSize, to.HTTP.AdminTokenFile, to.HTTP.AdminToken = 2, 5, "/t", "hunter2"
 	to.RateLimiting.Tiers = map[string]account.Plan{"basic": {RequestsPerMinute: 100, Burst: 21, Concurrent: 10, HighestPriority: "high", Mode: "enforce"}, "gold": {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, HighestPriority: "critical", Mode: "shadow"}}
 	var keys []string
 	for _, c := range Diff(from, to) {
@@ -75,8 +75,8 @@ func TestDiffAndKeeping(t *testing.T) {
 	if d := Diff(to, to); len(d) != 0 {
 		t.Errorf("against itself: %+v", d)
 	}
-	kept := to.Keeping(from, []Change{{Key: "node"}, {Key: "http.admin_token_file"}})
-	if kept.Node != from.Node || kept.HTTP.AdminToken != "" || kept.Buffer.BatchSize != 5 || to.Node != 2 {
+	kept := to.WithRunningValues(from, []Change{{Key: "node"}, {Key: "http.admin_token_file"}})
+	if kept.NodeID != from.NodeID || kept.HTTP.AdminToken != "" || kept.Buffer.BatchSize != 5 || to.NodeID != 2 {
 		t.Errorf("kept: %+v", kept)
 	}
 	if !NeedsRestart("node") || NeedsRestart("buffer.batch_size") || NeedsRestart("rate_limiting.plans.gold.mode") {
@@ -93,13 +93,13 @@ func TestDiffAndKeeping(t *testing.T) {
 // TestSharedHasTheClustersKeys, and no others: the tag and the replicated value agree.
 func TestSharedHasTheClustersKeys(t *testing.T) {
 	c := defaults()
-	shared := Config{}.Sharing(c.Shared())
-	has := byKey(&shared)
+	shared := Config{}.WithClusterSettings(c.ClusterSettings())
+	has := leavesByKey(&shared)
 	for _, l := range leaves(&c) {
 		other, there := has[l.Key]
 		unset := l.value.IsZero() || l.Text() == "[]" || l.Text() == "{}"
-		if !unset && (there && other.equal(l)) != (l.Change == "cluster") {
-			t.Errorf("%s changes by %q, which does not fit raftstate.Settings", l.Key, l.Change)
+		if !unset && (there && other.equal(l)) != (l.ChangeMode == "cluster") {
+			t.Errorf("%s changes by %q, which does not fit raftstate.Settings", l.Key, l.ChangeMode)
 		}
 	}
 }

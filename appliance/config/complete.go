@@ -8,19 +8,19 @@ import (
 // Complete returns a valid configuration with the values that follow from other keys: each part's
 // share of memory and files, and what it needs to know of another part's section.
 func (c Config) Complete() Config {
-	memory := c.Shares()
-	connections, tables, _ := c.FileShares() // if this fails, c does not come in force
+	budget := c.MemoryBudget()
+	connections, tables, _ := c.FileBudget() // if this fails, c does not come in force
 
 	c.HTTP.Room = connections
-	c.HTTP.MaxBuffered = int64(memory.Bodies)
+	c.HTTP.MaxBuffered = int64(budget.RequestBodies)
 	c.HTTP.DefaultTTL = c.Delivery.DefaultTTL
 	c.HTTP.WebhookTTL = c.Channels.Webhook.DefaultTTL
-	c.HTTP.Channels = payload.Channels(c.On()...)
+	c.HTTP.Channels = payload.Channels(c.EnabledChannels()...)
 	c.HTTP.AllowHTTP = c.Channels.Webhook.AllowHTTP
 	c.HTTP.MailHeaders = c.Channels.EmailHeaders
 
-	c.Buffer.PrefetchBytes = int64(memory.Prefetch)
-	c.Buffer.MaxBatchBytes = int(memory.Batch)
+	c.Buffer.PrefetchBytes = int64(budget.Prefetch)
+	c.Buffer.MaxBatchBytes = int(budget.InsertBatch)
 
 	c.Database.IdempotencyTTL = c.Buffer.IdempotencyTTL
 	c.Database.AttemptTimeout = c.CircuitBreaker.Timeout
@@ -29,25 +29,25 @@ func (c Config) Complete() Config {
 	c.Database.MinFreeBytes = uint64(max(c.Buffer.MinFreeDiskBytes/2, 64*MiB))
 
 	c.Delivery.AttemptTimeout = c.CircuitBreaker.Timeout
-	c.Delivery.Memory = int(memory.Queue)
+	c.Delivery.Memory = int(budget.ChannelQueue)
 	c.Delivery.Grace = c.HTTP.ShutdownTimeout / 4
 	return c
 }
 
-// On returns the channels for which messages are accepted.
-func (c *Config) On() []message.Channel {
-	on := []message.Channel{message.ChannelArchive}
+// EnabledChannels returns the channels for which messages are accepted.
+func (c *Config) EnabledChannels() []message.Channel {
+	enabled := []message.Channel{message.ChannelArchive}
 	if c.Channels.Webhook.Enabled {
-		on = append(on, message.ChannelWebhook)
+		enabled = append(enabled, message.ChannelWebhook)
 	}
 	for _, channel := range message.Channels {
 		if c.Channels.Catch && channel.HasProviders() {
-			on = append(on, channel)
+			enabled = append(enabled, channel)
 		}
 	}
-	for _, s := range c.AllSenders() {
-		channel, _ := message.ParseChannel(s.Channel)
-		on = append(on, channel)
+	for _, p := range c.AllProviders() {
+		channel, _ := message.ParseChannel(p.Channel)
+		enabled = append(enabled, channel)
 	}
-	return on
+	return enabled
 }

@@ -67,9 +67,9 @@ const DefaultPath = "/etc/forebay/forebay.yaml" // the configuration file if nei
 //	change    when a new value takes effect: live, at once; cluster, once the nodes agree on it; restart, at the next start
 //	form      json: any value may be written, and the field gets it as JSON
 //	lines     the value may have several lines, and a Problem may be about one of them
-//	vital     there is no start without the file that the key names, because of this. See reload.Begin
+//	vital     there is no start without the file that the key names, because of this. See reload.LoadStartup
 type Config struct {
-	Node        uint16 `yaml:"node" default:"1" range:"1 65535" change:"restart"`
+	NodeID      uint16 `yaml:"node" default:"1" range:"1 65535" change:"restart"`
 	Environment string `yaml:"environment" default:"production" change:"restart"`
 	DataDir     string `yaml:"data_dir" default:"/var/lib/forebay" change:"restart"`
 
@@ -81,9 +81,9 @@ type Config struct {
 	Database       Database         `yaml:"database"`
 	Delivery       Delivery         `yaml:"delivery"`
 	Channels       Channels         `yaml:"channels"`
-	// Senders are senders beside those in channels.email and channels.whatsapp, by name. See
-	// AllSenders.
-	Senders map[string]*Sender `yaml:"providers" change:"live"`
+	// Providers are senders beside those in channels.email and channels.whatsapp, by name. See
+	// AllProviders.
+	Providers map[string]*Provider `yaml:"providers" change:"live"`
 
 	Portal web.PortalSettings `yaml:"portal"`
 
@@ -119,7 +119,7 @@ type Buffer struct {
 	wal.Limits
 	drain.Tuning
 	BackpressureThreshold int `yaml:"backpressure_threshold" default:"auto" range:"1" change:"live"`
-	Copies                int `yaml:"replicas" default:"auto" range:"1 2" change:"restart"`
+	Replicas              int `yaml:"replicas" default:"auto" range:"1 2" change:"restart"`
 }
 
 type Memory struct {
@@ -180,26 +180,26 @@ func devDefaults(dir string) Config {
 	c.Channels.Catch, c.Channels.Webhook.AllowHTTP = true, true
 	c.Channels.Webhook.AllowCIDRs = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8"), netip.MustParsePrefix("::1/128")}
 	// The account of --dev has practically no limits.
-	c.RateLimiting.Tiers["development"] = newTier(100_000_000, 1_000_000, 100_000)
+	c.RateLimiting.Tiers["development"] = newPlan(100_000_000, 1_000_000, 100_000)
 	return c
 }
 
 // defaults returns what the tags say. Values that depend on the machine are Auto.
 func defaults() (c Config) {
 	setDefaults(&c)
-	basic := newTier(100, 20, 10)
+	basic := newPlan(100, 20, 10)
 	basic.HighestPriority = "high"
 	c.RateLimiting.Tiers["basic"] = basic
-	c.RateLimiting.Tiers["premium"] = newTier(1000, 200, 100)
-	c.RateLimiting.Tiers["enterprise"] = newTier(10000, 2000, 1000)
+	c.RateLimiting.Tiers["premium"] = newPlan(1000, 200, 100)
+	c.RateLimiting.Tiers["enterprise"] = newPlan(10000, 2000, 1000)
 	c.RateLimiting.RateLimiting = c.RateLimiting.Normal()
 	return c
 }
 
-func newTier(perMinute, burst, concurrent int) (t account.Plan) {
-	setDefaults(&t)
-	t.RequestsPerMinute, t.Burst, t.Concurrent = perMinute, burst, concurrent
-	return t
+func newPlan(perMinute, burst, concurrent int) (plan account.Plan) {
+	setDefaults(&plan)
+	plan.RequestsPerMinute, plan.Burst, plan.Concurrent = perMinute, burst, concurrent
+	return plan
 }
 
 // AdminSocket is http.admin_socket, else admin.sock in the data directory.
@@ -213,24 +213,24 @@ func (c *Config) AdminSocket() string {
 // DevKeyFile is where `forebay serve --dev` keeps the key of the account that it makes.
 func (c *Config) DevKeyFile() string { return filepath.Join(c.DataDir, "dev.key") }
 
-func (c *Config) LogDir() string { return filepath.Join(c.DataDir, "wal") }
+func (c *Config) WALDir() string { return filepath.Join(c.DataDir, "wal") }
 
-// Group says where the replicated state of this node is, and how it reaches the other nodes.
-func (c *Config) Group() raftstate.Config {
-	return raftstate.Config{NodeID: c.Node, Dir: filepath.Join(c.DataDir, "raft"),
-		Settings: c.Shared(), Cluster: c.Cluster}
+// RaftConfig says where the replicated state of this node is, and how it reaches the other nodes.
+func (c *Config) RaftConfig() raftstate.Config {
+	return raftstate.Config{NodeID: c.NodeID, Dir: filepath.Join(c.DataDir, "raft"),
+		Settings: c.ClusterSettings(), Cluster: c.Cluster}
 }
 
-// Shared returns the sections that belong to the whole cluster.
-func (c *Config) Shared() raftstate.Settings {
+// ClusterSettings returns the sections that belong to the whole cluster.
+func (c *Config) ClusterSettings() raftstate.Settings {
 	return raftstate.Settings{
 		RateLimiting:   c.RateLimiting.RateLimiting,
 		CircuitBreaker: c.CircuitBreaker,
 	}
 }
 
-// Sharing returns c with these sections in place of its own.
-func (c Config) Sharing(s raftstate.Settings) Config {
+// WithClusterSettings returns c with these sections in place of its own.
+func (c Config) WithClusterSettings(s raftstate.Settings) Config {
 	c.RateLimiting.RateLimiting = s.RateLimiting
 	c.CircuitBreaker = s.CircuitBreaker
 	return c
@@ -244,6 +244,6 @@ func (h *HTTP) Scheme() string {
 }
 
 const (
-	tiersKey   = "rate_limiting.plans"
-	sendersKey = "providers"
+	plansKey     = "rate_limiting.plans"
+	providersKey = "providers"
 )

@@ -52,7 +52,7 @@ func TestSampleEqualsDefaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := defaults().derived(4 * GiB)
+	want := defaults().resolveAuto(4 * GiB)
 	if diff := cmp.Diff(want, got, networks); diff != "" {
 		t.Errorf("the sample differs from the defaults (-default +sample):\n%s", diff)
 	}
@@ -62,14 +62,14 @@ func TestSampleEqualsDefaults(t *testing.T) {
 	}
 	lines := strings.Split(string(content), "\n")
 	for _, l := range got.Leaves() {
-		file, number, ok := strings.Cut(sources.Where(l.Key), "yaml:")
+		file, number, ok := strings.Cut(sources.Location(l.Key), "yaml:")
 		var n int
 		if _, err := fmt.Sscan(number, &n); !ok || err != nil {
 			t.Errorf("%s is not in the sample (%s)", l.Key, file)
 			continue
 		}
-		if !strings.Contains(lines[n-1], "# ["+l.Change+"]") {
-			t.Errorf("line %d does not say [%s]: %s", n, l.Change, lines[n-1])
+		if !strings.Contains(lines[n-1], "# ["+l.ChangeMode+"]") {
+			t.Errorf("line %d does not say [%s]: %s", n, l.ChangeMode, lines[n-1])
 		}
 	}
 	if warnings := Warnings(got, sources); len(warnings) != 1 || !strings.Contains(warnings[0], "http.listen is open to other machines without TLS") {
@@ -80,24 +80,24 @@ func TestSampleEqualsDefaults(t *testing.T) {
 func TestSchemaIsTagged(t *testing.T) {
 	changes := map[string]bool{"live": true, "cluster": true, "restart": true}
 	seen := map[string]string{}
-	c := defaults().derived(GiB)
+	c := defaults().resolveAuto(GiB)
 	for _, l := range c.Leaves() {
-		if !changes[l.Change] {
-			t.Errorf("%s: change tag %q", l.Key, l.Change)
+		if !changes[l.ChangeMode] {
+			t.Errorf("%s: change tag %q", l.Key, l.ChangeMode)
 		}
 		if !regexp.MustCompile(`^[a-z0-9_.]+$`).MatchString(l.Key) {
 			t.Errorf("key %q", l.Key)
 		}
-		if other, clash := seen[VariableName(l.Key)]; clash {
+		if other, clash := seen[EnvVarName(l.Key)]; clash {
 			t.Errorf("%s and %s have the same variable", l.Key, other)
 		}
-		seen[VariableName(l.Key)] = l.Key
+		seen[EnvVarName(l.Key)] = l.Key
 	}
 }
 
 func TestDerivedFromMemory(t *testing.T) {
 	for _, tc := range []struct {
-		available           message.Size
+		availableMemory     message.Size
 		capacity, threshold int
 		limit               message.Size
 	}{
@@ -106,13 +106,13 @@ func TestDerivedFromMemory(t *testing.T) {
 		{512 * MiB, 32768, 26214, 512 * MiB / 10 * 7},
 		{8 * MiB, 1000, 800, 192 * MiB},
 	} {
-		c := defaults().derived(tc.available)
+		c := defaults().resolveAuto(tc.availableMemory)
 		if c.Buffer.Capacity != tc.capacity || c.Buffer.BackpressureThreshold != tc.threshold || c.Memory.Limit != tc.limit {
-			t.Errorf("%v: got %d, %d, %v; want %d, %d, %v", tc.available, c.Buffer.Capacity, c.Buffer.BackpressureThreshold,
+			t.Errorf("%v: got %d, %d, %v; want %d, %d, %v", tc.availableMemory, c.Buffer.Capacity, c.Buffer.BackpressureThreshold,
 				c.Memory.Limit, tc.capacity, tc.threshold, tc.limit)
 		}
 		if err := c.Validate(); err != nil {
-			t.Errorf("%v: %v", tc.available, err)
+			t.Errorf("%v: %v", tc.availableMemory, err)
 		}
 	}
 }
@@ -127,8 +127,8 @@ func TestBodiesFollowMemory(t *testing.T) {
 			t.Errorf("%s: got %v, %v; want %v", limit, c.HTTP.MaxBodyBytes, err, want)
 		}
 		small := c
-		small.HTTP.MaxBodyBytes = minDerivedBody
-		if s := c.Shares(); s.MemTable != small.Shares().MemTable || s.Bodies > c.Memory.Limit/8 {
+		small.HTTP.MaxBodyBytes = minAutoBodySize
+		if s := c.MemoryBudget(); s.MemTable != small.MemoryBudget().MemTable || s.RequestBodies > c.Memory.Limit/8 {
 			t.Errorf("%s: the shares are %+v", limit, s)
 		}
 	}
@@ -222,7 +222,7 @@ rate_limiting: {plans: {basic: {burst: 21, channels: [webhook, email]}}}
 	if err != nil {
 		t.Fatal(err)
 	}
-	text := c.YAML(sources)
+	text := c.AnnotatedYAML(sources)
 	again, _, err := loadText(t, text)
 	if err != nil {
 		t.Fatalf("%v in:\n%s", err, text)
@@ -236,7 +236,7 @@ rate_limiting: {plans: {basic: {burst: 21, channels: [webhook, email]}}}
 	if got := c.RateLimiting.Tiers["basic"].Channels; !slices.Equal(got, []string{"email", "webhook"}) {
 		t.Errorf("a plan's channels are %q, and the cluster has them in order", got)
 	}
-	if got := c.Tree()["buffer"].(map[string]any)["batch_timeout"]; got != "100ms" {
+	if got := c.ToMap()["buffer"].(map[string]any)["batch_timeout"]; got != "100ms" {
 		t.Errorf("Tree: batch_timeout = %v", got)
 	}
 }
@@ -244,7 +244,7 @@ rate_limiting: {plans: {basic: {burst: 21, channels: [webhook, email]}}}
 func TestRuleOfEveryKey(t *testing.T) {
 	// Every key that is not text must refuse a value that is only text, and name itself
 	// and the line.
-	base := defaults().derived(4 * GiB)
+	base := defaults().resolveAuto(4 * GiB)
 	for _, l := range base.Leaves() {
 		if l.value.Kind().String() == "string" {
 			continue
@@ -257,7 +257,7 @@ func TestRuleOfEveryKey(t *testing.T) {
 		_, _, err := loadText(t, strings.TrimSuffix(text, "\n")+" \"x y\"\n")
 		var problems Problems
 		if !errors.As(err, &problems) || len(problems) != 1 || problems[0].Key != l.Key ||
-			!strings.HasSuffix(problems[0].Where, fmt.Sprintf("forebay.yaml:%d", len(parts))) {
+			!strings.HasSuffix(problems[0].Location, fmt.Sprintf("forebay.yaml:%d", len(parts))) {
 			t.Errorf("%s: %v", l.Key, err)
 		}
 	}
@@ -284,23 +284,23 @@ func FuzzLoad(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text, variable string) {
 		l := newLoader(defaults(), Files{})
-		l.document("f.yaml", []byte(text))
-		l.environment([]string{variable})
+		l.loadDocument("f.yaml", []byte(text))
+		l.applyEnvVars([]string{variable})
 		if len(l.problems) > 0 {
 			for _, p := range l.problems {
-				if p.Message == "" || p.Where == "" {
+				if p.Message == "" || p.Location == "" {
 					t.Errorf("a problem without message or place: %+v", p)
 				}
 			}
 			return
 		}
-		c := l.cfg.derived(GiB)
+		c := l.cfg.resolveAuto(GiB)
 		if c.Validate() != nil || c.Database.URL != "" {
 			return
 		}
-		shown := c.YAML(l.sources)
+		shown := c.AnnotatedYAML(l.sources)
 		again := newLoader(defaults(), Files{})
-		again.document("again.yaml", []byte(shown))
+		again.loadDocument("again.yaml", []byte(shown))
 		for _, x := range []*Config{&c, &again.cfg} { // as finish does
 			x.RateLimiting.RateLimiting = x.RateLimiting.Normal()
 		}

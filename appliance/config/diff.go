@@ -20,22 +20,22 @@ func Diff(from, to Config) (changes []Change) {
 	if reflect.DeepEqual(from, to) { // this is the usual case, and the status asks every second
 		return nil
 	}
-	before, after := byKey(&from), byKey(&to)
+	before, after := leavesByKey(&from), leavesByKey(&to)
 	for i, l := range append(leaves(&from), leaves(&to)...) {
-		old, was := before[l.Key]
-		now, is := after[l.Key]
+		oldLeaf, inBefore := before[l.Key]
+		newLeaf, inAfter := after[l.Key]
 		switch {
-		case i >= len(before) && was, was && is && old.equal(now): // the key is listed already, or its value is the same
+		case i >= len(before) && inBefore, inBefore && inAfter && oldLeaf.equal(newLeaf): // the key is listed already, or its value is the same
 		case l.Key == "database.url" && from.Database.URLFile+to.Database.URLFile != "": // this is a copy of a file's content
 		default:
 			c := Change{Key: l.Key}
-			if was {
-				c.Old = old.Text()
+			if inBefore {
+				c.Old = oldLeaf.Text()
 			}
-			if is {
-				c.New = now.Text()
+			if inAfter {
+				c.New = newLeaf.Text()
 			}
-			if was && is && c.Old == c.New {
+			if inBefore && inAfter && c.Old == c.New {
 				c.Old, c.New = strings.TrimSpace(c.Old+" (old content)"), strings.TrimSpace(c.New+" (new content)")
 			}
 			changes = append(changes, c)
@@ -44,7 +44,7 @@ func Diff(from, to Config) (changes []Change) {
 	return changes
 }
 
-func byKey(c *Config) map[string]Leaf {
+func leavesByKey(c *Config) map[string]Leaf {
 	all := map[string]Leaf{}
 	for _, l := range leaves(c) {
 		all[l.Key] = l
@@ -58,21 +58,21 @@ func (l Leaf) equal(other Leaf) bool {
 		return true // one of the two may be nil, which is no difference here
 	}
 	return reflect.DeepEqual(l.value.Interface(), other.value.Interface()) &&
-		(l.content == nil || l.value.String() == "" || *l.content == *other.content)
+		(l.fileContent == nil || l.value.String() == "" || *l.fileContent == *other.fileContent)
 }
 
 // NeedsRestart reports whether a new value of a key has no effect until the next start.
-func NeedsRestart(key string) bool { return byKey(&Config{})[key].Change == "restart" }
+func NeedsRestart(key string) bool { return leavesByKey(&Config{})[key].ChangeMode == "restart" }
 
-// Keeping returns c with the values that running has for some keys, and with the content of the
+// WithRunningValues returns c with the values that running has for some keys, and with the content of the
 // files that these name. It is for keys that wait for a restart; none of them belongs to a plan or
 // a sender.
-func (c Config) Keeping(running Config, keys []Change) Config {
-	to, from := byKey(&c), byKey(&running)
+func (c Config) WithRunningValues(running Config, keys []Change) Config {
+	to, from := leavesByKey(&c), leavesByKey(&running)
 	for _, k := range keys {
 		to[k.Key].value.Set(from[k.Key].value)
-		if content := to[k.Key].content; content != nil {
-			*content = *from[k.Key].content
+		if content := to[k.Key].fileContent; content != nil {
+			*content = *from[k.Key].fileContent
 		}
 	}
 	return c

@@ -18,68 +18,68 @@ import (
 // the directory of the main file, such as conf.d/20-database.yaml.
 type Edits map[string]*string
 
-// Restoring returns the files with the edits after which Load would read these texts, and no others.
+// WithRestoreEdits returns the files with the edits after which Load would read these texts, and no others.
 //
-// keptIn is the service's private file that had the texts. They may contain secrets, and nobody
+// historyFile is the service's private file that had the texts. They may contain secrets, and nobody
 // remembers who could read them. So a file that comes back gets that file's group, and others can't
 // read it.
-func (f Files) Restoring(texts map[string]string, keptIn string) (Files, error) {
-	present, err := f.filesIn(f.Directory(), dropInName)
+func (f Files) WithRestoreEdits(texts map[string]string, historyFile string) (Files, error) {
+	existing, err := f.listFiles(f.DropInDir(), dropInNamePattern)
 	if err != nil {
 		return f, err
 	}
-	overlay := f.overlay(f.Environment)
+	overlay := f.overlayPath(f.Environment)
 	if _, err := os.Stat(overlay); err == nil {
-		present = append(present, overlay)
+		existing = append(existing, overlay)
 	}
 	edits := Edits{}
-	for _, path := range present {
-		edits[f.Name(path)] = nil
+	for _, path := range existing {
+		edits[f.RelativeName(path)] = nil
 	}
 	for name, text := range texts {
 		edits[name] = &text
-		now, err := os.ReadFile(filepath.Join(filepath.Dir(f.Path), name))
-		if err == nil && string(now) == text {
+		current, err := os.ReadFile(filepath.Join(filepath.Dir(f.Path), name))
+		if err == nil && string(current) == text {
 			delete(edits, name)
 		}
 	}
-	f.Edits, f.keptIn = edits, keptIn
+	f.Edits, f.historyFile = edits, historyFile
 	return f, nil
 }
 
-// Write makes the edits. If this process may not make one of them, it makes none.
+// WriteEdits makes the edits. If this process may not make one of them, it makes none.
 //
 // A file that is removed is kept as NAME.removed.
-func (f Files) Write() error {
+func (f Files) WriteEdits() error {
 	paths := map[string]*string{}
 	for name, text := range f.Edits {
 		path, err := f.PathOf(name)
 		if err != nil {
 			return err
 		}
-		if err := writable(path, text == nil); err != nil {
+		if err := checkWritable(path, text == nil); err != nil {
 			return err
 		}
 		paths[path] = text
 	}
 	for path, text := range paths {
-		if err := f.write(path, text); err != nil {
+		if err := f.writeFile(path, text); err != nil {
 			return fmt.Errorf("write %s: %w", path, err)
 		}
 	}
 	return nil
 }
 
-// writable returns why a file can't be written, made or removed.
-func writable(path string, remove bool) error {
-	subject := path
+// checkWritable returns why a file can't be written, made or removed.
+func checkWritable(path string, remove bool) error {
+	target := path
 	if remove {
-		subject = filepath.Dir(path)
+		target = filepath.Dir(path)
 	}
-	err := unix.Access(subject, unix.W_OK)
-	for errors.Is(err, fs.ErrNotExist) && subject != filepath.Dir(subject) {
-		subject = filepath.Dir(subject)
-		err = unix.Access(subject, unix.W_OK)
+	err := unix.Access(target, unix.W_OK)
+	for errors.Is(err, fs.ErrNotExist) && target != filepath.Dir(target) {
+		target = filepath.Dir(target)
+		err = unix.Access(target, unix.W_OK)
 	}
 	if err != nil {
 		return fmt.Errorf("%s cannot be written: %w", path, err)
@@ -87,7 +87,7 @@ func writable(path string, remove bool) error {
 	return nil
 }
 
-func (f Files) write(path string, text *string) error {
+func (f Files) writeFile(path string, text *string) error {
 	if text == nil {
 		return os.Rename(path, path+".removed")
 	}
@@ -97,7 +97,7 @@ func (f Files) write(path string, text *string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
-	err := disk.ReplaceFile(path, f.accessFor(path), func(w io.Writer) error {
+	err := disk.ReplaceFile(path, f.permissionsFor(path), func(w io.Writer) error {
 		_, err := io.WriteString(w, *text)
 		return err
 	})
@@ -109,28 +109,28 @@ func (f Files) write(path string, text *string) error {
 	return err
 }
 
-func accessOf(path string) (a disk.Permissions, there bool) {
+func statPermissions(path string) (perm disk.Permissions, exists bool) {
 	info, err := os.Stat(path)
 	if err != nil {
-		return a, false
+		return perm, false
 	}
 	sys := info.Sys().(*syscall.Stat_t)
 	return disk.Permissions{UID: int(sys.Uid), GID: int(sys.Gid), Mode: info.Mode().Perm() & 0o666}, true
 }
 
-// accessFor returns what a file is to have when it is written. It keeps what it has. A new one is
+// permissionsFor returns what a file is to have when it is written. It keeps what it has. A new one is
 // like the main file, or else like its directory, so the service can read it.
-func (f Files) accessFor(path string) disk.Permissions {
-	if own, there := accessOf(path); there {
-		return own
+func (f Files) permissionsFor(path string) disk.Permissions {
+	if current, exists := statPermissions(path); exists {
+		return current
 	}
-	like, there := accessOf(f.Path)
-	if !there {
-		like, _ = accessOf(filepath.Dir(path))
+	perm, exists := statPermissions(f.Path)
+	if !exists {
+		perm, _ = statPermissions(filepath.Dir(path))
 	}
-	if service, restored := accessOf(f.keptIn); restored {
-		like.GID = service.GID
-		like.Mode &^= 0o007
+	if historyPerm, isRestore := statPermissions(f.historyFile); isRestore {
+		perm.GID = historyPerm.GID
+		perm.Mode &^= 0o007
 	}
-	return like
+	return perm
 }

@@ -15,56 +15,56 @@ import (
 	"forebay/wal/message"
 )
 
-// YAML returns the whole configuration with its secrets redacted. A comment after each value that
+// AnnotatedYAML returns the whole configuration with its secrets redacted. A comment after each value that
 // was set says where.
-func (c Config) YAML(s Sources) string {
+func (c Config) AnnotatedYAML(s Sources) string {
 	var b strings.Builder
-	var open []string // the sections of the last line
+	var openSections []string // the sections of the last line
 	for _, l := range leaves(&c) {
 		parts := strings.Split(l.Key, ".")
 		sections, key := parts[:len(parts)-1], parts[len(parts)-1]
-		same := 0
-		for same < len(open) && same < len(sections) && open[same] == sections[same] {
-			same++
+		commonDepth := 0
+		for commonDepth < len(openSections) && commonDepth < len(sections) && openSections[commonDepth] == sections[commonDepth] {
+			commonDepth++
 		}
-		for i := same; i < len(sections); i++ {
+		for i := commonDepth; i < len(sections); i++ {
 			fmt.Fprintf(&b, "%s%s:\n", strings.Repeat("  ", i), sections[i])
 		}
-		open = sections
+		openSections = sections
 		value := l.Text()
 		if l.value.Kind() == reflect.String {
 			value = strconv.Quote(value) // Go's escapes are a subset of those of YAML's double quotes
 		}
 		fmt.Fprintf(&b, "%s%s: %s", strings.Repeat("  ", len(sections)), key, value)
-		if from := s.Where(l.Key); from != "" {
-			b.WriteString("  # " + from)
+		if location := s.Location(l.Key); location != "" {
+			b.WriteString("  # " + location)
 		}
 		b.WriteByte('\n')
 	}
 	return b.String()
 }
 
-// Text returns the configuration as YAML that Parse reads, without secrets.
-func (c Config) Text() string { return c.YAML(Sources{}) }
+// YAML returns the configuration as YAML that Parse reads, without secrets.
+func (c Config) YAML() string { return c.AnnotatedYAML(Sources{}) }
 
-// Tree returns the configuration for JSON, with its secrets redacted. Durations and sizes are
+// ToMap returns the configuration for JSON, with its secrets redacted. Durations and sizes are
 // strings.
-func (c Config) Tree() (tree map[string]any) {
-	if err := yaml.Load([]byte(c.Text()), &tree); err != nil {
+func (c Config) ToMap() (tree map[string]any) {
+	if err := yaml.Load([]byte(c.YAML()), &tree); err != nil {
 		panic("config: it can't read what it has written: " + err.Error())
 	}
 	return tree
 }
 
 func (l Leaf) Text() string {
-	if isAuto(l.tag) && number(l.value) == Auto {
+	if isAuto(l.tag) && toFloat(l.value) == Auto {
 		return "auto"
 	}
-	return text(l.value)
+	return formatValue(l.value)
 }
 
-// text is the inverse of setText. It writes lists and maps in YAML's one-line form.
-func text(v reflect.Value) string {
+// formatValue is the inverse of setFromText. It writes lists and maps in YAML's one-line form.
+func formatValue(v reflect.Value) string {
 	switch x := v.Interface().(type) {
 	case time.Duration:
 		return FormatDuration(x)
@@ -88,7 +88,7 @@ func text(v reflect.Value) string {
 	if v.Kind() == reflect.Slice {
 		parts := make([]string, v.Len())
 		for i := range parts {
-			parts[i] = text(v.Index(i))
+			parts[i] = formatValue(v.Index(i))
 			if !isSection(v.Type().Elem()) {
 				parts[i] = strconv.Quote(parts[i])
 			}
@@ -97,8 +97,8 @@ func text(v reflect.Value) string {
 	}
 	if isSection(v.Type()) {
 		var parts []string
-		for _, f := range fieldsOf(v.Type()) {
-			parts = append(parts, f.key+": "+strconv.Quote(text(v.FieldByIndex(f.index))))
+		for _, f := range schemaFields(v.Type()) {
+			parts = append(parts, f.key+": "+strconv.Quote(formatValue(v.FieldByIndex(f.index))))
 		}
 		return "{" + strings.Join(parts, ", ") + "}"
 	}

@@ -24,47 +24,47 @@ type Files struct {
 	Environment string
 	Edits       Edits // Load reads the files as they would be after these
 
-	keptIn string // the file from which the edits come, if they restore something: see Restoring
+	historyFile string // the file from which the edits come, if they restore something: see Restoring
 }
 
-// Path returns the configuration file to read: named (from --config), else FOREBAY_CONFIG, else
+// ResolvePath returns the configuration file to read: named (from --config), else FOREBAY_CONFIG, else
 // DefaultPath.
-func Path(named string, environ []string) string {
-	return cmp.Or(named, Lookup(environ, "FOREBAY_CONFIG"), DefaultPath)
+func ResolvePath(flagPath string, environ []string) string {
+	return cmp.Or(flagPath, LookupEnv(environ, "FOREBAY_CONFIG"), DefaultPath)
 }
 
-// Inputs returns the paths of all files that Load reads or would read if they existed, and of the
+// InputPaths returns the paths of all files that Load reads or would read if they existed, and of the
 // secret files that c names.
-func (f Files) Inputs(c Config) []string {
-	names, _ := f.filesIn(f.Directory(), dropInName)
-	names = append(names, f.Path, f.overlay(f.environment(c)))
+func (f Files) InputPaths(c Config) []string {
+	paths, _ := f.listFiles(f.DropInDir(), dropInNamePattern)
+	paths = append(paths, f.Path, f.overlayPath(f.environmentName(c)))
 	for _, l := range leaves(&c) {
-		if l.namesFile() && l.value.String() != "" {
-			names = append(names, l.value.String())
+		if l.isFilePath() && l.value.String() != "" {
+			paths = append(paths, l.value.String())
 		}
 	}
-	slices.Sort(names)
-	return slices.Compact(names)
+	slices.Sort(paths)
+	return slices.Compact(paths)
 }
 
-func (f Files) Directory() string { return filepath.Join(filepath.Dir(f.Path), "conf.d") }
+func (f Files) DropInDir() string { return filepath.Join(filepath.Dir(f.Path), "conf.d") }
 
 var (
-	dropInName = regexp.MustCompile(`^[^.].*\.yaml$`)
-	// overlayName also matches .yml, which is not read but was probably meant as an overlay.
-	overlayName = regexp.MustCompile(`^forebay\.[a-z0-9_-]{1,32}\.ya?ml$`)
+	dropInNamePattern = regexp.MustCompile(`^[^.].*\.yaml$`)
+	// overlayNamePattern also matches .yml, which is not read but was probably meant as an overlay.
+	overlayNamePattern = regexp.MustCompile(`^forebay\.[a-z0-9_-]{1,32}\.ya?ml$`)
 )
 
-func (f Files) environment(c Config) string {
-	return cmp.Or(f.Environment, Lookup(f.Environ, VariableName("environment")), c.Environment)
+func (f Files) environmentName(c Config) string {
+	return cmp.Or(f.Environment, LookupEnv(f.Environ, EnvVarName("environment")), c.Environment)
 }
 
-func (f Files) overlay(environment string) string {
+func (f Files) overlayPath(environment string) string {
 	return filepath.Join(filepath.Dir(f.Path), "forebay."+filepath.Base(environment)+".yaml")
 }
 
-// Name returns the name of the file at a path.
-func (f Files) Name(path string) string {
+// RelativeName returns the name of the file at a path.
+func (f Files) RelativeName(path string) string {
 	name, err := filepath.Rel(filepath.Dir(f.Path), path)
 	if err != nil {
 		return path
@@ -76,18 +76,18 @@ func (f Files) Name(path string) string {
 // configuration files: root writes under names that it has got from the service.
 func (f Files) PathOf(name string) (string, error) {
 	dir, base := filepath.Split(name)
-	beside := dir == "" && (base == filepath.Base(f.Path) || overlayName.MatchString(base))
-	dropIn := dir == "conf.d/" && dropInName.MatchString(base)
-	if !beside && !dropIn {
+	isMainOrOverlay := dir == "" && (base == filepath.Base(f.Path) || overlayNamePattern.MatchString(base))
+	isDropIn := dir == "conf.d/" && dropInNamePattern.MatchString(base)
+	if !isMainOrOverlay && !isDropIn {
 		return "", fmt.Errorf("%q is not a file of this configuration; these are %s, "+
 			"conf.d/NAME.yaml and forebay.ENVIRONMENT.yaml", name, filepath.Base(f.Path))
 	}
 	return filepath.Join(filepath.Dir(f.Path), name), nil
 }
 
-// read returns what a file would say after the edits.
-func (f Files) read(path string) ([]byte, error) {
-	text, edited := f.Edits[f.Name(path)]
+// readFile returns what a file would say after the edits.
+func (f Files) readFile(path string) ([]byte, error) {
+	text, edited := f.Edits[f.RelativeName(path)]
 	switch {
 	case !edited:
 		return os.ReadFile(path)
@@ -97,23 +97,23 @@ func (f Files) read(path string) ([]byte, error) {
 	return []byte(*text), nil
 }
 
-// filesIn returns the sorted paths of the files whose names match, in a directory as it would be
+// listFiles returns the sorted paths of the files whose names match, in a directory as it would be
 // after the edits. The directory need not exist.
-func (f Files) filesIn(dir string, pattern *regexp.Regexp) ([]string, error) {
+func (f Files) listFiles(dir string, pattern *regexp.Regexp) ([]string, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("read configuration: %w", err)
 	}
-	there := map[string]bool{}
+	exists := map[string]bool{}
 	for _, e := range entries {
-		there[filepath.Join(dir, e.Name())] = true
+		exists[filepath.Join(dir, e.Name())] = true
 	}
 	for name, text := range f.Edits {
-		there[filepath.Join(filepath.Dir(f.Path), name)] = text != nil
+		exists[filepath.Join(filepath.Dir(f.Path), name)] = text != nil
 	}
 	var paths []string
-	for _, path := range slices.Sorted(maps.Keys(there)) {
-		if there[path] && filepath.Dir(path) == dir && pattern.MatchString(filepath.Base(path)) {
+	for _, path := range slices.Sorted(maps.Keys(exists)) {
+		if exists[path] && filepath.Dir(path) == dir && pattern.MatchString(filepath.Base(path)) {
 			paths = append(paths, path)
 		}
 	}
@@ -131,8 +131,8 @@ func (f Files) Lock() (unlock func(), err error) {
 	return func() { _ = dir.Close() }, nil
 }
 
-// Locked reports whether a command has called Lock.
-func (f Files) Locked() bool {
+// IsLocked reports whether a command has called Lock.
+func (f Files) IsLocked() bool {
 	dir, err := os.Open(filepath.Dir(f.Path))
 	if err != nil {
 		return false

@@ -5,60 +5,60 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// maxJSON also ends an alias that contains itself.
-const maxJSON = 16 << 10
+// maxJSONBytes also ends an alias that contains itself.
+const maxJSONBytes = 16 << 10
 
-// json decodes a value of any form, for a field with the tag form:"json", and returns it as JSON.
+// decodeJSON decodes a value of any form, for a field with the tag form:"json", and returns it as JSON.
 // A text is JSON already.
-func (d *decoder) json(n *yaml.Node, path string) string {
+func (d *decoder) decodeJSON(n *yaml.Node, path string) string {
 	value := jsontext.Value(n.Value)
 	if n.Kind != yaml.ScalarNode {
 		value = appendJSON(nil, n)
 	}
 	switch {
-	case len(value) > maxJSON:
-		d.fail(n, path, "is too long; write at most %d bytes", maxJSON)
+	case len(value) > maxJSONBytes:
+		d.addProblem(n, path, "is too long; write at most %d bytes", maxJSONBytes)
 	case len(value) > 0 && !value.IsValid():
-		d.fail(n, path, `is not valid; write keys with values, for example {invoice: "4711"}`)
+		d.addProblem(n, path, `is not valid; write keys with values, for example {invoice: "4711"}`)
 	}
 	return string(value)
 }
 
 // appendJSON keeps the order of keys, and numbers as they are written.
-func appendJSON(text []byte, n *yaml.Node) []byte {
+func appendJSON(dst []byte, n *yaml.Node) []byte {
 	switch {
-	case len(text) > maxJSON:
-		return text
+	case len(dst) > maxJSONBytes:
+		return dst
 	case n.Kind == yaml.AliasNode:
-		return appendJSON(text, n.Alias)
+		return appendJSON(dst, n.Alias)
 	case isNull(n):
-		return append(text, "null"...)
+		return append(dst, "null"...)
 	case n.Kind == yaml.ScalarNode && n.Tag != "!!str" && jsontext.Value(n.Value).IsValid():
-		return append(text, n.Value...)
+		return append(dst, n.Value...)
 	case n.Kind == yaml.ScalarNode:
-		return appendString(text, n.Value)
+		return appendJSONString(dst, n.Value)
 	case n.Kind == yaml.SequenceNode:
-		text = append(text, '[')
+		dst = append(dst, '[')
 		for i, item := range n.Content {
 			if i > 0 {
-				text = append(text, ',')
+				dst = append(dst, ',')
 			}
-			text = appendJSON(text, item)
+			dst = appendJSON(dst, item)
 		}
-		return append(text, ']')
+		return append(dst, ']')
 	}
-	text = append(text, '{')
+	dst = append(dst, '{')
 	for i := 0; i+1 < len(n.Content); i += 2 {
 		if i > 0 {
-			text = append(text, ',')
+			dst = append(dst, ',')
 		}
-		text = append(appendString(text, n.Content[i].Value), ':')
-		text = appendJSON(text, n.Content[i+1])
+		dst = append(appendJSONString(dst, n.Content[i].Value), ':')
+		dst = appendJSON(dst, n.Content[i+1])
 	}
-	return append(text, '}')
+	return append(dst, '}')
 }
 
-func appendString(text []byte, s string) []byte {
-	text, _ = jsontext.AppendQuote(text, s) // YAML is valid UTF-8
-	return text
+func appendJSONString(dst []byte, s string) []byte {
+	dst, _ = jsontext.AppendQuote(dst, s) // YAML is valid UTF-8
+	return dst
 }

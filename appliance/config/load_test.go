@@ -30,7 +30,7 @@ func TestLayers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.Node != 2 || c.Buffer.BatchSize != 5 || c.Buffer.BatchTimeout != 4*time.Millisecond || c.Buffer.IdempotencyTTL != time.Hour || c.Environment != "test" {
+	if c.NodeID != 2 || c.Buffer.BatchSize != 5 || c.Buffer.BatchTimeout != 4*time.Millisecond || c.Buffer.IdempotencyTTL != time.Hour || c.Environment != "test" {
 		t.Errorf("got %+v", c)
 	}
 	want := []string{path, filepath.Join(dir, "conf.d/10-a.yaml"), filepath.Join(dir, "conf.d/20-b.yaml"), filepath.Join(dir, "forebay.test.yaml")}
@@ -39,7 +39,7 @@ func TestLayers(t *testing.T) {
 	}
 	for key, want := range map[string]string{"node": path + ":2", "buffer.batch_size": "FOREBAY_BUFFER_BATCH_SIZE",
 		"buffer.batch_timeout": want[3] + ":1", "buffer.capacity": ""} {
-		if got := sources.Where(key); got != want {
+		if got := sources.Location(key); got != want {
 			t.Errorf("Where(%s) = %s, want %s", key, got, want)
 		}
 	}
@@ -95,7 +95,7 @@ func TestMissingOverlay(t *testing.T) {
 
 func TestPath(t *testing.T) {
 	env := []string{"FOREBAY_CONFIG=/b.yaml"}
-	for want, got := range map[string]string{"/a.yaml": Path("/a.yaml", env), "/b.yaml": Path("", env), DefaultPath: Path("", nil)} {
+	for want, got := range map[string]string{"/a.yaml": ResolvePath("/a.yaml", env), "/b.yaml": ResolvePath("", env), DefaultPath: ResolvePath("", nil)} {
 		if got != want {
 			t.Errorf("got %s, want %s", got, want)
 		}

@@ -37,82 +37,82 @@ func (c *Channels) Proxy() *url.URL {
 	return u
 }
 
-// Sender is a mail relay, a WhatsApp number or another service, with a name of its own.
+// Provider is a mail relay, a WhatsApp number or another service, with a name of its own.
 //
 // Of the fields with the tag channel, it has only that of its own channel, whose keys count as the
 // sender's. Keys with the tag sender:"-" are left out: only the section channels has them.
-type Sender struct {
+type Provider struct {
 	Channel string `yaml:"channel" change:"live"` // see validator.sender
 
 	Email    email.Settings    `channel:"email"`
 	WhatsApp whatsapp.Settings `channel:"whatsapp"`
 	HTTP     gateway.Settings  `channel:"http"`
 
-	PerSecond int `yaml:"per_second" range:"0 10000" change:"live"` // 0 means no limit
+	MessagesPerSecond int `yaml:"per_second" range:"0 10000" change:"live"` // 0 means no limit
 	// UnknownOutcome overrides that of the section delivery, unless it is empty.
 	UnknownOutcome string `yaml:"unknown_outcome" oneof:"retry fail" change:"live"`
 	// Fallback is the sender that takes over while this one is down.
 	Fallback string `yaml:"fallback" change:"live"`
 
-	Section string `yaml:"-"` // its place in the configuration; AllSenders sets it
+	Section string `yaml:"-"` // its place in the configuration; AllProviders sets it
 }
 
-// AllSenders returns all senders by name. Those in channels.email and channels.whatsapp are called
+// AllProviders returns all senders by name. Those in channels.email and channels.whatsapp are called
 // email and whatsapp.
-func (c *Config) AllSenders() map[string]Sender {
-	all := map[string]Sender{}
+func (c *Config) AllProviders() map[string]Provider {
+	all := map[string]Provider{}
 	if e := c.Channels.Email; e.Enabled {
-		all["email"] = Sender{Channel: "email", Section: "channels.email", Email: e,
-			PerSecond: e.MessagesPerSecond, UnknownOutcome: e.UnknownOutcome, Fallback: e.Fallback}
+		all["email"] = Provider{Channel: "email", Section: "channels.email", Email: e,
+			MessagesPerSecond: e.MessagesPerSecond, UnknownOutcome: e.UnknownOutcome, Fallback: e.Fallback}
 	}
 	if w := c.Channels.WhatsApp; w.Enabled {
-		all["whatsapp"] = Sender{Channel: "whatsapp", Section: "channels.whatsapp", WhatsApp: w,
-			PerSecond: w.MessagesPerSecond, UnknownOutcome: w.UnknownOutcome, Fallback: w.Fallback}
+		all["whatsapp"] = Provider{Channel: "whatsapp", Section: "channels.whatsapp", WhatsApp: w,
+			MessagesPerSecond: w.MessagesPerSecond, UnknownOutcome: w.UnknownOutcome, Fallback: w.Fallback}
 	}
-	for name, s := range c.Senders {
-		own := *s
-		own.Section = sendersKey + "." + name
-		all[name] = own
+	for name, p := range c.Providers {
+		provider := *p
+		provider.Section = providersKey + "." + name
+		all[name] = provider
 	}
 	return all
 }
 
 var (
-	headerName = regexp.MustCompile(`^[0-9A-Za-z][-0-9A-Za-z]{0,75}$`)
-	// mailsOwn matches headers that say from whom an e-mail comes, to whom it goes and how it is to
+	headerNamePattern = regexp.MustCompile(`^[0-9A-Za-z][-0-9A-Za-z]{0,75}$`)
+	// reservedEmailHeaderPattern matches headers that say from whom an e-mail comes, to whom it goes and how it is to
 	// be read (RFC 5322 §3.6, RFC 2045). Many relays also send an e-mail to the recipients in its
 	// headers.
-	mailsOwn = regexp.MustCompile(`(?i)^(from|sender|to|cc|bcc|reply-to|subject|date|message-id|` +
+	reservedEmailHeaderPattern = regexp.MustCompile(`(?i)^(from|sender|to|cc|bcc|reply-to|subject|date|message-id|` +
 		`return-path|received|apparently-to|(resent|content|mime|dkim|arc)-.*)$`)
 )
 
-func (v *validator) channels(c *Channels) {
+func (v *validator) checkChannels(c *Channels) {
 	for _, name := range c.EmailHeaders {
-		v.require(headerName.MatchString(name) && !mailsOwn.MatchString(name),
+		v.require(headerNamePattern.MatchString(name) && !reservedEmailHeaderPattern.MatchString(name),
 			"channels.email_headers", "%s is not a header that clients may set; write names such "+
-				"as X-Campaign, and none that the e-mail has of its own", excerpt(name))
+				"as X-Campaign, and none that the e-mail has of its own", quoteExcerpt(name))
 	}
-	v.whatsApp("channels.whatsapp.", &c.WhatsApp)
-	v.email("channels.email.", &c.Email)
+	v.checkWhatsApp("channels.whatsapp.", &c.WhatsApp)
+	v.checkEmail("channels.email.", &c.Email)
 }
 
-func (v *validator) whatsApp(section string, w *whatsapp.Settings) {
-	v.url(section+"base_url", w.BaseURL)
+func (v *validator) checkWhatsApp(section string, w *whatsapp.Settings) {
+	v.checkURL(section+"base_url", w.BaseURL)
 	v.require(!strings.Contains(w.BaseURL, "@"), section+"base_url",
 		"must not contain a user name or password")
 }
 
-func (v *validator) email(section string, e *email.Settings) {
-	full := strings.ContainsAny(e.HeloName, ".:") && !strings.ContainsAny(e.HeloName, " \t\r\n<>")
-	v.require(e.HeloName == "" || full, section+"helo_name",
-		"%s is not a full host name; write for example mail.example.org", excerpt(e.HeloName))
+func (v *validator) checkEmail(section string, e *email.Settings) {
+	isFQDN := strings.ContainsAny(e.HeloName, ".:") && !strings.ContainsAny(e.HeloName, " \t\r\n<>")
+	v.require(e.HeloName == "" || isFQDN, section+"helo_name",
+		"%s is not a full host name; write for example mail.example.org", quoteExcerpt(e.HeloName))
 	if o := &e.OAuth; o.TokenURL == "" {
-		v.together(section, []string{"username", "password_file"}, e.Username, e.PasswordFile)
+		v.requireAllOrNone(section, []string{"username", "password_file"}, e.Username, e.PasswordFile)
 	} else {
-		v.url(section+"oauth.token_url", o.TokenURL)
-		v.require(!inClear(o.TokenURL), section+"oauth.token_url", "is not https, so anybody on "+
+		v.checkURL(section+"oauth.token_url", o.TokenURL)
+		v.require(!isCleartextURL(o.TokenURL), section+"oauth.token_url", "is not https, so anybody on "+
 			"the way could read the secret that is sent there; write https://host/path")
-		v.together(section, []string{"oauth.token_url", "username", "oauth.client_id"},
+		v.requireAllOrNone(section, []string{"oauth.token_url", "username", "oauth.client_id"},
 			o.TokenURL, e.Username, o.ClientID)
 		v.require(e.PasswordFile == "", section+"password_file",
 			"is set, and so is oauth.token_url; keep one of them")
@@ -120,74 +120,74 @@ func (v *validator) email(section string, e *email.Settings) {
 	for key, text := range map[string]string{"from": e.From, "reply_to": e.ReplyTo} {
 		_, err := message.ParseMailbox(text)
 		v.require(text == "" || err == nil, section+key,
-			"%s is not an address; write for example Forebay <noreply@example.org>", excerpt(text))
+			"%s is not an address; write for example Forebay <noreply@example.org>", quoteExcerpt(text))
 	}
 }
 
-// reserved are the names of services, which senders can't have.
-var reserved = append(message.ChannelNames(message.Channel.Valid), "test", "database")
+// reservedProviderNames are the names of services, which senders can't have.
+var reservedProviderNames = append(message.ChannelNames(message.Channel.Valid), "test", "database")
 
-func (v *validator) senders(c *Config) {
-	all := c.AllSenders()
+func (v *validator) checkProviders(c *Config) {
+	all := c.AllProviders()
 	for _, name := range slices.Sorted(maps.Keys(all)) {
-		s := all[name]
-		if s.named() {
-			v.require(namePattern.MatchString(name) && !slices.Contains(reserved, name), s.Section,
+		p := all[name]
+		if p.isNamed() {
+			v.require(namePattern.MatchString(name) && !slices.Contains(reservedProviderNames, name), p.Section,
 				"is not a valid name of a sender; "+nameRule+", and not the name of a channel")
 		}
-		v.sender(&s)
-		other := s.Fallback != name && all[s.Fallback].Channel == s.Channel
-		v.require(s.Fallback == "" || other, s.Section+".fallback",
-			"%s is not another sender of this channel", excerpt(s.Fallback))
+		v.checkProvider(&p)
+		validFallback := p.Fallback != name && all[p.Fallback].Channel == p.Channel
+		v.require(p.Fallback == "" || validFallback, p.Section+".fallback",
+			"%s is not another sender of this channel", quoteExcerpt(p.Fallback))
 	}
-	for name, t := range c.RateLimiting.Tiers {
-		for _, sender := range t.Senders {
-			v.require(all[sender].Channel != "", tiersKey+"."+name+".providers",
-				"there is no sender %s", excerpt(sender))
+	for name, plan := range c.RateLimiting.Tiers {
+		for _, provider := range plan.Senders {
+			v.require(all[provider].Channel != "", plansKey+"."+name+".providers",
+				"there is no sender %s", quoteExcerpt(provider))
 		}
 	}
 }
 
-// named reports whether the sender stands under senders, and not under channels.
-func (s *Sender) named() bool { return strings.HasPrefix(s.Section, sendersKey+".") }
+// isNamed reports whether the sender stands under senders, and not under channels.
+func (p *Provider) isNamed() bool { return strings.HasPrefix(p.Section, providersKey+".") }
 
-func (v *validator) sender(s *Sender) {
-	section := s.Section + "."
-	needed := func(key, value string) {
-		by := "enabled"
-		if s.named() {
-			by = "channel"
+func (v *validator) checkProvider(provider *Provider) {
+	section := provider.Section + "."
+	requireValue := func(key, value string) {
+		requiredBy := "enabled"
+		if provider.isNamed() {
+			requiredBy = "channel"
 		}
-		v.require(value != "", section+key, "is empty, but %s requires it", section+by)
+		v.require(value != "", section+key, "is empty, but %s requires it", section+requiredBy)
 	}
-	switch channel, _ := message.ParseChannel(s.Channel); channel {
+	switch channel, _ := message.ParseChannel(provider.Channel); channel {
 	case message.ChannelEmail:
-		if s.named() {
-			v.email(section, &s.Email)
+		if provider.isNamed() {
+			v.checkEmail(section, &provider.Email)
 		}
-		needed("host", s.Email.Host)
-		needed("from", s.Email.From)
+		requireValue("host", provider.Email.Host)
+		requireValue("from", provider.Email.From)
 	case message.ChannelWhatsApp:
-		w := &s.WhatsApp
-		if s.named() {
-			v.whatsApp(section, w)
+		w := &provider.WhatsApp
+		if provider.isNamed() {
+			v.checkWhatsApp(section, w)
 		}
 		v.require(strings.Trim(w.PhoneNumberID, "0123456789") == "", section+"phone_number_id",
 			"%s is not an id; write the one that Meta gave the phone number, digits only",
-			excerpt(w.PhoneNumberID))
-		needed("api_version", w.APIVersion)
-		needed("phone_number_id", w.PhoneNumberID)
-		needed("access_token_file", w.AccessTokenFile)
+			quoteExcerpt(w.PhoneNumberID))
+		requireValue("api_version", w.APIVersion)
+		requireValue("phone_number_id", w.PhoneNumberID)
+		requireValue("access_token_file", w.AccessTokenFile)
 	case message.ChannelHTTP:
-		for _, m := range s.HTTP.Mistakes() {
+		for _, m := range provider.HTTP.Mistakes() {
 			p := Problem{Key: section + m.Key, Line: m.Line, Message: m.Text}
 			v.problems = append(v.problems, p)
 		}
 	default:
 		// No sender goes unchecked. A new channel needs a case: see TestEveryChannelChecksItsSenders.
 		v.problems.add("", section+"channel", "%s is not a channel with senders; %s",
-			excerpt(s.Channel), writeChannel)
+			quoteExcerpt(provider.Channel), channelHint)
 	}
 }
 
-var writeChannel = "write " + strings.Join(message.ChannelNames(message.Channel.HasProviders), " or ")
+var channelHint = "write " + strings.Join(message.ChannelNames(message.Channel.HasProviders), " or ")

@@ -66,7 +66,7 @@ func reference(sample string) string {
 		about := strings.ReplaceAll(e.about, "|", `\|`)
 		switch {
 		case leaf:
-			fmt.Fprintf(&b, "%s| `%s` | `%s` | %s | %s |\n", head, e.key, cmp.Or(l.Text(), `""`), l.Change, about)
+			fmt.Fprintf(&b, "%s| `%s` | `%s` | %s | %s |\n", head, e.key, cmp.Or(l.Text(), `""`), l.ChangeMode, about)
 			head = ""
 		case nested && about != "": // a section in the section
 			fmt.Fprintf(&b, "| `%s` | | | %s |\n", e.key, about)

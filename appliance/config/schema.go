@@ -26,8 +26,8 @@ type field struct {
 	channel string // in a Sender: the channel whose key it is; empty for those that all have
 }
 
-// fieldsOf returns all keys that a section of this type may have.
-func fieldsOf(t reflect.Type) []field {
+// schemaFields returns all keys that a section of this type may have.
+func schemaFields(t reflect.Type) []field {
 	if cached, ok := fieldCache.Load(t); ok {
 		return slices.Clone(cached.([]field))
 	}
@@ -35,7 +35,7 @@ func fieldsOf(t reflect.Type) []field {
 	for _, f := range reflect.VisibleFields(t) { // also those of embedded sections
 		key, _, _ := strings.Cut(cmp.Or(f.Tag.Get("yaml"), f.Tag.Get("json")), ",")
 		if f.Tag.Get("channel") != "" {
-			fields = append(fields, fieldsOfChannel(f)...)
+			fields = append(fields, channelFields(f)...)
 		} else if key != "-" && !f.Anonymous {
 			fields = append(fields, field{name: f.Name, key: key, index: f.Index, tag: f.Tag})
 		}
@@ -47,9 +47,9 @@ func fieldsOf(t reflect.Type) []field {
 // fieldCache maps a reflect.Type to its []field. One reload walks the schema dozens of times.
 var fieldCache sync.Map
 
-// fieldsOfChannel returns the keys that a Sender has from the settings of a channel.
-func fieldsOfChannel(settings reflect.StructField) (fields []field) {
-	for _, f := range fieldsOf(settings.Type) {
+// channelFields returns the keys that a Sender has from the settings of a channel.
+func channelFields(settings reflect.StructField) (fields []field) {
+	for _, f := range schemaFields(settings.Type) {
 		if f.tag.Get("sender") != "-" {
 			f.index = slices.Concat(settings.Index, f.index)
 			f.channel = settings.Tag.Get("channel")
@@ -59,14 +59,14 @@ func fieldsOfChannel(settings reflect.StructField) (fields []field) {
 	return fields
 }
 
-// keysOf returns the keys that a section has. A sender has none of other channels.
-func keysOf(section reflect.Value) []field {
-	return slices.DeleteFunc(fieldsOf(section.Type()), func(f field) bool {
+// applicableFields returns the keys that a section has. A sender has none of other channels.
+func applicableFields(section reflect.Value) []field {
+	return slices.DeleteFunc(schemaFields(section.Type()), func(f field) bool {
 		return f.channel != "" && f.channel != section.FieldByName("Channel").String()
 	})
 }
 
-func join(path, key string) string {
+func joinKey(path, key string) string {
 	if path == "" {
 		return key
 	}
@@ -74,15 +74,15 @@ func join(path, key string) string {
 }
 
 type Leaf struct {
-	Key    string // for example rate_limiting.tiers.basic.burst
-	Change string // how a change takes effect: live, cluster or restart
-	value  reflect.Value
-	tag    reflect.StructTag
-	// content gets that of the file that the value names. Its field has the same name without File.
-	content *message.Secret
+	Key        string // for example rate_limiting.tiers.basic.burst
+	ChangeMode string // how a change takes effect: live, cluster or restart
+	value      reflect.Value
+	tag        reflect.StructTag
+	// fileContent gets that of the file that the value names. Its field has the same name without File.
+	fileContent *message.Secret
 }
 
-func (l Leaf) namesFile() bool { return strings.HasSuffix(l.Key, "_file") }
+func (l Leaf) isFilePath() bool { return strings.HasSuffix(l.Key, "_file") }
 
 // leaves returns every value of c in the order of the schema. A list counts as one value, and so
 // does a map of plain values. All values can be set through their leaves, except those of a tier,
@@ -90,8 +90,8 @@ func (l Leaf) namesFile() bool { return strings.HasSuffix(l.Key, "_file") }
 func leaves(c *Config) []Leaf { return appendLeaves(nil, "", reflect.ValueOf(c).Elem()) }
 
 func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
-	for _, f := range keysOf(v) {
-		key, fv := join(path, f.key), v.FieldByIndex(f.index)
+	for _, f := range applicableFields(v) {
+		key, fv := joinKey(path, f.key), v.FieldByIndex(f.index)
 		switch {
 		case fv.Kind() == reflect.Struct:
 			dst = appendLeaves(dst, key, fv)
@@ -100,13 +100,13 @@ func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
 			for _, name := range slices.SortedFunc(slices.Values(fv.MapKeys()), byName) {
 				section := reflect.New(fv.Type().Elem()).Elem()
 				section.Set(fv.MapIndex(name))
-				dst = appendLeaves(dst, join(key, name.String()), reflect.Indirect(section))
+				dst = appendLeaves(dst, joinKey(key, name.String()), reflect.Indirect(section))
 			}
 		default:
-			l := Leaf{Key: key, Change: f.tag.Get("change"), value: fv, tag: f.tag}
+			l := Leaf{Key: key, ChangeMode: f.tag.Get("change"), value: fv, tag: f.tag}
 			owner := v.FieldByIndex(f.index[:len(f.index)-1])
-			if content := owner.FieldByName(strings.TrimSuffix(f.name, "File")); l.namesFile() && content.IsValid() {
-				l.content = content.Addr().Interface().(*message.Secret)
+			if content := owner.FieldByName(strings.TrimSuffix(f.name, "File")); l.isFilePath() && content.IsValid() {
+				l.fileContent = content.Addr().Interface().(*message.Secret)
 			}
 			dst = append(dst, l)
 		}
@@ -120,55 +120,55 @@ func isSection(t reflect.Type) bool { return t.Kind() == reflect.Struct && t.Fie
 
 func isSectionMap(t reflect.Type) bool {
 	plans := reflect.TypeFor[map[string]account.Plan]()
-	senders := reflect.TypeFor[map[string]*Sender]()
-	return t == plans || t == senders
+	providers := reflect.TypeFor[map[string]*Provider]()
+	return t == plans || t == providers
 }
 
-func setDefaults[Section any](s *Section) { defaultsOf(reflect.ValueOf(s).Elem()) }
+func setDefaults[Section any](s *Section) { applyDefaults(reflect.ValueOf(s).Elem()) }
 
-func defaultsOf(v reflect.Value) {
-	for _, f := range fieldsOf(v.Type()) {
+func applyDefaults(v reflect.Value) {
+	for _, f := range schemaFields(v.Type()) {
 		switch fv := v.FieldByIndex(f.index); fv.Kind() {
 		case reflect.Struct:
-			defaultsOf(fv)
+			applyDefaults(fv)
 		case reflect.Map:
 			fv.Set(reflect.MakeMap(fv.Type()))
 		case reflect.Slice:
 			fv.Set(reflect.MakeSlice(fv.Type(), 0, 0))
 		default:
 			if text, ok := f.tag.Lookup("default"); ok {
-				mustSet(fv, text)
+				mustSetFromText(fv, text)
 			}
 		}
 	}
 }
 
-func mustSet(v reflect.Value, text string) {
-	if err := setText(v, text, true); err != nil {
+func mustSetFromText(v reflect.Value, text string) {
+	if err := setFromText(v, text, true); err != nil {
 		panic(fmt.Sprintf("config: %q is %v", text, err))
 	}
 }
 
 func isAuto(tag reflect.StructTag) bool { return tag.Get("default") == "auto" }
 
-func number(v reflect.Value) float64 { return v.Convert(reflect.TypeFor[float64]()).Float() }
+func toFloat(v reflect.Value) float64 { return v.Convert(reflect.TypeFor[float64]()).Float() }
 
-// setText parses text into v. If auto is true, the text may also be "auto". The error says how to
+// setFromText parses text into v. If auto is true, the text may also be "auto". The error says how to
 // write the value.
-func setText(v reflect.Value, text string, auto bool) error {
-	if auto && text == "auto" {
+func setFromText(v reflect.Value, text string, allowAuto bool) error {
+	if allowAuto && text == "auto" {
 		v.SetInt(Auto)
 		return nil
 	}
 	switch p := v.Addr().Interface().(type) {
 	case *time.Duration:
-		return parse(p, text, ParseDuration)
+		return parseInto(p, text, ParseDuration)
 	case *account.Span:
-		return parse((*time.Duration)(p), text, ParseDuration)
+		return parseInto((*time.Duration)(p), text, ParseDuration)
 	case *message.Size:
-		return parse(p, text, message.ParseSize)
+		return parseInto(p, text, message.ParseSize)
 	case *netip.Prefix:
-		return parse(p, text, parseNetwork)
+		return parseInto(p, text, parseNetwork)
 	case *bool:
 		if text != "true" && text != "false" {
 			return fmt.Errorf("not true or false")
@@ -187,15 +187,15 @@ func setText(v reflect.Value, text string, auto bool) error {
 			v.SetInt(n)
 		}
 	case *float64:
-		return parse(p, text, parseFraction)
+		return parseInto(p, text, parseFraction)
 	default:
 		v.SetString(text)
 	}
 	return nil
 }
 
-func parse[T any](into *T, text string, read func(string) (T, error)) (err error) {
-	*into, err = read(text)
+func parseInto[T any](dst *T, text string, parse func(string) (T, error)) (err error) {
+	*dst, err = parse(text)
 	return err
 }
 

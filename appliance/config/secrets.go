@@ -12,52 +12,52 @@ import (
 	"forebay/wal/message"
 )
 
-const maxSecret = 64 << 10 // the largest size of a secret file, in bytes
+const maxSecretBytes = 64 << 10 // the largest size of a secret file, in bytes
 
-const databaseFile = "database.url_file"
+const databaseURLFileKey = "database.url_file"
 
 // ReadSecrets reads the files named by the keys that end in _file, and checks that certificates and
 // their keys match. It returns all problems at once; files of disabled channels may be missing.
-func (c *Config) ReadSecrets(s Sources) error { return c.read(s, "") }
+func (c *Config) ReadSecrets(s Sources) error { return c.readSecretFiles(s, "") }
 
-func (c *Config) ReadDatabaseURL(s Sources) error { return c.read(s, databaseFile) }
+func (c *Config) ReadDatabaseURL(s Sources) error { return c.readSecretFiles(s, databaseURLFileKey) }
 
-func (c *Config) read(s Sources, only string) error {
-	var found Problems
-	all := byKey(c)
+func (c *Config) readSecretFiles(s Sources, keyPrefix string) error {
+	var problems Problems
+	all := leavesByKey(c)
 	for _, l := range leaves(c) {
-		if l.content == nil || l.value.String() == "" || !strings.HasPrefix(l.Key, only) {
+		if l.fileContent == nil || l.value.String() == "" || !strings.HasPrefix(l.Key, keyPrefix) {
 			continue
 		}
 		text, err := "", error(nil)
-		if pair, isCert := all[strings.Replace(l.Key, "cert", "key", 1)]; isCert && pair.Key != l.Key {
-			text, err = readPair(l.value.String(), pair)
+		if keyLeaf, isCert := all[strings.Replace(l.Key, "cert", "key", 1)]; isCert && keyLeaf.Key != l.Key {
+			text, err = readKeyPair(l.value.String(), keyLeaf)
 		} else {
 			text, err = readSecret(l.value.String())
 		}
-		off := strings.HasPrefix(l.Key, "channels.email.") && !c.Channels.Email.Enabled ||
+		channelDisabled := strings.HasPrefix(l.Key, "channels.email.") && !c.Channels.Email.Enabled ||
 			strings.HasPrefix(l.Key, "channels.whatsapp.") && !c.Channels.WhatsApp.Enabled
 		if err != nil {
-			if !off {
-				found = append(found, Problem{Key: l.Key, Message: err.Error(), Credential: IsCredential(err),
-					Missing: l.tag.Get("vital") == ""})
+			if !channelDisabled {
+				problems = append(problems, Problem{Key: l.Key, Message: err.Error(), UnreadableCredential: IsCredentialError(err),
+					DisablesComponent: l.tag.Get("vital") == ""})
 			}
 			continue
 		}
-		*l.content = message.Secret(text)
-		if wrong := databaseFault(c.Database.URL); l.Key == databaseFile && wrong != "" {
-			found = append(found, Problem{Key: l.Key, Message: fmt.Sprintf("the content of %s %s", l.value, wrong), Missing: true})
+		*l.fileContent = message.Secret(text)
+		if urlProblem := databaseURLProblem(c.Database.URL); l.Key == databaseURLFileKey && urlProblem != "" {
+			problems = append(problems, Problem{Key: l.Key, Message: fmt.Sprintf("the content of %s %s", l.value, urlProblem), DisablesComponent: true})
 			c.Database.URL = ""
 		}
 	}
-	return found.locate(s).err()
+	return problems.withLocations(s).asError()
 }
 
-// IsCredential reports whether err means that one of systemd's credentials cannot be read. Only the
+// IsCredentialError reports whether err means that one of systemd's credentials cannot be read. Only the
 // service can read them.
-func IsCredential(err error) bool {
-	file, ok := errors.AsType[*fs.PathError](err)
-	return ok && strings.HasPrefix(file.Path, "/run/credentials/") &&
+func IsCredentialError(err error) bool {
+	pathErr, ok := errors.AsType[*fs.PathError](err)
+	return ok && strings.HasPrefix(pathErr.Path, "/run/credentials/") &&
 		(errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission))
 }
 
@@ -65,7 +65,7 @@ func readSecret(path string) (string, error) {
 	content, err := os.ReadFile(path)
 	text := strings.TrimRight(string(content), "\r\n")
 	switch {
-	case IsCredential(err):
+	case IsCredentialError(err):
 		return "", fmt.Errorf("%w; systemd gives it to the service alone, from /etc/forebay/credentials, when that starts", err)
 	case err != nil && !filepath.IsAbs(path): // the path is not quoted, because many write the secret itself here
 		return "", errors.New("is not the path of a file that can be read; write the secret into a file, and its path here")
@@ -77,24 +77,24 @@ func readSecret(path string) (string, error) {
 		return "", fmt.Errorf("read secret: %w", err)
 	case text == "":
 		return "", fmt.Errorf("%s is empty; write the secret into it", path)
-	case len(text) > maxSecret || strings.ContainsAny(text, "\r\n\x00"):
+	case len(text) > maxSecretBytes || strings.ContainsAny(text, "\r\n\x00"):
 		return "", fmt.Errorf("%s has more than one line, or a very long one; write only the secret into it", path)
 	}
 	return text, nil
 }
 
-// readPair returns a certificate with its key, so that a change of either is noticed.
-func readPair(path string, of Leaf) (string, error) {
-	cert, err := os.ReadFile(path)
+// readKeyPair returns a certificate with its key, so that a change of either is noticed.
+func readKeyPair(certPath string, keyLeaf Leaf) (string, error) {
+	cert, err := os.ReadFile(certPath)
 	if err != nil {
 		return "", err
 	}
-	key, err := os.ReadFile(of.value.String())
+	key, err := os.ReadFile(keyLeaf.value.String())
 	if err != nil {
 		return "", err
 	}
 	if _, err := tls.X509KeyPair(cert, key); err != nil {
-		return "", fmt.Errorf("cannot be used with %s: %w", of.Key, err)
+		return "", fmt.Errorf("cannot be used with %s: %w", keyLeaf.Key, err)
 	}
 	return string(cert) + string(key), nil
 }

@@ -101,7 +101,7 @@ func TestASenderShowsItsOwnKeys(t *testing.T) {
 		if strings.Join(got, " ") != want {
 			t.Errorf("got the keys %v, want %s", got, want)
 		}
-		shown, path := c.YAML(sources), filepath.Join(t.TempDir(), "shown.yaml")
+		shown, path := c.AnnotatedYAML(sources), filepath.Join(t.TempDir(), "shown.yaml")
 		if strings.Contains(shown, "hunter2") {
 			t.Errorf("a secret is shown:\n%s", shown)
 		}
@@ -130,11 +130,11 @@ func TestASenderFromTheHistory(t *testing.T) {
 		{"X-Key: k", "X: k"}: false,
 	} {
 		now, _, _ := loadSender(t, strings.Replace(keys, mistake[0], mistake[1], 1))
-		got, _, err := Parse(then.Text(), "version 1", now)
+		got, _, err := Parse(then.YAML(), "version 1", now)
 		if err != nil {
 			t.Fatalf("with %s: %v", mistake[1], err)
 		}
-		s := got.Senders["a"].HTTP
+		s := got.Providers["a"].HTTP
 		whole := s.URL == "https://a.example/hunter2" && s.Headers["X-Key"] == "k"
 		if s.Withheld() == usable || whole != usable || s.Body != "{}" {
 			t.Errorf("with %s: got %+v, withheld: %v", mistake[1], s, s.Withheld())
@@ -149,7 +149,7 @@ func TestDiffOfARemovedSender(t *testing.T) {
 		t.Fatal(err)
 	}
 	without := with
-	without.Senders = nil
+	without.Providers = nil
 	changes := Diff(with, without)
 	if len(changes) == 0 || slices.ContainsFunc(changes, func(c Change) bool { return c.New != "" }) {
 		t.Errorf("changes: %+v", changes)

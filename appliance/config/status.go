@@ -13,8 +13,8 @@ type Status struct {
 	LastError string `json:"last_error,omitzero"`
 
 	// Only the node's status has these.
-	Missing Problems  `json:"component_errors,omitzero"` // why the appliance runs without parts
-	History []Summary `json:"history,omitzero"`          // the last few, newest first
+	DisabledComponents Problems         `json:"component_errors,omitzero"` // why the appliance runs without parts
+	History            []VersionSummary `json:"history,omitzero"`          // the last few, newest first
 
 	// Only GET /config has these, as not everybody who may see the status may see values.
 	File   string         `json:"file,omitzero"`
@@ -22,12 +22,12 @@ type Status struct {
 	YAML   string         `json:"yaml,omitzero"`   // the same as a text
 }
 
-// Summary is a version for the node's status: it names the keys, but not their values.
-type Summary struct {
-	Version uint64    `json:"version"`
-	At      time.Time `json:"at"`
-	Who     string    `json:"actor,omitzero"`
-	Source  string    `json:"source,omitzero"`
-	Outcome string    `json:"outcome"`
-	Changed []string  `json:"changed,omitzero"`
+// VersionSummary is a version for the node's status: it names the keys, but not their values.
+type VersionSummary struct {
+	Version     uint64    `json:"version"`
+	CreatedAt   time.Time `json:"at"`
+	Actor       string    `json:"actor,omitzero"`
+	Source      string    `json:"source,omitzero"`
+	Outcome     string    `json:"outcome"`
+	ChangedKeys []string  `json:"changed,omitzero"`
 }

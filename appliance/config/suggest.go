@@ -7,15 +7,15 @@ import (
 	"strings"
 )
 
-// unknownKey says what is wrong with a key that a section does not have.
-func unknownKey(section reflect.Value, path, key string) string {
-	for _, f := range fieldsOf(section.Type()) {
+// unknownKeyMessage says what is wrong with a key that a section does not have.
+func unknownKeyMessage(section reflect.Value, path, key string) string {
+	for _, f := range schemaFields(section.Type()) {
 		if f.key == key {
 			return fmt.Sprintf("unknown key for a sender of channel %s; it is one of channel %s",
 				section.FieldByName("Channel"), f.channel)
 		}
 	}
-	return "unknown key; " + suggestKey(path, key, keysOf(section))
+	return "unknown key; " + suggestKey(path, key, applicableFields(section))
 }
 
 // suggestKey suggests the most similar key in this section, or the same key in another one.
@@ -25,8 +25,8 @@ func suggestKey(path, key string, section []field) string {
 	for i, f := range section {
 		keys[i] = f.key
 	}
-	if near := nearest(key, keys); near != "" {
-		return "did you mean " + join(path, near) + "?"
+	if suggestion := closestMatch(key, keys); suggestion != "" {
+		return "did you mean " + joinKey(path, suggestion) + "?"
 	}
 	for _, l := range leaves(new(defaults())) {
 		if strings.HasSuffix(l.Key, "."+key) {
@@ -36,19 +36,19 @@ func suggestKey(path, key string, section []field) string {
 	return "known here: " + strings.Join(keys, ", ")
 }
 
-// nearest returns the candidate that the user has probably meant by word, or "" if no candidate is
+// closestMatch returns the candidate that the user has probably meant by word, or "" if no candidate is
 // similar enough.
-func nearest(word string, candidates []string) string {
+func closestMatch(word string, candidates []string) string {
 	best, limit := "", max(2, len(word)/3)+1
 	for _, c := range slices.Sorted(slices.Values(candidates)) {
-		if d := distance(word, c); d < limit {
+		if d := editDistance(word, c); d < limit {
 			best, limit = c, d
 		}
 	}
 	return best
 }
 
-func distance(a, b string) int {
+func editDistance(a, b string) int {
 	if len(a) > 100 {
 		return 100 // too long for a misspelt key
 	}
@@ -60,12 +60,12 @@ func distance(a, b string) int {
 		diagonal := row[0]
 		row[0] = i + 1
 		for j := range len(b) {
-			change := diagonal
+			substitution := diagonal
 			if a[i] != b[j] {
-				change++
+				substitution++
 			}
 			diagonal = row[j+1]
-			row[j+1] = min(row[j]+1, diagonal+1, change)
+			row[j+1] = min(row[j]+1, diagonal+1, substitution)
 		}
 	}
 	return row[len(b)]

@@ -83,8 +83,8 @@ func parseFraction(text string) (float64, error) {
 
 // parseNetwork reads a network. A single address counts as a network that has only this address.
 func parseNetwork(text string) (netip.Prefix, error) {
-	if at, err := netip.ParseAddr(text); err == nil {
-		return netip.PrefixFrom(at, at.BitLen()), nil
+	if addr, err := netip.ParseAddr(text); err == nil {
+		return netip.PrefixFrom(addr, addr.BitLen()), nil
 	}
 	p, err := netip.ParsePrefix(text)
 	if err != nil {

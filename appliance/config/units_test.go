@@ -70,7 +70,7 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 		"host=h PASSWORD = 'hunter2 \\' hunter2'", "hunter2", "mysql://u:hunter2@h=d", "postgres://u:hunter2%zz@h", "postgres://u:x#hunter2@h/d", "postgres://u:x@hunter2@h/d", "postgres://u:1/hunter2@h/d",
 		"postgres://u:x?a=hunter2@h/d", "postgres://u:hunter2", "postgres://h/d?token=hunter2", "host=h password=x hunter2 dbname=d", "host=h password=x y=hunter2",
 		"host=h password='x' hunter2'"} {
-		c := defaults().derived(GiB)
+		c := defaults().resolveAuto(GiB)
 		c.Database.URL, c.HTTP.AdminToken, c.Channels.Email.Password = message.Secret(dsn), "hunter2", "hunter2"
 		var out bytes.Buffer
 		for _, verb := range []string{"%v", "%+v", "%#v", "%s", "%q", "%x", "%d", "%t"} {
@@ -83,10 +83,10 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 		if err := json.NewEncoder(&out).Encode(c); err != nil {
 			t.Fatal(err)
 		}
-		if err := json.NewEncoder(&out).Encode(c.Tree()); err != nil {
+		if err := json.NewEncoder(&out).Encode(c.ToMap()); err != nil {
 			t.Fatal(err)
 		}
-		out.WriteString(c.YAML(Sources{}))
+		out.WriteString(c.AnnotatedYAML(Sources{}))
 		if strings.Contains(out.String(), "hunter2") || strings.Contains(out.String(), fmt.Sprintf("%x", "hunter2")) {
 			t.Errorf("%s: a secret was printed:\n%s", message.Secret(dsn), out.String())
 		}
@@ -144,7 +144,7 @@ func TestDatabaseURL(t *testing.T) {
 		"host=h password=a b dbname=d":                          "spaces",
 		"jdbc:postgresql://h/d":                                 "not the address",
 	} {
-		got := databaseFault(message.Secret(text))
+		got := databaseURLProblem(message.Secret(text))
 		if !strings.Contains(got, want) || (got == "") != (want == "") {
 			t.Errorf("%s: got %q, want %q", text, got, want)
 		}
@@ -153,11 +153,11 @@ func TestDatabaseURL(t *testing.T) {
 
 func TestNearest(t *testing.T) {
 	var keys []string
-	for _, f := range fieldsOf(reflect.TypeFor[Buffer]()) {
+	for _, f := range schemaFields(reflect.TypeFor[Buffer]()) {
 		keys = append(keys, f.key)
 	}
 	for word, want := range map[string]string{"capcity": "capacity", "batchsize": "batch_size", "bacth_size": "batch_size", "max_disk": "", "x": "", "batch_timeuot": "batch_timeout"} {
-		if got := nearest(word, keys); got != want {
+		if got := closestMatch(word, keys); got != want {
 			t.Errorf("%s: got %q, want %q", word, got, want)
 		}
 	}
@@ -165,7 +165,7 @@ func TestNearest(t *testing.T) {
 		a, b string
 		want int
 	}{{"", "", 0}, {"a", "", 1}, {"ab", "ba", 2}, {"kitten", "sitting", 3}} {
-		if got := distance(tc.a, tc.b); got != tc.want {
+		if got := editDistance(tc.a, tc.b); got != tc.want {
 			t.Errorf("distance(%q, %q) = %d, want %d", tc.a, tc.b, got, tc.want)
 		}
 	}

@@ -20,40 +20,40 @@ var namePattern = regexp.MustCompile(`^[a-z0-9][a-z0-9_-]{0,31}$`)
 
 const nameRule = "use lower-case letters, digits, - and _, at most 32 characters"
 
-func environmentName(s string) bool { return namePattern.MatchString(s) }
+func isValidEnvironmentName(s string) bool { return namePattern.MatchString(s) }
 
-const maxSocketPath = 107 // bytes; a sockaddr_un has no room for more
+const maxSocketPathLen = 107 // bytes; a sockaddr_un has no room for more
 
 // Validate checks all values, also those of parts that are switched off, and returns all problems
 // at once. It reads no files.
 func (c *Config) Validate() error {
 	v := &validator{}
 	for _, l := range leaves(c) {
-		if fault := l.fault(); fault != "" {
-			v.problems = append(v.problems, Problem{Key: l.Key, Message: fault, Alone: true})
+		if problem := l.checkConstraints(); problem != "" {
+			v.problems = append(v.problems, Problem{Key: l.Key, Message: problem, Independent: true})
 		}
 	}
-	v.require(environmentName(c.Environment), "environment", "%s is not a valid name; "+nameRule, excerpt(c.Environment))
+	v.require(isValidEnvironmentName(c.Environment), "environment", "%s is not a valid name; "+nameRule, quoteExcerpt(c.Environment))
 	v.require(c.DataDir != "", "data_dir", "is empty; write the directory in which messages are stored")
-	v.http(&c.HTTP, c.AdminSocket())
-	v.memory(c)
+	v.checkHTTP(&c.HTTP, c.AdminSocket())
+	v.checkMemory(c)
 	for name := range c.RateLimiting.Tiers {
-		v.require(namePattern.MatchString(name), tiersKey+"."+name, "is not a valid name of a plan; "+nameRule)
-		stored := c.RateLimiting.Tiers[name].BytesPerDay // of which any single message must fit in
-		v.require(stored <= 0 || stored >= 4*MiB, tiersKey+"."+name+".bytes_per_day",
-			"%s is too small; write at least 4MiB, 0 for no limit, or auto", stored)
+		v.require(namePattern.MatchString(name), plansKey+"."+name, "is not a valid name of a plan; "+nameRule)
+		bytesPerDay := c.RateLimiting.Tiers[name].BytesPerDay // of which any single message must fit in
+		v.require(bytesPerDay <= 0 || bytesPerDay >= 4*MiB, plansKey+"."+name+".bytes_per_day",
+			"%s is too small; write at least 4MiB, 0 for no limit, or auto", bytesPerDay)
 	}
 	v.require(c.Buffer.BackpressureThreshold <= c.Buffer.Capacity, "buffer.backpressure_threshold",
 		"%d is out of range; write 1 to buffer.capacity, which is %d, or auto", c.Buffer.BackpressureThreshold, c.Buffer.Capacity)
 	d := &c.Database
-	fault := databaseFault(d.URL)
-	v.require(fault == "", "database.url", "%s", fault)
+	problem := databaseURLProblem(d.URL)
+	v.require(problem == "", "database.url", "%s", problem)
 	v.require(d.MinPoolSize <= d.MaxPoolSize, "database.min_pool_size",
 		"%d is out of range; write 0 to database.max_pool_size, which is %d", d.MinPoolSize, d.MaxPoolSize)
-	v.delivery(&c.Delivery, &c.Channels)
-	v.channels(&c.Channels)
-	v.senders(c)
-	v.cluster(&c.Cluster, c.Node)
+	v.checkDelivery(&c.Delivery, &c.Channels)
+	v.checkChannels(&c.Channels)
+	v.checkProviders(c)
+	v.checkCluster(&c.Cluster, c.NodeID)
 	c.Portal.Check(v.require)
 	if c.Channels.ProxyURL != "" {
 		proxy := c.Channels.Proxy()
@@ -61,9 +61,9 @@ func (c *Config) Validate() error {
 			"must be http://HOST:PORT; connections through the proxy are encrypted by themselves")
 	}
 	if c.Alerts.WebhookURL != "" {
-		v.url("alerts.webhook_url", c.Alerts.WebhookURL.Reveal())
+		v.checkURL("alerts.webhook_url", c.Alerts.WebhookURL.Reveal())
 	}
-	return v.problems.err()
+	return v.problems.asError()
 }
 
 type validator struct{ problems Problems }
@@ -74,13 +74,13 @@ func (v *validator) require(ok bool, key, format string, args ...any) {
 	}
 }
 
-// address checks that addr is host:port, and returns the host. Port 0 means any free port.
-func (v *validator) address(key, addr string) (host string) {
+// checkAddress checks that addr is host:port, and returns the host. Port 0 means any free port.
+func (v *validator) checkAddress(key, addr string) (host string) {
 	host, port, err := net.SplitHostPort(addr)
 	if err == nil {
 		_, err = strconv.ParseUint(port, 10, 16)
 	}
-	v.require(err == nil, key, "%s is not an address; write host:port, for example 127.0.0.1:8080 or :8080", excerpt(addr))
+	v.require(err == nil, key, "%s is not an address; write host:port, for example 127.0.0.1:8080 or :8080", quoteExcerpt(addr))
 	return host
 }
 
@@ -89,22 +89,22 @@ func isLoopback(host string) bool {
 	return host == "localhost" || err == nil && ip.IsLoopback()
 }
 
-// Everywhere reports whether listening on the host means listening on all addresses.
-func Everywhere(host string) bool {
+// IsWildcardHost reports whether listening on the host means listening on all addresses.
+func IsWildcardHost(host string) bool {
 	ip, err := netip.ParseAddr(host)
 	return host == "" || err == nil && ip.IsUnspecified()
 }
 
-// SamePort reports whether nobody can listen at both addresses.
-func SamePort(addr, other string) bool {
+// AddressesConflict reports whether nobody can listen at both addresses.
+func AddressesConflict(addr, other string) bool {
 	host, port, err := net.SplitHostPort(addr)
 	otherHost, otherPort, otherErr := net.SplitHostPort(other)
 	return err == nil && otherErr == nil && port == otherPort && port != "0" &&
-		(host == otherHost || Everywhere(host) || Everywhere(otherHost))
+		(host == otherHost || IsWildcardHost(host) || IsWildcardHost(otherHost))
 }
 
-// url checks the URL of a web server. It may have a user name and a password.
-func (v *validator) url(key, text string) {
+// checkURL checks the URL of a web server. It may have a user name and a password.
+func (v *validator) checkURL(key, text string) {
 	u, err := url.Parse(text)
 	problem := "must be a URL; write https://host/path"
 	if err == nil {
@@ -114,14 +114,14 @@ func (v *validator) url(key, text string) {
 	v.require(problem == "", key, "%s", problem)
 }
 
-// inClear reports whether what is sent to a URL can be read on its way.
-func inClear(text string) bool {
+// isCleartextURL reports whether what is sent to a URL can be read on its way.
+func isCleartextURL(text string) bool {
 	u, err := url.Parse(text)
 	return err == nil && u.Scheme == "http" && !isLoopback(u.Hostname())
 }
 
-// together checks that either all of these keys are set, or none of them.
-func (v *validator) together(section string, keys []string, values ...string) {
+// requireAllOrNone checks that either all of these keys are set, or none of them.
+func (v *validator) requireAllOrNone(section string, keys []string, values ...string) {
 	all := strings.Join(values, "")
 	for i, value := range values {
 		if value == "" && all != "" {
@@ -131,38 +131,38 @@ func (v *validator) together(section string, keys []string, values ...string) {
 	}
 }
 
-func (v *validator) http(h *HTTP, socket string) {
-	v.address("http.listen", h.Listen)
+func (v *validator) checkHTTP(h *HTTP, socket string) {
+	v.checkAddress("http.listen", h.Listen)
 	v.require(h.PublicURL == "" || strings.HasPrefix(h.PublicURL, "https://"), "http.public_url",
-		"%s is not an https address; write for example https://mail.example.org", excerpt(h.PublicURL))
+		"%s is not an https address; write for example https://mail.example.org", quoteExcerpt(h.PublicURL))
 	if h.OpsListen != "" {
-		v.address("http.ops_listen", h.OpsListen)
+		v.checkAddress("http.ops_listen", h.OpsListen)
 	}
-	v.require(len(socket) <= maxSocketPath, "http.admin_socket",
+	v.require(len(socket) <= maxSocketPathLen, "http.admin_socket",
 		"the path has %d bytes, and a socket's path may have %d; set a shorter one, for example /run/forebay/admin.sock",
-		len(socket), maxSocketPath)
-	v.together("http.", []string{"tls_cert_file", "tls_key_file"}, h.TLSCertFile, h.TLSKeyFile)
-	v.together("http.", []string{"ops_tls_cert_file", "ops_tls_key_file"}, h.OpsTLSCertFile, h.OpsTLSKeyFile)
+		len(socket), maxSocketPathLen)
+	v.requireAllOrNone("http.", []string{"tls_cert_file", "tls_key_file"}, h.TLSCertFile, h.TLSKeyFile)
+	v.requireAllOrNone("http.", []string{"ops_tls_cert_file", "ops_tls_key_file"}, h.OpsTLSCertFile, h.OpsTLSKeyFile)
 	v.require(h.ShutdownDelay <= h.ShutdownTimeout/2, "http.shutdown_delay",
 		"%v is too long; write at most %v, half of http.shutdown_timeout, or auto", h.ShutdownDelay, h.ShutdownTimeout/2)
 }
 
-func (v *validator) memory(c *Config) {
+func (v *validator) checkMemory(c *Config) {
 	m := &c.Memory
 	v.require(m.High > m.Elevated, "memory.high", "%v is not greater than memory.elevated, which is %v", m.High, m.Elevated)
 	v.require(m.Critical > m.High, "memory.critical", "%v is not greater than memory.high, which is %v", m.Critical, m.High)
-	if m.Limit < minMemoryLimit || c.HTTP.MaxBodyBytes > maxBody {
+	if m.Limit < minMemoryLimit || c.HTTP.MaxBodyBytes > maxBodySize {
 		return // Validate has already reported these values
 	}
-	need := memoryFor(c.HTTP.MaxBodyBytes)
-	v.require(!c.Embedded() || m.Limit >= minMemoryEmbedded, "memory.limit",
+	required := minMemoryForBodySize(c.HTTP.MaxBodyBytes)
+	v.require(!c.UsesEmbeddedStore() || m.Limit >= minMemoryEmbedded, "memory.limit",
 		"%v is too small for the embedded store; write at least %v, or set database.url_file",
 		m.Limit, message.Size(minMemoryEmbedded))
-	v.require(m.Limit >= need, "http.max_body_bytes",
-		"%v is too large for memory.limit, which is %v; lower it, or give the process %v", c.HTTP.MaxBodyBytes, m.Limit, need)
+	v.require(m.Limit >= required, "http.max_body_bytes",
+		"%v is too large for memory.limit, which is %v; lower it, or give the process %v", c.HTTP.MaxBodyBytes, m.Limit, required)
 }
 
-func (v *validator) delivery(d *Delivery, c *Channels) {
+func (v *validator) checkDelivery(d *Delivery, c *Channels) {
 	v.require(d.BaseDelay <= d.MaxDelay, "delivery.base_delay",
 		"%s is more than delivery.max_delay, which is %s", FormatDuration(d.BaseDelay), FormatDuration(d.MaxDelay))
 	for key, ttl := range map[string]time.Duration{"delivery": d.DefaultTTL, "channels.webhook": c.Webhook.DefaultTTL} {
@@ -170,25 +170,25 @@ func (v *validator) delivery(d *Delivery, c *Channels) {
 	}
 }
 
-func (v *validator) cluster(c *raftstate.ClusterConfig, node uint16) {
-	v.together("cluster.", []string{"tls_cert_file", "tls_key_file", "tls_ca_file"}, c.CertFile, c.KeyFile, c.CAFile)
+func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
+	v.requireAllOrNone("cluster.", []string{"tls_cert_file", "tls_key_file", "tls_ca_file"}, c.CertFile, c.KeyFile, c.CAFile)
 	if c.Listen == "" {
 		v.require(c.Advertise == "", "cluster.advertise", "is set without cluster.listen; set both or none")
 		v.require(len(c.Peers) == 0, "cluster.peers", "are set without cluster.listen; set both or none")
 		return
 	}
-	host := v.address("cluster.listen", c.Listen)
+	host := v.checkAddress("cluster.listen", c.Listen)
 	v.require(isLoopback(host) || c.CertFile != "", "cluster.listen",
-		"%s is not loopback, so it needs mutual TLS; set cluster.tls_cert_file, tls_key_file and tls_ca_file", excerpt(c.Listen))
+		"%s is not loopback, so it needs mutual TLS; set cluster.tls_cert_file, tls_key_file and tls_ca_file", quoteExcerpt(c.Listen))
 	if c.Advertise != "" {
-		v.reachable("cluster.advertise", c.Advertise, c.Peers)
+		v.checkReachable("cluster.advertise", c.Advertise, c.Peers)
 	}
-	v.require(!Everywhere(host) || c.CertFile == "" || c.Advertise != "" || c.Peers[node] != "", "cluster.listen",
-		unreachable+"set cluster.advertise, or add this node to cluster.peers", excerpt(c.Listen))
+	v.require(!IsWildcardHost(host) || c.CertFile == "" || c.Advertise != "" || c.Peers[node] != "", "cluster.listen",
+		unreachableAddressFormat+"set cluster.advertise, or add this node to cluster.peers", quoteExcerpt(c.Listen))
 	for peer, addr := range c.Peers {
 		key := "cluster.peers." + strconv.Itoa(int(peer))
 		v.require(peer > 0, key, "0 is not a node number; write 1 to 65535")
-		v.reachable(key, addr, c.Peers)
+		v.checkReachable(key, addr, c.Peers)
 	}
 	// If the peers do not include this node, they are the members of an existing cluster, which
 	// this node joins.
@@ -197,20 +197,20 @@ func (v *validator) cluster(c *raftstate.ClusterConfig, node uint16) {
 	}
 }
 
-const unreachable = "%s is not an address that other nodes can connect to; "
+const unreachableAddressFormat = "%s is not an address that other nodes can connect to; "
 
-func (v *validator) reachable(key, addr string, peers map[uint16]string) {
-	host := v.address(key, addr)
+func (v *validator) checkReachable(key, addr string, peers map[uint16]string) {
+	host := v.checkAddress(key, addr)
 	_, port, err := net.SplitHostPort(addr)
 	if err != nil {
 		return // address has reported it
 	}
-	v.require(!Everywhere(host) && port != "0", key,
-		unreachable+"write the host and port at which they can reach the node", excerpt(addr))
+	v.require(!IsWildcardHost(host) && port != "0", key,
+		unreachableAddressFormat+"write the host and port at which they can reach the node", quoteExcerpt(addr))
 	for _, peer := range peers {
-		other, _, err := net.SplitHostPort(peer)
-		if err == nil && isLoopback(host) && !isLoopback(other) && !Everywhere(other) {
-			v.require(false, key, "%s is loopback, which other machines, such as %s, cannot reach", excerpt(addr), excerpt(peer))
+		peerHost, _, err := net.SplitHostPort(peer)
+		if err == nil && isLoopback(host) && !isLoopback(peerHost) && !IsWildcardHost(peerHost) {
+			v.require(false, key, "%s is loopback, which other machines, such as %s, cannot reach", quoteExcerpt(addr), quoteExcerpt(peer))
 			return
 		}
 	}
@@ -219,20 +219,20 @@ func (v *validator) reachable(key, addr string, peers map[uint16]string) {
 // These match addresses that drivers read as they were meant. For others, drivers may show a part
 // of the password.
 var (
-	databaseURL = regexp.MustCompile(strings.NewReplacer(
+	databaseURLPattern = regexp.MustCompile(strings.NewReplacer(
 		"CHAR", `(?:[^/?#@\s%]|%[0-9A-Fa-f]{2})`,
 		"HOST", `(?:\[[0-9A-Fa-f:.]+\]|(?:[^/?#@\s%:\[,]|%[0-9A-Fa-f]{2})*)(?::\d*)?`,
 		"REST", `(?:[/?](?:[^#@\s%]|%[0-9A-Fa-f]{2})*)?`,
 	).Replace(`^postgres(?:ql)?://(?:CHAR*@)?HOST(?:,HOST)*REST$`))
-	// databasePairs matches pairs of keyword = value, as libpq reads them.
-	databasePairs = regexp.MustCompile(
+	// databaseDSNPattern matches pairs of keyword = value, as libpq reads them.
+	databaseDSNPattern = regexp.MustCompile(
 		`(?s)^\s*(?:[A-Za-z_.]+\s*=\s*(?:'(?:[^'\\]|\\.)*'|(?:\\.|[^\s\\'])(?:\\.|[^\s\\])*|)(?:\s+|$))+$`)
 )
 
-// databaseFault returns what is wrong with the address of a database, without quoting it, or "".
-func databaseFault(address message.Secret) string {
+// databaseURLProblem returns what is wrong with the address of a database, without quoting it, or "".
+func databaseURLProblem(address message.Secret) string {
 	text := string(address)
-	if text == "" || databaseURL.MatchString(text) || !strings.Contains(text, "://") && databasePairs.MatchString(text) {
+	if text == "" || databaseURLPattern.MatchString(text) || !strings.Contains(text, "://") && databaseDSNPattern.MatchString(text) {
 		return ""
 	}
 	return "is not the address of a PostgreSQL database; write postgres://user:password@host:5432/database, and in user and " +
@@ -240,39 +240,39 @@ func databaseFault(address message.Secret) string {
 		"with a value that has spaces or quotes as 'it\\'s one'"
 }
 
-// fault checks the value by the tags of its field, and returns what is wrong with it, or "".
-func (l Leaf) fault() string {
-	if words := strings.Fields(l.tag.Get("oneof")); len(words) > 0 {
-		given := []string{}
+// checkConstraints checks the value by the tags of its field, and returns what is wrong with it, or "".
+func (l Leaf) checkConstraints() string {
+	if allowed := strings.Fields(l.tag.Get("oneof")); len(allowed) > 0 {
+		values := []string{}
 		if l.value.Kind() == reflect.Slice {
-			given = l.value.Interface().([]string)
+			values = l.value.Interface().([]string)
 		} else if l.value.String() != "" || l.tag.Get("default") != "" {
-			given = []string{l.value.String()}
+			values = []string{l.value.String()}
 		}
-		for _, word := range given {
-			if !slices.Contains(words, word) {
-				if near := nearest(word, words); near != "" {
-					return excerpt(word) + " is not known; did you mean " + near + "?"
+		for _, value := range values {
+			if !slices.Contains(allowed, value) {
+				if suggestion := closestMatch(value, allowed); suggestion != "" {
+					return quoteExcerpt(value) + " is not known; did you mean " + suggestion + "?"
 				}
-				return excerpt(word) + " is not known; write " + strings.Join(words, " or ")
+				return quoteExcerpt(value) + " is not known; write " + strings.Join(allowed, " or ")
 			}
 		}
 	}
 	limits := strings.Fields(l.tag.Get("range"))
-	if len(limits) == 0 || isAuto(l.tag) && number(l.value) == Auto {
+	if len(limits) == 0 || isAuto(l.tag) && toFloat(l.value) == Auto {
 		return ""
 	}
 	bounds := make([]float64, len(limits))
 	for i, text := range limits {
 		limit := reflect.New(l.value.Type()).Elem()
-		mustSet(limit, text)
-		bounds[i] = number(limit)
+		mustSetFromText(limit, text)
+		bounds[i] = toFloat(limit)
 	}
 	hint := ""
 	if isAuto(l.tag) {
 		hint = ", or auto"
 	}
-	switch x := number(l.value); {
+	switch x := toFloat(l.value); {
 	case len(bounds) == 1 && x < bounds[0]:
 		return fmt.Sprintf("%s is too small; write at least %s%s", l.Text(), limits[0], hint)
 	case len(bounds) == 2 && (x < bounds[0] || x > bounds[1]):

@@ -207,7 +207,7 @@ func (d *Delivery) Breakers() []breaker.Status {
 // formerDatabase reports whether a service is the database, although none is configured any more:
 // its breaker has no effect.
 func (d *Delivery) formerDatabase(service string) bool {
-	return service == sink.DatabaseBreakerName && d.cfg.Current().Embedded()
+	return service == sink.DatabaseBreakerName && d.cfg.Current().UsesEmbeddedStore()
 }
 
 // BreakerChecks returns the breakers for /readyz. degraded is true if one is open, except for those

@@ -49,9 +49,9 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 			}
 		}
 		d := &Delivery{cfg: Config{Group: group, Current: func() config.Config { return config.Config{} }}}
-		now := &Channels{on: map[string]sink.Channel{}, senders: map[string]config.Sender{}}
+		now := &Channels{on: map[string]sink.Channel{}, senders: map[string]config.Provider{}}
 		for _, name := range []string{"email", "fast", "private"} {
-			now.on[name], now.senders[name] = simulated.Channel{}, config.Sender{Channel: "email"}
+			now.on[name], now.senders[name] = simulated.Channel{}, config.Provider{Channel: "email"}
 		}
 		d.InUse.Store(now)
 		for _, c := range []struct {

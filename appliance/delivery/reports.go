@@ -47,10 +47,10 @@ func (h Reports) Subscription(query url.Values) (challenge string, ok bool) {
 }
 
 // numbers returns WhatsApp's numbers by the names of their senders, also if the channel is off now.
-func (h Reports) numbers() map[string]config.Sender {
+func (h Reports) numbers() map[string]config.Provider {
 	c := h.cfg.Current()
-	all := c.AllSenders()
-	all["whatsapp"] = config.Sender{WhatsApp: c.Channels.WhatsApp}
+	all := c.AllProviders()
+	all["whatsapp"] = config.Provider{WhatsApp: c.Channels.WhatsApp}
 	return all
 }
 
@@ -59,7 +59,7 @@ func (h Reports) Receive(ctx context.Context, channel string, head http.Header, 
 		return h.receiveMail(ctx, head, body)
 	}
 	senders := h.numbers()
-	maps.DeleteFunc(senders, func(_ string, s config.Sender) bool {
+	maps.DeleteFunc(senders, func(_ string, s config.Provider) bool {
 		return !sink.VerifySignature(s.WhatsApp.AppSecret.Reveal(), head.Get("X-Hub-Signature-256"), "sha256=", body)
 	})
 	if len(senders) == 0 {
@@ -271,7 +271,7 @@ const (
 // only the leader does it.
 func (d *Delivery) AwaitReports(ctx context.Context) error {
 	return retry.Repeat(ctx, 0, sweepEvery, func() {
-		if !d.cfg.Current().Embedded() && d.cfg.Group.Members.Leader() != d.cfg.Node {
+		if !d.cfg.Current().UsesEmbeddedStore() && d.cfg.Group.Members.Leader() != d.cfg.Node {
 			return
 		}
 		for n := sweepBatch; n == sweepBatch && ctx.Err() == nil; {

@@ -240,12 +240,12 @@ func (l *look) configuration() {
 	if drift := l.Config.Drift; len(drift) > 0 {
 		l.report("config_drift", "keys", strings.Join(drift, ", "))
 	}
-	for _, p := range l.Config.Missing {
+	for _, p := range l.Config.DisabledComponents {
 		section, _, _ := strings.Cut(p.Key, ".")
 		waits := slices.Contains([]string{"channels", "providers", "database"}, section)
 		where := ""
-		if p.Where != "" {
-			where = " (" + p.Where + ")"
+		if p.Location != "" {
+			where = " (" + p.Location + ")"
 		}
 		l.report(variant("component_unavailable", waits, "delivery"), "subject", p.Key,
 			"fault", p.Key+where+sentence(p.Message))
@@ -299,7 +299,7 @@ func (l *look) channels() {
 			l.report("channel_stopped", "subject", c.Name, "reason", sentence(c.Stopped))
 		}
 	}
-	if len(l.Config.Missing) > 0 {
+	if len(l.Config.DisabledComponents) > 0 {
 		return // component_unavailable says why a channel is off
 	}
 	for _, name := range slices.Sorted(maps.Keys(l.ChannelsOff)) {

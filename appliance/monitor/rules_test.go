@@ -43,7 +43,7 @@ func TestEveryAlert(t *testing.T) {
 		{"slow answers", func(s *Status) { s.Intake.Latency.P99 = .6 }, "acceptance_latency", "warning", "", "600 ms"},
 		{"slow answers since a change", func(s *Status) {
 			s.Intake.Latency.P99, s.Config.Version, s.Config.LoadedAt = .6, 12, noon.Add(-20*time.Minute)
-			s.Config.History = []config.Summary{{Version: 12, Outcome: "applied"}, {Version: 11, Outcome: "failed"}, {Version: 10, Outcome: "applied"}}
+			s.Config.History = []config.VersionSummary{{Version: 12, Outcome: "applied"}, {Version: 11, Outcome: "failed"}, {Version: 10, Outcome: "applied"}}
 		}, "acceptance_latency", "warning", "", "Version 12 of the configuration is in force since 11:40 UTC. If it is worse since then: `forebay config rollback 10`."},
 		{"errors", func(s *Status) { s.Intake.ErrorRate = .02 }, "error_rate", "critical", "", "2.0 %"},
 		{"old backlog", func(s *Status) { s.Log.OldestAgeSeconds = 90 }, "backlog_age", "warning", "", "90 s"},
@@ -150,10 +150,10 @@ func TestEveryAlert(t *testing.T) {
 		}, "raft_member_unreachable", "warning", "node 2", "7 taken over by node 3."},
 		{"drift", func(s *Status) { s.Config.Drift = []string{"rate_limiting.window"} }, "config_drift", "warning", "", "rate_limiting.window"},
 		{"a closed listener", func(s *Status) {
-			s.Config.Missing = config.Problems{{Key: "http.ops_listen", Message: "the address is in use"}}
+			s.Config.DisabledComponents = config.Problems{{Key: "http.ops_listen", Message: "the address is in use"}}
 		}, "component_unavailable", "warning", "http.ops_listen", "without a part. http.ops_listen: the address is in use. Correct"},
 		{"a token that is missing", func(s *Status) {
-			s.Config.Missing = config.Problems{{Key: "channels.whatsapp.access_token_file", Where: "a.yaml:3", Message: "/t does not exist"}}
+			s.Config.DisabledComponents = config.Problems{{Key: "channels.whatsapp.access_token_file", Location: "a.yaml:3", Message: "/t does not exist"}}
 		}, "component_unavailable", "critical", "channels.whatsapp.access_token_file", "access_token_file (a.yaml:3): /t does not exist. Correct"},
 		{"failed reload", func(s *Status) { s.Config.LastError = "line 3: unknown key bufer" }, "config_reload_failed", "warning", "", "line 3"},
 		{"certificate", func(s *Status) { s.Raft.CertExpiresAt = noon.Add(10 * 24 * time.Hour) }, "certificate_expiring", "warning", "", "4 December 2026"},

@@ -90,7 +90,7 @@ func (n *dailyNet) note(r *Audit, server string) {
 }
 
 func (g *Guard) NewAuditor(store sink.Store, d *drain.Drain, r prometheus.Registerer) *Auditor {
-	a := &Auditor{node: g.cfg.Node, log: g.log, holds: g.log.Holds, store: store, drain: d, former: g.former, logger: g.logger,
+	a := &Auditor{node: g.cfg.NodeID, log: g.log, holds: g.log.Holds, store: store, drain: d, former: g.former, logger: g.logger,
 		writeOff: writtenOff{path: filepath.Join(g.cfg.DataDir, writtenOffFile)}}
 	a.daily.net = anomaly.New(anomaly.CheckVerification, g.logger, r)
 	a.writeOff.read(g.logger)

@@ -144,7 +144,7 @@ type Restored struct {
 func Restore(ctx context.Context, cfg config.Config, r Replacement) (done Restored, err error) {
 	parts, b := backupParts, &backupFile{}
 	if r.Backup != "" {
-		if b, err = openBackup(r.Backup, cfg.Node); err != nil {
+		if b, err = openBackup(r.Backup, cfg.NodeID); err != nil {
 			return done, err
 		}
 		defer b.Close()
@@ -161,14 +161,14 @@ func Restore(ctx context.Context, cfg config.Config, r Replacement) (done Restor
 		}
 	case !inCluster(cfg):
 		done.Accounts = "those of the backup"
-	case raftstate.Holds(cfg.Node, partDir(cfg, partState)):
+	case raftstate.Holds(cfg.NodeID, partDir(cfg, partState)):
 		parts = []string{partStore, partLog}
 		done.Accounts = "those that this node has"
 	default:
 		done.Accounts = "those that another node has; " +
 			"if all nodes were restored, those of the newest backup, once all have started"
 	}
-	if slices.Contains(parts, partLog) && !r.AsIs && (r.Part != "" || !cfg.Embedded()) { // before anything is changed
+	if slices.Contains(parts, partLog) && !r.AsIs && (r.Part != "" || !cfg.UsesEmbeddedStore()) { // before anything is changed
 		if _, err := lastIssued(ctx, cfg); err != nil {
 			return done, err
 		}
@@ -201,7 +201,7 @@ func (i *inventory) replace(
 ) (err error) {
 	before, begun := i.parts, map[string]mark{}
 	if r.Part == "" {
-		begun[inDatabase] = mark{Any: !i.cfg.Embedded()}
+		begun[inDatabase] = mark{Any: !i.cfg.UsesEmbeddedStore()}
 	}
 	for _, part := range parts {
 		begun[part] = mark{SeqPosition: i.parts[part].SeqPosition, Any: r.Part == "" && b.members[part] == nil}
@@ -238,7 +238,7 @@ func (b *backupFile) restore(
 	err = b.read(part, func(r io.Reader) (err error) {
 		switch part {
 		case partState:
-			return raftstate.Restore(inv.cfg.Node, dir, b.former, r)
+			return raftstate.Restore(inv.cfg.NodeID, dir, b.former, r)
 		case partStore:
 			return embedded.Restore(r, dir)
 		}
@@ -330,7 +330,7 @@ func (i *inventory) keep(parts []string, had map[string]mark) (kept string, err 
 	if err != nil {
 		kept = ""
 	} else {
-		err = disk.WriteChecksummedJSON(filepath.Join(kept, inventoryFile), contents{i.cfg.Node, i.home, had})
+		err = disk.WriteChecksummedJSON(filepath.Join(kept, inventoryFile), contents{i.cfg.NodeID, i.home, had})
 	}
 	for _, part := range there {
 		if err == nil {
@@ -371,7 +371,7 @@ func Explain(c config.Config, err error) error {
 	}
 	var denied *fs.PathError
 	if !errors.Is(err, fs.ErrPermission) || !errors.As(err, &denied) ||
-		!strings.HasPrefix(denied.Path, c.DataDir) && !strings.HasPrefix(denied.Path, c.LogDir()) {
+		!strings.HasPrefix(denied.Path, c.DataDir) && !strings.HasPrefix(denied.Path, c.WALDir()) {
 		return err
 	}
 	return fmt.Errorf("%w. The data are there, but this process may not read them. Nothing was changed. "+

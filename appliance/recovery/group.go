@@ -17,7 +17,7 @@ func RecoverGroup(ctx context.Context, c config.Config) (lost []uint16, err erro
 		return nil, err
 	}
 	defer i.Close()
-	group := c.Group()
+	group := c.RaftConfig()
 	group.Fatal = func(error) {} // nothing runs that could
 	if lost, err = raftstate.Recover(ctx, group); err == nil {
 		err = i.release(ctx, partState)
@@ -28,7 +28,7 @@ func RecoverGroup(ctx context.Context, c config.Config) (lost []uint16, err erro
 // giveUpState returns an error if the accounts of this node would be lost, should it begin anew
 // without them. from says where it gets them instead.
 func (i *inventory) giveUpState(ctx context.Context) (from string, err error) {
-	node, err := raftstate.Elsewhere(ctx, i.cfg.Group())
+	node, err := raftstate.Elsewhere(ctx, i.cfg.RaftConfig())
 	switch {
 	case err != nil:
 		return "", fmt.Errorf("refused, as accounts would be lost: %w. Nothing was changed. "+

@@ -64,7 +64,7 @@ func (g *Guard) Compare(log *wal.Log, group *raftstate.Group) (err error) {
 	if known := g.parts[partState]; !known.Any && group.Opened() < known.Seq {
 		return refuse(g.cfg, partState, true, olderCopy)
 	}
-	if !g.cfg.Embedded() {
+	if !g.cfg.UsesEmbeddedStore() {
 		return nil
 	}
 	head, err := embedded.ReadHead(partDir(g.cfg, partStore))
@@ -81,7 +81,7 @@ func (g *Guard) Compare(log *wal.Log, group *raftstate.Group) (err error) {
 			return err
 		}
 	}
-	return g.followStore(context.Background(), issuedBy(head, g.cfg.Node))
+	return g.followStore(context.Background(), issuedBy(head, g.cfg.NodeID))
 }
 
 const olderCopy = "is an older copy, or another node's: it had come further by the last start"
@@ -100,9 +100,9 @@ func (g *Guard) noteParts() error {
 	marks := map[string]mark{
 		partState:  {SeqPosition: message.SeqPosition{Seq: g.group.Status().AppliedIndex}},
 		partLog:    {SeqPosition: g.log.Issued()},
-		inDatabase: {Any: !g.cfg.Embedded()},
+		inDatabase: {Any: !g.cfg.UsesEmbeddedStore()},
 	}
-	if g.cfg.Embedded() {
+	if g.cfg.UsesEmbeddedStore() {
 		marks[partStore] = mark{Any: !holdsData(g.cfg, partStore)} // on a full disk it may not have been made yet
 	}
 	return g.note(marks)
@@ -130,7 +130,7 @@ const numbersWait = 5 * time.Second // how long a new log waits for the database
 func (g *Guard) BeginNumbers(
 	ctx context.Context, store sink.Store, copied func(context.Context) bool,
 ) error {
-	if g.cfg.Embedded() || g.log.Issued().Seq > 0 {
+	if g.cfg.UsesEmbeddedStore() || g.log.Issued().Seq > 0 {
 		return nil
 	}
 	asking, cancel := context.WithTimeout(ctx, numbersWait)
@@ -138,7 +138,7 @@ func (g *Guard) BeginNumbers(
 	err := sink.WaitUntilUp(asking, store)
 	var stored message.SeqPosition
 	if err == nil {
-		stored, err = issued(asking, store, g.cfg.Node)
+		stored, err = issued(asking, store, g.cfg.NodeID)
 	}
 	if copied(ctx) || err != nil { // copied must be called in any case
 		stored.Seq = uint64(time.Now().UnixNano())
@@ -149,10 +149,10 @@ func (g *Guard) BeginNumbers(
 // FollowDatabase waits for the database, and has the log's numbers continue after those that the
 // database has of this node.
 func (g *Guard) FollowDatabase(ctx context.Context, store sink.Store) error {
-	if g.cfg.Embedded() || sink.WaitUntilUp(ctx, store) != nil || g.log.Issued().Seq == 0 { // a new log: see BeginNumbers
+	if g.cfg.UsesEmbeddedStore() || sink.WaitUntilUp(ctx, store) != nil || g.log.Issued().Seq == 0 { // a new log: see BeginNumbers
 		return nil
 	}
-	stored, err := issued(ctx, store, g.cfg.Node)
+	stored, err := issued(ctx, store, g.cfg.NodeID)
 	if err == nil {
 		err = g.followStore(ctx, stored)
 	}

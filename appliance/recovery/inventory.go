@@ -33,7 +33,7 @@ const (
 )
 
 func partsOf(c config.Config) []string {
-	if c.Embedded() {
+	if c.UsesEmbeddedStore() {
 		return []string{partState, partLog, partStore}
 	}
 	return []string{partState, partLog}
@@ -42,9 +42,9 @@ func partsOf(c config.Config) []string {
 func partDir(c config.Config, part string) string {
 	switch part {
 	case partLog:
-		return c.LogDir()
+		return c.WALDir()
 	case partState:
-		return c.Group().Dir
+		return c.RaftConfig().Dir
 	}
 	return filepath.Join(c.DataDir, part)
 }
@@ -104,7 +104,7 @@ func openInventory(c config.Config) (*inventory, error) {
 	err = disk.ReadChecksummedJSON(i.file(), &has)
 	i.home = homeOf(c.DataDir, has.Home)
 	switch {
-	case err == nil && has.Node == c.Node:
+	case err == nil && has.Node == c.NodeID:
 		maps.Copy(i.parts, has.Parts)
 	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
@@ -170,7 +170,7 @@ func (i *inventory) complete() bool {
 func (i *inventory) note(marks map[string]mark) error {
 	next := maps.Clone(i.parts)
 	maps.Copy(next, marks)
-	if err := disk.WriteChecksummedJSON(i.file(), contents{i.cfg.Node, i.home, next}); err != nil {
+	if err := disk.WriteChecksummedJSON(i.file(), contents{i.cfg.NodeID, i.home, next}); err != nil {
 		return err
 	}
 	i.parts = next
@@ -216,7 +216,7 @@ func replace(c config.Config, part string) string {
 // inCluster reports whether other nodes have the accounts, too.
 func inCluster(c config.Config) bool {
 	for node := range c.Cluster.Peers {
-		if node != c.Node {
+		if node != c.NodeID {
 			return true
 		}
 	}
@@ -243,7 +243,7 @@ func issued(ctx context.Context, store sink.Store, node uint16) (message.SeqPosi
 
 // lastIssued asks the store of a stopped appliance for the last message of this node.
 func lastIssued(ctx context.Context, cfg config.Config) (last message.SeqPosition, err error) {
-	if !cfg.Embedded() {
+	if !cfg.UsesEmbeddedStore() {
 		if last, err = issuedByDatabase(ctx, cfg); err != nil {
 			err = fmt.Errorf("find this node's last message number, "+
 				"after which the restored log must continue (start the database first): %w", err)
@@ -251,7 +251,7 @@ func lastIssued(ctx context.Context, cfg config.Config) (last message.SeqPositio
 		return last, err
 	}
 	head, err := embedded.ReadHead(partDir(cfg, partStore))
-	return issuedBy(head, cfg.Node), err
+	return issuedBy(head, cfg.NodeID), err
 }
 
 func issuedBy(h embedded.Head, node uint16) (last message.SeqPosition) {
@@ -283,7 +283,7 @@ func issuedByDatabase(ctx context.Context, cfg config.Config) (last message.SeqP
 		ended <- store.Run(run)
 	}()
 	if err = sink.WaitUntilUp(run, store); err == nil {
-		last, err = issued(run, store, cfg.Node)
+		last, err = issued(run, store, cfg.NodeID)
 	}
 	stop()
 	return last, errors.Join(<-ended, store.Close(), err)
@@ -293,7 +293,7 @@ func issuedByDatabase(ctx context.Context, cfg config.Config) (last message.SeqP
 // messages to send: nobody would send them. Otherwise it returns the last number in that store.
 func checkFormerStore(c config.Config) (last uint64, err error) {
 	dir := partDir(c, partStore)
-	if c.Embedded() || !badgerfile.HasDataFiles(dir) {
+	if c.UsesEmbeddedStore() || !badgerfile.HasDataFiles(dir) {
 		return 0, nil
 	}
 	var store *embedded.Store
@@ -316,7 +316,7 @@ func checkFormerStore(c config.Config) (last uint64, err error) {
 		waiting += n.Ready + n.Later
 	}
 	if waiting == 0 {
-		return issuedBy(head, c.Node).Seq, nil
+		return issuedBy(head, c.NodeID).Seq, nil
 	}
 	return 0, fmt.Errorf("%d messages in the embedded store have to be sent, and with a database nobody would: "+
 		"start without database.url until `forebay status` shows nothing queued or due later, "+

@@ -33,7 +33,7 @@ func Operations(g *Guard, a *Auditor) []admin.Operation {
 		Route: "GET /verify", Words: "check that no message is missing",
 		Role:    admin.Look,
 		Command: "verify",
-		Do:      func(x *admin.Request) (any, error) { return a.anywhere(x, !g.cfg.Embedded()) },
+		Do:      func(x *admin.Request) (any, error) { return a.anywhere(x, !g.cfg.UsesEmbeddedStore()) },
 		Here:    a.auditHere, Long: true,
 	}, {
 		Route: "POST /verify/write-off", Words: "write off the messages that are missing",

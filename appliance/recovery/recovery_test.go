@@ -13,7 +13,7 @@ import (
 // TestACrashInTheFirstStart leaves some of the parts: the next start is the first one. Without the
 // inventory the same looks like a loss, and is refused.
 func TestACrashInTheFirstStart(t *testing.T) {
-	c := config.Config{Node: 1, DataDir: t.TempDir()}
+	c := config.Config{NodeID: 1, DataDir: t.TempDir()}
 	start := func() error {
 		g, err := Open(c, slog.New(slog.DiscardHandler))
 		if g != nil {

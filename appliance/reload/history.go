@@ -17,15 +17,15 @@ import (
 
 // Version is an entry of the history: a change that was applied, or that has failed.
 type Version struct {
-	Version uint64          `json:"version"`
-	At      time.Time       `json:"at"`
-	Who     string          `json:"actor"`
-	Source  string          `json:"source"`
-	Of      uint64          `json:"rollback_of,omitzero"` // the version that a rollback went back to
-	Outcome string          `json:"outcome"`
-	Reason  string          `json:"reason,omitzero"`
-	Running bool            `json:"running"`
-	Changed []config.Change `json:"changed"`
+	Version        uint64          `json:"version"`
+	CreatedAt      time.Time       `json:"at"`
+	Actor          string          `json:"actor"`
+	Source         string          `json:"source"`
+	RollbackTarget uint64          `json:"rollback_of,omitzero"` // the version that a rollback went back to
+	Outcome        string          `json:"outcome"`
+	Reason         string          `json:"reason,omitzero"`
+	Running        bool            `json:"running"`
+	Changes        []config.Change `json:"changed"`
 
 	// These are only in the history's file, and in no answer. YAML is what was in force, without
 	// secrets. Files has the texts that it came from, with any secret that is written there.
@@ -36,18 +36,18 @@ type Version struct {
 // HistoryFile returns the path of the history in a data directory.
 func HistoryFile(dataDir string) string { return filepath.Join(dataDir, "config-history") }
 
-// Stored returns the history in a data directory, the newest version first. Only the service and
+// ReadHistory returns the history in a data directory, the newest version first. Only the service and
 // root can read it.
-func Stored(dataDir string) (history []Version, err error) {
+func ReadHistory(dataDir string) (history []Version, err error) {
 	if err := disk.ReadChecksummedJSON(HistoryFile(dataDir), &history); err != nil {
 		return nil, fmt.Errorf("read the configuration's history: %w", err)
 	}
 	return history, nil
 }
 
-// readHistory reads the versions of the configuration, the newest first. A history that can't be
+// loadOrResetHistory reads the versions of the configuration, the newest first. A history that can't be
 // read is kept beside the new one. Should that fail, the new one can't be written either.
-func readHistory(file string, logger *slog.Logger) (history []Version) {
+func loadOrResetHistory(file string, logger *slog.Logger) (history []Version) {
 	err := disk.ReadChecksummedJSON(file, &history)
 	if err == nil || errors.Is(err, fs.ErrNotExist) {
 		return history
@@ -57,35 +57,35 @@ func readHistory(file string, logger *slog.Logger) (history []Version) {
 	return nil
 }
 
-func (r *Reloads) enact(s *state, changed []config.Change, v Version) {
-	v.Outcome, v.Files = Applied, s.texts
-	r.record(s, s.runs, changed, &v)
-	s.version, s.at = v.Version, v.At
+func (r *Reloader) recordApplied(s *state, changes []config.Change, v Version) {
+	v.Outcome, v.Files = OutcomeApplied, s.contents
+	r.appendHistory(s, s.running, changes, &v)
+	s.version, s.loadedAt = v.Version, v.CreatedAt
 }
 
-const historyLimit = 100
+const maxHistoryVersions = 100
 
-// record adds a version to the history. If the history cannot be written, this is only logged: the
+// appendHistory adds a version to the history. If the history cannot be written, this is only logged: the
 // disk may be full, and the change may be what helps.
-func (r *Reloads) record(s *state, c config.Config, changed []config.Change,
+func (r *Reloader) appendHistory(s *state, c config.Config, changes []config.Change,
 	v *Version) {
-	v.Version, v.At, v.YAML, v.Changed = 1, time.Now().UTC(), c.Text(), changed
+	v.Version, v.CreatedAt, v.YAML, v.Changes = 1, time.Now().UTC(), c.YAML(), changes
 	if len(s.history) > 0 {
 		v.Version = s.history[0].Version + 1
 	}
-	kept := s.history[:min(len(s.history), historyLimit-1)]
+	kept := s.history[:min(len(s.history), maxHistoryVersions-1)]
 	s.history = append([]Version{*v}, kept...)
 	r.cfg.Logger.Info("configuration: "+v.Outcome,
-		"version", v.Version, "actor", v.Who, "source", v.Source, "at", v.At, "reason", v.Reason,
-		"changes", changed)
-	if err := disk.WriteChecksummedJSON(r.cfg.History, s.history); err != nil {
+		"version", v.Version, "actor", v.Actor, "source", v.Source, "at", v.CreatedAt, "reason", v.Reason,
+		"changes", changes)
+	if err := disk.WriteChecksummedJSON(r.cfg.HistoryFile, s.history); err != nil {
 		r.cfg.Logger.Error("the configuration's history cannot be written; "+
 			"after a restart, nobody can go back to this version", "version", v.Version, "err", err)
 	}
 }
 
-// history returns the versions as operators see them.
-func (r *Reloads) history() []Version {
+// listHistory returns the versions as operators see them.
+func (r *Reloader) listHistory() []Version {
 	s := r.state.Load()
 	list := slices.Clone(s.history)
 	for i := range list {
@@ -95,7 +95,7 @@ func (r *Reloads) history() []Version {
 	return list
 }
 
-func (r *Reloads) version(number uint64) (Version, error) {
+func (r *Reloader) findVersion(number uint64) (Version, error) {
 	for _, v := range r.state.Load().history {
 		if v.Version == number {
 			return v, nil
@@ -109,51 +109,51 @@ func (r *Reloads) version(number uint64) (Version, error) {
 type Diff struct {
 	From    uint64          `json:"from"`
 	To      uint64          `json:"to"`
-	Changed []config.Change `json:"changed"`
+	Changes []config.Change `json:"changed"`
 }
 
-func (r *Reloads) diff(from, to uint64) (Diff, error) {
+func (r *Reloader) diffVersions(from, to uint64) (Diff, error) {
 	var parsed [2]config.Config
 	for i, number := range [...]uint64{from, to} {
-		v, err := r.version(number)
+		v, err := r.findVersion(number)
 		if err != nil {
 			return Diff{}, err
 		}
-		if parsed[i], err = r.parse(v.YAML); err != nil {
+		if parsed[i], err = r.parseVersion(v.YAML); err != nil {
 			const detail = "version %d was written by another version of forebay, " +
 				"and this one cannot read it"
 			return Diff{}, problem.New(problem.Invalid, fmt.Sprintf(detail, number))
 		}
 	}
-	return Diff{From: from, To: to, Changed: config.Diff(parsed[0], parsed[1])}, nil
+	return Diff{From: from, To: to, Changes: config.Diff(parsed[0], parsed[1])}, nil
 }
 
-// parse reads a version to compare it with others. Its text has no secrets, such as
+// parseVersion reads a version to compare it with others. Its text has no secrets, such as
 // database.url. So all versions get the secrets of the start, and do not differ in them.
-func (r *Reloads) parse(text string) (config.Config, error) {
-	c, _, err := config.Parse(text, "history", r.cfg.Start)
+func (r *Reloader) parseVersion(text string) (config.Config, error) {
+	c, _, err := config.Parse(text, "history", r.cfg.StartupConfig)
 	return c, err
 }
 
-// sinceLast returns the keys that this start has changed, compared with the last version that was
+// changesSinceLastApplied returns the keys that this start has changed, compared with the last version that was
 // in force.
-func (r *Reloads) sinceLast(s *state) []config.Change {
-	last := lastApplied(s.history)
+func (r *Reloader) changesSinceLastApplied(s *state) []config.Change {
+	last := lastAppliedVersion(s.history)
 	if last.Version == 0 {
 		return nil
 	}
-	before, err := r.parse(last.YAML)
-	now, err2 := r.parse(s.runs.Text())
+	before, err := r.parseVersion(last.YAML)
+	current, err2 := r.parseVersion(s.running.YAML())
 	if err != nil || err2 != nil {
 		return nil // the last version was written by a forebay that had other keys
 	}
-	return config.Diff(before, now)
+	return config.Diff(before, current)
 }
 
-// lastApplied returns the newest version that was in force, or one with the number 0.
-func lastApplied(history []Version) Version {
+// lastAppliedVersion returns the newest version that was in force, or one with the number 0.
+func lastAppliedVersion(history []Version) Version {
 	for _, v := range history {
-		if v.Outcome == Applied {
+		if v.Outcome == OutcomeApplied {
 			return v
 		}
 	}

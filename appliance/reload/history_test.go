@@ -22,7 +22,7 @@ func TestOtherTextsAreAnotherVersion(t *testing.T) {
 		c := w.reloads.cfg
 		start, _, err := c.Files.Load()
 		do(t, err)
-		c.Start, c.Registerer = start, nil
+		c.StartupConfig, c.Registerer = start, nil
 		w.reloads = Open(c)
 	}
 	const first = "database: {url: 'postgres://u:old@h/d'}\n"
@@ -41,10 +41,10 @@ func TestOtherTextsAreAnotherVersion(t *testing.T) {
 			edit.takeUp(t, w) // the same texts are the same version
 			put(t, w.path, edit.text+batch(7))
 			reload(t, w)
-			if got := w.reloads.running().Version; got != 3 {
+			if got := w.reloads.detailedStatus().Version; got != 3 {
 				t.Errorf("after two edits version %d runs, want 3", got)
 			}
-			_, err := w.reloads.rollBack("ben", w.reloads.running().Version-1)
+			_, err := w.reloads.rollBack("ben", w.reloads.detailedStatus().Version-1)
 			do(t, err)
 			if text, err := os.ReadFile(w.path); string(text) != edit.text {
 				t.Errorf("one version back the file says %q, want %q: %v", text, edit.text, err)
@@ -79,10 +79,10 @@ func TestAFileComesBackPrivate(t *testing.T) {
 func TestTheClustersChangeHasItsOwnVersion(t *testing.T) {
 	w := openFile(t, nil)
 	c := w.reloads.cfg
-	group := &withWindow{files: c.Start}
-	c.Group, c.Registerer = group, nil
+	group := &withWindow{files: c.StartupConfig}
+	c.Cluster, c.Registerer = group, nil
 	r := Open(c)
-	r.Follow()
+	r.SyncClusterSettings()
 	group.files.CircuitBreaker.Timeout = 7 * time.Second
 	put(t, w.path, batch(2))
 	_, err := r.Reload(t.Context(), SourceFile, "anna")
@@ -90,8 +90,8 @@ func TestTheClustersChangeHasItsOwnVersion(t *testing.T) {
 	for i, want := range []struct{ source, key string }{
 		{SourceFile, "buffer.batch_size"}, {SourceCluster, "circuit_breaker.timeout"},
 	} {
-		v := r.history()[i]
-		if v.Source != want.source || !slices.Equal(keysOf(v.Changed), []string{want.key}) {
+		v := r.listHistory()[i]
+		if v.Source != want.source || !slices.Equal(changedKeys(v.Changes), []string{want.key}) {
 			t.Errorf("version %d is %+v, want %+v", v.Version, v, want)
 		}
 	}
@@ -109,19 +109,19 @@ func (refusing) After(s raftstate.Settings) (map[string]account.Plan, map[string
 func TestARejectedEditIsInNoVersion(t *testing.T) {
 	w := openFile(t, nil)
 	c := w.reloads.cfg
-	group := refusing{&withWindow{files: c.Start}}
-	c.Group, c.Registerer = group, nil
+	group := refusing{&withWindow{files: c.StartupConfig}}
+	c.Cluster, c.Registerer = group, nil
 	r := Open(c)
-	r.Follow()
+	r.SyncClusterSettings()
 	put(t, w.path, batch(1)+"# rejected\n")
 	result, err := r.Reload(t.Context(), SourceFile, "anna")
 	do(t, err)
 	group.files.CircuitBreaker.Timeout = 7 * time.Second
-	r.Follow()
-	if next := r.running().Version; result.Outcome != Rejected || next != result.Version+1 {
+	r.SyncClusterSettings()
+	if next := r.detailedStatus().Version; result.Outcome != OutcomeRejected || next != result.Version+1 {
 		t.Fatalf("%+v, and then version %d; want a rejection, and a new version", result, next)
 	}
-	_, err = r.rollBack("ben", r.running().Version)
+	_, err = r.rollBack("ben", r.detailedStatus().Version)
 	do(t, err)
 	if text, err := os.ReadFile(w.path); string(text) != batch(1) {
 		t.Errorf("the cluster's version has the file %q, want %q: %v", text, batch(1), err)

@@ -6,9 +6,9 @@ import (
 )
 
 type metrics struct {
-	version prometheus.Gauge
-	success prometheus.Gauge
-	reloads *prometheus.CounterVec
+	version           prometheus.Gauge
+	lastReloadSuccess prometheus.Gauge
+	reloads           *prometheus.CounterVec
 }
 
 func newMetrics(r prometheus.Registerer) metrics {
@@ -18,13 +18,13 @@ func newMetrics(r prometheus.Registerer) metrics {
 	}
 	m := metrics{
 		version: gauge("forebay_config_version", "The version of the configuration that runs."),
-		success: gauge("forebay_config_last_reload_success",
+		lastReloadSuccess: gauge("forebay_config_last_reload_success",
 			"Whether the last change took effect (1) or not (0)."),
 		reloads: factory.NewCounterVec(prometheus.CounterOpts{Name: "forebay_config_reloads_total",
 			Help: "Changes of the configuration that were asked for, by outcome.",
 		}, []string{"outcome"}),
 	}
-	outcomes := []string{Applied, Unchanged, Rejected, Failed}
+	outcomes := []string{OutcomeApplied, OutcomeUnchanged, OutcomeRejected, OutcomeFailed}
 	for _, outcome := range outcomes {
 		m.reloads.WithLabelValues(outcome)
 	}

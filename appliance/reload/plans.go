@@ -16,13 +16,13 @@ import (
 
 // This file has what the API does with plans. Follow notes each change in the history.
 
-func (r *Reloads) plans() []account.Plan {
+func (r *Reloader) listPlans() []account.Plan {
 	byName := func(a, b account.Plan) int { return strings.Compare(a.Name, b.Name) }
-	return slices.SortedFunc(maps.Values(r.cfg.Group.All()), byName)
+	return slices.SortedFunc(maps.Values(r.cfg.Cluster.All()), byName)
 }
 
-func (r *Reloads) plan(name string) (account.Plan, error) {
-	p, known := r.cfg.Group.All()[name]
+func (r *Reloader) getPlan(name string) (account.Plan, error) {
+	p, known := r.cfg.Cluster.All()[name]
 	if !known {
 		return p, account.NoPlan(name).Err
 	}
@@ -31,12 +31,12 @@ func (r *Reloads) plan(name string) (account.Plan, error) {
 
 // putPlan creates a plan, or changes the values that are given. Its keys and values follow the same
 // rules as in the configuration. match is the version that is to be changed.
-func (r *Reloads) putPlan(
-	ctx context.Context, name string, values map[string]any, match, who string,
+func (r *Reloader) putPlan(
+	ctx context.Context, name string, values map[string]any, ifMatch, actor string,
 ) (*account.Plan, error) {
 	merged := map[string]any{}
-	if has, err := r.plan(name); err == nil {
-		text, _ := json.Marshal(has)
+	if existing, err := r.getPlan(name); err == nil {
+		text, _ := json.Marshal(existing)
 		_ = json.Unmarshal(text, &merged)
 	}
 	maps.Copy(merged, values)
@@ -48,14 +48,14 @@ func (r *Reloads) putPlan(
 		return nil, err
 	}
 	c, _, err := config.Parse(string(text), "the plan", r.Current())
-	if wrong, ok := errors.AsType[config.Problems](err); ok {
+	if problems, ok := errors.AsType[config.Problems](err); ok {
 		p := problem.New(problem.Invalid, "the plan is not valid")
-		for _, w := range wrong {
-			pointer := "#/" + strings.TrimPrefix(w.Key, planKeys+name+".")
-			p.Errors = append(p.Errors, problem.Field{Pointer: pointer, Detail: w.Message})
+		for _, invalid := range problems {
+			pointer := "#/" + strings.TrimPrefix(invalid.Key, planKeyPrefix+name+".")
+			p.Errors = append(p.Errors, problem.Field{Pointer: pointer, Detail: invalid.Message})
 		}
 		return nil, p
 	}
 	plan := c.RateLimiting.Tiers[name]
-	return r.cfg.Group.Put(ctx, account.PutPlan{Plan: plan, If: match, By: who})
+	return r.cfg.Cluster.Put(ctx, account.PutPlan{Plan: plan, If: ifMatch, By: actor})
 }

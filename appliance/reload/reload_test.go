@@ -27,7 +27,7 @@ type withWindow struct {
 }
 
 func (w withWindow) Settings() (s raftstate.Settings, ready bool) {
-	s = w.files.Shared()
+	s = w.files.ClusterSettings()
 	s.RateLimiting.Window = account.Span(time.Hour)
 	return s, true
 }
@@ -45,11 +45,11 @@ func TestAnotherNodeChanges(t *testing.T) {
 	do(t, err)
 	start.Cluster.Listen = "127.0.0.1:7070"
 	group, applied := &withWindow{files: start}, time.Duration(0)
-	r := Open(Config{Files: files, Start: start, History: filepath.Join(t.TempDir(), "history"), Group: group,
+	r := Open(Config{Files: files, StartupConfig: start, HistoryFile: filepath.Join(t.TempDir(), "history"), Cluster: group,
 		Steps:  []Step{{Apply: func(c config.Config) error { applied = c.Delivery.AttemptTimeout; return nil }}},
 		Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 	group.files.CircuitBreaker.Timeout = 7 * time.Second
-	r.Follow()
+	r.SyncClusterSettings()
 	if applied != 7*time.Second {
 		t.Errorf("circuit_breaker.timeout is %v here, and 7s in the cluster", applied)
 	}
@@ -61,15 +61,15 @@ func TestFollowWaitsForSlowReload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := openFile(t, nil)
 		w.reloads.cfg.Steps = []Step{{Apply: func(config.Config) error {
-			time.Sleep(agreeTimeout)
+			time.Sleep(proposalTimeout)
 			return nil
 		}}}
 		start := time.Now()
 		go func() { _, _ = w.reloads.Reload(t.Context(), SourceAdmin, "anna") }()
 		synctest.Wait()
-		w.reloads.Follow()
-		if waited := time.Since(start); waited != agreeTimeout {
-			t.Errorf("Follow returned after %v, want %v", waited, agreeTimeout)
+		w.reloads.SyncClusterSettings()
+		if waited := time.Since(start); waited != proposalTimeout {
+			t.Errorf("Follow returned after %v, want %v", waited, proposalTimeout)
 		}
 	})
 }
@@ -83,8 +83,8 @@ func TestRollbackLeavesTheClusters(t *testing.T) {
 	do(t, err)
 	start.Cluster.Listen = "127.0.0.1:7070"
 	history := filepath.Join(t.TempDir(), "history")
-	open := func() *Reloads {
-		r := Open(Config{Files: files, Start: start, History: history, Group: withWindow{files: start},
+	open := func() *Reloader {
+		r := Open(Config{Files: files, StartupConfig: start, HistoryFile: history, Cluster: withWindow{files: start},
 			Check:  func(config.Config, config.Sources) error { return nil },
 			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 		return r
@@ -96,7 +96,7 @@ func TestRollbackLeavesTheClusters(t *testing.T) {
 	do(t, err)
 	result, err := r.rollBack("somebody", first)
 	do(t, err)
-	if len(result.Applied) != 1 || result.Applied[0].Key != "buffer.batch_size" || result.Outcome != Applied {
+	if len(result.Applied) != 1 || result.Applied[0].Key != "buffer.batch_size" || result.Outcome != OutcomeApplied {
 		t.Errorf("%+v", result)
 	}
 	// Nor after a restart, which finds another value in the files than in the last version.
@@ -119,21 +119,21 @@ func TestEveryChangeIsRecorded(t *testing.T) {
 	do(t, err)
 	var log bytes.Buffer
 	var fails error
-	r := Open(Config{Files: files, Start: start, History: filepath.Join(t.TempDir(), "history"), Group: alone{},
+	r := Open(Config{Files: files, StartupConfig: start, HistoryFile: filepath.Join(t.TempDir(), "history"), Cluster: alone{},
 		Check:  func(config.Config, config.Sources) error { return nil },
 		Steps:  []Step{{Name: "a", Apply: func(config.Config) error { return fails }}},
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewRegistry()})
-	for i, want := range []string{Applied, Failed} {
+	for i, want := range []string{OutcomeApplied, OutcomeFailed} {
 		put(t, files.Path, batch(i+2))
 		began := time.Now()
 		_, err := r.Reload(t.Context(), SourceAdmin, "anna")
 		do(t, err)
 		fails = errors.New("no")
-		history := r.history()
-		if v := history[0]; v.Outcome != want || v.Who != "anna" || v.At.Before(began) || v.At.After(time.Now()) {
+		history := r.listHistory()
+		if v := history[0]; v.Outcome != want || v.Actor != "anna" || v.CreatedAt.Before(began) || v.CreatedAt.After(time.Now()) {
 			t.Errorf("%s: the history has %+v", want, v)
 		}
-		line := fmt.Sprintf(`msg="configuration: %s" version=%d actor=anna source=admin at=%s`, want, i+2, history[0].At.Format("2006-01-02T15:04:05"))
+		line := fmt.Sprintf(`msg="configuration: %s" version=%d actor=anna source=admin at=%s`, want, i+2, history[0].CreatedAt.Format("2006-01-02T15:04:05"))
 		if !strings.Contains(log.String(), line) {
 			t.Errorf("no line of the log has %s:\n%s", line, log.String())
 		}
@@ -148,7 +148,7 @@ func TestRollbackPutsTheFilesBack(t *testing.T) {
 		put(t, filepath.Join(dir, "forebay.yaml"), main)
 		put(t, filepath.Join(dir, "conf.d", "10.yaml"), dropIn)
 	})
-	first := w.reloads.running()
+	first := w.reloads.detailedStatus()
 	do(t, os.Chmod(w.path, 0o640))
 	do(t, os.Remove(filepath.Join(w.dir, "conf.d", "10.yaml")))
 	put(t, filepath.Join(w.dir, "conf.d", "20.yaml"), batch(2))
@@ -159,13 +159,13 @@ func TestRollbackPutsTheFilesBack(t *testing.T) {
 
 	result, err := w.reloads.rollBack("ben", first.Version)
 	do(t, err)
-	if result.Outcome != Applied || result.Detail != "" || w.reloads.running().YAML != first.YAML {
+	if result.Outcome != OutcomeApplied || result.Detail != "" || w.reloads.detailedStatus().YAML != first.YAML {
 		t.Errorf("got %+v", result)
 	}
 	_, sources, err := config.Load(w.path, nil)
 	do(t, err)
-	if !maps.Equal(sources.Texts, map[string]string{"forebay.yaml": main, "conf.d/10.yaml": dropIn}) {
-		t.Errorf("a start would read %q", sources.Texts)
+	if !maps.Equal(sources.Contents, map[string]string{"forebay.yaml": main, "conf.d/10.yaml": dropIn}) {
+		t.Errorf("a start would read %q", sources.Contents)
 	}
 	for _, name := range []string{"forebay.yaml", "conf.d/10.yaml"} {
 		if info, err := os.Stat(filepath.Join(w.dir, name)); err != nil || info.Mode() != 0o640 {
@@ -175,7 +175,7 @@ func TestRollbackPutsTheFilesBack(t *testing.T) {
 	if text, err := os.ReadFile(filepath.Join(w.dir, "conf.d", "20.yaml.removed")); string(text) != batch(2) {
 		t.Errorf("the file that was added is lost: %v", err)
 	}
-	history := w.reloads.history()
+	history := w.reloads.listHistory()
 	if history[0].Files != nil {
 		t.Error("the history shows the texts of files, which may contain secrets")
 	}
@@ -187,7 +187,7 @@ func TestOnlyConfigurationFilesAreWritten(t *testing.T) {
 	for _, name := range []string{"../forebay.yaml", "conf.d/../../a.yaml", dir + "/a.yaml", "credentials/token", "a.yaml"} {
 		files := config.Files{Path: filepath.Join(dir, "etc", "forebay.yaml")}
 		files.Edits = config.Edits{"forebay.yaml": &text, name: &text}
-		if err := files.Write(); err == nil {
+		if err := files.WriteEdits(); err == nil {
 			t.Errorf("%s was written", name)
 		}
 	}

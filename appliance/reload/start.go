@@ -8,15 +8,15 @@ import (
 	"forebay/appliance/config"
 )
 
-// Beginning is what an appliance starts with.
-type Beginning struct {
-	Config  config.Config
-	Sources config.Sources
-	Refused error           // why the files do not count, but what was last in force; nil if they do
-	Missing config.Problems // why the appliance starts without some parts
+// Startup is what an appliance starts with.
+type Startup struct {
+	Config             config.Config
+	Sources            config.Sources
+	FilesErr           error           // why the files do not count, but what was last in force; nil if they do
+	DisabledComponents config.Problems // why the appliance starts without some parts
 }
 
-// Begin decides with what an appliance starts. The argument load reads the files, and check returns
+// LoadStartup decides with what an appliance starts. The argument load reads the files, and check returns
 // what is wrong with their configuration.
 //
 // A start fails only if going on would lose messages or open a door to others:
@@ -30,93 +30,95 @@ type Beginning struct {
 //   - What is left ends the start: a first configuration with mistakes, a vital file, and whatever
 //     is wrong with the log, the store, the accounts or the data directory, which their own
 //     packages refuse.
-func Begin(load func() (config.Config, config.Sources, error),
-	check func(config.Config, config.Sources) error) (Beginning, error) {
-	c, sources, found := load()
-	missing, err := without(c, sources, found, check)
+func LoadStartup(load func() (config.Config, config.Sources, error),
+	check func(config.Config, config.Sources) error) (Startup, error) {
+	c, sources, loadErr := load()
+	disabled, err := classifyProblems(c, sources, loadErr, check)
 	if err == nil {
-		return Beginning{Config: c, Sources: sources, Missing: missing}, nil
+		return Startup{Config: c, Sources: sources, DisabledComponents: disabled}, nil
 	}
-	err = config.Join(err, missing) // who corrects the one wants to know of the other
-	if len(sources.Files) == 0 {    // nobody knows whose data directory it is
-		return Beginning{}, err
+	err = config.JoinProblems(err, disabled) // who corrects the one wants to know of the other
+	if len(sources.Files) == 0 {             // nobody knows whose data directory it is
+		return Startup{}, err
 	}
-	last, lastSources, unknown := lastInForce(c)
-	if unknown != nil || !sources.Identified(c, last) {
-		return Beginning{}, err
+	last, lastSources, historyErr := lastAppliedConfig(c)
+	if historyErr != nil || !sources.IdentifiesSameNode(c, last) {
+		return Startup{}, err
 	}
-	missing, vital := without(last, lastSources, last.ReadSecrets(lastSources), check)
-	if vital != nil {
-		return Beginning{}, err
+	disabled, fatalErr := classifyProblems(last, lastSources, last.ReadSecrets(lastSources), check)
+	if fatalErr != nil {
+		return Startup{}, err
 	}
-	return Beginning{Config: last, Sources: lastSources, Refused: err, Missing: missing}, nil
+	return Startup{Config: last, Sources: lastSources, FilesErr: err, DisabledComponents: disabled}, nil
 }
 
-// without separates what is wrong with a configuration: parts that are missing, and all else. The
+// classifyProblems separates what is wrong with a configuration: parts that are missing, and all else. The
 // argument found is what is known already.
-func without(c config.Config, s config.Sources, found error,
-	check func(config.Config, config.Sources) error) (missing config.Problems, err error) {
-	isMissing := func(p config.Problem) bool { return p.Missing }
-	if missing, err = config.Split(found, isMissing); err != nil {
-		return missing, err
+func classifyProblems(c config.Config, s config.Sources, loadErr error,
+	check func(config.Config, config.Sources) error) (disabled config.Problems, err error) {
+	disablesComponent := func(p config.Problem) bool { return p.DisablesComponent }
+	if disabled, err = config.SplitProblems(loadErr, disablesComponent); err != nil {
+		return disabled, err
 	}
-	return config.Split(config.Join(found, check(c, s)), isMissing)
+	return config.SplitProblems(config.JoinProblems(loadErr, check(c, s)), disablesComponent)
 }
 
 var errNoVersion = errors.New("no configuration was in force yet")
 
-// lastInForce returns the configuration that was last in force in the data directory of c. It takes
+// lastAppliedConfig returns the configuration that was last in force in the data directory of c. It takes
 // the secrets that the history lacks from c.
-func lastInForce(c config.Config) (config.Config, config.Sources, error) {
-	history, err := Stored(c.DataDir)
+func lastAppliedConfig(c config.Config) (config.Config, config.Sources, error) {
+	history, err := ReadHistory(c.DataDir)
 	if err != nil {
 		return c, config.Sources{}, err
 	}
-	last := lastApplied(history)
+	last := lastAppliedVersion(history)
 	if last.Version == 0 {
 		return c, config.Sources{}, errNoVersion
 	}
 	return config.Parse(last.YAML, fmt.Sprintf("version %d", last.Version), c)
 }
 
-// refuse returns which parts are still missing with a configuration, and why it can't be put in
+// checkConfig returns which parts are still missing with a configuration, and why it can't be put in
 // force. A part that is not missing yet must not become so.
-func (r *Reloads) refuse(c config.Config, s config.Sources, found error) (config.Problems, error) {
-	missing, err := without(c, s, found, r.cfg.Check)
-	lost, _ := config.Split(missing, func(p config.Problem) bool { return !r.lacks(p.Key) })
-	if len(lost) > 0 {
-		err = config.Join(err, lost)
+func (r *Reloader) checkConfig(c config.Config, s config.Sources, loadErr error) (config.Problems, error) {
+	disabled, err := classifyProblems(c, s, loadErr, r.cfg.Check)
+	newlyDisabled, _ := config.SplitProblems(disabled, func(p config.Problem) bool { return !r.isDisabled(p.Key) })
+	if len(newlyDisabled) > 0 {
+		err = config.JoinProblems(err, newlyDisabled)
 	}
-	return missing, err
+	return disabled, err
 }
 
-// lacks reports whether the part that needs a key is missing since the start.
-func (r *Reloads) lacks(key string) bool { return about(r.state.Load().missing, key) }
+// isDisabled reports whether the part that needs a key is missing since the start.
+func (r *Reloader) isDisabled(key string) bool {
+	return hasProblemForKey(r.state.Load().disabledComponents, key)
+}
 
-func about(problems config.Problems, key string) bool {
+func hasProblemForKey(problems config.Problems, key string) bool {
 	return slices.ContainsFunc(problems, func(p config.Problem) bool { return p.Key == key })
 }
 
-// found notes what is still missing after a reload.
-func (r *Reloads) found(missing config.Problems) {
+// updateDisabledComponents notes what is still missing after a reload.
+func (r *Reloader) updateDisabledComponents(disabled config.Problems) {
 	s := *r.state.Load()
-	for _, p := range s.missing {
-		if !about(missing, p.Key) {
+	for _, p := range s.disabledComponents {
+		if !hasProblemForKey(disabled, p.Key) {
 			r.cfg.Logger.Info("configuration: a part is no longer missing", "key", p.Key)
 		}
 	}
-	s.missing = missing
-	r.adopt(s)
+	s.disabledComponents = disabled
+	r.publishState(s)
 }
 
-// report logs what was wrong at the start.
-func (c *Config) report() {
-	if c.Refused != nil {
+// logStartupProblems logs what was wrong at the start.
+func (c *Config) logStartupProblems() {
+	if c.FilesErr != nil {
 		c.Logger.Error("configuration: the files have mistakes, and what was last in force stays so",
-			"problems", c.Refused)
+			"problems", c.FilesErr)
 	}
-	for _, p := range c.Missing {
+	for _, p := range c.DisabledComponents {
 		c.Logger.Error("configuration: the appliance starts without a part",
-			"key", p.Key, "where", p.Where, "problem", p.Message)
+			"key", p.Key, "where", p.Location, "problem", p.Message)
 	}
 }

@@ -28,19 +28,19 @@ func TestWhatIsMissingComesBack(t *testing.T) {
 			if allowed.Load() {
 				return nil
 			}
-			return config.Problems{{Key: "channels.email.from", Message: "no", Missing: true}}
+			return config.Problems{{Key: "channels.email.from", Message: "no", DisablesComponent: true}}
 		}
 		files := config.Files{Path: path}
-		with, err := Begin(files.Load, check)
+		with, err := LoadStartup(files.Load, check)
 		do(t, err)
-		r := Open(Config{Files: files, Start: with.Config, Refused: with.Refused, Missing: with.Missing, Check: check,
-			History: HistoryFile(dir), Group: alone{},
+		r := Open(Config{Files: files, StartupConfig: with.Config, FilesErr: with.FilesErr, DisabledComponents: with.DisabledComponents, Check: check,
+			HistoryFile: HistoryFile(dir), Cluster: alone{},
 			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 		events := runWithEvents(t, r)
 		lacks := func(want ...string) {
 			t.Helper()
 			var keys []string
-			for _, p := range r.Missing() {
+			for _, p := range r.DisabledComponents() {
 				keys = append(keys, p.Key)
 			}
 			if !slices.Equal(keys, want) {
@@ -54,7 +54,7 @@ func TestWhatIsMissingComesBack(t *testing.T) {
 			t.Errorf("the token is %q", token)
 		}
 		allowed.Store(true)
-		time.Sleep(settleTime + lookEvery)
+		time.Sleep(debounceDelay + pollInterval)
 		synctest.Wait()
 		lacks("http.metrics_token_file")
 

@@ -4,33 +4,33 @@ import (
 	"forebay/appliance/config"
 )
 
-func (r *Reloads) statusOf(s *state) config.Status {
-	return config.Status{Version: s.version, LoadedAt: s.at.UTC(), Drift: r.drift(s),
+func (r *Reloader) baseStatus(s *state) config.Status {
+	return config.Status{Version: s.version, LoadedAt: s.loadedAt.UTC(), Drift: r.driftedKeys(s),
 		LastError: s.lastError}
 }
 
-const recentVersions = 10
+const maxStatusVersions = 10
 
 // Status returns the configuration's part of the node's status.
-func (r *Reloads) Status() config.Status {
+func (r *Reloader) Status() config.Status {
 	s := r.state.Load()
-	status := r.statusOf(s)
-	for _, v := range s.history[:min(len(s.history), recentVersions)] {
-		status.History = append(status.History, config.Summary{Version: v.Version, At: v.At,
-			Who: v.Who, Source: v.Source, Outcome: v.Outcome, Changed: keysOf(v.Changed)})
+	status := r.baseStatus(s)
+	for _, v := range s.history[:min(len(s.history), maxStatusVersions)] {
+		status.History = append(status.History, config.VersionSummary{Version: v.Version, CreatedAt: v.CreatedAt,
+			Actor: v.Actor, Source: v.Source, Outcome: v.Outcome, ChangedKeys: changedKeys(v.Changes)})
 	}
 	return status
 }
 
-// running returns the answer to GET /config.
-func (r *Reloads) running() config.Status {
+// detailedStatus returns the answer to GET /config.
+func (r *Reloader) detailedStatus() config.Status {
 	s := r.state.Load()
-	status, runs := r.statusOf(s), r.inForce(s.runs)
-	status.File, status.Values, status.YAML = r.cfg.Files.Path, runs.Tree(), runs.Text()
+	status, effective := r.baseStatus(s), r.effectiveConfig(s.running)
+	status.File, status.Values, status.YAML = r.cfg.Files.Path, effective.ToMap(), effective.YAML()
 	return status
 }
 
-func keysOf(changes []config.Change) (keys []string) {
+func changedKeys(changes []config.Change) (keys []string) {
 	for _, c := range changes {
 		keys = append(keys, c.Key)
 	}

@@ -26,7 +26,7 @@ import (
 )
 
 // alone is a group that holds nothing.
-type alone struct{ Group }
+type alone struct{ Cluster }
 
 func (alone) Settings() (s raftstate.Settings, ready bool) { return s, false }
 
@@ -37,7 +37,7 @@ func (alone) After(s raftstate.Settings) (map[string]account.Plan, map[string]st
 // watchedFile is a configuration file in a directory of its own, whose changes are taken up.
 type watchedFile struct {
 	dir, path string
-	reloads   *Reloads
+	reloads   *Reloader
 	nets      *anomalytest.Watcher
 	logged    *bytes.Buffer // may be read when Run has ended
 	events    *eventRelay   // set by watchFile
@@ -54,7 +54,7 @@ func watchFile(t *testing.T, prepare func(dir string)) *watchedFile {
 }
 
 // run calls r.Run until the test ends.
-func run(t *testing.T, r *Reloads) {
+func run(t *testing.T, r *Reloader) {
 	var running sync.WaitGroup
 	running.Go(func() { _ = r.Run(t.Context()) })
 	t.Cleanup(running.Wait)
@@ -72,12 +72,12 @@ type eventRelay struct {
 }
 
 // runWithEvents calls r.Run until the test ends.
-func runWithEvents(t *testing.T, r *Reloads) *eventRelay {
+func runWithEvents(t *testing.T, r *Reloader) *eventRelay {
 	e := &eventRelay{}
-	r.watch = func(paths []string) *watcher {
+	r.newWatcher = func(paths []string) *watcher {
 		e.mu.Lock()
 		defer e.mu.Unlock()
-		e.paths, e.virtual = paths, &watcher{happened: make(chan struct{}, 1)}
+		e.paths, e.virtual = paths, &watcher{notify: make(chan struct{}, 1)}
 		return e.virtual
 	}
 	run(t, r)
@@ -85,16 +85,16 @@ func runWithEvents(t *testing.T, r *Reloads) *eventRelay {
 }
 
 // apply waits until Run is idle, calls change, and relays the event that fsnotify must report for
-// it. It returns settleTime later, when Run has read the files.
+// it. It returns debounceDelay later, when Run has read the files.
 func (e *eventRelay) apply(t *testing.T, change func()) {
 	t.Helper()
-	time.Sleep(4 * settleTime)
+	time.Sleep(4 * debounceDelay)
 	synctest.Wait()
 	e.mu.Lock()
 	paths, virtual := e.paths, e.virtual
 	e.mu.Unlock()
 	var inotify *watcher
-	sim.Outside(t, func() { inotify = watch(paths) })
+	sim.Outside(t, func() { inotify = newWatcher(paths) })
 	defer sim.Outside(t, inotify.close)
 	change()
 	sim.Outside(t, func() {
@@ -102,8 +102,8 @@ func (e *eventRelay) apply(t *testing.T, change func()) {
 			t.Fatalf("the change had no event: %v", inotify.err)
 		}
 	})
-	virtual.happened <- struct{}{}
-	time.Sleep(settleTime)
+	virtual.notify <- struct{}{}
+	time.Sleep(debounceDelay)
 	synctest.Wait()
 }
 
@@ -131,7 +131,7 @@ func openFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	files := config.Files{Path: w.path}
 	start, _, err := files.Load()
 	do(t, err)
-	w.reloads = Open(Config{Files: files, Start: start, History: filepath.Join(t.TempDir(), "history"), Group: alone{},
+	w.reloads = Open(Config{Files: files, StartupConfig: start, HistoryFile: filepath.Join(t.TempDir(), "history"), Cluster: alone{},
 		Check:  func(config.Config, config.Sources) error { return nil },
 		Logger: slog.New(slog.NewTextHandler(io.MultiWriter(w.logged, w.nets), nil)), Registerer: prometheus.NewRegistry()})
 	return w
@@ -242,7 +242,7 @@ func TestEveryChangeHasAnEvent(t *testing.T) {
 			t.Parallel()
 			w := openFile(t, nil)
 			for n := range 3 {
-				watcher := watch(append(w.reloads.inputs(), w.reloads.cfg.Files.Directory()))
+				watcher := newWatcher(append(w.reloads.inputPaths(), w.reloads.cfg.Files.DropInDir()))
 				change(t, w.dir, batch(10+n))
 				notified := watcher.wait(t.Context(), eventTimeout)
 				watcher.close()
@@ -261,7 +261,7 @@ func TestLookNoticesWithoutEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := openFile(t, nil)
 		w.nets.Expect(anomaly.CheckFiles)
-		w.reloads.watch = func([]string) *watcher { return &watcher{} }
+		w.reloads.newWatcher = func([]string) *watcher { return &watcher{} }
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup
 		running.Go(func() { _ = w.reloads.Run(ctx) })
@@ -270,7 +270,7 @@ func TestLookNoticesWithoutEvents(t *testing.T) {
 			t.Errorf("%v changes had no event before there was any", missed)
 		}
 		put(t, w.path, batch(2))
-		time.Sleep(lookEvery + 3*settleTime)
+		time.Sleep(pollInterval + 3*debounceDelay)
 		if got := w.reloads.Current().Buffer.BatchSize; got != 2 {
 			t.Errorf("batch_size is %d: nobody has looked at the file", got)
 		}
@@ -309,7 +309,7 @@ func TestRollbackOutlivesAnotherChange(t *testing.T) {
 		w := watchFile(t, nil)
 		w.events.apply(t, func() { put(t, w.path, batch(2)) })
 		w.checkBatch(t, 2)
-		if r, err := w.reloads.rollBack("me", 1); err != nil || r.Outcome != Applied {
+		if r, err := w.reloads.rollBack("me", 1); err != nil || r.Outcome != OutcomeApplied {
 			t.Fatalf("roll back: %+v, %v", r, err)
 		}
 		text, err := os.ReadFile(w.path)
@@ -334,7 +334,7 @@ func TestAnEmptyFileIsBeingWritten(t *testing.T) {
 		if _, err := w.reloads.Reload(t.Context(), SourceFile, "me"); err != nil || w.reloads.Current().Buffer.BatchSize != 1 {
 			t.Errorf("an empty file was taken up, or %v", err)
 		}
-		if r, err := w.reloads.Reload(t.Context(), SourceAdmin, "me"); err != nil || r.Outcome != Applied {
+		if r, err := w.reloads.Reload(t.Context(), SourceAdmin, "me"); err != nil || r.Outcome != OutcomeApplied {
 			t.Errorf("a reload that was asked for: %+v, %v", r, err)
 		}
 	})
@@ -376,22 +376,22 @@ func TestHistoryOutlivesARestart(t *testing.T) {
 		start, _, err := config.Load("", nil)
 		do(t, err)
 		start.Buffer.BatchSize = size
-		r := Open(Config{Start: start, History: file, Group: alone{}, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
-		list := r.history()
+		r := Open(Config{StartupConfig: start, HistoryFile: file, Cluster: alone{}, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
+		list := r.listHistory()
 		return list
 	}
 	// Every start rewrites the whole history, so only the last ten versions come from real starts.
 	var earlier []Version
-	for n := historyLimit - 5; n > 0; n-- {
-		earlier = append(earlier, Version{Version: uint64(n), Outcome: Applied})
+	for n := maxHistoryVersions - 5; n > 0; n-- {
+		earlier = append(earlier, Version{Version: uint64(n), Outcome: OutcomeApplied})
 	}
 	do(t, disk.WriteChecksummedJSON(file, earlier))
-	for n := historyLimit - 5; n < historyLimit+5; n++ {
+	for n := maxHistoryVersions - 5; n < maxHistoryVersions+5; n++ {
 		open(n + 1)
 	}
-	list := open(historyLimit + 5) // the same again is no new version
+	list := open(maxHistoryVersions + 5) // the same again is no new version
 	newest := list[0]
-	if len(list) != historyLimit || newest.Version != historyLimit+5 || !newest.Running || len(newest.Changed) != 1 || newest.Changed[0].Key != "buffer.batch_size" {
+	if len(list) != maxHistoryVersions || newest.Version != maxHistoryVersions+5 || !newest.Running || len(newest.Changes) != 1 || newest.Changes[0].Key != "buffer.batch_size" {
 		t.Errorf("%d versions, the newest is %+v", len(list), newest)
 	}
 	content, err := os.ReadFile(file)

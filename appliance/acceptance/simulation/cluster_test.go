@@ -69,20 +69,20 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 	c.must("write the WhatsApp token", os.WriteFile(token, []byte("token"), 0o600))
 
 	c.Cluster = appliancetest.StartCluster(t, 3, func(cfg *config.Config) {
-		cfg.HTTP.Listen = apiAddress(cfg.Node) // the same after a restart
-		cert, key := peernet.NodeFiles(cfg.Node)
+		cfg.HTTP.Listen = apiAddress(cfg.NodeID) // the same after a restart
+		cert, key := peernet.NodeFiles(cfg.NodeID)
 		cfg.Cluster.TLSFiles = peernet.TLSFiles{
 			CertFile: filepath.Join(c.certsDir, cert),
 			KeyFile:  filepath.Join(c.certsDir, key),
 			CAFile:   filepath.Join(c.certsDir, peernet.AuthorityFile),
 		}
 		appliancetest.WithPostgres(c.postgres.URL())(cfg)
-		cfg.Buffer.Copies = replicas
+		cfg.Buffer.Replicas = replicas
 		webhook, whatsApp := &cfg.Channels.Webhook, &cfg.Channels.WhatsApp
 		webhook.AllowHTTP, webhook.AllowCIDRs = true, []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
 		whatsApp.Enabled, whatsApp.BaseURL, whatsApp.AccessTokenFile = true, c.receiver.providerURL, token
 		whatsApp.PhoneNumberID, whatsApp.UnknownOutcome = sinktest.WhatsAppNumber, "fail"
-		c.configs[cfg.Node] = *cfg
+		c.configs[cfg.NodeID] = *cfg
 	})
 	for _, a := range [][2]string{{steady, "premium"}, {unlucky, "premium"}, {greedy, "basic"}} {
 		c.keys[a[0]] = appliancetest.Account(t, c.Nodes[1].Admin, a[0], a[1])

@@ -168,7 +168,7 @@ func (c *testCluster) replaceAuthority(uint16) {
 // startForeignNode starts a separate installation with the same node number and database URL.
 func (c *testCluster) startForeignNode(n uint16) {
 	foreign := appliancetest.Start(c.t, appliancetest.WithPostgres(c.postgres.URL()), func(cfg *config.Config) {
-		cfg.Node = n
+		cfg.NodeID = n
 	})
 	id := foreign.Post(map[string]any{"channel": "archive", "body": "b"})
 	noticed := poll(func() bool {

@@ -41,7 +41,7 @@ type app struct {
 	tokenFile  string
 }
 
-func (a *app) env(name string) string { return config.Lookup(a.environ, name) }
+func (a *app) env(name string) string { return config.LookupEnv(a.environ, name) }
 
 type versionInfo struct {
 	Version  string `json:"version"`
@@ -115,7 +115,7 @@ const devDir = "data" // of `forebay serve --dev`
 // If no file was named and the usual one does not exist, it returns the configuration of `forebay
 // serve --dev`.
 func (a *app) config() (config.Config, config.Sources, error) {
-	path := config.Path(a.configPath, a.environ)
+	path := config.ResolvePath(a.configPath, a.environ)
 	if path == config.DefaultPath && a.configPath == "" {
 		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
 			return config.LoadDev(devDir, a.environ)

@@ -41,7 +41,7 @@ func clusterRecoverCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return a.print(map[string][]uint16{"members": {c.Node}, "lost": lost}, func(w io.Writer, answer any) {
+		return a.print(map[string][]uint16{"members": {c.NodeID}, "lost": lost}, func(w io.Writer, answer any) {
 			facts(w, answer)
 			row(w, "next", "start this node; machines that replace the lost ones join by themselves; "+
 				"for each that is not replaced, run `forebay cluster remove NODE`")
@@ -158,18 +158,18 @@ type mistake struct {
 
 func configCheckCommand(a *app) *cobra.Command {
 	return command("check [FILE]", func(_ *cobra.Command, args []string) error {
-		file := config.Path(a.configPath, a.environ)
+		file := config.ResolvePath(a.configPath, a.environ)
 		if len(args) > 0 {
 			file = args[0]
 		}
 		c, sources, err := config.Files{Path: file, Environ: a.environ}.Load()
-		unread, err := config.Split(config.Join(err, appliance.Check(c, sources)),
-			func(p config.Problem) bool { return p.Credential })
+		unread, err := config.SplitProblems(config.JoinProblems(err, appliance.Check(c, sources)),
+			func(p config.Problem) bool { return p.UnreadableCredential })
 		var problems config.Problems
 		if errors.As(err, &problems) && a.output == "json" {
 			answer := checked{Files: sources.Files}
 			for _, p := range problems {
-				answer.Problems = append(answer.Problems, mistake{p.Where, p.Key, p.Message})
+				answer.Problems = append(answer.Problems, mistake{p.Location, p.Key, p.Message})
 			}
 			if err := a.print(answer, nil); err != nil {
 				return err
@@ -216,7 +216,7 @@ func configShowCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return a.print(c.Tree(), verbatim(c.YAML(sources)))
+		return a.print(c.ToMap(), verbatim(c.AnnotatedYAML(sources)))
 	})
 	cmd.Flags().BoolVar(&file, "file", false, "")
 	return cmd
@@ -226,11 +226,11 @@ func verbatim(text string) view { return func(w io.Writer, _ any) { _, _ = io.Wr
 
 func inForce(r reload.Result) error {
 	switch {
-	case r.Outcome == reload.Rejected && len(r.Rejected) == 0:
+	case r.Outcome == reload.OutcomeRejected && len(r.Rejected) == 0:
 		return errors.New(r.Detail)
-	case r.Outcome == reload.Rejected:
+	case r.Outcome == reload.OutcomeRejected:
 		return fmt.Errorf("the configuration was rejected (%d mistakes); the previous one is still running", len(r.Rejected))
-	case r.Outcome == reload.Failed:
+	case r.Outcome == reload.OutcomeFailed:
 		return errors.New(r.Detail)
 	case len(r.Rejected) > 0:
 		return fmt.Errorf("not everything took effect: %d changes were rejected", len(r.Rejected))

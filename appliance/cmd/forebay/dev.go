@@ -34,9 +34,9 @@ func pageURL(ctx context.Context, c config.Config) (string, error) {
 
 // channelsText says of each channel whether its messages really leave this machine.
 func channelsText(c config.Config) string {
-	accepted := c.On()
+	accepted := c.EnabledChannels()
 	c.Channels.Catch = false
-	sent := c.On()
+	sent := c.EnabledChannels()
 	var b strings.Builder
 	b.WriteString("What becomes of messages:\n\n")
 	for _, channel := range message.Channels {

@@ -24,7 +24,7 @@ import (
 // which the service does not have.
 
 func (a *app) files() config.Files {
-	return config.Files{Path: config.Path(a.configPath, a.environ), Environ: a.environ}
+	return config.Files{Path: config.ResolvePath(a.configPath, a.environ), Environ: a.environ}
 }
 
 func configRollbackCommand(a *app) *cobra.Command {
@@ -34,17 +34,17 @@ func configRollbackCommand(a *app) *cobra.Command {
 			return err
 		}
 		return a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-			return a.rollBack(ctx, c, reload.Rollback{Version: version})
+			return a.rollBack(ctx, c, reload.RollbackRequest{Version: version})
 		})(cmd, args)
 	})
 }
 
-func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.Rollback) error {
+func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.RollbackRequest) error {
 	result, err := admin.Ask[reload.Result](ctx, c, requestOf("config rollback"), to)
 	if err != nil {
 		return err
 	}
-	if !result.CannotWrite || a.server != "" {
+	if !result.WriteDenied || a.server != "" {
 		return a.printChange(result)
 	}
 	running, err := admin.FromMemory[config.Status](ctx, c, requestOf("config show"))
@@ -78,7 +78,7 @@ func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.Rollback)
 // restoring returns the files with the edits of a rollback. These come from the history's file and
 // not from the appliance, whose answers contain no secrets.
 func restoring(files config.Files, dataDir string, version uint64) (config.Files, error) {
-	history, err := reload.Stored(dataDir)
+	history, err := reload.ReadHistory(dataDir)
 	if errors.Is(err, fs.ErrPermission) {
 		return files, fmt.Errorf("%w; run this with sudo", err)
 	}
@@ -87,7 +87,7 @@ func restoring(files config.Files, dataDir string, version uint64) (config.Files
 	}
 	for _, v := range history {
 		if v.Version == version && len(v.Files) > 0 {
-			return files.Restoring(v.Files, reload.HistoryFile(dataDir))
+			return files.WithRestoreEdits(v.Files, reload.HistoryFile(dataDir))
 		}
 	}
 	return files, fmt.Errorf("%s does not have version %d", reload.HistoryFile(dataDir), version)
@@ -101,7 +101,7 @@ func sameDirectory(path, other string) bool {
 
 // write makes the edits, or says what to do if it can't.
 func write(files config.Files) error {
-	err := files.Write()
+	err := files.WriteEdits()
 	switch {
 	case errors.Is(err, fs.ErrPermission):
 		return fmt.Errorf("%w; run this with sudo", err)
@@ -141,7 +141,7 @@ func configEditCommand(a *app) *cobra.Command {
 		// files, which the edit may correct.
 		client, _ := a.client()
 		defer client.Close()
-		files.Edits = config.Edits{files.Name(path): &text}
+		files.Edits = config.Edits{files.RelativeName(path): &text}
 		unlock, err := save(files, path, before)
 		if err != nil {
 			fmt.Fprintln(a.stderr, "nothing has changed; your text is in", draft)
@@ -162,9 +162,9 @@ func configEditCommand(a *app) *cobra.Command {
 // directory for them, because an upgrade of the package replaces the main file.
 func nameToEdit(files config.Files, args []string) string {
 	if len(args) > 0 {
-		return files.Name(args[0])
+		return files.RelativeName(args[0])
 	}
-	if _, err := os.Stat(files.Directory()); err == nil {
+	if _, err := os.Stat(files.DropInDir()); err == nil {
 		return "conf.d/50-local.yaml"
 	}
 	return filepath.Base(files.Path)
@@ -195,8 +195,8 @@ func (a *app) edit(ctx context.Context, before []byte) (draft, text string, err 
 // files stay locked until the caller unlocks them.
 func save(files config.Files, path string, before []byte) (unlock func(), err error) {
 	c, sources, err := files.Load()
-	err = config.Join(err, appliance.Check(c, sources))
-	_, err = config.Split(err, func(p config.Problem) bool { return p.Credential })
+	err = config.JoinProblems(err, appliance.Check(c, sources))
+	_, err = config.SplitProblems(err, func(p config.Problem) bool { return p.UnreadableCredential })
 	if err != nil {
 		return nil, err
 	}

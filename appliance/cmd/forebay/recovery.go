@@ -67,7 +67,7 @@ func withLog(
 			if err != nil {
 				return err
 			}
-			report.Directory = c.LogDir()
+			report.Directory = c.WALDir()
 		}
 		if info, err := os.Stat(report.Directory); err != nil || !info.IsDir() {
 			return fmt.Errorf("%s is not the directory of a log; name it, or the configuration with --config", report.Directory)
@@ -140,7 +140,7 @@ func restore(ctx context.Context, a *app, c config.Config, r recovery.Replacemen
 		Next string `json:"next_step"`
 	}
 	restore := func() (err error) { report.Restored, err = recovery.Restore(ctx, c, r); return err }
-	err := recovery.KeepOwner(c.DataDir, restore, c.LogDir())
+	err := recovery.KeepOwner(c.DataDir, restore, c.WALDir())
 	if err != nil && report.Kept != "" {
 		return fmt.Errorf("%w; what was there before is in %s", err, report.Kept)
 	}
@@ -148,9 +148,9 @@ func restore(ctx context.Context, a *app, c config.Config, r recovery.Replacemen
 		return err
 	}
 	switch {
-	case c.Embedded() && (r.Part == "" || r.Part == "store" && !r.Empty):
+	case c.UsesEmbeddedStore() && (r.Part == "" || r.Part == "store" && !r.Empty):
 		report.Held = "nothing is sent after the start, " + releaseLater
-	case !c.Embedded() && r.Part == "":
+	case !c.UsesEmbeddedStore() && r.Part == "":
 		report.Held = "if the database was restored, too, nothing is sent after the start, " + releaseLater
 	}
 	report.Next = nextStep(c.DataDir)

@@ -59,7 +59,7 @@ func apiURL(c config.Config) string { return c.HTTP.Scheme() + "://" + reachable
 
 func reachable(listen string) string {
 	host, port, _ := net.SplitHostPort(listen)
-	if config.Everywhere(host) {
+	if config.IsWildcardHost(host) {
 		host = "127.0.0.1"
 	}
 	return net.JoinHostPort(host, port)

@@ -53,12 +53,12 @@ func serveCommand(a *app) *cobra.Command {
 }
 
 func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
-	files := config.Files{Path: config.Path(a.configPath, a.environ), Environ: a.environ}
+	files := config.Files{Path: config.ResolvePath(a.configPath, a.environ), Environ: a.environ}
 	load := files.Load
 	if dev {
 		files, load = config.Files{}, func() (config.Config, config.Sources, error) { return loadDev(a.environ) }
 	}
-	with, err := reload.Begin(load, appliance.Check)
+	with, err := reload.LoadStartup(load, appliance.Check)
 	if err != nil {
 		return err
 	}
@@ -70,7 +70,7 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 		logger.Warn("configuration", "warning", text)
 	}
 	pressure.TuneRuntime(c, a.env)
-	o := appliance.Options{Config: c, Refused: with.Refused, Missing: with.Missing, Files: files, Version: buildVersion(a.version).Version,
+	o := appliance.Options{Config: c, Refused: with.FilesErr, Missing: with.DisabledComponents, Files: files, Version: buildVersion(a.version).Version,
 		Logger: logger, LinesDropped: log.dropped.Load,
 		Process: func(c config.Config) error {
 			pressure.LimitMemory(c, a.env)
@@ -88,7 +88,7 @@ func loadDev(environ []string) (config.Config, config.Sources, error) {
 	if err == nil {
 		err = devToken(&c)
 	}
-	return c, sources, config.Join(err, c.ReadSecrets(sources))
+	return c, sources, config.JoinProblems(err, c.ReadSecrets(sources))
 }
 
 func inheritedListeners() (map[string]net.Listener, error) {
