@@ -11,7 +11,7 @@ import (
 func TestClientBehindProxies(t *testing.T) {
 	t.Parallel()
 	var l Limits
-	l.Proxies = []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8"), netip.MustParsePrefix("2001:db8:1::/48")}
+	l.TrustedProxies = []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8"), netip.MustParsePrefix("2001:db8:1::/48")}
 	for _, test := range []struct {
 		remote, header, value, want string
 	}{

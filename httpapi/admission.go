@@ -50,7 +50,7 @@ func (a *admission) check(x *exchange) (err error) {
 	mayShared := x.route.shared && x.who.May(account.RightEndpoints)
 	if !x.who.May(x.route.right) && !mayShared {
 		return problem.New(problem.Forbidden, "This key may only "+x.who.Rights+".",
-			problem.Field{Parameter: "Authorization", Detail: "must be a key with more rights"})
+			problem.FieldError{Parameter: "Authorization", Detail: "must be a key with more rights"})
 	}
 	if p := checkAccept(x.r.Header, x.route.answer); p != nil && x.route.answer != "" {
 		return p
@@ -159,7 +159,7 @@ func (a *admission) enter(x *exchange) error {
 		return p
 	}
 	x.pass = pass
-	wire.Hold(x.r.Context())
+	wire.MarkAdmitted(x.r.Context())
 	return nil
 }
 
@@ -293,7 +293,7 @@ func (a *admission) ask(x *exchange) error {
 		return p
 	}
 	if p != nil || pass == nil {
-		wire.Hold(x.r.Context())
+		wire.MarkAdmitted(x.r.Context())
 		return nil
 	}
 	x.pass = pass
@@ -307,7 +307,7 @@ func (a *admission) ask(x *exchange) error {
 	q.Rate = left + int64(plan.RequestsPerMinute-plan.Burst)
 	x.limits(&plan, q)
 	if retry == 0 || plan.Mode == account.ModeShadow {
-		wire.Hold(x.r.Context())
+		wire.MarkAdmitted(x.r.Context())
 		return nil
 	}
 	x.leave()

@@ -38,15 +38,15 @@ func New(cfg Config) (*API, error) {
 	a.Feeds = newFeeds(a.admission)
 	find := newRouter(a.routes(), a.serve)
 	a.server = wire.New(wire.Config{
-		Handler:     find,
-		Plain:       find.servesPlain,
-		Always:      find.servesAlways,
-		NoEventLoop: cfg.NoEventLoop,
-		Linger:      idleGrace,
-		AnswerTime:  maxWait,
-		Refused:     m.refuseConnection,
-		MadeRoom:    m.madeRoom.Inc,
-		Logger:      cfg.Logger,
+		Handler:            find,
+		LookupFastPath:     find.servesPlain,
+		IsExemptFromLimit:  find.servesAlways,
+		NoEventLoop:        cfg.NoEventLoop,
+		ShutdownIdleGrace:  idleGrace,
+		MaxHandlerDuration: maxWait,
+		OnReject:           m.refuseConnection,
+		OnEvict:            m.madeRoom.Inc,
+		Logger:             cfg.Logger,
 	})
 	a.Configure(cfg.Limits)
 	return a, nil
@@ -68,8 +68,8 @@ func (a *API) Configure(l Limits) {
 		l.MaxConnections = min(l.MaxConnections, l.Room)
 	}
 	a.inForce.Store(&l)
-	a.intake.bodies.Set(int64(l.MaxBodyBytes), l.MaxBuffered)
-	a.others.Set(maxHookBytes, max(l.MaxBuffered/hookShare, 2*maxHookBytes))
+	a.intake.bodies.SetLimits(int64(l.MaxBodyBytes), l.MaxBuffered)
+	a.others.SetLimits(maxHookBytes, max(l.MaxBuffered/hookShare, 2*maxHookBytes))
 	a.server.SetLimits(l.Limits)
 }
 

@@ -31,7 +31,7 @@ type line struct {
 	message message.Message
 	receipt message.Receipt
 	problem *problem.Problem
-	held    body.Held // until the line is answered
+	held    body.Reservation // until the line is answered
 }
 
 // batch is one stream of messages. One goroutine reads it, one appends its messages, and that of
@@ -45,11 +45,11 @@ type batch struct {
 	queue   chan *line      // is closed by the goroutine that reads
 	held    atomic.Int64    // bytes of the lines that are not answered yet
 	freed   chan struct{}   // tells that held has become less; capacity 1
-	answers *body.Answers
+	answers *body.ResponseBuffer
 
 	// These belong to the goroutine that reads, until the queue is closed.
 	from    origin
-	lines   *body.Lines
+	lines   *body.LineReader
 	inLine  bool      // the client's time for its next line has begun
 	cut     bool      // the stream broke off
 	checked time.Time // when the key was checked last
@@ -77,12 +77,12 @@ func (in *intake) submitBatch(x *exchange) error {
 		asked:   asked,
 		queue:   make(chan *line, maxQueuedLines),
 		freed:   make(chan struct{}, 1),
-		answers: body.NewAnswers(in.bodies.Spill, x.who.Account, asked),
+		answers: body.NewResponseBuffer(in.bodies.Spill, x.who.Account, asked),
 		from:    from,
 		checked: x.start,
 	}
 	defer b.answers.Close()
-	lines, p := body.NewLines(b, &in.bodies, x.who.Account)
+	lines, p := body.NewLineReader(b, &in.bodies, x.who.Account)
 	if p != nil {
 		return p
 	}
@@ -101,14 +101,14 @@ func (b *batch) run() error {
 	others.Go(b.process)
 	err := b.send()
 	if err != nil {
-		b.answers.End(err)
+		b.answers.Finish(err)
 		end()
 	}
 	others.Wait()
-	left := body.Held{Bytes: b.held.Load(), Holder: b.x.who.Account} // only after a panic in decode
+	left := body.Reservation{Bytes: b.held.Load(), Owner: b.x.who.Account} // only after a panic in decode
 	b.intake.bodies.Release(left)
 	if b.cut {
-		wire.EndAfterAnswer(b.x.r.Context())
+		wire.CloseAfterResponse(b.x.r.Context())
 	}
 	return err
 }
@@ -123,10 +123,10 @@ func (b *batch) Read(p []byte) (int, error) {
 			b.interrupt()
 		}
 	}
-	silent := time.AfterFunc(b.intake.silence, func() { b.answers.Waited(true) })
+	silent := time.AfterFunc(b.intake.silence, func() { b.answers.SetClientIdle(true) })
 	n, err := b.x.r.Body.Read(p)
 	if stopped := silent.Stop(); !stopped {
-		b.answers.Waited(false)
+		b.answers.SetClientIdle(false)
 	}
 	return n, err
 }
@@ -137,7 +137,7 @@ func (b *batch) interrupt() { _ = b.control.SetReadDeadline(time.Unix(1, 0)) }
 func (b *batch) read() {
 	defer close(b.queue)
 	index := int64(0)
-	if err := problem.Contain(b.readLines, &index); err != nil {
+	if err := problem.CatchPanic(b.readLines, &index); err != nil {
 		b.cut = true
 		b.queue <- &line{index: index, problem: problemOf(err)}
 	}
@@ -161,7 +161,7 @@ func (b *batch) readLines(index *int64) error {
 			return problem.New(problem.RequestTimeout, "No whole line came in time.")
 		}
 		if err != nil {
-			return body.Broken(err)
+			return body.ReadErrorProblem(err)
 		}
 		text = bytes.Trim(bytes.TrimPrefix(text, payload.ByteOrderMark), " \t\r")
 		if len(text) == 0 && p == nil {
@@ -194,12 +194,12 @@ func (b *batch) slow() {
 
 func (b *batch) decode(l *line, text []byte) *problem.Problem {
 	in := b.intake
-	held := body.Held{Bytes: body.Copies * int64(len(text)), Holder: b.x.who.Account}
+	held := body.Reservation{Bytes: body.MemoryFactor * int64(len(text)), Owner: b.x.who.Account}
 	if in.admission.draining() {
 		return problemOf(message.ErrClosed)
 	}
 	if reserved := in.bodies.Reserve(b.ending, held); !reserved {
-		return body.Full()
+		return body.OverloadedProblem()
 	}
 	l.held = held
 	b.held.Add(held.Bytes)
@@ -226,8 +226,8 @@ func (b *batch) process() {
 			group = append(group, <-b.queue)
 		}
 		if err == nil {
-			if err = problem.Contain(b.take, group); err != nil {
-				b.answers.End(err)
+			if err = problem.CatchPanic(b.take, group); err != nil {
+				b.answers.Finish(err)
 			}
 			b.pace(group)
 		}
@@ -241,7 +241,7 @@ func (b *batch) process() {
 		default:
 		}
 	}
-	b.answers.End(err)
+	b.answers.Finish(err)
 }
 
 // pace waits if too many lines of the account were refused: they cost as much as others.
@@ -369,7 +369,7 @@ func (b *batch) answer(group []*line) error {
 			b.appendReceipt(&l.receipt)
 		}
 	}
-	if taken := b.answers.Put(b.out); !taken {
+	if taken := b.answers.Append(b.out); !taken {
 		return errClientGone
 	}
 	return nil
@@ -399,7 +399,7 @@ func (b *batch) appendProblem(p *problem.Problem) {
 func (b *batch) send() error {
 	var buffer []byte
 	for {
-		text, err := b.answers.Take(buffer)
+		text, err := b.answers.Next(buffer)
 		if err != nil {
 			return err
 		}

@@ -172,12 +172,12 @@ func bareHandler(w http.ResponseWriter, r *http.Request) {
 
 func BenchmarkDecode(b *testing.B) {
 	body, now := []byte(benchBody), time.Now()
-	rules := payload.Rules{Enabled: payload.Channels(message.Channels...)}
+	rules := payload.Rules{EnabledChannels: payload.NewChannelSet(message.Channels...)}
 	b.ReportAllocs()
 	b.SetBytes(int64(len(body)))
 	for b.Loop() {
 		var m message.Message
-		if p := payload.Read(body, &m, rules, now); p != nil {
+		if p := payload.Decode(body, &m, rules, now); p != nil {
 			b.Fatal(p)
 		}
 	}

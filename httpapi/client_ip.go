@@ -16,7 +16,7 @@ func (l *Limits) address(r *http.Request) (at netip.Addr, ok bool) {
 		return at, false
 	}
 	for _, text := range slices.Backward(forwardedFor(r.Header)) {
-		if !l.IsProxy(at) {
+		if !l.IsTrustedProxy(at) {
 			break
 		}
 		before, ok := addressOf(text)

@@ -22,9 +22,9 @@ func (w *world) begin(t *testing.T) (*wire.Server, func() net.Conn) {
 	addr, server := w.serve(t), w.Server()
 	return server, func() net.Conn {
 		t.Helper()
-		before := server.Active()
+		before := server.OpenConns()
 		conn := dial(t, addr)
-		eventually(t, "the connection is accepted", func() bool { return server.Active() > before })
+		eventually(t, "the connection is accepted", func() bool { return server.OpenConns() > before })
 		return conn
 	}
 }

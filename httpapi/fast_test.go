@@ -234,7 +234,7 @@ func TestManyWaitForTheLog(t *testing.T) {
 			})
 		}
 		eventually(t, "all wait for the log", func() bool {
-			return w.intake.bodies.InUse() >= clients*body.Copies*int64(len(`{"channel":"archive","body":"x","client_ref":""}`))
+			return w.intake.bodies.InUse() >= clients*body.MemoryFactor*int64(len(`{"channel":"archive","body":"x","client_ref":""}`))
 		})
 		close(release)
 		all.Wait()

@@ -53,7 +53,7 @@ func (a *API) receiveReport(x *exchange, channel message.Channel) error {
 		h.Get("X-Amz-Sns-Message-Type") != ""
 	if !signed {
 		p := forbidden("The body is not signed.")
-		p.Close = true
+		p.CloseConn = true
 		return p
 	}
 	from, _ := a.inForce.Load().address(x.r)
@@ -62,7 +62,7 @@ func (a *API) receiveReport(x *exchange, channel message.Channel) error {
 		return p
 	}
 	defer a.others.Put(buf)
-	if err := a.cfg.Hook.Receive(x.r.Context(), channel.String(), h, buf.B); err != nil {
+	if err := a.cfg.Hook.Receive(x.r.Context(), channel.String(), h, buf.Bytes); err != nil {
 		return fmt.Errorf("read reports: %w", err)
 	}
 	return x.writeText(typePlainText, []byte("ok\n"))

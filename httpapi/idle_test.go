@@ -73,7 +73,7 @@ func (w *world) waitForRequests(t *testing.T, n int) {
 	t.Helper()
 	eventually(t, fmt.Sprint(n, " requests are in flight"), func() bool {
 		flying, _, _ := w.places().count()
-		return flying == n && w.Server().Busy() == n
+		return flying == n && w.Server().BusyConns() == n
 	})
 	advanceClock(t)
 }
@@ -103,7 +103,7 @@ func TestIdleConnectionsMakeRoom(t *testing.T) {
 					w.waitForRequests(t, begun)
 				}
 				waitForLimit := func() {
-					eventually(t, "closed connections are forgotten", func() bool { return w.Server().Active() == limit })
+					eventually(t, "closed connections are forgotten", func() bool { return w.Server().OpenConns() == limit })
 				}
 				busy := w.dial(t, addr) // has begun a request, and is the oldest
 				begin(busy)
@@ -148,7 +148,7 @@ func TestStrangersHoldOnlyWhatIsLeft(t *testing.T) {
 		const stranger, proxy = "127.0.0.2", "127.0.1.1"
 		w := newWorld(t, func(c *Config) {
 			c.MaxConnections = 12
-			c.Proxies = []netip.Prefix{netip.MustParsePrefix("127.0.1.0/24")}
+			c.TrustedProxies = []netip.Prefix{netip.MustParsePrefix("127.0.1.0/24")}
 		})
 		handled := w.countNetHTTPRequests()
 		addr := w.serve(t)
@@ -169,7 +169,7 @@ func TestStrangersHoldOnlyWhatIsLeft(t *testing.T) {
 			eventually(t, "the hook's handler runs", func() bool { return handled.Load()-before == int64(n+1)/2 })
 			advanceClock(t)
 		}
-		eventually(t, "half of a request is no load", func() bool { return w.Server().Busy() == 0 })
+		eventually(t, "half of a request is no load", func() bool { return w.Server().BusyConns() == 0 })
 		newcomer := w.dial(t, addr)
 		if got := newcomer.ask(t, post(hello)); got != 202 {
 			t.Errorf("a newcomer gets %d, want 202", got)
@@ -240,7 +240,7 @@ func TestWaitingForRoomIsNoSlowness(t *testing.T) {
 		const readTime = 10 * time.Second
 		w := newWorld(t, func(c *Config) { c.ReadTimeout, c.MaxBuffered = readTime, 40<<10 })
 		addr := w.serve(t)
-		taken := body.Held{Bytes: 24 << 10, Holder: "others"}
+		taken := body.Reservation{Bytes: 24 << 10, Owner: "others"}
 		if !w.intake.bodies.Reserve(t.Context(), taken) {
 			t.Fatal("there is no room to take")
 		}

@@ -54,7 +54,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	}
 	register(m.duration)
 	// Otherwise Prometheus would not see the first refusal of a kind as an increase.
-	for _, code := range problem.Codes() {
+	for _, code := range problem.PublicCodes() {
 		m.refused.WithLabelValues(string(code))
 	}
 	if wrong != nil {

@@ -62,7 +62,7 @@ func TestOpenAPIHasTheRoutes(t *testing.T) {
 
 func TestOpenAPIHasTheCodes(t *testing.T) {
 	for _, v := range document(t).Components.Schemas["Problem"].Value.Properties["code"].Value.Enum {
-		if problem.Page(problem.Code(v.(string))) == "" {
+		if problem.HelpText(problem.Code(v.(string))) == "" {
 			t.Errorf("%s has no page", v)
 		}
 	}

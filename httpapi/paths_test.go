@@ -181,7 +181,7 @@ func (w *world) serve(t testing.TB) string {
 			t.Errorf("serve: %v", err)
 		}
 		_ = w.listener.Close() // Serve leaves it open if Close came first
-		eventually(t, "every connection is closed", func() bool { return server.Active() == 0 })
+		eventually(t, "every connection is closed", func() bool { return server.OpenConns() == 0 })
 	})
 	return w.listener.Addr().String()
 }

@@ -53,7 +53,7 @@ func (a *API) portalLink(x *exchange) error {
 	if order.TTL < 1 || order.TTL > maxLinkSeconds {
 		rule := fmt.Sprintf("must be from 1 to %d", maxLinkSeconds)
 		return problem.New(problem.Invalid, "The link is not valid.",
-			problem.Field{Pointer: "#/ttl_seconds", Detail: rule})
+			problem.FieldError{Pointer: "#/ttl_seconds", Detail: rule})
 	}
 	ends := time.Unix(time.Now().Unix()+order.TTL, 0)
 	key, err := a.cfg.Keys.SignLink(Bearer(x.r.Header), x.who.Account, ends)

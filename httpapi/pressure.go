@@ -66,7 +66,7 @@ func shed(level Pressure, priority message.Priority) *problem.Problem {
 		detail = "The appliance is under critical pressure " +
 			"and accepts only messages of priority critical."
 	}
-	return problem.New(problem.Overloaded, detail).Retry(measures[level].retry)
+	return problem.New(problem.Overloaded, detail).WithRetryAfter(measures[level].retry)
 }
 
 // refuseUnderPressure refuses what the appliance can do without (lists, counts, new feeds) while
@@ -75,7 +75,7 @@ func (a *admission) refuseUnderPressure(x *exchange) *problem.Problem {
 	if level := a.notePressure(x); level >= PressureHigh {
 		const detail = "The appliance is under pressure: lists and feeds must wait. " +
 			"Single messages can be looked up."
-		return problem.New(problem.Overloaded, detail).Retry(measures[level].retry)
+		return problem.New(problem.Overloaded, detail).WithRetryAfter(measures[level].retry)
 	}
 	return nil
 }

@@ -114,7 +114,7 @@ func TestSmallBodiesFindRoom(t *testing.T) {
 		const budget = 2 << 20
 		w := newWorld(t, func(c *Config) { c.MaxBodyBytes, c.MaxBuffered = 256<<10, budget })
 		for _, holder := range []string{testAccount + "\x00", "greedy", "greedy\x00"} {
-			held := body.Held{Bytes: 1 << 10, Holder: holder}
+			held := body.Reservation{Bytes: 1 << 10, Owner: holder}
 			ended, end := context.WithCancel(t.Context())
 			end()
 			for w.intake.bodies.Reserve(ended, held) {

@@ -81,7 +81,7 @@ func parameters(raw string, names ...string) (url.Values, *problem.Problem) {
 		if !slices.Contains(names, name) {
 			rule := "is not one of " + strings.Join(names, ", ")
 			return nil, problem.New(problem.Malformed, "The query string has an unknown parameter.",
-				problem.Field{Parameter: name, Detail: rule})
+				problem.FieldError{Parameter: name, Detail: rule})
 		}
 		if len(values[name]) > 1 {
 			return nil, BadParameter(name, "occurs more than once")
@@ -91,7 +91,7 @@ func parameters(raw string, names ...string) (url.Values, *problem.Problem) {
 }
 
 func BadParameter(name, rule string) *problem.Problem {
-	field := problem.Field{Parameter: name, Detail: rule}
+	field := problem.FieldError{Parameter: name, Detail: rule}
 	return problem.New(problem.Invalid, "A parameter breaks its rule.", field)
 }
 
@@ -103,10 +103,10 @@ func ParseQuery(raw string, more ...string) (message.Query, *problem.Problem) {
 	if p != nil {
 		return q, p
 	}
-	var wrong []problem.Field
+	var wrong []problem.FieldError
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if rule := setParameter(&q, name, values.Get(name)); rule != "" {
-			wrong = append(wrong, problem.Field{Parameter: name, Detail: rule})
+			wrong = append(wrong, problem.FieldError{Parameter: name, Detail: rule})
 		}
 	}
 	if len(wrong) > 0 {

@@ -37,7 +37,7 @@ type exchange struct {
 	// A message on its way into the log. The pass, the memory and the tokens must be given back.
 	message  message.Message
 	pass     Pass // an account without limits has none
-	held     body.Held
+	held     body.Reservation
 	admitted int64 // tokens that are not settled yet
 	receipt  message.Receipt
 	repeated bool // the receipt belongs to an earlier request, so nothing is written
@@ -85,7 +85,7 @@ func (x *exchange) finishBody() {
 		}
 	}
 	x.set("Connection", "close")
-	wire.EndAfterAnswer(x.r.Context())
+	wire.CloseAfterResponse(x.r.Context())
 }
 
 func (x *exchange) begin(
@@ -105,8 +105,8 @@ func (x *exchange) withBody(bodies *body.Budget, read func(text []byte) error) e
 		return p
 	}
 	defer bodies.Put(buf)
-	wire.EndBody(x.r.Context())
-	return read(buf.B)
+	wire.ClearReadDeadline(x.r.Context())
+	return read(buf.Bytes)
 }
 
 // readJSON reads a body, and returns its size.
@@ -130,7 +130,7 @@ func (x *exchange) readOptional(bodies *body.Budget, into any) error {
 
 func unmarshal(text []byte, into any) error {
 	if err := json.Unmarshal(text, into, json.RejectUnknownMembers(true)); err != nil {
-		return problem.FromJSON(err)
+		return problem.FromJSONError(err)
 	}
 	return nil
 }

@@ -45,12 +45,12 @@ func (in *intake) resend(x *exchange) error {
 	if !x.who.May(account.RightSend) && !toEndpoint {
 		return forbidden("This key may only send again what was sent to an endpoint.")
 	}
-	held := body.Held{Bytes: int64(sent.SizeHint()), Holder: x.who.Account}
+	held := body.Reservation{Bytes: int64(sent.SizeHint()), Owner: x.who.Account}
 	if reserved := in.bodies.Reserve(x.r.Context(), held); !reserved {
-		return body.Full()
+		return body.OverloadedProblem()
 	}
 	x.held = held
-	wire.BeginAnswer(x.r.Context())
+	wire.ResetWriteDeadline(x.r.Context())
 	if err = in.again(x, &sent, order, &from); err != nil {
 		return err
 	}
@@ -74,7 +74,7 @@ func (in *intake) again(x *exchange, sent *message.Record, order Resending, from
 		}
 		if !endpoint.IsID(order.Endpoint) { // an address would lead past the rules for endpoints
 			return problem.New(problem.Invalid, "The message cannot be sent again.",
-				problem.Field{Pointer: "#/endpoint", Detail: "is not the id of an endpoint"})
+				problem.FieldError{Pointer: "#/endpoint", Detail: "is not the id of an endpoint"})
 		}
 		m.To = order.Endpoint
 	}
@@ -154,19 +154,19 @@ func (in *intake) resendMany(x *exchange) error {
 
 // selects checks the order, and has the query find its messages.
 func (o *ResendingMany) selects(q *message.Query) *problem.Problem {
-	var wrong []problem.Field
+	var wrong []problem.FieldError
 	var ok bool
 	if q.AcceptedAfter, ok = payload.ParseTime(o.Since); !ok {
-		wrong = append(wrong, problem.Field{Pointer: "#/since", Detail: timeRule})
+		wrong = append(wrong, problem.FieldError{Pointer: "#/since", Detail: timeRule})
 	}
 	if o.Status != "" && o.Status != "failed" && o.Status != "all" {
-		wrong = append(wrong, problem.Field{Pointer: "#/status", Detail: "must be failed or all"})
+		wrong = append(wrong, problem.FieldError{Pointer: "#/status", Detail: "must be failed or all"})
 	}
 	if o.Cursor != "" {
 		var err error
 		if q.Before, err = message.ParseID(o.Cursor); err != nil {
 			const rule = "must be next_cursor of the previous answer"
-			wrong = append(wrong, problem.Field{Pointer: "#/cursor", Detail: rule})
+			wrong = append(wrong, problem.FieldError{Pointer: "#/cursor", Detail: rule})
 		}
 	}
 	if wrong == nil {
@@ -184,7 +184,7 @@ func (in *intake) resendAll(
 	x *exchange, q message.Query, all bool, from *origin,
 ) (answer ResentMany, _ error) {
 	for {
-		wire.BeginAnswer(x.r.Context())
+		wire.ResetWriteDeadline(x.r.Context())
 		page, err := in.cfg.Messages.List(x.r.Context(), q)
 		for i := 0; i < len(page.Records) && err == nil; i++ {
 			r := &page.Records[i]

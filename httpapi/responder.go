@@ -52,10 +52,10 @@ func (a *adapter) refuse(x *exchange, err error) (abort bool) {
 	if p.Code == problem.Unauthenticated {
 		x.set("WWW-Authenticate", "Bearer")
 	}
-	if p.Close {
+	if p.CloseConn {
 		x.set("Connection", "close")
 		x.received = true // no more of it will be read
-		wire.EndAfterAnswer(x.r.Context())
+		wire.CloseAfterResponse(x.r.Context())
 	}
 	x.finishBody()
 	p.Write(x.w, x.requestID)
@@ -146,7 +146,7 @@ func forbidden(detail string) *problem.Problem { return problem.New(problem.Forb
 
 // invalid is the problem with a body of which one member breaks its rule.
 func invalid(detail, pointer, rule string) *problem.Problem {
-	return problem.New(problem.Invalid, detail, problem.Field{Pointer: pointer, Detail: rule})
+	return problem.New(problem.Invalid, detail, problem.FieldError{Pointer: pointer, Detail: rule})
 }
 
 func problemOf(err error) *problem.Problem {
@@ -155,11 +155,11 @@ func problemOf(err error) *problem.Problem {
 	}
 	for _, r := range refusals {
 		if errors.Is(err, r.of) {
-			p := problem.New(r.code, r.detail).Retry(r.retry)
-			p.Close = r.code == problem.Draining
+			p := problem.New(r.code, r.detail).WithRetryAfter(r.retry)
+			p.CloseConn = r.code == problem.Draining
 			p.Cause = err
 			return p
 		}
 	}
-	return problem.Fault(err)
+	return problem.Internal(err)
 }

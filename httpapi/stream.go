@@ -113,7 +113,7 @@ func (f *Feeds) serve(x *exchange) error {
 	reader, known := f.subscribe(x.who.Account, x.r.Header.Get(headerLastEventID))
 	if reader == nil {
 		const detail = "There are too many feeds of this account or on this appliance."
-		return problem.New(problem.Overloaded, detail).Retry(10 * time.Second)
+		return problem.New(problem.Overloaded, detail).WithRetryAfter(10 * time.Second)
 	}
 	defer f.leave(reader)
 	x.waited = true

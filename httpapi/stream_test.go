@@ -117,7 +117,7 @@ func TestHookBodiesTakeNoRoomFromClients(t *testing.T) {
 		for range 50 { // these only announce a body
 			send()
 		}
-		eventually(t, "announced bodies are waited for", func() bool { return w.Server().Active() >= 50 })
+		eventually(t, "announced bodies are waited for", func() bool { return w.Server().OpenConns() >= 50 })
 		refused := 0
 		for range 3 { // and these lack a byte of it
 			held := w.others.InUse()

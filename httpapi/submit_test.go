@@ -87,7 +87,7 @@ func TestDefaults(t *testing.T) {
 
 func TestChannelThatIsNotEnabled(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.Channels = payload.Channels(message.Channels[0]) })
+		w := newWorld(t, func(c *Config) { c.Channels = payload.NewChannelSet(message.Channels[0]) })
 		const mail = `{"channel":"email","to":"a@b.example","subject":"s","body":"b"}`
 		rec := w.do("POST", "/v1/messages", mail)
 		if rec.Code != 422 || !cmp.Equal(pointers(t, rec.Body.Bytes()), []string{"#/channel"}) {
@@ -233,7 +233,7 @@ func TestBodiesAreCounted(t *testing.T) {
 		if rec := w.do("POST", "/v1/messages", hello); rec.Code != 202 {
 			t.Fatalf("got %d", rec.Code)
 		}
-		others := body.Held{Bytes: 40<<10 - 10, Holder: "others"}
+		others := body.Reservation{Bytes: 40<<10 - 10, Owner: "others"}
 		if !w.intake.bodies.Reserve(t.Context(), others) {
 			t.Fatal("there is no room to take")
 		}

@@ -276,7 +276,7 @@ func testConfig(log Log) Config {
 		},
 		MaySend: func(m *message.Message) bool { return m.Parts == nil || m.Parts.Provider != "another's" },
 		Limits: Limits{Limits: wire.Limits{MaxConnections: 20000, ReadTimeout: 10 * time.Second, IdleTimeout: 75 * time.Second},
-			Channels: payload.Channels(message.Channels...), MaxBodyBytes: 256 << 10, DefaultTTL: 24 * time.Hour, WebhookTTL: 72 * time.Hour}}
+			Channels: payload.NewChannelSet(message.Channels...), MaxBodyBytes: 256 << 10, DefaultTTL: 24 * time.Hour, WebhookTTL: 72 * time.Hour}}
 }
 
 // newWorld returns an API for the HTTP path that t runs on: see onBothPaths.

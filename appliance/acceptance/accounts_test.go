@@ -67,7 +67,7 @@ func TestAccountStopsAndEnds(t *testing.T) {
 		once := `{"channel":"archive","body":"once"}`
 		_, first := c.Nodes[1].Submit(once, "Idempotency-Key", "k")
 		c.Nodes[1].AwaitStatus(first.ID, "stored")
-		if err := operator.DeleteAccount(ctx, "acme", ""); !problem.Is(err, problem.Waiting) {
+		if err := operator.DeleteAccount(ctx, "acme", ""); !problem.Is(err, problem.MessagesWaiting) {
 			t.Errorf("deleting an account with messages that wait: %v", err)
 		}
 		if answer, err := operator.CancelAccount(ctx, "acme"); err != nil || answer.Canceled != len(later) {

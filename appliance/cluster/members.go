@@ -85,7 +85,7 @@ func (g Group) createToken(x *admin.Request, o account.Operator) (any, error) {
 	if !admin.IsRole(o.Role) {
 		const rule = "must be metrics, viewer, operator, admin or billing"
 		return nil, problem.New(problem.Invalid, "the token is not valid",
-			problem.Field{Pointer: "#/role", Detail: rule})
+			problem.FieldError{Pointer: "#/role", Detail: rule})
 	}
 	text := "fb_admin_" + rand.Text()
 	o.Token = admin.TokenOf(text)

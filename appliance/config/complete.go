@@ -15,7 +15,7 @@ func (c Config) Complete() Config {
 	c.HTTP.MaxBuffered = int64(budget.RequestBodies)
 	c.HTTP.DefaultTTL = c.Delivery.DefaultTTL
 	c.HTTP.WebhookTTL = c.Channels.Webhook.DefaultTTL
-	c.HTTP.Channels = payload.Channels(c.EnabledChannels()...)
+	c.HTTP.Channels = payload.NewChannelSet(c.EnabledChannels()...)
 	c.HTTP.AllowHTTP = c.Channels.Webhook.AllowHTTP
 	c.HTTP.MailHeaders = c.Channels.EmailHeaders
 

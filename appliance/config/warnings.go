@@ -32,7 +32,7 @@ func Warnings(c Config, s Sources) []string {
 		host, _, err := net.SplitHostPort(addr)
 		return err == nil && !isLoopback(host) && cert == ""
 	}
-	warnIf(isCleartext(c.HTTP.Listen, c.HTTP.TLSCertFile) && len(c.HTTP.Proxies) == 0,
+	warnIf(isCleartext(c.HTTP.Listen, c.HTTP.TLSCertFile) && len(c.HTTP.TrustedProxies) == 0,
 		"http.listen is open to other machines without TLS: keys and messages cross the network in clear text; "+
 			"set http.tls_cert_file and tls_key_file, or http.trusted_proxies if a proxy does TLS")
 	warnIf(isCleartext(c.HTTP.OpsListen, c.HTTP.OpsTLSCertFile),

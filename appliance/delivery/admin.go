@@ -157,7 +157,7 @@ func (d *Delivery) callbackAddress(address string) (string, error) {
 			rule += ", as channels.webhook.allow_http is off"
 		}
 		return "", problem.New(problem.Invalid, "the account is not valid: callback_url "+rule,
-			problem.Field{Pointer: "#/callback_url", Detail: rule})
+			problem.FieldError{Pointer: "#/callback_url", Detail: rule})
 	}
 	return address, nil
 }

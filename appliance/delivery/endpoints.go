@@ -55,7 +55,7 @@ func (e Endpoints) address(text string, publicOnly bool) (string, error) {
 	text = message.TrimAddress(text)
 	if f := e.delivery.InUse.Load().Web.For(publicOnly).CheckAddress(text); f != nil {
 		rule := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The address "), ".")
-		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+rule+".", problem.Field{Pointer: "#/url", Detail: rule})
+		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+rule+".", problem.FieldError{Pointer: "#/url", Detail: rule})
 	}
 	u, _ := message.ParseWebhookURL(text, true)
 	return u.String(), nil

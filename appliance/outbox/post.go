@@ -88,7 +88,7 @@ func readAnswer(response *http.Response) (*problem.Problem, error) {
 	if refusal.Code == problem.Unauthenticated {
 		return nil, errKey
 	}
-	ofKey := func(f problem.Field) bool { return f.Parameter == "Authorization" }
+	ofKey := func(f problem.FieldError) bool { return f.Parameter == "Authorization" }
 	if slices.ContainsFunc(refusal.Errors, ofKey) {
 		return nil, errKey
 	}

@@ -261,7 +261,7 @@ func Measure(
 	of(Store, batch.Latency.Seconds(), slowBatch.Seconds(),
 		"a batch takes %v. %s", batch.Latency.Round(10*time.Millisecond), cause)
 	// Idle connections do not count: they are closed when others need their place.
-	busy := api.Server().Busy()
+	busy := api.Server().BusyConns()
 	connections := api.Limits().MaxConnections
 	of(Connections, float64(busy), float64(connections), "%d of %d connections have a request in progress", busy, connections)
 	return r

@@ -52,7 +52,7 @@ func (r *Reloader) putPlan(
 		p := problem.New(problem.Invalid, "the plan is not valid")
 		for _, invalid := range problems {
 			pointer := "#/" + strings.TrimPrefix(invalid.Key, planKeyPrefix+name+".")
-			p.Errors = append(p.Errors, problem.Field{Pointer: pointer, Detail: invalid.Message})
+			p.Errors = append(p.Errors, problem.FieldError{Pointer: pointer, Detail: invalid.Message})
 		}
 		return nil, p
 	}

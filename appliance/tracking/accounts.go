@@ -65,7 +65,7 @@ func (t *Tracker) cancelAccount(x *admin.Request) (any, error) {
 	return answer, errors.Join(missed...)
 }
 
-var errWaiting = problem.New(problem.Waiting,
+var errWaiting = problem.New(problem.MessagesWaiting,
 	"messages of the account wait: say what shall become of them, "+
 		"waiting=cancel or waiting=send (`forebay account delete ID --waiting cancel`)")
 

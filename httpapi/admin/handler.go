@@ -233,7 +233,7 @@ func (h *Handler) healthRoutes(r *httprouter.Router, detailed bool) {
 func (h *Handler) ServeSocket(ctx context.Context, l net.Listener) error {
 	next := h.Socket()
 	return run(ctx, l, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		actor, err := peer(wire.Conn(r.Context()))
+		actor, err := peer(wire.RequestConn(r.Context()))
 		if err != nil { // without an actor, every request is refused
 			h.cfg.Logger.ErrorContext(r.Context(), "admin: it is not known who the caller is",
 				"error", err)

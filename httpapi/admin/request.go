@@ -105,7 +105,7 @@ func (x *Request) AccountNamed(text string) (message.AccountID, error) {
 	if !ok {
 		return "", problem.New(problem.Invalid,
 			fmt.Sprintf("%q is not the name of an account", text),
-			problem.Field{Pointer: "#/id", Detail: message.NameRule})
+			problem.FieldError{Pointer: "#/id", Detail: message.NameRule})
 	}
 	return x.handler.cfg.CurrentAccount(name), nil
 }
@@ -139,7 +139,7 @@ func (x *Request) decode(into any) error {
 	if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
 		// MaxBytesReader cannot close the connection itself, because package wire wraps the writer.
 		x.w.Header().Set("Connection", "close")
-		wire.EndAfterAnswer(x.HTTP.Context())
+		wire.CloseAfterResponse(x.HTTP.Context())
 		return problem.New(problem.TooLarge, "the body is larger than 64 KiB")
 	}
 	if err != nil {
@@ -147,7 +147,7 @@ func (x *Request) decode(into any) error {
 	}
 	http.NewResponseController(x.w).SetReadDeadline(time.Time{}) // as in serve
 	if err := json.Unmarshal(body, into, json.RejectUnknownMembers(true)); err != nil {
-		return problem.FromJSON(err)
+		return problem.FromJSONError(err)
 	}
 	_, free := into.(*map[string]any)
 	x.shownBody = shownOf(body, strings.Fields(x.op.Logged), free)
@@ -177,7 +177,7 @@ func (h *Handler) serve(who authenticator, op Operation) http.Handler {
 			// would think that its caller has gone.
 			http.NewResponseController(w).SetReadDeadline(time.Time{})
 		}
-		err := h.cfg.Refuse(problem.Contain(x.answer, who))
+		err := h.cfg.Refuse(problem.CatchPanic(x.answer, who))
 		p := problemOf(err)
 		h.logged(x, p, err)
 		switch {
@@ -206,7 +206,7 @@ func (x *Request) answer(who authenticator) (err error) {
 		return err
 	}
 	if who != nil {
-		wire.Hold(x.Context())
+		wire.MarkAdmitted(x.Context())
 	}
 	v, err := x.op.Do(x)
 	if err != nil || x.begun {

@@ -20,20 +20,20 @@ func TestHeldAnswers(t *testing.T) {
 		case 0:
 			where = filepath.Join(dir, "missing")
 		case 1:
-			taken = maxSpilled - 3*heldInMemory
+			taken = maxSpillBytes - 3*maxResponseMemory
 		}
 		h := NewSpill(where, func() bool { return false })
-		h.shares.TryAcquire("others", taken)
-		a := NewAnswers(h, "a", rapid.Bool().Draw(t, "begun"))
-		sizes := rapid.SliceOfN(rapid.IntRange(1, heldInMemory), 0, 30).Draw(t, "sizes")
+		h.diskSpace.TryAcquire("others", taken)
+		a := NewResponseBuffer(h, "a", rapid.Bool().Draw(t, "begun"))
+		sizes := rapid.SliceOfN(rapid.IntRange(1, maxResponseMemory), 0, 30).Draw(t, "sizes")
 		slow := rapid.Bool().Draw(t, "a slow client")
 		go func() {
 			for i, size := range sizes {
-				if !a.Put([]byte(strings.Repeat(string(rune('a'+i%26)), size))) {
+				if !a.Append([]byte(strings.Repeat(string(rune('a'+i%26)), size))) {
 					return
 				}
 			}
-			a.End(nil)
+			a.Finish(nil)
 		}()
 		var got, want strings.Builder
 		for i, size := range sizes {
@@ -41,7 +41,7 @@ func TestHeldAnswers(t *testing.T) {
 		}
 		var buffer []byte
 		for {
-			text, err := a.Take(buffer)
+			text, err := a.Next(buffer)
 			if err != nil {
 				t.Fatal(err)
 			}

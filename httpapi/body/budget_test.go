@@ -23,7 +23,7 @@ func TestLargeBodiesTakeTurns(t *testing.T) {
 		const size = 100 << 10
 		text := strings.Repeat("0123456789abcdef", size/16)
 		b := Budget{Spill: NewSpill(dir, func() bool { return false })}
-		b.Set(size, 8*size)
+		b.SetLimits(size, 8*size)
 		running, stop := context.WithCancel(t.Context())
 		read := func(client context.Context) *Buffer {
 			r, _ := http.NewRequestWithContext(client, http.MethodPost, "/", strings.NewReader(text))
@@ -41,9 +41,9 @@ func TestLargeBodiesTakeTurns(t *testing.T) {
 				if time.Since(began) > 0 {
 					t.Error("a sender waits for others")
 				}
-				held, ok := b.Keep(running, buf)
-				if !ok || string(buf.B) != text || held.Bytes != Copies*size {
-					t.Errorf("kept %v, with %d bytes and %d for the message", ok, len(buf.B), held.Bytes)
+				held, ok := b.ReserveMessage(running, buf)
+				if !ok || string(buf.Bytes) != text || held.Bytes != MemoryFactor*size {
+					t.Errorf("kept %v, with %d bytes and %d for the message", ok, len(buf.Bytes), held.Bytes)
 				}
 				b.Put(buf)
 				time.Sleep(100 * time.Millisecond) // it is written to the log
@@ -57,13 +57,13 @@ func TestLargeBodiesTakeTurns(t *testing.T) {
 		if n := b.InUse(); n != 0 || b.Spill.Size() != 0 {
 			t.Errorf("%d bytes are counted and not in use, and %d on disk", n, b.Spill.Size())
 		}
-		b.shares.TryAcquire("others", 6*size)
+		b.memory.TryAcquire("others", 6*size)
 		time.AfterFunc(2*time.Hour, stop)
 		for _, patience := range []time.Duration{time.Hour, 3 * time.Hour} { // the appliance stops before the second hangs up
 			began := time.Now()
 			client, hangUp := context.WithTimeout(t.Context(), patience)
 			buf := read(client)
-			if _, ok := b.Keep(running, buf); ok || time.Since(began) != time.Hour {
+			if _, ok := b.ReserveMessage(running, buf); ok || time.Since(began) != time.Hour {
 				t.Errorf("a body without room is answered after %v, taken %v", time.Since(began), ok)
 			}
 			b.Put(buf)
@@ -76,7 +76,7 @@ func TestLargeBodiesTakeTurns(t *testing.T) {
 // others meanwhile. Afterwards the memory is used again.
 func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 	var b Budget
-	b.Set(largestReuse, 1<<30)
+	b.SetLimits(maxPooledBufferSize, 1<<30)
 	read := func(text string) *Buffer {
 		r, _ := http.NewRequest(http.MethodPost, "/", strings.NewReader(text))
 		buf, p := b.Read(r, "a")
@@ -97,12 +97,12 @@ func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 				b.Put(owners[at].buf)
 				owners = slices.Delete(owners, at, at+1)
 			} else {
-				text := strings.Repeat(string(rune('A'+i)), rapid.IntRange(1, 2*firstBuffer).Draw(t, "length"))
+				text := strings.Repeat(string(rune('A'+i)), rapid.IntRange(1, 2*initialBufferSize).Draw(t, "length"))
 				owners = append(owners, owner{read(text), text})
 			}
 			for _, o := range owners {
-				if string(o.buf.B) != o.text {
-					t.Fatalf("a body of %d × %.1s has become %d × %.1s", len(o.text), o.text, len(o.buf.B), o.buf.B)
+				if string(o.buf.Bytes) != o.text {
+					t.Fatalf("a body of %d × %.1s has become %d × %.1s", len(o.text), o.text, len(o.buf.Bytes), o.buf.Bytes)
 				}
 			}
 		}
@@ -117,7 +117,7 @@ func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 		b.Put(read("x"))
 	}
 	runtime.ReadMemStats(&after)
-	if each := (after.TotalAlloc - before.TotalAlloc) / bodies; each > firstBuffer/2 {
-		t.Errorf("a short body takes %d bytes of new memory, as if its buffer of %d were not used again", each, firstBuffer)
+	if each := (after.TotalAlloc - before.TotalAlloc) / bodies; each > initialBufferSize/2 {
+		t.Errorf("a short body takes %d bytes of new memory, as if its buffer of %d were not used again", each, initialBufferSize)
 	}
 }

@@ -9,80 +9,80 @@ import (
 	"forebay/httpapi/problem"
 )
 
-const lineBuffer = 32 << 10
+const lineBufferSize = 32 << 10
 
-type Lines struct {
-	source *bufio.Reader
-	budget *Budget
-	holder string
-	limit  int    // of one line, in bytes, as it was when the stream began
-	long   []byte // a line that is longer than the buffer of source
+type LineReader struct {
+	source      *bufio.Reader
+	budget      *Budget
+	owner       string
+	maxLineSize int    // of one line, in bytes, as it was when the stream began
+	longLine    []byte // a line that is longer than the buffer of source
 }
 
-// NewLines returns the lines of source. Until Close, their memory counts with the large bodies of
+// NewLineReader returns the lines of source. Until Close, their memory counts with the large bodies of
 // the account.
-func NewLines(source io.Reader, b *Budget, account string) (*Lines, *problem.Problem) {
-	holder := account + largeBodies
-	if !b.shares.TryAcquire(holder, lineBuffer) {
-		return nil, Full()
+func NewLineReader(source io.Reader, b *Budget, account string) (*LineReader, *problem.Problem) {
+	owner := account + largeBodySuffix
+	if !b.memory.TryAcquire(owner, lineBufferSize) {
+		return nil, OverloadedProblem()
 	}
-	return &Lines{
-		source: bufio.NewReaderSize(source, lineBuffer),
-		budget: b,
-		holder: holder,
-		limit:  int(b.limit.Load()),
+	return &LineReader{
+		source:      bufio.NewReaderSize(source, lineBufferSize),
+		budget:      b,
+		owner:       owner,
+		maxLineSize: int(b.maxBodySize.Load()),
 	}, nil
 }
 
-func (l *Lines) Close() { l.budget.shares.Release(l.holder, int64(lineBuffer+cap(l.long))) }
+func (l *LineReader) Close() { l.budget.memory.Release(l.owner, int64(lineBufferSize+cap(l.longLine))) }
 
 // Next returns the next line without its end (LF or CRLF). The line is valid until the following
 // call. A line that is over the limit, or finds no memory, is skipped and reported as a problem. At
 // the end of the stream the error is io.EOF; the last line may lack its LF.
-func (l *Lines) Next() (line []byte, p *problem.Problem, err error) {
-	l.long = l.long[:0]
+func (l *LineReader) Next() (line []byte, p *problem.Problem, err error) {
+	l.longLine = l.longLine[:0]
 	for size := 0; ; {
-		part, err := l.source.ReadSlice('\n')
-		size += len(part)
-		ended := !errors.Is(err, bufio.ErrBufferFull)
-		lastLine := errors.Is(err, io.EOF) && size > 0
-		if err != nil && ended && !lastLine {
+		fragment, err := l.source.ReadSlice('\n')
+		size += len(fragment)
+		lineEnded := !errors.Is(err, bufio.ErrBufferFull)
+		isLastLine := errors.Is(err, io.EOF) && size > 0
+		if err != nil && lineEnded && !isLastLine {
 			return nil, nil, err
 		}
 		switch {
 		case p != nil: // the line is lost: keep nothing of it
-		case size > l.limit+len("\r\n"):
-			p = tooLarge(int64(l.limit))
-		case ended && size == len(part):
-			line = part
+		case size > l.maxLineSize+len("\r\n"):
+			p = tooLargeProblem(int64(l.maxLineSize))
+		case lineEnded && size == len(fragment):
+			line = fragment
 		default:
-			if kept := l.keep(part); kept {
-				line = l.long
+			if ok := l.appendFragment(fragment); ok {
+				line = l.longLine
 			} else {
-				p = Full()
+				p = OverloadedProblem()
 			}
 		}
-		if !ended {
+		if !lineEnded {
 			continue
 		}
 		line = bytes.TrimSuffix(line, []byte("\n"))
 		line = bytes.TrimSuffix(line, []byte("\r"))
-		if len(line) > l.limit && p == nil {
-			p = tooLarge(int64(l.limit))
+		if len(line) > l.maxLineSize && p == nil {
+			p = tooLargeProblem(int64(l.maxLineSize))
 		}
 		return line, p, nil
 	}
 }
 
-// keep adds a part to the long line. It reports false if there is no memory for the part.
-func (l *Lines) keep(part []byte) bool {
-	if need := len(l.long) + len(part); need > cap(l.long) {
-		size := max(need, 2*cap(l.long))
-		if !l.budget.shares.TryAcquire(l.holder, int64(size-cap(l.long))) {
+// appendFragment adds a part to the long line. It reports false if there is no memory for the part.
+func (l *LineReader) appendFragment(fragment []byte) bool {
+	if need := len(l.longLine) + len(fragment); need > cap(l.longLine) {
+		size := max(need, 2*cap(l.longLine))
+		if !l.budget.memory.TryAcquire(l.owner, int64(size-cap(l.longLine))) {
 			return false
 		}
-		l.long = append(make([]byte, 0, size), l.long...)
+		l.longLine = append(make([]byte, 0, size), l.longLine...)
 	}
-	l.long = append(l.long, part...)
+	l.longLine = append(l.longLine, fragment...)
 	return true
 }

@@ -9,42 +9,42 @@ import (
 )
 
 const (
-	maxSpilled = 4 << 30 // bytes in all files
-	slotSize   = 1 << 20 // more than the largest body
+	maxSpillBytes = 4 << 30 // bytes in all files
+	slotSize      = 1 << 20 // more than the largest body
 )
 
 // Spill is the disk space, shared by account, for what finds no room in memory: bodies, and answers
 // that clients do not read yet. Its files have no names, so they are gone when the process ends.
 type Spill struct {
-	dir    string
-	short  func() bool
-	shares fairshare.Pool // bytes
+	dir          string
+	resourcesLow func() bool
+	diskSpace    fairshare.Pool // bytes
 
 	mu sync.Mutex // guards what follows
 	// All bodies are in one file, each in a slot: with a file for each, every connection would need
 	// another descriptor.
-	bodies *os.File
-	unused []int64 // free slots of bodies, by their offsets
-	end    int64
+	bodyFile   *os.File
+	freeSlots  []int64 // free slots of bodies, by their offsets
+	nextOffset int64
 }
 
 // NewSpill returns a Spill that makes its files in dir or, if dir is empty, where temporary files
 // are. Nothing more is taken while short reports that disk or memory are short.
-func NewSpill(dir string, short func() bool) *Spill {
-	s := &Spill{dir: dir, short: short}
-	s.shares.SetSize(maxSpilled)
+func NewSpill(dir string, resourcesLow func() bool) *Spill {
+	s := &Spill{dir: dir, resourcesLow: resourcesLow}
+	s.diskSpace.SetSize(maxSpillBytes)
 	return s
 }
 
-func (s *Spill) Size() int64 { return s.shares.Used() }
+func (s *Spill) Size() int64 { return s.diskSpace.Used() }
 
-// take counts the bytes by which a holder's part of a file grows. It reports false if there is no
+// reserveGrowth counts the bytes by which a holder's part of a file grows. It reports false if there is no
 // room for them.
-func (s *Spill) take(holder string, from, to int64) bool {
-	return to <= from || !s.short() && s.shares.TryAcquire(holder, to-from)
+func (s *Spill) reserveGrowth(owner string, oldSize, newSize int64) bool {
+	return newSize <= oldSize || !s.resourcesLow() && s.diskSpace.TryAcquire(owner, newSize-oldSize)
 }
 
-func (s *Spill) create() (*os.File, error) {
+func (s *Spill) createTempFile() (*os.File, error) {
 	f, err := os.CreateTemp(s.dir, "spilled-")
 	if err == nil {
 		_ = os.Remove(f.Name())
@@ -52,60 +52,60 @@ func (s *Spill) create() (*os.File, error) {
 	return f, err
 }
 
-func (s *Spill) slot() (at int64, err error) {
+func (s *Spill) allocateSlot() (offset int64, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.bodies == nil {
-		if s.bodies, err = s.create(); err != nil {
+	if s.bodyFile == nil {
+		if s.bodyFile, err = s.createTempFile(); err != nil {
 			return 0, err
 		}
 	}
-	if n := len(s.unused); n > 0 {
-		at, s.unused = s.unused[n-1], s.unused[:n-1]
-		return at, nil
+	if n := len(s.freeSlots); n > 0 {
+		offset, s.freeSlots = s.freeSlots[n-1], s.freeSlots[:n-1]
+		return offset, nil
 	}
-	s.end += slotSize
-	return s.end - slotSize, nil
+	s.nextOffset += slotSize
+	return s.nextOffset - slotSize, nil
 }
 
-// spilled is the part of a body that is in a file.
-type spilled struct {
-	at     int64 // the offset of its slot
+// spilledBody is the part of a body that is in a file.
+type spilledBody struct {
+	offset int64 // the offset of its slot
 	size   int64 // 0 while it has no slot
-	holder string
+	owner  string
 }
 
-func (s *Spill) add(b *spilled, holder string, p []byte) (ok bool) {
-	to := b.size + int64(len(p))
-	b.holder = holder
-	if taken := s.take(holder, b.size, to); !taken {
+func (s *Spill) appendBody(b *spilledBody, owner string, p []byte) (ok bool) {
+	newSize := b.size + int64(len(p))
+	b.owner = owner
+	if reserved := s.reserveGrowth(owner, b.size, newSize); !reserved {
 		return false
 	}
 	if b.size == 0 {
 		var err error
-		if b.at, err = s.slot(); err != nil {
-			s.shares.Release(holder, to)
+		if b.offset, err = s.allocateSlot(); err != nil {
+			s.diskSpace.Release(owner, newSize)
 			return false
 		}
 	}
-	_, err := s.bodies.WriteAt(p, b.at+b.size)
-	b.size = to // also after an error, so that remove gives the space back
+	_, err := s.bodyFile.WriteAt(p, b.offset+b.size)
+	b.size = newSize // also after an error, so that remove gives the space back
 	return err == nil
 }
 
-func (s *Spill) read(b *spilled, p []byte) error {
-	_, err := s.bodies.ReadAt(p, b.at)
+func (s *Spill) readBody(b *spilledBody, p []byte) error {
+	_, err := s.bodyFile.ReadAt(p, b.offset)
 	return err
 }
 
-func (s *Spill) remove(b *spilled) {
+func (s *Spill) removeBody(b *spilledBody) {
 	if b.size == 0 {
 		return
 	}
-	disk.PunchHole(s.bodies, b.at, slotSize)
-	s.shares.Release(b.holder, b.size)
+	disk.PunchHole(s.bodyFile, b.offset, slotSize)
+	s.diskSpace.Release(b.owner, b.size)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.unused = append(s.unused, b.at)
+	s.freeSlots = append(s.freeSlots, b.offset)
 	b.size = 0
 }

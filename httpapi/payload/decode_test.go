@@ -28,11 +28,11 @@ func FuzzDecode(f *testing.F) {
 		f.Add([]byte(s))
 	}
 	now := time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC)
-	all := Channels(message.Channels...)
+	all := NewChannelSet(message.Channels...)
 	f.Fuzz(func(t *testing.T, body []byte) {
 		before := bytes.Clone(body)
 		var m message.Message
-		refused := Read(body, &m, Rules{Enabled: all}, now)
+		refused := Decode(body, &m, Rules{EnabledChannels: all}, now)
 		if !bytes.Equal(before, body) {
 			t.Fatal("the body was changed")
 		}
@@ -85,7 +85,7 @@ func TestDecodeKeepsEveryCharacter(t *testing.T) {
 			body = escapeAll(body)
 		}
 		var m message.Message
-		if p := Read(body, &m, Rules{}, time.Now()); p != nil && p.Code == problem.Malformed {
+		if p := Decode(body, &m, Rules{}, time.Now()); p != nil && p.Code == problem.Malformed {
 			t.Fatalf("%s: %v", body, p)
 		}
 		if m.Body != want["body"] || m.To != message.TrimAddress(want["to"].(string)) || m.ClientRef != want["client_ref"] {
@@ -153,11 +153,11 @@ func TestRecipients(t *testing.T) {
 		{message.ChannelWebhook, "https://a.example/?a=b c", false},
 		{message.ChannelArchive, "anything at all", true},
 		{message.ChannelArchive, "a\tb", false},
-		{message.ChannelArchive, strings.Repeat("x", maxTo+1), false},
+		{message.ChannelArchive, strings.Repeat("x", maxToBytes+1), false},
 	}
 	for _, tt := range tests {
-		var v validation
-		v.recipient(&message.Message{Channel: tt.channel, To: tt.to}, &message.Parts{})
+		var v validator
+		v.checkRecipient(&message.Message{Channel: tt.channel, To: tt.to}, &message.Parts{})
 		if good := len(v.errors) == 0; good != tt.good {
 			t.Errorf("%s %q: good %v, want %v", tt.channel, tt.to, good, tt.good)
 		}
@@ -182,7 +182,7 @@ func TestMetadata(t *testing.T) {
 		`{"a":"1","":"any"}`: {pointer: "#/metadata/"},
 	} {
 		var m message.Message
-		p := Read([]byte(`{"channel":"archive","body":"x","metadata":`+text+`}`), &m, Rules{Enabled: Channels(message.ChannelArchive)}, time.Now())
+		p := Decode([]byte(`{"channel":"archive","body":"x","metadata":`+text+`}`), &m, Rules{EnabledChannels: NewChannelSet(message.ChannelArchive)}, time.Now())
 		if p != nil {
 			if len(p.Errors) != 1 || p.Errors[0].Pointer != want.pointer {
 				t.Errorf("%s: got %v", text, p)
@@ -198,7 +198,7 @@ func TestPriorityOf(t *testing.T) {
 		`{"priority":"low","body":"b"}`: message.Low, `{"body":"b"}`: message.Normal, `{"priority":null}`: message.Normal,
 		`{"priority":"urgent"}`: message.Critical, `{"priority":1}`: message.Critical, `{`: message.Critical, "\ufeff" + `{"priority":"high"}`: message.High,
 	} {
-		if got := PriorityOf([]byte(text)); got != want {
+		if got := PeekPriority([]byte(text)); got != want {
 			t.Errorf("%s: got %v, want %v", text, got, want)
 		}
 	}

@@ -12,7 +12,7 @@ func TestPayload(t *testing.T) {
 	for value, marked := range map[string]bool{`{ "b":1.50, "a":[ "\u00e4\u0000" ] }`: false, `[]`: false, `12.0`: true, `"x"`: true, `true`: true} {
 		var m message.Message
 		body := `{"channel":"webhook","type":"invoice.paid","payload": ` + value + ` }`
-		if p := Read([]byte(body), &m, Rules{Enabled: Channels(message.ChannelWebhook)}, time.Now()); p != nil {
+		if p := Decode([]byte(body), &m, Rules{EnabledChannels: NewChannelSet(message.ChannelWebhook)}, time.Now()); p != nil {
 			t.Errorf("%s: %v", value, p)
 		}
 		if m.Body != value || (m.Parts != nil && m.Parts.BodyIsJSON) != marked || !m.IsEvent() {
@@ -38,7 +38,7 @@ func TestEventRules(t *testing.T) {
 	} {
 		var m message.Message
 		got := ""
-		if p := Read([]byte(body), &m, Rules{Enabled: Channels(message.Channels...)}, time.Now()); p != nil {
+		if p := Decode([]byte(body), &m, Rules{EnabledChannels: NewChannelSet(message.Channels...)}, time.Now()); p != nil {
 			got = p.Error()
 			if len(p.Errors) == 1 {
 				got = p.Errors[0].Pointer

@@ -23,8 +23,8 @@ func TestMailHeaders(t *testing.T) {
 	read := func(name string, allowed ...string) string {
 		var m message.Message
 		body := `{"channel":"email","to":"a@b.example","subject":"s","body":"b","headers":{"` + name + `":"x"}}`
-		rules := Rules{Enabled: Channels(message.Channels...), Headers: allowed}
-		if p := Read([]byte(body), &m, rules, time.Now()); p != nil {
+		rules := Rules{EnabledChannels: NewChannelSet(message.Channels...), ExtraEmailHeaders: allowed}
+		if p := Decode([]byte(body), &m, rules, time.Now()); p != nil {
 			return p.Errors[0].Pointer + " " + p.Errors[0].Detail
 		}
 		return ""
@@ -60,8 +60,8 @@ func TestHeadersOfLongThreads(t *testing.T) {
 		"more than mails carry": {strings.Repeat("a ", 9000), "", "16384 bytes"},
 	} {
 		m := message.Message{Channel: message.ChannelEmail, Parts: &message.Parts{Headers: map[string]string{"References": test.value}}}
-		var v validation
-		v.mail(m.Parts)
+		var v validator
+		v.checkEmail(m.Parts)
 		if test.problem == "" && (len(v.errors) > 0 || m.Parts.Headers["References"] != test.want) {
 			t.Errorf("%s: got %v, %q", name, v.errors, m.Parts.Headers["References"])
 		}

@@ -13,10 +13,10 @@ import (
 // TestHostileBodies: a client's JSON costs time by its length alone, whatever field it stands in.
 func TestHostileBodies(t *testing.T) {
 	t.Parallel()
-	all := Rules{Enabled: Channels(message.Channels...)}
+	all := Rules{EnabledChannels: NewChannelSet(message.Channels...)}
 	read := func(b []byte) {
-		PriorityOf(b)
-		Read(b, new(message.Message), all, time.Now())
+		PeekPriority(b)
+		Decode(b, new(message.Message), all, time.Now())
 	}
 	hostile.Bounded(t, nil, read)
 	hostile.Bounded(t, func(text string) []byte {

@@ -17,107 +17,107 @@ import (
 )
 
 const (
-	maxRecipients  = 50 // of one e-mail; Amazon SES has the same limit
-	maxAttachments = 20
-	maxCaption     = 1024
-	maxName        = 240      // the length of a file's name in bytes
-	maxHeaderValue = 16 << 10 // bytes; a long thread has hundreds of message IDs in References
-	maxHeaderWord  = 900      // bytes; a line has at most 998, and is folded at spaces only
+	maxRecipients       = 50 // of one e-mail; Amazon SES has the same limit
+	maxAttachments      = 20
+	maxCaptionLength    = 1024
+	maxFilenameBytes    = 240      // the length of a file's name in bytes
+	maxHeaderValueBytes = 16 << 10 // bytes; a long thread has hundreds of message IDs in References
+	maxHeaderWordBytes  = 900      // bytes; a line has at most 998, and is folded at spaces only
 )
 
-// parts checks the fields that only some channels have, and puts them into the message.
-func (v *validation) parts(m *message.Message, in *message.Parts) {
-	if in.IsEmpty() {
+// checkParts checks the fields that only some channels have, and puts them into the message.
+func (v *validator) checkParts(m *message.Message, parts *message.Parts) {
+	if parts.IsEmpty() {
 		return
 	}
-	m.Parts = new(*in)
-	if in.Provider != "" && !m.Channel.HasProviders() {
-		with := message.ChannelNames(message.Channel.HasProviders)
-		v.bad("#/provider", "is for these channels only: "+strings.Join(with, ", "))
+	m.Parts = new(*parts)
+	if parts.Provider != "" && !m.Channel.HasProviders() {
+		providerChannels := message.ChannelNames(message.Channel.HasProviders)
+		v.addError("#/provider", "is for these channels only: "+strings.Join(providerChannels, ", "))
 	}
-	fields := map[message.Channel]map[string]bool{
+	fieldsSetByChannel := map[message.Channel]map[string]bool{
 		message.ChannelWhatsApp: {
-			"template":    in.Template != nil,
-			"media":       in.Media != nil,
-			"in_reply_to": in.InReplyTo != "",
+			"template":    parts.Template != nil,
+			"media":       parts.Media != nil,
+			"in_reply_to": parts.InReplyTo != "",
 		},
 		message.ChannelEmail: {
-			"reply_to":    in.ReplyTo != "",
-			"cc":          len(in.CC) > 0,
-			"bcc":         len(in.BCC) > 0,
-			"headers":     len(in.Headers) > 0,
-			"attachments": len(in.Attachments) > 0,
-			"unsubscribe": in.Unsubscribe,
+			"reply_to":    parts.ReplyTo != "",
+			"cc":          len(parts.CC) > 0,
+			"bcc":         len(parts.BCC) > 0,
+			"headers":     len(parts.Headers) > 0,
+			"attachments": len(parts.Attachments) > 0,
+			"unsubscribe": parts.Unsubscribe,
 		},
 	}
 	for _, c := range message.Channels {
-		for _, field := range slices.Sorted(maps.Keys(fields[c])) {
-			if fields[c][field] && c != m.Channel {
-				v.bad("#/"+field, "is for channel "+c.String()+" only")
+		for _, field := range slices.Sorted(maps.Keys(fieldsSetByChannel[c])) {
+			if fieldsSetByChannel[c][field] && c != m.Channel {
+				v.addError("#/"+field, "is for channel "+c.String()+" only")
 			}
 		}
 	}
-	v.whatsApp(m)
-	v.mail(m.Parts)
+	v.checkWhatsApp(m)
+	v.checkEmail(m.Parts)
 }
 
-// notPlain reports whether a character is anything but visible ASCII.
-func notPlain(r rune) bool { return r <= ' ' || r > '~' }
+// isNotVisibleASCII reports whether a character is anything but visible ASCII.
+func isNotVisibleASCII(r rune) bool { return r <= ' ' || r > '~' }
 
-func (v *validation) whatsApp(m *message.Message) {
+func (v *validator) checkWhatsApp(m *message.Message) {
 	p := m.Parts
-	withoutBody := p.Template != nil || p.Media != nil
-	if m.Channel == message.ChannelWhatsApp && m.Body != "" && withoutBody {
-		v.bad("#/body", "must not stand beside a template or media, which are sent without it")
+	hasTemplateOrMedia := p.Template != nil || p.Media != nil
+	if m.Channel == message.ChannelWhatsApp && m.Body != "" && hasTemplateOrMedia {
+		v.addError("#/body", "must not stand beside a template or media, which are sent without it")
 	}
 	if p.Template != nil && p.Media != nil {
-		const rule = "must not stand beside a template, whose media is a parameter of its header"
-		v.bad("#/media", rule)
+		const violation = "must not stand beside a template, whose media is a parameter of its header"
+		v.addError("#/media", violation)
 	}
-	if len(p.InReplyTo) > 512 || strings.ContainsFunc(p.InReplyTo, notPlain) {
-		const rule = "must be the ID that WhatsApp gave the other message, such as wamid.HBgL"
-		v.bad("#/in_reply_to", rule)
+	if len(p.InReplyTo) > 512 || strings.ContainsFunc(p.InReplyTo, isNotVisibleASCII) {
+		const violation = "must be the ID that WhatsApp gave the other message, such as wamid.HBgL"
+		v.addError("#/in_reply_to", violation)
 	}
 	if p.Template != nil {
-		v.template(p.Template)
+		v.checkTemplate(p.Template)
 	}
 	if p.Media != nil {
-		v.media(p.Media)
+		v.checkMedia(p.Media)
 	}
 }
 
 // Meta writes the names of templates and languages in these forms. Examples of languages are en,
 // fil and pt_BR.
 var (
-	templateName     = regexp.MustCompile(`^[a-z0-9_]{1,512}$`)
-	templateLanguage = regexp.MustCompile(`^[a-z]{2,3}(_[A-Z]{2,3})?$`)
+	templateNamePattern     = regexp.MustCompile(`^[a-z0-9_]{1,512}$`)
+	templateLanguagePattern = regexp.MustCompile(`^[a-z]{2,3}(_[A-Z]{2,3})?$`)
 )
 
-func (v *validation) template(t *message.Template) {
-	const at = "#/template/"
-	if !templateName.MatchString(t.Name) {
-		v.bad(at+"name", "must have 1 to 512 characters of a-z, 0-9 and _")
+func (v *validator) checkTemplate(t *message.Template) {
+	const pointer = "#/template/"
+	if !templateNamePattern.MatchString(t.Name) {
+		v.addError(pointer+"name", "must have 1 to 512 characters of a-z, 0-9 and _")
 	}
-	if !templateLanguage.MatchString(t.Language) {
-		v.bad(at+"language", "must be a code such as en or en_US")
+	if !templateLanguagePattern.MatchString(t.Language) {
+		v.addError(pointer+"language", "must be a code such as en or en_US")
 	}
 	for i, text := range t.Parameters {
-		v.bad(fmt.Sprintf("%sparameters/%d", at, i), checkParameter(text))
+		v.addError(fmt.Sprintf("%sparameters/%d", pointer, i), checkTemplateParameter(text))
 	}
 	if t.Components == nil || t.Components.Kind() == 'n' {
 		t.Components = nil
 		return
 	}
 	if len(t.Parameters) > 0 {
-		const rule = "must not stand beside components, which have the parameters of the body, too"
-		v.bad(at+"parameters", rule)
+		const violation = "must not stand beside components, which have the parameters of the body, too"
+		v.addError(pointer+"parameters", violation)
 	}
-	v.components(at+"components", t.Components)
+	v.checkComponentsJSON(pointer+"components", t.Components)
 }
 
-// component has the fields of Meta's components that can be checked. Meta adds others from time to
+// templateComponent has the fields of Meta's components that can be checked. Meta adds others from time to
 // time.
-type component struct {
+type templateComponent struct {
 	Type       string `json:"type"`
 	SubType    string `json:"sub_type"`
 	Index      any    `json:"index"` // a number, or a string that contains a number
@@ -126,42 +126,42 @@ type component struct {
 		Text *string `json:"text"`
 	} `json:"parameters"`
 	Cards []struct {
-		Components []component `json:"components"`
+		Components []templateComponent `json:"components"`
 	} `json:"cards"`
 }
 
-func (v *validation) components(at string, text []byte) {
-	var all []component
-	if err := json.Unmarshal(text, &all, refuseNUL); err != nil {
-		v.bad(at, "must be a list of components as Meta's Cloud API defines them")
+func (v *validator) checkComponentsJSON(pointer string, data []byte) {
+	var components []templateComponent
+	if err := json.Unmarshal(data, &components, rejectNUL); err != nil {
+		v.addError(pointer, "must be a list of components as Meta's Cloud API defines them")
 		return
 	}
-	v.eachComponent(at, all)
+	v.checkComponents(pointer, components)
 }
 
-func (v *validation) eachComponent(at string, all []component) {
-	for i, c := range all {
-		at := fmt.Sprintf("%s/%d", at, i)
+func (v *validator) checkComponents(pointer string, components []templateComponent) {
+	for i, c := range components {
+		pointer := fmt.Sprintf("%s/%d", pointer, i)
 		switch {
 		case c.Type == "":
-			v.bad(at+"/type", "is required: header, body, button or another of Meta's")
+			v.addError(pointer+"/type", "is required: header, body, button or another of Meta's")
 		case strings.EqualFold(c.Type, "button") && (c.SubType == "" || c.Index == nil):
-			v.bad(at, "must have a sub_type and an index, as it is a button")
+			v.addError(pointer, "must have a sub_type and an index, as it is a button")
 		}
 		for n, p := range c.Parameters {
 			if p.Type == "" {
-				v.bad(fmt.Sprintf("%s/parameters/%d/type", at, n), "is required")
+				v.addError(fmt.Sprintf("%s/parameters/%d/type", pointer, n), "is required")
 			} else if p.Text != nil {
-				v.bad(fmt.Sprintf("%s/parameters/%d/text", at, n), checkParameter(*p.Text))
+				v.addError(fmt.Sprintf("%s/parameters/%d/text", pointer, n), checkTemplateParameter(*p.Text))
 			}
 		}
 		for n, card := range c.Cards {
-			v.eachComponent(fmt.Sprintf("%s/cards/%d/components", at, n), card.Components)
+			v.checkComponents(fmt.Sprintf("%s/cards/%d/components", pointer, n), card.Components)
 		}
 	}
 }
 
-func checkParameter(text string) string {
+func checkTemplateParameter(text string) string {
 	if text == "" || strings.ContainsAny(text, "\n\r\t") || strings.Contains(text, "     ") {
 		return "must not be empty, nor have line breaks, tabs or more than four spaces in a row"
 	}
@@ -170,77 +170,77 @@ func checkParameter(text string) string {
 
 var mediaTypes = []string{"image", "video", "audio", "document", "sticker"}
 
-func (v *validation) media(m *message.Media) {
+func (v *validator) checkMedia(m *message.Media) {
 	if !slices.Contains(mediaTypes, m.Type) {
-		v.bad("#/media/type", "must be one of "+strings.Join(mediaTypes, ", "))
+		v.addError("#/media/type", "must be one of "+strings.Join(mediaTypes, ", "))
 	}
 	switch {
 	case (m.Link == "") == (m.ID == ""):
-		v.bad("#/media", "must have either a link or an id")
+		v.addError("#/media", "must have either a link or an id")
 	case m.Link != "":
-		v.bad("#/media/link", v.link(&m.Link))
+		v.addError("#/media/link", v.normalizeURL(&m.Link))
 	}
 	mayHaveCaption := m.Type != "audio" && m.Type != "sticker"
-	if m.Caption != "" && !mayHaveCaption || longerThan(m.Caption, maxCaption) {
-		const rule = "must have at most %d characters, and none for audio and stickers"
-		v.badf("#/media/caption", rule, maxCaption)
+	if m.Caption != "" && !mayHaveCaption || longerThan(m.Caption, maxCaptionLength) {
+		const violation = "must have at most %d characters, and none for audio and stickers"
+		v.addErrorf("#/media/caption", violation, maxCaptionLength)
 	}
-	if m.Filename != "" && m.Type != "document" || len(m.Filename) > maxName {
-		v.badf("#/media/filename", "is for a document only, and has at most %d bytes", maxName)
+	if m.Filename != "" && m.Type != "document" || len(m.Filename) > maxFilenameBytes {
+		v.addErrorf("#/media/filename", "is for a document only, and has at most %d bytes", maxFilenameBytes)
 	}
 }
 
-// link puts an address into the form in which it will be called. If the address breaks a rule, link
+// normalizeURL puts an address into the form in which it will be called. If the address breaks a rule, link
 // returns that rule.
-func (v *validation) link(address *string) string {
-	u, rule := message.ParseWebhookURL(message.TrimAddress(*address), v.rules.AllowHTTP)
-	if rule == "" {
-		*address = u.String()
+func (v *validator) normalizeURL(rawURL *string) string {
+	u, violation := message.ParseWebhookURL(message.TrimAddress(*rawURL), v.rules.AllowHTTP)
+	if violation == "" {
+		*rawURL = u.String()
 	}
-	return rule
+	return violation
 }
 
-func (v *validation) mail(p *message.Parts) {
+func (v *validator) checkEmail(p *message.Parts) {
 	if p.ReplyTo != "" {
-		v.bad("#/reply_to", mailbox(&p.ReplyTo, p))
+		v.addError("#/reply_to", normalizeMailbox(&p.ReplyTo, p))
 	}
 	for i := range p.CC {
-		v.bad(fmt.Sprintf("#/cc/%d", i), mailbox(&p.CC[i], p))
+		v.addError(fmt.Sprintf("#/cc/%d", i), normalizeMailbox(&p.CC[i], p))
 	}
 	for i := range p.BCC {
-		v.bad(fmt.Sprintf("#/bcc/%d", i), mailbox(&p.BCC[i], p))
+		v.addError(fmt.Sprintf("#/bcc/%d", i), normalizeMailbox(&p.BCC[i], p))
 	}
-	most := maxRecipients
+	recipientLimit := maxRecipients
 	if burst := v.rules.Plan.Burst; burst > 0 { // more recipients would never fit into it
-		most = min(most, burst)
+		recipientLimit = min(recipientLimit, burst)
 	}
-	if 1+len(p.CC)+len(p.BCC) > most {
-		v.badf("#/cc", "must not be more than %d recipients together with to and bcc", most)
+	if 1+len(p.CC)+len(p.BCC) > recipientLimit {
+		v.addErrorf("#/cc", "must not be more than %d recipients together with to and bcc", recipientLimit)
 	}
 	if p.Unsubscribe && len(p.CC)+len(p.BCC) > 0 {
-		const rule = "must not stand beside cc or bcc: all recipients would have the same link"
-		v.bad("#/unsubscribe", rule)
+		const violation = "must not stand beside cc or bcc: all recipients would have the same link"
+		v.addError("#/unsubscribe", violation)
 	}
 	for _, name := range slices.Sorted(maps.Keys(p.Headers)) {
-		p.Headers[name] = folding.ReplaceAllString(p.Headers[name], " ")
-		at := problem.Pointer(jsontext.Pointer("/headers").AppendToken(name))
-		v.bad(at, v.header(name, p.Headers[name]))
+		p.Headers[name] = headerFoldPattern.ReplaceAllString(p.Headers[name], " ")
+		pointer := problem.PointerFragment(jsontext.Pointer("/headers").AppendToken(name))
+		v.addError(pointer, v.checkHeader(name, p.Headers[name]))
 	}
 	if len(p.Attachments) > maxAttachments {
-		v.badf("#/attachments", "must be at most %d", maxAttachments)
+		v.addErrorf("#/attachments", "must be at most %d", maxAttachments)
 		return
 	}
 	for i := range p.Attachments {
-		v.attachment(fmt.Sprintf("#/attachments/%d", i), &p.Attachments[i])
+		v.checkAttachment(fmt.Sprintf("#/attachments/%d", i), &p.Attachments[i])
 	}
 }
 
-// mailbox leaves only the address in text, and moves a name that stands before it to the parts. It
+// normalizeMailbox leaves only the address in text, and moves a name that stands before it to the parts. It
 // returns the rule that the text breaks.
-func mailbox(text *string, p *message.Parts) string {
-	name, address, rule := message.SplitDisplayName(*text)
-	if rule != "" {
-		return rule
+func normalizeMailbox(text *string, p *message.Parts) string {
+	name, address, violation := message.SplitDisplayName(*text)
+	if violation != "" {
+		return violation
 	}
 	*text = address
 	if name != "" && p.DisplayNames[address] == "" { // a name in bcc must not replace an earlier one
@@ -249,8 +249,8 @@ func mailbox(text *string, p *message.Parts) string {
 		}
 		p.DisplayNames[address] = name
 	}
-	_, _, rule = message.ParseEmail(address)
-	return rule
+	_, _, violation = message.ParseEmail(address)
+	return violation
 }
 
 // safeHeaders are the headers that every client may set. All others belong to the e-mail itself, or
@@ -261,48 +261,48 @@ var safeHeaders = strings.Fields(`Auto-Submitted Comments Feedback-ID Importance
 	List-Unsubscribe-Post Organization Precedence Priority References X-Auto-Response-Suppress
 	X-Entity-Ref-ID X-Priority`)
 
-// folding matches where a header goes on in the next line (RFC 5322 §2.2.3). Clients copy headers
+// headerFoldPattern matches where a header goes on in the next line (RFC 5322 §2.2.3). Clients copy headers
 // from e-mails as they are.
-var folding = regexp.MustCompile(`\r?\n[ \t]+`)
+var headerFoldPattern = regexp.MustCompile(`\r?\n[ \t]+`)
 
-func (v *validation) header(name, value string) string {
-	allowed := slices.Concat(safeHeaders, v.rules.Headers)
-	same := func(s string) bool { return strings.EqualFold(s, name) }
-	tooLong := func(word string) bool { return len(word) > maxHeaderWord }
+func (v *validator) checkHeader(name, value string) string {
+	allowed := slices.Concat(safeHeaders, v.rules.ExtraEmailHeaders)
+	matchesName := func(s string) bool { return strings.EqualFold(s, name) }
+	tooLong := func(word string) bool { return len(word) > maxHeaderWordBytes }
 	oneLine := !strings.ContainsFunc(value, unicode.IsControl)
 	switch {
-	case !slices.ContainsFunc(allowed, same):
-		const rule = "%q is not a header that can be set; leave it out, " +
+	case !slices.ContainsFunc(allowed, matchesName):
+		const violation = "%q is not a header that can be set; leave it out, " +
 			"or ask the operator to add it to channels.email_headers. These can be set: %s"
-		return fmt.Sprintf(rule, name, strings.Join(allowed, ", "))
-	case value == "" || len(value) > maxHeaderValue || !oneLine:
-		return fmt.Sprintf("must be one line of 1 to %d bytes", maxHeaderValue)
+		return fmt.Sprintf(violation, name, strings.Join(allowed, ", "))
+	case value == "" || len(value) > maxHeaderValueBytes || !oneLine:
+		return fmt.Sprintf("must be one line of 1 to %d bytes", maxHeaderValueBytes)
 	case slices.ContainsFunc(strings.Fields(value), tooLong):
-		const rule = "must have a space after at most %d bytes, where its line can be broken"
-		return fmt.Sprintf(rule, maxHeaderWord)
+		const violation = "must have a space after at most %d bytes, where its line can be broken"
+		return fmt.Sprintf(violation, maxHeaderWordBytes)
 	}
 	return ""
 }
 
-func (v *validation) attachment(at string, a *message.Attachment) {
-	bad := func(r rune) bool { return strings.ContainsRune(`/\"`, r) || unicode.IsControl(r) }
-	if a.Filename == "" || len(a.Filename) > maxName || strings.ContainsFunc(a.Filename, bad) {
-		v.badf(at+"/filename", `must have 1 to %d bytes, without /, \ and "`, maxName)
+func (v *validator) checkAttachment(pointer string, a *message.Attachment) {
+	isForbidden := func(r rune) bool { return strings.ContainsRune(`/\"`, r) || unicode.IsControl(r) }
+	if a.Filename == "" || len(a.Filename) > maxFilenameBytes || strings.ContainsFunc(a.Filename, isForbidden) {
+		v.addErrorf(pointer+"/filename", `must have 1 to %d bytes, without /, \ and "`, maxFilenameBytes)
 	}
-	kind, _, err := mime.ParseMediaType(a.ContentType)
-	ofFile := err == nil && strings.Contains(kind, "/") && !strings.HasPrefix(kind, "multipart/")
-	if a.ContentType != "" && !ofFile {
-		v.bad(at+"/content_type", "must be a media type of a file, such as application/pdf")
+	mediaType, _, err := mime.ParseMediaType(a.ContentType)
+	isFileType := err == nil && strings.Contains(mediaType, "/") && !strings.HasPrefix(mediaType, "multipart/")
+	if a.ContentType != "" && !isFileType {
+		v.addError(pointer+"/content_type", "must be a media type of a file, such as application/pdf")
 	}
 	switch {
 	case (a.URL == "") == (len(a.Content) == 0):
-		v.bad(at, "must have either content or a url")
+		v.addError(pointer, "must have either content or a url")
 	case a.URL != "":
-		v.bad(at+"/url", v.link(&a.URL))
+		v.addError(pointer+"/url", v.normalizeURL(&a.URL))
 	}
-	bad = func(r rune) bool { return notPlain(r) || strings.ContainsRune("<>\"\\()", r) }
-	if len(a.ContentID) > maxName || strings.ContainsFunc(a.ContentID, bad) {
-		const rule = "must be plain characters without spaces or brackets, such as logo@example.org"
-		v.bad(at+"/content_id", rule)
+	isForbidden = func(r rune) bool { return isNotVisibleASCII(r) || strings.ContainsRune("<>\"\\()", r) }
+	if len(a.ContentID) > maxFilenameBytes || strings.ContainsFunc(a.ContentID, isForbidden) {
+		const violation = "must be plain characters without spaces or brackets, such as logo@example.org"
+		v.addError(pointer+"/content_id", violation)
 	}
 }

@@ -56,9 +56,9 @@ func TestParts(t *testing.T) {
 		mail(`"attachments":[{"filename":"a","content":"no base64"}]`):                                                        "#/attachments/0/content",
 	} {
 		var m message.Message
-		all := Channels(message.Channels...)
+		all := NewChannelSet(message.Channels...)
 		got := ""
-		if p := Read([]byte(body), &m, Rules{Enabled: all}, time.Now()); p != nil {
+		if p := Decode([]byte(body), &m, Rules{EnabledChannels: all}, time.Now()); p != nil {
 			for _, e := range p.Errors {
 				got += " " + e.Pointer
 			}

@@ -40,20 +40,20 @@ const (
 
 // The codes that only operators get.
 const (
-	Exists         Code = "exists"
-	InUse          Code = "in_use"
-	TooMany        Code = "too_many"
-	UnknownTier    Code = "unknown_tier"
-	UnknownOutcome Code = "unknown_outcome"
-	Waiting        Code = "messages_waiting"
-	Outdated       Code = "outdated"
+	Exists          Code = "exists"
+	InUse           Code = "in_use"
+	TooMany         Code = "too_many"
+	UnknownTier     Code = "unknown_tier"
+	UnknownOutcome  Code = "unknown_outcome"
+	MessagesWaiting Code = "messages_waiting"
+	Outdated        Code = "outdated"
 
 	// Unexpected is never sent: our own client uses it if the answer is not an appliance's.
 	Unexpected Code = "unexpected"
 )
 
-// kind is what all problems with the same code have in common.
-type kind struct {
+// codeInfo is what all problems with the same code have in common.
+type codeInfo struct {
 	code   Code
 	status int
 	policy string // the name in RateLimit fields of the limit that was exceeded
@@ -61,16 +61,16 @@ type kind struct {
 	advice string // is shown at /problems/CODE; only the codes of the public API have one
 }
 
-// kinds has the sections of problems.txt. It is never changed.
-var kinds = func() (all []kind) {
-	for section := range strings.SplitSeq(strings.TrimSpace(problems), "\n\n") {
-		var k kind
-		head, text, _ := strings.Cut(section, "\n")
-		_, _ = fmt.Sscan(head, &k.status, &k.code, &k.policy) // few have a policy
-		k.title, k.advice, _ = strings.Cut(text, "\n")
-		all = append(all, k)
+// catalog has the sections of problems.txt. It is never changed.
+var catalog = func() (infos []codeInfo) {
+	for section := range strings.SplitSeq(strings.TrimSpace(catalogText), "\n\n") {
+		var info codeInfo
+		firstLine, text, _ := strings.Cut(section, "\n")
+		_, _ = fmt.Sscan(firstLine, &info.status, &info.code, &info.policy) // few have a policy
+		info.title, info.advice, _ = strings.Cut(text, "\n")
+		infos = append(infos, info)
 	}
-	return all
+	return infos
 }()
 
 // The names of the limits in RateLimit fields and problems.
@@ -80,32 +80,32 @@ const (
 	PolicyConcurrent = "concurrent"
 )
 
-func kindOf(code Code) kind {
-	for _, k := range kinds {
-		if k.code == code {
-			return k
+func lookupCode(code Code) codeInfo {
+	for _, info := range catalog {
+		if info.code == code {
+			return info
 		}
 	}
-	return kindOf(Unavailable)
+	return lookupCode(Unavailable)
 }
 
-func (c Code) Status() int { return kindOf(c).status }
+func (c Code) Status() int { return lookupCode(c).status }
 
-// Codes returns the codes that clients of the public API get.
-func Codes() (codes []Code) {
-	for _, k := range kinds {
-		if k.advice != "" {
-			codes = append(codes, k.code)
+// PublicCodes returns the codes that clients of the public API get.
+func PublicCodes() (codes []Code) {
+	for _, info := range catalog {
+		if info.advice != "" {
+			codes = append(codes, info.code)
 		}
 	}
 	return codes
 }
 
-// Page returns the text at /problems/CODE. It is empty if there is no such code.
-func Page(code Code) string {
-	k := kindOf(code)
-	if k.code != code || k.advice == "" {
+// HelpText returns the text at /problems/CODE. It is empty if there is no such code.
+func HelpText(code Code) string {
+	info := lookupCode(code)
+	if info.code != code || info.advice == "" {
 		return ""
 	}
-	return fmt.Sprintf("%d %s\n\n%s\n%s\n", k.status, k.code, k.title, k.advice)
+	return fmt.Sprintf("%d %s\n\n%s\n%s\n", info.status, info.code, info.title, info.advice)
 }

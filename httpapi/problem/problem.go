@@ -21,17 +21,17 @@ const ContentType = "application/problem+json"
 
 // Problem is a refusal. Status and title follow from the code. Clients decode it by its tags.
 type Problem struct {
-	Code   Code    `json:"code"`
-	Detail string  `json:"detail"` // tells the client what is wrong with this request
-	Errors []Field `json:"errors"` // every field that breaks its rule
+	Code   Code         `json:"code"`
+	Detail string       `json:"detail"` // tells the client what is wrong with this request
+	Errors []FieldError `json:"errors"` // every field that breaks its rule
 
 	RetryAfter time.Duration `json:"-"` // when the client may try again; zero if it need not try
 	Policy     string        `json:"-"` // the limit that was exceeded, if not that of the code
-	Close      bool          `json:"-"` // the connection cannot be used for another request
+	CloseConn  bool          `json:"-"` // the connection cannot be used for another request
 	Cause      error         `json:"-"` // goes into the log, and never to the client
 }
 
-type Field struct {
+type FieldError struct {
 	// Pointer leads to a member of the body, such as "#/to" (RFC 6901 §6). Or Parameter names one
 	// of the query string, or a header.
 	Pointer   string `json:"pointer,omitzero"`
@@ -39,43 +39,43 @@ type Field struct {
 	Detail    string `json:"detail"`
 }
 
-func New(code Code, detail string, fields ...Field) *Problem {
+func New(code Code, detail string, fields ...FieldError) *Problem {
 	return &Problem{Code: code, Detail: detail, Errors: fields}
 }
 
-// Retry sets after which time the client may try again, and returns the problem.
-func (p *Problem) Retry(after time.Duration) *Problem {
+// WithRetryAfter sets after which time the client may try again, and returns the problem.
+func (p *Problem) WithRetryAfter(after time.Duration) *Problem {
 	p.RetryAfter = after
 	return p
 }
 
-// Fault is the answer if the appliance itself is at fault. The client is not told the cause.
-func Fault(cause error) *Problem {
+// Internal is the answer if the appliance itself is at fault. The client is not told the cause.
+func Internal(cause error) *Problem {
 	const detail = "A part of the appliance does not work at the moment."
 	return &Problem{Code: Unavailable, Detail: detail, RetryAfter: 5 * time.Second, Cause: cause}
 }
 
-// Panicked is the answer after a panic. It ends the connection, as nobody knows how much of the
+// FromPanic is the answer after a panic. It ends the connection, as nobody knows how much of the
 // body was read.
-func Panicked(v any) *Problem {
-	p := Fault(fmt.Errorf("panic: %v\n%s", v, debug.Stack()))
-	p.Close = true
+func FromPanic(v any) *Problem {
+	p := Internal(fmt.Errorf("panic: %v\n%s", v, debug.Stack()))
+	p.CloseConn = true
 	return p
 }
 
-// Contain calls a handler and turns a panic into a Problem. With http.ErrAbortHandler, a handler
+// CatchPanic calls a handler and turns a panic into a Problem. With http.ErrAbortHandler, a handler
 // asks for its answer to be cut off: that panic goes on.
-func Contain[T any](handle func(T) error, x T) (err error) {
+func CatchPanic[T any](handle func(T) error, arg T) (err error) {
 	defer func() {
 		switch v := recover(); v {
 		case nil:
 		case http.ErrAbortHandler:
 			panic(v)
 		default:
-			err = Panicked(v)
+			err = FromPanic(v)
 		}
 	}()
-	return handle(x)
+	return handle(arg)
 }
 
 // Error describes the problem in one line, for logs and for our own clients. It includes the cause.
@@ -102,24 +102,24 @@ func Is(err error, code Code) bool {
 	return ok && p.Code == code
 }
 
-// retrySeconds rounds up, so that a client that waits for this time is not too early.
-func (p *Problem) retrySeconds() int64 {
+// retryAfterSeconds rounds up, so that a client that waits for this time is not too early.
+func (p *Problem) retryAfterSeconds() int64 {
 	return int64((p.RetryAfter + time.Second - 1) / time.Second)
 }
 
 // ViolatedPolicy names the limit that was exceeded, or is empty if none was.
 func (p *Problem) ViolatedPolicy() string {
-	kind := kindOf(p.Code)
-	if kind.policy == "" {
+	info := lookupCode(p.Code)
+	if info.policy == "" {
 		return ""
 	}
-	return cmp.Or(p.Policy, kind.policy)
+	return cmp.Or(p.Policy, info.policy)
 }
 
 func (p *Problem) Write(w http.ResponseWriter, instance string) {
 	w.Header().Set("Content-Type", ContentType)
 	if p.RetryAfter > 0 {
-		w.Header().Set("Retry-After", strconv.FormatInt(p.retrySeconds(), 10))
+		w.Header().Set("Retry-After", strconv.FormatInt(p.retryAfterSeconds(), 10))
 	}
 	w.WriteHeader(p.Code.Status())
 	_, _ = w.Write(p.AppendJSON(nil, instance)) // an error means that the client has gone
@@ -127,34 +127,34 @@ func (p *Problem) Write(w http.ResponseWriter, instance string) {
 
 // AppendJSON appends the problem as JSON. instance is the request's id.
 func (p *Problem) AppendJSON(dst []byte, instance string) []byte {
-	kind := kindOf(p.Code)
+	info := lookupCode(p.Code)
 	var policies []string
 	if violated := p.ViolatedPolicy(); violated != "" {
 		policies = []string{violated}
 	}
-	text, _ := json.Marshal(struct { // everything in it can be encoded
-		Type       string   `json:"type"`
-		Title      string   `json:"title"`
-		Status     int      `json:"status"`
-		Detail     string   `json:"detail,omitzero"`
-		Instance   string   `json:"instance,omitzero"`
-		Code       Code     `json:"code"`
-		Errors     []Field  `json:"errors,omitempty"`
-		Policies   []string `json:"violated-policies,omitempty"`
-		RetryAfter int64    `json:"retry_after_seconds,omitzero"`
+	encoded, _ := json.Marshal(struct { // everything in it can be encoded
+		Type       string       `json:"type"`
+		Title      string       `json:"title"`
+		Status     int          `json:"status"`
+		Detail     string       `json:"detail,omitzero"`
+		Instance   string       `json:"instance,omitzero"`
+		Code       Code         `json:"code"`
+		Errors     []FieldError `json:"errors,omitempty"`
+		Policies   []string     `json:"violated-policies,omitempty"`
+		RetryAfter int64        `json:"retry_after_seconds,omitzero"`
 	}{
 		Type:       "/problems/" + string(p.Code),
-		Title:      kind.title,
-		Status:     kind.status,
+		Title:      info.title,
+		Status:     info.status,
 		Detail:     p.Detail,
 		Instance:   instance,
 		Code:       p.Code,
 		Errors:     p.Errors,
 		Policies:   policies,
-		RetryAfter: p.retrySeconds(),
+		RetryAfter: p.retryAfterSeconds(),
 	}, jsontext.AllowInvalidUTF8(true)) // a client may have sent it; it is replaced
-	return append(dst, text...)
+	return append(dst, encoded...)
 }
 
 //go:embed problems.txt
-var problems string
+var catalogText string

@@ -21,7 +21,7 @@ func TestWrite(t *testing.T) {
 		{New(NotFound, "There is no such path."), 404, "",
 			`{"type":"/problems/not_found","title":"Not found","status":404,"detail":"There is no such path.","instance":"id","code":"not_found"}`,
 			"There is no such path. (not_found)"},
-		{New(Invalid, "Rules are broken.", Field{Pointer: "#/to", Detail: "is required"}, Field{Parameter: "limit", Detail: "is out of range"}), 422, "",
+		{New(Invalid, "Rules are broken.", FieldError{Pointer: "#/to", Detail: "is required"}, FieldError{Parameter: "limit", Detail: "is out of range"}), 422, "",
 			`{"type":"/problems/invalid","title":"A field breaks its rule","status":422,"detail":"Rules are broken.","instance":"id","code":"invalid",` +
 				`"errors":[{"pointer":"#/to","detail":"is required"},{"parameter":"limit","detail":"is out of range"}]}`,
 			"Rules are broken: to is required; limit is out of range (invalid)"},
@@ -29,7 +29,7 @@ func TestWrite(t *testing.T) {
 			`{"type":"/problems/burst_limited","title":"Too many messages at once","status":429,"instance":"id","code":"burst_limited",` +
 				`"violated-policies":["burst"],"retry_after_seconds":2}`,
 			" (burst_limited)"},
-		{Fault(errors.New("dial 10.0.0.1")), 503, "5", // of which the client is told nothing
+		{Internal(errors.New("dial 10.0.0.1")), 503, "5", // of which the client is told nothing
 			`{"type":"/problems/unavailable","title":"Unavailable","status":503,"detail":"A part of the appliance does not work at the moment.",` +
 				`"instance":"id","code":"unavailable","retry_after_seconds":5}`,
 			"unavailable: dial 10.0.0.1"},
@@ -62,7 +62,7 @@ func TestFromJSON(t *testing.T) {
 		}
 		if err := json.Unmarshal([]byte(body), &into, json.RejectUnknownMembers(true)); err == nil {
 			t.Errorf("%s is no error", body)
-		} else if got := FromJSON(err).Error(); got != want {
+		} else if got := FromJSONError(err).Error(); got != want {
 			t.Errorf("%s: got %q, want %q", body, got, want)
 		}
 	}
@@ -70,11 +70,11 @@ func TestFromJSON(t *testing.T) {
 
 func TestContain(t *testing.T) {
 	fails := errors.New("no")
-	if err := Contain(func(err error) error { return err }, fails); err != fails {
+	if err := CatchPanic(func(err error) error { return err }, fails); err != fails {
 		t.Errorf("got %v", err)
 	}
 	var p *Problem
-	if err := Contain(func(v string) error { panic(v) }, "oh"); !errors.As(err, &p) || p.Code != Unavailable || !p.Close || p.Cause == nil {
+	if err := CatchPanic(func(v string) error { panic(v) }, "oh"); !errors.As(err, &p) || p.Code != Unavailable || !p.CloseConn || p.Cause == nil {
 		t.Errorf("got %+v", p)
 	}
 	defer func() {
@@ -82,7 +82,7 @@ func TestContain(t *testing.T) {
 			t.Errorf("got %v: an answer that must be cut off is", v)
 		}
 	}()
-	_ = Contain(func(v error) error { panic(v) }, http.ErrAbortHandler)
+	_ = CatchPanic(func(v error) error { panic(v) }, http.ErrAbortHandler)
 }
 
 func TestRequestID(t *testing.T) {
@@ -98,7 +98,7 @@ func TestCodesAreDocumented(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, k := range kinds {
+	for _, k := range catalog {
 		if documented := regexp.MustCompile(`\b` + string(k.code) + `\b`).Match(document); documented != (k.advice != "") {
 			t.Errorf("%s is documented: %v; it has a page: %v", k.code, documented, k.advice != "")
 		}

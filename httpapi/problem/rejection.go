@@ -31,11 +31,11 @@ func FromError(err error) (*Problem, bool) {
 	}
 	code, ok := rejectionCodes[rejected.Kind]
 	if !ok {
-		return Fault(err), true
+		return Internal(err), true
 	}
 	p := New(code, rejected.Detail)
 	for _, field := range rejected.Fields {
-		p.Errors = append(p.Errors, Field{Pointer: "#/" + field.Name, Detail: field.Detail})
+		p.Errors = append(p.Errors, FieldError{Pointer: "#/" + field.Name, Detail: field.Detail})
 	}
 	return p, true
 }

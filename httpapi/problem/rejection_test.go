@@ -16,7 +16,7 @@ func TestRejectionBecomesProblem(t *testing.T) {
 		t.Fatal("a wrapped rejection was not recognized")
 	}
 	want := New(Invalid, "The endpoint is not valid.",
-		Field{Pointer: "#/url", Detail: "is missing"}, Field{Pointer: "#/types/0", Detail: "is empty"})
+		FieldError{Pointer: "#/url", Detail: "is missing"}, FieldError{Pointer: "#/types/0", Detail: "is empty"})
 	if got, want := string(p.AppendJSON(nil, "id")), string(want.AppendJSON(nil, "id")); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}

@@ -9,17 +9,17 @@ import (
 
 const HeaderRequestID = "X-Request-Id" // is in requests and in answers
 
-const maxRequestID = 128
+const maxRequestIDLength = 128
 
 // RequestID returns the id of a request, which problems and log records name. It is the client's
 // own if that has 1 to 128 visible ASCII characters, and otherwise a new one.
 func RequestID(h http.Header) string {
-	given := h.Get(HeaderRequestID)
-	invisible := func(c rune) bool { return c <= ' ' || c >= 0x7f }
-	if given == "" || len(given) > maxRequestID || strings.ContainsFunc(given, invisible) {
+	clientID := h.Get(HeaderRequestID)
+	isInvisible := func(c rune) bool { return c <= ' ' || c >= 0x7f }
+	if clientID == "" || len(clientID) > maxRequestIDLength || strings.ContainsFunc(clientID, isInvisible) {
 		return NewRequestID()
 	}
-	return given
+	return clientID
 }
 
 func NewRequestID() string {

@@ -16,7 +16,7 @@ type closingWriter struct {
 
 // closeIfShuttingDown has no effect on a response whose headers are already written.
 func (w *closingWriter) closeIfShuttingDown() {
-	if w.server.ending.Err() != nil {
+	if w.server.shutdownCtx.Err() != nil {
 		w.Header()["Connection"] = []string{"close"}
 	}
 }

@@ -15,183 +15,183 @@ import (
 const (
 	// A request that fills inputSize goes to net/http: epoll would not tell of bytes that were left
 	// behind it.
-	inputSize = 16 << 10
-	// restTimeout is how long the rest of a request may take to arrive. After that net/http takes
+	readBufferSize = 16 << 10
+	// partialRequestTimeout is how long the rest of a request may take to arrive. After that net/http takes
 	// over.
-	restTimeout = 100 * time.Millisecond
+	partialRequestTimeout = 100 * time.Millisecond
 )
 
-// plainConn is a connection that is served without net/http. Whoever owns its socket owns all of
+// fastConn is a connection that is served without net/http. Whoever owns its socket owns all of
 // its fields.
-type plainConn struct {
-	server  *Server
-	guard   *guard // goes to net/http with the connection, should that move there
-	socket  *reactor.Conn
-	request plainRequest
-	answer  Answer
-	input   *input // what has been read of a request, if anything
+type fastConn struct {
+	server   *Server
+	httpConn *httpConn // goes to net/http with the connection, should that move there
+	socket   *reactor.Conn
+	request  fastRequest
+	response FastResponseWriter
+	readBuf  *readBuffer // what has been read of a request, if anything
 }
 
-func newPlainConn(s *Server, g *guard) *plainConn {
-	c := &plainConn{server: s, guard: g}
-	c.answer = Answer{server: s, conn: c, header: make(http.Header, 8)}
-	c.request.init(c, g.RemoteAddr().String())
+func newFastConn(s *Server, hc *httpConn) *fastConn {
+	c := &fastConn{server: s, httpConn: hc}
+	c.response = FastResponseWriter{server: s, conn: c, header: make(http.Header, 8)}
+	c.request.init(c, hc.RemoteAddr().String())
 	return c
 }
 
-type input struct {
-	b     [inputSize]byte
-	n     int
-	since time.Time // when its first byte was read
+type readBuffer struct {
+	data        [readBufferSize]byte
+	n           int
+	firstByteAt time.Time // when its first byte was read
 }
 
-var inputs = sync.Pool{New: func() any { return new(input) }}
+var readBufferPool = sync.Pool{New: func() any { return new(readBuffer) }}
 
-// ready is called when there is something to read, or when the connection has rested for too long.
-func (c *plainConn) ready(socket *reactor.Conn) {
+// onReady is called when there is something to read, or when the connection has rested for too long.
+func (c *fastConn) onReady(socket *reactor.Conn) {
 	defer c.recoverPanic()
-	waited := c.guard.idle.stir()
-	if c.input == nil {
-		c.input = inputs.Get().(*input)
-		c.input.n, c.input.since = 0, time.Now()
+	wasIdle := c.httpConn.idle.markDataReceived()
+	if c.readBuf == nil {
+		c.readBuf = readBufferPool.Get().(*readBuffer)
+		c.readBuf.n, c.readBuf.firstByteAt = 0, time.Now()
 	}
-	n, err := socket.Read(c.input.b[c.input.n:])
-	c.input.n += n
-	begun := c.input.n > 0
+	n, err := socket.Read(c.readBuf.data[c.readBuf.n:])
+	c.readBuf.n += n
+	hasData := c.readBuf.n > 0
 	expired := n == 0 && socket.Expired()
 	switch {
-	case errors.Is(err, io.EOF) && begun:
-		c.handOver()
-	case err != nil, expired && !begun, expired && !waited:
+	case errors.Is(err, io.EOF) && hasData:
+		c.handOffToNetHTTP()
+	case err != nil, expired && !hasData, expired && !wasIdle:
 		c.close()
 	case expired: // net/http has answers for slow clients
-		c.handOver()
-	case !begun:
-		c.rest() // the connection was woken for bytes that had already been read
+		c.handOffToNetHTTP()
+	case !hasData:
+		c.waitForNextRequest() // the connection was woken for bytes that had already been read
 	default:
-		c.take()
+		c.serveBufferedRequest()
 	}
 }
 
-// take serves the request that was read if it is plain and whole. It waits for the rest of a plain
+// serveBufferedRequest serves the request that was read if it is plain and whole. It waits for the rest of a plain
 // one, and hands all others over to net/http.
-func (c *plainConn) take() {
-	text := c.input.b[:c.input.n]
+func (c *fastConn) serveBufferedRequest() {
+	data := c.readBuf.data[:c.readBuf.n]
 	// An empty line before a request means nothing (RFC 9112 §2.2).
-	text = bytes.TrimPrefix(text, []byte("\r\n"))
-	skipped := c.input.n - len(text)
-	plain, whole := c.request.parse(text)
-	fits := skipped+c.request.size < inputSize
-	left := restTimeout - time.Since(c.input.since)
+	data = bytes.TrimPrefix(data, []byte("\r\n"))
+	skipped := c.readBuf.n - len(data)
+	eligible, complete := c.request.parse(data)
+	fits := skipped+c.request.size < readBufferSize
+	timeLeft := partialRequestTimeout - time.Since(c.readBuf.firstByteAt)
 	switch {
-	case !plain, !fits, !whole && left <= 0:
-		c.handOver()
-	case !whole:
-		c.socket.Rest(left)
+	case !eligible, !fits, !complete && timeLeft <= 0:
+		c.handOffToNetHTTP()
+	case !complete:
+		c.socket.Rest(timeLeft)
 	default:
-		c.guard.idle.end()
+		c.httpConn.idle.markBusy()
 		// The next request may begin before this returns.
-		c.request.handle(&c.answer, &c.request.Request, c.request.params)
+		c.request.handle(&c.response, &c.request.Request, c.request.params)
 	}
 }
 
 // recoverPanic is deferred by functions that own the connection: a panic ends the connection, and
 // not the process.
-func (c *plainConn) recoverPanic() {
+func (c *fastConn) recoverPanic() {
 	if v := recover(); v != nil {
-		c.server.panicked(v)
+		c.server.logPanic(v)
 		c.close()
 	}
 }
 
-// send sends the answer, and does not wait for the client to take it.
-func (c *plainConn) send(abort bool) {
+// sendResponse sends the answer, and does not wait for the client to take it.
+func (c *fastConn) sendResponse(abort bool) {
 	defer c.recoverPanic()
-	c.release()
+	c.releaseReadBuffer()
 	if abort {
 		c.close()
 		return
 	}
-	if c.answer.text == nil { // the answer has no body
-		_, _ = c.answer.Write(nil)
+	if c.response.buf == nil { // the answer has no body
+		_, _ = c.response.Write(nil)
 	}
-	text := *c.answer.text
-	n, err := c.socket.Write(text)
+	data := *c.response.buf
+	n, err := c.socket.Write(data)
 	switch {
 	case err != nil:
 		c.close()
-	case n < len(text) || c.answer.last:
-		c.sendSlowly(text[n:], c.answer.last)
+	case n < len(data) || c.response.closeAfter:
+		c.sendInBackground(data[n:], c.response.closeAfter)
 	default:
-		c.rest()
+		c.waitForNextRequest()
 	}
 }
 
-// sendSlowly sends the rest of an answer that the socket has no room for yet. It also sends the
+// sendInBackground sends the rest of an answer that the socket has no room for yet. It also sends the
 // answers that end their connection, which must stay open until the client has them.
-func (c *plainConn) sendSlowly(rest []byte, last bool) {
-	c.server.sending.Go(func() {
-		if left := c.leave(); !left {
+func (c *fastConn) sendInBackground(unsent []byte, closeAfter bool) {
+	c.server.backgroundSends.Go(func() {
+		if detached := c.detachFromReactor(); !detached {
 			return
 		}
-		conn := c.guard.Conn
-		defer context.AfterFunc(c.server.cutOff, func() { _ = conn.Close() })()
+		conn := c.httpConn.Conn
+		defer context.AfterFunc(c.server.abortCtx, func() { _ = conn.Close() })()
 		var err error
-		if len(rest) > 0 {
-			_ = conn.SetWriteDeadline(time.Now().Add(writeMargin)) // an error shows at the write
-			if _, err = conn.Write(rest); err == nil {
+		if len(unsent) > 0 {
+			_ = conn.SetWriteDeadline(time.Now().Add(responseWriteTimeout)) // an error shows at the write
+			if _, err = conn.Write(unsent); err == nil {
 				err = conn.SetWriteDeadline(time.Time{})
 			}
 		}
-		if err == nil && !last && c.server.ending.Err() == nil {
-			c.server.handoff.give(c.guard)
+		if err == nil && !closeAfter && c.server.shutdownCtx.Err() == nil {
+			c.server.handoff.enqueue(c.httpConn)
 			return
 		}
-		c.guard.state.Store(guardAnswered)
-		_ = c.guard.Close() // there is nobody to report an error to
+		c.httpConn.state.Store(connFinished)
+		_ = c.httpConn.Close() // there is nobody to report an error to
 	})
 }
 
-// rest waits for the next request. Meanwhile, nothing of the last request and its answer is kept.
-func (c *plainConn) rest() {
-	c.release()
-	c.answer.reset()
+// waitForNextRequest waits for the next request. Meanwhile, nothing of the last request and its answer is kept.
+func (c *fastConn) waitForNextRequest() {
+	c.releaseReadBuffer()
+	c.response.reset()
 	c.request.reset()
-	c.guard.idle.begin()
+	c.httpConn.idle.markIdle()
 	c.socket.Rest(c.server.limits.Load().IdleTimeout)
 }
 
-func (c *plainConn) release() {
-	if c.input != nil {
-		inputs.Put(c.input)
-		c.input = nil
+func (c *fastConn) releaseReadBuffer() {
+	if c.readBuf != nil {
+		readBufferPool.Put(c.readBuf)
+		c.readBuf = nil
 	}
 }
 
-func (c *plainConn) close() {
-	c.release()
+func (c *fastConn) close() {
+	c.releaseReadBuffer()
 	c.socket.Close()
-	c.server.closed(c.guard)
+	c.server.removeConn(c.httpConn)
 }
 
-func (c *plainConn) handOver() {
-	c.guard.early = bytes.Clone(c.input.b[:c.input.n])
-	c.release()
-	if left := c.leave(); left {
-		c.server.handoff.give(c.guard)
+func (c *fastConn) handOffToNetHTTP() {
+	c.httpConn.buffered = bytes.Clone(c.readBuf.data[:c.readBuf.n])
+	c.releaseReadBuffer()
+	if detached := c.detachFromReactor(); detached {
+		c.server.handoff.enqueue(c.httpConn)
 	}
 }
 
-// leave takes the connection from the reactor. It reports false if the connection was lost on the
+// detachFromReactor takes the connection from the reactor. It reports false if the connection was lost on the
 // way.
-func (c *plainConn) leave() bool {
-	c.guard.idle.socket.Store(nil)
-	c.guard.idle.end()
+func (c *fastConn) detachFromReactor() bool {
+	c.httpConn.idle.socket.Store(nil)
+	c.httpConn.idle.markBusy()
 	conn, err := c.socket.Detach()
 	if err != nil {
-		c.server.closed(c.guard)
+		c.server.removeConn(c.httpConn)
 		return false
 	}
-	c.guard.Conn = conn
+	c.httpConn.Conn = conn
 	return true
 }

@@ -6,7 +6,7 @@ import (
 	"strconv"
 )
 
-// framing follows the bytes of an HTTP/1 connection closely enough to know where each request's
+// framingScanner follows the bytes of an HTTP/1 connection closely enough to know where each request's
 // head is. It refuses heads that let two readers disagree about where the request ends (RFC 9112
 // §6, §11.2): those with both Content-Length and Transfer-Encoding, with several of either, or with
 // lines that end in a bare LF or are folded. It also refuses expectations that cannot be met, and
@@ -16,17 +16,17 @@ import (
 // of what net/http accepts, with the same meaning, so the two always agree on where a request
 // begins. Following a body of known length costs next to nothing; in a head, the end of each line
 // must be searched for.
-type framing struct {
-	state   framingState
-	remain  int64  // bytes of the body or the chunk that are still to come
-	partial []byte // the beginning of a line whose end has not arrived; net/http bounds its length
-	ended   int    // requests that have been passed on to their end
+type framingScanner struct {
+	state             framingState
+	remaining         int64  // bytes of the body or the chunk that are still to come
+	partialLine       []byte // the beginning of a line whose end has not arrived; net/http bounds its length
+	completedRequests int    // requests that have been passed on to their end
 
 	// What the current head says:
-	sized   bool // it has a Content-Length, which is in remain
-	chunked bool // it has Transfer-Encoding: chunked
-	old     bool // the version is not HTTP/1.1: net/http then ignores Transfer-Encoding
-	unmet   bool // it was refused for its expectation, not for being ambiguous
+	hasContentLength  bool // it has a Content-Length, which is in remain
+	chunked           bool // it has Transfer-Encoding: chunked
+	notHTTP11         bool // the version is not HTTP/1.1: net/http then ignores Transfer-Encoding
+	unsupportedExpect bool // it was refused for its expectation, not for being ambiguous
 }
 
 type framingState uint8
@@ -41,54 +41,56 @@ const (
 	inTrailer
 )
 
-// midHead reports whether a head has begun but not ended.
-func (f *framing) midHead() bool {
-	return f.state == inHeader || f.state == inRequestLine && len(f.partial) > 0
+// hasPartialHeaders reports whether a head has begun but not ended.
+func (f *framingScanner) hasPartialHeaders() bool {
+	return f.state == inHeader || f.state == inRequestLine && len(f.partialLine) > 0
 }
 
-// between reports whether the next byte is the first of a request.
-func (f *framing) between() bool { return f.state == inRequestLine && len(f.partial) == 0 }
-func (f *framing) inHead() bool  { return f.state <= inHeader }
+// isBetweenRequests reports whether the next byte is the first of a request.
+func (f *framingScanner) isBetweenRequests() bool {
+	return f.state == inRequestLine && len(f.partialLine) == 0
+}
+func (f *framingScanner) isBeforeBody() bool { return f.state <= inHeader }
 
-func endsLine(c byte) bool { return c == '\r' || c == '\n' }
+func isCROrLF(c byte) bool { return c == '\r' || c == '\n' }
 
 // scan follows b and returns how many of its bytes may be passed on: all, or those before a line
 // that is refused. After a refusal scan must not be called again. It also stops after a request
 // that is followed by an empty line.
-func (f *framing) scan(b []byte) int {
+func (f *framingScanner) scan(b []byte) int {
 	for i := 0; i < len(b); {
 		if f.state == inBody || f.state == inChunk {
-			n := min(f.remain, int64(len(b)-i))
+			n := min(f.remaining, int64(len(b)-i))
 			i += int(n)
-			f.remain -= n
-			if f.remain > 0 {
+			f.remaining -= n
+			if f.remaining > 0 {
 				continue
 			}
 			if f.state == inBody {
-				f.end()
+				f.finishRequest()
 			} else {
 				f.state = inChunkEnd
 			}
 			continue
 		}
-		if i > 0 && f.between() && endsLine(b[i]) {
+		if i > 0 && f.isBetweenRequests() && isCROrLF(b[i]) {
 			return i
 		}
 		end := bytes.IndexByte(b[i:], '\n')
 		if end < 0 {
-			f.partial = append(f.partial, b[i:]...)
+			f.partialLine = append(f.partialLine, b[i:]...)
 			break
 		}
 		line := b[i : i+end]
-		if f.partial != nil {
-			line = append(f.partial, line...)
-			f.partial = nil
+		if f.partialLine != nil {
+			line = append(f.partialLine, line...)
+			f.partialLine = nil
 		}
-		line, withCR := bytes.CutSuffix(line, []byte("\r"))
-		if !withCR {
+		line, hasCR := bytes.CutSuffix(line, []byte("\r"))
+		if !hasCR {
 			return i
 		}
-		if accepted := f.line(line); !accepted {
+		if accepted := f.scanLine(line); !accepted {
 			return i
 		}
 		i += end + 1
@@ -96,113 +98,113 @@ func (f *framing) scan(b []byte) int {
 	return len(b)
 }
 
-// line takes one line, without its CRLF, and reports whether the line is accepted.
-func (f *framing) line(l []byte) bool {
+// scanLine takes one line, without its CRLF, and reports whether the line is accepted.
+func (f *framingScanner) scanLine(line []byte) bool {
 	switch f.state {
 	case inRequestLine:
-		if bytes.IndexByte(l, '\r') >= 0 {
+		if bytes.IndexByte(line, '\r') >= 0 {
 			return false // net/http skips some such lines, and takes the next for the request line
 		}
-		if len(l) > 0 { // net/http skips empty lines here, or refuses them itself
+		if len(line) > 0 { // net/http skips empty lines here, or refuses them itself
 			f.state = inHeader
-			f.sized, f.chunked = false, false
-			f.old = !bytes.HasSuffix(l, []byte("HTTP/1.1"))
+			f.hasContentLength, f.chunked = false, false
+			f.notHTTP11 = !bytes.HasSuffix(line, []byte("HTTP/1.1"))
 		}
 	case inHeader:
-		return f.header(l)
+		return f.scanHeaderLine(line)
 	case inChunkSize:
-		return f.chunkSize(l)
+		return f.scanChunkSize(line)
 	case inChunkEnd:
 		f.state = inChunkSize
-		return len(l) == 0
+		return len(line) == 0
 	case inTrailer:
-		if len(l) == 0 {
-			f.end()
+		if len(line) == 0 {
+			f.finishRequest()
 		}
 	}
 	return true
 }
 
-func (f *framing) end() {
+func (f *framingScanner) finishRequest() {
 	f.state = inRequestLine
-	f.ended++
+	f.completedRequests++
 }
 
 const (
-	contentLength    = "content-length"
-	transferEncoding = "transfer-encoding"
-	expect           = "expect"
+	headerContentLength    = "content-length"
+	headerTransferEncoding = "transfer-encoding"
+	headerExpect           = "expect"
 )
 
-func (f *framing) header(l []byte) bool {
-	if len(l) == 0 {
+func (f *framingScanner) scanHeaderLine(line []byte) bool {
+	if len(line) == 0 {
 		switch {
 		case f.chunked:
 			f.state = inChunkSize
-		case f.sized && f.remain > 0:
+		case f.hasContentLength && f.remaining > 0:
 			f.state = inBody
 		default:
-			f.end()
+			f.finishRequest()
 		}
 		return true
 	}
-	switch l[0] {
+	switch line[0] {
 	case ' ', '\t': // a folded line
 		return false
 	case 'c', 'C':
-		if hasName(l, contentLength) {
-			if f.sized || f.chunked {
+		if hasHeaderName(line, headerContentLength) {
+			if f.hasContentLength || f.chunked {
 				return false
 			}
-			length, ok := parseLength(string(valueOf(l, contentLength)))
-			f.sized = true
-			f.remain = length
+			length, ok := parseContentLength(string(headerValue(line, headerContentLength)))
+			f.hasContentLength = true
+			f.remaining = length
 			return ok
 		}
 	case 't', 'T':
-		if hasName(l, transferEncoding) {
-			chunked := bytes.EqualFold(valueOf(l, transferEncoding), []byte("chunked"))
-			if f.chunked || f.sized || f.old || !chunked {
+		if hasHeaderName(line, headerTransferEncoding) {
+			chunked := bytes.EqualFold(headerValue(line, headerTransferEncoding), []byte("chunked"))
+			if f.chunked || f.hasContentLength || f.notHTTP11 || !chunked {
 				return false
 			}
 			f.chunked = true
 		}
 	case 'e', 'E':
-		if hasName(l, expect) {
-			f.unmet = !bytes.EqualFold(valueOf(l, expect), []byte("100-continue"))
-			return !f.unmet
+		if hasHeaderName(line, headerExpect) {
+			f.unsupportedExpect = !bytes.EqualFold(headerValue(line, headerExpect), []byte("100-continue"))
+			return !f.unsupportedExpect
 		}
 	}
 	return true
 }
 
-func hasName(l []byte, name string) bool {
-	return len(l) > len(name) && l[len(name)] == ':' && bytes.EqualFold(l[:len(name)], []byte(name))
+func hasHeaderName(line []byte, name string) bool {
+	return len(line) > len(name) && line[len(name)] == ':' && bytes.EqualFold(line[:len(name)], []byte(name))
 }
 
-// valueOf returns the value of a field that has that name.
-func valueOf(l []byte, name string) []byte { return bytes.Trim(l[len(name)+1:], " \t") }
+// headerValue returns the value of a field that has that name.
+func headerValue(line []byte, name string) []byte { return bytes.Trim(line[len(name)+1:], " \t") }
 
-func parseLength(value string) (int64, bool) {
+func parseContentLength(value string) (int64, bool) {
 	const bits = 60 // so the sum with the length of a head still fits into an int64
 	n, err := strconv.ParseUint(value, 10, bits)
 	return int64(n), err == nil
 }
 
-// chunkExtensions matches well-formed chunk extensions (RFC 9112 §7.1.1). Their content is ignored.
-var chunkExtensions = regexp.MustCompile("^([ \t]*;[ \t]*" + token + "([ \t]*=[ \t]*(" + token +
+// chunkExtensionsPattern matches well-formed chunk extensions (RFC 9112 §7.1.1). Their content is ignored.
+var chunkExtensionsPattern = regexp.MustCompile("^([ \t]*;[ \t]*" + tokenPattern + "([ \t]*=[ \t]*(" + tokenPattern +
 	`|"([^"\\\x00-\x08\x0a-\x1f\x7f]|\\[^\x00-\x08\x0a-\x1f\x7f])*"))?)*$`)
 
-const token = "[-!#$%&'*+.^_`|~0-9A-Za-z]+" // RFC 9110 §5.6.2
+const tokenPattern = "[-!#$%&'*+.^_`|~0-9A-Za-z]+" // RFC 9110 §5.6.2
 
-// chunkSize takes the line that announces a chunk (RFC 9112 §7.1).
-func (f *framing) chunkSize(l []byte) bool {
-	size, _, found := bytes.Cut(l, []byte(";"))
-	if found && !chunkExtensions.Match(l[len(size):]) {
+// scanChunkSize takes the line that announces a chunk (RFC 9112 §7.1).
+func (f *framingScanner) scanChunkSize(line []byte) bool {
+	size, _, found := bytes.Cut(line, []byte(";"))
+	if found && !chunkExtensionsPattern.Match(line[len(size):]) {
 		return false
 	}
 	n, err := strconv.ParseUint(string(size), 16, 60)
-	f.state, f.remain = inChunk, int64(n)
+	f.state, f.remaining = inChunk, int64(n)
 	if n == 0 {
 		f.state = inTrailer
 	}

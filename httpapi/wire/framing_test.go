@@ -58,7 +58,7 @@ func TestFraming(t *testing.T) {
 	}
 	for _, tt := range tests {
 		for _, step := range []int{1, 2, 7, len(tt.in)} {
-			var f framing
+			var f framingScanner
 			good := true
 			for in := []byte(tt.in); len(in) > 0 && good; {
 				n := min(step, len(in))
@@ -95,7 +95,7 @@ type fataler interface {
 
 func checkAgreement(t fataler, in []byte) {
 	r := bufio.NewReader(bytes.NewReader(in))
-	var f framing
+	var f framingScanner
 	for at := 0; ; {
 		req, err := http.ReadRequest(r)
 		if err != nil || req.ProtoMajor != 1 {
@@ -109,7 +109,7 @@ func checkAgreement(t fataler, in []byte) {
 		if n := f.scan(in[at:end]); n < end-at {
 			return // refused: net/http sees no more either
 		}
-		if f.state != inRequestLine || f.partial != nil {
+		if f.state != inRequestLine || f.partialLine != nil {
 			t.Fatalf("net/http ends a request at byte %d of %q, framing is in state %d", end, in, f.state)
 		}
 		at = end
@@ -155,7 +155,7 @@ func BenchmarkFraming(b *testing.B) {
 	body := `{"channel":"archive","body":"` + strings.Repeat("x", 400) + `"}`
 	in := fmt.Appendf(nil, "POST /v1/messages HTTP/1.1\r\nHost: 127.0.0.1:8080\r\nUser-Agent: Go-http-client/1.1\r\nContent-Length: %d\r\n"+
 		"Authorization: Bearer fb_0123456789abcdef0123456789abcdef\r\nContent-Type: application/json\r\nAccept-Encoding: gzip\r\n\r\n%s", len(body), body)
-	var f framing
+	var f framingScanner
 	b.SetBytes(int64(len(in)))
 	b.ReportAllocs()
 	for b.Loop() {

@@ -2,32 +2,32 @@ package wire
 
 import "net"
 
-// handoff passes connections on to net/http, which takes it for a listener.
-type handoff struct {
-	conns  chan *guard // those that net/http has not accepted yet
+// handoffListener passes connections on to net/http, which takes it for a listener.
+type handoffListener struct {
+	conns  chan *httpConn // those that net/http has not accepted yet
 	closed chan struct{}
 }
 
-func (h *handoff) give(g *guard) {
+func (h *handoffListener) enqueue(c *httpConn) {
 	select {
-	case h.conns <- g:
+	case h.conns <- c:
 	case <-h.closed:
-		_ = g.Close() // there is nobody to report an error to
+		_ = c.Close() // there is nobody to report an error to
 	}
 }
 
-func (h *handoff) Accept() (net.Conn, error) {
+func (h *handoffListener) Accept() (net.Conn, error) {
 	select {
-	case g := <-h.conns:
-		return g, nil
+	case c := <-h.conns:
+		return c, nil
 	case <-h.closed:
 		return nil, net.ErrClosed
 	}
 }
 
-func (h *handoff) Close() error {
+func (h *handoffListener) Close() error {
 	close(h.closed)
 	return nil
 }
 
-func (h *handoff) Addr() net.Addr { return &net.TCPAddr{} }
+func (h *handoffListener) Addr() net.Addr { return &net.TCPAddr{} }

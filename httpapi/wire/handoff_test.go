@@ -20,7 +20,7 @@ func onBothPaths(t *testing.T, test func(t *testing.T)) {
 // startWithConnection starts a server for the path that t runs on, and returns once it has accepted a connection.
 func startWithConnection(t *testing.T, linger time.Duration) (*Server, net.Conn) {
 	t.Helper()
-	s := newServer(io.Discard, func(c *Config, _ *Limits) { c.NoEventLoop, c.Linger = sim.Of(t) != nil, linger })
+	s := newServer(io.Discard, func(c *Config, _ *Limits) { c.NoEventLoop, c.ShutdownIdleGrace = sim.Of(t) != nil, linger })
 	l, served := sim.Listen(t), make(chan error, 1)
 	go func() { served <- s.Serve(l) }()
 	t.Cleanup(func() {
@@ -31,7 +31,7 @@ func startWithConnection(t *testing.T, linger time.Duration) (*Server, net.Conn)
 	})
 	conn := sim.Dial(t, l.Addr().String())
 	_ = conn.SetDeadline(time.Now().Add(time.Minute))
-	eventually(t, "the connection is accepted", func() bool { return s.Active() == 1 })
+	eventually(t, "the connection is accepted", func() bool { return s.OpenConns() == 1 })
 	return s, conn
 }
 
@@ -39,7 +39,7 @@ func startWithConnection(t *testing.T, linger time.Duration) (*Server, net.Conn)
 func beginShutdown(t *testing.T, s *Server) (wait func()) {
 	stopped := make(chan error, 1)
 	go func() { stopped <- s.Shutdown(t.Context()) }()
-	<-s.ending.Done()
+	<-s.shutdownCtx.Done()
 	return func() {
 		t.Helper()
 		if err := <-stopped; err != nil {
@@ -64,7 +64,7 @@ func checkLastResponse(t *testing.T, conn net.Conn, text string) {
 // its read timeout.
 func TestShutdownDoesNotWaitForReserve(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		const linger = 2*shutdownLook + time.Millisecond
+		const linger = 2*shutdownPollInterval + time.Millisecond
 		s, conn := startWithConnection(t, linger)
 		start := time.Now()
 		wait := beginShutdown(t, s)
@@ -72,7 +72,7 @@ func TestShutdownDoesNotWaitForReserve(t *testing.T) {
 			t.Fatalf("got %v, want the connection to be closed", err)
 		}
 		wait()
-		want := linger + shutdownLook
+		want := linger + shutdownPollInterval
 		if took := time.Since(start); took < want || took > want && sim.Of(t) != nil {
 			t.Errorf("the shutdown took %v, want %v", took, want)
 		}
@@ -98,12 +98,12 @@ func TestShutdownServesRequestsWhileItLingers(t *testing.T) {
 func TestSlowRequestMovesToNetHTTPDuringShutdown(t *testing.T) {
 	s, conn := startWithConnection(t, time.Hour)
 	wait := beginShutdown(t, s)
-	s.accepting.Wait()
-	waiting, _ := s.idle()
+	s.acceptLoopWG.Wait()
+	waiting, _ := s.idleConns()
 	if _, err := io.WriteString(conn, "POST /plain HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\na"); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the connection leaves the event loop", func() bool { return waiting[0].guard.idle.socket.Load() == nil })
+	eventually(t, "the connection leaves the event loop", func() bool { return waiting[0].conn.idle.socket.Load() == nil })
 	checkLastResponse(t, conn, "b")
 	wait()
 }

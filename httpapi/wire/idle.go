@@ -8,64 +8,64 @@ import (
 	"forebay/httpapi/wire/reactor"
 )
 
-// idle tells whether a connection may be closed to make room: it waits for a request or for the
+// idleTracker tells whether a connection may be closed to make room: it waits for a request or for the
 // rest of one, or its request has not been let in (see Hold). Whoever serves the connection keeps
 // this up to date.
-type idle struct {
+type idleTracker struct {
 	socket atomic.Pointer[reactor.Conn] // nil while net/http has the connection
 
-	mu   sync.Mutex // guards wait
-	wait wait
+	mu     sync.Mutex // guards wait
+	status idleStatus
 }
 
-// wait says what a connection waits for, and since when.
-type wait struct {
-	state waitState
+// idleStatus says what a connection waits for, and since when.
+type idleStatus struct {
+	state idleState
 	since time.Time
 }
 
-type waitState uint8
+type idleState uint8
 
 const (
-	waitsNot     waitState = iota // its request was let in, or it is being closed
-	waitsSilent                   // nothing of a request has arrived
-	waitsStirred                  // a part of one has, or one that was not let in
+	notIdle            idleState = iota // its request was let in, or it is being closed
+	idleNoData                          // nothing of a request has arrived
+	idlePartialRequest                  // a part of one has, or one that was not let in
 )
 
-func (i *idle) get() wait {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	return i.wait
+func (t *idleTracker) get() idleStatus {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.status
 }
 
-func (i *idle) set(w wait) {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	i.wait = w
+func (t *idleTracker) set(status idleStatus) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.status = status
 }
 
-func (i *idle) begin() { i.set(wait{waitsSilent, time.Now()}) }
-func (i *idle) end()   { i.set(wait{state: waitsNot}) }
+func (t *idleTracker) markIdle() { t.set(idleStatus{idleNoData, time.Now()}) }
+func (t *idleTracker) markBusy() { t.set(idleStatus{state: notIdle}) }
 
-// stir is called when something has arrived. It reports false if the connection was not waiting
+// markDataReceived is called when something has arrived. It reports false if the connection was not waiting
 // any more.
-func (i *idle) stir() bool {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	if i.wait.state == waitsNot {
+func (t *idleTracker) markDataReceived() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.status.state == notIdle {
 		return false
 	}
-	i.wait.state = waitsStirred
+	t.status.state = idlePartialRequest
 	return true
 }
 
-// endIf ends a wait, and reports false if something has happened since it was seen.
-func (i *idle) endIf(seen wait) bool {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	if i.wait != seen {
+// markBusyIfUnchanged ends a wait, and reports false if something has happened since it was seen.
+func (t *idleTracker) markBusyIfUnchanged(observed idleStatus) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.status != observed {
 		return false
 	}
-	i.wait = wait{state: waitsNot}
+	t.status = idleStatus{state: notIdle}
 	return true
 }

@@ -23,28 +23,28 @@ import (
 )
 
 const (
-	maxHeaderBytes = 16 << 10         // of a request's head; net/http allows 4 KiB more
-	writeMargin    = 15 * time.Second // the time that a client gets to take an answer
+	maxHeaderBytes       = 16 << 10         // of a request's head; net/http allows 4 KiB more
+	responseWriteTimeout = 15 * time.Second // the time that a client gets to take an answer
 )
 
 // Config says what is served. All fields must be set, but Plain only if the event loop is used.
 type Config struct {
 	Handler http.Handler
-	// Plain returns the handler of requests with this target that are served without net/http, if
+	// LookupFastPath returns the handler of requests with this target that are served without net/http, if
 	// nothing else about them speaks against it. There may be none. Their answers are short, and
 	// their handler gets an *Answer.
-	Plain       func(method, target string) (httprouter.Handle, httprouter.Params)
-	NoEventLoop bool // all requests go to net/http
-	// Always reports whether a request is served even if there are too many connections.
-	Always func(*http.Request) bool
+	LookupFastPath func(method, target string) (httprouter.Handle, httprouter.Params)
+	NoEventLoop    bool // all requests go to net/http
+	// IsExemptFromLimit reports whether a request is served even if there are too many connections.
+	IsExemptFromLimit func(*http.Request) bool
 
-	// Linger is how long connections without a request are kept at the end: one may be on its way.
-	Linger time.Duration
-	// AnswerTime is the longest that a handler takes, unless it sets a deadline of its own.
-	AnswerTime time.Duration
+	// ShutdownIdleGrace is how long connections without a request are kept at the end: one may be on its way.
+	ShutdownIdleGrace time.Duration
+	// MaxHandlerDuration is the longest that a handler takes, unless it sets a deadline of its own.
+	MaxHandlerDuration time.Duration
 
-	Refused  func(problem.Code) // counts the refusals that handlers do not see
-	MadeRoom func()             // counts idle connections that were closed for new ones
+	OnReject func(problem.Code) // counts the refusals that handlers do not see
+	OnEvict  func()             // counts idle connections that were closed for new ones
 	Logger   *slog.Logger
 }
 
@@ -57,27 +57,27 @@ type Limits struct {
 	// IdleTimeout is for the next request on a connection.
 	IdleTimeout time.Duration `yaml:"idle_timeout" default:"75s" range:"1s 1h" change:"live"`
 	// The connections of Proxies carry the requests of many clients.
-	Proxies []netip.Prefix `yaml:"trusted_proxies" change:"live"`
+	TrustedProxies []netip.Prefix `yaml:"trusted_proxies" change:"live"`
 }
 
-// holder returns whom a connection counts for. Before its first request, only its address is known.
+// clientKey returns whom a connection counts for. Before its first request, only its address is known.
 // The connections of a trusted proxy carry the requests of many clients, so each of them counts for
 // itself.
-func (l *Limits) holder(at net.Addr) netip.AddrPort {
-	tcp, ok := at.(*net.TCPAddr)
+func (l *Limits) clientKey(addr net.Addr) netip.AddrPort {
+	tcp, ok := addr.(*net.TCPAddr)
 	if !ok {
 		return netip.AddrPort{}
 	}
-	from := tcp.AddrPort()
-	if l.IsProxy(from.Addr().Unmap()) {
-		return from
+	remote := tcp.AddrPort()
+	if l.IsTrustedProxy(remote.Addr().Unmap()) {
+		return remote
 	}
-	return netip.AddrPortFrom(fairshare.SiteAddr(from.Addr()), 0)
+	return netip.AddrPortFrom(fairshare.SiteAddr(remote.Addr()), 0)
 }
 
-// IsProxy reports whether an address is that of a trusted proxy.
-func (l *Limits) IsProxy(at netip.Addr) bool {
-	return slices.ContainsFunc(l.Proxies, func(p netip.Prefix) bool { return p.Contains(at) })
+// IsTrustedProxy reports whether an address is that of a trusted proxy.
+func (l *Limits) IsTrustedProxy(addr netip.Addr) bool {
+	return slices.ContainsFunc(l.TrustedProxies, func(p netip.Prefix) bool { return p.Contains(addr) })
 }
 
 // Server serves connections: plain requests by itself, all others by net/http. At most
@@ -89,52 +89,52 @@ func (l *Limits) IsProxy(at netip.Addr) bool {
 type Server struct {
 	Handler http.Handler // as in Config
 
-	cfg     Config
-	limits  atomic.Pointer[Limits] // apply from the next request on
-	http    *http.Server
-	handoff handoff // passes connections to http
+	cfg        Config
+	limits     atomic.Pointer[Limits] // apply from the next request on
+	httpServer *http.Server
+	handoff    handoffListener // passes connections to http
 
-	accepting sync.WaitGroup   // counts Serve while it runs
-	next      map[bool][]idler // what makeRoom closes next; only Serve uses it
-	sending   sync.WaitGroup   // answers that their clients take slowly
+	acceptLoopWG    sync.WaitGroup               // counts Serve while it runs
+	evictionQueues  map[bool][]evictionCandidate // what makeRoom closes next; only Serve uses it
+	backgroundSends sync.WaitGroup               // answers that their clients take slowly
 
-	// ending ends when connections are to be closed after their next answer, and cutOff when all
+	// shutdownCtx ends when connections are to be closed after their next answer, and cutOff when all
 	// are to be cut off.
-	ending, cutOff context.Context
-	end, cut       context.CancelFunc
+	shutdownCtx, abortCtx context.Context
+	beginShutdown, abort  context.CancelFunc
 
-	mu       sync.Mutex // guards what follows
-	open     map[*guard]struct{}
-	held     map[netip.AddrPort]int // how many of them each holder has
-	listener net.Listener           // that Serve accepts from
-	reactor  *reactor.Reactor       // has those that http has not; nil if no event loop runs
+	mu            sync.Mutex // guards what follows
+	conns         map[*httpConn]struct{}
+	connsByClient map[netip.AddrPort]int // how many of them each holder has
+	listener      net.Listener           // that Serve accepts from
+	reactor       *reactor.Reactor       // has those that http has not; nil if no event loop runs
 }
 
-// maxRefused is how many connections may be open only to be refused. More are closed without an
+// maxOverLimitConns is how many connections may be open only to be refused. More are closed without an
 // answer.
-const maxRefused = 64
+const maxOverLimitConns = 64
 
 // New returns a server. SetLimits must be called before the server is used.
 func New(cfg Config) *Server {
 	var protocols http.Protocols
 	protocols.SetHTTP1(true)
 	s := &Server{
-		Handler: cfg.Handler,
-		cfg:     cfg,
-		handoff: handoff{conns: make(chan *guard), closed: make(chan struct{})},
-		next:    map[bool][]idler{},
-		open:    map[*guard]struct{}{},
-		held:    map[netip.AddrPort]int{},
+		Handler:        cfg.Handler,
+		cfg:            cfg,
+		handoff:        handoffListener{conns: make(chan *httpConn), closed: make(chan struct{})},
+		evictionQueues: map[bool][]evictionCandidate{},
+		conns:          map[*httpConn]struct{}{},
+		connsByClient:  map[netip.AddrPort]int{},
 	}
-	s.ending, s.end = context.WithCancel(context.Background())
-	s.cutOff, s.cut = context.WithCancel(context.Background())
-	mistakesOfClients := slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelDebug)
-	s.http = &http.Server{
+	s.shutdownCtx, s.beginShutdown = context.WithCancel(context.Background())
+	s.abortCtx, s.abort = context.WithCancel(context.Background())
+	clientErrorLog := slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelDebug)
+	s.httpServer = &http.Server{
 		Handler:        http.HandlerFunc(s.serveNetHTTP),
 		MaxHeaderBytes: maxHeaderBytes,
-		ErrorLog:       mistakesOfClients,
-		ConnContext:    withGuard,
-		ConnState:      track,
+		ErrorLog:       clientErrorLog,
+		ConnContext:    contextWithConn,
+		ConnState:      trackConnState,
 		Protocols:      &protocols,
 
 		DisableGeneralOptionsHandler: true, // OPTIONS * is answered and counted like all others
@@ -144,19 +144,19 @@ func New(cfg Config) *Server {
 
 func (s *Server) SetLimits(l Limits) { s.limits.Store(&l) }
 
-func (s *Server) Active() int {
+func (s *Server) OpenConns() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return len(s.open)
+	return len(s.conns)
 }
 
-// Busy returns the number of connections with a request that was let in. Strangers cannot raise
+// BusyConns returns the number of connections with a request that was let in. Strangers cannot raise
 // this number.
-func (s *Server) Busy() (n int) {
+func (s *Server) BusyConns() (n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for g := range s.open {
-		if g.idle.get().state == waitsNot {
+	for c := range s.conns {
+		if c.idle.get().state == notIdle {
 			n++
 		}
 	}
@@ -164,27 +164,27 @@ func (s *Server) Busy() (n int) {
 }
 
 func (s *Server) serveNetHTTP(w http.ResponseWriter, r *http.Request) {
-	g := guardOf(r.Context())
-	g.handling = true
-	g.allow(r.ContentLength != 0)
-	if g.refused {
+	c := connFromContext(r.Context())
+	c.inHandler = true
+	c.setRequestDeadlines(r.ContentLength != 0)
+	if c.overLimit {
 		w.Header()["Connection"] = []string{"close"}
 	}
-	if g.refused && !s.cfg.Always(r) {
-		s.cfg.Refused(problem.Overloaded)
-		EndAfterAnswer(r.Context())
+	if c.overLimit && !s.cfg.IsExemptFromLimit(r) {
+		s.cfg.OnReject(problem.Overloaded)
+		CloseAfterResponse(r.Context())
 		p := &problem.Problem{Code: problem.Overloaded, RetryAfter: time.Second,
 			Detail: "The appliance has as many connections as it can serve."}
 		p.Write(w, problem.RequestID(r.Header))
 		return
 	}
-	closing := &closingWriter{ResponseWriter: w, server: s}
-	s.Handler.ServeHTTP(closing, r)
-	closing.closeIfShuttingDown() // in case the handler has written nothing
+	writer := &closingWriter{ResponseWriter: w, server: s}
+	s.Handler.ServeHTTP(writer, r)
+	writer.closeIfShuttingDown() // in case the handler has written nothing
 }
 
-// acceptPause is how long Serve waits when it cannot accept, as files or memory are short.
-const acceptPause = 100 * time.Millisecond
+// acceptRetryDelay is how long Serve waits when it cannot accept, as files or memory are short.
+const acceptRetryDelay = 100 * time.Millisecond
 
 // Serve accepts connections from l until the server is stopped or l is closed, and then returns
 // http.ErrServerClosed. Connections that are open by then are still served. Those with TLS must be
@@ -194,17 +194,17 @@ func (s *Server) Serve(l net.Listener) error {
 	if err != nil {
 		return err
 	}
-	defer s.accepting.Done()
+	defer s.acceptLoopWG.Done()
 	for {
 		conn, err := l.Accept()
 		switch {
 		case err == nil:
-			s.take(r, conn)
+			s.serveConn(r, conn)
 		case errors.Is(err, net.ErrClosed):
 			return http.ErrServerClosed
 		default:
 			s.cfg.Logger.Error("connections cannot be accepted", "err", err)
-			time.Sleep(acceptPause)
+			time.Sleep(acceptRetryDelay)
 		}
 	}
 }
@@ -213,7 +213,7 @@ func (s *Server) start(l net.Listener) (r *reactor.Reactor, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.listener = l
-	if s.ending.Err() != nil {
+	if s.shutdownCtx.Err() != nil {
 		return nil, http.ErrServerClosed
 	}
 	if !s.cfg.NoEventLoop {
@@ -222,100 +222,100 @@ func (s *Server) start(l net.Listener) (r *reactor.Reactor, err error) {
 		}
 	}
 	s.reactor = r
-	s.accepting.Add(1)
-	go func() { _ = s.http.Serve(&s.handoff) }() // until Shutdown or Close, which wait for it
+	s.acceptLoopWG.Add(1)
+	go func() { _ = s.httpServer.Serve(&s.handoff) }() // until Shutdown or Close, which wait for it
 	return r, nil
 }
 
-// take serves a new connection, if there is room for it.
-func (s *Server) take(r *reactor.Reactor, conn net.Conn) {
+// serveConn serves a new connection, if there is room for it.
+func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 	limits := s.limits.Load()
-	g := &guard{Conn: conn, server: s, holder: limits.holder(conn.RemoteAddr())}
-	if admitted := s.admit(g, limits); !admitted {
+	hc := &httpConn{Conn: conn, server: s, clientKey: limits.clientKey(conn.RemoteAddr())}
+	if admitted := s.admitConn(hc, limits); !admitted {
 		_ = conn.Close()
 		return
 	}
-	limitUnsent(conn)
-	g.idle.begin() // before it is among the open ones, or it would count as busy
+	limitUnsentBytes(conn)
+	hc.idle.markIdle() // before it is among the open ones, or it would count as busy
 	s.mu.Lock()
-	s.open[g] = struct{}{}
-	s.held[g.holder]++
+	s.conns[hc] = struct{}{}
+	s.connsByClient[hc.clientKey]++
 	s.mu.Unlock()
-	_, encrypted := conn.(*tls.Conn)
-	if encrypted || g.refused || s.cfg.NoEventLoop {
-		s.handoff.give(g)
+	_, isTLS := conn.(*tls.Conn)
+	if isTLS || hc.overLimit || s.cfg.NoEventLoop {
+		s.handoff.enqueue(hc)
 		return
 	}
-	c := newPlainConn(s, g)
-	socket, err := r.Add(conn, c.ready)
+	fc := newFastConn(s, hc)
+	socket, err := r.Add(conn, fc.onReady)
 	if err != nil {
-		s.handoff.give(g)
+		s.handoff.enqueue(hc)
 		return
 	}
-	c.socket = socket
-	g.idle.socket.Store(socket)
+	fc.socket = socket
+	hc.idle.socket.Store(socket)
 	socket.Rest(limits.ReadTimeout)
 }
 
-// admit closes another connection if there are too many. If none can be closed, the new one is
+// admitConn closes another connection if there are too many. If none can be closed, the new one is
 // marked as refused. It reports false if there is not even room for that.
-func (s *Server) admit(g *guard, limits *Limits) bool {
-	over := s.Active() - limits.MaxConnections
-	if over < 0 {
+func (s *Server) admitConn(c *httpConn, limits *Limits) bool {
+	excess := s.OpenConns() - limits.MaxConnections
+	if excess < 0 {
 		return true
 	}
-	if made := s.makeRoom(false, g.holder); made {
-		if over >= maxRefused { // the limit was lowered: each new connection closes two old ones
-			s.makeRoom(false, g.holder)
+	if evicted := s.evictIdleConn(false, c.clientKey); evicted {
+		if excess >= maxOverLimitConns { // the limit was lowered: each new connection closes two old ones
+			s.evictIdleConn(false, c.clientKey)
 		}
 		return true
 	}
-	g.refused = true
-	if over < maxRefused {
+	c.overLimit = true
+	if excess < maxOverLimitConns {
 		return true
 	}
-	return s.makeRoom(true, g.holder)
+	return s.evictIdleConn(true, c.clientKey)
 }
 
-func (s *Server) closed(g *guard) {
+func (s *Server) removeConn(c *httpConn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if _, open := s.open[g]; !open {
+	if _, ok := s.conns[c]; !ok {
 		return
 	}
-	delete(s.open, g)
-	s.held[g.holder]--
-	if s.held[g.holder] == 0 {
-		delete(s.held, g.holder)
+	delete(s.conns, c)
+	s.connsByClient[c.clientKey]--
+	if s.connsByClient[c.clientKey] == 0 {
+		delete(s.connsByClient, c.clientKey)
 	}
 }
 
-func (s *Server) panicked(v any) {
+func (s *Server) logPanic(v any) {
 	if v != http.ErrAbortHandler { // that is how a handler says that its answer must be cut off
 		s.cfg.Logger.Error("a connection was ended by a panic",
 			"panic", v, "stack", string(debug.Stack()))
 	}
 }
 
-// answer renders a problem as a whole HTTP/1.1 answer, with a request id of its own, and counts it.
-func (s *Server) answer(p *problem.Problem) []byte {
-	s.cfg.Refused(p.Code)
+// renderProblem renders a problem as a whole HTTP/1.1 answer, with a request id of its own, and counts it.
+func (s *Server) renderProblem(p *problem.Problem) []byte {
+	s.cfg.OnReject(p.Code)
 	id := problem.NewRequestID()
 	header := http.Header{problem.HeaderRequestID: {id}, "Connection": {"close"}}
-	w := Answer{server: s, header: header}
+	w := FastResponseWriter{server: s, header: header}
 	p.Write(&w, id)
-	return *w.text
+	return *w.buf
 }
 
-const shutdownLook = 10 * time.Millisecond
+const shutdownPollInterval = 10 * time.Millisecond
 
-// HandOver stops accepting, and serves each open connection until it has had a last answer or ctx
+// DrainConns stops accepting, and serves each open connection until it has had a last answer or ctx
 // ends. If another process holds the listening socket as well, new connections wait there for that
 // process.
-func (s *Server) HandOver(ctx context.Context) {
+func (s *Server) DrainConns(ctx context.Context) {
 	s.stopAccepting()
-	for s.Active() > 0 && ctx.Err() == nil {
-		pause(ctx)
+	for s.OpenConns() > 0 && ctx.Err() == nil {
+		sleepPollInterval(ctx)
 	}
 }
 
@@ -323,17 +323,17 @@ func (s *Server) HandOver(ctx context.Context) {
 // Shutdown returns an error, and Close must be called.
 func (s *Server) Shutdown(ctx context.Context) error {
 	// http.Server.Shutdown would drop requests whose head has not been read yet.
-	reserve, cancel := context.WithTimeout(ctx, s.cfg.Linger)
+	graceCtx, cancel := context.WithTimeout(ctx, s.cfg.ShutdownIdleGrace)
 	defer cancel()
-	s.HandOver(reserve)
-	for s.Active() > 0 {
-		waiting, _ := s.idle()
-		for _, next := range waiting {
-			if next.wait.state == waitsSilent {
-				next.guard.closeIdle(next.wait)
+	s.DrainConns(graceCtx)
+	for s.OpenConns() > 0 {
+		idleConns, _ := s.idleConns()
+		for _, candidate := range idleConns {
+			if candidate.status.state == idleNoData {
+				candidate.conn.closeIfStillIdle(candidate.status)
 			}
 		}
-		pause(ctx)
+		sleepPollInterval(ctx)
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
@@ -341,9 +341,9 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	return s.Close()
 }
 
-func pause(ctx context.Context) {
+func sleepPollInterval(ctx context.Context) {
 	select {
-	case <-time.After(shutdownLook):
+	case <-time.After(shutdownPollInterval):
 	case <-ctx.Done():
 	}
 }
@@ -352,8 +352,8 @@ func pause(ctx context.Context) {
 // of net/http.
 func (s *Server) Close() error {
 	s.stopAccepting()
-	s.cut()
-	err := s.http.Close()
+	s.abort()
+	err := s.httpServer.Close()
 	s.mu.Lock()
 	r := s.reactor
 	s.reactor = nil
@@ -361,17 +361,17 @@ func (s *Server) Close() error {
 	if r != nil {
 		err = errors.Join(err, r.Close())
 	}
-	s.sending.Wait()
+	s.backgroundSends.Wait()
 	return err
 }
 
 func (s *Server) stopAccepting() {
-	s.end()
+	s.beginShutdown()
 	s.mu.Lock()
 	l := s.listener
 	s.mu.Unlock()
 	if l != nil {
 		_ = l.Close() // whoever opened it may have closed it already
 	}
-	s.accepting.Wait()
+	s.acceptLoopWG.Wait()
 }

@@ -34,16 +34,16 @@ func newServer(logs io.Writer, options ...func(*Config, *Limits)) *Server {
 		plain.Handle(method, "/plain", func(w http.ResponseWriter, r *http.Request, _ httprouter.Params) {
 			_, _ = io.Copy(io.Discard, r.Body)
 			ok(w, r)
-			w.(*Answer).Send(false)
+			w.(*FastResponseWriter).Send(false)
 		})
 	}
 	cfg := Config{Handler: ok,
-		Plain: func(method, target string) (httprouter.Handle, httprouter.Params) {
+		LookupFastPath: func(method, target string) (httprouter.Handle, httprouter.Params) {
 			handle, params, _ := plain.Lookup(method, target)
 			return handle, params
 		},
-		Always: func(*http.Request) bool { return false }, Refused: func(problem.Code) {}, MadeRoom: func() {},
-		AnswerTime: time.Minute, Linger: 250 * time.Millisecond, Logger: slog.New(slog.NewTextHandler(logs, nil))}
+		IsExemptFromLimit: func(*http.Request) bool { return false }, OnReject: func(problem.Code) {}, OnEvict: func() {},
+		MaxHandlerDuration: time.Minute, ShutdownIdleGrace: 250 * time.Millisecond, Logger: slog.New(slog.NewTextHandler(logs, nil))}
 	limits := Limits{MaxConnections: 100, ReadTimeout: time.Hour, IdleTimeout: time.Hour}
 	for _, o := range options {
 		o(&cfg, &limits)
@@ -75,9 +75,9 @@ func FuzzPlainRequest(f *testing.F) {
 	} {
 		f.Add([]byte(s))
 	}
-	c := &plainConn{server: newServer(io.Discard)}
+	c := &fastConn{server: newServer(io.Discard)}
 	f.Fuzz(func(t *testing.T, in []byte) {
-		var got plainRequest
+		var got fastRequest
 		got.init(c, "")
 		plain, whole := got.parse(in)
 		if !plain {
@@ -89,8 +89,8 @@ func FuzzPlainRequest(f *testing.F) {
 		if plain, whole = got.parse(in); !plain || !whole || got.size != len(in) {
 			t.Fatalf("%q with its body: plain %v, whole %v, %d bytes", in, plain, whole, got.size)
 		}
-		var guard framing
-		if n := guard.scan(in); n < len(in) || !guard.between() {
+		var guard framingScanner
+		if n := guard.scan(in); n < len(in) || !guard.isBetweenRequests() {
 			t.Fatalf("the guard takes %d bytes of %q, and is in state %d", n, in, guard.state)
 		}
 		want, err := http.ReadRequest(bufio.NewReader(bytes.NewReader(in)))
@@ -149,7 +149,7 @@ func TestPanicEndsOneConnection(t *testing.T) {
 				t.Fatal(err)
 			}
 			var logs bytes.Buffer
-			server := newServer(&logs, func(c *Config, _ *Limits) { c.Plain = test.plain })
+			server := newServer(&logs, func(c *Config, _ *Limits) { c.LookupFastPath = test.plain })
 			served := make(chan error)
 			go func() { served <- server.Serve(test.wrap(inner)) }()
 			conn, err := net.Dial("tcp", inner.Addr().String())

@@ -29,22 +29,22 @@ import (
 var ErrClosed = errors.New("the reactor is closed") // returned once the reactor is ending
 
 const (
-	harvest = 512                    // how many connections are found ready at once, at most
-	tick    = 100 * time.Millisecond // the precision of the time at rest
+	maxEventsPerWait = 512                    // how many connections are found ready at once, at most
+	sweepInterval    = 100 * time.Millisecond // the precision of the time at rest
 )
 
 type Reactor struct {
-	epoll   int      // descriptor of file
-	file    *os.File // Go's poller watches it in turn, so that waiting holds no thread
-	workers workers
-	began   time.Time
-	sweeper *time.Timer // runs while there are connections
-	running sync.WaitGroup
-	open    sync.WaitGroup // counts conns
+	epollFD    int      // descriptor of file
+	epollFile  *os.File // Go's poller watches it in turn, so that waiting holds no thread
+	workers    workerPool
+	startTime  time.Time
+	sweepTimer *time.Timer // runs while there are connections
+	pollLoopWG sync.WaitGroup
+	openConns  sync.WaitGroup // counts conns
 
-	mu     sync.Mutex // guards what follows
-	conns  map[int32]*Conn
-	ending bool
+	mu      sync.Mutex // guards what follows
+	conns   map[int32]*Conn
+	closing bool
 }
 
 func Open() (*Reactor, error) {
@@ -56,46 +56,46 @@ func Open() (*Reactor, error) {
 		return nil, errors.Join(fmt.Errorf("make an epoll: %w", err), unix.Close(fd))
 	}
 	r := &Reactor{
-		epoll: fd,
-		file:  os.NewFile(uintptr(fd), "epoll"),
-		began: time.Now(),
-		conns: map[int32]*Conn{},
+		epollFD:   fd,
+		epollFile: os.NewFile(uintptr(fd), "epoll"),
+		startTime: time.Now(),
+		conns:     map[int32]*Conn{},
 	}
-	r.sweeper = time.AfterFunc(time.Hour, r.sweep)
-	r.sweeper.Stop()
-	raw, err := r.file.SyscallConn()
+	r.sweepTimer = time.AfterFunc(time.Hour, r.expireIdleConns)
+	r.sweepTimer.Stop()
+	raw, err := r.epollFile.SyscallConn()
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("watch the epoll: %w", err), r.file.Close())
+		return nil, errors.Join(fmt.Errorf("watch the epoll: %w", err), r.epollFile.Close())
 	}
 	r.workers.start()
-	r.running.Go(func() { r.watch(raw) })
+	r.pollLoopWG.Go(func() { r.pollLoop(raw) })
 	return r, nil
 }
 
 // Add takes over the socket of conn, closes conn, and returns a Conn that the caller owns. The
 // reactor calls ready whenever the Conn is at rest and there is something to read, or its time at
 // rest is over. ready may block. After an error, conn is unchanged.
-func (r *Reactor) Add(conn net.Conn, ready func(*Conn)) (*Conn, error) {
-	fd, err := duplicate(conn)
+func (r *Reactor) Add(conn net.Conn, onReady func(*Conn)) (*Conn, error) {
+	fd, err := dupSocketFD(conn)
 	if err != nil {
 		return nil, err
 	}
-	c := &Conn{reactor: r, fd: fd, ready: ready}
-	c.state.Store(taken)
+	c := &Conn{reactor: r, fd: fd, onReady: onReady}
+	c.state.Store(stateOwned)
 	r.mu.Lock()
-	if r.ending {
+	if r.closing {
 		r.mu.Unlock()
 		return nil, errors.Join(ErrClosed, unix.Close(fd))
 	}
-	r.open.Add(1)
+	r.openConns.Add(1)
 	r.conns[int32(fd)] = c
 	if len(r.conns) == 1 {
-		r.sweeper.Reset(tick)
+		r.sweepTimer.Reset(sweepInterval)
 	}
 	r.mu.Unlock()
 	// Edge triggered: a read that does not fill its buffer has read everything.
 	event := unix.EpollEvent{Events: unix.EPOLLIN | unix.EPOLLRDHUP | unix.EPOLLET, Fd: int32(fd)}
-	if err := unix.EpollCtl(r.epoll, unix.EPOLL_CTL_ADD, fd, &event); err != nil {
+	if err := unix.EpollCtl(r.epollFD, unix.EPOLL_CTL_ADD, fd, &event); err != nil {
 		c.Close()
 		return nil, fmt.Errorf("watch a connection: %w", err)
 	}
@@ -103,18 +103,18 @@ func (r *Reactor) Add(conn net.Conn, ready func(*Conn)) (*Conn, error) {
 	return c, nil
 }
 
-// duplicate returns another descriptor of the socket, one that Go's poller does not know.
-func duplicate(conn net.Conn) (fd int, err error) {
+// dupSocketFD returns another descriptor of the socket, one that Go's poller does not know.
+func dupSocketFD(conn net.Conn) (fd int, err error) {
 	socket, ok := conn.(syscall.Conn)
 	if !ok {
 		return 0, fmt.Errorf("take over a connection: a %T has no socket", conn)
 	}
 	raw, err := socket.SyscallConn()
 	if err == nil {
-		ended := raw.Control(func(old uintptr) {
-			fd, err = unix.FcntlInt(old, unix.F_DUPFD_CLOEXEC, 0)
+		controlErr := raw.Control(func(originalFD uintptr) {
+			fd, err = unix.FcntlInt(originalFD, unix.F_DUPFD_CLOEXEC, 0)
 		})
-		err = errors.Join(ended, err)
+		err = errors.Join(controlErr, err)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("take over a connection: %w", err)
@@ -122,25 +122,25 @@ func duplicate(conn net.Conn) (fd int, err error) {
 	return fd, nil
 }
 
-// watch wakes the connections that have something to read, until the epoll is closed.
-func (r *Reactor) watch(epoll syscall.RawConn) {
-	events := make([]unix.EpollEvent, harvest)
+// pollLoop wakes the connections that have something to read, until the epoll is closed.
+func (r *Reactor) pollLoop(epoll syscall.RawConn) {
+	events := make([]unix.EpollEvent, maxEventsPerWait)
 	var n int
-	var failed error
-	look := func(fd uintptr) bool {
-		n, failed = unix.EpollWait(int(fd), events, 0)
-		return n > 0 || failed != nil
+	var waitErr error
+	poll := func(fd uintptr) bool {
+		n, waitErr = unix.EpollWait(int(fd), events, 0)
+		return n > 0 || waitErr != nil
 	}
 	for {
-		closed := epoll.Read(look)
-		if closed != nil || failed != nil {
+		readErr := epoll.Read(poll)
+		if readErr != nil || waitErr != nil {
 			return
 		}
-		r.wake(events[:n])
+		r.dispatchEvents(events[:n])
 	}
 }
 
-func (r *Reactor) wake(events []unix.EpollEvent) {
+func (r *Reactor) dispatchEvents(events []unix.EpollEvent) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, e := range events {
@@ -149,30 +149,30 @@ func (r *Reactor) wake(events []unix.EpollEvent) {
 			continue
 		}
 		if e.Events&(unix.EPOLLRDHUP|unix.EPOLLHUP|unix.EPOLLERR) != 0 {
-			c.ended.Store(true)
+			c.peerClosed.Store(true)
 		}
-		if rested := c.wake(); rested {
-			r.workers.run(c)
+		if wasIdle := c.markReadable(); wasIdle {
+			r.workers.submit(c)
 		}
 	}
 }
 
-// sweep wakes connections that have rested for too long.
-func (r *Reactor) sweep() {
-	now := int64(time.Since(r.began))
-	var late []*Conn
+// expireIdleConns wakes connections that have rested for too long.
+func (r *Reactor) expireIdleConns() {
+	now := int64(time.Since(r.startTime))
+	var expired []*Conn
 	r.mu.Lock()
 	for _, c := range r.conns {
-		if c.until.Load() < now {
-			late = append(late, c)
+		if c.idleDeadline.Load() < now {
+			expired = append(expired, c)
 		}
 	}
 	if len(r.conns) > 0 {
-		r.sweeper.Reset(tick)
+		r.sweepTimer.Reset(sweepInterval)
 	}
 	r.mu.Unlock()
-	for _, c := range late {
-		c.expire(now)
+	for _, c := range expired {
+		c.expireIfDue(now)
 	}
 }
 
@@ -180,53 +180,53 @@ func (r *Reactor) sweep() {
 // fails from then on.
 func (r *Reactor) Close() error {
 	r.mu.Lock()
-	r.ending = true
+	r.closing = true
 	for fd := range r.conns { // while it is in conns, its descriptor is not reused
 		_ = unix.Shutdown(int(fd), unix.SHUT_RDWR)
 	}
 	r.mu.Unlock()
-	r.open.Wait()
+	r.openConns.Wait()
 	r.workers.close()
-	err := r.file.Close()
-	r.running.Wait()
+	err := r.epollFile.Close()
+	r.pollLoopWG.Wait()
 	return err
 }
 
-// forget is called before a connection's descriptor is closed or given away.
-func (r *Reactor) forget(c *Conn) {
+// unregister is called before a connection's descriptor is closed or given away.
+func (r *Reactor) unregister(c *Conn) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.conns, int32(c.fd))
-	r.open.Done()
+	r.openConns.Done()
 }
 
-// workers are the goroutines that serve connections. A few of them take one connection after the
+// workerPool are the goroutines that serve connections. A few of them take one connection after the
 // other, which saves switching goroutines and new stacks. But a connection may make its goroutine
 // wait, and at times all of them wait. Then more and more goroutines are added to help, until the
 // queue is empty. (Two other ways were tried: a goroutine for each connection, and goroutines that
 // wait for the next connection when they are done. A request then takes up to a third more
 // processor time.)
-type workers struct {
-	queue   chan *Conn
-	running sync.WaitGroup
+type workerPool struct {
+	queue      chan *Conn
+	goroutines sync.WaitGroup
 
-	taken   atomic.Uint64 // connections that have left the queue
-	watched atomic.Bool   // whether timer runs
-	timer   *time.Timer   // looks whether the queue moves
-	seen    uint64        // the value of taken when timer last fired
+	dequeued        atomic.Uint64 // connections that have left the queue
+	stallTimerArmed atomic.Bool   // whether timer runs
+	stallTimer      *time.Timer   // looks whether the queue moves
+	lastDequeued    uint64        // the value of taken when timer last fired
 }
 
 const (
-	queued = 16 << 10         // connections; each further one gets a goroutine of its own
-	stuck  = time.Millisecond // how long the queue must stand still before goroutines are added
+	workerQueueSize = 16 << 10         // connections; each further one gets a goroutine of its own
+	stallThreshold  = time.Millisecond // how long the queue must stand still before goroutines are added
 )
 
-func (w *workers) start() {
-	w.queue = make(chan *Conn, queued)
-	w.watched.Store(true)
-	w.timer = time.AfterFunc(stuck, w.look)
+func (w *workerPool) start() {
+	w.queue = make(chan *Conn, workerQueueSize)
+	w.stallTimerArmed.Store(true)
+	w.stallTimer = time.AfterFunc(stallThreshold, w.checkStall)
 	for range 2 * runtime.GOMAXPROCS(0) {
-		w.running.Go(func() {
+		w.goroutines.Go(func() {
 			for c := range w.queue {
 				w.serve(c)
 			}
@@ -234,48 +234,48 @@ func (w *workers) start() {
 	}
 }
 
-func (w *workers) serve(c *Conn) {
-	w.taken.Add(1)
-	c.ready(c)
+func (w *workerPool) serve(c *Conn) {
+	w.dequeued.Add(1)
+	c.onReady(c)
 }
 
-// run has the connection's function ready called, and does not wait for that.
-func (w *workers) run(c *Conn) {
+// submit has the connection's function ready called, and does not wait for that.
+func (w *workerPool) submit(c *Conn) {
 	select {
 	case w.queue <- c:
-		w.watch()
+		w.armStallTimer()
 	default:
-		w.running.Go(func() { c.ready(c) })
+		w.goroutines.Go(func() { c.onReady(c) })
 	}
 }
 
-func (w *workers) watch() {
-	if !w.watched.Swap(true) {
-		w.timer.Reset(stuck)
+func (w *workerPool) armStallTimer() {
+	if !w.stallTimerArmed.Swap(true) {
+		w.stallTimer.Reset(stallThreshold)
 	}
 }
 
-// look is called by the timer: it adds goroutines if the queue has stood still.
-func (w *workers) look() {
-	if taken := w.taken.Load(); taken != w.seen {
-		w.seen = taken
+// checkStall is called by the timer: it adds goroutines if the queue has stood still.
+func (w *workerPool) checkStall() {
+	if dequeued := w.dequeued.Load(); dequeued != w.lastDequeued {
+		w.lastDequeued = dequeued
 	} else {
 		for range (len(w.queue) + 7) / 8 {
-			w.running.Go(w.help)
+			w.goroutines.Go(w.drainQueue)
 		}
 	}
 	// Only then look at the queue: whoever adds to it from now on sets the timer.
-	w.watched.Swap(false)
+	w.stallTimerArmed.Swap(false)
 	if len(w.queue) > 0 {
-		w.watch()
+		w.armStallTimer()
 	}
 }
 
-func (w *workers) help() {
+func (w *workerPool) drainQueue() {
 	for len(w.queue) > 0 {
 		select {
-		case c, open := <-w.queue:
-			if open {
+		case c, ok := <-w.queue:
+			if ok {
 				w.serve(c)
 			}
 		default:
@@ -284,63 +284,63 @@ func (w *workers) help() {
 }
 
 // close returns when no goroutine is left. run must not be called after it.
-func (w *workers) close() {
+func (w *workerPool) close() {
 	close(w.queue)
-	w.running.Wait()
+	w.goroutines.Wait()
 }
 
 // Conn is a connection that a Reactor watches. Only its owner may call its methods, except for
 // Expire.
 type Conn struct {
-	reactor *Reactor
-	fd      int
-	ready   func(*Conn)
-	state   atomic.Int32
-	until   atomic.Int64 // when its time at rest is over, in ns since the reactor began
-	ended   atomic.Bool  // the client sends nothing more, or has gone
-	expired bool
+	reactor      *Reactor
+	fd           int
+	onReady      func(*Conn)
+	state        atomic.Int32
+	idleDeadline atomic.Int64 // when its time at rest is over, in ns since the reactor began
+	peerClosed   atomic.Bool  // the client sends nothing more, or has gone
+	expired      bool
 }
 
 const (
-	resting int32 = iota
-	taken         // the connection has an owner
-	told          // it has an owner, and there has been something to read since
+	stateIdle          int32 = iota
+	stateOwned               // the connection has an owner
+	stateOwnedReadable       // it has an owner, and there has been something to read since
 )
 
-// wake is called when there is something to read. It reports whether the connection was at rest, so
+// markReadable is called when there is something to read. It reports whether the connection was at rest, so
 // that ready must be called.
-func (c *Conn) wake() bool {
+func (c *Conn) markReadable() bool {
 	for { // the owner may give the connection back at any moment
 		switch {
-		case c.state.CompareAndSwap(resting, taken):
+		case c.state.CompareAndSwap(stateIdle, stateOwned):
 			return true
-		case c.state.CompareAndSwap(taken, told), c.state.Load() == told:
+		case c.state.CompareAndSwap(stateOwned, stateOwnedReadable), c.state.Load() == stateOwnedReadable:
 			return false
 		}
 	}
 }
 
-// expire wakes the connection if it has rested for too long.
-func (c *Conn) expire(now int64) {
-	if !c.state.CompareAndSwap(resting, taken) {
+// expireIfDue wakes the connection if it has rested for too long.
+func (c *Conn) expireIfDue(now int64) {
+	if !c.state.CompareAndSwap(stateIdle, stateOwned) {
 		return
 	}
-	c.expired = c.until.Load() < now
+	c.expired = c.idleDeadline.Load() < now
 	if !c.expired { // it has begun to rest anew since sweep looked
-		c.giveBack()
+		c.releaseOwnership()
 		return
 	}
-	c.reactor.workers.run(c)
+	c.reactor.workers.submit(c)
 }
 
 // Expire ends the time at rest early. Anybody may call it. It reports false if the connection is
 // not at rest.
 func (c *Conn) Expire() bool {
-	if !c.state.CompareAndSwap(resting, taken) {
+	if !c.state.CompareAndSwap(stateIdle, stateOwned) {
 		return false
 	}
 	c.expired = true
-	c.reactor.workers.run(c)
+	c.reactor.workers.submit(c)
 	return true
 }
 
@@ -352,7 +352,7 @@ func (c *Conn) Expired() bool { return c.expired }
 func (c *Conn) Read(p []byte) (int, error) {
 	// If there is nothing to read, ended was set for an earlier connection with the same
 	// descriptor.
-	ended := c.ended.Swap(false)
+	peerClosed := c.peerClosed.Swap(false)
 	switch n, err := syscall.Read(c.fd, p); {
 	case errors.Is(err, unix.EAGAIN):
 		return 0, nil
@@ -361,8 +361,8 @@ func (c *Conn) Read(p []byte) (int, error) {
 	case n == 0:
 		return 0, io.EOF
 	default:
-		if ended {
-			c.ended.Store(true)
+		if peerClosed {
+			c.peerClosed.Store(true)
 		}
 		return n, nil
 	}
@@ -382,21 +382,21 @@ func (c *Conn) Write(p []byte) (int, error) {
 
 // Rest gives the connection back to the reactor until there is something to read, or limit has
 // passed.
-func (c *Conn) Rest(limit time.Duration) {
+func (c *Conn) Rest(timeout time.Duration) {
 	c.expired = false
-	if c.ended.Load() { // the end may have come with what was read, and there is no second event
-		c.state.Store(taken)
-		c.reactor.workers.run(c)
+	if c.peerClosed.Load() { // the end may have come with what was read, and there is no second event
+		c.state.Store(stateOwned)
+		c.reactor.workers.submit(c)
 		return
 	}
-	c.until.Store(int64(time.Since(c.reactor.began) + limit))
-	c.giveBack()
+	c.idleDeadline.Store(int64(time.Since(c.reactor.startTime) + timeout))
+	c.releaseOwnership()
 }
 
-func (c *Conn) giveBack() {
-	if !c.state.CompareAndSwap(taken, resting) {
-		c.state.Store(taken) // something came meanwhile
-		c.reactor.workers.run(c)
+func (c *Conn) releaseOwnership() {
+	if !c.state.CompareAndSwap(stateOwned, stateIdle) {
+		c.state.Store(stateOwned) // something came meanwhile
+		c.reactor.workers.submit(c)
 	}
 }
 
@@ -404,11 +404,11 @@ func (c *Conn) giveBack() {
 // connection is closed.
 func (c *Conn) Detach() (net.Conn, error) {
 	// The socket stays open under another descriptor, so epoll would go on watching it.
-	err := unix.EpollCtl(c.reactor.epoll, unix.EPOLL_CTL_DEL, c.fd, nil)
-	c.reactor.forget(c)
+	err := unix.EpollCtl(c.reactor.epollFD, unix.EPOLL_CTL_DEL, c.fd, nil)
+	c.reactor.unregister(c)
 	f := os.NewFile(uintptr(c.fd), "socket")
-	conn, madeErr := net.FileConn(f)
-	err = errors.Join(err, madeErr, f.Close())
+	conn, fileConnErr := net.FileConn(f)
+	err = errors.Join(err, fileConnErr, f.Close())
 	if err != nil && conn != nil {
 		err = errors.Join(err, conn.Close())
 	}
@@ -419,6 +419,6 @@ func (c *Conn) Detach() (net.Conn, error) {
 }
 
 func (c *Conn) Close() {
-	c.reactor.forget(c)
+	c.reactor.unregister(c)
 	_ = unix.Close(c.fd) // nothing is buffered that could be lost
 }

@@ -163,9 +163,9 @@ func TestEndOfAnother(t *testing.T) {
 	client := w.connect(func(c *Conn) { calls.Add(1); echo(c) }, long)
 	w.mu.Lock()
 	for _, c := range w.conns {
-		c.ended.Store(true)
-		if c.wake() {
-			w.workers.run(c)
+		c.peerClosed.Store(true)
+		if c.markReadable() {
+			w.workers.submit(c)
 		}
 	}
 	w.mu.Unlock()
@@ -205,7 +205,7 @@ func TestWhatComesMeanwhile(t *testing.T) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		for _, c := range w.conns {
-			return c.state.Load() == told
+			return c.state.Load() == stateOwnedReadable
 		}
 		return false
 	})
