@@ -114,13 +114,13 @@ func (r *Reloader) inputPaths() []string { return r.cfg.Files.InputPaths(r.state
 type fingerprints map[string]string
 
 func (r *Reloader) statFiles() fingerprints {
-	loadErr := fingerprints{}
+	current := fingerprints{}
 	for _, name := range r.inputPaths() {
 		if info, err := os.Stat(name); err == nil {
-			loadErr[name] = fmt.Sprint(info.Size(), info.ModTime(), info.Sys().(*syscall.Stat_t).Ino)
+			current[name] = fmt.Sprint(info.Size(), info.ModTime(), info.Sys().(*syscall.Stat_t).Ino)
 		}
 	}
-	return loadErr
+	return current
 }
 
 // changedFiles returns the names of the files that were written, replaced, created or removed between
@@ -153,11 +153,11 @@ func (r *Reloader) describeLastModifiedFile() string {
 	if newest == nil {
 		return ""
 	}
-	actor := newest.Name()
+	description := newest.Name()
 	if stat, ok := newest.Sys().(*syscall.Stat_t); ok {
-		actor += " of uid=" + describeUID(strconv.Itoa(int(stat.Uid)))
+		description += " of uid=" + describeUID(strconv.Itoa(int(stat.Uid)))
 	}
-	return actor
+	return description
 }
 
 func describeUID(uid string) string {
