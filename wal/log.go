@@ -1,21 +1,14 @@
 package wal
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
-	"time"
-
-	"github.com/dgraph-io/badger/v4"
-	"github.com/dgraph-io/badger/v4/options"
-	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
@@ -24,88 +17,6 @@ import (
 // ErrFailed is returned by all methods that write, once a write or a sync has failed. Package
 // message has the other errors.
 var ErrFailed = errors.New("the log has failed and takes nothing more")
-
-const defaultMemTable = 8 << 20 // bytes; the largest message fits
-
-// Config says how a Log works. Zero fields take the defaults. Values are not checked here: package
-// config has done that.
-type Config struct {
-	Dir  string // required; made if it is not there
-	Node uint16 // required, 1–65535: part of every ID
-
-	Limits
-
-	// MemTable is the size of one memtable in bytes; default 8 MiB. A message can have a seventh of
-	// that: see MaxRecord.
-	MemTable int64
-	// CommitLimit is how long a commit may take before its callers are told that the outcome is
-	// unknown; default 10 s.
-	CommitLimit time.Duration
-
-	Logger     *slog.Logger          // default: discards
-	Registerer prometheus.Registerer // default: no metrics
-
-	// Fatal is called once, when a write or a sync has failed or messages are gone. It must have
-	// the process end, without waiting for the log.
-	Fatal func(error)
-
-	// Copy is called before each commit, with the changes that another node needs for its copy of
-	// this log (copies.go), and with the last number and id of the commit. It must not block. The
-	// next commit begins after a pause at the earliest, so that more messages share it.
-	Copy func(changes []byte, to message.SeqPosition) (pause time.Duration)
-	// Keep leaves blocks on disk when all their messages are complete, until Drop: see Done.
-	Keep bool
-
-	// Tests replace these.
-	commit func(*badger.Txn) error
-	clock  func() (wall time.Time, elapsed time.Duration)
-	often  time.Duration // how often space is reclaimed; default reclaimEvery
-	slack  time.Duration // see claimSlack
-	unsafe bool          // no syncs: shows that the test of power cuts notices lost messages
-}
-
-// Limits are the log's keys in the section buffer. Package config explains the tags.
-type Limits struct {
-	// Capacity is how many messages are kept in memory for Next.
-	Capacity int `yaml:"capacity" default:"auto" range:"1 10000000" change:"live"`
-	// Appends are refused once the log has MaxDiskBytes.
-	MaxDiskBytes message.Size `yaml:"max_disk_bytes" default:"10GiB" range:"128MiB" change:"live"`
-	// So they are if its file system has less free than MinFreeDiskBytes, or than Badger needs.
-	MinFreeDiskBytes message.Size `yaml:"min_free_disk_bytes" default:"1GiB" change:"live"`
-	// IdempotencyTTL applies to the keys that are claimed from now on.
-	IdempotencyTTL time.Duration `yaml:"idempotency_ttl" default:"24h" range:"1s 30d" change:"live"`
-
-	PrefetchBytes int64 `yaml:"-"` // the most that the messages in memory may take
-}
-
-// withDefaults fills in what a tool leaves out, which has no configuration.
-func (c Config) withDefaults() Config {
-	c.Capacity = cmp.Or(c.Capacity, 50_000)
-	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, 64<<20)
-	c.MaxDiskBytes = cmp.Or(c.MaxDiskBytes, 10<<30)
-	c.MemTable = cmp.Or(c.MemTable, defaultMemTable)
-	c.IdempotencyTTL = cmp.Or(c.IdempotencyTTL, 24*time.Hour)
-	c.CommitLimit = cmp.Or(c.CommitLimit, 10*time.Second)
-	c.MinFreeDiskBytes = max(c.MinFreeDiskBytes, message.Size(c.reserve()))
-	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
-	c.often = cmp.Or(c.often, reclaimEvery)
-	c.slack = cmp.Or(c.slack, claimSlack)
-	if c.commit == nil {
-		c.commit = (*badger.Txn).Commit
-	}
-	if c.clock == nil {
-		c.clock = systemClock()
-	}
-	return c
-}
-
-// MaxRecord is the size in bytes of the largest encoded message that a log with memtables of this
-// size takes.
-func MaxRecord(memTable int64) int {
-	return int(min(badgerfile.MaxTransactionSize(memTable), 1<<20)) - recordHead - 2*chunkSeqs/8 - 4096
-}
-
-const MaxState = 4 << 10 // the largest encoded state that Amend takes, in bytes
 
 // Log is the durable buffer. All methods are safe for concurrent use.
 type Log struct {
@@ -303,64 +214,4 @@ func lockLog(dir string) (unlock func(), err error) {
 		return nil, fmt.Errorf("the log in %s is %w", dir, err)
 	}
 	return unlock, err
-}
-
-// badgerOptions has Badger use little memory, and keep all values in its tree: its value log loses
-// errors.
-func badgerOptions(dir string, memTable int64) badger.Options {
-	o := badger.DefaultOptions(dir).
-		WithDetectConflicts(false). // one writer
-		WithCompression(options.None).
-		WithBlockCacheSize(0).
-		WithIndexCacheSize(0).
-		WithMemTableSize(memTable).
-		WithNumMemtables(2). // more would need more space on disk
-		WithNumCompactors(2).
-		// A compaction writes the new tables before it deletes the old ones. These sizes keep it
-		// within reserveTables.
-		WithNumLevelZeroTables(newTables).
-		WithNumLevelZeroTablesStall(2 * newTables).
-		WithBaseLevelSize((newTables - flushTables) * memTable).
-		WithBaseTableSize(TableSize(memTable)).
-		WithValueLogFileSize(1 << 20). // the smallest possible: it stays empty
-		WithMetricsEnabled(false)
-	// Badger makes up to eight tables in memory at once, and keeps that memory: so tables are small
-	// on all levels.
-	o.TableSizeMultiplier = 1
-	// A transaction holds 15 % of a memtable: so no value ever reaches the value log.
-	return o.WithValueThreshold(min(badgerfile.MaxTransactionSize(memTable), 1<<20))
-}
-
-// A timeline measures how long messages wait and live, whatever is done to the wall clock. While
-// the log is open it advances with the monotonic clock. Each commit writes down where both clocks
-// stand. The next Open goes on from there, and adds the time that has passed since by the wall
-// clock, as no other clock has run meanwhile.
-type timeline struct {
-	clock func() (wall time.Time, elapsed time.Duration)
-	start message.Instant // where the timeline is when elapsed is 0
-}
-
-// systemClock is the wall clock, and the time since this call by the monotonic clock.
-func systemClock() func() (time.Time, time.Duration) {
-	start := time.Now()
-	return func() (time.Time, time.Duration) {
-		now := time.Now()
-		return now, now.Sub(start)
-	}
-}
-
-// resume continues the timeline from the last reading on disk, or begins one if that is zero. If
-// the wall clock has been set back since, no time counts as passed.
-func resume(clock func() (time.Time, time.Duration), last message.ClockReading) timeline {
-	wall, elapsed := clock()
-	at := message.Instant(wall.UnixMilli())
-	if last != (message.ClockReading{}) {
-		at = last.Node + message.Instant(max(wall.UnixMilli()-last.Wall, 0))
-	}
-	return timeline{clock: clock, start: at.Add(-elapsed)}
-}
-
-func (t *timeline) now() message.ClockReading {
-	wall, elapsed := t.clock()
-	return message.ClockReading{Wall: max(wall.UnixMilli(), 1), Node: t.start.Add(elapsed)}
 }

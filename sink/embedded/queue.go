@@ -286,3 +286,5 @@ func (s *Store) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 	}
 	return list, err
 }
+
+const ours sink.QueueID = 1 // the only queue of an embedded store

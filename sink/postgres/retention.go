@@ -1,17 +1,13 @@
 package postgres
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"math"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgtype/zeronull"
 
 	"forebay/sink"
 	"forebay/sink/retry"
@@ -38,98 +34,6 @@ func (db *database) maintain(ctx context.Context) {
 func (db *database) sureOf(ctx context.Context, now time.Time) (sure time.Time, err error) {
 	err = db.row(ctx, "read_clock", "/* read_clock */ SELECT least(now(), $1)", []any{now}, &sure)
 	return sure, err
-}
-
-type day int64 // a number of days since 1970, in UTC
-
-const dayMillis = 24 * 60 * 60 * 1000
-
-func dayOf(id message.ID) day     { return day(id.UnixMilli() / dayMillis) }
-func dayAt(t time.Time) day       { return day(t.UnixMilli() / dayMillis) }
-func (d day) begin() time.Time    { return time.UnixMilli(int64(d) * dayMillis).UTC() }
-func (d day) firstID() message.ID { return message.MinIDAt(d.begin()) }
-
-// partition is a part of the table messages, for the days from from to the day before to.
-type partition struct {
-	table    string
-	from, to day
-}
-
-// ours reports whether the appliance has made the partition, and not an operator.
-func (p partition) ours() bool { return p.table == p.from.begin().Format("messages_2006_01_02") }
-
-// daysEach returns how many days a partition has, so that a retention has 16 to 32 of them. A
-// statement that looks into all partitions locks each one and its indexes, and the server has room
-// for some thousand locks.
-func daysEach(retention time.Duration) day {
-	each := day(1)
-	for time.Duration(each)*32*24*time.Hour <= retention {
-		each *= 2
-	}
-	return each
-}
-
-// newPartition returns the partition to be made for a day: of so many days, or of fewer if some of
-// these have one already. It returns false if the day has one.
-func newPartition(d, each day, there []partition) (p partition, ok bool) {
-	for ; each > 0 && !ok; each /= 2 {
-		p.from = d - d%each
-		p.to = p.from + each
-		ok = !slices.ContainsFunc(there, func(other partition) bool { return other.from < p.to && p.from < other.to })
-	}
-	p.table = p.from.begin().Format("messages_2006_01_02")
-	return p, ok
-}
-
-// prepareDays makes the partitions from yesterday to three days ahead, enough for a weekend without
-// anybody there.
-func (db *database) prepareDays(ctx context.Context, conn *pgx.Conn) (err error) {
-	today := dayAt(time.Now())
-	for d := today - 1; d <= today+3 && err == nil; d++ {
-		err = db.prepareDay(ctx, conn, d)
-	}
-	return err
-}
-
-const migrationLock = 0x666f7265626179 // "forebay": the advisory lock for migrations and new partitions
-
-// prepareDay makes a partition for a day that has none. It attaches a new table, as CREATE TABLE …
-// PARTITION OF would block inserts. If an operator has detached a partition, its table is still
-// there, and is attached again. The lock has one appliance do this at a time.
-func (db *database) prepareDay(ctx context.Context, conn *pgx.Conn, d day) error {
-	if _, err := conn.Exec(ctx, fmt.Sprintf("SELECT pg_advisory_xact_lock(%d)", migrationLock)); err != nil {
-		return err
-	}
-	there, err := query(ctx, db.logger, conn, scanPartition, partitionsSQL)
-	if err != nil {
-		return err
-	}
-	p, ok := newPartition(d, daysEach(db.Tuning().Retention), there)
-	if !ok {
-		return nil
-	}
-	_, err = conn.Exec(ctx, fmt.Sprintf(`CREATE TABLE IF NOT EXISTS %[1]s (LIKE messages INCLUDING ALL);
-		ALTER TABLE messages ATTACH PARTITION %[1]s FOR VALUES FROM ('%[2]s') TO ('%[3]s')`,
-		p.table, p.from.firstID(), p.to.firstID()))
-	return err
-}
-
-// partitionsSQL lists the partitions, the oldest first. An operator's own may have no bounds, or
-// end within a day.
-const partitionsSQL = `/* list_partitions */ SELECT name, (regexp_match(bounds, $$FROM \('([^']*)$$))[1]::uuid,
-		(regexp_match(bounds, $$TO \('([^']*)$$))[1]::uuid
-	FROM (SELECT c.relname::text AS name, pg_get_expr(c.relpartbound, c.oid) AS bounds FROM pg_inherits i
-		JOIN pg_class c ON c.oid = i.inhrelid WHERE i.inhparent = 'messages'::regclass) partitions
-	WHERE bounds <> 'DEFAULT' ORDER BY 2 NULLS FIRST`
-
-func scanPartition(row pgx.CollectableRow) (p partition, err error) {
-	var first, end message.ID
-	err = row.Scan(&p.table, (*zeronull.UUID)(&first), (*zeronull.UUID)(&end))
-	p.from, p.to = dayOf(first), math.MaxInt64
-	if !end.IsZero() {
-		p.to = day((end.UnixMilli() + dayMillis - 1) / dayMillis)
-	}
-	return p, err
 }
 
 // RetentionCutoff implements sink.Store. The retention may have been shorter a while ago, so what was dropped
@@ -275,56 +179,3 @@ func (db *database) dropRows(ctx context.Context, now time.Time) (err error) {
 // The messages that an account has had accepted on a day are counted by their statuses, in the
 // transactions that change these, and not when somebody asks. Each transaction adds rows of its
 // own, so that none waits for another; every minute they are summed up.
-
-// usageArrays returns the counts as arguments of followSQL.
-func usageArrays(usage map[sink.UsageKey]int64) []any {
-	var accounts, channels, statuses []string
-	var days []time.Time
-	var counts []int64
-	for u, n := range usage {
-		if n == 0 {
-			continue
-		}
-		accounts = append(accounts, cleaned(u.Account))
-		days = append(days, u.Day)
-		channels = append(channels, u.Channel.String())
-		statuses = append(statuses, u.Status.String())
-		counts = append(counts, n)
-	}
-	return []any{accounts, days, channels, statuses, counts}
-}
-
-// sumUsage sums up what transactions have counted. Several appliances may do so at the same time,
-// each with other rows.
-func (db *database) sumUsage(ctx context.Context) (err error) {
-	const most = 10000
-	for n := int64(most); n == most && err == nil; {
-		err = db.row(ctx, "aggregate_usage", `/* aggregate_usage */ WITH moved AS (DELETE FROM usage_changes WHERE change_id = ANY(ARRAY(
-					SELECT change_id FROM usage_changes ORDER BY change_id LIMIT $1 FOR UPDATE SKIP LOCKED)) RETURNING *),
-				summed AS (INSERT INTO usage AS sums (account, day, channel, status, count)
-					SELECT account, day, channel, status, sum(count) FROM moved GROUP BY 1, 2, 3, 4 ORDER BY 1, 2, 3, 4
-					ON CONFLICT (account, day, channel, status) DO UPDATE SET count = sums.count + excluded.count)
-				SELECT count(*) FROM moved`, []any{most}, &n)
-	}
-	return err
-}
-
-const usageSQL = `/* usage */ SELECT day, channel, status, sum(count)::int8 FROM (
-		SELECT * FROM usage WHERE account = $1 AND day >= $2 AND day < $3
-		UNION ALL SELECT account, day, channel, status, count FROM usage_changes
-			WHERE account = $1 AND day >= $2 AND day < $3) counts
-	GROUP BY day, channel, status HAVING sum(count) > 0`
-
-func (db *database) Usage(
-	ctx context.Context, q message.UsageQuery,
-) ([]message.UsageCount, error) {
-	list, err := ask(ctx, db, "usage", func(row pgx.CollectableRow) (c message.UsageCount, err error) {
-		err = row.Scan(&c.Day, channelIn(&c.Channel),
-			named[message.Status]{&c.Status, message.ParseStatus}, &c.Count)
-		return c, err
-	}, usageSQL, q.Account, q.From, q.To)
-	slices.SortFunc(list, func(a, b message.UsageCount) int {
-		return cmp.Or(a.Day.Compare(b.Day), cmp.Compare(a.Channel, b.Channel), cmp.Compare(a.Status, b.Status))
-	})
-	return list, err
-}

@@ -168,3 +168,19 @@ func (l *Log) repeat(txn *badger.Txn, key message.IdempotencyKey) (r message.Rec
 	}
 	return r, true
 }
+
+type claim struct {
+	ID          message.ID
+	Fingerprint message.Fingerprint
+	Accepted    message.ClockReading
+	Expiry      message.Instant
+}
+
+// getClaim returns the message that has used an idempotency key; the zero claim if none has.
+func getClaim(txn *badger.Txn, key []byte) (c claim, err error) {
+	value, err := get(txn, key)
+	if value != nil {
+		err = decode(value, key, &c)
+	}
+	return c, err
+}

@@ -189,3 +189,11 @@ func lostQueue(err error) bool {
 	var pgErr *pgconn.PgError
 	return errors.As(err, &pgErr) && pgErr.Code == "23502" && pgErr.TableName == "deliveries" && pgErr.ColumnName == "queue"
 }
+
+type answerError struct{ error } // an error that is about what the database holds: the database itself works
+
+type refusal struct{ err error } // the error of a statement whose rows are at fault
+
+func (r *refusal) Error() string { return "row refused: " + describe(r.err) }
+
+type unanswered struct{ error } // the error of a commit that was not answered: it may have taken effect

@@ -1,0 +1,295 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+type entry struct {
+	row                   // as it will be stored, or is
+	fresh   message.State // its state before the claims and the suppression lists were asked
+	outcome sink.InsertOutcome
+}
+
+func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	if len(batch) == 0 {
+		return nil, nil
+	}
+	now := time.Now().UTC().Truncate(time.Millisecond)
+	entries, byID := make([]*entry, 0, len(batch)), make(map[message.ID]*entry, len(batch))
+	for i := range batch {
+		r := &batch[i]
+		if byID[r.ID] == nil { // if a record is in the batch twice, the first one counts
+			byID[r.ID] = &entry{row: rowOf(*r), fresh: sink.InitialState(r, now)}
+			entries = append(entries, byID[r.ID])
+		}
+	}
+	entries, err := s.withoutDropped(ctx, entries)
+	if err != nil {
+		return nil, err
+	}
+	err = halve(entries, func(some []*entry) error { return s.insert(ctx, some) }, func(e *entry, reason error) error {
+		e.setAside(reason)
+		err := s.insert(ctx, []*entry{e})
+		if fault, refused := errors.AsType[*refusal](err); refused {
+			return s.refuse(ctx, e, describe(fault.err))
+		}
+		if err == nil && e.outcome == sink.InsertQuarantined { // otherwise the database had the message already
+			s.logger.Error("message set aside: the database refuses it", "id", e.ID, "reason", describe(reason))
+		}
+		return err
+	})
+	if err == nil {
+		err = s.readKnown(ctx, entries)
+	}
+	if err != nil {
+		return nil, err
+	}
+	results := make([]sink.InsertResult, len(batch))
+	for i := range batch {
+		e := byID[batch[i].ID]
+		results[i] = sink.InsertResult{Outcome: e.outcome, State: e.State}
+		e.outcome = sink.InsertExisting // if it is in the batch once more
+	}
+	return results, nil
+}
+
+// droppedSQL finds the messages whose numbers are among those of dropped partitions.
+const droppedSQL = `/* find_dropped */ SELECT id FROM
+	(SELECT unnest($1::uuid[]) AS id, unnest($2::int4[]) AS node, unnest($3::int8[]) AS seq) wanted
+	WHERE seq <= (SELECT last_seq FROM dropped_seq_ranges d WHERE d.node = wanted.node AND id_upper_bound > id AND first_seq <= seq
+		ORDER BY id_upper_bound, first_seq DESC LIMIT 1)`
+
+// withoutDropped returns the entries without those that the store had until retention deleted them.
+// These come again with a log that was away for as long, or with a copy or a backup of one.
+func (s *Store) withoutDropped(ctx context.Context, entries []*entry) ([]*entry, error) {
+	var old []row
+	for _, e := range entries {
+		if e.ID.Node() != s.cfg.Node || time.Since(e.ID.Time()).Abs() > time.Hour { // no retention is shorter
+			old = append(old, e.row)
+		}
+	}
+	if len(old) == 0 {
+		return entries, nil
+	}
+	gone, err := ask(ctx, s.database, "find_dropped", pgx.RowTo[message.ID], droppedSQL, arrays(columnsOf("id", "node", "seq"), old)...)
+	return slices.DeleteFunc(entries, func(e *entry) bool {
+		e.State, e.outcome = e.fresh, sink.InsertExisting // this is the result of those that are left out
+		return slices.Contains(gone, e.ID)
+	}), err
+}
+
+// witnessSQL inserts a copy of a message that the table has already: one of the last before an ID,
+// of another account than a given one if possible. It returns how many such messages there were,
+// and how many copies the table took.
+var witnessSQL = func() string {
+	rest := strings.TrimPrefix(recordColumns, "id, ")
+	return "/* probe_insert */ WITH old AS (SELECT " + rest + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
+		"LIMIT 1000) recent ORDER BY account IN ($3, ''), id DESC LIMIT 1), " +
+		"new AS (INSERT INTO messages (id, " + rest + ") SELECT $2::uuid, " + rest + " FROM old RETURNING 1) " +
+		"SELECT (SELECT count(*) FROM old), (SELECT count(*) FROM new)"
+}()
+
+// refuse notes that the database does not take a message even without its texts. Others must not
+// wait for it. But if the table takes no message at all any more, the batch fails, and is repeated
+// until an operator has mended that. To tell the two apart, the table is offered copies of messages
+// that it has: of one of the last, and of others from ever longer ago. A rule that is against all
+// of these is not about this message.
+func (s *Store) refuse(ctx context.Context, e *entry, reason string) error {
+	for n, had := 0, 1; n < 20 && had > 0; n++ { // up to 8 years ago
+		now, taken := time.Now(), 0
+		err := s.do(ctx, "probe_insert", func(ctx context.Context, conn *pgx.Conn) error {
+			before, id := message.MinIDAt(now.Add(-time.Millisecond<<(2*n))), message.RandomID(now, e.ID.Node(), message.Normal)
+			err := conn.QueryRow(ctx, witnessSQL, before, id, cleaned(e.Account)).Scan(&had, &taken)
+			_, errBack := conn.Exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK") // some rules apply only at a commit
+			return cmp.Or(err, errBack)
+		})
+		if _, refused := errors.AsType[*refusal](err); err != nil && !refused {
+			return err
+		}
+		if err == nil && (taken > 0 || had == 0 && n == 0) { // an empty table says nothing against others
+			e.outcome = sink.InsertRejected
+			s.logger.Error("the database refuses a message even without its texts", "id", e.ID, "reason", reason)
+			return nil
+		}
+	}
+	return errors.New("the table messages takes no row: " + reason)
+}
+
+// setAside turns a message that the database has refused into a failed one without texts. These are
+// kept as bytes, which no rule is likely to look into.
+func (e *entry) setAside(reason error) {
+	why := &message.Failure{Code: "store_refused", Category: "store", ChannelCode: code(reason),
+		Message: "the database has a rule against this message"}
+	switch {
+	case strings.HasPrefix(why.ChannelCode, "22"):
+		why.Message = "the database cannot hold a text of this message"
+	case strings.HasPrefix(why.ChannelCode, "54"):
+		why.Message = "a text of this message is too long for the database"
+	}
+	e.refused = e.Message.AppendEncoded(nil)
+	e.Message = message.Message{Account: e.Account, Channel: e.Channel, Priority: e.Priority, Test: e.Test, IsCallback: e.IsCallback}
+	e.fresh = message.State{Status: message.Failed, Error: why, StoredAt: e.fresh.StoredAt, FailedAt: e.fresh.StoredAt}
+}
+
+// insert inserts entries in one transaction: by COPY, which costs about half as much as an INSERT,
+// or by INSERT if that fails because a row is there already.
+func (s *Store) insert(ctx context.Context, entries []*entry) (err error) {
+	write := copyRows
+	for range 3 {
+		err = s.transact(ctx, "insert", func(ctx context.Context, tx *transaction) error {
+			for _, e := range entries {
+				e.State, e.outcome = e.fresh, sink.InsertExisting // until the database says that it is new
+			}
+			if err := s.claimKeys(ctx, tx.Conn, entries); err != nil {
+				return err
+			}
+			if err := askLists(ctx, tx.Conn, len(entries), func(i int) *message.Record { return &entries[i].Record }); err != nil {
+				return err
+			}
+			// In the order of their ids: so two batches that overlap lock their rows in the same
+			// order.
+			byID := func(a, b *entry) int { return a.ID.Compare(b.ID) }
+			if err := write(ctx, tx, slices.SortedFunc(slices.Values(entries), byID)); err != nil {
+				return err
+			}
+			return tx.add(entries)
+		})
+		var fault *refusal
+		if !errors.As(err, &fault) {
+			return err
+		}
+		if classify(fault.err) == noPartition {
+			s.makePartitions(ctx, entries)
+		} else {
+			write = insertRows
+		}
+	}
+	return err
+}
+
+// makePartitions makes those that entries need and that are not there: the messages are old, or
+// somebody has dropped one.
+func (s *Store) makePartitions(ctx context.Context, entries []*entry) {
+	days := make(map[day]bool)
+	for _, e := range entries {
+		days[dayOf(e.ID)] = true
+	}
+	for d := range days {
+		if err := s.do(ctx, "create_partition", func(ctx context.Context, conn *pgx.Conn) error {
+			return s.prepareDay(ctx, conn, d)
+		}); err != nil {
+			s.logger.Warn("a day has no partition", "day", d.begin().Format(time.DateOnly), "error", err)
+		}
+	}
+}
+
+// add notes what follows from the entries that are new.
+func (tx *transaction) add(entries []*entry) error {
+	for _, e := range entries {
+		if e.outcome == sink.InsertExisting {
+			tx.HasReplayedInserts = true
+			continue
+		}
+		whole := e.row
+		if err := whole.restore(); err != nil {
+			return err
+		}
+		if e.Destination != "" && e.Status.IsPending() {
+			tx.AddDelivery(&whole.Record, tx.queue)
+		}
+		tx.note(&whole.Record, &message.State{Status: message.Accepted})
+	}
+	return nil
+}
+
+// isNew notes that an entry has just been stored.
+func (e *entry) isNew() {
+	switch {
+	case e.refused != nil:
+		e.outcome = sink.InsertQuarantined
+	case e.Status == message.Duplicate:
+		e.outcome = sink.InsertDuplicate
+	default:
+		e.outcome = sink.InsertNew
+	}
+}
+
+func copyRows(ctx context.Context, tx *transaction, entries []*entry) error {
+	// Most columns are empty in most messages, and each costs both sides time even then.
+	var columns []column
+	var names []string
+	for _, c := range messageColumns {
+		if slices.ContainsFunc(entries, func(e *entry) bool { return !c.isNull(&e.row) }) {
+			columns = append(columns, c)
+			names = append(names, c.name)
+		}
+	}
+	values := make([]any, len(columns)) // of one row after the other
+	rows := pgx.CopyFromSlice(len(entries), func(i int) ([]any, error) {
+		for c := range columns {
+			values[c] = columns[c].at(&entries[i].row)
+		}
+		return values, nil
+	})
+	n, err := tx.CopyFrom(ctx, pgx.Identifier{"messages"}, names, rows)
+	if err == nil && n != int64(len(entries)) {
+		err = &refusal{errors.New("the table kept only some rows")} // INSERT will tell which
+	}
+	if err != nil {
+		return err
+	}
+	for _, e := range entries {
+		e.isNew()
+	}
+	return nil
+}
+
+func insertRows(ctx context.Context, tx *transaction, entries []*entry) error {
+	list := make([]row, len(entries))
+	for i, e := range entries {
+		list[i] = e.row
+	}
+	written, err := query(ctx, tx.owner.logger, tx.Conn, pgx.RowTo[message.ID], insertSQL, arrays(messageColumns, list)...)
+	for _, id := range written {
+		at, _ := slices.BinarySearchFunc(entries, id, func(e *entry, id message.ID) int { return e.ID.Compare(id) })
+		entries[at].isNew()
+	}
+	return err
+}
+
+// readKnown reads the states of entries that the table had already. It locks their rows: only a
+// transaction that writes waits for the standbys, and the one that inserted them may not have.
+func (s *Store) readKnown(ctx context.Context, entries []*entry) error {
+	known := make(map[message.ID]*entry)
+	for _, e := range entries {
+		if e.outcome == sink.InsertExisting {
+			known[e.ID] = e
+		}
+	}
+	if len(known) == 0 {
+		return nil
+	}
+	found, err := ask(ctx, s.database, "read_existing", scanRecord,
+		"/* read_existing */ SELECT "+outlineColumns+" FROM messages WHERE id = ANY($1) FOR KEY SHARE", slices.Collect(maps.Keys(known)))
+	for _, r := range found {
+		known[r.ID].State = r.State
+		delete(known, r.ID)
+	}
+	for _, e := range known {
+		if err == nil {
+			err = s.refuse(ctx, e, "it keeps no row and gives no error: is there a trigger or a rule on it?")
+		}
+	}
+	return err
+}

@@ -1,0 +1,104 @@
+package postgres
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// askListsSQL looks up each address by itself, however long the lists are.
+const askListsSQL = `/* check_suppressions */ SELECT ordinal, suppressed.address, reason FROM
+		(SELECT unnest($1::int4[]) AS ordinal, unnest($2::text[]) AS account, unnest($3::text[]) AS address) wanted
+	CROSS JOIN LATERAL (SELECT address, reason FROM suppressions
+		WHERE account = wanted.account AND address = wanted.address LIMIT 1) suppressed`
+
+// askLists ends those of n messages that are for an address on their account's list.
+func askLists(ctx context.Context, conn *pgx.Conn, n int, at func(int) *message.Record) error {
+	var places []int32
+	var accounts, addresses []string
+	for i := range n {
+		r := at(i)
+		for _, address := range r.NormalizedRecipients() {
+			if r.Status.IsPending() {
+				places, accounts, addresses = append(places, int32(i)), append(accounts, r.Account), append(addresses, address)
+			}
+		}
+	}
+	if len(places) == 0 {
+		return nil
+	}
+	rows, _ := conn.Query(ctx, askListsSQL, places, accounts, addresses) // ForEachRow returns the error
+	var place int32
+	var l message.Suppression
+	_, err := pgx.ForEachRow(rows, []any{&place, &l.Address, &l.Reason}, func() error {
+		at(int(place)).Suppress(l)
+		return nil
+	})
+	return err
+}
+
+// suppressSQL changes the lists, and the numbers of their entries, in an order that is the same for
+// all transactions. An entry without a reason is removed. A row is new if no transaction has
+// replaced it (xmax).
+const suppressSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (account, address) * FROM (
+			SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS address, unnest($3::text[]) AS reason,
+				unnest($4::timestamptz[]) AS created_at) list ORDER BY account, address, reason = 'unsubscribe'),
+		removed AS (DELETE FROM suppressions s USING new
+			WHERE new.reason = '' AND s.account = new.account AND s.address = new.address RETURNING s.account),
+		upserted AS (INSERT INTO suppressions SELECT * FROM new WHERE reason <> '' ON CONFLICT (account, address)
+			DO UPDATE SET reason = excluded.reason, created_at = excluded.created_at WHERE excluded.reason <> 'unsubscribe'
+			RETURNING account, xmax = 0 AS added)
+	INSERT INTO suppression_counts SELECT account, sum(n) FROM (SELECT account, 1 AS n FROM upserted WHERE added
+			UNION ALL SELECT account, -1 FROM removed) changes GROUP BY account HAVING sum(n) <> 0 ORDER BY account
+		ON CONFLICT (account) DO UPDATE SET entries = suppression_counts.entries + excluded.entries`
+
+// waitingForSQL finds open messages by their recipient. OFFSET 0 keeps the planner from using
+// another index.
+const waitingForSQL = `/* find_pending_by_recipient */ SELECT id FROM (SELECT id, account, status FROM messages
+		WHERE recipient IS NOT NULL AND lower(left(recipient, 200)) = ANY($2) OFFSET 0) found
+	WHERE account = ANY($1) AND status IN ('accepted', 'scheduled', 'queued', 'sending')`
+
+// changeLists makes the changes of lists that follow from a transaction, and ends the messages that
+// wait for an address on them.
+func (tx *transaction) changeLists(ctx context.Context) error {
+	var accounts, addresses, reasons []string
+	var times []time.Time
+	for _, l := range tx.Suppressions {
+		accounts, addresses = append(accounts, l.Account), append(addresses, l.Address)
+		reasons, times = append(reasons, l.Reason), append(times, l.CreatedAt)
+	}
+	tx.Suppressions = nil
+	if len(accounts) == 0 {
+		return nil
+	}
+	counted, err := tx.Exec(ctx, suppressSQL, accounts, addresses, reasons, times)
+	if err != nil {
+		return err
+	}
+	tx.resized = counted.RowsAffected() > 0
+	ids, err := query(ctx, tx.owner.logger, tx.Conn, pgx.RowTo[message.ID], waitingForSQL, accounts, addresses)
+	if err != nil || len(ids) == 0 {
+		return err
+	}
+	waiting, err := tx.lock(ctx, ids)
+	if err != nil {
+		return err
+	}
+	next := slices.Clone(waiting)
+	err = askLists(ctx, tx.Conn, len(next), func(i int) *message.Record { return &next[i] })
+	var ended []sink.Change
+	for i, r := range next {
+		if r.Status != waiting[i].Status {
+			ended = append(ended, changeOf(waiting[i], r.State, 0))
+		}
+	}
+	if err == nil {
+		_, err = tx.change(ctx, ended)
+	}
+	return err
+}

@@ -1,0 +1,66 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// usageArrays returns the counts as arguments of followSQL.
+func usageArrays(usage map[sink.UsageKey]int64) []any {
+	var accounts, channels, statuses []string
+	var days []time.Time
+	var counts []int64
+	for u, n := range usage {
+		if n == 0 {
+			continue
+		}
+		accounts = append(accounts, cleaned(u.Account))
+		days = append(days, u.Day)
+		channels = append(channels, u.Channel.String())
+		statuses = append(statuses, u.Status.String())
+		counts = append(counts, n)
+	}
+	return []any{accounts, days, channels, statuses, counts}
+}
+
+// sumUsage sums up what transactions have counted. Several appliances may do so at the same time,
+// each with other rows.
+func (db *database) sumUsage(ctx context.Context) (err error) {
+	const most = 10000
+	for n := int64(most); n == most && err == nil; {
+		err = db.row(ctx, "aggregate_usage", `/* aggregate_usage */ WITH moved AS (DELETE FROM usage_changes WHERE change_id = ANY(ARRAY(
+					SELECT change_id FROM usage_changes ORDER BY change_id LIMIT $1 FOR UPDATE SKIP LOCKED)) RETURNING *),
+				summed AS (INSERT INTO usage AS sums (account, day, channel, status, count)
+					SELECT account, day, channel, status, sum(count) FROM moved GROUP BY 1, 2, 3, 4 ORDER BY 1, 2, 3, 4
+					ON CONFLICT (account, day, channel, status) DO UPDATE SET count = sums.count + excluded.count)
+				SELECT count(*) FROM moved`, []any{most}, &n)
+	}
+	return err
+}
+
+const usageSQL = `/* usage */ SELECT day, channel, status, sum(count)::int8 FROM (
+		SELECT * FROM usage WHERE account = $1 AND day >= $2 AND day < $3
+		UNION ALL SELECT account, day, channel, status, count FROM usage_changes
+			WHERE account = $1 AND day >= $2 AND day < $3) counts
+	GROUP BY day, channel, status HAVING sum(count) > 0`
+
+func (db *database) Usage(
+	ctx context.Context, q message.UsageQuery,
+) ([]message.UsageCount, error) {
+	list, err := ask(ctx, db, "usage", func(row pgx.CollectableRow) (c message.UsageCount, err error) {
+		err = row.Scan(&c.Day, channelIn(&c.Channel),
+			named[message.Status]{&c.Status, message.ParseStatus}, &c.Count)
+		return c, err
+	}, usageSQL, q.Account, q.From, q.To)
+	slices.SortFunc(list, func(a, b message.UsageCount) int {
+		return cmp.Or(a.Day.Compare(b.Day), cmp.Compare(a.Channel, b.Channel), cmp.Compare(a.Status, b.Status))
+	})
+	return list, err
+}

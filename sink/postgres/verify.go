@@ -1,0 +1,52 @@
+package postgres
+
+import (
+	"context"
+	"math"
+
+	"forebay/wal/message"
+)
+
+// seqRange returns a range of sequence numbers as the database can hold them. It has no 0, which is
+// the number of callbacks.
+func seqRange(from, to uint64) (int64, int64) {
+	return int64(max(1, min(from, math.MaxInt64))), int64(min(to, math.MaxInt64))
+}
+
+// countSQL counts the messages by an index, and then reads only those that are not at their end.
+// There are two kinds of these, and each has an index of its own.
+const countSQL = `/* count */ SELECT stored, stored - pending FROM
+	(SELECT count(DISTINCT seq) AS stored FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) s,
+	(SELECT count(DISTINCT seq) AS pending FROM (
+		SELECT seq FROM messages
+			WHERE status IN ('accepted', 'scheduled', 'queued', 'sending') AND node = $1 AND seq BETWEEN $2 AND $3
+		UNION ALL SELECT seq FROM messages
+			WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND node = $1 AND seq BETWEEN $2 AND $3) o) p`
+
+// missingSQL finds the gaps between the numbers that are there, and lists up to $4 numbers of each
+// gap.
+const missingSQL = `/* find_missing */ SELECT generate_series(seq + 1, least(gap_end, seq + $4)) AS missing FROM (
+		SELECT seq, lead(seq - 1, 1, $3) OVER (ORDER BY seq) AS gap_end FROM (SELECT $2::bigint - 1 AS seq
+			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) present) gaps
+	WHERE gap_end > seq ORDER BY missing LIMIT $4`
+
+// firstSinceSQL uses that a node's ids and numbers rise together. It first asks for the node's
+// oldest and newest message: if the node has joined or fallen silent since, a search by id would
+// read all that other nodes have stored.
+const firstSinceSQL = `/* first_seq_since */
+	SELECT seq FROM (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq LIMIT 1) oldest WHERE id >= $2
+	UNION ALL (SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND id >= $2
+		AND (SELECT id >= $2 FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC LIMIT 1) ORDER BY id LIMIT 1)
+	UNION ALL SELECT 0 LIMIT 1`
+
+const issuedSQL = `/* last_seq */ (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC, id DESC LIMIT 1)
+	UNION ALL (SELECT last_seq, id_upper_bound FROM dropped_seq_ranges WHERE node = $1 ORDER BY id_upper_bound DESC, first_seq DESC LIMIT 1)
+	UNION ALL SELECT 0, '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC, 2 LIMIT 1`
+
+// Issued returns the highest number of a node's messages that the database ever had, and the
+// message's id. If retention has deleted the message, it is a later id. Zero means that there was
+// none.
+func (s *Store) Issued(ctx context.Context, node uint16) (last message.SeqPosition, err error) {
+	err = s.row(ctx, "last_seq", issuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
+	return last, err
+}

@@ -1,0 +1,134 @@
+package wal
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"sync/atomic"
+	"syscall"
+
+	"forebay/wal/badgerfile"
+)
+
+// How much space Badger needs, in memtables:
+const (
+	// newTables is how many new tables Badger collects before it compacts them. The later it does,
+	// the more messages are complete by then, and need not be written again; but a compaction takes
+	// more space at once.
+	newTables   = 10
+	flushTables = 4 // are written while a compaction begins
+
+	// reserveTables is how much Badger may write before it can delete anything: 5 for the log files
+	// of two memtables, each of twice its size, and a table; 2*newTables for what a compaction
+	// makes of the new tables, as Badger collects no more of them until it has ended; the rest for
+	// what it writes again of the level below.
+	reserveTables = 5 + 2*newTables + newTables - flushTables
+
+	openTables = 5 // are needed to open the log: two log files and a table
+)
+
+func (c Config) reserve() int64 { return reserveTables * c.MemTable }
+
+// usedBytes adds up what the files below dir take of the disk. Badger's files are sparse: their
+// lengths say nothing. The spare log file, which is empty, does not count.
+func usedBytes(dir string) (total int64, err error) {
+	err = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
+		if err == nil && !d.IsDir() {
+			var info fs.FileInfo
+			if info, err = d.Info(); err == nil && info.Size() > 0 {
+				total += info.Sys().(*syscall.Stat_t).Blocks * 512
+			}
+		}
+		if errors.Is(err, fs.ErrNotExist) {
+			return nil
+		}
+		return err
+	})
+	return total, err
+}
+
+// isFull reports whether appends must be refused. If they were refused before (was), they resume
+// only when there is a twentieth more room than the limits ask for, so that they don't stop again
+// at once.
+func (l *Limits) isFull(was bool, used, free int64) bool {
+	const resumeShare = 20
+	maxUsed, minFree := int64(l.MaxDiskBytes), int64(l.MinFreeDiskBytes)
+	if was {
+		maxUsed -= maxUsed / resumeShare
+		minFree += minFree / resumeShare
+	}
+	return used >= maxUsed || free < minFree
+}
+
+// space watches how much of the disk the log takes, and says when appends must be refused.
+type space struct {
+	log      *Log
+	full     atomic.Bool
+	measured atomic.Bool  // the disk has been measured once
+	used     atomic.Int64 // bytes of the log, as last measured
+	free     atomic.Int64 // bytes that its file system had left then
+	written  atomic.Int64 // bytes that were committed since
+}
+
+// Full reports whether appends are refused for want of disk space.
+func (l *Log) Full() bool { return l.space.full.Load() }
+
+// measure looks at the disk, and decides whether appends are refused. was is what the last
+// measurement decided.
+func (s *space) measure(was bool) (full bool, err error) {
+	used, err := usedBytes(dbDir(s.log.cfg.Dir))
+	if err != nil {
+		return was, fmt.Errorf("measure the log: %w", err)
+	}
+	free, err := badgerfile.FreeBytes(s.log.cfg.Dir)
+	if err != nil {
+		return was, err
+	}
+	s.used.Store(used)
+	s.free.Store(free)
+	s.measured.Store(true)
+	full = s.log.limits.Load().isFull(was, used, free)
+	s.setFull(full)
+	s.written.Store(0)
+	return full, nil
+}
+
+func (s *space) setFull(full bool) {
+	if s.full.Swap(full) == full {
+		return
+	}
+	limits := s.log.limits.Load()
+	attrs := []any{"used_bytes", s.used.Load(), "free_bytes", s.free.Load(),
+		"max_disk_bytes", int64(limits.MaxDiskBytes),
+		"min_free_disk_bytes", int64(limits.MinFreeDiskBytes)}
+	if full {
+		const text = "the log's disk limit is reached: nothing is accepted until space is free"
+		s.log.cfg.Logger.Error(text, attrs...)
+	} else {
+		s.log.cfg.Logger.Info("the log has space again: accepting", attrs...)
+	}
+}
+
+// wrote counts what the writer has written since the last measurement. Each byte counts three
+// times, as for a while it may be in a memtable's log file, in a table, and in what a compaction
+// makes of that.
+func (s *space) wrote(n int64) {
+	since := 3 * s.written.Add(n)
+	if s.full.Load() || !s.measured.Load() {
+		return
+	}
+	used, free := s.used.Load()+since, s.free.Load()-since
+	if s.log.limits.Load().isFull(false, used, free) {
+		s.setFull(true)
+		s.log.wakeUpkeep()
+	}
+}
+
+// short reports whether the log has reached its limits of space, or is near them.
+func (s *space) short() bool {
+	limits := s.log.limits.Load()
+	nearMax := float64(s.used.Load()) >= shortOf*float64(limits.MaxDiskBytes)
+	nearMin := shortOf*float64(s.free.Load()) <= float64(limits.MinFreeDiskBytes)
+	return s.full.Load() || nearMax || nearMin
+}
