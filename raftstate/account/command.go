@@ -2,8 +2,6 @@ package account
 
 import (
 	"fmt"
-	"slices"
-	"strings"
 	"time"
 
 	"forebay/raftstate/rejection"
@@ -91,25 +89,6 @@ func (c UpdateAccount) Validate() error {
 		}
 	}
 	return f.err("the change")
-}
-
-// rights are those that a key may be restricted to. Empty means that it has all.
-var rights = []string{"", RightSend, RightRead, RightEndpoints}
-
-// Validate checks a key that is to be made.
-func (c Key) Validate() error {
-	var f fields
-	f.text("label", c.Label, MaxLabel)
-	if !slices.Contains(rights, c.Rights) {
-		f.add("scopes", "must be one of %s; a key without has all", strings.Join(rights[1:], ", "))
-	}
-	if c.TTL < 0 || c.TTL > maxTTL {
-		f.add("ttl_seconds", "must be 1 to %d; a key without does not expire", maxTTL)
-	}
-	if c.Prefix != "" && (c.Account != "" || !message.ValidName(c.Prefix)) {
-		f.add("prefix", "must be what names of accounts begin with, for a platform key")
-	}
-	return f.err("the key")
 }
 
 // isVersion reports whether a change is for the present version. An empty one is for any.

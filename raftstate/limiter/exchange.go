@@ -141,14 +141,6 @@ func (s *Client) ask(ctx context.Context, side Side, q *Request) (*Answer, error
 	return answer, nil
 }
 
-// fits reports whether a can be the answer to q.
-func (a *Answer) fits(q *Request) bool {
-	if a.Session != q.Session || q.Seq == 0 {
-		return true // it only names a session
-	}
-	return a.Seq == q.Seq && len(a.Grants) == len(q.Entries)
-}
-
 var errAnswer = errors.New("the answer is to another request")
 
 // accept processes the answer to out. If it names another session, this one is over, and so is

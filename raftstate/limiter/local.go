@@ -149,12 +149,3 @@ func (s *Client) follow(ctx context.Context) {
 		s.cfg.Local.note(spent)
 	}
 }
-
-// clockOr returns now, or the process's monotonic clock if that is nil.
-func clockOr(now func() time.Duration) func() time.Duration {
-	if now != nil {
-		return now
-	}
-	start := time.Now()
-	return func() time.Duration { return time.Since(start) }
-}

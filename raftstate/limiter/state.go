@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"maps"
 	"slices"
-	"sync"
-	"time"
 )
 
 // Plans returns the limits of an account, as of the command that is being applied, and false if
@@ -242,34 +240,16 @@ func (s *State) sweep() {
 	}
 }
 
-// Clock is cluster time, with which the leader stamps the group's commands. It goes on from the
-// last stamp that was applied, and never follows the wall clock. It is good for one term. If a node
-// comes to lead again, Reset must set its clock anew, and the time in between is not counted: a
-// clock that had gone on by itself could be ahead of that of the last leader, and leases would seem
-// to end early.
-type Clock struct {
-	Now func() time.Duration // as in Config
-
-	mu    sync.Mutex // guards all below
-	term  uint64     // 0 means that the node has never led
-	ahead time.Duration
-}
-
-// Reset has the clock go on from a stamp, in ms, and makes it good for a term.
-func (c *Clock) Reset(stamp, term uint64) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.Now = clockOr(c.Now)
-	c.ahead = time.Duration(stamp)*time.Millisecond - c.Now()
-	c.term = term
-}
-
-// Stamp returns the present cluster time, and false if the clock was not set for this term.
-func (c *Clock) Stamp(term uint64) (stamp uint64, ok bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if term == 0 || c.term != term {
-		return 0, false
+// Lapsed lists the accounts, ascending, of which a node's lease has run out after a cluster time,
+// with something that the node has not given back. A node that works and reaches its group renews a
+// lease or gives it back in time.
+func (s *State) Lapsed(node uint16, after int64) (accounts []string) {
+	for account, a := range s.Usages {
+		i, found := a.holding(node)
+		if found && a.Holdings[i].Until > after && !a.Holdings[i].active(s.Now) {
+			accounts = append(accounts, account)
+		}
 	}
-	return uint64((c.Now() + c.ahead).Milliseconds()), true
+	slices.Sort(accounts)
+	return accounts
 }

@@ -2,16 +2,9 @@ package fairshare
 
 import (
 	"context"
-	"net/netip"
 	"slices"
 	"sync"
 )
-
-// Allows reports whether a holder may get more: only if it then has no more than was free. (These
-// are the dynamic thresholds of A. Choudhury and E. Hahne, 1998.) So a single holder gets half, two
-// get a third each, and something is always left for those who have less: only a holder that has
-// nothing gets the last place.
-func Allows[N int | int64](usage, requested, free N) bool { return usage+requested <= free }
 
 // Pool is what is shared. The zero Pool has nothing; see SetSize.
 type Pool struct {
@@ -161,17 +154,4 @@ func (p *Pool) removeWaiterLocked(tenant string, w *waiter) {
 		list.entry.Remove()
 		delete(p.waitersByTenant, tenant)
 	}
-}
-
-const ipv6SitePrefixBits = 64 // how many bits of an IPv6 address identify a site: RFC 6177
-
-// SiteAddr returns the holder for a client of which only the address is known. The whole IPv6 network
-// of a site is one holder.
-func SiteAddr(addr netip.Addr) netip.Addr {
-	addr = addr.Unmap().WithZone("")
-	if !addr.Is6() {
-		return addr
-	}
-	site, _ := addr.Prefix(ipv6SitePrefixBits) // an IPv6 address has that many bits
-	return site.Addr()
 }
