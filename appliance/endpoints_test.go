@@ -65,13 +65,13 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 		awaitCount(0, 1)
 
 		// An endpoint is switched off after five days of failures: three are over when this one fails again.
-		must(t, "look back", n.KeepHealth(t.Context(), ill, endpoint.Health{Since: time.Now().Add(-72 * time.Hour)}))
+		must(t, "look back", n.KeepHealth(t.Context(), ill, endpoint.Health{FailingSince: time.Now().Add(-72 * time.Hour)}))
 		late := n.Post(map[string]any{"channel": "webhook", "to": ill, "body": "{}"})
 		awaitTold("endpoint.failing", ill)
 		awaitCount(1, 1)
 		list, err := n.Admin.Endpoints(t.Context(), "")
 		must(t, "list the endpoints", err)
-		if len(list) != 2 || list[0].ID != gone || list[0].Reason != endpoint.Gone || list[0].URL != "" || list[1].ID != ill ||
+		if len(list) != 2 || list[0].ID != gone || list[0].Reason != endpoint.DisabledGone || list[0].URL != "" || list[1].ID != ill ||
 			list[1].State != endpoint.Failing || list[1].LastAnswer != "503" || list[1].Account != "acme" {
 			t.Fatalf("endpoints that fail: %+v", list)
 		}
@@ -85,7 +85,7 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 		awaitCount(0, 0)
 
 		rules.To("/ill", "503")
-		must(t, "look back", n.KeepHealth(t.Context(), ill, endpoint.Health{Since: time.Now().Add(-121 * time.Hour), Warned: true}))
+		must(t, "look back", n.KeepHealth(t.Context(), ill, endpoint.Health{FailingSince: time.Now().Add(-121 * time.Hour), Warned: true}))
 		n.Post(map[string]any{"channel": "webhook", "to": ill, "body": "{}"})
 		awaitCount(0, 1)
 	})

@@ -30,7 +30,7 @@ func (a *Appliance) KeepHealth(ctx context.Context, id string, h endpoint.Health
 	if e == nil {
 		return fmt.Errorf("no endpoint: %s", id)
 	}
-	_, err := a.group.Endpoints.Observe(ctx, endpoint.Observe{ID: id, Version: e.Version, Health: h})
+	_, err := a.group.Endpoints.Observe(ctx, endpoint.ReportHealth{ID: id, Version: e.Version, Health: h})
 	return err
 }
 
@@ -131,13 +131,13 @@ func (a *Appliance) limitFigures(f figures) {
 		f.add(tier+"requests_per_minute", p.RequestsPerMinute)
 		f.add(tier+"burst", p.Burst)
 		f.add(tier+"concurrent", p.Concurrent)
-		f.add(tier+"per_day", p.PerDay)
-		f.add(tier+"per_month", p.PerMonth)
+		f.add(tier+"per_day", p.MessagesPerDay)
+		f.add(tier+"per_month", p.MessagesPerMonth)
 		f.add(tier+"bytes_per_day", int64(p.BytesPerDay))
-		f.add(tier+"endpoints", p.Endpoints)
+		f.add(tier+"endpoints", p.MaxEndpoints)
 		f.add(tier+"mode", p.Mode)
 		f.add(tier+"channels", p.Channels)
-		f.add(tier+"providers", p.Senders)
+		f.add(tier+"providers", p.Providers)
 		f.add(tier+"highest_priority", p.HighestPriority)
 		f.add(tier+"text_retention", time.Duration(p.TextRetention))
 	}

@@ -55,12 +55,12 @@ func startMembers(b *testing.B) (members []*member) {
 		var err error
 		m.Group, err = raftstate.Open(raftstate.Config{NodeID: node, Dir: b.TempDir(), Registerer: m.registry,
 			Settings: raftstate.Settings{CircuitBreaker: breaker.DefaultSettings(), RateLimiting: raftstate.RateLimiting{
-				Distributed: true, Window: account.Span(time.Minute),
+				Distributed: true, Window: account.Duration(time.Minute),
 				Tiers: map[string]account.Plan{"premium": {RequestsPerMinute: 1000, Burst: 200, Concurrent: 100}}}},
 			Cluster: raftstate.ClusterConfig{Listen: address, Peers: peers},
 			Fatal:   func(err error) { b.Errorf("node %d: %v", node, err) }})
 		must2(b, err)
-		m.client = limiter.NewClient(limiter.Config{Node: node, Group: m.Limits}, rand.Uint64())
+		m.client = limiter.NewClient(limiter.Config{Node: node, Cluster: m.Limits}, rand.Uint64())
 		m.Limits.Follow(m.client)
 		running.Go(func() { _ = m.Run(ctx) })
 		running.Go(func() { _ = m.client.Run(ctx, time.Second) })
@@ -128,12 +128,12 @@ func (m *member) leases(b *testing.B) (n float64) {
 
 // admit takes one message of an account through a node's side of the limits.
 func admit(s *limiter.Client, name string, l limiter.Limits) error {
-	p, v := s.Enter(context.Background(), name, l)
+	p, v := s.Admit(context.Background(), name, l)
 	if v.Reason == limiter.Allowed {
 		var got int64
-		got, v = p.Take(context.Background(), 1)
-		p.Settle(got)
-		p.Leave()
+		got, v = p.AcquireTokens(context.Background(), 1)
+		p.SettleTokens(got)
+		p.Release()
 	}
 	if v.Reason != limiter.Allowed {
 		return errors.New("refused: " + v.Reason.String())
@@ -182,7 +182,7 @@ func BenchmarkLimitCommands(b *testing.B) {
 	members := startMembers(b)
 	names := accountNames(limitedAccounts)
 	forAll(b, names, func(_ int, name string) error {
-		_, err := members[0].Access.UpdateAccount(context.Background(), account.UpdateAccount{ID: message.AccountID(name), Changes: account.Changes{Tier: new("premium")}, Secret: message.GenerateWebhookSecret()})
+		_, err := members[0].Access.UpdateAccount(context.Background(), account.UpdateAccount{ID: message.AccountID(name), Changes: account.Changes{Plan: new("premium")}, WebhookSecret: message.GenerateWebhookSecret()})
 		return err
 	})
 	l, ok := members[0].Limits.Of(names[0])
@@ -215,7 +215,7 @@ type stillGroup struct {
 
 var unlimited = limiter.Limits{Rate: 100_000_000, Burst: 1_000_000, Concurrent: 100_000}
 
-func (g *stillGroup) Exchange(_ context.Context, q *limiter.Request) (*limiter.Answer, error) {
+func (g *stillGroup) Exchange(_ context.Context, q *limiter.Request) (*limiter.Response, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	answer, _ := g.state.Apply(g.now.Milliseconds(), q,
@@ -246,7 +246,7 @@ func (g *stillGroup) known() int {
 // startClient starts a node's side before a group; now nil: by the process's clock.
 func startClient(b *testing.B, g *stillGroup, now func() time.Duration) *limiter.Client {
 	b.Helper()
-	s := limiter.NewClient(limiter.Config{Node: 1, Group: g, Now: now}, 1)
+	s := limiter.NewClient(limiter.Config{Node: 1, Cluster: g, Now: now}, 1)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx, time.Second) }()
@@ -325,7 +325,7 @@ func BenchmarkLimitMemory(b *testing.B) {
 	s := startClient(b, g, g.clock)
 	forAll(b, names, func(_ int, name string) error { return admit(s, name, unlimited) })
 	used := heap() - empty
-	g.pass(limiter.LeaseTime / 2) // a minute without a request
+	g.pass(limiter.LeaseDuration / 2) // a minute without a request
 	appliancetest.Eventually(b, time.Minute, "the node has given back and forgotten what nobody uses", func() bool {
 		g.pass(100 * time.Millisecond) // it looks once a second, by this clock
 		return s.Status().Leases == 0

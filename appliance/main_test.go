@@ -53,8 +53,8 @@ func TestClusterNobodyIsAnsweredTooSoon(t *testing.T) {
 		})
 		must(t, "open the group", err)
 		for path, code := range codes {
-			if code != peernet.CodeUnknownCall {
-				t.Errorf("%s: got %s, want %s", path, code, peernet.CodeUnknownCall)
+			if code != peernet.CodeUnknownRPC {
+				t.Errorf("%s: got %s, want %s", path, code, peernet.CodeUnknownRPC)
 			}
 		}
 	})

@@ -29,10 +29,10 @@ func (a *Appliance) answerNode(ctx context.Context, from uint16, request []byte)
 	}
 	for code, kept := range keptErrors {
 		if errors.Is(err, kept) {
-			return nil, peernet.Refuse(string(code), kept.Error())
+			return nil, peernet.NewError(string(code), kept.Error())
 		}
 	}
-	return nil, peernet.Refuse(string(problem.Unavailable), err.Error())
+	return nil, peernet.NewError(string(problem.Unavailable), err.Error())
 }
 
 // callNode is Nodes.Call. A node that does not know the call is still starting.
@@ -45,7 +45,7 @@ func (a *Appliance) callNode(ctx context.Context, node uint16, request []byte) (
 	if kept := keptErrors[problem.Code(code)]; kept != nil {
 		return nil, kept
 	}
-	if errors.Is(err, peernet.ErrUnreachable) || code == peernet.CodeUnknownCall {
+	if errors.Is(err, peernet.ErrUnreachable) || code == peernet.CodeUnknownRPC {
 		return nil, fmt.Errorf("ask node %d: %w: %w", node, httpapi.ErrAway, err)
 	}
 	return nil, fmt.Errorf("ask node %d: %w: %w", node, message.ErrUnavailable, err)

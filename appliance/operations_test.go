@@ -319,7 +319,7 @@ func TestOperationsAskForTheirRole(t *testing.T) {
 		ladder := map[string]int{admin.Watch: 1, admin.Look: 2, admin.Operate: 3, admin.Administer: 4}
 		var operators []account.Operator
 		for _, role := range []string{"metrics", "viewer", "operator", "admin", "billing", "root", ""} {
-			operators = append(operators, account.Operator{Role: role, Token: admin.TokenOf("of-" + role)})
+			operators = append(operators, account.Operator{Role: role, TokenHash: admin.TokenOf("of-" + role)})
 		}
 		d := newDesk(t, appliancetest.Start(t), func(c *admin.Config) {
 			c.Operators = func() []account.Operator { return operators }

@@ -36,8 +36,8 @@ func (a *API) showLimits(x *exchange) error {
 	v.Limits.RequestsPerMinute = plan.RequestsPerMinute
 	v.Limits.Burst = plan.Burst
 	v.Limits.Concurrent = plan.Concurrent
-	v.Limits.PerDay = plan.PerDay
-	v.Limits.PerMonth = plan.PerMonth
+	v.Limits.PerDay = plan.MessagesPerDay
+	v.Limits.PerMonth = plan.MessagesPerMonth
 	q, limited := a.cfg.Limiter.Quota(&x.who)
 	if !limited {
 		return x.writeJSON(v)
@@ -45,24 +45,24 @@ func (a *API) showLimits(x *exchange) error {
 	v.Mode = cmp.Or(plan.Mode, account.ModeEnforce)
 	v.Limits.WindowSeconds = wholeSeconds(q.Window)
 	v.Remaining = map[string]int64{
-		problem.PolicyMinute:     q.Rate,
-		problem.PolicyBurst:      q.Burst,
-		problem.PolicyConcurrent: q.Concurrent,
+		problem.PolicyMinute:     q.Remaining,
+		problem.PolicyBurst:      q.BurstRemaining,
+		problem.PolicyConcurrent: q.ConcurrentRemaining,
 	}
 	v.InFlight = q.InFlight
 	v.Resets = map[string]int64{problem.PolicyMinute: 0, problem.PolicyBurst: 0}
-	if q.Rate < int64(plan.RequestsPerMinute) {
-		v.Resets[problem.PolicyMinute] = wholeSeconds(q.Reset)
+	if q.Remaining < int64(plan.RequestsPerMinute) {
+		v.Resets[problem.PolicyMinute] = wholeSeconds(q.ResetAfter)
 	}
-	if q.Burst < int64(plan.Burst) {
-		v.Resets[problem.PolicyBurst] = wholeSeconds(q.Refill / time.Duration(plan.Burst))
+	if q.BurstRemaining < int64(plan.Burst) {
+		v.Resets[problem.PolicyBurst] = wholeSeconds(q.RefillTime / time.Duration(plan.Burst))
 	}
 	for _, p := range q.Periods {
-		if p.Reason == limiter.Bytes {
+		if p.Reason == limiter.ReasonStorageQuota {
 			v.Limits.BytesPerDay = p.Limit
 		}
-		v.Remaining[p.Name] = p.Left
-		v.Resets[p.Name] = wholeSeconds(time.Until(p.Ends))
+		v.Remaining[p.Name] = p.Remaining
+		v.Resets[p.Name] = wholeSeconds(time.Until(p.EndsAt))
 	}
 	return x.writeJSON(v)
 }

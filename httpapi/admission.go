@@ -47,9 +47,9 @@ func (a *admission) check(x *exchange) (err error) {
 	if x.who, err = a.principal(x.r, true); err != nil {
 		return err
 	}
-	mayShared := x.route.shared && x.who.May(account.RightEndpoints)
-	if !x.who.May(x.route.right) && !mayShared {
-		return problem.New(problem.Forbidden, "This key may only "+x.who.Rights+".",
+	mayShared := x.route.shared && x.who.HasScope(account.ScopeEndpoints)
+	if !x.who.HasScope(x.route.right) && !mayShared {
+		return problem.New(problem.Forbidden, "This key may only "+x.who.Scope+".",
 			problem.FieldError{Parameter: "Authorization", Detail: "must be a key with more rights"})
 	}
 	if p := checkAccept(x.r.Header, x.route.answer); p != nil && x.route.answer != "" {
@@ -81,7 +81,7 @@ func (a *admission) principal(r *http.Request, assign bool) (account.Principal, 
 	otherPlan := plan != "" && plan != who.Plan.Name
 	hasAccount := named || !who.Platform
 	if err == nil && assign && otherPlan && hasAccount {
-		if !who.Platform || !who.May(account.RightSend) {
+		if !who.Platform || !who.HasScope(account.ScopeSend) {
 			return who, forbidden("This key may not change an account's plan.")
 		}
 		if err = a.cfg.Keys.Assign(r.Context(), name, plan); err == nil {
@@ -120,24 +120,24 @@ func (a *admission) recheckKey(r *http.Request, who *account.Principal) *problem
 
 // limited returns the problem that a verdict stands for, or nil if the request is admitted. After
 // RetryAfter the client gets in, unless another one of the same account was quicker.
-func limited(v limiter.Verdict) *problem.Problem {
+func limited(v limiter.Decision) *problem.Problem {
 	if v.Reason == limiter.Allowed { // this is nearly always so, and must not allocate anything
 		return nil
 	}
-	p := &problem.Problem{Code: problem.RateLimited, RetryAfter: max(v.Retry, time.Millisecond)}
+	p := &problem.Problem{Code: problem.RateLimited, RetryAfter: max(v.RetryAfter, time.Millisecond)}
 	switch v.Reason {
-	case limiter.Rate:
+	case limiter.ReasonRate:
 		p.Detail = "The account has sent as many messages as its plan allows in its window."
-	case limiter.Burst:
+	case limiter.ReasonBurst:
 		p.Code = problem.BurstLimited
 		p.Detail = "The account has sent as many messages at once as its plan allows."
-	case limiter.Concurrent:
+	case limiter.ReasonConcurrency:
 		p.Code = problem.TooManyConcurrent
 		p.Detail = "The account has as many requests in flight as its plan allows."
-	case limiter.Day, limiter.Month:
+	case limiter.ReasonDailyQuota, limiter.ReasonMonthlyQuota:
 		p.Policy = v.Reason.String()
 		p.Detail = "The account has sent as many messages as its plan allows in a " + p.Policy + "."
-	case limiter.Bytes:
+	case limiter.ReasonStorageQuota:
 		p.Policy = v.Reason.String()
 		p.Detail = "The account has stored as many bytes as its plan allows in a day, or nearly."
 	default:
@@ -165,7 +165,7 @@ func (a *admission) enter(x *exchange) error {
 
 func (x *exchange) leave() {
 	if x.pass != nil {
-		x.pass.Leave()
+		x.pass.Release()
 	}
 }
 
@@ -176,17 +176,17 @@ func (x *exchange) admit() error {
 		return nil
 	}
 	wanted := x.message.RecipientCount()
-	admitted, v := x.pass.Take(context.Background(), wanted)
+	admitted, v := x.pass.AcquireTokens(context.Background(), wanted)
 	p := limited(v)
 	if p != nil {
-		x.pass.Settle(0)
+		x.pass.SettleTokens(0)
 		p = x.forAll(p, wanted, admitted)
 		x.quota(x.pass)
 		return p
 	}
-	v = x.pass.Store(context.Background(), units(&x.message))
+	v = x.pass.AcquireStorage(context.Background(), units(&x.message))
 	if p := limited(v); p != nil {
-		x.pass.Settle(0)
+		x.pass.SettleTokens(0)
 		x.quota(x.pass)
 		return p
 	}
@@ -202,8 +202,8 @@ func (x *exchange) forAll(p *problem.Problem, wanted, got int64) *problem.Proble
 		return p
 	}
 	all, q := *p, x.pass.Quota()
-	all.RetryAfter += time.Duration(wanted-got-1) * q.Refill / time.Duration(x.who.Plan.Burst)
-	if wanted > q.Rate {
+	all.RetryAfter += time.Duration(wanted-got-1) * q.RefillTime / time.Duration(x.who.Plan.Burst)
+	if wanted > q.Remaining {
 		// By then nothing counts any more, even if clocks differ.
 		all.RetryAfter = max(all.RetryAfter, q.Window*51/50)
 	}
@@ -218,13 +218,13 @@ func (x *exchange) settle() {
 		return
 	}
 	if x.receipt.Replayed || refused(x.receipt.Err) {
-		x.pass.Settle(0)
-		x.pass.Stored(0)
+		x.pass.SettleTokens(0)
+		x.pass.SettleStorage(0)
 		x.quota(x.pass)
 		return
 	}
-	x.pass.Settle(admitted)
-	x.pass.Stored(units(&x.message))
+	x.pass.SettleTokens(admitted)
+	x.pass.SettleStorage(units(&x.message))
 }
 
 // notTaken are the errors after which it is certain that the log does not have the message. After
@@ -301,10 +301,10 @@ func (a *admission) ask(x *exchange) error {
 	plan.RequestsPerMinute *= readsPerMessage
 	plan.Burst = plan.RequestsPerMinute / atOnce
 	left, retry := a.reads.take(x.who.Account, 1, plan.RequestsPerMinute, q.Window, false)
-	q.Burst = left
-	q.Refill = q.Window / (atOnce - 1)
+	q.BurstRemaining = left
+	q.RefillTime = q.Window / (atOnce - 1)
 	q.Periods = nil
-	q.Rate = left + int64(plan.RequestsPerMinute-plan.Burst)
+	q.Remaining = left + int64(plan.RequestsPerMinute-plan.Burst)
 	x.limits(&plan, q)
 	if retry == 0 || plan.Mode == account.ModeShadow {
 		wire.MarkAdmitted(x.r.Context())
@@ -313,7 +313,7 @@ func (a *admission) ask(x *exchange) error {
 	x.leave()
 	x.pass = nil
 	time.Sleep(refusalDelay)
-	p = limited(limiter.Verdict{Reason: limiter.Rate, Retry: retry})
+	p = limited(limiter.Decision{Reason: limiter.ReasonRate, RetryAfter: retry})
 	p.Detail = "The account has asked as often as its plan allows."
 	return p
 }

@@ -283,7 +283,7 @@ func (b *batch) append(lines []*line) {
 	for _, l := range lines {
 		wanted += l.message.RecipientCount()
 	}
-	admitted, v := b.x.pass.Take(context.Background(), wanted)
+	admitted, v := b.x.pass.AcquireTokens(context.Background(), wanted)
 	defer func() { b.settle(lines) }() // also after a panic: then they count as used
 	if p := limited(v); p != nil {
 		n := covered(lines, admitted)
@@ -317,8 +317,8 @@ func (b *batch) settle(lines []*line) {
 			stored += units(&l.message)
 		}
 	}
-	b.x.pass.Settle(counted)
-	b.x.pass.Stored(stored)
+	b.x.pass.SettleTokens(counted)
+	b.x.pass.SettleStorage(stored)
 }
 
 // write gives lines to the log, and waits for their receipts.

@@ -26,15 +26,15 @@ type places struct {
 	admitted int64 // messages that are not settled
 }
 
-func (s *places) Enter(context.Context, *Principal) (Pass, limiter.Verdict) {
+func (s *places) Enter(context.Context, *Principal) (Pass, limiter.Decision) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.flying == s.limit {
-		return &place{of: s}, limiter.Verdict{Reason: limiter.Concurrent, Retry: time.Second}
+		return &place{of: s}, limiter.Decision{Reason: limiter.ReasonConcurrency, RetryAfter: time.Second}
 	}
 	s.flying++
 	s.entered++
-	return &place{of: s}, limiter.Verdict{}
+	return &place{of: s}, limiter.Decision{}
 }
 
 func (s *places) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
@@ -50,27 +50,29 @@ type place struct {
 	taken int64
 }
 
-func (p *place) Take(_ context.Context, n int64) (int64, limiter.Verdict) {
+func (p *place) AcquireTokens(_ context.Context, n int64) (int64, limiter.Decision) {
 	p.of.mu.Lock()
 	defer p.of.mu.Unlock()
 	p.of.admitted += n
 	p.taken = n
-	return n, limiter.Verdict{}
+	return n, limiter.Decision{}
 }
 
-func (p *place) Store(context.Context, int64) (v limiter.Verdict) { return v }
-func (p *place) Stored(int64)                                     {}
+func (p *place) AcquireStorage(context.Context, int64) (v limiter.Decision) { return v }
+func (p *place) SettleStorage(int64)                                        {}
 
-func (p *place) Settle(int64) {
+func (p *place) SettleTokens(int64) {
 	p.of.mu.Lock()
 	defer p.of.mu.Unlock()
 	p.of.admitted -= p.taken
 	p.taken = 0
 }
 
-func (p *place) Quota() limiter.Quota { return limiter.Quota{Window: time.Minute, Refill: time.Minute} }
+func (p *place) Quota() limiter.Quota {
+	return limiter.Quota{Window: time.Minute, RefillTime: time.Minute}
+}
 
-func (p *place) Leave() {
+func (p *place) Release() {
 	p.of.mu.Lock()
 	defer p.of.mu.Unlock()
 	p.of.flying--

@@ -133,26 +133,26 @@ type Keys interface {
 type Limiter interface {
 	// Enter counts another concurrent request of the account. If the verdict refuses it, the Pass
 	// is good for its Quota only. Without limits there is no Pass.
-	Enter(ctx context.Context, who *account.Principal) (Pass, limiter.Verdict)
+	Enter(ctx context.Context, who *account.Principal) (Pass, limiter.Decision)
 	// Quota returns what an account has left. Without limits, ok is false.
 	Quota(who *account.Principal) (q limiter.Quota, ok bool)
 }
 
 // Pass belongs to a request in flight.
 type Pass interface {
-	// Take takes tokens for up to n messages, and returns how many it got. These must be settled.
+	// AcquireTokens takes tokens for up to n messages, and returns how many it got. These must be settled.
 	// The verdict says why there were not enough.
-	Take(ctx context.Context, n int64) (int64, limiter.Verdict)
-	// Settle says how many of the admitted messages count. The tokens of the others are given back.
-	Settle(counted int64)
-	// Store takes what the plan allows to be stored, in units of limiter.StoredUnit bytes: all that
+	AcquireTokens(ctx context.Context, n int64) (int64, limiter.Decision)
+	// SettleTokens says how many of the admitted messages count. The tokens of the others are given back.
+	SettleTokens(counted int64)
+	// AcquireStorage takes what the plan allows to be stored, in units of limiter.StorageUnitBytes bytes: all that
 	// are wanted, or none. Stored must be called.
-	Store(ctx context.Context, units int64) limiter.Verdict
-	// Stored says how many units were used, of all that were taken.
-	Stored(units int64)
+	AcquireStorage(ctx context.Context, units int64) limiter.Decision
+	// SettleStorage says how many units were used, of all that were taken.
+	SettleStorage(units int64)
 	Quota() limiter.Quota
-	// Leave ends the request.
-	Leave()
+	// Release ends the request.
+	Release()
 }
 
 // These errors have answers of their own, as those of package message have. All others are answered

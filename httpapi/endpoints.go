@@ -16,14 +16,14 @@ import (
 // Endpoints are those of all accounts. What Get and Of return must not be changed. The errors are
 // those of the group: a refused command is a *rejection.Error.
 type Endpoints interface {
-	Get(id string) (e *endpoint.Endpoint, deleted bool) // nil if there is none
-	Of(account message.AccountID) []*endpoint.Endpoint  // the oldest first
+	Get(id string) (e *endpoint.Endpoint, deleted bool)        // nil if there is none
+	ForAccount(account message.AccountID) []*endpoint.Endpoint // the oldest first
 
 	Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error)
-	Change(ctx context.Context, cmd endpoint.Change) (*endpoint.Endpoint, error)
+	Change(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error)
 	Delete(ctx context.Context, cmd endpoint.Delete) error
-	Switch(ctx context.Context, cmd endpoint.Switch) (*endpoint.Endpoint, error)
-	Rotate(ctx context.Context, cmd endpoint.Rotate) (*endpoint.Endpoint, error)
+	Switch(ctx context.Context, cmd endpoint.SetDisabled) (*endpoint.Endpoint, error)
+	Rotate(ctx context.Context, cmd endpoint.RotateSecret) (*endpoint.Endpoint, error)
 	// Test posts an example event to an endpoint, even if that is switched off, and waits for the
 	// answer. Without a body, it makes one up.
 	Test(
@@ -50,7 +50,7 @@ type Endpoint struct {
 	Since      message.Timestamp `json:"since,omitzero"`
 	LastAnswer string            `json:"last_response,omitzero"`
 	DisabledAt message.Timestamp `json:"disabled_at,omitzero"`
-	Reason     string            `json:"reason,omitzero"` // why that was, such as endpoint.Gone
+	Reason     string            `json:"reason,omitzero"` // why that was, such as endpoint.DisabledGone
 
 	CreatedAt message.Timestamp `json:"created_at"`
 	UpdatedAt message.Timestamp `json:"updated_at"`
@@ -62,13 +62,13 @@ func EndpointOf(e *endpoint.Endpoint) Endpoint {
 		ID:          e.ID,
 		URL:         e.URL,
 		Description: e.Description,
-		Types:       slices.Concat([]string{}, e.Types),
+		Types:       slices.Concat([]string{}, e.EventTypes),
 		Headers:     slices.Sorted(maps.Keys(e.Headers)),
 		State:       e.State(),
-		Since:       message.Timestamp{Time: e.Since},
-		LastAnswer:  e.Answer,
+		Since:       message.Timestamp{Time: e.FailingSince},
+		LastAnswer:  e.LastResponse,
 		DisabledAt:  message.Timestamp{Time: e.DisabledAt},
-		Reason:      e.Reason,
+		Reason:      e.DisabledReason,
 		CreatedAt:   message.Timestamp{Time: e.CreatedAt},
 		UpdatedAt:   message.Timestamp{Time: e.UpdatedAt},
 	}
@@ -94,20 +94,20 @@ type CreateEndpoint struct {
 }
 
 // Command returns the command that makes the changes for an account. For operators, that is empty.
-func (p PatchEndpoint) Command(id string, account message.AccountID) endpoint.Change {
-	return endpoint.Change{
+func (p PatchEndpoint) Command(id string, account message.AccountID) endpoint.Update {
+	return endpoint.Update{
 		ID:          id,
 		Account:     account,
 		URL:         p.URL,
 		Description: p.Description,
-		Types:       p.Types,
+		EventTypes:  p.Types,
 		Headers:     p.Headers,
 	}
 }
 
 func (a *API) listEndpoints(x *exchange) error {
 	views := []Endpoint{}
-	for _, e := range a.cfg.Endpoints.Of(message.AccountID(x.who.Account)) {
+	for _, e := range a.cfg.Endpoints.ForAccount(message.AccountID(x.who.Account)) {
 		views = append(views, EndpointOf(e))
 	}
 	return x.writeJSON(map[string][]Endpoint{"data": views})
@@ -149,7 +149,7 @@ func (a *API) createEndpoint(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	if x.who.Link && (body.Headers != nil || body.Secret != "") {
+	if x.who.ViaLink && (body.Headers != nil || body.Secret != "") {
 		return errNotOnPage
 	}
 	if body.URL == nil {
@@ -158,16 +158,16 @@ func (a *API) createEndpoint(x *exchange) error {
 	cmd := endpoint.Endpoint{
 		Account:    x.who.Account,
 		URL:        *body.URL,
-		Types:      []string{endpoint.Every},
+		EventTypes: []string{endpoint.Wildcard},
 		Secret:     message.WebhookSecret{Secret: body.Secret},
 		Headers:    map[string]string{},
-		PublicOnly: x.who.Link,
+		PublicOnly: x.who.ViaLink,
 	}
 	if body.Description != nil {
 		cmd.Description = *body.Description
 	}
 	if body.Types != nil {
-		cmd.Types = *body.Types
+		cmd.EventTypes = *body.Types
 	}
 	for name, value := range body.Headers {
 		if value != nil {
@@ -204,11 +204,11 @@ func (a *API) changeEndpoint(x *exchange, e *endpoint.Endpoint) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if x.who.Link && body.Headers != nil {
+	if x.who.ViaLink && body.Headers != nil {
 		return nil, errNotOnPage
 	}
 	cmd := body.Command(e.ID, message.AccountID(e.Account))
-	cmd.PublicOnly = x.who.Link
+	cmd.PublicOnly = x.who.ViaLink
 	e, err = a.storeEndpoint(x, size, func() (*endpoint.Endpoint, error) {
 		return a.cfg.Endpoints.Change(x.r.Context(), cmd)
 	})
@@ -234,7 +234,7 @@ func (a *API) deleteEndpoint(x *exchange) error {
 // switchEndpoint returns the answer to a request that switches an endpoint on or off.
 func (a *API) switchEndpoint(off bool) handler {
 	return a.aboutEndpoint(func(x *exchange, e *endpoint.Endpoint) (any, error) {
-		cmd := endpoint.Switch{ID: e.ID, Account: message.AccountID(e.Account), Off: off}
+		cmd := endpoint.SetDisabled{ID: e.ID, Account: message.AccountID(e.Account), Disabled: off}
 		e, err := a.cfg.Endpoints.Switch(x.r.Context(), cmd)
 		if err != nil {
 			return nil, fmt.Errorf("switch endpoint: %w", err)
@@ -244,7 +244,7 @@ func (a *API) switchEndpoint(off bool) handler {
 }
 
 func (a *API) rotateSecret(x *exchange, e *endpoint.Endpoint) (any, error) {
-	cmd := endpoint.Rotate{ID: e.ID, Account: message.AccountID(e.Account)}
+	cmd := endpoint.RotateSecret{ID: e.ID, Account: message.AccountID(e.Account)}
 	e, err := a.storeEndpoint(x, keyBytes, func() (*endpoint.Endpoint, error) {
 		return a.cfg.Endpoints.Rotate(x.r.Context(), cmd)
 	})
@@ -290,8 +290,8 @@ func (a *API) testEndpoint(x *exchange, e *endpoint.Endpoint) (any, error) {
 	if err := x.readOptional(&a.others, &body); err != nil {
 		return nil, err
 	}
-	if body.Type != "" && !endpoint.ValidType(body.Type) {
-		return nil, invalid("The type is not valid.", "#/type", endpoint.TypeRule)
+	if body.Type != "" && !endpoint.ValidEventType(body.Type) {
+		return nil, invalid("The type is not valid.", "#/type", endpoint.EventTypeRule)
 	}
 	x.waited = true
 	example := a.cfg.Portal.example(body.Type)

@@ -20,7 +20,7 @@ func newGroup(t *testing.T) group {
 	g := group{endpoint.NewState()}
 	for name, owner := range map[string]string{"one": testAccount, "other": "other"} {
 		_, err := result(g.State.Create(endpoint.Endpoint{CreatedAt: now(), ID: "ep_" + name, Account: owner,
-			URL: "https://" + name + ".example/", Types: []string{"invoice.*"}, Headers: map[string]string{"X-Key": "hush"},
+			URL: "https://" + name + ".example/", EventTypes: []string{"invoice.*"}, Headers: map[string]string{"X-Key": "hush"},
 			Secret: message.WebhookSecret{Secret: "whsec_first"}}, 1))
 		if err != nil {
 			t.Fatal(err)
@@ -29,15 +29,15 @@ func newGroup(t *testing.T) group {
 	return g
 }
 
-func (g group) Get(id string) (*endpoint.Endpoint, bool) { return g.All[id], false }
+func (g group) Get(id string) (*endpoint.Endpoint, bool) { return g.ByID[id], false }
 
 func (g group) Create(_ context.Context, c endpoint.Endpoint) (*endpoint.Endpoint, error) {
 	c.ID, c.CreatedAt = "ep_new", now()
 	return result(g.State.Create(c, 3))
 }
 
-func (g group) Change(_ context.Context, c endpoint.Change) (*endpoint.Endpoint, error) {
-	return result(g.State.Change(c))
+func (g group) Change(_ context.Context, c endpoint.Update) (*endpoint.Endpoint, error) {
+	return result(g.State.Update(c))
 }
 
 func (g group) Delete(_ context.Context, c endpoint.Delete) error {
@@ -45,14 +45,14 @@ func (g group) Delete(_ context.Context, c endpoint.Delete) error {
 	return err
 }
 
-func (g group) Switch(_ context.Context, c endpoint.Switch) (*endpoint.Endpoint, error) {
+func (g group) Switch(_ context.Context, c endpoint.SetDisabled) (*endpoint.Endpoint, error) {
 	c.At = now()
-	return result(g.State.Switch(c))
+	return result(g.State.SetDisabled(c))
 }
 
-func (g group) Rotate(_ context.Context, c endpoint.Rotate) (*endpoint.Endpoint, error) {
+func (g group) Rotate(_ context.Context, c endpoint.RotateSecret) (*endpoint.Endpoint, error) {
 	c.Secret, c.At = "whsec_second", now()
-	return result(g.State.Rotate(c))
+	return result(g.State.RotateSecret(c))
 }
 
 func (g group) Test(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (AttemptView, error) {

@@ -16,7 +16,7 @@ import (
 // TestAccountsSeeWhyTheyWereRefused: GET /v1/limits says which limits were exceeded, how often and since when.
 func TestAccountsSeeWhyTheyWereRefused(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		l := &limitedBy{reason: limiter.Rate}
+		l := &limitedBy{reason: limiter.ReasonRate}
 		w := newWorld(t, func(c *Config) { c.Limiter = l })
 		post := func(n int) {
 			for range n {
@@ -25,7 +25,7 @@ func TestAccountsSeeWhyTheyWereRefused(t *testing.T) {
 		}
 		post(3)
 		advanceClock(t)
-		l.reason = limiter.Concurrent
+		l.reason = limiter.ReasonConcurrency
 		post(2)
 		r, rec := request("GET", "/v1/limits", ""), httptest.NewRecorder()
 		w.roundTrip(rec, r)

@@ -169,8 +169,8 @@ type limitedBy struct {
 	reason limiter.Reason
 }
 
-func (l *limitedBy) Enter(context.Context, *Principal) (Pass, limiter.Verdict) {
-	return &l.tokens, limiter.Verdict{Reason: l.reason, Retry: 1500 * time.Millisecond}
+func (l *limitedBy) Enter(context.Context, *Principal) (Pass, limiter.Decision) {
+	return &l.tokens, limiter.Decision{Reason: l.reason, RetryAfter: 1500 * time.Millisecond}
 }
 
 func (l *limitedBy) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
@@ -179,7 +179,7 @@ func (l *limitedBy) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quo
 func TestLimitedIsAsDocumented(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		doc := document(t)
-		for code, reason := range map[problem.Code]limiter.Reason{problem.RateLimited: limiter.Rate, problem.BurstLimited: limiter.Burst, problem.TooManyConcurrent: limiter.Concurrent} {
+		for code, reason := range map[problem.Code]limiter.Reason{problem.RateLimited: limiter.ReasonRate, problem.BurstLimited: limiter.ReasonBurst, problem.TooManyConcurrent: limiter.ReasonConcurrency} {
 			policy := strings.Replace(reason.String(), "rate", "minute", 1)
 			w := newWorld(t, func(c *Config) {
 				c.Limiter, c.Keys = &limitedBy{reason: reason}, onPlan{plan: Plan{RequestsPerMinute: 1, Burst: 1, Concurrent: 1}}
@@ -206,27 +206,27 @@ func TestLimitedIsAsDocumented(t *testing.T) {
 // tokens is a limiter that has so many, for all.
 type tokens struct{ left, taken, inFlight int64 }
 
-func (l *tokens) Enter(context.Context, *Principal) (Pass, limiter.Verdict) {
+func (l *tokens) Enter(context.Context, *Principal) (Pass, limiter.Decision) {
 	l.inFlight++
-	return l, limiter.Verdict{}
+	return l, limiter.Decision{}
 }
 
-func (l *tokens) Take(_ context.Context, n int64) (int64, limiter.Verdict) {
+func (l *tokens) AcquireTokens(_ context.Context, n int64) (int64, limiter.Decision) {
 	got := min(n, l.left)
 	l.left, l.taken = l.left-got, got
 	if got < n {
-		return got, limiter.Verdict{Reason: limiter.Burst, Retry: time.Second}
+		return got, limiter.Decision{Reason: limiter.ReasonBurst, RetryAfter: time.Second}
 	}
-	return got, limiter.Verdict{}
+	return got, limiter.Decision{}
 }
 
-func (l *tokens) Store(context.Context, int64) (v limiter.Verdict) { return v }
-func (l *tokens) Stored(int64)                                     {}
+func (l *tokens) AcquireStorage(context.Context, int64) (v limiter.Decision) { return v }
+func (l *tokens) SettleStorage(int64)                                        {}
 
-func (l *tokens) Settle(counted int64) { l.left, l.taken = l.left+l.taken-counted, 0 }
-func (l *tokens) Leave()               { l.inFlight-- }
+func (l *tokens) SettleTokens(counted int64) { l.left, l.taken = l.left+l.taken-counted, 0 }
+func (l *tokens) Release()                   { l.inFlight-- }
 func (l *tokens) Quota() limiter.Quota {
-	return limiter.Quota{Rate: 1000, Burst: l.left, Concurrent: 1000, Refill: 10 * time.Second}
+	return limiter.Quota{Remaining: 1000, BurstRemaining: l.left, ConcurrentRemaining: 1000, RefillTime: 10 * time.Second}
 }
 func (l *tokens) quotaOf(*Principal) (limiter.Quota, bool) { return l.Quota(), true }
 

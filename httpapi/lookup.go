@@ -30,7 +30,7 @@ func (x *exchange) one(
 // message than that.
 func (x *exchange) viewOf(r *message.Record) View {
 	v := ViewOf(r)
-	if x.who.May(account.RightRead) {
+	if x.who.HasScope(account.ScopeRead) {
 		return v
 	}
 	return View{
@@ -47,7 +47,7 @@ func (x *exchange) viewOf(r *message.Record) View {
 // platform has noted about it is not for its customer.
 func (x *exchange) deliveryView(r *message.Record) View {
 	v := ViewOf(r)
-	if x.who.Link {
+	if x.who.ViaLink {
 		v.ClientRef, v.Metadata, v.Hold = "", nil, nil
 	}
 	return v
@@ -75,11 +75,11 @@ func PageOf[T any](page message.Page, view func(*message.Record) T) Page[T] {
 func (a *API) listMessages(x *exchange) error {
 	page, err := Select(x.r.URL.RawQuery, nil, func(q message.Query) (message.Page, error) {
 		q.Account = x.who.Account
-		if !x.who.May(account.RightRead) && !endpoint.IsID(q.To) {
+		if !x.who.HasScope(account.ScopeRead) && !endpoint.IsID(q.To) {
 			const detail = "This key may only list what was sent to an endpoint: add endpoint=ID."
 			return message.Page{}, forbidden(detail)
 		}
-		if x.who.Link {
+		if x.who.ViaLink {
 			q.Channel, q.ClientRef = message.ChannelWebhook, "" // it learns nothing by searching
 		}
 		// There are so many callbacks and deliveries that they would hide all other messages. They

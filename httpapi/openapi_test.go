@@ -171,7 +171,7 @@ func TestEventsAreDescribed(t *testing.T) {
 			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "temporary_failure", ChannelCode: "1", Response: "a"}}}}
 	events := map[string][]Event{
 		"quota":    {NewEvent(QuotaReached, "acme", at, map[string]any{"period": "2026-11", "percent": 80})},
-		"endpoint": {NewEvent(EndpointFailing, "acme", at, EndpointOf(newGroup(t).All["ep_one"]))},
+		"endpoint": {NewEvent(EndpointFailing, "acme", at, EndpointOf(newGroup(t).ByID["ep_one"]))},
 	}
 	for s := message.Queued; s.Valid(); s++ {
 		r.Status = s

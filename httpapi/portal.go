@@ -41,7 +41,7 @@ const (
 
 // portalLink answers POST /v1/portal. The key stands behind #, which browsers send to nobody.
 func (a *API) portalLink(x *exchange) error {
-	if x.who.Link {
+	if x.who.ViaLink {
 		return problem.New(problem.Forbidden, "The key of a link cannot make another link.")
 	}
 	order := struct {

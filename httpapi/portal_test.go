@@ -82,8 +82,8 @@ func TestWhoSetsAnAddress(t *testing.T) {
 			{linkKey, "PATCH", "/ep_new", `{"url":"https://b.example/?other"}`, true},
 		} {
 			rec := w.do(step.method, "/v1/endpoints"+step.id, step.sent, "Authorization", "Bearer "+step.key, "Content-Type", typeJSON)
-			if rec.Code >= 300 || g.All["ep_new"].PublicOnly != step.want {
-				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, g.All["ep_new"])
+			if rec.Code >= 300 || g.ByID["ep_new"].PublicOnly != step.want {
+				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, g.ByID["ep_new"])
 			}
 		}
 	})

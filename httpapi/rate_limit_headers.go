@@ -28,33 +28,33 @@ func (x *exchange) limits(plan *account.Plan, q limiter.Quota) {
 	text := make([]byte, 0, 320) // both fields fit, so it stays on the stack
 	text = appendLimit(text, problem.PolicyMinute, ";q=", perMinute, ";w=", q.Window)
 	text = append(text, ',')
-	text = appendLimit(text, problem.PolicyBurst, ";q=", int64(plan.Burst), ";w=", q.Refill)
+	text = appendLimit(text, problem.PolicyBurst, ";q=", int64(plan.Burst), ";w=", q.RefillTime)
 	text = append(text, `,"`+problem.PolicyConcurrent+`";q=`...)
 	text = strconv.AppendInt(text, int64(plan.Concurrent), 10)
 	text = append(text, `;qu="concurrent-requests"`...)
 	for _, p := range q.Periods {
 		text = appendLimit(append(text, ','), p.Name, ";q=", p.Limit, ";w=", p.Length)
-		if p.Reason == limiter.Bytes {
+		if p.Reason == limiter.ReasonStorageQuota {
 			text = append(text, `;qu="content-bytes"`...)
 		}
 	}
 	policy := len(text)
 
 	// RateLimit has only the limit of which the smallest share is left.
-	name, left, reset := problem.PolicyMinute, q.Rate, q.Reset
+	name, left, reset := problem.PolicyMinute, q.Remaining, q.ResetAfter
 	share := float64(left) / float64(plan.RequestsPerMinute)
-	if s := float64(q.Burst) / float64(plan.Burst); s < share {
-		name, left, reset = problem.PolicyBurst, q.Burst, q.Refill/time.Duration(plan.Burst)
+	if s := float64(q.BurstRemaining) / float64(plan.Burst); s < share {
+		name, left, reset = problem.PolicyBurst, q.BurstRemaining, q.RefillTime/time.Duration(plan.Burst)
 		share = s
 	}
 	for _, p := range q.Periods {
-		if s := float64(p.Left) / float64(p.Limit); s < share {
-			name, left, reset = p.Name, p.Left, time.Until(p.Ends)
+		if s := float64(p.Remaining) / float64(p.Limit); s < share {
+			name, left, reset = p.Name, p.Remaining, time.Until(p.EndsAt)
 			share = s
 		}
 	}
-	if s := float64(q.Concurrent) / float64(plan.Concurrent); s < share {
-		name, left, reset = problem.PolicyConcurrent, q.Concurrent, time.Second
+	if s := float64(q.ConcurrentRemaining) / float64(plan.Concurrent); s < share {
+		name, left, reset = problem.PolicyConcurrent, q.ConcurrentRemaining, time.Second
 	}
 	both := string(appendLimit(text, name, ";r=", left, ";t=", reset))
 	x.set(headerRateLimitPolicy, both[:policy])

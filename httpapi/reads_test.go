@@ -87,7 +87,7 @@ func TestEveryRequestBelongsToThePlan(t *testing.T) {
 		if rec := w.do(http.MethodGet, "/v1/limits", ""); rec.Code != http.StatusOK {
 			t.Errorf("what the limits are: got %d", rec.Code)
 		}
-		pass.Leave()
+		pass.Release()
 		rec = w.do(http.MethodGet, "/v1/usage", "")
 		for n := 1; n < readsPerMessage && rec.Code == http.StatusOK; n++ { // after a refusal there is soon room for one more
 			rec = w.do(http.MethodGet, "/v1/usage", "")

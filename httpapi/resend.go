@@ -42,7 +42,7 @@ func (in *intake) resend(x *exchange) error {
 		return fmt.Errorf("find the message %s: %w", id, err)
 	}
 	toEndpoint := sent.Channel == message.ChannelWebhook && endpoint.IsID(sent.To)
-	if !x.who.May(account.RightSend) && !toEndpoint {
+	if !x.who.HasScope(account.ScopeSend) && !toEndpoint {
 		return forbidden("This key may only send again what was sent to an endpoint.")
 	}
 	held := body.Reservation{Bytes: int64(sent.SizeHint()), Owner: x.who.Account}
@@ -66,7 +66,7 @@ func (in *intake) again(x *exchange, sent *message.Record, order Resending, from
 	m := &x.message
 	*m = sent.NewResend(time.Now())
 	m.Test = m.Test || x.who.Test
-	m.Priority = max(m.Priority, x.who.Plan.Highest())
+	m.Priority = max(m.Priority, x.who.Plan.MaxPriority())
 	if order.Endpoint != "" {
 		if m.Channel != message.ChannelWebhook || m.Type == "" {
 			const detail = "Only an event can be sent to one endpoint."
@@ -83,7 +83,7 @@ func (in *intake) again(x *exchange, sent *message.Record, order Resending, from
 	}
 	channel := m.Channel.String()
 	switch {
-	case !x.who.Plan.Allows(channel):
+	case !x.who.Plan.AllowsChannel(channel):
 		return forbidden("The account's plan does not have channel " + channel + ".")
 	case !m.Test && !in.inForce.Load().Channels.Has(m.Channel):
 		return forbidden("The channel " + channel + " is not enabled on this appliance.")

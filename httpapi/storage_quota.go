@@ -12,7 +12,9 @@ import (
 // units returns how much of its plan's bytes a message uses.
 func units(m *message.Message) int64 { return unitsOf(m.EstimatedStoreSize()) }
 
-func unitsOf(bytes int64) int64 { return (bytes + limiter.StoredUnit - 1) / limiter.StoredUnit }
+func unitsOf(bytes int64) int64 {
+	return (bytes + limiter.StorageUnitBytes - 1) / limiter.StorageUnitBytes
+}
 
 // room takes from the plan what the lines need in the store. If that is too much, it returns for
 // how many of them there is room.
@@ -21,11 +23,11 @@ func (b *batch) room(lines []*line) (n int, p *problem.Problem) {
 	for _, l := range lines {
 		together += units(&l.message)
 	}
-	if p = limited(b.x.pass.Store(context.Background(), together)); p == nil {
+	if p = limited(b.x.pass.AcquireStorage(context.Background(), together)); p == nil {
 		return len(lines), nil
 	}
 	for _, l := range lines {
-		if p = limited(b.x.pass.Store(context.Background(), units(&l.message))); p != nil {
+		if p = limited(b.x.pass.AcquireStorage(context.Background(), units(&l.message))); p != nil {
 			return n, p
 		}
 		n++
@@ -47,11 +49,11 @@ func (a *admission) storing(x *exchange, bytes int, store func() error) (err err
 		return store()
 	}
 	used := unitsOf(int64(bytes))
-	if p := limited(x.pass.Store(context.Background(), used)); p != nil {
+	if p := limited(x.pass.AcquireStorage(context.Background(), used)); p != nil {
 		x.quota(x.pass)
 		return p
 	}
-	defer func() { x.pass.Stored(used) }() // also after a panic
+	defer func() { x.pass.SettleStorage(used) }() // also after a panic
 	err = store()
 	if err != nil && problemOf(err).Code.Status() < http.StatusInternalServerError {
 		used = 0

@@ -67,7 +67,7 @@ func TestEveryWriteNeedsRoom(t *testing.T) {
 					if refused != full || !full && code >= 300 {
 						t.Errorf("%s, full %v: %d %s", operation, full, code, answer)
 					}
-					changed := len(all.All) != 2 || all.All["ep_one"].Version != 1
+					changed := len(all.ByID) != 2 || all.ByID["ep_one"].Version != 1
 					if full && (changed || len(w.log.all())+len(life.listed) > 1) {
 						t.Errorf("%s was refused, and has stored something", operation)
 					}
@@ -159,27 +159,27 @@ func ask(t *testing.T, w *world, method, target, kind, body string) (code int, a
 // pass lets everybody store left units, and send any number of messages.
 type pass struct{ left, busy int64 }
 
-func (p *pass) Take(_ context.Context, n int64) (got int64, v limiter.Verdict) { return n, v }
-func (p *pass) Settle(int64)                                                   {}
-func (p *pass) Leave()                                                         {}
+func (p *pass) AcquireTokens(_ context.Context, n int64) (got int64, v limiter.Decision) { return n, v }
+func (p *pass) SettleTokens(int64)                                                       {}
+func (p *pass) Release()                                                                 {}
 
 func (p *pass) Quota() limiter.Quota {
-	return limiter.Quota{Rate: 1000, Burst: 1000, Concurrent: 1000, Window: time.Minute, Refill: time.Minute}
+	return limiter.Quota{Remaining: 1000, BurstRemaining: 1000, ConcurrentRemaining: 1000, Window: time.Minute, RefillTime: time.Minute}
 }
 
-func (p *pass) Store(_ context.Context, n int64) (v limiter.Verdict) {
+func (p *pass) AcquireStorage(_ context.Context, n int64) (v limiter.Decision) {
 	if n > p.left {
-		return limiter.Verdict{Reason: limiter.Bytes, Retry: time.Hour}
+		return limiter.Decision{Reason: limiter.ReasonStorageQuota, RetryAfter: time.Hour}
 	}
 	p.left, p.busy = p.left-n, p.busy+n
 	return v
 }
 
-func (p *pass) Stored(n int64) { p.left, p.busy = p.left+p.busy-n, 0 }
+func (p *pass) SettleStorage(n int64) { p.left, p.busy = p.left+p.busy-n, 0 }
 
 type passes struct{ *pass }
 
-func (p passes) Enter(context.Context, *Principal) (Pass, limiter.Verdict) {
-	return p.pass, limiter.Verdict{}
+func (p passes) Enter(context.Context, *Principal) (Pass, limiter.Decision) {
+	return p.pass, limiter.Decision{}
 }
 func (p passes) Quota(*Principal) (limiter.Quota, bool) { return p.pass.Quota(), true }

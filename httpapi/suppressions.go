@@ -108,7 +108,7 @@ func (a *API) changeSuppressions(x *exchange, list []message.Suppression) error 
 		size += entryBytes + len(l.Address)
 	}
 	return a.admission.storing(x, size, func() error {
-		return a.cfg.Messages.UpdateSuppressions(x.r.Context(), list, x.who.Plan.MostListed())
+		return a.cfg.Messages.UpdateSuppressions(x.r.Context(), list, x.who.Plan.MaxSuppressions())
 	})
 }
 

@@ -218,15 +218,15 @@ func (k memoryKeys) Authenticate(key string, name message.AccountName) (Principa
 	all := Plan{Channels: []string{"archive", "email", "whatsapp"}}
 	switch key {
 	case goodKey:
-		return Principal{Account: testAccount, Plan: Plan{Channels: all.Channels, TextRetention: account.Span(time.Hour)}, CallbackURL: "https://acme.example/status"}, nil
+		return Principal{Account: testAccount, Plan: Plan{Channels: all.Channels, TextRetention: account.Duration(time.Hour)}, CallbackURL: "https://acme.example/status"}, nil
 	case sendKey:
-		return Principal{Account: testAccount, Plan: all, Rights: account.RightSend}, nil
+		return Principal{Account: testAccount, Plan: all, Scope: account.ScopeSend}, nil
 	case readKey:
-		return Principal{Account: testAccount, Plan: all, Rights: account.RightRead}, nil
+		return Principal{Account: testAccount, Plan: all, Scope: account.ScopeRead}, nil
 	case endpointsKey:
-		return Principal{Account: testAccount, Plan: all, Rights: account.RightEndpoints}, nil
+		return Principal{Account: testAccount, Plan: all, Scope: account.ScopeEndpoints}, nil
 	case linkKey:
-		return Principal{Account: testAccount, Rights: account.RightEndpoints, Link: true}, nil
+		return Principal{Account: testAccount, Scope: account.ScopeEndpoints, ViaLink: true}, nil
 	case platformKey:
 		if k.plans[name.String()] == "" {
 			return Principal{Platform: true}, nil
@@ -257,8 +257,8 @@ type world struct {
 // unlimited is a Limiter that is off.
 type unlimited struct{}
 
-func (unlimited) Enter(context.Context, *Principal) (Pass, limiter.Verdict) {
-	return nil, limiter.Verdict{}
+func (unlimited) Enter(context.Context, *Principal) (Pass, limiter.Decision) {
+	return nil, limiter.Decision{}
 }
 func (unlimited) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
 

@@ -45,12 +45,12 @@ func (a *Access) SignLink(key, owner string, ends time.Time) (string, error) {
 	m.accounts.RLock()
 	releases := m.releasesLocked(owner)
 	m.accounts.RUnlock()
-	return account.Link{Key: id, Account: owner, Releases: releases, Ends: ends}.Sign(key), nil
+	return account.Link{KeyID: id, AccountID: owner, ResumeCount: releases, ExpiresAt: ends}.Sign(key), nil
 }
 
 func (m *fsm) releasesLocked(id string) uint64 {
 	if r := m.Accounts.Records[message.AccountID(id)]; r != nil {
-		return r.Releases
+		return r.ResumeCount
 	}
 	return 0
 }
@@ -59,22 +59,22 @@ func (m *fsm) releasesLocked(id string) uint64 {
 // holder can sign anything.
 func (m *fsm) authenticateLink(text string, named message.AccountName) (account.Principal, error) {
 	link, signer, ok := account.ParseLink(text)
-	name := message.AccountID(link.Account).Name()
+	name := message.AccountID(link.AccountID).Name()
 	m.accounts.RLock()
-	key, a, plan := m.Accounts.Key(link.Key, name)
+	key, a, plan := m.Accounts.LookupKey(link.KeyID, name)
 	releases := m.releasesLocked(a.ID)
 	m.accounts.RUnlock()
-	now, maker := time.Now(), account.Principal{Rights: key.Rights}
+	now, maker := time.Now(), account.Principal{Scope: key.Scope}
 	switch {
-	case !ok, !key.Signs(signer, now), !maker.May(account.RightEndpoints),
-		plan == nil, a.ID != link.Account, !strings.HasPrefix(name.String(), key.Prefix),
-		releases != link.Releases, !now.Before(link.Ends):
+	case !ok, !key.HasLinkKey(signer, now), !maker.HasScope(account.ScopeEndpoints),
+		plan == nil, a.ID != link.AccountID, !strings.HasPrefix(name.String(), key.AccountPrefix),
+		releases != link.ResumeCount, !now.Before(link.ExpiresAt):
 		return account.Principal{}, message.ErrUnknownAPIKey
 	case named.String() != "":
 		return account.Principal{}, message.ErrAccountMismatch
 	}
-	return account.Principal{Account: a.ID, Key: link.Key, Link: true, Plan: *plan, Test: key.Test,
-		Rights: account.RightEndpoints, Suspended: a.Suspended, TimeZone: a.TimeZone}, nil
+	return account.Principal{Account: a.ID, KeyID: link.KeyID, ViaLink: true, Plan: *plan, Test: key.Test,
+		Scope: account.ScopeEndpoints, Suspended: a.Suspended, TimeZone: a.TimeZone}, nil
 }
 
 // authenticate does the same work whatever is wrong with a key: one look-up, one hash, comparisons
@@ -83,14 +83,14 @@ func (m *fsm) authenticateLink(text string, named message.AccountName) (account.
 func (m *fsm) authenticate(text string, name message.AccountName) (account.Principal, error) {
 	id, secret, test, ok := account.ParseKey(text)
 	m.accounts.RLock()
-	key, a, plan := m.Accounts.Key(id, name)
+	key, a, plan := m.Accounts.LookupKey(id, name)
 	m.accounts.RUnlock()
 	now := time.Now()
-	if opens := key.Opens(secret, now); !opens || !ok || key.Test != test {
+	if opens := key.VerifySecret(secret, now); !opens || !ok || key.Test != test {
 		return account.Principal{}, message.ErrUnknownAPIKey
 	}
 	platform := key.Account == ""
-	if name.String() != "" && !(platform && strings.HasPrefix(name.String(), key.Prefix)) {
+	if name.String() != "" && !(platform && strings.HasPrefix(name.String(), key.AccountPrefix)) {
 		return account.Principal{}, message.ErrAccountMismatch
 	}
 	if now.Sub(key.LastUsedAt) >= time.Hour {
@@ -98,7 +98,7 @@ func (m *fsm) authenticate(text string, name message.AccountName) (account.Princ
 		m.used.ids[id] = true
 		m.used.Unlock()
 	}
-	p := account.Principal{Account: a.ID, Key: id, Platform: platform, Rights: key.Rights, Test: test,
+	p := account.Principal{Account: a.ID, KeyID: id, Platform: platform, Scope: key.Scope, Test: test,
 		Suspended: a.Suspended, CallbackURL: a.CallbackURL, TimeZone: a.TimeZone}
 	if plan != nil {
 		p.Plan = *plan
@@ -127,14 +127,14 @@ func (a *Access) DeleteAccount(ctx context.Context, cmd account.DeleteAccount) e
 func (a *Access) CreateKey(
 	ctx context.Context, k account.Key,
 ) (key account.Key, text string, err error) {
-	id, hash, text := account.MintKey(k)
-	k.ID, k.Secrets = id, []account.Secret{{Hash: hash, Signer: account.SignerOf(text)}}
+	id, hash, text := account.GenerateKey(k)
+	k.ID, k.Secrets = id, []account.Secret{{Hash: hash, LinkKey: account.LinkPublicKeyOf(text)}}
 	k.CreatedAt, k.ExpiresAt, k.RevokedAt, k.LastUsedAt = wallClock(), time.Time{}, time.Time{}, time.Time{}
 	result, err := changed[account.Result](ctx, a.state, "create_key", k)
 	if made := result.Key.Secrets; err != nil || len(made) == 0 || made[0].Hash != hash {
 		text = ""
 	}
-	return result.Key.Shown(k.CreatedAt), text, err
+	return result.Key.ForDisplay(k.CreatedAt), text, err
 }
 
 // RotateKey replaces the secret with which a key was shown, and returns the new text. The old one
@@ -145,9 +145,9 @@ func (a *Access) RotateKey(ctx context.Context, old string) (text string, err er
 	if !ok {
 		return "", message.ErrUnknownAPIKey
 	}
-	hash, text := account.MintSecret(id, test)
-	cmd := account.ReplaceSecret{ID: id, Old: account.HashSecret(secret), New: hash,
-		Signer: account.SignerOf(text), At: wallClock()}
+	hash, text := account.GenerateSecret(id, test)
+	cmd := account.ReplaceSecret{ID: id, OldHash: account.HashSecret(secret), NewHash: hash,
+		LinkKey: account.LinkPublicKeyOf(text), At: wallClock()}
 	if err = a.state.change(ctx, "replace_secret", cmd); errors.Is(err, rejection.NotFound) {
 		err = message.ErrUnknownAPIKey
 	}
@@ -161,7 +161,7 @@ func (a *Access) RotateKey(ctx context.Context, old string) (text string, err er
 func (a *Access) RevokeKey(ctx context.Context, cmd account.RevokeKey) (account.Key, error) {
 	cmd.At = wallClock()
 	result, err := changed[account.Result](ctx, a.state, "revoke_key", cmd)
-	return result.Key.Shown(cmd.At), err
+	return result.Key.ForDisplay(cmd.At), err
 }
 
 // Keys lists an account's keys, ascending by id, with those that were revoked. The error is that of
@@ -171,7 +171,7 @@ func (a *Access) Keys(owner message.AccountID) ([]account.Key, error) {
 	defer done()
 	keys, err := m.Accounts.Keys(owner)
 	for i := range keys {
-		keys[i] = keys[i].Shown(time.Now())
+		keys[i] = keys[i].ForDisplay(time.Now())
 	}
 	return keys, err
 }
@@ -182,12 +182,12 @@ func (a *Access) Keys(owner message.AccountID) ([]account.Key, error) {
 func (a *Access) WebhookSecret(id message.AccountID) (message.WebhookSecret, error) {
 	m, done := a.state.read()
 	defer done()
-	s, known := m.Accounts.Former[id]
+	s, known := m.Accounts.Deleted[id]
 	if r := m.Accounts.Records[id]; r != nil {
-		s, known = r.Secret, true
+		s, known = r.WebhookSecret, true
 	}
 	if !known {
-		return s, account.NoAccount(id).Err
+		return s, account.AccountNotFound(id).Err
 	}
 	return s, nil
 }
@@ -227,7 +227,7 @@ func (a *Access) tellOfKeys(ctx context.Context) {
 		clear(used.ids)
 		used.Unlock()
 		if len(ids) > 0 {
-			_, _ = a.state.propose(ctx, "record_key_usage", account.UseKeys{IDs: ids, At: wallClock()})
+			_, _ = a.state.propose(ctx, "record_key_usage", account.MarkKeysUsed{IDs: ids, At: wallClock()})
 		}
 	}
 }
@@ -236,7 +236,7 @@ func (a *Access) tellOfKeys(ctx context.Context) {
 func (a *Access) AccountIDs() []message.AccountID {
 	m, done := a.state.read()
 	defer done()
-	return slices.AppendSeq(slices.Collect(maps.Keys(m.Accounts.Records)), maps.Keys(m.Accounts.Former))
+	return slices.AppendSeq(slices.Collect(maps.Keys(m.Accounts.Records)), maps.Keys(m.Accounts.Deleted))
 }
 
 func (a *Access) Accounts() []account.Account {
@@ -252,7 +252,7 @@ func (a *Access) Account(id message.AccountID) (account.Account, error) {
 
 // CurrentAccount returns the id of the account that has a name now: see account.State.
 func (a *Access) CurrentAccount(name message.AccountName) message.AccountID {
-	return read(a.state, func(m *fsm) message.AccountID { return m.Accounts.Current(name) })
+	return read(a.state, func(m *fsm) message.AccountID { return m.Accounts.CurrentID(name) })
 }
 
 // PlanOf returns an account and its plan, which must not be changed. The plan is nil if there is no
@@ -268,7 +268,7 @@ func (m *fsm) planOf(id string) (account.Account, *account.Plan) {
 	if r == nil {
 		return account.Account{}, nil
 	}
-	return r.Account, m.Accounts.Tiers[r.Tier]
+	return r.Account, m.Accounts.Plans[r.Plan]
 }
 
 // FollowSuspended has f called whenever accounts may have been suspended or released. f must be

@@ -39,8 +39,8 @@ func TestAccountsAndKeys(t *testing.T) {
 		var told atomic.Int32
 		w.FollowSuspended(func() { told.Add(1) })
 		tier, url, suspended := "premium", "https://example.org/hook", true
-		view, err := w.UpdateAccount(ctx, account.UpdateAccount{ID: "acct-1", Changes: account.Changes{Tier: &tier, CallbackURL: &url, Suspended: &suspended}})
-		if err != nil || view.Keys != 1 || view.Tier != tier {
+		view, err := w.UpdateAccount(ctx, account.UpdateAccount{ID: "acct-1", Changes: account.Changes{Plan: &tier, CallbackURL: &url, Suspended: &suspended}})
+		if err != nil || view.ActiveKeys != 1 || view.Plan != tier {
 			t.Errorf("update: got %+v, %v", view, err)
 		}
 		if p, err = w.Authenticate(text, noName); err != nil || p.Plan.Name != tier || !p.Suspended || p.CallbackURL != url ||
@@ -57,17 +57,17 @@ func TestAccountsAndKeys(t *testing.T) {
 			t.Errorf("after new plans: got burst %d, want 77", p.Plan.Burst)
 		}
 
-		if _, err := w.RevokeKey(ctx, account.RevokeKey{Account: "acct-0", ID: p.Key}); code(err) != rejection.NotFound {
+		if _, err := w.RevokeKey(ctx, account.RevokeKey{Account: "acct-0", ID: p.KeyID}); code(err) != rejection.NotFound {
 			t.Errorf("revoke by another account: got %v", err)
 		}
-		key, err := w.RevokeKey(ctx, account.RevokeKey{ID: p.Key})
-		if err != nil || key.InForce(time.Now()) {
+		key, err := w.RevokeKey(ctx, account.RevokeKey{ID: p.KeyID})
+		if err != nil || key.IsActive(time.Now()) {
 			t.Errorf("revoke: got %+v, %v", key, err)
 		}
 		if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
 			t.Errorf("authenticate with a revoked key: got %v, want ErrUnknownKey", err)
 		}
-		if keys, err := w.Keys("acct-1"); err != nil || len(keys) != 1 || keys[0].InForce(time.Now()) {
+		if keys, err := w.Keys("acct-1"); err != nil || len(keys) != 1 || keys[0].IsActive(time.Now()) {
 			t.Errorf("keys: got %+v, %v", keys, err)
 		}
 	})
@@ -116,7 +116,7 @@ func TestRefusalsAreCodes(t *testing.T) {
 			"update none": {func() error { _, err := w.UpdateAccount(ctx, account.UpdateAccount{ID: "none"}); return err },
 				rejection.NotFound},
 			"update tier": {func() error {
-				_, err := w.UpdateAccount(ctx, account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Tier: &gold}})
+				_, err := w.UpdateAccount(ctx, account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Plan: &gold}})
 				return err
 			}, rejection.UnknownPlan},
 			"delete none": {func() error { return w.DeleteAccount(ctx, account.DeleteAccount{ID: "none"}) }, rejection.NotFound},
@@ -276,7 +276,7 @@ func TestAuthenticateDoesNotAllocate(t *testing.T) {
 type newAccount struct{ ID, Tier string }
 
 func (a newAccount) command() account.UpdateAccount {
-	return account.UpdateAccount{ID: message.AccountID(a.ID), Changes: account.Changes{Tier: &a.Tier}, If: "0", Secret: message.GenerateWebhookSecret()}
+	return account.UpdateAccount{ID: message.AccountID(a.ID), Changes: account.Changes{Plan: &a.Tier}, IfVersion: "0", WebhookSecret: message.GenerateWebhookSecret()}
 }
 
 func (g *Access) CreateAccount(ctx context.Context, a newAccount) (account.Account, error) {

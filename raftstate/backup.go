@@ -46,8 +46,8 @@ func Restore(node uint16, dir, former string, dump io.Reader) error {
 	if err == nil {
 		if former != "" {
 			if past, _ := stateIn(node, former); past != nil {
-				s.Accounts.RevokeAsIn(past.Accounts)
-				s.Endpoints.BecomeAsIn(past.Endpoints)
+				s.Accounts.ApplyRevocationsFrom(past.Accounts)
+				s.Endpoints.ApplyChangesFrom(past.Endpoints)
 			}
 		}
 		s.Database.Restored = true
@@ -67,7 +67,7 @@ func Restore(node uint16, dir, former string, dump io.Reader) error {
 // has.
 func openDisk(cfg *Config) (*storage.Storage, *fsm, error) {
 	past := newFSM(cfg.Fatal, newMetrics(nil))
-	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, Check: checkCommand, FSM: past})
+	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, CheckCommand: checkCommand, FSM: past})
 	if err == nil && !disk.HasState {
 		if err = past.readBackup(cfg); err != nil {
 			err = errors.Join(err, disk.Close())
@@ -90,7 +90,7 @@ func (m *fsm) readBackup(cfg *Config) error {
 		err = m.complete()
 	}
 	if err != nil {
-		return &storage.DamagedError{Path: path, Err: err}
+		return &storage.CorruptError{Path: path, Err: err}
 	}
 	if !cfg.Cluster.alone() {
 		maps.Copy(m.Members, cfg.Cluster.Peers) // the configuration may be newer

@@ -47,7 +47,7 @@ func (f *founding) enter(ctx context.Context) (in bool, err error) {
 		if group != "" {
 			f.cfg.Logger.Info("raft: this node has joined the group", "raft_cluster_id", group)
 			f.peers.replica.behind.Store(true)
-			return true, f.disk.Own(f.cfg.NodeID, group)
+			return true, f.disk.WriteIdentity(f.cfg.NodeID, group)
 		}
 		f.waits.Store(&waits)
 		if ctx.Err() == nil && said.due(waits) {
@@ -110,7 +110,7 @@ func (f *founding) establish(s state, term uint64, members map[uint16]string) er
 		}
 	}
 	group := rand.Text()
-	if err := f.disk.Own(f.cfg.NodeID, group); err != nil {
+	if err := f.disk.WriteIdentity(f.cfg.NodeID, group); err != nil {
 		return err
 	}
 	s.Origin, s.Seal = cmp.Or(s.Origin, group), cmp.Or(s.Seal, rand.Text())

@@ -248,7 +248,7 @@ func TestANewNodeCatchesUpInFewSteps(t *testing.T) {
 			filling.Go(func() {
 				for j := range commands / 50 {
 					s := settings()
-					s.RateLimiting.Window = account.Span(time.Duration(1000+i+j) * time.Millisecond)
+					s.RateLimiting.Window = account.Duration(time.Duration(1000+i+j) * time.Millisecond)
 					if err := leader.Plans.Configure(t.Context(), s, ""); err != nil {
 						t.Error(err)
 					}
@@ -339,7 +339,7 @@ func TestCallsBetweenNodes(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		c.nodes[2].Net.Handle("test/echo", func(_ context.Context, from uint16, body []byte) ([]byte, error) {
 			if len(body) == 0 {
-				return nil, peernet.Refuse("empty", "nothing to say")
+				return nil, peernet.NewError("empty", "nothing to say")
 			}
 			return fmt.Appendf(nil, "%d says %s", from, body), nil
 		})
@@ -357,7 +357,7 @@ func TestCallsBetweenNodes(t *testing.T) {
 			}
 		}
 		wantCode(2, "empty", nil)
-		wantCode(3, peernet.CodeUnknownCall, []byte("x"))
+		wantCode(3, peernet.CodeUnknownRPC, []byte("x"))
 		c.stop(3)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()

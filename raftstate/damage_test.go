@@ -92,7 +92,7 @@ func TestDamageIsNamed(t *testing.T) {
 				if err := os.WriteFile(path, hurt, 0o600); err != nil {
 					t.Fatal(err)
 				}
-				if err := reopen(dir, 1); !errors.As(err, new(*storage.DamagedError)) || !strings.Contains(err.Error(), path) {
+				if err := reopen(dir, 1); !errors.As(err, new(*storage.CorruptError)) || !strings.Contains(err.Error(), path) {
 					t.Fatalf("byte %d: got %v, want an error that names %s", at, err, path)
 				}
 			}
@@ -108,7 +108,7 @@ func TestDamageIsNamed(t *testing.T) {
 				if err := os.Remove(filepath.Join(dir, file)); err != nil {
 					t.Fatal(err)
 				}
-				if err := reopen(dir, 1); !errors.As(err, new(*storage.DamagedError)) ||
+				if err := reopen(dir, 1); !errors.As(err, new(*storage.CorruptError)) ||
 					!strings.Contains(err.Error(), filepath.Join(dir, file)) {
 					t.Errorf("without %s: got %v, want a *storage.DamagedError that names it", file, err)
 				}
@@ -129,7 +129,7 @@ func wantDamaged(t *testing.T, dir, file string, untouched bool, damage func([]b
 		t.Fatal(err)
 	}
 	err = reopen(dir, 1)
-	if !errors.As(err, new(*storage.DamagedError)) || !strings.Contains(err.Error(), dir) {
+	if !errors.As(err, new(*storage.CorruptError)) || !strings.Contains(err.Error(), dir) {
 		t.Fatalf("got %v, want a *storage.DamagedError that names %s", err, dir)
 	}
 	if after, err := os.ReadFile(path); untouched && (err != nil || !bytes.Equal(after, damaged)) {
@@ -173,14 +173,14 @@ func TestCrashWhileFounding(t *testing.T) {
 			t.Fatal(err)
 		}
 		lost := rand.Text()
-		if err := errors.Join(g.replica.disk.Own(1, lost), g.Close()); err != nil {
+		if err := errors.Join(g.replica.disk.WriteIdentity(1, lost), g.Close()); err != nil {
 			t.Fatal(err)
 		}
 		w := open(t, dir).wait(t) // in the lost group it would wait for ever
 		w.populate(t, 1)
 		w.stop()
-		if w = open(t, dir).wait(t); len(w.Accounts()) != 1 || w.disk.Group == lost {
-			t.Errorf("after another start: %d accounts in group %s", len(w.Accounts()), w.disk.Group)
+		if w = open(t, dir).wait(t); len(w.Accounts()) != 1 || w.disk.ClusterID == lost {
+			t.Errorf("after another start: %d accounts in group %s", len(w.Accounts()), w.disk.ClusterID)
 		}
 	})
 }

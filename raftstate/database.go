@@ -70,11 +70,11 @@ func (d *Database) answerJudge(_ context.Context, _ uint16, body []byte) ([]byte
 	r := d.state.replica
 	now, ok := r.clock.Stamp(r.raft.CurrentTerm())
 	if !ok {
-		return nil, peernet.Refuse(codeNotTaken, "this node does not lead, or not yet")
+		return nil, peernet.NewError(codeNotTaken, "this node does not lead, or not yet")
 	}
 	known := d.State()
 	if _, refusal := known.Judge(now, c); refusal != "" {
-		return nil, peernet.Refuse(codeParted, string(refusal))
+		return nil, peernet.NewError(codeParted, string(refusal))
 	}
 	return nil, nil
 }

@@ -25,15 +25,15 @@ func endpoints[T any](s *shared, f func(*endpoint.State) T) T {
 // back from a backup, or this node has not heard of it yet.
 func (e *Endpoints) Get(id string) (have *endpoint.Endpoint, deleted bool) {
 	have = endpoints(e.state, func(s *endpoint.State) *endpoint.Endpoint {
-		_, deleted = s.Deleted[id]
-		return s.All[id]
+		_, deleted = s.DeletedAt[id]
+		return s.ByID[id]
 	})
 	return have, deleted
 }
 
-// Of returns the endpoints of an account, the oldest first.
-func (e *Endpoints) Of(owner message.AccountID) []*endpoint.Endpoint {
-	return endpoints(e.state, func(s *endpoint.State) []*endpoint.Endpoint { return s.Of(owner) })
+// ForAccount returns the endpoints of an account, the oldest first.
+func (e *Endpoints) ForAccount(owner message.AccountID) []*endpoint.Endpoint {
+	return endpoints(e.state, func(s *endpoint.State) []*endpoint.Endpoint { return s.ForAccount(owner) })
 }
 
 // Matching returns those endpoints of an account that get events of a type, also those that are
@@ -41,8 +41,8 @@ func (e *Endpoints) Of(owner message.AccountID) []*endpoint.Endpoint {
 func (e *Endpoints) Matching(
 	owner message.AccountID, eventType string,
 ) (list []*endpoint.Endpoint) {
-	for _, one := range e.Of(owner) {
-		if one.Wants(eventType) {
+	for _, one := range e.ForAccount(owner) {
+		if one.SubscribesTo(eventType) {
 			list = append(list, one)
 		}
 	}
@@ -52,7 +52,7 @@ func (e *Endpoints) Matching(
 // At returns the endpoint of an account with an address, or nil. The address is as
 // message.ParseWebhookURL returns it.
 func (e *Endpoints) At(owner message.AccountID, address string) *endpoint.Endpoint {
-	for _, one := range e.Of(owner) {
+	for _, one := range e.ForAccount(owner) {
 		if one.URL == address {
 			return one
 		}
@@ -62,7 +62,7 @@ func (e *Endpoints) At(owner message.AccountID, address string) *endpoint.Endpoi
 
 // Count returns how many there are of all accounts, and those that fail or are switched off.
 func (e *Endpoints) Count() (n int, sick []*endpoint.Endpoint) {
-	sick = endpoints(e.state, func(s *endpoint.State) []*endpoint.Endpoint { n = len(s.All); return s.Sick() })
+	sick = endpoints(e.state, func(s *endpoint.State) []*endpoint.Endpoint { n = len(s.ByID); return s.Unhealthy() })
 	return n, sick
 }
 
@@ -85,7 +85,7 @@ func (m *fsm) movedLocked(all ...*endpoint.Endpoint) {
 
 // Create makes an endpoint with a new id. Without a secret, it gets a new one.
 func (e *Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error) {
-	cmd.CreatedAt, cmd.ID = wallClock(), endpoint.MintID()
+	cmd.CreatedAt, cmd.ID = wallClock(), endpoint.NewID()
 	if cmd.Secret.Secret == "" {
 		cmd.Secret.Secret = message.GenerateWebhookSecret()
 	}
@@ -93,7 +93,7 @@ func (e *Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoin
 	return e.change(ctx, "create_endpoint", cmd)
 }
 
-func (e *Endpoints) Change(ctx context.Context, cmd endpoint.Change) (*endpoint.Endpoint, error) {
+func (e *Endpoints) Change(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error) {
 	cmd.At, cmd.Headers = wallClock(), canonical(cmd.Headers)
 	return e.change(ctx, "change_endpoint", cmd)
 }
@@ -113,20 +113,20 @@ func (e *Endpoints) Delete(ctx context.Context, cmd endpoint.Delete) error {
 	return err
 }
 
-func (e *Endpoints) Switch(ctx context.Context, cmd endpoint.Switch) (*endpoint.Endpoint, error) {
+func (e *Endpoints) Switch(ctx context.Context, cmd endpoint.SetDisabled) (*endpoint.Endpoint, error) {
 	cmd.At = wallClock()
 	return e.change(ctx, "switch_endpoint", cmd)
 }
 
 // Rotate gives an endpoint a new secret.
-func (e *Endpoints) Rotate(ctx context.Context, cmd endpoint.Rotate) (*endpoint.Endpoint, error) {
+func (e *Endpoints) Rotate(ctx context.Context, cmd endpoint.RotateSecret) (*endpoint.Endpoint, error) {
 	cmd.At, cmd.Secret = wallClock(), message.GenerateWebhookSecret()
 	return e.change(ctx, "rotate_endpoint", cmd)
 }
 
 // Observe tells all nodes how an endpoint is doing. The error is a problem.Outdated if it has
 // changed meanwhile.
-func (e *Endpoints) Observe(ctx context.Context, cmd endpoint.Observe) (*endpoint.Endpoint, error) {
+func (e *Endpoints) Observe(ctx context.Context, cmd endpoint.ReportHealth) (*endpoint.Endpoint, error) {
 	return e.change(ctx, "observe_endpoint", cmd)
 }
 
@@ -138,15 +138,15 @@ func (m *fsm) createEndpoint(c endpoint.Endpoint) any {
 	id := message.AccountID(c.Account)
 	owner := m.Accounts.Records[id]
 	if owner == nil {
-		return account.NoAccount(id).Err
+		return account.AccountNotFound(id).Err
 	}
-	most := m.Accounts.Tiers[owner.Tier].Endpoints
+	most := m.Accounts.Plans[owner.Plan].MaxEndpoints
 	result := changeAccounts(m, func() endpoint.Result { return m.Endpoints.Create(c, most) })
 	return m.endpointChanged(result)
 }
 
 func (m *fsm) deleteEndpoints(c account.DeleteAccount) {
-	all := m.Endpoints.Of(c.ID)
-	changeAccounts(m, func() (none struct{}) { m.Endpoints.DeleteOf(c.ID, c.At); return none })
+	all := m.Endpoints.ForAccount(c.ID)
+	changeAccounts(m, func() (none struct{}) { m.Endpoints.DeleteForAccount(c.ID, c.At); return none })
 	m.movedLocked(all...)
 }

@@ -10,7 +10,7 @@ import (
 // TestEndpointsOfAnAccount: its plan says how many it may have, and they are deleted with it.
 func TestEndpointsOfAnAccount(t *testing.T) {
 	m := bareFSM(nil)
-	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "small", Endpoints: 1}})
+	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "small", MaxEndpoints: 1}})
 	create := func(id, owner string) error {
 		r := m.createEndpoint(endpoint.Endpoint{ID: id, Account: owner, URL: "https://" + id})
 		err, _ := r.(error)
@@ -19,7 +19,7 @@ func TestEndpointsOfAnAccount(t *testing.T) {
 	if create("one", "a") == nil {
 		t.Error("an account that is not there has got one")
 	}
-	m.Accounts.UpdateAccount(account.UpdateAccount{ID: "a", Changes: account.Changes{Tier: new("small")}, Secret: "s"})
+	m.Accounts.UpdateAccount(account.UpdateAccount{ID: "a", Changes: account.Changes{Plan: new("small")}, WebhookSecret: "s"})
 	if err := create("one", "a"); err != nil {
 		t.Error(err)
 	}
@@ -27,7 +27,7 @@ func TestEndpointsOfAnAccount(t *testing.T) {
 		t.Error("it has more than its plan allows")
 	}
 	m.applyLocked(1, command{kind: "delete_account", body: []byte(`{"id":"a","at":"2026-12-01T00:00:00Z"}`)}.encode())
-	if _, deleted := m.Endpoints.Deleted["one"]; !deleted || len(m.Endpoints.All) > 0 {
-		t.Errorf("the account was deleted, and its endpoints are %v", m.Endpoints.All)
+	if _, deleted := m.Endpoints.DeletedAt["one"]; !deleted || len(m.Endpoints.ByID) > 0 {
+		t.Errorf("the account was deleted, and its endpoints are %v", m.Endpoints.ByID)
 	}
 }

@@ -292,7 +292,7 @@ func TestNodesOfTwoGroups(t *testing.T) {
 			other := 3 - n
 			eventually(t, "it says that the other is of another group", func() bool {
 				return strings.Contains(w.logged(),
-					fmt.Sprintf("node %d belongs to another group (%s)", other, c.nodes[other].disk.Group))
+					fmt.Sprintf("node %d belongs to another group (%s)", other, c.nodes[other].disk.ClusterID))
 			})
 			if err := w.AddMember(t.Context(), other, c.peers[other]); err != nil {
 				t.Fatal(err)
@@ -314,14 +314,14 @@ func TestWhatAnEmptyNodeMayAsk(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 1).startAll(1)
-		n, err := peernet.Open(peernet.Config{Node: 2, Lookup: func(uint16) []string { return []string{c.peers[1]} },
+		n, err := peernet.Open(peernet.Config{Node: 2, LookupAddresses: func(uint16) []string { return []string{c.peers[1]} },
 			Logger: c.nodes[1].cfg.Logger, Network: hostOf(t, 2)})
 		if err != nil {
 			t.Fatal(err)
 		}
 		for path, allowed := range map[string]bool{callJoin: true, callMembers: false, callPropose: false} {
 			_, err := n.Call(t.Context(), 1, path, []byte("{}"))
-			if refused := peernet.CodeOf(err) == peernet.CodeOtherGroup; refused == allowed {
+			if refused := peernet.CodeOf(err) == peernet.CodeOtherCluster; refused == allowed {
 				t.Errorf("%s: got %v", path, err)
 			}
 		}

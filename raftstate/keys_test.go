@@ -20,7 +20,7 @@ func TestWhatComesOfAKeyIsThatKey(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		w := open(t, t.TempDir()).wait(t)
 		w.populate(t, 1)
-		like := account.Key{Account: "acct-0", Label: "x", Rights: account.RightRead, TTL: 3600}
+		like := account.Key{Account: "acct-0", Label: "x", Scope: account.ScopeRead, TTLSeconds: 3600}
 		made, first, err := w.CreateKey(t.Context(), like)
 		if err != nil {
 			t.Fatal(err)
@@ -34,7 +34,7 @@ func TestWhatComesOfAKeyIsThatKey(t *testing.T) {
 			texts = append(texts, text)
 		}
 		for i, text := range texts {
-			if p, err := w.Authenticate(text, noName); err != nil || p.Key != made.ID || p.Rights != like.Rights {
+			if p, err := w.Authenticate(text, noName); err != nil || p.KeyID != made.ID || p.Scope != like.Scope {
 				t.Errorf("text %d stands for %+v, %v", i, p, err)
 			}
 		}

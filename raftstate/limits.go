@@ -22,7 +22,7 @@ const callLease = "raft/lease"
 
 // Exchange has the leader carry out a node's request for tokens and slots. After an error it may
 // have been carried out all the same, so the same request must be repeated.
-func (l *Limits) Exchange(ctx context.Context, q *limiter.Request) (*limiter.Answer, error) {
+func (l *Limits) Exchange(ctx context.Context, q *limiter.Request) (*limiter.Response, error) {
 	body, err := json.Marshal(q)
 	if err == nil {
 		body, err = l.peers.askLeader(ctx, callLease, body)
@@ -30,7 +30,7 @@ func (l *Limits) Exchange(ctx context.Context, q *limiter.Request) (*limiter.Ans
 	if err != nil {
 		return nil, fmt.Errorf("ask the leader: %w", err)
 	}
-	answer := &limiter.Answer{}
+	answer := &limiter.Response{}
 	return answer, decode(body, answer)
 }
 
@@ -47,12 +47,12 @@ func (l *Limits) answerLease(ctx context.Context, from uint16, body []byte) ([]b
 	}
 	m := l.state.fsm
 	m.mu.RLock()
-	answered, done := m.Limiter.Answered(&cmd)
+	answered, done := m.Limiter.CachedResponse(&cmd)
 	m.mu.RUnlock()
 	if done {
 		return json.Marshal(answered)
 	}
-	cmd.Here = slices.DeleteFunc(l.peers.replica.members(), l.peers.isAway)
+	cmd.ReachableNodes = slices.DeleteFunc(l.peers.replica.members(), l.peers.isAway)
 	answer, err := l.state.propose(ctx, "lease", cmd)
 	if err != nil {
 		return nil, err
@@ -74,13 +74,13 @@ func (m *fsm) window() time.Duration { return time.Duration(m.known.Load().RateL
 
 // Use returns what counts against an account in the whole group. On a follower, the last command
 // may be missing.
-func (l *Limits) Use(id string, limits limiter.Limits) limiter.Use {
-	return read(l.state, func(m *fsm) limiter.Use { return m.Limiter.Use(id, limits) })
+func (l *Limits) Use(id string, limits limiter.Limits) limiter.Usage {
+	return read(l.state, func(m *fsm) limiter.Usage { return m.Limiter.Usage(id, limits) })
 }
 
 // Busiest lists the n accounts with the most messages in the window.
-func (l *Limits) Busiest(n int) []limiter.Busy {
-	return read(l.state, func(m *fsm) []limiter.Busy { return m.Limiter.Busiest(n) })
+func (l *Limits) Busiest(n int) []limiter.AccountRate {
+	return read(l.state, func(m *fsm) []limiter.AccountRate { return m.Limiter.TopAccounts(n) })
 }
 
 // Lapsed lists the accounts of which a node has let a lease run out after a cluster time. now is
@@ -88,7 +88,7 @@ func (l *Limits) Busiest(n int) []limiter.Busy {
 func (l *Limits) Lapsed(node uint16, after int64) (accounts []string, now int64) {
 	m, done := l.state.read()
 	defer done()
-	return m.Limiter.Lapsed(node, after), m.Limiter.Now
+	return m.Limiter.ExpiredLeases(node, after), m.Limiter.Now
 }
 
 // Of returns the limits of an account's plan. ok is false if there is no such account.
@@ -107,9 +107,9 @@ func (m *fsm) limitsOf(id string) (limiter.Limits, bool) {
 // LimitsOf returns the limits of a plan, for an account in a time zone. window is that of the
 // group.
 func LimitsOf(p *account.Plan, zone string, window time.Duration) limiter.Limits {
-	stored := (p.StoredPerDay(window) + limiter.StoredUnit - 1) / limiter.StoredUnit
+	stored := (p.DailyStorageQuota(window) + limiter.StorageUnitBytes - 1) / limiter.StorageUnitBytes
 	return limiter.Limits{Rate: int64(p.RequestsPerMinute), Burst: int64(p.Burst), Concurrent: int64(p.Concurrent),
-		Shadow: p.Mode == account.ModeShadow, Quotas: [3]int64{int64(p.PerMonth), int64(p.PerDay), stored}, Zone: zone}
+		Shadow: p.Mode == account.ModeShadow, Quotas: [3]int64{int64(p.MessagesPerMonth), int64(p.MessagesPerDay), stored}, TimeZone: zone}
 }
 
 func (m *fsm) lease(c limiter.Request) any {
@@ -123,6 +123,6 @@ func (m *fsm) lease(c limiter.Request) any {
 // plansChanged tells this node's limiter that accounts may have other limits now.
 func (m *fsm) plansChanged() {
 	if s := m.limits.Load(); s != nil {
-		s.Change(m.limitsOf)
+		s.UpdatePlans(m.limitsOf)
 	}
 }

@@ -17,7 +17,7 @@ func TestWhatANodeTookAlong(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		create(t, c.nodes[1], "a")
 		leader, gone := c.leader(), c.follower()
-		exchange := func(q limiter.Request) *limiter.Answer {
+		exchange := func(q limiter.Request) *limiter.Response {
 			answer, err := c.nodes[q.Node].Limits.Exchange(t.Context(), &q)
 			if err != nil {
 				t.Fatal(err)
@@ -27,20 +27,20 @@ func TestWhatANodeTookAlong(t *testing.T) {
 		for _, node := range []uint16{leader, gone} {
 			exchange(limiter.Request{Node: node, Session: 1, Nonce: 1})
 		}
-		exchange(limiter.Request{Node: gone, Session: 1, Seq: 1, Entries: []limiter.Entry{{Account: "a", Slots: 10}}})
+		exchange(limiter.Request{Node: gone, Session: 1, Seq: 1, Reports: []limiter.Report{{Account: "a", WantedSlots: 10}}})
 		seq := uint64(0)
 		ask := func() limiter.Grant {
 			seq++
 			return exchange(limiter.Request{Node: leader, Session: 1, Seq: seq,
-				Entries: []limiter.Entry{{Account: "a", Want: 1, Slots: 1}}}).Grants[0]
+				Reports: []limiter.Report{{Account: "a", Needed: 1, WantedSlots: 1}}}).Grants[0]
 		}
-		if g := ask(); g.Slots != 0 || g.Wait != 0 {
+		if g := ask(); g.Slots != 0 || g.RetryAfterMillis != 0 {
 			t.Fatalf("with the node there: %+v, want no slot and no wait: it gives one back soon", g)
 		}
 		c.stop(gone)
 		eventually(t, "the wait is until the slots have run out", func() bool {
 			g := ask()
-			return g.Reason == limiter.Concurrent && g.Wait > limiter.LeaseTime.Milliseconds()
+			return g.Reason == limiter.ReasonConcurrency && g.RetryAfterMillis > limiter.LeaseDuration.Milliseconds()
 		})
 	})
 }
@@ -53,7 +53,7 @@ func TestALeaseIsCarriedOutOnce(t *testing.T) {
 		w := open(t, t.TempDir()).wait(t)
 		create(t, w, "a")
 		for _, q := range []limiter.Request{{Node: 1, Session: 1, Nonce: 1},
-			{Node: 1, Session: 1, Seq: 1, Entries: []limiter.Entry{{Account: "a", Want: 1, Slots: 1}}}} {
+			{Node: 1, Session: 1, Seq: 1, Reports: []limiter.Report{{Account: "a", Needed: 1, WantedSlots: 1}}}} {
 			first, err := w.Limits.Exchange(t.Context(), &q)
 			if err != nil {
 				t.Fatal(err)

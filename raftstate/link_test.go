@@ -38,7 +38,7 @@ func TestLinks(t *testing.T) {
 		opens := func(what, link string) account.Principal {
 			t.Helper()
 			p, err := w.Authenticate(link, noName)
-			if err != nil || !p.Link || p.Platform || p.Rights != account.RightEndpoints || p.Account != "acct-0" {
+			if err != nil || !p.ViaLink || p.Platform || p.Scope != account.ScopeEndpoints || p.Account != "acct-0" {
 				t.Fatalf("%s: %+v, %v", what, p, err)
 			}
 			return p
@@ -50,8 +50,8 @@ func TestLinks(t *testing.T) {
 			}
 		}
 		id, own := key(account.Key{Account: "acct-0"})
-		_, reads := key(account.Key{Account: "acct-0", Rights: account.RightRead})
-		_, platform := key(account.Key{Prefix: "acct-0"})
+		_, reads := key(account.Key{Account: "acct-0", Scope: account.ScopeRead})
+		_, platform := key(account.Key{AccountPrefix: "acct-0"})
 		link := sign(own, "acct-0", later)
 		opens("of the account's key", link)
 		opens("of a platform key", sign(platform, "acct-0", later))
@@ -60,7 +60,7 @@ func TestLinks(t *testing.T) {
 		refused("beyond the prefix", sign(platform, "acct-1", later))
 		refused("for no account", sign(platform, "acct-00", later))
 		refused("of a key without the right", sign(reads, "acct-0", later))
-		refused("in the name of another key", account.Link{Key: id, Account: "acct-0", Ends: later}.Sign(reads))
+		refused("in the name of another key", account.Link{KeyID: id, AccountID: "acct-0", ExpiresAt: later}.Sign(reads))
 		for i := range link {
 			refused("with another character", link[:i]+string(link[i]^1)+link[i+1:])
 			refused("cut short", link[:i])
@@ -93,10 +93,10 @@ func TestLinks(t *testing.T) {
 		must(w.RevokeKey(t.Context(), account.RevokeKey{ID: id}))
 		refused("of a revoked key", link)
 
-		link = account.Link{Key: platform[8:20], Account: "acct-0", Ends: later}.Sign(platform)
-		tier := w.Accounts()[0].Tier
+		link = account.Link{KeyID: platform[8:20], AccountID: "acct-0", ExpiresAt: later}.Sign(platform)
+		tier := w.Accounts()[0].Plan
 		must(nil, w.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}))
-		must(w.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Tier: &tier}, Secret: message.GenerateWebhookSecret()}))
+		must(w.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Plan: &tier}, WebhookSecret: message.GenerateWebhookSecret()}))
 		refused("of a deleted account whose name is used again", link)
 	})
 }

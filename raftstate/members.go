@@ -86,7 +86,7 @@ func (m *Members) All() (list []roster.Member) {
 // with one of the codes above, or one of a change of accounts.
 func (m *Members) AddMember(ctx context.Context, node uint16, address string) error {
 	if _, _, err := net.SplitHostPort(address); node == 0 || err != nil {
-		return peernet.Refuse(CodeBadMember, "write a node, 1 to 65535, and the address of its cluster port, host:port")
+		return peernet.NewError(CodeBadMember, "write a node, 1 to 65535, and the address of its cluster port, host:port")
 	}
 	return m.change(ctx, change{Op: "add", Node: node, Address: address})
 }
@@ -150,7 +150,7 @@ func (m *Members) change(ctx context.Context, c change) error {
 			return nil
 		case m.isClosed():
 			return ErrClosed
-		case !slices.Contains([]string{"", codeNotLeader, peernet.CodeUnknownCall, peernet.CodeEmpty}, code):
+		case !slices.Contains([]string{"", codeNotLeader, peernet.CodeUnknownRPC, peernet.CodeNoState}, code):
 			return err
 		}
 		select {
@@ -165,10 +165,10 @@ func (m *Members) change(ctx context.Context, c change) error {
 func (m *Members) answer(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
 	var c change
 	if err := json.Unmarshal(body, &c); err != nil {
-		return nil, peernet.Refuse(CodeBadMember, err.Error())
+		return nil, peernet.NewError(CodeBadMember, err.Error())
 	}
 	if !m.inOffice() || !m.state.ready.Load() { // the first leader writes the members down before it is ready
-		return nil, peernet.Refuse(codeNotLeader, "this node does not lead, or not yet")
+		return nil, peernet.NewError(codeNotLeader, "this node does not lead, or not yet")
 	}
 	var err error
 	switch c.Op {
@@ -181,21 +181,21 @@ func (m *Members) answer(ctx context.Context, _ uint16, body []byte) ([]byte, er
 	case "transfer":
 		err = m.transfer(ctx, c.Node)
 	default:
-		err = peernet.Refuse(CodeBadMember, "no such change: "+c.Op)
+		err = peernet.NewError(CodeBadMember, "no such change: "+c.Op)
 	}
 	if errors.Is(err, raft.ErrNotLeader) {
-		err = peernet.Refuse(codeNotLeader, err.Error())
+		err = peernet.NewError(codeNotLeader, err.Error())
 	}
 	return nil, err
 }
 
 func (m *Members) add(ctx context.Context, c change) error {
 	if m.cfg.Cluster.alone() {
-		return peernet.Refuse(CodeBadMember, "this appliance has no cluster port: set cluster.listen")
+		return peernet.NewError(CodeBadMember, "this appliance has no cluster port: set cluster.listen")
 	}
 	for other, s := range m.servers() {
 		if other != c.Node && string(s.Address) == c.Address { // raft allows each address once
-			return peernet.Refuse(CodeBadMember, fmt.Sprintf("%s is node %d's address; if that node is gone for good, "+
+			return peernet.NewError(CodeBadMember, fmt.Sprintf("%s is node %d's address; if that node is gone for good, "+
 				"run `forebay cluster remove %[2]d` first", c.Address, other))
 		}
 	}
@@ -208,11 +208,11 @@ func (m *Members) add(ctx context.Context, c change) error {
 func (m *Members) remove(ctx context.Context, node uint16) error {
 	server, ok := m.servers()[node]
 	if !ok {
-		return peernet.Refuse(CodeNoMember, fmt.Sprintf("node %d is not a member", node))
+		return peernet.NewError(CodeNoMember, fmt.Sprintf("node %d is not a member", node))
 	}
 	if server.Suffrage == raft.Voter {
 		if voters, answer := m.votersWithout(ctx, node); 2*answer <= voters {
-			return peernet.Refuse(CodeUnavailable, fmt.Sprintf("without node %d, %d voters are left and %d of them answer: "+
+			return peernet.NewError(CodeUnavailable, fmt.Sprintf("without node %d, %d voters are left and %d of them answer: "+
 				"no majority. First start the others, or remove those that are gone for good", node, voters, answer))
 		}
 	}
@@ -242,19 +242,19 @@ func (m *Members) votersWithout(ctx context.Context, node uint16) (voters, answe
 // all changes are refused.
 func (m *Members) transfer(ctx context.Context, to uint16) error {
 	if len(m.voters()) < 2 {
-		return peernet.Refuse(CodeBadMember, "there is no other node that could lead")
+		return peernet.NewError(CodeBadMember, "there is no other node that could lead")
 	}
 	if to == 0 {
 		if to = m.furthest(); to == 0 {
-			return peernet.Refuse(CodeUnavailable, "no other node that could lead answers")
+			return peernet.NewError(CodeUnavailable, "no other node that could lead answers")
 		}
 	}
 	server, ok := m.servers()[to]
 	switch {
 	case !ok || server.Suffrage != raft.Voter:
-		return peernet.Refuse(CodeNoMember, fmt.Sprintf("node %d is no member with a vote", to))
+		return peernet.NewError(CodeNoMember, fmt.Sprintf("node %d is no member with a vote", to))
 	case m.peers.isAway(to):
-		return peernet.Refuse(CodeUnavailable, fmt.Sprintf("node %d does not answer: it cannot lead", to))
+		return peernet.NewError(CodeUnavailable, fmt.Sprintf("node %d does not answer: it cannot lead", to))
 	}
 	m.transfers.Add(1)
 	defer m.transfers.Add(-1)
@@ -325,7 +325,7 @@ func (m *Members) tend(ctx context.Context) (more bool) {
 func (m *Members) answerJoin(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var p ping
 	if err := json.Unmarshal(body, &p); err != nil {
-		return nil, peernet.Refuse(CodeBadMember, err.Error())
+		return nil, peernet.NewError(CodeBadMember, err.Error())
 	}
 	switch {
 	case m.Leader() != 0:
@@ -333,9 +333,9 @@ func (m *Members) answerJoin(ctx context.Context, from uint16, body []byte) ([]b
 			return nil, err
 		}
 	case !m.lastHolder():
-		return nil, peernet.Refuse(CodeUnavailable, "the group has no leader")
+		return nil, peernet.NewError(CodeUnavailable, "the group has no leader")
 	}
-	return []byte(m.disk.Group), nil
+	return []byte(m.disk.ClusterID), nil
 }
 
 // lastHolder reports whether all other members are empty and bring backups that are not newer than
@@ -360,11 +360,11 @@ func (m *Members) admit(ctx context.Context, c change) error {
 	id, index := serverID(c.Node), members.Index()
 	server, ok := m.servers()[c.Node]
 	if !ok {
-		return peernet.Refuse(CodeNoMember, fmt.Sprintf("node %d is not a member of the group: "+
+		return peernet.NewError(CodeNoMember, fmt.Sprintf("node %d is not a member of the group: "+
 			"`forebay cluster add %[1]d %s`, on a node that is", c.Node, c.Address))
 	}
 	// What the node has said before it lost its state does not count any more.
-	m.peers.note(c.Node, func(seen *peer) { *seen = peer{err: &peernet.Error{Code: peernet.CodeEmpty}} })
+	m.peers.note(c.Node, func(seen *peer) { *seen = peer{err: &peernet.Error{Code: peernet.CodeNoState}} })
 	defer m.peers.pingNow()
 	return m.await(ctx, func() error {
 		if server.Suffrage == raft.Voter {

@@ -267,7 +267,7 @@ func TestClusterOverTLS(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		dir := t.TempDir()
 		renew := func() {
-			if _, err := peernet.MakeCertificates(dir, dir, []uint16{1, 2, 3}); err != nil {
+			if _, err := peernet.GenerateCertificates(dir, dir, []uint16{1, 2, 3}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -275,7 +275,7 @@ func TestClusterOverTLS(t *testing.T) {
 		c := newCluster(t, 3, func(cfg *Config) {
 			cert, key := peernet.NodeFiles(cfg.NodeID)
 			cfg.Cluster.TLSFiles = peernet.TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key),
-				CAFile: filepath.Join(dir, peernet.AuthorityFile)}
+				CAFile: filepath.Join(dir, peernet.CAFile)}
 		}).startAll(1, 2, 3)
 		create(t, c.nodes[c.follower()], "over-tls")
 		renew()
@@ -294,7 +294,7 @@ func TestALeaderKeepsWhatWasAgreed(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		agreed := settings("agreed")
-		agreed.RateLimiting.Window = account.Span(30 * time.Second)
+		agreed.RateLimiting.Window = account.Duration(30 * time.Second)
 		if err := c.nodes[c.follower()].Plans.Configure(t.Context(), agreed, ""); err != nil {
 			t.Fatal(err)
 		}

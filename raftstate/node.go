@@ -40,7 +40,7 @@ type Group struct {
 }
 
 // Open opens the state in cfg.Dir. If there is none yet, Run founds a group or joins one, as
-// cfg.Cluster says. The error is a *storage.DamagedError if a file cannot be read, and wraps
+// cfg.Cluster says. The error is a *storage.CorruptError if a file cannot be read, and wraps
 // storage.ErrInUse while another process has the directory.
 func Open(cfg Config) (*Group, error) {
 	cfg = cfg.withDefaults()
@@ -50,9 +50,9 @@ func Open(cfg Config) (*Group, error) {
 	}
 	halted, halt := context.WithCancelCause(context.Background())
 	context.AfterFunc(halted, func() { cfg.Fatal(context.Cause(halted)) }) // once, with the first reason
-	r := &replica{cfg: cfg, disk: disk, watch: disk.Watch(halt)}
+	r := &replica{cfg: cfg, disk: disk, watch: disk.NewWatchdog(halt)}
 	p := newPeers(cfg, r)
-	if err := p.open(peernet.Backup{Index: past.Index, Origin: past.Origin}); err != nil {
+	if err := p.open(peernet.BackupInfo{Index: past.Index, OriginID: past.Origin}); err != nil {
 		return nil, errors.Join(fmt.Errorf("open raft state: %w", err), disk.Close())
 	}
 	g := assemble(p, halted, halt)
@@ -95,7 +95,7 @@ func assemble(p *peers, halted context.Context, halt context.CancelCauseFunc) *G
 
 // start starts raft on a disk that belongs to a group. From then on, this node answers the others.
 func (g *Group) start() error {
-	g.Net.Enter(g.replica.disk.Group)
+	g.Net.SetClusterID(g.replica.disk.ClusterID)
 	t := &transport{peers: g.peers, calls: make(chan raft.RPC, 1)}
 	if err := g.replica.start(g.fsm, t); err != nil {
 		return err
@@ -241,7 +241,7 @@ func (g *Group) answerPing(_ context.Context, from uint16, body []byte) ([]byte,
 	r, members := g.replica, g.replica.members()
 	answer := pong{Node: g.cfg.NodeID, Leader: r.Leader(), Term: r.raft.CurrentTerm(), Last: r.raft.LastIndex(),
 		Applied: r.raft.AppliedIndex(), Command: g.fsm.index.Load(), Commands: commandVersion,
-		Members: members, Member: slices.Contains(members, from), Group: r.disk.Group, Origin: g.Origin(),
+		Members: members, Member: slices.Contains(members, from), Group: r.disk.ClusterID, Origin: g.Origin(),
 		Led: r.inOffice(), Asked: p.Asked, Clock: time.Now()}
 	if answer.Member && g.cfg.Note != nil {
 		answer.Note = g.cfg.Note()
@@ -271,7 +271,7 @@ func (g *Group) ForceBreaker(
 
 // Opened returns the index of the last entry that the directory had when it was opened. If that is
 // below what Status.Applied has ever been, the directory is an older copy.
-func (g *Group) Opened() uint64 { return g.replica.disk.Last }
+func (g *Group) Opened() uint64 { return g.replica.disk.LastIndex }
 
 // Close stops raft and closes the log, after Run has returned. It waits for a disk that hangs.
 func (g *Group) Close() error {

@@ -67,12 +67,12 @@ func (s *stopped) ask(ctx context.Context) error {
 // openStopped returns a node that can ask. Its port stays closed. disk may be closed, too.
 func openStopped(cfg Config, disk *storage.Storage, past *fsm) (*stopped, error) {
 	cfg.Cluster.Listen = ""
-	s := &stopped{peers: newPeers(cfg, &replica{cfg: cfg, disk: disk}), past: past, group: disk.Group, last: disk.Last,
+	s := &stopped{peers: newPeers(cfg, &replica{cfg: cfg, disk: disk}), past: past, group: disk.ClusterID, last: disk.LastIndex,
 		has: map[message.AccountID][]string{}}
 	if past != nil {
-		s.last, s.has = max(s.last, past.Index), past.Accounts.InForce(time.Now())
+		s.last, s.has = max(s.last, past.Index), past.Accounts.ActiveKeyIDs(time.Now())
 	}
-	return s, s.open(peernet.Backup{})
+	return s, s.open(peernet.BackupInfo{})
 }
 
 // Elsewhere returns the node from which this one gets its accounts if it begins anew. The appliance
@@ -103,7 +103,7 @@ func Elsewhere(ctx context.Context, cfg Config) (from uint16, err error) {
 		return s.leader.Node, nil
 	}
 	for _, node := range s.others() {
-		if b, _ := s.get(node).brings(); past != nil && b.Origin == past.Origin && b.Index > s.last {
+		if b, _ := s.get(node).brings(); past != nil && b.OriginID == past.Origin && b.Index > s.last {
 			return node, nil
 		}
 	}
@@ -136,9 +136,9 @@ func (a *Access) answerLacks(ctx context.Context, _ uint16, body []byte) ([]byte
 	}
 	r := a.state.replica
 	if err := r.await(ctx, func() error { return r.raft.VerifyLeader().Error() }); err != nil {
-		return nil, peernet.Refuse(codeNotLeader, err.Error())
+		return nil, peernet.NewError(codeNotLeader, err.Error())
 	}
-	return json.Marshal(read(a.state, func(m *fsm) []string { return m.Accounts.Lacks(has) }))
+	return json.Marshal(read(a.state, func(m *fsm) []string { return m.Accounts.MissingAccounts(has) }))
 }
 
 // nowhere says why no other node has the accounts of this one, and what to do.
@@ -229,10 +229,10 @@ func (s *stopped) mayRecover() error {
 		seen := s.get(node)
 		brings, _ := seen.brings()
 		switch {
-		case errors.Is(seen.err, peernet.ErrNoCommonTLS):
+		case errors.Is(seen.err, peernet.ErrTLSMismatch):
 			return fmt.Errorf("recover: refused: node %d may not be lost: %w. Check the certificates of both (cluster.tls_*, "+
 				"`forebay cluster certs`)", node, seen.err)
-		case brings.Index > s.last && brings.Origin == s.past.Origin:
+		case brings.Index > s.last && brings.OriginID == s.past.Origin:
 			return fmt.Errorf("recover: refused: node %d has newer accounts, from a backup. Recover that node instead, and have "+
 				"this one begin anew: `forebay restore --component raft --empty`", node)
 		case seen.away(): // or empty

@@ -52,17 +52,17 @@ func (r *replica) start(m raft.FSM, t raft.Transport) error {
 		// because of them, it would undo everything that the group has done since.
 		conf.HeartbeatTimeout, conf.ElectionTimeout = behindTimeout, behindTimeout
 	}
-	err := storage.Guard(r.disk.LogPath(), func() (err error) {
+	err := storage.RecoverCorruption(r.disk.LogPath(), func() (err error) {
 		r.raft, err = raft.NewRaft(conf, m, r.watch, r.watch, r.disk.Snapshots, t)
 		return err
 	})
-	switch failure := r.watch.Failure(); {
+	switch failure := r.watch.LastError(); {
 	case err == nil:
 		r.watch.Running.Store(true)
 	case failure != nil: // raft writes its term
 		return fmt.Errorf("write %s: %w; see to its disk, then start again", r.disk.LogPath(), failure)
-	case !errors.As(err, new(*storage.DamagedError)): // apart from that write, raft only reads before it runs
-		return &storage.DamagedError{Path: r.disk.LogPath(), Err: err}
+	case !errors.As(err, new(*storage.CorruptError)): // apart from that write, raft only reads before it runs
+		return &storage.CorruptError{Path: r.disk.LogPath(), Err: err}
 	default:
 		return err
 	}

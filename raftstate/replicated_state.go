@@ -172,7 +172,7 @@ func (s *shared) leaderless() error {
 	if !s.lost.Load() || s.replica.Leader() != 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: %w", ErrNotReady, peernet.Refuse(CodeUnavailable, "the cluster has no leader, so nothing can be changed: "+
+	return fmt.Errorf("%w: %w", ErrNotReady, peernet.NewError(CodeUnavailable, "the cluster has no leader, so nothing can be changed: "+
 		s.peers.missing(s.peers.others())+". Start the nodes that had a state. If those are lost for good, stop this one, "+
 		"run `forebay cluster recover`, and start it"))
 }
@@ -182,7 +182,7 @@ func (s *shared) try(ctx context.Context, c command) error {
 	ctx, cancel := context.WithTimeout(ctx, tryLimit)
 	defer cancel()
 	_, err := s.peers.askLeader(ctx, callPropose, c.encode())
-	if code := peernet.CodeOf(err); code == codeNotTaken || code == peernet.CodeUnknownCall {
+	if code := peernet.CodeOf(err); code == codeNotTaken || code == peernet.CodeUnknownRPC {
 		err = fmt.Errorf("%w: %w", errNotTaken, err)
 	}
 	return err
@@ -201,10 +201,10 @@ func (s *shared) answerPropose(ctx context.Context, from uint16, text []byte) ([
 		err = s.knownToAll(commandKinds[c.kind].since)
 	}
 	if err != nil {
-		return nil, peernet.Refuse(codeRefused, err.Error())
+		return nil, peernet.NewError(codeRefused, err.Error())
 	}
 	if err = s.apply(ctx, c); errors.Is(err, errNotTaken) {
-		err = peernet.Refuse(codeNotTaken, err.Error())
+		err = peernet.NewError(codeNotTaken, err.Error())
 	}
 	return nil, err
 }

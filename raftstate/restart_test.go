@@ -170,7 +170,7 @@ func wantVersion(t *testing.T, dir string, node uint16) {
 	t.Helper()
 	err := reopen(dir, node)
 	if !errors.Is(err, storage.ErrVersion) && !strings.Contains(fmt.Sprint(err), "install that again") ||
-		errors.As(err, new(*storage.DamagedError)) || strings.Contains(fmt.Sprint(err), "forebay restore") {
+		errors.As(err, new(*storage.CorruptError)) || strings.Contains(fmt.Sprint(err), "forebay restore") {
 		t.Errorf("got %v, want storage.ErrVersion and no damage", err)
 	}
 }

@@ -21,8 +21,8 @@ type Settings struct {
 // config explains the tags.
 type RateLimiting struct {
 	// If Distributed is false, each node counts only what it accepts itself.
-	Distributed bool         `json:"distributed" default:"true" change:"cluster"`
-	Window      account.Span `json:"window" default:"1m" range:"1s 1h" change:"cluster"`
+	Distributed bool             `json:"distributed" default:"true" change:"cluster"`
+	Window      account.Duration `json:"window" default:"1m" range:"1s 1h" change:"cluster"`
 	// Tiers are the plans in the files. The API changes plans too: Plans.All has those in force.
 	Tiers map[string]account.Plan `json:"plans" change:"cluster"`
 }
@@ -33,7 +33,7 @@ func (r RateLimiting) Normal() RateLimiting {
 	tiers := make(map[string]account.Plan, len(r.Tiers))
 	for name, p := range r.Tiers {
 		p.Name = name
-		tiers[name] = p.Normal()
+		tiers[name] = p.Normalized()
 	}
 	r.Tiers = tiers
 	return r
@@ -61,12 +61,12 @@ func (c configure) Validate() (err error) {
 
 func (m *fsm) configure(c configure) any {
 	before, next := m.Settings.RateLimiting, c.Settings.RateLimiting.Normal()
-	plans, kept := m.Accounts.PlansAfter(before.Tiers, next.Tiers)
+	plans, kept := m.Accounts.PlansAfterReload(before.Tiers, next.Tiers)
 	for name := range kept { // the group refuses this part, so the same files can be tried again
 		next.Tiers[name] = before.Tiers[name]
 	}
 	m.accounts.Lock()
-	m.Accounts.Tiers, m.Accounts.ChangedBy = plans, c.By
+	m.Accounts.Plans, m.Accounts.ChangedBy = plans, c.By
 	m.accounts.Unlock()
 	m.Settings = c.Settings
 	m.Settings.RateLimiting = next
@@ -80,7 +80,7 @@ func (m *fsm) configure(c configure) any {
 // Plans say what accounts may do. With them go the other settings that are the same on all nodes.
 type Plans struct{ state *shared }
 
-// Configure replaces the settings of the group. See account.State.PlansAfter for what that does to
+// Configure replaces the settings of the group. See account.State.PlansAfterReload for what that does to
 // the plans.
 func (p *Plans) Configure(ctx context.Context, s Settings, by string) error {
 	_, err := p.state.propose(ctx, "settings", configure{s, by})
@@ -102,7 +102,7 @@ func (p *Plans) ChangedBy() string {
 func (p *Plans) All() map[string]account.Plan {
 	m, done := p.state.read()
 	defer done()
-	return copies(m.Accounts.Tiers)
+	return copies(m.Accounts.Plans)
 }
 
 // After returns what All would return after Configure, and why plans would not be deleted.
@@ -110,7 +110,7 @@ func (p *Plans) After(s Settings) (all map[string]account.Plan, kept map[string]
 	m, done := p.state.read()
 	defer done()
 	before, next := m.Settings.RateLimiting, s.RateLimiting.Normal()
-	plans, kept := m.Accounts.PlansAfter(before.Tiers, next.Tiers)
+	plans, kept := m.Accounts.PlansAfterReload(before.Tiers, next.Tiers)
 	return copies(plans), kept
 }
 

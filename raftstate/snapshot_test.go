@@ -23,15 +23,15 @@ func crowded(tb testing.TB, endpoints int) *fsm {
 	for n := range endpoints {
 		name := message.AccountID(fmt.Sprintf("customer-%d", n/3))
 		if n%3 == 0 {
-			m.Accounts.UpdateAccount(account.UpdateAccount{ID: name, Changes: account.Changes{Tier: new("basic")}, Secret: "whsec_", At: at})
+			m.Accounts.UpdateAccount(account.UpdateAccount{ID: name, Changes: account.Changes{Plan: new("basic")}, WebhookSecret: "whsec_", At: at})
 			m.Accounts.CreateKey(account.Key{ID: fmt.Sprintf("key%09d", n), Account: string(name), CreatedAt: at,
 				Secrets: []account.Secret{{}}})
 			m.Limiter.Apply(int64(n), &limiter.Request{Node: 1, Session: 1, Seq: uint64(n + 1),
-				Entries: []limiter.Entry{{Account: string(name), Want: 3}}}, m.limitsOf)
+				Reports: []limiter.Report{{Account: string(name), Needed: 3}}}, m.limitsOf)
 		}
 		r := m.Endpoints.Create(endpoint.Endpoint{CreatedAt: at, ID: fmt.Sprintf("ep_%016d", n),
 			Account: string(name), URL: fmt.Sprintf("https://hooks.customer-%d.example.org/forebay/events?token=%d", n/3, n),
-			Types: []string{"invoice.*", "user.created"}, Headers: map[string]string{"Authorization": strings.Repeat("x", 40)},
+			EventTypes: []string{"invoice.*", "user.created"}, Headers: map[string]string{"Authorization": strings.Repeat("x", 40)},
 			Secret: message.WebhookSecret{Secret: message.GenerateWebhookSecret()}}, 3)
 		if r.Err != nil {
 			tb.Fatal(r.Err)
@@ -52,13 +52,13 @@ func TestSnapshotsAreOfOneMoment(t *testing.T) {
 	for n := range 10 {
 		id, key, to := message.AccountID(fmt.Sprintf("customer-%d", n)), fmt.Sprintf("key%09d", 3*n), fmt.Sprintf("ep_%016d", 3*n)
 		m.Accounts.UpdateAccount(account.UpdateAccount{ID: id, Changes: account.Changes{Name: new("changed")}, At: at})
-		m.Accounts.UseKeys(account.UseKeys{IDs: []string{key}, At: at})
+		m.Accounts.MarkKeysUsed(account.MarkKeysUsed{IDs: []string{key}, At: at})
 		m.Accounts.RevokeKey(account.RevokeKey{ID: key, At: at})
 		m.Accounts.RotateWebhookSecret(account.RotateWebhookSecret{Account: id, Secret: "whsec_new", At: at})
-		m.Endpoints.Change(endpoint.Change{ID: to, Headers: map[string]*string{"Authorization": nil}, At: at})
+		m.Endpoints.Update(endpoint.Update{ID: to, Headers: map[string]*string{"Authorization": nil}, At: at})
 		m.Endpoints.Delete(endpoint.Delete{ID: fmt.Sprintf("ep_%016d", 3*n+1), At: at})
 		m.Limiter.Apply(100_000, &limiter.Request{Node: 1, Session: 1, Seq: uint64(1000 + n),
-			Entries: []limiter.Entry{{Account: string(id), Spent: 1, Want: 5}}}, m.limitsOf)
+			Reports: []limiter.Report{{Account: string(id), Spent: 1, Needed: 5}}}, m.limitsOf)
 	}
 	m.Accounts.DeleteAccount(account.DeleteAccount{ID: "customer-1"})
 	if got := encoded(t, taken.(state)); got != before {

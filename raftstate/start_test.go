@@ -33,15 +33,15 @@ func TestAStartOnAFullDisk(t *testing.T) {
 		}
 		defer disk.Close()
 		fatal := func(err error) { t.Error(err) }
-		r := &replica{cfg: cfg, disk: disk, watch: disk.Watch(fatal)}
+		r := &replica{cfg: cfg, disk: disk, watch: disk.NewWatchdog(fatal)}
 		r.watch.StableStore = fullStore{disk.Log}
 		p := newPeers(cfg, r)
-		if err := p.open(peernet.Backup{}); err != nil {
+		if err := p.open(peernet.BackupInfo{}); err != nil {
 			t.Fatal(err)
 		}
 		defer p.net.Close()
 		if err := assemble(p, t.Context(), fatal).start(); !errors.Is(err, syscall.ENOSPC) ||
-			errors.As(err, new(*storage.DamagedError)) {
+			errors.As(err, new(*storage.CorruptError)) {
 			t.Errorf("got %v, want ENOSPC and no damage", err)
 		}
 	})

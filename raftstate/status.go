@@ -8,7 +8,7 @@ import (
 
 // Status does not wait for anything.
 func (g *Group) Status() roster.Status {
-	certificate, authority := g.Net.CertificatesEnd()
+	certificate, authority := g.Net.CertificateExpiry()
 	if !g.replica.started.Load() {
 		s := roster.Status{Role: "empty", CertExpiresAt: certificate, CAExpiresAt: authority}
 		if waits := g.founding.waits.Load(); waits != nil {

@@ -171,10 +171,10 @@ func TestRecoverAsksWithGoodCertificates(t *testing.T) {
 		ours, others := t.TempDir(), t.TempDir()
 		files := func(dir string, node uint16) peernet.TLSFiles {
 			cert, key := peernet.NodeFiles(node)
-			return peernet.TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, peernet.AuthorityFile)}
+			return peernet.TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, peernet.CAFile)}
 		}
 		for _, dir := range []string{ours, others} {
-			if _, err := peernet.MakeCertificates(dir, dir, []uint16{1, 2}); err != nil {
+			if _, err := peernet.GenerateCertificates(dir, dir, []uint16{1, 2}); err != nil {
 				t.Fatal(err)
 			}
 		}

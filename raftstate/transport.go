@@ -65,7 +65,7 @@ func (t *transport) AppendEntries(
 	id raft.ServerID, _ raft.ServerAddress, q *raft.AppendEntriesRequest,
 	r *raft.AppendEntriesResponse,
 ) error {
-	if t.peers.replica.watch.Stalled() {
+	if t.peers.replica.watch.IsStalled() {
 		t.peers.beat(nodeOf(id), false)
 		return errStalled
 	}

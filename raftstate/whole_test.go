@@ -53,7 +53,7 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 		kind, cmd = "lease", leaseOf(t, node, id, open)
 	case "limits":
 		s := settings("basic", "premium")
-		s.RateLimiting.Window = account.Span(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).Draw(t, "window"))
+		s.RateLimiting.Window = account.Duration(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).Draw(t, "window"))
 		s.RateLimiting.Distributed = rapid.Bool().Draw(t, "distributed")
 		s.CircuitBreaker = breaker.Settings{FailureThreshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
 			RecoveryTime: time.Second}
@@ -87,11 +87,11 @@ func leaseOf(t *rapid.T, node uint16, id string, open sessions) limiter.Request 
 	} else {
 		q.Seq++
 		n := func(what string) int64 { return rapid.Int64Range(0, 30).Draw(t, what) }
-		q.Entries = []limiter.Entry{{Account: id, Spent: n("spent"), Held: n("held"), Want: n("want"), Ahead: n("ahead"),
-			Slots: n("slots")}}
+		q.Reports = []limiter.Report{{Account: id, Spent: n("spent"), Held: n("held"), Needed: n("want"), Prefetch: n("ahead"),
+			WantedSlots: n("slots")}}
 	}
 	open[node] = q
-	q.Here = []uint16{1, 2, 3}
+	q.ReachableNodes = []uint16{1, 2, 3}
 	return *q
 }
 
@@ -188,7 +188,7 @@ func TestRandomLogsReachEveryPart(t *testing.T) {
 }
 
 func count(seen map[string]int, answer any, m *fsm) {
-	if lease, ok := answer.(*limiter.Answer); ok {
+	if lease, ok := answer.(*limiter.Response); ok {
 		for _, g := range lease.Grants {
 			seen["tokens"] += int(g.Tokens)
 			if g.Reason != limiter.Allowed {

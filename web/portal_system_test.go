@@ -182,7 +182,7 @@ func (c *customer) switchesOffAndOn() {
 func TestCustomerWithMuch(t *testing.T) {
 	c := newCustomer(t, "desktop", func(cfg *config.Config) {
 		cfg.Portal.Colour, cfg.Portal.EventTypes = "#ffd60a", nil
-		cfg.RateLimiting.Window = account.Span(time.Second)
+		cfg.RateLimiting.Window = account.Duration(time.Second)
 	})
 	add := func(fields map[string]any) string {
 		// The page lists endpoints by age, and those of the same millisecond in random order.
@@ -255,7 +255,7 @@ func TestCustomerWithMuch(t *testing.T) {
 	audited("a delivery")
 
 	// This plan lets 20 go at once: the page waits, and goes on until it is stopped.
-	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", account.Changes{Tier: new("basic")}); err != nil {
+	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", account.Changes{Plan: new("basic")}); err != nil {
 		t.Fatal(err)
 	}
 	keys("#deliveries button", kb.Escape)

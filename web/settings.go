@@ -51,8 +51,8 @@ func (s *PortalSettings) Check(require func(ok bool, key, format string, args ..
 	}
 	seen := map[string]bool{}
 	for _, t := range s.EventTypes {
-		require(endpoint.ValidType(t.Name), "portal.event_types",
-			"%.40q %s", t.Name, endpoint.TypeRule)
+		require(endpoint.ValidEventType(t.Name), "portal.event_types",
+			"%.40q %s", t.Name, endpoint.EventTypeRule)
 		require(!seen[t.Name], "portal.event_types", "%.40q is there twice; keep one", t.Name)
 		seen[t.Name] = true
 	}

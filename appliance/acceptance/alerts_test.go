@@ -43,7 +43,7 @@ func none(t *testing.T, c appliancetest.Operator, names ...string) {
 func endsSoon(t *testing.T, dir string, node uint16) {
 	t.Helper()
 	cert, key := peernet.NodeFiles(node)
-	authority, err := tls.LoadX509KeyPair(filepath.Join(dir, peernet.AuthorityFile), filepath.Join(dir, peernet.AuthorityKeyFile))
+	authority, err := tls.LoadX509KeyPair(filepath.Join(dir, peernet.CAFile), filepath.Join(dir, peernet.CAKeyFile))
 	must(t, "read the authority", err)
 	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, cert), filepath.Join(dir, key))
 	must(t, "read the certificate", err)
@@ -62,13 +62,13 @@ func TestAlertsOfACluster(t *testing.T) {
 		c := appliancetest.NewCluster(t, 3, func(c *config.Config) {
 			cert, key := peernet.NodeFiles(c.NodeID)
 			c.Alerts.WebhookURL = message.Secret(r.URL)
-			c.Cluster.CertFile, c.Cluster.KeyFile, c.Cluster.CAFile = filepath.Join(certs, cert), filepath.Join(certs, key), filepath.Join(certs, peernet.AuthorityFile)
+			c.Cluster.CertFile, c.Cluster.KeyFile, c.Cluster.CAFile = filepath.Join(certs, cert), filepath.Join(certs, key), filepath.Join(certs, peernet.CAFile)
 		})
-		_, err := peernet.MakeCertificates(certs, certs, []uint16{1, 2, 3})
+		_, err := peernet.GenerateCertificates(certs, certs, []uint16{1, 2, 3})
 		must(t, "make certificates", err)
 		endsSoon(t, certs, 2)
 		odd := func(c *config.Config) {
-			c.RateLimiting.Window = account.Span(30 * time.Second)
+			c.RateLimiting.Window = account.Duration(30 * time.Second)
 			c.CircuitBreaker.FailureThreshold, c.CircuitBreaker.RecoveryTime = 9, 90*time.Second
 			c.RateLimiting.Tiers = map[string]account.Plan{"development": c.RateLimiting.Tiers["development"], "premium": c.RateLimiting.Tiers["premium"],
 				"enterprise": c.RateLimiting.Tiers["enterprise"], "basic": {RequestsPerMinute: 7, Burst: 7, Concurrent: 7, HighestPriority: "critical", Mode: "enforce"}}
@@ -79,7 +79,7 @@ func TestAlertsOfACluster(t *testing.T) {
 		alertComes(t, other.Admin, r, "config_drift")
 		alertComes(t, c.Nodes[2].Admin, r, "certificate_expiring")
 		none(t, c.Nodes[1].Admin, "certificate_expiring")
-		_, err = peernet.MakeCertificates(certs, certs, []uint16{2}) // and nothing else: nodes read it by themselves
+		_, err = peernet.GenerateCertificates(certs, certs, []uint16{2}) // and nothing else: nodes read it by themselves
 		must(t, "renew a certificate", err)
 		alertGoes(t, c.Nodes[2].Admin, r, "certificate_expiring")
 		none(t, left.Admin, "config_drift", "raft_member_unreachable", "raft_no_leader")

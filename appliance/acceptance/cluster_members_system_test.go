@@ -187,7 +187,7 @@ func showsLimits(t *testing.T, nodes []operating, limit int) {
 		held := int64(0)
 		for _, h := range v.Holdings {
 			held += h.Tokens
-			if h.Tokens == 0 || h.Slots == 0 || h.EndsInSeconds < 1 || h.EndsInSeconds > limiter.LeaseTime.Seconds() {
+			if h.Tokens == 0 || h.Slots == 0 || h.EndsInSeconds < 1 || h.EndsInSeconds > limiter.LeaseDuration.Seconds() {
 				t.Errorf("a holding of a node that has served: %+v", h)
 			}
 		}

@@ -77,7 +77,7 @@ func wantPlatform(t *testing.T, first, second *appliancetest.Node) {
 		}
 	}
 	account, err := second.Admin.Account(t.Context(), "user-1")
-	if err != nil || account.Tier != "premium" || account.Keys != 0 {
+	if err != nil || account.Plan != "premium" || account.ActiveKeys != 0 {
 		t.Errorf("the account that was made: %+v, %v", account, err)
 	}
 }

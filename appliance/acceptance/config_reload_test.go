@@ -160,7 +160,7 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		})
 		basic := "basic"
 		for _, id := range []string{"rich", "poor"} {
-			_, err := n.Admin.PatchAccount(t.Context(), id, account.Changes{Tier: &basic})
+			_, err := n.Admin.PatchAccount(t.Context(), id, account.Changes{Plan: &basic})
 			must(t, "move an account", err)
 		}
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Rejected) > 0 || drift(t, n) != nil {

@@ -73,7 +73,7 @@ func TestEveryRouteAsksForItsRight(t *testing.T) {
 // credentials are those of an account that has sent nothing.
 func credentials(t *testing.T, n *appliancetest.Node) []credential {
 	t.Helper()
-	all := map[string]bool{account.RightSend: true, account.RightRead: true, account.RightAny: true, account.RightEndpoints: true}
+	all := map[string]bool{account.ScopeSend: true, account.ScopeRead: true, account.ScopeAny: true, account.ScopeEndpoints: true}
 	create := func(account string, order cluster.CreateKey) cluster.CreatedKey {
 		t.Helper()
 		key, err := n.Admin.CreateKey(t.Context(), account, order)
@@ -105,10 +105,10 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 		{name: "a platform key for others", key: platform.Secret, account: "acme", refused: 403},
 		{name: "a platform key", key: platform.Secret, account: "other", rights: all},
 		{name: "a key", key: good.Secret, rights: all},
-		{name: "a key that may read", key: create("other", cluster.CreateKey{Rights: account.RightRead}).Secret,
-			rights: map[string]bool{account.RightRead: true, account.RightAny: true}},
-		{name: "a key that may send", key: create("other", cluster.CreateKey{Rights: account.RightSend}).Secret,
-			rights: map[string]bool{account.RightSend: true, account.RightAny: true}},
+		{name: "a key that may read", key: create("other", cluster.CreateKey{Rights: account.ScopeRead}).Secret,
+			rights: map[string]bool{account.ScopeRead: true, account.ScopeAny: true}},
+		{name: "a key that may send", key: create("other", cluster.CreateKey{Rights: account.ScopeSend}).Secret,
+			rights: map[string]bool{account.ScopeSend: true, account.ScopeAny: true}},
 	}
 }
 

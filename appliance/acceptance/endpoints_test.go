@@ -70,7 +70,7 @@ func TestEndpoints(t *testing.T) {
 		refused("endpoint_disabled")
 		n = n.Restart()
 		refused("endpoint_disabled")
-		if e := appliancetest.Endpoint[httpapi.Endpoint](n, "GET", "/"+idGone, nil); e.Reason != endpoint.Gone || e.LastAnswer != "410" {
+		if e := appliancetest.Endpoint[httpapi.Endpoint](n, "GET", "/"+idGone, nil); e.Reason != endpoint.DisabledGone || e.LastAnswer != "410" {
 			t.Errorf("the endpoint that is gone: %+v", e)
 		}
 		if answer := appliancetest.Endpoint[httpapi.AttemptView](n, "POST", "/"+idGone+"/test", nil); answer.ChannelCode != "410" {

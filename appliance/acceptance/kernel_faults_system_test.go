@@ -101,7 +101,7 @@ func startMachines(t *testing.T, settings ...string) *machines {
 	c := &machines{t: t, network: appliancetest.NewNetwork(t, 3),
 		nodes: map[int]*appliancetest.Process{}, admins: map[int]appliancetest.Admin{}}
 	certs := t.TempDir()
-	_, err := peernet.MakeCertificates(certs, certs, []uint16{1, 2, 3})
+	_, err := peernet.GenerateCertificates(certs, certs, []uint16{1, 2, 3})
 	must(t, "make certificates", err)
 	address := func(n int) string { return c.network.Address(n) + ":7000" }
 	for n := 1; n <= 3; n++ {
@@ -111,7 +111,7 @@ func startMachines(t *testing.T, settings ...string) *machines {
 			fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q, 2: %q, 3: %q}", address(1), address(2), address(3)),
 			"FOREBAY_CLUSTER_TLS_CERT_FILE="+filepath.Join(certs, cert),
 			"FOREBAY_CLUSTER_TLS_KEY_FILE="+filepath.Join(certs, key),
-			"FOREBAY_CLUSTER_TLS_CA_FILE="+filepath.Join(certs, peernet.AuthorityFile))
+			"FOREBAY_CLUSTER_TLS_CA_FILE="+filepath.Join(certs, peernet.CAFile))
 		p.Set(settings...)
 		p.InNamespace(c.network.Namespace(n))
 		p.Spawn()

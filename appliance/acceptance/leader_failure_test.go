@@ -42,7 +42,7 @@ func TestActiveAccountsDoNotWaitForAnElection(t *testing.T) {
 		var waiting sync.WaitGroup
 		defer waiting.Wait()
 		waiting.Go(func() {
-			if took := responseTime(idle); took < 500*time.Millisecond || took >= limiter.WaitLimit {
+			if took := responseTime(idle); took < 500*time.Millisecond || took >= limiter.WaitTimeout {
 				t.Errorf("the idle account waited %v, want the time of an election", took)
 			}
 		})

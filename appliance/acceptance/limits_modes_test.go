@@ -196,7 +196,7 @@ func TestClusterPlanChangesEverywhere(t *testing.T) {
 		change := func(tier string, holds func(number uint16, n *appliancetest.Node)) {
 			t.Helper()
 			withinASecond(t, "plan "+tier, func() {
-				_, err := c.Nodes[by].Admin.PatchAccount(t.Context(), "small", account.Changes{Tier: &tier})
+				_, err := c.Nodes[by].Admin.PatchAccount(t.Context(), "small", account.Changes{Plan: &tier})
 				must(t, "change the plan", err)
 				for number, n := range c.Nodes {
 					appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d knows of plan %s", number, tier), func() bool { return onPlan(n, tier) })

@@ -28,8 +28,8 @@ import (
 func withLimits(window time.Duration, t account.Plan) appliancetest.Option {
 	return func(c *config.Config) {
 		t.Mode, t.HighestPriority = cmp.Or(t.Mode, "enforce"), cmp.Or(t.HighestPriority, "critical")
-		t.Endpoints = cmp.Or(t.Endpoints, 100)
-		c.RateLimiting.Window = account.Span(window)
+		t.MaxEndpoints = cmp.Or(t.MaxEndpoints, 100)
+		c.RateLimiting.Window = account.Duration(window)
 		c.RateLimiting.Tiers["small"] = t
 	}
 }
@@ -220,7 +220,7 @@ func TestTooManyInFlightIsSaidAtOnce(t *testing.T) {
 func TestAPlanHasItsChannels(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withLimits(time.Hour,
-			account.Plan{RequestsPerMinute: 100, Burst: 30, Concurrent: 4, PerDay: 5, Channels: []string{"email", "webhook"}}))
+			account.Plan{RequestsPerMinute: 100, Burst: 30, Concurrent: 4, MessagesPerDay: 5, Channels: []string{"email", "webhook"}}))
 		key, hooks := smallAccount(t, n), appliancetest.NewHookReceiver(t)
 		zone, told := "Pacific/Kiritimati", hooks.URL+"/told" // UTC+14
 		_, err := n.Admin.PatchAccount(t.Context(), "small", account.Changes{TimeZone: &zone, CallbackURL: &told})
@@ -266,7 +266,7 @@ func wantQuota(t *testing.T, n *appliancetest.Node, key, name string) {
 	if _, text := submitAs(t, n, key, "/v1/limits", "", ""); !strings.Contains(text, `"per_day":5`) || !strings.Contains(text, `"day":0`) {
 		t.Errorf("GET /v1/limits: %s", text)
 	}
-	if v, err := n.Admin.Limits(t.Context(), "small"); err != nil || len(v.Quotas) != 1 || v.Quotas[0].Left != 0 || v.Quotas[0].Limit != 5 {
+	if v, err := n.Admin.Limits(t.Context(), "small"); err != nil || len(v.Quotas) != 1 || v.Quotas[0].Remaining != 0 || v.Quotas[0].Limit != 5 {
 		t.Errorf("an operator sees %+v, %v", v, err)
 	}
 }
@@ -291,7 +291,7 @@ func TestLimitsChargeABatchByLine(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "the status names it among the busiest, with what it has sent", func() bool {
 			status, err := n.Admin.Status(t.Context())
 			must(t, "ask for the status", err)
-			return slices.Contains(status.Limiter.TopAccounts, limiter.Busy{Account: "small", Tier: "small", Counted: 30, Limit: 100})
+			return slices.Contains(status.Limiter.TopAccounts, limiter.AccountRate{Account: "small", Plan: "small", Messages: 30, Limit: 100})
 		})
 	})
 }

@@ -168,8 +168,8 @@ func TestClusterGoesOnWithoutQuorum(t *testing.T) {
 		// The ten seconds begin when the node misses the leader, and Raft randomizes that timeout.
 		asked := time.Now()
 		a, text := submitAs(t, n, cold, "/v1/messages", "application/json", storeBody)
-		if waited := time.Since(asked); a.status != http.StatusAccepted || waited < 10*time.Second || waited >= limiter.WaitLimit {
-			t.Errorf("the first message without a leader: got %d %s after %v, want 202 after 10s to %v", a.status, text, waited, limiter.WaitLimit)
+		if waited := time.Since(asked); a.status != http.StatusAccepted || waited < 10*time.Second || waited >= limiter.WaitTimeout {
+			t.Errorf("the first message without a leader: got %d %s after %v, want 202 after 10s to %v", a.status, text, waited, limiter.WaitTimeout)
 		}
 		if s, err := n.Admin.Status(t.Context()); err != nil || s.Limiter.Mode != limiter.ModeShare {
 			t.Errorf("limiter mode %q, %v; want %q", s.Limiter.Mode, err, limiter.ModeShare)

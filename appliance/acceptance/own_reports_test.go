@@ -63,7 +63,7 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 		n := appliancetest.Start(t, options...)
 		bob := *n
 		bob.Key = appliancetest.Account(t, n.Admin, "bob", "premium")
-		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.Changes{Senders: new("wa-bob")})
+		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.Changes{Providers: new("wa-bob")})
 		must(t, "give bob his sender", err)
 
 		say := func(by, number, value string) {

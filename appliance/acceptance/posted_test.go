@@ -67,7 +67,7 @@ func TestWhatIsPostedIsDescribed(t *testing.T) {
 		receiver := sim.NewServer(t, p)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.Alerts.WebhookURL = message.Secret(receiver.URL)
-		}, withLimits(time.Minute, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 10, PerDay: 20}))
+		}, withLimits(time.Minute, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 10, MessagesPerDay: 20}))
 		status, text := n.Ask(http.MethodGet, "/openapi.yaml", "")
 		doc, err := openapi3.NewLoader().LoadFromData([]byte(text))
 		if status != http.StatusOK || err != nil {

@@ -225,7 +225,7 @@ func TestProviders(t *testing.T) {
 			t.Errorf("by a sender that the account does not have: %d", code)
 		}
 		_, err = n.Admin.PatchAccount(t.Context(), "acme",
-			account.Changes{Senders: new("sms,telegram,slack,push,closed")})
+			account.Changes{Providers: new("sms,telegram,slack,push,closed")})
 		must(t, "give the account the senders", err)
 
 		// Each example arrives once, as it was written, and has the provider's id.

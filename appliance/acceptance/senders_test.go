@@ -46,10 +46,10 @@ func TestSenders(t *testing.T) {
 		}
 		refused(n, "") // neither the account nor the plan has one, and channels.email is off
 		for name, senders := range map[string]string{"acme": "first", "other": "broken,second"} {
-			_, err := n.Admin.PatchAccount(t.Context(), name, account.Changes{Senders: &senders})
+			_, err := n.Admin.PatchAccount(t.Context(), name, account.Changes{Providers: &senders})
 			must(t, "give an account senders", err)
 		}
-		if _, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{Senders: new("none")}); err == nil {
+		if _, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{Providers: new("none")}); err == nil {
 			t.Error("an account gets a sender that isn't there")
 		}
 		refused(n, "broken")

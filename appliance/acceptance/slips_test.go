@@ -92,7 +92,7 @@ func TestASenderIsRemovedTooEarly(t *testing.T) {
 		const sender = "providers: {sms: {channel: http, url: 'http://127.0.0.1:1/', body: '{}', " +
 			"allow_cidrs: [127.0.0.0/8]}}\n"
 		n, file := appliancetest.StartUnwatched(t, sender)
-		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{Senders: new("sms")})
+		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{Providers: new("sms")})
 		must(t, "give the account its sender", err)
 		id := n.Post(map[string]any{"channel": "http", "to": "+4915112345678", "body": "b"})
 		n.AwaitStatus(id, "queued")

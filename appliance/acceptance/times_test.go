@@ -16,7 +16,7 @@ import (
 func TestAnswersDoNotWait(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const clients = 100
-		const limiterInterval = 20 * time.Millisecond // sendEvery in package limiter
+		const limiterInterval = 20 * time.Millisecond // minExchangeInterval in package limiter
 		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"))
 		ledger, sizes := appliancetest.NewLedger(), slices.Repeat([]int{100}, clients)
 		for round := range 3 {

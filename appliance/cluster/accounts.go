@@ -146,12 +146,12 @@ func (g Group) createAccount(x *admin.Request, body CreateAccount) (any, error) 
 		}
 	}
 	x.Status = http.StatusCreated
-	changes := account.Changes{Tier: &body.Tier, Name: &body.Name, CallbackURL: &body.CallbackURL}
+	changes := account.Changes{Plan: &body.Tier, Name: &body.Name, CallbackURL: &body.CallbackURL}
 	return g.update(x, account.UpdateAccount{
-		ID:      id,
-		If:      "0", // the version of an account that does not exist
-		Secret:  message.GenerateWebhookSecret(),
-		Changes: changes,
+		ID:            id,
+		IfVersion:     "0", // the version of an account that does not exist
+		WebhookSecret: message.GenerateWebhookSecret(),
+		Changes:       changes,
 	})
 }
 
@@ -162,9 +162,9 @@ func (g Group) changeAccount(x *admin.Request, body account.Changes) (any, error
 			return nil, err
 		}
 	}
-	change := account.UpdateAccount{ID: x.Account, Changes: body, If: x.Match()}
+	change := account.UpdateAccount{ID: x.Account, Changes: body, IfVersion: x.Match()}
 	if x.HTTP.Method == http.MethodPut {
-		change.Secret = message.GenerateWebhookSecret()
+		change.WebhookSecret = message.GenerateWebhookSecret()
 	}
 	if _, err := g.State.Access.Account(x.Account); err != nil {
 		x.Status = http.StatusCreated
@@ -216,13 +216,13 @@ func (g Group) createKey(x *admin.Request, body CreateKey) (any, error) {
 			"for whom is the key? Name an account or, for all accounts, add --platform")
 	}
 	key, secret, err := g.State.Access.CreateKey(x.Context(), account.Key{
-		ID:      once,
-		Account: string(x.Account),
-		Label:   body.Label,
-		Test:    body.Test,
-		Rights:  body.Rights,
-		TTL:     body.TTLSeconds,
-		Prefix:  body.Prefix,
+		ID:            once,
+		Account:       string(x.Account),
+		Label:         body.Label,
+		Test:          body.Test,
+		Scope:         body.Rights,
+		TTLSeconds:    body.TTLSeconds,
+		AccountPrefix: body.Prefix,
 	})
 	if err != nil {
 		return nil, err
@@ -237,7 +237,7 @@ func (g Group) createKey(x *admin.Request, body CreateKey) (any, error) {
 }
 
 func (g Group) revokeKey(x *admin.Request) (any, error) {
-	revoke := account.RevokeKey{Account: x.Account, ID: x.Param("key"), If: x.Match()}
+	revoke := account.RevokeKey{Account: x.Account, ID: x.Param("key"), IfVersion: x.Match()}
 	ofPlatform, _ := g.State.Access.Keys("") // only an account that does not exist is an error
 	named := func(k account.Key) bool { return k.ID == revoke.ID }
 	if x.Role() == admin.Billing && slices.ContainsFunc(ofPlatform, named) {

@@ -17,10 +17,10 @@ import (
 func (g Group) Operators() []account.Operator {
 	h := g.Current().HTTP
 	inFiles := []account.Operator{
-		{Name: "token", Role: admin.Administer, Token: admin.TokenOf(h.AdminToken.Reveal())},
-		{Name: "token", Role: admin.Watch, Token: admin.TokenOf(h.ReadToken.Reveal())},
+		{Name: "token", Role: admin.Administer, TokenHash: admin.TokenOf(h.AdminToken.Reveal())},
+		{Name: "token", Role: admin.Watch, TokenHash: admin.TokenOf(h.ReadToken.Reveal())},
 	}
-	unset := func(o account.Operator) bool { return o.Token == account.Hash{} }
+	unset := func(o account.Operator) bool { return o.TokenHash == account.Hash{} }
 	return append(slices.DeleteFunc(inFiles, unset), g.State.Access.Operators()...)
 }
 
@@ -28,7 +28,7 @@ func (g Group) Operators() []account.Operator {
 func (g Group) listOperators() []account.Operator {
 	all := g.Operators()
 	for i := range all {
-		all[i].Token = account.Hash{}
+		all[i].TokenHash = account.Hash{}
 	}
 	return all
 }
@@ -47,7 +47,7 @@ func (g Group) createToken(x *admin.Request, o account.Operator) (any, error) {
 			problem.FieldError{Pointer: "#/role", Detail: rule})
 	}
 	text := "fb_admin_" + rand.Text()
-	o.Token = admin.TokenOf(text)
+	o.TokenHash = admin.TokenOf(text)
 	o.CreatedAt = time.Now().UTC().Truncate(time.Millisecond)
 	o.CreatedBy = x.Actor()
 	if err := g.State.Access.AddOperator(x.Context(), o); err != nil {

@@ -68,7 +68,7 @@ func formatValue(v reflect.Value) string {
 	switch x := v.Interface().(type) {
 	case time.Duration:
 		return FormatDuration(x)
-	case account.Span:
+	case account.Duration:
 		return FormatDuration(time.Duration(x))
 	case float64:
 		return strconv.FormatFloat(x, 'f', -1, 64)

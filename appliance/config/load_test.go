@@ -125,7 +125,7 @@ func TestEnvironmentVariables(t *testing.T) {
 		t.Fatal(err)
 	}
 	tiers := c.RateLimiting.Tiers
-	if tiers["basic"].Burst != 21 || tiers["basic"].Concurrent != 10 || !cmp.Equal(tiers["gold"], account.Plan{Name: "gold", Endpoints: 100, RequestsPerMinute: 1, Burst: 7, Concurrent: 3, BytesPerDay: Auto, HighestPriority: "critical", Mode: "enforce"}) ||
+	if tiers["basic"].Burst != 21 || tiers["basic"].Concurrent != 10 || !cmp.Equal(tiers["gold"], account.Plan{Name: "gold", MaxEndpoints: 100, RequestsPerMinute: 1, Burst: 7, Concurrent: 3, BytesPerDay: Auto, HighestPriority: "critical", Mode: "enforce"}) ||
 		c.Channels.Webhook.AllowCIDRs[0].String() != "10.0.0.0/8" || c.Database.URL.Reveal() != "postgres://u:hunter2@h/d" || c.Buffer.Capacity != 50000 || c.HTTP.Listen != "[::1]:2" {
 		t.Errorf("got %+v", c)
 	}

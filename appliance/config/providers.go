@@ -141,7 +141,7 @@ func (v *validator) checkProviders(c *Config) {
 			"%s is not another sender of this channel", quoteExcerpt(p.Fallback))
 	}
 	for name, plan := range c.RateLimiting.Tiers {
-		for _, provider := range plan.Senders {
+		for _, provider := range plan.Providers {
 			v.require(all[provider].Channel != "", plansKey+"."+name+".providers",
 				"there is no sender %s", quoteExcerpt(provider))
 		}

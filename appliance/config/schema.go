@@ -163,7 +163,7 @@ func setFromText(v reflect.Value, text string, allowAuto bool) error {
 	switch p := v.Addr().Interface().(type) {
 	case *time.Duration:
 		return parseInto(p, text, ParseDuration)
-	case *account.Span:
+	case *account.Duration:
 		return parseInto((*time.Duration)(p), text, ParseDuration)
 	case *message.Size:
 		return parseInto(p, text, message.ParseSize)

@@ -99,7 +99,7 @@ func (d *Delivery) listEndpoints(x *admin.Request) (any, error) {
 	}
 	var list []httpapi.Endpoint
 	if id != "" {
-		for _, e := range d.Endpoints().Of(id) {
+		for _, e := range d.Endpoints().ForAccount(id) {
 			list = append(list, forOperators(e))
 		}
 		_, err := d.cfg.Group.Access.Account(id)
@@ -137,7 +137,7 @@ func (d *Delivery) changeEndpoint(x *admin.Request, body httpapi.PatchEndpoint) 
 
 // switchEndpoint switches an endpoint on or off. Its account can't undo that it is off.
 func (d *Delivery) switchEndpoint(x *admin.Request, off bool) (any, error) {
-	e, err := d.Endpoints().Switch(x.Context(), endpoint.Switch{ID: x.Param("endpoint"), Off: off})
+	e, err := d.Endpoints().Switch(x.Context(), endpoint.SetDisabled{ID: x.Param("endpoint"), Disabled: off})
 	if err != nil {
 		return nil, err
 	}
@@ -172,10 +172,10 @@ func (d *Delivery) CheckAccount(c *account.Changes) error {
 		}
 		c.CallbackURL = &address
 	}
-	if c.Senders == nil {
+	if c.Providers == nil {
 		return nil
 	}
-	for name := range strings.SplitSeq(*c.Senders, ",") {
+	for name := range strings.SplitSeq(*c.Providers, ",") {
 		if _, err := d.Sender(name); name != "" && err != nil {
 			return err
 		}

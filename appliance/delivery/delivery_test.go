@@ -19,10 +19,10 @@ import (
 func TestAnAccountHasItsSenders(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		limiting := raftstate.RateLimiting{Window: account.Span(time.Minute)}
+		limiting := raftstate.RateLimiting{Window: account.Duration(time.Minute)}
 		limiting.Tiers = map[string]account.Plan{
 			"plain":   {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Channels: []string{"email"}},
-			"premium": {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Senders: []string{"fast"}},
+			"premium": {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Providers: []string{"fast"}},
 		}
 		group, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) }, Settings: raftstate.Settings{RateLimiting: limiting}})
 		if err != nil {
@@ -44,7 +44,7 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 			t.Fatal(err)
 		}
 		for id, of := range map[string]struct{ plan, senders string }{"poor": {plan: "plain"}, "rich": {plan: "premium"}, "own": {"premium", "private"}} {
-			if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), Changes: account.Changes{Tier: &of.plan, Senders: &of.senders}, Secret: message.GenerateWebhookSecret()}); err != nil {
+			if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), Changes: account.Changes{Plan: &of.plan, Providers: &of.senders}, WebhookSecret: message.GenerateWebhookSecret()}); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -39,7 +39,7 @@ func (e Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint
 	return e.Endpoints.Create(ctx, cmd)
 }
 
-func (e Endpoints) Change(ctx context.Context, cmd endpoint.Change) (*endpoint.Endpoint, error) {
+func (e Endpoints) Change(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error) {
 	if cmd.URL != nil {
 		address, err := e.address(*cmd.URL, cmd.PublicOnly)
 		if err != nil {
@@ -99,7 +99,7 @@ func (d *Delivery) Address(m *message.Message) (problem string) {
 		if e, _ := all.Get(m.To); e == nil || e.Account != m.Account {
 			return "is no endpoint of this account"
 		}
-	case len(all.Of(id)) > 0:
+	case len(all.ForAccount(id)) > 0:
 		u, _ := message.ParseWebhookURL(m.To, true) // it was checked
 		if e := all.At(id, u.String()); e != nil {
 			m.To = e.ID
@@ -116,7 +116,7 @@ func (d *Delivery) service(destination string) (service string, there bool) {
 		return sink.ServiceOf(destination), true
 	}
 	e, deleted := d.cfg.Group.Endpoints.Get(id)
-	if e == nil || e.Off() {
+	if e == nil || e.IsDisabled() {
 		return message.ChannelWebhook.String(), !deleted
 	}
 	return webhook.Service(e.URL), true
@@ -177,7 +177,7 @@ func (d *Delivery) warn(ctx context.Context, failing *endpoint.Endpoint) {
 	data := httpapi.EndpointOf(failing)
 	data.URL = ""
 	e := httpapi.NewEvent(httpapi.EndpointFailing, failing.Account, time.Now(), data)
-	if failing.Off() {
+	if failing.IsDisabled() {
 		e.Type = httpapi.EndpointDisabled
 	}
 	d.tell(ctx, failing.Account, e, "endpoint", failing.ID, failing.Version)

@@ -216,7 +216,7 @@ func (h Reports) speaker(sender string) func(account string) bool {
 	owners := sync.OnceValue(func() map[string]bool { // only if there is a report, as there may be many accounts
 		all := map[string]bool{}
 		for _, a := range h.cfg.Group.Access.Accounts() {
-			if slices.Contains(strings.Split(a.Senders, ","), sender) {
+			if slices.Contains(strings.Split(a.Providers, ","), sender) {
 				all[a.ID] = true
 			}
 		}

@@ -133,7 +133,7 @@ func (s *Store) ask(ctx context.Context, node uint16, call string, question, int
 		return context.Cause(ctx)
 	case code == codeNotFound:
 		return sink.ErrNotFound
-	case code == codeDown, code == peernet.CodeUnknownCall:
+	case code == codeDown, code == peernet.CodeUnknownRPC:
 		return &sink.UnavailableError{Err: err}
 	case code == codeUndecided, errors.Is(err, peernet.ErrUnreachable):
 		return &sink.UnavailableError{Err: err, OutcomeUnknown: true}
@@ -171,11 +171,11 @@ func answer[Q, A any](s *Store, call string, do func(context.Context, Q) (A, err
 		case err == nil:
 			return json.Marshal(a)
 		case errors.Is(err, sink.ErrNotFound):
-			return nil, peernet.Refuse(codeNotFound, err.Error())
+			return nil, peernet.NewError(codeNotFound, err.Error())
 		case isDown && down.OutcomeUnknown:
-			return nil, peernet.Refuse(codeUndecided, err.Error())
+			return nil, peernet.NewError(codeUndecided, err.Error())
 		case isDown:
-			return nil, peernet.Refuse(codeDown, err.Error())
+			return nil, peernet.NewError(codeDown, err.Error())
 		}
 		return nil, err
 	})

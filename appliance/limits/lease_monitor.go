@@ -39,7 +39,7 @@ func (n *leaseNet) look() {
 
 	switch {
 	case !n.calm || !wasCalm: // in trouble, the node may not have known of the last leases yet
-		n.known = clusterTime + limiter.LeaseTime.Milliseconds()
+		n.known = clusterTime + limiter.LeaseDuration.Milliseconds()
 	case len(accounts) > 0:
 		n.known = clusterTime
 		n.net.Report("this node has neither renewed a lease nor given it back, and it has run out",

@@ -21,8 +21,8 @@ func TestALeaseThatRunsOut(t *testing.T) {
 			plans := func(string) (limiter.Limits, bool) {
 				return limiter.Limits{Rate: 1000, Burst: 100, Concurrent: 10}, true
 			}
-			ask := func(node uint16, entries ...limiter.Entry) {
-				q := limiter.Request{Node: node, Session: 1, Seq: seq[node], Entries: entries}
+			ask := func(node uint16, entries ...limiter.Report) {
+				q := limiter.Request{Node: node, Session: 1, Seq: seq[node], Reports: entries}
 				state.Apply(time.Since(began).Milliseconds(), &q, plans)
 				seq[node]++
 			}
@@ -31,7 +31,7 @@ func TestALeaseThatRunsOut(t *testing.T) {
 			together, failed := true, uint64(0)
 			n := &leaseNet{
 				net:     anomaly.New(anomaly.CheckLeases, slog.New(log.Handler()), nil),
-				lapsed:  func(t int64) ([]string, int64) { return state.Lapsed(1, t), state.Now },
+				lapsed:  func(t int64) ([]string, int64) { return state.ExpiredLeases(1, t), state.Now },
 				contact: func() (bool, uint64) { return together, failed },
 			}
 			looks := func(count int) {
@@ -48,10 +48,10 @@ func TestALeaseThatRunsOut(t *testing.T) {
 			if what == "of another node" {
 				holder = 2
 			}
-			ask(holder, limiter.Entry{Account: "acme", Want: 5, Slots: 1})
+			ask(holder, limiter.Report{Account: "acme", Needed: 5, WantedSlots: 1})
 			switch what {
 			case "given back":
-				ask(1, limiter.Entry{Account: "acme"})
+				ask(1, limiter.Report{Account: "acme"})
 			case "cut off":
 				failed++
 			case "alone":
@@ -59,7 +59,7 @@ func TestALeaseThatRunsOut(t *testing.T) {
 				looks(1)
 				together = true
 			case "frozen":
-				time.Sleep(limiter.LeaseTime)
+				time.Sleep(limiter.LeaseDuration)
 			}
 			looks(20)
 			if lines := log.Anomalies(anomaly.CheckLeases); len(lines) != want {

@@ -30,14 +30,14 @@ const returnGrace = time.Second // how long a stop waits for the group to take b
 // Limits implements httpapi.Limiter.
 type Limits struct {
 	group   *raftstate.Group
-	local   *limiter.Local
+	local   *limiter.LocalServer
 	client  *limiter.Client
 	leases  *leaseNet
 	Enabled atomic.Bool
 	Refuse  atomic.Bool // rate_limiting.without_quorum
 
 	// For the status, which one goroutine at a time measures.
-	top   []limiter.Busy
+	top   []limiter.AccountRate
 	topAt time.Time
 }
 
@@ -47,22 +47,22 @@ func New(node uint16, group *raftstate.Group, c config.RateLimiting,
 	reached func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
 ) *Limits {
 	r := &Limits{group: group}
-	r.local = limiter.NewLocal(limiter.LocalConfig{Window: group.Limits.Window, Plans: group.Limits.Of, Parts: r.parts})
+	r.local = limiter.NewLocalServer(limiter.LocalConfig{Window: group.Limits.Window, Limits: group.Limits.Of, NodeCount: r.parts})
 	r.Configure(c)
-	r.client = limiter.NewClient(limiter.Config{Node: node, Group: group.Limits, Side: r.side, Local: r.local,
-		Reached: func(quota string, percent int64) {
-			if r.client.Side() != limiter.Alone || r.parts() == 1 {
+	r.client = limiter.NewClient(limiter.Config{Node: node, Cluster: group.Limits, Source: r.side, Local: r.local,
+		OnQuotaThreshold: func(quota string, percent int64) {
+			if r.client.Source() != limiter.SourceLocal || r.parts() == 1 {
 				reached(quota, percent)
 			}
 		}}, rand.Uint64())
-	r.client.Register(reg)
+	r.client.RegisterMetrics(reg)
 	group.Limits.Follow(r.client)
 	r.leases = &leaseNet{
 		net:    anomaly.New(anomaly.CheckLeases, logger, reg),
 		lapsed: func(after int64) ([]string, int64) { return group.Limits.Lapsed(node, after) },
 		contact: func() (bool, uint64) {
-			_, failed := r.client.Requests()
-			return r.client.Side() == limiter.Together, failed
+			_, failed := r.client.RequestCounts()
+			return r.client.Source() == limiter.SourceCluster, failed
 		},
 	}
 	return r
@@ -77,16 +77,16 @@ func (r *Limits) Run(ctx context.Context) error {
 
 // side returns who decides about limits now: the nodes together, this one alone, or nobody, so that
 // messages are refused.
-func (r *Limits) side() limiter.Side {
+func (r *Limits) side() limiter.LeaseSource {
 	switch {
 	case r.group.Limits.Alone():
-		return limiter.Alone
+		return limiter.SourceLocal
 	case !r.group.WithoutQuorum():
-		return limiter.Together
+		return limiter.SourceCluster
 	case r.Refuse.Load():
-		return limiter.Nobody
+		return limiter.SourceNone
 	}
-	return limiter.Alone
+	return limiter.SourceLocal
 }
 
 // parts returns by how much limits are divided when this node counts alone.
@@ -103,25 +103,25 @@ func (r *Limits) Configure(c config.RateLimiting) {
 }
 
 // Refuses reports whether submissions are refused here because the group cannot be asked.
-func (r *Limits) Refuses() bool { return r.Enabled.Load() && r.client.Unavailable() }
+func (r *Limits) Refuses() bool { return r.Enabled.Load() && r.client.IsUnavailable() }
 
 func (r *Limits) Enter(
 	ctx context.Context, who *account.Principal,
-) (httpapi.Pass, limiter.Verdict) {
+) (httpapi.Pass, limiter.Decision) {
 	if !r.Enabled.Load() {
-		return nil, limiter.Verdict{}
+		return nil, limiter.Decision{}
 	}
-	p, v := r.client.Enter(ctx, who.Account, raftstate.LimitsOf(&who.Plan, who.TimeZone, r.group.Limits.Window()))
-	return &pass{Pass: p, limit: r}, v
+	p, v := r.client.Admit(ctx, who.Account, raftstate.LimitsOf(&who.Plan, who.TimeZone, r.group.Limits.Window()))
+	return &pass{Permit: p, limit: r}, v
 }
 
 // pass is an admitted request, for the public API.
 type pass struct {
-	limiter.Pass
+	limiter.Permit
 	limit *Limits
 }
 
-func (p *pass) Quota() limiter.Quota { return p.Pass.Quota(p.limit.group.Limits.Window()) }
+func (p *pass) Quota() limiter.Quota { return p.Permit.Quota(p.limit.group.Limits.Window()) }
 
 // Quota implements httpapi.Limiter. It includes what other nodes have used, as far as the group
 // knows.
@@ -132,9 +132,9 @@ func (r *Limits) Quota(who *account.Principal) (limiter.Quota, bool) {
 	window, account := r.group.Limits.Window(), who.Account
 	l := raftstate.LimitsOf(&who.Plan, who.TimeZone, window)
 	q := r.client.Quota(account, l, window)
-	q.Rate = r.left(q, account)
+	q.Remaining = r.left(q, account)
 	if l, u := r.use(account, l); u.Spent+u.Held == 0 {
-		q.Burst = min(l.Burst, max(q.Burst, u.Level))
+		q.BurstRemaining = min(l.Burst, max(q.BurstRemaining, u.BucketLevel))
 	}
 	q.Periods = r.periods(account, l)
 	return q, true
@@ -144,39 +144,39 @@ func (r *Limits) Quota(who *account.Principal) (limiter.Quota, bool) {
 // group knows.
 func (r *Limits) left(q limiter.Quota, name string) int64 {
 	l, u := r.use(name, q.Limits)
-	return max(0, min(l.Rate, l.Rate-u.Spent-u.Held+q.Stock))
+	return max(0, min(l.Rate, l.Rate-u.Spent-u.Held+q.LocalTokens))
 }
 
 func (r *Limits) periods(account string, l limiter.Limits) []limiter.Period {
 	list := slices.Clone(r.client.Periods(account, l))
 	for i := range list {
 		p := &list[i]
-		p.Left = p.Unit * r.left(r.client.Quota(p.Quota, p.Limits, p.Length), p.Quota)
+		p.Remaining = p.Unit * r.left(r.client.Quota(p.QuotaKey, p.Limits, p.Length), p.QuotaKey)
 	}
 	return list
 }
 
 // use returns what an account has used, and of which limits: when this node counts alone, these are
 // its part.
-func (r *Limits) use(id string, l limiter.Limits) (limiter.Limits, limiter.Use) {
+func (r *Limits) use(id string, l limiter.Limits) (limiter.Limits, limiter.Usage) {
 	of := r.group.Limits.Use
-	if r.client.Side() == limiter.Alone {
-		l, of = l.Part(r.parts()), r.local.Use
+	if r.client.Source() == limiter.SourceLocal {
+		l, of = l.Divide(r.parts()), r.local.Usage
 	}
 	u := of(id, l)
-	r.client.Correct(id, &u)
+	r.client.AddUnreported(id, &u)
 	return l, u
 }
 
 // mode returns for operators how limits are kept.
 func (r *Limits) mode() string {
-	switch side := r.client.Side(); {
+	switch side := r.client.Source(); {
 	case !r.Enabled.Load():
 		return limiter.ModeOff
-	case side == limiter.Together:
+	case side == limiter.SourceCluster:
 		return limiter.ModeDistributed
-	case side == limiter.Nobody:
-		return limiter.ModeRefuse
+	case side == limiter.SourceNone:
+		return limiter.ModeReject
 	case r.group.Limits.Alone():
 		return limiter.ModeLocal
 	}
@@ -188,11 +188,11 @@ const topAccounts = 10
 // Status is called by one goroutine at a time. rate turns a growing count into a rate.
 func (r *Limits) Status(rate func(name string, count uint64) float64) *limiter.Status {
 	l := new(r.client.Status())
-	answered, _ := r.client.Requests()
+	answered, _ := r.client.RequestCounts()
 	l.Mode, l.CommandsPerSecond = r.mode(), rate("leases", answered)
 	busiest := r.group.Limits.Busiest
-	if r.client.Side() == limiter.Alone {
-		busiest = r.local.Busiest
+	if r.client.Source() == limiter.SourceLocal {
+		busiest = r.local.TopAccounts
 	}
 	if time.Since(r.topAt) >= busiestEvery {
 		r.topAt, r.top = time.Now(), busiest(topAccounts)
@@ -201,7 +201,7 @@ func (r *Limits) Status(rate func(name string, count uint64) float64) *limiter.S
 		limits, _ := r.group.Limits.Of(b.Account)
 		owner, _ := r.group.Access.PlanOf(b.Account) // none if the account was deleted, but what it sent still counts
 		b.Account = message.AccountID(b.Account).Name().String()
-		b.Tier, b.Limit = owner.Tier, limits.Rate
+		b.Plan, b.Limit = owner.Plan, limits.Rate
 		l.TopAccounts = append(l.TopAccounts, b)
 	}
 	return l
@@ -221,14 +221,14 @@ func (r *Limits) Limits(_ context.Context, owner message.AccountID) (View, error
 	}
 	quotas := r.periods(id, l)
 	l, u := r.use(id, l)
-	out := View{Quotas: quotas, Account: v.ID, Tier: v.Tier,
+	out := View{Quotas: quotas, Account: v.ID, Tier: v.Plan,
 		RequestsPerMinute: l.Rate, Burst: l.Burst, Concurrent: l.Concurrent, Shadow: l.Shadow,
 		WindowSeconds: r.group.Limits.Window().Seconds(),
 		Spent:         u.Spent, Held: u.Held, Remaining: max(0, l.Rate-u.Spent-u.Held),
-		BurstLeft: u.Level, Slots: u.Slots, Holdings: []Holding{}}
-	for _, h := range u.Holdings {
+		BurstLeft: u.BucketLevel, Slots: u.Slots, Holdings: []Holding{}}
+	for _, h := range u.Leases {
 		out.Holdings = append(out.Holdings, Holding{Node: h.Node, Tokens: h.Tokens, Slots: h.Slots,
-			EndsInSeconds: float64(max(0, h.Until-u.Now)) / 1000})
+			EndsInSeconds: float64(max(0, h.ExpiresAt-u.Now)) / 1000})
 	}
 	return out, nil
 }

@@ -24,7 +24,7 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		plan := account.Plan{Name: "small", RequestsPerMinute: 60, Burst: 3, Concurrent: 10}
 		group, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) },
-			Settings: raftstate.Settings{RateLimiting: raftstate.RateLimiting{Window: account.Span(time.Minute),
+			Settings: raftstate.Settings{RateLimiting: raftstate.RateLimiting{Window: account.Duration(time.Minute),
 				Tiers: map[string]account.Plan{plan.Name: plan}}}})
 		if err != nil {
 			t.Fatal(err)
@@ -50,7 +50,7 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		if err := group.WaitLeader(ctx); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", Changes: account.Changes{Tier: &plan.Name}, Secret: message.GenerateWebhookSecret()}); err != nil {
+		if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", Changes: account.Changes{Plan: &plan.Name}, WebhookSecret: message.GenerateWebhookSecret()}); err != nil {
 			t.Fatal(err)
 		}
 		who := &account.Principal{Account: "acme", Plan: plan}
@@ -61,12 +61,12 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 					n++ // there are no limits
 					continue
 				}
-				got, late := pass.Take(ctx, 1)
-				if got == 0 && max(refused.Retry, late.Retry) <= 0 {
+				got, late := pass.AcquireTokens(ctx, 1)
+				if got == 0 && max(refused.RetryAfter, late.RetryAfter) <= 0 {
 					t.Error("a refusal does not say when to come again")
 				}
-				pass.Settle(got)
-				pass.Leave()
+				pass.SettleTokens(got)
+				pass.Release()
 				n += got
 			}
 			return n
@@ -74,7 +74,7 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		if n := admitted(); n != int64(plan.Burst) {
 			t.Errorf("%d of 5 requests at once were admitted, want %d", n, plan.Burst)
 		}
-		if left, ok := limits.Quota(who); !ok || left.Burst != 0 {
+		if left, ok := limits.Quota(who); !ok || left.BurstRemaining != 0 {
 			t.Errorf("after them %+v is left, %v", left, ok)
 		}
 		limits.Configure(config.RateLimiting{})

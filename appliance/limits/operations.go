@@ -48,7 +48,7 @@ type View struct {
 	Unanswered []string          `json:"unreachable_nodes,omitzero"`
 }
 
-// Holding is a limiter.Holding for people, who do not know the time of the cluster.
+// Holding is a limiter.Lease for people, who do not know the time of the cluster.
 type Holding struct {
 	Node          uint16  `json:"node"`
 	Tokens        int64   `json:"tokens"`

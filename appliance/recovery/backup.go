@@ -366,7 +366,7 @@ func KeepOwner(dir string, write func() error, dirs ...string) error {
 // Explain adds what to do to an error with which a start has failed: if the accounts are damaged,
 // or if the appliance may not read its own data, so that nobody begins anew.
 func Explain(c config.Config, err error) error {
-	if errors.As(err, new(*storage.DamagedError)) {
+	if errors.As(err, new(*storage.CorruptError)) {
 		return fmt.Errorf("%w. %s", err, replace(c, partState))
 	}
 	var denied *fs.PathError

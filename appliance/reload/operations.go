@@ -35,7 +35,7 @@ func (r *Reloader) Operations() []admin.Operation {
 		Role: admin.Administer, Billing: true,
 		Command: "plan delete NAME",
 		Do: func(req *admin.Request) (any, error) {
-			cmd := account.DeletePlan{Name: req.Param("plan"), If: req.Match(), By: req.Actor()}
+			cmd := account.DeletePlan{Name: req.Param("plan"), IfVersion: req.Match(), ChangedBy: req.Actor()}
 			return nil, r.cfg.Cluster.Delete(req.Context(), cmd)
 		},
 	}, {

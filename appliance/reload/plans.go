@@ -24,7 +24,7 @@ func (r *Reloader) listPlans() []account.Plan {
 func (r *Reloader) getPlan(name string) (account.Plan, error) {
 	p, known := r.cfg.Cluster.All()[name]
 	if !known {
-		return p, account.NoPlan(name).Err
+		return p, account.PlanNotFound(name).Err
 	}
 	return p, nil
 }
@@ -57,5 +57,5 @@ func (r *Reloader) putPlan(
 		return nil, p
 	}
 	plan := c.RateLimiting.Tiers[name]
-	return r.cfg.Cluster.Put(ctx, account.PutPlan{Plan: plan, If: ifMatch, By: actor})
+	return r.cfg.Cluster.Put(ctx, account.PutPlan{Plan: plan, IfVersion: ifMatch, ChangedBy: actor})
 }

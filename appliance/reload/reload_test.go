@@ -28,7 +28,7 @@ type withWindow struct {
 
 func (w withWindow) Settings() (s raftstate.Settings, ready bool) {
 	s = w.files.ClusterSettings()
-	s.RateLimiting.Window = account.Span(time.Hour)
+	s.RateLimiting.Window = account.Duration(time.Hour)
 	return s, true
 }
 

@@ -81,7 +81,7 @@ func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
 	}
 	if waiting == WaitingCancel {
 		suspend := account.Changes{Suspended: new(true)}
-		update := account.UpdateAccount{ID: x.Account, Changes: suspend, If: match}
+		update := account.UpdateAccount{ID: x.Account, Changes: suspend, IfVersion: match}
 		if _, err := access.UpdateAccount(x.Context(), update); err != nil {
 			return nil, err
 		}
@@ -96,7 +96,7 @@ func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
 			return nil, errWaiting
 		}
 	}
-	return nil, access.DeleteAccount(x.Context(), account.DeleteAccount{ID: x.Account, If: match})
+	return nil, access.DeleteAccount(x.Context(), account.DeleteAccount{ID: x.Account, IfVersion: match})
 }
 
 // leftHere cancels the account's messages on this node if the request says so. Otherwise it reports

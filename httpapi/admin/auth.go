@@ -135,12 +135,12 @@ func (h *Handler) recognize(all []account.Operator, r *http.Request) (by caller,
 	sum := sha256.Sum256([]byte(text))
 	for i := range all {
 		o := &all[i]
-		if has && (basic || headers == 0) && open.token == o.Token {
+		if has && (basic || headers == 0) && open.token == o.TokenHash {
 			open.role = o.Role
 			return open, true
 		}
-		if headers == 1 && subtle.ConstantTimeCompare(sum[:], o.Token[:]) == 1 {
-			by, known = caller{actor: o.Name, role: o.Role, token: o.Token}, true
+		if headers == 1 && subtle.ConstantTimeCompare(sum[:], o.TokenHash[:]) == 1 {
+			by, known = caller{actor: o.Name, role: o.Role, token: o.TokenHash}, true
 			if user != "" {
 				by.actor += "(" + user[:min(len(user), 64)] + ")"
 			}

@@ -142,7 +142,7 @@ func callAll(t *testing.T, c *Client) {
 	a, err := Ask[account.Account](ctx, c, "GET /accounts/acme", nil)
 	same("account", acme, a, err)
 	a, err = Ask[account.Account](ctx, c, "POST /accounts", newAccount{ID: "b", Tier: "basic", Name: "B"})
-	same("create", account.Account{ID: "b", Tier: "basic", Name: "B", CreatedAt: birth}, a, err)
+	same("create", account.Account{ID: "b", Plan: "basic", Name: "B", CreatedAt: birth}, a, err)
 	yes := true
 	a, err = Ask[account.Account](ctx, c, "PATCH /accounts/acme", account.Changes{Suspended: &yes})
 	same("patch", acme, a, err)

@@ -55,7 +55,7 @@ func newWorld(t testing.TB, options ...func(*world)) *world {
 		_, err := io.WriteString(out, "backup")
 		return err
 	}
-	w.tokens = tokens{{Name: "token", Role: Administer, Token: TokenOf(secretToken + "\n")}, {Name: "token", Role: Watch, Token: TokenOf(readingToken)}}
+	w.tokens = tokens{{Name: "token", Role: Administer, TokenHash: TokenOf(secretToken + "\n")}, {Name: "token", Role: Watch, TokenHash: TokenOf(readingToken)}}
 	reg := prometheus.NewPedanticRegistry()
 	w.cfg = Config{
 		Nodes:          others{}.nodes(),
@@ -100,7 +100,7 @@ func (j *journal) String() string {
 // tokens are those of operators.
 type tokens []account.Operator
 
-var acme = account.Account{ID: "acme", Name: "Acme", Tier: "basic", CreatedAt: birth, Keys: 1}
+var acme = account.Account{ID: "acme", Name: "Acme", Plan: "basic", CreatedAt: birth, ActiveKeys: 1}
 
 // operations are one of each kind. Those of the appliance are tested there.
 func (w *world) operations() []Operation {
@@ -118,7 +118,7 @@ func (w *world) operations() []Operation {
 		Do: With(func(x *Request, body newAccount) (any, error) {
 			x.Status = http.StatusCreated
 			x.Note("noted", true)
-			return account.Account{ID: body.ID, Name: body.Name, Tier: body.Tier, CreatedAt: birth}, nil
+			return account.Account{ID: body.ID, Name: body.Name, Plan: body.Tier, CreatedAt: birth}, nil
 		}),
 	}, {
 		Route: "GET /accounts/:account", Words: "look at account :account", Role: Look,

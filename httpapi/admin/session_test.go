@@ -83,7 +83,7 @@ func TestSession(t *testing.T) {
 			t.Errorf("after a logout: %d, want %d", got.Code, want)
 		}
 	}
-	w.tokens = tokens{{Role: Administer, Token: TokenOf("another")}}
+	w.tokens = tokens{{Role: Administer, TokenHash: TokenOf("another")}}
 	if got := ask("GET", "/admin/v1/status", "Cookie", other); got.Code != 401 {
 		t.Errorf("with the token before: %d", got.Code)
 	}

@@ -72,7 +72,7 @@ func (v *validator) addErrorf(pointer, violation string, args ...any) {
 func validate(m *message.Message, sub *submission, rules Rules, now time.Time) *problem.Problem {
 	v := validator{rules: rules}
 	v.checkChannel(m, sub)
-	if len(v.errors) == 0 && !v.rules.Plan.Allows(m.Channel.String()) {
+	if len(v.errors) == 0 && !v.rules.Plan.AllowsChannel(m.Channel.String()) {
 		detail := "The account's plan does not have channel " + m.Channel.String() + "."
 		return problem.New(problem.Forbidden, detail)
 	}
@@ -96,7 +96,7 @@ func validate(m *message.Message, sub *submission, rules Rules, now time.Time) *
 		const detail = "The message breaks rules; all of them are listed."
 		return problem.New(problem.Invalid, detail, v.errors...)
 	}
-	if highest := v.rules.Plan.Highest(); m.Priority < highest {
+	if highest := v.rules.Plan.MaxPriority(); m.Priority < highest {
 		violation := "must be " + highest.String() + " or lower"
 		return problem.New(problem.Forbidden, "The account's plan does not have this priority.",
 			problem.FieldError{Pointer: "#/priority", Detail: violation})
@@ -150,8 +150,8 @@ func (v *validator) checkRecipient(m *message.Message, parts *message.Parts) {
 // checkWebhookPayload checks what only webhooks have, and makes JSON the text of one. It is sent as it was
 // written.
 func (v *validator) checkWebhookPayload(m *message.Message, sub *submission) {
-	if m.Type != "" && !endpoint.ValidType(m.Type) {
-		v.addError("#/type", endpoint.TypeRule)
+	if m.Type != "" && !endpoint.ValidEventType(m.Type) {
+		v.addError("#/type", endpoint.EventTypeRule)
 	}
 	if m.Type != "" && m.Channel != message.ChannelWebhook {
 		v.addError("#/type", "is for channel webhook only")
@@ -198,7 +198,7 @@ func (v *validator) checkContent(m *message.Message, sub *submission) {
 }
 
 func (v *validator) checkPriority(m *message.Message, sub *submission) {
-	m.Priority = max(message.Normal, v.rules.Plan.Highest())
+	m.Priority = max(message.Normal, v.rules.Plan.MaxPriority())
 	if sub.Priority == nil {
 		return
 	}

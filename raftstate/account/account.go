@@ -25,24 +25,24 @@ func (v Version) ETag() string { return fmt.Sprintf("%q", fmt.Sprint(uint64(v)))
 type Account struct {
 	ID          string    `json:"id"`
 	Name        string    `json:"name"`
-	Tier        string    `json:"plan"`                  // the name of its plan
+	Plan        string    `json:"plan"`                  // the name of its plan
 	CallbackURL string    `json:"callback_url,omitzero"` // the node that proposes it has checked it
 	TimeZone    string    `json:"time_zone,omitzero"`    // in which the days and months of its quotas begin; empty means UTC
-	Senders     string    `json:"providers,omitzero"`    // names with commas, preferred one first; empty means the plan's
+	Providers   string    `json:"providers,omitzero"`    // names with commas, preferred one first; empty means the plan's
 	Suspended   bool      `json:"suspended"`
 	CreatedAt   time.Time `json:"created_at"` // UTC, whole milliseconds
-	Keys        int       `json:"keys"`       // how many are in force; counted when somebody asks
+	ActiveKeys  int       `json:"keys"`       // how many are in force; counted when somebody asks
 	Version     `json:"version,omitzero"`
 }
 
 const (
-	MaxName  = 200 // characters of an account's name
-	MaxLabel = 100 // characters of a key's label
-	MaxKeys  = 100 // keys of one account that are in force; as many revoked ones are remembered
+	MaxNameLength  = 200 // characters of an account's name
+	MaxLabelLength = 100 // characters of a key's label
+	MaxKeys        = 100 // keys of one account that are in force; as many revoked ones are remembered
 
 	// MaxSecrets is how many secrets of a key may be in force at a time. Each client that replaces
 	// the key adds one.
 	MaxSecrets = 100
 
-	maxTTL = 100 * 365 * 24 * 3600 // seconds
+	maxTTLSeconds = 100 * 365 * 24 * 3600 // seconds
 )

@@ -28,7 +28,7 @@ func TestValidate(t *testing.T) {
 		"long id":       {CreateAccount{ID: strings.Repeat("a", message.MaxNameLen+1), Tier: "basic"}, []string{"id"}},
 		"all broken":    {CreateAccount{ID: "-", Tier: "?", Name: "a\nb"}, []string{"id", "plan", "name"}},
 		"bad UTF-8":     {UpdateAccount{ID: "a", Changes: Changes{Name: text("\xff")}}, []string{"name"}},
-		"long name":     {UpdateAccount{ID: "a", Changes: Changes{Name: text(strings.Repeat("é", MaxName+1))}}, []string{"name"}},
+		"long name":     {UpdateAccount{ID: "a", Changes: Changes{Name: text(strings.Repeat("é", MaxNameLength+1))}}, []string{"name"}},
 		"key label":     {Key{ID: keyID(1), Label: "\x00"}, []string{"label"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -51,7 +51,7 @@ func TestValidate(t *testing.T) {
 func TestKeyText(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		test := rapid.Bool().Draw(t, "test")
-		id, hash, text := MintKey(Key{Test: test})
+		id, hash, text := GenerateKey(Key{Test: test})
 		gotID, secret, gotTest, ok := ParseKey(text)
 		if !ok || gotID != id || gotTest != test || HashSecret(secret) != hash {
 			t.Fatalf("minted %q does not parse to what it was made of", text)
@@ -67,7 +67,7 @@ func TestKeyText(t *testing.T) {
 }
 
 func TestParseKeyRefuses(t *testing.T) {
-	_, _, text := MintKey(Key{})
+	_, _, text := GenerateKey(Key{})
 	for _, bad := range []string{"", text + "a", "fb_prod_" + text[8:], strings.ToUpper(text), strings.Repeat("_", len(text))} {
 		if _, _, _, ok := ParseKey(bad); ok {
 			t.Errorf("%q parses", bad)
@@ -77,12 +77,12 @@ func TestParseKeyRefuses(t *testing.T) {
 
 func TestNormalKeepsNoMemory(t *testing.T) {
 	channels := []string{"webhook", "email", "email"}
-	p := Plan{Name: "basic", Channels: channels}.Normal()
+	p := Plan{Name: "basic", Channels: channels}.Normalized()
 	channels[0] = "changed"
 	if !slices.Equal(p.Channels, []string{"email", "webhook"}) || p.Mode != ModeEnforce {
 		t.Errorf("got %+v", p)
 	}
-	if p.Allows("archive") || !p.Allows("email") || !(&Plan{}).Allows("archive") {
+	if p.AllowsChannel("archive") || !p.AllowsChannel("email") || !(&Plan{}).AllowsChannel("archive") {
 		t.Error("Allows is not what the channels say")
 	}
 }

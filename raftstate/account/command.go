@@ -16,51 +16,51 @@ type (
 	UpdateAccount struct {
 		ID message.AccountID `json:"id"`
 		Changes
-		If     string `json:"if,omitzero"` // the version that it is for; empty means any; 0 means it is not there yet
-		Secret string `json:"secret,omitzero"`
+		IfVersion     string `json:"if,omitzero"` // the version that it is for; empty means any; 0 means it is not there yet
+		WebhookSecret string `json:"secret,omitzero"`
 
 		At time.Time `json:"at"` // the proposer's clock, whole milliseconds, UTC
 	}
 
 	// Changes has the new values of an account's fields. Those that are nil stay as they are.
 	Changes struct {
-		Tier        *string `json:"plan,omitzero"`
+		Plan        *string `json:"plan,omitzero"`
 		Name        *string `json:"name,omitzero"`
 		CallbackURL *string `json:"callback_url,omitzero"`
 		TimeZone    *string `json:"time_zone,omitzero"`
 		Suspended   *bool   `json:"suspended,omitzero"`
-		Senders     *string `json:"providers,omitzero"`
+		Providers   *string `json:"providers,omitzero"`
 	}
 
 	// DeleteAccount deletes an account and all of its keys.
 	DeleteAccount struct {
-		ID message.AccountID `json:"id"`
-		If string            `json:"if,omitzero"`
-		At time.Time         `json:"at"`
+		ID        message.AccountID `json:"id"`
+		IfVersion string            `json:"if,omitzero"`
+		At        time.Time         `json:"at"`
 	}
 
-	// UseKeys notes that keys were used.
-	UseKeys struct {
+	// MarkKeysUsed notes that keys were used.
+	MarkKeysUsed struct {
 		IDs []string  `json:"ids"`
 		At  time.Time `json:"at"`
 	}
 
 	// ReplaceSecret gives a key another secret. The old one is good for RotationGrace longer.
 	ReplaceSecret struct {
-		ID  string    `json:"id"`
-		Old Hash      `json:"old"`
-		New Hash      `json:"new"`
-		At  time.Time `json:"at"`
+		ID      string    `json:"id"`
+		OldHash Hash      `json:"old"`
+		NewHash Hash      `json:"new"`
+		At      time.Time `json:"at"`
 
-		Signer Signer `json:"signer,omitzero"` // of the new one
+		LinkKey LinkPublicKey `json:"signer,omitzero"` // of the new one
 	}
 
 	// RevokeKey ends a key at once and for good, whatever the clocks of the nodes say.
 	RevokeKey struct {
-		ID      string            `json:"id"`
-		Account message.AccountID `json:"account,omitzero"` // the key must belong to it; empty means any
-		At      time.Time         `json:"at"`
-		If      string            `json:"if,omitzero"`
+		ID        string            `json:"id"`
+		Account   message.AccountID `json:"account,omitzero"` // the key must belong to it; empty means any
+		At        time.Time         `json:"at"`
+		IfVersion string            `json:"if,omitzero"`
 	}
 
 	// RotateWebhookSecret gives an account a new secret, from message.GenerateWebhookSecret. Webhooks
@@ -73,27 +73,27 @@ type (
 )
 
 func (c UpdateAccount) Validate() error {
-	var f fields
-	if c.Secret != "" {
-		f.id("id", c.ID.Name().String())
+	var errs fieldErrors
+	if c.WebhookSecret != "" {
+		errs.checkName("id", c.ID.Name().String())
 	}
-	if c.Tier != nil {
-		f.id("plan", *c.Tier)
+	if c.Plan != nil {
+		errs.checkName("plan", *c.Plan)
 	}
 	if c.Name != nil {
-		f.text("name", *c.Name, MaxName)
+		errs.checkText("name", *c.Name, MaxNameLength)
 	}
 	if c.TimeZone != nil {
 		if _, err := time.LoadLocation(*c.TimeZone); err != nil || *c.TimeZone == "Local" {
-			f.add("time_zone", "must be the name of one, such as Europe/Berlin")
+			errs.add("time_zone", "must be the name of one, such as Europe/Berlin")
 		}
 	}
-	return f.err("the change")
+	return errs.toError("the change")
 }
 
-// isVersion reports whether a change is for the present version. An empty one is for any.
-func isVersion(want string, is any) bool { return want == "" || want == fmt.Sprint(is) }
+// matchesVersion reports whether a change is for the present version. An empty one is for any.
+func matchesVersion(want string, current any) bool { return want == "" || want == fmt.Sprint(current) }
 
-func outdated(what string) Result {
-	return refuse(rejection.Outdated, "%s has changed since: look at it, and decide again", what)
+func versionConflict(subject string) Result {
+	return reject(rejection.Outdated, "%s has changed since: look at it, and decide again", subject)
 }

@@ -14,7 +14,7 @@ import (
 type Operator struct {
 	Name      string    `json:"name"`
 	Role      string    `json:"role"` // the node that proposes it has checked it
-	Token     Hash      `json:"token,omitzero"`
+	TokenHash Hash      `json:"token,omitzero"`
 	CreatedAt time.Time `json:"created_at,omitzero"` // zero if the token stands in a file of this node
 	CreatedBy string    `json:"created_by,omitzero"` // whose tokens should be looked at when that one's is revoked
 }
@@ -24,14 +24,14 @@ type RemoveOperator struct {
 }
 
 func (o Operator) Validate() error {
-	var f fields
-	f.id("name", o.Name)
-	return f.err("the token")
+	var errs fieldErrors
+	errs.checkName("name", o.Name)
+	return errs.toError("the token")
 }
 
 func (s *State) AddOperator(o Operator) Result {
-	if _, taken := s.Operators[o.Name]; taken {
-		return refuse(rejection.Exists, "%s has a token; `forebay token revoke NAME` takes it back", o.Name)
+	if _, exists := s.Operators[o.Name]; exists {
+		return reject(rejection.Exists, "%s has a token; `forebay token revoke NAME` takes it back", o.Name)
 	}
 	s.Operators[o.Name] = o
 	return Result{}
@@ -39,7 +39,7 @@ func (s *State) AddOperator(o Operator) Result {
 
 func (s *State) RemoveOperator(c RemoveOperator) Result {
 	if _, known := s.Operators[c.Name]; !known {
-		return refuse(rejection.NotFound, "%s has no token; `forebay token list` shows who has", c.Name)
+		return reject(rejection.NotFound, "%s has no token; `forebay token list` shows who has", c.Name)
 	}
 	delete(s.Operators, c.Name)
 	return Result{}

@@ -19,13 +19,13 @@ type Plan struct {
 	Burst             int `json:"burst" range:"1 1000000000" change:"cluster"`
 	Concurrent        int `json:"concurrent" range:"1 1000000000" change:"cluster"`
 	// Messages in a day and in a month of the account's time zone; 0 means any number.
-	PerDay   int `json:"per_day,omitzero" range:"0 1000000000" change:"cluster"`
-	PerMonth int `json:"per_month,omitzero" range:"0 1000000000" change:"cluster"`
+	MessagesPerDay   int `json:"per_day,omitzero" range:"0 1000000000" change:"cluster"`
+	MessagesPerMonth int `json:"per_month,omitzero" range:"0 1000000000" change:"cluster"`
 	// BytesPerDay is what messages and lists may add to the store in such a day; 0 means any
-	// number. See StoredPerDay.
+	// number. See DailyStorageQuota.
 	BytesPerDay message.Size `json:"bytes_per_day" default:"auto" range:"0 16TiB" change:"cluster"`
-	// Endpoints is how many endpoints an account may have.
-	Endpoints int `json:"endpoints" default:"100" range:"1 100000" change:"cluster"`
+	// MaxEndpoints is how many endpoints an account may have.
+	MaxEndpoints int `json:"endpoints" default:"100" range:"1 100000" change:"cluster"`
 
 	HighestPriority string `json:"highest_priority" default:"critical" oneof:"critical high normal low" change:"cluster"`
 
@@ -33,22 +33,22 @@ type Plan struct {
 	// Channels are sorted; empty means all.
 	Channels []string `json:"channels,omitzero" oneof:"archive whatsapp email webhook http" change:"cluster"`
 	// TextRetention of 0 means as long as the record.
-	TextRetention Span `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"`
-	// Senders are for accounts without their own; empty means those of the channels.
-	Senders []string `json:"providers,omitzero" change:"cluster"`
+	TextRetention Duration `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"`
+	// Providers are for accounts without their own; empty means those of the channels.
+	Providers []string `json:"providers,omitzero" change:"cluster"`
 
 	// Version grows with each change. In a configuration it is 0.
 	Version uint64 `json:"version" yaml:"-"`
 }
 
-// Span is a time.Duration that is a text in JSON, such as 168h0m0s.
-type Span time.Duration
+// Duration is a time.Duration that is a text in JSON, such as 168h0m0s.
+type Duration time.Duration
 
-func (s Span) MarshalText() ([]byte, error) { return []byte(time.Duration(s).String()), nil }
+func (d Duration) MarshalText() ([]byte, error) { return []byte(time.Duration(d).String()), nil }
 
-func (s *Span) UnmarshalText(text []byte) error {
-	d, err := time.ParseDuration(string(text))
-	*s = Span(d)
+func (d *Duration) UnmarshalText(text []byte) error {
+	parsed, err := time.ParseDuration(string(text))
+	*d = Duration(parsed)
 	return err
 }
 
@@ -57,25 +57,25 @@ const (
 	ModeShadow  = "shadow"  // they are counted and reported, but not refused
 )
 
-const usualEndpoints = 100 // of an account whose plan says nothing else
+const defaultMaxEndpoints = 100 // of an account whose plan says nothing else
 
-func (p *Plan) Allows(channel string) bool {
+func (p *Plan) AllowsChannel(channel string) bool {
 	return len(p.Channels) == 0 || slices.Contains(p.Channels, channel)
 }
 
-func (p *Plan) Highest() message.Priority {
+func (p *Plan) MaxPriority() message.Priority {
 	highest, _ := message.ParsePriority(p.HighestPriority)
 	return highest
 }
 
-// Normal returns the plan in the one form that equal plans have: defaults filled in, channels
+// Normalized returns the plan in the one form that equal plans have: defaults filled in, channels
 // sorted, each once. It shares no memory with p.
-func (p Plan) Normal() Plan {
+func (p Plan) Normalized() Plan {
 	p.Mode = cmp.Or(p.Mode, ModeEnforce)
 	p.HighestPriority = cmp.Or(p.HighestPriority, message.Critical.String())
-	p.Endpoints = cmp.Or(p.Endpoints, usualEndpoints)
+	p.MaxEndpoints = cmp.Or(p.MaxEndpoints, defaultMaxEndpoints)
 	p.Channels = slices.Compact(slices.Sorted(slices.Values(p.Channels))) // nil if there are none
-	p.Senders = append([]string(nil), p.Senders...)
+	p.Providers = append([]string(nil), p.Providers...)
 	return p
 }
 
@@ -91,22 +91,22 @@ func (p Plan) Validate() error {
 func (p Plan) ETag() string { return fmt.Sprintf("%q", fmt.Sprint(p.Version)) }
 
 const (
-	usualSize    = 16 << 10 // bytes: few messages are larger
-	maxPerDay    = 16 << 40 // as in the rule for Plan.BytesPerDay
-	listedByRate = 1000
+	typicalMessageSize      = 16 << 10 // bytes: few messages are larger
+	maxBytesPerDay          = 16 << 40 // as in the rule for Plan.BytesPerDay
+	suppressionsPerRateUnit = 1000
 )
 
-// StoredPerDay returns how many bytes an account on the plan may store in a day, and 0 if it may
+// DailyStorageQuota returns how many bytes an account on the plan may store in a day, and 0 if it may
 // store any number. If the plan leaves that to the appliance, they are enough for as many messages
 // as it allows, with 16 KiB each. window is that in which RequestsPerMinute are counted.
-func (p *Plan) StoredPerDay(window time.Duration) int64 {
+func (p *Plan) DailyStorageQuota(window time.Duration) int64 {
 	if p.BytesPerDay != message.AutoSize {
 		return int64(p.BytesPerDay)
 	}
 	messages := float64(p.RequestsPerMinute) * float64(24*time.Hour) / float64(window)
-	return int64(min(maxPerDay, messages*usualSize))
+	return int64(min(maxBytesPerDay, messages*typicalMessageSize))
 }
 
-// MostListed returns how many addresses an account on the plan may have on its suppression list.
+// MaxSuppressions returns how many addresses an account on the plan may have on its suppression list.
 // Those that bounces, complaints and recipients add count, but are never refused.
-func (p *Plan) MostListed() int { return listedByRate * p.RequestsPerMinute }
+func (p *Plan) MaxSuppressions() int { return suppressionsPerRateUnit * p.RequestsPerMinute }

@@ -20,7 +20,7 @@ func TestStoredPerDay(t *testing.T) {
 		{Plan{RequestsPerMinute: 100, BytesPerDay: 5 << 20}, time.Minute, 5 << 20},
 		{Plan{RequestsPerMinute: 100}, time.Minute, 0},
 	} {
-		if got := c.plan.StoredPerDay(c.window); got != c.want {
+		if got := c.plan.DailyStorageQuota(c.window); got != c.want {
 			t.Errorf("%d messages in %v, %v: got %d, want %d", c.plan.RequestsPerMinute, c.window, c.plan.BytesPerDay, got, c.want)
 		}
 	}

@@ -22,7 +22,7 @@ import (
 func basic(names ...string) map[string]Plan {
 	plans := map[string]Plan{}
 	for _, n := range names {
-		plans[n] = Plan{Name: n, RequestsPerMinute: 100, Burst: 20, Concurrent: 10}.Normal()
+		plans[n] = Plan{Name: n, RequestsPerMinute: 100, Burst: 20, Concurrent: 10}.Normalized()
 	}
 	return plans
 }
@@ -30,7 +30,7 @@ func basic(names ...string) map[string]Plan {
 // withPlans returns a new state that has plans of these names.
 func withPlans(names ...string) *State {
 	s := NewState()
-	s.Tiers, _ = s.PlansAfter(nil, basic(names...))
+	s.Plans, _ = s.PlansAfterReload(nil, basic(names...))
 	return s
 }
 
@@ -51,7 +51,7 @@ func restored(text []byte) (*State, error) {
 	if err := json.Unmarshal(text, s); err != nil {
 		return nil, err
 	}
-	return s, s.Index()
+	return s, s.Reindex()
 }
 
 // CreateAccount is how tests make an account.
@@ -61,15 +61,15 @@ type CreateAccount struct {
 }
 
 func (c CreateAccount) command() UpdateAccount {
-	return UpdateAccount{ID: message.AccountID(c.ID), Changes: Changes{Tier: &c.Tier, Name: &c.Name, CallbackURL: &c.CallbackURL}, If: "0",
-		Secret: cmp.Or(c.Secret, "whsec_first"), At: c.At}
+	return UpdateAccount{ID: message.AccountID(c.ID), Changes: Changes{Plan: &c.Tier, Name: &c.Name, CallbackURL: &c.CallbackURL}, IfVersion: "0",
+		WebhookSecret: cmp.Or(c.Secret, "whsec_first"), At: c.At}
 }
 
 func (c CreateAccount) Validate() error { return c.command().Validate() }
 
 func (s *State) CreateAccount(c CreateAccount) Result {
 	name, _ := message.ParseAccountName(c.ID)
-	c.ID = string(s.Current(name))
+	c.ID = string(s.CurrentID(name))
 	return s.UpdateAccount(c.command())
 }
 
@@ -121,7 +121,7 @@ func (m *model) apply(cmd any) rejection.Kind {
 		if !m.hasPlan(c.Name) {
 			return rejection.NotFound
 		}
-		if slices.ContainsFunc(m.accounts, func(a Account) bool { return a.Tier == c.Name }) {
+		if slices.ContainsFunc(m.accounts, func(a Account) bool { return a.Plan == c.Name }) {
 			return rejection.InUse
 		}
 		m.plans = slices.DeleteFunc(m.plans, func(p Plan) bool { return p.Name == c.Name })
@@ -136,13 +136,13 @@ func (m *model) apply(cmd any) rejection.Kind {
 		if !m.hasPlan(c.Tier) {
 			return rejection.UnknownPlan
 		}
-		m.accounts = append(m.accounts, Account{ID: c.ID, Tier: c.Tier, Name: c.Name, CallbackURL: c.CallbackURL,
+		m.accounts = append(m.accounts, Account{ID: c.ID, Plan: c.Tier, Name: c.Name, CallbackURL: c.CallbackURL,
 			CreatedAt: c.At})
 		m.secrets[c.ID] = message.WebhookSecret{Account: c.ID, Secret: c.Secret, RotatedAt: c.At}
 	case UpdateAccount:
 		id := string(c.ID)
-		if m.account(id) < 0 && c.Secret != "" {
-			if refused := m.apply(CreateAccount{ID: id, Tier: *cmp.Or(c.Tier, new("")), Secret: c.Secret,
+		if m.account(id) < 0 && c.WebhookSecret != "" {
+			if refused := m.apply(CreateAccount{ID: id, Tier: *cmp.Or(c.Plan, new("")), Secret: c.WebhookSecret,
 				At: c.At}); refused == rejection.Exists {
 				return rejection.NotFound // nobody has named the one after it
 			} else if refused != "" {
@@ -154,16 +154,16 @@ func (m *model) apply(cmd any) rejection.Kind {
 		if i < 0 {
 			return rejection.NotFound
 		}
-		if c.Tier != nil && !m.hasPlan(*c.Tier) {
+		if c.Plan != nil && !m.hasPlan(*c.Plan) {
 			return rejection.UnknownPlan
 		}
 		a := &m.accounts[i]
-		set(&a.Tier, c.Tier)
-		set(&a.Name, c.Name)
-		set(&a.CallbackURL, c.CallbackURL)
-		set(&a.TimeZone, c.TimeZone)
-		set(&a.Senders, c.Senders)
-		set(&a.Suspended, c.Suspended)
+		setIfNotNil(&a.Plan, c.Plan)
+		setIfNotNil(&a.Name, c.Name)
+		setIfNotNil(&a.CallbackURL, c.CallbackURL)
+		setIfNotNil(&a.TimeZone, c.TimeZone)
+		setIfNotNil(&a.Providers, c.Providers)
+		setIfNotNil(&a.Suspended, c.Suspended)
 	case DeleteAccount:
 		id := string(c.ID)
 		i := m.account(id)
@@ -179,17 +179,17 @@ func (m *model) apply(cmd any) rejection.Kind {
 			return rejection.NotFound
 		}
 		if i := slices.IndexFunc(m.keys, func(k Key) bool { return k.ID == c.ID }); i >= 0 {
-			if k := m.keys[i]; k.Account != c.Account || k.Label != c.Label || k.Test != c.Test || k.Rights != c.Rights ||
-				k.TTL != c.TTL {
+			if k := m.keys[i]; k.Account != c.Account || k.Label != c.Label || k.Test != c.Test || k.Scope != c.Scope ||
+				k.TTLSeconds != c.TTLSeconds {
 				return rejection.IdempotencyMismatch
 			}
 			return ""
 		}
-		if c.TTL > 0 {
-			c.ExpiresAt = c.CreatedAt.Add(time.Duration(c.TTL) * time.Second)
+		if c.TTLSeconds > 0 {
+			c.ExpiresAt = c.CreatedAt.Add(time.Duration(c.TTLSeconds) * time.Second)
 		}
 		m.keys = append(m.keys, Key(c))
-	case UseKeys:
+	case MarkKeysUsed:
 		for i := range m.keys {
 			if slices.Contains(c.IDs, m.keys[i].ID) {
 				m.keys[i].LastUsedAt = c.At
@@ -259,12 +259,12 @@ func commands() *rapid.Generator[change] {
 		rapid.Custom(func(t *rapid.T) change {
 			return do((*State).CreateKey, Key{ID: keys.Draw(t, "key"),
 				Account: rapid.OneOf(ids, rapid.Just("")).Draw(t, "id"), Secrets: []Secret{{Hash: Hash{1, 2}}}, Label: names.Draw(t, "label"),
-				Test:   rapid.Bool().Draw(t, "test"),
-				Rights: rapid.SampledFrom([]string{"", RightSend, RightRead}).Draw(t, "rights"),
-				TTL:    rapid.SampledFrom([]int64{0, 1, 2}).Draw(t, "ttl"), CreatedAt: moment.Draw(t, "at")})
+				Test:       rapid.Bool().Draw(t, "test"),
+				Scope:      rapid.SampledFrom([]string{"", ScopeSend, ScopeRead}).Draw(t, "rights"),
+				TTLSeconds: rapid.SampledFrom([]int64{0, 1, 2}).Draw(t, "ttl"), CreatedAt: moment.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) change {
-			return do((*State).UseKeys, UseKeys{rapid.SliceOfN(keys, 0, 3).Draw(t, "keys"), moment.Draw(t, "at")})
+			return do((*State).MarkKeysUsed, MarkKeysUsed{rapid.SliceOfN(keys, 0, 3).Draw(t, "keys"), moment.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) change {
 			return do((*State).RevokeKey, RevokeKey{keys.Draw(t, "key"), rapid.OneOf(owners, rapid.Just(message.AccountID(""))).Draw(t, "id"),
@@ -310,8 +310,8 @@ func agree(t *rapid.T, s *State, m *model) {
 	slices.SortFunc(m.accounts, func(a, b Account) int { return cmp.Compare(a.ID, b.ID) })
 	slices.SortFunc(m.keys, func(a, b Key) int { return cmp.Compare(a.ID, b.ID) })
 	got := model{secrets: map[string]message.WebhookSecret{}}
-	for _, name := range slices.Sorted(maps.Keys(s.Tiers)) {
-		got.plans = append(got.plans, *s.Tiers[name])
+	for _, name := range slices.Sorted(maps.Keys(s.Plans)) {
+		got.plans = append(got.plans, *s.Plans[name])
 	}
 	platform, err := s.Keys("")
 	if err != nil {
@@ -330,13 +330,13 @@ func agree(t *rapid.T, s *State, m *model) {
 			t.Fatal(err)
 		}
 		got.keys = append(got.keys, keys...)
-		got.secrets[a.ID] = s.Records[id].Secret
+		got.secrets[a.ID] = s.Records[id].WebhookSecret
 	}
 	for i := range got.keys {
 		got.keys[i].Version = 0 // see TestVersions
 	}
 	slices.SortFunc(got.keys, func(a, b Key) int { return cmp.Compare(a.ID, b.ID) })
-	for id := range s.Former {
+	for id := range s.Deleted {
 		got.former = append(got.former, string(id))
 	}
 	slices.Sort(got.former)
@@ -396,7 +396,7 @@ func TestRevokedKeysAreForgottenOldestFirst(t *testing.T) {
 		t.Errorf("got %d remembered keys, %v; want %d", len(keys), err, MaxKeys)
 	}
 	for n, want := range map[int]bool{0: false, 1: false, 2: true, MaxKeys + 1: true} {
-		if _, _, plan := s.Key(keyID(n), message.AccountName{}); (plan != nil) != want {
+		if _, _, plan := s.LookupKey(keyID(n), message.AccountName{}); (plan != nil) != want {
 			t.Errorf("key %d remembered: got %v, want %v", n, !want, want)
 		}
 	}
@@ -419,7 +419,7 @@ func TestTooManyKeys(t *testing.T) {
 func TestAPlanInUseStays(t *testing.T) {
 	s := withPlans("basic", "gold")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "gold"})
-	plans, kept := s.PlansAfter(basic("basic", "gold"), basic("basic"))
+	plans, kept := s.PlansAfterReload(basic("basic", "gold"), basic("basic"))
 	if plans["gold"] == nil || !strings.Contains(kept["gold"], "account a,") {
 		t.Errorf("by a file: %v, %q", plans, kept)
 	}
@@ -427,14 +427,14 @@ func TestAPlanInUseStays(t *testing.T) {
 		t.Errorf("by the API: %+v", r)
 	}
 	s.DeleteAccount(DeleteAccount{ID: "a"})
-	plans, kept = s.PlansAfter(basic("basic", "gold"), basic("basic"))
+	plans, kept = s.PlansAfterReload(basic("basic", "gold"), basic("basic"))
 	if plans["gold"] != nil || len(kept) > 0 {
 		t.Errorf("by a file, without the account: %v, %q", plans, kept)
 	}
-	if r := s.DeletePlan(DeletePlan{Name: "gold", If: "7"}); r.Err == nil || r.Err.Kind != rejection.Outdated {
+	if r := s.DeletePlan(DeletePlan{Name: "gold", IfVersion: "7"}); r.Err == nil || r.Err.Kind != rejection.Outdated {
 		t.Errorf("by the API, for another version: %+v", r)
 	}
-	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err != nil || s.Tiers["gold"] != nil {
+	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err != nil || s.Plans["gold"] != nil {
 		t.Errorf("by the API, without the account: %+v", r)
 	}
 }
@@ -446,7 +446,7 @@ func TestTheLastChangeOfAPlanCounts(t *testing.T) {
 	put := func(name string, rate int, match string) Result {
 		p := basic(name)[name]
 		p.RequestsPerMinute = rate
-		return s.PutPlan(PutPlan{Plan: p, If: match})
+		return s.PutPlan(PutPlan{Plan: p, IfVersion: match})
 	}
 	first := put("basic", 7, "1")
 	if again := put("basic", 7, ""); first.Err != nil || again.Plan.Version != first.Plan.Version {
@@ -456,15 +456,15 @@ func TestTheLastChangeOfAPlanCounts(t *testing.T) {
 		t.Errorf("for a version that is gone: %+v", late)
 	}
 	put("metered", 5, "")
-	s.Tiers, _ = s.PlansAfter(basic("basic", "gold"), basic("basic"))
-	if s.Tiers["basic"].RequestsPerMinute != 7 || s.Tiers["metered"] == nil || s.Tiers["gold"] != nil {
-		t.Errorf("after a file that has only lost gold: %+v", s.Tiers)
+	s.Plans, _ = s.PlansAfterReload(basic("basic", "gold"), basic("basic"))
+	if s.Plans["basic"].RequestsPerMinute != 7 || s.Plans["metered"] == nil || s.Plans["gold"] != nil {
+		t.Errorf("after a file that has only lost gold: %+v", s.Plans)
 	}
 	edited := basic("basic")["basic"]
 	edited.RequestsPerMinute = 9
-	s.Tiers, _ = s.PlansAfter(basic("basic"), map[string]Plan{"basic": edited})
-	if s.Tiers["basic"].RequestsPerMinute != 9 {
-		t.Errorf("after a file that has changed the plan: %+v", s.Tiers["basic"])
+	s.Plans, _ = s.PlansAfterReload(basic("basic"), map[string]Plan{"basic": edited})
+	if s.Plans["basic"].RequestsPerMinute != 9 {
+		t.Errorf("after a file that has changed the plan: %+v", s.Plans["basic"])
 	}
 }
 
@@ -473,17 +473,17 @@ func TestVersions(t *testing.T) {
 	s := withPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic"})
 	s.CreateKey(Key{ID: keyID(1), Account: "a"})
-	s.UseKeys(UseKeys{IDs: []string{keyID(1)}, At: at(1)})
+	s.MarkKeysUsed(MarkKeysUsed{IDs: []string{keyID(1)}, At: at(1)})
 	for i, step := range []struct {
 		result Result
 		want   rejection.Kind
 	}{
-		{s.RevokeKey(RevokeKey{ID: keyID(1), If: "1"}), rejection.Outdated},
-		{s.RevokeKey(RevokeKey{ID: keyID(1), If: "2"}), ""},
-		{s.UpdateAccount(UpdateAccount{ID: "a", Changes: Changes{Name: new("A")}, If: "1"}), ""},
-		{s.UpdateAccount(UpdateAccount{ID: "a", Changes: Changes{Name: new("B")}, If: "1"}), rejection.Outdated},
-		{s.DeleteAccount(DeleteAccount{ID: "a", If: "1"}), rejection.Outdated},
-		{s.DeleteAccount(DeleteAccount{ID: "a", If: "2"}), ""},
+		{s.RevokeKey(RevokeKey{ID: keyID(1), IfVersion: "1"}), rejection.Outdated},
+		{s.RevokeKey(RevokeKey{ID: keyID(1), IfVersion: "2"}), ""},
+		{s.UpdateAccount(UpdateAccount{ID: "a", Changes: Changes{Name: new("A")}, IfVersion: "1"}), ""},
+		{s.UpdateAccount(UpdateAccount{ID: "a", Changes: Changes{Name: new("B")}, IfVersion: "1"}), rejection.Outdated},
+		{s.DeleteAccount(DeleteAccount{ID: "a", IfVersion: "1"}), rejection.Outdated},
+		{s.DeleteAccount(DeleteAccount{ID: "a", IfVersion: "2"}), ""},
 	} {
 		if err := step.result.Err; (err != nil) != (step.want != "") || err != nil && err.Kind != step.want {
 			t.Errorf("step %d: got %v, want %q", i, err, step.want)
@@ -507,7 +507,7 @@ func TestDeletedAccountsAreRemembered(t *testing.T) {
 	s.DeleteAccount(DeleteAccount{ID: "b~2"})
 	for text, want := range map[string]message.AccountID{"a": "a~2", "b": "b~3", "c": "c", "never": "never"} {
 		name, _ := message.ParseAccountName(text)
-		if got := s.Current(name); got != want {
+		if got := s.CurrentID(name); got != want {
 			t.Errorf("the account %s is %s, want %s", text, got, want)
 		}
 	}
@@ -521,7 +521,7 @@ func TestDeletedAccountsAreRemembered(t *testing.T) {
 func TestRevokedWhateverTheClock(t *testing.T) {
 	s := NewState()
 	s.CreateKey(Key{ID: keyID(1), CreatedAt: at(0)})
-	if r := s.RevokeKey(RevokeKey{ID: keyID(1), At: at(100)}); r.Err != nil || r.Key.InForce(at(50)) {
+	if r := s.RevokeKey(RevokeKey{ID: keyID(1), At: at(100)}); r.Err != nil || r.Key.IsActive(at(50)) {
 		t.Errorf("%+v is in force", r.Key)
 	}
 }
@@ -533,7 +533,7 @@ func TestReplacedSecrets(t *testing.T) {
 	hash := func(n int) Hash { return HashSecret(fmt.Sprint(n)) }
 	s.CreateKey(Key{ID: keyID(1), Secrets: []Secret{{Hash: hash(0)}}, CreatedAt: at(0)})
 	replace := func(old, next int, when time.Time) *rejection.Error {
-		return s.ReplaceSecret(ReplaceSecret{ID: keyID(1), Old: hash(old), New: hash(next), At: when}).Err
+		return s.ReplaceSecret(ReplaceSecret{ID: keyID(1), OldHash: hash(old), NewHash: hash(next), At: when}).Err
 	}
 	later := at(0).Add(RotationGrace / 2)
 	for _, err := range []*rejection.Error{replace(0, 1, at(0)), replace(0, 2, later), replace(2, 3, later), replace(2, 3, later)} {
@@ -544,12 +544,12 @@ func TestReplacedSecrets(t *testing.T) {
 	if err := replace(9, 10, later); err == nil || err.Kind != rejection.NotFound {
 		t.Errorf("a secret that the key does not have: %v", err)
 	}
-	k, _, _ := s.Key(keyID(1), message.AccountName{})
+	k, _, _ := s.LookupKey(keyID(1), message.AccountName{})
 	for when, want := range map[time.Time]string{later: "true true true true ", at(0).Add(RotationGrace): "false true true true ",
 		later.Add(RotationGrace): "false true false true "} {
 		got := ""
 		for n := range 4 {
-			got += fmt.Sprint(k.Opens(fmt.Sprint(n), when), " ")
+			got += fmt.Sprint(k.VerifySecret(fmt.Sprint(n), when), " ")
 		}
 		if got != want {
 			t.Errorf("after %v: got %s, want %s", when.Sub(at(0)), got, want)
@@ -576,10 +576,10 @@ func TestRestoreKeepsSecrets(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.ReplaceSecret(ReplaceSecret{ID: keyID(1), Old: HashSecret("old"), New: HashSecret("new"), At: at(0)})
-	backup.RevokeAsIn(s)
-	k, _, _ := backup.Key(keyID(1), message.AccountName{})
-	if now := at(1).Add(RotationGrace); k.Opens("old", now) || !k.Opens("new", now) {
+	s.ReplaceSecret(ReplaceSecret{ID: keyID(1), OldHash: HashSecret("old"), NewHash: HashSecret("new"), At: at(0)})
+	backup.ApplyRevocationsFrom(s)
+	k, _, _ := backup.LookupKey(keyID(1), message.AccountName{})
+	if now := at(1).Add(RotationGrace); k.VerifySecret("old", now) || !k.VerifySecret("new", now) {
 		t.Errorf("got %+v", k)
 	}
 }

@@ -10,34 +10,34 @@ import (
 	"forebay/wal/message"
 )
 
-// fields gathers the invalid fields of a command.
-type fields []rejection.Field
+// fieldErrors gathers the invalid fields of a command.
+type fieldErrors []rejection.Field
 
-func (f *fields) add(field, format string, args ...any) {
+func (f *fieldErrors) add(field, format string, args ...any) {
 	*f = append(*f, rejection.Field{Name: field, Detail: fmt.Sprintf(format, args...)})
 }
 
-func (f fields) err(what string) error {
+func (f fieldErrors) toError(subject string) error {
 	if len(f) == 0 {
 		return nil
 	}
-	return rejection.New(rejection.Invalid, what+" is not valid", f...)
+	return rejection.New(rejection.Invalid, subject+" is not valid", f...)
 }
 
-// id checks the name of an account, a plan or an operator.
-func (f *fields) id(field, v string) {
-	if !message.ValidName(v) {
+// checkName checks the name of an account, a plan or an operator.
+func (f *fieldErrors) checkName(field, value string) {
+	if !message.ValidName(value) {
 		f.add(field, message.NameRule)
 	}
 }
 
-func (f *fields) text(field, v string, limit int) {
+func (f *fieldErrors) checkText(field, value string, maxLength int) {
 	switch {
-	case !utf8.ValidString(v):
+	case !utf8.ValidString(value):
 		f.add(field, "must be UTF-8")
-	case utf8.RuneCountInString(v) > limit:
-		f.add(field, "must be at most %d characters", limit)
-	case strings.ContainsFunc(v, func(r rune) bool { return !unicode.IsPrint(r) }):
+	case utf8.RuneCountInString(value) > maxLength:
+		f.add(field, "must be at most %d characters", maxLength)
+	case strings.ContainsFunc(value, func(r rune) bool { return !unicode.IsPrint(r) }):
 		f.add(field, "must be printable")
 	}
 }

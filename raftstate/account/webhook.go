@@ -7,9 +7,9 @@ const RotationGrace = message.RotationGracePeriod // how long a replaced key or 
 func (s *State) RotateWebhookSecret(c RotateWebhookSecret) Result {
 	r := s.Records[c.Account]
 	if r == nil {
-		return NoAccount(c.Account)
+		return AccountNotFound(c.Account)
 	}
-	r = s.own(r)
-	r.Secret = r.Secret.Rotated(c.Secret, c.At)
+	r = s.copyOnWrite(r)
+	r.WebhookSecret = r.WebhookSecret.Rotated(c.Secret, c.At)
 	return Result{}
 }

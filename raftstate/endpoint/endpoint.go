@@ -32,11 +32,11 @@ import (
 
 // Endpoint is an address of an account with all that belongs to it. It must not be changed.
 type Endpoint struct {
-	ID          string   `json:"id"`      // from MintID
+	ID          string   `json:"id"`      // from NewID
 	Account     string   `json:"account"` // its id
 	URL         string   `json:"url"`     // as message.ParseWebhookURL returns it; no other endpoint of the account has it
 	Description string   `json:"description,omitzero"`
-	Types       []string `json:"types"` // of the events that it gets: see Wants
+	EventTypes  []string `json:"types"` // of the events that it gets: see Wants
 	// Headers are sent beside the signature, by name. Their values are secrets.
 	Headers map[string]string     `json:"headers,omitempty"`
 	Secret  message.WebhookSecret `json:"secret"` // that signs what is sent to it
@@ -54,12 +54,12 @@ type Endpoint struct {
 // Health is how an endpoint is doing, as far as all nodes have to know it. It is zero if the
 // endpoint works.
 type Health struct {
-	Since  time.Time `json:"since,omitzero"`    // when it began to fail, without a success since then
-	Answer string    `json:"response,omitzero"` // its last answer, such as 503, or why there was none; see message.Failure
-	Warned bool      `json:"warned,omitzero"`   // its account was told that it will be switched off
+	FailingSince time.Time `json:"since,omitzero"`    // when it began to fail, without a success since then
+	LastResponse string    `json:"response,omitzero"` // its last answer, such as 503, or why there was none; see message.Failure
+	Warned       bool      `json:"warned,omitzero"`   // its account was told that it will be switched off
 
-	DisabledAt time.Time `json:"disabled_at,omitzero"` // when it was switched off; zero means that it is not
-	Reason     string    `json:"reason,omitzero"`      // why, such as Gone
+	DisabledAt     time.Time `json:"disabled_at,omitzero"` // when it was switched off; zero means that it is not
+	DisabledReason string    `json:"reason,omitzero"`      // why, such as Gone
 }
 
 // The states of an endpoint.
@@ -71,29 +71,29 @@ const (
 
 // Why an endpoint is switched off.
 const (
-	ByAccount  = "account"
-	ByOperator = "operator" // its account can't switch it on again
-	Gone       = "gone"     // it has answered 410
-	Failed     = "failed"   // it has failed for days
+	DisabledByAccount     = "account"
+	DisabledByOperator    = "operator" // its account can't switch it on again
+	DisabledGone          = "gone"     // it has answered 410
+	DisabledAfterFailures = "failed"   // it has failed for days
 )
 
 func (h *Health) State() string {
 	switch {
 	case !h.DisabledAt.IsZero():
 		return Disabled
-	case !h.Since.IsZero():
+	case !h.FailingSince.IsZero():
 		return Failing
 	}
 	return Healthy
 }
 
-func (h *Health) Off() bool { return !h.DisabledAt.IsZero() }
+func (h *Health) IsDisabled() bool { return !h.DisabledAt.IsZero() }
 
 const (
-	MaxTypes       = 100 // of one endpoint
-	MaxType        = 100 // bytes of the name of a type
-	MaxDescription = 200 // characters
-	maxHeaders     = 4 << 10
+	MaxEventTypes        = 100 // of one endpoint
+	MaxEventTypeLength   = 100 // bytes of the name of a type
+	MaxDescriptionLength = 200 // characters
+	maxHeaderBytes       = 4 << 10
 
 	idPrefix = "ep_"
 	idLength = 16 // characters after the prefix, with 80 random bits
@@ -101,7 +101,7 @@ const (
 
 const idAlphabet = "abcdefghijklmnopqrstuvwxyz234567"
 
-func MintID() string {
+func NewID() string {
 	var random [idLength * 5 / 8]byte
 	rand.Read(random[:])
 	return idPrefix + base32.NewEncoding(idAlphabet).EncodeToString(random[:])
@@ -113,43 +113,45 @@ func IsID(text string) bool {
 		strings.Trim(text[len(idPrefix):], idAlphabet) == ""
 }
 
-// Every is the pattern that all types match.
-const Every = "*"
+// Wildcard is the pattern that all types match.
+const Wildcard = "*"
 
-var typeName = regexp.MustCompile(`^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$`)
+var eventTypePattern = regexp.MustCompile(`^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$`)
 
-// TypeRule says what ValidType checks, for whoever breaks it.
-const TypeRule = "must be a name like invoice.paid: letters, digits, '_' and '-', in parts with dots, 100 bytes at most"
+// EventTypeRule says what ValidEventType checks, for whoever breaks it.
+const EventTypeRule = "must be a name like invoice.paid: letters, digits, '_' and '-', in parts with dots, 100 bytes at most"
 
-// ValidType reports whether events can have a type of this name.
-func ValidType(name string) bool { return len(name) <= MaxType && typeName.MatchString(name) }
+// ValidEventType reports whether events can have a type of this name.
+func ValidEventType(name string) bool {
+	return len(name) <= MaxEventTypeLength && eventTypePattern.MatchString(name)
+}
 
-// Wants reports whether the endpoint gets events of a type: if its types have this name, all names
+// SubscribesTo reports whether the endpoint gets events of a type: if its types have this name, all names
 // that begin like it (invoice.* for invoice.paid), or "*".
-func (e *Endpoint) Wants(eventType string) bool {
-	return slices.ContainsFunc(e.Types, func(pattern string) bool {
-		group, all := strings.CutSuffix(pattern, Every)
-		return pattern == eventType || all && strings.HasPrefix(eventType, group)
+func (e *Endpoint) SubscribesTo(eventType string) bool {
+	return slices.ContainsFunc(e.EventTypes, func(pattern string) bool {
+		prefix, isWildcard := strings.CutSuffix(pattern, Wildcard)
+		return pattern == eventType || isWildcard && strings.HasPrefix(eventType, prefix)
 	})
 }
 
-// check returns the fields that break a rule. The address has been checked by the node that knows
+// invalidFields returns the fields that break a rule. The address has been checked by the node that knows
 // which are allowed.
-func (c Change) check() (f []rejection.Field) {
+func (c Update) invalidFields() (fields []rejection.Field) {
 	add := func(field, rule string, args ...any) {
-		f = append(f, rejection.Field{Name: field, Detail: fmt.Sprintf(rule, args...)})
+		fields = append(fields, rejection.Field{Name: field, Detail: fmt.Sprintf(rule, args...)})
 	}
-	text := *cmp.Or(c.Description, new(string))
-	odd := func(r rune) bool { return !unicode.IsPrint(r) }
-	if !utf8.ValidString(text) || utf8.RuneCountInString(text) > MaxDescription || strings.ContainsFunc(text, odd) {
-		add("description", "must be one line of at most %d characters", MaxDescription)
+	description := *cmp.Or(c.Description, new(string))
+	isUnprintable := func(r rune) bool { return !unicode.IsPrint(r) }
+	if !utf8.ValidString(description) || utf8.RuneCountInString(description) > MaxDescriptionLength || strings.ContainsFunc(description, isUnprintable) {
+		add("description", "must be one line of at most %d characters", MaxDescriptionLength)
 	}
-	types := *cmp.Or(c.Types, new([]string))
-	if len(types) > MaxTypes {
-		add("types", "must be at most %d", MaxTypes)
+	types := *cmp.Or(c.EventTypes, new([]string))
+	if len(types) > MaxEventTypes {
+		add("types", "must be at most %d", MaxEventTypes)
 	}
 	for i, pattern := range types {
-		if pattern != Every && !ValidType(strings.TrimSuffix(pattern, "."+Every)) {
+		if pattern != Wildcard && !ValidEventType(strings.TrimSuffix(pattern, "."+Wildcard)) {
 			add(fmt.Sprint("types/", i), "must be *, a type such as invoice.paid, or a group such as invoice.*")
 		}
 	}
@@ -158,29 +160,29 @@ func (c Change) check() (f []rejection.Field) {
 		value := *cmp.Or(c.Headers[name], new("-"))
 		size += len(name) + len(value)
 		switch {
-		case !httpguts.ValidHeaderFieldName(name) || ours.MatchString(name):
+		case !httpguts.ValidHeaderFieldName(name) || reservedHeaders.MatchString(name):
 			add("headers/"+name, "is not a header that can be set")
 		case value == "" || !httpguts.ValidHeaderFieldValue(value):
 			add("headers/"+name, "must be one line")
 		}
 	}
-	if size > maxHeaders {
-		add("headers", "must have at most %d bytes together", maxHeaders)
+	if size > maxHeaderBytes {
+		add("headers", "must have at most %d bytes together", maxHeaderBytes)
 	}
-	return f
+	return fields
 }
 
-// ours are the headers that no account can set: the connection needs them, or the appliance sends
+// reservedHeaders are the headers that no account can set: the connection needs them, or the appliance sends
 // them itself.
-var ours = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|user-agent|` +
+var reservedHeaders = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|user-agent|` +
 	`traceparent|(proxy|content|webhook|forebay)-.*)$`)
 
 // checkSecret returns the field if Standard Webhooks does not allow a secret. Empty means that none
 // is chosen.
-func checkSecret(text string) []rejection.Field {
-	encoded, hasPrefix := strings.CutPrefix(text, message.WebhookSecretPrefix)
+func checkSecret(secret string) []rejection.Field {
+	encoded, hasPrefix := strings.CutPrefix(secret, message.WebhookSecretPrefix)
 	key, err := base64.StdEncoding.DecodeString(encoded)
-	if text == "" || hasPrefix && err == nil && len(key) >= 24 && len(key) <= 64 {
+	if secret == "" || hasPrefix && err == nil && len(key) >= 24 && len(key) <= 64 {
 		return nil
 	}
 	const rule = "must be whsec_ and 24 to 64 bytes in Base64"

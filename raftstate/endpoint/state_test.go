@@ -26,7 +26,7 @@ func with(t *testing.T) *State {
 }
 
 func creation(id, account string) Endpoint {
-	return Endpoint{CreatedAt: at(0), ID: id, Account: account, URL: "https://" + id + "/", Types: []string{Every},
+	return Endpoint{CreatedAt: at(0), ID: id, Account: account, URL: "https://" + id + "/", EventTypes: []string{Wildcard},
 		Secret: message.WebhookSecret{Secret: "first"}, Headers: map[string]string{"X-Key": "old", "X-Other": "kept"}}
 }
 
@@ -45,8 +45,8 @@ func TestWants(t *testing.T) {
 		{"user.new invoice.paid", "invoice.paid", true},
 		{"", "invoice.paid", false},
 	} {
-		e := Endpoint{Types: strings.Fields(c.types)}
-		if got := e.Wants(c.event); got != c.want {
+		e := Endpoint{EventTypes: strings.Fields(c.types)}
+		if got := e.SubscribesTo(c.event); got != c.want {
 			t.Errorf("types %q, event %s: got %v", c.types, c.event, got)
 		}
 	}
@@ -59,10 +59,12 @@ func TestWhoseEndpoint(t *testing.T) {
 		want    rejection.Kind
 	}{{"a", ""}, {"", ""}, {"b", rejection.NotFound}} {
 		for name, change := range map[string]func(*State) Result{
-			"change": func(s *State) Result { return s.Change(Change{ID: "one", Account: c.account}) },
+			"change": func(s *State) Result { return s.Update(Update{ID: "one", Account: c.account}) },
 			"delete": func(s *State) Result { return s.Delete(Delete{ID: "one", Account: c.account}) },
-			"switch": func(s *State) Result { return s.Switch(Switch{ID: "one", Account: c.account, Off: true}) },
-			"rotate": func(s *State) Result { return s.Rotate(Rotate{ID: "one", Account: c.account}) },
+			"switch": func(s *State) Result {
+				return s.SetDisabled(SetDisabled{ID: "one", Account: c.account, Disabled: true})
+			},
+			"rotate": func(s *State) Result { return s.RotateSecret(RotateSecret{ID: "one", Account: c.account}) },
 		} {
 			r := change(with(t))
 			if got := codeOf(r); got != c.want {
@@ -82,7 +84,7 @@ func codeOf(r Result) rejection.Kind {
 func TestCreate(t *testing.T) {
 	s := with(t)
 	again := s.Create(creation("one", "a"), 1)
-	if again.Err != nil || again.Endpoint != s.All["one"] {
+	if again.Err != nil || again.Endpoint != s.ByID["one"] {
 		t.Errorf("repeated: %+v", again)
 	}
 	same := creation("two", "a")
@@ -101,10 +103,10 @@ func TestCreate(t *testing.T) {
 // What somebody has read never changes, and headers change one by one.
 func TestChange(t *testing.T) {
 	s := with(t)
-	before := s.Of("a")[0]
+	before := s.ForAccount("a")[0]
 	copied := *before
 	copied.Headers = map[string]string{"X-Key": "old", "X-Other": "kept"}
-	r := s.Change(Change{ID: "one", URL: new("https://moved/"), At: at(3),
+	r := s.Update(Update{ID: "one", URL: new("https://moved/"), At: at(3),
 		Headers: map[string]*string{"X-Key": nil, "X-New": new("x")}})
 	want := copied
 	want.URL, want.Headers = "https://moved/", map[string]string{"X-Other": "kept", "X-New": "x"}
@@ -115,7 +117,7 @@ func TestChange(t *testing.T) {
 	if diff := cmp.Diff(&copied, before); diff != "" {
 		t.Error("what was read before has changed:", diff)
 	}
-	if s.All["one"] != r.Endpoint || s.Of("a")[0] != r.Endpoint {
+	if s.ByID["one"] != r.Endpoint || s.ForAccount("a")[0] != r.Endpoint {
 		t.Error("it is not the same in all lists")
 	}
 }
@@ -123,45 +125,45 @@ func TestChange(t *testing.T) {
 // What a node has seen counts once, and not for another address.
 func TestObserve(t *testing.T) {
 	s := with(t)
-	failing := Health{Since: at(1), Answer: "503"}
-	seen := Observe{ID: "one", Version: 1, Health: failing}
-	if r := s.Observe(seen); r.Err != nil || r.Endpoint.State() != Failing {
+	failing := Health{FailingSince: at(1), LastResponse: "503"}
+	seen := ReportHealth{ID: "one", Version: 1, Health: failing}
+	if r := s.ReportHealth(seen); r.Err != nil || r.Endpoint.State() != Failing {
 		t.Errorf("the first: %+v", r)
 	}
-	if r := s.Observe(seen); codeOf(r) != rejection.Outdated {
+	if r := s.ReportHealth(seen); codeOf(r) != rejection.Outdated {
 		t.Errorf("the second: %+v", r)
 	}
-	s.Change(Change{ID: "one", URL: new("https://moved/")})
-	if e := s.All["one"]; e.State() != Healthy {
+	s.Update(Update{ID: "one", URL: new("https://moved/")})
+	if e := s.ByID["one"]; e.State() != Healthy {
 		t.Errorf("with another address, it is %s", e.State())
 	}
-	if r := s.Observe(Observe{ID: "one", Version: 2, Health: failing}); codeOf(r) != rejection.Outdated {
+	if r := s.ReportHealth(ReportHealth{ID: "one", Version: 2, Health: failing}); codeOf(r) != rejection.Outdated {
 		t.Errorf("of the former address: %+v", r)
 	}
 }
 
 func TestSwitch(t *testing.T) {
-	on, off := Switch{ID: "one", Account: "a"}, Switch{ID: "one", Account: "a", Off: true, At: at(1)}
-	byOperator := Switch{ID: "one", Off: true, At: at(2)}
+	on, off := SetDisabled{ID: "one", Account: "a"}, SetDisabled{ID: "one", Account: "a", Disabled: true, At: at(1)}
+	byOperator := SetDisabled{ID: "one", Disabled: true, At: at(2)}
 	for _, c := range []struct {
 		name   string
-		done   []Switch
+		done   []SetDisabled
 		state  string
 		reason string
 		last   rejection.Kind
 	}{
-		{"off", []Switch{off}, Disabled, ByAccount, ""},
-		{"off and on", []Switch{off, on}, Healthy, "", ""},
-		{"by an operator", []Switch{off, byOperator}, Disabled, ByOperator, ""},
-		{"on, but an operator has switched it off", []Switch{byOperator, on}, Disabled, ByOperator, rejection.Forbidden},
-		{"on by an operator", []Switch{byOperator, {ID: "one"}}, Healthy, "", ""},
+		{"off", []SetDisabled{off}, Disabled, DisabledByAccount, ""},
+		{"off and on", []SetDisabled{off, on}, Healthy, "", ""},
+		{"by an operator", []SetDisabled{off, byOperator}, Disabled, DisabledByOperator, ""},
+		{"on, but an operator has switched it off", []SetDisabled{byOperator, on}, Disabled, DisabledByOperator, rejection.Forbidden},
+		{"on by an operator", []SetDisabled{byOperator, {ID: "one"}}, Healthy, "", ""},
 	} {
 		s, last := with(t), Result{}
 		for _, x := range c.done {
-			last = s.Switch(x)
+			last = s.SetDisabled(x)
 		}
-		if e := s.All["one"]; e.State() != c.state || e.Reason != c.reason || codeOf(last) != c.last {
-			t.Errorf("%s: %s for %q, refused with %q", c.name, e.State(), e.Reason, codeOf(last))
+		if e := s.ByID["one"]; e.State() != c.state || e.DisabledReason != c.reason || codeOf(last) != c.last {
+			t.Errorf("%s: %s for %q, refused with %q", c.name, e.State(), e.DisabledReason, codeOf(last))
 		}
 	}
 }
@@ -171,12 +173,12 @@ func TestDelete(t *testing.T) {
 	s := with(t)
 	s.Create(creation("two", "b"), 1)
 	s.Delete(Delete{ID: "one", At: at(1)})
-	if _, known := s.Deleted["one"]; !known || s.Of("a") != nil || s.All["one"] != nil {
+	if _, known := s.DeletedAt["one"]; !known || s.ForAccount("a") != nil || s.ByID["one"] != nil {
 		t.Errorf("after it was deleted: %+v", s)
 	}
-	s.DeleteOf("b", at(2).Add(maxWait))
-	if _, known := s.Deleted["one"]; known || len(s.Deleted) != 1 {
-		t.Errorf("long after that: %+v", s.Deleted)
+	s.DeleteForAccount("b", at(2).Add(tombstoneRetention))
+	if _, known := s.DeletedAt["one"]; known || len(s.DeletedAt) != 1 {
+		t.Errorf("long after that: %+v", s.DeletedAt)
 	}
 }
 
@@ -190,7 +192,7 @@ func TestSnapshot(t *testing.T) {
 	if err = errors.Join(err, json.Unmarshal(text, got, json.RejectUnknownMembers(true))); err != nil {
 		t.Fatal(err)
 	}
-	got.Index()
+	got.Reindex()
 	if diff := cmp.Diff(s, got, cmp.AllowUnexported(State{})); diff != "" {
 		t.Error(diff)
 	}
@@ -202,10 +204,10 @@ func TestBecomeAsIn(t *testing.T) {
 	for _, s := range []*State{old, newer} {
 		s.Create(creation("two", "a"), 3)
 	}
-	newer.Rotate(Rotate{ID: "one", Secret: "second", At: at(5)})
+	newer.RotateSecret(RotateSecret{ID: "one", Secret: "second", At: at(5)})
 	newer.Delete(Delete{ID: "two", At: at(5)})
-	old.BecomeAsIn(newer)
-	if old.All["one"].Secret.Secret != "second" || old.All["two"] != nil || old.Deleted["two"] != at(5) {
+	old.ApplyChangesFrom(newer)
+	if old.ByID["one"].Secret.Secret != "second" || old.ByID["two"] != nil || old.DeletedAt["two"] != at(5) {
 		t.Errorf("got %+v", old)
 	}
 }
@@ -216,14 +218,14 @@ func TestRules(t *testing.T) {
 		e     Endpoint
 		wrong string // the field; empty means none
 	}{
-		{"all", Endpoint{Description: "Büro", Types: []string{"*", "invoice.*", "user.new"},
+		{"all", Endpoint{Description: "Büro", EventTypes: []string{"*", "invoice.*", "user.new"},
 			Secret:  message.WebhookSecret{Secret: message.GenerateWebhookSecret()},
 			Headers: map[string]string{"Authorization": "Basic x"}}, ""},
 		{"two lines", Endpoint{Description: "a\nb"}, "description"},
-		{"half a group", Endpoint{Types: []string{"*", "invoice*"}}, "types/1"},
+		{"half a group", Endpoint{EventTypes: []string{"*", "invoice*"}}, "types/1"},
 		{"short secret", Endpoint{Secret: message.WebhookSecret{Secret: "whsec_AAAA"}}, "secret"},
 		{"other secret", Endpoint{Secret: message.WebhookSecret{Secret: strings.Repeat("A", 32)}}, "secret"},
-		{"long headers", Endpoint{Headers: map[string]string{"X": strings.Repeat("x", maxHeaders)}}, "headers"},
+		{"long headers", Endpoint{Headers: map[string]string{"X": strings.Repeat("x", maxHeaderBytes)}}, "headers"},
 	} {
 		got := ""
 		if p, refused := errors.AsType[*rejection.Error](c.e.Validate()); refused {
@@ -233,7 +235,7 @@ func TestRules(t *testing.T) {
 			t.Errorf("%s: refused for %q, want %q", c.name, got, c.wrong)
 		}
 	}
-	if id := MintID(); !IsID(id) || IsID(id[1:]) || IsID("https://example.org/a") {
+	if id := NewID(); !IsID(id) || IsID(id[1:]) || IsID("https://example.org/a") {
 		t.Errorf("%s is not told from an address", id)
 	}
 }

@@ -5,177 +5,179 @@ import (
 	"time"
 )
 
-// idleAfter is how long an account has no requests before this node gives back what it holds of it.
-const idleAfter = time.Minute
+// idleTimeout is how long an account has no requests before this node gives back what it holds of it.
+const idleTimeout = time.Minute
 
-// entry is what a node knows of one account that it serves.
-type entry struct {
+// accountState is what a node knows of one account that it serves.
+type accountState struct {
 	mu      sync.Mutex // guards all below
 	account string
 	limits  Limits
 	periods []Period // replaced as a whole, never changed: see Client.Periods
 
-	lease   lease          // what the group has lent this node
-	demand  demand         // how much of it is used here
-	waiting waiting        // the calls that the next answer wakes
-	pending pendingRequest // what the group is being asked
-	refusal refusal        // what the group has refused in its last answer
-	balance balance        // what was left of the plan, according to that answer
+	lease     localLease      // what the group has lent this node
+	demand    demandEstimator // how much of it is used here
+	waiters   waiters         // the calls that the next answer wakes
+	pending   pendingRequest  // what the group is being asked
+	rejection rejection       // what the group has refused in its last answer
+	balance   balance         // what was left of the plan, according to that answer
 
-	queued bool // in the queue for the next request
-	give   bool // the next request gives back everything that is not in use
-	gone   bool // idle, and about to be dropped unless somebody looks it up
+	queued       bool // in the queue for the next request
+	returnUnused bool // the next request gives back everything that is not in use
+	evictable    bool // idle, and about to be dropped unless somebody looks it up
 }
 
 // pendingRequest is an entry's part in the request under way.
 type pendingRequest struct {
-	active bool
-	epoch  uint32 // that of the lease; if it has changed since, the answer is out of date
-	slots  int64  // how many were asked for
+	active         bool
+	epoch          uint32 // that of the lease; if it has changed since, the answer is out of date
+	requestedSlots int64  // how many were asked for
 	// inFlight is how many were reported as in use. The group counts these, even if it grants
 	// fewer.
 	inFlight int64
 }
 
-// changeLocked sets the limits of the account's plan, and reports whether they are new. If so, the
+// setLimitsLocked sets the limits of the account's plan, and reports whether they are new. If so, the
 // lease goes back to the group, which will lend again within the new limits.
-func (e *entry) changeLocked(l Limits) (changed bool) {
-	if l == e.limits {
+func (a *accountState) setLimitsLocked(l Limits) (changed bool) {
+	if l == a.limits {
 		return false
 	}
-	e.lease.revoke()
-	e.limits = l
-	e.refusal = refusal{}
-	e.periods = nil
+	a.lease.revoke()
+	a.limits = l
+	a.rejection = rejection{}
+	a.periods = nil
 	return true
 }
 
-func (e *entry) roomLocked() bool {
-	return e.lease.slots.inFlight < min(e.lease.slots.limit, e.limits.Concurrent)
+func (a *accountState) hasFreeSlotLocked() bool {
+	return a.lease.slots.inFlight < min(a.lease.slots.limit, a.limits.Concurrent)
 }
 
-func (e *entry) enterLocked(now time.Duration) {
-	s := &e.lease.slots
+func (a *accountState) takeSlotLocked(now time.Duration) {
+	s := &a.lease.slots
 	s.inFlight++
 	s.peak = max(s.peak, s.inFlight)
-	e.demand.used = now
+	a.demand.lastUsed = now
 }
 
-// fullLocked refuses a request for which there is no slot. Slots come back within a second, but
+// rejectNoSlotLocked refuses a request for which there is no slot. Slots come back within a second, but
 // tokens may take longer.
-func (e *entry) fullLocked(now time.Duration) Verdict {
-	v := Verdict{Reason: Concurrent, Retry: time.Second}
-	if e.refusal.reason != Allowed && e.lease.tokens.free == 0 {
-		v.Retry = max(v.Retry, e.refusal.retryAt-now)
+func (a *accountState) rejectNoSlotLocked(now time.Duration) Decision {
+	decision := Decision{Reason: ReasonConcurrency, RetryAfter: time.Second}
+	if a.rejection.reason != Allowed && a.lease.tokens.free == 0 {
+		decision.RetryAfter = max(decision.RetryAfter, a.rejection.retryAt-now)
 	}
-	return v
+	return decision
 }
 
-// lowLocked reports whether it is time to ask for tokens or to report those that were spent.
-func (e *entry) lowLocked() bool {
-	t := &e.lease.tokens
-	worthReporting := max(1, e.limits.Rate/leastReport, e.balance.grant.Remaining/reportParts)
-	return t.free <= t.low || t.spent >= worthReporting
+// needsExchangeLocked reports whether it is time to ask for tokens or to report those that were spent.
+func (a *accountState) needsExchangeLocked() bool {
+	t := &a.lease.tokens
+	reportThreshold := max(1, a.limits.Rate/minReportDivisor, a.balance.grant.Remaining/reportRemainingDivisor)
+	return t.free <= t.lowWatermark || t.spent >= reportThreshold
 }
 
-// prepareLocked makes the entry's part of a request. What it gives back is not used any more.
-func (e *entry) prepareLocked(now time.Duration) Entry {
-	e.lease.expire(now)
-	e.demand.measure(now)
-	t, s := &e.lease.tokens, &e.lease.slots
-	out := Entry{Account: e.account, Spent: t.spent, Busy: t.busy, InFlight: s.inFlight}
+// buildReportLocked makes the entry's part of a request. What it gives back is not used any more.
+func (a *accountState) buildReportLocked(now time.Duration) Report {
+	a.lease.expireIfDue(now)
+	a.demand.update(now)
+	t, s := &a.lease.tokens, &a.lease.slots
+	report := Report{Account: a.account, Spent: t.spent, Reserved: t.reserved, InFlight: s.inFlight}
 	// A request that waits for a slot will want a token, too.
-	out.Want = e.waiting.tokens + e.waiting.slots
+	report.Needed = a.waiters.tokens + a.waiters.slots
 	t.spent = 0
-	if e.give && out.Want == 0 {
-		t.drop()
-		out.Slots = min(s.limit, s.inFlight)
+	if a.returnUnused && report.Needed == 0 {
+		t.dropFree()
+		report.WantedSlots = min(s.limit, s.inFlight)
 	} else {
-		cover := aloneCover
-		if e.balance.grant.Remaining < e.limits.Rate/2 {
-			cover = electCover
+		horizon := quorumLossHorizon
+		if a.balance.grant.Remaining < a.limits.Rate/2 {
+			horizon = electionHorizon
 		}
-		out.Ahead = e.demand.stock(cover, e.limits)
-		out.Slots = s.need(e.waiting.slots, e.limits.Concurrent)
+		report.Prefetch = a.demand.prefetchTarget(horizon, a.limits)
+		report.WantedSlots = s.desired(a.waiters.slots, a.limits.Concurrent)
 	}
-	s.limit = min(s.limit, out.Slots)
-	out.Held = t.free + t.busy
-	e.queued, e.give = false, false
-	e.pending = pendingRequest{
-		active:   true,
-		epoch:    e.lease.epoch,
-		slots:    out.Slots,
-		inFlight: out.InFlight,
+	s.limit = min(s.limit, report.WantedSlots)
+	report.Held = t.free + t.reserved
+	a.queued, a.returnUnused = false, false
+	a.pending = pendingRequest{
+		active:         true,
+		epoch:          a.lease.epoch,
+		requestedSlots: report.WantedSlots,
+		inFlight:       report.InFlight,
 	}
-	return out
+	return report
 }
 
-// acceptLocked processes the answer to what prepareLocked has made. The request was first sent at
+// applyGrantLocked processes the answer to what prepareLocked has made. The request was first sent at
 // sent.
-func (e *entry) acceptLocked(g *Grant, sent, now time.Duration) {
-	asked := e.pending
-	e.pending = pendingRequest{}
-	e.lease.renew(g, asked, sent+nodeLease)
+func (a *accountState) applyGrantLocked(g *Grant, sentAt, now time.Duration) {
+	pending := a.pending
+	a.pending = pendingRequest{}
+	a.lease.renew(g, pending, sentAt+localLeaseDuration)
 	// In another epoch the limits have changed, and the calls that wait ask again.
-	if asked.epoch == e.lease.epoch {
-		e.refusal.refuse(g, asked.slots, now)
+	if pending.epoch == a.lease.epoch {
+		a.rejection.record(g, pending.requestedSlots, now)
 	}
-	e.balance = balance{grant: *g, at: now}
-	e.waiting.wake()
-	e.lease.expire(now)
+	a.balance = balance{grant: *g, receivedAt: now}
+	a.waiters.wakeAll()
+	a.lease.expireIfDue(now)
 }
 
-// loseLocked ends the session in which the lease was given.
-func (e *entry) loseLocked() {
-	e.lease.lose()
-	e.pending, e.refusal = pendingRequest{}, refusal{}
-	e.waiting.wake() // the calls ask again
+// resetSessionLocked ends the session in which the lease was given.
+func (a *accountState) resetSessionLocked() {
+	a.lease.reset()
+	a.pending, a.rejection = pendingRequest{}, rejection{}
+	a.waiters.wakeAll() // the calls ask again
 }
 
-// lookLocked does what has to be done also without requests. It says whether to send a request to
+// maintainLocked does what has to be done also without requests. It says whether to send a request to
 // the group about this account, and whether to forget the account.
-func (e *entry) lookLocked(now time.Duration) (exchange, forget bool) {
-	e.lease.expire(now)
-	s := &e.lease.slots
+func (a *accountState) maintainLocked(now time.Duration) (enqueue, evict bool) {
+	a.lease.expireIfDue(now)
+	s := &a.lease.slots
 	s.peak = max(s.inFlight, s.peak-max(1, s.peak/2)) // old peaks fade
-	holds := e.lease.holds()
-	unused := e.lease.tokens.busy == 0 && s.inFlight == 0 && e.waiting.none()
-	if unused && now-e.demand.used >= idleAfter {
-		e.give = holds
-		return holds, !holds && !e.queued && !e.pending.active
+	holdsLease := a.lease.holdsAnything()
+	unused := a.lease.tokens.reserved == 0 && s.inFlight == 0 && a.waiters.isEmpty()
+	if unused && now-a.demand.lastUsed >= idleTimeout {
+		a.returnUnused = holdsLease
+		return holdsLease, !holdsLease && !a.queued && !a.pending.active
 	}
-	halfOver := e.lease.until-now < nodeLease/2
-	return halfOver && (holds || s.inFlight > 0), false
+	renewalDue := a.lease.expiresAt-now < localLeaseDuration/2
+	return renewalDue && (holdsLease || s.inFlight > 0), false
 }
 
 // How long a refusal is repeated without asking the group again.
 const (
-	refusalTime = time.Second
-	slotRefusal = 100 * time.Millisecond
+	rejectionCacheTime     = time.Second
+	slotRejectionCacheTime = 100 * time.Millisecond
 )
 
-// refusal is what the group has refused in its last answer. The zero value means nothing.
-type refusal struct {
-	reason  Reason        // why there were too few tokens; Allowed if there were enough
-	until   time.Duration // when the group may be asked for tokens again
-	retryAt time.Duration // when there will be a token
-	noSlots time.Duration // when the group may be asked for slots again; 0 if there were enough
+// rejection is what the group has refused in its last answer. The zero value means nothing.
+type rejection struct {
+	reason       Reason        // why there were too few tokens; Allowed if there were enough
+	cachedUntil  time.Duration // when the group may be asked for tokens again
+	retryAt      time.Duration // when there will be a token
+	noSlotsUntil time.Duration // when the group may be asked for slots again; 0 if there were enough
 }
 
-// refuse notes what the group has refused in its answer to a request for so many slots.
-func (r *refusal) refuse(g *Grant, slots int64, now time.Duration) {
+// record notes what the group has refused in its answer to a request for so many slots.
+func (r *rejection) record(g *Grant, requestedSlots int64, now time.Duration) {
 	r.reason = g.Reason
 	if g.Reason != Allowed {
-		wait := time.Duration(g.Wait) * time.Millisecond
+		wait := time.Duration(g.RetryAfterMillis) * time.Millisecond
 		wait += wait/500 + 5*time.Millisecond // the clocks of nodes differ
 		r.retryAt = now + wait
-		r.until = now + min(wait, refusalTime)
+		r.cachedUntil = now + min(wait, rejectionCacheTime)
 	}
-	r.noSlots = 0
-	if g.Slots < slots { // the group has no more
-		r.noSlots = now + slotRefusal
+	r.noSlotsUntil = 0
+	if g.Slots < requestedSlots { // the group has no more
+		r.noSlotsUntil = now + slotRejectionCacheTime
 	}
 }
 
-// stands reports whether a message is still refused without asking the group again.
-func (r *refusal) stands(now time.Duration) bool { return r.reason != Allowed && now < r.until }
+// isCached reports whether a message is still refused without asking the group again.
+func (r *rejection) isCached(now time.Duration) bool {
+	return r.reason != Allowed && now < r.cachedUntil
+}

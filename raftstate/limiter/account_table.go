@@ -6,88 +6,88 @@ import (
 	"time"
 )
 
-// lookEvery is how often a node looks at all its accounts, for leases that end and for accounts
+// maintenanceInterval is how often a node looks at all its accounts, for leases that end and for accounts
 // that are idle.
-const lookEvery = time.Second
+const maintenanceInterval = time.Second
 
-// accounts are those that a node serves. An entry is locked while mu is held, so that nobody drops
+// accountTable are those that a node serves. An entry is locked while mu is held, so that nobody drops
 // it in between.
-type accounts struct {
+type accountTable struct {
 	mu     sync.RWMutex // guards all below
-	byName map[string]*entry
-	list   []*entry // the same, in an order that a simulation can repeat
+	byName map[string]*accountState
+	list   []*accountState // the same, in an order that a simulation can repeat
 }
 
-// known returns the account's entry, locked, or nil if there is none.
-func (a *accounts) known(account string) *entry {
-	a.mu.RLock()
-	defer a.mu.RUnlock()
-	e := a.byName[account]
-	if e != nil {
-		e.mu.Lock()
-		e.gone = false
+// getLocked returns the account's entry, locked, or nil if there is none.
+func (t *accountTable) getLocked(account string) *accountState {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	acct := t.byName[account]
+	if acct != nil {
+		acct.mu.Lock()
+		acct.evictable = false
 	}
-	return e
+	return acct
 }
 
-// lookup returns the account's entry, locked. It makes one if there is none.
-func (a *accounts) lookup(account string, l Limits) *entry {
-	if e := a.known(account); e != nil {
-		return e
+// lockOrCreate returns the account's entry, locked. It makes one if there is none.
+func (t *accountTable) lockOrCreate(account string, l Limits) *accountState {
+	if acct := t.getLocked(account); acct != nil {
+		return acct
 	}
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	e := a.byName[account]
-	if e == nil {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	acct := t.byName[account]
+	if acct == nil {
 		// As far as this node knows, nothing of the plan has been used.
-		e = &entry{account: account, limits: l}
-		e.balance.grant = Grant{Remaining: l.Rate, Level: l.Burst}
-		a.byName[account] = e
-		a.list = append(a.list, e)
+		acct = &accountState{account: account, limits: l}
+		acct.balance.grant = Grant{Remaining: l.Rate, BucketLevel: l.Burst}
+		t.byName[account] = acct
+		t.list = append(t.list, acct)
 	}
-	e.mu.Lock()
-	return e
+	acct.mu.Lock()
+	return acct
 }
 
-// forget drops the entries that are gone. Those that somebody has looked up meanwhile are not any
+// removeEvictable drops the entries that are gone. Those that somebody has looked up meanwhile are not any
 // more.
-func (a *accounts) forget() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.list = slices.DeleteFunc(a.list, func(e *entry) bool {
-		e.mu.Lock()
-		defer e.mu.Unlock()
-		if e.gone {
-			delete(a.byName, e.account)
+func (t *accountTable) removeEvictable() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.list = slices.DeleteFunc(t.list, func(acct *accountState) bool {
+		acct.mu.Lock()
+		defer acct.mu.Unlock()
+		if acct.evictable {
+			delete(t.byName, acct.account)
 		}
-		return e.gone
+		return acct.evictable
 	})
 }
 
-// look looks at all accounts at once, so that one request can have all their reports.
-func (s *Client) look(now time.Duration) {
-	gone := false
-	s.each(func(e *entry) (exchange bool) {
-		exchange, e.gone = e.lookLocked(now)
-		gone = gone || e.gone
-		return exchange
+// maintainAccounts looks at all accounts at once, so that one request can have all their reports.
+func (c *Client) maintainAccounts(now time.Duration) {
+	anyEvictable := false
+	c.forEachAccount(func(acct *accountState) (enqueue bool) {
+		enqueue, acct.evictable = acct.maintainLocked(now)
+		anyEvictable = anyEvictable || acct.evictable
+		return enqueue
 	})
-	if gone {
-		s.accounts.forget()
+	if anyEvictable {
+		c.accounts.removeEvictable()
 	}
 }
 
-// each calls f with every entry, locked. f says whether the entry belongs into the next request to
+// forEachAccount calls f with every entry, locked. f says whether the entry belongs into the next request to
 // the group.
-func (s *Client) each(f func(*entry) (exchange bool)) {
-	s.accounts.mu.RLock()
-	list := slices.Clone(s.accounts.list)
-	s.accounts.mu.RUnlock()
-	for _, e := range list {
-		e.mu.Lock()
-		if f(e) {
-			s.queue.push(e)
+func (c *Client) forEachAccount(f func(*accountState) (enqueue bool)) {
+	c.accounts.mu.RLock()
+	list := slices.Clone(c.accounts.list)
+	c.accounts.mu.RUnlock()
+	for _, acct := range list {
+		acct.mu.Lock()
+		if f(acct) {
+			c.queue.push(acct)
 		}
-		e.mu.Unlock()
+		acct.mu.Unlock()
 	}
 }

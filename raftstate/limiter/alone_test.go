@@ -35,10 +35,10 @@ func TestANodeWithoutQuorumHoldsAccountsToTheirPart(t *testing.T) {
 		{Rate: 2, Burst: 1, Concurrent: 1}} {
 		w, n := withoutQuorum(t, l, noBug)
 		w.run(w.now + 2*w.window) // the leases, and what was accepted from them, are over
-		since, part := w.now, l.Part(3).Rate
+		since, part := w.now, l.Divide(3).Rate
 		w.run(w.now + 5*w.window)
-		if got := w.acceptedBy(n, since); got < 5*part*9/10-1 || got > 5*part+l.Part(3).Burst {
-			t.Errorf("%+v: %d accepted in five minutes, want about %d", l, got, 5*part)
+		if acquired := w.acceptedBy(n, since); acquired < 5*part*9/10-1 || acquired > 5*part+l.Divide(3).Burst {
+			t.Errorf("%+v: %d accepted in five minutes, want about %d", l, acquired, 5*part)
 		}
 		w.wantChecked(t, "a")
 		// When it is back, nobody is refused for what was lent to it before.
@@ -46,8 +46,8 @@ func TestANodeWithoutQuorumHoldsAccountsToTheirPart(t *testing.T) {
 		w.run(w.now + 2*w.window)
 		since = w.now
 		w.run(w.now + 2*w.window)
-		if got := w.acceptedBy(n, since); got < 2*l.Rate*9/10-1 {
-			t.Errorf("%+v: %d accepted in two minutes with the group back", l, got)
+		if acquired := w.acceptedBy(n, since); acquired < 2*l.Rate*9/10-1 {
+			t.Errorf("%+v: %d accepted in two minutes with the group back", l, acquired)
 		}
 		w.wantChecked(t, "a")
 	}
@@ -74,10 +74,10 @@ func TestACrashLoopAddsNothing(t *testing.T) {
 			n.crash()
 			w.run(w.now + lives)
 		}
-		part := l.Part(3)
+		part := l.Divide(3)
 		t.Logf("a crash every %v: %d accepted in ten minutes", lives, w.acceptedBy(n, since))
-		if got := w.acceptedBy(n, since); got == 0 || got > 10*part.Rate+part.Burst {
-			t.Errorf("a crash every %v: %d accepted in ten minutes, want some, and at most %d", lives, got, 10*part.Rate)
+		if acquired := w.acceptedBy(n, since); acquired == 0 || acquired > 10*part.Rate+part.Burst {
+			t.Errorf("a crash every %v: %d accepted in ten minutes, want some, and at most %d", lives, acquired, 10*part.Rate)
 		}
 		w.wantChecked(t, "a")
 	}
@@ -88,25 +88,25 @@ func TestACrashLoopAddsNothing(t *testing.T) {
 // the group, it says so of itself at that moment: /readyz goes by that.
 func TestNobodyIsRefusedForWantOfALeader(t *testing.T) {
 	for name, test := range map[string]struct {
-		share bool // the node goes on alone
-		then  Side // in place of Alone
+		share bool        // the node goes on alone
+		then  LeaseSource // in place of Alone
 		want  Reason
 	}{
-		"share":                   {true, Alone, Allowed},
-		"refuse":                  {true, Nobody, Unavailable},
-		"a leader doesn't answer": {false, Alone, Unavailable},
+		"share":                   {true, SourceLocal, Allowed},
+		"refuse":                  {true, SourceNone, ReasonUnavailable},
+		"a leader doesn't answer": {false, SourceLocal, ReasonUnavailable},
 	} {
 		t.Run(name, func(t *testing.T) {
 			const accounts = 24
-			plans := map[string]Limits{}
+			limitsOf := map[string]Limits{}
 			for i := range accounts {
-				plans[fmt.Sprint(i)] = Limits{Rate: 100, Burst: 20, Concurrent: 10}
+				limitsOf[fmt.Sprint(i)] = Limits{Rate: 100, Burst: 20, Concurrent: 10}
 			}
-			w := newWorld(t, 1, 3, plans, faults{delay: time.Millisecond, share: test.share}, noBug)
+			w := newWorld(t, 1, 3, limitsOf, faults{delay: time.Millisecond, share: test.share}, noBug)
 			n := w.nodes[0]
-			side := n.client.cfg.Side
-			n.client.cfg.Side = func() Side {
-				if s := side(); s != Alone {
+			source := n.client.cfg.Source
+			n.client.cfg.Source = func() LeaseSource {
+				if s := source(); s != SourceLocal {
 					return s
 				}
 				return test.then
@@ -119,12 +119,12 @@ func TestNobodyIsRefusedForWantOfALeader(t *testing.T) {
 				w.run(w.now + goesAlone/accounts)
 			}
 			for _, r := range all {
-				unavailable := n.client.Unavailable()
+				unavailable := n.client.IsUnavailable()
 				w.outcome(r)
 				if !r.done || r.verdict().Reason != test.want {
 					t.Errorf("got %v (done %v), want %v", r.verdict().Reason, r.done, test.want)
 				}
-				if test.want == Unavailable && !unavailable && !n.client.Unavailable() {
+				if test.want == ReasonUnavailable && !unavailable && !n.client.IsUnavailable() {
 					t.Error("refused for want of the group, and the node does not say so")
 				}
 			}

@@ -14,8 +14,8 @@ var generous = Limits{Rate: 100_000_000_000, Burst: 1_000_000_000, Concurrent: 1
 
 func running(tb testing.TB, l Limits) *Client {
 	tb.Helper()
-	s := NewClient(Config{Node: 1, Group: NewLocal(LocalConfig{Window: always(time.Minute), Parts: whole,
-		Plans: func(string) (Limits, bool) { return l, true }})}, 1)
+	s := NewClient(Config{Node: 1, Cluster: NewLocalServer(LocalConfig{Window: always(time.Minute), NodeCount: whole,
+		Limits: func(string) (Limits, bool) { return l, true }})}, 1)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx, time.Second) }()
@@ -28,14 +28,14 @@ func running(tb testing.TB, l Limits) *Client {
 	return s
 }
 
-func decide(s *Client, account string) Verdict {
-	p, v := s.Enter(context.Background(), account, generous)
+func decide(s *Client, account string) Decision {
+	p, v := s.Admit(context.Background(), account, generous)
 	if v.Reason != Allowed {
 		return v
 	}
-	got, v := p.Take(context.Background(), 1)
-	p.Settle(got)
-	p.Leave()
+	acquired, v := p.AcquireTokens(context.Background(), 1)
+	p.SettleTokens(acquired)
+	p.Release()
 	return v
 }
 
@@ -90,20 +90,20 @@ func TestMemoryOfAnIdleAccount(t *testing.T) {
 	for i := range names {
 		names[i] = fmt.Sprintf("account-%d", i)
 	}
-	plans := func(string) (Limits, bool) { return Limits{Rate: 1000, Burst: 200, Concurrent: 100}, true }
+	limitsOf := func(string) (Limits, bool) { return Limits{Rate: 1000, Burst: 200, Concurrent: 100}, true }
 	before := heap()
 	s := NewState()
-	s.Apply(1, &Request{Node: 1, Session: 1}, plans)
+	s.Apply(1, &Request{Node: 1, Session: 1}, limitsOf)
 	for i, name := range names {
-		s.Apply(1, &Request{Node: 1, Session: 1, Seq: uint64(i) + 1, Entries: []Entry{{Account: name, Want: 1, Slots: 1}}},
-			plans)
+		s.Apply(1, &Request{Node: 1, Session: 1, Seq: uint64(i) + 1, Reports: []Report{{Account: name, Needed: 1, WantedSlots: 1}}},
+			limitsOf)
 	}
 	each := (heap() - before) / accounts
 	t.Logf("%d bytes an account", each)
 	if each > 400 {
 		t.Errorf("got %d bytes an account, want under 400", each)
 	}
-	s.Apply((LeaseTime + time.Hour).Milliseconds(), &Request{}, plans)
+	s.Apply((LeaseDuration + time.Hour).Milliseconds(), &Request{}, limitsOf)
 	if len(s.Usages) != 0 {
 		t.Errorf("%d accounts are still known when nothing of them counts", len(s.Usages))
 	}

@@ -28,12 +28,12 @@ type process struct {
 // plan keeps to it; one that cannot know may spend what it was lent before. To delete an
 // account keeps new requests out, and says nothing to those that are in.
 func (w *world) bound(account string, knew int) Limits {
-	plans := w.plans[account]
-	for knew > 0 && plans[knew] == (Limits{}) {
+	limitsOf := w.plans[account]
+	for knew > 0 && limitsOf[knew] == (Limits{}) {
 		knew--
 	}
-	l := plans[knew]
-	for _, p := range plans[knew+1:] {
+	l := limitsOf[knew]
+	for _, p := range limitsOf[knew+1:] {
 		l = most(l, p)
 	}
 	return l
@@ -81,7 +81,7 @@ func (w *world) checkAlone(account string, accepted []acceptance) error {
 	parts := int64(len(w.nodes))
 	processes, nodes := map[process][]acceptance{}, map[uint16][]acceptance{}
 	for _, a := range accepted {
-		if own := a.limits.Part(parts); a.alone {
+		if own := a.limits.Divide(parts); a.alone {
 			a.limits = own
 			processes[a.by] = append(processes[a.by], a)
 			a.limits.Rate += own.Burst
@@ -165,7 +165,7 @@ func (w *world) checkFlights(account string, requests []*request) error {
 		if to == 0 {
 			to = w.now
 		}
-		edges = append(edges, edge{r.from, 1, r.limits.Concurrent}, edge{min(to, r.from+LeaseTime), -1, 0})
+		edges = append(edges, edge{r.from, 1, r.limits.Concurrent}, edge{min(to, r.from+LeaseDuration), -1, 0})
 	}
 	slices.SortFunc(edges, func(a, b edge) int {
 		return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.by, b.by)) // who leaves at a moment makes room at it

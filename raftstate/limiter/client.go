@@ -6,223 +6,223 @@ import (
 	"time"
 )
 
-// Group brings requests to the replicated state. After an error, a request may have been carried
+// LeaseServer brings requests to the replicated state. After an error, a request may have been carried
 // out all the same.
-type Group interface {
-	Exchange(ctx context.Context, q *Request) (*Answer, error)
+type LeaseServer interface {
+	Exchange(ctx context.Context, req *Request) (*Response, error)
 }
 
 // Config says how to make a Client. Node and Group must be set.
 type Config struct {
-	Node  uint16
-	Group Group
+	Node    uint16
+	Cluster LeaseServer
 
-	Side  func() Side // who is to hold accounts to their plans at this moment; nil means Together
-	Local *Local      // must be set if Side is
+	Source func() LeaseSource // who is to hold accounts to their plans at this moment; nil means Together
+	Local  *LocalServer       // must be set if Side is
 
 	// Now returns the time since a fixed moment, by a monotonic clock. nil means that of the
 	// process.
 	Now func() time.Duration
-	// Wall returns the time by which days begin. nil means time.Now.
-	Wall func() time.Time
+	// WallClock returns the time by which days begin. nil means time.Now.
+	WallClock func() time.Time
 
-	// Reached is called when this many percent of a quota are used, on one node of the group. It
+	// OnQuotaThreshold is called when this many percent of a quota are used, on one node of the group. It
 	// must not block. It must be set if there are quotas.
-	Reached func(quota string, percent int64)
+	OnQuotaThreshold func(quota string, percent int64)
 }
 
-// WaitLimit is how long calls wait for a group that does not answer before they are refused.
+// WaitTimeout is how long calls wait for a group that does not answer before they are refused.
 // Config.Side notices earlier that there is no leader, and the node goes on alone. So nobody is
 // refused only because there is no leader.
-const WaitLimit = 15 * time.Second
+const WaitTimeout = 15 * time.Second
 
-// retryUnavailable is when to try again at a node that refuses because the group does not answer.
-const retryUnavailable = 3 * time.Second
+// unavailableRetryAfter is when to try again at a node that refuses because the group does not answer.
+const unavailableRetryAfter = 3 * time.Second
 
 // Client is the node's side of the limits. It admits requests and messages with the slots and
 // tokens that the group has lent this node. It is safe for concurrent use, and needs Run.
 type Client struct {
 	cfg  Config
-	wait func(ctx context.Context, d time.Duration, first, second <-chan struct{}) woken // waitFor
+	wait func(ctx context.Context, d time.Duration, first, second <-chan struct{}) wakeReason // waitFor
 
-	accounts accounts
-	queue    queue
+	accounts accountTable
+	queue    exchangeQueue
 	stats    stats
 
-	side atomic.Uint32 // a Side: that of Config.Side once Run has noticed it
-	// failing is since when requests to the group fail, by Config.Now, and nil while they do not.
-	failing atomic.Pointer[time.Duration]
+	source atomic.Uint32 // a Side: that of Config.Side once Run has noticed it
+	// failingSince is since when requests to the group fail, by Config.Now, and nil while they do not.
+	failingSince atomic.Pointer[time.Duration]
 
 	// Only the goroutine of Run uses what follows.
 
-	sessions [2]ownSession // by side: Together, Alone
-	under    *outgoing     // the request under way; nil if all have been answered
+	sessions [2]clientSession // by side: Together, Alone
+	inFlight *outgoingRequest // the request under way; nil if all have been answered
 }
 
 // NewClient makes a Client. nonce must differ from one process to the next.
 func NewClient(cfg Config, nonce uint64) *Client {
-	cfg.Now = clockOr(cfg.Now)
-	if cfg.Wall == nil {
-		cfg.Wall = time.Now
+	cfg.Now = clockOrDefault(cfg.Now)
+	if cfg.WallClock == nil {
+		cfg.WallClock = time.Now
 	}
-	if cfg.Side == nil {
-		cfg.Side = func() Side { return Together }
+	if cfg.Source == nil {
+		cfg.Source = func() LeaseSource { return SourceCluster }
 	}
-	session := ownSession{node: cfg.Node, nonce: nonce}
+	session := clientSession{node: cfg.Node, nonce: nonce}
 	return &Client{
 		cfg:      cfg,
-		wait:     waitFor,
-		accounts: accounts{byName: map[string]*entry{}},
-		queue:    queue{filled: make(chan struct{}, 1), hurry: make(chan struct{}, 1)},
-		sessions: [2]ownSession{Together: session, Alone: session},
+		wait:     waitForSignal,
+		accounts: accountTable{byName: map[string]*accountState{}},
+		queue:    exchangeQueue{nonEmpty: make(chan struct{}, 1), urgent: make(chan struct{}, 1)},
+		sessions: [2]clientSession{SourceCluster: session, SourceLocal: session},
 	}
 }
 
-// Verdict says whether something was admitted, and if not, why.
-type Verdict struct {
+// Decision says whether something was admitted, and if not, why.
+type Decision struct {
 	Reason Reason
-	// Retry is how long it takes until the same would be admitted, if nothing else comes meanwhile.
-	Retry time.Duration
+	// RetryAfter is how long it takes until the same would be admitted, if nothing else comes meanwhile.
+	RetryAfter time.Duration
 }
 
-// Enter admits a request of an account, which then has a slot until Pass.Leave. It waits for the
+// Admit admits a request of an account, which then has a slot until Pass.Leave. It waits for the
 // group only if this node has no slot left. Even if the request is refused, Pass.Quota says what
 // the account has left.
-func (s *Client) Enter(ctx context.Context, account string, l Limits) (Pass, Verdict) {
-	now := s.cfg.Now()
+func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Permit, Decision) {
+	now := c.cfg.Now()
 	// The tokens of all quotas should come with the same request to the group.
-	for _, p := range s.Periods(account, l) {
-		e := s.accounts.lookup(p.Quota, p.Limits)
-		s.restockLocked(e, now)
-		e.mu.Unlock()
+	for _, p := range c.Periods(account, limits) {
+		acct := c.accounts.lockOrCreate(p.QuotaKey, p.Limits)
+		c.prefetchLocked(acct, now)
+		acct.mu.Unlock()
 	}
-	e := s.accounts.lookup(account, l)
-	defer e.mu.Unlock()
-	if e.changeLocked(l) {
-		s.queue.push(e)
+	acct := c.accounts.lockOrCreate(account, limits)
+	defer acct.mu.Unlock()
+	if acct.setLimitsLocked(limits) {
+		c.queue.push(acct)
 	}
-	v := s.awaitSlot(ctx, e, now)
-	p := Pass{client: s, window: share{entry: e}, would: v.Reason}
-	if v.Reason != Allowed && !l.Shadow {
-		s.stats.count(v.Reason, 1)
-		return p, v
+	decision := c.awaitSlot(ctx, acct, now)
+	p := Permit{client: c, window: reservation{account: acct}, shadowReason: decision.Reason}
+	if decision.Reason != Allowed && !limits.Shadow {
+		c.stats.countDecisions(decision.Reason, 1)
+		return p, decision
 	}
-	e.enterLocked(now)
+	acct.takeSlotLocked(now)
 	p.inFlight = true
-	return p, Verdict{}
+	return p, Decision{}
 }
 
 // awaitSlot returns when there is a slot, for which it may ask the group. e is locked before and
 // after, but not while it waits.
-func (s *Client) awaitSlot(ctx context.Context, e *entry, now time.Duration) Verdict {
-	e.waiting.slots++
-	defer func() { e.waiting.slots-- }()
-	askedAgain := false
+func (c *Client) awaitSlot(ctx context.Context, acct *accountState, now time.Duration) Decision {
+	acct.waiters.slots++
+	defer func() { acct.waiters.slots-- }()
+	retried := false
 	for {
-		e.lease.expire(now)
-		if e.roomLocked() {
-			return Verdict{}
+		acct.lease.expireIfDue(now)
+		if acct.hasFreeSlotLocked() {
+			return Decision{}
 		}
-		allHere := e.lease.slots.inFlight >= e.limits.Concurrent
-		refused := now < e.refusal.noSlots
-		mayAskAgain := !askedAgain && e.waiting.slots == 1 && e.balance.grant.Elsewhere != 0
+		allSlotsInUse := acct.lease.slots.inFlight >= acct.limits.Concurrent
+		rejected := now < acct.rejection.noSlotsUntil
+		mayRetry := !retried && acct.waiters.slots == 1 && acct.balance.grant.SlotsOnOtherNodes != 0
 		switch {
-		case allHere, refused && !mayAskAgain:
-			return e.fullLocked(now)
-		case refused:
+		case allSlotsInUse, rejected && !mayRetry:
+			return acct.rejectNoSlotLocked(now)
+		case rejected:
 			// Other nodes have just been told to give back the slots that they do not use. One call
 			// at a time asks again.
-			askedAgain = true
-			s.rest(ctx, e, e.refusal.noSlots-now)
+			retried = true
+			c.awaitResponseFor(ctx, acct, acct.rejection.noSlotsUntil-now)
 		default:
-			s.queue.push(e)
-			if v := s.await(ctx, e); v.Reason != Allowed {
-				return v
+			c.queue.push(acct)
+			if decision := c.awaitResponse(ctx, acct); decision.Reason != Allowed {
+				return decision
 			}
 		}
-		now = s.cfg.Now()
+		now = c.cfg.Now()
 	}
 }
 
-// restockLocked has the group asked for more before the tokens run out.
-func (s *Client) restockLocked(e *entry, now time.Duration) {
-	if e.lowLocked() && (now >= e.refusal.until || e.lease.tokens.free > 0) {
-		s.queue.push(e)
+// prefetchLocked has the group asked for more before the tokens run out.
+func (c *Client) prefetchLocked(acct *accountState, now time.Duration) {
+	if acct.needsExchangeLocked() && (now >= acct.rejection.cachedUntil || acct.lease.tokens.free > 0) {
+		c.queue.push(acct)
 	}
 }
 
 // awaitTokens gets n tokens, for which it may ask the group. e is locked before and after, but not
 // while it waits.
-func (s *Client) awaitTokens(
-	ctx context.Context, e *entry, n int64, now time.Duration,
-) (got int64, v Verdict) {
-	asked := false
+func (c *Client) awaitTokens(
+	ctx context.Context, acct *accountState, n int64, now time.Duration,
+) (acquired int64, decision Decision) {
+	requested := false
 	for {
-		e.lease.expire(now)
-		got += e.lease.tokens.take(n - got)
-		if got == n {
-			return got, Verdict{}
+		acct.lease.expireIfDue(now)
+		acquired += acct.lease.tokens.reserve(n - acquired)
+		if acquired == n {
+			return acquired, Decision{}
 		}
-		if e.refusal.stands(now) || asked && e.refusal.reason != Allowed {
-			retry := max(time.Millisecond, e.refusal.retryAt-now)
-			return got, Verdict{Reason: e.refusal.reason, Retry: retry}
+		if acct.rejection.isCached(now) || requested && acct.rejection.reason != Allowed {
+			retryAfter := max(time.Millisecond, acct.rejection.retryAt-now)
+			return acquired, Decision{Reason: acct.rejection.reason, RetryAfter: retryAfter}
 		}
-		s.queue.push(e)
-		e.waiting.tokens += n - got
-		missing := s.await(ctx, e)
-		e.waiting.tokens -= n - got
-		if missing.Reason != Allowed {
-			return got, missing
+		c.queue.push(acct)
+		acct.waiters.tokens += n - acquired
+		waitResult := c.awaitResponse(ctx, acct)
+		acct.waiters.tokens -= n - acquired
+		if waitResult.Reason != Allowed {
+			return acquired, waitResult
 		}
-		now = s.cfg.Now()
-		asked = true
+		now = c.cfg.Now()
+		requested = true
 	}
 }
 
-// Unavailable reports whether the group cannot be asked, and calls are refused if this node has
+// IsUnavailable reports whether the group cannot be asked, and calls are refused if this node has
 // nothing left for them.
-func (s *Client) Unavailable() bool {
-	since := s.failing.Load()
-	return s.Side() == Nobody || since != nil && s.cfg.Now()-*since >= WaitLimit
+func (c *Client) IsUnavailable() bool {
+	since := c.failingSince.Load()
+	return c.Source() == SourceNone || since != nil && c.cfg.Now()-*since >= WaitTimeout
 }
 
-// await waits for the next answer about e, or until the group is unavailable. e is locked before
+// awaitResponse waits for the next answer about e, or until the group is unavailable. e is locked before
 // and after, but not while it waits.
-func (s *Client) await(ctx context.Context, e *entry) Verdict {
-	for !s.Unavailable() {
-		signal(s.queue.hurry)
-		if s.rest(ctx, e, time.Second) {
-			return Verdict{}
+func (c *Client) awaitResponse(ctx context.Context, acct *accountState) Decision {
+	for !c.IsUnavailable() {
+		trySignal(c.queue.urgent)
+		if c.awaitResponseFor(ctx, acct, time.Second) {
+			return Decision{}
 		}
 		if ctx.Err() != nil {
 			break
 		}
 	}
-	return Verdict{Reason: Unavailable, Retry: retryUnavailable}
+	return Decision{Reason: ReasonUnavailable, RetryAfter: unavailableRetryAfter}
 }
 
-// rest waits for the next answer about e, but not longer than d. An answer that comes just as the
+// awaitResponseFor waits for the next answer about e, but not longer than d. An answer that comes just as the
 // time ends counts.
-func (s *Client) rest(ctx context.Context, e *entry, d time.Duration) (answered bool) {
-	answer := e.waiting.answer()
-	e.mu.Unlock()
+func (c *Client) awaitResponseFor(ctx context.Context, acct *accountState, d time.Duration) (responded bool) {
+	response := acct.waiters.nextResponse()
+	acct.mu.Unlock()
 	defer func() { // a simulation kills a node by a panic in wait, and the callers unlock
-		e.mu.Lock()
+		acct.mu.Lock()
 		select {
-		case <-answer:
-			answered = true
+		case <-response:
+			responded = true
 		default:
 		}
 	}()
-	s.wait(ctx, d, answer, nil)
+	c.wait(ctx, d, response, nil)
 	return false
 }
 
-// Change tells the Client that plans have changed. Calls that wait must not use what was lent under
+// UpdatePlans tells the Client that plans have changed. Calls that wait must not use what was lent under
 // the old ones.
-func (s *Client) Change(plans Plans) {
-	s.each(func(e *entry) (exchange bool) {
-		l, ok := plans.of(e.account)
-		return ok && e.changeLocked(l)
+func (c *Client) UpdatePlans(limitsOf LimitsFunc) {
+	c.forEachAccount(func(acct *accountState) (enqueue bool) {
+		l, ok := limitsOf.resolve(acct.account)
+		return ok && acct.setLimitsLocked(l)
 	})
 }

@@ -13,17 +13,17 @@ import (
 type Clock struct {
 	Now func() time.Duration // as in Config
 
-	mu    sync.Mutex // guards all below
-	term  uint64     // 0 means that the node has never led
-	ahead time.Duration
+	mu     sync.Mutex // guards all below
+	term   uint64     // 0 means that the node has never led
+	offset time.Duration
 }
 
 // Reset has the clock go on from a stamp, in ms, and makes it good for a term.
 func (c *Clock) Reset(stamp, term uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.Now = clockOr(c.Now)
-	c.ahead = time.Duration(stamp)*time.Millisecond - c.Now()
+	c.Now = clockOrDefault(c.Now)
+	c.offset = time.Duration(stamp)*time.Millisecond - c.Now()
 	c.term = term
 }
 
@@ -34,11 +34,11 @@ func (c *Clock) Stamp(term uint64) (stamp uint64, ok bool) {
 	if term == 0 || c.term != term {
 		return 0, false
 	}
-	return uint64((c.Now() + c.ahead).Milliseconds()), true
+	return uint64((c.Now() + c.offset).Milliseconds()), true
 }
 
-// clockOr returns now, or the process's monotonic clock if that is nil.
-func clockOr(now func() time.Duration) func() time.Duration {
+// clockOrDefault returns now, or the process's monotonic clock if that is nil.
+func clockOrDefault(now func() time.Duration) func() time.Duration {
 	if now != nil {
 		return now
 	}

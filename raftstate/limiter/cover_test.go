@@ -35,7 +35,7 @@ func waitWithoutLeader(t *testing.T, l Limits, nodes int, use float64, away time
 		w.after(away, nil, w.elect)
 		w.run(w.now + away)
 		last := len(all)
-		w.run(w.now + WaitLimit + time.Second)
+		w.run(w.now + WaitTimeout + time.Second)
 		if last == first {
 			t.Error("nothing came while nobody led")
 		}

@@ -38,7 +38,7 @@
 //
 // What a node holds counts as spent until the node reports otherwise. What it reports as spent
 // counts from the stamp of the report, which is later than the spending. The holding of a node that
-// is never heard of again counts until LeaseTime after its last request, plus the window.
+// is never heard of again counts until LeaseDuration after its last request, plus the window.
 //
 // A node asks for at least Rate/32, so that few messages make it ask.
 //

@@ -119,7 +119,7 @@ func TestProperty11_TheLimitIsThePlansAfterAnyHistory(t *testing.T) {
 		w.outcome(w.send(w.anyNode(), "a", 1))
 		l, _ := w.plan("a")
 		fill := time.Duration(float64(l.Burst)/float64(l.Rate)*float64(simWindow)) + time.Second
-		w.run(w.now + LeaseTime + slotGrace + 2*simWindow + fill)
+		w.run(w.now + LeaseDuration + slotGracePeriod + 2*simWindow + fill)
 		began := w.now
 		n, v := w.spend(w.nodes[rapid.IntRange(0, 2).Draw(rt, "node")], "a")
 		refilled := int64(float64(w.now-began)/float64(simWindow)*float64(l.Rate)) + 1
@@ -137,7 +137,7 @@ func TestProperty12_RetryAfterSufficesAfterAnyHistory(t *testing.T) {
 		for i := range 3 {
 			l, _ := w.plan("a")
 			_, v := w.spend(w.nodes[rapid.IntRange(0, 2).Draw(rt, "refused by")], "a")
-			wait := (v.Retry + time.Second - 1) / time.Second * time.Second
+			wait := (v.RetryAfter + time.Second - 1) / time.Second * time.Second
 			if wait < time.Second || wait > 2*simWindow {
 				return fmt.Errorf("visit %d: refused for %v with a wait of %v, with %+v", i, v.Reason, wait, l)
 			}

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// Local is this node's own count of what it accepts. It is the Group of a node that goes on alone.
-type Local struct {
+// LocalServer is this node's own count of what it accepts. It is the Group of a node that goes on alone.
+type LocalServer struct {
 	cfg LocalConfig
 
 	mu    sync.Mutex // guards state
@@ -16,38 +16,38 @@ type Local struct {
 
 // LocalConfig says how to make a Local. All but Now must be set.
 type LocalConfig struct {
-	Window func() time.Duration // in which messages are counted
-	Plans  Plans
-	Parts  func() int64         // into how many equal parts plans are divided, one for each node
-	Now    func() time.Duration // the time since the process has started
+	Window    func() time.Duration // in which messages are counted
+	Limits    LimitsFunc
+	NodeCount func() int64         // into how many equal parts plans are divided, one for each node
+	Now       func() time.Duration // the time since the process has started
 }
 
-func NewLocal(cfg LocalConfig) *Local {
-	cfg.Now = clockOr(cfg.Now)
-	return &Local{cfg: cfg, state: NewState()}
+func NewLocalServer(cfg LocalConfig) *LocalServer {
+	cfg.Now = clockOrDefault(cfg.Now)
+	return &LocalServer{cfg: cfg, state: NewState()}
 }
 
-func (l *Local) Exchange(_ context.Context, q *Request) (*Answer, error) {
+func (l *LocalServer) Exchange(_ context.Context, req *Request) (*Response, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	plans := l.prepareLocked(q.Entries)
-	command := *q
-	command.Here = []uint16{q.Node}
-	answer, _ := l.state.Apply(l.cfg.Now().Milliseconds(), &command, plans)
-	return &answer, nil
+	limitsOf := l.prepareLocked(req.Reports)
+	local := *req
+	local.ReachableNodes = []uint16{req.Node}
+	resp, _ := l.state.Apply(l.cfg.Now().Milliseconds(), &local, limitsOf)
+	return &resp, nil
 }
 
-// note counts what the entries report as spent. The tokens were lent by the group.
-func (l *Local) note(entries []Entry) {
+// recordSpent counts what the entries report as spent. The tokens were lent by the group.
+func (l *LocalServer) recordSpent(reports []Report) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	plans := l.prepareLocked(entries)
-	for i := range entries {
-		if limits, ok := plans(entries[i].Account); ok && entries[i].Spent > 0 {
-			l.state.note(entries[i].Account, entries[i].Spent, limits)
+	limitsOf := l.prepareLocked(reports)
+	for i := range reports {
+		if limits, ok := limitsOf(reports[i].Account); ok && reports[i].Spent > 0 {
+			l.state.recordSpent(reports[i].Account, reports[i].Spent, limits)
 		}
 	}
-	l.state.sweep()
+	l.state.sweepIdle()
 }
 
 // prepareLocked returns this node's part of each plan, and makes the usages of the entries'
@@ -56,43 +56,43 @@ func (l *Local) note(entries []Entry) {
 // The whole part counts as spent in the window before this process started: see the package
 // comment. With a quota, the account could then send nothing until the next day, so each process
 // begins with the whole part of that.
-func (l *Local) prepareLocked(entries []Entry) Plans {
-	now, parts := l.cfg.Now().Milliseconds(), l.cfg.Parts()
+func (l *LocalServer) prepareLocked(reports []Report) LimitsFunc {
+	now, nodes := l.cfg.Now().Milliseconds(), l.cfg.NodeCount()
 	l.state.SetWindow(now, l.cfg.Window().Milliseconds())
-	plans := func(account string) (Limits, bool) {
-		whole, ok := l.cfg.Plans.of(account)
-		return whole.Part(parts), ok
+	limitsOf := func(account string) (Limits, bool) {
+		limits, ok := l.cfg.Limits.resolve(account)
+		return limits.Divide(nodes), ok
 	}
-	if parts == 1 || now >= hold(l.state.Window) {
-		return plans
+	if nodes == 1 || now >= countedDuration(l.state.WindowMillis) {
+		return limitsOf
 	}
-	for i := range entries {
-		if limits, ok := plans(entries[i].Account); ok && limits.Window == 0 {
-			l.state.assumeSpent(entries[i].Account, limits)
+	for i := range reports {
+		if limits, ok := limitsOf(reports[i].Account); ok && limits.WindowMillis == 0 {
+			l.state.assumeSpent(reports[i].Account, limits)
 		}
 	}
-	return plans
+	return limitsOf
 }
 
-// Use returns what counts here against this node's part of a plan.
-func (l *Local) Use(account string, limits Limits) Use {
+// Usage returns what counts here against this node's part of a plan.
+func (l *LocalServer) Usage(account string, limits Limits) Usage {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.state.Use(account, limits)
+	return l.state.Usage(account, limits)
 }
 
-func (l *Local) Busiest(n int) []Busy {
+func (l *LocalServer) TopAccounts(n int) []AccountRate {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.state.Busiest(n)
+	return l.state.TopAccounts(n)
 }
 
-// note counts n messages that were accepted with tokens of another State.
-func (s *State) note(account string, n int64, l Limits) {
-	a, window := s.usage(account, l), s.window(l)
-	a.advance(s.Now, window, l)
-	a.spend(n, s.Now, window)
-	a.Level = max(0, a.Level-n*window)
+// recordSpent counts n messages that were accepted with tokens of another State.
+func (s *State) recordSpent(account string, n int64, l Limits) {
+	u, window := s.usageForUpdate(account, l), s.windowFor(l)
+	u.advance(s.Now, window, l)
+	u.spend(n, s.Now, window)
+	u.BucketLevel = max(0, u.BucketLevel-n*window)
 }
 
 // assumeSpent gives a new account a usage in which all of Rate was spent evenly over the window
@@ -101,51 +101,51 @@ func (s *State) assumeSpent(account string, l Limits) {
 	if _, known := s.Usages[account]; known {
 		return
 	}
-	a := &usage{Limits: l}
+	u := &accountUsage{Limits: l}
 	for i := range int64(subWindows) {
 		if n := l.Rate*(i+1)/subWindows - l.Rate*i/subWindows; n > 0 {
-			a.spend(n, (i+1-subWindows)*s.Window/subWindows, s.Window)
+			u.spend(n, (i+1-subWindows)*s.WindowMillis/subWindows, s.WindowMillis)
 		}
 	}
-	s.Usages[account] = a
+	s.Usages[account] = u
 }
 
-type Side uint32 // says who holds accounts to their plans
+type LeaseSource uint32 // says who holds accounts to their plans
 
 const (
-	Together Side = iota // the group, which lends tokens to this node
-	Alone                // this node by itself, with tokens from Config.Local
-	Nobody               // the group cannot be asked, and nothing is admitted without it
+	SourceCluster LeaseSource = iota // the group, which lends tokens to this node
+	SourceLocal                      // this node by itself, with tokens from Config.Local
+	SourceNone                       // the group cannot be asked, and nothing is admitted without it
 )
 
-func (s *Client) Side() Side { return Side(s.side.Load()) }
+func (c *Client) Source() LeaseSource { return LeaseSource(c.source.Load()) }
 
-// follow notices when Config.Side changes. The node returns to the group only once that answers.
-func (s *Client) follow(ctx context.Context) {
-	from, to := s.Side(), s.cfg.Side()
+// switchSource notices when Config.Side changes. The node returns to the group only once that answers.
+func (c *Client) switchSource(ctx context.Context) {
+	from, to := c.Source(), c.cfg.Source()
 	if from == to {
 		return
 	}
-	if from == Alone && to == Together && !s.open(ctx, to) {
+	if from == SourceLocal && to == SourceCluster && !c.ensureSession(ctx, to) {
 		return
 	}
-	s.under = nil
-	if from != Nobody {
-		s.sessions[from].lost(max(s.sessions[from].session, s.sessions[from].newest))
+	c.inFlight = nil
+	if from != SourceNone {
+		c.sessions[from].invalidate(max(c.sessions[from].number, c.sessions[from].lastKnown))
 	}
-	s.side.Store(uint32(to))
-	s.failing.Store(nil)
+	c.source.Store(uint32(to))
+	c.failingSince.Store(nil)
 	// All leases of the old side end. Local goes on counting what was spent of them, or may still
 	// be.
-	var spent []Entry
-	s.each(func(e *entry) (exchange bool) {
-		if n := e.lease.tokens.spent + e.lease.tokens.busy; n > 0 {
-			spent = append(spent, Entry{Account: e.account, Spent: n})
+	var spent []Report
+	c.forEachAccount(func(acct *accountState) (enqueue bool) {
+		if n := acct.lease.tokens.spent + acct.lease.tokens.reserved; n > 0 {
+			spent = append(spent, Report{Account: acct.account, Spent: n})
 		}
-		e.loseLocked()
+		acct.resetSessionLocked()
 		return false
 	})
-	if s.cfg.Local != nil {
-		s.cfg.Local.note(spent)
+	if c.cfg.Local != nil {
+		c.cfg.Local.recordSpent(spent)
 	}
 }

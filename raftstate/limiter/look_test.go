@@ -13,15 +13,15 @@ import (
 // noGroup is for a Client that does not run.
 type noGroup struct{}
 
-func (noGroup) Exchange(context.Context, *Request) (*Answer, error) {
+func (noGroup) Exchange(context.Context, *Request) (*Response, error) {
 	return nil, errors.New("not used")
 }
 
 // served is the entry of an account, as a look finds it.
-func served(s *Client, account string, l Limits, now time.Duration) *entry {
-	e := s.accounts.lookup(account, l)
+func served(s *Client, account string, l Limits, now time.Duration) *accountState {
+	e := s.accounts.lockOrCreate(account, l)
 	defer e.mu.Unlock()
-	e.demand.used = now
+	e.demand.lastUsed = now
 	return e
 }
 
@@ -29,18 +29,18 @@ func served(s *Client, account string, l Limits, now time.Duration) *entry {
 // long are forgotten, and each of the others stays.
 func TestALookForgetsTheIdleAlone(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s := NewClient(Config{Node: 1, Group: noGroup{}}, 1)
+		s := NewClient(Config{Node: 1, Cluster: noGroup{}}, 1)
 		idle := rapid.SliceOfN(rapid.Bool(), 1, 400).Draw(t, "idle")
-		now := idleAfter + time.Hour
-		left := map[*entry]bool{}
+		now := idleTimeout + time.Hour
+		left := map[*accountState]bool{}
 		for i, is := range idle {
 			if is {
-				served(s, fmt.Sprint(i), generous, now-idleAfter)
+				served(s, fmt.Sprint(i), generous, now-idleTimeout)
 			} else {
-				left[served(s, fmt.Sprint(i), generous, now-idleAfter+1)] = true
+				left[served(s, fmt.Sprint(i), generous, now-idleTimeout+1)] = true
 			}
 		}
-		s.look(now)
+		s.maintainAccounts(now)
 		if len(s.accounts.list) != len(s.accounts.byName) {
 			t.Fatalf("%d entries for %d accounts", len(s.accounts.list), len(s.accounts.byName))
 		}
@@ -61,16 +61,16 @@ func TestALookForgetsTheIdleAlone(t *testing.T) {
 // that would be taken as said of the account's new entry, and be lent a second time.
 func TestWhatIsForgottenAsksForNothing(t *testing.T) {
 	l := Limits{Rate: 1000, Burst: 1000, Concurrent: 10}
-	group := NewLocal(LocalConfig{Window: always(time.Minute), Parts: whole,
-		Plans: func(string) (Limits, bool) { return l, true }})
-	s := NewClient(Config{Node: 1, Group: group}, 1)
-	forgotten := served(s, "a", l, -idleAfter)
-	s.look(0)
-	ask := func(e *entry) (left int64) {
+	group := NewLocalServer(LocalConfig{Window: always(time.Minute), NodeCount: whole,
+		Limits: func(string) (Limits, bool) { return l, true }})
+	s := NewClient(Config{Node: 1, Cluster: group}, 1)
+	forgotten := served(s, "a", l, -idleTimeout)
+	s.maintainAccounts(0)
+	ask := func(e *accountState) (left int64) {
 		e.mu.Lock()
 		s.queue.push(e)
 		e.mu.Unlock()
-		s.round(t.Context())
+		s.exchangeQueued(t.Context())
 		e.mu.Lock()
 		defer e.mu.Unlock()
 		return e.lease.tokens.free
@@ -81,22 +81,22 @@ func TestWhatIsForgottenAsksForNothing(t *testing.T) {
 		t.Fatalf("the account has %d tokens in its old entry: nothing is proved", left)
 	}
 	left += ask(forgotten)
-	if held := group.Use("a", l).Held; held != left {
+	if held := group.Usage("a", l).Held; held != left {
 		t.Errorf("the node holds %d tokens, and the group knows of %d", left, held)
 	}
 }
 
 // TestWhoIsBeingAskedForIsNotForgotten: what the answer brings must find its entry.
 func TestWhoIsBeingAskedForIsNotForgotten(t *testing.T) {
-	s := NewClient(Config{Node: 1, Group: noGroup{}}, 1)
-	e := served(s, "a", generous, -idleAfter)
+	s := NewClient(Config{Node: 1, Cluster: noGroup{}}, 1)
+	e := served(s, "a", generous, -idleTimeout)
 	for i, under := range []bool{true, false} {
 		e.mu.Lock()
 		e.pending.active = under
 		e.mu.Unlock()
-		s.look(time.Duration(i) * time.Second)
-		if e.gone == under {
-			t.Errorf("a request under way: %v; forgotten: %v", under, e.gone)
+		s.maintainAccounts(time.Duration(i) * time.Second)
+		if e.evictable == under {
+			t.Errorf("a request under way: %v; forgotten: %v", under, e.evictable)
 		}
 	}
 }

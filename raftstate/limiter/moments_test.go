@@ -31,24 +31,24 @@ func (w *world) others() (list []*simNode) {
 
 // wantSent sends messages one by one until one is refused, and wants so many accepted
 // and that reason.
-func (w *world) wantSent(t *testing.T, n *simNode, want int64, reason Reason) Verdict {
+func (w *world) wantSent(t *testing.T, n *simNode, want int64, reason Reason) Decision {
 	t.Helper()
-	got, v := w.spend(n, "a")
-	if got != want || v.Reason != reason {
-		t.Errorf("node %d at %v: %d accepted, then %v; want %d, then %v", n.id, w.now, got, v.Reason, want, reason)
+	acquired, v := w.spend(n, "a")
+	if acquired != want || v.Reason != reason {
+		t.Errorf("node %d at %v: %d accepted, then %v; want %d, then %v", n.id, w.now, acquired, v.Reason, want, reason)
 	}
 	return v
 }
 
 // held is what the group counts as a node's.
-func (w *world) held(n *simNode) Holding {
+func (w *world) held(n *simNode) Lease {
 	l, _ := w.plan("a")
-	for _, h := range w.state.Use("a", l).Holdings {
+	for _, h := range w.state.Usage("a", l).Leases {
 		if h.Node == n.id {
 			return h
 		}
 	}
-	return Holding{}
+	return Lease{}
 }
 
 // has is what a node takes as lent: to spend, on its way to disk, and not reported.
@@ -58,7 +58,7 @@ func (n *simNode) has() int64 {
 		return 0
 	}
 	t := &e.lease.tokens
-	return t.free + t.busy + t.spent
+	return t.free + t.reserved + t.spent
 }
 
 // TestScenario01EdgeOfAFixedWindow: the whole plan just before a full minute, and once
@@ -67,12 +67,12 @@ func TestScenario01EdgeOfAFixedWindow(t *testing.T) {
 	w := calmWorld(t, three)
 	w.run(3*simWindow - 3*time.Second)
 	began := w.now
-	w.wantSent(t, w.nodes[0], three.Rate, Rate)
+	w.wantSent(t, w.nodes[0], three.Rate, ReasonRate)
 	if w.now >= 3*simWindow {
 		t.Fatalf("the first were sent until %v: not before the edge", w.now)
 	}
 	w.run(3*simWindow + time.Second/10)
-	w.wantSent(t, w.nodes[0], 0, Rate)
+	w.wantSent(t, w.nodes[0], 0, ReasonRate)
 	w.run(began + simWindow*102/100 + 3*time.Second)
 	if n, _ := w.spend(w.nodes[0], "a"); n < three.Rate*9/10 {
 		t.Errorf("only %d accepted a window later", n)
@@ -85,7 +85,7 @@ func TestScenario01EdgeOfAFixedWindow(t *testing.T) {
 func TestScenario02LeaderKilledBetweenGrantAndAnswer(t *testing.T) {
 	w := calmWorld(t, three)
 	n, killed := w.others()[0], int64(0)
-	w.applied = func(_ []asked, answers []Answer) {
+	w.applied = func(_ []asked, answers []Response) {
 		if len(answers[0].Grants) > 0 && killed == 0 {
 			killed = answers[0].Grants[0].Tokens
 			w.leader.crash()
@@ -106,7 +106,7 @@ func TestScenario02LeaderKilledBetweenGrantAndAnswer(t *testing.T) {
 func TestScenario03AnswerLostRequestRepeated(t *testing.T) {
 	w := calmWorld(t, three)
 	n, lent := w.nodes[0], []int64{}
-	w.applied = func(together []asked, answers []Answer) {
+	w.applied = func(together []asked, answers []Response) {
 		for i := range together {
 			lent = append(lent, answers[i].Grants[0].Tokens)
 		}
@@ -136,14 +136,14 @@ func TestScenario04NodeCrashesWithAFullLease(t *testing.T) {
 			}
 			n.gone()
 			w.run(w.now + 3*time.Second)
-			w.wantSent(t, other, three.Rate-lent, Rate)
-			until := w.now + LeaseTime + 2*simWindow
+			w.wantSent(t, other, three.Rate-lent, ReasonRate)
+			until := w.now + LeaseDuration + 2*simWindow
 			if back {
 				n.start()
 				until = w.now + 2*simWindow
 			}
 			w.run(until)
-			w.wantSent(t, other, three.Rate, Rate)
+			w.wantSent(t, other, three.Rate, ReasonRate)
 			w.wantChecked(t, "a")
 		})
 	}
@@ -168,7 +168,7 @@ func leaseSpent(t *testing.T, heal bool) {
 	}
 	n.cut(time.Hour)
 	parted := len(w.accepted["a"])
-	w.wantSent(t, n, stock, Unavailable)
+	w.wantSent(t, n, stock, ReasonUnavailable)
 	_, _ = w.spend(other, "a")
 	if all := int64(len(w.accepted["a"]) - parted); all > three.Rate || all < three.Rate*9/10 {
 		t.Errorf("%d accepted on both sides, of %d", all, three.Rate)
@@ -177,16 +177,16 @@ func leaseSpent(t *testing.T, heal bool) {
 		w.wantChecked(t, "a")
 		return
 	}
-	before := w.state.Use("a", three).Spent
+	before := w.state.Usage("a", three).Spent
 	n.cutUntil = w.now
 	w.run(w.now + 2*time.Second)
-	if after := w.state.Use("a", three).Spent; after < before+stock {
+	if after := w.state.Usage("a", three).Spent; after < before+stock {
 		t.Errorf("the group knew of %d spent, and of %d after the node was back with %d", before, after, stock)
 	}
-	w.wantSent(t, n, 0, Rate)
+	w.wantSent(t, n, 0, ReasonRate)
 	w.run(w.now + simWindow + 3*time.Second)
-	if got, _ := w.spend(n, "a"); got < three.Rate*9/10 {
-		t.Errorf("only %d accepted on the node a window later", got)
+	if acquired, _ := w.spend(n, "a"); acquired < three.Rate*9/10 {
+		t.Errorf("only %d accepted on the node a window later", acquired)
 	}
 	w.wantChecked(t, "a")
 }
@@ -242,23 +242,23 @@ func TestScenario12ReturnArrivesAfterExpiry(t *testing.T) {
 	n, other := w.others()[0], w.others()[1]
 	w.outcome(w.send(n, "a", 12))
 	lent := w.held(n)
-	n.cut(LeaseTime + time.Second)
+	n.cut(LeaseDuration + time.Second)
 	late := false
-	w.applied = func(together []asked, _ []Answer) {
+	w.applied = func(together []asked, _ []Response) {
 		for _, a := range together {
-			late = late || a.request.Node == n.id && len(a.request.Entries) > 0 && a.request.Entries[0].Spent == 12
+			late = late || a.request.Node == n.id && len(a.request.Reports) > 0 && a.request.Reports[0].Spent == 12
 		}
 	}
 	w.run(n.cutUntil - time.Second/2)
 	w.outcome(w.send(other, "a", 1))
-	if h := w.held(n); late || h.Tokens != lent.Tokens || h.Tokens < 12 || h.active(w.state.Now) {
+	if h := w.held(n); late || h.Tokens != lent.Tokens || h.Tokens < 12 || h.isActive(w.state.Now) {
 		t.Fatalf("it was lent %+v, and has %+v", lent, h)
 	}
 	w.run(w.now + 2*time.Second)
 	if !late {
 		t.Fatal("the return has not arrived")
 	}
-	w.wantSent(t, other, l.Rate-13, Rate)
+	w.wantSent(t, other, l.Rate-13, ReasonRate)
 	if h := w.held(n).Tokens; h != n.has() {
 		t.Errorf("the group counts %d as the node's, and it has %d", h, n.has())
 	}
@@ -270,19 +270,19 @@ func TestScenario12ReturnArrivesAfterExpiry(t *testing.T) {
 func TestScenario13ReturnTwice(t *testing.T) {
 	w := calmWorld(t, three)
 	n, returned := w.nodes[0], []asked{}
-	w.applied = func(together []asked, _ []Answer) {
+	w.applied = func(together []asked, _ []Response) {
 		for _, a := range together {
-			if len(a.request.Entries) > 0 && a.request.Entries[0].Spent > 0 && len(returned) == 0 {
-				returned = []asked{{a.request, func(*Answer) {}}}
+			if len(a.request.Reports) > 0 && a.request.Reports[0].Spent > 0 && len(returned) == 0 {
+				returned = []asked{{a.request, func(*Response) {}}}
 			}
 		}
 	}
 	again := func(when string) {
 		t.Helper()
-		before := w.state.Use("a", three)
+		before := w.state.Usage("a", three)
 		w.apply(w.state.Now, returned)
-		if after := w.state.Use("a", three); after.Spent != before.Spent || after.Held != before.Held ||
-			after.Level != before.Level {
+		if after := w.state.Usage("a", three); after.Spent != before.Spent || after.Held != before.Held ||
+			after.BucketLevel != before.BucketLevel {
 			t.Errorf("%s: %+v before the copy, %+v after", when, before, after)
 		}
 	}
@@ -292,7 +292,7 @@ func TestScenario13ReturnTwice(t *testing.T) {
 		t.Fatal("nothing was returned")
 	}
 	again("at once")
-	w.wantSent(t, n, three.Rate-20, Rate)
+	w.wantSent(t, n, three.Rate-20, ReasonRate)
 	again("late")
 	w.wantChecked(t, "a")
 }
@@ -335,7 +335,7 @@ func TestScenario16ClientMovesFromNodeToNode(t *testing.T) {
 		t.Errorf("%d of %d accepted until %v", sent, three.Rate, w.now)
 	}
 	for _, n := range w.nodes {
-		w.wantSent(t, n, 0, Rate)
+		w.wantSent(t, n, 0, ReasonRate)
 	}
 	w.wantChecked(t, "a")
 }
@@ -355,12 +355,12 @@ func TestScenario17ConcurrencySlotHolderCrashes(t *testing.T) {
 				t.Fatalf("%d in flight when the node crashes", flying)
 			}
 			n.gone()
-			w.wantSent(t, other, 0, Concurrent)
+			w.wantSent(t, other, 0, ReasonConcurrency)
 			if back {
 				n.start()
 				w.run(w.now + time.Second)
 			} else {
-				w.run(w.now + LeaseTime + slotGrace)
+				w.run(w.now + LeaseDuration + slotGracePeriod)
 			}
 			if r := w.outcome(w.send(other, "a", 1)); r.got != 1 {
 				t.Errorf("still refused: %+v", r.verdict())
@@ -384,8 +384,8 @@ func TestScenario18SnapshotAndRestoreAmidLeases(t *testing.T) {
 	if w.state == before || w.held(n).Tokens != n.has() {
 		t.Errorf("the group counts %d after it, and the node has %d", w.held(n).Tokens, n.has())
 	}
-	w.wantSent(t, n, three.Rate-10, Rate)
+	w.wantSent(t, n, three.Rate-10, ReasonRate)
 	w.restore()
-	w.wantSent(t, w.nodes[1], 0, Rate)
+	w.wantSent(t, w.nodes[1], 0, ReasonRate)
 	w.wantChecked(t, "a")
 }

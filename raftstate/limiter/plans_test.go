@@ -54,20 +54,20 @@ func TestWhatALoweringLeaves(t *testing.T) {
 	high, low := Limits{Rate: 100, Burst: 50, Concurrent: 9}, Limits{Rate: 90, Burst: 50, Concurrent: 9}
 	for name, l := range map[string]Limits{"lowered": low, "as it was": high} {
 		t.Run(name, func(t *testing.T) {
-			s := NewClient(Config{Node: 1, Group: noGroup{}}, 1)
+			s := NewClient(Config{Node: 1, Cluster: noGroup{}}, 1)
 			e := served(s, "a", high, 0)
-			e.lease = lease{tokens: tokens{free: 20}, slots: slots{limit: 2}, until: time.Hour}
-			p, _ := s.Enter(t.Context(), "a", high)
-			other, _ := s.Enter(t.Context(), "a", high)
-			p.Take(t.Context(), 5)
-			s.Change(func(string) (Limits, bool) { return l, true })
-			other.Leave()
-			p.Settle(2)
+			e.lease = localLease{tokens: tokenCounts{free: 20}, slots: slotCounts{limit: 2}, expiresAt: time.Hour}
+			p, _ := s.Admit(t.Context(), "a", high)
+			other, _ := s.Admit(t.Context(), "a", high)
+			p.AcquireTokens(t.Context(), 5)
+			s.UpdatePlans(func(string) (Limits, bool) { return l, true })
+			other.Release()
+			p.SettleTokens(2)
 			want := int64(18)
 			if l == low {
 				want = 0
 			}
-			if free, room := e.lease.tokens.free, e.roomLocked(); free != want || room != (l == high) {
+			if free, room := e.lease.tokens.free, e.hasFreeSlotLocked(); free != want || room != (l == high) {
 				t.Errorf("%d tokens left, want %d; there is room: %v", free, want, room)
 			}
 		})
@@ -80,17 +80,17 @@ func TestAGrantFromBeforeALoweringIsVoid(t *testing.T) {
 	high, low := Limits{Rate: 100, Burst: 50, Concurrent: 9}, Limits{Rate: 10, Burst: 5, Concurrent: 2}
 	for name, lowered := range map[string]bool{"lowered": true, "as it was": false} {
 		t.Run(name, func(t *testing.T) {
-			e := &entry{account: "a", limits: high}
-			e.enterLocked(0)
-			e.prepareLocked(time.Second)
+			e := &accountState{account: "a", limits: high}
+			e.takeSlotLocked(0)
+			e.buildReportLocked(time.Second)
 			if lowered {
-				e.changeLocked(low)
+				e.setLimitsLocked(low)
 			}
-			e.acceptLocked(&Grant{Tokens: 7, Slots: 5}, time.Second, time.Second)
-			if got := e.lease.tokens.free > 0 && e.roomLocked(); got == lowered {
+			e.applyGrantLocked(&Grant{Tokens: 7, Slots: 5}, time.Second, time.Second)
+			if acquired := e.lease.tokens.free > 0 && e.hasFreeSlotLocked(); acquired == lowered {
 				t.Errorf("%d tokens, %d slots with one request in flight", e.lease.tokens.free, e.lease.slots.limit)
 			}
-			out := e.prepareLocked(2 * time.Second)
+			out := e.buildReportLocked(2 * time.Second)
 			if want := map[bool]int64{true: 0, false: 7}[lowered]; out.Held != want {
 				t.Errorf("reports that it holds %d, want %d", out.Held, want)
 			}
@@ -105,21 +105,21 @@ func TestARefusalFromBeforeARaiseIsNotRepeated(t *testing.T) {
 	low, high := Limits{Rate: 10, Burst: 5, Concurrent: 2}, Limits{Rate: 100, Burst: 50, Concurrent: 9}
 	for name, raised := range map[string]bool{"raised": true, "as it was": false} {
 		t.Run(name, func(t *testing.T) {
-			e := &entry{account: "a", limits: low}
-			e.prepareLocked(time.Second)
+			e := &accountState{account: "a", limits: low}
+			e.buildReportLocked(time.Second)
 			if raised {
-				e.changeLocked(high)
+				e.setLimitsLocked(high)
 			}
-			e.acceptLocked(&Grant{Reason: Rate, Wait: 30_000}, time.Second, time.Second)
-			if refuses := e.refusal.stands(time.Second); refuses == raised {
-				t.Errorf("it refuses for %s until %s", e.refusal.reason, e.refusal.until)
+			e.applyGrantLocked(&Grant{Reason: ReasonRate, RetryAfterMillis: 30_000}, time.Second, time.Second)
+			if refuses := e.rejection.isCached(time.Second); refuses == raised {
+				t.Errorf("it refuses for %s until %s", e.rejection.reason, e.rejection.cachedUntil)
 			}
-			if lacks := e.refusal.noSlots > 0; lacks == raised {
-				t.Errorf("it has no slot until %s", e.refusal.noSlots)
+			if contended := e.rejection.noSlotsUntil > 0; contended == raised {
+				t.Errorf("it has no slot until %s", e.rejection.noSlotsUntil)
 			}
-			e.prepareLocked(2 * time.Second)
-			e.acceptLocked(&Grant{Reason: Rate, Wait: 30_000}, 2*time.Second, 2*time.Second)
-			if e.refusal.reason != Rate {
+			e.buildReportLocked(2 * time.Second)
+			e.applyGrantLocked(&Grant{Reason: ReasonRate, RetryAfterMillis: 30_000}, 2*time.Second, 2*time.Second)
+			if e.rejection.reason != ReasonRate {
 				t.Error("the answer after that is not taken as read")
 			}
 		})
@@ -129,17 +129,17 @@ func TestARefusalFromBeforeARaiseIsNotRepeated(t *testing.T) {
 // TestScenario10PlanRaised: who has just been refused is let in, up to the new plan.
 func TestScenario10PlanRaised(t *testing.T) {
 	w := calmWorld(t, three)
-	w.wantSent(t, w.nodes[0], three.Rate, Rate)
+	w.wantSent(t, w.nodes[0], three.Rate, ReasonRate)
 	raised := Limits{Rate: 3 * three.Rate, Burst: 3 * three.Burst, Concurrent: three.Concurrent}
 	w.change("a", raised)
 	w.run(w.now + time.Second)
-	got := int64(0)
+	acquired := int64(0)
 	for until := w.now + simWindow/2; w.now < until; w.run(w.now + time.Second/10) { // the larger bucket fills as it is used
 		n, _ := w.spend(w.nodes[1], "a")
-		got += n
+		acquired += n
 	}
-	if got < raised.Rate/3 {
-		t.Errorf("%d more accepted within the same window", got)
+	if acquired < raised.Rate/3 {
+		t.Errorf("%d more accepted within the same window", acquired)
 	}
 	w.wantChecked(t, "a")
 }

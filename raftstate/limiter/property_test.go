@@ -17,28 +17,28 @@ func anyLimits(t *rapid.T) Limits {
 }
 
 // spend asks for messages one after the other until one is refused.
-func spend(s *Client, account string, l Limits) (n int64, v Verdict) {
+func spend(s *Client, account string, l Limits) (n int64, v Decision) {
 	for {
-		p, v := s.Enter(context.Background(), account, l)
+		p, v := s.Admit(context.Background(), account, l)
 		if v.Reason != Allowed {
 			return n, v
 		}
-		got, v := p.Take(context.Background(), 1)
-		p.Settle(got)
-		p.Leave()
+		acquired, v := p.AcquireTokens(context.Background(), 1)
+		p.SettleTokens(acquired)
+		p.Release()
 		if v.Reason != Allowed {
 			return n, v
 		}
-		n += got
+		n += acquired
 	}
 }
 
 // inTime runs f in a bubble of time with a client before a group of its own. It
 // has a goroutine of its own there, so its error fails the property outside.
-func inTime(t *testing.T, rt *rapid.T, window time.Duration, plans Plans, f func(s *Client) error) {
+func inTime(t *testing.T, rt *rapid.T, window time.Duration, limitsOf LimitsFunc, f func(s *Client) error) {
 	var failed error
 	synctest.Test(t, func(*testing.T) {
-		s := NewClient(Config{Node: 1, Group: NewLocal(LocalConfig{Window: always(window), Parts: whole, Plans: plans})}, 1)
+		s := NewClient(Config{Node: 1, Cluster: NewLocalServer(LocalConfig{Window: always(window), NodeCount: whole, Limits: limitsOf})}, 1)
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan error, 1)
 		go func() { done <- s.Run(ctx, time.Second) }()
@@ -52,17 +52,17 @@ func inTime(t *testing.T, rt *rapid.T, window time.Duration, plans Plans, f func
 
 func TestProperty11_TheLimitIsThePlans(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		plans := map[string]Limits{"a": anyLimits(rt), "b": anyLimits(rt)}
-		inTime(t, rt, time.Hour, func(a string) (Limits, bool) { l, ok := plans[a]; return l, ok }, func(s *Client) error {
-			for account, l := range plans {
+		limitsOf := map[string]Limits{"a": anyLimits(rt), "b": anyLimits(rt)}
+		inTime(t, rt, time.Hour, func(a string) (Limits, bool) { l, ok := limitsOf[a]; return l, ok }, func(s *Client) error {
+			for account, l := range limitsOf {
 				n, v := spend(s, account, l)
 				if want := min(l.Rate, l.Burst); n != want {
 					return fmt.Errorf("%s: got %d at once, want %d of %+v", account, n, want, l)
 				}
 				// Of two that are used up, the window keeps out for longer.
-				want := Burst
+				want := ReasonBurst
 				if l.Rate <= l.Burst {
-					want = Rate
+					want = ReasonRate
 				}
 				if v.Reason != want {
 					return fmt.Errorf("%s: refused for %s, want %s, with %+v", account, v.Reason, want, l)
@@ -81,11 +81,11 @@ func TestProperty12_RetryAfterSuffices(t *testing.T) {
 			for _, ms := range pauses {
 				time.Sleep(time.Duration(ms) * time.Millisecond) // in the bubble
 				_, v := spend(s, "a", l)
-				q := s.Quota("a", l, time.Minute)
-				if left := map[Reason]int64{Rate: q.Rate, Burst: q.Burst}[v.Reason]; left != 0 {
-					return fmt.Errorf("refused for %s, with %d of it left: %+v", v.Reason, left, q)
+				req := s.Quota("a", l, time.Minute)
+				if left := map[Reason]int64{ReasonRate: req.Remaining, ReasonBurst: req.BurstRemaining}[v.Reason]; left != 0 {
+					return fmt.Errorf("refused for %s, with %d of it left: %+v", v.Reason, left, req)
 				}
-				wait := (v.Retry + time.Second - 1) / time.Second * time.Second
+				wait := (v.RetryAfter + time.Second - 1) / time.Second * time.Second
 				if wait < time.Second || wait > 90*time.Second {
 					return fmt.Errorf("a wait of %s", wait)
 				}
@@ -102,7 +102,7 @@ func TestProperty12_RetryAfterSuffices(t *testing.T) {
 // wholeGroup is a group of three nodes in this process: what one asks for counts
 // for all, and all learn what others lack, as the replicated state tells them.
 type wholeGroup struct {
-	plans Plans
+	plans LimitsFunc
 	start time.Time
 	nodes [3]*Client
 
@@ -111,25 +111,25 @@ type wholeGroup struct {
 }
 
 // Exchange implements Group.
-func (g *wholeGroup) Exchange(_ context.Context, q *Request) (*Answer, error) {
+func (g *wholeGroup) Exchange(_ context.Context, req *Request) (*Response, error) {
 	g.mu.Lock()
-	answer, short := g.state.Apply(time.Since(g.start).Milliseconds(), ofThree(*q), g.plans)
+	resp, reclaim := g.state.Apply(time.Since(g.start).Milliseconds(), ofThree(*req), g.plans)
 	g.mu.Unlock()
 	for _, s := range g.nodes {
-		s.Reclaim(short)
+		s.Reclaim(reclaim)
 	}
-	return &answer, nil
+	return &resp, nil
 }
 
 // onThree runs f in a bubble of time with three nodes of one group.
-func onThree(t *testing.T, rt *rapid.T, plans Plans, f func(nodes []*Client) error) {
+func onThree(t *testing.T, rt *rapid.T, limitsOf LimitsFunc, f func(nodes []*Client) error) {
 	var failed error
 	synctest.Test(t, func(*testing.T) {
-		g := &wholeGroup{plans: plans, start: time.Now(), state: NewState()}
+		g := &wholeGroup{plans: limitsOf, start: time.Now(), state: NewState()}
 		ctx, cancel := context.WithCancel(context.Background())
 		var running sync.WaitGroup
 		for i := range g.nodes {
-			g.nodes[i] = NewClient(Config{Node: uint16(i + 1), Group: g}, uint64(i+1))
+			g.nodes[i] = NewClient(Config{Node: uint16(i + 1), Cluster: g}, uint64(i+1))
 		}
 		for _, s := range g.nodes {
 			running.Go(func() { _ = s.Run(ctx, time.Second) })
@@ -155,7 +155,7 @@ func TestProperty12_RetryAfterSufficesOnAnyNode(t *testing.T) {
 			for i, ms := range pauses {
 				time.Sleep(time.Duration(ms) * time.Millisecond) // in the bubble
 				_, v := spend(nodes[visits[2*i]], "a", l)
-				wait := (v.Retry + time.Second - 1) / time.Second * time.Second
+				wait := (v.RetryAfter + time.Second - 1) / time.Second * time.Second
 				if wait < time.Second || wait > 90*time.Second {
 					return fmt.Errorf("visit %d: a wait of %s", i, wait)
 				}
@@ -178,17 +178,17 @@ func TestARefusalForWantOfSlotsIsSoon(t *testing.T) {
 		calls := rapid.IntRange(1, 20).Draw(rt, "calls")
 		onThree(t, rt, func(string) (Limits, bool) { return l, true }, func(nodes []*Client) error {
 			for range l.Concurrent {
-				p, v := nodes[0].Enter(context.Background(), "a", l)
+				p, v := nodes[0].Admit(context.Background(), "a", l)
 				if v.Reason != Allowed {
 					return fmt.Errorf("the first: %+v", v)
 				}
-				defer p.Leave()
+				defer p.Release()
 			}
 			began := time.Now()
 			took := make(chan time.Duration, calls)
 			for range calls {
 				go func() {
-					if _, v := nodes[1].Enter(context.Background(), "a", l); v.Reason != Concurrent {
+					if _, v := nodes[1].Admit(context.Background(), "a", l); v.Reason != ReasonConcurrency {
 						took <- time.Hour
 					}
 					took <- time.Since(began)
@@ -197,9 +197,9 @@ func TestARefusalForWantOfSlotsIsSoon(t *testing.T) {
 			late := 0
 			for range calls {
 				switch d := <-took; {
-				case d >= 2*slotRefusal:
+				case d >= 2*slotRejectionCacheTime:
 					return fmt.Errorf("a call was refused after %v, or let in", d)
-				case d >= slotRefusal:
+				case d >= slotRejectionCacheTime:
 					late++
 				}
 			}

@@ -9,80 +9,80 @@ import (
 // Quota is what an account has left of its plan, as far as this node knows. The request that asks
 // for it does not count, as it ends with the answer.
 type Quota struct {
-	Limits     Limits
-	Rate       int64         // messages left in the window
-	Burst      int64         // messages that may come at once
-	Concurrent int64         // further requests that may come at once
-	InFlight   int64         // requests on this node
-	Stock      int64         // how many of the messages in Rate and Burst this node has tokens for
-	Window     time.Duration // that of Rate
-	Reset      time.Duration // until some of the window's messages come back; 0 if none are used
-	Refill     time.Duration // how long an empty bucket takes to fill
-	Periods    []Period      // the day and the month, if they have a quota; only from a Pass
+	Limits              Limits
+	Remaining           int64         // messages left in the window
+	BurstRemaining      int64         // messages that may come at once
+	ConcurrentRemaining int64         // further requests that may come at once
+	InFlight            int64         // requests on this node
+	LocalTokens         int64         // how many of the messages in Rate and Burst this node has tokens for
+	Window              time.Duration // that of Rate
+	ResetAfter          time.Duration // until some of the window's messages come back; 0 if none are used
+	RefillTime          time.Duration // how long an empty bucket takes to fill
+	Periods             []Period      // the day and the month, if they have a quota; only from a Pass
 }
 
 // balance is what was left of an account's plan, for any node, when the group last answered.
 type balance struct {
-	grant Grant
-	at    time.Duration
+	grant      Grant
+	receivedAt time.Duration
 }
 
 // Quota returns that of the request's account, with its periods.
-func (p *Pass) Quota(window time.Duration) Quota {
-	s, e := p.client, p.window.entry
-	var itself int64
+func (p *Permit) Quota(window time.Duration) Quota {
+	c, acct := p.client, p.window.account
+	var ownSlots int64
 	if p.inFlight {
-		itself = 1
+		ownSlots = 1
 	}
-	e.mu.Lock()
-	q := e.quotaLocked(s.cfg.Now(), window, itself)
-	q.Periods = slices.Clone(s.periodsLocked(e, e.limits))
-	e.mu.Unlock()
-	for i := range q.Periods {
-		period := &q.Periods[i]
-		period.Left = period.Unit * s.Quota(period.Quota, period.Limits, period.Length).Rate
+	acct.mu.Lock()
+	req := acct.quotaLocked(c.cfg.Now(), window, ownSlots)
+	req.Periods = slices.Clone(c.periodsLocked(acct, acct.limits))
+	acct.mu.Unlock()
+	for i := range req.Periods {
+		period := &req.Periods[i]
+		period.Remaining = period.Unit * c.Quota(period.QuotaKey, period.Limits, period.Length).Remaining
 	}
-	return q
+	return req
 }
 
 // Quota returns that of an account.
-func (s *Client) Quota(account string, l Limits, window time.Duration) Quota {
-	e := s.accounts.lookup(account, l)
-	defer e.mu.Unlock()
-	return e.quotaLocked(s.cfg.Now(), window, 0)
+func (c *Client) Quota(account string, l Limits, window time.Duration) Quota {
+	acct := c.accounts.lockOrCreate(account, l)
+	defer acct.mu.Unlock()
+	return acct.quotaLocked(c.cfg.Now(), window, 0)
 }
 
-func (e *entry) quotaLocked(now, window time.Duration, itself int64) Quota {
-	l, left, stock := e.limits, &e.balance.grant, e.lease.tokens.free
-	refilled := int64(float64(now-e.balance.at) / float64(window) * float64(l.Rate))
-	flying := e.lease.slots.inFlight - itself
-	q := Quota{
-		Limits:     l,
-		Rate:       max(0, min(l.Rate, left.Remaining+stock)),
-		Burst:      max(0, min(l.Burst, left.Level+refilled+stock)),
-		Concurrent: max(0, l.Concurrent-flying-left.Elsewhere),
-		InFlight:   flying,
-		Stock:      stock,
-		Window:     window,
-		Refill:     time.Duration(float64(window) / float64(l.Rate) * float64(l.Burst)),
+func (acct *accountState) quotaLocked(now, window time.Duration, ownSlots int64) Quota {
+	l, grant, localTokens := acct.limits, &acct.balance.grant, acct.lease.tokens.free
+	refilled := int64(float64(now-acct.balance.receivedAt) / float64(window) * float64(l.Rate))
+	inFlight := acct.lease.slots.inFlight - ownSlots
+	req := Quota{
+		Limits:              l,
+		Remaining:           max(0, min(l.Rate, grant.Remaining+localTokens)),
+		BurstRemaining:      max(0, min(l.Burst, grant.BucketLevel+refilled+localTokens)),
+		ConcurrentRemaining: max(0, l.Concurrent-inFlight-grant.SlotsOnOtherNodes),
+		InFlight:            inFlight,
+		LocalTokens:         localTokens,
+		Window:              window,
+		RefillTime:          time.Duration(float64(window) / float64(l.Rate) * float64(l.Burst)),
 	}
 	// If the group has refused, there is nothing left, whatever the calculation says.
-	if stock == 0 && now < e.refusal.retryAt {
-		switch e.refusal.reason {
-		case Rate:
-			q.Rate = 0
-		case Burst:
-			q.Burst = 0
+	if localTokens == 0 && now < acct.rejection.retryAt {
+		switch acct.rejection.reason {
+		case ReasonRate:
+			req.Remaining = 0
+		case ReasonBurst:
+			req.BurstRemaining = 0
 		}
 	}
-	resetAt := e.balance.at + time.Duration(left.Reset)*time.Millisecond
+	resetAt := acct.balance.receivedAt + time.Duration(grant.ResetMillis)*time.Millisecond
 	switch {
-	case left.Reset > 0 && resetAt > now:
-		q.Reset = resetAt - now
-	case q.Rate < l.Rate:
-		q.Reset = window
+	case grant.ResetMillis > 0 && resetAt > now:
+		req.ResetAfter = resetAt - now
+	case req.Remaining < l.Rate:
+		req.ResetAfter = window
 	}
-	return q
+	return req
 }
 
 // A quota limits the messages of a calendar day or month, in the account's time zone, or what they

@@ -16,8 +16,8 @@ import (
 func TestRulesStayAsTheyWere(t *testing.T) {
 	t.Parallel()
 	const want = "8980787bfeea0c62"
-	if got := stateAfterHistory(t); got != want {
-		t.Errorf("the state's sum is %s, want %s", got, want)
+	if acquired := stateAfterHistory(t); acquired != want {
+		t.Errorf("the state's sum is %s, want %s", acquired, want)
 	}
 }
 
@@ -28,7 +28,7 @@ func stateAfterHistory(t *testing.T) string {
 	const accounts, steps = 5, 5000
 	rng := rand.New(rand.NewPCG(1, 2))
 	s, now := NewState(), int64(0)
-	plans := func(account string) (Limits, bool) {
+	limitsOf := func(account string) (Limits, bool) {
 		l := Limits{Rate: 60, Burst: 20, Concurrent: 6}
 		if now/40_000%2 == 1 {
 			l = Limits{Rate: 25, Burst: 8, Concurrent: 2}
@@ -40,8 +40,8 @@ func stateAfterHistory(t *testing.T) string {
 	start := func(node int) {
 		sessions[node]++
 		held[node] = [accounts]int64{}
-		q := Request{Node: uint16(node), Session: sessions[node]}
-		s.Apply(now, ofThree(q), plans)
+		req := Request{Node: uint16(node), Session: sessions[node]}
+		s.Apply(now, ofThree(req), limitsOf)
 	}
 	for node := 1; node <= 3; node++ {
 		start(node)
@@ -55,15 +55,15 @@ func stateAfterHistory(t *testing.T) string {
 		h := &held[node][asked]
 		spent := rng.Int64N(*h + 1)
 		*h -= spent
-		e := Entry{Account: fmt.Sprint("account-", asked), Spent: spent, Held: *h, Want: rng.Int64N(3), Ahead: rng.Int64N(5),
+		e := Report{Account: fmt.Sprint("account-", asked), Spent: spent, Held: *h, Needed: rng.Int64N(3), Prefetch: rng.Int64N(5),
 			InFlight: rng.Int64N(3)}
-		e.Slots = e.InFlight + rng.Int64N(3)
-		q := Request{Node: uint16(node), Session: sessions[node], Seq: uint64(step + 1), Entries: []Entry{e}}
-		answer, _ := s.Apply(now, ofThree(q), plans)
-		*h += answer.Grants[0].Tokens
+		e.WantedSlots = e.InFlight + rng.Int64N(3)
+		req := Request{Node: uint16(node), Session: sessions[node], Seq: uint64(step + 1), Reports: []Report{e}}
+		resp, _ := s.Apply(now, ofThree(req), limitsOf)
+		*h += resp.Grants[0].Tokens
 	}
 	for _, n := range s.Sessions {
-		n.Last = Answer{} // which is the leader's to give
+		n.LastResponse = Response{} // which is the leader's to give
 	}
 	text := stateBytes(s)
 	if !bytes.Contains(text, []byte("leases")) {
@@ -74,7 +74,7 @@ func stateAfterHistory(t *testing.T) string {
 }
 
 // ofThree returns a request as the leader of three nodes that all answer passes it on.
-func ofThree(q Request) *Request {
-	q.Here = []uint16{1, 2, 3}
-	return &q
+func ofThree(req Request) *Request {
+	req.ReachableNodes = []uint16{1, 2, 3}
+	return &req
 }

@@ -84,8 +84,8 @@ func TestScenario07LeaderIsolatedThinksItLeads(t *testing.T) {
 func TestScenario11AccountDeletedAndMadeAgain(t *testing.T) {
 	for seed := range uint64(5) {
 		l := Limits{Rate: 50, Burst: 50, Concurrent: 20}
-		plans := map[string]Limits{"a": l, "other": l}
-		w := newWorld(t, seed, 3, plans, rough, noBug)
+		limitsOf := map[string]Limits{"a": l, "other": l}
+		w := newWorld(t, seed, 3, limitsOf, rough, noBug)
 		w.arrive("a", w.anyNode, 20*time.Millisecond)
 		w.arrive("other", w.anyNode, 50*time.Millisecond)
 		for i := range 6 {
@@ -103,11 +103,11 @@ func TestScenario11AccountDeletedAndMadeAgain(t *testing.T) {
 // left when it has aged out. Only the soak tests use the full number of accounts.
 func TestScenario14HundredThousandColdAccounts(t *testing.T) {
 	accounts := testenv.Rounds(20_000, 100_000)
-	plans := make(map[string]Limits, accounts)
+	limitsOf := make(map[string]Limits, accounts)
 	for i := range accounts {
-		plans[fmt.Sprint("cold-", i)] = Limits{Rate: 10, Burst: 5, Concurrent: 5}
+		limitsOf[fmt.Sprint("cold-", i)] = Limits{Rate: 10, Burst: 5, Concurrent: 5}
 	}
-	w := newWorld(t, 1, 3, plans, calmly, noBug)
+	w := newWorld(t, 1, 3, limitsOf, calmly, noBug)
 	at := time.Duration(0)
 	for i := range accounts {
 		n := w.anyNode()
@@ -129,7 +129,7 @@ func TestScenario14HundredThousandColdAccounts(t *testing.T) {
 	if int(w.commands) > accounts/50 {
 		t.Errorf("%d commands for them: they do not travel together", w.commands)
 	}
-	w.state.Apply((w.now + LeaseTime + time.Hour).Milliseconds(), &Request{}, w.plan)
+	w.state.Apply((w.now + LeaseDuration + time.Hour).Milliseconds(), &Request{}, w.plan)
 	if n := len(w.state.Usages); n != 0 {
 		t.Errorf("%d accounts are still known when nothing of them counts", n)
 	}
@@ -168,8 +168,8 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 		removed := w.nodes[2]
 		holds := func() bool {
 			a := w.state.Usages["a"]
-			i, found := a.holding(removed.id)
-			return found && a.Holdings[i].Slots > 0
+			i, found := a.findLease(removed.id)
+			return found && a.Leases[i].Slots > 0
 		}
 		for !holds() {
 			w.run(w.now + time.Millisecond)
@@ -179,15 +179,15 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 		}
 		removed.gone() // and no process comes after it
 		w.nodes = w.nodes[:2]
-		end := w.now + LeaseTime + slotGrace + 2*simWindow
+		end := w.now + LeaseDuration + slotGracePeriod + 2*simWindow
 		w.run(end + 10*simWindow)
 		w.wantChecked(t, "a")
-		if _, found := w.state.Usages["a"].holding(removed.id); found {
+		if _, found := w.state.Usages["a"].findLease(removed.id); found {
 			t.Errorf("seed %d: what the removed node held still counts", seed)
 		}
-		got, want := w.between("a", end, end+10*simWindow), int(10*l.Rate)
-		if got < want*95/100 {
-			t.Errorf("seed %d: the others got %d of %d after it had run out", seed, got, want)
+		acquired, want := w.between("a", end, end+10*simWindow), int(10*l.Rate)
+		if acquired < want*95/100 {
+			t.Errorf("seed %d: the others got %d of %d after it had run out", seed, acquired, want)
 		}
 	}
 }
@@ -208,7 +208,7 @@ func TestScenario05NodePausedForLongerThanItsLease(t *testing.T) {
 		if n.has() < 5 {
 			t.Errorf("seed %d: the node holds nothing", seed)
 		}
-		n.pause(LeaseTime + 2*simWindow + w.upTo(LeaseTime))
+		n.pause(LeaseDuration + 2*simWindow + w.upTo(LeaseDuration))
 		w.run(n.pausedUntil + 2*simWindow)
 		return w
 	}

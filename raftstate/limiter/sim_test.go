@@ -73,8 +73,8 @@ type world struct {
 	stored   map[string]int64 // units that accepted requests have stored, by the date in Berlin
 	seen     map[string]int   // faults that have had an effect
 
-	lose    map[string]int                           // so many of the next requests and answers
-	applied func(together []asked, answers []Answer) // for a test that waits for a moment; may be nil
+	lose    map[string]int                             // so many of the next requests and answers
+	applied func(together []asked, answers []Response) // for a test that waits for a moment; may be nil
 }
 
 type change struct {
@@ -92,26 +92,26 @@ type event struct {
 
 type eventQueue []event
 
-func (q eventQueue) Len() int { return len(q) }
-func (q eventQueue) Less(i, j int) bool {
-	return q[i].at < q[j].at || q[i].at == q[j].at && q[i].order < q[j].order
+func (req eventQueue) Len() int { return len(req) }
+func (req eventQueue) Less(i, j int) bool {
+	return req[i].at < req[j].at || req[i].at == req[j].at && req[i].order < req[j].order
 }
-func (q eventQueue) Swap(i, j int) { q[i], q[j] = q[j], q[i] }
-func (q *eventQueue) Push(v any)   { *q = append(*q, v.(event)) }
-func (q *eventQueue) Pop() any {
-	old := *q
+func (req eventQueue) Swap(i, j int) { req[i], req[j] = req[j], req[i] }
+func (req *eventQueue) Push(v any)   { *req = append(*req, v.(event)) }
+func (req *eventQueue) Pop() any {
+	old := *req
 	v := old[len(old)-1]
 	old[len(old)-1] = event{}
-	*q = old[:len(old)-1]
+	*req = old[:len(old)-1]
 	return v
 }
 
-func newWorld(t testing.TB, seed uint64, nodes int, plans map[string]Limits, f faults, b bug) *world {
+func newWorld(t testing.TB, seed uint64, nodes int, limitsOf map[string]Limits, f faults, b bug) *world {
 	w := &world{rng: rand.New(rand.NewPCG(seed, 7)), faults: f, bug: b, hold: 40 * time.Millisecond, state: NewState(),
 		twin:  NewState(),
-		plans: make(map[string][]Limits, len(plans)), accepted: map[string][]acceptance{}, requests: map[string][]*request{},
+		plans: make(map[string][]Limits, len(limitsOf)), accepted: map[string][]acceptance{}, requests: map[string][]*request{},
 		refused: map[Reason]int{}, stored: map[string]int64{}, changes: map[string][]change{}, seen: map[string]int{}, lose: map[string]int{}}
-	for a, l := range plans {
+	for a, l := range limitsOf {
 		w.plans[a] = []Limits{l}
 	}
 	w.setWindow(simWindow)
@@ -333,7 +333,7 @@ func (w *world) outcome(r *request) *request {
 }
 
 // spend sends messages one by one until one is refused.
-func (w *world) spend(n *simNode, account string) (accepted int64, v Verdict) {
+func (w *world) spend(n *simNode, account string) (accepted int64, v Decision) {
 	for {
 		r := w.outcome(w.send(n, account, 1))
 		if v = r.verdict(); v.Reason != Allowed || !r.done {
@@ -346,7 +346,7 @@ func (w *world) spend(n *simNode, account string) (accepted int64, v Verdict) {
 // asked is what a node wants of the leader.
 type asked struct {
 	request Request
-	answer  func(*Answer)
+	answer  func(*Response)
 }
 
 // ask is where a node's request reaches the leader: what comes within a few ms travels
@@ -401,7 +401,7 @@ func (w *world) away(node uint16) bool {
 }
 
 // apply is what every node does with commands that come at the same time.
-func (w *world) apply(stamp int64, together []asked) (answers []Answer) {
+func (w *world) apply(stamp int64, together []asked) (answers []Response) {
 	for _, a := range together {
 		answers = append(answers, w.applyOne(stamp, a.request))
 	}
@@ -411,26 +411,26 @@ func (w *world) apply(stamp int64, together []asked) (answers []Answer) {
 	return answers
 }
 
-func (w *world) applyOne(stamp int64, q Request) Answer {
+func (w *world) applyOne(stamp int64, req Request) Response {
 	w.commands++
-	cmd := &q
+	cmd := &req
 	for _, n := range w.nodes {
 		if !w.away(n.id) {
-			cmd.Here = append(cmd.Here, n.id)
+			cmd.ReachableNodes = append(cmd.ReachableNodes, n.id)
 		}
 	}
 	w.spoilRequest(cmd)
-	answer, short := w.state.Apply(stamp, cmd, w.plan)
+	resp, reclaim := w.state.Apply(stamp, cmd, w.plan)
 	w.twin.Apply(stamp, cmd, w.plan)
 	w.spoilState(cmd)
-	if len(short) > 0 {
+	if len(reclaim) > 0 {
 		for _, n := range w.nodes {
 			if n.cutUntil <= w.now {
-				w.after(w.upTo(followLag), n, func() { n.client.Reclaim(short) })
+				w.after(w.upTo(followLag), n, func() { n.client.Reclaim(reclaim) })
 			}
 		}
 	}
-	return answer
+	return resp
 }
 
 // newClock is a node's, for when it leads.

@@ -29,24 +29,24 @@ var allBugs = []bug{bugClockAhead, bugAnswerTwice, bugUnderreport, bugForgetCras
 	bugLateRequest, bugLowered, bugWholePlan}
 
 // spoilRequest is for mistakes in what the group makes of a request.
-func (w *world) spoilRequest(q *Request) {
+func (w *world) spoilRequest(req *Request) {
 	switch w.bug {
 	case bugUnderreport:
-		for i := range q.Entries {
-			q.Entries[i].Spent /= 2
+		for i := range req.Reports {
+			req.Reports[i].Spent /= 2
 		}
 	case bugForgetCrash:
 		for _, a := range w.state.Usages {
-			if i, found := a.holding(q.Node); found && q.Seq == 0 {
-				a.Holdings[i].Tokens = 0
+			if i, found := a.findLease(req.Node); found && req.Seq == 0 {
+				a.Leases[i].Tokens = 0
 			}
 		}
 	case bugLateRequest:
-		if s := w.state.Sessions[q.Node]; s != nil && s.Number == q.Session && q.Seq > 0 && q.Seq < s.Last.Seq {
-			newest := s.Last.Seq
-			s.Last.Seq = q.Seq - 1
-			w.state.Apply(w.state.Now, ofThree(*q), w.plan)
-			s.Last.Seq = newest
+		if s := w.state.Sessions[req.Node]; s != nil && s.Number == req.Session && req.Seq > 0 && req.Seq < s.LastResponse.Seq {
+			newest := s.LastResponse.Seq
+			s.LastResponse.Seq = req.Seq - 1
+			w.state.Apply(w.state.Now, ofThree(*req), w.plan)
+			s.LastResponse.Seq = newest
 		}
 	}
 }
@@ -56,17 +56,17 @@ func (w *world) spoilState(c *Request) {
 	if w.bug != bugBurstAtGrant {
 		return
 	}
-	for _, e := range c.Entries {
+	for _, e := range c.Reports {
 		if a := w.state.Usages[e.Account]; a != nil {
 			l, _ := w.plan(e.Account)
-			a.Level = max(a.Level, (l.Burst-1)*w.state.Window)
+			a.BucketLevel = max(a.BucketLevel, (l.Burst-1)*w.state.WindowMillis)
 		}
 	}
 }
 
 // spoilAnswer is for a node's mistakes with what it is lent.
-func (n *simNode) spoilAnswer(q *Request, a *Answer) {
-	if a.Session != q.Session {
+func (n *simNode) spoilAnswer(req *Request, a *Response) {
+	if a.Session != req.Session {
 		return
 	}
 	for i := range a.Grants {
@@ -79,8 +79,8 @@ func (n *simNode) spoilAnswer(q *Request, a *Answer) {
 	}
 	if n.w.bug == bugNoDeadline {
 		n.w.after(0, n, func() {
-			n.client.each(func(e *entry) bool {
-				e.lease.until = max(e.lease.until, n.time()+time.Hour)
+			n.client.forEachAccount(func(e *accountState) bool {
+				e.lease.expiresAt = max(e.lease.expiresAt, n.time()+time.Hour)
 				return false
 			})
 		})
@@ -100,5 +100,5 @@ func (n *simNode) change(account string, l Limits) {
 	if e := n.client.accounts.byName[account]; e != nil && n.w.bug == bugLowered {
 		e.limits = l // so that it does not look like a change
 	}
-	n.client.Change(func(a string) (Limits, bool) { return l, a == account })
+	n.client.UpdatePlans(func(a string) (Limits, bool) { return l, a == account })
 }

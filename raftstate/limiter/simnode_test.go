@@ -46,9 +46,9 @@ func (n *simNode) start() {
 	n.life++
 	n.up, n.began, n.clock = true, n.w.now, n.newClock()
 	n.noLeader = false
-	local := NewLocal(LocalConfig{Window: func() time.Duration { return n.w.window }, Plans: n.plan, Parts: n.parts, Now: n.time})
-	s := NewClient(Config{Node: n.id, Group: n, Now: n.time, Wall: func() time.Time { return simBegins.Add(n.w.now) },
-		Reached: func(string, int64) {}, Side: n.side, Local: local}, n.w.rng.Uint64())
+	local := NewLocalServer(LocalConfig{Window: func() time.Duration { return n.w.window }, Limits: n.plan, NodeCount: n.parts, Now: n.time})
+	s := NewClient(Config{Node: n.id, Cluster: n, Now: n.time, WallClock: func() time.Time { return simBegins.Add(n.w.now) },
+		OnQuotaThreshold: func(string, int64) {}, Source: n.side, Local: local}, n.w.rng.Uint64())
 	s.wait = n.wait
 	n.client = s
 	ctx, cancel := context.WithCancel(context.Background())
@@ -59,29 +59,29 @@ func (n *simNode) start() {
 	}
 	n.w.after(0, n, func() {
 		n.main = n.newTask(func() { _ = s.Run(ctx, time.Hour) })
-		n.proceed(n.main, timeUp)
+		n.proceed(n.main, wokenByTimeout)
 	})
 }
 
 // side has the node go on alone when it has not reached a leader for a while.
-func (n *simNode) side() Side {
+func (n *simNode) side() LeaseSource {
 	switch missing := n.w.leader == nil || n.cutUntil > n.w.now; {
 	case !missing || !n.w.faults.share:
 		n.noLeader = false
-		return Together
+		return SourceCluster
 	case !n.noLeader:
 		n.noLeader, n.lostAt = true, n.time()
 	}
 	if n.time()-n.lostAt < goesAlone {
-		return Together
+		return SourceCluster
 	}
-	if n.w.bug == bugNoMemory && n.client.Side() == Together {
+	if n.w.bug == bugNoMemory && n.client.Source() == SourceCluster {
 		n.client.cfg.Local.state = NewState()
 	}
 	for _, a := range n.w.changed { // it reads all of its log
 		n.goesBy[a] = n.knows[a]
 	}
-	return Alone
+	return SourceLocal
 }
 
 // plan is what the node knows of an account's; it implements Plans.
@@ -191,30 +191,30 @@ func (s *Client) holds() (any bool) {
 var errNoAnswer = errors.New("no answer")
 
 // Exchange implements Group, over a network that loses, doubles and delays.
-func (n *simNode) Exchange(_ context.Context, q *Request) (*Answer, error) {
+func (n *simNode) Exchange(_ context.Context, req *Request) (*Response, error) {
 	if n.w.leader == nil && n.alone == nil {
 		n.sleep(time.Millisecond)
 		return nil, errNoAnswer
 	}
-	var answer *Answer
+	var resp *Response
 	done := make(chan struct{}, 1)
-	n.carry(q, func(a *Answer) {
-		if answer == nil {
-			answer = a
+	n.carry(req, func(a *Response) {
+		if resp == nil {
+			resp = a
 		}
-		signal(done)
+		trySignal(done)
 	})
-	if n.wait(context.Background(), exchangeTimeout, done, nil) == timeUp || answer == nil {
+	if n.wait(context.Background(), exchangeTimeout, done, nil) == wokenByTimeout || resp == nil {
 		n.w.seen["an exchange fails"]++
 		return nil, errNoAnswer
 	}
-	n.spoilAnswer(q, answer)
-	return answer, nil
+	n.spoilAnswer(req, resp)
+	return resp, nil
 }
 
 // carry takes a request to the leader and the answer back, if nothing happens. Of what is
 // lost the node may be told, by a connection that breaks: then answered gets none.
-func (n *simNode) carry(q *Request, answered func(*Answer)) {
+func (n *simNode) carry(req *Request, answered func(*Response)) {
 	w, life := n.w, n.life
 	lose := func(what string) {
 		w.seen[what+" is lost"]++
@@ -226,7 +226,7 @@ func (n *simNode) carry(q *Request, answered func(*Answer)) {
 	if w.chance(w.faults.twice) {
 		copies++
 	}
-	sent := *q
+	sent := *req
 	for i := range copies {
 		delay := w.upTo(w.faults.delay)
 		if i > 0 {
@@ -237,8 +237,8 @@ func (n *simNode) carry(q *Request, answered func(*Answer)) {
 		}
 		if n.cutUntil > w.now {
 			if n.alone != nil {
-				answer, _ := n.alone.Apply(w.now.Milliseconds(), ofThree(*q), w.plan)
-				w.after(delay, n, func() { answered(&answer) })
+				resp, _ := n.alone.Apply(w.now.Milliseconds(), ofThree(*req), w.plan)
+				w.after(delay, n, func() { answered(&resp) })
 			}
 			continue
 		}
@@ -247,14 +247,14 @@ func (n *simNode) carry(q *Request, answered func(*Answer)) {
 			continue
 		}
 		w.after(delay, nil, func() {
-			w.ask(asked{sent, func(a *Answer) {
+			w.ask(asked{sent, func(a *Response) {
 				if n.life != life || n.cutUntil > w.now || w.loses("an answer") {
 					lose("an answer")
 					return
 				}
-				answer := *a // the state keeps it for a repeat
-				answer.Grants = slices.Clone(a.Grants)
-				w.after(w.upTo(w.faults.delay), n, func() { answered(&answer) })
+				resp := *a // the state keeps it for a repeat
+				resp.Grants = slices.Clone(a.Grants)
+				w.after(w.upTo(w.faults.delay), n, func() { answered(&resp) })
 			}})
 		})
 	}
@@ -270,10 +270,10 @@ type request struct {
 	hold    time.Duration
 
 	from, to time.Duration // in flight; to 0: still
-	enter    Verdict
+	enter    Decision
 	limits   Limits // as bound has them when it was let in
 	got      int64
-	take     Verdict
+	take     Decision
 	took     time.Duration
 	knew     int
 	life     int
@@ -284,7 +284,7 @@ type request struct {
 }
 
 // verdict is the last that the client has been told.
-func (r *request) verdict() Verdict {
+func (r *request) verdict() Decision {
 	if r.enter.Reason != Allowed {
 		return r.enter
 	}
@@ -307,28 +307,28 @@ func (n *simNode) serve(r *request) {
 		if l == (Limits{}) {
 			return // who is deleted is not let in
 		}
-		var p Pass
-		p, r.enter = n.client.Enter(context.Background(), r.account, l)
+		var p Permit
+		p, r.enter = n.client.Admit(context.Background(), r.account, l)
 		if r.enter.Reason != Allowed {
 			w.refused[r.enter.Reason]++
 			return
 		}
-		r.from, r.limits, r.aloneIn = w.now, w.bound(r.account, n.knows[r.account]), n.client.Side() == Alone
+		r.from, r.limits, r.aloneIn = w.now, w.bound(r.account, n.knows[r.account]), n.client.Source() == SourceLocal
 		w.requests[r.account] = append(w.requests[r.account], r)
 		n.flying = append(n.flying, r)
 		r.knew = n.knows[r.account]
-		r.got, r.take = p.Take(context.Background(), r.size)
+		r.got, r.take = p.AcquireTokens(context.Background(), r.size)
 		if r.got > 0 && r.stores > 0 {
 			r.day = inBerlin(w.now)
-			if v := p.Store(context.Background(), r.stores); v.Reason != Allowed {
-				p.Settle(0)
+			if v := p.AcquireStorage(context.Background(), r.stores); v.Reason != Allowed {
+				p.SettleTokens(0)
 				r.got, r.take = 0, v
 			}
 		}
 		if r.size == 1 { // more than one may have been taken one after the other
 			r.knew = n.knows[r.account]
 		}
-		r.busy, r.took, r.life, r.alone = r.got, w.now, n.life, n.client.Side() == Alone
+		r.busy, r.took, r.life, r.alone = r.got, w.now, n.life, n.client.Source() == SourceLocal
 		if r.alone && r.got > 0 {
 			w.seen["a node accepts alone"]++
 		}
@@ -343,10 +343,10 @@ func (n *simNode) serve(r *request) {
 				counted = w.rng.Int64N(r.got)
 			}
 			n.accept(r, counted)
-			p.Settle(counted)
-			p.Stored(r.stores * min(1, counted))
+			p.SettleTokens(counted)
+			p.SettleStorage(r.stores * min(1, counted))
 		}
-		p.Leave()
+		p.Release()
 		n.land(r)
 	})
 }
@@ -367,7 +367,7 @@ func (n *simNode) land(r *request) {
 // that, when they took their tokens.
 func (n *simNode) accept(r *request, messages int64) {
 	at := n.w.now
-	if at-r.took > LeaseTime-nodeLease {
+	if at-r.took > LeaseDuration-localLeaseDuration {
 		at = r.took
 	}
 	if messages > 0 {

@@ -18,7 +18,7 @@ type task struct {
 	yield  func(wish) bool
 	wish   wish
 	turn   int // counts its waits, so that the end of one is not taken for another's
-	by     woken
+	by     wakeReason
 }
 
 // wish is what a task waits for.
@@ -37,7 +37,7 @@ type listener struct {
 type killed struct{}
 
 // spawn starts a task of the node's process.
-func (n *simNode) spawn(run func()) { n.proceed(n.newTask(run), timeUp) }
+func (n *simNode) spawn(run func()) { n.proceed(n.newTask(run), wokenByTimeout) }
 
 // newTask makes one; goroutines of earlier ones are used again.
 func (n *simNode) newTask(run func()) *task {
@@ -65,7 +65,7 @@ func (n *simNode) newTask(run func()) *task {
 }
 
 // wait is the Client's in a simulated process.
-func (n *simNode) wait(ctx context.Context, d time.Duration, first, second <-chan struct{}) woken {
+func (n *simNode) wait(ctx context.Context, d time.Duration, first, second <-chan struct{}) wakeReason {
 	t := n.running
 	if !t.yield(wish{ctx, d, first, second}) {
 		panic(killed{}) // with its process
@@ -77,7 +77,7 @@ func (n *simNode) wait(ctx context.Context, d time.Duration, first, second <-cha
 func (n *simNode) sleep(d time.Duration) { n.wait(context.Background(), d, nil, nil) }
 
 // proceed has a task go on until it waits again.
-func (n *simNode) proceed(t *task, by woken) {
+func (n *simNode) proceed(t *task, by wakeReason) {
 	t.by = by
 	t.turn++
 	n.running = t
@@ -97,7 +97,7 @@ func (n *simNode) proceed(t *task, by woken) {
 	turn := t.turn
 	n.w.after(time.Duration(float64(max(0, t.wish.d))/n.rate)+1, n, func() {
 		if t.turn == turn {
-			n.proceed(t, timeUp)
+			n.proceed(t, wokenByTimeout)
 		}
 	})
 	if t != n.main && t.wish.first != nil {
@@ -106,18 +106,18 @@ func (n *simNode) proceed(t *task, by woken) {
 }
 
 // signalled reports whether a wait is over before its time.
-func (w *wish) signalled() (by woken, over bool) {
+func (w *wish) signalled() (by wakeReason, over bool) {
 	select {
 	case <-w.first:
-		return byFirst, true
+		return wokenByFirst, true
 	default:
 	}
 	select {
 	case <-w.second:
-		return bySecond, true
+		return wokenBySecond, true
 	default:
 	}
-	return timeUp, w.ctx.Err() != nil
+	return wokenByTimeout, w.ctx.Err() != nil
 }
 
 // wake lets those go on whose signal has come, until nobody's has. What calls wait for

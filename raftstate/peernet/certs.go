@@ -20,21 +20,21 @@ import (
 
 // How long certificates are good, and how far the clocks of nodes may be apart.
 const (
-	authorityYears = 10
-	nodeDays       = 825
-	clockSkew      = time.Hour
+	caValidityYears  = 10
+	nodeValidityDays = 825
+	clockSkew        = time.Hour
 )
 
 const (
-	AuthorityFile    = "ca.pem"
-	AuthorityKeyFile = "ca-key.pem"
+	CAFile    = "ca.pem"
+	CAKeyFile = "ca-key.pem"
 )
 
 func NodeFiles(node uint16) (cert, key string) {
 	return fmt.Sprintf("node-%d.pem", node), fmt.Sprintf("node-%d-key.pem", node)
 }
 
-// MakeCertificates makes a certificate for each of the nodes in dir, and first the authority that
+// GenerateCertificates makes a certificate for each of the nodes in dir, and first the authority that
 // signs them, if its directory (ca) has none. It replaces old certificates, and running nodes read
 // the new ones by themselves. Only their owner can read the keys. written has the paths of the new
 // files.
@@ -42,55 +42,55 @@ func NodeFiles(node uint16) (cert, key string) {
 // The authority's key is needed only to make more certificates. It belongs in a safe place, and not
 // on one of the nodes: whoever has it can be any node. If ca is another directory, dir has the
 // authority's certificate, too, and all that nodes need.
-func MakeCertificates(ca, dir string, nodes []uint16) (written []string, err error) {
-	for _, d := range []string{ca, dir} {
+func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, err error) {
+	for _, d := range []string{caDir, dir} {
 		if err := os.MkdirAll(d, 0o700); err != nil {
 			return nil, fmt.Errorf("make directory of certificates: %w", err)
 		}
 	}
-	certPath, keyPath := filepath.Join(ca, AuthorityFile), filepath.Join(ca, AuthorityKeyFile)
-	_, noCert := os.Stat(certPath)
-	_, noKey := os.Stat(keyPath)
-	if errors.Is(noCert, fs.ErrNotExist) && errors.Is(noKey, fs.ErrNotExist) {
-		template := certificate("Forebay cluster", authorityYears*365)
+	certPath, keyPath := filepath.Join(caDir, CAFile), filepath.Join(caDir, CAKeyFile)
+	_, certErr := os.Stat(certPath)
+	_, keyErr := os.Stat(keyPath)
+	if errors.Is(certErr, fs.ErrNotExist) && errors.Is(keyErr, fs.ErrNotExist) {
+		template := newCertTemplate("Forebay cluster", caValidityYears*365)
 		template.IsCA, template.BasicConstraintsValid, template.MaxPathLenZero = true, true, true
 		template.KeyUsage = x509.KeyUsageCertSign
-		if err := issue(certPath, keyPath, template, tls.Certificate{}); err != nil {
+		if err := issueCertificate(certPath, keyPath, template, tls.Certificate{}); err != nil {
 			return nil, fmt.Errorf("make the authority: %w", err)
 		}
 		written = append(written, keyPath, certPath)
 	}
-	authority, err := tls.LoadX509KeyPair(certPath, keyPath)
+	ca, err := tls.LoadX509KeyPair(certPath, keyPath)
 	if err != nil {
 		return written, fmt.Errorf("read the authority in %s: %w; if one of its files is missing, put it back, "+
-			"or move the other away", ca, err)
+			"or move the other away", caDir, err)
 	}
-	if ends := authority.Leaf.NotAfter; time.Now().After(ends) {
+	if expiresAt := ca.Leaf.NotAfter; time.Now().After(expiresAt) {
 		return written, fmt.Errorf("the authority in %s has expired on %s: make a new one in another directory (--ca)",
-			ca, ends.Format(time.DateOnly))
+			caDir, expiresAt.Format(time.DateOnly))
 	}
-	if filepath.Clean(ca) != filepath.Clean(dir) {
-		text, err := os.ReadFile(certPath)
-		copied := filepath.Join(dir, AuthorityFile)
+	if filepath.Clean(caDir) != filepath.Clean(dir) {
+		certPEM, err := os.ReadFile(certPath)
+		copyPath := filepath.Join(dir, CAFile)
 		if err == nil {
-			err = os.WriteFile(copied, text, 0o644)
+			err = os.WriteFile(copyPath, certPEM, 0o644)
 		}
 		if err != nil {
 			return written, fmt.Errorf("copy the authority's certificate: %w", err)
 		}
-		written = append(written, copied)
+		written = append(written, copyPath)
 	}
 	for _, node := range nodes {
-		template := certificate(NodeName(node), nodeDays)
-		if ends := authority.Leaf.NotAfter; ends.Before(template.NotAfter) { // nobody accepts it for longer
-			template.NotAfter = ends
+		template := newCertTemplate(NodeName(node), nodeValidityDays)
+		if expiresAt := ca.Leaf.NotAfter; expiresAt.Before(template.NotAfter) { // nobody accepts it for longer
+			template.NotAfter = expiresAt
 		}
 		template.DNSNames = []string{NodeName(node)}
 		template.KeyUsage = x509.KeyUsageDigitalSignature
 		template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
 		cert, key := NodeFiles(node)
 		certPath, keyPath := filepath.Join(dir, cert), filepath.Join(dir, key)
-		if err := issue(certPath, keyPath, template, authority); err != nil {
+		if err := issueCertificate(certPath, keyPath, template, ca); err != nil {
 			return written, fmt.Errorf("make a certificate for node %d: %w", node, err)
 		}
 		written = append(written, keyPath, certPath)
@@ -98,29 +98,29 @@ func MakeCertificates(ca, dir string, nodes []uint16) (written []string, err err
 	return written, nil
 }
 
-func certificate(name string, days int) *x509.Certificate {
+func newCertTemplate(name string, days int) *x509.Certificate {
 	serial, _ := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127)) // crypto/rand does not fail
 	return &x509.Certificate{SerialNumber: serial, Subject: pkix.Name{CommonName: name},
 		NotBefore: time.Now().Add(-clockSkew), NotAfter: time.Now().AddDate(0, 0, days)}
 }
 
-// issue writes a new key and a certificate for it, signed by that of by. If by is zero, the new key
+// issueCertificate writes a new key and a certificate for it, signed by that of by. If by is zero, the new key
 // signs the certificate.
-func issue(certPath, keyPath string, template *x509.Certificate, by tls.Certificate) error {
+func issueCertificate(certPath, keyPath string, template *x509.Certificate, issuer tls.Certificate) error {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return err
 	}
-	if by.Leaf == nil {
-		by = tls.Certificate{Leaf: template, PrivateKey: key}
+	if issuer.Leaf == nil {
+		issuer = tls.Certificate{Leaf: template, PrivateKey: key}
 	}
-	cert, err := x509.CreateCertificate(rand.Reader, template, by.Leaf, &key.PublicKey, by.PrivateKey)
+	cert, err := x509.CreateCertificate(rand.Reader, template, issuer.Leaf, &key.PublicKey, issuer.PrivateKey)
 	if err != nil {
 		return err
 	}
-	private, err := x509.MarshalPKCS8PrivateKey(key)
+	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
 	if err == nil {
-		err = os.WriteFile(keyPath, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}), 0o600)
+		err = os.WriteFile(keyPath, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600)
 	}
 	if err == nil {
 		err = os.WriteFile(certPath, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}), 0o644)
@@ -137,10 +137,10 @@ type TLSFiles struct {
 	CAFile   string `yaml:"tls_ca_file" change:"restart"`
 }
 
-func (f TLSFiles) set() bool { return f != TLSFiles{} }
+func (f TLSFiles) isSet() bool { return f != TLSFiles{} }
 
 func (f TLSFiles) Check() error {
-	c, err := f.config()
+	c, err := f.tlsConfig()
 	if err != nil {
 		return err
 	}
@@ -148,7 +148,7 @@ func (f TLSFiles) Check() error {
 	if err != nil {
 		return fmt.Errorf("read %s: %w", f.CertFile, err)
 	}
-	err = verify(chain, c.RootCAs)
+	err = verifyChain(chain, c.RootCAs)
 	if errors.As(err, new(x509.UnknownAuthorityError)) { // the other nodes would refuse it
 		return fmt.Errorf("%s does not come from an authority in %s: make it where that one's key is, "+
 			"with `forebay cluster certs`", f.CertFile, f.CAFile)
@@ -156,25 +156,25 @@ func (f TLSFiles) Check() error {
 	return nil
 }
 
-// verify returns an error if no authority has signed the first certificate of a chain.
-func verify(chain []*x509.Certificate, authorities *x509.CertPool) error {
-	between := x509.NewCertPool()
+// verifyChain returns an error if no authority has signed the first certificate of a chain.
+func verifyChain(chain []*x509.Certificate, roots *x509.CertPool) error {
+	intermediates := x509.NewCertPool()
 	for _, cert := range chain[1:] {
-		between.AddCert(cert)
+		intermediates.AddCert(cert)
 	}
-	_, err := chain[0].Verify(x509.VerifyOptions{Roots: authorities, Intermediates: between,
+	_, err := chain[0].Verify(x509.VerifyOptions{Roots: roots, Intermediates: intermediates,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
 	return err
 }
 
-// ends returns when the node's certificate expires, and when the authority does that has signed it.
+// expiry returns when the node's certificate expires, and when the authority does that has signed it.
 // Of several in the file, the last one counts. Both are zero if the files cannot be read.
-func (f TLSFiles) ends() (certificate, authority time.Time) {
+func (f TLSFiles) expiry() (certExpiry, caExpiry time.Time) {
 	pair, err := tls.LoadX509KeyPair(f.CertFile, f.KeyFile)
 	if err != nil {
-		return certificate, authority
+		return certExpiry, caExpiry
 	}
-	top, err := x509.ParseCertificate(pair.Certificate[len(pair.Certificate)-1])
+	lastInChain, err := x509.ParseCertificate(pair.Certificate[len(pair.Certificate)-1])
 	rest, errCA := os.ReadFile(f.CAFile)
 	for err == nil && errCA == nil {
 		var block *pem.Block
@@ -182,69 +182,69 @@ func (f TLSFiles) ends() (certificate, authority time.Time) {
 			break
 		}
 		ca, err := x509.ParseCertificate(block.Bytes)
-		if err == nil && top.CheckSignatureFrom(ca) == nil && ca.NotAfter.After(authority) {
-			authority = ca.NotAfter
+		if err == nil && lastInChain.CheckSignatureFrom(ca) == nil && ca.NotAfter.After(caExpiry) {
+			caExpiry = ca.NotAfter
 		}
 	}
-	return pair.Leaf.NotAfter, authority
+	return pair.Leaf.NotAfter, caExpiry
 }
 
 // NodeName is the DNS name in the certificate of a node.
 func NodeName(node uint16) string { return fmt.Sprintf("node-%d.forebay", node) }
 
-// config returns the configuration of both ends of a connection.
-func (f TLSFiles) config() (*tls.Config, error) {
+// tlsConfig returns the configuration of both ends of a connection.
+func (f TLSFiles) tlsConfig() (*tls.Config, error) {
 	pair, err := tls.LoadX509KeyPair(f.CertFile, f.KeyFile)
 	if err != nil {
 		return nil, fmt.Errorf("load the node's certificate: %w", err)
 	}
-	trusted, err := f.authorities()
+	roots, err := f.loadCAPool()
 	if err != nil {
 		return nil, err
 	}
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, RootCAs: trusted,
-		ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: trusted,
+		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, RootCAs: roots,
+		ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: roots,
 		SessionTicketsDisabled: true, // a resumed session would skip a changed CA
 	}, nil
 }
 
 var errWrongNode = errors.New("the certificate is another node's")
 
-func (f TLSFiles) authorities() (*x509.CertPool, error) {
-	text, err := os.ReadFile(f.CAFile)
+func (f TLSFiles) loadCAPool() (*x509.CertPool, error) {
+	caPEM, err := os.ReadFile(f.CAFile)
 	if err != nil {
 		return nil, fmt.Errorf("load the authorities of the cluster: %w", err)
 	}
-	trusted := x509.NewCertPool()
-	if !trusted.AppendCertsFromPEM(text) {
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM(caPEM) {
 		return nil, fmt.Errorf("load the authorities of the cluster: %s has no certificate", f.CAFile)
 	}
-	return trusted, nil
+	return roots, nil
 }
 
-// proof is the certificate of a node, with the authorities by which it was found good.
-type proof struct{ certificate, authorities string }
+// verifiedCert is the certificate of a node, with the authorities by which it was found good.
+type verifiedCert struct{ certDER, caPEM string }
 
-// checkPeer returns an error if the certificate of a connection is not that of node, or if no
+// verifyPeer returns an error if the certificate of a connection is not that of node, or if no
 // authority has signed it. The authorities may have changed since the connection was made, so they
 // are read again. The signature is checked only once, as that takes longer than the call.
-func (n *Net) checkPeer(conn *tls.ConnectionState, node uint16) error {
-	shown := conn.PeerCertificates
-	if len(shown) == 0 || shown[0].VerifyHostname(NodeName(node)) != nil {
+func (n *Net) verifyPeer(conn *tls.ConnectionState, node uint16) error {
+	chain := conn.PeerCertificates
+	if len(chain) == 0 || chain[0].VerifyHostname(NodeName(node)) != nil {
 		return fmt.Errorf("node %d: %w", node, errWrongNode)
 	}
-	text, err := os.ReadFile(n.cfg.TLS.CAFile)
-	p := proof{string(shown[0].Raw), string(text)}
-	if last, _ := n.proofs.Load(node); err == nil && last == p && time.Now().Before(shown[0].NotAfter) {
+	caPEM, err := os.ReadFile(n.cfg.TLS.CAFile)
+	current := verifiedCert{string(chain[0].Raw), string(caPEM)}
+	if cached, _ := n.verifiedCerts.Load(node); err == nil && cached == current && time.Now().Before(chain[0].NotAfter) {
 		return nil
 	}
-	trusted, err := n.cfg.TLS.authorities()
+	roots, err := n.cfg.TLS.loadCAPool()
 	if err == nil {
-		err = verify(shown, trusted)
+		err = verifyChain(chain, roots)
 	}
 	if err == nil {
-		n.proofs.Store(node, p)
+		n.verifiedCerts.Store(node, current)
 	}
 	return err
 }

@@ -4,21 +4,21 @@ import "errors"
 
 // Error is the answer of a node that could not do what it was asked.
 type Error struct {
-	Code   string `json:"code"` // stable: callers compare it
-	Detail string `json:"detail"`
-	Backup Backup `json:"backup,omitzero"` // with CodeEmpty: Config.Backup of the node
+	Code   string     `json:"code"` // stable: callers compare it
+	Detail string     `json:"detail"`
+	Backup BackupInfo `json:"backup,omitzero"` // with CodeNoState: Config.Backup of the node
 }
 
-// Backup describes the state that an empty node brings from a backup. The zero value means that
+// BackupInfo describes the state that an empty node brings from a backup. The zero value means that
 // there is none.
-type Backup struct {
-	Index  uint64 `json:"index"`      // of the last entry: the newer of two states has the higher one
-	Origin string `json:"cluster_id"` // names the accounts in it
+type BackupInfo struct {
+	Index    uint64 `json:"index"`      // of the last entry: the newer of two states has the higher one
+	OriginID string `json:"cluster_id"` // names the accounts in it
 }
 
 func (e *Error) Error() string { return e.Detail + " (" + e.Code + ")" }
 
-func Refuse(code, detail string) error { return &Error{Code: code, Detail: detail} }
+func NewError(code, detail string) error { return &Error{Code: code, Detail: detail} }
 
 // CodeOf returns the code of an *Error, and an empty string for any other error.
 func CodeOf(err error) (code string) {
@@ -30,18 +30,18 @@ func CodeOf(err error) (code string) {
 
 // The codes of this package.
 const (
-	CodeInternal    = "internal"      // the handler failed
-	CodeUnknownCall = "unknown_call"  // the node runs an older version, or is still starting
-	CodeEmpty       = "empty"         // the node has no state, and waits to join a group
-	CodeOtherGroup  = "other_cluster" // the two nodes belong to different groups
-	codeWrongNode   = "wrong_node"
-	codeNoMember    = "not_member"
+	CodeInternal     = "internal"      // the handler failed
+	CodeUnknownRPC   = "unknown_call"  // the node runs an older version, or is still starting
+	CodeNoState      = "empty"         // the node has no state, and waits to join a group
+	CodeOtherCluster = "other_cluster" // the two nodes belong to different groups
+	codeWrongNode    = "wrong_node"
+	codeNotMember    = "not_member"
 )
 
 // ErrUnreachable means that the node did not answer. It may have done what it was asked.
 var ErrUnreachable = errors.New("node cannot be reached")
 
-// ErrNoCommonTLS comes with ErrUnreachable if something answers at the node's address, but one side
+// ErrTLSMismatch comes with ErrUnreachable if something answers at the node's address, but one side
 // does not accept the other's certificate, or only one of them uses TLS. So the node may well be
 // there.
-var ErrNoCommonTLS = errors.New("something answers there, and the two can't agree on TLS")
+var ErrTLSMismatch = errors.New("something answers there, and the two can't agree on TLS")

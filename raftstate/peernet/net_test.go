@@ -21,8 +21,8 @@ import (
 func open(t *testing.T, node uint16, group string, files TLSFiles, nodes map[uint16]string, edits ...func(*Config)) *Net {
 	t.Helper()
 	cfg := Config{Node: node, Listen: "127.0.0.1:0", TLS: files, Logger: slog.New(slog.DiscardHandler),
-		Network: sim.Of(t).Host(fmt.Sprint("node", node)),
-		Lookup:  func(node uint16) []string { return []string{nodes[node]} }}
+		Network:         sim.Of(t).Host(fmt.Sprint("node", node)),
+		LookupAddresses: func(node uint16) []string { return []string{nodes[node]} }}
 	for _, edit := range edits {
 		edit(&cfg)
 	}
@@ -36,7 +36,7 @@ func open(t *testing.T, node uint16, group string, files TLSFiles, nodes map[uin
 		}
 	})
 	if group != "" {
-		n.Enter(group)
+		n.SetClusterID(group)
 	}
 	n.Handle("echo", func(_ context.Context, _ uint16, body []byte) ([]byte, error) { return body, nil })
 	n.Serve()
@@ -59,13 +59,13 @@ func TestWhoIsLetIn(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		dir, strange := t.TempDir(), t.TempDir()
 		for _, d := range []string{dir, strange} {
-			if _, err := MakeCertificates(d, d, []uint16{1, 2, 3}); err != nil {
+			if _, err := GenerateCertificates(d, d, []uint16{1, 2, 3}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		files := func(dir string, node uint16) TLSFiles {
 			cert, key := NodeFiles(node)
-			return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, AuthorityFile)}
+			return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, CAFile)}
 		}
 		another := files(strange, 1)
 		another.CAFile = files(dir, 1).CAFile
@@ -93,7 +93,7 @@ func TestWhoIsLetIn(t *testing.T) {
 				t.Errorf("%s: got %v, want let in %v", name, err, test.in)
 			}
 		}
-		for _, name := range []string{AuthorityKeyFile, "node-1-key.pem"} {
+		for _, name := range []string{CAKeyFile, "node-1-key.pem"} {
 			if info, err := os.Stat(filepath.Join(dir, name)); err != nil || info.Mode().Perm() != 0o600 {
 				t.Errorf("%s: mode %v, %v, want 0600", name, info.Mode(), err)
 			}
@@ -108,18 +108,18 @@ func TestWhoIsLetInNoMore(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		dir, next := t.TempDir(), t.TempDir()
 		for _, d := range []string{dir, next} {
-			if _, err := MakeCertificates(d, d, []uint16{1, 2}); err != nil {
+			if _, err := GenerateCertificates(d, d, []uint16{1, 2}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		files := func(node uint16) TLSFiles {
 			cert, key := NodeFiles(node)
-			return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, AuthorityFile)}
+			return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, CAFile)}
 		}
 		nodes := map[uint16]string{}
 		var removed atomic.Bool
 		one := open(t, 1, "g", files(1), nodes)
-		open(t, 2, "g", files(2), nodes, func(c *Config) { c.Member = func(uint16) bool { return !removed.Load() } })
+		open(t, 2, "g", files(2), nodes, func(c *Config) { c.IsMember = func(uint16) bool { return !removed.Load() } })
 		own, err := os.ReadFile(files(2).CAFile)
 		if err != nil {
 			t.Fatal(err)
@@ -130,7 +130,7 @@ func TestWhoIsLetInNoMore(t *testing.T) {
 				if !out {
 					return os.WriteFile(files(2).CAFile, own, 0o600)
 				}
-				other, err := os.ReadFile(filepath.Join(next, AuthorityFile))
+				other, err := os.ReadFile(filepath.Join(next, CAFile))
 				return errors.Join(err, os.WriteFile(files(2).CAFile, other, 0o600))
 			},
 		} {
@@ -152,7 +152,7 @@ func TestWhoIsLetInNoMore(t *testing.T) {
 		if err := os.CopyFS(filepath.Join(dir, "next"), os.DirFS(next)); err != nil {
 			t.Fatal(err)
 		}
-		for _, name := range []string{AuthorityFile, "node-1.pem", "node-1-key.pem", "node-2.pem", "node-2-key.pem"} {
+		for _, name := range []string{CAFile, "node-1.pem", "node-1-key.pem", "node-2.pem", "node-2-key.pem"} {
 			if err := os.Rename(filepath.Join(dir, "next", name), filepath.Join(dir, name)); err != nil {
 				t.Fatal(err)
 			}
@@ -169,15 +169,15 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		dir := t.TempDir()
-		if _, err := MakeCertificates(dir, dir, []uint16{1}); err != nil {
+		if _, err := GenerateCertificates(dir, dir, []uint16{1}); err != nil {
 			t.Fatal(err)
 		}
 		cert, key := NodeFiles(1)
-		files := TLSFiles{filepath.Join(dir, cert), filepath.Join(dir, key), filepath.Join(dir, AuthorityFile)}
+		files := TLSFiles{filepath.Join(dir, cert), filepath.Join(dir, key), filepath.Join(dir, CAFile)}
 		nodes := map[uint16]string{}
 		one := open(t, 1, "g", files, nodes)
 		shown := func() string {
-			conf, err := files.config()
+			conf, err := files.tlsConfig()
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -190,8 +190,8 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 			return conn.ConnectionState().PeerCertificates[0].SerialNumber.String()
 		}
 		before := shown()
-		ends, authority := one.CertificatesEnd()
-		if _, err := MakeCertificates(dir, dir, []uint16{1}); err != nil {
+		ends, authority := one.CertificateExpiry()
+		if _, err := GenerateCertificates(dir, dir, []uint16{1}); err != nil {
 			t.Fatal(err)
 		}
 		if shown() == before || ends.IsZero() || !authority.After(ends) {
@@ -207,11 +207,11 @@ func TestWhatIsWrongWithTheOther(t *testing.T) {
 		nodes := map[uint16]string{}
 		open(t, 2, "", TLSFiles{}, nodes)
 		ours := open(t, 1, "ours", TLSFiles{}, nodes)
-		if err := reach(t, ours, 2); CodeOf(err) != CodeEmpty || !errors.Is(err, ErrUnreachable) {
+		if err := reach(t, ours, 2); CodeOf(err) != CodeNoState || !errors.Is(err, ErrUnreachable) {
 			t.Errorf("an empty node: got %v", err)
 		}
 		open(t, 3, "theirs", TLSFiles{}, nodes)
-		if err := reach(t, ours, 3); CodeOf(err) != CodeOtherGroup ||
+		if err := reach(t, ours, 3); CodeOf(err) != CodeOtherCluster ||
 			!strings.Contains(err.Error(), "node 3 belongs to another group (theirs) than node 1 (ours)") {
 			t.Errorf("a node of another group: got %v", err)
 		}
@@ -227,11 +227,11 @@ func TestWhatIsWrongWithTheOther(t *testing.T) {
 func TestAuthorityStaysElsewhere(t *testing.T) {
 	ca, one, two := t.TempDir(), t.TempDir(), t.TempDir()
 	for node, dir := range map[uint16]string{1: one, 2: two} {
-		if _, err := MakeCertificates(ca, dir, []uint16{node}); err != nil {
+		if _, err := GenerateCertificates(ca, dir, []uint16{node}); err != nil {
 			t.Fatal(err)
 		}
 		cert, key := NodeFiles(node)
-		files := TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, AuthorityFile)}
+		files := TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, CAFile)}
 		if err := files.Check(); err != nil {
 			t.Errorf("node %d: %v", node, err)
 		}
@@ -247,13 +247,13 @@ func TestAnAuthorityEnds(t *testing.T) {
 	t.Parallel()
 	for days, works := range map[int]bool{30: true, -1: false} {
 		dir := t.TempDir()
-		authority := certificate("old", days)
+		authority := newCertTemplate("old", days)
 		authority.NotBefore = authority.NotAfter.AddDate(0, 0, -60)
 		authority.IsCA, authority.BasicConstraintsValid, authority.KeyUsage = true, true, x509.KeyUsageCertSign
-		if err := issue(filepath.Join(dir, AuthorityFile), filepath.Join(dir, AuthorityKeyFile), authority, tls.Certificate{}); err != nil {
+		if err := issueCertificate(filepath.Join(dir, CAFile), filepath.Join(dir, CAKeyFile), authority, tls.Certificate{}); err != nil {
 			t.Fatal(err)
 		}
-		_, err := MakeCertificates(dir, dir, []uint16{1})
+		_, err := GenerateCertificates(dir, dir, []uint16{1})
 		if !works {
 			if err == nil || !strings.Contains(err.Error(), "make a new one in another directory") {
 				t.Errorf("an expired authority signs: %v", err)
@@ -261,7 +261,7 @@ func TestAnAuthorityEnds(t *testing.T) {
 			continue
 		}
 		cert, key := NodeFiles(1)
-		ends, last := TLSFiles{filepath.Join(dir, cert), filepath.Join(dir, key), filepath.Join(dir, AuthorityFile)}.ends()
+		ends, last := TLSFiles{filepath.Join(dir, cert), filepath.Join(dir, key), filepath.Join(dir, CAFile)}.expiry()
 		if err != nil || ends.IsZero() || !ends.Equal(last) {
 			t.Errorf("%v; the certificate ends %v, and its authority %v", err, ends, last)
 		}

@@ -34,30 +34,30 @@ const (
 	NodeFile     = "node" // says which node's directory it is; written before raft's first entry
 	SnapshotFile = "snapshot"
 
-	lockWait = time.Second // how long to wait for the lock of raft.db, which another process holds for as long as it runs
+	lockTimeout = time.Second // how long to wait for the lock of raft.db, which another process holds for as long as it runs
 )
 
-// DamagedError names a file that cannot be read. Nothing of it is repaired or removed.
-type DamagedError struct {
+// CorruptError names a file that cannot be read. Nothing of it is repaired or removed.
+type CorruptError struct {
 	Path string
 	Err  error
 }
 
-func (e *DamagedError) Error() string {
+func (e *CorruptError) Error() string {
 	return fmt.Sprintf("%s is damaged: %v; nothing was repaired or removed", e.Path, e.Err)
 }
 
-func (e *DamagedError) Unwrap() error { return e.Err }
+func (e *CorruptError) Unwrap() error { return e.Err }
 
 // ErrVersion means that a file is whole, and that another version of the program wrote it.
 var ErrVersion = errors.New("another version of forebay wrote it: install that again")
 
-// unreadable is the error for a file that cannot be read. Nobody must replace one that is whole.
-func unreadable(path string, err error) error {
+// wrapReadError is the error for a file that cannot be read. Nobody must replace one that is whole.
+func wrapReadError(path string, err error) error {
 	if errors.Is(err, ErrVersion) {
 		return fmt.Errorf("%s is not for this version of forebay: %w. The file is whole, and nothing was changed", path, err)
 	}
-	return &DamagedError{Path: path, Err: err}
+	return &CorruptError{Path: path, Err: err}
 }
 
 // ErrInUse means that another process has the directory open.
@@ -65,25 +65,25 @@ var ErrInUse = errors.New("in use by another process (is an appliance running on
 
 // Config says how to open a directory. All fields must be set.
 type Config struct {
-	Dir   string
-	Node  uint16
-	Check func(command []byte) error // returns an error if a command is damaged or of another version
-	FSM   raft.FSM                   // Open applies the newest snapshot and the whole log to it
+	Dir          string
+	Node         uint16
+	CheckCommand func(command []byte) error // returns an error if a command is damaged or of another version
+	FSM          raft.FSM                   // Open applies the newest snapshot and the whole log to it
 }
 
 type Storage struct {
 	Dir       string
-	Group     string // the id of the node's group; empty if it has never been in one
+	ClusterID string // the id of the node's group; empty if it has never been in one
 	Log       *raftboltdb.BoltStore
-	Snapshots *Snapshots
+	Snapshots *SnapshotStore
 
 	// As of Open:
-	Last     uint64        // index of the last entry
-	Members  []raft.Server // those of the group
-	HasState bool          // the node has been in a group
+	LastIndex uint64        // index of the last entry
+	Members   []raft.Server // those of the group
+	HasState  bool          // the node has been in a group
 
-	guard *disk.SyncGuard            // watches the syncs of the log
-	reads func(command []byte) error // Config.Check
+	syncChecker  *disk.SyncGuard            // watches the syncs of the log
+	checkCommand func(command []byte) error // Config.Check
 }
 
 // Open opens a directory, and makes it if it is missing. The error is a *DamagedError if a file
@@ -93,41 +93,41 @@ func Open(cfg Config) (*Storage, error) {
 		return nil, fmt.Errorf("make directory: %w", err)
 	}
 	path := filepath.Join(cfg.Dir, LogFile)
-	group, err := readOwner(cfg.Dir, path, cfg.Node)
+	clusterID, err := readClusterID(cfg.Dir, path, cfg.Node)
 	if err != nil {
 		return nil, err
 	}
-	d := &Storage{Dir: cfg.Dir, Group: group, reads: cfg.Check, Snapshots: &Snapshots{path: filepath.Join(cfg.Dir, SnapshotFile)}}
-	if group != "" {
-		if err := d.verify(cfg); err != nil {
+	s := &Storage{Dir: cfg.Dir, ClusterID: clusterID, checkCommand: cfg.CheckCommand, Snapshots: &SnapshotStore{path: filepath.Join(cfg.Dir, SnapshotFile)}}
+	if clusterID != "" {
+		if err := s.verifyAndReplay(cfg); err != nil {
 			return nil, err
 		}
 	}
-	if err := d.openLog(false, nil); err != nil {
+	if err := s.openLog(false, nil); err != nil {
 		return nil, err
 	}
-	if d.guard, err = disk.OpenSyncGuard(path); err == nil {
-		if d.HasState, err = raft.HasExistingState(d.Log, d.Log, d.Snapshots); err != nil {
-			err = &DamagedError{Path: path, Err: err}
-		} else if d.HasState && group == "" {
-			err = &DamagedError{Path: filepath.Join(d.Dir, NodeFile), Err: errors.New("it was there and is missing now")}
+	if s.syncChecker, err = disk.OpenSyncGuard(path); err == nil {
+		if s.HasState, err = raft.HasExistingState(s.Log, s.Log, s.Snapshots); err != nil {
+			err = &CorruptError{Path: path, Err: err}
+		} else if s.HasState && clusterID == "" {
+			err = &CorruptError{Path: filepath.Join(s.Dir, NodeFile), Err: errors.New("it was there and is missing now")}
 		}
 	}
 	if err != nil {
-		return nil, errors.Join(err, d.Close())
+		return nil, errors.Join(err, s.Close())
 	}
-	return d, nil
+	return s, nil
 }
 
 // openLog opens the log with openFile, or with os.OpenFile if that is nil.
-func (d *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode) (*os.File, error)) error {
-	err := Guard(d.LogPath(), func() (err error) {
-		d.Log, err = raftboltdb.New(raftboltdb.Options{
-			Path: d.LogPath(),
+func (s *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode) (*os.File, error)) error {
+	err := RecoverCorruption(s.LogPath(), func() (err error) {
+		s.Log, err = raftboltdb.New(raftboltdb.Options{
+			Path: s.LogPath(),
 			BoltOptions: &bbolt.Options{
 				ReadOnly: readOnly,
 				OpenFile: openFile,
-				Timeout:  lockWait,
+				Timeout:  lockTimeout,
 				// Without this, each commit writes the list of free pages, which takes megabytes
 				// after a burst.
 				NoFreelistSync: true,
@@ -137,7 +137,7 @@ func (d *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode)
 		return err
 	})
 	if err != nil {
-		return openError(d.LogPath(), err)
+		return classifyOpenError(s.LogPath(), err)
 	}
 	return nil
 }
@@ -146,7 +146,7 @@ func (d *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode)
 // closes such a file. A child process that was forked meanwhile would then keep the lock until its
 // exec, and the log could not be opened for writing.
 type readLock struct {
-	duplicate *os.File // of bbolt's descriptor, so it shares the lock; nil until openFile succeeds
+	dup *os.File // of bbolt's descriptor, so it shares the lock; nil until openFile succeeds
 }
 
 // openFile is for bbolt.Options.OpenFile.
@@ -160,125 +160,125 @@ func (l *readLock) openFile(name string, flag int, mode os.FileMode) (*os.File, 
 		_ = f.Close()
 		return nil, &fs.PathError{Op: "dup", Path: name, Err: err}
 	}
-	l.duplicate = os.NewFile(uintptr(fd), name)
+	l.dup = os.NewFile(uintptr(fd), name)
 	return f, nil
 }
 
 func (l *readLock) release() {
-	if l.duplicate != nil {
-		_ = unix.Flock(int(l.duplicate.Fd()), unix.LOCK_UN)
-		_ = l.duplicate.Close()
+	if l.dup != nil {
+		_ = unix.Flock(int(l.dup.Fd()), unix.LOCK_UN)
+		_ = l.dup.Close()
 	}
 }
 
-func (d *Storage) LogPath() string { return filepath.Join(d.Dir, LogFile) }
+func (s *Storage) LogPath() string { return filepath.Join(s.Dir, LogFile) }
 
-// openError says what an error means with which the log was opened. If the disk refuses a write or
+// classifyOpenError says what an error means with which the log was opened. If the disk refuses a write or
 // a sync, the log is not damaged: nothing is missing after the next start that works.
-func openError(path string, err error) error {
+func classifyOpenError(path string, err error) error {
 	switch {
 	case errors.Is(err, bolterrors.ErrTimeout):
 		return fmt.Errorf("open %s: %w", path, ErrInUse)
 	case errors.As(err, new(*fs.PathError)):
 		return fmt.Errorf("open raft log: %w", err) // permission, no space, no such disk
-	case errors.As(err, new(*DamagedError)):
+	case errors.As(err, new(*CorruptError)):
 		return err
 	case errors.As(err, new(syscall.Errno)):
 		return fmt.Errorf("open %s: %w; see to its disk, then start again", path, err)
 	}
-	return &DamagedError{Path: path, Err: err}
+	return &CorruptError{Path: path, Err: err}
 }
 
-type owner struct {
-	Node  uint16 `json:"node"`
-	Group string `json:"raft_cluster_id"`
+type identity struct {
+	Node      uint16 `json:"node"`
+	ClusterID string `json:"raft_cluster_id"`
 }
 
-// readOwner returns the id of the directory's group, which is empty if it has none yet. It refuses
+// readClusterID returns the id of the directory's group, which is empty if it has none yet. It refuses
 // the directory of another node, and one without a log: raft would take that for a new one, without
 // any accounts.
-func readOwner(dir, path string, node uint16) (string, error) {
-	var o owner
-	err := disk.ReadChecksummedJSON(filepath.Join(dir, NodeFile), &o)
+func readClusterID(dir, logPath string, node uint16) (string, error) {
+	var id identity
+	err := disk.ReadChecksummedJSON(filepath.Join(dir, NodeFile), &id)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return "", nil
 	case errors.Is(err, disk.ErrCorrupt):
-		return "", &DamagedError{Path: filepath.Join(dir, NodeFile), Err: err}
+		return "", &CorruptError{Path: filepath.Join(dir, NodeFile), Err: err}
 	case err != nil:
 		return "", fmt.Errorf("read owner of raft state: %w", err)
-	case o.Node != node:
+	case id.Node != node:
 		return "", fmt.Errorf("%s belongs to node %d, and this is node %d: set node in the configuration back, "+
-			"or replace the state with `forebay restore FILE --component raft`", dir, o.Node, node)
+			"or replace the state with `forebay restore FILE --component raft`", dir, id.Node, node)
 	}
-	if info, err := os.Stat(path); err != nil || info.Size() == 0 {
-		return "", &DamagedError{Path: path, Err: errors.Join(err, errors.New("it was there and is missing or empty now"))}
+	if info, err := os.Stat(logPath); err != nil || info.Size() == 0 {
+		return "", &CorruptError{Path: logPath, Err: errors.Join(err, errors.New("it was there and is missing or empty now"))}
 	}
-	return o.Group, nil
+	return id.ClusterID, nil
 }
 
-// Own writes down which node's directory it is, and the id of its group.
-func (d *Storage) Own(node uint16, group string) error {
-	if err := disk.WriteChecksummedJSON(filepath.Join(d.Dir, NodeFile), owner{node, group}); err != nil {
+// WriteIdentity writes down which node's directory it is, and the id of its group.
+func (s *Storage) WriteIdentity(node uint16, clusterID string) error {
+	if err := disk.WriteChecksummedJSON(filepath.Join(s.Dir, NodeFile), identity{node, clusterID}); err != nil {
 		return fmt.Errorf("write owner of raft state: %w", err)
 	}
-	d.Group = group
+	s.ClusterID = clusterID
 	return nil
 }
 
-// verify reads the newest snapshot and the whole log before anything is written to them. Every
+// verifyAndReplay reads the newest snapshot and the whole log before anything is written to them. Every
 // entry after the snapshot has to be there and whole. Earlier ones may be missing, as the log does
 // not have the entry with which a group begins. Damage in other pages of the file shows when bbolt
 // opens it for writing.
-func (d *Storage) verify(cfg Config) error {
-	covered, err := d.restore(cfg)
+func (s *Storage) verifyAndReplay(cfg Config) error {
+	snapshotIndex, err := s.restoreSnapshot(cfg)
 	if err != nil {
-		return unreadable(d.Snapshots.path, err)
+		return wrapReadError(s.Snapshots.path, err)
 	}
 	var lock readLock
 	defer lock.release()
-	if err := d.openLog(true, lock.openFile); err != nil {
+	if err := s.openLog(true, lock.openFile); err != nil {
 		return err
 	}
 	var first, last uint64
-	err = Guard(d.LogPath(), func() (err error) {
-		if first, err = d.Log.FirstIndex(); err == nil {
-			last, err = d.Log.LastIndex()
+	err = RecoverCorruption(s.LogPath(), func() (err error) {
+		if first, err = s.Log.FirstIndex(); err == nil {
+			last, err = s.Log.LastIndex()
 		}
-		if err == nil && first > covered+1 {
-			return fmt.Errorf("begins with entry %d, and the newest snapshot ends with %d", first, covered)
+		if err == nil && first > snapshotIndex+1 {
+			return fmt.Errorf("begins with entry %d, and the newest snapshot ends with %d", first, snapshotIndex)
 		}
 		for i := max(first, 1); i <= last && err == nil; i++ {
 			var entry raft.Log
-			err = d.read(i, &entry, cfg.Check)
-			if i > covered && err == nil {
+			err = s.readEntry(i, &entry, cfg.CheckCommand)
+			if i > snapshotIndex && err == nil {
 				cfg.FSM.Apply(&entry)
 				if entry.Type == raft.LogConfiguration {
-					d.Members = raft.DecodeConfiguration(entry.Data).Servers
+					s.Members = raft.DecodeConfiguration(entry.Data).Servers
 				}
-			} else if i <= covered && errors.Is(err, raft.ErrLogNotFound) {
+			} else if i <= snapshotIndex && errors.Is(err, raft.ErrLogNotFound) {
 				err = nil
 			}
 		}
 		return err
 	})
-	d.Last = max(last, covered)
-	if err = errors.Join(err, d.Log.Close()); err != nil && !errors.As(err, new(*DamagedError)) {
-		return unreadable(d.LogPath(), err)
+	s.LastIndex = max(last, snapshotIndex)
+	if err = errors.Join(err, s.Log.Close()); err != nil && !errors.As(err, new(*CorruptError)) {
+		return wrapReadError(s.LogPath(), err)
 	}
 	return err
 }
 
-// restore gives the snapshot to the FSM and returns the index of its last entry, or 0 if there is
+// restoreSnapshot gives the snapshot to the FSM and returns the index of its last entry, or 0 if there is
 // no snapshot. This node must be one of the members that the snapshot names.
-func (d *Storage) restore(cfg Config) (covered uint64, err error) {
-	meta, content, err := d.Snapshots.Open("")
+func (s *Storage) restoreSnapshot(cfg Config) (snapshotIndex uint64, err error) {
+	meta, content, err := s.Snapshots.Open("")
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0, nil
 	}
-	d.Members = meta.Configuration.Servers
-	here := raft.ServerID(strconv.Itoa(int(cfg.Node)))
-	if err == nil && !slices.ContainsFunc(d.Members, func(s raft.Server) bool { return s.ID == here }) {
+	s.Members = meta.Configuration.Servers
+	localID := raft.ServerID(strconv.Itoa(int(cfg.Node)))
+	if err == nil && !slices.ContainsFunc(s.Members, func(server raft.Server) bool { return server.ID == localID }) {
 		err = errors.New("it is that of another node")
 	}
 	if err == nil {
@@ -287,11 +287,11 @@ func (d *Storage) restore(cfg Config) (covered uint64, err error) {
 	return meta.Index, err
 }
 
-func (d *Storage) read(i uint64, entry *raft.Log, check func(command []byte) error) error {
-	err := d.Log.GetLog(i, entry)
+func (s *Storage) readEntry(index uint64, entry *raft.Log, check func(command []byte) error) error {
+	err := s.Log.GetLog(index, entry)
 	switch {
 	case err != nil:
-	case entry.Index != i:
+	case entry.Index != index:
 		err = fmt.Errorf("says it is entry %d", entry.Index)
 	case entry.Type > raft.LogConfiguration:
 		err = fmt.Errorf("is of unknown type %d", entry.Type)
@@ -299,28 +299,28 @@ func (d *Storage) read(i uint64, entry *raft.Log, check func(command []byte) err
 		err = check(entry.Data)
 	}
 	if err != nil {
-		return fmt.Errorf("entry %d: %w", i, err)
+		return fmt.Errorf("entry %d: %w", index, err)
 	}
 	return nil
 }
 
-func (d *Storage) Close() error {
-	if d.guard != nil {
-		_ = d.guard.Close() // nothing is ever written through it
+func (s *Storage) Close() error {
+	if s.syncChecker != nil {
+		_ = s.syncChecker.Close() // nothing is ever written through it
 	}
-	if err := d.Log.Close(); err != nil {
+	if err := s.Log.Close(); err != nil {
 		return fmt.Errorf("close raft log: %w", err)
 	}
 	return nil
 }
 
-// Guard turns a panic of f into an error, and also the fault when f reads behind the end of a
+// RecoverCorruption turns a panic of f into an error, and also the fault when f reads behind the end of a
 // mapped file. That is how bbolt reacts to damage.
-func Guard(path string, f func() error) (err error) {
+func RecoverCorruption(path string, f func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if v := recover(); v != nil {
-			err = &DamagedError{Path: path, Err: fmt.Errorf("%v", v)}
+			err = &CorruptError{Path: path, Err: fmt.Errorf("%v", v)}
 		}
 	}()
 	return f()

@@ -16,8 +16,8 @@ import (
 // TestARefusedSyncIsNoDamage: who is told to restore a backup loses what came after it.
 func TestARefusedSyncIsNoDamage(t *testing.T) {
 	for err, damaged := range map[error]bool{syscall.EIO: false, syscall.ENOSPC: false, errors.New("invalid database"): true} {
-		got := openError("/data/raft/raft.db", err)
-		if errors.As(got, new(*DamagedError)) != damaged || !strings.Contains(got.Error(), "/data/raft/raft.db") ||
+		got := classifyOpenError("/data/raft/raft.db", err)
+		if errors.As(got, new(*CorruptError)) != damaged || !strings.Contains(got.Error(), "/data/raft/raft.db") ||
 			!errors.Is(got, err) {
 			t.Errorf("%v: %v", err, got)
 		}
@@ -61,7 +61,7 @@ func TestForkDuringVerificationDoesNotKeepTheLock(t *testing.T) {
 			t.Fatal(err)
 		}
 		fsm := &forkingFSM{t: t, path: d.LogPath()}
-		if err := d.verify(Config{FSM: fsm}); err != nil || fsm.held == 0 {
+		if err := d.verifyAndReplay(Config{FSM: fsm}); err != nil || fsm.held == 0 {
 			t.Fatalf("verify: %v; %d descriptors were inherited", err, fsm.held)
 		}
 		if err := d.openLog(false, nil); err != nil {

@@ -29,16 +29,16 @@ func TestStalled(t *testing.T) {
 		w := watchdog(&slowLog{raft.NewInmemStore(), time.Minute}, nil, func(err error) { t.Error(err) })
 		written := make(chan error)
 		go func() { written <- w.StoreLogs([]*raft.Log{{Index: 1, Term: 1}}) }()
-		time.Sleep(stallLimit)
-		if w.Stalled() {
+		time.Sleep(stallTimeout)
+		if w.IsStalled() {
 			t.Error("stalled at the limit")
 		}
 		time.Sleep(time.Nanosecond)
-		if !w.Stalled() {
+		if !w.IsStalled() {
 			t.Error("not stalled after the limit")
 		}
-		if err := <-written; err != nil || w.Stalled() {
-			t.Errorf("after it was written: stalled %v, %v", w.Stalled(), err)
+		if err := <-written; err != nil || w.IsStalled() {
+			t.Errorf("after it was written: stalled %v, %v", w.IsStalled(), err)
 		}
 	})
 }
@@ -50,7 +50,7 @@ func watchdog(log interface {
 	if dead == nil {
 		dead = func() error { return nil }
 	}
-	return &Watchdog{LogStore: log, StableStore: log, check: dead, reads: func([]byte) error { return nil }, fatal: fatal}
+	return &Watchdog{LogStore: log, StableStore: log, checkSync: dead, checkCommand: func([]byte) error { return nil }, fatal: fatal}
 }
 
 // TestNoWriteIsBelievedThatIsNotConfirmed: what the store calls done counts only if

@@ -258,7 +258,7 @@ func TestAnswerIsKept(t *testing.T) {
 			}))
 			defer r.Close()
 			g := newGroup(t, r.URL+"/")
-			g.Change(endpoint.Change{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711")}})
+			g.Update(endpoint.Update{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711")}})
 			c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
 				Endpoint: g.Get}, oldSecret)
 			sent, err := c.Send(t.Context(), delivery(idOf(0), "{}"))

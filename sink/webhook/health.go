@@ -31,7 +31,7 @@ const (
 type Health struct {
 	// Observe tells all nodes how an endpoint is doing, and returns it as it is then. It refuses if
 	// the endpoint has changed.
-	Observe func(context.Context, endpoint.Observe) (*endpoint.Endpoint, error)
+	Observe func(context.Context, endpoint.ReportHealth) (*endpoint.Endpoint, error)
 	// Limit is how long an endpoint may fail before it is switched off, and its messages fail.
 	Limit time.Duration
 	// Warn is called when an endpoint has failed for a fifth of the limit, and when it is switched
@@ -132,11 +132,11 @@ func (h *Health) note(ctx context.Context, e *endpoint.Endpoint, x call) {
 	}
 	within, cancel := context.WithTimeout(ctx, tellTime)
 	defer cancel()
-	now, err := h.Observe(within, endpoint.Observe{ID: e.ID, Version: e.Version, Health: next})
+	now, err := h.Observe(within, endpoint.ReportHealth{ID: e.ID, Version: e.Version, Health: next})
 	h.mu.Lock()
 	s.telling, s.again = false, x.at.Add(tellAfter) // if all nodes know, the next call is to another version
 	h.mu.Unlock()
-	if err == nil && (next.Warned && !e.Warned || next.Off()) {
+	if err == nil && (next.Warned && !e.Warned || next.IsDisabled()) {
 		h.tell(ctx, now)
 	}
 }
@@ -150,7 +150,7 @@ func (h *Health) judge(e *endpoint.Endpoint, x call) (next endpoint.Health, s *s
 	switch {
 	case s != nil && s.version > e.Version: // the call began before the endpoint has changed
 		return next, s, false
-	case x.ok && e.Since.IsZero():
+	case x.ok && e.FailingSince.IsZero():
 		delete(h.failing, e.ID)
 		return next, s, false
 	}
@@ -162,13 +162,13 @@ func (h *Health) judge(e *endpoint.Endpoint, x call) (next endpoint.Health, s *s
 	switch {
 	case x.ok:
 		news = true
-	case e.Since.IsZero(): // nobody else knows
+	case e.FailingSince.IsZero(): // nobody else knows
 		s.since = cmp.Or(s.since, x.at)
 		next = h.advance(e.Health, s.since, x)
 		news = x.gone || x.at.Sub(s.since) >= tellAfter
 	default:
-		next = h.advance(e.Health, e.Since, x)
-		news = next.Warned != e.Warned || next.Off()
+		next = h.advance(e.Health, e.FailingSince, x)
+		news = next.Warned != e.Warned || next.IsDisabled()
 	}
 	news = news && !s.telling && !x.at.Before(s.again)
 	s.telling = s.telling || news
@@ -179,25 +179,25 @@ func (h *Health) judge(e *endpoint.Endpoint, x call) (next endpoint.Health, s *s
 // one stage at most. So an endpoint that is seldom called is not switched off without a warning
 // when it fails for the second time.
 func (h *Health) advance(next endpoint.Health, since time.Time, x call) endpoint.Health {
-	next.Since, next.Answer = since, x.answer
+	next.FailingSince, next.LastResponse = since, x.answer
 	switch failed := x.at.Sub(since); {
 	case x.gone:
-		next.DisabledAt, next.Reason = x.at, endpoint.Gone
+		next.DisabledAt, next.DisabledReason = x.at, endpoint.DisabledGone
 	case !next.Warned && failed >= h.Limit/warnPart:
 		next.Warned = true
 	case next.Warned && failed >= h.Limit:
-		next.DisabledAt, next.Reason = x.at, endpoint.Failed
+		next.DisabledAt, next.DisabledReason = x.at, endpoint.DisabledAfterFailures
 	}
 	return next
 }
 
 // tell logs what has become of an endpoint, and warns its account.
 func (h *Health) tell(ctx context.Context, e *endpoint.Endpoint) {
-	log := h.Logger.With("account", e.Account, "endpoint", e.ID, "failing_since", e.Since)
-	if e.Off() {
-		log.Error("an endpoint is switched off; switch it on again with forebay endpoint enable", "reason", e.Reason)
+	log := h.Logger.With("account", e.Account, "endpoint", e.ID, "failing_since", e.FailingSince)
+	if e.IsDisabled() {
+		log.Error("an endpoint is switched off; switch it on again with forebay endpoint enable", "reason", e.DisabledReason)
 	} else {
-		log.Warn("an endpoint keeps failing and will be switched off", "disable_at", e.Since.Add(h.Limit))
+		log.Warn("an endpoint keeps failing and will be switched off", "disable_at", e.FailingSince.Add(h.Limit))
 	}
 	h.Warn(ctx, e)
 }

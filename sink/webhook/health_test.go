@@ -39,16 +39,16 @@ func newGroup(t *testing.T, urls ...string) *group {
 func idOf(n int) string { return fmt.Sprintf("ep_aaaaaaaaaaaaaaa%c", 'a'+n) }
 
 func (g *group) Get(id string) (e *endpoint.Endpoint, deleted bool) {
-	_, deleted = g.Deleted[id]
-	return g.All[id], deleted
+	_, deleted = g.DeletedAt[id]
+	return g.ByID[id], deleted
 }
 
-func (g *group) observe(_ context.Context, c endpoint.Observe) (*endpoint.Endpoint, error) {
+func (g *group) observe(_ context.Context, c endpoint.ReportHealth) (*endpoint.Endpoint, error) {
 	g.told++
 	if g.err != nil {
 		return nil, g.err
 	}
-	r := g.Observe(c)
+	r := g.ReportHealth(c)
 	if r.Err != nil {
 		return nil, r.Err
 	}
@@ -74,8 +74,8 @@ func newHealthWorld(g *group) *healthWorld {
 // called notes how a call to the nth endpoint has ended.
 func (w *healthWorld) called(t *testing.T, n int, x call) {
 	t.Helper()
-	e := w.group.All[idOf(n)]
-	if e.Off() {
+	e := w.group.ByID[idOf(n)]
+	if e.IsDisabled() {
 		t.Fatalf("%s is called at %s, although it is off", e.ID, x.at)
 	}
 	w.note(t.Context(), e, x)
@@ -91,7 +91,7 @@ func (w *healthWorld) gone(t *testing.T, n int, at time.Time) {
 	w.called(t, n, call{at: at, gone: true})
 }
 
-func (w *healthWorld) state(n int) string { return w.group.All[idOf(n)].State() }
+func (w *healthWorld) state(n int) string { return w.group.ByID[idOf(n)].State() }
 
 func hours(n int) time.Time {
 	return time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC).Add(time.Duration(n) * time.Hour)
@@ -102,7 +102,7 @@ func hours(n int) time.Time {
 func TestWarnsAndThenSwitchesOff(t *testing.T) {
 	g := newGroup(t, "https://a/")
 	var got []*endpoint.Endpoint
-	for hour := 0; !g.All[idOf(0)].Off() && hour < 110; hour++ {
+	for hour := 0; !g.ByID[idOf(0)].IsDisabled() && hour < 110; hour++ {
 		w := newHealthWorld(g) // a restart each hour
 		w.failed(t, 0, hours(hour))
 		if hour < 100 {
@@ -110,7 +110,7 @@ func TestWarnsAndThenSwitchesOff(t *testing.T) {
 		}
 		got = append(got, w.told...)
 	}
-	if len(got) != 2 || !got[0].Warned || got[0].Off() || got[1].Reason != endpoint.Failed {
+	if len(got) != 2 || !got[0].Warned || got[0].IsDisabled() || got[1].DisabledReason != endpoint.DisabledAfterFailures {
 		t.Errorf("told %+v", got)
 	}
 	if g.told != 3 {
@@ -131,7 +131,7 @@ func TestGone(t *testing.T) {
 	}
 	g.err = nil
 	w.gone(t, 0, hours(1))
-	if w.state(0) != endpoint.Disabled || len(w.told) != 1 || w.told[0].Reason != endpoint.Gone || w.state(1) != endpoint.Healthy {
+	if w.state(0) != endpoint.Disabled || len(w.told) != 1 || w.told[0].DisabledReason != endpoint.DisabledGone || w.state(1) != endpoint.Healthy {
 		t.Errorf("%s, told %+v; the other one is %s", w.state(0), w.told, w.state(1))
 	}
 }
@@ -153,14 +153,14 @@ func TestSuccessEndsTheFailure(t *testing.T) {
 // TestOldFailures say nothing about an endpoint that was switched on, or has another address.
 func TestOldFailures(t *testing.T) {
 	for name, change := range map[string]func(*group) endpoint.Result{
-		"switched on": func(g *group) endpoint.Result { return g.Switch(endpoint.Switch{ID: idOf(0)}) },
+		"switched on": func(g *group) endpoint.Result { return g.SetDisabled(endpoint.SetDisabled{ID: idOf(0)}) },
 		"moved": func(g *group) endpoint.Result {
-			return g.Change(endpoint.Change{ID: idOf(0), URL: new("https://b/")})
+			return g.Update(endpoint.Update{ID: idOf(0), URL: new("https://b/")})
 		},
 	} {
 		w := newHealthWorld(newGroup(t, "https://a/"))
 		w.failed(t, 0, hours(0))
-		former := w.group.All[idOf(0)]
+		former := w.group.ByID[idOf(0)]
 		w.failed(t, 0, hours(1))
 		if r := change(w.group); r.Err != nil || w.state(0) != endpoint.Healthy {
 			t.Fatalf("%s: %+v", name, r)
@@ -168,7 +168,7 @@ func TestOldFailures(t *testing.T) {
 		w.note(t.Context(), former, call{at: hours(80)}) // a call that began before
 		w.failed(t, 0, hours(90))
 		if w.state(0) != endpoint.Healthy {
-			t.Errorf("%s: the old failure counts: it is %s since %s", name, w.state(0), w.group.All[idOf(0)].Since)
+			t.Errorf("%s: the old failure counts: it is %s since %s", name, w.state(0), w.group.ByID[idOf(0)].FailingSince)
 		}
 	}
 }
@@ -190,7 +190,7 @@ func TestSendToEndpoints(t *testing.T) {
 		rules := sinktest.NewRules(t, 1).To("/gone", "410")
 		r := sinktest.NewWebhookReceiver(t, false, rules, newSecret)
 		g := newGroup(t, r.URL()+"/a?key=1", r.URL()+"/gone")
-		g.Change(endpoint.Change{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711"), "User-Agent": new("x")}})
+		g.Update(endpoint.Update{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711"), "User-Agent": new("x")}})
 		w := newHealthWorld(g)
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
 			Health: w.Health, Endpoint: g.Get}, oldSecret)
@@ -212,7 +212,7 @@ func TestSendToEndpoints(t *testing.T) {
 		if got := send(idOf(2)); got != "not_attempted channel_unavailable" {
 			t.Errorf("to one that this node does not know: %s", got)
 		}
-		g.Change(endpoint.Change{ID: idOf(0), URL: new(r.URL() + "/b")})
+		g.Update(endpoint.Update{ID: idOf(0), URL: new(r.URL() + "/b")})
 		if got := send(idOf(0)); got != "" {
 			t.Errorf("after it has moved: %s", got)
 		}

@@ -69,7 +69,7 @@ func (m *accountModel) modify(ctx context.Context, admin appliancetest.Admin, a 
 		return admin.DeleteAccount(ctx, a.id, tracking.WaitingSend)
 	case choice < 4:
 		a.plan = map[string]string{"basic": "premium", "premium": "basic"}[a.plan]
-		_, err := admin.PatchAccount(ctx, a.id, account.Changes{Tier: &a.plan})
+		_, err := admin.PatchAccount(ctx, a.id, account.Changes{Plan: &a.plan})
 		return err
 	case choice < 7:
 		for _, id := range slices.Sorted(maps.Keys(a.keys)) {
@@ -93,7 +93,7 @@ func (m *accountModel) compare(ctx context.Context, node *appliancetest.Node) er
 	}
 	plans := map[string]string{}
 	for _, a := range list {
-		plans[a.ID] = a.Tier
+		plans[a.ID] = a.Plan
 	}
 	for _, a := range m.accounts {
 		if a.unknown {

@@ -63,7 +63,7 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 		recorder: newRecorder(), accounts: newAccountModel(seed),
 	}
 	c.receiver = startReceiver(t, c.recorder)
-	_, err := peernet.MakeCertificates(c.certsDir, c.certsDir, allNodes)
+	_, err := peernet.GenerateCertificates(c.certsDir, c.certsDir, allNodes)
 	c.must("make certificates", err)
 	token := filepath.Join(t.TempDir(), "token")
 	c.must("write the WhatsApp token", os.WriteFile(token, []byte("token"), 0o600))
@@ -74,7 +74,7 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 		cfg.Cluster.TLSFiles = peernet.TLSFiles{
 			CertFile: filepath.Join(c.certsDir, cert),
 			KeyFile:  filepath.Join(c.certsDir, key),
-			CAFile:   filepath.Join(c.certsDir, peernet.AuthorityFile),
+			CAFile:   filepath.Join(c.certsDir, peernet.CAFile),
 		}
 		appliancetest.WithPostgres(c.postgres.URL())(cfg)
 		cfg.Buffer.Replicas = replicas

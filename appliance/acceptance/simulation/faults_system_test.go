@@ -138,7 +138,7 @@ func (c *testCluster) salvageWAL(n uint16) {
 // connections, so that the nodes have to use the new certificates.
 func (c *testCluster) replaceAuthority(uint16) {
 	newDir := c.t.TempDir()
-	_, err := peernet.MakeCertificates(newDir, newDir, allNodes)
+	_, err := peernet.GenerateCertificates(newDir, newDir, allNodes)
 	c.must("make certificates", err)
 	install := func(name string, dirs ...string) {
 		var content []byte
@@ -151,14 +151,14 @@ func (c *testCluster) replaceAuthority(uint16) {
 		c.must("write a certificate", os.WriteFile(temporary, content, 0o600))
 		c.must("install a certificate", os.Rename(temporary, filepath.Join(c.certsDir, name)))
 	}
-	install(peernet.AuthorityFile, c.certsDir, newDir)
+	install(peernet.CAFile, c.certsDir, newDir)
 	for _, n := range allNodes {
 		cert, key := peernet.NodeFiles(n)
 		install(cert, newDir)
 		install(key, newDir)
 		c.sleepBetween(0, 5*time.Second)
 	}
-	install(peernet.AuthorityFile, newDir)
+	install(peernet.CAFile, newDir)
 	for _, n := range allNodes {
 		c.network.Reset(appliancetest.Host(n))
 	}

@@ -56,7 +56,7 @@ func clusterCertsCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		written, err := peernet.MakeCertificates(cmp.Or(ca, dir), dir, nodes)
+		written, err := peernet.GenerateCertificates(cmp.Or(ca, dir), dir, nodes)
 		if err != nil {
 			return err
 		}

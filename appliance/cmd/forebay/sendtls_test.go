@@ -19,7 +19,7 @@ import (
 // a name, not for 127.0.0.1; and nobody else who listens there gets the key.
 func TestOwnCertificate(t *testing.T) {
 	dir := t.TempDir()
-	if _, err := peernet.MakeCertificates(dir, dir, []uint16{1, 2}); err != nil {
+	if _, err := peernet.GenerateCertificates(dir, dir, []uint16{1, 2}); err != nil {
 		t.Fatal(err)
 	}
 	serve := func(node uint16) (config string) {

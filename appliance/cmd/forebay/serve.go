@@ -331,7 +331,7 @@ func ensureKey(ctx context.Context, c *admin.Client, file string) (string, error
 	}
 	old, _ := os.ReadFile(file) // there is none before the first start
 	valid := func(k account.Key) bool {
-		return k.InForce(time.Now()) && strings.Contains(string(old), k.ID)
+		return k.IsActive(time.Now()) && strings.Contains(string(old), k.ID)
 	}
 	if slices.ContainsFunc(keys.Data, valid) {
 		return strings.TrimSpace(string(old)), nil
