@@ -110,7 +110,7 @@ func BenchmarkEvents(b *testing.B) {
 			defer func() { must2(b, node.Stop()) }()
 			webhooks := ""
 			for i := range 3 {
-				e := appliancetest.Endpoint[httpapi.Endpoint](node, "POST", "",
+				e := appliancetest.Endpoint[httpapi.EndpointView](node, "POST", "",
 					map[string]any{"url": fmt.Sprint(out.message.To, i), "types": []string{"a.*"}, "secret": benchSecret})
 				webhooks += fmt.Sprintf(`{"channel":"webhook","type":"a.b","to":%q,"payload":{"a":1}}`+"\n", e.ID)
 			}

@@ -71,8 +71,8 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 		awaitCount(1, 1)
 		list, err := n.Admin.Endpoints(t.Context(), "")
 		must(t, "list the endpoints", err)
-		if len(list) != 2 || list[0].ID != gone || list[0].Reason != endpoint.DisabledGone || list[0].URL != "" || list[1].ID != ill ||
-			list[1].State != endpoint.Failing || list[1].LastAnswer != "503" || list[1].Account != "acme" {
+		if len(list) != 2 || list[0].ID != gone || list[0].DisabledReason != endpoint.DisabledGone || list[0].URL != "" || list[1].ID != ill ||
+			list[1].State != endpoint.Failing || list[1].LastResponse != "503" || list[1].Account != "acme" {
 			t.Fatalf("endpoints that fail: %+v", list)
 		}
 		if rules.Met("503") == 0 || rules.Met("410") == 0 {

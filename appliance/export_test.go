@@ -55,7 +55,7 @@ func (a *Appliance) InForce(key string) (text string, ok bool) {
 	f.add("memory.high", thresholds.High)
 	f.add("memory.critical", thresholds.Critical)
 	f.add("channels.capture", a.delivery.InUse.Load().From.Catch)
-	f.add("channels.email_headers", api.MailHeaders)
+	f.add("channels.email_headers", api.ExtraEmailHeaders)
 	f.add("channels.bounces.ses_topic", c.Channels.Bounces.SESTopic)
 	f.add("http.public_url", c.HTTP.PublicURL)
 	f.add("alerts.webhook_url", alerts.WebhookURL.Reveal())
@@ -96,7 +96,7 @@ func (a *Appliance) logFigures(f figures) {
 func (a *Appliance) shareFigures(f figures, c config.Config) {
 	want, drain := c.MemoryBudget(), a.drain.Tuning()
 	for part, has := range map[string][2]int64{
-		"bodies": {int64(want.RequestBodies), a.api.Limits().MaxBuffered}, "prefetch": {int64(want.Prefetch), a.log.Limits().PrefetchBytes},
+		"bodies": {int64(want.RequestBodies), a.api.Limits().MaxBufferedBytes}, "prefetch": {int64(want.Prefetch), a.log.Limits().PrefetchBytes},
 		"batch": {int64(want.InsertBatch), int64(drain.MaxBatchBytes)},
 		"queue": {int64(want.ChannelQueue), int64(a.delivery.Settings().Memory)},
 	} {

@@ -11,7 +11,7 @@ import (
 	"forebay/wal/message"
 )
 
-// This file carries the requests of admin.Nodes over the cluster's port.
+// This file carries the requests of admin.NodeRPC over the cluster's port.
 
 const callOperation = "operation"
 
@@ -23,7 +23,7 @@ var keptErrors = map[problem.Code]error{
 }
 
 func (a *Appliance) answerNode(ctx context.Context, from uint16, request []byte) ([]byte, error) {
-	answer, err := a.nodes.Answer(ctx, from, request)
+	answer, err := a.nodes.HandleCall(ctx, from, request)
 	if err == nil {
 		return answer, nil
 	}
@@ -46,7 +46,7 @@ func (a *Appliance) callNode(ctx context.Context, node uint16, request []byte) (
 		return nil, kept
 	}
 	if errors.Is(err, peernet.ErrUnreachable) || code == peernet.CodeUnknownRPC {
-		return nil, fmt.Errorf("ask node %d: %w: %w", node, httpapi.ErrAway, err)
+		return nil, fmt.Errorf("ask node %d: %w: %w", node, httpapi.ErrNodeUnreachable, err)
 	}
 	return nil, fmt.Errorf("ask node %d: %w: %w", node, message.ErrUnavailable, err)
 }

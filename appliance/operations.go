@@ -30,10 +30,10 @@ func (a *Appliance) operations() []admin.Operation {
 		a.shared().Operations(),
 		a.tracker.Operations(),
 		a.delivery.Operations(),
-		a.limits.Operations(a.api.Limited),
+		a.limits.Operations(a.api.RateLimitStats),
 		a.reloads.Operations(),
 		recovery.Operations(a.guard, a.auditor),
-		admin.Operations(a.record),
+		admin.BuiltinOperations(a.record),
 		a.ownOperations(),
 	)
 }
@@ -52,16 +52,16 @@ func (a *Appliance) adminConfig() admin.Config {
 		Operations:     a.operations(),
 		Nodes:          a.nodes,
 		Operators:      a.shared().Operators,
-		CurrentAccount: a.group.Access.CurrentAccount,
-		Refuse:         refuse,
-		Record:         a.record,
+		ResolveAccount: a.group.Access.CurrentAccount,
+		MapError:       refuse,
+		AuditLog:       a.record,
 
-		Status:    func() any { return a.watch.Status() },
-		Latest:    a.watch.Latest,
-		History:   a.watch.History,
-		Readiness: a.readiness,
-		Gatherer:  a.registry,
-		Page:      web.Handler(),
+		Status:       func() any { return a.watch.Status() },
+		LatestStatus: a.watch.Latest,
+		History:      a.watch.History,
+		Readiness:    a.readiness,
+		Gatherer:     a.registry,
+		StatusPage:   web.Handler(),
 
 		Logger:     a.logger.With("component", "admin"),
 		Registerer: a.registry,
@@ -70,10 +70,10 @@ func (a *Appliance) adminConfig() admin.Config {
 
 func (a *Appliance) ownOperations() []admin.Operation {
 	return []admin.Operation{{
-		Route: "POST /drain", Words: "stop the node",
-		Role:    admin.Administer,
+		Route: "POST /drain", Summary: "stop the node",
+		MinRole: admin.RoleAdmin,
 		Command: "drain",
-		Do: func(x *admin.Request) (any, error) {
+		Handle: func(x *admin.Request) (any, error) {
 			a.Drain()
 			if x.Query("wait") == "true" {
 				return a.lifecycle.Left(x.Context())

@@ -65,11 +65,11 @@ func checkRows(t *testing.T, all []admin.Operation) {
 			t.Errorf("%s is there twice", op.Route)
 		}
 		seen[op.Route] = true
-		forOperators := op.Do != nil || op.Role != "" || op.Billing || op.Command != ""
-		if op.OnlyForNodes() && (forOperators || op.Here == nil) {
+		forOperators := op.Handle != nil || op.MinRole != "" || op.AllowBilling || op.Command != ""
+		if op.IsNodeOnly() && (forOperators || op.HandleOnNode == nil) {
 			t.Errorf("%s is for nodes: it needs Here, and nothing of operators", op.Route)
 		}
-		if !op.OnlyForNodes() && op.Do == nil {
+		if !op.IsNodeOnly() && op.Handle == nil {
 			t.Errorf("%s has no Do", op.Route)
 		}
 	}
@@ -80,16 +80,16 @@ var parameter = regexp.MustCompile(`[:*](\w+)`)
 func checkWords(t *testing.T, all []admin.Operation) {
 	seen := map[string]bool{}
 	for _, op := range all {
-		if op.Words == "" || strings.Contains(op.Words, "/") || seen[op.Words] {
-			t.Errorf("%s needs words of its own, for people; it has %q", op.Route, op.Words)
+		if op.Summary == "" || strings.Contains(op.Summary, "/") || seen[op.Summary] {
+			t.Errorf("%s needs words of its own, for people; it has %q", op.Route, op.Summary)
 		}
-		seen[op.Words] = true
+		seen[op.Summary] = true
 		for _, part := range strings.Split(op.Route, "/") {
-			if strings.HasPrefix(part, ":") && !slices.Contains(strings.Fields(op.Words), part) {
+			if strings.HasPrefix(part, ":") && !slices.Contains(strings.Fields(op.Summary), part) {
 				t.Errorf("the words of %s do not say which %s", op.Route, part)
 			}
 		}
-		for _, name := range parameter.FindAllString(op.Words, -1) {
+		for _, name := range parameter.FindAllString(op.Summary, -1) {
 			if !strings.Contains(op.Route, name) {
 				t.Errorf("the words of %s have %s, and the route does not", op.Route, name)
 			}
@@ -114,21 +114,21 @@ func checkManual(t *testing.T, all []admin.Operation) {
 	want := before + head
 	ofNodes := "\nOnly nodes can ask each other to\n\n"
 	for _, op := range slices.SortedStableFunc(slices.Values(all), byPath) {
-		role := op.Role
-		if op.Billing {
+		role := op.MinRole
+		if op.AllowBilling {
 			role += ", billing"
 		}
-		recorded := op.Discloses || !strings.HasPrefix(op.Route, "GET ")
-		if op.OnlyForNodes() {
-			ofNodes += "- " + op.Words + "\n"
+		recorded := op.Sensitive || !strings.HasPrefix(op.Route, "GET ")
+		if op.IsNodeOnly() {
+			ofNodes += "- " + op.Summary + "\n"
 			continue
 		}
 		var commands []string
 		for _, line := range op.Commands() {
 			commands = append(commands, "`"+line+"` ")
 		}
-		want += fmt.Sprintf("| %s | `%s` | %s| %s | %s| %s|\n", capitals(op.Words),
-			capitals(op.Route), strings.Join(commands, "or "), role, yes[recorded], yes[op.Here != nil])
+		want += fmt.Sprintf("| %s | `%s` | %s| %s | %s| %s|\n", capitals(op.Summary),
+			capitals(op.Route), strings.Join(commands, "or "), role, yes[recorded], yes[op.HandleOnNode != nil])
 	}
 	want += ofNodes
 	if *update {
@@ -145,9 +145,9 @@ func checkManual(t *testing.T, all []admin.Operation) {
 func checkOpenAPI(t *testing.T) {
 	d := newDesk(t, appliancetest.Start(t))
 	shaped := routesIn(t, readText(t, "../httpapi/admin/shapes.yaml"), `(?m)^  ([A-Z]+ /\S*):( .*)?$`)
-	for _, role := range []string{admin.Billing, admin.Look, admin.Administer} {
+	for _, role := range []string{admin.RoleBilling, admin.RoleViewer, admin.RoleAdmin} {
 		token := d.token(t, role)
-		text := operate(d.Ops(false), "GET /openapi.yaml", "", token...).Body.Bytes()
+		text := operate(d.OpsHandler(false), "GET /openapi.yaml", "", token...).Body.Bytes()
 		doc, err := openapi3.NewLoader().LoadFromData(text)
 		must(t, "read the document", err)
 		must(t, "validate the document", doc.Validate(t.Context()))
@@ -156,7 +156,7 @@ func checkOpenAPI(t *testing.T) {
 			if op.Allows(role) {
 				declared = append(declared, parameter.ReplaceAllString(op.Route, "{$1}"))
 			}
-			if role == admin.Billing && op.Billing && !slices.Contains(shaped, op.Route) {
+			if role == admin.RoleBilling && op.AllowBilling && !slices.Contains(shaped, op.Route) {
 				t.Errorf("%s is for billing systems, and needs its answer in shapes.yaml", op.Route)
 			}
 		}
@@ -169,7 +169,7 @@ func checkOpenAPI(t *testing.T) {
 			}
 		}
 		var list admin.List[string]
-		text = operate(d.Ops(false), "GET /operations", "", token...).Body.Bytes()
+		text = operate(d.OpsHandler(false), "GET /operations", "", token...).Body.Bytes()
 		must(t, "read the list", json.Unmarshal(text, &list))
 		for _, route := range list.Data {
 			listed = append(listed, parameter.ReplaceAllString(route, "{$1}"))
@@ -181,7 +181,7 @@ func checkOpenAPI(t *testing.T) {
 			}
 		}
 		put := doc.Paths.Find("/accounts/{account}").Put
-		if role == admin.Billing && (put.RequestBody == nil || put.Responses.Status(201) == nil) {
+		if role == admin.RoleBilling && (put.RequestBody == nil || put.Responses.Status(201) == nil) {
 			t.Errorf("PUT /accounts/{account} has lost its shape")
 		}
 	}

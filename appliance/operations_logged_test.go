@@ -54,7 +54,7 @@ func TestOperationsLogOnlyWhatIsDeclared(t *testing.T) {
 				}
 			}
 			target += "?waiting=query-waiting&secret=query-secret&to=query-to"
-			body := acceptedBody(t, d.Socket(), target, names)
+			body := acceptedBody(t, d.SocketHandler(), target, names)
 			where := fmt.Sprintf("%s %s", d.log, d.record.Latest())
 			if strings.Contains(where, "query-") || address && strings.Contains(where, "path-address") {
 				t.Errorf("%s: a part of the path or query is in the log: %s", op.Route, where)

@@ -28,7 +28,7 @@ import (
 
 // ofOperators returns the table without what only nodes can ask for.
 func ofOperators() []admin.Operation {
-	return slices.DeleteFunc(appliance.Operations(), admin.Operation.OnlyForNodes)
+	return slices.DeleteFunc(appliance.Operations(), admin.Operation.IsNodeOnly)
 }
 
 // desk is an operator's way into a real appliance, with a log and a record that the test can read.
@@ -36,20 +36,20 @@ type desk struct {
 	*admin.Handler
 	node   *appliancetest.Node
 	log    *bytes.Buffer
-	record *admin.Record
+	record *admin.AuditLog
 }
 
 // newDesk serves the operations of a node. Only stopping it has no effect.
 func newDesk(t *testing.T, n *appliancetest.Node, options ...func(*admin.Config)) *desk {
 	d := &desk{node: n, log: new(bytes.Buffer)}
-	d.record = &admin.Record{Path: filepath.Join(t.TempDir(), "audit.jsonl")}
+	d.record = &admin.AuditLog{Path: filepath.Join(t.TempDir(), "audit.jsonl")}
 	c := n.AdminConfig()
-	c.Record = d.record
+	c.AuditLog = d.record
 	c.Logger = slog.New(slog.NewTextHandler(d.log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	c.Registerer = prometheus.NewRegistry()
 	for i, op := range c.Operations {
 		if op.Route == "POST /drain" {
-			c.Operations[i].Do = doNothing
+			c.Operations[i].Handle = doNothing
 		}
 	}
 	for _, change := range options {
@@ -78,7 +78,7 @@ func operate(to http.Handler, request, body string, headers ...string) *httptest
 // token creates a token with a role, and returns the header that shows it.
 func (d *desk) token(t *testing.T, role string) []string {
 	t.Helper()
-	got := operate(d.Socket(), "POST /tokens", `{"name":"`+role+`s","role":"`+role+`"}`)
+	got := operate(d.SocketHandler(), "POST /tokens", `{"name":"`+role+`s","role":"`+role+`"}`)
 	var made cluster.CreatedToken
 	must(t, "read the token", json.Unmarshal(got.Body.Bytes(), &made))
 	if got.Code != 201 || made.CreatedBy != "root" || strings.Contains(d.log.String(), made.Secret) {
@@ -171,7 +171,7 @@ func TestOperationsAnswer(t *testing.T) {
 		} {
 			before := len(d.record.Latest())
 			name, value, _ := strings.Cut(step.header, ": ")
-			got := operate(d.Socket(), step.request, step.body, name, value)
+			got := operate(d.SocketHandler(), step.request, step.body, name, value)
 			if got.Code != step.status || !strings.Contains(got.Body.String(), step.want) {
 				t.Errorf("%s: got %d %.500s, want %d %s",
 					step.request, got.Code, got.Body, step.status, step.want)
@@ -203,7 +203,7 @@ func TestFollowingIsRecordedOnceAMinute(t *testing.T) {
 		d := newDesk(t, appliancetest.Start(t))
 		time.Sleep(time.Until(time.Now().Truncate(time.Minute).Add(time.Minute)))
 		for second := range 3 * 60 {
-			operate(d.Socket(), "GET /messages", "")
+			operate(d.SocketHandler(), "GET /messages", "")
 			if lines, want := d.record.Latest(), 1+second/60; len(lines) != want {
 				t.Fatalf("after %d s the record has %s, want %d lines", second, lines, want)
 			}
@@ -231,7 +231,7 @@ func TestOperationsTakeOnlyNamesForAccounts(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		d := newDesk(t, appliancetest.Start(t))
-		socket := d.Socket()
+		socket := d.SocketHandler()
 		refused := func(request, body string) {
 			t.Helper()
 			got := operate(socket, request, body)
@@ -263,7 +263,7 @@ func TestRoles(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		d := newDesk(t, appliancetest.Start(t))
-		ops := d.Ops(false)
+		ops := d.OpsHandler(false)
 		tokens := map[string][]string{}
 		for _, r := range admin.Roles {
 			tokens[r.Name] = d.token(t, r.Name)
@@ -288,8 +288,8 @@ func TestRoles(t *testing.T) {
 		if !strings.Contains(d.log.String(), `request="PATCH /admin/v1/accounts/acme" actor=billings`) {
 			t.Errorf("the log does not say who it was: %s", d.log)
 		}
-		operate(d.Socket(), "DELETE /tokens/viewers", "")
-		if got := operate(ops, "GET /accounts", "", tokens[admin.Look]...); got.Code != 401 {
+		operate(d.SocketHandler(), "DELETE /tokens/viewers", "")
+		if got := operate(ops, "GET /accounts", "", tokens[admin.RoleViewer]...); got.Code != 401 {
 			t.Errorf("a revoked token: %d", got.Code)
 		}
 
@@ -300,10 +300,10 @@ func TestRoles(t *testing.T) {
 			"PATCH /accounts/acme": `{"plan":"basic"`,
 		} {
 			const redirect = `,"callback_url":"https://shop.example/"}`
-			if got := operate(ops, request, body+redirect, tokens[admin.Billing]...); got.Code != 403 {
+			if got := operate(ops, request, body+redirect, tokens[admin.RoleBilling]...); got.Code != 403 {
 				t.Errorf("billing sets callback_url with %s: got %d %s", request, got.Code, got.Body)
 			}
-			if got := operate(ops, request, body+"}", tokens[admin.Billing]...); got.Code >= 300 {
+			if got := operate(ops, request, body+"}", tokens[admin.RoleBilling]...); got.Code >= 300 {
 				t.Errorf("billing: %s: got %d %s", request, got.Code, got.Body)
 			}
 		}
@@ -316,15 +316,15 @@ func TestOperationsAskForTheirRole(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		// Each of these may all that the ones before it may. Billing stands beside them.
-		ladder := map[string]int{admin.Watch: 1, admin.Look: 2, admin.Operate: 3, admin.Administer: 4}
+		ladder := map[string]int{admin.RoleMetrics: 1, admin.RoleViewer: 2, admin.RoleOperator: 3, admin.RoleAdmin: 4}
 		var operators []account.Operator
 		for _, role := range []string{"metrics", "viewer", "operator", "admin", "billing", "root", ""} {
-			operators = append(operators, account.Operator{Role: role, TokenHash: admin.TokenOf("of-" + role)})
+			operators = append(operators, account.Operator{Role: role, TokenHash: admin.HashToken("of-" + role)})
 		}
 		d := newDesk(t, appliancetest.Start(t), func(c *admin.Config) {
 			c.Operators = func() []account.Operator { return operators }
 			for i := range c.Operations {
-				c.Operations[i].Do = doNothing
+				c.Operations[i].Handle = doNothing
 			}
 		})
 		strangers := map[string][]string{
@@ -333,10 +333,10 @@ func TestOperationsAskForTheirRole(t *testing.T) {
 			"an API key":         {"Authorization", "Bearer " + d.node.Key},
 			"an unknown session": {"Cookie", "forebay_session=x"},
 		}
-		for _, ops := range []http.Handler{d.Ops(true), d.Ops(false)} {
+		for _, ops := range []http.Handler{d.OpsHandler(true), d.OpsHandler(false)} {
 			for _, op := range ofOperators() {
-				if ladder[op.Role] == 0 {
-					t.Errorf("%s is for the role %q, which does not exist", op.Route, op.Role)
+				if ladder[op.MinRole] == 0 {
+					t.Errorf("%s is for the role %q, which does not exist", op.Route, op.MinRole)
 				}
 				request := filled(op.Route, "acme")
 				for name, header := range strangers {
@@ -345,7 +345,7 @@ func TestOperationsAskForTheirRole(t *testing.T) {
 					}
 				}
 				for _, o := range operators {
-					may := ladder[o.Role] >= ladder[op.Role] || o.Role == admin.Billing && op.Billing
+					may := ladder[o.Role] >= ladder[op.MinRole] || o.Role == admin.RoleBilling && op.AllowBilling
 					got := operate(ops, request, "", "Authorization", "Bearer of-"+o.Role).Code
 					if may && got >= 300 || !may && got != 403 {
 						t.Errorf("%s with role %q: got %d, allowed %v", op.Route, o.Role, got, may)

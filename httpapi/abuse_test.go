@@ -204,7 +204,7 @@ func TestRefusalDoesNotWaitForTheBody(t *testing.T) {
 					if err != nil || !strings.HasPrefix(resp.Status, want) || !resp.Close {
 						t.Fatalf("got %v, %v, want %s and the end", resp, err, want)
 					}
-					checkElapsed(t, start, unreadTimeout)
+					checkElapsed(t, start, discardTimeout)
 					_, _ = io.Copy(io.Discard, resp.Body)
 					fmt.Fprint(conn, post(hello))
 					if rest, _ := io.ReadAll(r); len(rest) > 0 {

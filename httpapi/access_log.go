@@ -8,65 +8,65 @@ import (
 	"time"
 )
 
-// log writes a line about a request. AccessLog says how many requests have one; at debug level, all
+// logAccess writes a line about a request. AccessLogSampleRate says how many requests have one; at debug level, all
 // have.
-func (a *adapter) log(x *exchange, took time.Duration) {
-	limits, ctx := a.inForce.Load(), x.r.Context()
+func (rs *responder) logAccess(req *apiRequest, took time.Duration) {
+	limits, ctx := rs.limits.Load(), req.r.Context()
 	level := slog.LevelDebug
-	if chosen := rand.Float64() < limits.AccessLog; chosen {
+	if sampled := rand.Float64() < limits.AccessLogSampleRate; sampled {
 		level = slog.LevelInfo
 	}
-	if !a.logger.Enabled(ctx, level) {
+	if !rs.logger.Enabled(ctx, level) {
 		return
 	}
-	path, ok := ShownPath(x.route.path, x.r.URL.Path, pathShown)
+	path, ok := RedactPath(req.route.path, req.r.URL.Path, loggablePathParams)
 	if !ok { // there is no such route
-		path = hidden
+		path = redacted
 	}
 	attrs := []slog.Attr{
-		slog.String("client", limits.client(x.r)),
-		slog.String("method", x.r.Method),
+		slog.String("client", limits.clientIPString(req.r)),
+		slog.String("method", req.r.Method),
 		slog.String("path", path),
-		slog.String("route", x.route.label),
-		slog.Int("status", x.status),
+		slog.String("route", req.route.label),
+		slog.Int("status", req.status),
 		slog.Duration("duration", took),
-		slog.String("request_id", x.requestID),
+		slog.String("request_id", req.requestID),
 	}
-	for _, more := range [...]struct{ key, value string }{
-		{"account", x.who.Account},
-		{"code", string(x.code)},
-		{"user_agent", x.r.Header.Get("User-Agent")},
+	for _, optional := range [...]struct{ key, value string }{
+		{"account", req.principal.Account},
+		{"code", string(req.problemCode)},
+		{"user_agent", req.r.Header.Get("User-Agent")},
 	} {
-		if more.value != "" {
-			attrs = append(attrs, slog.String(more.key, more.value))
+		if optional.value != "" {
+			attrs = append(attrs, slog.String(optional.key, optional.value))
 		}
 	}
-	if x.message.TraceParent != "" {
-		attrs = append(attrs, slog.String("trace_id", x.message.TraceParent[3:35]))
+	if req.message.TraceParent != "" {
+		attrs = append(attrs, slog.String("trace_id", req.message.TraceParent[3:35]))
 	}
-	a.logger.LogAttrs(ctx, level, "request", attrs...)
+	rs.logger.LogAttrs(ctx, level, "request", attrs...)
 }
 
-const hidden = "…" // stands in logs for what was there, and is not shown
+const redacted = "…" // stands in logs for what was there, and is not shown
 
-// pathShown names the parts of the paths below that may be logged. See ShownPath.
-const pathShown = "id"
+// loggablePathParams names the parts of the paths below that may be logged. See RedactPath.
+const loggablePathParams = "id"
 
-// ShownPath returns a path as it may be logged: without the parts that have no name in shown. Those
+// RedactPath returns a path as it may be logged: without the parts that have no name in shown. Those
 // may be addresses of people, or secrets. ok reports whether the path belongs to the route.
-func ShownPath(route, path, shown string) (text string, ok bool) {
-	names, parts := strings.Split(route, "/"), strings.Split(path, "/")
-	if len(names) != len(parts) {
+func RedactPath(route, path, loggableParams string) (text string, ok bool) {
+	routeSegments, pathSegments := strings.Split(route, "/"), strings.Split(path, "/")
+	if len(routeSegments) != len(pathSegments) {
 		return "", false
 	}
-	for i, name := range names {
-		name, chosen := strings.CutPrefix(name, ":")
-		if !chosen && name != parts[i] {
+	for i, name := range routeSegments {
+		name, isParam := strings.CutPrefix(name, ":")
+		if !isParam && name != pathSegments[i] {
 			return "", false
 		}
-		if chosen && !slices.Contains(strings.Fields(shown), name) {
-			parts[i] = hidden
+		if isParam && !slices.Contains(strings.Fields(loggableParams), name) {
+			pathSegments[i] = redacted
 		}
 	}
-	return strings.Join(parts, "/"), true
+	return strings.Join(pathSegments, "/"), true
 }

@@ -33,7 +33,7 @@ func TestClientBehindProxies(t *testing.T) {
 		if test.header != "" {
 			r.Header[test.header] = []string{test.value}
 		}
-		if got := l.client(r); got != test.want {
+		if got := l.clientIPString(r); got != test.want {
 			t.Errorf("%s with %s: %s: got %s, want %s", test.remote, test.header, test.value, got, test.want)
 		}
 	}

@@ -24,59 +24,59 @@ type limitsView struct {
 		BytesPerDay       int64 `json:"bytes_per_day,omitzero"`
 	} `json:"limits"`
 	Remaining map[string]int64 `json:"remaining,omitzero"` // by policy
-	// Resets has the seconds until some of it is given back; 0 if nothing was used.
-	Resets   map[string]int64 `json:"resets,omitzero"`
-	InFlight int64            `json:"in_flight"`
-	Refused  []Limited        `json:"rejected,omitzero"` // by this node
+	// ResetSeconds has the seconds until some of it is given back; 0 if nothing was used.
+	ResetSeconds map[string]int64 `json:"resets,omitzero"`
+	InFlight     int64            `json:"in_flight"`
+	Rejections   []RateLimitStat  `json:"rejected,omitzero"` // by this node
 }
 
-func (a *API) showLimits(x *exchange) error {
-	plan := &x.who.Plan
-	v := limitsView{Plan: plan.Name, Mode: "off", Refused: a.limited.of(x.who.Account)}
+func (a *API) getLimits(req *apiRequest) error {
+	plan := &req.principal.Plan
+	v := limitsView{Plan: plan.Name, Mode: "off", Rejections: a.rateLimitStats.forAccount(req.principal.Account)}
 	v.Limits.RequestsPerMinute = plan.RequestsPerMinute
 	v.Limits.Burst = plan.Burst
 	v.Limits.Concurrent = plan.Concurrent
 	v.Limits.PerDay = plan.MessagesPerDay
 	v.Limits.PerMonth = plan.MessagesPerMonth
-	q, limited := a.cfg.Limiter.Quota(&x.who)
-	if !limited {
-		return x.writeJSON(v)
+	q, hasLimits := a.cfg.Limiter.Quota(&req.principal)
+	if !hasLimits {
+		return req.writeJSON(v)
 	}
 	v.Mode = cmp.Or(plan.Mode, account.ModeEnforce)
-	v.Limits.WindowSeconds = wholeSeconds(q.Window)
+	v.Limits.WindowSeconds = ceilSeconds(q.Window)
 	v.Remaining = map[string]int64{
 		problem.PolicyMinute:     q.Remaining,
 		problem.PolicyBurst:      q.BurstRemaining,
 		problem.PolicyConcurrent: q.ConcurrentRemaining,
 	}
 	v.InFlight = q.InFlight
-	v.Resets = map[string]int64{problem.PolicyMinute: 0, problem.PolicyBurst: 0}
+	v.ResetSeconds = map[string]int64{problem.PolicyMinute: 0, problem.PolicyBurst: 0}
 	if q.Remaining < int64(plan.RequestsPerMinute) {
-		v.Resets[problem.PolicyMinute] = wholeSeconds(q.ResetAfter)
+		v.ResetSeconds[problem.PolicyMinute] = ceilSeconds(q.ResetAfter)
 	}
 	if q.BurstRemaining < int64(plan.Burst) {
-		v.Resets[problem.PolicyBurst] = wholeSeconds(q.RefillTime / time.Duration(plan.Burst))
+		v.ResetSeconds[problem.PolicyBurst] = ceilSeconds(q.RefillTime / time.Duration(plan.Burst))
 	}
 	for _, p := range q.Periods {
 		if p.Reason == limiter.ReasonStorageQuota {
 			v.Limits.BytesPerDay = p.Limit
 		}
 		v.Remaining[p.Name] = p.Remaining
-		v.Resets[p.Name] = wholeSeconds(time.Until(p.EndsAt))
+		v.ResetSeconds[p.Name] = ceilSeconds(time.Until(p.EndsAt))
 	}
-	return x.writeJSON(v)
+	return req.writeJSON(v)
 }
 
-const keyBytes = 1 << 10 // that a key needs, rather more than less
+const keyStorageBytes = 1 << 10 // that a key needs, rather more than less
 
-func (a *API) rotateKey(x *exchange) error {
-	var another string
-	err := a.admission.storing(x, keyBytes, func() (err error) {
-		another, err = a.cfg.Keys.RotateKey(x.r.Context(), Bearer(x.r.Header))
+func (a *API) rotateKey(req *apiRequest) error {
+	var newKey string
+	err := a.admission.withStorageQuota(req, keyStorageBytes, func() (err error) {
+		newKey, err = a.cfg.Keys.RotateKey(req.r.Context(), BearerToken(req.r.Header))
 		return err
 	})
 	if err != nil {
 		return fmt.Errorf("rotate key: %w", err)
 	}
-	return x.writeJSONStatus(http.StatusCreated, map[string]string{"key": another})
+	return req.writeJSONStatus(http.StatusCreated, map[string]string{"key": newKey})
 }

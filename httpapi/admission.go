@@ -20,107 +20,107 @@ import (
 // admission decides which requests get in: by their keys, the plans of their accounts, and the
 // load.
 type admission struct {
-	cfg   *Config
-	reads rates // of requests that send no message
+	cfg         *Config
+	readLimiter localLimiter // of requests that send no message
 
 	// drainCtx ends when API.Drain is called. It ends waits within requests, but not the requests
 	// themselves.
-	drainCtx context.Context
-	drain    context.CancelFunc
+	drainCtx   context.Context
+	startDrain context.CancelFunc
 }
 
 func newAdmission(cfg *Config) *admission {
 	a := &admission{cfg: cfg}
-	a.drainCtx, a.drain = context.WithCancel(context.Background())
+	a.drainCtx, a.startDrain = context.WithCancel(context.Background())
 	return a
 }
 
-func (a *admission) draining() bool { return a.drainCtx.Err() != nil }
+func (a *admission) isDraining() bool { return a.drainCtx.Err() != nil }
 
-// check finds out which account asks, and whether it may. Requests that change something are
+// authorize finds out which account asks, and whether it may. Requests that change something are
 // refused while the appliance shuts down.
-func (a *admission) check(x *exchange) (err error) {
-	changes := x.r.Method != http.MethodGet && x.r.Method != http.MethodHead
-	if changes && a.draining() {
+func (a *admission) authorize(req *apiRequest) (err error) {
+	isWrite := req.r.Method != http.MethodGet && req.r.Method != http.MethodHead
+	if isWrite && a.isDraining() {
 		return message.ErrClosed
 	}
-	if x.who, err = a.principal(x.r, true); err != nil {
+	if req.principal, err = a.authenticate(req.r, true); err != nil {
 		return err
 	}
-	mayShared := x.route.shared && x.who.HasScope(account.ScopeEndpoints)
-	if !x.who.HasScope(x.route.right) && !mayShared {
-		return problem.New(problem.Forbidden, "This key may only "+x.who.Scope+".",
+	allowedByEndpointScope := req.route.allowEndpointScope && req.principal.HasScope(account.ScopeEndpoints)
+	if !req.principal.HasScope(req.route.scope) && !allowedByEndpointScope {
+		return problem.New(problem.Forbidden, "This key may only "+req.principal.Scope+".",
 			problem.FieldError{Parameter: "Authorization", Detail: "must be a key with more rights"})
 	}
-	if p := checkAccept(x.r.Header, x.route.answer); p != nil && x.route.answer != "" {
+	if p := checkAccept(req.r.Header, req.route.mediaType); p != nil && req.route.mediaType != "" {
 		return p
 	}
-	if x.route.sheds {
-		if p := a.refuseUnderPressure(x); p != nil {
+	if req.route.sheddable {
+		if p := a.shedNonEssential(req); p != nil {
 			return p
 		}
 	}
 	return nil
 }
 
-// principal returns the account that makes a request: the key's own or, with a platform key, the
+// authenticate returns the account that makes a request: the key's own or, with a platform key, the
 // one that the request names. With assign, that account also gets the plan that the request names.
 // If the account is suspended, only its name is returned, and an error.
-func (a *admission) principal(r *http.Request, assign bool) (account.Principal, error) {
-	key, text, plan := Bearer(r.Header), r.Header.Get(headerAccount), r.Header.Get(headerPlan)
-	name, valid := message.ParseAccountName(text)
-	named := text != ""
+func (a *admission) authenticate(r *http.Request, assignPlan bool) (account.Principal, error) {
+	key, accountHeader, plan := BearerToken(r.Header), r.Header.Get(headerAccount), r.Header.Get(headerPlan)
+	name, valid := message.ParseAccountName(accountHeader)
+	hasAccountHeader := accountHeader != ""
 	if key == "" {
 		return account.Principal{}, problem.New(problem.Unauthenticated, unauthenticatedDetail)
 	}
-	who, err := a.cfg.Keys.Authenticate(key, name)
-	if err == nil && named && !valid {
+	principal, err := a.cfg.Keys.Authenticate(key, name)
+	if err == nil && hasAccountHeader && !valid {
 		detail := headerAccount + " " + message.NameRule + "."
 		return account.Principal{}, problem.New(problem.Invalid, detail)
 	}
-	otherPlan := plan != "" && plan != who.Plan.Name
-	hasAccount := named || !who.Platform
-	if err == nil && assign && otherPlan && hasAccount {
-		if !who.Platform || !who.HasScope(account.ScopeSend) {
-			return who, forbidden("This key may not change an account's plan.")
+	planDiffers := plan != "" && plan != principal.Plan.Name
+	hasAccount := hasAccountHeader || !principal.Platform
+	if err == nil && assignPlan && planDiffers && hasAccount {
+		if !principal.Platform || !principal.HasScope(account.ScopeSend) {
+			return principal, forbiddenProblem("This key may not change an account's plan.")
 		}
 		if err = a.cfg.Keys.Assign(r.Context(), name, plan); err == nil {
-			who, err = a.cfg.Keys.Authenticate(key, name)
+			principal, err = a.cfg.Keys.Authenticate(key, name)
 		}
 	}
 	switch {
 	case err != nil:
 		return account.Principal{}, fmt.Errorf("authenticate: %w", err)
-	case who.Account == "" && !named:
+	case principal.Account == "" && !hasAccountHeader:
 		const detail = "This key is for many accounts. Name one: " + headerAccount + "."
-		return who, problem.New(problem.Malformed, detail)
-	case who.Account == "":
+		return principal, problem.New(problem.Malformed, detail)
+	case principal.Account == "":
 		const detail = "There is no such account. To create it, name its plan in "
-		return who, problem.New(problem.Invalid, detail+headerPlan+".")
-	case who.Suspended:
-		onlyName := account.Principal{Account: who.Account}
+		return principal, problem.New(problem.Invalid, detail+headerPlan+".")
+	case principal.Suspended:
+		onlyName := account.Principal{Account: principal.Account}
 		return onlyName, problem.New(problem.Suspended, "The account is suspended.")
 	}
-	return who, nil
+	return principal, nil
 }
 
 // recheckKey checks during a long request whether its key is still valid, and what it allows now.
 // If nobody can say that at the moment, the request goes on as before.
-func (a *admission) recheckKey(r *http.Request, who *account.Principal) *problem.Problem {
-	now, err := a.principal(r, false)
+func (a *admission) recheckKey(r *http.Request, principal *account.Principal) *problem.Problem {
+	current, err := a.authenticate(r, false)
 	if err == nil {
-		*who = now
+		*principal = current
 		return nil
 	}
-	if p := problemOf(err); p.Code != problem.Unavailable {
+	if p := toProblem(err); p.Code != problem.Unavailable {
 		return p
 	}
 	return nil
 }
 
-// limited returns the problem that a verdict stands for, or nil if the request is admitted. After
+// rateLimitProblem returns the problem that a verdict stands for, or nil if the request is admitted. After
 // RetryAfter the client gets in, unless another one of the same account was quicker.
-func limited(v limiter.Decision) *problem.Problem {
+func rateLimitProblem(v limiter.Decision) *problem.Problem {
 	if v.Reason == limiter.Allowed { // this is nearly always so, and must not allocate anything
 		return nil
 	}
@@ -143,124 +143,124 @@ func limited(v limiter.Decision) *problem.Problem {
 	default:
 		p.Code = problem.Unavailable
 		p.Detail = "The limits of the account cannot be checked at the moment."
-		p.Cause = errNoLimits
+		p.Cause = errLimitsUnavailable
 	}
 	return p
 }
 
-var errNoLimits = errors.New("the group does not say what the account may still send")
+var errLimitsUnavailable = errors.New("the group does not say what the account may still send")
 
-// enter counts the request among the account's concurrent ones, or refuses it. The caller must call
+// acquireConcurrencySlot counts the request among the account's concurrent ones, or refuses it. The caller must call
 // leave.
-func (a *admission) enter(x *exchange) error {
-	pass, v := a.cfg.Limiter.Enter(x.r.Context(), &x.who)
-	if p := limited(v); p != nil {
-		x.quota(pass)
+func (a *admission) acquireConcurrencySlot(req *apiRequest) error {
+	pass, v := a.cfg.Limiter.Enter(req.r.Context(), &req.principal)
+	if p := rateLimitProblem(v); p != nil {
+		req.setQuotaHeaders(pass)
 		return p
 	}
-	x.pass = pass
-	wire.MarkAdmitted(x.r.Context())
+	req.pass = pass
+	wire.MarkAdmitted(req.r.Context())
 	return nil
 }
 
-func (x *exchange) leave() {
-	if x.pass != nil {
-		x.pass.Release()
+func (req *apiRequest) releaseConcurrencySlot() {
+	if req.pass != nil {
+		req.pass.Release()
 	}
 }
 
-// admit takes a token for each recipient of the message, and the room for it, and says in the
+// acquireTokensAndStorage takes a token for each recipient of the message, and the room for it, and says in the
 // answer's head what is left.
-func (x *exchange) admit() error {
-	if x.pass == nil {
+func (req *apiRequest) acquireTokensAndStorage() error {
+	if req.pass == nil {
 		return nil
 	}
-	wanted := x.message.RecipientCount()
-	admitted, v := x.pass.AcquireTokens(context.Background(), wanted)
-	p := limited(v)
+	wanted := req.message.RecipientCount()
+	admitted, v := req.pass.AcquireTokens(context.Background(), wanted)
+	p := rateLimitProblem(v)
 	if p != nil {
-		x.pass.SettleTokens(0)
-		p = x.forAll(p, wanted, admitted)
-		x.quota(x.pass)
+		req.pass.SettleTokens(0)
+		p = req.extendRetryAfter(p, wanted, admitted)
+		req.setQuotaHeaders(req.pass)
 		return p
 	}
-	v = x.pass.AcquireStorage(context.Background(), units(&x.message))
-	if p := limited(v); p != nil {
-		x.pass.SettleTokens(0)
-		x.quota(x.pass)
+	v = req.pass.AcquireStorage(context.Background(), storageUnits(&req.message))
+	if p := rateLimitProblem(v); p != nil {
+		req.pass.SettleTokens(0)
+		req.setQuotaHeaders(req.pass)
 		return p
 	}
-	x.quota(x.pass)
-	x.admitted = admitted
+	req.setQuotaHeaders(req.pass)
+	req.unsettledTokens = admitted
 	return nil
 }
 
-// forAll returns the problem for a message with several recipients that got too few tokens. The
+// extendRetryAfter returns the problem for a message with several recipients that got too few tokens. The
 // limiter has only said when there is one more.
-func (x *exchange) forAll(p *problem.Problem, wanted, got int64) *problem.Problem {
+func (req *apiRequest) extendRetryAfter(p *problem.Problem, wanted, got int64) *problem.Problem {
 	if wanted == 1 || p.Code == problem.Unavailable {
 		return p
 	}
-	all, q := *p, x.pass.Quota()
-	all.RetryAfter += time.Duration(wanted-got-1) * q.RefillTime / time.Duration(x.who.Plan.Burst)
+	extended, q := *p, req.pass.Quota()
+	extended.RetryAfter += time.Duration(wanted-got-1) * q.RefillTime / time.Duration(req.principal.Plan.Burst)
 	if wanted > q.Remaining {
 		// By then nothing counts any more, even if clocks differ.
-		all.RetryAfter = max(all.RetryAfter, q.Window*51/50)
+		extended.RetryAfter = max(extended.RetryAfter, q.Window*51/50)
 	}
-	return &all
+	return &extended
 }
 
-// settle gives the tokens back if the log has refused the message, or had it already.
-func (x *exchange) settle() {
-	admitted := x.admitted
-	x.admitted = 0
+// settleTokensAndStorage gives the tokens back if the log has refused the message, or had it already.
+func (req *apiRequest) settleTokensAndStorage() {
+	admitted := req.unsettledTokens
+	req.unsettledTokens = 0
 	if admitted == 0 {
 		return
 	}
-	if x.receipt.Replayed || refused(x.receipt.Err) {
-		x.pass.SettleTokens(0)
-		x.pass.SettleStorage(0)
-		x.quota(x.pass)
+	if req.receipt.Replayed || isDefiniteRejection(req.receipt.Err) {
+		req.pass.SettleTokens(0)
+		req.pass.SettleStorage(0)
+		req.setQuotaHeaders(req.pass)
 		return
 	}
-	x.pass.SettleTokens(admitted)
-	x.pass.SettleStorage(units(&x.message))
+	req.pass.SettleTokens(admitted)
+	req.pass.SettleStorage(storageUnits(&req.message))
 }
 
-// notTaken are the errors after which it is certain that the log does not have the message. After
+// definiteRejections are the errors after which it is certain that the log does not have the message. After
 // others it may have it.
-var notTaken = []error{
+var definiteRejections = []error{
 	message.ErrIdempotencyInProgress, message.ErrIdempotencyMismatch, message.ErrTooLarge,
 	message.ErrWALFull, message.ErrDiskStalled, message.ErrClosed,
 }
 
-func refused(err error) bool {
-	is := func(target error) bool { return errors.Is(err, target) }
-	return err != nil && slices.ContainsFunc(notTaken, is)
+func isDefiniteRejection(err error) bool {
+	matches := func(target error) bool { return errors.Is(err, target) }
+	return err != nil && slices.ContainsFunc(definiteRejections, matches)
 }
 
 const (
 	// readsPerMessage is how many questions an account may ask for each message that it may send:
 	// clients look a message up until it has arrived.
 	readsPerMessage = 20
-	// askTimeout bounds the wait for the limiter. After it, the question is answered without
+	// readAdmissionTimeout bounds the wait for the limiter. After it, the question is answered without
 	// limits.
-	askTimeout = 500 * time.Millisecond
-	// refusalDelay delays the answer to a client that asks too often. Otherwise, clients that ask
+	readAdmissionTimeout = 500 * time.Millisecond
+	// rejectionDelay delays the answer to a client that asks too often. Otherwise, clients that ask
 	// again at once would cost more than those that are answered.
-	refusalDelay = 100 * time.Millisecond
-	// refusedLines is how many lines of an account's batches may be refused in a second before they
+	rejectionDelay = 100 * time.Millisecond
+	// maxRejectedLinesPerSecond is how many lines of an account's batches may be refused in a second before they
 	// are read more slowly.
-	refusedLines = 50_000
+	maxRejectedLinesPerSecond = 50_000
 )
 
 // bucketLocked returns the account's token bucket. Its burst and what it refills during one window
 // add up to limit. If the limit has changed, the same fraction of the burst stays used.
-func (r *rates) bucketLocked(
+func (r *localLimiter) bucketLocked(
 	account string, limit int, window time.Duration, now time.Time,
 ) *rate.Limiter {
-	refill := rate.Limit(float64(limit) * (atOnce - 1) / atOnce / window.Seconds())
-	burst := max(1, limit/atOnce)
+	refill := rate.Limit(float64(limit) * (burstDivisor - 1) / burstDivisor / window.Seconds())
+	burst := max(1, limit/burstDivisor)
 	old := r.buckets[account]
 	if old != nil && old.Limit() == refill && old.Burst() == burst {
 		return old
@@ -277,43 +277,43 @@ func (r *rates) bucketLocked(
 	return bucket
 }
 
-// ask counts a request that sends no message against the account's limits. The caller must call
+// admitNonSubmission counts a request that sends no message against the account's limits. The caller must call
 // leave.
-func (a *admission) ask(x *exchange) error {
-	if x.route.free {
+func (a *admission) admitNonSubmission(req *apiRequest) error {
+	if req.route.skipRateLimit {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(x.r.Context(), askTimeout)
+	ctx, cancel := context.WithTimeout(req.r.Context(), readAdmissionTimeout)
 	defer cancel()
-	pass, v := a.cfg.Limiter.Enter(ctx, &x.who)
-	p := limited(v)
+	pass, v := a.cfg.Limiter.Enter(ctx, &req.principal)
+	p := rateLimitProblem(v)
 	if p != nil && p.Code != problem.Unavailable {
-		x.quota(pass)
-		time.Sleep(refusalDelay)
+		req.setQuotaHeaders(pass)
+		time.Sleep(rejectionDelay)
 		return p
 	}
 	if p != nil || pass == nil {
-		wire.MarkAdmitted(x.r.Context())
+		wire.MarkAdmitted(req.r.Context())
 		return nil
 	}
-	x.pass = pass
-	plan, q := x.who.Plan, pass.Quota()
+	req.pass = pass
+	plan, q := req.principal.Plan, pass.Quota()
 	plan.RequestsPerMinute *= readsPerMessage
-	plan.Burst = plan.RequestsPerMinute / atOnce
-	left, retry := a.reads.take(x.who.Account, 1, plan.RequestsPerMinute, q.Window, false)
-	q.BurstRemaining = left
-	q.RefillTime = q.Window / (atOnce - 1)
+	plan.Burst = plan.RequestsPerMinute / burstDivisor
+	remaining, retryAfter := a.readLimiter.take(req.principal.Account, 1, plan.RequestsPerMinute, q.Window, false)
+	q.BurstRemaining = remaining
+	q.RefillTime = q.Window / (burstDivisor - 1)
 	q.Periods = nil
-	q.Remaining = left + int64(plan.RequestsPerMinute-plan.Burst)
-	x.limits(&plan, q)
-	if retry == 0 || plan.Mode == account.ModeShadow {
-		wire.MarkAdmitted(x.r.Context())
+	q.Remaining = remaining + int64(plan.RequestsPerMinute-plan.Burst)
+	req.setRateLimitHeaders(&plan, q)
+	if retryAfter == 0 || plan.Mode == account.ModeShadow {
+		wire.MarkAdmitted(req.r.Context())
 		return nil
 	}
-	x.leave()
-	x.pass = nil
-	time.Sleep(refusalDelay)
-	p = limited(limiter.Decision{Reason: limiter.ReasonRate, RetryAfter: retry})
+	req.releaseConcurrencySlot()
+	req.pass = nil
+	time.Sleep(rejectionDelay)
+	p = rateLimitProblem(limiter.Decision{Reason: limiter.ReasonRate, RetryAfter: retryAfter})
 	p.Detail = "The account has asked as often as its plan allows."
 	return p
 }

@@ -25,14 +25,14 @@ func TestBatchAnswersWhoWaits(t *testing.T) {
 		delay  time.Duration
 	}{
 		"asks":         {header: "Prefer: respond-async\r\n"},
-		"says nothing": {delay: silence},
+		"says nothing": {delay: batchSilenceThreshold},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			onNetHTTP(t, func(t *testing.T) {
 				var seen atomic.Int64
 				w := newWorld(t, func(c *Config) {
-					c.Log = countingLog{&seen}
+					c.WAL = countingLog{&seen}
 					c.Logger = slog.New(slog.DiscardHandler)
 					c.SpillDir = t.TempDir()
 				})

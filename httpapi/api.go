@@ -10,19 +10,19 @@ import (
 
 // API is the public HTTP interface. Server puts it on the network.
 type API struct {
-	Feeds *Feeds
+	Streams *StreamHub
 
-	cfg       *Config
-	inForce   atomic.Pointer[Limits] // what Configure changes while requests are served
-	adapter   *adapter
-	admission *admission
-	intake    *intake
-	limited   *limitedCounts
-	server    *wire.Server
+	cfg            *Config
+	limits         atomic.Pointer[Limits] // what Configure changes while requests are served
+	responder      *responder
+	admission      *admission
+	intake         *intake
+	rateLimitStats *rateLimitStats
+	server         *wire.Server
 
-	// others is for bodies without messages. Anybody may call a hook, and must not use up the room
+	// otherBodies is for bodies without messages. Anybody may call a hook, and must not use up the room
 	// for messages.
-	others body.Budget
+	otherBodies body.Budget
 }
 
 func New(cfg Config) (*API, error) {
@@ -31,21 +31,21 @@ func New(cfg Config) (*API, error) {
 		return nil, err
 	}
 	a := &API{cfg: &cfg}
-	a.limited = &limitedCounts{all: map[string][]Limited{}}
-	a.adapter = &adapter{inForce: &a.inForce, metrics: m, logger: cfg.Logger, limited: a.limited}
+	a.rateLimitStats = &rateLimitStats{byAccount: map[string][]RateLimitStat{}}
+	a.responder = &responder{limits: &a.limits, metrics: m, logger: cfg.Logger, rateLimitStats: a.rateLimitStats}
 	a.admission = newAdmission(a.cfg)
 	a.intake = newIntake(a)
-	a.Feeds = newFeeds(a.admission)
-	find := newRouter(a.routes(), a.serve)
+	a.Streams = newStreamHub(a.admission)
+	mux := newRouter(a.routes(), a.routeHandler)
 	a.server = wire.New(wire.Config{
-		Handler:            find,
-		LookupFastPath:     find.servesPlain,
-		IsExemptFromLimit:  find.servesAlways,
+		Handler:            mux,
+		LookupFastPath:     mux.lookupFastPath,
+		IsExemptFromLimit:  mux.isExemptFromConnLimit,
 		NoEventLoop:        cfg.NoEventLoop,
-		ShutdownIdleGrace:  idleGrace,
-		MaxHandlerDuration: maxWait,
-		OnReject:           m.refuseConnection,
-		OnEvict:            m.madeRoom.Inc,
+		ShutdownIdleGrace:  shutdownIdleGrace,
+		MaxHandlerDuration: maxPreferWait,
+		OnReject:           m.countConnectionRejection,
+		OnEvict:            m.evictedConns.Inc,
 		Logger:             cfg.Logger,
 	})
 	a.Configure(cfg.Limits)
@@ -58,34 +58,34 @@ func (a *API) Server() *wire.Server { return a.server }
 // and no longer wait for the database. For the time of grace, batches are still read, so that each
 // of their lines is refused by itself. Drain does not block, and may be called again.
 func (a *API) Drain(grace time.Duration) {
-	a.admission.drain()
-	time.AfterFunc(grace, a.intake.endBatches)
+	a.admission.startDrain()
+	time.AfterFunc(grace, a.intake.cancelBatches)
 }
 
 // Configure changes the limits without touching a request under way.
-func (a *API) Configure(l Limits) {
-	if l.Room > 0 {
-		l.MaxConnections = min(l.MaxConnections, l.Room)
+func (a *API) Configure(limits Limits) {
+	if limits.ConnectionCapacity > 0 {
+		limits.MaxConnections = min(limits.MaxConnections, limits.ConnectionCapacity)
 	}
-	a.inForce.Store(&l)
-	a.intake.bodies.SetLimits(int64(l.MaxBodyBytes), l.MaxBuffered)
-	a.others.SetLimits(maxHookBytes, max(l.MaxBuffered/hookShare, 2*maxHookBytes))
-	a.server.SetLimits(l.Limits)
+	a.limits.Store(&limits)
+	a.intake.bodies.SetLimits(int64(limits.MaxBodyBytes), limits.MaxBufferedBytes)
+	a.otherBodies.SetLimits(maxHookBytes, max(limits.MaxBufferedBytes/hookMemoryDivisor, 2*maxHookBytes))
+	a.server.SetLimits(limits.Limits)
 }
 
-func (a *API) Limits() Limits { return *a.inForce.Load() }
+func (a *API) Limits() Limits { return *a.limits.Load() }
 
 const (
-	maxWait = 30 * time.Second // for Prefer: wait
-	// idleGrace is how long idle connections are kept when the server shuts down: a request may be
+	maxPreferWait = 30 * time.Second // for Prefer: wait
+	// shutdownIdleGrace is how long idle connections are kept when the server shuts down: a request may be
 	// on its way.
-	idleGrace = 250 * time.Millisecond
-	// writeMargin is how long a client may take to read events.
-	writeMargin = 15 * time.Second
-	// streamTimeout is how long a client may take for the next line of a batch, or to read answers.
-	streamTimeout = 60 * time.Second
+	shutdownIdleGrace = 250 * time.Millisecond
+	// streamWriteTimeout is how long a client may take to read events.
+	streamWriteTimeout = 15 * time.Second
+	// batchIOTimeout is how long a client may take for the next line of a batch, or to read answers.
+	batchIOTimeout = 60 * time.Second
 	// After silence without data, the client of a batch seems to wait for answers.
-	silence = 2 * time.Second
-	// keyRecheck is how long a stream may go on after its key was revoked or its account suspended.
-	keyRecheck = time.Second
+	batchSilenceThreshold = 2 * time.Second
+	// keyRecheckInterval is how long a stream may go on after its key was revoked or its account suspended.
+	keyRecheckInterval = time.Second
 )

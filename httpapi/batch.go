@@ -25,90 +25,90 @@ const (
 	maxQueuedBytes = 2 << 20 // their size, as bodies count it; one more line may come on top
 )
 
-// line is one line of a batch. Its answer is the problem or, if there is none, the receipt.
-type line struct {
-	index   int64
-	message message.Message
-	receipt message.Receipt
-	problem *problem.Problem
-	held    body.Reservation // until the line is answered
+// batchEntry is one line of a batch. Its answer is the problem or, if there is none, the receipt.
+type batchEntry struct {
+	index       int64
+	message     message.Message
+	receipt     message.Receipt
+	problem     *problem.Problem
+	reservation body.Reservation // until the line is answered
 }
 
 // batch is one stream of messages. One goroutine reads it, one appends its messages, and that of
 // the request answers.
 type batch struct {
-	intake  *intake
-	x       *exchange
-	control *http.ResponseController
-	asked   bool            // the client wants the answers to begin at once
-	ending  context.Context // when it ends, the stream is read no further
-	queue   chan *line      // is closed by the goroutine that reads
-	held    atomic.Int64    // bytes of the lines that are not answered yet
-	freed   chan struct{}   // tells that held has become less; capacity 1
-	answers *body.ResponseBuffer
+	intake       *intake
+	req          *apiRequest
+	controller   *http.ResponseController
+	respondAsync bool             // the client wants the answers to begin at once
+	readCtx      context.Context  // when it ends, the stream is read no further
+	queue        chan *batchEntry // is closed by the goroutine that reads
+	pendingBytes atomic.Int64     // bytes of the lines that are not answered yet
+	bytesFreed   chan struct{}    // tells that held has become less; capacity 1
+	responses    *body.ResponseBuffer
 
 	// These belong to the goroutine that reads, until the queue is closed.
-	from    origin
-	lines   *body.LineReader
-	inLine  bool      // the client's time for its next line has begun
-	cut     bool      // the stream broke off
-	checked time.Time // when the key was checked last
+	meta            submissionMeta
+	lineReader      *body.LineReader
+	lineDeadlineSet bool      // the client's time for its next line has begun
+	truncated       bool      // the stream broke off
+	keyCheckedAt    time.Time // when the key was checked last
 
-	out []byte // belongs to the goroutine that appends
+	responseBuf []byte // belongs to the goroutine that appends
 }
 
 // submitBatch answers POST /v1/messages/batch, which has any number of messages, one a line.
-func (in *intake) submitBatch(x *exchange) error {
-	from, err := in.admitRequest(x)
-	defer x.leave()
+func (in *intake) submitBatch(req *apiRequest) error {
+	meta, err := in.admitRequest(req)
+	defer req.releaseConcurrencySlot()
 	if err != nil {
 		return err
 	}
-	control := http.NewResponseController(x.w)
-	if err := control.EnableFullDuplex(); err != nil {
+	controller := http.NewResponseController(req.w)
+	if err := controller.EnableFullDuplex(); err != nil {
 		return fmt.Errorf("enable full duplex: %w", err)
 	}
-	x.received = true // the batch reads the body itself
-	_, asked := preferred(x.r.Header, respondAsync)
+	req.bodyRead = true // the batch reads the body itself
+	_, async := findPreference(req.r.Header, preferRespondAsync)
 	b := &batch{
-		intake:  in,
-		x:       x,
-		control: control,
-		asked:   asked,
-		queue:   make(chan *line, maxQueuedLines),
-		freed:   make(chan struct{}, 1),
-		answers: body.NewResponseBuffer(in.bodies.Spill, x.who.Account, asked),
-		from:    from,
-		checked: x.start,
+		intake:       in,
+		req:          req,
+		controller:   controller,
+		respondAsync: async,
+		queue:        make(chan *batchEntry, maxQueuedLines),
+		bytesFreed:   make(chan struct{}, 1),
+		responses:    body.NewResponseBuffer(in.bodies.Spill, req.principal.Account, async),
+		meta:         meta,
+		keyCheckedAt: req.start,
 	}
-	defer b.answers.Close()
-	lines, p := body.NewLineReader(b, &in.bodies, x.who.Account)
+	defer b.responses.Close()
+	lines, p := body.NewLineReader(b, &in.bodies, req.principal.Account)
 	if p != nil {
 		return p
 	}
 	defer lines.Close()
-	b.lines = lines
+	b.lineReader = lines
 	return b.run()
 }
 
 func (b *batch) run() error {
-	var end context.CancelFunc
-	b.ending, end = context.WithCancel(b.intake.batchCtx)
-	defer end()
-	defer context.AfterFunc(b.ending, b.interrupt)()
-	var others sync.WaitGroup
-	others.Go(b.read)
-	others.Go(b.process)
-	err := b.send()
+	var cancel context.CancelFunc
+	b.readCtx, cancel = context.WithCancel(b.intake.batchCtx)
+	defer cancel()
+	defer context.AfterFunc(b.readCtx, b.interruptRead)()
+	var wg sync.WaitGroup
+	wg.Go(b.readLoop)
+	wg.Go(b.appendLoop)
+	err := b.sendLoop()
 	if err != nil {
-		b.answers.Finish(err)
-		end()
+		b.responses.Finish(err)
+		cancel()
 	}
-	others.Wait()
-	left := body.Reservation{Bytes: b.held.Load(), Owner: b.x.who.Account} // only after a panic in decode
-	b.intake.bodies.Release(left)
-	if b.cut {
-		wire.CloseAfterResponse(b.x.r.Context())
+	wg.Wait()
+	leaked := body.Reservation{Bytes: b.pendingBytes.Load(), Owner: b.req.principal.Account} // only after a panic in decode
+	b.intake.bodies.Release(leaked)
+	if b.truncated {
+		wire.CloseAfterResponse(b.req.r.Context())
 	}
 	return err
 }
@@ -116,45 +116,45 @@ func (b *batch) run() error {
 // Read reads the client's body for Lines. The client gets the timeout for each line. If a deadline
 // cannot be set, the connection is closed, and the read fails anyway.
 func (b *batch) Read(p []byte) (int, error) {
-	if !b.inLine {
-		b.inLine = true
-		_ = b.control.SetReadDeadline(time.Now().Add(b.intake.streamTimeout))
-		if b.ending.Err() != nil { // the new deadline may have undone the interrupt
-			b.interrupt()
+	if !b.lineDeadlineSet {
+		b.lineDeadlineSet = true
+		_ = b.controller.SetReadDeadline(time.Now().Add(b.intake.ioTimeout))
+		if b.readCtx.Err() != nil { // the new deadline may have undone the interrupt
+			b.interruptRead()
 		}
 	}
-	silent := time.AfterFunc(b.intake.silence, func() { b.answers.SetClientIdle(true) })
-	n, err := b.x.r.Body.Read(p)
-	if stopped := silent.Stop(); !stopped {
-		b.answers.SetClientIdle(false)
+	silenceTimer := time.AfterFunc(b.intake.silenceThreshold, func() { b.responses.SetClientIdle(true) })
+	n, err := b.req.r.Body.Read(p)
+	if stopped := silenceTimer.Stop(); !stopped {
+		b.responses.SetClientIdle(false)
 	}
 	return n, err
 }
 
-func (b *batch) interrupt() { _ = b.control.SetReadDeadline(time.Unix(1, 0)) }
+func (b *batch) interruptRead() { _ = b.controller.SetReadDeadline(time.Unix(1, 0)) }
 
-// read puts every line into the queue until the stream ends or is cut off.
-func (b *batch) read() {
+// readLoop puts every line into the queue until the stream ends or is cut off.
+func (b *batch) readLoop() {
 	defer close(b.queue)
 	index := int64(0)
 	if err := problem.CatchPanic(b.readLines, &index); err != nil {
-		b.cut = true
-		b.queue <- &line{index: index, problem: problemOf(err)}
+		b.truncated = true
+		b.queue <- &batchEntry{index: index, problem: toProblem(err)}
 	}
 }
 
 func (b *batch) readLines(index *int64) error {
 	for ; ; *index++ {
-		b.slow()
-		b.inLine = false
-		text, p, err := b.lines.Next()
+		b.applyBackpressure()
+		b.lineDeadlineSet = false
+		text, p, err := b.lineReader.Next()
 		if errors.Is(err, io.EOF) {
 			// From now on net/http reads, to notice whether the client leaves. A deadline would end
 			// the request.
-			_ = b.control.SetReadDeadline(time.Time{})
+			_ = b.controller.SetReadDeadline(time.Time{})
 			return nil
 		}
-		if err != nil && b.intake.admission.draining() {
+		if err != nil && b.intake.admission.isDraining() {
 			return message.ErrClosed
 		}
 		if errors.Is(err, os.ErrDeadlineExceeded) {
@@ -167,140 +167,140 @@ func (b *batch) readLines(index *int64) error {
 		if len(text) == 0 && p == nil {
 			continue
 		}
-		if now := time.Now(); now.Sub(b.checked) >= keyRecheck {
-			b.checked = now
-			if p := b.intake.admission.recheckKey(b.x.r, &b.from.who); p != nil {
+		if now := time.Now(); now.Sub(b.keyCheckedAt) >= keyRecheckInterval {
+			b.keyCheckedAt = now
+			if p := b.intake.admission.recheckKey(b.req.r, &b.meta.principal); p != nil {
 				return p
 			}
 		}
-		l := &line{index: *index, problem: p}
+		entry := &batchEntry{index: *index, problem: p}
 		if p == nil {
-			l.problem = b.decode(l, text)
+			entry.problem = b.decodeLine(entry, text)
 		}
-		b.queue <- l
+		b.queue <- entry
 	}
 }
 
-// slow waits while too many lines are on their way to the log, and then for the pause that the
+// applyBackpressure waits while too many lines are on their way to the log, and then for the pause that the
 // current pressure demands.
-func (b *batch) slow() {
-	for b.held.Load() > maxQueuedBytes {
-		<-b.freed
+func (b *batch) applyBackpressure() {
+	for b.pendingBytes.Load() > maxQueuedBytes {
+		<-b.bytesFreed
 	}
-	if !b.intake.admission.draining() {
-		time.Sleep(measures[b.intake.cfg.Pressure()].pause)
+	if !b.intake.admission.isDraining() {
+		time.Sleep(pressurePolicies[b.intake.cfg.Pressure()].lineDelay)
 	}
 }
 
-func (b *batch) decode(l *line, text []byte) *problem.Problem {
+func (b *batch) decodeLine(entry *batchEntry, text []byte) *problem.Problem {
 	in := b.intake
-	held := body.Reservation{Bytes: body.MemoryFactor * int64(len(text)), Owner: b.x.who.Account}
-	if in.admission.draining() {
-		return problemOf(message.ErrClosed)
+	reservation := body.Reservation{Bytes: body.MemoryFactor * int64(len(text)), Owner: b.req.principal.Account}
+	if in.admission.isDraining() {
+		return toProblem(message.ErrClosed)
 	}
-	if reserved := in.bodies.Reserve(b.ending, held); !reserved {
+	if reserved := in.bodies.Reserve(b.readCtx, reservation); !reserved {
 		return body.OverloadedProblem()
 	}
-	l.held = held
-	b.held.Add(held.Bytes)
-	from := b.from
-	if from.key != "" {
+	entry.reservation = reservation
+	b.pendingBytes.Add(reservation.Bytes)
+	meta := b.meta
+	if meta.idempotencyKey != "" {
 		// Each line has a key of its own, so that a batch that broke off can be sent again. No
 		// header can contain the separator.
-		from.key += "\x1f" + strconv.FormatInt(l.index, 10)
+		meta.idempotencyKey += "\x1f" + strconv.FormatInt(entry.index, 10)
 	}
-	if p := in.decode(text, &l.message, &from, time.Now()); p != nil {
+	if p := in.decodeMessage(text, &entry.message, &meta, time.Now()); p != nil {
 		return p
 	}
-	return shed(in.cfg.Pressure(), l.message.Priority)
+	return shedByPriority(in.cfg.Pressure(), entry.message.Priority)
 }
 
-// process appends and answers all lines that have gathered, again and again, until the queue is
+// appendLoop appends and answers all lines that have gathered, again and again, until the queue is
 // closed. After an error it only empties the queue.
-func (b *batch) process() {
+func (b *batch) appendLoop() {
 	var err error
-	var group []*line
+	var entries []*batchEntry
 	for first := range b.queue {
-		group = append(group[:0], first)
+		entries = append(entries[:0], first)
 		for range len(b.queue) {
-			group = append(group, <-b.queue)
+			entries = append(entries, <-b.queue)
 		}
 		if err == nil {
-			if err = problem.CatchPanic(b.take, group); err != nil {
-				b.answers.Finish(err)
+			if err = problem.CatchPanic(b.processLines, entries); err != nil {
+				b.responses.Finish(err)
 			}
-			b.pace(group)
+			b.throttleRejections(entries)
 		}
-		for _, l := range group {
-			b.held.Add(-l.held.Bytes)
-			b.intake.bodies.Release(l.held)
+		for _, entry := range entries {
+			b.pendingBytes.Add(-entry.reservation.Bytes)
+			b.intake.bodies.Release(entry.reservation)
 		}
-		clear(group)
+		clear(entries)
 		select {
-		case b.freed <- struct{}{}:
+		case b.bytesFreed <- struct{}{}:
 		default:
 		}
 	}
-	b.answers.Finish(err)
+	b.responses.Finish(err)
 }
 
-// pace waits if too many lines of the account were refused: they cost as much as others.
-func (b *batch) pace(group []*line) {
-	refused := 0
-	for _, l := range group {
-		if l.problem != nil {
-			refused++
+// throttleRejections waits if too many lines of the account were refused: they cost as much as others.
+func (b *batch) throttleRejections(entries []*batchEntry) {
+	rejected := 0
+	for _, entry := range entries {
+		if entry.problem != nil {
+			rejected++
 		}
 	}
-	if refused > 0 && !b.intake.admission.draining() {
-		_, late := b.intake.refused.take(b.x.who.Account, refused, refusedLines, time.Second, true)
-		time.Sleep(late)
+	if rejected > 0 && !b.intake.admission.isDraining() {
+		_, delay := b.intake.rejectionLimiter.take(b.req.principal.Account, rejected, maxRejectedLinesPerSecond, time.Second, true)
+		time.Sleep(delay)
 	}
 }
 
-// take makes the messages of a group durable, and answers. A line that has arrived completely
+// processLines makes the messages of a group durable, and answers. A line that has arrived completely
 // counts even if the stream breaks off after it: net/http then ends the request's context, but the
 // client may still read the answers.
-func (b *batch) take(group []*line) error {
-	var lines []*line
-	for _, l := range group {
-		if l.problem == nil {
-			lines = append(lines, l)
+func (b *batch) processLines(entries []*batchEntry) error {
+	var validLines []*batchEntry
+	for _, entry := range entries {
+		if entry.problem == nil {
+			validLines = append(validLines, entry)
 		}
 	}
-	b.append(lines)
-	return b.answer(group)
+	b.appendWithinQuota(validLines)
+	return b.bufferResults(entries)
 }
 
-// append appends as many messages as the plan allows. Afterwards each one has a receipt or a
+// appendWithinQuota appends as many messages as the plan allows. Afterwards each one has a receipt or a
 // problem.
-func (b *batch) append(lines []*line) {
-	if b.x.pass == nil || len(lines) == 0 {
-		b.write(lines)
+func (b *batch) appendWithinQuota(lines []*batchEntry) {
+	if b.req.pass == nil || len(lines) == 0 {
+		b.writeToWAL(lines)
 		return
 	}
 	var wanted int64
-	for _, l := range lines {
-		wanted += l.message.RecipientCount()
+	for _, entry := range lines {
+		wanted += entry.message.RecipientCount()
 	}
-	admitted, v := b.x.pass.AcquireTokens(context.Background(), wanted)
-	defer func() { b.settle(lines) }() // also after a panic: then they count as used
-	if p := limited(v); p != nil {
-		n := covered(lines, admitted)
-		b.limit(lines[n:], p)
+	admitted, v := b.req.pass.AcquireTokens(context.Background(), wanted)
+	defer func() { b.settleQuota(lines) }() // also after a panic: then they count as used
+	if p := rateLimitProblem(v); p != nil {
+		n := countLinesWithinTokens(lines, admitted)
+		b.rejectOrReplay(lines[n:], p)
 		lines = lines[:n]
 	}
-	if n, p := b.room(lines); p != nil {
-		b.limit(lines[n:], p)
+	if n, p := b.acquireStorageQuota(lines); p != nil {
+		b.rejectOrReplay(lines[n:], p)
 		lines = lines[:n]
 	}
-	b.write(lines)
+	b.writeToWAL(lines)
 }
 
-// covered returns for how many of the first lines there are enough tokens.
-func covered(lines []*line, tokens int64) int {
-	for i, l := range lines {
-		tokens -= l.message.RecipientCount()
+// countLinesWithinTokens returns for how many of the first lines there are enough tokens.
+func countLinesWithinTokens(lines []*batchEntry, tokens int64) int {
+	for i, entry := range lines {
+		tokens -= entry.message.RecipientCount()
 		if tokens < 0 {
 			return i
 		}
@@ -308,111 +308,111 @@ func covered(lines []*line, tokens int64) int {
 	return len(lines)
 }
 
-// settle counts the lines that the log has taken, or may have, and gives the other tokens back.
-func (b *batch) settle(lines []*line) {
-	var counted, stored int64
-	for _, l := range lines {
-		if !l.receipt.Replayed && !refused(l.receipt.Err) {
-			counted += l.message.RecipientCount()
-			stored += units(&l.message)
+// settleQuota counts the lines that the log has taken, or may have, and gives the other tokens back.
+func (b *batch) settleQuota(lines []*batchEntry) {
+	var counted, storedUnits int64
+	for _, entry := range lines {
+		if !entry.receipt.Replayed && !isDefiniteRejection(entry.receipt.Err) {
+			counted += entry.message.RecipientCount()
+			storedUnits += storageUnits(&entry.message)
 		}
 	}
-	b.x.pass.SettleTokens(counted)
-	b.x.pass.SettleStorage(stored)
+	b.req.pass.SettleTokens(counted)
+	b.req.pass.SettleStorage(storedUnits)
 }
 
-// write gives lines to the log, and waits for their receipts.
-func (b *batch) write(lines []*line) {
+// writeToWAL gives lines to the log, and waits for their receipts.
+func (b *batch) writeToWAL(lines []*batchEntry) {
 	if len(lines) == 0 {
 		return
 	}
 	messages := make([]*message.Message, len(lines))
-	for i, l := range lines {
-		messages[i] = &l.message
+	for i, entry := range lines {
+		messages[i] = &entry.message
 	}
 	receipts := make([]message.Receipt, len(lines)) // which have the error, too
-	_ = b.intake.cfg.Log.AppendBatch(context.Background(), messages, receipts)
-	for i, l := range lines {
-		l.take(receipts[i])
-		if l.problem == nil && !l.receipt.Replayed {
-			b.intake.adapter.metrics.accept(&l.message)
+	_ = b.intake.cfg.WAL.AppendBatch(context.Background(), messages, receipts)
+	for i, entry := range lines {
+		entry.setReceipt(receipts[i])
+		if entry.problem == nil && !entry.receipt.Replayed {
+			b.intake.responder.metrics.countAccepted(&entry.message)
 		}
 	}
 }
 
-// limit refuses messages that exceed a limit. If the batch was sent before, they get their first
+// rejectOrReplay refuses messages that exceed a limit. If the batch was sent before, they get their first
 // answers again.
-func (b *batch) limit(lines []*line, limited *problem.Problem) {
-	for _, l := range lines {
-		if receipt, found := b.intake.cfg.Log.Repeat(l.message.ScopedIdempotencyKey()); found {
-			l.take(receipt)
+func (b *batch) rejectOrReplay(lines []*batchEntry, limitProblem *problem.Problem) {
+	for _, entry := range lines {
+		if receipt, found := b.intake.cfg.WAL.Repeat(entry.message.ScopedIdempotencyKey()); found {
+			entry.setReceipt(receipt)
 		} else {
-			l.problem = b.x.forAll(limited, l.message.RecipientCount(), 0)
+			entry.problem = b.req.extendRetryAfter(limitProblem, entry.message.RecipientCount(), 0)
 		}
 	}
 }
 
-func (l *line) take(r message.Receipt) {
-	l.receipt = r
+func (entry *batchEntry) setReceipt(r message.Receipt) {
+	entry.receipt = r
 	if r.Err != nil {
-		l.problem = problemOf(fmt.Errorf("append batch: %w", r.Err))
+		entry.problem = toProblem(fmt.Errorf("append batch: %w", r.Err))
 	}
 }
 
-func (b *batch) answer(group []*line) error {
-	b.out = b.out[:0]
-	for _, l := range group {
-		b.out = strconv.AppendInt(append(b.out, `{"index":`...), l.index, 10)
-		if l.problem != nil {
-			b.appendProblem(l.problem)
+func (b *batch) bufferResults(entries []*batchEntry) error {
+	b.responseBuf = b.responseBuf[:0]
+	for _, entry := range entries {
+		b.responseBuf = strconv.AppendInt(append(b.responseBuf, `{"index":`...), entry.index, 10)
+		if entry.problem != nil {
+			b.appendProblem(entry.problem)
 		} else {
-			b.appendReceipt(&l.receipt)
+			b.appendReceipt(&entry.receipt)
 		}
 	}
-	if taken := b.answers.Append(b.out); !taken {
+	if ok := b.responses.Append(b.responseBuf); !ok {
 		return errClientGone
 	}
 	return nil
 }
 
 func (b *batch) appendReceipt(r *message.Receipt) {
-	b.out = append(b.out, `,"id":"`...)
-	b.out, _ = r.ID.AppendText(b.out) // never fails
-	b.out = append(b.out, `","status":"accepted"`...)
+	b.responseBuf = append(b.responseBuf, `,"id":"`...)
+	b.responseBuf, _ = r.ID.AppendText(b.responseBuf) // never fails
+	b.responseBuf = append(b.responseBuf, `","status":"accepted"`...)
 	if r.Replayed {
-		b.out = append(b.out, `,"replayed":true`...)
+		b.responseBuf = append(b.responseBuf, `,"replayed":true`...)
 	}
 	if r.Unreplicated {
-		b.out = append(b.out, `,"replicas":1`...)
+		b.responseBuf = append(b.responseBuf, `,"replicas":1`...)
 	}
-	b.out = append(b.out, "}\n"...)
+	b.responseBuf = append(b.responseBuf, "}\n"...)
 }
 
 func (b *batch) appendProblem(p *problem.Problem) {
-	b.intake.adapter.note(b.x, p)
-	b.out = p.AppendJSON(append(b.out, `,"error":`...), b.x.requestID)
-	b.out = append(b.out, "}\n"...)
+	b.intake.responder.recordRejection(b.req, p)
+	b.responseBuf = p.AppendJSON(append(b.responseBuf, `,"error":`...), b.req.requestID)
+	b.responseBuf = append(b.responseBuf, "}\n"...)
 }
 
-// send sends all answers, from the moment at which they may begin. The client must read each piece
-// within streamTimeout.
-func (b *batch) send() error {
+// sendLoop sends all answers, from the moment at which they may begin. The client must read each piece
+// within ioTimeout.
+func (b *batch) sendLoop() error {
 	var buffer []byte
 	for {
-		text, err := b.answers.Next(buffer)
+		text, err := b.responses.Next(buffer)
 		if err != nil {
 			return err
 		}
-		b.begin() // also if the batch has no lines
+		b.writeHeaderOnce() // also if the batch has no lines
 		if len(text) == 0 {
 			return nil
 		}
-		err = b.control.SetWriteDeadline(time.Now().Add(b.intake.streamTimeout))
+		err = b.controller.SetWriteDeadline(time.Now().Add(b.intake.ioTimeout))
 		if err == nil {
-			_, err = b.x.w.Write(text)
+			_, err = b.req.w.Write(text)
 		}
 		if err == nil {
-			err = b.control.Flush()
+			err = b.controller.Flush()
 		}
 		if err != nil {
 			return fmt.Errorf("write answers: %w", errors.Join(errClientGone, err))
@@ -421,16 +421,16 @@ func (b *batch) send() error {
 	}
 }
 
-// begin sends the head of the answer if it has not been sent yet.
-func (b *batch) begin() {
-	if b.x.status != 0 {
+// writeHeaderOnce sends the head of the answer if it has not been sent yet.
+func (b *batch) writeHeaderOnce() {
+	if b.req.status != 0 {
 		return
 	}
-	b.x.quota(b.x.pass)
-	if b.asked {
-		b.x.set("Preference-Applied", respondAsync)
+	b.req.setQuotaHeaders(b.req.pass)
+	if b.respondAsync {
+		b.req.setHeader("Preference-Applied", preferRespondAsync)
 	}
-	b.x.set(headerContentType, typeNDJSON)
-	b.x.status = http.StatusOK
-	b.x.w.WriteHeader(http.StatusOK)
+	b.req.setHeader(headerContentType, mediaTypeNDJSON)
+	b.req.status = http.StatusOK
+	b.req.w.WriteHeader(http.StatusOK)
 }

@@ -109,7 +109,7 @@ func TestBatchGivesItsSlotBack(t *testing.T) {
 		},
 		"client stands still": func(t *testing.T, w *world, addr string) {
 			begin(t, w, addr)
-			time.Sleep(streamTimeout)
+			time.Sleep(batchIOTimeout)
 		},
 		"framing broken": func(t *testing.T, w *world, addr string) {
 			_, _ = io.WriteString(begin(t, w, addr), "zz\r\n")

@@ -43,7 +43,7 @@ func batchRequest(t testing.TB, addr string, body io.Reader, header ...string) *
 		t.Fatal(err)
 	}
 	req.Header.Set("Authorization", "Bearer "+goodKey)
-	req.Header.Set("Content-Type", typeNDJSON)
+	req.Header.Set("Content-Type", mediaTypeNDJSON)
 	for i := 0; i < len(header); i += 2 {
 		req.Header.Set(header[i], header[i+1])
 	}
@@ -82,7 +82,7 @@ func TestBatch(t *testing.T) {
 		body := hello + "\n\n" + `{"channel":"archive"}` + "\r\n" + "  \t\n" + hello + "\r\n" + "{" + "\n" +
 			`{"channel":"archive","body":"` + strings.Repeat("x", 100<<10) + `"}` + "\n" + `{"channel":"archive","body":"full"}` + "\n" + hello
 		resp := batchRequest(t, addr, strings.NewReader(body), "Idempotency-Key", "b")
-		if resp.StatusCode != 200 || resp.Header.Get("Content-Type") != typeNDJSON {
+		if resp.StatusCode != 200 || resp.Header.Get("Content-Type") != mediaTypeNDJSON {
 			t.Fatalf("got %d %v", resp.StatusCode, resp.Header)
 		}
 		var got strings.Builder
@@ -147,9 +147,9 @@ func TestBatchRefusedAsAWhole(t *testing.T) {
 		w := newWorld(t)
 		for name, header := range map[string][]string{
 			"unauthenticated":        {"Authorization", "Bearer x"},
-			"unsupported_media_type": {"Content-Type", typeJSON},
-			"not_acceptable":         {"Content-Type", typeNDJSON, "Accept", "application/json"},
-			"malformed":              {"Content-Type", typeNDJSON, "Idempotency-Key", `"`},
+			"unsupported_media_type": {"Content-Type", mediaTypeJSON},
+			"not_acceptable":         {"Content-Type", mediaTypeNDJSON, "Accept", "application/json"},
+			"malformed":              {"Content-Type", mediaTypeNDJSON, "Idempotency-Key", `"`},
 		} {
 			rec := w.do("POST", "/v1/messages/batch", hello, header...)
 			checkProblem(t, rec, name)
@@ -191,7 +191,7 @@ func TestBatchKeepsTheConnection(t *testing.T) {
 		r := bufio.NewReader(conn)
 		for range 3 {
 			fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s",
-				goodKey, typeNDJSON, len(hello), hello)
+				goodKey, mediaTypeNDJSON, len(hello), hello)
 			resp, err := http.ReadResponse(r, nil)
 			if err != nil {
 				t.Fatal(err)
@@ -210,7 +210,7 @@ func TestBatchExpectContinue(t *testing.T) {
 		w := newWorld(t)
 		conn := dial(t, w.serve(t))
 		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nContent-Length: %d\r\nExpect: 100-continue\r\n\r\n",
-			goodKey, typeNDJSON, len(hello))
+			goodKey, mediaTypeNDJSON, len(hello))
 		r := bufio.NewReader(conn)
 		if line, err := r.ReadString('\n'); err != nil || line != "HTTP/1.1 100 Continue\r\n" {
 			t.Fatalf("got %q, %v", line, err)
@@ -232,7 +232,7 @@ func TestBatchExpectContinue(t *testing.T) {
 func openBatch(t *testing.T, addr string, header ...string) (net.Conn, *bufio.Reader) {
 	t.Helper()
 	conn := dial(t, addr)
-	fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n%s\r\n", goodKey, typeNDJSON, strings.Join(header, ""))
+	fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n%s\r\n", goodKey, mediaTypeNDJSON, strings.Join(header, ""))
 	return conn, bufio.NewReader(conn)
 }
 
@@ -317,7 +317,7 @@ func TestBatchWithoutEndDrains(t *testing.T) {
 		w := newWorld(t)
 		server, connect := w.begin(t)
 		conn := connect()
-		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n\r\n", goodKey, typeNDJSON)
+		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n\r\n", goodKey, mediaTypeNDJSON)
 		var sender sync.WaitGroup
 		sender.Go(func() {
 			for sendChunk(conn, hello+"\n") == nil {
@@ -359,7 +359,7 @@ func TestBatchTimesOut(t *testing.T) {
 			t.Fatal(err)
 		}
 		lines := batchLines(t, resp.Body)
-		checkElapsed(t, start, streamTimeout)
+		checkElapsed(t, start, batchIOTimeout)
 		if len(lines) != 2 || lines[0].Status != "accepted" || lines[1].Error.Code != "request_timeout" {
 			t.Errorf("got %+v", lines)
 		}
@@ -398,15 +398,15 @@ func TestBatchClientNeverReads(t *testing.T) {
 		conn, _ := openBatch(t, w.serve(t), "Prefer: respond-async\r\n") // else its answers fill the room on disk first
 		lines := strings.Repeat("{\n", 1000)                             // short questions, long answers
 		var sent int
-		// The responses to these lines fill the connection's buffer. More lines follow within streamTimeout, so only the
+		// The responses to these lines fill the connection's buffer. More lines follow within ioTimeout, so only the
 		// blocked write can end the request.
 		for range 25 {
 			_ = sendChunk(conn, lines)
 			sent += 1000
 		}
-		for start := time.Now(); time.Since(start) < streamTimeout; sent++ {
+		for start := time.Now(); time.Since(start) < batchIOTimeout; sent++ {
 			if strings.Contains(w.logged.String(), `"msg":"request"`) {
-				t.Fatalf("the request has ended after %v, want %v", time.Since(start), streamTimeout)
+				t.Fatalf("the request has ended after %v, want %v", time.Since(start), batchIOTimeout)
 			}
 			_ = sendChunk(conn, "{\n")
 			time.Sleep(time.Second)
@@ -480,7 +480,7 @@ func TestProperty19_BatchMemoryIsConstant(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
 		heapAt := func(lines, size int) uint64 {
 			var seen, high atomic.Int64
-			w := newWorld(t, func(c *Config) { c.Log = countingLog{&seen}; c.Logger = slog.New(slog.DiscardHandler) })
+			w := newWorld(t, func(c *Config) { c.WAL = countingLog{&seen}; c.Logger = slog.New(slog.DiscardHandler) })
 			addr := w.serve(t)
 			line := `{"channel":"archive","body":"` + strings.Repeat("x", size) + `"}` + "\n"
 			out, in := io.Pipe()

@@ -31,7 +31,7 @@ func (d *discard) Header() http.Header         { return d.header }
 func (d *discard) Write(p []byte) (int, error) { return len(p), nil }
 func (d *discard) WriteHeader(status int)      { d.status = status }
 
-type instantLog struct{ Log }
+type instantLog struct{ WAL }
 
 func (instantLog) Append(_ context.Context, m *message.Message) (message.Receipt, error) {
 	return message.Receipt{ID: message.NewID(uint64(time.Now().UnixMilli()), 1, 7, m.Priority, rand.Uint64())}, nil
@@ -51,7 +51,7 @@ func (l instantLog) AppendBatch(ctx context.Context, ms []*message.Message, out 
 
 func benchConfig() Config {
 	c := testConfig(instantLog{})
-	c.MaxBuffered = 512 << 18
+	c.MaxBufferedBytes = 512 << 18
 	return c
 }
 
@@ -74,7 +74,7 @@ func BenchmarkSubmit(b *testing.B) {
 			reader := strings.NewReader(benchBody)
 			r := &http.Request{Method: "POST", URL: &url.URL{Path: "/v1/messages"}, Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
 				ContentLength: int64(len(benchBody)), Body: io.NopCloser(reader), Host: "x", RemoteAddr: "127.0.0.1:1",
-				Header: http.Header{"Authorization": {"Bearer " + goodKey}, "Content-Type": {typeJSON}}}
+				Header: http.Header{"Authorization": {"Bearer " + goodKey}, "Content-Type": {mediaTypeJSON}}}
 			r = r.WithContext(b.Context())
 			for b.Loop() {
 				reader.Reset(benchBody)

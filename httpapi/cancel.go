@@ -8,12 +8,14 @@ import (
 	"forebay/wal/message"
 )
 
-func (a *API) cancelMessage(x *exchange) error { return x.one(a.cfg.Messages.Cancel) }
+func (a *API) cancelMessage(req *apiRequest) error {
+	return req.respondWithMessage(a.cfg.Messages.Cancel)
+}
 
-// Canceled is the answer to POST /v1/messages/cancel. It has the canceled messages, newest first.
-type Canceled struct {
-	Canceled int    `json:"canceled"`
-	Data     []View `json:"data"`
+// CancelResponse is the answer to POST /v1/messages/cancel. It has the canceled messages, newest first.
+type CancelResponse struct {
+	Canceled int           `json:"canceled"`
+	Data     []MessageView `json:"data"`
 	// HasMore says that there may be others that can be canceled: the client is to ask again.
 	HasMore bool `json:"has_more"`
 	// Incomplete says that a node or the database did not answer, so there may be others.
@@ -21,71 +23,71 @@ type Canceled struct {
 }
 
 const (
-	maxByRef    = 1000 // messages with the same client_ref that one request cancels
-	latestByRef = 100  // final messages with this client_ref among which it looks for canceled ones
+	maxCancelByRef       = 1000 // messages with the same client_ref that one request cancels
+	maxFinalCheckedByRef = 100  // final messages with this client_ref among which it looks for canceled ones
 )
 
 // cancelByRef answers POST /v1/messages/cancel?client_ref=…. It cancels every message with this
 // reference that can still be canceled, and refuses the request only if there is none.
-func (a *API) cancelByRef(x *exchange) error {
-	refusal := message.ErrNotFound
-	for _, raw := range readings(x.r.URL.RawQuery) {
-		values, p := parameters(raw, "client_ref")
+func (a *API) cancelByRef(req *apiRequest) error {
+	rejection := message.ErrNotFound
+	for _, rawQuery := range queryInterpretations(req.r.URL.RawQuery) {
+		values, p := parseParameters(rawQuery, "client_ref")
 		if p != nil {
 			return p
 		}
 		ref := values.Get("client_ref")
-		if !filterText(ref) {
-			return BadParameter("client_ref", textRule)
+		if !isValidFilterText(ref) {
+			return InvalidParameter("client_ref", textRule)
 		}
-		answer, found, err := a.cancelAll(x, ref)
+		resp, found, err := a.cancelAll(req, ref)
 		switch {
 		case err == nil:
-			return x.writeJSON(answer)
+			return req.writeJSON(resp)
 		case found: // another reading would name other messages
 			return err
-		case errors.Is(refusal, message.ErrNotFound):
-			refusal = err
+		case errors.Is(rejection, message.ErrNotFound):
+			rejection = err
 		}
 	}
-	return refusal
+	return rejection
 }
 
 // cancelAll cancels the messages with a reference that are not final yet. The logs know these. The
 // newest others, in the store, may have been canceled before. found says whether there are any
 // messages with the reference.
-func (a *API) cancelAll(x *exchange, ref string) (answer Canceled, found bool, err error) {
+func (a *API) cancelAll(req *apiRequest, ref string) (resp CancelResponse, found bool, err error) {
 	// The logs come first: a message that leaves its log in the meantime is in the store.
-	ids, away := a.cfg.Messages.Find(x.r.Context(), x.who.Account, ref, maxByRef)
+	ids, lookupErr := a.cfg.Messages.Find(req.r.Context(), req.principal.Account, ref, maxCancelByRef)
 	// HasMore does not count the messages in the store: they are final, and a client that asks
 	// again while there are more would never be done.
-	answer = Canceled{Data: []View{}, HasMore: len(ids) >= maxByRef}
-	latest := message.Query{Account: x.who.Account, ClientRef: ref, Limit: latestByRef}
-	page, err := a.cfg.Messages.List(x.r.Context(), latest)
-	away = errors.Join(away, err)
+	resp = CancelResponse{Data: []MessageView{}, HasMore: len(ids) >= maxCancelByRef}
+	latestQuery := message.Query{Account: req.principal.Account, ClientRef: ref, Limit: maxFinalCheckedByRef}
+	page, err := a.cfg.Messages.List(req.r.Context(), latestQuery)
+	lookupErr = errors.Join(lookupErr, err)
 	for i := range page.Records {
 		if id := page.Records[i].ID; !slices.Contains(ids, id) {
 			ids = append(ids, id)
 		}
 	}
 	for _, id := range ids {
-		record, err := a.cfg.Messages.Cancel(x.r.Context(), x.who.Account, id)
+		record, err := a.cfg.Messages.Cancel(req.r.Context(), req.principal.Account, id)
 		if err == nil {
-			answer.Data = append(answer.Data, x.viewOf(&record))
+			resp.Data = append(resp.Data, req.messageView(&record))
 		} else if !errors.Is(err, ErrNotCancelable) && !errors.Is(err, message.ErrNotFound) {
-			away = errors.Join(away, err)
+			lookupErr = errors.Join(lookupErr, err)
 		}
 	}
-	answer.Canceled = len(answer.Data)
-	answer.Incomplete = away != nil
+	resp.Canceled = len(resp.Data)
+	resp.Incomplete = lookupErr != nil
 	found = len(ids) > 0
 	switch {
-	case answer.Canceled > 0:
-		return answer, found, nil
-	case away != nil: // a node that does not answer may know a message
-		return answer, found, fmt.Errorf("cancel messages: %w", away)
+	case resp.Canceled > 0:
+		return resp, found, nil
+	case lookupErr != nil: // a node that does not answer may know a message
+		return resp, found, fmt.Errorf("cancel messages: %w", lookupErr)
 	case !found:
-		return answer, found, message.ErrNotFound
+		return resp, found, message.ErrNotFound
 	}
-	return answer, found, ErrNotCancelable
+	return resp, found, ErrNotCancelable
 }

@@ -8,35 +8,35 @@ import (
 	"strings"
 )
 
-// address returns the address that a request comes from. Each proxy adds the address that has
+// clientIP returns the address that a request comes from. Each proxy adds the address that has
 // connected to it. So the list is read from its end, as long as a trusted proxy has written it:
 // anybody could have made up the rest.
-func (l *Limits) address(r *http.Request) (at netip.Addr, ok bool) {
-	if at, ok = addressOf(r.RemoteAddr); !ok {
-		return at, false
+func (l *Limits) clientIP(r *http.Request) (addr netip.Addr, ok bool) {
+	if addr, ok = parseIP(r.RemoteAddr); !ok {
+		return addr, false
 	}
 	for _, text := range slices.Backward(forwardedFor(r.Header)) {
-		if !l.IsTrustedProxy(at) {
+		if !l.IsTrustedProxy(addr) {
 			break
 		}
-		before, ok := addressOf(text)
+		previousHop, ok := parseIP(text)
 		if !ok { // "unknown", or a name in place of the address
 			break
 		}
-		at = before
+		addr = previousHop
 	}
-	return at, true
+	return addr, true
 }
 
-func (l *Limits) client(r *http.Request) string {
-	if at, ok := l.address(r); ok {
-		return at.String()
+func (l *Limits) clientIPString(r *http.Request) string {
+	if addr, ok := l.clientIP(r); ok {
+		return addr.String()
 	}
 	return r.RemoteAddr
 }
 
 // forwardedFor lists the addresses in X-Forwarded-For or, without it, in Forwarded (RFC 7239).
-func forwardedFor(h http.Header) (list []string) {
+func forwardedFor(h http.Header) (addrs []string) {
 	if lines := h["X-Forwarded-For"]; len(lines) > 0 {
 		return strings.Split(strings.Join(lines, ","), ",")
 	}
@@ -52,17 +52,17 @@ func forwardedFor(h http.Header) (list []string) {
 				node = strings.Trim(value, `"`)
 			}
 		}
-		list = append(list, node)
+		addrs = append(addrs, node)
 	}
-	return list
+	return addrs
 }
 
-// addressOf reads an address, which may have a port and brackets.
-func addressOf(text string) (netip.Addr, bool) {
+// parseIP reads an address, which may have a port and brackets.
+func parseIP(text string) (netip.Addr, bool) {
 	text = strings.TrimSpace(text)
 	if host, _, err := net.SplitHostPort(text); err == nil {
 		text = host
 	}
-	at, err := netip.ParseAddr(strings.TrimSuffix(strings.TrimPrefix(text, "["), "]"))
-	return at.Unmap().WithZone(""), err == nil
+	addr, err := netip.ParseAddr(strings.TrimSuffix(strings.TrimPrefix(text, "["), "]"))
+	return addr.Unmap().WithZone(""), err == nil
 }

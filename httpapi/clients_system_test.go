@@ -82,8 +82,8 @@ func TestBatchOfAnySize(t *testing.T) {
 	const lines = 80_000
 	line := `{"channel":"archive","body":"` + strings.Repeat("x", 100) + `","unknown":1}` + "\n"
 	var seen atomic.Int64
-	w := newWorld(t, func(c *Config) { c.Log = countingLog{&seen}; c.Logger = slog.New(slog.DiscardHandler) })
-	w.intake.silence = time.Hour // these clients never wait for answers before they have sent everything
+	w := newWorld(t, func(c *Config) { c.WAL = countingLog{&seen}; c.Logger = slog.New(slog.DiscardHandler) })
+	w.intake.silenceThreshold = time.Hour // these clients never wait for answers before they have sent everything
 	addr := w.serve(t)
 	buffered, streamed := behindNginx(t, addr)
 	file := filepath.Join(t.TempDir(), "batch")

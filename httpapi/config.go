@@ -22,22 +22,22 @@ type Config struct {
 	NoEventLoop bool   // all requests go to net/http
 	SpillDir    string // for bodies that wait for memory, and answers that wait for their clients
 
-	Log       Log
-	Messages  Messages
-	Keys      Keys
-	Endpoints Endpoints
-	Portal    Portal
-	Hook      Hook
+	WAL       WAL
+	Messages  MessageService
+	Keys      KeyService
+	Endpoints EndpointService
+	Portal    PortalConfig
+	Hooks     HookHandler
 	Limiter   Limiter
 
-	// MaySend reports whether the account has the sender that the message names, or any.
-	MaySend func(*message.Message) bool
-	// Address decides who gets a webhook: if its address is that of one of the account's endpoints,
+	// HasProvider reports whether the account has the sender that the message names, or any.
+	HasProvider func(*message.Message) bool
+	// ResolveRecipient decides who gets a webhook: if its address is that of one of the account's endpoints,
 	// it gets the endpoint's id. An event gets the ids of the endpoints that it goes to. It returns
 	// the rule that the recipient breaks, if any.
-	Address func(*message.Message) (problem string)
+	ResolveRecipient func(*message.Message) (violation string)
 	// Ready is for /readyz: whether messages are accepted, and the JSON to answer with.
-	Ready func() (accepting bool, answer any)
+	Ready func() (accepting bool, readiness any)
 	// Pressure is called for each message, and must return at once.
 	Pressure func() Pressure
 
@@ -51,22 +51,22 @@ type Limits struct {
 	// MaxBodyBytes is for a message, or for a line in a batch. A message above the range would not
 	// fit into a transaction of the log.
 	MaxBodyBytes message.Size `yaml:"max_body_bytes" default:"auto" range:"1KiB 960KiB" change:"live"`
-	// AccessLog is the fraction of requests that are logged.
-	AccessLog float64 `yaml:"access_log" default:"0" range:"0 1" change:"live"`
+	// AccessLogSampleRate is the fraction of requests that are logged.
+	AccessLogSampleRate float64 `yaml:"access_log" default:"0" range:"0 1" change:"live"`
 
-	Room        int                `yaml:"-"` // connections that files and memory allow; 0: any
-	MaxBuffered int64              `yaml:"-"` // bytes in memory; at least five times MaxBodyBytes
-	DefaultTTL  time.Duration      `yaml:"-"` // of messages that have none of their own
-	WebhookTTL  time.Duration      `yaml:"-"` // the same for channel webhook
-	Channels    payload.ChannelSet `yaml:"-"` // on which messages are accepted
-	AllowHTTP   bool               `yaml:"-"` // whether webhooks and callbacks may go to http://
-	MailHeaders []string           `yaml:"-"` // that clients may set besides the usual ones
+	ConnectionCapacity int                `yaml:"-"` // connections that files and memory allow; 0: any
+	MaxBufferedBytes   int64              `yaml:"-"` // bytes in memory; at least five times MaxBodyBytes
+	DefaultTTL         time.Duration      `yaml:"-"` // of messages that have none of their own
+	WebhookTTL         time.Duration      `yaml:"-"` // the same for channel webhook
+	Channels           payload.ChannelSet `yaml:"-"` // on which messages are accepted
+	AllowHTTP          bool               `yaml:"-"` // whether webhooks and callbacks may go to http://
+	ExtraEmailHeaders  []string           `yaml:"-"` // that clients may set besides the usual ones
 }
 
-// Log makes messages durable: it is wal.Log or, with PostgreSQL, copies.Log. Its methods are safe
+// WAL makes messages durable: it is wal.Log or, with PostgreSQL, copies.Log. Its methods are safe
 // for concurrent use, do not keep a message once they have answered, and return the errors of
 // package message where these apply.
-type Log interface {
+type WAL interface {
 	// Submit appends a message, but does not wait for that. It calls done once with the receipt,
 	// perhaps before it returns. done must not wait: other messages are answered after it.
 	Submit(m *message.Message, done func(message.Receipt))
@@ -74,14 +74,14 @@ type Log interface {
 	// length of ms; out[i].Err says why ms[i] was not accepted, or may not have been. A message
 	// with an idempotency key may take 50 ms longer, or a second without a common store, as another
 	// node may know the key.
-	AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error
+	AppendBatch(ctx context.Context, messages []*message.Message, receipts []message.Receipt) error
 	// Repeat returns the answer to an earlier message of the account with the same idempotency key,
 	// if there was one. It writes nothing.
 	Repeat(key message.IdempotencyKey) (r message.Receipt, found bool)
 }
 
-// Messages looks accepted messages up, wherever they are now, and changes what becomes of them.
-type Messages interface {
+// MessageService looks accepted messages up, wherever they are now, and changes what becomes of them.
+type MessageService interface {
 	// Get returns a message of the account, or ErrNotFound, also if it belongs to another account.
 	// The error is ErrUnavailable if the message may exist, but cannot be looked up now.
 	Get(ctx context.Context, account string, id message.ID) (message.Record, error)
@@ -104,7 +104,7 @@ type Messages interface {
 	// UpdateSuppressions changes an account's suppression list, and ends the waiting messages to addresses
 	// that are new on it. If the list would have more than most entries, it stays as it is, and the
 	// error is ErrSuppressionListFull. 0 means any number.
-	UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error
+	UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error
 	// Suppressions returns up to limit entries of an account's list, in the order of their
 	// addresses, beginning with from.
 	Suppressions(
@@ -112,9 +112,9 @@ type Messages interface {
 	) ([]message.Suppression, error)
 }
 
-// Keys tells which account an API key belongs to. If the client is at fault, the error is a
+// KeyService tells which account an API key belongs to. If the client is at fault, the error is a
 // *problem.Problem.
-type Keys interface {
+type KeyService interface {
 	// Authenticate is called for every request, so it must not block. The account is the one that a
 	// request with a platform key names. The error is ErrUnknownAPIKey if the key is unknown or
 	// revoked, and ErrUnavailable if that is not known now.
@@ -123,19 +123,19 @@ type Keys interface {
 	Assign(ctx context.Context, account message.AccountName, plan string) error
 	// RotateKey replaces the text of a key. The old one stays valid for a day. It remains the same
 	// key: its rights and its end do not change, and both texts end when it is revoked.
-	RotateKey(ctx context.Context, key string) (another string, err error)
+	RotateKey(ctx context.Context, key string) (newKey string, err error)
 	// SignLink returns a key for the endpoints of one account, which is stored nowhere. It ends at
 	// that time, with the key that signs it, or when the account is suspended.
-	SignLink(key, account string, ends time.Time) (string, error)
+	SignLink(key, account string, expiresAt time.Time) (string, error)
 }
 
 // Limiter holds accounts to their plans. It waits only if it has to ask other nodes.
 type Limiter interface {
 	// Enter counts another concurrent request of the account. If the verdict refuses it, the Pass
 	// is good for its Quota only. Without limits there is no Pass.
-	Enter(ctx context.Context, who *account.Principal) (Pass, limiter.Decision)
+	Enter(ctx context.Context, principal *account.Principal) (Pass, limiter.Decision)
 	// Quota returns what an account has left. Without limits, ok is false.
-	Quota(who *account.Principal) (q limiter.Quota, ok bool)
+	Quota(principal *account.Principal) (q limiter.Quota, ok bool)
 }
 
 // Pass belongs to a request in flight.
@@ -160,7 +160,7 @@ type Pass interface {
 var (
 	ErrNotCancelable = errors.New("too late to cancel")
 	ErrNotResendable = errors.New("the message is on its way, or its text is gone")
-	// ErrAway is an ErrUnavailable: only another node knows the message, and that node does not
+	// ErrNodeUnreachable is an ErrUnavailable: only another node knows the message, and that node does not
 	// answer.
-	ErrAway = fmt.Errorf("its node does not answer: %w", message.ErrUnavailable)
+	ErrNodeUnreachable = fmt.Errorf("its node does not answer: %w", message.ErrUnavailable)
 )

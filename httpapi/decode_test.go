@@ -31,9 +31,9 @@ func TestProperty18_PooledBuffersAreNotShared(t *testing.T) {
 			if rapid.IntRange(0, 4).Draw(t, "broken") == 0 {
 				body = body[:len(body)/2]
 			}
-			x := &exchange{r: request("POST", "/v1/messages", body), start: time.Now()}
-			p := w.intake.receive(x, &origin{})
-			w.intake.release(x)
+			x := &apiRequest{r: request("POST", "/v1/messages", body), start: time.Now()}
+			p := w.intake.readMessage(x, &submissionMeta{})
+			w.intake.releaseResources(x)
 			if p != nil {
 				continue
 			}
@@ -105,7 +105,7 @@ func TestNullIsNone(t *testing.T) {
 func TestIdempotencyKeyHeader(t *testing.T) {
 	for header, want := range map[string]string{"abc": "abc", `"abc"`: "abc", `"a\"b\\c"`: `a"b\c`, `a"b`: `a"b`, "a b": "a b",
 		`"`: "!", `""`: "!", `"a"b"`: "!", `"a\b"`: "!", `"abc";x=1`: "!", "ä": "!", strings.Repeat("k", 255): strings.Repeat("k", 255)} {
-		got, p := IdempotencyKey(map[string][]string{headerIdempotencyKey: {header}})
+		got, p := ParseIdempotencyKey(map[string][]string{headerIdempotencyKey: {header}})
 		if p != nil {
 			got = "!"
 		}
@@ -119,7 +119,7 @@ func TestTraceParentHeader(t *testing.T) {
 	const good = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 	for header, want := range map[string]string{good: good, "cc" + good[2:] + "-more": "", good + "-more": "", "ff" + good[2:]: "",
 		strings.ToUpper(good): "", good[:54]: "", "": ""} {
-		if got := traceParent(map[string][]string{headerTraceParent: {header}}); got != want {
+		if got := parseTraceParent(map[string][]string{headerTraceParent: {header}}); got != want {
 			t.Errorf("%s: got %q, want %q", header, got, want)
 		}
 	}

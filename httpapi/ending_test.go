@@ -150,7 +150,7 @@ func (h brittleHandler) Handle(ctx context.Context, r slog.Record) error {
 func TestPanicInAnAnswer(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w := newWorld(t, func(c *Config) {
-			c.Logger, c.AccessLog = slog.New(brittleHandler{c.Logger.Handler(), new(sync.Once)}), 1
+			c.Logger, c.AccessLogSampleRate = slog.New(brittleHandler{c.Logger.Handler(), new(sync.Once)}), 1
 		})
 		addr := w.serve(t)
 		for i, answers := range []int{0, 1} {
@@ -189,14 +189,14 @@ func TestEveryWayOut(t *testing.T) {
 			"panic in the log": {body: sent, ill: func(_ *Config, l *memoryLog) {
 				l.inline, l.before = true, func([]*message.Message) { panic("on purpose") }
 			}, tokens: 5, used: 1, status: 503},
-			"panic while decoding":   {body: sent, ill: func(c *Config, _ *memoryLog) { c.MaySend = func(*message.Message) bool { panic("on purpose") } }, tokens: 5, status: 503},
+			"panic while decoding":   {body: sent, ill: func(c *Config, _ *memoryLog) { c.HasProvider = func(*message.Message) bool { panic("on purpose") } }, tokens: 5, status: 503},
 			"pressure while reading": {body: sent, ill: func(c *Config, _ *memoryLog) { c.Pressure = func() Pressure { return PressureHigh } }, tokens: 5, status: 503},
 		} {
 			l := &tokens{left: way.tokens}
 			w := newWorld(t, func(c *Config) {
 				c.Limiter, c.Keys = limiterOf{l}, onPlan{plan: Plan{RequestsPerMinute: 1000, Burst: 5, Concurrent: 1000}}
 				if way.ill != nil {
-					way.ill(c, c.Log.(*memoryLog))
+					way.ill(c, c.WAL.(*memoryLog))
 				}
 			})
 			if !onVirtualTime(t) { // Prefer: wait must not take a real second

@@ -13,9 +13,9 @@ import (
 	"forebay/wal/message"
 )
 
-// Endpoints are those of all accounts. What Get and Of return must not be changed. The errors are
+// EndpointService are those of all accounts. What Get and Of return must not be changed. The errors are
 // those of the group: a refused command is a *rejection.Error.
-type Endpoints interface {
+type EndpointService interface {
 	Get(id string) (e *endpoint.Endpoint, deleted bool)        // nil if there is none
 	ForAccount(account message.AccountID) []*endpoint.Endpoint // the oldest first
 
@@ -31,8 +31,8 @@ type Endpoints interface {
 	) (AttemptView, error)
 }
 
-// Endpoint is an endpoint as its account sees it.
-type Endpoint struct {
+// EndpointView is an endpoint as its account sees it.
+type EndpointView struct {
 	Account string `json:"account,omitzero"` // for operators
 	ID      string `json:"id"`
 	// URL may be the receiver's only secret. Who sees more than one account, or reads its events,
@@ -45,32 +45,32 @@ type Endpoint struct {
 
 	// State is endpoint.Healthy, endpoint.Failing or endpoint.Disabled.
 	State string `json:"state"`
-	// Since is when it began to fail, without a success since then. LastAnswer is what it said when
+	// FailingSince is when it began to fail, without a success since then. LastResponse is what it said when
 	// that was noted: a status, or the code of an error.
-	Since      message.Timestamp `json:"since,omitzero"`
-	LastAnswer string            `json:"last_response,omitzero"`
-	DisabledAt message.Timestamp `json:"disabled_at,omitzero"`
-	Reason     string            `json:"reason,omitzero"` // why that was, such as endpoint.DisabledGone
+	FailingSince   message.Timestamp `json:"since,omitzero"`
+	LastResponse   string            `json:"last_response,omitzero"`
+	DisabledAt     message.Timestamp `json:"disabled_at,omitzero"`
+	DisabledReason string            `json:"reason,omitzero"` // why that was, such as endpoint.DisabledGone
 
 	CreatedAt message.Timestamp `json:"created_at"`
 	UpdatedAt message.Timestamp `json:"updated_at"`
 }
 
-// EndpointOf renders an endpoint with its address.
-func EndpointOf(e *endpoint.Endpoint) Endpoint {
-	v := Endpoint{
-		ID:          e.ID,
-		URL:         e.URL,
-		Description: e.Description,
-		Types:       slices.Concat([]string{}, e.EventTypes),
-		Headers:     slices.Sorted(maps.Keys(e.Headers)),
-		State:       e.State(),
-		Since:       message.Timestamp{Time: e.FailingSince},
-		LastAnswer:  e.LastResponse,
-		DisabledAt:  message.Timestamp{Time: e.DisabledAt},
-		Reason:      e.DisabledReason,
-		CreatedAt:   message.Timestamp{Time: e.CreatedAt},
-		UpdatedAt:   message.Timestamp{Time: e.UpdatedAt},
+// NewEndpointView renders an endpoint with its address.
+func NewEndpointView(e *endpoint.Endpoint) EndpointView {
+	v := EndpointView{
+		ID:             e.ID,
+		URL:            e.URL,
+		Description:    e.Description,
+		Types:          slices.Concat([]string{}, e.EventTypes),
+		Headers:        slices.Sorted(maps.Keys(e.Headers)),
+		State:          e.State(),
+		FailingSince:   message.Timestamp{Time: e.FailingSince},
+		LastResponse:   e.LastResponse,
+		DisabledAt:     message.Timestamp{Time: e.DisabledAt},
+		DisabledReason: e.DisabledReason,
+		CreatedAt:      message.Timestamp{Time: e.CreatedAt},
+		UpdatedAt:      message.Timestamp{Time: e.UpdatedAt},
 	}
 	if u, err := url.Parse(e.URL); err == nil {
 		v.Host = u.Host
@@ -78,23 +78,23 @@ func EndpointOf(e *endpoint.Endpoint) Endpoint {
 	return v
 }
 
-// PatchEndpoint has the new values of an endpoint's settings. Those that are missing stay as they
+// PatchEndpointRequest has the new values of an endpoint's settings. Those that are missing stay as they
 // are.
-type PatchEndpoint struct {
+type PatchEndpointRequest struct {
 	URL         *string            `json:"url,omitzero"`
 	Description *string            `json:"description,omitzero"`
 	Types       *[]string          `json:"types,omitzero"`
 	Headers     map[string]*string `json:"headers,omitzero"` // null removes one
 }
 
-// CreateEndpoint has the settings of a new endpoint. Without types, it gets all events.
-type CreateEndpoint struct {
-	PatchEndpoint `json:",embed"`
-	Secret        string `json:"secret,omitzero"` // if the receiver has one; otherwise one is made
+// CreateEndpointRequest has the settings of a new endpoint. Without types, it gets all events.
+type CreateEndpointRequest struct {
+	PatchEndpointRequest `json:",embed"`
+	Secret               string `json:"secret,omitzero"` // if the receiver has one; otherwise one is made
 }
 
-// Command returns the command that makes the changes for an account. For operators, that is empty.
-func (p PatchEndpoint) Command(id string, account message.AccountID) endpoint.Update {
+// ToCommand returns the command that makes the changes for an account. For operators, that is empty.
+func (p PatchEndpointRequest) ToCommand(id string, account message.AccountID) endpoint.Update {
 	return endpoint.Update{
 		ID:          id,
 		Account:     account,
@@ -105,63 +105,63 @@ func (p PatchEndpoint) Command(id string, account message.AccountID) endpoint.Up
 	}
 }
 
-func (a *API) listEndpoints(x *exchange) error {
-	views := []Endpoint{}
-	for _, e := range a.cfg.Endpoints.ForAccount(message.AccountID(x.who.Account)) {
-		views = append(views, EndpointOf(e))
+func (a *API) listEndpoints(req *apiRequest) error {
+	views := []EndpointView{}
+	for _, e := range a.cfg.Endpoints.ForAccount(message.AccountID(req.principal.Account)) {
+		views = append(views, NewEndpointView(e))
 	}
-	return x.writeJSON(map[string][]Endpoint{"data": views})
+	return req.writeJSON(map[string][]EndpointView{"data": views})
 }
 
 // findEndpoint returns the endpoint that the path names.
-func (a *API) findEndpoint(x *exchange) (*endpoint.Endpoint, error) {
-	e, _ := a.cfg.Endpoints.Get(x.params.ByName("id"))
-	if e == nil || e.Account != x.who.Account {
+func (a *API) findEndpoint(req *apiRequest) (*endpoint.Endpoint, error) {
+	e, _ := a.cfg.Endpoints.Get(req.params.ByName("id"))
+	if e == nil || e.Account != req.principal.Account {
 		return nil, problem.New(problem.NotFound, "There is no such endpoint.")
 	}
 	return e, nil
 }
 
-// aboutEndpoint returns a handler that answers with something of the endpoint that the path names.
-func (a *API) aboutEndpoint(answer func(x *exchange, e *endpoint.Endpoint) (any, error)) handler {
-	return func(x *exchange) error {
-		e, err := a.findEndpoint(x)
+// withEndpoint returns a handler that answers with something of the endpoint that the path names.
+func (a *API) withEndpoint(handle func(req *apiRequest, e *endpoint.Endpoint) (any, error)) handler {
+	return func(req *apiRequest) error {
+		e, err := a.findEndpoint(req)
 		if err != nil {
 			return err
 		}
-		v, err := answer(x, e)
+		v, err := handle(req, e)
 		if err != nil {
 			return err
 		}
-		return x.writeJSON(v)
+		return req.writeJSON(v)
 	}
 }
 
-func getEndpoint(_ *exchange, e *endpoint.Endpoint) (any, error) { return EndpointOf(e), nil }
+func getEndpoint(_ *apiRequest, e *endpoint.Endpoint) (any, error) { return NewEndpointView(e), nil }
 
-func endpointSecret(_ *exchange, e *endpoint.Endpoint) (any, error) { return e.Secret, nil }
+func getEndpointSecret(_ *apiRequest, e *endpoint.Endpoint) (any, error) { return e.Secret, nil }
 
-var errNotOnPage = forbidden("The key of a link cannot set headers or a secret.")
+var errForbiddenForPortalKey = forbiddenProblem("The key of a link cannot set headers or a secret.")
 
-func (a *API) createEndpoint(x *exchange) error {
-	var body CreateEndpoint
-	size, err := x.readJSON(&a.others, &body)
+func (a *API) createEndpoint(req *apiRequest) error {
+	var body CreateEndpointRequest
+	size, err := req.readJSON(&a.otherBodies, &body)
 	if err != nil {
 		return err
 	}
-	if x.who.ViaLink && (body.Headers != nil || body.Secret != "") {
-		return errNotOnPage
+	if req.principal.ViaLink && (body.Headers != nil || body.Secret != "") {
+		return errForbiddenForPortalKey
 	}
 	if body.URL == nil {
-		return invalid("The endpoint is not valid.", "#/url", "is required")
+		return invalidFieldProblem("The endpoint is not valid.", "#/url", "is required")
 	}
 	cmd := endpoint.Endpoint{
-		Account:    x.who.Account,
+		Account:    req.principal.Account,
 		URL:        *body.URL,
 		EventTypes: []string{endpoint.Wildcard},
 		Secret:     message.WebhookSecret{Secret: body.Secret},
 		Headers:    map[string]string{},
-		PublicOnly: x.who.ViaLink,
+		PublicOnly: req.principal.ViaLink,
 	}
 	if body.Description != nil {
 		cmd.Description = *body.Description
@@ -174,21 +174,21 @@ func (a *API) createEndpoint(x *exchange) error {
 			cmd.Headers[name] = *value
 		}
 	}
-	e, err := a.storeEndpoint(x, size, func() (*endpoint.Endpoint, error) {
-		return a.cfg.Endpoints.Create(x.r.Context(), cmd)
+	e, err := a.storeEndpoint(req, size, func() (*endpoint.Endpoint, error) {
+		return a.cfg.Endpoints.Create(req.r.Context(), cmd)
 	})
 	if err != nil {
 		return err
 	}
-	x.set("Location", "/v1/endpoints/"+e.ID)
-	return x.writeJSONStatus(http.StatusCreated, EndpointOf(e))
+	req.setHeader("Location", "/v1/endpoints/"+e.ID)
+	return req.writeJSONStatus(http.StatusCreated, NewEndpointView(e))
 }
 
 // storeEndpoint has the group change an endpoint, and counts the bytes that it needs for that.
 func (a *API) storeEndpoint(
-	x *exchange, size int, change func() (*endpoint.Endpoint, error),
+	req *apiRequest, size int, change func() (*endpoint.Endpoint, error),
 ) (e *endpoint.Endpoint, err error) {
-	err = a.admission.storing(x, size, func() (err error) {
+	err = a.admission.withStorageQuota(req, size, func() (err error) {
 		e, err = change()
 		return err
 	})
@@ -198,55 +198,55 @@ func (a *API) storeEndpoint(
 	return e, nil
 }
 
-func (a *API) changeEndpoint(x *exchange, e *endpoint.Endpoint) (any, error) {
-	var body PatchEndpoint
-	size, err := x.readJSON(&a.others, &body)
+func (a *API) updateEndpoint(req *apiRequest, e *endpoint.Endpoint) (any, error) {
+	var body PatchEndpointRequest
+	size, err := req.readJSON(&a.otherBodies, &body)
 	if err != nil {
 		return nil, err
 	}
-	if x.who.ViaLink && body.Headers != nil {
-		return nil, errNotOnPage
+	if req.principal.ViaLink && body.Headers != nil {
+		return nil, errForbiddenForPortalKey
 	}
-	cmd := body.Command(e.ID, message.AccountID(e.Account))
-	cmd.PublicOnly = x.who.ViaLink
-	e, err = a.storeEndpoint(x, size, func() (*endpoint.Endpoint, error) {
-		return a.cfg.Endpoints.Change(x.r.Context(), cmd)
+	cmd := body.ToCommand(e.ID, message.AccountID(e.Account))
+	cmd.PublicOnly = req.principal.ViaLink
+	e, err = a.storeEndpoint(req, size, func() (*endpoint.Endpoint, error) {
+		return a.cfg.Endpoints.Change(req.r.Context(), cmd)
 	})
 	if err != nil {
 		return nil, err
 	}
-	return EndpointOf(e), nil
+	return NewEndpointView(e), nil
 }
 
-func (a *API) deleteEndpoint(x *exchange) error {
-	e, err := a.findEndpoint(x)
+func (a *API) deleteEndpoint(req *apiRequest) error {
+	e, err := a.findEndpoint(req)
 	if err == nil {
 		cmd := endpoint.Delete{ID: e.ID, Account: message.AccountID(e.Account)}
-		err = a.cfg.Endpoints.Delete(x.r.Context(), cmd)
+		err = a.cfg.Endpoints.Delete(req.r.Context(), cmd)
 	}
 	if err != nil {
 		return fmt.Errorf("delete endpoint: %w", err)
 	}
-	x.write(http.StatusNoContent, nil)
+	req.writeResponse(http.StatusNoContent, nil)
 	return nil
 }
 
-// switchEndpoint returns the answer to a request that switches an endpoint on or off.
-func (a *API) switchEndpoint(off bool) handler {
-	return a.aboutEndpoint(func(x *exchange, e *endpoint.Endpoint) (any, error) {
-		cmd := endpoint.SetDisabled{ID: e.ID, Account: message.AccountID(e.Account), Disabled: off}
-		e, err := a.cfg.Endpoints.Switch(x.r.Context(), cmd)
+// setEndpointDisabled returns the answer to a request that switches an endpoint on or off.
+func (a *API) setEndpointDisabled(disabled bool) handler {
+	return a.withEndpoint(func(req *apiRequest, e *endpoint.Endpoint) (any, error) {
+		cmd := endpoint.SetDisabled{ID: e.ID, Account: message.AccountID(e.Account), Disabled: disabled}
+		e, err := a.cfg.Endpoints.Switch(req.r.Context(), cmd)
 		if err != nil {
 			return nil, fmt.Errorf("switch endpoint: %w", err)
 		}
-		return EndpointOf(e), nil
+		return NewEndpointView(e), nil
 	})
 }
 
-func (a *API) rotateSecret(x *exchange, e *endpoint.Endpoint) (any, error) {
+func (a *API) rotateSecret(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	cmd := endpoint.RotateSecret{ID: e.ID, Account: message.AccountID(e.Account)}
-	e, err := a.storeEndpoint(x, keyBytes, func() (*endpoint.Endpoint, error) {
-		return a.cfg.Endpoints.Rotate(x.r.Context(), cmd)
+	e, err := a.storeEndpoint(req, keyStorageBytes, func() (*endpoint.Endpoint, error) {
+		return a.cfg.Endpoints.Rotate(req.r.Context(), cmd)
 	})
 	if err != nil {
 		return nil, err
@@ -254,19 +254,19 @@ func (a *API) rotateSecret(x *exchange, e *endpoint.Endpoint) (any, error) {
 	return e.Secret, nil
 }
 
-// EndpointDelivery is a message to an endpoint, with what the endpoint gets of it.
-type EndpointDelivery struct {
-	Message   View       `json:"message"`
-	WebhookID message.ID `json:"webhook_id"`
-	Body      string     `json:"body,omitzero"` // missing if the text was deleted
+// EndpointDeliveryView is a message to an endpoint, with what the endpoint gets of it.
+type EndpointDeliveryView struct {
+	Message   MessageView `json:"message"`
+	WebhookID message.ID  `json:"webhook_id"`
+	Body      string      `json:"body,omitzero"` // missing if the text was deleted
 }
 
-func (a *API) getDelivery(x *exchange, e *endpoint.Endpoint) (any, error) {
-	id, err := message.ParseID(x.params.ByName("message"))
+func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
+	id, err := message.ParseID(req.params.ByName("message"))
 	if err != nil {
 		return nil, message.ErrNotFound // no message has such an id
 	}
-	r, err := a.cfg.Messages.Get(x.r.Context(), x.who.Account, id)
+	r, err := a.cfg.Messages.Get(req.r.Context(), req.principal.Account, id)
 	if err != nil {
 		return nil, fmt.Errorf("find the message %s: %w", id, err)
 	}
@@ -274,30 +274,30 @@ func (a *API) getDelivery(x *exchange, e *endpoint.Endpoint) (any, error) {
 		return nil, message.ErrNotFound
 	}
 	if !r.EventID.IsZero() {
-		event, err := a.cfg.Messages.Get(x.r.Context(), x.who.Account, r.EventID)
+		event, err := a.cfg.Messages.Get(req.r.Context(), req.principal.Account, r.EventID)
 		if err != nil {
 			return nil, fmt.Errorf("find the event %s: %w", r.EventID, err)
 		}
 		r.CopyEventContent(&event.Message)
 	}
-	return EndpointDelivery{x.deliveryView(&r), r.WebhookID(), r.Body}, nil
+	return EndpointDeliveryView{req.deliveryView(&r), r.WebhookID(), r.Body}, nil
 }
 
-func (a *API) testEndpoint(x *exchange, e *endpoint.Endpoint) (any, error) {
+func (a *API) testEndpoint(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	var body struct {
 		Type string `json:"type"`
 	}
-	if err := x.readOptional(&a.others, &body); err != nil {
+	if err := req.readOptionalJSON(&a.otherBodies, &body); err != nil {
 		return nil, err
 	}
 	if body.Type != "" && !endpoint.ValidEventType(body.Type) {
-		return nil, invalid("The type is not valid.", "#/type", endpoint.EventTypeRule)
+		return nil, invalidFieldProblem("The type is not valid.", "#/type", endpoint.EventTypeRule)
 	}
-	x.waited = true
-	example := a.cfg.Portal.example(body.Type)
-	answer, err := a.cfg.Endpoints.Test(x.r.Context(), e, body.Type, example)
+	req.longRunning = true
+	example := a.cfg.Portal.examplePayload(body.Type)
+	attempt, err := a.cfg.Endpoints.Test(req.r.Context(), e, body.Type, example)
 	if err != nil {
 		return nil, fmt.Errorf("test endpoint: %w", err)
 	}
-	return answer, nil
+	return attempt, nil
 }

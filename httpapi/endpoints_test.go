@@ -56,7 +56,7 @@ func (g group) Rotate(_ context.Context, c endpoint.RotateSecret) (*endpoint.End
 }
 
 func (g group) Test(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (AttemptView, error) {
-	return AttemptView{Outcome: "temporary_failure", ChannelCode: "503", DurationMS: 7, Answer: string(body),
+	return AttemptView{Outcome: "temporary_failure", ChannelCode: "503", DurationMS: 7, Response: string(body),
 		Error: &message.Failure{Code: "channel_unavailable", Category: "channel", Message: e.URL + " " + eventType}}, nil
 }
 

@@ -65,11 +65,11 @@ func TestEvents(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w := newWorld(t)
 		address := w.serve(t)
-		w.Feeds.Publish([]message.Record{changed(testAccount, 1, message.Queued)}) // nobody listens
+		w.Streams.Publish([]message.Record{changed(testAccount, 1, message.Queued)}) // nobody listens
 		next, leave := feedOf(t, address, "")
 		callback := changed(testAccount, 6, message.Delivered)
 		callback.IsCallback = true
-		w.Feeds.Publish([]message.Record{callback, changed("other", 2, message.Queued), changed(testAccount, 3, message.Sent), changed(testAccount, 4, message.Delivered)})
+		w.Streams.Publish([]message.Record{callback, changed("other", 2, message.Queued), changed(testAccount, 3, message.Sent), changed(testAccount, 4, message.Delivered)})
 		first, event, data := next()
 		if event != "message.sent" || !strings.Contains(data, `"type":"message.sent"`) || !strings.Contains(data, `"status":"sent"`) || strings.Contains(data, "secret") {
 			t.Errorf("first event %s %s, want the message that was sent, without its body", event, data)
@@ -78,8 +78,12 @@ func TestEvents(t *testing.T) {
 			t.Errorf("second event %s, want message.delivered", event)
 		}
 		leave()
-		eventually(t, "the feed is left", func() bool { w.Feeds.mu.Lock(); defer w.Feeds.mu.Unlock(); return w.Feeds.places.Used() == 0 })
-		w.Feeds.Publish([]message.Record{changed(testAccount, 5, message.Read)})
+		eventually(t, "the feed is left", func() bool {
+			w.Streams.mu.Lock()
+			defer w.Streams.mu.Unlock()
+			return w.Streams.readerSlots.Used() == 0
+		})
+		w.Streams.Publish([]message.Record{changed(testAccount, 5, message.Read)})
 
 		again, _ := feedOf(t, address, first)
 		for _, want := range []string{"message.delivered", "message.read"} {
@@ -104,10 +108,10 @@ func TestEvents(t *testing.T) {
 // miss what others were told.
 func TestEventsAreBounded(t *testing.T) {
 	t.Parallel()
-	f := newFeeds(nil)
+	f := newStreamHub(nil)
 	quiet, _ := f.subscribe("quiet", "")
-	var slow *feedReader
-	for range mostFeeds / 2 {
+	var slow *streamReader
+	for range maxStreams / 2 {
 		if slow, _ = f.subscribe("a", ""); slow == nil {
 			t.Fatal("a feed was refused below the bound")
 		}
@@ -115,26 +119,26 @@ func TestEventsAreBounded(t *testing.T) {
 	if r, _ := f.subscribe("a", ""); r != nil {
 		t.Error("a feed above the bound of an account")
 	}
-	for i := range 2 * feedEvents {
+	for i := range 2 * maxBufferedUpdates {
 		r := changed("a", uint16(i), message.Sent)
-		f.PublishEvent("a", EventOf(&r, time.Now()))
+		f.PublishUpdate("a", MessageStatusUpdate(&r, time.Now()))
 	}
-	if len(f.events) > feedEvents || f.bytes > feedBytes {
-		t.Errorf("%d events and %d bytes are kept", len(f.events), f.bytes)
+	if len(f.updates) > maxBufferedUpdates || f.bufferedBytes > maxBufferedUpdateBytes {
+		t.Errorf("%d events and %d bytes are kept", len(f.updates), f.bufferedBytes)
 	}
-	if _, more := f.next(slow); more != nil {
+	if _, more := f.nextUpdates(slow); more != nil {
 		t.Error("a reader that has missed events goes on")
 	}
-	if _, more := f.next(quiet); more == nil {
+	if _, more := f.nextUpdates(quiet); more == nil {
 		t.Error("a reader is disconnected for what it was not to read")
 	}
-	f.leave(slow)
-	again, known := f.subscribe("a", fmt.Sprintf("%s-%d", f.epoch, f.last-10))
-	text, _ := f.next(again)
+	f.unsubscribe(slow)
+	again, known := f.subscribe("a", fmt.Sprintf("%s-%d", f.epoch, f.lastSeq-10))
+	text, _ := f.nextUpdates(again)
 	if n := strings.Count(string(text), "event: "); n != 10 || !known || !strings.HasSuffix(string(text), "\n\n") {
 		t.Errorf("%d events missed, known %v, want 10", n, known)
 	}
-	f.leave(again)
+	f.unsubscribe(again)
 	if _, known := f.subscribe("a", f.epoch+"-1"); known {
 		t.Error("what is not in memory any more passes for nothing")
 	}
@@ -143,18 +147,18 @@ func TestEventsAreBounded(t *testing.T) {
 // TestEventsThatNobodyKept: who comes back learns that events are missing, also if others of the account came back before.
 func TestEventsThatNobodyKept(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFeeds(nil)
+		f := newStreamHub(nil)
 		publish := func() { f.Publish([]message.Record{changed("a", 1, message.Sent)}) }
 		reader, _ := f.subscribe("a", "")
 		publish()
-		seen := fmt.Sprintf("%s-%d", f.epoch, f.last)
-		f.leave(reader)
+		seen := fmt.Sprintf("%s-%d", f.epoch, f.lastSeq)
+		f.unsubscribe(reader)
 		if back, known := f.subscribe("a", seen); !known {
 			t.Error("events are missing at once")
 		} else {
-			f.leave(back)
+			f.unsubscribe(back)
 		}
-		time.Sleep(2 * feedMemory)
+		time.Sleep(2 * streamRetention)
 		publish()
 		for range 2 {
 			if _, known := f.subscribe("a", seen); known {

@@ -46,7 +46,7 @@ func TestDeliveriesShown(t *testing.T) {
 		event := w.log.all()[0]
 		event.Deliveries = event.Fanout()
 		event.Deliveries[0].State = message.State{Status: message.Failed, Error: &message.Failure{Code: "endpoint_disabled"}}
-		v := ViewOf(&event)
+		v := NewMessageView(&event)
 		if len(v.Deliveries) != 1 {
 			t.Fatalf("%d deliveries", len(v.Deliveries))
 		}

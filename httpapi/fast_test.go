@@ -153,7 +153,7 @@ func TestFastAnswersAreThoseOfNetHTTP(t *testing.T) {
 	})
 }
 
-// withoutReadDeadlines keeps a handler from setting read deadlines. Otherwise unreadTimeout would close the connection
+// withoutReadDeadlines keeps a handler from setting read deadlines. Otherwise discardTimeout would close the connection
 // of a rejected request whenever the client is not scheduled for a moment.
 func withoutReadDeadlines(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { h.ServeHTTP(ignoresReadDeadline{w}, r) })
@@ -297,7 +297,7 @@ func TestProperty18_ClientsAtOnceGetTheirOwn(t *testing.T) {
 						text := strings.Repeat(string(rune('a'+i)), length) + fmt.Sprint(i, " ", j)
 						r, _ := http.NewRequest("POST", url, strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, text)))
 						r.Header.Set("Authorization", "Bearer "+goodKey)
-						r.Header.Set("Content-Type", typeJSON)
+						r.Header.Set("Content-Type", mediaTypeJSON)
 						var answer struct{ ID string }
 						resp, err := transport.RoundTrip(r)
 						if err == nil {

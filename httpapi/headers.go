@@ -14,17 +14,17 @@ import (
 )
 
 const (
-	typeJSON   = "application/json"
-	typeNDJSON = "application/x-ndjson"
+	mediaTypeJSON   = "application/json"
+	mediaTypeNDJSON = "application/x-ndjson"
 
-	typePlainText = "text/plain; charset=utf-8"
+	mediaTypePlainText = "text/plain; charset=utf-8"
 
 	unauthenticatedDetail = "Send a valid API key as Authorization: Bearer KEY."
 
 	maxIdempotencyKeyLength = 255
 )
 
-const typeCSV = "text/csv"
+const mediaTypeCSV = "text/csv"
 
 // The names of headers in canonical form: indexing the map with them is faster than Header.Get,
 // which makes names canonical.
@@ -40,17 +40,17 @@ const (
 	headerPlan           = "Forebay-Plan"
 )
 
-// singles are the fields that may be there only once. If there were two, a proxy might go by the
+// singletonHeaders are the fields that may be there only once. If there were two, a proxy might go by the
 // other one.
-var singles = [...]string{
+var singletonHeaders = [...]string{
 	headerAuthorization, headerContentType, headerIdempotencyKey, headerLastEventID,
 	headerHubSignature, headerAccount, headerPlan,
 }
 
-// ambiguousHead refuses a request that can be understood in two ways, or that names no host (RFC
+// checkAmbiguousHeaders refuses a request that can be understood in two ways, or that names no host (RFC
 // 9112 §3.2). Plain requests are never like that (see package wire).
-func ambiguousHead(r *http.Request) *problem.Problem {
-	for _, name := range singles {
+func checkAmbiguousHeaders(r *http.Request) *problem.Problem {
+	for _, name := range singletonHeaders {
 		if len(r.Header[name]) > 1 {
 			return problem.New(problem.Malformed, "Send one "+name+".")
 		}
@@ -61,8 +61,8 @@ func ambiguousHead(r *http.Request) *problem.Problem {
 	return nil
 }
 
-// Bearer returns the key or token in the Authorization header, if there is one.
-func Bearer(h http.Header) string {
+// BearerToken returns the key or token in the Authorization header, if there is one.
+func BearerToken(h http.Header) string {
 	v := h.Get(headerAuthorization)
 	const scheme = "Bearer "
 	if len(v) <= len(scheme) || !strings.EqualFold(v[:len(scheme)], scheme) {
@@ -71,9 +71,9 @@ func Bearer(h http.Header) string {
 	return strings.TrimLeft(v[len(scheme):], " ")
 }
 
-// IdempotencyKey reads the Idempotency-Key header, if there is one: 1 to 255 printable ASCII
+// ParseIdempotencyKey reads the Idempotency-Key header, if there is one: 1 to 255 printable ASCII
 // characters, bare or quoted (RFC 8941 §3.3.3). Both ways name the same key.
-func IdempotencyKey(h http.Header) (string, *problem.Problem) {
+func ParseIdempotencyKey(h http.Header) (string, *problem.Problem) {
 	values := h[headerIdempotencyKey]
 	if len(values) == 0 {
 		return "", nil
@@ -85,23 +85,23 @@ func IdempotencyKey(h http.Header) (string, *problem.Problem) {
 		ok = err == nil
 	}
 	unprintable := func(c rune) bool { return c < ' ' || c >= 0x7f }
-	fits := key != "" && len(key) <= maxIdempotencyKeyLength
-	if !ok || !fits || strings.ContainsFunc(key, unprintable) {
-		const rule = "An Idempotency-Key is 1 to 255 printable ASCII characters, bare or quoted."
-		return "", problem.New(problem.Malformed, rule)
+	validLength := key != "" && len(key) <= maxIdempotencyKeyLength
+	if !ok || !validLength || strings.ContainsFunc(key, unprintable) {
+		const detail = "An Idempotency-Key is 1 to 255 printable ASCII characters, bare or quoted."
+		return "", problem.New(problem.Malformed, detail)
 	}
 	return key, nil
 }
 
-// validTrace is a traceparent (Trace Context §3.2) of version 00: trace, parent, flags.
-var validTrace = regexp.MustCompile(`^00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}$`)
+// traceParentPattern is a traceparent (Trace Context §3.2) of version 00: trace, parent, flags.
+var traceParentPattern = regexp.MustCompile(`^00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}$`)
 
-// traceParent returns the W3C traceparent of a request. If it is not valid, or there are several,
+// parseTraceParent returns the W3C traceparent of a request. If it is not valid, or there are several,
 // it is ignored (Trace Context §3.2.2.2).
-func traceParent(h http.Header) string {
+func parseTraceParent(h http.Header) string {
 	v := h[headerTraceParent]
-	zero := func(id string) bool { return strings.Trim(id, "0") == "" }
-	if len(v) != 1 || !validTrace.MatchString(v[0]) || zero(v[0][3:35]) || zero(v[0][36:52]) {
+	isZero := func(id string) bool { return strings.Trim(id, "0") == "" }
+	if len(v) != 1 || !traceParentPattern.MatchString(v[0]) || isZero(v[0][3:35]) || isZero(v[0][36:52]) {
 		return ""
 	}
 	return v[0]
@@ -109,12 +109,12 @@ func traceParent(h http.Header) string {
 
 // The preferences that are known (RFC 7240 §4).
 const (
-	preferWait   = "wait"
-	respondAsync = "respond-async"
+	preferWait         = "wait"
+	preferRespondAsync = "respond-async"
 )
 
-// preferred returns the value of a preference. If it is there several times, the first one counts.
-func preferred(h http.Header, wanted string) (value string, found bool) {
+// findPreference returns the value of a preference. If it is there several times, the first one counts.
+func findPreference(h http.Header, wanted string) (value string, found bool) {
 	for pref := range strings.SplitSeq(strings.Join(h[headerPrefer], ","), ",") {
 		pref, _, _ = strings.Cut(pref, ";")
 		name, arg, _ := strings.Cut(pref, "=")
@@ -127,7 +127,7 @@ func preferred(h http.Header, wanted string) (value string, found bool) {
 
 // preferredWait reads Prefer: wait=N, up to maxWait. A broken value is ignored, as the RFC demands.
 func preferredWait(h http.Header) time.Duration {
-	value, found := preferred(h, preferWait)
+	value, found := findPreference(h, preferWait)
 	if !found {
 		return 0
 	}
@@ -135,7 +135,7 @@ func preferredWait(h http.Header) time.Duration {
 	if err != nil && !errors.Is(err, strconv.ErrRange) {
 		return 0
 	}
-	return time.Duration(min(n, uint64(maxWait/time.Second))) * time.Second
+	return time.Duration(min(n, uint64(maxPreferWait/time.Second))) * time.Second
 }
 
 // checkContentType refuses a body that is of another type, not in UTF-8, or compressed.
@@ -159,18 +159,18 @@ func checkContentType(h http.Header, want string) *problem.Problem {
 // checkAccept refuses a request whose Accept excludes the type of the answer.
 func checkAccept(h http.Header, offer string) *problem.Problem {
 	values := h[headerAccept]
-	usual := len(values) == 1 && (values[0] == "*/*" || values[0] == offer || values[0] == "")
-	if len(values) == 0 || usual {
+	isCommonValue := len(values) == 1 && (values[0] == "*/*" || values[0] == offer || values[0] == "")
+	if len(values) == 0 || isCommonValue {
 		return nil
 	}
-	if !accepts(values, offer) {
+	if !acceptsMediaType(values, offer) {
 		return problem.New(problem.NotAcceptable, "The answer is "+offer+".")
 	}
 	return nil
 }
 
-// accepts reports whether Accept allows a type. The most specific range decides (RFC 9110 §12.5.1).
-func accepts(values []string, offer string) bool {
+// acceptsMediaType reports whether Accept allows a type. The most specific range decides (RFC 9110 §12.5.1).
+func acceptsMediaType(values []string, offer string) bool {
 	ranges := map[string]bool{}
 	for r := range strings.SplitSeq(strings.Join(values, ","), ",") {
 		if mediaType, params, err := mime.ParseMediaType(r); err == nil {
@@ -178,10 +178,10 @@ func accepts(values []string, offer string) bool {
 			ranges[mediaType] = err != nil || q > 0
 		}
 	}
-	family, _, _ := strings.Cut(offer, "/")
-	for _, r := range []string{offer, family + "/*", "*/*"} {
-		if takes, named := ranges[r]; named {
-			return takes
+	mainType, _, _ := strings.Cut(offer, "/")
+	for _, r := range []string{offer, mainType + "/*", "*/*"} {
+		if accepted, listed := ranges[r]; listed {
+			return accepted
 		}
 	}
 	return false
@@ -189,7 +189,7 @@ func accepts(values []string, offer string) bool {
 
 // prefersCSV reports whether Accept names CSV but not JSON, or excludes JSON.
 func prefersCSV(accept []string) bool {
-	names := func(kind string) bool { return strings.Contains(strings.Join(accept, ","), kind) }
-	namesOnlyCSV := names(typeCSV) && !names(typeJSON)
-	return accepts(accept, typeCSV) && (namesOnlyCSV || !accepts(accept, typeJSON))
+	mentions := func(mediaType string) bool { return strings.Contains(strings.Join(accept, ","), mediaType) }
+	mentionsOnlyCSV := mentions(mediaTypeCSV) && !mentions(mediaTypeJSON)
+	return acceptsMediaType(accept, mediaTypeCSV) && (mentionsOnlyCSV || !acceptsMediaType(accept, mediaTypeJSON))
 }

@@ -134,7 +134,7 @@ func TestIdleConnectionsMakeRoom(t *testing.T) {
 				begun--
 				w.waitForRequests(t, begun)
 				ask(w.dial(t, addr)) // there is room again
-				eventually(t, "four evictions are counted", func() bool { return testutil.ToFloat64(w.adapter.metrics.madeRoom) == 4 })
+				eventually(t, "four evictions are counted", func() bool { return testutil.ToFloat64(w.responder.metrics.evictedConns) == 4 })
 			})
 		})
 	}
@@ -238,7 +238,7 @@ func TestWaitingForRoomIsNoSlowness(t *testing.T) {
 	t.Parallel()
 	onNetHTTP(t, func(t *testing.T) {
 		const readTime = 10 * time.Second
-		w := newWorld(t, func(c *Config) { c.ReadTimeout, c.MaxBuffered = readTime, 40<<10 })
+		w := newWorld(t, func(c *Config) { c.ReadTimeout, c.MaxBufferedBytes = readTime, 40<<10 })
 		addr := w.serve(t)
 		taken := body.Reservation{Bytes: 24 << 10, Owner: "others"}
 		if !w.intake.bodies.Reserve(t.Context(), taken) {

@@ -165,11 +165,11 @@ func TestUsage(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w, _ := newLifeWorld(t)
 		rec := w.do("GET", "/v1/usage?month=2026-02", "")
-		var got Usage
+		var got UsageView
 		if err := json.Unmarshal(rec.Body.Bytes(), &got); err != nil {
 			t.Fatalf("answer %s: %v", rec.Body, err)
 		}
-		want := Usage{Account: testAccount, Month: "2026-02", Total: 42, Data: []UsageDay{
+		want := UsageView{Account: testAccount, Month: "2026-02", Total: 42, Data: []UsageDay{
 			{"2026-02-01", "email", "failed", 2}, {"2026-02-28", "email", "queued", 40}}}
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("usage (-want +got):\n%s", diff)
@@ -209,7 +209,7 @@ type memoryHook struct {
 	err   error
 }
 
-func (h *memoryHook) Subscription(q url.Values) (string, bool) {
+func (h *memoryHook) VerifySubscription(q url.Values) (string, bool) {
 	return q.Get("hub.challenge"), q.Get("hub.verify_token") == "token"
 }
 
@@ -223,7 +223,7 @@ func (h *memoryHook) Unsubscribe(_ context.Context, token string, confirmed bool
 	return nil
 }
 
-func (h *memoryHook) Receive(_ context.Context, channel string, head http.Header, body []byte) error {
+func (h *memoryHook) ReceiveReport(_ context.Context, channel string, head http.Header, body []byte) error {
 	if channel == "email" && head.Get(headerAuthorization) != "Bearer secret" || channel == "whatsapp" && head.Get(headerHubSignature) != fmt.Sprint("sha256=", len(body)) {
 		return problem.New(problem.Forbidden, "")
 	}
@@ -236,7 +236,7 @@ func (h *memoryHook) Receive(_ context.Context, channel string, head http.Header
 func TestHook(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		hook := &memoryHook{}
-		w := newWorld(t, func(c *Config) { c.Hook = hook })
+		w := newWorld(t, func(c *Config) { c.Hooks = hook })
 		const path = "/hooks/whatsapp"
 		for _, c := range []struct {
 			method, target, body, signature string
@@ -271,7 +271,7 @@ func TestHook(t *testing.T) {
 		if len(hook.taken) != 2 || hook.taken[0] != "{}" {
 			t.Errorf("taken %d bodies, want the two that were answered with 200", len(hook.taken))
 		}
-		if used := w.others.InUse(); used != 0 {
+		if used := w.otherBodies.InUse(); used != 0 {
 			t.Errorf("%d bytes are still counted as buffered", used)
 		}
 	})
@@ -303,12 +303,12 @@ func TestCancelByReferenceWithoutAll(t *testing.T) {
 			says   string
 		}{
 			{nil, "r", 200, `"canceled":1`},
-			{ErrAway, "r", 200, `"incomplete":true`},
-			{ErrAway, "a+b", 200, `"incomplete":true`},
+			{ErrNodeUnreachable, "r", 200, `"incomplete":true`},
+			{ErrNodeUnreachable, "a+b", 200, `"incomplete":true`},
 			{nil, "late", 409, "not_cancelable"},
-			{ErrAway, "late", 503, "unavailable"},
+			{ErrNodeUnreachable, "late", 503, "unavailable"},
 			{nil, "unheard", 404, "not_found"},
-			{ErrAway, "unheard", 503, "unavailable"},
+			{ErrNodeUnreachable, "unheard", 503, "unavailable"},
 		} {
 			life.away = test.away
 			rec := w.do("POST", "/v1/messages/cancel?client_ref="+test.ref, "")
@@ -340,7 +340,7 @@ func TestPlusFindsWhatItNames(t *testing.T) {
 			t.Helper()
 			var refs []string
 			for cursor := ""; ; {
-				var page Page[View]
+				var page Page[MessageView]
 				rec := w.do("GET", "/v1/messages?limit=1&"+query+cursor, "")
 				if err := json.Unmarshal(rec.Body.Bytes(), &page); err != nil || rec.Code != 200 {
 					t.Fatalf("%s: got %d %s", query, rec.Code, rec.Body)
@@ -396,7 +396,7 @@ func TestSuppressions(t *testing.T) {
 				t.Errorf("%s %s: %d %s, want %d", method, target, rec.Code, rec.Body, status)
 			}
 			if header == nil {
-				r.Header.Set("Content-Type", typeJSON)
+				r.Header.Set("Content-Type", mediaTypeJSON)
 			}
 			checkExchange(t, doc, w.API, r, body, rec)
 			return rec.Body.String()
@@ -407,9 +407,9 @@ func TestSuppressions(t *testing.T) {
 		do("PUT", path+"/ann@example.org", `{"reason":"whim"}`, 422)
 		do("PUT", path+"/ann@example.org", `{"why":"whim"}`, 400)
 		const lines = "address,reason,created_at\r\nbob@example.org,bounce,2026-11-23T13:20:00Z\r\ncarl@example.org,,\r\n"
-		do("PUT", path, lines, 204, "Content-Type", typeCSV)
-		do("PUT", path, lines, 415, "Content-Type", typeJSON)
-		if text := do("PUT", path, "dora@example.org\nemil", 422, "Content-Type", typeCSV); !strings.Contains(text, "Entry 2 ") {
+		do("PUT", path, lines, 204, "Content-Type", mediaTypeCSV)
+		do("PUT", path, lines, 415, "Content-Type", mediaTypeJSON)
+		if text := do("PUT", path, "dora@example.org\nemil", 422, "Content-Type", mediaTypeCSV); !strings.Contains(text, "Entry 2 ") {
 			t.Errorf("a mistake in the second line: %s", text)
 		}
 		do("DELETE", path+"/CARL@example.org", "", 204)
@@ -429,13 +429,13 @@ func TestSuppressions(t *testing.T) {
 		if diff := cmp.Diff([]string{"+4915112345678 manual", "ann@xn--bcher-kva.example unsubscribe", "bob@example.org bounce"}, found); diff != "" {
 			t.Error(diff)
 		}
-		list := do("GET", path, "", 200, "Accept", typeCSV)
+		list := do("GET", path, "", 200, "Accept", mediaTypeCSV)
 		if !strings.HasPrefix(list, "address,reason,created_at\n+4915112345678,manual,") || !strings.HasSuffix(list, "\nbob@example.org,bounce,2026-11-23T13:20:00Z\n") {
 			t.Errorf("as CSV: %s", list)
 		}
 		before := slices.Clone(life.listed)
 		life.listed = nil
-		do("PUT", path, list, 204, "Content-Type", typeCSV)
+		do("PUT", path, list, 204, "Content-Type", mediaTypeCSV)
 		if len(life.listed) != len(before) || !life.listed[2].CreatedAt.Equal(before[2].CreatedAt) {
 			t.Errorf("after the import of what was exported: %+v, want %+v", life.listed, before)
 		}

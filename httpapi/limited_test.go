@@ -34,9 +34,9 @@ func TestAccountsSeeWhyTheyWereRefused(t *testing.T) {
 		if err := json.Unmarshal(rec.Body.Bytes(), &v); err != nil {
 			t.Fatal(err)
 		}
-		if len(v.Refused) != 2 || v.Refused[0].Limit != "concurrent" || v.Refused[0].Count != 2 || v.Refused[1].Limit != "minute" ||
-			v.Refused[1].Count != 3 || time.Since(v.Refused[1].First.Time) > time.Hour {
-			t.Errorf("got %+v", v.Refused)
+		if len(v.Rejections) != 2 || v.Rejections[0].Policy != "concurrent" || v.Rejections[0].Count != 2 || v.Rejections[1].Policy != "minute" ||
+			v.Rejections[1].Count != 3 || time.Since(v.Rejections[1].FirstAt.Time) > time.Hour {
+			t.Errorf("got %+v", v.Rejections)
 		}
 	})
 }
@@ -44,29 +44,29 @@ func TestAccountsSeeWhyTheyWereRefused(t *testing.T) {
 // TestRefusalsAreForgotten: counting begins anew after an hour without any, and memory is bounded.
 func TestRefusalsAreForgotten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := &limitedCounts{all: map[string][]Limited{}}
-		note := func(account string) { c.note(account, problem.New(problem.RateLimited, "too many")) }
+		c := &rateLimitStats{byAccount: map[string][]RateLimitStat{}}
+		note := func(account string) { c.record(account, problem.New(problem.RateLimited, "too many")) }
 		for _, wait := range []time.Duration{0, 50 * time.Minute, 50 * time.Minute} {
 			time.Sleep(wait)
 			note("a")
 		}
-		if got := c.of("a"); len(got) != 1 || got[0].Count != 3 || got[0].Last.Sub(got[0].First.Time) != 100*time.Minute {
+		if got := c.forAccount("a"); len(got) != 1 || got[0].Count != 3 || got[0].LastAt.Sub(got[0].FirstAt.Time) != 100*time.Minute {
 			t.Errorf("got %+v, want 3 in 100 minutes", got)
 		}
 		time.Sleep(61 * time.Minute)
 		note("a")
-		if c.of("a")[0].Count != 1 {
-			t.Errorf("an hour later: got %+v, want a new count", c.of("a"))
+		if c.forAccount("a")[0].Count != 1 {
+			t.Errorf("an hour later: got %+v, want a new count", c.forAccount("a"))
 		}
-		const accounts = limitedAccounts + 10
+		const accounts = maxRateLimitStatAccounts + 10
 		for i := range accounts {
 			note(fmt.Sprint(i))
 		}
-		if len(c.all) > limitedAccounts || c.of(fmt.Sprint(accounts-1)) == nil {
-			t.Errorf("%d accounts are remembered", len(c.all))
+		if len(c.byAccount) > maxRateLimitStatAccounts || c.forAccount(fmt.Sprint(accounts-1)) == nil {
+			t.Errorf("%d accounts are remembered", len(c.byAccount))
 		}
 		time.Sleep(25 * time.Hour)
-		if got := c.of(fmt.Sprint(accounts - 1)); got != nil {
+		if got := c.forAccount(fmt.Sprint(accounts - 1)); got != nil {
 			t.Errorf("a day later: got %+v", got)
 		}
 	})

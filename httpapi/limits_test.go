@@ -101,7 +101,7 @@ func TestRepeatAtTheLimit(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			req.Header = http.Header{"Authorization": {"Bearer " + goodKey}, "Content-Type": {typeJSON}}
+			req.Header = http.Header{"Authorization": {"Bearer " + goodKey}, "Content-Type": {mediaTypeJSON}}
 			if key != "" {
 				req.Header.Set("Idempotency-Key", key)
 			}

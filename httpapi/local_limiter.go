@@ -9,33 +9,33 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// rates limits on this node how much an account does in any window of time.
-type rates struct {
+// localLimiter limits on this node how much an account does in any window of time.
+type localLimiter struct {
 	mu sync.Mutex // guards what follows
 	// buckets has a token bucket for each account. A missing bucket is the same as a full one.
-	buckets map[string]*rate.Limiter
-	swept   time.Time
+	buckets   map[string]*rate.Limiter
+	lastSweep time.Time
 }
 
-const atOnce = 10 // a tenth of a limit may be used at once; the rest is spread over the window
+const burstDivisor = 10 // a tenth of a limit may be used at once; the rest is spread over the window
 
 // take counts n more uses, of which a window may have no more than limit, and returns how many are
 // left to be used at once. If there were too many, wait is how long it takes until there is room;
 // they count only if the caller waits for that.
-func (r *rates) take(
-	account string, n, limit int, window time.Duration, waits bool,
-) (left int64, wait time.Duration) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
+func (l *localLimiter) take(
+	account string, n, limit int, window time.Duration, willWait bool,
+) (remaining int64, wait time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	now := time.Now()
-	if now.Sub(r.swept) > window {
-		r.swept = now
-		maps.DeleteFunc(r.buckets, func(_ string, bucket *rate.Limiter) bool {
+	if now.Sub(l.lastSweep) > window {
+		l.lastSweep = now
+		maps.DeleteFunc(l.buckets, func(_ string, bucket *rate.Limiter) bool {
 			return bucket.TokensAt(now) >= float64(bucket.Burst())
 		})
 	}
-	bucket := r.bucketLocked(account, limit, window, now)
-	if waits {
+	bucket := l.bucketLocked(account, limit, window, now)
+	if willWait {
 		for ; n > 0; n -= bucket.Burst() { // a single reservation cannot exceed the burst
 			wait = bucket.ReserveN(now, min(n, bucket.Burst())).DelayFrom(now)
 		}

@@ -9,31 +9,31 @@ import (
 	"forebay/wal/message"
 )
 
-func (a *API) getMessage(x *exchange) error { return x.one(a.cfg.Messages.Get) }
+func (a *API) getMessage(req *apiRequest) error { return req.respondWithMessage(a.cfg.Messages.Get) }
 
-// one answers with the message that the path names, as get returns it.
-func (x *exchange) one(
+// respondWithMessage answers with the message that the path names, as get returns it.
+func (req *apiRequest) respondWithMessage(
 	get func(ctx context.Context, account string, id message.ID) (message.Record, error),
 ) error {
-	id, err := message.ParseID(x.params.ByName("id"))
+	id, err := message.ParseID(req.params.ByName("id"))
 	if err != nil {
 		return message.ErrNotFound // no message has such an id
 	}
-	record, err := get(x.r.Context(), x.who.Account, id)
+	record, err := get(req.r.Context(), req.principal.Account, id)
 	if err != nil {
-		return fmt.Errorf("%s %s: %w", x.route.label, id, err)
+		return fmt.Errorf("%s %s: %w", req.route.label, id, err)
 	}
-	return x.writeJSON(x.viewOf(&record))
+	return req.writeJSON(req.messageView(&record))
 }
 
-// viewOf renders a message for the key of the request. One that may only send learns no more of a
+// messageView renders a message for the key of the request. One that may only send learns no more of a
 // message than that.
-func (x *exchange) viewOf(r *message.Record) View {
-	v := ViewOf(r)
-	if x.who.HasScope(account.ScopeRead) {
+func (req *apiRequest) messageView(r *message.Record) MessageView {
+	v := NewMessageView(r)
+	if req.principal.HasScope(account.ScopeRead) {
 		return v
 	}
-	return View{
+	return MessageView{
 		ID:         v.ID,
 		Channel:    v.Channel,
 		Status:     v.Status,
@@ -45,9 +45,9 @@ func (x *exchange) viewOf(r *message.Record) View {
 
 // deliveryView renders a message for a key that may see what was sent to endpoints. What the
 // platform has noted about it is not for its customer.
-func (x *exchange) deliveryView(r *message.Record) View {
-	v := ViewOf(r)
-	if x.who.ViaLink {
+func (req *apiRequest) deliveryView(r *message.Record) MessageView {
+	v := NewMessageView(r)
+	if req.principal.ViaLink {
 		v.ClientRef, v.Metadata, v.Hold = "", nil, nil
 	}
 	return v
@@ -57,38 +57,38 @@ type Page[T any] struct {
 	Data       []T    `json:"data"`
 	HasMore    bool   `json:"has_more"`
 	NextCursor string `json:"next_cursor,omitzero"` // of the next page, if there is one
-	// Unanswered are nodes that do not answer, so that their messages are missing from the page.
-	Unanswered []uint16 `json:"unreachable_nodes,omitzero"`
+	// UnreachableNodes are nodes that do not answer, so that their messages are missing from the page.
+	UnreachableNodes []uint16 `json:"unreachable_nodes,omitzero"`
 }
 
-func PageOf[T any](page message.Page, view func(*message.Record) T) Page[T] {
-	answer := Page[T]{Data: make([]T, 0, len(page.Records)), Unanswered: page.Unanswered}
+func NewPage[T any](page message.Page, view func(*message.Record) T) Page[T] {
+	result := Page[T]{Data: make([]T, 0, len(page.Records)), UnreachableNodes: page.Unanswered}
 	for i := range page.Records {
-		answer.Data = append(answer.Data, view(&page.Records[i]))
+		result.Data = append(result.Data, view(&page.Records[i]))
 	}
 	if !page.Next.IsZero() {
-		answer.HasMore, answer.NextCursor = true, page.Next.String()
+		result.HasMore, result.NextCursor = true, page.Next.String()
 	}
-	return answer
+	return result
 }
 
-func (a *API) listMessages(x *exchange) error {
-	page, err := Select(x.r.URL.RawQuery, nil, func(q message.Query) (message.Page, error) {
-		q.Account = x.who.Account
-		if !x.who.HasScope(account.ScopeRead) && !endpoint.IsID(q.To) {
+func (a *API) listMessages(req *apiRequest) error {
+	page, err := ListByQuery(req.r.URL.RawQuery, nil, func(q message.Query) (message.Page, error) {
+		q.Account = req.principal.Account
+		if !req.principal.HasScope(account.ScopeRead) && !endpoint.IsID(q.To) {
 			const detail = "This key may only list what was sent to an endpoint: add endpoint=ID."
-			return message.Page{}, forbidden(detail)
+			return message.Page{}, forbiddenProblem(detail)
 		}
-		if x.who.ViaLink {
+		if req.principal.ViaLink {
 			q.Channel, q.ClientRef = message.ChannelWebhook, "" // it learns nothing by searching
 		}
 		// There are so many callbacks and deliveries that they would hide all other messages. They
 		// are listed only together with their channel or their endpoint.
 		q.Submitted = q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To)
-		return a.cfg.Messages.List(x.r.Context(), q)
+		return a.cfg.Messages.List(req.r.Context(), q)
 	})
 	if err != nil {
 		return err
 	}
-	return x.writeJSON(PageOf(page, x.deliveryView))
+	return req.writeJSON(NewPage(page, req.deliveryView))
 }

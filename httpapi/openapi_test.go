@@ -110,10 +110,10 @@ func TestStatusesAreDescribed(t *testing.T) {
 // were refused need not be as it says; all answers must.
 func checkExchange(t *testing.T, doc *openapi3.T, api *API, r *http.Request, body string, rec *httptest.ResponseRecorder) {
 	t.Helper()
-	find := newRouter(api.routes(), api.serve)
-	handle, params, _ := find.first.Lookup(r.Method, r.URL.Path)
+	find := newRouter(api.routes(), api.routeHandler)
+	handle, params, _ := find.primary.Lookup(r.Method, r.URL.Path)
 	if handle == nil {
-		handle, params, _ = find.ofMessage.Lookup(r.Method, r.URL.Path)
+		handle, params, _ = find.messageByID.Lookup(r.Method, r.URL.Path)
 	}
 	if handle == nil {
 		return
@@ -169,18 +169,18 @@ func TestEventsAreDescribed(t *testing.T) {
 		State: message.State{StoredAt: at, SentAt: at, FailedAt: at, ProviderID: "number wamid", HoldReason: "retry",
 			Error:    &message.Failure{Code: "c", Category: "recipient", ChannelCode: "1", Message: "m"},
 			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "temporary_failure", ChannelCode: "1", Response: "a"}}}}
-	events := map[string][]Event{
-		"quota":    {NewEvent(QuotaReached, "acme", at, map[string]any{"period": "2026-11", "percent": 80})},
-		"endpoint": {NewEvent(EndpointFailing, "acme", at, EndpointOf(newGroup(t).ByID["ep_one"]))},
+	events := map[string][]StatusUpdate{
+		"quota":    {NewStatusUpdate(UpdateQuotaReached, "acme", at, map[string]any{"period": "2026-11", "percent": 80})},
+		"endpoint": {NewStatusUpdate(UpdateEndpointFailing, "acme", at, NewEndpointView(newGroup(t).ByID["ep_one"]))},
 	}
 	for s := message.Queued; s.Valid(); s++ {
 		r.Status = s
 		if s != message.Sending {
-			events["message"] = append(events["message"], EventOf(&r, at))
+			events["message"] = append(events["message"], MessageStatusUpdate(&r, at))
 		}
 	}
 	for name, list := range events {
-		schema := doc.Webhooks[name].Post.RequestBody.Value.Content[typeJSON].Schema.Value
+		schema := doc.Webhooks[name].Post.RequestBody.Value.Content[mediaTypeJSON].Schema.Value
 		for _, e := range list {
 			var posted any
 			if text, err := json.Marshal(e); err != nil || json.Unmarshal(text, &posted) != nil {

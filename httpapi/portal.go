@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Portal is what the page for a platform's customers needs beside the routes of endpoints.
-type Portal struct {
+// PortalConfig is what the page for a platform's customers needs beside the routes of endpoints.
+type PortalConfig struct {
 	Page       http.Handler       // serves all below /portal/
 	PublicURL  func() string      // where customers reach the appliance; empty if that is not known
 	EventTypes func() []EventType // the catalogue
@@ -35,67 +35,67 @@ type PortalLink struct {
 }
 
 const (
-	linkSeconds    = 3600 // for which a link is valid, unless its request says otherwise
-	maxLinkSeconds = 24 * 3600
+	defaultPortalLinkSeconds = 3600 // for which a link is valid, unless its request says otherwise
+	maxPortalLinkSeconds     = 24 * 3600
 )
 
-// portalLink answers POST /v1/portal. The key stands behind #, which browsers send to nobody.
-func (a *API) portalLink(x *exchange) error {
-	if x.who.ViaLink {
+// createPortalLink answers POST /v1/portal. The key stands behind #, which browsers send to nobody.
+func (a *API) createPortalLink(req *apiRequest) error {
+	if req.principal.ViaLink {
 		return problem.New(problem.Forbidden, "The key of a link cannot make another link.")
 	}
-	order := struct {
+	params := struct {
 		TTL int64 `json:"ttl_seconds"`
-	}{linkSeconds}
-	if err := x.readOptional(&a.others, &order); err != nil {
+	}{defaultPortalLinkSeconds}
+	if err := req.readOptionalJSON(&a.otherBodies, &params); err != nil {
 		return err
 	}
-	if order.TTL < 1 || order.TTL > maxLinkSeconds {
-		rule := fmt.Sprintf("must be from 1 to %d", maxLinkSeconds)
+	if params.TTL < 1 || params.TTL > maxPortalLinkSeconds {
+		violation := fmt.Sprintf("must be from 1 to %d", maxPortalLinkSeconds)
 		return problem.New(problem.Invalid, "The link is not valid.",
-			problem.FieldError{Pointer: "#/ttl_seconds", Detail: rule})
+			problem.FieldError{Pointer: "#/ttl_seconds", Detail: violation})
 	}
-	ends := time.Unix(time.Now().Unix()+order.TTL, 0)
-	key, err := a.cfg.Keys.SignLink(Bearer(x.r.Header), x.who.Account, ends)
+	expiresAt := time.Unix(time.Now().Unix()+params.TTL, 0)
+	key, err := a.cfg.Keys.SignLink(BearerToken(req.r.Header), req.principal.Account, expiresAt)
 	if err != nil {
 		return fmt.Errorf("sign a link: %w", err)
 	}
-	asked := "http://" + x.r.Host
-	if x.r.TLS != nil {
-		asked = "https://" + x.r.Host
+	requestOrigin := "http://" + req.r.Host
+	if req.r.TLS != nil {
+		requestOrigin = "https://" + req.r.Host
 	}
-	base := strings.TrimSuffix(cmp.Or(a.cfg.Portal.PublicURL(), asked), "/")
-	return x.writeJSON(PortalLink{base + "/portal/#" + key, message.Timestamp{Time: ends}})
+	base := strings.TrimSuffix(cmp.Or(a.cfg.Portal.PublicURL(), requestOrigin), "/")
+	return req.writeJSON(PortalLink{base + "/portal/#" + key, message.Timestamp{Time: expiresAt}})
 }
 
-func (a *API) eventTypes(x *exchange) error {
-	return x.writeJSON(map[string][]EventType{"data": a.cfg.Portal.EventTypes()})
+func (a *API) listEventTypes(req *apiRequest) error {
+	return req.writeJSON(map[string][]EventType{"data": a.cfg.Portal.EventTypes()})
 }
 
-// example returns the payload that the catalogue has for a type, or nil.
-func (p Portal) example(eventType string) []byte {
-	all := p.EventTypes()
-	if i := slices.IndexFunc(all, func(t EventType) bool { return t.Name == eventType }); i >= 0 {
-		return all[i].Example
+// examplePayload returns the payload that the catalogue has for a type, or nil.
+func (p PortalConfig) examplePayload(eventType string) []byte {
+	eventTypes := p.EventTypes()
+	if i := slices.IndexFunc(eventTypes, func(t EventType) bool { return t.Name == eventType }); i >= 0 {
+		return eventTypes[i].Example
 	}
 	return nil
 }
 
-// page serves the files of the page. They are the same for everybody, and need no key.
-func (a *API) page(x *exchange) error {
-	x.finishBody()
-	x.status = http.StatusOK
-	a.cfg.Portal.Page.ServeHTTP(noting{x.w, &x.status}, x.r)
+// servePortal serves the files of the page. They are the same for everybody, and need no key.
+func (a *API) servePortal(req *apiRequest) error {
+	req.discardBody()
+	req.status = http.StatusOK
+	a.cfg.Portal.Page.ServeHTTP(statusRecorder{req.w, &req.status}, req.r)
 	return nil
 }
 
-// noting is a response whose status is noted, for the metrics.
-type noting struct {
+// statusRecorder is a response whose status is noted, for the metrics.
+type statusRecorder struct {
 	http.ResponseWriter
 	status *int
 }
 
-func (n noting) WriteHeader(status int) {
-	*n.status = status
-	n.ResponseWriter.WriteHeader(status)
+func (w statusRecorder) WriteHeader(status int) {
+	*w.status = status
+	w.ResponseWriter.WriteHeader(status)
 }

@@ -10,8 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-func testPortal() Portal {
-	return Portal{Page: http.NotFoundHandler(), PublicURL: func() string { return "" },
+func testPortal() PortalConfig {
+	return PortalConfig{Page: http.NotFoundHandler(), PublicURL: func() string { return "" },
 		EventTypes: func() []EventType {
 			return []EventType{{Name: "a.b", Example: []byte(`{"total":12.50}`)}, {Name: "c"}}
 		}}
@@ -55,7 +55,7 @@ func TestPortal(t *testing.T) {
 			{linkKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","secret":"whsec_x"}`, 403, "secret"},
 			{linkKey, "PATCH", "/v1/endpoints/ep_one", `{"headers":{"X-Key":null}}`, 403, "headers"},
 		} {
-			r, rec := request(c.method, c.path, c.sent, "Authorization", "Bearer "+c.key, "Content-Type", typeJSON), httptest.NewRecorder()
+			r, rec := request(c.method, c.path, c.sent, "Authorization", "Bearer "+c.key, "Content-Type", mediaTypeJSON), httptest.NewRecorder()
 			w.roundTrip(rec, r)
 			got := rec.Body.String()
 			if rec.Code != c.status || !strings.Contains(got, c.body) || c.key == linkKey && strings.Contains(got, "hush") {
@@ -81,7 +81,7 @@ func TestWhoSetsAnAddress(t *testing.T) {
 			{linkKey, "PATCH", "/ep_new", `{"description":"mine"}`, false},
 			{linkKey, "PATCH", "/ep_new", `{"url":"https://b.example/?other"}`, true},
 		} {
-			rec := w.do(step.method, "/v1/endpoints"+step.id, step.sent, "Authorization", "Bearer "+step.key, "Content-Type", typeJSON)
+			rec := w.do(step.method, "/v1/endpoints"+step.id, step.sent, "Authorization", "Bearer "+step.key, "Content-Type", mediaTypeJSON)
 			if rec.Code >= 300 || g.ByID["ep_new"].PublicOnly != step.want {
 				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, g.ByID["ep_new"])
 			}

@@ -23,12 +23,12 @@ const (
 // headerPressure tells clients to slow down before they are refused.
 const headerPressure = "Forebay-Pressure"
 
-func (p Pressure) String() string { return measures[p].name }
+func (p Pressure) String() string { return pressurePolicies[p].name }
 
-var measures = [...]struct {
-	name  string
-	retry time.Duration // how long clients are asked to wait when their requests are refused
-	pause time.Duration // before each line of a batch is read: TCP then slows the client down
+var pressurePolicies = [...]struct {
+	name       string
+	retryAfter time.Duration // how long clients are asked to wait when their requests are refused
+	lineDelay  time.Duration // before each line of a batch is read: TCP then slows the client down
 }{
 	PressureNormal:   {name: "normal"},
 	PressureElevated: {name: "elevated"},
@@ -38,18 +38,18 @@ var measures = [...]struct {
 	PressureStorage:  {"critical", 5 * time.Second, 50 * time.Millisecond},
 }
 
-// notePressure returns the current level, and puts it into the answer's header.
-func (a *admission) notePressure(x *exchange) Pressure {
+// setPressureHeader returns the current level, and puts it into the answer's header.
+func (a *admission) setPressureHeader(req *apiRequest) Pressure {
 	level := a.cfg.Pressure()
 	if level > PressureNormal {
-		x.set(headerPressure, level.String())
+		req.setHeader(headerPressure, level.String())
 	}
 	return level
 }
 
-// shed refuses a message whose priority is too low for the level of pressure. It returns nil if the
+// shedByPriority refuses a message whose priority is too low for the level of pressure. It returns nil if the
 // message is admitted.
-func shed(level Pressure, priority message.Priority) *problem.Problem {
+func shedByPriority(level Pressure, priority message.Priority) *problem.Problem {
 	detail := "The appliance is under high pressure and accepts no messages of priority low."
 	switch {
 	case level < PressureHigh:
@@ -59,23 +59,23 @@ func shed(level Pressure, priority message.Priority) *problem.Problem {
 	case level == PressureCritical && priority == message.Critical:
 		return nil
 	case level == PressureStorage:
-		return problemOf(message.ErrWALFull)
+		return toProblem(message.ErrWALFull)
 	case level == PressureFull:
 		detail = "The appliance is at its memory limit and accepts nothing."
 	case level == PressureCritical:
 		detail = "The appliance is under critical pressure " +
 			"and accepts only messages of priority critical."
 	}
-	return problem.New(problem.Overloaded, detail).WithRetryAfter(measures[level].retry)
+	return problem.New(problem.Overloaded, detail).WithRetryAfter(pressurePolicies[level].retryAfter)
 }
 
-// refuseUnderPressure refuses what the appliance can do without (lists, counts, new feeds) while
+// shedNonEssential refuses what the appliance can do without (lists, counts, new feeds) while
 // pressure is high.
-func (a *admission) refuseUnderPressure(x *exchange) *problem.Problem {
-	if level := a.notePressure(x); level >= PressureHigh {
+func (a *admission) shedNonEssential(req *apiRequest) *problem.Problem {
+	if level := a.setPressureHeader(req); level >= PressureHigh {
 		const detail = "The appliance is under pressure: lists and feeds must wait. " +
 			"Single messages can be looked up."
-		return problem.New(problem.Overloaded, detail).WithRetryAfter(measures[level].retry)
+		return problem.New(problem.Overloaded, detail).WithRetryAfter(pressurePolicies[level].retryAfter)
 	}
 	return nil
 }

@@ -112,7 +112,7 @@ func TestFullReadsNoBody(t *testing.T) {
 func TestSmallBodiesFindRoom(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const budget = 2 << 20
-		w := newWorld(t, func(c *Config) { c.MaxBodyBytes, c.MaxBuffered = 256<<10, budget })
+		w := newWorld(t, func(c *Config) { c.MaxBodyBytes, c.MaxBufferedBytes = 256<<10, budget })
 		for _, holder := range []string{testAccount + "\x00", "greedy", "greedy\x00"} {
 			held := body.Reservation{Bytes: 1 << 10, Owner: holder}
 			ended, end := context.WithCancel(t.Context())
@@ -139,7 +139,7 @@ func TestFeedGivesWay(t *testing.T) {
 		start := time.Now()
 		address := w.serve(t)
 		next, leave := feedOf(t, address, "")
-		w.Feeds.Publish([]message.Record{changed(testAccount, 1, message.Queued)})
+		w.Streams.Publish([]message.Record{changed(testAccount, 1, message.Queued)})
 		seen, event, _ := next()
 		if event != "message.queued" {
 			t.Fatalf("got %s, want message.queued", event)
@@ -148,8 +148,8 @@ func TestFeedGivesWay(t *testing.T) {
 		if _, event, _ := next(); event != "end" {
 			t.Errorf("under high pressure: %s, want the end", event)
 		}
-		checkElapsed(t, start, keyRecheck)
-		w.Feeds.Publish([]message.Record{changed(testAccount, 4, message.Delivered)})
+		checkElapsed(t, start, keyRecheckInterval)
+		w.Streams.Publish([]message.Record{changed(testAccount, 4, message.Delivered)})
 		for _, path := range []string{"/v1/stream", "/v1/usage?month=2026-11", "/v1/messages"} {
 			rec := w.do(http.MethodGet, path, "")
 			checkProblem(t, rec, string(problem.Overloaded))
@@ -159,7 +159,7 @@ func TestFeedGivesWay(t *testing.T) {
 		}
 		level.Store(uint32(PressureNormal))
 		back, leaveBack := feedOf(t, address, seen)
-		w.Feeds.Publish([]message.Record{changed(testAccount, 5, message.Read)})
+		w.Streams.Publish([]message.Record{changed(testAccount, 5, message.Read)})
 		for _, want := range []string{"message.delivered", "message.read"} {
 			if _, event, data := back(); event != want {
 				t.Errorf("after coming back: %s %s, want %s", event, data, want)

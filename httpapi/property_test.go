@@ -17,7 +17,7 @@ import (
 )
 
 // blockedMessages never answers: the database is gone, and so is what asks it.
-type blockedMessages struct{ Messages }
+type blockedMessages struct{ MessageService }
 
 func (blockedMessages) Get(ctx context.Context, _ string, _ message.ID) (message.Record, error) {
 	<-ctx.Done()
@@ -45,7 +45,7 @@ func TestProperty16_AnswerWaitsForTheLogOnly(t *testing.T) {
 		rapid.SyncTest(rt, func(rt *rapid.T) {
 			log := &memoryLog{keys: map[string]int{}, before: func([]*message.Message) { time.Sleep(append) }}
 			cfg := testConfig(log)
-			cfg.Messages, cfg.MaxBuffered = blockedMessages{}, 1<<20
+			cfg.Messages, cfg.MaxBufferedBytes = blockedMessages{}, 1<<20
 			api, err := New(cfg)
 			if err != nil {
 				rt.Fatal(err)

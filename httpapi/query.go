@@ -17,23 +17,23 @@ import (
 )
 
 const (
-	defaultLimit = 20
-	maxLimit     = 100
+	defaultPageSize = 20
+	maxPageSize     = 100
 )
 
-// Select lists the messages that a query string selects. The parameters in more are allowed, too.
-func Select(
-	raw string, more []string, list func(message.Query) (message.Page, error),
+// ListByQuery lists the messages that a query string selects. The parameters in more are allowed, too.
+func ListByQuery(
+	rawQuery string, extraParams []string, list func(message.Query) (message.Page, error),
 ) (page message.Page, err error) {
-	var wrong *problem.Problem
-	valid := false
-	for _, raw := range readings(raw) {
-		q, p := ParseQuery(raw, more...)
+	var firstProblem *problem.Problem
+	anyValid := false
+	for _, rawQuery := range queryInterpretations(rawQuery) {
+		q, p := ParseQuery(rawQuery, extraParams...)
 		if p != nil {
-			wrong = cmp.Or(wrong, p)
+			firstProblem = cmp.Or(firstProblem, p)
 			continue
 		}
-		valid = true
+		anyValid = true
 		if page, err = list(q); err != nil {
 			return page, fmt.Errorf("list messages: %w", err)
 		}
@@ -41,77 +41,77 @@ func Select(
 			break
 		}
 	}
-	if !valid {
-		return page, wrong
+	if !anyValid {
+		return page, firstProblem
 	}
 	return page, nil
 }
 
-// readings returns the two ways to read a query string with a plus sign. In a URL that somebody has
+// queryInterpretations returns the two ways to read a query string with a plus sign. In a URL that somebody has
 // written by hand, it stands for itself (RFC 3986 §3.4), as in a phone number. Forms and most
 // libraries write it for a space. The first reading that selects anything counts.
-func readings(raw string) []string {
-	if !strings.Contains(raw, "+") {
-		return []string{raw}
+func queryInterpretations(rawQuery string) []string {
+	if !strings.Contains(rawQuery, "+") {
+		return []string{rawQuery}
 	}
-	return []string{strings.ReplaceAll(raw, "+", "%2B"), raw}
+	return []string{strings.ReplaceAll(rawQuery, "+", "%2B"), rawQuery}
 }
 
-var parameterNames = []string{
+var listParameterNames = []string{
 	"status", "channel", "to", "endpoint", "client_ref", "accepted_after", "accepted_before",
 	"limit", "cursor",
 }
 
-// filledIn leaves out empty parameters, as forms send them. It must not be used for requests that
+// dropEmptyParameters leaves out empty parameters, as forms send them. It must not be used for requests that
 // change messages: a filter that is empty by mistake would select them all.
-func filledIn(raw string) string {
+func dropEmptyParameters(rawQuery string) string {
 	empty := func(p string) bool { return strings.IndexByte(p, '=') == len(p)-1 }
-	parts := slices.DeleteFunc(strings.Split(raw, "&"), empty)
+	parts := slices.DeleteFunc(strings.Split(rawQuery, "&"), empty)
 	return strings.Join(parts, "&")
 }
 
-// parameters reads a query string in which each of the names may occur once. Others are refused:
+// parseParameters reads a query string in which each of the names may occur once. Others are refused:
 // with a misspelled filter, a list would have everything.
-func parameters(raw string, names ...string) (url.Values, *problem.Problem) {
-	values, err := url.ParseQuery(raw)
+func parseParameters(rawQuery string, names ...string) (url.Values, *problem.Problem) {
+	values, err := url.ParseQuery(rawQuery)
 	if err != nil {
 		return nil, problem.New(problem.Malformed, "The query string cannot be read.")
 	}
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if !slices.Contains(names, name) {
-			rule := "is not one of " + strings.Join(names, ", ")
+			violation := "is not one of " + strings.Join(names, ", ")
 			return nil, problem.New(problem.Malformed, "The query string has an unknown parameter.",
-				problem.FieldError{Parameter: name, Detail: rule})
+				problem.FieldError{Parameter: name, Detail: violation})
 		}
 		if len(values[name]) > 1 {
-			return nil, BadParameter(name, "occurs more than once")
+			return nil, InvalidParameter(name, "occurs more than once")
 		}
 	}
 	return values, nil
 }
 
-func BadParameter(name, rule string) *problem.Problem {
-	field := problem.FieldError{Parameter: name, Detail: rule}
+func InvalidParameter(name, violation string) *problem.Problem {
+	field := problem.FieldError{Parameter: name, Detail: violation}
 	return problem.New(problem.Invalid, "A parameter breaks its rule.", field)
 }
 
 // ParseQuery reads the parameters of a list of messages. Those in more are allowed, too, and left
 // to the caller.
-func ParseQuery(raw string, more ...string) (message.Query, *problem.Problem) {
-	q := message.Query{Limit: defaultLimit}
-	values, p := parameters(filledIn(raw), append(more, parameterNames...)...)
+func ParseQuery(rawQuery string, extraParams ...string) (message.Query, *problem.Problem) {
+	q := message.Query{Limit: defaultPageSize}
+	values, p := parseParameters(dropEmptyParameters(rawQuery), append(extraParams, listParameterNames...)...)
 	if p != nil {
 		return q, p
 	}
-	var wrong []problem.FieldError
+	var fieldErrors []problem.FieldError
 	for _, name := range slices.Sorted(maps.Keys(values)) {
-		if rule := setParameter(&q, name, values.Get(name)); rule != "" {
-			wrong = append(wrong, problem.FieldError{Parameter: name, Detail: rule})
+		if violation := applyParameter(&q, name, values.Get(name)); violation != "" {
+			fieldErrors = append(fieldErrors, problem.FieldError{Parameter: name, Detail: violation})
 		}
 	}
-	if len(wrong) > 0 {
+	if len(fieldErrors) > 0 {
 		const detail = "Parameters break rules; all of them are listed."
-		return q, problem.New(problem.Invalid, detail, wrong...)
+		return q, problem.New(problem.Invalid, detail, fieldErrors...)
 	}
 	if q.Channel == 0 || q.Channel == message.ChannelEmail {
 		q.To = message.StripDisplayName(q.To)
@@ -119,8 +119,8 @@ func ParseQuery(raw string, more ...string) (message.Query, *problem.Problem) {
 	return q, nil
 }
 
-// setParameter sets one filter, or returns the rule that its value breaks.
-func setParameter(q *message.Query, name, value string) (rule string) {
+// applyParameter sets one filter, or returns the rule that its value breaks.
+func applyParameter(q *message.Query, name, value string) (violation string) {
 	ok := true
 	switch name {
 	case "status":
@@ -141,13 +141,13 @@ func setParameter(q *message.Query, name, value string) (rule string) {
 			return "must not stand beside endpoint"
 		}
 		q.To = message.TrimAddress(value) // as the addresses of messages are
-		ok = filterText(q.To)
+		ok = isValidFilterText(q.To)
 	case "client_ref":
 		q.ClientRef = value
-		ok = filterText(value)
+		ok = isValidFilterText(value)
 	case "contains": // this and the next are for operators only
 		q.Contains = value
-		ok = filterText(value)
+		ok = isValidFilterText(value)
 	case "callbacks":
 		q.NoCallbacks = value == "false"
 		if value != "true" && value != "false" {
@@ -167,8 +167,8 @@ func setParameter(q *message.Query, name, value string) (rule string) {
 		}
 	case "limit":
 		var err error
-		if q.Limit, err = strconv.Atoi(value); err != nil || q.Limit < 1 || q.Limit > maxLimit {
-			return fmt.Sprintf("must be from 1 to %d", maxLimit)
+		if q.Limit, err = strconv.Atoi(value); err != nil || q.Limit < 1 || q.Limit > maxPageSize {
+			return fmt.Sprintf("must be from 1 to %d", maxPageSize)
 		}
 	}
 	switch {
@@ -185,8 +185,8 @@ const (
 	timeRule = "must be a time in RFC 3339, such as 2026-11-23T13:20:00Z"
 )
 
-// filterText reports whether a message can contain the text. The database does not accept other
+// isValidFilterText reports whether a message can contain the text. The database does not accept other
 // text.
-func filterText(s string) bool {
+func isValidFilterText(s string) bool {
 	return s != "" && strings.ToValidUTF8(s, "") == s && !strings.Contains(s, "\x00")
 }

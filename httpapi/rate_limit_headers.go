@@ -15,60 +15,60 @@ const (
 	headerRateLimitPolicy = "RateLimit-Policy"
 )
 
-// quota tells the client what its plan allows and what is left, if it has limits.
-func (x *exchange) quota(pass Pass) {
+// setQuotaHeaders tells the client what its plan allows and what is left, if it has limits.
+func (req *apiRequest) setQuotaHeaders(pass Pass) {
 	if pass != nil {
-		x.limits(&x.who.Plan, pass.Quota())
+		req.setRateLimitHeaders(&req.principal.Plan, pass.Quota())
 	}
 }
 
-// limits sets the header fields of draft-ietf-httpapi-ratelimit-headers.
-func (x *exchange) limits(plan *account.Plan, q limiter.Quota) {
+// setRateLimitHeaders sets the header fields of draft-ietf-httpapi-ratelimit-headers.
+func (req *apiRequest) setRateLimitHeaders(plan *account.Plan, q limiter.Quota) {
 	perMinute := int64(plan.RequestsPerMinute)
-	text := make([]byte, 0, 320) // both fields fit, so it stays on the stack
-	text = appendLimit(text, problem.PolicyMinute, ";q=", perMinute, ";w=", q.Window)
-	text = append(text, ',')
-	text = appendLimit(text, problem.PolicyBurst, ";q=", int64(plan.Burst), ";w=", q.RefillTime)
-	text = append(text, `,"`+problem.PolicyConcurrent+`";q=`...)
-	text = strconv.AppendInt(text, int64(plan.Concurrent), 10)
-	text = append(text, `;qu="concurrent-requests"`...)
+	buf := make([]byte, 0, 320) // both fields fit, so it stays on the stack
+	buf = appendRateLimitItem(buf, problem.PolicyMinute, ";q=", perMinute, ";w=", q.Window)
+	buf = append(buf, ',')
+	buf = appendRateLimitItem(buf, problem.PolicyBurst, ";q=", int64(plan.Burst), ";w=", q.RefillTime)
+	buf = append(buf, `,"`+problem.PolicyConcurrent+`";q=`...)
+	buf = strconv.AppendInt(buf, int64(plan.Concurrent), 10)
+	buf = append(buf, `;qu="concurrent-requests"`...)
 	for _, p := range q.Periods {
-		text = appendLimit(append(text, ','), p.Name, ";q=", p.Limit, ";w=", p.Length)
+		buf = appendRateLimitItem(append(buf, ','), p.Name, ";q=", p.Limit, ";w=", p.Length)
 		if p.Reason == limiter.ReasonStorageQuota {
-			text = append(text, `;qu="content-bytes"`...)
+			buf = append(buf, `;qu="content-bytes"`...)
 		}
 	}
-	policy := len(text)
+	policyLen := len(buf)
 
 	// RateLimit has only the limit of which the smallest share is left.
-	name, left, reset := problem.PolicyMinute, q.Remaining, q.ResetAfter
-	share := float64(left) / float64(plan.RequestsPerMinute)
-	if s := float64(q.BurstRemaining) / float64(plan.Burst); s < share {
-		name, left, reset = problem.PolicyBurst, q.BurstRemaining, q.RefillTime/time.Duration(plan.Burst)
-		share = s
+	name, remaining, reset := problem.PolicyMinute, q.Remaining, q.ResetAfter
+	minFraction := float64(remaining) / float64(plan.RequestsPerMinute)
+	if fraction := float64(q.BurstRemaining) / float64(plan.Burst); fraction < minFraction {
+		name, remaining, reset = problem.PolicyBurst, q.BurstRemaining, q.RefillTime/time.Duration(plan.Burst)
+		minFraction = fraction
 	}
 	for _, p := range q.Periods {
-		if s := float64(p.Remaining) / float64(p.Limit); s < share {
-			name, left, reset = p.Name, p.Remaining, time.Until(p.EndsAt)
-			share = s
+		if fraction := float64(p.Remaining) / float64(p.Limit); fraction < minFraction {
+			name, remaining, reset = p.Name, p.Remaining, time.Until(p.EndsAt)
+			minFraction = fraction
 		}
 	}
-	if s := float64(q.ConcurrentRemaining) / float64(plan.Concurrent); s < share {
-		name, left, reset = problem.PolicyConcurrent, q.ConcurrentRemaining, time.Second
+	if fraction := float64(q.ConcurrentRemaining) / float64(plan.Concurrent); fraction < minFraction {
+		name, remaining, reset = problem.PolicyConcurrent, q.ConcurrentRemaining, time.Second
 	}
-	both := string(appendLimit(text, name, ";r=", left, ";t=", reset))
-	x.set(headerRateLimitPolicy, both[:policy])
-	x.set(headerRateLimit, both[policy:])
+	combined := string(appendRateLimitItem(buf, name, ";r=", remaining, ";t=", reset))
+	req.setHeader(headerRateLimitPolicy, combined[:policyLen])
+	req.setHeader(headerRateLimit, combined[policyLen:])
 }
 
-// appendLimit appends one limit: its name, a number of messages, and a time.
-func appendLimit(text []byte, name, count string, n int64, in string, d time.Duration) []byte {
-	text = append(text, '"')
-	text = append(text, name...)
-	text = append(text, '"')
-	text = strconv.AppendInt(append(text, count...), n, 10)
-	return strconv.AppendInt(append(text, in...), wholeSeconds(d), 10)
+// appendRateLimitItem appends one limit: its name, a number of messages, and a time.
+func appendRateLimitItem(buf []byte, name, countParam string, n int64, durationParam string, d time.Duration) []byte {
+	buf = append(buf, '"')
+	buf = append(buf, name...)
+	buf = append(buf, '"')
+	buf = strconv.AppendInt(append(buf, countParam...), n, 10)
+	return strconv.AppendInt(append(buf, durationParam...), ceilSeconds(d), 10)
 }
 
-// wholeSeconds rounds up, to one at least.
-func wholeSeconds(d time.Duration) int64 { return max(1, int64((d+time.Second-1)/time.Second)) }
+// ceilSeconds rounds up, to one at least.
+func ceilSeconds(d time.Duration) int64 { return max(1, int64((d+time.Second-1)/time.Second)) }

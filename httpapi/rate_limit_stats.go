@@ -11,99 +11,101 @@ import (
 	"forebay/wal/message"
 )
 
-// Limited says how often an account was refused (429) for one reason.
-type Limited struct {
-	Limit  string            `json:"limit"`  // that was exceeded, as in violated-policies
-	Count  uint64            `json:"count"`  // requests, and lines of batches
-	First  message.Timestamp `json:"first"`  // after an hour without any, counting begins anew
-	Last   message.Timestamp `json:"last"`   // those of the last 24 hours are known
-	Detail string            `json:"detail"` // as the client was told
+// RateLimitStat says how often an account was refused (429) for one reason.
+type RateLimitStat struct {
+	Policy  string            `json:"limit"`  // that was exceeded, as in violated-policies
+	Count   uint64            `json:"count"`  // requests, and lines of batches
+	FirstAt message.Timestamp `json:"first"`  // after an hour without any, counting begins anew
+	LastAt  message.Timestamp `json:"last"`   // those of the last 24 hours are known
+	Detail  string            `json:"detail"` // as the client was told
 }
 
 const (
-	limitedAccounts = 10_000 // whose refusals a node remembers; an account takes about 1 KB
-	limitedApart    = time.Hour
-	limitedKept     = 24 * time.Hour
+	maxRateLimitStatAccounts = 10_000 // whose refusals a node remembers; an account takes about 1 KB
+	rateLimitStatResetGap    = time.Hour
+	rateLimitStatRetention   = 24 * time.Hour
 )
 
-// limitedCounts has the latest refusals of each account, by their reasons.
-type limitedCounts struct {
-	mu  sync.Mutex // guards what follows
-	all map[string][]Limited
+// rateLimitStats has the latest refusals of each account, by their reasons.
+type rateLimitStats struct {
+	mu        sync.Mutex // guards what follows
+	byAccount map[string][]RateLimitStat
 }
 
-func (c *limitedCounts) note(account string, p *problem.Problem) {
+func (s *rateLimitStats) record(account string, p *problem.Problem) {
 	if account == "" || p.Code.Status() != http.StatusTooManyRequests {
 		return
 	}
 	now := message.Timestamp{Time: time.Now().UTC()}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	list := c.all[account]
-	if list == nil && len(c.all) >= limitedAccounts {
-		c.forgetLocked()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	stats := s.byAccount[account]
+	if stats == nil && len(s.byAccount) >= maxRateLimitStatAccounts {
+		s.evictLocked()
 	}
-	i := slices.IndexFunc(list, func(l Limited) bool { return l.Detail == p.Detail })
+	i := slices.IndexFunc(stats, func(stat RateLimitStat) bool { return stat.Detail == p.Detail })
 	if i < 0 {
-		i = len(list)
-		first := Limited{Limit: p.ViolatedPolicy(), Detail: p.Detail, First: now, Last: now}
-		list = append(list, first)
-		c.all[account] = list
+		i = len(stats)
+		first := RateLimitStat{Policy: p.ViolatedPolicy(), Detail: p.Detail, FirstAt: now, LastAt: now}
+		stats = append(stats, first)
+		s.byAccount[account] = stats
 	}
-	l := &list[i]
-	if now.Sub(l.Last.Time) > limitedApart {
-		l.First, l.Count = now, 0
+	stat := &stats[i]
+	if now.Sub(stat.LastAt.Time) > rateLimitStatResetGap {
+		stat.FirstAt, stat.Count = now, 0
 	}
-	l.Last = now
-	l.Count++
+	stat.LastAt = now
+	stat.Count++
 }
 
-// forgetLocked makes room: it drops the accounts with no refusal in the last hour or, if there are
+// evictLocked makes room: it drops the accounts with no refusal in the last hour or, if there are
 // none, any.
-func (c *limitedCounts) forgetLocked() {
-	recent := func(l Limited) bool { return time.Since(l.Last.Time) < limitedApart }
-	maps.DeleteFunc(c.all, func(_ string, list []Limited) bool {
-		return !slices.ContainsFunc(list, recent)
+func (s *rateLimitStats) evictLocked() {
+	recent := func(stat RateLimitStat) bool { return time.Since(stat.LastAt.Time) < rateLimitStatResetGap }
+	maps.DeleteFunc(s.byAccount, func(_ string, stats []RateLimitStat) bool {
+		return !slices.ContainsFunc(stats, recent)
 	})
-	for account := range c.all {
-		if len(c.all) < limitedAccounts {
+	for account := range s.byAccount {
+		if len(s.byAccount) < maxRateLimitStatAccounts {
 			return
 		}
-		delete(c.all, account)
+		delete(s.byAccount, account)
 	}
 }
 
-// Limited returns why this node has refused requests of an account in the last 24 hours, the latest
+// RateLimitStats returns why this node has refused requests of an account in the last 24 hours, the latest
 // reason first.
-func (a *API) Limited(account string) []Limited { return a.limited.of(account) }
-
-func (c *limitedCounts) of(account string) []Limited {
-	c.mu.Lock()
-	list := slices.Clone(c.all[account])
-	c.mu.Unlock()
-	return MergeLimited(list)
+func (a *API) RateLimitStats(account string) []RateLimitStat {
+	return a.rateLimitStats.forAccount(account)
 }
 
-// MergeLimited adds up what several nodes say of an account. It may change the list.
-func MergeLimited(list []Limited) (sum []Limited) {
-	for _, l := range list {
-		if time.Since(l.Last.Time) > limitedKept {
+func (s *rateLimitStats) forAccount(account string) []RateLimitStat {
+	s.mu.Lock()
+	stats := slices.Clone(s.byAccount[account])
+	s.mu.Unlock()
+	return MergeRateLimitStats(stats)
+}
+
+// MergeRateLimitStats adds up what several nodes say of an account. It may change the list.
+func MergeRateLimitStats(stats []RateLimitStat) (merged []RateLimitStat) {
+	for _, stat := range stats {
+		if time.Since(stat.LastAt.Time) > rateLimitStatRetention {
 			continue
 		}
-		i := slices.IndexFunc(sum, func(s Limited) bool { return s.Detail == l.Detail })
+		i := slices.IndexFunc(merged, func(existing RateLimitStat) bool { return existing.Detail == stat.Detail })
 		if i < 0 {
-			sum = append(sum, l)
+			merged = append(merged, stat)
 			continue
 		}
-		s := &sum[i]
-		s.Count += l.Count
-		if l.First.Before(s.First.Time) {
-			s.First = l.First
+		existing := &merged[i]
+		existing.Count += stat.Count
+		if stat.FirstAt.Before(existing.FirstAt.Time) {
+			existing.FirstAt = stat.FirstAt
 		}
-		if l.Last.After(s.Last.Time) {
-			s.Last = l.Last
+		if stat.LastAt.After(existing.LastAt.Time) {
+			existing.LastAt = stat.LastAt
 		}
 	}
-	slices.SortFunc(sum, func(a, b Limited) int { return b.Last.Compare(a.Last.Time) })
-	return sum
+	slices.SortFunc(merged, func(a, b RateLimitStat) int { return b.LastAt.Compare(a.LastAt.Time) })
+	return merged
 }

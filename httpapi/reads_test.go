@@ -16,17 +16,17 @@ import (
 // is there at once, and who waits as long as it is told gets in.
 func TestReadsInAnyWindow(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		limit := rapid.IntRange(atOnce, 100).Draw(rt, "limit")
+		limit := rapid.IntRange(burstDivisor, 100).Draw(rt, "limit")
 		pauses := rapid.SliceOfN(rapid.IntRange(0, 5000), 1, 300).Draw(rt, "pauses in ms")
 		synctest.Test(t, func(t *testing.T) {
 			const window = time.Minute
-			var r rates
+			var r localLimiter
 			var let []time.Time
 			for i, pause := range pauses {
 				time.Sleep(time.Duration(pause) * time.Millisecond)
 				_, retry := r.take("a", 1, limit, window, false)
 				if retry > 0 {
-					if i < limit/atOnce {
+					if i < limit/burstDivisor {
 						rt.Fatalf("request %d of %d is refused", i, limit)
 					}
 					time.Sleep(retry)
@@ -45,7 +45,7 @@ func TestReadsInAnyWindow(t *testing.T) {
 
 func TestWaitingCallerMayExceedBurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var r rates // a burst of 10, refilled at 90 a second
+		var r localLimiter // a burst of 10, refilled at 90 a second
 		if _, wait := r.take("a", 100, 100, time.Second, true); wait != time.Second {
 			t.Errorf("got a wait of %v, want 1s", wait)
 		}
@@ -54,7 +54,7 @@ func TestWaitingCallerMayExceedBurst(t *testing.T) {
 
 func TestChangedLimitKeepsUsedFraction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var r rates
+		var r localLimiter
 		r.take("a", 5, 100, time.Minute, false) // half of the burst
 		if left, _ := r.take("a", 1, 1000, time.Minute, false); left != 49 {
 			t.Errorf("%d uses are left, want 49", left)
@@ -72,7 +72,7 @@ func TestEveryRequestBelongsToThePlan(t *testing.T) {
 		})
 		asked := 0
 		for _, rt := range w.routes() {
-			if rt.right == "" || rt.submits || rt.free || rt.answer == typeEvents {
+			if rt.scope == "" || rt.submitsMessages || rt.skipRateLimit || rt.mediaType == mediaTypeEventStream {
 				continue
 			}
 			w.do(rt.method, rt.path, "")

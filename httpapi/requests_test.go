@@ -48,7 +48,7 @@ func TestRequests(t *testing.T) {
 		pointers []string
 		headers  map[string]string
 	}{
-		{name: "accepted", body: hello, status: 202, headers: map[string]string{"Content-Type": typeJSON}},
+		{name: "accepted", body: hello, status: 202, headers: map[string]string{"Content-Type": mediaTypeJSON}},
 		{name: "everything", body: `{"channel":"email","to":"a@b.example","subject":"s","body":"b","html":"<p>","priority":"high",` +
 			`"send_at":"2030-01-02T03:04:05.678+02:00","ttl_seconds":60,"client_ref":"r","metadata":{"b":"2","a":"1"},"callback_url":"https://x.example/"}`,
 			status: 422, pointers: []string{"#/send_at"}}, // too far ahead
@@ -128,7 +128,7 @@ func TestRequests(t *testing.T) {
 		{name: "keys fail", header: []string{"Authorization", "Bearer " + brokenKey}, body: hello, status: 503, code: "unavailable"},
 
 		{name: "health", method: "GET", target: "/healthz", status: 200},
-		{name: "ready", method: "GET", target: "/readyz", status: 200, headers: map[string]string{"Content-Type": typeJSON}},
+		{name: "ready", method: "GET", target: "/readyz", status: 200, headers: map[string]string{"Content-Type": mediaTypeJSON}},
 		{name: "document", method: "GET", target: "/openapi.yaml", status: 200},
 		{name: "problem page", method: "GET", target: "/problems/invalid", status: 200},
 		{name: "no problem", method: "GET", target: "/problems/nothing", status: 404, code: "not_found"},

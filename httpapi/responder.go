@@ -13,104 +13,104 @@ import (
 	"forebay/wal/message"
 )
 
-// adapter ends requests. It is the only place where errors are answered, counted and logged.
-type adapter struct {
-	inForce *atomic.Pointer[Limits]
-	metrics *metrics
-	logger  *slog.Logger
-	limited *limitedCounts
+// responder ends requests. It is the only place where errors are answered, counted and logged.
+type responder struct {
+	limits         *atomic.Pointer[Limits]
+	metrics        *metrics
+	logger         *slog.Logger
+	rateLimitStats *rateLimitStats
 
-	causeAt atomic.Int64 // when a cause was logged last, in Unix ns
-	causes  atomic.Int64 // number of those that were not logged since then
+	lastCauseLoggedAt atomic.Int64 // when a cause was logged last, in Unix ns
+	suppressedCauses  atomic.Int64 // number of those that were not logged since then
 }
 
-// end reports whether the connection must be cut off.
-func (a *adapter) end(x *exchange, err error) (abort bool) {
+// finishRequest reports whether the connection must be cut off.
+func (rs *responder) finishRequest(req *apiRequest, err error) (abort bool) {
 	if err != nil {
-		abort = a.refuse(x, err)
+		abort = rs.writeProblem(req, err)
 	}
-	a.measure(x)
+	rs.observeRequest(req)
 	return abort
 }
 
-// refuse answers with a problem. If that is too late, it reports that the connection must be cut
+// writeProblem answers with a problem. If that is too late, it reports that the connection must be cut
 // off.
-func (a *adapter) refuse(x *exchange, err error) (abort bool) {
-	if x.r.Context().Err() != nil && errors.Is(err, context.Canceled) {
+func (rs *responder) writeProblem(req *apiRequest, err error) (abort bool) {
+	if req.r.Context().Err() != nil && errors.Is(err, context.Canceled) {
 		err = errClientGone
 	}
-	p := problemOf(err)
-	x.code = p.Code
-	a.note(x, p)
-	if x.status != 0 {
+	p := toProblem(err)
+	req.problemCode = p.Code
+	rs.recordRejection(req, p)
+	if req.status != 0 {
 		return true
 	}
-	x.status = p.Code.Status()
+	req.status = p.Code.Status()
 	if p.Code == problem.ClientGone {
 		return true
 	}
 	if p.Code == problem.Unauthenticated {
-		x.set("WWW-Authenticate", "Bearer")
+		req.setHeader("WWW-Authenticate", "Bearer")
 	}
 	if p.CloseConn {
-		x.set("Connection", "close")
-		x.received = true // no more of it will be read
-		wire.CloseAfterResponse(x.r.Context())
+		req.setHeader("Connection", "close")
+		req.bodyRead = true // no more of it will be read
+		wire.CloseAfterResponse(req.r.Context())
 	}
-	x.finishBody()
-	p.Write(x.w, x.requestID)
+	req.discardBody()
+	p.Write(req.w, req.requestID)
 	return false
 }
 
-// note counts a refused request, or line of a batch, and logs the cause if the client is not told
+// recordRejection counts a refused request, or line of a batch, and logs the cause if the client is not told
 // it. When a part of the appliance fails, every request fails for the same reason. So there is at
 // most one line a second, which says how many others there were.
-func (a *adapter) note(x *exchange, p *problem.Problem) {
-	if x.route.submits {
-		a.metrics.refuse(p.Code)
+func (rs *responder) recordRejection(req *apiRequest, p *problem.Problem) {
+	if req.route.submitsMessages {
+		rs.metrics.countRejected(p.Code)
 	}
-	a.limited.note(x.who.Account, p)
+	rs.rateLimitStats.record(req.principal.Account, p)
 	if p.Code != problem.Unavailable || p.Cause == nil {
 		return
 	}
 	now := time.Now().UnixNano()
-	last := a.causeAt.Load()
-	if now-last < int64(time.Second) || !a.causeAt.CompareAndSwap(last, now) {
-		a.causes.Add(1)
+	last := rs.lastCauseLoggedAt.Load()
+	if now-last < int64(time.Second) || !rs.lastCauseLoggedAt.CompareAndSwap(last, now) {
+		rs.suppressedCauses.Add(1)
 		return
 	}
-	a.logger.LogAttrs(x.r.Context(), slog.LevelError, "request refused",
-		slog.String("route", x.route.label),
+	rs.logger.LogAttrs(req.r.Context(), slog.LevelError, "request refused",
+		slog.String("route", req.route.label),
 		slog.String("code", string(p.Code)),
-		slog.String("request_id", x.requestID),
-		slog.String("account", x.who.Account),
+		slog.String("request_id", req.requestID),
+		slog.String("account", req.principal.Account),
 		slog.String("cause", p.Cause.Error()),
-		slog.Int64("suppressed", a.causes.Swap(0)))
+		slog.Int64("suppressed", rs.suppressedCauses.Swap(0)))
 }
 
-// measure counts an answered request, and writes the access log.
-func (a *adapter) measure(x *exchange) {
-	took := time.Since(x.start)
-	a.metrics.requests.WithLabelValues(x.route.label, strconv.Itoa(x.status)).Inc()
-	a.metrics.duration.WithLabelValues(x.route.label).Observe(took.Seconds())
-	if x.route.single && x.status < 300 && !x.waited {
-		a.metrics.single.Observe(took.Seconds())
+// observeRequest counts an answered request, and writes the access log.
+func (rs *responder) observeRequest(req *apiRequest) {
+	took := time.Since(req.start)
+	rs.metrics.requests.WithLabelValues(req.route.label, strconv.Itoa(req.status)).Inc()
+	rs.metrics.duration.WithLabelValues(req.route.label).Observe(took.Seconds())
+	if req.route.singleMessage && req.status < 300 && !req.longRunning {
+		rs.metrics.acceptLatency.Observe(took.Seconds())
 	}
-	a.log(x, took)
+	rs.logAccess(req, took)
 }
 
 var errClientGone = errors.New("client has gone")
 
-// refusals are the answers to errors that clients are told of. The first one that fits counts.
-var refusals = []struct {
-	of     error
-	code   problem.Code
-	retry  time.Duration
-	detail string
+// errorProblems are the answers to errors that clients are told of. The first one that fits counts.
+var errorProblems = []struct {
+	err        error
+	code       problem.Code
+	retryAfter time.Duration
+	detail     string
 }{
 	{message.ErrNotFound, problem.NotFound, 0,
 		"There is no such message."},
-	{ErrAway, problem.Unavailable, 5 * time.Second,
+	{ErrNodeUnreachable, problem.Unavailable, 5 * time.Second,
 		"If there is such a message, it is on another node of the cluster, " +
 			"which does not answer now."},
 	{message.ErrStoreBusy, problem.Overloaded, 2 * time.Second,
@@ -142,21 +142,21 @@ var refusals = []struct {
 	{errClientGone, problem.ClientGone, 0, ""},
 }
 
-func forbidden(detail string) *problem.Problem { return problem.New(problem.Forbidden, detail) }
+func forbiddenProblem(detail string) *problem.Problem { return problem.New(problem.Forbidden, detail) }
 
-// invalid is the problem with a body of which one member breaks its rule.
-func invalid(detail, pointer, rule string) *problem.Problem {
-	return problem.New(problem.Invalid, detail, problem.FieldError{Pointer: pointer, Detail: rule})
+// invalidFieldProblem is the problem with a body of which one member breaks its rule.
+func invalidFieldProblem(detail, pointer, violation string) *problem.Problem {
+	return problem.New(problem.Invalid, detail, problem.FieldError{Pointer: pointer, Detail: violation})
 }
 
-func problemOf(err error) *problem.Problem {
+func toProblem(err error) *problem.Problem {
 	if p, ok := problem.FromError(err); ok {
 		return p
 	}
-	for _, r := range refusals {
-		if errors.Is(err, r.of) {
-			p := problem.New(r.code, r.detail).WithRetryAfter(r.retry)
-			p.CloseConn = r.code == problem.Draining
+	for _, mapping := range errorProblems {
+		if errors.Is(err, mapping.err) {
+			p := problem.New(mapping.code, mapping.detail).WithRetryAfter(mapping.retryAfter)
+			p.CloseConn = mapping.code == problem.Draining
 			p.Cause = err
 			return p
 		}

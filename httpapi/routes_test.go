@@ -82,9 +82,9 @@ func TestBothWaysFindTheSameHandler(t *testing.T) {
 // TestFindingASubmissionAllocatesNothing, as this is done for nearly every request.
 func TestFindingASubmissionAllocatesNothing(t *testing.T) {
 	w := newWorld(t)
-	find := newRouter(w.routes(), w.API.serve)
+	find := newRouter(w.routes(), w.API.routeHandler)
 	if n := testing.AllocsPerRun(100, func() {
-		if handle, _ := find.servesPlain(http.MethodPost, "/v1/messages"); handle == nil {
+		if handle, _ := find.lookupFastPath(http.MethodPost, "/v1/messages"); handle == nil {
 			t.Error("the event loop does not serve submissions")
 		}
 	}); n > 0 {

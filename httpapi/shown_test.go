@@ -22,7 +22,7 @@ func TestOnlyWhatIsDeclaredIsLogged(t *testing.T) {
 		for method, operation := range item.Operations() {
 			for _, key := range []string{goodKey, "secret-key"} {
 				w := newWorld(t, func(c *Config) {
-					c.AccessLog, c.Messages.(*memoryMessages).memoryLife, c.Endpoints, c.Hook = 1, &memoryLife{}, group{endpoint.NewState()}, &memoryHook{}
+					c.AccessLogSampleRate, c.Messages.(*memoryMessages).memoryLife, c.Endpoints, c.Hooks = 1, &memoryLife{}, group{endpoint.NewState()}, &memoryHook{}
 				})
 				target, query, head := path, "?any=query-any", []string{"Authorization", "Bearer " + key, "User-Agent", "head-User-Agent"}
 				for _, p := range slices.Concat(item.Parameters, operation.Parameters) {

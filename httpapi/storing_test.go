@@ -31,13 +31,13 @@ func TestEveryWriteNeedsRoom(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {
 		bodies := map[string][2]string{ // for operations that need a certain one
-			"POST /v1/messages":              {typeJSON, hello},
-			"POST /v1/messages/batch":        {typeNDJSON, hello + "\n"},
-			"POST /v1/endpoints":             {typeJSON, `{"url":"https://a.example"}`},
-			"PATCH /v1/endpoints/{id}":       {typeJSON, `{"headers":{"X-A":"b"}}`},
-			"POST /v1/endpoints/{id}/resend": {typeJSON, `{"since":"2026-01-01T00:00:00Z","status":"all"}`},
-			"PUT /v1/suppressions":           {typeCSV, "ann@example.org\n"},
-			"PUT /v1/suppressions/{address}": {typeJSON, `{}`},
+			"POST /v1/messages":              {mediaTypeJSON, hello},
+			"POST /v1/messages/batch":        {mediaTypeNDJSON, hello + "\n"},
+			"POST /v1/endpoints":             {mediaTypeJSON, `{"url":"https://a.example"}`},
+			"PATCH /v1/endpoints/{id}":       {mediaTypeJSON, `{"headers":{"X-A":"b"}}`},
+			"POST /v1/endpoints/{id}/resend": {mediaTypeJSON, `{"since":"2026-01-01T00:00:00Z","status":"all"}`},
+			"PUT /v1/suppressions":           {mediaTypeCSV, "ann@example.org\n"},
+			"PUT /v1/suppressions/{address}": {mediaTypeJSON, `{}`},
 		}
 		for path, item := range document(t).Paths.Map() {
 			for method := range item.Operations() {
@@ -124,7 +124,7 @@ func TestABatchFillsTheRoom(t *testing.T) {
 			c.Limiter = passes{room}
 			c.Keys = onPlan{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 1000}}
 		})
-		_, answer := ask(t, w, http.MethodPost, "/v1/messages/batch", typeNDJSON, strings.Repeat(hello+"\n", 5))
+		_, answer := ask(t, w, http.MethodPost, "/v1/messages/batch", mediaTypeNDJSON, strings.Repeat(hello+"\n", 5))
 		if n := len(w.log.all()); n != 3 || strings.Count(answer, `"accepted"`) != 3 || strings.Count(answer, `["bytes"]`) != 2 {
 			t.Errorf("%d messages are in the log, and the answer is %s", n, answer)
 		}

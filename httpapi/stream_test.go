@@ -70,13 +70,13 @@ func TestRevokedKeyEndsItsStreams(t *testing.T) {
 					t.Fatalf("the first line: %s", got)
 				}
 				keys.state.Store(keyUnclear)
-				time.Sleep(keyRecheck)
+				time.Sleep(keyRecheckInterval)
 				synctest.Wait()
 				fmt.Fprintln(in, hello)
 				if got := read(); !strings.Contains(got, `"id"`) {
 					t.Errorf("while the key cannot be looked up: %s, want an id", got)
 				}
-				w.Feeds.Publish([]message.Record{changed(testAccount, 1, message.Sent)})
+				w.Streams.Publish([]message.Record{changed(testAccount, 1, message.Sent)})
 				if _, event, _ := next(); event != "message.sent" {
 					t.Errorf("while the key cannot be looked up the feed tells %s", event)
 				}
@@ -86,7 +86,7 @@ func TestRevokedKeyEndsItsStreams(t *testing.T) {
 				if _, event, _ := next(); event != "end" {
 					t.Errorf("the feed goes on with %s", event)
 				}
-				checkElapsed(t, start, keyRecheck)
+				checkElapsed(t, start, keyRecheckInterval)
 				fmt.Fprintln(in, hello)
 				defer in.Close()
 				if got := read(); !strings.Contains(got, ends.code) {
@@ -105,7 +105,7 @@ func TestRevokedKeyEndsItsStreams(t *testing.T) {
 // have room.
 func TestHookBodiesTakeNoRoomFromClients(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.Hook = &memoryHook{} })
+		w := newWorld(t, func(c *Config) { c.Hooks = &memoryHook{} })
 		addr := w.serve(t)
 		const sent = maxHookBytes - 1
 		body := strings.Repeat("x", sent)
@@ -120,7 +120,7 @@ func TestHookBodiesTakeNoRoomFromClients(t *testing.T) {
 		eventually(t, "announced bodies are waited for", func() bool { return w.Server().OpenConns() >= 50 })
 		refused := 0
 		for range 3 { // and these lack a byte of it
-			held := w.others.InUse()
+			held := w.otherBodies.InUse()
 			conn := send()
 			go io.WriteString(conn, body)
 			answer := make(chan string, 1)
@@ -137,15 +137,15 @@ func TestHookBodiesTakeNoRoomFromClients(t *testing.T) {
 					refused++
 					return true
 				default:
-					return w.others.InUse() >= held+sent
+					return w.otherBodies.InUse() >= held+sent
 				}
 			})
 			if rec := w.do("POST", "/v1/messages", hello); rec.Code != 202 {
 				t.Errorf("a client meanwhile: %d %s", rec.Code, rec.Body)
 			}
 		}
-		if room := int64(2 * maxHookBytes); refused == 0 || w.others.InUse() > room {
-			t.Errorf("%d of 3 were refused, %d bytes are held of %d", refused, w.others.InUse(), room)
+		if room := int64(2 * maxHookBytes); refused == 0 || w.otherBodies.InUse() > room {
+			t.Errorf("%d of 3 were refused, %d bytes are held of %d", refused, w.otherBodies.InUse(), room)
 		}
 	})
 }
@@ -155,7 +155,7 @@ func TestHookBodiesTakeNoRoomFromClients(t *testing.T) {
 func TestCancelByReferenceEnds(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		w, life := newLifeWorld(t)
-		for range maxByRef + 1 {
+		for range maxCancelByRef + 1 {
 			receipt, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelArchive, Body: "x", ClientRef: "r"})
 			if err != nil {
 				t.Fatal(err)

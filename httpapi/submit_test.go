@@ -229,7 +229,7 @@ func TestClientGone(t *testing.T) {
 
 func TestBodiesAreCounted(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.MaxBuffered = 40 << 10 })
+		w := newWorld(t, func(c *Config) { c.MaxBufferedBytes = 40 << 10 })
 		if rec := w.do("POST", "/v1/messages", hello); rec.Code != 202 {
 			t.Fatalf("got %d", rec.Code)
 		}
@@ -345,8 +345,8 @@ func TestViewHasEveryField(t *testing.T) {
 			HoldReason: "retry", Hold: &message.Hold{Scope: "provider", PerMinute: 16}, ProviderID: "p", DuplicateOf: id, Error: &message.Failure{Code: "c", Category: "provider", ChannelCode: "1", Message: "m"},
 			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "failed", ChannelCode: "1", Duration: time.Second}}}}
 	record.Deliveries = []message.Record{record}
-	x := &exchange{w: httptest.NewRecorder(), r: request("GET", "/", "")}
-	if err := x.writeJSON(ViewOf(&record)); err != nil {
+	x := &apiRequest{w: httptest.NewRecorder(), r: request("GET", "/", "")}
+	if err := x.writeJSON(NewMessageView(&record)); err != nil {
 		t.Fatal(err)
 	}
 	var got map[string]any

@@ -8,9 +8,9 @@ import (
 	"forebay/wal/message"
 )
 
-// Usage is the answer to GET /v1/usage: the number of an account's messages in a month, by day
+// UsageView is the answer to GET /v1/usage: the number of an account's messages in a month, by day
 // (UTC), channel and status. Test messages and callbacks are not counted.
-type Usage struct {
+type UsageView struct {
 	Account string     `json:"account"`
 	Month   string     `json:"month"` // 2026-11
 	Total   uint64     `json:"total"`
@@ -24,8 +24,8 @@ type UsageDay struct {
 	Count   uint64 `json:"count"`
 }
 
-func UsageOf(account message.AccountID, month time.Time, counts []message.UsageCount) Usage {
-	u := Usage{Account: account.Name().String(), Month: month.Format("2006-01"), Data: []UsageDay{}}
+func NewUsageView(account message.AccountID, month time.Time, counts []message.UsageCount) UsageView {
+	u := UsageView{Account: account.Name().String(), Month: month.Format("2006-01"), Data: []UsageDay{}}
 	for _, c := range counts {
 		u.Total += c.Count
 		u.Data = append(u.Data, UsageDay{
@@ -40,7 +40,7 @@ func UsageOf(account message.AccountID, month time.Time, counts []message.UsageC
 
 // CSV returns the counts as CSV (RFC 4180) with a line of column names. Nothing in it comes from
 // clients, so no cell needs quotes, or could be a formula for a spreadsheet.
-func (u Usage) CSV() []byte {
+func (u UsageView) CSV() []byte {
 	text := []byte("day,channel,status,count\n")
 	for _, d := range u.Data {
 		text = fmt.Appendf(text, "%s,%s,%s,%d\n", d.Day, d.Channel, d.Status, d.Count)
@@ -48,35 +48,35 @@ func (u Usage) CSV() []byte {
 	return text
 }
 
-func (a *API) usage(x *exchange) error {
-	values, p := parameters(x.r.URL.RawQuery, "month", "format")
+func (a *API) getUsage(req *apiRequest) error {
+	values, p := parseParameters(req.r.URL.RawQuery, "month", "format")
 	if p != nil {
 		return p
 	}
-	asCSV, p := x.wantsCSV(values.Get("format"))
+	asCSV, p := req.negotiateCSV(values.Get("format"))
 	if p != nil {
 		return p
 	}
-	from, to, ok := Month(values.Get("month"), time.Now())
+	from, to, ok := ParseMonth(values.Get("month"), time.Now())
 	if !ok {
-		return BadParameter("month", "must be a month, such as 2026-11")
+		return InvalidParameter("month", "must be a month, such as 2026-11")
 	}
-	q := message.UsageQuery{Account: x.who.Account, From: from, To: to}
-	counts, err := a.cfg.Messages.Usage(x.r.Context(), q)
+	q := message.UsageQuery{Account: req.principal.Account, From: from, To: to}
+	counts, err := a.cfg.Messages.Usage(req.r.Context(), q)
 	if err != nil {
 		return fmt.Errorf("count usage: %w", err)
 	}
-	u := UsageOf(message.AccountID(x.who.Account), from, counts)
+	u := NewUsageView(message.AccountID(req.principal.Account), from, counts)
 	if !asCSV {
-		return x.writeJSON(u)
+		return req.writeJSON(u)
 	}
-	x.nameCSV("usage-" + u.Month)
-	x.write(http.StatusOK, u.CSV())
+	req.setCSVHeaders("usage-" + u.Month)
+	req.writeResponse(http.StatusOK, u.CSV())
 	return nil
 }
 
-// Month reads a month as clients write it, such as 2026-11. Without a text, it is the current one.
-func Month(text string, now time.Time) (from, to time.Time, ok bool) {
+// ParseMonth reads a month as clients write it, such as 2026-11. Without a text, it is the current one.
+func ParseMonth(text string, now time.Time) (from, to time.Time, ok bool) {
 	from = time.Date(now.UTC().Year(), now.UTC().Month(), 1, 0, 0, 0, 0, time.UTC)
 	if text != "" {
 		var err error

@@ -6,9 +6,9 @@ import (
 	"forebay/wal/message"
 )
 
-// View is a message as its sender sees it: the Message of openapi.yaml. Times that have not come
+// MessageView is a message as its sender sees it: the Message of openapi.yaml. Times that have not come
 // yet are left out.
-type View struct {
+type MessageView struct {
 	ID            message.ID        `json:"id"`
 	Channel       string            `json:"channel"`
 	Type          string            `json:"type,omitzero"`
@@ -50,12 +50,12 @@ type View struct {
 
 // AttemptView is an attempt to send a message, or to post an example event to an endpoint.
 type AttemptView struct {
-	N           int               `json:"n,omitzero"` // from 1; an example has no number, no time
+	Number      int               `json:"n,omitzero"` // from 1; an example has no number, no time
 	At          message.Timestamp `json:"at,omitzero"`
 	Outcome     string            `json:"outcome"`
 	ChannelCode string            `json:"channel_code,omitzero"`
 	DurationMS  int64             `json:"duration_ms"`
-	Answer      string            `json:"response,omitzero"`
+	Response    string            `json:"response,omitzero"`
 	Cause       string            `json:"cause,omitzero"` // for operators, as the service says it
 	Error       *message.Failure  `json:"error,omitzero"` // of an example; a message has its own
 }
@@ -72,9 +72,9 @@ type DeliveryView struct {
 	Attempts      []AttemptView     `json:"attempts,omitzero"`
 }
 
-func deliveriesOf(event *message.Record) (views []DeliveryView) {
+func newDeliveryViews(event *message.Record) (views []DeliveryView) {
 	for i := range event.Deliveries {
-		v := ViewOf(&event.Deliveries[i])
+		v := NewMessageView(&event.Deliveries[i])
 		views = append(views, DeliveryView{
 			ID:            v.ID,
 			Endpoint:      v.To,
@@ -89,9 +89,9 @@ func deliveriesOf(event *message.Record) (views []DeliveryView) {
 	return views
 }
 
-// ViewOf renders a message for its sender, without its text.
-func ViewOf(r *message.Record) View {
-	v := View{
+// NewMessageView renders a message for its sender, without its text.
+func NewMessageView(r *message.Record) MessageView {
+	v := MessageView{
 		ID:        r.ID,
 		Channel:   r.Channel.String(),
 		Type:      r.Type,
@@ -118,14 +118,14 @@ func ViewOf(r *message.Record) View {
 		DuplicateOf: r.DuplicateOf,
 		ResendOf:    r.ResendOf,
 		Error:       r.State.Error,
-		Attempts:    attemptsOf(r.Attempts),
-		Deliveries:  deliveriesOf(r),
+		Attempts:    newAttemptViews(r.Attempts),
+		Deliveries:  newDeliveryViews(r),
 	}
 	if r.Status == message.Delivered || r.Status == message.Read {
 		// A provider may report a failure too late, or for another device.
 		v.FailedAt = message.Timestamp{}
 	}
-	v.inOrder()
+	v.orderTimestamps()
 	if len(r.Metadata) > 0 {
 		v.Metadata = make(map[string]string, len(r.Metadata))
 		for _, p := range r.Metadata {
@@ -135,9 +135,9 @@ func ViewOf(r *message.Record) View {
 	return v
 }
 
-// inOrder moves times so that the steps follow each other: providers report whole seconds, by
+// orderTimestamps moves times so that the steps follow each other: providers report whole seconds, by
 // clocks of their own.
-func (v *View) inOrder() {
+func (v *MessageView) orderTimestamps() {
 	steps := []*message.Timestamp{&v.SentAt, &v.DeliveredAt, &v.ReadAt}
 	if v.DeliveredAt.IsZero() && v.ReadAt.IsZero() { // otherwise it failed before it arrived
 		steps = append(steps, &v.FailedAt)
@@ -154,18 +154,18 @@ func (v *View) inOrder() {
 	}
 }
 
-// attemptsOf renders and numbers attempts. Those that the service throttled do not count for the
+// newAttemptViews renders and numbers attempts. Those that the service throttled do not count for the
 // schedule, and are stored with the number of the one before. Only the last attempts are stored, so
 // the first number may be more than 1.
-func attemptsOf(list []message.Attempt) (views []AttemptView) {
-	for i, a := range list {
+func newAttemptViews(attempts []message.Attempt) (views []AttemptView) {
+	for i, a := range attempts {
 		views = append(views, AttemptView{
-			N:           max(1, list[0].Number) + i,
+			Number:      max(1, attempts[0].Number) + i,
 			At:          message.Timestamp{Time: a.At},
 			Outcome:     a.Outcome,
 			ChannelCode: a.ChannelCode,
 			DurationMS:  a.Duration.Milliseconds(),
-			Answer:      a.Response,
+			Response:    a.Response,
 		})
 	}
 	return views

@@ -23,8 +23,8 @@ func TestAttemptsAreNumbered(t *testing.T) {
 			list = append(list, message.Attempt{Number: n})
 		}
 		var got []int
-		for _, v := range attemptsOf(list) {
-			got = append(got, v.N)
+		for _, v := range newAttemptViews(list) {
+			got = append(got, v.Number)
 		}
 		if diff := cmp.Diff(test.want, got); diff != "" {
 			t.Errorf("%s: want (-), got (+):\n%s", name, diff)
@@ -47,7 +47,7 @@ func TestTimesAreInOrder(t *testing.T) {
 		"arrived":     {message.State{Status: message.Read, ReadAt: sent, FailedAt: sent}, message.State{ReadAt: sent}},
 	} {
 		r.State = c.is
-		got := ViewOf(&r)
+		got := NewMessageView(&r)
 		if !got.SentAt.Equal(c.want.SentAt) || !got.DeliveredAt.Equal(c.want.DeliveredAt) || !got.ReadAt.Equal(c.want.ReadAt) || !got.FailedAt.Equal(c.want.FailedAt) {
 			t.Errorf("%s: %v", name, got)
 		}

@@ -27,7 +27,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	for _, t := range []string{typeNDJSON, "application/yaml"} {
+	for _, t := range []string{mediaTypeNDJSON, "application/yaml"} {
 		openapi3filter.RegisterBodyDecoder(t, openapi3filter.PlainBodyDecoder)
 	}
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("net/http.(*conn).closeWriteAndWait")) // for half a second
@@ -263,18 +263,18 @@ func (unlimited) Enter(context.Context, *Principal) (Pass, limiter.Decision) {
 func (unlimited) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
 
 // testConfig has all that an API needs.
-func testConfig(log Log) Config {
-	return Config{Log: log, Messages: &memoryMessages{}, Keys: memoryKeys{map[string]string{}}, Limiter: unlimited{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
+func testConfig(log WAL) Config {
+	return Config{WAL: log, Messages: &memoryMessages{}, Keys: memoryKeys{map[string]string{}}, Limiter: unlimited{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
 		Ready:    func() (bool, any) { return true, readiness("ready") },
 		Pressure: func() Pressure { return PressureNormal },
 		Portal:   testPortal(),
-		Address: func(m *message.Message) string {
+		ResolveRecipient: func(m *message.Message) string {
 			if m.IsEvent() {
 				m.EndpointIDs = []string{"ep_of " + m.Type}
 			}
 			return ""
 		},
-		MaySend: func(m *message.Message) bool { return m.Parts == nil || m.Parts.Provider != "another's" },
+		HasProvider: func(m *message.Message) bool { return m.Parts == nil || m.Parts.Provider != "another's" },
 		Limits: Limits{Limits: wire.Limits{MaxConnections: 20000, ReadTimeout: 10 * time.Second, IdleTimeout: 75 * time.Second},
 			Channels: payload.NewChannelSet(message.Channels...), MaxBodyBytes: 256 << 10, DefaultTTL: 24 * time.Hour, WebhookTTL: 72 * time.Hour}}
 }
@@ -294,16 +294,16 @@ func newWorld(t fatalHelper, options ...func(*Config)) *world {
 	for _, o := range options {
 		o(&cfg)
 	}
-	if cfg.MaxBuffered == 0 {
-		cfg.MaxBuffered = 512 * int64(cfg.MaxBodyBytes)
+	if cfg.MaxBufferedBytes == 0 {
+		cfg.MaxBufferedBytes = 512 * int64(cfg.MaxBodyBytes)
 	}
 	var err error
 	if w.API, err = New(cfg); err != nil {
 		t.Fatal(err)
 	}
 	if !virtual {
-		w.intake.silence = time.Millisecond // clients in tests that wait for answers do so at once
-		w.intake.streamTimeout = time.Hour
+		w.intake.silenceThreshold = time.Millisecond // clients in tests that wait for answers do so at once
+		w.intake.ioTimeout = time.Hour
 	}
 	return w
 }
@@ -321,7 +321,7 @@ func (w *world) callHandler(method, target, body string, header ...string) *http
 func request(method, target, body string, header ...string) *http.Request {
 	r := httptest.NewRequest(method, target, strings.NewReader(body))
 	if method == http.MethodPost {
-		r.Header.Set("Content-Type", typeJSON)
+		r.Header.Set("Content-Type", mediaTypeJSON)
 	}
 	r.Header.Set("Authorization", "Bearer "+goodKey)
 	for i := 0; i+1 < len(header); i += 2 {

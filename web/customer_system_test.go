@@ -82,7 +82,7 @@ func newCustomer(t *testing.T, size string, options ...appliancetest.Option) *cu
 	c.node = appliancetest.Start(t, append([]appliancetest.Option{appliancetest.WithWebhooks, func(cfg *config.Config) {
 		cfg.Channels.ProxyURL = message.Secret(proxy.URL)
 		cfg.Delivery.BaseDelay, cfg.Delivery.MaxDelay = time.Hour, time.Hour // only the customer has anything tried again
-		cfg.Portal = web.PortalSettings{Name: "Northwind", Colour: "#635bff", LogoFile: write("logo.svg", []byte(logo)), EventTypes: catalogue}
+		cfg.Portal = web.PortalSettings{Name: "Northwind", Color: "#635bff", LogoFile: write("logo.svg", []byte(logo)), EventTypes: catalogue}
 	}}, options...)...)
 	c.ctx = browser(t)
 	c.look("light")

@@ -36,62 +36,62 @@ import (
 )
 
 //go:embed static
-var static embed.FS
+var staticFiles embed.FS
 
-const nowhere = "'none'"
+const cspNone = "'none'"
 
-// policyWithin lets a page use its own files and routes, and nothing else. Only these sites may
+// contentSecurityPolicy lets a page use its own files and routes, and nothing else. Only these sites may
 // show it in a frame.
-func policyWithin(sites string) string {
+func contentSecurityPolicy(frameAncestors string) string {
 	return "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; " +
-		"connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors " + sites +
+		"connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors " + frameAncestors +
 		"; require-trusted-types-for 'script'"
 }
 
-// mailPolicy is for the frame that shows a mail's HTML: it may style itself, and load nothing.
-const mailPolicy = "sandbox allow-same-origin; default-src 'none'; style-src 'unsafe-inline'; " +
+// emailPreviewCSP is for the frame that shows a mail's HTML: it may style itself, and load nothing.
+const emailPreviewCSP = "sandbox allow-same-origin; default-src 'none'; style-src 'unsafe-inline'; " +
 	"img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'self'"
 
-type file struct {
-	body   []byte
-	kind   string
-	etag   string
-	policy string
+type asset struct {
+	body        []byte
+	contentType string
+	etag        string
+	csp         string
 }
 
-func newFile(kind string, body []byte) file {
+func newAsset(contentType string, body []byte) asset {
 	sum := sha256.Sum256(body)
-	return file{body, kind, `"` + hex.EncodeToString(sum[:12]) + `"`, policyWithin(nowhere)}
+	return asset{body, contentType, `"` + hex.EncodeToString(sum[:12]) + `"`, contentSecurityPolicy(cspNone)}
 }
 
-func embedded(files embed.FS, name string) file {
+func mustLoadAsset(files embed.FS, name string) asset {
 	body, err := files.ReadFile(name)
 	if err != nil {
 		panic(err) // it is part of the binary
 	}
-	return newFile(mime.TypeByExtension(path.Ext(name)), body)
+	return newAsset(mime.TypeByExtension(path.Ext(name)), body)
 }
 
 // Handler serves the page at / and /messages, and its files under /assets/. A browser asks
 // each time whether a file has changed, so that a page never meets the files of
 // another version.
 func Handler() http.Handler {
-	names, err := fs.Glob(static, "static/*")
+	names, err := fs.Glob(staticFiles, "static/*")
 	if err != nil {
 		panic(err) // the pattern is a constant
 	}
 	router := &httprouter.Router{}
-	serve := func(path string, f file) {
+	serve := func(path string, f asset) {
 		router.Handler(http.MethodGet, path, f)
 		router.Handler(http.MethodHead, path, f)
 	}
 	for _, name := range names {
-		f := embedded(static, name)
+		f := mustLoadAsset(staticFiles, name)
 		if name == "static/mail.html" {
-			f.policy = mailPolicy
+			f.csp = emailPreviewCSP
 		}
 		if name == "static/index.html" {
-			f.policy += "; frame-src 'self'"
+			f.csp += "; frame-src 'self'"
 			serve("/", f)
 			serve("/messages", f) // its code looks at the address
 			continue
@@ -101,14 +101,14 @@ func Handler() http.Handler {
 	return router
 }
 
-func (f file) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (a asset) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h := w.Header()
-	h.Set("Content-Type", f.kind)
+	h.Set("Content-Type", a.contentType)
 	h.Set("Cache-Control", "no-cache")
-	h.Set("ETag", f.etag)
-	h.Set("Content-Security-Policy", f.policy)
+	h.Set("ETag", a.etag)
+	h.Set("Content-Security-Policy", a.csp)
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Referrer-Policy", "no-referrer")
 	h.Set("Cross-Origin-Opener-Policy", "same-origin")
-	http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(f.body))
+	http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(a.body))
 }

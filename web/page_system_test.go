@@ -189,7 +189,7 @@ func TestButtonsOfARole(t *testing.T) {
 		.filter(([, what]) => !document.querySelector(what).hidden).map(([name]) => name).join()`
 	const button = `document.getElementById("login").textContent`
 	for role, want := range map[string]string{
-		admin.Look: "", admin.Operate: "breakers", admin.Administer: "breakers,record",
+		admin.RoleViewer: "", admin.RoleOperator: "breakers", admin.RoleAdmin: "breakers,record",
 	} {
 		s.mu.Lock()
 		s.role = role

@@ -181,13 +181,13 @@ func (c *customer) switchesOffAndOn() {
 // white, no catalogue, and no mouse.
 func TestCustomerWithMuch(t *testing.T) {
 	c := newCustomer(t, "desktop", func(cfg *config.Config) {
-		cfg.Portal.Colour, cfg.Portal.EventTypes = "#ffd60a", nil
+		cfg.Portal.Color, cfg.Portal.EventTypes = "#ffd60a", nil
 		cfg.RateLimiting.Window = account.Duration(time.Second)
 	})
 	add := func(fields map[string]any) string {
 		// The page lists endpoints by age, and those of the same millisecond in random order.
 		defer time.Sleep(time.Millisecond)
-		return appliancetest.Endpoint[httpapi.Endpoint](c.node, "POST", "", fields).ID
+		return appliancetest.Endpoint[httpapi.EndpointView](c.node, "POST", "", fields).ID
 	}
 	long := add(map[string]any{"url": "https://integrations-gateway-eu-central.example.com/v2/tenants/" + strings.Repeat("8f14e45fceea167a", 9) + "?token=abc",
 		"description": strings.Repeat("Feeds the warehouse. ", 9), "types": []string{"order.*", "a." + strings.Repeat("very_long", 9), "b.c", "d.e", "f.g"}})

@@ -15,7 +15,7 @@ import (
 // PortalSettings make the page for customers the platform's own.
 type PortalSettings struct {
 	Name           string      `yaml:"name" change:"live"`
-	Colour         string      `yaml:"color" change:"live"`
+	Color          string      `yaml:"color" change:"live"`
 	LogoFile       string      `yaml:"logo_file" change:"live"`
 	FrameAncestors []string    `yaml:"frame_ancestors" change:"live"`
 	EventTypes     []EventType `yaml:"event_types" change:"live"`
@@ -29,24 +29,24 @@ type EventType struct {
 }
 
 var (
-	colourPattern = regexp.MustCompile(`^(#[0-9a-fA-F]{6})?$`)
+	colorPattern = regexp.MustCompile(`^(#[0-9a-fA-F]{6})?$`)
 	// These go into a header, where a space or a semicolon would begin another rule.
-	sitePattern = regexp.MustCompile(`^(https?://)?(\*\.)?[a-z0-9-]+(\.[a-z0-9-]+)*(:(\d+|\*))?$`)
+	frameAncestorPattern = regexp.MustCompile(`^(https?://)?(\*\.)?[a-z0-9-]+(\.[a-z0-9-]+)*(:(\d+|\*))?$`)
 
-	logoKinds = map[string]string{".svg": "image/svg+xml", ".png": "image/png",
+	logoContentTypes = map[string]string{".svg": "image/svg+xml", ".png": "image/png",
 		".jpg": "image/jpeg", ".jpeg": "image/jpeg", ".webp": "image/webp"}
 )
 
-const maxLogo = 256 << 10 // bytes
+const maxLogoBytes = 256 << 10 // bytes
 
-// Check calls require for each rule, with the key that it is about and what to do if it is broken.
-func (s *PortalSettings) Check(require func(ok bool, key, format string, args ...any)) {
-	require(colourPattern.MatchString(s.Colour), "portal.color",
-		`%.40q is not a colour; write it in quotes, for example "#635bff"`, s.Colour)
-	require(s.LogoFile == "" || s.logoKind() != "", "portal.logo_file",
+// Validate calls require for each rule, with the key that it is about and what to do if it is broken.
+func (s *PortalSettings) Validate(require func(ok bool, key, format string, args ...any)) {
+	require(colorPattern.MatchString(s.Color), "portal.color",
+		`%.40q is not a colour; write it in quotes, for example "#635bff"`, s.Color)
+	require(s.LogoFile == "" || s.logoContentType() != "", "portal.logo_file",
 		"is not a picture; name a file that ends in .svg, .png, .jpg or .webp")
 	for _, site := range s.FrameAncestors {
-		require(sitePattern.MatchString(site), "portal.frame_ancestors",
+		require(frameAncestorPattern.MatchString(site), "portal.frame_ancestors",
 			"%.40q is not a site; write it without a path, such as https://app.example.org", site)
 	}
 	seen := map[string]bool{}
@@ -58,8 +58,8 @@ func (s *PortalSettings) Check(require func(ok bool, key, format string, args ..
 	}
 }
 
-func (s *PortalSettings) logoKind() string {
-	return logoKinds[strings.ToLower(filepath.Ext(s.LogoFile))]
+func (s *PortalSettings) logoContentType() string {
+	return logoContentTypes[strings.ToLower(filepath.Ext(s.LogoFile))]
 }
 
 // ReadLogo returns the logo, or nil if there is none.
@@ -72,8 +72,8 @@ func (s *PortalSettings) ReadLogo() ([]byte, error) {
 		return nil, fmt.Errorf("%w; until it can be read, the page has no logo", err)
 	}
 	defer f.Close()
-	logo, err := io.ReadAll(io.LimitReader(f, maxLogo+1))
-	if len(logo) > maxLogo {
+	logo, err := io.ReadAll(io.LimitReader(f, maxLogoBytes+1))
+	if len(logo) > maxLogoBytes {
 		return nil, errors.New("the picture is too large; use one of at most 256KiB")
 	}
 	return logo, err

@@ -46,7 +46,7 @@ var columns = []string{"accepted_rate", "rejected_rate", "p50", "p99", "backlog_
 	"stored_rate", "store_p99", "append_p99", "pressure", "memory", "oldest_age", "delivered_rate"}
 
 func newStage(t *testing.T) *stage {
-	s := &stage{token: "the-admin-token", role: admin.Administer, cut: make(chan struct{}), news: make(chan struct{})}
+	s := &stage{token: "the-admin-token", role: admin.RoleAdmin, cut: make(chan struct{}), news: make(chan struct{})}
 	s.content = object{"subject": "Your order", "body": "It's on its way."}
 	s.play(healthy(), true)
 	mux := http.NewServeMux()

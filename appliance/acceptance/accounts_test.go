@@ -98,7 +98,7 @@ func TestAccountStopsAndEnds(t *testing.T) {
 		c.Nodes[2].AwaitStatus(anew, "stored")
 		becomes(map[uint16]string{2: anew}, `"account":"acme"`) // the name by which operators can ask for more
 		counted := func(query string) uint64 {
-			u, err := admin.Ask[httpapi.Usage](ctx, operator.Client, "GET /usage/acme"+query, nil)
+			u, err := admin.Call[httpapi.UsageView](ctx, operator.Client, "GET /usage/acme"+query, nil)
 			must(t, "count", err)
 			return u.Total
 		}
@@ -114,21 +114,21 @@ func TestAccountStopsAndEnds(t *testing.T) {
 func billing(t *testing.T, c *appliancetest.Cluster) {
 	t.Helper()
 	ctx, third := t.Context(), c.Nodes[3].Admin
-	token, err := admin.Ask[cluster.CreatedToken](ctx, third.Client, "POST /tokens", account.Operator{Name: "bills", Role: admin.Billing})
+	token, err := admin.Call[cluster.CreatedToken](ctx, third.Client, "POST /tokens", account.Operator{Name: "bills", Role: admin.RoleBilling})
 	must(t, "create a token", err)
 	b, err := admin.NewClient("http://"+c.Nodes[1].OpsAddr().String(), token.Secret)
 	must(t, "make a client", err)
 	b.Dial = sim.Dialer(t)
 	defer b.Close()
 	catchUp(t, c.Nodes[1])
-	if _, err := admin.Ask[any](ctx, b, "GET /messages", nil); !problem.Is(err, problem.Forbidden) {
+	if _, err := admin.Call[any](ctx, b, "GET /messages", nil); !problem.Is(err, problem.Forbidden) {
 		t.Errorf("the billing system asks for messages: %v", err)
 	}
-	whole, err := admin.Ask[cluster.CreatedToken](ctx, third.Client, "POST /tokens", account.Operator{Name: "shop", Role: admin.Administer})
+	whole, err := admin.Call[cluster.CreatedToken](ctx, third.Client, "POST /tokens", account.Operator{Name: "shop", Role: admin.RoleAdmin})
 	must(t, "create another token", err)
 	createsOnce(t, c, whole.Secret)
 	put := func(values map[string]any) error {
-		_, err := admin.Ask[any](ctx, b, "PUT /plans/basic", values)
+		_, err := admin.Call[any](ctx, b, "PUT /plans/basic", values)
 		return err
 	}
 	for _, perMinute := range []int{70, 77, 77} {
@@ -148,10 +148,10 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 		t.Errorf("a plan of the API drifts from the files: %q", got)
 	}
 	text := "/messages/" + c.Nodes[3].Post(map[string]any{"channel": "archive", "body": "between us"}) + "/content"
-	if _, err := admin.Ask[any](ctx, third.Client, "GET "+text, nil); err != nil {
+	if _, err := admin.Call[any](ctx, third.Client, "GET "+text, nil); err != nil {
 		t.Errorf("read a text: %v", err)
 	}
-	if lines, err := admin.Ask[admin.List[map[string]any]](ctx, third.Client, "GET /audit-log", nil); err != nil || lines.Data[0]["request"] != "GET /admin/v1"+text || !strings.HasPrefix(fmt.Sprint(lines.Data[0]["actor"]), "uid=") {
+	if lines, err := admin.Call[admin.List[map[string]any]](ctx, third.Client, "GET /audit-log", nil); err != nil || lines.Data[0]["request"] != "GET /admin/v1"+text || !strings.HasPrefix(fmt.Sprint(lines.Data[0]["actor"]), "uid=") {
 		t.Errorf("who has read a text is not in the record: %v, %v", lines.Data[:1], err)
 	}
 }
@@ -239,7 +239,7 @@ func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*app
 		}
 	}
 	nodes[0].BackUp(filepath.Join(t.TempDir(), "backup"))
-	answer, err := admin.Ask[tracking.Erasure](t.Context(), operator.Client, "POST /erasures", ann)
+	answer, err := admin.Call[tracking.Erasure](t.Context(), operator.Client, "POST /erasures", ann)
 	if err != nil || answer.Erased != len(ids) || len(answer.Backups) != 1 {
 		t.Errorf("erase: %+v, %v; want %d messages, and one backup that has them", answer, err, len(ids))
 	}
@@ -278,7 +278,7 @@ func TestPlatform(t *testing.T) {
 
 		users := testenv.Rounds(60, 1000)
 		plans := []string{"basic", "premium", "enterprise"}
-		platform, err := admin.Ask[cluster.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKey{Platform: true, Prefix: "user-"})
+		platform, err := admin.Call[cluster.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKey{Platform: true, Prefix: "user-"})
 		must(t, "make the platform's key", err)
 		for _, node := range c.Nodes {
 			catchUp(t, node)
@@ -302,8 +302,8 @@ func TestPlatform(t *testing.T) {
 		}
 
 		by := map[string]*admin.Client{}
-		for i, role := range []string{admin.Billing, admin.Look, admin.Administer} {
-			made, err := admin.Ask[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", map[string]string{"name": role, "role": role})
+		for i, role := range []string{admin.RoleBilling, admin.RoleViewer, admin.RoleAdmin} {
+			made, err := admin.Call[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", map[string]string{"name": role, "role": role})
 			must(t, "make a token", err)
 			by[role], err = admin.NewClient(c.Nodes[uint16(i+1)].OpsURL, made.Secret)
 			must(t, "use a token", err)
@@ -312,7 +312,7 @@ func TestPlatform(t *testing.T) {
 			catchUp(t, c.Nodes[uint16(i+1)])
 		}
 		ask := func(role, request string, body any) string {
-			answer, err := admin.Ask[jsontext.Value](t.Context(), by[role], request, body)
+			answer, err := admin.Call[jsontext.Value](t.Context(), by[role], request, body)
 			return fmt.Sprint(string(answer), err)
 		}
 		for _, step := range []struct {
@@ -320,14 +320,14 @@ func TestPlatform(t *testing.T) {
 			body          any
 			want          string
 		}{
-			{admin.Billing, "PATCH /accounts/user-7", map[string]string{"plan": "enterprise"}, `"plan":"enterprise"`},
-			{admin.Billing, "GET /messages?account=user-7", nil, "this token "},
-			{admin.Look, "GET /messages?account=user-7", nil, `"to":"user-7@example.org"`},
-			{admin.Look, "POST /erasures", tracking.Person{Account: "user-7"}, "this token "},
-			{admin.Administer, "POST /erasures", tracking.Person{Account: "user-7"}, `"erased":1,`},
-			{admin.Look, "GET /messages?account=user-7", nil, `"data":[]`},
-			{admin.Look, "GET /messages?account=user-8", nil, `"to":"user-8@example.org"`},
-			{admin.Look, "GET /verify", nil, `"missing":0`},
+			{admin.RoleBilling, "PATCH /accounts/user-7", map[string]string{"plan": "enterprise"}, `"plan":"enterprise"`},
+			{admin.RoleBilling, "GET /messages?account=user-7", nil, "this token "},
+			{admin.RoleViewer, "GET /messages?account=user-7", nil, `"to":"user-7@example.org"`},
+			{admin.RoleViewer, "POST /erasures", tracking.Person{Account: "user-7"}, "this token "},
+			{admin.RoleAdmin, "POST /erasures", tracking.Person{Account: "user-7"}, `"erased":1,`},
+			{admin.RoleViewer, "GET /messages?account=user-7", nil, `"data":[]`},
+			{admin.RoleViewer, "GET /messages?account=user-8", nil, `"to":"user-8@example.org"`},
+			{admin.RoleViewer, "GET /verify", nil, `"missing":0`},
 		} {
 			if got := ask(step.role, step.request, step.body); !strings.Contains(got, step.want) {
 				t.Errorf("%s: %s: %s, want %s", step.role, step.request, got, step.want)
@@ -339,17 +339,17 @@ func TestPlatform(t *testing.T) {
 		sellsADay(t, c, hooks, by)
 
 		// One answer says who did what at which node, and who does not answer.
-		all, err := admin.Ask[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /audit-log", nil)
+		all, err := admin.Call[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /audit-log", nil)
 		must(t, "ask for the record", err)
 		for _, want := range []string{`PUT /admin/v1/plans/metered","actor":"billing"`, `GET /admin/v1/messages","actor":"viewer"`, `POST /admin/v1/erasures","actor":"admin"`} {
-			if len(all.Unanswered) > 0 || !strings.Contains(fmt.Sprintf("%s", all.Data), want) {
-				t.Errorf("the record lacks %s: %s, %v", want, all.Data, all.Unanswered)
+			if len(all.NodeErrors) > 0 || !strings.Contains(fmt.Sprintf("%s", all.Data), want) {
+				t.Errorf("the record lacks %s: %s, %v", want, all.Data, all.NodeErrors)
 			}
 		}
 		c.Stop(3)
-		all, err = admin.Ask[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /audit-log", nil)
-		if err != nil || len(all.Unanswered) != 1 || !strings.Contains(all.Unanswered[0], "node 3: ") {
-			t.Errorf("without node 3: %v, %v", all.Unanswered, err)
+		all, err = admin.Call[admin.List[jsontext.Value]](t.Context(), n.Admin.Client, "GET /audit-log", nil)
+		if err != nil || len(all.NodeErrors) != 1 || !strings.Contains(all.NodeErrors[0], "node 3: ") {
+			t.Errorf("without node 3: %v, %v", all.NodeErrors, err)
 		}
 	})
 }
@@ -363,12 +363,12 @@ func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.Hook
 		role, request string
 		body          any
 	}{
-		{admin.Billing, "PUT /plans/metered", map[string]any{"requests_per_minute": 1000, "burst": 1000, "concurrent": 100, "per_day": perDay}},
-		{admin.Administer, "PUT /accounts/metered", map[string]any{"plan": "metered", "time_zone": "Pacific/Kiritimati", "callback_url": hooks.URL + "/quota"}},
-		{admin.Administer, "POST /accounts/metered/keys", nil},
+		{admin.RoleBilling, "PUT /plans/metered", map[string]any{"requests_per_minute": 1000, "burst": 1000, "concurrent": 100, "per_day": perDay}},
+		{admin.RoleAdmin, "PUT /accounts/metered", map[string]any{"plan": "metered", "time_zone": "Pacific/Kiritimati", "callback_url": hooks.URL + "/quota"}},
+		{admin.RoleAdmin, "POST /accounts/metered/keys", nil},
 	} {
 		var err error
-		key, err = admin.Ask[cluster.CreatedKey](t.Context(), by[step.role], step.request, step.body)
+		key, err = admin.Call[cluster.CreatedKey](t.Context(), by[step.role], step.request, step.body)
 		must(t, step.request, err)
 	}
 	c.Await(key.Secret)
@@ -409,7 +409,7 @@ func erasesCopies(t *testing.T, n *appliancetest.Node) {
 			t.Errorf("put %s on the list: %d %s", address, status, text)
 		}
 	}
-	answer, err := admin.Ask[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures", tracking.Person{To: "eve@example.org"})
+	answer, err := admin.Call[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures", tracking.Person{To: "eve@example.org"})
 	if err != nil || answer.Erased != len(erased) {
 		t.Errorf("erase: %+v, %v, want %d messages", answer, err, len(erased))
 	}

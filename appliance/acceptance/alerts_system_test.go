@@ -57,7 +57,7 @@ func TestOneWordForHealth(t *testing.T) {
 			// A cause may stand in a line of its own.
 			sentence, cause, _ := strings.Cut(strings.TrimSuffix(cmp.Or(end, r.Reason), "."), ": ")
 			whole := strings.Contains(shown, sentence) && strings.Contains(shown, cause)
-			if !strings.Contains(shown, ", "+word+" ") || !whole || (word == admin.Ready) != strings.Contains(shown, "All is well") {
+			if !strings.Contains(shown, ", "+word+" ") || !whole || (word == admin.StatusReady) != strings.Contains(shown, "All is well") {
 				return false
 			}
 			said, err := exec.Command(appliancetest.Binary(t), "--config", file, "status").CombinedOutput()
@@ -72,21 +72,21 @@ func TestOneWordForHealth(t *testing.T) {
 		must(t, "hold a breaker", err)
 	}
 	n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "b"}), "stored")
-	agree("nothing is wrong", admin.Ready, "")
+	agree("nothing is wrong", admin.StatusReady, "")
 	hold("webhook", "open")
-	agree("a channel is held", admin.Degraded, "The breaker of webhook is held open")
+	agree("a channel is held", admin.StatusDegraded, "The breaker of webhook is held open")
 	hold("webhook", "auto")
 	hold("database", "open")
 	for range 40 {
 		n.Post(map[string]any{"channel": "archive", "body": "b"})
 	}
-	agree("more wait than the capacity", admin.Degraded, "") // because of that, or of the breaker
+	agree("more wait than the capacity", admin.StatusDegraded, "") // because of that, or of the breaker
 	hold("database", "auto")
-	agree("all is mended", admin.Ready, "")
+	agree("all is mended", admin.StatusReady, "")
 	pg.Kill()
-	agree("the database is down", admin.Degraded, "The database does not answer")
+	agree("the database is down", admin.StatusDegraded, "The database does not answer")
 	pg.Start()
 	c.Stop(2)
 	c.Stop(3)
-	agree("this machine is alone", admin.Degraded, "The cluster has no leader")
+	agree("this machine is alone", admin.StatusDegraded, "The cluster has no leader")
 }

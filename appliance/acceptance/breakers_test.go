@@ -57,7 +57,7 @@ func TestDatabaseBreaker(t *testing.T) {
 			}
 			status, err := n.Target().Get("/readyz", &r)
 			must(t, "ask /readyz", err)
-			if got := r.Checks.Breakers["database"].State; status != http.StatusOK || r.Status != admin.Degraded || got != "open" {
+			if got := r.Checks.Breakers["database"].State; status != http.StatusOK || r.Status != admin.StatusDegraded || got != "open" {
 				t.Errorf("/readyz: got %d %s and the breaker %q, want 200 degraded and open", status, r.Status, got)
 			}
 			before := ledger.Count("202")
@@ -98,7 +98,7 @@ func TestADatabaseThatIsGivenUp(t *testing.T) {
 		if b := breakerOf(t, n, "database"); b.State != "closed" {
 			t.Errorf("with the embedded store the breaker is %+v", b)
 		}
-		if _, r := readiness(t, n); r.Status != admin.Ready {
+		if _, r := readiness(t, n); r.Status != admin.StatusReady {
 			t.Errorf("with the embedded store: %+v", r)
 		}
 	})

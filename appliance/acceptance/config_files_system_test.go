@@ -62,7 +62,7 @@ func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
 	says(bad)
 	c := p.Admin()
 	defer c.Close()
-	refusal, err := admin.Ask[any](t.Context(), c.Client, "POST /config/rollback", reload.RollbackRequest{Version: 1})
+	refusal, err := admin.Call[any](t.Context(), c.Client, "POST /config/rollback", reload.RollbackRequest{Version: 1})
 	if text := fmt.Sprint(refusal, err); !strings.Contains(text, "cannot_write") || strings.Contains(text, "hush") {
 		t.Errorf("the refusal must not have the text of a file: %s", text)
 	}

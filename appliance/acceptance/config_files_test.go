@@ -29,14 +29,14 @@ func TestAChangedFileIsInTheRecordOfAllNodes(t *testing.T) {
 			}
 		}
 		first := one.RunningConfig().Version
-		_, err := admin.Ask[any](ctx, two.Admin.Client, "PUT /plans/basic", map[string]any{"burst": 77})
+		_, err := admin.Call[any](ctx, two.Admin.Client, "PUT /plans/basic", map[string]any{"burst": 77})
 		must(t, "change a plan", err)
 		files[1].Write(plans + "circuit_breaker: {failure_threshold: 9}\n")
 		_, err = one.Reload(ctx, "file", "anna")
 		must(t, "take up the file", err)
 		runs("failure_threshold: 9\n", "burst: 77\n")
 
-		record, err := admin.Ask[admin.List[map[string]any]](ctx, two.Admin.Client, "GET /audit-log", nil)
+		record, err := admin.Call[admin.List[map[string]any]](ctx, two.Admin.Client, "GET /audit-log", nil)
 		must(t, "read the record", err)
 		if !slices.ContainsFunc(record.Data, func(line map[string]any) bool {
 			return line["actor"] == "anna" && line["node"] == 1.0 &&

@@ -83,7 +83,7 @@ func TestPasswordsInTheFilesStayInTheHistory(t *testing.T) {
 	c := p.Admin()
 	defer c.Close()
 	for _, route := range append(plainRoutes(t), "GET /config/diff?from=1&to=2") {
-		body, err := admin.Ask[jsontext.Value](t.Context(), c.Client, route, nil)
+		body, err := admin.Call[jsontext.Value](t.Context(), c.Client, route, nil)
 		lacks(route, fmt.Append(body, err)) // some fail without the database
 	}
 	for _, path := range []string{"/status.json", "/readyz", "/metrics"} {

@@ -84,14 +84,14 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 		appliancetest.Account(t, n.Admin, id, "development")
 	}
 	good, revoked, expired := create("other", cluster.CreateKey{}), create("other", cluster.CreateKey{}), create("other", cluster.CreateKey{TTLSeconds: 1})
-	_, err := admin.Ask[any](t.Context(), n.Admin.Client, "DELETE /keys/"+revoked.ID, nil)
+	_, err := admin.Call[any](t.Context(), n.Admin.Client, "DELETE /keys/"+revoked.ID, nil)
 	must(t, "revoke a key", err)
 	suspended, stop := create("late", cluster.CreateKey{}), true
 	_, err = n.Admin.PatchAccount(t.Context(), "late", account.Changes{Suspended: &stop})
 	must(t, "suspend an account", err)
-	platform, err := admin.Ask[cluster.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKey{Platform: true, Prefix: "oth"})
+	platform, err := admin.Call[cluster.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKey{Platform: true, Prefix: "oth"})
 	must(t, "create a platform key", err)
-	operator, err := admin.Ask[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.Administer})
+	operator, err := admin.Call[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
 	must(t, "create a token", err)
 	time.Sleep(time.Second) // the TTL of the key that expires
 	return []credential{
@@ -162,7 +162,7 @@ func call(t *testing.T, n *appliancetest.Node, op route, c credential, id string
 func TestNothingInABackupLogsIn(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		made, err := admin.Ask[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna", Role: admin.Administer})
+		made, err := admin.Call[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna", Role: admin.RoleAdmin})
 		must(t, "create a token", err)
 		page, err := admin.NewClient(n.OpsURL, made.Secret)
 		must(t, "make a client", err)

@@ -29,7 +29,7 @@ func TestEndpoints(t *testing.T) {
 		two.Trust(secretTwo)
 		own, err := n.Admin.WebhookSecret(t.Context(), "acme")
 		must(t, "ask for the account's secret", err)
-		appliancetest.Endpoint[httpapi.Endpoint](n, "PATCH", "/"+idOne, map[string]any{"headers": map[string]any{"authorization": "Bearer 4711"}})
+		appliancetest.Endpoint[httpapi.EndpointView](n, "PATCH", "/"+idOne, map[string]any{"headers": map[string]any{"authorization": "Bearer 4711"}})
 		for to, want := range map[string]string{idOne: idOne, one.URL() + "/one?key=1": idOne, idTwo: idTwo, two.URL() + "/two": idTwo} {
 			id := n.Post(map[string]any{"channel": "webhook", "to": to, "body": "{}"})
 			n.AwaitStatus(id, "delivered")
@@ -70,7 +70,7 @@ func TestEndpoints(t *testing.T) {
 		refused("endpoint_disabled")
 		n = n.Restart()
 		refused("endpoint_disabled")
-		if e := appliancetest.Endpoint[httpapi.Endpoint](n, "GET", "/"+idGone, nil); e.Reason != endpoint.DisabledGone || e.LastAnswer != "410" {
+		if e := appliancetest.Endpoint[httpapi.EndpointView](n, "GET", "/"+idGone, nil); e.DisabledReason != endpoint.DisabledGone || e.LastResponse != "410" {
 			t.Errorf("the endpoint that is gone: %+v", e)
 		}
 		if answer := appliancetest.Endpoint[httpapi.AttemptView](n, "POST", "/"+idGone+"/test", nil); answer.ChannelCode != "410" {
@@ -80,7 +80,7 @@ func TestEndpoints(t *testing.T) {
 		if answer := appliancetest.Endpoint[httpapi.AttemptView](n, "POST", "/"+idGone+"/test", map[string]any{"type": "a.b"}); answer.Outcome != "sent" {
 			t.Errorf("a test after it came back: %+v", answer)
 		}
-		appliancetest.Endpoint[httpapi.Endpoint](n, "POST", "/"+idGone+"/enable", nil)
+		appliancetest.Endpoint[httpapi.EndpointView](n, "POST", "/"+idGone+"/enable", nil)
 		n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": idGone, "body": "{}"}), "delivered")
 		if wrong := slices.Concat(one.Wrong(), two.Wrong()); len(wrong) > 0 {
 			t.Errorf("a real receiver would refuse: %q", wrong)
@@ -106,7 +106,7 @@ func TestEndpointMoves(t *testing.T) {
 			appliancetest.Eventually(t, time.Minute, "it waits", func() bool { return n.Show(id).Status == "queued" })
 		}
 		n = n.Restart()
-		appliancetest.Endpoint[httpapi.Endpoint](n, "PATCH", "/"+moves, map[string]any{"url": r.URL() + "/new"})
+		appliancetest.Endpoint[httpapi.EndpointView](n, "PATCH", "/"+moves, map[string]any{"url": r.URL() + "/new"})
 		appliancetest.Endpoint[any](n, http.MethodDelete, "/"+ends, nil)
 		for _, id := range waiting[moves] {
 			n.AwaitStatus(id, "delivered")

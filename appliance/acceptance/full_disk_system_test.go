@@ -73,7 +73,7 @@ func TestFullDisk(t *testing.T) {
 	unready := func() bool {
 		var r admin.Readiness
 		status, err := p.Target().Get("/readyz", &r)
-		return err == nil && status == http.StatusServiceUnavailable && r.Status == admin.Unready && r.Checks["disk"].Status == "failed"
+		return err == nil && status == http.StatusServiceUnavailable && r.Status == admin.StatusUnready && r.Checks["disk"].Status == "failed"
 	}
 	accepts := func(ref string) func() bool {
 		n := 0

@@ -59,14 +59,14 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	must(t, "set a callback address", err)
 	list, err := c.Endpoints(t.Context(), "acme")
 	must(t, "list endpoints", err)
-	change := httpapi.PatchEndpoint{URL: &url, Headers: map[string]*string{"X-Hush": &url}}
-	_, err = admin.Ask[any](t.Context(), c.Client, "PATCH /endpoints/"+list[0].ID, change)
+	change := httpapi.PatchEndpointRequest{URL: &url, Headers: map[string]*string{"X-Hush": &url}}
+	_, err = admin.Call[any](t.Context(), c.Client, "PATCH /endpoints/"+list[0].ID, change)
 	must(t, "change an endpoint", err)
 	for request, body := range map[string]any{"DELETE /accounts/acme/suppressions/hush@example.org": nil,
 		"POST /exports": tracking.Person{To: "hush@example.org"}, "POST /erasures": tracking.Person{To: "hush@example.org"},
 		"POST /providers/email/test": delivery.TestSender{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
 		"GET /hush": nil, "POST /hush/hush": nil} {
-		_, err = admin.Ask[any](t.Context(), c.Client, request, body)
+		_, err = admin.Call[any](t.Context(), c.Client, request, body)
 		t.Logf("%s: %v", request, err) // some must fail, and are logged as well
 	}
 	appliancetest.Eventually(t, time.Minute, "a delivery fails", func() bool {

@@ -215,9 +215,9 @@ func (s *shop) customer(i int) {
 func (s *shop) compare(most int) {
 	twice := 0
 	for id, want := range s.expected {
-		var event httpapi.View
+		var event httpapi.MessageView
 		appliancetest.Eventually(s.t, 3*time.Minute, "the deliveries of "+id, func() bool {
-			event = httpapi.View{}
+			event = httpapi.MessageView{}
 			s.ask(s.owners[id], "GET", "/v1/messages/"+id, "", "", &event)
 			return event.Status == "stored" && !slices.ContainsFunc(event.Deliveries, func(d httpapi.DeliveryView) bool { return !d.Final })
 		})

@@ -64,10 +64,10 @@ func TestLinkIsRefusedEverywhereElse(t *testing.T) {
 			}
 		}
 
-		_, err := admin.Ask[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.Administer})
+		_, err := admin.Call[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
 		must(t, "create a token, without which everybody is refused", err)
 		ops := &appliancetest.Node{URL: n.OpsURL + "/admin/v1", Client: n.Client}
-		for _, declared := range slices.DeleteFunc(appliance.Operations(), admin.Operation.OnlyForNodes) {
+		for _, declared := range slices.DeleteFunc(appliance.Operations(), admin.Operation.IsNodeOnly) {
 			method, path, _ := strings.Cut(declared.Route, " ")
 			op := route{method: method, path: regexp.MustCompile(`[:*]\w+`).ReplaceAllString(path, "acme")}
 			if status, text := call(t, ops, op, link, ""); status != http.StatusUnauthorized {

@@ -30,10 +30,10 @@ func TestEveryMessageHasAReason(t *testing.T) {
 		began := time.Now()
 		explained := func(id, status, reason, cause string) {
 			t.Helper()
-			var v httpapi.View
+			var v httpapi.MessageView
 			appliancetest.Eventually(t, time.Minute, id+" is "+status+" and waits for "+reason, func() bool {
 				var err error
-				v, err = admin.Ask[httpapi.View](t.Context(), n.Admin.Client, "GET /messages/"+id, nil)
+				v, err = admin.Call[httpapi.MessageView](t.Context(), n.Admin.Client, "GET /messages/"+id, nil)
 				must(t, "show the message", err)
 				return v.Status == status && v.HoldReason == reason
 			})

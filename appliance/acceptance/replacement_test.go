@@ -46,7 +46,7 @@ func TestStrangerOnTheDatabase(t *testing.T) {
 			t.Helper()
 			appliancetest.Seldom(t, time.Minute, "an alert says whose the database is, and what to do", func() bool {
 				s, err := n.Admin.Status(t.Context())
-				return err == nil && s.Health == admin.Degraded && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
+				return err == nil && s.Health == admin.StatusDegraded && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
 					return a.Name == "database_down" && strings.Contains(a.Summary, "belongs to another appliance") && strings.Contains(a.Summary, "forebay database adopt")
 				})
 			})

@@ -63,7 +63,7 @@ func TestSendingExamples(t *testing.T) {
 			must(t, "write what Mono lacks", os.WriteFile(filepath.Join(filepath.Dir(file), "json.cs"), []byte(monoJSON), 0o600))
 
 			key := appliancetest.Account(t, n.Admin, language, "development")
-			secret, err := admin.Ask[message.WebhookSecret](t.Context(), n.Admin.Client, "GET /accounts/"+language+"/secret", nil)
+			secret, err := admin.Call[message.WebhookSecret](t.Context(), n.Admin.Client, "GET /accounts/"+language+"/secret", nil)
 			must(t, "get the secret", err)
 			keys := make(chan string, 10) // of the requests
 			var tries sync.Mutex

@@ -34,10 +34,10 @@ func TestASecretInPlaceOfItsName(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		ctx := t.Context()
-		token, err := admin.Ask[cluster.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
-			account.Operator{Name: "anna", Role: admin.Look})
+		token, err := admin.Call[cluster.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
+			account.Operator{Name: "anna", Role: admin.RoleViewer})
 		must(t, "make a token", err)
-		_, err = admin.Ask[any](ctx, n.Admin.Client, "DELETE /tokens/"+token.Secret, nil)
+		_, err = admin.Call[any](ctx, n.Admin.Client, "DELETE /tokens/"+token.Secret, nil)
 		if !problem.Is(err, problem.NotFound) {
 			t.Errorf("revoke a token by its text: %v", err)
 		}
@@ -68,8 +68,8 @@ func TestBillingRevokesNoPlatformKey(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		ctx := t.Context()
-		token, err := admin.Ask[cluster.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
-			account.Operator{Name: "bills", Role: admin.Billing})
+		token, err := admin.Call[cluster.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
+			account.Operator{Name: "bills", Role: admin.RoleBilling})
 		must(t, "make a token", err)
 		billing, err := admin.NewClient(n.OpsURL, token.Secret)
 		must(t, "use it", err)
@@ -78,7 +78,7 @@ func TestBillingRevokesNoPlatformKey(t *testing.T) {
 		for _, owner := range []string{"acme", ""} {
 			key, err := n.Admin.CreateKey(ctx, owner, cluster.CreateKey{Platform: owner == ""})
 			must(t, "make a key", err)
-			_, err = admin.Ask[any](ctx, billing, "DELETE /keys/"+key.ID, nil)
+			_, err = admin.Call[any](ctx, billing, "DELETE /keys/"+key.ID, nil)
 			if owner != "" && err != nil || owner == "" && !problem.Is(err, problem.Forbidden) {
 				t.Errorf("revoke a key of %q: %v", owner, err)
 			}
@@ -127,7 +127,7 @@ func TestErasingFindsARequeuedCallback(t *testing.T) {
 		awaitCallbacks := func(n int) (all []listed) {
 			appliancetest.Eventually(t, time.Minute, fmt.Sprint(n, " callbacks"), func() bool {
 				request := "GET /messages?client_ref=" + id
-				page, _ := admin.Ask[httpapi.Page[listed]](ctx, operator.Client, request, nil)
+				page, _ := admin.Call[httpapi.Page[listed]](ctx, operator.Client, request, nil)
 				all = page.Data
 				return len(all) == n
 			})
@@ -144,13 +144,13 @@ func TestErasingFindsARequeuedCallback(t *testing.T) {
 		naming := func() (n int) {
 			for _, callback := range callbacks {
 				request := "GET /messages/" + callback.ID.String() + "/content"
-				content, _ := admin.Ask[jsontext.Value](ctx, operator.Client, request, nil)
+				content, _ := admin.Call[jsontext.Value](ctx, operator.Client, request, nil)
 				n += min(1, strings.Count(string(content), ann))
 			}
 			return n
 		}
 		before := naming()
-		_, err = admin.Ask[any](ctx, operator.Client, "POST /erasures", tracking.Person{To: ann})
+		_, err = admin.Call[any](ctx, operator.Client, "POST /erasures", tracking.Person{To: ann})
 		must(t, "erase", err)
 		if after := naming(); before != 2 || after != 0 {
 			t.Errorf("%d callbacks have the address, and %d after erasing; want 2 and 0", before, after)
@@ -169,7 +169,7 @@ func TestErasingWhileANodeIsAway(t *testing.T) {
 		n.AwaitStatus(id, "scheduled")
 		erase := func() (tracking.Erasure, error) {
 			ann := tracking.Person{To: "http://127.0.0.1:1/"}
-			return admin.Ask[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures", ann)
+			return admin.Call[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures", ann)
 		}
 		c.Stop(3)
 		if done, err := erase(); err == nil {

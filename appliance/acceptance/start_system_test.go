@@ -102,7 +102,7 @@ func (c gone) startsWithout(t *testing.T, secret string) {
 	p.Start()
 	n, operator := p.AsNode(), p.Admin()
 	defer operator.Close()
-	if status, r := readiness(t, n); status != http.StatusOK || r.Status != admin.Degraded || r.Checks["config"].Status != "degraded" {
+	if status, r := readiness(t, n); status != http.StatusOK || r.Status != admin.StatusDegraded || r.Checks["config"].Status != "degraded" {
 		t.Errorf("it is %d, %+v", status, r)
 	}
 	ids := map[string]string{} // of messages, with the status that they must reach

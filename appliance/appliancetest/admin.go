@@ -32,7 +32,7 @@ type Admin struct{ *admin.Client }
 func NewAdmin(path string) Admin { return Admin{admin.NewSocketClient(path)} }
 
 func ask[T any](ctx context.Context, c Admin, method, path string, body any) (T, error) {
-	return admin.Ask[T](ctx, c.Client, method+" "+path, body)
+	return admin.Call[T](ctx, c.Client, method+" "+path, body)
 }
 
 func fetch[T any](ctx context.Context, c Admin, path string) (T, error) {
@@ -49,7 +49,7 @@ func all[T any](ctx context.Context, c Admin, path string) ([]T, error) {
 }
 
 func (c Admin) Status(ctx context.Context) (monitor.Status, error) {
-	return admin.FromMemory[monitor.Status](ctx, c.Client, "GET /status")
+	return admin.QuickCall[monitor.Status](ctx, c.Client, "GET /status")
 }
 
 func (c Admin) Accounts(ctx context.Context) ([]account.Account, error) {
@@ -106,8 +106,8 @@ func (c Admin) Limits(ctx context.Context, account string) (limits.View, error) 
 }
 
 // Usage counts an account's messages of a month, such as 2026-11; empty means this one.
-func (c Admin) Usage(ctx context.Context, account, month string) (httpapi.Usage, error) {
-	return fetch[httpapi.Usage](ctx, c, at("/usage", account)+query("month", month))
+func (c Admin) Usage(ctx context.Context, account, month string) (httpapi.UsageView, error) {
+	return fetch[httpapi.UsageView](ctx, c, at("/usage", account)+query("month", month))
 }
 
 func (c Admin) WebhookSecret(ctx context.Context, account string) (message.WebhookSecret, error) {
@@ -120,12 +120,12 @@ func (c Admin) RotateWebhookSecret(
 	return push[message.WebhookSecret](ctx, c, at("/accounts", account, "secret"), nil)
 }
 
-func (c Admin) Endpoints(ctx context.Context, account string) ([]httpapi.Endpoint, error) {
-	return all[httpapi.Endpoint](ctx, c, "/endpoints"+query("account", account))
+func (c Admin) Endpoints(ctx context.Context, account string) ([]httpapi.EndpointView, error) {
+	return all[httpapi.EndpointView](ctx, c, "/endpoints"+query("account", account))
 }
 
 func (c Admin) EnableEndpoint(ctx context.Context, id string) error {
-	_, err := push[httpapi.Endpoint](ctx, c, at("/endpoints", id, "enable"), nil)
+	_, err := push[httpapi.EndpointView](ctx, c, at("/endpoints", id, "enable"), nil)
 	return err
 }
 

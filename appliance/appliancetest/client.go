@@ -228,7 +228,7 @@ func (n *Node) ReloadConfig() reload.Result {
 // RunningConfig is the configuration that the node runs with.
 func (n *Node) RunningConfig() config.Status {
 	n.tb.Helper()
-	c, err := admin.FromMemory[config.Status](context.Background(), n.Admin.Client, "GET /config")
+	c, err := admin.QuickCall[config.Status](context.Background(), n.Admin.Client, "GET /config")
 	n.must("show the configuration", err)
 	return c
 }

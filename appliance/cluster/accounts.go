@@ -41,90 +41,90 @@ func (g Group) Operations() []admin.Operation {
 
 func (g Group) ofAccounts() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /accounts", Words: "list the accounts",
-		Role: admin.Look, Billing: true,
+		Route: "GET /accounts", Summary: "list the accounts",
+		MinRole: admin.RoleViewer, AllowBilling: true,
 		Command: "account list",
-		Do: func(*admin.Request) (any, error) {
-			return admin.ListOf(g.State.Access.Accounts(), nil)
+		Handle: func(*admin.Request) (any, error) {
+			return admin.NewList(g.State.Access.Accounts(), nil)
 		},
 	}, {
-		Route: "POST /accounts", Words: "create an account",
-		Role: admin.Administer, Billing: true, Logged: "id plan name",
+		Route: "POST /accounts", Summary: "create an account",
+		MinRole: admin.RoleAdmin, AllowBilling: true, LoggedFields: "id plan name",
 		Command: "account create ID",
-		Do:      admin.With(g.createAccount),
+		Handle:  admin.WithBody(g.createAccount),
 	}, {
-		Route: "GET /accounts/:account", Words: "look at account :account",
-		Role: admin.Look, Billing: true,
+		Route: "GET /accounts/:account", Summary: "look at account :account",
+		MinRole: admin.RoleViewer, AllowBilling: true,
 		Command: "account show ID",
-		Do:      func(x *admin.Request) (any, error) { return g.State.Access.Account(x.Account) },
+		Handle:  func(x *admin.Request) (any, error) { return g.State.Access.Account(x.Account) },
 	}, {
-		Route: "PATCH /accounts/:account", Words: "change account :account",
-		Role: admin.Administer, Billing: true, Logged: accountLogged,
+		Route: "PATCH /accounts/:account", Summary: "change account :account",
+		MinRole: admin.RoleAdmin, AllowBilling: true, LoggedFields: accountLogged,
 		Command: "account set ID, account suspend ID, account resume ID",
-		Do:      admin.With(g.changeAccount),
+		Handle:  admin.WithBody(g.changeAccount),
 	}, {
-		Route: "PUT /accounts/:account", Words: "change or create account :account",
-		Role: admin.Administer, Billing: true, Logged: accountLogged,
-		Do: admin.With(g.changeAccount),
+		Route: "PUT /accounts/:account", Summary: "change or create account :account",
+		MinRole: admin.RoleAdmin, AllowBilling: true, LoggedFields: accountLogged,
+		Handle: admin.WithBody(g.changeAccount),
 	}, {
-		Route: "GET /accounts/:account/secret",
-		Words: "read the webhook secret of account :account",
-		Role:  admin.Administer, Discloses: true,
+		Route:   "GET /accounts/:account/secret",
+		Summary: "read the webhook secret of account :account",
+		MinRole: admin.RoleAdmin, Sensitive: true,
 		Command: "account secret show ACCOUNT",
-		Do: func(x *admin.Request) (any, error) {
+		Handle: func(x *admin.Request) (any, error) {
 			return g.State.Access.WebhookSecret(x.Account)
 		},
 	}, {
 		Route:   "POST /accounts/:account/secret",
-		Words:   "replace the webhook secret of account :account",
-		Role:    admin.Administer,
+		Summary: "replace the webhook secret of account :account",
+		MinRole: admin.RoleAdmin,
 		Command: "account secret rotate ACCOUNT",
-		Do:      g.rotateSecret,
+		Handle:  g.rotateSecret,
 	}}
 }
 
 // ofKeys has each operation twice: without an account in the path, it is about platform keys.
 func (g Group) ofKeys() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /accounts/:account/keys", Words: "list the keys of account :account",
-		Role: admin.Look, Billing: true,
+		Route: "GET /accounts/:account/keys", Summary: "list the keys of account :account",
+		MinRole: admin.RoleViewer, AllowBilling: true,
 		Command: "key list [ACCOUNT]",
-		Do:      g.listKeys,
+		Handle:  g.listKeys,
 	}, {
-		Route: "POST /accounts/:account/keys", Words: "create a key for account :account",
-		Role: admin.Administer, Logged: keyLogged,
+		Route: "POST /accounts/:account/keys", Summary: "create a key for account :account",
+		MinRole: admin.RoleAdmin, LoggedFields: keyLogged,
 		Command: "key create [ACCOUNT]",
-		Do:      admin.With(g.createKey),
+		Handle:  admin.WithBody(g.createKey),
 	}, {
-		Route: "DELETE /accounts/:account/keys/:key", Words: "revoke key :key of account :account",
-		Role: admin.Administer, Billing: true,
-		Do: g.revokeKey,
+		Route: "DELETE /accounts/:account/keys/:key", Summary: "revoke key :key of account :account",
+		MinRole: admin.RoleAdmin, AllowBilling: true,
+		Handle: g.revokeKey,
 	}, {
-		Route: "GET /keys", Words: "list the platform keys",
-		Role:    admin.Look,
+		Route: "GET /keys", Summary: "list the platform keys",
+		MinRole: admin.RoleViewer,
 		Command: "key list [ACCOUNT]",
-		Do:      g.listKeys,
+		Handle:  g.listKeys,
 	}, {
-		Route: "POST /keys", Words: "create a platform key",
-		Role: admin.Administer, Logged: keyLogged,
+		Route: "POST /keys", Summary: "create a platform key",
+		MinRole: admin.RoleAdmin, LoggedFields: keyLogged,
 		Command: "key create [ACCOUNT]",
-		Do:      admin.With(g.createKey),
+		Handle:  admin.WithBody(g.createKey),
 	}, {
-		Route: "DELETE /keys/:key", Words: "revoke key :key",
-		Role: admin.Administer, Billing: true,
+		Route: "DELETE /keys/:key", Summary: "revoke key :key",
+		MinRole: admin.RoleAdmin, AllowBilling: true,
 		Command: "key revoke KEYID",
-		Do:      g.revokeKey,
+		Handle:  g.revokeKey,
 	}}
 }
 
 // mayRedirect refuses callers that must not decide where an account's callbacks go. Callbacks name
 // recipients, so whoever gets them reads what only Look may.
 func mayRedirect(x *admin.Request) error {
-	if x.Role() == admin.Administer {
+	if x.Role() == admin.RoleAdmin {
 		return nil
 	}
 	return problem.New(problem.Forbidden,
-		"only the role "+admin.Administer+" may set callback_url, as callbacks name recipients")
+		"only the role "+admin.RoleAdmin+" may set callback_url, as callbacks name recipients")
 }
 
 // CreateAccount is the body of POST /accounts.
@@ -136,7 +136,7 @@ type CreateAccount struct {
 }
 
 func (g Group) createAccount(x *admin.Request, body CreateAccount) (any, error) {
-	id, err := x.AccountNamed(body.ID)
+	id, err := x.ResolveAccount(body.ID)
 	if err != nil {
 		return nil, err
 	}
@@ -162,7 +162,7 @@ func (g Group) changeAccount(x *admin.Request, body account.Changes) (any, error
 			return nil, err
 		}
 	}
-	change := account.UpdateAccount{ID: x.Account, Changes: body, IfVersion: x.Match()}
+	change := account.UpdateAccount{ID: x.Account, Changes: body, IfVersion: x.IfMatch()}
 	if x.HTTP.Method == http.MethodPut {
 		change.WebhookSecret = message.GenerateWebhookSecret()
 	}
@@ -185,7 +185,7 @@ func (g Group) rotateSecret(x *admin.Request) (any, error) {
 }
 
 func (g Group) listKeys(x *admin.Request) (any, error) {
-	return admin.ListOf(g.State.Access.Keys(x.Account))
+	return admin.NewList(g.State.Access.Keys(x.Account))
 }
 
 // CreateKey is the body of POST /accounts/ID/keys and, for platform keys, of POST /keys.
@@ -207,7 +207,7 @@ type CreatedKey struct {
 // createKey makes no second key for a request that is repeated with its Idempotency-Key. Only the
 // first answer has the secret.
 func (g Group) createKey(x *admin.Request, body CreateKey) (any, error) {
-	once, wrong := httpapi.IdempotencyKey(x.HTTP.Header)
+	once, wrong := httpapi.ParseIdempotencyKey(x.HTTP.Header)
 	if wrong != nil {
 		return nil, wrong
 	}
@@ -227,7 +227,7 @@ func (g Group) createKey(x *admin.Request, body CreateKey) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	x.Note("key", key.ID)
+	x.AddLogAttr("key", key.ID)
 	if secret == "" {
 		x.SetHeader("Idempotent-Replayed", "true")
 	} else {
@@ -237,10 +237,10 @@ func (g Group) createKey(x *admin.Request, body CreateKey) (any, error) {
 }
 
 func (g Group) revokeKey(x *admin.Request) (any, error) {
-	revoke := account.RevokeKey{Account: x.Account, ID: x.Param("key"), IfVersion: x.Match()}
+	revoke := account.RevokeKey{Account: x.Account, ID: x.Param("key"), IfVersion: x.IfMatch()}
 	ofPlatform, _ := g.State.Access.Keys("") // only an account that does not exist is an error
 	named := func(k account.Key) bool { return k.ID == revoke.ID }
-	if x.Role() == admin.Billing && slices.ContainsFunc(ofPlatform, named) {
+	if x.Role() == admin.RoleBilling && slices.ContainsFunc(ofPlatform, named) {
 		return nil, problem.New(problem.Forbidden, "this token may only revoke the keys of accounts")
 	}
 	return g.State.Access.RevokeKey(x.Context(), revoke)

@@ -11,40 +11,40 @@ import (
 
 func (g Group) ofMembers() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /tokens", Words: "list who has a token",
-		Role:    admin.Administer,
+		Route: "GET /tokens", Summary: "list who has a token",
+		MinRole: admin.RoleAdmin,
 		Command: "token list",
-		Do:      func(*admin.Request) (any, error) { return admin.ListOf(g.listOperators(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewList(g.listOperators(), nil) },
 	}, {
-		Route: "POST /tokens", Words: "create a token",
-		Role: admin.Administer, Logged: "name role",
+		Route: "POST /tokens", Summary: "create a token",
+		MinRole: admin.RoleAdmin, LoggedFields: "name role",
 		Command: "token create NAME",
-		Do:      admin.With(g.createToken),
+		Handle:  admin.WithBody(g.createToken),
 	}, {
-		Route: "DELETE /tokens/:name", Words: "revoke the token of :name",
-		Role:    admin.Administer,
+		Route: "DELETE /tokens/:name", Summary: "revoke the token of :name",
+		MinRole: admin.RoleAdmin,
 		Command: "token revoke NAME",
-		Do:      g.revokeToken,
+		Handle:  g.revokeToken,
 	}, {
-		Route: "GET /cluster", Words: "list the nodes",
-		Role:    admin.Look,
+		Route: "GET /cluster", Summary: "list the nodes",
+		MinRole: admin.RoleViewer,
 		Command: "cluster status",
-		Do:      func(*admin.Request) (any, error) { return g.Members(), nil },
+		Handle:  func(*admin.Request) (any, error) { return g.Members(), nil },
 	}, {
-		Route: "POST /cluster/members", Words: "add a node to the cluster",
-		Role: admin.Administer, Logged: "node address",
+		Route: "POST /cluster/members", Summary: "add a node to the cluster",
+		MinRole: admin.RoleAdmin, LoggedFields: "node address",
 		Command: "cluster add NODE ADDRESS",
-		Do:      admin.With(g.addMember),
+		Handle:  admin.WithBody(g.addMember),
 	}, {
-		Route: "DELETE /cluster/members/:node", Words: "remove node :node from the cluster",
-		Role:    admin.Administer,
+		Route: "DELETE /cluster/members/:node", Summary: "remove node :node from the cluster",
+		MinRole: admin.RoleAdmin,
 		Command: "cluster remove NODE",
-		Do:      g.removeMember,
+		Handle:  g.removeMember,
 	}, {
-		Route: "POST /cluster/transfer", Words: "hand the leadership to another node",
-		Role: admin.Administer, Logged: "node",
+		Route: "POST /cluster/transfer", Summary: "hand the leadership to another node",
+		MinRole: admin.RoleAdmin, LoggedFields: "node",
 		Command: "cluster transfer",
-		Do:      admin.With(g.transfer),
+		Handle:  admin.WithBody(g.transfer),
 	}}
 }
 

@@ -17,8 +17,8 @@ import (
 func (g Group) Operators() []account.Operator {
 	h := g.Current().HTTP
 	inFiles := []account.Operator{
-		{Name: "token", Role: admin.Administer, TokenHash: admin.TokenOf(h.AdminToken.Reveal())},
-		{Name: "token", Role: admin.Watch, TokenHash: admin.TokenOf(h.ReadToken.Reveal())},
+		{Name: "token", Role: admin.RoleAdmin, TokenHash: admin.HashToken(h.AdminToken.Reveal())},
+		{Name: "token", Role: admin.RoleMetrics, TokenHash: admin.HashToken(h.ReadToken.Reveal())},
 	}
 	unset := func(o account.Operator) bool { return o.TokenHash == account.Hash{} }
 	return append(slices.DeleteFunc(inFiles, unset), g.State.Access.Operators()...)
@@ -40,14 +40,14 @@ type CreatedToken struct {
 }
 
 func (g Group) createToken(x *admin.Request, o account.Operator) (any, error) {
-	o.Role = cmp.Or(o.Role, admin.Look)
+	o.Role = cmp.Or(o.Role, admin.RoleViewer)
 	if !admin.IsRole(o.Role) {
 		const rule = "must be metrics, viewer, operator, admin or billing"
 		return nil, problem.New(problem.Invalid, "the token is not valid",
 			problem.FieldError{Pointer: "#/role", Detail: rule})
 	}
 	text := "fb_admin_" + rand.Text()
-	o.TokenHash = admin.TokenOf(text)
+	o.TokenHash = admin.HashToken(text)
 	o.CreatedAt = time.Now().UTC().Truncate(time.Millisecond)
 	o.CreatedBy = x.Actor()
 	if err := g.State.Access.AddOperator(x.Context(), o); err != nil {

@@ -11,13 +11,13 @@ func (c Config) Complete() Config {
 	budget := c.MemoryBudget()
 	connections, tables, _ := c.FileBudget() // if this fails, c does not come in force
 
-	c.HTTP.Room = connections
-	c.HTTP.MaxBuffered = int64(budget.RequestBodies)
+	c.HTTP.ConnectionCapacity = connections
+	c.HTTP.MaxBufferedBytes = int64(budget.RequestBodies)
 	c.HTTP.DefaultTTL = c.Delivery.DefaultTTL
 	c.HTTP.WebhookTTL = c.Channels.Webhook.DefaultTTL
 	c.HTTP.Channels = payload.NewChannelSet(c.EnabledChannels()...)
 	c.HTTP.AllowHTTP = c.Channels.Webhook.AllowHTTP
-	c.HTTP.MailHeaders = c.Channels.EmailHeaders
+	c.HTTP.ExtraEmailHeaders = c.Channels.EmailHeaders
 
 	c.Buffer.PrefetchBytes = int64(budget.Prefetch)
 	c.Buffer.MaxBatchBytes = int(budget.InsertBatch)

@@ -54,7 +54,7 @@ func (c *Config) Validate() error {
 	v.checkChannels(&c.Channels)
 	v.checkProviders(c)
 	v.checkCluster(&c.Cluster, c.NodeID)
-	c.Portal.Check(v.require)
+	c.Portal.Validate(v.require)
 	if c.Channels.ProxyURL != "" {
 		proxy := c.Channels.Proxy()
 		v.require(proxy != nil && proxy.Scheme == "http" && proxy.Hostname() != "" && proxy.Port() != "", "channels.proxy_url",

@@ -23,44 +23,44 @@ func (d *Delivery) Operations() []admin.Operation {
 
 func (d *Delivery) ofEndpoints() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /endpoints", Words: "list endpoints",
-		Role:    admin.Look,
+		Route: "GET /endpoints", Summary: "list endpoints",
+		MinRole: admin.RoleViewer,
 		Command: "endpoint list [ACCOUNT]",
-		Do:      d.listEndpoints,
+		Handle:  d.listEndpoints,
 	}, {
-		Route: "PATCH /endpoints/:endpoint", Words: "change endpoint :endpoint",
-		Role:    admin.Administer,
+		Route: "PATCH /endpoints/:endpoint", Summary: "change endpoint :endpoint",
+		MinRole: admin.RoleAdmin,
 		Command: "endpoint set ID",
-		Do:      admin.With(d.changeEndpoint),
+		Handle:  admin.WithBody(d.changeEndpoint),
 	}, {
-		Route: "POST /endpoints/:endpoint/enable", Words: "enable endpoint :endpoint",
-		Role:    admin.Operate,
+		Route: "POST /endpoints/:endpoint/enable", Summary: "enable endpoint :endpoint",
+		MinRole: admin.RoleOperator,
 		Command: "endpoint enable ID",
-		Do:      func(x *admin.Request) (any, error) { return d.switchEndpoint(x, false) },
+		Handle:  func(x *admin.Request) (any, error) { return d.switchEndpoint(x, false) },
 	}, {
-		Route: "POST /endpoints/:endpoint/disable", Words: "disable endpoint :endpoint",
-		Role:    admin.Operate,
+		Route: "POST /endpoints/:endpoint/disable", Summary: "disable endpoint :endpoint",
+		MinRole: admin.RoleOperator,
 		Command: "endpoint disable ID",
-		Do:      func(x *admin.Request) (any, error) { return d.switchEndpoint(x, true) },
+		Handle:  func(x *admin.Request) (any, error) { return d.switchEndpoint(x, true) },
 	}}
 }
 
 func (d *Delivery) ofSenders() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /providers", Words: "list the providers",
-		Role:    admin.Look,
+		Route: "GET /providers", Summary: "list the providers",
+		MinRole: admin.RoleViewer,
 		Command: "provider list",
-		Do:      func(*admin.Request) (any, error) { return admin.ListOf(d.Senders(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewList(d.Senders(), nil) },
 	}, {
-		Route: "GET /providers/:provider", Words: "look at provider :provider",
-		Role:    admin.Look,
+		Route: "GET /providers/:provider", Summary: "look at provider :provider",
+		MinRole: admin.RoleViewer,
 		Command: "provider show NAME",
-		Do:      func(x *admin.Request) (any, error) { return d.Sender(x.Param("provider")) },
+		Handle:  func(x *admin.Request) (any, error) { return d.Sender(x.Param("provider")) },
 	}, {
-		Route: "POST /providers/:provider/test", Words: "send a test message by provider :provider",
-		Role:    admin.Operate,
+		Route: "POST /providers/:provider/test", Summary: "send a test message by provider :provider",
+		MinRole: admin.RoleOperator,
 		Command: "provider test NAME",
-		Do: admin.With(func(x *admin.Request, body TestSender) (any, error) {
+		Handle: admin.WithBody(func(x *admin.Request, body TestSender) (any, error) {
 			return d.TestSender(x.Context(), x.Param("provider"), body.To)
 		}),
 	}}
@@ -68,42 +68,42 @@ func (d *Delivery) ofSenders() []admin.Operation {
 
 func (d *Delivery) ofBreakers() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /breakers", Words: "list the breakers",
-		Role:    admin.Look,
+		Route: "GET /breakers", Summary: "list the breakers",
+		MinRole: admin.RoleViewer,
 		Command: "breaker list",
-		Do:      func(*admin.Request) (any, error) { return admin.ListOf(d.Breakers(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewList(d.Breakers(), nil) },
 	}, {
-		Route: "POST /breakers/:breaker/open", Words: "hold breaker :breaker open",
-		Role:    admin.Operate,
+		Route: "POST /breakers/:breaker/open", Summary: "hold breaker :breaker open",
+		MinRole: admin.RoleOperator,
 		Command: "breaker open NAME",
-		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.ForcedOpen) },
+		Handle:  func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.ForcedOpen) },
 	}, {
-		Route: "POST /breakers/:breaker/close", Words: "hold breaker :breaker closed",
-		Role:    admin.Operate,
+		Route: "POST /breakers/:breaker/close", Summary: "hold breaker :breaker closed",
+		MinRole: admin.RoleOperator,
 		Command: "breaker close NAME",
-		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.ForcedClosed) },
+		Handle:  func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.ForcedClosed) },
 	}, {
-		Route: "POST /breakers/:breaker/auto", Words: "let breaker :breaker go by its own rules",
-		Role:    admin.Operate,
+		Route: "POST /breakers/:breaker/auto", Summary: "let breaker :breaker go by its own rules",
+		MinRole: admin.RoleOperator,
 		Command: "breaker auto NAME",
-		Do:      func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.Auto) },
+		Handle:  func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.Auto) },
 	}}
 }
 
 // listEndpoints lists those of an account or, without one, those of all accounts that fail or are
 // switched off, the worst first.
 func (d *Delivery) listEndpoints(x *admin.Request) (any, error) {
-	id, err := x.AccountIfNamed(x.Query("account"))
+	id, err := x.ResolveOptionalAccount(x.Query("account"))
 	if err != nil {
 		return nil, err
 	}
-	var list []httpapi.Endpoint
+	var list []httpapi.EndpointView
 	if id != "" {
 		for _, e := range d.Endpoints().ForAccount(id) {
 			list = append(list, forOperators(e))
 		}
 		_, err := d.cfg.Group.Access.Account(id)
-		return admin.ListOf(list, err)
+		return admin.NewList(list, err)
 	}
 	_, sick := d.Endpoints().Count()
 	for _, e := range sick {
@@ -111,24 +111,24 @@ func (d *Delivery) listEndpoints(x *admin.Request) (any, error) {
 		v.URL = ""
 		list = append(list, v)
 	}
-	slices.SortFunc(list, func(x, y httpapi.Endpoint) int {
+	slices.SortFunc(list, func(x, y httpapi.EndpointView) int {
 		return cmp.Or(
 			cmp.Compare(x.State, y.State), // the states' names happen to be in this order
-			x.Since.Compare(y.Since.Time),
+			x.FailingSince.Compare(y.FailingSince.Time),
 			cmp.Compare(x.ID, y.ID),
 		)
 	})
-	return admin.ListOf(list, nil)
+	return admin.NewList(list, nil)
 }
 
-func forOperators(e *endpoint.Endpoint) httpapi.Endpoint {
-	v := httpapi.EndpointOf(e)
+func forOperators(e *endpoint.Endpoint) httpapi.EndpointView {
+	v := httpapi.NewEndpointView(e)
 	v.Account = message.AccountID(e.Account).Name().String()
 	return v
 }
 
-func (d *Delivery) changeEndpoint(x *admin.Request, body httpapi.PatchEndpoint) (any, error) {
-	e, err := d.Endpoints().Change(x.Context(), body.Command(x.Param("endpoint"), ""))
+func (d *Delivery) changeEndpoint(x *admin.Request, body httpapi.PatchEndpointRequest) (any, error) {
+	e, err := d.Endpoints().Change(x.Context(), body.ToCommand(x.Param("endpoint"), ""))
 	if err != nil {
 		return nil, err
 	}

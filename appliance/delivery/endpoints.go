@@ -22,7 +22,7 @@ import (
 )
 
 // Endpoints are those of all accounts, held to the configuration of this node. They implement
-// httpapi.Endpoints.
+// httpapi.EndpointService.
 type Endpoints struct {
 	*raftstate.Endpoints
 	delivery *Delivery
@@ -77,10 +77,10 @@ func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType st
 		Message: message.Message{Account: to.Account, Channel: message.ChannelWebhook, To: to.ID, Type: eventType, Body: string(body)}}}
 	sent, err := e.delivery.InUse.Load().Web.Try(ctx, d)
 	fault := sink.AsDeliveryError(err)
-	answer = httpapi.AttemptView{Outcome: sink.OutcomeOf(fault).String(), ChannelCode: sent.ChannelCode, Answer: sent.ResponseExcerpt,
+	answer = httpapi.AttemptView{Outcome: sink.OutcomeOf(fault).String(), ChannelCode: sent.ChannelCode, Response: sent.ResponseExcerpt,
 		DurationMS: time.Since(at).Milliseconds()}
 	if fault != nil {
-		answer.ChannelCode, answer.Answer, answer.Error = fault.ChannelCode, fault.ResponseExcerpt, fault.Failure()
+		answer.ChannelCode, answer.Response, answer.Error = fault.ChannelCode, fault.ResponseExcerpt, fault.Failure()
 	}
 	return answer, nil
 }
@@ -174,18 +174,18 @@ func (d *Delivery) FollowEndpoints(ctx context.Context) error {
 // warn tells an account that one of its endpoints fails: once after a day, and once when it is
 // switched off.
 func (d *Delivery) warn(ctx context.Context, failing *endpoint.Endpoint) {
-	data := httpapi.EndpointOf(failing)
+	data := httpapi.NewEndpointView(failing)
 	data.URL = ""
-	e := httpapi.NewEvent(httpapi.EndpointFailing, failing.Account, time.Now(), data)
+	e := httpapi.NewStatusUpdate(httpapi.UpdateEndpointFailing, failing.Account, time.Now(), data)
 	if failing.IsDisabled() {
-		e.Type = httpapi.EndpointDisabled
+		e.Type = httpapi.UpdateEndpointDisabled
 	}
 	d.tell(ctx, failing.Account, e, "endpoint", failing.ID, failing.Version)
 }
 
 // tell publishes an event in an account's feed and at its callback address. If several nodes
 // publish an event with the same key, the callback address gets it once.
-func (d *Delivery) tell(ctx context.Context, account string, e httpapi.Event, key ...any) {
+func (d *Delivery) tell(ctx context.Context, account string, e httpapi.StatusUpdate, key ...any) {
 	d.cfg.Publish(account, e)
 	owner, _ := d.cfg.Group.Access.PlanOf(account)
 	if owner.CallbackURL == "" {
@@ -213,6 +213,6 @@ func (d *Delivery) QuotaReached(quota string, percent int64) {
 	if stored {
 		data["unit"] = of
 	}
-	e := httpapi.NewEvent(httpapi.QuotaReached, account, time.Now(), data)
+	e := httpapi.NewStatusUpdate(httpapi.UpdateQuotaReached, account, time.Now(), data)
 	d.behind.Go(func() { d.tell(context.Background(), account, e, quota, percent) })
 }

@@ -61,10 +61,10 @@ func (d *Delivery) locate(r *webhook.Receiver) {
 
 func (d *Delivery) ofReceivers() []admin.Operation {
 	return []admin.Operation{{
-		Route: "POST /receivers/:receiver/retry", Words: "send now what waits for :receiver",
-		Role: admin.Operate,
-		Do:   d.tryReceiver,
-		Here: func(_ context.Context, q admin.NodeRequest) (any, error) {
+		Route: "POST /receivers/:receiver/retry", Summary: "send now what waits for :receiver",
+		MinRole: admin.RoleOperator,
+		Handle:  d.tryReceiver,
+		HandleOnNode: func(_ context.Context, q admin.NodeRequest) (any, error) {
 			return d.tryHere(q.Params["receiver"]), nil
 		},
 	}}
@@ -84,7 +84,7 @@ func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 		return nil, problem.New(problem.Invalid,
 			"its messages are paused by hand: `forebay breaker list` shows where")
 	}
-	known, missed := admin.AskAll[bool](x)
+	known, missed := admin.CallAllNodes[bool](x)
 	if !slices.Contains(known, true) {
 		return nil, problem.New(problem.NotFound,
 			"no receiver of this name fails: /status.json has those that do, in webhooks.held")
@@ -93,7 +93,7 @@ func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 	if status.State != breaker.StateClosed {
 		err = d.cfg.Group.ForceBreaker(x.Context(), host, breaker.Auto, x.Actor())
 	}
-	return Tried{Unanswered: admin.Unanswered(missed)}, err
+	return Tried{Unanswered: admin.ErrorStrings(missed)}, err
 }
 
 // tryHere does this node's share, in the background. It reports whether it knows the receiver.

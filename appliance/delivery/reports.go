@@ -27,7 +27,7 @@ import (
 )
 
 // Reports takes in what others say of messages that were sent, on whichever node, and what
-// recipients want. It implements httpapi.Hook.
+// recipients want. It implements httpapi.HookHandler.
 type Reports struct {
 	*Delivery
 	Messages interface { // wherever they are: see package tracking
@@ -37,7 +37,7 @@ type Reports struct {
 	}
 }
 
-func (h Reports) Subscription(query url.Values) (challenge string, ok bool) {
+func (h Reports) VerifySubscription(query url.Values) (challenge string, ok bool) {
 	for _, s := range h.numbers() {
 		if challenge, ok = whatsapp.VerifySubscription(s.WhatsApp.VerifyToken.Reveal(), query); ok {
 			break
@@ -54,7 +54,7 @@ func (h Reports) numbers() map[string]config.Provider {
 	return all
 }
 
-func (h Reports) Receive(ctx context.Context, channel string, head http.Header, body []byte) error {
+func (h Reports) ReceiveReport(ctx context.Context, channel string, head http.Header, body []byte) error {
 	if channel == message.ChannelEmail.String() {
 		return h.receiveMail(ctx, head, body)
 	}
@@ -129,7 +129,7 @@ func (h Reports) receiveMail(ctx context.Context, head http.Header, body []byte)
 		back, err = email.ParseSES(ctx, body, c.SESTopic, h.InUse.Load().Web.Fetch)
 	case strings.HasPrefix(head.Get("Content-Type"), "application/json"):
 		back, err = h.mailgun.Parse(body, c.MailgunKey.Reveal())
-	case secret != "" && subtle.ConstantTimeCompare([]byte(secret), []byte(httpapi.Bearer(head))) == 1:
+	case secret != "" && subtle.ConstantTimeCompare([]byte(secret), []byte(httpapi.BearerToken(head))) == 1:
 		back = email.ParseReturned(bytes.NewReader(body))
 	default:
 		err = email.ErrForged

@@ -81,7 +81,7 @@ func TestABounceThatIsQuickerThanTheOutcome(t *testing.T) {
 			h := Reports{Delivery: &Delivery{cfg: cfg}, Messages: store}
 			head := http.Header{"Authorization": {"Bearer hush"}}
 			body := strings.ReplaceAll(bounceByName, "\n", "\r\n")
-			err := h.Receive(t.Context(), "email", head, []byte(body))
+			err := h.ReceiveReport(t.Context(), "email", head, []byte(body))
 			took := time.Since(began)
 			if err != nil || len(store.reports) != c.heard || len(store.suppressed) != c.heard || took != c.takes {
 				t.Errorf("%s: after %v the store has heard %v and %v, error %v; want %d of each after %v",

@@ -67,9 +67,9 @@ func (g *group) members() (all []roster.Member) {
 	defer g.mu.Unlock()
 	for _, number := range slices.Sorted(maps.Keys(g.nodes)) {
 		n := g.nodes[number]
-		says := &roster.Summary{Health: admin.Ready, StoreHealthy: n.way == open}
+		says := &roster.Summary{Health: admin.StatusReady, StoreHealthy: n.way == open}
 		if n.refuses {
-			says.Health = admin.Unready
+			says.Health = admin.StatusUnready
 		}
 		all = append(all, roster.Member{Node: number, Reachable: true, Summary: says})
 	}

@@ -142,7 +142,7 @@ func (s *Store) Withdrawn() bool {
 	}
 	members, able := s.cfg.Members(), 0
 	for _, m := range members {
-		if s.helps(&m) && m.Summary.Health != admin.Unready {
+		if s.helps(&m) && m.Summary.Health != admin.StatusUnready {
 			able++
 		}
 	}

@@ -11,13 +11,13 @@ import (
 
 // Operations returns what operators can ask about limits. refused returns why this node has refused
 // requests of an account lately.
-func (r *Limits) Operations(refused func(account string) []httpapi.Limited) []admin.Operation {
+func (r *Limits) Operations(refused func(account string) []httpapi.RateLimitStat) []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /limits/:account", Words: "look at the limits of account :account",
-		Role:    admin.Look,
+		Route: "GET /limits/:account", Summary: "look at the limits of account :account",
+		MinRole: admin.RoleViewer,
 		Command: "limits show ACCOUNT",
-		Do:      r.show,
-		Here: func(_ context.Context, q admin.NodeRequest) (any, error) {
+		Handle:  r.show,
+		HandleOnNode: func(_ context.Context, q admin.NodeRequest) (any, error) {
 			return refused(string(q.Account)), nil
 		},
 	}}
@@ -44,8 +44,8 @@ type View struct {
 	Quotas []limiter.Period `json:"quotas,omitempty"`
 	// Refused says why requests were answered 429 in the last 24 hours, on all nodes but those that
 	// are unanswered.
-	Refused    []httpapi.Limited `json:"rejected,omitzero"`
-	Unanswered []string          `json:"unreachable_nodes,omitzero"`
+	Refused    []httpapi.RateLimitStat `json:"rejected,omitzero"`
+	Unanswered []string                `json:"unreachable_nodes,omitzero"`
 }
 
 // Holding is a limiter.Lease for people, who do not know the time of the cluster.
@@ -61,8 +61,8 @@ func (r *Limits) show(x *admin.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	refused, missed := admin.AskAll[[]httpapi.Limited](x)
-	view.Refused = httpapi.MergeLimited(slices.Concat(refused...))
-	view.Unanswered = admin.Unanswered(missed)
+	refused, missed := admin.CallAllNodes[[]httpapi.RateLimitStat](x)
+	view.Refused = httpapi.MergeRateLimitStats(slices.Concat(refused...))
+	view.Unanswered = admin.ErrorStrings(missed)
 	return view, nil
 }

@@ -19,27 +19,27 @@ import (
 // Operations returns what operators can do about losses, before and after.
 func Operations(g *Guard, a *Auditor) []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /backup", Words: "make a backup",
-		Role: admin.Administer, Discloses: true,
+		Route: "GET /backup", Summary: "make a backup",
+		MinRole: admin.RoleAdmin, Sensitive: true,
 		Command: "backup FILE",
-		Do: func(x *admin.Request) (any, error) {
-			err := g.Backup(x.Context(), x.Stream("application/octet-stream"), a.store)
+		Handle: func(x *admin.Request) (any, error) {
+			err := g.Backup(x.Context(), x.StreamWriter("application/octet-stream"), a.store)
 			if err == nil {
 				x.Log("admin: backup written")
 			}
 			return nil, err
 		},
 	}, {
-		Route: "GET /verify", Words: "check that no message is missing",
-		Role:    admin.Look,
-		Command: "verify",
-		Do:      func(x *admin.Request) (any, error) { return a.anywhere(x, !g.cfg.UsesEmbeddedStore()) },
-		Here:    a.auditHere, Long: true,
+		Route: "GET /verify", Summary: "check that no message is missing",
+		MinRole:      admin.RoleViewer,
+		Command:      "verify",
+		Handle:       func(x *admin.Request) (any, error) { return a.anywhere(x, !g.cfg.UsesEmbeddedStore()) },
+		HandleOnNode: a.auditHere, LongRunning: true,
 	}, {
-		Route: "POST /verify/write-off", Words: "write off the messages that are missing",
-		Role:    admin.Operate,
+		Route: "POST /verify/write-off", Summary: "write off the messages that are missing",
+		MinRole: admin.RoleOperator,
 		Command: "verify --write-off",
-		Do:      func(x *admin.Request) (any, error) { return a.WriteOff(x.Context()) },
+		Handle:  func(x *admin.Request) (any, error) { return a.WriteOff(x.Context()) },
 	}}
 }
 
@@ -49,12 +49,12 @@ func (a *Auditor) asked(query url.Values) (node uint16, since time.Time, err err
 	if text := query.Get("since"); text != "" {
 		since, err = time.Parse(time.RFC3339, text)
 		if err != nil {
-			return 0, since, httpapi.BadParameter("since", "must be an RFC 3339 time")
+			return 0, since, httpapi.InvalidParameter("since", "must be an RFC 3339 time")
 		}
 	}
 	number, err := strconv.ParseUint(cmp.Or(query.Get("node"), "0"), 10, 16)
 	if err != nil {
-		return 0, since, httpapi.BadParameter("node", "must be the number of a node")
+		return 0, since, httpapi.InvalidParameter("node", "must be the number of a node")
 	}
 	return cmp.Or(uint16(number), a.node), since, nil
 }
@@ -77,18 +77,18 @@ func (a *Auditor) anywhere(x *admin.Request, shared bool) (any, error) {
 	if node == a.node {
 		return a.AuditOf(x.Context(), node, since)
 	}
-	own, err := admin.AskNode[Audit](x.Context(), x.Nodes, node, x.ForNodes(nil))
+	own, err := admin.CallNode[Audit](x.Context(), x.Nodes, node, x.NewNodeRequest(nil))
 	unknown := errors.Is(err, message.ErrNotFound)
 	noSuchNode := problem.New(problem.NotFound, fmt.Sprintf("there is no node %d, and no message "+
 		"that it has accepted; `forebay cluster status` lists the nodes", node))
 	if unknown && !shared {
 		return nil, noSuchNode
 	}
-	gone := unknown || errors.Is(err, httpapi.ErrAway)
+	gone := unknown || errors.Is(err, httpapi.ErrNodeUnreachable)
 	if !gone || !shared {
 		return own, err
 	}
-	audits, missed := admin.AskAll[Audit](x)
+	audits, missed := admin.CallAllNodes[Audit](x)
 	if len(audits) == 0 {
 		return nil, missed[0]
 	}

@@ -15,68 +15,68 @@ const planAuditFields = "requests_per_minute burst concurrent per_day per_month 
 // Operations returns what operators can do with the configuration and the plans.
 func (r *Reloader) Operations() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /plans", Words: "list the plans",
-		Role: admin.Look, Billing: true,
+		Route: "GET /plans", Summary: "list the plans",
+		MinRole: admin.RoleViewer, AllowBilling: true,
 		Command: "plan list",
-		Do:      func(*admin.Request) (any, error) { return admin.ListOf(r.listPlans(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewList(r.listPlans(), nil) },
 	}, {
-		Route: "GET /plans/:plan", Words: "look at plan :plan",
-		Role: admin.Look, Billing: true,
-		Do: func(req *admin.Request) (any, error) { return r.getPlan(req.Param("plan")) },
+		Route: "GET /plans/:plan", Summary: "look at plan :plan",
+		MinRole: admin.RoleViewer, AllowBilling: true,
+		Handle: func(req *admin.Request) (any, error) { return r.getPlan(req.Param("plan")) },
 	}, {
-		Route: "PUT /plans/:plan", Words: "change or create plan :plan",
-		Role: admin.Administer, Billing: true, Logged: planAuditFields,
+		Route: "PUT /plans/:plan", Summary: "change or create plan :plan",
+		MinRole: admin.RoleAdmin, AllowBilling: true, LoggedFields: planAuditFields,
 		Command: "plan set NAME",
-		Do: admin.With(func(req *admin.Request, values map[string]any) (any, error) {
-			return r.putPlan(req.Context(), req.Param("plan"), values, req.Match(), req.Actor())
+		Handle: admin.WithBody(func(req *admin.Request, values map[string]any) (any, error) {
+			return r.putPlan(req.Context(), req.Param("plan"), values, req.IfMatch(), req.Actor())
 		}),
 	}, {
-		Route: "DELETE /plans/:plan", Words: "delete plan :plan",
-		Role: admin.Administer, Billing: true,
+		Route: "DELETE /plans/:plan", Summary: "delete plan :plan",
+		MinRole: admin.RoleAdmin, AllowBilling: true,
 		Command: "plan delete NAME",
-		Do: func(req *admin.Request) (any, error) {
-			cmd := account.DeletePlan{Name: req.Param("plan"), IfVersion: req.Match(), ChangedBy: req.Actor()}
+		Handle: func(req *admin.Request) (any, error) {
+			cmd := account.DeletePlan{Name: req.Param("plan"), IfVersion: req.IfMatch(), ChangedBy: req.Actor()}
 			return nil, r.cfg.Cluster.Delete(req.Context(), cmd)
 		},
 	}, {
-		Route: "GET /config", Words: "look at the configuration",
-		Role:    admin.Look,
+		Route: "GET /config", Summary: "look at the configuration",
+		MinRole: admin.RoleViewer,
 		Command: "config show",
-		Do:      func(*admin.Request) (any, error) { return r.detailedStatus(), nil },
+		Handle:  func(*admin.Request) (any, error) { return r.detailedStatus(), nil },
 	}, {
-		Route: "POST /config/reload", Words: "reload the configuration",
-		Role:    admin.Administer,
+		Route: "POST /config/reload", Summary: "reload the configuration",
+		MinRole: admin.RoleAdmin,
 		Command: "config reload",
-		Do: func(req *admin.Request) (any, error) {
+		Handle: func(req *admin.Request) (any, error) {
 			result, err := r.Reload(req.Context(), SourceAdmin, req.Actor())
 			return respondWithResult(req, result), err
 		},
 	}, {
-		Route: "POST /config/rollback", Words: "roll the configuration back",
-		Role: admin.Administer, Logged: "version",
+		Route: "POST /config/rollback", Summary: "roll the configuration back",
+		MinRole: admin.RoleAdmin, LoggedFields: "version",
 		Command: "config rollback VERSION",
-		Do: admin.With(func(req *admin.Request, body RollbackRequest) (any, error) {
+		Handle: admin.WithBody(func(req *admin.Request, body RollbackRequest) (any, error) {
 			result, err := r.rollBack(req.Actor(), body.Version)
 			return respondWithResult(req, result), err
 		}),
 	}, {
-		Route: "GET /config/history", Words: "list the versions of the configuration",
-		Role:    admin.Look,
+		Route: "GET /config/history", Summary: "list the versions of the configuration",
+		MinRole: admin.RoleViewer,
 		Command: "config history",
-		Do:      func(req *admin.Request) (any, error) { return admin.ListOf(r.listHistory(), nil) },
+		Handle:  func(req *admin.Request) (any, error) { return admin.NewList(r.listHistory(), nil) },
 	}, {
-		Route: "GET /config/diff", Words: "compare two versions of the configuration",
-		Role:    admin.Look,
+		Route: "GET /config/diff", Summary: "compare two versions of the configuration",
+		MinRole: admin.RoleViewer,
 		Command: "config diff A B",
-		Do:      r.handleDiff,
+		Handle:  r.handleDiff,
 	}}
 }
 
 // respondWithResult answers with the whole result in any case. If the change was refused, the status
 // says so.
 func respondWithResult(req *admin.Request, result Result) any {
-	req.Note("outcome", result.Outcome)
-	req.Note("version", result.Version)
+	req.AddLogAttr("outcome", result.Outcome)
+	req.AddLogAttr("version", result.Version)
 	switch result.Outcome {
 	case OutcomeRejected:
 		req.Status = http.StatusUnprocessableEntity
@@ -90,7 +90,7 @@ func (r *Reloader) handleDiff(req *admin.Request) (any, error) {
 	from, fromErr := strconv.ParseUint(req.Query("from"), 10, 64)
 	to, toErr := strconv.ParseUint(req.Query("to"), 10, 64)
 	if fromErr != nil || toErr != nil {
-		return nil, httpapi.BadParameter("from",
+		return nil, httpapi.InvalidParameter("from",
 			"must be the number of a version, and so must `to`")
 	}
 	return r.diffVersions(from, to)

@@ -23,32 +23,32 @@ import (
 func (t *Tracker) ofAccounts() []admin.Operation {
 	return []admin.Operation{{
 		Route:   "POST /accounts/:account/cancel",
-		Words:   "cancel all waiting messages of account :account",
-		Role:    admin.Operate,
+		Summary: "cancel all waiting messages of account :account",
+		MinRole: admin.RoleOperator,
 		Command: "account cancel ID",
-		Do:      t.cancelAccount,
-		Here: func(ctx context.Context, q admin.NodeRequest) (any, error) {
+		Handle:  t.cancelAccount,
+		HandleOnNode: func(ctx context.Context, q admin.NodeRequest) (any, error) {
 			return t.cancelAllHere(ctx, string(q.Account))
 		},
-		Long: true,
+		LongRunning: true,
 	}, {
-		Route: "DELETE /accounts/:account", Words: "delete account :account",
-		Role: admin.Administer, Billing: true,
-		Command: "account delete ID",
-		Do:      t.deleteAccount,
-		Here:    t.leftHere, Long: true,
+		Route: "DELETE /accounts/:account", Summary: "delete account :account",
+		MinRole: admin.RoleAdmin, AllowBilling: true,
+		Command:      "account delete ID",
+		Handle:       t.deleteAccount,
+		HandleOnNode: t.leftHere, LongRunning: true,
 	}, {
-		Route: "POST /erasures", Words: "erase messages",
-		Role: admin.Administer, Logged: "account",
-		Command: "erase",
-		Do:      admin.With(t.eraseAll),
-		Here:    admin.HereWith(t.erasePage), Long: true,
+		Route: "POST /erasures", Summary: "erase messages",
+		MinRole: admin.RoleAdmin, LoggedFields: "account",
+		Command:      "erase",
+		Handle:       admin.WithBody(t.eraseAll),
+		HandleOnNode: admin.NodeHandlerWithBody(t.erasePage), LongRunning: true,
 	}, {
-		Route: "POST /exports", Words: "export messages with their texts",
-		Role: admin.Look, Logged: "account",
-		Command: "export",
-		Do:      admin.With(t.export),
-		Here:    admin.HereWith(t.exportPage), Long: true,
+		Route: "POST /exports", Summary: "export messages with their texts",
+		MinRole: admin.RoleViewer, LoggedFields: "account",
+		Command:      "export",
+		Handle:       admin.WithBody(t.export),
+		HandleOnNode: admin.NodeHandlerWithBody(t.exportPage), LongRunning: true,
 	}}
 }
 
@@ -57,7 +57,7 @@ func (t *Tracker) cancelAccount(x *admin.Request) (any, error) {
 	if _, err := t.cfg.Group.Access.Account(x.Account); err != nil {
 		return nil, err
 	}
-	counts, missed := admin.AskAll[int](x)
+	counts, missed := admin.CallAllNodes[int](x)
 	var answer CanceledAccount
 	for _, n := range counts {
 		answer.Canceled += n
@@ -72,7 +72,7 @@ var errWaiting = problem.New(problem.MessagesWaiting,
 // deleteAccount deletes no account whose messages wait, unless it is told what becomes of them. It
 // cancels them once the account is suspended, so that nothing comes after.
 func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
-	access, waiting, match := t.cfg.Group.Access, x.Query("waiting"), x.Match()
+	access, waiting, match := t.cfg.Group.Access, x.Query("waiting"), x.IfMatch()
 	if _, err := access.Account(x.Account); err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
 		match = "" // the account has another version now
 	}
 	if waiting != WaitingSend {
-		left, missed := admin.AskAll[bool](x)
+		left, missed := admin.CallAllNodes[bool](x)
 		if len(missed) > 0 {
 			return nil, errors.Join(missed...)
 		}
@@ -175,7 +175,7 @@ const pageSize = 10 // messages, with all their texts: more may not fit one call
 // queriesFor returns the queries that find all messages of a person: those of an account, or those
 // to an address and those of which it has got a copy.
 func queriesFor(x *admin.Request, p Person) ([]message.Query, error) {
-	owner, err := x.AccountIfNamed(p.Account)
+	owner, err := x.ResolveOptionalAccount(p.Account)
 	if err != nil {
 		return nil, err
 	}
@@ -212,7 +212,7 @@ func eachOf(
 ) (backups []time.Time, err error) {
 	for _, q := range queries {
 		for more := true; more; more = !q.Before.IsZero() {
-			p, err := admin.AskNode[personPage](x.Context(), x.Nodes, node, x.ForNodes(q))
+			p, err := admin.CallNode[personPage](x.Context(), x.Nodes, node, x.NewNodeRequest(q))
 			if err != nil {
 				return nil, err
 			}
@@ -234,7 +234,7 @@ func (t *Tracker) export(x *admin.Request, p Person) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	out := jsontext.NewEncoder(x.Stream("application/x-ndjson"))
+	out := jsontext.NewEncoder(x.StreamWriter("application/x-ndjson"))
 	write := func(r *message.Record) error {
 		line := CopiedMessage{Message: view(r), Content: contentOf(r)}
 		return json.MarshalEncode(out, line, json.Deterministic(true))
@@ -394,7 +394,7 @@ func (t *Tracker) eraseCallbacksElsewhere(ctx context.Context, of []message.Reco
 	if t.cfg.Shared || len(ids) == 0 {
 		return nil
 	}
-	admin.AskOthers(ctx, t.cfg.Nodes, request(routeCallbacks, "", ids),
+	admin.CallOtherNodes(ctx, t.cfg.Nodes, request(routeCallbacks, "", ids),
 		func(_ any, miss error) { err = errors.Join(err, miss) })
 	return err
 }

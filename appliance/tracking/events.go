@@ -26,7 +26,7 @@ func (t *Tracker) deliveries(
 		p, err = t.deliveriesHere(ctx, owner, event.ID)
 	default:
 		q := request(routeDeliveries, owner, event.ID)
-		p, err = admin.AskNode[message.Page](ctx, t.cfg.Nodes, event.ID.Node(), q)
+		p, err = admin.CallNode[message.Page](ctx, t.cfg.Nodes, event.ID.Node(), q)
 	}
 	return p.Records, err
 }

@@ -24,7 +24,7 @@ func keyLogs(t *testing.T, connected func() bool) (logs []*wal.Log) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _ = log.Close() })
-		node := &Tracker{cfg: Config{Nodes: &admin.Nodes{Own: number}, Log: log}}
+		node := &Tracker{cfg: Config{Nodes: &admin.NodeRPC{LocalID: number}, Log: log}}
 		logs, nodes = append(logs, log), append(nodes, node)
 		log.AskFirst(func(keys []message.IdempotencyKey) []message.Receipt {
 			var all [][]keyAnswer

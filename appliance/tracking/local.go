@@ -48,7 +48,7 @@ type Config struct {
 	Drain       *drain.Drain
 	Dispatch    *dispatch.Dispatcher          // of this node's deliveries
 	Group       *raftstate.Group              // has the accounts
-	Nodes       *admin.Nodes                  // asks the other nodes
+	Nodes       *admin.NodeRPC                // asks the other nodes
 	Destination func(*message.Message) string // see message.Record: the store does not return it
 	Requeued    func(*message.Message)        // called with each message that was accepted anew
 	Backups     func() []time.Time            // when this node was backed up, as far as it knows

@@ -43,7 +43,7 @@ func (t *Tracker) listAll(
 		if m.Node == t.cfg.Node {
 			return t.listHere(ctx, owner, q)
 		}
-		err := httpapi.ErrAway
+		err := httpapi.ErrNodeUnreachable
 		if m.Reachable {
 			var page message.Page
 			page, err = t.listThere(ctx, m.Node, request(routeList, owner, q))
@@ -93,7 +93,7 @@ func (t *Tracker) listThere(
 ) (message.Page, error) {
 	ctx, cancel := context.WithTimeout(ctx, listLimit)
 	defer cancel()
-	p, err := admin.AskNode[message.Page](ctx, t.cfg.Nodes, node, q)
+	p, err := admin.CallNode[message.Page](ctx, t.cfg.Nodes, node, q)
 	if err != nil {
 		return message.Page{}, err
 	}
@@ -120,7 +120,7 @@ func (t *Tracker) Usage(ctx context.Context, q message.UsageQuery) ([]message.Us
 		}
 	}
 	add(all, nil)
-	admin.AskOthers(ctx, t.cfg.Nodes, request(routeUsage, q.Account, q), add)
+	admin.CallOtherNodes(ctx, t.cfg.Nodes, request(routeUsage, q.Account, q), add)
 	all = all[:0]
 	for c, n := range sums {
 		c.Count = n

@@ -26,28 +26,28 @@ const (
 // ofNodes returns the operations that are only steps of others, so that only nodes ask for them.
 func (t *Tracker) ofNodes() []admin.Operation {
 	return []admin.Operation{{
-		Route: routeFind, Words: "find the open messages that have a client_ref",
-		Here: forAccount(t.findHere),
+		Route: routeFind, Summary: "find the open messages that have a client_ref",
+		HandleOnNode: forAccount(t.findHere),
 	}, {
-		Route: routeSending, Words: "say which messages are being sent",
-		Here: forAccount(func(_ context.Context, _ string, q message.Query) ([]message.ID, error) {
+		Route: routeSending, Summary: "say which messages are being sent",
+		HandleOnNode: forAccount(func(_ context.Context, _ string, q message.Query) ([]message.ID, error) {
 			return t.cfg.Dispatch.Sending(&q), nil
 		}),
 	}, {
-		Route: routeDeliveries, Words: "list the deliveries of an event",
-		Here: forAccount(t.deliveriesHere),
+		Route: routeDeliveries, Summary: "list the deliveries of an event",
+		HandleOnNode: forAccount(t.deliveriesHere),
 	}, {
-		Route: routeReports, Words: "record what a provider reports",
-		Here: forAccount(func(ctx context.Context, _ string, list []message.Report) (any, error) {
+		Route: routeReports, Summary: "record what a provider reports",
+		HandleOnNode: forAccount(func(ctx context.Context, _ string, list []message.Report) (any, error) {
 			return nil, t.cfg.Store.ApplyReports(ctx, list)
 		}),
 	}, {
-		Route: routeKeys, Words: "say which idempotency keys are taken",
-		Here: admin.HereWith(t.keysHere),
+		Route: routeKeys, Summary: "say which idempotency keys are taken",
+		HandleOnNode: admin.NodeHandlerWithBody(t.keysHere),
 	}, {
-		Route: routeCallbacks, Words: "erase the callbacks of another node's messages",
-		Long: true, // it waits for those that are being sent
-		Here: forAccount(t.eraseCallbacksHere),
+		Route: routeCallbacks, Summary: "erase the callbacks of another node's messages",
+		LongRunning:  true, // it waits for those that are being sent
+		HandleOnNode: forAccount(t.eraseCallbacksHere),
 	}}
 }
 
@@ -60,7 +60,7 @@ func request(route, owner string, body any) admin.NodeRequest {
 func forAccount[Q, A any](
 	do func(ctx context.Context, owner string, body Q) (A, error),
 ) func(context.Context, admin.NodeRequest) (any, error) {
-	return admin.HereWith(func(ctx context.Context, q admin.NodeRequest, body Q) (A, error) {
+	return admin.NodeHandlerWithBody(func(ctx context.Context, q admin.NodeRequest, body Q) (A, error) {
 		return do(ctx, string(q.Account), body)
 	})
 }

@@ -24,63 +24,63 @@ func (t *Tracker) Operations() []admin.Operation {
 
 func (t *Tracker) ofMessages() []admin.Operation {
 	return []admin.Operation{{
-		Route: routeList, Words: "list messages",
-		Role: admin.Look, Discloses: true, Followed: true,
-		Command: "message list",
-		Do:      t.listAny,
-		Here:    forAccount(t.listHere),
+		Route: routeList, Summary: "list messages",
+		MinRole: admin.RoleViewer, Sensitive: true, Polled: true,
+		Command:      "message list",
+		Handle:       t.listAny,
+		HandleOnNode: forAccount(t.listHere),
 	}, {
-		Route: routeGet, Words: "look at message :message",
-		Role: admin.Look, Discloses: true, Followed: true,
-		Command: "message show ID, message follow ID",
-		Do:      func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
-		Here:    forAccount(t.here),
+		Route: routeGet, Summary: "look at message :message",
+		MinRole: admin.RoleViewer, Sensitive: true, Polled: true,
+		Command:      "message show ID, message follow ID",
+		Handle:       func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
+		HandleOnNode: forAccount(t.here),
 	}, {
-		Route: "GET /messages/:message/content", Words: "read the text of message :message",
-		Role: admin.Look, Discloses: true,
-		Do: t.content,
+		Route: "GET /messages/:message/content", Summary: "read the text of message :message",
+		MinRole: admin.RoleViewer, Sensitive: true,
+		Handle: t.content,
 	}, {
-		Route: routeCancel, Words: "cancel message :message",
-		Role:    admin.Operate,
-		Command: "message cancel ID",
-		Do:      func(x *admin.Request) (any, error) { return viewAfter(x, t.Cancel) },
-		Here:    forAccount(t.cancelHere),
+		Route: routeCancel, Summary: "cancel message :message",
+		MinRole:      admin.RoleOperator,
+		Command:      "message cancel ID",
+		Handle:       func(x *admin.Request) (any, error) { return viewAfter(x, t.Cancel) },
+		HandleOnNode: forAccount(t.cancelHere),
 	}, {
-		Route: "POST /messages/resend", Words: "send messages again",
-		Role: admin.Operate, Logged: "ids priority dry_run",
+		Route: "POST /messages/resend", Summary: "send messages again",
+		MinRole: admin.RoleOperator, LoggedFields: "ids priority dry_run",
 		Command: "message resend [ID…]",
-		Do:      admin.With(t.requeueAll),
+		Handle:  admin.WithBody(t.requeueAll),
 	}, {
-		Route: routeUsage, Words: "count the messages of account :account",
-		Role:    admin.Look,
-		Command: "usage ACCOUNT",
-		Do:      t.usage,
-		Here:    forAccount(t.usageHere),
+		Route: routeUsage, Summary: "count the messages of account :account",
+		MinRole:      admin.RoleViewer,
+		Command:      "usage ACCOUNT",
+		Handle:       t.usage,
+		HandleOnNode: forAccount(t.usageHere),
 	}, {
-		Route: "DELETE /accounts/:account/suppressions/*address",
-		Words: "take an address off the suppression list of account :account",
-		Role:  admin.Operate,
-		Do:    t.unsuppress,
+		Route:   "DELETE /accounts/:account/suppressions/*address",
+		Summary: "take an address off the suppression list of account :account",
+		MinRole: admin.RoleOperator,
+		Handle:  t.unsuppress,
 	}}
 }
 
 func (t *Tracker) ofStore() []admin.Operation {
 	return []admin.Operation{{
-		Route: "POST /messages/release", Words: "release the messages of a restored store",
-		Role:    admin.Operate,
+		Route: "POST /messages/release", Summary: "release the messages of a restored store",
+		MinRole: admin.RoleOperator,
 		Command: "message release",
-		Do:      t.release,
+		Handle:  t.release,
 	}, {
-		Route: "POST /database/adopt", Words: "take over the database of another appliance",
-		Role:    admin.Administer,
+		Route: "POST /database/adopt", Summary: "take over the database of another appliance",
+		MinRole: admin.RoleAdmin,
 		Command: "database adopt",
-		Do:      t.takeDatabase,
+		Handle:  t.takeDatabase,
 	}}
 }
 
 // view returns a message as operators see it: with the causes that its account does not see.
 func view(r *message.Record) any {
-	v := httpapi.ViewOf(r)
+	v := httpapi.NewMessageView(r)
 	v.Account = message.AccountID(r.Account).Name().String()
 	v.Node, v.Seq = r.ID.Node(), r.Seq
 	v.Test, v.Callback = r.Test, r.IsCallback
@@ -139,7 +139,7 @@ func (t *Tracker) content(x *admin.Request) (any, error) {
 }
 
 func (t *Tracker) listAny(x *admin.Request) (any, error) {
-	owner, err := x.AccountIfNamed(x.Query("account"))
+	owner, err := x.ResolveOptionalAccount(x.Query("account"))
 	if err != nil {
 		return nil, err
 	}
@@ -148,14 +148,14 @@ func (t *Tracker) listAny(x *admin.Request) (any, error) {
 		return t.listAll(x.Context(), "", q)
 	}
 	more := []string{"account", "contains", "callbacks"}
-	page, err := httpapi.Select(x.HTTP.URL.RawQuery, more, list)
+	page, err := httpapi.ListByQuery(x.HTTP.URL.RawQuery, more, list)
 	if err != nil {
 		return nil, err
 	}
-	return httpapi.PageOf(page, view), nil
+	return httpapi.NewPage(page, view), nil
 }
 
-// Resendable implements httpapi.Messages. A delivery has the text of its event.
+// Resendable implements httpapi.MessageService. A delivery has the text of its event.
 func (t *Tracker) Resendable(
 	ctx context.Context, owner string, id message.ID,
 ) (message.Record, error) {
@@ -198,7 +198,7 @@ func (t *Tracker) requeueAll(x *admin.Request, order RequeueOrder) (any, error) 
 			"%d ids, and the priority critical, high, normal or low", MaxRequeue))
 	}
 	var answer RequeueAnswer
-	defer func() { x.Note("requeued", answer.Requeued) }() // also those before an error
+	defer func() { x.AddLogAttr("requeued", answer.Requeued) }() // also those before an error
 	refuse := func(id message.ID, code string) {
 		answer.Refused = append(answer.Refused, RequeueFailed{ID: id, Code: code})
 	}
@@ -228,15 +228,15 @@ func (t *Tracker) requeueAll(x *admin.Request, order RequeueOrder) (any, error) 
 
 // usage also counts the messages of accounts that were deleted.
 func (t *Tracker) usage(x *admin.Request) (any, error) {
-	from, to, ok := httpapi.Month(x.Query("month"), time.Now())
+	from, to, ok := httpapi.ParseMonth(x.Query("month"), time.Now())
 	if !ok {
-		return nil, httpapi.BadParameter("month", "must be a month, such as 2026-11")
+		return nil, httpapi.InvalidParameter("month", "must be a month, such as 2026-11")
 	}
 	owner := x.Account
 	if text := x.Query("deleted"); text != "" {
 		nth, err := strconv.Atoi(text)
 		if err != nil || nth < 1 {
-			return nil, httpapi.BadParameter("deleted",
+			return nil, httpapi.InvalidParameter("deleted",
 				"must be 1 for the first deleted account of this name, 2 for the next")
 		}
 		owner = owner.Name().ID(nth)
@@ -246,7 +246,7 @@ func (t *Tracker) usage(x *admin.Request) (any, error) {
 	if err == nil && len(counts) == 0 {
 		_, err = t.cfg.Group.Access.Account(owner)
 	}
-	return httpapi.UsageOf(owner, from, counts), err
+	return httpapi.NewUsageView(owner, from, counts), err
 }
 
 func (t *Tracker) unsuppress(x *admin.Request) (any, error) {

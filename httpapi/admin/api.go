@@ -26,5 +26,5 @@
 // who may connect at all. Over TCP, callers of /admin/v1 need a token whose role the operation
 // allows. If the ops listener is not on loopback, everything on it but /healthz and /readyz needs a
 // token. On loopback, that is so for requests that may not come from somebody at this machine (see
-// atMachine). Each change is logged with its author.
+// isLocalRequest). Each change is logged with its author.
 package admin

@@ -16,38 +16,38 @@ import (
 )
 
 const (
-	recordSize  = 16 << 20 // bytes, after which the file is full
-	recordShown = 500      // lines
+	maxAuditLogBytes      = 16 << 20 // bytes, after which the file is full
+	maxAuditLinesReturned = 500      // lines
 )
 
-// Record is the file that says who did what, with a JSON object in each line. Lines are only added.
+// AuditLog is the file that says who did what, with a JSON object in each line. Lines are only added.
 // A full file is kept as Path.1 until the next one is full.
-type Record struct {
+type AuditLog struct {
 	Path string
 	Node uint16
 
-	refused atomic.Int64 // when an operator was refused last, in Unix seconds
-	mu      sync.Mutex   // is held while a line is written
+	lastRejectionAt atomic.Int64 // when an operator was refused last, in Unix seconds
+	mu              sync.Mutex   // is held while a line is written
 
-	readings sync.Mutex                 // guards what follows
-	minute   int64                      // in Unix minutes
-	read     map[[sha256.Size]byte]bool // who has read what in that minute
+	seenMu         sync.Mutex                 // guards what follows
+	currentMinute  int64                      // in Unix minutes
+	seenThisMinute map[[sha256.Size]byte]bool // who has read what in that minute
 }
 
 // Logger returns a logger whose lines go into the record.
-func (r *Record) Logger() *slog.Logger {
-	return slog.New(slog.NewJSONHandler(r, nil)).With("node", r.Node)
+func (l *AuditLog) Logger() *slog.Logger {
+	return slog.New(slog.NewJSONHandler(l, nil)).With("node", l.Node)
 }
 
 // Write adds a line. It does not sync the file: the disk may hang, and operators must be able to
 // find out why.
-func (r *Record) Write(line []byte) (n int, err error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if info, err := os.Stat(r.Path); err == nil && info.Size() >= recordSize {
-		_ = os.Rename(r.Path, r.Path+".1") // if this fails, the file goes on growing
+func (l *AuditLog) Write(line []byte) (n int, err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if info, err := os.Stat(l.Path); err == nil && info.Size() >= maxAuditLogBytes {
+		_ = os.Rename(l.Path, l.Path+".1") // if this fails, the file goes on growing
 	}
-	f, err := os.OpenFile(r.Path, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
+	f, err := os.OpenFile(l.Path, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
 	if err == nil {
 		n, err = f.Write(line)
 		err = errors.Join(err, f.Close())
@@ -56,10 +56,10 @@ func (r *Record) Write(line []byte) (n int, err error) {
 }
 
 // Latest returns the last lines, the newest first. One that a crash has torn is left out.
-func (r *Record) Latest() (lines []jsontext.Value) {
-	text, _ := os.ReadFile(r.Path) // before the first line there is no file
-	all := slices.Collect(bytes.Lines(text))
-	for _, line := range slices.Backward(all[max(0, len(all)-recordShown):]) {
+func (l *AuditLog) Latest() (lines []jsontext.Value) {
+	text, _ := os.ReadFile(l.Path) // before the first line there is no file
+	allLines := slices.Collect(bytes.Lines(text))
+	for _, line := range slices.Backward(allLines[max(0, len(allLines)-maxAuditLinesReturned):]) {
 		if jsontext.Value(line).IsValid() {
 			lines = append(lines, line)
 		}
@@ -67,40 +67,40 @@ func (r *Record) Latest() (lines []jsontext.Value) {
 	return lines
 }
 
-// refusal reports whether it is recorded that an actor was refused. That is so once a second, and
+// shouldLogRejection reports whether it is recorded that an actor was refused. That is so once a second, and
 // for strangers once a minute, as otherwise they could push all else out of the record.
-func (r *Record) refusal(actor string) bool {
+func (l *AuditLog) shouldLogRejection(actor string) bool {
 	if actor == "" {
-		return r.firstThisMinute("")
+		return l.isFirstThisMinute("")
 	}
 	now := time.Now().Unix()
-	return r.refused.Swap(now) != now
+	return l.lastRejectionAt.Swap(now) != now
 }
 
-// firstThisMinute reports whether a reading has not been recorded yet in this minute.
-func (r *Record) firstThisMinute(reading string) bool {
-	key := sha256.Sum256([]byte(reading))
-	r.readings.Lock()
-	defer r.readings.Unlock()
-	if now := time.Now().Unix() / 60; now != r.minute {
-		r.minute, r.read = now, map[[sha256.Size]byte]bool{}
+// isFirstThisMinute reports whether a reading has not been recorded yet in this minute.
+func (l *AuditLog) isFirstThisMinute(entry string) bool {
+	key := sha256.Sum256([]byte(entry))
+	l.seenMu.Lock()
+	defer l.seenMu.Unlock()
+	if now := time.Now().Unix() / 60; now != l.currentMinute {
+		l.currentMinute, l.seenThisMinute = now, map[[sha256.Size]byte]bool{}
 	}
-	first := !r.read[key]
-	r.read[key] = true
+	first := !l.seenThisMinute[key]
+	l.seenThisMinute[key] = true
 	return first
 }
 
-// recordOfAll answers with what all nodes have recorded, the newest first.
-func recordOfAll(x *Request) (any, error) {
-	ofNodes, missed := AskAll[[]jsontext.Value](x)
-	lines := slices.Concat(ofNodes...)
+// getClusterAuditLog answers with what all nodes have recorded, the newest first.
+func getClusterAuditLog(req *Request) (any, error) {
+	linesByNode, nodeErrs := CallAllNodes[[]jsontext.Value](req)
+	lines := slices.Concat(linesByNode...)
 	slices.SortStableFunc(lines, func(a, b jsontext.Value) int {
-		return timeOf(b).Compare(timeOf(a))
+		return entryTime(b).Compare(entryTime(a))
 	})
-	return List[jsontext.Value]{Data: lines, Unanswered: Unanswered(missed)}, nil
+	return List[jsontext.Value]{Data: lines, NodeErrors: ErrorStrings(nodeErrs)}, nil
 }
 
-func timeOf(line jsontext.Value) time.Time {
+func entryTime(line jsontext.Value) time.Time {
 	var entry struct {
 		Time time.Time `json:"time"`
 	}

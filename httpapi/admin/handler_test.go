@@ -57,7 +57,7 @@ func TestRoutes(t *testing.T) {
 		"other case":     {"POST", "/accounts", `{"ID":"b","plan":"basic"}`, 400, `"pointer":"#/ID"`, "code=malformed"},
 		"trailing":       {"POST", "/accounts", `{"id":"b","plan":"basic"} {}`, 400, `"code":"malformed"`, "code=malformed"},
 		"bad UTF-8":      {"POST", "/accounts", "{\"id\":\"\xff\"}", 400, `"code":"malformed"`, "code=malformed"},
-		"too large":      {"POST", "/accounts", `{"id":"` + strings.Repeat("a", maxBody) + `"}`, 413, `"code":"too_large"`, "code=too_large"},
+		"too large":      {"POST", "/accounts", `{"id":"` + strings.Repeat("a", maxBodyBytes) + `"}`, 413, `"code":"too_large"`, "code=too_large"},
 		"patch":          {"PATCH", "/accounts/acme", `{"suspended":true,"callback_url":"https://h/?token=hunter2"}`, 200, acmeJSON, `request="PATCH /admin/v1/accounts/acme" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[callback_url:… suspended:true]"`},
 		"patch none":     {"PATCH", "/accounts/none", `{}`, 404, `"code":"not_found"`, `msg="admin: change refused"`},
 		"patch nothing":  {"PATCH", "/accounts/acme", `{}`, 200, acmeJSON, "admin: change"},
@@ -71,7 +71,7 @@ func TestRoutes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t)
-			got := call(w.Socket(), test.method, "/admin/v1"+test.target, test.body)
+			got := call(w.SocketHandler(), test.method, "/admin/v1"+test.target, test.body)
 			if got.Code != test.status || !strings.Contains(got.Body.String(), test.want) {
 				t.Errorf("got %d %s, want %d %s", got.Code, got.Body, test.status, test.want)
 			}
@@ -101,7 +101,7 @@ func TestRoutes(t *testing.T) {
 func TestPrivateCauseStaysInTheLog(t *testing.T) {
 	w := newWorld(t)
 	w.err = errPrivate
-	got := call(w.Socket(), "GET", "/admin/v1/accounts/acme", "")
+	got := call(w.SocketHandler(), "GET", "/admin/v1/accounts/acme", "")
 	if got.Code != 503 || strings.Contains(got.Body.String(), "hunter2") || got.Header().Get("Retry-After") == "" {
 		t.Errorf("got %d %s %v", got.Code, got.Body, got.Header())
 	}
@@ -112,7 +112,7 @@ func TestPrivateCauseStaysInTheLog(t *testing.T) {
 
 func TestPanicIsAnsweredAndLogged(t *testing.T) {
 	w := newWorld(t, func(w *world) { w.cfg.Status = func() any { panic("oh no") } })
-	for _, handler := range []http.Handler{w.Socket(), w.Ops(true)} {
+	for _, handler := range []http.Handler{w.SocketHandler(), w.OpsHandler(true)} {
 		got := call(handler, "GET", "/admin/v1/status", "", "Authorization", "Bearer "+secretToken)
 		if got.Code != 503 || strings.Contains(got.Body.String(), "oh no") {
 			t.Errorf("got %d %s", got.Code, got.Body)
@@ -166,7 +166,7 @@ func TestHostileRequests(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t)
 			for loopback, want := range map[bool]int{true: test.onLoopback, false: test.elsewhere} {
-				if got := call(w.Ops(loopback), test.method, test.target, "", test.headers...); got.Code != want {
+				if got := call(w.OpsHandler(loopback), test.method, test.target, "", test.headers...); got.Code != want {
 					t.Errorf("loopback %v: got %d %s, want %d", loopback, got.Code, got.Body, want)
 				}
 			}
@@ -187,7 +187,7 @@ func TestReadingToken(t *testing.T) {
 	} {
 		method, target, _ := strings.Cut(request, " ")
 		for _, loopback := range []bool{true, false} {
-			got := call(w.Ops(loopback), method, target, "", "Authorization", "Bearer "+readingToken)
+			got := call(w.OpsHandler(loopback), method, target, "", "Authorization", "Bearer "+readingToken)
 			if got.Code != want || want == 403 && !strings.Contains(got.Body.String(), "may only read") {
 				t.Errorf("%s, loopback %v: got %d %s, want %d", request, loopback, got.Code, got.Body, want)
 			}
@@ -203,13 +203,13 @@ func TestRecord(t *testing.T) {
 	w := newWorld(t)
 	for _, request := range []string{"GET /status", "GET /messages/" + someID.String(), "PATCH /accounts/acme", "GET /accounts"} {
 		method, target, _ := strings.Cut(request, " ")
-		call(w.Ops(true), method, "/admin/v1"+target, "", "Authorization", "Bearer "+secretToken)
+		call(w.OpsHandler(true), method, "/admin/v1"+target, "", "Authorization", "Bearer "+secretToken)
 	}
 	for range 100 {
-		call(w.Ops(true), "POST", "/login", "", "Authorization", "Bearer wrong")
+		call(w.OpsHandler(true), "POST", "/login", "", "Authorization", "Bearer wrong")
 	}
 	var answer List[map[string]any]
-	got := call(w.Socket(), "GET", "/admin/v1/audit-log", "")
+	got := call(w.SocketHandler(), "GET", "/admin/v1/audit-log", "")
 	if err := json.Unmarshal(got.Body.Bytes(), &answer); err != nil || len(answer.Data) < 3 || len(answer.Data) > 50 {
 		t.Fatalf("got %d %s, %v", got.Code, got.Body, err)
 	}
@@ -226,12 +226,12 @@ func TestStrangersCannotFillTheRecord(t *testing.T) {
 	w := newWorld(t)
 	long := strings.Repeat("X", 10_000)
 	for range 20 {
-		call(w.Ops(false), "DELETE", "/login", "")
-		call(w.Ops(false), long, "/login", "")
-		call(w.Ops(true), "POST", "/nothing", "")
+		call(w.OpsHandler(false), "DELETE", "/login", "")
+		call(w.OpsHandler(false), long, "/login", "")
+		call(w.OpsHandler(true), "POST", "/nothing", "")
 	}
-	call(w.Ops(false), long, "/admin/v1/accounts/"+long, "", "Authorization", "Bearer wrong")
-	if lines := w.cfg.Record.Latest(); len(lines) != 1 || len(lines[0]) > 500 {
+	call(w.OpsHandler(false), long, "/admin/v1/accounts/"+long, "", "Authorization", "Bearer wrong")
+	if lines := w.cfg.AuditLog.Latest(); len(lines) != 1 || len(lines[0]) > 500 {
 		t.Errorf("got %d lines, want a short one for the wrong token: %.300s", len(lines), lines[0])
 	}
 }
@@ -249,7 +249,7 @@ func TestWithoutToken(t *testing.T) {
 	} {
 		for i, loopback := range []bool{true, false} {
 			for _, header := range []string{"", "Bearer ", "Bearer x"} {
-				if got := call(w.Ops(loopback), "GET", target, "", "Authorization", header).Code; got != want[i] {
+				if got := call(w.OpsHandler(loopback), "GET", target, "", "Authorization", header).Code; got != want[i] {
 					t.Errorf("%s, loopback %v, %q: got %d, want %d", target, loopback, header, got, want[i])
 				}
 			}
@@ -264,7 +264,7 @@ func TestTwoTokensAreNone(t *testing.T) {
 	r.Host, r.RemoteAddr = "127.0.0.1:9090", "127.0.0.1:1234"
 	r.Header["Authorization"] = []string{"Bearer " + secretToken, "Bearer other"}
 	got := httptest.NewRecorder()
-	w.Ops(true).ServeHTTP(got, r)
+	w.OpsHandler(true).ServeHTTP(got, r)
 	if got.Code != 401 {
 		t.Errorf("got %d, want 401", got.Code)
 	}
@@ -275,7 +275,7 @@ func TestSocketWithoutPeerIsRefused(t *testing.T) {
 	r := httptest.NewRequest("GET", "/admin/v1/accounts", nil)
 	r.Header.Set("Authorization", "Bearer "+secretToken)
 	got := httptest.NewRecorder()
-	w.Socket().ServeHTTP(got, r)
+	w.SocketHandler().ServeHTTP(got, r)
 	if got.Code != 403 {
 		t.Errorf("got %d, want 403", got.Code)
 	}
@@ -283,18 +283,18 @@ func TestSocketWithoutPeerIsRefused(t *testing.T) {
 
 func TestHealth(t *testing.T) {
 	w := newWorld(t)
-	if got := call(w.Ops(true), "GET", "/healthz", ""); got.Code != 200 || got.Body.String() != "ok\n" {
+	if got := call(w.OpsHandler(true), "GET", "/healthz", ""); got.Code != 200 || got.Body.String() != "ok\n" {
 		t.Errorf("healthz: got %d %q", got.Code, got.Body)
 	}
 	want := `{"status":"ready","checks":{"store":{"status":"degraded","detail":"db.internal refuses"},"wal":{"status":"ok"}}}`
-	if got := call(w.Ops(true), "GET", "/readyz", ""); got.Code != 200 || strings.TrimSpace(got.Body.String()) != want {
+	if got := call(w.OpsHandler(true), "GET", "/readyz", ""); got.Code != 200 || strings.TrimSpace(got.Body.String()) != want {
 		t.Errorf("readyz: got %d %s, want %s", got.Code, got.Body, want)
 	}
-	if got := call(w.Ops(false), "GET", "/readyz", "").Body.String(); strings.Contains(got, "db.internal") {
+	if got := call(w.OpsHandler(false), "GET", "/readyz", "").Body.String(); strings.Contains(got, "db.internal") {
 		t.Errorf("a stranger is told %s", got)
 	}
-	w.ready.Status = Unready
-	if got := call(w.Ops(true), "HEAD", "/readyz", ""); got.Code != 503 {
+	w.ready.Status = StatusUnready
+	if got := call(w.OpsHandler(true), "HEAD", "/readyz", ""); got.Code != 503 {
 		t.Errorf("unready: got %d, want 503", got.Code)
 	}
 }
@@ -303,7 +303,7 @@ func TestMetricsEndpoint(t *testing.T) {
 	reg := prometheus.NewPedanticRegistry()
 	reg.MustRegister(prometheus.NewCounter(prometheus.CounterOpts{Name: "forebay_things_total", Help: "Things."}))
 	w := newWorld(t, func(w *world) { w.cfg.Gatherer, w.cfg.Registerer = reg, reg })
-	got := call(w.Ops(true), "GET", "/metrics", "", "Accept", "application/openmetrics-text")
+	got := call(w.OpsHandler(true), "GET", "/metrics", "", "Accept", "application/openmetrics-text")
 	if got.Code != 200 || !strings.Contains(got.Body.String(), "forebay_things_total 0") || !strings.HasSuffix(got.Body.String(), "# EOF\n") {
 		t.Errorf("got %d %s", got.Code, got.Body)
 	}
@@ -315,7 +315,7 @@ func TestMetricsEndpoint(t *testing.T) {
 func TestFailedBackup(t *testing.T) {
 	w := newWorld(t)
 	w.backup = func(context.Context, io.Writer) error { return errPrivate }
-	if got := call(w.Socket(), "GET", "/admin/v1/backup", ""); got.Code != 503 {
+	if got := call(w.SocketHandler(), "GET", "/admin/v1/backup", ""); got.Code != 503 {
 		t.Errorf("before the first byte: got %d, want 503", got.Code)
 	}
 	w.backup = func(_ context.Context, out io.Writer) error {
@@ -327,7 +327,7 @@ func TestFailedBackup(t *testing.T) {
 			t.Errorf("got panic %v, want http.ErrAbortHandler", v)
 		}
 	}()
-	call(w.Socket(), "GET", "/admin/v1/backup", "")
+	call(w.SocketHandler(), "GET", "/admin/v1/backup", "")
 	t.Error("the answer was not cut off")
 }
 
@@ -340,13 +340,13 @@ func TestWhatStandsNowhere(t *testing.T) {
 		"POST /admin/v1/messages/" + someID.String(): 405, "GET /admin/v1/messages/resend": 405, "DELETE /admin/v1/messages": 405,
 	} {
 		method, path, _ := strings.Cut(request, " ")
-		if got := call(w.Ops(true), method, path, ""); got.Code != want || got.Header().Get("Content-Type") != problem.ContentType {
+		if got := call(w.OpsHandler(true), method, path, ""); got.Code != want || got.Header().Get("Content-Type") != problem.ContentType {
 			t.Errorf("%s: got %d %s, want %d", request, got.Code, got.Body, want)
 		}
-		if got := call(w.Ops(false), method, path, ""); got.Code != 401 {
+		if got := call(w.OpsHandler(false), method, path, ""); got.Code != 401 {
 			t.Errorf("%s without a token: got %d %s, want 401", request, got.Code, got.Body)
 		}
-		if got := call(w.Ops(false), method, path, "", "Authorization", "Bearer "+secretToken); got.Code != want {
+		if got := call(w.OpsHandler(false), method, path, "", "Authorization", "Bearer "+secretToken); got.Code != want {
 			t.Errorf("%s with a token: got %d %s, want %d", request, got.Code, got.Body, want)
 		}
 	}
@@ -366,8 +366,8 @@ func TestRecordHasWords(t *testing.T) {
 	} {
 		w := newWorld(t)
 		method, path, _ := strings.Cut(test.request, " ")
-		call(w.Socket(), method, "/admin/v1"+path, test.body)
-		lines := w.cfg.Record.Latest()
+		call(w.SocketHandler(), method, "/admin/v1"+path, test.body)
+		lines := w.cfg.AuditLog.Latest()
 		if len(lines) != 1 || !strings.Contains(string(lines[0]), `"action":"`+test.want+`"`) {
 			t.Errorf("%s: got %s, want %q", test.request, lines, test.want)
 		}
@@ -381,10 +381,10 @@ func TestRecordOfAllNodes(t *testing.T) {
 	w := newWorld(t, func(w *world) { w.cfg.Nodes = others{2: other, 3: nil}.nodes() })
 	const first, second, third = `{"time":"2026-01-01T00:00:01Z"}`, `{"time":"2026-01-01T00:00:02Z"}`,
 		`{"time":"2026-01-01T00:00:03Z"}`
-	io.WriteString(w.cfg.Record, first+"\n"+third+"\n"+`{"time":"20`)
-	io.WriteString(other.cfg.Record, second+"\n")
+	io.WriteString(w.cfg.AuditLog, first+"\n"+third+"\n"+`{"time":"20`)
+	io.WriteString(other.cfg.AuditLog, second+"\n")
 	want := `{"data":[` + third + "," + second + "," + first + `],"unreachable_nodes":["node 3 is away"]}`
-	if got := call(w.Socket(), "GET", "/admin/v1/audit-log", "").Body.String(); got != want+"\n" {
+	if got := call(w.SocketHandler(), "GET", "/admin/v1/audit-log", "").Body.String(); got != want+"\n" {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
@@ -392,7 +392,7 @@ func TestRecordOfAllNodes(t *testing.T) {
 // TestNodesCanAskOnlyForTheirShare: an operation without Here is out of their reach.
 func TestNodesCanAskOnlyForTheirShare(t *testing.T) {
 	w := newWorld(t)
-	_, err := w.cfg.Nodes.Answer(t.Context(), 2, []byte(`{"route":"POST /drain"}`))
+	_, err := w.cfg.Nodes.HandleCall(t.Context(), 2, []byte(`{"route":"POST /drain"}`))
 	if err == nil || w.drained {
 		t.Errorf("got %v, drained %v", err, w.drained)
 	}
@@ -402,25 +402,25 @@ func TestNodesCanAskOnlyForTheirShare(t *testing.T) {
 func TestOnlyNodesCanAskForTheirOperations(t *testing.T) {
 	w := newWorld(t, func(w *world) { w.cfg.Nodes = others{2: newWorld(t)}.nodes() })
 	q := NodeRequest{Route: "NODE /echo", Account: "acme", Body: "hello"}
-	if got, err := AskNode[string](t.Context(), w.cfg.Nodes, 2, q); got != "7 acme hello" {
+	if got, err := CallNode[string](t.Context(), w.cfg.Nodes, 2, q); got != "7 acme hello" {
 		t.Errorf("a node gets %q, %v", got, err)
 	}
-	if _, err := AskNode[string](t.Context(), w.cfg.Nodes, 3, q); !errors.Is(err, message.ErrNotFound) {
+	if _, err := CallNode[string](t.Context(), w.cfg.Nodes, 3, q); !errors.Is(err, message.ErrNotFound) {
 		t.Errorf("a node that is no member: %v", err)
 	}
 	for _, method := range []string{"NODE", "GET", "POST"} {
-		if got := call(w.Socket(), method, "/admin/v1/echo", ""); got.Code != 404 {
+		if got := call(w.SocketHandler(), method, "/admin/v1/echo", ""); got.Code != 404 {
 			t.Errorf("%s: an operator gets %d %s", method, got.Code, got.Body)
 		}
 	}
 }
 
 func TestBreakersInReadiness(t *testing.T) {
-	text, err := json.Marshal(Check{Breakers: map[string]BreakerCheck{"whatsapp": {State: "closed"}}}, json.Deterministic(true))
+	text, err := json.Marshal(ComponentCheck{Breakers: map[string]BreakerCheck{"whatsapp": {State: "closed"}}}, json.Deterministic(true))
 	if want := `{"whatsapp":{"state":"closed"}}`; err != nil || string(text) != want {
 		t.Errorf("got %s, %v, want %s", text, err, want)
 	}
-	var back Check
+	var back ComponentCheck
 	if err := json.Unmarshal(text, &back); err != nil || back.Breakers["whatsapp"].State != "closed" {
 		t.Errorf("read back: got %+v, %v", back, err)
 	}

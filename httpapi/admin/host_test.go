@@ -73,7 +73,7 @@ func TestForeignNameWithoutToken(t *testing.T) {
 	for target, want := range map[string]int{"http://evil.example:9090/status.json": 403, "http://localhost:9090/status.json": 200, "http://evil.example:9090/healthz": 200} {
 		got, r := httptest.NewRecorder(), httptest.NewRequest("GET", target, nil)
 		r.RemoteAddr = "127.0.0.1:4711"
-		w.Ops(true).ServeHTTP(got, r)
+		w.OpsHandler(true).ServeHTTP(got, r)
 		if got.Code != want {
 			t.Errorf("%s: %d %s, want %d", target, got.Code, got.Body, want)
 		}
@@ -89,7 +89,7 @@ func TestProxySpeaksForNobodyHere(t *testing.T) {
 		r.RemoteAddr = "127.0.0.1:4711"
 		change(r)
 		got := httptest.NewRecorder()
-		w.Ops(loopback).ServeHTTP(got, r)
+		w.OpsHandler(loopback).ServeHTTP(got, r)
 		return got.Code
 	}
 	if got := get(true, func(*http.Request) {}); got != 200 {

@@ -71,7 +71,7 @@ func TestPeerCredentialsAreTheActor(t *testing.T) {
 	if err != nil || info.Mode().Perm() != socketMode {
 		t.Errorf("got mode %v, %v, want %o", info.Mode(), err, socketMode)
 	}
-	if _, err := Ask[any](t.Context(), client, "POST /drain", nil); err != nil {
+	if _, err := Call[any](t.Context(), client, "POST /drain", nil); err != nil {
 		t.Fatal(err)
 	}
 	if want := fmt.Sprintf(`actor="uid=%d(`, os.Getuid()); !strings.Contains(w.logs.String(), want) {
@@ -137,27 +137,27 @@ func callAll(t *testing.T, c *Client) {
 			t.Errorf("%s: %v (-want +got):\n%s", what, err, diff)
 		}
 	}
-	list, err := Ask[List[account.Account]](ctx, c, "GET /accounts", nil)
+	list, err := Call[List[account.Account]](ctx, c, "GET /accounts", nil)
 	same("accounts", []account.Account{acme}, list.Data, err)
-	a, err := Ask[account.Account](ctx, c, "GET /accounts/acme", nil)
+	a, err := Call[account.Account](ctx, c, "GET /accounts/acme", nil)
 	same("account", acme, a, err)
-	a, err = Ask[account.Account](ctx, c, "POST /accounts", newAccount{ID: "b", Tier: "basic", Name: "B"})
+	a, err = Call[account.Account](ctx, c, "POST /accounts", newAccount{ID: "b", Tier: "basic", Name: "B"})
 	same("create", account.Account{ID: "b", Plan: "basic", Name: "B", CreatedAt: birth}, a, err)
 	yes := true
-	a, err = Ask[account.Account](ctx, c, "PATCH /accounts/acme", account.Changes{Suspended: &yes})
+	a, err = Call[account.Account](ctx, c, "PATCH /accounts/acme", account.Changes{Suspended: &yes})
 	same("patch", acme, a, err)
-	_, err = Ask[any](ctx, c, "DELETE /accounts/acme?waiting=cancel", nil)
+	_, err = Call[any](ctx, c, "DELETE /accounts/acme?waiting=cancel", nil)
 	same("delete", nil, nil, err)
-	status, err := FromMemory[map[string]any](ctx, c, "GET /status")
+	status, err := QuickCall[map[string]any](ctx, c, "GET /status")
 	same("status", "1.2.3", status["version"], err)
-	_, err = Ask[any](ctx, c, "POST /drain", nil)
+	_, err = Call[any](ctx, c, "POST /drain", nil)
 	same("drain", nil, nil, err)
 	var b bytes.Buffer
 	n, err := c.Stream(ctx, "GET /backup", nil, &b)
 	same("backup", "backup", b.String(), err)
 	same("size", int64(6), n, nil)
 
-	_, err = Ask[account.Account](ctx, c, "GET /accounts/a%3Fb%23c", nil)
+	_, err = Call[account.Account](ctx, c, "GET /accounts/a%3Fb%23c", nil)
 	refused, ok := errors.AsType[*problem.Problem](err)
 	if !ok || refused.Code != problem.Invalid || !strings.HasPrefix(refused.Error(), `"a?b#c" is not the name of an account: id `) {
 		t.Errorf("no account: got %v", err)
@@ -174,11 +174,11 @@ func TestClientGivesUp(t *testing.T) {
 		c.Dial = sim.Dialer(t)
 		defer c.Close()
 		start := time.Now()
-		if _, err := FromMemory[map[string]any](t.Context(), c, "GET /status"); !errors.Is(err, ErrUnreachable) || !strings.Contains(err.Error(), "journalctl -u forebay") {
+		if _, err := QuickCall[map[string]any](t.Context(), c, "GET /status"); !errors.Is(err, ErrUnreachable) || !strings.Contains(err.Error(), "journalctl -u forebay") {
 			t.Errorf("got %v", err)
 		}
-		if took := time.Since(start); took != memoryTimeout {
-			t.Errorf("the client gave up after %v, want %v", took, memoryTimeout)
+		if took := time.Since(start); took != quickCallTimeout {
+			t.Errorf("the client gave up after %v, want %v", took, quickCallTimeout)
 		}
 	})
 }
@@ -197,7 +197,7 @@ func TestClientSeesACutBackup(t *testing.T) {
 
 func TestClientErrorsSayWhatToDo(t *testing.T) {
 	c := NewSocketClient(filepath.Join(t.TempDir(), "none.sock"))
-	_, err := FromMemory[map[string]any](t.Context(), c, "GET /status")
+	_, err := QuickCall[map[string]any](t.Context(), c, "GET /status")
 	if !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "is it running?") || strings.Contains(err.Error(), "http://") {
 		t.Errorf("got %v", err)
 	}

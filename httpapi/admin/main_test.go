@@ -49,28 +49,28 @@ type world struct {
 
 func newWorld(t testing.TB, options ...func(*world)) *world {
 	t.Helper()
-	w := &world{logs: &journal{}, ready: Readiness{Status: Ready,
-		Checks: map[string]Check{"wal": {Status: "ok"}, "store": {Status: "degraded", Detail: "db.internal refuses"}}}}
+	w := &world{logs: &journal{}, ready: Readiness{Status: StatusReady,
+		Checks: map[string]ComponentCheck{"wal": {Status: "ok"}, "store": {Status: "degraded", Detail: "db.internal refuses"}}}}
 	w.backup = func(_ context.Context, out io.Writer) error {
 		_, err := io.WriteString(out, "backup")
 		return err
 	}
-	w.tokens = tokens{{Name: "token", Role: Administer, TokenHash: TokenOf(secretToken + "\n")}, {Name: "token", Role: Watch, TokenHash: TokenOf(readingToken)}}
+	w.tokens = tokens{{Name: "token", Role: RoleAdmin, TokenHash: HashToken(secretToken + "\n")}, {Name: "token", Role: RoleMetrics, TokenHash: HashToken(readingToken)}}
 	reg := prometheus.NewPedanticRegistry()
 	w.cfg = Config{
 		Nodes:          others{}.nodes(),
 		Operators:      func() []account.Operator { return w.tokens },
-		CurrentAccount: func(name message.AccountName) message.AccountID { return name.ID(1) },
-		Record:         &Record{Path: filepath.Join(t.TempDir(), "audit.jsonl"), Node: 7},
-		Refuse:         func(err error) error { return err },
+		ResolveAccount: func(name message.AccountName) message.AccountID { return name.ID(1) },
+		AuditLog:       &AuditLog{Path: filepath.Join(t.TempDir(), "audit.jsonl"), Node: 7},
+		MapError:       func(err error) error { return err },
 		Status:         func() any { return map[string]any{"node": 7, "version": "1.2.3"} },
 		Readiness:      func() Readiness { return w.ready },
 		Gatherer:       reg,
-		Page:           http.NotFoundHandler(),
+		StatusPage:     http.NotFoundHandler(),
 		Logger:         slog.New(slog.NewTextHandler(w.logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
 		Registerer:     reg,
 	}
-	w.cfg.Operations = append(w.operations(), Operations(w.cfg.Record)...)
+	w.cfg.Operations = append(w.operations(), BuiltinOperations(w.cfg.AuditLog)...)
 	for _, o := range options {
 		o(w)
 	}
@@ -111,52 +111,52 @@ func (w *world) operations() []Operation {
 		return acme, w.err
 	}
 	return []Operation{{
-		Route: "GET /accounts", Words: "list the accounts", Role: Look, Billing: true,
-		Do: func(*Request) (any, error) { return ListOf([]account.Account{acme}, nil) },
+		Route: "GET /accounts", Summary: "list the accounts", MinRole: RoleViewer, AllowBilling: true,
+		Handle: func(*Request) (any, error) { return NewList([]account.Account{acme}, nil) },
 	}, {
-		Route: "POST /accounts", Words: "create an account", Role: Administer, Logged: "id plan name",
-		Do: With(func(x *Request, body newAccount) (any, error) {
+		Route: "POST /accounts", Summary: "create an account", MinRole: RoleAdmin, LoggedFields: "id plan name",
+		Handle: WithBody(func(x *Request, body newAccount) (any, error) {
 			x.Status = http.StatusCreated
-			x.Note("noted", true)
+			x.AddLogAttr("noted", true)
 			return account.Account{ID: body.ID, Name: body.Name, Plan: body.Tier, CreatedAt: birth}, nil
 		}),
 	}, {
-		Route: "GET /accounts/:account", Words: "look at account :account", Role: Look,
-		Do: find,
+		Route: "GET /accounts/:account", Summary: "look at account :account", MinRole: RoleViewer,
+		Handle: find,
 	}, {
-		Route: "PATCH /accounts/:account", Words: "change account :account", Role: Administer,
-		Logged: "suspended",
-		Do:     With(func(x *Request, _ account.Changes) (any, error) { return find(x) }),
+		Route: "PATCH /accounts/:account", Summary: "change account :account", MinRole: RoleAdmin,
+		LoggedFields: "suspended",
+		Handle:       WithBody(func(x *Request, _ account.Changes) (any, error) { return find(x) }),
 	}, {
-		Route: "DELETE /accounts/:account", Words: "delete account :account", Role: Administer,
-		Do: func(*Request) (any, error) { return nil, nil },
+		Route: "DELETE /accounts/:account", Summary: "delete account :account", MinRole: RoleAdmin,
+		Handle: func(*Request) (any, error) { return nil, nil },
 	}, {
-		Route: "DELETE /people/:address", Words: "erase :address", Role: Administer,
-		Do: func(*Request) (any, error) { return nil, nil },
+		Route: "DELETE /people/:address", Summary: "erase :address", MinRole: RoleAdmin,
+		Handle: func(*Request) (any, error) { return nil, nil },
 	}, {
-		Route: "GET /messages", Words: "list messages", Role: Look,
-		Do: func(*Request) (any, error) { return nil, nil },
+		Route: "GET /messages", Summary: "list messages", MinRole: RoleViewer,
+		Handle: func(*Request) (any, error) { return nil, nil },
 	}, {
-		Route: "GET /messages/:message", Words: "look at message :message", Role: Look,
-		Discloses: true,
-		Do:        func(*Request) (any, error) { return nil, message.ErrNotFound },
+		Route: "GET /messages/:message", Summary: "look at message :message", MinRole: RoleViewer,
+		Sensitive: true,
+		Handle:    func(*Request) (any, error) { return nil, message.ErrNotFound },
 	}, {
-		Route: "POST /messages/resend", Words: "send messages again", Role: Operate,
-		Logged: "ids priority",
-		Do:     With(func(*Request, order) (any, error) { return nil, nil }),
+		Route: "POST /messages/resend", Summary: "send messages again", MinRole: RoleOperator,
+		LoggedFields: "ids priority",
+		Handle:       WithBody(func(*Request, order) (any, error) { return nil, nil }),
 	}, {
-		Route: "GET /backup", Words: "make a backup", Role: Administer, Discloses: true,
-		Do: func(x *Request) (any, error) {
-			return nil, w.backup(x.Context(), x.Stream("application/octet-stream"))
+		Route: "GET /backup", Summary: "make a backup", MinRole: RoleAdmin, Sensitive: true,
+		Handle: func(x *Request) (any, error) {
+			return nil, w.backup(x.Context(), x.StreamWriter("application/octet-stream"))
 		},
 	}, {
-		Route: "NODE /echo", Words: "say who has asked what",
-		Here: HereWith(func(_ context.Context, q NodeRequest, text string) (string, error) {
+		Route: "NODE /echo", Summary: "say who has asked what",
+		HandleOnNode: NodeHandlerWithBody(func(_ context.Context, q NodeRequest, text string) (string, error) {
 			return fmt.Sprint(q.From, " ", q.Account, " ", text), nil
 		}),
 	}, {
-		Route: "POST /drain", Words: "stop the node", Role: Administer,
-		Do: func(x *Request) (any, error) {
+		Route: "POST /drain", Summary: "stop the node", MinRole: RoleAdmin,
+		Handle: func(x *Request) (any, error) {
 			w.drained = true
 			x.Status = http.StatusAccepted
 			return nil, nil
@@ -168,7 +168,7 @@ func (w *world) operations() []Operation {
 type others map[uint16]*world
 
 // nodes returns the way to them from node 7.
-func (o others) nodes() *Nodes {
+func (o others) nodes() *NodeRPC {
 	members := []roster.Member{{Node: 7, Reachable: true}}
 	for node := range o {
 		members = append(members, roster.Member{Node: node, Reachable: true})
@@ -177,9 +177,9 @@ func (o others) nodes() *Nodes {
 		if o[node] == nil {
 			return nil, fmt.Errorf("node %d is away", node)
 		}
-		return o[node].cfg.Nodes.Answer(ctx, 7, request)
+		return o[node].cfg.Nodes.HandleCall(ctx, 7, request)
 	}
-	return &Nodes{Own: 7, Members: func() []roster.Member { return members }, Call: call}
+	return &NodeRPC{LocalID: 7, Members: func() []roster.Member { return members }, Call: call}
 }
 
 var errPrivate = errors.New("dial db.internal: password hunter2")

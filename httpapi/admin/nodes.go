@@ -18,18 +18,18 @@ import (
 )
 
 const (
-	askLimit  = 5 * time.Second  // how long another node gets to answer
-	longLimit = 10 * time.Minute // the same for an operation that is Long
+	nodeCallTimeout     = 5 * time.Second  // how long another node gets to answer
+	longNodeCallTimeout = 10 * time.Minute // the same for an operation that is Long
 )
 
-// Nodes is the one way in which a node asks another for what an operator or a client wants: it
+// NodeRPC is the one way in which a node asks another for what an operator or a client wants: it
 // names an operation, and the other node runs its Here. The node that asks has checked who may.
-type Nodes struct {
-	Own     uint16
+type NodeRPC struct {
+	LocalID uint16
 	Members func() []roster.Member
 	// Call carries a request to a node, where Answer gets it, and brings the answer back. Of the
 	// errors there, message.ErrNotFound and httpapi.ErrNotCancelable stay what they are. All others
-	// are message.ErrUnavailable, and httpapi.ErrAway if the node does not answer.
+	// are message.ErrUnavailable, and httpapi.ErrNodeUnreachable if the node does not answer.
 	Call func(ctx context.Context, node uint16, request []byte) ([]byte, error)
 	// Operations is the whole table. It must be set before anybody asks or answers.
 	Operations []Operation
@@ -42,140 +42,140 @@ type NodeRequest struct {
 	Account message.AccountID `json:"account,omitzero"`
 	Params  map[string]string `json:"params,omitzero"` // the parts of the path, by their names
 	Query   url.Values        `json:"query,omitzero"`
-	Body    any               `json:"body,omitzero"` // the other node reads it with HereWith
+	Body    any               `json:"body,omitzero"` // the other node reads it with NodeHandlerWithBody
 	From    uint16            `json:"-"`             // the node that asks; Answer sets it
 }
 
-// ForNodes returns an operator's request as it is passed on. body may be nil.
-func (x *Request) ForNodes(body any) NodeRequest {
+// NewNodeRequest returns an operator's request as it is passed on. body may be nil.
+func (req *Request) NewNodeRequest(body any) NodeRequest {
 	params := map[string]string{}
-	for _, p := range httprouter.ParamsFromContext(x.Context()) {
+	for _, p := range httprouter.ParamsFromContext(req.Context()) {
 		params[p.Key] = p.Value
 	}
-	return NodeRequest{Route: x.op.Route, Account: x.Account, Params: params,
-		Query: x.HTTP.URL.Query(), Body: body}
+	return NodeRequest{Route: req.op.Route, Account: req.Account, Params: params,
+		Query: req.HTTP.URL.Query(), Body: body}
 }
 
-// HereWith makes the Here of an operation for which nodes send each other a body.
-func HereWith[Q, A any](
-	do func(context.Context, NodeRequest, Q) (A, error),
+// NodeHandlerWithBody makes the Here of an operation for which nodes send each other a body.
+func NodeHandlerWithBody[Body, Result any](
+	handle func(context.Context, NodeRequest, Body) (Result, error),
 ) func(context.Context, NodeRequest) (any, error) {
-	return func(ctx context.Context, q NodeRequest) (any, error) {
-		var body Q
-		text, sent := q.Body.(*jsontext.Value)
-		if !sent || json.Unmarshal(*text, &body) != nil {
-			return nil, fmt.Errorf("the body of %q can't be read", q.Route)
+	return func(ctx context.Context, nodeReq NodeRequest) (any, error) {
+		var body Body
+		raw, hasBody := nodeReq.Body.(*jsontext.Value)
+		if !hasBody || json.Unmarshal(*raw, &body) != nil {
+			return nil, fmt.Errorf("the body of %q can't be read", nodeReq.Route)
 		}
-		return do(ctx, q, body)
+		return handle(ctx, nodeReq, body)
 	}
 }
 
-// shared returns the operation of a route, if nodes have a share in it.
-func (n *Nodes) shared(route string) (*Operation, error) {
+// findNodeOperation returns the operation of a route, if nodes have a share in it.
+func (n *NodeRPC) findNodeOperation(route string) (*Operation, error) {
 	for i := range n.Operations {
-		if op := &n.Operations[i]; op.Route == route && op.Here != nil {
+		if op := &n.Operations[i]; op.Route == route && op.HandleOnNode != nil {
 			return op, nil
 		}
 	}
 	return nil, fmt.Errorf("nodes do not ask each other for %q", route)
 }
 
-// Answer does this node's share of what a member of the cluster asks for.
-func (n *Nodes) Answer(ctx context.Context, from uint16, request []byte) ([]byte, error) {
-	q := NodeRequest{From: from, Body: new(jsontext.Value)} // only Here knows the body's type
-	if err := json.Unmarshal(request, &q); err != nil {
+// HandleCall does this node's share of what a member of the cluster asks for.
+func (n *NodeRPC) HandleCall(ctx context.Context, from uint16, request []byte) ([]byte, error) {
+	nodeReq := NodeRequest{From: from, Body: new(jsontext.Value)} // only Here knows the body's type
+	if err := json.Unmarshal(request, &nodeReq); err != nil {
 		return nil, fmt.Errorf("read request: %w", err)
 	}
-	op, err := n.shared(q.Route)
+	op, err := n.findNodeOperation(nodeReq.Route)
 	if err != nil {
 		return nil, err
 	}
-	answer, err := op.Here(ctx, q)
+	result, err := op.HandleOnNode(ctx, nodeReq)
 	if err != nil {
 		return nil, err
 	}
-	return json.Marshal(answer)
+	return json.Marshal(result)
 }
 
-// AskNode has one node, which may be this one, do its share. The errors are those of Nodes.Call,
+// CallNode has one node, which may be this one, do its share. The errors are those of Nodes.Call,
 // and message.ErrNotFound if there is no such node.
-func AskNode[T any](ctx context.Context, n *Nodes, node uint16, q NodeRequest) (T, error) {
-	var answer T
+func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeRequest) (T, error) {
+	var result T
 	if !slices.ContainsFunc(n.Members(), func(m roster.Member) bool { return m.Node == node }) {
-		return answer, message.ErrNotFound
+		return result, message.ErrNotFound
 	}
-	op, err := n.shared(q.Route)
+	op, err := n.findNodeOperation(nodeReq.Route)
 	if err != nil {
-		return answer, err
+		return result, err
 	}
-	request, err := json.Marshal(q)
+	request, err := json.Marshal(nodeReq)
 	if err != nil {
-		return answer, fmt.Errorf("encode request: %w", err)
+		return result, fmt.Errorf("encode request: %w", err)
 	}
-	limit := askLimit
-	if op.Long {
-		limit = longLimit
+	timeout := nodeCallTimeout
+	if op.LongRunning {
+		timeout = longNodeCallTimeout
 	}
-	ctx, cancel := context.WithTimeout(ctx, limit)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	text, err := n.Call(ctx, node, request)
+	response, err := n.Call(ctx, node, request)
 	if err != nil {
-		return answer, err
+		return result, err
 	}
-	if err := json.Unmarshal(text, &answer); err != nil {
-		return answer, fmt.Errorf("read answer of node %d: %w", node, err)
+	if err := json.Unmarshal(response, &result); err != nil {
+		return result, fmt.Errorf("read answer of node %d: %w", node, err)
 	}
-	return answer, nil
+	return result, nil
 }
 
-// AskOthers asks all nodes but this one at once. take gets one answer after the other.
-func AskOthers[T any](ctx context.Context, n *Nodes, q NodeRequest, take func(T, error)) {
+// CallOtherNodes asks all nodes but this one at once. take gets one answer after the other.
+func CallOtherNodes[T any](ctx context.Context, n *NodeRPC, nodeReq NodeRequest, onResult func(T, error)) {
 	var mu sync.Mutex // held while take runs
 	var calls sync.WaitGroup
 	for _, m := range n.Members() {
-		if m.Node == n.Own {
+		if m.Node == n.LocalID {
 			continue
 		}
 		calls.Go(func() {
-			var answer T
+			var result T
 			var err error
 			if m.Reachable {
-				answer, err = AskNode[T](ctx, n, m.Node, q)
+				result, err = CallNode[T](ctx, n, m.Node, nodeReq)
 			} else {
-				err = fmt.Errorf("node %d: %w", m.Node, httpapi.ErrAway)
+				err = fmt.Errorf("node %d: %w", m.Node, httpapi.ErrNodeUnreachable)
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			take(answer, err)
+			onResult(result, err)
 		})
 	}
 	calls.Wait()
 }
 
-// AskAll has every node do its share of an operator's request, also this one if it is no member any
+// CallAllNodes has every node do its share of an operator's request, also this one if it is no member any
 // more. T is what Here returns. There is an error for each node that has given no answer.
-func AskAll[T any](x *Request) (answers []T, missed []error) {
-	take := func(answer T, err error) {
+func CallAllNodes[T any](req *Request) (results []T, nodeErrs []error) {
+	collect := func(result T, err error) {
 		if err != nil {
-			missed = append(missed, err)
+			nodeErrs = append(nodeErrs, err)
 			return
 		}
-		answers = append(answers, answer)
+		results = append(results, result)
 	}
-	q := x.ForNodes(nil)
-	own, err := x.op.Here(x.Context(), q)
+	nodeReq := req.NewNodeRequest(nil)
+	localResult, err := req.op.HandleOnNode(req.Context(), nodeReq)
 	if err == nil {
-		take(own.(T), nil)
+		collect(localResult.(T), nil)
 	} else {
-		missed = append(missed, err)
+		nodeErrs = append(nodeErrs, err)
 	}
-	AskOthers(x.Context(), x.Nodes, q, take)
-	return answers, missed
+	CallOtherNodes(req.Context(), req.Nodes, nodeReq, collect)
+	return results, nodeErrs
 }
 
-// Unanswered returns what an answer says of the nodes that AskAll has missed.
-func Unanswered(missed []error) (texts []string) {
-	for _, err := range missed {
+// ErrorStrings returns what an answer says of the nodes that CallAllNodes has missed.
+func ErrorStrings(nodeErrs []error) (texts []string) {
+	for _, err := range nodeErrs {
 		texts = append(texts, err.Error())
 	}
 	return texts

@@ -11,42 +11,42 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// shapes has all of the OpenAPI document that the table of operations does not know.
+// openAPIBase has all of the OpenAPI document that the table of operations does not know.
 //
 //go:embed shapes.yaml
-var shapes []byte
+var openAPIBase []byte
 
 type object = map[string]any
 
 // allowedOperations returns those that the caller may use.
-func (x *Request) allowedOperations() []Operation {
-	refused := func(op Operation) bool { return !op.Allows(x.Role()) }
-	return slices.DeleteFunc(slices.Clone(x.handler.operations), refused)
+func (req *Request) allowedOperations() []Operation {
+	forbidden := func(op Operation) bool { return !op.Allows(req.Role()) }
+	return slices.DeleteFunc(slices.Clone(req.handler.operations), forbidden)
 }
 
-// allowedRoutes tells the status page which buttons to offer.
-func allowedRoutes(x *Request) (any, error) {
+// listAllowedRoutes tells the status page which buttons to offer.
+func listAllowedRoutes(req *Request) (any, error) {
 	var routes []string
-	for _, op := range x.allowedOperations() {
+	for _, op := range req.allowedOperations() {
 		routes = append(routes, op.Route)
 	}
-	return ListOf(routes, nil)
+	return NewList(routes, nil)
 }
 
-func serveOpenAPI(x *Request) (any, error) {
-	text, err := openAPI(x.allowedOperations())
+func serveOpenAPI(req *Request) (any, error) {
+	text, err := buildOpenAPI(req.allowedOperations())
 	if err != nil {
 		return nil, err
 	}
-	_, _ = x.Stream("application/yaml").Write(text) // an error means that the caller has left
+	_, _ = req.StreamWriter("application/yaml").Write(text) // an error means that the caller has left
 	return nil, nil
 }
 
-// openAPI describes operations. Paths, summaries and roles are their own, and bodies and answers
+// buildOpenAPI describes operations. Paths, summaries and roles are their own, and bodies and answers
 // are those of shapes.yaml.
-func openAPI(operations []Operation) ([]byte, error) {
-	_, document, _ := bytes.Cut(shapes, []byte("\n\n")) // after the comment
-	head, rest, _ := bytes.Cut(document, []byte("\nshapes:\n"))
+func buildOpenAPI(operations []Operation) ([]byte, error) {
+	_, document, _ := bytes.Cut(openAPIBase, []byte("\n\n")) // after the comment
+	preamble, rest, _ := bytes.Cut(document, []byte("\nshapes:\n"))
 	var byRoute map[string]object
 	if err := yaml.Load(rest, &byRoute); err != nil {
 		return nil, fmt.Errorf("read shapes.yaml: %w", err)
@@ -54,18 +54,18 @@ func openAPI(operations []Operation) ([]byte, error) {
 	paths := map[string]object{}
 	for _, op := range operations {
 		method, route, _ := strings.Cut(op.Route, " ")
-		path, parameters := templateOf(route)
+		path, parameters := pathTemplate(route)
 		if paths[path] == nil {
 			paths[path] = object{"parameters": parameters}
 		}
-		paths[path][strings.ToLower(method)] = describe(op, byRoute[op.Route])
+		paths[path][strings.ToLower(method)] = describeOperation(op, byRoute[op.Route])
 	}
 	text, err := yaml.Dump(object{"paths": paths})
-	return slices.Concat(head, []byte("\n"), text), err
+	return slices.Concat(preamble, []byte("\n"), text), err
 }
 
-// templateOf returns the path of a route as OpenAPI writes it, and its parameters.
-func templateOf(route string) (path string, parameters []object) {
+// pathTemplate returns the path of a route as OpenAPI writes it, and its parameters.
+func pathTemplate(route string) (path string, parameters []object) {
 	parts := strings.Split(route, "/")
 	for i, part := range parts {
 		if name := strings.TrimLeft(part, ":*"); name != part {
@@ -77,8 +77,8 @@ func templateOf(route string) (path string, parameters []object) {
 	return strings.Join(parts, "/"), parameters
 }
 
-func describe(op Operation, shape object) object {
-	words := strings.Fields(op.Words)
+func describeOperation(op Operation, base object) object {
+	words := strings.Fields(op.Summary)
 	for i, word := range words {
 		if name, inPath := strings.CutPrefix(word, ":"); inPath {
 			words[i] = "{" + name + "}"
@@ -92,13 +92,13 @@ func describe(op Operation, shape object) object {
 		}
 	}
 	responses := object{"2XX": object{"description": "It is done."}}
-	if given, ok := shape["responses"].(object); ok {
-		responses = maps.Clone(given)
+	if declared, ok := base["responses"].(object); ok {
+		responses = maps.Clone(declared)
 	}
 	responses["default"] = object{"$ref": "#/components/responses/Problem"}
 
 	described := object{"summary": strings.ToUpper(summary[:1]) + summary[1:], "security": security}
-	maps.Copy(described, shape)
+	maps.Copy(described, base)
 	described["responses"] = responses
 	return described
 }

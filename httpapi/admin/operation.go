@@ -12,12 +12,12 @@ type Operation struct {
 	// Route is below /admin/v1, such as "GET /accounts/:account". With NODE in place of a method,
 	// only nodes can ask for it. Then it has nothing but Words and Here.
 	Route string
-	// Words say what it does, to people. They follow "may", or a person's name. A word such as
+	// Summary say what it does, to people. They follow "may", or a person's name. A word such as
 	// :account stands for that part of the path.
-	Words string
+	Summary string
 
-	Role    string // the lowest one that may use it; without one, nobody may
-	Billing bool   // the role Billing may use it, too
+	MinRole      string // the lowest one that may use it; without one, nobody may
+	AllowBilling bool   // the role Billing may use it, too
 
 	// Command is the one that asks for it, such as "account show ID", or several with commas. It is
 	// made from this row. Its arguments fill the path, and those that are left are sent by their
@@ -25,28 +25,28 @@ type Operation struct {
 	// first whose path the arguments fill.
 	Command string
 
-	// Logged names the members of the body whose values may be logged. All others are taken for
+	// LoggedFields names the members of the body whose values may be logged. All others are taken for
 	// secrets, or addresses of people.
-	Logged string
-	// Discloses means that the answer shows texts, recipients or secrets. Then its callers are
+	LoggedFields string
+	// Sensitive means that the answer shows texts, recipients or secrets. Then its callers are
 	// recorded, like those of every change.
-	Discloses bool
-	// Followed means that the page or a command asks it again and again. A caller's same request is
+	Sensitive bool
+	// Polled means that the page or a command asks it again and again. A caller's same request is
 	// then recorded once a minute, as it would push all else out of the record.
-	Followed bool
+	Polled bool
 
-	// Do returns the answer, which is sent as JSON. If the caller is at fault, the error is a
+	// Handle returns the answer, which is sent as JSON. If the caller is at fault, the error is a
 	// *problem.Problem or a *rejection.Error.
-	Do func(*Request) (any, error)
+	Handle func(*Request) (any, error)
 
-	// Here is one node's share of the work, if other nodes have a share: see Nodes. Nothing else of
+	// HandleOnNode is one node's share of the work, if other nodes have a share: see Nodes. Nothing else of
 	// an operation can be called by another node.
-	Here func(context.Context, NodeRequest) (any, error)
-	Long bool // Here may go through many messages: it gets minutes, not seconds
+	HandleOnNode func(context.Context, NodeRequest) (any, error)
+	LongRunning  bool // Here may go through many messages: it gets minutes, not seconds
 }
 
-// OnlyForNodes reports whether the operation is out of the reach of operators.
-func (o Operation) OnlyForNodes() bool { return strings.HasPrefix(o.Route, "NODE ") }
+// IsNodeOnly reports whether the operation is out of the reach of operators.
+func (o Operation) IsNodeOnly() bool { return strings.HasPrefix(o.Route, "NODE ") }
 
 // Commands returns those of Command, one by one.
 func (o Operation) Commands() []string {
@@ -62,23 +62,23 @@ func (o Operation) MethodAndPath() (method, path string) {
 	return method, adminPrefix + path
 }
 
-// With makes the Do of an operation that has a JSON body, which may be left out.
-func With[T any](do func(*Request, T) (any, error)) func(*Request) (any, error) {
-	return func(x *Request) (any, error) {
+// WithBody makes the Do of an operation that has a JSON body, which may be left out.
+func WithBody[T any](handle func(*Request, T) (any, error)) func(*Request) (any, error) {
+	return func(req *Request) (any, error) {
 		var body T
-		if x.HTTP.ContentLength != 0 {
-			if err := x.decode(&body); err != nil {
+		if req.HTTP.ContentLength != 0 {
+			if err := req.decodeBody(&body); err != nil {
 				return nil, err
 			}
 		}
-		return do(x, body)
+		return handle(req, body)
 	}
 }
 
 // List is the answer of an operation that lists things.
 type List[T any] struct {
 	Data       []T      `json:"data"`
-	Unanswered []string `json:"unreachable_nodes,omitempty"` // the nodes whose share is missing, and why
+	NodeErrors []string `json:"unreachable_nodes,omitempty"` // the nodes whose share is missing, and why
 }
 
-func ListOf[T any](data []T, err error) (any, error) { return List[T]{Data: data}, err }
+func NewList[T any](data []T, err error) (any, error) { return List[T]{Data: data}, err }

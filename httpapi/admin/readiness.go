@@ -2,13 +2,13 @@ package admin
 
 // Readiness is the answer to GET /readyz. Only if it is unready, the status is 503.
 type Readiness struct {
-	Status string           `json:"status"`          // ready, degraded or unready
-	Reason string           `json:"reason,omitzero"` // for operators
-	Checks map[string]Check `json:"checks"`
+	Status string                    `json:"status"`          // ready, degraded or unready
+	Reason string                    `json:"reason,omitzero"` // for operators
+	Checks map[string]ComponentCheck `json:"checks"`
 }
 
-// Check is one part of Readiness. Detail is for operators.
-type Check struct {
+// ComponentCheck is one part of Readiness. Detail is for operators.
+type ComponentCheck struct {
 	Status string `json:"status,omitzero"` // ok, degraded, failed
 	Detail string `json:"detail,omitzero"`
 	// Breakers are by name. That of webhook has the worst state of all hosts.
@@ -21,15 +21,15 @@ type BreakerCheck struct {
 
 // WithoutDetail leaves out the texts for operators.
 func (r Readiness) WithoutDetail() Readiness {
-	checks := make(map[string]Check, len(r.Checks))
+	checks := make(map[string]ComponentCheck, len(r.Checks))
 	for name, c := range r.Checks {
-		checks[name] = Check{Status: c.Status, Breakers: c.Breakers}
+		checks[name] = ComponentCheck{Status: c.Status, Breakers: c.Breakers}
 	}
 	return Readiness{Status: r.Status, Checks: checks}
 }
 
 const (
-	Ready    = "ready"
-	Degraded = "degraded"
-	Unready  = "unready"
+	StatusReady    = "ready"
+	StatusDegraded = "degraded"
+	StatusUnready  = "unready"
 )

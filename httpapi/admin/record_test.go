@@ -10,10 +10,10 @@ import (
 func TestHowOftenRefusalsAreRecorded(t *testing.T) {
 	for actor, want := range map[string]int{"anna": 120, "": 2} {
 		synctest.Test(t, func(t *testing.T) {
-			var r Record
+			var r AuditLog
 			recorded := 0
 			for range 1200 {
-				if r.refusal(actor) {
+				if r.shouldLogRejection(actor) {
 					recorded++
 				}
 				time.Sleep(100 * time.Millisecond)

@@ -22,9 +22,9 @@ import (
 )
 
 const (
-	maxBody      = 64 << 10         // bytes of a request's body
-	writeTimeout = 30 * time.Second // for an answer, or for each piece of a stream
-	retryAfter   = 5 * time.Second
+	maxBodyBytes          = 64 << 10         // bytes of a request's body
+	writeTimeout          = 30 * time.Second // for an answer, or for each piece of a stream
+	unavailableRetryAfter = 5 * time.Second
 )
 
 // Request is an operator's request, whose caller may use the operation.
@@ -32,144 +32,146 @@ type Request struct {
 	HTTP    *http.Request
 	Account message.AccountID // that the path names; empty if it names none
 	Status  int               // of the answer (default 200, or 204 without a body)
-	Nodes   *Nodes            // for AskNode
+	Nodes   *NodeRPC          // for CallNode
 
-	handler *Handler
-	op      Operation
-	id      string
-	by      caller
+	handler   *Handler
+	op        Operation
+	requestID string
+	caller    caller
 
-	w     http.ResponseWriter
-	begun bool // a part of the answer is written
+	w               http.ResponseWriter
+	responseStarted bool // a part of the answer is written
 
-	shownBody map[string]any // as it may be logged
-	notes     []slog.Attr    // for the log and the record
+	redactedBody map[string]any // as it may be logged
+	logAttrs     []slog.Attr    // for the log and the record
 }
 
 // authenticator returns a request's caller. The error is a *problem.Problem if that may not use the
 // operation.
 type authenticator func(*http.Request, Operation) (caller, error)
 
-func (x *Request) Context() context.Context { return x.HTTP.Context() }
+func (req *Request) Context() context.Context { return req.HTTP.Context() }
 
 // Actor names the caller, as the record does.
-func (x *Request) Actor() string { return x.by.actor }
+func (req *Request) Actor() string { return req.caller.actor }
 
 // Role is the caller's.
-func (x *Request) Role() string { return x.by.role }
+func (req *Request) Role() string { return req.caller.role }
 
 // Param returns a part of the path. For the account, use the field Account. It has no secret that
 // somebody has pasted there, as it may go into the group's log: a key stands for its id.
-func (x *Request) Param(name string) string {
-	return withoutSecrets(httprouter.ParamsFromContext(x.Context()).ByName(name))
+func (req *Request) Param(name string) string {
+	return redactSecrets(httprouter.ParamsFromContext(req.Context()).ByName(name))
 }
 
 // Query returns a parameter of the query string.
-func (x *Request) Query(name string) string { return x.HTTP.URL.Query().Get(name) }
+func (req *Request) Query(name string) string { return req.HTTP.URL.Query().Get(name) }
 
-// Match returns the version that the caller wants to change (If-Match: RFC 9110, section 13.1.1),
+// IfMatch returns the version that the caller wants to change (If-Match: RFC 9110, section 13.1.1),
 // if it names one.
-func (x *Request) Match() string { return strings.Trim(x.HTTP.Header.Get("If-Match"), `"*`) }
+func (req *Request) IfMatch() string { return strings.Trim(req.HTTP.Header.Get("If-Match"), `"*`) }
 
 // SetHeader sets a header of the answer.
-func (x *Request) SetHeader(name, value string) { x.w.Header().Set(name, value) }
+func (req *Request) SetHeader(name, value string) { req.w.Header().Set(name, value) }
 
-// Note adds something harmless to the request's line in the log and in the record.
-func (x *Request) Note(key string, value any) { x.notes = append(x.notes, slog.Any(key, value)) }
+// AddLogAttr adds something harmless to the request's line in the log and in the record.
+func (req *Request) AddLogAttr(key string, value any) {
+	req.logAttrs = append(req.logAttrs, slog.Any(key, value))
+}
 
 // Log logs a line of its own, which names the caller. Its values must be harmless.
-func (x *Request) Log(text string, pairs ...any) {
-	logger := x.handler.cfg.Logger.With("actor", x.by.actor)
-	logger.InfoContext(x.Context(), text, append(pairs, "request_id", x.id)...)
+func (req *Request) Log(msg string, args ...any) {
+	logger := req.handler.cfg.Logger.With("actor", req.caller.actor)
+	logger.InfoContext(req.Context(), msg, append(args, "request_id", req.requestID)...)
 }
 
-// Stream returns a writer for an answer of this media type, in place of JSON. The whole may take
+// StreamWriter returns a writer for an answer of this media type, in place of JSON. The whole may take
 // long, but the client must go on reading. If Do fails after the first write, the connection is cut
 // off, so that nobody takes the answer for complete.
-func (x *Request) Stream(kind string) io.Writer { return stream{x, kind} }
+func (req *Request) StreamWriter(mediaType string) io.Writer { return streamWriter{req, mediaType} }
 
-type stream struct {
-	x    *Request
-	kind string
+type streamWriter struct {
+	req       *Request
+	mediaType string
 }
 
-func (s stream) Write(p []byte) (int, error) {
-	s.x.begin(s.kind)
-	return s.x.w.Write(p)
+func (s streamWriter) Write(p []byte) (int, error) {
+	s.req.beginResponse(s.mediaType)
+	return s.req.w.Write(p)
 }
 
-// AccountNamed returns the id of the account that has a name now, or that would get it. The caller
+// ResolveAccount returns the id of the account that has a name now, or that would get it. The caller
 // has written the name in a path, a parameter or a body.
-func (x *Request) AccountNamed(text string) (message.AccountID, error) {
+func (req *Request) ResolveAccount(text string) (message.AccountID, error) {
 	name, ok := message.ParseAccountName(text)
 	if !ok {
 		return "", problem.New(problem.Invalid,
 			fmt.Sprintf("%q is not the name of an account", text),
 			problem.FieldError{Pointer: "#/id", Detail: message.NameRule})
 	}
-	return x.handler.cfg.CurrentAccount(name), nil
+	return req.handler.cfg.ResolveAccount(name), nil
 }
 
-// AccountIfNamed is AccountNamed for a name that may be left out. Then there is no id.
-func (x *Request) AccountIfNamed(text string) (message.AccountID, error) {
+// ResolveOptionalAccount is ResolveAccount for a name that may be left out. Then there is no id.
+func (req *Request) ResolveOptionalAccount(text string) (message.AccountID, error) {
 	if text == "" {
 		return "", nil
 	}
-	return x.AccountNamed(text)
+	return req.ResolveAccount(text)
 }
 
 // accountInPath returns the id of the account that the path names, if the route has one. An empty
 // part of the path is refused: with /accounts//keys, it would stand for the platform keys.
-func (x *Request) accountInPath() (message.AccountID, error) {
-	for _, part := range httprouter.ParamsFromContext(x.Context()) {
-		if part.Key == "account" {
-			return x.AccountNamed(part.Value)
+func (req *Request) accountInPath() (message.AccountID, error) {
+	for _, param := range httprouter.ParamsFromContext(req.Context()) {
+		if param.Key == "account" {
+			return req.ResolveAccount(param.Value)
 		}
 	}
 	return "", nil
 }
 
-// decode reads the body, and notes for the log what may be shown of it.
-func (x *Request) decode(into any) error {
-	kind, _, err := mime.ParseMediaType(x.HTTP.Header.Get("Content-Type"))
-	if err != nil || kind != "application/json" {
+// decodeBody reads the body, and notes for the log what may be shown of it.
+func (req *Request) decodeBody(dst any) error {
+	mediaType, _, err := mime.ParseMediaType(req.HTTP.Header.Get("Content-Type"))
+	if err != nil || mediaType != "application/json" {
 		return problem.New(problem.UnsupportedMediaType, "send application/json")
 	}
-	body, err := io.ReadAll(http.MaxBytesReader(x.w, x.HTTP.Body, maxBody))
+	body, err := io.ReadAll(http.MaxBytesReader(req.w, req.HTTP.Body, maxBodyBytes))
 	if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
 		// MaxBytesReader cannot close the connection itself, because package wire wraps the writer.
-		x.w.Header().Set("Connection", "close")
-		wire.CloseAfterResponse(x.HTTP.Context())
+		req.w.Header().Set("Connection", "close")
+		wire.CloseAfterResponse(req.HTTP.Context())
 		return problem.New(problem.TooLarge, "the body is larger than 64 KiB")
 	}
 	if err != nil {
 		return problem.New(problem.Malformed, "the body could not be read")
 	}
-	http.NewResponseController(x.w).SetReadDeadline(time.Time{}) // as in serve
-	if err := json.Unmarshal(body, into, json.RejectUnknownMembers(true)); err != nil {
+	http.NewResponseController(req.w).SetReadDeadline(time.Time{}) // as in serve
+	if err := json.Unmarshal(body, dst, json.RejectUnknownMembers(true)); err != nil {
 		return problem.FromJSONError(err)
 	}
-	_, free := into.(*map[string]any)
-	x.shownBody = shownOf(body, strings.Fields(x.op.Logged), free)
-	x.Note("body", x.shownBody)
+	_, freeForm := dst.(*map[string]any)
+	req.redactedBody = redactBody(body, strings.Fields(req.op.LoggedFields), freeForm)
+	req.AddLogAttr("body", req.redactedBody)
 	return nil
 }
 
-// begin begins the answer. The client must read it, or the next piece of it, within writeTimeout.
-func (x *Request) begin(kind string) {
-	x.begun = true
-	x.w.Header().Set("Content-Type", kind)
-	http.NewResponseController(x.w).SetWriteDeadline(time.Now().Add(writeTimeout))
+// beginResponse begins the answer. The client must read it, or the next piece of it, within writeTimeout.
+func (req *Request) beginResponse(mediaType string) {
+	req.responseStarted = true
+	req.w.Header().Set("Content-Type", mediaType)
+	http.NewResponseController(req.w).SetWriteDeadline(time.Now().Add(writeTimeout))
 }
 
-// serve authenticates the caller, sends the answer or the problem, and logs the request. Without
+// operationHandler authenticates the caller, sends the answer or the problem, and logs the request. Without
 // who, anybody may call.
-func (h *Handler) serve(who authenticator, op Operation) http.Handler {
+func (h *Handler) operationHandler(authenticate authenticator, op Operation) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		x := &Request{HTTP: r, Nodes: h.cfg.Nodes, handler: h, op: op, w: w}
-		x.id = problem.RequestID(r.Header)
+		req := &Request{HTTP: r, Nodes: h.cfg.Nodes, handler: h, op: op, w: w}
+		req.requestID = problem.RequestID(r.Header)
 		header := w.Header()
-		header.Set(problem.HeaderRequestID, x.id)
+		header.Set(problem.HeaderRequestID, req.requestID)
 		header.Set("Cache-Control", "no-store")
 		header.Set("X-Content-Type-Options", "nosniff")
 		if r.ContentLength == 0 {
@@ -177,107 +179,107 @@ func (h *Handler) serve(who authenticator, op Operation) http.Handler {
 			// would think that its caller has gone.
 			http.NewResponseController(w).SetReadDeadline(time.Time{})
 		}
-		err := h.cfg.Refuse(problem.CatchPanic(x.answer, who))
-		p := problemOf(err)
-		h.logged(x, p, err)
+		err := h.cfg.MapError(problem.CatchPanic(req.runOperation, authenticate))
+		p := toProblem(err)
+		h.logRequest(req, p, err)
 		switch {
 		case err == nil:
-		case x.begun: // cut the answer off, so that nobody takes it for complete
+		case req.responseStarted: // cut the answer off, so that nobody takes it for complete
 			panic(http.ErrAbortHandler)
 		default:
-			x.refuse(p)
+			req.writeProblem(p)
 		}
 	})
 }
 
-// answer does the operation and sends its answer. After an error there is no answer, or only a part
+// runOperation does the operation and sends its answer. After an error there is no answer, or only a part
 // of it.
-func (x *Request) answer(who authenticator) (err error) {
-	if who != nil {
-		x.by, err = who(x.HTTP, x.op)
+func (req *Request) runOperation(authenticate authenticator) (err error) {
+	if authenticate != nil {
+		req.caller, err = authenticate(req.HTTP, req.op)
 	}
-	if err == nil && x.changes() {
-		err = crossOrigin(x.HTTP)
+	if err == nil && req.isWrite() {
+		err = checkCrossOrigin(req.HTTP)
 	}
 	if err == nil {
-		x.Account, err = x.accountInPath()
+		req.Account, err = req.accountInPath()
 	}
 	if err != nil {
 		return err
 	}
-	if who != nil {
-		wire.MarkAdmitted(x.Context())
+	if authenticate != nil {
+		wire.MarkAdmitted(req.Context())
 	}
-	v, err := x.op.Do(x)
-	if err != nil || x.begun {
+	v, err := req.op.Handle(req)
+	if err != nil || req.responseStarted {
 		return err
 	}
 	if v == nil {
-		x.w.WriteHeader(cmp.Or(x.Status, http.StatusNoContent))
+		req.w.WriteHeader(cmp.Or(req.Status, http.StatusNoContent))
 		return nil
 	}
-	text, err := json.Marshal(v, json.Deterministic(true))
+	encoded, err := json.Marshal(v, json.Deterministic(true))
 	if err != nil {
 		return err
 	}
 	if tagged, ok := v.(interface{ ETag() string }); ok {
-		x.w.Header().Set("ETag", tagged.ETag())
+		req.w.Header().Set("ETag", tagged.ETag())
 	}
-	x.begin("application/json")
-	if x.Status != 0 {
-		x.w.WriteHeader(x.Status)
+	req.beginResponse("application/json")
+	if req.Status != 0 {
+		req.w.WriteHeader(req.Status)
 	}
-	x.w.Write(append(text, '\n')) // an error means that the caller has left
+	req.w.Write(append(encoded, '\n')) // an error means that the caller has left
 	return nil
 }
 
-func (x *Request) changes() bool {
-	return x.HTTP.Method != http.MethodGet && x.HTTP.Method != http.MethodHead
+func (req *Request) isWrite() bool {
+	return req.HTTP.Method != http.MethodGet && req.HTTP.Method != http.MethodHead
 }
 
-// crossOrigin refuses changes that another site's page sends: the browser would add a stored
+// checkCrossOrigin refuses changes that another site's page sends: the browser would add a stored
 // password to them.
-func crossOrigin(r *http.Request) error {
+func checkCrossOrigin(r *http.Request) error {
 	if err := http.NewCrossOriginProtection().Check(r); err != nil {
 		return problem.New(problem.Forbidden, "changes cannot come from another site's page")
 	}
 	return nil
 }
 
-func problemOf(err error) *problem.Problem {
+func toProblem(err error) *problem.Problem {
 	if err == nil {
 		return nil
 	}
 	p := problem.New(problem.Unavailable,
 		"a part of the appliance does not work at the moment; its log says which")
-	given, ok := problem.FromError(err)
+	original, ok := problem.FromError(err)
 	switch {
-	case ok && given.Cause == nil:
-		*p = *given
+	case ok && original.Cause == nil:
+		*p = *original
 	case errors.Is(err, message.ErrNotFound):
 		p = problem.New(problem.NotFound, "there is no such message")
 	case errors.Is(err, httpapi.ErrNotCancelable):
 		p = problem.New(problem.NotCancelable, "the message is being sent, or is final already")
-	case errors.Is(err, httpapi.ErrAway):
+	case errors.Is(err, httpapi.ErrNodeUnreachable):
 		p.Detail = "the message is on another node, which does not answer now; " +
 			"see `forebay cluster status`"
 	case errors.Is(err, message.ErrUnavailable):
 		p.Detail = "the store does not answer now"
 	}
 	if p.Code.Status() == http.StatusServiceUnavailable {
-		p.RetryAfter = retryAfter
+		p.RetryAfter = unavailableRetryAfter
 	}
 	return p
 }
 
-func (x *Request) refuse(p *problem.Problem) {
+func (req *Request) writeProblem(p *problem.Problem) {
 	if p.Code == problem.Unauthenticated {
-		ask := []string{`Bearer realm="forebay"`, `Basic realm="forebay", charset="UTF-8"`}
-		if mode := x.HTTP.Header.Get("Sec-Fetch-Mode"); mode != "" && mode != "navigate" {
-			ask = ask[:1] // the page asks for the token itself, so the browser must not
+		challenges := []string{`Bearer realm="forebay"`, `Basic realm="forebay", charset="UTF-8"`}
+		if mode := req.HTTP.Header.Get("Sec-Fetch-Mode"); mode != "" && mode != "navigate" {
+			challenges = challenges[:1] // the page asks for the token itself, so the browser must not
 		}
-		x.w.Header()["WWW-Authenticate"] = ask
+		req.w.Header()["WWW-Authenticate"] = challenges
 	}
-	x.begin(problem.ContentType)
-	p.Write(x.w, x.id)
+	req.beginResponse(problem.ContentType)
+	p.Write(req.w, req.requestID)
 }

@@ -16,7 +16,7 @@ import (
 // logIn returns the cookie that whoever shows a token gets.
 func logIn(t *testing.T, w *world, token string) string {
 	t.Helper()
-	got := call(w.Ops(false), "POST", "/login", "", "Authorization", "Bearer "+token)
+	got := call(w.OpsHandler(false), "POST", "/login", "", "Authorization", "Bearer "+token)
 	cookies := got.Result().Cookies()
 	if got.Code != 204 || len(cookies) != 1 || !cookies[0].HttpOnly || cookies[0].Path != "" ||
 		cookies[0].SameSite != http.SameSiteStrictMode {
@@ -27,7 +27,7 @@ func logIn(t *testing.T, w *world, token string) string {
 
 // forged is a session as the token's hash once signed them. Every backup has that hash.
 func forged(token string) string {
-	hash := TokenOf(token)
+	hash := HashToken(token)
 	claim := fmt.Sprint(time.Now().Add(time.Hour).Unix(), ".") + base64.RawURLEncoding.EncodeToString([]byte("token"))
 	mac := hmac.New(sha256.New, hash[:])
 	mac.Write([]byte(claim))
@@ -39,7 +39,7 @@ func forged(token string) string {
 func TestSession(t *testing.T) {
 	w := newWorld(t)
 	ask := func(method, target string, header ...string) *httptest.ResponseRecorder {
-		return call(w.Ops(false), method, target, "", header...)
+		return call(w.OpsHandler(false), method, target, "", header...)
 	}
 	if got := ask("POST", "/login", "Authorization", "Bearer wrong"); got.Code != 401 || got.Header().Get("Set-Cookie") != "" {
 		t.Errorf("a wrong token: %d, %v", got.Code, got.Header())
@@ -50,7 +50,7 @@ func TestSession(t *testing.T) {
 	if got.Code != 303 || got.Header().Get("Location") != "./" || got.Result().Cookies()[0].Value != value {
 		t.Errorf("a link that logs in: %d, %v", got.Code, got.Header())
 	}
-	hash := TokenOf(secretToken)
+	hash := HashToken(secretToken)
 	reading := "Basic " + base64.StdEncoding.EncodeToString([]byte("x:"+readingToken))
 	for name, test := range map[string]struct {
 		header []string
@@ -83,7 +83,7 @@ func TestSession(t *testing.T) {
 			t.Errorf("after a logout: %d, want %d", got.Code, want)
 		}
 	}
-	w.tokens = tokens{{Role: Administer, TokenHash: TokenOf("another")}}
+	w.tokens = tokens{{Role: RoleAdmin, TokenHash: HashToken("another")}}
 	if got := ask("GET", "/admin/v1/status", "Cookie", other); got.Code != 401 {
 		t.Errorf("with the token before: %d", got.Code)
 	}
@@ -102,10 +102,10 @@ func TestSessionEndsForGood(t *testing.T) {
 		w := newWorld(t)
 		session := logIn(t, w, secretToken)
 		_, value, _ := strings.Cut(session, "=")
-		time.Sleep(sessionLife - time.Second)
+		time.Sleep(sessionTTL - time.Second)
 		for _, again := range []*httptest.ResponseRecorder{
-			call(w.Ops(false), "POST", "/login", "", "Cookie", session),
-			call(w.Ops(false), "GET", "/login?session="+value, ""),
+			call(w.OpsHandler(false), "POST", "/login", "", "Cookie", session),
+			call(w.OpsHandler(false), "GET", "/login?session="+value, ""),
 		} {
 			for _, cookie := range again.Result().Cookies() {
 				if cookie.Value != value || cookie.MaxAge > 1 {
@@ -114,7 +114,7 @@ func TestSessionEndsForGood(t *testing.T) {
 			}
 		}
 		for _, want := range []int{200, 401} {
-			if got := call(w.Ops(false), "GET", "/admin/v1/status", "", "Cookie", session); got.Code != want {
+			if got := call(w.OpsHandler(false), "GET", "/admin/v1/status", "", "Cookie", session); got.Code != want {
 				t.Errorf("got %d, want %d", got.Code, want)
 			}
 			time.Sleep(time.Second)
@@ -124,11 +124,11 @@ func TestSessionEndsForGood(t *testing.T) {
 
 // TestManySessions: they take bounded memory. Those that end first make room.
 func TestManySessions(t *testing.T) {
-	s := &sessions{}
+	s := &sessionStore{}
 	for range maxSessions + 10 {
-		s.begin(caller{actor: "x", token: TokenOf("x")})
+		s.create(caller{actor: "x", tokenHash: HashToken("x")})
 	}
-	if len(s.open) != maxSessions {
-		t.Errorf("%d sessions are open, want %d", len(s.open), maxSessions)
+	if len(s.byHash) != maxSessions {
+		t.Errorf("%d sessions are open, want %d", len(s.byHash), maxSessions)
 	}
 }

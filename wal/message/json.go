@@ -7,7 +7,7 @@ import (
 )
 
 // wireRecord is a Record on its way from one node to another: in the log's encodings, with what these
-// don't have. Clients and operators get other JSON: see httpapi.View.
+// don't have. Clients and operators get other JSON: see httpapi.MessageView.
 type wireRecord struct {
 	Entry       Entry
 	Destination string `json:",omitzero"`

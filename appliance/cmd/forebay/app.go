@@ -149,7 +149,7 @@ func (a *app) client() (*admin.Client, error) {
 			}
 		}
 		client := admin.NewSocketClient(c.AdminSocket())
-		client.Person, client.Dial = a.person(), a.dial
+		client.OnBehalfOf, client.Dial = a.person(), a.dial
 		return client, err
 	}
 	token := ""

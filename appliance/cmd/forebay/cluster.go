@@ -194,7 +194,7 @@ func configCheckCommand(a *app) *cobra.Command {
 
 func configShowCommand(a *app) *cobra.Command {
 	showRunning := a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-		r, err := admin.FromMemory[config.Status](ctx, c, requestOf("config show"))
+		r, err := admin.QuickCall[config.Status](ctx, c, requestOf("config show"))
 		if err != nil {
 			return err
 		}

@@ -40,14 +40,14 @@ func configRollbackCommand(a *app) *cobra.Command {
 }
 
 func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.RollbackRequest) error {
-	result, err := admin.Ask[reload.Result](ctx, c, requestOf("config rollback"), to)
+	result, err := admin.Call[reload.Result](ctx, c, requestOf("config rollback"), to)
 	if err != nil {
 		return err
 	}
 	if !result.WriteDenied || a.server != "" {
 		return a.printChange(result)
 	}
-	running, err := admin.FromMemory[config.Status](ctx, c, requestOf("config show"))
+	running, err := admin.QuickCall[config.Status](ctx, c, requestOf("config show"))
 	if err != nil {
 		return err
 	}
@@ -68,7 +68,7 @@ func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.RollbackR
 	if err := write(files); err != nil {
 		return err
 	}
-	result, err = admin.Ask[reload.Result](ctx, c, requestOf("config rollback"), to)
+	result, err = admin.Call[reload.Result](ctx, c, requestOf("config rollback"), to)
 	if err != nil {
 		return err
 	}
@@ -150,7 +150,7 @@ func configEditCommand(a *app) *cobra.Command {
 		defer unlock()
 		_ = os.Remove(draft) // the file has its text now
 		ctx := cmd.Context()
-		result, err := admin.Ask[reload.Result](ctx, client, requestOf("config reload"), nil)
+		result, err := admin.Call[reload.Result](ctx, client, requestOf("config reload"), nil)
 		if err != nil {
 			return fmt.Errorf("%s is saved, but not in force: %w", path, err)
 		}

@@ -54,8 +54,8 @@ func TestHelp(t *testing.T) {
 		}
 	}
 	for _, r := range admin.Roles {
-		if !strings.Contains(helpText, "  "+r.Name+": "+r.May+"\n") {
-			t.Errorf("`token create --help` does not say what %s may do: %s", r.Name, r.May)
+		if !strings.Contains(helpText, "  "+r.Name+": "+r.Permissions+"\n") {
+			t.Errorf("`token create --help` does not say what %s may do: %s", r.Name, r.Permissions)
 		}
 	}
 	set, _, err := root(&app{}).Find([]string{"plan", "set"})
@@ -78,8 +78,8 @@ func TestOneRowMakesACommand(t *testing.T) {
 	a := &app{stdout: &out}
 	all := root(a)
 	addOperations(a, all, []admin.Operation{{
-		Route: "POST /accounts/:account/greetings", Words: "greet account :account",
-		Role: admin.Operate, Command: "greeting send ACCOUNT TEXT",
+		Route: "POST /accounts/:account/greetings", Summary: "greet account :account",
+		MinRole: admin.RoleOperator, Command: "greeting send ACCOUNT TEXT",
 	}})
 	all.SetArgs([]string{"greeting", "send", "a/b", "hello"})
 	if err := all.ExecuteContext(t.Context()); err != nil || out.String() != "greeted  3\n" {

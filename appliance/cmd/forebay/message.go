@@ -40,7 +40,7 @@ const followEvery = 500 * time.Millisecond // how often a followed message is lo
 func messageFollowCommand(a *app) *cobra.Command {
 	return command("follow ID", a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		for last := ""; ; {
-			m, err := admin.Ask[jsontext.Value](ctx, c, requestOf("message follow", args...), nil)
+			m, err := admin.Call[jsontext.Value](ctx, c, requestOf("message follow", args...), nil)
 			if ctx.Err() != nil {
 				return nil // an interrupt ends it
 			}
@@ -158,7 +158,7 @@ func find(
 ) error {
 	filter.Set("limit", "100")
 	for {
-		page, err := admin.Ask[httpapi.Page[struct {
+		page, err := admin.Call[httpapi.Page[struct {
 			ID       message.ID `json:"id"`
 			Callback bool       `json:"callback"`
 		}]](ctx, c, requestOf("message list")+"?"+filter.Encode(), nil)
@@ -192,7 +192,7 @@ func requeue(
 		}
 		began := time.Now()
 		order.IDs = step
-		a, err := admin.Ask[tracking.RequeueAnswer](ctx, c, requestOf("message resend"), order)
+		a, err := admin.Call[tracking.RequeueAnswer](ctx, c, requestOf("message resend"), order)
 		if err != nil {
 			return total, err
 		}

@@ -32,7 +32,7 @@ func addOperations(a *app, root *cobra.Command, table []admin.Operation) {
 			if cmd.RunE == nil {
 				made[name] = newOperation(cmd, args, all[name]...)
 				cmd.RunE = a.withClient(made[name].send(a))
-				cmd.Short = summary(op.Words, args)
+				cmd.Short = summary(op.Summary, args)
 				cmd.Example = "  forebay " + line
 			}
 			if o := made[name]; o != nil {
@@ -109,9 +109,9 @@ func aboutRequest(op admin.Operation, args []string, flag string) string {
 	if flag != "" {
 		head += " with --" + flag
 	}
-	role := op.Role
-	if op.Billing {
-		role += " or " + admin.Billing
+	role := op.MinRole
+	if op.AllowBilling {
+		role += " or " + admin.RoleBilling
 	}
 	return fmt.Sprintf("%s: %s %s\nWith --server, it needs the role %s.",
 		head, method, named(path, args), role)
@@ -194,7 +194,7 @@ func (o *operation) send(a *app) func(context.Context, *admin.Client, []string) 
 		if err != nil {
 			return err
 		}
-		answer, err := admin.Ask[jsontext.Value](ctx, c, request, body)
+		answer, err := admin.Call[jsontext.Value](ctx, c, request, body)
 		if err != nil {
 			return err
 		}

@@ -307,16 +307,16 @@ func createBenchAccounts(
 	tier := cmp.Or(b.tier, "development")
 	for i := range b.accounts {
 		account := cluster.CreateAccount{ID: benchAccount(i), Tier: tier, Name: "forebay bench"}
-		_, err := admin.Ask[any](ctx, c, requestOf("account create"), account)
+		_, err := admin.Call[any](ctx, c, requestOf("account create"), account)
 		if b.tier == "" && problem.Is(err, problem.UnknownTier) {
 			tier, account.Tier = "enterprise", "enterprise"
-			_, err = admin.Ask[any](ctx, c, requestOf("account create"), account)
+			_, err = admin.Call[any](ctx, c, requestOf("account create"), account)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("create account %s: %w", account.ID, err)
 		}
 		request := requestOf("key create", account.ID)
-		key, err := admin.Ask[cluster.CreatedKey](ctx, c, request, cluster.CreateKey{Label: "bench"})
+		key, err := admin.Call[cluster.CreatedKey](ctx, c, request, cluster.CreateKey{Label: "bench"})
 		if err != nil {
 			return nil, fmt.Errorf("create key of account %s: %w", account.ID, err)
 		}
@@ -331,7 +331,7 @@ func deleteBenchAccounts(c *admin.Client, accounts int) (failed error) {
 	defer cancel()
 	for i := range accounts {
 		request := requestOf("account delete", benchAccount(i))
-		_, err := admin.Ask[any](ctx, c, request+"?waiting="+tracking.WaitingCancel, nil)
+		_, err := admin.Call[any](ctx, c, request+"?waiting="+tracking.WaitingCancel, nil)
 		if err != nil && !problem.Is(err, problem.NotFound) {
 			failed = fmt.Errorf("delete account %s: %w", benchAccount(i), err)
 		}

@@ -321,10 +321,10 @@ func greet(ctx context.Context, out io.Writer, c config.Config) error {
 // ensureKey returns the key in the file if that is still valid. Otherwise it creates the account if
 // need be, and a new key.
 func ensureKey(ctx context.Context, c *admin.Client, file string) (string, error) {
-	keys, err := admin.Ask[admin.List[account.Key]](ctx, c, requestOf("key list", devAccount), nil)
+	keys, err := admin.Call[admin.List[account.Key]](ctx, c, requestOf("key list", devAccount), nil)
 	if problem.Is(err, problem.NotFound) {
 		body := cluster.CreateAccount{ID: devAccount, Tier: devTier, Name: "Development"}
-		_, err = admin.Ask[any](ctx, c, requestOf("account create"), body)
+		_, err = admin.Call[any](ctx, c, requestOf("account create"), body)
 	}
 	if err != nil {
 		return "", err
@@ -337,7 +337,7 @@ func ensureKey(ctx context.Context, c *admin.Client, file string) (string, error
 		return strings.TrimSpace(string(old)), nil
 	}
 	body := cluster.CreateKey{Label: "forebay serve --dev"}
-	key, err := admin.Ask[cluster.CreatedKey](ctx, c, requestOf("key create", devAccount), body)
+	key, err := admin.Call[cluster.CreatedKey](ctx, c, requestOf("key create", devAccount), body)
 	if err != nil {
 		return "", err
 	}

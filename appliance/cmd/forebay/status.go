@@ -48,7 +48,7 @@ func statusCommand(a *app) *cobra.Command {
 }
 
 func statusOf(ctx context.Context, c *admin.Client) (monitor.Status, error) {
-	return admin.FromMemory[monitor.Status](ctx, c, requestOf("status"))
+	return admin.QuickCall[monitor.Status](ctx, c, requestOf("status"))
 }
 
 // watchStatus prints the status every second until it is interrupted. It goes on while the
@@ -142,13 +142,13 @@ func drainCommand(a *app) *cobra.Command {
 	var wait bool
 	cmd := command("drain", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
 		if !wait {
-			if _, err := admin.Ask[any](ctx, c, requestOf("drain"), nil); err != nil {
+			if _, err := admin.Call[any](ctx, c, requestOf("drain"), nil); err != nil {
 				return err
 			}
 			return a.print(map[string]string{"state": "draining"}, func(w io.Writer, _ any) { row(w, "draining") })
 		}
 		asked := time.Now()
-		left, err := admin.Ask[appliance.Left](ctx, c, requestOf("drain")+"?wait=true", nil)
+		left, err := admin.Call[appliance.Left](ctx, c, requestOf("drain")+"?wait=true", nil)
 		if err != nil {
 			return err
 		}
@@ -213,7 +213,7 @@ func untilGone(
 		switch {
 		case err == nil && s.UptimeSeconds < time.Since(asked).Seconds():
 			return true, nil
-		case errors.Is(err, admin.ErrSilent): // systemd holds the socket until the next process is ready
+		case errors.Is(err, admin.ErrNoResponse): // systemd holds the socket until the next process is ready
 			if !told {
 				const text = "forebay: it has stopped, and the next process does not answer yet; `journalctl -u forebay` says why"
 				fmt.Fprintln(a.stderr, text)
