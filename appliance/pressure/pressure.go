@@ -16,30 +16,19 @@ package pressure
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"log/slog"
-	"os"
-	"runtime"
 	"runtime/debug"
-	"runtime/metrics"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
-	"unsafe"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"forebay/appliance/config"
 	"forebay/httpapi"
-	"forebay/sink"
-	"forebay/sink/drain"
 	"forebay/sink/retry"
-	"forebay/wal"
-	"forebay/wal/badgerfile"
-	"forebay/wal/message"
 )
 
 // The levels. forebay_pressure_level has the same numbers, but Critical instead of Full.
@@ -219,120 +208,6 @@ func (g *Gauge) Status() (all []Reading, since time.Time) {
 		return cmp.Or(cmp.Compare(b.Level, a.Level), cmp.Compare(b.Value, a.Value))
 	})
 	return all, g.since
-}
-
-const (
-	ageLimit  = 10              // times alerts.backlog_age is the limit for the age of the backlog
-	slowBatch = 3 * time.Second // is the limit for the duration of a batch; the drain makes slow batches smaller long before
-)
-
-// Measure reads all signals from the parts of an appliance.
-func Measure(
-	c config.Config, l *wal.Log, d *drain.Drain, store sink.Store, api *httpapi.API,
-) (r Readings) {
-	log := l.Stats()
-	b := c.Buffer
-	backlog := 0
-	for _, n := range log.Backlog {
-		backlog += n
-	}
-	of := func(s Signal, have, limit float64, format string, args ...any) {
-		if limit > 0 {
-			r[s] = Reading{Value: have / limit, Detail: fmt.Sprintf(format, args...)}
-		}
-	}
-	of(Backlog, float64(backlog), float64(b.Capacity), "%d messages wait, buffer.capacity is %d", backlog, b.Capacity)
-	r[Backlog].Thresholds.Elevated = float64(b.BackpressureThreshold) / float64(b.Capacity)
-	of(Log, float64(log.DiskBytes), float64(b.MaxDiskBytes),
-		"%s of %s (buffer.max_disk_bytes)", rough(log.DiskBytes), b.MaxDiskBytes)
-	kept := int64(l.Limits().MinFreeDiskBytes) // may be more than is configured
-	of(Disk, float64(kept), float64(max(log.FreeBytes, kept)),
-		"%s free, %s are kept free (buffer.min_free_disk_bytes)", rough(log.FreeBytes), rough(kept))
-	memory, limit := RuntimeMemory(), uint64(c.Memory.Limit)
-	of(Memory, float64(memory), float64(limit), "%s of %s (memory.limit)", rough(memory), rough(limit))
-	r[Memory].Thresholds = c.Memory.Thresholds
-	r[Memory].Full = memory >= limit && ResidentMemory() >= limit
-	of(Age, log.Oldest.Seconds(), ageLimit*c.Alerts.BacklogAge.Seconds(),
-		"the oldest message waits for %v", log.Oldest.Round(time.Second))
-	batch, cause := d.Stats(), store.Health().Detail
-	if !batch.FailingSince.IsZero() {
-		batch.Latency = 0 // the store is down, not slow
-	}
-	of(Store, batch.Latency.Seconds(), slowBatch.Seconds(),
-		"a batch takes %v. %s", batch.Latency.Round(10*time.Millisecond), cause)
-	// Idle connections do not count: they are closed when others need their place.
-	busy := api.Server().BusyConns()
-	connections := api.Limits().MaxConnections
-	of(Connections, float64(busy), float64(connections), "%d of %d connections have a request in progress", busy, connections)
-	return r
-}
-
-func rough[N int64 | uint64](bytes N) message.Size {
-	return message.Size(bytes) / config.MiB * config.MiB
-}
-
-// RuntimeMemory returns how many bytes the Go runtime holds. They count against its soft limit.
-func RuntimeMemory() uint64 {
-	samples := [...]metrics.Sample{{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"}}
-	metrics.Read(samples[:])
-	return samples[0].Value.Uint64() - samples[1].Value.Uint64()
-}
-
-// ResidentMemory returns how many bytes of this process are in memory, without the mapped tables of
-// the log, which the kernel can drop. Unlike RuntimeMemory, it does not count memory that was never
-// used, such as the rest of the buffers in which Badger builds its tables. Without /proc, it
-// returns RuntimeMemory.
-func ResidentMemory() uint64 {
-	var size, all, shared uint64 // pages: proc(5), statm
-	text, err := os.ReadFile("/proc/self/statm")
-	if err == nil {
-		_, err = fmt.Sscan(string(text), &size, &all, &shared)
-	}
-	if err != nil || shared > all {
-		return RuntimeMemory()
-	}
-	return (all - shared) * uint64(os.Getpagesize())
-}
-
-const (
-	gcPercent = 60        // by which the heap may grow between two collections; see TuneRuntime
-	hugeHeap  = 640 << 20 // bytes of the heap that get huge pages: more than ten thousand connections need
-)
-
-// LimitMemory sets the runtime's soft limit below the first level of pressure, so that garbage is
-// collected before it causes pressure. GOMEMLIMIT takes precedence.
-func LimitMemory(cfg config.Config, env func(string) string) {
-	if env("GOMEMLIMIT") == "" {
-		debug.SetMemoryLimit(int64(0.9 * cfg.Memory.Elevated * float64(cfg.Memory.Limit)))
-	}
-}
-
-// TuneRuntime tunes the Go runtime for a process that is one appliance. GOMEMLIMIT, GOGC and
-// GOMAXPROCS take precedence. The collector runs somewhat more often than by default, which saves a
-// fifth of the memory for about 2 % of the processor time. When it ran less often, the memory more
-// than doubled, and nothing was gained, as using fresh memory costs as much.
-func TuneRuntime(cfg config.Config, env func(string) string) {
-	LimitMemory(cfg, env)
-	if env("GOGC") == "" {
-		debug.SetGCPercent(gcPercent)
-	}
-	if env("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < badgerfile.MinProcs {
-		runtime.GOMAXPROCS(badgerfile.MinProcs)
-	}
-	// The system gives huge pages only on request. The heap grows from its lowest address, so the
-	// range that is allocated here, and released at once, will be used later. With little memory,
-	// huge pages would cost too much.
-	if cfg.Memory.Limit < 4*hugeHeap {
-		return
-	}
-	var heap strings.Builder // unlike make, it does not clear the memory, which would use all of it
-	heap.Grow(hugeHeap)
-	heap.WriteByte(0)
-	adviseHugePages(unsafe.Slice(unsafe.StringData(heap.String()), hugeHeap))
-	runtime.KeepAlive(&heap)
-	// If a collection ran during the allocation, it has counted this memory as used, and the next
-	// one would come too late.
-	runtime.GC()
 }
 
 const tidying = 5 * time.Second

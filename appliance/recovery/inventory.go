@@ -1,7 +1,6 @@
 package recovery
 
 import (
-	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -12,12 +11,8 @@ import (
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 
 	"forebay/appliance/config"
-	"forebay/sink"
-	"forebay/sink/embedded"
-	"forebay/sink/postgres"
 	"forebay/wal/badgerfile"
 	"forebay/wal/disk"
 	"forebay/wal/message"
@@ -175,150 +170,4 @@ func (i *inventory) note(marks map[string]mark) error {
 	}
 	i.parts = next
 	return nil
-}
-
-// refuseForgotten is the error if the configuration no longer names the database: nobody would send
-// the messages in it.
-func (i *inventory) refuseForgotten() error {
-	begin := "--empty"
-	if holdsData(i.cfg, partStore) { // the store in use before the database
-		begin = "--as-is"
-	}
-	return fmt.Errorf("messages were stored in a database at the last start, and none is configured now. Nothing was changed. "+
-		"Set database.url or database.url_file again (of the files in conf.d, those count that end in .yaml). "+
-		"To go on without what the database has: `forebay restore --component store %s`", begin)
-}
-
-// refuse says what is wrong with a part, and what to do: first what loses least. old means that it
-// can be used, but is an older copy or another node's.
-func refuse(c config.Config, part string, old bool, what string) error {
-	text := ""
-	if old && !(part == partState && inCluster(c)) { // a node of a cluster would have forgotten how it voted
-		text = fmt.Sprintf("To go on with what is there: `forebay restore --component %s --as-is`. ", part)
-	}
-	return fmt.Errorf("%s %s. Nothing was changed. If it was moved, put it back. %s%s",
-		partDir(c, part), what, text, replace(c, part))
-}
-
-// replace says how to replace a part that can't be used.
-func replace(c config.Config, part string) string {
-	if part == partState && inCluster(c) {
-		return "To have this node get the accounts from the others: `forebay restore --component raft --empty`, which asks them first"
-	}
-	begin := "--empty"
-	if part == partState {
-		begin += " --yes-lose-accounts"
-	}
-	return fmt.Sprintf("To restore it from a backup: `forebay restore FILE --component %s`. "+
-		"To begin it anew: `forebay restore --component %[1]s %s`, which loses %s", part, begin, loses(part))
-}
-
-// inCluster reports whether other nodes have the accounts, too.
-func inCluster(c config.Config) bool {
-	for node := range c.Cluster.Peers {
-		if node != c.NodeID {
-			return true
-		}
-	}
-	return false
-}
-
-// loses says what is lost if a part begins anew.
-func loses(part string) string {
-	switch part {
-	case partState:
-		return "all accounts and keys: every client gets 401 until it has a new key"
-	case partLog:
-		return "every message that the store does not have yet"
-	}
-	return "all stored messages, and what became of them"
-}
-
-const askTimeout = 10 * time.Second // for the embedded store to say what it still has to send
-
-// issued asks the database for the last message of a node.
-func issued(ctx context.Context, store sink.Store, node uint16) (message.SeqPosition, error) {
-	return store.(*postgres.Store).Issued(ctx, node)
-}
-
-// lastIssued asks the store of a stopped appliance for the last message of this node.
-func lastIssued(ctx context.Context, cfg config.Config) (last message.SeqPosition, err error) {
-	if !cfg.UsesEmbeddedStore() {
-		if last, err = issuedByDatabase(ctx, cfg); err != nil {
-			err = fmt.Errorf("find this node's last message number, "+
-				"after which the restored log must continue (start the database first): %w", err)
-		}
-		return last, err
-	}
-	head, err := embedded.ReadHead(partDir(cfg, partStore))
-	return issuedBy(head, cfg.NodeID), err
-}
-
-func issuedBy(h embedded.Head, node uint16) (last message.SeqPosition) {
-	if h.ID.Node() == node {
-		last = message.SeqPosition{Seq: h.Seq, ID: h.ID}
-	}
-	return last
-}
-
-func openStopped(cfg config.Config) (*embedded.Store, error) {
-	return embedded.Open(embedded.Config{Dir: partDir(cfg, partStore)})
-}
-
-func issuedByDatabase(ctx context.Context, cfg config.Config) (last message.SeqPosition, err error) {
-	url := cfg.Database.URL.Reveal()
-	if url == "" {
-		return last, errors.New("the database's address was not read from database.url_file")
-	}
-	tuning := cfg.Database.Settings
-	tuning.MinPoolSize, tuning.MaxPoolSize = 0, 1
-	store, err := postgres.New(postgres.Config{URL: url, Settings: tuning})
-	if err != nil {
-		return last, err
-	}
-	run, stop := context.WithTimeout(ctx, restoreTimeout)
-	ended := make(chan error, 1)
-	go func() {
-		defer stop() // ends the wait after an error that a retry does not cure
-		ended <- store.Run(run)
-	}()
-	if err = sink.WaitUntilUp(run, store); err == nil {
-		last, err = issued(run, store, cfg.NodeID)
-	}
-	stop()
-	return last, errors.Join(<-ended, store.Close(), err)
-}
-
-// checkFormerStore returns an error if a database is configured and the embedded store still has
-// messages to send: nobody would send them. Otherwise it returns the last number in that store.
-func checkFormerStore(c config.Config) (last uint64, err error) {
-	dir := partDir(c, partStore)
-	if c.UsesEmbeddedStore() || !badgerfile.HasDataFiles(dir) {
-		return 0, nil
-	}
-	var store *embedded.Store
-	head, err := embedded.ReadHead(dir)
-	if err == nil {
-		store, err = openStopped(c)
-	}
-	if err != nil {
-		return 0, fmt.Errorf("look for messages that the embedded store still has to send: %w. "+
-			"To give them up, move %s away", err, dir)
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), askTimeout)
-	defer cancel()
-	counts, err := store.Backlog(ctx)
-	if err = errors.Join(err, store.Close()); err != nil {
-		return 0, fmt.Errorf("look for messages that the embedded store still has to send: %w", err)
-	}
-	waiting := 0
-	for _, n := range counts {
-		waiting += n.Ready + n.Later
-	}
-	if waiting == 0 {
-		return issuedBy(head, c.NodeID).Seq, nil
-	}
-	return 0, fmt.Errorf("%d messages in the embedded store have to be sent, and with a database nobody would: "+
-		"start without database.url until `forebay status` shows nothing queued or due later, "+
-		"or move %s away, which gives them up", waiting, dir)
 }

@@ -38,3 +38,13 @@ func (i *inventory) giveUpState(ctx context.Context) (from string, err error) {
 	}
 	return from, nil
 }
+
+// inCluster reports whether other nodes have the accounts, too.
+func inCluster(c config.Config) bool {
+	for node := range c.Cluster.Peers {
+		if node != c.NodeID {
+			return true
+		}
+	}
+	return false
+}
