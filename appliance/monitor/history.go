@@ -1,0 +1,78 @@
+package monitor
+
+import (
+	"math"
+	"slices"
+	"sort"
+	"time"
+)
+
+const (
+	pointEvery = 5 // seconds
+	points     = 3600 / pointEvery
+)
+
+var columns = []struct {
+	name  string
+	value func(*Status) float64
+}{
+	{"accepted_rate", func(s *Status) float64 { return s.Intake.Rate }},
+	{"rejected_rate", func(s *Status) float64 { return s.Intake.RefusedRate }},
+	{"stored_rate", func(s *Status) float64 { return s.Store.Rate }},
+	{"p50", func(s *Status) float64 { return s.Intake.Latency.P50 }},
+	{"p99", func(s *Status) float64 { return s.Intake.Latency.P99 }},
+	{"backlog_critical", func(s *Status) float64 { return float64(s.Log.Backlog["critical"]) }},
+	{"backlog_high", func(s *Status) float64 { return float64(s.Log.Backlog["high"]) }},
+	{"backlog_normal", func(s *Status) float64 { return float64(s.Log.Backlog["normal"]) }},
+	{"backlog_low", func(s *Status) float64 { return float64(s.Log.Backlog["low"]) }},
+	{"pressure", func(s *Status) (highest float64) {
+		if s.Pressure != nil {
+			for _, signal := range s.Pressure.Signals {
+				highest = max(highest, signal.Value)
+			}
+		}
+		return highest
+	}},
+	{"memory", func(s *Status) float64 {
+		if s.Memory == nil || s.Memory.LimitBytes == 0 {
+			return 0
+		}
+		return float64(s.Memory.UsedBytes) / float64(s.Memory.LimitBytes)
+	}},
+}
+
+var columnNames = func() (names []string) {
+	for _, c := range columns {
+		names = append(names, c.name)
+	}
+	return names
+}()
+
+// point has a Unix time in seconds, and then the columns.
+type point []float64
+
+// History is the answer to GET /history.json. The oldest point comes first. There are none for
+// times at which the appliance did not run.
+type History struct {
+	Columns []string `json:"columns"` // the names of a point's values
+	Points  []point  `json:"points"`
+}
+
+func (h *History) add(s *Status) point {
+	p := point{float64(s.At.Unix())}
+	for _, c := range columns {
+		p = append(p, math.Round(c.value(s)*1e5)/1e5) // a chart shows no more digits
+	}
+	// There are later points if the clock was set back.
+	later := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] >= p[0] })
+	h.Points = append(h.Points[:later:later], p)
+	h.Points = h.Points[max(0, len(h.Points)-points):]
+	return p
+}
+
+// since returns the part after t. Its points are never changed.
+func (h *History) since(t time.Time) History {
+	after := float64(t.Unix())
+	first := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] > after })
+	return History{Columns: columnNames, Points: slices.Clone(h.Points[first:])}
+}
