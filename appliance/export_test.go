@@ -88,7 +88,7 @@ func (a *Appliance) logFigures(f figures) {
 	f.add("buffer.idempotency_ttl", log.IdempotencyTTL)
 	f.add("buffer.batch_size", drain.BatchSize)
 	f.add("buffer.batch_timeout", drain.BatchTimeout)
-	f.add("http.shutdown_timeout", a.delivery.Settings().Grace*4)
+	f.add("http.shutdown_timeout", a.delivery.Settings().ShutdownGrace*4)
 }
 
 // shareFigures add to memory.limit the parts that have not the share of it that a
@@ -98,7 +98,7 @@ func (a *Appliance) shareFigures(f figures, c config.Config) {
 	for part, has := range map[string][2]int64{
 		"bodies": {int64(want.RequestBodies), a.api.Limits().MaxBufferedBytes}, "prefetch": {int64(want.Prefetch), a.log.Limits().PrefetchBytes},
 		"batch": {int64(want.InsertBatch), int64(drain.MaxBatchBytes)},
-		"queue": {int64(want.ChannelQueue), int64(a.delivery.Settings().Memory)},
+		"queue": {int64(want.ChannelQueue), int64(a.delivery.Settings().CacheBytes)},
 	} {
 		if has[0] != has[1] {
 			f.add("memory.limit", fmt.Sprintf("%s: %d in place of %d", part, has[1], has[0]))
@@ -160,7 +160,7 @@ func (a *Appliance) deliveryFigures(f figures) {
 	f.add("delivery.default_ttl", a.api.Limits().DefaultTTL)
 	f.add("delivery.workers_per_channel", d.Workers)
 	f.add("delivery.unknown_outcome", d.UnknownOutcome)
-	f.add("delivery.slow_workers_per_channel", d.SlowCalls)
+	f.add("delivery.slow_workers_per_channel", d.SlowSlots)
 	f.add("channels.webhook.timeout", hooks.Timeout)
 	f.add("channels.webhook.default_ttl", a.api.Limits().WebhookTTL)
 	f.add("channels.webhook.allow_cidrs", hooks.AllowCIDRs)
@@ -169,12 +169,12 @@ func (a *Appliance) deliveryFigures(f figures) {
 	f.add("channels.webhook.allow_legacy_tls", hooks.OldTLS)
 	f.add("channels.proxy_url", a.delivery.InUse.Load().From.ProxyURL.Reveal())
 	if c, on := d.Channels["whatsapp"]; on {
-		f.add("channels.whatsapp.messages_per_second", c.PerSecond)
+		f.add("channels.whatsapp.messages_per_second", c.MaxPerSecond)
 		f.add("channels.whatsapp.unknown_outcome", c.UnknownOutcome)
 		f.add("channels.whatsapp.fallback", c.Fallback)
 	}
 	if c, on := d.Channels["email"]; on {
-		f.add("channels.email.messages_per_second", c.PerSecond)
+		f.add("channels.email.messages_per_second", c.MaxPerSecond)
 		f.add("channels.email.unknown_outcome", c.UnknownOutcome)
 		f.add("channels.email.fallback", c.Fallback)
 	}

@@ -74,7 +74,7 @@ func (l *lifecycle) Left(ctx context.Context) (Left, error) {
 // findLeft finds out what is only on this machine, after the drain and delivery have ended. Until
 // emptied, the store still gets messages of other nodes that this one has copies of.
 func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) Left {
-	left := Left{Outcomes: a.delivery.Unrecorded(), Embedded: a.cfg.UsesEmbeddedStore()}
+	left := Left{Outcomes: a.delivery.UnrecordedCount(), Embedded: a.cfg.UsesEmbeddedStore()}
 	for _, n := range a.log.Stats().Backlog {
 		left.Log += n
 	}
@@ -87,7 +87,7 @@ func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) Left {
 			a.logger.Warn("It is not known whether the embedded store still has messages to send.", "err", err)
 		}
 		for _, n := range counts {
-			left.Unsent += n.Ready + n.Later
+			left.Unsent += n.Ready + n.Deferred
 		}
 	}
 	if left.Log > 0 {

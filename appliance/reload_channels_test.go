@@ -284,7 +284,7 @@ func (w *channelsWorld) asksMailbox(address string) func() bool {
 	return func() bool {
 		time.Sleep(4 * time.Second) // the interval at which mailboxes are polled
 		s, err := w.Admin.Status(w.t.Context())
-		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.Stats) bool { return strings.Contains(c.Mailbox, address) })
+		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool { return strings.Contains(c.MailboxError, address) })
 	}
 }
 
@@ -294,7 +294,7 @@ func (w *channelsWorld) stops() {
 	w.mail()
 	appliancetest.Eventually(w.t, time.Minute, "the channel has stopped", func() bool {
 		s, err := w.Admin.Status(w.t.Context())
-		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.Stats) bool { return strings.Contains(c.Stopped, "535") })
+		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool { return strings.Contains(c.StopReason, "535") })
 	})
 	time.Sleep(time.Second) // so that the channel's rate limit does not delay the next attempt
 }

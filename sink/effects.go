@@ -60,7 +60,7 @@ func (e *Effects) RecordChange(r *message.Record, before *message.State, node ui
 func (e *Effects) AddDelivery(r *message.Record, queue QueueID) {
 	d := &Delivery{Record: *r, Queue: queue}
 	if remaining, expires := r.RemainingTTL(); expires {
-		d.Expires = time.Now().Add(remaining)
+		d.ExpiresAt = time.Now().Add(remaining)
 	}
 	e.Deliveries = append(e.Deliveries, d)
 }

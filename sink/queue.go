@@ -106,17 +106,17 @@ type Change struct {
 	// Delivery has the state of the message as it was last read or recorded. If it is out of date,
 	// the change costs more. Its destination is the delivery's from now on, if it isn't empty.
 	*Delivery
-	State message.State // of the message, from now on
-	Again time.Duration // until the delivery is due again, if the status is open; 0 means that it is ready at once
+	State      message.State // of the message, from now on
+	RetryDelay time.Duration // until the delivery is due again, if the status is open; 0 means that it is ready at once
 }
 
 type Backlog struct {
-	Queue   QueueID
-	Node    uint16 // that owns the queue
-	From    uint16 // that has made it; another one if the queue was taken over
-	Service string
-	Ready   int
-	Later   int // due at a certain time
+	Queue       QueueID
+	OwnerNode   uint16 // that owns the queue
+	CreatorNode uint16 // that has made it; another one if the queue was taken over
+	Service     string
+	Ready       int
+	Deferred    int // due at a certain time
 }
 
 // ServiceOf returns the service of a destination, which has its own breaker: "whatsapp", "email",

@@ -49,7 +49,7 @@ func TestMailToARealServer(t *testing.T) {
 	}
 	appliancetest.Eventually(t, time.Minute, "it is said that the mailbox can't be read", func() bool {
 		s, err := p.Admin().Status(t.Context())
-		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.Stats) bool { return c.Name == "email" && c.Mailbox != "" })
+		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool { return c.Name == "email" && c.MailboxError != "" })
 	})
 	write(sinktest.SMTPPassword)
 	p.Kill()

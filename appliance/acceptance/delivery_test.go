@@ -257,7 +257,7 @@ func TestDueLaterOfAChannel(t *testing.T) {
 			return func() bool {
 				s, err := n.Admin.Status(t.Context())
 				must(t, "ask for the status", err)
-				return len(s.Channels) == 1 && s.Channels[0].Name == "webhook" && s.Channels[0].DueLater == want
+				return len(s.Channels) == 1 && s.Channels[0].Name == "webhook" && s.Channels[0].Deferred == want
 			}
 		}
 		var id string

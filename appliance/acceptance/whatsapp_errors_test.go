@@ -298,8 +298,8 @@ func stopErrors(t *testing.T) {
 	s, err := n.Admin.Status(t.Context())
 	must(t, "status", err)
 	for _, c := range s.Channels {
-		if c.Stopped != "" {
-			t.Errorf("channel %s is still stopped for %s", c.Name, c.Stopped)
+		if c.StopReason != "" {
+			t.Errorf("channel %s is still stopped for %s", c.Name, c.StopReason)
 		}
 	}
 }

@@ -104,7 +104,7 @@ func NewNeighbourhood(tb testing.TB) *Neighbourhood {
 		c.HTTP.MaxConnections = neighbourConnections
 		c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}, true
 		c.Channels.Email = email.Settings{Enabled: true, Host: h.relay.Host(), Port: h.relay.Port(), TLS: "none", From: "forebay@example.org", Connections: 8}
-		c.Delivery.Workers, c.Delivery.SlowCalls = 8, 100
+		c.Delivery.Workers, c.Delivery.SlowSlots = 8, 100
 	})
 	h.good = h.Target()
 	secret, err := h.Admin.WebhookSecret(context.Background(), "acme")

@@ -29,8 +29,8 @@ func (c Config) Complete() Config {
 	c.Database.MinFreeBytes = uint64(max(c.Buffer.MinFreeDiskBytes/2, 64*MiB))
 
 	c.Delivery.AttemptTimeout = c.CircuitBreaker.Timeout
-	c.Delivery.Memory = int(budget.ChannelQueue)
-	c.Delivery.Grace = c.HTTP.ShutdownTimeout / 4
+	c.Delivery.CacheBytes = int(budget.ChannelQueue)
+	c.Delivery.ShutdownGrace = c.HTTP.ShutdownTimeout / 4
 	return c
 }
 

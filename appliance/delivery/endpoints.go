@@ -162,7 +162,7 @@ func (d *Delivery) FollowEndpoints(ctx context.Context) error {
 		case <-d.moves.more:
 		}
 		for m := range d.moves.take() {
-			for d.Moved(ctx, m.account, m.destination) != nil {
+			for d.DestinationChanged(ctx, m.account, m.destination) != nil {
 				if retry.Wait(ctx, movePause) != nil {
 					break
 				}

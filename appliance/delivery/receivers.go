@@ -22,8 +22,8 @@ const (
 func (d *Delivery) Held() (held webhook.Held) {
 	waiting := map[string]int{}
 	for _, n := range *d.backlog.Load() {
-		if n.Node == d.cfg.Node {
-			waiting[n.Service] += n.Ready + n.Later
+		if n.OwnerNode == d.cfg.Node {
+			waiting[n.Service] += n.Ready + n.Deferred
 		}
 	}
 	for _, f := range d.failures.All() {

@@ -83,7 +83,7 @@ func (h Reports) ReceiveReport(ctx context.Context, channel string, head http.He
 	for i := range list {
 		if f := whatsapp.FaultOf(&list[i]); f != nil {
 			for _, name := range signed[list[i].PhoneNumberID] {
-				h.Reported(name, f)
+				h.HandleReportedError(name, f)
 			}
 		}
 	}

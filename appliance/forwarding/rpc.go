@@ -76,7 +76,7 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error 
 	}
 	packed := make([]change, len(changes))
 	for i, c := range changes {
-		packed[i] = change{c.Delivery.Record, c.State, int64(c.Again)}
+		packed[i] = change{c.Delivery.Record, c.State, int64(c.RetryDelay)}
 	}
 	return s.ask(ctx, node, callRecord, packed, new(struct{}))
 }
@@ -149,7 +149,7 @@ func (s *Store) answerOthers() {
 		changes := make([]sink.Change, len(packed))
 		for i, c := range packed {
 			d := &sink.Delivery{Record: c.Record}
-			changes[i] = sink.Change{Delivery: d, State: c.State, Again: time.Duration(c.Again)}
+			changes[i] = sink.Change{Delivery: d, State: c.State, RetryDelay: time.Duration(c.Again)}
 		}
 		return none, s.Database.RecordChanges(ctx, changes)
 	})

@@ -292,11 +292,11 @@ func (l *look) breakers() {
 
 func (l *look) channels() {
 	for _, c := range l.Channels {
-		if c.Mailbox != "" {
-			l.report("mailbox_unreadable", "subject", c.Name, "reason", sentence(c.Mailbox))
+		if c.MailboxError != "" {
+			l.report("mailbox_unreadable", "subject", c.Name, "reason", sentence(c.MailboxError))
 		}
-		if c.Stopped != "" {
-			l.report("channel_stopped", "subject", c.Name, "reason", sentence(c.Stopped))
+		if c.StopReason != "" {
+			l.report("channel_stopped", "subject", c.Name, "reason", sentence(c.StopReason))
 		}
 	}
 	if len(l.Config.DisabledComponents) > 0 {
@@ -342,7 +342,7 @@ func (l *look) rejections() {
 }
 
 // rejectedAccounts returns a sentence that names up to five of the accounts, or "" if there is none.
-func rejectedAccounts(all []dispatch.Rejections) string {
+func rejectedAccounts(all []dispatch.RejectionSummary) string {
 	var names []string
 	for _, r := range all {
 		if r.Scope == "account" {

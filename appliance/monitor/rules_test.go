@@ -96,27 +96,27 @@ func TestEveryAlert(t *testing.T) {
 			s.Webhooks = WebhookStatus{Endpoints: 3400, Failing: 180, Called: 200, Answered: 20}
 		}, "webhooks_failing", "critical", "", "Only 20 of the 200 webhook addresses that were called in the last two minutes took their message."},
 		{"channel stopped", func(s *Status) {
-			s.Channels = []dispatch.Stats{{Name: "whatsapp", Stopped: "bad credentials"}}
+			s.Channels = []dispatch.ChannelStats{{Name: "whatsapp", StopReason: "bad credentials"}}
 		}, "channel_stopped", "critical", "whatsapp", "Channel whatsapp has stopped: bad credentials"},
 		{"a sender that was removed", func(s *Status) {
 			s.ChannelsOff = map[string]int{"sms": 12}
 		}, "channel_disabled", "warning", "sms", "12 messages wait for sms"},
 		{"a mailbox that lets nobody in", func(s *Status) {
-			s.Channels = []dispatch.Stats{{Name: "acme-relay", Mailbox: "imap: NO Authentication failed."}}
+			s.Channels = []dispatch.ChannelStats{{Name: "acme-relay", MailboxError: "imap: NO Authentication failed."}}
 		}, "mailbox_unreadable", "warning", "acme-relay", "can't be read: imap: NO Authentication failed."},
 		{"a provider that rejects all messages", func(s *Status) {
-			s.Channels = []dispatch.Stats{{Name: "email", Rejections: []dispatch.Rejections{
+			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []dispatch.RejectionSummary{
 				{Scope: "provider", Name: "email", Response: "550 go away"},
 				{Scope: "account", Name: "acme"}, {Scope: "account", Name: "shop"}, {Scope: "domain", Name: "a.example"},
 			}}}
 		}, "messages_rejected", "critical", "email", "all recent messages: 550 go away. Accounts affected: acme, shop."},
 		{"a provider that rejects most first attempts of an account", func(s *Status) {
-			s.Channels = []dispatch.Stats{{Name: "sms", Rejections: []dispatch.Rejections{
+			s.Channels = []dispatch.ChannelStats{{Name: "sms", Rejections: []dispatch.RejectionSummary{
 				{Scope: "account", Name: "shop", Rejected: 18, Attempts: 20, Response: "400 invalid number"},
 			}}}
 		}, "messages_rejected", "warning", "sms/shop", "18 of the last 20 first attempts of the account shop: 400 invalid number."},
 		{"a domain that rejects all messages, beside one that has just begun to defer them", func(s *Status) {
-			s.Channels = []dispatch.Stats{{Name: "email", Rejections: []dispatch.Rejections{
+			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []dispatch.RejectionSummary{
 				{Scope: "domain", Name: "a.example", Temporary: true, Since: noon.Add(-9 * time.Minute)},
 				{Scope: "domain", Name: "b.example", Since: noon.Add(-time.Minute)},
 			}}}

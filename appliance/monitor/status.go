@@ -16,18 +16,18 @@ import (
 // Status is the answer to GET /status and /status.json, and each event of the feed. Where a part
 // has a struct for its figures, that stands here as it is. appliance/status.go fills it in.
 type Status struct {
-	Node          uint16           `json:"node"`
-	Version       string           `json:"version"`
-	At            time.Time        `json:"at"` // when it was measured
-	UptimeSeconds float64          `json:"uptime_seconds"`
-	Health        string           `json:"health"` // ready, degraded or unready, as in /readyz
-	Reason        string           `json:"reason,omitzero"`
-	Draining      bool             `json:"draining,omitzero"`
-	Pressure      *PressureStatus  `json:"pressure,omitzero"`
-	Intake        IntakeStatus     `json:"intake"`
-	Log           LogStatus        `json:"wal"`
-	Store         StoreStatus      `json:"store"`
-	Channels      []dispatch.Stats `json:"channels"` // by name
+	Node          uint16                  `json:"node"`
+	Version       string                  `json:"version"`
+	At            time.Time               `json:"at"` // when it was measured
+	UptimeSeconds float64                 `json:"uptime_seconds"`
+	Health        string                  `json:"health"` // ready, degraded or unready, as in /readyz
+	Reason        string                  `json:"reason,omitzero"`
+	Draining      bool                    `json:"draining,omitzero"`
+	Pressure      *PressureStatus         `json:"pressure,omitzero"`
+	Intake        IntakeStatus            `json:"intake"`
+	Log           LogStatus               `json:"wal"`
+	Store         StoreStatus             `json:"store"`
+	Channels      []dispatch.ChannelStats `json:"channels"` // by name
 	// ChannelsOff says how many messages wait for channels and senders that are not there.
 	ChannelsOff map[string]int `json:"disabled_channels,omitempty"`
 	// Stuck has messages that should go on and don't; some of each kind.

@@ -139,7 +139,7 @@ func checkFormerStore(c config.Config) (last uint64, err error) {
 	}
 	waiting := 0
 	for _, n := range counts {
-		waiting += n.Ready + n.Later
+		waiting += n.Ready + n.Deferred
 	}
 	if waiting == 0 {
 		return issuedBy(head, c.NodeID).Seq, nil

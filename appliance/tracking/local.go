@@ -114,7 +114,7 @@ func (t *Tracker) here(
 	}
 	if stored && r.Status.IsPending() {
 		r.Destination = t.cfg.Destination(&r.Message)
-		r.State = t.cfg.Dispatch.Present(&r)
+		r.State = t.cfg.Dispatch.LiveState(&r)
 	}
 	return r, nil
 }
@@ -167,7 +167,7 @@ func (t *Tracker) Changed(records []message.Record) {
 			ids = append(ids, records[i].ID)
 		}
 	}
-	t.cfg.Dispatch.Forget(ids)
+	t.cfg.Dispatch.Evict(ids)
 }
 
 // Left must be called with the entries that the log has dropped because they are stored.
@@ -206,7 +206,7 @@ func (t *Tracker) present(r *message.Record, sending []message.ID) message.State
 		return r.State
 	}
 	r.Destination = t.cfg.Destination(&r.Message)
-	s := t.cfg.Dispatch.Present(r)
+	s := t.cfg.Dispatch.LiveState(r)
 	if s.Status == message.Queued && slices.Contains(sending, r.ID) {
 		s.Status, s.HoldReason, s.NextAttemptAt = message.Sending, "", time.Time{}
 	}

@@ -31,7 +31,7 @@ func (t *Tracker) ofNodes() []admin.Operation {
 	}, {
 		Route: routeSending, Summary: "say which messages are being sent",
 		HandleOnNode: forAccount(func(_ context.Context, _ string, q message.Query) ([]message.ID, error) {
-			return t.cfg.Dispatch.Sending(&q), nil
+			return t.cfg.Dispatch.InFlightIDs(&q), nil
 		}),
 	}, {
 		Route: routeDeliveries, Summary: "list the deliveries of an event",

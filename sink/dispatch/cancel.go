@@ -23,7 +23,7 @@ var (
 // the message.
 func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Record, err error) {
 	d.mu.Lock()
-	ok := d.reserveLocked(id)
+	ok := d.reserveEntryLocked(id)
 	d.mu.Unlock()
 	if !ok {
 		return r, ErrTooLate
@@ -33,118 +33,118 @@ func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Recor
 		defer d.mu.Unlock()
 		switch {
 		case err == nil:
-			d.ends.add(id, r.State)
+			d.finalStates.add(id, r.State)
 		case !errors.Is(err, sink.ErrNotFound):
-			d.excuseLocked() // the next scan will find the message again
+			d.expectUnannouncedLocked() // the next scan will find the message again
 		}
-		d.releaseLocked(id)
+		d.releaseEntryLocked(id)
 	}()
-	x, _, err := d.cfg.Queue.FindDelivery(ctx, id)
+	delivery, _, err := d.cfg.Queue.FindDelivery(ctx, id)
 	switch {
 	case err != nil:
 		return r, err
-	case !slices.Contains(d.cfg.Queue.Ownership().Queues, x.Queue):
+	case !slices.Contains(d.cfg.Queue.Ownership().Queues, delivery.Queue):
 		return r, ErrNotOwner
-	case x.Record.Status == message.Sending: // since before this process had the queue
+	case delivery.Record.Status == message.Sending: // since before this process had the queue
 		return r, ErrTooLate
 	}
-	r = x.Record
+	r = delivery.Record
 	r.State = r.State.AsCanceled()
-	return r, d.cfg.Queue.RecordChanges(ctx, []sink.Change{{Delivery: x, State: r.State}})
+	return r, d.cfg.Queue.RecordChanges(ctx, []sink.Change{{Delivery: delivery, State: r.State}})
 }
 
 // CancelAll cancels the messages of an account that wait in the queues of this process, and returns
 // how many these were. Callbacks are still sent, because they also tell what was canceled.
 func (d *Dispatcher) CancelAll(ctx context.Context, account string) (n int, err error) {
-	return d.revise(ctx, account, func(x *sink.Delivery) (sink.Change, bool) {
-		return canceled(x), !x.Record.IsCallback
+	return d.revisePending(ctx, account, func(delivery *sink.Delivery) (sink.Change, bool) {
+		return canceledChange(delivery), !delivery.Record.IsCallback
 	})
 }
 
-// Moved looks again at the messages of an account that wait for a destination, because what is
+// DestinationChanged looks again at the messages of an account that wait for a destination, because what is
 // behind it has changed. If it was deleted, they are canceled. Otherwise all of them may be tried
 // at once, whatever was answered before. Without Moved, each of them learns that when its own time
 // comes.
-func (d *Dispatcher) Moved(ctx context.Context, account, destination string) error {
-	_, there := d.cfg.Service(destination)
+func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destination string) error {
+	_, exists := d.cfg.ResolveService(destination)
 	d.mu.Lock()
-	d.channelLocked(destination).moved(account, destination)
+	d.channelForLocked(destination).resetDestination(account, destination)
 	d.mu.Unlock()
-	_, err := d.revise(ctx, account, func(x *sink.Delivery) (sink.Change, bool) {
-		r := &x.Record
+	_, err := d.revisePending(ctx, account, func(delivery *sink.Delivery) (sink.Change, bool) {
+		r := &delivery.Record
 		switch {
 		case r.Destination != destination:
 			return sink.Change{}, false
-		case !there:
-			return canceled(x), true
+		case !exists:
+			return canceledChange(delivery), true
 		}
 		waitsForRetry := r.Status == message.Queued && !r.NextAttemptAt.IsZero()
-		return change(x), waitsForRetry
+		return newChange(delivery), waitsForRetry
 	})
-	retry.Signal(d.toRead)
-	d.start()
+	retry.Signal(d.wakeReader)
+	d.startAttempts()
 	return err
 }
 
-// revise records a change of each message of an account that waits in the queues of this process,
+// revisePending records a change of each message of an account that waits in the queues of this process,
 // and returns how many these were. One whose attempt has begun is changed after that, if it waits
 // again.
-func (d *Dispatcher) revise(
-	ctx context.Context, account string, changeOf revision,
+func (d *Dispatcher) revisePending(
+	ctx context.Context, account string, revise revisionFunc,
 ) (n int, err error) {
 	d.mu.Lock()
-	for _, i := range d.items { // the store's list may be older than their outcomes
-		if i.underWay() && i.Record.Account == account {
-			i.revisions = append(i.revisions, changeOf)
+	for _, entry := range d.entries { // the store's list may be older than their outcomes
+		if entry.isInFlight() && entry.Record.Account == account {
+			entry.pendingRevisions = append(entry.pendingRevisions, revise)
 		}
 	}
 	d.mu.Unlock()
-	err = d.cfg.Queue.VisitPending(ctx, account, func(all []*sink.Delivery) error {
-		var group []sink.Change
+	err = d.cfg.Queue.VisitPending(ctx, account, func(deliveries []*sink.Delivery) error {
+		var batch []sink.Change
 		d.mu.Lock()
-		for _, x := range all {
-			c, changes := changeOf(x)
-			i := d.items[x.Record.ID]
+		for _, delivery := range deliveries {
+			c, applies := revise(delivery)
+			entry := d.entries[delivery.Record.ID]
 			switch {
-			case !changes:
-			case i != nil && i.underWay():
-				i.revisions = append(i.revisions, changeOf)
-			case x.Record.Status != message.Sending:
-				if ok := d.reserveLocked(x.Record.ID); ok {
-					group = append(group, c)
+			case !applies:
+			case entry != nil && entry.isInFlight():
+				entry.pendingRevisions = append(entry.pendingRevisions, revise)
+			case delivery.Record.Status != message.Sending:
+				if ok := d.reserveEntryLocked(delivery.Record.ID); ok {
+					batch = append(batch, c)
 				}
 			}
 		}
 		d.mu.Unlock()
-		if len(group) == 0 {
+		if len(batch) == 0 {
 			return nil
 		}
-		if err := d.cfg.Queue.RecordChanges(ctx, group); err != nil {
+		if err := d.cfg.Queue.RecordChanges(ctx, batch); err != nil {
 			d.mu.Lock()
 			defer d.mu.Unlock()
-			for _, c := range group {
-				d.releaseLocked(c.Record.ID)
+			for _, c := range batch {
+				d.releaseEntryLocked(c.Record.ID)
 			}
-			d.excuseLocked() // the next scan will find the messages again
+			d.expectUnannouncedLocked() // the next scan will find the messages again
 			return err
 		}
-		n += len(group)
-		d.recorded(group)
+		n += len(batch)
+		d.onRecorded(batch)
 		return nil
 	})
 	return n, err
 }
 
-// Forget removes messages from memory whose deliveries the store has deleted. Attempts under way go
+// Evict removes messages from memory whose deliveries the store has deleted. Attempts under way go
 // on, but are not repeated.
-func (d *Dispatcher) Forget(ids []message.ID) {
+func (d *Dispatcher) Evict(ids []message.ID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, id := range ids {
-		if ok := d.reserveLocked(id); ok {
-			d.releaseLocked(id)
+		if ok := d.reserveEntryLocked(id); ok {
+			d.releaseEntryLocked(id)
 		} else {
-			d.items[id].forgotten = true
+			d.entries[id].deletedFromStore = true
 		}
 	}
 }

@@ -8,12 +8,12 @@ import (
 	"forebay/sink"
 )
 
-// result is how a call has ended.
-type result struct {
-	at    time.Time // when it began, as it is stored
-	took  time.Duration
-	sent  sink.SendResult
-	fault *sink.DeliveryError // nil means that the message was sent
+// attemptResult is how a call has ended.
+type attemptResult struct {
+	startedAt  time.Time // when it began, as it is stored
+	duration   time.Duration
+	sendResult sink.SendResult
+	err        *sink.DeliveryError // nil means that the message was sent
 
 	// channel.judge sets the remaining fields.
 
@@ -30,119 +30,119 @@ type result struct {
 	rateLimited bool
 }
 
-// fallbackTime is how long the fallback sends the messages after a call without an answer.
-const fallbackTime = 5 * time.Second
+// fallbackDuration is how long the fallback sends the messages after a call without an answer.
+const fallbackDuration = 5 * time.Second
 
-// judge feeds the result of an attempt to the limiters and the history, completes the result, and
+// classifyResult feeds the result of an attempt to the limiters and the history, completes the result, and
 // returns what it means for the service's circuit breaker. A response that came before a message
 // was named is about the service. Any other response only adjusts rates.
-func (c *channel) judge(i *item, res *result, now time.Time) (service breaker.Outcome) {
-	r, recipient, earlier := i.flow.destination.route, i.Record.To, i.Record.Attempts
-	f := res.fault
-	if looksLikeServiceFailure(f) && c.history.acceptedOthers(r.account, workingPeriod, now) {
-		f = itsOwn(f)
-		res.fault = f
+func (c *channel) classifyResult(entry *cacheEntry, res *attemptResult, now time.Time) (breakerResult breaker.Outcome) {
+	r, recipient, priorAttempts := entry.flow.destination.route, entry.Record.To, entry.Record.Attempts
+	err := res.err
+	if looksLikeServiceFailure(err) && c.history.acceptedFromOtherAccount(r.account, providerHealthyWindow, now) {
+		err = asMessageSpecific(err)
+		res.err = err
 	}
 	switch {
-	case f == nil:
-		c.history.recordAccepted(r, earlier, now)
-		c.pace.taken(now)
+	case err == nil:
+		c.history.recordAccepted(r, priorAttempts, now)
+		c.throttle.recordAccepted(now)
 		c.rateLimit.recordAccepted(r, recipient, now)
 		if raised := c.retryBudget.recordAccepted(r, recipient, now); raised {
-			c.probeSoon()
+			c.scheduleProbeNow()
 		}
-	case f.Outcome == sink.OutcomeThrottled && f.ProviderWide:
-		c.pace.tooFast(f, c.calls()-1, now)
-	case f.RecipientOnly: // the response is about this message alone, which backs off by itself
-	case f.Outcome == sink.OutcomeThrottled:
+	case err.Outcome == sink.OutcomeThrottled && err.ProviderWide:
+		c.throttle.recordThrottled(err, c.inFlight()-1, now)
+	case err.RecipientOnly: // the response is about this message alone, which backs off by itself
+	case err.Outcome == sink.OutcomeThrottled:
 		// A critical first attempt bypasses its recipient's limit. If wider scopes paid for that,
 		// one busy recipient of critical messages would slow down all other recipients.
 		recipientLimited := c.rateLimit.recipientLimit(r, recipient, now).wait > 0
-		if !isCriticalFirst(i.flow.Flow) || !recipientLimited {
+		if !isCriticalFirstAttempt(entry.flow.Flow) || !recipientLimited {
 			c.rateLimit.recordRejected(r, recipient, now)
 		}
-		res.rateLimited = c.rateLimit.limitOf(r, now).applies
-	case f.Outcome == sink.OutcomeRejected && f.ChannelCode != "":
-		c.history.recordRejected(r, earlier, f, now)
-	case f.Outcome == sink.OutcomeUnclassified, f.Outcome == sink.OutcomeRetryLater && !f.ProviderWide && f.ChannelCode != "":
-		c.history.recordRejected(r, earlier, f, now)
+		res.rateLimited = c.rateLimit.routeLimit(r, now).applies
+	case err.Outcome == sink.OutcomeRejected && err.ChannelCode != "":
+		c.history.recordRejected(r, priorAttempts, err, now)
+	case err.Outcome == sink.OutcomeUnclassified, err.Outcome == sink.OutcomeRetryLater && !err.ProviderWide && err.ChannelCode != "":
+		c.history.recordRejected(r, priorAttempts, err, now)
 		res.outage = c.history.inOutage(r)
-		if f.Outcome == sink.OutcomeUnclassified && !res.outage {
-			res.permanent = c.history.isPermanent(r, earlier, now)
+		if err.Outcome == sink.OutcomeUnclassified && !res.outage {
+			res.permanent = c.history.isPermanent(r, priorAttempts, now)
 		}
-		if i.flow.IsRetry {
+		if entry.flow.IsRetry {
 			c.retryBudget.recordRejected(r, recipient, now)
 		}
 	}
-	res.earlyProbe = i.call.IsEarlyProbe() && sink.OutcomeOf(f) == sink.OutcomeRetryLater && f.BreakerResult == breaker.Failure
-	unanswered := f != nil && f.BreakerResult == breaker.Failure && f.ChannelCode == ""
-	if unanswered && c.settings.Fallback != "" {
-		c.avoided = now.Add(fallbackTime) // without waiting for the gate
+	res.earlyProbe = entry.breakerPermit.IsEarlyProbe() && sink.OutcomeOf(err) == sink.OutcomeRetryLater && err.BreakerResult == breaker.Failure
+	noResponse := err != nil && err.BreakerResult == breaker.Failure && err.ChannelCode == ""
+	if noResponse && c.settings.Fallback != "" {
+		c.useFallbackUntil = now.Add(fallbackDuration) // without waiting for the gate
 	}
-	service = healthOf(f)
+	breakerResult = breakerResultOf(err)
 	switch {
-	case service == breaker.Success:
-		clear(c.suspects)
-	case looksLikeServiceFailure(f) && i.flow.destination.service:
-		c.suspects[i.Record.Account] = now
+	case breakerResult == breaker.Success:
+		clear(c.accountFailures)
+	case looksLikeServiceFailure(err) && entry.flow.destination.isProvider:
+		c.accountFailures[entry.Record.Account] = now
 	}
-	return service
+	return breakerResult
 }
 
-// suspects says when the messages of accounts last met what looks like the service's fault. It is
+// lastFailureByAccount says when the messages of accounts last met what looks like the service's fault. It is
 // empty once the service has answered.
 //
 // The fault may lie with those messages: a firewall answers 403 to one text, and nobody else is
 // sending who could show that. If the few tries of a closed gate went by priority, such an account
 // would get them all, and keep the gate closed for everybody. So accounts take turns.
-type suspects map[string]time.Time
+type lastFailureByAccount map[string]time.Time
 
-// first returns a flow that can send, of the account that has failed longest ago or never; or nil.
-func (s suspects) first(flows map[sink.Flow]*flow) (first *flow) {
+// nextProbeFlow returns a flow that can send, of the account that has failed longest ago or never; or nil.
+func (m lastFailureByAccount) nextProbeFlow(flows map[sink.Flow]*flow) (best *flow) {
 	for _, f := range flows {
-		if f.canSend() && (first == nil || s.compare(f, first) < 0) {
-			first = f
+		if f.canSend() && (best == nil || m.compareFlows(f, best) < 0) {
+			best = f
 		}
 	}
-	return first
+	return best
 }
 
-func (s suspects) compare(a, b *flow) int {
+func (m lastFailureByAccount) compareFlows(a, b *flow) int {
 	return cmp.Or(
-		s[a.Account].Compare(s[b.Account]),
+		m[a.Account].Compare(m[b.Account]),
 		cmp.Compare(a.Priority, b.Priority),
 		// A message that has already failed may be the cause, so the one with fewer attempts goes.
-		cmp.Compare(len(a.items[0].Record.Attempts), len(b.items[0].Record.Attempts)),
-		a.items[0].Record.ID.Compare(b.items[0].Record.ID))
+		cmp.Compare(len(a.entries[0].Record.Attempts), len(b.entries[0].Record.Attempts)),
+		a.entries[0].Record.ID.Compare(b.entries[0].Record.ID))
 }
 
 // looksLikeServiceFailure reports whether the response to one message, such as a 403 or a 503,
 // may be about the whole service.
-func looksLikeServiceFailure(f *sink.DeliveryError) bool {
-	return f != nil && !f.ProviderWide && (f.BreakerResult == breaker.Failure || f.Outcome == sink.OutcomeChannelStopped)
+func looksLikeServiceFailure(err *sink.DeliveryError) bool {
+	return err != nil && !err.ProviderWide && (err.BreakerResult == breaker.Failure || err.Outcome == sink.OutcomeChannelStopped)
 }
 
-// itsOwn returns what such a fault means if others get through: it is the message's own.
-func itsOwn(f *sink.DeliveryError) *sink.DeliveryError {
-	own := *f
-	own.BreakerResult = breaker.Neutral
-	if f.Outcome == sink.OutcomeChannelStopped {
-		own.Outcome = sink.OutcomeRetryLater
-		own.RetryAfter = time.Minute
+// asMessageSpecific returns what such a fault means if others get through: it is the message's own.
+func asMessageSpecific(err *sink.DeliveryError) *sink.DeliveryError {
+	specific := *err
+	specific.BreakerResult = breaker.Neutral
+	if err.Outcome == sink.OutcomeChannelStopped {
+		specific.Outcome = sink.OutcomeRetryLater
+		specific.RetryAfter = time.Minute
 	}
-	return &own
+	return &specific
 }
 
-// healthOf returns what the end of a call says about its service, for the gate. Whatever the
+// breakerResultOf returns what the end of a call says about its service, for the gate. Whatever the
 // service answers, it is there.
-func healthOf(f *sink.DeliveryError) breaker.Outcome {
+func breakerResultOf(err *sink.DeliveryError) breaker.Outcome {
 	switch {
-	case f == nil:
+	case err == nil:
 		return breaker.Success
-	case f.Outcome == sink.OutcomeChannelStopped:
+	case err.Outcome == sink.OutcomeChannelStopped:
 		return breaker.FatalFailure
-	case f.BreakerResult == breaker.Neutral && f.ChannelCode != "":
+	case err.BreakerResult == breaker.Neutral && err.ChannelCode != "":
 		return breaker.Success
 	}
-	return f.BreakerResult
+	return err.BreakerResult
 }

@@ -93,7 +93,7 @@ func testEverythingArrives(t *testing.T, r *rand.Rand) {
 		return nil
 	})
 	settings := webhooks(to)
-	settings.Memory, settings.Workers, settings.SlowCalls = 1<<20, 1+r.IntN(40), 1+r.IntN(100)
+	settings.CacheBytes, settings.Workers, settings.SlowSlots = 1<<20, 1+r.IntN(40), 1+r.IntN(100)
 	w := run(t, v, dispatch.Config{Settings: settings})
 	defer w.stop()
 	all := 0

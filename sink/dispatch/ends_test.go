@@ -12,16 +12,16 @@ import (
 
 // TestEndsAreSmall: messages that end after many attempts, as after an outage of a day, fill no memory.
 func TestEndsAreSmall(t *testing.T) {
-	s, e, r := message.State{Status: message.Delivered}, ends{}, message.Record{}
-	for n := range keptAttempts {
+	s, e, r := message.State{Status: message.Delivered}, finalStateCache{}, message.Record{}
+	for n := range maxStoredAttempts {
 		s.Attempts = append(s.Attempts, message.Attempt{Number: n + 1, At: time.Now(), Outcome: "temporary_failure", Cause: strings.Repeat("x", 300)})
 	}
-	r.ID, r.Attempts = message.RandomID(time.Now(), 1, message.Normal), s.Attempts[:keptAttempts-1]
+	r.ID, r.Attempts = message.RandomID(time.Now(), 1, message.Normal), s.Attempts[:maxStoredAttempts-1]
 	e.add(r.ID, s)
-	if n := len(e.latest[r.ID]); n > 600 {
+	if n := len(e.current[r.ID]); n > 600 {
 		t.Errorf("an end takes %d bytes", n)
 	}
-	if ended, lost := e.lost(&r); !lost || ended.Status != message.Delivered || len(s.Attempts) != keptAttempts {
+	if ended, lost := e.lostByStore(&r); !lost || ended.Status != message.Delivered || len(s.Attempts) != maxStoredAttempts {
 		t.Errorf("got %v, %v, want what the store has lost", ended.Status, lost)
 	}
 }
@@ -29,9 +29,9 @@ func TestEndsAreSmall(t *testing.T) {
 // TestLastAnswersAreKept: of many attempts, the last five have what the service answered.
 func TestLastAnswersAreKept(t *testing.T) {
 	var s message.State
-	for n := range keptAttempts + 3 {
+	for n := range maxStoredAttempts + 3 {
 		before := s.Attempts
-		s.Attempts = with(&s, result{at: time.Now(), sent: sink.SendResult{ResponseExcerpt: strconv.Itoa(n)}})
+		s.Attempts = appendAttempt(&s, attemptResult{startedAt: time.Now(), sendResult: sink.SendResult{ResponseExcerpt: strconv.Itoa(n)}})
 		if len(before) > 0 && before[len(before)-1].Response == "" {
 			t.Fatal("the list that others may read has changed")
 		}

@@ -74,7 +74,7 @@ func TestKilledAtAnyTime(t *testing.T) {
 // TestLostAnswers: the store records what became of a message, or that it is being sent, and its
 // answer gets lost. That is recorded again, and all is sent once.
 func TestLostAnswers(t *testing.T) {
-	for _, unknown := range []dispatch.Policy{dispatch.Retry, dispatch.Fail} {
+	for _, unknown := range []dispatch.UnknownOutcomePolicy{dispatch.PolicyRetry, dispatch.PolicyFail} {
 		synctest.Test(t, func(t *testing.T) {
 			v, r := newTable().process(1, 7), &receiver{}
 			settings := webhooks(r)
@@ -122,7 +122,7 @@ func TestLateAnswer(t *testing.T) {
 		if _, err := w.Cancel(t.Context(), canceled.ID); err != nil {
 			t.Errorf("cancel: %v", err)
 		}
-		w.Review()
+		w.Reevaluate()
 		time.Sleep(time.Second)
 		if arrived, repeated := r.tally(); arrived != 20 || repeated != 0 || v.left() != 0 {
 			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 20, 0 and 0", arrived, repeated, v.left())
@@ -200,7 +200,7 @@ func TestQueueMoves(t *testing.T) {
 			return nil
 		}}
 		a, b := table.process(1, 1), table.process(2, 2)
-		for _, v := range []*view{a, b} {
+		for _, v := range []*storeView{a, b} {
 			for i := range 10 {
 				v.insert(false, hooksTo("a", fmt.Sprint("x", i), messages/20)...)
 			}
@@ -253,7 +253,7 @@ func TestNoAttemptWithoutTheRight(t *testing.T) {
 			t.Error("nothing was sent after the right to send was renewed")
 		}
 		w.stop()
-		w.Due(0)
+		w.NotifyDue(0)
 		synctest.Wait() // the goroutine of the last attempt still looks for a next one
 		looked := func() int {
 			v.mu.Lock()
@@ -274,7 +274,7 @@ func TestFoundWhileBeingSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		table, r := newTable(), &receiver{}
 		settings := webhooks(&mortal{receiver: r})
-		settings.UnknownOutcome = dispatch.Fail
+		settings.UnknownOutcome = dispatch.PolicyFail
 		settings.Channels["webhook"].Channel.(*mortal).dead.Store(true)
 		v := table.process(1, 7)
 		killed := run(t, v, dispatch.Config{Settings: settings})
@@ -286,7 +286,7 @@ func TestFoundWhileBeingSent(t *testing.T) {
 		v.fail(true)
 		v = table.process(1, 7)
 		settings = webhooks(r)
-		settings.UnknownOutcome = dispatch.Fail
+		settings.UnknownOutcome = dispatch.PolicyFail
 		defer run(t, v, dispatch.Config{Settings: settings}).stop()
 		time.Sleep(50 * time.Second)
 		if s := v.state().Status; s != message.Sending {
@@ -317,7 +317,7 @@ func TestStoreForgetsOutcomes(t *testing.T) {
 			return nil
 		})
 		settings := webhooks(r)
-		settings.Workers, settings.SlowCalls = 1, 1
+		settings.Workers, settings.SlowSlots = 1, 1
 		w := run(t, v, dispatch.Config{Settings: settings})
 		defer w.stop()
 		all := []message.Record{hook("slow", "x", 0), hook("a", "x", 0), hook("b", "x", 0)}

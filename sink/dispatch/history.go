@@ -17,16 +17,16 @@ const (
 
 	// An unclassified rejection fails a message when it is at least the message's third, and
 	// neither of the exceptions in responseHistory.isPermanent applies.
-	finalRejection = 3
-	recoveryGrace  = 5 * time.Minute
+	minRejectionsToFail = 3
+	recoveryGrace       = 5 * time.Minute
 
-	historyLifetime  = 2 * time.Hour    // a scope is dropped this long after its last rejection
-	maxHistoryScopes = 20_000           // destinations and domains; accounts are always recorded
-	maxReported      = 50               // scopes in the status
-	reportLifetime   = 15 * time.Minute // a scope is reported this long after its last rejection
+	historyTTL        = 2 * time.Hour    // a scope is dropped this long after its last rejection
+	maxHistoryScopes  = 20_000           // destinations and domains; accounts are always recorded
+	maxReportedScopes = 50               // scopes in the status
+	reportTTL         = 15 * time.Minute // a scope is reported this long after its last rejection
 
-	// workingPeriod is how long an accepted message shows that the provider works.
-	workingPeriod = 10 * time.Second
+	// providerHealthyWindow is how long an accepted message shows that the provider works.
+	providerHealthyWindow = 10 * time.Second
 )
 
 // responseHistory records which of a channel's recent messages the provider has accepted and
@@ -35,9 +35,9 @@ const (
 //
 // Each process has its own history, and starts with an empty one. The dispatcher's lock guards it.
 type responseHistory struct {
-	scopes  map[scope]*scopeHistory // destinations, domains, accounts and the provider
-	started time.Time
-	swept   time.Time
+	scopes      map[scope]*scopeHistory // destinations, domains, accounts and the provider
+	startedAt   time.Time
+	lastSweepAt time.Time
 
 	lastAccepted [2]acceptance // of two different accounts, the latest first
 	lastRecovery time.Time     // when a retry was last accepted after an unclassified rejection
@@ -52,7 +52,7 @@ type acceptance struct {
 type scopeHistory struct {
 	lastAccepted time.Time
 	lastRejected time.Time
-	response     string // the last rejection, for operators
+	lastResponse string // the last rejection, for operators
 	temporary    bool   // the last rejection asked for a later attempt
 
 	// streak counts the messages that were rejected since lastAccepted, without permanent
@@ -69,18 +69,18 @@ type scopeHistory struct {
 }
 
 func newResponseHistory() *responseHistory {
-	return &responseHistory{scopes: map[scope]*scopeHistory{}, started: time.Now()}
+	return &responseHistory{scopes: map[scope]*scopeHistory{}, startedAt: time.Now()}
 }
 
-// of yields the scopes of a route that have a history.
-func (h *responseHistory) of(r route) iter.Seq[*scopeHistory] {
+// scopesOf yields the scopes of a route that have a history.
+func (h *responseHistory) scopesOf(r route) iter.Seq[*scopeHistory] {
 	return func(yield func(*scopeHistory) bool) {
 		if len(h.scopes) == 0 {
 			return
 		}
-		for kind := range scopeKinds {
-			s, ok := r.scope(kind, "")
-			if known := h.scopes[s]; ok && known != nil && !yield(known) {
+		for kind := range numScopeKinds {
+			s, ok := r.scopeOf(kind, "")
+			if history := h.scopes[s]; ok && history != nil && !yield(history) {
 				return
 			}
 		}
@@ -88,17 +88,17 @@ func (h *responseHistory) of(r route) iter.Seq[*scopeHistory] {
 }
 
 // recordAccepted records that the provider has accepted a message after these earlier attempts.
-func (h *responseHistory) recordAccepted(r route, earlier []message.Attempt, now time.Time) {
+func (h *responseHistory) recordAccepted(r route, priorAttempts []message.Attempt, now time.Time) {
 	if h.lastAccepted[0].account != r.account {
 		h.lastAccepted[1] = h.lastAccepted[0]
 	}
 	h.lastAccepted[0] = acceptance{r.account, now}
-	if countUnclassified(earlier) > 0 {
+	if countUnclassified(priorAttempts) > 0 {
 		h.lastRecovery = now
 	}
-	for s := range h.of(r) {
+	for s := range h.scopesOf(r) {
 		s.lastAccepted, s.streak = now, 0
-		if len(earlier) == 0 {
+		if len(priorAttempts) == 0 {
 			s.addFirstAttempt(false)
 		} else {
 			// An accepted retry takes back a rejection, so that greylisting raises no alert.
@@ -111,26 +111,26 @@ func (h *responseHistory) recordAccepted(r route, earlier []message.Attempt, now
 
 // recordRejected records that the provider has rejected a message after these earlier attempts.
 func (h *responseHistory) recordRejected(
-	r route, earlier []message.Attempt, f *sink.DeliveryError, now time.Time,
+	r route, priorAttempts []message.Attempt, err *sink.DeliveryError, now time.Time,
 ) {
 	h.sweep(now)
 	// A message is counted once, so that a few bad messages do not look like an outage.
-	isNew := len(earlier) == 0 || earlier[len(earlier)-1].At.Before(h.started)
-	for kind := range scopeKinds {
+	isNew := len(priorAttempts) == 0 || priorAttempts[len(priorAttempts)-1].At.Before(h.startedAt)
+	for kind := range numScopeKinds {
 		s := h.ensureScope(r, kind)
 		if s == nil {
 			continue
 		}
-		s.lastRejected, s.temporary = now, f.Outcome == sink.OutcomeRetryLater
-		s.response = f.ChannelCode
-		if f.Cause != nil {
-			s.response = f.Cause.Error()
+		s.lastRejected, s.temporary = now, err.Outcome == sink.OutcomeRetryLater
+		s.lastResponse = err.ChannelCode
+		if err.Cause != nil {
+			s.lastResponse = err.Cause.Error()
 		}
 		if isNew {
 			s.addFirstAttempt(true)
 			s.updateMajority(now)
 		}
-		if isNew && f.Outcome != sink.OutcomeRejected {
+		if isNew && err.Outcome != sink.OutcomeRejected {
 			s.extendStreak(r.account, now)
 		}
 	}
@@ -139,7 +139,7 @@ func (h *responseHistory) recordRejected(
 // ensureScope returns the history of a route's scope, and creates it if necessary. It returns nil
 // if the route has no such scope, or there are too many.
 func (h *responseHistory) ensureScope(r route, kind scopeKind) *scopeHistory {
-	key, ok := r.scope(kind, "")
+	key, ok := r.scopeOf(kind, "")
 	if !ok {
 		return nil
 	}
@@ -168,11 +168,11 @@ func (s *scopeHistory) addFirstAttempt(rejected bool) {
 	s.attempts = min(s.attempts+1, windowSize)
 }
 
-func (s *scopeHistory) rejected() int { return bits.OnesCount32(s.window) }
+func (s *scopeHistory) rejectedCount() int { return bits.OnesCount32(s.window) }
 
 func (s *scopeHistory) updateMajority(now time.Time) {
 	switch {
-	case s.rejected() < outageStreak || 2*s.rejected() <= s.attempts:
+	case s.rejectedCount() < outageStreak || 2*s.rejectedCount() <= s.attempts:
 		s.majoritySince = time.Time{}
 	case s.majoritySince.IsZero():
 		s.majoritySince = now
@@ -181,7 +181,7 @@ func (s *scopeHistory) updateMajority(now time.Time) {
 
 // inOutage reports whether the provider has been rejecting all messages in a scope of the route.
 func (h *responseHistory) inOutage(r route) bool {
-	for s := range h.of(r) {
+	for s := range h.scopesOf(r) {
 		if s.streak >= outageStreak && cmp.Or(s.streakAccount, r.account) == r.account {
 			return true
 		}
@@ -190,15 +190,15 @@ func (h *responseHistory) inOutage(r route) bool {
 }
 
 // isPermanent reports whether an unclassified rejection fails a message that had these earlier
-// attempts. The message must have been rejected finalRejection times, and two things must show that
+// attempts. The message must have been rejected minRejectionsToFail times, and two things must show that
 // waiting will not help. The provider has accepted another message on the same route since the
 // previous attempt, so there is no outage. And no rejected message has lately succeeded on a retry,
 // so the provider does not reject at random.
-func (h *responseHistory) isPermanent(r route, earlier []message.Attempt, now time.Time) bool {
-	if countUnclassified(earlier)+1 < finalRejection || now.Sub(h.lastRecovery) < recoveryGrace {
+func (h *responseHistory) isPermanent(r route, priorAttempts []message.Attempt, now time.Time) bool {
+	if countUnclassified(priorAttempts)+1 < minRejectionsToFail || now.Sub(h.lastRecovery) < recoveryGrace {
 		return false
 	}
-	previous := earlier[len(earlier)-1]
+	previous := priorAttempts[len(priorAttempts)-1]
 	s := h.scopes[scope{destinationScope, r.account, r.destination}]
 	return s != nil && s.lastAccepted.After(previous.At.Add(previous.Duration))
 }
@@ -212,9 +212,9 @@ func countUnclassified(attempts []message.Attempt) (n int) {
 	return n
 }
 
-// acceptedOthers reports whether the provider has accepted a message of any other account within
+// acceptedFromOtherAccount reports whether the provider has accepted a message of any other account within
 // the given time.
-func (h *responseHistory) acceptedOthers(account string, within time.Duration, now time.Time) bool {
+func (h *responseHistory) acceptedFromOtherAccount(account string, within time.Duration, now time.Time) bool {
 	last := h.lastAccepted[0]
 	if last.account == account {
 		last = h.lastAccepted[1]
@@ -229,20 +229,20 @@ func (h *responseHistory) resetDestination(r route) {
 
 // sweep drops the scopes without recent rejections, at most once a minute.
 func (h *responseHistory) sweep(now time.Time) {
-	if len(h.scopes) == 0 || now.Sub(h.swept) < time.Minute {
+	if len(h.scopes) == 0 || now.Sub(h.lastSweepAt) < time.Minute {
 		return
 	}
-	h.swept = now
+	h.lastSweepAt = now
 	for key, s := range h.scopes {
-		if now.Sub(s.lastRejected) > historyLifetime {
+		if now.Sub(s.lastRejected) > historyTTL {
 			delete(h.scopes, key)
 		}
 	}
 }
 
-// Rejections describes a set of messages of which a provider rejects most first attempts. Webhook
+// RejectionSummary describes a set of messages of which a provider rejects most first attempts. Webhook
 // endpoints are not included.
-type Rejections struct {
+type RejectionSummary struct {
 	// Scope is "account" if the provider rejects most first attempts of one account. It is "domain"
 	// or "provider" if the provider has rejected at least the last five messages to a recipient
 	// domain, or the last five of all messages.
@@ -256,34 +256,34 @@ type Rejections struct {
 	Temporary bool      `json:"temporary,omitzero"` // that rejection asked for a later attempt
 }
 
-// report returns at most maxReported scopes with many rejections, the widest and oldest first.
-func (h *responseHistory) report(provider string, now time.Time) (all []Rejections) {
+// rejectionSummaries returns at most maxReportedScopes scopes with many rejections, the widest and oldest first.
+func (h *responseHistory) rejectionSummaries(provider string, now time.Time) (summaries []RejectionSummary) {
 	for key, s := range h.scopes {
-		if now.Sub(s.lastRejected) > reportLifetime {
+		if now.Sub(s.lastRejected) > reportTTL {
 			continue
 		}
-		x := Rejections{
-			Scope: key.kind.String(), Rejected: s.rejected(), Attempts: s.attempts,
-			Response: s.response, Temporary: s.temporary,
+		summary := RejectionSummary{
+			Scope: key.kind.String(), Rejected: s.rejectedCount(), Attempts: s.attempts,
+			Response: s.lastResponse, Temporary: s.temporary,
 		}
 		// An outage that only one account has met is that account's, unless no other one sends.
-		shared := s.streakAccount == "" || !h.acceptedOthers(s.streakAccount, historyLifetime, now)
+		shared := s.streakAccount == "" || !h.acceptedFromOtherAccount(s.streakAccount, historyTTL, now)
 		switch outage := s.streak >= outageStreak && shared; {
 		case key.kind == accountScope && !s.majoritySince.IsZero():
-			x.Name, x.Since = message.AccountID(key.account).Name().String(), s.majoritySince.UTC()
+			summary.Name, summary.Since = message.AccountID(key.account).Name().String(), s.majoritySince.UTC()
 		case key.kind == domainScope && outage:
-			x.Name, x.Since = key.name, s.streakStart.UTC()
+			summary.Name, summary.Since = key.name, s.streakStart.UTC()
 		case key.kind == providerScope && outage:
-			x.Name, x.Since = provider, s.streakStart.UTC()
+			summary.Name, summary.Since = provider, s.streakStart.UTC()
 		default:
 			continue
 		}
-		all = append(all, x)
+		summaries = append(summaries, summary)
 	}
 	order := []string{providerScope.String(), accountScope.String(), domainScope.String()}
-	slices.SortFunc(all, func(a, b Rejections) int {
+	slices.SortFunc(summaries, func(a, b RejectionSummary) int {
 		byScope := cmp.Compare(slices.Index(order, a.Scope), slices.Index(order, b.Scope))
 		return cmp.Or(byScope, a.Since.Compare(b.Since), cmp.Compare(a.Name, b.Name))
 	})
-	return all[:min(len(all), maxReported)]
+	return summaries[:min(len(summaries), maxReportedScopes)]
 }

@@ -226,7 +226,7 @@ func TestLimitsAreVisible(t *testing.T) {
 			x.inspect = func(w *world) {
 				r := x.record(x.messages[0])
 				r.Status, r.Attempts = message.Queued, []message.Attempt{{Outcome: c.response.Outcome.String()}}
-				s := w.Present(&r)
+				s := w.LiveState(&r)
 				t.Log(s.HoldCause)
 				if s.HoldReason != c.reason || s.Hold == nil || s.Hold.Scope != c.scope ||
 					s.Hold.PerMinute < c.perMinute || !strings.Contains(s.HoldCause, c.scope) {

@@ -30,7 +30,7 @@ func TestPatience(t *testing.T) {
 			r := &receiver{answer: waitsFor(8 * time.Minute)}
 			settings := mails(r)
 			settings.Workers = 4
-			settings.Channels["email"] = dispatch.ChannelSettings{Channel: r, Timeout: time.Hour, Calls: calls}
+			settings.Channels["email"] = dispatch.ChannelSettings{Channel: r, Timeout: time.Hour, MaxConcurrency: calls}
 			v := newTable().process(1, 7)
 			w := run(t, v, dispatch.Config{Settings: settings})
 			defer w.stop()

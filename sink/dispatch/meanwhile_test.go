@@ -13,7 +13,7 @@ import (
 )
 
 // suppress ends a message in the store, as a suppression list does.
-func suppress(t *testing.T, v *view, id message.ID) {
+func suppress(t *testing.T, v *storeView, id message.ID) {
 	t.Helper()
 	d, _, err := v.FindDelivery(t.Context(), id)
 	if err == nil {
@@ -44,7 +44,7 @@ func TestEndedDuringAnAttempt(t *testing.T) {
 					id := <-calls
 					if want == message.Suppressed {
 						suppress(t, v, id)
-						w.Forget([]message.ID{id})
+						w.Evict([]message.ID{id})
 						time.Sleep(2 * time.Second)
 						w.Configure(mails(r)) // a sender that has stopped tries again at once
 					} else if _, err := w.CancelAll(t.Context(), "a"); err != nil {
@@ -77,8 +77,8 @@ func TestCanceledBeforeTheCall(t *testing.T) {
 			return ""
 		}
 		v := newTable().process(1, 7)
-		oneByOne := map[string]dispatch.ChannelSettings{"email": {Channel: r, Calls: 1}}
-		w := run(t, v, dispatch.Config{Settings: dispatch.Settings{Channels: oneByOne}, Hold: hold})
+		oneByOne := map[string]dispatch.ChannelSettings{"email": {Channel: r, MaxConcurrency: 1}}
+		w := run(t, v, dispatch.Config{Settings: dispatch.Settings{Channels: oneByOne}, AccountHoldReason: hold})
 		defer w.stop()
 		v.insert(true, mailTo("a", "a.example", 1), mailTo("a", "a.example", 2))
 		time.Sleep(call - time.Second)
@@ -111,7 +111,7 @@ func TestSuppressedAtAnotherNode(t *testing.T) {
 			return nil
 		}}
 		v := newTable().process(1, 7)
-		oneByOne := map[string]dispatch.ChannelSettings{"email": {Channel: r, Calls: 1}}
+		oneByOne := map[string]dispatch.ChannelSettings{"email": {Channel: r, MaxConcurrency: 1}}
 		w := run(t, v, dispatch.Config{Settings: dispatch.Settings{Channels: oneByOne}})
 		defer w.stop()
 		all := []message.Record{mailTo("a", "a.example", 1), mailTo("a", "a.example", 2), mailTo("a", "a.example", 3)}

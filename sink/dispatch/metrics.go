@@ -29,11 +29,11 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	}
 }
 
-// begin makes the metrics of a channel, so that they are there before its first attempt.
-func (m *metrics) begin(channel string) {
+// initChannel makes the metrics of a channel, so that they are there before its first attempt.
+func (m *metrics) initChannel(channel string) {
 	m.duration.WithLabelValues(channel)
-	for end := sink.OutcomeSent; end < sink.OutcomeNotAttempted; end++ {
-		m.attempts.WithLabelValues(channel, end.String())
+	for outcome := sink.OutcomeSent; outcome < sink.OutcomeNotAttempted; outcome++ {
+		m.attempts.WithLabelValues(channel, outcome.String())
 	}
 }
 
@@ -53,7 +53,7 @@ var (
 
 // limiterCollector exports the state of every channel's limiters. The names of recipients,
 // destinations and accounts are no labels, because tenants choose them.
-type limiterCollector struct{ d *Dispatcher }
+type limiterCollector struct{ dispatcher *Dispatcher }
 
 func (limiterCollector) Describe(descs chan<- *prometheus.Desc) {
 	descs <- limiterRejectionsDesc
@@ -62,25 +62,25 @@ func (limiterCollector) Describe(descs chan<- *prometheus.Desc) {
 }
 
 func (lc limiterCollector) Collect(metrics chan<- prometheus.Metric) {
-	var all []prometheus.Metric
-	lc.d.mu.Lock()
+	var collected []prometheus.Metric
+	lc.dispatcher.mu.Lock()
 	now := time.Now()
-	for _, c := range lc.d.channels {
-		if c.on() && c.name != Test {
-			all = append(all, c.rateLimit.metrics(c.name, now)...)
-			all = append(all, c.retryBudget.metrics(c.name, now)...)
+	for _, c := range lc.dispatcher.channels {
+		if c.isEnabled() && c.name != TestChannel {
+			collected = append(collected, c.rateLimit.collectMetrics(c.name, now)...)
+			collected = append(collected, c.retryBudget.collectMetrics(c.name, now)...)
 		}
 	}
-	lc.d.mu.Unlock()
-	for _, m := range all {
+	lc.dispatcher.mu.Unlock()
+	for _, m := range collected {
 		metrics <- m
 	}
 }
 
-func (l *limiter) metrics(channel string, now time.Time) []prometheus.Metric {
-	var active, lowestRate [scopeKinds]float64
+func (l *limiter) collectMetrics(channel string, now time.Time) []prometheus.Metric {
+	var active, lowestRate [numScopeKinds]float64
 	for s, b := range l.buckets {
-		if !b.limiting(now) {
+		if !b.isLimiting(now) {
 			continue
 		}
 		active[s.kind]++
@@ -88,19 +88,19 @@ func (l *limiter) metrics(channel string, now time.Time) []prometheus.Metric {
 			lowestRate[s.kind] = rate
 		}
 	}
-	all := []prometheus.Metric{prometheus.MustNewConstMetric(
+	collected := []prometheus.Metric{prometheus.MustNewConstMetric(
 		limiterRejectionsDesc, prometheus.CounterValue, float64(l.rejections), channel, l.name)}
-	for kind := range scopeKinds {
+	for kind := range numScopeKinds {
 		addGauge := func(desc *prometheus.Desc, value float64) {
-			all = append(all, prometheus.MustNewConstMetric(
+			collected = append(collected, prometheus.MustNewConstMetric(
 				desc, prometheus.GaugeValue, value, channel, l.name, kind.String()))
 		}
-		if l.scopes[kind].size > 0 {
+		if l.scopes[kind].capacity > 0 {
 			addGauge(limiterActiveDesc, active[kind])
 		}
 		if active[kind] > 0 {
 			addGauge(limiterRateDesc, lowestRate[kind])
 		}
 	}
-	return all
+	return collected
 }

@@ -112,22 +112,22 @@ type model struct {
 func (m *model) start() {
 	m.store = m.open(sink.Hooks{OnDue: func(in time.Duration) {
 		if d := m.d.Load(); d != nil {
-			d.Due(in)
+			d.NotifyDue(in)
 		}
 	}, BeginOffer: func() func([]*sink.Delivery) {
-		stored := m.d.Load().Offer()
+		stored := m.d.Load().BeginOffer()
 		return func(all []*sink.Delivery) {
 			if m.late.Load() {
-				m.d.Load().Review() // finds them
+				m.d.Load().Reevaluate() // finds them
 				time.Sleep(300 * time.Millisecond)
 			}
 			stored(all)
 		}
 	}})
 	settings := whole(dispatch.Settings{BaseDelay: 10 * time.Millisecond, Channels: map[string]dispatch.ChannelSettings{
-		"webhook": {Channel: m}, "whatsapp": {Channel: m, Reports: true}}})
-	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Gates: newGatesWith(breaker.Settings{FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond}), Sharers: func() int { return 1 },
-		Weight: func(string) int { return 1 }, Hold: func(string) string { return "" },
+		"webhook": {Channel: m}, "whatsapp": {Channel: m, HasDeliveryReports: true}}})
+	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Breakers: newGatesWith(breaker.Settings{FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond}), NodeCount: func() int { return 1 },
+		AccountWeight: func(string) int { return 1 }, AccountHoldReason: func(string) string { return "" },
 		Logger: slog.New(anomalytest.Watch(m.T).Handler())})
 	m.d.Store(d)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -299,7 +299,7 @@ func (m *model) settle() {
 				if l.settled() || l.TTL > 0 && time.Since(moved) < 45*time.Second {
 					continue // if its endpoint pauses, it ends when the expired ones are looked for, every 30 s
 				}
-				s := m.d.Load().Present(&message.Record{ID: l.ID, Message: l.Message, State: l.last, Destination: l.Destination})
+				s := m.d.Load().LiveState(&message.Record{ID: l.ID, Message: l.Message, State: l.last, Destination: l.Destination})
 				m.Fatalf("%d messages stand still, such as %s (%q) as %v: %s until %v", open, l.ID, l.ClientRef, s.Status, s.HoldReason, s.NextAttemptAt)
 			}
 		}

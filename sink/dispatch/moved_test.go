@@ -53,7 +53,7 @@ func TestWhatWaitsForAnEndpoint(t *testing.T) {
 						}
 						return nil
 					})
-					w := run(t, v, dispatch.Config{Settings: webhooks(r), Service: e.service})
+					w := run(t, v, dispatch.Config{Settings: webhooks(r), ResolveService: e.service})
 					defer w.stop()
 					v.insert(true, toEndpoint(3)...)
 					v.insert(true, hook("acme", "other", 1)) // on another host, where it is refused, too
@@ -69,7 +69,7 @@ func TestWhatWaitsForAnEndpoint(t *testing.T) {
 						want = message.Delivered
 						e.at.Store(new("webhook:new:443"))
 					}
-					if err := w.Moved(t.Context(), "acme", "webhook:ep_a"); err != nil {
+					if err := w.DestinationChanged(t.Context(), "acme", "webhook:ep_a"); err != nil {
 						t.Fatal(err)
 					}
 					time.Sleep(2 * time.Second)
@@ -103,13 +103,13 @@ func TestMovedDuringAnAttempt(t *testing.T) {
 					return sink.Classification{Outcome: sink.OutcomeRetryLater, Code: "code"}.Err("503", time.Hour, nil)
 				})
 				v.latency = write
-				w := run(t, v, dispatch.Config{Settings: webhooks(r), Service: e.service})
+				w := run(t, v, dispatch.Config{Settings: webhooks(r), ResolveService: e.service})
 				defer w.stop()
 				v.insert(true, toEndpoint(1)...)
 				<-called
 				time.Sleep(after)
 				e.at.Store(to)
-				if err := w.Moved(t.Context(), "acme", "webhook:ep_a"); err != nil {
+				if err := w.DestinationChanged(t.Context(), "acme", "webhook:ep_a"); err != nil {
 					t.Fatal(err)
 				}
 				time.Sleep(10 * time.Second)
@@ -126,7 +126,7 @@ func TestDeletedWhileTheNodeWasAway(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v, r, e := newTable().process(1, 7), &receiver{}, &endpoints{}
 		v.insert(false, toEndpoint(20)...)
-		w := run(t, v, dispatch.Config{Settings: webhooks(r), Service: e.service})
+		w := run(t, v, dispatch.Config{Settings: webhooks(r), ResolveService: e.service})
 		defer w.stop()
 		time.Sleep(time.Minute)
 		if arrived, _ := r.tally(); arrived != 0 || v.count()[message.Canceled] != 20 {

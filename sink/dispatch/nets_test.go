@@ -14,11 +14,11 @@ import (
 )
 
 // lateRecords is a store that answers a while after it has recorded something.
-type lateRecords struct{ *view }
+type lateRecords struct{ *storeView }
 
 func (l lateRecords) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	defer time.Sleep(3 * time.Second)
-	return l.view.RecordChanges(ctx, changes)
+	return l.storeView.RecordChanges(ctx, changes)
 }
 
 // TestNets: a delivery that the store never announces is sent all the same, and the net that has
@@ -30,21 +30,21 @@ func TestNets(t *testing.T) {
 		return r
 	}
 	for name, c := range map[string]struct {
-		plant func(w *world, v *view)
+		plant func(w *world, v *storeView)
 		net   string // empty means that none catches anything
 	}{
-		"never offered": {net: anomaly.CheckScan, plant: func(_ *world, v *view) {
+		"never offered": {net: anomaly.CheckScan, plant: func(_ *world, v *storeView) {
 			v.insert(false, hook("a", "x", 0))
 		}},
-		"its time is never announced": {net: anomaly.CheckDue, plant: func(w *world, v *view) {
+		"its time is never announced": {net: anomaly.CheckDue, plant: func(w *world, v *storeView) {
 			w.nets.Expect(anomaly.CheckDue)
 			v.hooks.OnDue = nil
 			v.hooks.BeginOffer = nil
 			v.insert(true, scheduled())
 		}},
-		"offered a minute late": {plant: func(w *world, v *view) {
+		"offered a minute late": {plant: func(w *world, v *storeView) {
 			v.hooks.BeginOffer = func() func([]*sink.Delivery) {
-				stored := w.Offer()
+				stored := w.BeginOffer()
 				return func(all []*sink.Delivery) {
 					time.Sleep(time.Minute)
 					stored(all)
@@ -52,19 +52,19 @@ func TestNets(t *testing.T) {
 			}
 			v.insert(true, hook("a", "x", 0))
 		}},
-		"its time is announced just after the look": {plant: func(w *world, v *view) {
+		"its time is announced just after the look": {plant: func(w *world, v *storeView) {
 			v.hooks.BeginOffer = nil
 			v.hooks.OnDue = func(in time.Duration) {
 				time.Sleep(21 * time.Second)
-				w.Due(in)
+				w.NotifyDue(in)
 			}
 			v.insert(true, scheduled())
 		}},
-		"the answer to the write was lost": {plant: func(w *world, v *view) {
-			w.Offer()(nil)
+		"the answer to the write was lost": {plant: func(w *world, v *storeView) {
+			w.BeginOffer()(nil)
 			v.insert(false, hook("a", "x", 0))
 		}},
-		"the store was away": {plant: func(_ *world, v *view) {
+		"the store was away": {plant: func(_ *world, v *storeView) {
 			v.fail(true)
 			time.Sleep(time.Minute)
 			v.insert(false, hook("a", "x", 0))
@@ -111,7 +111,7 @@ func TestWokenBeforeTheAnswer(t *testing.T) {
 		defer w.stop()
 		time.Sleep(time.Second)
 		v.insert(true, hook("a", "x", 0))
-		w.Due(2 * time.Second) // for some other message
+		w.NotifyDue(2 * time.Second) // for some other message
 		time.Sleep(10 * time.Second)
 		if arrived, _ := r.tally(); arrived != 1 {
 			t.Error("the message has not been tried again")

@@ -16,7 +16,7 @@ import (
 
 // forgetful is a store whose reader finds nothing: what is ready there doesn't get into memory.
 // The patrol, which reads single messages, finds it.
-type forgetful struct{ *view }
+type forgetful struct{ *storeView }
 
 func (f forgetful) ReadFlows(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery, error) {
 	for _, c := range from {
@@ -24,7 +24,7 @@ func (f forgetful) ReadFlows(ctx context.Context, from []sink.Cursor) ([]*sink.D
 			return nil, nil
 		}
 	}
-	return f.view.ReadFlows(ctx, from)
+	return f.storeView.ReadFlows(ctx, from)
 }
 
 // TestOverdue: a message that could be sent and isn't is found, and only that.
@@ -32,7 +32,7 @@ func TestOverdue(t *testing.T) {
 	awaitOverdue := func(t *testing.T, w *world, within time.Duration) (all []sink.StuckMessage) {
 		for range int(within / time.Second) {
 			time.Sleep(time.Second)
-			if all = w.Overdue(); len(all) > 0 {
+			if all = w.OverdueMessages(); len(all) > 0 {
 				return all
 			}
 		}
@@ -86,8 +86,8 @@ func TestOverdue(t *testing.T) {
 				v := newTable().process(1, 1)
 				settings := whole(webhooks(backlog.receiver))
 				settings.Workers /= backlog.shrink
-				settings.SlowCalls /= backlog.shrink
-				settings.Memory /= backlog.shrink
+				settings.SlowSlots /= backlog.shrink
+				settings.CacheBytes /= backlog.shrink
 				w := run(t, v, dispatch.Config{Settings: settings})
 				defer w.stop()
 				for a := range backlog.accounts {

@@ -28,13 +28,13 @@ type sender struct {
 	endless  bool // whenever a call begins, the next message arrives
 }
 
-func (s *sender) healthy() bool { return !s.dead && s.takes < slowCall }
+func (s *sender) healthy() bool { return !s.dead && s.takes < slowRequestThreshold }
 
 // event is the arrival of a message or the end of its call.
 type event struct {
 	at   time.Duration
 	from *sender
-	call *item // nil means it arrives
+	call *cacheEntry // nil means it arrives
 }
 
 type events []event
@@ -51,22 +51,22 @@ func (e *events) Pop() any {
 
 // simulation runs a picker without a store or a network.
 type simulation struct {
-	*memory
+	*deliveryCache
 	epoch time.Time
 	events
 	now     time.Duration
-	arrived map[*item]time.Duration
-	of      map[*item]*sender
+	arrived map[*cacheEntry]time.Duration
+	of      map[*cacheEntry]*sender
 	waits   map[*sender][]time.Duration // until a call began
 	used    map[string]time.Duration    // call time by account
 }
 
 func newSimulation(places, slowPlaces int, senders []*sender) *simulation {
 	weights := map[string]int{}
-	s := &simulation{arrived: map[*item]time.Duration{}, of: map[*item]*sender{}, waits: map[*sender][]time.Duration{}, used: map[string]time.Duration{}}
-	s.memory = newMemory(nil, func(account string) int { return weights[account] })
+	s := &simulation{arrived: map[*cacheEntry]time.Duration{}, of: map[*cacheEntry]*sender{}, waits: map[*sender][]time.Duration{}, used: map[string]time.Duration{}}
+	s.deliveryCache = newDeliveryCache(nil, func(account string) int { return weights[account] })
 	s.epoch = time.Unix(0, 0)
-	s.picker.quick.size, s.picker.slow.size = places, slowPlaces
+	s.scheduler.fastPool.size, s.scheduler.slowPool.size = places, slowPlaces
 	for _, from := range senders {
 		weights[from.account] = from.weight
 		for _, at := range from.arrivals {
@@ -82,7 +82,7 @@ func everybody(*flow) bool { return true }
 func (s *simulation) run(until time.Duration) {
 	at := func(d time.Duration) time.Time { return s.epoch.Add(d) }
 	for s.now < until {
-		for i := s.pick(at(s.now), math.MaxInt, everybody); i != nil; i = s.pick(at(s.now), math.MaxInt, everybody) {
+		for i := s.pickNext(at(s.now), math.MaxInt, everybody); i != nil; i = s.pickNext(at(s.now), math.MaxInt, everybody) {
 			from := s.of[i]
 			s.waits[from] = append(s.waits[from], s.now-s.arrived[i])
 			heap.Push(s, event{s.now + from.takes, from, i})
@@ -101,14 +101,14 @@ func (s *simulation) run(until time.Duration) {
 				v = breaker.Failure
 			}
 			s.used[e.from.account] += e.from.takes
-			s.done(e.call, v, at(s.now))
+			s.finishRequest(e.call, v, at(s.now))
 			continue
 		}
 		d := &sink.Delivery{Record: message.Record{Message: message.Message{Account: e.from.account, Priority: e.from.lane}, Destination: "webhook:x/" + e.from.to}}
-		i := &item{Delivery: d, flow: s.flow(d.Flow())}
+		i := &cacheEntry{Delivery: d, flow: s.getOrCreateFlow(d.Flow())}
 		s.arrived[i], s.of[i] = s.now, e.from
-		i.flow.items = append(i.flow.items, i)
-		s.update(i.flow)
+		i.flow.entries = append(i.flow.entries, i)
+		s.updateFlow(i.flow)
 	}
 }
 

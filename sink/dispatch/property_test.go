@@ -19,9 +19,9 @@ func TestProperty15_MessagesWaitForTheirBreaker(t *testing.T) {
 		fault := "" // told outside of the bubble, which has a goroutine of its own
 		synctest.Test(t, func(t *testing.T) {
 			v, r, b := newTable().process(1, 7), &receiver{}, newGates()
-			w := run(t, v, dispatch.Config{Settings: webhooks(r), Gates: b})
+			w := run(t, v, dispatch.Config{Settings: webhooks(r), Breakers: b})
 			defer w.stop()
-			set := func(open bool) { hold(b, "webhook:x.test:443", open) }
+			set := func(open bool) { holdStatus(b, "webhook:x.test:443", open) }
 			synctest.Wait() // until the dispatcher listens to the breaker
 			sent := 0
 			for range rapid.IntRange(1, 8).Draw(rt, "steps") {

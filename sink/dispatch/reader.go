@@ -10,240 +10,240 @@ import (
 )
 
 const (
-	wakeMost    = 1000
-	wakeRest    = 30 * time.Second // unless something is due earlier
-	expiredMost = 500
-	expiredRest = 30 * time.Second
-	idleRest    = 5 * time.Second // how long to wait when there was nothing to read
+	maxPromoteBatch     = 1000
+	promoteInterval     = 30 * time.Second // unless something is due earlier
+	maxExpiredBatch     = 500
+	expiryCheckInterval = 30 * time.Second
+	idlePollInterval    = 5 * time.Second // how long to wait when there was nothing to read
 )
 
-// reader brings deliveries from the store into memory. It also ends those that have expired in the
+// storeReader brings deliveries from the store into memory. It also ends those that have expired in the
 // store. There is one, and it makes one call to the store at a time.
-type reader struct {
-	d        *Dispatcher
-	expire   time.Time // when Queue.Expired must be called
-	failures int       // of steps, since the store was last read
-	busy     bool      // a step of this round has had something to do
+type storeReader struct {
+	dispatcher        *Dispatcher
+	nextExpiryCheckAt time.Time // when Queue.Expired must be called
+	failures          int       // of steps, since the store was last read
+	didWork           bool      // a step of this round has had something to do
 }
 
 // run reads until ctx ends. Its steps take turns.
-func (r *reader) run(ctx context.Context) {
+func (r *storeReader) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		r.d.mu.Lock()
-		channels := r.d.channels
-		r.d.mu.Unlock()
+		r.dispatcher.mu.Lock()
+		channels := r.dispatcher.channels
+		r.dispatcher.mu.Unlock()
 
-		r.busy = false
-		r.step(ctx, func() (bool, error) { return r.wakeDueLocked(ctx) })
-		r.step(ctx, func() (bool, error) { return r.endExpiredLocked(ctx) })
+		r.didWork = false
+		r.runStep(ctx, func() (bool, error) { return r.promoteDueLocked(ctx) })
+		r.runStep(ctx, func() (bool, error) { return r.finalizeExpiredLocked(ctx) })
 		for _, c := range channels {
-			r.step(ctx, func() (bool, error) { return r.readOnLocked(ctx, c) })
-			r.step(ctx, func() (bool, error) { return r.scanOnLocked(ctx, c) })
+			r.runStep(ctx, func() (bool, error) { return r.prefetchLocked(ctx, c) })
+			r.runStep(ctx, func() (bool, error) { return r.scanNextLocked(ctx, c) })
 		}
-		r.d.tellFindings(findingPatience)
-		if !r.busy {
-			r.noteSuccess()
-			r.idle(ctx)
+		r.dispatcher.reportAnomalies(findingGracePeriod)
+		if !r.didWork {
+			r.recordSuccess()
+			r.waitForWork(ctx)
 		}
 	}
-	r.d.tellFindings(0)
+	r.dispatcher.reportAnomalies(0)
 }
 
-// step does something under the lock. If that has found something, attempts begin; if it has
+// runStep does something under the lock. If that has found something, attempts begin; if it has
 // failed, the next step waits.
-func (r *reader) step(ctx context.Context, do func() (did bool, err error)) {
+func (r *storeReader) runStep(ctx context.Context, step func() (didWork bool, err error)) {
 	if ctx.Err() != nil {
 		return
 	}
-	r.d.mu.Lock()
-	did, err := do()
-	r.d.mu.Unlock()
+	r.dispatcher.mu.Lock()
+	didWork, err := step()
+	r.dispatcher.mu.Unlock()
 	switch {
 	case err != nil:
-		r.busy = true
-		r.noteFailure(ctx, err)
+		r.didWork = true
+		r.recordFailure(ctx, err)
 		_ = retry.Wait(ctx, storeBackoff.Delay(r.failures, rand.Uint64()))
-	case did:
-		r.busy = true
-		r.noteSuccess()
-		r.d.start()
+	case didWork:
+		r.didWork = true
+		r.recordSuccess()
+		r.dispatcher.startAttempts()
 	}
 }
 
-func (r *reader) noteFailure(ctx context.Context, err error) {
+func (r *storeReader) recordFailure(ctx context.Context, err error) {
 	r.failures++
 	first := r.failures == 1 && ctx.Err() == nil
-	r.d.mu.Lock()
-	r.d.excuseLocked() // the store may have done what it could not tell any more
+	r.dispatcher.mu.Lock()
+	r.dispatcher.expectUnannouncedLocked() // the store may have done what it could not tell any more
 	if first {
-		r.d.patrol.unread = &sink.StuckMessage{
+		r.dispatcher.watchdog.readFailure = &sink.StuckMessage{
 			Kind:  sink.StuckUnreadable,
 			Since: time.Now(),
 			Cause: err.Error(),
 		}
 	}
-	r.d.mu.Unlock()
+	r.dispatcher.mu.Unlock()
 	if first {
-		r.d.cfg.Logger.Warn("The store can't be read. Deliveries wait there until it can.",
+		r.dispatcher.cfg.Logger.Warn("The store can't be read. Deliveries wait there until it can.",
 			"err", err)
 	}
 }
 
-func (r *reader) noteSuccess() {
+func (r *storeReader) recordSuccess() {
 	if r.failures == 0 {
 		return
 	}
 	r.failures = 0
-	r.d.mu.Lock()
-	r.d.patrol.unread = nil
-	r.d.mu.Unlock()
+	r.dispatcher.mu.Lock()
+	r.dispatcher.watchdog.readFailure = nil
+	r.dispatcher.mu.Unlock()
 }
 
-// idle waits until there may be something to read.
-func (r *reader) idle(ctx context.Context) {
-	r.d.mu.Lock()
-	rest := min(time.Until(r.d.wake), idleRest)
-	r.d.mu.Unlock()
+// waitForWork waits until there may be something to read.
+func (r *storeReader) waitForWork(ctx context.Context) {
+	r.dispatcher.mu.Lock()
+	timeout := min(time.Until(r.dispatcher.nextPromoteAt), idlePollInterval)
+	r.dispatcher.mu.Unlock()
 	select {
 	case <-ctx.Done():
-	case <-r.d.toRead:
-	case <-time.After(rest):
+	case <-r.dispatcher.wakeReader:
+	case <-time.After(timeout):
 	}
 }
 
-// callLocked calls the store, and gives up the lock for that time.
-func (r *reader) callLocked(call func()) *view {
-	v := r.d.viewLocked()
-	r.d.mu.Unlock()
+// callStoreLocked calls the store, and gives up the lock for that time.
+func (r *storeReader) callStoreLocked(call func()) *storeView {
+	v := r.dispatcher.openViewLocked()
+	r.dispatcher.mu.Unlock()
 	call()
-	r.d.mu.Lock()
-	delete(r.d.views, v)
+	r.dispatcher.mu.Lock()
+	delete(r.dispatcher.openViews, v)
 	return v
 }
 
-// readOnLocked reads on in those flows of a channel that have little left in memory.
-func (r *reader) readOnLocked(ctx context.Context, c *channel) (did bool, err error) {
-	d := r.d
-	d.ownedLocked()
-	from := c.memory.ask(time.Now())
-	if len(from) == 0 {
+// prefetchLocked reads on in those flows of a channel that have little left in memory.
+func (r *storeReader) prefetchLocked(ctx context.Context, c *channel) (didWork bool, err error) {
+	d := r.dispatcher
+	d.refreshOwnershipLocked()
+	cursors := c.cache.planReads(time.Now())
+	if len(cursors) == 0 {
 		return false, nil
 	}
 	var found []*sink.Delivery
-	v := r.callLocked(func() { found, err = d.cfg.Queue.ReadFlows(ctx, from) })
-	for _, at := range from { // found has the deliveries flow by flow
+	v := r.callStoreLocked(func() { found, err = d.cfg.Queue.ReadFlows(ctx, cursors) })
+	for _, cursor := range cursors { // found has the deliveries flow by flow
 		n := 0
-		for n < len(found) && found[n].Flow() == at.Flow {
+		for n < len(found) && found[n].Flow() == cursor.Flow {
 			n++
 		}
-		d.noteReadLocked(v, at.Flow, found[:n])
-		for _, x := range found[:n] {
-			d.foundLocked(v, x, true)
-			at.After = x.Record.ID
+		d.confirmFindingLocked(v, cursor.Flow, found[:n])
+		for _, delivery := range found[:n] {
+			d.cacheDeliveryLocked(v, delivery, true)
+			cursor.After = delivery.Record.ID
 		}
 		found = found[n:]
-		more := err != nil || n >= at.Limit
-		c.endRead(at, more)
+		hasMore := err != nil || n >= cursor.Limit
+		c.finishRead(cursor, hasMore)
 	}
 	return true, err
 }
 
-// wakeDueLocked makes deliveries ready whose time has come.
-func (r *reader) wakeDueLocked(ctx context.Context) (did bool, err error) {
-	d := r.d
-	present := time.Now()
-	if present.Before(d.wake) {
+// promoteDueLocked makes deliveries ready whose time has come.
+func (r *storeReader) promoteDueLocked(ctx context.Context) (didWork bool, err error) {
+	d := r.dispatcher
+	now := time.Now()
+	if now.Before(d.nextPromoteAt) {
 		return false, nil
 	}
-	d.wake = present.Add(wakeRest) // it is lowered if something becomes due during the call
-	if len(d.ownedLocked().Queues) == 0 {
+	d.nextPromoteAt = now.Add(promoteInterval) // it is lowered if something becomes due during the call
+	if len(d.refreshOwnershipLocked().Queues) == 0 {
 		return false, nil
 	}
-	onlyNet := d.nets.nothingDue
-	d.nets.nothingDue = true // until the answer, or anybody else, says otherwise
+	expectedNothingDue := d.reconciler.nothingDue
+	d.reconciler.nothingDue = true // until the answer, or anybody else, says otherwise
 	var ready []*sink.Delivery
-	var next time.Duration
-	v := r.callLocked(func() { ready, next, err = d.cfg.Queue.PromoteDue(ctx, wakeMost) })
-	unexpected := onlyNet && d.nets.nothingDue
-	for _, x := range ready {
-		news := d.newsLocked(v, x)
-		d.foundLocked(v, x, false)
-		if unexpected && news {
-			d.nets.woken(x)
+	var nextDue time.Duration
+	v := r.callStoreLocked(func() { ready, nextDue, err = d.cfg.Queue.PromoteDue(ctx, maxPromoteBatch) })
+	unexpected := expectedNothingDue && d.reconciler.nothingDue
+	for _, delivery := range ready {
+		isUnknown := d.isUnknownDeliveryLocked(v, delivery)
+		d.cacheDeliveryLocked(v, delivery, false)
+		if unexpected && isUnknown {
+			d.reconciler.recordUnexpectedDue(delivery)
 		}
 	}
 	switch {
 	case err != nil:
-		d.dueLocked(0)
-	case next >= 0:
-		d.dueLocked(next)
+		d.schedulePromoteLocked(0)
+	case nextDue >= 0:
+		d.schedulePromoteLocked(nextDue)
 	}
 	return len(ready) > 0, err
 }
 
-// endExpiredLocked ends messages that have expired before their turn came, such as those to dead
+// finalizeExpiredLocked ends messages that have expired before their turn came, such as those to dead
 // destinations.
-func (r *reader) endExpiredLocked(ctx context.Context) (did bool, err error) {
-	d := r.d
-	present := time.Now()
-	owned := d.ownedLocked()
-	if present.Before(r.expire) || len(owned.Queues) == 0 || owned.Paused {
+func (r *storeReader) finalizeExpiredLocked(ctx context.Context) (didWork bool, err error) {
+	d := r.dispatcher
+	now := time.Now()
+	ownership := d.refreshOwnershipLocked()
+	if now.Before(r.nextExpiryCheckAt) || len(ownership.Queues) == 0 || ownership.Paused {
 		return false, nil
 	}
-	r.expire = present.Add(expiredRest)
+	r.nextExpiryCheckAt = now.Add(expiryCheckInterval)
 	var found []*sink.Delivery
-	v := r.callLocked(func() { found, err = d.cfg.Queue.ListExpired(ctx, expiredMost) })
-	if len(found) >= expiredMost {
-		r.expire = present // there may be more
+	v := r.callStoreLocked(func() { found, err = d.cfg.Queue.ListExpired(ctx, maxExpiredBatch) })
+	if len(found) >= maxExpiredBatch {
+		r.nextExpiryCheckAt = now // there may be more
 	}
-	var group []sink.Change
-	for _, x := range found {
-		if v.recorded[x.Record.ID] {
+	var batch []sink.Change
+	for _, delivery := range found {
+		if v.changedIDs[delivery.Record.ID] {
 			continue
 		}
-		if ok := d.reserveLocked(x.Record.ID); ok {
-			group = append(group, expired(x))
+		if ok := d.reserveEntryLocked(delivery.Record.ID); ok {
+			batch = append(batch, expiredChange(delivery))
 		}
 	}
-	if len(group) == 0 {
+	if len(batch) == 0 {
 		return false, err
 	}
-	r.callLocked(func() {
-		if d.outcomes.write(ctx, group) {
-			d.recorded(group)
+	r.callStoreLocked(func() {
+		if d.outcomeWriter.writeBatch(ctx, batch) {
+			d.onRecorded(batch)
 		}
 	})
 	return true, err
 }
 
-// scanOnLocked looks in the store for flows that a channel doesn't know.
-func (r *reader) scanOnLocked(ctx context.Context, c *channel) (did bool, err error) {
-	d := r.d
-	m := c.memory
-	if !c.on() {
+// scanNextLocked looks in the store for flows that a channel doesn't know.
+func (r *storeReader) scanNextLocked(ctx context.Context, c *channel) (didWork bool, err error) {
+	d := r.dispatcher
+	cache := c.cache
+	if !c.isEnabled() {
 		return false, nil
 	}
-	at, limit, ok := m.scanStep(time.Now(), d.ownedLocked().Queues)
+	span, limit, ok := cache.nextScanStep(time.Now(), d.refreshOwnershipLocked().Queues)
 	if !ok {
 		return false, nil
 	}
 	var found []sink.Flow
-	v := r.callLocked(func() { found, err = d.cfg.Queue.ScanFlows(ctx, at.after, limit) })
+	v := r.callStoreLocked(func() { found, err = d.cfg.Queue.ScanFlows(ctx, span.after, limit) })
 	if err != nil {
-		m.scan.spans = append(m.scan.spans, at)
+		cache.scan.spans = append(cache.scan.spans, span)
 		return true, err
 	}
 	for _, key := range found {
-		if d.channelLocked(key.Destination) != c || !at.has(key) || !d.servesLocked(key) {
+		if d.channelForLocked(key.Destination) != c || !span.contains(key) || !d.canDispatchLocked(key) {
 			continue
 		}
-		if m.scan.net && m.flows[key] == nil {
-			d.nets.scanned(key)
+		if cache.scan.isReconciliation && cache.flows[key] == nil {
+			d.reconciler.recordUnknownFlow(key)
 		}
-		m.miss(key)
-		d.patrol.add(key)
+		cache.markBehind(key)
+		d.watchdog.addFlow(key)
 	}
-	m.scan.took += time.Since(v.began)
-	m.scan.found(time.Now(), at, found, len(found) >= limit)
+	cache.scan.queryTime += time.Since(v.openedAt)
+	cache.scan.finishStep(time.Now(), span, found, len(found) >= limit)
 	return true, nil
 }

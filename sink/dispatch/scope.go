@@ -11,7 +11,7 @@ const (
 	domainScope                       // all accounts' messages to a domain (WhatsApp: a country)
 	accountScope                      // all messages of an account
 	providerScope                     // all messages of the channel
-	scopeKinds
+	numScopeKinds
 )
 
 // String returns the name that metrics, the status and the API use.
@@ -39,9 +39,9 @@ func (r route) isEndpoint() bool {
 	return strings.Contains(service, ":")
 }
 
-// scope returns the route's scope of a kind, or false if the route has none. recipient may be empty
+// scopeOf returns the route's scope of a kind, or false if the route has none. recipient may be empty
 // if the caller is not concerned with a single message.
-func (r route) scope(kind scopeKind, recipient string) (scope, bool) {
+func (r route) scopeOf(kind scopeKind, recipient string) (scope, bool) {
 	switch {
 	case kind == destinationScope:
 		return scope{kind, r.account, r.destination}, true

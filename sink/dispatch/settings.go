@@ -16,22 +16,22 @@ type Settings struct {
 	// asks for that.
 	BaseDelay time.Duration `yaml:"base_delay" default:"1s" range:"1ms 7d" change:"live"`
 	MaxDelay  time.Duration `yaml:"max_delay" default:"4h" range:"1ms 7d" change:"live"`
-	// A channel makes Workers calls at once to destinations that answer quickly, and SlowCalls to
+	// A channel makes Workers calls at once to destinations that answer quickly, and SlowSlots to
 	// all others.
 	Workers   int `yaml:"workers_per_channel" default:"32" range:"1 10000" change:"live"`
-	SlowCalls int `yaml:"slow_workers_per_channel" default:"1000" range:"1 100000" change:"live"`
+	SlowSlots int `yaml:"slow_workers_per_channel" default:"1000" range:"1 100000" change:"live"`
 
-	UnknownOutcome Policy `yaml:"unknown_outcome" default:"retry" oneof:"retry fail" change:"live"`
+	UnknownOutcome UnknownOutcomePolicy `yaml:"unknown_outcome" default:"retry" oneof:"retry fail" change:"live"`
 
 	// AttemptTimeout is for one attempt, unless its channel has a time of its own. It is also how
 	// long attempts may go on after the right to send has ended: then another node takes the queue
 	// over.
 	AttemptTimeout time.Duration `yaml:"-"`
-	// Memory is about how many bytes each channel has for deliveries; less if operators have added
+	// CacheBytes is about how many bytes each channel has for deliveries; less if operators have added
 	// senders.
-	Memory int `yaml:"-"`
-	// Grace is how long attempts under way may take after a stop, and then their recording.
-	Grace time.Duration `yaml:"-"`
+	CacheBytes int `yaml:"-"`
+	// ShutdownGrace is how long attempts under way may take after a stop, and then their recording.
+	ShutdownGrace time.Duration `yaml:"-"`
 	// Channels has the channels that are on, by the names with which their destinations begin.
 	// Messages for others wait.
 	Channels map[string]ChannelSettings `yaml:"-"`
@@ -43,28 +43,28 @@ type ChannelSettings struct {
 	// Timeout is for one attempt, where the protocol asks for more patience than the gates have; 0
 	// means AttemptTimeout.
 	Timeout time.Duration
-	// PerSecond limits the attempts of all nodes together; 0 means no limit.
-	PerSecond float64
-	// Calls limits the calls at once, for services that take fewer connections than Workers; 0
+	// MaxPerSecond limits the attempts of all nodes together; 0 means no limit.
+	MaxPerSecond float64
+	// MaxConcurrency limits the calls at once, for services that take fewer connections than Workers; 0
 	// means no limit.
-	Calls          int
-	UnknownOutcome Policy // overrides the general one, if it isn't empty
+	MaxConcurrency int
+	UnknownOutcome UnknownOutcomePolicy // overrides the general one, if it isn't empty
 	// Fallback is the channel that sends the messages while this one is down; empty means that they
 	// wait.
 	Fallback string
-	// Reports means that the provider reports later what became of a message. It gets time for that
+	// HasDeliveryReports means that the provider reports later what became of a message. It gets time for that
 	// before a message whose outcome is unknown is sent again or fails.
-	Reports bool
+	HasDeliveryReports bool
 }
 
-// reportTime is how long a provider has to report on a message whose outcome is unknown.
-const reportTime = breaker.ProviderReportDelay
+// reportTimeout is how long a provider has to report on a message whose outcome is unknown.
+const reportTimeout = breaker.ProviderReportDelay
 
-// Policy says what to do after an attempt whose outcome is unknown. Its values are those of the
+// UnknownOutcomePolicy says what to do after an attempt whose outcome is unknown. Its values are those of the
 // configuration.
-type Policy string
+type UnknownOutcomePolicy string
 
 const (
-	Retry Policy = "retry" // a message is sent at least once
-	Fail  Policy = "fail"  // at most once
+	PolicyRetry UnknownOutcomePolicy = "retry" // a message is sent at least once
+	PolicyFail  UnknownOutcomePolicy = "fail"  // at most once
 )

@@ -10,7 +10,7 @@ import (
 
 // TestRejectionsUseBoundedMemory has one account send to ever new recipients and domains.
 func TestRejectionsUseBoundedMemory(t *testing.T) {
-	history, limiter, now := newResponseHistory(), newLimiter(&rateLimit), time.Now()
+	history, limiter, now := newResponseHistory(), newLimiter(&rateLimitPolicy), time.Now()
 	rejection := &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassified}}
 	for i := range maxHistoryScopes {
 		now = now.Add(100 * time.Millisecond)
@@ -25,13 +25,13 @@ func TestRejectionsUseBoundedMemory(t *testing.T) {
 	for range outageStreak {
 		history.recordRejected(route{"b", "email/new.example"}, nil, rejection, now)
 	}
-	if report := history.report("email", now); len(report) < 3 || report[2].Name != "b" {
+	if report := history.rejectionSummaries("email", now); len(report) < 3 || report[2].Name != "b" {
 		t.Errorf("a full history does not report another account: %+v", report)
 	}
-	if report := history.report("email", now.Add(reportLifetime+time.Second)); len(report) > 0 {
+	if report := history.rejectionSummaries("email", now.Add(reportTTL+time.Second)); len(report) > 0 {
 		t.Errorf("rejections that have ended are still reported: %+v", report)
 	}
-	now = now.Add(historyLifetime + time.Minute)
+	now = now.Add(historyTTL + time.Minute)
 	history.recordAccepted(route{"a", "email/0"}, nil, now)
 	limiter.recordAccepted(route{"a", "email/0"}, "0", now)
 	if scopes, buckets := len(history.scopes), len(limiter.buckets); scopes > 0 || buckets > 0 {

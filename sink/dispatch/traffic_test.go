@@ -103,7 +103,7 @@ func (x *traffic) run(t *testing.T) {
 			"email": {Channel: channel}, "sms": {Channel: channel}, "whatsapp": {Channel: channel}}
 		store := newTable().process(1, 7)
 		var stopBreakers func()
-		x.config.Gates, stopBreakers = startBreakers()
+		x.config.Breakers, stopBreakers = startBreakers()
 		defer stopBreakers()
 		w := run(t, store, x.config)
 		for i, m := range x.messages {

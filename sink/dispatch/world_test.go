@@ -85,34 +85,34 @@ func (r *receiver) tally() (arrived, repeated int) {
 // test, unless that expects it.
 type world struct {
 	*dispatch.Dispatcher
-	v    *view
+	v    *storeView
 	nets *anomalytest.Watcher
 	stop func()
 }
 
-func run(t testing.TB, v *view, cfg dispatch.Config) *world {
+func run(t testing.TB, v *storeView, cfg dispatch.Config) *world {
 	t.Helper()
 	return runOn(t, v, v, cfg)
 }
 
 // runOn is the same with another queue before the view.
-func runOn(t testing.TB, v *view, q sink.Queue, cfg dispatch.Config) *world {
+func runOn(t testing.TB, v *storeView, q sink.Queue, cfg dispatch.Config) *world {
 	t.Helper()
 	nets := anomalytest.Watch(t)
 	v.nets = nets
 	cfg.Queue, cfg.Logger, cfg.Settings = q, slog.New(nets.Handler()), whole(cfg.Settings)
-	cfg.Weight = func(string) int { return 1 }
-	if cfg.Hold == nil {
-		cfg.Hold = func(string) string { return "" }
+	cfg.AccountWeight = func(string) int { return 1 }
+	if cfg.AccountHoldReason == nil {
+		cfg.AccountHoldReason = func(string) string { return "" }
 	}
-	if cfg.Gates == nil {
-		cfg.Gates = newGates()
+	if cfg.Breakers == nil {
+		cfg.Breakers = newGates()
 	}
-	if cfg.Sharers == nil {
-		cfg.Sharers = func() int { return 1 }
+	if cfg.NodeCount == nil {
+		cfg.NodeCount = func() int { return 1 }
 	}
 	d := dispatch.New(cfg)
-	v.hooks = sink.Hooks{BeginOffer: d.Offer, OnDue: d.Due}
+	v.hooks = sink.Hooks{BeginOffer: d.BeginOffer, OnDue: d.NotifyDue}
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() {
@@ -132,8 +132,8 @@ func newGatesWith(s breaker.Settings) *breaker.Registry {
 		Logger: slog.New(slog.DiscardHandler)})
 }
 
-// hold has an operator hold back the calls to a service, or not any more.
-func hold(k *breaker.Registry, service string, holds bool) {
+// holdStatus has an operator hold back the calls to a service, or not any more.
+func holdStatus(k *breaker.Registry, service string, holds bool) {
 	to := breaker.Auto
 	if holds {
 		to = breaker.ForcedOpen
@@ -154,9 +154,9 @@ func (w *world) Configure(s dispatch.Settings) { w.Dispatcher.Configure(whole(s)
 // whole returns settings with the usual values for zero fields.
 func whole(s dispatch.Settings) dispatch.Settings {
 	s.BaseDelay, s.MaxDelay = cmp.Or(s.BaseDelay, time.Second), cmp.Or(s.MaxDelay, 4*time.Hour)
-	s.Workers, s.SlowCalls = cmp.Or(s.Workers, 32), cmp.Or(s.SlowCalls, 1000)
-	s.AttemptTimeout, s.Grace = cmp.Or(s.AttemptTimeout, 30*time.Second), cmp.Or(s.Grace, 10*time.Second)
-	s.UnknownOutcome, s.Memory = cmp.Or(s.UnknownOutcome, dispatch.Retry), cmp.Or(s.Memory, 32<<20)
+	s.Workers, s.SlowSlots = cmp.Or(s.Workers, 32), cmp.Or(s.SlowSlots, 1000)
+	s.AttemptTimeout, s.ShutdownGrace = cmp.Or(s.AttemptTimeout, 30*time.Second), cmp.Or(s.ShutdownGrace, 10*time.Second)
+	s.UnknownOutcome, s.CacheBytes = cmp.Or(s.UnknownOutcome, dispatch.PolicyRetry), cmp.Or(s.CacheBytes, 32<<20)
 	return s
 }
 
@@ -183,7 +183,7 @@ func jitter(most time.Duration) time.Duration { return time.Duration(rand.Int64N
 func (w *world) Waits(r *message.Record) (reason string, until time.Time) {
 	queued := *r
 	queued.Status = message.Queued
-	s := w.Present(&queued)
+	s := w.LiveState(&queued)
 	return s.HoldReason, s.NextAttemptAt
 }
 

@@ -128,7 +128,7 @@ func whole(read func(message.ID) (record, error)) func(message.ID) (record, erro
 func deliveryOf(r *record, now message.Instant) *sink.Delivery {
 	d := &sink.Delivery{Record: r.Record, Queue: ours}
 	if r.expires != message.Never {
-		d.Expires = time.Now().Add(r.expires.Sub(now))
+		d.ExpiresAt = time.Now().Add(r.expires.Sub(now))
 	}
 	return d
 }
@@ -223,8 +223,8 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error 
 			merged := r.Merge(c.State)
 			state, heard := s.hear(ctx, w, &r.Record, merged)
 			due := message.Instant(0)
-			if c.Again > 0 {
-				due = s.cfg.Now().Node.Add(c.Again)
+			if c.RetryDelay > 0 {
+				due = s.cfg.Now().Node.Add(c.RetryDelay)
 			}
 			if state.Status.IsPending() && !merged.Status.IsPending() {
 				due = w.revive(&r, state)
@@ -268,7 +268,7 @@ func (s *Store) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 		service := sink.ServiceOf(flowOf(flow).Destination)
 		if counts[service] == nil {
 			node := s.cfg.Node
-			counts[service] = &sink.Backlog{Queue: ours, Node: node, From: node, Service: service}
+			counts[service] = &sink.Backlog{Queue: ours, OwnerNode: node, CreatorNode: node, Service: service}
 		}
 		return counts[service]
 	}
@@ -277,7 +277,7 @@ func (s *Store) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 			at(item.Key()[:len(item.Key())-idLen]).Ready++
 		}
 		for _, flow := range s.values(ctx, v.txn, []byte{prefixLater}, nil) {
-			at(flow).Later++
+			at(flow).Deferred++
 		}
 		return nil
 	})

@@ -105,7 +105,7 @@ func testTakeOver(t *testing.T, pg *sinktest.Postgres) {
 	}
 	a.setSilent(false) // it does not know yet
 
-	late := sink.Change{Delivery: of[0], State: of[0].Record.State, Again: time.Hour}
+	late := sink.Change{Delivery: of[0], State: of[0].Record.State, RetryDelay: time.Hour}
 	late.State.Attempts = make([]message.Attempt, 1)
 	if err := a.RecordChanges(context.Background(), []sink.Change{late}); err != nil {
 		t.Fatalf("record late: %v", err)

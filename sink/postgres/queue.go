@@ -120,7 +120,7 @@ func (s *Store) collectDeliveries(
 		var left *time.Duration
 		err := row.Scan(&d.Record.ID, &d.Queue, &d.Record.Destination, &left)
 		if left != nil {
-			d.Expires = asked.Add(*left)
+			d.ExpiresAt = asked.Add(*left)
 		}
 		ids = append(ids, d.Record.ID)
 		return d, err

@@ -14,7 +14,7 @@ import (
 func merging(c sink.Change) sink.Change {
 	unknown := c.Record
 	unknown.Status = 0
-	return changeOf(unknown, c.State, c.Again)
+	return changeOf(unknown, c.State, c.RetryDelay)
 }
 
 // recordEach records changes. If the database refuses one, because somebody has made a rule against
@@ -68,7 +68,7 @@ func (s *Store) record(ctx context.Context, changes []sink.Change) error {
 		for i, r := range records {
 			c := heard[r.ID]
 			r.Destination = c.Record.Destination
-			merged[i] = changeOf(r, r.Merge(c.State), c.Again)
+			merged[i] = changeOf(r, r.Merge(c.State), c.RetryDelay)
 		}
 		_, err = tx.change(ctx, merged)
 		return err

@@ -52,7 +52,7 @@ func (q *queueSuite) testEvents(t *testing.T) {
 			r.Body != in.Body || !r.Parts.BodyIsJSON || r.TraceParent != in.TraceParent || r.Status != message.Queued || r.Seq != 0 {
 			t.Errorf("delivery %d: %+v", i, r)
 		}
-		if left := time.Until(d.Expires); left != 59*time.Minute {
+		if left := time.Until(d.ExpiresAt); left != 59*time.Minute {
 			t.Errorf("it expires in %v, want an hour but for the minute that the event was in the log", left)
 		}
 		kept := q.get(t, account, r.ID)
@@ -63,7 +63,7 @@ func (q *queueSuite) testEvents(t *testing.T) {
 		}
 	}
 	q.record(t, sink.Change{Delivery: found[0], State: attempted(found[0].Record.State, message.Delivered, "sent")},
-		sink.Change{Delivery: found[1], State: attempted(found[1].Record.State, message.Queued, "temporary_failure"), Again: time.Millisecond})
+		sink.Change{Delivery: found[1], State: attempted(found[1].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Millisecond})
 	if again := q.wake(t, found[1].Record.ID); again.Record.Body != in.Body {
 		t.Errorf("it is to be sent again as %+v, without the text", again.Record.Message)
 	}

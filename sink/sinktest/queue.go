@@ -165,7 +165,7 @@ func (q *queueSuite) testFirstTries(t *testing.T) {
 	n, account := q.node(), q.account()
 	all := q.send(t, n, letter(account, "a"), "email/a", 4)
 	q.record(t, sink.Change{Delivery: all[1], State: attempted(all[1].Record.State, message.Queued, "temporary_failure")},
-		sink.Change{Delivery: all[2], State: attempted(all[2].Record.State, message.Queued, "temporary_failure"), Again: time.Millisecond})
+		sink.Change{Delivery: all[2], State: attempted(all[2].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Millisecond})
 	time.Sleep(time.Millisecond)
 	if _, _, err := q.queue.PromoteDue(context.Background(), 100); err != nil {
 		t.Fatalf("wake: %v", err)
@@ -240,7 +240,7 @@ func (q *queueSuite) testInsertDelivers(t *testing.T) {
 			t.Errorf("delivery in queue %d with status %v", d.Queue, got.Status)
 		}
 		for _, d := range []*sink.Delivery{d, want} {
-			if left := time.Until(d.Expires); left != time.Hour-time.Second {
+			if left := time.Until(d.ExpiresAt); left != time.Hour-time.Second {
 				t.Errorf("expires in %v, want an hour but for the second that it was in the log", left)
 			}
 		}
@@ -325,7 +325,7 @@ func (q *queueSuite) testWakeDuringChange(t *testing.T) {
 	var changes []sink.Change
 	for _, d := range q.send(t, n, m, "webhook:a", 9) {
 		if !d.Record.IsCallback {
-			changes = append(changes, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "temporary_failure"), Again: time.Duration(len(changes)+1) * time.Millisecond})
+			changes = append(changes, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Duration(len(changes)+1) * time.Millisecond})
 		}
 	}
 	q.record(t, changes...)

@@ -88,7 +88,7 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 				d := *open[id]
 				c := sink.Change{Delivery: &d, State: attempted(d.Record.State, rapid.SampledFrom([]message.Status{message.Queued, message.Sending, message.Failed, message.Delivered}).Draw(t, "status"), "")}
 				if c.State.Status.IsPending() && rapid.Bool().Draw(t, "later") {
-					c.Again = 1 << 42 // more than an hour
+					c.RetryDelay = 1 << 42 // more than an hour
 				}
 				changes = append(changes, c)
 			}
@@ -97,7 +97,7 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 				id := c.Delivery.Record.ID
 				next := *c.Delivery
 				next.Record.State = c.State
-				open[id], ready[id] = &next, c.Again == 0
+				open[id], ready[id] = &next, c.RetryDelay == 0
 				if !c.State.Status.IsPending() {
 					delete(open, id)
 				}

@@ -16,7 +16,7 @@ func (q *queueSuite) testRetry(t *testing.T) {
 	all := q.send(t, n, letter(account, "a"), "webhook:a", 3)
 	later, now, stays := all[0], all[1], all[2]
 	retry := attempted(later.Record.State, message.Queued, "temporary_failure")
-	q.record(t, sink.Change{Delivery: later, State: retry, Again: 200 * time.Millisecond}, sink.Change{Delivery: now, State: retry})
+	q.record(t, sink.Change{Delivery: later, State: retry, RetryDelay: 200 * time.Millisecond}, sink.Change{Delivery: now, State: retry})
 	equal(t, "waiting", q.waiting(t, account, "webhook:a"), []message.ID{now.Record.ID, stays.Record.ID})
 	if d := q.wake(t, later.Record.ID); len(d.Record.Attempts) != 1 {
 		t.Errorf("woken with %d attempts, want 1", len(d.Record.Attempts))
@@ -35,7 +35,7 @@ func (q *queueSuite) testWaiting(t *testing.T) {
 	low.Priority = message.Low
 	all = append(all, q.send(t, n, low, "webhook:b", 1)...)
 	q.send(t, n, letter(q.account(), "a"), "webhook:a", 1)
-	q.record(t, sink.Change{Delivery: all[0], State: attempted(all[0].Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
+	q.record(t, sink.Change{Delivery: all[0], State: attempted(all[0].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
 	for _, want := range []int{len(all), 0} {
 		ids := map[message.ID]bool{}
 		err := q.queue.VisitPending(context.Background(), account, func(some []*sink.Delivery) error {
@@ -61,7 +61,7 @@ func (q *queueSuite) testExpired(t *testing.T) {
 	all := q.send(t, n, m, "webhook:a", 2)
 	m.TTL = time.Hour
 	q.send(t, n, m, "webhook:a", 1)
-	q.record(t, sink.Change{Delivery: all[1], State: attempted(all[1].Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
+	q.record(t, sink.Change{Delivery: all[1], State: attempted(all[1].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
 	time.Sleep(time.Millisecond) // a store may round the rest of a life up to that
 	for _, want := range [][]message.ID{idsOf(all), idsOf(all), nil} {
 		found, err := q.queue.ListExpired(context.Background(), 100)
@@ -165,7 +165,7 @@ func (q *queueSuite) testRecordAgain(t *testing.T) {
 		t.Errorf("%d offered and %d changed, want the callback and the message once", len(offered), len(changed))
 	}
 	// An outcome that comes late does not bring a message back.
-	q.record(t, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
+	q.record(t, sink.Change{Delivery: d, State: attempted(d.Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
 	equal(t, "state", q.get(t, account, d.Record.ID).State, sent)
 	q.find(t, d.Record.ID, false)
 }
@@ -253,8 +253,8 @@ func (q *queueSuite) testGivenBack(t *testing.T) {
 		}
 		q.report(t, went) // late, or once more
 		again := q.wake(t, d.Record.ID)
-		if r := again.Record; r.Status != message.Queued || r.Destination != "whatsapp" || len(r.Attempts) != 1 || r.ProviderID != "" || again.Expires.IsZero() {
-			t.Errorf("early %v: it is to be sent again as %+v to %q, expires %v", early, r.State, r.Destination, again.Expires)
+		if r := again.Record; r.Status != message.Queued || r.Destination != "whatsapp" || len(r.Attempts) != 1 || r.ProviderID != "" || again.ExpiresAt.IsZero() {
+			t.Errorf("early %v: it is to be sent again as %+v to %q, expires %v", early, r.State, r.Destination, again.ExpiresAt)
 		}
 		sent = attempted(again.Record.State, message.Sent, "sent")
 		sent.SentAt, sent.ProviderID = at(9), account+"again"
@@ -347,7 +347,7 @@ func (q *queueSuite) testUnnumbered(t *testing.T) {
 func (q *queueSuite) testBacklog(t *testing.T) {
 	n, account := q.node(), q.account()
 	all := append(q.send(t, n, letter(account, "a"), "webhook:backlog.example:443/a", 3), q.send(t, n, letter(account, "a"), "webhook:backlog.example:443/b", 2)...)
-	q.record(t, sink.Change{Delivery: all[4], State: attempted(all[4].Record.State, message.Queued, "temporary_failure"), Again: time.Hour})
+	q.record(t, sink.Change{Delivery: all[4], State: attempted(all[4].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
 	for deadline := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) { // it may be some seconds old
 		list, err := q.queue.Backlog(context.Background())
 		if err != nil {
@@ -355,7 +355,7 @@ func (q *queueSuite) testBacklog(t *testing.T) {
 		}
 		for _, b := range list {
 			if b.Service == "webhook:backlog.example:443" {
-				want := sink.Backlog{Queue: q.queue.Ownership().Queues[0], Node: b.Node, From: b.Node, Service: b.Service, Ready: 4, Later: 1}
+				want := sink.Backlog{Queue: q.queue.Ownership().Queues[0], OwnerNode: b.OwnerNode, CreatorNode: b.OwnerNode, Service: b.Service, Ready: 4, Deferred: 1}
 				equal(t, "backlog", b, want)
 				return
 			}

@@ -292,7 +292,7 @@ func statusTable(w io.Writer, s monitor.Status) {
 		s.Store.Kind, storeState(&s.Store), s.Store.Rate, s.Store.BatchSize, quantiles(s.Store.Latency))
 	for _, c := range s.Channels {
 		say(c.Name, "%.0f/s, %s; %d queued, %d in flight, %d due later; %d sent, %d failed",
-			c.Rate, channelState(&c, s.Breakers), c.Queued, c.InFlight, c.DueLater, c.Sent, c.Failed)
+			c.Rate, channelState(&c, s.Breakers), c.Queued, c.InFlight, c.Deferred, c.Sent, c.Failed)
 		for _, r := range c.Rejections {
 			say("", "%s %s: %d of the last %d first attempts rejected, since %s: %s",
 				r.Scope, r.Name, r.Rejected, r.Attempts, local(r.Since), r.Response)
@@ -336,9 +336,9 @@ var breakerWords = map[string]string{"closed": "working", "half-open": "being tr
 
 // channelState says whether a channel sends. The channel's own breaker may be closed while those of
 // some webhook hosts are open.
-func channelState(c *dispatch.Stats, breakers []breaker.Status) string {
-	if c.Stopped != "" {
-		return "STOPPED: " + c.Stopped
+func channelState(c *dispatch.ChannelStats, breakers []breaker.Status) string {
+	if c.StopReason != "" {
+		return "STOPPED: " + c.StopReason
 	}
 	state := cmp.Or(breakerWords[c.Breaker], "-")
 	for _, b := range breakers {

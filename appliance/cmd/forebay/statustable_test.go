@@ -14,7 +14,7 @@ func TestStatusOfSomeHosts(t *testing.T) {
 	host := breaker.Status{Name: "webhook:a.example:443", State: "open"}
 	for own, want := range map[breaker.CircuitState]string{breaker.StateClosed: "paused for some hosts;", breaker.StateOpen: "paused;"} {
 		var out strings.Builder
-		statusTable(&out, monitor.Status{Channels: []dispatch.Stats{{Name: "webhook", Breaker: "open"}},
+		statusTable(&out, monitor.Status{Channels: []dispatch.ChannelStats{{Name: "webhook", Breaker: "open"}},
 			Breakers: []breaker.Status{{Name: "webhook", State: own}, host}})
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("with the channel's own breaker %s, want %q in:\n%s", own, want, &out)
