@@ -79,7 +79,7 @@ func load(b *testing.B, c loadtest.Config) loadtest.Result {
 
 // mixedLoad sends messages of the size and the priorities that all are measured with.
 func mixedLoad(c loadtest.Config) (loadtest.Result, error) {
-	c.Sizes = []int{512}
+	c.BodySizes = []int{512}
 	c.Priorities = []message.Priority{message.Critical, message.Normal, message.High, message.Normal, message.Low, message.Normal, message.High, message.Normal, message.Low, message.Normal}
 	return loadtest.Run(context.Background(), c)
 }
@@ -106,18 +106,18 @@ func BenchmarkAccept(b *testing.B) {
 			var refused uint64
 			for range rounds {
 				base, pid := startBaseline(b, "bare", "")
-				r := load(b, loadtest.Config{URL: base, Keys: []string{"none"}, Connections: conns, Duration: 8 * time.Second})
+				r := load(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: conns, Duration: 8 * time.Second})
 				bare, bareP99 = append(bare, r.Throughput), append(bareP99, r.Latency.P99)
 				m := appliancetest.MemoryOf(b, pid)
 
 				p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.Nowhere)
-				r = load(b, loadtest.Config{URL: p.URL, Keys: []string{p.Key}, Connections: conns, Duration: 8 * time.Second})
+				r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: conns, Duration: 8 * time.Second})
 				requireAllConnections(b, r)
 				ours = append(ours, r.Throughput)
 				p99 = append(p99, r.Latency.P99)
 				memory = append(memory, float64(p.Memory().Peak)/float64(m.Peak))
 				refused += r.Sent - r.OK
-				r = load(b, loadtest.Config{URL: p.URL, Keys: []string{p.Key}, Connections: conns, Rate: calmRate, Duration: 4 * time.Second})
+				r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: conns, Rate: calmRate, Duration: 4 * time.Second})
 				requireAllConnections(b, r)
 				calm = append(calm, r.Latency.P99)
 				refused += r.Sent - r.OK
@@ -156,10 +156,10 @@ func BenchmarkInsertPerRequest(b *testing.B) {
 	var ours, theirs []float64
 	for range rounds {
 		base, _ := startBaseline(b, "insert", pg.URL())
-		r := load(b, loadtest.Config{URL: base, Keys: []string{"none"}, Connections: 1000, Duration: 8 * time.Second})
+		r := load(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: 1000, Duration: 8 * time.Second})
 		theirs = append(theirs, r.Throughput)
 		p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.Nowhere)
-		r = load(b, loadtest.Config{URL: p.URL, Keys: []string{p.Key}, Connections: 1000, Duration: 8 * time.Second})
+		r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 1000, Duration: 8 * time.Second})
 		ours = append(ours, r.Throughput)
 		p.Kill()
 	}
@@ -173,13 +173,13 @@ func BenchmarkInsertPerRequest(b *testing.B) {
 // handler, which neither keeps nor stores anything, says how fast the machine is.
 func BenchmarkToRow(b *testing.B) {
 	base, _ := startBaseline(b, "bare", "")
-	bare := load(b, loadtest.Config{URL: base, Keys: []string{"none"}, Connections: 256, Duration: 8 * time.Second}).Throughput
+	bare := load(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: 256, Duration: 8 * time.Second}).Throughput
 	for _, way := range []struct {
 		name, target string
 		send         func(*testing.B, *appliancetest.Process, time.Duration) (accepted uint64)
 	}{
 		{"one message a request", "≥ 25,000/s", func(b *testing.B, p *appliancetest.Process, d time.Duration) uint64 {
-			return load(b, loadtest.Config{URL: p.URL, Keys: []string{p.Key}, Connections: 256, Duration: d}).OK
+			return load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 256, Duration: d}).OK
 		}},
 		{"batches of 500", "", sendBatches},
 	} {
@@ -239,7 +239,7 @@ func awaitStored(b *testing.B, p *appliancetest.Process) {
 			return false
 		}
 		var n uint64
-		for _, lane := range s.Log.Backlog {
+		for _, lane := range s.WAL.Backlog {
 			n += lane
 		}
 		return n == 0
@@ -324,7 +324,7 @@ func BenchmarkBacklog(b *testing.B) {
 	for range 5 {
 		for i, p := range nodes {
 			awaitRest(b, nodes...)
-			r := load(b, loadtest.Config{URL: p.URL, Keys: []string{p.Key}, Connections: 256, Rate: 5000, Duration: 15 * time.Second})
+			r := load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 256, Rate: 5000, Duration: 15 * time.Second})
 			p99[i] = append(p99[i], r.Latency.P99)
 		}
 	}

@@ -87,9 +87,9 @@ type figure [4][]float64
 
 func (f *figure) add(b *testing.B, connections int, url, key string, pids []int) {
 	b.Helper()
-	r := load(b, loadtest.Config{URL: url, Keys: []string{key}, Connections: connections, Duration: 3 * time.Second})
+	r := load(b, loadtest.Config{URL: url, APIKeys: []string{key}, Connections: connections, Duration: 3 * time.Second})
 	if r.OK != r.Sent {
-		b.Errorf("%d of %d were not accepted: %v %v", r.Sent-r.OK, r.Sent, r.Codes, r.Errors)
+		b.Errorf("%d of %d were not accepted: %v %v", r.Sent-r.OK, r.Sent, r.StatusCodes, r.Errors)
 	}
 	var peak int64
 	for _, pid := range pids {
@@ -124,7 +124,7 @@ func lostByKill(b *testing.B, c *contender) (lost, acked int) {
 	var lines bytes.Buffer
 	killed := time.AfterFunc(2*time.Second, c.kill)
 	defer killed.Stop()
-	if _, err := mixedLoad(loadtest.Config{URL: url, Keys: []string{key}, Connections: 100, Duration: 3 * time.Second, Acked: &lines}); err != nil {
+	if _, err := mixedLoad(loadtest.Config{URL: url, APIKeys: []string{key}, Connections: 100, Duration: 3 * time.Second, AckLog: &lines}); err != nil {
 		b.Fatal(err)
 	}
 	ids := map[string]string{} // by reference

@@ -65,7 +65,7 @@ func copiesBeside(b *testing.B, copies string, apart bool, database func() strin
 				separate(b, nodes)
 			}
 			measure := func(p *pair, connections int, rate float64) {
-				r := load(b, loadtest.Config{URL: nodes[0].URL, Keys: []string{nodes[0].Key}, Connections: connections, Rate: rate, Duration: 3 * time.Second})
+				r := load(b, loadtest.Config{URL: nodes[0].URL, APIKeys: []string{nodes[0].Key}, Connections: connections, Rate: rate, Duration: 3 * time.Second})
 				v, to := r.Throughput, &p.one
 				if rate > 0 {
 					v = r.Latency.P99 * 1000

@@ -48,7 +48,7 @@ func (a *Appliance) InForce(key string) (text string, ok bool) {
 	f.add("http.max_connections", api.MaxConnections)
 	f.add("http.read_timeout", api.ReadTimeout)
 	f.add("http.idle_timeout", api.IdleTimeout)
-	thresholds, alerts := a.readings()[pressure.Memory].Thresholds, c.Alerts
+	thresholds, alerts := a.readings()[pressure.SignalMemory].Thresholds, c.Alerts
 	f.add("memory.limit", int64(c.Memory.Limit))
 	a.shareFigures(f, c)
 	f.add("memory.elevated", thresholds.Elevated)
@@ -82,7 +82,7 @@ func (f figures) add(key string, values ...any) {
 func (a *Appliance) logFigures(f figures) {
 	log, drain := a.log.Limits(), a.drain.Tuning()
 	f.add("buffer.capacity", log.Capacity)
-	f.add("buffer.backpressure_threshold", math.Round(a.readings()[pressure.Backlog].Thresholds.Elevated*float64(log.Capacity)))
+	f.add("buffer.backpressure_threshold", math.Round(a.readings()[pressure.SignalBacklog].Thresholds.Elevated*float64(log.Capacity)))
 	f.add("buffer.max_disk_bytes", int64(log.MaxDiskBytes))
 	f.add("buffer.min_free_disk_bytes", int64(log.MinFreeDiskBytes))
 	f.add("buffer.idempotency_ttl", log.IdempotencyTTL)
@@ -218,8 +218,8 @@ func (a *Appliance) Holding(ctx context.Context, accounts int) (h Holding, err e
 	for h.Accounts = len(a.group.Access.Accounts()); h.Accounts < accounts && ctx.Err() == nil; h.Accounts = len(a.group.Access.Accounts()) {
 		time.Sleep(10 * time.Millisecond)
 	}
-	audit, err := a.auditor.Audit(context.WithoutCancel(ctx), time.Time{})
-	for ; err != nil && running.Err() == nil; audit, err = a.auditor.Audit(context.WithoutCancel(ctx), time.Time{}) {
+	audit, err := a.auditor.Verify(context.WithoutCancel(ctx), time.Time{})
+	for ; err != nil && running.Err() == nil; audit, err = a.auditor.Verify(context.WithoutCancel(ctx), time.Time{}) {
 		time.Sleep(10 * time.Millisecond)
 	}
 	h.Last, h.Accounted, h.Missing = a.log.Issued().Seq, audit.Accepted-audit.Missing, audit.Missing

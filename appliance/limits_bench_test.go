@@ -115,8 +115,8 @@ func (c *limitedCluster) load(span time.Duration) (throughput float64, each time
 	for n, p := range c.nodes {
 		clients.Go(func() {
 			var err error
-			if results[n], err = loadtest.Run(context.Background(), loadtest.Config{URL: p.URL, Keys: c.keys, Connections: 128, Duration: span,
-				Sizes: []int{32}}); err != nil { // small: the logs stay so, too
+			if results[n], err = loadtest.Run(context.Background(), loadtest.Config{URL: p.URL, APIKeys: c.keys, Connections: 128, Duration: span,
+				BodySizes: []int{32}}); err != nil { // small: the logs stay so, too
 				c.Errorf("load node %d: %v", n+1, err)
 			}
 		})
@@ -128,7 +128,7 @@ func (c *limitedCluster) load(span time.Duration) (throughput float64, each time
 	var taken uint64
 	for _, r := range results {
 		if r.OK != r.Sent {
-			c.Errorf("%d of %d taken: %v", r.OK, r.Sent, r.Codes)
+			c.Errorf("%d of %d taken: %v", r.OK, r.Sent, r.StatusCodes)
 		}
 		taken += r.OK
 		throughput += r.Throughput

@@ -21,9 +21,9 @@ func BenchmarkShedding(b *testing.B) {
 			const limit = 512 << 20
 			pg := sinktest.StartPostgres(b, sinktest.WithFsync())
 			p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_MEMORY_LIMIT=512MiB")
-			most := load(b, loadtest.Config{URL: p.URL, Keys: []string{p.Key}, Connections: 256, Duration: 5 * time.Second}).Throughput
+			most := load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 256, Duration: 5 * time.Second}).Throughput
 			awaitStored(b, p)
-			s := o.during(b, p, pg, loadtest.Config{Connections: 1024, Rate: 2 * most, Duration: 15 * time.Second, Sizes: []int{512}})
+			s := o.during(b, p, pg, loadtest.Config{Connections: 1024, Rate: 2 * most, Duration: 15 * time.Second, BodySizes: []int{512}})
 			name := "the database " + o.name + ", twice the load: critical messages"
 			report(name+": refused", fmt.Sprintf("%d of %d", s.refusals(), s.urgent.Sent), "0")
 			report(name+": p99", fmt.Sprintf("%.0f ms (from due; %.0f/s offered, %.0f/s taken)", s.urgent.Latency.P99, 2*most, s.bulk.Throughput), "< 500 ms")

@@ -43,7 +43,7 @@ func (o outage) during(tb testing.TB, p *appliancetest.Process, pg *sinktest.Pos
 	tb.Helper()
 	c := p.Admin()
 	defer c.Close()
-	var before recovery.Audit
+	var before recovery.Verification
 	appliancetest.Eventually(tb, time.Minute, "the store answers", func() (up bool) {
 		var err error
 		before, err = c.Audit(context.Background(), time.Time{})
@@ -51,10 +51,10 @@ func (o outage) during(tb testing.TB, p *appliancetest.Process, pg *sinktest.Pos
 	})
 	o.stop(pg)
 	memory := p.WatchMemory()
-	bulk.URL, bulk.Keys, bulk.Timeout = p.URL, []string{p.Key}, time.Minute
+	bulk.URL, bulk.APIKeys, bulk.Timeout = p.URL, []string{p.Key}, time.Minute
 	bulk.Priorities = []message.Priority{message.High, message.Normal, message.Normal, message.Low, message.Normal, message.High, message.Normal, message.Normal, message.Low}
 	const idle = 5 * time.Second // at most, of a connection: the appliance closes one without a first request after ten
-	urgent := loadtest.Config{URL: p.URL, Keys: bulk.Keys, Timeout: time.Minute, Connections: 50 * int(min(bulk.Duration, idle)/time.Second), Rate: 50, Count: uint64(50 * bulk.Duration.Seconds()),
+	urgent := loadtest.Config{URL: p.URL, APIKeys: bulk.APIKeys, Timeout: time.Minute, Connections: 50 * int(min(bulk.Duration, idle)/time.Second), Rate: 50, Count: uint64(50 * bulk.Duration.Seconds()),
 		Priorities: []message.Priority{message.Critical}}
 	var running sync.WaitGroup
 	send := func(c loadtest.Config, into *loadtest.Result) {
@@ -73,15 +73,15 @@ func (o outage) during(tb testing.TB, p *appliancetest.Process, pg *sinktest.Pos
 	if err != nil {
 		tb.Fatalf("ask for the status: %v", err)
 	}
-	for _, n := range status.Log.Backlog {
+	for _, n := range status.WAL.Backlog {
 		s.backlog += n
 	}
 	o.start(pg)
-	want := before.Stored + before.Waiting + s.bulk.OK + s.urgent.OK
+	want := before.Stored + before.Pending + s.bulk.OK + s.urgent.OK
 	appliancetest.Eventually(tb, 5*time.Minute, "everything that was accepted has arrived", func() bool {
 		time.Sleep(100 * time.Millisecond) // asking costs the appliance something
 		a, err := c.Audit(context.Background(), time.Time{})
-		return err == nil && a.Waiting == 0 && a.Stored >= want
+		return err == nil && a.Pending == 0 && a.Stored >= want
 	})
 	if a, err := c.Audit(context.Background(), time.Time{}); err != nil || a.Missing != 0 || a.Stored != want {
 		tb.Errorf("audit: %+v %v, want %d stored and none missing", a, err, want)
@@ -91,7 +91,7 @@ func (o outage) during(tb testing.TB, p *appliancetest.Process, pg *sinktest.Pos
 
 // refusals of critical messages, and answers to them that never came.
 func (s shedding) refusals() (n uint64) {
-	for code, count := range s.urgent.Codes {
+	for code, count := range s.urgent.StatusCodes {
 		if code != http.StatusAccepted {
 			n += count
 		}
@@ -113,11 +113,11 @@ func TestSheddingInAnOutage(t *testing.T) {
 			const limit = 256 << 20
 			pg := sinktest.StartPostgres(t)
 			p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_MEMORY_LIMIT=256MiB", "FOREBAY_BUFFER_CAPACITY=500")
-			s := o.during(t, p, pg, loadtest.Config{Connections: 256, Duration: time.Second, Sizes: []int{4096}})
+			s := o.during(t, p, pg, loadtest.Config{Connections: 256, Duration: time.Second, BodySizes: []int{4096}})
 			t.Logf("bulk: %d accepted, %v %v; critical: %d accepted, p99 %.0f ms; backlog %d; peak %d MiB of %d",
-				s.bulk.OK, s.bulk.Codes, s.bulk.Errors, s.urgent.OK, s.urgent.Latency.P99, s.backlog, s.peak>>20, limit>>20)
+				s.bulk.OK, s.bulk.StatusCodes, s.bulk.Errors, s.urgent.OK, s.urgent.Latency.P99, s.backlog, s.peak>>20, limit>>20)
 			if n := s.refusals(); n > 0 || s.urgent.OK == 0 {
-				t.Errorf("%d critical messages were refused or not answered, %d accepted: %v %v", n, s.urgent.OK, s.urgent.Codes, s.urgent.Errors)
+				t.Errorf("%d critical messages were refused or not answered, %d accepted: %v %v", n, s.urgent.OK, s.urgent.StatusCodes, s.urgent.Errors)
 			}
 			if s.peak >= limit {
 				t.Errorf("the process used %d bytes of its own, its limit is %d", s.peak, limit)

@@ -51,7 +51,7 @@ func makeDataDirs(t *testing.T, root string) (d dataDirs) {
 
 	d.now, d.lastWeek = filepath.Join(root, "now"), filepath.Join(root, "last-week")
 	c := appliancetest.Config(d.now)
-	_, err := recovery.Restore(context.Background(), c, recovery.Replacement{Backup: d.backup}) // so there is a snapshot, too
+	_, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: d.backup}) // so there is a snapshot, too
 	must(t, "restore", err)
 	n := appliancetest.StartIn(t, c)
 	send(n, 2)
@@ -186,9 +186,9 @@ func (d dataDirs) startOrMend(t *testing.T, c config.Config) {
 		d.goesOn(t, c, "salvage")
 	}
 	for i, a := range advice {
-		r := recovery.Replacement{Part: a[2], Empty: a[3] == " --empty", AsIs: a[3] == " --as-is", LoseAccounts: a[4] != ""}
+		r := recovery.RestoreOptions{Part: a[2], Empty: a[3] == " --empty", AsIs: a[3] == " --as-is", LoseAccounts: a[4] != ""}
 		if a[1] != "" {
-			r.Backup = d.backup
+			r.BackupFile = d.backup
 		}
 		c.DataDir = fmt.Sprint(whole, "-", i)
 		appliancetest.CopyDir(t, whole, c.DataDir)
@@ -266,7 +266,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 		if _, err := newAppliance(t, c); err == nil || !strings.Contains(err.Error(), "`forebay restore --component wal --empty`") {
 			t.Errorf("without its log: %v", err)
 		}
-		_, err := recovery.Restore(t.Context(), c, recovery.Replacement{Part: "wal", Empty: true})
+		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "wal", Empty: true})
 		must(t, "begin the log anew", err)
 		n := appliancetest.StartIn(t, c)
 		send(n)
@@ -275,7 +275,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 		for i := range 2 { // back and forth
 			without := c
 			without.Database.URL = ""
-			_, err := recovery.Restore(t.Context(), without, recovery.Replacement{Part: "store", Empty: i == 0, AsIs: i > 0})
+			_, err := recovery.Restore(t.Context(), without, recovery.RestoreOptions{Part: "store", Empty: i == 0, AsIs: i > 0})
 			must(t, "go on without the database", err)
 			n = appliancetest.StartIn(t, without)
 			send(n)

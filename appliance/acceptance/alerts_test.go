@@ -247,7 +247,7 @@ func TestAlertOfMissingMessages(t *testing.T) {
 		audit(0)
 		must(t, "stop", n.Stop())
 		c := n.Configuration()
-		_, err := recovery.Restore(t.Context(), c, recovery.Replacement{Part: "wal", Empty: true}) // it would give the message back
+		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "wal", Empty: true}) // it would give the message back
 		must(t, "begin the log anew", err)
 		n = appliancetest.StartIn(t, c)
 		none(t, n.Admin, "messages_missing")

@@ -28,18 +28,18 @@ func TestAStoreThatLostAll(t *testing.T) {
 			w.pg.Start()
 			appliancetest.Eventually(t, time.Minute, "the audit finds them in the log", func() bool {
 				s, err := n.Admin.Status(t.Context())
-				return err == nil && s.Log.MissingInLog == 20 && s.Log.MissingMessages == 0
+				return err == nil && s.WAL.RecoverableMessages == 20 && s.WAL.MissingMessages == 0
 			})
 			appliancetest.Seldom(t, 3*time.Minute, "they are there again", func() bool { return len(appliancetest.PostgresRows(t, w.pg.URL())) == messages })
 			appliancetest.CheckAudit(t, n.Admin)
-			if s, err := n.Admin.Status(t.Context()); err != nil || time.Since(s.Log.AuditedAt) > time.Minute {
-				t.Errorf("the last good audit was at %v, %v, want just now", s.Log.AuditedAt, err)
+			if s, err := n.Admin.Status(t.Context()); err != nil || time.Since(s.WAL.VerifiedAt) > time.Minute {
+				t.Errorf("the last good audit was at %v, %v, want just now", s.WAL.VerifiedAt, err)
 			}
 			return
 		}
 		must(t, "stop", n.Stop())
 		c := appliancetest.Config(n.Dir())
-		_, err := recovery.Restore(t.Context(), c, recovery.Replacement{Part: "store", Empty: true})
+		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "store", Empty: true})
 		must(t, "begin the store anew", err)
 		n = appliancetest.StartIn(t, c)
 		appliancetest.Eventually(t, time.Minute, "the audit misses them", func() bool { return n.Metric("forebay_verification_missing_messages") == messages })

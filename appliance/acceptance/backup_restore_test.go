@@ -59,7 +59,7 @@ func TestBackupUnderLoad(t *testing.T) {
 			o(&c)
 		}
 		sim.Outside(t, func() { // Restore connects to the database through the real network
-			_, err := recovery.Restore(context.Background(), c, recovery.Replacement{Backup: file})
+			_, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: file})
 			must(t, "restore", err)
 		})
 		second := appliancetest.StartIn(t, c)
@@ -114,12 +114,12 @@ func TestRestoreOverData(t *testing.T) {
 		n.BackUp(file)
 		late := n.Post(map[string]any{"channel": "archive", "body": "b"})
 		n.AwaitStatus(late, "stored")
-		if _, err := recovery.Restore(t.Context(), appliancetest.Config(n.Dir()), recovery.Replacement{Backup: file}); !errors.Is(err, badgerfile.ErrInUse) {
+		if _, err := recovery.Restore(t.Context(), appliancetest.Config(n.Dir()), recovery.RestoreOptions{BackupFile: file}); !errors.Is(err, badgerfile.ErrInUse) {
 			t.Errorf("while it runs: %v", err)
 		}
 		must(t, "stop", n.Stop())
 		c := appliancetest.Config(n.Dir())
-		done, err := recovery.Restore(t.Context(), c, recovery.Replacement{Backup: file})
+		done, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
 		must(t, "restore", err)
 		has := func(ids ...string) {
 			n := appliancetest.StartIn(t, c)
@@ -133,11 +133,11 @@ func TestRestoreOverData(t *testing.T) {
 			must(t, "stop", n.Stop())
 		}
 		has(early)
-		kept, err := os.ReadDir(done.Kept)
+		kept, err := os.ReadDir(done.MovedTo)
 		must(t, "list what was there", err)
 		for _, part := range kept {
 			must(t, "delete what was restored", os.RemoveAll(filepath.Join(n.Dir(), part.Name())))
-			must(t, "move back what was there", os.Rename(filepath.Join(done.Kept, part.Name()), filepath.Join(n.Dir(), part.Name())))
+			must(t, "move back what was there", os.Rename(filepath.Join(done.MovedTo, part.Name()), filepath.Join(n.Dir(), part.Name())))
 		}
 		has(early, late)
 	})
@@ -158,7 +158,7 @@ func TestRestoreInACluster(t *testing.T) {
 			}
 			var c config.Config
 			nodes.Configure(n, func(next *config.Config) { c = *next })
-			_, err := recovery.Restore(t.Context(), c, recovery.Replacement{Backup: backUp(n)})
+			_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: backUp(n)})
 			must(t, "restore", err)
 		}
 		create := func(n uint16, id string) {
@@ -210,7 +210,7 @@ func TestRestoreRefuses(t *testing.T) {
 		must(t, "stop", n.Stop())
 		other := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
 		other.NodeID++
-		if _, err := recovery.Restore(context.Background(), other, recovery.Replacement{Backup: file}); err == nil || !strings.Contains(err.Error(), "it is of node 1, and the configuration says node 2") {
+		if _, err := recovery.Restore(context.Background(), other, recovery.RestoreOptions{BackupFile: file}); err == nil || !strings.Contains(err.Error(), "it is of node 1, and the configuration says node 2") {
 			t.Errorf("as another node: %v", err)
 		}
 		if _, err := os.Stat(other.DataDir); !errors.Is(err, fs.ErrNotExist) {
@@ -223,7 +223,7 @@ func TestRestoreRefuses(t *testing.T) {
 		for name, content := range map[string][]byte{"nothing": nil, "half": whole[:len(whole)/2], "a flipped bit": flipped} {
 			must(t, "write", os.WriteFile(file, content, 0o600))
 			c := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
-			if _, err := recovery.Restore(context.Background(), c, recovery.Replacement{Backup: file}); err == nil {
+			if _, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: file}); err == nil {
 				t.Errorf("%s: no error", name)
 			}
 			if entries, _ := os.ReadDir(c.DataDir); len(entries) > 0 {
@@ -253,7 +253,7 @@ func TestRestoredStoreHolds(t *testing.T) {
 
 		c := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
 		appliancetest.WithWebhooks(&c)
-		_, err = recovery.Restore(t.Context(), c, recovery.Replacement{Backup: file})
+		_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
 		must(t, "restore", err)
 		n = appliancetest.StartIn(t, c)
 		n.Key = key

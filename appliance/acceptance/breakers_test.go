@@ -91,7 +91,7 @@ func TestADatabaseThatIsGivenUp(t *testing.T) {
 			}
 			t.Fatalf("start without the database: %v, want a refusal", err)
 		}
-		_, err = recovery.Restore(t.Context(), c, recovery.Replacement{Part: "store", Empty: true})
+		_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "store", Empty: true})
 		must(t, "begin a store", err)
 		n = appliancetest.StartIn(t, c)
 		n.AwaitStatus(id, "stored")

@@ -245,7 +245,7 @@ func TestCommandsAccountForTheReplicaOfALostNode(t *testing.T) {
 	}
 	pg.Start()
 	appliancetest.Seldom(t, 3*time.Minute, "another node finds all messages of the lost one", func() bool {
-		var result recovery.Audit
+		var result recovery.Verification
 		out, err := survivors[1].Command("verify", "--node", "1", "--output", "json").Output()
 		return err == nil && json.Unmarshal(out, &result) == nil && result.Node == 1 && result.Accepted > 0 && result.Missing == 0
 	})

@@ -252,7 +252,7 @@ func TestReloadThatHarms(t *testing.T) {
 		n.ReloadConfig()
 		s, err := n.Admin.Status(t.Context())
 		must(t, "ask for the status", err)
-		if got := s.Log.MinFreeBytes; got < 1<<20 || got > 512<<20 {
+		if got := s.WAL.MinFreeBytes; got < 1<<20 || got > 512<<20 {
 			t.Errorf("%d bytes are kept free", got)
 		}
 	})

@@ -107,7 +107,7 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 		for _, n := range c.Nodes {
 			appliancetest.Eventually(t, time.Minute, "the node itself reaches the database", func() bool { // no audit takes a detour
 				s, err := n.Admin.Status(t.Context())
-				return err == nil && s.Store.Up && !s.Store.CutOff
+				return err == nil && s.Store.Up && !s.Store.Partitioned
 			})
 			appliancetest.AwaitDrained(t, n.Admin)
 			appliancetest.CheckAudit(t, n.Admin)

@@ -282,7 +282,7 @@ func TestAuditAfterChangeOfStore(t *testing.T) {
 		n := appliancetest.Start(t)
 		noNode := func() {
 			t.Helper()
-			a, err := admin.Call[recovery.Audit](t.Context(), n.Admin.Client, "GET /verify?node=9", nil)
+			a, err := admin.Call[recovery.Verification](t.Context(), n.Admin.Client, "GET /verify?node=9", nil)
 			if !problem.Is(err, problem.NotFound) || !strings.Contains(err.Error(), "no node 9") {
 				t.Errorf("audit of a node that there is not: %+v %v", a, err)
 			}

@@ -74,7 +74,7 @@ func TestDatabaseFailsOver(t *testing.T) {
 	s.await(t, p, acked, policy, workers)
 	audit, err := p.Admin().Audit(t.Context(), time.Time{})
 	must(t, "audit", err)
-	if audit.Missing+audit.InLog != 0 || audit.Accepted < uint64(len(acked)) {
+	if audit.Missing+audit.RecoverableFromWAL != 0 || audit.Accepted < uint64(len(acked)) {
 		t.Errorf("audit: %+v", audit)
 	}
 }

@@ -48,7 +48,7 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 				c := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
 				appliancetest.WithWebhooks(&c)
 				appliancetest.WithPostgres(pg.URL())(&c)
-				_, err = recovery.Restore(t.Context(), c, recovery.Replacement{Backup: file})
+				_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
 				must(t, "restore", err)
 				n = appliancetest.StartIn(t, c)
 				n.Key = key

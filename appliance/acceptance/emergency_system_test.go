@@ -206,14 +206,14 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	p.Start()
 	p.AwaitStore()
 	p.fails("verify", "10 accepted messages are in neither log nor store, the first with number 31. If a disk was lost")
-	var report recovery.Audit
+	var report recovery.Verification
 	out, err := p.Command("verify", "--output", "json").Output()
 	if err == nil {
 		t.Error("an audit that misses messages succeeds")
 	}
 	must(t, "read the audit", json.Unmarshal(out, &report))
-	if report.Missing != uint64(len(lost)) || !slices.Equal(report.MissingNumbers, lost) {
-		t.Errorf("missing: %d, %v; want %v", report.Missing, report.MissingNumbers, lost)
+	if report.Missing != uint64(len(lost)) || !slices.Equal(report.MissingSeqs, lost) {
+		t.Errorf("missing: %d, %v; want %v", report.Missing, report.MissingSeqs, lost)
 	}
 	p.sees("status", "messages_missing")
 	if out := strings.Join(strings.Fields(p.does("verify --write-off")), " "); !strings.Contains(out, "written off 10") ||

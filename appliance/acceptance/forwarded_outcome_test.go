@@ -32,7 +32,7 @@ func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 		sim.Of(t).Partition(appliancetest.Host(1), pg.Host())
 		appliancetest.Eventually(t, time.Minute, "the node uses the others' connections", func() bool {
 			status, err := node.Admin.Status(t.Context())
-			return err == nil && status.Store.CutOff
+			return err == nil && status.Store.Partitioned
 		})
 		close(fail)
 		appliancetest.Eventually(t, time.Second, "the failure is recorded", func() bool {

@@ -210,10 +210,10 @@ func TestSmallMachine(t *testing.T) {
 	p.InCgroup(g)
 	p.Begin()
 	const count = 2500
-	r, err := loadtest.Run(t.Context(), loadtest.Config{URL: p.URL, Keys: []string{p.Key}, Rate: 500, Count: count, Timeout: time.Minute})
+	r, err := loadtest.Run(t.Context(), loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Rate: 500, Count: count, Timeout: time.Minute})
 	must(t, "send", err)
 	if r.OK != count {
-		t.Errorf("%d of %d are accepted: %v %v", r.OK, count, r.Refused, r.Errors)
+		t.Errorf("%d of %d are accepted: %v %v", r.OK, count, r.Rejected, r.Errors)
 	}
 	if level := levelOf(t, p.Target()); level != "normal" {
 		t.Errorf("pressure is %s", level)

@@ -322,7 +322,7 @@ func TestProperty05_BackpressureShows(t *testing.T) {
 				status, err := n.Admin.Status(t.Context())
 				must(t, "ask for the status", err)
 				backlog := slices.IndexFunc(status.Pressure.Signals, func(s monitor.PressureSignal) bool { return s.Name == "backlog" })
-				return status.Pressure.Level == want && levelOf(t, n.Target()) == want && status.Log.Backpressure == (want == "elevated") &&
+				return status.Pressure.Level == want && levelOf(t, n.Target()) == want && status.WAL.Backpressure == (want == "elevated") &&
 					status.Pressure.Signals[backlog].Value >= float64(fill)/100
 			})
 			_, err = n.Admin.ForceBreaker(t.Context(), "database", "auto")

@@ -58,7 +58,7 @@ func (a *application) useDatabase(url, schema string) {
 // runRelay runs a relay in the simulation, until stop is called or the test ends.
 func (a *application) runRelay(url string) (stop func()) {
 	r, err := outbox.New(outbox.Config{
-		DatabaseURL: a.databaseURL, URL: url, Key: a.key, Dial: sim.Dialer(a.t),
+		DatabaseURL: a.databaseURL, URL: url, APIKey: a.key, Dial: sim.Dialer(a.t),
 		Logger: slog.New(slog.NewTextHandler(a.t.Output(), nil)),
 	})
 	must(a.t, "create a relay", err)

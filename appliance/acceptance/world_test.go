@@ -64,11 +64,11 @@ func (w world) rows(t *testing.T, dir string) []appliancetest.Row {
 func commandAudit(t *testing.T, p *appliancetest.Process) {
 	t.Helper()
 	out, err := p.Command("verify", "--output", "json").CombinedOutput()
-	var a recovery.Audit
+	var a recovery.Verification
 	if err == nil {
 		err = json.Unmarshal(out, &a)
 	}
-	if err != nil || a.Missing != 0 || a.Waiting != 0 || a.Accepted != a.Stored {
+	if err != nil || a.Missing != 0 || a.Pending != 0 || a.Accepted != a.Stored {
 		t.Fatalf("forebay verify: %v\n%s\n%s", err, out, p.Log())
 	}
 }

@@ -208,8 +208,8 @@ func (c Admin) DiffConfig(ctx context.Context, from, to uint64) (reload.Diff, er
 	return fetch[reload.Diff](ctx, c, "/config/diff"+query("from", strconv.FormatUint(from, 10), "to", strconv.FormatUint(to, 10)))
 }
 
-func (c Admin) Audit(ctx context.Context, since time.Time) (recovery.Audit, error) {
-	return fetch[recovery.Audit](ctx, c, "/verify"+query("since", timeText(since)))
+func (c Admin) Audit(ctx context.Context, since time.Time) (recovery.Verification, error) {
+	return fetch[recovery.Verification](ctx, c, "/verify"+query("since", timeText(since)))
 }
 
 // Backup writes a backup to w, and returns its size.

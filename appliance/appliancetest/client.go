@@ -265,7 +265,7 @@ func Keys(list []config.Change) []string {
 
 // Operator is the admin API of an appliance.
 type Operator interface {
-	Audit(context.Context, time.Time) (recovery.Audit, error)
+	Audit(context.Context, time.Time) (recovery.Verification, error)
 	Status(context.Context) (monitor.Status, error)
 }
 
@@ -278,7 +278,7 @@ func AwaitDrained(tb testing.TB, c Operator) {
 			return false
 		}
 		waiting := uint64(0)
-		for _, n := range s.Log.Backlog {
+		for _, n := range s.WAL.Backlog {
 			waiting += n
 		}
 		return waiting == 0
@@ -292,7 +292,7 @@ func CheckAudit(tb testing.TB, c Operator) {
 	if err != nil {
 		tb.Fatalf("audit: %v", err)
 	}
-	if a.Missing != 0 || a.Waiting != 0 || a.Accepted != a.Stored || a.Final != a.Stored {
+	if a.Missing != 0 || a.Pending != 0 || a.Accepted != a.Stored || a.Final != a.Stored {
 		tb.Fatalf("audit: %+v", a)
 	}
 }

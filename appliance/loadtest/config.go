@@ -22,7 +22,7 @@ import (
 type Config struct {
 	URL         string        // the address of the public API
 	TLS         *tls.Config   // for https; by default, the system's CAs must have signed the certificate for the host of URL
-	Keys        []string      // API keys, at least one; they are used in turn
+	APIKeys     []string      // API keys, at least one; they are used in turn
 	Rate        float64       // messages per second over all connections; 0 means a closed loop
 	Connections int           // number of connections to keep open
 	Duration    time.Duration // how long to send, without the wait for the last answers; 0 means until Count is reached
@@ -30,9 +30,9 @@ type Config struct {
 	Timeout     time.Duration // the longest wait for a connection, and for each answer
 	Channel, To string
 	Priorities  []message.Priority // used in turn
-	Sizes       []int              // lengths of the texts in bytes, used in turn
+	BodySizes   []int              // lengths of the texts in bytes, used in turn
 
-	Acked    io.Writer             // if set, it gets a line with the id and client_ref of each acknowledged message
+	AckLog   io.Writer             // if set, it gets a line with the id and client_ref of each acknowledged message
 	Progress func(sent, ok uint64) // if set, it is called every second
 
 	// Dial opens the connections. By default it is net.Dialer's DialContext.
@@ -55,8 +55,8 @@ func (c Config) withDefaults() Config {
 	if len(c.Priorities) == 0 {
 		c.Priorities = []message.Priority{message.Normal}
 	}
-	if len(c.Sizes) == 0 {
-		c.Sizes = []int{256}
+	if len(c.BodySizes) == 0 {
+		c.BodySizes = []int{256}
 	}
 	return c
 }
@@ -67,11 +67,11 @@ func (c Config) Validate() error {
 	switch {
 	case err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https":
 		return fmt.Errorf("url %q is not the address of an API; write http://host:port", c.URL)
-	case len(c.Keys) == 0:
+	case len(c.APIKeys) == 0:
 		return errors.New("no API key: create one with `forebay key create ACCOUNT`")
-	case slices.ContainsFunc(c.Keys, func(k string) bool { return k == "" || strings.ContainsAny(k, " \r\n") }):
+	case slices.ContainsFunc(c.APIKeys, func(k string) bool { return k == "" || strings.ContainsAny(k, " \r\n") }):
 		return errors.New("an API key is empty or has spaces in it; write one key a line")
-	case min(c.Rate, float64(c.Connections), float64(slices.Min(c.Sizes)), float64(c.Duration), float64(c.Timeout)) < 0:
+	case min(c.Rate, float64(c.Connections), float64(slices.Min(c.BodySizes)), float64(c.Duration), float64(c.Timeout)) < 0:
 		return errors.New("rate, connections, size, duration and timeout cannot be negative")
 	}
 	// Without this check, the limit would show only when some of the connections fail.
@@ -79,8 +79,8 @@ func (c Config) Validate() error {
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
 		return fmt.Errorf("read file limit: %w", err)
 	}
-	if need := uint64(c.Connections) + spareFiles; need > limit.Cur {
-		return fmt.Errorf("%d connections need %d open files; raise the limit with `ulimit -n %[2]d`", c.Connections, need)
+	if required := uint64(c.Connections) + spareFiles; required > limit.Cur {
+		return fmt.Errorf("%d connections need %d open files; raise the limit with `ulimit -n %[2]d`", c.Connections, required)
 	}
 	return nil
 }

@@ -85,9 +85,9 @@ func TestEveryMessageOnce(t *testing.T) {
 			handler := &api{}
 			server := serve(t, handler)
 			var acked bytes.Buffer
-			result := mustRun(t, Config{URL: server.URL, Keys: []string{"k1", "k2", "k3"}, Count: 2000, Connections: 20, Rate: rate, Acked: &acked,
-				Priorities: []message.Priority{message.Critical, message.Low}, Sizes: []int{10, 3000}})
-			if result.Sent != 2000 || result.OK != 2000 || result.Codes[202] != 2000 || len(result.Errors) != 0 || result.Unsent != 0 {
+			result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k1", "k2", "k3"}, Count: 2000, Connections: 20, Rate: rate, AckLog: &acked,
+				Priorities: []message.Priority{message.Critical, message.Low}, BodySizes: []int{10, 3000}})
+			if result.Sent != 2000 || result.OK != 2000 || result.StatusCodes[202] != 2000 || len(result.Errors) != 0 || result.Unsent != 0 {
 				t.Errorf("rate %v: got %+v", rate, result)
 			}
 			refs, count := map[string]bool{}, map[string]int{}
@@ -131,7 +131,7 @@ func TestStallIsReported(t *testing.T) {
 			return false
 		}}
 		server := serve(t, handler)
-		result := mustRun(t, Config{URL: server.URL, Keys: []string{"k"}, Count: 1000, Rate: 1000, Connections: 1})
+		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Count: 1000, Rate: 1000, Connections: 1})
 		if result.OK != 1000 || result.Mode != "open loop" {
 			t.Fatalf("got %+v", result)
 		}
@@ -148,7 +148,7 @@ func TestUnsentIsCounted(t *testing.T) {
 		handler := &api{hook: func(int, http.ResponseWriter) bool { <-release; return false }}
 		server := serve(t, handler)
 		time.AfterFunc(300*time.Millisecond, func() { close(release) })
-		result := mustRun(t, Config{URL: server.URL, Keys: []string{"k"}, Rate: 1000, Duration: 100 * time.Millisecond, Connections: 2})
+		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Rate: 1000, Duration: 100 * time.Millisecond, Connections: 2})
 		if result.Sent != 2 || result.Unsent != 98 {
 			t.Errorf("sent %d, unsent %d; want 2, 98", result.Sent, result.Unsent)
 		}
@@ -171,13 +171,13 @@ func TestServerDies(t *testing.T) {
 		}}
 		server = serve(t, handler)
 		var acked bytes.Buffer
-		result := mustRun(t, Config{URL: server.URL, Keys: []string{"k"}, Rate: 2000, Duration: 500 * time.Millisecond, Connections: 8, Acked: &acked})
+		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Rate: 2000, Duration: 500 * time.Millisecond, Connections: 8, AckLog: &acked})
 		<-dead
 		if result.OK < 100 || result.Errors["connect"] == 0 {
 			t.Errorf("got %+v", result)
 		}
 		answered := uint64(0)
-		for _, n := range result.Codes {
+		for _, n := range result.StatusCodes {
 			answered += n
 		}
 		if lost := result.Errors["closed"] + result.Errors["malformed"] + result.Errors["timeout"]; answered+lost != result.Sent {
@@ -193,7 +193,7 @@ func TestNobodyThere(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		closed := sim.Listen(t)
 		closed.Close()
-		_, err := Run(t.Context(), Config{URL: "http://" + closed.Addr().String(), Keys: []string{"k"}, Count: 1, Connections: 3, Dial: sim.Dialer(t)})
+		_, err := Run(t.Context(), Config{URL: "http://" + closed.Addr().String(), APIKeys: []string{"k"}, Count: 1, Connections: 3, Dial: sim.Dialer(t)})
 		if err == nil || !strings.Contains(err.Error(), "is the appliance running") {
 			t.Errorf("got %v", err)
 		}
@@ -205,7 +205,7 @@ func TestTimeout(t *testing.T) {
 		release := make(chan struct{})
 		server := serve(t, &api{hook: func(int, http.ResponseWriter) bool { <-release; return false }})
 		defer close(release)
-		result := mustRun(t, Config{URL: server.URL, Keys: []string{"k"}, Count: 4, Connections: 2, Timeout: 50 * time.Millisecond})
+		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Count: 4, Connections: 2, Timeout: 50 * time.Millisecond})
 		if result.Errors["timeout"] != 4 || result.Sent != 4 || result.OK != 0 {
 			t.Errorf("got %+v", result)
 		}
@@ -228,7 +228,7 @@ func TestProgress(t *testing.T) {
 				close(told)
 			}
 		}
-		mustRun(t, Config{URL: server.URL, Keys: []string{"k"}, Count: 5, Connections: 1, Progress: tell})
+		mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Count: 5, Connections: 1, Progress: tell})
 		if sent != 3 || ok != 3 {
 			t.Errorf("after a second, it told of %d sent and %d accepted", sent, ok)
 		}
@@ -250,8 +250,8 @@ func TestCancelEndsAtOnce(t *testing.T) {
 		defer close(release)
 		start := time.Now()
 		// Without the cancellation this would last an hour.
-		result, err := Run(ctx, Config{URL: server.URL, Keys: []string{"k"}, Rate: 1000, Duration: time.Hour, Timeout: time.Hour, Connections: 4, Dial: sim.Dialer(t)})
-		if err != nil || result.Errors["stopped"] != 4 || time.Since(start) != 3*rampStep+3*time.Millisecond {
+		result, err := Run(ctx, Config{URL: server.URL, APIKeys: []string{"k"}, Rate: 1000, Duration: time.Hour, Timeout: time.Hour, Connections: 4, Dial: sim.Dialer(t)})
+		if err != nil || result.Errors["stopped"] != 4 || time.Since(start) != 3*connectStagger+3*time.Millisecond {
 			t.Errorf("got %+v, %v after %v", result, err, time.Since(start))
 		}
 	})
@@ -268,11 +268,11 @@ func TestRefusalsAndClosedConnections(t *testing.T) {
 		_, _ = io.WriteString(w, `{"type":"/problems/overloaded","title":"x","code":"overloaded"}`)
 		return true
 	}})
-	result := mustRun(t, Config{URL: server.URL, Keys: []string{"k"}, Count: 100, Connections: 1, Timeout: time.Hour})
-	if result.Refused["overloaded"] != 50 {
-		t.Errorf("refused: %v", result.Refused)
+	result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Count: 100, Connections: 1, Timeout: time.Hour})
+	if result.Rejected["overloaded"] != 50 {
+		t.Errorf("refused: %v", result.Rejected)
 	}
-	if diff := cmp.Diff(map[int]uint64{202: 50, 503: 50}, result.Codes); diff != "" || len(result.Errors) != 0 || result.Reconnects != 49 {
+	if diff := cmp.Diff(map[int]uint64{202: 50, 503: 50}, result.StatusCodes); diff != "" || len(result.Errors) != 0 || result.Reconnects != 49 {
 		t.Errorf("%s\n%+v", diff, result)
 	}
 }
@@ -284,7 +284,7 @@ func TestTLS(t *testing.T) {
 		server.StartTLS()
 		roots := x509.NewCertPool()
 		roots.AddCert(server.Certificate())
-		c := Config{URL: server.URL, Keys: []string{"k"}, Count: 10, Connections: 2, TLS: &tls.Config{RootCAs: roots}, Dial: sim.Dialer(t)}
+		c := Config{URL: server.URL, APIKeys: []string{"k"}, Count: 10, Connections: 2, TLS: &tls.Config{RootCAs: roots}, Dial: sim.Dialer(t)}
 		if result := mustRun(t, c); result.OK != 10 {
 			t.Errorf("got %+v", result)
 		}
@@ -296,13 +296,13 @@ func TestTLS(t *testing.T) {
 }
 
 func TestValidate(t *testing.T) {
-	good := Config{Keys: []string{"k"}}
+	good := Config{APIKeys: []string{"k"}}
 	if err := good.Validate(); err != nil {
 		t.Fatal(err)
 	}
 	for want, change := range map[string]func(*Config){
-		"no API key":            func(c *Config) { c.Keys = nil },
-		"an API key":            func(c *Config) { c.Keys = []string{"a\nb"} },
+		"no API key":            func(c *Config) { c.APIKeys = nil },
+		"an API key":            func(c *Config) { c.APIKeys = []string{"a\nb"} },
 		"the address of an API": func(c *Config) { c.URL = "localhost:8080" },
 		"negative":              func(c *Config) { c.Connections = -1 },
 	} {
@@ -312,7 +312,7 @@ func TestValidate(t *testing.T) {
 			t.Errorf("%s: got %v", want, err)
 		}
 	}
-	if _, err := Run(t.Context(), Config{Keys: []string{"k"}, Connections: 900_000}); err == nil || !strings.Contains(err.Error(), "ulimit -n") {
+	if _, err := Run(t.Context(), Config{APIKeys: []string{"k"}, Connections: 900_000}); err == nil || !strings.Contains(err.Error(), "ulimit -n") {
 		t.Errorf("file limit: %v", err)
 	}
 }

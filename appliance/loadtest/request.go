@@ -8,41 +8,41 @@ import (
 	"time"
 )
 
-// requests has the prepared parts of all requests. A request is a head, a rest, the number of the
+// requestTemplates has the prepared parts of all requests. A request is a head, a rest, the number of the
 // message, and an end.
-type requests struct {
-	ref   string   // the beginning of each client_ref, before the number
-	heads []string // one for each key
-	rests []string // the text between head and number, for each size and priority
-	ends  []string // the text after the number, in the order of rests
+type requestTemplates struct {
+	refPrefix string   // the beginning of each client_ref, before the number
+	headers   []string // one for each key
+	prefixes  []string // the text between head and number, for each size and priority
+	suffixes  []string // the text after the number, in the order of rests
 }
 
 const refDigits = 12 // the number in a client_ref always has this many digits, so that requests of one kind have the same length
 
-func newRequests(c Config, u *url.URL) *requests {
-	r := &requests{ref: fmt.Sprintf("bench-%x-", time.Now().UnixNano())}
-	for _, key := range c.Keys {
-		const head = "POST /v1/messages HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\n"
-		r.heads = append(r.heads, fmt.Sprintf(head, u.Host, key))
+func newRequestTemplates(c Config, u *url.URL) *requestTemplates {
+	r := &requestTemplates{refPrefix: fmt.Sprintf("bench-%x-", time.Now().UnixNano())}
+	for _, key := range c.APIKeys {
+		const headerFormat = "POST /v1/messages HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\n"
+		r.headers = append(r.headers, fmt.Sprintf(headerFormat, u.Host, key))
 	}
 	to := ""
 	if c.To != "" {
 		to = fmt.Sprintf(`"to":%q,`, c.To)
 	}
-	for _, size := range c.Sizes {
-		end := `","body":"` + prose(size) + `"}`
+	for _, size := range c.BodySizes {
+		suffix := `","body":"` + randomText(size) + `"}`
 		for _, p := range c.Priorities {
-			body := fmt.Sprintf(`{"channel":%q,%s"priority":%q,"client_ref":"%s`, c.Channel, to, p, r.ref)
-			r.rests = append(r.rests, fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body)+refDigits+len(end), body))
-			r.ends = append(r.ends, end)
+			body := fmt.Sprintf(`{"channel":%q,%s"priority":%q,"client_ref":"%s`, c.Channel, to, p, r.refPrefix)
+			r.prefixes = append(r.prefixes, fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body)+refDigits+len(suffix), body))
+			r.suffixes = append(r.suffixes, suffix)
 		}
 	}
 	return r
 }
 
-// prose returns random letters that compress about as well as real text, unlike a run of one
+// randomText returns random letters that compress about as well as real text, unlike a run of one
 // letter.
-func prose(size int) string {
+func randomText(size int) string {
 	const letters = "eeeeeeetttttaaaaooooiiinnnsssrrhhdlucmfygpwbvk     "
 	var b strings.Builder
 	for range size {
@@ -51,14 +51,14 @@ func prose(size int) string {
 	return b.String()
 }
 
-func (r *requests) append(dst []byte, i uint64) []byte {
-	dst = append(dst, r.heads[i%uint64(len(r.heads))]...)
-	kind := i % uint64(len(r.rests))
-	dst = append(dst, r.rests[kind]...)
-	return append(appendNumber(dst, i), r.ends[kind]...)
+func (r *requestTemplates) appendRequest(dst []byte, i uint64) []byte {
+	dst = append(dst, r.headers[i%uint64(len(r.headers))]...)
+	kind := i % uint64(len(r.prefixes))
+	dst = append(dst, r.prefixes[kind]...)
+	return append(appendPaddedNumber(dst, i), r.suffixes[kind]...)
 }
 
-func appendNumber(dst []byte, n uint64) []byte {
+func appendPaddedNumber(dst []byte, n uint64) []byte {
 	var digits [refDigits]byte
 	for i := range digits {
 		digits[refDigits-1-i] = '0' + byte(n%10)

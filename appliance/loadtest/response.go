@@ -7,34 +7,34 @@ import (
 	"strconv"
 )
 
-const readBuffer = 1024 // bytes. A typical answer fits into the buffer, and each line of an answer's head must.
+const readBufferSize = 1024 // bytes. A typical answer fits into the buffer, and each line of an answer's head must.
 
-var errMalformed = errors.New("malformed answer")
+var errMalformedResponse = errors.New("malformed answer")
 
-type answer struct {
-	code    int
-	id      string // the id of the accepted message, if the caller wanted it
-	refused string // the code of the problem, if the answer is one
-	close   bool   // the server closes the connection after this answer
+type response struct {
+	statusCode      int
+	id              string // the id of the accepted message, if the caller wanted it
+	problemCode     string // the code of the problem, if the answer is one
+	connectionClose bool   // the server closes the connection after this answer
 }
 
-// readAnswer reads one whole response from r (RFC 9112 §6). It must have a Content-Length, as the
+// readResponse reads one whole response from r (RFC 9112 §6). It must have a Content-Length, as the
 // appliance's answers do.
-func readAnswer(r *bufio.Reader, wantID bool) (a answer, err error) {
+func readResponse(r *bufio.Reader, wantID bool) (resp response, err error) {
 	line, err := readLine(r)
 	if err != nil {
-		return a, err
+		return resp, err
 	}
 	if len(line) < 12 || !bytes.HasPrefix(line, []byte("HTTP/1.1 ")) {
-		return a, errMalformed
+		return resp, errMalformedResponse
 	}
-	if a.code, err = strconv.Atoi(string(line[9:12])); err != nil {
-		return a, errMalformed
+	if resp.statusCode, err = strconv.Atoi(string(line[9:12])); err != nil {
+		return resp, errMalformedResponse
 	}
 	length := -1
 	for {
 		if line, err = readLine(r); err != nil {
-			return a, err
+			return resp, err
 		}
 		if len(line) == 0 {
 			break
@@ -44,40 +44,40 @@ func readAnswer(r *bufio.Reader, wantID bool) (a answer, err error) {
 		switch {
 		case bytes.EqualFold(name, []byte("Content-Length")):
 			if length, err = strconv.Atoi(string(value)); err != nil {
-				return a, errMalformed
+				return resp, errMalformedResponse
 			}
 		case bytes.EqualFold(name, []byte("Connection")):
-			a.close = bytes.EqualFold(value, []byte("close"))
+			resp.connectionClose = bytes.EqualFold(value, []byte("close"))
 		}
 	}
 	if length < 0 {
-		return a, errMalformed
+		return resp, errMalformedResponse
 	}
-	if wantID || a.code >= 400 { // the code or the id stands at the beginning of the body
-		head, err := r.Peek(min(length, readBuffer))
+	if wantID || resp.statusCode >= 400 { // the code or the id stands at the beginning of the body
+		bodyStart, err := r.Peek(min(length, readBufferSize))
 		if err != nil {
-			return a, err
+			return resp, err
 		}
-		if a.code >= 400 {
-			a.refused = between(head, `"type":"/problems/`)
+		if resp.statusCode >= 400 {
+			resp.problemCode = extractString(bodyStart, `"type":"/problems/`)
 		} else {
-			a.id = between(head, `"id":"`)
+			resp.id = extractString(bodyStart, `"id":"`)
 		}
 	}
 	_, err = r.Discard(length)
-	return a, err
+	return resp, err
 }
 
 func readLine(r *bufio.Reader) ([]byte, error) {
 	line, err := r.ReadSlice('\n')
 	if errors.Is(err, bufio.ErrBufferFull) {
-		err = errMalformed
+		err = errMalformedResponse
 	}
 	return bytes.TrimRight(line, "\r\n"), err
 }
 
-func between(body []byte, beginning string) string {
-	_, rest, _ := bytes.Cut(body, []byte(beginning))
+func extractString(body []byte, prefix string) string {
+	_, rest, _ := bytes.Cut(body, []byte(prefix))
 	text, _, found := bytes.Cut(rest, []byte(`"`))
 	if !found {
 		return ""

@@ -26,10 +26,10 @@ func TestReadAnswer(t *testing.T) {
 		"no id":          {"HTTP/1.1 200 x\r\nContent-Length: 10\r\n\r\n" + `{"id":"x"}`, 200, false, false},
 	} {
 		for _, src := range []io.Reader{strings.NewReader(tc.text), iotest.OneByteReader(strings.NewReader(tc.text))} {
-			r := bufio.NewReaderSize(src, readBuffer)
-			a, err := readAnswer(r, true)
-			if err != nil || a.code != tc.code || a.close != tc.close || (a.id == testID) != tc.id {
-				t.Errorf("%s: got %d, id %q, close %v, %v", name, a.code, a.id, a.close, err)
+			r := bufio.NewReaderSize(src, readBufferSize)
+			a, err := readResponse(r, true)
+			if err != nil || a.statusCode != tc.code || a.connectionClose != tc.close || (a.id == testID) != tc.id {
+				t.Errorf("%s: got %d, id %q, close %v, %v", name, a.statusCode, a.id, a.connectionClose, err)
 			}
 			if rest, _ := io.ReadAll(r); len(rest) != 0 {
 				t.Errorf("%s: %q was left", name, rest)
@@ -40,14 +40,14 @@ func TestReadAnswer(t *testing.T) {
 		"":                        io.EOF,
 		"HTTP/1.1 202":            io.EOF,
 		"HTTP/1.1 202 x\r\n":      io.EOF,
-		"SSH-2.0-OpenSSH_9.2\r\n": errMalformed,
-		"HTTP/1.1 20x x\r\n\r\n":  errMalformed,
-		"HTTP/1.1 200 x\r\nContent-Length: -2\r\n\r\n":               errMalformed,
-		"HTTP/1.1 200 x\r\nTransfer-Encoding: chunked\r\n\r\n":       errMalformed,
+		"SSH-2.0-OpenSSH_9.2\r\n": errMalformedResponse,
+		"HTTP/1.1 20x x\r\n\r\n":  errMalformedResponse,
+		"HTTP/1.1 200 x\r\nContent-Length: -2\r\n\r\n":               errMalformedResponse,
+		"HTTP/1.1 200 x\r\nTransfer-Encoding: chunked\r\n\r\n":       errMalformedResponse,
 		"HTTP/1.1 200 x\r\nContent-Length: 5\r\n\r\nabc":             io.EOF,
-		"HTTP/1.1 200 x\r\nX: " + strings.Repeat("x", 2000) + "\r\n": errMalformed,
+		"HTTP/1.1 200 x\r\nX: " + strings.Repeat("x", 2000) + "\r\n": errMalformedResponse,
 	} {
-		if _, err := readAnswer(bufio.NewReaderSize(strings.NewReader(text), readBuffer), true); !errors.Is(err, want) {
+		if _, err := readResponse(bufio.NewReaderSize(strings.NewReader(text), readBufferSize), true); !errors.Is(err, want) {
 			t.Errorf("%q: got %v, want %v", text, err, want)
 		}
 	}
@@ -59,7 +59,7 @@ func FuzzReadAnswer(f *testing.F) {
 	f.Add([]byte("HTTP/1.1 202 Accepted\r\nContent-Length: 2\r\n\r\n{}"))
 	f.Add([]byte("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n\r\nx"))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		a, err := readAnswer(bufio.NewReaderSize(strings.NewReader(string(data)), readBuffer), true)
+		a, err := readResponse(bufio.NewReaderSize(strings.NewReader(string(data)), readBufferSize), true)
 		if err != nil {
 			return
 		}
@@ -68,8 +68,8 @@ func FuzzReadAnswer(f *testing.F) {
 			return
 		}
 		resp.Body.Close()
-		if resp.StatusCode >= 200 && resp.StatusCode != a.code {
-			t.Errorf("got %d, net/http says %d", a.code, resp.StatusCode)
+		if resp.StatusCode >= 200 && resp.StatusCode != a.statusCode {
+			t.Errorf("got %d, net/http says %d", a.statusCode, resp.StatusCode)
 		}
 	})
 }

@@ -31,18 +31,18 @@ import (
 	"time"
 )
 
-type run struct {
-	cfg      Config
-	tls      *tls.Config // nil if the API is called without TLS
-	addr     string      // host:port
-	requests *requests
-	record   *record
+type runner struct {
+	cfg       Config
+	tlsConfig *tls.Config // nil if the API is called without TLS
+	addr      string      // host:port
+	requests  *requestTemplates
+	recorder  *recorder
 
-	ready sync.WaitGroup // done when every connection has been tried once
-	begin chan struct{}  // closed when the sending begins; start and end are set before that
-	start time.Time
-	end   time.Time // zero if only Count ends the run
-	next  atomic.Uint64
+	ready     sync.WaitGroup // done when every connection has been tried once
+	started   chan struct{}  // closed when the sending begins; start and end are set before that
+	start     time.Time
+	end       time.Time // zero if only Count ends the run
+	nextIndex atomic.Uint64
 }
 
 // Run sends the messages and returns the measurements, also if ctx ends early. The Result counts
@@ -53,11 +53,11 @@ func Run(ctx context.Context, c Config) (Result, error) {
 	}
 	c = c.withDefaults()
 	u, _ := url.Parse(c.URL) // Validate has parsed it without an error
-	r := &run{cfg: c, requests: newRequests(c, u), record: newRecord(c), begin: make(chan struct{})}
+	r := &runner{cfg: c, requests: newRequestTemplates(c, u), recorder: newRecorder(c), started: make(chan struct{})}
 	port := "80"
 	if u.Scheme == "https" {
-		r.tls, port = cmp.Or(c.TLS, &tls.Config{}).Clone(), "443"
-		r.tls.ServerName = u.Hostname()
+		r.tlsConfig, port = cmp.Or(c.TLS, &tls.Config{}).Clone(), "443"
+		r.tlsConfig.ServerName = u.Hostname()
 	}
 	r.addr = net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), port))
 	ctx, cancel := context.WithCancel(ctx)
@@ -65,52 +65,52 @@ func Run(ctx context.Context, c Config) (Result, error) {
 	var workers sync.WaitGroup
 	r.ready.Add(c.Connections)
 	for i := range c.Connections {
-		workers.Go(func() { r.work(ctx, i) })
+		workers.Go(func() { r.runWorker(ctx, i) })
 	}
 	r.ready.Wait()
-	if r.record.result.Errors[errConnect] >= uint64(c.Connections) {
+	if r.recorder.result.Errors[errorKindConnect] >= uint64(c.Connections) {
 		// Not one connection could be made. A single error says this better than a table full of
 		// errors.
 		cancel()
 		workers.Wait()
-		return Result{}, fmt.Errorf("connect to %s: %w; is the appliance running there?", r.addr, r.record.connect)
+		return Result{}, fmt.Errorf("connect to %s: %w; is the appliance running there?", r.addr, r.recorder.firstConnectErr)
 	}
 	r.start = time.Now()
 	if c.Duration > 0 {
 		r.end = r.start.Add(c.Duration)
 	}
-	close(r.begin)
+	close(r.started)
 	var progress sync.WaitGroup
 	if c.Progress != nil {
-		progress.Go(func() { r.progress(ctx) })
+		progress.Go(func() { r.reportProgress(ctx) })
 	}
 	workers.Wait()
 	cancel()
 	progress.Wait()
-	result := r.record.end(r.start, r.scheduled(time.Now()))
-	if err := r.record.acked.Flush(); err != nil {
+	result := r.recorder.finish(r.start, r.dueCount(time.Now()))
+	if err := r.recorder.ackLog.Flush(); err != nil {
 		return result, fmt.Errorf("write acknowledged ids: %w", err)
 	}
 	return result, nil
 }
 
-func (r *run) progress(ctx context.Context) {
+func (r *runner) reportProgress(ctx context.Context) {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
 	for {
 		select {
 		case <-tick.C:
-			r.cfg.Progress(r.record.counts())
+			r.cfg.Progress(r.recorder.counts())
 		case <-ctx.Done():
 			return
 		}
 	}
 }
 
-// take returns the number of the next message and the time when it is due, which is zero in a
+// nextMessage returns the number of the next message and the time when it is due, which is zero in a
 // closed loop.
-func (r *run) take() (i uint64, due time.Time, ok bool) {
-	i = r.next.Add(1) - 1
+func (r *runner) nextMessage() (i uint64, due time.Time, ok bool) {
+	i = r.nextIndex.Add(1) - 1
 	if r.cfg.Count > 0 && i >= r.cfg.Count {
 		return i, due, false
 	}
@@ -121,13 +121,13 @@ func (r *run) take() (i uint64, due time.Time, ok bool) {
 	return i, due, r.end.IsZero() || due.Before(r.end)
 }
 
-func (r *run) over(now time.Time) bool { return !r.end.IsZero() && !now.Before(r.end) }
+func (r *runner) isPastEnd(now time.Time) bool { return !r.end.IsZero() && !now.Before(r.end) }
 
-func (r *run) scheduled(then time.Time) uint64 {
-	if r.over(then) {
-		then = r.end
+func (r *runner) dueCount(now time.Time) uint64 {
+	if r.isPastEnd(now) {
+		now = r.end
 	}
-	n := uint64(math.Ceil(then.Sub(r.start).Seconds() * r.cfg.Rate))
+	n := uint64(math.Ceil(now.Sub(r.start).Seconds() * r.cfg.Rate))
 	if r.cfg.Count > 0 {
 		n = min(n, r.cfg.Count)
 	}
@@ -135,14 +135,14 @@ func (r *run) scheduled(then time.Time) uint64 {
 }
 
 type connection struct {
-	net.Conn // nil while there is no connection
-	reader   *bufio.Reader
-	request  []byte
-	timer    *time.Timer
-	unwatch  func() bool // stops the function that waits for the end of the context
+	net.Conn      // nil while there is no connection
+	reader        *bufio.Reader
+	request       []byte
+	timer         *time.Timer
+	stopAfterFunc func() bool // stops the function that waits for the end of the context
 }
 
-func (c *connection) wait(ctx context.Context, d time.Duration) {
+func (c *connection) sleep(ctx context.Context, d time.Duration) {
 	c.timer.Reset(d)
 	select {
 	case <-c.timer.C:
@@ -151,34 +151,34 @@ func (c *connection) wait(ctx context.Context, d time.Duration) {
 }
 
 const (
-	rampStep     = 200 * time.Microsecond // between two connections, so that they are not all made at once
-	connectAgain = 100 * time.Millisecond // after a failure, so that a server that is down is not hammered
+	connectStagger = 200 * time.Microsecond // between two connections, so that they are not all made at once
+	reconnectDelay = 100 * time.Millisecond // after a failure, so that a server that is down is not hammered
 )
 
-func (r *run) work(ctx context.Context, number int) {
-	c := connection{reader: bufio.NewReaderSize(nil, readBuffer), timer: time.NewTimer(0), request: r.requests.append(nil, 0)}
-	defer c.hangUp()
-	c.wait(ctx, rampStep*time.Duration(number))
+func (r *runner) runWorker(ctx context.Context, workerIndex int) {
+	c := connection{reader: bufio.NewReaderSize(nil, readBufferSize), timer: time.NewTimer(0), request: r.requests.appendRequest(nil, 0)}
+	defer c.disconnect()
+	c.sleep(ctx, connectStagger*time.Duration(workerIndex))
 	r.connect(ctx, &c) // a failure is counted, and the first message tries again
 	r.ready.Done()
 	select {
-	case <-r.begin:
+	case <-r.started:
 	case <-ctx.Done():
 		return
 	}
 	for {
-		i, due, ok := r.take()
+		i, due, ok := r.nextMessage()
 		if !ok {
 			return
 		}
 		wait := time.Until(due)
 		if wait > 0 {
-			c.wait(ctx, wait)
+			c.sleep(ctx, wait)
 		}
 		now := time.Now()
 		// If the connection was free when the message was due, it sends, even if this goroutine
 		// wakes up late.
-		if ctx.Err() != nil || wait <= 0 && r.over(now) {
+		if ctx.Err() != nil || wait <= 0 && r.isPastEnd(now) {
 			return
 		}
 		if due.IsZero() {
@@ -186,19 +186,19 @@ func (r *run) work(ctx context.Context, number int) {
 		}
 		if c.Conn == nil {
 			if !r.connect(ctx, &c) {
-				c.wait(ctx, connectAgain)
+				c.sleep(ctx, reconnectDelay)
 				continue
 			}
-			r.record.mu.Lock()
-			r.record.result.Reconnects++
-			r.record.mu.Unlock()
+			r.recorder.mu.Lock()
+			r.recorder.result.Reconnects++
+			r.recorder.mu.Unlock()
 		}
-		c.request = r.requests.append(c.request[:0], i)
+		c.request = r.requests.appendRequest(c.request[:0], i)
 		r.send(ctx, &c, i, due)
 	}
 }
 
-func (r *run) send(ctx context.Context, c *connection, i uint64, due time.Time) {
+func (r *runner) send(ctx context.Context, c *connection, i uint64, due time.Time) {
 	_ = c.SetDeadline(time.Now().Add(r.cfg.Timeout)) // if this fails, the write fails, too
 	if ctx.Err() != nil {
 		return // the end of ctx had set a deadline in the past, which the new one may have replaced
@@ -206,59 +206,59 @@ func (r *run) send(ctx context.Context, c *connection, i uint64, due time.Time) 
 	_, err := c.Write(c.request)
 	// An answer is read even after a failed write: a server that refuses a request early answers
 	// and closes.
-	a, readErr := readAnswer(c.reader, r.cfg.Acked != nil)
+	resp, readErr := readResponse(c.reader, r.cfg.AckLog != nil)
 	if err == nil || readErr == nil {
 		err = readErr
 	}
 	if err == nil {
-		r.record.answered(a, r.requests.ref, i, due, time.Now())
+		r.recorder.recordResponse(resp, r.requests.refPrefix, i, due, time.Now())
 	} else {
-		r.record.failed(errorKind(ctx, err), err)
+		r.recorder.recordError(errorKind(ctx, err), err)
 	}
-	if err != nil || a.close {
-		c.hangUp()
+	if err != nil || resp.connectionClose {
+		c.disconnect()
 	}
 }
 
 func errorKind(ctx context.Context, err error) string {
 	switch {
 	case ctx.Err() != nil:
-		return errCancelled
+		return errorKindCanceled
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		return errTimeout
-	case errors.Is(err, errMalformed):
-		return errNoHTTP
+		return errorKindTimeout
+	case errors.Is(err, errMalformedResponse):
+		return errorKindMalformed
 	}
-	return errClosed
+	return errorKindClosed
 }
 
-func (r *run) connect(ctx context.Context, c *connection) bool {
-	limited, cancel := context.WithTimeout(ctx, r.cfg.Timeout)
+func (r *runner) connect(ctx context.Context, c *connection) bool {
+	dialCtx, cancel := context.WithTimeout(ctx, r.cfg.Timeout)
 	defer cancel()
-	conn, err := r.cfg.Dial(limited, "tcp", r.addr)
-	if err == nil && r.tls != nil {
-		secure := tls.Client(conn, r.tls)
-		if err = secure.HandshakeContext(limited); err != nil {
+	conn, err := r.cfg.Dial(dialCtx, "tcp", r.addr)
+	if err == nil && r.tlsConfig != nil {
+		tlsConn := tls.Client(conn, r.tlsConfig)
+		if err = tlsConn.HandshakeContext(dialCtx); err != nil {
 			conn.Close()
 		}
-		conn = secure
+		conn = tlsConn
 	}
 	if err != nil {
 		if ctx.Err() == nil {
-			r.record.failed(errConnect, err)
+			r.recorder.recordError(errorKindConnect, err)
 		}
 		return false
 	}
 	c.Conn = conn
 	c.reader.Reset(conn)
 	// When ctx ends, a read that is in progress must end, too.
-	c.unwatch = context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })
+	c.stopAfterFunc = context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })
 	return true
 }
 
-func (c *connection) hangUp() {
+func (c *connection) disconnect() {
 	if c.Conn != nil {
-		c.unwatch()
+		c.stopAfterFunc()
 		c.Close()
 		c.Conn = nil
 	}

@@ -6,26 +6,26 @@ import (
 	"time"
 )
 
-const holds = 3 * time.Second // how long there must be a problem until its alert fires
+const firingDelay = 3 * time.Second // how long there must be a problem until its alert fires
 
-type subject struct{ name, of string }
+type alertKey struct{ name, subject string }
 
-type alert struct {
+type trackedAlert struct {
 	Alert
-	fires bool
-	found time.Time // when the problem was there last
+	firing   bool
+	lastSeen time.Time // when the problem was there last
 }
 
-// alerts turns problems, which come and go, into alerts, which fire and are resolved. It has no
+// alertTracker turns problems, which come and go, into alerts, which fire and are resolved. It has no
 // clock of its own.
-type alerts struct {
-	known  map[subject]*alert
-	settle time.Duration // see Config.Settle
+type alertTracker struct {
+	byKey        map[alertKey]*trackedAlert
+	resolveDelay time.Duration // see Config.Settle
 }
 
 const (
-	firing   = "alert.firing"
-	resolved = "alert.resolved"
+	typeFiring   = "alert.firing"
+	typeResolved = "alert.resolved"
 )
 
 // Notification is the JSON that is sent to alerts.webhook_url. An alert that becomes more severe
@@ -38,46 +38,46 @@ type Notification struct {
 	Alert     Alert     `json:"alert"`
 }
 
-func (e *alerts) step(now time.Time, problems []Alert) (changes []Notification) {
+func (t *alertTracker) update(now time.Time, problems []Alert) (changes []Notification) {
 	for _, p := range problems {
-		key := subject{p.Name, p.Subject}
-		a := e.known[key]
+		key := alertKey{p.Name, p.Subject}
+		a := t.byKey[key]
 		if a == nil {
-			a = &alert{Alert: Alert{Since: now.UTC()}}
-			e.known[key] = a
+			a = &trackedAlert{Alert: Alert{Since: now.UTC()}}
+			t.byKey[key] = a
 		}
 		p.Since = a.Since
-		worse := a.fires && rank(p) < rank(a.Alert)
-		a.Alert, a.found = p, now
-		if worse || !a.fires && now.Sub(a.Since) >= holds {
-			a.fires = true
-			changes = append(changes, Notification{Type: firing, Timestamp: now.UTC(), Alert: p})
+		escalated := a.firing && severityRank(p) < severityRank(a.Alert)
+		a.Alert, a.lastSeen = p, now
+		if escalated || !a.firing && now.Sub(a.Since) >= firingDelay {
+			a.firing = true
+			changes = append(changes, Notification{Type: typeFiring, Timestamp: now.UTC(), Alert: p})
 		}
 	}
-	for key, a := range e.known {
+	for key, a := range t.byKey {
 		switch {
-		case a.found.Equal(now):
-		case !a.fires: // the problem has passed before the alert fired
-			delete(e.known, key)
-		case now.Sub(a.found) > e.settle:
-			delete(e.known, key)
-			changes = append(changes, Notification{Type: resolved, Timestamp: now.UTC(), Alert: a.Alert})
+		case a.lastSeen.Equal(now):
+		case !a.firing: // the problem has passed before the alert fired
+			delete(t.byKey, key)
+		case now.Sub(a.lastSeen) > t.resolveDelay:
+			delete(t.byKey, key)
+			changes = append(changes, Notification{Type: typeResolved, Timestamp: now.UTC(), Alert: a.Alert})
 		}
 	}
-	slices.SortFunc(changes, func(a, b Notification) int { return worseFirst(a.Alert, b.Alert) })
+	slices.SortFunc(changes, func(a, b Notification) int { return compareBySeverity(a.Alert, b.Alert) })
 	return changes
 }
 
-// firing returns the alerts that fire, the worst first. If submissions fail, an alert about the
+// firingAlerts returns the alerts that fire, the worst first. If submissions fail, an alert about the
 // reason comes before the one that says so.
-func (e *alerts) firing() []Alert {
-	list := make([]Alert, 0, len(e.known))
-	for _, a := range e.known {
-		if a.fires {
+func (t *alertTracker) firingAlerts() []Alert {
+	list := make([]Alert, 0, len(t.byKey))
+	for _, a := range t.byKey {
+		if a.firing {
 			list = append(list, a.Alert)
 		}
 	}
-	slices.SortFunc(list, worseFirst)
+	slices.SortFunc(list, compareBySeverity)
 	cause := slices.IndexFunc(list, func(a Alert) bool {
 		return a.Name == "memory" || a.Name == "connections" || a.Name == "disk" && a.Severity == SeverityCritical
 	})
@@ -87,11 +87,11 @@ func (e *alerts) firing() []Alert {
 	return list
 }
 
-func rank(a Alert) int {
+func severityRank(a Alert) int {
 	return slices.Index([]string{SeverityCritical, SeverityWarning, SeverityNotice}, a.Severity)
 }
 
-func worseFirst(a, b Alert) int {
+func compareBySeverity(a, b Alert) int {
 	name := func(a Alert) string { return a.Name + " " + a.Subject }
-	return cmp.Or(cmp.Compare(rank(a), rank(b)), a.Since.Compare(b.Since), cmp.Compare(name(a), name(b)))
+	return cmp.Or(cmp.Compare(severityRank(a), severityRank(b)), a.Since.Compare(b.Since), cmp.Compare(name(a), name(b)))
 }

@@ -9,7 +9,9 @@ import (
 	"pgregory.net/rapid"
 )
 
-func newAlerts() alerts { return alerts{known: map[subject]*alert{}, settle: 10 * time.Second} }
+func newAlerts() alertTracker {
+	return alertTracker{byKey: map[alertKey]*trackedAlert{}, resolveDelay: 10 * time.Second}
+}
 
 // TestAlert follows one problem, second by second.
 func TestAlert(t *testing.T) {
@@ -18,7 +20,7 @@ func TestAlert(t *testing.T) {
 	second := 0
 	step := func(problems ...Alert) []Notification {
 		second++
-		return e.step(noon.Add(time.Duration(second)*time.Second), problems)
+		return e.update(noon.Add(time.Duration(second)*time.Second), problems)
 	}
 	for range 3 {
 		if got := step(c); got != nil {
@@ -26,7 +28,7 @@ func TestAlert(t *testing.T) {
 		}
 	}
 	got := step(c)
-	if len(got) != 1 || got[0].Type != firing || got[0].Alert.Since != noon.Add(time.Second) || len(e.firing()) != 1 {
+	if len(got) != 1 || got[0].Type != typeFiring || got[0].Alert.Since != noon.Add(time.Second) || len(e.firingAlerts()) != 1 {
 		t.Fatalf("after %d s: %+v", second, got)
 	}
 	c.Severity = SeverityCritical
@@ -42,13 +44,13 @@ func TestAlert(t *testing.T) {
 			t.Fatalf("it is resolved too early: %+v", got)
 		}
 	}
-	if got := step(); len(got) != 1 || got[0].Type != resolved || len(e.firing()) != 0 || len(e.known) != 0 {
-		t.Fatalf("it is not resolved: %+v, %+v", got, e.known)
+	if got := step(); len(got) != 1 || got[0].Type != typeResolved || len(e.firingAlerts()) != 0 || len(e.byKey) != 0 {
+		t.Fatalf("it is not resolved: %+v, %+v", got, e.byKey)
 	}
 	step(c)
 	step()
-	if len(e.known) != 0 {
-		t.Fatalf("a problem that never fired is still remembered: %+v", e.known)
+	if len(e.byKey) != 0 {
+		t.Fatalf("a problem that never fired is still remembered: %+v", e.byKey)
 	}
 }
 
@@ -75,13 +77,13 @@ func TestAlertsProperty(t *testing.T) {
 				}
 				problems = append(problems, Alert{Name: name, Severity: SeverityWarning})
 			}
-			for _, c := range e.step(now, problems) {
-				name, over := c.Alert.Name, c.Type == resolved
+			for _, c := range e.update(now, problems) {
+				name, over := c.Alert.Name, c.Type == typeResolved
 				if fires[name] != over {
 					rt.Fatalf("%s: %v after it was %v", name, c, fires[name])
 				}
 				fires[name] = !over
-				if !over && now.Sub(held[name]) < holds {
+				if !over && now.Sub(held[name]) < firingDelay {
 					rt.Fatalf("%s fires after %v", name, now.Sub(held[name]))
 				}
 				if over {
@@ -94,8 +96,8 @@ func TestAlertsProperty(t *testing.T) {
 					n++
 				}
 			}
-			if len(e.firing()) != n {
-				rt.Fatalf("firing returns %d alerts, want %d", len(e.firing()), n)
+			if len(e.firingAlerts()) != n {
+				rt.Fatalf("firing returns %d alerts, want %d", len(e.firingAlerts()), n)
 			}
 		}
 	})
@@ -103,14 +105,14 @@ func TestAlertsProperty(t *testing.T) {
 
 // TestFormats: each receiver gets what its documentation asks for.
 func TestFormats(t *testing.T) {
-	n := Notification{Type: firing, Node: 2, Alert: Alert{Name: "breaker_open", Subject: "email", Severity: SeverityNotice, Summary: "a < b", WhatToDo: "Wait."}}
+	n := Notification{Type: typeFiring, Node: 2, Alert: Alert{Name: "breaker_open", Subject: "email", Severity: SeverityNotice, Summary: "a < b", WhatToDo: "Wait."}}
 	for format, want := range map[string]string{
 		"slack":     `{"text":"*Forebay, node 2: a &lt; b*\nWait."}`,
 		"teams":     `"contentType":"application/vnd.microsoft.card.adaptive"`,
 		"pagerduty": `{"dedup_key":"forebay 2 breaker_open email","event_action":"trigger","payload":{"custom_details":{"remediation":"Wait."},"severity":"info","source":"forebay node 2","summary":"Forebay, node 2: a < b"},"routing_key":"R1"}`,
 		"forebay":   `{"type":"alert.firing"`,
 	} {
-		got, err := json.Marshal(n.as(format, "https://events.example/v2/enqueue?routing_key=R1"), json.Deterministic(true))
+		got, err := json.Marshal(n.payloadFor(format, "https://events.example/v2/enqueue?routing_key=R1"), json.Deterministic(true))
 		if err != nil || !strings.Contains(string(got), want) {
 			t.Errorf("%s: got %s %v, want %s", format, got, err, want)
 		}

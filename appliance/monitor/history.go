@@ -8,23 +8,23 @@ import (
 )
 
 const (
-	pointEvery = 5 // seconds
-	points     = 3600 / pointEvery
+	pointIntervalSeconds = 5 // seconds
+	maxPoints            = 3600 / pointIntervalSeconds
 )
 
-var columns = []struct {
+var historyColumns = []struct {
 	name  string
 	value func(*Status) float64
 }{
 	{"accepted_rate", func(s *Status) float64 { return s.Intake.Rate }},
-	{"rejected_rate", func(s *Status) float64 { return s.Intake.RefusedRate }},
+	{"rejected_rate", func(s *Status) float64 { return s.Intake.RejectedRate }},
 	{"stored_rate", func(s *Status) float64 { return s.Store.Rate }},
 	{"p50", func(s *Status) float64 { return s.Intake.Latency.P50 }},
 	{"p99", func(s *Status) float64 { return s.Intake.Latency.P99 }},
-	{"backlog_critical", func(s *Status) float64 { return float64(s.Log.Backlog["critical"]) }},
-	{"backlog_high", func(s *Status) float64 { return float64(s.Log.Backlog["high"]) }},
-	{"backlog_normal", func(s *Status) float64 { return float64(s.Log.Backlog["normal"]) }},
-	{"backlog_low", func(s *Status) float64 { return float64(s.Log.Backlog["low"]) }},
+	{"backlog_critical", func(s *Status) float64 { return float64(s.WAL.Backlog["critical"]) }},
+	{"backlog_high", func(s *Status) float64 { return float64(s.WAL.Backlog["high"]) }},
+	{"backlog_normal", func(s *Status) float64 { return float64(s.WAL.Backlog["normal"]) }},
+	{"backlog_low", func(s *Status) float64 { return float64(s.WAL.Backlog["low"]) }},
 	{"pressure", func(s *Status) (highest float64) {
 		if s.Pressure != nil {
 			for _, signal := range s.Pressure.Signals {
@@ -41,8 +41,8 @@ var columns = []struct {
 	}},
 }
 
-var columnNames = func() (names []string) {
-	for _, c := range columns {
+var historyColumnNames = func() (names []string) {
+	for _, c := range historyColumns {
 		names = append(names, c.name)
 	}
 	return names
@@ -59,14 +59,14 @@ type History struct {
 }
 
 func (h *History) add(s *Status) point {
-	p := point{float64(s.At.Unix())}
-	for _, c := range columns {
+	p := point{float64(s.MeasuredAt.Unix())}
+	for _, c := range historyColumns {
 		p = append(p, math.Round(c.value(s)*1e5)/1e5) // a chart shows no more digits
 	}
 	// There are later points if the clock was set back.
-	later := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] >= p[0] })
-	h.Points = append(h.Points[:later:later], p)
-	h.Points = h.Points[max(0, len(h.Points)-points):]
+	firstLater := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] >= p[0] })
+	h.Points = append(h.Points[:firstLater:firstLater], p)
+	h.Points = h.Points[max(0, len(h.Points)-maxPoints):]
 	return p
 }
 
@@ -74,5 +74,5 @@ func (h *History) add(s *Status) point {
 func (h *History) since(t time.Time) History {
 	after := float64(t.Unix())
 	first := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] > after })
-	return History{Columns: columnNames, Points: slices.Clone(h.Points[first:])}
+	return History{Columns: historyColumnNames, Points: slices.Clone(h.Points[first:])}
 }

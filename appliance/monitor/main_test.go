@@ -18,8 +18,8 @@ var limits = config.Alerts{P99Latency: 500 * time.Millisecond, ErrorRate: 0.01, 
 // well returns the status of an appliance without any problem.
 func well() Status {
 	return Status{Node: 1, Version: "test", Health: admin.StatusReady,
-		Intake: IntakeStatus{Rate: 100, AcceptedTotal: 1000, Refused: map[string]uint64{}, Latency: Quantiles{P50: .001, P90: .002, P99: .003}},
-		Log: LogStatus{Backlog: map[string]uint64{"normal": 5}, OldestAgeSeconds: .1, DiskBytes: 1 << 20, DiskLimitBytes: 10 << 30,
+		Intake: IntakeStatus{Rate: 100, AcceptedTotal: 1000, Rejected: map[string]uint64{}, Latency: Quantiles{P50: .001, P90: .002, P99: .003}},
+		WAL: WALStatus{Backlog: map[string]uint64{"normal": 5}, OldestAgeSeconds: .1, DiskBytes: 1 << 20, DiskLimitBytes: 10 << 30,
 			FreeBytes: 100 << 30, MinFreeBytes: 1 << 30},
 		Store:  StoreStatus{Kind: "postgres", Up: true},
 		Raft:   roster.Status{Role: "leader", Term: 2, Leader: 1, Members: []roster.Member{{Node: 1, Role: "leader"}}},

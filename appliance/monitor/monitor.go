@@ -18,158 +18,158 @@ import (
 )
 
 const (
-	every     = time.Second
-	slowEvery = 5 // seconds between events while pressure is high, so that viewers take nothing from messages
+	tickInterval               = time.Second
+	ticksPerEventUnderPressure = 5 // seconds between events while pressure is high, so that viewers take nothing from messages
 )
 
 type Config struct {
-	Status func(*Recent) Status // measures the appliance; it must not block, and is never called twice at a time
-	Limits func() config.Alerts // the configured thresholds and receivers
-	Way    http.RoundTripper    // how notifications are sent; by default, directly
-	Mail   func(ctx context.Context, to, subject, text string) error
-	Settle time.Duration // how long the cause must be gone until an alert is resolved (default 10 s); only tests change it
+	Status       func(*Window) Status // measures the appliance; it must not block, and is never called twice at a time
+	AlertConfig  func() config.Alerts // the configured thresholds and receivers
+	Transport    http.RoundTripper    // how notifications are sent; by default, directly
+	SendEmail    func(ctx context.Context, to, subject, text string) error
+	ResolveDelay time.Duration // how long the cause must be gone until an alert is resolved (default 10 s); only tests change it
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
 
-// Watch watches the appliance. Its methods are safe for concurrent use.
-type Watch struct {
-	Head atomic.Pointer[Alert] // the worst alert that fires, unless it is only a notice
+// Monitor watches the appliance. Its methods are safe for concurrent use.
+type Monitor struct {
+	TopAlert atomic.Pointer[Alert] // the worst alert that fires, unless it is only a notice
 
-	cfg    Config
-	firing *prometheus.GaugeVec
-	alerts alerts  // belongs to Run's goroutine
-	sender *sender // to alerts.webhook_url
-	mailer *sender // to alerts.email
-	latest atomic.Pointer[event]
+	cfg             Config
+	firingMetric    *prometheus.GaugeVec
+	alerts          alertTracker // belongs to Run's goroutine
+	webhookNotifier *notifier    // to alerts.webhook_url
+	emailNotifier   *notifier    // to alerts.email
+	latestEvent     atomic.Pointer[statusEvent]
 
 	mu      sync.Mutex // guards what follows; held while the appliance is measured
-	recent  Recent
+	window  Window
 	history History
 }
 
-func New(cfg Config) *Watch {
-	w := &Watch{cfg: cfg, alerts: alerts{known: map[subject]*alert{}, settle: cmp.Or(cfg.Settle, 10*time.Second)},
-		firing: promauto.With(cfg.Registerer).NewGaugeVec(
+func New(cfg Config) *Monitor {
+	m := &Monitor{cfg: cfg, alerts: alertTracker{byKey: map[alertKey]*trackedAlert{}, resolveDelay: cmp.Or(cfg.ResolveDelay, 10*time.Second)},
+		firingMetric: promauto.With(cfg.Registerer).NewGaugeVec(
 			prometheus.GaugeOpts{Name: "forebay_alerts_firing", Help: "Alerts that are firing, by name."}, []string{"name"})}
-	w.countAlerts(nil)
-	w.latest.Store(newEvent(func() []byte { return nil }))
-	w.sender = newSender(cfg.Logger, cfg.Way,
-		func() string { return cfg.Limits().WebhookURL.Reveal() }, func() string { return cfg.Limits().Format })
-	w.mailer = newSender(cfg.Logger, nil, func() string { return cfg.Limits().Email }, nil)
-	w.mailer.send = func(ctx context.Context, to string, n Notification) error {
-		title, do := n.words()
-		return cfg.Mail(ctx, to, title, title+"\n\n"+do+"\n")
+	m.updateFiringMetric(nil)
+	m.latestEvent.Store(newStatusEvent(func() []byte { return nil }))
+	m.webhookNotifier = newNotifier(cfg.Logger, cfg.Transport,
+		func() string { return cfg.AlertConfig().WebhookURL.Reveal() }, func() string { return cfg.AlertConfig().Format })
+	m.emailNotifier = newNotifier(cfg.Logger, nil, func() string { return cfg.AlertConfig().Email }, nil)
+	m.emailNotifier.send = func(ctx context.Context, to string, n Notification) error {
+		title, action := n.titleAndAction()
+		return cfg.SendEmail(ctx, to, title, title+"\n\n"+action+"\n")
 	}
-	return w
+	return m
 }
 
-func (w *Watch) Run(ctx context.Context) error {
-	var sending sync.WaitGroup
-	sending.Go(func() { w.sender.run(ctx) })
-	sending.Go(func() { w.mailer.run(ctx) })
-	defer sending.Wait()
-	defer func() { close(w.latest.Swap(&event{text: func() []byte { return nil }}).newer) }()
-	for n := 0; ; n++ {
-		w.look(time.Now(), n)
-		if retry.Wait(ctx, every) != nil {
+func (m *Monitor) Run(ctx context.Context) error {
+	var notifiers sync.WaitGroup
+	notifiers.Go(func() { m.webhookNotifier.run(ctx) })
+	notifiers.Go(func() { m.emailNotifier.run(ctx) })
+	defer notifiers.Wait()
+	defer func() { close(m.latestEvent.Swap(&statusEvent{encode: func() []byte { return nil }}).superseded) }()
+	for tick := 0; ; tick++ {
+		m.tick(time.Now(), tick)
+		if retry.Wait(ctx, tickInterval) != nil {
 			return nil
 		}
 	}
 }
 
-func (w *Watch) Status() Status { return w.measure(time.Now()) }
+func (m *Monitor) Status() Status { return m.measure(time.Now()) }
 
-func (w *Watch) measure(now time.Time) Status {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.recent.begin(now)
-	return w.cfg.Status(&w.recent)
+func (m *Monitor) measure(now time.Time) Status {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.window.startSample(now)
+	return m.cfg.Status(&m.window)
 }
 
-func (w *Watch) look(now time.Time, n int) {
-	s := w.measure(now)
-	found := (&look{Status: &s, limits: w.cfg.Limits(), now: now}).problems()
-	changes := w.alerts.step(now, found)
-	s.Alerts = w.alerts.firing()
-	var head *Alert
+func (m *Monitor) tick(now time.Time, tick int) {
+	s := m.measure(now)
+	problems := (&evaluator{Status: &s, thresholds: m.cfg.AlertConfig(), now: now}).evaluate()
+	changes := m.alerts.update(now, problems)
+	s.Alerts = m.alerts.firingAlerts()
+	var top *Alert
 	if len(s.Alerts) > 0 && s.Alerts[0].Severity != SeverityNotice {
-		head = &s.Alerts[0]
+		top = &s.Alerts[0]
 	}
-	w.Head.Store(head)
-	var added point
-	w.mu.Lock()
-	w.recent.Alerts = s.Alerts
-	if n%pointEvery == 0 {
-		added = w.history.add(&s)
+	m.TopAlert.Store(top)
+	var newPoint point
+	m.mu.Lock()
+	m.window.Alerts = s.Alerts
+	if tick%pointIntervalSeconds == 0 {
+		newPoint = m.history.add(&s)
 	}
-	w.mu.Unlock()
-	w.tell(&s, changes)
+	m.mu.Unlock()
+	m.notify(&s, changes)
 
-	slow := s.Pressure != nil && (s.Pressure.Level == "high" || s.Pressure.Level == "critical")
-	if slow && n%slowEvery != 0 {
+	underPressure := s.Pressure != nil && (s.Pressure.Level == "high" || s.Pressure.Level == "critical")
+	if underPressure && tick%ticksPerEventUnderPressure != 0 {
 		return
 	}
-	next := newEvent(func() []byte {
+	next := newStatusEvent(func() []byte {
 		encoded, err := json.Marshal(struct {
 			Status Status `json:",embed"`
 			Point  point  `json:"point,omitzero"`
-		}{s, added}, json.Deterministic(true))
+		}{s, newPoint}, json.Deterministic(true))
 		if err != nil {
-			w.cfg.Logger.Error("cannot encode the status", "error", err)
+			m.cfg.Logger.Error("cannot encode the status", "error", err)
 		}
 		return encoded
 	})
-	close(w.latest.Swap(next).newer)
+	close(m.latestEvent.Swap(next).superseded)
 }
 
-func (w *Watch) tell(s *Status, changes []Notification) {
+func (m *Monitor) notify(s *Status, changes []Notification) {
 	for _, c := range changes {
 		level := slog.LevelWarn
-		if c.Type == resolved {
+		if c.Type == typeResolved {
 			level = slog.LevelInfo
 		}
 		a := c.Alert
-		w.cfg.Logger.Log(context.Background(), level, c.Type, "alert", a.Name, "subject", a.Subject, "severity", a.Severity,
+		m.cfg.Logger.Log(context.Background(), level, c.Type, "alert", a.Name, "subject", a.Subject, "severity", a.Severity,
 			"since", a.Since, "summary", a.Summary, "remediation", a.WhatToDo)
 		c.Node, c.Version = s.Node, s.Version
-		w.sender.offer(c)
-		w.mailer.offer(c)
+		m.webhookNotifier.enqueue(c)
+		m.emailNotifier.enqueue(c)
 	}
 	if len(changes) > 0 {
-		w.countAlerts(s.Alerts)
+		m.updateFiringMetric(s.Alerts)
 	}
 }
 
-func (w *Watch) countAlerts(firing []Alert) {
-	for _, name := range Names {
-		w.firing.WithLabelValues(name).Set(0)
+func (m *Monitor) updateFiringMetric(firing []Alert) {
+	for _, name := range AlertNames {
+		m.firingMetric.WithLabelValues(name).Set(0)
 	}
 	for _, a := range firing {
-		w.firing.WithLabelValues(a.Name).Inc()
+		m.firingMetric.WithLabelValues(a.Name).Inc()
 	}
 }
 
-// event is what viewers of the feed get. It is encoded only if there are viewers, and only once.
-type event struct {
-	text  func() []byte
-	newer chan struct{} // is closed when there is a newer event; the last one has none
+// statusEvent is what viewers of the feed get. It is encoded only if there are viewers, and only once.
+type statusEvent struct {
+	encode     func() []byte
+	superseded chan struct{} // is closed when there is a newer event; the last one has none
 }
 
-func newEvent(text func() []byte) *event {
-	return &event{sync.OnceValue(text), make(chan struct{})}
+func newStatusEvent(encode func() []byte) *statusEvent {
+	return &statusEvent{sync.OnceValue(encode), make(chan struct{})}
 }
 
 // Latest is that of admin.Config. Every five seconds, the status also has the new point of the
 // history. It is empty before the first look and after Run has ended.
-func (w *Watch) Latest() (status []byte, newer <-chan struct{}) {
-	e := w.latest.Load()
-	return e.text(), e.newer
+func (m *Monitor) Latest() (status []byte, superseded <-chan struct{}) {
+	e := m.latestEvent.Load()
+	return e.encode(), e.superseded
 }
 
-func (w *Watch) History(since time.Time) any {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.history.since(since)
+func (m *Monitor) History(since time.Time) any {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.history.since(since)
 }

@@ -22,9 +22,9 @@ import (
 //go:embed alerts.txt
 var alertTexts string
 
-// kinds has the sections of alerts.txt by their names. Names are the names of all alerts. They must
+// alertTemplates has the sections of alerts.txt by their names. Names are the names of all alerts. They must
 // not change, because receivers route by them.
-var kinds, Names = func() (all map[string]Alert, names []string) {
+var alertTemplates, AlertNames = func() (all map[string]Alert, names []string) {
 	all = map[string]Alert{}
 	for section := range strings.SplitSeq(strings.TrimSpace(alertTexts), "\n\n") {
 		lines := strings.Split(section, "\n")
@@ -38,84 +38,84 @@ var kinds, Names = func() (all map[string]Alert, names []string) {
 	return all, names
 }()
 
-// look is one status in which the rules find problems.
-type look struct {
+// evaluator is one status in which the rules find problems.
+type evaluator struct {
 	*Status
-	limits config.Alerts
-	now    time.Time
-	found  []Alert
+	thresholds config.Alerts
+	now        time.Time
+	alerts     []Alert
 }
 
-func (l *look) problems() []Alert {
-	for _, rules := range []func(){
-		l.intake, l.resources, l.database, l.configuration, l.breakers, l.channels, l.rejections, l.webhooks, l.cluster, l.clocks} {
-		rules()
+func (e *evaluator) evaluate() []Alert {
+	for _, check := range []func(){
+		e.checkIntake, e.checkResources, e.checkDatabase, e.checkConfig, e.checkBreakers, e.checkChannels, e.checkRejections, e.checkWebhooks, e.checkCluster, e.checkClocks} {
+		check()
 	}
-	return l.found
+	return e.alerts
 }
 
-// variant returns the name of an alert's texts, which are others in some case.
-func variant(name string, is bool, other string) string {
-	if is {
-		return name + "/" + other
+// variantID returns the name of an alert's texts, which are others in some case.
+func variantID(name string, useVariant bool, variant string) string {
+	if useVariant {
+		return name + "/" + variant
 	}
 	return name
 }
 
-// report adds an alert. values are the names in its texts, each followed by what takes its place.
+// raise adds an alert. values are the names in its texts, each followed by what takes its place.
 // One of them may be the subject.
-func (l *look) report(id string, values ...string) *Alert {
-	a := kinds[id]
+func (e *evaluator) raise(id string, values ...string) *Alert {
+	a := alertTemplates[id]
 	for i := 0; i < len(values); i += 2 {
 		if values[i] == "subject" {
 			a.Subject = values[i+1]
 		}
 		values[i] = "{" + values[i] + "}"
 	}
-	fill := strings.NewReplacer(values...)
-	a.Summary, a.WhatToDo = fill.Replace(a.Summary), fill.Replace(a.WhatToDo)
-	l.found = append(l.found, a)
-	return &l.found[len(l.found)-1]
+	replacer := strings.NewReplacer(values...)
+	a.Summary, a.WhatToDo = replacer.Replace(a.Summary), replacer.Replace(a.WhatToDo)
+	e.alerts = append(e.alerts, a)
+	return &e.alerts[len(e.alerts)-1]
 }
 
-func (l *look) intake() {
-	percent := func(part float64) string { return fmt.Sprintf("%.1f %%", 100*part) }
-	if p99, limit := l.Intake.Latency.P99, l.limits.P99Latency.Seconds(); p99 > limit {
-		l.report("acceptance_latency", "p99", seconds(p99), "limit", seconds(limit), "append", seconds(l.Log.AppendLatency.P99),
-			"change", l.sinceChange())
+func (e *evaluator) checkIntake() {
+	percent := func(fraction float64) string { return fmt.Sprintf("%.1f %%", 100*fraction) }
+	if p99, limit := e.Intake.Latency.P99, e.thresholds.P99Latency.Seconds(); p99 > limit {
+		e.raise("acceptance_latency", "p99", formatSeconds(p99), "limit", formatSeconds(limit), "append", formatSeconds(e.WAL.AppendLatency.P99),
+			"change", e.rollbackHint())
 	}
-	if rate, limit := l.Intake.ErrorRate, l.limits.ErrorRate; rate > limit {
-		l.report("error_rate", "rate", percent(rate), "limit", percent(limit), "change", l.sinceChange())
+	if rate, limit := e.Intake.ErrorRate, e.thresholds.ErrorRate; rate > limit {
+		e.raise("error_rate", "rate", percent(rate), "limit", percent(limit), "change", e.rollbackHint())
 	}
-	if age, limit := l.Log.OldestAgeSeconds, l.limits.BacklogAge.Seconds(); age > limit {
-		l.report(variant("backlog_age", !l.Store.Up, "down"), "age", seconds(age), "limit", seconds(limit))
+	if age, limit := e.WAL.OldestAgeSeconds, e.thresholds.BacklogAge.Seconds(); age > limit {
+		e.raise(variantID("backlog_age", !e.Store.Up, "down"), "age", formatSeconds(age), "limit", formatSeconds(limit))
 	}
-	if l.Log.MissingMessages > 0 {
-		l.report("messages_missing", "n", fmt.Sprint(l.Log.MissingMessages))
+	if e.WAL.MissingMessages > 0 {
+		e.raise("messages_missing", "n", fmt.Sprint(e.WAL.MissingMessages))
 	}
-	if l.Log.MissingInLog > 0 {
-		l.report("database_lost_messages", "n", fmt.Sprint(l.Log.MissingInLog))
+	if e.WAL.RecoverableMessages > 0 {
+		e.raise("database_lost_messages", "n", fmt.Sprint(e.WAL.RecoverableMessages))
 	}
-	if l.Log.Alone {
-		l.report("wal_unreplicated")
+	if e.WAL.Unreplicated {
+		e.raise("wal_unreplicated")
 	}
-	for _, m := range l.Stuck {
+	for _, m := range e.StuckMessages {
 		id := "messages_stuck"
 		if m.Kind != sink.StuckUnsent {
 			id += "/" + m.Kind
 		}
-		l.report(id, "subject", m.Kind, "id", m.ID.String(), "since", m.Since.UTC().Format("15:04:05 UTC"),
-			"cause", sentence(m.Cause))
+		e.raise(id, "subject", m.Kind, "id", m.ID.String(), "since", m.Since.UTC().Format("15:04:05 UTC"),
+			"cause", sentenceSuffix(m.Cause))
 	}
 }
 
-const changedLately = time.Hour // after a change of the configuration, which may be why something has become worse
+const recentChangeWindow = time.Hour // after a change of the configuration, which may be why something has become worse
 
-func (l *look) sinceChange() string {
-	c := &l.Config
+func (e *evaluator) rollbackHint() string {
+	c := &e.Config
 	for _, v := range c.History { // the newest first
 		switch {
-		case l.now.Sub(c.LoadedAt) > changedLately, v.Version == c.Version && v.Source == "rollback":
+		case e.now.Sub(c.LoadedAt) > recentChangeWindow, v.Version == c.Version && v.Source == "rollback":
 			return ""
 		case v.Version < c.Version && v.Outcome == "applied":
 			const text = " Version %d of the configuration is in force since %s. If it is worse since then: " +
@@ -126,43 +126,43 @@ func (l *look) sinceChange() string {
 	return ""
 }
 
-// signals are the alerts for what runs out: see the package comment of pressure.
-var signals = map[string]string{"memory": "memory", "wal": "disk", "disk": "disk", "store": "database_slow", "backlog": "backlog",
+// alertNameBySignal are the alerts for what runs out: see the package comment of pressure.
+var alertNameBySignal = map[string]string{"memory": "memory", "wal": "disk", "disk": "disk", "store": "database_slow", "backlog": "backlog",
 	"connections": "connections"}
 
-// resources names what runs out, and what is refused because of that. For some of it, the alert
+// checkResources names what runs out, and what is refused because of that. For some of it, the alert
 // comes before anything is refused.
-func (l *look) resources() {
-	if l.Pressure == nil {
+func (e *evaluator) checkResources() {
+	if e.Pressure == nil {
 		return
 	}
 	seen := map[string]bool{}
-	for _, s := range l.Pressure.Signals { // the worst first
-		name, known := signals[s.Name]
-		early := name == "backlog" || name == "disk" || name == "database_slow"
-		explained := name == "backlog" && (len(seen) > 0 || !l.Store.Up) // by another alert
-		severity, then := SeverityCritical, "Nothing is refused yet."
+	for _, s := range e.Pressure.Signals { // the worst first
+		name, known := alertNameBySignal[s.Name]
+		alertsEarly := name == "backlog" || name == "disk" || name == "database_slow"
+		explained := name == "backlog" && (len(seen) > 0 || !e.Store.Up) // by another alert
+		severity, consequence := SeverityCritical, "Nothing is refused yet."
 		switch {
-		case !known, seen[name], explained, s.Level == "normal", s.Level == "elevated" && !early:
+		case !known, seen[name], explained, s.Level == "normal", s.Level == "elevated" && !alertsEarly:
 			continue
-		case name == "disk" && l.Log.Full:
-			then = "Submissions are refused with storage_full until there is room. Accepted messages are safe."
+		case name == "disk" && e.WAL.Full:
+			consequence = "Submissions are refused with storage_full until there is room. Accepted messages are safe."
 		case s.Level == "critical":
-			then = "Only submissions with priority critical are accepted."
+			consequence = "Only submissions with priority critical are accepted."
 		case s.Level == "high":
-			severity, then = SeverityWarning, "Submissions with priority low and requests for message lists are refused."
+			severity, consequence = SeverityWarning, "Submissions with priority low and requests for message lists are refused."
 		default:
 			severity = SeverityWarning
 		}
 		seen[name] = true
 		disk := map[string]string{"wal": "The log's room on disk", "disk": "The disk"}[s.Name]
-		share := fmt.Sprintf("%.0f %%", 100*s.Value)
-		l.report(name, "disk", disk, "share", share, "detail", sentence(s.Detail), "then", then).Severity = severity
+		percent := fmt.Sprintf("%.0f %%", 100*s.Value)
+		e.raise(name, "disk", disk, "share", percent, "detail", sentenceSuffix(s.Detail), "then", consequence).Severity = severity
 	}
 }
 
-// sentence ends a sentence: with ": detail." or, without a detail, with a full stop.
-func sentence(detail string) string {
+// sentenceSuffix ends a sentence: with ": detail." or, without a detail, with a full stop.
+func sentenceSuffix(detail string) string {
 	detail = strings.TrimRight(strings.TrimSpace(detail), ".")
 	switch {
 	case detail == "":
@@ -173,8 +173,8 @@ func sentence(detail string) string {
 	return ": " + detail + "."
 }
 
-// seconds formats a duration with at most three digits, as people say it.
-func seconds(s float64) string {
+// formatSeconds formats a duration with at most three digits, as people say it.
+func formatSeconds(s float64) string {
 	for _, u := range []struct {
 		below, unit float64
 		format      string
@@ -186,124 +186,124 @@ func seconds(s float64) string {
 	return fmt.Sprintf("%.0f days", s/86400)
 }
 
-func (l *look) database() {
-	if l.Store.Held {
-		l.report("delivery_paused")
+func (e *evaluator) checkDatabase() {
+	if e.Store.DeliveryPaused {
+		e.raise("delivery_paused")
 	}
-	if l.Store.Unsafe != "" {
-		l.report("database_unsafe", "settings", l.Store.Unsafe)
+	if e.Store.UnsafeSettings != "" {
+		e.raise("database_unsafe", "settings", e.Store.UnsafeSettings)
 	}
-	id := variant("database_down", l.Store.Up, "rejects_writes")
-	if l.Store.Kind == "embedded" {
+	id := variantID("database_down", e.Store.Up, "rejects_writes")
+	if e.Store.Kind == "embedded" {
 		id = "database_down/embedded"
 	}
 	switch {
-	case l.Store.CutOff:
-		l.report("database_unreachable", "detail", sentence(l.Store.Detail))
-	case !l.Store.Up || l.Store.DownSince != nil && !l.heldOpen("database"): // there is an alert about breakers that are held open
-		l.report(id,
-			"detail", sentence(l.Store.Detail), "room", roomOf(l.Status))
+	case e.Store.Partitioned:
+		e.raise("database_unreachable", "detail", sentenceSuffix(e.Store.Detail))
+	case !e.Store.Up || e.Store.DownSince != nil && !e.isForcedOpen("database"): // there is an alert about breakers that are held open
+		e.raise(id,
+			"detail", sentenceSuffix(e.Store.Detail), "room", describeTimeUntilFull(e.Status))
 	}
 }
 
-func (l *look) heldOpen(name string) bool {
-	return slices.ContainsFunc(l.Breakers, func(b breaker.Status) bool { return b.Name == name && b.Forced == "open" })
+func (e *evaluator) isForcedOpen(name string) bool {
+	return slices.ContainsFunc(e.Breakers, func(b breaker.Status) bool { return b.Name == name && b.Forced == "open" })
 }
 
-// roomOf estimates how long the log has room at the present rate. It returns nothing if that cannot
+// describeTimeUntilFull estimates how long the log has room at the present rate. It returns nothing if that cannot
 // be said.
-func roomOf(s *Status) string {
-	var waiting uint64
-	for _, n := range s.Log.Backlog {
-		waiting += n
+func describeTimeUntilFull(s *Status) string {
+	var backlog uint64
+	for _, n := range s.WAL.Backlog {
+		backlog += n
 	}
-	if waiting < 1000 || s.Intake.Rate < 1 || s.Log.DiskLimitBytes <= s.Log.DiskBytes {
+	if backlog < 1000 || s.Intake.Rate < 1 || s.WAL.DiskLimitBytes <= s.WAL.DiskBytes {
 		return ""
 	}
-	room := float64(s.Log.DiskLimitBytes - s.Log.DiskBytes)
-	if s.Log.FreeBytes > s.Log.MinFreeBytes {
-		room = min(room, float64(s.Log.FreeBytes-s.Log.MinFreeBytes))
+	freeBytes := float64(s.WAL.DiskLimitBytes - s.WAL.DiskBytes)
+	if s.WAL.FreeBytes > s.WAL.MinFreeBytes {
+		freeBytes = min(freeBytes, float64(s.WAL.FreeBytes-s.WAL.MinFreeBytes))
 	}
-	bytesEach := float64(s.Log.DiskBytes) / float64(waiting)
-	return ", which has room for about " + seconds(room/bytesEach/s.Intake.Rate) + " at this rate"
+	bytesPerMessage := float64(s.WAL.DiskBytes) / float64(backlog)
+	return ", which has room for about " + formatSeconds(freeBytes/bytesPerMessage/s.Intake.Rate) + " at this rate"
 }
 
 const (
-	certificateWarns = 21 * 24 * time.Hour
-	certificateUrges = 3 * 24 * time.Hour
+	certExpiryWarning  = 21 * 24 * time.Hour
+	certExpiryCritical = 3 * 24 * time.Hour
 
-	authorityWarns = 90 * 24 * time.Hour // the certificates of all nodes end with it
-	authorityUrges = 21 * 24 * time.Hour
+	caExpiryWarning  = 90 * 24 * time.Hour // the certificates of all nodes end with it
+	caExpiryCritical = 21 * 24 * time.Hour
 )
 
-func (l *look) configuration() {
-	if drift := l.Config.Drift; len(drift) > 0 {
-		l.report("config_drift", "keys", strings.Join(drift, ", "))
+func (e *evaluator) checkConfig() {
+	if drift := e.Config.Drift; len(drift) > 0 {
+		e.raise("config_drift", "keys", strings.Join(drift, ", "))
 	}
-	for _, p := range l.Config.DisabledComponents {
+	for _, p := range e.Config.DisabledComponents {
 		section, _, _ := strings.Cut(p.Key, ".")
-		waits := slices.Contains([]string{"channels", "providers", "database"}, section)
-		where := ""
+		blocksDelivery := slices.Contains([]string{"channels", "providers", "database"}, section)
+		location := ""
 		if p.Location != "" {
-			where = " (" + p.Location + ")"
+			location = " (" + p.Location + ")"
 		}
-		l.report(variant("component_unavailable", waits, "delivery"), "subject", p.Key,
-			"fault", p.Key+where+sentence(p.Message))
+		e.raise(variantID("component_unavailable", blocksDelivery, "delivery"), "subject", p.Key,
+			"fault", p.Key+location+sentenceSuffix(p.Message))
 	}
-	if l.Config.LastError != "" {
-		l.report("config_reload_failed", "error", sentence(l.Config.LastError))
+	if e.Config.LastError != "" {
+		e.raise("config_reload_failed", "error", sentenceSuffix(e.Config.LastError))
 	}
-	l.certificate("certificate_expiring", "", l.Raft.CertExpiresAt, certificateWarns, certificateUrges)
-	l.certificate("certificate_expiring/ca", "authority", l.Raft.CAExpiresAt, authorityWarns, authorityUrges)
+	e.checkCertificate("certificate_expiring", "", e.Raft.CertExpiresAt, certExpiryWarning, certExpiryCritical)
+	e.checkCertificate("certificate_expiring/ca", "authority", e.Raft.CAExpiresAt, caExpiryWarning, caExpiryCritical)
 }
 
-func (l *look) certificate(id, subject string, ends time.Time, warns, urges time.Duration) {
-	left := ends.Sub(l.now)
-	if ends.IsZero() || left > warns {
+func (e *evaluator) checkCertificate(id, subject string, expiresAt time.Time, warningWithin, criticalWithin time.Duration) {
+	remaining := expiresAt.Sub(e.now)
+	if expiresAt.IsZero() || remaining > warningWithin {
 		return
 	}
-	a := l.report(id, "subject", subject, "ends", ends.UTC().Format("2 January 2006, 15:04 UTC"))
-	if left <= urges {
+	a := e.raise(id, "subject", subject, "ends", expiresAt.UTC().Format("2 January 2006, 15:04 UTC"))
+	if remaining <= criticalWithin {
 		a.Severity = SeverityCritical
 	}
 }
 
-func (l *look) breakers() {
-	for _, b := range l.Breakers {
-		host := strings.HasPrefix(b.Name, "webhook:") // a webhook host is its accounts' business
+func (e *evaluator) checkBreakers() {
+	for _, b := range e.Breakers {
+		isWebhookHost := strings.HasPrefix(b.Name, "webhook:") // a webhook host is its accounts' business
 		switch {
-		case b.Forced == "open" && host && l.heldOpen("webhook"): // there is one alert for all hosts
+		case b.Forced == "open" && isWebhookHost && e.isForcedOpen("webhook"): // there is one alert for all hosts
 		case b.Forced != "":
-			l.report(variant("breaker_forced", b.Forced == "open", "open"),
+			e.raise(variantID("breaker_forced", b.Forced == "open", "open"),
 				"subject", b.Name, "position", string(b.Forced), "who", cmp.Or(b.ForcedBy, "an operator"))
-		case host, b.State == "closed", b.Fatal: // likewise about a channel that has stopped
-		case b.Name == "database" && (!l.Store.Up || l.Store.DownSince != nil): // there is an alert about the database
+		case isWebhookHost, b.State == "closed", b.Fatal: // likewise about a channel that has stopped
+		case b.Name == "database" && (!e.Store.Up || e.Store.DownSince != nil): // there is an alert about the database
 		default:
-			from := ""
+			fromNodes := ""
 			if len(b.OpenOnNodes) > 0 {
-				from = " from node " + strings.Trim(strings.ReplaceAll(fmt.Sprint(b.OpenOnNodes), " ", ", "), "[]")
+				fromNodes = " from node " + strings.Trim(strings.ReplaceAll(fmt.Sprint(b.OpenOnNodes), " ", ", "), "[]")
 			}
-			services := map[string]string{"email": "The mail relay", "whatsapp": "WhatsApp", "database": "The database"}
-			l.report("breaker_open",
-				"subject", b.Name, "service", cmp.Or(services[b.Name], b.Name), "from", from, "reason", sentence(b.Reason))
+			displayNames := map[string]string{"email": "The mail relay", "whatsapp": "WhatsApp", "database": "The database"}
+			e.raise("breaker_open",
+				"subject", b.Name, "service", cmp.Or(displayNames[b.Name], b.Name), "from", fromNodes, "reason", sentenceSuffix(b.Reason))
 		}
 	}
 }
 
-func (l *look) channels() {
-	for _, c := range l.Channels {
+func (e *evaluator) checkChannels() {
+	for _, c := range e.Channels {
 		if c.MailboxError != "" {
-			l.report("mailbox_unreadable", "subject", c.Name, "reason", sentence(c.MailboxError))
+			e.raise("mailbox_unreadable", "subject", c.Name, "reason", sentenceSuffix(c.MailboxError))
 		}
 		if c.StopReason != "" {
-			l.report("channel_stopped", "subject", c.Name, "reason", sentence(c.StopReason))
+			e.raise("channel_stopped", "subject", c.Name, "reason", sentenceSuffix(c.StopReason))
 		}
 	}
-	if len(l.Config.DisabledComponents) > 0 {
+	if len(e.Config.DisabledComponents) > 0 {
 		return // component_unavailable says why a channel is off
 	}
-	for _, name := range slices.Sorted(maps.Keys(l.ChannelsOff)) {
-		l.report("channel_disabled", "subject", name, "waiting", fmt.Sprint(l.ChannelsOff[name]))
+	for _, name := range slices.Sorted(maps.Keys(e.DisabledChannelBacklog)) {
+		e.raise("channel_disabled", "subject", name, "waiting", fmt.Sprint(e.DisabledChannelBacklog[name]))
 	}
 }
 
@@ -314,26 +314,26 @@ const (
 	temporaryRejectionAlertDelay = 10 * time.Minute
 )
 
-// rejections reports providers that reject most first attempts of an account, or all messages to a
+// checkRejections reports providers that reject most first attempts of an account, or all messages to a
 // domain. A provider that rejects everything gets one alert, which names the accounts.
-func (l *look) rejections() {
-	for _, c := range l.Channels {
+func (e *evaluator) checkRejections() {
+	for _, c := range e.Channels {
 		for _, r := range c.Rejections { // the provider's own entry is the first
 			delay := rejectionAlertDelay
 			if r.Temporary {
 				delay = temporaryRejectionAlertDelay
 			}
-			if l.now.Sub(r.Since) < delay {
+			if e.now.Sub(r.Since) < delay {
 				continue
 			}
 			id, subject := "messages_rejected", c.Name
 			if r.Scope != "provider" {
 				id, subject = id+"/"+r.Scope, subject+"/"+r.Name
 			}
-			l.report(id, "subject", subject, "provider", c.Name,
+			e.raise(id, "subject", subject, "provider", c.Name,
 				"name", r.Name, "accounts", rejectedAccounts(c.Rejections),
 				"rejected", fmt.Sprint(r.Rejected), "attempts", fmt.Sprint(r.Attempts),
-				"response", sentence(r.Response))
+				"response", sentenceSuffix(r.Response))
 			if r.Scope == "provider" {
 				break
 			}
@@ -358,56 +358,56 @@ func rejectedAccounts(all []dispatch.RejectionSummary) string {
 	return " Accounts affected: " + strings.Join(names, ", ") + "."
 }
 
-const enoughCalled = 10 // if fewer webhook addresses were called, their failures say nothing about this machine
+const minWebhookSampleSize = 10 // if fewer webhook addresses were called, their failures say nothing about this machine
 
-// webhooks reports if most addresses fail. There always are some that do; that is their accounts'
+// checkWebhooks reports if most addresses fail. There always are some that do; that is their accounts'
 // business.
-func (l *look) webhooks() {
-	if w := l.Webhooks; w.Called >= enoughCalled && 2*w.Answered < w.Called {
-		l.report("webhooks_failing", "answered", fmt.Sprint(w.Answered), "called", fmt.Sprint(w.Called))
+func (e *evaluator) checkWebhooks() {
+	if w := e.Webhooks; w.Attempted >= minWebhookSampleSize && 2*w.Responded < w.Attempted {
+		e.raise("webhooks_failing", "answered", fmt.Sprint(w.Responded), "called", fmt.Sprint(w.Attempted))
 	}
 }
 
-func (l *look) cluster() {
-	waits := ""
-	if l.Raft.WaitingFor != "" {
-		waits = "It waits: " + l.Raft.WaitingFor + ". "
+func (e *evaluator) checkCluster() {
+	waitReason := ""
+	if e.Raft.WaitingFor != "" {
+		waitReason = "It waits: " + e.Raft.WaitingFor + ". "
 	}
 	switch {
-	case l.Raft.NotMember:
-		l.report("raft_no_leader/not_member", "node", fmt.Sprint(l.Node))
-	case l.Raft.Leader != 0 && waits == "":
-	case len(l.Raft.Members) <= 1:
-		l.report("raft_no_leader/single_node", "waits", waits)
+	case e.Raft.NotMember:
+		e.raise("raft_no_leader/not_member", "node", fmt.Sprint(e.Node))
+	case e.Raft.Leader != 0 && waitReason == "":
+	case len(e.Raft.Members) <= 1:
+		e.raise("raft_no_leader/single_node", "waits", waitReason)
 	default:
-		l.report("raft_no_leader", "waits", waits)
+		e.raise("raft_no_leader", "waits", waitReason)
 	}
-	for _, m := range l.Raft.Members {
-		if !m.Reachable && m.Node != l.Node {
+	for _, m := range e.Raft.Members {
+		if !m.Reachable && m.Node != e.Node {
 			node := fmt.Sprint(m.Node)
-			l.report("raft_member_unreachable", "subject", "node "+node, "node", node, "address", m.Address,
-				"left", strings.TrimRight(" "+m.DescribePendingMessages(), " "), "steps", strings.Join(m.RecoverySteps(l.Raft.Leader != 0), " "))
+			e.raise("raft_member_unreachable", "subject", "node "+node, "node", node, "address", m.Address,
+				"left", strings.TrimRight(" "+m.DescribePendingMessages(), " "), "steps", strings.Join(m.RecoverySteps(e.Raft.Leader != 0), " "))
 		}
 	}
 }
 
-const clockWarns = 1.0 // seconds between the clocks of two machines
+const maxClockSkewSeconds = 1.0 // seconds between the clocks of two machines
 
-func (l *look) clocks() {
-	compare := func(subject, whose string, ahead float64) {
-		if ahead >= clockWarns {
-			l.report("clock_skew", "subject", subject, "whose", whose, "difference", seconds(ahead)+" ahead of")
-		} else if ahead <= -clockWarns {
-			l.report("clock_skew", "subject", subject, "whose", whose, "difference", seconds(-ahead)+" behind")
+func (e *evaluator) checkClocks() {
+	checkSkew := func(subject, peer string, ahead float64) {
+		if ahead >= maxClockSkewSeconds {
+			e.raise("clock_skew", "subject", subject, "whose", peer, "difference", formatSeconds(ahead)+" ahead of")
+		} else if ahead <= -maxClockSkewSeconds {
+			e.raise("clock_skew", "subject", subject, "whose", peer, "difference", formatSeconds(-ahead)+" behind")
 		}
 	}
-	if l.Store.Up {
-		compare("database", "the database", l.Store.ClockAheadSeconds)
+	if e.Store.Up {
+		checkSkew("database", "the database", e.Store.ClockAheadSeconds)
 	}
-	for _, m := range l.Raft.Members {
+	for _, m := range e.Raft.Members {
 		if m.Reachable {
 			name := fmt.Sprintf("node %d", m.Node)
-			compare(name, name, m.ClockAheadSeconds)
+			checkSkew(name, name, m.ClockAheadSeconds)
 		}
 	}
 }

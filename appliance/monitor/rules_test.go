@@ -18,7 +18,7 @@ import (
 var noon = time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
 
 func judge(s Status) []Alert {
-	return (&look{Status: &s, limits: limits, now: noon}).problems()
+	return (&evaluator{Status: &s, thresholds: limits, now: noon}).evaluate()
 }
 
 func pressed(level string, signals ...PressureSignal) *PressureStatus {
@@ -46,13 +46,13 @@ func TestEveryAlert(t *testing.T) {
 			s.Config.History = []config.VersionSummary{{Version: 12, Outcome: "applied"}, {Version: 11, Outcome: "failed"}, {Version: 10, Outcome: "applied"}}
 		}, "acceptance_latency", "warning", "", "Version 12 of the configuration is in force since 11:40 UTC. If it is worse since then: `forebay config rollback 10`."},
 		{"errors", func(s *Status) { s.Intake.ErrorRate = .02 }, "error_rate", "critical", "", "2.0 %"},
-		{"old backlog", func(s *Status) { s.Log.OldestAgeSeconds = 90 }, "backlog_age", "warning", "", "90 s"},
+		{"old backlog", func(s *Status) { s.WAL.OldestAgeSeconds = 90 }, "backlog_age", "warning", "", "90 s"},
 		{"long backlog", func(s *Status) {
 			s.Pressure = pressed("elevated", PressureSignal{Name: "backlog", Level: "elevated", Value: 1.463, Detail: "73150 messages wait, buffer.capacity is 50000"})
 		}, "backlog", "warning", "", "at 146 % of the limit: 73150 messages wait, buffer.capacity is 50000. Nothing is refused yet."},
 		{"database down", func(s *Status) { s.Store.Up, s.Store.Detail = false, "connection refused" }, "database_down", "critical", "", "connection refused."},
 		{"database cut off", func(s *Status) {
-			s.Store.Up, s.Store.CutOff, s.Store.Detail = false, true, "i/o timeout"
+			s.Store.Up, s.Store.Partitioned, s.Store.Detail = false, true, "i/o timeout"
 		}, "database_unreachable", "warning", "", "Only this node can't reach the database: i/o timeout. Other nodes store"},
 		{"slow database", func(s *Status) {
 			s.Pressure = pressed("elevated", PressureSignal{Name: "store", Level: "elevated", Value: 1, Detail: "a batch takes 3s. A statement waits for Lock relation of process 7."})
@@ -62,7 +62,7 @@ func TestEveryAlert(t *testing.T) {
 		}, "database_down", "critical", "", "takes no messages: no space left on device; free space. Correct"},
 		{"embedded store", func(s *Status) { s.Store.Up, s.Store.Kind = false, "embedded" }, "database_down", "critical", "", "df -h"},
 		{"room left", func(s *Status) {
-			s.Store.Up, s.Log.Backlog["normal"], s.Log.DiskBytes = false, 1<<20, 1<<30
+			s.Store.Up, s.WAL.Backlog["normal"], s.WAL.DiskBytes = false, 1<<20, 1<<30
 		}, "database_down", "critical", "", "about 26 hours at this rate"},
 		{"breaker open, one node", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", Reason: "channel_unavailable: It says 421."}}
@@ -81,8 +81,8 @@ func TestEveryAlert(t *testing.T) {
 		{"database up, and its breaker held open", func(s *Status) {
 			s.Store.DownSince, s.Breakers = &noon, []breaker.Status{{Name: "database", State: "open", Forced: "open"}}
 		}, "breaker_forced", "warning", "database", "forebay breaker auto database"},
-		{"database without fsync", func(s *Status) { s.Store.Unsafe = "fsync = off" }, "database_unsafe", "critical", "", "runs with fsync = off"},
-		{"held", func(s *Status) { s.Store.Held = true }, "delivery_paused", "critical", "", "forebay message release"},
+		{"database without fsync", func(s *Status) { s.Store.UnsafeSettings = "fsync = off" }, "database_unsafe", "critical", "", "runs with fsync = off"},
+		{"held", func(s *Status) { s.Store.DeliveryPaused = true }, "delivery_paused", "critical", "", "forebay message release"},
 		{"breaker forced", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", Forced: "open", ForcedBy: "uid=0(root)"}}
 		}, "breaker_forced", "warning", "email", "held open by uid=0(root). Its messages wait."},
@@ -93,13 +93,13 @@ func TestEveryAlert(t *testing.T) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "closed", Forced: "closed"}}
 		}, "breaker_forced", "notice", "email", "forebay breaker auto email"},
 		{"most webhook addresses fail", func(s *Status) {
-			s.Webhooks = WebhookStatus{Endpoints: 3400, Failing: 180, Called: 200, Answered: 20}
+			s.Webhooks = WebhookStatus{Endpoints: 3400, Failing: 180, Attempted: 200, Responded: 20}
 		}, "webhooks_failing", "critical", "", "Only 20 of the 200 webhook addresses that were called in the last two minutes took their message."},
 		{"channel stopped", func(s *Status) {
 			s.Channels = []dispatch.ChannelStats{{Name: "whatsapp", StopReason: "bad credentials"}}
 		}, "channel_stopped", "critical", "whatsapp", "Channel whatsapp has stopped: bad credentials"},
 		{"a sender that was removed", func(s *Status) {
-			s.ChannelsOff = map[string]int{"sms": 12}
+			s.DisabledChannelBacklog = map[string]int{"sms": 12}
 		}, "channel_disabled", "warning", "sms", "12 messages wait for sms"},
 		{"a mailbox that lets nobody in", func(s *Status) {
 			s.Channels = []dispatch.ChannelStats{{Name: "acme-relay", MailboxError: "imap: NO Authentication failed."}}
@@ -122,7 +122,7 @@ func TestEveryAlert(t *testing.T) {
 			}}}
 		}, "messages_rejected", "warning", "email/b.example", "all recent messages to b.example."},
 		{"disk full", func(s *Status) {
-			s.Log.Full, s.Pressure = true, pressed("critical", PressureSignal{Name: "disk", Level: "critical", Value: 1.1}, PressureSignal{Name: "wal", Level: "elevated"})
+			s.WAL.Full, s.Pressure = true, pressed("critical", PressureSignal{Name: "disk", Level: "critical", Value: 1.1}, PressureSignal{Name: "wal", Level: "elevated"})
 		}, "disk", "critical", "", "storage_full"},
 		{"disk filling", func(s *Status) {
 			s.Pressure = pressed("elevated", PressureSignal{Name: "wal", Level: "elevated", Value: .8, Detail: "8GiB of 10GiB"}, PressureSignal{Name: "backlog", Level: "elevated", Value: 3})
@@ -164,18 +164,18 @@ func TestEveryAlert(t *testing.T) {
 		{"clock of a node", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: true, ClockAheadSeconds: -2}, roster.Member{Node: 3, Reachable: true, ClockAheadSeconds: .9})
 		}, "clock_skew", "warning", "node 2", "2.0 s behind"},
-		{"audit", func(s *Status) { s.Log.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay verify"},
-		{"audit, in the log", func(s *Status) { s.Log.MissingInLog = 3 }, "database_lost_messages", "warning", "", "gives them to it again"},
+		{"audit", func(s *Status) { s.WAL.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay verify"},
+		{"audit, in the log", func(s *Status) { s.WAL.RecoverableMessages = 3 }, "database_lost_messages", "warning", "", "gives them to it again"},
 		{"a message that isn't sent", func(s *Status) {
-			s.Stuck = []sink.StuckMessage{{Kind: sink.StuckUnsent, ID: message.ID{1}, Since: noon}}
+			s.StuckMessages = []sink.StuckMessage{{Kind: sink.StuckUnsent, ID: message.ID{1}, Since: noon}}
 		}, "messages_stuck", "critical", "unsent", "01000000-0000-0000-0000-000000000000 could have been sent since 12:00:00 UTC"},
 		{"a store that can't be read", func(s *Status) {
-			s.Stuck = []sink.StuckMessage{{Kind: sink.StuckUnreadable, Since: noon, Cause: "permission denied"}}
+			s.StuckMessages = []sink.StuckMessage{{Kind: sink.StuckUnreadable, Since: noon, Cause: "permission denied"}}
 		}, "messages_stuck", "critical", "unreadable", "are not sent: permission denied."},
 		{"a message that is refused", func(s *Status) {
-			s.Stuck = []sink.StuckMessage{{Kind: sink.StuckRejected, ID: message.ID{1}, Since: noon}}
+			s.StuckMessages = []sink.StuckMessage{{Kind: sink.StuckRejected, ID: message.ID{1}, Since: noon}}
 		}, "messages_stuck", "critical", "rejected", "offered again"},
-		{"no copies", func(s *Status) { s.Log.Alone = true }, "wal_unreplicated", "warning", "", "forebay cluster status"},
+		{"no copies", func(s *Status) { s.WAL.Unreplicated = true }, "wal_unreplicated", "warning", "", "forebay cluster status"},
 	} {
 		s := well()
 		test.change(&s)
@@ -190,12 +190,12 @@ func TestEveryAlert(t *testing.T) {
 			t.Errorf("%s: %q, %q, want %q and two sentences", test.what, c.Summary, c.WhatToDo, test.says)
 		}
 	}
-	for _, name := range Names {
+	for _, name := range AlertNames {
 		if !seen[name] {
 			t.Errorf("no case raises %s", name)
 		}
 	}
-	if len(seen) != len(Names) {
+	if len(seen) != len(AlertNames) {
 		t.Errorf("rules raise alerts that are not in Names: %v", seen)
 	}
 }
@@ -208,7 +208,7 @@ func TestTheManualHasEveryAlert(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, table, found := strings.Cut(string(page), "| alert | severity | when |")
-	for _, name := range Names {
+	for _, name := range AlertNames {
 		if !found || !strings.Contains(table, "`"+name+"`") {
 			t.Errorf("the manual's table of alerts does not have %s", name)
 		}
@@ -219,7 +219,7 @@ func TestTheManualHasEveryAlert(t *testing.T) {
 // nothing about the appliance while most others work.
 func TestOthersFaultsAreNoAlert(t *testing.T) {
 	s := well()
-	s.Webhooks = WebhookStatus{Endpoints: 5000, Failing: 200, Disabled: 40, New: 12, Called: 1000, Answered: 900}
+	s.Webhooks = WebhookStatus{Endpoints: 5000, Failing: 200, Disabled: 40, NewlyFailing: 12, Attempted: 1000, Responded: 900}
 	for i := range 200 {
 		s.Breakers = append(s.Breakers, breaker.Status{Name: fmt.Sprintf("webhook:h%d:443", i), State: "open", Reason: "connection refused"})
 	}

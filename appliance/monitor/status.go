@@ -18,27 +18,27 @@ import (
 type Status struct {
 	Node          uint16                  `json:"node"`
 	Version       string                  `json:"version"`
-	At            time.Time               `json:"at"` // when it was measured
+	MeasuredAt    time.Time               `json:"at"` // when it was measured
 	UptimeSeconds float64                 `json:"uptime_seconds"`
 	Health        string                  `json:"health"` // ready, degraded or unready, as in /readyz
 	Reason        string                  `json:"reason,omitzero"`
 	Draining      bool                    `json:"draining,omitzero"`
 	Pressure      *PressureStatus         `json:"pressure,omitzero"`
 	Intake        IntakeStatus            `json:"intake"`
-	Log           LogStatus               `json:"wal"`
+	WAL           WALStatus               `json:"wal"`
 	Store         StoreStatus             `json:"store"`
 	Channels      []dispatch.ChannelStats `json:"channels"` // by name
-	// ChannelsOff says how many messages wait for channels and senders that are not there.
-	ChannelsOff map[string]int `json:"disabled_channels,omitempty"`
-	// Stuck has messages that should go on and don't; some of each kind.
-	Stuck    []sink.StuckMessage `json:"stuck,omitzero"`
-	Breakers []breaker.Status    `json:"breakers,omitzero"` // by name
-	Webhooks WebhookStatus       `json:"webhooks"`
-	Limiter  *limiter.Status     `json:"limiter,omitzero"`
-	Raft     roster.Status       `json:"raft"`
-	Memory   *MemoryStatus       `json:"memory,omitzero"`
-	Config   config.Status       `json:"config"`
-	Alerts   []Alert             `json:"alerts"` // that fire now, the worst first
+	// DisabledChannelBacklog says how many messages wait for channels and senders that are not there.
+	DisabledChannelBacklog map[string]int `json:"disabled_channels,omitempty"`
+	// StuckMessages has messages that should go on and don't; some of each kind.
+	StuckMessages []sink.StuckMessage `json:"stuck,omitzero"`
+	Breakers      []breaker.Status    `json:"breakers,omitzero"` // by name
+	Webhooks      WebhookStatus       `json:"webhooks"`
+	Limiter       *limiter.Status     `json:"limiter,omitzero"`
+	Raft          roster.Status       `json:"raft"`
+	Memory        *MemoryStatus       `json:"memory,omitzero"`
+	Config        config.Status       `json:"config"`
+	Alerts        []Alert             `json:"alerts"` // that fire now, the worst first
 	// APIURL has no host if the API listens on all addresses.
 	APIURL string `json:"api_url"`
 	// DevKey is that of the account that `forebay serve --dev` creates.
@@ -67,14 +67,14 @@ type PressureSignal struct {
 type IntakeStatus struct {
 	Rate          float64           `json:"rate"` // accepted messages a second, lately
 	AcceptedTotal uint64            `json:"accepted_total"`
-	Refused       map[string]uint64 `json:"rejected"` // by problem code
+	Rejected      map[string]uint64 `json:"rejected"` // by problem code
 	Latency       Quantiles         `json:"latency"`
-	RefusedRate   float64           `json:"rejected_rate"` // refusals a second, lately
+	RejectedRate  float64           `json:"rejected_rate"` // refusals a second, lately
 	// ErrorRate is the fraction of submissions answered 5xx, lately.
 	ErrorRate float64 `json:"error_rate"`
 }
 
-type LogStatus struct {
+type WALStatus struct {
 	Backlog          map[string]uint64 `json:"backlog"` // messages, by lane
 	OldestAgeSeconds float64           `json:"oldest_age_seconds"`
 	DiskBytes        uint64            `json:"disk_bytes"`                // allocated
@@ -84,18 +84,18 @@ type LogStatus struct {
 	MinFreeBytes uint64 `json:"min_free_bytes,omitzero"`
 	Capacity     uint64 `json:"capacity,omitzero"` // buffer.capacity
 	Backpressure bool   `json:"backpressure"`
-	// Uses says what the bytes on disk are.
-	Uses wal.Uses `json:"disk_usage,omitzero"`
+	// DiskUsage says what the bytes on disk are.
+	DiskUsage wal.Uses `json:"disk_usage,omitzero"`
 	// MissingMessages is what the last audit did not find. It must be 0.
 	MissingMessages uint64 `json:"missing_messages,omitzero"`
-	// MissingInLog is what the store had lost by then, and gets again.
-	MissingInLog uint64 `json:"missing_in_wal,omitzero"`
-	// AuditedAt is the time of the last audit that found every message.
-	AuditedAt time.Time `json:"verified_at,omitzero"`
+	// RecoverableMessages is what the store had lost by then, and gets again.
+	RecoverableMessages uint64 `json:"missing_in_wal,omitzero"`
+	// VerifiedAt is the time of the last audit that found every message.
+	VerifiedAt time.Time `json:"verified_at,omitzero"`
 	// Full means that a disk limit is reached, so nothing is accepted.
 	Full bool `json:"full"`
-	// Alone means that another machine should have copies now, and none has.
-	Alone bool `json:"unreplicated,omitzero"`
+	// Unreplicated means that another machine should have copies now, and none has.
+	Unreplicated bool `json:"unreplicated,omitzero"`
 	// LastSeq is the number of the latest message; 0 before the first one.
 	LastSeq       uint64    `json:"last_seq"`
 	AppendLatency Quantiles `json:"append_latency"`
@@ -111,31 +111,31 @@ type StoreStatus struct {
 	Pool      sink.PoolStats `json:"pool"`            // the embedded store has none
 	DownSince *time.Time     `json:"down_since"`      // null while it is up
 	Detail    string         `json:"detail,omitzero"` // why it is down
-	// Held means that the store was restored, and nothing is sent until an operator releases its
+	// DeliveryPaused means that the store was restored, and nothing is sent until an operator releases its
 	// messages.
-	Held bool `json:"delivery_paused,omitzero"`
+	DeliveryPaused bool `json:"delivery_paused,omitzero"`
 	// ClockAheadSeconds is how far its clock is ahead of this node's at least, or behind it if that
 	// is negative.
 	ClockAheadSeconds float64 `json:"clock_ahead_seconds,omitzero"`
-	// Unsafe names settings with which a crash of its server may lose messages.
-	Unsafe string `json:"unsafe_settings,omitzero"`
-	// CutOff means that other nodes reach the database and this one doesn't. They store its
+	// UnsafeSettings names settings with which a crash of its server may lose messages.
+	UnsafeSettings string `json:"unsafe_settings,omitzero"`
+	// Partitioned means that other nodes reach the database and this one doesn't. They store its
 	// messages.
-	CutOff bool `json:"forwarding,omitzero"`
+	Partitioned bool `json:"forwarding,omitzero"`
 }
 
 type WebhookStatus struct {
 	Endpoints int `json:"endpoints"` // of all accounts
 	Failing   int `json:"failing"`   // of these, for ten minutes at least
 	Disabled  int `json:"disabled"`  // that are switched off
-	// New counts those that have begun to fail, or were switched off, within the last 24 hours.
-	New int `json:"newly_failing"`
-	// Called counts the addresses that this node has called within the last two minutes; an
+	// NewlyFailing counts those that have begun to fail, or were switched off, within the last 24 hours.
+	NewlyFailing int `json:"newly_failing"`
+	// Attempted counts the addresses that this node has called within the last two minutes; an
 	// estimate.
-	Called   int `json:"attempted_urls"`
-	Answered int `json:"successful_urls"` // of these
+	Attempted int `json:"attempted_urls"`
+	Responded int `json:"successful_urls"` // of these
 
-	Held webhook.Held `json:"backlog,omitzero"`
+	Paused webhook.Held `json:"backlog,omitzero"`
 }
 
 type MemoryStatus struct {

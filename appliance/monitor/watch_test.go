@@ -37,19 +37,19 @@ func (a *appliance) change(f func(*Status)) {
 	f(&a.status)
 }
 
-func (a *appliance) watch(t *testing.T, l config.Alerts) *Watch {
+func (a *appliance) watch(t *testing.T, l config.Alerts) *Monitor {
 	t.Helper()
 	a.status = well()
-	return New(Config{Status: func(r *Recent) Status {
+	return New(Config{Status: func(r *Window) Status {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		a.status.At, a.status.Alerts = time.Now(), r.Alerts
+		a.status.MeasuredAt, a.status.Alerts = time.Now(), r.Alerts
 		return a.status
-	}, Limits: func() config.Alerts { return l }, Logger: slog.New(slog.NewTextHandler(&a.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
+	}, AlertConfig: func() config.Alerts { return l }, Logger: slog.New(slog.NewTextHandler(&a.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
 }
 
 // watchTelling is watch, with alerts sent to the URL.
-func (a *appliance) watchTelling(t *testing.T, url string) *Watch {
+func (a *appliance) watchTelling(t *testing.T, url string) *Monitor {
 	t.Helper()
 	s := limits
 	s.WebhookURL = message.Secret(url)
@@ -62,7 +62,7 @@ func TestHistoryAfterTheClockWasSetBack(t *testing.T) {
 	var h History
 	for _, at := range []int64{100, 105, 110, 102, 107} {
 		s := well()
-		s.At = time.Unix(at, 0)
+		s.MeasuredAt = time.Unix(at, 0)
 		h.add(&s)
 	}
 	var times []float64
@@ -85,15 +85,15 @@ func TestWatch(t *testing.T) {
 		go func() { ended <- w.Run(ctx) }()
 		time.Sleep(90 * time.Minute)
 		h := w.History(time.Time{}).(History)
-		if n := len(h.Points); n != points {
-			t.Errorf("the last hour has %d points, want %d", n, points)
+		if n := len(h.Points); n != maxPoints {
+			t.Errorf("the last hour has %d points, want %d", n, maxPoints)
 		}
 		for i := 1; i < len(h.Points); i++ {
 			if h.Points[i][0]-h.Points[i-1][0] != 5 {
 				t.Fatalf("points %v and %v are not 5 s apart", h.Points[i-1][0], h.Points[i][0])
 			}
 		}
-		if p := h.Points[len(h.Points)-1]; p[1] != 100 || len(p) != len(columns)+1 {
+		if p := h.Points[len(h.Points)-1]; p[1] != 100 || len(p) != len(historyColumns)+1 {
 			t.Errorf("the last point is %v", p)
 		}
 		var pictures, ringing, grown int
@@ -115,12 +115,12 @@ func TestWatch(t *testing.T) {
 		})
 		a.change(func(s *Status) { s.Store.Up = false })
 		time.Sleep(30 * time.Second)
-		if s := w.Status(); len(s.Alerts) != 1 || s.Alerts[0].Name != "database_down" || testutil.ToFloat64(w.firing.WithLabelValues("database_down")) != 1 {
+		if s := w.Status(); len(s.Alerts) != 1 || s.Alerts[0].Name != "database_down" || testutil.ToFloat64(w.firingMetric.WithLabelValues("database_down")) != 1 {
 			t.Errorf("alerts: %+v", s.Alerts)
 		}
 		a.change(func(s *Status) { s.Store.Up = true })
 		time.Sleep(30 * time.Second)
-		if s := w.Status(); len(s.Alerts) != 0 || testutil.ToFloat64(w.firing.WithLabelValues("database_down")) != 0 {
+		if s := w.Status(); len(s.Alerts) != 0 || testutil.ToFloat64(w.firingMetric.WithLabelValues("database_down")) != 0 {
 			t.Errorf("alerts: %+v", s.Alerts)
 		}
 		cancel()
@@ -137,13 +137,13 @@ func TestWatch(t *testing.T) {
 // TestRecent: rates and quantiles are those of the last ten seconds, however often somebody
 // asks in between.
 func TestRecent(t *testing.T) {
-	var r Recent
+	var r Window
 	h := prometheus.NewHistogram(prometheus.HistogramOpts{Buckets: []float64{.1, .2, .3}})
 	var rate float64
 	var took Quantiles
 	for tenth := range 400 {
 		if at := noon.Add(time.Duration(tenth) * time.Second / 10); tenth%10 == 0 || tenth%7 == 0 {
-			r.begin(at)
+			r.startSample(at)
 			rate, took = r.Rate("accepted", uint64(max(0, tenth-200))), r.Quantiles("intake", h)
 		}
 		if tenth == 150 && (rate != 0 || took.P50 > .06) {
@@ -178,17 +178,17 @@ func TestWebhook(t *testing.T) {
 		}))
 		var a appliance
 		w := a.watchTelling(t, receiver.URL+"/hook?token=hunter2")
-		w.sender.client.Transport = sim.Client(t).Transport
+		w.webhookNotifier.client.Transport = sim.Client(t).Transport
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan struct{})
-		go func() { w.sender.run(ctx); close(done) }()
+		go func() { w.webhookNotifier.run(ctx); close(done) }()
 		now := time.Now()
 		a.change(func(s *Status) { s.Store.Up = false })
-		w.look(now, 0)
-		w.look(now.Add(holds), 1)
+		w.tick(now, 0)
+		w.tick(now.Add(firingDelay), 1)
 		a.change(func(s *Status) { s.Store.Up = true })
-		w.look(now.Add(time.Minute), 2)
-		time.Sleep(sendDelay) // the longest backoff after one failure
+		w.tick(now.Add(time.Minute), 2)
+		time.Sleep(initialSendBackoff) // the longest backoff after one failure
 		synctest.Wait()
 		for _, want := range []string{"alert.firing", "alert.resolved"} {
 			select {
@@ -218,17 +218,17 @@ func TestWebhookGone(t *testing.T) {
 		var a appliance
 		w := a.watchTelling(t, "http://receiver.invalid/hook?token=hunter2")
 		away := &awayUntil{at: time.Now().Add(6 * time.Hour)}
-		w.sender.client.Transport = away
+		w.webhookNotifier.client.Transport = away
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan struct{})
-		go func() { w.sender.run(ctx); close(done) }()
+		go func() { w.webhookNotifier.run(ctx); close(done) }()
 		for range 100 {
-			for _, kind := range []string{firing, resolved} {
-				w.sender.offer(Notification{Type: kind, Alert: Alert{Name: "disk"}})
+			for _, kind := range []string{typeFiring, typeResolved} {
+				w.webhookNotifier.enqueue(Notification{Type: kind, Alert: Alert{Name: "disk"}})
 			}
 			synctest.Wait()
 		}
-		w.sender.offer(Notification{Type: firing, Alert: Alert{Name: "database_down"}})
+		w.webhookNotifier.enqueue(Notification{Type: typeFiring, Alert: Alert{Name: "database_down"}})
 		time.Sleep(7 * time.Hour)
 		cancel()
 		<-done
@@ -248,13 +248,13 @@ func TestRefusedAlert(t *testing.T) {
 		var a appliance
 		w := a.watchTelling(t, "http://receiver.invalid/hook")
 		picky := &refusesFirst{at: time.Now().Add(10 * time.Minute)} // until then nobody answers
-		w.sender.client.Transport = picky
+		w.webhookNotifier.client.Transport = picky
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan struct{})
 		for _, name := range []string{"disk", "memory"} {
-			w.sender.offer(Notification{Type: "alert.firing", Alert: Alert{Name: name}})
+			w.webhookNotifier.enqueue(Notification{Type: "alert.firing", Alert: Alert{Name: name}})
 		}
-		go func() { w.sender.run(ctx); close(done) }()
+		go func() { w.webhookNotifier.run(ctx); close(done) }()
 		time.Sleep(20 * time.Minute)
 		cancel()
 		<-done

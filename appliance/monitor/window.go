@@ -8,76 +8,76 @@ import (
 	dto "github.com/prometheus/client_model/go"
 )
 
-const recentSeconds = 10
+const windowSeconds = 10
 
-// Recent calculates what has happened in the last ten seconds from counts since the start.
-type Recent struct {
+// Window calculates what has happened in the last ten seconds from counts since the start.
+type Window struct {
 	Alerts []Alert // that fire, as of the last look
 
-	kept []counts // one for each second, the oldest first
-	now  counts
+	samples []sample // one for each second, the oldest first
+	current sample
 }
 
-type counts struct {
-	at time.Time
-	of map[string][]uint64
+type sample struct {
+	takenAt  time.Time
+	counters map[string][]uint64
 }
 
-// begin begins another measurement. It keeps the one before, but no more than one for each second,
+// startSample begins another measurement. It keeps the one before, but no more than one for each second,
 // even if a busy machine makes ticks late.
-func (r *Recent) begin(now time.Time) {
-	if n := len(r.kept); r.now.of != nil && (n == 0 || r.now.at.Sub(r.kept[n-1].at) >= every*9/10) {
-		r.kept = append(r.kept[max(0, n+1-recentSeconds):], r.now)
+func (w *Window) startSample(now time.Time) {
+	if n := len(w.samples); w.current.counters != nil && (n == 0 || w.current.takenAt.Sub(w.samples[n-1].takenAt) >= tickInterval*9/10) {
+		w.samples = append(w.samples[max(0, n+1-windowSeconds):], w.current)
 	}
-	r.now = counts{now, map[string][]uint64{}}
+	w.current = sample{now, map[string][]uint64{}}
 }
 
-// grown returns by how much counts have grown lately, and in how many seconds. In the first second
+// increase returns by how much counts have grown lately, and in how many seconds. In the first second
 // it returns the counts themselves, and 0.
-func (r *Recent) grown(name string, now []uint64) (by []uint64, seconds float64) {
-	r.now.of[name] = now
-	if len(r.kept) == 0 || r.kept[0].of[name] == nil {
-		return now, 0
+func (w *Window) increase(name string, counts []uint64) (delta []uint64, seconds float64) {
+	w.current.counters[name] = counts
+	if len(w.samples) == 0 || w.samples[0].counters[name] == nil {
+		return counts, 0
 	}
-	by = slices.Clone(now)
-	for i, before := range r.kept[0].of[name] {
-		by[i] -= before
+	delta = slices.Clone(counts)
+	for i, before := range w.samples[0].counters[name] {
+		delta[i] -= before
 	}
-	return by, r.now.at.Sub(r.kept[0].at).Seconds()
+	return delta, w.current.takenAt.Sub(w.samples[0].takenAt).Seconds()
 }
 
-func (r *Recent) Rate(name string, count uint64) float64 {
-	by, seconds := r.grown(name, []uint64{count})
+func (w *Window) Rate(name string, count uint64) float64 {
+	delta, seconds := w.increase(name, []uint64{count})
 	if seconds <= 0 {
 		return 0
 	}
-	return float64(by[0]) / seconds
+	return float64(delta[0]) / seconds
 }
 
 // Quantiles estimates the quantiles of what a histogram has counted lately, linearly within its
 // buckets. If that is nothing, they are 0.
-func (r *Recent) Quantiles(name string, histogram prometheus.Metric) Quantiles {
+func (w *Window) Quantiles(name string, histogram prometheus.Metric) Quantiles {
 	var m dto.Metric
 	if err := histogram.Write(&m); err != nil {
 		return Quantiles{}
 	}
 	buckets := m.GetHistogram().GetBucket()
-	all := make([]uint64, 0, len(buckets)+1)
+	cumulative := make([]uint64, 0, len(buckets)+1)
 	for _, b := range buckets {
-		all = append(all, b.GetCumulativeCount())
+		cumulative = append(cumulative, b.GetCumulativeCount())
 	}
-	all, _ = r.grown(name, append(all, m.GetHistogram().GetSampleCount()))
+	cumulative, _ = w.increase(name, append(cumulative, m.GetHistogram().GetSampleCount()))
 	quantile := func(q float64) float64 {
-		rank, lower, passed := q*float64(all[len(buckets)]), 0.0, 0.0
+		rank, lower, countBelow := q*float64(cumulative[len(buckets)]), 0.0, 0.0
 		for i, b := range buckets {
-			if count := float64(all[i]); count >= rank && count > passed {
-				return lower + (b.GetUpperBound()-lower)*(rank-passed)/(count-passed)
+			if count := float64(cumulative[i]); count >= rank && count > countBelow {
+				return lower + (b.GetUpperBound()-lower)*(rank-countBelow)/(count-countBelow)
 			}
-			lower, passed = b.GetUpperBound(), float64(all[i])
+			lower, countBelow = b.GetUpperBound(), float64(cumulative[i])
 		}
 		return lower
 	}
-	if all[len(buckets)] == 0 {
+	if cumulative[len(buckets)] == 0 {
 		return Quantiles{}
 	}
 	return Quantiles{P50: quantile(0.5), P90: quantile(0.9), P99: quantile(0.99)}

@@ -23,16 +23,16 @@ import (
 )
 
 const (
-	turnsAtOnce = 8 // each has a connection to the database
-	rowsPerTurn = 50
+	maxConcurrentBatches = 8 // each has a connection to the database
+	maxBatchRows         = 50
 
-	postingTime    = time.Second // after this, a turn begins no further request
-	requestTimeout = 10 * time.Second
-	turnTimeout    = 30 * time.Second
+	batchTimeBudget = time.Second // after this, a turn begins no further request
+	requestTimeout  = 10 * time.Second
+	batchTimeout    = 30 * time.Second
 
-	idlePause   = 100 * time.Millisecond // after a round that has found nothing to do
-	failedPause = time.Second            // after one that has not reached database or appliance
-	remindEvery = time.Minute            // how often the log repeats that
+	idleDelay        = 100 * time.Millisecond // after a round that has found nothing to do
+	errorDelay       = time.Second            // after one that has not reached database or appliance
+	errorLogInterval = time.Minute            // how often the log repeats that
 )
 
 // Config says from where to where a Relay moves messages.
@@ -40,7 +40,7 @@ type Config struct {
 	DatabaseURL string // of the application's PostgreSQL
 	URL         string // of the public API, without a slash at its end
 	TLS         *tls.Config
-	Key         string // an account's API key, or a platform's
+	APIKey      string // an account's API key, or a platform's
 	Logger      *slog.Logger
 
 	// Dial opens the connections to the database and to the API. If it is nil, the operating
@@ -48,16 +48,16 @@ type Config struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-// Relay moves messages from an outbox to an appliance. Any number of them may share an outbox.
-type Relay struct {
-	cfg    Config
-	pool   *pgxpool.Pool
-	client *http.Client
-	held   map[string]time.Time // until when accounts get no turn; only Run's goroutine uses it
+// Poller moves messages from an outbox to an appliance. Any number of them may share an outbox.
+type Poller struct {
+	cfg         Config
+	pool        *pgxpool.Pool
+	client      *http.Client
+	pausedUntil map[string]time.Time // until when accounts get no turn; only Run's goroutine uses it
 }
 
 // New checks the URLs. It does not connect: Run does.
-func New(cfg Config) (*Relay, error) {
+func New(cfg Config) (*Poller, error) {
 	api, err := url.Parse(cfg.URL)
 	if err != nil || api.Host == "" || api.Scheme != "http" && api.Scheme != "https" {
 		return nil, errors.New("the appliance's URL should look like https://HOST:8080")
@@ -74,141 +74,141 @@ func New(cfg Config) (*Relay, error) {
 		Transport: &http.Transport{
 			DialContext:           cfg.Dial,
 			TLSClientConfig:       cfg.TLS,
-			MaxIdleConnsPerHost:   turnsAtOnce,
+			MaxIdleConnsPerHost:   maxConcurrentBatches,
 			ExpectContinueTimeout: requestTimeout / 2,
 		},
 	}
-	return &Relay{cfg: cfg, pool: pool, client: client, held: map[string]time.Time{}}, nil
+	return &Poller{cfg: cfg, pool: pool, client: client, pausedUntil: map[string]time.Time{}}, nil
 }
 
 // Close closes the connections. Run must have returned.
-func (r *Relay) Close() {
-	r.pool.Close()
-	r.client.CloseIdleConnections()
+func (p *Poller) Close() {
+	p.pool.Close()
+	p.client.CloseIdleConnections()
 }
 
 // Run relays until ctx ends, and finishes the turns that have begun. It waits for a database or an
 // appliance that is down. It returns an error only if an operator has to correct something.
-func (r *Relay) Run(ctx context.Context) error {
-	var complained time.Time // zero while all is well
+func (p *Poller) Run(ctx context.Context) error {
+	var lastErrorLog time.Time // zero while all is well
 	for {
-		done, err := r.round(ctx)
+		processed, err := p.runRound(ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
-		if errors.Is(err, errKey) {
+		if errors.Is(err, errInvalidAPIKey) {
 			return err
 		}
-		if advice := misconfigured(err); advice != nil {
-			return advice
+		if configErr := asConfigError(err); configErr != nil {
+			return configErr
 		}
-		var pause time.Duration
+		var delay time.Duration
 		switch {
 		case err != nil:
-			pause = failedPause
-			if time.Since(complained) > remindEvery {
-				r.cfg.Logger.Error("Rows wait in the outbox. The relay keeps trying.", "err", err)
-				complained = time.Now()
+			delay = errorDelay
+			if time.Since(lastErrorLog) > errorLogInterval {
+				p.cfg.Logger.Error("Rows wait in the outbox. The relay keeps trying.", "err", err)
+				lastErrorLog = time.Now()
 			}
-		case done == 0:
-			pause = idlePause
-		case !complained.IsZero():
-			r.cfg.Logger.Info("Rows are relayed again.")
-			complained = time.Time{}
+		case processed == 0:
+			delay = idleDelay
+		case !lastErrorLog.IsZero():
+			p.cfg.Logger.Info("Rows are relayed again.")
+			lastErrorLog = time.Time{}
 		}
-		if retry.Wait(ctx, pause) != nil {
+		if retry.Wait(ctx, delay) != nil {
 			return nil
 		}
 	}
 }
 
-// turn is an account's part of a round, and what has come of it.
-type turn struct {
-	account   string
-	done      int       // rows that wait no more
-	heldUntil time.Time // zero unless the account was refused for now
-	err       error
+// accountBatch is an account's part of a round, and what has come of it.
+type accountBatch struct {
+	account     string
+	processed   int       // rows that wait no more
+	pausedUntil time.Time // zero unless the account was refused for now
+	err         error
 }
 
-// round gives a turn to each account that has rows and is not held, until one of them fails. It
+// runRound gives a turn to each account that has rows and is not held, until one of them fails. It
 // returns how many rows wait no more.
-func (r *Relay) round(ctx context.Context) (done int, err error) {
-	accounts, err := waitingAccounts(ctx, r.pool)
+func (p *Poller) runRound(ctx context.Context) (processed int, err error) {
+	accounts, err := pendingAccounts(ctx, p.pool)
 	if err != nil {
 		return 0, fmt.Errorf("read the outbox: %w", err)
 	}
 	now := time.Now()
-	maps.DeleteFunc(r.held, func(_ string, until time.Time) bool { return until.Before(now) })
-	var turns []*turn
+	maps.DeleteFunc(p.pausedUntil, func(_ string, until time.Time) bool { return until.Before(now) })
+	var batches []*accountBatch
 	for _, account := range accounts {
-		if _, held := r.held[account]; !held {
-			turns = append(turns, &turn{account: account})
+		if _, paused := p.pausedUntil[account]; !paused {
+			batches = append(batches, &accountBatch{account: account})
 		}
 	}
 	// If one account's turn always failed, those behind it in a fixed order would never get theirs.
-	rand.Shuffle(len(turns), func(i, j int) { turns[i], turns[j] = turns[j], turns[i] })
-	for together := range slices.Chunk(turns, turnsAtOnce) {
-		var running sync.WaitGroup
-		for _, t := range together {
-			running.Go(func() { t.err = r.runTurn(context.WithoutCancel(ctx), t) })
+	rand.Shuffle(len(batches), func(i, j int) { batches[i], batches[j] = batches[j], batches[i] })
+	for chunk := range slices.Chunk(batches, maxConcurrentBatches) {
+		var wg sync.WaitGroup
+		for _, batch := range chunk {
+			wg.Go(func() { batch.err = p.processBatch(context.WithoutCancel(ctx), batch) })
 		}
-		running.Wait()
-		for _, t := range together {
-			done += t.done
-			err = cmp.Or(err, t.err)
-			if !t.heldUntil.IsZero() {
-				r.held[t.account] = t.heldUntil
+		wg.Wait()
+		for _, batch := range chunk {
+			processed += batch.processed
+			err = cmp.Or(err, batch.err)
+			if !batch.pausedUntil.IsZero() {
+				p.pausedUntil[batch.account] = batch.pausedUntil
 			}
 		}
 		if err != nil || ctx.Err() != nil {
 			break
 		}
 	}
-	return done, err
+	return processed, err
 }
 
-// runTurn relays some rows of an account. If a request fails, the rows before it still count.
-func (r *Relay) runTurn(ctx context.Context, t *turn) error {
-	ctx, cancel := context.WithTimeout(ctx, turnTimeout)
+// processBatch relays some rows of an account. If a request fails, the rows before it still count.
+func (p *Poller) processBatch(ctx context.Context, batch *accountBatch) error {
+	ctx, cancel := context.WithTimeout(ctx, batchTimeout)
 	defer cancel()
-	var unanswered error
-	err := pgx.BeginTxFunc(ctx, r.pool, pgx.TxOptions{BeginQuery: beginSQL}, func(tx pgx.Tx) error {
-		rows, err := lockRows(ctx, tx, t.account)
+	var postErr error
+	err := pgx.BeginTxFunc(ctx, p.pool, pgx.TxOptions{BeginQuery: beginSQL}, func(tx pgx.Tx) error {
+		rows, err := lockRows(ctx, tx, batch.account)
 		if err != nil {
 			return err
 		}
 		var changes pgx.Batch
-		unanswered = r.postRows(ctx, t, rows, &changes)
+		postErr = p.postRows(ctx, batch, rows, &changes)
 		return tx.SendBatch(ctx, &changes).Close()
 	})
 	if err != nil {
 		return fmt.Errorf("work on the outbox: %w", err)
 	}
-	return unanswered
+	return postErr
 }
 
 // postRows posts rows until one has to wait, and notes in changes what becomes of them.
-func (r *Relay) postRows(ctx context.Context, t *turn, rows []row, changes *pgx.Batch) error {
-	began := time.Now()
-	for _, m := range rows {
-		refusal, err := r.post(ctx, t.account, m)
+func (p *Poller) postRows(ctx context.Context, batch *accountBatch, rows []row, changes *pgx.Batch) error {
+	start := time.Now()
+	for _, pending := range rows {
+		rejection, err := p.postRow(ctx, batch.account, pending)
 		switch {
 		case err != nil:
 			return err
-		case refusal == nil:
-			changes.Queue(deleteSQL, m.ID)
-		case isFinal(refusal):
-			changes.Queue(problemSQL, m.ID, storable(refusal.Error()))
-			r.cfg.Logger.Warn("A row is refused for good. Its column problem says why.",
-				"id", m.ID, "account", t.account, "code", refusal.Code)
+		case rejection == nil:
+			changes.Queue(deleteRowSQL, pending.ID)
+		case isPermanentRejection(rejection):
+			changes.Queue(markRejectedSQL, pending.ID, toPrintableASCII(rejection.Error()))
+			p.cfg.Logger.Warn("A row is refused for good. Its column problem says why.",
+				"id", pending.ID, "account", batch.account, "code", rejection.Code)
 		default:
-			t.heldUntil = time.Now().Add(refusal.RetryAfter)
-			r.cfg.Logger.Info("The rows of an account wait.",
-				"account", t.account, "code", refusal.Code, "retry_after", refusal.RetryAfter)
+			batch.pausedUntil = time.Now().Add(rejection.RetryAfter)
+			p.cfg.Logger.Info("The rows of an account wait.",
+				"account", batch.account, "code", rejection.Code, "retry_after", rejection.RetryAfter)
 			return nil
 		}
-		t.done++
-		if time.Since(began) > postingTime {
+		batch.processed++
+		if time.Since(start) > batchTimeBudget {
 			break
 		}
 	}

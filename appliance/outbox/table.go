@@ -31,7 +31,7 @@ func openPool(url string, dial pgconn.DialFunc) (*pgxpool.Pool, error) {
 	if dial != nil {
 		c.ConnConfig.DialFunc = dial
 	}
-	c.MaxConns = turnsAtOnce
+	c.MaxConns = maxConcurrentBatches
 	c.ConnConfig.ConnectTimeout = requestTimeout
 	// Behind pgbouncer the next transaction may meet another server, so nothing is prepared.
 	c.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
@@ -42,9 +42,9 @@ func openPool(url string, dial pgconn.DialFunc) (*pgxpool.Pool, error) {
 	return pgxpool.NewWithConfig(context.Background(), c)
 }
 
-// accountsSQL goes from one account to the next by the index, so it does not matter how many rows
+// pendingAccountsSQL goes from one account to the next by the index, so it does not matter how many rows
 // each of them has.
-const accountsSQL = `WITH RECURSIVE waiting (name) AS (
+const pendingAccountsSQL = `WITH RECURSIVE waiting (name) AS (
 		SELECT min(coalesce(account, '')) FROM forebay_outbox WHERE problem IS NULL
 		UNION ALL
 		SELECT (SELECT min(coalesce(account, '')) FROM forebay_outbox
@@ -52,21 +52,21 @@ const accountsSQL = `WITH RECURSIVE waiting (name) AS (
 		FROM waiting WHERE name IS NOT NULL)
 	SELECT name FROM waiting WHERE name IS NOT NULL`
 
-// waitingAccounts returns the accounts that have rows to post. "" stands for the key's own.
-func waitingAccounts(ctx context.Context, pool *pgxpool.Pool) ([]string, error) {
-	ctx, cancel := context.WithTimeout(ctx, turnTimeout)
+// pendingAccounts returns the accounts that have rows to post. "" stands for the key's own.
+func pendingAccounts(ctx context.Context, pool *pgxpool.Pool) ([]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, batchTimeout)
 	defer cancel()
-	rows, _ := pool.Query(ctx, accountsSQL) // CollectRows returns the error
+	rows, _ := pool.Query(ctx, pendingAccountsSQL) // CollectRows returns the error
 	return pgx.CollectRows(rows, pgx.RowTo[string])
 }
 
 // beginSQL has the server end the transaction of a relay whose machine is lost, so that others get
 // its rows.
 var beginSQL = fmt.Sprintf(`BEGIN ISOLATION LEVEL READ COMMITTED;
-	SET LOCAL idle_in_transaction_session_timeout = %d`, turnTimeout.Milliseconds())
+	SET LOCAL idle_in_transaction_session_timeout = %d`, batchTimeout.Milliseconds())
 
-// lockSQL has the order of the index in schema.sql.
-const lockSQL = `SELECT id, message::text FROM forebay_outbox
+// lockRowsSQL has the order of the index in schema.sql.
+const lockRowsSQL = `SELECT id, message::text FROM forebay_outbox
 	WHERE problem IS NULL AND coalesce(account, '') = $1
 	ORDER BY CASE regexp_replace(message::text, '\\.', '', 'g')::json->>'priority'
 		WHEN 'critical' THEN 0 WHEN 'high' THEN 1 WHEN 'low' THEN 3 ELSE 2 END, created_at
@@ -74,18 +74,18 @@ const lockSQL = `SELECT id, message::text FROM forebay_outbox
 
 // lockRows returns an account's next rows that no other relay has.
 func lockRows(ctx context.Context, tx pgx.Tx, account string) ([]row, error) {
-	rows, _ := tx.Query(ctx, lockSQL, account, rowsPerTurn) // CollectRows returns the error
+	rows, _ := tx.Query(ctx, lockRowsSQL, account, maxBatchRows) // CollectRows returns the error
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[row])
 }
 
 const (
-	deleteSQL  = "DELETE FROM forebay_outbox WHERE id = $1"
-	problemSQL = "UPDATE forebay_outbox SET problem = $2 WHERE id = $1"
+	deleteRowSQL    = "DELETE FROM forebay_outbox WHERE id = $1"
+	markRejectedSQL = "UPDATE forebay_outbox SET problem = $2 WHERE id = $1"
 )
 
-// storable returns a problem as every encoding of a database can hold it. It may quote any part of
+// toPrintableASCII returns a problem as every encoding of a database can hold it. It may quote any part of
 // a message.
-func storable(problem string) string {
+func toPrintableASCII(problem string) string {
 	return strings.Map(func(r rune) rune {
 		if r < ' ' || r > '~' {
 			return '?'
@@ -94,18 +94,18 @@ func storable(problem string) string {
 	}, problem)
 }
 
-// misconfigured returns what to do about an error of the database that no waiting will mend, and
+// asConfigError returns what to do about an error of the database that no waiting will mend, and
 // nil for any other error.
-func misconfigured(err error) error {
-	fault, ok := errors.AsType[*pgconn.PgError](err)
+func asConfigError(err error) error {
+	pgErr, ok := errors.AsType[*pgconn.PgError](err)
 	switch {
 	case !ok:
 		return nil
-	case fault.Code == "42P01", fault.Code == "42703": // there is no such table, or column
+	case pgErr.Code == "42P01", pgErr.Code == "42703": // there is no such table, or column
 		return fmt.Errorf("%w; make the table that `forebay outbox --print-schema` prints", err)
-	case fault.Code == "42501":
+	case pgErr.Code == "42501":
 		return fmt.Errorf("%w; grant SELECT, UPDATE and DELETE on forebay_outbox", err)
-	case strings.HasPrefix(fault.Code, "28"), fault.Code == "3D000": // the login, or the database
+	case strings.HasPrefix(pgErr.Code, "28"), pgErr.Code == "3D000": // the login, or the database
 		return fmt.Errorf("%w; correct the database's URL", err)
 	}
 	return nil

@@ -43,33 +43,33 @@ const (
 type Signal uint8
 
 const (
-	Backlog     Signal = iota // messages that wait in the log, against buffer.capacity
-	Log                       // size of the log, against buffer.max_disk_bytes
-	Disk                      // buffer.min_free_disk_bytes, against the free space
-	Memory                    // memory of the process, against memory.limit
-	Age                       // age of the oldest waiting message
-	Store                     // how long the last batch took
-	Connections               // connections with a request in progress, against http.max_connections
-	signals                   // number of signals
+	SignalBacklog     Signal = iota // messages that wait in the log, against buffer.capacity
+	SignalWAL                       // size of the log, against buffer.max_disk_bytes
+	SignalDisk                      // buffer.min_free_disk_bytes, against the free space
+	SignalMemory                    // memory of the process, against memory.limit
+	SignalBacklogAge                // age of the oldest waiting message
+	SignalStore                     // how long the last batch took
+	SignalConnections               // connections with a request in progress, against http.max_connections
+	numSignals                      // number of signals
 )
 
 func (s Signal) String() string {
-	return [signals]string{"backlog", "wal", "disk", "memory", "age", "store", "connections"}[s]
+	return [numSignals]string{"backlog", "wal", "disk", "memory", "age", "store", "connections"}[s]
 }
 
-// tops are the highest levels that the signals can cause; see the package comment.
-var tops = [signals]httpapi.Pressure{
-	Backlog: Elevated, Log: Critical, Disk: Critical, Memory: Critical, Age: Elevated, Store: Elevated, Connections: High}
+// maxLevels are the highest levels that the signals can cause; see the package comment.
+var maxLevels = [numSignals]httpapi.Pressure{
+	SignalBacklog: Elevated, SignalWAL: Critical, SignalDisk: Critical, SignalMemory: Critical, SignalBacklogAge: Elevated, SignalStore: Elevated, SignalConnections: High}
 
 // relief is how far below its threshold a value must fall to leave a level. The backlog goes up and
 // down with every batch.
 const (
-	relief        = 1.0 / 16
-	backlogRelief = 1.0 / 8
+	hysteresis        = 1.0 / 16
+	backlogHysteresis = 1.0 / 8
 )
 
-// usual are the thresholds of the signals for which operators set none.
-var usual = config.Thresholds{Elevated: 0.70, High: 0.85, Critical: 0.95}
+// defaultThresholds are the thresholds of the signals for which operators set none.
+var defaultThresholds = config.Thresholds{Elevated: 0.70, High: 0.85, Critical: 0.95}
 
 // Reading is the measurement of a signal.
 type Reading struct {
@@ -84,45 +84,45 @@ type Reading struct {
 	Level  httpapi.Pressure // that this signal alone would cause
 }
 
-type Readings [signals]Reading
+type Readings [numSignals]Reading
 
-func (all *Readings) highest() (level httpapi.Pressure) {
-	for _, r := range all {
+func (rs *Readings) highestLevel() (level httpapi.Pressure) {
+	for _, r := range rs {
 		level = max(level, r.Level)
 	}
 	return level
 }
 
-// next returns new readings with their levels, which also depend on those before.
-func (before *Readings) next(measured *Readings) Readings {
-	now := *measured
-	for signal := range signals {
-		r := &now[signal]
+// withLevels returns new readings with their levels, which also depend on those before.
+func (rs *Readings) withLevels(measured *Readings) Readings {
+	result := *measured
+	for signal := range numSignals {
+		r := &result[signal]
 		r.Signal = signal
-		r.Level = r.levelAfter(before[signal].Level)
+		r.Level = r.nextLevel(rs[signal].Level)
 	}
-	return now
+	return result
 }
 
-func (r *Reading) levelAfter(before httpapi.Pressure) httpapi.Pressure {
+func (r *Reading) nextLevel(previous httpapi.Pressure) httpapi.Pressure {
 	if r.Full {
 		return Full
 	}
-	t, ease := cmp.Or(r.Thresholds, usual), relief
-	if r.Signal == Backlog {
-		ease = backlogRelief
+	t, margin := cmp.Or(r.Thresholds, defaultThresholds), hysteresis
+	if r.Signal == SignalBacklog {
+		margin = backlogHysteresis
 	}
 	thresholds := []float64{Elevated: t.Elevated, High: t.High, Critical: t.Critical}
-	for level := tops[r.Signal]; level > Normal; level-- {
-		stays := level <= before && r.Value > thresholds[level]*(1-ease)
-		if stays || r.Value >= thresholds[level] {
+	for level := maxLevels[r.Signal]; level > Normal; level-- {
+		withinHysteresis := level <= previous && r.Value > thresholds[level]*(1-margin)
+		if withinHysteresis || r.Value >= thresholds[level] {
 			return level
 		}
 	}
 	return Normal
 }
 
-const Every = 250 * time.Millisecond // between two measurements, no more may arrive than the limits have room for
+const SampleInterval = 250 * time.Millisecond // between two measurements, no more may arrive than the limits have room for
 
 type Config struct {
 	Measure    func() Readings // returns the values of all signals. It must not block.
@@ -132,67 +132,67 @@ type Config struct {
 
 // Gauge measures the pressure. It is safe for concurrent use, and Level takes no lock.
 type Gauge struct {
-	cfg Config
-	now atomic.Uint32 // the level
+	cfg   Config
+	level atomic.Uint32 // the level
 
-	level  prometheus.Gauge
-	signal *prometheus.GaugeVec
+	levelMetric  prometheus.Gauge
+	signalMetric *prometheus.GaugeVec
 
-	mu       sync.Mutex // guards what follows
-	readings Readings
-	since    time.Time
+	mu         sync.Mutex // guards what follows
+	readings   Readings
+	levelSince time.Time
 }
 
 // New returns a gauge whose level is Normal until Run measures.
 func New(cfg Config) *Gauge {
 	metrics := promauto.With(cfg.Registerer)
-	g := &Gauge{cfg: cfg, since: time.Now(),
-		level: metrics.NewGauge(prometheus.GaugeOpts{Name: "forebay_pressure_level",
+	g := &Gauge{cfg: cfg, levelSince: time.Now(),
+		levelMetric: metrics.NewGauge(prometheus.GaugeOpts{Name: "forebay_pressure_level",
 			Help: "Pressure level: 0 normal, 1 elevated, 2 high, 3 critical."}),
-		signal: metrics.NewGaugeVec(prometheus.GaugeOpts{Name: "forebay_pressure_signal",
+		signalMetric: metrics.NewGaugeVec(prometheus.GaugeOpts{Name: "forebay_pressure_signal",
 			Help: "Signals from which the pressure level follows, each as a fraction of its limit."}, []string{"signal"})}
-	for s := range signals {
+	for s := range numSignals {
 		g.readings[s].Signal = s
-		g.signal.WithLabelValues(s.String())
+		g.signalMetric.WithLabelValues(s.String())
 	}
 	return g
 }
 
-func (g *Gauge) Level() httpapi.Pressure { return httpapi.Pressure(g.now.Load()) }
+func (g *Gauge) Level() httpapi.Pressure { return httpapi.Pressure(g.level.Load()) }
 
 func (g *Gauge) Run(ctx context.Context) error {
 	for {
-		g.measure()
-		if retry.Wait(ctx, Every) != nil {
+		g.sample()
+		if retry.Wait(ctx, SampleInterval) != nil {
 			return nil
 		}
 	}
 }
 
-func (g *Gauge) measure() {
+func (g *Gauge) sample() {
 	readings, from := g.cfg.Measure(), g.Level()
 	g.mu.Lock()
-	g.readings = g.readings.next(&readings)
-	to := g.readings.highest()
+	g.readings = g.readings.withLevels(&readings)
+	to := g.readings.highestLevel()
 	if to != from {
-		g.since = time.Now()
+		g.levelSince = time.Now()
 	}
 	g.mu.Unlock()
 
-	g.now.Store(uint32(to))
-	g.level.Set(float64(min(to, Critical)))
+	g.level.Store(uint32(to))
+	g.levelMetric.Set(float64(min(to, Critical)))
 	for s, r := range readings {
-		g.signal.WithLabelValues(Signal(s).String()).Set(r.Value)
+		g.signalMetric.WithLabelValues(Signal(s).String()).Set(r.Value)
 	}
 	if to != from {
-		all, _ := g.Status()
-		worst := all[0]
+		sorted, _ := g.Status()
+		worst := sorted[0]
 		g.cfg.Logger.Info("pressure", "from", from.String(), "to", to.String(),
 			"signal", worst.Signal.String(), "value", worst.Value, "detail", worst.Detail)
 	}
 }
 
-func (g *Gauge) Of(s Signal) httpapi.Pressure {
+func (g *Gauge) SignalLevel(s Signal) httpapi.Pressure {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.readings[s].Level
@@ -200,23 +200,23 @@ func (g *Gauge) Of(s Signal) httpapi.Pressure {
 
 // Status returns the last measurement, and since when the level is as it is. The signal with the
 // highest level, and of these the highest value, comes first.
-func (g *Gauge) Status() (all []Reading, since time.Time) {
+func (g *Gauge) Status() (readings []Reading, since time.Time) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	all = slices.Clone(g.readings[:])
-	slices.SortStableFunc(all, func(a, b Reading) int {
+	readings = slices.Clone(g.readings[:])
+	slices.SortStableFunc(readings, func(a, b Reading) int {
 		return cmp.Or(cmp.Compare(b.Level, a.Level), cmp.Compare(b.Value, a.Value))
 	})
-	return all, g.since
+	return readings, g.levelSince
 }
 
-const tidying = 5 * time.Second
+const reclaimInterval = 5 * time.Second
 
-// Tidy collects garbage while memory is short: the collector runs by itself only when more is
+// ReclaimMemory collects garbage while memory is short: the collector runs by itself only when more is
 // allocated, and until then messages would be refused because of garbage.
-func (g *Gauge) Tidy(ctx context.Context) error {
-	return retry.Repeat(ctx, tidying, tidying, func() {
-		if g.Of(Memory) > Normal {
+func (g *Gauge) ReclaimMemory(ctx context.Context) error {
+	return retry.Repeat(ctx, reclaimInterval, reclaimInterval, func() {
+		if g.SignalLevel(SignalMemory) > Normal {
 			debug.FreeOSMemory()
 		}
 	})

@@ -26,16 +26,16 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // TestEachSignalClimbsToItsTop: each signal reaches its highest level and no higher,
 // and leaves a level only when the value has fallen clearly below the threshold.
 func TestEachSignalClimbsToItsTop(t *testing.T) {
-	for signal := range signals {
+	for signal := range numSignals {
 		var s Readings
 		set := func(v float64) httpapi.Pressure {
 			var r Readings
 			r[signal].Value = v
-			r[Backlog].Thresholds.Elevated = 0.8
-			s = s.next(&r)
-			return s.highest()
+			r[SignalBacklog].Thresholds.Elevated = 0.8
+			s = s.withLevels(&r)
+			return s.highestLevel()
 		}
-		top := tops[signal]
+		top := maxLevels[signal]
 		for _, c := range []struct {
 			value float64
 			want  httpapi.Pressure
@@ -58,19 +58,19 @@ func TestProperty05_WindowBackpressure(t *testing.T) {
 		threshold := rapid.Float64Range(0.05, 1).Draw(t, "threshold")
 		var s Readings
 		for _, fill := range rapid.SliceOfN(rapid.Float64Range(0, 1.5), 1, 50).Draw(t, "fills") {
-			before := s.highest()
+			before := s.highestLevel()
 			var r Readings
-			r[Backlog].Value = fill
-			r[Backlog].Thresholds.Elevated = threshold
-			s = s.next(&r)
+			r[SignalBacklog].Value = fill
+			r[SignalBacklog].Thresholds.Elevated = threshold
+			s = s.withLevels(&r)
 			want := before
 			switch {
 			case fill >= threshold:
 				want = Elevated
-			case fill <= threshold*(1-backlogRelief):
+			case fill <= threshold*(1-backlogHysteresis):
 				want = Normal
 			}
-			if got := s.highest(); got != want {
+			if got := s.highestLevel(); got != want {
 				t.Fatalf("fill %v, threshold %v, before %v: got %v, want %v", fill, threshold, before, got, want)
 			}
 		}
@@ -89,11 +89,11 @@ func TestProperty04_MemoryShedsFirst(t *testing.T) {
 		for _, tenths := range load {
 			ask := float64(tenths) / 10
 			var r Readings
-			r[Memory].Value, r[Memory].Full = used, used >= 1
-			s = s.next(&r)
+			r[SignalMemory].Value, r[SignalMemory].Full = used, used >= 1
+			s = s.withLevels(&r)
 			// Critical messages are few: they take a fiftieth of what all messages take.
 			take, drained := 0.04*ask, 0.001
-			switch s.highest() {
+			switch s.highestLevel() {
 			case Full:
 				take = 0
 			case Critical:
@@ -102,10 +102,10 @@ func TestProperty04_MemoryShedsFirst(t *testing.T) {
 			used = max(used+take-drained, 0)
 			wild = max(wild+0.04*ask-drained, 0)
 			if used > 1 {
-				t.Fatalf("the limit is exceeded at level %v", s.highest())
+				t.Fatalf("the limit is exceeded at level %v", s.highestLevel())
 			}
-			if used >= 0.96 && s.highest() < Elevated {
-				t.Fatalf("with %v of the memory in use, the level is %v", used, s.highest())
+			if used >= 0.96 && s.highestLevel() < Elevated {
+				t.Fatalf("with %v of the memory in use, the level is %v", used, s.highestLevel())
 			}
 		}
 		return wild
@@ -127,8 +127,8 @@ func TestGauge(t *testing.T) {
 			Measure: func() (r Readings) {
 				mu.Lock()
 				defer mu.Unlock()
-				r[Memory] = Reading{Value: memory, Full: memory >= 1, Detail: "some of it"}
-				r[Connections] = Reading{Value: 0.99}
+				r[SignalMemory] = Reading{Value: memory, Full: memory >= 1, Detail: "some of it"}
+				r[SignalConnections] = Reading{Value: 0.99}
 				return r
 			},
 			Logger: slog.New(slog.DiscardHandler)})
@@ -139,7 +139,7 @@ func TestGauge(t *testing.T) {
 			mu.Lock()
 			memory = v
 			mu.Unlock()
-			time.Sleep(2 * Every)
+			time.Sleep(2 * SampleInterval)
 			synctest.Wait()
 			return g.Level()
 		}
@@ -149,13 +149,13 @@ func TestGauge(t *testing.T) {
 		if level := set(0.96); level != Critical {
 			t.Errorf("got %v, want critical", level)
 		}
-		if s, _ := g.Status(); s[0].Signal != Memory || s[0].Level.String() != "critical" {
+		if s, _ := g.Status(); s[0].Signal != SignalMemory || s[0].Level.String() != "critical" {
 			t.Errorf("got %+v, want memory first", s)
 		}
 		if level := set(1.01); level != Full {
 			t.Errorf("got %v, want full", uint8(level))
 		}
-		if got := testutil.ToFloat64(g.level); got != 3 {
+		if got := testutil.ToFloat64(g.levelMetric); got != 3 {
 			t.Errorf("metric: got %v, want 3", got)
 		}
 		if level := set(0.1); level != High {
@@ -189,7 +189,7 @@ func TestTuneRuntime(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	defer debug.SetGCPercent(debug.SetGCPercent(100))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(1 << 40))
-	c := config.Config{Memory: config.Memory{Limit: 100 * config.MiB, Thresholds: usual}}
+	c := config.Config{Memory: config.Memory{Limit: 100 * config.MiB, Thresholds: defaultThresholds}}
 	for set, want := range map[string][3]int64{"1": {1, 100, 1 << 40}, "": {badgerfile.MinProcs, gcPercent, 63 << 20}} {
 		TuneRuntime(c, func(string) string { return set })
 		got := [3]int64{int64(runtime.GOMAXPROCS(1)), int64(debug.SetGCPercent(100)), debug.SetMemoryLimit(1 << 40)}

@@ -25,26 +25,26 @@ func RuntimeMemory() uint64 {
 // used, such as the rest of the buffers in which Badger builds its tables. Without /proc, it
 // returns RuntimeMemory.
 func ResidentMemory() uint64 {
-	var size, all, shared uint64 // pages: proc(5), statm
+	var size, resident, shared uint64 // pages: proc(5), statm
 	text, err := os.ReadFile("/proc/self/statm")
 	if err == nil {
-		_, err = fmt.Sscan(string(text), &size, &all, &shared)
+		_, err = fmt.Sscan(string(text), &size, &resident, &shared)
 	}
-	if err != nil || shared > all {
+	if err != nil || shared > resident {
 		return RuntimeMemory()
 	}
-	return (all - shared) * uint64(os.Getpagesize())
+	return (resident - shared) * uint64(os.Getpagesize())
 }
 
 const (
-	gcPercent = 60        // by which the heap may grow between two collections; see TuneRuntime
-	hugeHeap  = 640 << 20 // bytes of the heap that get huge pages: more than ten thousand connections need
+	gcPercent         = 60        // by which the heap may grow between two collections; see TuneRuntime
+	hugePageHeapBytes = 640 << 20 // bytes of the heap that get huge pages: more than ten thousand connections need
 )
 
-// LimitMemory sets the runtime's soft limit below the first level of pressure, so that garbage is
+// SetSoftMemoryLimit sets the runtime's soft limit below the first level of pressure, so that garbage is
 // collected before it causes pressure. GOMEMLIMIT takes precedence.
-func LimitMemory(cfg config.Config, env func(string) string) {
-	if env("GOMEMLIMIT") == "" {
+func SetSoftMemoryLimit(cfg config.Config, getenv func(string) string) {
+	if getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(int64(0.9 * cfg.Memory.Elevated * float64(cfg.Memory.Limit)))
 	}
 }
@@ -53,24 +53,24 @@ func LimitMemory(cfg config.Config, env func(string) string) {
 // GOMAXPROCS take precedence. The collector runs somewhat more often than by default, which saves a
 // fifth of the memory for about 2 % of the processor time. When it ran less often, the memory more
 // than doubled, and nothing was gained, as using fresh memory costs as much.
-func TuneRuntime(cfg config.Config, env func(string) string) {
-	LimitMemory(cfg, env)
-	if env("GOGC") == "" {
+func TuneRuntime(cfg config.Config, getenv func(string) string) {
+	SetSoftMemoryLimit(cfg, getenv)
+	if getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
 	}
-	if env("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < badgerfile.MinProcs {
+	if getenv("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < badgerfile.MinProcs {
 		runtime.GOMAXPROCS(badgerfile.MinProcs)
 	}
 	// The system gives huge pages only on request. The heap grows from its lowest address, so the
 	// range that is allocated here, and released at once, will be used later. With little memory,
 	// huge pages would cost too much.
-	if cfg.Memory.Limit < 4*hugeHeap {
+	if cfg.Memory.Limit < 4*hugePageHeapBytes {
 		return
 	}
 	var heap strings.Builder // unlike make, it does not clear the memory, which would use all of it
-	heap.Grow(hugeHeap)
+	heap.Grow(hugePageHeapBytes)
 	heap.WriteByte(0)
-	adviseHugePages(unsafe.Slice(unsafe.StringData(heap.String()), hugeHeap))
+	adviseHugePages(unsafe.Slice(unsafe.StringData(heap.String()), hugePageHeapBytes))
 	runtime.KeepAlive(&heap)
 	// If a collection ran during the allocation, it has counted this memory as used, and the next
 	// one would come too late.

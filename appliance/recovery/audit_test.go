@@ -61,7 +61,7 @@ func TestWhenAuditsAreMade(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &countedStore{}
 		ctx, cancel := context.WithCancel(t.Context())
-		a := &Auditor{node: 1, log: log, holds: log.Holds, store: s, logger: slog.New(slog.DiscardHandler)}
+		a := &Verifier{node: 1, wal: log, inWAL: log.Holds, store: s, logger: slog.New(slog.DiscardHandler)}
 		ended := make(chan error, 1)
 		go func() { ended <- a.Run(ctx) }()
 		after := func(what string, d time.Duration, want int, change func()) {
@@ -124,22 +124,22 @@ func (s *numbers) CountInRange(_ context.Context, _ uint16, from, to uint64) (t 
 func TestTheDailyAuditTellsWhatItCatches(t *testing.T) {
 	log := anomalytest.Watch(t)
 	log.Expect(anomaly.CheckVerification)
-	n := dailyNet{net: anomaly.New(anomaly.CheckVerification, slog.New(log.Handler()), nil)}
+	n := lossDetector{anomalies: anomaly.New(anomaly.CheckVerification, slog.New(log.Handler()), nil)}
 	for i, step := range []struct {
-		server  string
-		found   Audit
-		catches int // so far
+		serverID string
+		found    Verification
+		catches  int // so far
 	}{
-		{"", Audit{Missing: 1}, 0},
-		{"", Audit{}, 0},
-		{"", Audit{Missing: 1}, 1},
-		{"", Audit{Missing: 1}, 1},
-		{"a", Audit{}, 1},
-		{"b", Audit{InLog: 1}, 1},
-		{"b", Audit{}, 1},
-		{"b", Audit{InLog: 1}, 2},
+		{"", Verification{Missing: 1}, 0},
+		{"", Verification{}, 0},
+		{"", Verification{Missing: 1}, 1},
+		{"", Verification{Missing: 1}, 1},
+		{"a", Verification{}, 1},
+		{"b", Verification{RecoverableFromWAL: 1}, 1},
+		{"b", Verification{}, 1},
+		{"b", Verification{RecoverableFromWAL: 1}, 2},
 	} {
-		n.note(&step.found, step.server)
+		n.observe(&step.found, step.serverID)
 		if lines := log.Anomalies(anomaly.CheckVerification); len(lines) != step.catches {
 			t.Fatalf("after audit %d: got %q, want %d catches", i+1, lines, step.catches)
 		}
@@ -159,12 +159,12 @@ func TestAuditOfAnEarlierLog(t *testing.T) {
 		if err := log.Advance(t.Context(), message.SeqPosition{Seq: begun}); err != nil {
 			t.Fatal(err)
 		}
-		a := &Auditor{node: 1, log: log, holds: log.Holds, store: &numbers{has: []uint64{n + 3, n + 4, n + 6, n + 9}}, logger: slog.New(slog.DiscardHandler)}
+		a := &Verifier{node: 1, wal: log, inWAL: log.Holds, store: &numbers{has: []uint64{n + 3, n + 4, n + 6, n + 9}}, logger: slog.New(slog.DiscardHandler)}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		got, err := a.Audit(ctx, time.Time{})
-		want := Audit{Node: 1, From: n + 3, To: begun, Accepted: 7, Stored: 4, Missing: 3, MissingNumbers: []uint64{n + 5, n + 7, n + 8}}
-		if diff := cmp.Diff(want, got, cmpopts.IgnoreUnexported(Audit{})); err != nil || diff != "" {
+		got, err := a.Verify(ctx, time.Time{})
+		want := Verification{Node: 1, From: n + 3, To: begun, Accepted: 7, Stored: 4, Missing: 3, MissingSeqs: []uint64{n + 5, n + 7, n + 8}}
+		if diff := cmp.Diff(want, got, cmpopts.IgnoreUnexported(Verification{})); err != nil || diff != "" {
 			t.Errorf("%v\n%s", err, diff)
 		}
 	}

@@ -17,19 +17,19 @@ import (
 )
 
 // A backup is a zip file with a member for each part of the data directory, in this order:
-// partState, partLog, partStore. A database is not in it, as that has backups of its own.
+// partRaft, partWAL, partStore. A database is not in it, as that has backups of its own.
 
 // Backup writes a backup while the appliance runs. The log is backed up before the store: a message
 // that moves from one to the other meanwhile is then in both, which is harmless, and never in
 // neither.
-func (g *Guard) Backup(ctx context.Context, w io.Writer, store sink.Store) error {
+func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store) error {
 	z := zip.NewWriter(w)
 	writers := map[string]func(io.Writer) error{
-		partState: g.group.Dump,
-		partLog:   func(w io.Writer) error { return g.log.Backup(ctx, w) },
+		partRaft:  d.cluster.Dump,
+		partWAL:   func(w io.Writer) error { return d.wal.Backup(ctx, w) },
 		partStore: func(w io.Writer) error { return store.(*embedded.Store).Backup(ctx, w) },
 	}
-	for _, part := range partsOf(g.cfg) {
+	for _, part := range activeParts(d.cfg) {
 		// Stored, not deflated: somebody waits for the backup.
 		member, err := z.CreateHeader(&zip.FileHeader{Name: part, Method: zip.Store})
 		if err == nil {
@@ -41,22 +41,22 @@ func (g *Guard) Backup(ctx context.Context, w io.Writer, store sink.Store) error
 	}
 	err := z.Close()
 	if err == nil { // a backup that can't be added to the list is still good
-		made := append(g.Backups(), time.Now().UTC())
-		_ = disk.WriteChecksummedJSON(filepath.Join(g.cfg.DataDir, "BACKUPS"), made[max(0, len(made)-1000):])
+		times := append(d.BackupTimes(), time.Now().UTC())
+		_ = disk.WriteChecksummedJSON(filepath.Join(d.cfg.DataDir, "BACKUPS"), times[max(0, len(times)-1000):])
 	}
 	return err
 }
 
-func (g *Guard) Backups() (made []time.Time) {
-	_ = disk.ReadChecksummedJSON(filepath.Join(g.cfg.DataDir, "BACKUPS"), &made)
-	return made
+func (d *DataDir) BackupTimes() (times []time.Time) {
+	_ = disk.ReadChecksummedJSON(filepath.Join(d.cfg.DataDir, "BACKUPS"), &times)
+	return times
 }
 
 // backupFile is an open backup whose checksums were verified.
 type backupFile struct {
 	*zip.ReadCloser
-	members map[string]*zip.File
-	former  string // where the replaced replicated state was moved to
+	members         map[string]*zip.File
+	previousRaftDir string // where the replaced replicated state was moved to
 }
 
 // openBackup verifies all checksums of a backup, and that the backup is of this node.
@@ -71,17 +71,17 @@ func openBackup(file string, node uint16) (*backupFile, error) {
 	b := &backupFile{ReadCloser: z, members: map[string]*zip.File{}}
 	for _, f := range z.File {
 		b.members[f.Name] = f
-		err = errors.Join(err, b.read(f.Name, func(r io.Reader) error { _, err := io.Copy(io.Discard, r); return err }))
+		err = errors.Join(err, b.readPart(f.Name, func(r io.Reader) error { _, err := io.Copy(io.Discard, r); return err }))
 	}
-	if err == nil && (b.members[partState] == nil || b.members[partLog] == nil) {
+	if err == nil && (b.members[partRaft] == nil || b.members[partWAL] == nil) {
 		err = fmt.Errorf("%s is not a backup of an appliance", file)
 	}
 	if err == nil {
-		err = b.read(partLog, func(log io.Reader) error {
-			of, err := wal.BackupNode(log)
-			if err == nil && of != node {
+		err = b.readPart(partWAL, func(walBackup io.Reader) error {
+			backupNode, err := wal.BackupNode(walBackup)
+			if err == nil && backupNode != node {
 				err = fmt.Errorf("it is of node %d, and the configuration says node %d; "+
-					"write node: %[1]d, on whichever machine, and see that no other appliance has that number", of, node)
+					"write node: %[1]d, on whichever machine, and see that no other appliance has that number", backupNode, node)
 			}
 			return err
 		})
@@ -92,7 +92,7 @@ func openBackup(file string, node uint16) (*backupFile, error) {
 	return b, nil
 }
 
-func (b *backupFile) read(part string, use func(io.Reader) error) error {
+func (b *backupFile) readPart(part string, use func(io.Reader) error) error {
 	r, err := b.members[part].Open()
 	if err == nil {
 		err = errors.Join(use(r), r.Close())

@@ -20,37 +20,37 @@ import (
 
 // The parts of a data directory. Operators and backups call them the same.
 const (
-	partState = "raft"  // accounts, plans, keys (hashes)
-	partLog   = "wal"   // the log
+	partRaft  = "raft"  // accounts, plans, keys (hashes)
+	partWAL   = "wal"   // the log
 	partStore = "store" // the embedded store, if that is in use
 
-	inDatabase = "database" // in the inventory, in place of partStore, if messages are stored in a database
+	databaseMarker = "database" // in the inventory, in place of partStore, if messages are stored in a database
 )
 
-func partsOf(c config.Config) []string {
+func activeParts(c config.Config) []string {
 	if c.UsesEmbeddedStore() {
-		return []string{partState, partLog, partStore}
+		return []string{partRaft, partWAL, partStore}
 	}
-	return []string{partState, partLog}
+	return []string{partRaft, partWAL}
 }
 
 func partDir(c config.Config, part string) string {
 	switch part {
-	case partLog:
+	case partWAL:
 		return c.WALDir()
-	case partState:
+	case partRaft:
 		return c.RaftConfig().Dir
 	}
 	return filepath.Join(c.DataDir, part)
 }
 
-func holdsData(c config.Config, part string) bool {
+func hasData(c config.Config, part string) bool {
 	dir := partDir(c, part)
 	switch part {
-	case partState:
+	case partRaft:
 		info, err := os.Stat(filepath.Join(dir, "raft.db"))
 		return err == nil && info.Size() > 0
-	case partLog:
+	case partWAL:
 		dir = filepath.Join(dir, "db")
 	}
 	return badgerfile.HasDataFiles(dir)
@@ -65,26 +65,26 @@ func holdsData(c config.Config, part string) bool {
 // concurrent use.
 type inventory struct {
 	cfg    config.Config
-	home   string          // see homeOf
-	parts  map[string]mark // all that are used
+	dirID  string               // see resolveDirID
+	parts  map[string]watermark // all that are used
 	unlock func()
 }
 
-// mark is how far a part has come. It never goes back.
-type mark struct {
+// watermark is how far a part has come. It never goes back.
+type watermark struct {
 	message.SeqPosition
 	Any bool // the next start accepts whatever is there, even nothing: an operator wants that, or the part is new
 }
 
-type contents struct {
-	Node  uint16          `json:"node"`
-	Home  string          `json:"data_dir_id"`
-	Parts map[string]mark `json:"parts"`
+type inventoryContents struct {
+	Node  uint16               `json:"node"`
+	DirID string               `json:"data_dir_id"`
+	Parts map[string]watermark `json:"parts"`
 }
 
 const inventoryFile = "INVENTORY"
 
-func (i *inventory) file() string { return filepath.Join(i.cfg.DataDir, inventoryFile) }
+func (i *inventory) path() string { return filepath.Join(i.cfg.DataDir, inventoryFile) }
 
 // openInventory locks the data directory, which must exist. The error is badgerfile.ErrInUse if
 // another process uses it.
@@ -93,79 +93,79 @@ func openInventory(c config.Config) (*inventory, error) {
 	if err != nil {
 		return nil, fmt.Errorf("the data directory %s: %w", c.DataDir, err)
 	}
-	i := &inventory{cfg: c, parts: map[string]mark{}, unlock: unlock}
-	used := partsOf(c)
-	var has contents
-	err = disk.ReadChecksummedJSON(i.file(), &has)
-	i.home = homeOf(c.DataDir, has.Home)
+	i := &inventory{cfg: c, parts: map[string]watermark{}, unlock: unlock}
+	used := activeParts(c)
+	var saved inventoryContents
+	err = disk.ReadChecksummedJSON(i.path(), &saved)
+	i.dirID = resolveDirID(c.DataDir, saved.DirID)
 	switch {
-	case err == nil && has.Node == c.NodeID:
-		maps.Copy(i.parts, has.Parts)
+	case err == nil && saved.Node == c.NodeID:
+		maps.Copy(i.parts, saved.Parts)
 	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
 		return nil, err
-	case slices.ContainsFunc(used, func(part string) bool { return holdsData(c, part) }): // the inventory was lost
+	case slices.ContainsFunc(used, func(part string) bool { return hasData(c, part) }): // the inventory was lost
 		for _, part := range used {
-			i.parts[part] = mark{}
+			i.parts[part] = watermark{}
 		}
 	}
 	for _, part := range used {
 		if _, known := i.parts[part]; !known {
-			i.parts[part] = mark{Any: true}
+			i.parts[part] = watermark{Any: true}
 		}
 	}
 	return i, nil
 }
 
-// homeOf returns the name of a data directory: the known one, unless the directory is a copy, which
+// resolveDirID returns the name of a data directory: the known one, unless the directory is a copy, which
 // has another inode.
-func homeOf(dir, known string) string {
-	var at syscall.Stat_t
-	_ = syscall.Stat(dir, &at) // can't fail: the directory is open
-	inode := fmt.Sprintf("%d-", at.Ino)
-	if strings.HasPrefix(known, inode) {
-		return known
+func resolveDirID(dir, recordedID string) string {
+	var stat syscall.Stat_t
+	_ = syscall.Stat(dir, &stat) // can't fail: the directory is open
+	inode := fmt.Sprintf("%d-", stat.Ino)
+	if strings.HasPrefix(recordedID, inode) {
+		return recordedID
 	}
 	return inode + rand.Text()
 }
 
-func (i *inventory) Home() string { return i.home }
+func (i *inventory) DirID() string { return i.dirID }
 
 func (i *inventory) Close() error {
 	i.unlock()
 	return nil
 }
 
-// check returns an error if a part is missing that was there at the last start.
-func (i *inventory) check() error {
-	for _, part := range partsOf(i.cfg) {
-		if part == partStore && i.parts[inDatabase].Any { // the configuration may have been purged, but not the data
-			return i.refuseForgotten()
+// checkPartsPresent returns an error if a part is missing that was there at the last start.
+func (i *inventory) checkPartsPresent() error {
+	for _, part := range activeParts(i.cfg) {
+		if part == partStore && i.parts[databaseMarker].Any { // the configuration may have been purged, but not the data
+			return i.databaseUnconfiguredError()
 		}
 		if i.parts[part].Any {
 			continue
 		}
 		if _, err := os.ReadDir(partDir(i.cfg, part)); errors.Is(err, fs.ErrNotExist) {
-			return refuse(i.cfg, part, false, "is missing, and was there at the last start")
+			return partError(i.cfg, part, false, "is missing, and was there at the last start")
 		} else if err != nil {
 			return err // the part may be there, and unreadable
 		}
-		if !holdsData(i.cfg, part) {
-			return refuse(i.cfg, part, false, "is empty, and was not at the last start")
+		if !hasData(i.cfg, part) {
+			return partError(i.cfg, part, false, "is empty, and was not at the last start")
 		}
 	}
 	return nil
 }
 
-func (i *inventory) complete() bool {
-	return !slices.ContainsFunc(partsOf(i.cfg), func(part string) bool { return i.parts[part].Any })
+func (i *inventory) isComplete() bool {
+	return !slices.ContainsFunc(activeParts(i.cfg), func(part string) bool { return i.parts[part].Any })
 }
 
-// note writes down how far the given parts have come.
-func (i *inventory) note(marks map[string]mark) error {
+// saveWatermarks writes down how far the given parts have come.
+func (i *inventory) saveWatermarks(marks map[string]watermark) error {
 	next := maps.Clone(i.parts)
 	maps.Copy(next, marks)
-	if err := disk.WriteChecksummedJSON(i.file(), contents{i.cfg.NodeID, i.home, next}); err != nil {
+	if err := disk.WriteChecksummedJSON(i.path(), inventoryContents{i.cfg.NodeID, i.dirID, next}); err != nil {
 		return err
 	}
 	i.parts = next

@@ -6,14 +6,14 @@ import (
 
 // TestAuditOfALostNode: the node that has its copies counts, whether it answers first or last.
 func TestAuditOfALostNode(t *testing.T) {
-	holder := Audit{Accepted: 50, Waiting: 50}
-	for name, other := range map[string]Audit{
+	holder := Verification{Accepted: 50, Pending: 50}
+	for name, other := range map[string]Verification{
 		"no copies":       {},
-		"a former holder": {Accepted: 10, Waiting: 10},
+		"a former holder": {Accepted: 10, Pending: 10},
 		"only the store":  {Accepted: 50, Stored: 40, Missing: 10},
 	} {
-		for _, audits := range [][]Audit{{other, holder}, {holder, other}} {
-			if got := bestAudit(audits); got.Waiting != holder.Waiting {
+		for _, audits := range [][]Verification{{other, holder}, {holder, other}} {
+			if got := bestVerification(audits); got.Pending != holder.Pending {
 				t.Errorf("%s: got %+v, want the holder's", name, got)
 			}
 		}

@@ -15,16 +15,16 @@ import (
 func TestACrashInTheFirstStart(t *testing.T) {
 	c := config.Config{NodeID: 1, DataDir: t.TempDir()}
 	start := func() error {
-		g, err := Open(c, slog.New(slog.DiscardHandler))
-		if g != nil {
-			g.Close()
+		d, err := Open(c, slog.New(slog.DiscardHandler))
+		if d != nil {
+			d.Close()
 		}
 		return err
 	}
 	if err := start(); err != nil {
 		t.Fatal(err)
 	}
-	state := partDir(c, partState)
+	state := partDir(c, partRaft)
 	if err := os.Mkdir(state, 0o700); err != nil {
 		t.Fatal(err)
 	}

@@ -24,24 +24,24 @@ const restoreTimeout = time.Minute
 
 // backupParts are in the order in which they are restored: the log's numbers continue after those
 // in the store.
-var backupParts = []string{partStore, partState, partLog}
+var backupParts = []string{partStore, partRaft, partWAL}
 
-type Replacement struct {
-	Part   string // raft, wal or store; empty means all parts in the backup
-	Backup string // the file from which the part is restored
-	Empty  bool   // instead, the part begins anew
-	AsIs   bool   // instead, what is there is accepted, although the last start left something else
+type RestoreOptions struct {
+	Part       string // raft, wal or store; empty means all parts in the backup
+	BackupFile string // the file from which the part is restored
+	Empty      bool   // instead, the part begins anew
+	AsIs       bool   // instead, what is there is accepted, although the last start left something else
 
 	// LoseAccounts lets the replicated state begin anew even if no other node has the accounts.
 	LoseAccounts bool
 }
 
-type Restored struct {
-	Dir          string `json:"directory"`
-	*wal.Summary        // of the log, if that was restored
-	Kept         string `json:"old_data_moved_to,omitzero"` // directory to which the replaced parts were moved
-	Accounts     string `json:"accounts,omitzero"`          // where the accounts come from
-	Loses        string `json:"data_loss,omitzero"`         // what was in the part and is not in the replacement
+type RestoreResult struct {
+	Dir            string `json:"directory"`
+	*wal.Summary          // of the log, if that was restored
+	MovedTo        string `json:"old_data_moved_to,omitzero"` // directory to which the replaced parts were moved
+	AccountsSource string `json:"accounts,omitzero"`          // where the accounts come from
+	DataLoss       string `json:"data_loss,omitzero"`         // what was in the part and is not in the replacement
 }
 
 // Restore replaces the data directory of a stopped appliance, or a part of it, and keeps what was
@@ -50,104 +50,104 @@ type Restored struct {
 //
 // In a cluster, a node keeps the accounts that it has: they are newer than those in the backup, and
 // the other nodes have them, too.
-func Restore(ctx context.Context, cfg config.Config, r Replacement) (done Restored, err error) {
+func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (result RestoreResult, err error) {
 	parts, b := backupParts, &backupFile{}
-	if r.Backup != "" {
-		if b, err = openBackup(r.Backup, cfg.NodeID); err != nil {
-			return done, err
+	if opts.BackupFile != "" {
+		if b, err = openBackup(opts.BackupFile, cfg.NodeID); err != nil {
+			return result, err
 		}
 		defer b.Close()
 	}
-	switch done.Dir = cfg.DataDir; {
-	case r.Part != "":
-		parts = []string{r.Part}
-		done.Dir, done.Loses = partDir(cfg, r.Part), loses(r.Part)
-		if !slices.Contains(backupParts, r.Part) {
-			return done, fmt.Errorf("there is no part %q: choose raft, wal or store", r.Part)
+	switch result.Dir = cfg.DataDir; {
+	case opts.Part != "":
+		parts = []string{opts.Part}
+		result.Dir, result.DataLoss = partDir(cfg, opts.Part), describeDataLoss(opts.Part)
+		if !slices.Contains(backupParts, opts.Part) {
+			return result, fmt.Errorf("there is no part %q: choose raft, wal or store", opts.Part)
 		}
-		if r.Backup != "" && b.members[r.Part] == nil {
-			return done, fmt.Errorf("%s has no part %s", r.Backup, r.Part)
+		if opts.BackupFile != "" && b.members[opts.Part] == nil {
+			return result, fmt.Errorf("%s has no part %s", opts.BackupFile, opts.Part)
 		}
-	case !inCluster(cfg):
-		done.Accounts = "those of the backup"
-	case raftstate.Holds(cfg.NodeID, partDir(cfg, partState)):
-		parts = []string{partStore, partLog}
-		done.Accounts = "those that this node has"
+	case !hasPeers(cfg):
+		result.AccountsSource = "those of the backup"
+	case raftstate.Holds(cfg.NodeID, partDir(cfg, partRaft)):
+		parts = []string{partStore, partWAL}
+		result.AccountsSource = "those that this node has"
 	default:
-		done.Accounts = "those that another node has; " +
+		result.AccountsSource = "those that another node has; " +
 			"if all nodes were restored, those of the newest backup, once all have started"
 	}
-	if slices.Contains(parts, partLog) && !r.AsIs && (r.Part != "" || !cfg.UsesEmbeddedStore()) { // before anything is changed
-		if _, err := lastIssued(ctx, cfg); err != nil {
-			return done, err
+	if slices.Contains(parts, partWAL) && !opts.AsIs && (opts.Part != "" || !cfg.UsesEmbeddedStore()) { // before anything is changed
+		if _, err := lastIssuedOffline(ctx, cfg); err != nil {
+			return result, err
 		}
 	}
 	if err := os.MkdirAll(cfg.DataDir, 0o700); err != nil {
-		return done, fmt.Errorf("make the data directory: %w", err)
+		return result, fmt.Errorf("make the data directory: %w", err)
 	}
 	inv, err := openInventory(cfg)
 	if err != nil {
-		return done, err
+		return result, err
 	}
 	defer inv.Close()
-	if r.Part == partState && r.Empty && !r.LoseAccounts {
-		if done.Accounts, err = inv.giveUpState(ctx); err != nil {
-			return done, err
+	if opts.Part == partRaft && opts.Empty && !opts.LoseAccounts {
+		if result.AccountsSource, err = inv.checkAccountsExistElsewhere(ctx); err != nil {
+			return result, err
 		}
-		done.Loses = ""
+		result.DataLoss = ""
 	}
-	if r.AsIs {
-		done.Loses = "what had changed in it since that copy, or can't be read any more"
-		done.Kept, err = inv.accept(ctx, r.Part)
-		return done, err
+	if opts.AsIs {
+		result.DataLoss = "what had changed in it since that copy, or can't be read any more"
+		result.MovedTo, err = inv.acceptAsIs(ctx, opts.Part)
+		return result, err
 	}
-	err = inv.replace(ctx, parts, b, r, &done)
-	return done, err
+	err = inv.replaceParts(ctx, parts, b, opts, &result)
+	return result, err
 }
 
-func (i *inventory) replace(
-	ctx context.Context, parts []string, b *backupFile, r Replacement, done *Restored,
+func (i *inventory) replaceParts(
+	ctx context.Context, parts []string, b *backupFile, opts RestoreOptions, result *RestoreResult,
 ) (err error) {
-	before, begun := i.parts, map[string]mark{}
-	if r.Part == "" {
-		begun[inDatabase] = mark{Any: !i.cfg.UsesEmbeddedStore()}
+	before, startMarks := i.parts, map[string]watermark{}
+	if opts.Part == "" {
+		startMarks[databaseMarker] = watermark{Any: !i.cfg.UsesEmbeddedStore()}
 	}
 	for _, part := range parts {
-		begun[part] = mark{SeqPosition: i.parts[part].SeqPosition, Any: r.Part == "" && b.members[part] == nil}
+		startMarks[part] = watermark{SeqPosition: i.parts[part].SeqPosition, Any: opts.Part == "" && b.members[part] == nil}
 	}
-	if err = i.note(begun); err == nil { // a start is refused until all parts are in place
-		if done.Kept, err = i.keep(parts, before); done.Kept != "" {
-			b.former = filepath.Join(done.Kept, partState)
+	if err = i.saveWatermarks(startMarks); err == nil { // a start is refused until all parts are in place
+		if result.MovedTo, err = i.moveAside(parts, before); result.MovedTo != "" {
+			b.previousRaftDir = filepath.Join(result.MovedTo, partRaft)
 		}
 	}
 	for _, part := range parts {
 		switch {
 		case err != nil:
-		case r.Empty:
-			err = i.release(ctx, part)
+		case opts.Empty:
+			err = i.allowNextStart(ctx, part)
 		case b.members[part] != nil:
 			var s wal.Summary
-			s, err = b.restore(ctx, i, part)
-			if part == partLog {
-				done.Summary = &s
+			s, err = b.restorePart(ctx, i, part)
+			if part == partWAL {
+				result.Summary = &s
 			}
-			if r.Part != "" {
-				done.Loses = "what has changed in it since the backup"
+			if opts.Part != "" {
+				result.DataLoss = "what has changed in it since the backup"
 			}
 		}
 	}
 	return err
 }
 
-// restore puts one part in its place, which must be empty. The summary is of the log.
-func (b *backupFile) restore(
+// restorePart puts one part in its place, which must be empty. The summary is of the log.
+func (b *backupFile) restorePart(
 	ctx context.Context, inv *inventory, part string,
 ) (s wal.Summary, err error) {
 	dir := partDir(inv.cfg, part)
-	err = b.read(part, func(r io.Reader) (err error) {
+	err = b.readPart(part, func(r io.Reader) (err error) {
 		switch part {
-		case partState:
-			return raftstate.Restore(inv.cfg.NodeID, dir, b.former, r)
+		case partRaft:
+			return raftstate.Restore(inv.cfg.NodeID, dir, b.previousRaftDir, r)
 		case partStore:
 			return embedded.Restore(r, dir)
 		}
@@ -155,59 +155,59 @@ func (b *backupFile) restore(
 		return err
 	})
 	if err == nil {
-		err = inv.release(ctx, part)
+		err = inv.allowNextStart(ctx, part)
 	}
 	s.LastSeq = max(s.LastSeq, inv.parts[part].Seq)
 	return s, err
 }
 
-// accept lets the next start use what can be read of a part. kept is where a damaged part was
+// acceptAsIs lets the next start use what can be read of a part. kept is where a damaged part was
 // moved.
-func (i *inventory) accept(ctx context.Context, part string) (kept string, err error) {
+func (i *inventory) acceptAsIs(ctx context.Context, part string) (movedTo string, err error) {
 	dir := partDir(i.cfg, part)
-	if !holdsData(i.cfg, part) {
+	if !hasData(i.cfg, part) {
 		return "", fmt.Errorf("there is nothing in %s", dir)
 	}
 	switch part {
-	case partLog:
+	case partWAL:
 		var s wal.Summary
 		if s, err = wal.Salvage(dir); errors.Is(err, wal.ErrNothingToSalvage) {
 			err = nil
 		}
-		kept = s.Damaged
+		movedTo = s.Damaged
 	case partStore: // it does not know what was sent since: its messages wait until an operator releases them
 		var store *embedded.Store
-		if store, err = openStopped(i.cfg); err == nil {
+		if store, err = openEmbeddedStore(i.cfg); err == nil {
 			err = errors.Join(store.Hold(ctx), store.Close())
 		} else if errors.Is(err, badgerfile.ErrCorrupt) {
-			kept, err = i.salvageStore(ctx)
+			movedTo, err = i.salvageStore(ctx)
 		}
 	}
 	if err != nil {
-		return kept, err
+		return movedTo, err
 	}
-	return kept, i.release(ctx, part)
+	return movedTo, i.allowNextStart(ctx, part)
 }
 
 // salvageStore makes a store of what can be read of a damaged one. The damaged one is kept.
-func (i *inventory) salvageStore(ctx context.Context) (kept string, err error) {
-	kept, err = i.keep([]string{partStore}, i.parts)
+func (i *inventory) salvageStore(ctx context.Context) (movedTo string, err error) {
+	movedTo, err = i.moveAside([]string{partStore}, i.parts)
 	if err != nil {
-		return kept, err
+		return movedTo, err
 	}
-	dir, damaged := partDir(i.cfg, partStore), filepath.Join(kept, partStore)
-	if err = embedded.Salvage(ctx, damaged, dir); err != nil {
-		return "", errors.Join(err, os.Rename(damaged, dir))
+	dir, corruptDir := partDir(i.cfg, partStore), filepath.Join(movedTo, partStore)
+	if err = embedded.Salvage(ctx, corruptDir, dir); err != nil {
+		return "", errors.Join(err, os.Rename(corruptDir, dir))
 	}
-	return kept, nil
+	return movedTo, nil
 }
 
-// release lets the next start accept whatever is there of the part. A log continues after the last
+// allowNextStart lets the next start accept whatever is there of the part. A log continues after the last
 // number that was issued.
-func (i *inventory) release(ctx context.Context, part string) error {
-	m := mark{Any: true}
-	if part == partLog {
-		stored, err := lastIssued(ctx, i.cfg)
+func (i *inventory) allowNextStart(ctx context.Context, part string) error {
+	m := watermark{Any: true}
+	if part == partWAL {
+		stored, err := lastIssuedOffline(ctx, i.cfg)
 		if err != nil {
 			return err
 		}
@@ -217,51 +217,51 @@ func (i *inventory) release(ctx context.Context, part string) error {
 			m.ID = stored.ID
 		}
 	}
-	marks := map[string]mark{part: m}
+	marks := map[string]watermark{part: m}
 	if part == partStore {
-		marks[inDatabase] = mark{}
+		marks[databaseMarker] = watermark{}
 	}
-	return i.note(marks)
+	return i.saveWatermarks(marks)
 }
 
-// keep moves parts into a directory of their own, from which they can be moved back. kept is empty
+// moveAside moves parts into a directory of their own, from which they can be moved back. kept is empty
 // if there are none.
-func (i *inventory) keep(parts []string, had map[string]mark) (kept string, err error) {
-	there := slices.DeleteFunc(slices.Clone(parts), func(part string) bool {
+func (i *inventory) moveAside(parts []string, marks map[string]watermark) (movedTo string, err error) {
+	existing := slices.DeleteFunc(slices.Clone(parts), func(part string) bool {
 		_, err := os.Stat(partDir(i.cfg, part))
 		return errors.Is(err, fs.ErrNotExist)
 	})
-	if len(there) == 0 {
+	if len(existing) == 0 {
 		return "", nil
 	}
-	kept = filepath.Join(i.cfg.DataDir, "pre-restore-"+time.Now().UTC().Format("20060102T150405.000Z"))
-	err = os.Mkdir(kept, 0o700)
+	movedTo = filepath.Join(i.cfg.DataDir, "pre-restore-"+time.Now().UTC().Format("20060102T150405.000Z"))
+	err = os.Mkdir(movedTo, 0o700)
 	if err != nil {
-		kept = ""
+		movedTo = ""
 	} else {
-		err = disk.WriteChecksummedJSON(filepath.Join(kept, inventoryFile), contents{i.cfg.NodeID, i.home, had})
+		err = disk.WriteChecksummedJSON(filepath.Join(movedTo, inventoryFile), inventoryContents{i.cfg.NodeID, i.dirID, marks})
 	}
-	for _, part := range there {
+	for _, part := range existing {
 		if err == nil {
-			err = os.Rename(partDir(i.cfg, part), filepath.Join(kept, part))
+			err = os.Rename(partDir(i.cfg, part), filepath.Join(movedTo, part))
 		}
 	}
 	if err != nil {
-		return kept, fmt.Errorf("keep what was there: %w", err)
+		return movedTo, fmt.Errorf("keep what was there: %w", err)
 	}
-	return kept, nil
+	return movedTo, nil
 }
 
-// KeepOwner calls write. If root runs it, the files then go to the owner of dir: otherwise the
+// PreserveOwner calls write. If root runs it, the files then go to the owner of dir: otherwise the
 // service could not read them.
-func KeepOwner(dir string, write func() error, dirs ...string) error {
+func PreserveOwner(dir string, write func() error, extraDirs ...string) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 {
 		return write()
 	}
 	owner := info.Sys().(*syscall.Stat_t)
 	err = write()
-	for _, dir := range append(dirs, dir) {
+	for _, dir := range append(extraDirs, dir) {
 		err = errors.Join(err, filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
 			if errors.Is(err, fs.ErrNotExist) {
 				return nil

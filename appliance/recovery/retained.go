@@ -8,24 +8,24 @@ import (
 	"forebay/wal/message"
 )
 
-// keepFor is how long the log keeps messages that the database has taken: a standby that replaces
+// blockRetention is how long the log keeps messages that the database has taken: a standby that replaces
 // it may lack the newest.
-const keepFor = time.Minute
+const blockRetention = time.Minute
 
-// keptBlocks frees the blocks that the log has kept although all of their messages are in the
+// retainedBlocks frees the blocks that the log has kept although all of their messages are in the
 // store.
-type keptBlocks struct {
-	log   *wal.Log
-	next  []message.ID // to be freed
-	since time.Time    // when these were found
+type retainedBlocks struct {
+	wal        *wal.Log
+	candidates []message.ID // to be freed
+	listedAt   time.Time    // when these were found
 }
 
 // release frees what was kept long enough, if the database is still the same one; or at once when
 // disk space is short.
-func (k *keptBlocks) release(ctx context.Context, sameDatabase bool) {
-	log := k.log.Stats()
-	short := log.Full || log.DiskBytes > int64(k.log.Limits().MaxDiskBytes)/2
-	if (short || sameDatabase && time.Since(k.since) > keepFor) && k.log.Drop(ctx, k.next) == nil {
-		k.next, k.since = k.log.Done(), time.Now()
+func (b *retainedBlocks) release(ctx context.Context, sameDatabase bool) {
+	stats := b.wal.Stats()
+	lowOnDisk := stats.Full || stats.DiskBytes > int64(b.wal.Limits().MaxDiskBytes)/2
+	if (lowOnDisk || sameDatabase && time.Since(b.listedAt) > blockRetention) && b.wal.Drop(ctx, b.candidates) == nil {
+		b.candidates, b.listedAt = b.wal.Done(), time.Now()
 	}
 }

@@ -169,10 +169,10 @@ func allAreVoters(s monitor.Status) bool {
 func (c *testCluster) awaitHealthy() {
 	c.t.Helper()
 	c.awaitStatus("all nodes are healthy", allNodes, func(s monitor.Status) bool {
-		drained := s.Store.Up && !s.Store.CutOff && s.Log.OldestAgeSeconds < 1
+		drained := s.Store.Up && !s.Store.Partitioned && s.WAL.OldestAgeSeconds < 1
 		// A node that has a leader again keeps to its own share of the plans for up to a second.
 		rejoined := allAreVoters(s) && s.Limiter.Mode != limiter.ModeShare
-		return rejoined && s.Health != "unready" && drained && !s.Log.Alone
+		return rejoined && s.Health != "unready" && drained && !s.WAL.Unreplicated
 	})
 }
 
@@ -239,7 +239,7 @@ func (c *testCluster) finishHistory() *history {
 		appliancetest.AwaitDrained(c.t, c.Nodes[n].Admin)
 		result, err := c.Nodes[n].Admin.Audit(c.t.Context(), time.Time{})
 		c.must("verify the sequence numbers", err)
-		missing += result.Missing + result.InLog
+		missing += result.Missing + result.RecoverableFromWAL
 	}
 	rows := c.readRows(c.postgres)
 	h := c.recorder.finish()

@@ -85,7 +85,7 @@ func (c *testCluster) restore(n uint16, backup []byte) {
 	if c.random.IntN(2) == 0 {
 		c.eraseDisk(n)
 	}
-	_, err := recovery.Restore(c.t.Context(), c.configs[n].Complete(), recovery.Replacement{Backup: file})
+	_, err := recovery.Restore(c.t.Context(), c.configs[n].Complete(), recovery.RestoreOptions{BackupFile: file})
 	c.must("restore a backup", err)
 }
 
@@ -253,7 +253,7 @@ func (c *testCluster) awaitReplicas() {
 	c.awaitQuorum()
 	// A follower checks every 5 s for replicas that a replaced node lacks, and then passes them on.
 	time.Sleep(10 * time.Second)
-	c.awaitStatus("each WAL has a replica", allNodes, func(s monitor.Status) bool { return !s.Log.Alone })
+	c.awaitStatus("each WAL has a replica", allNodes, func(s monitor.Status) bool { return !s.WAL.Unreplicated })
 }
 
 func (c *testCluster) loseTwoInTurn(first, second uint16) {

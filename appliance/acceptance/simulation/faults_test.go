@@ -112,7 +112,7 @@ func (c *testCluster) partitionFromDatabase(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.network.Partition(appliancetest.Host(n), c.postgres.Host())
 	c.awaitStatus("the node misses the database", []uint16{n}, func(s monitor.Status) bool {
-		return !s.Store.Up || s.Store.CutOff
+		return !s.Store.Up || s.Store.Partitioned
 	})
 	c.sleepThroughFault()
 	c.network.Heal()
@@ -146,7 +146,7 @@ func (c *testCluster) loseMachine(n uint16) {
 func (c *testCluster) duringDatabaseOutage(n uint16, lose func()) {
 	c.postgres.Stop(sinktest.Fast)
 	c.awaitStatus("the WALs have a backlog", allNodes, func(s monitor.Status) bool {
-		return s.Log.OldestAgeSeconds > 2
+		return s.WAL.OldestAgeSeconds > 2
 	})
 	lose()
 	returns := []func(){c.postgres.Start, func() { c.Launch(n) }}

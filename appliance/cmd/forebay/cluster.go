@@ -32,8 +32,8 @@ func clusterRecoverCommand(a *app) *cobra.Command {
 			return err
 		}
 		var lost []uint16
-		recover := func() (err error) { lost, err = recovery.RecoverGroup(cmd.Context(), c); return err }
-		err = recovery.KeepOwner(c.DataDir, recover)
+		recover := func() (err error) { lost, err = recovery.RecoverCluster(cmd.Context(), c); return err }
+		err = recovery.PreserveOwner(c.DataDir, recover)
 		if errors.Is(err, badgerfile.ErrInUse) {
 			return errors.New("recover: the appliance is running: stop it first, with `systemctl stop 'forebay*'`, " +
 				"or without systemd with `forebay drain --wait`")

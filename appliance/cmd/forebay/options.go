@@ -225,12 +225,12 @@ func judged[T any](judge func(T) error) option {
 	return func(o *operation) { o.judge = func(answer any) error { return judge(as[T](answer)) } }
 }
 
-func noneMissing(x recovery.Audit) error {
+func noneMissing(x recovery.Verification) error {
 	if x.Missing == 0 {
 		return nil
 	}
 	return fmt.Errorf("%d accepted messages are in neither log nor store, the first with "+
 		"number %d. If a disk was lost, or a part or the database was restored from a backup, "+
 		"that is why. Once you know the cause, `forebay verify --write-off` counts them as known",
-		x.Missing, slices.Min(append(x.MissingNumbers, x.To)))
+		x.Missing, slices.Min(append(x.MissingSeqs, x.To)))
 }

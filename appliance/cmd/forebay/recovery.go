@@ -81,7 +81,7 @@ func withLog(
 }
 
 func salvage(dir string) (s wal.Summary, err error) {
-	err = recovery.KeepOwner(dir, func() (err error) { s, err = wal.Salvage(dir); return err })
+	err = recovery.PreserveOwner(dir, func() (err error) { s, err = wal.Salvage(dir); return err })
 	return s, err
 }
 
@@ -111,7 +111,7 @@ func backupCommand(a *app) *cobra.Command {
 }
 
 func restoreCommand(a *app) *cobra.Command {
-	var r recovery.Replacement
+	var r recovery.RestoreOptions
 	cmd := command("restore [FILE]", func(cmd *cobra.Command, args []string) error {
 		if err := oneSource(r, args); err != nil {
 			return err
@@ -123,7 +123,7 @@ func restoreCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		r.Backup = strings.Join(args, "")
+		r.BackupFile = strings.Join(args, "")
 		return restore(cmd.Context(), a, c, r)
 	})
 	cmd.Flags().StringVar(&r.Part, "component", "", "")
@@ -133,16 +133,16 @@ func restoreCommand(a *app) *cobra.Command {
 	return cmd
 }
 
-func restore(ctx context.Context, a *app, c config.Config, r recovery.Replacement) error {
+func restore(ctx context.Context, a *app, c config.Config, r recovery.RestoreOptions) error {
 	var report struct {
-		recovery.Restored
+		recovery.RestoreResult
 		Held string `json:"messages_paused,omitzero"`
 		Next string `json:"next_step"`
 	}
-	restore := func() (err error) { report.Restored, err = recovery.Restore(ctx, c, r); return err }
-	err := recovery.KeepOwner(c.DataDir, restore, c.WALDir())
-	if err != nil && report.Kept != "" {
-		return fmt.Errorf("%w; what was there before is in %s", err, report.Kept)
+	restore := func() (err error) { report.RestoreResult, err = recovery.Restore(ctx, c, r); return err }
+	err := recovery.PreserveOwner(c.DataDir, restore, c.WALDir())
+	if err != nil && report.MovedTo != "" {
+		return fmt.Errorf("%w; what was there before is in %s", err, report.MovedTo)
 	}
 	if err != nil {
 		return err
@@ -161,7 +161,7 @@ const releaseLater = "because the store cannot know what was sent since the back
 	"look at `forebay message list --status queued`, then run `forebay message release`"
 
 // oneSource refuses a command line that does not say clearly what is restored from what.
-func oneSource(r recovery.Replacement, args []string) error {
+func oneSource(r recovery.RestoreOptions, args []string) error {
 	sources := len(args)
 	for _, flag := range []bool{r.Empty, r.AsIs} {
 		if flag {

@@ -35,7 +35,7 @@ func relayCommand(a *app) *cobra.Command {
 		}
 		cfg := outbox.Config{
 			DatabaseURL: strings.TrimSpace(string(database)),
-			Key:         keys[0],
+			APIKey:      keys[0],
 			Logger:      slog.New(slog.NewTextHandler(a.stderr, nil)),
 		}
 		if a.output == "json" {

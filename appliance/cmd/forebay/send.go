@@ -249,7 +249,7 @@ func benchCommand(a *app) *cobra.Command {
 		b.load.Priorities = append(b.load.Priorities, p)
 		return nil
 	})
-	flags.IntSliceVar(&b.load.Sizes, "size", nil, "")
+	flags.IntSliceVar(&b.load.BodySizes, "size", nil, "")
 	return cmd
 }
 
@@ -264,12 +264,12 @@ func bench(ctx context.Context, a *app, b *benchFlags) (err error) {
 		}
 		defer c.Close()
 		defer func() { err = errors.Join(err, deleteBenchAccounts(c, b.accounts)) }()
-		if b.load.Keys, err = createBenchAccounts(ctx, c, b); err != nil {
+		if b.load.APIKeys, err = createBenchAccounts(ctx, c, b); err != nil {
 			return err
 		}
 	} else if b.keyFile == "" && a.env("FOREBAY_KEY") == "" {
 		return usagef("no API key: add --accounts 1 to create an account for the run, or --key-file FILE, or set FOREBAY_KEY")
-	} else if b.load.Keys, err = b.keys(a); err != nil {
+	} else if b.load.APIKeys, err = b.keys(a); err != nil {
 		return err
 	}
 	if err := b.load.Validate(); err != nil {

@@ -73,7 +73,7 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 	o := appliance.Options{Config: c, Refused: with.FilesErr, Missing: with.DisabledComponents, Files: files, Version: buildVersion(a.version).Version,
 		Logger: logger, LinesDropped: log.dropped.Load,
 		Process: func(c config.Config) error {
-			pressure.LimitMemory(c, a.env)
+			pressure.SetSoftMemoryLimit(c, a.env)
 			setLog(c.Log)
 			return nil
 		}}

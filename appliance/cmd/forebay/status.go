@@ -266,28 +266,28 @@ func statusTable(w io.Writer, s monitor.Status) {
 	in := &s.Intake
 	say("intake", "%.0f/s, %d accepted since the start; answers take %s", in.Rate, in.AcceptedTotal, quantiles(in.Latency))
 	var refused, lanes []string
-	for _, code := range slices.Sorted(maps.Keys(in.Refused)) {
-		refused = append(refused, fmt.Sprintf("%s %d", code, in.Refused[code]))
+	for _, code := range slices.Sorted(maps.Keys(in.Rejected)) {
+		refused = append(refused, fmt.Sprintf("%s %d", code, in.Rejected[code]))
 	}
 	if len(refused) > 0 {
 		row(w, "refused", strings.Join(refused, ", "))
 	}
 	for p := range message.Priority(message.NumPriorities) {
-		lanes = append(lanes, fmt.Sprintf("%s %d", p, s.Log.Backlog[p.String()]))
+		lanes = append(lanes, fmt.Sprintf("%s %d", p, s.WAL.Backlog[p.String()]))
 	}
 	replicaWarning := ""
-	if s.Log.Alone {
+	if s.WAL.Unreplicated {
 		replicaWarning = "; NO SECOND COPY"
 	}
-	say("log", "%s; oldest %s; %s on disk; append in %s%s", strings.Join(lanes, ", "), seconds(s.Log.OldestAgeSeconds),
-		humanize.IBytes(s.Log.DiskBytes), quantiles(s.Log.AppendLatency), replicaWarning)
-	if u := s.Log.Uses; u != (wal.Uses{}) {
+	say("log", "%s; oldest %s; %s on disk; append in %s%s", strings.Join(lanes, ", "), seconds(s.WAL.OldestAgeSeconds),
+		humanize.IBytes(s.WAL.DiskBytes), quantiles(s.WAL.AppendLatency), replicaWarning)
+	if u := s.WAL.DiskUsage; u != (wal.Uses{}) {
 		size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 		say("", "on disk: %s wait for the store, %s kept after it, %s copies of other nodes, "+
 			"%s deleted and not freed yet",
 			size(u.Waiting), size(u.Kept), size(u.Copies), size(u.Deleted))
 	}
-	row(w, "audit", audited(&s.Log))
+	row(w, "audit", audited(&s.WAL))
 	say("store", "%s, %s; %.0f rows/s; the last batch had %.0f, batches take %s",
 		s.Store.Kind, storeState(&s.Store), s.Store.Rate, s.Store.BatchSize, quantiles(s.Store.Latency))
 	for _, c := range s.Channels {
@@ -306,11 +306,11 @@ func statusTable(w io.Writer, s monitor.Status) {
 	say("config", "version %d, loaded %s%s", s.Config.Version, local(s.Config.LoadedAt), drift)
 }
 
-func audited(l *monitor.LogStatus) string {
-	if l.AuditedAt.IsZero() {
+func audited(l *monitor.WALStatus) string {
+	if l.VerifiedAt.IsZero() {
 		return "none has found every message since the start"
 	}
-	return "the last that found every message was at " + local(l.AuditedAt)
+	return "the last that found every message was at " + local(l.VerifiedAt)
 }
 
 func storeState(s *monitor.StoreStatus) string {
@@ -324,7 +324,7 @@ func storeState(s *monitor.StoreStatus) string {
 			state = "DOWN since " + local(*s.DownSince) + ": " + s.Detail
 		}
 	}
-	if s.Held {
+	if s.DeliveryPaused {
 		state += ", RESTORED: its messages are held until `forebay message release`"
 	}
 	return state

@@ -26,7 +26,7 @@ func TestStatusOfSomeHosts(t *testing.T) {
 func TestStatusOfOneCopy(t *testing.T) {
 	for _, alone := range []bool{true, false} {
 		var out strings.Builder
-		statusTable(&out, monitor.Status{Log: monitor.LogStatus{Alone: alone}})
+		statusTable(&out, monitor.Status{WAL: monitor.WALStatus{Unreplicated: alone}})
 		if strings.Contains(out.String(), "NO SECOND COPY") != alone {
 			t.Errorf("alone: %v, and it says:\n%s", alone, &out)
 		}
