@@ -205,10 +205,10 @@ func (o outside) fromOneAndEach(b *testing.B, n int) (one, each float64) {
 	node := o.appliance(b)
 	keys := make([]string, n)
 	forAll(b, accountNames(n), func(i int, name string) error {
-		if _, err := node.Admin.CreateAccount(context.Background(), cluster.CreateAccount{ID: name, Tier: "premium"}); err != nil {
+		if _, err := node.Admin.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: name, Plan: "premium"}); err != nil {
 			return err
 		}
-		key, err := node.Admin.CreateKey(context.Background(), name, cluster.CreateKey{Label: "bench"})
+		key, err := node.Admin.CreateKey(context.Background(), name, cluster.CreateKeyRequest{Label: "bench"})
 		keys[i] = key.Secret
 		return err
 	})

@@ -104,7 +104,7 @@ func TestCallbackOfAnAccountIsHeldToTheConfiguration(t *testing.T) {
 			}
 			n := appliancetest.Start(t, options...)
 			_, patched := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &plain})
-			_, created := n.Admin.CreateAccount(t.Context(), cluster.CreateAccount{ID: "other", Tier: "development", CallbackURL: plain})
+			_, created := n.Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "other", Plan: "development", CallbackURL: plain})
 			for what, err := range map[string]error{"change": patched, "create": created} {
 				if allowed != (err == nil) || !allowed && !strings.Contains(err.Error(), "channels.webhook.allow_http") {
 					t.Errorf("allow_http %v: %s an account with %s: %v", allowed, what, plain, err)

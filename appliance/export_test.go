@@ -30,7 +30,7 @@ func (a *Appliance) KeepHealth(ctx context.Context, id string, h endpoint.Health
 	if e == nil {
 		return fmt.Errorf("no endpoint: %s", id)
 	}
-	_, err := a.group.Endpoints.Observe(ctx, endpoint.ReportHealth{ID: id, Version: e.Version, Health: h})
+	_, err := a.group.Endpoints.ReportHealth(ctx, endpoint.ReportHealth{ID: id, Version: e.Version, Health: h})
 	return err
 }
 
@@ -142,9 +142,9 @@ func (a *Appliance) limitFigures(f figures) {
 		f.add(tier+"text_retention", time.Duration(p.TextRetention))
 	}
 	f.add("rate_limiting.window", a.group.Limits.Window())
-	f.add("rate_limiting.distributed", !a.group.Limits.Alone())
+	f.add("rate_limiting.distributed", !a.group.Limits.IsLocalOnly())
 	f.add("rate_limiting.enabled", a.limits.Enabled.Load())
-	f.add("rate_limiting.without_quorum", map[bool]string{true: "reject", false: "share"}[a.limits.Refuse.Load()])
+	f.add("rate_limiting.without_quorum", map[bool]string{true: "reject", false: "share"}[a.limits.RejectWithoutQuorum.Load()])
 	b := agreed.CircuitBreaker
 	f.add("circuit_breaker.failure_threshold", b.FailureThreshold)
 	f.add("circuit_breaker.timeout", b.Timeout, a.delivery.Settings().AttemptTimeout)

@@ -20,9 +20,9 @@ import (
 // customer is an account of a node, with a key.
 func customer(b *testing.B, n *appliancetest.Node, name string) appliancetest.Target {
 	b.Helper()
-	_, err := n.Admin.CreateAccount(context.Background(), cluster.CreateAccount{ID: name, Tier: "development"})
+	_, err := n.Admin.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: name, Plan: "development"})
 	must2(b, err)
-	key, err := n.Admin.CreateKey(context.Background(), name, cluster.CreateKey{Label: "bench"})
+	key, err := n.Admin.CreateKey(context.Background(), name, cluster.CreateKeyRequest{Label: "bench"})
 	must2(b, err)
 	return appliancetest.Target{URL: n.URL, Key: key.Secret, Client: n.Client}
 }

@@ -79,7 +79,7 @@ func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) Left {
 		left.Log += n
 	}
 	if a.holder != nil {
-		left.CopiesOf = a.holder.Release(ctx, emptied)
+		left.CopiesOf = a.holder.DrainBeforeStop(ctx, emptied)
 	}
 	if left.Embedded {
 		counts, err := a.store.Backlog(ctx)
@@ -231,7 +231,7 @@ func (p *phase) end(limit context.Context, cause error) {
 func (a *Appliance) announce(ctx context.Context) error {
 	for {
 		wait, cancel := context.WithTimeout(ctx, time.Minute)
-		err := a.group.WaitLeader(wait)
+		err := a.group.WaitReady(wait)
 		late := wait.Err() != nil
 		cancel()
 		if err == nil {

@@ -30,7 +30,7 @@ import (
 
 // member is a node of a real group, with its side of the limits.
 type member struct {
-	*raftstate.Group
+	*raftstate.Node
 	client   *limiter.Client
 	registry *prometheus.Registry
 }
@@ -53,15 +53,15 @@ func startMembers(b *testing.B) (members []*member) {
 	for node, address := range peers {
 		m := &member{registry: prometheus.NewRegistry()}
 		var err error
-		m.Group, err = raftstate.Open(raftstate.Config{NodeID: node, Dir: b.TempDir(), Registerer: m.registry,
+		m.Node, err = raftstate.Open(raftstate.Config{NodeID: node, Dir: b.TempDir(), Registerer: m.registry,
 			Settings: raftstate.Settings{CircuitBreaker: breaker.DefaultSettings(), RateLimiting: raftstate.RateLimiting{
 				Distributed: true, Window: account.Duration(time.Minute),
-				Tiers: map[string]account.Plan{"premium": {RequestsPerMinute: 1000, Burst: 200, Concurrent: 100}}}},
+				Plans: map[string]account.Plan{"premium": {RequestsPerMinute: 1000, Burst: 200, Concurrent: 100}}}},
 			Cluster: raftstate.ClusterConfig{Listen: address, Peers: peers},
 			Fatal:   func(err error) { b.Errorf("node %d: %v", node, err) }})
 		must2(b, err)
 		m.client = limiter.NewClient(limiter.Config{Node: node, Cluster: m.Limits}, rand.Uint64())
-		m.Limits.Follow(m.client)
+		m.Limits.AttachClient(m.client)
 		running.Go(func() { _ = m.Run(ctx) })
 		running.Go(func() { _ = m.client.Run(ctx, time.Second) })
 		members = append(members, m)
@@ -69,7 +69,7 @@ func startMembers(b *testing.B) (members []*member) {
 	ready, end := context.WithTimeout(ctx, time.Minute)
 	defer end()
 	for _, m := range members {
-		must2(b, m.WaitLeader(ready))
+		must2(b, m.WaitReady(ready))
 	}
 	return members
 }
@@ -185,7 +185,7 @@ func BenchmarkLimitCommands(b *testing.B) {
 		_, err := members[0].Access.UpdateAccount(context.Background(), account.UpdateAccount{ID: message.AccountID(name), Changes: account.Changes{Plan: new("premium")}, WebhookSecret: message.GenerateWebhookSecret()})
 		return err
 	})
-	l, ok := members[0].Limits.Of(names[0])
+	l, ok := members[0].Limits.ForAccount(names[0])
 	if !ok {
 		b.Fatal("the accounts have no limits")
 	}

@@ -69,10 +69,10 @@ func (c *limitedCluster) populate(accounts int) {
 	must2(c.B, err)
 	c.keys = make([]string, accounts)
 	forAll(c.B, accountNames(accounts), func(i int, name string) error {
-		if _, err := operator.CreateAccount(context.Background(), cluster.CreateAccount{ID: name, Tier: "premium"}); err != nil {
+		if _, err := operator.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: name, Plan: "premium"}); err != nil {
 			return err
 		}
-		key, err := operator.CreateKey(context.Background(), name, cluster.CreateKey{Label: "bench"})
+		key, err := operator.CreateKey(context.Background(), name, cluster.CreateKeyRequest{Label: "bench"})
 		c.keys[i] = key.Secret
 		return err
 	})

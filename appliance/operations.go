@@ -38,12 +38,12 @@ func (a *Appliance) operations() []admin.Operation {
 	)
 }
 
-func (a *Appliance) shared() cluster.Group {
-	return cluster.Group{
-		State:   a.group,
-		Current: a.current,
-		Members: func() roster.Status { return a.watch.Status().Raft },
-		Check:   a.delivery.CheckAccount,
+func (a *Appliance) shared() cluster.Admin {
+	return cluster.Admin{
+		Raft:          a.group,
+		CurrentConfig: a.current,
+		Status:        func() roster.Status { return a.watch.Status().Raft },
+		CheckChanges:  a.delivery.CheckAccount,
 	}
 }
 
@@ -52,7 +52,7 @@ func (a *Appliance) adminConfig() admin.Config {
 		Operations:     a.operations(),
 		Nodes:          a.nodes,
 		Operators:      a.shared().Operators,
-		ResolveAccount: a.group.Access.CurrentAccount,
+		ResolveAccount: a.group.Access.CurrentAccountID,
 		MapError:       refuse,
 		AuditLog:       a.record,
 

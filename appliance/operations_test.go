@@ -79,7 +79,7 @@ func operate(to http.Handler, request, body string, headers ...string) *httptest
 func (d *desk) token(t *testing.T, role string) []string {
 	t.Helper()
 	got := operate(d.SocketHandler(), "POST /tokens", `{"name":"`+role+`s","role":"`+role+`"}`)
-	var made cluster.CreatedToken
+	var made cluster.CreateTokenResponse
 	must(t, "read the token", json.Unmarshal(got.Body.Bytes(), &made))
 	if got.Code != 201 || made.CreatedBy != "root" || strings.Contains(d.log.String(), made.Secret) {
 		t.Fatalf("create a token: %d %s; log %s", got.Code, got.Body, d.log)

@@ -58,7 +58,7 @@ func makeDataDirs(t *testing.T, root string) (d dataDirs) {
 	must(t, "stop", n.Stop())
 	appliancetest.CopyDir(t, d.now, d.lastWeek)
 	n = appliancetest.StartIn(t, c)
-	_, err = n.Admin.CreateAccount(context.Background(), cluster.CreateAccount{ID: "newcomer", Tier: "development"})
+	_, err = n.Admin.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: "newcomer", Plan: "development"})
 	must(t, "make an account", err)
 	send(n, 4)
 	must(t, "stop", n.Stop())

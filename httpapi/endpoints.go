@@ -22,8 +22,8 @@ type EndpointService interface {
 	Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error)
 	Change(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error)
 	Delete(ctx context.Context, cmd endpoint.Delete) error
-	Switch(ctx context.Context, cmd endpoint.SetDisabled) (*endpoint.Endpoint, error)
-	Rotate(ctx context.Context, cmd endpoint.RotateSecret) (*endpoint.Endpoint, error)
+	SetDisabled(ctx context.Context, cmd endpoint.SetDisabled) (*endpoint.Endpoint, error)
+	RotateSecret(ctx context.Context, cmd endpoint.RotateSecret) (*endpoint.Endpoint, error)
 	// Test posts an example event to an endpoint, even if that is switched off, and waits for the
 	// answer. Without a body, it makes one up.
 	Test(
@@ -235,7 +235,7 @@ func (a *API) deleteEndpoint(req *apiRequest) error {
 func (a *API) setEndpointDisabled(disabled bool) handler {
 	return a.withEndpoint(func(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 		cmd := endpoint.SetDisabled{ID: e.ID, Account: message.AccountID(e.Account), Disabled: disabled}
-		e, err := a.cfg.Endpoints.Switch(req.r.Context(), cmd)
+		e, err := a.cfg.Endpoints.SetDisabled(req.r.Context(), cmd)
 		if err != nil {
 			return nil, fmt.Errorf("switch endpoint: %w", err)
 		}
@@ -246,7 +246,7 @@ func (a *API) setEndpointDisabled(disabled bool) handler {
 func (a *API) rotateSecret(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	cmd := endpoint.RotateSecret{ID: e.ID, Account: message.AccountID(e.Account)}
 	e, err := a.storeEndpoint(req, keyStorageBytes, func() (*endpoint.Endpoint, error) {
-		return a.cfg.Endpoints.Rotate(req.r.Context(), cmd)
+		return a.cfg.Endpoints.RotateSecret(req.r.Context(), cmd)
 	})
 	if err != nil {
 		return nil, err

@@ -45,12 +45,12 @@ func (g group) Delete(_ context.Context, c endpoint.Delete) error {
 	return err
 }
 
-func (g group) Switch(_ context.Context, c endpoint.SetDisabled) (*endpoint.Endpoint, error) {
+func (g group) SetDisabled(_ context.Context, c endpoint.SetDisabled) (*endpoint.Endpoint, error) {
 	c.At = now()
 	return result(g.State.SetDisabled(c))
 }
 
-func (g group) Rotate(_ context.Context, c endpoint.RotateSecret) (*endpoint.Endpoint, error) {
+func (g group) RotateSecret(_ context.Context, c endpoint.RotateSecret) (*endpoint.Endpoint, error) {
 	c.Secret, c.At = "whsec_second", now()
 	return result(g.State.RotateSecret(c))
 }

@@ -37,7 +37,7 @@ func TestAccountsAndKeys(t *testing.T) {
 		}
 
 		var told atomic.Int32
-		w.FollowSuspended(func() { told.Add(1) })
+		w.OnSuspensionChange(func() { told.Add(1) })
 		tier, url, suspended := "premium", "https://example.org/hook", true
 		view, err := w.UpdateAccount(ctx, account.UpdateAccount{ID: "acct-1", Changes: account.Changes{Plan: &tier, CallbackURL: &url, Suspended: &suspended}})
 		if err != nil || view.ActiveKeys != 1 || view.Plan != tier {
@@ -49,7 +49,7 @@ func TestAccountsAndKeys(t *testing.T) {
 		}
 
 		changed := settings("basic")
-		changed.RateLimiting.Tiers["premium"] = account.Plan{RequestsPerMinute: 100, Burst: 77, Concurrent: 10}
+		changed.RateLimiting.Plans["premium"] = account.Plan{RequestsPerMinute: 100, Burst: 77, Concurrent: 10}
 		if err := w.Plans.Configure(ctx, changed, ""); err != nil {
 			t.Errorf("set plans: %v", err)
 		}
@@ -209,11 +209,11 @@ func TestConcurrentChangesAndReaders(t *testing.T) {
 				}
 			})
 		}
-		done := make(chan struct{})
-		go func() { all.Wait(); close(done) }()
+		unlock := make(chan struct{})
+		go func() { all.Wait(); close(unlock) }()
 		for reading := true; reading; {
 			select {
-			case <-done:
+			case <-unlock:
 				reading = false
 			default:
 				if _, err := w.Authenticate(text, noName); err != nil {
@@ -282,6 +282,6 @@ func (a newAccount) command() account.UpdateAccount {
 func (g *Access) CreateAccount(ctx context.Context, a newAccount) (account.Account, error) {
 	c := a.command()
 	name, _ := message.ParseAccountName(a.ID)
-	c.ID = g.CurrentAccount(name)
+	c.ID = g.CurrentAccountID(name)
 	return g.UpdateAccount(ctx, c)
 }

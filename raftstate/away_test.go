@@ -47,7 +47,7 @@ func TestANodeThatIsAwayIsWaitedFor(t *testing.T) {
 		if entries-atStart > shortPauses {
 			t.Errorf("%d tries to send entries before that: raft itself pauses for that long after so many", entries-atStart)
 		}
-		if !leader.peers.isAway(away) {
+		if !leader.peers.isUnreachable(away) {
 			t.Error("the leader does not know that the node is away")
 		}
 		began := time.Now()
@@ -64,18 +64,18 @@ func TestWaitingForANodeEnds(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		away := c.follower()
 		leader := c.nodes[c.leader()]
-		eventually(t, "raft's heartbeats are noticed", func() bool { return leader.peers.get(away).beats })
+		eventually(t, "raft's heartbeats are noticed", func() bool { return leader.peers.get(away).heartbeatOK })
 		sent := 0
 		deliver := func(term uint64) error {
-			return (&transport{peers: leader.peers}).deliver(away, term, func() error { sent++; return nil })
+			return (&transport{peers: leader.peers}).sendWhenReachable(away, term, func() error { sent++; return nil })
 		}
 		term := leader.raft.CurrentTerm()
 		if err := deliver(term); err != nil || sent != 1 {
 			t.Fatalf("to a node that is there: sent %d, %v", sent, err)
 		}
 		c.stop(away)
-		eventually(t, "the leader knows that the node is away", func() bool { return leader.peers.isAway(away) })
-		if err := deliver(term - 1); !errors.Is(err, errLeftAlone) {
+		eventually(t, "the leader knows that the node is away", func() bool { return leader.peers.isUnreachable(away) })
+		if err := deliver(term - 1); !errors.Is(err, errReplicationAbandoned) {
 			t.Errorf("in a term that is over: got %v, want errLeftAlone", err)
 		}
 		ended := make(chan error, 1)
@@ -85,12 +85,12 @@ func TestWaitingForANodeEnds(t *testing.T) {
 			t.Errorf("when the node is back: sent %d, %v", sent, err)
 		}
 		c.stop(away)
-		eventually(t, "the leader knows that the node is away again", func() bool { return leader.peers.isAway(away) })
+		eventually(t, "the leader knows that the node is away again", func() bool { return leader.peers.isUnreachable(away) })
 		go func() { ended <- deliver(term) }()
 		if err := leader.RemoveMember(t.Context(), away); err != nil {
 			t.Fatalf("remove: %v", err)
 		}
-		if err := <-ended; !errors.Is(err, errLeftAlone) || sent != 2 {
+		if err := <-ended; !errors.Is(err, errReplicationAbandoned) || sent != 2 {
 			t.Errorf("to a node that was removed: sent %d, %v, want errLeftAlone", sent, err)
 		}
 	})
@@ -99,11 +99,11 @@ func TestWaitingForANodeEnds(t *testing.T) {
 // TestANodeTooBusyForPingsIsNotAway: as long as raft's heartbeats reach it, entries
 // do, too, however slowly.
 func TestANodeTooBusyForPingsIsNotAway(t *testing.T) {
-	p := &peers{seen: map[uint16]peer{}}
-	p.seen[2] = peer{err: errDeadline}
+	p := &peerSet{byNode: map[uint16]peerInfo{}}
+	p.byNode[2] = peerInfo{pingErr: errRaftTimeout}
 	for _, answered := range []bool{false, true, false} {
-		p.beat(2, answered)
-		if away := p.isAway(2); away == answered {
+		p.recordHeartbeat(2, answered)
+		if away := p.isUnreachable(2); away == answered {
 			t.Errorf("pings fail, heartbeats answered: %v; away: %v", answered, away)
 		}
 	}

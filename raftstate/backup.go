@@ -13,17 +13,17 @@ import (
 	"forebay/wal/disk"
 )
 
-// Dump writes the state for a backup: with the addresses of the members, and without the secrets of
+// WriteBackup writes the state for a backup: with the addresses of the members, and without the secrets of
 // keys.
-func (g *Group) Dump(w io.Writer) error {
-	if !g.ready.Load() {
+func (n *Node) WriteBackup(w io.Writer) error {
+	if !n.ready.Load() {
 		return ErrNotReady
 	}
 	members := map[uint16]string{}
-	for node, s := range g.replica.servers() {
+	for node, s := range n.server.servers() {
 		members[node] = string(s.Address)
 	}
-	s, err := g.seen.Load().clone() // not g.fsm, which has hardly anything until there is a leader
+	s, err := n.visible.Load().clone() // not g.fsm, which has hardly anything until there is a leader
 	if err == nil {
 		s.Members = members
 		err = s.encode(w)
@@ -35,19 +35,19 @@ func (g *Group) Dump(w io.Writer) error {
 }
 
 // backupFile has the state from a backup that an empty node brings. It counts only if no node has a
-// group: see mayFound.
+// group: see shouldBootstrap.
 const backupFile = "from-backup"
 
-// Restore has a node bring what Dump has written, from its next start on. dir must be empty or
+// RestoreBackup has a node bring what Dump has written, from its next start on. dir must be empty or
 // missing. former is the directory where the node's previous state is now; empty means there was
 // none. Keys that were revoked in that state stay revoked.
-func Restore(node uint16, dir, former string, dump io.Reader) error {
-	s, err := decodeSnapshot(dump)
+func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error {
+	s, err := decodeSnapshot(backup)
 	if err == nil {
-		if former != "" {
-			if past, _ := stateIn(node, former); past != nil {
-				s.Accounts.ApplyRevocationsFrom(past.Accounts)
-				s.Endpoints.ApplyChangesFrom(past.Endpoints)
+		if previousDir != "" {
+			if previous, _ := loadOfflineState(node, previousDir); previous != nil {
+				s.Accounts.ApplyRevocationsFrom(previous.Accounts)
+				s.Endpoints.ApplyChangesFrom(previous.Endpoints)
 			}
 		}
 		s.Database.Restored = true
@@ -62,21 +62,21 @@ func Restore(node uint16, dir, former string, dump io.Reader) error {
 	return nil
 }
 
-// openDisk opens a node's directory and returns the state that it has. That of a node which has
+// openStorage opens a node's directory and returns the state that it has. That of a node which has
 // never been in a group is from a backup, or empty; then cfg gets the addresses that the backup
 // has.
-func openDisk(cfg *Config) (*storage.Storage, *fsm, error) {
-	past := newFSM(cfg.Fatal, newMetrics(nil))
-	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, CheckCommand: checkCommand, FSM: past})
+func openStorage(cfg *Config) (*storage.Storage, *fsm, error) {
+	diskState := newFSM(cfg.Fatal, newMetrics(nil))
+	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, CheckCommand: checkCommand, FSM: diskState})
 	if err == nil && !disk.HasState {
-		if err = past.readBackup(cfg); err != nil {
+		if err = diskState.readBackup(cfg); err != nil {
 			err = errors.Join(err, disk.Close())
 		}
 	}
 	if err != nil {
 		return nil, nil, fmt.Errorf("open raft state: %w", err)
 	}
-	return disk, past, nil
+	return disk, diskState, nil
 }
 
 // readBackup reads what Restore has left, if there is anything.
@@ -87,12 +87,12 @@ func (m *fsm) readBackup(cfg *Config) error {
 		return nil
 	}
 	if err == nil {
-		err = m.complete()
+		err = m.reindex()
 	}
 	if err != nil {
 		return &storage.CorruptError{Path: path, Err: err}
 	}
-	if !cfg.Cluster.alone() {
+	if !cfg.Cluster.isStandalone() {
 		maps.Copy(m.Members, cfg.Cluster.Peers) // the configuration may be newer
 		cfg.Cluster.Peers = m.Members
 	}
@@ -100,18 +100,21 @@ func (m *fsm) readBackup(cfg *Config) error {
 	return nil
 }
 
-// Holds reports whether dir has the whole state of a node that has been in a group.
-func Holds(node uint16, dir string) bool { past, _ := stateIn(node, dir); return past != nil }
+// HasState reports whether dir has the whole state of a node that has been in a group.
+func HasState(node uint16, dir string) bool {
+	diskState, _ := loadOfflineState(node, dir)
+	return diskState != nil
+}
 
-// stateIn returns the state in a directory that no process has open, and what else storage.Open has
+// loadOfflineState returns the state in a directory that no process has open, and what else storage.Open has
 // found there. nil means that there is none, or that it is not whole.
-func stateIn(node uint16, dir string) (*fsm, *storage.Storage) {
+func loadOfflineState(node uint16, dir string) (*fsm, *storage.Storage) {
 	if _, err := os.Stat(filepath.Join(dir, storage.NodeFile)); err != nil {
 		return nil, nil
 	}
-	disk, past, err := openDisk(&Config{NodeID: node, Dir: dir})
+	disk, diskState, err := openStorage(&Config{NodeID: node, Dir: dir})
 	if err != nil || disk.Close() != nil || !disk.HasState {
 		return nil, nil
 	}
-	return past, disk
+	return diskState, disk
 }

@@ -135,7 +135,7 @@ func (c *cluster) agree() {
 		distinct := map[string]bool{}
 		for n, w := range c.nodes {
 			var b bytes.Buffer
-			if w.Dump(&b) != nil {
+			if w.WriteBackup(&b) != nil {
 				return false
 			}
 			dumps[n], distinct[b.String()] = b.String(), true
@@ -257,8 +257,8 @@ func TestANewNodeCatchesUpInFewSteps(t *testing.T) {
 		}
 		filling.Wait()
 		w := c.join(2)
-		steps := &countingStore{LogStore: w.watch.LogStore}
-		w.watch.LogStore = steps // which is not used before the node is a member
+		steps := &countingStore{LogStore: w.watchdog.LogStore}
+		w.watchdog.LogStore = steps // which is not used before the node is a member
 		if err := leader.AddMember(t.Context(), 2, w.address); err != nil {
 			t.Fatal(err)
 		}
@@ -394,7 +394,7 @@ func TestAKeyIsKnownEverywhereWhenItIsTold(t *testing.T) {
 		eventually(t, "all have heard of each other", func() bool {
 			for _, w := range c.nodes {
 				for node := range c.nodes {
-					if node != w.cfg.NodeID && !w.peers.reaches(node) {
+					if node != w.cfg.NodeID && !w.peers.respondedRecently(node) {
 						return false
 					}
 				}

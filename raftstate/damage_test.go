@@ -173,14 +173,14 @@ func TestCrashWhileFounding(t *testing.T) {
 			t.Fatal(err)
 		}
 		lost := rand.Text()
-		if err := errors.Join(g.replica.disk.WriteIdentity(1, lost), g.Close()); err != nil {
+		if err := errors.Join(g.server.disk.WriteIdentity(1, lost), g.Close()); err != nil {
 			t.Fatal(err)
 		}
 		w := open(t, dir).wait(t) // in the lost group it would wait for ever
 		w.populate(t, 1)
 		w.stop()
-		if w = open(t, dir).wait(t); len(w.Accounts()) != 1 || w.disk.ClusterID == lost {
-			t.Errorf("after another start: %d accounts in group %s", len(w.Accounts()), w.disk.ClusterID)
+		if w = open(t, dir).wait(t); len(w.Accounts()) != 1 || w.disk.IncarnationID == lost {
+			t.Errorf("after another start: %d accounts in group %s", len(w.Accounts()), w.disk.IncarnationID)
 		}
 	})
 }

@@ -13,46 +13,46 @@ import (
 
 // Database says which copy of the database the group follows: see package history.
 type Database struct {
-	state *shared
-	peers *peers
+	state *replicatedState
+	peers *peerSet
 }
 
 const (
-	callJudge  = "raft/database"
-	codeParted = "stale_database" // the copy is refused
+	rpcCheckClaim = "raft/database"
+	codeDiverged  = "stale_database" // the copy is refused
 )
 
 // State returns what this node knows.
 func (d *Database) State() fence.State {
-	return read(d.state, func(m *fsm) fence.State { return m.Database })
+	return readState(d.state, func(m *fsm) fence.State { return m.Database })
 }
 
-// Use asks the group whether this node may use a copy. If it may, the node must write the mark
+// Claim asks the group whether this node may use a copy. If it may, the node must write the mark
 // there. The error is a fence.Refusal if it may not, and wraps ErrNotReady if there is no leader.
-func (d *Database) Use(ctx context.Context, c fence.Claim) (mark uint64, err error) {
-	if d.peers.replica.Leader() == 0 {
+func (d *Database) Claim(ctx context.Context, claim fence.Claim) (epoch uint64, err error) {
+	if d.peers.server.Leader() == 0 {
 		return 0, fmt.Errorf("%w: no leader says which copy of the database to follow", ErrNotReady)
 	}
-	if err := d.judge(ctx, c); err != nil {
+	if err := d.checkClaim(ctx, claim); err != nil {
 		return 0, err
 	}
-	answer, err := d.state.propose(ctx, "claim_database", c)
+	answer, err := d.state.propose(ctx, "claim_database", claim)
 	if err != nil {
 		return 0, err
 	}
-	if refusal, ok := answer.(fence.Refusal); ok {
-		return 0, refusal
+	if rejection, ok := answer.(fence.Refusal); ok {
+		return 0, rejection
 	}
 	return answer.(uint64), nil
 }
 
-// judge asks the leader first, as a copy that is refused for hours must not fill the log.
-func (d *Database) judge(ctx context.Context, c fence.Claim) error {
-	body, err := json.Marshal(c)
+// checkClaim asks the leader first, as a copy that is refused for hours must not fill the log.
+func (d *Database) checkClaim(ctx context.Context, claim fence.Claim) error {
+	body, err := json.Marshal(claim)
 	if err == nil {
-		_, err = d.peers.askLeader(ctx, callJudge, body)
+		_, err = d.peers.callLeader(ctx, rpcCheckClaim, body)
 	}
-	if e, ok := errors.AsType[*peernet.Error](err); ok && e.Code == codeParted {
+	if e, ok := errors.AsType[*peernet.Error](err); ok && e.Code == codeDiverged {
 		return fence.Refusal(e.Detail)
 	}
 	if err != nil {
@@ -61,39 +61,39 @@ func (d *Database) judge(ctx context.Context, c fence.Claim) error {
 	return nil
 }
 
-// answerJudge is the leader's side of judge.
-func (d *Database) answerJudge(_ context.Context, _ uint16, body []byte) ([]byte, error) {
-	var c fence.Claim
-	if err := decode(body, &c); err != nil {
+// handleCheckClaim is the leader's side of judge.
+func (d *Database) handleCheckClaim(_ context.Context, _ uint16, body []byte) ([]byte, error) {
+	var claim fence.Claim
+	if err := decodeStrict(body, &claim); err != nil {
 		return nil, err
 	}
-	r := d.state.replica
+	r := d.state.server
 	now, ok := r.clock.Stamp(r.raft.CurrentTerm())
 	if !ok {
-		return nil, peernet.NewError(codeNotTaken, "this node does not lead, or not yet")
+		return nil, peernet.NewError(codeNotApplied, "this node does not lead, or not yet")
 	}
-	known := d.State()
-	if _, refusal := known.Judge(now, c); refusal != "" {
-		return nil, peernet.NewError(codeParted, string(refusal))
+	current := d.State()
+	if _, rejection := current.Judge(now, claim); rejection != "" {
+		return nil, peernet.NewError(codeDiverged, string(rejection))
 	}
 	return nil, nil
 }
 
-// Release has the messages of a restored database sent.
-func (d *Database) Release(ctx context.Context) error {
+// ResumeDeliveries has the messages of a restored database sent.
+func (d *Database) ResumeDeliveries(ctx context.Context) error {
 	_, err := d.state.propose(ctx, "release_messages", struct{}{})
 	return err
 }
 
-func (m *fsm) useDatabase(c fence.Claim) any {
-	mark, refusal := m.Database.Apply(m.Stamp, c)
-	if refusal != "" {
-		return refusal
+func (m *fsm) applyDatabaseClaim(claim fence.Claim) any {
+	epoch, rejection := m.Database.Apply(m.Stamp, claim)
+	if rejection != "" {
+		return rejection
 	}
-	return mark
+	return epoch
 }
 
-func (m *fsm) releaseMessages(struct{}) any {
+func (m *fsm) applyResumeDeliveries(struct{}) any {
 	m.Database.Held = false
 	return nil
 }

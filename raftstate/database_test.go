@@ -19,7 +19,7 @@ func TestAllNodesFollowOneDatabase(t *testing.T) {
 		first, second := c.nodes[c.leader()].Database, c.nodes[c.follower()].Database
 		db := fence.Claim{Copy: fence.Copy{ID: "db1", Address: "db1:5432", Live: true}}
 		var err error
-		if db.Mark, err = second.Use(t.Context(), db); err != nil {
+		if db.Mark, err = second.Claim(t.Context(), db); err != nil {
 			t.Fatal(err)
 		}
 		eventually(t, "the leader knows it", func() bool {
@@ -29,12 +29,12 @@ func TestAllNodesFollowOneDatabase(t *testing.T) {
 		applied := c.nodes[c.leader()].Status().AppliedIndex
 		unmarked := db
 		unmarked.Mark = 0
-		if _, err := second.Use(t.Context(), unmarked); !errors.Is(err, fence.MarkMissing) {
+		if _, err := second.Claim(t.Context(), unmarked); !errors.Is(err, fence.MarkMissing) {
 			t.Errorf("before the mark is written: error %v, want MarkMissing", err)
 		}
 		other := fence.Claim{Copy: fence.Copy{ID: "db2", Address: "db2:5432", Mark: db.Mark}}
 		for _, d := range []*Database{first, second} {
-			if _, err := d.Use(t.Context(), other); !errors.As(err, new(fence.Refusal)) {
+			if _, err := d.Claim(t.Context(), other); !errors.As(err, new(fence.Refusal)) {
 				t.Errorf("another copy: error %v, want a refusal", err)
 			}
 		}
@@ -42,7 +42,7 @@ func TestAllNodesFollowOneDatabase(t *testing.T) {
 			t.Errorf("refusals have added %d entries to the log", now-applied)
 		}
 		other.Told = true
-		if _, err := first.Use(t.Context(), other); err != nil {
+		if _, err := first.Claim(t.Context(), other); err != nil {
 			t.Errorf("told to: %v", err)
 		}
 		eventually(t, "the others know it", func() bool { return second.State().Copy == "db2" })
@@ -56,7 +56,7 @@ func TestRestoredGroupMeetsItsDatabase(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		w := open(t, t.TempDir()).wait(t)
 		db := fence.Claim{Copy: fence.Copy{ID: "db", Live: true}}
-		mark, err := w.Database.Use(t.Context(), db)
+		mark, err := w.Database.Claim(t.Context(), db)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -64,15 +64,15 @@ func TestRestoredGroupMeetsItsDatabase(t *testing.T) {
 		db.Mark = mark
 		for _, live := range []bool{true, false} {
 			dir := filepath.Join(t.TempDir(), "raft")
-			if err := Restore(1, dir, "", bytes.NewReader([]byte(backup))); err != nil {
+			if err := RestoreBackup(1, dir, "", bytes.NewReader([]byte(backup))); err != nil {
 				t.Fatal(err)
 			}
 			r := open(t, dir).wait(t)
 			db.Live = live
-			if _, err := r.Database.Use(t.Context(), db); err != nil || r.Database.State().Held == live {
+			if _, err := r.Database.Claim(t.Context(), db); err != nil || r.Database.State().Held == live {
 				t.Errorf("the database went on: %v; %+v (%v)", live, r.Database.State(), err)
 			}
-			if err := r.Database.Release(t.Context()); err != nil || r.Database.State().Held {
+			if err := r.Database.ResumeDeliveries(t.Context()); err != nil || r.Database.State().Held {
 				t.Errorf("released: %+v (%v)", r.Database.State(), err)
 			}
 		}

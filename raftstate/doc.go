@@ -10,7 +10,7 @@
 //
 //	it has no state, and waits     founding.go: see Empty nodes
 //	it is not a member             readiness.go, judge: the leader says so
-//	the group has no leader        readiness.go, followQuorum: see Without a quorum
+//	the group has no leader        readiness.go, checkQuorum: see Without a quorum
 //	other nodes have newer data    peers.go, newer
 //
 // # Promise
@@ -61,7 +61,7 @@
 // proposes it, and if it cannot be carried out all the same, all nodes skip it and log that.
 //
 // During an upgrade, nodes of two versions run together. Each command says which version of the
-// program knows it, and the leader proposes only what all members know (knownToAll). If a node is
+// program knows it, and the leader proposes only what all members know (checkVersionSupported). If a node is
 // later replaced by an older program, that does not start on a log it cannot read, and does not
 // store entries that it cannot read.
 //

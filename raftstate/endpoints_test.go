@@ -12,7 +12,7 @@ func TestEndpointsOfAnAccount(t *testing.T) {
 	m := bareFSM(nil)
 	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "small", MaxEndpoints: 1}})
 	create := func(id, owner string) error {
-		r := m.createEndpoint(endpoint.Endpoint{ID: id, Account: owner, URL: "https://" + id})
+		r := m.applyCreateEndpoint(endpoint.Endpoint{ID: id, Account: owner, URL: "https://" + id})
 		err, _ := r.(error)
 		return err
 	}

@@ -39,7 +39,7 @@ func (p *past) write(t *testing.T) {
 	c.dirs = p.dirs
 	c.startAll(1, 2, 3)
 	if l := c.leader(); l == 3 { // it may hand the lead over when it stops, or not
-		if err := c.nodes[3].Transfer(t.Context(), 1); err != nil {
+		if err := c.nodes[3].TransferLeadership(t.Context(), 1); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -73,9 +73,9 @@ type whatHappened struct {
 func (h whatHappened) String() string { return fmt.Sprintf("kept %v order %v", h.kept, h.order) }
 
 func allThatCanHappen() (list []whatHappened) {
-	for _, kept := range [][]uint16{{1, 2, 3}, {1, 2}, {1, 3}, {2, 3}, {1}, {2}, {3}, {}} {
+	for _, undeletable := range [][]uint16{{1, 2, 3}, {1, 2}, {1, 3}, {2, 3}, {1}, {2}, {3}, {}} {
 		for _, order := range [][3]uint16{{1, 2, 3}, {2, 1, 3}, {1, 3, 2}, {3, 1, 2}, {2, 3, 1}, {3, 2, 1}} {
-			list = append(list, whatHappened{kept, order})
+			list = append(list, whatHappened{undeletable, order})
 		}
 	}
 	return list
@@ -137,29 +137,29 @@ func (c *cluster) wantWaiting(t *testing.T, what string, nodes ...uint16) {
 }
 
 // recoverFrom is what an operator does when two of three disks are lost.
-func (c *cluster) recoverFrom(t *testing.T, kept uint16) {
+func (c *cluster) recoverFrom(t *testing.T, undeletable uint16) {
 	for n := range c.nodes {
-		if n != kept {
-			c.wantWaiting(t, fmt.Sprintf("`forebay cluster recover` on node %d", kept), n)
-			c.wantWaiting(t, fmt.Sprintf("node %d is empty", n), kept)
+		if n != undeletable {
+			c.wantWaiting(t, fmt.Sprintf("`forebay cluster recover` on node %d", undeletable), n)
+			c.wantWaiting(t, fmt.Sprintf("node %d is empty", n), undeletable)
 		}
 	}
-	cfg := c.nodes[kept].cfg
+	cfg := c.nodes[undeletable].cfg
 	cfg.Registerer = nil
-	c.stop(kept)
+	c.stop(undeletable)
 	if _, err := Recover(t.Context(), cfg); err != nil {
 		t.Fatalf("recover, with two empty nodes that answer: %v", err)
 	}
-	c.start(kept)
+	c.start(undeletable)
 }
 
 // compare wants on all nodes what those that kept their disk had.
-func (p past) compare(t *testing.T, c *cluster, kept []uint16) {
+func (p past) compare(t *testing.T, c *cluster, undeletable []uint16) {
 	var accounts []string
 	older, newer := message.ErrUnknownAPIKey, message.ErrUnknownAPIKey
 	switch {
-	case len(kept) == 0:
-	case len(kept) == 1 && kept[0] == 3: // the two that knew better are lost
+	case len(undeletable) == 0:
+	case len(undeletable) == 1 && undeletable[0] == 3: // the two that knew better are lost
 		accounts, older = []string{"older"}, nil
 	default:
 		accounts, newer = []string{"newer", "older"}, nil
@@ -222,7 +222,7 @@ func TestMachinesAreRestored(t *testing.T) {
 						if err := os.CopyFS(c.dirs[n], os.DirFS(dir)); err != nil {
 							t.Fatal(err)
 						}
-					} else if err := Restore(n, c.dirs[n], "", strings.NewReader(backups[n])); err != nil {
+					} else if err := RestoreBackup(n, c.dirs[n], "", strings.NewReader(backups[n])); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -257,7 +257,7 @@ func TestARestoredNodeIsRecovered(t *testing.T) {
 			before.stop(n)
 		}
 		c := newCluster(t, 3)
-		if err := Restore(1, c.dirs[1], "", strings.NewReader(backup)); err != nil {
+		if err := RestoreBackup(1, c.dirs[1], "", strings.NewReader(backup)); err != nil {
 			t.Fatal(err)
 		}
 		c.start(1)
@@ -292,12 +292,12 @@ func TestNodesOfTwoGroups(t *testing.T) {
 			other := 3 - n
 			eventually(t, "it says that the other is of another group", func() bool {
 				return strings.Contains(w.logged(),
-					fmt.Sprintf("node %d belongs to another group (%s)", other, c.nodes[other].disk.ClusterID))
+					fmt.Sprintf("node %d belongs to another group (%s)", other, c.nodes[other].disk.IncarnationID))
 			})
 			if err := w.AddMember(t.Context(), other, c.peers[other]); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := w.Net.Call(t.Context(), other, callMembers, nil); !errors.Is(err, peernet.ErrUnreachable) {
+			if _, err := w.Net.Call(t.Context(), other, rpcMembershipChange, nil); !errors.Is(err, peernet.ErrUnreachable) {
 				t.Errorf("node %d calls the other: got %v, want peernet.ErrUnreachable", n, err)
 			}
 		}
@@ -319,7 +319,7 @@ func TestWhatAnEmptyNodeMayAsk(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for path, allowed := range map[string]bool{callJoin: true, callMembers: false, callPropose: false} {
+		for path, allowed := range map[string]bool{rpcJoin: true, rpcMembershipChange: false, rpcPropose: false} {
 			_, err := n.Call(t.Context(), 1, path, []byte("{}"))
 			if refused := peernet.CodeOf(err) == peernet.CodeOtherCluster; refused == allowed {
 				t.Errorf("%s: got %v", path, err)
@@ -345,7 +345,7 @@ func TestRemovedAndAddedAgain(t *testing.T) {
 			}
 			eventually(t, "it is not let in any more", func() bool {
 				for n := range c.nodes {
-					for _, path := range []string{callMembers, callPropose, callLease} {
+					for _, path := range []string{rpcMembershipChange, rpcPropose, rpcLease} {
 						if _, err := c.nodes[gone].Net.Call(t.Context(), n, path, []byte("{}")); n != gone &&
 							!hasCode(err, "not_member") {
 							return false
@@ -382,16 +382,16 @@ func TestRemovedAndAddedAgain(t *testing.T) {
 // every log.
 func TestWhoWaitsSaysSo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var r reminder
-		said := ""
+		var r logThrottle
+		throttle := ""
 		for _, text := range []string{"a", "a", "b", "b", "b", "b"} {
-			if r.due(text) {
-				said += text
+			if r.shouldLog(text) {
+				throttle += text
 			}
-			time.Sleep(remindEvery / 2)
+			time.Sleep(logRepeatInterval / 2)
 		}
-		if said != "abb" {
-			t.Errorf("said %q, want abb", said)
+		if throttle != "abb" {
+			t.Errorf("said %q, want abb", throttle)
 		}
 	})
 }
@@ -408,16 +408,16 @@ func TestAFounderThatWasReplaced(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer g.Close()
-		g.replica.behind.Store(true)
-		if err := errors.Join(g.founding.found(), g.start()); err != nil {
+		g.server.catchingUp.Store(true)
+		if err := errors.Join(g.bootstrapper.bootstrap(), g.startRaft()); err != nil {
 			t.Fatal(err)
 		}
 		select {
-		case <-g.replica.raft.LeaderCh():
+		case <-g.server.raft.LeaderCh():
 			t.Error("it leads before it has caught up")
-		case <-time.After(4 * heartbeat):
+		case <-time.After(4 * heartbeatTimeout):
 		}
 		g.readiness.becomeReady()
-		eventually(t, "it leads afterwards", func() bool { return g.replica.raft.State() == raft.Leader })
+		eventually(t, "it leads afterwards", func() bool { return g.server.raft.State() == raft.Leader })
 	})
 }

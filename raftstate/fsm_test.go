@@ -60,7 +60,7 @@ func TestNoEntryEndsANode(t *testing.T) {
 		"no window":     {kind: "settings", body: []byte(`{"settings":{}}`)},
 	}
 	for name, c := range entries {
-		if c.check() == nil {
+		if c.validate() == nil {
 			t.Errorf("%s: may be proposed", name)
 		}
 	}
@@ -73,12 +73,12 @@ func TestNoEntryEndsANode(t *testing.T) {
 		}
 	}
 	long := command{kind: "x", body: []byte("{}")}.encode()
-	long[commandHead-1] = 255 // a name that is longer than all
+	long[commandHeaderSize-1] = 255 // a name that is longer than all
 	for name, c := range entries {
 		m := wholeFSM(t)
 		good := command{kind: "update_account", body: []byte(`{"id":"good","plan":"basic","secret":"s"}`)}
-		plans := command{kind: "settings", body: jsonOf(t, configure{Settings: settings("basic")})}
-		applyAll(m, logOf(6, plans), logOf(7, c), &raft.Log{Index: 8, Type: raft.LogCommand, Data: reversion(long, firstVersion)},
+		plans := command{kind: "settings", body: jsonOf(t, configureCommand{Settings: settings("basic")})}
+		applyAll(m, logOf(6, plans), logOf(7, c), &raft.Log{Index: 8, Type: raft.LogCommand, Data: reversion(long, minCommandVersion)},
 			logOf(9, plans), logOf(10, good))
 		if _, err := m.Accounts.Account("good", time.Now()); err != nil || m.Index != 10 {
 			t.Errorf("%s: what came after it was not applied", name)
@@ -94,7 +94,7 @@ func TestADamagedEntryStopsTheNode(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			var fatal []error
 			m := bareFSM(func(err error) { fatal = append(fatal, err) })
-			good := logOf(8, command{kind: "settings", request: requestID{9}, body: []byte(`{"plans":[]}`)})
+			good := logOf(8, command{kind: "settings", id: requestID{9}, body: []byte(`{"plans":[]}`)})
 			applyAll(m, &raft.Log{Index: 7, Type: raft.LogCommand, Data: data}, good)
 			m.Apply(good)
 			if len(fatal) != 1 || !strings.Contains(fatal[0].Error(), "entry 7") {
@@ -110,8 +110,8 @@ func TestADamagedEntryStopsTheNode(t *testing.T) {
 // reversion gives an encoded command another version and the right sum.
 func reversion(b []byte, version byte) []byte {
 	b[0] = version
-	body := b[:len(b)-commandSum]
-	s := sum(body)
+	body := b[:len(b)-commandChecksumSize]
+	s := checksum(body)
 	return append(body, byte(s>>24), byte(s>>16), byte(s>>8), byte(s))
 }
 
@@ -133,7 +133,7 @@ func TestSnapshotsThatAreRefused(t *testing.T) {
 func TestStampsNeverDecrease(t *testing.T) {
 	m := bareFSM(nil)
 	for i, stamp := range []uint64{70, 90, 80} {
-		m.Apply(logOf(uint64(i+1), command{kind: "settings", request: requestID{byte(i)}, stamp: stamp,
+		m.Apply(logOf(uint64(i+1), command{kind: "settings", id: requestID{byte(i)}, stamp: stamp,
 			body: []byte(`{"plans":[]}`)}))
 	}
 	if m.Stamp != 90 {
@@ -157,10 +157,10 @@ func TestDeadlineLeavesTheOutcomeUnknown(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		w := open(t, t.TempDir()).wait(t)
 		synctest.Wait()
-		w.watch.LogStore = slowStore{w.watch.LogStore, time.Second}
+		w.watchdog.LogStore = slowStore{w.watchdog.LogStore, time.Second}
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
-		_, err := changed[account.Result](ctx, w.shared, "update_account", newAccount{ID: "a", Tier: "basic"}.command())
+		_, err := executeWithResult[account.Result](ctx, w.replicatedState, "update_account", newAccount{ID: "a", Tier: "basic"}.command())
 		if !errors.Is(err, ErrUnknownOutcome) {
 			t.Errorf("got %v, want ErrUnknownOutcome", err)
 		}
@@ -169,7 +169,7 @@ func TestDeadlineLeavesTheOutcomeUnknown(t *testing.T) {
 
 // TestCommandsOfOtherVersions: they are refused, and not skipped like those that make no sense.
 func TestCommandsOfOtherVersions(t *testing.T) {
-	for _, version := range []byte{firstVersion - 1, commandVersion + 1} {
+	for _, version := range []byte{minCommandVersion - 1, maxCommandVersion + 1} {
 		err := checkCommand(reversion(newCommand("settings", []byte("{}")).encode(), version))
 		if !errors.Is(err, storage.ErrVersion) {
 			t.Errorf("version %d: got %v, want ErrVersion", version, err)

@@ -45,7 +45,7 @@ func TestBreakersAtAStart(t *testing.T) {
 					// Replaying the log takes no virtual time, so check many times before the clock advances.
 					for range 1000 {
 						ready := again.ready.Load()
-						if phase := again.Gates.Status("email").State; phase != breaker.StateOpen {
+						if phase := again.Breakers.Status("email").State; phase != breaker.StateOpen {
 							t.Fatalf("ready: %v, and the breaker is %v, want it open", ready, phase)
 						}
 						if ready {
@@ -89,7 +89,7 @@ func TestBreakersThatChangedMeanwhile(t *testing.T) {
 
 		back := c.start(away)
 		told := make(chan struct{}, 99)
-		defer back.Gates.Subscribe(func(service string) {
+		defer back.Breakers.Subscribe(func(service string) {
 			if service == "email" {
 				told <- struct{}{}
 			}
@@ -113,7 +113,7 @@ func TestBreakersThatChangedMeanwhile(t *testing.T) {
 }
 
 func held(w *world, service string) bool {
-	return w.Gates.Status(service).Forced == breaker.ForcedOpen
+	return w.Breakers.Status(service).Forced == breaker.ForcedOpen
 }
 
 // TestGatesOverARestart: what one node finds out, all know within half a second, and still when all nodes have started again,
@@ -127,7 +127,7 @@ func TestGatesOverARestart(t *testing.T) {
 		}
 		began := time.Now()
 		for range 5 {
-			call, ok := c.nodes[2].Gates.Allow("email")
+			call, ok := c.nodes[2].Breakers.Allow("email")
 			if !ok {
 				t.Fatal("no call may begin")
 			}
@@ -137,7 +137,7 @@ func TestGatesOverARestart(t *testing.T) {
 			t.Helper()
 			for _, w := range c.nodes {
 				eventually(t, when, func() bool {
-					s := w.Gates.Status("email")
+					s := w.Breakers.Status("email")
 					return s.Reason == "connection refused" && slices.Equal(s.OpenOnNodes, []uint16{2})
 				})
 			}
@@ -150,7 +150,7 @@ func TestGatesOverARestart(t *testing.T) {
 			c.stop(n + 1)
 		}
 		back := c.start(2)
-		if s := back.Gates.Status("email"); s.State != breaker.StateOpen {
+		if s := back.Breakers.Status("email"); s.State != breaker.StateOpen {
 			t.Errorf("node 2 has forgotten it: %+v", s)
 		}
 		c.startAll(1, 3)

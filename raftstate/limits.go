@@ -14,32 +14,32 @@ import (
 
 // Limits hold accounts to their plans, on all nodes together.
 type Limits struct {
-	state *shared
-	peers *peers
+	state *replicatedState
+	peers *peerSet
 }
 
-const callLease = "raft/lease"
+const rpcLease = "raft/lease"
 
 // Exchange has the leader carry out a node's request for tokens and slots. After an error it may
 // have been carried out all the same, so the same request must be repeated.
-func (l *Limits) Exchange(ctx context.Context, q *limiter.Request) (*limiter.Response, error) {
-	body, err := json.Marshal(q)
+func (l *Limits) Exchange(ctx context.Context, req *limiter.Request) (*limiter.Response, error) {
+	body, err := json.Marshal(req)
 	if err == nil {
-		body, err = l.peers.askLeader(ctx, callLease, body)
+		body, err = l.peers.callLeader(ctx, rpcLease, body)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("ask the leader: %w", err)
 	}
 	answer := &limiter.Response{}
-	return answer, decode(body, answer)
+	return answer, decodeStrict(body, answer)
 }
 
-// answerLease is the leader's side of Exchange. A node repeats a request until it has an answer in
+// handleLease is the leader's side of Exchange. A node repeats a request until it has an answer in
 // time. If the request has been carried out already, the state has the answer: on a slow disk,
 // another command for it would be late again.
-func (l *Limits) answerLease(ctx context.Context, from uint16, body []byte) ([]byte, error) {
+func (l *Limits) handleLease(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var cmd limiter.Request
-	if err := decode(body, &cmd); err != nil {
+	if err := decodeStrict(body, &cmd); err != nil {
 		return nil, err
 	}
 	if cmd.Node != from {
@@ -47,12 +47,12 @@ func (l *Limits) answerLease(ctx context.Context, from uint16, body []byte) ([]b
 	}
 	m := l.state.fsm
 	m.mu.RLock()
-	answered, done := m.Limiter.CachedResponse(&cmd)
+	cached, unlock := m.Limiter.CachedResponse(&cmd)
 	m.mu.RUnlock()
-	if done {
-		return json.Marshal(answered)
+	if unlock {
+		return json.Marshal(cached)
 	}
-	cmd.ReachableNodes = slices.DeleteFunc(l.peers.replica.members(), l.peers.isAway)
+	cmd.ReachableNodes = slices.DeleteFunc(l.peers.server.members(), l.peers.isUnreachable)
 	answer, err := l.state.propose(ctx, "lease", cmd)
 	if err != nil {
 		return nil, err
@@ -60,69 +60,73 @@ func (l *Limits) answerLease(ctx context.Context, from uint16, body []byte) ([]b
 	return json.Marshal(answer)
 }
 
-// Follow has this node's limiter told when other nodes need what it holds, and when plans change.
-func (l *Limits) Follow(c *limiter.Client) { l.state.fsm.limits.Store(c) }
+// AttachClient has this node's limiter told when other nodes need what it holds, and when plans change.
+func (l *Limits) AttachClient(c *limiter.Client) { l.state.fsm.limits.Store(c) }
 
-// Alone reports whether each node holds accounts to their plans by itself, whatever the others
+// IsLocalOnly reports whether each node holds accounts to their plans by itself, whatever the others
 // accept.
-func (l *Limits) Alone() bool { return !l.state.seen.Load().known.Load().RateLimiting.Distributed }
+func (l *Limits) IsLocalOnly() bool {
+	return !l.state.visible.Load().publishedSettings.Load().RateLimiting.Distributed
+}
 
 // Window returns the length of the window in which messages are counted.
-func (l *Limits) Window() time.Duration { return l.state.seen.Load().window() }
+func (l *Limits) Window() time.Duration { return l.state.visible.Load().window() }
 
-func (m *fsm) window() time.Duration { return time.Duration(m.known.Load().RateLimiting.Window) }
+func (m *fsm) window() time.Duration {
+	return time.Duration(m.publishedSettings.Load().RateLimiting.Window)
+}
 
-// Use returns what counts against an account in the whole group. On a follower, the last command
+// Usage returns what counts against an account in the whole group. On a follower, the last command
 // may be missing.
-func (l *Limits) Use(id string, limits limiter.Limits) limiter.Usage {
-	return read(l.state, func(m *fsm) limiter.Usage { return m.Limiter.Usage(id, limits) })
+func (l *Limits) Usage(id string, limits limiter.Limits) limiter.Usage {
+	return readState(l.state, func(m *fsm) limiter.Usage { return m.Limiter.Usage(id, limits) })
 }
 
-// Busiest lists the n accounts with the most messages in the window.
-func (l *Limits) Busiest(n int) []limiter.AccountRate {
-	return read(l.state, func(m *fsm) []limiter.AccountRate { return m.Limiter.TopAccounts(n) })
+// TopAccounts lists the n accounts with the most messages in the window.
+func (l *Limits) TopAccounts(n int) []limiter.AccountRate {
+	return readState(l.state, func(m *fsm) []limiter.AccountRate { return m.Limiter.TopAccounts(n) })
 }
 
-// Lapsed lists the accounts of which a node has let a lease run out after a cluster time. now is
+// ExpiredLeases lists the accounts of which a node has let a lease run out after a cluster time. now is
 // the cluster time up to which that is known.
-func (l *Limits) Lapsed(node uint16, after int64) (accounts []string, now int64) {
-	m, done := l.state.read()
-	defer done()
+func (l *Limits) ExpiredLeases(node uint16, after int64) (accounts []string, now int64) {
+	m, unlock := l.state.lockForRead()
+	defer unlock()
 	return m.Limiter.ExpiredLeases(node, after), m.Limiter.Now
 }
 
-// Of returns the limits of an account's plan. ok is false if there is no such account.
-func (l *Limits) Of(id string) (limits limiter.Limits, ok bool) {
-	return l.state.seen.Load().limitsOf(id)
+// ForAccount returns the limits of an account's plan. ok is false if there is no such account.
+func (l *Limits) ForAccount(id string) (limits limiter.Limits, ok bool) {
+	return l.state.visible.Load().limitsOf(id)
 }
 
 func (m *fsm) limitsOf(id string) (limiter.Limits, bool) {
-	owner, plan := m.planOf(id)
+	acct, plan := m.accountAndPlan(id)
 	if plan == nil {
 		return limiter.Limits{}, false
 	}
-	return LimitsOf(plan, owner.TimeZone, m.window()), true
+	return PlanLimits(plan, acct.TimeZone, m.window()), true
 }
 
-// LimitsOf returns the limits of a plan, for an account in a time zone. window is that of the
+// PlanLimits returns the limits of a plan, for an account in a time zone. window is that of the
 // group.
-func LimitsOf(p *account.Plan, zone string, window time.Duration) limiter.Limits {
-	stored := (p.DailyStorageQuota(window) + limiter.StorageUnitBytes - 1) / limiter.StorageUnitBytes
+func PlanLimits(p *account.Plan, zone string, window time.Duration) limiter.Limits {
+	storageUnits := (p.DailyStorageQuota(window) + limiter.StorageUnitBytes - 1) / limiter.StorageUnitBytes
 	return limiter.Limits{Rate: int64(p.RequestsPerMinute), Burst: int64(p.Burst), Concurrent: int64(p.Concurrent),
-		Shadow: p.Mode == account.ModeShadow, Quotas: [3]int64{int64(p.MessagesPerMonth), int64(p.MessagesPerDay), stored}, TimeZone: zone}
+		Shadow: p.Mode == account.ModeShadow, Quotas: [3]int64{int64(p.MessagesPerMonth), int64(p.MessagesPerDay), storageUnits}, TimeZone: zone}
 }
 
-func (m *fsm) lease(c limiter.Request) any {
-	answer, short := m.Limiter.Apply(int64(m.Stamp), &c, m.limitsOf)
-	if s := m.limits.Load(); s != nil && len(short) > 0 {
-		s.Reclaim(short)
+func (m *fsm) applyLease(req limiter.Request) any {
+	answer, reclaim := m.Limiter.Apply(int64(m.Stamp), &req, m.limitsOf)
+	if client := m.limits.Load(); client != nil && len(reclaim) > 0 {
+		client.Reclaim(reclaim)
 	}
 	return &answer
 }
 
-// plansChanged tells this node's limiter that accounts may have other limits now.
-func (m *fsm) plansChanged() {
-	if s := m.limits.Load(); s != nil {
-		s.UpdatePlans(m.limitsOf)
+// notifyPlanChange tells this node's limiter that accounts may have other limits now.
+func (m *fsm) notifyPlanChange() {
+	if client := m.limits.Load(); client != nil {
+		client.UpdatePlans(m.limitsOf)
 	}
 }

@@ -69,7 +69,7 @@ func TestLinks(t *testing.T) {
 			t.Error("a link has signed another one")
 		}
 		var backup bytes.Buffer
-		must(nil, w.Dump(&backup))
+		must(nil, w.WriteBackup(&backup))
 		if _, secret, _, _ := account.ParseKey(own); strings.Contains(backup.String(), secret) {
 			t.Error("a backup has what signs links")
 		}

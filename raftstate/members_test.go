@@ -64,8 +64,8 @@ func TestMembersComeAndGo(t *testing.T) {
 		if err := follower.AddMember(t.Context(), 5, "nowhere"); err == nil {
 			t.Error("an address without a port was taken")
 		}
-		if err := follower.AddMember(t.Context(), 6, c.nodes[4].address); !hasCode(err, CodeBadMember) {
-			t.Errorf("another node's address: got %v, want %s", err, CodeBadMember)
+		if err := follower.AddMember(t.Context(), 6, c.nodes[4].address); !hasCode(err, CodeInvalidChange) {
+			t.Errorf("another node's address: got %v, want %s", err, CodeInvalidChange)
 		}
 
 		// The leader goes; another leads, and the one that went serves no more.
@@ -89,8 +89,8 @@ func TestMembersComeAndGo(t *testing.T) {
 				t.Errorf("node %d still lists node %d", n, gone)
 			}
 		}
-		if err := c.nodes[5].RemoveMember(t.Context(), gone); !hasCode(err, CodeNoMember) {
-			t.Errorf("remove it again: got %v, want %s", err, CodeNoMember)
+		if err := c.nodes[5].RemoveMember(t.Context(), gone); !hasCode(err, CodeNotMember) {
+			t.Errorf("remove it again: got %v, want %s", err, CodeNotMember)
 		}
 		c.agree()
 	})
@@ -110,7 +110,7 @@ func TestTransfer(t *testing.T) {
 			if n == to {
 				continue
 			}
-			if err := c.nodes[n].Transfer(t.Context(), to); err != nil {
+			if err := c.nodes[n].TransferLeadership(t.Context(), to); err != nil {
 				t.Fatalf("transfer to node %d: %v", to, err)
 			}
 			break
@@ -118,8 +118,8 @@ func TestTransfer(t *testing.T) {
 		if got := c.leader(); got != to {
 			t.Errorf("node %d leads, want %d", got, to)
 		}
-		if err := c.nodes[to].Transfer(t.Context(), 77); !hasCode(err, CodeNoMember) {
-			t.Errorf("transfer to nobody: got %v, want %s", err, CodeNoMember)
+		if err := c.nodes[to].TransferLeadership(t.Context(), 77); !hasCode(err, CodeNotMember) {
+			t.Errorf("transfer to nobody: got %v, want %s", err, CodeNotMember)
 		}
 		create(t, c.nodes[to], "after")
 	})
@@ -135,15 +135,15 @@ func TestTransferToANodeThatIsAway(t *testing.T) {
 		leads := c.leader()
 		leader := c.nodes[leads]
 		c.stop(away)
-		eventually(t, "the leader notices", func() bool { return leader.peers.isAway(away) })
+		eventually(t, "the leader notices", func() bool { return leader.peers.isUnreachable(away) })
 		for i := range 3 {
 			create(t, leader, fmt.Sprintf("before-%d", i)) // which the other does not have
-			if err := leader.Transfer(t.Context(), away); !hasCode(err, CodeUnavailable) {
+			if err := leader.TransferLeadership(t.Context(), away); !hasCode(err, CodeUnavailable) {
 				t.Errorf("transfer to node %d: got %v, want %s", away, err, CodeUnavailable)
 			}
 		}
 		create(t, leader, "meanwhile")
-		if err := leader.Transfer(t.Context(), 0); err != nil {
+		if err := leader.TransferLeadership(t.Context(), 0); err != nil {
 			t.Fatalf("transfer to whoever is there: %v", err)
 		}
 		if got := c.leader(); got == leads || got == away {
@@ -225,7 +225,7 @@ func TestRecover(t *testing.T) {
 
 func TestACandidateKnowsNoLeader(t *testing.T) {
 	for state, want := range map[raft.RaftState]uint16{raft.Follower: 2, raft.Leader: 2, raft.Candidate: 0} {
-		if got := leaderIn(state, serverID(2)); got != want {
+		if got := effectiveLeader(state, serverID(2)); got != want {
 			t.Errorf("%s: got %d, want %d", state, got, want)
 		}
 	}
@@ -299,7 +299,7 @@ func TestALeaderKeepsWhatWasAgreed(t *testing.T) {
 			t.Fatal(err)
 		}
 		to := c.follower()
-		if err := c.nodes[c.leader()].Transfer(t.Context(), to); err != nil {
+		if err := c.nodes[c.leader()].TransferLeadership(t.Context(), to); err != nil {
 			t.Fatal(err)
 		}
 		create := newAccount{ID: "after", Tier: "agreed"}

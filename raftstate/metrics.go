@@ -10,9 +10,9 @@ import (
 // metrics of this package. Those of hashicorp/raft are off, as they would go through a sink of the
 // whole process.
 type metrics struct {
-	commands *prometheus.CounterVec // by kind
-	apply    prometheus.Histogram
-	leader   prometheus.Gauge
+	commands      *prometheus.CounterVec // by kind
+	applyDuration prometheus.Histogram
+	isLeader      prometheus.Gauge
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -20,11 +20,11 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	m := &metrics{
 		commands: factory.NewCounterVec(prometheus.CounterOpts{Name: "forebay_raft_commands_total",
 			Help: "Commands that this node has applied to the replicated state."}, []string{"kind"}),
-		apply: factory.NewHistogram(prometheus.HistogramOpts{Name: "forebay_raft_apply_duration_seconds",
+		applyDuration: factory.NewHistogram(prometheus.HistogramOpts{Name: "forebay_raft_apply_duration_seconds",
 			Help:                        "Time from proposing a command on this node to its being applied.",
 			Buckets:                     []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10},
 			NativeHistogramBucketFactor: 1.1, NativeHistogramMaxBucketNumber: 160, NativeHistogramMinResetDuration: time.Hour}),
-		leader: factory.NewGauge(prometheus.GaugeOpts{Name: "forebay_raft_leader",
+		isLeader: factory.NewGauge(prometheus.GaugeOpts{Name: "forebay_raft_leader",
 			Help: "1 while this node leads the group, else 0."}),
 	}
 	for kind := range commandKinds { // so that they are there before the first command

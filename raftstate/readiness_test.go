@@ -12,10 +12,10 @@ import (
 // however much is committed meanwhile.
 func TestReadyWhileTheGroupGoesOn(t *testing.T) {
 	t.Parallel()
-	s := &shared{fsm: bareFSM(nil), first: make(chan struct{})}
-	s.seen.Store(s.fsm)
-	r := readiness{state: s, peers: &peers{seen: map[uint16]peer{}},
-		replica: &replica{cfg: Config{Logger: slog.New(slog.DiscardHandler)}}}
+	s := &replicatedState{fsm: bareFSM(nil), firstReady: make(chan struct{})}
+	s.visible.Store(s.fsm)
+	r := readiness{state: s, peers: &peerSet{byNode: map[uint16]peerInfo{}},
+		server: &raftServer{cfg: Config{Logger: slog.New(slog.DiscardHandler)}}}
 	for _, look := range []struct {
 		member       bool
 		leader, here uint64
@@ -24,9 +24,9 @@ func TestReadyWhileTheGroupGoesOn(t *testing.T) {
 		{true, 100, 40, false}, {true, 200, 99, false}, {true, 300, 100, true}, {true, 400, 250, true},
 		{false, 500, 300, false}, {true, 500, 300, false}, {true, 600, 500, true}, // removed, and added again
 	} {
-		r.peers.seen[2] = peer{pong: pong{Led: true, Member: look.member, Command: look.leader}, at: time.Now()}
-		s.fsm.index.Store(look.here)
-		r.judge()
+		r.peers.byNode[2] = peerInfo{pong: pong{IsActiveLeader: true, SenderIsMember: look.member, CommandIndex: look.leader}, lastResponse: time.Now()}
+		s.fsm.publishedIndex.Store(look.here)
+		r.evaluate()
 		if s.ready.Load() != look.want {
 			t.Errorf("with %d of %d, member %v: got %v, want %v", look.here, look.leader, look.member, !look.want, look.want)
 		}
@@ -37,7 +37,7 @@ func TestReadyWhileTheGroupGoesOn(t *testing.T) {
 func TestPongOfAnEarlierVersion(t *testing.T) {
 	t.Parallel()
 	var p pong
-	if err := json.Unmarshal([]byte(`{"node":2,"leader":2,"caught_up":true,"member":true,"note":"e30="}`), &p); err != nil || !p.Led {
+	if err := json.Unmarshal([]byte(`{"node":2,"leader":2,"caught_up":true,"member":true,"note":"e30="}`), &p); err != nil || !p.IsActiveLeader {
 		t.Errorf("got %+v %v", p, err)
 	}
 }

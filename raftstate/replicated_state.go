@@ -17,56 +17,56 @@ import (
 
 const (
 	commandTimeout = 10 * time.Second      // bounds a change whose context has no earlier deadline
-	tryLimit       = 3 * time.Second       // bounds one try of a command; the next one may find another leader
-	retryPause     = 50 * time.Millisecond // between two tries
+	attemptTimeout = 3 * time.Second       // bounds one try of a command; the next one may find another leader
+	retryInterval  = 50 * time.Millisecond // between two tries
 
-	callPropose  = "raft/propose"
-	codeNotTaken = "not_applied"
-	codeRefused  = "rejected" // every node would refuse the command
+	rpcPropose     = "raft/propose"
+	codeNotApplied = "not_applied"
+	codeRejected   = "rejected" // every node would refuse the command
 )
 
-// shared is the state that all nodes share, as this node reads and changes it.
-type shared struct {
-	fsm   *fsm                // the state as raft has it
-	seen  atomic.Pointer[fsm] // the state that this node goes by: fsm, or what its disk had until it has caught up
-	ready atomic.Bool         // this node is a member and has caught up; every request asks
-	lost  atomic.Bool         // see WithoutQuorum
-	once  sync.Once           // closes first
-	first chan struct{}       // closed when ready is first true
+// replicatedState is the state that all nodes share, as this node reads and changes it.
+type replicatedState struct {
+	fsm        *fsm                // the state as raft has it
+	visible    atomic.Pointer[fsm] // the state that this node goes by: fsm, or what its disk had until it has caught up
+	ready      atomic.Bool         // this node is a member and has caught up; every request asks
+	quorumLost atomic.Bool         // see WithoutQuorum
+	readyOnce  sync.Once           // closes first
+	firstReady chan struct{}       // closed when ready is first true
 
-	replica *replica
-	peers   *peers
-	halted  context.Context // ends, with the reason, just before Config.Fatal is called
+	server *raftServer
+	peers  *peerSet
+	halted context.Context // ends, with the reason, just before Config.Fatal is called
 }
 
-// read returns the state that this node goes by. It is locked for reading until done is called.
-func (s *shared) read() (m *fsm, done func()) {
-	m = s.seen.Load()
+// lockForRead returns the state that this node goes by. It is locked for reading until done is called.
+func (s *replicatedState) lockForRead() (m *fsm, unlock func()) {
+	m = s.visible.Load()
 	m.mu.RLock()
 	return m, m.mu.RUnlock
 }
 
-// read returns what f finds in the state that this node goes by.
-func read[T any](s *shared, f func(*fsm) T) T {
-	m, done := s.read()
-	defer done()
+// readState returns what f finds in the state that this node goes by.
+func readState[T any](s *replicatedState, f func(*fsm) T) T {
+	m, unlock := s.lockForRead()
+	defer unlock()
 	return f(m)
 }
 
-// serve has this node answer requests from now on.
-func (s *shared) serve() {
+// markReady has this node answer requests from now on.
+func (s *replicatedState) markReady() {
 	s.ready.Store(true)
-	s.once.Do(func() { close(s.first) })
+	s.readyOnce.Do(func() { close(s.firstReady) })
 }
 
-// WaitLeader returns once the group has a leader and this node has caught up with it. From then on,
+// WaitReady returns once the group has a leader and this node has caught up with it. From then on,
 // keys are known and accounts can be changed. It also returns, with the reason, when Config.Fatal
 // has been called.
-func (s *shared) WaitLeader(ctx context.Context) error {
+func (s *replicatedState) WaitReady(ctx context.Context) error {
 	select {
 	case <-s.halted.Done():
 		return context.Cause(s.halted)
-	case <-s.first:
+	case <-s.firstReady:
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("wait for a leader: %w", context.Cause(ctx))
@@ -75,20 +75,22 @@ func (s *shared) WaitLeader(ctx context.Context) error {
 
 // WithoutQuorum reports whether this node has had no leader that answers it for ten seconds. It
 // then serves by what it knows: accounts and keys are as its snapshot and its log have them.
-func (s *shared) WithoutQuorum() bool { return s.lost.Load() }
+func (s *replicatedState) WithoutQuorum() bool { return s.quorumLost.Load() }
 
-// Origin names the accounts that this node has. They keep that name after a restore or a recovery.
+// ClusterID names the accounts that this node has. They keep that name after a restore or a recovery.
 // Empty means none yet.
-func (s *shared) Origin() string { return *s.seen.Load().origin.Load() }
+func (s *replicatedState) ClusterID() string { return *s.visible.Load().publishedClusterID.Load() }
 
-// Seal is a secret that only the nodes of this group have. It stays the same for as long as Origin
+// SigningSecret is a secret that only the nodes of this group have. It stays the same for as long as Origin
 // does. Unlike the names of groups, it is never shown or logged.
-func (s *shared) Seal() string { return read(s, func(m *fsm) string { return m.Seal }) }
+func (s *replicatedState) SigningSecret() string {
+	return readState(s, func(m *fsm) string { return m.SigningSecret })
+}
 
 // propose has the group carry out a command, and returns what it came to in this node's own state.
 // It tries until the command is applied here, ctx ends or commandTimeout has passed. All tries have
 // the same request id, and only the first that is applied counts.
-func (s *shared) propose(ctx context.Context, kind string, cmd any) (answer any, err error) {
+func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (answer any, err error) {
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("%s: %w", kind, err)
@@ -101,119 +103,119 @@ func (s *shared) propose(ctx context.Context, kind string, cmd any) (answer any,
 		return nil, fmt.Errorf("encode: %w", err)
 	}
 	c := newCommand(kind, body)
-	applied, done := s.fsm.expect(c.request)
-	defer done()
+	applied, unlock := s.fsm.watchResult(c.id)
+	defer unlock()
 
 	start := time.Now()
-	failed := ErrNotReady
+	failure := ErrNotReady
 	for {
-		err := s.try(ctx, c)
-		if refusal, ok := errors.AsType[*peernet.Error](err); ok && refusal.Code == codeRefused {
-			return nil, refusal
+		err := s.sendToLeader(ctx, c)
+		if rejection, ok := errors.AsType[*peernet.Error](err); ok && rejection.Code == codeRejected {
+			return nil, rejection
 		}
-		pause := time.After(retryPause)
+		retry := time.After(retryInterval)
 		if err == nil { // the group has agreed, and this node will apply the command
-			pause, err = nil, errDeadline
+			retry, err = nil, errRaftTimeout
 		}
-		if !errors.Is(err, errNotTaken) {
-			failed = ErrUnknownOutcome
+		if !errors.Is(err, errNotApplied) {
+			failure = ErrUnknownOutcome
 		}
 		select {
 		case answer := <-applied:
-			s.fsm.metrics.apply.Observe(time.Since(start).Seconds())
+			s.fsm.metrics.applyDuration.Observe(time.Since(start).Seconds())
 			return answer, nil
-		case <-pause:
+		case <-retry:
 		case <-s.halted.Done():
 			return nil, fmt.Errorf("%w: %w", ErrUnknownOutcome, context.Cause(s.halted))
 		case <-ctx.Done():
-			return nil, fmt.Errorf("%w: %w", failed, err)
+			return nil, fmt.Errorf("%w: %w", failure, err)
 		}
-		if s.replica.isClosed() {
-			return nil, fmt.Errorf("%w: %w", failed, ErrClosed)
+		if s.server.isClosed() {
+			return nil, fmt.Errorf("%w: %w", failure, ErrClosed)
 		}
 	}
 }
 
-// change has the group carry out a command, once this node is ready. If a command makes no sense,
+// execute has the group carry out a command, once this node is ready. If a command makes no sense,
 // the error is its own. If the group refuses it, the error is a *rejection.Error.
-func (s *shared) change(ctx context.Context, kind string, cmd any) error {
-	_, err := changed[any](ctx, s, kind, cmd)
+func (s *replicatedState) execute(ctx context.Context, kind string, cmd any) error {
+	_, err := executeWithResult[any](ctx, s, kind, cmd)
 	return err
 }
 
-// changed does the same, and returns what the command came to.
-func changed[R any](ctx context.Context, s *shared, kind string, cmd any) (result R, err error) {
-	if err := s.leaderless(); err != nil {
+// executeWithResult does the same, and returns what the command came to.
+func executeWithResult[R any](ctx context.Context, s *replicatedState, kind string, cmd any) (result R, err error) {
+	if err := s.checkHasLeader(); err != nil {
 		return result, err
 	}
-	if err := s.WaitLeader(ctx); err != nil {
+	if err := s.WaitReady(ctx); err != nil {
 		return result, fmt.Errorf("%w: %w", ErrNotReady, err)
 	}
-	if err := validate(cmd); err != nil {
+	if err := validateCommand(cmd); err != nil {
 		return result, err
 	}
 	answer, err := s.propose(ctx, kind, cmd)
 	if err != nil {
 		return result, err
 	}
-	if refusal, ok := answer.(error); ok {
-		return result, refusal
+	if rejection, ok := answer.(error); ok {
+		return result, rejection
 	}
 	if answer != nil {
 		result = answer.(R)
 	}
-	s.spread(ctx)
+	s.waitForPropagation(ctx)
 	return result, nil
 }
 
-// leaderless returns an error, for operators, if nothing can be changed because the group has lost
+// checkHasLeader returns an error, for operators, if nothing can be changed because the group has lost
 // its quorum. It is ErrNotReady and a *peernet.Error.
-func (s *shared) leaderless() error {
-	if !s.lost.Load() || s.replica.Leader() != 0 {
+func (s *replicatedState) checkHasLeader() error {
+	if !s.quorumLost.Load() || s.server.Leader() != 0 {
 		return nil
 	}
 	return fmt.Errorf("%w: %w", ErrNotReady, peernet.NewError(CodeUnavailable, "the cluster has no leader, so nothing can be changed: "+
-		s.peers.missing(s.peers.others())+". Start the nodes that had a state. If those are lost for good, stop this one, "+
+		s.peers.missing(s.peers.otherNodes())+". Start the nodes that had a state. If those are lost for good, stop this one, "+
 		"run `forebay cluster recover`, and start it"))
 }
 
-// try hands the command to the leader once.
-func (s *shared) try(ctx context.Context, c command) error {
-	ctx, cancel := context.WithTimeout(ctx, tryLimit)
+// sendToLeader hands the command to the leader once.
+func (s *replicatedState) sendToLeader(ctx context.Context, c command) error {
+	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
-	_, err := s.peers.askLeader(ctx, callPropose, c.encode())
-	if code := peernet.CodeOf(err); code == codeNotTaken || code == peernet.CodeUnknownRPC {
-		err = fmt.Errorf("%w: %w", errNotTaken, err)
+	_, err := s.peers.callLeader(ctx, rpcPropose, c.encode())
+	if code := peernet.CodeOf(err); code == codeNotApplied || code == peernet.CodeUnknownRPC {
+		err = fmt.Errorf("%w: %w", errNotApplied, err)
 	}
 	return err
 }
 
-// answerPropose is the leader's side of try. It never passes a command on to another node.
-func (s *shared) answerPropose(ctx context.Context, from uint16, text []byte) ([]byte, error) {
-	c, err := decodeCommand(text)
-	if err == nil && c.kind == "lease" && from != s.replica.cfg.NodeID {
+// handlePropose is the leader's side of try. It never passes a command on to another node.
+func (s *replicatedState) handlePropose(ctx context.Context, from uint16, body []byte) ([]byte, error) {
+	c, err := decodeCommand(body)
+	if err == nil && c.kind == "lease" && from != s.server.cfg.NodeID {
 		err = errors.New("leases have a call of their own") // it checks that a node asks only for itself
 	}
 	if err == nil {
-		err = c.check()
+		err = c.validate()
 	}
 	if err == nil {
-		err = s.knownToAll(commandKinds[c.kind].since)
+		err = s.checkVersionSupported(commandKinds[c.kind].minVersion)
 	}
 	if err != nil {
-		return nil, peernet.NewError(codeRefused, err.Error())
+		return nil, peernet.NewError(codeRejected, err.Error())
 	}
-	if err = s.apply(ctx, c); errors.Is(err, errNotTaken) {
-		err = peernet.NewError(codeNotTaken, err.Error())
+	if err = s.applyAsLeader(ctx, c); errors.Is(err, errNotApplied) {
+		err = peernet.NewError(codeNotApplied, err.Error())
 	}
 	return nil, err
 }
 
-// knownToAll refuses a command of a version that a member does not know: that node would skip it,
+// checkVersionSupported refuses a command of a version that a member does not know: that node would skip it,
 // and the others would not. A node that has not answered yet is taken to know the first version.
-func (s *shared) knownToAll(version byte) error {
-	for _, node := range s.peers.others() {
-		if version > firstVersion && s.peers.get(node).Commands < version {
+func (s *replicatedState) checkVersionSupported(version byte) error {
+	for _, node := range s.peers.otherNodes() {
+		if version > minCommandVersion && s.peers.get(node).MaxCommandVersion < version {
 			return fmt.Errorf("node %d runs an older version of forebay, which does not know this change: "+
 				"upgrade that node first", node)
 		}
@@ -221,47 +223,47 @@ func (s *shared) knownToAll(version byte) error {
 	return nil
 }
 
-// apply stamps a command, as only the leader may, and gives it to raft.
-func (s *shared) apply(ctx context.Context, c command) error {
-	r := s.replica
+// applyAsLeader stamps a command, as only the leader may, and gives it to raft.
+func (s *replicatedState) applyAsLeader(ctx context.Context, c command) error {
+	r := s.server
 	term := r.raft.CurrentTerm()
 	var ok bool
 	if c.stamp, ok = r.clock.Stamp(term); !ok || r.raft.CurrentTerm() != term {
-		return fmt.Errorf("%w: this node does not lead, or not yet", errNotTaken)
+		return fmt.Errorf("%w: this node does not lead, or not yet", errNotApplied)
 	}
-	err := r.await(ctx, func() error {
-		return r.raft.Apply(c.encode(), tryLimit/2).Error() // so raft can still say that it has not taken the command
+	err := r.awaitFuture(ctx, func() error {
+		return r.raft.Apply(c.encode(), attemptTimeout/2).Error() // so raft can still say that it has not taken the command
 	})
-	for _, before := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress, raft.ErrEnqueueTimeout,
+	for _, notApplied := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress, raft.ErrEnqueueTimeout,
 		raft.ErrRaftShutdown, ErrClosed} {
-		if errors.Is(err, before) {
-			return fmt.Errorf("%w: %w", errNotTaken, err)
+		if errors.Is(err, notApplied) {
+			return fmt.Errorf("%w: %w", errNotApplied, err)
 		}
 	}
 	return err
 }
 
 const (
-	spreadLimit = 500 * time.Millisecond // how long spread waits, apart from a last round of pings
-	spreadLook  = 5 * time.Millisecond   // the pause before it asks again
+	propagationTimeout      = 500 * time.Millisecond // how long spread waits, apart from a last round of pings
+	propagationPollInterval = 5 * time.Millisecond   // the pause before it asks again
 )
 
-// spread waits until all other nodes that answer have applied what this one has. So whoever is told
-// of a new key can use it on any node at once. If that takes longer than spreadLimit, the change
+// waitForPropagation waits until all other nodes that answer have applied what this one has. So whoever is told
+// of a new key can use it on any node at once. If that takes longer than propagationTimeout, the change
 // has been made all the same.
-func (s *shared) spread(ctx context.Context) {
-	index := s.fsm.index.Load()
-	ctx, cancel := context.WithTimeout(ctx, spreadLimit)
+func (s *replicatedState) waitForPropagation(ctx context.Context) {
+	index := s.fsm.publishedIndex.Load()
+	ctx, cancel := context.WithTimeout(ctx, propagationTimeout)
 	defer cancel()
 	for {
-		behind := slices.DeleteFunc(s.peers.others(), func(node uint16) bool {
-			seen := s.peers.get(node)
-			return seen.Command >= index || seen.away()
+		behind := slices.DeleteFunc(s.peers.otherNodes(), func(node uint16) bool {
+			info := s.peers.get(node)
+			return info.CommandIndex >= index || info.pingFailed()
 		})
 		if len(behind) == 0 || ctx.Err() != nil {
 			return
 		}
 		s.peers.pingAll(context.WithoutCancel(ctx), behind, pingTimeout)
-		time.Sleep(spreadLook)
+		time.Sleep(propagationPollInterval)
 	}
 }

@@ -83,13 +83,13 @@ func TestDumpAndRestore(t *testing.T) {
 		texts := w.populate(t, 3)
 		dump := w.dump(t)
 		dir := filepath.Join(t.TempDir(), "raft")
-		if err := Restore(1, dir, "", strings.NewReader(dump[:len(dump)-5])); err == nil {
+		if err := RestoreBackup(1, dir, "", strings.NewReader(dump[:len(dump)-5])); err == nil {
 			t.Error("a dump that is cut short was restored")
 		}
 		if _, err := os.Stat(dir); err == nil {
 			t.Error("a dump that was refused left a directory")
 		}
-		if err := Restore(1, dir, "", strings.NewReader(dump)); err != nil {
+		if err := RestoreBackup(1, dir, "", strings.NewReader(dump)); err != nil {
 			t.Fatal(err)
 		}
 		for range 2 {
@@ -97,10 +97,10 @@ func TestDumpAndRestore(t *testing.T) {
 			if _, err := again.Authenticate(texts[2], noName); err != nil {
 				t.Errorf("a restored key: %v", err)
 			}
-			if got, want := again.Origin(), w.Origin(); got != want || got == "" {
+			if got, want := again.ClusterID(), w.ClusterID(); got != want || got == "" {
 				t.Errorf("the accounts are those of %q, want %q", got, want)
 			}
-			if got, want := again.Seal(), w.Seal(); got != want || len(got) < 26 || strings.Contains(w.logged()+again.logged(), got) {
+			if got, want := again.SigningSecret(), w.SigningSecret(); got != want || len(got) < 26 || strings.Contains(w.logged()+again.logged(), got) {
 				t.Errorf("links are signed with %q, want %q, which is logged nowhere", got, want)
 			}
 			again.stop()
@@ -119,7 +119,7 @@ func TestDumpAndRestore(t *testing.T) {
 		}
 		w.stop()
 		dir = filepath.Join(t.TempDir(), "raft")
-		if err := Restore(1, dir, w.cfg.Dir, strings.NewReader(dump)); err != nil {
+		if err := RestoreBackup(1, dir, w.cfg.Dir, strings.NewReader(dump)); err != nil {
 			t.Fatal(err)
 		}
 		again := open(t, dir).wait(t)
@@ -138,17 +138,17 @@ func TestACommandOfANewerVersion(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		leader := c.nodes[c.leader()]
-		if err := leader.knownToAll(commandVersion); err != nil {
+		if err := leader.checkVersionSupported(maxCommandVersion); err != nil {
 			t.Errorf("one that all know: %v", err)
 		}
-		if err := leader.knownToAll(commandVersion + 1); err == nil || !strings.Contains(err.Error(), "upgrade that node first") {
+		if err := leader.checkVersionSupported(maxCommandVersion + 1); err == nil || !strings.Contains(err.Error(), "upgrade that node first") {
 			t.Errorf("one that others do not know: %v", err)
 		}
 		node := c.follower()
 		w := c.nodes[node]
 		newer := &raft.Log{Index: w.raft.LastIndex() + 1, Term: 1, Type: raft.LogCommand,
-			Data: reversion(newCommand("later", nil).encode(), commandVersion+1)}
-		if err := w.watch.StoreLogs([]*raft.Log{newer}); err == nil ||
+			Data: reversion(newCommand("later", nil).encode(), maxCommandVersion+1)}
+		if err := w.watchdog.StoreLogs([]*raft.Log{newer}); err == nil ||
 			!strings.Contains(err.Error(), "this program knows 4: another version of forebay wrote it") {
 			t.Errorf("store it: %v", err)
 		}
@@ -207,8 +207,8 @@ func TestANewLeaderDoesNotSayWhoHasCaughtUp(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer g.Close()
-		eventually(t, "raft leads", g.replica.leads)
-		if text, err := g.answerPing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"caught_up":false`) {
+		eventually(t, "raft leads", g.server.isLeader)
+		if text, err := g.handlePing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"caught_up":false`) {
 			t.Errorf("it says that it leads, and has not taken the lead: Run does: %s, %v", text, err)
 		}
 	})
@@ -226,7 +226,7 @@ func TestAloneAfterARestart(t *testing.T) {
 			c.stop(n)
 		}
 		w := c.start(1)
-		if owner, _ := w.PlanOf("a"); owner.ID != "a" {
+		if owner, _ := w.AccountAndPlan("a"); owner.ID != "a" {
 			t.Error("it does not know the account at its start")
 		}
 		w.wait(t)

@@ -9,8 +9,8 @@ import (
 )
 
 // Snapshot writes a snapshot to the directory now.
-func (r *replica) Snapshot(ctx context.Context) error {
-	err := r.await(ctx, func() error { return r.raft.Snapshot().Error() })
+func (r *raftServer) Snapshot(ctx context.Context) error {
+	err := r.awaitFuture(ctx, func() error { return r.raft.Snapshot().Error() })
 	if err != nil && !errors.Is(err, raft.ErrNothingNewToSnapshot) {
 		return fmt.Errorf("snapshot raft state: %w", err)
 	}

@@ -27,20 +27,20 @@ func TestAStartOnAFullDisk(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		cfg := Config{NodeID: 1, Dir: closedDir(t, false), Settings: settings("basic")}.withDefaults()
-		disk, _, err := openDisk(&cfg)
+		disk, _, err := openStorage(&cfg)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer disk.Close()
 		fatal := func(err error) { t.Error(err) }
-		r := &replica{cfg: cfg, disk: disk, watch: disk.NewWatchdog(fatal)}
-		r.watch.StableStore = fullStore{disk.Log}
+		r := &raftServer{cfg: cfg, disk: disk, watchdog: disk.NewWatchdog(fatal)}
+		r.watchdog.StableStore = fullStore{disk.Log}
 		p := newPeers(cfg, r)
-		if err := p.open(peernet.BackupInfo{}); err != nil {
+		if err := p.openNet(peernet.BackupInfo{}); err != nil {
 			t.Fatal(err)
 		}
 		defer p.net.Close()
-		if err := assemble(p, t.Context(), fatal).start(); !errors.Is(err, syscall.ENOSPC) ||
+		if err := newNode(p, t.Context(), fatal).startRaft(); !errors.Is(err, syscall.ENOSPC) ||
 			errors.As(err, new(*storage.CorruptError)) {
 			t.Errorf("got %v, want ENOSPC and no damage", err)
 		}

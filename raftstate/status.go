@@ -7,31 +7,31 @@ import (
 )
 
 // Status does not wait for anything.
-func (g *Group) Status() roster.Status {
-	certificate, authority := g.Net.CertificateExpiry()
-	if !g.replica.started.Load() {
-		s := roster.Status{Role: "empty", CertExpiresAt: certificate, CAExpiresAt: authority}
-		if waits := g.founding.waits.Load(); waits != nil {
-			s.WaitingFor = *waits
+func (n *Node) Status() roster.Status {
+	certExpiry, caExpiry := n.Net.CertificateExpiry()
+	if !n.server.started.Load() {
+		s := roster.Status{Role: "empty", CertExpiresAt: certExpiry, CAExpiresAt: caExpiry}
+		if waitingFor := n.bootstrapper.waitingFor.Load(); waitingFor != nil {
+			s.WaitingFor = *waitingFor
 		}
 		return s
 	}
-	r := g.replica.raft
+	r := n.server.raft
 	s := roster.Status{
-		Ready:         g.ready.Load(),
+		Ready:         n.ready.Load(),
 		Role:          strings.ToLower(r.State().String()),
 		Term:          r.CurrentTerm(),
-		Leader:        g.replica.Leader(),
+		Leader:        n.server.Leader(),
 		AppliedIndex:  r.AppliedIndex(),
-		Members:       g.Members.All(),
-		NotMember:     g.readiness.expelled.Load(),
-		CertExpiresAt: certificate,
-		CAExpiresAt:   authority,
+		Members:       n.Members.List(),
+		NotMember:     n.readiness.notMember.Load(),
+		CertExpiresAt: certExpiry,
+		CAExpiresAt:   caExpiry,
 	}
-	if s.Leader == 0 && !g.peers.newer() {
-		s.WaitingFor = g.peers.missing(g.peers.others())
-	} else if s.Leader == 0 || g.WithoutQuorum() {
-		s.WaitingFor = g.readiness.unready()
+	if s.Leader == 0 && !n.peers.hasNewerState() {
+		s.WaitingFor = n.peers.missing(n.peers.otherNodes())
+	} else if s.Leader == 0 || n.WithoutQuorum() {
+		s.WaitingFor = n.readiness.notReadyReason()
 	}
 	return s
 }

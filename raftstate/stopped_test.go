@@ -21,7 +21,7 @@ func (c *cluster) asks(node uint16) Config {
 // elsewhere wants a node that may begin anew to get its accounts from another one: from any, if that is 0.
 func (c *cluster) elsewhere(t *testing.T, node uint16) uint16 {
 	t.Helper()
-	from, err := Elsewhere(t.Context(), c.asks(node))
+	from, err := FindStateSource(t.Context(), c.asks(node))
 	if err != nil || from == node {
 		t.Errorf("node %d gets its accounts from node %d, %v", node, from, err)
 	}
@@ -31,7 +31,7 @@ func (c *cluster) elsewhere(t *testing.T, node uint16) uint16 {
 // nowhere wants the question refused, with these words.
 func (c *cluster) nowhere(t *testing.T, node uint16, words ...string) {
 	t.Helper()
-	from, err := Elsewhere(t.Context(), c.asks(node))
+	from, err := FindStateSource(t.Context(), c.asks(node))
 	for _, want := range words {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("node %d gets its accounts from node %d, %v; want an error that says %q", node, from, err, want)
@@ -81,7 +81,7 @@ func TestBeginAnew(t *testing.T) {
 
 		// An older backup is no reason to give up what is newer.
 		c.stop(2)
-		if err := Restore(2, c.dirs[2], "", strings.NewReader(backup)); err != nil {
+		if err := RestoreBackup(2, c.dirs[2], "", strings.NewReader(backup)); err != nil {
 			t.Fatal(err)
 		}
 		c.start(2)
@@ -111,7 +111,7 @@ func TestBeginAnewWithANewerBackupElsewhere(t *testing.T) {
 		c.stop(1)
 		c.stop(2)
 		c.lose(t, 1, 2)
-		if err := Restore(2, c.dirs[2], "", strings.NewReader(backup)); err != nil {
+		if err := RestoreBackup(2, c.dirs[2], "", strings.NewReader(backup)); err != nil {
 			t.Fatal(err)
 		}
 		c.start(1)

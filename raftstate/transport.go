@@ -23,18 +23,18 @@ import (
 // pause early: a node that came back would get no entries for the rest of it, and would not be
 // ready.
 type transport struct {
-	peers *peers
-	calls chan raft.RPC  // from other nodes
-	beat  func(raft.RPC) // answers heartbeats, even while raft is busy
+	peers            *peerSet
+	incoming         chan raft.RPC  // from other nodes
+	heartbeatHandler func(raft.RPC) // answers heartbeats, even while raft is busy
 }
 
-func (t *transport) Consumer() <-chan raft.RPC { return t.calls }
+func (t *transport) Consumer() <-chan raft.RPC { return t.incoming }
 func (t *transport) LocalAddr() raft.ServerAddress {
 	return raft.ServerAddress(serverID(t.peers.cfg.NodeID))
 }
 func (t *transport) EncodePeer(id raft.ServerID, _ raft.ServerAddress) []byte { return []byte(id) }
 func (t *transport) DecodePeer(id []byte) raft.ServerAddress                  { return raft.ServerAddress(id) }
-func (t *transport) SetHeartbeatHandler(beat func(raft.RPC))                  { t.beat = beat }
+func (t *transport) SetHeartbeatHandler(handler func(raft.RPC))               { t.heartbeatHandler = handler }
 
 // AppendEntriesPipeline refuses: with pipelining, a follower can get stuck until the leader
 // restarts (hashicorp/raft issue 612).
@@ -44,67 +44,67 @@ func (t *transport) AppendEntriesPipeline(
 	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
-func (t *transport) RequestVote(id raft.ServerID, _ raft.ServerAddress, q *raft.RequestVoteRequest,
-	r *raft.RequestVoteResponse) error {
-	return t.call(id, q, r, nil)
+func (t *transport) RequestVote(id raft.ServerID, _ raft.ServerAddress, req *raft.RequestVoteRequest,
+	resp *raft.RequestVoteResponse) error {
+	return t.call(id, req, resp, nil)
 }
 
 func (t *transport) RequestPreVote(
-	id raft.ServerID, _ raft.ServerAddress, q *raft.RequestPreVoteRequest,
-	r *raft.RequestPreVoteResponse,
+	id raft.ServerID, _ raft.ServerAddress, req *raft.RequestPreVoteRequest,
+	resp *raft.RequestPreVoteResponse,
 ) error {
-	return t.call(id, q, r, nil)
+	return t.call(id, req, resp, nil)
 }
 
-func (t *transport) TimeoutNow(id raft.ServerID, _ raft.ServerAddress, q *raft.TimeoutNowRequest,
-	r *raft.TimeoutNowResponse) error {
-	return t.call(id, q, r, nil)
+func (t *transport) TimeoutNow(id raft.ServerID, _ raft.ServerAddress, req *raft.TimeoutNowRequest,
+	resp *raft.TimeoutNowResponse) error {
+	return t.call(id, req, resp, nil)
 }
 
 func (t *transport) AppendEntries(
-	id raft.ServerID, _ raft.ServerAddress, q *raft.AppendEntriesRequest,
-	r *raft.AppendEntriesResponse,
+	id raft.ServerID, _ raft.ServerAddress, req *raft.AppendEntriesRequest,
+	resp *raft.AppendEntriesResponse,
 ) error {
-	if t.peers.replica.watch.IsStalled() {
-		t.peers.beat(nodeOf(id), false)
-		return errStalled
+	if t.peers.server.watchdog.IsStalled() {
+		t.peers.recordHeartbeat(parseNodeID(id), false)
+		return errDiskStalled
 	}
-	if isHeartbeat(q) { // raft sends these from a goroutine of their own, with short pauses
-		err := t.call(id, q, r, nil)
-		t.peers.beat(nodeOf(id), err == nil)
+	if isHeartbeat(req) { // raft sends these from a goroutine of their own, with short pauses
+		err := t.call(id, req, resp, nil)
+		t.peers.recordHeartbeat(parseNodeID(id), err == nil)
 		return err
 	}
-	return t.deliver(nodeOf(id), q.Term, func() error { return t.call(id, q, r, nil) })
+	return t.sendWhenReachable(parseNodeID(id), req.Term, func() error { return t.call(id, req, resp, nil) })
 }
 
 func (t *transport) InstallSnapshot(
-	id raft.ServerID, _ raft.ServerAddress, q *raft.InstallSnapshotRequest,
-	r *raft.InstallSnapshotResponse, content io.Reader,
+	id raft.ServerID, _ raft.ServerAddress, req *raft.InstallSnapshotRequest,
+	resp *raft.InstallSnapshotResponse, content io.Reader,
 ) error {
-	return t.deliver(nodeOf(id), q.Term, func() error {
-		text, err := io.ReadAll(content)
+	return t.sendWhenReachable(parseNodeID(id), req.Term, func() error {
+		data, err := io.ReadAll(content)
 		if err != nil {
 			return err
 		}
-		return t.call(id, q, r, text)
+		return t.call(id, req, resp, data)
 	})
 }
 
-// callPath returns the path under which nodes call each other with a request of raft's.
-func callPath(q any) string { return "raft/" + strings.TrimPrefix(fmt.Sprintf("%T", q), "*raft.") }
+// rpcPath returns the path under which nodes call each other with a request of raft's.
+func rpcPath(req any) string { return "raft/" + strings.TrimPrefix(fmt.Sprintf("%T", req), "*raft.") }
 
-// silence is how many heartbeats a call of raft's may take. The next one has to wait for it.
-const silence = 3
+// rpcTimeoutHeartbeats is how many heartbeats a call of raft's may take. The next one has to wait for it.
+const rpcTimeoutHeartbeats = 3
 
 // call has another node's raft answer. The content of a snapshot follows the request.
-func (t *transport) call(id raft.ServerID, q, answer any, content []byte) error {
-	const quick = 256 << 10 // bytes of content that take no longer than none
-	limit := silence * heartbeat * time.Duration(1+len(content)/quick)
-	ctx, cancel := context.WithTimeout(context.Background(), limit)
+func (t *transport) call(id raft.ServerID, req, answer any, content []byte) error {
+	const bytesPerTimeout = 256 << 10 // bytes of content that take no longer than none
+	timeout := rpcTimeoutHeartbeats * heartbeatTimeout * time.Duration(1+len(content)/bytesPerTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	body, err := json.Marshal(q)
+	body, err := json.Marshal(req)
 	if err == nil {
-		body, err = t.peers.net.Call(ctx, nodeOf(id), callPath(q), slices.Concat(body, []byte("\n"), content))
+		body, err = t.peers.net.Call(ctx, parseNodeID(id), rpcPath(req), slices.Concat(body, []byte("\n"), content))
 	}
 	if err != nil {
 		return err
@@ -112,29 +112,29 @@ func (t *transport) call(id raft.ServerID, q, answer any, content []byte) error 
 	return json.Unmarshal(body, answer)
 }
 
-// answerRaft has this node's raft answer requests of a type.
-func answerRaft[Q any](t *transport) {
-	t.peers.net.Handle(callPath(new(Q)), func(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
-		q, answer := new(Q), make(chan raft.RPCResponse, 1)
-		request, content, _ := bytes.Cut(body, []byte("\n"))
-		if err := json.Unmarshal(request, q); err != nil {
+// registerRaftRPC has this node's raft answer requests of a type.
+func registerRaftRPC[Q any](t *transport) {
+	t.peers.net.Handle(rpcPath(new(Q)), func(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
+		req, answer := new(Q), make(chan raft.RPCResponse, 1)
+		reqJSON, content, _ := bytes.Cut(body, []byte("\n"))
+		if err := json.Unmarshal(reqJSON, req); err != nil {
 			return nil, err
 		}
-		rpc := raft.RPC{Command: q, Reader: bytes.NewReader(content), RespChan: answer}
+		rpc := raft.RPC{Command: req, Reader: bytes.NewReader(content), RespChan: answer}
 		if entries, ok := rpc.Command.(*raft.AppendEntriesRequest); ok && isHeartbeat(entries) {
-			t.beat(rpc)
+			t.heartbeatHandler(rpc)
 		} else {
 			select {
-			case t.calls <- rpc:
+			case t.incoming <- rpc:
 			case <-ctx.Done():
 			}
 		}
 		select {
-		case a := <-answer:
-			if a.Error != nil {
-				return nil, a.Error
+		case resp := <-answer:
+			if resp.Error != nil {
+				return nil, resp.Error
 			}
-			return json.Marshal(a.Response)
+			return json.Marshal(resp.Response)
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
@@ -142,35 +142,35 @@ func answerRaft[Q any](t *transport) {
 }
 
 // isHeartbeat recognizes heartbeats as raft's own transport does.
-func isHeartbeat(q *raft.AppendEntriesRequest) bool {
-	return q.PrevLogEntry == 0 && q.PrevLogTerm == 0 && len(q.Entries) == 0 && q.LeaderCommitIndex == 0
+func isHeartbeat(req *raft.AppendEntriesRequest) bool {
+	return req.PrevLogEntry == 0 && req.PrevLogTerm == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
 }
 
-const awaitLook = 25 * time.Millisecond // how often deliver looks whether a node is back
+const reachabilityPollInterval = 25 * time.Millisecond // how often deliver looks whether a node is back
 
 var (
-	// errStalled is how a leader that cannot write stops leading: the others hear nothing from it
+	// errDiskStalled is how a leader that cannot write stops leading: the others hear nothing from it
 	// and elect another. It follows that one as soon as its disk answers again.
-	errStalled   = errors.New("the disk of this node does not answer: another is to lead")
-	errLeftAlone = errors.New("the node is away, and this one does not lead it any more")
+	errDiskStalled          = errors.New("the disk of this node does not answer: another is to lead")
+	errReplicationAbandoned = errors.New("the node is away, and this one does not lead it any more")
 )
 
-// deliver sends to a node. While that is away, it waits, and gives up when the node is no member
+// sendWhenReachable sends to a node. While that is away, it waits, and gives up when the node is no member
 // any more or this one does not lead in the term. After a failure the node is pinged at once: so
 // deliver knows that it is away before raft's pauses get long.
-func (t *transport) deliver(node uint16, term uint64, send func() error) error {
-	r, look := t.peers.replica, time.NewTicker(awaitLook)
-	defer look.Stop()
-	for t.peers.isAway(node) {
+func (t *transport) sendWhenReachable(node uint16, term uint64, send func() error) error {
+	r, ticker := t.peers.server, time.NewTicker(reachabilityPollInterval)
+	defer ticker.Stop()
+	for t.peers.isUnreachable(node) {
 		_, member := r.servers()[node]
-		if !member || r.isClosed() || !r.leads() || r.raft.CurrentTerm() != term {
-			return errLeftAlone
+		if !member || r.isClosed() || !r.isLeader() || r.raft.CurrentTerm() != term {
+			return errReplicationAbandoned
 		}
-		<-look.C
+		<-ticker.C
 	}
 	err := send()
 	if err != nil && !r.isClosed() {
-		t.peers.record(context.Background(), node, err)
+		t.peers.recordReachability(context.Background(), node, err)
 		t.peers.pingNow()
 	}
 	return err

@@ -21,7 +21,7 @@ import (
 // wholeFSM is an FSM with every part that an appliance's has.
 func wholeFSM(t interface{ Fatalf(string, ...any) }) *fsm {
 	m := newFSM(func(err error) { t.Fatalf("fatal: %v", err) }, newMetrics(nil))
-	m.keeper = breaker.New(breaker.Config{
+	m.breakerRegistry = breaker.New(breaker.Config{
 		Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: breaker.DefaultSettings(),
 		Logger: slog.New(slog.DiscardHandler),
 	})
@@ -43,7 +43,7 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 		kind = rapid.SampledFrom([]string{"settings", "update_account", "delete_account", "create_key", "revoke_key"}).Draw(t,
 			"account command")
 		cmd = map[string]any{
-			"settings":       configure{Settings: settings("basic", "premium")},
+			"settings":       configureCommand{Settings: settings("basic", "premium")},
 			"update_account": newAccount{ID: id, Tier: rapid.SampledFrom([]string{"basic", "premium"}).Draw(t, "tier")}.command(),
 			"delete_account": account.DeleteAccount{ID: message.AccountID(id)},
 			"create_key":     account.Key{ID: "keyaaaaaaaaa", Account: id},
@@ -57,7 +57,7 @@ func wholeEntry(t *rapid.T, open sessions) (kind string, body []byte) {
 		s.RateLimiting.Distributed = rapid.Bool().Draw(t, "distributed")
 		s.CircuitBreaker = breaker.Settings{FailureThreshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
 			RecoveryTime: time.Second}
-		kind, cmd = "settings", configure{Settings: s}
+		kind, cmd = "settings", configureCommand{Settings: s}
 	case "breaker_report":
 		kind, cmd = "breaker_report", breaker.Report{Node: node, Updates: []breaker.Update{{Service: "email",
 			Open: rapid.Bool().Draw(t, "closed")}}}
@@ -102,10 +102,10 @@ func wholeLogs() *rapid.Generator[[]*raft.Log] {
 		open, stamp := sessions{}, uint64(0)
 		add := func(kind string, body []byte) {
 			i := len(logs)
-			c := command{kind: kind, request: requestID{byte(i), 2}, stamp: stamp, body: body}
+			c := command{kind: kind, id: requestID{byte(i), 2}, stamp: stamp, body: body}
 			logs = append(logs, &raft.Log{Index: uint64(i + 1), Type: raft.LogCommand, Data: c.encode()})
 		}
-		add("settings", jsonOf(t, configure{Settings: settings("basic", "premium")}))
+		add("settings", jsonOf(t, configureCommand{Settings: settings("basic", "premium")}))
 		for range rapid.IntRange(1, 80).Draw(t, "length") {
 			stamp += rapid.SampledFrom([]uint64{0, 1, 300, 1100, 61_000}).Draw(t, "wait")
 			if rapid.IntRange(0, 6).Draw(t, "repeat") == 0 {
@@ -163,10 +163,10 @@ func applyAwaited(m *fsm, logs []*raft.Log, onResult func(any)) {
 			applyAll(m, l)
 			continue
 		}
-		applied, done := m.expect(requestID(l.Data[1:17]))
+		applied, unlock := m.watchResult(requestID(l.Data[1:17]))
 		m.Apply(l)
 		onResult(<-applied)
-		done()
+		unlock()
 	}
 }
 
@@ -174,31 +174,31 @@ func applyAwaited(m *fsm, logs []*raft.Log, onResult func(any)) {
 // so that it cannot fail by chance.
 func TestRandomLogsReachEveryPart(t *testing.T) {
 	t.Parallel()
-	seen := map[string]int{}
+	info := map[string]int{}
 	for seed := range 100 {
 		m := wholeFSM(t)
-		applyAwaited(m, wholeLogs().Example(seed), func(result any) { count(seen, result, m) })
+		applyAwaited(m, wholeLogs().Example(seed), func(result any) { count(info, result, m) })
 	}
 	for _, what := range []string{"tokens", "refusals", "held breakers", "closed gates", "accounts"} {
-		if seen[what] == 0 {
-			t.Errorf("no log came to %s: %v", what, seen)
+		if info[what] == 0 {
+			t.Errorf("no log came to %s: %v", what, info)
 		}
 	}
-	t.Logf("seen: %v", seen)
+	t.Logf("seen: %v", info)
 }
 
-func count(seen map[string]int, answer any, m *fsm) {
+func count(info map[string]int, answer any, m *fsm) {
 	if lease, ok := answer.(*limiter.Response); ok {
 		for _, g := range lease.Grants {
-			seen["tokens"] += int(g.Tokens)
+			info["tokens"] += int(g.Tokens)
 			if g.Reason != limiter.Allowed {
-				seen["refusals"]++
+				info["refusals"]++
 			}
 		}
 	}
-	if m.Gates.Overrides["email"].Mode == breaker.ForcedOpen {
-		seen["held breakers"]++
+	if m.Breakers.Overrides["email"].Mode == breaker.ForcedOpen {
+		info["held breakers"]++
 	}
-	seen["closed gates"] += len(m.Gates.Open)
-	seen["accounts"] += len(m.Accounts.Accounts(time.Now()))
+	info["closed gates"] += len(m.Breakers.Open)
+	info["accounts"] += len(m.Accounts.Accounts(time.Now()))
 }

@@ -114,7 +114,7 @@ func TestAccountStopsAndEnds(t *testing.T) {
 func billing(t *testing.T, c *appliancetest.Cluster) {
 	t.Helper()
 	ctx, third := t.Context(), c.Nodes[3].Admin
-	token, err := admin.Call[cluster.CreatedToken](ctx, third.Client, "POST /tokens", account.Operator{Name: "bills", Role: admin.RoleBilling})
+	token, err := admin.Call[cluster.CreateTokenResponse](ctx, third.Client, "POST /tokens", account.Operator{Name: "bills", Role: admin.RoleBilling})
 	must(t, "create a token", err)
 	b, err := admin.NewClient("http://"+c.Nodes[1].OpsAddr().String(), token.Secret)
 	must(t, "make a client", err)
@@ -124,7 +124,7 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 	if _, err := admin.Call[any](ctx, b, "GET /messages", nil); !problem.Is(err, problem.Forbidden) {
 		t.Errorf("the billing system asks for messages: %v", err)
 	}
-	whole, err := admin.Call[cluster.CreatedToken](ctx, third.Client, "POST /tokens", account.Operator{Name: "shop", Role: admin.RoleAdmin})
+	whole, err := admin.Call[cluster.CreateTokenResponse](ctx, third.Client, "POST /tokens", account.Operator{Name: "shop", Role: admin.RoleAdmin})
 	must(t, "create another token", err)
 	createsOnce(t, c, whole.Secret)
 	put := func(values map[string]any) error {
@@ -278,7 +278,7 @@ func TestPlatform(t *testing.T) {
 
 		users := testenv.Rounds(60, 1000)
 		plans := []string{"basic", "premium", "enterprise"}
-		platform, err := admin.Call[cluster.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKey{Platform: true, Prefix: "user-"})
+		platform, err := admin.Call[cluster.CreateKeyResponse](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKeyRequest{Platform: true, Prefix: "user-"})
 		must(t, "make the platform's key", err)
 		for _, node := range c.Nodes {
 			catchUp(t, node)
@@ -303,7 +303,7 @@ func TestPlatform(t *testing.T) {
 
 		by := map[string]*admin.Client{}
 		for i, role := range []string{admin.RoleBilling, admin.RoleViewer, admin.RoleAdmin} {
-			made, err := admin.Call[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", map[string]string{"name": role, "role": role})
+			made, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", map[string]string{"name": role, "role": role})
 			must(t, "make a token", err)
 			by[role], err = admin.NewClient(c.Nodes[uint16(i+1)].OpsURL, made.Secret)
 			must(t, "use a token", err)
@@ -358,7 +358,7 @@ func TestPlatform(t *testing.T) {
 func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.HookReceiver, by map[string]*admin.Client) {
 	t.Helper()
 	const perDay = 20
-	var key cluster.CreatedKey
+	var key cluster.CreateKeyResponse
 	for _, step := range []struct {
 		role, request string
 		body          any
@@ -368,7 +368,7 @@ func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.Hook
 		{admin.RoleAdmin, "POST /accounts/metered/keys", nil},
 	} {
 		var err error
-		key, err = admin.Call[cluster.CreatedKey](t.Context(), by[step.role], step.request, step.body)
+		key, err = admin.Call[cluster.CreateKeyResponse](t.Context(), by[step.role], step.request, step.body)
 		must(t, step.request, err)
 	}
 	c.Await(key.Secret)

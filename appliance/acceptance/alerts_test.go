@@ -70,8 +70,8 @@ func TestAlertsOfACluster(t *testing.T) {
 		odd := func(c *config.Config) {
 			c.RateLimiting.Window = account.Duration(30 * time.Second)
 			c.CircuitBreaker.FailureThreshold, c.CircuitBreaker.RecoveryTime = 9, 90*time.Second
-			c.RateLimiting.Tiers = map[string]account.Plan{"development": c.RateLimiting.Tiers["development"], "premium": c.RateLimiting.Tiers["premium"],
-				"enterprise": c.RateLimiting.Tiers["enterprise"], "basic": {RequestsPerMinute: 7, Burst: 7, Concurrent: 7, HighestPriority: "critical", Mode: "enforce"}}
+			c.RateLimiting.Plans = map[string]account.Plan{"development": c.RateLimiting.Plans["development"], "premium": c.RateLimiting.Plans["premium"],
+				"enterprise": c.RateLimiting.Plans["enterprise"], "basic": {RequestsPerMinute: 7, Burst: 7, Concurrent: 7, HighestPriority: "critical", Mode: "enforce"}}
 		}
 		c.Configure(3, odd)
 		c.Start(1, 2, 3)

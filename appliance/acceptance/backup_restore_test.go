@@ -162,7 +162,7 @@ func TestRestoreInACluster(t *testing.T) {
 			must(t, "restore", err)
 		}
 		create := func(n uint16, id string) {
-			_, err := nodes.Nodes[n].Admin.CreateAccount(t.Context(), cluster.CreateAccount{ID: id, Tier: "development"})
+			_, err := nodes.Nodes[n].Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: id, Plan: "development"})
 			must(t, "create an account", err)
 		}
 		nodes.Nodes[2].BackUp(backUp(2))

@@ -170,24 +170,24 @@ func showsLimits(t *testing.T, nodes []operating, limit int) {
 	}
 	for _, o := range nodes {
 		o.sees("limits show small", fmt.Sprintf("used                 %d\nleased               0\nremaining            0\n", limit))
-		var v limits.View
+		var v limits.UsageView
 		must(t, "decode what it says", json.Unmarshal([]byte(o.does("limits show small --output json")), &v))
 		refused := uint64(0)
-		for _, r := range v.Refused {
+		for _, r := range v.Rejected {
 			refused += r.Count
 		}
-		if refused < uint64(limit) || len(v.Unanswered) > 0 { // none of the nodes has refused so many alone
-			t.Errorf("the refusals of all nodes: %+v", v.Refused)
+		if refused < uint64(limit) || len(v.UnreachableNodes) > 0 { // none of the nodes has refused so many alone
+			t.Errorf("the refusals of all nodes: %+v", v.Rejected)
 		}
-		v = limits.View{}
+		v = limits.UsageView{}
 		appliancetest.Eventually(t, time.Minute, "who holds what of the account is shown", func() bool {
 			must(t, "decode what it says", json.Unmarshal([]byte(o.does("limits show served --output json")), &v))
-			return len(v.Holdings) == 2 && v.Holdings[0].Node == 2 && v.Holdings[1].Node == 3
+			return len(v.Leases) == 2 && v.Leases[0].Node == 2 && v.Leases[1].Node == 3
 		})
 		held := int64(0)
-		for _, h := range v.Holdings {
+		for _, h := range v.Leases {
 			held += h.Tokens
-			if h.Tokens == 0 || h.Slots == 0 || h.EndsInSeconds < 1 || h.EndsInSeconds > limiter.LeaseDuration.Seconds() {
+			if h.Tokens == 0 || h.Slots == 0 || h.ExpiresInSeconds < 1 || h.ExpiresInSeconds > limiter.LeaseDuration.Seconds() {
 				t.Errorf("a holding of a node that has served: %+v", h)
 			}
 		}

@@ -27,10 +27,10 @@ func TestClusterOneKeyForAllNodes(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		follower := c.Nodes[c.Followers()[0]]
-		if _, err := follower.Admin.CreateAccount(ctx, cluster.CreateAccount{ID: "later", Tier: "basic"}); err != nil {
+		if _, err := follower.Admin.CreateAccount(ctx, cluster.CreateAccountRequest{ID: "later", Plan: "basic"}); err != nil {
 			t.Fatalf("make an account on a follower: %v", err)
 		}
-		key, err := follower.Admin.CreateKey(ctx, "later", cluster.CreateKey{})
+		key, err := follower.Admin.CreateKey(ctx, "later", cluster.CreateKeyRequest{})
 		must(t, "make a key on a follower", err)
 		follower.Key = key.Secret
 		wantAccepted(t, follower) // at once, on the node where it was made
@@ -55,7 +55,7 @@ func TestClusterOneKeyForAllNodes(t *testing.T) {
 // what was sent; and change its plan there, which then holds on the first.
 func wantPlatform(t *testing.T, first, second *appliancetest.Node) {
 	t.Helper()
-	key, err := first.Admin.CreateKey(t.Context(), "", cluster.CreateKey{Platform: true, Prefix: "user-"})
+	key, err := first.Admin.CreateKey(t.Context(), "", cluster.CreateKeyRequest{Platform: true, Prefix: "user-"})
 	must(t, "make a platform key", err)
 	for _, step := range []struct {
 		n                            *appliancetest.Node
@@ -137,9 +137,9 @@ func TestClusterAnyMessageOnAnyNode(t *testing.T) {
 		// Another account does not see it on any node; nobody sees what is not there.
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		_, err := c.Nodes[1].Admin.CreateAccount(ctx, cluster.CreateAccount{ID: "other", Tier: "basic"})
+		_, err := c.Nodes[1].Admin.CreateAccount(ctx, cluster.CreateAccountRequest{ID: "other", Plan: "basic"})
 		must(t, "make an account", err)
-		key, err := c.Nodes[1].Admin.CreateKey(ctx, "other", cluster.CreateKey{})
+		key, err := c.Nodes[1].Admin.CreateKey(ctx, "other", cluster.CreateKeyRequest{})
 		must(t, "make a key", err)
 		c.Await(key.Secret)
 		for number, n := range c.Nodes {

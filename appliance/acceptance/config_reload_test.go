@@ -104,7 +104,7 @@ func TestReloadProposesToTheGroup(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewFile(t, "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
 		n := appliancetest.StartFile(t, f, nil)
-		_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccount{ID: "rich", Tier: "gold"})
+		_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "rich", Plan: "gold"})
 		must(t, "create an account", err)
 		f.Write("")
 		n.ReloadConfig()
@@ -129,7 +129,7 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		f := appliancetest.NewFile(t, gold)
 		n := appliancetest.StartFile(t, f, nil)
 		for _, id := range []string{"rich", "poor"} {
-			_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccount{ID: id, Tier: "gold"})
+			_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: id, Plan: "gold"})
 			must(t, "create an account", err)
 		}
 		first := n.RunningConfig().Version

@@ -18,7 +18,7 @@ import (
 func TestStatusPageBehindAProxy(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t)
-	made, err := admin.Call[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleViewer})
+	made, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleViewer})
 	must(t, "create a token", err)
 	for _, leaves := range []string{"", "proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;"} {
 		address := freeport.Address(t)

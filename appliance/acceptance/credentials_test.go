@@ -74,7 +74,7 @@ func TestEveryRouteAsksForItsRight(t *testing.T) {
 func credentials(t *testing.T, n *appliancetest.Node) []credential {
 	t.Helper()
 	all := map[string]bool{account.ScopeSend: true, account.ScopeRead: true, account.ScopeAny: true, account.ScopeEndpoints: true}
-	create := func(account string, order cluster.CreateKey) cluster.CreatedKey {
+	create := func(account string, order cluster.CreateKeyRequest) cluster.CreateKeyResponse {
 		t.Helper()
 		key, err := n.Admin.CreateKey(t.Context(), account, order)
 		must(t, "create a key", err)
@@ -83,15 +83,15 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 	for _, id := range []string{"other", "late"} {
 		appliancetest.Account(t, n.Admin, id, "development")
 	}
-	good, revoked, expired := create("other", cluster.CreateKey{}), create("other", cluster.CreateKey{}), create("other", cluster.CreateKey{TTLSeconds: 1})
+	good, revoked, expired := create("other", cluster.CreateKeyRequest{}), create("other", cluster.CreateKeyRequest{}), create("other", cluster.CreateKeyRequest{TTLSeconds: 1})
 	_, err := admin.Call[any](t.Context(), n.Admin.Client, "DELETE /keys/"+revoked.ID, nil)
 	must(t, "revoke a key", err)
-	suspended, stop := create("late", cluster.CreateKey{}), true
+	suspended, stop := create("late", cluster.CreateKeyRequest{}), true
 	_, err = n.Admin.PatchAccount(t.Context(), "late", account.Changes{Suspended: &stop})
 	must(t, "suspend an account", err)
-	platform, err := admin.Call[cluster.CreatedKey](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKey{Platform: true, Prefix: "oth"})
+	platform, err := admin.Call[cluster.CreateKeyResponse](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKeyRequest{Platform: true, Prefix: "oth"})
 	must(t, "create a platform key", err)
-	operator, err := admin.Call[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
+	operator, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
 	must(t, "create a token", err)
 	time.Sleep(time.Second) // the TTL of the key that expires
 	return []credential{
@@ -105,9 +105,9 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 		{name: "a platform key for others", key: platform.Secret, account: "acme", refused: 403},
 		{name: "a platform key", key: platform.Secret, account: "other", rights: all},
 		{name: "a key", key: good.Secret, rights: all},
-		{name: "a key that may read", key: create("other", cluster.CreateKey{Rights: account.ScopeRead}).Secret,
+		{name: "a key that may read", key: create("other", cluster.CreateKeyRequest{Scope: account.ScopeRead}).Secret,
 			rights: map[string]bool{account.ScopeRead: true, account.ScopeAny: true}},
-		{name: "a key that may send", key: create("other", cluster.CreateKey{Rights: account.ScopeSend}).Secret,
+		{name: "a key that may send", key: create("other", cluster.CreateKeyRequest{Scope: account.ScopeSend}).Secret,
 			rights: map[string]bool{account.ScopeSend: true, account.ScopeAny: true}},
 	}
 }
@@ -162,7 +162,7 @@ func call(t *testing.T, n *appliancetest.Node, op route, c credential, id string
 func TestNothingInABackupLogsIn(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		made, err := admin.Call[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna", Role: admin.RoleAdmin})
+		made, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna", Role: admin.RoleAdmin})
 		must(t, "create a token", err)
 		page, err := admin.NewClient(n.OpsURL, made.Secret)
 		must(t, "make a client", err)

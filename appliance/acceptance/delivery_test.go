@@ -192,7 +192,7 @@ func TestTestKeys(t *testing.T) {
 			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, mails.Host(), mails.Port(), "none", "noreply@example.org"
 		})
 		live := n.Key
-		key, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKey{Test: true})
+		key, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{Test: true})
 		must(t, "make a test key", err)
 		n.Key = key.Secret
 		outcomes := []struct{ digit, name, status, code string }{{"1", "delivered", "delivered", ""}, {"2", "failed", "failed", "recipient_unreachable"},

@@ -175,7 +175,7 @@ func TestHungDisk(t *testing.T) {
 	c := p.Admin()
 	defer c.Close()
 	all.Go(func() { // hangs, too, but in the log of the group
-		_, err := c.CreateAccount(t.Context(), cluster.CreateAccount{ID: "late", Tier: "test"})
+		_, err := c.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "late", Plan: "test"})
 		t.Logf("an account that is made as the disk hangs: %v", err)
 	})
 	for i := range clients {
@@ -199,7 +199,7 @@ func TestHungDisk(t *testing.T) {
 		return ask("POST", "/v1/messages", "") == http.StatusAccepted
 	})
 	appliancetest.Eventually(t, time.Minute, "the account is there, or can be made now", func() bool {
-		_, err := c.CreateAccount(t.Context(), cluster.CreateAccount{ID: "late", Tier: "test"})
+		_, err := c.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "late", Plan: "test"})
 		return err == nil || strings.Contains(err.Error(), "exists")
 	})
 

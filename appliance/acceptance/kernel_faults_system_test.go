@@ -148,7 +148,7 @@ func (c *machines) awaitChange(nodes ...int) {
 		defer cancel()
 		c.attempts++ // an attempt without a response may have succeeded, so each has its own ID
 		id := fmt.Sprint("account-", c.attempts)
-		_, err := c.admins[nodes[c.attempts%len(nodes)]].CreateAccount(ctx, cluster.CreateAccount{ID: id, Tier: "tight"})
+		_, err := c.admins[nodes[c.attempts%len(nodes)]].CreateAccount(ctx, cluster.CreateAccountRequest{ID: id, Plan: "tight"})
 		if err == nil {
 			c.created = append(c.created, id)
 		}

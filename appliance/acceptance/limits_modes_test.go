@@ -49,7 +49,7 @@ func TestClusterRefusesWithoutQuorum(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "the node holds something", func() bool {
 			held, err := n.Admin.Limits(t.Context(), "small")
 			must(t, "show the limits", err)
-			return slices.ContainsFunc(held.Holdings, func(h limits.Holding) bool { return h.Node == alone && h.Tokens > 0 })
+			return slices.ContainsFunc(held.Leases, func(h limits.LeaseView) bool { return h.Node == alone && h.Tokens > 0 })
 		})
 		gone := []uint16{}
 		for _, node := range []uint16{1, 2, 3} {
@@ -179,7 +179,7 @@ func withinASecond(t *testing.T, what string, change func()) {
 func TestClusterPlanChangesEverywhere(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, withLimits(time.Minute, account.Plan{RequestsPerMinute: 9, Burst: 9, Concurrent: 30}), func(c *config.Config) {
-			c.RateLimiting.Tiers["large"] = account.Plan{RequestsPerMinute: 30000, Burst: 3000, Concurrent: 30, HighestPriority: "critical", Mode: "enforce"}
+			c.RateLimiting.Plans["large"] = account.Plan{RequestsPerMinute: 30000, Burst: 3000, Concurrent: 30, HighestPriority: "critical", Mode: "enforce"}
 		})
 		key := smallAccount(t, c.Nodes[c.Leader()])
 		c.Await(key)

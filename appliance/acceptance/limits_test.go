@@ -30,7 +30,7 @@ func withLimits(window time.Duration, t account.Plan) appliancetest.Option {
 		t.Mode, t.HighestPriority = cmp.Or(t.Mode, "enforce"), cmp.Or(t.HighestPriority, "critical")
 		t.MaxEndpoints = cmp.Or(t.MaxEndpoints, 100)
 		c.RateLimiting.Window = account.Duration(window)
-		c.RateLimiting.Tiers["small"] = t
+		c.RateLimiting.Plans["small"] = t
 	}
 }
 

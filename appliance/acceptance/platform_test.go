@@ -81,7 +81,7 @@ func newShop(t *testing.T, options ...appliancetest.Option) *shop {
 		c.RateLimiting.Enabled, c.Delivery.MaxDelay = false, time.Second
 	})...)
 	s.url, s.client = s.node.URL, sim.Client(t)
-	key, err := s.node.Admin.CreateKey(t.Context(), "", cluster.CreateKey{Platform: true, Prefix: "customer-"})
+	key, err := s.node.Admin.CreateKey(t.Context(), "", cluster.CreateKeyRequest{Platform: true, Prefix: "customer-"})
 	must(t, "make the platform's key", err)
 	s.key = key.Secret
 	return s

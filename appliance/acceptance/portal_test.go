@@ -64,7 +64,7 @@ func TestLinkIsRefusedEverywhereElse(t *testing.T) {
 			}
 		}
 
-		_, err := admin.Call[cluster.CreatedToken](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
+		_, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
 		must(t, "create a token, without which everybody is refused", err)
 		ops := &appliancetest.Node{URL: n.OpsURL + "/admin/v1", Client: n.Client}
 		for _, declared := range slices.DeleteFunc(appliance.Operations(), admin.Operation.IsNodeOnly) {

@@ -221,7 +221,7 @@ func TestRelaySaysWhatToCorrect(t *testing.T) {
 	t.Parallel()
 	a := newCommandApplication(t)
 	a.insert("", "order-", 1)
-	reader, err := a.node.Admin.CreateKey(t.Context(), "acme", cluster.CreateKey{Rights: "read"})
+	reader, err := a.node.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{Scope: "read"})
 	must(t, "make a key", err)
 	for _, c := range []struct{ database, key, want string }{
 		{a.pg.URL(), reader.Secret, "may not send"},

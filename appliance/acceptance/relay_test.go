@@ -175,7 +175,7 @@ func TestRelayGoesOnPastTrouble(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		a := newApplication(t, outbox.Schema, func(c *config.Config) { c.HTTP.MaxBodyBytes = 64 << 10 })
 		appliancetest.Account(t, a.node.Admin, "a-small", "basic")
-		key, err := a.node.Admin.CreateKey(t.Context(), "", cluster.CreateKey{Platform: true})
+		key, err := a.node.Admin.CreateKey(t.Context(), "", cluster.CreateKeyRequest{Platform: true})
 		must(t, "make a platform key", err)
 		a.key = key.Secret
 		const good = `{"channel":"archive","body":"b"}`

@@ -34,7 +34,7 @@ func TestASecretInPlaceOfItsName(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		ctx := t.Context()
-		token, err := admin.Call[cluster.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
+		token, err := admin.Call[cluster.CreateTokenResponse](ctx, n.Admin.Client, "POST /tokens",
 			account.Operator{Name: "anna", Role: admin.RoleViewer})
 		must(t, "make a token", err)
 		_, err = admin.Call[any](ctx, n.Admin.Client, "DELETE /tokens/"+token.Secret, nil)
@@ -68,7 +68,7 @@ func TestBillingRevokesNoPlatformKey(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		ctx := t.Context()
-		token, err := admin.Call[cluster.CreatedToken](ctx, n.Admin.Client, "POST /tokens",
+		token, err := admin.Call[cluster.CreateTokenResponse](ctx, n.Admin.Client, "POST /tokens",
 			account.Operator{Name: "bills", Role: admin.RoleBilling})
 		must(t, "make a token", err)
 		billing, err := admin.NewClient(n.OpsURL, token.Secret)
@@ -76,7 +76,7 @@ func TestBillingRevokesNoPlatformKey(t *testing.T) {
 		billing.Dial = sim.Dialer(t)
 		defer billing.Close()
 		for _, owner := range []string{"acme", ""} {
-			key, err := n.Admin.CreateKey(ctx, owner, cluster.CreateKey{Platform: owner == ""})
+			key, err := n.Admin.CreateKey(ctx, owner, cluster.CreateKeyRequest{Platform: owner == ""})
 			must(t, "make a key", err)
 			_, err = admin.Call[any](ctx, billing, "DELETE /keys/"+key.ID, nil)
 			if owner != "" && err != nil || owner == "" && !problem.Is(err, problem.Forbidden) {

@@ -60,7 +60,7 @@ func (c Admin) Account(ctx context.Context, id string) (account.Account, error) 
 	return fetch[account.Account](ctx, c, at("/accounts", id))
 }
 
-func (c Admin) CreateAccount(ctx context.Context, body cluster.CreateAccount) (account.Account, error) {
+func (c Admin) CreateAccount(ctx context.Context, body cluster.CreateAccountRequest) (account.Account, error) {
 	return push[account.Account](ctx, c, "/accounts", body)
 }
 
@@ -84,9 +84,9 @@ func (c Admin) Keys(ctx context.Context, owner string) ([]account.Key, error) {
 }
 
 func (c Admin) CreateKey(
-	ctx context.Context, account string, body cluster.CreateKey,
-) (cluster.CreatedKey, error) {
-	return push[cluster.CreatedKey](ctx, c, keysOf(account), body)
+	ctx context.Context, account string, body cluster.CreateKeyRequest,
+) (cluster.CreateKeyResponse, error) {
+	return push[cluster.CreateKeyResponse](ctx, c, keysOf(account), body)
 }
 
 // keysOf is the path of an account's keys; empty means of the platform keys.
@@ -101,8 +101,8 @@ func (c Admin) RevokeKey(ctx context.Context, id string) (account.Key, error) {
 	return ask[account.Key](ctx, c, "DELETE", at("/keys", id), nil)
 }
 
-func (c Admin) Limits(ctx context.Context, account string) (limits.View, error) {
-	return fetch[limits.View](ctx, c, at("/limits", account))
+func (c Admin) Limits(ctx context.Context, account string) (limits.UsageView, error) {
+	return fetch[limits.UsageView](ctx, c, at("/limits", account))
 }
 
 // Usage counts an account's messages of a month, such as 2026-11; empty means this one.
@@ -179,7 +179,7 @@ func (c Admin) Cluster(ctx context.Context) (roster.Status, error) {
 	return fetch[roster.Status](ctx, c, "/cluster")
 }
 
-func (c Admin) AddMember(ctx context.Context, body cluster.Member) (roster.Status, error) {
+func (c Admin) AddMember(ctx context.Context, body cluster.MemberRequest) (roster.Status, error) {
 	return push[roster.Status](ctx, c, "/cluster/members", body)
 }
 
@@ -188,7 +188,7 @@ func (c Admin) RemoveMember(ctx context.Context, node string) (roster.Status, er
 }
 
 func (c Admin) Transfer(ctx context.Context, to uint16) (roster.Status, error) {
-	return push[roster.Status](ctx, c, "/cluster/transfer", cluster.Member{Node: to})
+	return push[roster.Status](ctx, c, "/cluster/transfer", cluster.MemberRequest{Node: to})
 }
 
 // That a configuration was rejected or failed is told in the result, and is no error.

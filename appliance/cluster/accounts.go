@@ -18,136 +18,136 @@ import (
 	"forebay/wal/message"
 )
 
-// Group is the replicated state as operators see it. All fields are required.
-type Group struct {
-	State   *raftstate.Group
-	Current func() config.Config
-	Members func() roster.Status // as the status has them
-	// Check checks what only this node's configuration can tell, and cleans the values.
-	Check func(*account.Changes) error
+// Admin is the replicated state as operators see it. All fields are required.
+type Admin struct {
+	Raft          *raftstate.Node
+	CurrentConfig func() config.Config
+	Status        func() roster.Status // as the status has them
+	// CheckChanges checks what only this node's configuration can tell, and cleans the values.
+	CheckChanges func(*account.Changes) error
 }
 
 // The members of bodies whose values may be logged.
 const (
-	accountLogged = "plan name time_zone suspended providers"
-	keyLogged     = "label test scopes ttl_seconds platform prefix"
+	accountAuditFields = "plan name time_zone suspended providers"
+	keyAuditFields     = "label test scopes ttl_seconds platform prefix"
 )
 
 // Operations returns what operators can ask of the group.
-func (g Group) Operations() []admin.Operation {
-	all := append(g.ofAccounts(), g.ofKeys()...)
-	return append(all, g.ofMembers()...)
+func (a Admin) Operations() []admin.Operation {
+	ops := append(a.accountOperations(), a.keyOperations()...)
+	return append(ops, a.memberOperations()...)
 }
 
-func (g Group) ofAccounts() []admin.Operation {
+func (a Admin) accountOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /accounts", Summary: "list the accounts",
 		MinRole: admin.RoleViewer, AllowBilling: true,
 		Command: "account list",
 		Handle: func(*admin.Request) (any, error) {
-			return admin.NewList(g.State.Access.Accounts(), nil)
+			return admin.NewList(a.Raft.Access.Accounts(), nil)
 		},
 	}, {
 		Route: "POST /accounts", Summary: "create an account",
 		MinRole: admin.RoleAdmin, AllowBilling: true, LoggedFields: "id plan name",
 		Command: "account create ID",
-		Handle:  admin.WithBody(g.createAccount),
+		Handle:  admin.WithBody(a.createAccount),
 	}, {
 		Route: "GET /accounts/:account", Summary: "look at account :account",
 		MinRole: admin.RoleViewer, AllowBilling: true,
 		Command: "account show ID",
-		Handle:  func(x *admin.Request) (any, error) { return g.State.Access.Account(x.Account) },
+		Handle:  func(req *admin.Request) (any, error) { return a.Raft.Access.Account(req.Account) },
 	}, {
 		Route: "PATCH /accounts/:account", Summary: "change account :account",
-		MinRole: admin.RoleAdmin, AllowBilling: true, LoggedFields: accountLogged,
+		MinRole: admin.RoleAdmin, AllowBilling: true, LoggedFields: accountAuditFields,
 		Command: "account set ID, account suspend ID, account resume ID",
-		Handle:  admin.WithBody(g.changeAccount),
+		Handle:  admin.WithBody(a.updateAccount),
 	}, {
 		Route: "PUT /accounts/:account", Summary: "change or create account :account",
-		MinRole: admin.RoleAdmin, AllowBilling: true, LoggedFields: accountLogged,
-		Handle: admin.WithBody(g.changeAccount),
+		MinRole: admin.RoleAdmin, AllowBilling: true, LoggedFields: accountAuditFields,
+		Handle: admin.WithBody(a.updateAccount),
 	}, {
 		Route:   "GET /accounts/:account/secret",
 		Summary: "read the webhook secret of account :account",
 		MinRole: admin.RoleAdmin, Sensitive: true,
 		Command: "account secret show ACCOUNT",
-		Handle: func(x *admin.Request) (any, error) {
-			return g.State.Access.WebhookSecret(x.Account)
+		Handle: func(req *admin.Request) (any, error) {
+			return a.Raft.Access.WebhookSecret(req.Account)
 		},
 	}, {
 		Route:   "POST /accounts/:account/secret",
 		Summary: "replace the webhook secret of account :account",
 		MinRole: admin.RoleAdmin,
 		Command: "account secret rotate ACCOUNT",
-		Handle:  g.rotateSecret,
+		Handle:  a.rotateWebhookSecret,
 	}}
 }
 
-// ofKeys has each operation twice: without an account in the path, it is about platform keys.
-func (g Group) ofKeys() []admin.Operation {
+// keyOperations has each operation twice: without an account in the path, it is about platform keys.
+func (a Admin) keyOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /accounts/:account/keys", Summary: "list the keys of account :account",
 		MinRole: admin.RoleViewer, AllowBilling: true,
 		Command: "key list [ACCOUNT]",
-		Handle:  g.listKeys,
+		Handle:  a.listKeys,
 	}, {
 		Route: "POST /accounts/:account/keys", Summary: "create a key for account :account",
-		MinRole: admin.RoleAdmin, LoggedFields: keyLogged,
+		MinRole: admin.RoleAdmin, LoggedFields: keyAuditFields,
 		Command: "key create [ACCOUNT]",
-		Handle:  admin.WithBody(g.createKey),
+		Handle:  admin.WithBody(a.createKey),
 	}, {
 		Route: "DELETE /accounts/:account/keys/:key", Summary: "revoke key :key of account :account",
 		MinRole: admin.RoleAdmin, AllowBilling: true,
-		Handle: g.revokeKey,
+		Handle: a.revokeKey,
 	}, {
 		Route: "GET /keys", Summary: "list the platform keys",
 		MinRole: admin.RoleViewer,
 		Command: "key list [ACCOUNT]",
-		Handle:  g.listKeys,
+		Handle:  a.listKeys,
 	}, {
 		Route: "POST /keys", Summary: "create a platform key",
-		MinRole: admin.RoleAdmin, LoggedFields: keyLogged,
+		MinRole: admin.RoleAdmin, LoggedFields: keyAuditFields,
 		Command: "key create [ACCOUNT]",
-		Handle:  admin.WithBody(g.createKey),
+		Handle:  admin.WithBody(a.createKey),
 	}, {
 		Route: "DELETE /keys/:key", Summary: "revoke key :key",
 		MinRole: admin.RoleAdmin, AllowBilling: true,
 		Command: "key revoke KEYID",
-		Handle:  g.revokeKey,
+		Handle:  a.revokeKey,
 	}}
 }
 
-// mayRedirect refuses callers that must not decide where an account's callbacks go. Callbacks name
+// checkMaySetCallbackURL refuses callers that must not decide where an account's callbacks go. Callbacks name
 // recipients, so whoever gets them reads what only Look may.
-func mayRedirect(x *admin.Request) error {
-	if x.Role() == admin.RoleAdmin {
+func checkMaySetCallbackURL(req *admin.Request) error {
+	if req.Role() == admin.RoleAdmin {
 		return nil
 	}
 	return problem.New(problem.Forbidden,
 		"only the role "+admin.RoleAdmin+" may set callback_url, as callbacks name recipients")
 }
 
-// CreateAccount is the body of POST /accounts.
-type CreateAccount struct {
+// CreateAccountRequest is the body of POST /accounts.
+type CreateAccountRequest struct {
 	ID          string `json:"id"`
-	Tier        string `json:"plan"`
+	Plan        string `json:"plan"`
 	Name        string `json:"name,omitzero"`
 	CallbackURL string `json:"callback_url,omitzero"`
 }
 
-func (g Group) createAccount(x *admin.Request, body CreateAccount) (any, error) {
-	id, err := x.ResolveAccount(body.ID)
+func (a Admin) createAccount(req *admin.Request, body CreateAccountRequest) (any, error) {
+	id, err := req.ResolveAccount(body.ID)
 	if err != nil {
 		return nil, err
 	}
 	if body.CallbackURL != "" {
-		if err := mayRedirect(x); err != nil {
+		if err := checkMaySetCallbackURL(req); err != nil {
 			return nil, err
 		}
 	}
-	x.Status = http.StatusCreated
-	changes := account.Changes{Plan: &body.Tier, Name: &body.Name, CallbackURL: &body.CallbackURL}
-	return g.update(x, account.UpdateAccount{
+	req.Status = http.StatusCreated
+	changes := account.Changes{Plan: &body.Plan, Name: &body.Name, CallbackURL: &body.CallbackURL}
+	return a.applyAccountUpdate(req, account.UpdateAccount{
 		ID:            id,
 		IfVersion:     "0", // the version of an account that does not exist
 		WebhookSecret: message.GenerateWebhookSecret(),
@@ -155,93 +155,93 @@ func (g Group) createAccount(x *admin.Request, body CreateAccount) (any, error) 
 	})
 }
 
-// changeAccount changes an account. With PUT, it is created if it does not exist.
-func (g Group) changeAccount(x *admin.Request, body account.Changes) (any, error) {
+// updateAccount changes an account. With PUT, it is created if it does not exist.
+func (a Admin) updateAccount(req *admin.Request, body account.Changes) (any, error) {
 	if body.CallbackURL != nil {
-		if err := mayRedirect(x); err != nil {
+		if err := checkMaySetCallbackURL(req); err != nil {
 			return nil, err
 		}
 	}
-	change := account.UpdateAccount{ID: x.Account, Changes: body, IfVersion: x.IfMatch()}
-	if x.HTTP.Method == http.MethodPut {
-		change.WebhookSecret = message.GenerateWebhookSecret()
+	cmd := account.UpdateAccount{ID: req.Account, Changes: body, IfVersion: req.IfMatch()}
+	if req.HTTP.Method == http.MethodPut {
+		cmd.WebhookSecret = message.GenerateWebhookSecret()
 	}
-	if _, err := g.State.Access.Account(x.Account); err != nil {
-		x.Status = http.StatusCreated
+	if _, err := a.Raft.Access.Account(req.Account); err != nil {
+		req.Status = http.StatusCreated
 	}
-	return g.update(x, change)
+	return a.applyAccountUpdate(req, cmd)
 }
 
-func (g Group) update(x *admin.Request, change account.UpdateAccount) (any, error) {
-	if err := g.Check(&change.Changes); err != nil {
+func (a Admin) applyAccountUpdate(req *admin.Request, cmd account.UpdateAccount) (any, error) {
+	if err := a.CheckChanges(&cmd.Changes); err != nil {
 		return nil, err
 	}
-	return g.State.Access.UpdateAccount(x.Context(), change)
+	return a.Raft.Access.UpdateAccount(req.Context(), cmd)
 }
 
-func (g Group) rotateSecret(x *admin.Request) (any, error) {
-	x.Status = http.StatusCreated
-	return g.State.Access.RotateWebhookSecret(x.Context(), x.Account)
+func (a Admin) rotateWebhookSecret(req *admin.Request) (any, error) {
+	req.Status = http.StatusCreated
+	return a.Raft.Access.RotateWebhookSecret(req.Context(), req.Account)
 }
 
-func (g Group) listKeys(x *admin.Request) (any, error) {
-	return admin.NewList(g.State.Access.Keys(x.Account))
+func (a Admin) listKeys(req *admin.Request) (any, error) {
+	return admin.NewList(a.Raft.Access.Keys(req.Account))
 }
 
-// CreateKey is the body of POST /accounts/ID/keys and, for platform keys, of POST /keys.
-type CreateKey struct {
+// CreateKeyRequest is the body of POST /accounts/ID/keys and, for platform keys, of POST /keys.
+type CreateKeyRequest struct {
 	Label      string `json:"label,omitzero"`
 	Test       bool   `json:"test,omitzero"`
-	Rights     string `json:"scopes,omitzero"`      // send, read or endpoints (default: all)
+	Scope      string `json:"scopes,omitzero"`      // send, read or endpoints (default: all)
 	TTLSeconds int64  `json:"ttl_seconds,omitzero"` // of the key (default: until it is revoked)
 	Platform   bool   `json:"platform,omitzero"`    // must be set for a platform key
 	Prefix     string `json:"prefix,omitzero"`      // of the names of a platform key's accounts
 }
 
-// CreatedKey is the answer to CreateKey. Secret is shown only here, and only the first time.
-type CreatedKey struct {
+// CreateKeyResponse is the answer to CreateKey. Secret is shown only here, and only the first time.
+type CreateKeyResponse struct {
 	account.Key
 	Secret string `json:"key,omitzero"`
 }
 
 // createKey makes no second key for a request that is repeated with its Idempotency-Key. Only the
 // first answer has the secret.
-func (g Group) createKey(x *admin.Request, body CreateKey) (any, error) {
-	once, wrong := httpapi.ParseIdempotencyKey(x.HTTP.Header)
-	if wrong != nil {
-		return nil, wrong
+func (a Admin) createKey(req *admin.Request, body CreateKeyRequest) (any, error) {
+	idempotencyKey, invalid := httpapi.ParseIdempotencyKey(req.HTTP.Header)
+	if invalid != nil {
+		return nil, invalid
 	}
-	if body.Platform != (x.Account == "") {
+	if body.Platform != (req.Account == "") {
 		return nil, problem.New(problem.Invalid,
 			"for whom is the key? Name an account or, for all accounts, add --platform")
 	}
-	key, secret, err := g.State.Access.CreateKey(x.Context(), account.Key{
-		ID:            once,
-		Account:       string(x.Account),
+	key, secret, err := a.Raft.Access.CreateKey(req.Context(), account.Key{
+		ID:            idempotencyKey,
+		Account:       string(req.Account),
 		Label:         body.Label,
 		Test:          body.Test,
-		Scope:         body.Rights,
+		Scope:         body.Scope,
 		TTLSeconds:    body.TTLSeconds,
 		AccountPrefix: body.Prefix,
 	})
 	if err != nil {
 		return nil, err
 	}
-	x.AddLogAttr("key", key.ID)
+	req.AddLogAttr("key", key.ID)
 	if secret == "" {
-		x.SetHeader("Idempotent-Replayed", "true")
+		req.SetHeader("Idempotent-Replayed", "true")
 	} else {
-		x.Status = http.StatusCreated
+		req.Status = http.StatusCreated
 	}
-	return CreatedKey{Key: key, Secret: secret}, nil
+	return CreateKeyResponse{Key: key, Secret: secret}, nil
 }
 
-func (g Group) revokeKey(x *admin.Request) (any, error) {
-	revoke := account.RevokeKey{Account: x.Account, ID: x.Param("key"), IfVersion: x.IfMatch()}
-	ofPlatform, _ := g.State.Access.Keys("") // only an account that does not exist is an error
-	named := func(k account.Key) bool { return k.ID == revoke.ID }
-	if x.Role() == admin.RoleBilling && slices.ContainsFunc(ofPlatform, named) {
+func (a Admin) revokeKey(req *admin.Request) (any, error) {
+	cmd := account.RevokeKey{Account: req.Account, ID: req.Param("key"), IfVersion: req.IfMatch()}
+	platformKeys, _ := a.Raft.Access.Keys("") // only an account that does not exist is an error
+	isTarget := func(k account.Key) bool { return k.ID == cmd.ID }
+	if req.Role() == admin.RoleBilling && slices.ContainsFunc(platformKeys, isTarget) {
 		return nil, problem.New(problem.Forbidden, "this token may only revoke the keys of accounts")
 	}
-	return g.State.Access.RevokeKey(x.Context(), revoke)
+	return a.Raft.Access.RevokeKey(req.Context(), cmd)
 }

@@ -9,82 +9,82 @@ import (
 	"forebay/raftstate/roster"
 )
 
-func (g Group) ofMembers() []admin.Operation {
+func (a Admin) memberOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /tokens", Summary: "list who has a token",
 		MinRole: admin.RoleAdmin,
 		Command: "token list",
-		Handle:  func(*admin.Request) (any, error) { return admin.NewList(g.listOperators(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewList(a.listOperators(), nil) },
 	}, {
 		Route: "POST /tokens", Summary: "create a token",
 		MinRole: admin.RoleAdmin, LoggedFields: "name role",
 		Command: "token create NAME",
-		Handle:  admin.WithBody(g.createToken),
+		Handle:  admin.WithBody(a.createToken),
 	}, {
 		Route: "DELETE /tokens/:name", Summary: "revoke the token of :name",
 		MinRole: admin.RoleAdmin,
 		Command: "token revoke NAME",
-		Handle:  g.revokeToken,
+		Handle:  a.revokeToken,
 	}, {
 		Route: "GET /cluster", Summary: "list the nodes",
 		MinRole: admin.RoleViewer,
 		Command: "cluster status",
-		Handle:  func(*admin.Request) (any, error) { return g.Members(), nil },
+		Handle:  func(*admin.Request) (any, error) { return a.Status(), nil },
 	}, {
 		Route: "POST /cluster/members", Summary: "add a node to the cluster",
 		MinRole: admin.RoleAdmin, LoggedFields: "node address",
 		Command: "cluster add NODE ADDRESS",
-		Handle:  admin.WithBody(g.addMember),
+		Handle:  admin.WithBody(a.addMember),
 	}, {
 		Route: "DELETE /cluster/members/:node", Summary: "remove node :node from the cluster",
 		MinRole: admin.RoleAdmin,
 		Command: "cluster remove NODE",
-		Handle:  g.removeMember,
+		Handle:  a.removeMember,
 	}, {
 		Route: "POST /cluster/transfer", Summary: "hand the leadership to another node",
 		MinRole: admin.RoleAdmin, LoggedFields: "node",
 		Command: "cluster transfer",
-		Handle:  admin.WithBody(g.transfer),
+		Handle:  admin.WithBody(a.transferLeadership),
 	}}
 }
 
-// Member names a node that is to be added, or to lead.
-type Member struct {
+// MemberRequest names a node that is to be added, or to lead.
+type MemberRequest struct {
 	Node    uint16 `json:"node,omitzero"`    // by default, the one that is most up to date leads
 	Address string `json:"address,omitzero"` // of its cluster port, host:port
 }
 
 // A change of the cluster is answered with the members that it has afterwards.
 
-func (g Group) addMember(x *admin.Request, body Member) (any, error) {
-	if err := g.State.Members.AddMember(x.Context(), body.Node, body.Address); err != nil {
+func (a Admin) addMember(req *admin.Request, body MemberRequest) (any, error) {
+	if err := a.Raft.Members.AddMember(req.Context(), body.Node, body.Address); err != nil {
 		return nil, err
 	}
-	return g.Members(), nil
+	return a.Status(), nil
 }
 
-// RemovedMember is the answer to DELETE /cluster/members/NODE. A member could make operators, who
+// RemoveMemberResponse is the answer to DELETE /cluster/members/NODE. A member could make operators, who
 // outlive it: so it lists them.
-type RemovedMember struct {
+type RemoveMemberResponse struct {
 	roster.Status `json:",embed"`
 	Operators     []account.Operator `json:"operators"`
 }
 
-func (g Group) removeMember(x *admin.Request) (any, error) {
-	node, err := strconv.ParseUint(x.Param("node"), 10, 16)
+func (a Admin) removeMember(req *admin.Request) (any, error) {
+	node, err := strconv.ParseUint(req.Param("node"), 10, 16)
 	if err != nil || node == 0 {
 		return nil, problem.New(problem.NotFound,
 			"there is no such node: write its number, 1 to 65535")
 	}
-	if err := g.State.Members.RemoveMember(x.Context(), uint16(node)); err != nil {
+	if err := a.Raft.Members.RemoveMember(req.Context(), uint16(node)); err != nil {
 		return nil, err
 	}
-	return RemovedMember{Status: g.Members(), Operators: g.listOperators()}, nil
+	return RemoveMemberResponse{Status: a.Status(), Operators: a.listOperators()}, nil
 }
 
-func (g Group) transfer(x *admin.Request, body Member) (any, error) {
-	if err := g.State.Members.Transfer(x.Context(), body.Node); err != nil {
+func (a Admin) transferLeadership(req *admin.Request, body MemberRequest) (any, error) {
+	if err := a.Raft.Members.TransferLeadership(req.Context(), body.Node); err != nil {
 		return nil, err
 	}
-	return g.Members(), nil
+	return a.Status(), nil
 }

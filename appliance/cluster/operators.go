@@ -14,49 +14,49 @@ import (
 
 // Operators returns who may call over TCP: those of the whole group, and whoever has the tokens in
 // this node's files.
-func (g Group) Operators() []account.Operator {
-	h := g.Current().HTTP
-	inFiles := []account.Operator{
-		{Name: "token", Role: admin.RoleAdmin, TokenHash: admin.HashToken(h.AdminToken.Reveal())},
-		{Name: "token", Role: admin.RoleMetrics, TokenHash: admin.HashToken(h.ReadToken.Reveal())},
+func (a Admin) Operators() []account.Operator {
+	httpConfig := a.CurrentConfig().HTTP
+	configured := []account.Operator{
+		{Name: "token", Role: admin.RoleAdmin, TokenHash: admin.HashToken(httpConfig.AdminToken.Reveal())},
+		{Name: "token", Role: admin.RoleMetrics, TokenHash: admin.HashToken(httpConfig.ReadToken.Reveal())},
 	}
-	unset := func(o account.Operator) bool { return o.TokenHash == account.Hash{} }
-	return append(slices.DeleteFunc(inFiles, unset), g.State.Access.Operators()...)
+	isUnset := func(o account.Operator) bool { return o.TokenHash == account.Hash{} }
+	return append(slices.DeleteFunc(configured, isUnset), a.Raft.Access.Operators()...)
 }
 
 // listOperators lists who has a token, without the hashes.
-func (g Group) listOperators() []account.Operator {
-	all := g.Operators()
-	for i := range all {
-		all[i].TokenHash = account.Hash{}
+func (a Admin) listOperators() []account.Operator {
+	operators := a.Operators()
+	for i := range operators {
+		operators[i].TokenHash = account.Hash{}
 	}
-	return all
+	return operators
 }
 
-// CreatedToken is the answer to POST /tokens. Secret is shown only here.
-type CreatedToken struct {
+// CreateTokenResponse is the answer to POST /tokens. Secret is shown only here.
+type CreateTokenResponse struct {
 	account.Operator
 	Secret string `json:"token"`
 }
 
-func (g Group) createToken(x *admin.Request, o account.Operator) (any, error) {
+func (a Admin) createToken(req *admin.Request, o account.Operator) (any, error) {
 	o.Role = cmp.Or(o.Role, admin.RoleViewer)
 	if !admin.IsRole(o.Role) {
 		const rule = "must be metrics, viewer, operator, admin or billing"
 		return nil, problem.New(problem.Invalid, "the token is not valid",
 			problem.FieldError{Pointer: "#/role", Detail: rule})
 	}
-	text := "fb_admin_" + rand.Text()
-	o.TokenHash = admin.HashToken(text)
+	token := "fb_admin_" + rand.Text()
+	o.TokenHash = admin.HashToken(token)
 	o.CreatedAt = time.Now().UTC().Truncate(time.Millisecond)
-	o.CreatedBy = x.Actor()
-	if err := g.State.Access.AddOperator(x.Context(), o); err != nil {
+	o.CreatedBy = req.Actor()
+	if err := a.Raft.Access.AddOperator(req.Context(), o); err != nil {
 		return nil, err
 	}
-	x.Status = http.StatusCreated
-	return CreatedToken{Operator: o, Secret: text}, nil
+	req.Status = http.StatusCreated
+	return CreateTokenResponse{Operator: o, Secret: token}, nil
 }
 
-func (g Group) revokeToken(x *admin.Request) (any, error) {
-	return nil, g.State.Access.RemoveOperator(x.Context(), x.Param("name"))
+func (a Admin) revokeToken(req *admin.Request) (any, error) {
+	return nil, a.Raft.Access.RemoveOperator(req.Context(), req.Param("name"))
 }

@@ -180,7 +180,7 @@ func devDefaults(dir string) Config {
 	c.Channels.Catch, c.Channels.Webhook.AllowHTTP = true, true
 	c.Channels.Webhook.AllowCIDRs = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8"), netip.MustParsePrefix("::1/128")}
 	// The account of --dev has practically no limits.
-	c.RateLimiting.Tiers["development"] = newPlan(100_000_000, 1_000_000, 100_000)
+	c.RateLimiting.Plans["development"] = newPlan(100_000_000, 1_000_000, 100_000)
 	return c
 }
 
@@ -189,10 +189,10 @@ func defaults() (c Config) {
 	setDefaults(&c)
 	basic := newPlan(100, 20, 10)
 	basic.HighestPriority = "high"
-	c.RateLimiting.Tiers["basic"] = basic
-	c.RateLimiting.Tiers["premium"] = newPlan(1000, 200, 100)
-	c.RateLimiting.Tiers["enterprise"] = newPlan(10000, 2000, 1000)
-	c.RateLimiting.RateLimiting = c.RateLimiting.Normal()
+	c.RateLimiting.Plans["basic"] = basic
+	c.RateLimiting.Plans["premium"] = newPlan(1000, 200, 100)
+	c.RateLimiting.Plans["enterprise"] = newPlan(10000, 2000, 1000)
+	c.RateLimiting.RateLimiting = c.RateLimiting.Normalized()
 	return c
 }
 

@@ -233,7 +233,7 @@ rate_limiting: {plans: {basic: {burst: 21, channels: [webhook, email]}}}
 	if !strings.Contains(text, "node: 7  # ") || !strings.Contains(text, "forebay.yaml:2\n") {
 		t.Errorf("no source beside node:\n%s", text)
 	}
-	if got := c.RateLimiting.Tiers["basic"].Channels; !slices.Equal(got, []string{"email", "webhook"}) {
+	if got := c.RateLimiting.Plans["basic"].Channels; !slices.Equal(got, []string{"email", "webhook"}) {
 		t.Errorf("a plan's channels are %q, and the cluster has them in order", got)
 	}
 	if got := c.ToMap()["buffer"].(map[string]any)["batch_timeout"]; got != "100ms" {
@@ -302,7 +302,7 @@ func FuzzLoad(f *testing.F) {
 		again := newLoader(defaults(), Files{})
 		again.loadDocument("again.yaml", []byte(shown))
 		for _, x := range []*Config{&c, &again.cfg} { // as finish does
-			x.RateLimiting.RateLimiting = x.RateLimiting.Normal()
+			x.RateLimiting.RateLimiting = x.RateLimiting.Normalized()
 		}
 		if diff := cmp.Diff(c, again.cfg, networks); diff != "" || len(again.problems) > 0 {
 			t.Errorf("different after YAML and reading it again: %v\n%s\n%s", again.problems, diff, shown)

@@ -90,7 +90,7 @@ func (l *loader) finish(availableMemory message.Size) (Config, Sources, error) {
 	}
 	var invalid Problems
 	errors.As(l.cfg.Validate(), &invalid)
-	l.cfg.RateLimiting.RateLimiting = l.cfg.RateLimiting.Normal() // as the group will have it
+	l.cfg.RateLimiting.RateLimiting = l.cfg.RateLimiting.Normalized() // as the group will have it
 	return l.cfg, l.sources, JoinProblems(l.problems.asError(), append(problems, invalid...).withLocations(l.sources).asError())
 }
 
@@ -205,7 +205,7 @@ func (l *loader) loadDropInsAndOverlay() error {
 // database if no file is named for it.
 func Parse(text, name string, running Config) (Config, Sources, error) {
 	l := newLoader(defaults(), Files{})
-	clear(l.cfg.RateLimiting.Tiers) // so that there are only the tiers of the text
+	clear(l.cfg.RateLimiting.Plans) // so that there are only the tiers of the text
 	l.loadDocument(name, []byte(text))
 	l.cfg.Alerts.WebhookURL = l.cfg.Alerts.WebhookURL.ResolvePlaceholder(running.Alerts.WebhookURL)
 	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.ResolvePlaceholder(running.Channels.ProxyURL)

@@ -124,12 +124,12 @@ func TestEnvironmentVariables(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	tiers := c.RateLimiting.Tiers
+	tiers := c.RateLimiting.Plans
 	if tiers["basic"].Burst != 21 || tiers["basic"].Concurrent != 10 || !cmp.Equal(tiers["gold"], account.Plan{Name: "gold", MaxEndpoints: 100, RequestsPerMinute: 1, Burst: 7, Concurrent: 3, BytesPerDay: Auto, HighestPriority: "critical", Mode: "enforce"}) ||
 		c.Channels.Webhook.AllowCIDRs[0].String() != "10.0.0.0/8" || c.Database.URL.Reveal() != "postgres://u:hunter2@h/d" || c.Buffer.Capacity != 50000 || c.HTTP.Listen != "[::1]:2" {
 		t.Errorf("got %+v", c)
 	}
-	if defaults().RateLimiting.Tiers["basic"].Burst != 20 {
+	if defaults().RateLimiting.Plans["basic"].Burst != 20 {
 		t.Error("the defaults changed")
 	}
 }
@@ -285,8 +285,8 @@ func TestReadSecrets(t *testing.T) {
 func TestBytesPerDay(t *testing.T) {
 	for text, want := range map[string]string{"auto": "", "0": "", "4MiB": "", "5GiB": "", "1MiB": "too small", "17TiB": "out of range"} {
 		c, _, err := loadText(t, "rate_limiting: {plans: {basic: {bytes_per_day: "+text+"}}}")
-		if want == "" && (err != nil || c.RateLimiting.Tiers["basic"].BytesPerDay.String() != text) {
-			t.Errorf("%s: got %v, %v", text, c.RateLimiting.Tiers["basic"].BytesPerDay, err)
+		if want == "" && (err != nil || c.RateLimiting.Plans["basic"].BytesPerDay.String() != text) {
+			t.Errorf("%s: got %v, %v", text, c.RateLimiting.Plans["basic"].BytesPerDay, err)
 		}
 		if want != "" && (err == nil || !strings.Contains(err.Error(), "rate_limiting.plans.basic.bytes_per_day") || !strings.Contains(err.Error(), want)) {
 			t.Errorf("%s: got %v, want %s", text, err, want)

@@ -140,7 +140,7 @@ func (v *validator) checkProviders(c *Config) {
 		v.require(p.Fallback == "" || validFallback, p.Section+".fallback",
 			"%s is not another sender of this channel", quoteExcerpt(p.Fallback))
 	}
-	for name, plan := range c.RateLimiting.Tiers {
+	for name, plan := range c.RateLimiting.Plans {
 		for _, provider := range plan.Providers {
 			v.require(all[provider].Channel != "", plansKey+"."+name+".providers",
 				"there is no sender %s", quoteExcerpt(provider))

@@ -37,9 +37,9 @@ func (c *Config) Validate() error {
 	v.require(c.DataDir != "", "data_dir", "is empty; write the directory in which messages are stored")
 	v.checkHTTP(&c.HTTP, c.AdminSocket())
 	v.checkMemory(c)
-	for name := range c.RateLimiting.Tiers {
+	for name := range c.RateLimiting.Plans {
 		v.require(namePattern.MatchString(name), plansKey+"."+name, "is not a valid name of a plan; "+nameRule)
-		bytesPerDay := c.RateLimiting.Tiers[name].BytesPerDay // of which any single message must fit in
+		bytesPerDay := c.RateLimiting.Plans[name].BytesPerDay // of which any single message must fit in
 		v.require(bytesPerDay <= 0 || bytesPerDay >= 4*MiB, plansKey+"."+name+".bytes_per_day",
 			"%s is too small; write at least 4MiB, 0 for no limit, or auto", bytesPerDay)
 	}

@@ -137,7 +137,7 @@ func (d *Delivery) changeEndpoint(x *admin.Request, body httpapi.PatchEndpointRe
 
 // switchEndpoint switches an endpoint on or off. Its account can't undo that it is off.
 func (d *Delivery) switchEndpoint(x *admin.Request, off bool) (any, error) {
-	e, err := d.Endpoints().Switch(x.Context(), endpoint.SetDisabled{ID: x.Param("endpoint"), Disabled: off})
+	e, err := d.Endpoints().SetDisabled(x.Context(), endpoint.SetDisabled{ID: x.Param("endpoint"), Disabled: off})
 	if err != nil {
 		return nil, err
 	}
@@ -190,7 +190,7 @@ func (d *Delivery) Breakers() []breaker.Status {
 	for _, name := range breaker.BuiltinNames {
 		known[name] = breaker.Status{Name: name, State: breaker.StateClosed}
 	}
-	for _, s := range d.cfg.Group.Gates.Statuses() {
+	for _, s := range d.cfg.Group.Breakers.Statuses() {
 		if d.formerDatabase(s.Name) {
 			continue
 		}
@@ -214,7 +214,7 @@ func (d *Delivery) formerDatabase(service string) bool {
 // of webhook hosts.
 func (d *Delivery) BreakerChecks() (checks map[string]admin.BreakerCheck, degraded bool) {
 	checks = make(map[string]admin.BreakerCheck, len(breaker.BuiltinNames))
-	for name, s := range d.cfg.Group.Gates.WorstStatuses() {
+	for name, s := range d.cfg.Group.Breakers.WorstStatuses() {
 		if d.formerDatabase(name) {
 			s = breaker.Status{Name: name, State: breaker.StateClosed}
 		}
@@ -233,5 +233,5 @@ func (d *Delivery) forceBreaker(x *admin.Request, position breaker.Mode) (any, e
 	if err := d.cfg.Group.ForceBreaker(x.Context(), name, position, x.Actor()); err != nil {
 		return nil, err
 	}
-	return d.cfg.Group.Gates.Status(name), nil
+	return d.cfg.Group.Breakers.Status(name), nil
 }

@@ -20,7 +20,7 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		limiting := raftstate.RateLimiting{Window: account.Duration(time.Minute)}
-		limiting.Tiers = map[string]account.Plan{
+		limiting.Plans = map[string]account.Plan{
 			"plain":   {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Channels: []string{"email"}},
 			"premium": {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Providers: []string{"fast"}},
 		}
@@ -40,7 +40,7 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 				t.Error(err)
 			}
 		}()
-		if err := group.WaitLeader(ctx); err != nil {
+		if err := group.WaitReady(ctx); err != nil {
 			t.Fatal(err)
 		}
 		for id, of := range map[string]struct{ plan, senders string }{"poor": {plan: "plain"}, "rich": {plan: "premium"}, "own": {"premium", "private"}} {

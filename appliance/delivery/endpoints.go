@@ -47,7 +47,7 @@ func (e Endpoints) Change(ctx context.Context, cmd endpoint.Update) (*endpoint.E
 		}
 		cmd.URL = &address
 	}
-	return e.Endpoints.Change(ctx, cmd)
+	return e.Endpoints.Update(ctx, cmd)
 }
 
 // address returns an address as it is kept, or refuses it by the rules for messages.
@@ -101,7 +101,7 @@ func (d *Delivery) Address(m *message.Message) (problem string) {
 		}
 	case len(all.ForAccount(id)) > 0:
 		u, _ := message.ParseWebhookURL(m.To, true) // it was checked
-		if e := all.At(id, u.String()); e != nil {
+		if e := all.ByURL(id, u.String()); e != nil {
 			m.To = e.ID
 		}
 	}
@@ -152,7 +152,7 @@ const movePause = time.Second // after the store could not be asked
 // FollowEndpoints has what waits for an endpoint sent to its new address, or canceled, until ctx
 // ends. If this process dies before that, each message learns it when its own time comes.
 func (d *Delivery) FollowEndpoints(ctx context.Context) error {
-	d.cfg.Group.Endpoints.Follow(func(e *endpoint.Endpoint) {
+	d.cfg.Group.Endpoints.OnRouteChange(func(e *endpoint.Endpoint) {
 		d.moves.add(e.Account, webhook.Destination(e.ID))
 	})
 	for {
@@ -187,7 +187,7 @@ func (d *Delivery) warn(ctx context.Context, failing *endpoint.Endpoint) {
 // publish an event with the same key, the callback address gets it once.
 func (d *Delivery) tell(ctx context.Context, account string, e httpapi.StatusUpdate, key ...any) {
 	d.cfg.Publish(account, e)
-	owner, _ := d.cfg.Group.Access.PlanOf(account)
+	owner, _ := d.cfg.Group.Access.AccountAndPlan(account)
 	if owner.CallbackURL == "" {
 		return
 	}

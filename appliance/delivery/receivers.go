@@ -79,7 +79,7 @@ type Tried struct {
 // tryReceiver has what waits for a webhook.Receiver sent at once, by all nodes.
 func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 	host, _ := d.service(x.Param("receiver"))
-	status := d.cfg.Group.Gates.Status(host)
+	status := d.cfg.Group.Breakers.Status(host)
 	if status.Forced == breaker.ForcedOpen {
 		return nil, problem.New(problem.Invalid,
 			"its messages are paused by hand: `forebay breaker list` shows where")

@@ -53,10 +53,10 @@ func newGroup(t *testing.T) *group {
 	var running sync.WaitGroup
 	for number := uint16(1); number <= 3; number++ {
 		n := &node{group: g, number: number, way: open, calls: map[string]peernet.Handler{}}
-		n.store = New(Config{Node: number, Database: n, Net: n, Members: g.members, Reconnected: func() {},
-			Stored: func(all []message.Record) { n.told = append(n.told, all...) }})
+		n.store = New(Config{Node: number, Database: n, Net: n, Members: g.members, OnReconnect: func() {},
+			OnStored: func(all []message.Record) { n.told = append(n.told, all...) }})
 		g.nodes[number] = n
-		running.Go(func() { _ = n.store.Watch(ctx) })
+		running.Go(func() { _ = n.store.Run(ctx) })
 	}
 	t.Cleanup(func() { stop(); running.Wait() })
 	return g
@@ -88,7 +88,7 @@ func (g *group) set(ways ...way) {
 // withdrawn are the nodes that load balancers leave out.
 func (g *group) withdrawn() (all []uint16) {
 	for number := uint16(1); number <= 3; number++ {
-		if g.nodes[number].store.Withdrawn() {
+		if g.nodes[number].store.IsWithdrawn() {
 			all = append(all, number)
 		}
 	}

@@ -15,42 +15,42 @@ import (
 )
 
 const (
-	callInsert = "store/insert"
-	callRecord = "store/record"
-	callGet    = "store/get"
-	callList   = "store/list"
+	rpcInsert = "store/insert"
+	rpcRecord = "store/record"
+	rpcGet    = "store/get"
+	rpcList   = "store/list"
 
-	callLimit = 30 * time.Second // as for a call to the database
+	rpcTimeout = 30 * time.Second // as for a call to the database
 
 	// Why another node has not done what it was asked.
-	codeDown      = "store_down"            // the database does not answer
-	codeUndecided = "store_outcome_unknown" // it may have done it
-	codeNotFound  = "not_found"
+	codeStoreDown      = "store_down"            // the database does not answer
+	codeOutcomeUnknown = "store_outcome_unknown" // it may have done it
+	codeNotFound       = "not_found"
 )
 
-// change is what another node needs of a sink.Change.
-type change struct {
+// wireChange is what another node needs of a sink.Change.
+type wireChange struct {
 	Record message.Record
 	State  message.State
 	Again  int64 // ns
 }
 
-// question asks for one message.
-type question struct {
+// getRequest asks for one message.
+type getRequest struct {
 	Account string
 	ID      message.ID
 }
 
 // Insert implements sink.Store.
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
-	node := s.Helper()
+	node := s.Forwarder()
 	if node == 0 {
-		ctx, end := s.untilCutOff(ctx)
-		defer end()
+		ctx, cancel := s.directContext(ctx)
+		defer cancel()
 		return s.Database.Insert(ctx, batch)
 	}
 	var results []sink.InsertResult
-	if err := s.ask(ctx, node, callInsert, batch, &results); err != nil {
+	if err := s.forward(ctx, node, rpcInsert, batch, &results); err != nil {
 		return nil, err
 	}
 	if len(results) != len(batch) {
@@ -61,71 +61,71 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	for i := range stored {
 		stored[i].State = results[i].State
 	}
-	s.cfg.Stored(stored)
+	s.cfg.OnStored(stored)
 	return results, nil
 }
 
 // RecordChanges implements sink.Queue. The other node does not own the deliveries. So those that have to
 // be sent again are due when their owner finds them.
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
-	node := s.Helper()
+	node := s.Forwarder()
 	if node == 0 {
-		ctx, end := s.untilCutOff(ctx)
+		ctx, end := s.directContext(ctx)
 		defer end()
 		return s.Database.RecordChanges(ctx, changes)
 	}
-	packed := make([]change, len(changes))
+	packed := make([]wireChange, len(changes))
 	for i, c := range changes {
-		packed[i] = change{c.Delivery.Record, c.State, int64(c.RetryDelay)}
+		packed[i] = wireChange{c.Delivery.Record, c.State, int64(c.RetryDelay)}
 	}
-	return s.ask(ctx, node, callRecord, packed, new(struct{}))
+	return s.forward(ctx, node, rpcRecord, packed, new(struct{}))
 }
 
 // Get implements sink.Store.
 func (s *Store) Get(ctx context.Context, account string, id message.ID) (
 	r message.Record, err error) {
-	node := s.Helper()
+	node := s.Forwarder()
 	if node == 0 {
 		return s.Database.Get(ctx, account, id)
 	}
-	err = s.ask(ctx, node, callGet, question{account, id}, &r)
+	err = s.forward(ctx, node, rpcGet, getRequest{account, id}, &r)
 	return r, err
 }
 
 // List implements sink.Store.
-func (s *Store) List(ctx context.Context, q message.Query) (found message.Page, err error) {
-	node := s.Helper()
+func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, err error) {
+	node := s.Forwarder()
 	if node == 0 {
 		return s.Database.List(ctx, q)
 	}
-	err = s.ask(ctx, node, callList, q, &found)
-	return found, err
+	err = s.forward(ctx, node, rpcList, q, &page)
+	return page, err
 }
 
-// untilCutOff returns a context for a call to the database that ends when this node is cut off from
+// directContext returns a context for a call to the database that ends when this node is cut off from
 // it.
-func (s *Store) untilCutOff(ctx context.Context) (until context.Context, end func()) {
+func (s *Store) directContext(ctx context.Context) (directCtx context.Context, release func()) {
 	s.mu.Lock()
-	direct := s.direct
+	direct := s.directCtx
 	s.mu.Unlock()
-	until, cancel := context.WithCancelCause(ctx)
+	directCtx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(direct, func() { cancel(context.Cause(direct)) })
-	return until, func() { stop(); cancel(nil) }
+	return directCtx, func() { stop(); cancel(nil) }
 }
 
-// ask has another node do something. Errors are those of sink.Store.
-func (s *Store) ask(ctx context.Context, node uint16, call string, question, into any) error {
-	body, err := json.Marshal(question)
+// forward has another node do something. Errors are those of sink.Store.
+func (s *Store) forward(ctx context.Context, node uint16, path string, req, resp any) error {
+	body, err := json.Marshal(req)
 	if err != nil {
 		return fmt.Errorf("encode a question for node %d: %w", node, err)
 	}
-	calling, cancel := context.WithTimeout(ctx, callLimit)
+	callCtx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
-	text, err := s.cfg.Net.Call(calling, node, call, body)
+	respBody, err := s.cfg.Net.Call(callCtx, node, path, body)
 	code := peernet.CodeOf(err)
 	switch {
 	case err == nil:
-		if err = json.Unmarshal(text, into); err != nil {
+		if err = json.Unmarshal(respBody, resp); err != nil {
 			err = fmt.Errorf("read the answer of node %d: %w", node, err)
 		}
 		return err
@@ -133,49 +133,49 @@ func (s *Store) ask(ctx context.Context, node uint16, call string, question, int
 		return context.Cause(ctx)
 	case code == codeNotFound:
 		return sink.ErrNotFound
-	case code == codeDown, code == peernet.CodeUnknownRPC:
+	case code == codeStoreDown, code == peernet.CodeUnknownRPC:
 		return &sink.UnavailableError{Err: err}
-	case code == codeUndecided, errors.Is(err, peernet.ErrUnreachable):
+	case code == codeOutcomeUnknown, errors.Is(err, peernet.ErrUnreachable):
 		return &sink.UnavailableError{Err: err, OutcomeUnknown: true}
 	}
 	return err
 }
 
-// answerOthers has this node do for others what they ask.
-func (s *Store) answerOthers() {
-	answer(s, callInsert, s.Database.Insert)
-	answer(s, callList, s.Database.List)
-	answer(s, callRecord, func(ctx context.Context, packed []change) (none struct{}, err error) {
-		changes := make([]sink.Change, len(packed))
-		for i, c := range packed {
+// registerHandlers has this node do for others what they ask.
+func (s *Store) registerHandlers() {
+	registerHandler(s, rpcInsert, s.Database.Insert)
+	registerHandler(s, rpcList, s.Database.List)
+	registerHandler(s, rpcRecord, func(ctx context.Context, wire []wireChange) (none struct{}, err error) {
+		changes := make([]sink.Change, len(wire))
+		for i, c := range wire {
 			d := &sink.Delivery{Record: c.Record}
 			changes[i] = sink.Change{Delivery: d, State: c.State, RetryDelay: time.Duration(c.Again)}
 		}
 		return none, s.Database.RecordChanges(ctx, changes)
 	})
-	answer(s, callGet, func(ctx context.Context, q question) (message.Record, error) {
-		return s.Database.Get(ctx, q.Account, q.ID)
+	registerHandler(s, rpcGet, func(ctx context.Context, req getRequest) (message.Record, error) {
+		return s.Database.Get(ctx, req.Account, req.ID)
 	})
 }
 
-// answer registers the function that answers a call of other nodes.
-func answer[Q, A any](s *Store, call string, do func(context.Context, Q) (A, error)) {
-	s.cfg.Net.Handle(call, func(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
-		var q Q
-		if err := json.Unmarshal(body, &q); err != nil {
+// registerHandler registers the function that answers a call of other nodes.
+func registerHandler[Q, A any](s *Store, path string, handle func(context.Context, Q) (A, error)) {
+	s.cfg.Net.Handle(path, func(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
+		var req Q
+		if err := json.Unmarshal(body, &req); err != nil {
 			return nil, fmt.Errorf("read question: %w", err)
 		}
-		a, err := do(ctx, q)
+		resp, err := handle(ctx, req)
 		down, isDown := errors.AsType[*sink.UnavailableError](err)
 		switch {
 		case err == nil:
-			return json.Marshal(a)
+			return json.Marshal(resp)
 		case errors.Is(err, sink.ErrNotFound):
 			return nil, peernet.NewError(codeNotFound, err.Error())
 		case isDown && down.OutcomeUnknown:
-			return nil, peernet.NewError(codeUndecided, err.Error())
+			return nil, peernet.NewError(codeOutcomeUnknown, err.Error())
 		case isDown:
-			return nil, peernet.NewError(codeDown, err.Error())
+			return nil, peernet.NewError(codeStoreDown, err.Error())
 		}
 		return nil, err
 	})

@@ -28,17 +28,17 @@ func TestALeaseThatRunsOut(t *testing.T) {
 			}
 			log := anomalytest.Watch(t)
 			log.Expect(anomaly.CheckLeases)
-			together, failed := true, uint64(0)
-			n := &leaseNet{
-				net:     anomaly.New(anomaly.CheckLeases, slog.New(log.Handler()), nil),
-				lapsed:  func(t int64) ([]string, int64) { return state.ExpiredLeases(1, t), state.Now },
-				contact: func() (bool, uint64) { return together, failed },
+			usesCluster, failed := true, uint64(0)
+			n := &leaseMonitor{
+				anomalies:     anomaly.New(anomaly.CheckLeases, slog.New(log.Handler()), nil),
+				expiredLeases: func(t int64) ([]string, int64) { return state.ExpiredLeases(1, t), state.Now },
+				clusterStatus: func() (bool, uint64) { return usesCluster, failed },
 			}
 			looks := func(count int) {
 				for range count {
-					time.Sleep(leasesEvery)
+					time.Sleep(leaseCheckInterval)
 					ask(2)
-					n.look()
+					n.check()
 				}
 			}
 			ask(1)
@@ -55,9 +55,9 @@ func TestALeaseThatRunsOut(t *testing.T) {
 			case "cut off":
 				failed++
 			case "alone":
-				together = false
+				usesCluster = false
 				looks(1)
-				together = true
+				usesCluster = true
 			case "frozen":
 				time.Sleep(limiter.LeaseDuration)
 			}

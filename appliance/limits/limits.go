@@ -25,210 +25,210 @@ import (
 	"forebay/wal/message"
 )
 
-const returnGrace = time.Second // how long a stop waits for the group to take back what the node holds
+const leaseReleaseTimeout = time.Second // how long a stop waits for the group to take back what the node holds
 
 // Limits implements httpapi.Limiter.
 type Limits struct {
-	group   *raftstate.Group
-	local   *limiter.LocalServer
-	client  *limiter.Client
-	leases  *leaseNet
-	Enabled atomic.Bool
-	Refuse  atomic.Bool // rate_limiting.without_quorum
+	raft                *raftstate.Node
+	local               *limiter.LocalServer
+	client              *limiter.Client
+	leaseMonitor        *leaseMonitor
+	Enabled             atomic.Bool
+	RejectWithoutQuorum atomic.Bool // rate_limiting.without_quorum
 
 	// For the status, which one goroutine at a time measures.
-	top   []limiter.AccountRate
-	topAt time.Time
+	topAccounts   []limiter.AccountRate
+	topAccountsAt time.Time
 }
 
 // New returns the limits of a node. reached is called when an account has used much of a quota, as
 // far as the node knows that.
-func New(node uint16, group *raftstate.Group, c config.RateLimiting,
-	reached func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
+func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
+	onQuotaThreshold func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
 ) *Limits {
-	r := &Limits{group: group}
-	r.local = limiter.NewLocalServer(limiter.LocalConfig{Window: group.Limits.Window, Limits: group.Limits.Of, NodeCount: r.parts})
-	r.Configure(c)
-	r.client = limiter.NewClient(limiter.Config{Node: node, Cluster: group.Limits, Source: r.side, Local: r.local,
+	lim := &Limits{raft: raft}
+	lim.local = limiter.NewLocalServer(limiter.LocalConfig{Window: raft.Limits.Window, Limits: raft.Limits.ForAccount, NodeCount: lim.nodeCount})
+	lim.Configure(cfg)
+	lim.client = limiter.NewClient(limiter.Config{Node: node, Cluster: raft.Limits, Source: lim.leaseSource, Local: lim.local,
 		OnQuotaThreshold: func(quota string, percent int64) {
-			if r.client.Source() != limiter.SourceLocal || r.parts() == 1 {
-				reached(quota, percent)
+			if lim.client.Source() != limiter.SourceLocal || lim.nodeCount() == 1 {
+				onQuotaThreshold(quota, percent)
 			}
 		}}, rand.Uint64())
-	r.client.RegisterMetrics(reg)
-	group.Limits.Follow(r.client)
-	r.leases = &leaseNet{
-		net:    anomaly.New(anomaly.CheckLeases, logger, reg),
-		lapsed: func(after int64) ([]string, int64) { return group.Limits.Lapsed(node, after) },
-		contact: func() (bool, uint64) {
-			_, failed := r.client.RequestCounts()
-			return r.client.Source() == limiter.SourceCluster, failed
+	lim.client.RegisterMetrics(reg)
+	raft.Limits.AttachClient(lim.client)
+	lim.leaseMonitor = &leaseMonitor{
+		anomalies:     anomaly.New(anomaly.CheckLeases, logger, reg),
+		expiredLeases: func(after int64) ([]string, int64) { return raft.Limits.ExpiredLeases(node, after) },
+		clusterStatus: func() (bool, uint64) {
+			_, failed := lim.client.RequestCounts()
+			return lim.client.Source() == limiter.SourceCluster, failed
 		},
 	}
-	return r
+	return lim
 }
 
-func (r *Limits) Run(ctx context.Context) error {
-	var watching sync.WaitGroup
-	defer watching.Wait()
-	watching.Go(func() { _ = retry.Repeat(ctx, 0, leasesEvery, r.leases.look) })
-	return r.client.Run(ctx, returnGrace)
+func (lim *Limits) Run(ctx context.Context) error {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { _ = retry.Repeat(ctx, 0, leaseCheckInterval, lim.leaseMonitor.check) })
+	return lim.client.Run(ctx, leaseReleaseTimeout)
 }
 
-// side returns who decides about limits now: the nodes together, this one alone, or nobody, so that
+// leaseSource returns who decides about limits now: the nodes together, this one alone, or nobody, so that
 // messages are refused.
-func (r *Limits) side() limiter.LeaseSource {
+func (lim *Limits) leaseSource() limiter.LeaseSource {
 	switch {
-	case r.group.Limits.Alone():
+	case lim.raft.Limits.IsLocalOnly():
 		return limiter.SourceLocal
-	case !r.group.WithoutQuorum():
+	case !lim.raft.WithoutQuorum():
 		return limiter.SourceCluster
-	case r.Refuse.Load():
+	case lim.RejectWithoutQuorum.Load():
 		return limiter.SourceNone
 	}
 	return limiter.SourceLocal
 }
 
-// parts returns by how much limits are divided when this node counts alone.
-func (r *Limits) parts() int64 {
-	if r.group.Limits.Alone() {
+// nodeCount returns by how much limits are divided when this node counts alone.
+func (lim *Limits) nodeCount() int64 {
+	if lim.raft.Limits.IsLocalOnly() {
 		return 1
 	}
-	return int64(r.group.Members.Size())
+	return int64(lim.raft.Members.Size())
 }
 
-func (r *Limits) Configure(c config.RateLimiting) {
-	r.Refuse.Store(c.WithoutQuorum == "reject")
-	r.Enabled.Store(c.Enabled)
+func (lim *Limits) Configure(cfg config.RateLimiting) {
+	lim.RejectWithoutQuorum.Store(cfg.WithoutQuorum == "reject")
+	lim.Enabled.Store(cfg.Enabled)
 }
 
-// Refuses reports whether submissions are refused here because the group cannot be asked.
-func (r *Limits) Refuses() bool { return r.Enabled.Load() && r.client.IsUnavailable() }
+// IsRejecting reports whether submissions are refused here because the group cannot be asked.
+func (lim *Limits) IsRejecting() bool { return lim.Enabled.Load() && lim.client.IsUnavailable() }
 
-func (r *Limits) Enter(
-	ctx context.Context, who *account.Principal,
+func (lim *Limits) Enter(
+	ctx context.Context, principal *account.Principal,
 ) (httpapi.Pass, limiter.Decision) {
-	if !r.Enabled.Load() {
+	if !lim.Enabled.Load() {
 		return nil, limiter.Decision{}
 	}
-	p, v := r.client.Admit(ctx, who.Account, raftstate.LimitsOf(&who.Plan, who.TimeZone, r.group.Limits.Window()))
-	return &pass{Permit: p, limit: r}, v
+	p, decision := lim.client.Admit(ctx, principal.Account, raftstate.PlanLimits(&principal.Plan, principal.TimeZone, lim.raft.Limits.Window()))
+	return &permit{Permit: p, limiter: lim}, decision
 }
 
-// pass is an admitted request, for the public API.
-type pass struct {
+// permit is an admitted request, for the public API.
+type permit struct {
 	limiter.Permit
-	limit *Limits
+	limiter *Limits
 }
 
-func (p *pass) Quota() limiter.Quota { return p.Permit.Quota(p.limit.group.Limits.Window()) }
+func (p *permit) Quota() limiter.Quota { return p.Permit.Quota(p.limiter.raft.Limits.Window()) }
 
 // Quota implements httpapi.Limiter. It includes what other nodes have used, as far as the group
 // knows.
-func (r *Limits) Quota(who *account.Principal) (limiter.Quota, bool) {
-	if !r.Enabled.Load() {
+func (lim *Limits) Quota(principal *account.Principal) (limiter.Quota, bool) {
+	if !lim.Enabled.Load() {
 		return limiter.Quota{}, false
 	}
-	window, account := r.group.Limits.Window(), who.Account
-	l := raftstate.LimitsOf(&who.Plan, who.TimeZone, window)
-	q := r.client.Quota(account, l, window)
-	q.Remaining = r.left(q, account)
-	if l, u := r.use(account, l); u.Spent+u.Held == 0 {
-		q.BurstRemaining = min(l.Burst, max(q.BurstRemaining, u.BucketLevel))
+	window, account := lim.raft.Limits.Window(), principal.Account
+	planLimits := raftstate.PlanLimits(&principal.Plan, principal.TimeZone, window)
+	q := lim.client.Quota(account, planLimits, window)
+	q.Remaining = lim.remaining(q, account)
+	if planLimits, usage := lim.use(account, planLimits); usage.Spent+usage.Held == 0 {
+		q.BurstRemaining = min(planLimits.Burst, max(q.BurstRemaining, usage.BucketLevel))
 	}
-	q.Periods = r.periods(account, l)
+	q.Periods = lim.periods(account, planLimits)
 	return q, true
 }
 
-// left returns how many messages of a limit or quota this node may still accept, as far as the
+// remaining returns how many messages of a limit or quota this node may still accept, as far as the
 // group knows.
-func (r *Limits) left(q limiter.Quota, name string) int64 {
-	l, u := r.use(name, q.Limits)
-	return max(0, min(l.Rate, l.Rate-u.Spent-u.Held+q.LocalTokens))
+func (lim *Limits) remaining(q limiter.Quota, name string) int64 {
+	planLimits, usage := lim.use(name, q.Limits)
+	return max(0, min(planLimits.Rate, planLimits.Rate-usage.Spent-usage.Held+q.LocalTokens))
 }
 
-func (r *Limits) periods(account string, l limiter.Limits) []limiter.Period {
-	list := slices.Clone(r.client.Periods(account, l))
+func (lim *Limits) periods(account string, planLimits limiter.Limits) []limiter.Period {
+	list := slices.Clone(lim.client.Periods(account, planLimits))
 	for i := range list {
 		p := &list[i]
-		p.Remaining = p.Unit * r.left(r.client.Quota(p.QuotaKey, p.Limits, p.Length), p.QuotaKey)
+		p.Remaining = p.Unit * lim.remaining(lim.client.Quota(p.QuotaKey, p.Limits, p.Length), p.QuotaKey)
 	}
 	return list
 }
 
 // use returns what an account has used, and of which limits: when this node counts alone, these are
 // its part.
-func (r *Limits) use(id string, l limiter.Limits) (limiter.Limits, limiter.Usage) {
-	of := r.group.Limits.Use
-	if r.client.Source() == limiter.SourceLocal {
-		l, of = l.Divide(r.parts()), r.local.Usage
+func (lim *Limits) use(id string, planLimits limiter.Limits) (limiter.Limits, limiter.Usage) {
+	usageOf := lim.raft.Limits.Usage
+	if lim.client.Source() == limiter.SourceLocal {
+		planLimits, usageOf = planLimits.Divide(lim.nodeCount()), lim.local.Usage
 	}
-	u := of(id, l)
-	r.client.AddUnreported(id, &u)
-	return l, u
+	usage := usageOf(id, planLimits)
+	lim.client.AddUnreported(id, &usage)
+	return planLimits, usage
 }
 
 // mode returns for operators how limits are kept.
-func (r *Limits) mode() string {
-	switch side := r.client.Source(); {
-	case !r.Enabled.Load():
+func (lim *Limits) mode() string {
+	switch source := lim.client.Source(); {
+	case !lim.Enabled.Load():
 		return limiter.ModeOff
-	case side == limiter.SourceCluster:
+	case source == limiter.SourceCluster:
 		return limiter.ModeDistributed
-	case side == limiter.SourceNone:
+	case source == limiter.SourceNone:
 		return limiter.ModeReject
-	case r.group.Limits.Alone():
+	case lim.raft.Limits.IsLocalOnly():
 		return limiter.ModeLocal
 	}
 	return limiter.ModeShare
 }
 
-const topAccounts = 10
+const maxTopAccounts = 10
 
 // Status is called by one goroutine at a time. rate turns a growing count into a rate.
-func (r *Limits) Status(rate func(name string, count uint64) float64) *limiter.Status {
-	l := new(r.client.Status())
-	answered, _ := r.client.RequestCounts()
-	l.Mode, l.CommandsPerSecond = r.mode(), rate("leases", answered)
-	busiest := r.group.Limits.Busiest
-	if r.client.Source() == limiter.SourceLocal {
-		busiest = r.local.TopAccounts
+func (lim *Limits) Status(rate func(name string, count uint64) float64) *limiter.Status {
+	planLimits := new(lim.client.Status())
+	succeeded, _ := lim.client.RequestCounts()
+	planLimits.Mode, planLimits.CommandsPerSecond = lim.mode(), rate("leases", succeeded)
+	listTop := lim.raft.Limits.TopAccounts
+	if lim.client.Source() == limiter.SourceLocal {
+		listTop = lim.local.TopAccounts
 	}
-	if time.Since(r.topAt) >= busiestEvery {
-		r.topAt, r.top = time.Now(), busiest(topAccounts)
+	if time.Since(lim.topAccountsAt) >= topAccountsRefreshInterval {
+		lim.topAccountsAt, lim.topAccounts = time.Now(), listTop(maxTopAccounts)
 	}
-	for _, b := range r.top {
-		limits, _ := r.group.Limits.Of(b.Account)
-		owner, _ := r.group.Access.PlanOf(b.Account) // none if the account was deleted, but what it sent still counts
-		b.Account = message.AccountID(b.Account).Name().String()
-		b.Plan, b.Limit = owner.Plan, limits.Rate
-		l.TopAccounts = append(l.TopAccounts, b)
+	for _, top := range lim.topAccounts {
+		limits, _ := lim.raft.Limits.ForAccount(top.Account)
+		acct, _ := lim.raft.Access.AccountAndPlan(top.Account) // none if the account was deleted, but what it sent still counts
+		top.Account = message.AccountID(top.Account).Name().String()
+		top.Plan, top.Limit = acct.Plan, limits.Rate
+		planLimits.TopAccounts = append(planLimits.TopAccounts, top)
 	}
-	return l
+	return planLimits
 }
 
-const busiestEvery = 5 * time.Second // how old the list may get: making it holds up commands to the replicated state
+const topAccountsRefreshInterval = 5 * time.Second // how old the list may get: making it holds up commands to the replicated state
 
-func (r *Limits) Limits(_ context.Context, owner message.AccountID) (View, error) {
-	id := string(owner)
-	v, err := r.group.Access.Account(owner)
+func (lim *Limits) AccountUsage(_ context.Context, accountID message.AccountID) (UsageView, error) {
+	id := string(accountID)
+	acct, err := lim.raft.Access.Account(accountID)
 	if err != nil {
-		return View{}, err
+		return UsageView{}, err
 	}
-	l, ok := r.group.Limits.Of(id)
+	planLimits, ok := lim.raft.Limits.ForAccount(id)
 	if !ok {
-		return View{}, errors.New("the account's plan is not there")
+		return UsageView{}, errors.New("the account's plan is not there")
 	}
-	quotas := r.periods(id, l)
-	l, u := r.use(id, l)
-	out := View{Quotas: quotas, Account: v.ID, Tier: v.Plan,
-		RequestsPerMinute: l.Rate, Burst: l.Burst, Concurrent: l.Concurrent, Shadow: l.Shadow,
-		WindowSeconds: r.group.Limits.Window().Seconds(),
-		Spent:         u.Spent, Held: u.Held, Remaining: max(0, l.Rate-u.Spent-u.Held),
-		BurstLeft: u.BucketLevel, Slots: u.Slots, Holdings: []Holding{}}
-	for _, h := range u.Leases {
-		out.Holdings = append(out.Holdings, Holding{Node: h.Node, Tokens: h.Tokens, Slots: h.Slots,
-			EndsInSeconds: float64(max(0, h.ExpiresAt-u.Now)) / 1000})
+	quotas := lim.periods(id, planLimits)
+	planLimits, usage := lim.use(id, planLimits)
+	view := UsageView{Quotas: quotas, Account: acct.ID, Plan: acct.Plan,
+		RequestsPerMinute: planLimits.Rate, Burst: planLimits.Burst, Concurrent: planLimits.Concurrent, Shadow: planLimits.Shadow,
+		WindowSeconds: lim.raft.Limits.Window().Seconds(),
+		Spent:         usage.Spent, Held: usage.Held, Remaining: max(0, planLimits.Rate-usage.Spent-usage.Held),
+		BurstRemaining: usage.BucketLevel, Slots: usage.Slots, Leases: []LeaseView{}}
+	for _, lease := range usage.Leases {
+		view.Leases = append(view.Leases, LeaseView{Node: lease.Node, Tokens: lease.Tokens, Slots: lease.Slots,
+			ExpiresInSeconds: float64(max(0, lease.ExpiresAt-usage.Now)) / 1000})
 	}
-	return out, nil
+	return view, nil
 }

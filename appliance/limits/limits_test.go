@@ -25,7 +25,7 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		plan := account.Plan{Name: "small", RequestsPerMinute: 60, Burst: 3, Concurrent: 10}
 		group, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) },
 			Settings: raftstate.Settings{RateLimiting: raftstate.RateLimiting{Window: account.Duration(time.Minute),
-				Tiers: map[string]account.Plan{plan.Name: plan}}}})
+				Plans: map[string]account.Plan{plan.Name: plan}}}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -47,16 +47,16 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 				t.Error(err)
 			}
 		}()
-		if err := group.WaitLeader(ctx); err != nil {
+		if err := group.WaitReady(ctx); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", Changes: account.Changes{Plan: &plan.Name}, WebhookSecret: message.GenerateWebhookSecret()}); err != nil {
 			t.Fatal(err)
 		}
-		who := &account.Principal{Account: "acme", Plan: plan}
+		principal := &account.Principal{Account: "acme", Plan: plan}
 		admitted := func() (n int64) {
 			for range 5 {
-				pass, refused := limits.Enter(ctx, who)
+				pass, refused := limits.Enter(ctx, principal)
 				if pass == nil {
 					n++ // there are no limits
 					continue
@@ -74,11 +74,11 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		if n := admitted(); n != int64(plan.Burst) {
 			t.Errorf("%d of 5 requests at once were admitted, want %d", n, plan.Burst)
 		}
-		if left, ok := limits.Quota(who); !ok || left.BurstRemaining != 0 {
+		if left, ok := limits.Quota(principal); !ok || left.BurstRemaining != 0 {
 			t.Errorf("after them %+v is left, %v", left, ok)
 		}
 		limits.Configure(config.RateLimiting{})
-		if n := admitted(); n != 5 || limits.Refuses() {
+		if n := admitted(); n != 5 || limits.IsRejecting() {
 			t.Errorf("%d of 5 requests were admitted without limits", n)
 		}
 	})

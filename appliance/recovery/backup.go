@@ -25,7 +25,7 @@ import (
 func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store) error {
 	z := zip.NewWriter(w)
 	writers := map[string]func(io.Writer) error{
-		partRaft:  d.cluster.Dump,
+		partRaft:  d.cluster.WriteBackup,
 		partWAL:   func(w io.Writer) error { return d.wal.Backup(ctx, w) },
 		partStore: func(w io.Writer) error { return store.(*embedded.Store).Backup(ctx, w) },
 	}

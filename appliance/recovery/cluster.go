@@ -28,7 +28,7 @@ func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, e
 // checkAccountsExistElsewhere returns an error if the accounts of this node would be lost, should it begin anew
 // without them. from says where it gets them instead.
 func (i *inventory) checkAccountsExistElsewhere(ctx context.Context) (source string, err error) {
-	node, err := raftstate.Elsewhere(ctx, i.cfg.RaftConfig())
+	node, err := raftstate.FindStateSource(ctx, i.cfg.RaftConfig())
 	switch {
 	case err != nil:
 		return "", fmt.Errorf("refused, as accounts would be lost: %w. Nothing was changed. "+

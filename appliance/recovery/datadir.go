@@ -22,7 +22,7 @@ type DataDir struct {
 
 	// From Compare on:
 	wal                *wal.Log
-	cluster            *raftstate.Group
+	cluster            *raftstate.Node
 	formerStoreLastSeq uint64 // last number in the embedded store, if a database has replaced it
 }
 
@@ -43,7 +43,7 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 // CheckNotStale returns an error if a part is behind where it was before: it may be an older copy, or its
 // newest file is gone. The log knows how far the embedded store had come. The store must not be
 // open yet.
-func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Group) (err error) {
+func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err error) {
 	d.wal, d.cluster = log, cluster
 	if d.formerStoreLastSeq, err = checkFormerStore(d.cfg); err != nil {
 		return err
@@ -56,7 +56,7 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Group) (err err
 	if recorded := d.parts[partWAL]; !recorded.Any && log.Issued().Seq < recorded.Seq {
 		return partError(d.cfg, partWAL, true, staleCopyReason)
 	}
-	if recorded := d.parts[partRaft]; !recorded.Any && cluster.Opened() < recorded.Seq {
+	if recorded := d.parts[partRaft]; !recorded.Any && cluster.LastIndexAtOpen() < recorded.Seq {
 		return partError(d.cfg, partRaft, true, staleCopyReason)
 	}
 	if !d.cfg.UsesEmbeddedStore() {

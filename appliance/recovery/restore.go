@@ -70,7 +70,7 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 		}
 	case !hasPeers(cfg):
 		result.AccountsSource = "those of the backup"
-	case raftstate.Holds(cfg.NodeID, partDir(cfg, partRaft)):
+	case raftstate.HasState(cfg.NodeID, partDir(cfg, partRaft)):
 		parts = []string{partStore, partWAL}
 		result.AccountsSource = "those that this node has"
 	default:
@@ -147,7 +147,7 @@ func (b *backupFile) restorePart(
 	err = b.readPart(part, func(r io.Reader) (err error) {
 		switch part {
 		case partRaft:
-			return raftstate.Restore(inv.cfg.NodeID, dir, b.previousRaftDir, r)
+			return raftstate.RestoreBackup(inv.cfg.NodeID, dir, b.previousRaftDir, r)
 		case partStore:
 			return embedded.Restore(r, dir)
 		}

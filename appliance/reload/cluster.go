@@ -21,7 +21,7 @@ type Cluster interface {
 	ChangedBy() string
 
 	All() map[string]account.Plan
-	After(raftstate.Settings) (all map[string]account.Plan, kept map[string]string)
+	Preview(raftstate.Settings) (all map[string]account.Plan, kept map[string]string)
 	Put(context.Context, account.PutPlan) (*account.Plan, error)
 	Delete(context.Context, account.DeletePlan) error
 }
@@ -38,7 +38,7 @@ func (r *Reloader) withClusterSettings(c config.Config) config.Config {
 func (r *Reloader) effectiveConfig(c config.Config) config.Config {
 	if s, ready := r.cfg.Cluster.Settings(); ready {
 		c = c.WithClusterSettings(s)
-		c.RateLimiting.Tiers = r.cfg.Cluster.All()
+		c.RateLimiting.Plans = r.cfg.Cluster.All()
 	}
 	return c
 }
@@ -52,7 +52,7 @@ func clusterSettingsDiffer(a, b config.Config) bool {
 // keeps its settings; see raftstate.Config.
 func (r *Reloader) initialConfig(c config.Config) config.Config {
 	keepsClusterSettings := c.Cluster.Listen != "" || r.cfg.FilesErr != nil
-	if s, _ := r.cfg.Cluster.Settings(); keepsClusterSettings && s.Given() {
+	if s, _ := r.cfg.Cluster.Settings(); keepsClusterSettings && s.IsSet() {
 		c = c.WithClusterSettings(s)
 	}
 	c, _ = r.withResultingPlans(c)
@@ -64,11 +64,11 @@ const planKeyPrefix = "rate_limiting.plans."
 // withResultingPlans returns c with the plans that the group will have once it has heard of c. The problems name
 // the plans that stay because accounts are on them.
 func (r *Reloader) withResultingPlans(c config.Config) (_ config.Config, problems config.Problems) {
-	plans, plansInUse := r.cfg.Cluster.After(c.ClusterSettings())
+	plans, plansInUse := r.cfg.Cluster.Preview(c.ClusterSettings())
 	for _, name := range slices.Sorted(maps.Keys(plansInUse)) {
 		problems = append(problems, config.Problem{Key: planKeyPrefix + name, Message: plansInUse[name]})
 	}
-	c.RateLimiting.Tiers = plans
+	c.RateLimiting.Plans = plans
 	return c, problems
 }
 

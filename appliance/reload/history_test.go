@@ -100,8 +100,8 @@ func TestTheClustersChangeHasItsOwnVersion(t *testing.T) {
 // refusing is a group that doesn't let go of a plan, whatever the files say.
 type refusing struct{ *withWindow }
 
-func (refusing) After(s raftstate.Settings) (map[string]account.Plan, map[string]string) {
-	return s.RateLimiting.Tiers, map[string]string{"basic": "accounts have it"}
+func (refusing) Preview(s raftstate.Settings) (map[string]account.Plan, map[string]string) {
+	return s.RateLimiting.Plans, map[string]string{"basic": "accounts have it"}
 }
 
 // TestARejectedEditIsInNoVersion, also not in the next one that the cluster makes. A rollback

@@ -56,6 +56,6 @@ func (r *Reloader) putPlan(
 		}
 		return nil, p
 	}
-	plan := c.RateLimiting.Tiers[name]
+	plan := c.RateLimiting.Plans[name]
 	return r.cfg.Cluster.Put(ctx, account.PutPlan{Plan: plan, IfVersion: ifMatch, ChangedBy: actor})
 }

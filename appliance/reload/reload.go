@@ -117,7 +117,7 @@ func Open(c Config) *Reloader {
 	} else {
 		s.contents, s.lastError = lastAppliedVersion(history).Files, oneLine(c.FilesErr)
 		r.lastRead = filesSnapshot{rejectReason: c.FilesErr.Error()}
-		if clusterSettings, _ := c.Cluster.Settings(); clusterSettings.Given() {
+		if clusterSettings, _ := c.Cluster.Settings(); clusterSettings.IsSet() {
 			s.fileConfig = s.fileConfig.WithClusterSettings(clusterSettings) // the history also has the plans of the API
 		}
 	}

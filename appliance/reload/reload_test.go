@@ -32,7 +32,7 @@ func (w withWindow) Settings() (s raftstate.Settings, ready bool) {
 	return s, true
 }
 
-func (w withWindow) All() map[string]account.Plan { return w.files.RateLimiting.Tiers }
+func (w withWindow) All() map[string]account.Plan { return w.files.RateLimiting.Plans }
 
 func (withWindow) ChangedBy() string { return "somebody on node 2" }
 

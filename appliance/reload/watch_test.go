@@ -30,8 +30,8 @@ type alone struct{ Cluster }
 
 func (alone) Settings() (s raftstate.Settings, ready bool) { return s, false }
 
-func (alone) After(s raftstate.Settings) (map[string]account.Plan, map[string]string) {
-	return s.RateLimiting.Tiers, nil
+func (alone) Preview(s raftstate.Settings) (map[string]account.Plan, map[string]string) {
+	return s.RateLimiting.Plans, nil
 }
 
 // watchedFile is a configuration file in a directory of its own, whose changes are taken up.

@@ -74,8 +74,8 @@ type node struct {
 	number  uint16
 	dir     string
 	log     *wal.Log
-	copier  *Copier
-	holder  *Holder
+	copier  *Replicator
+	holder  *Follower
 	answers peernet.Handler
 	stop    context.CancelFunc
 	running sync.WaitGroup
@@ -85,8 +85,8 @@ func newNetwork(t testing.TB) *network {
 	t.TempDir() // all of these go after the nodes have ended
 	n := &network{t: t, nodes: map[uint16]*node{}, cut: map[uint16]bool{}, late: map[uint16]time.Duration{}, free: map[uint16]int64{}, store: &store{has: map[message.ID]string{}, seqs: map[uint64]message.ID{}}}
 	t.Cleanup(func() {
-		for _, x := range n.nodes {
-			x.end()
+		for _, batch := range n.nodes {
+			batch.end()
 		}
 	})
 	return n
@@ -118,22 +118,22 @@ func (n *node) Call(ctx context.Context, to uint16, _ string, body []byte) ([]by
 // start begins a node in a directory, which may be that of an earlier one.
 func (n *network) start(number uint16, dir string, copies int) *node {
 	n.t.Helper()
-	x := &node{network: n, number: number, dir: dir, copier: NewCopier(copies)}
+	batch := &node{network: n, number: number, dir: dir, copier: NewReplicator(copies)}
 	var err error
-	if x.log, err = wal.Open(wal.Config{Dir: dir, Node: number, MemTable: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.free[number])}, Keep: true, Copy: x.copier.Committing}); err != nil {
+	if batch.log, err = wal.Open(wal.Config{Dir: dir, Node: number, MemTable: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.free[number])}, Keep: true, Copy: batch.copier.OnCommit}); err != nil {
 		n.t.Fatal(err)
 	}
-	cfg := Config{Node: number, Log: x.log, Net: x, Members: x.members, Logger: slog.New(slog.DiscardHandler), Up: n.store.isUp, Offer: n.store.offer}
-	x.copier.Config = cfg
-	x.holder = NewHolder(x.copier)
+	cfg := Config{Node: number, Log: batch.log, Net: batch, Members: batch.members, Logger: slog.New(slog.DiscardHandler), IsStoreUp: n.store.isUp, StoreEntries: n.store.offer}
+	batch.copier.Config = cfg
+	batch.holder = NewFollower(batch.copier)
 	ctx, stop := context.WithCancel(context.Background())
-	x.stop = stop
+	batch.stop = stop
 	n.mu.Lock()
-	n.nodes[number] = x
+	n.nodes[number] = batch
 	n.mu.Unlock()
-	x.running.Go(func() { _ = x.copier.Run(ctx) })
-	x.running.Go(func() { _ = x.holder.Run(ctx) })
-	return x
+	batch.running.Go(func() { _ = batch.copier.Run(ctx) })
+	batch.running.Go(func() { _ = batch.holder.Run(ctx) })
+	return batch
 }
 
 func (n *node) end() {
@@ -164,7 +164,7 @@ func (n *node) accept(count int) (ids []message.ID) {
 func (n *network) eventually(what string, is func() bool) {
 	n.t.Helper()
 	const timeout = ownerTimeout / 4
-	for end := time.Now().Add(timeout); !is(); time.Sleep(checkEvery / 5) {
+	for end := time.Now().Add(timeout); !is(); time.Sleep(checkInterval / 5) {
 		if time.Now().After(end) {
 			n.t.Fatalf("not within %v: %s", timeout, what)
 		}
@@ -194,15 +194,15 @@ func TestLostOwner(t *testing.T) {
 				n.start(2, n.dir(), copies)
 				third := n.start(3, n.dir(), copies)
 				if copies == 2 {
-					n.eventually("node 2 copies node 1", func() bool { return !owner.copier.Alone() && owner.copier.Await(message.ID{}) })
+					n.eventually("node 2 copies node 1", func() bool { return !owner.copier.IsUnreplicated() && owner.copier.WaitReplicated(message.ID{}) })
 				}
 				ids := owner.accept(50)
-				if copies == 2 && !owner.copier.Await(ids[49]) {
+				if copies == 2 && !owner.copier.WaitReplicated(ids[49]) {
 					t.Fatal("nobody takes copies")
 				}
-				held := func(x *node) func() bool {
+				held := func(batch *node) func() bool {
 					return func() bool {
-						blocks, err := x.log.Blocks()
+						blocks, err := batch.log.Blocks()
 						return err == nil && len(blocks[1]) >= 50
 					}
 				}
@@ -216,7 +216,7 @@ func TestLostOwner(t *testing.T) {
 				third.end()
 				third = n.start(3, third.dir, copies)
 				owner = n.start(1, n.dir(), copies)
-				if former := owner.copier.Former(t.Context()); former != (copies != 1) {
+				if former := owner.copier.HasReplicasOfPreviousWAL(t.Context()); former != (copies != 1) {
 					t.Errorf("a new machine hears of copies: %v", former)
 				}
 				if copies != 1 {
@@ -247,37 +247,37 @@ func TestLostOwner(t *testing.T) {
 // machine has said that its log lacks it, or the owner is just silent.
 func TestHolderLostAfterOwner(t *testing.T) {
 	t.Parallel()
-	for _, x := range []struct {
+	for _, batch := range []struct {
 		mode     string
 		copies   int
 		replaced bool
 	}{{"two", 2, true}, {"auto", -1, true}, {"two, silent", 2, false}, {"auto, silent", -1, false}} {
-		t.Run(x.mode, func(t *testing.T) {
+		t.Run(batch.mode, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork(t)
-				owner, second, third := n.start(1, n.dir(), x.copies), n.start(2, n.dir(), x.copies), n.start(3, n.dir(), x.copies)
-				has := func(x *node, count int) func() bool {
+				owner, second, third := n.start(1, n.dir(), batch.copies), n.start(2, n.dir(), batch.copies), n.start(3, n.dir(), batch.copies)
+				has := func(batch *node, count int) func() bool {
 					return func() bool {
-						blocks, err := x.log.Blocks()
+						blocks, err := batch.log.Blocks()
 						return err == nil && len(blocks[1]) == count
 					}
 				}
-				n.eventually("the others know that node 1 is new", func() bool { return owner.copier.rounds.Load() > 0 })
+				n.eventually("the others know that node 1 is new", func() bool { return owner.copier.cleanupRounds.Load() > 0 })
 				ids := owner.accept(50)
 				n.eventually("node 2 alone has copies", func() bool { return has(second, 50)() && has(third, 0)() })
 				owner.end()
-				if x.replaced {
-					n.start(1, n.dir(), x.copies)
+				if batch.replaced {
+					n.start(1, n.dir(), batch.copies)
 				} else {
-					time.Sleep(ownerTimeout - 2*callLimit)
+					time.Sleep(ownerTimeout - 2*rpcTimeout)
 					if !has(third, 0)() {
 						t.Error("node 3 has copies before the owner counts as lost")
 					}
 				}
 				n.eventually("node 3 has them, too", has(third, 50))
 				second.end()
-				if !x.replaced && !n.start(1, n.dir(), x.copies).copier.Former(t.Context()) {
+				if !batch.replaced && !n.start(1, n.dir(), batch.copies).copier.HasReplicasOfPreviousWAL(t.Context()) {
 					t.Error("a new machine does not learn of the copies that node 3 has from node 2")
 				}
 				n.store.set(true)
@@ -295,15 +295,15 @@ func TestOwnerReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		owner, second, third := n.start(1, n.dir(), 2), n.start(2, n.dir(), 2), n.start(3, n.dir(), 2)
-		n.eventually("node 2 alone copies node 1", func() bool { return owner.copier.rounds.Load() > 0 && owner.copier.Confirmed() })
+		n.eventually("node 2 alone copies node 1", func() bool { return owner.copier.cleanupRounds.Load() > 0 && owner.copier.ConfirmChanges() })
 		id := owner.accept(1)[0]
 		cut := func(is bool) {
 			n.mu.Lock()
 			defer n.mu.Unlock()
 			n.cut[1] = is
 		}
-		state := func(x *node) string {
-			e, err := x.log.Lookup(id)
+		state := func(batch *node) string {
+			e, err := batch.log.Lookup(id)
 			if err != nil {
 				return "none"
 			}
@@ -311,16 +311,16 @@ func TestOwnerReturns(t *testing.T) {
 		}
 		n.eventually("node 2 has a copy", func() bool { return state(second) == "" })
 		cut(true)
-		time.Sleep(ownerTimeout) // longer than silentFor and avoidFor, too
+		time.Sleep(ownerTimeout) // longer than followerSilenceTimeout and failedPeerCooldown, too
 		n.eventually("node 3 has one, too", func() bool { return state(third) == "" })
 		cut(false)
 		if err := owner.log.Amend(t.Context(), id, []byte("canceled")); err != nil {
 			t.Fatal(err)
 		}
-		n.eventually("nobody would send it", owner.copier.Confirmed)
-		for _, x := range []*node{second, third} {
-			if s := state(x); s == "" {
-				t.Errorf("node %d would send a message that is canceled", x.number)
+		n.eventually("nobody would send it", owner.copier.ConfirmChanges)
+		for _, batch := range []*node{second, third} {
+			if s := state(batch); s == "" {
+				t.Errorf("node %d would send a message that is canceled", batch.number)
 			}
 		}
 	})
@@ -333,25 +333,25 @@ func TestFormerHolder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		owner, second, third := n.start(1, n.dir(), 2), n.start(2, n.dir(), 2), n.start(3, n.dir(), 2)
-		n.eventually("node 2 copies node 1, and node 3 does not", func() bool { return owner.copier.Holder() == 2 && owner.copier.Confirmed() })
+		n.eventually("node 2 copies node 1, and node 3 does not", func() bool { return owner.copier.FollowerNode() == 2 && owner.copier.ConfirmChanges() })
 		id := owner.accept(1)[0]
 		cut := func(is bool) {
 			n.mu.Lock()
 			defer n.mu.Unlock()
 			n.cut[2] = is
 		}
-		has := func(x *node) bool { _, err := x.log.Lookup(id); return err == nil }
+		has := func(batch *node) bool { _, err := batch.log.Lookup(id); return err == nil }
 		n.eventually("node 2 has a copy", func() bool { return has(second) })
 		cut(true)
 		n.eventually("node 3 has one", func() bool { return has(third) })
-		if owner.copier.Confirmed() {
+		if owner.copier.ConfirmChanges() {
 			t.Error("node 2 may offer what it has, and that counts for nothing")
 		}
 		if err := owner.log.Amend(t.Context(), id, []byte("canceled")); err != nil {
 			t.Fatal(err)
 		}
 		cut(false)
-		n.eventually("node 2 has forgotten its copy", owner.copier.Confirmed)
+		n.eventually("node 2 has forgotten its copy", owner.copier.ConfirmChanges)
 		if e, err := third.log.Lookup(id); err != nil || string(e.Progress) != "canceled" || has(second) {
 			t.Errorf("node 3 has %q %v, node 2 has a copy: %v", e.Progress, err, has(second))
 		}
@@ -362,7 +362,7 @@ func TestFormerHolder(t *testing.T) {
 func TestPoorHolder(t *testing.T) {
 	t.Parallel()
 	for fault, make := range map[string]func(n *network){
-		"slow": func(n *network) { n.late[2] = slowAnswer * 3 / 2 }, "hangs": func(n *network) { n.late[2] = time.Hour }, "full": func(n *network) { n.free[2] = 1 << 60 },
+		"slow": func(n *network) { n.late[2] = slowFollowerLatency * 3 / 2 }, "hangs": func(n *network) { n.late[2] = time.Hour }, "full": func(n *network) { n.free[2] = 1 << 60 },
 	} {
 		t.Run(fault, func(t *testing.T) {
 			t.Parallel()
@@ -370,11 +370,11 @@ func TestPoorHolder(t *testing.T) {
 				n := newNetwork(t)
 				make(n)
 				owner, second, third := n.start(1, n.dir(), 2), n.start(2, n.dir(), 2), n.start(3, n.dir(), 2)
-				n.eventually("another node copies node 1", func() bool { return owner.copier.Await(owner.accept(1)[0]) })
-				has := func(x *node, id message.ID) bool { _, err := x.log.Lookup(id); return err == nil }
+				n.eventually("another node copies node 1", func() bool { return owner.copier.WaitReplicated(owner.accept(1)[0]) })
+				has := func(batch *node, id message.ID) bool { _, err := batch.log.Lookup(id); return err == nil }
 				n.eventually("that is node 3", func() bool {
 					id := owner.accept(1)[0]
-					return owner.copier.Await(id) && has(third, id) && !has(second, id)
+					return owner.copier.WaitReplicated(id) && has(third, id) && !has(second, id)
 				})
 			})
 		})
@@ -389,15 +389,15 @@ func TestNoBetterHolder(t *testing.T) {
 		config := n.start(1, n.dir(), 1).copier.Config
 		n.start(2, n.dir(), 1)
 		n.start(3, n.dir(), 1)
-		for _, x := range []struct {
+		for _, batch := range []struct {
 			holder, other time.Duration
 			kept          bool
-		}{{slowAnswer, 0, true}, {2 * slowAnswer, 0, false}, {2 * slowAnswer, 3 * slowAnswer / 2, true}, {4 * slowAnswer, 3 * slowAnswer / 2, false}} {
-			c := NewCopier(2)
-			c.Config, c.holder.node, c.answers = config, 2, map[uint16]time.Duration{2: x.holder, 3: x.other}
-			c.check()
-			if (c.holder.node == 2) != x.kept {
-				t.Errorf("answers take %v, and at another node %v: kept is %v", x.holder, x.other, !x.kept)
+		}{{slowFollowerLatency, 0, true}, {2 * slowFollowerLatency, 0, false}, {2 * slowFollowerLatency, 3 * slowFollowerLatency / 2, true}, {4 * slowFollowerLatency, 3 * slowFollowerLatency / 2, false}} {
+			c := NewReplicator(2)
+			c.Config, c.follower.node, c.latencies = config, 2, map[uint16]time.Duration{2: batch.holder, 3: batch.other}
+			c.updateFollowerChoice()
+			if (c.follower.node == 2) != batch.kept {
+				t.Errorf("answers take %v, and at another node %v: kept is %v", batch.holder, batch.other, !batch.kept)
 			}
 		}
 	})
@@ -408,13 +408,13 @@ func TestOtherOrphans(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
-		c := NewCopier(2)
-		c.Config, c.holder.node = n.start(1, n.dir(), 1).copier.Config, 2
+		c := NewReplicator(2)
+		c.Config, c.follower.node = n.start(1, n.dir(), 1).copier.Config, 2
 		for node := range uint16(3) {
 			id := message.RandomID(time.Now(), 3+node, message.Normal)
-			c.adopt([]message.ID{id})
-			c.check()
-			if !slices.Contains(c.holder.backlog, id) {
+			c.setOrphans([]message.ID{id})
+			c.updateFollowerChoice()
+			if !slices.Contains(c.follower.backlog, id) {
 				t.Errorf("the %d. block is not copied", node+1)
 			}
 		}
@@ -427,12 +427,12 @@ func TestStopOfHolder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		owner, second := n.start(1, n.dir(), 2), n.start(2, n.dir(), 2)
-		n.eventually("node 2 copies node 1", func() bool { return owner.copier.Await(owner.accept(1)[0]) })
+		n.eventually("node 2 copies node 1", func() bool { return owner.copier.WaitReplicated(owner.accept(1)[0]) })
 		ids := owner.accept(20)
 		n.eventually("it has all", func() bool {
 			return !slices.ContainsFunc(ids, func(id message.ID) bool { _, err := second.log.Lookup(id); return err != nil })
 		})
-		stop := func() uint16 { return second.holder.Release(t.Context(), time.Now().Add(time.Minute)) }
+		stop := func() uint16 { return second.holder.DrainBeforeStop(t.Context(), time.Now().Add(time.Minute)) }
 		if left := stop(); left != 0 {
 			t.Errorf("node %d is taken for silent", left)
 		}
@@ -458,9 +458,9 @@ func TestClocksApart(t *testing.T) {
 		if err := owner.log.Advance(t.Context(), message.SeqPosition{ID: message.MinIDAt(time.Now().Add(72 * time.Hour))}); err != nil {
 			t.Fatal(err)
 		}
-		n.eventually("node 2 copies node 1", func() bool { return owner.copier.Await(owner.accept(1)[0]) })
+		n.eventually("node 2 copies node 1", func() bool { return owner.copier.WaitReplicated(owner.accept(1)[0]) })
 		ids := owner.accept(20)
-		owner.copier.Await(ids[19])
+		owner.copier.WaitReplicated(ids[19])
 		owner.end()
 		n.start(1, n.dir(), 2)
 		n.store.set(true)
@@ -505,11 +505,11 @@ func TestRepeatsAfterAStart(t *testing.T) {
 		ids := owner.accept(3)
 		owner.end()
 		c := n.start(1, owner.dir, 2).copier
-		c.Await(ids[0])
+		c.WaitReplicated(ids[0])
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if last := ids[len(ids)-1]; c.ended.to.ID.Compare(last) < 0 {
-			t.Errorf("the first call counts up to %s, want %s", c.ended.to.ID, last)
+		if last := ids[len(ids)-1]; c.lastFinished.upTo.ID.Compare(last) < 0 {
+			t.Errorf("the first call counts up to %s, want %s", c.lastFinished.upTo.ID, last)
 		}
 	})
 }
@@ -518,34 +518,34 @@ func TestRepeatsAfterAStart(t *testing.T) {
 // its own.
 func TestAwaitDoesNotWaitForLaterCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // which fails if Await blocks
-		call := func(ms uint64) *changes {
+		call := func(ms uint64) *changeBatch {
 			to := message.SeqPosition{ID: message.NewID(ms, 0, 1, message.Normal, 0)}
-			return &changes{to: to, done: make(chan struct{})}
+			return &changeBatch{upTo: to, done: make(chan struct{})}
 		}
-		c := NewCopier(2)
-		c.ended, c.sent, c.next = call(1), call(2), call(3)
-		close(c.ended.done)
-		if !c.Await(c.ended.to.ID) {
+		c := NewReplicator(2)
+		c.lastFinished, c.lastSent, c.pending = call(1), call(2), call(3)
+		close(c.lastFinished.done)
+		if !c.WaitReplicated(c.lastFinished.upTo.ID) {
 			t.Error("a message that the holder has is alone")
 		}
 	})
 }
 
 // TestCommitDuringFirstCall needs the race detector. Until the first changes are sent, Copier.sent
-// and Copier.next are one object, and clearFormer already calls the other nodes.
+// and Copier.next are one object, and cleanUpFormerFollowers already calls the other nodes.
 func TestCommitDuringFirstCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
-		n.late[2] = callLimit / 2
+		n.late[2] = rpcTimeout / 2
 		n.start(2, n.dir(), 1)
 		c := n.start(1, n.dir(), -1).copier
 		// A real commit would synchronize with the copier through the WAL and hide the race.
-		time.Sleep(checkEvery + callLimit/4)
-		c.Committing(nil, message.SeqPosition{ID: message.MinIDAt(time.Now())})
+		time.Sleep(checkInterval + rpcTimeout/4)
+		c.OnCommit(nil, message.SeqPosition{ID: message.MinIDAt(time.Now())})
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if c.sent != c.next {
+		if c.lastSent != c.pending {
 			t.Error("the commit came after the first call, so the test shows nothing")
 		}
 	})

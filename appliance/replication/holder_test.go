@@ -11,7 +11,7 @@ import (
 )
 
 // TestPauseAfterSlowScan: while the store is down, a slow scan delays the next one, but by no more
-// than maxRescuePause, and only until the store is back.
+// than maxRescueInterval, and only until the store is back.
 func TestPauseAfterSlowScan(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
@@ -20,25 +20,25 @@ func TestPauseAfterSlowScan(t *testing.T) {
 	}{
 		"fast scan":     {stall: 0, want: rescueInterval},
 		"slow scan":     {stall: time.Second / 2, want: 10 * time.Second},
-		"stalled scan":  {stall: 4 * time.Second, want: maxRescuePause},
+		"stalled scan":  {stall: 4 * time.Second, want: maxRescueInterval},
 		"store returns": {stall: 4 * time.Second, want: rescueInterval, storeReturns: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork(t)
-				c := NewCopier(1)
+				c := NewReplicator(1)
 				c.Config = n.start(1, n.dir(), 1).copier.Config
 				stall := sync.OnceFunc(func() { time.Sleep(test.stall) })
-				c.Up = func() bool { stall(); return n.store.isUp() }
+				c.IsStoreUp = func() bool { stall(); return n.store.isUp() }
 				ctx, cancel := context.WithCancel(t.Context())
 				var running sync.WaitGroup
 				defer running.Wait()
 				defer cancel()
-				running.Go(func() { _ = NewHolder(c).Run(ctx) })
+				running.Go(func() { _ = NewFollower(c).Run(ctx) })
 
 				// Every scan replaces the copier's list of orphans, here with an empty one.
 				scansWithin := func(d time.Duration) bool {
-					c.adopt(make([]message.ID, 1))
+					c.setOrphans(make([]message.ID, 1))
 					time.Sleep(d)
 					synctest.Wait()
 					return len(c.orphans) == 0

@@ -12,9 +12,9 @@ import (
 )
 
 const (
-	// claimWait is how long the store may take to say which message has an idempotency key.
-	claimWait    = 50 * time.Millisecond
-	claimQueries = 4 // at once: the store may take longer to answer them
+	// keyLookupTimeout is how long the store may take to say which message has an idempotency key.
+	keyLookupTimeout = 50 * time.Millisecond
+	maxKeyLookups    = 4 // at once: the store may take longer to answer them
 )
 
 // Log is the log of a node that shares its store with others. If a request repeats an earlier one
@@ -23,59 +23,59 @@ const (
 // whether it is a duplicate.
 type Log struct {
 	*wal.Log
-	copier  *Copier
-	store   *postgres.Store
-	queries chan struct{} // has an element for each query that is under way
+	replicator  *Replicator
+	store       *postgres.Store
+	lookupSlots chan struct{} // has an element for each query that is under way
 }
 
 // NewLog must be called before the log of the Copier gets its first message.
-func NewLog(c *Copier, store *postgres.Store) *Log {
-	l := &Log{Log: c.Log, copier: c, store: store, queries: make(chan struct{}, claimQueries)}
-	l.AskFirst(l.askStore)
+func NewLog(replicator *Replicator, store *postgres.Store) *Log {
+	l := &Log{Log: replicator.Log, replicator: replicator, store: store, lookupSlots: make(chan struct{}, maxKeyLookups)}
+	l.AskFirst(l.replayFromStore)
 	return l
 }
 
 // Submit calls done once the message is on as many machines as buffer.copies asks for. The first
 // message of a group waits for the holder; by then that has the others, too.
 func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
-	keyed := m.IdempotencyKey != ""
+	hasKey := m.IdempotencyKey != ""
 	l.Log.Submit(m, func(r message.Receipt) {
-		if keyed {
+		if hasKey {
 			l.Hurry() // the client may repeat the request elsewhere at once
 		}
-		l.awaitCopy(&r)
+		l.waitForReplica(&r)
 		done(r)
 	})
 }
 
 // AppendBatch returns once the messages are on as many machines as buffer.copies asks for.
-func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
-	err := l.Log.AppendBatch(ctx, ms, out)
-	if slices.ContainsFunc(ms, func(m *message.Message) bool { return m.IdempotencyKey != "" }) {
+func (l *Log) AppendBatch(ctx context.Context, msgs []*message.Message, receipts []message.Receipt) error {
+	err := l.Log.AppendBatch(ctx, msgs, receipts)
+	if slices.ContainsFunc(msgs, func(m *message.Message) bool { return m.IdempotencyKey != "" }) {
 		l.Hurry() // as in Submit
 	}
-	for i := range out {
-		l.awaitCopy(&out[i])
+	for i := range receipts {
+		l.waitForReplica(&receipts[i])
 	}
 	return err
 }
 
 func (l *Log) Repeat(key message.IdempotencyKey) (r message.Receipt, found bool) {
 	r, found = l.Log.Repeat(key)
-	l.awaitCopy(&r)
+	l.waitForReplica(&r)
 	return r, found
 }
 
-// awaitCopy waits until the holder has the message of a receipt, if it is one of this node.
-func (l *Log) awaitCopy(r *message.Receipt) {
-	if r.Err == nil && r.ID.Node() == l.copier.Node {
-		r.Unreplicated = !l.copier.Await(r.ID)
+// waitForReplica waits until the holder has the message of a receipt, if it is one of this node.
+func (l *Log) waitForReplica(r *message.Receipt) {
+	if r.Err == nil && r.ID.Node() == l.replicator.Node {
+		r.Unreplicated = !l.replicator.WaitReplicated(r.ID)
 	}
 }
 
-// askStore answers the messages whose idempotency keys the store knows.
-func (l *Log) askStore(keys []message.IdempotencyKey) []message.Receipt {
-	claims := l.claims(keys)
+// replayFromStore answers the messages whose idempotency keys the store knows.
+func (l *Log) replayFromStore(keys []message.IdempotencyKey) []message.Receipt {
+	claims := l.lookupKeys(keys)
 	receipts := make([]message.Receipt, len(claims))
 	for i, c := range claims {
 		switch {
@@ -89,35 +89,35 @@ func (l *Log) askStore(keys []message.IdempotencyKey) []message.Receipt {
 	return receipts
 }
 
-// claims returns which messages have the keys, or nil if the store does not say so in time.
-func (l *Log) claims(keys []message.IdempotencyKey) []postgres.Claim {
+// lookupKeys returns which messages have the keys, or nil if the store does not say so in time.
+func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.Claim {
 	if !l.store.Health().Up {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), claimWait)
+	ctx, cancel := context.WithTimeout(context.Background(), keyLookupTimeout)
 	defer cancel()
 	select {
-	case l.queries <- struct{}{}:
+	case l.lookupSlots <- struct{}{}:
 	case <-ctx.Done():
 		return nil
 	}
-	answer := make(chan []postgres.Claim, 1)
+	result := make(chan []postgres.Claim, 1)
 	// This may outlast ctx by a second, because a connection is not given up at once. The store's
 	// Close waits for it.
 	go func() {
-		defer func() { <-l.queries }()
-		var accounts, texts []string
+		defer func() { <-l.lookupSlots }()
+		var accounts, keyTexts []string
 		for _, key := range keys {
-			accounts, texts = append(accounts, key.Account), append(texts, key.Value)
+			accounts, keyTexts = append(accounts, key.Account), append(keyTexts, key.Value)
 		}
-		claimed, err := l.store.Claimed(ctx, accounts, texts)
+		claimed, err := l.store.Claimed(ctx, accounts, keyTexts)
 		if err != nil {
 			claimed = nil
 		}
-		answer <- claimed
+		result <- claimed
 	}()
 	select {
-	case claimed := <-answer:
+	case claimed := <-result:
 		return claimed
 	case <-ctx.Done():
 		return nil

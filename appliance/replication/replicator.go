@@ -19,15 +19,15 @@ import (
 )
 
 const (
-	checkEvery  = 250 * time.Millisecond
-	lateAfter   = time.Second            // with auto, copying begins when a message has waited so long for the store,
-	calmAfter   = 10 * time.Second       // and ends when none has for so long
-	callLimit   = time.Second            // for an answer of the holder, and between two calls: it may have restarted without data
-	avoidFor    = 10 * time.Second       // a node that has failed
-	silentFor   = 20 * time.Second       // well below ownerTimeout: see call
-	slowAnswer  = 100 * time.Millisecond // on average: another node becomes the holder if it takes less than half the time
-	backlogPage = 256 << 10              // bytes of older blocks that are sent at once
-	maxPause    = 3 * time.Millisecond   // between two commits, however slow the holder is
+	checkInterval          = 250 * time.Millisecond
+	autoStartLag           = time.Second            // with auto, copying begins when a message has waited so long for the store,
+	autoStopDelay          = 10 * time.Second       // and ends when none has for so long
+	rpcTimeout             = time.Second            // for an answer of the holder, and between two calls: it may have restarted without data
+	failedPeerCooldown     = 10 * time.Second       // a node that has failed
+	followerSilenceTimeout = 20 * time.Second       // well below ownerTimeout: see call
+	slowFollowerLatency    = 100 * time.Millisecond // on average: another node becomes the holder if it takes less than half the time
+	backlogPageBytes       = 256 << 10              // bytes of older blocks that are sent at once
+	maxCommitDelay         = 3 * time.Millisecond   // between two commits, however slow the holder is
 )
 
 // Net is for calls between the nodes: see peernet.Net.
@@ -38,391 +38,391 @@ type Net interface {
 
 // Config is what both sides work with.
 type Config struct {
-	Node    uint16
-	Log     *wal.Log
-	Net     Net
-	Members func() []roster.Member // of the group
-	Logger  *slog.Logger
-	Up      func() bool                                  // reports whether the store answers
-	Offer   func(context.Context, []message.Entry) error // gives messages to the store. An error means that it has not taken all
+	Node         uint16
+	Log          *wal.Log
+	Net          Net
+	Members      func() []roster.Member // of the group
+	Logger       *slog.Logger
+	IsStoreUp    func() bool                                  // reports whether the store answers
+	StoreEntries func(context.Context, []message.Entry) error // gives messages to the store. An error means that it has not taken all
 }
 
-// callFollow is the call with which an owner sends a head and the changes of its log. The answer is
+// rpcReplicate is the call with which an owner sends a head and the changes of its log. The answer is
 // empty, unless this is the first call, the log is new, and the other node has copies of an earlier
 // one. To find out, that node reads through its log.
-const callFollow = "wal/follow"
+const rpcReplicate = "wal/follow"
 
-// head says how far the owner's log has come.
-type head struct {
-	Issued  message.ID      // the last ID of the log; zero if it is new
-	Settled message.ID      // the store has all messages before this one
-	Now     message.Instant // on the timeline of the owner's log
-	First   bool            // the other node has not answered this process yet
+// header says how far the owner's log has come.
+type header struct {
+	LastIssued   message.ID      // the last ID of the log; zero if it is new
+	StoredBefore message.ID      // the store has all messages before this one
+	Now          message.Instant // on the timeline of the owner's log
+	FirstContact bool            // the other node has not answered this process yet
 }
 
-// Copier has another node, the holder, follow this node's log.
-type Copier struct {
+// Replicator has another node, the holder, follow this node's log.
+type Replicator struct {
 	Config
-	copies int // as in buffer.copies; less than 1 means auto
-	wake   chan struct{}
-	alone  atomic.Bool  // see Alone
-	whole  atomic.Int32 // see Holder
-	rounds atomic.Int64 // how often all nodes that answer had no copies left to delete
+	replicas       int // as in buffer.copies; less than 1 means auto
+	wake           chan struct{}
+	unreplicated   atomic.Bool  // see Alone
+	syncedFollower atomic.Int32 // see Holder
+	cleanupRounds  atomic.Int64 // how often all nodes that answer had no copies left to delete
 
-	mu       sync.Mutex      // guards the following
-	takes    time.Duration   // how long the holder takes on average
-	wanted   bool            // the log is to be copied now
-	next     *changes        // go with the next call
-	sent     *changes        // went with the last one
-	ended    *changes        // went with the last one that has ended
-	peers    []uint16        // that can be reached, in the order in which they are asked to be the holder
-	former   map[uint16]bool // nodes that may still have copies, though they are not the holder; nil until the members are known
-	replaced bool            // other nodes have copies of an earlier log of this node
-	orphans  []message.ID    // see adopt
+	mu               sync.Mutex      // guards the following
+	followerLatency  time.Duration   // how long the holder takes on average
+	active           bool            // the log is to be copied now
+	pending          *changeBatch    // go with the next call
+	lastSent         *changeBatch    // went with the last one
+	lastFinished     *changeBatch    // went with the last one that has ended
+	reachablePeers   []uint16        // that can be reached, in the order in which they are asked to be the holder
+	formerFollowers  map[uint16]bool // nodes that may still have copies, though they are not the holder; nil until the members are known
+	previousWALFound bool            // other nodes have copies of an earlier log of this node
+	orphans          []message.ID    // see adopt
 
 	// Only Run's goroutine uses the following.
-	holder  holding
-	avoided map[uint16]time.Time     // when a node last failed
-	heard   map[uint16]time.Time     // when a node with copies last answered
-	answers map[uint16]time.Duration // how long a node takes on average
-	settled message.ID               // see head
-	late    time.Time                // when a message last had to wait for the store
+	follower     followerState
+	lastFailure  map[uint16]time.Time     // when a node last failed
+	lastResponse map[uint16]time.Time     // when a node with copies last answered
+	latencies    map[uint16]time.Duration // how long a node takes on average
+	storedBefore message.ID               // see head
+	lastLagging  time.Time                // when a message last had to wait for the store
 }
 
-// holding is what Run knows of the holder. The zero value means that there is none.
-type holding struct {
-	node    uint16
-	backlog []message.ID // blocks that it doesn't have yet
-	orphans []message.ID // these of Copier.orphans were added to that
-	called  time.Time    // when it last answered
+// followerState is what Run knows of the holder. The zero value means that there is none.
+type followerState struct {
+	node         uint16
+	backlog      []message.ID // blocks that it doesn't have yet
+	orphans      []message.ID // these of Copier.orphans were added to that
+	lastResponse time.Time    // when it last answered
 }
 
-// changes are sent with one call.
-type changes struct {
-	bytes []byte
-	to    message.SeqPosition
-	done  chan struct{} // closed when the holder has them, or no node takes copies
-	alone bool          // set before that: no node does
+// changeBatch are sent with one call.
+type changeBatch struct {
+	data         []byte
+	upTo         message.SeqPosition
+	done         chan struct{} // closed when the holder has them, or no node takes copies
+	unreplicated bool          // set before that: no node does
 }
 
-// NewCopier returns a Copier that may be given to a log as its wal.Config.Copy. Everything else
+// NewReplicator returns a Copier that may be given to a log as its wal.Config.Copy. Everything else
 // needs its Config, too.
-func NewCopier(copies int) *Copier {
-	first := &changes{done: make(chan struct{})}
-	return &Copier{copies: copies, wake: make(chan struct{}, 1), next: first, sent: first, ended: first,
-		avoided: map[uint16]time.Time{}, heard: map[uint16]time.Time{}, answers: map[uint16]time.Duration{}}
+func NewReplicator(replicas int) *Replicator {
+	first := &changeBatch{done: make(chan struct{})}
+	return &Replicator{replicas: replicas, wake: make(chan struct{}, 1), pending: first, lastSent: first, lastFinished: first,
+		lastFailure: map[uint16]time.Time{}, lastResponse: map[uint16]time.Time{}, latencies: map[uint16]time.Duration{}}
 }
 
-// Committing is told what this node's log is about to commit: see wal.Config.Copy. If answers wait
+// OnCommit is told what this node's log is about to commit: see wal.Config.Copy. If answers wait
 // for the holder, commits begin no faster than it usually answers. More would not be answered
 // sooner, but cost both nodes time.
-func (c *Copier) Committing(bytes []byte, to message.SeqPosition) (pause time.Duration) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.next.to = to
-	if c.wanted || c.copies == 2 {
-		c.next.bytes = append(c.next.bytes, bytes...)
+func (r *Replicator) OnCommit(data []byte, upTo message.SeqPosition) (delay time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.pending.upTo = upTo
+	if r.active || r.replicas == 2 {
+		r.pending.data = append(r.pending.data, data...)
 	}
-	if c.copies != 2 {
+	if r.replicas != 2 {
 		return 0
 	}
-	c.callSoon()
-	return min(c.takes, maxPause)
+	r.wakeUp()
+	return min(r.followerLatency, maxCommitDelay)
 }
 
-func (c *Copier) callSoon() {
+func (r *Replicator) wakeUp() {
 	select {
-	case c.wake <- struct{}{}:
+	case r.wake <- struct{}{}:
 	default:
 	}
 }
 
-// Await returns once two machines have the log up to a message, if answers are to wait for that. It
+// WaitReplicated returns once two machines have the log up to a message, if answers are to wait for that. It
 // returns false if no other node takes copies.
-func (c *Copier) Await(id message.ID) bool {
-	if c.copies != 2 {
+func (r *Replicator) WaitReplicated(id message.ID) bool {
+	if r.replicas != 2 {
 		return true
 	}
-	c.mu.Lock()
-	x := c.next
+	r.mu.Lock()
+	batch := r.pending
 	switch { // a later call than the first that had the message may still be under way
-	case id.Compare(c.ended.to.ID) <= 0:
-		x = c.ended
-	case id.Compare(c.sent.to.ID) <= 0:
-		x = c.sent
+	case id.Compare(r.lastFinished.upTo.ID) <= 0:
+		batch = r.lastFinished
+	case id.Compare(r.lastSent.upTo.ID) <= 0:
+		batch = r.lastSent
 	}
-	c.mu.Unlock()
-	<-x.done
-	return !x.alone
+	r.mu.Unlock()
+	<-batch.done
+	return !batch.unreplicated
 }
 
-// Confirmed returns once the holder knows all changes so far. It returns false if another node may
+// ConfirmChanges returns once the holder knows all changes so far. It returns false if another node may
 // have copies as well, which does not know them.
-func (c *Copier) Confirmed() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if x := c.next; c.wanted {
-		c.mu.Unlock()
-		c.callSoon()
-		<-x.done
-		c.mu.Lock()
+func (r *Replicator) ConfirmChanges() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if batch := r.pending; r.active {
+		r.mu.Unlock()
+		r.wakeUp()
+		<-batch.done
+		r.mu.Lock()
 	}
-	return len(c.former) == 0
+	return len(r.formerFollowers) == 0
 }
 
-// Alone reports whether messages that another machine should have, too, are only on this one.
-func (c *Copier) Alone() bool { return c.alone.Load() }
+// IsUnreplicated reports whether messages that another machine should have, too, are only on this one.
+func (r *Replicator) IsUnreplicated() bool { return r.unreplicated.Load() }
 
-// Holder returns the node that has copies of the whole log. 0 means that none has, or that none is
+// FollowerNode returns the node that has copies of the whole log. 0 means that none has, or that none is
 // needed.
-func (c *Copier) Holder() uint16 { return uint16(c.whole.Load()) }
+func (r *Replicator) FollowerNode() uint16 { return uint16(r.syncedFollower.Load()) }
 
-// Former reports whether other nodes have copies of an earlier log of this node. It gives them five
+// HasReplicasOfPreviousWAL reports whether other nodes have copies of an earlier log of this node. It gives them five
 // seconds to answer.
-func (c *Copier) Former(ctx context.Context) bool {
-	for tries, until := 0, c.rounds.Load()+2; tries < 20 && c.copies != 1 && c.rounds.Load() < until; tries++ {
-		_ = retry.Wait(ctx, checkEvery)
+func (r *Replicator) HasReplicasOfPreviousWAL(ctx context.Context) bool {
+	for attempts, targetRound := 0, r.cleanupRounds.Load()+2; attempts < 20 && r.replicas != 1 && r.cleanupRounds.Load() < targetRound; attempts++ {
+		_ = retry.Wait(ctx, checkInterval)
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.replaced
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.previousWALFound
 }
 
-// adopt has blocks of other nodes copied together with this log, as no other node has them. It
+// setOrphans has blocks of other nodes copied together with this log, as no other node has them. It
 // replaces those of the last call.
-func (c *Copier) adopt(blocks []message.ID) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+func (r *Replicator) setOrphans(blocks []message.ID) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	slices.SortFunc(blocks, message.ID.Compare)
-	c.orphans = blocks
+	r.orphans = blocks
 }
 
 // Run copies the log until ctx ends. One call is under way at a time: what is written meanwhile
 // goes with the next.
-func (c *Copier) Run(ctx context.Context) error {
+func (r *Replicator) Run(ctx context.Context) error {
 	// A repeated request may be about a message from before the start. The first call counts for
 	// all of these, or each would wait for a call of its own until something new is written.
-	last := c.Log.Issued()
-	c.mu.Lock()
-	if c.next.to.ID.IsZero() {
-		c.next.to = last
+	last := r.Log.Issued()
+	r.mu.Lock()
+	if r.pending.upTo.ID.IsZero() {
+		r.pending.upTo = last
 	}
-	c.mu.Unlock()
+	r.mu.Unlock()
 
-	tick := time.NewTicker(checkEvery)
-	defer tick.Stop()
+	ticker := time.NewTicker(checkInterval)
+	defer ticker.Stop()
 	for ctx.Err() == nil {
 		select {
-		case <-c.wake:
-		case <-tick.C:
-			c.check()
-			c.clearFormer(ctx)
+		case <-r.wake:
+		case <-ticker.C:
+			r.updateFollowerChoice()
+			r.cleanUpFormerFollowers(ctx)
 		case <-ctx.Done():
 		}
-		c.mu.Lock()
-		x := c.next
-		c.sent, c.next = x, &changes{to: x.to, done: make(chan struct{})}
-		c.mu.Unlock()
-		x.alone = !c.deliver(ctx, x)
-		c.mu.Lock()
-		c.ended = x
-		c.mu.Unlock()
-		close(x.done)
-		if len(c.holder.backlog) > 0 {
-			if rest, err := c.sendPage(ctx, c.holder.node, c.holder.backlog); err == nil { // otherwise it is replaced soon
-				c.holder.backlog = rest
+		r.mu.Lock()
+		batch := r.pending
+		r.lastSent, r.pending = batch, &changeBatch{upTo: batch.upTo, done: make(chan struct{})}
+		r.mu.Unlock()
+		batch.unreplicated = !r.replicateBatch(ctx, batch)
+		r.mu.Lock()
+		r.lastFinished = batch
+		r.mu.Unlock()
+		close(batch.done)
+		if len(r.follower.backlog) > 0 {
+			if remaining, err := r.sendPage(ctx, r.follower.node, r.follower.backlog); err == nil { // otherwise it is replaced soon
+				r.follower.backlog = remaining
 			}
-			c.callSoon()
+			r.wakeUp()
 		}
-		whole := c.holder.node
-		if len(c.holder.backlog) > 0 {
-			whole = 0
+		synced := r.follower.node
+		if len(r.follower.backlog) > 0 {
+			synced = 0
 		}
-		c.whole.Store(int32(whole))
-		c.alone.Store(c.wanted && whole == 0)
+		r.syncedFollower.Store(int32(synced))
+		r.unreplicated.Store(r.active && synced == 0)
 	}
-	c.next.alone = true
-	close(c.next.done)
+	r.pending.unreplicated = true
+	close(r.pending.done)
 	return nil
 }
 
-// deliver sends changes to the holder. If that fails, another node becomes the holder. It returns
+// replicateBatch sends changes to the holder. If that fails, another node becomes the holder. It returns
 // false if there is none.
-func (c *Copier) deliver(ctx context.Context, x *changes) bool {
-	for c.wanted {
-		if others := c.candidates(); c.holder.node == 0 && len(others) > 0 {
-			c.holder = holding{node: others[0], backlog: c.ownBlocks(ctx)}
-			if !c.former[others[0]] { // it has no copies yet
-				c.heard[others[0]] = time.Now()
+func (r *Replicator) replicateBatch(ctx context.Context, batch *changeBatch) bool {
+	for r.active {
+		if candidates := r.candidates(); r.follower.node == 0 && len(candidates) > 0 {
+			r.follower = followerState{node: candidates[0], backlog: r.ownBlocks(ctx)}
+			if !r.formerFollowers[candidates[0]] { // it has no copies yet
+				r.lastResponse[candidates[0]] = time.Now()
 			}
-			c.Logger.Info("another node copies the log", "node", others[0], "blocks", len(c.holder.backlog))
+			r.Logger.Info("another node copies the log", "node", candidates[0], "blocks", len(r.follower.backlog))
 		}
-		if c.holder.node == 0 {
+		if r.follower.node == 0 {
 			return false
 		}
-		if len(x.bytes) == 0 && time.Since(c.holder.called) < callLimit || c.call(ctx, c.holder.node, x.bytes) == nil {
+		if len(batch.data) == 0 && time.Since(r.follower.lastResponse) < rpcTimeout || r.sendChanges(ctx, r.follower.node, batch.data) == nil {
 			return true
 		}
 	}
-	return c.copies != 2 // with 2, copying begins with the first check
+	return r.replicas != 2 // with 2, copying begins with the first check
 }
 
 // candidates are the nodes that could become the holder in place of the present one.
-func (c *Copier) candidates() []uint16 {
-	return slices.DeleteFunc(slices.Clone(c.peers), func(n uint16) bool {
-		return n == c.holder.node || time.Since(c.avoided[n]) < avoidFor
+func (r *Replicator) candidates() []uint16 {
+	return slices.DeleteFunc(slices.Clone(r.reachablePeers), func(n uint16) bool {
+		return n == r.follower.node || time.Since(r.lastFailure[n]) < failedPeerCooldown
 	})
 }
 
 // ownBlocks are all blocks of this log, including those that Committing was told of.
-func (c *Copier) ownBlocks(ctx context.Context) []message.ID {
-	err := c.Log.SelfCheck(ctx) // waits for the commit that is under way
-	blocks, e := c.Log.Blocks()
-	if err = cmp.Or(err, e); err != nil {
-		c.Logger.Error("the log can't be copied", "err", err)
+func (r *Replicator) ownBlocks(ctx context.Context) []message.ID {
+	err := r.Log.SelfCheck(ctx) // waits for the commit that is under way
+	blocks, listErr := r.Log.Blocks()
+	if err = cmp.Or(err, listErr); err != nil {
+		r.Logger.Error("the log can't be copied", "err", err)
 	}
-	return blocks[c.Node]
+	return blocks[r.Node]
 }
 
-func (c *Copier) dismissHolder() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if n := c.holder.node; n != 0 {
-		c.former[n], c.avoided[n] = true, time.Now()
+func (r *Replicator) dropFollower() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if n := r.follower.node; n != 0 {
+		r.formerFollowers[n], r.lastFailure[n] = true, time.Now()
 	}
-	c.holder, c.takes = holding{}, 0
+	r.follower, r.followerLatency = followerState{}, 0
 }
 
-// call sends changes to a node. If the holder fails, it is dismissed.
-func (c *Copier) call(ctx context.Context, node uint16, bytes []byte) error {
-	ctx, cancel := context.WithTimeout(ctx, callLimit)
+// sendChanges sends changes to a node. If the holder fails, it is dismissed.
+func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) error {
+	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
-	began := time.Now()
-	c.mu.Lock()
-	sent := c.sent.to.ID // Committing changes it until the first changes are sent: see NewCopier
-	c.mu.Unlock()
-	last := slices.MaxFunc([]message.ID{sent, c.Log.Issued().ID}, message.ID.Compare)
-	body, err := binary.Append(nil, binary.BigEndian, head{last, c.settled, c.Log.Now().Node, c.heard[node].IsZero()})
+	start := time.Now()
+	r.mu.Lock()
+	lastSent := r.lastSent.upTo.ID // Committing changes it until the first changes are sent: see NewReplicator
+	r.mu.Unlock()
+	last := slices.MaxFunc([]message.ID{lastSent, r.Log.Issued().ID}, message.ID.Compare)
+	body, err := binary.Append(nil, binary.BigEndian, header{last, r.storedBefore, r.Log.Now().Node, r.lastResponse[node].IsZero()})
 	if err == nil {
-		body, err = c.Net.Call(ctx, node, callFollow, append(body, bytes...))
+		body, err = r.Net.Call(ctx, node, rpcReplicate, append(body, data...))
 	}
 	if err != nil {
-		c.Logger.Info("a node does not copy the log", "node", node, "err", err)
-		if node == c.holder.node {
-			c.dismissHolder()
+		r.Logger.Info("a node does not copy the log", "node", node, "err", err)
+		if node == r.follower.node {
+			r.dropFollower()
 		} else if ctx.Err() != nil { // a node that refuses may just not know this one yet
-			c.avoided[node] = time.Now()
+			r.lastFailure[node] = time.Now()
 		}
 		return err
 	}
-	if len(bytes) > 0 {
-		c.answers[node] += (time.Since(began) - c.answers[node]) / 8
+	if len(data) > 0 {
+		r.latencies[node] += (time.Since(start) - r.latencies[node]) / 8
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if time.Since(c.heard[node]) > silentFor { // it may have taken this node for lost, and had others copy what it has
-		for _, m := range c.Members() {
-			c.former[m.Node] = true
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if time.Since(r.lastResponse[node]) > followerSilenceTimeout { // it may have taken this node for lost, and had others copy what it has
+		for _, m := range r.Members() {
+			r.formerFollowers[m.Node] = true
 		}
-		delete(c.former, c.Node)
+		delete(r.formerFollowers, r.Node)
 	}
-	c.heard[node] = time.Now()
-	c.replaced = c.replaced || len(body) > 0
-	if node == c.holder.node {
-		delete(c.former, node)
-		c.holder.called, c.takes = time.Now(), c.answers[node]
+	r.lastResponse[node] = time.Now()
+	r.previousWALFound = r.previousWALFound || len(body) > 0
+	if node == r.follower.node {
+		delete(r.formerFollowers, node)
+		r.follower.lastResponse, r.followerLatency = time.Now(), r.latencies[node]
 	}
 	return nil
 }
 
 // sendPage sends the first blocks of a list to the holder, or has another node delete its copies of
 // them. It returns the rest.
-func (c *Copier) sendPage(
+func (r *Replicator) sendPage(
 	ctx context.Context, node uint16, blocks []message.ID,
-) (rest []message.ID, err error) {
+) (remaining []message.ID, err error) {
 	var page []byte
-	for ; len(blocks) > 0 && len(page) < backlogPage; blocks = blocks[1:] {
-		if node != c.holder.node {
+	for ; len(blocks) > 0 && len(page) < backlogPageBytes; blocks = blocks[1:] {
+		if node != r.follower.node {
 			page = wal.AppendForget(page, blocks[0])
 			continue
 		}
-		entries, block, err := c.Log.Block(blocks[0])
+		entries, block, err := r.Log.Block(blocks[0])
 		if err != nil {
 			return blocks, err
 		}
 		needed := blocks[0].Node() != node // a node takes no copies of a log that it has lost
-		if blocks[0].Node() == c.Node {
-			needed = slices.ContainsFunc(entries, func(e message.Entry) bool { return c.Log.Holds(e.Seq) })
+		if blocks[0].Node() == r.Node {
+			needed = slices.ContainsFunc(entries, func(e message.Entry) bool { return r.Log.Holds(e.Seq) })
 		}
 		if needed {
 			page = append(page, block...)
 		}
 	}
-	return blocks, c.call(ctx, node, page)
+	return blocks, r.sendChanges(ctx, node, page)
 }
 
-// clearFormer has former holders delete their copies, once the present one or the store has
+// cleanUpFormerFollowers has former holders delete their copies, once the present one or the store has
 // everything.
-func (c *Copier) clearFormer(ctx context.Context) {
-	others := c.candidates()
-	if c.wanted && (c.holder.node == 0 && len(others) > 0 || len(c.holder.backlog) > 0) {
+func (r *Replicator) cleanUpFormerFollowers(ctx context.Context) {
+	candidates := r.candidates()
+	if r.active && (r.follower.node == 0 && len(candidates) > 0 || len(r.follower.backlog) > 0) {
 		return
 	}
-	for _, n := range others {
-		if !c.former[n] {
+	for _, n := range candidates {
+		if !r.formerFollowers[n] {
 			continue
 		}
-		blocks, err := c.sendPage(ctx, n, c.ownBlocks(ctx))
+		blocks, err := r.sendPage(ctx, n, r.ownBlocks(ctx))
 		for err == nil && len(blocks) > 0 {
-			blocks, err = c.sendPage(ctx, n, blocks)
+			blocks, err = r.sendPage(ctx, n, blocks)
 		}
 		if err == nil {
-			c.mu.Lock()
-			delete(c.former, n)
-			c.mu.Unlock()
+			r.mu.Lock()
+			delete(r.formerFollowers, n)
+			r.mu.Unlock()
 		}
 	}
-	if !slices.ContainsFunc(c.candidates(), func(n uint16) bool { return c.former[n] }) {
-		c.rounds.Add(1)
+	if !slices.ContainsFunc(r.candidates(), func(n uint16) bool { return r.formerFollowers[n] }) {
+		r.cleanupRounds.Add(1)
 	}
 }
 
-// check finds out which nodes could be the holder, and whether there is to be one.
-func (c *Copier) check() {
-	if c.copies == 1 {
+// updateFollowerChoice finds out which nodes could be the holder, and whether there is to be one.
+func (r *Replicator) updateFollowerChoice() {
+	if r.replicas == 1 {
 		return
 	}
-	members, others := c.Members(), map[uint16]bool{}
-	var after, before []uint16
+	members, others := r.Members(), map[uint16]bool{}
+	var higher, lower []uint16
 	for _, m := range members {
 		others[m.Node] = true
-		if m.Reachable && m.Node > c.Node {
-			after = append(after, m.Node)
-		} else if m.Reachable && m.Node < c.Node {
-			before = append(before, m.Node)
+		if m.Reachable && m.Node > r.Node {
+			higher = append(higher, m.Node)
+		} else if m.Reachable && m.Node < r.Node {
+			lower = append(lower, m.Node)
 		}
 	}
-	delete(others, c.Node)
-	oldest := c.Log.Stats().Oldest
-	c.settled = message.MinIDAt(time.Now().Add(-oldest - calmAfter))
-	c.mu.Lock()
-	if oldest > lateAfter || len(c.orphans) > 0 {
-		c.late = time.Now()
+	delete(others, r.Node)
+	oldest := r.Log.Stats().Oldest
+	r.storedBefore = message.MinIDAt(time.Now().Add(-oldest - autoStopDelay))
+	r.mu.Lock()
+	if oldest > autoStartLag || len(r.orphans) > 0 {
+		r.lastLagging = time.Now()
 	}
-	if c.holder.node != 0 && !slices.Equal(c.holder.orphans, c.orphans) {
-		c.holder.backlog, c.holder.orphans = append(c.holder.backlog, c.orphans...), c.orphans
+	if r.follower.node != 0 && !slices.Equal(r.follower.orphans, r.orphans) {
+		r.follower.backlog, r.follower.orphans = append(r.follower.backlog, r.orphans...), r.orphans
 	}
-	c.peers = append(after, before...)
-	if c.former == nil && len(members) > 0 {
-		c.former = others // each may have copies that an earlier process sent
+	r.reachablePeers = append(higher, lower...)
+	if r.formerFollowers == nil && len(members) > 0 {
+		r.formerFollowers = others // each may have copies that an earlier process sent
 	} else if len(members) > 0 {
-		maps.DeleteFunc(c.former, func(n uint16, _ bool) bool { return !others[n] })
+		maps.DeleteFunc(r.formerFollowers, func(n uint16, _ bool) bool { return !others[n] })
 	}
-	c.wanted = c.copies == 2 || len(others) > 0 && time.Since(c.late) < calmAfter
-	c.mu.Unlock()
-	answer := c.answers[c.holder.node]
-	faster := func(n uint16) bool { return c.answers[n] < answer/2 }
-	if !c.wanted || answer > slowAnswer && slices.ContainsFunc(c.candidates(), faster) {
-		c.dismissHolder()
+	r.active = r.replicas == 2 || len(others) > 0 && time.Since(r.lastLagging) < autoStopDelay
+	r.mu.Unlock()
+	latency := r.latencies[r.follower.node]
+	isFaster := func(n uint16) bool { return r.latencies[n] < latency/2 }
+	if !r.active || latency > slowFollowerLatency && slices.ContainsFunc(r.candidates(), isFaster) {
+		r.dropFollower()
 	}
 }

@@ -239,7 +239,7 @@ func (t *Tracker) export(x *admin.Request, p Person) (any, error) {
 		line := CopiedMessage{Message: view(r), Content: contentOf(r)}
 		return json.MarshalEncode(out, line, json.Deterministic(true))
 	}
-	for _, m := range t.cfg.Group.Members.All() {
+	for _, m := range t.cfg.Group.Members.List() {
 		if t.cfg.Shared && m.Node != t.cfg.Node {
 			continue
 		}
@@ -303,7 +303,7 @@ func (t *Tracker) eraseAll(x *admin.Request, p Person) (any, error) {
 		}
 		return nil
 	}
-	for _, m := range t.cfg.Group.Members.All() {
+	for _, m := range t.cfg.Group.Members.List() {
 		backups, err := eachOf(x, m.Node, queries, count)
 		if err != nil {
 			return nil, err

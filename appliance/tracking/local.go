@@ -47,7 +47,7 @@ type Config struct {
 	Store       Store
 	Drain       *drain.Drain
 	Dispatch    *dispatch.Dispatcher          // of this node's deliveries
-	Group       *raftstate.Group              // has the accounts
+	Group       *raftstate.Node               // has the accounts
 	Nodes       *admin.NodeRPC                // asks the other nodes
 	Destination func(*message.Message) string // see message.Record: the store does not return it
 	Requeued    func(*message.Message)        // called with each message that was accepted anew

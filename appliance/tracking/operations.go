@@ -261,7 +261,7 @@ func (t *Tracker) release(x *admin.Request) (any, error) {
 	if held, ok := t.cfg.Store.(*embedded.Store); ok {
 		return nil, held.Release(x.Context())
 	}
-	return nil, t.cfg.Group.Database.Release(x.Context())
+	return nil, t.cfg.Group.Database.ResumeDeliveries(x.Context())
 }
 
 func (t *Tracker) takeDatabase(x *admin.Request) (any, error) {

@@ -18,8 +18,8 @@ type accountTable struct {
 	list   []*accountState // the same, in an order that a simulation can repeat
 }
 
-// getLocked returns the account's entry, locked, or nil if there is none.
-func (t *accountTable) getLocked(account string) *accountState {
+// lockIfPresent returns the account's entry, locked, or nil if there is none.
+func (t *accountTable) lockIfPresent(account string) *accountState {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	acct := t.byName[account]
@@ -32,7 +32,7 @@ func (t *accountTable) getLocked(account string) *accountState {
 
 // lockOrCreate returns the account's entry, locked. It makes one if there is none.
 func (t *accountTable) lockOrCreate(account string, l Limits) *accountState {
-	if acct := t.getLocked(account); acct != nil {
+	if acct := t.lockIfPresent(account); acct != nil {
 		return acct
 	}
 	t.mu.Lock()

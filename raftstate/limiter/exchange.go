@@ -250,7 +250,7 @@ func (req *exchangeQueue) popBatch(n int) []*accountState {
 // let in then.
 func (c *Client) Reclaim(accounts []string) {
 	for _, account := range accounts {
-		acct := c.accounts.getLocked(account)
+		acct := c.accounts.lockIfPresent(account)
 		if acct == nil {
 			continue
 		}

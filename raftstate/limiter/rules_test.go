@@ -12,7 +12,7 @@ import (
 // TestRulesStayAsTheyWere: the same commands come to the same state as in every
 // program that writes this version of them. With another sum, nodes of two programs
 // would come to different states while a cluster is brought up to date: what decides
-// otherwise needs another raftstate.commandVersion.
+// otherwise needs another raftstate.maxCommandVersion.
 func TestRulesStayAsTheyWere(t *testing.T) {
 	t.Parallel()
 	const want = "8980787bfeea0c62"

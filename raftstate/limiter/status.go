@@ -38,7 +38,7 @@ func (s *State) Usage(account string, l Limits) Usage {
 
 // AddUnreported adds to u what this node has spent since its last report.
 func (c *Client) AddUnreported(account string, u *Usage) {
-	acct := c.accounts.getLocked(account)
+	acct := c.accounts.lockIfPresent(account)
 	if acct == nil {
 		return
 	}

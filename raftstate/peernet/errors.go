@@ -12,8 +12,8 @@ type Error struct {
 // BackupInfo describes the state that an empty node brings from a backup. The zero value means that
 // there is none.
 type BackupInfo struct {
-	Index    uint64 `json:"index"`      // of the last entry: the newer of two states has the higher one
-	OriginID string `json:"cluster_id"` // names the accounts in it
+	Index     uint64 `json:"index"`      // of the last entry: the newer of two states has the higher one
+	ClusterID string `json:"cluster_id"` // names the accounts in it
 }
 
 func (e *Error) Error() string { return e.Detail + " (" + e.Code + ")" }

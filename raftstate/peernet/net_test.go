@@ -36,7 +36,7 @@ func open(t *testing.T, node uint16, group string, files TLSFiles, nodes map[uin
 		}
 	})
 	if group != "" {
-		n.SetClusterID(group)
+		n.SetIncarnationID(group)
 	}
 	n.Handle("echo", func(_ context.Context, _ uint16, body []byte) ([]byte, error) { return body, nil })
 	n.Serve()

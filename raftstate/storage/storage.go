@@ -72,10 +72,10 @@ type Config struct {
 }
 
 type Storage struct {
-	Dir       string
-	ClusterID string // the id of the node's group; empty if it has never been in one
-	Log       *raftboltdb.BoltStore
-	Snapshots *SnapshotStore
+	Dir           string
+	IncarnationID string // the id of the node's group; empty if it has never been in one
+	Log           *raftboltdb.BoltStore
+	Snapshots     *SnapshotStore
 
 	// As of Open:
 	LastIndex uint64        // index of the last entry
@@ -93,12 +93,12 @@ func Open(cfg Config) (*Storage, error) {
 		return nil, fmt.Errorf("make directory: %w", err)
 	}
 	path := filepath.Join(cfg.Dir, LogFile)
-	clusterID, err := readClusterID(cfg.Dir, path, cfg.Node)
+	incarnationID, err := readIncarnationID(cfg.Dir, path, cfg.Node)
 	if err != nil {
 		return nil, err
 	}
-	s := &Storage{Dir: cfg.Dir, ClusterID: clusterID, checkCommand: cfg.CheckCommand, Snapshots: &SnapshotStore{path: filepath.Join(cfg.Dir, SnapshotFile)}}
-	if clusterID != "" {
+	s := &Storage{Dir: cfg.Dir, IncarnationID: incarnationID, checkCommand: cfg.CheckCommand, Snapshots: &SnapshotStore{path: filepath.Join(cfg.Dir, SnapshotFile)}}
+	if incarnationID != "" {
 		if err := s.verifyAndReplay(cfg); err != nil {
 			return nil, err
 		}
@@ -109,7 +109,7 @@ func Open(cfg Config) (*Storage, error) {
 	if s.syncChecker, err = disk.OpenSyncGuard(path); err == nil {
 		if s.HasState, err = raft.HasExistingState(s.Log, s.Log, s.Snapshots); err != nil {
 			err = &CorruptError{Path: path, Err: err}
-		} else if s.HasState && clusterID == "" {
+		} else if s.HasState && incarnationID == "" {
 			err = &CorruptError{Path: filepath.Join(s.Dir, NodeFile), Err: errors.New("it was there and is missing now")}
 		}
 	}
@@ -190,14 +190,14 @@ func classifyOpenError(path string, err error) error {
 }
 
 type identity struct {
-	Node      uint16 `json:"node"`
-	ClusterID string `json:"raft_cluster_id"`
+	Node          uint16 `json:"node"`
+	IncarnationID string `json:"raft_cluster_id"`
 }
 
-// readClusterID returns the id of the directory's group, which is empty if it has none yet. It refuses
+// readIncarnationID returns the id of the directory's group, which is empty if it has none yet. It refuses
 // the directory of another node, and one without a log: raft would take that for a new one, without
 // any accounts.
-func readClusterID(dir, logPath string, node uint16) (string, error) {
+func readIncarnationID(dir, logPath string, node uint16) (string, error) {
 	var id identity
 	err := disk.ReadChecksummedJSON(filepath.Join(dir, NodeFile), &id)
 	switch {
@@ -214,15 +214,15 @@ func readClusterID(dir, logPath string, node uint16) (string, error) {
 	if info, err := os.Stat(logPath); err != nil || info.Size() == 0 {
 		return "", &CorruptError{Path: logPath, Err: errors.Join(err, errors.New("it was there and is missing or empty now"))}
 	}
-	return id.ClusterID, nil
+	return id.IncarnationID, nil
 }
 
 // WriteIdentity writes down which node's directory it is, and the id of its group.
-func (s *Storage) WriteIdentity(node uint16, clusterID string) error {
-	if err := disk.WriteChecksummedJSON(filepath.Join(s.Dir, NodeFile), identity{node, clusterID}); err != nil {
+func (s *Storage) WriteIdentity(node uint16, incarnationID string) error {
+	if err := disk.WriteChecksummedJSON(filepath.Join(s.Dir, NodeFile), identity{node, incarnationID}); err != nil {
 		return fmt.Errorf("write owner of raft state: %w", err)
 	}
-	s.ClusterID = clusterID
+	s.IncarnationID = incarnationID
 	return nil
 }
 

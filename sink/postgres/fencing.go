@@ -17,9 +17,9 @@ import (
 type History interface {
 	// State returns what this node knows. It does not block.
 	State() fence.State
-	// Use asks the group whether a copy may be used. If it may, the mark must be written there. The
+	// Claim asks the group whether a copy may be used. If it may, the mark must be written there. The
 	// error is a fence.Refusal if it may not. After any other error it is not known.
-	Use(ctx context.Context, c fence.Claim) (mark uint64, err error)
+	Claim(ctx context.Context, c fence.Claim) (mark uint64, err error)
 }
 
 // validate has a pool keep only connections that pass a check. If the URL names several hosts, the
@@ -168,7 +168,7 @@ func (o *follower) follow(ctx context.Context, conn *pgconn.PgConn, entering boo
 	if entering || !follows || time.Since(o.since) >= fence.RenewEvery {
 		f.Live = f.Live || foreign && f.released
 		claim := fence.Claim{Copy: f.Copy, Foreign: foreign, Told: told}
-		mark, err := o.cfg.History.Use(ctx, claim)
+		mark, err := o.cfg.History.Claim(ctx, claim)
 		switch {
 		case err == nil:
 			o.mark, known = mark, o.cfg.History.State()

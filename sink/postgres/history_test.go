@@ -29,7 +29,7 @@ func (g *group) State() fence.State {
 	return g.known
 }
 
-func (g *group) Use(_ context.Context, c fence.Claim) (uint64, error) {
+func (g *group) Claim(_ context.Context, c fence.Claim) (uint64, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	mark, refusal := g.known.Apply(uint64(time.Since(sim.Start).Milliseconds()), c)

@@ -53,7 +53,7 @@ func (m *accountModel) change(ctx context.Context, admin appliancetest.Admin) {
 	usable := slices.DeleteFunc(slices.Clone(m.accounts), func(a *modelAccount) bool { return a.unknown || !a.exists })
 	if len(usable) == 0 || m.random.IntN(5) == 0 {
 		a := &modelAccount{id: fmt.Sprint("model-", len(m.accounts)), plan: "basic", keys: map[string]*modelKey{}}
-		_, err := admin.CreateAccount(ctx, cluster.CreateAccount{ID: a.id, Tier: a.plan})
+		_, err := admin.CreateAccount(ctx, cluster.CreateAccountRequest{ID: a.id, Plan: a.plan})
 		a.exists, a.unknown = true, err != nil
 		m.accounts = append(m.accounts, a)
 		return
@@ -80,7 +80,7 @@ func (m *accountModel) modify(ctx context.Context, admin appliancetest.Admin, a 
 			}
 		}
 	}
-	key, err := admin.CreateKey(ctx, a.id, cluster.CreateKey{})
+	key, err := admin.CreateKey(ctx, a.id, cluster.CreateKeyRequest{})
 	a.keys[key.ID] = &modelKey{secret: key.Secret}
 	return err
 }

@@ -73,7 +73,7 @@ func (c *testCluster) removeAndAdd(n uint16) {
 	_, err := admin.RemoveMember(c.t.Context(), strconv.Itoa(int(n)))
 	c.must("remove a node", err)
 	c.sleepBetween(0, 20*time.Second)
-	_, err = admin.AddMember(c.t.Context(), cluster.Member{Node: n, Address: c.configs[n].Cluster.Listen})
+	_, err = admin.AddMember(c.t.Context(), cluster.MemberRequest{Node: n, Address: c.configs[n].Cluster.Listen})
 	c.must("add a node", err)
 }
 

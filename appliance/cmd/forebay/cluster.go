@@ -138,7 +138,7 @@ func removedTable(w io.Writer, answer any) {
 	memberTable(w, answer)
 	fmt.Fprint(w, "\nWhoever had control of the node could read everything, and create tokens and keys that are still valid.\n"+
 		"These people and systems have a token; revoke what you do not know with `forebay token revoke NAME`:\n\n")
-	operatorTable(w, map[string]any{"data": as[cluster.RemovedMember](answer).Operators})
+	operatorTable(w, map[string]any{"data": as[cluster.RemoveMemberResponse](answer).Operators})
 	fmt.Fprint(w, "\nLook at the keys, too: `forebay key list` and `forebay key list ACCOUNT`.\n")
 }
 

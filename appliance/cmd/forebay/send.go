@@ -306,17 +306,17 @@ func createBenchAccounts(
 ) (keys []string, err error) {
 	tier := cmp.Or(b.tier, "development")
 	for i := range b.accounts {
-		account := cluster.CreateAccount{ID: benchAccount(i), Tier: tier, Name: "forebay bench"}
+		account := cluster.CreateAccountRequest{ID: benchAccount(i), Plan: tier, Name: "forebay bench"}
 		_, err := admin.Call[any](ctx, c, requestOf("account create"), account)
 		if b.tier == "" && problem.Is(err, problem.UnknownTier) {
-			tier, account.Tier = "enterprise", "enterprise"
+			tier, account.Plan = "enterprise", "enterprise"
 			_, err = admin.Call[any](ctx, c, requestOf("account create"), account)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("create account %s: %w", account.ID, err)
 		}
 		request := requestOf("key create", account.ID)
-		key, err := admin.Call[cluster.CreatedKey](ctx, c, request, cluster.CreateKey{Label: "bench"})
+		key, err := admin.Call[cluster.CreateKeyResponse](ctx, c, request, cluster.CreateKeyRequest{Label: "bench"})
 		if err != nil {
 			return nil, fmt.Errorf("create key of account %s: %w", account.ID, err)
 		}

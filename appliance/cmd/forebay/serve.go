@@ -323,7 +323,7 @@ func greet(ctx context.Context, out io.Writer, c config.Config) error {
 func ensureKey(ctx context.Context, c *admin.Client, file string) (string, error) {
 	keys, err := admin.Call[admin.List[account.Key]](ctx, c, requestOf("key list", devAccount), nil)
 	if problem.Is(err, problem.NotFound) {
-		body := cluster.CreateAccount{ID: devAccount, Tier: devTier, Name: "Development"}
+		body := cluster.CreateAccountRequest{ID: devAccount, Plan: devTier, Name: "Development"}
 		_, err = admin.Call[any](ctx, c, requestOf("account create"), body)
 	}
 	if err != nil {
@@ -336,8 +336,8 @@ func ensureKey(ctx context.Context, c *admin.Client, file string) (string, error
 	if slices.ContainsFunc(keys.Data, valid) {
 		return strings.TrimSpace(string(old)), nil
 	}
-	body := cluster.CreateKey{Label: "forebay serve --dev"}
-	key, err := admin.Call[cluster.CreatedKey](ctx, c, requestOf("key create", devAccount), body)
+	body := cluster.CreateKeyRequest{Label: "forebay serve --dev"}
+	key, err := admin.Call[cluster.CreateKeyResponse](ctx, c, requestOf("key create", devAccount), body)
 	if err != nil {
 		return "", err
 	}
