@@ -2,10 +2,13 @@ package embedded
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
+	"math"
 	"strings"
+	"time"
 
 	"forebay/sink"
 	"forebay/wal/message"
@@ -85,4 +88,35 @@ func (w *writer) suppress(ctx context.Context, list []message.Suppression, most 
 		}
 	}
 	return nil
+}
+
+func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error {
+	return s.change(ctx, "suppress", func(w *writer) error {
+		return w.suppress(ctx, list, cmp.Or(most, math.MaxInt))
+	})
+}
+
+func (s *Store) ListSuppressions(
+	ctx context.Context, account, from string, limit int,
+) (list []message.Suppression, err error) {
+	prefix := accountPrefix(prefixListed, account)
+	err = s.view(ctx, "suppressions", func(v *snapshot) error {
+		first := append(bytes.Clone(prefix), from...)
+		for key, data := range s.values(ctx, v.txn, prefix, first) {
+			if len(key) == len(prefix) {
+				continue // the number of entries
+			}
+			if len(list) == limit {
+				break
+			}
+			list = append(list, message.Suppression{
+				Account:   account,
+				Address:   string(key[len(prefix):]),
+				Reason:    string(data[8:]),
+				CreatedAt: time.Unix(int64(binary.BigEndian.Uint64(data)), 0).UTC(),
+			})
+		}
+		return nil
+	})
+	return list, err
 }

@@ -140,33 +140,3 @@ func (s *Store) search(
 		}
 	}
 }
-
-func (s *Store) CountInRange(
-	ctx context.Context, node uint16, from, to uint64,
-) (tally sink.MessageCounts, err error) {
-	first, last := seqRange(from, to)
-	err = s.row(ctx, "count", countSQL, []any{int32(node), first, last}, &tally.Stored, &tally.Final)
-	return tally, err
-}
-
-func (s *Store) MissingSequences(
-	ctx context.Context, node uint16, from, to uint64, limit int,
-) ([]uint64, error) {
-	first, last := seqRange(from, to)
-	return ask(ctx, s.database, "find_missing", pgx.RowTo[uint64], missingSQL, int32(node), first, last, int64(limit))
-}
-
-func (s *Store) FirstSequenceSince(
-	ctx context.Context, node uint16, t time.Time,
-) (first uint64, err error) {
-	err = s.row(ctx, "first_seq_since", firstSinceSQL, []any{int32(node), message.MinIDAt(t)}, &first)
-	return first, err
-}
-
-func (s *Store) ListSuppressions(
-	ctx context.Context, account, from string, limit int,
-) ([]message.Suppression, error) {
-	return ask(ctx, s.database, "suppressions", pgx.RowToStructByPos[message.Suppression],
-		`/* suppressions */ SELECT account, address, reason, date_trunc('second', created_at) FROM suppressions
-		WHERE account = $1 AND address >= $2 ORDER BY address LIMIT $3`, account, from, limit)
-}

@@ -3,6 +3,7 @@ package postgres
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 
 	"forebay/sink"
@@ -73,4 +74,19 @@ func (s *Store) record(ctx context.Context, changes []sink.Change) error {
 		_, err = tx.change(ctx, merged)
 		return err
 	})
+}
+
+func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
+	latest := make(map[message.ID]sink.Change, len(changes))
+	for _, c := range changes {
+		if !c.Record.Status.IsPending() { // the state of a message at its end is never overwritten
+			c = merging(c)
+		}
+		latest[c.Record.ID] = c
+	}
+	all := slices.Collect(maps.Values(latest))
+	if err := s.recordEach(ctx, all); err != nil {
+		return err
+	}
+	return s.hearOf(ctx, all)
 }

@@ -3,7 +3,6 @@ package postgres
 import (
 	"cmp"
 	"context"
-	"maps"
 	"slices"
 	"time"
 
@@ -175,21 +174,6 @@ func (s *Store) findReported(
 	return append(ids, found...), err
 }
 
-func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
-	latest := make(map[message.ID]sink.Change, len(changes))
-	for _, c := range changes {
-		if !c.Record.Status.IsPending() { // the state of a message at its end is never overwritten
-			c = merging(c)
-		}
-		latest[c.Record.ID] = c
-	}
-	all := slices.Collect(maps.Values(latest))
-	if err := s.recordEach(ctx, all); err != nil {
-		return err
-	}
-	return s.hearOf(ctx, all)
-}
-
 func (s *Store) FinalizeUnreported(
 	ctx context.Context, t time.Time, limit int,
 ) ([]message.Record, error) {
@@ -204,23 +188,4 @@ func (s *Store) FinalizeUnreported(
 		changes[i] = merging(changeOf(r, given[i].State, 0)) // a report may come at this moment
 	}
 	return given, s.recordEach(ctx, changes)
-}
-
-// UpdateSuppressions implements sink.Store. Until a transaction ends that adds entries to a list, no other
-// can add any, as both change the number of entries.
-func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error {
-	return s.transact(ctx, "suppress", func(ctx context.Context, tx *transaction) error {
-		tx.Suppressions = list
-		err := tx.changeLists(ctx)
-		if err != nil || most == 0 || !tx.resized {
-			return err
-		}
-		n := 0
-		const sql = "/* count_suppressions */ SELECT entries FROM suppression_counts WHERE account = $1"
-		err = tx.QueryRow(ctx, sql, list[0].Account).Scan(&n)
-		if err == nil && n > most {
-			err = &answerError{message.ErrSuppressionListFull}
-		}
-		return err
-	})
 }

@@ -102,3 +102,30 @@ func (tx *transaction) changeLists(ctx context.Context) error {
 	}
 	return err
 }
+
+// UpdateSuppressions implements sink.Store. Until a transaction ends that adds entries to a list, no other
+// can add any, as both change the number of entries.
+func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error {
+	return s.transact(ctx, "suppress", func(ctx context.Context, tx *transaction) error {
+		tx.Suppressions = list
+		err := tx.changeLists(ctx)
+		if err != nil || most == 0 || !tx.resized {
+			return err
+		}
+		n := 0
+		const sql = "/* count_suppressions */ SELECT entries FROM suppression_counts WHERE account = $1"
+		err = tx.QueryRow(ctx, sql, list[0].Account).Scan(&n)
+		if err == nil && n > most {
+			err = &answerError{message.ErrSuppressionListFull}
+		}
+		return err
+	})
+}
+
+func (s *Store) ListSuppressions(
+	ctx context.Context, account, from string, limit int,
+) ([]message.Suppression, error) {
+	return ask(ctx, s.database, "suppressions", pgx.RowToStructByPos[message.Suppression],
+		`/* suppressions */ SELECT account, address, reason, date_trunc('second', created_at) FROM suppressions
+		WHERE account = $1 AND address >= $2 ORDER BY address LIMIT $3`, account, from, limit)
+}

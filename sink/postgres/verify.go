@@ -3,7 +3,11 @@ package postgres
 import (
 	"context"
 	"math"
+	"time"
 
+	"github.com/jackc/pgx/v5"
+
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -49,4 +53,26 @@ const issuedSQL = `/* last_seq */ (SELECT seq, id FROM messages WHERE node = $1 
 func (s *Store) Issued(ctx context.Context, node uint16) (last message.SeqPosition, err error) {
 	err = s.row(ctx, "last_seq", issuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
 	return last, err
+}
+
+func (s *Store) CountInRange(
+	ctx context.Context, node uint16, from, to uint64,
+) (tally sink.MessageCounts, err error) {
+	first, last := seqRange(from, to)
+	err = s.row(ctx, "count", countSQL, []any{int32(node), first, last}, &tally.Stored, &tally.Final)
+	return tally, err
+}
+
+func (s *Store) MissingSequences(
+	ctx context.Context, node uint16, from, to uint64, limit int,
+) ([]uint64, error) {
+	first, last := seqRange(from, to)
+	return ask(ctx, s.database, "find_missing", pgx.RowTo[uint64], missingSQL, int32(node), first, last, int64(limit))
+}
+
+func (s *Store) FirstSequenceSince(
+	ctx context.Context, node uint16, t time.Time,
+) (first uint64, err error) {
+	err = s.row(ctx, "first_seq_since", firstSinceSQL, []any{int32(node), message.MinIDAt(t)}, &first)
+	return first, err
 }
