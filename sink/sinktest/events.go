@@ -11,13 +11,6 @@ import (
 	"forebay/wal/message"
 )
 
-// event is a message for these endpoints.
-func event(account string, endpoints ...string) message.Message {
-	return message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal, Type: "invoice.paid",
-		EndpointIDs: endpoints, Body: `{"total":12}`, Parts: &message.Parts{BodyIsJSON: true}, TraceParent: "00-1-2-01", RequestID: "r",
-		TTL: time.Hour, CallbackURL: "webhook:callback", ClientRef: "ref " + account}
-}
-
 // deliveriesOf returns the deliveries of an event as the store lists them.
 func (q *queueSuite) deliveriesOf(t tb, event message.ID, limit int) []message.Record {
 	t.Helper()

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 	"testing"
 	"time"
 
@@ -17,70 +16,6 @@ import (
 type QueueStore interface {
 	sink.Store
 	sink.Queue
-}
-
-// Heard is what a store has told its hooks.
-type Heard struct {
-	mu      sync.Mutex // guards what follows
-	offered []*sink.Delivery
-	changed []message.Record
-	due     []time.Duration
-	ended   map[message.ID]int // how often
-	within  func()             // called in the next transaction that has a callback
-}
-
-func (h *Heard) offer(all []*sink.Delivery) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.offered = append(h.offered, all...)
-}
-
-// end is Hooks.Ended. A message that is not final does not count as ended.
-func (h *Heard) end(r *message.Record) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.ended == nil {
-		h.ended = make(map[message.ID]int)
-	}
-	h.ended[r.ID]++
-	if !r.IsFinal() {
-		h.ended[r.ID] = -1
-	}
-}
-
-// Hooks returns the hooks that the store under test is opened with. A message with a
-// callback URL has callbacks, to that URL as a destination.
-func (h *Heard) Hooks() sink.Hooks {
-	return sink.Hooks{
-		Destination: func(m *message.Message) string { return m.Channel.String() },
-		NewCallback: func(r *message.Record) *message.Record {
-			if r.CallbackURL == "" {
-				return nil
-			}
-			h.mu.Lock()
-			within := h.within
-			h.within = nil
-			h.mu.Unlock()
-			if within != nil {
-				within()
-			}
-			return &message.Record{Message: message.Message{Account: r.Account, Channel: message.ChannelWebhook, Priority: r.Priority, To: r.CallbackURL,
-				Body: r.ID.String() + " " + r.Status.String(), TTL: 72 * time.Hour}, Destination: r.CallbackURL}
-		},
-		BeginOffer:     func() func([]*sink.Delivery) { return h.offer },
-		OnStatusChange: func(all []message.Record) { h.mu.Lock(); defer h.mu.Unlock(); h.changed = append(h.changed, all...) },
-		OnFinal:        h.end,
-		OnDue:          func(in time.Duration) { h.mu.Lock(); defer h.mu.Unlock(); h.due = append(h.due, in) },
-	}
-}
-
-// take returns what was heard since the last call.
-func (h *Heard) take() (offered []*sink.Delivery, changed []message.Record, due []time.Duration) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	offered, changed, due = h.offered, h.changed, h.due
-	h.offered, h.changed, h.due = nil, nil, nil
-	return offered, changed, due
 }
 
 // queueSuite is one store under test.
@@ -115,11 +50,6 @@ func QueueSuite(
 			{"backlog", q.testBacklog}, {"suppressions", q.testSuppressions}, {"full suppression list", q.testFullList}, {"model", q.testQueueModel},
 		})
 	})
-}
-
-// letter is a message that is delivered to a destination.
-func letter(account, destination string) message.Message {
-	return message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal, To: "https://" + destination, Body: "hello"}
 }
 
 // send accepts and inserts messages to a destination, and returns their deliveries as they
@@ -207,13 +137,6 @@ func (q *queueSuite) find(t tb, id message.ID, there bool) *sink.Delivery {
 		t.Fatalf("find %s: node %d, error %v, want it there: %v", id, node, err, there)
 	}
 	return d
-}
-
-// attempted is a state after one more attempt.
-func attempted(s message.State, status message.Status, outcome string) message.State {
-	s.Status = status
-	s.Attempts = append(slices.Clone(s.Attempts), message.Attempt{Number: len(s.Attempts) + 1, At: at(int64(len(s.Attempts))), Outcome: outcome})
-	return s
 }
 
 // testInsertDelivers: what has a destination is offered at once, and found by flow, with
@@ -359,13 +282,6 @@ func (q *queueSuite) testWakeDuringChange(t *testing.T) {
 	if waiting := q.waiting(t, account, "webhook:a"); len(waiting) != 8 || all != 8 {
 		t.Errorf("%d of 8 deliveries were woken, and %d are ready", all, len(waiting))
 	}
-}
-
-// hold has something done within the next transaction that has a callback.
-func (h *Heard) hold(within func()) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.within = within
 }
 
 // wake wakes deliveries until a certain one is ready.

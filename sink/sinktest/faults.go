@@ -1,13 +1,11 @@
 package sinktest
 
 import (
-	"fmt"
 	"io"
 	"log"
 	"math/rand/v2"
 	"sync"
 	"testing"
-	"time"
 )
 
 // Rules decide which call to a stand-in meets which fault. They are asked once
@@ -108,118 +106,6 @@ func (r *Rules) Met(fault Fault) (n int) {
 		}
 	}
 	return n
-}
-
-// Deliveries is a stand-in's ledger: what it has accepted, under our message
-// ids, also where it never came to say so.
-type Deliveries struct {
-	mu    sync.Mutex
-	times map[string]int
-	total int
-	wrong []string // what a real service would have refused
-}
-
-func (d *Deliveries) accept(id string) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.times == nil {
-		d.times = map[string]int{}
-	}
-	d.times[id]++
-	d.total++
-}
-
-func (d *Deliveries) refuse(format string, args ...any) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if len(d.wrong) < 100 {
-		d.wrong = append(d.wrong, fmt.Sprintf(format, args...))
-	}
-}
-
-// Times says how often the message was accepted.
-func (d *Deliveries) Times(id string) int {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.times[id]
-}
-
-// All returns how often each message was accepted.
-func (d *Deliveries) All() map[string]int {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	all := make(map[string]int, len(d.times))
-	for id, n := range d.times {
-		all[id] = n
-	}
-	return all
-}
-
-// Total counts what was accepted, repeats too.
-func (d *Deliveries) Total() int {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.total
-}
-
-// Wrong lists what a real service would have refused and the channel sent all
-// the same: a wrong signature, a missing field, a token that does not fit.
-func (d *Deliveries) Wrong() []string {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return append([]string(nil), d.wrong...)
-}
-
-// pause lets a stand-in keep its callers waiting for as long as a test likes: so
-// that all of a load is accepted before the first of it is delivered.
-type pause struct {
-	mu   sync.Mutex
-	shut chan struct{} // nil means open
-	slow time.Duration
-}
-
-// Slow makes every call from now on take d longer, as the way to a real service
-// and its own work do.
-func (p *pause) Slow(d time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.slow = d
-}
-
-// Pause makes whoever calls from now on wait, until resume is called, once.
-func (p *pause) Pause() (resume func()) {
-	shut := make(chan struct{})
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.shut = shut
-	return func() {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.shut = nil
-		close(shut)
-	}
-}
-
-// wait returns when the stand-in may answer, or has ended.
-func (p *pause) wait(done <-chan struct{}) {
-	p.mu.Lock()
-	shut, slow := p.shut, p.slow
-	p.mu.Unlock()
-	if shut != nil {
-		select {
-		case <-shut:
-		case <-done:
-		}
-	}
-	if slow == 0 {
-		return
-	}
-	timer := time.NewTimer(slow)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-	case <-done:
-	}
 }
 
 // quietLog is for servers that report every connection a test cuts.

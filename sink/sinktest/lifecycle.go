@@ -17,13 +17,6 @@ import (
 	"forebay/wal/message"
 )
 
-// mail is a message of the account that goes somewhere.
-func mail(account string) message.Message {
-	m := plain(account)
-	m.Channel, m.To = message.ChannelWhatsApp, "+4915112345678"
-	return m
-}
-
 // update records states as somebody does who does not know how the messages stand, and
 // returns what they have become; zero means the message is not there.
 func (s *suite) update(t tb, batch ...message.Record) []message.State {
@@ -46,17 +39,6 @@ func (s *suite) update(t tb, batch ...message.Record) []message.State {
 		states[i] = r.State
 	}
 	return states
-}
-
-// recent is so long ago that a provider may still report on what was sent then.
-var recent = sim.Start.Add(-time.Hour)
-
-func at(ms int64) time.Time { return recent.Add(time.Duration(ms) * time.Millisecond) }
-
-// sentState is what we write when the provider has taken a message.
-func sentState(provider string) message.State {
-	return message.State{Status: message.Sent, SentAt: at(10), ProviderID: provider,
-		Attempts: []message.Attempt{{Number: 1, At: at(5), Outcome: "sent", ChannelCode: "200", Duration: 1500 * time.Microsecond}}}
 }
 
 // testUpdate: states are merged; what is not there is named; a repeat and an
