@@ -56,7 +56,7 @@ func (a *Appliance) steps(process func(config.Config) error) []reload.Step {
 		}},
 		{Name: "parts that take all that is valid", Apply: func(c config.Config) error {
 			a.log.Configure(c.Buffer.Limits)
-			a.drain.Configure(c.Buffer.Tuning)
+			a.drain.Configure(c.Buffer.Settings)
 			a.delivery.Apply(c)
 			a.api.Configure(c.HTTP.Limits) // after delivery, for the channels that are on now
 			a.limits.Configure(c.RateLimiting)

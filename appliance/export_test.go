@@ -80,7 +80,7 @@ func (f figures) add(key string, values ...any) {
 }
 
 func (a *Appliance) logFigures(f figures) {
-	log, drain := a.log.Limits(), a.drain.Tuning()
+	log, drain := a.log.Limits(), a.drain.Settings()
 	f.add("buffer.capacity", log.Capacity)
 	f.add("buffer.backpressure_threshold", math.Round(a.readings()[pressure.SignalBacklog].Thresholds.Elevated*float64(log.Capacity)))
 	f.add("buffer.max_disk_bytes", int64(log.MaxDiskBytes))
@@ -94,7 +94,7 @@ func (a *Appliance) logFigures(f figures) {
 // shareFigures add to memory.limit the parts that have not the share of it that a
 // configuration gives them.
 func (a *Appliance) shareFigures(f figures, c config.Config) {
-	want, drain := c.MemoryBudget(), a.drain.Tuning()
+	want, drain := c.MemoryBudget(), a.drain.Settings()
 	for part, has := range map[string][2]int64{
 		"bodies": {int64(want.RequestBodies), a.api.Limits().MaxBufferedBytes}, "prefetch": {int64(want.Prefetch), a.log.Limits().PrefetchBytes},
 		"batch": {int64(want.InsertBatch), int64(drain.MaxBatchBytes)},
@@ -222,6 +222,6 @@ func (a *Appliance) Holding(ctx context.Context, accounts int) (h Holding, err e
 	for ; err != nil && running.Err() == nil; audit, err = a.auditor.Verify(context.WithoutCancel(ctx), time.Time{}) {
 		time.Sleep(10 * time.Millisecond)
 	}
-	h.Last, h.Accounted, h.Missing = a.log.Issued().Seq, audit.Accepted-audit.Missing, audit.Missing
+	h.Last, h.Accounted, h.Missing = a.log.LastIssued().Seq, audit.Accepted-audit.Missing, audit.Missing
 	return h, err
 }

@@ -254,7 +254,7 @@ func (a *Appliance) announce(ctx context.Context) error {
 		return nil
 	}
 	a.logger.Info("ready", "version", a.options.Version, "node", a.cfg.NodeID, "api", a.Addr().String(), "data_dir", a.cfg.DataDir,
-		"waiting", a.log.Waiting(), "started_in", time.Since(a.started).Round(time.Millisecond).String())
+		"waiting", a.log.QueuedCount(), "started_in", time.Since(a.started).Round(time.Millisecond).String())
 	notify(daemon.SdNotifyReady)
 	if a.options.Ready != nil {
 		if err := a.options.Ready(ctx); err != nil && ctx.Err() == nil {

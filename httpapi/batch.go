@@ -344,7 +344,7 @@ func (b *batch) writeToWAL(lines []*batchEntry) {
 // answers again.
 func (b *batch) rejectOrReplay(lines []*batchEntry, limitProblem *problem.Problem) {
 	for _, entry := range lines {
-		if receipt, found := b.intake.cfg.WAL.Repeat(entry.message.ScopedIdempotencyKey()); found {
+		if receipt, found := b.intake.cfg.WAL.LookupIdempotencyKey(entry.message.ScopedIdempotencyKey()); found {
 			entry.setReceipt(receipt)
 		} else {
 			entry.problem = b.req.extendRetryAfter(limitProblem, entry.message.RecipientCount(), 0)

@@ -537,7 +537,7 @@ func (l countingLog) Submit(m *message.Message, done func(message.Receipt)) {
 	done(receipt)
 }
 
-func (countingLog) Repeat(message.IdempotencyKey) (message.Receipt, bool) {
+func (countingLog) LookupIdempotencyKey(message.IdempotencyKey) (message.Receipt, bool) {
 	return message.Receipt{}, false
 }
 

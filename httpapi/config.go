@@ -75,9 +75,9 @@ type WAL interface {
 	// with an idempotency key may take 50 ms longer, or a second without a common store, as another
 	// node may know the key.
 	AppendBatch(ctx context.Context, messages []*message.Message, receipts []message.Receipt) error
-	// Repeat returns the answer to an earlier message of the account with the same idempotency key,
+	// LookupIdempotencyKey returns the answer to an earlier message of the account with the same idempotency key,
 	// if there was one. It writes nothing.
-	Repeat(key message.IdempotencyKey) (r message.Receipt, found bool)
+	LookupIdempotencyKey(key message.IdempotencyKey) (r message.Receipt, found bool)
 }
 
 // MessageService looks accepted messages up, wherever they are now, and changes what becomes of them.

@@ -116,7 +116,7 @@ func (l *memoryLog) AppendBatch(ctx context.Context, ms []*message.Message, out 
 	return nil
 }
 
-func (l *memoryLog) Repeat(key message.IdempotencyKey) (message.Receipt, bool) {
+func (l *memoryLog) LookupIdempotencyKey(key message.IdempotencyKey) (message.Receipt, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	at, found := l.keys[key.Account+"\x00"+key.Value]

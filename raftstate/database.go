@@ -28,7 +28,7 @@ func (d *Database) State() fence.State {
 }
 
 // Claim asks the group whether this node may use a copy. If it may, the node must write the mark
-// there. The error is a fence.Refusal if it may not, and wraps ErrNotReady if there is no leader.
+// there. The error is a fence.Rejection if it may not, and wraps ErrNotReady if there is no leader.
 func (d *Database) Claim(ctx context.Context, claim fence.Claim) (epoch uint64, err error) {
 	if d.peers.server.Leader() == 0 {
 		return 0, fmt.Errorf("%w: no leader says which copy of the database to follow", ErrNotReady)
@@ -40,7 +40,7 @@ func (d *Database) Claim(ctx context.Context, claim fence.Claim) (epoch uint64, 
 	if err != nil {
 		return 0, err
 	}
-	if rejection, ok := answer.(fence.Refusal); ok {
+	if rejection, ok := answer.(fence.Rejection); ok {
 		return 0, rejection
 	}
 	return answer.(uint64), nil
@@ -53,7 +53,7 @@ func (d *Database) checkClaim(ctx context.Context, claim fence.Claim) error {
 		_, err = d.peers.callLeader(ctx, rpcCheckClaim, body)
 	}
 	if e, ok := errors.AsType[*peernet.Error](err); ok && e.Code == codeDiverged {
-		return fence.Refusal(e.Detail)
+		return fence.Rejection(e.Detail)
 	}
 	if err != nil {
 		return fmt.Errorf("%w: ask which copy of the database to follow: %w", ErrNotReady, err)
@@ -73,7 +73,7 @@ func (d *Database) handleCheckClaim(_ context.Context, _ uint16, body []byte) ([
 		return nil, peernet.NewError(codeNotApplied, "this node does not lead, or not yet")
 	}
 	current := d.State()
-	if _, rejection := current.Judge(now, claim); rejection != "" {
+	if _, rejection := current.Evaluate(now, claim); rejection != "" {
 		return nil, peernet.NewError(codeDiverged, string(rejection))
 	}
 	return nil, nil
@@ -94,6 +94,6 @@ func (m *fsm) applyDatabaseClaim(claim fence.Claim) any {
 }
 
 func (m *fsm) applyResumeDeliveries(struct{}) any {
-	m.Database.Held = false
+	m.Database.Paused = false
 	return nil
 }

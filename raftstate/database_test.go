@@ -17,35 +17,35 @@ func TestAllNodesFollowOneDatabase(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		first, second := c.nodes[c.leader()].Database, c.nodes[c.follower()].Database
-		db := fence.Claim{Copy: fence.Copy{ID: "db1", Address: "db1:5432", Live: true}}
+		db := fence.Claim{Database: fence.Database{ID: "db1", Address: "db1:5432", NotFromBackup: true}}
 		var err error
-		if db.Mark, err = second.Claim(t.Context(), db); err != nil {
+		if db.Epoch, err = second.Claim(t.Context(), db); err != nil {
 			t.Fatal(err)
 		}
 		eventually(t, "the leader knows it", func() bool {
 			known := first.State()
-			return known.Follows(db.Copy)
+			return known.MayBeCurrent(db.Database)
 		})
 		applied := c.nodes[c.leader()].Status().AppliedIndex
 		unmarked := db
-		unmarked.Mark = 0
-		if _, err := second.Claim(t.Context(), unmarked); !errors.Is(err, fence.MarkMissing) {
+		unmarked.Epoch = 0
+		if _, err := second.Claim(t.Context(), unmarked); !errors.Is(err, fence.ErrEpochUnconfirmed) {
 			t.Errorf("before the mark is written: error %v, want MarkMissing", err)
 		}
-		other := fence.Claim{Copy: fence.Copy{ID: "db2", Address: "db2:5432", Mark: db.Mark}}
+		other := fence.Claim{Database: fence.Database{ID: "db2", Address: "db2:5432", Epoch: db.Epoch}}
 		for _, d := range []*Database{first, second} {
-			if _, err := d.Claim(t.Context(), other); !errors.As(err, new(fence.Refusal)) {
+			if _, err := d.Claim(t.Context(), other); !errors.As(err, new(fence.Rejection)) {
 				t.Errorf("another copy: error %v, want a refusal", err)
 			}
 		}
 		if now := c.nodes[c.leader()].Status().AppliedIndex; now != applied {
 			t.Errorf("refusals have added %d entries to the log", now-applied)
 		}
-		other.Told = true
+		other.Forced = true
 		if _, err := first.Claim(t.Context(), other); err != nil {
 			t.Errorf("told to: %v", err)
 		}
-		eventually(t, "the others know it", func() bool { return second.State().Copy == "db2" })
+		eventually(t, "the others know it", func() bool { return second.State().DatabaseID == "db2" })
 	})
 }
 
@@ -55,24 +55,24 @@ func TestRestoredGroupMeetsItsDatabase(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		w := open(t, t.TempDir()).wait(t)
-		db := fence.Claim{Copy: fence.Copy{ID: "db", Live: true}}
+		db := fence.Claim{Database: fence.Database{ID: "db", NotFromBackup: true}}
 		mark, err := w.Database.Claim(t.Context(), db)
 		if err != nil {
 			t.Fatal(err)
 		}
 		backup := w.dump(t)
-		db.Mark = mark
+		db.Epoch = mark
 		for _, live := range []bool{true, false} {
 			dir := filepath.Join(t.TempDir(), "raft")
 			if err := RestoreBackup(1, dir, "", bytes.NewReader([]byte(backup))); err != nil {
 				t.Fatal(err)
 			}
 			r := open(t, dir).wait(t)
-			db.Live = live
-			if _, err := r.Database.Claim(t.Context(), db); err != nil || r.Database.State().Held == live {
+			db.NotFromBackup = live
+			if _, err := r.Database.Claim(t.Context(), db); err != nil || r.Database.State().Paused == live {
 				t.Errorf("the database went on: %v; %+v (%v)", live, r.Database.State(), err)
 			}
-			if err := r.Database.ResumeDeliveries(t.Context()); err != nil || r.Database.State().Held {
+			if err := r.Database.ResumeDeliveries(t.Context()); err != nil || r.Database.State().Paused {
 				t.Errorf("released: %+v (%v)", r.Database.State(), err)
 			}
 		}

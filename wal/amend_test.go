@@ -14,7 +14,7 @@ import (
 func TestAFullLogIsNotAmended(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		cfg.MaxDiskBytes, cfg.often = 12<<20, time.Hour
+		cfg.MaxDiskBytes, cfg.reclaimInterval = 12<<20, time.Hour
 		l := openTest(t, cfg)
 		synctest.Wait() // the disk is not measured again until time passes
 		r := mustAppend(t, l, testMessage(0))
@@ -25,7 +25,7 @@ func TestAFullLogIsNotAmended(t *testing.T) {
 		if !errors.Is(err, message.ErrWALFull) {
 			t.Fatal(err)
 		}
-		if err := l.Amend(t.Context(), r.ID, []byte("state")); !errors.Is(err, message.ErrWALFull) {
+		if err := l.UpdateState(t.Context(), r.ID, []byte("state")); !errors.Is(err, message.ErrWALFull) {
 			t.Errorf("amend a message in a full log: %v, want ErrFull", err)
 		}
 		if err := l.Complete(t.Context(), drain(t, l)); err != nil {
@@ -41,9 +41,9 @@ func TestAmendedMessagesAreCompletedTogether(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := openTest(t, testConfig(t))
-		for i := range int(l.writer.maxCount) {
+		for i := range int(l.writer.maxEntries) {
 			r := mustAppend(t, l, testMessage(i))
-			if err := l.Amend(t.Context(), r.ID, []byte("state")); err != nil {
+			if err := l.UpdateState(t.Context(), r.ID, []byte("state")); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -19,8 +19,8 @@ const backupMagic = "FBWAL\x00\x00" + string(rune(formatVersion))
 
 // Backup writes a copy of the log as it is at one moment, while the log is in use.
 func (l *Log) Backup(ctx context.Context, w io.Writer) error {
-	start := binary.BigEndian.AppendUint16([]byte(backupMagic), l.cfg.Node)
-	if _, err := w.Write(start); err != nil {
+	header := binary.BigEndian.AppendUint16([]byte(backupMagic), l.cfg.Node)
+	if _, err := w.Write(header); err != nil {
 		return err
 	}
 	if err := l.db.Backup(ctx, w); err != nil {
@@ -33,25 +33,25 @@ func (l *Log) Backup(ctx context.Context, w io.Writer) error {
 // completed after the backup are returned by Next again, which is harmless, as the store recognizes
 // them. Advance must be told which numbers and ids the node has issued since.
 func Restore(r io.Reader, dir string) (s Summary, err error) {
-	err = badgerfile.CreateDirAtomically(dir, func(fresh string) error {
-		node, err := BackupNode(r)
+	err = badgerfile.CreateDirAtomically(dir, func(tmpDir string) error {
+		node, err := ReadBackupNode(r)
 		if err != nil {
 			return err
 		}
-		options := badgerOptions(dbDir(fresh), defaultMemTable)
+		options := badgerOptions(dbDir(tmpDir), defaultMemTableSize)
 		err = badgerfile.LoadBackup(options, r, func(*badger.DB) error { return nil })
-		if err = errors.Join(err, writeHighWater(fresh, node, head{})); err != nil {
+		if err = errors.Join(err, writeHighWaterMark(tmpDir, node, checkpoint{})); err != nil {
 			return err
 		}
-		rec, err := inspect(fresh, false)
+		insp, err := inspect(tmpDir, false)
 		if err != nil {
 			return err
 		}
-		if len(rec.found) > 0 {
-			return fmt.Errorf("the backup is damaged: %s", rec.found[0])
+		if len(insp.findings) > 0 {
+			return fmt.Errorf("the backup is damaged: %s", insp.findings[0])
 		}
-		s = rec.summary()
-		return writeHighWater(fresh, node, rec.head)
+		s = insp.summary()
+		return writeHighWaterMark(tmpDir, node, insp.checkpoint)
 	})
 	if err != nil {
 		return Summary{}, fmt.Errorf("restore the log: %w", err)
@@ -59,12 +59,12 @@ func Restore(r io.Reader, dir string) (s Summary, err error) {
 	return s, nil
 }
 
-// BackupNode reads from the beginning of a backup which node's log it is of.
-func BackupNode(r io.Reader) (node uint16, err error) {
-	var start [len(backupMagic) + 2]byte
-	_, err = io.ReadFull(r, start[:])
-	if err != nil || string(start[:len(backupMagic)]) != backupMagic {
+// ReadBackupNode reads from the beginning of a backup which node's log it is of.
+func ReadBackupNode(r io.Reader) (node uint16, err error) {
+	var header [len(backupMagic) + 2]byte
+	_, err = io.ReadFull(r, header[:])
+	if err != nil || string(header[:len(backupMagic)]) != backupMagic {
 		return 0, errors.New("this is not a backup of a log")
 	}
-	return binary.BigEndian.Uint16(start[len(backupMagic):]), nil
+	return binary.BigEndian.Uint16(header[len(backupMagic):]), nil
 }

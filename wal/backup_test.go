@@ -28,7 +28,7 @@ func backedUp(t *testing.T, n int) (backup []byte, before held, amended message.
 		}
 		before[mustAppend(t, l, m).ID] = m.AppendEncoded(nil)
 	}
-	got, err := l.Next(t.Context(), 300, 0)
+	got, err := l.NextBatch(t.Context(), 300, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -36,7 +36,7 @@ func backedUp(t *testing.T, n int) (backup []byte, before held, amended message.
 		t.Fatal(err)
 	}
 	amended = got[100].ID
-	if err := l.Amend(t.Context(), amended, []byte("state")); err != nil {
+	if err := l.UpdateState(t.Context(), amended, []byte("state")); err != nil {
 		t.Fatal(err)
 	}
 	for _, e := range got[:100] {
@@ -78,7 +78,7 @@ func TestBackupWhileRunningAndRestore(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if s.Node != cfg.Node || len(s.Findings) != 0 || s.Waiting < uint64(len(before)) {
+		if s.Node != cfg.Node || len(s.Findings) != 0 || s.Pending < uint64(len(before)) {
 			t.Fatalf("%+v", s)
 		}
 		l := openTest(t, cfg)
@@ -202,7 +202,7 @@ func TestAdvance(t *testing.T) {
 		backup, before, _ := backedUp(t, 400)
 		later := message.NewID(uint64(time.Now().Add(time.Hour).UnixMilli()), 0, 7, message.Normal, 1)
 		last := uint64(0)
-		for _, to := range []uint64{0, 1, chunkSeqs - 1, chunkSeqs, chunkSeqs + 1, 3 * chunkSeqs, 3*chunkSeqs + 5, 1 << 40} {
+		for _, to := range []uint64{0, 1, seqsPerChunk - 1, seqsPerChunk, seqsPerChunk + 1, 3 * seqsPerChunk, 3*seqsPerChunk + 5, 1 << 40} {
 			cfg := tinyConfig(t)
 			cfg.Dir = filepath.Join(tempDir(t), "log")
 			old, err := Restore(bytes.NewReader(backup), cfg.Dir)
@@ -217,7 +217,7 @@ func TestAdvance(t *testing.T) {
 			for round := range uint64(3) {
 				l := openTest(t, cfg)
 				if round < 2 { // the second time it is there
-					if err := l.Advance(t.Context(), message.SeqPosition{Seq: to, ID: later}); err != nil {
+					if err := l.AdvanceTo(t.Context(), message.SeqPosition{Seq: to, ID: later}); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -231,7 +231,7 @@ func TestAdvance(t *testing.T) {
 				}
 				closeTest(t, l)
 			}
-			if s, err := Verify(cfg.Dir); err != nil || len(s.Findings) != 0 || s.Waiting != old.Waiting+3 || s.LastSeq != want+3 {
+			if s, err := Verify(cfg.Dir); err != nil || len(s.Findings) != 0 || s.Pending != old.Pending+3 || s.LastSeq != want+3 {
 				t.Errorf("to %d: %+v, %v; before it %+v", to, s, err, old)
 			}
 		}

@@ -32,7 +32,7 @@ func TestProperty07_BatchesAreFullOrTimedOut(t *testing.T) {
 			}
 			for waiting > 0 {
 				began := time.Now()
-				batch, err := l.Next(background(), size, linger)
+				batch, err := l.NextBatch(background(), size, linger)
 				if err != nil {
 					rt.Fatal(err)
 				}

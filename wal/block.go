@@ -29,44 +29,44 @@ import (
 // all of these, and rewrite a long backlog again and again while messages are accepted. For the
 // same reason no other kind of key comes before this one.
 const (
-	// blockBytes is the size of a block's records, unless a single one is larger: to read one, all
+	// maxBlockBytes is the size of a block's records, unless a single one is larger: to read one, all
 	// are read.
-	blockBytes = 64 << 10
+	maxBlockBytes = 64 << 10
 
-	spanBits     = 12
-	laneAt       = 1 + 8
-	blockKeySize = laneAt + 1 + idSize
+	timeBucketBits = 12
+	priorityOffset = 1 + 8
+	blockKeySize   = priorityOffset + 1 + idSize
 )
 
 // block is what is remembered of a block while messages of it are in memory.
 type block struct {
-	last message.ID // its last message, from which its key follows
-	left int        // messages that are not complete; the writer's, once Next has returned any
-	size int        // in bytes
+	lastID     message.ID // its last message, from which its key follows
+	incomplete int        // messages that are not complete; the writer's, once Next has returned any
+	size       int        // in bytes
 }
 
-func blockKey(last message.ID) []byte {
-	return append(laneKey(make([]byte, 0, blockKeySize), spanOf(last), last.Priority()), last[:]...)
+func blockKey(lastID message.ID) []byte {
+	return append(priorityPrefix(make([]byte, 0, blockKeySize), timeBucketOf(lastID), lastID.Priority()), lastID[:]...)
 }
 
-// lastOf returns the ID inside a block's key.
-func lastOf(key []byte) (message.ID, error) {
+// parseBlockKey returns the ID inside a block's key.
+func parseBlockKey(key []byte) (message.ID, error) {
 	if len(key) != blockKeySize {
-		return message.ID{}, fmt.Errorf("%w: key % x is none of a block", errDamaged, key)
+		return message.ID{}, fmt.Errorf("%w: key % x is none of a block", errCorrupt, key)
 	}
-	id := message.ID(key[laneAt+1:])
+	id := message.ID(key[priorityOffset+1:])
 	if !id.Valid() || !bytes.Equal(key, blockKey(id)) {
-		return message.ID{}, fmt.Errorf("%w: key % x holds no message id", errDamaged, key)
+		return message.ID{}, fmt.Errorf("%w: key % x holds no message id", errCorrupt, key)
 	}
 	return id, nil
 }
 
-func spanOf(id message.ID) uint64 { return id.UnixMilli() >> spanBits }
+func timeBucketOf(id message.ID) uint64 { return id.UnixMilli() >> timeBucketBits }
 
-// laneKey returns the beginning of the keys of a lane in a span.
-func laneKey(dst []byte, span uint64, p message.Priority) []byte {
+// priorityPrefix returns the beginning of the keys of a lane in a span.
+func priorityPrefix(dst []byte, bucket uint64, p message.Priority) []byte {
 	dst = append(dst, prefixBlock)
-	dst = binary.BigEndian.AppendUint64(dst, span)
+	dst = binary.BigEndian.AppendUint64(dst, bucket)
 	return append(dst, byte(p))
 }
 
@@ -81,10 +81,10 @@ func laneKey(dst []byte, span uint64, p message.Priority) []byte {
 type record []byte
 
 const (
-	seqAt      = 4
-	idAt       = seqAt + 8
-	timesAt    = idAt + idSize
-	recordHead = timesAt + 2*8
+	seqOffset        = 4
+	idOffset         = seqOffset + 8
+	timesOffset      = idOffset + idSize
+	recordHeaderSize = timesOffset + 2*8
 )
 
 func appendRecord(dst []byte, e message.Entry) []byte {
@@ -96,116 +96,116 @@ func appendRecord(dst []byte, e message.Entry) []byte {
 	return append(dst, e.Payload...)
 }
 
-func (r record) seq() uint64    { return binary.BigEndian.Uint64(r[seqAt:]) }
-func (r record) id() message.ID { return message.ID(r[idAt:timesAt]) }
+func (r record) seq() uint64    { return binary.BigEndian.Uint64(r[seqOffset:]) }
+func (r record) id() message.ID { return message.ID(r[idOffset:timesOffset]) }
 
-func (r record) accepted() message.ClockReading {
-	wall, node := binary.BigEndian.Uint64(r[timesAt:]), binary.BigEndian.Uint64(r[timesAt+8:])
-	return message.ClockReading{Wall: int64(wall), Node: message.Instant(node)}
+func (r record) acceptedAt() message.ClockReading {
+	wall, monotonic := binary.BigEndian.Uint64(r[timesOffset:]), binary.BigEndian.Uint64(r[timesOffset+8:])
+	return message.ClockReading{Wall: int64(wall), Node: message.Instant(monotonic)}
 }
 
 // entry returns the message in the record. The payload shares the memory of the record.
 func (r record) entry() message.Entry {
-	return message.Entry{ID: r.id(), Seq: r.seq(), Accepted: r.accepted(), Payload: r[recordHead:]}
+	return message.Entry{ID: r.id(), Seq: r.seq(), Accepted: r.acceptedAt(), Payload: r[recordHeaderSize:]}
 }
 
-// pack makes the value of a block from its records, in the memory of dst if it fits there. It
+// encodeBlock makes the value of a block from its records, in the memory of dst if it fits there. It
 // compresses them (S2): messages of the same time are much alike, and Badger writes each byte up to
 // three times, which costs more.
-func pack(dst, key, records []byte) []byte {
-	size := sealSize + s2.MaxEncodedLen(len(records))
+func encodeBlock(dst, key, records []byte) []byte {
+	size := valueHeaderSize + s2.MaxEncodedLen(len(records))
 	value := slices.Grow(dst[:0], size)[:size]
-	packed := s2.Encode(value[sealSize:], records)
-	value = value[:sealSize+len(packed)]
-	seal(value, key)
+	compressed := s2.Encode(value[valueHeaderSize:], records)
+	value = value[:valueHeaderSize+len(compressed)]
+	writeValueHeader(value, key)
 	return value
 }
 
-// records returns the records in the value of a block, in the memory of dst if they fit there, and
+// decodeBlock returns the records in the value of a block, in the memory of dst if they fit there, and
 // never in that of value.
-func records(dst, key, value []byte) (all []record, err error) {
-	if isCopy(key) { // its checksum is that of the key in its own log
-		key = blockKey(message.ID(key[laneAt+1:]))
+func decodeBlock(dst, key, value []byte) (records []record, err error) {
+	if isReplicaKey(key) { // its checksum is that of the key in its own log
+		key = blockKey(message.ID(key[priorityOffset+1:]))
 	}
-	last, err := lastOf(key)
+	lastID, err := parseBlockKey(key)
 	if err != nil {
 		return nil, err
 	}
-	body, err := unseal(value, key)
+	body, err := verifyValue(value, key)
 	if err == nil {
 		body, err = s2.Decode(dst[:cap(dst)], body)
 	}
 	if err == nil {
-		all, err = splitRecords(body)
+		records, err = splitRecords(body)
 	}
-	if err == nil && (len(all) == 0 || all[len(all)-1].id() != last) {
-		err = fmt.Errorf("%w: it ends with another message", errDamaged)
+	if err == nil && (len(records) == 0 || records[len(records)-1].id() != lastID) {
+		err = fmt.Errorf("%w: it ends with another message", errCorrupt)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("the block that ends with message %s: %w", last, err)
+		return nil, fmt.Errorf("the block that ends with message %s: %w", lastID, err)
 	}
-	return all, nil
+	return records, nil
 }
 
-func splitRecords(rest []byte) (all []record, err error) {
+func splitRecords(rest []byte) (recs []record, err error) {
 	for len(rest) > 0 {
-		end := recordHead
-		if len(rest) >= recordHead {
+		end := recordHeaderSize
+		if len(rest) >= recordHeaderSize {
 			end += int(binary.BigEndian.Uint32(rest))
 		}
 		if end > len(rest) {
-			return nil, fmt.Errorf("%w: it is cut short", errDamaged)
+			return nil, fmt.Errorf("%w: it is cut short", errCorrupt)
 		}
 		r := record(rest[:end:end])
 		if r.seq() == 0 {
-			return nil, fmt.Errorf("%w: a message has no number", errDamaged)
+			return nil, fmt.Errorf("%w: a message has no number", errCorrupt)
 		}
-		all = append(all, r)
+		recs = append(recs, r)
 		rest = rest[end:]
 	}
-	return all, nil
+	return recs, nil
 }
 
-// allBlocks returns an iterator over the blocks of all lanes.
-func allBlocks(txn *badger.Txn) *badger.Iterator {
+// newBlockIterator returns an iterator over the blocks of all lanes.
+func newBlockIterator(txn *badger.Txn) *badger.Iterator {
 	return txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefixBlock}})
 }
 
-// laneIterator walks over the blocks of one lane in order.
-type laneIterator struct {
+// priorityIterator walks over the blocks of one lane in order.
+type priorityIterator struct {
 	*badger.Iterator
-	lane message.Priority
-	key  []byte
+	priority message.Priority
+	key      []byte
 }
 
-func newLaneIterator(txn *badger.Txn, p message.Priority) *laneIterator {
-	return &laneIterator{Iterator: allBlocks(txn), lane: p}
+func newPriorityIterator(txn *badger.Txn, p message.Priority) *priorityIterator {
+	return &priorityIterator{Iterator: newBlockIterator(txn), priority: p}
 }
 
 // seek goes to the block that has the message, or else to the next one.
-func (l *laneIterator) seek(id message.ID) {
-	l.key = append(laneKey(l.key[:0], spanOf(id), l.lane), id[:]...)
-	l.Seek(l.key)
-	l.skip()
+func (it *priorityIterator) seek(id message.ID) {
+	it.key = append(priorityPrefix(it.key[:0], timeBucketOf(id), it.priority), id[:]...)
+	it.Seek(it.key)
+	it.skipOtherPriorities()
 }
 
-func (l *laneIterator) next() {
-	l.Next()
-	l.skip()
+func (it *priorityIterator) next() {
+	it.Next()
+	it.skipOtherPriorities()
 }
 
-// skip passes over the blocks of other lanes.
-func (l *laneIterator) skip() {
-	for l.Valid() {
-		key := l.Item().Key()
-		if key[laneAt] == byte(l.lane) {
+// skipOtherPriorities passes over the blocks of other lanes.
+func (it *priorityIterator) skipOtherPriorities() {
+	for it.Valid() {
+		key := it.Item().Key()
+		if key[priorityOffset] == byte(it.priority) {
 			return
 		}
-		span := binary.BigEndian.Uint64(key[1:])
-		if key[laneAt] > byte(l.lane) {
-			span++
+		bucket := binary.BigEndian.Uint64(key[1:])
+		if key[priorityOffset] > byte(it.priority) {
+			bucket++
 		}
-		l.key = laneKey(l.key[:0], span, l.lane)
-		l.Seek(l.key)
+		it.key = priorityPrefix(it.key[:0], bucket, it.priority)
+		it.Seek(it.key)
 	}
 }

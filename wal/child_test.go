@@ -47,7 +47,7 @@ func (t teller) tell(kind byte, n uint64, id message.ID) {
 // childConfig is what parent and child agree on, by environment.
 func childConfig() Config {
 	cfg := realTimeConfig(os.Getenv("DIR"), 1<<20)
-	cfg.Capacity, cfg.unsafe = 500, os.Getenv("UNSAFE") != ""
+	cfg.Capacity, cfg.noSync = 500, os.Getenv("UNSAFE") != ""
 	return cfg
 }
 
@@ -56,7 +56,7 @@ func childConfig() Config {
 func childWrite() error {
 	cfg := childConfig()
 	failed := make(chan struct{})
-	cfg.Fatal = func(error) { close(failed) }
+	cfg.OnFatal = func(error) { close(failed) }
 	l, err := Open(cfg)
 	if err != nil {
 		return err
@@ -99,14 +99,14 @@ func childWrite() error {
 func childConsume(l *Log, out teller) {
 	rnd := rand.New(rand.NewPCG(uint64(os.Getpid()), 0))
 	for {
-		got, err := l.Next(background(), 1+rnd.IntN(300), time.Millisecond)
+		got, err := l.NextBatch(background(), 1+rnd.IntN(300), time.Millisecond)
 		if err != nil {
 			return
 		}
 		keep := got[:rnd.IntN(len(got)+1)]
 		if len(keep) > 0 && rnd.IntN(4) == 0 {
 			id := keep[0].ID
-			if l.Amend(background(), id, id[:]) != nil {
+			if l.UpdateState(background(), id, id[:]) != nil {
 				return
 			}
 			out.tell(tellAmended, 0, id)
@@ -201,7 +201,7 @@ func (a *told) check(t testing.TB, l *Log, forget bool) {
 	err := l.db.View(func(txn *badger.Txn) error {
 		see := func(r record) error {
 			e := r.entry()
-			if err := addState(txn, &e); err != nil {
+			if err := loadState(txn, &e); err != nil {
 				return err
 			}
 			id := e.ID
@@ -228,9 +228,9 @@ func (a *told) check(t testing.TB, l *Log, forget bool) {
 			return nil
 		}
 		return each(txn, prefixBlock, func(key, value []byte) error {
-			block, err := records(nil, key, value)
+			block, err := decodeBlock(nil, key, value)
 			for _, r := range block {
-				if err == nil && !l.writer.completions.isDone(r.seq()) {
+				if err == nil && !l.writer.completions.isComplete(r.seq()) {
 					err = see(r)
 				}
 			}
@@ -259,8 +259,8 @@ func (a *told) check(t testing.TB, l *Log, forget bool) {
 
 func (a *told) forget(t testing.TB, l *Log) {
 	t.Helper()
-	for l.Waiting() > 0 {
-		got, err := l.Next(t.Context(), 1000, 0)
+	for l.QueuedCount() > 0 {
+		got, err := l.NextBatch(t.Context(), 1000, 0)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -48,7 +48,7 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 			}
 		}
 		ctx := background()
-		take := func() ([]message.Entry, error) { return l.Next(ctx, 20, time.Millisecond) }
+		take := func() ([]message.Entry, error) { return l.NextBatch(ctx, 20, time.Millisecond) }
 		busy := make(chan struct{}, 1)
 		loop("append", func(i int) error {
 			r, err := l.Append(ctx, bigMessage(i, 2000))
@@ -66,14 +66,14 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 			got, err := take()
 			return errors.Join(err, l.Complete(ctx, got))
 		})
-		loop("amend", func(int) error { return l.Amend(ctx, first.ID, []byte("state")) })
+		loop("amend", func(int) error { return l.UpdateState(ctx, first.ID, []byte("state")) })
 		loop("lookup", func(int) error { _, err := l.Lookup(first.ID); return err })
 		loop("backup", func(int) error { return l.Backup(ctx, io.Discard) })
 		loop("self-check", func(int) error { return l.SelfCheck(ctx) })
 		loop("rest", func(int) error {
 			l.Stats()
-			l.Holds(1)
-			l.FirstSince(time.Time{})
+			l.ContainsSequence(1)
+			l.FirstSequenceSince(time.Time{})
 			_, err := registry.Gather()
 			if _, closed := l.Lookup(first.ID); errors.Is(closed, message.ErrClosed) {
 				return closed
@@ -94,7 +94,7 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 		}
 		closers.Wait()
 		all.Wait()
-		l = openTest(t, realTimeConfig(cfg.Dir, cfg.MemTable))
+		l = openTest(t, realTimeConfig(cfg.Dir, cfg.MemTableSize))
 		closeTest(t, l)
 	}
 }
@@ -108,12 +108,12 @@ func TestAClosedLogAnswersEverything(t *testing.T) {
 		ctx := t.Context()
 		_, appendErr := l.Append(ctx, testMessage(0))
 		_, keyedErr := l.Append(ctx, keyed(0))
-		_, nextErr := l.Next(ctx, 1, time.Second)
+		_, nextErr := l.NextBatch(ctx, 1, time.Second)
 		_, lookupErr := l.Lookup(r.ID)
 		for name, err := range map[string]error{
 			"append": appendErr, "keyed append": keyedErr, "next": nextErr, "lookup": lookupErr,
 			"batch":    l.AppendBatch(ctx, []*message.Message{testMessage(0)}, make([]message.Receipt, 1)),
-			"complete": l.Complete(ctx, got), "amend": l.Amend(ctx, r.ID, nil),
+			"complete": l.Complete(ctx, got), "amend": l.UpdateState(ctx, r.ID, nil),
 			"backup": l.Backup(ctx, io.Discard),
 		} {
 			if !errors.Is(err, message.ErrClosed) {
@@ -134,7 +134,7 @@ func TestNextWaitsLingersAndGivesUp(t *testing.T) {
 		gone := errors.New("gone")
 		waited := make(chan error, 2)
 		for range 2 {
-			go func() { _, err := l.Next(ctx, 1, time.Hour); waited <- err }()
+			go func() { _, err := l.NextBatch(ctx, 1, time.Hour); waited <- err }()
 		}
 		start := time.Now()
 		synctest.Wait()
@@ -146,7 +146,7 @@ func TestNextWaitsLingersAndGivesUp(t *testing.T) {
 		}
 		batch := make(chan int, 1)
 		go func() {
-			got, err := l.Next(t.Context(), 3, time.Hour)
+			got, err := l.NextBatch(t.Context(), 3, time.Hour)
 			if err != nil {
 				t.Error(err)
 			}
@@ -159,12 +159,12 @@ func TestNextWaitsLingersAndGivesUp(t *testing.T) {
 			t.Fatalf("a full batch has %d", n)
 		}
 		mustAppend(t, l, testMessage(3))
-		if got, err := l.Next(t.Context(), 3, time.Millisecond); err != nil || len(got) != 1 {
+		if got, err := l.NextBatch(t.Context(), 3, time.Millisecond); err != nil || len(got) != 1 {
 			t.Fatal(len(got), err)
 		}
 		mustAppend(t, l, testMessage(4))
-		l.Hurry()
-		if got, err := l.Next(t.Context(), 3, time.Hour); err != nil || len(got) != 1 {
+		l.SkipLinger()
+		if got, err := l.NextBatch(t.Context(), 3, time.Hour); err != nil || len(got) != 1 {
 			t.Fatal(len(got), err)
 		}
 		if took := time.Since(start); took != time.Millisecond {
@@ -188,7 +188,7 @@ func TestASecondProcessIsRefusedAndDisturbsNothing(t *testing.T) {
 		} {
 			if err := try(); err == nil {
 				t.Fatal("a log that is in use was opened")
-			} else if _, damaged := err.(*DamagedError); damaged {
+			} else if _, damaged := err.(*CorruptError); damaged {
 				t.Fatal(err)
 			}
 		}
@@ -200,8 +200,8 @@ func TestASecondProcessIsRefusedAndDisturbsNothing(t *testing.T) {
 			t.Fatal("another node opened the log")
 		}
 		l = openTest(t, cfg)
-		if l.Waiting() != 101 {
-			t.Fatalf("%d wait", l.Waiting())
+		if l.QueuedCount() != 101 {
+			t.Fatalf("%d wait", l.QueuedCount())
 		}
 		closeTest(t, l)
 	})
@@ -241,11 +241,11 @@ func TestAppendBatchLargerThanOneTransaction(t *testing.T) {
 		if err := l.Complete(t.Context(), got[:10]); err != nil { // again: harmless
 			t.Fatal(err)
 		}
-		if err := l.Amend(t.Context(), got[20].ID, []byte("late")); !errors.Is(err, message.ErrNotFound) {
+		if err := l.UpdateState(t.Context(), got[20].ID, []byte("late")); !errors.Is(err, message.ErrNotFound) {
 			t.Fatalf("amend a complete message: %v", err)
 		}
-		if l.writer.completions.done != 1000 || l.contents.live() != 0 || l.Waiting() != 0 {
-			t.Fatalf("%d are complete, %d bytes live, %d wait", l.writer.completions.done, l.contents.live(), l.Waiting())
+		if l.writer.completions.completed != 1000 || l.contents.totalBlockBytes() != 0 || l.QueuedCount() != 0 {
+			t.Fatalf("%d are complete, %d bytes live, %d wait", l.writer.completions.completed, l.contents.totalBlockBytes(), l.QueuedCount())
 		}
 		closeTest(t, l)
 	})

@@ -7,9 +7,9 @@ import (
 	"sync"
 )
 
-const chunkSeqs = 8192 // how many sequence numbers one chunk of the completions covers
+const seqsPerChunk = 8192 // how many sequence numbers one chunk of the completions covers
 
-type bitmap [chunkSeqs / 64]uint64
+type bitmap [seqsPerChunk / 64]uint64
 
 func (b *bitmap) get(i uint64) bool { return b[i/64]>>(i%64)&1 == 1 }
 func (b *bitmap) set(i uint64)      { b[i/64] |= 1 << (i % 64) }
@@ -21,7 +21,7 @@ func (b *bitmap) count() (n int) {
 	return n
 }
 
-// completions knows of each sequence number that was ever issued whether its message is complete.
+// completionSet knows of each sequence number that was ever issued whether its message is complete.
 // Numbers have no gaps. So a message that is neither complete nor in the log is lost, and that is
 // how a start notices it.
 //
@@ -30,96 +30,98 @@ func (b *bitmap) count() (n int) {
 // has, does not match.
 //
 // Only the writer changes completions, and so it may read them without the lock.
-type completions struct {
-	last uint64 // last number issued; numbers start at 1
-	done uint64 // how many are complete
+type completionSet struct {
+	lastSeq   uint64 // last number issued; numbers start at 1
+	completed uint64 // how many are complete
 
-	mu   sync.Mutex         // guards what follows
-	open map[uint64]*bitmap // all chunks in which a number is not complete
+	mu         sync.Mutex         // guards what follows
+	openChunks map[uint64]*bitmap // all chunks in which a number is not complete
 }
 
-func place(seq uint64) (chunk, bit uint64) { return (seq - 1) / chunkSeqs, (seq - 1) % chunkSeqs }
+func locateSeq(seq uint64) (chunk, bit uint64) {
+	return (seq - 1) / seqsPerChunk, (seq - 1) % seqsPerChunk
+}
 
-// adopt makes the completions of the head and the chunks that are on disk. All other chunks count
+// loadCompletionSet makes the completions of the head and the chunks that are on disk. All other chunks count
 // as complete; lost means that one of them was not, as the count in the head does not match.
-func adopt(h head, chunks map[uint64]*bitmap) (c *completions, lost bool) {
-	c = &completions{last: h.Seq, open: chunks}
-	total := (h.Seq + chunkSeqs - 1) / chunkSeqs
-	c.done = (total - min(total, uint64(len(c.open)))) * chunkSeqs
-	for _, b := range c.open {
-		c.done += uint64(b.count())
+func loadCompletionSet(cp checkpoint, chunks map[uint64]*bitmap) (c *completionSet, chunkLost bool) {
+	c = &completionSet{lastSeq: cp.Seq, openChunks: chunks}
+	totalChunks := (cp.Seq + seqsPerChunk - 1) / seqsPerChunk
+	c.completed = (totalChunks - min(totalChunks, uint64(len(c.openChunks)))) * seqsPerChunk
+	for _, b := range c.openChunks {
+		c.completed += uint64(b.count())
 	}
-	return c, c.done != h.Done
+	return c, c.completed != cp.Completed
 }
 
-func (c *completions) issue() uint64 {
-	c.last++
-	if chunk, bit := place(c.last); bit == 0 {
+func (c *completionSet) issueSeq() uint64 {
+	c.lastSeq++
+	if chunk, bit := locateSeq(c.lastSeq); bit == 0 {
 		c.mu.Lock()
-		c.open[chunk] = new(bitmap)
+		c.openChunks[chunk] = new(bitmap)
 		c.mu.Unlock()
 	}
-	return c.last
+	return c.lastSeq
 }
 
-func (c *completions) isDone(seq uint64) bool {
-	chunk, bit := place(seq)
+func (c *completionSet) isComplete(seq uint64) bool {
+	chunk, bit := locateSeq(seq)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	b := c.open[chunk]
+	b := c.openChunks[chunk]
 	return b == nil || b.get(bit)
 }
 
-// complete marks a number and returns its chunk. fresh is false if it was marked before, or never
+// markComplete marks a number and returns its chunk. fresh is false if it was marked before, or never
 // issued.
-func (c *completions) complete(seq uint64) (chunk uint64, fresh bool) {
-	chunk, bit := place(seq)
-	if seq == 0 || seq > c.last || c.isDone(seq) {
+func (c *completionSet) markComplete(seq uint64) (chunk uint64, changed bool) {
+	chunk, bit := locateSeq(seq)
+	if seq == 0 || seq > c.lastSeq || c.isComplete(seq) {
 		return chunk, false
 	}
 	c.mu.Lock()
-	c.open[chunk].set(bit)
+	c.openChunks[chunk].set(bit)
 	c.mu.Unlock()
-	c.done++
+	c.completed++
 	return chunk, true
 }
 
-// skip issues all numbers up to the given one, and marks them as complete.
-func (c *completions) skip(to uint64) {
-	for c.last < to {
-		if _, bit := place(c.last + 1); bit == 0 && to-c.last >= chunkSeqs {
-			full := (to - c.last) / chunkSeqs * chunkSeqs // whole chunks are not kept
-			c.last += full
-			c.done += full
+// skipTo issues all numbers up to the given one, and marks them as complete.
+func (c *completionSet) skipTo(to uint64) {
+	for c.lastSeq < to {
+		if _, bit := locateSeq(c.lastSeq + 1); bit == 0 && to-c.lastSeq >= seqsPerChunk {
+			skipped := (to - c.lastSeq) / seqsPerChunk * seqsPerChunk // whole chunks are not kept
+			c.lastSeq += skipped
+			c.completed += skipped
 			continue
 		}
-		chunk, _ := c.complete(c.issue())
-		c.dropIfFull(chunk)
+		chunk, _ := c.markComplete(c.issueSeq())
+		c.dropChunkIfComplete(chunk)
 	}
 }
 
-// dropIfFull returns the bitmap of a chunk. If all of it is complete, it drops the chunk and
+// dropChunkIfComplete returns the bitmap of a chunk. If all of it is complete, it drops the chunk and
 // returns nil.
-func (c *completions) dropIfFull(chunk uint64) *bitmap {
-	b := c.open[chunk]
-	if b != nil && b.count() == chunkSeqs {
+func (c *completionSet) dropChunkIfComplete(chunk uint64) *bitmap {
+	b := c.openChunks[chunk]
+	if b != nil && b.count() == seqsPerChunk {
 		c.mu.Lock()
-		delete(c.open, chunk)
+		delete(c.openChunks, chunk)
 		c.mu.Unlock()
 		return nil
 	}
 	return b
 }
 
-type census map[uint64]*bitmap // the numbers of messages, by chunk
+type seqSet map[uint64]*bitmap // the numbers of messages, by chunk
 
 // add reports whether the number is new.
-func (c census) add(seq uint64) bool {
-	chunk, bit := place(seq)
-	b := c[chunk]
+func (s seqSet) add(seq uint64) bool {
+	chunk, bit := locateSeq(seq)
+	b := s[chunk]
 	if b == nil {
 		b = new(bitmap)
-		c[chunk] = b
+		s[chunk] = b
 	}
 	if b.get(bit) {
 		return false
@@ -128,28 +130,28 @@ func (c census) add(seq uint64) bool {
 	return true
 }
 
-func (c census) has(seq uint64) bool {
-	chunk, bit := place(seq)
-	return c[chunk] != nil && c[chunk].get(bit)
+func (s seqSet) has(seq uint64) bool {
+	chunk, bit := locateSeq(seq)
+	return s[chunk] != nil && s[chunk].get(bit)
 }
 
-// missing returns the numbers up to last that are neither complete nor there, ascending: a finding
+// findMissing returns the numbers up to last that are neither complete nor there, ascending: a finding
 // without a text for each run of them.
-func (c *completions) missing(last uint64, there census) (all []Finding) {
+func (c *completionSet) findMissing(lastSeq uint64, present seqSet) (findings []Finding) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, chunk := range slices.Sorted(maps.Keys(c.open)) {
-		for bit := range min(chunkSeqs, last-min(last, chunk*chunkSeqs)) {
-			seq := chunk*chunkSeqs + 1 + bit
-			if c.open[chunk].get(bit) || there.has(seq) {
+	for _, chunk := range slices.Sorted(maps.Keys(c.openChunks)) {
+		for bit := range min(seqsPerChunk, lastSeq-min(lastSeq, chunk*seqsPerChunk)) {
+			seq := chunk*seqsPerChunk + 1 + bit
+			if c.openChunks[chunk].get(bit) || present.has(seq) {
 				continue
 			}
-			if n := len(all); n > 0 && all[n-1].Last == seq-1 {
-				all[n-1].Last = seq
+			if n := len(findings); n > 0 && findings[n-1].LastSeq == seq-1 {
+				findings[n-1].LastSeq = seq
 			} else {
-				all = append(all, Finding{First: seq, Last: seq})
+				findings = append(findings, Finding{FirstSeq: seq, LastSeq: seq})
 			}
 		}
 	}
-	return all
+	return findings
 }

@@ -14,170 +14,170 @@ import (
 
 // contents says what is in the log, and how far it has come. Only the writer changes it.
 type contents struct {
-	completions *completions
-	states      atomic.Int64  // amended messages; while there is none, nobody looks for states
-	store       atomic.Uint64 // see NoteStore
+	completions   *completionSet
+	stateCount    atomic.Int64  // amended messages; while there is none, nobody looks for states
+	storePosition atomic.Uint64 // see SetStorePosition
 
-	counted     chan struct{} // is closed when the following include what was there at the start
-	liveBytes   atomic.Int64  // size of all blocks: see live
-	keptBytes   atomic.Int64  // of these, of the complete ones that Config.Keep leaves on disk
-	copiedBytes atomic.Int64  // of these, of copies of other nodes' blocks
+	initialScanDone chan struct{} // is closed when the following include what was there at the start
+	liveBytes       atomic.Int64  // size of all blocks: see live
+	retainedBytes   atomic.Int64  // of these, of the complete ones that Config.Keep leaves on disk
+	replicaBytes    atomic.Int64  // of these, of copies of other nodes' blocks
 
-	mu      sync.Mutex   // guards what follows
-	durable head         // as of the last commit
-	times   []moment     // see FirstSince
-	done    []message.ID // see Done
+	mu              sync.Mutex       // guards what follows
+	lastCheckpoint  checkpoint       // as of the last commit
+	timeIndex       []timeIndexEntry // see FirstSequenceSince
+	completedBlocks []message.ID     // see Done
 }
 
-func newContents(l *Log, rec *recovered) *contents {
+func newContents(l *Log, insp *inspection) *contents {
 	c := &contents{
-		completions: rec.completions,
-		counted:     make(chan struct{}),
-		durable:     rec.head,
-		times:       rec.times,
+		completions:     insp.completions,
+		initialScanDone: make(chan struct{}),
+		lastCheckpoint:  insp.checkpoint,
+		timeIndex:       insp.timeIndex,
 	}
-	c.durable.At = l.Now()
-	c.states.Store(rec.states)
-	c.store.Store(rec.head.Store)
-	if l.cfg.Keep {
-		c.done = rec.done
+	c.lastCheckpoint.Time = l.Now()
+	c.stateCount.Store(insp.stateCount)
+	c.storePosition.Store(insp.checkpoint.StorePosition)
+	if l.cfg.RetainCompleted {
+		c.completedBlocks = insp.completedBlocks
 	}
 	return c
 }
 
-// count adds the blocks that are there when it closes begun. inspect can't, as it also sees those
+// scanBlockSizes adds the blocks that are there when it closes begun. inspect can't, as it also sees those
 // that are deleted; and a start need not wait for it.
-func (c *contents) count(
-	ctx context.Context, db *badgerfile.DB, done []message.ID, begun chan<- struct{},
+func (c *contents) scanBlockSizes(
+	ctx context.Context, db *badgerfile.DB, completedBlocks []message.ID, started chan<- struct{},
 ) {
-	kept := map[message.ID]bool{}
-	for _, last := range done {
-		kept[last] = true
+	retained := map[message.ID]bool{}
+	for _, lastID := range completedBlocks {
+		retained[lastID] = true
 	}
 	_ = db.Read(nil, func(txn *badger.Txn) error {
-		close(begun)
-		it := allBlocks(txn)
+		close(started)
+		it := newBlockIterator(txn)
 		defer it.Close()
 		for it.Rewind(); it.Valid() && ctx.Err() == nil; it.Next() {
 			size, key := it.Item().ValueSize(), it.Item().Key()
 			c.liveBytes.Add(size)
 			switch {
-			case isCopy(key):
-				c.copiedBytes.Add(size)
-			case kept[message.ID(key[laneAt+1:])]:
-				c.keptBytes.Add(size)
+			case isReplicaKey(key):
+				c.replicaBytes.Add(size)
+			case retained[message.ID(key[priorityOffset+1:])]:
+				c.retainedBytes.Add(size)
 			}
 		}
 		return nil
 	})
-	close(c.counted)
+	close(c.initialScanDone)
 }
 
-func (c *contents) live() int64 {
-	<-c.counted
+func (c *contents) totalBlockBytes() int64 {
+	<-c.initialScanDone
 	return c.liveBytes.Load()
 }
 
-// Uses says what the log's bytes on disk are, as far as that is known.
-type Uses struct {
-	Waiting int64 `json:"waiting"`  // blocks with messages that the store does not have yet
-	Kept    int64 `json:"retained"` // those that it has, kept in case it loses them: see Config.Keep
-	Copies  int64 `json:"replicas"` // copies of other nodes' messages
-	Deleted int64 `json:"deleted"`  // all else: deletions, and what the next compactions free
+// DiskUsage says what the log's bytes on disk are, as far as that is known.
+type DiskUsage struct {
+	Pending     int64 `json:"waiting"`  // blocks with messages that the store does not have yet
+	Retained    int64 `json:"retained"` // those that it has, kept in case it loses them: see Config.Keep
+	Replicas    int64 `json:"replicas"` // copies of other nodes' messages
+	Reclaimable int64 `json:"deleted"`  // all else: deletions, and what the next compactions free
 }
 
-// uses is zero for the first moments after a start.
-func (c *contents) uses(onDisk int64) (u Uses) {
+// diskUsage is zero for the first moments after a start.
+func (c *contents) diskUsage(onDisk int64) (u DiskUsage) {
 	select {
-	case <-c.counted:
-		u.Kept = max(c.keptBytes.Load(), 0)
-		u.Copies = max(c.copiedBytes.Load(), 0)
-		u.Waiting = max(c.liveBytes.Load()-u.Kept-u.Copies, 0)
-		u.Deleted = max(onDisk-u.Waiting-u.Kept-u.Copies, 0)
+	case <-c.initialScanDone:
+		u.Retained = max(c.retainedBytes.Load(), 0)
+		u.Replicas = max(c.replicaBytes.Load(), 0)
+		u.Pending = max(c.liveBytes.Load()-u.Retained-u.Replicas, 0)
+		u.Reclaimable = max(onDisk-u.Pending-u.Retained-u.Replicas, 0)
 	default:
 	}
 	return u
 }
 
-// keep notes a block that is complete, and stays on disk: see Done.
-func (c *contents) keep(k *block) {
+// retainBlock notes a block that is complete, and stays on disk: see Done.
+func (c *contents) retainBlock(blk *block) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.done = append(c.done, k.last)
-	c.keptBytes.Add(int64(k.size))
+	c.completedBlocks = append(c.completedBlocks, blk.lastID)
+	c.retainedBytes.Add(int64(blk.size))
 }
 
-func (c *contents) committed(h head) {
+func (c *contents) setCheckpoint(cp checkpoint) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.durable = h
+	c.lastCheckpoint = cp
 }
 
-// highWater returns the head that the last commit has written.
-func (c *contents) highWater() head {
+// durableCheckpoint returns the head that the last commit has written.
+func (c *contents) durableCheckpoint() checkpoint {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.durable
+	return c.lastCheckpoint
 }
 
-// Issued returns those of the last commit.
-func (l *Log) Issued() message.SeqPosition {
-	h := l.contents.highWater()
-	return message.SeqPosition{Seq: h.Seq, ID: h.ID}
+// LastIssued returns those of the last commit.
+func (l *Log) LastIssued() message.SeqPosition {
+	cp := l.contents.durableCheckpoint()
+	return message.SeqPosition{Seq: cp.Seq, ID: cp.ID}
 }
 
-// StorePosition returns what NoteStore was told before the last commit. A store that has not come
+// StorePosition returns what SetStorePosition was told before the last commit. A store that has not come
 // that far has lost something.
-func (l *Log) StorePosition() uint64 { return l.contents.highWater().Store }
+func (l *Log) StorePosition() uint64 { return l.contents.durableCheckpoint().StorePosition }
 
-// Newest returns the id of the message that was accepted last; zero if none ever was.
-func (l *Log) Newest() message.ID { return l.contents.highWater().ID }
+// LastID returns the id of the message that was accepted last; zero if none ever was.
+func (l *Log) LastID() message.ID { return l.contents.durableCheckpoint().ID }
 
-// Holds reports whether the log has the message with that sequence number.
-func (l *Log) Holds(seq uint64) bool {
-	return seq > 0 && seq <= l.contents.highWater().Seq && !l.contents.completions.isDone(seq)
+// ContainsSequence reports whether the log has the message with that sequence number.
+func (l *Log) ContainsSequence(seq uint64) bool {
+	return seq > 0 && seq <= l.contents.durableCheckpoint().Seq && !l.contents.completions.isComplete(seq)
 }
 
-// moment says when a number was issued.
-type moment struct {
-	Seq uint64
-	At  int64 // Unix ms
+// timeIndexEntry says when a number was issued.
+type timeIndexEntry struct {
+	Seq       uint64
+	UnixMilli int64 // Unix ms
 }
 
 const (
-	momentEvery = 10 * time.Minute
-	maxMoments  = 256 // then every other one is dropped: the older, the further they lie apart
+	timeIndexInterval   = 10 * time.Minute
+	maxTimeIndexEntries = 256 // then every other one is dropped: the older, the further they lie apart
 )
 
-// noteTime keeps a moment, and reports true, if the last one that it has kept is old enough.
-func (c *contents) noteTime(m moment) bool {
-	n := len(c.times)
-	if n > 0 && m.At-c.times[n-1].At < momentEvery.Milliseconds() {
+// addTimeIndexEntry keeps a moment, and reports true, if the last one that it has kept is old enough.
+func (c *contents) addTimeIndexEntry(entry timeIndexEntry) bool {
+	n := len(c.timeIndex)
+	if n > 0 && entry.UnixMilli-c.timeIndex[n-1].UnixMilli < timeIndexInterval.Milliseconds() {
 		return false
 	}
-	var kept []moment
-	for i, earlier := range c.times {
-		if n < maxMoments || i%2 == 0 {
+	var kept []timeIndexEntry
+	for i, earlier := range c.timeIndex {
+		if n < maxTimeIndexEntries || i%2 == 0 {
 			kept = append(kept, earlier)
 		}
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.times = append(kept, m)
+	c.timeIndex = append(kept, entry)
 	return true
 }
 
-// FirstSince returns the first number that was issued at t or later, or one soon after it; if there
+// FirstSequenceSince returns the first number that was issued at t or later, or one soon after it; if there
 // is none yet, the next that will be issued. So an audit knows from the log itself which messages
 // the store must have.
-func (l *Log) FirstSince(t time.Time) uint64 {
+func (l *Log) FirstSequenceSince(t time.Time) uint64 {
 	c := l.contents
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, m := range c.times {
-		if m.At >= t.UnixMilli() {
-			return m.Seq
+	for _, entry := range c.timeIndex {
+		if entry.UnixMilli >= t.UnixMilli() {
+			return entry.Seq
 		}
 	}
-	return c.durable.Seq + 1
+	return c.lastCheckpoint.Seq + 1
 }

@@ -26,7 +26,7 @@ type copied struct {
 func newCopied(t testing.TB) *copied {
 	c := &copied{t: t}
 	cfg := testConfig(t)
-	cfg.Copy = func(changes []byte, _ message.SeqPosition) (pause time.Duration) {
+	cfg.Replicate = func(changes []byte, _ message.SeqPosition) (pause time.Duration) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.changes = append(c.changes, changes...)
@@ -45,7 +45,7 @@ func (c *copied) follow() {
 	changes := c.changes
 	c.changes = nil
 	c.mu.Unlock()
-	if err := c.holder.WriteCopies(c.t.Context(), 7, ahead, changes); err != nil {
+	if err := c.holder.ApplyReplicaChanges(c.t.Context(), 7, ahead, changes); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -53,12 +53,12 @@ func (c *copied) follow() {
 // held returns what the holder has of the owner's messages, by its blocks.
 func (c *copied) held() (all []message.Entry) {
 	c.t.Helper()
-	blocks, err := c.holder.Blocks()
+	blocks, err := c.holder.ListBlocks()
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	for _, last := range blocks[7] {
-		entries, _, err := c.holder.Block(last)
+		entries, _, err := c.holder.ReadBlock(last)
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -79,7 +79,7 @@ func TestCopies(t *testing.T) {
 		own := mustAppend(t, c.holder, testMessage(0))
 		waiting := drain(t, c.owner)
 		canceled := waiting[3].ID
-		if err := c.owner.Amend(t.Context(), canceled, []byte("canceled")); err != nil {
+		if err := c.owner.UpdateState(t.Context(), canceled, []byte("canceled")); err != nil {
 			t.Fatal(err)
 		}
 		c.follow()
@@ -98,7 +98,7 @@ func TestCopies(t *testing.T) {
 		}
 		check(40)
 		closeTest(t, c.holder)
-		removeAll(t, c.holder.cfg.Dir, highWaterName)
+		removeAll(t, c.holder.cfg.Dir, highWaterFileName)
 		if _, err := Salvage(c.holder.cfg.Dir); err != nil {
 			t.Fatal(err)
 		}
@@ -112,8 +112,8 @@ func TestCopies(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.follow()
-		if left := c.held(); len(left) > 0 || c.holder.contents.states.Load() > 0 {
-			t.Errorf("%d copies and %d states are left of what is complete", len(left), c.holder.contents.states.Load())
+		if left := c.held(); len(left) > 0 || c.holder.contents.stateCount.Load() > 0 {
+			t.Errorf("%d copies and %d states are left of what is complete", len(left), c.holder.contents.stateCount.Load())
 		}
 		checkUses(t, c.holder, "waiting")
 	})
@@ -122,18 +122,18 @@ func TestCopies(t *testing.T) {
 // checkUses holds the log to saying that its bytes are used for this, beside what was deleted, and for nothing else.
 func checkUses(t *testing.T, l *Log, want string) {
 	t.Helper()
-	all := l.contents.live()
-	u := l.Stats().Uses
+	all := l.contents.totalBlockBytes()
+	u := l.Stats().DiskUsage
 	var got []string
 	for _, use := range []struct {
 		name  string
 		bytes int64
-	}{{"waiting", u.Waiting}, {"retained", u.Kept}, {"replicas", u.Copies}} {
+	}{{"waiting", u.Pending}, {"retained", u.Retained}, {"replicas", u.Replicas}} {
 		if use.bytes > 0 {
 			got = append(got, use.name)
 		}
 	}
-	if text := strings.Join(got, " "); text != want || u.Waiting+u.Kept+u.Copies != all {
+	if text := strings.Join(got, " "); text != want || u.Pending+u.Retained+u.Replicas != all {
 		t.Errorf("the bytes are %+v, of %d that are not deleted; want %q", u, all, want)
 	}
 }
@@ -143,7 +143,7 @@ func TestKept(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		cfg.Keep = true
+		cfg.RetainCompleted = true
 		l := openTest(t, cfg)
 		for i := range 40 {
 			mustAppend(t, l, testMessage(i))
@@ -156,7 +156,7 @@ func TestKept(t *testing.T) {
 		closeTest(t, l)
 		l = openTest(t, cfg)
 		count := func() int {
-			blocks, err := l.Blocks()
+			blocks, err := l.ListBlocks()
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -166,7 +166,7 @@ func TestKept(t *testing.T) {
 			t.Fatalf("after a start %d messages wait and %d blocks are there, want 1 and 40", len(got), count())
 		}
 		checkUses(t, l, "waiting retained")
-		if err := l.Drop(t.Context(), l.Done()); err != nil || count() != 1 || !l.Holds(last.Seq) {
+		if err := l.DeleteBlocks(t.Context(), l.TakeCompletedBlocks()); err != nil || count() != 1 || !l.ContainsSequence(last.Seq) {
 			t.Fatalf("dropped %v: %d blocks are left, want that one which waits", err, count())
 		}
 		checkUses(t, l, "waiting")
@@ -174,8 +174,8 @@ func TestKept(t *testing.T) {
 			t.Fatal(err)
 		}
 		checkUses(t, l, "retained")
-		if err := l.Drop(t.Context(), l.Done()); err != nil || count() != 0 || l.contents.live() != 0 {
-			t.Errorf("dropped %v: %d blocks, %d bytes", err, count(), l.contents.live())
+		if err := l.DeleteBlocks(t.Context(), l.TakeCompletedBlocks()); err != nil || count() != 0 || l.contents.totalBlockBytes() != 0 {
+			t.Errorf("dropped %v: %d blocks, %d bytes", err, count(), l.contents.totalBlockBytes())
 		}
 	})
 }
@@ -186,7 +186,7 @@ func TestPauseBetweenCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var commits atomic.Int32
 		cfg := testConfig(t)
-		cfg.Copy = func([]byte, message.SeqPosition) time.Duration {
+		cfg.Replicate = func([]byte, message.SeqPosition) time.Duration {
 			commits.Add(1)
 			return time.Second
 		}

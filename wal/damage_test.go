@@ -24,7 +24,7 @@ import (
 // may be ended by Badger.
 type opened struct {
 	Err     string
-	Damaged bool              // *DamagedError
+	Damaged bool              // *CorruptError
 	Waiting map[string]string // SHA-256 of the payload by id
 	Keys    map[string]string // id by idempotency key
 }
@@ -35,13 +35,13 @@ func childOpen() error {
 	var o opened
 	l, err := Open(realTimeConfig(os.Getenv("DIR"), tinyMemTable))
 	if err != nil {
-		_, o.Damaged = err.(*DamagedError)
+		_, o.Damaged = err.(*CorruptError)
 		o.Err = err.Error()
 		return json.NewEncoder(os.Stdout).Encode(o)
 	}
 	o.Waiting, o.Keys = map[string]string{}, map[string]string{}
-	for l.Waiting() > 0 {
-		got, err := l.Next(background(), 1000, 0)
+	for l.QueuedCount() > 0 {
+		got, err := l.NextBatch(background(), 1000, 0)
 		if err != nil {
 			return fmt.Errorf("next: %w", err)
 		}
@@ -118,7 +118,7 @@ func damagedWorld(t *testing.T) (dir string, whole opened, issued map[uint64]mes
 			issue(r)
 		}
 	}
-	taken, err := l.Next(t.Context(), 500, 0)
+	taken, err := l.NextBatch(t.Context(), 500, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -126,7 +126,7 @@ func damagedWorld(t *testing.T) (dir string, whole opened, issued map[uint64]mes
 		t.Fatal(err)
 	}
 	for _, e := range taken[300:310] {
-		if err := l.Amend(t.Context(), e.ID, []byte("state")); err != nil {
+		if err := l.UpdateState(t.Context(), e.ID, []byte("state")); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -180,7 +180,7 @@ func TestOneFlippedBitInAnyFileIsFoundOrHarmless(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := []string{filepath.Join("..", highWaterName)}
+	names := []string{filepath.Join("..", highWaterFileName)}
 	for _, f := range files {
 		names = append(names, f.Name())
 	}
@@ -239,18 +239,18 @@ func salvaged(t *testing.T, hurt string, before map[string]string, whole opened,
 	unnamed := false
 	s, err := Salvage(hurt)
 	for _, f := range s.Findings {
-		if f.First != 0 {
-			lost += int(f.Last - f.First + 1)
-			if first, last := issued[f.First], issued[f.Last]; f.After.Compare(first) >= 0 || !f.Before.IsZero() && f.Before.Compare(last) <= 0 {
-				t.Errorf("%s to %s are said to be between %s and %s", first, last, f.After, f.Before)
+		if f.FirstSeq != 0 {
+			lost += int(f.LastSeq - f.FirstSeq + 1)
+			if first, last := issued[f.FirstSeq], issued[f.LastSeq]; f.AfterID.Compare(first) >= 0 || !f.BeforeID.IsZero() && f.BeforeID.Compare(last) <= 0 {
+				t.Errorf("%s to %s are said to be between %s and %s", first, last, f.AfterID, f.BeforeID)
 			}
 		}
-		unnamed = unnamed || strings.Contains(f.Text, "the log ends at")
+		unnamed = unnamed || strings.Contains(f.Description, "the log ends at")
 	}
 	if err != nil {
 		t.Fatalf("salvage: %v", err)
 	}
-	if diff := cmp.Diff(before, fileSums(t, s.Damaged)); diff != "" {
+	if diff := cmp.Diff(before, fileSums(t, s.CorruptDir)); diff != "" {
 		t.Fatalf("the log that is kept is not the damaged one:\n%s", diff)
 	}
 	l := openTest(t, realTimeConfig(hurt, tinyMemTable))

@@ -33,7 +33,7 @@ func TestDiskAndMemoryComeBack(t *testing.T) {
 		cfg := tinyConfig(t)
 		l := openTest(t, cfg)
 		const rounds, batch, size = 60, 50, 12_000 // 36 MB
-		bound := 3 * cfg.withDefaults().reserve()
+		bound := 3 * cfg.withDefaults().reservedBytes()
 		most := int64(0)
 		for range rounds {
 			for i := range batch {
@@ -44,7 +44,7 @@ func TestDiskAndMemoryComeBack(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 			synctest.Wait()
-			used, err := usedBytes(cfg.Dir)
+			used, err := allocatedBytes(cfg.Dir)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -60,7 +60,7 @@ func TestDiskAndMemoryComeBack(t *testing.T) {
 
 // reclaimTime covers two rounds of reclaiming, one to flush and one to compact, and the
 // measurement after them.
-const reclaimTime = 2*reclaimEvery + upkeepEvery + restEvery
+const reclaimTime = 2*defaultReclaimInterval + maintenanceInterval + idleMaintenanceInterval
 
 // TestABacklogThatWasDrainedGivesItsSpaceBack, without another append.
 func TestABacklogThatWasDrainedGivesItsSpaceBack(t *testing.T) {
@@ -79,13 +79,13 @@ func TestABacklogThatWasDrainedGivesItsSpaceBack(t *testing.T) {
 		}
 		// Less than the slack is not worth a compaction, and where one comes amid the drain
 		// as much may be left; and there are the memtables' files.
-		bound := cfg.withDefaults().reserve() + 4*cfg.MemTable
-		full, err := usedBytes(cfg.Dir)
+		bound := cfg.withDefaults().reservedBytes() + 4*cfg.MemTableSize
+		full, err := allocatedBytes(cfg.Dir)
 		if err != nil || full < 2*bound {
 			t.Fatalf("%d MiB with the backlog, %v: nothing is proved below %d", full>>20, err, 2*bound>>20)
 		}
-		for l.Waiting() > 0 {
-			got, err := l.Next(t.Context(), 500, 0)
+		for l.QueuedCount() > 0 {
+			got, err := l.NextBatch(t.Context(), 500, 0)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -94,7 +94,7 @@ func TestABacklogThatWasDrainedGivesItsSpaceBack(t *testing.T) {
 			}
 		}
 		time.Sleep(reclaimTime)
-		used, err := usedBytes(cfg.Dir)
+		used, err := allocatedBytes(cfg.Dir)
 		if err != nil || used >= bound {
 			t.Errorf("%d KiB on disk after %v, want less than %d KiB: %v", used>>10, reclaimTime, bound>>10, err)
 		}
@@ -111,26 +111,26 @@ func TestALogThatReachedItsLimitResumesOnceDrained(t *testing.T) {
 		cfg := testConfig(t)
 		cfg.MaxDiskBytes = 12 << 20
 		l := openTest(t, cfg)
-		for i := 0; !l.Full(); i++ {
+		for i := 0; !l.IsFull(); i++ {
 			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); err != nil && !errors.Is(err, message.ErrWALFull) {
 				t.Fatal(err)
 			}
-			if l.Full() { // so far by an estimate; a measurement must confirm it
-				time.Sleep(upkeepEvery)
+			if l.IsFull() { // so far by an estimate; a measurement must confirm it
+				time.Sleep(maintenanceInterval)
 				synctest.Wait()
 			}
 		}
 		if err := l.Complete(t.Context(), drain(t, l)); err != nil {
 			t.Fatal(err)
 		}
-		// All tables of so small a log are on level 0, which Badger compacts only once it has newTables
+		// All tables of so small a log are on level 0, which Badger compacts only once it has levelZeroTables
 		// of them. Every second round of reclaiming adds one.
-		time.Sleep(2 * newTables * reclaimEvery)
+		time.Sleep(2 * levelZeroTables * defaultReclaimInterval)
 		mustAppend(t, l, testMessage(0))
 		closeTest(t, l)
 		l = openTest(t, cfg) // pads are no foreign keys
-		if l.Waiting() != 1 {
-			t.Fatalf("%d wait", l.Waiting())
+		if l.QueuedCount() != 1 {
+			t.Fatalf("%d wait", l.QueuedCount())
 		}
 		closeTest(t, l)
 	})
@@ -142,7 +142,7 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		cfg.MaxDiskBytes, cfg.often = 24<<20, time.Hour // the test calls reclaim
+		cfg.MaxDiskBytes, cfg.reclaimInterval = 24<<20, time.Hour // the test calls reclaim
 		l := openTest(t, cfg)
 		defer closeTest(t, l)
 		measure := func() {
@@ -150,7 +150,7 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		for i := 0; messageBytes(l.db) < 17<<20; i++ {
+		for i := 0; messageTableBytes(l.db) < 17<<20; i++ {
 			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); errors.Is(err, message.ErrWALFull) {
 				measure()
 			} else if err != nil {
@@ -159,7 +159,7 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 		}
 		complete := func(n int) {
 			for range n {
-				got, err := l.Next(t.Context(), 1, 0)
+				got, err := l.NextBatch(t.Context(), 1, 0)
 				if err == nil {
 					err = l.Complete(t.Context(), got)
 				}
@@ -171,23 +171,23 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 		r := upkeepOf(l)
 		round := func() {
 			measure()
-			if err := r.reclaim(t.Context()); err != nil {
+			if err := r.reclaimSpace(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 		}
-		complete(l.Waiting() / 3)
+		complete(l.QueuedCount() / 3)
 		round()
-		if !r.flushed {
+		if !r.deletesFlushed {
 			t.Fatal("a third of the log is dead, and nothing is done about it")
 		}
-		complete(l.Waiting())
-		for i := 0; i < 20 && l.space.short(); i++ {
+		complete(l.QueuedCount())
+		for i := 0; i < 20 && l.space.isLow(); i++ {
 			round()
 			synctest.Wait() // Badger makes a table of the memtable
 			measure()
 		}
-		if l.space.short() {
-			t.Errorf("%d KiB are still used by an empty log", l.space.used.Load()>>10)
+		if l.space.isLow() {
+			t.Errorf("%d KiB are still used by an empty log", l.space.usedBytes.Load()>>10)
 		}
 	})
 }
@@ -195,13 +195,13 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 func TestReclaimingIsWorthIt(t *testing.T) {
 	const mib = 1 << 20
 	for _, c := range []struct {
-		tables, live int64
-		short, want  bool
+		tables, live   int64
+		lowSpace, want bool
 	}{
 		{500 * mib, 0, false, true}, {490 * mib, 0, false, false}, {2000 * mib, 500 * mib, false, false}, {2500 * mib, 500 * mib, false, true},
 		{100 * mib, 60 * mib, true, true}, {100 * mib, 90 * mib, true, false}, {30 * mib, 0, true, false},
 	} {
-		if got := worthMerging(Config{MemTable: 16 * mib}, c.tables, c.live, c.short); got != c.want {
+		if got := shouldCompact(Config{MemTableSize: 16 * mib}, c.tables, c.live, c.lowSpace); got != c.want {
 			t.Errorf("%+v: %v", c, got)
 		}
 	}
@@ -225,11 +225,11 @@ func TestMemoryIsBoundedAtAnyBacklog(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if l.prefetch.count > cfg.Capacity || l.Waiting() != n {
-			t.Errorf("%d of %d messages are in memory, want %d waiting", l.prefetch.count, l.Waiting(), n)
+		if l.prefetch.queuedCount > cfg.Capacity || l.QueuedCount() != n {
+			t.Errorf("%d of %d messages are in memory, want %d waiting", l.prefetch.queuedCount, l.QueuedCount(), n)
 		}
 		// Tables in the making need as much again for a moment.
-		time.Sleep(reclaimEvery)
+		time.Sleep(defaultReclaimInterval)
 		if heap := heapBytes(); heap > 120<<20 {
 			t.Errorf("the heap has %d MiB", heap>>20)
 		}

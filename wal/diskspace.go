@@ -13,26 +13,26 @@ import (
 
 // How much space Badger needs, in memtables:
 const (
-	// newTables is how many new tables Badger collects before it compacts them. The later it does,
+	// levelZeroTables is how many new tables Badger collects before it compacts them. The later it does,
 	// the more messages are complete by then, and need not be written again; but a compaction takes
 	// more space at once.
-	newTables   = 10
-	flushTables = 4 // are written while a compaction begins
+	levelZeroTables       = 10
+	concurrentFlushTables = 4 // are written while a compaction begins
 
-	// reserveTables is how much Badger may write before it can delete anything: 5 for the log files
-	// of two memtables, each of twice its size, and a table; 2*newTables for what a compaction
+	// reservedMemTables is how much Badger may write before it can delete anything: 5 for the log files
+	// of two memtables, each of twice its size, and a table; 2*levelZeroTables for what a compaction
 	// makes of the new tables, as Badger collects no more of them until it has ended; the rest for
 	// what it writes again of the level below.
-	reserveTables = 5 + 2*newTables + newTables - flushTables
+	reservedMemTables = 5 + 2*levelZeroTables + levelZeroTables - concurrentFlushTables
 
-	openTables = 5 // are needed to open the log: two log files and a table
+	memTablesToOpen = 5 // are needed to open the log: two log files and a table
 )
 
-func (c Config) reserve() int64 { return reserveTables * c.MemTable }
+func (c Config) reservedBytes() int64 { return reservedMemTables * c.MemTableSize }
 
-// usedBytes adds up what the files below dir take of the disk. Badger's files are sparse: their
+// allocatedBytes adds up what the files below dir take of the disk. Badger's files are sparse: their
 // lengths say nothing. The spare log file, which is empty, does not count.
-func usedBytes(dir string) (total int64, err error) {
+func allocatedBytes(dir string) (total int64, err error) {
 	err = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {
 			var info fs.FileInfo
@@ -51,55 +51,55 @@ func usedBytes(dir string) (total int64, err error) {
 // isFull reports whether appends must be refused. If they were refused before (was), they resume
 // only when there is a twentieth more room than the limits ask for, so that they don't stop again
 // at once.
-func (l *Limits) isFull(was bool, used, free int64) bool {
-	const resumeShare = 20
+func (l *Limits) isFull(wasFull bool, used, free int64) bool {
+	const hysteresisDivisor = 20
 	maxUsed, minFree := int64(l.MaxDiskBytes), int64(l.MinFreeDiskBytes)
-	if was {
-		maxUsed -= maxUsed / resumeShare
-		minFree += minFree / resumeShare
+	if wasFull {
+		maxUsed -= maxUsed / hysteresisDivisor
+		minFree += minFree / hysteresisDivisor
 	}
 	return used >= maxUsed || free < minFree
 }
 
-// space watches how much of the disk the log takes, and says when appends must be refused.
-type space struct {
-	log      *Log
-	full     atomic.Bool
-	measured atomic.Bool  // the disk has been measured once
-	used     atomic.Int64 // bytes of the log, as last measured
-	free     atomic.Int64 // bytes that its file system had left then
-	written  atomic.Int64 // bytes that were committed since
+// spaceMonitor watches how much of the disk the log takes, and says when appends must be refused.
+type spaceMonitor struct {
+	log          *Log
+	full         atomic.Bool
+	measured     atomic.Bool  // the disk has been measured once
+	usedBytes    atomic.Int64 // bytes of the log, as last measured
+	freeBytes    atomic.Int64 // bytes that its file system had left then
+	writtenBytes atomic.Int64 // bytes that were committed since
 }
 
-// Full reports whether appends are refused for want of disk space.
-func (l *Log) Full() bool { return l.space.full.Load() }
+// IsFull reports whether appends are refused for want of disk space.
+func (l *Log) IsFull() bool { return l.space.full.Load() }
 
 // measure looks at the disk, and decides whether appends are refused. was is what the last
 // measurement decided.
-func (s *space) measure(was bool) (full bool, err error) {
-	used, err := usedBytes(dbDir(s.log.cfg.Dir))
+func (s *spaceMonitor) measure(wasFull bool) (full bool, err error) {
+	used, err := allocatedBytes(dbDir(s.log.cfg.Dir))
 	if err != nil {
-		return was, fmt.Errorf("measure the log: %w", err)
+		return wasFull, fmt.Errorf("measure the log: %w", err)
 	}
 	free, err := badgerfile.FreeBytes(s.log.cfg.Dir)
 	if err != nil {
-		return was, err
+		return wasFull, err
 	}
-	s.used.Store(used)
-	s.free.Store(free)
+	s.usedBytes.Store(used)
+	s.freeBytes.Store(free)
 	s.measured.Store(true)
-	full = s.log.limits.Load().isFull(was, used, free)
+	full = s.log.limits.Load().isFull(wasFull, used, free)
 	s.setFull(full)
-	s.written.Store(0)
+	s.writtenBytes.Store(0)
 	return full, nil
 }
 
-func (s *space) setFull(full bool) {
+func (s *spaceMonitor) setFull(full bool) {
 	if s.full.Swap(full) == full {
 		return
 	}
 	limits := s.log.limits.Load()
-	attrs := []any{"used_bytes", s.used.Load(), "free_bytes", s.free.Load(),
+	attrs := []any{"used_bytes", s.usedBytes.Load(), "free_bytes", s.freeBytes.Load(),
 		"max_disk_bytes", int64(limits.MaxDiskBytes),
 		"min_free_disk_bytes", int64(limits.MinFreeDiskBytes)}
 	if full {
@@ -110,25 +110,25 @@ func (s *space) setFull(full bool) {
 	}
 }
 
-// wrote counts what the writer has written since the last measurement. Each byte counts three
+// recordWrite counts what the writer has written since the last measurement. Each byte counts three
 // times, as for a while it may be in a memtable's log file, in a table, and in what a compaction
 // makes of that.
-func (s *space) wrote(n int64) {
-	since := 3 * s.written.Add(n)
+func (s *spaceMonitor) recordWrite(n int64) {
+	estimated := 3 * s.writtenBytes.Add(n)
 	if s.full.Load() || !s.measured.Load() {
 		return
 	}
-	used, free := s.used.Load()+since, s.free.Load()-since
+	used, free := s.usedBytes.Load()+estimated, s.freeBytes.Load()-estimated
 	if s.log.limits.Load().isFull(false, used, free) {
 		s.setFull(true)
-		s.log.wakeUpkeep()
+		s.log.wakeMaintainer()
 	}
 }
 
-// short reports whether the log has reached its limits of space, or is near them.
-func (s *space) short() bool {
+// isLow reports whether the log has reached its limits of space, or is near them.
+func (s *spaceMonitor) isLow() bool {
 	limits := s.log.limits.Load()
-	nearMax := float64(s.used.Load()) >= shortOf*float64(limits.MaxDiskBytes)
-	nearMin := shortOf*float64(s.free.Load()) <= float64(limits.MinFreeDiskBytes)
+	nearMax := float64(s.usedBytes.Load()) >= lowSpaceRatio*float64(limits.MaxDiskBytes)
+	nearMin := lowSpaceRatio*float64(s.freeBytes.Load()) <= float64(limits.MinFreeDiskBytes)
 	return s.full.Load() || nearMax || nearMin
 }

@@ -16,7 +16,7 @@
 //	s id             state              of a message that was amended
 //	k account 0 key  id, print, expiry  an idempotency key and the answer it was given
 //	x head           seq, id, done …    the last number and ID issued, how many are complete,
-//	                                    and how far the store had come by then (NoteStore)
+//	                                    and how far the store had come by then (SetStorePosition)
 //	x c chunk        bitmap             which numbers of a chunk of 8,192 are complete
 //	x times          seq, time          which number came first after some times
 //	x p number       zeros              fills a memtable, so that it is flushed
@@ -45,7 +45,7 @@
 // The writer waits for nothing but the disk. Each request has a goroutine that waits for its
 // answer: that of the caller or, for a group of messages from Submit, one that calls them back.
 //
-// If other nodes may know an idempotency key (AskFirst), that goroutine asks them before it gives
+// If other nodes may know an idempotency key (SetRemoteKeyLookup), that goroutine asks them before it gives
 // the request to the writer. So messages gather in one place, the inbox, and a group is one
 // question, too. Messages without a key have groups of their own, and wait for no question.
 // Only the lines of a batch come gathered already: package httpapi says why.
@@ -57,7 +57,7 @@
 //   - The completions say which numbers must be there. Before Badger touches its files, Open
 //     reads them itself (inspect.go): every checksum, and every block. It compares the messages
 //     with the completions, and these with the high-water mark. If anything is missing, it
-//     names it and refuses (*DamagedError), with everything as it was. Verify does the same, and
+//     names it and refuses (*CorruptError), with everything as it was. Verify does the same, and
 //     Salvage makes a new log of what can be read.
 //   - The log fails if a commit fails, if Badger logs an error, or if a message can't be read back.
 //     Then nothing more is acknowledged, and Config.Fatal ends the process. Appends stop well
@@ -72,7 +72,7 @@
 //	log.go          settings, clock, whether the log has failed; Open and Close
 //	operations.go   what callers have written (Append, Submit, Complete, Amend); metrics
 //	inbox.go        inbox: where requests wait for the writer, and messages gather in groups
-//	keys.go         keys: idempotency keys on their way; AskFirst, Contest and Repeat
+//	keys.go         keys: idempotency keys on their way; SetRemoteKeyLookup, Contest and Repeat
 //	writer.go       writer: the goroutine that commits
 //	block.go        what stands on disk, byte by byte
 //	completions.go  contents: which messages are complete, and how far the log has come

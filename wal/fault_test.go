@@ -41,7 +41,7 @@ func failCommit(t *testing.T, way string, n int64) (reached bool) {
 	boom := errors.New("input/output error")
 	var log atomic.Pointer[Log]
 	var commits, fatals atomic.Int64
-	cfg.Fatal = func(error) { fatals.Add(1) }
+	cfg.OnFatal = func(error) { fatals.Add(1) }
 	ready := make(chan struct{})
 	cfg.commit = func(txn *badger.Txn) error {
 		<-ready
@@ -121,7 +121,7 @@ func someWork(l *Log) (map[message.ID]bool, error) {
 		for _, r := range out {
 			acked[r.ID] = true
 		}
-		got, err := l.Next(background(), 3, 0)
+		got, err := l.NextBatch(background(), 3, 0)
 		if err != nil {
 			return acked, err
 		}
@@ -129,7 +129,7 @@ func someWork(l *Log) (map[message.ID]bool, error) {
 		if err := l.Complete(background(), got[:1]); err != nil {
 			return acked, err
 		}
-		if err := l.Amend(background(), got[1].ID, []byte("state")); err != nil {
+		if err := l.UpdateState(background(), got[1].ID, []byte("state")); err != nil {
 			return acked, err
 		}
 	}
@@ -186,7 +186,7 @@ func TestBadgersComplaintsFailTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		failed := make(chan error, 1)
-		cfg.Fatal = func(err error) { failed <- err }
+		cfg.OnFatal = func(err error) { failed <- err }
 		l := openTest(t, cfg)
 		l.db.Opts().Logger.Warningf("While running doCompact: %v", "too many open files")
 		if err := <-failed; !regexp.MustCompile("doCompact.*too many").MatchString(err.Error()) {

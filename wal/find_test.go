@@ -28,18 +28,18 @@ func TestFind(t *testing.T) {
 				want = append(want, id)
 			}
 		}
-		taken, err := l.Next(background(), 40, 0)
+		taken, err := l.NextBatch(background(), 40, 0)
 		if err != nil || len(taken) != 40 {
 			t.Fatalf("took %d: %v", len(taken), err)
 		}
-		if err := errors.Join(l.Complete(background(), taken[:10]), l.Amend(background(), taken[10].ID, []byte("state"))); err != nil {
+		if err := errors.Join(l.Complete(background(), taken[:10]), l.UpdateState(background(), taken[10].ID, []byte("state"))); err != nil {
 			t.Fatal(err)
 		}
 		want = slices.DeleteFunc(want, func(id message.ID) bool {
 			return slices.ContainsFunc(taken[:10], func(e message.Entry) bool { return e.ID == id })
 		})
 		match := func(payload []byte) bool { return bytes.Contains(payload, []byte("looked-for")) }
-		got, err := l.Find(background(), match)
+		got, err := l.FindByPayload(background(), match)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -51,7 +51,7 @@ func TestFind(t *testing.T) {
 		}
 		ended, cancel := context.WithCancel(background())
 		cancel()
-		if _, err := l.Find(ended, match); err == nil {
+		if _, err := l.FindByPayload(ended, match); err == nil {
 			t.Error("a search whose caller has gone goes on")
 		}
 	})

@@ -22,7 +22,7 @@ func TestALogOfAnotherFormatIsLeftAlone(t *testing.T) {
 			mustAppend(t, l, testMessage(1))
 			closeTest(t, l)
 			removeAll(t, cfg.Dir, "db/*.mem") // the ballast, which every start gives up
-			if err := disk.WriteChecksummedJSON(filepath.Join(cfg.Dir, highWaterName), highWater{Format: format, Node: 7, Seq: 1}); err != nil {
+			if err := disk.WriteChecksummedJSON(filepath.Join(cfg.Dir, highWaterFileName), highWaterMark{Format: format, Node: 7, Seq: 1}); err != nil {
 				t.Fatal(err)
 			}
 			before, err := os.ReadDir(dbDir(cfg.Dir))

@@ -170,7 +170,7 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 80)
 	cfg := fullDiskConfig(d)
-	cfg.Capacity, cfg.often = 1000, time.Second
+	cfg.Capacity, cfg.reclaimInterval = 1000, time.Second
 	l := openTest(t, cfg)
 	want := held{}
 	fill := func() {
@@ -205,14 +205,14 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 	var err error
 	eventually(t, "half of the reserve is free, whatever compactions need for a while", func() bool {
 		free, err = badgerfile.FreeBytes(d.at)
-		return err != nil || free >= cfg.withDefaults().reserve()/2
+		return err != nil || free >= cfg.withDefaults().reservedBytes()/2
 	})
 	t.Logf("full at %d messages, %d MiB free", len(want), free>>20)
 	if err != nil || len(want) < 300 { // it refuses for a moment before it has looked again
 		t.Fatalf("full at %d messages, %d MiB free, %v", len(want), free>>20, err)
 	}
 	// Another program takes more; the drain goes on all the same.
-	release := hog(t, d.at, cfg.withDefaults().reserve()/2)
+	release := hog(t, d.at, cfg.withDefaults().reservedBytes()/2)
 	got := drain(t, l)
 	if err := want.check(got); err != nil {
 		t.Fatal(err)
@@ -228,7 +228,7 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 		got = got[n:]
 	}
 	release()
-	eventually(t, "appends resume by themselves", func() bool { return !l.Full() })
+	eventually(t, "appends resume by themselves", func() bool { return !l.IsFull() })
 	for i := range 100 {
 		m := bigMessage(i, 20_000)
 		eventually(t, "room for one more", func() bool { // it may be full again in between
@@ -254,7 +254,7 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 	if _, err := l.Append(t.Context(), testMessage(0)); err != nil && !errors.Is(err, message.ErrWALFull) {
 		t.Fatal(err)
 	}
-	eventually(t, "a full disk is found full", func() bool { return l.Full() })
+	eventually(t, "a full disk is found full", func() bool { return l.IsFull() })
 	release()
 	eventually(t, "appends resume by themselves", func() bool {
 		_, err := l.Append(t.Context(), testMessage(0))
@@ -277,8 +277,8 @@ func TestOpenOnAFullDiskSaysSo(t *testing.T) {
 	}
 	release()
 	l = openTest(t, cfg)
-	if l.Waiting() != 1 {
-		t.Fatalf("%d wait", l.Waiting())
+	if l.QueuedCount() != 1 {
+		t.Fatalf("%d wait", l.QueuedCount())
 	}
 	closeTest(t, l)
 }

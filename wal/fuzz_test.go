@@ -14,46 +14,46 @@ func FuzzRecord(f *testing.F) {
 	id := message.NewID(1, 2, 7, message.Low, 3)
 	f.Add([]byte{}, id[:])
 	f.Add(blockOf(blockKey(id), message.Entry{ID: id, Seq: 8}, message.Entry{ID: id, Seq: 9, Accepted: message.ClockReading{Wall: 5, Node: 6}, Payload: []byte("payload")}), blockKey(id))
-	f.Add(encode([]byte("kacme\x00key"), claim{ID: id, Expiry: 7}), []byte("kacme\x00key"))
-	f.Add(encode(keyHead, head{Seq: 1, ID: id, At: message.ClockReading{Wall: 5, Node: 6}}), keyHead)
-	f.Add(encode(chunkKey(3), new(bitmap)[:]), chunkKey(3))
+	f.Add(encodeValue([]byte("kacme\x00key"), idempotencyRecord{ID: id, ExpiresAt: 7}), []byte("kacme\x00key"))
+	f.Add(encodeValue(checkpointKey, checkpoint{Seq: 1, ID: id, Time: message.ClockReading{Wall: 5, Node: 6}}), checkpointKey)
+	f.Add(encodeValue(chunkKey(3), new(bitmap)[:]), chunkKey(3))
 	f.Fuzz(func(t *testing.T, value, key []byte) {
 		// The sum is made right half of the time, or the fuzzer gets nowhere.
 		for _, v := range [][]byte{value, resealed(value, key)} {
-			if block, err := records(nil, key, v); err == nil {
+			if block, err := decodeBlock(nil, key, v); err == nil {
 				var again []message.Entry
 				for _, r := range block {
 					again = append(again, r.entry())
 				}
-				if same, err := records(nil, key, blockOf(key, again...)); err != nil || !reflect.DeepEqual(same, block) {
+				if same, err := decodeBlock(nil, key, blockOf(key, again...)); err != nil || !reflect.DeepEqual(same, block) {
 					t.Errorf("%+v, sealed again: %+v, %v", block, same, err)
 				}
 			}
-			var c claim
-			if decode(v, key, &c) == nil {
-				same(t, "claim", encode(key, c), v)
+			var c idempotencyRecord
+			if decodeValue(v, key, &c) == nil {
+				same(t, "claim", encodeValue(key, c), v)
 			}
-			var h head
-			if decode(v, key, &h) == nil {
-				same(t, "head", encode(key, h), v)
+			var h checkpoint
+			if decodeValue(v, key, &h) == nil {
+				same(t, "head", encodeValue(key, h), v)
 			}
 			var b bitmap
-			if decode(v, key, b[:]) == nil {
-				same(t, "bitmap", encode(key, b[:]), v)
+			if decodeValue(v, key, b[:]) == nil {
+				same(t, "bitmap", encodeValue(key, b[:]), v)
 			}
 		}
-		if got, err := lastOf(key); err == nil {
+		if got, err := parseBlockKey(key); err == nil {
 			same(t, "key", blockKey(got), key)
 		}
 	})
 }
 
 func resealed(value, salt []byte) []byte {
-	if len(value) < sealSize {
+	if len(value) < valueHeaderSize {
 		return value
 	}
 	v := bytes.Clone(value)
-	seal(v, salt)
+	writeValueHeader(v, salt)
 	return v
 }
 

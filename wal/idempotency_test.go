@@ -39,7 +39,7 @@ func TestIdempotencyKeyLifeCycle(t *testing.T) {
 			found bool
 			err   error
 		}{{keyed(1), true, nil}, {other, true, message.ErrIdempotencyMismatch}, {keyed(2), false, nil}, {elsewhere, false, nil}, {&message.Message{Account: "a"}, false, nil}} {
-			r, found := l.Repeat(test.m.ScopedIdempotencyKey())
+			r, found := l.LookupIdempotencyKey(test.m.ScopedIdempotencyKey())
 			err := r.Err
 			if found != test.found || !errors.Is(err, test.err) || r.Replayed != (found && err == nil) || r.Replayed && r.ID != first.ID {
 				t.Errorf("Repeat of %q of %s: %+v, %v, %v", test.m.IdempotencyKey, test.m.Account, r, found, err)
@@ -76,7 +76,7 @@ func TestIdempotencyKeyLifeCycle(t *testing.T) {
 func claims(t *testing.T, l *Log) (n int) {
 	t.Helper()
 	err := l.db.View(func(txn *badger.Txn) error {
-		return each(txn, prefixKey, func(_, _ []byte) error { n++; return nil })
+		return each(txn, prefixIdempotency, func(_, _ []byte) error { n++; return nil })
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -90,9 +90,9 @@ func TestKeysLeaveTheDisk(t *testing.T) {
 		l := openTest(t, testConfig(t))
 		mustAppend(t, l, keyed(1))
 		err := l.db.View(func(txn *badger.Txn) error {
-			item, err := txn.Get(claimKey(keyed(1).ScopedIdempotencyKey()))
+			item, err := txn.Get(idempotencyRecordKey(keyed(1).ScopedIdempotencyKey()))
 			if err == nil {
-				if life := time.Until(time.Unix(int64(item.ExpiresAt()), 0)); life != 24*time.Hour+claimSlack {
+				if life := time.Until(time.Unix(int64(item.ExpiresAt()), 0)); life != 24*time.Hour+defaultIdempotencySlack {
 					t.Errorf("it stays for %v", life)
 				}
 			}
@@ -197,9 +197,9 @@ func TestKeyAndMessageAreWrittenTogether(t *testing.T) {
 			cfg.Dir = crashCopy(t, dir)
 			torn := append(bytes.Clone(data[:cut]), make([]byte, len(data)-cut)...)
 			writeFile(t, dbDir(cfg.Dir)+"/00001.mem", torn)
-			writeFile(t, cfg.Dir+"/"+highWaterName, readFile(t, dir+"/"+highWaterName))
+			writeFile(t, cfg.Dir+"/"+highWaterFileName, readFile(t, dir+"/"+highWaterFileName))
 			l := openTest(t, cfg)
-			messages, keys := l.Waiting(), claims(t, l)
+			messages, keys := l.QueuedCount(), claims(t, l)
 			closeTest(t, l)
 			if messages != keys {
 				t.Fatalf("cut at %d of %d: %d messages, %d keys", cut, n, messages, keys)
@@ -233,23 +233,23 @@ func TestExpiredKeysFreeTheLog(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyConfig(t)
-		cfg.MaxDiskBytes, cfg.IdempotencyTTL, cfg.slack, cfg.often = 16<<20, time.Minute, time.Nanosecond, time.Hour // the test calls reclaim
+		cfg.MaxDiskBytes, cfg.IdempotencyTTL, cfg.idempotencySlack, cfg.reclaimInterval = 16<<20, time.Minute, time.Nanosecond, time.Hour // the test calls reclaim
 		l := openTest(t, cfg)
 		defer closeTest(t, l)
 		merged := func() (used int64) {
 			r := upkeepOf(l)
-			r.rounds = keysAfter
+			r.roundsSinceCompaction = expiredKeyCompactionRounds
 			for range 2 { // the memtable is filled, then all is merged
 				_, err := l.space.measure(false)
 				if err == nil {
-					err = r.reclaim(t.Context())
+					err = r.reclaimSpace(t.Context())
 				}
 				if err != nil {
 					t.Fatal(err)
 				}
 				synctest.Wait() // Badger makes a table of the memtable
 			}
-			used, err := usedBytes(cfg.Dir)
+			used, err := allocatedBytes(cfg.Dir)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -11,27 +11,27 @@ import (
 // request is what is written for one caller, or for a group of messages from Submit. It gets one
 // answer. Without ops, only the head is written: see SelfCheck.
 type request struct {
-	ops  []op
-	next int // how many of the ops are committed
-	err  error
-	done chan struct{} // is closed when the request is answered
+	ops          []op
+	committedOps int // how many of the ops are committed
+	err          error
+	done         chan struct{} // is closed when the request is answered
 
-	asks   bool // others are asked about its idempotency keys before the writer gets it
-	urgent bool // its messages are critical: see overtake
-	bytes  int  // of the messages of a group
+	needsKeyLookup bool // others are asked about its idempotency keys before the writer gets it
+	critical       bool // its messages are critical: see overtake
+	bytes          int  // of the messages of a group
 }
 
 func newRequest(ops []op) *request { return &request{ops: ops, done: make(chan struct{})} }
 
 // wait returns the writer's answer. If ctx ends or over is closed before it, the outcome is
 // unknown, and the writer may still change the ops.
-func (r *request) wait(ctx context.Context, over <-chan struct{}) error {
+func (r *request) wait(ctx context.Context, stalled <-chan struct{}) error {
 	select {
 	case <-r.done:
 		return r.err
 	case <-ctx.Done():
 		return context.Cause(ctx)
-	case <-over:
+	case <-stalled:
 		return message.ErrCommitTimeout
 	}
 }
@@ -39,181 +39,181 @@ func (r *request) wait(ctx context.Context, over <-chan struct{}) error {
 // A group takes no more messages when it has so many, or so many bytes. One goroutine answers all
 // of a group, so its last message waits for the others.
 const (
-	groupMessages = 512
-	groupBytes    = 1 << 20
+	maxBatchMessages = 512
+	maxBatchBytes    = 1 << 20
 )
 
-func (r *request) full() bool { return len(r.ops) >= groupMessages || r.bytes >= groupBytes }
+func (r *request) isFull() bool { return len(r.ops) >= maxBatchMessages || r.bytes >= maxBatchBytes }
 
-// groups has those that were answered, for the memory of their ops.
-var groups = sync.Pool{New: func() any { return new(request) }}
+// requestPool has those that were answered, for the memory of their ops.
+var requestPool = sync.Pool{New: func() any { return new(request) }}
 
-// inbox is where requests wait for the writer.
+// requestQueue is where requests wait for the writer.
 //
 // Messages from Submit gather in groups. A group is open for more of them as long as it has to wait
 // anyway: for the writer or, if it asks about keys, for its turn to do that.
-type inbox struct {
-	keys      keys
+type requestQueue struct {
+	keys      keyReservations
 	wake      chan struct{}  // capacity 1
-	answering sync.WaitGroup // the goroutines of groups
+	callbacks sync.WaitGroup // the goroutines of groups
 
-	mu     sync.Mutex // guards what follows, and a group for as long as it is open
-	reqs   []*request // that the writer may take
-	open   []*request // the groups that messages join, one of each kind
-	closed bool
+	mu          sync.Mutex // guards what follows, and a group for as long as it is open
+	requests    []*request // that the writer may take
+	openBatches []*request // the groups that messages join, one of each kind
+	closed      bool
 }
 
 // submit gives the writer a request, and waits for the answer: see request.wait.
-func (b *inbox) submit(ctx context.Context, r *request, over <-chan struct{}) error {
-	if err := b.add(r, over); err != nil {
-		b.answer(r, err)
+func (q *requestQueue) submit(ctx context.Context, r *request, stalled <-chan struct{}) error {
+	if err := q.enqueue(r, stalled); err != nil {
+		q.finish(r, err)
 		return err
 	}
-	return r.wait(ctx, over)
+	return r.wait(ctx, stalled)
 }
 
-// add asks about the keys of a request, if it has to, and then gives it to the writer.
-func (b *inbox) add(r *request, over <-chan struct{}) error {
-	if r.asks {
-		if err := b.keys.askOthers(r.ops); err != nil {
+// enqueue asks about the keys of a request, if it has to, and then gives it to the writer.
+func (q *requestQueue) enqueue(r *request, stalled <-chan struct{}) error {
+	if r.needsKeyLookup {
+		if err := q.keys.lookupRemote(r.ops); err != nil {
 			return err
 		}
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
+	q.mu.Lock()
+	defer q.mu.Unlock()
 	switch {
-	case b.closed:
+	case q.closed:
 		return message.ErrClosed
-	case isClosed(over):
+	case isClosed(stalled):
 		return message.ErrDiskStalled
 	}
-	b.addLocked(r)
+	q.enqueueLocked(r)
 	return nil
 }
 
-func (b *inbox) addLocked(r *request) {
-	b.reqs = append(b.reqs, r)
-	if len(b.reqs) == 1 {
-		signal(b.wake)
+func (q *requestQueue) enqueueLocked(r *request) {
+	q.requests = append(q.requests, r)
+	if len(q.requests) == 1 {
+		signal(q.wake)
 	}
 }
 
-// do has the writer commit ops, and waits for that.
-func (b *inbox) do(ctx context.Context, ops ...op) error {
-	err := b.submit(ctx, newRequest(ops), nil)
+// commitOps has the writer commit ops, and waits for that.
+func (q *requestQueue) commitOps(ctx context.Context, ops ...op) error {
+	err := q.submit(ctx, newRequest(ops), nil)
 	if err == nil && len(ops) == 1 {
 		return ops[0].err
 	}
 	return err
 }
 
-// join adds an append to the open group of its kind, or opens one. Unless it returns an error, the
+// addToBatch adds an append to the open group of its kind, or opens one. Unless it returns an error, the
 // op's done is called once: when the writer has answered, or over is closed.
-func (b *inbox) join(o *op, over <-chan struct{}) error {
-	asks, urgent := b.keys.asksAbout(o), o.lane == message.Critical
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.closed {
-		b.keys.release(o)
+func (q *requestQueue) addToBatch(o *op, stalled <-chan struct{}) error {
+	needsKeyLookup, critical := q.keys.needsRemoteLookup(o), o.priority == message.Critical
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.closed {
+		q.keys.release(o)
 		return message.ErrClosed
 	}
-	at := slices.IndexFunc(b.open, func(g *request) bool {
-		return g.asks == asks && g.urgent == urgent
+	i := slices.IndexFunc(q.openBatches, func(req *request) bool {
+		return req.needsKeyLookup == needsKeyLookup && req.critical == critical
 	})
-	if at < 0 {
-		at = len(b.open)
-		b.openLocked(asks, urgent, over)
+	if i < 0 {
+		i = len(q.openBatches)
+		q.openBatchLocked(needsKeyLookup, critical, stalled)
 	}
-	g := b.open[at]
-	g.ops = append(g.ops, *o)
-	g.bytes += len(o.payload)
-	if g.full() {
-		b.open = slices.Delete(b.open, at, at+1)
+	req := q.openBatches[i]
+	req.ops = append(req.ops, *o)
+	req.bytes += len(o.payload)
+	if req.isFull() {
+		q.openBatches = slices.Delete(q.openBatches, i, i+1)
 	}
 	return nil
 }
 
-func (b *inbox) openLocked(asks, urgent bool, over <-chan struct{}) {
-	g := groups.Get().(*request)
-	*g = request{ops: g.ops[:0], done: make(chan struct{}), asks: asks, urgent: urgent}
-	b.open = append(b.open, g)
-	if !asks {
-		b.addLocked(g)
+func (q *requestQueue) openBatchLocked(needsKeyLookup, critical bool, stalled <-chan struct{}) {
+	req := requestPool.Get().(*request)
+	*req = request{ops: req.ops[:0], done: make(chan struct{}), needsKeyLookup: needsKeyLookup, critical: critical}
+	q.openBatches = append(q.openBatches, req)
+	if !needsKeyLookup {
+		q.enqueueLocked(req)
 	}
-	b.answering.Go(func() { b.callBack(g, over) })
+	q.callbacks.Go(func() { q.runCallbacks(req, stalled) })
 }
 
-// callBack waits for a group to be written, and gives each of its callers their receipt. It has a
+// runCallbacks waits for a group to be written, and gives each of its callers their receipt. It has a
 // goroutine of its own, so the writer waits neither for them nor for a question.
-func (b *inbox) callBack(g *request, over <-chan struct{}) {
+func (q *requestQueue) runCallbacks(req *request, stalled <-chan struct{}) {
 	var err error
-	if g.asks {
-		b.keys.questions <- struct{}{}
-		b.closeGroup(g)
-		err = b.submit(context.Background(), g, over)
-		<-b.keys.questions // not before: asking faster than the disk writes makes only more work
+	if req.needsKeyLookup {
+		q.keys.lookupSlots <- struct{}{}
+		q.closeBatch(req)
+		err = q.submit(context.Background(), req, stalled)
+		<-q.keys.lookupSlots // not before: asking faster than the disk writes makes only more work
 	} else {
-		err = g.wait(context.Background(), over)
-		b.closeGroup(g) // if the disk hangs, the writer may not have taken it yet
+		err = req.wait(context.Background(), stalled)
+		q.closeBatch(req) // if the disk hangs, the writer may not have taken it yet
 	}
 	if err != nil { // the writer may still have the group
-		for i := range g.ops {
-			g.ops[i].done(message.Receipt{Err: err})
+		for i := range req.ops {
+			req.ops[i].callback(message.Receipt{Err: err})
 		}
 		return
 	}
-	for i := range g.ops {
-		g.ops[i].done(g.ops[i].receipt())
+	for i := range req.ops {
+		req.ops[i].callback(req.ops[i].receipt())
 	}
-	clear(g.ops)
-	groups.Put(g)
+	clear(req.ops)
+	requestPool.Put(req)
 }
 
-func (b *inbox) closeGroup(g *request) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.open = slices.DeleteFunc(b.open, func(open *request) bool { return open == g })
+func (q *requestQueue) closeBatch(req *request) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.openBatches = slices.DeleteFunc(q.openBatches, func(other *request) bool { return other == req })
 }
 
-// take returns the requests that wait already, and those that have come since, in the order in
+// takeAll returns the requests that wait already, and those that have come since, in the order in
 // which they are to be written. It closes the groups among them.
-func (b *inbox) take(waiting []*request) (all []*request, closed bool) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	all = append(waiting, b.reqs...)
-	clear(b.reqs)
-	b.reqs = b.reqs[:0]
-	b.open = slices.DeleteFunc(b.open, func(g *request) bool { return !g.asks })
-	overtake(all)
-	return all, b.closed
+func (q *requestQueue) takeAll(waiting []*request) (all []*request, closed bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	all = append(waiting, q.requests...)
+	clear(q.requests)
+	q.requests = q.requests[:0]
+	q.openBatches = slices.DeleteFunc(q.openBatches, func(req *request) bool { return !req.needsKeyLookup })
+	promoteCritical(all)
+	return all, q.closed
 }
 
-// overtake moves the first urgent request to the second place, unless it has the first. So if more
+// promoteCritical moves the first urgent request to the second place, unless it has the first. So if more
 // waits than fits one commit, critical messages take turns with the others, and neither starve.
-func overtake(reqs []*request) {
-	at := slices.IndexFunc(reqs, func(r *request) bool { return r.urgent })
-	if at > 1 {
-		urgent := reqs[at]
-		copy(reqs[2:], reqs[1:at])
-		reqs[1] = urgent
+func promoteCritical(reqs []*request) {
+	i := slices.IndexFunc(reqs, func(r *request) bool { return r.critical })
+	if i > 1 {
+		critical := reqs[i]
+		copy(reqs[2:], reqs[1:i])
+		reqs[1] = critical
 	}
 }
 
-// answer ends the wait for a request.
-func (b *inbox) answer(r *request, err error) {
+// finish ends the wait for a request.
+func (q *requestQueue) finish(r *request, err error) {
 	r.err = err
 	for i := range r.ops {
-		b.keys.release(&r.ops[i])
+		q.keys.release(&r.ops[i])
 	}
 	close(r.done)
 }
 
 // close has the inbox refuse all further requests.
-func (b *inbox) close() {
-	b.mu.Lock()
-	b.closed = true
-	b.mu.Unlock()
-	signal(b.wake)
+func (q *requestQueue) close() {
+	q.mu.Lock()
+	q.closed = true
+	q.mu.Unlock()
+	signal(q.wake)
 }
 
 func isClosed(ch <-chan struct{}) bool {

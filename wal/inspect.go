@@ -19,34 +19,34 @@ import (
 
 // Finding is something that is wrong with a log, such as damaged or missing messages.
 type Finding struct {
-	Where string `json:"where,omitzero"` // the file or the key
-	// First and Last are the numbers of the messages, if these are known.
-	First uint64 `json:"first_seq,omitzero"`
-	Last  uint64 `json:"last_seq,omitzero"`
-	// After and Before are the ids of the nearest messages that can be read, if there are any.
-	After  message.ID `json:"after_id,omitzero"`
-	Before message.ID `json:"before_id,omitzero"`
-	Text   string     `json:"text"`
+	Location string `json:"where,omitzero"` // the file or the key
+	// FirstSeq and Last are the numbers of the messages, if these are known.
+	FirstSeq uint64 `json:"first_seq,omitzero"`
+	LastSeq  uint64 `json:"last_seq,omitzero"`
+	// AfterID and Before are the ids of the nearest messages that can be read, if there are any.
+	AfterID     message.ID `json:"after_id,omitzero"`
+	BeforeID    message.ID `json:"before_id,omitzero"`
+	Description string     `json:"text"`
 }
 
 func (f Finding) String() string {
 	switch {
-	case f.Last != f.First:
-		return fmt.Sprintf("numbers %d to %d: %s", f.First, f.Last, f.Text)
-	case f.First != 0:
-		return fmt.Sprintf("number %d: %s", f.First, f.Text)
-	case f.Where != "":
-		return f.Where + ": " + f.Text
+	case f.LastSeq != f.FirstSeq:
+		return fmt.Sprintf("numbers %d to %d: %s", f.FirstSeq, f.LastSeq, f.Description)
+	case f.FirstSeq != 0:
+		return fmt.Sprintf("number %d: %s", f.FirstSeq, f.Description)
+	case f.Location != "":
+		return f.Location + ": " + f.Description
 	}
-	return f.Text
+	return f.Description
 }
 
-type DamagedError struct {
+type CorruptError struct {
 	Dir      string
 	Findings []Finding
 }
 
-func (e *DamagedError) Error() string {
+func (e *CorruptError) Error() string {
 	var first []string
 	for _, f := range e.Findings[:min(len(e.Findings), 3)] {
 		first = append(first, f.String())
@@ -57,95 +57,95 @@ func (e *DamagedError) Error() string {
 		e.Dir, len(e.Findings), strings.Join(first, "; "))
 }
 
-// highWater says how far the log had certainly come. It has a file of its own, so that a start
+// highWaterMark says how far the log had certainly come. It has a file of its own, so that a start
 // notices if the end of the log is missing.
-type highWater struct {
+type highWaterMark struct {
 	Format int        `json:"format"`
 	Node   uint16     `json:"node"`
 	Seq    uint64     `json:"seq"` // highest durable sequence number
 	ID     message.ID `json:"id"`  // highest durable ID
 }
 
-const highWaterName = "HIGHWATER"
+const highWaterFileName = "HIGHWATER"
 
-func writeHighWater(dir string, node uint16, h head) error {
-	mark := highWater{Format: formatVersion, Node: node, Seq: h.Seq, ID: h.ID}
-	return disk.WriteChecksummedJSON(filepath.Join(dir, highWaterName), mark)
+func writeHighWaterMark(dir string, node uint16, cp checkpoint) error {
+	mark := highWaterMark{Format: formatVersion, Node: node, Seq: cp.Seq, ID: cp.ID}
+	return disk.WriteChecksummedJSON(filepath.Join(dir, highWaterFileName), mark)
 }
 
-// recovered is what inspect has found out about a log.
-type recovered struct {
-	mark  highWater
-	found []Finding
+// inspection is what inspect has found out about a log.
+type inspection struct {
+	highWater highWaterMark
+	findings  []Finding
 
-	head        head
-	times       []moment
-	completions *completions
+	checkpoint  checkpoint
+	timeIndex   []timeIndexEntry
+	completions *completionSet
 
-	there   census // the messages that are not complete
-	lanes   [message.NumPriorities]lane
-	live    uint64       // how many messages are not complete
-	done    []message.ID // the last messages of those blocks that are complete
-	largest int          // size of the largest record that is not complete, in bytes
-	states  int64        // how many messages have been amended
-	room    []byte       // memory for the records of one block
+	present         seqSet // the messages that are not complete
+	queues          [message.NumPriorities]priorityQueue
+	incomplete      uint64       // how many messages are not complete
+	completedBlocks []message.ID // the last messages of those blocks that are complete
+	largestRecord   int          // size of the largest record that is not complete, in bytes
+	stateCount      int64        // how many messages have been amended
+	blockBuf        []byte       // memory for the records of one block
 
 	// Only if the log is to be salvaged:
-	salvage bool
-	known   []message.SeqPosition // the messages that can be read, ascending: they tell when others came
+	salvage  bool
+	readable []message.SeqPosition // the messages that can be read, ascending: they tell when others came
 }
 
 // inspect checks a log that no process has open, and changes nothing. Every message that is not
 // complete must be there, up to the high-water mark at least. What is wrong is in found. With
 // salvage it goes on after damage, to find out what can be saved.
-func inspect(dir string, salvage bool) (*recovered, error) {
-	r := &recovered{
-		completions: &completions{},
-		there:       census{},
-		room:        make([]byte, 2*blockBytes),
+func inspect(dir string, salvage bool) (*inspection, error) {
+	insp := &inspection{
+		completions: &completionSet{},
+		present:     seqSet{},
+		blockBuf:    make([]byte, 2*maxBlockBytes),
 		salvage:     salvage,
 	}
-	err := disk.ReadChecksummedJSON(filepath.Join(dir, highWaterName), &r.mark)
-	marked := err == nil
+	err := disk.ReadChecksummedJSON(filepath.Join(dir, highWaterFileName), &insp.highWater)
+	hasHighWater := err == nil
 	switch {
 	case errors.Is(err, disk.ErrCorrupt):
-		r.find(highWaterName, "%v", err)
+		insp.addFinding(highWaterFileName, "%v", err)
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err
-	case marked && r.mark.Format != formatVersion:
+	case hasHighWater && insp.highWater.Format != formatVersion:
 		return nil, fmt.Errorf("the log in %s has format %d, this program knows %d",
-			dir, r.mark.Format, formatVersion)
+			dir, insp.highWater.Format, formatVersion)
 	}
-	err = badgerfile.CheckDir(context.Background(), dbDir(dir), func(path string, fault error) {
-		r.find(filepath.Base(path), "%v", fault)
+	err = badgerfile.CheckDir(context.Background(), dbDir(dir), func(path string, problem error) {
+		insp.addFinding(filepath.Base(path), "%v", problem)
 	})
-	if err != nil || len(r.found) > 0 && !salvage {
-		return r, err
+	if err != nil || len(insp.findings) > 0 && !salvage {
+		return insp, err
 	}
-	if err := r.read(dbDir(dir)); err != nil {
+	if err := insp.scanDatabase(dbDir(dir)); err != nil {
 		return nil, err
 	}
 	// Open writes the mark before the first message is accepted.
-	if !marked && r.head.Seq > 0 && len(r.found) == 0 {
-		r.find(highWaterName, "it is gone: whether the log is whole can't be told")
+	if !hasHighWater && insp.checkpoint.Seq > 0 && len(insp.findings) == 0 {
+		insp.addFinding(highWaterFileName, "it is gone: whether the log is whole can't be told")
 	}
-	if r.head.Seq < r.mark.Seq {
-		r.find(highWaterName, "the log ends at number %d, and had come to %d by its "+
+	if insp.checkpoint.Seq < insp.highWater.Seq {
+		insp.addFinding(highWaterFileName, "the log ends at number %d, and had come to %d by its "+
 			"high-water mark: the messages between are gone, if they were not complete. "+
 			"A log file (db/*.mem) is missing, or was cut short",
-			r.head.Seq, r.mark.Seq)
+			insp.checkpoint.Seq, insp.highWater.Seq)
 	}
-	return r, nil
+	return insp, nil
 }
 
-func (r *recovered) find(where, format string, args ...any) {
-	r.found = append(r.found, Finding{Where: where, Text: fmt.Sprintf(format, args...)})
+func (insp *inspection) addFinding(location, format string, args ...any) {
+	insp.findings = append(insp.findings, Finding{Location: location, Description: fmt.Sprintf(format, args...)})
 }
 
-// read reads the database: first head, completions and states, then the messages.
-func (r *recovered) read(dir string) error {
+// scanDatabase reads the database: first head, completions and states, then the messages.
+func (insp *inspection) scanDatabase(dir string) error {
 	latest := map[string]badgerfile.Entry{} // the latest version of each key
-	err := badgerfile.ScanFiles(dir, []byte{prefixState}, r.salvage, func(e badgerfile.Entry) {
+	err := badgerfile.ScanFiles(dir, []byte{prefixState}, insp.salvage, func(e badgerfile.Entry) {
 		wanted := e.Key[0] == prefixMeta || e.Key[0] == prefixState
 		if wanted && e.Version >= latest[string(e.Key)].Version {
 			e.Value = bytes.Clone(e.Value)
@@ -158,116 +158,116 @@ func (r *recovered) read(dir string) error {
 	chunks := map[uint64]*bitmap{}
 	for key, e := range latest {
 		if !e.Deleted {
-			r.meta([]byte(key), e.Value, chunks)
+			insp.loadMetadata([]byte(key), e.Value, chunks)
 		}
 	}
-	var lost bool
-	r.completions, lost = adopt(r.head, chunks)
-	if lost {
-		r.find("", "%d messages are complete by the log's count, and %d by their bitmaps: "+
-			"some of these are gone", r.head.Done, r.completions.done)
+	var chunkLost bool
+	insp.completions, chunkLost = loadCompletionSet(insp.checkpoint, chunks)
+	if chunkLost {
+		insp.addFinding("", "%d messages are complete by the log's count, and %d by their bitmaps: "+
+			"some of these are gone", insp.checkpoint.Completed, insp.completions.completed)
 	}
-	err = badgerfile.ScanFiles(dir, nil, r.salvage, func(e badgerfile.Entry) {
+	err = badgerfile.ScanFiles(dir, nil, insp.salvage, func(e badgerfile.Entry) {
 		if e.Key[0] == prefixBlock && !e.Deleted {
-			r.block(e.Key, e.Value, lost)
+			insp.loadBlock(e.Key, e.Value, chunkLost)
 		}
 	})
-	slices.SortFunc(r.known, func(a, b message.SeqPosition) int { return cmp.Compare(a.Seq, b.Seq) })
-	for _, f := range r.completions.missing(r.head.Seq, r.there) {
-		r.found = append(r.found, r.lost(f))
+	slices.SortFunc(insp.readable, func(a, b message.SeqPosition) int { return cmp.Compare(a.Seq, b.Seq) })
+	for _, f := range insp.completions.findMissing(insp.checkpoint.Seq, insp.present) {
+		insp.findings = append(insp.findings, insp.describeLost(f))
 	}
 	return err
 }
 
-// meta takes in a value that is neither a block nor an idempotency key.
-func (r *recovered) meta(key, value []byte, chunks map[uint64]*bitmap) {
+// loadMetadata takes in a value that is neither a block nor an idempotency key.
+func (insp *inspection) loadMetadata(key, value []byte, chunks map[uint64]*bitmap) {
 	var err error
 	switch {
 	case key[0] == prefixState:
-		r.states++
-		_, err = unseal(value, key)
-	case bytes.Equal(key, keyHead):
-		err = decode(value, key, &r.head)
-	case bytes.Equal(key, keyTimes):
-		r.times = make([]moment, max(len(value)-sealSize, 0)/binary.Size(moment{}))
-		err = decode(value, key, r.times)
+		insp.stateCount++
+		_, err = verifyValue(value, key)
+	case bytes.Equal(key, checkpointKey):
+		err = decodeValue(value, key, &insp.checkpoint)
+	case bytes.Equal(key, timeIndexKey):
+		insp.timeIndex = make([]timeIndexEntry, max(len(value)-valueHeaderSize, 0)/binary.Size(timeIndexEntry{}))
+		err = decodeValue(value, key, insp.timeIndex)
 	case len(key) == 10 && key[1] == 'c':
 		b := new(bitmap)
-		if err = decode(value, key, b[:]); err == nil {
+		if err = decodeValue(value, key, b[:]); err == nil {
 			chunks[binary.BigEndian.Uint64(key[2:])] = b
 		}
 	}
 	if err != nil {
-		r.find(fmt.Sprintf("key %q", key), "%v", err)
+		insp.addFinding(fmt.Sprintf("key %q", key), "%v", err)
 	}
 }
 
-// block takes in the messages of a block that are not complete. The same block may come twice, as a
+// loadBlock takes in the messages of a block that are not complete. The same block may come twice, as a
 // log file and the table that was made of it can both be there. doubt means that a chunk of the
 // completions is lost: then no message counts as complete whose chunk is not there.
-func (r *recovered) block(key, value []byte, doubt bool) {
-	all, err := records(r.room, key, value)
+func (insp *inspection) loadBlock(key, value []byte, chunkLost bool) {
+	recs, err := decodeBlock(insp.blockBuf, key, value)
 	if err != nil {
-		r.find(fmt.Sprintf("key % x", key), "%v", err)
+		insp.addFinding(fmt.Sprintf("key % x", key), "%v", err)
 		return
 	}
-	if isCopy(key) {
+	if isReplicaKey(key) {
 		return
 	}
 	complete := true
-	for _, m := range all {
-		if r.salvage {
-			r.known = append(r.known, message.SeqPosition{Seq: m.seq(), ID: m.id()})
+	for _, rec := range recs {
+		if insp.salvage {
+			insp.readable = append(insp.readable, message.SeqPosition{Seq: rec.seq(), ID: rec.id()})
 		}
-		chunk, _ := place(m.seq())
+		chunk, _ := locateSeq(rec.seq())
 		switch {
-		case m.seq() > r.head.Seq:
+		case rec.seq() > insp.checkpoint.Seq:
 			const format = "message %s has number %d, and the log ends at %d"
-			r.find("", format, m.id(), m.seq(), r.head.Seq)
-			if !r.salvage {
+			insp.addFinding("", format, rec.id(), rec.seq(), insp.checkpoint.Seq)
+			if !insp.salvage {
 				continue
 			}
-		case doubt && r.completions.open[chunk] == nil:
-			r.completions.open[chunk] = new(bitmap)
-		case r.completions.isDone(m.seq()):
+		case chunkLost && insp.completions.openChunks[chunk] == nil:
+			insp.completions.openChunks[chunk] = new(bitmap)
+		case insp.completions.isComplete(rec.seq()):
 			continue
 		}
 		complete = false
-		if first := r.there.add(m.seq()); first {
-			r.count(m)
+		if isNew := insp.present.add(rec.seq()); isNew {
+			insp.countIncomplete(rec)
 		}
 	}
 	if complete {
-		r.done = append(r.done, all[len(all)-1].id())
+		insp.completedBlocks = append(insp.completedBlocks, recs[len(recs)-1].id())
 	}
 }
 
-// count takes in a message that is not complete.
-func (r *recovered) count(m record) {
-	r.live++
-	r.largest = max(r.largest, len(m))
-	lane, at := &r.lanes[m.id().Priority()], m.accepted()
-	if lane.onDisk == 0 || at.Node < lane.since {
-		lane.since = at.Node
+// countIncomplete takes in a message that is not complete.
+func (insp *inspection) countIncomplete(rec record) {
+	insp.incomplete++
+	insp.largestRecord = max(insp.largestRecord, len(rec))
+	queue, acceptedAt := &insp.queues[rec.id().Priority()], rec.acceptedAt()
+	if queue.diskOnlyCount == 0 || acceptedAt.Node < queue.oldestOnDisk {
+		queue.oldestOnDisk = acceptedAt.Node
 	}
-	lane.onDisk++
-	if at.Node > r.head.At.Node { // if the head was lost
-		r.head.At = at
+	queue.diskOnlyCount++
+	if acceptedAt.Node > insp.checkpoint.Time.Node { // if the head was lost
+		insp.checkpoint.Time = acceptedAt
 	}
 }
 
-// lost adds to a finding what is known of its lost messages.
-func (r *recovered) lost(f Finding) Finding {
-	f.Text = "accepted, not complete, and not in the log"
-	bySeq := func(k message.SeqPosition, seq uint64) int { return cmp.Compare(k.Seq, seq) }
-	at, _ := slices.BinarySearchFunc(r.known, f.First, bySeq)
-	if at > 0 {
-		f.After = r.known[at-1].ID
-		f.Text += "; accepted after " + f.After.Time().String()
+// describeLost adds to a finding what is known of its lost messages.
+func (insp *inspection) describeLost(f Finding) Finding {
+	f.Description = "accepted, not complete, and not in the log"
+	bySeq := func(pos message.SeqPosition, seq uint64) int { return cmp.Compare(pos.Seq, seq) }
+	i, _ := slices.BinarySearchFunc(insp.readable, f.FirstSeq, bySeq)
+	if i > 0 {
+		f.AfterID = insp.readable[i-1].ID
+		f.Description += "; accepted after " + f.AfterID.Time().String()
 	}
-	if at < len(r.known) {
-		f.Before = r.known[at].ID
-		f.Text += "; accepted before " + f.Before.Time().String()
+	if i < len(insp.readable) {
+		f.BeforeID = insp.readable[i].ID
+		f.Description += "; accepted before " + f.BeforeID.Time().String()
 	}
 	return f
 }

@@ -17,7 +17,7 @@ func holdQuestions(t *testing.T, l *Log) (asked <-chan []message.IdempotencyKey,
 	questions, until := make(chan []message.IdempotencyKey, 1000), make(chan struct{})
 	release = sync.OnceFunc(func() { close(until) })
 	t.Cleanup(release)
-	l.AskFirst(func(keys []message.IdempotencyKey) []message.Receipt {
+	l.SetRemoteKeyLookup(func(keys []message.IdempotencyKey) []message.Receipt {
 		questions <- keys
 		<-until
 		return nil
@@ -38,7 +38,7 @@ func TestAGroupIsOneQuestion(t *testing.T) {
 			m.Priority = message.Normal
 			receipts = append(receipts, submit(l, m))
 		}
-		for range cap(l.inbox.keys.questions) {
+		for range cap(l.queue.keys.lookupSlots) {
 			another()
 			<-asked
 		}
@@ -69,11 +69,11 @@ func TestAnswersOfOthers(t *testing.T) {
 		known := message.Receipt{ID: message.RandomID(at, 9, message.Low), AcceptedAt: at, Replayed: true}
 		refused := message.Receipt{Err: message.ErrIdempotencyMismatch}
 		answers := []message.Receipt{known, {}, refused}
-		l.AskFirst(func(keys []message.IdempotencyKey) []message.Receipt { return answers[:len(keys)] })
+		l.SetRemoteKeyLookup(func(keys []message.IdempotencyKey) []message.Receipt { return answers[:len(keys)] })
 		out := make([]message.Receipt, 4)
 		_ = l.AppendBatch(t.Context(), []*message.Message{testMessage(0), keyed(1), keyed(2), keyed(3)}, out)
-		if out[0].Seq != 1 || out[1] != known || out[2].Seq != 2 || out[3] != refused || l.Waiting() != 2 {
-			t.Errorf("got %+v, and %d messages in the log", out, l.Waiting())
+		if out[0].Seq != 1 || out[1] != known || out[2].Seq != 2 || out[3] != refused || l.QueuedCount() != 2 {
+			t.Errorf("got %+v, and %d messages in the log", out, l.QueuedCount())
 		}
 		answers = nil
 		if r := <-submit(l, keyed(1)); r.Err == nil {
@@ -96,18 +96,18 @@ func TestContest(t *testing.T) {
 		<-asked
 		yields := submit(l, keyed(2))
 		<-asked
-		if r := l.Contest([]message.IdempotencyKey{keyed(1).ScopedIdempotencyKey()}, false)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{keyed(1).ScopedIdempotencyKey()}, false)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("without yield: got %+v, want ErrInProgress", r)
 		}
-		if r := l.Contest([]message.IdempotencyKey{keyed(2).ScopedIdempotencyKey()}, true)[0]; r != (message.Receipt{}) {
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{keyed(2).ScopedIdempotencyKey()}, true)[0]; r != (message.Receipt{}) {
 			t.Errorf("with yield: got %+v, want nothing", r)
 		}
 		release()
 		first := <-stays
-		if r := <-yields; !errors.Is(r.Err, message.ErrIdempotencyInProgress) || l.Waiting() != 1 {
-			t.Errorf("the one that gave way: got %+v, and %d messages in the log", r, l.Waiting())
+		if r := <-yields; !errors.Is(r.Err, message.ErrIdempotencyInProgress) || l.QueuedCount() != 1 {
+			t.Errorf("the one that gave way: got %+v, and %d messages in the log", r, l.QueuedCount())
 		}
-		if r := l.Contest([]message.IdempotencyKey{keyed(1).ScopedIdempotencyKey()}, true)[0]; !r.Replayed || r.ID != first.ID {
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{keyed(1).ScopedIdempotencyKey()}, true)[0]; !r.Replayed || r.ID != first.ID {
 			t.Errorf("when it is written: got %+v, want %+v again", r, first)
 		}
 	})
@@ -129,8 +129,8 @@ func TestRepeatsAtTheSameTime(t *testing.T) {
 				t.Errorf("got %+v, want %+v again", r, first)
 			}
 		}
-		if l.Waiting() != 1 {
-			t.Errorf("%d messages in the log, want 1", l.Waiting())
+		if l.QueuedCount() != 1 {
+			t.Errorf("%d messages in the log, want 1", l.QueuedCount())
 		}
 	})
 }
@@ -148,7 +148,7 @@ func TestNoRepeatBeforeTheSync(t *testing.T) {
 			<-goOn
 		})
 		cfg.commit = func(txn *badger.Txn) error {
-			if claim, _ := get(txn, claimKey(key)); claim != nil {
+			if claim, _ := getValue(txn, idempotencyRecordKey(key)); claim != nil {
 				defer hold()
 			}
 			return txn.Commit()
@@ -156,15 +156,15 @@ func TestNoRepeatBeforeTheSync(t *testing.T) {
 		l := openTest(t, cfg)
 		first := submit(l, keyed(1))
 		<-committed
-		if r, found := l.Repeat(key); !found || !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+		if r, found := l.LookupIdempotencyKey(key); !found || !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("Repeat: got %+v, %v; want ErrInProgress", r, found)
 		}
-		if r := l.Contest([]message.IdempotencyKey{key}, true)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{key}, true)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("Contest: got %+v, want ErrInProgress", r)
 		}
 		close(goOn)
 		want := <-first
-		if r, _ := l.Repeat(key); want.Err != nil || r.ID != want.ID {
+		if r, _ := l.LookupIdempotencyKey(key); want.Err != nil || r.ID != want.ID {
 			t.Errorf("after the sync: got %+v, want %+v again", r, want)
 		}
 	})

@@ -24,7 +24,7 @@ func TestLaneIteratorPassesOverOtherLanes(t *testing.T) {
 						continue
 					}
 					for n := range uint16(3) {
-						id := message.NewID(1<<41+span<<spanBits, n, 7, lane, uint64(n))
+						id := message.NewID(1<<41+span<<timeBucketBits, n, 7, lane, uint64(n))
 						if lane == 2 {
 							want = append(want, id)
 						}
@@ -41,10 +41,10 @@ func TestLaneIteratorPassesOverOtherLanes(t *testing.T) {
 		}
 		err = l.db.View(func(txn *badger.Txn) error {
 			for from := range want {
-				it := newLaneIterator(txn, 2)
+				it := newPriorityIterator(txn, 2)
 				at := from
 				for it.seek(want[from]); it.Valid(); it.next() {
-					if id, err := lastOf(it.Item().Key()); err != nil || at == len(want) || id != want[at] {
+					if id, err := parseBlockKey(it.Item().Key()); err != nil || at == len(want) || id != want[at] {
 						t.Fatalf("from %d: message %d is %s, %v", from, at, id, err)
 					}
 					at++

@@ -27,43 +27,43 @@ type Log struct {
 	failure  atomic.Pointer[error]
 
 	// The parts, each with its own state and lock:
-	inbox    *inbox
+	queue    *requestQueue
 	writer   *writer
 	contents *contents
-	prefetch *prefetch
-	space    *space
-	stall    *stall
+	prefetch *prefetchBuffer
+	space    *spaceMonitor
+	stall    *stallDetector
 
-	duty     chan struct{} // wakes the upkeep; capacity 1
-	stop     context.CancelCauseFunc
-	running  sync.WaitGroup
-	closing  sync.Once
-	closeErr error
+	maintenanceWake chan struct{} // wakes the upkeep; capacity 1
+	stop            context.CancelCauseFunc
+	goroutines      sync.WaitGroup
+	closeOnce       sync.Once
+	closeErr        error
 }
 
 // start makes the parts of a log from what Open has found on disk, and starts their goroutines.
-func (l *Log) start(rec *recovered) {
+func (l *Log) start(insp *inspection) {
 	var ctx context.Context
 	ctx, l.stop = context.WithCancelCause(context.Background())
 	l.limits.Store(&l.cfg.Limits)
-	l.timeline = resume(l.cfg.clock, rec.head.At)
+	l.timeline = resumeTimeline(l.cfg.clock, insp.checkpoint.Time)
 
-	l.inbox = &inbox{wake: make(chan struct{}, 1)}
-	l.contents = newContents(l, rec)
-	l.prefetch = newPrefetch(l, rec, ctx.Done())
-	l.space = &space{log: l}
-	l.stall = newStall(l.cfg)
-	l.writer = newWriter(l, rec.head.ID)
+	l.queue = &requestQueue{wake: make(chan struct{}, 1)}
+	l.contents = newContents(l, insp)
+	l.prefetch = newPrefetch(l, insp, ctx.Done())
+	l.space = &spaceMonitor{log: l}
+	l.stall = newStallDetector(l.cfg)
+	l.writer = newWriter(l, insp.checkpoint.ID)
 
 	// Stats must be right from the start. The upkeep measures again, and logs an error.
 	full, _ := l.space.measure(false)
-	begun := make(chan struct{})
-	l.running.Go(func() { l.contents.count(ctx, l.db, rec.done, begun) })
-	<-begun // what the writer changes is not in that count
-	l.running.Go(l.writer.run)
-	u := &upkeep{log: l}
-	l.running.Go(func() { u.run(ctx, full) })
-	l.running.Go(func() { u.reclaimLoop(ctx) })
+	scanStarted := make(chan struct{})
+	l.goroutines.Go(func() { l.contents.scanBlockSizes(ctx, l.db, insp.completedBlocks, scanStarted) })
+	<-scanStarted // what the writer changes is not in that count
+	l.goroutines.Go(l.writer.run)
+	m := &maintainer{log: l}
+	l.goroutines.Go(func() { m.run(ctx, full) })
+	l.goroutines.Go(func() { m.reclaimLoop(ctx) })
 }
 
 // fail must be called before anything is answered that may be wrong now. From then on the log
@@ -74,8 +74,8 @@ func (l *Log) fail(err error) {
 	}
 	l.cfg.Logger.Error("the log has failed; nothing more is accepted, "+
 		"the process must restart and verify it", "err", err)
-	if l.cfg.Fatal != nil {
-		l.cfg.Fatal(l.Err())
+	if l.cfg.OnFatal != nil {
+		l.cfg.OnFatal(l.Err())
 	}
 }
 
@@ -87,7 +87,7 @@ func (l *Log) Err() error {
 	return nil
 }
 
-func (l *Log) wakeUpkeep() { signal(l.duty) }
+func (l *Log) wakeMaintainer() { signal(l.maintenanceWake) }
 
 // Now is the present moment, by the wall clock and on the log's timeline.
 func (l *Log) Now() message.ClockReading { return l.timeline.now() }
@@ -95,82 +95,82 @@ func (l *Log) Now() message.ClockReading { return l.timeline.now() }
 // Limits returns what is in force.
 func (l *Log) Limits() Limits { return *l.limits.Load() }
 
-// MemTable is larger than configured if a message that waits needs it.
-func (l *Log) MemTable() int64 { return l.cfg.MemTable }
+// MemTableSize is larger than configured if a message that waits needs it.
+func (l *Log) MemTableSize() int64 { return l.cfg.MemTableSize }
 
 // Configure changes the limits. If Capacity shrinks, the messages that are in memory stay there
 // until they are handed out.
 func (l *Log) Configure(limits Limits) {
-	limits = Config{Limits: limits, MemTable: l.cfg.MemTable}.withDefaults().Limits
+	limits = Config{Limits: limits, MemTableSize: l.cfg.MemTableSize}.withDefaults().Limits
 	l.limits.Store(&limits)
 	l.prefetch.configure(limits)
-	l.wakeUpkeep() // the new limits may allow appends again
+	l.wakeMaintainer() // the new limits may allow appends again
 }
 
 // Close commits and answers what was appended before; later calls return ErrClosed. It waits for
 // everybody who still reads, such as a Backup. Closing twice is harmless.
 func (l *Log) Close() error {
-	l.closing.Do(func() { l.closeErr = l.close() })
+	l.closeOnce.Do(func() { l.closeErr = l.close() })
 	return l.closeErr
 }
 
 func (l *Log) close() error {
-	l.inbox.close()
+	l.queue.close()
 	l.stop(message.ErrClosed)
-	l.running.Wait()
-	l.inbox.answering.Wait()
-	marked := writeHighWater(l.cfg.Dir, l.cfg.Node, l.contents.highWater())
+	l.goroutines.Wait()
+	l.queue.callbacks.Wait()
+	highWaterErr := writeHighWaterMark(l.cfg.Dir, l.cfg.Node, l.contents.durableCheckpoint())
 	err := errors.Join(l.db.Close(), l.db.Err())
-	if failed := l.Err(); failed != nil {
+	if failure := l.Err(); failure != nil {
 		// Badger flushes what it has in memory when it closes. That this may have worked now does
 		// not change the error: what the failed write has left on disk is unknown until the next
 		// start has checked it.
-		return errors.Join(failed, marked)
+		return errors.Join(failure, highWaterErr)
 	}
 	if err != nil {
-		return errors.Join(fmt.Errorf("close the log's database: %w", err), marked)
+		return errors.Join(fmt.Errorf("close the log's database: %w", err), highWaterErr)
 	}
-	badgerfile.ReserveBallast(dbDir(l.cfg.Dir), l.cfg.MemTable)
-	return marked
+	badgerfile.ReserveBallast(dbDir(l.cfg.Dir), l.cfg.MemTableSize)
+	return highWaterErr
 }
 
 func dbDir(dir string) string { return filepath.Join(dir, "db") }
 
 // Open opens the log in cfg.Dir, or makes a new one there. First it checks that every message that
-// must be there is there and whole: if not, the error is a *DamagedError, and nothing was changed.
+// must be there is there and whole: if not, the error is a *CorruptError, and nothing was changed.
 // Only one process can have the log open.
 func Open(cfg Config) (*Log, error) {
 	cfg = cfg.withDefaults()
 	if err := os.MkdirAll(dbDir(cfg.Dir), 0o700); err != nil {
 		return nil, fmt.Errorf("make the log's directory: %w", err)
 	}
-	rec, err := cfg.examine()
+	insp, err := cfg.checkBeforeOpen()
 	if err != nil {
 		return nil, err
 	}
-	beforeKill := badgerfile.MemTableSizeBeforeCrash(dbDir(cfg.Dir))
-	forLargest := badgerfile.MinMemTableSize(int64(rec.largest))
-	if least := max(beforeKill, forLargest); least > cfg.MemTable {
-		cfg.MemTable = least
-		cfg.MinFreeDiskBytes = max(cfg.MinFreeDiskBytes, message.Size(cfg.reserve()))
+	sizeBeforeCrash := badgerfile.MemTableSizeBeforeCrash(dbDir(cfg.Dir))
+	sizeForLargest := badgerfile.MinMemTableSize(int64(insp.largestRecord))
+	if minSize := max(sizeBeforeCrash, sizeForLargest); minSize > cfg.MemTableSize {
+		cfg.MemTableSize = minSize
+		cfg.MinFreeDiskBytes = max(cfg.MinFreeDiskBytes, message.Size(cfg.reservedBytes()))
 	}
-	if err := writeHighWater(cfg.Dir, cfg.Node, rec.head); err != nil {
+	if err := writeHighWaterMark(cfg.Dir, cfg.Node, insp.checkpoint); err != nil {
 		return nil, err
 	}
-	l := &Log{cfg: cfg, duty: make(chan struct{}, 1)}
-	options := badgerOptions(dbDir(cfg.Dir), cfg.MemTable)
-	l.db, err = badgerfile.Open(options, cfg.Logger, func(error) { l.wakeUpkeep() })
+	l := &Log{cfg: cfg, maintenanceWake: make(chan struct{}, 1)}
+	options := badgerOptions(dbDir(cfg.Dir), cfg.MemTableSize)
+	l.db, err = badgerfile.Open(options, cfg.Logger, func(error) { l.wakeMaintainer() })
 	if err != nil {
 		return nil, fmt.Errorf("open the log's database: %w", err)
 	}
-	l.start(rec)
+	l.start(insp)
 	return l, nil
 }
 
-// examine checks the log before Badger opens its files, since Badger would drop what is damaged
+// checkBeforeOpen checks the log before Badger opens its files, since Badger would drop what is damaged
 // without a word.
-func (c Config) examine() (*recovered, error) {
-	unlock, err := lockLog(c.Dir)
+func (c Config) checkBeforeOpen() (*inspection, error) {
+	unlock, err := lockWAL(c.Dir)
 	if err != nil {
 		return nil, err
 	}
@@ -183,29 +183,29 @@ func (c Config) examine() (*recovered, error) {
 	if err != nil {
 		return nil, err
 	}
-	if need := openTables * c.MemTable; free < need {
+	if need := memTablesToOpen * c.MemTableSize; free < need {
 		return nil, fmt.Errorf("the disk of %s is full: %d MiB free, "+
 			"%d MiB needed to open the log; free some space, start again",
 			c.Dir, free>>20, need>>20)
 	}
-	rec, err := inspect(c.Dir, false)
+	insp, err := inspect(c.Dir, false)
 	switch {
 	case err != nil:
 		return nil, err
-	case rec.mark.Node != 0 && rec.mark.Node != c.Node: // 0 means there is no log yet
+	case insp.highWater.Node != 0 && insp.highWater.Node != c.Node: // 0 means there is no log yet
 		const advice = "set node back. If the log is there by mistake, " +
 			"move it to where it belongs, or its messages are not delivered; " +
 			"then `forebay restore FILE --component wal` restores this node's"
 		return nil, fmt.Errorf("the log in %s belongs to node %d, "+
-			"the configuration says node %d: %s", c.Dir, rec.mark.Node, c.Node, advice)
-	case len(rec.found) > 0:
-		return nil, &DamagedError{Dir: c.Dir, Findings: rec.found}
+			"the configuration says node %d: %s", c.Dir, insp.highWater.Node, c.Node, advice)
+	case len(insp.findings) > 0:
+		return nil, &CorruptError{Dir: c.Dir, Findings: insp.findings}
 	}
-	return rec, nil
+	return insp, nil
 }
 
-// lockLog takes the lock that a process holds while it has the log open.
-func lockLog(dir string) (unlock func(), err error) {
+// lockWAL takes the lock that a process holds while it has the log open.
+func lockWAL(dir string) (unlock func(), err error) {
 	unlock, err = badgerfile.LockDir(dbDir(dir))
 	switch {
 	case errors.Is(err, fs.ErrNotExist):

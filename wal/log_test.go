@@ -34,7 +34,7 @@ func TestAppendNextCompleteReopen(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		got, err := l.Next(ctx, 1000, 0)
+		got, err := l.NextBatch(ctx, 1000, 0)
 		if err != nil || len(got) != 1000 {
 			t.Fatal(len(got), err)
 		}
@@ -49,12 +49,12 @@ func TestAppendNextCompleteReopen(t *testing.T) {
 			t.Fatal(err)
 		}
 		l = openTest(t, cfg)
-		if s := l.Stats(); l.Waiting() != n-600 || s.LastSeq != n {
+		if s := l.Stats(); l.QueuedCount() != n-600 || s.LastSeq != n {
 			t.Fatalf("%+v", s)
 		}
 		seen := map[message.ID]bool{}
 		for len(seen) < n-600 {
-			got, err := l.Next(ctx, 700, 0)
+			got, err := l.NextBatch(ctx, 700, 0)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -68,7 +68,7 @@ func TestAppendNextCompleteReopen(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if s := l.Stats(); l.Waiting() != 0 || l.contents.live() != 0 {
+		if s := l.Stats(); l.QueuedCount() != 0 || l.contents.totalBlockBytes() != 0 {
 			t.Fatalf("%+v", s)
 		}
 		if err := l.Close(); err != nil {
@@ -81,7 +81,7 @@ func BenchmarkAppend(b *testing.B) {
 	for _, n := range []int{1, 64, 1000, 10000} {
 		b.Run(fmt.Sprintf("appenders=%d", n), func(b *testing.B) {
 			cfg := testConfig(b)
-			cfg.MemTable = 16 << 20
+			cfg.MemTableSize = 16 << 20
 			l := openTest(b, cfg)
 			m := testMessage(1)
 			m.Body = string(make([]byte, 512))
@@ -130,8 +130,8 @@ func TestRecoveryOfManyMessages(t *testing.T) {
 	start := time.Now()
 	l = openTest(t, cfg)
 	t.Logf("%d messages recovered in %v", n, time.Since(start))
-	if l.Waiting() != n {
-		t.Fatalf("%d wait", l.Waiting())
+	if l.QueuedCount() != n {
+		t.Fatalf("%d wait", l.QueuedCount())
 	}
 	closeTest(t, l)
 }

@@ -51,9 +51,9 @@ func TestLostAndCutFilesAreNamed(t *testing.T) {
 	half := func(n int64) int64 { return n / 2 }
 	sst := anyTable(t, dir)
 	for _, loss := range []struct {
-		name string
-		do   func(t *testing.T, dir string)
-		says string
+		name    string
+		do      func(t *testing.T, dir string)
+		content string
 	}{
 		{"table removed", func(t *testing.T, dir string) { removeAll(t, dir, "db/"+sst) }, sst},
 		{"table cut", cut("db/"+sst, half), sst},
@@ -64,9 +64,9 @@ func TestLostAndCutFilesAreNamed(t *testing.T) {
 		{"manifest empty", cut("db/MANIFEST", func(int64) int64 { return 0 }), "MANIFEST"},
 		{"key registry removed", func(t *testing.T, dir string) { removeAll(t, dir, "db/KEYREGISTRY") }, ""},
 		{"value log removed", func(t *testing.T, dir string) { removeAll(t, dir, "db/*.vlog") }, ""},
-		{"high-water mark removed", func(t *testing.T, dir string) { removeAll(t, dir, highWaterName) }, highWaterName},
-		{"high-water mark cut", cut(highWaterName, half), highWaterName},
-		{"high-water mark empty", cut(highWaterName, func(int64) int64 { return 0 }), highWaterName},
+		{"high-water mark removed", func(t *testing.T, dir string) { removeAll(t, dir, highWaterFileName) }, highWaterFileName},
+		{"high-water mark cut", cut(highWaterFileName, half), highWaterFileName},
+		{"high-water mark empty", cut(highWaterFileName, func(int64) int64 { return 0 }), highWaterFileName},
 		{"high-water mark ahead", func(t *testing.T, dir string) {
 			raiseHighWater(t, dir, 5000)
 		}, "had come to 5000"},
@@ -80,8 +80,8 @@ func TestLostAndCutFilesAreNamed(t *testing.T) {
 		t.Run(loss.name, func(t *testing.T) {
 			hurt := crashCopy(t, dir)
 			loss.do(t, hurt)
-			if got := mustBeFoundOrHarmless(t, hurt, "", whole, issued); !strings.Contains(got, loss.says) {
-				t.Errorf("the error is %q, want %q in it", got, loss.says)
+			if got := mustBeFoundOrHarmless(t, hurt, "", whole, issued); !strings.Contains(got, loss.content) {
+				t.Errorf("the error is %q, want %q in it", got, loss.content)
 			}
 		})
 	}
@@ -106,7 +106,7 @@ func anyTable(t *testing.T, dir string) string {
 // raiseHighWater writes a high-water mark at seq.
 func raiseHighWater(t *testing.T, dir string, seq uint64) {
 	t.Helper()
-	if err := writeHighWater(dir, 7, head{Seq: seq}); err != nil {
+	if err := writeHighWaterMark(dir, 7, checkpoint{Seq: seq}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -119,10 +119,10 @@ func TestBlocksThatAreNoneAreNamed(t *testing.T) {
 		seq uint64 // 0 means nothing is in it
 	}{
 		"a short message key":  {[]byte("a\x01short"), 0},
-		"another lane's key":   {append(laneKey(nil, spanOf(id), 2), id[:]...), 1},
-		"no lane's key":        {append(laneKey(nil, spanOf(id), message.NumPriorities), id[:]...), 1},
-		"another span's key":   {append(laneKey(nil, spanOf(id)+1, 1), id[:]...), 1},
-		"no id":                {append(laneKey(nil, 1<<63, 2), bytes.Repeat([]byte{0xff}, 16)...), 0},
+		"another lane's key":   {append(priorityPrefix(nil, timeBucketOf(id), 2), id[:]...), 1},
+		"no lane's key":        {append(priorityPrefix(nil, timeBucketOf(id), message.NumPriorities), id[:]...), 1},
+		"another span's key":   {append(priorityPrefix(nil, timeBucketOf(id)+1, 1), id[:]...), 1},
+		"no id":                {append(priorityPrefix(nil, 1<<63, 2), bytes.Repeat([]byte{0xff}, 16)...), 0},
 		"a number never given": {blockKey(id), 99},
 		"an empty record":      {blockKey(id), 0},
 	} {
@@ -140,12 +140,12 @@ func TestBlocksThatAreNoneAreNamed(t *testing.T) {
 					t.Fatal(err)
 				}
 				closeTest(t, l)
-				var damaged *DamagedError
+				var damaged *CorruptError
 				if _, err := Open(cfg); !errors.As(err, &damaged) {
 					t.Fatalf("%v", err)
 				}
 				s, err := Salvage(cfg.Dir)
-				if err != nil || s.Waiting < 1 {
+				if err != nil || s.Pending < 1 {
 					t.Fatalf("%+v, %v", s, err)
 				}
 				l = openTest(t, cfg)
@@ -174,8 +174,8 @@ func TestARecordThatRoseAgainIsHarmless(t *testing.T) {
 		closeTest(t, l)
 		for range 2 {
 			l = openTest(t, cfg)
-			if l.Waiting() != 8 {
-				t.Fatalf("%d wait", l.Waiting())
+			if l.QueuedCount() != 8 {
+				t.Fatalf("%d wait", l.QueuedCount())
 			}
 			if _, err := l.Lookup(got[0].ID); !errors.Is(err, message.ErrNotFound) {
 				t.Fatal(err)
@@ -194,7 +194,7 @@ func TestSmallerMemtablesAfterAKill(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, highWater := range []bool{true, false} {
 			cfg := testConfig(t)
-			cfg.MemTable = 2 << 20
+			cfg.MemTableSize = 2 << 20
 			l := openTest(t, cfg)
 			want := held{}
 			for i := range 75 {
@@ -204,9 +204,9 @@ func TestSmallerMemtablesAfterAKill(t *testing.T) {
 			dir := crashCopy(t, cfg.Dir)
 			closeTest(t, l)
 			small := cfg
-			small.Dir, small.MemTable = dir, tinyMemTable
+			small.Dir, small.MemTableSize = dir, tinyMemTable
 			if !highWater { // Verify and Salvage must not die of it either
-				removeAll(t, dir, highWaterName)
+				removeAll(t, dir, highWaterFileName)
 				s, err := Verify(dir)
 				if err != nil || len(s.Findings) != 1 {
 					t.Fatalf("%+v, %v", s, err)
@@ -238,7 +238,7 @@ func TestSalvageLeavesAWholeLogAlone(t *testing.T) {
 			t.Fatal(err)
 		}
 		s, err := Verify(dir)
-		if err != nil || len(s.Findings) != 0 || s.Waiting != 100 || s.LastSeq != 100 || s.Node != 7 {
+		if err != nil || len(s.Findings) != 0 || s.Pending != 100 || s.LastSeq != 100 || s.Node != 7 {
 			t.Fatalf("%+v, %v", s, err)
 		}
 		if after := fileSums(t, dir); fmt.Sprint(before) != fmt.Sprint(after) {
@@ -253,41 +253,41 @@ func TestSalvageLeavesAWholeLogAlone(t *testing.T) {
 // TestCompletionsOfALongHistoryIsSmall: numbers in the billions, a few of them open.
 func TestCompletionsOfALongHistoryIsSmall(t *testing.T) {
 	const last = 40_000_000_005
-	c, old := census{}, new(bitmap)
+	c, old := seqSet{}, new(bitmap)
 	c.add(7)
-	for i := range uint64(chunkSeqs) {
+	for i := range uint64(seqsPerChunk) {
 		if i != 6 {
 			old.set(i)
 		}
 	}
 	c.add(last)
-	chunk, bit := place(last)
+	chunk, bit := locateSeq(last)
 	end := new(bitmap)
 	for i := range bit {
 		end.set(i)
 	}
-	l, lost := adopt(head{Seq: last, Done: last - 2}, map[uint64]*bitmap{0: old, chunk: end})
+	l, lost := loadCompletionSet(checkpoint{Seq: last, Completed: last - 2}, map[uint64]*bitmap{0: old, chunk: end})
 	if lost {
 		t.Fatal("a right total is not believed")
 	}
-	if gone := l.missing(last, c); len(gone) > 0 {
+	if gone := l.findMissing(last, c); len(gone) > 0 {
 		t.Errorf("%v are missing", gone)
 	}
-	want := []Finding{{First: 7, Last: 7}, {First: last, Last: last}}
-	if gone := l.missing(last, nil); !slices.Equal(gone, want) {
+	want := []Finding{{FirstSeq: 7, LastSeq: 7}, {FirstSeq: last, LastSeq: last}}
+	if gone := l.findMissing(last, nil); !slices.Equal(gone, want) {
 		t.Errorf("of an empty log %v are missing", gone)
 	}
-	if l.isDone(7) || !l.isDone(8) || !l.isDone(9_000_000_000) || l.isDone(last) || len(l.open) != 2 {
-		t.Fatalf("%d chunks open", len(l.open))
+	if l.isComplete(7) || !l.isComplete(8) || !l.isComplete(9_000_000_000) || l.isComplete(last) || len(l.openChunks) != 2 {
+		t.Fatalf("%d chunks open", len(l.openChunks))
 	}
-	if _, lost := adopt(head{Seq: last, Done: last - 3}, map[uint64]*bitmap{0: old, chunk: end}); !lost {
+	if _, lost := loadCompletionSet(checkpoint{Seq: last, Completed: last - 3}, map[uint64]*bitmap{0: old, chunk: end}); !lost {
 		t.Fatal("a wrong total is believed")
 	}
-	if n := l.issue(); n != last+1 || l.isDone(n) {
+	if n := l.issueSeq(); n != last+1 || l.isComplete(n) {
 		t.Fatal(n)
 	}
-	if _, fresh := l.complete(last); !fresh || l.done != last-1 {
-		t.Fatal(l.done)
+	if _, fresh := l.markComplete(last); !fresh || l.completed != last-1 {
+		t.Fatal(l.completed)
 	}
 }
 
@@ -316,24 +316,24 @@ func TestSalvageOfADamagedBlock(t *testing.T) {
 		path := filepath.Join(dbDir(cfg.Dir), anyTable(t, cfg.Dir))
 		hurt := blockOf(blockKey(taken[2*each-1].ID), taken[each:2*each]...)
 		flip(t, path, int64(bytes.Index(readFile(t, path), hurt)+len(hurt)/2), 0)
-		var damaged *DamagedError
+		var damaged *CorruptError
 		if _, err := Open(cfg); !errors.As(err, &damaged) {
 			t.Fatal(err)
 		}
 		var lost []Finding
 		s, err := Salvage(cfg.Dir)
 		for _, f := range s.Findings {
-			if f.First > 0 {
-				lost = append(lost, Finding{First: f.First, Last: f.Last})
-				if f.After != taken[each-1].ID && !f.After.IsZero() || f.Before != taken[2*each].ID {
+			if f.FirstSeq > 0 {
+				lost = append(lost, Finding{FirstSeq: f.FirstSeq, LastSeq: f.LastSeq})
+				if f.AfterID != taken[each-1].ID && !f.AfterID.IsZero() || f.BeforeID != taken[2*each].ID {
 					t.Errorf("%+v is between others than the last one before it and the next one that can be read", f)
 				}
 			}
 		}
-		if err != nil || s.Lost != each-1 || s.Waiting != each || s.Complete != blocks*each-each {
+		if err != nil || s.Lost != each-1 || s.Pending != each || s.Complete != blocks*each-each {
 			t.Fatalf("%+v, %v", s, err)
 		}
-		if want := []Finding{{First: taken[each+1].Seq, Last: taken[each+3].Seq}}; !slices.Equal(lost, want) {
+		if want := []Finding{{FirstSeq: taken[each+1].Seq, LastSeq: taken[each+3].Seq}}; !slices.Equal(lost, want) {
 			t.Errorf("%v are named as lost, want %v", lost, want)
 		}
 		l = openTest(t, cfg)

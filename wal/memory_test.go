@@ -13,27 +13,27 @@ func TestMemTablesOfWhatWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const large, small = 4 << 20, 1 << 20
 		cfg := testConfig(t)
-		cfg.MemTable, cfg.PrefetchBytes = large, 8<<20
+		cfg.MemTableSize, cfg.PrefetchBytes = large, 8<<20
 		l := openTest(t, cfg)
 		const body = 400 << 10
 		id := mustAppend(t, l, bigMessage(1, body)).ID
-		if body < MaxRecord(small) {
+		if body < MaxRecordSize(small) {
 			t.Fatal("the message fits the small memtables, too")
 		}
 		copied := crashCopy(t, cfg.Dir)
 		closeTest(t, l)
 		for name, dir := range map[string]string{"closed": cfg.Dir, "killed": copied} {
 			cfg := cfg
-			cfg.Dir, cfg.MemTable = dir, small
+			cfg.Dir, cfg.MemTableSize = dir, small
 			l := openTest(t, cfg)
-			if got := l.MemTable(); MaxRecord(got) < body || (got == large) != (name == "killed") {
+			if got := l.MemTableSize(); MaxRecordSize(got) < body || (got == large) != (name == "killed") {
 				t.Errorf("%s: memtables of %d bytes", name, got)
 			}
 			e := drain(t, l)
 			if len(e) != 1 || e[0].ID != id {
 				t.Fatalf("%s: %d messages, want %s", name, len(e), id)
 			}
-			if err := l.Amend(background(), id, []byte("state")); err != nil {
+			if err := l.UpdateState(background(), id, []byte("state")); err != nil {
 				t.Errorf("%s: amend: %v", name, err)
 			}
 			if err := l.Complete(background(), e); err != nil {
@@ -41,7 +41,7 @@ func TestMemTablesOfWhatWaits(t *testing.T) {
 			}
 			closeTest(t, l)
 			l = openTest(t, cfg)
-			if got := l.MemTable(); got != small {
+			if got := l.MemTableSize(); got != small {
 				t.Errorf("%s: memtables of %d bytes after it was closed, want %d", name, got, small)
 			}
 			closeTest(t, l)

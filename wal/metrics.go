@@ -10,39 +10,39 @@ import (
 )
 
 type metrics struct {
-	append prometheus.Histogram
-	batch  prometheus.Histogram
+	commitDuration prometheus.Histogram
+	batchSize      prometheus.Histogram
 }
 
 func newMetrics(l *Log) metrics {
-	auto := promauto.With(l.cfg.Registerer)
+	factory := promauto.With(l.cfg.Registerer)
 	gauge := func(name, help string, labels prometheus.Labels, value func() float64) {
 		opts := prometheus.GaugeOpts{Name: "forebay_wal_" + name, Help: help, ConstLabels: labels}
-		auto.NewGaugeFunc(opts, value)
+		factory.NewGaugeFunc(opts, value)
 	}
-	for lane := range message.Priority(message.NumPriorities) {
+	for priority := range message.Priority(message.NumPriorities) {
 		gauge("backlog_messages", "Messages accepted that the store does not have yet.",
-			prometheus.Labels{"priority": lane.String()},
-			func() float64 { return float64(l.Stats().Backlog[lane]) })
+			prometheus.Labels{"priority": priority.String()},
+			func() float64 { return float64(l.Stats().Backlog[priority]) })
 	}
 	gauge("oldest_age_seconds", "Age of the oldest message that waits or is being stored.", nil,
-		func() float64 { return l.Stats().Oldest.Seconds() })
+		func() float64 { return l.Stats().OldestAge.Seconds() })
 	gauge("disk_bytes", "Allocated size of the log on disk.", nil,
-		func() float64 { return float64(l.space.used.Load()) })
+		func() float64 { return float64(l.space.usedBytes.Load()) })
 	gauge("disk_free_bytes", "Free space of the log's file system.", nil,
-		func() float64 { return float64(l.space.free.Load()) })
-	for use, of := range map[string]func(Uses) int64{
-		"waiting":  func(u Uses) int64 { return u.Waiting },
-		"retained": func(u Uses) int64 { return u.Kept },
-		"replicas": func(u Uses) int64 { return u.Copies },
-		"deleted":  func(u Uses) int64 { return u.Deleted },
+		func() float64 { return float64(l.space.freeBytes.Load()) })
+	for use, bytesOf := range map[string]func(DiskUsage) int64{
+		"waiting":  func(u DiskUsage) int64 { return u.Pending },
+		"retained": func(u DiskUsage) int64 { return u.Retained },
+		"replicas": func(u DiskUsage) int64 { return u.Replicas },
+		"deleted":  func(u DiskUsage) int64 { return u.Reclaimable },
 	} {
 		gauge("used_bytes", "What the log's bytes on disk are used for.",
 			prometheus.Labels{"kind": use},
-			func() float64 { return float64(of(l.contents.uses(l.space.used.Load()))) })
+			func() float64 { return float64(bytesOf(l.contents.diskUsage(l.space.usedBytes.Load()))) })
 	}
 	return metrics{
-		append: auto.NewHistogram(prometheus.HistogramOpts{
+		commitDuration: factory.NewHistogram(prometheus.HistogramOpts{
 			Name:    "forebay_wal_append_duration_seconds",
 			Help:    "Time of one group commit, from gathering to synced.",
 			Buckets: prometheus.ExponentialBuckets(0.0002, 2, 14),
@@ -51,7 +51,7 @@ func newMetrics(l *Log) metrics {
 			NativeHistogramMaxBucketNumber:  160,
 			NativeHistogramMinResetDuration: time.Hour,
 		}),
-		batch: auto.NewHistogram(prometheus.HistogramOpts{
+		batchSize: factory.NewHistogram(prometheus.HistogramOpts{
 			Name:    "forebay_wal_batch_messages",
 			Help:    "Messages accepted in one group commit.",
 			Buckets: prometheus.ExponentialBuckets(1, 2, 14),
@@ -60,13 +60,13 @@ func newMetrics(l *Log) metrics {
 }
 
 // AppendDuration is the histogram of the time of one group commit, in seconds.
-func (l *Log) AppendDuration() prometheus.Metric { return l.writer.metrics.append }
+func (l *Log) AppendDuration() prometheus.Metric { return l.writer.metrics.commitDuration }
 
 type Stats struct {
 	Backlog   [message.NumPriorities]int // how many messages of each lane are not complete
-	Oldest    time.Duration              // age of the oldest of them; 0 if there are none
+	OldestAge time.Duration              // age of the oldest of them; 0 if there are none
 	DiskBytes int64                      // what the log takes of its disk
-	Uses      Uses                       // what that is
+	DiskUsage DiskUsage                  // what that is
 	FreeBytes int64                      // what is left on the file system
 	Full      bool                       // appends are refused for want of disk space
 	LastSeq   uint64                     // highest durable sequence number
@@ -78,14 +78,14 @@ func (l *Log) Stats() Stats {
 	backlog, oldest := l.prefetch.backlog()
 	s := Stats{
 		Backlog:   backlog,
-		DiskBytes: l.space.used.Load(),
-		FreeBytes: l.space.free.Load(),
-		Full:      l.Full(),
-		LastSeq:   l.Issued().Seq,
+		DiskBytes: l.space.usedBytes.Load(),
+		FreeBytes: l.space.freeBytes.Load(),
+		Full:      l.IsFull(),
+		LastSeq:   l.LastIssued().Seq,
 	}
-	s.Uses = l.contents.uses(s.DiskBytes)
+	s.DiskUsage = l.contents.diskUsage(s.DiskBytes)
 	if oldest != message.Never {
-		s.Oldest = max(l.Now().Node.Sub(oldest), 0)
+		s.OldestAge = max(l.Now().Node.Sub(oldest), 0)
 	}
 	return s
 }

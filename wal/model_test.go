@@ -146,11 +146,11 @@ func (m *model) Replay(t *rapid.T) {
 
 func (m *model) Next(t *rapid.T) {
 	n := rapid.SampledFrom([]int{1, 7, 50, 1000}).Draw(t, "max")
-	if m.log.Waiting() == 0 {
+	if m.log.QueuedCount() == 0 {
 		t.Skip("nothing waits")
 	}
 	want := m.nextBatch(n)
-	got, err := m.log.Next(background(), n, 0)
+	got, err := m.log.NextBatch(background(), n, 0)
 	if err != nil || len(got) != len(want) {
 		t.Fatalf("%d messages, want %d: %v", len(got), len(want), err)
 	}
@@ -227,7 +227,7 @@ func (m *model) Complete(t *rapid.T) {
 // taken, or is complete.
 func (m *model) Amend(t *rapid.T) {
 	if len(m.done) > 0 && rapid.IntRange(0, 9).Draw(t, "complete") == 0 {
-		if err := m.log.Amend(background(), rapid.SampledFrom(m.done).Draw(t, "done"), nil); !errors.Is(err, message.ErrNotFound) {
+		if err := m.log.UpdateState(background(), rapid.SampledFrom(m.done).Draw(t, "done"), nil); !errors.Is(err, message.ErrNotFound) {
 			t.Fatalf("amend a complete message: %v", err)
 		}
 	}
@@ -236,7 +236,7 @@ func (m *model) Amend(t *rapid.T) {
 	}
 	id := rapid.SampledFrom(slices.SortedFunc(maps.Keys(m.payload), message.ID.Compare)).Draw(t, "id")
 	m.state[id] = rapid.StringN(0, 50, -1).Draw(t, "state")
-	if err := m.log.Amend(background(), id, []byte(m.state[id])); err != nil {
+	if err := m.log.UpdateState(background(), id, []byte(m.state[id])); err != nil {
 		t.Fatalf("amend %s: %v", id, err)
 	}
 }
@@ -286,21 +286,21 @@ func (m *model) Check(t *rapid.T) {
 			t.Fatalf("look up %s, which is complete: %v", id, err)
 		}
 	}
-	last, taken, waiting := m.log.Stats().LastSeq, len(m.log.prefetch.taken), m.log.Waiting()
+	last, taken, waiting := m.log.Stats().LastSeq, len(m.log.prefetch.inFlight), m.log.QueuedCount()
 	if last != m.seq || taken != len(m.taken) || waiting+taken != len(m.payload) {
 		t.Fatalf("last number %d, %d taken, %d waiting; want %d, %d, and %d in all", last, taken, waiting, m.seq, len(m.taken), len(m.payload))
 	}
-	if n := m.log.prefetch.count; n > m.cfg.Capacity+loadAtLeast {
+	if n := m.log.prefetch.queuedCount; n > m.cfg.Capacity+minLoadCount {
 		t.Fatalf("%d records in memory", n)
 	}
-	if live := m.log.contents.live(); (live == 0) != (len(m.payload) == 0) {
+	if live := m.log.contents.totalBlockBytes(); (live == 0) != (len(m.payload) == 0) {
 		t.Fatalf("%d bytes of %d messages", live, len(m.payload))
 	}
 }
 
 // finish takes what waits, and closes.
 func (m *model) finish(t *rapid.T) {
-	for m.log.Waiting() > 0 {
+	for m.log.QueuedCount() > 0 {
 		m.Next(t)
 	}
 	for lane, w := range m.waiting {

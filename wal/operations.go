@@ -11,42 +11,42 @@ import (
 type opKind uint8
 
 const (
-	opAppend   opKind = iota + 1 // writes a message, and its idempotency key if it has one
-	opComplete                   // marks a message that the store has
-	opAmend                      // writes a state beside a message
-	opAdvance                    // has numbers and ids go on behind the given ones
-	opPad                        // fills the memtable: see fillMemtable
-	opPut                        // writes or deletes a block or state of another log: see copies.go
+	opAppend      opKind = iota + 1 // writes a message, and its idempotency key if it has one
+	opComplete                      // marks a message that the store has
+	opUpdateState                   // writes a state beside a message
+	opAdvance                       // has numbers and ids go on behind the given ones
+	opPad                           // fills the memtable: see fillMemtable
+	opPut                           // writes or deletes a block or state of another log: see copies.go
 )
 
 // op is one change, which is written in one transaction.
 type op struct {
-	kind     opKind
-	lane     message.Priority
-	id       message.ID // opAppend: set by the writer
-	seq      uint64
-	payload  []byte // the message, its state, or the value to put: none deletes the key
-	block    *block // opComplete: where the message is; nil if it was complete before
-	accepted message.ClockReading
-	key      []byte // opAppend: of the claim, if there is one; opPut: of the value
+	kind       opKind
+	priority   message.Priority
+	id         message.ID // opAppend: set by the writer
+	seq        uint64
+	payload    []byte // the message, its state, or the value to put: none deletes the key
+	block      *block // opComplete: where the message is; nil if it was complete before
+	acceptedAt message.ClockReading
+	key        []byte // opAppend: of the claim, if there is one; opPut: of the value
 
 	reservation *reservation          // opAppend: of the idempotency key, if there is one
-	done        func(message.Receipt) // opAppend: of a caller of Submit
+	callback    func(message.Receipt) // opAppend: of a caller of Submit
 
 	// Set by the writer, or by the answer to a question:
 	replayed bool  // id and accepted are those of an earlier message with the same idempotency key
 	err      error // why nothing was written
 }
 
-func (o *op) replay(id message.ID, accepted message.ClockReading) {
-	o.id, o.accepted, o.replayed = id, accepted, true
+func (o *op) markReplayed(id message.ID, accepted message.ClockReading) {
+	o.id, o.acceptedAt, o.replayed = id, accepted, true
 }
 
 func (o *op) receipt() message.Receipt {
 	if o.err != nil {
 		return message.Receipt{Err: o.err}
 	}
-	at := o.accepted.Time()
+	at := o.acceptedAt.Time()
 	return message.Receipt{ID: o.id, Seq: o.seq, AcceptedAt: at, Replayed: o.replayed}
 }
 
@@ -55,7 +55,7 @@ func (o *op) receipt() message.Receipt {
 // If an earlier message of the account had the same IdempotencyKey, within Limits.IdempotencyTTL,
 // nothing is written: the receipt is the earlier one if the fingerprints are equal, and otherwise
 // the error is ErrIdempotencyMismatch. While the earlier message is still being written, it is
-// ErrIdempotencyInProgress. Others may know the key, too: see AskFirst.
+// ErrIdempotencyInProgress. Others may know the key, too: see SetRemoteKeyLookup.
 //
 // Other errors are ErrWALFull, ErrDiskStalled, ErrTooLarge, ErrFailed and ErrClosed. If ctx ends first, or
 // the disk does not answer in time (ErrCommitTimeout), the outcome is unknown: the message may have
@@ -69,28 +69,28 @@ func (l *Log) Append(ctx context.Context, m *message.Message) (message.Receipt, 
 // AppendBatch appends several messages, in order. It fills out, which must be as long as ms, with
 // their receipts: some may have been accepted and others not. An error that concerns all of them is
 // returned, too.
-func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
-	r := newRequest(make([]op, 0, len(ms)))
-	at := make([]int, 0, len(ms)) // for each op, the index of its message
-	for i, m := range ms {
+func (l *Log) AppendBatch(ctx context.Context, msgs []*message.Message, receipts []message.Receipt) error {
+	r := newRequest(make([]op, 0, len(msgs)))
+	msgIndexes := make([]int, 0, len(msgs)) // for each op, the index of its message
+	for i, m := range msgs {
 		var o op
-		err := l.prepare(&o, m)
-		out[i] = message.Receipt{Err: err}
+		err := l.prepareAppend(&o, m)
+		receipts[i] = message.Receipt{Err: err}
 		if err == nil {
 			r.ops = append(r.ops, o)
-			r.asks = r.asks || l.inbox.keys.asksAbout(&o)
-			at = append(at, i)
+			r.needsKeyLookup = r.needsKeyLookup || l.queue.keys.needsRemoteLookup(&o)
+			msgIndexes = append(msgIndexes, i)
 		}
 	}
 	if len(r.ops) == 0 {
 		return nil
 	}
-	err := l.inbox.submit(ctx, r, l.stall.over())
-	for j, i := range at {
+	err := l.queue.submit(ctx, r, l.stall.stalled())
+	for j, i := range msgIndexes {
 		if err != nil {
-			out[i].Err = err
+			receipts[i].Err = err
 		} else {
-			out[i] = r.ops[j].receipt()
+			receipts[i] = r.ops[j].receipt()
 		}
 	}
 	return err
@@ -102,40 +102,40 @@ func (l *Log) AppendBatch(ctx context.Context, ms []*message.Message, out []mess
 // Messages that come while the writer is busy form a group, whose callers are called one after the
 // other. If done waits for something, it holds up the rest of its group, and nobody else.
 func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
-	o := op{done: done}
-	err := l.prepare(&o, m)
+	o := op{callback: done}
+	err := l.prepareAppend(&o, m)
 	if err == nil {
-		err = l.inbox.join(&o, l.stall.over())
+		err = l.queue.addToBatch(&o, l.stall.stalled())
 	}
 	if err != nil {
 		done(message.Receipt{Err: err})
 	}
 }
 
-// maxKey is the most bytes of an account and an idempotency key together. MaxRecord leaves room for
+// maxIdempotencyKeyBytes is the most bytes of an account and an idempotency key together. MaxRecordSize leaves room for
 // them.
-const maxKey = 2048
+const maxIdempotencyKeyBytes = 2048
 
-// prepare encodes the message into o, and reserves its idempotency key.
-func (l *Log) prepare(o *op, m *message.Message) error {
+// prepareAppend encodes the message into o, and reserves its idempotency key.
+func (l *Log) prepareAppend(o *op, m *message.Message) error {
 	switch {
 	case l.failure.Load() != nil:
 		return l.Err()
-	case l.Full():
+	case l.IsFull():
 		return message.ErrWALFull
-	case l.Stalled():
+	case l.IsStalled():
 		return message.ErrDiskStalled
 	}
-	o.kind, o.lane = opAppend, m.Priority
+	o.kind, o.priority = opAppend, m.Priority
 	o.payload = m.AppendEncoded(make([]byte, 0, m.SizeHint()))
-	size, most := recordHead+len(o.payload), MaxRecord(l.cfg.MemTable)
-	if size > most {
-		return fmt.Errorf("%w: %d bytes, at most %d", message.ErrTooLarge, size, most)
+	size, maxSize := recordHeaderSize+len(o.payload), MaxRecordSize(l.cfg.MemTableSize)
+	if size > maxSize {
+		return fmt.Errorf("%w: %d bytes, at most %d", message.ErrTooLarge, size, maxSize)
 	}
 	if m.IdempotencyKey == "" {
 		return nil
 	}
-	return l.inbox.keys.reserve(o, m.ScopedIdempotencyKey())
+	return l.queue.keys.reserve(o, m.ScopedIdempotencyKey())
 }
 
 // Complete removes messages that the store has taken. The entries must come from Next. Completing
@@ -144,51 +144,51 @@ func (l *Log) Complete(ctx context.Context, entries []message.Entry) error {
 	if len(entries) == 0 {
 		return nil
 	}
-	return l.inbox.do(ctx, l.prefetch.completing(entries)...)
+	return l.queue.commitOps(ctx, l.prefetch.completionOps(entries)...)
 }
 
-// Amend writes a new state beside a message, such as that it is canceled. Next and Lookup return it
+// UpdateState writes a new state beside a message, such as that it is canceled. Next and Lookup return it
 // with the message. The error is ErrNotFound if the message is complete or was never here, ErrWALFull,
-// or ErrTooLarge (see MaxState).
-func (l *Log) Amend(ctx context.Context, id message.ID, state []byte) error {
-	if len(state) > MaxState {
+// or ErrTooLarge (see MaxStateSize).
+func (l *Log) UpdateState(ctx context.Context, id message.ID, state []byte) error {
+	if len(state) > MaxStateSize {
 		size := len(state)
 		return fmt.Errorf("%w: message %s has a state of %d bytes", message.ErrTooLarge, id, size)
 	}
-	if l.Full() {
+	if l.IsFull() {
 		return message.ErrWALFull
 	}
 	e, err := l.Lookup(id)
 	if err != nil {
 		return err
 	}
-	return l.inbox.do(ctx, op{kind: opAmend, id: id, seq: e.Seq, lane: id.Priority(), payload: state})
+	return l.queue.commitOps(ctx, op{kind: opUpdateState, id: id, seq: e.Seq, priority: id.Priority(), payload: state})
 }
 
 // SelfCheck is for a watchdog: it has the writer commit and sync, as for a message, and returns an
 // error if that fails or does not happen before ctx ends. On a full disk it is enough that the
 // writer answers.
 func (l *Log) SelfCheck(ctx context.Context) error {
-	if err := l.inbox.do(ctx); err != nil && !errors.Is(err, message.ErrWALFull) {
+	if err := l.queue.commitOps(ctx); err != nil && !errors.Is(err, message.ErrWALFull) {
 		return fmt.Errorf("write self-check: %w", err)
 	}
 	return nil
 }
 
-// NoteStore must be told how far the embedded store has come: by a number that rises with each
+// SetStorePosition must be told how far the embedded store has come: by a number that rises with each
 // change there. The next commit, which follows soon, writes it down: see StorePosition.
-func (l *Log) NoteStore(position uint64) {
-	l.contents.store.Store(position)
-	l.wakeUpkeep()
+func (l *Log) SetStorePosition(position uint64) {
+	l.contents.storePosition.Store(position)
+	l.wakeMaintainer()
 }
 
-// Advance has the next message get a number and an id behind the given ones, if the log has not
+// AdvanceTo has the next message get a number and an id behind the given ones, if the log has not
 // come that far. An older copy of a log must not issue numbers again that messages in the store
 // have: an audit could not see if one of them is missing. The numbers in between count as complete.
-func (l *Log) Advance(ctx context.Context, to message.SeqPosition) error {
-	return l.inbox.do(ctx, op{kind: opAdvance, seq: to.Seq, id: to.ID})
+func (l *Log) AdvanceTo(ctx context.Context, to message.SeqPosition) error {
+	return l.queue.commitOps(ctx, op{kind: opAdvance, seq: to.Seq, id: to.ID})
 }
 
 func (o *op) entry() message.Entry {
-	return message.Entry{ID: o.id, Seq: o.seq, Accepted: o.accepted, Payload: o.payload}
+	return message.Entry{ID: o.id, Seq: o.seq, Accepted: o.acceptedAt, Payload: o.payload}
 }

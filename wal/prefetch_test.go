@@ -23,8 +23,8 @@ func TestPrefetchGivesBackWhatItTook(t *testing.T) {
 		}
 		l.prefetch.mu.Lock()
 		defer l.prefetch.mu.Unlock()
-		if l.prefetch.count != 0 || l.prefetch.bytes != 0 {
-			t.Errorf("%d messages and %d bytes are left in an empty buffer", l.prefetch.count, l.prefetch.bytes)
+		if l.prefetch.queuedCount != 0 || l.prefetch.bytes != 0 {
+			t.Errorf("%d messages and %d bytes are left in an empty buffer", l.prefetch.queuedCount, l.prefetch.bytes)
 		}
 	})
 }
@@ -36,7 +36,7 @@ func TestFewLargeMessagesAreOneBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, size = 10, 10 << 10
 		cfg := testConfig(t)
-		cfg.PrefetchBytes = batchShare * messages * size * 2
+		cfg.PrefetchBytes = batchBytesDivisor * messages * size * 2
 		l := openTest(t, cfg)
 		defer closeTest(t, l)
 		for i := range messages {
@@ -44,7 +44,7 @@ func TestFewLargeMessagesAreOneBatch(t *testing.T) {
 			m.Body = strings.Repeat("x", size)
 			mustAppend(t, l, m)
 		}
-		entries, err := l.Next(t.Context(), 1000, time.Millisecond)
+		entries, err := l.NextBatch(t.Context(), 1000, time.Millisecond)
 		if err != nil || len(entries) != messages {
 			t.Errorf("got %d messages at once, want %d: %v", len(entries), messages, err)
 		}

@@ -48,7 +48,7 @@ func TestProperty02_OverCapacityNothingIsLostOrChanged(t *testing.T) {
 			}
 			var got []message.Entry
 			for len(got) < count && !t.Failed() {
-				some, err := l.Next(background(), batch, 0)
+				some, err := l.NextBatch(background(), batch, 0)
 				if err != nil {
 					r.Fatal(err)
 				}
@@ -88,7 +88,7 @@ func TestProperty06_FullMeansOnDiskOrRefused(t *testing.T) {
 					want[receipt.ID] = m.AppendEncoded(nil)
 				case errors.Is(err, message.ErrWALFull):
 					refused++
-					time.Sleep(upkeepEvery) // the disk is measured again, which may end the rejections
+					time.Sleep(maintenanceInterval) // the disk is measured again, which may end the rejections
 					synctest.Wait()
 				default:
 					r.Fatal(err)
@@ -119,8 +119,8 @@ func TestProperty17_IDsAreUniqueValidAndAscending(t *testing.T) {
 		for range rapid.IntRange(1, 50).Draw(r, "moments") {
 			now := rapid.Uint64Range(1, 1<<41).Draw(r, "now")
 			for i := range rapid.SampledFrom([]int{1, 3, 5000}).Draw(r, "count") {
-				before, lane := w.last, message.Priority(i%message.NumPriorities)
-				id := w.issue(now, lane)
+				before, lane := w.lastID, message.Priority(i%message.NumPriorities)
+				id := w.nextID(now, lane)
 				if id.Compare(before) <= 0 || !id.Valid() || id.Node() != w.log.cfg.Node || id.Priority() != lane {
 					r.Fatalf("%s (node %d, lane %s) after %s", id, id.Node(), id.Priority(), before)
 				}
@@ -129,7 +129,7 @@ func TestProperty17_IDsAreUniqueValidAndAscending(t *testing.T) {
 				}
 			}
 			if rapid.Bool().Draw(r, "restart") {
-				w = writer{log: w.log, last: w.last}
+				w = writer{log: w.log, lastID: w.lastID}
 			}
 		}
 	})
@@ -168,7 +168,7 @@ func TestProperty17_IDsAscendOverRestartsWithTheClockSetBack(t *testing.T) {
 func TestProperty03_AnyLoadIsAnsweredWithinFewCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		cfg.MemTable = 4 << 20
+		cfg.MemTableSize = 4 << 20
 		var commits atomic.Int64
 		hang := make(chan chan struct{}, 1)
 		cfg.commit = func(txn *badger.Txn) error {
@@ -234,10 +234,10 @@ func TestProperty21_HigherLanesFirstThenOrderOfAcceptance(t *testing.T) {
 					}
 				},
 				"next": func(r *rapid.T) {
-					if l.Waiting() == 0 {
+					if l.QueuedCount() == 0 {
 						r.Skip("nothing waits")
 					}
-					got, err := l.Next(background(), rapid.IntRange(1, 150).Draw(r, "max"), 0)
+					got, err := l.NextBatch(background(), rapid.IntRange(1, 150).Draw(r, "max"), 0)
 					if err != nil {
 						r.Fatal(err)
 					}
@@ -286,11 +286,11 @@ func TestProperty21_AStarvingLaneGetsATenth(t *testing.T) {
 			age := rapid.SampledFrom([]time.Duration{29 * time.Second, 31 * time.Second}).Draw(r, "age")
 			clock.advance(age)
 			clock.set(time.Duration(rapid.Int64Range(-1e15, 1e15).Draw(r, "step"))) // which makes nobody wait longer
-			starved := age > starving
+			starved := age > starvationAge
 			fill(400, 0)
 			fill(1, low) // a new one does not make the lane any younger
 			n := rapid.IntRange(10, 300).Draw(r, "max")
-			got, err := l.Next(background(), n, 0)
+			got, err := l.NextBatch(background(), n, 0)
 			if err != nil || len(got) != n {
 				r.Fatal(len(got), err)
 			}
@@ -302,7 +302,7 @@ func TestProperty21_AStarvingLaneGetsATenth(t *testing.T) {
 			}
 			want := 0
 			if starved {
-				want = (n + starvingShare - 1) / starvingShare
+				want = (n + starvationDivisor - 1) / starvationDivisor
 			}
 			if lows != want {
 				r.Fatalf("%d of %d from lane %s, want %d", lows, n, low, want)
@@ -317,7 +317,7 @@ func TestProperty21_AStarvingLaneGetsATenth(t *testing.T) {
 func TestABatchOfLargeMessagesEndsByBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		cfg.MemTable = 4 << 20
+		cfg.MemTableSize = 4 << 20
 		cfg.PrefetchBytes = 4 << 20
 		l := openTest(t, cfg)
 		want := held{}
@@ -326,8 +326,8 @@ func TestABatchOfLargeMessagesEndsByBytes(t *testing.T) {
 			want[mustAppend(t, l, m).ID] = m.AppendEncoded(nil)
 		}
 		var all []message.Entry
-		for l.Waiting() > 0 {
-			got, err := l.Next(t.Context(), 1000, 0)
+		for l.QueuedCount() > 0 {
+			got, err := l.NextBatch(t.Context(), 1000, 0)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -351,24 +351,24 @@ func TestRecordsAtTheLimitAreTakenAndAbovePolitelyRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, memTable := range []int64{1 << 20, 4 << 20, 16 << 20} {
 			cfg := testConfig(t)
-			cfg.MemTable = memTable
+			cfg.MemTableSize = memTable
 			l := openTest(t, cfg)
 			m := testMessage(2)
 			m.IdempotencyKey = string(bytes.Repeat([]byte("k"), 1900))
 			m.Body = ""
-			m.Body = string(bytes.Repeat([]byte("b"), MaxRecord(memTable)-recordHead-len(m.AppendEncoded(nil))-4))
+			m.Body = string(bytes.Repeat([]byte("b"), MaxRecordSize(memTable)-recordHeaderSize-len(m.AppendEncoded(nil))-4))
 			r := mustAppend(t, l, m)
 			m.IdempotencyKey, m.Body = "", m.Body+string(make([]byte, 2000))
 			if _, err := l.Append(t.Context(), m); !errors.Is(err, message.ErrTooLarge) {
 				t.Fatalf("a message above the limit: %v", err)
 			}
-			if err := l.Amend(t.Context(), r.ID, make([]byte, MaxState+1)); !errors.Is(err, message.ErrTooLarge) {
+			if err := l.UpdateState(t.Context(), r.ID, make([]byte, MaxStateSize+1)); !errors.Is(err, message.ErrTooLarge) {
 				t.Fatalf("a state above the limit: %v", err)
 			}
-			if err := l.Amend(t.Context(), r.ID, make([]byte, MaxState)); err != nil {
+			if err := l.UpdateState(t.Context(), r.ID, make([]byte, MaxStateSize)); err != nil {
 				t.Fatalf("record and state at their limits: %v", err)
 			}
-			if e, err := l.Lookup(r.ID); err != nil || len(e.Progress) != MaxState || len(e.Payload) < len(m.Body)-2000 {
+			if e, err := l.Lookup(r.ID); err != nil || len(e.Progress) != MaxStateSize || len(e.Payload) < len(m.Body)-2000 {
 				t.Fatal(len(e.Progress), len(e.Payload), err)
 			}
 			closeTest(t, l)

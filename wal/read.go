@@ -11,38 +11,38 @@ import (
 	"forebay/wal/message"
 )
 
-// read returns the messages of a lane that follow the message from, up to the message to: whole
+// readRange returns the messages of a lane that follow the message from, up to the message to: whole
 // blocks, until it has n messages or about maxBytes; more says that others follow. If a block is
 // damaged, the log fails.
-func (l *Log) read(
+func (l *Log) readRange(
 	p message.Priority, from, to message.ID, n int, maxBytes int64,
-) (found []queued, more bool, err error) {
-	found = make([]queued, 0, n)
+) (found []queuedEntry, more bool, err error) {
+	found = make([]queuedEntry, 0, n)
 	err = l.db.Read(nil, func(txn *badger.Txn) error {
-		it := newLaneIterator(txn, p)
+		it := newPriorityIterator(txn, p)
 		defer it.Close()
 		for it.seek(from); it.Valid(); it.next() {
-			last, err := lastOf(it.Item().Key())
+			lastID, err := parseBlockKey(it.Item().Key())
 			switch {
-			case err == nil && last == from:
+			case err == nil && lastID == from:
 				continue
-			case err == nil && last.Compare(to) > 0:
+			case err == nil && lastID.Compare(to) > 0:
 				return nil
 			case len(found) >= n || maxBytes <= 0:
 				more = true
 				return nil
 			}
-			all, err := readRecords(it.Item())
+			recs, err := readRecords(it.Item())
 			if err != nil {
 				l.fail(err)
 				return err
 			}
-			k := &block{last: last, size: int(it.Item().ValueSize())}
-			for _, m := range all {
-				if !l.contents.completions.isDone(m.seq()) {
-					found = append(found, queued{m.entry(), k})
-					k.left++
-					maxBytes -= int64(len(m))
+			blk := &block{lastID: lastID, size: int(it.Item().ValueSize())}
+			for _, rec := range recs {
+				if !l.contents.completions.isComplete(rec.seq()) {
+					found = append(found, queuedEntry{rec.entry(), blk})
+					blk.incomplete++
+					maxBytes -= int64(len(rec))
 				}
 			}
 		}
@@ -51,32 +51,32 @@ func (l *Log) read(
 	return found, more, err
 }
 
-func readRecords(item *badger.Item) (all []record, err error) {
+func readRecords(item *badger.Item) (recs []record, err error) {
 	err = item.Value(func(value []byte) (err error) {
-		all, err = records(nil, item.Key(), value)
+		recs, err = decodeBlock(nil, item.Key(), value)
 		return err
 	})
-	return all, err
+	return recs, err
 }
 
-// addStates adds to each message the state that Amend has written beside it.
-func (l *Log) addStates(entries []message.Entry) error {
-	if len(entries) == 0 || l.contents.states.Load() == 0 {
+// loadStates adds to each message the state that Amend has written beside it.
+func (l *Log) loadStates(entries []message.Entry) error {
+	if len(entries) == 0 || l.contents.stateCount.Load() == 0 {
 		return nil
 	}
 	return l.db.Read(nil, func(txn *badger.Txn) (err error) {
 		for i := range entries {
-			err = errors.Join(err, addState(txn, &entries[i]))
+			err = errors.Join(err, loadState(txn, &entries[i]))
 		}
 		return err
 	})
 }
 
-func addState(txn *badger.Txn, e *message.Entry) error {
+func loadState(txn *badger.Txn, e *message.Entry) error {
 	k := stateKey(e.ID)
-	value, err := get(txn, k)
+	value, err := getValue(txn, k)
 	if value != nil {
-		e.Progress, err = unseal(value, k)
+		e.Progress, err = verifyValue(value, k)
 	}
 	if err != nil {
 		return fmt.Errorf("read the state of message %s: %w", e.ID, err)
@@ -87,25 +87,25 @@ func addState(txn *badger.Txn, e *message.Entry) error {
 // Lookup returns a message with its latest state, also one that another node has accepted and this
 // one has a copy of. It is ErrNotFound once it is complete.
 func (l *Log) Lookup(id message.ID) (e message.Entry, err error) {
-	lane, own := id.Priority(), id.Node() == l.cfg.Node
-	if !own {
-		lane += copyLanes
+	priority, isLocal := id.Priority(), id.Node() == l.cfg.Node
+	if !isLocal {
+		priority += replicaPriorityOffset
 	}
-	err = l.db.Read(l.stall.over(), func(txn *badger.Txn) error {
-		it := newLaneIterator(txn, lane)
+	err = l.db.Read(l.stall.stalled(), func(txn *badger.Txn) error {
+		it := newPriorityIterator(txn, priority)
 		defer it.Close()
 		it.seek(id)
 		if !it.Valid() {
 			return message.ErrNotFound
 		}
-		all, err := readRecords(it.Item())
+		recs, err := readRecords(it.Item())
 		if err != nil {
 			return fmt.Errorf("look up message %s: %w", id, err)
 		}
-		for _, m := range all {
-			if m.id() == id && !(own && l.contents.completions.isDone(m.seq())) {
-				e = m.entry()
-				return addState(txn, &e)
+		for _, rec := range recs {
+			if rec.id() == id && !(isLocal && l.contents.completions.isComplete(rec.seq())) {
+				e = rec.entry()
+				return loadState(txn, &e)
 			}
 		}
 		return message.ErrNotFound
@@ -113,21 +113,21 @@ func (l *Log) Lookup(id message.ID) (e message.Entry, err error) {
 	return e, err
 }
 
-// Find returns the messages whose payloads match. It reads the whole log, so it is only for what is
+// FindByPayload returns the messages whose payloads match. It reads the whole log, so it is only for what is
 // seldom asked. match must not keep the payload. If a block is damaged, the log fails.
-func (l *Log) Find(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error) {
+func (l *Log) FindByPayload(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error) {
 	var found []message.ID
-	blocks, err := l.Blocks()
-	for _, last := range blocks[l.cfg.Node] {
-		entries, _, damage := l.Block(last)
-		if errors.Is(damage, errDamaged) {
-			l.fail(damage)
+	blocks, err := l.ListBlocks()
+	for _, lastID := range blocks[l.cfg.Node] {
+		entries, _, readErr := l.ReadBlock(lastID)
+		if errors.Is(readErr, errCorrupt) {
+			l.fail(readErr)
 		}
-		if err = cmp.Or(damage, context.Cause(ctx)); err != nil {
+		if err = cmp.Or(readErr, context.Cause(ctx)); err != nil {
 			return nil, fmt.Errorf("search the log: %w", err)
 		}
 		for _, e := range entries {
-			if match(e.Payload) && !l.contents.completions.isDone(e.Seq) {
+			if match(e.Payload) && !l.contents.completions.isComplete(e.Seq) {
 				found = append(found, e.ID)
 			}
 		}

@@ -13,19 +13,19 @@ import (
 	"forebay/wal/message"
 )
 
-// copyLanes is added to the lane of a block that is a copy of another node's. So Next hands out
+// replicaPriorityOffset is added to the lane of a block that is a copy of another node's. So Next hands out
 // none of its messages: package copies of the appliance decides what happens to them.
-const copyLanes = message.NumPriorities
+const replicaPriorityOffset = message.NumPriorities
 
-func isCopy(key []byte) bool {
-	return len(key) == blockKeySize && key[0] == prefixBlock && key[laneAt] >= copyLanes
+func isReplicaKey(key []byte) bool {
+	return len(key) == blockKeySize && key[0] == prefixBlock && key[priorityOffset] >= replicaPriorityOffset
 }
 
-// here returns the key that a block has in this log: its own, or that of a copy.
-func (l *Log) here(last message.ID) []byte {
-	key := blockKey(last)
-	if last.Node() != l.cfg.Node {
-		key[laneAt] += copyLanes
+// localBlockKey returns the key that a block has in this log: its own, or that of a copy.
+func (l *Log) localBlockKey(lastID message.ID) []byte {
+	key := blockKey(lastID)
+	if lastID.Node() != l.cfg.Node {
+		key[priorityOffset] += replicaPriorityOffset
 	}
 	return key
 }
@@ -41,95 +41,97 @@ func appendChange(dst, key, value []byte) []byte {
 
 // cutChange decodes the first of some changes. ok is false if it is cut short.
 func cutChange(changes []byte) (key, value, rest []byte, ok bool) {
-	lengthAt := 1 + int(changes[0])
-	valueAt := lengthAt + 4
-	if len(changes) < valueAt {
+	lengthOffset := 1 + int(changes[0])
+	valueOffset := lengthOffset + 4
+	if len(changes) < valueOffset {
 		return nil, nil, nil, false
 	}
-	end := valueAt + int(binary.BigEndian.Uint32(changes[lengthAt:]))
+	end := valueOffset + int(binary.BigEndian.Uint32(changes[lengthOffset:]))
 	if len(changes) < end {
 		return nil, nil, nil, false
 	}
-	return changes[1:lengthAt], changes[valueAt:end:end], changes[end:], true
+	return changes[1:lengthOffset], changes[valueOffset:end:end], changes[end:], true
 }
 
-// AppendForget adds a change that deletes the block whose last message has this ID.
-func AppendForget(b []byte, last message.ID) []byte { return appendChange(b, blockKey(last), nil) }
+// AppendBlockDeletion adds a change that deletes the block whose last message has this ID.
+func AppendBlockDeletion(dst []byte, lastID message.ID) []byte {
+	return appendChange(dst, blockKey(lastID), nil)
+}
 
-// WriteCopies makes changes that another node sends, and returns once they are synced. The other
+// ApplyReplicaChanges makes changes that another node sends, and returns once they are synced. The other
 // node's timeline is behind this one's by ahead. If the disk is full, only the deletions are made,
 // and the error is ErrWALFull.
-func (l *Log) WriteCopies(
-	ctx context.Context, node uint16, ahead time.Duration, changes []byte,
+func (l *Log) ApplyReplicaChanges(
+	ctx context.Context, node uint16, clockOffset time.Duration, changes []byte,
 ) error {
 	var ops []op
-	var full error
+	var errFull error
 	for len(changes) > 0 {
 		key, value, rest, ok := cutChange(changes)
 		if !ok {
-			return fmt.Errorf("%w: the changes of node %d are cut short", errDamaged, node)
+			return fmt.Errorf("%w: the changes of node %d are cut short", errCorrupt, node)
 		}
 		changes = rest
-		o, err := l.change(ahead, key, value)
+		o, err := l.changeToOp(clockOffset, key, value)
 		if err != nil {
 			return fmt.Errorf("copy the log of node %d: %w", node, err)
 		}
-		if len(o.payload) > 0 && l.Full() {
-			full = message.ErrWALFull
+		if len(o.payload) > 0 && l.IsFull() {
+			errFull = message.ErrWALFull
 			continue
 		}
 		ops = append(ops, o)
 	}
-	return cmp.Or(l.inbox.do(ctx, ops...), full)
+	return cmp.Or(l.queue.commitOps(ctx, ops...), errFull)
 }
 
-// change checks a change and converts its times to this log's timeline. A value that is too large
+// changeToOp checks a change and converts its times to this log's timeline. A value that is too large
 // for this log's tables is refused: Badger would write it to a file that is not synced.
-func (l *Log) change(ahead time.Duration, key, value []byte) (o op, err error) {
-	block := len(key) == blockKeySize && key[0] == prefixBlock
-	state := len(key) == 1+idSize && key[0] == prefixState
-	if !block && !state || message.ID(key[len(key)-idSize:]).Node() == l.cfg.Node {
-		return o, fmt.Errorf("%w: key % x", errDamaged, key)
+func (l *Log) changeToOp(clockOffset time.Duration, key, value []byte) (o op, err error) {
+	isBlock := len(key) == blockKeySize && key[0] == prefixBlock
+	isState := len(key) == 1+idSize && key[0] == prefixState
+	if !isBlock && !isState || message.ID(key[len(key)-idSize:]).Node() == l.cfg.Node {
+		return o, fmt.Errorf("%w: key % x", errCorrupt, key)
 	}
-	if len(value) > MaxRecord(l.cfg.MemTable)+1024 {
+	if len(value) > MaxRecordSize(l.cfg.MemTableSize)+1024 {
 		return o, message.ErrTooLarge
 	}
 	o = op{kind: opPut, key: key, payload: value}
-	if block {
-		o.key = l.here(message.ID(key[laneAt+1:]))
+	if isBlock {
+		o.key = l.localBlockKey(message.ID(key[priorityOffset+1:]))
 	}
 	if len(value) == 0 {
 		return o, nil
 	}
-	if _, err := unseal(value, key); err != nil {
+	if _, err := verifyValue(value, key); err != nil {
 		return o, err
 	}
-	if !block || ahead.Abs() < time.Second { // no message lives noticeably longer for that
+	if !isBlock || clockOffset.Abs() < time.Second { // no message lives noticeably longer for that
 		return o, nil
 	}
-	all, err := records(nil, key, value)
-	var moved []byte
-	for _, r := range all {
+	recs, err := decodeBlock(nil, key, value)
+	var shifted []byte
+	for _, r := range recs {
 		e := r.entry()
-		e.Accepted.Node = e.Accepted.Node.Add(ahead)
-		moved = appendRecord(moved, e)
+		e.Accepted.Node = e.Accepted.Node.Add(clockOffset)
+		shifted = appendRecord(shifted, e)
 	}
-	o.payload = pack(nil, key, moved)
+	o.payload = encodeBlock(nil, key, shifted)
 	return o, err
 }
 
-// put writes or deletes a block or a state. With a block, the states of its messages are deleted,
+// applyPut writes or deletes a block or a state. With a block, the states of its messages are deleted,
 // too.
-func (w *writer) put(b *batch, o *op) {
-	old, err := get(b.txn, o.key)
-	b.note(err)
+func (w *writer) applyPut(b *batch, o *op) {
+	old, err := getValue(b.txn, o.key)
+	b.recordError(err)
 	if o.key[0] == prefixBlock {
-		grown := int64(len(o.payload) - len(old))
-		w.contents.liveBytes.Add(grown)
-		if isCopy(o.key) {
-			w.contents.copiedBytes.Add(grown)
+		sizeDelta := int64(len(o.payload) - len(old))
+		w.contents.liveBytes.Add(sizeDelta)
+		if isReplicaKey(o.key) {
+			w.contents.replicaBytes.Add(sizeDelta)
 		} else {
-			w.contents.keptBytes.Add(grown) // see Drop
+			w.contents.retainedBytes.Add(sizeDelta) // see Drop
 		}
 	}
 	switch {
@@ -137,54 +139,54 @@ func (w *writer) put(b *batch, o *op) {
 	case len(o.payload) > 0:
 		b.set(o.key, o.payload)
 		if o.key[0] == prefixState && old == nil {
-			w.contents.states.Add(1)
+			w.contents.stateCount.Add(1)
 		}
 	case old != nil:
 		b.delete(o.key)
-		if w.contents.states.Load() == 0 {
+		if w.contents.stateCount.Load() == 0 {
 			return
 		}
-		all, err := records(nil, o.key, old)
-		b.note(err)
-		for _, r := range all {
+		recs, err := decodeBlock(nil, o.key, old)
+		b.recordError(err)
+		for _, r := range recs {
 			w.deleteState(b, r.id())
 		}
 	}
 }
 
-// Blocks returns all blocks of this log, by the nodes that wrote them. A block is named by the ID
+// ListBlocks returns all blocks of this log, by the nodes that wrote them. A block is named by the ID
 // of its last message.
-func (l *Log) Blocks() (all map[uint16][]message.ID, err error) {
-	all = map[uint16][]message.ID{}
+func (l *Log) ListBlocks() (byNode map[uint16][]message.ID, err error) {
+	byNode = map[uint16][]message.ID{}
 	err = l.db.Read(nil, func(txn *badger.Txn) error {
-		it := allBlocks(txn)
+		it := newBlockIterator(txn)
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
-			last := message.ID(it.Item().Key()[laneAt+1:])
-			all[last.Node()] = append(all[last.Node()], last)
+			lastID := message.ID(it.Item().Key()[priorityOffset+1:])
+			byNode[lastID.Node()] = append(byNode[lastID.Node()], lastID)
 		}
 		return nil
 	})
-	return all, err
+	return byNode, err
 }
 
-// Block reads a block: its messages, complete or not, and the changes that make a copy of it. Both
+// ReadBlock reads a block: its messages, complete or not, and the changes that make a copy of it. Both
 // are empty if the block is gone.
-func (l *Log) Block(last message.ID) (entries []message.Entry, changes []byte, err error) {
+func (l *Log) ReadBlock(lastID message.ID) (entries []message.Entry, changes []byte, err error) {
 	err = l.db.Read(nil, func(txn *badger.Txn) error {
-		value, err := get(txn, l.here(last))
+		value, err := getValue(txn, l.localBlockKey(lastID))
 		if value == nil {
 			return err
 		}
-		all, err := records(nil, blockKey(last), value)
-		changes = appendChange(nil, blockKey(last), value)
-		for _, m := range all {
-			e := m.entry()
-			if l.contents.states.Load() > 0 {
-				err = cmp.Or(err, addState(txn, &e))
+		recs, err := decodeBlock(nil, blockKey(lastID), value)
+		changes = appendChange(nil, blockKey(lastID), value)
+		for _, rec := range recs {
+			e := rec.entry()
+			if l.contents.stateCount.Load() > 0 {
+				err = cmp.Or(err, loadState(txn, &e))
 			}
 			if k := stateKey(e.ID); len(e.Progress) > 0 {
-				changes = appendChange(changes, k, encode(k, e.Progress))
+				changes = appendChange(changes, k, encodeValue(k, e.Progress))
 			}
 			entries = append(entries, e)
 		}
@@ -193,24 +195,24 @@ func (l *Log) Block(last message.ID) (entries []message.Entry, changes []byte, e
 	return entries, changes, err
 }
 
-// Done returns the blocks that have become complete since the last call. With Config.Keep they stay
+// TakeCompletedBlocks returns the blocks that have become complete since the last call. With Config.Keep they stay
 // in the log until Drop.
-func (l *Log) Done() (blocks []message.ID) {
+func (l *Log) TakeCompletedBlocks() (blocks []message.ID) {
 	c := l.contents
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	blocks, c.done = c.done, nil
+	blocks, c.completedBlocks = c.completedBlocks, nil
 	return blocks
 }
 
-// Drop deletes blocks that were kept, or are copies.
-func (l *Log) Drop(ctx context.Context, blocks []message.ID) error {
+// DeleteBlocks deletes blocks that were kept, or are copies.
+func (l *Log) DeleteBlocks(ctx context.Context, blocks []message.ID) error {
 	if len(blocks) == 0 {
 		return nil
 	}
 	ops := make([]op, len(blocks))
-	for i, last := range blocks {
-		ops[i] = op{kind: opPut, key: l.here(last)}
+	for i, lastID := range blocks {
+		ops[i] = op{kind: opPut, key: l.localBlockKey(lastID)}
 	}
-	return l.inbox.do(ctx, ops...)
+	return l.queue.commitOps(ctx, ops...)
 }

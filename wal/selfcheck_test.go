@@ -23,7 +23,7 @@ func TestSelfCheckLeavesNothing(t *testing.T) {
 					t.Fatalf("round %d: %v", round, err)
 				}
 			}
-			if s := l.Stats(); s.LastSeq != 0 || l.Waiting() != 0 || l.contents.live() != 0 {
+			if s := l.Stats(); s.LastSeq != 0 || l.QueuedCount() != 0 || l.contents.totalBlockBytes() != 0 {
 				t.Errorf("round %d: after self-checks the log says %+v", round, s)
 			}
 			if err := l.Close(); err != nil {

@@ -51,8 +51,8 @@ func TestHungDisk(t *testing.T) {
 					}
 				}
 			}
-			if !errors.Is(err, message.ErrCommitTimeout) || !l.Stalled() {
-				t.Fatalf("%s, of a disk that hangs: %v, stalled %v", way, err, l.Stalled())
+			if !errors.Is(err, message.ErrCommitTimeout) || !l.IsStalled() {
+				t.Fatalf("%s, of a disk that hangs: %v, stalled %v", way, err, l.IsStalled())
 			}
 			for range 100 {
 				if _, err := l.Append(patience, testMessage(4)); !errors.Is(err, message.ErrDiskStalled) {
@@ -64,7 +64,7 @@ func TestHungDisk(t *testing.T) {
 			}
 			close(until)
 			synctest.Wait()
-			if l.Stalled() {
+			if l.IsStalled() {
 				t.Fatalf("%s: the log is still stalled after the commit has ended", way)
 			}
 		}
@@ -83,16 +83,16 @@ func TestHungDisk(t *testing.T) {
 // the limit, is left alone; one that is late counts as such until it ends.
 func TestSlowDiskIsNoHungOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newStall(Config{CommitLimit: time.Second}.withDefaults())
+		l := newStallDetector(Config{CommitTimeout: time.Second}.withDefaults())
 		for _, took := range []time.Duration{time.Second - 1, time.Second - 1, time.Minute, time.Second - 1} {
-			l.begin()
+			l.beginCommit()
 			time.Sleep(took)
 			synctest.Wait()
-			if late := took > time.Second; isClosed(l.over()) != late {
+			if late := took > time.Second; isClosed(l.stalled()) != late {
 				t.Errorf("after %v the writer is late: %v", took, !late)
 			}
-			l.end()
-			if isClosed(l.over()) {
+			l.endCommit()
+			if isClosed(l.stalled()) {
 				t.Error("the writer is late after its end")
 			}
 			time.Sleep(time.Minute) // it rests

@@ -27,11 +27,11 @@ func TestKilledWhileAFileWasMade(t *testing.T) {
 				t.Fatal(err)
 			}
 			s, err := Verify(cfg.Dir)
-			if err != nil || s.Waiting != 1 {
+			if err != nil || s.Pending != 1 {
 				t.Fatalf("verify: %+v %v", s, err)
 			}
-			if l = openTest(t, cfg); l.Waiting() != 1 {
-				t.Fatalf("%d wait, want 1", l.Waiting())
+			if l = openTest(t, cfg); l.QueuedCount() != 1 {
+				t.Fatalf("%d wait, want 1", l.QueuedCount())
 			}
 		}
 	})

@@ -62,15 +62,15 @@ func TestWhoWaitsIsAppendedTogether(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		cfg.MemTable = 4 << 20
+		cfg.MemTableSize = 4 << 20
 		disk := newHeldDisk(&cfg)
 		l := openTest(t, cfg)
 		_, release := disk.hold(t, l)
 		var receipts []<-chan message.Receipt
-		for i := range 2 * groupMessages {
+		for i := range 2 * maxBatchMessages {
 			receipts = append(receipts, submit(l, testMessage(i)))
 		}
-		if n := len(l.inbox.reqs); n != 3 {
+		if n := len(l.queue.requests); n != 3 {
 			t.Errorf("there are %d groups, want one of critical messages and two of others", n)
 		}
 		release()
@@ -105,7 +105,7 @@ func TestTheWriterWaitsForNoCaller(t *testing.T) {
 			t.Error(r.Err)
 		}
 		go func() {
-			l.running.Wait()
+			l.goroutines.Wait()
 			close(leave)
 		}()
 		closeTest(t, l)
@@ -131,7 +131,7 @@ func TestCriticalMessagesOvertake(t *testing.T) {
 		_, release := disk.hold(t, l)
 		seqs := func(p message.Priority) func() []uint64 {
 			var receipts []<-chan message.Receipt
-			for range 4 * groupMessages {
+			for range 4 * maxBatchMessages {
 				receipts = append(receipts, submit(l, bigMessage(int(p), 300)))
 			}
 			return func() (all []uint64) {
@@ -144,11 +144,11 @@ func TestCriticalMessagesOvertake(t *testing.T) {
 		waitNormal, waitCritical := seqs(message.Normal), seqs(message.Critical)
 		release()
 		normal, critical := waitNormal(), waitCritical()
-		if critical[0] > normal[groupMessages] {
+		if critical[0] > normal[maxBatchMessages] {
 			t.Errorf("the first critical message has number %d: it waited for others", critical[0])
 		}
-		if normal[groupMessages] > critical[groupMessages] {
-			t.Errorf("a normal message has number %d: it had no turn", normal[groupMessages])
+		if normal[maxBatchMessages] > critical[maxBatchMessages] {
+			t.Errorf("a normal message has number %d: it had no turn", normal[maxBatchMessages])
 		}
 	})
 }
@@ -166,8 +166,8 @@ func TestSubmitToAHungDisk(t *testing.T) {
 		time.Sleep(time.Second)
 		second := submit(l, testMessage(1))
 		for _, receipt := range []<-chan message.Receipt{first, second} {
-			if r := <-receipt; !errors.Is(r.Err, message.ErrCommitTimeout) || time.Since(start) != l.cfg.CommitLimit {
-				t.Errorf("got %+v after %v, want ErrUnanswered after %v", r, time.Since(start), l.cfg.CommitLimit)
+			if r := <-receipt; !errors.Is(r.Err, message.ErrCommitTimeout) || time.Since(start) != l.cfg.CommitTimeout {
+				t.Errorf("got %+v after %v, want ErrUnanswered after %v", r, time.Since(start), l.cfg.CommitTimeout)
 			}
 		}
 		if r := <-submit(l, testMessage(1)); !errors.Is(r.Err, message.ErrDiskStalled) {

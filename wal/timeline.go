@@ -24,15 +24,15 @@ func systemClock() func() (time.Time, time.Duration) {
 	}
 }
 
-// resume continues the timeline from the last reading on disk, or begins one if that is zero. If
+// resumeTimeline continues the timeline from the last reading on disk, or begins one if that is zero. If
 // the wall clock has been set back since, no time counts as passed.
-func resume(clock func() (time.Time, time.Duration), last message.ClockReading) timeline {
+func resumeTimeline(clock func() (time.Time, time.Duration), last message.ClockReading) timeline {
 	wall, elapsed := clock()
-	at := message.Instant(wall.UnixMilli())
+	instant := message.Instant(wall.UnixMilli())
 	if last != (message.ClockReading{}) {
-		at = last.Node + message.Instant(max(wall.UnixMilli()-last.Wall, 0))
+		instant = last.Node + message.Instant(max(wall.UnixMilli()-last.Wall, 0))
 	}
-	return timeline{clock: clock, start: at.Add(-elapsed)}
+	return timeline{clock: clock, start: instant.Add(-elapsed)}
 }
 
 func (t *timeline) now() message.ClockReading {

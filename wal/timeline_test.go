@@ -49,7 +49,7 @@ func (c *movedClock) set(by time.Duration) {
 func TestTheTimelineMeasuresWhatPassed(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		c := &movedClock{wall: time.UnixMilli(rapid.Int64Range(1<<40, 1<<42).Draw(r, "wall"))}
-		line := resume(c.read, message.ClockReading{})
+		line := resumeTimeline(c.read, message.ClockReading{})
 		begun, passed := line.now().Node, time.Duration(0)
 		for range rapid.IntRange(1, 30).Draw(r, "events") {
 			d := time.Duration(rapid.Int64Range(0, 1e9).Draw(r, "ms")) * time.Millisecond
@@ -64,11 +64,11 @@ func TestTheTimelineMeasuresWhatPassed(t *testing.T) {
 				c.advance(d)
 				passed += d
 				c.elapsed = time.Duration(rapid.Int64Range(0, 1e9).Draw(r, "elapsed")) * time.Millisecond // another process, another origin
-				line = resume(c.read, last)
+				line = resumeTimeline(c.read, last)
 			case "restart with the clock set back":
 				last := line.now()
 				c.set(-d)
-				line = resume(c.read, last)
+				line = resumeTimeline(c.read, last)
 			}
 			now := line.now()
 			if got := now.Node.Sub(begun); got != passed {
@@ -91,7 +91,7 @@ func TestFirstSince(t *testing.T) {
 		l := openTest(t, cfg)
 		first := func(ago time.Duration, want uint64) {
 			t.Helper()
-			if got := l.FirstSince(clock.wall.Add(-ago)); got != want {
+			if got := l.FirstSequenceSince(clock.wall.Add(-ago)); got != want {
 				t.Errorf("since %v: %d, want %d", ago, got, want)
 			}
 		}
@@ -109,10 +109,10 @@ func TestFirstSince(t *testing.T) {
 		closeTest(t, l)
 		w := contents{}
 		for i := range int64(10_000) {
-			w.noteTime(moment{uint64(i + 1), i * momentEvery.Milliseconds()})
+			w.addTimeIndexEntry(timeIndexEntry{uint64(i + 1), i * timeIndexInterval.Milliseconds()})
 		}
-		if n := len(w.times); n > maxMoments || n < maxMoments/2 || w.times[0].Seq != 1 || w.times[n-1].Seq != 10_000 {
-			t.Errorf("%d moments from %+v to %+v", n, w.times[0], w.times[n-1])
+		if n := len(w.timeIndex); n > maxTimeIndexEntries || n < maxTimeIndexEntries/2 || w.timeIndex[0].Seq != 1 || w.timeIndex[n-1].Seq != 10_000 {
+			t.Errorf("%d moments from %+v to %+v", n, w.timeIndex[0], w.timeIndex[n-1])
 		}
 	})
 }
@@ -124,7 +124,7 @@ func TestStorePosition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		l := openTest(t, cfg)
-		l.NoteStore(7)
+		l.SetStorePosition(7)
 		for range 3 {
 			if err := l.SelfCheck(background()); err != nil {
 				t.Fatal(err)

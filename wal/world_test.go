@@ -88,7 +88,7 @@ func tempDir(t testing.TB) string {
 // testConfig is for tests on virtual time. Its memtables are so small that a few MiB make tables
 // and compactions.
 func testConfig(t testing.TB) Config {
-	return Config{Dir: filepath.Join(tempDir(t), "wal"), Node: 7, MemTable: 1 << 20}
+	return Config{Dir: filepath.Join(tempDir(t), "wal"), Node: 7, MemTableSize: 1 << 20}
 }
 
 // tinyMemTable is for tests that open many logs: Open and Close allocate 16 memtables' worth of
@@ -97,14 +97,14 @@ const tinyMemTable = 256 << 10
 
 func tinyConfig(t testing.TB) Config {
 	cfg := testConfig(t)
-	cfg.MemTable = tinyMemTable
+	cfg.MemTableSize = tinyMemTable
 	return cfg
 }
 
 // realTimeConfig is for tests that can't run on virtual time. Its commit timeout is so long that a
 // stalled machine is not taken for a hung disk.
 func realTimeConfig(dir string, memTable int64) Config {
-	return Config{Dir: dir, Node: 7, MemTable: memTable, CommitLimit: time.Hour}
+	return Config{Dir: dir, Node: 7, MemTableSize: memTable, CommitTimeout: time.Hour}
 }
 
 func openTest(t testing.TB, cfg Config) *Log {
@@ -118,8 +118,8 @@ func openTest(t testing.TB, cfg Config) *Log {
 }
 
 // upkeepOf is what a log does regularly, for a test that does it by itself.
-func upkeepOf(l *Log) *upkeep {
-	return &upkeep{log: l}
+func upkeepOf(l *Log) *maintainer {
+	return &maintainer{log: l}
 }
 
 func closeTest(t testing.TB, l *Log) {
@@ -152,8 +152,8 @@ var noise = sync.OnceValue(func() string {
 // drain takes everything that waits, without completing it.
 func drain(t testing.TB, l *Log) (all []message.Entry) {
 	t.Helper()
-	for l.Waiting() > 0 {
-		got, err := l.Next(t.Context(), 1000, 0)
+	for l.QueuedCount() > 0 {
+		got, err := l.NextBatch(t.Context(), 1000, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -338,7 +338,7 @@ func blockOf(key []byte, entries ...message.Entry) []byte {
 	for _, e := range entries {
 		records = appendRecord(records, e)
 	}
-	return pack(nil, key, records)
+	return encodeBlock(nil, key, records)
 }
 
 // each calls fn for everything under prefix. Key and value are valid during the call only.

@@ -117,7 +117,7 @@ type HTTP struct {
 
 type Buffer struct {
 	wal.Limits
-	drain.Tuning
+	drain.Settings
 	BackpressureThreshold int `yaml:"backpressure_threshold" default:"auto" range:"1" change:"live"`
 	Replicas              int `yaml:"replicas" default:"auto" range:"1 2" change:"restart"`
 }

@@ -85,7 +85,7 @@ type WALStatus struct {
 	Capacity     uint64 `json:"capacity,omitzero"` // buffer.capacity
 	Backpressure bool   `json:"backpressure"`
 	// DiskUsage says what the bytes on disk are.
-	DiskUsage wal.Uses `json:"disk_usage,omitzero"`
+	DiskUsage wal.DiskUsage `json:"disk_usage,omitzero"`
 	// MissingMessages is what the last audit did not find. It must be 0.
 	MissingMessages uint64 `json:"missing_messages,omitzero"`
 	// RecoverableMessages is what the store had lost by then, and gets again.

@@ -43,8 +43,8 @@ func Measure(
 	setReading(SignalMemory, float64(memory), float64(limit), "%s of %s (memory.limit)", truncateToMiB(memory), truncateToMiB(limit))
 	r[SignalMemory].Thresholds = c.Memory.Thresholds
 	r[SignalMemory].Full = memory >= limit && ResidentMemory() >= limit
-	setReading(SignalBacklogAge, stats.Oldest.Seconds(), backlogAgeLimitFactor*c.Alerts.BacklogAge.Seconds(),
-		"the oldest message waits for %v", stats.Oldest.Round(time.Second))
+	setReading(SignalBacklogAge, stats.OldestAge.Seconds(), backlogAgeLimitFactor*c.Alerts.BacklogAge.Seconds(),
+		"the oldest message waits for %v", stats.OldestAge.Round(time.Second))
 	drainStats, cause := d.Stats(), store.Health().Detail
 	if !drainStats.FailingSince.IsZero() {
 		drainStats.Latency = 0 // the store is down, not slow

@@ -21,7 +21,7 @@ import (
 
 // logConfig is for a small WAL on real time, whose commit timeout does not fire on a stalled machine.
 func logConfig(t *testing.T) wal.Config {
-	return wal.Config{Dir: t.TempDir(), Node: 1, MemTable: 1 << 20, CommitLimit: time.Hour}
+	return wal.Config{Dir: t.TempDir(), Node: 1, MemTableSize: 1 << 20, CommitTimeout: time.Hour}
 }
 
 // countedStore is a store that is asked for audits, and has nothing.
@@ -61,7 +61,7 @@ func TestWhenAuditsAreMade(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &countedStore{}
 		ctx, cancel := context.WithCancel(t.Context())
-		a := &Verifier{node: 1, wal: log, inWAL: log.Holds, store: s, logger: slog.New(slog.DiscardHandler)}
+		a := &Verifier{node: 1, wal: log, inWAL: log.ContainsSequence, store: s, logger: slog.New(slog.DiscardHandler)}
 		ended := make(chan error, 1)
 		go func() { ended <- a.Run(ctx) }()
 		after := func(what string, d time.Duration, want int, change func()) {
@@ -156,10 +156,10 @@ func TestAuditOfAnEarlierLog(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer log.Close()
-		if err := log.Advance(t.Context(), message.SeqPosition{Seq: begun}); err != nil {
+		if err := log.AdvanceTo(t.Context(), message.SeqPosition{Seq: begun}); err != nil {
 			t.Fatal(err)
 		}
-		a := &Verifier{node: 1, wal: log, inWAL: log.Holds, store: &numbers{has: []uint64{n + 3, n + 4, n + 6, n + 9}}, logger: slog.New(slog.DiscardHandler)}
+		a := &Verifier{node: 1, wal: log, inWAL: log.ContainsSequence, store: &numbers{has: []uint64{n + 3, n + 4, n + 6, n + 9}}, logger: slog.New(slog.DiscardHandler)}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		got, err := a.Verify(ctx, time.Time{})

@@ -78,7 +78,7 @@ func openBackup(file string, node uint16) (*backupFile, error) {
 	}
 	if err == nil {
 		err = b.readPart(partWAL, func(walBackup io.Reader) error {
-			backupNode, err := wal.BackupNode(walBackup)
+			backupNode, err := wal.ReadBackupNode(walBackup)
 			if err == nil && backupNode != node {
 				err = fmt.Errorf("it is of node %d, and the configuration says node %d; "+
 					"write node: %[1]d, on whichever machine, and see that no other appliance has that number", backupNode, node)

@@ -49,11 +49,11 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 		return err
 	}
 	if recorded := d.parts[partWAL]; recorded.Any { // also on a first start, which so leaves a log that is not empty
-		if err := log.Advance(context.Background(), recorded.SeqPosition); err != nil {
+		if err := log.AdvanceTo(context.Background(), recorded.SeqPosition); err != nil {
 			return err
 		}
 	}
-	if recorded := d.parts[partWAL]; !recorded.Any && log.Issued().Seq < recorded.Seq {
+	if recorded := d.parts[partWAL]; !recorded.Any && log.LastIssued().Seq < recorded.Seq {
 		return partError(d.cfg, partWAL, true, staleCopyReason)
 	}
 	if recorded := d.parts[partRaft]; !recorded.Any && cluster.LastIndexAtOpen() < recorded.Seq {
@@ -71,7 +71,7 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 			return partError(d.cfg, partStore, true,
 				"lacks its newest changes: a file of it is missing or was cut short, or it is an older copy")
 		}
-		log.NoteStore(checkpoint.Position)
+		log.SetStorePosition(checkpoint.Position)
 		if err := log.SelfCheck(context.Background()); err != nil { // commits the position, before Opened notes the store
 			return err
 		}
@@ -92,7 +92,7 @@ func (d *DataDir) MarkOpened() error {
 func (d *DataDir) savePositions() error {
 	marks := map[string]watermark{
 		partRaft:       {SeqPosition: message.SeqPosition{Seq: d.cluster.Status().AppliedIndex}},
-		partWAL:        {SeqPosition: d.wal.Issued()},
+		partWAL:        {SeqPosition: d.wal.LastIssued()},
 		databaseMarker: {Any: !d.cfg.UsesEmbeddedStore()},
 	}
 	if d.cfg.UsesEmbeddedStore() {

@@ -174,7 +174,7 @@ func (i *inventory) acceptAsIs(ctx context.Context, part string) (movedTo string
 		if s, err = wal.Salvage(dir); errors.Is(err, wal.ErrNothingToSalvage) {
 			err = nil
 		}
-		movedTo = s.Damaged
+		movedTo = s.CorruptDir
 	case partStore: // it does not know what was sent since: its messages wait until an operator releases them
 		var store *embedded.Store
 		if store, err = openEmbeddedStore(i.cfg); err == nil {

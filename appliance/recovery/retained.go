@@ -25,7 +25,7 @@ type retainedBlocks struct {
 func (b *retainedBlocks) release(ctx context.Context, sameDatabase bool) {
 	stats := b.wal.Stats()
 	lowOnDisk := stats.Full || stats.DiskBytes > int64(b.wal.Limits().MaxDiskBytes)/2
-	if (lowOnDisk || sameDatabase && time.Since(b.listedAt) > blockRetention) && b.wal.Drop(ctx, b.candidates) == nil {
-		b.candidates, b.listedAt = b.wal.Done(), time.Now()
+	if (lowOnDisk || sameDatabase && time.Since(b.listedAt) > blockRetention) && b.wal.DeleteBlocks(ctx, b.candidates) == nil {
+		b.candidates, b.listedAt = b.wal.TakeCompletedBlocks(), time.Now()
 	}
 }

@@ -23,7 +23,7 @@ const initSequenceTimeout = 5 * time.Second // how long a new log waits for the 
 func (d *DataDir) InitSequence(
 	ctx context.Context, store sink.Store, peersHaveReplicas func(context.Context) bool,
 ) error {
-	if d.cfg.UsesEmbeddedStore() || d.wal.Issued().Seq > 0 {
+	if d.cfg.UsesEmbeddedStore() || d.wal.LastIssued().Seq > 0 {
 		return nil
 	}
 	queryCtx, cancel := context.WithTimeout(ctx, initSequenceTimeout)
@@ -36,13 +36,13 @@ func (d *DataDir) InitSequence(
 	if peersHaveReplicas(ctx) || err != nil { // copied must be called in any case
 		stored.Seq = uint64(time.Now().UnixNano())
 	}
-	return d.wal.Advance(ctx, stored)
+	return d.wal.AdvanceTo(ctx, stored)
 }
 
 // SyncSequenceWithDatabase waits for the database, and has the log's numbers continue after those that the
 // database has of this node.
 func (d *DataDir) SyncSequenceWithDatabase(ctx context.Context, store sink.Store) error {
-	if d.cfg.UsesEmbeddedStore() || sink.WaitUntilUp(ctx, store) != nil || d.wal.Issued().Seq == 0 { // a new log: see InitSequence
+	if d.cfg.UsesEmbeddedStore() || sink.WaitUntilUp(ctx, store) != nil || d.wal.LastIssued().Seq == 0 { // a new log: see InitSequence
 		return nil
 	}
 	stored, err := queryLastIssued(ctx, store, d.cfg.NodeID)
@@ -59,13 +59,13 @@ func (d *DataDir) SyncSequenceWithDatabase(ctx context.Context, store sink.Store
 // none stands for two messages. The store's are higher if the whole data directory is an older
 // copy.
 func (d *DataDir) advanceSequencePast(ctx context.Context, stored message.SeqPosition) error {
-	walSeq := d.wal.Issued().Seq // asked after the store, which gets everything from the log
+	walSeq := d.wal.LastIssued().Seq // asked after the store, which gets everything from the log
 	if stored.Seq <= walSeq {
 		return nil
 	}
 	d.logger.Error("The store has later messages of this node than its log, which is an older copy. "+
 		"New messages get numbers behind those. See `forebay verify`.", "store_seq", stored.Seq, "wal_seq", walSeq)
-	return d.wal.Advance(ctx, stored)
+	return d.wal.AdvanceTo(ctx, stored)
 }
 
 // queryLastIssued asks the database for the last message of a node.

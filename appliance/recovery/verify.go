@@ -90,7 +90,7 @@ func (d *lossDetector) observe(result *Verification, serverID string) {
 }
 
 func (d *DataDir) NewVerifier(store sink.Store, drainer *drain.Drain, registerer prometheus.Registerer) *Verifier {
-	v := &Verifier{node: d.cfg.NodeID, wal: d.wal, inWAL: d.wal.Holds, store: store, drain: drainer, formerStoreLastSeq: d.formerStoreLastSeq, logger: d.logger,
+	v := &Verifier{node: d.cfg.NodeID, wal: d.wal, inWAL: d.wal.ContainsSequence, store: store, drain: drainer, formerStoreLastSeq: d.formerStoreLastSeq, logger: d.logger,
 		writeOffs: writeOffList{path: filepath.Join(d.cfg.DataDir, writtenOffFile)}}
 	v.lossDetector.anomalies = anomaly.New(anomaly.CheckVerification, d.logger, registerer)
 	v.writeOffs.load(d.logger)
@@ -211,13 +211,13 @@ func (v *Verifier) scan(ctx context.Context, since time.Time) (Verification, err
 	if since.Before(cutoff) {
 		since = cutoff
 	}
-	first := v.wal.FirstSince(since)
+	first := v.wal.FirstSequenceSince(since)
 	firstStored, err := v.store.FirstSequenceSince(ctx, v.node, since)
 	if err != nil {
 		return Verification{}, fmt.Errorf("find the first message: %w", err)
 	}
 	result := Verification{Node: v.node, To: last}
-	if firstInWAL := v.wal.FirstSince(time.Time{}); firstStored > 0 && firstStored < firstInWAL { // it is a number of an earlier log
+	if firstInWAL := v.wal.FirstSequenceSince(time.Time{}); firstStored > 0 && firstStored < firstInWAL { // it is a number of an earlier log
 		err = v.scanPreviousWAL(ctx, max(firstStored, v.formerStoreLastSeq+1), firstInWAL-1, &result)
 	} else if firstStored > 0 {
 		first = min(first, firstStored)
@@ -240,16 +240,16 @@ func (v *Verifier) recoverFromWAL(
 		return missing, 0, nil
 	}
 	repair := v.repairEnabled.Load()
-	blocks, err := v.wal.Blocks()
+	blocks, err := v.wal.ListBlocks()
 	recovered := map[uint64]bool{}
 	for _, blockID := range blocks[v.node] {
-		entries, _, e := v.wal.Block(blockID)
+		entries, _, e := v.wal.ReadBlock(blockID)
 		if err = cmp.Or(err, e); err != nil {
 			return missing, 0, err
 		}
 		entries = slices.DeleteFunc(entries, func(e message.Entry) bool { _, found := slices.BinarySearch(missing, e.Seq); return !found })
 		if len(entries) > 0 && repair {
-			err = v.drain.Store(ctx, entries, true)
+			err = v.drain.StoreEntries(ctx, entries, true)
 		}
 		for _, e := range entries {
 			recovered[e.Seq] = err == nil
@@ -286,11 +286,11 @@ func (v *Verifier) VerifyNode(
 	}
 	cutoff, err := v.store.RetentionCutoff(ctx)
 	first, firstErr := v.store.FirstSequenceSince(ctx, node, slices.MaxFunc([]time.Time{since, cutoff}, time.Time.Compare))
-	blocks, walErr := v.wal.Blocks()
+	blocks, walErr := v.wal.ListBlocks()
 	err = errors.Join(err, firstErr, walErr)
 	var replicaSeqs []uint64
 	for _, blockID := range blocks[node] {
-		entries, _, blockErr := v.wal.Block(blockID)
+		entries, _, blockErr := v.wal.ReadBlock(blockID)
 		for _, m := range entries {
 			replicaSeqs = append(replicaSeqs, m.Seq)
 		}

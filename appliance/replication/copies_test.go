@@ -120,7 +120,7 @@ func (n *network) start(number uint16, dir string, copies int) *node {
 	n.t.Helper()
 	batch := &node{network: n, number: number, dir: dir, copier: NewReplicator(copies)}
 	var err error
-	if batch.log, err = wal.Open(wal.Config{Dir: dir, Node: number, MemTable: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.free[number])}, Keep: true, Copy: batch.copier.OnCommit}); err != nil {
+	if batch.log, err = wal.Open(wal.Config{Dir: dir, Node: number, MemTableSize: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.free[number])}, RetainCompleted: true, Replicate: batch.copier.OnCommit}); err != nil {
 		n.t.Fatal(err)
 	}
 	cfg := Config{Node: number, Log: batch.log, Net: batch, Members: batch.members, Logger: slog.New(slog.DiscardHandler), IsStoreUp: n.store.isUp, StoreEntries: n.store.offer}
@@ -202,7 +202,7 @@ func TestLostOwner(t *testing.T) {
 				}
 				held := func(batch *node) func() bool {
 					return func() bool {
-						blocks, err := batch.log.Blocks()
+						blocks, err := batch.log.ListBlocks()
 						return err == nil && len(blocks[1]) >= 50
 					}
 				}
@@ -211,7 +211,7 @@ func TestLostOwner(t *testing.T) {
 					n.nodes[2].end() // the holder is lost first
 					n.eventually("node 3 has all", held(third))
 				}
-				to := owner.log.Issued()
+				to := owner.log.LastIssued()
 				owner.end()
 				third.end()
 				third = n.start(3, third.dir, copies)
@@ -220,7 +220,7 @@ func TestLostOwner(t *testing.T) {
 					t.Errorf("a new machine hears of copies: %v", former)
 				}
 				if copies != 1 {
-					if err := owner.log.Advance(t.Context(), to); err != nil {
+					if err := owner.log.AdvanceTo(t.Context(), to); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -235,7 +235,7 @@ func TestLostOwner(t *testing.T) {
 					n.eventually("the store has what both accepted", n.stores(append(ids, more...)))
 					return
 				}
-				if blocks, err := third.log.Blocks(); err != nil || len(blocks) > 0 {
+				if blocks, err := third.log.ListBlocks(); err != nil || len(blocks) > 0 {
 					t.Errorf("the control keeps what was on one machine only: %v %v", blocks, err)
 				}
 			})
@@ -259,7 +259,7 @@ func TestHolderLostAfterOwner(t *testing.T) {
 				owner, second, third := n.start(1, n.dir(), batch.copies), n.start(2, n.dir(), batch.copies), n.start(3, n.dir(), batch.copies)
 				has := func(batch *node, count int) func() bool {
 					return func() bool {
-						blocks, err := batch.log.Blocks()
+						blocks, err := batch.log.ListBlocks()
 						return err == nil && len(blocks[1]) == count
 					}
 				}
@@ -314,7 +314,7 @@ func TestOwnerReturns(t *testing.T) {
 		time.Sleep(ownerTimeout) // longer than followerSilenceTimeout and failedPeerCooldown, too
 		n.eventually("node 3 has one, too", func() bool { return state(third) == "" })
 		cut(false)
-		if err := owner.log.Amend(t.Context(), id, []byte("canceled")); err != nil {
+		if err := owner.log.UpdateState(t.Context(), id, []byte("canceled")); err != nil {
 			t.Fatal(err)
 		}
 		n.eventually("nobody would send it", owner.copier.ConfirmChanges)
@@ -347,7 +347,7 @@ func TestFormerHolder(t *testing.T) {
 		if owner.copier.ConfirmChanges() {
 			t.Error("node 2 may offer what it has, and that counts for nothing")
 		}
-		if err := owner.log.Amend(t.Context(), id, []byte("canceled")); err != nil {
+		if err := owner.log.UpdateState(t.Context(), id, []byte("canceled")); err != nil {
 			t.Fatal(err)
 		}
 		cut(false)
@@ -455,7 +455,7 @@ func TestClocksApart(t *testing.T) {
 		n := newNetwork(t)
 		owner := n.start(1, n.dir(), 2)
 		n.start(2, n.dir(), 2)
-		if err := owner.log.Advance(t.Context(), message.SeqPosition{ID: message.MinIDAt(time.Now().Add(72 * time.Hour))}); err != nil {
+		if err := owner.log.AdvanceTo(t.Context(), message.SeqPosition{ID: message.MinIDAt(time.Now().Add(72 * time.Hour))}); err != nil {
 			t.Fatal(err)
 		}
 		n.eventually("node 2 copies node 1", func() bool { return owner.copier.WaitReplicated(owner.accept(1)[0]) })

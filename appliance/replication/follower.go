@@ -53,12 +53,12 @@ func (f *Follower) handleReplicate(ctx context.Context, from uint16, body []byte
 	f.owners[from] = ownerState{hdr, time.Now()}
 	f.mu.Unlock()
 	if changes := body[n:]; len(changes) > 0 {
-		err = f.Log.WriteCopies(ctx, from, f.Log.Now().Node.Sub(hdr.Now), changes)
+		err = f.Log.ApplyReplicaChanges(ctx, from, f.Log.Now().Node.Sub(hdr.Now), changes)
 	}
 	if err != nil || !hdr.FirstContact || !hdr.LastIssued.IsZero() {
 		return nil, err
 	}
-	blocks, err := f.Log.Blocks()
+	blocks, err := f.Log.ListBlocks()
 	return make([]byte, min(len(blocks[from]), 1)), err
 }
 
@@ -107,7 +107,7 @@ func (f *Follower) DrainBeforeStop(ctx context.Context, deadline time.Time) uint
 func (f *Follower) rescueOrphans(
 	ctx context.Context, storeUp bool, isLost func(uint16, time.Duration) bool,
 ) (remaining []message.ID, err error) {
-	blocks, err := f.Log.Blocks()
+	blocks, err := f.Log.ListBlocks()
 	delete(blocks, f.Node)
 	for node, nodeBlocks := range blocks {
 		f.mu.Lock()
@@ -148,7 +148,7 @@ func (f *Follower) rescueOrphans(
 func (f *Follower) drainBlocks(ctx context.Context, blocks []message.ID) error {
 	var entries []message.Entry
 	for _, last := range blocks {
-		blockEntries, _, err := f.Log.Block(last)
+		blockEntries, _, err := f.Log.ReadBlock(last)
 		if err != nil {
 			return err
 		}
@@ -160,5 +160,5 @@ func (f *Follower) drainBlocks(ctx context.Context, blocks []message.ID) error {
 	} else if err != nil {
 		return err
 	}
-	return f.Log.Drop(ctx, blocks)
+	return f.Log.DeleteBlocks(ctx, blocks)
 }

@@ -31,7 +31,7 @@ type Log struct {
 // NewLog must be called before the log of the Copier gets its first message.
 func NewLog(replicator *Replicator, store *postgres.Store) *Log {
 	l := &Log{Log: replicator.Log, replicator: replicator, store: store, lookupSlots: make(chan struct{}, maxKeyLookups)}
-	l.AskFirst(l.replayFromStore)
+	l.SetRemoteKeyLookup(l.replayFromStore)
 	return l
 }
 
@@ -41,7 +41,7 @@ func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 	hasKey := m.IdempotencyKey != ""
 	l.Log.Submit(m, func(r message.Receipt) {
 		if hasKey {
-			l.Hurry() // the client may repeat the request elsewhere at once
+			l.SkipLinger() // the client may repeat the request elsewhere at once
 		}
 		l.waitForReplica(&r)
 		done(r)
@@ -52,7 +52,7 @@ func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 func (l *Log) AppendBatch(ctx context.Context, msgs []*message.Message, receipts []message.Receipt) error {
 	err := l.Log.AppendBatch(ctx, msgs, receipts)
 	if slices.ContainsFunc(msgs, func(m *message.Message) bool { return m.IdempotencyKey != "" }) {
-		l.Hurry() // as in Submit
+		l.SkipLinger() // as in Submit
 	}
 	for i := range receipts {
 		l.waitForReplica(&receipts[i])
@@ -60,8 +60,8 @@ func (l *Log) AppendBatch(ctx context.Context, msgs []*message.Message, receipts
 	return err
 }
 
-func (l *Log) Repeat(key message.IdempotencyKey) (r message.Receipt, found bool) {
-	r, found = l.Log.Repeat(key)
+func (l *Log) LookupIdempotencyKey(key message.IdempotencyKey) (r message.Receipt, found bool) {
+	r, found = l.Log.LookupIdempotencyKey(key)
 	l.waitForReplica(&r)
 	return r, found
 }

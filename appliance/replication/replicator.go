@@ -202,7 +202,7 @@ func (r *Replicator) setOrphans(blocks []message.ID) {
 func (r *Replicator) Run(ctx context.Context) error {
 	// A repeated request may be about a message from before the start. The first call counts for
 	// all of these, or each would wait for a call of its own until something new is written.
-	last := r.Log.Issued()
+	last := r.Log.LastIssued()
 	r.mu.Lock()
 	if r.pending.upTo.ID.IsZero() {
 		r.pending.upTo = last
@@ -277,7 +277,7 @@ func (r *Replicator) candidates() []uint16 {
 // ownBlocks are all blocks of this log, including those that Committing was told of.
 func (r *Replicator) ownBlocks(ctx context.Context) []message.ID {
 	err := r.Log.SelfCheck(ctx) // waits for the commit that is under way
-	blocks, listErr := r.Log.Blocks()
+	blocks, listErr := r.Log.ListBlocks()
 	if err = cmp.Or(err, listErr); err != nil {
 		r.Logger.Error("the log can't be copied", "err", err)
 	}
@@ -301,7 +301,7 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	r.mu.Lock()
 	lastSent := r.lastSent.upTo.ID // Committing changes it until the first changes are sent: see NewReplicator
 	r.mu.Unlock()
-	last := slices.MaxFunc([]message.ID{lastSent, r.Log.Issued().ID}, message.ID.Compare)
+	last := slices.MaxFunc([]message.ID{lastSent, r.Log.LastIssued().ID}, message.ID.Compare)
 	body, err := binary.Append(nil, binary.BigEndian, header{last, r.storedBefore, r.Log.Now().Node, r.lastResponse[node].IsZero()})
 	if err == nil {
 		body, err = r.Net.Call(ctx, node, rpcReplicate, append(body, data...))
@@ -343,16 +343,16 @@ func (r *Replicator) sendPage(
 	var page []byte
 	for ; len(blocks) > 0 && len(page) < backlogPageBytes; blocks = blocks[1:] {
 		if node != r.follower.node {
-			page = wal.AppendForget(page, blocks[0])
+			page = wal.AppendBlockDeletion(page, blocks[0])
 			continue
 		}
-		entries, block, err := r.Log.Block(blocks[0])
+		entries, block, err := r.Log.ReadBlock(blocks[0])
 		if err != nil {
 			return blocks, err
 		}
 		needed := blocks[0].Node() != node // a node takes no copies of a log that it has lost
 		if blocks[0].Node() == r.Node {
-			needed = slices.ContainsFunc(entries, func(e message.Entry) bool { return r.Log.Holds(e.Seq) })
+			needed = slices.ContainsFunc(entries, func(e message.Entry) bool { return r.Log.ContainsSequence(e.Seq) })
 		}
 		if needed {
 			page = append(page, block...)
@@ -403,7 +403,7 @@ func (r *Replicator) updateFollowerChoice() {
 		}
 	}
 	delete(others, r.Node)
-	oldest := r.Log.Stats().Oldest
+	oldest := r.Log.Stats().OldestAge
 	r.storedBefore = message.MinIDAt(time.Now().Add(-oldest - autoStopDelay))
 	r.mu.Lock()
 	if oldest > autoStartLag || len(r.orphans) > 0 {

@@ -19,14 +19,14 @@ func keyLogs(t *testing.T, connected func() bool) (logs []*wal.Log) {
 	var nodes []*Tracker
 	for number := uint16(1); number <= 3; number++ {
 		// The clients never pause, so this runs on real time, where no commit may time out.
-		log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: number, MemTable: 1 << 20, CommitLimit: time.Hour})
+		log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: number, MemTableSize: 1 << 20, CommitTimeout: time.Hour})
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _ = log.Close() })
 		node := &Tracker{cfg: Config{Nodes: &admin.NodeRPC{LocalID: number}, Log: log}}
 		logs, nodes = append(logs, log), append(nodes, node)
-		log.AskFirst(func(keys []message.IdempotencyKey) []message.Receipt {
+		log.SetRemoteKeyLookup(func(keys []message.IdempotencyKey) []message.Receipt {
 			var all [][]keyAnswer
 			for _, i := range rand.Perm(len(nodes)) {
 				if nodes[i] != node && connected() {

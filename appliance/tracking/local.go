@@ -21,16 +21,16 @@ import (
 // Log is this node's log. Messages that are not there are sink.ErrNotFound.
 type Log interface {
 	Lookup(id message.ID) (message.Entry, error)
-	// Find returns the messages whose payloads match. It reads the whole log.
-	Find(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error)
-	// Newest is the ID of the message that was accepted last; zero means none ever was.
-	Newest() message.ID
-	// Waiting is how many messages the store does not have yet.
-	Waiting() int
+	// FindByPayload returns the messages whose payloads match. It reads the whole log.
+	FindByPayload(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error)
+	// LastID is the ID of the message that was accepted last; zero means none ever was.
+	LastID() message.ID
+	// QueuedCount is how many messages the store does not have yet.
+	QueuedCount() int
 	// These are the methods of wal.Log.
 	Append(ctx context.Context, m *message.Message) (message.Receipt, error)
-	AskFirst(ask func([]message.IdempotencyKey) []message.Receipt)
-	Contest(keys []message.IdempotencyKey, yield bool) []message.Receipt
+	SetRemoteKeyLookup(ask func([]message.IdempotencyKey) []message.Receipt)
+	CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []message.Receipt
 }
 
 // Store is where messages are once they have left the log.
@@ -138,14 +138,14 @@ func (t *Tracker) whyInLog(id message.ID) (reason, cause string) {
 	switch h := t.cfg.Store.Health(); {
 	case !h.Up:
 		return sink.HoldStoreDown, "The store is down: " + h.Detail
-	case slices.ContainsFunc(t.cfg.Drain.Refused(), isIt):
+	case slices.ContainsFunc(t.cfg.Drain.RejectedMessages(), isIt):
 		return sink.HoldStoreDown,
 			"The store refuses it; the journal says why. It is tried again after the next start."
 	case id.Node() != t.cfg.Node:
 		return sink.HoldNodeUnreachable, awayCause(id.Node())
 	}
 	return sink.HoldInQueue,
-		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.cfg.Log.Waiting())
+		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.cfg.Log.QueuedCount())
 }
 
 func (t *Tracker) Wait(ctx context.Context, id message.ID) (message.State, error) {
@@ -191,8 +191,8 @@ func (t *Tracker) Suppressions(
 // catchUp waits a moment for the newest message before the first page of a list. A client that
 // lists messages right after sending one expects to see it.
 func (t *Tracker) catchUp(ctx context.Context, q *message.Query) {
-	newest := t.cfg.Log.Newest()
-	if !q.Before.IsZero() || newest.IsZero() || t.cfg.Log.Waiting() >= backlog {
+	newest := t.cfg.Log.LastID()
+	if !q.Before.IsZero() || newest.IsZero() || t.cfg.Log.QueuedCount() >= backlog {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, catchUpLimit)
@@ -276,7 +276,7 @@ func (t *Tracker) searchLog(
 	}
 	defer t.searches.Release(owner, 1)
 	part := []byte(text)
-	ids, err := t.cfg.Log.Find(ctx, func(payload []byte) bool {
+	ids, err := t.cfg.Log.FindByPayload(ctx, func(payload []byte) bool {
 		if !bytes.Contains(payload, part) { // this rules out most messages
 			return false
 		}

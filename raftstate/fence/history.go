@@ -21,7 +21,7 @@
 // A mark is given out before it is written. So a database can't have a mark that the group does not
 // know, unless the group itself was restored from an older backup. After a crash in between, no
 // copy has the last mark, and the same happens if a leader change makes the claim time out after it
-// was committed. Claims then get MarkMissing until Silence is over. Nodes that use a copy go on, and
+// was committed. Claims then get ErrEpochUnconfirmed until Silence is over. Nodes that use a copy go on, and
 // so do nodes that find the server on which the previous mark was written (Copy.Live). Others wait.
 //
 // # Messages that may have been sent

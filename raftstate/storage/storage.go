@@ -86,7 +86,7 @@ type Storage struct {
 	checkCommand func(command []byte) error // Config.Check
 }
 
-// Open opens a directory, and makes it if it is missing. The error is a *DamagedError if a file
+// Open opens a directory, and makes it if it is missing. The error is a *CorruptError if a file
 // cannot be read, and wraps ErrInUse while another process has the directory.
 func Open(cfg Config) (*Storage, error) {
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {

@@ -41,7 +41,7 @@ func TestCancelOfReplicatedMessageReportsWhatTheStoreHas(t *testing.T) {
 				}
 				w.accept(toHook("a"), 1)
 				p := w.start(drain.Config{
-					Workers: 1, Tuning: drain.Tuning{BatchSize: 1}, Sole: func(message.ID) bool { return false },
+					Workers: 1, Settings: drain.Settings{BatchSize: 1}, IsUnreplicated: func(message.ID) bool { return false },
 				})
 				defer p.stop()
 				defer close(release)
@@ -66,7 +66,7 @@ func TestDrainResumesAfterACancellationGaveUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
 		w.store.SetDown("connection refused")
-		p := w.start(drain.Config{Workers: 1, Sole: func(message.ID) bool { return false }})
+		p := w.start(drain.Config{Workers: 1, IsUnreplicated: func(message.ID) bool { return false }})
 		defer p.stop()
 		ids := w.accept(toHook("a"), 2)
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)

@@ -38,7 +38,7 @@ func TestEachCallMayFail(t *testing.T) {
 					return nil
 				}
 				ids := w.accept(toStore, 50)
-				p := w.start(drain.Config{Workers: 2, Tuning: drain.Tuning{BatchSize: 10}})
+				p := w.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 10}})
 				time.Sleep(time.Minute)
 				if err := p.stop(); err != nil {
 					t.Error(err)
@@ -71,7 +71,7 @@ func TestFewCallsWhileDown(t *testing.T) {
 				if known {
 					w.store.SetDown("a test")
 				}
-				p := w.start(drain.Config{Workers: 4, Tuning: drain.Tuning{BatchSize: 10}})
+				p := w.start(drain.Config{Workers: 4, Settings: drain.Settings{BatchSize: 10}})
 				defer p.stop()
 				w.accept(toStore, 1)
 				time.Sleep(time.Second)
@@ -109,7 +109,7 @@ func TestSlowStore(t *testing.T) {
 		defer cancel()
 		w := newWorld(t)
 		w.store.Intercept = func(context.Context) error { time.Sleep(5 * time.Second); return nil }
-		p := w.start(drain.Config{Gates: gates})
+		p := w.start(drain.Config{Breakers: gates})
 		defer p.stop()
 		w.accept(toStore, 1)
 		state := func() breaker.CircuitState { return gates.Status(sink.DatabaseBreakerName).State }
@@ -133,15 +133,15 @@ func TestSlowStore(t *testing.T) {
 
 // TestBatchesAdapt: a backlog is stored in batches of five times the usual size, or a tenth of it where the store is slow.
 func TestBatchesAdapt(t *testing.T) {
-	for took, want := range map[time.Duration]int{10 * time.Millisecond: 500, 3 * time.Second: 10} {
+	for elapsed, want := range map[time.Duration]int{10 * time.Millisecond: 500, 3 * time.Second: 10} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t)
-			w.store.Intercept = func(context.Context) error { time.Sleep(took); return nil }
+			w.store.Intercept = func(context.Context) error { time.Sleep(elapsed); return nil }
 			w.accept(toStore, 6000)
-			p := w.start(drain.Config{Workers: 1, Tuning: drain.Tuning{BatchSize: 100}})
+			p := w.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: 100}})
 			time.Sleep(time.Minute)
 			if calls := w.calls(); len(calls) < 10 || calls[9].n != want {
-				t.Errorf("where an insert takes %v, the batches are %v, want the tenth of %d messages", took, calls, want)
+				t.Errorf("where an insert takes %v, the batches are %v, want the tenth of %d messages", elapsed, calls, want)
 			}
 			if err := p.stop(); err != nil {
 				t.Error(err)
@@ -155,10 +155,10 @@ func TestBatchesAdapt(t *testing.T) {
 func TestBatchesFollowTheLoad(t *testing.T) {
 	const ms = time.Millisecond
 	for _, c := range []struct {
-		name        string
-		every, took time.Duration // from one message to the next, and for an insert
-		timeout     time.Duration
-		apart       time.Duration // how inserts should follow each other
+		name           string
+		every, elapsed time.Duration // from one message to the next, and for an insert
+		timeout        time.Duration
+		apart          time.Duration // how inserts should follow each other
 	}{
 		{"each goes at once", 50 * ms, 2 * ms, 100 * ms, 50 * ms},
 		{"a quick store", ms, ms, 100 * ms, 8 * ms},
@@ -169,9 +169,9 @@ func TestBatchesFollowTheLoad(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t)
-			w.store.Intercept = func(context.Context) error { time.Sleep(c.took); return nil }
-			tuning := drain.Tuning{BatchSize: 200, BatchTimeout: c.timeout}
-			defer w.start(drain.Config{Tuning: tuning}).stop()
+			w.store.Intercept = func(context.Context) error { time.Sleep(c.elapsed); return nil }
+			tuning := drain.Settings{BatchSize: 200, BatchTimeout: c.timeout}
+			defer w.start(drain.Config{Settings: tuning}).stop()
 			time.Sleep(time.Second)
 			began := time.Now()
 			for time.Since(began) < time.Second {
@@ -264,7 +264,7 @@ func TestRefusedAfterAnOutage(t *testing.T) {
 		w.store.Intercept = func(context.Context) error {
 			return map[int32]error{1: &sink.UnavailableError{Err: errors.New("a test")}, 2: errors.New("a test")}[calls.Add(1)]
 		}
-		p := w.start(drain.Config{Workers: 2, Tuning: drain.Tuning{BatchSize: 10}})
+		p := w.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 10}})
 		defer p.stop()
 		w.accept(toStore, 1)
 		time.Sleep(time.Second)
@@ -302,7 +302,7 @@ func TestRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
 		ids := append(w.accept(toHook("nowhere"), 1), w.accept(toHook("a"), 1)...)
-		p := w.start(drain.Config{Check: func(r *message.Record) *message.Failure {
+		p := w.start(drain.Config{Validate: func(r *message.Record) *message.Failure {
 			if r.To == "nowhere" {
 				return &message.Failure{Code: "no_address"}
 			}
@@ -325,26 +325,26 @@ func TestRejected(t *testing.T) {
 // TestStop: an insert in progress may finish within the grace period, and what it stored
 // leaves the log. One that takes longer is given up, and its messages stay.
 func TestStop(t *testing.T) {
-	for took, left := range map[time.Duration]int{3 * time.Second: 0, time.Minute: 10} {
+	for elapsed, left := range map[time.Duration]int{3 * time.Second: 0, time.Minute: 10} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t)
 			w.store.Intercept = func(ctx context.Context) error {
 				select {
-				case <-time.After(took):
+				case <-time.After(elapsed):
 					return nil
 				case <-ctx.Done():
 					return context.Cause(ctx)
 				}
 			}
 			w.accept(toStore, 10)
-			p := w.start(drain.Config{Tuning: drain.Tuning{Grace: 10 * time.Second}})
+			p := w.start(drain.Config{Settings: drain.Settings{ShutdownGrace: 10 * time.Second}})
 			time.Sleep(time.Second)
 			began := time.Now()
 			if err := p.stop(); err != nil {
 				t.Error(err)
 			}
-			if took := time.Since(began); took > 10*time.Second || w.left() != left {
-				t.Errorf("an insert of %v: stopped after %v, with %d messages left, want %d", took, took, w.left(), left)
+			if elapsed := time.Since(began); elapsed > 10*time.Second || w.left() != left {
+				t.Errorf("an insert of %v: stopped after %v, with %d messages left, want %d", elapsed, elapsed, w.left(), left)
 			}
 		})
 	}
@@ -383,7 +383,7 @@ func TestStopEmptiesTheLog(t *testing.T) {
 			}
 			w.accept(toStore, 5000)
 			w.store.SetDown(tc.down)
-			p := w.start(drain.Config{Workers: 2, Tuning: drain.Tuning{BatchSize: 100, Grace: time.Minute}})
+			p := w.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 100, ShutdownGrace: time.Minute}})
 			synctest.Wait()
 			began := time.Now()
 			time.AfterFunc(time.Millisecond, func() { close(hold) })
@@ -393,8 +393,8 @@ func TestStopEmptiesTheLog(t *testing.T) {
 			if err := p.stop(); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
-			if took := time.Since(began); took > tc.atMost || w.store.count() != tc.stored || w.left() != 5000-tc.stored {
-				t.Errorf("%s: stopped after %v, with %d stored and %d left in the log, want %d within %v", name, took, w.store.count(), w.left(), tc.stored, tc.atMost)
+			if elapsed := time.Since(began); elapsed > tc.atMost || w.store.count() != tc.stored || w.left() != 5000-tc.stored {
+				t.Errorf("%s: stopped after %v, with %d stored and %d left in the log, want %d within %v", name, elapsed, w.store.count(), w.left(), tc.stored, tc.atMost)
 			}
 		})
 	}
@@ -437,7 +437,7 @@ func TestCancel(t *testing.T) {
 			return done
 		}
 		ids := w.accept(toHook("a"), 2)
-		p := w.start(drain.Config{Workers: 1, Tuning: drain.Tuning{BatchSize: 2}})
+		p := w.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: 2}})
 		synctest.Wait() // both are offered
 		ids = append(ids, w.accept(toHook("a"), 1)...)
 		inLog := cancel(p, ids[2])
@@ -492,7 +492,7 @@ func TestCancelWithAFullLog(t *testing.T) {
 			hang := make(chan error)
 			w.store.Intercept = func(context.Context) error { return <-hang }
 			ids := w.accept(toHook("a"), taken)
-			p := w.start(drain.Config{Workers: 1, Tuning: drain.Tuning{BatchSize: taken}})
+			p := w.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: taken}})
 			synctest.Wait()
 			ids = append(ids, w.accept(toHook("a"), 2-taken)...)
 			hang <- &sink.UnavailableError{Err: errors.New("connection refused")}
@@ -523,7 +523,7 @@ func TestNothingIsLost(t *testing.T) {
 func testNothingIsLost(t *testing.T, r *rand.Rand) {
 	w := newWorld(t)
 	w.store.Lost = func() bool { return rand.N(4) == 0 }
-	cfg := drain.Config{Workers: 1 + r.IntN(4), Tuning: drain.Tuning{BatchSize: 1 + r.IntN(100)}}
+	cfg := drain.Config{Workers: 1 + r.IntN(4), Settings: drain.Settings{BatchSize: 1 + r.IntN(100)}}
 	p := w.start(cfg)
 	var (
 		all      []message.ID

@@ -94,18 +94,18 @@ func (w *world) start(cfg drain.Config) *process {
 		w.waiting = append(w.waiting, e)
 	}
 	clear(w.taken)
-	cfg.Newest = w.newest
+	cfg.LastIDAtStartup = w.newest
 	slices.SortFunc(w.waiting, func(a, b message.Entry) int { return a.ID.Compare(b.ID) })
 	w.mu.Unlock()
 	p := &process{world: w}
 	cfg.Log, cfg.Store, cfg.Logger = p, storeOf{p}, slog.New(slog.DiscardHandler)
-	if cfg.Check == nil {
-		cfg.Check = func(*message.Record) *message.Failure { return nil }
+	if cfg.Validate == nil {
+		cfg.Validate = func(*message.Record) *message.Failure { return nil }
 	}
 	cfg.Destination = func(m *message.Message) string { return "webhook:x:443/" + m.To }
-	t := &cfg.Tuning
+	t := &cfg.Settings
 	t.BatchSize, t.BatchTimeout = cmp.Or(t.BatchSize, 1000), cmp.Or(t.BatchTimeout, 100*time.Millisecond)
-	t.MaxBatchBytes, t.Grace = cmp.Or(t.MaxBatchBytes, 8<<20), cmp.Or(t.Grace, 10*time.Second)
+	t.MaxBatchBytes, t.ShutdownGrace = cmp.Or(t.MaxBatchBytes, 8<<20), cmp.Or(t.ShutdownGrace, 10*time.Second)
 	p.Drain = drain.New(cfg)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
@@ -134,8 +134,8 @@ func (p *process) enter() error {
 	return nil
 }
 
-// Next implements drain.Log.
-func (p *process) Next(ctx context.Context, most int, linger time.Duration) ([]message.Entry, error) {
+// NextBatch implements drain.Log.
+func (p *process) NextBatch(ctx context.Context, most int, linger time.Duration) ([]message.Entry, error) {
 	over := time.After(linger)
 	for lingered := linger <= 0; ; {
 		if err := p.enter(); err != nil {
@@ -201,8 +201,8 @@ func (p *process) Lookup(id message.ID) (message.Entry, error) {
 	return e, nil
 }
 
-// Amend implements drain.Log.
-func (p *process) Amend(_ context.Context, id message.ID, state []byte) error {
+// UpdateState implements drain.Log.
+func (p *process) UpdateState(_ context.Context, id message.ID, state []byte) error {
 	time.Sleep(time.Millisecond)
 	if _, err := p.Lookup(id); err != nil {
 		return err
@@ -216,8 +216,8 @@ func (p *process) Amend(_ context.Context, id message.ID, state []byte) error {
 	return nil
 }
 
-// Waiting implements drain.Log.
-func (p *process) Waiting() int {
+// QueuedCount implements drain.Log.
+func (p *process) QueuedCount() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return len(p.waiting)

@@ -233,7 +233,7 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error 
 				r.moves = c.Record.Destination
 			}
 			moved := r.moves != "" && r.moves != r.Destination
-			if moved || due != r.due || !state.Equal(&r.State) {
+			if moved || due != r.due || !state.Equivalent(&r.State) {
 				err = w.setState(ctx, &r, state, due)
 			}
 			if err != nil {

@@ -25,7 +25,7 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 			switch {
 			case errors.Is(err, sink.ErrNotFound), err == nil && reports[i].IsPremature(r.State):
 				err = s.keep(ctx, w, &reports[i])
-			case err == nil && !merged.Equal(&r.State):
+			case err == nil && !merged.Equivalent(&r.State):
 				due := r.due
 				if merged.Status.IsPending() && !r.Status.IsPending() {
 					due = w.revive(&r, merged)

@@ -19,7 +19,7 @@ var errHeld = errors.New("the database belongs to another appliance") // of anot
 
 // refused reports whether the database must be left alone: it is another group's, or a copy that
 // the group does not follow.
-func refused(err error) bool { return errors.Is(err, errHeld) || errors.As(err, new(fence.Refusal)) }
+func refused(err error) bool { return errors.Is(err, errHeld) || errors.As(err, new(fence.Rejection)) }
 
 const codeDiskFull = "53100"
 
@@ -123,9 +123,9 @@ func remedy(err error) string {
 	case errors.As(err, &pgErr):
 		_, text := cause(pgErr.Code)
 		return text
-	case errors.Is(err, fence.MarkMissing):
-		return fmt.Sprintf("wait: the cluster decides within %v", fence.Silence)
-	case errors.As(err, new(fence.Refusal)):
+	case errors.Is(err, fence.ErrEpochUnconfirmed):
+		return fmt.Sprintf("wait: the cluster decides within %v", fence.LeaseTimeout)
+	case errors.As(err, new(fence.Rejection)):
 		return "stop that server for good, or name only the right one in database.url; " +
 			"or, if the cluster is to go on with that copy, run `forebay database adopt`"
 	case errors.Is(err, errHeld):

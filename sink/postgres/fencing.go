@@ -18,7 +18,7 @@ type History interface {
 	// State returns what this node knows. It does not block.
 	State() fence.State
 	// Claim asks the group whether a copy may be used. If it may, the mark must be written there. The
-	// error is a fence.Refusal if it may not. After any other error it is not known.
+	// error is a fence.Rejection if it may not. After any other error it is not known.
 	Claim(ctx context.Context, c fence.Claim) (mark uint64, err error)
 }
 
@@ -38,7 +38,7 @@ func validate(c *pgconn.Config, check pgconn.ValidateConnectFunc) {
 
 // found is what a server says of the copy of the database that it has.
 type found struct {
-	fence.Copy
+	fence.Database
 	standby  bool   // nobody can write there
 	holder   string // empty if the database has no tables yet
 	released bool   // see owner.hold
@@ -64,7 +64,7 @@ const markSQL = "/* write_epoch */ UPDATE cluster_owner SET epoch = $1, epoch_wr
 	" WHERE epoch < $1"
 
 func (db *database) find(ctx context.Context, conn *pgconn.PgConn) (f found, err error) {
-	f.Address, f.Live = conn.Conn().RemoteAddr().String(), true
+	f.Address, f.NotFromBackup = conn.Conn().RemoteAddr().String(), true
 	r := conn.ExecParams(ctx, foundSQL, nil, nil, nil, nil).Read()
 	switch {
 	case code(r.Err) == "42P01": // the tables are not there yet
@@ -72,9 +72,9 @@ func (db *database) find(ctx context.Context, conn *pgconn.PgConn) (f found, err
 		return f, r.Err
 	case len(r.Rows) > 0:
 		is := func(column int) bool { return string(r.Rows[0][column]) == "t" }
-		f.holder, f.Live, f.released = string(r.Rows[0][0]), is(2), is(3)
+		f.holder, f.NotFromBackup, f.released = string(r.Rows[0][0]), is(2), is(3)
 		if f.holder == db.holder {
-			f.Mark, _ = strconv.ParseUint(string(r.Rows[0][1]), 10, 64) // it is never negative
+			f.Epoch, _ = strconv.ParseUint(string(r.Rows[0][1]), 10, 64) // it is never negative
 		}
 	}
 	r = conn.ExecParams(ctx, copySQL, nil, nil, nil, nil).Read()
@@ -103,10 +103,10 @@ func (db *database) isFollowed(ctx context.Context, conn *pgconn.PgConn) error {
 	}
 	f, err := db.find(ctx, conn)
 	known := db.cfg.History.State()
-	if err != nil || f.standby || known.Follows(f.Copy) {
+	if err != nil || f.standby || known.MayBeCurrent(f.Database) {
 		return err
 	}
-	return fence.Refusal("the cluster follows another copy of the database, on " + known.Address)
+	return fence.Rejection("the cluster follows another copy of the database, on " + known.Address)
 }
 
 // follower keeps this process to the copy of the database that its group follows.
@@ -129,7 +129,7 @@ func (o *follower) enter(ctx context.Context, conn *pgconn.PgConn) error {
 	o.mark = 0 // it belongs where the last connection led
 	for end := time.Now().Add(markWait); ; {
 		err := o.follow(ctx, conn, true)
-		late := !errors.Is(err, fence.MarkMissing) || time.Now().After(end)
+		late := !errors.Is(err, fence.ErrEpochUnconfirmed) || time.Now().After(end)
 		if late || retry.Wait(ctx, markLook) != nil {
 			return err
 		}
@@ -139,7 +139,7 @@ func (o *follower) enter(ctx context.Context, conn *pgconn.PgConn) error {
 // isServerOf reports whether the copy has the identity and the address of the one that the cluster
 // uses. Just after a failover, marks alone do not tell the old primary from the new one.
 func (f *found) isServerOf(known fence.State) bool {
-	return f.ID != "" && f.ID == known.Copy && f.Address == known.Address
+	return f.ID != "" && f.ID == known.DatabaseID && f.Address == known.Address
 }
 
 // stay returns an error if a connection no longer leads to the copy that the group follows.
@@ -161,35 +161,35 @@ func (o *follower) follow(ctx context.Context, conn *pgconn.PgConn, entering boo
 		return err
 	}
 	known := o.cfg.History.State()
-	if known.At != o.used {
-		o.used, o.since = known.At, time.Now()
+	if known.LastUsedAt != o.used {
+		o.used, o.since = known.LastUsedAt, time.Now()
 	}
-	follows := known.Follows(f.Copy)
-	if entering || !follows || time.Since(o.since) >= fence.RenewEvery {
-		f.Live = f.Live || foreign && f.released
-		claim := fence.Claim{Copy: f.Copy, Foreign: foreign, Told: told}
+	follows := known.MayBeCurrent(f.Database)
+	if entering || !follows || time.Since(o.since) >= fence.RenewInterval {
+		f.NotFromBackup = f.NotFromBackup || foreign && f.released
+		claim := fence.Claim{Database: f.Database, FromOtherCluster: foreign, Forced: told}
 		mark, err := o.cfg.History.Claim(ctx, claim)
 		switch {
 		case err == nil:
 			o.mark, known = mark, o.cfg.History.State()
 		case !follows:
 			return err
-		case errors.Is(err, fence.MarkMissing) && f.Live && f.Mark > 0 && f.isServerOf(known):
+		case errors.Is(err, fence.ErrEpochUnconfirmed) && f.NotFromBackup && f.Epoch > 0 && f.isServerOf(known):
 			// The last mark may never be written. This is the server that the cluster uses, and it has
 			// run since it got the previous mark, so it is no clone or backup.
-		case entering && errors.As(err, new(fence.Refusal)):
-			return fence.MarkMissing // as far as this node knows, the cluster follows this copy
+		case entering && errors.As(err, new(fence.Rejection)):
+			return fence.ErrEpochUnconfirmed // as far as this node knows, the cluster follows this copy
 		}
 	}
 	if told && !foreign {
 		o.told.Store(false)
 	}
-	o.noteHeld(known.Held)
-	if pool := o.pool.Load(); pool != nil && known.Copy != o.copyID {
+	o.noteHeld(known.Paused)
+	if pool := o.pool.Load(); pool != nil && known.DatabaseID != o.copyID {
 		pool.Reset() // its connections may lead to the copy that was followed before
 	}
-	o.copyID = known.Copy
-	if f.holder != o.holder || f.Mark >= o.mark {
+	o.copyID = known.DatabaseID
+	if f.holder != o.holder || f.Epoch >= o.mark {
 		return nil
 	}
 	return o.write(ctx, conn)

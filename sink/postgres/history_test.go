@@ -87,9 +87,9 @@ func TestCopyBesideTheOriginal(t *testing.T) {
 		a := g.member(t, db, db.URL(), 1)
 		a.stores(t)
 		beside := db.Backup()
-		made := g.State().Mark
+		made := g.State().Epoch
 		eventually(t, "the original has a later mark", func() error {
-			if s := g.State(); s.Written <= made {
+			if s := g.State(); s.ConfirmedEpoch <= made {
 				return fmt.Errorf("%+v", s)
 			}
 			return nil
@@ -171,7 +171,7 @@ func TestOneHistory(t *testing.T) {
 			}
 			return nil
 		}
-		time.Sleep(time.Minute + 2*fence.RenewEvery)
+		time.Sleep(time.Minute + 2*fence.RenewInterval)
 		eventually(t, "the old primary lacks more than the logs have", refused)
 		if _, err := alone.Insert(t.Context(), alone.n.records(1)); !errors.As(err, new(*sink.UnavailableError)) {
 			t.Errorf("insert into the old primary: error %v", err)
@@ -198,7 +198,7 @@ func TestOneHistory(t *testing.T) {
 			})
 		}
 		g.mu.Lock()
-		g.known.Held = false
+		g.known.Paused = false
 		g.mu.Unlock()
 		eventually(t, "it is released", func() error {
 			if a.Ownership().Paused {
@@ -238,7 +238,7 @@ func TestNodeStartsAfterLostMark(t *testing.T) {
 		if h := starting.Health(); !h.Up {
 			t.Errorf("the node that starts does not use the database: %s", h.Detail)
 		}
-		for end := time.Now().Add(fence.Silence - watchEvery); time.Now().Before(end); time.Sleep(markLook) {
+		for end := time.Now().Add(fence.LeaseTimeout - watchEvery); time.Now().Before(end); time.Sleep(markLook) {
 			if misled.Health().Up {
 				t.Fatal("a node uses the clone")
 			}
@@ -256,7 +256,7 @@ func TestFirstMarkIsLost(t *testing.T) {
 		db := sinktest.StartPostgres(t)
 		g := &group{loseMark: true}
 		p := g.member(t, db, db.URL(), 1)
-		time.Sleep(fence.Silence - markLook)
+		time.Sleep(fence.LeaseTimeout - markLook)
 		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "wait: the cluster decides within 15s") {
 			t.Errorf("while the mark may still be written: %+v", h)
 		}

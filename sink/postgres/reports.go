@@ -109,7 +109,7 @@ func (s *Store) merge(ctx context.Context, sought []report) error {
 					merged = append(merged, r.number)
 				}
 			}
-			if !next.State.Equal(&m.State) {
+			if !next.State.Equivalent(&m.State) {
 				changes = append(changes, changeOf(m, next.State, 0))
 			}
 		}

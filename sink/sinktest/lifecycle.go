@@ -326,7 +326,7 @@ func (m *lifeModel) report(report message.Report) (changed []message.Record) {
 		m.early = append(m.early, report)
 		return nil
 	}
-	if merged := r.MergeReport(report.State(), time.Now()); !merged.Equal(&r.State) {
+	if merged := r.MergeReport(report.State(), time.Now()); !merged.Equivalent(&r.State) {
 		r.State = merged
 		changed = append(changed, *r)
 	}

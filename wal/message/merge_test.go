@@ -90,7 +90,7 @@ func TestPropertyTransitions(t *testing.T) {
 				!s.SentAt.IsZero() && !m.SentAt.Equal(s.SentAt) || !m.StoredAt.Equal(s.StoredAt) {
 				t.Fatalf("merge lost something:\n%s", cmp.Diff(s, m))
 			}
-			if again := m.Merge(events[i]); !again.Equal(&m) {
+			if again := m.Merge(events[i]); !again.Equivalent(&m) {
 				t.Fatalf("the same again changed something:\n%s", cmp.Diff(m, again))
 			}
 			if s.IsFinal() && !m.IsFinal() {

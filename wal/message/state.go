@@ -238,8 +238,8 @@ func hasNewerAttempts(incoming, known []Attempt) bool {
 	return n > 0 && incoming[n-1].At.After(known[n-1].At)
 }
 
-// Equal reports whether two states say the same, with times in whole milliseconds.
-func (s *State) Equal(other *State) bool {
+// Equivalent reports whether two states say the same, with times in whole milliseconds.
+func (s *State) Equivalent(other *State) bool {
 	var a, b [256]byte // without an allocation, as a rule
 	return string(s.AppendEncoded(a[:0])) == string(other.AppendEncoded(b[:0]))
 }

@@ -31,7 +31,7 @@ func walCommand(a *app) *cobra.Command {
 				"`forebay wal salvage` rebuilds it from what can be read, and keeps the damaged one", len(r.Findings))
 		})),
 		command("salvage [DIR]", withLog(a, "salvage", salvage, func(r logReport) error {
-			if r.Damaged == "" {
+			if r.CorruptDir == "" {
 				return a.print(r, func(w io.Writer, _ any) { row(w, "nothing to salvage: the log is whole") })
 			}
 			r.Next = nextStep(r.Directory)

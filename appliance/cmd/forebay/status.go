@@ -281,11 +281,11 @@ func statusTable(w io.Writer, s monitor.Status) {
 	}
 	say("log", "%s; oldest %s; %s on disk; append in %s%s", strings.Join(lanes, ", "), seconds(s.WAL.OldestAgeSeconds),
 		humanize.IBytes(s.WAL.DiskBytes), quantiles(s.WAL.AppendLatency), replicaWarning)
-	if u := s.WAL.DiskUsage; u != (wal.Uses{}) {
+	if u := s.WAL.DiskUsage; u != (wal.DiskUsage{}) {
 		size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 		say("", "on disk: %s wait for the store, %s kept after it, %s copies of other nodes, "+
 			"%s deleted and not freed yet",
-			size(u.Waiting), size(u.Kept), size(u.Copies), size(u.Deleted))
+			size(u.Pending), size(u.Retained), size(u.Replicas), size(u.Reclaimable))
 	}
 	row(w, "audit", audited(&s.WAL))
 	say("store", "%s, %s; %.0f rows/s; the last batch had %.0f, batches take %s",
