@@ -109,7 +109,7 @@ func (a *Appliance) shareFigures(f figures, c config.Config) {
 func (a *Appliance) storeFigures(f figures) {
 	switch s := a.store.(type) {
 	case *postgres.Store:
-		t := s.Tuning()
+		t := s.Settings()
 		f.add("database.max_pool_size", t.MaxPoolSize)
 		f.add("database.min_pool_size", t.MinPoolSize)
 		f.add("database.connection_timeout", t.ConnectionTimeout)
@@ -117,7 +117,7 @@ func (a *Appliance) storeFigures(f figures) {
 		f.add("database.retention", t.Retention)
 		f.add("buffer.idempotency_ttl", t.IdempotencyTTL)
 	case *embedded.Store:
-		t := s.Tuning()
+		t := s.Settings()
 		f.add("database.slow_query", t.SlowQuery)
 		f.add("database.retention", t.Retention)
 		f.add("buffer.idempotency_ttl", t.IdempotencyTTL)

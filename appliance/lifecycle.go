@@ -95,7 +95,7 @@ func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) Left {
 			"and the next start with it hands them over.", "messages", left.Log, "data_dir", a.cfg.DataDir)
 	}
 	if database, ok := a.store.(*postgres.Store); ok && database.Health().Up && left == (Left{}) {
-		if err := database.Leave(ctx); err != nil {
+		if err := database.ReleaseQueues(ctx); err != nil {
 			a.logger.Warn("The database was not told that this appliance has stopped. "+
 				"Others wait longer before they send what it still had to send.", "err", err)
 		}

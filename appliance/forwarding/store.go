@@ -27,7 +27,7 @@ const (
 type Database interface {
 	sink.Store
 	sink.Queue
-	Take(ctx context.Context) error // see postgres.Store
+	Adopt(ctx context.Context) error // see postgres.Store
 }
 
 // Net is for calls between the nodes: see peernet.Net.

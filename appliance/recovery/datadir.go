@@ -62,7 +62,7 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 	if !d.cfg.UsesEmbeddedStore() {
 		return nil
 	}
-	checkpoint, err := embedded.ReadHead(partDir(d.cfg, partStore))
+	checkpoint, err := embedded.ReadCheckpoint(partDir(d.cfg, partStore))
 	if err != nil {
 		return err
 	}
@@ -123,7 +123,7 @@ func checkFormerStore(c config.Config) (lastSeq uint64, err error) {
 		return 0, nil
 	}
 	var store *embedded.Store
-	checkpoint, err := embedded.ReadHead(dir)
+	checkpoint, err := embedded.ReadCheckpoint(dir)
 	if err == nil {
 		store, err = openEmbeddedStore(c)
 	}

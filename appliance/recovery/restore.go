@@ -178,7 +178,7 @@ func (i *inventory) acceptAsIs(ctx context.Context, part string) (movedTo string
 	case partStore: // it does not know what was sent since: its messages wait until an operator releases them
 		var store *embedded.Store
 		if store, err = openEmbeddedStore(i.cfg); err == nil {
-			err = errors.Join(store.Hold(ctx), store.Close())
+			err = errors.Join(store.PauseDelivery(ctx), store.Close())
 		} else if errors.Is(err, badgerfile.ErrCorrupt) {
 			movedTo, err = i.salvageStore(ctx)
 		}

@@ -70,7 +70,7 @@ func (d *DataDir) advanceSequencePast(ctx context.Context, stored message.SeqPos
 
 // queryLastIssued asks the database for the last message of a node.
 func queryLastIssued(ctx context.Context, store sink.Store, node uint16) (message.SeqPosition, error) {
-	return store.(*postgres.Store).Issued(ctx, node)
+	return store.(*postgres.Store).LastIssued(ctx, node)
 }
 
 // lastIssuedOffline asks the store of a stopped appliance for the last message of this node.
@@ -82,11 +82,11 @@ func lastIssuedOffline(ctx context.Context, cfg config.Config) (last message.Seq
 		}
 		return last, err
 	}
-	checkpoint, err := embedded.ReadHead(partDir(cfg, partStore))
+	checkpoint, err := embedded.ReadCheckpoint(partDir(cfg, partStore))
 	return lastIssuedInCheckpoint(checkpoint, cfg.NodeID), err
 }
 
-func lastIssuedInCheckpoint(checkpoint embedded.Head, node uint16) (last message.SeqPosition) {
+func lastIssuedInCheckpoint(checkpoint embedded.Checkpoint, node uint16) (last message.SeqPosition) {
 	if checkpoint.ID.Node() == node {
 		last = message.SeqPosition{Seq: checkpoint.Seq, ID: checkpoint.ID}
 	}

@@ -90,7 +90,7 @@ func (l *Log) replayFromStore(keys []message.IdempotencyKey) []message.Receipt {
 }
 
 // lookupKeys returns which messages have the keys, or nil if the store does not say so in time.
-func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.Claim {
+func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.IdempotencyClaim {
 	if !l.store.Health().Up {
 		return nil
 	}
@@ -101,7 +101,7 @@ func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.Claim {
 	case <-ctx.Done():
 		return nil
 	}
-	result := make(chan []postgres.Claim, 1)
+	result := make(chan []postgres.IdempotencyClaim, 1)
 	// This may outlast ctx by a second, because a connection is not given up at once. The store's
 	// Close waits for it.
 	go func() {
@@ -110,7 +110,7 @@ func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.Claim {
 		for _, key := range keys {
 			accounts, keyTexts = append(accounts, key.Account), append(keyTexts, key.Value)
 		}
-		claimed, err := l.store.Claimed(ctx, accounts, keyTexts)
+		claimed, err := l.store.LookupIdempotencyKeys(ctx, accounts, keyTexts)
 		if err != nil {
 			claimed = nil
 		}

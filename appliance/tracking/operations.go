@@ -259,19 +259,19 @@ func (t *Tracker) unsuppress(x *admin.Request) (any, error) {
 // database for all nodes. If none are held, it does nothing.
 func (t *Tracker) release(x *admin.Request) (any, error) {
 	if held, ok := t.cfg.Store.(*embedded.Store); ok {
-		return nil, held.Release(x.Context())
+		return nil, held.ResumeDelivery(x.Context())
 	}
 	return nil, t.cfg.Group.Database.ResumeDeliveries(x.Context())
 }
 
 func (t *Tracker) takeDatabase(x *admin.Request) (any, error) {
-	database, ok := t.cfg.Store.(interface{ Take(context.Context) error })
+	database, ok := t.cfg.Store.(interface{ Adopt(context.Context) error })
 	if !ok {
 		return nil, problem.New(problem.Invalid, "this appliance has no database: see database.url")
 	}
 	ctx, cancel := context.WithTimeout(x.Context(), 20*time.Second)
 	defer cancel()
-	if err := database.Take(ctx); err != nil {
+	if err := database.Adopt(ctx); err != nil {
 		return nil, problem.New(problem.Unavailable, "the database can't be taken: "+err.Error())
 	}
 	return map[string]string{"database": "adopted"}, nil

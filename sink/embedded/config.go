@@ -19,17 +19,17 @@ const MaxRecordBytes = 1<<20 - 1<<10
 type Config struct {
 	Dir string // of this store alone; made if it is not there
 	sink.Settings
-	// MemTable is the size of a memtable. There are three of them, and the cache of blocks is twice
+	// MemTableSize is the size of a memtable. There are three of them, and the cache of blocks is twice
 	// as large. A transaction may have 15 % of the size, and must take the largest record. Default
 	// 16 MiB.
-	MemTable int64
+	MemTableSize int64
 
 	// Node is the number of the appliance. 0 is for tools: these don't call Run, so Open waits
 	// until all files are checked.
 	Node  uint16
 	Hooks sink.Hooks
-	// Reached is called with Head.Position when a transaction is durable. It must be quick.
-	Reached func(position uint64)
+	// OnCommit is called with Head.Position when a transaction is durable. It must be quick.
+	OnCommit func(position uint64)
 	// Now reads the node's clocks. Deliveries are due and expire by its timeline, which must go on
 	// where it was when the store is opened again. Default: the wall clock.
 	Now func() message.ClockReading
@@ -37,20 +37,20 @@ type Config struct {
 	Logger     *slog.Logger          // nil means that nothing is logged
 	Registerer prometheus.Registerer // nil means that the metrics are not registered
 
-	free       func(dir string) (int64, error) // returns how much room the disk has
-	checkIn    time.Duration                   // how long Open may check files; Run checks the rest
-	searchTime time.Duration                   // how long a list looks for one page of messages
+	freeBytes        func(dir string) (int64, error) // returns how much room the disk has
+	openCheckTimeout time.Duration                   // how long Open may check files; Run checks the rest
+	searchTimeout    time.Duration                   // how long a list looks for one page of messages
 }
 
-const usualMemTable = 16 << 20
+const defaultMemTableSize = 16 << 20
 
 func (c Config) withDefaults() Config {
-	c.MemTable = cmp.Or(c.MemTable, usualMemTable)
-	c.searchTime = cmp.Or(c.searchTime, 100*time.Millisecond)
+	c.MemTableSize = cmp.Or(c.MemTableSize, defaultMemTableSize)
+	c.searchTimeout = cmp.Or(c.searchTimeout, 100*time.Millisecond)
 	if c.Node == 0 {
-		c.checkIn = cmp.Or(c.checkIn, 24*time.Hour)
+		c.openCheckTimeout = cmp.Or(c.openCheckTimeout, 24*time.Hour)
 	}
-	c.checkIn = cmp.Or(c.checkIn, time.Second) // a start must not take longer the more is stored
+	c.openCheckTimeout = cmp.Or(c.openCheckTimeout, time.Second) // a start must not take longer the more is stored
 	if c.Now == nil {
 		c.Now = func() message.ClockReading {
 			now := time.Now().UnixMilli()
@@ -61,8 +61,8 @@ func (c Config) withDefaults() Config {
 	if c.Hooks.OnDue == nil {
 		c.Hooks.OnDue = func(time.Duration) {}
 	}
-	if c.free == nil {
-		c.free = badgerfile.FreeBytes
+	if c.freeBytes == nil {
+		c.freeBytes = badgerfile.FreeBytes
 	}
 	return c
 }

@@ -137,7 +137,7 @@ func TestEraseBesideDamage(t *testing.T) {
 		if err := w.Erase(t.Context(), []message.ID{batch[0].ID}); err != nil {
 			t.Errorf("erase one beside it: %v", err)
 		}
-		if err := w.Erase(t.Context(), []message.ID{batch[1].ID, batch[2].ID}); !isDamaged(err) {
+		if err := w.Erase(t.Context(), []message.ID{batch[1].ID, batch[2].ID}); !isCorrupt(err) {
 			t.Errorf("erase the damaged one and another: %v, want that one is damaged", err)
 		}
 		for _, r := range batch[:2] {
@@ -220,17 +220,17 @@ func TestDamagedClaimsAndCounts(t *testing.T) {
 		w.accepted = time.Now().Add(-72 * time.Hour)
 		r := w.insert(w.accept(message.Message{Account: "b", IdempotencyKey: "k"}))[0]
 		w.edit(func(txn *badger.Txn) error {
-			if err := txn.Set(claimKey("b", "k"), []byte("rubbish")); err != nil {
+			if err := txn.Set(idempotencyKey("b", "k"), []byte("rubbish")); err != nil {
 				return err
 			}
 			return txn.Set(usageKey(sink.UsageKeyOf(&r, message.Stored)), []byte("rubbish"))
 		})
 		w.insert(w.accept(message.Message{Account: "b"}))
-		if err := w.retain(context.Background()); err != nil {
+		if err := w.deleteExpiredMessages(context.Background()); err != nil {
 			t.Fatalf("retain: %v", err)
 		}
-		if keys := w.keys(); keys[prefixMessage] != 0 || keys[prefixClaim] != 0 {
-			t.Errorf("%d messages and %d claims are left", keys[prefixMessage], keys[prefixClaim])
+		if keys := w.keys(); keys[prefixMessage] != 0 || keys[prefixIdempotency] != 0 {
+			t.Errorf("%d messages and %d claims are left", keys[prefixMessage], keys[prefixIdempotency])
 		}
 		if !contains(w.log, "count") || !contains(w.log, "claim") {
 			t.Errorf("the log does not tell of both:\n%s", w.log)

@@ -35,7 +35,7 @@ func TestTextOfAnEvent(t *testing.T) {
 		event = w.insert(event)[0]
 		size := int64(0)
 		w.edit(func(txn *badger.Txn) error {
-			for item := range scan(context.Background(), txn, []byte{prefixMessage}, nil) {
+			for item := range scanPrefix(context.Background(), txn, []byte{prefixMessage}, nil) {
 				size += item.EstimatedSize()
 			}
 			return nil
@@ -43,13 +43,13 @@ func TestTextOfAnEvent(t *testing.T) {
 		if size > 100<<10 {
 			t.Errorf("an event of 10 KiB for 600 endpoints takes %d bytes", size)
 		}
-		waiting, err := w.ReadFlows(t.Context(), []sink.Cursor{{Flow: sink.Flow{Queue: ours, Priority: event.Priority, Account: event.Account, Destination: "webhook"}, Limit: 1000}})
+		waiting, err := w.ReadFlows(t.Context(), []sink.Cursor{{Flow: sink.Flow{Queue: localQueue, Priority: event.Priority, Account: event.Account, Destination: "webhook"}, Limit: 1000}})
 		if err != nil || len(waiting) != len(endpoints) {
 			t.Fatalf("%d deliveries, %v", len(waiting), err)
 		}
 		old := func(want bool) {
 			t.Helper()
-			if err := errors.Join(w.dropTexts(t.Context()), w.retain(t.Context())); err != nil {
+			if err := errors.Join(w.eraseExpiredContent(t.Context()), w.deleteExpiredMessages(t.Context())); err != nil {
 				t.Fatal(err)
 			}
 			if r, err := w.Get(t.Context(), "", event.ID); (err == nil && r.Body != "") != want {

@@ -13,18 +13,18 @@ import (
 func anyRecord(t *rapid.T) record {
 	m := message.Message{Account: rapid.String().Draw(t, "account"), Channel: message.ChannelWebhook, Body: rapid.String().Draw(t, "body")}
 	id := message.NewID(rapid.Uint64Range(0, 1<<48-1).Draw(t, "ms"), 1, rapid.Uint16Min(1).Draw(t, "node"), message.Normal, rapid.Uint64().Draw(t, "random"))
-	r := record{expires: message.Never, Record: message.Record{ID: id, Seq: rapid.Uint64().Draw(t, "seq"), Message: m,
+	r := record{expiresAt: message.Never, Record: message.Record{ID: id, Seq: rapid.Uint64().Draw(t, "seq"), Message: m,
 		State: message.State{Status: message.Failed, HoldReason: rapid.String().Draw(t, "hold reason")}}}
 	if rapid.Bool().Draw(t, "waits") {
 		r.Status, r.Destination = message.Queued, rapid.StringN(1, -1, -1).Draw(t, "destination")
-		r.due, r.expires = message.Instant(rapid.Int64().Draw(t, "due")), message.Instant(rapid.Int64().Draw(t, "expires"))
+		r.dueAt, r.expiresAt = message.Instant(rapid.Int64().Draw(t, "due")), message.Instant(rapid.Int64().Draw(t, "expires"))
 	}
 	return r
 }
 
 // blockOf is a block of one message.
 func blockOf(r *record) (key, data []byte) {
-	at := newExtent(r.ID, r.ID)
+	at := newIDRange(r.ID, r.ID)
 	return append([]byte{prefixMessage}, at[:]...), s2.Encode(nil, appendItem(nil, r.ID, appendRecord(nil, r)))
 }
 
@@ -39,21 +39,21 @@ func TestDamageIsSeen(t *testing.T) {
 			decode    func(data []byte) (record, error)
 		}{
 			{block, packed, func(data []byte) (record, error) {
-				all, err := unpack(block, data)
+				all, err := decodeBlock(block, data)
 				if err != nil {
 					return record{}, err
 				}
 				return decodeRecord(all[0].id, all[0].data)
 			}},
-			{stateKey(r.ID), appendStanding(nil, &r), func(data []byte) (record, error) {
+			{stateKey(r.ID), appendMutableState(nil, &r), func(data []byte) (record, error) {
 				changed := r
-				changed.State, changed.Destination, changed.due, changed.expires = message.State{}, "", 0, 0
-				err := decodeStanding(&changed, data)
+				changed.State, changed.Destination, changed.dueAt, changed.expiresAt = message.State{}, "", 0, 0
+				err := decodeMutableState(&changed, data)
 				return changed, err
 			}},
 		} {
-			value := seal(c.key, c.data)
-			data, err := unseal(c.key, value)
+			value := addChecksum(c.key, c.data)
+			data, err := verifyChecksum(c.key, value)
 			if err != nil {
 				t.Fatalf("unseal: %v", err)
 			}
@@ -66,15 +66,15 @@ func TestDamageIsSeen(t *testing.T) {
 			}
 			bit := rapid.IntRange(0, 8*len(value)-1).Draw(t, "bit")
 			value[bit/8] ^= 1 << (bit % 8)
-			if _, err := unseal(c.key, value); !isDamaged(err) {
+			if _, err := verifyChecksum(c.key, value); !isCorrupt(err) {
 				t.Errorf("%q with bit %d flipped is not seen to be damaged", c.key, bit)
 			}
 			value[bit/8] ^= 1 << (bit % 8)
-			if _, err := unseal(c.key, value[:rapid.IntRange(0, len(value)-1).Draw(t, "cut")]); !isDamaged(err) {
+			if _, err := verifyChecksum(c.key, value[:rapid.IntRange(0, len(value)-1).Draw(t, "cut")]); !isCorrupt(err) {
 				t.Errorf("%q is cut and not seen to be damaged", c.key)
 			}
 			c.key[len(c.key)-1] ^= 1
-			if _, err := unseal(c.key, value); !isDamaged(err) {
+			if _, err := verifyChecksum(c.key, value); !isCorrupt(err) {
 				t.Errorf("%q under another key is not seen to be damaged", c.key)
 			}
 		}
@@ -89,7 +89,7 @@ func FuzzBlock(f *testing.F) {
 	f.Add(data)
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, data []byte) {
-		block, err := unpack(key, data)
+		block, err := decodeBlock(key, data)
 		if err != nil {
 			return
 		}

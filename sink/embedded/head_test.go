@@ -17,10 +17,10 @@ func TestHead(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		reached := uint64(0)
-		w := newWorld(t, func(c *Config) { c.Reached = func(position uint64) { reached = position } })
-		head := func(dir string, seq uint64) Head {
+		w := newWorld(t, func(c *Config) { c.OnCommit = func(position uint64) { reached = position } })
+		head := func(dir string, seq uint64) Checkpoint {
 			t.Helper()
-			h, err := ReadHead(dir)
+			h, err := ReadCheckpoint(dir)
 			if err != nil || h.Seq != seq || h.Position == 0 != (seq == 0) {
 				t.Fatalf("%+v %v, want number %d", h, err, seq)
 			}

@@ -12,7 +12,7 @@ import (
 func TestMemoryOfATable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, size = 480, 16 << 10 // a memtable has room for a few more
-		s, err := Open(Config{Dir: t.TempDir(), MemTable: 8 << 20})
+		s, err := Open(Config{Dir: t.TempDir(), MemTableSize: 8 << 20})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -17,34 +17,34 @@ import (
 // The queue is an index of the messages that still have to be sent. Like the other indexes it
 // follows their states (see indexKeys), so a message has a delivery exactly as long as it should.
 
-func (s *Store) Ownership() *sink.Ownership { return s.owned.Load() }
+func (s *Store) Ownership() *sink.Ownership { return s.ownership.Load() }
 
-// own publishes what this process may send: everything, unless the store is held.
-func (s *Store) own(held bool) {
-	s.owned.Store(&sink.Ownership{Queues: []sink.QueueID{ours}, Paused: held})
+// setOwnership publishes what this process may send: everything, unless the store is held.
+func (s *Store) setOwnership(paused bool) {
+	s.ownership.Store(&sink.Ownership{Queues: []sink.QueueID{localQueue}, Paused: paused})
 }
 
-// Hold has the store send nothing until Release is called, like a restored one: it is an older
+// PauseDelivery has the store send nothing until Release is called, like a restored one: it is an older
 // copy.
-func (s *Store) Hold(ctx context.Context) error {
-	err := s.change(ctx, "pause_delivery", func(w *writer) error {
-		w.set(heldKey, []byte{})
+func (s *Store) PauseDelivery(ctx context.Context) error {
+	err := s.update(ctx, "pause_delivery", func(w *writer) error {
+		w.set(pausedKey, []byte{})
 		return nil
 	})
 	if err == nil {
-		s.own(true)
+		s.setOwnership(true)
 	}
 	return err
 }
 
-// Release lets a store send again that was restored.
-func (s *Store) Release(ctx context.Context) error {
-	err := s.change(ctx, "resume_delivery", func(w *writer) error {
-		w.delete(heldKey)
+// ResumeDelivery lets a store send again that was restored.
+func (s *Store) ResumeDelivery(ctx context.Context) error {
+	err := s.update(ctx, "resume_delivery", func(w *writer) error {
+		w.delete(pausedKey)
 		return nil
 	})
 	if err == nil {
-		s.own(false)
+		s.setOwnership(false)
 		s.cfg.Hooks.OnDue(0)
 	}
 	return err
@@ -54,21 +54,21 @@ func (s *Store) Release(ctx context.Context) error {
 func (s *Store) ScanFlows(
 	ctx context.Context, after sink.Flow, limit int,
 ) (found []sink.Flow, err error) {
-	lane := []byte{prefixReady, byte(after.Priority)}
-	from := lane
+	prefix := []byte{prefixReady, byte(after.Priority)}
+	from := prefix
 	if after.Account != "" || after.Destination != "" {
-		from = past(flowPrefix(after))
+		from = keyAfterFlow(flowPrefix(after))
 	}
-	err = s.view(ctx, "scan_queue", func(v *snapshot) error {
-		it := v.txn.NewIterator(badger.IteratorOptions{Prefix: lane})
+	err = s.view(ctx, "scan_queue", func(snap *snapshot) error {
+		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix})
 		defer it.Close()
 		for it.Seek(from); it.Valid() && len(found) < limit && ctx.Err() == nil; {
 			key := it.Item().Key()
 			flow := bytes.Clone(key[:len(key)-idLen])
-			found = append(found, flowOf(flow))
+			found = append(found, parseFlowKey(flow))
 			it.Next()
 			if it.ValidForPrefix(flow) {
-				it.Seek(past(flow))
+				it.Seek(keyAfterFlow(flow))
 			}
 		}
 		return nil
@@ -76,17 +76,17 @@ func (s *Store) ScanFlows(
 	return found, err
 }
 
-// past returns a key that comes after all keys of a flow.
-func past(flow []byte) []byte { return append(flow, bytes.Repeat([]byte{0xff}, idLen+1)...) }
+// keyAfterFlow returns a key that comes after all keys of a flow.
+func keyAfterFlow(flow []byte) []byte { return append(flow, bytes.Repeat([]byte{0xff}, idLen+1)...) }
 
 func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) (found []*sink.Delivery, err error) {
 	now := s.cfg.Now().Node
 	add := func(r *record) error {
-		found = append(found, deliveryOf(r, now))
+		found = append(found, newDelivery(r, now))
 		return nil
 	}
-	err = s.view(ctx, "read_queue", func(v *snapshot) error {
-		it := v.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefixReady}})
+	err = s.view(ctx, "read_queue", func(snap *snapshot) error {
+		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefixReady}})
 		defer it.Close()
 		for i := range from {
 			flow := flowPrefix(from[i].Flow)
@@ -95,13 +95,13 @@ func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) (found []*sin
 				seek = append(seek, 0)
 			}
 			end := len(found) + from[i].Limit
-			thereAlready := it.ValidForPrefix(flow) && bytes.Compare(it.Item().Key(), seek) >= 0
-			if !thereAlready {
+			positioned := it.ValidForPrefix(flow) && bytes.Compare(it.Item().Key(), seek) >= 0
+			if !positioned {
 				it.Seek(seek)
 			}
 			for ; it.ValidForPrefix(flow) && len(found) < end; it.Next() {
-				id := keyID(it.Item().Key())
-				if err := s.each(ctx, []message.ID{id}, whole(v.read), add); err != nil {
+				id := idFromKey(it.Item().Key())
+				if err := s.forEachIndexed(ctx, []message.ID{id}, withEventContent(snap.readMessage), add); err != nil {
 					return fmt.Errorf("read delivery: %w", err)
 				}
 			}
@@ -111,8 +111,8 @@ func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) (found []*sin
 	return found, err
 }
 
-// whole returns a function that reads messages with their texts, also if these are their events'.
-func whole(read func(message.ID) (record, error)) func(message.ID) (record, error) {
+// withEventContent returns a function that reads messages with their texts, also if these are their events'.
+func withEventContent(read func(message.ID) (record, error)) func(message.ID) (record, error) {
 	return func(id message.ID) (record, error) {
 		r, err := read(id)
 		if err != nil || r.EventID.IsZero() {
@@ -124,11 +124,11 @@ func whole(read func(message.ID) (record, error)) func(message.ID) (record, erro
 	}
 }
 
-// deliveryOf returns the delivery of a message. now is the store's time.
-func deliveryOf(r *record, now message.Instant) *sink.Delivery {
-	d := &sink.Delivery{Record: r.Record, Queue: ours}
-	if r.expires != message.Never {
-		d.ExpiresAt = time.Now().Add(r.expires.Sub(now))
+// newDelivery returns the delivery of a message. now is the store's time.
+func newDelivery(r *record, now message.Instant) *sink.Delivery {
+	d := &sink.Delivery{Record: r.Record, Queue: localQueue}
+	if r.expiresAt != message.Never {
+		d.ExpiresAt = time.Now().Add(r.expiresAt.Sub(now))
 	}
 	return d
 }
@@ -136,14 +136,14 @@ func deliveryOf(r *record, now message.Instant) *sink.Delivery {
 func (s *Store) PromoteDue(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
-	err = s.change(ctx, "mark_ready", func(w *writer) error {
+	err = s.update(ctx, "mark_ready", func(w *writer) error {
 		var due []message.ID
 		now := s.cfg.Now().Node
-		from := timedKey(prefixLater, message.Instant(s.firstDue.Load()), message.ID{})
-		due, next = timed(ctx, w.before.txn, from, now, limit)
-		return s.each(ctx, due, whole(w.read), func(r *record) error {
+		from := timeIndexKey(prefixDeferred, message.Instant(s.earliestDue.Load()), message.ID{})
+		due, next = dueIDs(ctx, w.snapshot.txn, from, now, limit)
+		return s.forEachIndexed(ctx, due, withEventContent(w.readMessage), func(r *record) error {
 			if len(ready) == 0 {
-				s.firstDue.Store(int64(r.due))
+				s.earliestDue.Store(int64(r.dueAt))
 			}
 			state := r.State
 			state.HoldReason, state.NextAttemptAt = "", time.Time{}
@@ -151,7 +151,7 @@ func (s *Store) PromoteDue(
 				state.Status = message.Queued
 			}
 			err := w.setState(ctx, r, state, 0)
-			ready = append(ready, deliveryOf(r, now))
+			ready = append(ready, newDelivery(r, now))
 			return err
 		})
 	})
@@ -163,10 +163,10 @@ func (s *Store) PromoteDue(
 
 func (s *Store) ListExpired(ctx context.Context, limit int) (found []*sink.Delivery, err error) {
 	now := s.cfg.Now().Node
-	err = s.view(ctx, "list_expired", func(v *snapshot) error {
-		ids, _ := timed(ctx, v.txn, []byte{prefixExpires}, now, limit)
-		return s.each(ctx, ids, whole(v.read), func(r *record) error {
-			found = append(found, deliveryOf(r, now))
+	err = s.view(ctx, "list_expired", func(snap *snapshot) error {
+		ids, _ := dueIDs(ctx, snap.txn, []byte{prefixExpires}, now, limit)
+		return s.forEachIndexed(ctx, ids, withEventContent(snap.readMessage), func(r *record) error {
+			found = append(found, newDelivery(r, now))
 			return nil
 		})
 	})
@@ -178,26 +178,26 @@ func (s *Store) VisitPending(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
 	var ids []message.ID
-	err := s.view(ctx, "list_pending", func(v *snapshot) error {
-		for lane := range message.Priority(message.NumPriorities) {
-			ids = append(ids, idsUnder(ctx, v.txn, accountFlows(lane, account, 0))...)
+	err := s.view(ctx, "list_pending", func(snap *snapshot) error {
+		for priority := range message.Priority(message.NumPriorities) {
+			ids = append(ids, idsWithPrefix(ctx, snap.txn, accountFlowsPrefix(priority, account, 0))...)
 		}
-		for key, flow := range s.values(ctx, v.txn, []byte{prefixLater}, nil) {
-			if flowOf(flow).Account == account {
-				ids = append(ids, keyID(key))
+		for key, flow := range s.scanValues(ctx, snap.txn, []byte{prefixDeferred}, nil) {
+			if parseFlowKey(flow).Account == account {
+				ids = append(ids, idFromKey(key))
 			}
 		}
 		return nil
 	})
-	for some := range slices.Chunk(ids, 500) {
+	for chunk := range slices.Chunk(ids, 500) {
 		if err != nil {
 			break
 		}
 		var found []*sink.Delivery
-		err = s.view(ctx, "list_pending", func(v *snapshot) error {
-			return s.each(ctx, some, whole(v.read), func(r *record) error {
-				if r.waits() {
-					found = append(found, deliveryOf(r, s.cfg.Now().Node))
+		err = s.view(ctx, "list_pending", func(snap *snapshot) error {
+			return s.forEachIndexed(ctx, chunk, withEventContent(snap.readMessage), func(r *record) error {
+				if r.hasDelivery() {
+					found = append(found, newDelivery(r, s.cfg.Now().Node))
 				}
 				return nil
 			})
@@ -210,36 +210,36 @@ func (s *Store) VisitPending(
 }
 
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
-	return s.change(ctx, "record_outcomes", func(w *writer) error {
+	return s.update(ctx, "record_outcomes", func(w *writer) error {
 		for i := range changes {
 			c := &changes[i]
-			r, err := w.read(c.Record.ID)
-			if err = s.legible(err); errors.Is(err, sink.ErrNotFound) {
+			r, err := w.readMessage(c.Record.ID)
+			if err = s.skipCorrupt(err); errors.Is(err, sink.ErrNotFound) {
 				continue // retention has deleted it
 			}
 			if err != nil {
 				return err
 			}
 			merged := r.Merge(c.State)
-			state, heard := s.hear(ctx, w, &r.Record, merged)
+			state, reportKeys := s.mergeEarlyReports(ctx, w, &r.Record, merged)
 			due := message.Instant(0)
 			if c.RetryDelay > 0 {
 				due = s.cfg.Now().Node.Add(c.RetryDelay)
 			}
 			if state.Status.IsPending() && !merged.Status.IsPending() {
-				due = w.revive(&r, state)
+				due = w.requeue(&r, state)
 			}
-			if r.waits() {
-				r.moves = c.Record.Destination
+			if r.hasDelivery() {
+				r.newDestination = c.Record.Destination
 			}
-			moved := r.moves != "" && r.moves != r.Destination
-			if moved || due != r.due || !state.Equivalent(&r.State) {
+			moved := r.newDestination != "" && r.newDestination != r.Destination
+			if moved || due != r.dueAt || !state.Equivalent(&r.State) {
 				err = w.setState(ctx, &r, state, due)
 			}
 			if err != nil {
 				return err
 			}
-			w.delete(heard...)
+			w.delete(reportKeys...)
 		}
 		return nil
 	})
@@ -248,13 +248,13 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error 
 func (s *Store) FindDelivery(
 	ctx context.Context, id message.ID,
 ) (d *sink.Delivery, node uint16, err error) {
-	err = s.view(ctx, "find_delivery", func(v *snapshot) error {
-		r, err := whole(v.read)(id)
-		if err == nil && !r.waits() {
+	err = s.view(ctx, "find_delivery", func(snap *snapshot) error {
+		r, err := withEventContent(snap.readMessage)(id)
+		if err == nil && !r.hasDelivery() {
 			err = sink.ErrNotFound
 		}
 		if err == nil {
-			d = deliveryOf(&r, s.cfg.Now().Node)
+			d = newDelivery(&r, s.cfg.Now().Node)
 		}
 		return err
 	})
@@ -264,20 +264,20 @@ func (s *Store) FindDelivery(
 // Backlog implements sink.Queue. It passes the keys of all deliveries.
 func (s *Store) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 	counts := map[string]*sink.Backlog{}
-	at := func(flow []byte) *sink.Backlog {
-		service := sink.ServiceOf(flowOf(flow).Destination)
+	backlogFor := func(flow []byte) *sink.Backlog {
+		service := sink.ServiceOf(parseFlowKey(flow).Destination)
 		if counts[service] == nil {
 			node := s.cfg.Node
-			counts[service] = &sink.Backlog{Queue: ours, OwnerNode: node, CreatorNode: node, Service: service}
+			counts[service] = &sink.Backlog{Queue: localQueue, OwnerNode: node, CreatorNode: node, Service: service}
 		}
 		return counts[service]
 	}
-	err = s.view(ctx, "count_backlog", func(v *snapshot) error {
-		for item := range scan(ctx, v.txn, []byte{prefixReady}, nil) {
-			at(item.Key()[:len(item.Key())-idLen]).Ready++
+	err = s.view(ctx, "count_backlog", func(snap *snapshot) error {
+		for item := range scanPrefix(ctx, snap.txn, []byte{prefixReady}, nil) {
+			backlogFor(item.Key()[:len(item.Key())-idLen]).Ready++
 		}
-		for _, flow := range s.values(ctx, v.txn, []byte{prefixLater}, nil) {
-			at(flow).Deferred++
+		for _, flow := range s.scanValues(ctx, snap.txn, []byte{prefixDeferred}, nil) {
+			backlogFor(flow).Deferred++
 		}
 		return nil
 	})
@@ -287,4 +287,4 @@ func (s *Store) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 	return list, err
 }
 
-const ours sink.QueueID = 1 // the only queue of an embedded store
+const localQueue sink.QueueID = 1 // the only queue of an embedded store

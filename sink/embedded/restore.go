@@ -15,13 +15,13 @@ import (
 // Restore makes a store in dir from a backup, if all of that can be read. dir must not hold a
 // store. Nobody knows what was sent since the backup, so nothing is sent until Release is called.
 func Restore(r io.Reader, dir string) error {
-	return badgerfile.CreateDirAtomically(dir, func(fresh string) error {
-		return badgerfile.LoadBackup(treeOptions(fresh, usualMemTable), r, func(db *badger.DB) error {
-			if _, _, err := headOf(db); err != nil {
+	return badgerfile.CreateDirAtomically(dir, func(tmpDir string) error {
+		return badgerfile.LoadBackup(badgerOptions(tmpDir, defaultMemTableSize), r, func(db *badger.DB) error {
+			if _, _, err := loadOrInitCheckpoint(db); err != nil {
 				return err
 			}
 			return db.Update(func(txn *badger.Txn) error {
-				return txn.Set(heldKey, seal(heldKey, []byte{}))
+				return txn.Set(pausedKey, addChecksum(pausedKey, []byte{}))
 			})
 		})
 	})
@@ -30,52 +30,52 @@ func Restore(r io.Reader, dir string) error {
 // Salvage makes a store in dir of what can still be read of a damaged one. dir must not hold a
 // store. The record that a message was sent may be lost, so nothing is sent until Release is
 // called.
-func Salvage(ctx context.Context, damaged, dir string) error {
-	return badgerfile.CreateDirAtomically(dir, func(fresh string) error {
-		kinds := []byte{ // all other keys follow from these
-			prefixMessage, prefixState, prefixClaim, prefixEarly, prefixUsage, prefixListed,
-			headKey[0],
+func Salvage(ctx context.Context, corruptDir, dir string) error {
+	return badgerfile.CreateDirAtomically(dir, func(tmpDir string) error {
+		primaryPrefixes := []byte{ // all other keys follow from these
+			prefixMessage, prefixState, prefixIdempotency, prefixEarlyReport, prefixUsage, prefixSuppression,
+			checkpointKey[0],
 		}
 		keep := func(e badgerfile.Entry) bool {
-			_, err := unseal(e.Key, e.Value)
-			return bytes.IndexByte(kinds, e.Key[0]) >= 0 && (e.Deleted || err == nil)
+			_, err := verifyChecksum(e.Key, e.Value)
+			return bytes.IndexByte(primaryPrefixes, e.Key[0]) >= 0 && (e.Deleted || err == nil)
 		}
 		addNothing := func(func(key, value []byte)) {}
-		err := badgerfile.Rebuild(treeOptions(fresh, usualMemTable), damaged, keep, addNothing)
+		err := badgerfile.Rebuild(badgerOptions(tmpDir, defaultMemTableSize), corruptDir, keep, addNothing)
 		if err != nil {
 			return err
 		}
-		s, err := Open(Config{Dir: fresh})
+		s, err := Open(Config{Dir: tmpDir})
 		if err != nil {
 			return err
 		}
-		err = s.change(ctx, "salvage", func(w *writer) error {
-			w.set(heldKey, []byte{})
-			return index(ctx, w)
+		err = s.update(ctx, "salvage", func(w *writer) error {
+			w.set(pausedKey, []byte{})
+			return rebuildIndexes(ctx, w)
 		})
 		return errors.Join(err, s.Close())
 	})
 }
 
-// index writes all keys anew by which messages are found. Messages that can't be read are left out.
-func index(ctx context.Context, w *writer) error {
-	for b := range blocks(ctx, w.before.txn, message.ID{}) {
-		if err := w.room(ctx, 0); err != nil {
+// rebuildIndexes writes all keys anew by which messages are found. Messages that can't be read are left out.
+func rebuildIndexes(ctx context.Context, w *writer) error {
+	for b := range scanBlocks(ctx, w.snapshot.txn, message.ID{}) {
+		if err := w.ensureCapacity(ctx, 0); err != nil {
 			return err
 		}
 		accounts := map[string][]byte{}
-		for _, i := range b.items {
-			r, err := decodeItem(w.before.txn, i)
-			if isDamaged(err) {
+		for _, item := range b.items {
+			r, err := decodeItem(w.snapshot.txn, item)
+			if isCorrupt(err) {
 				continue
 			}
 			if err != nil {
 				return err
 			}
-			accounts[r.Account] = appendItem(accounts[r.Account], r.ID, summaryOf(&r.Record))
+			accounts[r.Account] = appendItem(accounts[r.Account], r.ID, indexSummary(&r.Record))
 			w.replaceKeys(nil, indexKeys(&r))
 		}
-		w.setAccounts(b.extent, accounts)
+		w.writeAccountIndex(b.idRange, accounts)
 	}
 	return nil
 }

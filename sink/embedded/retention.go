@@ -12,37 +12,37 @@ import (
 	"forebay/wal/message"
 )
 
-// retainAtOnce is about how many messages are deleted or changed in one turn. Inserts wait for
+// retentionBatchSize is about how many messages are deleted or changed in one turn. Inserts wait for
 // that.
-const retainAtOnce = 500
+const retentionBatchSize = 500
 
-// now does not follow the wall clock: if that jumps, messages must not become old.
-func (s *Store) now() time.Time { return s.began.Add(time.Since(s.began)) }
+// monotonicNow does not follow the wall clock: if that jumps, messages must not become old.
+func (s *Store) monotonicNow() time.Time { return s.openedAt.Add(time.Since(s.openedAt)) }
 
-// retain deletes all messages that are too old. Badger frees their space when it compacts.
-func (s *Store) retain(ctx context.Context) error {
-	retention := s.Tuning().Retention
+// deleteExpiredMessages deletes all messages that are too old. Badger frees their space when it compacts.
+func (s *Store) deleteExpiredMessages(ctx context.Context) error {
+	retention := s.Settings().Retention
 	if retention == 0 {
 		return nil
 	}
-	below := spanOf(message.MinIDAt(s.now().Add(-retention)))
+	end := timeBucketOf(message.MinIDAt(s.monotonicNow().Add(-retention)))
 	var from message.ID // each turn begins behind the one before, and does not pass its tombstones
 	for more := true; more; {
 		more = false
-		err := s.change(ctx, "apply_retention", func(w *writer) error {
+		err := s.update(ctx, "apply_retention", func(w *writer) error {
 			deleted := 0
-			for b := range blocks(ctx, w.before.txn, from) {
+			for b := range scanBlocks(ctx, w.snapshot.txn, from) {
 				from = b.last()
-				more = deleted >= retainAtOnce
-				if more || spanOf(from) >= below {
+				more = deleted >= retentionBatchSize
+				if more || timeBucketOf(from) >= end {
 					break
 				}
 				err := b.err
 				if err == nil {
 					err = s.deleteBlock(ctx, w, b)
 				}
-				if isDamaged(err) {
-					s.log.Error("Old messages can't be read, and are not deleted. "+
+				if isCorrupt(err) {
+					s.logger.Error("Old messages can't be read, and are not deleted. "+
 						"An operator must look at them.", "err", err)
 					continue
 				}
@@ -50,7 +50,7 @@ func (s *Store) retain(ctx context.Context) error {
 					return err
 				}
 				deleted += len(b.items)
-				w.tree.head.Kept = max(w.tree.head.Kept, int64(below)<<spanBits)
+				w.store.checkpoint.RetentionCutoff = max(w.store.checkpoint.RetentionCutoff, int64(end)<<timeBucketBits)
 			}
 			return nil
 		})
@@ -64,102 +64,102 @@ func (s *Store) retain(ctx context.Context) error {
 // deleteBlock deletes a block with all keys of its messages, unless one of them can't be read, or
 // still has to be sent: itself, or its text.
 func (s *Store) deleteBlock(ctx context.Context, w *writer, b block) error {
-	keys := [][]byte{append([]byte{prefixMessage}, b.extent[:]...)}
-	for _, i := range b.items {
-		r, err := decodeItem(w.before.txn, i)
-		if err != nil || r.waits() || s.awaited(ctx, w.before, &r) {
+	keys := [][]byte{append([]byte{prefixMessage}, b.idRange[:]...)}
+	for _, item := range b.items {
+		r, err := decodeItem(w.snapshot.txn, item)
+		if err != nil || r.hasDelivery() || s.hasPendingDeliveries(ctx, w.snapshot, &r) {
 			return err
 		}
-		of, err := s.keysOf(w, b.extent, &r)
+		messageKeys, err := s.messageKeys(w, b.idRange, &r)
 		if err != nil {
 			return err
 		}
-		keys = append(keys, of...)
+		keys = append(keys, messageKeys...)
 	}
-	if err := w.room(ctx, 0); err != nil {
+	if err := w.ensureCapacity(ctx, 0); err != nil {
 		return err
 	}
 	w.delete(keys...)
 	return nil
 }
 
-// awaited reports whether a delivery of an event still has to be sent.
-func (s *Store) awaited(ctx context.Context, v *snapshot, event *record) bool {
+// hasPendingDeliveries reports whether a delivery of an event still has to be sent.
+func (s *Store) hasPendingDeliveries(ctx context.Context, snap *snapshot, event *record) bool {
 	if !event.IsEvent() {
 		return false
 	}
 	q := message.Query{Event: event.ID}
-	first, below := q.IDRange()
-	for i := range s.newest(ctx, v, []byte{prefixMessage}, first, below) {
-		r, err := decodeItem(v.txn, i)
-		if err == nil && r.waits() {
+	first, end := q.IDRange()
+	for item := range s.scanNewestFirst(ctx, snap, []byte{prefixMessage}, first, end) {
+		r, err := decodeItem(snap.txn, item)
+		if err == nil && r.hasDelivery() {
 			return true
 		}
 	}
 	return false
 }
 
-// keysOf returns all keys of a message but that of its block.
-func (s *Store) keysOf(w *writer, at extent, r *record) ([][]byte, error) {
-	keys := [][]byte{append(accountPrefix(prefixAccount, r.Account), at[:]...), stateKey(r.ID)}
+// messageKeys returns all keys of a message but that of its block.
+func (s *Store) messageKeys(w *writer, ids idRange, r *record) ([][]byte, error) {
+	keys := [][]byte{append(accountPrefix(prefixAccount, r.Account), ids[:]...), stateKey(r.ID)}
 	for _, k := range indexKeys(r) {
 		keys = append(keys, k.key)
 	}
 	if r.IdempotencyKey == "" {
 		return keys, nil
 	}
-	claim := claimKey(r.Account, r.IdempotencyKey)
-	holder, err := w.claimed(claim)
-	if holder == r.ID || holder.IsZero() { // zero means that the claim is damaged
-		keys = append(keys, claim)
+	key := idempotencyKey(r.Account, r.IdempotencyKey)
+	keyOwner, err := w.idempotencyKeyOwner(key)
+	if keyOwner == r.ID || keyOwner.IsZero() { // zero means that the claim is damaged
+		keys = append(keys, key)
 	}
 	return keys, err
 }
 
 func (s *Store) Erase(ctx context.Context, ids []message.ID) error {
-	return s.rewrite(ctx, "erase", ids, func(r *record) { r.Record = r.Tombstone() })
+	return s.rewriteMessages(ctx, "erase", ids, func(r *record) { r.Record = r.Tombstone() })
 }
 
-// dropTexts erases the texts of messages, if their plan keeps texts for less time than the rest.
-func (s *Store) dropTexts(ctx context.Context) error {
+// eraseExpiredContent erases the texts of messages, if their plan keeps texts for less time than the rest.
+func (s *Store) eraseExpiredContent(ctx context.Context) error {
 	var ids []message.ID
-	err := s.view(ctx, "find_expired_texts", func(v *snapshot) error {
-		now := message.Instant(s.now().UnixMilli())
-		ids, _ = timed(ctx, v.txn, []byte{prefixText}, now, math.MaxInt)
+	err := s.view(ctx, "find_expired_texts", func(snap *snapshot) error {
+		now := message.Instant(s.monotonicNow().UnixMilli())
+		ids, _ = dueIDs(ctx, snap.txn, []byte{prefixContentExpiry}, now, math.MaxInt)
 		ids = slices.DeleteFunc(ids, func(id message.ID) bool {
-			r, err := v.read(id)
-			return err == nil && s.awaited(ctx, v, &r)
+			r, err := snap.readMessage(id)
+			return err == nil && s.hasPendingDeliveries(ctx, snap, &r)
 		})
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	return s.rewrite(ctx, "expire_texts", ids, func(r *record) {
-		if !r.waits() { // a report may have revived it meanwhile
+	return s.rewriteMessages(ctx, "expire_texts", ids, func(r *record) {
+		if !r.hasDelivery() { // a report may have revived it meanwhile
 			r.Message, r.State, r.ContentExpiresAt = r.WithoutContent(), r.WithoutResponses(), time.Time{}
 		}
 	})
 }
 
-// rewrite changes messages that are at their end, and writes their blocks anew. The old text is
+// rewriteMessages changes messages that are at their end, and writes their blocks anew. The old text is
 // gone from the disk when Badger has merged the tables. What can't be read is left as it is, and
 // the error says so.
-func (s *Store) rewrite(
-	ctx context.Context, name string, ids []message.ID, edit func(*record),
-) (damage error) {
-	left := map[message.ID]bool{}
+func (s *Store) rewriteMessages(
+	ctx context.Context, op string, ids []message.ID, edit func(*record),
+) (corruptErr error) {
+	remaining := map[message.ID]bool{}
 	for _, id := range ids {
-		left[id] = true
+		remaining[id] = true
 	}
-	for some := range slices.Chunk(ids, retainAtOnce) {
-		err := s.change(ctx, name, func(w *writer) error {
-			for _, id := range some {
-				if !left[id] {
+	for chunk := range slices.Chunk(ids, retentionBatchSize) {
+		err := s.update(ctx, op, func(w *writer) error {
+			for _, id := range chunk {
+				if !remaining[id] {
 					continue
 				}
-				if err := s.rewriteBlock(ctx, w, id, left, edit); isDamaged(err) {
-					damage = err
+				if err := s.rewriteBlock(ctx, w, id, remaining, edit); isCorrupt(err) {
+					corruptErr = err
 				} else if err != nil {
 					return err
 				}
@@ -170,50 +170,50 @@ func (s *Store) rewrite(
 			return err
 		}
 	}
-	return damage
+	return corruptErr
 }
 
 // rewriteBlock changes those messages that are left to be changed in the block of one of them.
 func (s *Store) rewriteBlock(
-	ctx context.Context, w *writer, id message.ID, left map[message.ID]bool, edit func(*record),
+	ctx context.Context, w *writer, id message.ID, remaining map[message.ID]bool, edit func(*record),
 ) error {
-	v := &snapshot{txn: w.before.txn}
-	_, err := v.find(id)
-	v.blocks.Close()
+	snap := &snapshot{txn: w.snapshot.txn}
+	_, err := snap.findItem(id)
+	snap.blockIter.Close()
 	if errors.Is(err, sink.ErrNotFound) {
 		return nil
 	}
-	texts := make([]text, len(v.recent[0]))
-	for n, i := range v.recent[0] { // all are read before anything is written
-		r, fault := decodeRecord(i.id, i.data)
-		texts[n] = text{&r, i.data}
-		err = cmp.Or(err, fault)
+	messages := make([]encodedRecord, len(snap.recentBlocks[0]))
+	for n, item := range snap.recentBlocks[0] { // all are read before anything is written
+		r, readErr := decodeRecord(item.id, item.data)
+		messages[n] = encodedRecord{&r, item.data}
+		err = cmp.Or(err, readErr)
 	}
 	if err == nil { // otherwise the block is damaged and stays
-		err = w.room(ctx, MaxRecordBytes)
+		err = w.ensureCapacity(ctx, MaxRecordBytes)
 	}
 	if err != nil {
 		return err
 	}
-	for n, t := range texts {
-		if !left[t.ID] {
+	for n, m := range messages {
+		if !remaining[m.ID] {
 			continue
 		}
-		delete(left, t.ID)
-		r, fault := readState(w.txn, *t.record)
-		keys, missed := s.keysOf(w, newExtent(texts[0].ID, texts[len(texts)-1].ID), &r)
-		if fault = cmp.Or(fault, missed); fault != nil {
-			err = fault
+		delete(remaining, m.ID)
+		r, readErr := withCurrentState(w.txn, *m.record)
+		keys, keysErr := s.messageKeys(w, newIDRange(messages[0].ID, messages[len(messages)-1].ID), &r)
+		if readErr = cmp.Or(readErr, keysErr); readErr != nil {
+			err = readErr
 			continue
 		}
 		edit(&r)
 		if r.IdempotencyKey != "" { // then its claim holds
-			keys = slices.DeleteFunc(keys, func(key []byte) bool { return key[0] == prefixClaim })
+			keys = slices.DeleteFunc(keys, func(key []byte) bool { return key[0] == prefixIdempotency })
 		}
 		w.delete(keys...)
 		w.replaceKeys(nil, indexKeys(&r))
-		texts[n] = text{&r, appendRecord(nil, &r)}
+		messages[n] = encodedRecord{&r, appendRecord(nil, &r)}
 	}
-	w.writeBlock(texts)
+	w.writeBlock(messages)
 	return err
 }

@@ -55,16 +55,16 @@ func TestRetentionDeletesWhatIsOldAndNothingElse(t *testing.T) {
 				want[prefixMessage]++
 				want[prefixAccount]++
 				if m.ClientRef != "" {
-					want[prefixRef]++
+					want[prefixClientRef]++
 				}
 			}
 			for _, c := range claims {
 				if now.Sub(c.AcceptedAt()) <= limit {
-					want[prefixClaim]++
+					want[prefixIdempotency]++
 				}
 			}
 			used := w.usage(now)
-			if err := w.retain(context.Background()); err != nil {
+			if err := w.deleteExpiredMessages(context.Background()); err != nil {
 				t.Fatalf("retain: %v", err)
 			}
 			if diff := cmp.Diff(used, w.usage(now)); diff != "" {
@@ -107,10 +107,10 @@ func (w *world) usage(now time.Time) (all []message.UsageCount) {
 
 // clear empties the tree for the next run, whose numbers begin anew.
 func (w *world) clear() {
-	w.passed.Store(&message.SeqPosition{})
+	w.verifyCursor.Store(&message.SeqPosition{})
 	w.edit(func(txn *badger.Txn) error {
-		for item := range scan(context.Background(), txn, nil, nil) {
-			if item.Key()[0] != headKey[0] {
+		for item := range scanPrefix(context.Background(), txn, nil, nil) {
+			if item.Key()[0] != checkpointKey[0] {
 				if err := txn.Delete(item.KeyCopy(nil)); err != nil {
 					return err
 				}
@@ -143,7 +143,7 @@ func TestRetentionGivesSpaceBack(t *testing.T) {
 				}
 				w.insert(b...)
 			}
-			if err := w.retain(context.Background()); err != nil {
+			if err := w.deleteExpiredMessages(context.Background()); err != nil {
 				t.Fatalf("retain: %v", err)
 			}
 		}
@@ -176,7 +176,7 @@ func TestRetentionLeavesWhatItCannotRead(t *testing.T) {
 		}
 		bad := batch[2].ID
 		w.spoil([]byte{prefixMessage}, bad)
-		if err := w.retain(context.Background()); err != nil {
+		if err := w.deleteExpiredMessages(context.Background()); err != nil {
 			t.Fatalf("retain: %v", err)
 		}
 		if n := w.keys()[prefixMessage]; n != 1 {
@@ -203,7 +203,7 @@ func TestRetentionIsNoLoss(t *testing.T) {
 		}
 		w.accepted = time.Now().Add(-time.Hour)
 		w.insert(w.accept(message.Message{Body: "hello"}))
-		if err := w.retain(t.Context()); err != nil {
+		if err := w.deleteExpiredMessages(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		if n := w.keys()[prefixMessage]; n != 2 {
@@ -213,7 +213,7 @@ func TestRetentionIsNoLoss(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.tune(sink.Settings{Retention: 90 * 24 * time.Hour}) // what was deleted before stays so
+		w.applySettings(sink.Settings{Retention: 90 * 24 * time.Hour}) // what was deleted before stays so
 		if later, err := w.RetentionCutoff(t.Context()); err != nil || time.Since(later) > 25*time.Hour {
 			t.Errorf("with a longer retention everything since %v counts (%v)", later, err)
 		}
@@ -232,7 +232,7 @@ func TestRetentionGoesOnWhenInsertsStop(t *testing.T) {
 		w.accepted = time.Now().Add(-48 * time.Hour)
 		w.insert(w.accept(message.Message{Body: "hello"}))
 		w.setFree(99 << 20)
-		if err := w.retain(context.Background()); err != nil {
+		if err := w.deleteExpiredMessages(context.Background()); err != nil {
 			t.Errorf("retain: %v", err)
 		}
 		if diff := cmp.Diff(map[byte]int{'x': 1, prefixUsage: 1}, w.keys()); diff != "" {
@@ -248,7 +248,7 @@ func TestForEver(t *testing.T) {
 		w := newWorld(t, func(c *Config) { c.Retention = 0 })
 		w.accepted = time.Unix(1_000_000_000, 0)
 		w.insert(w.accept(message.Message{Body: "hello"}))
-		if err := w.retain(context.Background()); err != nil {
+		if err := w.deleteExpiredMessages(context.Background()); err != nil {
 			t.Errorf("retain: %v", err)
 		}
 		if got := w.count(); got.Stored != 1 {
@@ -303,7 +303,7 @@ func TestInsertPassesDamage(t *testing.T) {
 		first := w.insert(w.accept(message.Message{Account: "a", IdempotencyKey: "k", Body: "hello"}))
 		w.insert(w.accept(message.Message{Account: "a"}))
 		w.spoil([]byte{prefixMessage}, first[0].ID)
-		w.edit(func(txn *badger.Txn) error { return txn.Set(claimKey("a", "k"), []byte("rubbish")) })
+		w.edit(func(txn *badger.Txn) error { return txn.Set(idempotencyKey("a", "k"), []byte("rubbish")) })
 		again := first[0]
 		again.State = message.State{Status: message.Accepted}
 		results, err := w.Insert(context.Background(), []message.Record{again, w.accept(message.Message{Account: "a", IdempotencyKey: "k"})})
@@ -333,8 +333,8 @@ func TestCountsExpire(t *testing.T) {
 			t.Fatalf("report: %v", err)
 		}
 		w.edit(func(txn *badger.Txn) error {
-			for kind, want := range map[byte]time.Duration{prefixUsage: sink.UsageRetention + 24*time.Hour, prefixEarly: sink.EarlyReportRetention, prefixMessage: 0} {
-				for item := range scan(context.Background(), txn, []byte{kind}, nil) {
+			for kind, want := range map[byte]time.Duration{prefixUsage: sink.UsageRetention + 24*time.Hour, prefixEarlyReport: sink.EarlyReportRetention, prefixMessage: 0} {
+				for item := range scanPrefix(context.Background(), txn, []byte{kind}, nil) {
 					left := time.Until(time.Unix(int64(item.ExpiresAt()), 0))
 					if want == 0 && item.ExpiresAt() != 0 || want != 0 && (left > want || left < want-time.Hour) {
 						t.Errorf("%q expires in %v, want %v", item.Key(), left, want)
@@ -378,7 +378,7 @@ func TestTextsGoFirst(t *testing.T) {
 		}
 		w.insert(all...)
 		for range 2 {
-			if err := w.dropTexts(t.Context()); !isDamaged(err) {
+			if err := w.eraseExpiredContent(t.Context()); !isCorrupt(err) {
 				t.Fatalf("%v, want that one is damaged", err)
 			}
 		}

@@ -20,7 +20,7 @@ import (
 // many messages.
 func killed(t *testing.T, messages int) (w *world, dir string) {
 	w = newWorld(t, nil)
-	w.cfg.MemTable = 1 << 20
+	w.cfg.MemTableSize = 1 << 20
 	w.reopen()
 	for range messages / 50 {
 		batch := make([]message.Record, 50)
@@ -31,7 +31,7 @@ func killed(t *testing.T, messages int) (w *world, dir string) {
 	}
 	for { // what is damaged later is to be a table that counts, and none that is just being made
 		dir = w.crashImage()
-		if tables, _ := filepath.Glob(filepath.Join(dir, "*.sst")); len(tables) == w.tables() {
+		if tables, _ := filepath.Glob(filepath.Join(dir, "*.sst")); len(tables) == w.tableCount() {
 			return w, dir
 		}
 	}
@@ -115,7 +115,7 @@ func TestAFlippedBit(t *testing.T) {
 				if err := badgerfile.RemoveEmptyLogFiles(cfg.Dir); err != nil {
 					t.Fatal(err)
 				}
-				db, err := badger.Open(treeOptions(cfg.Dir, cfg.MemTable).WithLogger(nil))
+				db, err := badger.Open(badgerOptions(cfg.Dir, cfg.MemTableSize).WithLogger(nil))
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -178,7 +178,7 @@ func TestZeroedSector(t *testing.T) {
 		if _, err := Open(cfg); err == nil || !strings.Contains(err.Error(), path) {
 			t.Errorf("open: %v, want an error that names %s", err, path)
 		}
-		cfg.checkIn = -1
+		cfg.openCheckTimeout = -1
 		late, err := Open(cfg)
 		if err != nil || late.Health().Up {
 			t.Fatalf("with no time to check in: %v, want a store that is down", err)

@@ -19,7 +19,7 @@ import (
 // real time because a query takes no virtual time.
 func TestSlowQueries(t *testing.T) {
 	var log bytes.Buffer
-	s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{SlowQuery: time.Nanosecond}, checkIn: time.Hour,
+	s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{SlowQuery: time.Nanosecond}, openCheckTimeout: time.Hour,
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewPedanticRegistry()})
 	if err != nil {
 		t.Fatal(err)
@@ -39,9 +39,9 @@ func TestSlowQueries(t *testing.T) {
 	if text := log.String(); strings.Count(text, `msg="slow query" query=get duration_ms=`) != 1 || strings.Contains(text, "acme") {
 		t.Errorf("logged %s", text)
 	}
-	n := s.Tuning()
+	n := s.Settings()
 	n.SlowQuery = time.Hour
-	s.tune(n)
+	s.applySettings(n)
 	if got := ask(); got != 2 {
 		t.Errorf("with an hour %v are counted", got)
 	}

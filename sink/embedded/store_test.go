@@ -36,7 +36,7 @@ func TestMain(m *testing.M) {
 func TestConformance(t *testing.T) {
 	t.Parallel()
 	sinktest.StoreSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
-		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Hooks: hooks, searchTime: -1})
+		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Hooks: hooks, searchTimeout: -1})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -150,7 +150,7 @@ func TestRepeatsAreKnown(t *testing.T) {
 func TestLargeBatch(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.MemTable = usualMemTable })
+		w := newWorld(t, func(c *Config) { c.MemTableSize = defaultMemTableSize })
 		var batch []message.Record
 		for i := range 12 {
 			batch = append(batch, w.accept(message.Message{Body: strings.Repeat(string(rune('a'+i)), 256<<10)}))
@@ -163,7 +163,7 @@ func TestLargeBatch(t *testing.T) {
 		for _, r := range batch {
 			usage[r.Account+r.AcceptedAt().UTC().Format(time.DateOnly)] = true
 		}
-		want := map[byte]int{'x': 1, prefixMessage: len(batch), prefixAccount: len(batch), prefixClaim: 6_000, prefixRef: 6_000, prefixUsage: len(usage)}
+		want := map[byte]int{'x': 1, prefixMessage: len(batch), prefixAccount: len(batch), prefixIdempotency: 6_000, prefixClientRef: 6_000, prefixUsage: len(usage)}
 		if diff := cmp.Diff(want, w.keys()); diff != "" {
 			t.Errorf("keys (-want +got):\n%s", diff)
 		}
@@ -228,15 +228,15 @@ func TestTooManyTables(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, func(c *Config) {
-			c.MemTable, c.MaxTables, c.Retention, c.IdempotencyTTL = 1<<20, 3, 24*time.Hour, time.Hour
+			c.MemTableSize, c.MaxTables, c.Retention, c.IdempotencyTTL = 1<<20, 3, 24*time.Hour, time.Hour
 		})
 		w.accepted = time.Now().Add(-48 * time.Hour)
 		var err error
 		for err == nil {
 			_, err = w.Insert(t.Context(), []message.Record{w.accept(message.Message{Body: noise(100_000)})})
 		}
-		if !errors.As(err, new(*sink.UnavailableError)) || !strings.Contains(err.Error(), "LimitNOFILE") || w.tables() < 3 {
-			t.Fatalf("with %d tables: %v", w.tables(), err)
+		if !errors.As(err, new(*sink.UnavailableError)) || !strings.Contains(err.Error(), "LimitNOFILE") || w.tableCount() < 3 {
+			t.Fatalf("with %d tables: %v", w.tableCount(), err)
 		}
 	})
 }
@@ -388,12 +388,12 @@ func TestBadgerFailsInCommit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, nil)
-		writer, err := w.begin(context.Background())
+		writer, err := w.beginWrite(context.Background())
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer writer.end()
-		if _, err := w.Store.insert(context.Background(), writer, w.accept(message.Message{}), time.Now()); err != nil {
+		defer writer.close()
+		if _, err := w.Store.insertOne(context.Background(), writer, w.accept(message.Message{}), time.Now()); err != nil {
 			t.Fatal(err)
 		}
 		w.db.Load().Opts().Logger.Errorf("Error while curlf sync: %v\n", errors.New("input/output error"))
@@ -410,21 +410,21 @@ func TestEndedDuringACommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, nil)
 		w.insert(w.accept(message.Message{}))
-		writer, err := w.begin(t.Context())
+		writer, err := w.beginWrite(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := w.Store.insert(t.Context(), writer, w.accept(message.Message{}), time.Now()); err != nil {
+		if _, err := w.Store.insertOne(t.Context(), writer, w.accept(message.Message{}), time.Now()); err != nil {
 			t.Fatal(err)
 		}
-		for range blocks(t.Context(), writer.before.txn, message.ID{}) {
+		for range scanBlocks(t.Context(), writer.snapshot.txn, message.ID{}) {
 			ended, cancel := context.WithCancel(t.Context())
 			cancel()
 			if err := writer.commit(ended); !errors.Is(err, context.Canceled) {
 				t.Errorf("commit: error %v, want context canceled", err)
 			}
 		}
-		writer.end()
+		writer.close()
 		w.insert(w.accept(message.Message{}))
 		if got := w.count(); got.Stored != 3 {
 			t.Errorf("%d messages are stored, want 3", got.Stored)
@@ -448,7 +448,7 @@ func TestAnotherFormat(t *testing.T) {
 		w := newWorld(t, nil)
 		for _, format := range []byte{formatVersion - 1, formatVersion + 1} {
 			want := fmt.Sprintf("format %02x", format)
-			w.edit(func(txn *badger.Txn) error { return txn.Set(headKey, seal(headKey, []byte{format})) })
+			w.edit(func(txn *badger.Txn) error { return txn.Set(checkpointKey, addChecksum(checkpointKey, []byte{format})) })
 			dir := w.crashImage()
 			if _, err := Open(Config{Dir: dir}); err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("open: error %v, want one about %s", err, want)

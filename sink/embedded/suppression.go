@@ -14,16 +14,16 @@ import (
 	"forebay/wal/message"
 )
 
-// waitingPrefix begins the keys of an account's messages that wait to be sent to an address.
-func waitingPrefix(account, address string) []byte {
-	return namedPrefix(prefixWaiting, 0, account+" "+strings.ToLower(address))
+// recipientPrefix begins the keys of an account's messages that wait to be sent to an address.
+func recipientPrefix(account, address string) []byte {
+	return hashedNamePrefix(prefixRecipient, 0, account+" "+strings.ToLower(address))
 }
 
-// askList ends a message if an address that it is for is on the account's list.
-func (w *writer) askList(r *message.Record) error {
+// checkSuppressions ends a message if an address that it is for is on the account's list.
+func (w *writer) checkSuppressions(r *message.Record) error {
 	for _, address := range r.NormalizedRecipients() {
-		data, err := get(w.txn, append(accountPrefix(prefixListed, r.Account), address...))
-		if err = w.tree.legible(err); err == nil && r.Status.IsPending() {
+		data, err := getValue(w.txn, append(accountPrefix(prefixSuppression, r.Account), address...))
+		if err = w.store.skipCorrupt(err); err == nil && r.Status.IsPending() {
 			r.Suppress(message.Suppression{Address: address, Reason: string(data[8:])})
 		} else if err != nil && !errors.Is(err, sink.ErrNotFound) {
 			return err
@@ -32,56 +32,56 @@ func (w *writer) askList(r *message.Record) error {
 	return nil
 }
 
-// list adds an entry to an account's list, or removes it. The key without an address has the number
+// updateSuppression adds an entry to an account's list, or removes it. The key without an address has the number
 // of entries.
-func (w *writer) list(l message.Suppression, most int) error {
-	number := accountPrefix(prefixListed, l.Account)
-	key := append(bytes.Clone(number), l.Address...)
-	_, err := get(w.txn, key)
-	listed := err == nil
-	removes := l.Reason == ""
-	if removes && !listed || l.Reason == message.ReasonUnsubscribe && listed {
+func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) error {
+	countKey := accountPrefix(prefixSuppression, entry.Account)
+	key := append(bytes.Clone(countKey), entry.Address...)
+	_, err := getValue(w.txn, key)
+	exists := err == nil
+	isRemoval := entry.Reason == ""
+	if isRemoval && !exists || entry.Reason == message.ReasonUnsubscribe && exists {
 		return nil
 	}
 	n := 0
-	if data, err := get(w.txn, number); err == nil {
+	if data, err := getValue(w.txn, countKey); err == nil {
 		n = int(binary.BigEndian.Uint64(data))
 	} else if !errors.Is(err, sink.ErrNotFound) {
 		return err
 	}
 	switch {
-	case removes:
+	case isRemoval:
 		w.delete(key)
 		n--
-	case !listed && n >= most:
+	case !exists && n >= maxEntries:
 		return message.ErrSuppressionListFull
 	default:
-		w.set(key, append(binary.BigEndian.AppendUint64(nil, uint64(l.CreatedAt.Unix())), l.Reason...))
-		if !listed {
+		w.set(key, append(binary.BigEndian.AppendUint64(nil, uint64(entry.CreatedAt.Unix())), entry.Reason...))
+		if !exists {
 			n++
 		}
 	}
-	w.set(number, binary.BigEndian.AppendUint64(nil, uint64(max(0, n))))
+	w.set(countKey, binary.BigEndian.AppendUint64(nil, uint64(max(0, n))))
 	return nil
 }
 
-// suppress changes the lists, and ends the messages that wait for an address on them. A list gets
+// applySuppressions changes the lists, and ends the messages that wait for an address on them. A list gets
 // no more than most entries.
-func (w *writer) suppress(ctx context.Context, list []message.Suppression, most int) error {
-	for _, l := range list {
-		if err := w.list(l, most); err != nil {
+func (w *writer) applySuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error {
+	for _, entry := range list {
+		if err := w.updateSuppression(entry, maxEntries); err != nil {
 			return err
 		}
-		ids := idsUnder(ctx, w.before.txn, waitingPrefix(l.Account, l.Address))
-		err := w.tree.each(ctx, ids, w.read, func(r *record) error {
+		ids := idsWithPrefix(ctx, w.snapshot.txn, recipientPrefix(entry.Account, entry.Address))
+		err := w.store.forEachIndexed(ctx, ids, w.readMessage, func(r *record) error {
 			next := r.Record
-			if err := w.askList(&next); err != nil || next.Status == r.Status {
+			if err := w.checkSuppressions(&next); err != nil || next.Status == r.Status {
 				return err
 			}
 			return w.setState(ctx, r, next.State, 0)
 		})
 		if err == nil {
-			err = w.room(ctx, 0) // for the next entry
+			err = w.ensureCapacity(ctx, 0) // for the next entry
 		}
 		if err != nil {
 			return err
@@ -90,19 +90,19 @@ func (w *writer) suppress(ctx context.Context, list []message.Suppression, most 
 	return nil
 }
 
-func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error {
-	return s.change(ctx, "suppress", func(w *writer) error {
-		return w.suppress(ctx, list, cmp.Or(most, math.MaxInt))
+func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error {
+	return s.update(ctx, "suppress", func(w *writer) error {
+		return w.applySuppressions(ctx, list, cmp.Or(maxEntries, math.MaxInt))
 	})
 }
 
 func (s *Store) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) (list []message.Suppression, err error) {
-	prefix := accountPrefix(prefixListed, account)
-	err = s.view(ctx, "suppressions", func(v *snapshot) error {
+	prefix := accountPrefix(prefixSuppression, account)
+	err = s.view(ctx, "suppressions", func(snap *snapshot) error {
 		first := append(bytes.Clone(prefix), from...)
-		for key, data := range s.values(ctx, v.txn, prefix, first) {
+		for key, data := range s.scanValues(ctx, snap.txn, prefix, first) {
 			if len(key) == len(prefix) {
 				continue // the number of entries
 			}

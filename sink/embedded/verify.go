@@ -11,20 +11,20 @@ import (
 	"forebay/wal/message"
 )
 
-// numbered returns the messages of a node that have a number, with that number, from an id on. They
+// sequencedItems returns the messages of a node that have a number, with that number, from an id on. They
 // are in order of their spans of time, but not within a span.
-func (s *Store) numbered(
-	ctx context.Context, v *snapshot, node uint16, from message.ID,
-) iter.Seq2[uint64, item] {
-	return func(yield func(uint64, item) bool) {
-		for b := range blocks(ctx, v.txn, from) {
-			_ = s.legible(b.err) // its messages will be missing
-			for _, i := range b.items {
-				seq, _ := binary.Varint(i.data)
-				if seq == 0 || i.id.Node() != node || i.id.Compare(from) < 0 {
+func (s *Store) sequencedItems(
+	ctx context.Context, snap *snapshot, node uint16, from message.ID,
+) iter.Seq2[uint64, blockItem] {
+	return func(yield func(uint64, blockItem) bool) {
+		for b := range scanBlocks(ctx, snap.txn, from) {
+			_ = s.skipCorrupt(b.err) // its messages will be missing
+			for _, item := range b.items {
+				seq, _ := binary.Varint(item.data)
+				if seq == 0 || item.id.Node() != node || item.id.Compare(from) < 0 {
 					continue
 				}
-				if !yield(uint64(seq), i) {
+				if !yield(uint64(seq), item) {
 					return
 				}
 			}
@@ -34,67 +34,67 @@ func (s *Store) numbered(
 
 func (s *Store) FirstSequenceSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
 	first := message.SeqPosition{}
-	err := s.view(ctx, "first_seq_since", func(v *snapshot) error {
-		for seq, i := range s.numbered(ctx, v, node, message.MinIDAt(t)) {
-			if first.Seq != 0 && spanOf(i.id) > spanOf(first.ID) {
+	err := s.view(ctx, "first_seq_since", func(snap *snapshot) error {
+		for seq, item := range s.sequencedItems(ctx, snap, node, message.MinIDAt(t)) {
+			if first.Seq != 0 && timeBucketOf(item.id) > timeBucketOf(first.ID) {
 				break
 			}
 			if first.Seq == 0 || seq < first.Seq {
-				first = message.SeqPosition{Seq: seq, ID: i.id}
+				first = message.SeqPosition{Seq: seq, ID: item.id}
 			}
 		}
 		return nil
 	})
-	s.passed.Store(&first)
+	s.verifyCursor.Store(&first)
 	return first.Seq, err
 }
 
-func (s *Store) RetentionCutoff(ctx context.Context) (kept time.Time, err error) {
-	err = s.view(ctx, "read_retention_cutoff", func(v *snapshot) error {
-		data, err := get(v.txn, headKey)
+func (s *Store) RetentionCutoff(ctx context.Context) (cutoff time.Time, err error) {
+	err = s.view(ctx, "read_retention_cutoff", func(snap *snapshot) error {
+		data, err := getValue(snap.txn, checkpointKey)
 		if err != nil {
 			return err
 		}
-		h, err := decodeHead(data)
-		kept = time.UnixMilli(h.Kept)
+		cp, err := decodeCheckpoint(data)
+		cutoff = time.UnixMilli(cp.RetentionCutoff)
 		return err
 	})
-	if keep := s.Tuning().Retention; keep > 0 && kept.Before(sink.RetentionCutoff(keep)) {
-		kept = sink.RetentionCutoff(keep)
+	if retention := s.Settings().Retention; retention > 0 && cutoff.Before(sink.RetentionCutoff(retention)) {
+		cutoff = sink.RetentionCutoff(retention)
 	}
-	return kept, err
+	return cutoff, err
 }
 
-// between calls visit with the messages of a node whose numbers are in [from, to]. An audit asks
+// visitSequenceRange calls visit with the messages of a node whose numbers are in [from, to]. An audit asks
 // for one range after the other, so if possible the search begins where the last range did.
-func (s *Store) between(
+func (s *Store) visitSequenceRange(
 	ctx context.Context, op string, node uint16, from, to uint64,
-	visit func(*snapshot, uint64, item),
+	visit func(*snapshot, uint64, blockItem),
 ) error {
-	begin := *s.passed.Load()
-	first := message.SeqPosition{}     // of the range
-	lastSpan := uint64(math.MaxUint64) // in which a message of the range can be
+	begin := *s.verifyCursor.Load()
+	first := message.SeqPosition{}       // of the range
+	lastBucket := uint64(math.MaxUint64) // in which a message of the range can be
 	if begin.ID.Node() != node || begin.Seq > from {
 		begin = message.SeqPosition{}
 	}
-	err := s.view(ctx, op, func(v *snapshot) error {
-		for seq, i := range s.numbered(ctx, v, node, begin.ID) {
+	err := s.view(ctx, op, func(snap *snapshot) error {
+		for seq, item := range s.sequencedItems(ctx, snap, node, begin.ID) {
 			switch {
-			case spanOf(i.id) > lastSpan:
+			case timeBucketOf(item.id) > lastBucket:
 				return nil
 			case seq > to:
-				lastSpan = spanOf(i.id)
+				lastBucket = timeBucketOf(item.id)
 			case seq >= from:
 				if first.Seq == 0 || seq < first.Seq {
-					first = message.SeqPosition{Seq: seq, ID: i.id}
+					first = message.SeqPosition{Seq: seq, ID: item.id}
 				}
-				visit(v, seq, i)
+				visit(snap, seq, item)
 			}
 		}
 		return nil
 	})
 	if first.Seq != 0 {
-		s.passed.Store(&first)
+		s.verifyCursor.Store(&first)
 	}
 	return err
 }
@@ -103,9 +103,9 @@ func (s *Store) between(
 func (s *Store) CountInRange(
 	ctx context.Context, node uint16, from, to uint64,
 ) (tally sink.MessageCounts, err error) {
-	err = s.between(ctx, "count", node, from, to, func(v *snapshot, _ uint64, i item) {
+	err = s.visitSequenceRange(ctx, "count", node, from, to, func(snap *snapshot, _ uint64, item blockItem) {
 		tally.Stored++
-		if r, err := decodeItem(v.txn, i); err == nil && r.IsFinal() {
+		if r, err := decodeItem(snap.txn, item); err == nil && r.IsFinal() {
 			tally.Final++
 		}
 	})
@@ -115,12 +115,12 @@ func (s *Store) CountInRange(
 func (s *Store) MissingSequences(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) (missing []uint64, err error) {
-	there := map[uint64]uint64{} // a bit for each of 64 numbers
-	err = s.between(ctx, "find_missing", node, from, to, func(_ *snapshot, seq uint64, _ item) {
-		there[seq/64] |= 1 << (seq % 64)
+	present := map[uint64]uint64{} // a bit for each of 64 numbers
+	err = s.visitSequenceRange(ctx, "find_missing", node, from, to, func(_ *snapshot, seq uint64, _ blockItem) {
+		present[seq/64] |= 1 << (seq % 64)
 	})
 	for seq := from; err == nil && seq <= to && len(missing) < limit; seq++ {
-		if there[seq/64]>>(seq%64)&1 == 0 {
+		if present[seq/64]>>(seq%64)&1 == 0 {
 			missing = append(missing, seq)
 		}
 	}

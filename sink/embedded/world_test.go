@@ -54,12 +54,12 @@ func (l *lines) String() string {
 func newWorld(t testing.TB, change func(*Config)) *world {
 	w := &world{t: t, freeNow: 1 << 40, accepted: time.Now().Add(-time.Hour), log: new(lines)}
 	w.cfg = Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: 24 * time.Hour, MinFreeBytes: 512 << 20}, Logger: slog.New(slog.NewTextHandler(w.log, nil))}
-	w.cfg.free = func(string) (int64, error) {
+	w.cfg.freeBytes = func(string) (int64, error) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		return w.freeNow, nil
 	}
-	w.cfg.MemTable = 2 << 20 // most of the cost of opening a store is allocating its memtable
+	w.cfg.MemTableSize = 2 << 20 // most of the cost of opening a store is allocating its memtable
 	if change != nil {
 		change(&w.cfg)
 	}
@@ -143,7 +143,7 @@ func keysIn(t testing.TB, db *badger.DB) map[byte]int {
 	t.Helper()
 	n := make(map[byte]int)
 	err := db.View(func(txn *badger.Txn) error {
-		for i := range scan(context.Background(), txn, nil, nil) {
+		for i := range scanPrefix(context.Background(), txn, nil, nil) {
 			kind := i.Key()[0]
 			if !slices.Contains([]byte{prefixMessage, prefixAccount, prefixStatus}, kind) {
 				n[kind]++
@@ -151,7 +151,7 @@ func keysIn(t testing.TB, db *badger.DB) map[byte]int {
 			}
 			block, err := readBlock(i)
 			n[kind] += max(len(block), 1)
-			if err != nil && !isDamaged(err) {
+			if err != nil && !isCorrupt(err) {
 				return err
 			}
 		}
@@ -174,11 +174,11 @@ func (w *world) block(prefix []byte, id message.ID, change func(txn *badger.Txn,
 	w.t.Helper()
 	w.edit(func(txn *badger.Txn) error {
 		var key []byte
-		for i := range scan(context.Background(), txn, prefix, append(slices.Clone(prefix), id[:]...)) {
+		for i := range scanPrefix(context.Background(), txn, prefix, append(slices.Clone(prefix), id[:]...)) {
 			key = i.KeyCopy(nil)
 			break
 		}
-		if key == nil || extentOf(key).first().Compare(id) > 0 {
+		if key == nil || idRangeFromKey(key).first().Compare(id) > 0 {
 			w.t.Fatalf("no block of %s", id)
 		}
 		return change(txn, key)

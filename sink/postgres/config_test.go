@@ -114,7 +114,7 @@ func TestStatementsAreTimed(t *testing.T) {
 		for name, took := range map[string]time.Duration{"quick": 199 * time.Millisecond, "late": 201 * time.Millisecond} {
 			began := time.Now()
 			time.Sleep(took)
-			s.metrics.Observe(name, began, s.Tuning().SlowQuery)
+			s.metrics.Observe(name, began, s.Settings().SlowQuery)
 		}
 		for name, want := range map[string]float64{"quick": 0, "late": 1} {
 			if got := testutil.ToFloat64(s.metrics.Slow.WithLabelValues(name)); got != want {

@@ -36,7 +36,7 @@ func TestConfigureUnderLoad(t *testing.T) {
 				}
 			})
 		}
-		tuning := w.Store.Tuning()
+		tuning := w.Store.Settings()
 		for round := range testenv.Rounds(10, 100) {
 			tuning.MaxPoolSize, tuning.MinPoolSize, tuning.SlowQuery = 2+round%5, round%2, time.Duration(round+1)*time.Millisecond
 			if err := w.Store.Configure(tuning); err != nil {
@@ -50,10 +50,10 @@ func TestConfigureUnderLoad(t *testing.T) {
 		}
 		stop()
 		wg.Wait()
-		if got := w.Store.Tuning(); got != tuning {
+		if got := w.Store.Settings(); got != tuning {
 			t.Errorf("in force is %+v, want %+v", got, tuning)
 		}
-		if got := w.Store.Pool().Max; got != uint64(tuning.MaxPoolSize) {
+		if got := w.Store.PoolStats().Max; got != uint64(tuning.MaxPoolSize) {
 			t.Errorf("the pool has room for %d, want %d", got, tuning.MaxPoolSize)
 		}
 	})

@@ -14,71 +14,71 @@ import (
 	"forebay/sink/retry"
 )
 
-// connecting keeps the calls that find no connection from all trying to make one at a server that
+// dialThrottle keeps the calls that find no connection from all trying to make one at a server that
 // has just refused. Without it, a node with 50 callers tries 2,000 times a second, and delays a
 // server that is starting. After a failure, one call at a time tries, less and less often; the
 // others get its error. While the database is down, only the watch tries.
-type connecting struct {
+type dialThrottle struct {
 	mu       sync.Mutex // guards what follows
 	failures int        // in a row
-	err      error      // the last one
-	until    time.Time  // no call tries before
+	lastErr  error      // the last one
+	retryAt  time.Time  // no call tries before
 }
 
-var callBackoff = retry.Backoff{Base: 50 * time.Millisecond, Max: time.Second}
+var dialBackoff = retry.Backoff{Base: 50 * time.Millisecond, Max: time.Second}
 
-// withheld is the error of a call that has not tried to connect, with the reason why it would fail.
-type withheld struct{ error }
+// throttledError is the error of a call that has not tried to connect, with the reason why it would fail.
+type throttledError struct{ error }
 
-func (w withheld) Unwrap() error { return w.error }
+func (e throttledError) Unwrap() error { return e.error }
 
-// forCalls has the pool for calls ask before it connects.
-func (db *database) forCalls(p *pgxpool.Config) {
-	validate(&p.ConnConfig.Config, db.isFollowed)
-	before, after := p.BeforeConnect, p.AfterConnect
+// configureQueryPool has the pool for calls ask before it connects.
+func (db *database) configureQueryPool(p *pgxpool.Config) {
+	addConnectCheck(&p.ConnConfig.Config, db.checkIsCurrent)
+	beforeConnect, afterConnect := p.BeforeConnect, p.AfterConnect
 	p.BeforeConnect = func(ctx context.Context, c *pgx.ConnConfig) error {
 		if !db.Health().Up && db.ready.Load() {
-			return db.down()
+			return db.unavailableError()
 		}
-		if err := db.connecting.try(time.Now()); err != nil {
-			return withheld{err}
+		if err := db.dialThrottle.allow(time.Now()); err != nil {
+			return throttledError{err}
 		}
-		return before(ctx, c)
+		return beforeConnect(ctx, c)
 	}
 	p.AfterConnect = func(ctx context.Context, c *pgx.Conn) error {
-		db.connecting.succeeded()
-		return after(ctx, c)
+		db.dialThrottle.recordSuccess()
+		return afterConnect(ctx, c)
 	}
 }
 
-// try returns nil if a call may try to connect. After a failure, the next one is the only one for a
+// allow returns nil if a call may try to connect. After a failure, the next one is the only one for a
 // while.
-func (c *connecting) try(now time.Time) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if now.Before(c.until) {
-		return c.err
+func (t *dialThrottle) allow(now time.Time) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if now.Before(t.retryAt) {
+		return t.lastErr
 	}
-	if c.failures > 0 {
-		c.until = now.Add(callBackoff.Max)
+	if t.failures > 0 {
+		t.retryAt = now.Add(dialBackoff.Max)
 	}
 	return nil
 }
 
-// failed notes the error of a call that needed a connection.
-func (c *connecting) failed(err error, now time.Time) {
-	_, known := errors.AsType[withheld](err)
-	if _, dialed := errors.AsType[*pgconn.ConnectError](err); known || !dialed {
+// recordFailure notes the error of a call that needed a connection.
+func (t *dialThrottle) recordFailure(err error, now time.Time) {
+	_, throttled := errors.AsType[throttledError](err)
+	if _, dialed := errors.AsType[*pgconn.ConnectError](err); throttled || !dialed {
 		return
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.failures++
-	c.err, c.until = err, now.Add(callBackoff.Delay(c.failures, rand.Uint64()))
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.failures++
+	t.lastErr, t.retryAt = err, now.Add(dialBackoff.Delay(t.failures, rand.Uint64()))
 }
 
-func (c *connecting) succeeded() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.failures, c.err, c.until = 0, nil, time.Time{}
+func (t *dialThrottle) recordSuccess() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.failures, t.lastErr, t.retryAt = 0, nil, time.Time{}
 }

@@ -49,20 +49,20 @@ func (g *group) loseNextMark() {
 	defer g.mu.Unlock()
 	for g.loseMark = true; g.loseMark; g.mu.Lock() {
 		g.mu.Unlock()
-		time.Sleep(markLook)
+		time.Sleep(epochPollInterval)
 	}
 }
 
 // member starts a store of a group, and stops it like a process that crashes.
 func (g *group) member(t *testing.T, pg *sinktest.Postgres, url string, node uint16) process {
 	w := downWorld(t, pg, url, func(c *Config) {
-		c.Node, c.Home = node, fmt.Sprint("home of ", node)
+		c.Node, c.DataDirID = node, fmt.Sprint("home of ", node)
 		c.Network = sim.Of(t).Host(fmt.Sprint("node", node))
-		c.ConnectionTimeout = dialsEnd // longer than markWait, as in production
+		c.ConnectionTimeout = healthCheckDialTimeout // longer than epochWaitTimeout, as in production
 		if g != nil {
-			c.History = g
+			c.Fencer = g
 		}
-		c.Holder = func(context.Context) string { return "g" }
+		c.WaitForClusterID = func(context.Context) string { return "g" }
 	})
 	w.n.number = node
 	return w.begin(t)
@@ -139,7 +139,7 @@ func TestOneHistory(t *testing.T) {
 		a.stop()
 		a = g.member(t, db1, db1.URLOfBoth(db2), 1)
 		a.n.seq = 100
-		other := b.Tuning()
+		other := b.Settings()
 		other.MaxPoolSize++
 		if err := b.Configure(other); err != nil { // which makes a new pool
 			t.Fatal(err)
@@ -177,7 +177,7 @@ func TestOneHistory(t *testing.T) {
 			t.Errorf("insert into the old primary: error %v", err)
 		}
 
-		if err := alone.Take(t.Context()); err != nil {
+		if err := alone.Adopt(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		alone.stores(t)
@@ -234,11 +234,11 @@ func TestNodeStartsAfterLostMark(t *testing.T) {
 		clone.Start()
 
 		starting, misled := g.member(t, db, db.URL(), 2), g.member(t, clone, clone.URL(), 3)
-		time.Sleep(markLook)
+		time.Sleep(epochPollInterval)
 		if h := starting.Health(); !h.Up {
 			t.Errorf("the node that starts does not use the database: %s", h.Detail)
 		}
-		for end := time.Now().Add(fence.LeaseTimeout - watchEvery); time.Now().Before(end); time.Sleep(markLook) {
+		for end := time.Now().Add(fence.LeaseTimeout - healthCheckInterval); time.Now().Before(end); time.Sleep(epochPollInterval) {
 			if misled.Health().Up {
 				t.Fatal("a node uses the clone")
 			}
@@ -256,11 +256,11 @@ func TestFirstMarkIsLost(t *testing.T) {
 		db := sinktest.StartPostgres(t)
 		g := &group{loseMark: true}
 		p := g.member(t, db, db.URL(), 1)
-		time.Sleep(fence.LeaseTimeout - markLook)
+		time.Sleep(fence.LeaseTimeout - epochPollInterval)
 		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "wait: the cluster decides within 15s") {
 			t.Errorf("while the mark may still be written: %+v", h)
 		}
-		time.Sleep(connectBackoff.Max + 2*markLook)
+		time.Sleep(connectBackoff.Max + 2*epochPollInterval)
 		if h := p.Health(); !h.Up {
 			t.Errorf("after the silence: %+v", h)
 		}

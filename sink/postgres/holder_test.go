@@ -19,7 +19,7 @@ type process struct {
 
 func startOf(t *testing.T, pg *sinktest.Postgres, url, group string) process {
 	w := downWorld(t, pg, url, func(c *Config) {
-		c.Node, c.Home, c.Holder = 1, "home of "+group, func(context.Context) string { return group }
+		c.Node, c.DataDirID, c.WaitForClusterID = 1, "home of "+group, func(context.Context) string { return group }
 	})
 	return w.begin(t)
 }
@@ -79,7 +79,7 @@ func testHolder(t *testing.T, pg *sinktest.Postgres) {
 	stranger := startOf(t, pg, url, "b")
 	stranger.isRefused(t)
 	a.stop()
-	if n := a.number(t, "SELECT count(*) FROM queues WHERE queue = $1 AND owner = $2 AND timeout_ms > 0", int32(queue), a.owner.id); n != 1 || len(stranger.Ownership().Queues) > 0 {
+	if n := a.number(t, "SELECT count(*) FROM queues WHERE queue = $1 AND owner = $2 AND timeout_ms > 0", int32(queue), a.queueOwner.processID); n != 1 || len(stranger.Ownership().Queues) > 0 {
 		t.Errorf("the stranger has queues %v; of its owner's queue there are %d", stranger.Ownership().Queues, n)
 	}
 	startOf(t, pg, url, "c").isRefused(t) // after a crash of its holder, too
@@ -90,15 +90,15 @@ func testHolder(t *testing.T, pg *sinktest.Postgres) {
 		t.Errorf("the next start has queues %v with %d deliveries, want %d with 5", got, len(a.ready(t)), queue)
 	}
 	early, conn := downWorld(t, pg, url, nil), connect(t, url)
-	early.holder = "e"
+	early.clusterID = "e"
 	look := func() {
 		t.Helper()
-		if err := early.hold(t.Context(), conn); !errors.Is(err, errHeld) {
+		if err := early.claimOwnership(t.Context(), conn); !errors.Is(err, errOwnedByOtherCluster) {
 			t.Errorf("another appliance's database: error %v", err)
 		}
 	}
 	look()
-	if err := a.Leave(t.Context()); err != nil {
+	if err := a.ReleaseQueues(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	a.stop()
@@ -108,7 +108,7 @@ func testHolder(t *testing.T, pg *sinktest.Postgres) {
 
 	a = startOf(t, pg, url, "a")
 	a.isRefused(t)
-	if err := a.Take(t.Context()); err != nil {
+	if err := a.Adopt(t.Context()); err != nil {
 		t.Errorf("take: %v", err)
 	}
 	a.insert(t, a.n.records(1)...)

@@ -15,10 +15,10 @@ import (
 	"forebay/wal/message"
 )
 
-type entry struct {
-	row                   // as it will be stored, or is
-	fresh   message.State // its state before the claims and the suppression lists were asked
-	outcome sink.InsertOutcome
+type insertEntry struct {
+	messageRow                 // as it will be stored, or is
+	initialState message.State // its state before the claims and the suppression lists were asked
+	outcome      sink.InsertOutcome
 }
 
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
@@ -26,11 +26,11 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		return nil, nil
 	}
 	now := time.Now().UTC().Truncate(time.Millisecond)
-	entries, byID := make([]*entry, 0, len(batch)), make(map[message.ID]*entry, len(batch))
+	entries, byID := make([]*insertEntry, 0, len(batch)), make(map[message.ID]*insertEntry, len(batch))
 	for i := range batch {
 		r := &batch[i]
 		if byID[r.ID] == nil { // if a record is in the batch twice, the first one counts
-			byID[r.ID] = &entry{row: rowOf(*r), fresh: sink.InitialState(r, now)}
+			byID[r.ID] = &insertEntry{messageRow: newMessageRow(*r), initialState: sink.InitialState(r, now)}
 			entries = append(entries, byID[r.ID])
 		}
 	}
@@ -38,19 +38,19 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	if err != nil {
 		return nil, err
 	}
-	err = halve(entries, func(some []*entry) error { return s.insert(ctx, some) }, func(e *entry, reason error) error {
-		e.setAside(reason)
-		err := s.insert(ctx, []*entry{e})
-		if fault, refused := errors.AsType[*refusal](err); refused {
-			return s.refuse(ctx, e, describe(fault.err))
+	err = bisectOnRejection(entries, func(subset []*insertEntry) error { return s.insertEntries(ctx, subset) }, func(e *insertEntry, reason error) error {
+		e.failWithoutContent(reason)
+		err := s.insertEntries(ctx, []*insertEntry{e})
+		if rejection, rejected := errors.AsType[*rowRejectedError](err); rejected {
+			return s.rejectEntry(ctx, e, describeError(rejection.err))
 		}
 		if err == nil && e.outcome == sink.InsertQuarantined { // otherwise the database had the message already
-			s.logger.Error("message set aside: the database refuses it", "id", e.ID, "reason", describe(reason))
+			s.logger.Error("message set aside: the database refuses it", "id", e.ID, "reason", describeError(reason))
 		}
 		return err
 	})
 	if err == nil {
-		err = s.readKnown(ctx, entries)
+		err = s.loadExistingStates(ctx, entries)
 	}
 	if err != nil {
 		return nil, err
@@ -64,60 +64,60 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	return results, nil
 }
 
-// droppedSQL finds the messages whose numbers are among those of dropped partitions.
-const droppedSQL = `/* find_dropped */ SELECT id FROM
+// findDroppedSQL finds the messages whose numbers are among those of dropped partitions.
+const findDroppedSQL = `/* find_dropped */ SELECT id FROM
 	(SELECT unnest($1::uuid[]) AS id, unnest($2::int4[]) AS node, unnest($3::int8[]) AS seq) wanted
 	WHERE seq <= (SELECT last_seq FROM dropped_seq_ranges d WHERE d.node = wanted.node AND id_upper_bound > id AND first_seq <= seq
 		ORDER BY id_upper_bound, first_seq DESC LIMIT 1)`
 
 // withoutDropped returns the entries without those that the store had until retention deleted them.
 // These come again with a log that was away for as long, or with a copy or a backup of one.
-func (s *Store) withoutDropped(ctx context.Context, entries []*entry) ([]*entry, error) {
-	var old []row
+func (s *Store) withoutDropped(ctx context.Context, entries []*insertEntry) ([]*insertEntry, error) {
+	var old []messageRow
 	for _, e := range entries {
 		if e.ID.Node() != s.cfg.Node || time.Since(e.ID.Time()).Abs() > time.Hour { // no retention is shorter
-			old = append(old, e.row)
+			old = append(old, e.messageRow)
 		}
 	}
 	if len(old) == 0 {
 		return entries, nil
 	}
-	gone, err := ask(ctx, s.database, "find_dropped", pgx.RowTo[message.ID], droppedSQL, arrays(columnsOf("id", "node", "seq"), old)...)
-	return slices.DeleteFunc(entries, func(e *entry) bool {
-		e.State, e.outcome = e.fresh, sink.InsertExisting // this is the result of those that are left out
-		return slices.Contains(gone, e.ID)
+	dropped, err := queryInTx(ctx, s.database, "find_dropped", pgx.RowTo[message.ID], findDroppedSQL, columnArrays(columnsByName("id", "node", "seq"), old)...)
+	return slices.DeleteFunc(entries, func(e *insertEntry) bool {
+		e.State, e.outcome = e.initialState, sink.InsertExisting // this is the result of those that are left out
+		return slices.Contains(dropped, e.ID)
 	}), err
 }
 
-// witnessSQL inserts a copy of a message that the table has already: one of the last before an ID,
+// probeInsertSQL inserts a copy of a message that the table has already: one of the last before an ID,
 // of another account than a given one if possible. It returns how many such messages there were,
 // and how many copies the table took.
-var witnessSQL = func() string {
-	rest := strings.TrimPrefix(recordColumns, "id, ")
-	return "/* probe_insert */ WITH old AS (SELECT " + rest + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
+var probeInsertSQL = func() string {
+	otherColumns := strings.TrimPrefix(recordColumns, "id, ")
+	return "/* probe_insert */ WITH old AS (SELECT " + otherColumns + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
 		"LIMIT 1000) recent ORDER BY account IN ($3, ''), id DESC LIMIT 1), " +
-		"new AS (INSERT INTO messages (id, " + rest + ") SELECT $2::uuid, " + rest + " FROM old RETURNING 1) " +
+		"new AS (INSERT INTO messages (id, " + otherColumns + ") SELECT $2::uuid, " + otherColumns + " FROM old RETURNING 1) " +
 		"SELECT (SELECT count(*) FROM old), (SELECT count(*) FROM new)"
 }()
 
-// refuse notes that the database does not take a message even without its texts. Others must not
+// rejectEntry notes that the database does not take a message even without its texts. Others must not
 // wait for it. But if the table takes no message at all any more, the batch fails, and is repeated
 // until an operator has mended that. To tell the two apart, the table is offered copies of messages
 // that it has: of one of the last, and of others from ever longer ago. A rule that is against all
 // of these is not about this message.
-func (s *Store) refuse(ctx context.Context, e *entry, reason string) error {
-	for n, had := 0, 1; n < 20 && had > 0; n++ { // up to 8 years ago
-		now, taken := time.Now(), 0
-		err := s.do(ctx, "probe_insert", func(ctx context.Context, conn *pgx.Conn) error {
+func (s *Store) rejectEntry(ctx context.Context, e *insertEntry, reason string) error {
+	for n, sampled := 0, 1; n < 20 && sampled > 0; n++ { // up to 8 years ago
+		now, inserted := time.Now(), 0
+		err := s.runTx(ctx, "probe_insert", func(ctx context.Context, conn *pgx.Conn) error {
 			before, id := message.MinIDAt(now.Add(-time.Millisecond<<(2*n))), message.RandomID(now, e.ID.Node(), message.Normal)
-			err := conn.QueryRow(ctx, witnessSQL, before, id, cleaned(e.Account)).Scan(&had, &taken)
-			_, errBack := conn.Exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK") // some rules apply only at a commit
-			return cmp.Or(err, errBack)
+			err := conn.QueryRow(ctx, probeInsertSQL, before, id, sanitizeText(e.Account)).Scan(&sampled, &inserted)
+			_, rollbackErr := conn.Exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK") // some rules apply only at a commit
+			return cmp.Or(err, rollbackErr)
 		})
-		if _, refused := errors.AsType[*refusal](err); err != nil && !refused {
+		if _, rejected := errors.AsType[*rowRejectedError](err); err != nil && !rejected {
 			return err
 		}
-		if err == nil && (taken > 0 || had == 0 && n == 0) { // an empty table says nothing against others
+		if err == nil && (inserted > 0 || sampled == 0 && n == 0) { // an empty table says nothing against others
 			e.outcome = sink.InsertRejected
 			s.logger.Error("the database refuses a message even without its texts", "id", e.ID, "reason", reason)
 			return nil
@@ -126,51 +126,51 @@ func (s *Store) refuse(ctx context.Context, e *entry, reason string) error {
 	return errors.New("the table messages takes no row: " + reason)
 }
 
-// setAside turns a message that the database has refused into a failed one without texts. These are
+// failWithoutContent turns a message that the database has refused into a failed one without texts. These are
 // kept as bytes, which no rule is likely to look into.
-func (e *entry) setAside(reason error) {
-	why := &message.Failure{Code: "store_refused", Category: "store", ChannelCode: code(reason),
+func (e *insertEntry) failWithoutContent(reason error) {
+	failure := &message.Failure{Code: "store_refused", Category: "store", ChannelCode: sqlState(reason),
 		Message: "the database has a rule against this message"}
 	switch {
-	case strings.HasPrefix(why.ChannelCode, "22"):
-		why.Message = "the database cannot hold a text of this message"
-	case strings.HasPrefix(why.ChannelCode, "54"):
-		why.Message = "a text of this message is too long for the database"
+	case strings.HasPrefix(failure.ChannelCode, "22"):
+		failure.Message = "the database cannot hold a text of this message"
+	case strings.HasPrefix(failure.ChannelCode, "54"):
+		failure.Message = "a text of this message is too long for the database"
 	}
-	e.refused = e.Message.AppendEncoded(nil)
+	e.rejectedPayload = e.Message.AppendEncoded(nil)
 	e.Message = message.Message{Account: e.Account, Channel: e.Channel, Priority: e.Priority, Test: e.Test, IsCallback: e.IsCallback}
-	e.fresh = message.State{Status: message.Failed, Error: why, StoredAt: e.fresh.StoredAt, FailedAt: e.fresh.StoredAt}
+	e.initialState = message.State{Status: message.Failed, Error: failure, StoredAt: e.initialState.StoredAt, FailedAt: e.initialState.StoredAt}
 }
 
-// insert inserts entries in one transaction: by COPY, which costs about half as much as an INSERT,
+// insertEntries inserts entries in one transaction: by COPY, which costs about half as much as an INSERT,
 // or by INSERT if that fails because a row is there already.
-func (s *Store) insert(ctx context.Context, entries []*entry) (err error) {
+func (s *Store) insertEntries(ctx context.Context, entries []*insertEntry) (err error) {
 	write := copyRows
 	for range 3 {
-		err = s.transact(ctx, "insert", func(ctx context.Context, tx *transaction) error {
+		err = s.updateMessages(ctx, "insert", func(ctx context.Context, tx *transaction) error {
 			for _, e := range entries {
-				e.State, e.outcome = e.fresh, sink.InsertExisting // until the database says that it is new
+				e.State, e.outcome = e.initialState, sink.InsertExisting // until the database says that it is new
 			}
-			if err := s.claimKeys(ctx, tx.Conn, entries); err != nil {
+			if err := s.claimIdempotencyKeys(ctx, tx.Conn, entries); err != nil {
 				return err
 			}
-			if err := askLists(ctx, tx.Conn, len(entries), func(i int) *message.Record { return &entries[i].Record }); err != nil {
+			if err := checkSuppressions(ctx, tx.Conn, len(entries), func(i int) *message.Record { return &entries[i].Record }); err != nil {
 				return err
 			}
 			// In the order of their ids: so two batches that overlap lock their rows in the same
 			// order.
-			byID := func(a, b *entry) int { return a.ID.Compare(b.ID) }
+			byID := func(a, b *insertEntry) int { return a.ID.Compare(b.ID) }
 			if err := write(ctx, tx, slices.SortedFunc(slices.Values(entries), byID)); err != nil {
 				return err
 			}
-			return tx.add(entries)
+			return tx.trackInserted(entries)
 		})
-		var fault *refusal
-		if !errors.As(err, &fault) {
+		var rejection *rowRejectedError
+		if !errors.As(err, &rejection) {
 			return err
 		}
-		if classify(fault.err) == noPartition {
-			s.makePartitions(ctx, entries)
+		if classify(rejection.err) == classNoPartition {
+			s.ensurePartitions(ctx, entries)
 		} else {
 			write = insertRows
 		}
@@ -178,45 +178,45 @@ func (s *Store) insert(ctx context.Context, entries []*entry) (err error) {
 	return err
 }
 
-// makePartitions makes those that entries need and that are not there: the messages are old, or
+// ensurePartitions makes those that entries need and that are not there: the messages are old, or
 // somebody has dropped one.
-func (s *Store) makePartitions(ctx context.Context, entries []*entry) {
+func (s *Store) ensurePartitions(ctx context.Context, entries []*insertEntry) {
 	days := make(map[day]bool)
 	for _, e := range entries {
 		days[dayOf(e.ID)] = true
 	}
 	for d := range days {
-		if err := s.do(ctx, "create_partition", func(ctx context.Context, conn *pgx.Conn) error {
-			return s.prepareDay(ctx, conn, d)
+		if err := s.runTx(ctx, "create_partition", func(ctx context.Context, conn *pgx.Conn) error {
+			return s.ensurePartition(ctx, conn, d)
 		}); err != nil {
-			s.logger.Warn("a day has no partition", "day", d.begin().Format(time.DateOnly), "error", err)
+			s.logger.Warn("a day has no partition", "day", d.start().Format(time.DateOnly), "error", err)
 		}
 	}
 }
 
-// add notes what follows from the entries that are new.
-func (tx *transaction) add(entries []*entry) error {
+// trackInserted notes what follows from the entries that are new.
+func (tx *transaction) trackInserted(entries []*insertEntry) error {
 	for _, e := range entries {
 		if e.outcome == sink.InsertExisting {
 			tx.HasReplayedInserts = true
 			continue
 		}
-		whole := e.row
-		if err := whole.restore(); err != nil {
+		row := e.messageRow
+		if err := row.restoreRejectedContent(); err != nil {
 			return err
 		}
 		if e.Destination != "" && e.Status.IsPending() {
-			tx.AddDelivery(&whole.Record, tx.queue)
+			tx.AddDelivery(&row.Record, tx.queue)
 		}
-		tx.note(&whole.Record, &message.State{Status: message.Accepted})
+		tx.trackChange(&row.Record, &message.State{Status: message.Accepted})
 	}
 	return nil
 }
 
-// isNew notes that an entry has just been stored.
-func (e *entry) isNew() {
+// markInserted notes that an entry has just been stored.
+func (e *insertEntry) markInserted() {
 	switch {
-	case e.refused != nil:
+	case e.rejectedPayload != nil:
 		e.outcome = sink.InsertQuarantined
 	case e.Status == message.Duplicate:
 		e.outcome = sink.InsertDuplicate
@@ -225,12 +225,12 @@ func (e *entry) isNew() {
 	}
 }
 
-func copyRows(ctx context.Context, tx *transaction, entries []*entry) error {
+func copyRows(ctx context.Context, tx *transaction, entries []*insertEntry) error {
 	// Most columns are empty in most messages, and each costs both sides time even then.
 	var columns []column
 	var names []string
 	for _, c := range messageColumns {
-		if slices.ContainsFunc(entries, func(e *entry) bool { return !c.isNull(&e.row) }) {
+		if slices.ContainsFunc(entries, func(e *insertEntry) bool { return !c.isNull(&e.messageRow) }) {
 			columns = append(columns, c)
 			names = append(names, c.name)
 		}
@@ -238,57 +238,57 @@ func copyRows(ctx context.Context, tx *transaction, entries []*entry) error {
 	values := make([]any, len(columns)) // of one row after the other
 	rows := pgx.CopyFromSlice(len(entries), func(i int) ([]any, error) {
 		for c := range columns {
-			values[c] = columns[c].at(&entries[i].row)
+			values[c] = columns[c].field(&entries[i].messageRow)
 		}
 		return values, nil
 	})
 	n, err := tx.CopyFrom(ctx, pgx.Identifier{"messages"}, names, rows)
 	if err == nil && n != int64(len(entries)) {
-		err = &refusal{errors.New("the table kept only some rows")} // INSERT will tell which
+		err = &rowRejectedError{errors.New("the table kept only some rows")} // INSERT will tell which
 	}
 	if err != nil {
 		return err
 	}
 	for _, e := range entries {
-		e.isNew()
+		e.markInserted()
 	}
 	return nil
 }
 
-func insertRows(ctx context.Context, tx *transaction, entries []*entry) error {
-	list := make([]row, len(entries))
+func insertRows(ctx context.Context, tx *transaction, entries []*insertEntry) error {
+	rows := make([]messageRow, len(entries))
 	for i, e := range entries {
-		list[i] = e.row
+		rows[i] = e.messageRow
 	}
-	written, err := query(ctx, tx.owner.logger, tx.Conn, pgx.RowTo[message.ID], insertSQL, arrays(messageColumns, list)...)
+	written, err := queryRows(ctx, tx.owner.logger, tx.Conn, pgx.RowTo[message.ID], insertSQL, columnArrays(messageColumns, rows)...)
 	for _, id := range written {
-		at, _ := slices.BinarySearchFunc(entries, id, func(e *entry, id message.ID) int { return e.ID.Compare(id) })
-		entries[at].isNew()
+		i, _ := slices.BinarySearchFunc(entries, id, func(e *insertEntry, id message.ID) int { return e.ID.Compare(id) })
+		entries[i].markInserted()
 	}
 	return err
 }
 
-// readKnown reads the states of entries that the table had already. It locks their rows: only a
+// loadExistingStates reads the states of entries that the table had already. It locks their rows: only a
 // transaction that writes waits for the standbys, and the one that inserted them may not have.
-func (s *Store) readKnown(ctx context.Context, entries []*entry) error {
-	known := make(map[message.ID]*entry)
+func (s *Store) loadExistingStates(ctx context.Context, entries []*insertEntry) error {
+	existing := make(map[message.ID]*insertEntry)
 	for _, e := range entries {
 		if e.outcome == sink.InsertExisting {
-			known[e.ID] = e
+			existing[e.ID] = e
 		}
 	}
-	if len(known) == 0 {
+	if len(existing) == 0 {
 		return nil
 	}
-	found, err := ask(ctx, s.database, "read_existing", scanRecord,
-		"/* read_existing */ SELECT "+outlineColumns+" FROM messages WHERE id = ANY($1) FOR KEY SHARE", slices.Collect(maps.Keys(known)))
+	found, err := queryInTx(ctx, s.database, "read_existing", scanRecord,
+		"/* read_existing */ SELECT "+columnsWithoutContent+" FROM messages WHERE id = ANY($1) FOR KEY SHARE", slices.Collect(maps.Keys(existing)))
 	for _, r := range found {
-		known[r.ID].State = r.State
-		delete(known, r.ID)
+		existing[r.ID].State = r.State
+		delete(existing, r.ID)
 	}
-	for _, e := range known {
+	for _, e := range existing {
 		if err == nil {
-			err = s.refuse(ctx, e, "it keeps no row and gives no error: is there a trigger or a rule on it?")
+			err = s.rejectEntry(ctx, e, "it keeps no row and gives no error: is there a trigger or a rule on it?")
 		}
 	}
 	return err

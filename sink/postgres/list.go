@@ -15,7 +15,7 @@ import (
 func (s *Store) Get(
 	ctx context.Context, account string, id message.ID,
 ) (found message.Record, err error) {
-	err = s.do(ctx, "get", func(ctx context.Context, conn *pgx.Conn) (err error) {
+	err = s.runTx(ctx, "get", func(ctx context.Context, conn *pgx.Conn) (err error) {
 		rows, _ := conn.Query(ctx, "/* get */ SELECT "+recordColumns+" FROM messages WHERE id = $1", id)
 		found, err = pgx.CollectOneRow(rows, scanRecord)
 		return err
@@ -33,8 +33,8 @@ func (s *Store) Get(
 // or its time is over. So it costs the same whatever the statistics say, and a search for something
 // rare among millions returns several pages.
 const (
-	firstStep  = 4000                  // messages
-	searchTime = 60 * time.Millisecond // no further step begins after that
+	initialScanLimit     = 4000                  // messages
+	defaultSearchTimeout = 60 * time.Millisecond // no further step begins after that
 )
 
 // listSQL looks through up to $10 messages of an index, whose condition takes the place of %s. It
@@ -57,8 +57,8 @@ const listSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id, row_nu
 		WHERE ($1 = '' OR account = $1) AND id >= $8 AND id < $9 AND %s ORDER BY id DESC LIMIT $10) newest) examined
 	WHERE selected OR is_last LIMIT $11`
 
-// sourceOf returns the condition of the smallest index that has all messages of a query.
-func sourceOf(q *message.Query) string {
+// indexCondition returns the condition of the smallest index that has all messages of a query.
+func indexCondition(q *message.Query) string {
 	switch {
 	case q.Copied:
 		return "cc_bcc IS NOT NULL"
@@ -75,29 +75,29 @@ func sourceOf(q *message.Query) string {
 }
 
 func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, err error) {
-	const most = 1000
-	if q.Limit < 1 || q.Limit > most {
-		return page, fmt.Errorf("list: limit %d is not within 1 and %d", q.Limit, most)
+	const maxLimit = 1000
+	if q.Limit < 1 || q.Limit > maxLimit {
+		return page, fmt.Errorf("list: limit %d is not within 1 and %d", q.Limit, maxLimit)
 	}
 	columns := recordColumns
 	if q.Outline {
-		columns = outlineColumns
+		columns = columnsWithoutContent
 	}
-	err = s.do(ctx, "list", func(ctx context.Context, conn *pgx.Conn) error {
-		ids, next, err := s.search(ctx, conn, &q)
+	err = s.runTx(ctx, "list", func(ctx context.Context, conn *pgx.Conn) error {
+		ids, next, err := s.searchIDs(ctx, conn, &q)
 		page = message.Page{Next: next}
 		if err != nil || len(ids) == 0 {
 			return err
 		}
-		page.Records, err = query(ctx, s.logger, conn, scanRecord,
+		page.Records, err = queryRows(ctx, s.logger, conn, scanRecord,
 			"/* read_page */ SELECT "+columns+" FROM messages WHERE id = ANY($1) ORDER BY id DESC", ids)
 		return err
 	})
 	return page, err
 }
 
-// search returns the ids of a page, and where the next one begins.
-func (s *Store) search(
+// searchIDs returns the ids of a page, and where the next one begins.
+func (s *Store) searchIDs(
 	ctx context.Context, conn *pgx.Conn, q *message.Query,
 ) (ids []message.ID, next message.ID, err error) {
 	channel, statuses := "", []string{}
@@ -115,16 +115,16 @@ func (s *Store) search(
 		ID             message.ID
 		Selected, Last bool
 	}
-	sql, began := fmt.Sprintf(listSQL, sourceOf(q)), time.Now()
-	for step := firstStep; ; step *= 2 {
-		looked, err := query(ctx, s.logger, conn, pgx.RowToStructByPos[candidate], sql,
-			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, step, q.Limit+1-len(ids), q.Copied,
+	sql, start := fmt.Sprintf(listSQL, indexCondition(q)), time.Now()
+	for scanLimit := initialScanLimit; ; scanLimit *= 2 {
+		candidates, err := queryRows(ctx, s.logger, conn, pgx.RowToStructByPos[candidate], sql,
+			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, scanLimit, q.Limit+1-len(ids), q.Copied,
 			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks)
 		if err != nil {
 			return nil, next, err
 		}
 		more := false
-		for _, c := range looked {
+		for _, c := range candidates {
 			if c.Selected {
 				ids = append(ids, c.ID)
 			}
@@ -135,7 +135,7 @@ func (s *Store) search(
 			return ids[:q.Limit], ids[q.Limit-1], nil
 		case !more:
 			return ids, next, nil
-		case time.Since(began) > s.searchTime:
+		case time.Since(start) > s.searchTimeout:
 			return ids, to, nil
 		}
 	}

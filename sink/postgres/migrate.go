@@ -11,16 +11,16 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-type unfit string // why a database can never be used. It ends Run
+type incompatibleError string // why a database can never be used. It ends Run
 
-func (u unfit) Error() string { return string(u) }
+func (e incompatibleError) Error() string { return string(e) }
 
 const (
-	errSchemaNewer unfit = "the database has a newer schema than this version knows: " +
+	errSchemaNewer incompatibleError = "the database has a newer schema than this version knows: " +
 		"upgrade forebay to the version that made it, or restore a backup from before"
-	errSchemaChanged unfit = "the database was migrated by another build: use the build that made it, or an empty database"
-	errServerTooOld  unfit = "the server is older than PostgreSQL 13: upgrade it"
-	errEncoding      unfit = "the encoding of the database is not UTF8: create a database with ENCODING 'UTF8'"
+	errSchemaChanged incompatibleError = "the database was migrated by another build: use the build that made it, or an empty database"
+	errServerTooOld  incompatibleError = "the server is older than PostgreSQL 13: upgrade it"
+	errEncoding      incompatibleError = "the encoding of the database is not UTF8: create a database with ENCODING 'UTF8'"
 )
 
 //go:embed migrations/*.sql
@@ -30,13 +30,13 @@ var migrationFiles embed.FS
 // checksum, so it must never change once it is released.
 type migration struct{ name, sql, checksum string }
 
-func readMigrations(files fs.FS) (all []migration) {
+func readMigrations(files fs.FS) (migrations []migration) {
 	names, _ := fs.Glob(files, "migrations/*.sql") // sorted
 	for _, name := range names {
 		text, _ := fs.ReadFile(files, name) // the files are a part of the program
-		all = append(all, migration{path.Base(name), string(text), fmt.Sprintf("%x", sha256.Sum256(text))})
+		migrations = append(migrations, migration{path.Base(name), string(text), fmt.Sprintf("%x", sha256.Sum256(text))})
 	}
-	return all
+	return migrations
 }
 
 const migrationLock = 0x666f7265626179 // "forebay": the advisory lock for migrations and new partitions
@@ -56,16 +56,16 @@ func migrate(ctx context.Context, conn *pgx.Conn, steps []migration) (applied in
 			return err
 		}
 		rows, _ := tx.Query(ctx, "SELECT checksum FROM schema_version ORDER BY version") // CollectRows returns the error
-		done, err := pgx.CollectRows(rows, pgx.RowTo[string])
+		appliedChecksums, err := pgx.CollectRows(rows, pgx.RowTo[string])
 		if err != nil {
 			return err
 		}
-		if len(done) > len(steps) {
-			return fmt.Errorf("%w (schema %d, this version knows %d)", errSchemaNewer, len(done), len(steps))
+		if len(appliedChecksums) > len(steps) {
+			return fmt.Errorf("%w (schema %d, this version knows %d)", errSchemaNewer, len(appliedChecksums), len(steps))
 		}
 		for i, step := range steps {
-			if i < len(done) {
-				if done[i] != step.checksum {
+			if i < len(appliedChecksums) {
+				if appliedChecksums[i] != step.checksum {
 					return fmt.Errorf("%w (migration %s)", errSchemaChanged, step.name)
 				}
 				continue
@@ -79,7 +79,7 @@ func migrate(ctx context.Context, conn *pgx.Conn, steps []migration) (applied in
 				return err
 			}
 		}
-		applied = len(steps) - len(done)
+		applied = len(steps) - len(appliedChecksums)
 		return nil
 	})
 	if err != nil {

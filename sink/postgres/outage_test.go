@@ -98,7 +98,7 @@ func TestOutages(t *testing.T) {
 		grow("cuts")
 		stopped.Store(true)
 		wg.Wait()
-		time.Sleep(2 * watchEvery) // the pool tests a connection that was idle, and replaces it if it was cut
+		time.Sleep(2 * healthCheckInterval) // the pool tests a connection that was idle, and replaces it if it was cut
 		w.checkAll(t)
 		if claims := w.number(t, "SELECT count(*) FROM claims c JOIN messages m ON m.id = c.id AND m.status = 'stored'"); claims != w.number(t, "SELECT count(*) FROM messages WHERE idempotency_key IS NOT NULL") {
 			t.Errorf("%d claims, not one for each keyed message", claims)
@@ -223,7 +223,7 @@ func TestServerSmall(t *testing.T) {
 		}
 		others(t, w.url, 4)
 		wg.Wait()
-		if p := w.Pool(); p.Max != 14 || p.Acquired+p.Idle > p.Max {
+		if p := w.PoolStats(); p.Max != 14 || p.Acquired+p.Idle > p.Max {
 			t.Errorf("the pool is %+v, want 14 of the server's 20 at most", p)
 		}
 	})
@@ -350,8 +350,8 @@ func testLocked(t *testing.T, pg *sinktest.Postgres) {
 		t.Errorf("insert: error %v, want down", err)
 	}
 	// After the timeout the server has one second to cancel the statement.
-	if elapsed := time.Since(began); elapsed < callTimeout || elapsed >= callTimeout+2*time.Second {
-		t.Errorf("the insert failed after %v, want %v and the time to cancel it", elapsed, callTimeout)
+	if elapsed := time.Since(began); elapsed < txTimeout || elapsed >= txTimeout+2*time.Second {
+		t.Errorf("the insert failed after %v, want %v and the time to cancel it", elapsed, txTimeout)
 	}
 	if h := w.Health(); !h.Up {
 		t.Errorf("health %+v: a statement that is too slow is no outage", h)

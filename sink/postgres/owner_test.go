@@ -28,9 +28,9 @@ func newNode(t *testing.T, pg *sinktest.Postgres, url string, number uint16) *wo
 
 // setSilent stops or resumes the beats of a node, as if its process were frozen.
 func (w *world) setSilent(silent bool) {
-	w.owner.beating.Lock()
-	defer w.owner.beating.Unlock()
-	w.owner.left = silent
+	w.queueOwner.heartbeatMu.Lock()
+	defer w.queueOwner.heartbeatMu.Unlock()
+	w.queueOwner.hasLeft = silent
 }
 
 // letters are messages that have to be sent.
@@ -94,7 +94,7 @@ func testTakeOver(t *testing.T, pg *sinktest.Postgres) {
 		return nil
 	})
 	// The other node needs one beat to see the last beat of the silent one.
-	if delay := time.Since(until.Add(a.cfg.AttemptTimeout)); delay < 0 || delay > beatEvery+watchEvery {
+	if delay := time.Since(until.Add(a.cfg.AttemptTimeout)); delay < 0 || delay > heartbeatInterval+healthCheckInterval {
 		t.Errorf("taken over %v after the last attempt had to end, want within a beat", delay)
 	}
 	if got := b.ready(t); len(got) != 19 {
@@ -160,7 +160,7 @@ func testStarts(t *testing.T, pg *sinktest.Postgres) {
 		p.stop()
 	}
 	last := newNode(t, pg, url, 1)
-	time.Sleep(beatEvery + watchEvery) // the earlier starts notice their loss with the next beat
+	time.Sleep(heartbeatInterval + healthCheckInterval) // the earlier starts notice their loss with the next beat
 	synctest.Wait()
 	if n := len(first.Ownership().Queues) + len(again.Ownership().Queues); n != 2 || slices.Equal(first.Ownership().Queues, again.Ownership().Queues) {
 		t.Errorf("queues %v and %v of starts that have lost theirs", first.Ownership().Queues, again.Ownership().Queues)
@@ -194,7 +194,7 @@ func testInsertAgainstTakeOver(t *testing.T, pg *sinktest.Postgres) {
 		}
 		<-inserted // the node has a queue again, and the other inserts are in flight
 		queue := a.Ownership().Queues[0]
-		tag, err := conn.Exec(t.Context(), takeSQL+"queue = $5 AND owner = $6 FOR UPDATE)", append(b.owner.args(), int32(queue), a.owner.id)...)
+		tag, err := conn.Exec(t.Context(), takeOverQueuesSQL+"queue = $5 AND owner = $6 FOR UPDATE)", append(b.queueOwner.queueArgs(), int32(queue), a.queueOwner.processID)...)
 		if err != nil || tag.RowsAffected() != 1 {
 			t.Fatalf("take over queue %d: %d rows, error %v", queue, tag.RowsAffected(), err)
 		}
@@ -233,12 +233,12 @@ func testLostAgain(t *testing.T, pg *sinktest.Postgres) {
 // testTimeoutChanges: how long an attempt may take, and so when others take over, is what is in force.
 func testTimeoutChanges(t *testing.T, pg *sinktest.Postgres) {
 	w := newWorldOn(t, pg, func(c *Config) { c.Node = 7 })
-	tuning := w.Store.Tuning()
+	tuning := w.Store.Settings()
 	tuning.AttemptTimeout = 5 * time.Minute
 	if err := w.Store.Configure(tuning); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.owner.beat(t.Context(), connect(t, w.url)); err != nil {
+	if err := w.queueOwner.heartbeat(t.Context(), connect(t, w.url)); err != nil {
 		t.Fatal(err)
 	}
 	if n := w.number(t, "SELECT timeout_ms FROM queues WHERE node = 7"); n != 300_000 {
@@ -250,16 +250,16 @@ func testTimeoutChanges(t *testing.T, pg *sinktest.Postgres) {
 func TestSilence(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		w := newWorld(t, func(c *Config) { c.Node = 1 })
-		w.owner.beating.Lock() // of the store's own steps
-		defer w.owner.beating.Unlock()
+		w.queueOwner.heartbeatMu.Lock() // of the store's own steps
+		defer w.queueOwner.heartbeatMu.Unlock()
 		w.exec(t, "INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms) VALUES (2, 2, 'node-2', $1, 5000)", [16]byte{1})
 		conn := connect(t, w.url)
 		look := func(after time.Duration) int {
-			for queue, s := range w.owner.seen { // as if it was longer ago
-				s.at = s.at.Add(-after)
-				w.owner.seen[queue] = s
+			for queue, s := range w.queueOwner.peerQueues { // as if it was longer ago
+				s.observedAt = s.observedAt.Add(-after)
+				w.queueOwner.peerQueues[queue] = s
 			}
-			if err := w.owner.adoptLocked(context.Background(), conn); err != nil {
+			if err := w.queueOwner.takeOverStaleQueuesLocked(context.Background(), conn); err != nil {
 				t.Fatalf("look at others: %v", err)
 			}
 			return len(w.Ownership().Queues) - 1

@@ -15,15 +15,15 @@ import (
 
 type day int64 // a number of days since 1970, in UTC
 
-const dayMillis = 24 * 60 * 60 * 1000
+const millisPerDay = 24 * 60 * 60 * 1000
 
-func dayOf(id message.ID) day { return day(id.UnixMilli() / dayMillis) }
+func dayOf(id message.ID) day { return day(id.UnixMilli() / millisPerDay) }
 
-func dayAt(t time.Time) day { return day(t.UnixMilli() / dayMillis) }
+func dayAt(t time.Time) day { return day(t.UnixMilli() / millisPerDay) }
 
-func (d day) begin() time.Time { return time.UnixMilli(int64(d) * dayMillis).UTC() }
+func (d day) start() time.Time { return time.UnixMilli(int64(d) * millisPerDay).UTC() }
 
-func (d day) firstID() message.ID { return message.MinIDAt(d.begin()) }
+func (d day) firstID() message.ID { return message.MinIDAt(d.start()) }
 
 // partition is a part of the table messages, for the days from from to the day before to.
 type partition struct {
@@ -31,54 +31,54 @@ type partition struct {
 	from, to day
 }
 
-// ours reports whether the appliance has made the partition, and not an operator.
-func (p partition) ours() bool { return p.table == p.from.begin().Format("messages_2006_01_02") }
+// isManaged reports whether the appliance has made the partition, and not an operator.
+func (p partition) isManaged() bool { return p.table == p.from.start().Format("messages_2006_01_02") }
 
-// daysEach returns how many days a partition has, so that a retention has 16 to 32 of them. A
+// daysPerPartition returns how many days a partition has, so that a retention has 16 to 32 of them. A
 // statement that looks into all partitions locks each one and its indexes, and the server has room
 // for some thousand locks.
-func daysEach(retention time.Duration) day {
-	each := day(1)
-	for time.Duration(each)*32*24*time.Hour <= retention {
-		each *= 2
+func daysPerPartition(retention time.Duration) day {
+	days := day(1)
+	for time.Duration(days)*32*24*time.Hour <= retention {
+		days *= 2
 	}
-	return each
+	return days
 }
 
 // newPartition returns the partition to be made for a day: of so many days, or of fewer if some of
 // these have one already. It returns false if the day has one.
-func newPartition(d, each day, there []partition) (p partition, ok bool) {
-	for ; each > 0 && !ok; each /= 2 {
-		p.from = d - d%each
-		p.to = p.from + each
-		ok = !slices.ContainsFunc(there, func(other partition) bool { return other.from < p.to && p.from < other.to })
+func newPartition(d, days day, existing []partition) (p partition, ok bool) {
+	for ; days > 0 && !ok; days /= 2 {
+		p.from = d - d%days
+		p.to = p.from + days
+		ok = !slices.ContainsFunc(existing, func(other partition) bool { return other.from < p.to && p.from < other.to })
 	}
-	p.table = p.from.begin().Format("messages_2006_01_02")
+	p.table = p.from.start().Format("messages_2006_01_02")
 	return p, ok
 }
 
-// prepareDays makes the partitions from yesterday to three days ahead, enough for a weekend without
+// createUpcomingPartitions makes the partitions from yesterday to three days ahead, enough for a weekend without
 // anybody there.
-func (db *database) prepareDays(ctx context.Context, conn *pgx.Conn) (err error) {
+func (db *database) createUpcomingPartitions(ctx context.Context, conn *pgx.Conn) (err error) {
 	today := dayAt(time.Now())
 	for d := today - 1; d <= today+3 && err == nil; d++ {
-		err = db.prepareDay(ctx, conn, d)
+		err = db.ensurePartition(ctx, conn, d)
 	}
 	return err
 }
 
-// prepareDay makes a partition for a day that has none. It attaches a new table, as CREATE TABLE …
+// ensurePartition makes a partition for a day that has none. It attaches a new table, as CREATE TABLE …
 // PARTITION OF would block inserts. If an operator has detached a partition, its table is still
 // there, and is attached again. The lock has one appliance do this at a time.
-func (db *database) prepareDay(ctx context.Context, conn *pgx.Conn, d day) error {
+func (db *database) ensurePartition(ctx context.Context, conn *pgx.Conn, d day) error {
 	if _, err := conn.Exec(ctx, fmt.Sprintf("SELECT pg_advisory_xact_lock(%d)", migrationLock)); err != nil {
 		return err
 	}
-	there, err := query(ctx, db.logger, conn, scanPartition, partitionsSQL)
+	existing, err := queryRows(ctx, db.logger, conn, scanPartition, partitionsSQL)
 	if err != nil {
 		return err
 	}
-	p, ok := newPartition(d, daysEach(db.Tuning().Retention), there)
+	p, ok := newPartition(d, daysPerPartition(db.Settings().Retention), existing)
 	if !ok {
 		return nil
 	}
@@ -101,7 +101,7 @@ func scanPartition(row pgx.CollectableRow) (p partition, err error) {
 	err = row.Scan(&p.table, (*zeronull.UUID)(&first), (*zeronull.UUID)(&end))
 	p.from, p.to = dayOf(first), math.MaxInt64
 	if !end.IsZero() {
-		p.to = day((end.UnixMilli() + dayMillis - 1) / dayMillis)
+		p.to = day((end.UnixMilli() + millisPerDay - 1) / millisPerDay)
 	}
 	return p, err
 }

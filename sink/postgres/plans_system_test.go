@@ -31,9 +31,9 @@ var finished = flag.Int("finished", 50_000, "")
 func (w *world) fill(t *testing.T) {
 	t.Helper()
 	begin := time.Now().Add(-60 * dayLong)
-	err := w.do(t.Context(), "prepare days", func(ctx context.Context, conn *pgx.Conn) (err error) {
+	err := w.runTx(t.Context(), "prepare days", func(ctx context.Context, conn *pgx.Conn) (err error) {
 		for d := dayAt(begin); d < dayAt(time.Now()) && err == nil; d++ {
-			err = w.prepareDay(ctx, conn, d)
+			err = w.ensurePartition(ctx, conn, d)
 		}
 		return err
 	})
@@ -73,13 +73,13 @@ var (
 // rowsRead returns how many rows or entries of our tables the plans read that a server's process has logged, and which of them they
 // read whole.
 func rowsRead(log string, process int) (n int, whole []string) {
-	loops, others := 0, false
+	loops, conflicts := 0, false
 	for line := range strings.Lines(log) {
 		if strings.Contains(line, " LOG:  ") {
-			others = !strings.Contains(line, fmt.Sprintf("[%d]", process))
+			conflicts = !strings.Contains(line, fmt.Sprintf("[%d]", process))
 		}
-		others = others || upkeep.MatchString(line)
-		if others {
+		conflicts = conflicts || upkeep.MatchString(line)
+		if conflicts {
 			continue
 		}
 		if s := scanned.FindStringSubmatch(line); s != nil {
@@ -156,9 +156,9 @@ func TestAtSize(t *testing.T) {
 				}
 			}
 		}
-		var kept int // statements whose plans the server might keep
-		if err := w.pool.Load().QueryRow(t.Context(), "SELECT count(*) FROM pg_prepared_statements").Scan(&kept); err != nil || kept != 0 {
-			t.Errorf("%d prepared statements, error %v, want none", kept, err)
+		var stored int // statements whose plans the server might keep
+		if err := w.pool.Load().QueryRow(t.Context(), "SELECT count(*) FROM pg_prepared_statements").Scan(&stored); err != nil || stored != 0 {
+			t.Errorf("%d prepared statements, error %v, want none", stored, err)
 		}
 	})
 }
@@ -223,7 +223,7 @@ func (w *world) calls(t *testing.T) []call {
 		{"first since", 50, func() error { _, err := w.FirstSequenceSince(ctx, w.n.number, now.Add(-60*dayLong)); return err }},
 		{"missing", 2500, func() error { _, err := w.MissingSequences(ctx, 9, 1000, 2000, 10); return err }},
 		{"count", 5000, func() error { _, err := w.CountInRange(ctx, 9, 1000, 2000); return err }},
-		{"claimed", 10, func() error { _, err := w.Claimed(ctx, []string{"big"}, []string{"key"}); return err }},
+		{"claimed", 10, func() error { _, err := w.LookupIdempotencyKeys(ctx, []string{"big"}, []string{"key"}); return err }},
 		{"suppress", 60, func() error {
 			return w.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177", Reason: message.ReasonBounce, CreatedAt: now}}, 1_000_000)
 		}},

@@ -14,8 +14,8 @@ import (
 
 const deliveryColumns = "id, queue, destination, expires_at - now()" // those that collectDeliveries reads
 
-// scanSQL finds the flows that follow a given one: it goes from one to the next by the index.
-const scanSQL = `/* scan_queue */ WITH RECURSIVE flow AS (
+// scanFlowsSQL finds the flows that follow a given one: it goes from one to the next by the index.
+const scanFlowsSQL = `/* scan_queue */ WITH RECURSIVE flow AS (
 		(SELECT account, destination, attempted, 1 AS n FROM deliveries
 			WHERE queue = $1 AND priority = $2 AND due_at = '-infinity' AND (account, destination, attempted) > ($3, $4, $5)
 			ORDER BY account, destination, attempted LIMIT 1)
@@ -28,17 +28,17 @@ const scanSQL = `/* scan_queue */ WITH RECURSIVE flow AS (
 	SELECT account, destination, attempted FROM flow ORDER BY n`
 
 func (s *Store) ScanFlows(ctx context.Context, after sink.Flow, limit int) ([]sink.Flow, error) {
-	return ask(ctx, s.database, "scan_queue", func(row pgx.CollectableRow) (sink.Flow, error) {
+	return queryInTx(ctx, s.database, "scan_queue", func(row pgx.CollectableRow) (sink.Flow, error) {
 		flow := after
 		err := row.Scan(&flow.Account, &flow.Destination, &flow.IsRetry)
 		return flow, err
-	}, scanSQL, after.Queue, int16(after.Priority), after.Account, after.Destination, after.IsRetry, limit)
+	}, scanFlowsSQL, after.Queue, int16(after.Priority), after.Account, after.Destination, after.IsRetry, limit)
 }
 
-// readSQL reads on in many flows at once. The index has them one after the other, and in each it
+// readFlowsSQL reads on in many flows at once. The index has them one after the other, and in each it
 // goes on from a place. With a condition on the flow itself, the server might go through the ids of
 // all flows.
-const readSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
+const readFlowsSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
 			unnest($3::text[]) AS account, unnest($4::text[]) AS destination, unnest($5::bool[]) AS attempted,
 			unnest($6::uuid[]) AS after, unnest($7::int4[]) AS n, generate_subscripts($1::int4[], 1) AS ordinal) flow
 	CROSS JOIN LATERAL (SELECT id, queue, expires_at, account AS a, destination AS d, attempted AS t FROM deliveries
@@ -52,13 +52,13 @@ func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) ([]*sink.Deli
 		return nil, nil
 	}
 	n := len(from)
-	queues, lanes, limits, after := make([]sink.QueueID, n), make([]int32, n), make([]int32, n), make([]message.ID, n)
+	queues, priorities, limits, after := make([]sink.QueueID, n), make([]int32, n), make([]int32, n), make([]message.ID, n)
 	accounts, destinations, tried := make([]string, n), make([]string, n), make([]bool, n)
 	for i, c := range from {
-		queues[i], lanes[i], limits[i], after[i] = c.Queue, int32(c.Priority), int32(c.Limit), c.After
+		queues[i], priorities[i], limits[i], after[i] = c.Queue, int32(c.Priority), int32(c.Limit), c.After
 		accounts[i], destinations[i], tried[i] = c.Account, c.Destination, c.IsRetry
 	}
-	return s.readDeliveries(ctx, "read_queue", readSQL, queues, lanes, accounts, destinations, tried, after, limits)
+	return s.readDeliveries(ctx, "read_queue", readFlowsSQL, queues, priorities, accounts, destinations, tried, after, limits)
 }
 
 func (s *Store) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
@@ -85,7 +85,7 @@ func (s *Store) VisitPending(
 
 func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
 	var node int32
-	err := s.row(ctx, "find_delivery", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1", []any{id}, &node)
+	err := s.queryRowInTx(ctx, "find_delivery", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1", []any{id}, &node)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -101,7 +101,7 @@ func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery
 func (s *Store) readDeliveries(
 	ctx context.Context, op, sql string, args ...any,
 ) (found []*sink.Delivery, err error) {
-	err = s.doAs(ctx, op, pgx.RepeatableRead, func(ctx context.Context, conn *pgx.Conn) (err error) {
+	err = s.runTxWithIsolation(ctx, op, pgx.RepeatableRead, func(ctx context.Context, conn *pgx.Conn) (err error) {
 		found, err = s.collectDeliveries(ctx, conn, sql, args...)
 		return err
 	})
@@ -113,14 +113,14 @@ func (s *Store) readDeliveries(
 func (s *Store) collectDeliveries(
 	ctx context.Context, conn *pgx.Conn, sql string, args ...any,
 ) ([]*sink.Delivery, error) {
-	asked := time.Now()
+	queriedAt := time.Now()
 	var ids []message.ID
-	found, err := query(ctx, s.logger, conn, func(row pgx.CollectableRow) (*sink.Delivery, error) {
+	found, err := queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (*sink.Delivery, error) {
 		d := &sink.Delivery{}
-		var left *time.Duration
-		err := row.Scan(&d.Record.ID, &d.Queue, &d.Record.Destination, &left)
-		if left != nil {
-			d.ExpiresAt = asked.Add(*left)
+		var ttl *time.Duration
+		err := row.Scan(&d.Record.ID, &d.Queue, &d.Record.Destination, &ttl)
+		if ttl != nil {
+			d.ExpiresAt = queriedAt.Add(*ttl)
 		}
 		ids = append(ids, d.Record.ID)
 		return d, err
@@ -132,19 +132,19 @@ func (s *Store) collectDeliveries(
 	if err != nil {
 		return nil, err
 	}
-	var lost []message.ID
+	var unreadable []message.ID
 	found = slices.DeleteFunc(found, func(d *sink.Delivery) bool {
 		r := byID[d.Record.ID]
 		if r == nil {
-			lost = append(lost, d.Record.ID)
+			unreadable = append(unreadable, d.Record.ID)
 			return true
 		}
 		r.Destination = d.Record.Destination
 		d.Record = *r
 		return false
 	})
-	if len(lost) > 0 {
-		err = s.setAside(ctx, conn, lost, "they are not in the table messages, or can't be read there")
+	if len(unreadable) > 0 {
+		err = s.quarantineDeliveries(ctx, conn, unreadable, "they are not in the table messages, or can't be read there")
 	}
 	return found, err
 }
@@ -155,26 +155,26 @@ func (s *Store) readMessages(
 	ctx context.Context, conn *pgx.Conn, ids []message.ID,
 ) (map[message.ID]*message.Record, error) {
 	// By a list of ids, the planner can leave most partitions out.
-	records, err := query(ctx, s.logger, conn, scanRecord,
+	records, err := queryRows(ctx, s.logger, conn, scanRecord,
 		"/* read_messages */ SELECT "+recordColumns+" FROM messages WHERE id = ANY($1)", ids)
 	if err != nil {
 		return nil, err
 	}
 	byID := make(map[message.ID]*message.Record, len(records))
-	var events []message.ID
+	var eventIDs []message.ID
 	for i := range records {
 		r := &records[i]
 		byID[r.ID] = r
 		if !r.EventID.IsZero() {
-			events = append(events, r.EventID)
+			eventIDs = append(eventIDs, r.EventID)
 		}
 	}
-	if len(events) == 0 {
+	if len(eventIDs) == 0 {
 		return byID, nil
 	}
-	texts, err := s.readMessages(ctx, conn, events)
+	eventsByID, err := s.readMessages(ctx, conn, eventIDs)
 	for id, r := range byID {
-		if event := texts[r.EventID]; event != nil {
+		if event := eventsByID[r.EventID]; event != nil {
 			r.CopyEventContent(&event.Message)
 		} else if !r.EventID.IsZero() {
 			delete(byID, id)
@@ -194,71 +194,71 @@ const backlogSQL = `/* count_backlog */ SELECT queue, node, created_by, provider
 	ORDER BY queue, provider`
 
 func (s *Store) Backlog(ctx context.Context) ([]sink.Backlog, error) {
-	return ask(ctx, s.database, "count_backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
+	return queryInTx(ctx, s.database, "count_backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
 }
 
-// dueSQL finds the deliveries of this process that are due next, by the index: in each lane of each
+// nextDueSQL finds the deliveries of this process that are due next, by the index: in each lane of each
 // queue.
-const dueSQL = `/* list_due */ SELECT id, due_at - now() FROM queues q CROSS JOIN generate_series(0, 3) p CROSS JOIN LATERAL (
+const nextDueSQL = `/* list_due */ SELECT id, due_at - now() FROM queues q CROSS JOIN generate_series(0, 3) p CROSS JOIN LATERAL (
 		SELECT id, due_at FROM deliveries WHERE queue = q.queue AND priority = p AND due_at > '-infinity' ORDER BY due_at LIMIT $2) d
 	WHERE owner = $1 ORDER BY due_at LIMIT $2`
 
-type due struct {
-	ID message.ID
-	In time.Duration // not positive if it is due already
+type dueDelivery struct {
+	ID    message.ID
+	DueIn time.Duration // not positive if it is due already
 }
 
-// startSQL has scheduled messages queued, and then wakeSQL makes their deliveries ready, if this
+// queueScheduledSQL has scheduled messages queued, and then promoteDueSQL makes their deliveries ready, if this
 // process still owns their queue. Here, too, messages are locked before deliveries.
-const startSQL = `/* queue_scheduled */ UPDATE messages SET status = 'queued', next_attempt_at = NULL, hold_reason = NULL
+const queueScheduledSQL = `/* queue_scheduled */ UPDATE messages SET status = 'queued', next_attempt_at = NULL, hold_reason = NULL
 	WHERE id = ANY($1) AND status = 'scheduled' RETURNING id`
 
-var wakeSQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' WHERE id = ANY($1) AND due_at > '-infinity' AND due_at <= now()
-	AND ` + ownQueue("$2") + " RETURNING " + deliveryColumns
+var promoteDueSQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' WHERE id = ANY($1) AND due_at > '-infinity' AND due_at <= now()
+	AND ` + ownedQueueCondition("$2") + " RETURNING " + deliveryColumns
 
 // PromoteDue implements sink.Queue. One list says what is due and what comes next: the first delivery in
 // it that was not made ready, because there are too many or because somebody else has changed it.
 func (s *Store) PromoteDue(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
-	first, err := ask(ctx, s.database, "list_due", pgx.RowToStructByPos[due], dueSQL, s.id, limit+1)
+	upcoming, err := queryInTx(ctx, s.database, "list_due", pgx.RowToStructByPos[dueDelivery], nextDueSQL, s.processID, limit+1)
 	var ids []message.ID
-	for _, d := range first {
-		if d.In <= 0 && len(ids) < limit {
+	for _, d := range upcoming {
+		if d.DueIn <= 0 && len(ids) < limit {
 			ids = append(ids, d.ID)
 		}
 	}
-	woken := map[message.ID]bool{}
+	promoted := map[message.ID]bool{}
 	if len(ids) > 0 {
-		err = halve(ids, func(some []message.ID) error {
-			found, err := s.makeReady(ctx, some)
+		err = bisectOnRejection(ids, func(subset []message.ID) error {
+			found, err := s.promoteDeliveries(ctx, subset)
 			for _, d := range found {
-				woken[d.Record.ID] = true
+				promoted[d.Record.ID] = true
 			}
 			ready = append(ready, found...)
 			return err
-		}, func(id message.ID, reason error) error { return s.giveUp(ctx, id, reason) })
+		}, func(id message.ID, reason error) error { return s.quarantineRejected(ctx, id, reason) })
 	}
 	next = -1
-	if i := slices.IndexFunc(first, func(d due) bool { return !woken[d.ID] }); i >= 0 {
-		next = max(first[i].In, 0)
+	if i := slices.IndexFunc(upcoming, func(d dueDelivery) bool { return !promoted[d.ID] }); i >= 0 {
+		next = max(upcoming[i].DueIn, 0)
 	}
 	return ready, next, err
 }
 
-// makeReady makes those deliveries ready that are still due, and returns them.
-func (s *Store) makeReady(
+// promoteDeliveries makes those deliveries ready that are still due, and returns them.
+func (s *Store) promoteDeliveries(
 	ctx context.Context, ids []message.ID,
 ) (ready []*sink.Delivery, err error) {
-	err = s.transact(ctx, "mark_ready", func(ctx context.Context, tx *transaction) error {
-		begun, err := query(ctx, s.logger, tx.Conn, pgx.RowTo[message.ID], startSQL, ids)
+	err = s.updateMessages(ctx, "mark_ready", func(ctx context.Context, tx *transaction) error {
+		queued, err := queryRows(ctx, s.logger, tx.Conn, pgx.RowTo[message.ID], queueScheduledSQL, ids)
 		if err != nil {
 			return err
 		}
-		ready, err = s.collectDeliveries(ctx, tx.Conn, wakeSQL, ids, s.id)
+		ready, err = s.collectDeliveries(ctx, tx.Conn, promoteDueSQL, ids, s.processID)
 		for _, d := range ready {
-			if slices.Contains(begun, d.Record.ID) {
-				tx.note(&d.Record, &message.State{Status: message.Scheduled})
+			if slices.Contains(queued, d.Record.ID) {
+				tx.trackChange(&d.Record, &message.State{Status: message.Scheduled})
 			}
 		}
 		return err

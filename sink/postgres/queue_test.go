@@ -27,12 +27,12 @@ func testKeptForDelivery(t *testing.T, pg *sinktest.Postgres) {
 	r := w.n.letters(1)[0]
 	r.State = w.insert(t, r)[0].State
 	w.exec(t, "UPDATE messages SET stored_at = accepted_at")
-	for _, there := range []bool{true, false} {
+	for _, existing := range []bool{true, false} {
 		w.drop(t, now)
-		if _, err := w.Get(context.Background(), "", r.ID); (err == nil) != there {
-			t.Errorf("message whose delivery is there: %v: error %v", there, err)
+		if _, err := w.Get(context.Background(), "", r.ID); (err == nil) != existing {
+			t.Errorf("message whose delivery is there: %v: error %v", existing, err)
 		}
-		if there {
+		if existing {
 			w.ends(t, []*sink.Delivery{{Record: r}})
 		}
 	}
@@ -50,8 +50,8 @@ func testClaimed(t *testing.T, pg *sinktest.Postgres) {
 	old.IdempotencyKey, r.IdempotencyKey = "old", "key"
 	r.Fingerprint = message.Fingerprint{1, 2, 3}
 	w.insert(t, old, r)
-	got, err := w.Claimed(context.Background(), []string{r.Account, "other", r.Account, r.Account}, []string{"none", "key", "key", "old"})
-	if want := []Claim{{}, {}, {r.ID, r.Fingerprint}, {}}; err != nil || !slices.Equal(got, want) {
+	got, err := w.LookupIdempotencyKeys(context.Background(), []string{r.Account, "other", r.Account, r.Account}, []string{"none", "key", "key", "old"})
+	if want := []IdempotencyClaim{{}, {}, {r.ID, r.Fingerprint}, {}}; err != nil || !slices.Equal(got, want) {
 		t.Errorf("claims %v, error %v, want %v", got, err, want)
 	}
 }

@@ -231,10 +231,10 @@ func testNotTaken(t *testing.T, pg *sinktest.Postgres) {
 		CREATE TRIGGER swallow BEFORE INSERT ON messages FOR EACH ROW WHEN (NEW.seq % 10 = 0) EXECUTE FUNCTION swallow();
 		ALTER TABLE messages ADD CHECK (account = 'account')`)
 	old := dayAt(time.Now()) - 200
-	w.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')", message.MinIDAt(old.begin().Add(12*time.Hour)), (old+10).firstID()))
+	w.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')", message.MinIDAt(old.start().Add(12*time.Hour)), (old+10).firstID()))
 	batch := w.n.records(50)
 	batch[3].Account = "never"
-	batch[4].ID = message.NewID(uint64(old)*dayMillis, 1, 7, message.Normal, 1)
+	batch[4].ID = message.NewID(uint64(old)*millisPerDay, 1, 7, message.Normal, 1)
 	for i, r := range w.insert(t, batch...) {
 		if refused := batch[i].Seq%10 == 0 || i == 3 || i == 4; refused != (r.Outcome == sink.InsertRejected) || !refused && r.Outcome != sink.InsertNew {
 			t.Errorf("outcome of %d is %v", i, r.Outcome)

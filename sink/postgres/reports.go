@@ -19,18 +19,18 @@ import (
 // two is first written for good, and then looks for the other: the last one finds it, and merges it
 // into the message.
 func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) error {
-	var valid []report
+	var valid []storedReport
 	for _, r := range reports {
 		if r.Valid() {
-			valid = append(valid, report{Report: r})
+			valid = append(valid, storedReport{Report: r})
 		}
 	}
 	if len(valid) == 0 {
 		return nil
 	}
-	err := halve(valid, func(some []report) error {
-		return s.do(ctx, "insert_reports", func(ctx context.Context, conn *pgx.Conn) error {
-			rows := pgx.CopyFromSlice(len(some), func(i int) ([]any, error) { return some[i].values(), nil })
+	err := bisectOnRejection(valid, func(subset []storedReport) error {
+		return s.runTx(ctx, "insert_reports", func(ctx context.Context, conn *pgx.Conn) error {
+			rows := pgx.CopyFromSlice(len(subset), func(i int) ([]any, error) { return subset[i].columnValues(), nil })
 			_, err := conn.CopyFrom(ctx, pgx.Identifier{"reports"}, reportColumns, rows)
 			return err
 		})
@@ -38,154 +38,154 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 	if err != nil {
 		return err
 	}
-	return s.hear(ctx, valid)
+	return s.mergeReports(ctx, valid)
 }
 
 // dropReport gives up a report that the database refuses, or whose consequences it refuses.
-func (s *Store) dropReport(r report, reason error) error {
+func (s *Store) dropReport(r storedReport, reason error) error {
 	s.logger.Error("a provider's report is dropped: the database refuses it",
-		"id", r.ID, "provider_id", r.ProviderID, "status", r.Status, "reason", describe(reason))
+		"id", r.ID, "provider_id", r.ProviderID, "status", r.Status, "reason", describeError(reason))
 	return nil
 }
 
-// hearOf merges the reports that came before the store knew what the provider calls these messages.
-func (s *Store) hearOf(ctx context.Context, sent []sink.Change) error {
-	var sought []report
+// mergeEarlyReports merges the reports that came before the store knew what the provider calls these messages.
+func (s *Store) mergeEarlyReports(ctx context.Context, sent []sink.Change) error {
+	var lookups []storedReport
 	for _, c := range sent {
-		if name := c.State.ProviderID; name != "" {
-			sought = append(sought, report{Report: message.Report{ID: c.Record.ID, ProviderID: name}})
+		if providerID := c.State.ProviderID; providerID != "" {
+			lookups = append(lookups, storedReport{Report: message.Report{ID: c.Record.ID, ProviderID: providerID}})
 		}
 	}
-	if len(sought) == 0 {
+	if len(lookups) == 0 {
 		return nil
 	}
-	return s.hear(ctx, sought)
+	return s.mergeReports(ctx, lookups)
 }
 
-type report struct {
-	number int64 // in the table; 0 if it was not read from there
+type storedReport struct {
+	rowID int64 // in the table; 0 if it was not read from there
 	message.Report
 }
 
 var reportColumns = []string{"channel", "provider_id", "message_id", "status", "reported_at", "error"}
 
-// values are the places in r of the reportColumns.
-func (r *report) values() []any {
-	return []any{channelIn(&r.Channel), (*text)(&r.ProviderID), (*zeronull.UUID)(&r.ID),
-		named[message.Status]{&r.Status, message.ParseStatus}, (*zeronull.Timestamptz)(&r.At), &r.Failure}
+// columnValues are the places in r of the reportColumns.
+func (r *storedReport) columnValues() []any {
+	return []any{channelText(&r.Channel), (*nullText)(&r.ProviderID), (*zeronull.UUID)(&r.ID),
+		enumText[message.Status]{&r.Status, message.ParseStatus}, (*zeronull.Timestamptz)(&r.At), &r.Failure}
 }
 
-// of reports whether r is about m. If r has our own id, that counts, and not the provider's.
-func (r *report) of(m *message.Record) bool {
+// isAbout reports whether r is about m. If r has our own id, that counts, and not the provider's.
+func (r *storedReport) isAbout(m *message.Record) bool {
 	return r.Channel == m.Channel && (r.ID == m.ID || r.ID.IsZero() && r.ProviderID == m.ProviderID)
 }
 
-// hear merges the kept reports about the messages that the given ones name.
-func (s *Store) hear(ctx context.Context, sought []report) error {
-	return halve(sought, func(some []report) error { return s.merge(ctx, some) }, s.dropReport)
+// mergeReports merges the kept reports about the messages that the given ones name.
+func (s *Store) mergeReports(ctx context.Context, lookups []storedReport) error {
+	return bisectOnRejection(lookups, func(subset []storedReport) error { return s.mergeReportsTx(ctx, subset) }, s.dropReport)
 }
 
-func (s *Store) merge(ctx context.Context, sought []report) error {
-	return s.transact(ctx, "merge_reports", func(ctx context.Context, tx *transaction) error {
-		kept, err := s.findReports(ctx, tx.Conn, sought)
-		if err != nil || len(kept) == 0 {
+func (s *Store) mergeReportsTx(ctx context.Context, lookups []storedReport) error {
+	return s.updateMessages(ctx, "merge_reports", func(ctx context.Context, tx *transaction) error {
+		stored, err := s.findReports(ctx, tx.Conn, lookups)
+		if err != nil || len(stored) == 0 {
 			return err
 		}
-		ids, err := s.findReported(ctx, tx.Conn, kept)
+		ids, err := s.findReportedMessages(ctx, tx.Conn, stored)
 		if err != nil {
 			return err
 		}
-		records, err := tx.lock(ctx, ids)
+		records, err := tx.lockMessages(ctx, ids)
 		if err != nil {
 			return err
 		}
-		var merged []int64
+		var mergedRowIDs []int64
 		var changes []sink.Change
 		for _, m := range records {
 			next := m
-			for _, r := range kept { // the earliest first
-				if r.of(&m) && !r.IsPremature(next.State) {
+			for _, r := range stored { // the earliest first
+				if r.isAbout(&m) && !r.IsPremature(next.State) {
 					next.State = next.MergeReport(r.State(), time.Now())
-					merged = append(merged, r.number)
+					mergedRowIDs = append(mergedRowIDs, r.rowID)
 				}
 			}
 			if !next.State.Equivalent(&m.State) {
-				changes = append(changes, changeOf(m, next.State, 0))
+				changes = append(changes, newChange(m, next.State, 0))
 			}
 		}
-		if _, err = tx.change(ctx, changes); err != nil || len(merged) == 0 {
+		if _, err = tx.applyChanges(ctx, changes); err != nil || len(mergedRowIDs) == 0 {
 			return err
 		}
-		_, err = tx.Exec(ctx, "/* delete_reports */ DELETE FROM reports WHERE report_id = ANY($1)", merged)
+		_, err = tx.Exec(ctx, "/* delete_reports */ DELETE FROM reports WHERE report_id = ANY($1)", mergedRowIDs)
 		return err
 	})
 }
 
-// names returns our ids and the providers' in reports.
-func names(reports []report) (ids []message.ID, providers []string) {
+// reportIDs returns our ids and the providers' in reports.
+func reportIDs(reports []storedReport) (ids []message.ID, providerIDs []string) {
 	for _, r := range reports {
 		if !r.ID.IsZero() {
 			ids = append(ids, r.ID)
 		}
 		if r.ProviderID != "" {
-			providers = append(providers, cleaned(r.ProviderID))
+			providerIDs = append(providerIDs, sanitizeText(r.ProviderID))
 		}
 	}
-	return ids, providers
+	return ids, providerIDs
 }
 
 // findReports returns the kept reports that have an id in common with the given ones, the earliest
 // first. Its subqueries stand in arrays: so the server looks each id up in an index, however many
 // other reports are kept.
 func (s *Store) findReports(
-	ctx context.Context, conn *pgx.Conn, sought []report,
-) ([]report, error) {
-	ids, providers := names(sought)
-	kept, err := query(ctx, s.logger, conn, func(row pgx.CollectableRow) (r report, err error) {
-		err = row.Scan(append([]any{&r.number}, r.values()...)...)
+	ctx context.Context, conn *pgx.Conn, lookups []storedReport,
+) ([]storedReport, error) {
+	ids, providerIDs := reportIDs(lookups)
+	stored, err := queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (r storedReport, err error) {
+		err = row.Scan(append([]any{&r.rowID}, r.columnValues()...)...)
 		return r, err
 	}, `/* find_reports */ SELECT report_id, channel, provider_id, message_id, status, reported_at, error FROM reports
 		WHERE report_id = ANY(ARRAY(SELECT report_id FROM reports WHERE message_id = ANY($1) UNION ALL SELECT report_id FROM reports
-			WHERE left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))))`, ids, providers)
-	slices.SortFunc(kept, func(a, b report) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.Status, b.Status)) })
-	return kept, err
+			WHERE left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))))`, ids, providerIDs)
+	slices.SortFunc(stored, func(a, b storedReport) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.Status, b.Status)) })
+	return stored, err
 }
 
 func (s *Store) FindByProviderID(
 	ctx context.Context, c message.Channel, names ...string,
 ) ([]message.Record, error) {
-	return ask(ctx, s.database, "find_by_provider_id", scanRecord, "/* find_by_provider_id */ SELECT "+recordColumns+` FROM messages
+	return queryInTx(ctx, s.database, "find_by_provider_id", scanRecord, "/* find_by_provider_id */ SELECT "+recordColumns+` FROM messages
 		WHERE provider_id IS NOT NULL AND channel = $1 AND provider_id = ANY($2)
 		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))`, c.String(), names)
 }
 
-// findReported returns the ids of the messages that the reports may be about.
-func (s *Store) findReported(
-	ctx context.Context, conn *pgx.Conn, reports []report,
+// findReportedMessages returns the ids of the messages that the reports may be about.
+func (s *Store) findReportedMessages(
+	ctx context.Context, conn *pgx.Conn, reports []storedReport,
 ) ([]message.ID, error) {
-	ids, _ := names(reports)
-	_, providers := names(slices.DeleteFunc(slices.Clone(reports), func(r report) bool { return !r.ID.IsZero() }))
-	if len(providers) == 0 {
+	ids, _ := reportIDs(reports)
+	_, providerIDs := reportIDs(slices.DeleteFunc(slices.Clone(reports), func(r storedReport) bool { return !r.ID.IsZero() }))
+	if len(providerIDs) == 0 {
 		return ids, nil
 	}
-	found, err := query(ctx, s.logger, conn, pgx.RowTo[message.ID], `/* find_reported */ SELECT id FROM messages
+	found, err := queryRows(ctx, s.logger, conn, pgx.RowTo[message.ID], `/* find_reported */ SELECT id FROM messages
 		WHERE provider_id IS NOT NULL
-		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($1::text[]) p))`, providers)
+		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($1::text[]) p))`, providerIDs)
 	return append(ids, found...), err
 }
 
 func (s *Store) FinalizeUnreported(
 	ctx context.Context, t time.Time, limit int,
 ) ([]message.Record, error) {
-	given, err := ask(ctx, s.database, "list_unreported", scanRecord, "/* list_unreported */ SELECT "+recordColumns+` FROM messages
+	finalized, err := queryInTx(ctx, s.database, "list_unreported", scanRecord, "/* list_unreported */ SELECT "+recordColumns+` FROM messages
 		WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND sent_at < $1 ORDER BY sent_at LIMIT $2`, t, limit)
-	if err != nil || len(given) == 0 {
+	if err != nil || len(finalized) == 0 {
 		return nil, err
 	}
-	changes := make([]sink.Change, len(given))
-	for i, r := range given {
-		given[i].State = r.WithReportTimeout()
-		changes[i] = merging(changeOf(r, given[i].State, 0)) // a report may come at this moment
+	changes := make([]sink.Change, len(finalized))
+	for i, r := range finalized {
+		finalized[i].State = r.WithReportTimeout()
+		changes[i] = asMerge(newChange(r, finalized[i].State, 0)) // a report may come at this moment
 	}
-	return given, s.recordEach(ctx, changes)
+	return finalized, s.recordWithFallback(ctx, changes)
 }

@@ -14,14 +14,14 @@ import (
 	"forebay/wal/message"
 )
 
-// maintain does every minute what the tables need, until ctx ends. Whatever fails is done a minute
+// runMaintenance does every minute what the tables need, until ctx ends. Whatever fails is done a minute
 // later.
-func (db *database) maintain(ctx context.Context) {
+func (db *database) runMaintenance(ctx context.Context) {
 	_ = retry.Repeat(ctx, 0, time.Minute, func() {
-		err := errors.Join(db.do(ctx, "create_partitions", db.prepareDays), db.sumUsage(ctx))
-		now, errClock := db.sureOf(ctx, time.Now())
+		err := errors.Join(db.runTx(ctx, "create_partitions", db.createUpcomingPartitions), db.rollUpUsage(ctx))
+		now, errClock := db.conservativeNow(ctx, time.Now())
 		if errClock == nil {
-			err = errors.Join(err, db.dropPartitions(ctx, now), db.dropRows(ctx, now))
+			err = errors.Join(err, db.dropExpiredPartitions(ctx, now), db.deleteExpiredRows(ctx, now))
 		}
 		if err = errors.Join(err, errClock); err != nil && ctx.Err() == nil {
 			db.logger.Warn("upkeep of the database fails", "error", err)
@@ -29,57 +29,57 @@ func (db *database) maintain(ctx context.Context) {
 	})
 }
 
-// sureOf returns the earlier one of now and the database's time: a clock that is ahead must not
+// conservativeNow returns the earlier one of now and the database's time: a clock that is ahead must not
 // delete what all nodes have.
-func (db *database) sureOf(ctx context.Context, now time.Time) (sure time.Time, err error) {
-	err = db.row(ctx, "read_clock", "/* read_clock */ SELECT least(now(), $1)", []any{now}, &sure)
-	return sure, err
+func (db *database) conservativeNow(ctx context.Context, now time.Time) (earlier time.Time, err error) {
+	err = db.queryRowInTx(ctx, "read_clock", "/* read_clock */ SELECT least(now(), $1)", []any{now}, &earlier)
+	return earlier, err
 }
 
 // RetentionCutoff implements sink.Store. The retention may have been shorter a while ago, so what was dropped
 // counts, too.
 func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 	var dropped message.ID
-	err := db.row(ctx, "read_retention_cutoff", `/* read_retention_cutoff */ SELECT id_upper_bound FROM dropped_seq_ranges
+	err := db.queryRowInTx(ctx, "read_retention_cutoff", `/* read_retention_cutoff */ SELECT id_upper_bound FROM dropped_seq_ranges
 		UNION ALL SELECT '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC LIMIT 1`, nil, &dropped)
-	return max(dayOf(dropped), dayAt(sink.RetentionCutoff(db.Tuning().Retention))).begin(), err
+	return max(dayOf(dropped), dayAt(sink.RetentionCutoff(db.Settings().Retention))).start(), err
 }
 
-// dropPartitions drops the partitions that are past their retention. If one can't be, the others
+// dropExpiredPartitions drops the partitions that are past their retention. If one can't be, the others
 // still are.
-func (db *database) dropPartitions(ctx context.Context, now time.Time) error {
-	cutoff := now.Add(-db.Tuning().Retention)
-	all, err := ask(ctx, db, "list_partitions", scanPartition, partitionsSQL)
-	for _, p := range all {
-		if !p.ours() || p.to.begin().After(cutoff) {
+func (db *database) dropExpiredPartitions(ctx context.Context, now time.Time) error {
+	cutoff := now.Add(-db.Settings().Retention)
+	partitions, err := queryInTx(ctx, db, "list_partitions", scanPartition, partitionsSQL)
+	for _, p := range partitions {
+		if !p.isManaged() || p.to.start().After(cutoff) {
 			continue
 		}
-		for at := new(numbered); at != nil; {
-			var next *numbered
-			failed := db.do(ctx, "drop_partition", func(ctx context.Context, conn *pgx.Conn) (err error) {
-				next, err = db.dropPartition(ctx, conn, p, cutoff, *at)
+		for cursor := new(seqCursor); cursor != nil; {
+			var next *seqCursor
+			dropErr := db.runTx(ctx, "drop_partition", func(ctx context.Context, conn *pgx.Conn) (err error) {
+				next, err = db.dropPartition(ctx, conn, p, cutoff, *cursor)
 				return err
 			})
-			if failed != nil {
-				err = errors.Join(err, fmt.Errorf("%s: %w", p.table, failed))
+			if dropErr != nil {
+				err = errors.Join(err, fmt.Errorf("%s: %w", p.table, dropErr))
 				break
 			}
-			at = next
+			cursor = next
 		}
 	}
 	return err
 }
 
-// noteNumbersSQL notes the numbers of the next messages in a partition, in runs without gaps, and
+// recordDroppedSeqsSQL notes the numbers of the next messages in a partition, in runs without gaps, and
 // returns the last number.
-const noteNumbersSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT node, seq FROM %s
+const recordDroppedSeqsSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT node, seq FROM %s
 		WHERE seq > 0 AND (node, seq) > ($1, $2) ORDER BY node, seq LIMIT 250000),
 	ranges AS (INSERT INTO dropped_seq_ranges AS d SELECT node, '%s', min(seq), max(seq) FROM (
 			SELECT node, seq, seq - dense_rank() OVER (PARTITION BY node ORDER BY seq) AS range_key FROM chunk) numbered
 		GROUP BY node, range_key ON CONFLICT (node, id_upper_bound, first_seq) DO UPDATE SET last_seq = greatest(d.last_seq, excluded.last_seq))
 	SELECT node, seq FROM chunk ORDER BY node DESC, seq DESC LIMIT 1`
 
-type numbered struct { // a message, by its number
+type seqCursor struct { // a message, by its number
 	Node int32
 	Seq  int64
 }
@@ -93,11 +93,11 @@ type numbered struct { // a message, by its number
 // for that lock, because inserts would wait behind it. The whole table is locked only by the last
 // statements, which the server gets together: so that lock never waits for this process.
 func (db *database) dropPartition(
-	ctx context.Context, conn *pgx.Conn, p partition, cutoff time.Time, behind numbered,
-) (*numbered, error) {
+	ctx context.Context, conn *pgx.Conn, p partition, cutoff time.Time, after seqCursor,
+) (*seqCursor, error) {
 	_, err := conn.Exec(ctx, `SET LOCAL lock_timeout = '1s'; SET LOCAL enable_bitmapscan = on;
 		LOCK TABLE `+p.table+" IN SHARE MODE")
-	if code(err) == "42P01" { // another appliance was first
+	if sqlState(err) == "42P01" { // another appliance was first
 		return nil, nil
 	}
 	needed := true
@@ -109,23 +109,23 @@ func (db *database) dropPartition(
 	if err != nil || needed {
 		return nil, err
 	}
-	sql := fmt.Sprintf(noteNumbersSQL, p.table, p.to.firstID())
-	noted, err := query(ctx, db.logger, conn, pgx.RowToAddrOfStructByPos[numbered], sql, behind.Node, behind.Seq)
-	if err != nil || len(noted) > 0 {
-		return append(noted, nil)[0], err
+	sql := fmt.Sprintf(recordDroppedSeqsSQL, p.table, p.to.firstID())
+	recorded, err := queryRows(ctx, db.logger, conn, pgx.RowToAddrOfStructByPos[seqCursor], sql, after.Node, after.Seq)
+	if err != nil || len(recorded) > 0 {
+		return append(recorded, nil)[0], err
 	}
 	_, err = conn.Exec(ctx, fmt.Sprintf("DELETE FROM deliveries WHERE id >= '%s' AND id < '%s'; DROP TABLE %s; COMMIT",
 		p.from.firstID(), p.to.firstID(), p.table))
 	if err == nil {
-		db.logger.Info("partition dropped", "table", p.table, "retention", db.Tuning().Retention)
+		db.logger.Info("partition dropped", "table", p.table, "retention", db.Settings().Retention)
 	}
 	return nil, err
 }
 
-// dropTextsSQL erases the texts of messages that are at their end, if the plan keeps texts for less
+// eraseExpiredContentSQL erases the texts of messages that are at their end, if the plan keeps texts for less
 // time than the rest. The text of an event stays until its deliveries are at theirs: see
 // message.Record.Fanout for their ids.
-var dropTextsSQL = "/* expire_texts */ UPDATE messages SET text_expires_at = NULL, " + strings.Join(texts, " = NULL, ") + ` = NULL,
+var eraseExpiredContentSQL = "/* expire_texts */ UPDATE messages SET text_expires_at = NULL, " + strings.Join(contentColumns, " = NULL, ") + ` = NULL,
 	attempts = (SELECT json_agg(a::jsonb - 'answer' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n))
 	WHERE id = ANY(ARRAY(SELECT id FROM messages m
 		WHERE text_expires_at <= $1 AND status NOT IN ('accepted', 'scheduled', 'queued', 'sending')
@@ -146,28 +146,28 @@ var eraseSQL = func() string {
 }()
 
 func (db *database) Erase(ctx context.Context, ids []message.ID) error {
-	return db.do(ctx, "erase", func(ctx context.Context, conn *pgx.Conn) error {
+	return db.runTx(ctx, "erase", func(ctx context.Context, conn *pgx.Conn) error {
 		_, err := conn.Exec(ctx, eraseSQL, ids)
 		return err
 	})
 }
 
-// dropRows deletes old texts, and old rows of the tables without partitions. A statement takes a
+// deleteExpiredRows deletes old texts, and old rows of the tables without partitions. A statement takes a
 // thousand at a time, so that none holds many locks or runs for long.
-func (db *database) dropRows(ctx context.Context, now time.Time) (err error) {
-	rows := func(table, column string) string {
+func (db *database) deleteExpiredRows(ctx context.Context, now time.Time) (err error) {
+	deleteSQL := func(table, column string) string {
 		return fmt.Sprintf(`/* expire_%[1]s */ DELETE FROM %[1]s WHERE %[2]s <= $1
 			AND %[2]s <= (SELECT max(%[2]s) FROM (SELECT %[2]s FROM %[1]s ORDER BY %[2]s LIMIT 1000) oldest)`, table, column)
 	}
-	for _, old := range []struct {
-		what, sql string
+	for _, target := range []struct {
+		name, sql string
 		before    time.Time
-	}{{"claims", rows("claims", "expires_at"), now}, {"reports", rows("reports", "received_at"), now.Add(-sink.EarlyReportRetention)},
-		{"usage", rows("usage", "day"), now.Add(-sink.UsageRetention - db.Tuning().Retention)}, {"texts", dropTextsSQL, now}} {
+	}{{"claims", deleteSQL("claims", "expires_at"), now}, {"reports", deleteSQL("reports", "received_at"), now.Add(-sink.EarlyReportRetention)},
+		{"usage", deleteSQL("usage", "day"), now.Add(-sink.UsageRetention - db.Settings().Retention)}, {"texts", eraseExpiredContentSQL, now}} {
 		for deleted := int64(1); deleted > 0; {
 			deleted = 0
-			err = errors.Join(err, db.do(ctx, "expire_"+old.what, func(ctx context.Context, conn *pgx.Conn) error {
-				tag, err := conn.Exec(ctx, old.sql, old.before)
+			err = errors.Join(err, db.runTx(ctx, "expire_"+target.name, func(ctx context.Context, conn *pgx.Conn) error {
+				tag, err := conn.Exec(ctx, target.sql, target.before)
 				deleted = tag.RowsAffected()
 				return err
 			}))

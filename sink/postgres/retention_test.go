@@ -22,7 +22,7 @@ const dayLong = 24 * time.Hour
 // partitions asks the database for its partitions.
 func (w *world) partitions(t *testing.T) []partition {
 	t.Helper()
-	all, err := query(context.Background(), w.logger, connect(t, w.url), scanPartition, partitionsSQL)
+	all, err := queryRows(context.Background(), w.logger, connect(t, w.url), scanPartition, partitionsSQL)
 	if err != nil {
 		t.Fatalf("list partitions: %v", err)
 	}
@@ -63,7 +63,7 @@ func testPartitionsOnDemand(t *testing.T, pg *sinktest.Postgres) {
 	// A partition of an operator's own takes what lies in it.
 	old := dayAt(time.Now().Add(-200 * dayLong))
 	w.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')", (old-10).firstID(), (old+10).firstID()))
-	w.n.at = old.begin()
+	w.n.at = old.start()
 	r := w.n.record("body")
 	w.insert(t, r)
 	if n := w.number(t, "SELECT count(*) FROM archive"); n != 1 {
@@ -80,7 +80,7 @@ func testPartitionsOnDemand(t *testing.T, pg *sinktest.Postgres) {
 func testClockAhead(t *testing.T, pg *sinktest.Postgres) {
 	w := newWorldOn(t, pg, nil)
 	for ahead, want := range map[time.Duration]time.Duration{365 * 24 * time.Hour: 0, -24 * time.Hour: -24 * time.Hour} {
-		sure, err := w.sureOf(t.Context(), time.Now().Add(ahead))
+		sure, err := w.conservativeNow(t.Context(), time.Now().Add(ahead))
 		if off := time.Until(sure) - want; err != nil || off != 0 {
 			t.Errorf("with a clock %v ahead it is %v (%v)", ahead, sure, err)
 		}
@@ -129,7 +129,7 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 	if r := w.insert(t, other); r[0].Outcome != sink.InsertNew {
 		t.Errorf("a new message with an old number is %s", r[0].Outcome)
 	}
-	if last, err := w.Issued(t.Context(), 8); err != nil || last.Seq != 42 {
+	if last, err := w.LastIssued(t.Context(), 8); err != nil || last.Seq != 42 {
 		t.Errorf("node 8 has come to number %d (%v), want 42", last.Seq, err)
 	}
 
@@ -144,7 +144,7 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatalf("read: %v", err)
 	}
 	var down *sink.UnavailableError
-	if err := w.dropPartitions(context.Background(), now); !errors.As(err, &down) {
+	if err := w.dropExpiredPartitions(context.Background(), now); !errors.As(err, &down) {
 		t.Errorf("drop a partition that is read: error %v, want down", err)
 	}
 	w.n.at = now
@@ -178,16 +178,16 @@ func testRetentionIsNoLoss(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatalf("%d messages are left, want the one that waits and the young one", n)
 	}
 	for _, retention := range []time.Duration{10 * dayLong, 90 * dayLong} {
-		tuning := w.Tuning()
+		tuning := w.Settings()
 		tuning.Retention = retention
 		if err := w.Configure(tuning); err != nil {
 			t.Fatal(err)
 		}
-		kept, err := w.RetentionCutoff(t.Context())
+		stored, err := w.RetentionCutoff(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if first, err := w.FirstSequenceSince(t.Context(), 7, kept); err != nil || first != young.Seq {
+		if first, err := w.FirstSequenceSince(t.Context(), 7, stored); err != nil || first != young.Seq {
 			t.Errorf("with a retention of %v an audit begins at %d (%v), want %d", retention, first, err, young.Seq)
 		}
 	}
@@ -222,7 +222,7 @@ func testUsageSummed(t *testing.T, pg *sinktest.Postgres) {
 	var sums sync.WaitGroup
 	for range 3 {
 		sums.Go(func() {
-			if err := w.sumUsage(t.Context()); err != nil {
+			if err := w.rollUpUsage(t.Context()); err != nil {
 				t.Error(err)
 			}
 		})
@@ -253,7 +253,7 @@ func testReclaimRows(t *testing.T, pg *sinktest.Postgres) {
 		after time.Duration
 		want  int
 	}{{0, 2500}, {59 * time.Minute, 2500}, {61 * time.Minute, 0}} {
-		if err := w.dropRows(context.Background(), at.Add(c.after)); err != nil {
+		if err := w.deleteExpiredRows(context.Background(), at.Add(c.after)); err != nil {
 			t.Fatalf("after %v: %v", c.after, err)
 		}
 		if n := w.number(t, "SELECT count(*) FROM claims"); n != c.want {
@@ -271,8 +271,8 @@ func TestDays(t *testing.T) {
 		if id.Compare(d.firstID()) < 0 || id.Compare((d+1).firstID()) >= 0 {
 			t.Fatalf("%s is not within %s and %s", id, d.firstID(), (d + 1).firstID())
 		}
-		if at := id.Time(); at.Before(d.begin()) || !at.Before((d + 1).begin()) {
-			t.Fatalf("%v is not within the day of %v", at, d.begin())
+		if at := id.Time(); at.Before(d.start()) || !at.Before((d + 1).start()) {
+			t.Fatalf("%v is not within the day of %v", at, d.start())
 		}
 	})
 }
@@ -284,7 +284,7 @@ func TestPartitions(t *testing.T) {
 		days, each := map[day]int{}, day(1)
 		for d := day(20000); d < 20800; d++ {
 			if d%50 == 0 {
-				each = daysEach(time.Duration(rapid.IntRange(1, 20000).Draw(t, "retention in hours")) * time.Hour)
+				each = daysPerPartition(time.Duration(rapid.IntRange(1, 20000).Draw(t, "retention in hours")) * time.Hour)
 			}
 			if p, ok := newPartition(d, each, all); ok {
 				all = append(all, p)
@@ -298,7 +298,7 @@ func TestPartitions(t *testing.T) {
 		}
 	})
 	for days, want := range map[int]day{1: 1, 30: 1, 90: 4, 404: 16, 3650: 128} {
-		if got := daysEach(time.Duration(days) * dayLong); got != want {
+		if got := daysPerPartition(time.Duration(days) * dayLong); got != want {
 			t.Errorf("with a retention of %d days a partition has %d, want %d", days, got, want)
 		}
 	}
@@ -307,7 +307,7 @@ func TestPartitions(t *testing.T) {
 // drop drops what may go.
 func (w *world) drop(t *testing.T, now time.Time) {
 	t.Helper()
-	if err := w.dropPartitions(t.Context(), now); err != nil {
+	if err := w.dropExpiredPartitions(t.Context(), now); err != nil {
 		t.Fatalf("drop partitions: %v", err)
 	}
 }
@@ -322,7 +322,7 @@ func testTextsGoFirst(t *testing.T, pg *sinktest.Postgres) {
 		all[i].Attempts = []message.Attempt{{Number: 1, At: now, Outcome: "temporary_failure", Response: "hello"}, {Number: 2, At: now, Outcome: "sent"}}
 	}
 	w.insert(t, all...)
-	if err := w.dropRows(t.Context(), now); err != nil {
+	if err := w.deleteExpiredRows(t.Context(), now); err != nil {
 		t.Fatal(err)
 	}
 	for i, want := range []string{"", "", "hello", "hello"} {
@@ -353,7 +353,7 @@ func testTextOfAnEvent(t *testing.T, pg *sinktest.Postgres) {
 	}
 	old := func(want string) {
 		t.Helper()
-		if err := w.dropRows(t.Context(), now); err != nil {
+		if err := w.deleteExpiredRows(t.Context(), now); err != nil {
 			t.Fatal(err)
 		}
 		if r, err := w.Get(t.Context(), "", event.ID); err != nil || r.Body != want {

@@ -93,7 +93,7 @@ func (n *statements) TraceCopyFromEnd(context.Context, *pgx.Conn, pgx.TraceCopyF
 func testSuite(t *testing.T, pg *sinktest.Postgres) {
 	sinktest.StoreSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
 		s := newStore(t, pg.Share(t).NewDatabase(), &journal{}, func(c *Config) { c.IdempotencyTTL, c.Hooks = time.Minute, hooks })
-		s.searchTime = -1 // the time for a page is up after its first step
+		s.searchTimeout = -1 // the time for a page is up after its first step
 		return s
 	}, sinktest.IdempotencyTTL(time.Minute), sinktest.Poison(func(r *message.Record) { r.ClientRef = noise(8000) }))
 }
@@ -135,7 +135,7 @@ func testDurableCommits(t *testing.T, pg *sinktest.Postgres) {
 		w := downWorld(t, pg, url+"&synchronous_commit="+set, nil)
 		sinktest.Start(t, w.Store)
 		var got string
-		if err := w.row(t.Context(), "show", "SELECT current_setting('synchronous_commit')", nil, &got); err != nil || got != want {
+		if err := w.queryRowInTx(t.Context(), "show", "SELECT current_setting('synchronous_commit')", nil, &got); err != nil || got != want {
 			t.Errorf("where the server has %s, transactions have %s, error %v, want %s", set, got, err, want)
 		}
 	}

@@ -11,41 +11,41 @@ import (
 	"forebay/wal/message"
 )
 
-// askListsSQL looks up each address by itself, however long the lists are.
-const askListsSQL = `/* check_suppressions */ SELECT ordinal, suppressed.address, reason FROM
+// checkSuppressionsSQL looks up each address by itself, however long the lists are.
+const checkSuppressionsSQL = `/* check_suppressions */ SELECT ordinal, suppressed.address, reason FROM
 		(SELECT unnest($1::int4[]) AS ordinal, unnest($2::text[]) AS account, unnest($3::text[]) AS address) wanted
 	CROSS JOIN LATERAL (SELECT address, reason FROM suppressions
 		WHERE account = wanted.account AND address = wanted.address LIMIT 1) suppressed`
 
-// askLists ends those of n messages that are for an address on their account's list.
-func askLists(ctx context.Context, conn *pgx.Conn, n int, at func(int) *message.Record) error {
-	var places []int32
+// checkSuppressions ends those of n messages that are for an address on their account's list.
+func checkSuppressions(ctx context.Context, conn *pgx.Conn, n int, recordAt func(int) *message.Record) error {
+	var indexes []int32
 	var accounts, addresses []string
 	for i := range n {
-		r := at(i)
+		r := recordAt(i)
 		for _, address := range r.NormalizedRecipients() {
 			if r.Status.IsPending() {
-				places, accounts, addresses = append(places, int32(i)), append(accounts, r.Account), append(addresses, address)
+				indexes, accounts, addresses = append(indexes, int32(i)), append(accounts, r.Account), append(addresses, address)
 			}
 		}
 	}
-	if len(places) == 0 {
+	if len(indexes) == 0 {
 		return nil
 	}
-	rows, _ := conn.Query(ctx, askListsSQL, places, accounts, addresses) // ForEachRow returns the error
-	var place int32
-	var l message.Suppression
-	_, err := pgx.ForEachRow(rows, []any{&place, &l.Address, &l.Reason}, func() error {
-		at(int(place)).Suppress(l)
+	rows, _ := conn.Query(ctx, checkSuppressionsSQL, indexes, accounts, addresses) // ForEachRow returns the error
+	var index int32
+	var entry message.Suppression
+	_, err := pgx.ForEachRow(rows, []any{&index, &entry.Address, &entry.Reason}, func() error {
+		recordAt(int(index)).Suppress(entry)
 		return nil
 	})
 	return err
 }
 
-// suppressSQL changes the lists, and the numbers of their entries, in an order that is the same for
+// updateSuppressionsSQL changes the lists, and the numbers of their entries, in an order that is the same for
 // all transactions. An entry without a reason is removed. A row is new if no transaction has
 // replaced it (xmax).
-const suppressSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (account, address) * FROM (
+const updateSuppressionsSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (account, address) * FROM (
 			SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS address, unnest($3::text[]) AS reason,
 				unnest($4::timestamptz[]) AS created_at) list ORDER BY account, address, reason = 'unsubscribe'),
 		removed AS (DELETE FROM suppressions s USING new
@@ -57,66 +57,66 @@ const suppressSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (account, ad
 			UNION ALL SELECT account, -1 FROM removed) changes GROUP BY account HAVING sum(n) <> 0 ORDER BY account
 		ON CONFLICT (account) DO UPDATE SET entries = suppression_counts.entries + excluded.entries`
 
-// waitingForSQL finds open messages by their recipient. OFFSET 0 keeps the planner from using
+// pendingByRecipientSQL finds open messages by their recipient. OFFSET 0 keeps the planner from using
 // another index.
-const waitingForSQL = `/* find_pending_by_recipient */ SELECT id FROM (SELECT id, account, status FROM messages
+const pendingByRecipientSQL = `/* find_pending_by_recipient */ SELECT id FROM (SELECT id, account, status FROM messages
 		WHERE recipient IS NOT NULL AND lower(left(recipient, 200)) = ANY($2) OFFSET 0) found
 	WHERE account = ANY($1) AND status IN ('accepted', 'scheduled', 'queued', 'sending')`
 
-// changeLists makes the changes of lists that follow from a transaction, and ends the messages that
+// applySuppressions makes the changes of lists that follow from a transaction, and ends the messages that
 // wait for an address on them.
-func (tx *transaction) changeLists(ctx context.Context) error {
+func (tx *transaction) applySuppressions(ctx context.Context) error {
 	var accounts, addresses, reasons []string
 	var times []time.Time
-	for _, l := range tx.Suppressions {
-		accounts, addresses = append(accounts, l.Account), append(addresses, l.Address)
-		reasons, times = append(reasons, l.Reason), append(times, l.CreatedAt)
+	for _, entry := range tx.Suppressions {
+		accounts, addresses = append(accounts, entry.Account), append(addresses, entry.Address)
+		reasons, times = append(reasons, entry.Reason), append(times, entry.CreatedAt)
 	}
 	tx.Suppressions = nil
 	if len(accounts) == 0 {
 		return nil
 	}
-	counted, err := tx.Exec(ctx, suppressSQL, accounts, addresses, reasons, times)
+	tag, err := tx.Exec(ctx, updateSuppressionsSQL, accounts, addresses, reasons, times)
 	if err != nil {
 		return err
 	}
-	tx.resized = counted.RowsAffected() > 0
-	ids, err := query(ctx, tx.owner.logger, tx.Conn, pgx.RowTo[message.ID], waitingForSQL, accounts, addresses)
+	tx.suppressionCountChanged = tag.RowsAffected() > 0
+	ids, err := queryRows(ctx, tx.owner.logger, tx.Conn, pgx.RowTo[message.ID], pendingByRecipientSQL, accounts, addresses)
 	if err != nil || len(ids) == 0 {
 		return err
 	}
-	waiting, err := tx.lock(ctx, ids)
+	pending, err := tx.lockMessages(ctx, ids)
 	if err != nil {
 		return err
 	}
-	next := slices.Clone(waiting)
-	err = askLists(ctx, tx.Conn, len(next), func(i int) *message.Record { return &next[i] })
-	var ended []sink.Change
+	next := slices.Clone(pending)
+	err = checkSuppressions(ctx, tx.Conn, len(next), func(i int) *message.Record { return &next[i] })
+	var suppressed []sink.Change
 	for i, r := range next {
-		if r.Status != waiting[i].Status {
-			ended = append(ended, changeOf(waiting[i], r.State, 0))
+		if r.Status != pending[i].Status {
+			suppressed = append(suppressed, newChange(pending[i], r.State, 0))
 		}
 	}
 	if err == nil {
-		_, err = tx.change(ctx, ended)
+		_, err = tx.applyChanges(ctx, suppressed)
 	}
 	return err
 }
 
 // UpdateSuppressions implements sink.Store. Until a transaction ends that adds entries to a list, no other
 // can add any, as both change the number of entries.
-func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error {
-	return s.transact(ctx, "suppress", func(ctx context.Context, tx *transaction) error {
+func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error {
+	return s.updateMessages(ctx, "suppress", func(ctx context.Context, tx *transaction) error {
 		tx.Suppressions = list
-		err := tx.changeLists(ctx)
-		if err != nil || most == 0 || !tx.resized {
+		err := tx.applySuppressions(ctx)
+		if err != nil || maxEntries == 0 || !tx.suppressionCountChanged {
 			return err
 		}
 		n := 0
 		const sql = "/* count_suppressions */ SELECT entries FROM suppression_counts WHERE account = $1"
 		err = tx.QueryRow(ctx, sql, list[0].Account).Scan(&n)
-		if err == nil && n > most {
-			err = &answerError{message.ErrSuppressionListFull}
+		if err == nil && n > maxEntries {
+			err = &dataError{message.ErrSuppressionListFull}
 		}
 		return err
 	})
@@ -125,7 +125,7 @@ func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppressi
 func (s *Store) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) ([]message.Suppression, error) {
-	return ask(ctx, s.database, "suppressions", pgx.RowToStructByPos[message.Suppression],
+	return queryInTx(ctx, s.database, "suppressions", pgx.RowToStructByPos[message.Suppression],
 		`/* suppressions */ SELECT account, address, reason, date_trunc('second', created_at) FROM suppressions
 		WHERE account = $1 AND address >= $2 ORDER BY address LIMIT $3`, account, from, limit)
 }

@@ -12,7 +12,7 @@ import (
 	"forebay/wal/message"
 )
 
-// usageArrays returns the counts as arguments of followSQL.
+// usageArrays returns the counts as arguments of sideEffectsSQL.
 func usageArrays(usage map[sink.UsageKey]int64) []any {
 	var accounts, channels, statuses []string
 	var days []time.Time
@@ -21,7 +21,7 @@ func usageArrays(usage map[sink.UsageKey]int64) []any {
 		if n == 0 {
 			continue
 		}
-		accounts = append(accounts, cleaned(u.Account))
+		accounts = append(accounts, sanitizeText(u.Account))
 		days = append(days, u.Day)
 		channels = append(channels, u.Channel.String())
 		statuses = append(statuses, u.Status.String())
@@ -30,17 +30,17 @@ func usageArrays(usage map[sink.UsageKey]int64) []any {
 	return []any{accounts, days, channels, statuses, counts}
 }
 
-// sumUsage sums up what transactions have counted. Several appliances may do so at the same time,
+// rollUpUsage sums up what transactions have counted. Several appliances may do so at the same time,
 // each with other rows.
-func (db *database) sumUsage(ctx context.Context) (err error) {
-	const most = 10000
-	for n := int64(most); n == most && err == nil; {
-		err = db.row(ctx, "aggregate_usage", `/* aggregate_usage */ WITH moved AS (DELETE FROM usage_changes WHERE change_id = ANY(ARRAY(
+func (db *database) rollUpUsage(ctx context.Context) (err error) {
+	const batchSize = 10000
+	for n := int64(batchSize); n == batchSize && err == nil; {
+		err = db.queryRowInTx(ctx, "aggregate_usage", `/* aggregate_usage */ WITH moved AS (DELETE FROM usage_changes WHERE change_id = ANY(ARRAY(
 					SELECT change_id FROM usage_changes ORDER BY change_id LIMIT $1 FOR UPDATE SKIP LOCKED)) RETURNING *),
 				summed AS (INSERT INTO usage AS sums (account, day, channel, status, count)
 					SELECT account, day, channel, status, sum(count) FROM moved GROUP BY 1, 2, 3, 4 ORDER BY 1, 2, 3, 4
 					ON CONFLICT (account, day, channel, status) DO UPDATE SET count = sums.count + excluded.count)
-				SELECT count(*) FROM moved`, []any{most}, &n)
+				SELECT count(*) FROM moved`, []any{batchSize}, &n)
 	}
 	return err
 }
@@ -54,9 +54,9 @@ const usageSQL = `/* usage */ SELECT day, channel, status, sum(count)::int8 FROM
 func (db *database) Usage(
 	ctx context.Context, q message.UsageQuery,
 ) ([]message.UsageCount, error) {
-	list, err := ask(ctx, db, "usage", func(row pgx.CollectableRow) (c message.UsageCount, err error) {
-		err = row.Scan(&c.Day, channelIn(&c.Channel),
-			named[message.Status]{&c.Status, message.ParseStatus}, &c.Count)
+	list, err := queryInTx(ctx, db, "usage", func(row pgx.CollectableRow) (c message.UsageCount, err error) {
+		err = row.Scan(&c.Day, channelText(&c.Channel),
+			enumText[message.Status]{&c.Status, message.ParseStatus}, &c.Count)
 		return c, err
 	}, usageSQL, q.Account, q.From, q.To)
 	slices.SortFunc(list, func(a, b message.UsageCount) int {

@@ -27,31 +27,31 @@ const countSQL = `/* count */ SELECT stored, stored - pending FROM
 		UNION ALL SELECT seq FROM messages
 			WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND node = $1 AND seq BETWEEN $2 AND $3) o) p`
 
-// missingSQL finds the gaps between the numbers that are there, and lists up to $4 numbers of each
+// missingSequencesSQL finds the gaps between the numbers that are there, and lists up to $4 numbers of each
 // gap.
-const missingSQL = `/* find_missing */ SELECT generate_series(seq + 1, least(gap_end, seq + $4)) AS missing FROM (
+const missingSequencesSQL = `/* find_missing */ SELECT generate_series(seq + 1, least(gap_end, seq + $4)) AS missing FROM (
 		SELECT seq, lead(seq - 1, 1, $3) OVER (ORDER BY seq) AS gap_end FROM (SELECT $2::bigint - 1 AS seq
 			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) present) gaps
 	WHERE gap_end > seq ORDER BY missing LIMIT $4`
 
-// firstSinceSQL uses that a node's ids and numbers rise together. It first asks for the node's
+// firstSequenceSinceSQL uses that a node's ids and numbers rise together. It first asks for the node's
 // oldest and newest message: if the node has joined or fallen silent since, a search by id would
 // read all that other nodes have stored.
-const firstSinceSQL = `/* first_seq_since */
+const firstSequenceSinceSQL = `/* first_seq_since */
 	SELECT seq FROM (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq LIMIT 1) oldest WHERE id >= $2
 	UNION ALL (SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND id >= $2
 		AND (SELECT id >= $2 FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC LIMIT 1) ORDER BY id LIMIT 1)
 	UNION ALL SELECT 0 LIMIT 1`
 
-const issuedSQL = `/* last_seq */ (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC, id DESC LIMIT 1)
+const lastIssuedSQL = `/* last_seq */ (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq DESC, id DESC LIMIT 1)
 	UNION ALL (SELECT last_seq, id_upper_bound FROM dropped_seq_ranges WHERE node = $1 ORDER BY id_upper_bound DESC, first_seq DESC LIMIT 1)
 	UNION ALL SELECT 0, '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC, 2 LIMIT 1`
 
-// Issued returns the highest number of a node's messages that the database ever had, and the
+// LastIssued returns the highest number of a node's messages that the database ever had, and the
 // message's id. If retention has deleted the message, it is a later id. Zero means that there was
 // none.
-func (s *Store) Issued(ctx context.Context, node uint16) (last message.SeqPosition, err error) {
-	err = s.row(ctx, "last_seq", issuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
+func (s *Store) LastIssued(ctx context.Context, node uint16) (last message.SeqPosition, err error) {
+	err = s.queryRowInTx(ctx, "last_seq", lastIssuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
 	return last, err
 }
 
@@ -59,7 +59,7 @@ func (s *Store) CountInRange(
 	ctx context.Context, node uint16, from, to uint64,
 ) (tally sink.MessageCounts, err error) {
 	first, last := seqRange(from, to)
-	err = s.row(ctx, "count", countSQL, []any{int32(node), first, last}, &tally.Stored, &tally.Final)
+	err = s.queryRowInTx(ctx, "count", countSQL, []any{int32(node), first, last}, &tally.Stored, &tally.Final)
 	return tally, err
 }
 
@@ -67,12 +67,12 @@ func (s *Store) MissingSequences(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) ([]uint64, error) {
 	first, last := seqRange(from, to)
-	return ask(ctx, s.database, "find_missing", pgx.RowTo[uint64], missingSQL, int32(node), first, last, int64(limit))
+	return queryInTx(ctx, s.database, "find_missing", pgx.RowTo[uint64], missingSequencesSQL, int32(node), first, last, int64(limit))
 }
 
 func (s *Store) FirstSequenceSince(
 	ctx context.Context, node uint16, t time.Time,
 ) (first uint64, err error) {
-	err = s.row(ctx, "first_seq_since", firstSinceSQL, []any{int32(node), message.MinIDAt(t)}, &first)
+	err = s.queryRowInTx(ctx, "first_seq_since", firstSequenceSinceSQL, []any{int32(node), message.MinIDAt(t)}, &first)
 	return first, err
 }

@@ -20,7 +20,7 @@ import (
 func TestHysteresis(t *testing.T) {
 	s := newStore(t, "postgres://u@h/d", &journal{}, nil)
 	s.setHealth(true, "")
-	if err := s.open(); err != nil {
+	if err := s.openPool(); err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
@@ -32,7 +32,7 @@ func TestHysteresis(t *testing.T) {
 		if step.good {
 			err = nil
 		}
-		s.watch.step(err)
+		s.monitor.updateHealth(err)
 		if h := s.Health(); h.Up != step.up || h.Kind != "postgres" || h.Up != (h.Detail == "") || h.Up != h.DownSince.IsZero() {
 			t.Errorf("health after look %d = %+v, want up %v", i+1, h, step.up)
 		}
@@ -44,15 +44,15 @@ func TestHysteresis(t *testing.T) {
 func TestOneRemedy(t *testing.T) {
 	s := newStore(t, "postgres://u@h/d", &journal{}, nil)
 	s.setHealth(true, "")
-	if err := s.open(); err != nil {
+	if err := s.openPool(); err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
 	s.ready.Store(true)
-	s.watch.setDown(errReadOnly)
+	s.monitor.setDown(errReadOnly)
 	_, err := s.RetentionCutoff(t.Context())
-	if down, ok := errors.AsType[*sink.UnavailableError](err); !ok || down.Err.Error() != explain(errReadOnly) {
-		t.Errorf("error %q, want down with %q", err, explain(errReadOnly))
+	if down, ok := errors.AsType[*sink.UnavailableError](err); !ok || down.Err.Error() != describeWithRemedy(errReadOnly) {
+		t.Errorf("error %q, want down with %q", err, describeWithRemedy(errReadOnly))
 	}
 }
 
@@ -111,7 +111,7 @@ func testMetrics(t *testing.T, pg *sinktest.Postgres) {
 	var unlock sync.WaitGroup
 	defer unlock.Wait()
 	unlock.Go(func() {
-		time.Sleep(w.Tuning().SlowQuery)
+		time.Sleep(w.Settings().SlowQuery)
 		if _, err := w.conn.Exec(t.Context(), "ROLLBACK"); err != nil {
 			t.Errorf("unlock: %v", err)
 		}
