@@ -32,28 +32,28 @@ const fastPingInterval = 100 * time.Millisecond // the pause between pings while
 
 // bootstrapOrJoin has the node's disk belong to a group, as soon as that is possible. in is false if ctx has
 // ended before.
-func (f *bootstrapper) bootstrapOrJoin(ctx context.Context) (joined bool, err error) {
+func (b *bootstrapper) bootstrapOrJoin(ctx context.Context) (joined bool, err error) {
 	var throttle logThrottle
 	for {
-		others := f.peers.otherNodes()
-		f.peers.pingAll(ctx, others, pingTimeout)
+		others := b.peers.otherNodes()
+		b.peers.pingAll(ctx, others, pingTimeout)
 		if ctx.Err() != nil {
 			return false, nil
 		}
-		if f.shouldBootstrap(others) {
-			return true, f.bootstrap()
+		if b.shouldBootstrap(others) {
+			return true, b.bootstrap()
 		}
-		incarnationID, waitingFor := f.tryJoin(ctx, others)
+		incarnationID, waitingFor := b.tryJoin(ctx, others)
 		if incarnationID != "" {
-			f.cfg.Logger.Info("raft: this node has joined the group", "raft_cluster_id", incarnationID)
-			f.peers.server.catchingUp.Store(true)
-			return true, f.disk.WriteIdentity(f.cfg.NodeID, incarnationID)
+			b.cfg.Logger.Info("raft: this node has joined the group", "raft_cluster_id", incarnationID)
+			b.peers.server.catchingUp.Store(true)
+			return true, b.disk.WriteIdentity(b.cfg.NodeID, incarnationID)
 		}
-		f.waitingFor.Store(&waitingFor)
+		b.waitingFor.Store(&waitingFor)
 		if ctx.Err() == nil && throttle.shouldLog(waitingFor) {
-			f.cfg.Logger.Warn("raft: this node has no state, and waits: " + waitingFor)
+			b.cfg.Logger.Warn("raft: this node has no state, and waits: " + waitingFor)
 		}
-		if !f.peers.waitForNextPing(ctx, fastPingInterval) {
+		if !b.peers.waitForNextPing(ctx, fastPingInterval) {
 			return false, nil
 		}
 	}
@@ -78,81 +78,81 @@ func (t *logThrottle) shouldLog(text string) bool {
 // shouldBootstrap reports whether this node is to found the group: all of its first members must be empty,
 // and of these it must bring the newest state from a backup. If several bring the same, the lowest
 // number founds it.
-func (f *bootstrapper) shouldBootstrap(others []uint16) bool {
+func (b *bootstrapper) shouldBootstrap(others []uint16) bool {
 	for _, node := range others {
-		backup, empty := f.peers.get(node).backupInfo()
-		if backupIndex := backup.Index; !empty || backupIndex > f.backup.Index || backupIndex == f.backup.Index && node < f.cfg.NodeID {
+		backup, empty := b.peers.get(node).backupInfo()
+		if backupIndex := backup.Index; !empty || backupIndex > b.backup.Index || backupIndex == b.backup.Index && node < b.cfg.NodeID {
 			return false
 		}
 	}
-	initialPeers := f.cfg.Cluster.Peers
-	return len(initialPeers) == 0 || initialPeers[f.cfg.NodeID] != ""
+	initialPeers := b.cfg.Cluster.Peers
+	return len(initialPeers) == 0 || initialPeers[b.cfg.NodeID] != ""
 }
 
 // bootstrap begins a group. Its other members join it when they can: see Members.admit.
-func (f *bootstrapper) bootstrap() error {
-	s := f.backup.state
+func (b *bootstrapper) bootstrap() error {
+	s := b.backup.state
 	// Of two groups, the one that was founded later has the higher numbers. So nodes can tell which
 	// state is newer.
 	s.Index = max(s.Index+1, uint64(time.Now().UnixMilli()))
-	return f.writeInitialSnapshot(s, 1, f.cfg.Cluster.Peers)
+	return b.writeInitialSnapshot(s, 1, b.cfg.Cluster.Peers)
 }
 
 // writeInitialSnapshot writes the first snapshot of a group, with its state and the addresses of its members.
 // Only this node has a vote. s.Index must be higher than that of all entries that this node has
 // had. A crash leaves either what was there before, or the group.
-func (f *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[uint16]string) error {
-	localAddress := raft.ServerAddress(cmp.Or(f.cfg.Cluster.Advertise, fmt.Sprintf("node-%d", f.cfg.NodeID)))
-	servers := []raft.Server{{ID: serverID(f.cfg.NodeID), Address: localAddress}}
+func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[uint16]string) error {
+	localAddress := raft.ServerAddress(cmp.Or(b.cfg.Cluster.Advertise, fmt.Sprintf("node-%d", b.cfg.NodeID)))
+	servers := []raft.Server{{ID: serverID(b.cfg.NodeID), Address: localAddress}}
 	for node, address := range members {
-		if node != f.cfg.NodeID {
+		if node != b.cfg.NodeID {
 			servers = append(servers, raft.Server{Suffrage: raft.Nonvoter, ID: serverID(node), Address: raft.ServerAddress(address)})
 		}
 	}
 	incarnationID := rand.Text()
-	if err := f.disk.WriteIdentity(f.cfg.NodeID, incarnationID); err != nil {
+	if err := b.disk.WriteIdentity(b.cfg.NodeID, incarnationID); err != nil {
 		return err
 	}
 	s.ClusterID, s.SigningSecret = cmp.Or(s.ClusterID, incarnationID), cmp.Or(s.SigningSecret, rand.Text())
-	sink, _ := f.disk.Snapshots.Create(raft.SnapshotVersionMax, s.Index, term, raft.Configuration{Servers: servers}, s.Index, nil)
+	sink, _ := b.disk.Snapshots.Create(raft.SnapshotVersionMax, s.Index, term, raft.Configuration{Servers: servers}, s.Index, nil)
 	if err := errors.Join(s.encode(sink), sink.Close()); err != nil {
 		return fmt.Errorf("found group: %w", err)
 	}
-	f.cfg.Logger.Info("raft: this node has founded a group", "raft_cluster_id", incarnationID, "index", s.Index)
+	b.cfg.Logger.Info("raft: this node has founded a group", "raft_cluster_id", incarnationID, "index", s.Index)
 	return nil
 }
 
 // discardBackup drops the backup of a node that is in a group now.
-func (f *bootstrapper) discardBackup() error {
-	f.backup = nil
-	return os.RemoveAll(filepath.Join(f.cfg.Dir, backupFile)) // there may be none
+func (b *bootstrapper) discardBackup() error {
+	b.backup = nil
+	return os.RemoveAll(filepath.Join(b.cfg.Dir, backupFile)) // there may be none
 }
 
 // tryJoin asks a node that knows a leader to let this one into the group. waits says why it is not in
 // yet.
-func (f *bootstrapper) tryJoin(ctx context.Context, others []uint16) (incarnationID string, waitingFor string) {
+func (b *bootstrapper) tryJoin(ctx context.Context, others []uint16) (incarnationID string, waitingFor string) {
 	var withState []uint16  // nodes that have a state, and no leader; the newest first
 	anyUnreachable := false // a node does not answer
 	for _, node := range others {
-		switch p := f.peers.get(node); {
+		switch p := b.peers.get(node); {
 		case p.pingFailed():
 			anyUnreachable = anyUnreachable || !p.isEmpty()
 		case p.Leader == 0:
 			withState = append(withState, node)
 		default:
-			return f.requestJoin(ctx, node)
+			return b.requestJoin(ctx, node)
 		}
 	}
-	slices.SortFunc(withState, func(a, b uint16) int { return cmp.Compare(f.peers.get(b).LastIndex, f.peers.get(a).LastIndex) })
-	if len(withState) == 1 && !anyUnreachable && f.backup.Index > 0 { // that node may let this one in without a leader: see isOnlyNodeWithState
-		if f.peers.get(withState[0]).LastIndex < f.backup.Index {
+	slices.SortFunc(withState, func(x, y uint16) int { return cmp.Compare(b.peers.get(y).LastIndex, b.peers.get(x).LastIndex) })
+	if len(withState) == 1 && !anyUnreachable && b.backup.Index > 0 { // that node may let this one in without a leader: see isOnlyNodeWithState
+		if b.peers.get(withState[0]).LastIndex < b.backup.Index {
 			return "", fmt.Sprintf("on node %d: %s", withState[0], staleStateAdvice)
 		}
-		if incarnationID, _ := f.requestJoin(ctx, withState[0]); incarnationID != "" {
+		if incarnationID, _ := b.requestJoin(ctx, withState[0]); incarnationID != "" {
 			return incarnationID, ""
 		}
 	}
-	missing := f.peers.missing(others)
+	missing := b.peers.describeMissing(others)
 	switch {
 	case len(withState) > 0:
 		return "", fmt.Sprintf("node %s has the accounts, but its group has no leader: %s. Start the nodes that had a state; "+
@@ -164,11 +164,11 @@ func (f *bootstrapper) tryJoin(ctx context.Context, others []uint16) (incarnatio
 	return "", "the others are empty, too, and one of them founds the group"
 }
 
-func (f *bootstrapper) requestJoin(ctx context.Context, node uint16) (incarnationID string, waitingFor string) {
+func (b *bootstrapper) requestJoin(ctx context.Context, node uint16) (incarnationID string, waitingFor string) {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	body, _ := json.Marshal(ping{Address: f.cfg.Cluster.Advertise})
-	resp, err := f.peers.net.Call(ctx, node, rpcJoin, body)
+	body, _ := json.Marshal(ping{Address: b.cfg.Cluster.Advertise})
+	resp, err := b.peers.net.Call(ctx, node, rpcJoin, body)
 	if err != nil {
 		return "", "the group does not take it in: " + err.Error()
 	}

@@ -36,14 +36,14 @@ func (d *Database) Claim(ctx context.Context, claim fence.Claim) (epoch uint64, 
 	if err := d.checkClaim(ctx, claim); err != nil {
 		return 0, err
 	}
-	answer, err := d.state.propose(ctx, "claim_database", claim)
+	result, err := d.state.propose(ctx, "claim_database", claim)
 	if err != nil {
 		return 0, err
 	}
-	if rejection, ok := answer.(fence.Rejection); ok {
+	if rejection, ok := result.(fence.Rejection); ok {
 		return 0, rejection
 	}
-	return answer.(uint64), nil
+	return result.(uint64), nil
 }
 
 // checkClaim asks the leader first, as a copy that is refused for hours must not fill the log.

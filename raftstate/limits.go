@@ -30,8 +30,8 @@ func (l *Limits) Exchange(ctx context.Context, req *limiter.Request) (*limiter.R
 	if err != nil {
 		return nil, fmt.Errorf("ask the leader: %w", err)
 	}
-	answer := &limiter.Response{}
-	return answer, decodeStrict(body, answer)
+	resp := &limiter.Response{}
+	return resp, decodeStrict(body, resp)
 }
 
 // handleLease is the leader's side of Exchange. A node repeats a request until it has an answer in
@@ -53,15 +53,15 @@ func (l *Limits) handleLease(ctx context.Context, from uint16, body []byte) ([]b
 		return json.Marshal(cached)
 	}
 	cmd.ReachableNodes = slices.DeleteFunc(l.peers.server.members(), l.peers.isUnreachable)
-	answer, err := l.state.propose(ctx, "lease", cmd)
+	result, err := l.state.propose(ctx, "lease", cmd)
 	if err != nil {
 		return nil, err
 	}
-	return json.Marshal(answer)
+	return json.Marshal(result)
 }
 
 // AttachClient has this node's limiter told when other nodes need what it holds, and when plans change.
-func (l *Limits) AttachClient(c *limiter.Client) { l.state.fsm.limits.Store(c) }
+func (l *Limits) AttachClient(c *limiter.Client) { l.state.fsm.limiterClient.Store(c) }
 
 // IsLocalOnly reports whether each node holds accounts to their plans by itself, whatever the others
 // accept.
@@ -117,16 +117,16 @@ func PlanLimits(p *account.Plan, zone string, window time.Duration) limiter.Limi
 }
 
 func (m *fsm) applyLease(req limiter.Request) any {
-	answer, reclaim := m.Limiter.Apply(int64(m.Stamp), &req, m.limitsOf)
-	if client := m.limits.Load(); client != nil && len(reclaim) > 0 {
+	resp, reclaim := m.Limiter.Apply(int64(m.Stamp), &req, m.limitsOf)
+	if client := m.limiterClient.Load(); client != nil && len(reclaim) > 0 {
 		client.Reclaim(reclaim)
 	}
-	return &answer
+	return &resp
 }
 
 // notifyPlanChange tells this node's limiter that accounts may have other limits now.
 func (m *fsm) notifyPlanChange() {
-	if client := m.limits.Load(); client != nil {
+	if client := m.limiterClient.Load(); client != nil {
 		client.UpdatePlans(m.limitsOf)
 	}
 }

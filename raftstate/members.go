@@ -211,9 +211,9 @@ func (m *Members) removeServer(ctx context.Context, node uint16) error {
 		return peernet.NewError(CodeNotMember, fmt.Sprintf("node %d is not a member", node))
 	}
 	if server.Suffrage == raft.Voter {
-		if voters, answer := m.countOtherVoters(ctx, node); 2*answer <= voters {
+		if voters, reachable := m.countOtherVoters(ctx, node); 2*reachable <= voters {
 			return peernet.NewError(CodeUnavailable, fmt.Sprintf("without node %d, %d voters are left and %d of them answer: "+
-				"no majority. First start the others, or remove those that are gone for good", node, voters, answer))
+				"no majority. First start the others, or remove those that are gone for good", node, voters, reachable))
 		}
 	}
 	return m.awaitFuture(ctx, func() error { return m.raft.RemoveServer(server.ID, 0, attemptTimeout).Error() })
@@ -222,7 +222,7 @@ func (m *Members) removeServer(ctx context.Context, node uint16) error {
 // countOtherVoters counts the voters other than node, and how many of them answer now. That a node has
 // answered lately is not enough, as it may have died since: a change of members that no majority
 // agrees to costs the group its leader.
-func (m *Members) countOtherVoters(ctx context.Context, node uint16) (voters, answer int) {
+func (m *Members) countOtherVoters(ctx context.Context, node uint16) (voters, reachable int) {
 	// Even if the caller has stopped waiting, the nodes get their time to answer: else they would
 	// all seem to be away.
 	m.peers.pingAll(context.WithoutCancel(ctx), m.peers.otherNodes(), pingTimeout)
@@ -231,10 +231,10 @@ func (m *Members) countOtherVoters(ctx context.Context, node uint16) (voters, an
 			voters++
 		}
 		if n != node && !m.peers.get(n).pingFailed() { // this node is never away
-			answer++
+			reachable++
 		}
 	}
-	return voters, answer
+	return voters, reachable
 }
 
 // transferTo hands the leadership only to a node that answers. With one that is away, raft would wait

@@ -239,14 +239,14 @@ func (n *Node) handlePing(_ context.Context, from uint16, body []byte) ([]byte, 
 		n.peers.pingNow()
 	}
 	r, members := n.server, n.server.members()
-	answer := pong{Node: n.cfg.NodeID, Leader: r.Leader(), Term: r.raft.CurrentTerm(), LastIndex: r.raft.LastIndex(),
+	resp := pong{Node: n.cfg.NodeID, Leader: r.Leader(), Term: r.raft.CurrentTerm(), LastIndex: r.raft.LastIndex(),
 		AppliedIndex: r.raft.AppliedIndex(), CommandIndex: n.fsm.publishedIndex.Load(), MaxCommandVersion: maxCommandVersion,
 		Members: members, SenderIsMember: slices.Contains(members, from), IncarnationID: r.disk.IncarnationID, ClusterID: n.ClusterID(),
 		IsActiveLeader: r.isActiveLeader(), PingSentAt: req.SentAt, Clock: time.Now()}
-	if answer.SenderIsMember && n.cfg.Summary != nil {
-		answer.Summary = n.cfg.Summary()
+	if resp.SenderIsMember && n.cfg.Summary != nil {
+		resp.Summary = n.cfg.Summary()
 	}
-	return json.Marshal(answer)
+	return json.Marshal(resp)
 }
 
 // proposeBreakerReport tells the group which gates have closed or opened on this node.

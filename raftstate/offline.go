@@ -144,7 +144,7 @@ func (a *Access) handleMissingAccounts(ctx context.Context, _ uint16, body []byt
 // noSourceError says why no other node has the accounts of this one, and what to do.
 func (o *offlineNode) noSourceError() error {
 	reachable := slices.DeleteFunc(o.otherNodes(), func(n uint16) bool { return o.get(n).pingFailed() })
-	missing := o.missing(o.otherNodes())
+	missing := o.describeMissing(o.otherNodes())
 	switch {
 	case o.leader.Node != 0:
 		return fmt.Errorf("node %d leads, and does not know this node: run `forebay cluster add %d %s` there first",

@@ -90,7 +90,7 @@ func (s *replicatedState) SigningSecret() string {
 // propose has the group carry out a command, and returns what it came to in this node's own state.
 // It tries until the command is applied here, ctx ends or commandTimeout has passed. All tries have
 // the same request id, and only the first that is applied counts.
-func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (answer any, err error) {
+func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (result any, err error) {
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("%s: %w", kind, err)
@@ -121,9 +121,9 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (an
 			failure = ErrUnknownOutcome
 		}
 		select {
-		case answer := <-applied:
+		case result := <-applied:
 			s.fsm.metrics.applyDuration.Observe(time.Since(start).Seconds())
-			return answer, nil
+			return result, nil
 		case <-retry:
 		case <-s.halted.Done():
 			return nil, fmt.Errorf("%w: %w", ErrUnknownOutcome, context.Cause(s.halted))
@@ -154,15 +154,15 @@ func executeWithResult[R any](ctx context.Context, s *replicatedState, kind stri
 	if err := validateCommand(cmd); err != nil {
 		return result, err
 	}
-	answer, err := s.propose(ctx, kind, cmd)
+	applied, err := s.propose(ctx, kind, cmd)
 	if err != nil {
 		return result, err
 	}
-	if rejection, ok := answer.(error); ok {
+	if rejection, ok := applied.(error); ok {
 		return result, rejection
 	}
-	if answer != nil {
-		result = answer.(R)
+	if applied != nil {
+		result = applied.(R)
 	}
 	s.waitForPropagation(ctx)
 	return result, nil
@@ -175,7 +175,7 @@ func (s *replicatedState) checkHasLeader() error {
 		return nil
 	}
 	return fmt.Errorf("%w: %w", ErrNotReady, peernet.NewError(CodeUnavailable, "the cluster has no leader, so nothing can be changed: "+
-		s.peers.missing(s.peers.otherNodes())+". Start the nodes that had a state. If those are lost for good, stop this one, "+
+		s.peers.describeMissing(s.peers.otherNodes())+". Start the nodes that had a state. If those are lost for good, stop this one, "+
 		"run `forebay cluster recover`, and start it"))
 }
 

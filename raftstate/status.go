@@ -29,7 +29,7 @@ func (n *Node) Status() roster.Status {
 		CAExpiresAt:   caExpiry,
 	}
 	if s.Leader == 0 && !n.peers.hasNewerState() {
-		s.WaitingFor = n.peers.missing(n.peers.otherNodes())
+		s.WaitingFor = n.peers.describeMissing(n.peers.otherNodes())
 	} else if s.Leader == 0 || n.WithoutQuorum() {
 		s.WaitingFor = n.readiness.notReadyReason()
 	}

@@ -97,7 +97,7 @@ func rpcPath(req any) string { return "raft/" + strings.TrimPrefix(fmt.Sprintf("
 const rpcTimeoutHeartbeats = 3
 
 // call has another node's raft answer. The content of a snapshot follows the request.
-func (t *transport) call(id raft.ServerID, req, answer any, content []byte) error {
+func (t *transport) call(id raft.ServerID, req, resp any, content []byte) error {
 	const bytesPerTimeout = 256 << 10 // bytes of content that take no longer than none
 	timeout := rpcTimeoutHeartbeats * heartbeatTimeout * time.Duration(1+len(content)/bytesPerTimeout)
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
@@ -109,18 +109,18 @@ func (t *transport) call(id raft.ServerID, req, answer any, content []byte) erro
 	if err != nil {
 		return err
 	}
-	return json.Unmarshal(body, answer)
+	return json.Unmarshal(body, resp)
 }
 
 // registerRaftRPC has this node's raft answer requests of a type.
 func registerRaftRPC[Q any](t *transport) {
 	t.peers.net.Handle(rpcPath(new(Q)), func(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
-		req, answer := new(Q), make(chan raft.RPCResponse, 1)
+		req, respChan := new(Q), make(chan raft.RPCResponse, 1)
 		reqJSON, content, _ := bytes.Cut(body, []byte("\n"))
 		if err := json.Unmarshal(reqJSON, req); err != nil {
 			return nil, err
 		}
-		rpc := raft.RPC{Command: req, Reader: bytes.NewReader(content), RespChan: answer}
+		rpc := raft.RPC{Command: req, Reader: bytes.NewReader(content), RespChan: respChan}
 		if entries, ok := rpc.Command.(*raft.AppendEntriesRequest); ok && isHeartbeat(entries) {
 			t.heartbeatHandler(rpc)
 		} else {
@@ -130,7 +130,7 @@ func registerRaftRPC[Q any](t *transport) {
 			}
 		}
 		select {
-		case resp := <-answer:
+		case resp := <-respChan:
 			if resp.Error != nil {
 				return nil, resp.Error
 			}

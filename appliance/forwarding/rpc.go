@@ -70,15 +70,15 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	node := s.Forwarder()
 	if node == 0 {
-		ctx, end := s.directContext(ctx)
-		defer end()
+		ctx, cancel := s.directContext(ctx)
+		defer cancel()
 		return s.Database.RecordChanges(ctx, changes)
 	}
-	packed := make([]wireChange, len(changes))
+	wire := make([]wireChange, len(changes))
 	for i, c := range changes {
-		packed[i] = wireChange{c.Delivery.Record, c.State, int64(c.RetryDelay)}
+		wire[i] = wireChange{c.Delivery.Record, c.State, int64(c.RetryDelay)}
 	}
-	return s.forward(ctx, node, rpcRecord, packed, new(struct{}))
+	return s.forward(ctx, node, rpcRecord, wire, new(struct{}))
 }
 
 // Get implements sink.Store.

@@ -27,8 +27,8 @@ import (
 
 const leaseReleaseTimeout = time.Second // how long a stop waits for the group to take back what the node holds
 
-// Limits implements httpapi.Limiter.
-type Limits struct {
+// Limiter implements httpapi.Limiter.
+type Limiter struct {
 	raft                *raftstate.Node
 	local               *limiter.LocalServer
 	client              *limiter.Client
@@ -45,8 +45,8 @@ type Limits struct {
 // far as the node knows that.
 func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 	onQuotaThreshold func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
-) *Limits {
-	lim := &Limits{raft: raft}
+) *Limiter {
+	lim := &Limiter{raft: raft}
 	lim.local = limiter.NewLocalServer(limiter.LocalConfig{Window: raft.Limits.Window, Limits: raft.Limits.ForAccount, NodeCount: lim.nodeCount})
 	lim.Configure(cfg)
 	lim.client = limiter.NewClient(limiter.Config{Node: node, Cluster: raft.Limits, Source: lim.leaseSource, Local: lim.local,
@@ -68,7 +68,7 @@ func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 	return lim
 }
 
-func (lim *Limits) Run(ctx context.Context) error {
+func (lim *Limiter) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { _ = retry.Repeat(ctx, 0, leaseCheckInterval, lim.leaseMonitor.check) })
@@ -77,7 +77,7 @@ func (lim *Limits) Run(ctx context.Context) error {
 
 // leaseSource returns who decides about limits now: the nodes together, this one alone, or nobody, so that
 // messages are refused.
-func (lim *Limits) leaseSource() limiter.LeaseSource {
+func (lim *Limiter) leaseSource() limiter.LeaseSource {
 	switch {
 	case lim.raft.Limits.IsLocalOnly():
 		return limiter.SourceLocal
@@ -90,22 +90,22 @@ func (lim *Limits) leaseSource() limiter.LeaseSource {
 }
 
 // nodeCount returns by how much limits are divided when this node counts alone.
-func (lim *Limits) nodeCount() int64 {
+func (lim *Limiter) nodeCount() int64 {
 	if lim.raft.Limits.IsLocalOnly() {
 		return 1
 	}
 	return int64(lim.raft.Members.Size())
 }
 
-func (lim *Limits) Configure(cfg config.RateLimiting) {
+func (lim *Limiter) Configure(cfg config.RateLimiting) {
 	lim.RejectWithoutQuorum.Store(cfg.WithoutQuorum == "reject")
 	lim.Enabled.Store(cfg.Enabled)
 }
 
 // IsRejecting reports whether submissions are refused here because the group cannot be asked.
-func (lim *Limits) IsRejecting() bool { return lim.Enabled.Load() && lim.client.IsUnavailable() }
+func (lim *Limiter) IsRejecting() bool { return lim.Enabled.Load() && lim.client.IsUnavailable() }
 
-func (lim *Limits) Enter(
+func (lim *Limiter) Enter(
 	ctx context.Context, principal *account.Principal,
 ) (httpapi.Pass, limiter.Decision) {
 	if !lim.Enabled.Load() {
@@ -118,14 +118,14 @@ func (lim *Limits) Enter(
 // permit is an admitted request, for the public API.
 type permit struct {
 	limiter.Permit
-	limiter *Limits
+	limiter *Limiter
 }
 
 func (p *permit) Quota() limiter.Quota { return p.Permit.Quota(p.limiter.raft.Limits.Window()) }
 
 // Quota implements httpapi.Limiter. It includes what other nodes have used, as far as the group
 // knows.
-func (lim *Limits) Quota(principal *account.Principal) (limiter.Quota, bool) {
+func (lim *Limiter) Quota(principal *account.Principal) (limiter.Quota, bool) {
 	if !lim.Enabled.Load() {
 		return limiter.Quota{}, false
 	}
@@ -133,7 +133,7 @@ func (lim *Limits) Quota(principal *account.Principal) (limiter.Quota, bool) {
 	planLimits := raftstate.PlanLimits(&principal.Plan, principal.TimeZone, window)
 	q := lim.client.Quota(account, planLimits, window)
 	q.Remaining = lim.remaining(q, account)
-	if planLimits, usage := lim.use(account, planLimits); usage.Spent+usage.Held == 0 {
+	if planLimits, usage := lim.accountUsage(account, planLimits); usage.Spent+usage.Held == 0 {
 		q.BurstRemaining = min(planLimits.Burst, max(q.BurstRemaining, usage.BucketLevel))
 	}
 	q.Periods = lim.periods(account, planLimits)
@@ -142,12 +142,12 @@ func (lim *Limits) Quota(principal *account.Principal) (limiter.Quota, bool) {
 
 // remaining returns how many messages of a limit or quota this node may still accept, as far as the
 // group knows.
-func (lim *Limits) remaining(q limiter.Quota, name string) int64 {
-	planLimits, usage := lim.use(name, q.Limits)
+func (lim *Limiter) remaining(q limiter.Quota, name string) int64 {
+	planLimits, usage := lim.accountUsage(name, q.Limits)
 	return max(0, min(planLimits.Rate, planLimits.Rate-usage.Spent-usage.Held+q.LocalTokens))
 }
 
-func (lim *Limits) periods(account string, planLimits limiter.Limits) []limiter.Period {
+func (lim *Limiter) periods(account string, planLimits limiter.Limits) []limiter.Period {
 	list := slices.Clone(lim.client.Periods(account, planLimits))
 	for i := range list {
 		p := &list[i]
@@ -156,9 +156,9 @@ func (lim *Limits) periods(account string, planLimits limiter.Limits) []limiter.
 	return list
 }
 
-// use returns what an account has used, and of which limits: when this node counts alone, these are
+// accountUsage returns what an account has used, and of which limits: when this node counts alone, these are
 // its part.
-func (lim *Limits) use(id string, planLimits limiter.Limits) (limiter.Limits, limiter.Usage) {
+func (lim *Limiter) accountUsage(id string, planLimits limiter.Limits) (limiter.Limits, limiter.Usage) {
 	usageOf := lim.raft.Limits.Usage
 	if lim.client.Source() == limiter.SourceLocal {
 		planLimits, usageOf = planLimits.Divide(lim.nodeCount()), lim.local.Usage
@@ -169,7 +169,7 @@ func (lim *Limits) use(id string, planLimits limiter.Limits) (limiter.Limits, li
 }
 
 // mode returns for operators how limits are kept.
-func (lim *Limits) mode() string {
+func (lim *Limiter) mode() string {
 	switch source := lim.client.Source(); {
 	case !lim.Enabled.Load():
 		return limiter.ModeOff
@@ -186,7 +186,7 @@ func (lim *Limits) mode() string {
 const maxTopAccounts = 10
 
 // Status is called by one goroutine at a time. rate turns a growing count into a rate.
-func (lim *Limits) Status(rate func(name string, count uint64) float64) *limiter.Status {
+func (lim *Limiter) Status(rate func(name string, count uint64) float64) *limiter.Status {
 	planLimits := new(lim.client.Status())
 	succeeded, _ := lim.client.RequestCounts()
 	planLimits.Mode, planLimits.CommandsPerSecond = lim.mode(), rate("leases", succeeded)
@@ -209,7 +209,7 @@ func (lim *Limits) Status(rate func(name string, count uint64) float64) *limiter
 
 const topAccountsRefreshInterval = 5 * time.Second // how old the list may get: making it holds up commands to the replicated state
 
-func (lim *Limits) AccountUsage(_ context.Context, accountID message.AccountID) (UsageView, error) {
+func (lim *Limiter) AccountUsage(_ context.Context, accountID message.AccountID) (UsageView, error) {
 	id := string(accountID)
 	acct, err := lim.raft.Access.Account(accountID)
 	if err != nil {
@@ -220,7 +220,7 @@ func (lim *Limits) AccountUsage(_ context.Context, accountID message.AccountID) 
 		return UsageView{}, errors.New("the account's plan is not there")
 	}
 	quotas := lim.periods(id, planLimits)
-	planLimits, usage := lim.use(id, planLimits)
+	planLimits, usage := lim.accountUsage(id, planLimits)
 	view := UsageView{Quotas: quotas, Account: acct.ID, Plan: acct.Plan,
 		RequestsPerMinute: planLimits.Rate, Burst: planLimits.Burst, Concurrent: planLimits.Concurrent, Shadow: planLimits.Shadow,
 		WindowSeconds: lim.raft.Limits.Window().Seconds(),

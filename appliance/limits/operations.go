@@ -11,7 +11,7 @@ import (
 
 // Operations returns what operators can ask about limits. refused returns why this node has refused
 // requests of an account lately.
-func (lim *Limits) Operations(rejections func(account string) []httpapi.RateLimitStat) []admin.Operation {
+func (lim *Limiter) Operations(rejections func(account string) []httpapi.RateLimitStat) []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /limits/:account", Summary: "look at the limits of account :account",
 		MinRole: admin.RoleViewer,
@@ -56,7 +56,7 @@ type LeaseView struct {
 	ExpiresInSeconds float64 `json:"ends_in_seconds"`
 }
 
-func (lim *Limits) showUsage(req *admin.Request) (any, error) {
+func (lim *Limiter) showUsage(req *admin.Request) (any, error) {
 	view, err := lim.AccountUsage(req.Context(), req.Account)
 	if err != nil {
 		return nil, err

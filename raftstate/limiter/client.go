@@ -182,8 +182,8 @@ func (c *Client) awaitTokens(
 // IsUnavailable reports whether the group cannot be asked, and calls are refused if this node has
 // nothing left for them.
 func (c *Client) IsUnavailable() bool {
-	since := c.failingSince.Load()
-	return c.Source() == SourceNone || since != nil && c.cfg.Now()-*since >= WaitTimeout
+	failingSince := c.failingSince.Load()
+	return c.Source() == SourceNone || failingSince != nil && c.cfg.Now()-*failingSince >= WaitTimeout
 }
 
 // awaitResponse waits for the next answer about e, or until the group is unavailable. e is locked before

@@ -36,8 +36,8 @@ func (s *Storage) NewWatchdog(fatal func(error)) *Watchdog {
 
 // IsStalled reports whether the disk keeps raft waiting for longer than stallTimeout.
 func (w *Watchdog) IsStalled() bool {
-	since := w.writingSince.Load()
-	return since != nil && time.Since(*since) > stallTimeout
+	writeStart := w.writingSince.Load()
+	return writeStart != nil && time.Since(*writeStart) > stallTimeout
 }
 
 func (w *Watchdog) checkedWrite(write func() error) error {
