@@ -169,7 +169,7 @@ func natsCluster(b *testing.B, tools string) backend {
 // rabbitCluster runs Debian's RabbitMQ, which syncs what a quorum queue confirms.
 func rabbitCluster(b *testing.B, _ string) backend {
 	return peerCluster(b, "amqp://", func(dirs, clients []string) (cmds []*exec.Cmd) {
-		port := strconv.Itoa(freeport.Number(b))                                                           // where Erlang's nodes find each other
+		port := strconv.Itoa(freeport.Port(b))                                                             // where Erlang's nodes find each other
 		spawn(b, "127.0.0.1:"+port, "sh", "-c", "exec epmd -address 127.0.0.1 -port "+port+" 2>/dev/null") // it complains of whoever only looks
 		for i, dir := range dirs {
 			must2(b, os.WriteFile(filepath.Join(dir, ".erlang.cookie"), []byte("compare"), 0o400))
@@ -177,7 +177,7 @@ func rabbitCluster(b *testing.B, _ string) backend {
 				"cluster_formation.classic_config.nodes.1 = r0@localhost\ncluster_formation.classic_config.nodes.2 = r1@localhost\ncluster_formation.classic_config.nodes.3 = r2@localhost\n", clients[i]), 0o600))
 			cmd := exec.Command("/usr/lib/rabbitmq/bin/rabbitmq-server")
 			cmd.Env = append(os.Environ(), "HOME="+dir, "ERL_EPMD_ADDRESS=127.0.0.1", "ERL_EPMD_PORT="+port, "RABBITMQ_NODENAME=r"+strconv.Itoa(i)+"@localhost",
-				"RABBITMQ_DIST_PORT="+strconv.Itoa(freeport.Number(b)), "RABBITMQ_MNESIA_BASE="+dir, "RABBITMQ_LOG_BASE="+dir, "RABBITMQ_ENABLED_PLUGINS_FILE="+filepath.Join(dir, "plugins"),
+				"RABBITMQ_DIST_PORT="+strconv.Itoa(freeport.Port(b)), "RABBITMQ_MNESIA_BASE="+dir, "RABBITMQ_LOG_BASE="+dir, "RABBITMQ_ENABLED_PLUGINS_FILE="+filepath.Join(dir, "plugins"),
 				"RABBITMQ_CONFIG_FILE="+filepath.Join(dir, "rabbitmq.conf"), "RABBITMQ_CONF_ENV_FILE=/dev/null", "RUNNING_UNDER_SYSTEMD=1", // it is the process itself, then
 				"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=-kernel inet_dist_use_interface {127,0,0,1}")
 			must2(b, cmd.Start())

@@ -141,17 +141,17 @@ func BenchmarkCallbacks(b *testing.B) {
 	told := sinktest.NewWebhookReceiver(b, false, nil, benchSecret)
 	out := emailsOutside(b)
 	out.slow(usualAnswer)
-	out.trust = told.Trust
+	out.trust = told.AddSecret
 	mails := out.setting
 	out.setting = func(c *config.Config) { mails(c); appliancetest.WithWebhooks(c) }
 	with := out
 	with.told = told.URL() + "/told"
 	for range b.N {
-		before := told.Total()
-		without, told1 := out.through(b, total), told.Total()
+		before := told.TotalAccepted()
+		without, told1 := out.through(b, total), told.TotalAccepted()
 		rate := with.through(b, total)
-		if told1 != before || told.Total() != told1+2*total {
-			b.Errorf("%d callbacks without an address, and %d of %d messages", told1-before, told.Total()-told1, total)
+		if told1 != before || told.TotalAccepted() != told1+2*total {
+			b.Errorf("%d callbacks without an address, and %d of %d messages", told1-before, told.TotalAccepted()-told1, total)
 		}
 		b.ReportMetric(rate, "sends/s")
 		b.ReportMetric(rate/without, "ratio")
@@ -304,16 +304,16 @@ func webhooksOutside(b *testing.B) outside {
 		Secret: oneSecret})
 	b.Cleanup(func() { must2(b, client.Close()) })
 	return outside{message.Message{Account: "acme", Channel: message.ChannelWebhook, To: receiver.URL() + "/x", Body: "x"},
-		client, receiver.Pause, receiver.Slow, receiver.Total, appliancetest.WithWebhooks, receiver.Trust, ""}
+		client, receiver.Pause, receiver.SetLatency, receiver.TotalAccepted, appliancetest.WithWebhooks, receiver.AddSecret, ""}
 }
 
 func emailsOutside(b *testing.B) outside {
-	relay := sinktest.NewSMTP(b, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
+	relay := sinktest.NewSMTPServer(b, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	client, err := email.New(email.Config{Settings: email.Settings{Host: relay.Host(), Port: relay.Port(), TLS: email.TLSNone, From: "forebay@example.org"}})
 	must2(b, err)
 	b.Cleanup(func() { must2(b, client.Close()) })
 	return outside{message.Message{Account: "acme", Channel: message.ChannelEmail, To: "someone@example.com", Subject: "s", Body: "x"},
-		client, relay.Pause, relay.Slow, relay.Total, func(c *config.Config) {
+		client, relay.Pause, relay.SetLatency, relay.TotalAccepted, func(c *config.Config) {
 			c.Channels.Email = email.Settings{Enabled: true, Host: relay.Host(), Port: relay.Port(), TLS: email.TLSNone, From: "forebay@example.org", Connections: benchWorkers}
 		}, nil, ""}
 }

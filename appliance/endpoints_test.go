@@ -31,12 +31,12 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 		address := told.URL + "/account"
 		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &address})
 		must(t, "set the callback address", err)
-		rules := sinktest.NewRules(t, 3).To("/gone", "410").To("/ill", "503")
+		rules := sinktest.NewFaultRules(t, 3).ForRecipient("/gone", "410").ForRecipient("/ill", "503")
 		r := sinktest.NewWebhookReceiver(t, false, rules)
 		gone, secret := n.AddEndpoint(r.URL() + "/gone")
-		r.Trust(secret)
+		r.AddSecret(secret)
 		ill, secret := n.AddEndpoint(r.URL() + "/ill")
-		r.Trust(secret)
+		r.AddSecret(secret)
 		events := n.Events()
 		awaitTold := func(kind, id string) {
 			t.Helper()
@@ -75,7 +75,7 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 			list[1].State != endpoint.Failing || list[1].LastResponse != "503" || list[1].Account != "acme" {
 			t.Fatalf("endpoints that fail: %+v", list)
 		}
-		if rules.Met("503") == 0 || rules.Met("410") == 0 {
+		if rules.Hits("503") == 0 || rules.Hits("410") == 0 {
 			t.Error("no fault was seen: nothing is proved")
 		}
 		rules.Clear()
@@ -84,7 +84,7 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 		must(t, "switch it on", n.Admin.EnableEndpoint(t.Context(), gone))
 		awaitCount(0, 0)
 
-		rules.To("/ill", "503")
+		rules.ForRecipient("/ill", "503")
 		must(t, "look back", n.KeepHealth(t.Context(), ill, endpoint.Health{FailingSince: time.Now().Add(-121 * time.Hour), Warned: true}))
 		n.Post(map[string]any{"channel": "webhook", "to": ill, "body": "{}"})
 		awaitCount(0, 1)

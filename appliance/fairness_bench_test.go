@@ -29,13 +29,13 @@ func customer(b *testing.B, n *appliancetest.Node, name string) appliancetest.Ta
 
 // trusting starts receivers that trust the customer's signatures and answer as late
 // as a real one.
-func trusting(b *testing.B, n *appliancetest.Node, account string, rules *sinktest.Rules) *sinktest.WebhookReceiver {
+func trusting(b *testing.B, n *appliancetest.Node, account string, rules *sinktest.FaultRules) *sinktest.WebhookReceiver {
 	b.Helper()
 	r := sinktest.NewWebhookReceiver(b, false, rules)
 	secret, err := n.Admin.WebhookSecret(context.Background(), account)
 	must2(b, err)
-	r.Trust(secret.Secret)
-	r.Slow(usualAnswer)
+	r.AddSecret(secret.Secret)
+	r.SetLatency(usualAnswer)
 	return r
 }
 
@@ -82,7 +82,7 @@ func hundredHosts(b *testing.B, each int, dead string) float64 {
 				urls = append(urls, "http://"+freeport.Address(b))
 				continue
 			case a == 0 && h == 0 && dead != "":
-				urls = append(urls, trusting(b, n, name, sinktest.NewRules(b, 1).Every(1, sinktest.FaultHang)).URL())
+				urls = append(urls, trusting(b, n, name, sinktest.NewFaultRules(b, 1).EveryNth(1, sinktest.FaultHang)).URL())
 				continue
 			}
 			r := trusting(b, n, name, nil)
@@ -108,7 +108,7 @@ func hundredHosts(b *testing.B, each int, dead string) float64 {
 	appliancetest.Eventually(b, 5*time.Minute, "the others have all", func() bool {
 		got := 0
 		for _, r := range receivers {
-			got += r.Total()
+			got += r.TotalAccepted()
 		}
 		return got >= want
 	})
@@ -136,7 +136,7 @@ func BenchmarkBurst(b *testing.B) {
 		postBatch(b, n.Target(), lines, burst)
 		awaitRows(b, n, burst)
 		with := arrivals(b, other, quiet, singles)
-		left := burst - busy.Total()
+		left := burst - busy.TotalAccepted()
 		if left < burst/20 {
 			b.Fatalf("%d of the burst wait at the end: nothing is measured", left)
 		}
@@ -153,11 +153,11 @@ func arrivals(b *testing.B, from appliancetest.Target, at *sinktest.WebhookRecei
 	b.Helper()
 	var took []time.Duration
 	for range n {
-		start, before := time.Now(), at.Total()
+		start, before := time.Now(), at.TotalAccepted()
 		if id := from.Try(map[string]any{"channel": "webhook", "to": at.URL() + "/y", "body": "x"}); id == "" {
 			b.Fatal("a message was not accepted")
 		}
-		for at.Total() == before {
+		for at.TotalAccepted() == before {
 			if time.Since(start) > time.Minute {
 				b.Fatal("a message has not arrived after a minute")
 			}

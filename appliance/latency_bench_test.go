@@ -52,9 +52,9 @@ func BenchmarkLatency(b *testing.B) {
 	}{{20, ""}, {200, "≤ 0.15"}, {1000, ""}} {
 		b.Run(fmt.Sprint("rate=", c.rate), func(b *testing.B) {
 			measure := func(url string) (p50, p99, cores float64) {
-				used, began := pg.ProcessorTime(), time.Now()
+				used, began := pg.CPUTime(), time.Now()
 				p50, p99 = timeWebhooks(b, url, p.Key, c.rate, 8*time.Second)
-				return p50, p99, float64(pg.ProcessorTime()-used) / float64(time.Since(began))
+				return p50, p99, float64(pg.CPUTime()-used) / float64(time.Since(began))
 			}
 			p50, p99, cores := measure(p.URL)
 			plainP50, plainP99, plainCores := measure(plain)

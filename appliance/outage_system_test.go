@@ -25,7 +25,7 @@ type outage struct {
 
 var outages = []outage{
 	{"hangs", func(pg *sinktest.Postgres) { pg.Pause() }, (*sinktest.Postgres).Resume},
-	{"is shut down", func(pg *sinktest.Postgres) { pg.Stop(sinktest.Fast) }, (*sinktest.Postgres).Start},
+	{"is shut down", func(pg *sinktest.Postgres) { pg.Stop(sinktest.StopFast) }, (*sinktest.Postgres).Start},
 }
 
 // shedding is what came of a load during an outage.

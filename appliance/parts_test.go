@@ -252,7 +252,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 		}
 		replaced(send)
 		replaced(send)
-		pg.Stop(sinktest.Fast)
+		pg.Stop(sinktest.StopFast)
 		replaced(func(n *appliancetest.Node) { // the database can't say how far the numbers have come
 			for range 3 {
 				n.Submit(`{"channel":"archive","body":"b"}`)

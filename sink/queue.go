@@ -10,7 +10,7 @@ import (
 
 // Queue is the part of a Store that knows what still has to be sent. For each message that is
 // neither sent nor at its end, it has one delivery, which changes in the same transaction as the
-// message. Both stores are held to sinktest.QueueSuite.
+// message. Both stores are held to sinktest.RunQueueSuite.
 //
 // Deliveries stand in queues. A queue has one owner: the only process that sends what is in it. In
 // PostgreSQL each appliance has a queue, and another one takes it over if its owner falls silent.

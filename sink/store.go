@@ -9,7 +9,7 @@ import (
 	"forebay/wal/message"
 )
 
-// Store keeps messages. PostgreSQL and the embedded store are held to sinktest.StoreSuite.
+// Store keeps messages. PostgreSQL and the embedded store are held to sinktest.RunStoreSuite.
 //
 // All methods are safe for concurrent use, and return when ctx ends. An error is ErrNotFound; or a
 // *Down, if the store can't answer now and the same call may succeed later; or else the fault of

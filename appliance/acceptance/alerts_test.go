@@ -166,9 +166,9 @@ func TestAlertsOfDelivery(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		r := newReceiver(t)
 		const host = "127.0.0.1:8000" // refuses connections until the test listens there
-		rules := sinktest.NewRules(t, 4)
-		meta := sinktest.NewWhatsApp(t, 4, rules)
-		meta.EveryoneWrote() // within a day, so that text may be sent
+		rules := sinktest.NewFaultRules(t, 4)
+		meta := sinktest.NewWhatsAppServer(t, 4, rules)
+		meta.OpenAllServiceWindows() // within a day, so that text may be sent
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write a bad token", os.WriteFile(token, []byte("revoked"), 0o600))
 		text := fmt.Sprintf(`alerts: {webhook_url: %q}

@@ -28,7 +28,7 @@ func TestSlowFilesDelayNobodyElse(t *testing.T) {
 			_, _ = w.Write([]byte("an invoice"))
 		}))
 		defer close(done)
-		relay := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withMail(relay))
 		with := func(path string) map[string]any {
 			m := mailTo("ann@example.org")
@@ -40,7 +40,7 @@ func TestSlowFilesDelayNobodyElse(t *testing.T) {
 				for range 5 {
 					began := time.Now()
 					id := n.Post(order)
-					for relay.Times(id) == 0 && time.Since(began) < time.Minute {
+					for relay.TimesAccepted(id) == 0 && time.Since(began) < time.Minute {
 						time.Sleep(time.Millisecond)
 					}
 					most = max(most, time.Since(began))

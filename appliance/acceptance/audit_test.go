@@ -24,7 +24,7 @@ func TestAStoreThatLostAll(t *testing.T) {
 		appliancetest.CheckAudit(t, n.Admin)
 		if w.pg != nil {
 			w.pg.ExecSQL("DELETE FROM messages WHERE seq <= 20")
-			w.pg.Stop(sinktest.Fast)
+			w.pg.Stop(sinktest.StopFast)
 			w.pg.Start()
 			appliancetest.Eventually(t, time.Minute, "the audit finds them in the log", func() bool {
 				s, err := n.Admin.Status(t.Context())

@@ -206,7 +206,7 @@ func TestCancelByReferenceWithoutAStore(t *testing.T) {
 		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 		scheduled := n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})
 		n.AwaitStatus(scheduled, "scheduled")
-		pg.Stop(sinktest.Fast)
+		pg.Stop(sinktest.StopFast)
 		ids := []string{scheduled, n.Post(map[string]any{"channel": "archive", "body": "b", "client_ref": "r"}),
 			n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})}
 		other := n.Post(map[string]any{"channel": "archive", "body": "client_ref r", "client_ref": "rr"})

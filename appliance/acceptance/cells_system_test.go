@@ -63,7 +63,7 @@ func TestAccountMovesToAnotherCell(t *testing.T) {
 		appliancetest.CheckAudit(t, cell.Admin)
 	}
 	for id := range of {
-		if n := hooks.Times(id); n != 1 {
+		if n := hooks.TimesAccepted(id); n != 1 {
 			t.Errorf("message %s arrived %d times", id, n)
 		}
 	}

@@ -24,13 +24,13 @@ import (
 func TestMailToARealServer(t *testing.T) {
 	t.Parallel()
 	server := sinktest.StartExim(t)
-	certificate, err := tls.LoadX509KeyPair(server.Certificate, strings.Replace(server.Certificate, "cert.pem", "key.pem", 1))
+	certificate, err := tls.LoadX509KeyPair(server.CertFile, strings.Replace(server.CertFile, "cert.pem", "key.pem", 1))
 	must(t, "read the certificate", err)
-	box := sinktest.NewIMAP(t, certificate)
+	box := sinktest.NewIMAPServer(t, certificate)
 	password := filepath.Join(t.TempDir(), "password")
 	write := func(text string) { must(t, "write the password", os.WriteFile(password, []byte(text+"\n"), 0o600)) }
 	write("wrong")
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "SSL_CERT_FILE="+server.Certificate, "FOREBAY_RATE_LIMITING_ENABLED=false",
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "SSL_CERT_FILE="+server.CertFile, "FOREBAY_RATE_LIMITING_ENABLED=false",
 		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1", fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", server.Port),
 		"FOREBAY_CHANNELS_EMAIL_USERNAME="+sinktest.SMTPUser, "FOREBAY_CHANNELS_EMAIL_PASSWORD_FILE="+password, "FOREBAY_CHANNELS_EMAIL_FROM=Forebay <noreply@mail.example.org>",
 		"FOREBAY_CHANNELS_EMAIL_IMAP_ADDRESS="+box.Address, "FOREBAY_CHANNELS_EMAIL_CONNECTIONS=2", "FOREBAY_DELIVERY_BASE_DELAY=50ms", "FOREBAY_DELIVERY_MAX_DELAY=200ms")
@@ -70,7 +70,7 @@ func TestMailToARealServer(t *testing.T) {
 	appliancetest.Eventually(t, time.Minute, "the recipient that is not there is refused", func() bool { return len(n.Show(nobody).Attempts) > 0 })
 	ids = append(ids, mail("last@example.org", map[string]any{"html": "<p>Grüße</p>"})) // whose success tells that the server is well
 	appliancetest.Eventually(t, time.Minute, "a deferred mail is tried again", func() bool { return len(n.Show(later).Attempts) > 2 })
-	server.Open(t)
+	server.AcceptDeferredRecipient(t)
 	for _, id := range ids {
 		v := n.AwaitStatus(id, "sent")
 		if v.ProviderID == "" {
@@ -81,7 +81,7 @@ func TestMailToARealServer(t *testing.T) {
 	if v := n.Show(nobody); v.Status != "queued" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
 		t.Errorf("a recipient that is not there: %+v", v)
 	}
-	texts := server.Mails(t, len(ids))
+	texts := server.WaitForEmails(t, len(ids))
 	for i, id := range ids {
 		found := 0
 		for _, text := range texts {
@@ -102,7 +102,7 @@ func TestMailToARealServer(t *testing.T) {
 	}
 	for _, text := range texts { // one comes back
 		if strings.Contains(text, "Message-ID: <"+ids[2]+"@") {
-			box.Put(t, bounceOf(text, "a0@example.org", "5.1.1"))
+			box.Deliver(t, bounceOf(text, "a0@example.org", "5.1.1"))
 		}
 	}
 	n.AwaitStatus(ids[2], "undelivered")
@@ -110,7 +110,7 @@ func TestMailToARealServer(t *testing.T) {
 
 	// One that was refused, and two of the pool; a mail that is deferred does not cost
 	// its connection.
-	if got := server.Connections(t); got < 2 || got > 8 {
+	if got := server.ConnectionCount(t); got < 2 || got > 8 {
 		t.Errorf("%d mails took %d connections", len(ids), got)
 	}
 
@@ -122,7 +122,7 @@ func TestMailToARealServer(t *testing.T) {
 	_, err = p.Admin().ForceBreaker(t.Context(), "webhook", "open")
 	must(t, "hold a breaker", err)
 	appliancetest.Eventually(t, time.Minute, "an alert comes by mail", func() bool {
-		return slices.ContainsFunc(server.Mails(t, len(ids)+1), func(text string) bool {
+		return slices.ContainsFunc(server.WaitForEmails(t, len(ids)+1), func(text string) bool {
 			return strings.Contains(text, "To: <ops@example.org>") && strings.Contains(strings.ReplaceAll(text, "=\n", ""), "Forebay, node 1: The breaker of webhook is held open by ")
 		})
 	})

@@ -25,12 +25,12 @@ import (
 func TestChannelsDeliver(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const messages = 40
-		mailRules := sinktest.NewRules(t, 7).Chance(0.1, "rcpt 451 4.3.0").Chance(0.1, sinktest.FaultCutDot).Chance(0.05, sinktest.FaultCutBody)
-		mails := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, mailRules, nil)
-		metaRules := sinktest.NewRules(t, 8).Chance(0.1, sinktest.GraphError(500, 131000, 0)).Chance(0.1, sinktest.FaultCut)
-		meta := sinktest.NewWhatsApp(t, 8, metaRules)
-		meta.EveryoneWrote()
-		meta.SetPace(time.Second/10_000, 10_000)
+		mailRules := sinktest.NewFaultRules(t, 7).WithProbability(0.1, "rcpt 451 4.3.0").WithProbability(0.1, sinktest.FaultDropAfterData).WithProbability(0.05, sinktest.FaultDropInBody)
+		mails := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, mailRules, nil)
+		metaRules := sinktest.NewFaultRules(t, 8).WithProbability(0.1, sinktest.GraphError(500, 131000, 0)).WithProbability(0.1, sinktest.FaultDropAfterAccept)
+		meta := sinktest.NewWhatsAppServer(t, 8, metaRules)
+		meta.OpenAllServiceWindows()
+		meta.SetRate(time.Second/10_000, 10_000)
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte(sinktest.WhatsAppToken), 0o600))
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
@@ -60,19 +60,19 @@ func TestChannelsDeliver(t *testing.T) {
 					unknown++
 				}
 			}
-			if mails.Times(id)+meta.Times(id) == 0 {
+			if mails.TimesAccepted(id)+meta.TimesAccepted(id) == 0 {
 				t.Errorf("%s is sent, and nobody took it", id)
 			}
 		}
-		cuts := mailRules.Met(sinktest.FaultCutDot) + metaRules.Met(sinktest.FaultCut)
+		cuts := mailRules.Hits(sinktest.FaultDropAfterData) + metaRules.Hits(sinktest.FaultDropAfterAccept)
 		// Inside a mail as short as these a cut may come after its end was on the way.
-		if extra := mails.Total() + meta.Total() - len(ids); extra > cuts || extra > unknown || unknown > cuts+mailRules.Met(sinktest.FaultCutBody) || cuts == 0 {
+		if extra := mails.TotalAccepted() + meta.TotalAccepted() - len(ids); extra > cuts || extra > unknown || unknown > cuts+mailRules.Hits(sinktest.FaultDropInBody) || cuts == 0 {
 			t.Errorf("%d messages went twice, %d attempts were unknown, %d answers were cut", extra, unknown, cuts)
 		}
-		if wrong := append(mails.Wrong(), meta.Wrong()...); len(wrong) > 0 {
+		if wrong := append(mails.Violations(), meta.Violations()...); len(wrong) > 0 {
 			t.Errorf("a real service would refuse: %q", wrong)
 		}
-		t.Logf("%d messages, %d unknown outcomes, %d taken in all", len(ids), unknown, mails.Total()+meta.Total())
+		t.Logf("%d messages, %d unknown outcomes, %d taken in all", len(ids), unknown, mails.TotalAccepted()+meta.TotalAccepted())
 	})
 }
 
@@ -80,8 +80,8 @@ func TestChannelsDeliver(t *testing.T) {
 // setting: one does not send twice, whatever becomes of the message, the other tries again.
 func TestUnknownOutcomeOfAChannel(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		mails := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, sinktest.NewRules(t, 1).First(1, sinktest.FaultCutDot), nil)
-		meta := freeWhatsApp(t, 1, sinktest.NewRules(t, 1).First(1, sinktest.FaultCut))
+		mails := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1).First(1, sinktest.FaultDropAfterData), nil)
+		meta := freeWhatsApp(t, 1, sinktest.NewFaultRules(t, 1).First(1, sinktest.FaultDropAfterAccept))
 		n := appliancetest.Start(t, withWhatsApp(t, meta), func(c *config.Config) {
 			c.Channels.WhatsApp.UnknownOutcome = "fail" // and delivery's is retry
 			e := &c.Channels.Email
@@ -94,11 +94,11 @@ func TestUnknownOutcomeOfAChannel(t *testing.T) {
 			v = n.Show(once)
 			return v.Status == "failed"
 		})
-		if v.Attempts[0].Outcome != "unknown" || meta.Times(once) != 1 {
-			t.Errorf("by WhatsApp: %+v, arrived %d times, want once", v, meta.Times(once))
+		if v.Attempts[0].Outcome != "unknown" || meta.TimesAccepted(once) != 1 {
+			t.Errorf("by WhatsApp: %+v, arrived %d times, want once", v, meta.TimesAccepted(once))
 		}
-		if v := n.AwaitStatus(twice, "sent"); v.Attempts[0].Outcome != "unknown" || mails.Times(twice) != 2 {
-			t.Errorf("by mail: %+v, arrived %d times, want twice", v, mails.Times(twice))
+		if v := n.AwaitStatus(twice, "sent"); v.Attempts[0].Outcome != "unknown" || mails.TimesAccepted(twice) != 2 {
+			t.Errorf("by mail: %+v, arrived %d times, want twice", v, mails.TimesAccepted(twice))
 		}
 	})
 }
@@ -115,7 +115,7 @@ func TestWebhookSecrets(t *testing.T) {
 		if !strings.HasPrefix(first.Secret, "whsec_") || second.Previous != first.Secret || second.Secret == first.Secret {
 			t.Fatalf("got %+v, then %+v", first, second)
 		}
-		rules := sinktest.NewRules(t, 1).To("/gone", "410")
+		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
 		for _, good := range []string{first.Secret, second.Secret} {
 			r := sinktest.NewWebhookReceiver(t, false, rules, good)
 			n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": r.URL() + "/a", "body": "{}"}), "delivered")

@@ -225,7 +225,7 @@ func TestCommandsAccountForTheReplicaOfALostNode(t *testing.T) {
 	pg := sinktest.StartPostgres(t)
 	nodes := threeWithDatabase(t, [3]string{pg.URL(), pg.URL(), pg.URL()}, "FOREBAY_BUFFER_REPLICAS=2")
 	lost, survivors := nodes[0], nodes[1:]
-	pg.Stop(sinktest.Fast)
+	pg.Stop(sinktest.StopFast)
 	appliancetest.Eventually(t, time.Minute, "a message is on two nodes", func() bool {
 		response := lost.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
 		return response.Status == http.StatusAccepted && !response.Alone

@@ -25,7 +25,7 @@ func TestMachineLostWithItsLog(t *testing.T) {
 				url := pg.URL()
 				c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(url), func(c *config.Config) { c.Buffer.Replicas = copies })
 				lost := c.Nodes[1]
-				pg.Stop(sinktest.Fast)
+				pg.Stop(sinktest.StopFast)
 				var ids []string
 				for range 50 {
 					a := lost.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
@@ -87,8 +87,8 @@ func TestMachineLostWithItsLog(t *testing.T) {
 func TestDatabaseLosesWhatItHad(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		primary := sinktest.StartPostgres(t)
-		standby := primary.Standby()
-		n := appliancetest.Start(t, appliancetest.WithPostgres(primary.URLOfBoth(standby)))
+		standby := primary.StartStandby()
+		n := appliancetest.Start(t, appliancetest.WithPostgres(primary.MultiHostURL(standby)))
 		send := func() string {
 			id := n.Target().TryStored(map[string]any{"channel": "archive", "body": "b"})
 			if id == "" {
@@ -97,7 +97,7 @@ func TestDatabaseLosesWhatItHad(t *testing.T) {
 			return id
 		}
 		send()
-		primary.Outrun(standby)
+		primary.DetachStandby(standby)
 		var ids []string
 		appliancetest.Eventually(t, time.Minute, "the standby lags behind", func() bool {
 			ids = append(ids, send())

@@ -103,15 +103,15 @@ func awaitStartupStep(t *testing.T, p *appliancetest.Process, files int) {
 // services are stand-ins for all that a process delivers to.
 type services struct {
 	hooks     *appliancetest.HookReceiver
-	mails     *sinktest.SMTP
-	meta      *sinktest.WhatsApp
-	mailRules *sinktest.Rules
-	metaRules *sinktest.Rules
+	mails     *sinktest.SMTPServer
+	meta      *sinktest.WhatsAppServer
+	mailRules *sinktest.FaultRules
+	metaRules *sinktest.FaultRules
 }
 
 func newServices(t *testing.T, seed uint64) *services {
-	s := &services{hooks: appliancetest.NewHookReceiver(t), mailRules: sinktest.NewRules(t, seed).Chance(0.1, sinktest.FaultCutDot), metaRules: sinktest.NewRules(t, seed+1).Chance(0.1, sinktest.FaultCut)}
-	s.mails = sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, s.mailRules, nil)
+	s := &services{hooks: appliancetest.NewHookReceiver(t), mailRules: sinktest.NewFaultRules(t, seed).WithProbability(0.1, sinktest.FaultDropAfterData), metaRules: sinktest.NewFaultRules(t, seed+1).WithProbability(0.1, sinktest.FaultDropAfterAccept)}
+	s.mails = sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, s.mailRules, nil)
 	s.meta = freeWhatsApp(t, seed, s.metaRules)
 	return s
 }
@@ -142,12 +142,12 @@ func (s *services) order(i int) map[string]any {
 
 // times is how often a message has arrived, over whichever channel.
 func (s *services) times(id string) int {
-	return s.hooks.Times(id) + s.mails.Times(id) + s.meta.Times(id)
+	return s.hooks.Times(id) + s.mails.TimesAccepted(id) + s.meta.TimesAccepted(id)
 }
 
 // cuts counts messages that were taken without a word.
 func (s *services) cuts() int {
-	return s.mailRules.Met(sinktest.FaultCutDot) + s.metaRules.Met(sinktest.FaultCut)
+	return s.mailRules.Hits(sinktest.FaultDropAfterData) + s.metaRules.Hits(sinktest.FaultDropAfterAccept)
 }
 
 // await waits until everything acknowledged has come to its end, by what the process p and
@@ -204,7 +204,7 @@ func (s *services) count(t *testing.T, acked map[string]string, failed int, poli
 		twice[channel] += max(s.times(id)-1, 0)
 	}
 	t.Logf("%d acknowledged, none lost; sent twice %v; %d failed for an unknown outcome; %d answers cut", len(acked), twice, failed, s.cuts())
-	most := map[string]int{"webhook": inFlight, "email": inFlight + s.mailRules.Met(sinktest.FaultCutDot), "whatsapp": inFlight + s.metaRules.Met(sinktest.FaultCut)}
+	most := map[string]int{"webhook": inFlight, "email": inFlight + s.mailRules.Hits(sinktest.FaultDropAfterData), "whatsapp": inFlight + s.metaRules.Hits(sinktest.FaultDropAfterAccept)}
 	if policy == "fail" {
 		most["email"], most["whatsapp"] = 0, 0
 		if failed == 0 || failed > s.cuts()+2*inFlight {
@@ -216,7 +216,7 @@ func (s *services) count(t *testing.T, acked map[string]string, failed int, poli
 			t.Errorf("%s: %d were sent twice, at most %d may be", channel, n, most[channel])
 		}
 	}
-	if wrong := append(s.mails.Wrong(), s.meta.Wrong()...); len(wrong) > 0 {
+	if wrong := append(s.mails.Violations(), s.meta.Violations()...); len(wrong) > 0 {
 		t.Errorf("a real service would refuse: %q", wrong)
 	}
 }

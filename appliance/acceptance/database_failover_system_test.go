@@ -20,8 +20,8 @@ func TestDatabaseFailsOver(t *testing.T) {
 	const workers, clients, policy = 8, 6, "retry"
 	s := newServices(t, testenv.Seed(t))
 	primary := sinktest.StartPostgres(t)
-	standby := primary.Standby()
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), append(s.settings(t, workers, policy), "FOREBAY_DATABASE_URL="+primary.URLOfBoth(standby))...)
+	standby := primary.StartStandby()
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), append(s.settings(t, workers, policy), "FOREBAY_DATABASE_URL="+primary.MultiHostURL(standby))...)
 	var mu sync.Mutex
 	acked := map[string]string{} // id → channel
 	count := func() int {

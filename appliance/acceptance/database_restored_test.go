@@ -41,7 +41,7 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 				must(t, "stop", n.Stop())
 
 				if restored {
-					pg.Stop(sinktest.Fast)
+					pg.Stop(sinktest.StopFast)
 					backup.Start()
 					pg = backup
 				}

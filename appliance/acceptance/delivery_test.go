@@ -166,7 +166,7 @@ func TestWhatTheDatabaseIsWaitedForSaysSo(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			c.Database.ConnectionTimeout = 2 * time.Second
 		})
-		pg.Stop(sinktest.Fast)
+		pg.Stop(sinktest.StopFast)
 		id := n.Post(map[string]any{"channel": "archive", "body": "b"})
 		appliancetest.Eventually(t, time.Minute, "it waits for the store", func() bool {
 			v := n.Show(id)
@@ -184,7 +184,7 @@ func TestWhatTheDatabaseIsWaitedForSaysSo(t *testing.T) {
 // another key these recipients are none.
 func TestTestKeys(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		mails := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
+		mails := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		meta := freeWhatsApp(t, 1, nil)
 		hooks := appliancetest.NewHookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withWhatsApp(t, meta), func(c *config.Config) {
@@ -227,8 +227,8 @@ func TestTestKeys(t *testing.T) {
 				return strings.Contains(strings.Join(hooks.Got("/told"), "\n"), `"type":"message.`+s.status+`"`) && strings.Contains(strings.Join(hooks.Got("/told"), "\n"), s.id)
 			})
 		}
-		if mails.Total()+meta.Total()+len(hooks.Got("/real")) != 0 {
-			t.Errorf("test messages left: %d mails, %d to WhatsApp, %d webhooks", mails.Total(), meta.Total(), len(hooks.Got("/real")))
+		if mails.TotalAccepted()+meta.TotalAccepted()+len(hooks.Got("/real")) != 0 {
+			t.Errorf("test messages left: %d mails, %d to WhatsApp, %d webhooks", mails.TotalAccepted(), meta.TotalAccepted(), len(hooks.Got("/real")))
 		}
 		if u, err := n.Admin.Usage(t.Context(), "acme", ""); err != nil || u.Total != 0 {
 			t.Errorf("test messages are counted: %+v, %v", u, err)
@@ -242,8 +242,8 @@ func TestTestKeys(t *testing.T) {
 			want := map[string]string{"whatsapp": "rejected", "email": "sent", "webhook": "delivered"}[channel]
 			n.AwaitStatus(n.Post(order), want)
 		}
-		if mails.Total() != 1 || meta.Total() != 0 || len(hooks.Got("/real")) != 1 {
-			t.Errorf("of a live key: %d mails, %d to WhatsApp, %d webhooks, want 1, 0 and 1", mails.Total(), meta.Total(), len(hooks.Got("/real")))
+		if mails.TotalAccepted() != 1 || meta.TotalAccepted() != 0 || len(hooks.Got("/real")) != 1 {
+			t.Errorf("of a live key: %d mails, %d to WhatsApp, %d webhooks, want 1, 0 and 1", mails.TotalAccepted(), meta.TotalAccepted(), len(hooks.Got("/real")))
 		}
 	})
 }

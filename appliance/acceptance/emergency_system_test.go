@@ -173,7 +173,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	p.sends("before-", 40)
 	appliancetest.AwaitDrained(t, operator)
 
-	pg.Stop(sinktest.Fast)
+	pg.Stop(sinktest.StopFast)
 	p.sees("status", "database_down")
 	p.sends("meanwhile-", 40)
 	ready := func() (status int, text string) {

@@ -21,12 +21,12 @@ import (
 func TestEndpoints(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		rules := sinktest.NewRules(t, 1).To("/gone", "410")
+		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
 		one, two := sinktest.NewWebhookReceiver(t, false, rules, "whsec_"), sinktest.NewWebhookReceiver(t, false, rules, "whsec_")
 		idOne, secretOne := n.AddEndpoint(one.URL() + "/one?key=1")
 		idTwo, secretTwo := n.AddEndpoint(two.URL() + "/two")
-		one.Trust(secretOne)
-		two.Trust(secretTwo)
+		one.AddSecret(secretOne)
+		two.AddSecret(secretTwo)
 		own, err := n.Admin.WebhookSecret(t.Context(), "acme")
 		must(t, "ask for the account's secret", err)
 		appliancetest.Endpoint[httpapi.EndpointView](n, "PATCH", "/"+idOne, map[string]any{"headers": map[string]any{"authorization": "Bearer 4711"}})
@@ -41,8 +41,8 @@ func TestEndpoints(t *testing.T) {
 			!strings.Contains(text, "#/to") {
 			t.Errorf("to no endpoint: %d %s", status, text)
 		}
-		if got := one.Calls()[0].Header.Get("Authorization"); got != "Bearer 4711" || two.Calls()[0].Header.Get("Authorization") != "" {
-			t.Errorf("the first one got the header %q, and the other one %v", got, two.Calls()[0].Header)
+		if got := one.Requests()[0].Header.Get("Authorization"); got != "Bearer 4711" || two.Requests()[0].Header.Get("Authorization") != "" {
+			t.Errorf("the first one got the header %q, and the other one %v", got, two.Requests()[0].Header)
 		}
 		if secretOne == secretTwo || own.Secret == secretOne {
 			t.Error("two have the same secret")
@@ -53,12 +53,12 @@ func TestEndpoints(t *testing.T) {
 			t.Errorf("rotated: %+v", rotated)
 		}
 		for _, good := range []string{rotated.Secret, secretOne} {
-			one.Trust(good)
+			one.AddSecret(good)
 			n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": idOne, "body": "{}"}), "delivered")
 		}
 
 		idGone, secret := n.AddEndpoint(two.URL() + "/gone")
-		two.Trust(secret)
+		two.AddSecret(secret)
 		refused := func(want string) {
 			t.Helper()
 			v := n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": idGone, "body": "{}"}), "failed")
@@ -82,7 +82,7 @@ func TestEndpoints(t *testing.T) {
 		}
 		appliancetest.Endpoint[httpapi.EndpointView](n, "POST", "/"+idGone+"/enable", nil)
 		n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": idGone, "body": "{}"}), "delivered")
-		if wrong := slices.Concat(one.Wrong(), two.Wrong()); len(wrong) > 0 {
+		if wrong := slices.Concat(one.Violations(), two.Violations()); len(wrong) > 0 {
 			t.Errorf("a real receiver would refuse: %q", wrong)
 		}
 	})
@@ -97,7 +97,7 @@ func TestEndpointMoves(t *testing.T) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks, withLongPauses)...)
 		r := sinktest.NewWebhookReceiver(t, false, nil)
 		moves, secret := n.AddEndpoint("http://127.0.0.1:1/moves")
-		r.Trust(secret)
+		r.AddSecret(secret)
 		ends, _ := n.AddEndpoint("http://127.0.0.1:1/ends")
 		waiting := map[string][]string{}
 		for _, to := range []string{moves, ends, moves, ends, moves, ends} {

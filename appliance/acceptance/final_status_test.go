@@ -87,7 +87,7 @@ func TestLifeOfMessages(t *testing.T) {
 			}
 		}
 
-		body := sinktest.HookBody(map[string]any{"id": "wamid.4", "status": "read", "timestamp": fmt.Sprint(time.Now().Unix())},
+		body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.4", "status": "read", "timestamp": fmt.Sprint(time.Now().Unix())},
 			map[string]any{"id": "wamid.4", "status": "delivered", "timestamp": fmt.Sprint(time.Now().Unix() - 1)},
 			map[string]any{"id": "wamid.unheard", "status": "delivered", "timestamp": fmt.Sprint(time.Now().Unix())})
 		sum := hmac.New(sha256.New, []byte("app secret"))
@@ -151,7 +151,7 @@ func TestRepeatedReportIsToldOnce(t *testing.T) {
 		}
 		report := func(status string) {
 			t.Helper()
-			body := sinktest.HookBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()}) // without a proof: Meta's name tells
+			body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()}) // without a proof: Meta's name tells
 			sum := hmac.New(sha256.New, []byte("app secret"))
 			sum.Write(body)
 			if code, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", "sha256="+hex.EncodeToString(sum.Sum(nil))); code != 200 {
@@ -188,7 +188,7 @@ func TestClusterCountsEndsOnce(t *testing.T) {
 	t.Parallel()
 	stores(t, func(t *testing.T, options ...appliancetest.Option) {
 		meta := freeWhatsApp(t, 1, nil)
-		meta.HoldUpdates()
+		meta.PauseUpdates()
 		c := appliancetest.StartCluster(t, 2, append(options, withWhatsApp(t, meta))...)
 		var ids []string
 		for i := range 4 {
@@ -203,12 +203,12 @@ func TestClusterCountsEndsOnce(t *testing.T) {
 		report := func(node uint16, i int, status string) {
 			t.Helper()
 			said := map[string]any{"id": c.Nodes[1].Show(ids[i]).ProviderID, "status": status,
-				"timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": meta.Callback(ids[i])}
+				"timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": meta.CallbackData(ids[i])}
 			if status == "failed" {
 				said["errors"] = []any{map[string]any{"code": 131026, "title": "Message undeliverable"}}
 			}
-			body := sinktest.HookBody(said)
-			if code, text := c.Nodes[node].Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HookSignature(sinktest.WhatsAppSecret, body)); code != 200 {
+			body := sinktest.WhatsAppStatusBody(said)
+			if code, text := c.Nodes[node].Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body)); code != 200 {
 				t.Fatalf("report: %d %s", code, text)
 			}
 		}
@@ -267,8 +267,8 @@ func TestNoReport(t *testing.T) {
 				t.Errorf("%s is given up before its time: %+v", r.ID, v)
 			}
 		}
-		body := sinktest.HookBody(map[string]any{"id": message.BareProviderID(old[0].ProviderID), "status": "delivered", "timestamp": strconv.FormatInt(time.Now().Unix(), 10)})
-		status, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HookSignature(sinktest.WhatsAppSecret, body))
+		body := sinktest.WhatsAppStatusBody(map[string]any{"id": message.BareProviderID(old[0].ProviderID), "status": "delivered", "timestamp": strconv.FormatInt(time.Now().Unix(), 10)})
+		status, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body))
 		if v := n.Show(old[0].ID.String()); status != 200 || v.Status != "sent" || !v.Final {
 			t.Errorf("after a late report (%d %s) it is %+v", status, text, v)
 		}

@@ -31,11 +31,11 @@ func loginCode(to string) map[string]any {
 // Good codes of the same account are sent immediately, and the operator is alerted.
 func TestLoginCodesPassBadNumbers(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		rules := sinktest.NewRules(t, 1)
+		rules := sinktest.NewFaultRules(t, 1)
 		n := appliancetest.Start(t, withWhatsApp(t, freeWhatsApp(t, 1, rules)))
 		var bad string
 		for i := range 40 {
-			rules.To(number(i), sinktest.GraphError(400, 100, 0))
+			rules.ForRecipient(number(i), sinktest.GraphError(400, 100, 0))
 			bad = n.Post(loginCode(number(i)))
 			good := ""
 			if i%5 == 4 {
@@ -57,7 +57,7 @@ func TestLoginCodesPassBadNumbers(t *testing.T) {
 // token has been revoked.
 func TestAlertWhenTheOnlyRecipientIsRejected(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		rules := sinktest.NewRules(t, 1).To(number(0), sinktest.GraphError(400, 100, 0))
+		rules := sinktest.NewFaultRules(t, 1).ForRecipient(number(0), sinktest.GraphError(400, 100, 0))
 		n := appliancetest.Start(t, withWhatsApp(t, freeWhatsApp(t, 1, rules)))
 		for range 5 {
 			n.Post(text(number(0)))

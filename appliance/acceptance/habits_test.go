@@ -20,15 +20,15 @@ import (
 	"forebay/sink/sinktest"
 )
 
-func lastMail(relay *sinktest.SMTP) sinktest.Mail {
-	all := relay.Latest()
+func lastMail(relay *sinktest.SMTPServer) sinktest.Email {
+	all := relay.RecentEmails()
 	return all[len(all)-1]
 }
 
 // TestRecipientsWithNames: a name shows in the mail, and everything else goes by the address.
 func TestRecipientsWithNames(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		relay := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withMail(relay))
 		const ann = "Ann Example <ann@example.org>"
 		order := mailTo(ann)
@@ -97,7 +97,7 @@ func TestInvoices(t *testing.T) {
 			_, _ = w.Write(large)
 		}))
 		defer files.Close()
-		relay := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withMail(relay))
 		invoice := func(field string, value any) map[string]any {
 			order := mailTo("ann@example.org")

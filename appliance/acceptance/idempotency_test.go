@@ -162,7 +162,7 @@ func TestPreferWait(t *testing.T) {
 		if up.Status != http.StatusCreated || up.State != "stored" || up.Applied != "wait=30" {
 			t.Fatalf("with the database up: %+v", up)
 		}
-		pg.Stop(sinktest.Fast)
+		pg.Stop(sinktest.StopFast)
 		down := ledger.Submit(n.Target(), appliancetest.Submission{Ref: "down", Body: "b", Wait: 1})
 		if down.Status != http.StatusAccepted || down.State != "accepted" || down.Took != time.Second {
 			t.Fatalf("with the database down: %+v", down)

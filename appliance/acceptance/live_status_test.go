@@ -93,7 +93,7 @@ func TestAlertsOfAnOutage(t *testing.T) {
 			t.Fatalf("%d %+v", status, a)
 		}
 		none(t, n.Admin, "database_down", "backlog_age")
-		pg.Stop(sinktest.Fast)
+		pg.Stop(sinktest.StopFast)
 		appliancetest.Eventually(t, time.Minute, "the alert acceptance_latency fires", func() bool {
 			n.Submit(`{"channel":"archive","body":"b"}`)
 			return fires(n.Admin, "acceptance_latency")

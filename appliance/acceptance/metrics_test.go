@@ -266,7 +266,7 @@ func TestStatusKeepsTheContract(t *testing.T) {
 		if got := lacking(read(n.OpsURL+"/status.json"), statusContract); len(got) == 0 {
 			t.Error("the control: nothing is lacking though no alert fires and the database is up")
 		}
-		pg.Stop(sinktest.Fast)
+		pg.Stop(sinktest.StopFast)
 		var missing []string
 		for deadline := time.Now().Add(time.Minute); ; {
 			if missing = lacking(read(n.OpsURL+"/status.json"), statusContract); len(missing) == 0 {

@@ -69,7 +69,7 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 		say := func(by, number, value string) {
 			t.Helper()
 			body := fmt.Appendf(nil, `{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{"metadata":{"phone_number_id":%q},%s}}]}]}`, number, value)
-			if status, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HookSignature(by+"-secret", body)); status != 200 {
+			if status, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(by+"-secret", body)); status != 200 {
 				t.Fatalf("%s says %s of %s: %d %s", by, value, number, status, text)
 			}
 		}

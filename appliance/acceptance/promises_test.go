@@ -217,7 +217,7 @@ func TestProperty21_CriticalFirst(t *testing.T) {
 			round++
 			// A first message tells the pipeline that the database is away: what is
 			// taken before it knows is not ordered with what comes later.
-			pg.Stop(sinktest.Fast)
+			pg.Stop(sinktest.StopFast)
 			blockers := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-first-", round), 1, slices.Repeat([]int{1}, 40), 0), 1)
 			appliancetest.Eventually(t, time.Minute, "the pipeline has met the outage", func() bool {
 				s, err := n.Admin.Status(context.Background())

@@ -157,7 +157,7 @@ func TestRelayWaitsOutsideATransaction(t *testing.T) {
 		}
 		stop()
 
-		a.pg.Stop(sinktest.Fast)
+		a.pg.Stop(sinktest.StopFast)
 		a.runRelay(a.node.URL)
 		time.Sleep(time.Second / 2) // the first round fails
 		a.pg.Start()

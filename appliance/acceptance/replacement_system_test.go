@@ -23,7 +23,7 @@ func TestDrainSaysWhatIsLeft(t *testing.T) {
 			t.Errorf("drain --wait: %v, want %q:\n%s", err, want, out)
 		}
 	}
-	pg.Stop(sinktest.Fast)
+	pg.Stop(sinktest.StopFast)
 	sendAll(appliancetest.NewLedger(), p.Target(), makeSubmissions("left-", 1, make([]int, 20), message.NumPriorities), 4)
 	drain(true, "20 accepted messages are left in the log")
 	pg.Start()

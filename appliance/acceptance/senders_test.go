@@ -18,8 +18,8 @@ import (
 // another customer's sender is down, whose mails wait for it. Nobody may use what isn't theirs.
 func TestSenders(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		first := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true}, nil, nil)
-		second := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
+		first := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true}, nil, nil)
+		second := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		relay := func(port int, change func(*config.Provider)) *config.Provider {
 			s := &config.Provider{Channel: "email", Email: email.Settings{Host: "127.0.0.1", Port: port, TLS: "none", From: "a@example.org", ReplyTo: "b@example.org", Connections: 4}}
 			change(s)
@@ -59,17 +59,17 @@ func TestSenders(t *testing.T) {
 		for range 50 {
 			ids = append(ids, n.Post(mail))
 		}
-		appliancetest.Eventually(t, time.Minute, "the mails go by the second sender", func() bool { return second.Total() >= len(ids) })
+		appliancetest.Eventually(t, time.Minute, "the mails go by the second sender", func() bool { return second.TotalAccepted() >= len(ids) })
 		for _, id := range ids {
 			n.AwaitStatus(id, "sent")
-			if second.Times(id) != 1 || first.Times(id) != 0 {
-				t.Errorf("%s went %d times by the second sender and %d times by the first", id, second.Times(id), first.Times(id))
+			if second.TimesAccepted(id) != 1 || first.TimesAccepted(id) != 0 {
+				t.Errorf("%s went %d times by the second sender and %d times by the first", id, second.TimesAccepted(id), first.TimesAccepted(id))
 			}
 		}
-		if text := second.Latest()[0].Text; !strings.Contains(text, "Reply-To: <b@example.org>") {
+		if text := second.RecentEmails()[0].Text; !strings.Contains(text, "Reply-To: <b@example.org>") {
 			t.Errorf("the sender's reply_to is not in %s", text)
 		}
-		if v := other.AwaitStatus(waits, "queued"); first.Times(waits)+second.Times(waits) != 0 {
+		if v := other.AwaitStatus(waits, "queued"); first.TimesAccepted(waits)+second.TimesAccepted(waits) != 0 {
 			t.Errorf("the other account's mail is %+v, want it to wait for its own sender", v)
 		}
 		mail["provider"] = "second"

@@ -122,7 +122,7 @@ const monoJSON = `namespace System.Text.Json
 // runExample runs a program until it has told that its message was accepted and, if it can hear of that, stored.
 func runExample(t *testing.T, command []string, file string, deaf bool, environment ...string) {
 	t.Helper()
-	port := strconv.Itoa(freeport.Number(t))
+	port := strconv.Itoa(freeport.Port(t))
 	hook := "http://127.0.0.1:" + port
 	run := exec.Command(command[0], append(command[1:], file)...)
 	run.Dir = filepath.Dir(file)

@@ -36,8 +36,8 @@ type gone struct {
 // is gone it has the part again, without a restart.
 func TestAStartNeedsNothingAuxiliary(t *testing.T) {
 	t.Parallel()
-	meta := sinktest.NewWhatsApp(t, 5, sinktest.NewRules(t, 5))
-	meta.EveryoneWrote()
+	meta := sinktest.NewWhatsAppServer(t, 5, sinktest.NewFaultRules(t, 5))
+	meta.OpenAllServiceWindows()
 	pg := sinktest.StartPostgres(t)
 	for name, c := range map[string]gone{
 		"the token of WhatsApp": {

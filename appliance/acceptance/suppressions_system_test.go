@@ -32,7 +32,7 @@ func TestDeliveryExamples(t *testing.T) {
 	must(t, "write the secret", os.WriteFile(secret, []byte("bounce secret\n"), 0o600))
 	files := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "an invoice") }))
 	defer files.Close()
-	relay, meta := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil), freeWhatsApp(t, 1, nil)
+	relay, meta := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil), freeWhatsApp(t, 1, nil)
 	n := appliancetest.Start(t, appliancetest.WithWebhooks, withMail(relay), withWhatsApp(t, meta), func(c *config.Config) { c.Channels.Bounces.SecretFile = secret })
 	first := n.Post(mailTo("carl@example.org"))
 	n.AwaitStatus(first, "sent")
@@ -55,7 +55,7 @@ func TestDeliveryExamples(t *testing.T) {
 		}
 	}
 	n.AwaitStatus(first, "undelivered")
-	if wrong := append(relay.Wrong(), meta.Wrong()...); sent < 4 || run != 2 || len(wrong) > 0 {
+	if wrong := append(relay.Violations(), meta.Violations()...); sent < 4 || run != 2 || len(wrong) > 0 {
 		t.Errorf("%d examples were sent, %d run; a real service would refuse %q", sent, run, wrong)
 	}
 }

@@ -15,7 +15,7 @@ import (
 )
 
 // withMail has a node send by a relay.
-func withMail(relay *sinktest.SMTP) appliancetest.Option {
+func withMail(relay *sinktest.SMTPServer) appliancetest.Option {
 	return func(c *config.Config) {
 		e := &c.Channels.Email
 		e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "Forebay <noreply@example.org>"
@@ -30,7 +30,7 @@ func mailTo(address string) map[string]any {
 // never goes, until the address is taken off it.
 func TestSuppressionList(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		relay := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, sinktest.NewRules(t, 1).First(1, "rcpt 550 5.1.1"), nil)
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1).First(1, "rcpt 550 5.1.1"), nil)
 		n := appliancetest.Start(t, withMail(relay))
 		n.AwaitStatus(n.Post(mailTo("nobody@example.org")), "failed")
 		if v := n.AwaitStatus(n.Post(mailTo("Nobody@example.org")), "suppressed"); !v.Final || v.Error.Code != "suppressed" || len(v.Attempts) > 0 {
@@ -53,8 +53,8 @@ func TestSuppressionList(t *testing.T) {
 			t.Errorf("take off the list: %d", status)
 		}
 		n.AwaitStatus(n.Post(mailTo("nobody@example.org")), "sent")
-		if relay.Total() != 1 {
-			t.Errorf("the relay took %d mails, want the last alone", relay.Total())
+		if relay.TotalAccepted() != 1 {
+			t.Errorf("the relay took %d mails, want the last alone", relay.TotalAccepted())
 		}
 	})
 }
@@ -68,8 +68,8 @@ func TestWhatsAppWishes(t *testing.T) {
 		hook := func(value string) {
 			t.Helper()
 			for _, person := range []int{1, 2} {
-				body := sinktest.HookWish(number(person)[1:], value)
-				if status, text := n.Ask(http.MethodPost, "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HookSignature(sinktest.WhatsAppSecret, body)); status != 200 {
+				body := sinktest.WhatsAppPreferenceBody(number(person)[1:], value)
+				if status, text := n.Ask(http.MethodPost, "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body)); status != 200 {
 					t.Fatalf("the hook says %d %s", status, text)
 				}
 			}
@@ -91,9 +91,9 @@ func TestWhatsAppWishes(t *testing.T) {
 }
 
 // returned is a delivery status notification about a mail of ours (RFC 3464).
-func returned(relay *sinktest.SMTP, id, address, status string) string {
+func returned(relay *sinktest.SMTPServer, id, address, status string) string {
 	sent := ""
-	for _, m := range relay.Latest() {
+	for _, m := range relay.RecentEmails() {
 		if strings.Contains(m.Text, id) {
 			sent = m.Text
 		}
@@ -136,7 +136,7 @@ MAIL
 // Who unsubscribes gets critical messages alone.
 func TestBounce(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		relay := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true}, nil, nil)
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		secret := filepath.Join(t.TempDir(), "secret")
 		must(t, "write the secret", os.WriteFile(secret, []byte("bounce secret\n"), 0o600))
 		n := appliancetest.Start(t, withMail(relay), func(c *config.Config) {
@@ -212,7 +212,7 @@ func TestBounce(t *testing.T) {
 		order = mailTo("bob@example.org")
 		order["unsubscribe"] = true
 		n.AwaitStatus(n.Post(order), "sent")
-		latest := relay.Latest()
+		latest := relay.RecentEmails()
 		m, err := mail.ReadMessage(strings.NewReader(latest[len(latest)-1].Text))
 		must(t, "read the mail", err)
 		link, ours := strings.CutPrefix(strings.Trim(m.Header.Get("List-Unsubscribe"), "<>"), "https://mail.example.org")

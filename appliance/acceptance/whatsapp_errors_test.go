@@ -77,7 +77,7 @@ func coversEveryRow(t *testing.T) {
 
 // messageErrors: what is about one message, all at the same time.
 func messageErrors(t *testing.T) {
-	rules := sinktest.NewRules(t, 1)
+	rules := sinktest.NewFaultRules(t, 1)
 	meta := freeWhatsApp(t, 1, rules)
 	n := appliancetest.Start(t, withWhatsApp(t, meta))
 	meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
@@ -92,16 +92,16 @@ func messageErrors(t *testing.T) {
 	sent := func(c graphCode, calls int, fault sinktest.Fault, status, attempts string) {
 		to := number(next)
 		next++
-		rules.FirstTo(to, calls, fault)
+		rules.FirstForRecipient(to, calls, fault)
 		all = append(all, expected{c.code, n.Post(text(to)), status, c.error, attempts})
 	}
 	for i, c := range graphRefused {
 		sent(c, 99, sinktest.GraphError([]int{400, 403, 500}[i%3], c.code, 0), "failed", "permanent_failure")
 	}
 	for _, c := range []graphCode{{131026, "recipient_unreachable"}, {131047, "window_closed"}, {131049, "recipient_unreachable"}, {131050, "opted_out"}} {
-		sent(c, 99, sinktest.GraphLater(c.code), "undelivered", "sent")
+		sent(c, 99, sinktest.GraphAsyncFailure(c.code), "undelivered", "sent")
 	}
-	sent(graphCode{132015, "template_error"}, 99, sinktest.FaultHeld, "queued", "sent") // reported later, and sent again
+	sent(graphCode{132015, "template_error"}, 99, sinktest.FaultHeldForAssessment, "queued", "sent") // reported later, and sent again
 	for i, c := range graphTransient {
 		sent(c, 2, sinktest.GraphError([]int{400, 500, 503}[i%3], c.code, 0), "went", "temporary_failure temporary_failure sent")
 	}
@@ -131,9 +131,9 @@ func messageErrors(t *testing.T) {
 		}
 	}
 	for _, id := range healthy {
-		appliancetest.Eventually(t, time.Minute, id+" arrives", func() bool { return meta.Times(id) > 0 })
-		if meta.Times(id) != 1 {
-			t.Errorf("%s had no fault and arrived %d times", id, meta.Times(id))
+		appliancetest.Eventually(t, time.Minute, id+" arrives", func() bool { return meta.TimesAccepted(id) > 0 })
+		if meta.TimesAccepted(id) != 1 {
+			t.Errorf("%s had no fault and arrived %d times", id, meta.TimesAccepted(id))
 		}
 	}
 }
@@ -141,12 +141,12 @@ func messageErrors(t *testing.T) {
 // slowErrors: what takes an operator or WhatsApp a while to mend is tried again after minutes. Nothing
 // else is refused here: that would hold these messages, too.
 func slowErrors(t *testing.T) {
-	rules := sinktest.NewRules(t, 1)
+	rules := sinktest.NewFaultRules(t, 1)
 	n := appliancetest.Start(t, withWhatsApp(t, freeWhatsApp(t, 1, rules)))
 	began := time.Now()
 	for i, c := range graphSlow {
 		to := number(i)
-		rules.FirstTo(to, 1, sinktest.GraphError(400, c.code, 0))
+		rules.FirstForRecipient(to, 1, sinktest.GraphError(400, c.code, 0))
 		id := n.Post(text(to))
 		var v appliancetest.View
 		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("code %d has been answered", c.code), func() bool {
@@ -165,11 +165,11 @@ func slowErrors(t *testing.T) {
 // unclearErrors checks that a message is retried after an unclassified error, and that an alert fires
 // when all messages get such errors.
 func unclearErrors(t *testing.T) {
-	rules := sinktest.NewRules(t, 1)
+	rules := sinktest.NewFaultRules(t, 1)
 	meta := freeWhatsApp(t, 1, rules)
 	n := appliancetest.Start(t, withWhatsApp(t, meta))
 	refused := func(i int, c graphCode) string {
-		rules.FirstTo(number(i), 99, sinktest.GraphError([]int{400, 403}[i%2], c.code, 0))
+		rules.FirstForRecipient(number(i), 99, sinktest.GraphError([]int{400, 403}[i%2], c.code, 0))
 		return n.Post(text(number(i)))
 	}
 	for i, c := range append([]graphCode{{200, "channel_auth"}, {299, "channel_auth"}}, graphUnclear...) {
@@ -202,15 +202,15 @@ func unclearErrors(t *testing.T) {
 
 // throttleErrors: too many for the number, the recipient, the account.
 func throttleErrors(t *testing.T) {
-	rules := sinktest.NewRules(t, 1)
+	rules := sinktest.NewFaultRules(t, 1)
 	meta := freeWhatsApp(t, 1, rules)
 	n := appliancetest.Start(t, withWhatsApp(t, meta))
 	held := func(to string, fault sinktest.Fault, code string) (id string, v appliancetest.View) {
 		t.Helper()
-		rules.FirstTo(to, 1, fault)
+		rules.FirstForRecipient(to, 1, fault)
 		id = n.Post(text(to))
 		appliancetest.Eventually(t, time.Minute, string(fault)+" holds it", func() bool { v = n.Show(id); return v.Hold == "throttled" && v.Error.Code != "" })
-		if v.Status != "queued" || v.Error.Code != code || rules.Met(fault) == 0 {
+		if v.Status != "queued" || v.Error.Code != code || rules.Hits(fault) == 0 {
 			t.Errorf("%s: %+v", fault, v)
 		}
 		return id, v
@@ -224,31 +224,31 @@ func throttleErrors(t *testing.T) {
 				t.Errorf("%s: attempts %+v, want throttled ones and one that went", id, v.Attempts)
 			}
 		}
-		if meta.Times(id) != 1 {
-			t.Errorf("%s arrived %d times", id, meta.Times(id))
+		if meta.TimesAccepted(id) != 1 {
+			t.Errorf("%s arrived %d times", id, meta.TimesAccepted(id))
 		}
 	}
 	// The pair: its recipient waits, the others do not.
-	id, _ := held(number(1), sinktest.GraphErrorAfter(429, 131056, retryAfterSeconds), "recipient_rate_limited")
+	id, _ := held(number(1), sinktest.GraphErrorWithRetryAfter(429, 131056, retryAfterSeconds), "recipient_rate_limited")
 	other := n.Post(text(number(2)))
 	arrives(other)
-	if meta.Times(id) != 0 {
+	if meta.TimesAccepted(id) != 0 {
 		t.Error("the recipient's pause was none, or held the others up")
 	}
 	second := n.Post(text(number(1)))
 	arrives(id)
 	arrives(second)
 	// The number: as long as only one message was told so, the others go on.
-	id, _ = held(number(3), sinktest.GraphErrorAfter(400, 130429, retryAfterSeconds), "channel_rate_limited")
+	id, _ = held(number(3), sinktest.GraphErrorWithRetryAfter(400, 130429, retryAfterSeconds), "channel_rate_limited")
 	arrives(n.Post(text(number(4))))
-	if meta.Times(id) != 0 {
+	if meta.TimesAccepted(id) != 0 {
 		t.Error("the message did not wait as long as WhatsApp asked")
 	}
 	arrives(id)
 	// The same by other names.
 	for i, c := range graphPace[1:] {
 		to := number(10 + i)
-		rules.FirstTo(to, 1, sinktest.GraphError([]int{400, 429}[i%2], c.code, 0))
+		rules.FirstForRecipient(to, 1, sinktest.GraphError([]int{400, 429}[i%2], c.code, 0))
 		arrives(n.Post(text(to)))
 	}
 }
@@ -259,7 +259,7 @@ const retryAfterSeconds = 4
 // stopErrors: nothing goes until an operator has acted, no attempt is used up, and
 // a reload is enough to go on.
 func stopErrors(t *testing.T) {
-	rules := sinktest.NewRules(t, 1)
+	rules := sinktest.NewFaultRules(t, 1)
 	meta := freeWhatsApp(t, 1, rules)
 	token := filepath.Join(t.TempDir(), "token")
 	must(t, "write the token", os.WriteFile(token, []byte(sinktest.WhatsAppToken), 0o600))
@@ -272,7 +272,7 @@ func stopErrors(t *testing.T) {
 		if c.code == -100 {
 			fault = sinktest.GraphError(400, 100, 33) // the phone number's id is wrong
 		}
-		rules.FirstTo(to, 1, fault)
+		rules.FirstForRecipient(to, 1, fault)
 		id := n.Post(text(to))
 		appliancetest.Eventually(t, time.Minute, string(fault)+" stops the channel", func() bool { return n.Show(id).Hold == "channel_stopped" })
 		other := n.Post(text(number(2*i + 1)))
@@ -280,15 +280,15 @@ func stopErrors(t *testing.T) {
 			appliancetest.Seldom(t, time.Minute, "the alert channel_stopped fires", func() bool { return fires(n.Admin, "channel_stopped") })
 			wantReadiness(t, n, 200, "degraded")
 		}
-		if v := n.Show(id); v.Status != "queued" || len(v.Attempts) != 0 || meta.Times(id) != 0 || meta.Times(other) != 0 {
-			t.Errorf("%s: %+v, another message arrived %d times", fault, v, meta.Times(other))
+		if v := n.Show(id); v.Status != "queued" || len(v.Attempts) != 0 || meta.TimesAccepted(id) != 0 || meta.TimesAccepted(other) != 0 {
+			t.Errorf("%s: %+v, another message arrived %d times", fault, v, meta.TimesAccepted(other))
 		}
 		_, err := n.Admin.ReloadConfig(context.Background())
 		must(t, "reload", err)
 		for _, id := range []string{id, other} {
 			v := n.AwaitStatus(id, "sent")
-			if len(v.Attempts) != 1 || v.Attempts[0].N != 1 || meta.Times(id) != 1 {
-				t.Errorf("%s: %+v, arrived %d times", fault, v, meta.Times(id))
+			if len(v.Attempts) != 1 || v.Attempts[0].N != 1 || meta.TimesAccepted(id) != 1 {
+				t.Errorf("%s: %+v, arrived %d times", fault, v, meta.TimesAccepted(id))
 			}
 			ids = append(ids, id)
 		}

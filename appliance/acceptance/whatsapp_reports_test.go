@@ -19,7 +19,7 @@ import (
 )
 
 // withWhatsApp makes a node send to the stand-in and take its updates.
-func withWhatsApp(t *testing.T, meta *sinktest.WhatsApp) appliancetest.Option {
+func withWhatsApp(t *testing.T, meta *sinktest.WhatsAppServer) appliancetest.Option {
 	dir := t.TempDir()
 	for name, text := range map[string]string{"token": sinktest.WhatsAppToken, "app": sinktest.WhatsAppSecret} {
 		must(t, "write a secret", os.WriteFile(filepath.Join(dir, name), []byte(text+"\n"), 0o600))
@@ -34,10 +34,10 @@ func withWhatsApp(t *testing.T, meta *sinktest.WhatsApp) appliancetest.Option {
 }
 
 // freeWhatsApp is a stand-in that limits nobody.
-func freeWhatsApp(t *testing.T, seed uint64, rules *sinktest.Rules) *sinktest.WhatsApp {
-	meta := sinktest.NewWhatsApp(t, seed, rules)
-	meta.EveryoneWrote()
-	meta.SetPace(time.Second/10_000, 10_000)
+func freeWhatsApp(t *testing.T, seed uint64, rules *sinktest.FaultRules) *sinktest.WhatsAppServer {
+	meta := sinktest.NewWhatsAppServer(t, seed, rules)
+	meta.OpenAllServiceWindows()
+	meta.SetRate(time.Second/10_000, 10_000)
 	return meta
 }
 
@@ -57,16 +57,16 @@ func TestStatusReports(t *testing.T) {
 func testStatusReports(t *testing.T, options ...appliancetest.Option) {
 	messages := testenv.Rounds(40, 120)
 	seed := testenv.Seed(t)
-	rules := sinktest.NewRules(t, seed)
+	rules := sinktest.NewFaultRules(t, seed)
 	for i := range messages {
 		if i%10 == 0 { // once: each time costs the 30 s in which the message may be reported
-			rules.FirstTo(number(i), 1, sinktest.FaultCut)
+			rules.FirstForRecipient(number(i), 1, sinktest.FaultDropAfterAccept)
 		}
 	}
-	rules.Chance(0.3, sinktest.FaultEarly).Chance(0.1, sinktest.FaultNoID)
+	rules.WithProbability(0.3, sinktest.FaultUpdatesBeforeResponse).WithProbability(0.1, sinktest.FaultNoID)
 	meta := freeWhatsApp(t, seed, rules)
-	meta.HoldUpdates()
-	meta.FailLater(0.2)
+	meta.PauseUpdates()
+	meta.SetAsyncFailureRate(0.2)
 	n := appliancetest.Start(t, append(options, withWhatsApp(t, meta))...)
 	meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
 	feed := n.Events()
@@ -81,14 +81,14 @@ func testStatusReports(t *testing.T, options ...appliancetest.Option) {
 		})
 	}
 	forge(t, n, meta, ids)
-	posted := meta.PostHeld(40)
-	if early := rules.Met(sinktest.FaultEarly); early == 0 || posted == 0 || rules.Met(sinktest.FaultCut) == 0 {
-		t.Fatalf("%d early, %d late updates, %d cut answers: nothing is proved", early, posted, rules.Met(sinktest.FaultCut))
+	posted := meta.PostPendingUpdates(40)
+	if early := rules.Hits(sinktest.FaultUpdatesBeforeResponse); early == 0 || posted == 0 || rules.Hits(sinktest.FaultDropAfterAccept) == 0 {
+		t.Fatalf("%d early, %d late updates, %d cut answers: nothing is proved", early, posted, rules.Hits(sinktest.FaultDropAfterAccept))
 	}
 	for _, id := range ids {
-		appliancetest.Eventually(t, time.Minute, id+" is "+strings.Join(meta.Fates(id), " or "), func() bool { return fated(t, n, meta, id) })
+		appliancetest.Eventually(t, time.Minute, id+" is "+strings.Join(meta.FinalStatuses(id), " or "), func() bool { return fated(t, n, meta, id) })
 	}
-	ledger(t, meta, ids, rules.Met(sinktest.FaultCut))
+	ledger(t, meta, ids, rules.Hits(sinktest.FaultDropAfterAccept))
 	appliancetest.AwaitDrained(t, n.Admin)
 	final := 0
 	for _, id := range ids {
@@ -99,12 +99,12 @@ func testStatusReports(t *testing.T, options ...appliancetest.Option) {
 	if got := n.Metric(`forebay_messages_final_total{channel="whatsapp"`); got != float64(final) || final == 0 {
 		t.Errorf("the metric counts %v ends, and %d messages have ended", got, final)
 	}
-	t.Logf("%d updates late, %d messages early", posted, rules.Met(sinktest.FaultEarly))
+	t.Logf("%d updates late, %d messages early", posted, rules.Hits(sinktest.FaultUpdatesBeforeResponse))
 	for _, id := range ids {
 		toldInOrder(t, feed, id, n.Show(id).Status)
 	}
-	if meta.Unposted() > 0 {
-		t.Errorf("the hook did not take %d updates", meta.Unposted())
+	if meta.UnackedUpdates() > 0 {
+		t.Errorf("the hook did not take %d updates", meta.UnackedUpdates())
 	}
 	key := n.Key
 	n = n.Restart()
@@ -115,16 +115,16 @@ func testStatusReports(t *testing.T, options ...appliancetest.Option) {
 	})
 	for _, id := range ids {
 		if !fated(t, n, meta, id) {
-			t.Errorf("after a restart %s is %s, want %v", id, n.Show(id).Status, meta.Fates(id))
+			t.Errorf("after a restart %s is %s, want %v", id, n.Show(id).Status, meta.FinalStatuses(id))
 		}
 	}
 }
 
 // fated reports whether a message is what became of it. One that was sent twice
 // may have come to either end.
-func fated(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsApp, id string) bool {
+func fated(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsAppServer, id string) bool {
 	status := n.Show(id).Status
-	for _, fate := range meta.Fates(id) {
+	for _, fate := range meta.FinalStatuses(id) {
 		if status == fate {
 			return true
 		}
@@ -133,23 +133,23 @@ func fated(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsApp, id stri
 }
 
 // ledger holds what the stand-in has taken against what was accepted.
-func ledger(t *testing.T, meta *sinktest.WhatsApp, ids []string, cuts int) {
+func ledger(t *testing.T, meta *sinktest.WhatsAppServer, ids []string, cuts int) {
 	t.Helper()
 	for _, id := range ids {
-		if meta.Times(id) == 0 {
+		if meta.TimesAccepted(id) == 0 {
 			t.Errorf("%s never arrived", id)
 		}
 	}
-	if extra := meta.Total() - len(ids); extra > cuts || len(meta.All()) != len(ids) {
-		t.Errorf("%d messages of %d arrived, %d times more than once, and %d answers were cut", len(meta.All()), len(ids), extra, cuts)
+	if extra := meta.TotalAccepted() - len(ids); extra > cuts || len(meta.AcceptedCounts()) != len(ids) {
+		t.Errorf("%d messages of %d arrived, %d times more than once, and %d answers were cut", len(meta.AcceptedCounts()), len(ids), extra, cuts)
 	}
-	if wrong := meta.Wrong(); len(wrong) > 0 {
+	if wrong := meta.Violations(); len(wrong) > 0 {
 		t.Errorf("the real service would refuse: %q", wrong)
 	}
 }
 
 // forge posts updates that are not Meta's: each is refused, and changes nothing.
-func forge(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsApp, ids []string) {
+func forge(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsAppServer, ids []string) {
 	t.Helper()
 	id := ""
 	for _, candidate := range ids {
@@ -160,9 +160,9 @@ func forge(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsApp, ids []s
 	if id == "" {
 		t.Fatal("no message waits for its report: nothing is proved")
 	}
-	body := sinktest.HookBody(map[string]any{"id": "wamid.forged", "status": "read", "timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": meta.Callback(id)})
-	good := sinktest.HookSignature(sinktest.WhatsAppSecret, body)
-	for what, signature := range map[string]string{"of another secret": sinktest.HookSignature("another", body), "of another body": sinktest.HookSignature(sinktest.WhatsAppSecret, body[1:]),
+	body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.forged", "status": "read", "timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": meta.CallbackData(id)})
+	good := sinktest.HubSignature(sinktest.WhatsAppSecret, body)
+	for what, signature := range map[string]string{"of another secret": sinktest.HubSignature("another", body), "of another body": sinktest.HubSignature(sinktest.WhatsAppSecret, body[1:]),
 		"cut short": good[:len(good)-2], "without its name": strings.TrimPrefix(good, "sha256="), "none": ""} {
 		if status, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", signature); status != 403 {
 			t.Errorf("a signature %s: %d %s, want 403", what, status, text)
@@ -175,7 +175,7 @@ func forge(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsApp, ids []s
 
 // reportsCluster is two nodes that send to the stand-in; what it reports goes to the
 // second.
-func reportsCluster(t *testing.T, w world, meta *sinktest.WhatsApp, more appliancetest.Option) *appliancetest.Cluster {
+func reportsCluster(t *testing.T, w world, meta *sinktest.WhatsAppServer, more appliancetest.Option) *appliancetest.Cluster {
 	options := []appliancetest.Option{withWhatsApp(t, meta), more}
 	if w.pg != nil {
 		options = append(options, appliancetest.WithPostgres(w.pg.URL()))
@@ -194,12 +194,12 @@ func TestClusterReportsReachTheSender(t *testing.T) {
 	simulateWorlds(t, func(t *testing.T, w world, _ ...appliancetest.Option) {
 		const messages = 30
 		seed := testenv.Seed(t)
-		rules := sinktest.NewRules(t, seed)
+		rules := sinktest.NewFaultRules(t, seed)
 		for i := range messages {
-			rules.FirstTo(number(i), 1, []sinktest.Fault{sinktest.FaultToldCut, sinktest.FaultCut}[i%2])
+			rules.FirstForRecipient(number(i), 1, []sinktest.Fault{sinktest.FaultUpdatesThenDrop, sinktest.FaultDropAfterAccept}[i%2])
 		}
 		meta := freeWhatsApp(t, seed, rules)
-		meta.HoldUpdates()
+		meta.PauseUpdates()
 		c := reportsCluster(t, w, meta, func(*config.Config) {})
 		var ids []string
 		for i := range messages {
@@ -209,20 +209,20 @@ func TestClusterReportsReachTheSender(t *testing.T) {
 			if i%2 == 0 {
 				continue
 			}
-			appliancetest.Eventually(t, time.Minute, id+" is sent again", func() bool { return meta.Times(id) == 2 })
+			appliancetest.Eventually(t, time.Minute, id+" is sent again", func() bool { return meta.TimesAccepted(id) == 2 })
 		}
-		if told, untold := rules.Met(sinktest.FaultToldCut), rules.Met(sinktest.FaultCut); told != messages/2 || untold != messages/2 {
+		if told, untold := rules.Hits(sinktest.FaultUpdatesThenDrop), rules.Hits(sinktest.FaultDropAfterAccept); told != messages/2 || untold != messages/2 {
 			t.Fatalf("%d reports before a cut answer, %d cut answers without: nothing is proved", told, untold)
 		}
-		if meta.PostHeld(40) == 0 || meta.Unposted() > 0 {
-			t.Errorf("the hook did not take %d updates", meta.Unposted())
+		if meta.PostPendingUpdates(40) == 0 || meta.UnackedUpdates() > 0 {
+			t.Errorf("the hook did not take %d updates", meta.UnackedUpdates())
 		}
 		for i, id := range ids {
 			for _, n := range c.Nodes {
 				appliancetest.Eventually(t, time.Minute, id+" is what was reported of it", func() bool { return fated(t, n, meta, id) })
 			}
-			if i%2 == 0 && meta.Times(id) != 1 {
-				t.Errorf("%s was sent %d times, though node 2 had a report of it before its answer was lost", id, meta.Times(id))
+			if i%2 == 0 && meta.TimesAccepted(id) != 1 {
+				t.Errorf("%s was sent %d times, though node 2 had a report of it before its answer was lost", id, meta.TimesAccepted(id))
 			}
 		}
 		appliancetest.AwaitDrained(t, c.Nodes[1].Admin)
@@ -238,9 +238,9 @@ func TestClusterReportWhileItsNodeIsAway(t *testing.T) {
 	simulateWorlds(t, func(t *testing.T, w world, _ ...appliancetest.Option) {
 		const messages = 5 // a service that answers none is soon called less and less
 		seed := testenv.Seed(t)
-		rules := sinktest.NewRules(t, seed).First(messages, sinktest.FaultCut)
+		rules := sinktest.NewFaultRules(t, seed).First(messages, sinktest.FaultDropAfterAccept)
 		meta := freeWhatsApp(t, seed, rules)
-		meta.HoldUpdates()
+		meta.PauseUpdates()
 		c := reportsCluster(t, w, meta, func(c *config.Config) {
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 5*time.Minute, 5*time.Minute // the node is back before that
 		})
@@ -248,31 +248,31 @@ func TestClusterReportWhileItsNodeIsAway(t *testing.T) {
 		for i := range messages {
 			ids = append(ids, c.Nodes[1].Post(text(number(i))))
 		}
-		appliancetest.Eventually(t, time.Minute, "all answers are cut", func() bool { return rules.Met(sinktest.FaultCut) == messages })
+		appliancetest.Eventually(t, time.Minute, "all answers are cut", func() bool { return rules.Hits(sinktest.FaultDropAfterAccept) == messages })
 		c.Stop(1)
 		var again []string
 		for _, id := range ids {
-			if meta.Times(id) == 1 {
+			if meta.TimesAccepted(id) == 1 {
 				again = append(again, id)
 			}
 		}
-		posted := meta.PostHeld(40)
+		posted := meta.PostPendingUpdates(40)
 		refused := 0
 		if w.pg == nil {
 			refused = posted
 		}
-		if posted == 0 || meta.Unposted() != refused || len(again) == 0 {
-			t.Fatalf("%d updates, of which %d were not taken, want %d; %d messages wait to be sent again: nothing is proved", posted, meta.Unposted(), refused, len(again))
+		if posted == 0 || meta.UnackedUpdates() != refused || len(again) == 0 {
+			t.Fatalf("%d updates, of which %d were not taken, want %d; %d messages wait to be sent again: nothing is proved", posted, meta.UnackedUpdates(), refused, len(again))
 		}
 		c.Start(1)
 		appliancetest.AwaitDrained(t, c.Nodes[1].Admin)
-		meta.PostRefused()
-		if meta.Unposted() > 0 {
-			t.Errorf("%d updates were not taken once the node was back", meta.Unposted())
+		meta.RetryUnackedUpdates()
+		if meta.UnackedUpdates() > 0 {
+			t.Errorf("%d updates were not taken once the node was back", meta.UnackedUpdates())
 		}
 		for _, id := range again {
-			if meta.Times(id) != 1 || !fated(t, c.Nodes[1], meta, id) || !fated(t, c.Nodes[2], meta, id) {
-				t.Errorf("%s was sent %d times and is %s, want once and %v", id, meta.Times(id), c.Nodes[1].Show(id).Status, meta.Fates(id))
+			if meta.TimesAccepted(id) != 1 || !fated(t, c.Nodes[1], meta, id) || !fated(t, c.Nodes[2], meta, id) {
+				t.Errorf("%s was sent %d times and is %s, want once and %v", id, meta.TimesAccepted(id), c.Nodes[1].Show(id).Status, meta.FinalStatuses(id))
 			}
 		}
 		t.Logf("%d of %d messages waited to be sent again when their reports came", len(again), messages)
@@ -285,7 +285,7 @@ func TestClusterSharesThePace(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const perSecond, each = 40, 80
 		meta := freeWhatsApp(t, 1, nil)
-		meta.SetPace(time.Second/perSecond, perSecond) // a burst of one second, as Meta has
+		meta.SetRate(time.Second/perSecond, perSecond) // a burst of one second, as Meta has
 		c := appliancetest.StartCluster(t, 2, withWhatsApp(t, meta), func(c *config.Config) { c.Channels.WhatsApp.MessagesPerSecond = perSecond })
 		for _, n := range c.Nodes {
 			appliancetest.Eventually(t, time.Minute, "the nodes reach each other", func() bool {
@@ -300,13 +300,13 @@ func TestClusterSharesThePace(t *testing.T) {
 				n.Post(text(number(2*i + int(node))))
 			}
 		}
-		appliancetest.Eventually(t, time.Minute, "all are sent", func() bool { return meta.Total() == 2*each })
+		appliancetest.Eventually(t, time.Minute, "all are sent", func() bool { return meta.TotalAccepted() == 2*each })
 		// Each node has half of the rate. Eventually looks every 50 ms.
 		const want, tolerance = 2 * each * time.Second / perSecond, 100 * time.Millisecond
 		if took := time.Since(start); (took - want).Abs() > tolerance {
 			t.Errorf("%d messages took %v, want %v at %d a second", 2*each, took, want, perSecond)
 		}
-		if refused := meta.Limited(130429); refused > 0 {
+		if refused := meta.LimitRejections(130429); refused > 0 {
 			t.Errorf("the provider refused %d messages as too many", refused)
 		}
 	})

@@ -86,7 +86,7 @@ type Neighbourhood struct {
 	*Node
 	good, greedy Target
 	hooks, dead  *sinktest.WebhookReceiver
-	relay        *sinktest.SMTP
+	relay        *sinktest.SMTPServer
 	others       int
 	running      sync.WaitGroup
 }
@@ -94,12 +94,12 @@ type Neighbourhood struct {
 // NewNeighbourhood starts one.
 func NewNeighbourhood(tb testing.TB) *Neighbourhood {
 	tb.Helper()
-	rules := sinktest.NewRules(tb, 1)
+	rules := sinktest.NewFaultRules(tb, 1)
 	for n := range refusedRecipients {
-		rules.To(refusedRecipient(n), "rcpt 550 5.1.1")
+		rules.ForRecipient(refusedRecipient(n), "rcpt 550 5.1.1")
 	}
-	h := &Neighbourhood{relay: sinktest.NewSMTP(tb, sinktest.SMTPOptions{Plain: true, NoAuth: true}, rules, sinktest.NewRules(tb, 1)),
-		dead: sinktest.NewWebhookReceiver(tb, false, sinktest.NewRules(tb, 1).Every(1, sinktest.FaultHang))}
+	h := &Neighbourhood{relay: sinktest.NewSMTPServer(tb, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, rules, sinktest.NewFaultRules(tb, 1)),
+		dead: sinktest.NewWebhookReceiver(tb, false, sinktest.NewFaultRules(tb, 1).EveryNth(1, sinktest.FaultHang))}
 	h.Node = Start(tb, func(c *config.Config) {
 		c.HTTP.MaxConnections = neighbourConnections
 		c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}, true
@@ -140,9 +140,9 @@ func (h *Neighbourhood) Beside(
 // arrived, and says how long it took.
 func (h *Neighbourhood) post(priority string, mail bool) (arrival func() time.Duration) {
 	h.tb.Helper()
-	m, times := map[string]any{"channel": "webhook", "to": h.hooks.URL() + "/x", "body": "x", "priority": priority}, h.hooks.Times
+	m, times := map[string]any{"channel": "webhook", "to": h.hooks.URL() + "/x", "body": "x", "priority": priority}, h.hooks.TimesAccepted
 	if mail {
-		m, times = map[string]any{"channel": "email", "to": "someone@example.com", "subject": "s", "body": "x", "priority": priority}, h.relay.Times
+		m, times = map[string]any{"channel": "email", "to": "someone@example.com", "subject": "s", "body": "x", "priority": priority}, h.relay.TimesAccepted
 	}
 	start := time.Now()
 	id := h.Post(m)

@@ -18,8 +18,8 @@ func TestHostileBodies(t *testing.T) {
 		PeekPriority(b)
 		Decode(b, new(message.Message), all, time.Now())
 	}
-	hostile.Bounded(t, nil, read)
-	hostile.Bounded(t, func(text string) []byte {
+	hostile.CheckLinearTime(t, nil, read)
+	hostile.CheckLinearTime(t, func(text string) []byte {
 		return []byte(`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"a","language":"en","components":` + text + `}}`)
 	}, read)
 }

@@ -48,7 +48,7 @@ func embeddedOpener(t *testing.T) opener {
 			if store, err = embedded.Open(embedded.Config{Dir: t.TempDir(), Node: 7, Hooks: hooks, Settings: sink.Settings{IdempotencyTTL: time.Hour}}); err != nil {
 				t.Fatal(err)
 			}
-			sinktest.Start(t, store)
+			sinktest.StartStore(t, store)
 		}
 		return store
 	}
@@ -63,7 +63,7 @@ func postgresOpener(t *testing.T) opener {
 		if err != nil {
 			t.Fatal(err)
 		}
-		sinktest.Start(t, store)
+		sinktest.StartStore(t, store)
 		return store
 	}
 }

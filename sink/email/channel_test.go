@@ -64,11 +64,11 @@ func TestWhatRelaysSay(t *testing.T) {
 		{"", "data 554", "unclassified_failure", "invalid_content", true, 0, 1},
 		{"", "data 552 5.3.4", "permanent_failure", "too_large", true, 0, 1},
 		{"", "data 554 5.6.0", "permanent_failure", "invalid_content", true, 0, 1},
-		{"", sinktest.FaultCutRcpt, "temporary_failure", "channel_unavailable", false, 0, 2},
-		{"", sinktest.FaultCutBody, "temporary_failure", "channel_unavailable", false, 0, 2},
-		{"", sinktest.FaultCutDot, "unknown", "channel_unavailable", false, 1, 2},
-		{"", sinktest.FaultHangDot, "unknown", "channel_timeout", false, 1, 2},
-		{"", sinktest.FaultBye, "sent", "", false, 1, 2},
+		{"", sinktest.FaultDropAtRcpt, "temporary_failure", "channel_unavailable", false, 0, 2},
+		{"", sinktest.FaultDropInBody, "temporary_failure", "channel_unavailable", false, 0, 2},
+		{"", sinktest.FaultDropAfterData, "unknown", "channel_unavailable", false, 1, 2},
+		{"", sinktest.FaultHangAfterData, "unknown", "channel_timeout", false, 1, 2},
+		{"", sinktest.FaultDropAfterReply, "sent", "", false, 1, 2},
 		{"greet 421", "", "temporary_failure", "channel_unavailable", false, 0, 2},
 		{"greet 554", "", "channel_stopped", "channel_auth", true, 0, 2},
 		{"auth 535 5.7.8", "", "channel_stopped", "channel_auth", true, 0, 2},
@@ -76,22 +76,22 @@ func TestWhatRelaysSay(t *testing.T) {
 		{"mail 550 5.1.8", "", "unclassified_failure", "channel_auth", true, 0, 2},
 		{"mail 550 5.7.1", "", "unclassified_failure", "channel_auth", true, 0, 2},
 		{"mail 452 4.3.1", "", "temporary_failure", "channel_unavailable", true, 0, 2},
-		{sinktest.FaultHangHelo, "", "temporary_failure", "channel_timeout", false, 0, 2},
+		{sinktest.FaultHangAtHelo, "", "temporary_failure", "channel_timeout", false, 0, 2},
 	} {
 		t.Run(fmt.Sprint(test.connection, test.mail), func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				rules, connections := sinktest.NewRules(t, 1), sinktest.NewRules(t, 1)
+				rules, connections := sinktest.NewFaultRules(t, 1), sinktest.NewFaultRules(t, 1)
 				if test.mail != "" {
 					rules.First(1, test.mail)
 				}
 				if test.connection != "" {
 					connections.First(1, test.connection)
 				}
-				s := sinktest.NewSMTP(t, sinktest.SMTPOptions{}, rules, connections)
+				s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, rules, connections)
 				c := newChannel(t, configOf(s))
 				d := delivery(1, to)
-				if test.mail == sinktest.FaultCutBody {
+				if test.mail == sinktest.FaultDropInBody {
 					d.Record.Body = strings.Repeat("much text ", 1_600_000) // more than sockets hold
 				}
 				const limit = time.Minute
@@ -113,19 +113,19 @@ func TestWhatRelaysSay(t *testing.T) {
 				if err != nil && (fault.Cause == nil || strings.Contains(err.Error(), to)) {
 					t.Errorf("operators see no cause, or the recipient: %v", err)
 				}
-				if n := s.Times(d.Record.ID.String()); n != test.taken {
+				if n := s.TimesAccepted(d.Record.ID.String()); n != test.taken {
 					t.Errorf("the relay took the mail %d times, want %d", n, test.taken)
 				}
-				if met := rules.Met(test.mail) + connections.Met(test.connection); test.mail+test.connection != "" && met != 1 {
+				if met := rules.Hits(test.mail) + connections.Hits(test.connection); test.mail+test.connection != "" && met != 1 {
 					t.Errorf("the fault was met %d times", met)
 				}
 				if _, err := c.Send(t.Context(), delivery(2, to)); err != nil {
 					t.Errorf("the next mail: %v", err)
 				}
-				if s.Dialled() != test.again {
-					t.Errorf("%d connections, want %d", s.Dialled(), test.again)
+				if s.ConnectionCount() != test.again {
+					t.Errorf("%d connections, want %d", s.ConnectionCount(), test.again)
 				}
-				if wrong := s.Wrong(); len(wrong) > 0 {
+				if wrong := s.Violations(); len(wrong) > 0 {
 					t.Errorf("a real relay would refuse: %q", wrong)
 				}
 			})
@@ -140,19 +140,19 @@ func TestWaysToConnect(t *testing.T) {
 		want   string
 	}{
 		"starttls":             {sinktest.SMTPOptions{}, func(c *Config) {}, "sent"},
-		"implicit":             {sinktest.SMTPOptions{Implicit: true}, func(c *Config) { c.TLS = TLSImplicit }, "sent"},
-		"none on loopback":     {sinktest.SMTPOptions{Plain: true}, func(c *Config) { c.TLS = TLSNone }, "sent"},
+		"implicit":             {sinktest.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS = TLSImplicit }, "sent"},
+		"none on loopback":     {sinktest.SMTPOptions{NoTLS: true}, func(c *Config) { c.TLS = TLSNone }, "sent"},
 		"no login":             {sinktest.SMTPOptions{NoAuth: true}, func(c *Config) { c.Username = "" }, "sent"},
-		"starttls not offered": {sinktest.SMTPOptions{Plain: true}, func(c *Config) {}, "channel_stopped"},
+		"starttls not offered": {sinktest.SMTPOptions{NoTLS: true}, func(c *Config) {}, "channel_stopped"},
 		"unknown certificate":  {sinktest.SMTPOptions{}, func(c *Config) { c.TLSConfig = nil }, "channel_stopped"},
-		"unknown, implicit":    {sinktest.SMTPOptions{Implicit: true}, func(c *Config) { c.TLS, c.TLSConfig = TLSImplicit, nil }, "channel_stopped"},
+		"unknown, implicit":    {sinktest.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS, c.TLSConfig = TLSImplicit, nil }, "channel_stopped"},
 		"wrong password":       {sinktest.SMTPOptions{}, func(c *Config) { c.Password = "wrong" }, "channel_stopped"},
 		"nobody there":         {sinktest.SMTPOptions{}, func(c *Config) { c.Port = 1 }, "temporary_failure"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				s := sinktest.NewSMTP(t, test.relay, nil, nil)
+				s := sinktest.NewSMTPServer(t, test.relay, nil, nil)
 				config := configOf(s)
 				test.config(&config)
 				_, err := newChannel(t, config).Send(t.Context(), delivery(1, "a@example.org"))
@@ -186,7 +186,7 @@ func TestHeloNameIsFull(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		for host, want := range map[string]string{"mail.example.org": "mail.example.org", "3f2a9c": "3f2a9c.sender.example", "localhost": "localhost.sender.example",
 			"localhost.localdomain": "localhost.sender.example", "": "localhost.sender.example"} {
-			if got := fullName(t.Context(), sinktest.Names(t), host, "sender.example"); got != want {
+			if got := fullName(t.Context(), sinktest.Resolver(t), host, "sender.example"); got != want {
 				t.Errorf("%q: got %q, want %q", host, got, want)
 			}
 		}
@@ -197,7 +197,7 @@ func TestHeloNameIsFull(t *testing.T) {
 // each exactly once.
 func TestConnectionsAreKept(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		s := sinktest.NewSMTP(t, sinktest.SMTPOptions{}, nil, nil)
+		s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, nil, nil)
 		c := newChannel(t, configOf(s))
 		var group sync.WaitGroup
 		for first := range 2 {
@@ -211,13 +211,13 @@ func TestConnectionsAreKept(t *testing.T) {
 			})
 		}
 		group.Wait()
-		for id, times := range s.All() {
+		for id, times := range s.AcceptedCounts() {
 			if times != 1 {
 				t.Errorf("%s was taken %d times", id, times)
 			}
 		}
-		if s.Total() != 150 || s.Dialled() > 2 {
-			t.Errorf("%d mails over %d connections", s.Total(), s.Dialled())
+		if s.TotalAccepted() != 150 || s.ConnectionCount() > 2 {
+			t.Errorf("%d mails over %d connections", s.TotalAccepted(), s.ConnectionCount())
 		}
 	})
 }
@@ -225,8 +225,8 @@ func TestConnectionsAreKept(t *testing.T) {
 // TestARelayThatClosesIdleConnections costs no attempt.
 func TestARelayThatClosesIdleConnections(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		s := sinktest.NewSMTP(t, sinktest.SMTPOptions{}, nil, nil)
-		s.MaxMails = 1
+		s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, nil, nil)
+		s.MaxEmailsPerConn = 1
 		config := configOf(s)
 		c := newChannel(t, config)
 		for n := range 5 {
@@ -234,8 +234,8 @@ func TestARelayThatClosesIdleConnections(t *testing.T) {
 				t.Errorf("mail %d: %v", n, err)
 			}
 		}
-		if s.Total() != 5 || s.Dialled() != 5 {
-			t.Errorf("%d mails over %d connections", s.Total(), s.Dialled())
+		if s.TotalAccepted() != 5 || s.ConnectionCount() != 5 {
+			t.Errorf("%d mails over %d connections", s.TotalAccepted(), s.ConnectionCount())
 		}
 	})
 }

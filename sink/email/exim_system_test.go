@@ -15,7 +15,7 @@ import (
 func TestRealServer(t *testing.T) {
 	server := sinktest.StartExim(t)
 	config := Config{Settings: Settings{Host: "127.0.0.1", Port: server.Port, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: sender, TLS: TLSStartTLS},
-		TLSConfig: server.TLS()}
+		TLSConfig: server.ClientTLSConfig()}
 	c := newChannel(t, config)
 	const mails = 30
 	var group sync.WaitGroup
@@ -38,7 +38,7 @@ func TestRealServer(t *testing.T) {
 	if t.Failed() {
 		return
 	}
-	texts := server.Mails(t, mails)
+	texts := server.WaitForEmails(t, mails)
 	for n := range mails {
 		id := "<" + delivery(n, "").Record.ID.String() + "@mail.example.org>"
 		found := 0

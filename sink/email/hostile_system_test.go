@@ -17,16 +17,16 @@ import (
 func TestHostileReports(t *testing.T) {
 	t.Parallel()
 	returned := func(b []byte) { ParseReturned(bytes.NewReader(b)) }
-	t.Run("ParseReturned", func(t *testing.T) { hostile.Bounded(t, nil, returned) })
+	t.Run("ParseReturned", func(t *testing.T) { hostile.CheckLinearTime(t, nil, returned) })
 	t.Run("ParseSES", func(t *testing.T) {
-		hostile.Bounded(t, nil, func(b []byte) { _, _ = ParseSES(t.Context(), b, "topic", nil) })
-		hostile.Bounded(t, nil, func(b []byte) { readSES(b) }) // once its signature has been checked
+		hostile.CheckLinearTime(t, nil, func(b []byte) { _, _ = ParseSES(t.Context(), b, "topic", nil) })
+		hostile.CheckLinearTime(t, nil, func(b []byte) { readSES(b) }) // once its signature has been checked
 	})
 	t.Run("Parse", func(t *testing.T) { // of Mailgun
 		var g Mailgun
 		parse := func(b []byte) { _, _ = g.Parse(b, "key") }
-		hostile.Bounded(t, nil, parse)
-		hostile.Bounded(t, func(text string) []byte {
+		hostile.CheckLinearTime(t, nil, parse)
+		hostile.CheckLinearTime(t, func(text string) []byte {
 			quoted, err := json.Marshal(text)
 			if err != nil {
 				t.Fatal(err)

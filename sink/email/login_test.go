@@ -28,7 +28,7 @@ func TestLogins(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				s := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: test.tls == TLSNone, Broken: test.broken}, nil, nil)
+				s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: test.tls == TLSNone, BrokenMechanisms: test.broken}, nil, nil)
 				config := configOf(s)
 				config.TLS, config.Password = test.tls, message.Secret(test.password)
 				c := newChannel(t, config)
@@ -39,7 +39,7 @@ func TestLogins(t *testing.T) {
 					}
 					c.closeIdle()
 				}
-				if got := s.Logins(); !slices.Equal(got, test.tried) {
+				if got := s.AuthMechanismsTried(); !slices.Equal(got, test.tried) {
 					t.Errorf("tried %q, want %q", got, test.tried)
 				}
 			})

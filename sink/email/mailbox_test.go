@@ -22,9 +22,9 @@ import (
 // that could not be taken.
 func TestReadMailbox(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		box := sinktest.NewIMAP(t)
+		box := sinktest.NewIMAPServer(t)
 		c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
-			TLSConfig: box.TLS()})
+			TLSConfig: box.ClientTLSConfig()})
 		var got []string
 		read := func(taken error) error {
 			t.Helper()
@@ -36,7 +36,7 @@ func TestReadMailbox(t *testing.T) {
 		}
 		check := func(what string, all, unread uint32, want ...string) {
 			t.Helper()
-			if a, u := box.Holds(t); a != all || u != unread || !slices.Equal(got, want) {
+			if a, u := box.MessageCounts(t); a != all || u != unread || !slices.Equal(got, want) {
 				t.Errorf("%s: %d mails, %d unread, and %q was taken, want %d, %d, %q", what, a, u, got, all, unread, want)
 			}
 		}
@@ -44,9 +44,9 @@ func TestReadMailbox(t *testing.T) {
 			t.Fatal(err)
 		}
 		check("empty", 0, 0)
-		box.Put(t, "From: a@example.org\nSubject: Re: Hello\n\nThank you!\n")
-		box.Put(t, strings.Replace(timedOut, "--RAA14128.773615765/CS.UTK.EDU--", strings.Repeat("a long line of the mail that came back\r\n", 40_000), 1)) // 1.5 MB
-		box.Put(t, abuse)
+		box.Deliver(t, "From: a@example.org\nSubject: Re: Hello\n\nThank you!\n")
+		box.Deliver(t, strings.Replace(timedOut, "--RAA14128.773615765/CS.UTK.EDU--", strings.Repeat("a long line of the mail that came back\r\n", 40_000), 1)) // 1.5 MB
+		box.Deliver(t, abuse)
 		down := fmt.Errorf("the store is down: %w", message.ErrUnavailable)
 		if err := read(down); !errors.Is(err, down) {
 			t.Errorf("a report can't be taken: %v", err)
@@ -69,11 +69,11 @@ func TestReadMailbox(t *testing.T) {
 // again. One during which the process has ended comes once more.
 func TestMailboxGoesOn(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		box := sinktest.NewIMAP(t)
+		box := sinktest.NewIMAPServer(t)
 		c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
-			TLSConfig: box.TLS()})
-		box.Put(t, timedOut)
-		box.Put(t, abuse)
+			TLSConfig: box.ClientTLSConfig()})
+		box.Deliver(t, timedOut)
+		box.Deliver(t, abuse)
 		var got []string
 		refused := errors.New("the store refuses this")
 		take := func(_ context.Context, r Returned) error {
@@ -86,12 +86,12 @@ func TestMailboxGoesOn(t *testing.T) {
 		if err := c.ReadMailbox(t.Context(), take); !errors.Is(err, refused) {
 			t.Errorf("got %v, want that a report was refused", err)
 		}
-		if all, unread := box.Holds(t); all != 1 || unread != 0 || len(got) != 2 {
+		if all, unread := box.MessageCounts(t); all != 1 || unread != 0 || len(got) != 2 {
 			t.Errorf("%d mails, %d unread, %q was taken", all, unread, got)
 		}
 		for end := range 3 {
 			if end == 0 {
-				box.Put(t, abuse)
+				box.Deliver(t, abuse)
 			}
 			got = nil
 			ended := make(chan struct{})
@@ -147,22 +147,22 @@ func TestEndlessMailServer(t *testing.T) {
 // TestReadMailboxByToken: as Microsoft 365 wants it.
 func TestReadMailboxByToken(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		box, given := sinktest.NewIMAP(t), 0
-		box.Token.Store(new("token-2"))
+		box, given := sinktest.NewIMAPServer(t), 0
+		box.OAuthToken.Store(new("token-2"))
 		tokens := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			given++
 			_, _ = io.WriteString(w, fmt.Sprintf(`{"access_token":"token-%d","expires_in":1}`, given))
 		}))
 		defer tokens.Close()
 		c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, OAuth: OAuth{TokenURL: tokens.URL, ClientID: "client"}},
-			TLSConfig: box.TLS(), Tokens: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
-		box.Put(t, abuse)
+			TLSConfig: box.ClientTLSConfig(), Tokens: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
+		box.Deliver(t, abuse)
 		for _, good := range []bool{false, true} {
 			if err := c.ReadMailbox(t.Context(), func(context.Context, Returned) error { return nil }); good != (err == nil) {
 				t.Errorf("token %d: %v", given, err)
 			}
 		}
-		if all, _ := box.Holds(t); all != 0 {
+		if all, _ := box.MessageCounts(t); all != 0 {
 			t.Error("the report was not taken")
 		}
 	})

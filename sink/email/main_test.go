@@ -14,14 +14,14 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const sender = "Größe & Co <noreply@mail.example.org>"
 
-func configOf(s *sinktest.SMTP) Config {
+func configOf(s *sinktest.SMTPServer) Config {
 	return Config{Settings: Settings{Host: s.Host(), Port: s.Port(), Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: sender, TLS: TLSStartTLS},
-		TLSConfig: s.TLS()}
+		TLSConfig: s.ClientTLSConfig()}
 }
 
 func newChannel(t *testing.T, c Config) *Channel {
 	t.Helper()
-	c.Names = sinktest.Names(t)
+	c.Names = sinktest.Resolver(t)
 	ch, err := New(c)
 	if err != nil {
 		t.Fatal(err)

@@ -61,7 +61,7 @@ func TestOAuth(t *testing.T) {
 				p := &provider{lives: 3600}
 				endpoint := sim.NewServer(t, p)
 				defer endpoint.Close()
-				relay := sinktest.NewSMTP(t, sinktest.SMTPOptions{Token: p.good}, nil, nil)
+				relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{ValidateToken: p.good}, nil, nil)
 				config := configOf(relay)
 				o.TokenURL, o.ClientID, o.ClientSecret = endpoint.URL, "client", "secret"
 				config.Password, config.OAuth = "", o

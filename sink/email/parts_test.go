@@ -133,16 +133,16 @@ func TestAddressesThatNeedQuotes(t *testing.T) {
 
 // TestOneOfSeveralIsRefused: then nobody gets the mail, and the next try reaches all of them once.
 func TestOneOfSeveralIsRefused(t *testing.T) {
-	rules := sinktest.NewRules(t, 1)
-	s := sinktest.NewSMTP(t, sinktest.SMTPOptions{}, rules, nil)
+	rules := sinktest.NewFaultRules(t, 1)
+	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, rules, nil)
 	c := newChannel(t, configOf(s))
 	d := delivery(1, "a@example.org")
 	d.Record.Parts = &message.Parts{CC: []string{"b@example.org"}}
-	rules.FirstTo("b@example.org", 1, "rcpt 450 4.2.1")
-	if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomeRetryLater || s.Total() != 0 {
-		t.Errorf("got %v, and %d mails", err, s.Total())
+	rules.FirstForRecipient("b@example.org", 1, "rcpt 450 4.2.1")
+	if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomeRetryLater || s.TotalAccepted() != 0 {
+		t.Errorf("got %v, and %d mails", err, s.TotalAccepted())
 	}
-	if _, err := c.Send(t.Context(), d); err != nil || s.Total() != 1 {
-		t.Errorf("got %v, and %d mails", err, s.Total())
+	if _, err := c.Send(t.Context(), d); err != nil || s.TotalAccepted() != 1 {
+		t.Errorf("got %v, and %d mails", err, s.TotalAccepted())
 	}
 }

@@ -18,15 +18,15 @@ import (
 )
 
 // sendAndRead sends a message to a stand-in and reads what arrived.
-func sendAndRead(t *testing.T, r message.Record) (*mail.Message, sinktest.Mail) {
+func sendAndRead(t *testing.T, r message.Record) (*mail.Message, sinktest.Email) {
 	t.Helper()
-	s := sinktest.NewSMTP(t, sinktest.SMTPOptions{}, nil, nil)
+	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, nil, nil)
 	d := delivery(1, r.To)
 	d.Record = r
 	if _, err := newChannel(t, configOf(s)).Send(t.Context(), d); err != nil {
-		t.Fatalf("%v; %q", err, s.Wrong())
+		t.Fatalf("%v; %q", err, s.Violations())
 	}
-	got := s.Latest()[0]
+	got := s.RecentEmails()[0]
 	m, err := mail.ReadMessage(strings.NewReader(got.Text))
 	if err != nil {
 		t.Fatal(err)
@@ -107,7 +107,7 @@ func TestOnePart(t *testing.T) {
 }
 
 func TestRelayWithoutUTF8(t *testing.T) {
-	s := sinktest.NewSMTP(t, sinktest.SMTPOptions{NoUTF8: true}, nil, nil)
+	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoUTF8: true}, nil, nil)
 	c := newChannel(t, configOf(s))
 	_, err := c.Send(t.Context(), delivery(1, "ä@example.org"))
 	if got, fault := outcomeOf(t, err); got != "permanent_failure" || fault.ChannelCode != "5.6.7" {
@@ -116,8 +116,8 @@ func TestRelayWithoutUTF8(t *testing.T) {
 	if _, err := c.Send(t.Context(), delivery(2, "a@müller.example")); err != nil {
 		t.Errorf("an international domain is ASCII on the wire: %v", err)
 	}
-	if s.Dialled() != 1 {
-		t.Errorf("%d connections", s.Dialled())
+	if s.ConnectionCount() != 1 {
+		t.Errorf("%d connections", s.ConnectionCount())
 	}
 }
 

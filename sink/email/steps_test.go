@@ -31,19 +31,19 @@ func TestSteps(t *testing.T) {
 		{step.Content, 10 * time.Minute, "unknown", "unknown", "unknown"},
 	} {
 		for name, c := range map[string]struct {
-			does step.Step
+			does step.Fault
 			want string
 		}{
-			"slow":   {step.Step{At: test.at, Slow: test.timeout - time.Second}, "sent"},
-			"silent": {step.Step{At: test.at, Slow: time.Hour}, test.silent},
-			"cut":    {step.Step{At: test.at, Cut: true}, test.cut},
-			"odd":    {step.Step{At: test.at, Says: "moo"}, test.odd},
+			"slow":   {step.Fault{At: test.at, Delay: test.timeout - time.Second}, "sent"},
+			"silent": {step.Fault{At: test.at, Delay: time.Hour}, test.silent},
+			"cut":    {step.Fault{At: test.at, Drop: true}, test.cut},
+			"odd":    {step.Fault{At: test.at, Reply: "moo"}, test.odd},
 		} {
 			t.Run(test.at+" "+name, func(t *testing.T) {
 				t.Parallel()
 				sim.Run(t, func(t *testing.T) {
 					fault, elapsed := sendThrough(t, c.does, c.want)
-					if want := min(c.does.Slow, test.timeout); elapsed != want {
+					if want := min(c.does.Delay, test.timeout); elapsed != want {
 						t.Errorf("the attempt took %v, want %v", elapsed, want)
 					}
 					if name == "silent" && (fault.Code != "channel_timeout" || fault.BreakerResult != breaker.Failure) {
@@ -58,7 +58,7 @@ func TestSteps(t *testing.T) {
 		sim.Run(t, func(t *testing.T) {
 			const delay = 2*time.Minute - time.Second
 			// The greeting, EHLO, MAIL, RCPT, DATA and the content.
-			if _, elapsed := sendThrough(t, step.Step{At: step.Each, Slow: delay}, "sent"); elapsed != 6*delay {
+			if _, elapsed := sendThrough(t, step.Fault{At: step.Every, Delay: delay}, "sent"); elapsed != 6*delay {
 				t.Errorf("the attempt took %v, want %v", elapsed, 6*delay)
 			}
 		})
@@ -67,10 +67,10 @@ func TestSteps(t *testing.T) {
 
 // sendThrough sends a mail through a relay that misbehaves at one step and checks the outcome. It
 // returns the fault, if any, and the duration of the attempt.
-func sendThrough(t *testing.T, does step.Step, want string) (sink.DeliveryError, time.Duration) {
+func sendThrough(t *testing.T, does step.Fault, want string) (sink.DeliveryError, time.Duration) {
 	t.Helper()
 	plain, login := does.At != "STARTTLS", does.At == "AUTH"
-	s := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: plain, NoAuth: !login, Step: does}, nil, nil)
+	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: plain, NoAuth: !login, StepFault: does}, nil, nil)
 	config := configOf(s)
 	if plain {
 		config.TLS = TLSNone
@@ -86,8 +86,8 @@ func sendThrough(t *testing.T, does step.Step, want string) (sink.DeliveryError,
 	if want == "sent" || want == "unknown" {
 		taken = 1
 	}
-	if got != want || s.Total() != taken {
-		t.Errorf("%+v: got %s (%v) and %d mails, want %s and %d", does, got, err, s.Total(), want, taken)
+	if got != want || s.TotalAccepted() != taken {
+		t.Errorf("%+v: got %s (%v) and %d mails, want %s and %d", does, got, err, s.TotalAccepted(), want, taken)
 	}
 	return fault, time.Since(began)
 }
@@ -95,17 +95,17 @@ func sendThrough(t *testing.T, does step.Step, want string) (sink.DeliveryError,
 // TestQuit: a mail that was sent stays sent, however a relay takes the goodbye. Connections that hang then are ended together.
 func TestQuit(t *testing.T) {
 	t.Parallel()
-	for name, does := range map[string]step.Step{
-		"slow":   {At: "QUIT", Slow: quitTime / 4},
-		"silent": {At: "QUIT", Slow: time.Hour},
-		"closed": {At: "QUIT", Cut: true},
-		"odd":    {At: "QUIT", Says: "moo"},
+	for name, does := range map[string]step.Fault{
+		"slow":   {At: "QUIT", Delay: quitTime / 4},
+		"silent": {At: "QUIT", Delay: time.Hour},
+		"closed": {At: "QUIT", Drop: true},
+		"odd":    {At: "QUIT", Reply: "moo"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
 				const connections = 8
-				s := sinktest.NewSMTP(t, sinktest.SMTPOptions{Plain: true, NoAuth: true, Step: does}, nil, nil)
+				s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true, StepFault: does}, nil, nil)
 				config := configOf(s)
 				config.TLS, config.Username = TLSNone, ""
 				c := newChannel(t, config)
@@ -123,8 +123,8 @@ func TestQuit(t *testing.T) {
 				if err := c.Close(); err != nil {
 					t.Error(err)
 				}
-				if took := time.Since(began); took != min(does.Slow, quitTime) || s.Total() != connections {
-					t.Errorf("the goodbyes took %v, and the relay has %d mails, want %v and %d", took, s.Total(), min(does.Slow, quitTime), connections)
+				if took := time.Since(began); took != min(does.Delay, quitTime) || s.TotalAccepted() != connections {
+					t.Errorf("the goodbyes took %v, and the relay has %d mails, want %v and %d", took, s.TotalAccepted(), min(does.Delay, quitTime), connections)
 				}
 			})
 		})

@@ -35,18 +35,18 @@ func TestMain(m *testing.M) {
 
 func TestConformance(t *testing.T) {
 	t.Parallel()
-	sinktest.StoreSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
+	sinktest.RunStoreSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
 		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Hooks: hooks, searchTimeout: -1})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return s
-	}, sinktest.IdempotencyTTL(time.Minute), sinktest.Poison(func(r *message.Record) { r.Body = strings.Repeat("é", MaxRecordBytes) }))
+	}, sinktest.WithIdempotencyTTL(time.Minute), sinktest.WithPoison(func(r *message.Record) { r.Body = strings.Repeat("é", MaxRecordBytes) }))
 }
 
 func TestQueueConformance(t *testing.T) {
 	t.Parallel()
-	sinktest.QueueSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
+	sinktest.RunQueueSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
 		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Node: 7, Hooks: hooks})
 		if err != nil {
 			t.Fatal(err)
@@ -258,7 +258,7 @@ func TestOpenOnFullDisk(t *testing.T) {
 			t.Errorf("health = %+v, want down", h)
 		}
 		w.setFree(1 << 40)
-		sinktest.Start(t, w)
+		sinktest.StartStore(t, w)
 		if _, err := w.Get(context.Background(), "", r.ID); err != nil {
 			t.Errorf("get: %v", err)
 		}

@@ -24,7 +24,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // TestManual: the manual has the channel's table of answers.
-func TestManual(t *testing.T) { sinktest.CheckManual(t, "http", Answers()) }
+func TestManual(t *testing.T) { sinktest.CheckManualTable(t, "http", Answers()) }
 
 const token = "12345:se/cr+et"
 
@@ -39,7 +39,7 @@ func open(t *testing.T, s Settings, service http.HandlerFunc) *Channel {
 		s.Body = cmp.Or(s.Body, `{"to": {{json .To}}, "text": {{json .Body}}}`)
 	}
 	s.TokenFile, s.Token = "file", token
-	c, err := New(s, sink.Dialer{Resolver: sinktest.Names(t)})
+	c, err := New(s, sink.Dialer{Resolver: sinktest.Resolver(t)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +141,7 @@ func TestWithoutAnAnswer(t *testing.T) {
 			sink.OutcomeRetryLater:     nil,
 			sink.OutcomeChannelStopped: func(netip.AddrPort, netip.Addr) error { return io.EOF },
 		} {
-			c, err := New(closed, sink.Dialer{Resolver: sinktest.Names(t), CheckAddr: check})
+			c, err := New(closed, sink.Dialer{Resolver: sinktest.Resolver(t), CheckAddr: check})
 			if err != nil {
 				t.Fatal(err)
 			}

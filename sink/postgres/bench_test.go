@@ -187,7 +187,7 @@ func BenchmarkDeliver(b *testing.B) {
 			}
 			for step, do := range []func([]message.Record) error{insert, record} {
 				name := mode + []string{"-insert", "-record"}[step]
-				used, own, began := pg.ProcessorTime(), ownTime(b), time.Now()
+				used, own, began := pg.CPUTime(), ownTime(b), time.Now()
 				var next atomic.Int32
 				var wg sync.WaitGroup
 				for range conns {
@@ -201,7 +201,7 @@ func BenchmarkDeliver(b *testing.B) {
 				}
 				wg.Wait()
 				wall[name] += time.Since(began)
-				server[name] += pg.ProcessorTime() - used
+				server[name] += pg.CPUTime() - used
 				client[name] += ownTime(b) - own
 			}
 		}

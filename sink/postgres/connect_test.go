@@ -18,7 +18,7 @@ func TestFewTryToConnect(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		f := &thief{Network: sinktest.Network(t)}
 		w := downWorld(t, pg, pg.URL(), func(c *Config) { c.MaxPoolSize, c.MinPoolSize, c.Network = 100, 10, f })
-		sinktest.Start(t, w.Store)
+		sinktest.StartStore(t, w.Store)
 		ctx, stop := context.WithCancel(t.Context())
 		var callers sync.WaitGroup
 		defer callers.Wait()
@@ -38,8 +38,8 @@ func TestFewTryToConnect(t *testing.T) {
 			name       string
 			begin, end func()
 		}{
-			{"refuses", func() { pg.Stop(sinktest.Immediate) }, pg.Start},
-			{"hangs", func() { f.hangs.Store(true); pg.Stop(sinktest.Immediate) }, func() { pg.Start(); f.hangs.Store(false) }},
+			{"refuses", func() { pg.Stop(sinktest.StopImmediate) }, pg.Start},
+			{"hangs", func() { f.hangs.Store(true); pg.Stop(sinktest.StopImmediate) }, func() { pg.Start(); f.hangs.Store(false) }},
 		} {
 			began := f.came.Load()
 			outage.begin()

@@ -120,12 +120,12 @@ func TestOneHistory(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		db1 := sinktest.StartPostgres(t)
-		db2 := db1.Standby()
+		db2 := db1.StartStandby()
 		count := func(pg *sinktest.Postgres) int {
 			return (&world{url: pg.URL()}).number(t, "SELECT count(*) FROM messages")
 		}
 		g := &group{}
-		a, b := g.member(t, db1, db1.URLOfBoth(db2), 1), g.member(t, db1, db1.URLOfBoth(db2), 2)
+		a, b := g.member(t, db1, db1.MultiHostURL(db2), 1), g.member(t, db1, db1.MultiHostURL(db2), 2)
 		a.stores(t)
 		b.stores(t)
 
@@ -137,7 +137,7 @@ func TestOneHistory(t *testing.T) {
 		db1.ExecSQL("ALTER SYSTEM RESET synchronous_standby_names")
 		db1.ExecSQL("SELECT pg_reload_conf()")
 		a.stop()
-		a = g.member(t, db1, db1.URLOfBoth(db2), 1)
+		a = g.member(t, db1, db1.MultiHostURL(db2), 1)
 		a.n.seq = 100
 		other := b.Settings()
 		other.MaxPoolSize++
@@ -150,7 +150,7 @@ func TestOneHistory(t *testing.T) {
 			t.Errorf("the old primary has %d messages, the new one %d, want 2 and 6", old, now)
 		}
 
-		control := (*group)(nil).member(t, db1, db1.URLOfBoth(db2), 4)
+		control := (*group)(nil).member(t, db1, db1.MultiHostURL(db2), 4)
 		control.stores(t)
 		if count(db1) != 3 {
 			t.Error("control: a node that knows of no history does not use the old primary, either")

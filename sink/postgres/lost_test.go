@@ -77,7 +77,7 @@ func testLostAnswers(t *testing.T, pg *sinktest.Postgres) {
 			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Priority: message.Normal, Body: r.Status.String()}, Destination: "webhook:c"}
 		}
 	})
-	sinktest.Start(t, w.Store)
+	sinktest.StartStore(t, w.Store)
 	var batch []message.Record
 	insert := func() error {
 		results, err := w.Insert(context.Background(), batch)

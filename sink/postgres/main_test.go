@@ -71,7 +71,7 @@ func newWorld(t *testing.T, change func(*Config), options ...sinktest.PostgresOp
 	t.Helper()
 	pg := sinktest.StartPostgres(t, options...)
 	w := downWorld(t, pg, pg.URL(), change)
-	sinktest.Start(t, w.Store)
+	sinktest.StartStore(t, w.Store)
 	return w
 }
 
@@ -79,7 +79,7 @@ func newWorld(t *testing.T, change func(*Config), options ...sinktest.PostgresOp
 func newWorldOn(t *testing.T, pg *sinktest.Postgres, change func(*Config)) *world {
 	t.Helper()
 	w := downWorld(t, pg, pg.NewDatabase(), change)
-	sinktest.Start(t, w.Store)
+	sinktest.StartStore(t, w.Store)
 	return w
 }
 

@@ -73,7 +73,7 @@ func TestOutages(t *testing.T) {
 			name string
 			do   func()
 		}{
-			{"fast stop", func() { w.pg.Stop(sinktest.Fast) }},
+			{"fast stop", func() { w.pg.Stop(sinktest.StopFast) }},
 			{"kill", w.pg.Kill},
 		} {
 			outage.do()
@@ -82,7 +82,7 @@ func TestOutages(t *testing.T) {
 			eventually(t, "health after "+outage.name, w.healthIs(true))
 			grow(outage.name)
 		}
-		w.pg.Stop(sinktest.Immediate) // too short to be noticed by who looks now and then
+		w.pg.Stop(sinktest.StopImmediate) // too short to be noticed by who looks now and then
 		w.pg.Start()
 		grow("short outage")
 		w.pg.Pause()
@@ -114,7 +114,7 @@ func TestProperty09_OperationsWaitForAConnection(t *testing.T) {
 		stores := make(map[int]*Store)
 		for size := 1; size <= 3; size++ {
 			stores[size] = newStore(t, pg.URL(), &journal{}, func(c *Config) { c.MaxPoolSize = size })
-			sinktest.Start(t, stores[size])
+			sinktest.StartStore(t, stores[size])
 		}
 		n := &node{number: 1, at: time.Now()}
 		rapid.Check(sim.TB(t), func(t *rapid.T) {

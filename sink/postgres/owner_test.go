@@ -22,7 +22,7 @@ func newNode(t *testing.T, pg *sinktest.Postgres, url string, number uint16) *wo
 	t.Helper()
 	w := downWorld(t, pg, url, func(c *Config) { c.Node, c.AttemptTimeout = number, 10*time.Second })
 	w.n.number = number
-	sinktest.Start(t, w.Store)
+	sinktest.StartStore(t, w.Store)
 	return w
 }
 

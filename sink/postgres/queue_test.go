@@ -13,8 +13,8 @@ import (
 
 // testQueueSuite holds the store to what every queue promises.
 func testQueueSuite(t *testing.T, pg *sinktest.Postgres) {
-	sinktest.QueueSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
-		return newStore(t, pg.Share(t).NewDatabase(), &journal{}, func(c *Config) { c.Node, c.Hooks = 7, hooks })
+	sinktest.RunQueueSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
+		return newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &journal{}, func(c *Config) { c.Node, c.Hooks = 7, hooks })
 	}, func(s *message.State) { s.Error.Message = "nul \x00"; s.Error.ChannelCode = "half \xc3" })
 }
 

@@ -214,7 +214,7 @@ func testSpoiledRows(t *testing.T, pg *sinktest.Postgres) {
 	w.exec(t, "UPDATE messages SET status = 'queued' WHERE status = 'odd'")
 	w.ends(t, w.ready(t))
 	again := downWorld(t, pg, w.url, func(c *Config) { c.Node = 7 })
-	sinktest.Start(t, again.Store)
+	sinktest.StartStore(t, again.Store)
 	if _, _, err := again.PromoteDue(t.Context(), 10); err != nil {
 		t.Errorf("wake: %v", err)
 	}

@@ -24,7 +24,7 @@ import (
 func TestBehindPgbouncer(t *testing.T) {
 	pg := sinktest.StartPostgres(t)
 	w := downWorld(t, pg, pg.StartPgbouncer()(pg.NewDatabase()), func(c *Config) { c.Node = 7 })
-	sinktest.Start(t, w.Store)
+	sinktest.StartStore(t, w.Store)
 	var wg sync.WaitGroup
 	for range 8 { // more than pgbouncer has servers
 		letters := w.n.letters(60)

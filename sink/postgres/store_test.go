@@ -36,7 +36,7 @@ func TestStore(t *testing.T) {
 		{"holder", testHolder}, {"commits are durable", testDurableCommits}, {"standby gone", testStandbyGone}, {"replaced", testReplaced},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			sim.Run(t, func(t *testing.T) { c.test(t, pg.Share(t)) })
+			sim.Run(t, func(t *testing.T) { c.test(t, pg.ShareWithSimulation(t)) })
 		})
 	}
 }
@@ -91,11 +91,11 @@ func (n *statements) TraceCopyFromEnd(context.Context, *pgx.Conn, pgx.TraceCopyF
 
 // testSuite holds the store to what every store promises.
 func testSuite(t *testing.T, pg *sinktest.Postgres) {
-	sinktest.StoreSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
-		s := newStore(t, pg.Share(t).NewDatabase(), &journal{}, func(c *Config) { c.IdempotencyTTL, c.Hooks = time.Minute, hooks })
+	sinktest.RunStoreSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
+		s := newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &journal{}, func(c *Config) { c.IdempotencyTTL, c.Hooks = time.Minute, hooks })
 		s.searchTimeout = -1 // the time for a page is up after its first step
 		return s
-	}, sinktest.IdempotencyTTL(time.Minute), sinktest.Poison(func(r *message.Record) { r.ClientRef = noise(8000) }))
+	}, sinktest.WithIdempotencyTTL(time.Minute), sinktest.WithPoison(func(r *message.Record) { r.ClientRef = noise(8000) }))
 }
 
 // noise is a text that is too long for an index, and can't be compressed.
@@ -133,7 +133,7 @@ func testDurableCommits(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
 	for set, want := range map[string]string{"off": "local", "local": "local", "on": "on", "remote_apply": "remote_apply"} {
 		w := downWorld(t, pg, url+"&synchronous_commit="+set, nil)
-		sinktest.Start(t, w.Store)
+		sinktest.StartStore(t, w.Store)
 		var got string
 		if err := w.queryRowInTx(t.Context(), "show", "SELECT current_setting('synchronous_commit')", nil, &got); err != nil || got != want {
 			t.Errorf("where the server has %s, transactions have %s, error %v, want %s", set, got, err, want)

@@ -95,7 +95,7 @@ func TestNeverUp(t *testing.T) {
 // compares that with a later one would else see a failover where there was none, or miss one.
 func testNamesServer(t *testing.T, pg *sinktest.Postgres) {
 	w := downWorld(t, pg, pg.NewDatabase(), nil)
-	sinktest.Start(t, w.Store)
+	sinktest.StartStore(t, w.Store)
 	if h := w.Health(); h.ServerID == "" {
 		t.Errorf("health = %+v, want a server", h)
 	}

@@ -5,51 +5,51 @@ import (
 	"time"
 )
 
-// pause lets a stand-in keep its callers waiting for as long as a test likes: so
+// delayer lets a stand-in keep its callers waiting for as long as a test likes: so
 // that all of a load is accepted before the first of it is delivered.
-type pause struct {
-	mu   sync.Mutex
-	shut chan struct{} // nil means open
-	slow time.Duration
+type delayer struct {
+	mu      sync.Mutex
+	resumed chan struct{} // nil means open
+	latency time.Duration
 }
 
-// Slow makes every call from now on take d longer, as the way to a real service
+// SetLatency makes every call from now on take d longer, as the way to a real service
 // and its own work do.
-func (p *pause) Slow(d time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.slow = d
+func (d *delayer) SetLatency(latency time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.latency = latency
 }
 
 // Pause makes whoever calls from now on wait, until resume is called, once.
-func (p *pause) Pause() (resume func()) {
-	shut := make(chan struct{})
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.shut = shut
+func (d *delayer) Pause() (resume func()) {
+	resumed := make(chan struct{})
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.resumed = resumed
 	return func() {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.shut = nil
-		close(shut)
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.resumed = nil
+		close(resumed)
 	}
 }
 
-// wait returns when the stand-in may answer, or has ended.
-func (p *pause) wait(done <-chan struct{}) {
-	p.mu.Lock()
-	shut, slow := p.shut, p.slow
-	p.mu.Unlock()
-	if shut != nil {
+// delay returns when the stand-in may answer, or has ended.
+func (d *delayer) delay(done <-chan struct{}) {
+	d.mu.Lock()
+	resumed, latency := d.resumed, d.latency
+	d.mu.Unlock()
+	if resumed != nil {
 		select {
-		case <-shut:
+		case <-resumed:
 		case <-done:
 		}
 	}
-	if slow == 0 {
+	if latency == 0 {
 		return
 	}
-	timer := time.NewTimer(slow)
+	timer := time.NewTimer(latency)
 	defer timer.Stop()
 	select {
 	case <-timer.C:

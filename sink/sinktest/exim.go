@@ -30,10 +30,10 @@ import (
 // the local part "nobody", defers "later" until it is open, and keeps what it
 // takes as files.
 type Exim struct {
-	Port        int
-	Certificate string // the file of its certificate, in PEM
-	roots       *x509.CertPool
-	dir, mails  string
+	Port         int
+	CertFile     string // the file of its certificate, in PEM
+	roots        *x509.CertPool
+	dir, mailDir string
 }
 
 const eximConfig = `
@@ -98,11 +98,11 @@ func StartExim(t testing.TB) *Exim {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	e := &Exim{Port: freeport.Number(t), Certificate: filepath.Join(dir, "cert.pem"), dir: dir, mails: filepath.Join(dir, "mail")}
+	e := &Exim{Port: freeport.Port(t), CertFile: filepath.Join(dir, "cert.pem"), dir: dir, mailDir: filepath.Join(dir, "mail")}
 	e.writeFiles(t, dir, owner)
-	var said bytes.Buffer
+	var output bytes.Buffer
 	cmd := exec.Command(binary, "-bdf", "-C", filepath.Join(dir, "exim.conf"), "-oX", "<; [127.0.0.1]:"+strconv.Itoa(e.Port))
-	cmd.Stdout, cmd.Stderr = &said, &said
+	cmd.Stdout, cmd.Stderr = &output, &output
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
 		t.Fatalf("start exim4: %v", err)
@@ -112,16 +112,16 @@ func StartExim(t testing.TB) *Exim {
 		_ = cmd.Wait()
 		if t.Failed() {
 			log, _ := os.ReadFile(filepath.Join(dir, "log", "mainlog"))
-			t.Logf("exim4 said:\n%s%s", said.String(), log)
+			t.Logf("exim4 said:\n%s%s", output.String(), log)
 		}
 	})
-	e.await(t)
+	e.waitUntilListening(t)
 	return e
 }
 
 func (e *Exim) writeFiles(t testing.TB, dir string, owner *user.User) {
 	t.Helper()
-	certificate, key := e.certificate(t)
+	certificate, key := e.generateCertificate(t)
 	config := fmt.Sprintf(eximConfig, dir, owner.Username, owner.Username, SMTPUser, SMTPPassword)
 	uid, err1 := strconv.Atoi(owner.Uid)
 	gid, err2 := strconv.Atoi(owner.Gid)
@@ -148,33 +148,33 @@ func (e *Exim) writeFiles(t testing.TB, dir string, owner *user.User) {
 	}
 }
 
-func (e *Exim) certificate(t testing.TB) (certificate, key []byte) {
+func (e *Exim) generateCertificate(t testing.TB) (certificate, key []byte) {
 	t.Helper()
-	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	privateKey, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "relay.test"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour), IsCA: true, BasicConstraintsValid: true}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, &private.PublicKey, private)
+	der, err := x509.CreateCertificate(rand.Reader, template, template, &privateKey.PublicKey, privateKey)
 	if err != nil {
 		t.Fatal(err)
 	}
-	secret, err := x509.MarshalPKCS8PrivateKey(private)
+	keyDER, err := x509.MarshalPKCS8PrivateKey(privateKey)
 	if err != nil {
 		t.Fatal(err)
 	}
 	e.roots = x509.NewCertPool()
 	certificate = pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 	e.roots.AppendCertsFromPEM(certificate)
-	return certificate, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: secret})
+	return certificate, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER})
 }
 
-func (e *Exim) await(t testing.TB) {
+func (e *Exim) waitUntilListening(t testing.TB) {
 	t.Helper()
-	look := time.NewTicker(20 * time.Millisecond)
-	defer look.Stop()
-	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); <-look.C {
+	ticker := time.NewTicker(20 * time.Millisecond)
+	defer ticker.Stop()
+	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); <-ticker.C {
 		if conn, err := net.Dial("tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(e.Port))); err == nil {
 			_ = conn.Close()
 			return
@@ -183,21 +183,21 @@ func (e *Exim) await(t testing.TB) {
 	t.Fatal("exim4 does not listen")
 }
 
-// TLS trusts the server's certificate.
-func (e *Exim) TLS() *tls.Config {
+// ClientTLSConfig trusts the server's certificate.
+func (e *Exim) ClientTLSConfig() *tls.Config {
 	return &tls.Config{RootCAs: e.roots, MinVersion: tls.VersionTLS12}
 }
 
-// Open lets the server take mail for "later".
-func (e *Exim) Open(t testing.TB) {
+// AcceptDeferredRecipient lets the server take mail for "later".
+func (e *Exim) AcceptDeferredRecipient(t testing.TB) {
 	t.Helper()
 	if err := os.WriteFile(filepath.Join(e.dir, "open"), nil, 0o644); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// Connections counts those that were made and gave their name, by the server's log.
-func (e *Exim) Connections(t testing.TB) int {
+// ConnectionCount counts those that were made and gave their name, by the server's log.
+func (e *Exim) ConnectionCount(t testing.TB) int {
 	t.Helper()
 	log, err := os.ReadFile(filepath.Join(e.dir, "log", "mainlog"))
 	if err != nil {
@@ -206,19 +206,19 @@ func (e *Exim) Connections(t testing.TB) int {
 	return bytes.Count(log, []byte("SMTP connection from [127.0.0.1]"))
 }
 
-// Mails waits until the server has delivered n mails and returns their texts, as
+// WaitForEmails waits until the server has delivered n mails and returns their texts, as
 // they lie on its disk.
-func (e *Exim) Mails(t testing.TB, n int) (texts []string) {
+func (e *Exim) WaitForEmails(t testing.TB, n int) (texts []string) {
 	t.Helper()
-	look := time.NewTicker(20 * time.Millisecond)
-	defer look.Stop()
+	ticker := time.NewTicker(20 * time.Millisecond)
+	defer ticker.Stop()
 	var names []string
-	for deadline := time.Now().Add(time.Minute); len(names) < n; <-look.C {
+	for deadline := time.Now().Add(time.Minute); len(names) < n; <-ticker.C {
 		if time.Now().After(deadline) {
 			t.Fatalf("%d of %d mails were delivered", len(names), n)
 		}
 		var err error
-		if names, err = filepath.Glob(filepath.Join(e.mails, "q*")); err != nil { // a name with q is whole
+		if names, err = filepath.Glob(filepath.Join(e.mailDir, "q*")); err != nil { // a name with q is whole
 			t.Fatal(err)
 		}
 	}

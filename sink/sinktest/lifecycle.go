@@ -17,9 +17,9 @@ import (
 	"forebay/wal/message"
 )
 
-// update records states as somebody does who does not know how the messages stand, and
+// updateStates records states as somebody does who does not know how the messages stand, and
 // returns what they have become; zero means the message is not there.
-func (s *suite) update(t tb, batch ...message.Record) []message.State {
+func (s *storeSuite) updateStates(t testingT, batch ...message.Record) []message.State {
 	t.Helper()
 	changes := make([]sink.Change, len(batch))
 	for i, r := range batch {
@@ -43,50 +43,50 @@ func (s *suite) update(t tb, batch ...message.Record) []message.State {
 
 // testUpdate: states are merged; what is not there is named; a repeat and an
 // older state change nothing; the message itself is untouched.
-func (s *suite) testUpdate(t *testing.T) {
-	n, account := s.node(), s.account()
-	a, b, unknown := n.accept(mail(account)), n.accept(mail(account)), n.accept(mail(account))
+func (s *storeSuite) testUpdate(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
+	a, b, unknown := n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account))
 	for i, res := range s.insert(t, a, b) {
 		[]*message.Record{&a, &b}[i].State = res.State
 	}
-	up := func(r message.Record, state message.State) message.Record { r.State = state; return r }
-	retry := message.State{Status: message.Queued, NextAttemptAt: at(1000), HoldReason: "retry",
+	withState := func(r message.Record, state message.State) message.Record { r.State = state; return r }
+	retry := message.State{Status: message.Queued, NextAttemptAt: timeAt(1000), HoldReason: "retry",
 		Error:    &message.Failure{Code: "unavailable", Category: "provider", Retryable: true, ChannelCode: "503"},
-		Attempts: []message.Attempt{{Number: 1, At: at(1), Outcome: "transient"}}}
+		Attempts: []message.Attempt{{Number: 1, At: timeAt(1), Outcome: "transient"}}}
 	want := a.State.Merge(message.State{Status: message.Sending}).Merge(retry)
-	s.update(t, up(a, message.State{Status: message.Sending}))
-	equal(t, "states", s.update(t, up(a, retry), up(unknown, retry)), []message.State{want, {}})
-	equal(t, "record", s.get(t, account, a.ID), up(a, want))
-	equal(t, "record beside", s.get(t, account, b.ID), b)
+	s.updateStates(t, withState(a, message.State{Status: message.Sending}))
+	checkEqual(t, "states", s.updateStates(t, withState(a, retry), withState(unknown, retry)), []message.State{want, {}})
+	checkEqual(t, "record", s.get(t, account, a.ID), withState(a, want))
+	checkEqual(t, "record beside", s.get(t, account, b.ID), b)
 
 	done := sentState("wamid." + account)
 	done.Attempts = append(slices.Clone(retry.Attempts), done.Attempts...)
 	want = want.Merge(done)
 	for range 2 {
-		equal(t, "states", s.update(t, up(a, done), up(b, message.State{Status: message.Canceled})),
+		checkEqual(t, "states", s.updateStates(t, withState(a, done), withState(b, message.State{Status: message.Canceled})),
 			[]message.State{want, b.Merge(message.State{Status: message.Canceled})})
 	}
-	equal(t, "an older state", s.update(t, up(a, retry), up(b, sentState("late"))), []message.State{want, b.Merge(message.State{Status: message.Canceled}).Merge(sentState("late"))})
-	equal(t, "record", s.get(t, account, a.ID), up(a, want))
+	checkEqual(t, "an older state", s.updateStates(t, withState(a, retry), withState(b, sentState("late"))), []message.State{want, b.Merge(message.State{Status: message.Canceled}).Merge(sentState("late"))})
+	checkEqual(t, "record", s.get(t, account, a.ID), withState(a, want))
 	page, err := s.store.List(context.Background(), message.Query{Account: account, Status: message.Sent, Limit: 10})
 	if err != nil {
 		t.Fatalf("list: %v", err)
 	}
-	equal(t, "page of the sent", page, message.Page{Records: []message.Record{up(a, want)}})
-	tally, err := s.store.CountInRange(context.Background(), n.number, 1, 3)
+	checkEqual(t, "page of the sent", page, message.Page{Records: []message.Record{withState(a, want)}})
+	tally, err := s.store.CountInRange(context.Background(), n.id, 1, 3)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	equal(t, "tally", tally, sink.MessageCounts{Stored: 2, Final: 1})
+	checkEqual(t, "tally", tally, sink.MessageCounts{Stored: 2, Final: 1})
 }
 
 // testErase: of what is erased only the number is left, whatever there was of it, and nothing else
 // changes.
-func (s *suite) testErase(t *testing.T) {
-	n, account, other := s.node(), s.account(), s.account()
-	var all []message.Record
+func (s *storeSuite) testErase(t *testing.T) {
+	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
+	var records []message.Record
 	for i := range 30 {
-		m := mail([]string{account, other}[i%2])
+		m := whatsAppMessage([]string{account, other}[i%2])
 		m.To, m.ClientRef, m.Metadata = fmt.Sprintf("A%s%d@example.org", account[len("account-"):], i%3), "ref "+account, []message.MetadataPair{{Key: "k", Value: "v"}}
 		if i%3 > 0 {
 			m.Parts = &message.Parts{CC: []string{m.To[:1] + "@example.org"}, BCC: []string{"Copy-" + m.To}}
@@ -94,17 +94,17 @@ func (s *suite) testErase(t *testing.T) {
 		if i%5 == 0 {
 			m.IdempotencyKey = fmt.Sprint("key ", i)
 		}
-		all = append(all, n.accept(m))
+		records = append(records, n.accept(m))
 	}
-	s.insert(t, all...)
-	for i := range all {
-		all[i].State = sentState(fmt.Sprint("wamid.", account, i))
+	s.insert(t, records...)
+	for i := range records {
+		records[i].State = sentState(fmt.Sprint("wamid.", account, i))
 		if i%4 == 0 {
-			all[i].State = message.State{Status: message.Failed, FailedAt: at(1), Error: &message.Failure{Code: "c", Message: "no " + all[i].To}}
+			records[i].State = message.State{Status: message.Failed, FailedAt: timeAt(1), Error: &message.Failure{Code: "c", Message: "no " + records[i].To}}
 		}
 	}
-	for i, state := range s.update(t, all...) {
-		all[i].State = state
+	for i, state := range s.updateStates(t, records...) {
+		records[i].State = state
 	}
 	usage := func() (counts []message.UsageCount) {
 		counts, err := s.store.Usage(context.Background(), message.UsageQuery{Account: account, From: time.Now().Add(-72 * time.Hour), To: time.Now().Add(24 * time.Hour)})
@@ -113,72 +113,72 @@ func (s *suite) testErase(t *testing.T) {
 		}
 		return counts
 	}
-	before, to := usage(), all[0].To
+	before, to := usage(), records[0].To
 	var ids []message.ID
-	for i := range all {
-		if all[i].To == to {
-			ids, all[i] = append(ids, all[i].ID), all[i].Tombstone()
+	for i := range records {
+		if records[i].To == to {
+			ids, records[i] = append(ids, records[i].ID), records[i].Tombstone()
 		}
 	}
 	for range 2 { // again: nothing more
-		if err := s.store.Erase(context.Background(), append(ids, n.accept(mail(account)).ID)); err != nil {
+		if err := s.store.Erase(context.Background(), append(ids, n.accept(whatsAppMessage(account)).ID)); err != nil {
 			t.Fatalf("erase: %v", err)
 		}
 	}
-	s.report(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: fmt.Sprint("wamid.", account, 3), Status: message.Read, At: at(2)})
-	for _, want := range all {
-		equal(t, "record", s.get(t, "", want.ID), want)
+	s.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: fmt.Sprint("wamid.", account, 3), Status: message.Read, At: timeAt(2)})
+	for _, want := range records {
+		checkEqual(t, "record", s.get(t, "", want.ID), want)
 	}
-	for _, q := range []message.Query{{Account: account}, {ClientRef: "ref " + account}, {To: strings.ToLower(to)}, {To: "copy-" + all[1].To, Copied: true}, {To: "copy-" + all[2].To, Copied: true, Account: other}, {Status: message.Failed, Account: account}, {Status: message.Sent, Account: account}} {
+	for _, q := range []message.Query{{Account: account}, {ClientRef: "ref " + account}, {To: strings.ToLower(to)}, {To: "copy-" + records[1].To, Copied: true}, {To: "copy-" + records[2].To, Copied: true, Account: other}, {Status: message.Failed, Account: account}, {Status: message.Sent, Account: account}} {
 		q.Limit = 1000
-		page := wholePage(t, s.store, q)
-		want := slices.DeleteFunc(slices.Clone(all), func(r message.Record) bool { return !q.Matches(&r) })
-		newestFirst(want)
-		equal(t, fmt.Sprintf("those that %+v selects", q), page.Records, want)
+		page := listFullPage(t, s.store, q)
+		want := slices.DeleteFunc(slices.Clone(records), func(r message.Record) bool { return !q.Matches(&r) })
+		sortNewestFirst(want)
+		checkEqual(t, fmt.Sprintf("those that %+v selects", q), page.Records, want)
 	}
-	equal(t, "usage", usage(), before)
-	if missing, err := s.store.MissingSequences(context.Background(), n.number, 1, 30, 10); err != nil || len(missing) > 0 {
+	checkEqual(t, "usage", usage(), before)
+	if missing, err := s.store.MissingSequences(context.Background(), n.id, 1, 30, 10); err != nil || len(missing) > 0 {
 		t.Errorf("missing: %v, %v", missing, err)
 	}
-	tally, err := s.store.CountInRange(context.Background(), n.number, 1, 30)
-	equal(t, "tally", tally, sink.MessageCounts{Stored: 30, Final: uint64(len(slices.DeleteFunc(all, func(r message.Record) bool { return !r.IsFinal() })))})
+	tally, err := s.store.CountInRange(context.Background(), n.id, 1, 30)
+	checkEqual(t, "tally", tally, sink.MessageCounts{Stored: 30, Final: uint64(len(slices.DeleteFunc(records, func(r message.Record) bool { return !r.IsFinal() })))})
 	if err != nil {
 		t.Error(err)
 	}
 }
 
 // testUsage: messages count on their day (UTC), by what has become of them.
-func (s *suite) testUsage(t *testing.T) {
-	n, account, other := s.node(), s.account(), s.account()
+func (s *storeSuite) testUsage(t *testing.T) {
+	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
 	midnight := time.Now().UTC().Truncate(24 * time.Hour)
-	n.ms = uint64(midnight.Add(-24*time.Hour - time.Second).UnixMilli())
+	n.clockMillis = uint64(midnight.Add(-24*time.Hour - time.Second).UnixMilli())
 	var records []message.Record
 	for i := range 60 {
-		m := mail([]string{account, account, other}[i%3])
+		m := whatsAppMessage([]string{account, account, other}[i%3])
 		if i%4 == 0 {
-			m = plain(m.Account)
+			m = archiveMessage(m.Account)
 		}
 		m.Test, m.IsCallback = i%7 == 0, i%5 == 2
 		records = append(records, n.accept(m))
-		n.wait(50 * time.Millisecond)
+		n.advanceClock(50 * time.Millisecond)
 		if i == 40 {
-			n.wait(23*time.Hour + 59*time.Minute + 57*time.Second)
+			n.advanceClock(23*time.Hour + 59*time.Minute + 57*time.Second)
 		}
 	}
 	for i, res := range s.insert(t, records...) {
 		records[i].State = res.State
 	}
 	for _, r := range records[:10] {
-		equal(t, "record", s.get(t, r.Account, r.ID), r) // also: whether it is a callback
+		checkEqual(t, "record", s.get(t, r.Account, r.ID), r) // also: whether it is a callback
 	}
 	sent := slices.Clone(records[10:30])
 	for i := range sent {
 		sent[i].State = sentState("")
 		if i%3 == 0 {
-			sent[i].State = message.State{Status: message.Failed, FailedAt: at(1)}
+			sent[i].State = message.State{Status: message.Failed, FailedAt: timeAt(1)}
 		}
 	}
-	for i, state := range s.update(t, sent...) {
+	for i, state := range s.updateStates(t, sent...) {
 		records[10+i].State = state
 	}
 	for _, q := range []message.UsageQuery{{From: midnight.Add(-72 * time.Hour), To: midnight.Add(24 * time.Hour)},
@@ -188,13 +188,13 @@ func (s *suite) testUsage(t *testing.T) {
 			if err != nil {
 				t.Fatalf("usage: %v", err)
 			}
-			equal(t, fmt.Sprintf("usage %+v", q), got, usageOf(records, q))
+			checkEqual(t, fmt.Sprintf("usage %+v", q), got, expectedUsage(records, q))
 		}
 	}
 }
 
-// usageOf counts the obvious way.
-func usageOf(records []message.Record, q message.UsageQuery) []message.UsageCount {
+// expectedUsage counts the obvious way.
+func expectedUsage(records []message.Record, q message.UsageQuery) []message.UsageCount {
 	counts := make(map[message.UsageCount]uint64)
 	for _, r := range records {
 		if at := r.AcceptedAt(); r.Account == q.Account && !r.Test && !r.IsCallback && !at.Before(q.From) && at.Before(q.To) {
@@ -212,89 +212,89 @@ func usageOf(records []message.Record, q message.UsageQuery) []message.UsageCoun
 	return list
 }
 
-// testLifeModel drives the store and a model of it with the same updates and reports, in
+// testLifecycleModel drives the store and a model of it with the same updates and reports, in
 // any order, and wants the same of both; and no transition that is forbidden.
-func (s *suite) testLifeModel(t *testing.T) {
+func (s *storeSuite) testLifecycleModel(t *testing.T) {
 	rapid.Check(sim.TB(t), func(t *rapid.T) {
-		n, account := s.node(), s.account()
-		model := &lifeModel{}
-		var all []message.Record
+		n, account := s.newNode(), s.newAccount()
+		model := &lifecycleModel{}
+		var records []message.Record
 		for range 4 {
-			all = append(all, n.accept(mail(account)))
+			records = append(records, n.accept(whatsAppMessage(account)))
 		}
-		some := rapid.SampledFrom(all)
-		provider := rapid.SampledFrom([]string{"", account + "p", account + "q"})
+		recordGen := rapid.SampledFrom(records)
+		providerIDGen := rapid.SampledFrom([]string{"", account + "p", account + "q"})
 		for range rapid.IntRange(1, 12).Draw(t, "steps") {
 			before := slices.Clone(model.records)
 			switch rapid.IntRange(0, 2).Draw(t, "step") {
 			case 0:
-				r := some.Draw(t, "insert")
+				r := recordGen.Draw(t, "insert")
 				got := s.insert(t, r)[0]
 				want, added := model.insert(r)
 				if (got.Outcome == sink.InsertNew) != added || got.State.Status != want.Status {
 					t.Fatalf("insert: %v %v, want %v, new: %v", got.Outcome, got.State.Status, want.Status, added)
 				}
 			case 1:
-				r := some.Draw(t, "update")
-				r.State = progress().Draw(t, "state")
-				r.ProviderID = provider.Draw(t, "provider id")
+				r := recordGen.Draw(t, "update")
+				r.State = genState().Draw(t, "state")
+				r.ProviderID = providerIDGen.Draw(t, "provider id")
 				if slices.ContainsFunc(before, func(b message.Record) bool { return b.ID != r.ID && b.ProviderID == r.ProviderID }) {
 					r.ProviderID = "" // two messages with one are no provider's doing
 				}
-				got := s.update(t, r)[0]
-				want := model.record(r)
+				got := s.updateStates(t, r)[0]
+				want := model.mergeState(r)
 				got.StoredAt, want.StoredAt = time.Time{}, time.Time{}
-				equal(t, "update", got, want)
+				checkEqual(t, "update", got, want)
 			case 2:
-				r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: provider.Draw(t, "provider id"), At: at(rapid.Int64Range(1, 9).Draw(t, "at")),
+				r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerIDGen.Draw(t, "provider id"), At: timeAt(rapid.Int64Range(1, 9).Draw(t, "at")),
 					Status: rapid.SampledFrom([]message.Status{message.Sent, message.Delivered, message.Read, message.Undelivered}).Draw(t, "status")}
-				if of := some.Draw(t, "of").ID; model.byID(of) != nil && rapid.Bool().Draw(t, "names ours") {
-					r.ProviderID, r.ID = "", of // which is stored before it is sent
+				if id := recordGen.Draw(t, "of").ID; model.byID(id) != nil && rapid.Bool().Draw(t, "names ours") {
+					r.ProviderID, r.ID = "", id // which is stored before it is sent
 				}
-				s.report(t, r)
-				for _, w := range model.report(r) {
-					g := s.get(t, account, w.ID)
-					g.StoredAt, w.StoredAt = time.Time{}, time.Time{}
-					equal(t, "changed", g, w)
+				s.applyReports(t, r)
+				for _, want := range model.applyReport(r) {
+					got := s.get(t, account, want.ID)
+					got.StoredAt, want.StoredAt = time.Time{}, time.Time{}
+					checkEqual(t, "changed", got, want)
 				}
 			}
 			for _, b := range before {
-				if now := s.get(t, account, b.ID); now.Status != b.Status && !b.Status.CanReach(now.Status) {
-					t.Fatalf("%v became %v", b.Status, now.Status)
+				if current := s.get(t, account, b.ID); current.Status != b.Status && !b.Status.CanReach(current.Status) {
+					t.Fatalf("%v became %v", b.Status, current.Status)
 				}
 			}
 		}
 		for _, want := range model.records {
 			got := s.get(t, account, want.ID)
 			got.StoredAt, want.StoredAt = time.Time{}, time.Time{}
-			equal(t, "record at the end", got, want)
+			checkEqual(t, "record at the end", got, want)
 		}
 	})
 }
 
-// lifeModel is the obvious way to keep the states of messages: a slice, and the reports of
+// lifecycleModel is the obvious way to keep the states of messages: a slice, and the reports of
 // what is not known yet beside it.
-type lifeModel struct {
-	records []message.Record
-	early   []message.Report
+type lifecycleModel struct {
+	records      []message.Record
+	earlyReports []message.Report
 }
 
 // find returns a message that is there, or nil.
-func (m *lifeModel) find(is func(*message.Record) bool) *message.Record {
+func (m *lifecycleModel) find(match func(*message.Record) bool) *message.Record {
 	for i := range m.records {
-		if is(&m.records[i]) {
+		if match(&m.records[i]) {
 			return &m.records[i]
 		}
 	}
 	return nil
 }
 
-func (m *lifeModel) byID(id message.ID) *message.Record {
+func (m *lifecycleModel) byID(id message.ID) *message.Record {
 	return m.find(func(r *message.Record) bool { return r.ID == id })
 }
 
 // insert adds a message that is not there, and returns how it stands now.
-func (m *lifeModel) insert(r message.Record) (now message.Record, added bool) {
+func (m *lifecycleModel) insert(r message.Record) (current message.Record, added bool) {
 	if known := m.byID(r.ID); known != nil {
 		return *known, false
 	}
@@ -305,25 +305,25 @@ func (m *lifeModel) insert(r message.Record) (now message.Record, added bool) {
 	return r, true
 }
 
-// record merges a state, and returns what the message's has become; zero means it is not there.
-func (m *lifeModel) record(r message.Record) message.State {
+// mergeState merges a state, and returns what the message's has become; zero means it is not there.
+func (m *lifecycleModel) mergeState(r message.Record) message.State {
 	known := m.byID(r.ID)
 	if known == nil {
 		return message.State{}
 	}
 	known.State = known.Merge(r.State)
-	m.hear(known)
+	m.applyEarlyReports(known)
 	return known.State
 }
 
-// report merges a report or keeps it, and returns the message if that changed it.
-func (m *lifeModel) report(report message.Report) (changed []message.Record) {
+// applyReport merges a report or keeps it, and returns the message if that changed it.
+func (m *lifecycleModel) applyReport(report message.Report) (changed []message.Record) {
 	r := m.find(func(r *message.Record) bool { return r.Channel == report.Channel && r.ID == report.ID })
 	if r == nil && report.ProviderID != "" {
 		r = m.find(func(r *message.Record) bool { return r.Channel == report.Channel && r.ProviderID == report.ProviderID })
 	}
 	if r == nil {
-		m.early = append(m.early, report)
+		m.earlyReports = append(m.earlyReports, report)
 		return nil
 	}
 	if merged := r.MergeReport(report.State(), time.Now()); !merged.Equivalent(&r.State) {
@@ -333,15 +333,15 @@ func (m *lifeModel) report(report message.Report) (changed []message.Record) {
 	return changed
 }
 
-// hear merges the reports that came before the provider's id of a message.
-func (m *lifeModel) hear(r *message.Record) {
-	provider := r.ProviderID
-	if provider == "" {
+// applyEarlyReports merges the reports that came before the provider's id of a message.
+func (m *lifecycleModel) applyEarlyReports(r *message.Record) {
+	providerID := r.ProviderID
+	if providerID == "" {
 		return
 	}
-	slices.SortStableFunc(m.early, func(a, b message.Report) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.Status, b.Status)) })
-	m.early = slices.DeleteFunc(m.early, func(e message.Report) bool {
-		if e.Channel != r.Channel || e.ProviderID != provider {
+	slices.SortStableFunc(m.earlyReports, func(a, b message.Report) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.Status, b.Status)) })
+	m.earlyReports = slices.DeleteFunc(m.earlyReports, func(e message.Report) bool {
+		if e.Channel != r.Channel || e.ProviderID != providerID {
 			return false
 		}
 		r.State = r.MergeReport(e.State(), time.Now())
@@ -349,19 +349,19 @@ func (m *lifeModel) hear(r *message.Record) {
 	})
 }
 
-// testNamed: a message is found by what its provider calls it, on its channel alone.
-func (s *suite) testNamed(t *testing.T) {
-	n, account := s.node(), s.account()
-	r, other := n.accept(mail(account)), n.accept(mail(account))
+// testFindByProviderID: a message is found by what its provider calls it, on its channel alone.
+func (s *storeSuite) testFindByProviderID(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
+	r, other := n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account))
 	s.insert(t, r, other)
-	name := strings.Repeat("long", 100) + account
-	r.State, other.State = sentState(name), sentState(name+"2")
-	r.State = s.update(t, r, other)[0]
+	providerID := strings.Repeat("long", 100) + account
+	r.State, other.State = sentState(providerID), sentState(providerID+"2")
+	r.State = s.updateStates(t, r, other)[0]
 	for c, want := range map[message.Channel][]message.Record{message.ChannelWhatsApp: {r}, message.ChannelEmail: nil} {
-		got, err := s.store.FindByProviderID(t.Context(), c, "nobody's", name)
+		got, err := s.store.FindByProviderID(t.Context(), c, "nobody's", providerID)
 		if err != nil {
 			t.Fatal(err)
 		}
-		equal(t, c.String(), got, want)
+		checkEqual(t, c.String(), got, want)
 	}
 }

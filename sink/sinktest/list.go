@@ -15,12 +15,12 @@ import (
 
 // testGet: a message is found by its account and by those who may see every
 // account, and by nobody else.
-func (s *suite) testGet(t *testing.T) {
-	n, account, other := s.node(), s.account(), s.account()
-	r, unknown := n.accept(plain(account)), n.accept(plain(account))
+func (s *storeSuite) testGet(t *testing.T) {
+	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
+	r, unknown := n.accept(archiveMessage(account)), n.accept(archiveMessage(account))
 	r.State = s.insert(t, r)[0].State
-	equal(t, "record", s.get(t, account, r.ID), r)
-	equal(t, "record for an operator", s.get(t, "", r.ID), r)
+	checkEqual(t, "record", s.get(t, account, r.ID), r)
+	checkEqual(t, "record for an operator", s.get(t, "", r.ID), r)
 	for _, c := range []struct {
 		account string
 		id      message.ID
@@ -31,10 +31,10 @@ func (s *suite) testGet(t *testing.T) {
 	}
 }
 
-// testNewerChannel: a message of a channel that only a newer version knows is shown like any other.
-func (s *suite) testNewerChannel(t *testing.T) {
-	n, account := s.node(), s.account()
-	m := plain(account)
+// testUnknownChannel: a message of a channel that only a newer version knows is shown like any other.
+func (s *storeSuite) testUnknownChannel(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
+	m := archiveMessage(account)
 	m.Channel = message.Channel(len(message.Channels) + 1)
 	r := n.accept(m)
 	s.insert(t, r)
@@ -51,26 +51,26 @@ func (s *suite) testNewerChannel(t *testing.T) {
 
 // testListPages: pages follow each other newest first without a gap and without
 // an overlap, also where many messages of several nodes share a millisecond.
-func (s *suite) testListPages(t *testing.T) {
-	account, neighbour := s.account(), s.account()
-	nodes := []*node{s.node(), s.node(), s.node()}
+func (s *storeSuite) testListPages(t *testing.T) {
+	account, neighbor := s.newAccount(), s.newAccount()
+	nodes := []*fakeNode{s.newNode(), s.newNode(), s.newNode()}
 	var records []message.Record
 	for i := range 60 {
 		n := nodes[i%3]
-		n.ms = nodes[0].ms
-		m := plain(account)
+		n.clockMillis = nodes[0].clockMillis
+		m := archiveMessage(account)
 		m.Priority = message.Priority(i % message.NumPriorities)
 		records = append(records, n.accept(m))
 		if i%20 == 19 {
-			nodes[0].wait(time.Millisecond)
+			nodes[0].advanceClock(time.Millisecond)
 		}
-		records = append(records, n.accept(plain(neighbour)))
+		records = append(records, n.accept(archiveMessage(neighbor)))
 	}
 	for i, res := range s.insert(t, records...) {
 		records[i].State = res.State
 	}
 	want := slices.DeleteFunc(slices.Clone(records), func(r message.Record) bool { return r.Account != account })
-	newestFirst(want)
+	sortNewestFirst(want)
 	for _, limit := range []int{1, 7, 30, 60, 1000} {
 		var got []message.Record
 		q := message.Query{Account: account, Limit: limit}
@@ -88,7 +88,7 @@ func (s *suite) testListPages(t *testing.T) {
 			}
 			q.Before = page.Next
 		}
-		equal(t, "records of all pages", got, want)
+		checkEqual(t, "records of all pages", got, want)
 	}
 	page, err := s.store.List(context.Background(), message.Query{Account: account, Before: want[59].ID, Limit: 10})
 	if err != nil || len(page.Records) != 0 || !page.Next.IsZero() {
@@ -98,11 +98,11 @@ func (s *suite) testListPages(t *testing.T) {
 
 // testListFilters: each filter alone and all together select exactly what they
 // say; a time is compared as it is, also between two milliseconds.
-func (s *suite) testListFilters(t *testing.T) {
-	n, account := s.node(), s.account()
+func (s *storeSuite) testListFilters(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
 	var records []message.Record
 	for i := range 48 {
-		m := plain(account)
+		m := archiveMessage(account)
 		m.Channel = message.Channels[i%2]
 		m.To = []string{"", "+4915112345678", "+491511234567", "a@b.example"}[i%4]
 		m.ClientRef = []string{"", "ref", "Ref"}[i%3]
@@ -111,7 +111,7 @@ func (s *suite) testListFilters(t *testing.T) {
 			m.IdempotencyKey = "same for all"
 		}
 		records = append(records, n.accept(m))
-		n.wait(time.Duration(i%3) * time.Millisecond)
+		n.advanceClock(time.Duration(i%3) * time.Millisecond)
 	}
 	for i, res := range s.insert(t, records...) {
 		records[i].State = res.State
@@ -133,7 +133,7 @@ func (s *suite) testListFilters(t *testing.T) {
 		q.Account = account
 		for _, limit := range []int{1000, 3} {
 			q.Limit = limit
-			equal(t, "page", wholePage(t, s.store, q), selectFrom(records, q))
+			checkEqual(t, "page", listFullPage(t, s.store, q), expectedPage(records, q))
 			if t.Failed() {
 				t.Fatalf("query %+v", q)
 			}
@@ -141,9 +141,9 @@ func (s *suite) testListFilters(t *testing.T) {
 	}
 }
 
-// wholePage returns a whole page, which a store may give in several, and says whether there is
+// listFullPage returns a whole page, which a store may give in several, and says whether there is
 // another.
-func wholePage(t tb, store sink.Store, q message.Query) (page message.Page) {
+func listFullPage(t testingT, store sink.Store, q message.Query) (page message.Page) {
 	t.Helper()
 	for limit := q.Limit; ; {
 		q.Limit = min(limit+1-len(page.Records), 1000)
@@ -162,12 +162,12 @@ func wholePage(t tb, store sink.Store, q message.Query) (page message.Page) {
 	}
 }
 
-// testListRare: what is rare among many messages is found, in several pages.
-func (s *suite) testListRare(t *testing.T) {
-	n, account := s.node(), s.account()
+// testListSparseMatches: what is rare among many messages is found, in several pages.
+func (s *storeSuite) testListSparseMatches(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
 	var records, rare []message.Record
 	for i := range 9000 {
-		m := plain(account)
+		m := archiveMessage(account)
 		if i%4000 == 17 {
 			m.To = "+4915112345678"
 		}
@@ -180,22 +180,22 @@ func (s *suite) testListRare(t *testing.T) {
 		}
 	}
 	q := message.Query{Account: account, To: "+4915112345678", Limit: 10}
-	equal(t, "page", wholePage(t, s.store, q), selectFrom(rare, q))
+	checkEqual(t, "page", listFullPage(t, s.store, q), expectedPage(rare, q))
 	q.To, q.Channel = "", message.ChannelEmail
 	if first, err := s.store.List(context.Background(), q); err != nil || first.Next.IsZero() || len(first.Records) > 0 {
 		t.Errorf("a search that takes too long: %d records, next %v, error %v; want that it goes on", len(first.Records), first.Next, err)
 	}
-	equal(t, "page", wholePage(t, s.store, q), message.Page{})
+	checkEqual(t, "page", listFullPage(t, s.store, q), message.Page{})
 }
 
-// testListDue: a scheduled message whose time has come is listed with those that are
+// testListDueScheduled: a scheduled message whose time has come is listed with those that are
 // queued, and with those that are scheduled until then.
-func (s *suite) testListDue(t *testing.T) {
-	n, account := s.node(), s.account()
-	due := time.UnixMilli(int64(n.ms)).UTC().Add(time.Hour)
+func (s *storeSuite) testListDueScheduled(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
+	due := time.UnixMilli(int64(n.clockMillis)).UTC().Add(time.Hour)
 	var records []message.Record
 	for i := range 12 {
-		m := plain(account)
+		m := archiveMessage(account)
 		m.Channel = message.ChannelEmail
 		m.ClientRef = []string{"", "ref"}[i%2]
 		r := n.accept(m)
@@ -212,8 +212,8 @@ func (s *suite) testListDue(t *testing.T) {
 	for _, at := range []time.Time{{}, due.Add(-time.Hour), due.Add(-time.Millisecond), due, due.Add(time.Hour)} {
 		for _, q := range []message.Query{{Status: message.Queued}, {Status: message.Scheduled}, {Status: message.Queued, ClientRef: "ref"}, {}} {
 			q.Account, q.At, q.Limit = account, at, 1000
-			got := wholePage(t, s.store, q)
-			equal(t, "page", got, selectFrom(records, q))
+			got := listFullPage(t, s.store, q)
+			checkEqual(t, "page", got, expectedPage(records, q))
 			if t.Failed() {
 				t.Fatalf("query %+v", q)
 			}
@@ -227,12 +227,12 @@ func (s *suite) testListDue(t *testing.T) {
 	}
 }
 
-// testListEveryAccount: a query without an account is an operator's.
-func (s *suite) testListEveryAccount(t *testing.T) {
-	n, a, b := s.node(), s.account(), s.account()
+// testListAllAccounts: a query without an account is an operator's.
+func (s *storeSuite) testListAllAccounts(t *testing.T) {
+	n, a, b := s.newNode(), s.newAccount(), s.newAccount()
 	var records []message.Record
 	for i := range 9 {
-		m := plain([]string{a, b}[i%2])
+		m := archiveMessage([]string{a, b}[i%2])
 		m.ClientRef = "seen by operators " + a
 		records = append(records, n.accept(m))
 	}
@@ -241,14 +241,14 @@ func (s *suite) testListEveryAccount(t *testing.T) {
 	}
 	for _, limit := range []int{4, 9, 10} {
 		q := message.Query{ClientRef: "seen by operators " + a, Limit: limit}
-		equal(t, "page", wholePage(t, s.store, q), selectFrom(records, q))
+		checkEqual(t, "page", listFullPage(t, s.store, q), expectedPage(records, q))
 	}
 }
 
-// testListOutlines: a list of outlines has all of the records but what they say.
-func (s *suite) testListOutlines(t *testing.T) {
-	n, account := s.node(), s.account()
-	m := mail(account)
+// testListWithoutContent: a list of outlines has all of the records but what they say.
+func (s *storeSuite) testListWithoutContent(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
+	m := whatsAppMessage(account)
 	m.Subject, m.HTML, m.ClientRef, m.Metadata = "subject", "<p>hello</p>", "ref", []message.MetadataPair{{Key: "k", Value: "v"}}
 	m.Parts = &message.Parts{Template: &message.Template{Name: "t", Language: "en", Parameters: []string{"p"}}, CC: []string{"c@example.org"}}
 	r := n.accept(m)
@@ -258,16 +258,16 @@ func (s *suite) testListOutlines(t *testing.T) {
 	if err != nil || m.Body == "" {
 		t.Fatalf("list: %v", err)
 	}
-	equal(t, "outlines", got.Records, []message.Record{r})
+	checkEqual(t, "outlines", got.Records, []message.Record{r})
 }
 
-// newestFirst sorts records as List returns them.
-func newestFirst(records []message.Record) {
+// sortNewestFirst sorts records as List returns them.
+func sortNewestFirst(records []message.Record) {
 	slices.SortFunc(records, func(a, b message.Record) int { return bytes.Compare(b.ID[:], a.ID[:]) })
 }
 
-// selectFrom answers a query the obvious way.
-func selectFrom(records []message.Record, q message.Query) message.Page {
+// expectedPage answers a query the obvious way.
+func expectedPage(records []message.Record, q message.Query) message.Page {
 	var page message.Page
 	for _, r := range records {
 		at := r.AcceptedAt()
@@ -290,7 +290,7 @@ func selectFrom(records []message.Record, q message.Query) message.Page {
 		}
 		page.Records = append(page.Records, r)
 	}
-	newestFirst(page.Records)
+	sortNewestFirst(page.Records)
 	if len(page.Records) > q.Limit {
 		page.Records, page.Next = page.Records[:q.Limit], page.Records[q.Limit-1].ID
 	}

@@ -16,5 +16,5 @@ func Network(tb testing.TB) sink.Network {
 	return nil
 }
 
-// Names returns a resolver for a channel under test. The channel then connects through [Network].
-func Names(tb testing.TB) *sink.Resolver { return &sink.Resolver{Network: Network(tb)} }
+// Resolver returns a resolver for a channel under test. The channel then connects through [Network].
+func Resolver(tb testing.TB) *sink.Resolver { return &sink.Resolver{Network: Network(tb)} }

@@ -17,25 +17,25 @@ const pgbouncerPort = 6432
 // StartPgbouncer starts a real pgbouncer in transaction mode before the server, with its
 // defaults and few connections, and returns how the URL of a database becomes one that leads
 // through it. It is stopped when the test ends. Without pgbouncer the test is skipped.
-func (p *Postgres) StartPgbouncer() (through func(url string) string) {
+func (p *Postgres) StartPgbouncer() (rewriteURL func(url string) string) {
 	p.tb.Helper()
 	pgbouncer := testenv.Program(p.tb, "pgbouncer")
 	config := filepath.Join(p.dir, "pgbouncer.ini")
 	text := fmt.Sprintf("[databases]\n* = host=%[1]s port=%[2]d\n[pgbouncer]\nunix_socket_dir=%[1]s\nlisten_port=%[3]d\nauth_type=trust\nauth_file=%[1]s/users\n"+
 		"pool_mode=transaction\ndefault_pool_size=3\nlogfile=%[1]s/pgbouncer.log\n", p.dir, p.port, pgbouncerPort)
-	for name, text := range map[string]string{config: text, filepath.Join(p.dir, "users"): fmt.Sprintf("%q \"\"\n", role)} {
+	for name, text := range map[string]string{config: text, filepath.Join(p.dir, "users"): fmt.Sprintf("%q \"\"\n", pgRole)} {
 		if err := os.WriteFile(name, []byte(text), 0o644); err != nil {
 			p.tb.Fatalf("start pgbouncer: %v", err)
 		}
 	}
 	cmd := p.command(pgbouncer, "-q", config)
-	ended, err := launch(cmd)
+	exited, err := startProcess(cmd)
 	if err != nil {
 		p.tb.Fatalf("start pgbouncer: %v", err)
 	}
 	p.tb.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGKILL)
-		<-ended
+		<-exited
 	})
 	socket := filepath.Join(p.dir, fmt.Sprintf(".s.PGSQL.%d", pgbouncerPort))
 	for deadline := time.Now().Add(startTimeout); ; time.Sleep(5 * time.Millisecond) {

@@ -7,11 +7,11 @@ import (
 	"strconv"
 )
 
-// Standby starts a server that follows this one, which from then on commits nothing that the
+// StartStandby starts a server that follows this one, which from then on commits nothing that the
 // other doesn't have. Clients can only read there until Promote.
-func (p *Postgres) Standby() *Postgres {
+func (p *Postgres) StartStandby() *Postgres {
 	p.tb.Helper()
-	s := p.copied("--write-recovery-conf")
+	s := p.baseBackup("--write-recovery-conf")
 	s.Start()
 	p.ExecSQL("ALTER SYSTEM SET synchronous_standby_names = '*'") // in this server's own file
 	p.ExecSQL("SELECT pg_reload_conf()")
@@ -21,12 +21,12 @@ func (p *Postgres) Standby() *Postgres {
 // Backup copies the server as it is now. The copy does not run before Start.
 func (p *Postgres) Backup() *Postgres {
 	p.tb.Helper()
-	return p.copied()
+	return p.baseBackup()
 }
 
-func (p *Postgres) copied(args ...string) *Postgres {
+func (p *Postgres) baseBackup(args ...string) *Postgres {
 	p.tb.Helper()
-	s := &Postgres{tb: p.tb, bin: p.bin, port: p.port, owner: p.owner, settings: p.settings, clock: p.clock}
+	s := &Postgres{tb: p.tb, binDir: p.binDir, port: p.port, owner: p.owner, settings: p.settings, clock: p.clock}
 	if err := s.copyFrom(p, args); err != nil {
 		p.tb.Fatalf("copy PostgreSQL: %v", err)
 	}
@@ -40,13 +40,13 @@ func (p *Postgres) copyFrom(primary *Postgres, args []string) (err error) {
 	if p.dir, err = os.MkdirTemp("", "pg"); err != nil {
 		return err
 	}
-	p.tb.Cleanup(p.remove)
+	p.tb.Cleanup(p.cleanup)
 	if p.owner != nil {
 		if err := os.Chown(p.dir, int(p.owner.Uid), int(p.owner.Gid)); err != nil {
 			return err
 		}
 	}
-	args = append(args, "--host="+primary.dir, "--port="+strconv.Itoa(primary.port), "--username="+superuser,
+	args = append(args, "--host="+primary.dir, "--port="+strconv.Itoa(primary.port), "--username="+pgSuperuser,
 		"--pgdata="+filepath.Join(p.dir, "data"), "--checkpoint=fast")
 	out, err := p.command("pg_basebackup", args...).CombinedOutput()
 	if err != nil {
@@ -61,13 +61,13 @@ func (p *Postgres) Promote() {
 	p.ExecSQL("SELECT pg_promote()")
 }
 
-// URLOfBoth is the connection string of whichever of two servers can be written to.
-func (p *Postgres) URLOfBoth(standby *Postgres) string {
-	return fmt.Sprintf("postgres://%s@/%s?host=%s,%s&port=%d,%d&target_session_attrs=read-write", role, database, p.dir, standby.dir, p.port, standby.port)
+// MultiHostURL is the connection string of whichever of two servers can be written to.
+func (p *Postgres) MultiHostURL(standby *Postgres) string {
+	return fmt.Sprintf("postgres://%s@/%s?host=%s,%s&port=%d,%d&target_session_attrs=read-write", pgRole, pgDatabase, p.dir, standby.dir, p.port, standby.port)
 }
 
-// Outrun has a standby follow no longer, and commits without it.
-func (p *Postgres) Outrun(standby *Postgres) {
+// DetachStandby has a standby follow no longer, and commits without it.
+func (p *Postgres) DetachStandby(standby *Postgres) {
 	p.tb.Helper()
 	p.ExecSQL("ALTER SYSTEM RESET synchronous_standby_names")
 	p.ExecSQL("SELECT pg_reload_conf()")
@@ -81,9 +81,9 @@ func (p *Postgres) Outrun(standby *Postgres) {
 func (p *Postgres) FailOver(standby *Postgres) {
 	p.tb.Helper()
 	p.Kill()
-	standby.Stop(Fast)
-	ours, its, aside := filepath.Join(p.dir, "data"), filepath.Join(standby.dir, "data"), filepath.Join(p.dir, "aside")
-	for _, move := range [][2]string{{ours, aside}, {its, ours}, {aside, its}} {
+	standby.Stop(StopFast)
+	primaryData, standbyData, swapDir := filepath.Join(p.dir, "data"), filepath.Join(standby.dir, "data"), filepath.Join(p.dir, "aside")
+	for _, move := range [][2]string{{primaryData, swapDir}, {standbyData, primaryData}, {swapDir, standbyData}} {
 		if err := os.Rename(move[0], move[1]); err != nil {
 			p.tb.Fatalf("fail over: %v", err)
 		}

@@ -23,23 +23,23 @@ import (
 // Host returns the name of the server's host in a simulated network.
 func (p *Postgres) Host() string { return "postgres-" + filepath.Base(p.dir) }
 
-// Share returns a handle through which a simulation uses a server that was started outside of it,
+// ShareWithSimulation returns a handle through which a simulation uses a server that was started outside of it,
 // which is cheaper than starting another one. Only one simulation at a time may use the server. It
 // must work in a database from NewDatabase, and must not stop the server.
-func (p *Postgres) Share(tb testing.TB) *Postgres {
+func (p *Postgres) ShareWithSimulation(tb testing.TB) *Postgres {
 	tb.Helper()
 	shared := *p
 	shared.tb = tb
 	shared.clock = newVirtualClock(&shared)
 	shared.joinSimulation()
-	tb.Cleanup(func() { p.created = shared.created })
+	tb.Cleanup(func() { p.databaseCount = shared.databaseCount })
 	return &shared
 }
 
 // joinSimulation makes the server reachable in the test's simulated network.
 func (p *Postgres) joinSimulation() {
 	socket := filepath.Join(p.dir, fmt.Sprint(".s.PGSQL.", p.port))
-	monitor := &waitMonitor{url: p.socketURL(superuser, "postgres")}
+	monitor := &lockWaitMonitor{url: p.socketURL(pgSuperuser, "postgres")}
 	p.tb.Cleanup(monitor.close)
 	sim.Of(p.tb).Bridge(p.Host(), socket, func() (net.Conn, error) {
 		conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Net: "unix", Name: socket})
@@ -55,8 +55,8 @@ func (p *Postgres) joinSimulation() {
 type virtualClock struct {
 	file *os.File
 
-	mu      sync.Mutex
-	written time.Time
+	mu          sync.Mutex
+	lastWritten time.Time
 }
 
 func newVirtualClock(p *Postgres) *virtualClock {
@@ -89,10 +89,10 @@ func (c *virtualClock) update() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := time.Now()
-	if now.Equal(c.written) {
+	if now.Equal(c.lastWritten) {
 		return nil
 	}
-	c.written = now
+	c.lastWritten = now
 	_, err := c.file.WriteAt([]byte(now.UTC().Format("2006-01-02 15:04:05.000000Z")), 0)
 	return err
 }
@@ -103,11 +103,11 @@ func (c *virtualClock) update() error {
 type backendConn struct {
 	*net.UnixConn
 	clock   *virtualClock
-	monitor *waitMonitor
+	monitor *lockWaitMonitor
 
-	startup []byte // received before pid, and not parsed yet
-	pid     uint32 // of the backend; 0 until the server has sent it
-	waiting bool   // the last Read found the backend waiting
+	startupBuf     []byte // received before pid, and not parsed yet
+	pid            uint32 // of the backend; 0 until the server has sent it
+	waitingForLock bool   // the last Read found the backend waiting
 
 	copyState atomic.Int32
 }
@@ -122,16 +122,16 @@ const (
 // ObserveWrite implements sim.Filler. During COPY FROM, pgx reads one message at a time in a
 // background goroutine that holds a mutex, and after sending the data it waits for that mutex.
 func (c *backendConn) ObserveWrite(p []byte) {
-	const header = 5
-	if len(p) < header {
+	const headerSize = 5
+	if len(p) < headerSize {
 		return
 	}
-	switch kind := p[0]; {
-	case kind == 'Q' && bytes.HasPrefix(p[header:], []byte("copy ")): // as pgx.Conn.CopyFrom writes it
+	switch messageType := p[0]; {
+	case messageType == 'Q' && bytes.HasPrefix(p[headerSize:], []byte("copy ")): // as pgx.Conn.CopyFrom writes it
 		c.copyState.Store(copySending)
-	case kind == 'c' || kind == 'f': // CopyDone, CopyFail
+	case messageType == 'c' || messageType == 'f': // CopyDone, CopyFail
 		c.copyState.Store(copySent)
-	case kind != 'd': // not CopyData
+	case messageType != 'd': // not CopyData
 		c.copyState.Store(copyIdle)
 	}
 }
@@ -155,21 +155,21 @@ func (c *backendConn) Write(p []byte) (int, error) {
 func (c *backendConn) Read(p []byte) (int, error) {
 	// How long the backend may be silent, in real time, before the monitor is asked about it. This
 	// only affects how much work that is, not what the client sees.
-	const silence = 20 * time.Millisecond
-	timeout := silence
-	if c.waiting {
+	const pollTimeout = 20 * time.Millisecond
+	timeout := pollTimeout
+	if c.waitingForLock {
 		timeout = 0
 	}
-	for c.pid != 0 && !c.readable(timeout) {
+	for c.pid != 0 && !c.waitReadable(timeout) {
 		if c.copyState.Load() != copyIdle { // a partition may be holding back the rest of the data
 			return 0, sim.ErrServerWaits
 		}
-		if c.waiting = c.monitor.isWaiting(c.pid); c.waiting {
+		if c.waitingForLock = c.monitor.isWaiting(c.pid); c.waitingForLock {
 			return 0, sim.ErrServerWaits
 		}
-		timeout = silence
+		timeout = pollTimeout
 	}
-	c.waiting = false
+	c.waitingForLock = false
 	n, err := c.UnixConn.Read(p)
 	if c.pid == 0 {
 		c.findPID(p[:n])
@@ -177,8 +177,8 @@ func (c *backendConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// readable waits for at most timeout, in real time, until a read would return without blocking.
-func (c *backendConn) readable(timeout time.Duration) bool {
+// waitReadable waits for at most timeout, in real time, until a read would return without blocking.
+func (c *backendConn) waitReadable(timeout time.Duration) bool {
 	ready := 0
 	raw, err := c.SyscallConn()
 	if err == nil {
@@ -193,23 +193,23 @@ func (c *backendConn) readable(timeout time.Duration) bool {
 // findPID looks for BackendKeyData among the server's first messages. Each message is a type
 // byte, a length that includes itself, and a body (PostgreSQL manual, "Message Formats").
 func (c *backendConn) findPID(received []byte) {
-	const header = 5
-	c.startup = append(c.startup, received...)
-	for len(c.startup) >= header {
-		size := 1 + int(binary.BigEndian.Uint32(c.startup[1:]))
-		if len(c.startup) < size {
+	const headerSize = 5
+	c.startupBuf = append(c.startupBuf, received...)
+	for len(c.startupBuf) >= headerSize {
+		size := 1 + int(binary.BigEndian.Uint32(c.startupBuf[1:]))
+		if len(c.startupBuf) < size {
 			return
 		}
-		if c.startup[0] == 'K' {
-			c.pid, c.startup = binary.BigEndian.Uint32(c.startup[header:]), nil
+		if c.startupBuf[0] == 'K' {
+			c.pid, c.startupBuf = binary.BigEndian.Uint32(c.startupBuf[headerSize:]), nil
 			return
 		}
-		c.startup = c.startup[size:]
+		c.startupBuf = c.startupBuf[size:]
 	}
 }
 
-// waitMonitor asks a server what its backends are waiting for.
-type waitMonitor struct {
+// lockWaitMonitor asks a server what its backends are waiting for.
+type lockWaitMonitor struct {
 	url string
 
 	mu   sync.Mutex
@@ -217,7 +217,7 @@ type waitMonitor struct {
 }
 
 // isWaiting reports whether a backend waits for a lock that another backend holds.
-func (m *waitMonitor) isWaiting(pid uint32) bool {
+func (m *lockWaitMonitor) isWaiting(pid uint32) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	ctx := context.Background()
@@ -237,7 +237,7 @@ func (m *waitMonitor) isWaiting(pid uint32) bool {
 	return len(results[0].Rows) > 0
 }
 
-func (m *waitMonitor) close() {
+func (m *lockWaitMonitor) close() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.conn != nil {

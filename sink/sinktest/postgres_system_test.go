@@ -39,13 +39,13 @@ func TestPostgresPause(t *testing.T) {
 				}
 			})
 		}
-		for _, pid := range pg.pause() {
+		for _, pid := range pg.suspendProcesses() {
 			stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 			if err == nil && !strings.Contains(string(stat), ") T ") && !strings.Contains(string(stat), ") Z ") {
 				t.Errorf("round %d: process %d runs: %s", round, pid, stat)
 			}
 		}
-		children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", pg.Postmaster()))
+		children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", pg.PostmasterPID()))
 		if err != nil {
 			t.Fatalf("list the processes: %v", err)
 		}

@@ -12,11 +12,11 @@ import (
 // changes.
 const templateVersion = 1
 
-// template returns a data directory to copy from, and makes it when it is not
+// ensureTemplate returns a data directory to copy from, and makes it when it is not
 // there: initdb costs more than all the rest of a start. The template stays in
 // the temporary directory for the next run, as a build cache does, under a name
 // that says by which server and for whom it was made.
-func (p *Postgres) template() (string, error) {
+func (p *Postgres) ensureTemplate() (string, error) {
 	version, err := p.command("initdb", "--version").Output()
 	if err != nil {
 		return "", fmt.Errorf("ask initdb for its version: %w", err)
@@ -44,35 +44,35 @@ func (p *Postgres) template() (string, error) {
 // makeTemplate builds the template beside its place and renames it: a template
 // under its name is whole, and of two test binaries one wins.
 func (p *Postgres) makeTemplate(path string) error {
-	work, err := os.MkdirTemp("", "pginit")
+	workDir, err := os.MkdirTemp("", "pginit")
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(work)
-	secret := filepath.Join(work, "password")
-	if err := os.WriteFile(secret, []byte(password), 0o644); err != nil {
+	defer os.RemoveAll(workDir)
+	passwordFile := filepath.Join(workDir, "password")
+	if err := os.WriteFile(passwordFile, []byte(pgPassword), 0o644); err != nil {
 		return err
 	}
 	if p.owner != nil {
-		if err := os.Chown(work, int(p.owner.Uid), int(p.owner.Gid)); err != nil {
+		if err := os.Chown(workDir, int(p.owner.Uid), int(p.owner.Gid)); err != nil {
 			return err
 		}
 	}
-	data := filepath.Join(work, "data")
-	initdb := p.command("initdb", "-D", data, "-N", "-E", "UTF8", "--locale=C.UTF-8", "-U", superuser,
-		"--auth-local=trust", "--auth-host=scram-sha-256", "--pwfile="+secret)
+	data := filepath.Join(workDir, "data")
+	initdb := p.command("initdb", "-D", data, "-N", "-E", "UTF8", "--locale=C.UTF-8", "-U", pgSuperuser,
+		"--auth-local=trust", "--auth-host=scram-sha-256", "--pwfile="+passwordFile)
 	if out, err := initdb.CombinedOutput(); err != nil {
 		return fmt.Errorf("initdb: %w: %s", err, out)
 	}
 	// One statement a line: that is how single-user mode reads.
-	single := p.command("postgres", "--single", "-D", data, "-c", "fsync=off", "postgres")
-	single.Stdin = strings.NewReader("CREATE ROLE " + role + " LOGIN PASSWORD '" + password + "'\n" +
-		"CREATE DATABASE " + database + " OWNER " + role + "\n")
-	if out, err := single.CombinedOutput(); err != nil || strings.Contains(string(out), "ERROR") {
+	singleUserCmd := p.command("postgres", "--single", "-D", data, "-c", "fsync=off", "postgres")
+	singleUserCmd.Stdin = strings.NewReader("CREATE ROLE " + pgRole + " LOGIN PASSWORD '" + pgPassword + "'\n" +
+		"CREATE DATABASE " + pgDatabase + " OWNER " + pgRole + "\n")
+	if out, err := singleUserCmd.CombinedOutput(); err != nil || strings.Contains(string(out), "ERROR") {
 		return fmt.Errorf("create role and database: %v: %s", err, out)
 	}
 	if err := os.Rename(data, path); err != nil {
-		if _, there := os.Stat(filepath.Join(path, "PG_VERSION")); there != nil {
+		if _, statErr := os.Stat(filepath.Join(path, "PG_VERSION")); statErr != nil {
 			return fmt.Errorf("keep template: %w", err)
 		}
 	}

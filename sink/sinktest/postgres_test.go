@@ -41,8 +41,8 @@ func TestPostgresStops(t *testing.T) {
 	pg.ExecSQL("CREATE TABLE kept AS SELECT generate_series(1, $1::int) AS n", 3)
 	pg.ExecSQL("GRANT SELECT ON kept TO forebay")
 	for name, stop := range map[string]func(){
-		"fast":      func() { pg.Stop(Fast) },
-		"immediate": func() { pg.Stop(Immediate) },
+		"fast":      func() { pg.Stop(StopFast) },
+		"immediate": func() { pg.Stop(StopImmediate) },
 		"kill":      pg.Kill,
 	} {
 		stop()

@@ -14,8 +14,8 @@ import (
 
 // What providers say of messages after they were sent, and that they may never do so.
 
-// report brings reports that must not fail.
-func (s *suite) report(t tb, reports ...message.Report) {
+// applyReports brings reports that must not fail.
+func (s *storeSuite) applyReports(t testingT, reports ...message.Report) {
 	t.Helper()
 	if err := s.store.ApplyReports(context.Background(), reports); err != nil {
 		t.Fatalf("report: %v", err)
@@ -23,109 +23,109 @@ func (s *suite) report(t tb, reports ...message.Report) {
 }
 
 // testReports: by the provider's id or by ours, of this channel, in any order.
-func (s *suite) testReports(t *testing.T) {
-	n, account := s.node(), s.account()
+func (s *storeSuite) testReports(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
 	var batch []message.Record
 	for i := range 4 {
-		r := n.accept(mail(account))
+		r := n.accept(whatsAppMessage(account))
 		s.insert(t, r)
 		r.State = sentState(fmt.Sprint("wamid ", account, " ", i))
 		batch = append(batch, r)
 	}
 	// One's provider id is another's in another channel.
-	foreign := n.accept(mail(account))
-	foreign.Channel = message.ChannelEmail
-	s.insert(t, foreign)
-	foreign.State = sentState(batch[0].ProviderID)
-	for i, state := range s.update(t, append(slices.Clone(batch), foreign)...) {
+	otherChannel := n.accept(whatsAppMessage(account))
+	otherChannel.Channel = message.ChannelEmail
+	s.insert(t, otherChannel)
+	otherChannel.State = sentState(batch[0].ProviderID)
+	for i, state := range s.updateStates(t, append(slices.Clone(batch), otherChannel)...) {
 		if i < len(batch) {
 			batch[i].State = state
 		}
 	}
-	said := func(i int, status message.Status, ms int64) message.Report {
-		r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[i].ProviderID, Status: status, At: at(ms)}
+	newReport := func(i int, status message.Status, ms int64) message.Report {
+		r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[i].ProviderID, Status: status, At: timeAt(ms)}
 		if status == message.Undelivered {
 			r.Failure = &message.Failure{Code: "undeliverable", Category: "recipient", ChannelCode: "131026", Message: "not on WhatsApp"}
 		}
 		return r
 	}
-	byID := said(3, message.Delivered, 30)
+	byID := newReport(3, message.Delivered, 30)
 	byID.ProviderID, byID.ID = "", batch[3].ID
-	reports := []message.Report{said(0, message.Read, 40), said(1, message.Undelivered, 30), said(0, message.Delivered, 30),
-		said(0, message.Read, 40), byID, {Channel: message.ChannelWhatsApp, Status: message.Delivered}, {ProviderID: batch[2].ProviderID, Status: message.Read}}
-	s.report(t, reports...)
-	s.report(t, reports...) // a repeat changes nothing
+	reports := []message.Report{newReport(0, message.Read, 40), newReport(1, message.Undelivered, 30), newReport(0, message.Delivered, 30),
+		newReport(0, message.Read, 40), byID, {Channel: message.ChannelWhatsApp, Status: message.Delivered}, {ProviderID: batch[2].ProviderID, Status: message.Read}}
+	s.applyReports(t, reports...)
+	s.applyReports(t, reports...) // a repeat changes nothing
 	for i, want := range []message.Status{message.Read, message.Undelivered, message.Sent, message.Delivered} {
 		got := s.get(t, account, batch[i].ID)
 		if got.Status != want {
 			t.Errorf("message %d is %v, want %v", i, got.Status, want)
 		}
 	}
-	if got := s.get(t, account, batch[0].ID); !got.DeliveredAt.Equal(at(30)) || !got.ReadAt.Equal(at(40)) || !got.SentAt.Equal(at(10)) {
+	if got := s.get(t, account, batch[0].ID); !got.DeliveredAt.Equal(timeAt(30)) || !got.ReadAt.Equal(timeAt(40)) || !got.SentAt.Equal(timeAt(10)) {
 		t.Errorf("times of the read one: sent %v, delivered %v, read %v", got.SentAt, got.DeliveredAt, got.ReadAt)
 	}
-	if got := s.get(t, account, batch[1].ID); got.Error == nil || got.Error.ChannelCode != "131026" || !got.FailedAt.Equal(at(30)) {
+	if got := s.get(t, account, batch[1].ID); got.Error == nil || got.Error.ChannelCode != "131026" || !got.FailedAt.Equal(timeAt(30)) {
 		t.Errorf("the undelivered one failed at %v for %+v", got.FailedAt, got.Error)
 	}
-	if got := s.get(t, account, foreign.ID); got.Status != message.Sent {
+	if got := s.get(t, account, otherChannel.ID); got.Status != message.Sent {
 		t.Errorf("a report of another channel made it %v", got.Status)
 	}
-	s.ended(t, 1, batch[0], batch[1], batch[3], foreign) // no report follows an e-mail
-	s.ended(t, 0, batch[2])
+	s.checkFinalHookCalls(t, 1, batch[0], batch[1], batch[3], otherChannel) // no report follows an e-mail
+	s.checkFinalHookCalls(t, 0, batch[2])
 }
 
 // testEarlyReports: what is reported before the provider's id is known is merged when that
 // comes.
-func (s *suite) testEarlyReports(t *testing.T) {
-	n, account := s.node(), s.account()
-	first, second, third := n.accept(mail(account)), n.accept(mail(account)), n.accept(mail(account))
+func (s *storeSuite) testEarlyReports(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
+	first, second, third := n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account))
 	s.insert(t, first, second, third)
-	report := func(provider string, status message.Status, ms int64) message.Report {
-		return message.Report{Channel: message.ChannelWhatsApp, ProviderID: provider, Status: status, At: at(ms)}
+	report := func(providerID string, status message.Status, ms int64) message.Report {
+		return message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerID, Status: status, At: timeAt(ms)}
 	}
-	one, two := "early 1 "+account, "early 2 "+account
+	firstID, secondID := "early 1 "+account, "early 2 "+account
 	for range 2 { // and repeated
-		s.report(t, report(one, message.Read, 40), report(two, message.Delivered, 30), report(one, message.Delivered, 30))
+		s.applyReports(t, report(firstID, message.Read, 40), report(secondID, message.Delivered, 30), report(firstID, message.Delivered, 30))
 	}
-	first.State, second.State = sentState(one), sentState(two)
-	got := s.update(t, first, second)
-	if got[0].Status != message.Read || !got[0].DeliveredAt.Equal(at(30)) {
-		t.Errorf("the first came to %v, delivered %v, want read and delivered at %v", got[0].Status, got[0].DeliveredAt, at(30))
+	first.State, second.State = sentState(firstID), sentState(secondID)
+	got := s.updateStates(t, first, second)
+	if got[0].Status != message.Read || !got[0].DeliveredAt.Equal(timeAt(30)) {
+		t.Errorf("the first came to %v, delivered %v, want read and delivered at %v", got[0].Status, got[0].DeliveredAt, timeAt(30))
 	}
 	if got[1].Status != message.Delivered {
 		t.Errorf("the second came to %v, want delivered", got[1].Status)
 	}
 	// They are used up, and harm nobody who gets the same id later.
-	third.State = sentState(two)
-	if got := s.update(t, third)[0]; got.Status != message.Sent {
+	third.State = sentState(secondID)
+	if got := s.updateStates(t, third)[0]; got.Status != message.Sent {
 		t.Errorf("another message with the id came to %v, want sent", got.Status)
 	}
-	s.ended(t, 1, first, second)
-	s.ended(t, 0, third)
+	s.checkFinalHookCalls(t, 1, first, second)
+	s.checkFinalHookCalls(t, 0, third)
 }
 
 // testReportsRace: a report and the record of its sending that come at the same
 // time both count, whichever is first.
-func (s *suite) testReportsRace(t *testing.T) {
-	n, account := s.node(), s.account()
+func (s *storeSuite) testReportsRace(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
 	const messages = 24
 	var batch []message.Record
 	for range messages {
-		batch = append(batch, n.accept(mail(account)))
+		batch = append(batch, n.accept(whatsAppMessage(account)))
 	}
 	s.insert(t, batch...)
 	var wg sync.WaitGroup
 	for i := range batch {
 		known := batch[i]
 		batch[i].State = sentState(fmt.Sprint("race ", account, i))
-		provider := batch[i].ProviderID
+		providerID := batch[i].ProviderID
 		wg.Go(func() {
 			if err := s.store.RecordChanges(context.Background(), []sink.Change{{Delivery: &sink.Delivery{Record: known}, State: batch[i].State}}); err != nil {
 				t.Errorf("record: %v", err)
 			}
 		})
 		wg.Go(func() {
-			report := message.Report{Channel: message.ChannelWhatsApp, ProviderID: provider, Status: message.Delivered, At: at(30)}
+			report := message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerID, Status: message.Delivered, At: timeAt(30)}
 			if err := s.store.ApplyReports(context.Background(), []message.Report{report}); err != nil {
 				t.Errorf("report: %v", err)
 			}
@@ -137,25 +137,25 @@ func (s *suite) testReportsRace(t *testing.T) {
 			t.Errorf("%s is %v with %d attempts, want delivered with 1", r.ID, got.Status, len(got.Attempts))
 		}
 	}
-	s.ended(t, 1, batch...)
+	s.checkFinalHookCalls(t, 1, batch...)
 }
 
-// testUnreported: what was sent long ago becomes final, in batches, and only that.
-func (s *suite) testUnreported(t *testing.T) {
-	n, account := s.node(), s.account()
-	first := recent.Add(2*time.Hour - message.MaxReportWindow) // before all other tests' messages
+// testUnreportedBecomeFinal: what was sent long ago becomes final, in batches, and only that.
+func (s *storeSuite) testUnreportedBecomeFinal(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
+	firstSentAt := recentTime.Add(2*time.Hour - message.MaxReportWindow) // before all other tests' messages
 	var batch []message.Record
 	for i := range 7 {
-		r := n.accept(mail(account))
+		r := n.accept(whatsAppMessage(account))
 		r.State = sentState(fmt.Sprint("unreported ", account, i))
-		r.SentAt = first.Add(time.Duration(i) * time.Millisecond)
+		r.SentAt = firstSentAt.Add(time.Duration(i) * time.Millisecond)
 		batch = append(batch, r)
 	}
 	s.insert(t, batch...)
-	s.report(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[0].ProviderID, Status: message.Delivered, At: at(0)})
-	var given []message.ID
+	s.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[0].ProviderID, Status: message.Delivered, At: timeAt(0)})
+	var finalized []message.ID
 	for n := 1; n > 0; {
-		records, err := s.store.FinalizeUnreported(context.Background(), first.Add(5*time.Millisecond), 3)
+		records, err := s.store.FinalizeUnreported(context.Background(), firstSentAt.Add(5*time.Millisecond), 3)
 		if err != nil {
 			t.Fatalf("unreported: %v", err)
 		}
@@ -166,25 +166,25 @@ func (s *suite) testUnreported(t *testing.T) {
 			if r.Account != account {
 				continue // of a test before this one
 			}
-			given = append(given, r.ID)
-			equal(t, "record", s.get(t, account, r.ID), r)
+			finalized = append(finalized, r.ID)
+			checkEqual(t, "record", s.get(t, account, r.ID), r)
 			if r.Status != message.Sent || r.Error == nil || r.Error.Code != message.CodeNoReport || !r.IsFinal() {
 				t.Errorf("%s is %v with %+v, want sent for good with %s", r.ID, r.Status, r.Error, message.CodeNoReport)
 			}
 		}
 	}
 	want := []message.ID{batch[1].ID, batch[2].ID, batch[3].ID, batch[4].ID}
-	slices.SortFunc(given, message.ID.Compare)
-	equal(t, "given up", given, want)
-	tally, err := s.store.CountInRange(context.Background(), n.number, 1, n.seq)
+	slices.SortFunc(finalized, message.ID.Compare)
+	checkEqual(t, "given up", finalized, want)
+	tally, err := s.store.CountInRange(context.Background(), n.id, 1, n.seq)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	equal(t, "tally", tally, sink.MessageCounts{Stored: 7, Final: 5})
-	s.report(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[1].ProviderID, Status: message.Delivered, At: at(0)})
+	checkEqual(t, "tally", tally, sink.MessageCounts{Stored: 7, Final: 5})
+	s.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[1].ProviderID, Status: message.Delivered, At: timeAt(0)})
 	if got := s.get(t, account, batch[1].ID); got.Status != message.Delivered || got.Error != nil {
 		t.Errorf("a late report made it %v with %+v, want delivered", got.Status, got.Error)
 	}
-	s.ended(t, 1, batch[:5]...)
-	s.ended(t, 0, batch[5:]...)
+	s.checkFinalHookCalls(t, 1, batch[:5]...)
+	s.checkFinalHookCalls(t, 0, batch[5:]...)
 }

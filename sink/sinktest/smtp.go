@@ -32,35 +32,35 @@ const (
 // (the reply to the final dot), and these. Faults of greet, auth and mail are of
 // Connections, the others of Rules.
 const (
-	FaultCutRcpt  Fault = "cut rcpt" // cuts the connection instead of answering RCPT
-	FaultCutBody  Fault = "cut body" // cuts it inside the mail
-	FaultCutDot   Fault = "cut dot"  // takes the mail and cuts before the reply
-	FaultHangDot  Fault = "hang dot" // takes the mail and does not reply
-	FaultBye      Fault = "bye"      // takes the mail, says so, and cuts at once
-	FaultHangHelo Fault = "hang helo"
+	FaultDropAtRcpt     Fault = "cut rcpt" // cuts the connection instead of answering RCPT
+	FaultDropInBody     Fault = "cut body" // cuts it inside the mail
+	FaultDropAfterData  Fault = "cut dot"  // takes the mail and cuts before the reply
+	FaultHangAfterData  Fault = "hang dot" // takes the mail and does not reply
+	FaultDropAfterReply Fault = "bye"      // takes the mail, says so, and cuts at once
+	FaultHangAtHelo     Fault = "hang helo"
 )
 
-// SMTP is a stand-in for a mail relay.
-type SMTP struct {
-	Deliveries
-	pause
-	Rules       *Rules // asked at RCPT
-	Connections *Rules // asked when a connection comes
-	MaxMails    int    // a connection is answered 421 after so many; 0 means never
+// SMTPServer is a stand-in for a mail relay.
+type SMTPServer struct {
+	DeliveryLog
+	delayer
+	Rules            *FaultRules // asked at RCPT
+	ConnRules        *FaultRules // asked when a connection comes
+	MaxEmailsPerConn int         // a connection is answered 421 after so many; 0 means never
 
-	server *smtp.Server
-	tls    *tls.Config
-	roots  *x509.CertPool
-	addr   *net.TCPAddr
-	done   chan struct{}
-	mu     sync.Mutex
-	conns  int
-	latest []Mail   // at most 100
-	logins []string // the mechanisms that were tried
+	server         *smtp.Server
+	tlsConfig      *tls.Config
+	roots          *x509.CertPool
+	addr           *net.TCPAddr
+	done           chan struct{}
+	mu             sync.Mutex
+	connCount      int
+	recentEmails   []Email  // at most 100
+	authMechanisms []string // the mechanisms that were tried
 }
 
-// Mail is one that was taken.
-type Mail struct {
+// Email is one that was taken.
+type Email struct {
 	From, To string // several recipients with spaces between them
 	UTF8     bool   // SMTPUTF8 was asked for
 	Text     string
@@ -68,41 +68,41 @@ type Mail struct {
 
 // SMTPOptions say what kind of relay it is.
 type SMTPOptions struct {
-	Implicit bool      // TLS from the first byte
-	Plain    bool      // no TLS at all
-	NoAuth   bool      // no login wanted
-	NoUTF8   bool      // SMTPUTF8 is not offered
-	Broken   []string  // mechanisms that it offers beside PLAIN, and that refuse everybody
-	Step     step.Step // what it does at one step of the protocol; with TLS, up to STARTTLS
-	// Token reports whether a token of XOAUTH2 is good, which is then the only way to log in; nil
+	ImplicitTLS      bool       // TLS from the first byte
+	NoTLS            bool       // no TLS at all
+	NoAuth           bool       // no login wanted
+	NoUTF8           bool       // SMTPUTF8 is not offered
+	BrokenMechanisms []string   // mechanisms that it offers beside PLAIN, and that refuse everybody
+	StepFault        step.Fault // what it does at one step of the protocol; with TLS, up to STARTTLS
+	// ValidateToken reports whether a token of XOAUTH2 is good, which is then the only way to log in; nil
 	// means by password.
-	Token func(token string) bool
+	ValidateToken func(token string) bool
 }
 
-// NewSMTP starts one on a loopback port.
-func NewSMTP(t testing.TB, o SMTPOptions, rules, connections *Rules) *SMTP {
+// NewSMTPServer starts one on a loopback port.
+func NewSMTPServer(t testing.TB, opts SMTPOptions, rules, connRules *FaultRules) *SMTPServer {
 	t.Helper()
-	s := &SMTP{Rules: rules, Connections: connections, done: make(chan struct{})}
-	certificate := sim.NewTLSServer(t, nil) // for its certificate, good for 127.0.0.1
-	s.tls = &tls.Config{Certificates: certificate.TLS.Certificates, MinVersion: tls.VersionTLS12}
+	s := &SMTPServer{Rules: rules, ConnRules: connRules, done: make(chan struct{})}
+	certServer := sim.NewTLSServer(t, nil) // for its certificate, good for 127.0.0.1
+	s.tlsConfig = &tls.Config{Certificates: certServer.TLS.Certificates, MinVersion: tls.VersionTLS12}
 	s.roots = x509.NewCertPool()
-	s.roots.AddCert(certificate.Certificate())
-	certificate.Close()
-	s.server = smtp.NewServer(smtp.BackendFunc(func(c *smtp.Conn) (smtp.Session, error) { return s.session(c, o) }))
+	s.roots.AddCert(certServer.Certificate())
+	certServer.Close()
+	s.server = smtp.NewServer(smtp.BackendFunc(func(c *smtp.Conn) (smtp.Session, error) { return s.newSession(c, opts) }))
 	s.server.Domain = "relay.test"
-	s.server.EnableSMTPUTF8 = !o.NoUTF8
-	s.server.AllowInsecureAuth = o.Plain
+	s.server.EnableSMTPUTF8 = !opts.NoUTF8
+	s.server.AllowInsecureAuth = opts.NoTLS
 	s.server.MaxMessageBytes = 64 << 20
 	s.server.MaxRecipients = 50
-	s.server.ErrorLog = quietLog()
+	s.server.ErrorLog = discardLogger()
 	l := sim.Listen(t)
 	s.addr = l.Addr().(*net.TCPAddr)
-	l = &smtpListener{Listener: l, smtp: s, does: o.Step}
+	l = &smtpListener{Listener: l, server: s, stepFault: opts.StepFault}
 	switch {
-	case o.Implicit:
-		l = tls.NewListener(l, s.tls)
-	case !o.Plain:
-		s.server.TLSConfig = s.tls
+	case opts.ImplicitTLS:
+		l = tls.NewListener(l, s.tlsConfig)
+	case !opts.NoTLS:
+		s.server.TLSConfig = s.tlsConfig
 	}
 	served := make(chan error, 1)
 	go func() { served <- s.server.Serve(l) }()
@@ -118,42 +118,42 @@ func NewSMTP(t testing.TB, o SMTPOptions, rules, connections *Rules) *SMTP {
 }
 
 // Host and Port are where it listens.
-func (s *SMTP) Host() string { return s.addr.IP.String() }
+func (s *SMTPServer) Host() string { return s.addr.IP.String() }
 
 // Port is the port of Host.
-func (s *SMTP) Port() int { return s.addr.Port }
+func (s *SMTPServer) Port() int { return s.addr.Port }
 
-// TLS trusts the stand-in's certificate.
-func (s *SMTP) TLS() *tls.Config {
+// ClientTLSConfig trusts the stand-in's certificate.
+func (s *SMTPServer) ClientTLSConfig() *tls.Config {
 	return &tls.Config{RootCAs: s.roots, MinVersion: tls.VersionTLS12}
 }
 
-// Dialled counts the connections that ever came.
-func (s *SMTP) Dialled() int {
+// ConnectionCount counts the connections that ever came.
+func (s *SMTPServer) ConnectionCount() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.conns
+	return s.connCount
 }
 
-// Logins returns the mechanisms by which somebody tried to log in, in order.
-func (s *SMTP) Logins() []string {
+// AuthMechanismsTried returns the mechanisms by which somebody tried to log in, in order.
+func (s *SMTPServer) AuthMechanismsTried() []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return slices.Clone(s.logins)
+	return slices.Clone(s.authMechanisms)
 }
 
-// Latest returns the mails that were taken last, the oldest first.
-func (s *SMTP) Latest() []Mail {
+// RecentEmails returns the mails that were taken last, the oldest first.
+func (s *SMTPServer) RecentEmails() []Email {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return append([]Mail(nil), s.latest...)
+	return append([]Email(nil), s.recentEmails...)
 }
 
 // smtpListener greets with a fault where the rules want one.
 type smtpListener struct {
 	net.Listener
-	smtp *SMTP
-	does step.Step
+	server    *SMTPServer
+	stepFault step.Fault
 }
 
 func (l *smtpListener) Accept() (net.Conn, error) {
@@ -162,16 +162,16 @@ func (l *smtpListener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		l.smtp.mu.Lock()
-		l.smtp.conns++
-		l.smtp.mu.Unlock()
-		fault := l.smtp.Connections.next("")
-		if e := smtpFault(fault, "greet"); e != nil {
+		l.server.mu.Lock()
+		l.server.connCount++
+		l.server.mu.Unlock()
+		fault := l.server.ConnRules.nextFault("")
+		if e := smtpErrorForFault(fault, "greet"); e != nil {
 			_, _ = fmt.Fprintf(conn, "%d %s\r\n", e.Code, e.Message)
 			_ = conn.Close()
 			continue
 		}
-		return &smtpConn{Conn: step.Wrap(conn, l.does, l.smtp.done), fault: fault}, nil
+		return &smtpConn{Conn: step.Wrap(conn, l.stepFault, l.server.done), fault: fault}, nil
 	}
 }
 
@@ -181,8 +181,8 @@ type smtpConn struct {
 	fault Fault
 }
 
-// smtpFault reads a fault "STAGE CODE ENHANCED"; nil means none of this stage.
-func smtpFault(fault Fault, stage string) *smtp.SMTPError {
+// smtpErrorForFault reads a fault "STAGE CODE ENHANCED"; nil means none of this stage.
+func smtpErrorForFault(fault Fault, stage string) *smtp.SMTPError {
 	rest, ok := strings.CutPrefix(string(fault), stage+" ")
 	if !ok {
 		return nil
@@ -202,35 +202,35 @@ func smtpFault(fault Fault, stage string) *smtp.SMTPError {
 }
 
 type smtpSession struct {
-	smtp  *SMTP
-	conn  *smtp.Conn
-	opts  SMTPOptions
-	fault Fault // the connection's
-	login bool
-	mails int
+	server        *SMTPServer
+	conn          *smtp.Conn
+	opts          SMTPOptions
+	connFault     Fault // the connection's
+	authenticated bool
+	emailCount    int
 
-	from, to string
-	utf8     bool
-	mail     Fault
+	from, to   string
+	utf8       bool
+	emailFault Fault
 }
 
-func (s *SMTP) session(c *smtp.Conn, o SMTPOptions) (smtp.Session, error) {
-	session := &smtpSession{smtp: s, conn: c, opts: o, login: o.NoAuth}
+func (s *SMTPServer) newSession(c *smtp.Conn, opts SMTPOptions) (smtp.Session, error) {
+	session := &smtpSession{server: s, conn: c, opts: opts, authenticated: opts.NoAuth}
 	raw := c.Conn()
-	if secure, ok := raw.(*tls.Conn); ok {
-		raw = secure.NetConn()
+	if tlsConn, ok := raw.(*tls.Conn); ok {
+		raw = tlsConn.NetConn()
 	}
 	if conn, ok := raw.(*smtpConn); ok {
-		session.fault = conn.fault
+		session.connFault = conn.fault
 	}
-	if session.fault == FaultHangHelo {
+	if session.connFault == FaultHangAtHelo {
 		<-s.done
 	}
 	return session, nil
 }
 
-// cut ends the connection without a word.
-func (s *smtpSession) cut() error {
+// dropConnection ends the connection without a word.
+func (s *smtpSession) dropConnection() error {
 	_ = s.conn.Conn().Close()
 	return errors.New("cut")
 }
@@ -239,142 +239,142 @@ func (s *smtpSession) AuthMechanisms() []string {
 	if s.opts.NoAuth {
 		return nil
 	}
-	if s.opts.Token != nil {
+	if s.opts.ValidateToken != nil {
 		return []string{"XOAUTH2"}
 	}
-	return append([]string{sasl.Plain}, s.opts.Broken...)
+	return append([]string{sasl.Plain}, s.opts.BrokenMechanisms...)
 }
 
-// brokenLogin is a mechanism that is offered and refuses everybody.
-type brokenLogin struct{}
+// brokenMechanism is a mechanism that is offered and refuses everybody.
+type brokenMechanism struct{}
 
-func (brokenLogin) Next([]byte) (challenge []byte, done bool, err error) {
+func (brokenMechanism) Next([]byte) (challenge []byte, done bool, err error) {
 	return nil, true, &smtp.SMTPError{Code: 535, EnhancedCode: smtp.EnhancedCode{5, 7, 8}, Message: "no secret in the database"}
 }
 
-// xoauth2 is the server's side, as Google and Microsoft document it: a refusal is explained first,
+// xoauth2Server is the server's side, as Google and Microsoft document it: a refusal is explained first,
 // and follows the client's empty answer.
-type xoauth2 struct {
+type xoauth2Server struct {
 	*smtpSession
-	told bool
+	errorChallengeSent bool
 }
 
 // Next implements sasl.Server.
-func (x *xoauth2) Next(response []byte) (challenge []byte, done bool, err error) {
-	rest, begins := strings.CutPrefix(string(response), "user="+SMTPUser+"\x01auth=Bearer ")
-	token, ends := strings.CutSuffix(rest, "\x01\x01")
+func (x *xoauth2Server) Next(response []byte) (challenge []byte, done bool, err error) {
+	rest, hasPrefix := strings.CutPrefix(string(response), "user="+SMTPUser+"\x01auth=Bearer ")
+	token, hasSuffix := strings.CutSuffix(rest, "\x01\x01")
 	switch {
-	case x.told:
+	case x.errorChallengeSent:
 		return nil, true, &smtp.SMTPError{Code: 535, EnhancedCode: smtp.EnhancedCode{5, 7, 8}, Message: "Username and Password not accepted."}
-	case len(response) == 0 && !begins: // no initial response
+	case len(response) == 0 && !hasPrefix: // no initial response
 		return []byte{}, false, nil
-	case !begins || !ends || !x.opts.Token(token):
-		x.told = true
+	case !hasPrefix || !hasSuffix || !x.opts.ValidateToken(token):
+		x.errorChallengeSent = true
 		return []byte(`{"status":"400","schemes":"Bearer","scope":"https://mail.google.com/"}`), false, nil
 	}
-	x.login = true
+	x.authenticated = true
 	return nil, true, nil
 }
 
 func (s *smtpSession) Auth(mechanism string) (sasl.Server, error) {
-	s.smtp.mu.Lock()
-	s.smtp.logins = append(s.smtp.logins, mechanism)
-	s.smtp.mu.Unlock()
-	if slices.Contains(s.opts.Broken, mechanism) {
-		return brokenLogin{}, nil
+	s.server.mu.Lock()
+	s.server.authMechanisms = append(s.server.authMechanisms, mechanism)
+	s.server.mu.Unlock()
+	if slices.Contains(s.opts.BrokenMechanisms, mechanism) {
+		return brokenMechanism{}, nil
 	}
-	if s.opts.Token != nil {
-		return &xoauth2{smtpSession: s}, nil
+	if s.opts.ValidateToken != nil {
+		return &xoauth2Server{smtpSession: s}, nil
 	}
 	return sasl.NewPlainServer(func(_, user, password string) error {
-		if e := smtpFault(s.fault, "auth"); e != nil {
+		if e := smtpErrorForFault(s.connFault, "auth"); e != nil {
 			return e
 		}
 		if user != SMTPUser || password != SMTPPassword {
 			return &smtp.SMTPError{Code: 535, EnhancedCode: smtp.EnhancedCode{5, 7, 8}, Message: "bad credentials"}
 		}
-		s.login = true
+		s.authenticated = true
 		return nil
 	}), nil
 }
 
-func (s *smtpSession) Reset() { s.from, s.to, s.mail = "", "", "" }
+func (s *smtpSession) Reset() { s.from, s.to, s.emailFault = "", "", "" }
 
 func (s *smtpSession) Logout() error { return nil }
 
 func (s *smtpSession) Mail(from string, opts *smtp.MailOptions) error {
-	if _, encrypted := s.conn.TLSConnectionState(); !encrypted && !s.opts.Plain {
-		s.smtp.refuse("a mail without TLS")
+	if _, encrypted := s.conn.TLSConnectionState(); !encrypted && !s.opts.NoTLS {
+		s.server.recordViolation("a mail without TLS")
 		return &smtp.SMTPError{Code: 530, EnhancedCode: smtp.EnhancedCode{5, 7, 0}, Message: "STARTTLS first"}
 	}
-	if !s.login {
+	if !s.authenticated {
 		return &smtp.SMTPError{Code: 530, EnhancedCode: smtp.EnhancedCode{5, 7, 0}, Message: "log in first"}
 	}
-	if e := smtpFault(s.fault, "mail"); e != nil {
+	if e := smtpErrorForFault(s.connFault, "mail"); e != nil {
 		return e
 	}
-	if s.smtp.MaxMails > 0 && s.mails >= s.smtp.MaxMails {
+	if s.server.MaxEmailsPerConn > 0 && s.emailCount >= s.server.MaxEmailsPerConn {
 		_, _ = io.WriteString(s.conn.Conn(), "421 4.7.0 enough\r\n")
-		return s.cut()
+		return s.dropConnection()
 	}
 	s.from, s.utf8 = from, opts.UTF8
 	return nil
 }
 
 func (s *smtpSession) Rcpt(to string, _ *smtp.RcptOptions) error {
-	s.smtp.wait(s.smtp.done)
-	s.to, s.mail = strings.TrimSpace(s.to+" "+to), s.smtp.Rules.next(to)
-	if s.mail == FaultCutRcpt {
-		return s.cut()
+	s.server.delay(s.server.done)
+	s.to, s.emailFault = strings.TrimSpace(s.to+" "+to), s.server.Rules.nextFault(to)
+	if s.emailFault == FaultDropAtRcpt {
+		return s.dropConnection()
 	}
-	if e := smtpFault(s.mail, "rcpt"); e != nil {
+	if e := smtpErrorForFault(s.emailFault, "rcpt"); e != nil {
 		return e
 	}
 	return nil
 }
 
 func (s *smtpSession) Data(r io.Reader) error {
-	if s.mail == FaultCutBody {
+	if s.emailFault == FaultDropInBody {
 		_, _ = io.ReadFull(r, make([]byte, 100))
-		return s.cut()
+		return s.dropConnection()
 	}
 	text, err := io.ReadAll(r)
 	if err != nil {
 		return err
 	}
-	if e := smtpFault(s.mail, "data"); e != nil {
+	if e := smtpErrorForFault(s.emailFault, "data"); e != nil {
 		return e
 	}
-	id, problem := checkMail(string(text))
-	if problem != "" {
-		s.smtp.refuse("%s", problem)
-		return &smtp.SMTPError{Code: 554, EnhancedCode: smtp.EnhancedCode{5, 6, 0}, Message: problem}
+	id, violation := validateEmail(string(text))
+	if violation != "" {
+		s.server.recordViolation("%s", violation)
+		return &smtp.SMTPError{Code: 554, EnhancedCode: smtp.EnhancedCode{5, 6, 0}, Message: violation}
 	}
-	s.mails++
-	s.smtp.take(id, Mail{From: s.from, To: s.to, UTF8: s.utf8, Text: string(text)})
-	switch s.mail {
-	case FaultCutDot:
-		return s.cut()
-	case FaultHangDot:
-		<-s.smtp.done
-	case FaultBye:
+	s.emailCount++
+	s.server.recordEmail(id, Email{From: s.from, To: s.to, UTF8: s.utf8, Text: string(text)})
+	switch s.emailFault {
+	case FaultDropAfterData:
+		return s.dropConnection()
+	case FaultHangAfterData:
+		<-s.server.done
+	case FaultDropAfterReply:
 		_, _ = io.WriteString(s.conn.Conn(), "250 2.0.0 Ok: queued as LAST\r\n")
-		return s.cut()
+		return s.dropConnection()
 	}
-	return &smtp.SMTPError{Code: 250, EnhancedCode: smtp.EnhancedCode{2, 0, 0}, Message: "Ok: queued as Q" + strconv.Itoa(s.smtp.Total())}
+	return &smtp.SMTPError{Code: 250, EnhancedCode: smtp.EnhancedCode{2, 0, 0}, Message: "Ok: queued as Q" + strconv.Itoa(s.server.TotalAccepted())}
 }
 
-func (s *SMTP) take(id string, m Mail) {
-	s.accept(id)
+func (s *SMTPServer) recordEmail(id string, m Email) {
+	s.recordAccepted(id)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.latest = append(s.latest, m); len(s.latest) > 100 {
-		s.latest = s.latest[1:]
+	if s.recentEmails = append(s.recentEmails, m); len(s.recentEmails) > 100 {
+		s.recentEmails = s.recentEmails[1:]
 	}
 }
 
-// checkMail returns our id from a mail's Message-ID, and what is wrong with it.
-func checkMail(text string) (id, problem string) {
+// validateEmail returns our id from a mail's Message-ID, and what is wrong with it.
+func validateEmail(text string) (id, violation string) {
 	m, err := netmail.ReadMessage(strings.NewReader(text))
 	if err != nil {
 		return "", "not a mail: " + err.Error()

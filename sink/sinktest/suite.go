@@ -26,81 +26,83 @@ import (
 	"forebay/wal/message"
 )
 
-// patience bounds every wait for something that must happen.
-const patience = 30 * time.Second
+// waitTimeout bounds every wait for something that must happen.
+const waitTimeout = 30 * time.Second
 
-// Option tells StoreSuite about something that not every store has or shows.
-type Option func(*suite)
+// Option tells RunStoreSuite about something that not every store has or shows.
+type Option func(*storeSuite)
 
-// IdempotencyTTL says for how long the store was told to honour a claim on an
+// WithIdempotencyTTL says for how long the store was told to honour a claim on an
 // idempotency key, at most 10 minutes, and has the suite test that a claim ends.
-func IdempotencyTTL(d time.Duration) Option { return func(s *suite) { s.claimTTL = d } }
+func WithIdempotencyTTL(d time.Duration) Option { return func(s *storeSuite) { s.idempotencyTTL = d } }
 
-// Poison says how to make a record one that the store refuses for its own
+// WithPoison says how to make a record one that the store refuses for its own
 // fault, and has the suite test that such a record is set aside alone.
-func Poison(spoil func(*message.Record)) Option { return func(s *suite) { s.spoil = spoil } }
+func WithPoison(poison func(*message.Record)) Option {
+	return func(s *storeSuite) { s.poison = poison }
+}
 
-// ended checks how often the store has said that each of the messages has ended.
-func (s *suite) ended(t tb, times int, all ...message.Record) {
+// checkFinalHookCalls checks how often the store has said that each of the messages has ended.
+func (s *storeSuite) checkFinalHookCalls(t testingT, want int, records ...message.Record) {
 	t.Helper()
-	s.heard.mu.Lock()
-	defer s.heard.mu.Unlock()
-	for _, r := range all {
-		if n := s.heard.ended[r.ID]; n != times {
-			t.Errorf("%s has ended %d times, want %d", r.ID, n, times)
+	s.hooks.mu.Lock()
+	defer s.hooks.mu.Unlock()
+	for _, r := range records {
+		if n := s.hooks.finalCounts[r.ID]; n != want {
+			t.Errorf("%s has ended %d times, want %d", r.ID, n, want)
 		}
 	}
 }
 
-// StoreSuite holds a store to what sink.Store promises. open returns a new, empty store
+// RunStoreSuite holds a store to what sink.Store promises. open returns a new, empty store
 // with these hooks that does not run yet; the suite runs and closes it. Everything
 // is tested against one store, which therefore also holds what is none of the
 // current test's business, as a real one does.
 //
 // The suite runs in a simulation, whose t is passed to open.
-func StoreSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, opts ...Option) {
+func RunStoreSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, opts ...Option) {
 	sim.Run(t, func(t *testing.T) {
-		heard := &Heard{}
-		s := &suite{store: open(t, sink.Hooks{OnFinal: heard.end}), heard: heard}
+		hooks := &HookRecorder{}
+		s := &storeSuite{store: open(t, sink.Hooks{OnFinal: hooks.recordFinal}), hooks: hooks}
 		for _, o := range opts {
 			o(s)
 		}
-		Start(t, s.store)
+		StartStore(t, s.store)
 		runCases(t, []suiteCase{
-			{"fields", s.testFields},
+			{"fields", s.testFieldsRoundTrip},
 			{"long fields", s.testLongFields},
-			{"progress", s.testProgress},
-			{"known", s.testKnown},
+			{"progress", s.testInsertKeepsState},
+			{"known", s.testReinsertIsIdempotent},
 			{"empty batch", s.testEmptyBatch},
 			{"get", s.testGet},
-			{"newer channel", s.testNewerChannel},
-			{"claims", s.testClaims},
-			{"claims in one batch", s.testClaimsInOneBatch},
-			{"claims race", s.testClaimsRace},
-			{"claim ends", s.testClaimEnds},
-			{"set aside", s.testSetAside},
+			{"newer channel", s.testUnknownChannel},
+			{"claims", s.testIdempotencyKeys},
+			{"claims in one batch", s.testIdempotencyKeysInOneBatch},
+			{"claims race", s.testIdempotencyKeyRace},
+			{"claim ends", s.testIdempotencyKeyExpiry},
+			{"set aside", s.testPoisonRecordIsQuarantined},
 			{"list pages", s.testListPages},
 			{"list filters", s.testListFilters},
-			{"list outlines", s.testListOutlines},
-			{"list rare", s.testListRare},
-			{"list due", s.testListDue},
-			{"list of every account", s.testListEveryAccount},
+			{"list outlines", s.testListWithoutContent},
+			{"list rare", s.testListSparseMatches},
+			{"list due", s.testListDueScheduled},
+			{"list of every account", s.testListAllAccounts},
 			{"update", s.testUpdate},
 			{"reports", s.testReports},
 			{"early reports", s.testEarlyReports},
 			{"reports race", s.testReportsRace},
-			{"unreported", s.testUnreported},
-			{"named", s.testNamed},
+			{"unreported", s.testUnreportedBecomeFinal},
+			{"named", s.testFindByProviderID},
 			{"usage", s.testUsage},
-			{"life model", s.testLifeModel},
+			{"life model", s.testLifecycleModel},
 			{"count", s.testCount},
-			{"missing", s.testMissing},
+			{"missing", s.testMissingSequenceNumbers},
 			{"erase", s.testErase},
 			{"first since", s.testFirstSince},
 			{"concurrent inserts", s.testConcurrentInserts},
-			{"canceled", s.testCanceled},
+			{"canceled", s.testCanceledContext},
 			{"health", s.testHealth},
-			{"model", s.testModel},
+			{"model", s.testStoreModel},
 		})
 	})
 }
@@ -123,91 +125,91 @@ func runCases(t *testing.T, cases []suiteCase) {
 	}
 }
 
-// Start runs the store until the test ends, then closes it, and returns when
+// StartStore runs the store until the test ends, then closes it, and returns when
 // it is up.
-func Start(t *testing.T, store sink.Store) {
+func StartStore(t *testing.T, store sink.Store) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- store.Run(ctx) }()
+	runErr := make(chan error, 1)
+	go func() { runErr <- store.Run(ctx) }()
 	t.Cleanup(func() {
 		cancel()
-		if err := <-ended; err != nil && !errors.Is(err, context.Canceled) {
+		if err := <-runErr; err != nil && !errors.Is(err, context.Canceled) {
 			t.Errorf("run store: %v", err)
 		}
 		if err := store.Close(); err != nil {
 			t.Errorf("close store: %v", err)
 		}
 	})
-	deadline := time.NewTimer(patience)
+	deadline := time.NewTimer(waitTimeout)
 	defer deadline.Stop()
 	tick := time.NewTicker(5 * time.Millisecond)
 	defer tick.Stop()
 	for !store.Health().Up {
 		select {
 		case <-tick.C:
-		case err := <-ended:
-			ended <- err
+		case err := <-runErr:
+			runErr <- err
 			t.Fatalf("run store: ended before it was up: %v", err)
 		case <-deadline.C:
-			t.Fatalf("store is not up after %v: %s", patience, store.Health().Detail)
+			t.Fatalf("store is not up after %v: %s", waitTimeout, store.Health().Detail)
 		}
 	}
 }
 
-// suite is one store under test and what makes each test's data its own.
-type suite struct {
-	store    QueueStore
-	heard    *Heard
-	claimTTL time.Duration
-	spoil    func(*message.Record)
+// storeSuite is one store under test and what makes each test's data its own.
+type storeSuite struct {
+	store          QueueStore
+	hooks          *HookRecorder
+	idempotencyTTL time.Duration
+	poison         func(*message.Record)
 
-	nodes    atomic.Uint32
-	accounts atomic.Uint32
+	nodeCount    atomic.Uint32
+	accountCount atomic.Uint32
 }
 
-// tb is what *testing.T and *rapid.T have in common.
-type tb interface {
+// testingT is what *testing.T and *rapid.T have in common.
+type testingT interface {
 	Helper()
 	Errorf(format string, args ...any)
 	Fatalf(format string, args ...any)
 }
 
-// account returns an account's name that no other test has.
-func (s *suite) account() string { return fmt.Sprintf("account-%d", s.accounts.Add(1)) }
+// newAccount returns an account's name that no other test has.
+func (s *storeSuite) newAccount() string { return fmt.Sprintf("account-%d", s.accountCount.Add(1)) }
 
-// node returns an appliance that no other test has.
-func (s *suite) node() *node {
-	return &node{number: uint16(s.nodes.Add(1)), ms: uint64(time.Now().Add(-30 * time.Minute).UnixMilli())}
+// newNode returns an appliance that no other test has.
+func (s *storeSuite) newNode() *fakeNode {
+	return &fakeNode{id: uint16(s.nodeCount.Add(1)), clockMillis: uint64(time.Now().Add(-30 * time.Minute).UnixMilli())}
 }
 
-// node issues ids and sequence numbers as an appliance does.
-type node struct {
-	number  uint16
-	ms      uint64
-	counter uint16
-	seq     uint64
+// fakeNode issues ids and sequence numbers as an appliance does.
+type fakeNode struct {
+	id          uint16
+	clockMillis uint64
+	counter     uint16
+	seq         uint64
 }
 
-// wait lets d pass on the node's clock.
-func (n *node) wait(d time.Duration) {
-	n.ms += uint64(d.Milliseconds())
+// advanceClock lets d pass on the node's clock.
+func (n *fakeNode) advanceClock(d time.Duration) {
+	n.clockMillis += uint64(d.Milliseconds())
 	n.counter = 0
 }
 
 // accept makes a record of m, in the same millisecond as the one before while
 // that has numbers left.
-func (n *node) accept(m message.Message) message.Record {
+func (n *fakeNode) accept(m message.Message) message.Record {
 	n.seq++
 	if n.counter++; n.counter > 4095 {
-		n.wait(time.Millisecond)
+		n.advanceClock(time.Millisecond)
 	}
-	id := message.NewID(n.ms, n.counter, n.number, m.Priority, n.seq*2654435761)
+	id := message.NewID(n.clockMillis, n.counter, n.id, m.Priority, n.seq*2654435761)
 	return message.Record{ID: id, Seq: n.seq, Message: m, State: message.State{Status: message.Accepted}}
 }
 
 // insert inserts a batch that must not fail.
-func (s *suite) insert(t tb, batch ...message.Record) []sink.InsertResult {
+func (s *storeSuite) insert(t testingT, batch ...message.Record) []sink.InsertResult {
 	t.Helper()
 	results, err := s.store.Insert(context.Background(), batch)
 	if err != nil {
@@ -220,7 +222,7 @@ func (s *suite) insert(t tb, batch ...message.Record) []sink.InsertResult {
 }
 
 // get returns a record that must be there.
-func (s *suite) get(t tb, account string, id message.ID) message.Record {
+func (s *storeSuite) get(t testingT, account string, id message.ID) message.Record {
 	t.Helper()
 	got, err := s.store.Get(context.Background(), account, id)
 	if err != nil {
@@ -229,12 +231,12 @@ func (s *suite) get(t tb, account string, id message.ID) message.Record {
 	return got
 }
 
-// equal compares what the store gave with what it should have given. A time is
+// checkEqual compares what the store gave with what it should have given. A time is
 // the same in any zone; an empty list is as good as none.
-func equal(t tb, what string, got, want any) {
+func checkEqual(t testingT, label string, got, want any) {
 	t.Helper()
 	if diff := cmp.Diff(want, got, cmpopts.EquateEmpty()); diff != "" {
-		t.Errorf("%s (-want +got):\n%s", what, diff)
+		t.Errorf("%s (-want +got):\n%s", label, diff)
 	}
 }
 
@@ -242,27 +244,27 @@ func equal(t tb, what string, got, want any) {
 // itself or as a duplicate: a record that nobody has worked on becomes stored
 // or queued, one that is further along stays where it is.
 func checkStored(
-	t tb, in message.Record, got sink.InsertResult, outcome sink.InsertOutcome, duplicateOf message.ID,
+	t testingT, input message.Record, got sink.InsertResult, outcome sink.InsertOutcome, duplicateOf message.ID,
 ) {
 	t.Helper()
 	if got.Outcome != outcome {
-		t.Errorf("outcome of %s = %v, want %v", in.ID, got.Outcome, outcome)
+		t.Errorf("outcome of %s = %v, want %v", input.ID, got.Outcome, outcome)
 	}
-	want := in.State
+	want := input.State
 	switch {
 	case outcome == sink.InsertDuplicate:
 		want.Status, want.DuplicateOf = message.Duplicate, duplicateOf
-	case in.Status == message.Accepted && (in.Channel == message.ChannelArchive || in.IsEvent()):
+	case input.Status == message.Accepted && (input.Channel == message.ChannelArchive || input.IsEvent()):
 		want.Status = message.Stored
-	case in.Status == message.Accepted:
+	case input.Status == message.Accepted:
 		want.Status = message.Queued
 	}
 	want.StoredAt = got.State.StoredAt // checked by itself
-	equal(t, "state of "+in.ID.String(), got.State, want)
+	checkEqual(t, "state of "+input.ID.String(), got.State, want)
 	checkStoredAt(t, got.State.StoredAt)
 }
 
-func checkStoredAt(t tb, at time.Time) {
+func checkStoredAt(t testingT, at time.Time) {
 	t.Helper()
 	// Virtual time only passes during a call while it waits for a lock.
 	if age := time.Since(at); age < 0 || age > time.Second {

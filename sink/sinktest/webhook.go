@@ -23,35 +23,35 @@ import (
 // The faults that the webhook receiver knows, beside a status in digits
 // ("503", or "429 120" with a Retry-After).
 const (
-	FaultCut      Fault = "cut"      // takes the message and cuts the connection
-	FaultRefuse   Fault = "refuse"   // cuts the connection before anything was read
-	FaultHang     Fault = "hang"     // takes the message and says nothing until the caller goes
-	FaultTrickle  Fault = "trickle"  // answers 200 and then a byte of body now and then, for ever
-	FaultHuge     Fault = "huge"     // answers 200 and 10 MB
-	FaultHeader   Fault = "header"   // answers 200 with a header of 1 MB
-	FaultRedirect Fault = "redirect" // answers 302 to an address inside
-	FaultGarbage  Fault = "garbage"  // answers what is not HTTP
+	FaultDropAfterAccept Fault = "cut"      // takes the message and cuts the connection
+	FaultDropBeforeRead  Fault = "refuse"   // cuts the connection before anything was read
+	FaultHang            Fault = "hang"     // takes the message and says nothing until the caller goes
+	FaultTrickle         Fault = "trickle"  // answers 200 and then a byte of body now and then, for ever
+	FaultHugeBody        Fault = "huge"     // answers 200 and 10 MB
+	FaultHugeHeader      Fault = "header"   // answers 200 with a header of 1 MB
+	FaultRedirect        Fault = "redirect" // answers 302 to an address inside
+	FaultGarbage         Fault = "garbage"  // answers what is not HTTP
 )
 
 // WebhookReceiver is a stand-in for a customer's server: it verifies every
 // signature with the library that customers use.
 type WebhookReceiver struct {
-	Deliveries
-	pause
-	Rules *Rules
+	DeliveryLog
+	delayer
+	Rules *FaultRules
 
 	server *httptest.Server
 	done   chan struct{}
 
-	mu      sync.Mutex
-	secrets []string
-	seen    []WebhookCall // the latest 1,000
-	sent    int64         // bytes of answers' bodies that were written out
-	conns   int
+	mu           sync.Mutex
+	secrets      []string
+	requests     []WebhookRequest // the latest 1,000
+	bytesWritten int64            // bytes of answers' bodies that were written out
+	connCount    int
 }
 
-// WebhookCall is one call as it came.
-type WebhookCall struct {
+// WebhookRequest is one call as it came.
+type WebhookRequest struct {
 	Path   string
 	Header http.Header
 	Body   string
@@ -59,20 +59,20 @@ type WebhookCall struct {
 
 // NewWebhookReceiver starts one on a loopback port; every secret is good.
 func NewWebhookReceiver(
-	t testing.TB, secure bool, rules *Rules, secrets ...string,
+	t testing.TB, useTLS bool, rules *FaultRules, secrets ...string,
 ) *WebhookReceiver {
 	t.Helper()
 	r := &WebhookReceiver{Rules: rules, secrets: secrets, done: make(chan struct{})}
 	r.server = sim.NewUnstartedServer(t, r)
-	r.server.Config.ErrorLog = quietLog()
+	r.server.Config.ErrorLog = discardLogger()
 	r.server.Config.ConnState = func(_ net.Conn, state http.ConnState) {
 		if state == http.StateNew {
 			r.mu.Lock()
-			r.conns++
+			r.connCount++
 			r.mu.Unlock()
 		}
 	}
-	if secure {
+	if useTLS {
 		r.server.StartTLS()
 	} else {
 		r.server.Start()
@@ -88,74 +88,74 @@ func NewWebhookReceiver(
 // URL is the receiver's address.
 func (r *WebhookReceiver) URL() string { return r.server.URL }
 
-// Trust makes another secret good: that of an account which did not exist before.
-func (r *WebhookReceiver) Trust(secret string) {
+// AddSecret makes another secret good: that of an account which did not exist before.
+func (r *WebhookReceiver) AddSecret(secret string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.secrets = append(r.secrets[:len(r.secrets):len(r.secrets)], secret)
 }
 
-// TLS trusts the receiver's certificate.
-func (r *WebhookReceiver) TLS() *tls.Config {
+// ClientTLSConfig trusts the receiver's certificate.
+func (r *WebhookReceiver) ClientTLSConfig() *tls.Config {
 	pool := x509.NewCertPool()
 	pool.AddCert(r.server.Certificate())
 	return &tls.Config{RootCAs: pool, MinVersion: tls.VersionTLS12}
 }
 
-// Calls returns the latest calls, the oldest first.
-func (r *WebhookReceiver) Calls() []WebhookCall {
+// Requests returns the latest calls, the oldest first.
+func (r *WebhookReceiver) Requests() []WebhookRequest {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return append([]WebhookCall(nil), r.seen...)
+	return append([]WebhookRequest(nil), r.requests...)
 }
 
-// Sent counts the bytes of answers' bodies that were taken off the receiver.
-func (r *WebhookReceiver) Sent() int64 {
+// BytesWritten counts the bytes of answers' bodies that were taken off the receiver.
+func (r *WebhookReceiver) BytesWritten() int64 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.sent
+	return r.bytesWritten
 }
 
-// Connections counts those that were ever opened.
-func (r *WebhookReceiver) Connections() int {
+// ConnectionCount counts those that were ever opened.
+func (r *WebhookReceiver) ConnectionCount() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.conns
+	return r.connCount
 }
 
 // ServeHTTP implements http.Handler.
 func (r *WebhookReceiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
-	r.wait(r.done)
-	fault := r.Rules.next(req.URL.Path)
-	if fault == FaultRefuse {
+	r.delay(r.done)
+	fault := r.Rules.nextFault(req.URL.Path)
+	if fault == FaultDropBeforeRead {
 		panic(http.ErrAbortHandler)
 	}
 	body, err := io.ReadAll(io.LimitReader(req.Body, 1<<20))
 	if err != nil {
 		return
 	}
-	if problem := r.verify(req, body); problem != "" {
-		r.refuse("%s", problem)
-		http.Error(w, problem, http.StatusBadRequest)
+	if violation := r.verifyRequest(req, body); violation != "" {
+		r.recordViolation("%s", violation)
+		http.Error(w, violation, http.StatusBadRequest)
 		return
 	}
 	r.mu.Lock()
-	if r.seen = append(r.seen, WebhookCall{req.URL.Path, req.Header.Clone(), string(body)}); len(r.seen) > 1000 {
-		r.seen = r.seen[1:]
+	if r.requests = append(r.requests, WebhookRequest{req.URL.Path, req.Header.Clone(), string(body)}); len(r.requests) > 1000 {
+		r.requests = r.requests[1:]
 	}
 	r.mu.Unlock()
-	r.answer(w, req, fault)
+	r.respond(w, req, fault)
 }
 
-func (r *WebhookReceiver) verify(req *http.Request, body []byte) string {
+func (r *WebhookReceiver) verifyRequest(req *http.Request, body []byte) string {
 	if req.Method != http.MethodPost {
 		return "method " + req.Method
 	}
 	if id := req.Header.Get("Webhook-Id"); id == "" || strings.Contains(id, ".") {
 		return fmt.Sprintf("webhook-id %q", id)
 	}
-	if kind := req.Header.Get("Content-Type"); kind != "application/json" && kind != "text/plain; charset=utf-8" {
-		return "content type " + kind
+	if contentType := req.Header.Get("Content-Type"); contentType != "application/json" && contentType != "text/plain; charset=utf-8" {
+		return "content type " + contentType
 	}
 	r.mu.Lock()
 	secrets := r.secrets
@@ -168,38 +168,38 @@ func (r *WebhookReceiver) verify(req *http.Request, body []byte) string {
 	return "no signature fits"
 }
 
-func (r *WebhookReceiver) answer(w http.ResponseWriter, req *http.Request, fault Fault) {
+func (r *WebhookReceiver) respond(w http.ResponseWriter, req *http.Request, fault Fault) {
 	id := req.Header.Get("Webhook-Id")
 	switch fault {
 	case "":
-		r.accept(id)
+		r.recordAccepted(id)
 		w.WriteHeader(http.StatusNoContent)
-	case FaultCut:
-		r.accept(id)
+	case FaultDropAfterAccept:
+		r.recordAccepted(id)
 		panic(http.ErrAbortHandler)
 	case FaultHang:
-		r.accept(id)
+		r.recordAccepted(id)
 		select {
 		case <-req.Context().Done():
 		case <-r.done:
 		}
 	case FaultTrickle:
-		r.accept(id)
-		r.trickle(w, req)
-	case FaultHuge:
-		r.accept(id)
+		r.recordAccepted(id)
+		r.trickleBody(w, req)
+	case FaultHugeBody:
+		r.recordAccepted(id)
 		chunk := bytes.Repeat([]byte("x"), 64<<10)
 		for range 160 {
 			n, err := w.Write(chunk)
 			r.mu.Lock()
-			r.sent += int64(n)
+			r.bytesWritten += int64(n)
 			r.mu.Unlock()
 			if err != nil {
 				return
 			}
 		}
-	case FaultHeader:
-		r.accept(id)
+	case FaultHugeHeader:
+		r.recordAccepted(id)
 		w.Header().Set("X-Much", strings.Repeat("x", 1<<20))
 		w.WriteHeader(http.StatusOK)
 	case FaultRedirect:
@@ -211,24 +211,24 @@ func (r *WebhookReceiver) answer(w http.ResponseWriter, req *http.Request, fault
 			_ = conn.Close()
 		}
 	default:
-		text, after, _ := strings.Cut(string(fault), " ")
+		text, retryAfter, _ := strings.Cut(string(fault), " ")
 		status, err := strconv.Atoi(text)
 		if err != nil {
 			panic("sinktest: no such fault: " + string(fault))
 		}
-		if after != "" {
-			w.Header().Set("Retry-After", after)
+		if retryAfter != "" {
+			w.Header().Set("Retry-After", retryAfter)
 		}
 		w.WriteHeader(status)
 	}
 }
 
-func (r *WebhookReceiver) trickle(w http.ResponseWriter, req *http.Request) {
+func (r *WebhookReceiver) trickleBody(w http.ResponseWriter, req *http.Request) {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
-	control := http.NewResponseController(w)
+	controller := http.NewResponseController(w)
 	for {
-		if _, err := w.Write([]byte("x")); err != nil || control.Flush() != nil {
+		if _, err := w.Write([]byte("x")); err != nil || controller.Flush() != nil {
 			return
 		}
 		select {

@@ -30,13 +30,13 @@ const (
 // The faults that the stand-in knows beside those of the webhook receiver's HTTP
 // (cut, refuse, hang) and Graph errors, which GraphError makes.
 const (
-	FaultHTML    Fault = "html"    // a proxy's 502 page
-	FaultEmpty   Fault = "empty"   // takes the message and answers 200 with nothing
-	FaultNoID    Fault = "noid"    // takes the message and answers 200 without an id
-	FaultEarly   Fault = "early"   // sends the updates before the answer
-	FaultToldCut Fault = "toldcut" // sends the updates, and cuts the line instead of an answer
-	FaultSilent  Fault = "silent"  // takes the message and never sends an update
-	FaultHeld    Fault = "held"    // takes the message for an assessment of its template, and drops it
+	FaultProxyErrorPage        Fault = "html"    // a proxy's 502 page
+	FaultEmptyBody             Fault = "empty"   // takes the message and answers 200 with nothing
+	FaultNoID                  Fault = "noid"    // takes the message and answers 200 without an id
+	FaultUpdatesBeforeResponse Fault = "early"   // sends the updates before the answer
+	FaultUpdatesThenDrop       Fault = "toldcut" // sends the updates, and cuts the line instead of an answer
+	FaultNoUpdates             Fault = "silent"  // takes the message and never sends an update
+	FaultHeldForAssessment     Fault = "held"    // takes the message for an assessment of its template, and drops it
 )
 
 // GraphError is a fault: an error of the Graph API under an HTTP status.
@@ -44,51 +44,51 @@ func GraphError(status, code, subcode int) Fault {
 	return Fault(fmt.Sprintf("graph %d %d %d 0", status, code, subcode))
 }
 
-// GraphErrorAfter is GraphError with a Retry-After, in seconds.
-func GraphErrorAfter(status, code, seconds int) Fault {
+// GraphErrorWithRetryAfter is GraphError with a Retry-After, in seconds.
+func GraphErrorWithRetryAfter(status, code, seconds int) Fault {
 	return Fault(fmt.Sprintf("graph %d %d 0 %d", status, code, seconds))
 }
 
-// GraphLater is a fault: the message is taken, and an update says that it failed.
-func GraphLater(code int) Fault { return Fault(fmt.Sprintf("later %d", code)) }
+// GraphAsyncFailure is a fault: the message is taken, and an update says that it failed.
+func GraphAsyncFailure(code int) Fault { return Fault(fmt.Sprintf("later %d", code)) }
 
-// WhatsApp is a stand-in for the Cloud API that checks what it is sent as
+// WhatsAppServer is a stand-in for the Cloud API that checks what it is sent as
 // strictly, holds callers to Meta's limits, and posts signed updates: shuffled,
 // repeated, with some left out.
-type WhatsApp struct {
-	Deliveries
-	Rules *Rules
+type WhatsAppServer struct {
+	DeliveryLog
+	Rules *FaultRules
 
-	server *httptest.Server
-	done   chan struct{}
-	posts  sync.WaitGroup
-	client *http.Client
+	server        *httptest.Server
+	done          chan struct{}
+	postsInFlight sync.WaitGroup
+	client        *http.Client
 
-	mu        sync.Mutex
-	token     string
-	hook      string // where updates go; empty means nowhere
-	rng       *rand.Rand
-	templates map[string]string // name and language → the components and parameters that it needs
-	next      int
-	last      []byte // the latest body that was accepted
-	lastTrace string // and its traceparent
-	limits    whatsappLimits
-	updates   updates
+	mu              sync.Mutex
+	token           string
+	hookURL         string // where updates go; empty means nowhere
+	rng             *rand.Rand
+	templates       map[string]string // name and language → the components and parameters that it needs
+	messageCount    int
+	lastBody        []byte // the latest body that was accepted
+	lastTraceParent string // and its traceparent
+	limits          whatsAppLimits
+	updates         statusUpdates
 }
 
-// NewWhatsApp starts one on a loopback port.
-func NewWhatsApp(t testing.TB, seed uint64, rules *Rules) *WhatsApp {
+// NewWhatsAppServer starts one on a loopback port.
+func NewWhatsAppServer(t testing.TB, seed uint64, rules *FaultRules) *WhatsAppServer {
 	t.Helper()
-	w := &WhatsApp{Rules: rules, done: make(chan struct{}), token: WhatsAppToken, rng: rand.New(rand.NewPCG(seed, 2)), client: sim.Client(t),
+	w := &WhatsAppServer{Rules: rules, done: make(chan struct{}), token: WhatsAppToken, rng: rand.New(rand.NewPCG(seed, 2)), client: sim.Client(t),
 		templates: map[string]string{"order_shipped/en_US": "body text text", "hello/en": "", "login_code/en": "body text button/url text",
-			"invoice/de": "header document body text:name text:amount button/url text"}, limits: newWhatsAppLimits(), updates: updates{fates: map[string][]string{}, names: map[string]string{}}}
+			"invoice/de": "header document body text:name text:amount button/url text"}, limits: newWhatsAppLimits(), updates: statusUpdates{finalStatuses: map[string][]string{}, callbackData: map[string]string{}}}
 	w.client.Timeout = 10 * time.Second
 	w.server = sim.NewUnstartedServer(t, w)
-	w.server.Config.ErrorLog = quietLog()
+	w.server.Config.ErrorLog = discardLogger()
 	w.server.Start()
 	t.Cleanup(func() {
 		close(w.done)
-		w.posts.Wait()
+		w.postsInFlight.Wait()
 		w.client.CloseIdleConnections()
 		w.server.CloseClientConnections()
 		w.server.Close()
@@ -97,39 +97,39 @@ func NewWhatsApp(t testing.TB, seed uint64, rules *Rules) *WhatsApp {
 }
 
 // URL is what channels.whatsapp.base_url is set to.
-func (w *WhatsApp) URL() string { return w.server.URL }
+func (w *WhatsAppServer) URL() string { return w.server.URL }
 
 // SetToken makes another access token the good one.
-func (w *WhatsApp) SetToken(token string) {
+func (w *WhatsAppServer) SetToken(token string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.token = token
 }
 
 // PostUpdatesTo says where updates of accepted messages go.
-func (w *WhatsApp) PostUpdatesTo(url string) {
+func (w *WhatsAppServer) PostUpdatesTo(url string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.hook = url
+	w.hookURL = url
 }
 
-// Last returns the body that was accepted last.
-func (w *WhatsApp) Last() []byte {
+// LastBody returns the body that was accepted last.
+func (w *WhatsAppServer) LastBody() []byte {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return bytes.Clone(w.last)
+	return bytes.Clone(w.lastBody)
 }
 
-// LastTrace returns the traceparent that came with it.
-func (w *WhatsApp) LastTrace() string {
+// LastTraceParent returns the traceparent that came with it.
+func (w *WhatsAppServer) LastTraceParent() string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.lastTrace
+	return w.lastTraceParent
 }
 
-var e164 = regexp.MustCompile(`^\+[1-9]\d{6,14}$`)
+var e164Pattern = regexp.MustCompile(`^\+[1-9]\d{6,14}$`)
 
-type whatsappCall struct {
+type whatsAppRequest struct {
 	Product       string `json:"messaging_product"`
 	RecipientType string `json:"recipient_type"`
 	To            string `json:"to"`
@@ -143,28 +143,28 @@ type whatsappCall struct {
 		Language struct {
 			Code string `json:"code"`
 		} `json:"language"`
-		Components []whatsappComponent `json:"components"`
+		Components []whatsAppComponent `json:"components"`
 	} `json:"template"`
-	Image    *whatsappMedia `json:"image"`
-	Video    *whatsappMedia `json:"video"`
-	Audio    *whatsappMedia `json:"audio"`
-	Document *whatsappMedia `json:"document"`
-	Sticker  *whatsappMedia `json:"sticker"`
+	Image    *whatsAppMedia `json:"image"`
+	Video    *whatsAppMedia `json:"video"`
+	Audio    *whatsAppMedia `json:"audio"`
+	Document *whatsAppMedia `json:"document"`
+	Sticker  *whatsAppMedia `json:"sticker"`
 	Context  *struct {
 		MessageID string `json:"message_id"`
 	} `json:"context"`
-	Callback string `json:"biz_opaque_callback_data"`
+	CallbackData string `json:"biz_opaque_callback_data"`
 }
 
-// id is ours, which stands before the proof.
-func (c *whatsappCall) id() string {
-	id, _, _ := strings.Cut(c.Callback, ".")
+// messageID is ours, which stands before the proof.
+func (r *whatsAppRequest) messageID() string {
+	id, _, _ := strings.Cut(r.CallbackData, ".")
 	return id
 }
 
-// whatsappComponent is one of a template's, with the kinds of parameters that Meta's reference has
+// whatsAppComponent is one of a template's, with the kinds of parameters that Meta's reference has
 // for its type (Cloud API, "Template messages").
-type whatsappComponent struct {
+type whatsAppComponent struct {
 	Type       string `json:"type"`
 	SubType    string `json:"sub_type"`
 	Index      any    `json:"index"`
@@ -174,53 +174,53 @@ type whatsappComponent struct {
 		Text     string         `json:"text"`
 		Payload  string         `json:"payload"`
 		Coupon   string         `json:"coupon_code"`
-		Image    *whatsappMedia `json:"image"`
-		Video    *whatsappMedia `json:"video"`
-		Document *whatsappMedia `json:"document"`
+		Image    *whatsAppMedia `json:"image"`
+		Video    *whatsAppMedia `json:"video"`
+		Document *whatsAppMedia `json:"document"`
 		Location map[string]any `json:"location"`
 	} `json:"parameters"`
 }
 
-type whatsappMedia struct {
+type whatsAppMedia struct {
 	Link     string `json:"link"`
 	ID       string `json:"id"`
 	Caption  string `json:"caption"`
 	Filename string `json:"filename"`
 }
 
-// good reports whether the API would take the media.
-func (m *whatsappMedia) good() bool { return m != nil && (m.Link == "") != (m.ID == "") }
+// isValid reports whether the API would take the media.
+func (m *whatsAppMedia) isValid() bool { return m != nil && (m.Link == "") != (m.ID == "") }
 
 // ServeHTTP implements http.Handler.
-func (w *WhatsApp) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
+func (w *WhatsAppServer) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 	body, err := io.ReadAll(io.LimitReader(req.Body, 1<<20))
 	if err != nil {
 		return
 	}
-	var call whatsappCall
+	var msg whatsAppRequest
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.DisallowUnknownFields()
-	decodeErr := decoder.Decode(&call)
-	fault := w.Rules.next(call.To)
-	if fault == FaultRefuse {
+	decodeErr := decoder.Decode(&msg)
+	fault := w.Rules.nextFault(msg.To)
+	if fault == FaultDropBeforeRead {
 		panic(http.ErrAbortHandler)
 	}
-	if code, sub, why := w.check(req, &call, decodeErr); why != "" {
-		w.refuse("%s: %s", req.URL.Path, why)
-		graphError(rw, 400, code, sub, why)
+	if code, subcode, reason := w.validateRequest(req, &msg, decodeErr); reason != "" {
+		w.recordViolation("%s: %s", req.URL.Path, reason)
+		writeGraphError(rw, 400, code, subcode, reason)
 		return
 	}
-	if status, code, why := w.limit(&call, time.Now()); code != 0 {
-		graphError(rw, status, code, 0, why)
+	if status, code, reason := w.enforceLimits(&msg, time.Now()); code != 0 {
+		writeGraphError(rw, status, code, 0, reason)
 		return
 	}
-	w.answer(rw, req, fault, &call, body)
+	w.respond(rw, req, fault, &msg, body)
 }
 
-// check returns the code with which the real service would refuse the call.
-func (w *WhatsApp) check(
-	req *http.Request, call *whatsappCall, decodeErr error,
-) (code, subcode int, why string) {
+// validateRequest returns the code with which the real service would refuse the call.
+func (w *WhatsAppServer) validateRequest(
+	req *http.Request, msg *whatsAppRequest, decodeErr error,
+) (code, subcode int, reason string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	switch {
@@ -232,34 +232,34 @@ func (w *WhatsApp) check(
 		return 100, 0, fmt.Sprintf("not a JSON body of this API: %v", decodeErr)
 	case req.Header.Get("Idempotency-Key") != "":
 		return 100, 0, "an idempotency key lets the transport repeat the call"
-	case call.Product != "whatsapp" || call.RecipientType != "individual":
+	case msg.Product != "whatsapp" || msg.RecipientType != "individual":
 		return 100, 0, "messaging_product or recipient_type"
-	case !e164.MatchString(call.To):
-		return 131009, 0, "to is not E.164: " + call.To
-	case len(call.Callback) > 512 || call.Callback == "":
+	case !e164Pattern.MatchString(msg.To):
+		return 131009, 0, "to is not E.164: " + msg.To
+	case len(msg.CallbackData) > 512 || msg.CallbackData == "":
 		return 131009, 0, "biz_opaque_callback_data"
 	}
-	switch call.Type {
+	switch msg.Type {
 	case "text":
-		if call.Text == nil || call.Text.Body == "" || utf8.RuneCountInString(call.Text.Body) > 4096 {
+		if msg.Text == nil || msg.Text.Body == "" || utf8.RuneCountInString(msg.Text.Body) > 4096 {
 			return 131009, 0, "text.body"
 		}
 	case "template":
-		return w.checkTemplate(call)
+		return w.validateTemplate(msg)
 	default:
-		media, known := map[string]*whatsappMedia{"image": call.Image, "video": call.Video, "audio": call.Audio, "document": call.Document, "sticker": call.Sticker}[call.Type]
+		media, known := map[string]*whatsAppMedia{"image": msg.Image, "video": msg.Video, "audio": msg.Audio, "document": msg.Document, "sticker": msg.Sticker}[msg.Type]
 		if !known {
-			return 131051, 0, "type " + call.Type
+			return 131051, 0, "type " + msg.Type
 		}
-		if !media.good() {
-			return 131009, 0, call.Type + " must have a link or an id"
+		if !media.isValid() {
+			return 131009, 0, msg.Type + " must have a link or an id"
 		}
 	}
 	return 0, 0, ""
 }
 
-func (w *WhatsApp) checkTemplate(call *whatsappCall) (code, subcode int, why string) {
-	t := call.Template
+func (w *WhatsAppServer) validateTemplate(msg *whatsAppRequest) (code, subcode int, reason string) {
+	t := msg.Template
 	if t == nil {
 		return 131008, 0, "template"
 	}
@@ -280,7 +280,7 @@ func (w *WhatsApp) checkTemplate(call *whatsappCall) (code, subcode int, why str
 			if utf8.RuneCountInString(p.Text) > 1024 {
 				return 132005, 0, "a parameter longer than any template"
 			}
-			if p.Type == "image" && !p.Image.good() || p.Type == "document" && !p.Document.good() {
+			if p.Type == "image" && !p.Image.isValid() || p.Type == "document" && !p.Document.isValid() {
 				return 132012, 0, "a " + p.Type + " without a link or an id"
 			}
 			got += " " + strings.TrimSuffix(p.Type+":"+p.Name, ":")
@@ -292,7 +292,7 @@ func (w *WhatsApp) checkTemplate(call *whatsappCall) (code, subcode int, why str
 	return 0, 0, ""
 }
 
-func graphError(rw http.ResponseWriter, status, code, subcode int, details string) {
+func writeGraphError(rw http.ResponseWriter, status, code, subcode int, details string) {
 	e := map[string]any{"message": fmt.Sprintf("(#%d) an error", code), "type": "OAuthException", "code": code, "fbtrace_id": "Az8or2yhqkZfEZ",
 		"error_data": map[string]any{"messaging_product": "whatsapp", "details": details}}
 	if subcode != 0 {
@@ -303,18 +303,18 @@ func graphError(rw http.ResponseWriter, status, code, subcode int, details strin
 	_ = json.NewEncoder(rw).Encode(map[string]any{"error": e})
 }
 
-func (w *WhatsApp) answer(
-	rw http.ResponseWriter, req *http.Request, fault Fault, call *whatsappCall, body []byte,
+func (w *WhatsAppServer) respond(
+	rw http.ResponseWriter, req *http.Request, fault Fault, msg *whatsAppRequest, body []byte,
 ) {
 	if rest, ok := strings.CutPrefix(string(fault), "graph "); ok {
-		var status, code, sub, after int
-		if _, err := fmt.Sscan(rest, &status, &code, &sub, &after); err != nil {
+		var status, code, subcode, retryAfter int
+		if _, err := fmt.Sscan(rest, &status, &code, &subcode, &retryAfter); err != nil {
 			panic("sinktest: no such fault: " + string(fault))
 		}
-		if after > 0 {
-			rw.Header().Set("Retry-After", strconv.Itoa(after))
+		if retryAfter > 0 {
+			rw.Header().Set("Retry-After", strconv.Itoa(retryAfter))
 		}
-		graphError(rw, status, code, sub, "as the rules of the test say")
+		writeGraphError(rw, status, code, subcode, "as the rules of the test say")
 		return
 	}
 	if fault == FaultRedirect {
@@ -322,21 +322,21 @@ func (w *WhatsApp) answer(
 		rw.WriteHeader(http.StatusTemporaryRedirect)
 		return
 	}
-	if fault == FaultHTML {
+	if fault == FaultProxyErrorPage {
 		rw.Header().Set("Content-Type", "text/html")
 		rw.WriteHeader(http.StatusBadGateway)
 		_, _ = io.WriteString(rw, "<html><body>502 Bad Gateway</body></html>")
 		return
 	}
 	w.mu.Lock()
-	w.next++
-	w.last, w.lastTrace = body, req.Header.Get("Traceparent")
-	id := "wamid." + strconv.Itoa(w.next) + "." + strings.TrimPrefix(call.To, "+")
+	w.messageCount++
+	w.lastBody, w.lastTraceParent = body, req.Header.Get("Traceparent")
+	id := "wamid." + strconv.Itoa(w.messageCount) + "." + strings.TrimPrefix(msg.To, "+")
 	w.mu.Unlock()
-	w.accept(call.id())
-	w.decide(id, call, fault)
+	w.recordAccepted(msg.messageID())
+	w.scheduleUpdates(id, msg, fault)
 	switch fault {
-	case FaultCut, FaultToldCut:
+	case FaultDropAfterAccept, FaultUpdatesThenDrop:
 		panic(http.ErrAbortHandler)
 	case FaultHang:
 		select {
@@ -344,29 +344,29 @@ func (w *WhatsApp) answer(
 		case <-w.done:
 		}
 		return
-	case FaultEmpty:
+	case FaultEmptyBody:
 		return
-	case FaultHuge:
+	case FaultHugeBody:
 		_, _ = rw.Write(bytes.Repeat([]byte("x"), 10<<20))
 		return
 	case FaultTrickle:
-		w.trickle(rw, req)
+		w.trickleBody(rw, req)
 		return
 	}
 	rw.Header().Set("Content-Type", "application/json")
-	answer := map[string]any{"messaging_product": "whatsapp", "contacts": []any{map[string]any{"input": call.To, "wa_id": call.To[1:]}}}
+	response := map[string]any{"messaging_product": "whatsapp", "contacts": []any{map[string]any{"input": msg.To, "wa_id": msg.To[1:]}}}
 	if fault != FaultNoID {
 		sent := map[string]any{"id": id}
-		if fault == FaultHeld {
+		if fault == FaultHeldForAssessment {
 			sent["message_status"] = "held_for_quality_assessment"
 		}
-		answer["messages"] = []any{sent}
+		response["messages"] = []any{sent}
 	}
-	_ = json.NewEncoder(rw).Encode(answer)
+	_ = json.NewEncoder(rw).Encode(response)
 }
 
-// trickle answers a byte now and then until the caller goes.
-func (w *WhatsApp) trickle(rw http.ResponseWriter, req *http.Request) {
+// trickleBody answers a byte now and then until the caller goes.
+func (w *WhatsAppServer) trickleBody(rw http.ResponseWriter, req *http.Request) {
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
 	for {

@@ -5,101 +5,101 @@ import "time"
 // What Meta lets one business phone number do (Cloud API, "Throughput", "Pair
 // rate limits" and "Customer service windows").
 const (
-	whatsappPerSecond = 80
-	whatsappPairEvery = 6 * time.Second
-	whatsappPairBurst = 45
-	whatsappWindow    = 24 * time.Hour
+	whatsAppMessagesPerSecond = 80
+	whatsAppPairInterval      = 6 * time.Second
+	whatsAppPairBurst         = 45
+	whatsAppServiceWindow     = 24 * time.Hour
 )
 
-// pace is one in so long, beyond a burst.
-type pace struct {
-	every time.Duration
-	burst int
+// rateLimit is one in so long, beyond a burst.
+type rateLimit struct {
+	interval time.Duration
+	burst    int
 }
 
-// whatsappLimits are those limits and how far each is used up. WhatsApp.mu guards
+// whatsAppLimits are those limits and how far each is used up. WhatsApp.mu guards
 // them.
-type whatsappLimits struct {
-	number, pair pace
-	full         time.Time            // when the number's bucket is whole again
-	pairs        map[string]time.Time // and those of recipients
-	wrote        map[string]time.Time // when a recipient wrote last
-	everyone     bool                 // all have written just now
-	met          map[int]int          // refusals, by code
+type whatsAppLimits struct {
+	numberRate, pairRate rateLimit
+	numberFullAt         time.Time            // when the number's bucket is whole again
+	pairFullAt           map[string]time.Time // and those of recipients
+	lastInboundAt        map[string]time.Time // when a recipient wrote last
+	allWindowsOpen       bool                 // all have written just now
+	rejectionsByCode     map[int]int          // refusals, by code
 }
 
-func newWhatsAppLimits() whatsappLimits {
-	return whatsappLimits{number: pace{time.Second / whatsappPerSecond, whatsappPerSecond}, pair: pace{whatsappPairEvery, whatsappPairBurst},
-		pairs: map[string]time.Time{}, wrote: map[string]time.Time{}, met: map[int]int{}}
+func newWhatsAppLimits() whatsAppLimits {
+	return whatsAppLimits{numberRate: rateLimit{time.Second / whatsAppMessagesPerSecond, whatsAppMessagesPerSecond}, pairRate: rateLimit{whatsAppPairInterval, whatsAppPairBurst},
+		pairFullAt: map[string]time.Time{}, lastInboundAt: map[string]time.Time{}, rejectionsByCode: map[int]int{}}
 }
 
-// SetPace gives the number another pace than a message in an 80th of a second
-// beyond a burst of 80, and SetPairPace a recipient another one than a message in
+// SetRate gives the number another pace than a message in an 80th of a second
+// beyond a burst of 80, and SetPairRate a recipient another one than a message in
 // 6 s beyond a burst of 45: the same rules in scaled time.
-func (w *WhatsApp) SetPace(every time.Duration, burst int) {
+func (w *WhatsAppServer) SetRate(interval time.Duration, burst int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.limits.number = pace{every, burst}
+	w.limits.numberRate = rateLimit{interval, burst}
 }
 
-// SetPairPace is described at SetPace.
-func (w *WhatsApp) SetPairPace(every time.Duration, burst int) {
+// SetPairRate is described at SetRate.
+func (w *WhatsAppServer) SetPairRate(interval time.Duration, burst int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.limits.pair = pace{every, burst}
+	w.limits.pairRate = rateLimit{interval, burst}
 }
 
-// Wrote opens the window of 24 hours in which the recipient may be sent text.
-func (w *WhatsApp) Wrote(to string, at time.Time) {
+// OpenServiceWindow opens the window of 24 hours in which the recipient may be sent text.
+func (w *WhatsAppServer) OpenServiceWindow(to string, at time.Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.limits.wrote[to] = at
+	w.limits.lastInboundAt[to] = at
 }
 
-// EveryoneWrote opens the windows of all recipients for good.
-func (w *WhatsApp) EveryoneWrote() {
+// OpenAllServiceWindows opens the windows of all recipients for good.
+func (w *WhatsAppServer) OpenAllServiceWindows() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.limits.everyone = true
+	w.limits.allWindowsOpen = true
 }
 
-// Limited counts the calls that a limit refused, by Meta's code.
-func (w *WhatsApp) Limited(code int) int {
+// LimitRejections counts the calls that a limit refused, by Meta's code.
+func (w *WhatsAppServer) LimitRejections(code int) int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.limits.met[code]
+	return w.limits.rejectionsByCode[code]
 }
 
-// limit holds a call to the limits; code 0: it may be taken.
-func (w *WhatsApp) limit(call *whatsappCall, now time.Time) (status, code int, why string) {
+// enforceLimits holds a call to the limits; code 0: it may be taken.
+func (w *WhatsAppServer) enforceLimits(msg *whatsAppRequest, now time.Time) (status, code int, reason string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	l := &w.limits
-	refuse := func(status, code int, why string) (int, int, string) {
-		l.met[code]++
-		return status, code, why
+	reject := func(status, code int, reason string) (int, int, string) {
+		l.rejectionsByCode[code]++
+		return status, code, reason
 	}
-	if call.Type == "text" && !l.everyone && now.Sub(l.wrote[call.To]) >= whatsappWindow {
-		return refuse(400, 131047, "more than 24 hours have passed since the customer last replied")
+	if msg.Type == "text" && !l.allWindowsOpen && now.Sub(l.lastInboundAt[msg.To]) >= whatsAppServiceWindow {
+		return reject(400, 131047, "more than 24 hours have passed since the customer last replied")
 	}
-	pair, ok := l.pair.spend(l.pairs[call.To], now)
+	pairFullAt, ok := l.pairRate.take(l.pairFullAt[msg.To], now)
 	if !ok {
-		return refuse(429, 131056, "too many messages from this phone number to the same phone number")
+		return reject(429, 131056, "too many messages from this phone number to the same phone number")
 	}
-	number, ok := l.number.spend(l.full, now)
+	numberFullAt, ok := l.numberRate.take(l.numberFullAt, now)
 	if !ok {
-		return refuse(400, 130429, "Cloud API message throughput has been reached")
+		return reject(400, 130429, "Cloud API message throughput has been reached")
 	}
-	l.pairs[call.To], l.full = pair, number
+	l.pairFullAt[msg.To], l.numberFullAt = pairFullAt, numberFullAt
 	return 0, 0, ""
 }
 
-// spend takes one from a bucket that is whole again at full, and says when it is
+// take takes one from a bucket that is whole again at full, and says when it is
 // then (GCRA); false means it is empty.
-func (p pace) spend(full, now time.Time) (time.Time, bool) {
-	if full.Before(now) {
-		full = now
+func (l rateLimit) take(fullAt, now time.Time) (time.Time, bool) {
+	if fullAt.Before(now) {
+		fullAt = now
 	}
-	full = full.Add(p.every)
-	return full, full.Sub(now) <= time.Duration(p.burst)*p.every
+	fullAt = fullAt.Add(l.interval)
+	return fullAt, fullAt.Sub(now) <= time.Duration(l.burst)*l.interval
 }

@@ -14,82 +14,82 @@ import (
 	"time"
 )
 
-// updates are what a WhatsApp has to say of the messages that it took. WhatsApp.mu
+// statusUpdates are what a WhatsApp has to say of the messages that it took. WhatsApp.mu
 // guards them.
-type updates struct {
-	hold     bool
-	held     []any
-	failing  float64             // chance that a message fails later
-	fates    map[string][]string // by our id: the last status that updates give it, each time it was taken
-	names    map[string]string   // what updates return for each of our ids
-	unposted int                 // that the hook did not answer 200
-	refused  [][]any             // the same, by body
+type statusUpdates struct {
+	paused         bool
+	pending        []any
+	failureRate    float64             // chance that a message fails later
+	finalStatuses  map[string][]string // by our id: the last status that updates give it, each time it was taken
+	callbackData   map[string]string   // what updates return for each of our ids
+	unackedCount   int                 // that the hook did not answer 200
+	unackedBatches [][]any             // the same, by body
 }
 
-// HoldUpdates keeps updates back until PostHeld, but those of FaultEarly and FaultToldCut.
-func (w *WhatsApp) HoldUpdates() {
+// PauseUpdates keeps updates back until PostPendingUpdates, but those of FaultUpdatesBeforeResponse and FaultUpdatesThenDrop.
+func (w *WhatsAppServer) PauseUpdates() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.updates.hold = true
+	w.updates.paused = true
 }
 
-// FailLater makes messages fail after they were taken, with a chance of 0 to 1.
-func (w *WhatsApp) FailLater(chance float64) {
+// SetAsyncFailureRate makes messages fail after they were taken, with a chance of 0 to 1.
+func (w *WhatsAppServer) SetAsyncFailureRate(probability float64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.updates.failing = chance
+	w.updates.failureRate = probability
 }
 
-// Fates is what the updates of a message make of it, for each time that it was
+// FinalStatuses is what the updates of a message make of it, for each time that it was
 // taken: sent, delivered, read or undelivered.
-func (w *WhatsApp) Fates(id string) []string {
+func (w *WhatsAppServer) FinalStatuses(id string) []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return append([]string(nil), w.updates.fates[id]...)
+	return append([]string(nil), w.updates.finalStatuses[id]...)
 }
 
-// Callback is what updates of a message return to us.
-func (w *WhatsApp) Callback(id string) string {
+// CallbackData is what updates of a message return to us.
+func (w *WhatsAppServer) CallbackData(id string) string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.updates.names[id]
+	return w.updates.callbackData[id]
 }
 
-// Unposted counts updates that no 200 came for.
-func (w *WhatsApp) Unposted() int {
+// UnackedUpdates counts updates that no 200 came for.
+func (w *WhatsAppServer) UnackedUpdates() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.updates.unposted
+	return w.updates.unackedCount
 }
 
-// decide chooses what becomes of a message, and tells it now, soon or when it is
+// scheduleUpdates chooses what becomes of a message, and tells it now, soon or when it is
 // asked to.
-func (w *WhatsApp) decide(id string, call *whatsappCall, fault Fault) {
-	if fault == FaultSilent {
+func (w *WhatsAppServer) scheduleUpdates(id string, msg *whatsAppRequest, fault Fault) {
+	if fault == FaultNoUpdates {
 		return
 	}
 	w.mu.Lock()
-	statuses := w.fateLocked(id, call, fault)
-	atOnce := fault == FaultEarly || fault == FaultToldCut
-	hook, hold := w.hook, w.updates.hold && !atOnce
-	if hold {
-		w.updates.held = append(w.updates.held, statuses...)
+	statuses := w.generateUpdatesLocked(id, msg, fault)
+	beforeResponse := fault == FaultUpdatesBeforeResponse || fault == FaultUpdatesThenDrop
+	hookURL, paused := w.hookURL, w.updates.paused && !beforeResponse
+	if paused {
+		w.updates.pending = append(w.updates.pending, statuses...)
 	}
-	alone := w.rng.IntN(2) == 0
+	separately := w.rng.IntN(2) == 0
 	w.mu.Unlock()
 	switch {
-	case hold || hook == "":
-	case atOnce:
-		w.postAll(hook, statuses, alone)
+	case paused || hookURL == "":
+	case beforeResponse:
+		w.postUpdates(hookURL, statuses, separately)
 	default:
-		w.posts.Go(func() { w.postAll(hook, statuses, alone) })
+		w.postsInFlight.Go(func() { w.postUpdates(hookURL, statuses, separately) })
 	}
 }
 
-// fateLocked makes the updates of a message, in any order, some of them twice.
-func (w *WhatsApp) fateLocked(id string, call *whatsappCall, fault Fault) []any {
-	code, fails := 131026, w.rng.Float64() < w.updates.failing
-	if fault == FaultHeld {
+// generateUpdatesLocked makes the updates of a message, in any order, some of them twice.
+func (w *WhatsAppServer) generateUpdatesLocked(id string, msg *whatsAppRequest, fault Fault) []any {
+	code, fails := 131026, w.rng.Float64() < w.updates.failureRate
+	if fault == FaultHeldForAssessment {
 		code, fails = 132015, true
 	}
 	if text, ok := strings.CutPrefix(string(fault), "later "); ok {
@@ -102,18 +102,18 @@ func (w *WhatsApp) fateLocked(id string, call *whatsappCall, fault Fault) []any 
 	if fails {
 		names = [][]string{{"sent", "failed"}, {"failed"}}[w.rng.IntN(2)]
 	}
-	fate := names[len(names)-1]
+	finalStatus := names[len(names)-1]
 	if fails {
-		fate = "undelivered"
+		finalStatus = "undelivered"
 	}
-	w.updates.fates[call.id()] = append(w.updates.fates[call.id()], fate)
-	w.updates.names[call.id()] = call.Callback
+	w.updates.finalStatuses[msg.messageID()] = append(w.updates.finalStatuses[msg.messageID()], finalStatus)
+	w.updates.callbackData[msg.messageID()] = msg.CallbackData
 	names = append(names[:len(names):len(names)], names[w.rng.IntN(len(names))])
 	w.rng.Shuffle(len(names), func(i, j int) { names[i], names[j] = names[j], names[i] })
 	var statuses []any
 	for _, name := range names {
 		s := map[string]any{"id": id, "status": name, "timestamp": strconv.FormatInt(time.Now().Unix(), 10),
-			"recipient_id": call.To[1:], "biz_opaque_callback_data": call.Callback, "pricing": map[string]any{"billable": true}}
+			"recipient_id": msg.To[1:], "biz_opaque_callback_data": msg.CallbackData, "pricing": map[string]any{"billable": true}}
 		if name == "failed" {
 			s["errors"] = []any{map[string]any{"code": code, "title": "Message undeliverable", "error_data": map[string]any{"details": "Message Undeliverable – “ä”."}}}
 		}
@@ -122,50 +122,50 @@ func (w *WhatsApp) fateLocked(id string, call *whatsappCall, fault Fault) []any 
 	return statuses
 }
 
-// PostHeld posts the updates that were kept back: those of all messages shuffled,
+// PostPendingUpdates posts the updates that were kept back: those of all messages shuffled,
 // each third of them twice, in bodies of up to most. It returns how many it posted.
-func (w *WhatsApp) PostHeld(most int) int {
+func (w *WhatsAppServer) PostPendingUpdates(maxPerRequest int) int {
 	w.mu.Lock()
-	hook, all := w.hook, w.updates.held
-	w.updates.held = nil
-	for _, s := range all {
+	hookURL, statuses := w.hookURL, w.updates.pending
+	w.updates.pending = nil
+	for _, s := range statuses {
 		if w.rng.IntN(3) == 0 {
-			all = append(all, s)
+			statuses = append(statuses, s)
 		}
 	}
-	w.rng.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+	w.rng.Shuffle(len(statuses), func(i, j int) { statuses[i], statuses[j] = statuses[j], statuses[i] })
 	var bodies [][]any
-	for rest := all; len(rest) > 0; {
-		n := min(1+w.rng.IntN(most), len(rest))
+	for rest := statuses; len(rest) > 0; {
+		n := min(1+w.rng.IntN(maxPerRequest), len(rest))
 		bodies, rest = append(bodies, rest[:n]), rest[n:]
 	}
 	w.mu.Unlock()
 	for _, b := range bodies {
-		w.post(hook, b)
+		w.postBatch(hookURL, b)
 	}
-	return len(all)
+	return len(statuses)
 }
 
-// postAll posts a message's updates in one body, or each alone.
-func (w *WhatsApp) postAll(hook string, statuses []any, alone bool) {
-	if !alone {
-		w.post(hook, statuses)
+// postUpdates posts a message's updates in one body, or each alone.
+func (w *WhatsAppServer) postUpdates(hookURL string, statuses []any, separately bool) {
+	if !separately {
+		w.postBatch(hookURL, statuses)
 		return
 	}
 	for _, s := range statuses {
-		w.post(hook, []any{s})
+		w.postBatch(hookURL, []any{s})
 	}
 }
 
-func (w *WhatsApp) post(hook string, statuses []any) {
-	body := HookBody(statuses...)
+func (w *WhatsAppServer) postBatch(hookURL string, statuses []any) {
+	body := WhatsAppStatusBody(statuses...)
 	for range 5 { // Meta repeats what was not answered 200
-		req, err := http.NewRequest(http.MethodPost, hook, bytes.NewReader(body))
+		req, err := http.NewRequest(http.MethodPost, hookURL, bytes.NewReader(body))
 		if err != nil {
 			break
 		}
 		req.Header.Set("Content-Type", "application/json")
-		req.Header.Set("X-Hub-Signature-256", HookSignature(WhatsAppSecret, body))
+		req.Header.Set("X-Hub-Signature-256", HubSignature(WhatsAppSecret, body))
 		if resp, err := w.client.Do(req); err == nil {
 			_, _ = io.Copy(io.Discard, resp.Body)
 			_ = resp.Body.Close()
@@ -176,24 +176,24 @@ func (w *WhatsApp) post(hook string, statuses []any) {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.updates.unposted += len(statuses)
-	w.updates.refused = append(w.updates.refused, statuses)
+	w.updates.unackedCount += len(statuses)
+	w.updates.unackedBatches = append(w.updates.unackedBatches, statuses)
 }
 
-// PostRefused posts what no 200 came for once more, as Meta does for days.
-func (w *WhatsApp) PostRefused() {
+// RetryUnackedUpdates posts what no 200 came for once more, as Meta does for days.
+func (w *WhatsAppServer) RetryUnackedUpdates() {
 	w.mu.Lock()
-	hook, refused := w.hook, w.updates.refused
-	w.updates.refused, w.updates.unposted = nil, 0
+	hookURL, batches := w.hookURL, w.updates.unackedBatches
+	w.updates.unackedBatches, w.updates.unackedCount = nil, 0
 	w.mu.Unlock()
-	for _, statuses := range refused {
-		w.post(hook, statuses)
+	for _, statuses := range batches {
+		w.postBatch(hookURL, statuses)
 	}
 }
 
-// HookBody is the body of an update with these statuses, with every character
+// WhatsAppStatusBody is the body of an update with these statuses, with every character
 // beyond ASCII escaped, as Meta writes it.
-func HookBody(statuses ...any) []byte {
+func WhatsAppStatusBody(statuses ...any) []byte {
 	body, err := json.Marshal(map[string]any{"object": "whatsapp_business_account", "entry": []any{map[string]any{"id": "102290129340398",
 		"changes": []any{map[string]any{"field": "messages", "value": map[string]any{"messaging_product": "whatsapp",
 			"metadata": map[string]any{"display_phone_number": "15550783881", "phone_number_id": WhatsAppNumber}, "statuses": statuses}}}}}})
@@ -211,16 +211,16 @@ func HookBody(statuses ...any) []byte {
 	return out.Bytes()
 }
 
-// HookWish is the body that says that a person has stopped or resumed marketing messages.
-func HookWish(person, value string) []byte {
+// WhatsAppPreferenceBody is the body that says that a person has stopped or resumed marketing messages.
+func WhatsAppPreferenceBody(waID, value string) []byte {
 	return fmt.Appendf(nil, `{"object": "whatsapp_business_account", "entry": [{"id": "102290129340398", "changes": [{"value": {"messaging_product": "whatsapp",
 		"metadata": {"display_phone_number": "15550783881", "phone_number_id": %q}, "contacts": [{"profile": {"name": "Sheena Nelson"}, "wa_id": %q}],
 		"user_preferences": [{"wa_id": %[2]q, "detail": "User requested to %[3]s marketing messages", "category": "marketing_messages", "value": %[3]q, "timestamp": 1731705721}]},
-		"field": "user_preferences"}]}]}`, WhatsAppNumber, person, value)
+		"field": "user_preferences"}]}]}`, WhatsAppNumber, waID, value)
 }
 
-// HookSignature is the value of X-Hub-Signature-256 for a body.
-func HookSignature(secret string, body []byte) string {
+// HubSignature is the value of X-Hub-Signature-256 for a body.
+func HubSignature(secret string, body []byte) string {
 	sum := hmac.New(sha256.New, []byte(secret))
 	sum.Write(body)
 	return "sha256=" + hex.EncodeToString(sum.Sum(nil))
@@ -228,6 +228,6 @@ func HookSignature(secret string, body []byte) string {
 
 // MailgunReport is the body that Mailgun posts for an event: it signs the time and a token.
 func MailgunReport(key string, at time.Time, token, event string) string {
-	signature := strings.TrimPrefix(HookSignature(key, fmt.Append(nil, at.Unix(), token)), "sha256=")
+	signature := strings.TrimPrefix(HubSignature(key, fmt.Append(nil, at.Unix(), token)), "sha256=")
 	return fmt.Sprintf(`{"signature":{"timestamp":"%d","token":%q,"signature":%q},"event-data":%s}`, at.Unix(), token, signature, event)
 }

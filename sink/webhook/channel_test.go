@@ -40,22 +40,22 @@ func TestSendIsWhatReceiversExpect(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
 				c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
-					TLS: r.TLS(), Secret: secret{Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret})
+					TLS: r.ClientTLSConfig(), Secret: secret{Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret})
 				d := delivery(r.URL()+"/hook?x=1", test.body)
 				d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 				sent, err := c.Send(t.Context(), d)
 				if err != nil || !sent.Delivered || sent.ChannelCode != "204" {
-					t.Fatalf("got %+v, %v, wrong: %q", sent, err, r.Wrong())
+					t.Fatalf("got %+v, %v, wrong: %q", sent, err, r.Violations())
 				}
-				call := r.Calls()[0]
+				call := r.Requests()[0]
 				for header, want := range map[string]string{"Webhook-Id": d.Record.ID.String(), "Content-Type": test.contentType,
 					"Traceparent": d.Record.TraceParent, "User-Agent": "Forebay", "Accept-Encoding": "", "Idempotency-Key": ""} {
 					if got := call.Header.Get(header); got != want {
 						t.Errorf("%s: got %q, want %q", header, got, want)
 					}
 				}
-				if call.Body != test.body || r.Times(d.Record.ID.String()) != 1 {
-					t.Errorf("got body %q, accepted %d times", call.Body, r.Times(d.Record.ID.String()))
+				if call.Body != test.body || r.TimesAccepted(d.Record.ID.String()) != 1 {
+					t.Errorf("got body %q, accepted %d times", call.Body, r.TimesAccepted(d.Record.ID.String()))
 				}
 			})
 		})
@@ -122,20 +122,20 @@ func TestAnswers(t *testing.T) {
 		{"503 9", "temporary_failure", "channel_unavailable", 9 * time.Second},
 		{"503 99999999", "temporary_failure", "channel_unavailable", maxRetryAfter},
 		{"504 Fri, 31 Dec 1999 23:59:59 GMT", "temporary_failure", "channel_unavailable", 0},
-		{sinktest.FaultCut, "unknown", "channel_unavailable", 0},
-		{sinktest.FaultRefuse, "unknown", "channel_unavailable", 0},
+		{sinktest.FaultDropAfterAccept, "unknown", "channel_unavailable", 0},
+		{sinktest.FaultDropBeforeRead, "unknown", "channel_unavailable", 0},
 		{sinktest.FaultGarbage, "unknown", "channel_unavailable", 0},
-		{sinktest.FaultHeader, "sent", "", 0}, // its status line has come
+		{sinktest.FaultHugeHeader, "sent", "", 0}, // its status line has come
 		{sinktest.FaultHang, "unknown", "channel_timeout", 0},
-		{sinktest.FaultHuge, "sent", "", 0},
+		{sinktest.FaultHugeBody, "sent", "", 0},
 		{sinktest.FaultTrickle, "sent", "", 0},
 	} {
 		t.Run(string(test.fault), func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				rules := sinktest.NewRules(t, 1)
+				rules := sinktest.NewFaultRules(t, 1)
 				if test.fault != "" {
-					rules.Every(1, test.fault)
+					rules.EveryNth(1, test.fault)
 				}
 				r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
 				c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
@@ -148,10 +148,10 @@ func TestAnswers(t *testing.T) {
 				if elapsed := time.Since(began); elapsed != wantElapsed {
 					t.Errorf("the attempt took %v, want %v", elapsed, wantElapsed)
 				}
-				if test.fault != "" && rules.Met(test.fault) != 1 {
-					t.Fatalf("the receiver met the fault %d times, want once", rules.Met(test.fault))
+				if test.fault != "" && rules.Hits(test.fault) != 1 {
+					t.Fatalf("the receiver met the fault %d times, want once", rules.Hits(test.fault))
 				}
-				if wrong := r.Wrong(); len(wrong) > 0 {
+				if wrong := r.Violations(); len(wrong) > 0 {
 					t.Errorf("a real receiver would refuse: %q", wrong)
 				}
 				if test.want == "sent" {
@@ -173,8 +173,8 @@ func TestAnswers(t *testing.T) {
 // a message once more, and not for days. What it has answered in between does not count.
 func TestRedirectedTwice(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		rules := sinktest.NewRules(t, 1)
-		rules.Every(1, "303")
+		rules := sinktest.NewFaultRules(t, 1)
+		rules.EveryNth(1, "303")
 		r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 		for codes, want := range map[string]string{"": "temporary_failure", "503": "temporary_failure", "302": "permanent_failure", "302 503": "permanent_failure"} {
@@ -233,14 +233,14 @@ func TestEventAtAnEndpoint(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
-			TLS: r.TLS()}, oldSecret)
+			TLS: r.ClientTLSConfig()}, oldSecret)
 		d := delivery(r.URL(), `"4711"`)
 		d.Record.Type, d.Record.EventID, d.Record.Parts = "invoice.paid", message.ID{1}, &message.Parts{BodyIsJSON: true}
 		if _, err := c.Send(t.Context(), d); err != nil {
 			t.Fatal(err)
 		}
 		for header, want := range map[string]string{"Webhook-Id": d.Record.EventID.String(), "Forebay-Event-Type": "invoice.paid", "Content-Type": "application/json"} {
-			if got := r.Calls()[0].Header.Get(header); got != want {
+			if got := r.Requests()[0].Header.Get(header); got != want {
 				t.Errorf("%s: got %q, want %q", header, got, want)
 			}
 		}
@@ -298,13 +298,13 @@ func TestRetryAfter(t *testing.T) {
 // TestAHugeAnswerIsCutShort: of 10 MB next to nothing is taken.
 func TestAHugeAnswerIsCutShort(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := sinktest.NewWebhookReceiver(t, false, sinktest.NewRules(t, 1).Every(1, sinktest.FaultHuge), oldSecret)
+		r := sinktest.NewWebhookReceiver(t, false, sinktest.NewFaultRules(t, 1).EveryNth(1, sinktest.FaultHugeBody), oldSecret)
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 		if _, err := c.Send(t.Context(), delivery(r.URL()+"/", "{}")); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
-		if got := r.Sent(); got == 0 || got > 6<<20 { // what lay in sockets' buffers, too
+		if got := r.BytesWritten(); got == 0 || got > 6<<20 { // what lay in sockets' buffers, too
 			t.Errorf("the receiver got rid of %d bytes of its 10 MB", got)
 		}
 	})
@@ -320,7 +320,7 @@ func TestLoopbackIsRefused(t *testing.T) {
 				t.Errorf("%s: got %v, want %s", to, err, want)
 			}
 		}
-		if len(r.Calls()) > 0 {
+		if len(r.Requests()) > 0 {
 			t.Error("the receiver was reached")
 		}
 		// The control: the same call gets through where the network is allowed.
@@ -352,7 +352,7 @@ func TestUnreachableHosts(t *testing.T) {
 
 func TestCanceledIsNoEvidence(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		rules := sinktest.NewRules(t, 1).Every(1, sinktest.FaultHang)
+		rules := sinktest.NewFaultRules(t, 1).EveryNth(1, sinktest.FaultHang)
 		r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, oldSecret)
 		ctx, cancel := context.WithCancel(t.Context())
@@ -383,7 +383,7 @@ func TestConnectionsAreUsedAgain(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if got := r.Connections(); got < 1 || got > 200 {
+		if got := r.ConnectionCount(); got < 1 || got > 200 {
 			t.Errorf("300 calls, never more than 200 at once, over %d connections", got)
 		}
 	})

@@ -187,7 +187,7 @@ func TestARareEndpointIsWarnedFirst(t *testing.T) {
 // is off.
 func TestSendToEndpoints(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		rules := sinktest.NewRules(t, 1).To("/gone", "410")
+		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
 		r := sinktest.NewWebhookReceiver(t, false, rules, newSecret)
 		g := newGroup(t, r.URL()+"/a?key=1", r.URL()+"/gone")
 		g.Update(endpoint.Update{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711"), "User-Agent": new("x")}})
@@ -207,7 +207,7 @@ func TestSendToEndpoints(t *testing.T) {
 			}
 		}
 		if got := send(idOf(0)); got != "" {
-			t.Errorf("to another one on that host: %s, wrong: %q", got, r.Wrong())
+			t.Errorf("to another one on that host: %s, wrong: %q", got, r.Violations())
 		}
 		if got := send(idOf(2)); got != "not_attempted channel_unavailable" {
 			t.Errorf("to one that this node does not know: %s", got)
@@ -216,7 +216,7 @@ func TestSendToEndpoints(t *testing.T) {
 		if got := send(idOf(0)); got != "" {
 			t.Errorf("after it has moved: %s", got)
 		}
-		calls := r.Calls()
+		calls := r.Requests()
 		if len(calls) != 3 || calls[1].Path != "/a" || calls[2].Path != "/b" {
 			t.Fatalf("calls: %+v", calls)
 		}

@@ -32,7 +32,7 @@ func newChannel(t *testing.T, config Config, keys ...string) *Channel {
 		keys = append(keys, "", "")
 		config.Secret = secret{Secret: keys[0], Previous: keys[1], PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret
 	}
-	config.Names = sinktest.Names(t)
+	config.Names = sinktest.Resolver(t)
 	c := New(config)
 	t.Cleanup(func() {
 		if err := c.Close(); err != nil {

@@ -24,18 +24,18 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 type world struct {
 	*Channel
-	meta  *sinktest.WhatsApp
-	rules *sinktest.Rules
+	meta  *sinktest.WhatsAppServer
+	rules *sinktest.FaultRules
 }
 
 func newWorld(t *testing.T) *world {
 	t.Helper()
-	rules := sinktest.NewRules(t, 1)
-	w := &world{meta: sinktest.NewWhatsApp(t, 1, rules), rules: rules}
-	w.meta.EveryoneWrote()
+	rules := sinktest.NewFaultRules(t, 1)
+	w := &world{meta: sinktest.NewWhatsAppServer(t, 1, rules), rules: rules}
+	w.meta.OpenAllServiceWindows()
 	var err error
 	w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
-		Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Names(t)}})
+		Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -81,17 +81,17 @@ func TestSendText(t *testing.T) {
 		d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 		sent, err := w.Send(t.Context(), d)
 		if err != nil || !strings.HasPrefix(sent.ProviderID, sinktest.WhatsAppNumber+" wamid.") || sent.Delivered {
-			t.Fatalf("got %+v, %v, wrong %q", sent, err, w.meta.Wrong())
+			t.Fatalf("got %+v, %v, wrong %q", sent, err, w.meta.Violations())
 		}
 		want := `{"biz_opaque_callback_data":"` + Proof(proof).callback(sinktest.WhatsAppNumber, d.Record.ID) + `","messaging_product":"whatsapp","recipient_type":"individual",` +
 			`"text":{"body":"ä \"quoted\" 😀"},"to":"+4915112345678","type":"text"}`
-		if diff := cmp.Diff(want, string(w.meta.Last())); diff != "" {
+		if diff := cmp.Diff(want, string(w.meta.LastBody())); diff != "" {
 			t.Errorf("body (-want +got):\n%s", diff)
 		}
-		if got := w.meta.LastTrace(); got != d.Record.TraceParent {
+		if got := w.meta.LastTraceParent(); got != d.Record.TraceParent {
 			t.Errorf("traceparent %q, want %q", got, d.Record.TraceParent)
 		}
-		if w.meta.Times(d.Record.ID.String()) != 1 {
+		if w.meta.TimesAccepted(d.Record.ID.String()) != 1 {
 			t.Error("not in the ledger under our id")
 		}
 	})
@@ -137,8 +137,8 @@ func TestSendMedia(t *testing.T) {
 		} {
 			d := text(someone, "")
 			d.Record.Parts = &parts
-			if _, err := w.Send(t.Context(), d); err != nil || !bytes.Contains(w.meta.Last(), []byte(want)) {
-				t.Errorf("%v; got %s, want %s", err, w.meta.Last(), want)
+			if _, err := w.Send(t.Context(), d); err != nil || !bytes.Contains(w.meta.LastBody(), []byte(want)) {
+				t.Errorf("%v; got %s, want %s", err, w.meta.LastBody(), want)
 			}
 		}
 	})
@@ -156,14 +156,14 @@ func TestEveryCode(t *testing.T) {
 			for _, status := range []int{400, 401, 429, 500, 503} {
 				w := newWorld(t)
 				code, _ := strconv.Atoi(row.Response)
-				w.rules.Every(1, sinktest.GraphError(status, code, 0))
+				w.rules.EveryNth(1, sinktest.GraphError(status, code, 0))
 				_, err := w.Send(t.Context(), text(someone, "x"))
 				want := outcome{row.Outcome.String(), row.BreakerResult == breaker.Neutral, row.RetryAfter, row.RecipientOnly}
 				got, failure := outcomeOf(t, err)
 				if got != want || failure.Code != row.Code || failure.ChannelCode != row.Response || failure.Message == "" || failure.Category == "" {
 					t.Errorf("code %s as %d: got %+v %+v, want %+v, %s", row.Response, status, got, failure, want, row.Code)
 				}
-				if w.meta.Total() != 0 {
+				if w.meta.TotalAccepted() != 0 {
 					t.Errorf("code %s: the stand-in took it", row.Response)
 				}
 			}
@@ -189,24 +189,24 @@ func TestAnswersBesideTheTable(t *testing.T) {
 		{sinktest.GraphError(429, 999999, 0), 1, outcome{Kind: "throttled", Neutral: true}, 0},
 		{sinktest.GraphError(500, 999999, 0), 1, outcome{Kind: "temporary_failure", Neutral: true}, 0},
 		{sinktest.GraphError(401, 999999, 0), 1, outcome{Kind: "channel_stopped", Neutral: true}, 0},
-		{sinktest.FaultHTML, 1, outcome{Kind: "temporary_failure"}, 0},
-		{sinktest.FaultEmpty, 1, outcome{Kind: "sent"}, 1}, // taken, with no id
+		{sinktest.FaultProxyErrorPage, 1, outcome{Kind: "temporary_failure"}, 0},
+		{sinktest.FaultEmptyBody, 1, outcome{Kind: "sent"}, 1}, // taken, with no id
 		{sinktest.FaultNoID, 1, outcome{Kind: "sent"}, 1},
-		{sinktest.FaultHeld, 1, outcome{Kind: "sent"}, 1},
-		{sinktest.FaultHuge, 1, outcome{Kind: "sent"}, 1},
+		{sinktest.FaultHeldForAssessment, 1, outcome{Kind: "sent"}, 1},
+		{sinktest.FaultHugeBody, 1, outcome{Kind: "sent"}, 1},
 		{sinktest.FaultTrickle, 1, outcome{Kind: "sent"}, 1}, // its header was whole
 		{sinktest.FaultRedirect, 1, outcome{Kind: "temporary_failure"}, 0},
-		{sinktest.GraphErrorAfter(429, 130429, 7), 1, outcome{Kind: "throttled", Neutral: true, After: 7 * time.Second}, 0},
-		{sinktest.GraphErrorAfter(503, 2, 7), 1, outcome{Kind: "temporary_failure", Neutral: true, After: 7 * time.Second}, 0},
-		{sinktest.FaultCut, 1, outcome{Kind: "unknown"}, 1},
+		{sinktest.GraphErrorWithRetryAfter(429, 130429, 7), 1, outcome{Kind: "throttled", Neutral: true, After: 7 * time.Second}, 0},
+		{sinktest.GraphErrorWithRetryAfter(503, 2, 7), 1, outcome{Kind: "temporary_failure", Neutral: true, After: 7 * time.Second}, 0},
+		{sinktest.FaultDropAfterAccept, 1, outcome{Kind: "unknown"}, 1},
 		{sinktest.FaultHang, 1, outcome{Kind: "unknown"}, 1},
-		{sinktest.FaultRefuse, 1, outcome{Kind: "unknown"}, 0},
+		{sinktest.FaultDropBeforeRead, 1, outcome{Kind: "unknown"}, 0},
 	} {
 		t.Run(fmt.Sprint(test.fault, " at ", test.attempt), func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
 				w := newWorld(t)
-				w.rules.Every(1, test.fault)
+				w.rules.EveryNth(1, test.fault)
 				d := text(someone, "x")
 				d.Attempt = test.attempt
 				const limit = 30 * time.Second
@@ -224,8 +224,8 @@ func TestAnswersBesideTheTable(t *testing.T) {
 				if elapsed := time.Since(began); elapsed != wantElapsed {
 					t.Errorf("the attempt took %v, want %v", elapsed, wantElapsed)
 				}
-				if got := w.meta.Times(d.Record.ID.String()); got != test.taken || w.rules.Met(test.fault) != 1 {
-					t.Errorf("taken %d times, want %d; met the fault %d times", got, test.taken, w.rules.Met(test.fault))
+				if got := w.meta.TimesAccepted(d.Record.ID.String()); got != test.taken || w.rules.Hits(test.fault) != 1 {
+					t.Errorf("taken %d times, want %d; met the fault %d times", got, test.taken, w.rules.Hits(test.fault))
 				}
 			})
 		})
@@ -236,12 +236,12 @@ func TestAnswersBesideTheTable(t *testing.T) {
 // understands each refusal.
 func TestLimitsOfTheStandIn(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		rules := sinktest.NewRules(t, 1)
+		rules := sinktest.NewFaultRules(t, 1)
 		w := newWorld(t)
-		w.meta = sinktest.NewWhatsApp(t, 1, rules)
+		w.meta = sinktest.NewWhatsAppServer(t, 1, rules)
 		var err error
 		if w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
-			Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Names(t)}}); err != nil {
+			Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}}); err != nil {
 			t.Fatal(err)
 		}
 		send := func(to string) (outcome, message.Failure) {
@@ -251,7 +251,7 @@ func TestLimitsOfTheStandIn(t *testing.T) {
 		}
 		template := text(someone, "")
 		template.Record.Parts = &message.Parts{Template: &message.Template{Name: "hello", Language: "en"}}
-		w.meta.Wrote("+4915112345679", time.Now().Add(-25*time.Hour))
+		w.meta.OpenServiceWindow("+4915112345679", time.Now().Add(-25*time.Hour))
 		for _, to := range []string{someone, "+4915112345679"} {
 			if got, f := send(to); got != (outcome{Kind: "permanent_failure", Neutral: true}) || f.Code != "window_closed" {
 				t.Errorf("text outside the window: got %+v %+v", got, f)
@@ -260,18 +260,18 @@ func TestLimitsOfTheStandIn(t *testing.T) {
 		if _, err := w.Send(t.Context(), template); err != nil {
 			t.Errorf("a template outside the window: %v", err)
 		}
-		w.meta.Wrote(someone, time.Now().Add(-time.Hour))
+		w.meta.OpenServiceWindow(someone, time.Now().Add(-time.Hour))
 		if got, f := send(someone); got.Kind != "sent" {
 			t.Errorf("text within the window: got %+v %+v", got, f)
 		}
-		w.meta.EveryoneWrote()
-		w.meta.SetPairPace(time.Hour, 2)
+		w.meta.OpenAllServiceWindows()
+		w.meta.SetPairRate(time.Hour, 2)
 		for n, want := range []string{"sent", "sent", "throttled"} {
 			if got, f := send("+4915112345672"); got.Kind != want || want == "throttled" && (!got.Recipient || f.ChannelCode != "131056") {
 				t.Errorf("message %d of a pair: got %+v %+v, want %s", n, got, f, want)
 			}
 		}
-		w.meta.SetPace(time.Hour, 2) // some of the old pace may be spent
+		w.meta.SetRate(time.Hour, 2) // some of the old pace may be spent
 		sent := 0
 		for n := range 4 {
 			got, f := send("+491511234568" + string(rune('0'+n)))
@@ -282,12 +282,12 @@ func TestLimitsOfTheStandIn(t *testing.T) {
 			}
 		}
 		for code, want := range map[int]int{131047: 2, 131056: 1, 130429: 4 - sent} {
-			if got := w.meta.Limited(code); got != want || sent > 2 {
+			if got := w.meta.LimitRejections(code); got != want || sent > 2 {
 				t.Errorf("%d calls met %d, want %d; %d of 4 went", got, code, want, sent)
 			}
 		}
-		if len(w.meta.Wrong()) != 0 {
-			t.Errorf("what a limit refuses is no mistake: %q", w.meta.Wrong())
+		if len(w.meta.Violations()) != 0 {
+			t.Errorf("what a limit refuses is no mistake: %q", w.meta.Violations())
 		}
 	})
 }
@@ -295,7 +295,7 @@ func TestLimitsOfTheStandIn(t *testing.T) {
 func TestNothingLeftIsTransient(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		other, err := New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: sinktest.WhatsAppToken},
-			Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Names(t)}})
+			Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}})
 		if err != nil {
 			t.Fatal(err)
 		}

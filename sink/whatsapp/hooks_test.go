@@ -26,7 +26,7 @@ func TestVerifySignature(t *testing.T) {
 		"cut":          {"app-secret", good[:len(good)-2], string(body), false},
 		"no prefix":    {"app-secret", good[7:], string(body), false},
 		"none":         {"app-secret", "", string(body), false},
-		"no secret":    {"", sinktest.HookSignature("", body), string(body), false},
+		"no secret":    {"", sinktest.HubSignature("", body), string(body), false},
 	} {
 		if got := sink.VerifySignature(test.secret, test.header, "sha256=", []byte(test.body)); got != test.want {
 			t.Errorf("%s: got %v", name, got)
@@ -112,7 +112,7 @@ func TestParseReports(t *testing.T) {
 			r.Failure = &message.Failure{Code: "recipient_unreachable", Category: "recipient", Message: "WhatsApp could not deliver the message and did not say why."}
 		})},
 	} {
-		got, _, _, err := ParseReports(sinktest.HookBody(test.status), proof)
+		got, _, _, err := ParseReports(sinktest.WhatsAppStatusBody(test.status), proof)
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -143,7 +143,7 @@ func TestParseReportsSkipsWhatIsNoUpdate(t *testing.T) {
 // FuzzParseReports: no body makes the parser panic, and what it returns is valid.
 // TestParseWish: by Meta's example.
 func TestParseWish(t *testing.T) {
-	reports, wishes, _, err := ParseReports(sinktest.HookWish("16505551234", "stop"), proof)
+	reports, wishes, _, err := ParseReports(sinktest.WhatsAppPreferenceBody("16505551234", "stop"), proof)
 	if want := []Wish{{To: "+16505551234", Value: "stop", Number: sinktest.WhatsAppNumber}}; err != nil || len(reports) > 0 || !cmp.Equal(wishes, want) {
 		t.Errorf("got %v, %v, %v, want %v", reports, wishes, err, want)
 	}
@@ -161,7 +161,7 @@ func TestParseReportsOneOdd(t *testing.T) {
 }
 
 func FuzzParseReports(f *testing.F) {
-	f.Add(sinktest.HookBody(map[string]any{"id": "wamid.1", "status": "failed", "timestamp": "1795432800", "errors": []any{map[string]any{"code": 1}}}))
+	f.Add(sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": "failed", "timestamp": "1795432800", "errors": []any{map[string]any{"code": 1}}}))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		reports, _, _, err := ParseReports(body, proof)
 		for _, r := range reports {

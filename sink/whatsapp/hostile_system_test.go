@@ -11,5 +11,5 @@ import (
 // TestHostileReports: a hook costs time by the length of its body alone.
 func TestHostileReports(t *testing.T) {
 	t.Parallel()
-	hostile.Bounded(t, nil, func(b []byte) { _, _, _, _ = ParseReports(b, proof) })
+	hostile.CheckLinearTime(t, nil, func(b []byte) { _, _, _, _ = ParseReports(b, proof) })
 }

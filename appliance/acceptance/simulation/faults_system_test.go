@@ -200,8 +200,8 @@ func (c *testCluster) crashAsynchronousDatabase(n uint16) {
 func (c *testCluster) failOver() (oldPrimary *sinktest.Postgres) {
 	// Outcomes are committed with a short delay, so the standby may lack slightly older ones.
 	start := time.Now().Add(-time.Second)
-	standby := c.postgres.Standby()
-	c.postgres.Outrun(standby)
+	standby := c.postgres.StartStandby()
+	c.postgres.DetachStandby(standby)
 	c.sleepBetween(2*time.Second, 10*time.Second)
 	if lag := len(c.readRows(c.postgres)) - len(c.readRows(standby)); lag <= 0 {
 		c.t.Errorf("seed %d: the standby does not lag", c.seed)
@@ -219,18 +219,18 @@ func (c *testCluster) bringOldPrimaryBack(first uint16) {
 	old.Start()
 	before := len(c.readRows(old))
 	c.oneAtATime(first, func(n uint16) {
-		c.Configure(n, appliancetest.WithPostgres(old.URLOfBoth(c.postgres)))
+		c.Configure(n, appliancetest.WithPostgres(old.MultiHostURL(c.postgres)))
 		c.restart(n)
 	})
 	if after := len(c.readRows(old)); after != before {
 		c.t.Errorf("seed %d: the old primary had %d messages, and now has %d", c.seed, before, after)
 	}
-	old.Stop(sinktest.Fast)
+	old.Stop(sinktest.StopFast)
 }
 
 // returnAfterTakeover restarts a node with its old WAL after its follower has stored the replica.
 func (c *testCluster) returnAfterTakeover(n uint16) {
-	c.postgres.Stop(sinktest.Fast)
+	c.postgres.Stop(sinktest.StopFast)
 	c.awaitDatabaseDown()
 	c.Kill(n)
 	c.postgres.Start()

@@ -144,7 +144,7 @@ func (c *testCluster) loseMachine(n uint16) {
 // duringDatabaseOutage calls lose while the WALs have messages that the database lacks. After that,
 // node n is down. The database and a replacement for n return in random order.
 func (c *testCluster) duringDatabaseOutage(n uint16, lose func()) {
-	c.postgres.Stop(sinktest.Fast)
+	c.postgres.Stop(sinktest.StopFast)
 	c.awaitStatus("the WALs have a backlog", allNodes, func(s monitor.Status) bool {
 		return s.WAL.OldestAgeSeconds > 2
 	})

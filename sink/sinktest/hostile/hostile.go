@@ -10,13 +10,13 @@ import (
 	"time"
 )
 
-// texts returns texts of about n bytes whose parsing may cost far more than their length: what is
+// pathologicalInputs returns texts of about n bytes whose parsing may cost far more than their length: what is
 // nested, repeated, continued for long, or never ends.
-func texts(n int) map[string]string {
+func pathologicalInputs(n int) map[string]string {
 	repeat := func(text string) string { return strings.Repeat(text, n/len(text)) }
-	nested := func(open, inside, shut string) string {
-		levels := n / (len(open) + len(shut))
-		return strings.Repeat(open, levels) + inside + strings.Repeat(shut, levels)
+	nested := func(opener, inside, closer string) string {
+		levels := n / (len(opener) + len(closer))
+		return strings.Repeat(opener, levels) + inside + strings.Repeat(closer, levels)
 	}
 	var parts, names strings.Builder
 	parts.WriteString("Content-Type:multipart/x;boundary=0\r\n\r\n")
@@ -27,18 +27,18 @@ func texts(n int) map[string]string {
 		fmt.Fprintf(&names, `"%x":0,`, i)
 	}
 	const report = "Content-Type: message/delivery-status\r\n\r\nAction: failed\r\n"
-	const parted = "Content-Type: multipart/x; boundary=a\r\n\r\n"
+	const multipartHeader = "Content-Type: multipart/x; boundary=a\r\n\r\n"
 	return map[string]string{
 		"nested parts":       parts.String(),
-		"equal boundaries":   parted + repeat("--a\r\n"+parted),
-		"many parts":         parted + repeat("--a\r\n\r\n\r\n"),
-		"many reports":       parted + repeat("--a\r\n"+report+"\r\n"),
+		"equal boundaries":   multipartHeader + repeat("--a\r\n"+multipartHeader),
+		"many parts":         multipartHeader + repeat("--a\r\n\r\n\r\n"),
+		"many reports":       multipartHeader + repeat("--a\r\n"+report+"\r\n"),
 		"many recipients":    report + repeat("\r\nAction: failed\r\nFinal-Recipient: x;a@b.example\r\n"),
 		"many headers":       repeat("a:\r\n") + "\r\n",
 		"long header":        "Subject:" + repeat("\r\n =?utf-8?q?=41?=") + "\r\n\r\n",
 		"encoded boundary":   `Content-Type: multipart/x; boundary="` + repeat("=?utf-8?b?") + "\"\r\n\r\n",
 		"many parameters":    "Content-Type: multipart/x" + repeat(";a*0=b") + "\r\n\r\n",
-		"almost a boundary":  parted + "--a\r\n\r\n" + repeat("\r\n--") + "\r\n--a--",
+		"almost a boundary":  multipartHeader + "--a\r\n\r\n" + repeat("\r\n--") + "\r\n--a--",
 		"base64":             "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: base64\r\n\r\n" + repeat("YTo\r\n"),
 		"quoted-printable":   "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n" + repeat("=\r\n"),
 		"long diagnostic":    report + "Diagnostic-Code:" + repeat(" 5.1.") + "\r\n\r\n",
@@ -60,53 +60,53 @@ func texts(n int) map[string]string {
 }
 
 const (
-	size    = 512 << 10
-	perByte = 4 * time.Microsecond // ten times what the slowest takes that only looks at each byte a few times
-	notable = 50 * time.Millisecond
+	inputSize      = 512 << 10
+	maxTimePerByte = 4 * time.Microsecond // ten times what the slowest takes that only looks at each byte a few times
+	noiseThreshold = 50 * time.Millisecond
 )
 
-// Bounded checks that the time a parser takes grows with the length of its input, and no faster,
+// CheckLinearTime checks that the time a parser takes grows with the length of its input, and no faster,
 // whatever a stranger sends. wrap puts a text where a stranger's words are in the parser's input;
 // nil means that it is all of the input.
-func Bounded(t *testing.T, wrap func(string) []byte, parse func([]byte)) {
+func CheckLinearTime(t *testing.T, wrap func(string) []byte, parse func([]byte)) {
 	t.Helper()
 	if wrap == nil {
 		wrap = func(text string) []byte { return []byte(text) }
 	}
-	half := texts(size / 2)
-	for name, text := range texts(size) {
-		input, less := wrap(text), wrap(half[name])
-		var took, before time.Duration
+	halfInputs := pathologicalInputs(inputSize / 2)
+	for name, text := range pathologicalInputs(inputSize) {
+		input, halfInput := wrap(text), wrap(halfInputs[name])
+		var took, halfTook time.Duration
 		for range 3 { // others may have disturbed it
-			if before = processorTime(parse, less); before > time.Duration(len(input))*perByte {
-				t.Fatalf("%s: %d bytes took %v", name, len(less), before)
+			if halfTook = cpuTime(parse, halfInput); halfTook > time.Duration(len(input))*maxTimePerByte {
+				t.Fatalf("%s: %d bytes took %v", name, len(halfInput), halfTook)
 			}
-			took = processorTime(parse, input)
-			if took < notable || took < time.Duration(len(input))*perByte && took < 3*before {
+			took = cpuTime(parse, input)
+			if took < noiseThreshold || took < time.Duration(len(input))*maxTimePerByte && took < 3*halfTook {
 				took = 0
 				break
 			}
 		}
 		if took > 0 {
-			t.Errorf("%s: %d bytes took %v, and half of them %v", name, len(input), took, before)
+			t.Errorf("%s: %d bytes took %v, and half of them %v", name, len(input), took, halfTook)
 		}
 	}
 }
 
-// processorTime returns how long a processor was busy with an input. Unlike time, it does not
+// cpuTime returns how long a processor was busy with an input. Unlike time, it does not
 // depend on what else runs.
-func processorTime(parse func([]byte), input []byte) time.Duration {
+func cpuTime(parse func([]byte), input []byte) time.Duration {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	used := func() time.Duration {
-		const thisThread = 1 // RUSAGE_THREAD
+	threadCPUTime := func() time.Duration {
+		const rusageThread = 1 // RUSAGE_THREAD
 		var u syscall.Rusage
-		if err := syscall.Getrusage(thisThread, &u); err != nil {
+		if err := syscall.Getrusage(rusageThread, &u); err != nil {
 			panic(err)
 		}
 		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 	}
-	began := used()
+	start := threadCPUTime()
 	parse(input)
-	return used() - began
+	return threadCPUTime() - start
 }

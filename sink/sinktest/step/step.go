@@ -12,64 +12,64 @@ import (
 const (
 	Greeting = "greeting"
 	Content  = "content" // the answer to the whole mail
-	Each     = "each"
+	Every    = "each"
 
-	answered = "answered"
+	replied = "answered"
 )
 
-// Step is what a relay does instead of answering at once. Its zero value does nothing.
-type Step struct {
-	At   string        // one of the above, or a command such as RCPT
-	Slow time.Duration // it waits before it answers
-	Cut  bool          // it ends the connection
-	Says string        // it says this instead
+// Fault is what a relay does instead of answering at once. Its zero value does nothing.
+type Fault struct {
+	At    string        // one of the above, or a command such as RCPT
+	Delay time.Duration // it waits before it answers
+	Drop  bool          // it ends the connection
+	Reply string        // it says this instead
 }
 
 type conn struct {
 	net.Conn
-	does Step
-	over <-chan struct{}
-	at   string // the step that is under way
-	said bool   // it has said something else, and leaves out the rest of the answer
+	fault         Fault
+	done          <-chan struct{}
+	currentStep   string // the step that is under way
+	replyReplaced bool   // it has said something else, and leaves out the rest of the answer
 }
 
 // Wrap returns a relay's side of a connection on which it does so. Closing over ends all waits.
-func Wrap(c net.Conn, does Step, over <-chan struct{}) net.Conn {
-	return &conn{Conn: c, does: does, over: over, at: Greeting}
+func Wrap(c net.Conn, fault Fault, done <-chan struct{}) net.Conn {
+	return &conn{Conn: c, fault: fault, done: done, currentStep: Greeting}
 }
 
 // Read notes which command the next answer is for.
 func (c *conn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	c.said = false
-	if c.at != Content && n > 0 {
+	c.replyReplaced = false
+	if c.currentStep != Content && n > 0 {
 		command, _, _ := strings.Cut(strings.TrimSpace(string(p[:min(n, 20)])), " ")
-		c.at = strings.ToUpper(command)
+		c.currentStep = strings.ToUpper(command)
 	}
 	return n, err
 }
 
 func (c *conn) Write(p []byte) (int, error) {
-	here := c.does.At == c.at || c.does.At == Each && c.at != answered
+	applies := c.fault.At == c.currentStep || c.fault.At == Every && c.currentStep != replied
 	switch {
-	case here && c.does.Cut:
+	case applies && c.fault.Drop:
 		_ = c.Conn.Close()
 		return 0, net.ErrClosed
-	case c.said:
+	case c.replyReplaced:
 		return len(p), nil
-	case here:
+	case applies:
 		select {
-		case <-time.After(c.does.Slow):
-		case <-c.over:
+		case <-time.After(c.fault.Delay):
+		case <-c.done:
 		}
 	}
-	c.at = answered
+	c.currentStep = replied
 	if strings.HasPrefix(string(p), "354 ") {
-		c.at = Content
+		c.currentStep = Content
 	}
-	if here && c.does.Says != "" {
-		c.said = true
-		_, err := c.Conn.Write([]byte(c.does.Says + "\r\n"))
+	if applies && c.fault.Reply != "" {
+		c.replyReplaced = true
+		_, err := c.Conn.Write([]byte(c.fault.Reply + "\r\n"))
 		return len(p), err
 	}
 	return c.Conn.Write(p)
