@@ -153,7 +153,7 @@ var errLimitsUnavailable = errors.New("the group does not say what the account m
 // acquireConcurrencySlot counts the request among the account's concurrent ones, or refuses it. The caller must call
 // leave.
 func (a *admission) acquireConcurrencySlot(req *apiRequest) error {
-	pass, v := a.cfg.Limiter.Enter(req.r.Context(), &req.principal)
+	pass, v := a.cfg.Limiter.Admit(req.r.Context(), &req.principal)
 	if p := rateLimitProblem(v); p != nil {
 		req.setQuotaHeaders(pass)
 		return p
@@ -285,7 +285,7 @@ func (a *admission) admitNonSubmission(req *apiRequest) error {
 	}
 	ctx, cancel := context.WithTimeout(req.r.Context(), readAdmissionTimeout)
 	defer cancel()
-	pass, v := a.cfg.Limiter.Enter(ctx, &req.principal)
+	pass, v := a.cfg.Limiter.Admit(ctx, &req.principal)
 	p := rateLimitProblem(v)
 	if p != nil && p.Code != problem.Unavailable {
 		req.setQuotaHeaders(pass)

@@ -131,9 +131,9 @@ type KeyService interface {
 
 // Limiter holds accounts to their plans. It waits only if it has to ask other nodes.
 type Limiter interface {
-	// Enter counts another concurrent request of the account. If the verdict refuses it, the Pass
+	// Admit counts another concurrent request of the account. If the verdict refuses it, the Pass
 	// is good for its Quota only. Without limits there is no Pass.
-	Enter(ctx context.Context, principal *account.Principal) (Pass, limiter.Decision)
+	Admit(ctx context.Context, principal *account.Principal) (Pass, limiter.Decision)
 	// Quota returns what an account has left. Without limits, ok is false.
 	Quota(principal *account.Principal) (q limiter.Quota, ok bool)
 }

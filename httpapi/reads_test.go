@@ -81,7 +81,7 @@ func TestEveryRequestBelongsToThePlan(t *testing.T) {
 				t.Errorf("%s: %d requests have entered, %d are in flight", rt.path, entered, flying)
 			}
 		}
-		pass, _ := w.places().Enter(t.Context(), nil)
+		pass, _ := w.places().Admit(t.Context(), nil)
 		rec := w.do(http.MethodGet, "/v1/usage", "")
 		checkProblem(t, rec, string(problem.TooManyConcurrent))
 		if rec := w.do(http.MethodGet, "/v1/limits", ""); rec.Code != http.StatusOK {

@@ -257,7 +257,7 @@ type world struct {
 // unlimited is a Limiter that is off.
 type unlimited struct{}
 
-func (unlimited) Enter(context.Context, *Principal) (Pass, limiter.Decision) {
+func (unlimited) Admit(context.Context, *Principal) (Pass, limiter.Decision) {
 	return nil, limiter.Decision{}
 }
 func (unlimited) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }

@@ -105,7 +105,7 @@ func (lim *Limiter) Configure(cfg config.RateLimiting) {
 // IsRejecting reports whether submissions are refused here because the group cannot be asked.
 func (lim *Limiter) IsRejecting() bool { return lim.Enabled.Load() && lim.client.IsUnavailable() }
 
-func (lim *Limiter) Enter(
+func (lim *Limiter) Admit(
 	ctx context.Context, principal *account.Principal,
 ) (httpapi.Pass, limiter.Decision) {
 	if !lim.Enabled.Load() {

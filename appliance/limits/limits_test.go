@@ -56,7 +56,7 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		principal := &account.Principal{Account: "acme", Plan: plan}
 		admitted := func() (n int64) {
 			for range 5 {
-				pass, refused := limits.Enter(ctx, principal)
+				pass, refused := limits.Admit(ctx, principal)
 				if pass == nil {
 					n++ // there are no limits
 					continue
