@@ -26,6 +26,20 @@ type DataDir struct {
 	formerStoreLastSeq uint64 // last number in the embedded store, if a database has replaced it
 }
 
+// Open locks the data directory, and returns an error if a part of it is missing. It must be called
+// before the parts are opened, as each begins anew in an empty directory. Close must be called,
+// also after an error.
+func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
+	i, err := openInventory(c)
+	if err != nil {
+		return nil, err
+	}
+	if err = i.checkPartsPresent(); err == nil && !i.isComplete() {
+		err = i.saveWatermarks(nil) // before the first part is made
+	}
+	return &DataDir{inventory: i, logger: logger}, err
+}
+
 // CheckNotStale returns an error if a part is behind where it was before: it may be an older copy, or its
 // newest file is gone. The log knows how far the embedded store had come. The store must not be
 // open yet.
@@ -137,18 +151,4 @@ func checkFormerStore(c config.Config) (lastSeq uint64, err error) {
 
 func openEmbeddedStore(cfg config.Config) (*embedded.Store, error) {
 	return embedded.Open(embedded.Config{Dir: partDir(cfg, partStore)})
-}
-
-// Open locks the data directory, and returns an error if a part of it is missing. It must be called
-// before the parts are opened, as each begins anew in an empty directory. Close must be called,
-// also after an error.
-func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
-	i, err := openInventory(c)
-	if err != nil {
-		return nil, err
-	}
-	if err = i.checkPartsPresent(); err == nil && !i.isComplete() {
-		err = i.saveWatermarks(nil) // before the first part is made
-	}
-	return &DataDir{inventory: i, logger: logger}, err
 }
