@@ -36,7 +36,7 @@ func UsageKeyOf(r *message.Record, s message.Status) UsageKey {
 func (e *Effects) RecordChange(r *message.Record, before *message.State, node uint16) []message.Record {
 	if StatusChanged(before, &r.State) {
 		e.statusChanged = append(e.statusChanged, *r)
-		if suppression := r.Suppression(); suppression.Reason != "" {
+		if suppression := r.ImpliedSuppression(); suppression.Reason != "" {
 			e.Suppressions = append(e.Suppressions, suppression)
 		}
 	}

@@ -155,15 +155,15 @@ func (c *contents) addTimeIndexEntry(entry timeIndexEntry) bool {
 	if n > 0 && entry.UnixMilli-c.timeIndex[n-1].UnixMilli < timeIndexInterval.Milliseconds() {
 		return false
 	}
-	var kept []timeIndexEntry
+	var thinned []timeIndexEntry
 	for i, earlier := range c.timeIndex {
 		if n < maxTimeIndexEntries || i%2 == 0 {
-			kept = append(kept, earlier)
+			thinned = append(thinned, earlier)
 		}
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.timeIndex = append(kept, entry)
+	c.timeIndex = append(thinned, entry)
 	return true
 }
 

@@ -203,7 +203,7 @@ func (h Reports) returned(
 	} else {
 		r.To = b.Address
 	}
-	if l := r.Suppression(); l.Reason != "" {
+	if l := r.ImpliedSuppression(); l.Reason != "" {
 		err = errors.Join(err, h.Messages.UpdateSuppressions(ctx, []message.Suppression{l}, 0))
 	}
 	return err

@@ -72,9 +72,9 @@ var suppressionReasonByCode = map[string]string{
 	"opted_out":         ReasonUnsubscribe,
 }
 
-// Suppression returns what the end of a message adds to its account's list; nothing if it has no
+// ImpliedSuppression returns what the end of a message adds to its account's list; nothing if it has no
 // reason. If several recipients were refused together, nobody knows which one it was.
-func (r *Record) Suppression() Suppression {
+func (r *Record) ImpliedSuppression() Suppression {
 	f := r.Error
 	if f == nil || f.Retryable || suppressionReasonByCode[f.Code] == "" || r.Test {
 		return Suppression{}
