@@ -239,7 +239,7 @@ func hasNewerAttempts(incoming, known []Attempt) bool {
 }
 
 // Equivalent reports whether two states say the same, with times in whole milliseconds.
-func (s *State) Equivalent(other2 *State) bool {
+func (s *State) Equivalent(other *State) bool {
 	var a, b [256]byte // without an allocation, as a rule
-	return string(s.AppendEncoded(a[:0])) == string(other2.AppendEncoded(b[:0]))
+	return string(s.AppendEncoded(a[:0])) == string(other.AppendEncoded(b[:0]))
 }
