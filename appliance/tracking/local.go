@@ -5,55 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"time"
 
 	"forebay/httpapi"
-	"forebay/httpapi/admin"
-	"forebay/raftstate"
 	"forebay/sink"
 	"forebay/sink/dispatch"
-	"forebay/sink/drain"
 	"forebay/wal/message"
 )
-
-// Log is this node's log. Messages that are not there are sink.ErrNotFound.
-type Log interface {
-	Lookup(id message.ID) (message.Entry, error)
-	// FindByPayload returns the messages whose payloads match. It reads the whole log.
-	FindByPayload(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error)
-	// LastID is the ID of the message that was accepted last; zero means none ever was.
-	LastID() message.ID
-	// QueuedCount is how many messages the store does not have yet.
-	QueuedCount() int
-	// These are the methods of wal.Log.
-	Append(ctx context.Context, m *message.Message) (message.Receipt, error)
-	SetRemoteKeyLookup(ask func([]message.IdempotencyKey) []message.Receipt)
-	CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []message.Receipt
-}
-
-// Store is where messages are once they have left the log.
-type Store interface {
-	sink.Store
-	sink.Queue
-}
-
-// Config is what a Tracker works with. All fields are required.
-type Config struct {
-	Node        uint16 // this one
-	Shared      bool   // all nodes have the same store
-	Log         Log
-	Store       Store
-	Drain       *drain.Drain
-	Dispatch    *dispatch.Dispatcher          // of this node's deliveries
-	Group       *raftstate.Node               // has the accounts
-	Nodes       *admin.NodeRPC                // asks the other nodes
-	Destination func(*message.Message) string // see message.Record: the store does not return it
-	Requeued    func(*message.Message)        // called with each message that was accepted anew
-	Backups     func() []time.Time            // when this node was backed up, as far as it knows
-	Logger      *slog.Logger
-}
 
 const (
 	// looksAtOnce limits the questions of accounts to the store: more would delay the drain, and

@@ -6,19 +6,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"math"
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
 	"regexp"
 	"strconv"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/go-json-experiment/json"
 	"github.com/nyaruka/phonenumbers"
 	"golang.org/x/time/rate"
 
@@ -143,26 +139,6 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	return sent, err
 }
 
-func judge(r reply, to string) (sink.SendResult, error) {
-	if r.status/100 == 2 && r.Error.Code == noCode {
-		// This counts even without Meta's id: otherwise the message would be sent twice. Its
-		// updates have our id.
-		sent := sink.SendResult{ChannelCode: strconv.Itoa(r.status)}
-		if len(r.Messages) > 0 {
-			sent.ProviderID = r.Messages[0].ID
-		}
-		return sent, nil
-	}
-	code := strconv.Itoa(r.Error.Code)
-	if r.Error.Code == noCode {
-		code = "HTTP " + strconv.Itoa(r.status)
-	}
-	text := strings.Join([]string{"WhatsApp answered HTTP", strconv.Itoa(r.status), r.Error.Message, r.Error.Data.Details}, " ")
-	cause := errors.New(sink.Summarize(text, to, strings.TrimPrefix(to, "+")))
-	err := lookUp(r.status, r.Error.Code, r.Error.Subcode, r.Error.Transient).Err(code, r.after, cause)
-	return sink.SendResult{}, sink.WithResponseExcerpt(err, sink.Excerpt(r.Error.Message+"\n"+r.Error.Data.Details))
-}
-
 func (c *Channel) call(ctx context.Context, trace string, body []byte) (reply, error) {
 	var left atomic.Bool
 	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
@@ -187,16 +163,6 @@ func (c *Channel) call(ctx context.Context, trace string, body []byte) (reply, e
 	}
 	defer resp.Body.Close()
 	return read(resp, time.Now()), nil
-}
-
-// unanswered returns what a call without an answer means. left says that WhatsApp may have got
-// something of it.
-func unanswered(ctx context.Context, err error, left bool) error {
-	means := unconnected
-	if left {
-		means = noAnswer
-	}
-	return means.ForNoResponse(ctx, err, "WhatsApp did not answer in time.").Err("", 0, err)
 }
 
 // former matches numbers of old plans, by which WhatsApp still knows people: in Mexico mobile ones
@@ -236,191 +202,4 @@ func Destination(sender string, m *message.Message) string {
 	return destination
 }
 
-// Meta accepts a message to the same recipient every 6 seconds, or a burst of 45 that must then be
-// waited off.
-const (
-	pairEvery = 6 * time.Second
-	pairBurst = 45
-	maxPairs  = 200_000 // recipients that are remembered; others are slowed down by Meta's refusals
-)
-
-// pairs keeps a token bucket for each recipient.
-type pairs struct {
-	mu    sync.Mutex // guards what follows
-	known map[string]pair
-	swept time.Time
-}
-
-type pair struct {
-	bucket *rate.Limiter
-	queued [message.NumPriorities]time.Time // by priority: the latest time for which a message was told to wait
-}
-
 func newPairBucket() *rate.Limiter { return rate.NewLimiter(rate.Every(pairEvery), pairBurst) }
-
-// after returns the latest time for which a message of that priority or a higher one was told to
-// wait.
-func (x *pair) after(p message.Priority) (last time.Time) {
-	for _, t := range x.queued[:p+1] {
-		if t.After(last) {
-			last = t
-		}
-	}
-	return last
-}
-
-// take asks whether a message may be sent to a recipient now, and returns how long it must wait if
-// not. Each message is told a time of its own, by priority. Otherwise all would ask again every 6
-// seconds, and use up the channel's pace for nothing.
-func (p *pairs) take(to string, priority message.Priority, now time.Time) (wait time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if now.Sub(p.swept) >= time.Minute {
-		p.swept = now
-		for to, x := range p.known {
-			if x.bucket.TokensAt(now) >= pairBurst && now.After(x.after(message.Low)) {
-				delete(p.known, to)
-			}
-		}
-	}
-	x := p.known[to]
-	if x.bucket == nil {
-		x.bucket = newPairBucket()
-	}
-	if !x.bucket.AllowN(now, 1) {
-		missing := 1 - x.bucket.TokensAt(now)
-		free := now.Add(time.Duration(math.Round(missing * float64(pairEvery))))
-		if next := x.after(priority).Add(pairEvery); next.After(free) {
-			free = next
-		}
-		x.queued[priority] = free
-		p.setLocked(to, x)
-		return free.Sub(now)
-	}
-	p.setLocked(to, x)
-	return 0
-}
-
-// refused notes that Meta found the pace too high, so the burst is used up. The refused message
-// waits longer after each refusal, and others are tried at the usual pace.
-func (p *pairs) refused(to string, now time.Time) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	x := p.known[to]
-	x.bucket = newPairBucket()
-	x.bucket.ReserveN(now, pairBurst)
-	p.setLocked(to, x)
-}
-
-func (p *pairs) setLocked(to string, x pair) {
-	if p.known == nil {
-		p.known = map[string]pair{}
-	}
-	if _, known := p.known[to]; known || len(p.known) < maxPairs {
-		p.known[strings.Clone(to)] = x // to shares the memory of its message
-	}
-}
-
-// rankOf returns the priority by which a message waits for its recipient. A message that has waited
-// keeps its place.
-func rankOf(r *message.Record) message.Priority {
-	if n := len(r.Attempts); n > 0 && r.Attempts[n-1].Outcome == sink.OutcomeThrottled.String() {
-		return message.Critical
-	}
-	return r.Priority
-}
-
-type object = map[string]any
-
-// render returns the body of the call for a message, POST /{version}/{phone number id}/messages.
-func render(callback string, m *message.Message) ([]byte, error) {
-	r := object{"messaging_product": "whatsapp", "recipient_type": "individual", "to": m.To,
-		"biz_opaque_callback_data": callback} // which every update of the message has
-	parts := cmp.Or(m.Parts, &message.Parts{})
-	if parts.InReplyTo != "" {
-		r["context"] = object{"message_id": parts.InReplyTo}
-	}
-	switch {
-	case parts.Template != nil:
-		r["type"], r["template"] = "template", renderTemplate(parts.Template)
-	case parts.Media != nil:
-		r["type"], r[parts.Media.Type] = parts.Media.Type, renderMedia(parts.Media)
-	default:
-		r["type"], r["text"] = "text", object{"body": m.Body}
-	}
-	return json.Marshal(r, json.Deterministic(true))
-}
-
-func renderTemplate(t *message.Template) object {
-	template := object{"name": t.Name, "language": object{"code": t.Language}}
-	if t.Components != nil {
-		template["components"] = t.Components
-		return template
-	}
-	var parameters []object
-	for _, p := range t.Parameters {
-		parameters = append(parameters, object{"type": "text", "text": p})
-	}
-	if len(parameters) > 0 {
-		template["components"] = []object{{"type": "body", "parameters": parameters}}
-	}
-	return template
-}
-
-func renderMedia(m *message.Media) object {
-	media := object{}
-	for name, value := range map[string]string{"link": m.Link, "id": m.ID, "caption": m.Caption, "filename": m.Filename} {
-		if value != "" {
-			media[name] = value
-		}
-	}
-	return media
-}
-
-// reply is an answer: the message's id, or an error.
-type reply struct {
-	status   int
-	after    time.Duration
-	Messages []struct {
-		ID string `json:"id"`
-	} `json:"messages"`
-	Error struct {
-		Code      int    `json:"code"` // may be noCode
-		Subcode   int    `json:"error_subcode"`
-		Transient bool   `json:"is_transient"`
-		Message   string `json:"message"`
-		Data      struct {
-			Details string `json:"details"`
-		} `json:"error_data"`
-	} `json:"error"`
-}
-
-const maxAnswer = 64 << 10 // bytes that are read of an answer
-
-func read(resp *http.Response, now time.Time) reply {
-	r := reply{status: resp.StatusCode, after: askedWait(resp.Header, now)}
-	r.Error.Code = noCode
-	if r.status != http.StatusSwitchingProtocols { // that body would be the bare connection, which no context ends
-		_ = json.UnmarshalRead(io.LimitReader(resp.Body, maxAnswer), &r)
-	}
-	return r
-}
-
-const maxWait = 24 * time.Hour
-
-// askedWait returns how long Retry-After or Meta's usage header ask us to wait.
-func askedWait(h http.Header, now time.Time) time.Duration {
-	wait := sink.ParseRetryAfter(h, now, maxWait)
-	// X-Business-Use-Case-Usage: per business account, in minutes.
-	var usage map[string][]struct {
-		Minutes int `json:"estimated_time_to_regain_access"`
-	}
-	if text := h.Get("X-Business-Use-Case-Usage"); text != "" && json.Unmarshal([]byte(text), &usage) == nil {
-		for _, list := range usage {
-			for _, u := range list {
-				wait = max(wait, time.Duration(min(u.Minutes, 24*60))*time.Minute)
-			}
-		}
-	}
-	return min(wait, maxWait)
-}

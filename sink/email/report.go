@@ -8,6 +8,7 @@ import (
 	"net/textproto"
 	"regexp"
 	"strings"
+	"time"
 
 	gomessage "github.com/emersion/go-message"
 
@@ -119,4 +120,13 @@ func idOf(messageID string) message.ID {
 	text, _, _ := strings.Cut(strings.Trim(messageID, " <>"), "@")
 	id, _ := message.ParseID(text)
 	return id
+}
+
+// ErrForged means that a report does not come from the provider, or was sent long ago.
+var ErrForged = errors.New("the report is not signed, of another topic, or old")
+
+// fresh reports whether something was sent within a time from now. The clocks may differ a little.
+func fresh(at time.Time, within time.Duration) bool {
+	age := time.Since(at)
+	return age > -skew && age < within+skew
 }
