@@ -301,7 +301,7 @@ func processorUsed() time.Duration {
 func webhooksOutside(b *testing.B) outside {
 	receiver := sinktest.NewWebhookReceiver(b, false, nil, benchSecret)
 	client := webhook.New(webhook.Config{Settings: webhook.Settings{Timeout: 15 * time.Second, AllowHTTP: true, AllowCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}},
-		Secret: oneSecret})
+		SigningSecret: oneSecret})
 	b.Cleanup(func() { must2(b, client.Close()) })
 	return outside{message.Message{Account: "acme", Channel: message.ChannelWebhook, To: receiver.URL() + "/x", Body: "x"},
 		client, receiver.Pause, receiver.SetLatency, receiver.TotalAccepted, appliancetest.WithWebhooks, receiver.AddSecret, ""}

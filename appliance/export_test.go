@@ -166,7 +166,7 @@ func (a *Appliance) deliveryFigures(f figures) {
 	f.add("channels.webhook.allow_cidrs", hooks.AllowCIDRs)
 	f.add("channels.webhook.deny_cidrs", hooks.DenyCIDRs)
 	f.add("channels.webhook.allow_http", hooks.AllowHTTP)
-	f.add("channels.webhook.allow_legacy_tls", hooks.OldTLS)
+	f.add("channels.webhook.allow_legacy_tls", hooks.LegacyTLSHosts)
 	f.add("channels.proxy_url", a.delivery.InUse.Load().From.ProxyURL.Reveal())
 	if c, on := d.Channels["whatsapp"]; on {
 		f.add("channels.whatsapp.messages_per_second", c.MaxPerSecond)

@@ -211,7 +211,7 @@ func Parse(text, name string, running Config) (Config, Sources, error) {
 	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.ResolvePlaceholder(running.Channels.ProxyURL)
 	for name, p := range l.cfg.Providers {
 		if runningProvider := running.Providers[name]; runningProvider != nil {
-			p.HTTP = p.HTTP.Recall(&runningProvider.HTTP)
+			p.HTTP = p.HTTP.RestoreRedacted(&runningProvider.HTTP)
 		}
 	}
 	l.cfg.Database.URL = "" // ReadSecrets sets it

@@ -23,10 +23,10 @@ type Channels struct {
 	// EmailHeaders are those that clients may set besides the usual ones.
 	EmailHeaders []string `yaml:"email_headers" change:"live"`
 
-	WhatsApp whatsapp.Settings `yaml:"whatsapp"`
-	Email    email.Settings    `yaml:"email"`
-	Webhook  webhook.Settings  `yaml:"webhook"`
-	Bounces  email.Bounces     `yaml:"bounces"`
+	WhatsApp whatsapp.Settings    `yaml:"whatsapp"`
+	Email    email.Settings       `yaml:"email"`
+	Webhook  webhook.Settings     `yaml:"webhook"`
+	Bounces  email.BounceSettings `yaml:"bounces"`
 }
 
 func (c *Channels) Proxy() *url.URL {
@@ -179,7 +179,7 @@ func (v *validator) checkProvider(provider *Provider) {
 		requireValue("phone_number_id", w.PhoneNumberID)
 		requireValue("access_token_file", w.AccessTokenFile)
 	case message.ChannelHTTP:
-		for _, m := range provider.HTTP.Mistakes() {
+		for _, m := range provider.HTTP.Validate() {
 			p := Problem{Key: section + m.Key, Line: m.Line, Message: m.Text}
 			v.problems = append(v.problems, p)
 		}

@@ -136,8 +136,8 @@ func TestASenderFromTheHistory(t *testing.T) {
 		}
 		s := got.Providers["a"].HTTP
 		whole := s.URL == "https://a.example/hunter2" && s.Headers["X-Key"] == "k"
-		if s.Withheld() == usable || whole != usable || s.Body != "{}" {
-			t.Errorf("with %s: got %+v, withheld: %v", mistake[1], s, s.Withheld())
+		if s.IsRedacted() == usable || whole != usable || s.Body != "{}" {
+			t.Errorf("with %s: got %+v, withheld: %v", mistake[1], s, s.IsRedacted())
 		}
 	}
 }

@@ -81,7 +81,7 @@ func Warnings(c Config, s Sources) []string {
 func providerWarnings(c *Config) (warnings []string) {
 	for _, name := range slices.Sorted(maps.Keys(c.Providers)) {
 		s := &c.Providers[name].HTTP
-		if s.Withheld() {
+		if s.IsRedacted() {
 			warnings = append(warnings, providersKey+"."+name+" sends nothing: its url or a header "+
 				"is only what `forebay config show` prints in place of a secret")
 		}

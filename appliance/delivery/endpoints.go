@@ -52,7 +52,7 @@ func (e Endpoints) Change(ctx context.Context, cmd endpoint.Update) (*endpoint.E
 // address returns an address as it is kept, or refuses it by the rules for messages.
 func (e Endpoints) address(text string, publicOnly bool) (string, error) {
 	text = message.TrimAddress(text)
-	if f := e.delivery.InUse.Load().Web.For(publicOnly).CheckAddress(text); f != nil {
+	if f := e.delivery.InUse.Load().Web.WithPublicOnly(publicOnly).ValidateURL(text); f != nil {
 		rule := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The address "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+rule+".", problem.FieldError{Pointer: "#/url", Detail: rule})
 	}
@@ -74,7 +74,7 @@ func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType st
 	}
 	d := &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.RandomID(at, e.delivery.cfg.Node, message.Normal),
 		Message: message.Message{Account: to.Account, Channel: message.ChannelWebhook, To: to.ID, Type: eventType, Body: string(body)}}}
-	sent, err := e.delivery.InUse.Load().Web.Try(ctx, d)
+	sent, err := e.delivery.InUse.Load().Web.SendTest(ctx, d)
 	fault := sink.AsDeliveryError(err)
 	answer = httpapi.AttemptView{Outcome: sink.OutcomeOf(fault).String(), ChannelCode: sent.ChannelCode, Response: sent.ResponseExcerpt,
 		DurationMS: time.Since(at).Milliseconds()}
@@ -110,7 +110,7 @@ func (d *Delivery) Address(m *message.Message) (problem string) {
 // service returns the service behind a destination: see dispatch.Config. For an endpoint it is the
 // host where that is now. What is for one that is switched off goes to no host: it fails at once.
 func (d *Delivery) service(destination string) (service string, there bool) {
-	id, ok := webhook.EndpointIn(strings.TrimPrefix(destination, "test:"))
+	id, ok := webhook.EndpointIDOf(strings.TrimPrefix(destination, "test:"))
 	if !ok {
 		return sink.ServiceOf(destination), true
 	}
@@ -118,7 +118,7 @@ func (d *Delivery) service(destination string) (service string, there bool) {
 	if e == nil || e.IsDisabled() {
 		return message.ChannelWebhook.String(), !deleted
 	}
-	return webhook.Service(e.URL), true
+	return webhook.ServiceOfURL(e.URL), true
 }
 
 // move is a destination of an account that has moved, or that an operator wants tried at once.

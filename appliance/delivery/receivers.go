@@ -19,37 +19,37 @@ const (
 )
 
 // Held returns the webhooks of this node that wait for receivers whose last call has failed.
-func (d *Delivery) Held() (held webhook.Held) {
+func (d *Delivery) Held() (held webhook.BlockedBacklog) {
 	waiting := map[string]int{}
 	for _, n := range *d.backlog.Load() {
 		if n.OwnerNode == d.cfg.Node {
 			waiting[n.Service] += n.Ready + n.Deferred
 		}
 	}
-	for _, f := range d.failures.All() {
+	for _, f := range d.failures.List() {
 		name := sink.ServiceOf(f.Destination)
 		if waiting[name] == 0 {
 			continue
 		}
-		r := webhook.Receiver{Name: name, Messages: waiting[name], Since: f.Since, Cause: f.Cause}
+		r := webhook.FailingReceiver{Name: name, Messages: waiting[name], Since: f.FailingSince, Cause: f.Cause}
 		delete(waiting, name) // of the addresses of a host, the latest failure speaks for all
 		d.locate(&r)
 		held.Messages += r.Messages
 		held.Receivers++
-		held.Most = append(held.Most, r)
+		held.TopReceivers = append(held.TopReceivers, r)
 	}
-	slices.SortFunc(held.Most, func(a, b webhook.Receiver) int {
+	slices.SortFunc(held.TopReceivers, func(a, b webhook.FailingReceiver) int {
 		return cmp.Or(b.Messages-a.Messages, strings.Compare(a.Name, b.Name))
 	})
-	held.Most = held.Most[:min(len(held.Most), maxShownReceivers)]
+	held.TopReceivers = held.TopReceivers[:min(len(held.TopReceivers), maxShownReceivers)]
 	return held
 }
 
 // locate adds where a receiver is and, if it is an endpoint, whose.
-func (d *Delivery) locate(r *webhook.Receiver) {
-	id, ok := webhook.EndpointIn(r.Name)
+func (d *Delivery) locate(r *webhook.FailingReceiver) {
+	id, ok := webhook.EndpointIDOf(r.Name)
 	if !ok {
-		r.Host = webhook.HostIn(r.Name)
+		r.Host = webhook.HostOfService(r.Name)
 		return
 	}
 	r.Endpoint = id
@@ -76,7 +76,7 @@ type Tried struct {
 	Unanswered []string `json:"unreachable_nodes,omitempty"`
 }
 
-// tryReceiver has what waits for a webhook.Receiver sent at once, by all nodes.
+// tryReceiver has what waits for a webhook.FailingReceiver sent at once, by all nodes.
 func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 	host, _ := d.service(x.Param("receiver"))
 	status := d.cfg.Group.Breakers.Status(host)
@@ -98,14 +98,14 @@ func (d *Delivery) tryReceiver(x *admin.Request) (any, error) {
 
 // tryHere does this node's share, in the background. It reports whether it knows the receiver.
 func (d *Delivery) tryHere(name string) bool {
-	if id, ok := webhook.EndpointIn(name); ok {
+	if id, ok := webhook.EndpointIDOf(name); ok {
 		e, _ := d.cfg.Group.Endpoints.Get(id)
 		if e != nil {
 			d.moves.add(e.Account, name)
 		}
 		return e != nil
 	}
-	failures := slices.DeleteFunc(d.failures.All(), func(f webhook.Failure) bool {
+	failures := slices.DeleteFunc(d.failures.List(), func(f webhook.Failure) bool {
 		return sink.ServiceOf(f.Destination) != name
 	})
 	for _, f := range failures[:min(len(failures), maxTriedAddresses)] {

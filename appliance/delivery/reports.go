@@ -79,9 +79,9 @@ func (h Reports) ReceiveReport(ctx context.Context, channel string, head http.He
 		signed[s.WhatsApp.PhoneNumberID] = append(signed[s.WhatsApp.PhoneNumberID], name)
 	}
 	list = slices.DeleteFunc(list, func(r message.Report) bool { return signed[r.PhoneNumberID] == nil })
-	wishes = slices.DeleteFunc(wishes, func(w whatsapp.Wish) bool { return signed[w.Number] == nil })
+	wishes = slices.DeleteFunc(wishes, func(w whatsapp.MarketingPreference) bool { return signed[w.PhoneNumberID] == nil })
 	for i := range list {
-		if f := whatsapp.FaultOf(&list[i]); f != nil {
+		if f := whatsapp.DeliveryErrorOf(&list[i]); f != nil {
 			for _, name := range signed[list[i].PhoneNumberID] {
 				h.HandleReportedError(name, f)
 			}
@@ -96,11 +96,11 @@ func (h Reports) ReceiveReport(ctx context.Context, channel string, head http.He
 // wish puts a person who wants no more messages from a number on the suppression lists of the
 // accounts that have used it to write to them, or takes them off again. Entries with another reason
 // stay.
-func (h Reports) wish(ctx context.Context, w whatsapp.Wish) error {
+func (h Reports) wish(ctx context.Context, w whatsapp.MarketingPreference) error {
 	sent, err := h.cfg.Store.List(ctx, message.Query{To: w.To, Channel: message.ChannelWhatsApp, Limit: 100})
 	accounts := map[string]bool{}
 	for _, r := range sent.Records {
-		if whatsapp.SentFrom(w.Number, r.ProviderID) {
+		if whatsapp.SentFrom(w.PhoneNumberID, r.ProviderID) {
 			accounts[r.Account] = true
 		}
 	}
@@ -122,7 +122,7 @@ func (h Reports) wish(ctx context.Context, w whatsapp.Wish) error {
 
 // receiveMail takes in what Amazon SES, Mailgun, or a relay that knows the secret report of mails.
 func (h Reports) receiveMail(ctx context.Context, head http.Header, body []byte) (err error) {
-	var back []email.Returned
+	var back []email.Report
 	c := h.cfg.Current().Channels.Bounces
 	switch secret := c.Secret.Reveal(); {
 	case head.Get("X-Amz-Sns-Message-Type") != "":
@@ -130,11 +130,11 @@ func (h Reports) receiveMail(ctx context.Context, head http.Header, body []byte)
 	case strings.HasPrefix(head.Get("Content-Type"), "application/json"):
 		back, err = h.mailgun.Parse(body, c.MailgunKey.Reveal())
 	case secret != "" && subtle.ConstantTimeCompare([]byte(secret), []byte(httpapi.BearerToken(head))) == 1:
-		back = email.ParseReturned(bytes.NewReader(body))
+		back = email.ParseReports(bytes.NewReader(body))
 	default:
-		err = email.ErrForged
+		err = email.ErrUnauthenticatedReport
 	}
-	if errors.Is(err, email.ErrForged) {
+	if errors.Is(err, email.ErrUnauthenticatedReport) {
 		return problem.New(problem.Forbidden, "This does not come from who may say it.")
 	}
 	h.awaitName(ctx, back)
@@ -150,11 +150,11 @@ const nameTime = time.Second
 // awaitName waits a moment if the reports, which are all about one mail, have a name for it that
 // the store doesn't know. The name comes with the outcome of the attempt, and a provider that knows
 // the address to be dead may be quicker than that.
-func (h Reports) awaitName(ctx context.Context, back []email.Returned) {
-	if len(back) == 0 || len(back[0].Names) == 0 {
+func (h Reports) awaitName(ctx context.Context, back []email.Report) {
+	if len(back) == 0 || len(back[0].ProviderIDs) == 0 {
 		return
 	}
-	named, err := h.cfg.Store.FindByProviderID(ctx, message.ChannelEmail, back[0].Names...)
+	named, err := h.cfg.Store.FindByProviderID(ctx, message.ChannelEmail, back[0].ProviderIDs...)
 	if err == nil && len(named) == 0 {
 		_ = retry.Wait(ctx, nameTime) // if ctx has ended, the next question fails
 	}
@@ -162,11 +162,11 @@ func (h Reports) awaitName(ctx context.Context, back []email.Returned) {
 
 // about returns the message that a report is about. Relays use their names for mails again, so by a
 // name only a message to the address in the report is found.
-func (h Reports) about(ctx context.Context, b email.Returned) (message.Record, error) {
-	if len(b.Names) == 0 {
+func (h Reports) about(ctx context.Context, b email.Report) (message.Record, error) {
+	if len(b.ProviderIDs) == 0 {
 		return h.Messages.Get(ctx, "", b.ID)
 	}
-	named, err := h.cfg.Store.FindByProviderID(ctx, message.ChannelEmail, b.Names...)
+	named, err := h.cfg.Store.FindByProviderID(ctx, message.ChannelEmail, b.ProviderIDs...)
 	for _, r := range named {
 		if slices.Contains(r.NormalizedRecipients(), b.Address) {
 			return r, nil
@@ -180,7 +180,7 @@ func (h Reports) about(ctx context.Context, b email.Returned) (message.Record, e
 // not change the status of the message. Who complains is put on the suppression list, although the
 // mail has arrived.
 func (h Reports) returned(
-	ctx context.Context, b email.Returned, speaksFor func(account string) bool,
+	ctx context.Context, b email.Report, speaksFor func(account string) bool,
 ) error {
 	r, err := h.about(ctx, b)
 	at := slices.Index(r.NormalizedRecipients(), b.Address)
@@ -237,7 +237,7 @@ func (h Reports) ReadMailboxes(ctx context.Context) error {
 			} else if why, _ := h.unread.Load(name); why == nil || rand.N(15) == 0 { // who often fails to log in is locked out
 				speaksFor := h.speaker(name)
 				all.Go(func() {
-					h.unread.Store(name, by.ReadMailbox(ctx, func(ctx context.Context, b email.Returned) error {
+					h.unread.Store(name, by.ReadMailbox(ctx, func(ctx context.Context, b email.Report) error {
 						return h.returned(ctx, b, speaksFor)
 					}))
 				})

@@ -135,7 +135,7 @@ type WebhookStatus struct {
 	Attempted int `json:"attempted_urls"`
 	Responded int `json:"successful_urls"` // of these
 
-	Paused webhook.Held `json:"backlog,omitzero"`
+	Paused webhook.BlockedBacklog `json:"backlog,omitzero"`
 }
 
 type MemoryStatus struct {

@@ -105,7 +105,7 @@ func (b *Budget) Read(r *http.Request, owner string) (*Buffer, *problem.Problem)
 }
 
 // ensureCapacity sees to it that more can be read into the buffer: it grows, or goes to a file. One that
-// was to get its memory at once does not grow. makeRoom reports false if there is room nowhere.
+// was to get its memory at once does not grow. preemptFor reports false if there is room nowhere.
 func (b *Budget) ensureCapacity(buf *Buffer, limit int64, preallocate bool) bool {
 	if len(buf.Bytes) < cap(buf.Bytes) {
 		return true

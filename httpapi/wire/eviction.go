@@ -56,7 +56,7 @@ func (s *Server) hasFewerConns(clientKey, other netip.AddrPort) bool {
 	return s.connsByClient[clientKey] < s.connsByClient[other]
 }
 
-// findEvictionCandidates returns the first sixteenth of the connections that makeRoom may close, in order.
+// findEvictionCandidates returns the first sixteenth of the connections that preemptFor may close, in order.
 func (s *Server) findEvictionCandidates(overLimit bool, clientKey netip.AddrPort) []evictionCandidate {
 	candidates, connsByClient := s.idleConns()
 	candidates = slices.DeleteFunc(candidates, func(c evictionCandidate) bool {

@@ -95,7 +95,7 @@ type Server struct {
 	handoff    handoffListener // passes connections to http
 
 	acceptLoopWG    sync.WaitGroup               // counts Serve while it runs
-	evictionQueues  map[bool][]evictionCandidate // what makeRoom closes next; only Serve uses it
+	evictionQueues  map[bool][]evictionCandidate // what preemptFor closes next; only Serve uses it
 	backgroundSends sync.WaitGroup               // answers that their clients take slowly
 
 	// shutdownCtx ends when connections are to be closed after their next answer, and cutOff when all

@@ -370,8 +370,8 @@ func TestWhatAnswersSayAboutOthers(t *testing.T) {
 // services, for one recipient, one domain and all it sends to, from 1 to 100 times at once. A
 // healthy account beside it must not notice.
 func TestEveryAnswer(t *testing.T) {
-	everyAnswer(t, trouble{}, slices.Concat(email.Answers(), whatsapp.Answers()))
-	t.Run("http", func(t *testing.T) { everyAnswer(t, trouble{gateway: true}, gateway.Answers()) })
+	everyAnswer(t, trouble{}, slices.Concat(email.ResponseRules(), whatsapp.ResponseRules()))
+	t.Run("http", func(t *testing.T) { everyAnswer(t, trouble{gateway: true}, gateway.ResponseRules()) })
 }
 
 func everyAnswer(t *testing.T, x trouble, answers []sink.ResponseRule) {

@@ -170,7 +170,7 @@ func TestClearTextStaysPrivate(t *testing.T) {
 	t.Parallel()
 	for address, public := range map[string]bool{"127.0.0.1:25": false, "10.1.2.3:25": false, "192.168.0.1:25": false, "100.64.0.1:25": false,
 		"[::1]:25": false, "[fd00::1]:25": false, "[::ffff:10.0.0.1]:25": false, "[fe80::1%eth0]:25": false, "8.8.8.8:25": true, "[2001:4860:4860::8888]:25": true} {
-		if err := private(netip.MustParseAddrPort(address), netip.Addr{}); (err != nil) != public {
+		if err := requirePrivateAddr(netip.MustParseAddrPort(address), netip.Addr{}); (err != nil) != public {
 			t.Errorf("%s: %v", address, err)
 		}
 	}
@@ -186,7 +186,7 @@ func TestHeloNameIsFull(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		for host, want := range map[string]string{"mail.example.org": "mail.example.org", "3f2a9c": "3f2a9c.sender.example", "localhost": "localhost.sender.example",
 			"localhost.localdomain": "localhost.sender.example", "": "localhost.sender.example"} {
-			if got := fullName(t.Context(), sinktest.Resolver(t), host, "sender.example"); got != want {
+			if got := qualifyHostname(t.Context(), sinktest.Resolver(t), host, "sender.example"); got != want {
 				t.Errorf("%q: got %q, want %q", host, got, want)
 			}
 		}
@@ -252,7 +252,7 @@ func TestQueueID(t *testing.T) {
 		"queued as " + strings.Repeat("x", 200):                           "",
 		"":                                                                "",
 	} {
-		if got := queueID(response); got != want {
+		if got := parseQueueID(response); got != want {
 			t.Errorf("%q: got %q, want %q", response, got, want)
 		}
 	}

@@ -17,36 +17,36 @@ func TestTooFast(t *testing.T) {
 		text  string
 		means string
 	}{
-		{atContent, 454, "Throttling failure: Maximum sending rate exceeded.", "rate"}, // Amazon SES
-		{atContent, 454, "Throttling failure: Daily message quota exceeded.", "rate"},
-		{atSender, 432, "4.3.2 Concurrent connections limit exceeded. Visit https://aka.ms/concurrent_sending", "connections"}, // Microsoft 365
-		{atContent, 432, "4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded", "connections"},
-		{atContent, 432, "4.3.2 STOREDRV.Deliver; recipient thread limit exceeded", "rate"},
-		{atRecipient, 451, "4.7.0 Too many concurrent connections to the recipient's server", "rate"},
-		{atConnect, 421, "4.3.2 The maximum number of concurrent server connections has exceeded a limit, closing transmission channel", "connections"},
-		{atSender, 421, "4.4.2 Message submission rate for this client has exceeded the configured limit", "rate"},
-		{atSender, 451, "4.7.500 Server busy. Please try again later from [192.0.2.1]. (S77714)", "rate"},
-		{atRecipient, 451, "4.7.650 The mail server [192.0.2.1] has been temporarily rate limited due to IP reputation.", "rate"},
-		{atContent, 421, "4.7.28 Gmail has detected an unusual rate of unsolicited mail originating from your IP address.", "rate"}, // Google
-		{atSender, 421, "4.7.0 Try again later, closing connection. (MAIL)", "rate"},
-		{atConnect, 454, "4.7.0 Too many login attempts, please try again later.", "connections"},
-		{atRecipient, 450, "4.2.1 The user you are trying to contact is receiving mail too quickly.", "temporary_failure"},
-		{atRecipient, 452, "4.2.2 The email account that you tried to reach is over quota.", "temporary_failure"},
-		{atContent, 421, "4.7.0 [TSS04] Messages from 192.0.2.1 temporarily deferred due to unexpected volume or user complaints", "rate"}, // Yahoo
-		{atConnect, 421, "4.7.0 relay.example Error: too many connections from 192.0.2.1", "connections"},                                  // Postfix
-		{atSender, 450, "4.7.1 Error: too much mail from 192.0.2.1", "rate"},
-		{atRecipient, 450, "4.7.1 Error: too many recipients from 192.0.2.1", "rate"},
-		{atRecipient, 450, "4.2.0 <…>: Recipient address rejected: Greylisted, see http://postgrey.schweikert.ch/", "temporary_failure"},
-		{atConnect, 421, "Too many concurrent SMTP connections; please try again later.", "connections"}, // Exim
-		{atRecipient, 450, "Sender rate overlimit - 31.2 / 1m", "rate"},
-		{atRecipient, 451, "Temporary local problem - please try later", "temporary_failure"},
-		{atContent, 450, "4.7.0 Transmit rate limit exceeded, try again later", "rate"},                             // Strato
-		{atContent, 450, "Requested mail action not taken: mailbox unavailable. Mail send limit exceeded.", "rate"}, // IONOS
-		{atRecipient, 451, "4.7.1 Greylisting in action, please come back later", "temporary_failure"},
-		{atRecipient, 450, "4.7.1 Please try again later", "temporary_failure"}, // most likely greylisting, too
-		{atConnect, 421, "4.3.2 Service not available", "temporary_failure"},
+		{stageData, 454, "Throttling failure: Maximum sending rate exceeded.", "rate"}, // Amazon SES
+		{stageData, 454, "Throttling failure: Daily message quota exceeded.", "rate"},
+		{stageMailFrom, 432, "4.3.2 Concurrent connections limit exceeded. Visit https://aka.ms/concurrent_sending", "connections"}, // Microsoft 365
+		{stageData, 432, "4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded", "connections"},
+		{stageData, 432, "4.3.2 STOREDRV.Deliver; recipient thread limit exceeded", "rate"},
+		{stageRcptTo, 451, "4.7.0 Too many concurrent connections to the recipient's server", "rate"},
+		{stageConnect, 421, "4.3.2 The maximum number of concurrent server connections has exceeded a limit, closing transmission channel", "connections"},
+		{stageMailFrom, 421, "4.4.2 Message submission rate for this client has exceeded the configured limit", "rate"},
+		{stageMailFrom, 451, "4.7.500 Server busy. Please try again later from [192.0.2.1]. (S77714)", "rate"},
+		{stageRcptTo, 451, "4.7.650 The mail server [192.0.2.1] has been temporarily rate limited due to IP reputation.", "rate"},
+		{stageData, 421, "4.7.28 Gmail has detected an unusual rate of unsolicited mail originating from your IP address.", "rate"}, // Google
+		{stageMailFrom, 421, "4.7.0 Try again later, closing connection. (MAIL)", "rate"},
+		{stageConnect, 454, "4.7.0 Too many login attempts, please try again later.", "connections"},
+		{stageRcptTo, 450, "4.2.1 The user you are trying to contact is receiving mail too quickly.", "temporary_failure"},
+		{stageRcptTo, 452, "4.2.2 The email account that you tried to reach is over quota.", "temporary_failure"},
+		{stageData, 421, "4.7.0 [TSS04] Messages from 192.0.2.1 temporarily deferred due to unexpected volume or user complaints", "rate"}, // Yahoo
+		{stageConnect, 421, "4.7.0 relay.example Error: too many connections from 192.0.2.1", "connections"},                               // Postfix
+		{stageMailFrom, 450, "4.7.1 Error: too much mail from 192.0.2.1", "rate"},
+		{stageRcptTo, 450, "4.7.1 Error: too many recipients from 192.0.2.1", "rate"},
+		{stageRcptTo, 450, "4.2.0 <…>: Recipient address rejected: Greylisted, see http://postgrey.schweikert.ch/", "temporary_failure"},
+		{stageConnect, 421, "Too many concurrent SMTP connections; please try again later.", "connections"}, // Exim
+		{stageRcptTo, 450, "Sender rate overlimit - 31.2 / 1m", "rate"},
+		{stageRcptTo, 451, "Temporary local problem - please try later", "temporary_failure"},
+		{stageData, 450, "4.7.0 Transmit rate limit exceeded, try again later", "rate"},                             // Strato
+		{stageData, 450, "Requested mail action not taken: mailbox unavailable. Mail send limit exceeded.", "rate"}, // IONOS
+		{stageRcptTo, 451, "4.7.1 Greylisting in action, please come back later", "temporary_failure"},
+		{stageRcptTo, 450, "4.7.1 Please try again later", "temporary_failure"}, // most likely greylisting, too
+		{stageConnect, 421, "4.3.2 Service not available", "temporary_failure"},
 	} {
-		f := sink.AsDeliveryError(replied(c.at, &textproto.Error{Code: c.code, Msg: c.text}, ""))
+		f := sink.AsDeliveryError(replyError(c.at, &textproto.Error{Code: c.code, Msg: c.text}, ""))
 		got := f.Outcome.String()
 		if f.Outcome == sink.OutcomeThrottled {
 			got = map[bool]string{true: "connections", false: "rate"}[f.LimitsConcurrency]
@@ -70,7 +70,7 @@ func TestWordsInAddresses(t *testing.T) {
 		{451, `"too many"@example.org: no`},
 		{450, "4.1.1 <rate@example.org>: Recipient address rejected: unverified address: connect to quota.example[192.0.2.1]:25: timed out"},
 	} {
-		f := sink.AsDeliveryError(replied(atRecipient, &textproto.Error{Code: c.code, Msg: c.text}, "ann@no-limit.example"))
+		f := sink.AsDeliveryError(replyError(stageRcptTo, &textproto.Error{Code: c.code, Msg: c.text}, "ann@no-limit.example"))
 		if f.Outcome != sink.OutcomeRetryLater || f.ProviderWide || f.BreakerResult != breaker.Neutral || f.RetryAfter > 0 {
 			t.Errorf("%d %s: %+v, want it to be tried again later, and nothing else", c.code, c.text, f.Classification)
 		}

@@ -27,62 +27,64 @@ import (
 )
 
 const (
-	maxIdle  = 30 * time.Second
-	quitTime = 2 * time.Second
-	dialTime = 10 * time.Second
+	idleTimeout = 30 * time.Second
+	quitTimeout = 2 * time.Second
+	dialTimeout = 10 * time.Second
 )
 
-// steps are how long a relay may take for each step of the protocol (RFC 5321 §4.5.3.2). They are
+// smtpTimeouts are how long a relay may take for each step of the protocol (RFC 5321 §4.5.3.2). They are
 // long on purpose: many relays scan a mail before they answer, and whoever hangs up meanwhile sends
 // it again, although it is delivered.
-type steps struct {
-	greeting time.Duration
-	command  time.Duration // EHLO, STARTTLS, each login, MAIL and each RCPT
-	data     time.Duration // the answer to DATA
-	block    time.Duration // until the network has taken a part of the mail
-	end      time.Duration // the answer to the whole mail
+type smtpTimeouts struct {
+	greeting        time.Duration
+	command         time.Duration // EHLO, STARTTLS, each login, MAIL and each RCPT
+	dataInitiation  time.Duration // the answer to DATA
+	dataBlock       time.Duration // until the network has taken a part of the mail
+	dataTermination time.Duration // the answer to the whole mail
 }
 
-var usualSteps = steps{greeting: 5 * time.Minute, command: 5 * time.Minute, data: 2 * time.Minute, block: 3 * time.Minute,
-	end: 10 * time.Minute}
+var defaultTimeouts = smtpTimeouts{greeting: 5 * time.Minute, command: 5 * time.Minute, dataInitiation: 2 * time.Minute, dataBlock: 3 * time.Minute,
+	dataTermination: 10 * time.Minute}
 
-// Longest is how long an attempt may take. A relay that needs more is ill, even if each of its
+// MaxAttemptDuration is how long an attempt may take. A relay that needs more is ill, even if each of its
 // answers comes in time.
-const Longest = 30 * time.Minute
+const MaxAttemptDuration = 30 * time.Minute
 
 // connection is a connection to the relay after the login. It has one user at a time.
 type connection struct {
 	smtp *smtp.Client
-	raw  *timed // the one below TLS: closing it ends whatever is under way
+	raw  *deadlineConn // the one below TLS: closing it ends whatever is under way
 }
 
-// timed is a connection on which each write has a time of its own, however many a mail needs.
-type timed struct {
+// deadlineConn is a connection on which each write has a time of its own, however many a mail needs.
+type deadlineConn struct {
 	net.Conn
-	block time.Duration
+	writeTimeout time.Duration
 }
 
-func (t *timed) Write(p []byte) (int, error) {
-	if err := t.SetWriteDeadline(time.Now().Add(t.block)); err != nil {
+func (c *deadlineConn) Write(p []byte) (int, error) {
+	if err := c.SetWriteDeadline(time.Now().Add(c.writeTimeout)); err != nil {
 		return 0, err
 	}
-	return t.Conn.Write(p)
+	return c.Conn.Write(p)
 }
 
-// await begins a step, whose answer must have come after the given time.
-func (t *timed) await(step time.Duration) { _ = t.SetReadDeadline(time.Now().Add(step)) } // a closed one fails anyway
+// setReadTimeout begins a step, whose answer must have come after the given time.
+func (c *deadlineConn) setReadTimeout(timeout time.Duration) {
+	_ = c.SetReadDeadline(time.Now().Add(timeout))
+} // a closed one fails anyway
 
 // connect connects to the relay, greets it by a name, and sets up TLS.
-func (c *Channel) connect(ctx context.Context, name string) (_ *connection, err error) {
-	dialer := c.dialer()
+func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, err error) {
+	dialer := c.newDialer()
 	if c.config.TLS == TLSNone {
-		dialer.CheckAddr = private
+		dialer.CheckAddr = requirePrivateAddr
 	}
 	raw, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(c.config.Host, strconv.Itoa(c.config.Port)))
 	if err != nil {
 		return nil, fmt.Errorf("connect to the relay: %w", err)
 	}
-	conn := &connection{raw: &timed{raw, c.steps.block}}
+	conn := &connection{raw: &deadlineConn{raw, c.timeouts.dataBlock}}
 	stop := context.AfterFunc(ctx, func() { _ = raw.Close() }) // the library has no context
 	defer func() {
 		if !stop() && err == nil {
@@ -93,73 +95,73 @@ func (c *Channel) connect(ctx context.Context, name string) (_ *connection, err 
 			err = fmt.Errorf("connect to the relay: %w", err)
 		}
 	}()
-	conn.raw.await(c.steps.greeting)
-	var way net.Conn = conn.raw
+	conn.raw.setReadTimeout(c.timeouts.greeting)
+	var transport net.Conn = conn.raw
 	if c.config.TLS == TLSImplicit {
-		way = tls.Client(way, c.tlsConfig())
+		transport = tls.Client(transport, c.tlsConfig())
 	}
-	if conn.smtp, err = smtp.NewClient(way, c.config.Host); err != nil {
+	if conn.smtp, err = smtp.NewClient(transport, c.config.Host); err != nil {
 		return nil, err
 	}
-	conn.raw.await(c.steps.command)
-	if err = conn.smtp.Hello(name); err != nil || c.config.TLS != TLSStartTLS {
+	conn.raw.setReadTimeout(c.timeouts.command)
+	if err = conn.smtp.Hello(heloName); err != nil || c.config.TLS != TLSStartTLS {
 		return conn, err
 	}
 	if offered, _ := conn.smtp.Extension("STARTTLS"); !offered {
 		return nil, errors.New("it does not offer STARTTLS")
 	}
-	conn.raw.await(c.steps.command)
+	conn.raw.setReadTimeout(c.timeouts.command)
 	return conn, conn.smtp.StartTLS(c.tlsConfig())
 }
 
-// dialer connects to the relay and to its mailbox.
-func (c *Channel) dialer() *sink.Dialer {
-	return &sink.Dialer{Resolver: c.config.Names, Timeout: dialTime}
+// newDialer connects to the relay and to its mailbox.
+func (c *Channel) newDialer() *sink.Dialer {
+	return &sink.Dialer{Resolver: c.config.Resolver, Timeout: dialTimeout}
 }
 
-// transfer sends a mail, and returns the relay's last reply and how far the mail got. If one of the
+// sendMail sends a mail, and returns the relay's last reply and how far the mail got. If one of the
 // recipients is refused, nobody gets the mail: so it can be sent again, and reaches nobody twice.
-func (c *connection) transfer(
-	m *gomail.Msg, from string, to []string, each *steps,
-) (response, at string, err error) {
-	c.raw.await(each.command)
+func (c *connection) sendMail(
+	m *gomail.Msg, from string, to []string, timeouts *smtpTimeouts,
+) (response, stage string, err error) {
+	c.raw.setReadTimeout(timeouts.command)
 	if err = c.smtp.Mail(message.SMTPPath(from)); err != nil {
-		return "", atSender, err
+		return "", stageMailFrom, err
 	}
 	for _, address := range to {
-		c.raw.await(each.command)
+		c.raw.setReadTimeout(timeouts.command)
 		if err = c.smtp.Rcpt(message.SMTPPath(address)); err != nil {
-			return "", atRecipient, err
+			return "", stageRcptTo, err
 		}
 	}
-	c.raw.await(each.data)
+	c.raw.setReadTimeout(timeouts.dataInitiation)
 	content, err := c.smtp.Data()
 	if err == nil {
 		_, err = m.WriteTo(content)
 	}
 	if err != nil {
-		return "", atContent, err
+		return "", stageData, err
 	}
-	c.raw.await(each.end)
+	c.raw.setReadTimeout(timeouts.dataTermination)
 	if err = content.Close(); err != nil {
-		return "", atEnd, err
+		return "", stageEndOfData, err
 	}
-	return content.(*smtp.DataCloser).ServerResponse(), atEnd, nil
+	return content.(*smtp.DataCloser).ServerResponse(), stageEndOfData, nil
 }
 
 // reset ends a mail that was refused. It returns false if the connection can't be used any more.
-func (c *connection) reset(each *steps) bool {
-	c.raw.await(each.command)
+func (c *connection) reset(timeouts *smtpTimeouts) bool {
+	c.raw.setReadTimeout(timeouts.command)
 	return c.smtp.Reset() == nil
 }
 
-var errPublic = errors.New("channels.email.tls is none, which is for a relay on this machine or a private network: " +
+var errPlaintextToPublicHost = errors.New("channels.email.tls is none, which is for a relay on this machine or a private network: " +
 	"write starttls or implicit")
 
-// private refuses public addresses, to which mail must not go in clear text.
-func private(to netip.AddrPort, _ netip.Addr) error {
+// requirePrivateAddr refuses public addresses, to which mail must not go in clear text.
+func requirePrivateAddr(to netip.AddrPort, _ netip.Addr) error {
 	if ssrf.New(ssrf.WithAnyPort()).SafeAddr(to.Addr().Unmap().WithZone("")) == nil {
-		return errPublic
+		return errPlaintextToPublicHost
 	}
 	return nil
 }
@@ -171,10 +173,10 @@ func (c *Channel) tlsConfig() *tls.Config {
 }
 
 // close closes the connection, with a short goodbye if politely is set.
-func (c *connection) close(politely bool) {
-	if politely {
-		c.raw.block = quitTime
-		c.raw.await(quitTime)
+func (c *connection) close(sendQuit bool) {
+	if sendQuit {
+		c.raw.writeTimeout = quitTimeout
+		c.raw.setReadTimeout(quitTimeout)
 		_ = c.smtp.Quit()
 	}
 	_ = c.raw.Close()
@@ -192,25 +194,25 @@ func (c *Channel) heloName(ctx context.Context) (string, error) {
 		return "", fmt.Errorf("find the name of this machine; set channels.email.helo_name: %w", err)
 	}
 	_, domain, _ := strings.Cut(c.from.Address, "@")
-	return fullName(ctx, c.config.Names, host, domain), nil
+	return qualifyHostname(ctx, c.config.Resolver, host, domain), nil
 }
 
-func fullName(ctx context.Context, names *sink.Resolver, host, domain string) string {
-	if isFull(host) {
+func qualifyHostname(ctx context.Context, resolver *sink.Resolver, host, domain string) string {
+	if isFQDN(host) {
 		return host
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
-	full, err := names.LookupCNAME(ctx, host)
-	if full = strings.TrimSuffix(full, "."); err == nil && isFull(full) {
-		return full
+	fqdn, err := resolver.LookupCNAME(ctx, host)
+	if fqdn = strings.TrimSuffix(fqdn, "."); err == nil && isFQDN(fqdn) {
+		return fqdn
 	}
 	host, _, _ = strings.Cut(host, ".")
 	return cmp.Or(host, "localhost") + "." + domain
 }
 
-// isFull reports whether a name has a domain that means something to others.
-func isFull(host string) bool {
+// isFQDN reports whether a name has a domain that means something to others.
+func isFQDN(host string) bool {
 	return strings.Contains(strings.Trim(host, "."), ".") &&
 		!strings.HasPrefix(host, "localhost.") && !strings.HasSuffix(host, ".localdomain")
 }

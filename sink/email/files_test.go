@@ -35,7 +35,7 @@ func server(fetches *atomic.Int32) func(ctx context.Context, url string, most in
 }
 
 type filesWorld struct {
-	*files
+	*attachmentFetcher
 	t       *testing.T
 	fetches atomic.Int32
 	next    uint64
@@ -45,11 +45,11 @@ type filesWorld struct {
 func withFiles(t *testing.T, test func(w *filesWorld)) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &filesWorld{t: t}
-		w.files = newFiles(server(&w.fetches))
+		w.attachmentFetcher = newAttachmentFetcher(server(&w.fetches))
 		test(w)
 		w.close()
-		if w.places.Used() != 0 || w.large.Used() != 0 || len(w.jobs) != 0 {
-			t.Errorf("%d places and %d large ones are still used, and %d jobs kept", w.places.Used(), w.large.Used(), len(w.jobs))
+		if w.slots.Used() != 0 || w.largeSlots.Used() != 0 || len(w.jobs) != 0 {
+			t.Errorf("%d places and %d large ones are still used, and %d jobs kept", w.slots.Used(), w.largeSlots.Used(), len(w.jobs))
 		}
 	})
 }
@@ -64,7 +64,7 @@ func (w *filesWorld) mail(account string, seconds, size int) message.Record {
 // try makes an attempt to send. It returns how it ended and how long it had its place.
 func (w *filesWorld) try(r message.Record) (end sink.Outcome, held, after time.Duration) {
 	began := time.Now()
-	got, release, err := w.add(w.t.Context(), r)
+	got, release, err := w.resolveAttachments(w.t.Context(), r)
 	defer release()
 	if f := sink.AsDeliveryError(err); f != nil {
 		return f.Outcome, time.Since(began), f.RetryAfter
@@ -79,14 +79,14 @@ func (w *filesWorld) try(r message.Record) (end sink.Outcome, held, after time.D
 // it is tried again.
 func TestFilesInTheBackground(t *testing.T) {
 	withFiles(t, func(w *filesWorld) {
-		for size := range map[int]bool{1: true, smallMail + 1: true, maxFetched: true} {
+		for size := range map[int]bool{1: true, smallMailBytes + 1: true, maxAttachmentBytes: true} {
 			if end, held, _ := w.try(w.mail("a", 0, size)); end != sink.OutcomeSent || held > 0 {
 				t.Errorf("%d bytes: %s after %v", size, end, held)
 			}
 		}
 		slow := w.mail("a", 5, 1)
 		end, held, _ := w.try(slow)
-		if end != sink.OutcomeNotAttempted || held != firstWait {
+		if end != sink.OutcomeNotAttempted || held != inlineFetchWait {
 			t.Errorf("first: %s after %v", end, held)
 		}
 		tries := 1
@@ -100,7 +100,7 @@ func TestFilesInTheBackground(t *testing.T) {
 		if end != sink.OutcomeSent || tries != 6 {
 			t.Errorf("after %d tries: %s", tries, end)
 		}
-		if end, _, _ = w.try(w.mail("a", 0, maxFetched+1)); end != sink.OutcomeRetryLater {
+		if end, _, _ = w.try(w.mail("a", 0, maxAttachmentBytes+1)); end != sink.OutcomeRetryLater {
 			t.Errorf("too large: %s", end)
 		}
 		dead := w.mail("a", 60, 1)
@@ -112,29 +112,29 @@ func TestFilesInTheBackground(t *testing.T) {
 		}
 		before := w.fetches.Load()
 		w.try(w.mail("a", 2, 1)) // and never again
-		time.Sleep(keepTime + 2*time.Second)
-		if w.fetches.Load() != before+1 || w.places.Used() != 0 {
-			t.Errorf("%d places are held for a mail that does not come", w.places.Used())
+		time.Sleep(unclaimedJobTTL + 2*time.Second)
+		if w.fetches.Load() != before+1 || w.slots.Used() != 0 {
+			t.Errorf("%d places are held for a mail that does not come", w.slots.Used())
 		}
 	})
 }
 
 // TestFilesAreShared: whatever ten accounts have fetched from slow servers, another's mail has its files at once, and no mail has
-// its place on the channel for longer than firstWait.
+// its place on the channel for longer than inlineFetchWait.
 func TestFilesAreShared(t *testing.T) {
-	for _, size := range []int{1, smallMail + 1} {
+	for _, size := range []int{1, smallMailBytes + 1} {
 		withFiles(t, func(w *filesWorld) {
 			for n := range 200 {
-				w.all.Go(func() {
-					for mail := w.mail(fmt.Sprint("slow", n/20), 15, size); w.run.Err() == nil; {
+				w.wg.Go(func() {
+					for mail := w.mail(fmt.Sprint("slow", n/20), 15, size); w.ctx.Err() == nil; {
 						end, held, after := w.try(mail)
-						if held > firstWait || end == sink.OutcomeRetryLater {
+						if held > inlineFetchWait || end == sink.OutcomeRetryLater {
 							t.Errorf("a slow mail had its place for %v: %s", held, end)
 						}
 						if end == sink.OutcomeSent {
 							return
 						}
-						_ = retry.Wait(w.run, max(after, time.Second))
+						_ = retry.Wait(w.ctx, max(after, time.Second))
 					}
 				})
 				synctest.Wait() // next is not guarded
@@ -158,15 +158,15 @@ func TestFilesComeInTurn(t *testing.T) {
 		const mails = 1000
 		var last time.Duration
 		for range mails {
-			last = max(last, w.turn("a"))
+			last = max(last, w.nextRetryDelay("a"))
 		}
-		if last < (mails-1)*turnEvery || w.turn("b") > 0 {
+		if last < (mails-1)*retrySpacing || w.nextRetryDelay("b") > 0 {
 			t.Errorf("the last of %d mails comes after %v", mails, last)
 		}
-		time.Sleep(mails*turnEvery + time.Second)
-		w.turn("b")
-		if len(w.told) != 1 {
-			t.Errorf("%d accounts are remembered", len(w.told))
+		time.Sleep(mails*retrySpacing + time.Second)
+		w.nextRetryDelay("b")
+		if len(w.nextRetryByAccount) != 1 {
+			t.Errorf("%d accounts are remembered", len(w.nextRetryByAccount))
 		}
 	})
 }

@@ -16,14 +16,14 @@ import (
 // TestHostileReports: what strangers put into a mail or a report costs time by its length alone.
 func TestHostileReports(t *testing.T) {
 	t.Parallel()
-	returned := func(b []byte) { ParseReturned(bytes.NewReader(b)) }
+	returned := func(b []byte) { ParseReports(bytes.NewReader(b)) }
 	t.Run("ParseReturned", func(t *testing.T) { hostile.CheckLinearTime(t, nil, returned) })
 	t.Run("ParseSES", func(t *testing.T) {
 		hostile.CheckLinearTime(t, nil, func(b []byte) { _, _ = ParseSES(t.Context(), b, "topic", nil) })
-		hostile.CheckLinearTime(t, nil, func(b []byte) { readSES(b) }) // once its signature has been checked
+		hostile.CheckLinearTime(t, nil, func(b []byte) { parseSESNotification(b) }) // once its signature has been checked
 	})
 	t.Run("Parse", func(t *testing.T) { // of Mailgun
-		var g Mailgun
+		var g MailgunParser
 		parse := func(b []byte) { _, _ = g.Parse(b, "key") }
 		hostile.CheckLinearTime(t, nil, parse)
 		hostile.CheckLinearTime(t, func(text string) []byte {

@@ -12,17 +12,17 @@ import (
 	"github.com/wneessen/go-mail/smtp"
 )
 
-// mechanism is a way to log in (RFC 4954).
-type mechanism struct {
-	name  string
-	shown bool // the relay sees the password itself
-	make  func(c *Config, password string) smtp.Auth
+// authMechanism is a way to log in (RFC 4954).
+type authMechanism struct {
+	name           string
+	sendsPlaintext bool // the relay sees the password itself
+	newAuth        func(c *Config, password string) smtp.Auth
 }
 
-const xoauth = "XOAUTH2"
+const mechanismXOAUTH2 = "XOAUTH2"
 
-// mechanisms are in the order in which they are tried.
-var mechanisms = []mechanism{
+// authMechanisms are in the order in which they are tried.
+var authMechanisms = []authMechanism{
 	{"SCRAM-SHA-256", false, func(c *Config, password string) smtp.Auth { return smtp.ScramSHA256Auth(c.Username, password) }},
 	{"SCRAM-SHA-1", false, func(c *Config, password string) smtp.Auth { return smtp.ScramSHA1Auth(c.Username, password) }},
 	{"PLAIN", true, func(c *Config, password string) smtp.Auth {
@@ -33,79 +33,79 @@ var mechanisms = []mechanism{
 	}},
 	{"CRAM-MD5", false, func(c *Config, password string) smtp.Auth { return smtp.CRAMMD5Auth(c.Username, password) }},
 	{"NTLM", false, func(c *Config, password string) smtp.Auth { return smtp.NTLMAuth(c.Username, password, "") }},
-	{xoauth, true, func(c *Config, token string) smtp.Auth { return smtp.XOAuth2Auth(c.Username, token) }},
+	{mechanismXOAUTH2, true, func(c *Config, token string) smtp.Auth { return smtp.XOAuth2Auth(c.Username, token) }},
 }
 
-// logins returns the mechanisms that a relay offers and that the channel can use. The one that
+// usableMechanisms returns the mechanisms that a relay offers and that the channel can use. The one that
 // worked last comes first.
-func (c *Channel) logins(offered string) []mechanism {
+func (c *Channel) usableMechanisms(offered string) []authMechanism {
 	names := strings.Fields(strings.ToUpper(offered))
-	known := slices.DeleteFunc(slices.Clone(mechanisms), func(m mechanism) bool {
-		return !slices.Contains(names, m.name) || (m.name == xoauth) != (c.config.OAuth.TokenURL != "")
+	usable := slices.DeleteFunc(slices.Clone(authMechanisms), func(m authMechanism) bool {
+		return !slices.Contains(names, m.name) || (m.name == mechanismXOAUTH2) != (c.config.OAuth.TokenURL != "")
 	})
-	last := c.login.Load()
-	rank := func(m mechanism) int {
+	last := c.lastMechanism.Load()
+	rank := func(m authMechanism) int {
 		switch {
 		case last != nil && m.name == *last:
 			return 0
-		case m.shown && c.config.TLS == TLSNone: // others on the way would see the password, too
+		case m.sendsPlaintext && c.config.TLS == TLSNone: // others on the way would see the password, too
 			return 2
 		}
 		return 1
 	}
-	slices.SortStableFunc(known, func(a, b mechanism) int { return rank(a) - rank(b) })
-	return known
+	slices.SortStableFunc(usable, func(a, b authMechanism) int { return rank(a) - rank(b) })
+	return usable
 }
 
-// dial connects to the relay and logs in.
+// dialAndAuthenticate connects to the relay and logs in.
 //
 // Relays offer mechanisms that don't work there, such as CRAM-MD5 where passwords are stored as
 // hashes. So after a refusal the next one is tried, over another connection, as the library ends
 // this one. If a relay has seen the password and says that it is wrong, it is: to go on would only
 // lock the user out earlier.
-func (c *Channel) dial(ctx context.Context) (*connection, error) {
-	name, err := c.heloName(ctx)
+func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) {
+	heloName, err := c.heloName(ctx)
 	if err != nil {
 		return nil, err
 	}
 	password := c.config.Password.Reveal()
 	if c.config.OAuth.TokenURL != "" {
-		if password, err = c.tokens.get(ctx); err != nil {
+		if password, err = c.tokenSource.token(ctx); err != nil {
 			return nil, fmt.Errorf("get a token for the relay: %w", err)
 		}
 	}
-	for try := 0; ; try++ {
-		conn, err := c.connect(ctx, name)
+	for attempt := 0; ; attempt++ {
+		conn, err := c.connect(ctx, heloName)
 		if err != nil || c.config.Username == "" {
 			return conn, err
 		}
 		_, offered := conn.smtp.Extension("AUTH")
-		ways := c.logins(offered)
-		if try >= len(ways) {
+		candidates := c.usableMechanisms(offered)
+		if attempt >= len(candidates) {
 			conn.close(true)
 			return nil, fmt.Errorf("log in to the relay: it offers %q, and none of these works", offered)
 		}
-		way := ways[try]
-		if err = conn.logIn(ctx, way.make(&c.config, password), c.steps.command); err == nil {
-			c.login.Store(&way.name)
+		mechanism := candidates[attempt]
+		if err = conn.authenticate(ctx, mechanism.newAuth(&c.config, password), c.timeouts.command); err == nil {
+			c.lastMechanism.Store(&mechanism.name)
 			return conn, nil
 		}
 		conn.close(false)
-		reply, replied := errors.AsType[*textproto.Error](err)
-		if replied {
-			c.tokens.drop() // it may have been revoked
+		reply, isReply := errors.AsType[*textproto.Error](err)
+		if isReply {
+			c.tokenSource.invalidate() // it may have been revoked
 		}
-		wrong := replied && (reply.Code/100 == 4 || reply.Code == 535 && way.shown)
-		if wrong || try == len(ways)-1 || !replied && ofNetwork(err) || ctx.Err() != nil {
-			return nil, fmt.Errorf("log in to the relay with %s: %w", way.name, err)
+		definitive := isReply && (reply.Code/100 == 4 || reply.Code == 535 && mechanism.sendsPlaintext)
+		if definitive || attempt == len(candidates)-1 || !isReply && isTransientNetworkError(err) || ctx.Err() != nil {
+			return nil, fmt.Errorf("log in to the relay with %s: %w", mechanism.name, err)
 		}
 	}
 }
 
-func (c *connection) logIn(ctx context.Context, way smtp.Auth, within time.Duration) error {
+func (c *connection) authenticate(ctx context.Context, auth smtp.Auth, timeout time.Duration) error {
 	stop := context.AfterFunc(ctx, func() { _ = c.raw.Close() })
-	c.raw.await(within)
-	err := c.smtp.Auth(way)
+	c.raw.setReadTimeout(timeout)
+	err := c.smtp.Auth(auth)
 	if !stop() && err == nil {
 		err = context.Cause(ctx)
 	}

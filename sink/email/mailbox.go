@@ -17,24 +17,24 @@ import (
 )
 
 const (
-	mailTime = 90 * time.Second // for the mailbox, each time
-	readTime = mailTime / 2     // after that no other mail is begun: the next call goes on
-	takeTime = mailTime / 4     // for the reports in one mail
-	maxSaid  = 16 << 20         // bytes that the server may send for one mail, or until the first one
+	mailboxPollTimeout    = 90 * time.Second       // for the mailbox, each time
+	mailboxReadBudget     = mailboxPollTimeout / 2 // after that no other mail is begun: the next call goes on
+	reportHandlingTimeout = mailboxPollTimeout / 4 // for the reports in one mail
+	maxIMAPResponseBytes  = 16 << 20               // bytes that the server may send for one mail, or until the first one
 )
 
-// bounded is a connection to a server that is perhaps not the operator's: it may send only so much.
-type bounded struct {
+// limitedConn is a connection to a server that is perhaps not the operator's: it may send only so much.
+type limitedConn struct {
 	net.Conn
-	left atomic.Int64 // bytes
+	remaining atomic.Int64 // bytes
 }
 
-func (b *bounded) Read(p []byte) (int, error) {
-	if b.left.Load() <= 0 {
+func (c *limitedConn) Read(p []byte) (int, error) {
+	if c.remaining.Load() <= 0 {
 		return 0, errors.New("the mail server sends too much")
 	}
-	n, err := b.Conn.Read(p)
-	b.left.Add(-int64(n))
+	n, err := c.Conn.Read(p)
+	c.remaining.Add(-int64(n))
 	return n, err
 }
 
@@ -43,30 +43,30 @@ func (b *bounded) Read(p []byte) (int, error) {
 // message.ErrUnavailable, the next call reads the same mail again. After any other error the mail
 // stays in the mailbox, marked as read, and those after it are read nevertheless.
 func (c *Channel) ReadMailbox(
-	ctx context.Context, take func(context.Context, Returned) error,
+	ctx context.Context, handle func(context.Context, Report) error,
 ) error {
 	if c.config.IMAPAddress == "" {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, mailTime)
+	ctx, cancel := context.WithTimeout(ctx, mailboxPollTimeout)
 	defer cancel()
-	raw, err := c.dialer().DialContext(ctx, "tcp", c.config.IMAPAddress)
+	raw, err := c.newDialer().DialContext(ctx, "tcp", c.config.IMAPAddress)
 	if err != nil {
 		return err
 	}
 	config := c.tlsConfig()
 	config.ServerName, _, _ = net.SplitHostPort(c.config.IMAPAddress)
-	conn := &bounded{Conn: tls.Client(raw, config)}
-	conn.left.Store(maxSaid)
+	conn := &limitedConn{Conn: tls.Client(raw, config)}
+	conn.remaining.Store(maxIMAPResponseBytes)
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	client := imapclient.New(conn, nil)
 	defer client.Close()
 	if c.config.OAuth.TokenURL == "" {
 		err = client.Login(c.config.Username, c.config.Password.Reveal()).Wait()
-	} else if token, miss := c.tokens.get(ctx); miss != nil {
-		err = miss
+	} else if token, stepErr := c.tokenSource.token(ctx); stepErr != nil {
+		err = stepErr
 	} else {
-		err = client.Authenticate(xoauth2("user=" + c.config.Username + "\x01auth=Bearer " + token + "\x01\x01"))
+		err = client.Authenticate(xoauth2Client("user=" + c.config.Username + "\x01auth=Bearer " + token + "\x01\x01"))
 	}
 	if err == nil {
 		_, err = client.Select("INBOX", nil).Wait()
@@ -78,17 +78,17 @@ func (c *Channel) ReadMailbox(
 	if err != nil {
 		return err
 	}
-	began := time.Now()
+	start := time.Now()
 	for _, uid := range found.AllUIDs() {
-		if time.Since(began) > readTime {
+		if time.Since(start) > mailboxReadBudget {
 			break
 		}
-		conn.left.Store(maxSaid)
-		miss := takeMail(ctx, client, imap.UIDSetNum(uid), take)
-		if errors.Is(miss, message.ErrUnavailable) || ctx.Err() != nil || isClosed(client) {
-			return miss
+		conn.remaining.Store(maxIMAPResponseBytes)
+		stepErr := processMail(ctx, client, imap.UIDSetNum(uid), handle)
+		if errors.Is(stepErr, message.ErrUnavailable) || ctx.Err() != nil || isClosed(client) {
+			return stepErr
 		}
-		err = errors.Join(err, miss)
+		err = errors.Join(err, stepErr)
 	}
 	return errors.Join(err, client.Expunge().Close())
 }
@@ -102,52 +102,52 @@ func isClosed(client *imapclient.Client) bool {
 	}
 }
 
-type xoauth2 string // what a client sends by the mechanism of that name
+type xoauth2Client string // what a client sends by the mechanism of that name
 
-func (x xoauth2) Start() (string, []byte, error) { return "XOAUTH2", []byte(x), nil }
-func (x xoauth2) Next([]byte) ([]byte, error)    { return []byte{}, nil } // after this the server says why it refuses
+func (x xoauth2Client) Start() (string, []byte, error) { return "XOAUTH2", []byte(x), nil }
+func (x xoauth2Client) Next([]byte) ([]byte, error)    { return []byte{}, nil } // after this the server says why it refuses
 
-// takeMail takes in a mail, and marks it as read or deletes it.
+// processMail takes in a mail, and marks it as read or deletes it.
 //
 // It is flagged before it is parsed. If a mail is already flagged, the process has ended while it
 // was being taken in: then it is marked as read first. So a crash loses no report, and no mail can
 // end the process more than twice.
-func takeMail(ctx context.Context, client *imapclient.Client, uid imap.UIDSet,
-	take func(context.Context, Returned) error) error {
-	part := &imap.FetchItemBodySection{Peek: true, Partial: &imap.SectionPartial{Size: maxReturned}}
-	wanted := &imap.FetchOptions{Flags: true, BodySection: []*imap.FetchItemBodySection{part}}
-	mails, err := client.Fetch(uid, wanted).Collect()
+func processMail(ctx context.Context, client *imapclient.Client, uid imap.UIDSet,
+	handle func(context.Context, Report) error) error {
+	part := &imap.FetchItemBodySection{Peek: true, Partial: &imap.SectionPartial{Size: maxReportBytes}}
+	options := &imap.FetchOptions{Flags: true, BodySection: []*imap.FetchItemBodySection{part}}
+	mails, err := client.Fetch(uid, options).Collect()
 	if err != nil || len(mails) == 0 { // somebody has deleted the mail
 		return err
 	}
-	begun := imap.FlagFlagged
+	progressFlag := imap.FlagFlagged
 	if slices.Contains(mails[0].Flags, imap.FlagFlagged) {
-		begun = imap.FlagSeen
+		progressFlag = imap.FlagSeen
 	}
-	if err := mark(client, uid, imap.StoreFlagsAdd, begun); err != nil {
+	if err := storeFlags(client, uid, imap.StoreFlagsAdd, progressFlag); err != nil {
 		return err
 	}
-	taking, cancel := context.WithTimeout(ctx, takeTime)
+	handleCtx, cancel := context.WithTimeout(ctx, reportHandlingTimeout)
 	defer cancel()
-	end := imap.FlagSeen
-	for _, back := range ParseReturned(bytes.NewReader(mails[0].FindBodySection(part))) {
-		err = errors.Join(err, take(taking, back))
-		if !back.ID.IsZero() {
-			end = imap.FlagDeleted
+	finalFlag := imap.FlagSeen
+	for _, report := range ParseReports(bytes.NewReader(mails[0].FindBodySection(part))) {
+		err = errors.Join(err, handle(handleCtx, report))
+		if !report.ID.IsZero() {
+			finalFlag = imap.FlagDeleted
 		}
 	}
-	if errors.Is(err, message.ErrUnavailable) || taking.Err() != nil { // the mail is read again
-		return errors.Join(err, context.Cause(taking),
-			mark(client, uid, imap.StoreFlagsDel, imap.FlagFlagged, imap.FlagSeen))
+	if errors.Is(err, message.ErrUnavailable) || handleCtx.Err() != nil { // the mail is read again
+		return errors.Join(err, context.Cause(handleCtx),
+			storeFlags(client, uid, imap.StoreFlagsDel, imap.FlagFlagged, imap.FlagSeen))
 	}
 	if err != nil {
-		end = imap.FlagSeen // it would fail again, but somebody may want to see it
+		finalFlag = imap.FlagSeen // it would fail again, but somebody may want to see it
 	}
-	return errors.Join(err, mark(client, uid, imap.StoreFlagsAdd, end),
-		mark(client, uid, imap.StoreFlagsDel, imap.FlagFlagged))
+	return errors.Join(err, storeFlags(client, uid, imap.StoreFlagsAdd, finalFlag),
+		storeFlags(client, uid, imap.StoreFlagsDel, imap.FlagFlagged))
 }
 
-func mark(client *imapclient.Client, uid imap.UIDSet, op imap.StoreFlagsOp,
+func storeFlags(client *imapclient.Client, uid imap.UIDSet, op imap.StoreFlagsOp,
 	flags ...imap.Flag) error {
 	return client.Store(uid, &imap.StoreFlags{Op: op, Silent: true, Flags: flags}, nil).Close()
 }

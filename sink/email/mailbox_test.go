@@ -29,7 +29,7 @@ func TestReadMailbox(t *testing.T) {
 		read := func(taken error) error {
 			t.Helper()
 			got = nil
-			return c.ReadMailbox(t.Context(), func(_ context.Context, r Returned) error {
+			return c.ReadMailbox(t.Context(), func(_ context.Context, r Report) error {
 				got = append(got, r.Address)
 				return taken
 			})
@@ -76,7 +76,7 @@ func TestMailboxGoesOn(t *testing.T) {
 		box.Deliver(t, abuse)
 		var got []string
 		refused := errors.New("the store refuses this")
-		take := func(_ context.Context, r Returned) error {
+		take := func(_ context.Context, r Report) error {
 			got = append(got, r.Address)
 			if r.Address == "louisl@larry.slip.umd.edu" {
 				return refused
@@ -97,7 +97,7 @@ func TestMailboxGoesOn(t *testing.T) {
 			ended := make(chan struct{})
 			go func() {
 				defer close(ended)
-				_ = c.ReadMailbox(t.Context(), func(_ context.Context, r Returned) error {
+				_ = c.ReadMailbox(t.Context(), func(_ context.Context, r Report) error {
 					got = append(got, r.Address)
 					runtime.Goexit() // as after a crash, nothing more is told to the server
 					return nil
@@ -138,7 +138,7 @@ func TestEndlessMailServer(t *testing.T) {
 		if err := c.ReadMailbox(t.Context(), nil); err == nil {
 			t.Error("no error")
 		}
-		if total := <-sent; total > 2*maxSaid {
+		if total := <-sent; total > 2*maxIMAPResponseBytes {
 			t.Errorf("%d bytes were read", total)
 		}
 	})
@@ -155,10 +155,10 @@ func TestReadMailboxByToken(t *testing.T) {
 		}))
 		defer tokens.Close()
 		c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, OAuth: OAuth{TokenURL: tokens.URL, ClientID: "client"}},
-			TLSConfig: box.ClientTLSConfig(), Tokens: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
+			TLSConfig: box.ClientTLSConfig(), TokenTransport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
 		box.Deliver(t, abuse)
 		for _, good := range []bool{false, true} {
-			if err := c.ReadMailbox(t.Context(), func(context.Context, Returned) error { return nil }); good != (err == nil) {
+			if err := c.ReadMailbox(t.Context(), func(context.Context, Report) error { return nil }); good != (err == nil) {
 				t.Errorf("token %d: %v", given, err)
 			}
 		}

@@ -21,7 +21,7 @@ func configOf(s *sinktest.SMTPServer) Config {
 
 func newChannel(t *testing.T, c Config) *Channel {
 	t.Helper()
-	c.Names = sinktest.Resolver(t)
+	c.Resolver = sinktest.Resolver(t)
 	ch, err := New(c)
 	if err != nil {
 		t.Fatal(err)

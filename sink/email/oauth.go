@@ -14,49 +14,49 @@ import (
 	"forebay/wal/message"
 )
 
-const tokenMargin = time.Minute // how long a token must still be valid for a login
+const tokenExpiryMargin = time.Minute // how long a token must still be valid for a login
 
-// tokens has the token of a channel.
-type tokens struct {
+// tokenSource has the token of a channel.
+type tokenSource struct {
 	OAuth
 	transport http.RoundTripper
 
-	turn  chan struct{} // capacity 1; held by whoever uses what follows
-	token string
-	until time.Time
+	lock        chan struct{} // capacity 1; held by whoever uses what follows
+	accessToken string
+	expiresAt   time.Time
 }
 
-// drop has the next login get another token.
-func (t *tokens) drop() {
-	t.turn <- struct{}{}
-	t.until = time.Time{}
-	<-t.turn
+// invalidate has the next login get another token.
+func (s *tokenSource) invalidate() {
+	s.lock <- struct{}{}
+	s.expiresAt = time.Time{}
+	<-s.lock
 }
 
-// get returns a valid token. If that may work later, the error is one of the network, or a reply of
+// token returns a valid token. If that may work later, the error is one of the network, or a reply of
 // 4xx.
-func (t *tokens) get(ctx context.Context) (string, error) {
+func (s *tokenSource) token(ctx context.Context) (string, error) {
 	select {
-	case t.turn <- struct{}{}:
-		defer func() { <-t.turn }()
+	case s.lock <- struct{}{}:
+		defer func() { <-s.lock }()
 	case <-ctx.Done():
 		return "", context.Cause(ctx)
 	}
-	if time.Until(t.until) > tokenMargin {
-		return t.token, nil
+	if time.Until(s.expiresAt) > tokenExpiryMargin {
+		return s.accessToken, nil
 	}
-	token, err := t.fetch(ctx)
+	token, err := s.fetch(ctx)
 	if err != nil {
 		return "", tokenError(err)
 	}
-	t.token, t.until = token.AccessToken, token.Expiry // without an expiry, the token is used once
+	s.accessToken, s.expiresAt = token.AccessToken, token.Expiry // without an expiry, the token is used once
 	// Some providers replace the refresh token on every use.
-	t.RefreshToken = cmp.Or(message.Secret(token.RefreshToken), t.RefreshToken)
-	return t.token, nil
+	s.RefreshToken = cmp.Or(message.Secret(token.RefreshToken), s.RefreshToken)
+	return s.accessToken, nil
 }
 
 // fetch requests a new access token from the token endpoint.
-func (t *tokens) fetch(ctx context.Context) (*oauth2.Token, error) {
+func (t *tokenSource) fetch(ctx context.Context) (*oauth2.Token, error) {
 	config := clientcredentials.Config{
 		TokenURL:     t.TokenURL,
 		ClientID:     t.ClientID,
@@ -73,7 +73,7 @@ func (t *tokens) fetch(ctx context.Context) (*oauth2.Token, error) {
 	}
 	client := &http.Client{
 		Transport: jsonTransport{cmp.Or(t.transport, http.DefaultTransport)},
-		Timeout:   dialTime,
+		Timeout:   dialTimeout,
 	}
 	return config.Token(context.WithValue(ctx, oauth2.HTTPClient, client))
 }

@@ -65,7 +65,7 @@ func TestOAuth(t *testing.T) {
 				config := configOf(relay)
 				o.TokenURL, o.ClientID, o.ClientSecret = endpoint.URL, "client", "secret"
 				config.Password, config.OAuth = "", o
-				config.Tokens = &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}
+				config.TokenTransport = &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}
 				c := newChannel(t, config)
 				send := func(want string, tokens int) {
 					t.Helper()
@@ -87,7 +87,7 @@ func TestOAuth(t *testing.T) {
 				send("channel_stopped", 3)
 				p.revoked = false
 				send("sent", 4)
-				c.tokens.drop()
+				c.tokenSource.invalidate()
 				p.fails = http.StatusServiceUnavailable
 				send("temporary_failure", 4)
 				p.fails = http.StatusUnauthorized
@@ -109,12 +109,12 @@ func TestTokenErrorsOmitSecrets(t *testing.T) {
 				fmt.Fprint(w, "cannot handle ", r.PostForm)
 			}))
 			defer endpoint.Close()
-			source := tokens{
+			source := tokenSource{
 				OAuth:     OAuth{TokenURL: endpoint.URL, Scope: "mail offline", ClientSecret: "hunter2", RefreshToken: "hunter3"},
 				transport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true},
-				turn:      make(chan struct{}, 1),
+				lock:      make(chan struct{}, 1),
 			}
-			if _, err := source.get(t.Context()); err == nil || strings.Contains(err.Error(), "hunter") {
+			if _, err := source.token(t.Context()); err == nil || strings.Contains(err.Error(), "hunter") {
 				t.Errorf("status %d: got %v, want an error without secrets", status, err)
 			}
 		})

@@ -18,24 +18,24 @@ import (
 	"forebay/wal/message"
 )
 
-// render makes the mail for a message. It does not name the last bcc of its recipients.
-func render(r *message.Record, from *mail.Address, to []string, bcc int) (*gomail.Msg, error) {
+// renderMail makes the mail for a message. It does not name the last bcc of its recipients.
+func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int) (*gomail.Msg, error) {
 	m := gomail.NewMsg(gomail.WithNoDefaultUserAgent()) // in UTF-8, quoted-printable
-	sender := errors.Join(m.EnvelopeFrom(message.SMTPPath(from.Address)), m.From(from.String()))
-	if sender != nil {
-		return nil, fmt.Errorf("render mail: %w", sender)
+	senderErr := errors.Join(m.EnvelopeFrom(message.SMTPPath(from.Address)), m.From(from.String()))
+	if senderErr != nil {
+		return nil, fmt.Errorf("render mail: %w", senderErr)
 	}
 	parts := cmp.Or(r.Parts, &message.Parts{})
-	written := append([]string{r.To}, parts.CC...) // to has them with their domains in ASCII
-	named := make([]*mail.Address, len(to)-bcc)
-	for i := range named {
-		named[i] = &mail.Address{Name: parts.DisplayNames[written[i]], Address: to[i]}
+	originalAddrs := append([]string{r.To}, parts.CC...) // to has them with their domains in ASCII
+	visibleAddrs := make([]*mail.Address, len(to)-bccCount)
+	for i := range visibleAddrs {
+		visibleAddrs[i] = &mail.Address{Name: parts.DisplayNames[originalAddrs[i]], Address: to[i]}
 	}
-	m.ToMailAddress(named[0])
-	m.CcMailAddress(named[1:]...)
+	m.ToMailAddress(visibleAddrs[0])
+	m.CcMailAddress(visibleAddrs[1:]...)
 	_, domain, _ := strings.Cut(from.Address, "@")
 	m.SetMessageIDWithValue(r.ID.String() + "@" + domain)
-	m.SetDateWithValue(date(r))
+	m.SetDateWithValue(dateHeaderOf(r))
 	m.Subject(encodeSubject(r.Subject))
 	m.SetGenHeader("Auto-Submitted", "auto-generated") // so that no vacation message answers (RFC 3834)
 	if r.TraceParent != "" {
@@ -67,20 +67,20 @@ func addParts(m *gomail.Msg, p *message.Parts) {
 	}
 }
 
-// plainSubject has only words that mail programs show as they are, and that are short enough to
+// plainSubjectPattern has only words that mail programs show as they are, and that are short enough to
 // fold the header between them.
-var plainSubject = regexp.MustCompile(`^[!-~]{1,60}( [!-~]{1,60})*$`)
+var plainSubjectPattern = regexp.MustCompile(`^[!-~]{1,60}( [!-~]{1,60})*$`)
 
 // encodeSubject returns a subject that can be folded into short lines, and that mail programs show
 // as it was written (RFC 2047).
 func encodeSubject(subject string) string {
-	if plainSubject.MatchString(subject) && !strings.Contains(subject, "=?") { // which would be taken for something encoded
+	if plainSubjectPattern.MatchString(subject) && !strings.Contains(subject, "=?") { // which would be taken for something encoded
 		return subject
 	}
-	const most = 39 // bytes of text: with these, "Subject: " and the encoded word fit into 76 characters
+	const maxWordBytes = 39 // bytes of text: with these, "Subject: " and the encoded word fit into 76 characters
 	var words []string
 	for subject != "" {
-		n := min(len(subject), most)
+		n := min(len(subject), maxWordBytes)
 		for n < len(subject) && n > 1 && !utf8.RuneStart(subject[n]) {
 			n--
 		}
@@ -90,8 +90,8 @@ func encodeSubject(subject string) string {
 	return strings.Join(words, " ")
 }
 
-// date returns when the message was accepted, or when it was to be sent if that was later. So it is
+// dateHeaderOf returns when the message was accepted, or when it was to be sent if that was later. So it is
 // the same for all attempts.
-func date(r *message.Record) time.Time {
+func dateHeaderOf(r *message.Record) time.Time {
 	return slices.MaxFunc([]time.Time{r.AcceptedAt(), r.SendAt}, time.Time.Compare)
 }

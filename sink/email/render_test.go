@@ -140,7 +140,7 @@ func TestNothingBecomesAHeader(t *testing.T) {
 			to = "a@example.org"
 		}
 		// Not after Check: render must be safe by itself.
-		m, err := render(&r, from, []string{to}, 0)
+		m, err := renderMail(&r, from, []string{to}, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -175,7 +175,7 @@ func TestHeaderLinesAreShort(t *testing.T) {
 		r := delivery(1, strings.Repeat("a", 64)+"@"+strings.Repeat("example.", 23)+"org").Record
 		r.Subject = subject
 		r.Parts = &message.Parts{Headers: map[string]string{"List-Unsubscribe": "<https://h/" + strings.Repeat("a", 500) + ">", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}}
-		m, err := render(&r, from, []string{r.To}, 0)
+		m, err := renderMail(&r, from, []string{r.To}, 0)
 		if err != nil {
 			t.Fatalf("%v", err)
 		}

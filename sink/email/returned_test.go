@@ -120,35 +120,35 @@ func TestParseReturned(t *testing.T) {
 	const louis, nobody = "louisl@larry.slip.umd.edu", "The recipient's address does not exist."
 	for name, c := range map[string]struct {
 		mail string
-		want []Returned
+		want []Report
 	}{
-		"given up":                    {timedOut, []Returned{{returnedID, nil, louis, bounce("4.0.0", true, "The mail relay is not available.")}}},
-		"cut short":                   {timedOut[:strings.Index(timedOut, "Subject: Hello")], []Returned{{returnedID, nil, louis, bounce("4.0.0", true, "The mail relay is not available.")}}},
-		"no such address":             {change(timedOut, "4.0.0", "5.1.1"), []Returned{{returnedID, nil, louis, bounce("5.1.1", false, nobody)}}},
-		"said in the reply":           {change(timedOut, "4.0.0", "5.0.0", "426 conn", "550 5.1.1 conn"), []Returned{{returnedID, nil, louis, bounce("5.1.1", false, nobody)}}},
-		"of exim":                     {change(timedOut, "4.0.0", "5.0.0", "426 connection timed out", "550 no such user here"), []Returned{{returnedID, nil, louis, bounce("5.0.0", false, "The relay refused the mail.")}}},
-		"mailbox full":                {change(timedOut, "4.0.0", "5.2.2"), []Returned{{returnedID, nil, louis, bounce("5.2.2", true, "The recipient's mailbox is full.")}}},
-		"the sender's fault":          {change(timedOut, "4.0.0", "5.1.8"), []Returned{{returnedID, nil, louis, bounce("5.1.8", true, "The relay refused the mail.")}}},
+		"given up":                    {timedOut, []Report{{returnedID, nil, louis, bounce("4.0.0", true, "The mail relay is not available.")}}},
+		"cut short":                   {timedOut[:strings.Index(timedOut, "Subject: Hello")], []Report{{returnedID, nil, louis, bounce("4.0.0", true, "The mail relay is not available.")}}},
+		"no such address":             {change(timedOut, "4.0.0", "5.1.1"), []Report{{returnedID, nil, louis, bounce("5.1.1", false, nobody)}}},
+		"said in the reply":           {change(timedOut, "4.0.0", "5.0.0", "426 conn", "550 5.1.1 conn"), []Report{{returnedID, nil, louis, bounce("5.1.1", false, nobody)}}},
+		"of exim":                     {change(timedOut, "4.0.0", "5.0.0", "426 connection timed out", "550 no such user here"), []Report{{returnedID, nil, louis, bounce("5.0.0", false, "The relay refused the mail.")}}},
+		"mailbox full":                {change(timedOut, "4.0.0", "5.2.2"), []Report{{returnedID, nil, louis, bounce("5.2.2", true, "The recipient's mailbox is full.")}}},
+		"the sender's fault":          {change(timedOut, "4.0.0", "5.1.8"), []Report{{returnedID, nil, louis, bounce("5.1.8", true, "The relay refused the mail.")}}},
 		"delayed":                     {change(timedOut, "Action: failed\r\nStatus", "Action: delayed\r\nStatus"), nil},
-		"about another":               {change(timedOut, returnedID.String(), "x"), []Returned{{message.ID{}, []string{"x", "x@example.org"}, louis, bounce("4.0.0", true, "The mail relay is not available.")}}},
-		"a member of an alias":        {change(timedOut, "Final-Recipient: rfc822;louisl", "Final-Recipient: rfc822;bob", "4.0.0", "5.1.1"), []Returned{{returnedID, nil, louis, bounce("5.1.1", true, nobody)}}},
-		"a member alone":              {change(timedOut, "Original-Recipient: rfc822;"+louis+"\r\n", "", "rfc822;louisl", "rfc822;bob"), []Returned{{returnedID, nil, "bob@larry.slip.umd.edu", bounce("4.0.0", true, "The mail relay is not available.")}}},
-		"complaint":                   {abuse, []Returned{{returnedID, nil, "user@example.com", complained}}},
-		"complaint, redacted":         {change(abuse, "Original-Rcpt-To: <user@example.com>\n", ""), []Returned{{returnedID, nil, "", complained}}},
+		"about another":               {change(timedOut, returnedID.String(), "x"), []Report{{message.ID{}, []string{"x", "x@example.org"}, louis, bounce("4.0.0", true, "The mail relay is not available.")}}},
+		"a member of an alias":        {change(timedOut, "Final-Recipient: rfc822;louisl", "Final-Recipient: rfc822;bob", "4.0.0", "5.1.1"), []Report{{returnedID, nil, louis, bounce("5.1.1", true, nobody)}}},
+		"a member alone":              {change(timedOut, "Original-Recipient: rfc822;"+louis+"\r\n", "", "rfc822;louisl", "rfc822;bob"), []Report{{returnedID, nil, "bob@larry.slip.umd.edu", bounce("4.0.0", true, "The mail relay is not available.")}}},
+		"complaint":                   {abuse, []Report{{returnedID, nil, "user@example.com", complaintFailure}}},
+		"complaint, redacted":         {change(abuse, "Original-Rcpt-To: <user@example.com>\n", ""), []Report{{returnedID, nil, "", complaintFailure}}},
 		"no complaint":                {change(abuse, "type: abuse", "type: not-spam", "Type: abuse", "Type: not-spam"), nil},
 		"an answer":                   {"From: a@example.org\nSubject: Re: Hello\n\nAction: failed\n", nil},
 		"nothing":                     {"", nil},
-		"deeper than a list wraps it": {within(maxDepth+1, timedOut), nil},
-		"as deep as a list wraps it":  {within(maxDepth-1, timedOut), []Returned{{returnedID, nil, louis, bounce("4.0.0", true, "The mail relay is not available.")}}},
+		"deeper than a list wraps it": {within(maxMIMEDepth+1, timedOut), nil},
+		"as deep as a list wraps it":  {within(maxMIMEDepth-1, timedOut), []Report{{returnedID, nil, louis, bounce("4.0.0", true, "The mail relay is not available.")}}},
 	} {
-		if diff := cmp.Diff(c.want, ParseReturned(strings.NewReader(c.mail))); diff != "" {
+		if diff := cmp.Diff(c.want, ParseReports(strings.NewReader(c.mail))); diff != "" {
 			t.Errorf("%s (-want +got):\n%s", name, diff)
 		}
 	}
 }
 
 // said is what came back, in a line.
-func said(r Returned) string {
+func said(r Report) string {
 	if r.Failure == nil {
 		return r.Address
 	}
@@ -177,7 +177,7 @@ func TestParseMailgun(t *testing.T) {
 		"tried again":     {event("failed", status("temporary", 450, "4.2.2 Mailbox full")), ""},
 		"opened":          {event("opened", ""), ""},
 	} {
-		var g Mailgun
+		var g MailgunParser
 		now, wrote := time.Now(), func(at time.Time) []byte { return []byte(sinktest.MailgunReport(key, at, "a8ce0edb2dd8301d", c.event)) }
 		body := wrote(now)
 		for range 2 { // Mailgun repeats a report that was not answered
@@ -198,25 +198,25 @@ func TestParseMailgun(t *testing.T) {
 			"another time": regexp.MustCompile(`"timestamp":"\d+"`).ReplaceAll(body, []byte(other)), "": nil,
 			"yesterday's": wrote(now.AddDate(0, 0, -1)), "tomorrow's": wrote(now.AddDate(0, 0, 1)),
 			"another report with the same token": bytes.Replace(body, []byte(returnedID.String()), []byte("another"), 1)} {
-			if _, err := g.Parse(forged, key); !errors.Is(err, ErrForged) {
+			if _, err := g.Parse(forged, key); !errors.Is(err, ErrUnauthenticatedReport) {
 				t.Errorf("%s, %s: %v", name, what, err)
 			}
 		}
 	}
-	if _, err := new(Mailgun).Parse([]byte(sinktest.MailgunReport("", time.Now(), "a", `{}`)), ""); !errors.Is(err, ErrForged) {
+	if _, err := new(MailgunParser).Parse([]byte(sinktest.MailgunReport("", time.Now(), "a", `{}`)), ""); !errors.Is(err, ErrUnauthenticatedReport) {
 		t.Errorf("without a key: %v", err)
 	}
 }
 
 // TestMailgunForgets: what is remembered of tokens has a limit, and the latest are known.
 func TestMailgunForgets(t *testing.T) {
-	var g Mailgun
-	for i := range 3 * maxTokens {
-		if !g.own(strconv.Itoa(i), nil) {
+	var g MailgunParser
+	for i := range 3 * maxMailgunTokens {
+		if !g.claimToken(strconv.Itoa(i), nil) {
 			t.Fatalf("token %d was not new", i)
 		}
 	}
-	if n := len(g.latest) + len(g.former); n > 2*maxTokens || g.own(strconv.Itoa(2*maxTokens+1), []byte("another")) {
+	if n := len(g.current) + len(g.previous); n > 2*maxMailgunTokens || g.claimToken(strconv.Itoa(2*maxMailgunTokens+1), []byte("another")) {
 		t.Errorf("%d tokens are known", n)
 	}
 }
@@ -313,7 +313,7 @@ func TestParseSES(t *testing.T) {
 				t.Errorf("%s: of message %s", name, r.ID)
 			}
 		}
-		if diff := cmp.Diff(c.want, got); diff != "" || errors.Is(err, ErrForged) != c.forged || !c.forged && err != nil {
+		if diff := cmp.Diff(c.want, got); diff != "" || errors.Is(err, ErrUnauthenticatedReport) != c.forged || !c.forged && err != nil {
 			t.Errorf("%s: %v, %v", name, got, err)
 		}
 		if confirmed := len(fetched) == 2 && fetched[1] == confirm; confirmed != (name == "subscription") {
@@ -326,11 +326,11 @@ func TestParseSES(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := ParseSES(t.Context(), body, topic, fetch); !errors.Is(err, ErrForged) {
+		if _, err := ParseSES(t.Context(), body, topic, fetch); !errors.Is(err, ErrUnauthenticatedReport) {
 			t.Errorf("%v old: %v", age, err)
 		}
 	}
-	if _, err := ParseSES(t.Context(), []byte(`{}`), "", fetch); !errors.Is(err, ErrForged) {
+	if _, err := ParseSES(t.Context(), []byte(`{}`), "", fetch); !errors.Is(err, ErrUnauthenticatedReport) {
 		t.Errorf("without a topic: %v", err)
 	}
 }
@@ -352,7 +352,7 @@ func TestAmazonsCertificate(t *testing.T) {
 		"expired":          {named("sns.eu-west-1.amazonaws.com", "Amazon", -time.Hour, -time.Minute), false},
 		"not yet valid":    {named("sns.eu-west-1.amazonaws.com", "Amazon", time.Minute, time.Hour), false},
 	} {
-		if got := ofAmazon(c.of); got != c.want {
+		if got := isValidSNSCertificate(c.of); got != c.want {
 			t.Errorf("%s: %v, want %v", name, got, c.want)
 		}
 	}
@@ -362,9 +362,9 @@ func TestAmazonsCertificate(t *testing.T) {
 func FuzzParseReturned(f *testing.F) {
 	f.Add([]byte(timedOut))
 	f.Add([]byte(abuse))
-	f.Add([]byte(within(maxDepth, timedOut)))
+	f.Add([]byte(within(maxMIMEDepth, timedOut)))
 	f.Fuzz(func(t *testing.T, mail []byte) {
-		if list := ParseReturned(bytes.NewReader(mail)); len(list) > maxNamed {
+		if list := ParseReports(bytes.NewReader(mail)); len(list) > maxReportRecipients {
 			t.Errorf("%d recipients", len(list))
 		}
 	})

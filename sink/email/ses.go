@@ -15,49 +15,49 @@ import (
 	"forebay/wal/message"
 )
 
-// ofSNS matches the addresses of certificates and subscriptions at Amazon's Simple Notification
+// snsURLPrefix matches the addresses of certificates and subscriptions at Amazon's Simple Notification
 // Service. The name between sns and amazonaws.com must be a region: anybody can have
 // sns.s3.amazonaws.com, which is a bucket.
 var (
-	ofSNS     = `^https://sns\.[a-z]{2,4}(-[a-z]+){1,2}-[0-9]{1,2}\.amazonaws\.com(\.cn)?`
-	snsSigner = regexp.MustCompile(ofSNS + `/SimpleNotificationService-[0-9A-Za-z]+\.pem$`)
-	snsTopic  = regexp.MustCompile(ofSNS + `/\?Action=ConfirmSubscription&[^#]+$`)
+	snsURLPrefix           = `^https://sns\.[a-z]{2,4}(-[a-z]+){1,2}-[0-9]{1,2}\.amazonaws\.com(\.cn)?`
+	snsCertURLPattern      = regexp.MustCompile(snsURLPrefix + `/SimpleNotificationService-[0-9A-Za-z]+\.pem$`)
+	snsSubscribeURLPattern = regexp.MustCompile(snsURLPrefix + `/\?Action=ConfirmSubscription&[^#]+$`)
 )
 
 const (
-	snsLife = time.Hour // SNS gives up a message after that time
-	skew    = 5 * time.Minute
+	snsMaxAge    = time.Hour // SNS gives up a message after that time
+	maxClockSkew = 5 * time.Minute
 )
 
 // ParseSES reads a report of Amazon SES from a topic of SNS, or confirms the subscription to the
 // topic.
 func ParseSES(ctx context.Context, body []byte, topic string,
-	fetch func(ctx context.Context, url string, most int64) ([]byte, error)) ([]Returned, error) {
-	var m map[string]string
-	if json.Unmarshal(body, &m) != nil || topic == "" || m["TopicArn"] != topic || !snsSigner.MatchString(m["SigningCertURL"]) {
-		return nil, ErrForged
+	fetch func(ctx context.Context, url string, maxBytes int64) ([]byte, error)) ([]Report, error) {
+	var envelope map[string]string
+	if json.Unmarshal(body, &envelope) != nil || topic == "" || envelope["TopicArn"] != topic || !snsCertURLPattern.MatchString(envelope["SigningCertURL"]) {
+		return nil, ErrUnauthenticatedReport
 	}
-	at, err := time.Parse(time.RFC3339Nano, m["Timestamp"])
-	if err != nil || !fresh(at, snsLife) {
-		return nil, ErrForged
+	sentAt, err := time.Parse(time.RFC3339Nano, envelope["Timestamp"])
+	if err != nil || !isRecent(sentAt, snsMaxAge) {
+		return nil, ErrUnauthenticatedReport
 	}
-	certificate, err := fetch(ctx, m["SigningCertURL"], 1<<16)
-	if err == nil && !signed(m, certificate) {
-		err = ErrForged
+	certificate, err := fetch(ctx, envelope["SigningCertURL"], 1<<16)
+	if err == nil && !verifySNSSignature(envelope, certificate) {
+		err = ErrUnauthenticatedReport
 	}
-	if err == nil && m["Type"] == "SubscriptionConfirmation" && snsTopic.MatchString(m["SubscribeURL"]) {
-		_, err = fetch(ctx, m["SubscribeURL"], 1<<16)
+	if err == nil && envelope["Type"] == "SubscriptionConfirmation" && snsSubscribeURLPattern.MatchString(envelope["SubscribeURL"]) {
+		_, err = fetch(ctx, envelope["SubscribeURL"], 1<<16)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return readSES([]byte(m["Message"])), nil
+	return parseSESNotification([]byte(envelope["Message"])), nil
 }
 
-// readSES reads what Amazon SES says of a mail.
-func readSES(text []byte) (list []Returned) {
+// parseSESNotification reads what Amazon SES says of a mail.
+func parseSESNotification(text []byte) (reports []Report) {
 	type recipients []struct{ EmailAddress, Status, DiagnosticCode string }
-	var said struct {
+	var notification struct {
 		Bounce struct {
 			BounceType        string
 			BouncedRecipients recipients
@@ -69,59 +69,59 @@ func readSES(text []byte) (list []Returned) {
 			Headers   []struct{ Name, Value string }
 		}
 	}
-	if json.Unmarshal(text, &said, json.MatchCaseInsensitiveNames(true)) != nil {
+	if json.Unmarshal(text, &notification, json.MatchCaseInsensitiveNames(true)) != nil {
 		return nil // it is plain text, and no report
 	}
 	var id message.ID
-	for _, h := range said.Mail.Headers {
+	for _, h := range notification.Mail.Headers {
 		if strings.EqualFold(h.Name, "Message-ID") {
-			id = idOf(h.Value)
+			id = parseMessageID(h.Value)
 		}
 	}
-	for _, r := range said.Bounce.BouncedRecipients {
-		if said.Bounce.BounceType == "Permanent" { // otherwise the mail may still arrive, or this is an automatic reply
-			list = append(list, Returned{Address: listedAs(r.EmailAddress), Failure: bounced(r.Status, r.DiagnosticCode)})
+	for _, r := range notification.Bounce.BouncedRecipients {
+		if notification.Bounce.BounceType == "Permanent" { // otherwise the mail may still arrive, or this is an automatic reply
+			reports = append(reports, Report{Address: normalizeRecipient(r.EmailAddress), Failure: bounceFailure(r.Status, r.DiagnosticCode)})
 		}
 	}
-	for _, r := range said.Complaint.ComplainedRecipients {
-		list = append(list, Returned{Address: listedAs(r.EmailAddress), Failure: complained})
+	for _, r := range notification.Complaint.ComplainedRecipients {
+		reports = append(reports, Report{Address: normalizeRecipient(r.EmailAddress), Failure: complaintFailure})
 	}
-	for _, address := range said.Delivery.Recipients {
-		list = append(list, Returned{Address: listedAs(address)})
+	for _, address := range notification.Delivery.Recipients {
+		reports = append(reports, Report{Address: normalizeRecipient(address)})
 	}
-	for i := range list {
-		list[i].ID = id
+	for i := range reports {
+		reports[i].ID = id
 		if id.IsZero() { // the topic leaves out the headers
-			list[i].Names = namesOf(said.Mail.MessageID)
+			reports[i].ProviderIDs = providerIDCandidates(notification.Mail.MessageID)
 		}
 	}
-	return list
+	return reports
 }
 
-// ofAmazon reports whether a certificate is one of SNS, and valid now. Its file has no chain, but
+// isValidSNSCertificate reports whether a certificate is one of SNS, and valid now. Its file has no chain, but
 // comes from Amazon's own host over TLS. In China, other authorities sign for Amazon.
-func ofAmazon(c *x509.Certificate) bool {
+func isValidSNSCertificate(c *x509.Certificate) bool {
 	now := time.Now()
 	names := append(slices.Clone(c.DNSNames), c.Subject.CommonName)
 	for _, name := range names {
 		global, china := strings.HasSuffix(name, ".amazonaws.com"), strings.HasSuffix(name, ".amazonaws.com.cn")
-		issued := china || slices.Contains(c.Issuer.Organization, "Amazon")
-		if strings.HasPrefix(name, "sns.") && (global || china) && issued {
+		trustedIssuer := china || slices.Contains(c.Issuer.Organization, "Amazon")
+		if strings.HasPrefix(name, "sns.") && (global || china) && trustedIssuer {
 			return now.After(c.NotBefore) && now.Before(c.NotAfter)
 		}
 	}
 	return false
 }
 
-// signed checks the signature of a message from SNS, which is over these fields in this order.
-func signed(m map[string]string, certificate []byte) bool {
+// verifySNSSignature checks the signature of a message from SNS, which is over these fields in this order.
+func verifySNSSignature(envelope map[string]string, certificate []byte) bool {
 	text, algorithm := "", x509.SHA1WithRSA
 	for _, name := range []string{"Message", "MessageId", "SubscribeURL", "Subject", "Timestamp", "Token", "TopicArn", "Type"} {
-		if m[name] != "" {
-			text += name + "\n" + m[name] + "\n"
+		if envelope[name] != "" {
+			text += name + "\n" + envelope[name] + "\n"
 		}
 	}
-	if m["SignatureVersion"] == "2" {
+	if envelope["SignatureVersion"] == "2" {
 		algorithm = x509.SHA256WithRSA
 	}
 	block, _ := pem.Decode(certificate)
@@ -129,6 +129,6 @@ func signed(m map[string]string, certificate []byte) bool {
 		return false
 	}
 	c, err := x509.ParseCertificate(block.Bytes)
-	signature, _ := base64.StdEncoding.DecodeString(m["Signature"])
-	return err == nil && ofAmazon(c) && c.CheckSignature(algorithm, []byte(text), signature) == nil
+	signature, _ := base64.StdEncoding.DecodeString(envelope["Signature"])
+	return err == nil && isValidSNSCertificate(c) && c.CheckSignature(algorithm, []byte(text), signature) == nil
 }

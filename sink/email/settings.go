@@ -43,8 +43,8 @@ type OAuth struct {
 	RefreshToken message.Secret `yaml:"-"`
 }
 
-// Bounces has the keys of the section channels.bounces: who may report what became of an e-mail.
-type Bounces struct {
+// BounceSettings has the keys of the section channels.bounces: who may report what became of an e-mail.
+type BounceSettings struct {
 	SecretFile     string `yaml:"secret_file" change:"live"`
 	SESTopic       string `yaml:"ses_topic" change:"live"`
 	MailgunKeyFile string `yaml:"mailgun_key_file" change:"live"`

@@ -96,7 +96,7 @@ func sendThrough(t *testing.T, does step.Fault, want string) (sink.DeliveryError
 func TestQuit(t *testing.T) {
 	t.Parallel()
 	for name, does := range map[string]step.Fault{
-		"slow":   {At: "QUIT", Delay: quitTime / 4},
+		"slow":   {At: "QUIT", Delay: quitTimeout / 4},
 		"silent": {At: "QUIT", Delay: time.Hour},
 		"closed": {At: "QUIT", Drop: true},
 		"odd":    {At: "QUIT", Reply: "moo"},
@@ -114,17 +114,17 @@ func TestQuit(t *testing.T) {
 					if _, err := c.Send(t.Context(), delivery(n, "a@example.org")); err != nil {
 						t.Fatal(err)
 					}
-					idle = append(idle, c.takeIdle())
+					idle = append(idle, c.takeIdleConn())
 				}
 				for _, conn := range idle {
-					c.put(conn, true)
+					c.releaseConn(conn, true)
 				}
 				began := time.Now()
 				if err := c.Close(); err != nil {
 					t.Error(err)
 				}
-				if took := time.Since(began); took != min(does.Delay, quitTime) || s.TotalAccepted() != connections {
-					t.Errorf("the goodbyes took %v, and the relay has %d mails, want %v and %d", took, s.TotalAccepted(), min(does.Delay, quitTime), connections)
+				if took := time.Since(began); took != min(does.Delay, quitTimeout) || s.TotalAccepted() != connections {
+					t.Errorf("the goodbyes took %v, and the relay has %d mails, want %v and %d", took, s.TotalAccepted(), min(does.Delay, quitTimeout), connections)
 				}
 			})
 		})

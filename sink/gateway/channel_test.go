@@ -24,7 +24,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // TestManual: the manual has the channel's table of answers.
-func TestManual(t *testing.T) { sinktest.CheckManualTable(t, "http", Answers()) }
+func TestManual(t *testing.T) { sinktest.CheckManualTable(t, "http", ResponseRules()) }
 
 const token = "12345:se/cr+et"
 
@@ -54,7 +54,7 @@ func to(recipient, text string) *sink.Delivery {
 
 func TestAnswers(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		slack := Settings{OK: "/ok", ID: "/ts"}
+		slack := Settings{OKPointer: "/ok", IDPointer: "/ts"}
 		for _, c := range []struct {
 			settings Settings
 			status   int
@@ -63,9 +63,9 @@ func TestAnswers(t *testing.T) {
 			id       string
 		}{
 			{Settings{}, 204, "", sink.OutcomeSent, ""},
-			{Settings{ID: "/a/1/id"}, 201, `{"id": 1, "a": [{"id": 2}, {"x": "id", "id": 9007199254740993}]}`,
+			{Settings{IDPointer: "/a/1/id"}, 201, `{"id": 1, "a": [{"id": 2}, {"x": "id", "id": 9007199254740993}]}`,
 				sink.OutcomeSent, "9007199254740993"},
-			{Settings{ID: "/id"}, 200, `<html>`, sink.OutcomeSent, ""},
+			{Settings{IDPointer: "/id"}, 200, `<html>`, sink.OutcomeSent, ""},
 			{slack, 200, `{"ok": true, "ts": "1.2"}`, sink.OutcomeSent, "1.2"},
 			{slack, 200, `{"ok": false, "error": "channel_not_found"}`, sink.OutcomeUnclassified, ""},
 			{slack, 200, `{"inner": {"ok": true}}`, sink.OutcomeUnclassified, ""},
@@ -74,7 +74,7 @@ func TestAnswers(t *testing.T) {
 			{Settings{}, 400, "", sink.OutcomeUnclassified, ""},
 			{Settings{}, 401, "", sink.OutcomeChannelStopped, ""},
 			{Settings{}, 403, "", sink.OutcomeChannelStopped, ""},
-			{Settings{Refused: []int{403}}, 403, "", sink.OutcomeRejected, ""},
+			{Settings{RejectedStatuses: []int{403}}, 403, "", sink.OutcomeRejected, ""},
 			{Settings{}, 404, "", sink.OutcomeUnclassified, ""},
 			{Settings{}, 429, "", sink.OutcomeThrottled, ""},
 			{Settings{}, 500, "", sink.OutcomeRetryLater, ""},
@@ -122,7 +122,7 @@ func TestWithoutAnAnswer(t *testing.T) {
 		if got := end(open(t, Settings{}, cutShort)); got != sink.OutcomeSent {
 			t.Errorf("half a 200: %v", got)
 		}
-		if got := end(open(t, Settings{OK: "/ok"}, cutShort)); got != sink.OutcomeUnknown {
+		if got := end(open(t, Settings{OKPointer: "/ok"}, cutShort)); got != sink.OutcomeUnknown {
 			t.Errorf("half a 200 that must be read: %v", got)
 		}
 
@@ -169,7 +169,7 @@ func TestSecretsStayHidden(t *testing.T) {
 			"pasted-key":           {Headers: header("Key pasted-key")},
 		} {
 			for _, status := range []int{0, 200, 400, 401, 500} {
-				s.ID = "/got"
+				s.IDPointer = "/got"
 				c := open(t, s, func(w http.ResponseWriter, r *http.Request) {
 					body, _ := io.ReadAll(r.Body)
 					got := r.RequestURI + " " + r.Header.Get("Authorization") + " " + string(body)
@@ -246,7 +246,7 @@ func TestEscaping(t *testing.T) {
 	} {
 		s := Settings{URL: "https://a.example/", Method: http.MethodPost,
 			Body: "{{/* a\ncomment */}}[\n" + value + "]"}
-		got := s.Mistakes()
+		got := s.Validate()
 		refused := len(got) == 1 && got[0].Line == 3 && got[0].Text == escapeAdvice("json")
 		if safe && len(got) > 0 || !safe && !refused {
 			t.Errorf("%s: got %v", value, got)
@@ -265,7 +265,7 @@ func TestEscapingGoesByTheType(t *testing.T) {
 		s := Settings{URL: "https://a.example/", Method: http.MethodPost,
 			Headers: map[string]message.Secret{"content-type": message.Secret(kind)},
 			Body:    `{{if eq .Account "one"}}"{{.Body}}"{{end}}`}
-		if got := s.Mistakes(); len(got) != 1 || !strings.HasPrefix(got[0].Text, want) {
+		if got := s.Validate(); len(got) != 1 || !strings.HasPrefix(got[0].Text, want) {
 			t.Errorf("%q: got %v", kind, got)
 		}
 	}

@@ -12,9 +12,9 @@ import (
 // This file finds the places where a template writes a customer's text without escaping it. It
 // reads the template itself: an example would only show the branches that it happens to take.
 
-// escapeFor returns the function that escapes a value in a body of a media type, or "" if the type
+// escapeFuncFor returns the function that escapes a value in a body of a media type, or "" if the type
 // has no values that a text could end.
-func escapeFor(contentType string) string {
+func escapeFuncFor(contentType string) string {
 	switch {
 	case strings.Contains(contentType, "json"):
 		return "json"
@@ -26,33 +26,33 @@ func escapeFor(contentType string) string {
 	return ""
 }
 
-// harmless are the functions whose results end no value in any format.
-var harmless = []string{"urlquery", "len", "not", "eq", "ne", "lt", "le", "gt", "ge"}
+// safeFuncs are the functions whose results end no value in any format.
+var safeFuncs = []string{"urlquery", "len", "not", "eq", "ne", "lt", "le", "gt", "ge"}
 
-// trusted are the fields in which no customer can write.
-var trusted = []string{".ID", ".Priority", ".From", ".Token"}
+// trustedFields are the fields in which no customer can write.
+var trustedFields = []string{".ID", ".Priority", ".From", ".Token"}
 
 // checkEscaping returns the first place where the URL or the body can get a customer's text as it
 // is. Headers have no values that a text could end: see call.check.
-func (s *Settings) checkEscaping(t *templates) (mistake *Mistake) {
-	escapes := map[string]string{"url": "urlquery", "body": escapeFor(s.mediaType())}
-	sources := s.templates()
-	for _, one := range t.all {
-		if escape := escapes[one.Name()]; escape != "" {
-			mistake = cmp.Or(mistake, unescaped(one, sources[one.Name()], escape))
+func (s *Settings) checkEscaping(t *requestTemplates) (configErr *ConfigError) {
+	escapes := map[string]string{"url": "urlquery", "body": escapeFuncFor(s.mediaType())}
+	sources := s.templateSources()
+	for _, tmpl := range t.parsed {
+		if escape := escapes[tmpl.Name()]; escape != "" {
+			configErr = cmp.Or(configErr, findUnescaped(tmpl, sources[tmpl.Name()], escape))
 		}
 	}
-	return mistake
+	return configErr
 }
 
-// unescaped returns a mistake if a template, with this source, can write a customer's text that has
+// findUnescaped returns a mistake if a template, with this source, can write a customer's text that has
 // not gone through the function escape.
-func unescaped(t *template.Template, source, escape string) *Mistake {
+func findUnescaped(t *template.Template, source, escape string) *ConfigError {
 	for _, defined := range t.Templates() {
-		s := scope{escape: escape, fields: defined == t}
-		if leak := s.leakIn(defined.Root); leak != nil {
-			line := 1 + strings.Count(source[:leak.Position()], "\n")
-			return &Mistake{Key: t.Name(), Line: line, Text: escapeAdvice(escape)}
+		escCtx := escapeContext{escapeFunc: escape, dotIsRoot: defined == t}
+		if unsafeNode := escCtx.findUnescapedAction(defined.Root); unsafeNode != nil {
+			line := 1 + strings.Count(source[:unsafeNode.Position()], "\n")
+			return &ConfigError{Key: t.Name(), Line: line, Text: escapeAdvice(escape)}
 		}
 	}
 	return nil
@@ -69,55 +69,55 @@ func escapeAdvice(escape string) string {
 	return text
 }
 
-// scope is what is known at a place in a template.
-type scope struct {
-	escape string
-	fields bool // dot is the fields, and not something that with or range has taken from them
+// escapeContext is what is known at a place in a template.
+type escapeContext struct {
+	escapeFunc string
+	dotIsRoot  bool // dot is the fields, and not something that with or range has taken from them
 }
 
-// leakIn returns the first action in a list that may write a customer's text, or nil.
-func (s scope) leakIn(list *parse.ListNode) parse.Node {
+// findUnescapedAction returns the first action in a list that may write a customer's text, or nil.
+func (c escapeContext) findUnescapedAction(list *parse.ListNode) parse.Node {
 	if list == nil {
 		return nil
 	}
-	inner := scope{escape: s.escape}
+	inner := escapeContext{escapeFunc: c.escapeFunc}
 	for _, node := range list.Nodes {
-		var leak parse.Node
+		var unsafeNode parse.Node
 		switch n := node.(type) {
 		case *parse.ActionNode:
 			writes := len(n.Pipe.Decl) == 0
-			if writes && s.leaks(n.Pipe) {
-				leak = n
+			if writes && c.mayBeTainted(n.Pipe) {
+				unsafeNode = n
 			}
 		case *parse.IfNode:
-			leak = cmp.Or(s.leakIn(n.List), s.leakIn(n.ElseList))
+			unsafeNode = cmp.Or(c.findUnescapedAction(n.List), c.findUnescapedAction(n.ElseList))
 		case *parse.WithNode:
-			leak = cmp.Or(inner.leakIn(n.List), s.leakIn(n.ElseList))
+			unsafeNode = cmp.Or(inner.findUnescapedAction(n.List), c.findUnescapedAction(n.ElseList))
 		case *parse.RangeNode:
-			leak = cmp.Or(inner.leakIn(n.List), s.leakIn(n.ElseList))
+			unsafeNode = cmp.Or(inner.findUnescapedAction(n.List), c.findUnescapedAction(n.ElseList))
 		}
-		if leak != nil {
-			return leak
+		if unsafeNode != nil {
+			return unsafeNode
 		}
 	}
 	return nil
 }
 
-// leaks reports whether a value may contain a customer's text. A variable may contain anything.
-func (s scope) leaks(value parse.Node) bool {
+// mayBeTainted reports whether a value may contain a customer's text. A variable may contain anything.
+func (c escapeContext) mayBeTainted(value parse.Node) bool {
 	switch v := value.(type) {
 	case *parse.StringNode, *parse.NumberNode, *parse.BoolNode, *parse.IdentifierNode:
 		return false
 	case *parse.FieldNode:
-		return !s.fields || !slices.Contains(trusted, v.String())
+		return !c.dotIsRoot || !slices.Contains(trustedFields, v.String())
 	case *parse.PipeNode:
-		leaks := false // each command gets the result of the one before
+		tainted := false // each command gets the result of the one before
 		for _, command := range v.Cmds {
 			function := command.Args[0].String()
-			escapes := function == s.escape || slices.Contains(harmless, function)
-			leaks = !escapes && (leaks || slices.ContainsFunc(command.Args, s.leaks))
+			escapes := function == c.escapeFunc || slices.Contains(safeFuncs, function)
+			tainted = !escapes && (tainted || slices.ContainsFunc(command.Args, c.mayBeTainted))
 		}
-		return leaks
+		return tainted
 	}
 	return true
 }

@@ -23,41 +23,41 @@ type Channel struct{}
 
 func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	r := &d.Record
-	answer := sink.Classification{Outcome: sink.OutcomeSent}
-	switch wishOf(&r.Message) {
+	classification := sink.Classification{Outcome: sink.OutcomeSent}
+	switch requestedOutcome(&r.Message) {
 	case "failed":
-		answer = sink.Classification{Outcome: sink.OutcomeRejected}.WithReason("recipient_unreachable", "test messages to this recipient always fail")
+		classification = sink.Classification{Outcome: sink.OutcomeRejected}.WithReason("recipient_unreachable", "test messages to this recipient always fail")
 	case "slow":
 		if retry.Wait(ctx, 3*time.Second) != nil {
-			answer = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Failure}.WithReason("channel_timeout", "the attempt took too long")
+			classification = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Failure}.WithReason("channel_timeout", "the attempt took too long")
 		}
 	case "throttled":
 		if len(r.Attempts) == 0 {
-			answer = sink.Classification{Outcome: sink.OutcomeThrottled, RecipientOnly: true, RetryAfter: time.Second}.
+			classification = sink.Classification{Outcome: sink.OutcomeThrottled, RecipientOnly: true, RetryAfter: time.Second}.
 				WithReason("recipient_rate_limited", "the first attempt of test messages to this recipient is always throttled")
 		}
 	}
-	return sink.SendResult{ProviderID: "test-" + r.ID.String(), ChannelCode: "test", Delivered: true}, answer.Err("test", 0, nil)
+	return sink.SendResult{ProviderID: "test-" + r.ID.String(), ChannelCode: "test", Delivered: true}, classification.Err("test", 0, nil)
 }
 
 // Validate accepts every message, because no address is called.
 func (Channel) Validate(*message.Message) *message.Failure { return nil }
 func (Channel) Close() error                               { return nil }
 
-// wishOf returns the outcome that the recipient asks for.
-func wishOf(m *message.Message) string {
-	wish := ""
+// requestedOutcome returns the outcome that the recipient asks for.
+func requestedOutcome(m *message.Message) string {
+	outcome := ""
 	switch m.Channel {
 	case message.ChannelWhatsApp, message.ChannelHTTP:
 		if strings.HasPrefix(m.To, "+000") {
-			wish = m.To[len(m.To)-1:]
+			outcome = m.To[len(m.To)-1:]
 		}
 	case message.ChannelEmail:
-		wish, _, _ = strings.Cut(strings.ToLower(m.To), "@")
+		outcome, _, _ = strings.Cut(strings.ToLower(m.To), "@")
 	case message.ChannelWebhook:
 		if u, err := url.Parse(m.To); err == nil {
-			wish = u.Path[strings.LastIndexByte(u.Path, '/')+1:]
+			outcome = u.Path[strings.LastIndexByte(u.Path, '/')+1:]
 		}
 	}
-	return cmp.Or(map[string]string{"2": "failed", "3": "slow", "4": "throttled"}[wish], wish)
+	return cmp.Or(map[string]string{"2": "failed", "3": "slow", "4": "throttled"}[outcome], outcome)
 }

@@ -2,15 +2,15 @@ package webhook
 
 import "time"
 
-// Held are the webhooks of a node that wait for receivers whose last call has failed.
-type Held struct {
-	Messages  int        `json:"messages"`
-	Receivers int        `json:"receivers"`
-	Most      []Receiver `json:"top_receivers"` // the receivers for which the most wait, at most ten
+// BlockedBacklog are the webhooks of a node that wait for receivers whose last call has failed.
+type BlockedBacklog struct {
+	Messages     int               `json:"messages"`
+	Receivers    int               `json:"receivers"`
+	TopReceivers []FailingReceiver `json:"top_receivers"` // the receivers for which the most wait, at most ten
 }
 
-// Receiver is an endpoint, or a host with all addresses on it that are no endpoints.
-type Receiver struct {
+// FailingReceiver is an endpoint, or a host with all addresses on it that are no endpoints.
+type FailingReceiver struct {
 	Name     string `json:"name"` // webhook:ENDPOINT or webhook:HOST:PORT
 	Host     string `json:"host"`
 	Endpoint string `json:"endpoint,omitzero"`

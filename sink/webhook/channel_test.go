@@ -40,7 +40,7 @@ func TestSendIsWhatReceiversExpect(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
 				c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback},
-					TLS: r.ClientTLSConfig(), Secret: secret{Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret})
+					TLS: r.ClientTLSConfig(), SigningSecret: secret{Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret})
 				d := delivery(r.URL()+"/hook?x=1", test.body)
 				d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 				sent, err := c.Send(t.Context(), d)
@@ -260,7 +260,7 @@ func TestAnswerIsKept(t *testing.T) {
 			g := newGroup(t, r.URL+"/")
 			g.Update(endpoint.Update{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711")}})
 			c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
-				Endpoint: g.Get}, oldSecret)
+				LookupEndpoint: g.Get}, oldSecret)
 			sent, err := c.Send(t.Context(), delivery(idOf(0), "{}"))
 			said := sent.ResponseExcerpt
 			if err != nil {

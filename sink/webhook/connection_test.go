@@ -66,7 +66,7 @@ func TestOldTLS(t *testing.T) {
 		if _, err := c.Send(t.Context(), delivery(r.URL, "{}")); kind(err) != "temporary_failure" || !strings.Contains(err.Error(), "TLS 1.1") || !strings.Contains(err.Error(), "127.0.0.1 to channels.webhook.allow_legacy_tls") {
 			t.Errorf("got %v, want what to allow", err)
 		}
-		c = newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, OldTLS: []string{"127.0.0.1"}},
+		c = newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, LegacyTLSHosts: []string{"127.0.0.1"}},
 			TLS: known}, oldSecret)
 		if _, err := c.Send(t.Context(), delivery(r.URL, "{}")); err != nil {
 			t.Errorf("with old TLS: %v", err)

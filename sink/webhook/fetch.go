@@ -14,45 +14,45 @@ import (
 // Fetch returns the file at an address from a client, such as that of an attachment, up to most
 // bytes. The same addresses are allowed as for messages. Its error is the outcome for the message
 // that needs the file; it is sink.ErrFileTooLarge, too, if there is more.
-func (c *Channel) Fetch(ctx context.Context, address string, most int64) ([]byte, error) {
+func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.config.Timeout)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, rawURL, nil)
 	if err != nil {
-		return nil, unfetched(sink.OutcomeRejected, "its address can't be used", err)
+		return nil, fetchError(sink.OutcomeRejected, "its address can't be used", err)
 	}
 	req.Header.Set("User-Agent", c.config.UserAgent)
 	// Storage services redirect to the place of a file. The guard sees each address.
 	client := http.Client{Transport: c.transport, CheckRedirect: func(r *http.Request, via []*http.Request) error {
 		if _, problem := message.ParseWebhookURL(r.URL.String(), c.config.AllowHTTP); problem != "" || len(via) > 5 {
-			return fmt.Errorf("%w: redirected to an address that %s", errForbidden, problem)
+			return fmt.Errorf("%w: redirected to an address that %s", errAddressForbidden, problem)
 		}
 		return nil
 	}}
 	resp, err := client.Do(req)
 	switch {
-	case errors.Is(err, errForbidden):
-		return nil, unfetched(sink.OutcomeRejected, "its address does not lead to a public host", scrubbed(err))
+	case errors.Is(err, errAddressForbidden):
+		return nil, fetchError(sink.OutcomeRejected, "its address does not lead to a public host", stripAddress(err))
 	case err != nil:
-		return nil, unfetched(sink.OutcomeRetryLater, "its address does not answer", scrubbed(err))
+		return nil, fetchError(sink.OutcomeRetryLater, "its address does not answer", stripAddress(err))
 	}
 	defer resp.Body.Close()
-	switch answer := fmt.Sprintf("its address answered %d", resp.StatusCode); {
+	switch reason := fmt.Sprintf("its address answered %d", resp.StatusCode); {
 	case resp.StatusCode >= 500, resp.StatusCode == http.StatusTooManyRequests:
-		return nil, unfetched(sink.OutcomeRetryLater, answer, nil)
+		return nil, fetchError(sink.OutcomeRetryLater, reason, nil)
 	case resp.StatusCode != http.StatusOK:
-		return nil, unfetched(sink.OutcomeRejected, answer, nil)
+		return nil, fetchError(sink.OutcomeRejected, reason, nil)
 	}
-	content, err := io.ReadAll(io.LimitReader(resp.Body, most+1))
+	content, err := io.ReadAll(io.LimitReader(resp.Body, maxBytes+1))
 	if err != nil {
-		return nil, unfetched(sink.OutcomeRetryLater, "the connection to its address was lost", scrubbed(err))
+		return nil, fetchError(sink.OutcomeRetryLater, "the connection to its address was lost", stripAddress(err))
 	}
-	if int64(len(content)) > most {
-		return nil, unfetched(sink.OutcomeRejected, fmt.Sprintf("the files are larger than %d MiB", most>>20), sink.ErrFileTooLarge)
+	if int64(len(content)) > maxBytes {
+		return nil, fetchError(sink.OutcomeRejected, fmt.Sprintf("the files are larger than %d MiB", maxBytes>>20), sink.ErrFileTooLarge)
 	}
 	return content, nil
 }
 
-func unfetched(end sink.Outcome, why string, cause error) error {
-	return sink.Classification{Outcome: end, Code: "attachment_unavailable", Text: "A file can't be fetched: " + why + "."}.Err("", 0, cause)
+func fetchError(outcome sink.Outcome, reason string, cause error) error {
+	return sink.Classification{Outcome: outcome, Code: "attachment_unavailable", Text: "A file can't be fetched: " + reason + "."}.Err("", 0, cause)
 }

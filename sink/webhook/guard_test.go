@@ -14,9 +14,9 @@ import (
 )
 
 // guardOf is a guard on a machine with these addresses, and their networks.
-func guardOf(allow, deny []netip.Prefix, own ...string) *guard {
-	g := newGuard(allow, deny, false)
-	g.near.read = func() (list []net.Addr, err error) {
+func guardOf(allow, deny []netip.Prefix, own ...string) *ssrfFilter {
+	g := newSSRFFilter(allow, deny, false)
+	g.localNetworks.interfaceAddrs = func() (list []net.Addr, err error) {
 		for _, text := range own {
 			ip, network, err := net.ParseCIDR(text)
 			if err != nil {
@@ -29,9 +29,9 @@ func guardOf(allow, deny []netip.Prefix, own ...string) *guard {
 	return g
 }
 
-func allows(g *guard, address string) bool {
+func allows(g *ssrfFilter, address string) bool {
 	to := netip.MustParseAddrPort(address)
-	return g.check(to, to.Addr()) == nil
+	return g.checkAddr(to, to.Addr()) == nil
 }
 
 // written returns all forms in which an IPv4 address may be written as an IPv6 address that leads to it.
@@ -75,7 +75,7 @@ func TestGuardInside(t *testing.T) {
 		}
 	}
 	// A prefix by which this network translates addresses may cover a network of its own.
-	if g.check(netip.MustParseAddrPort("8.8.8.8:443"), netip.MustParseAddr("2a00:1450:4001::8")) == nil {
+	if g.checkAddr(netip.MustParseAddrPort("8.8.8.8:443"), netip.MustParseAddr("2a00:1450:4001::8")) == nil {
 		t.Error("an address of this network is allowed, as if it were translated")
 	}
 }
@@ -86,9 +86,9 @@ func TestGuardOfThisMachine(t *testing.T) {
 	if err != nil || len(addrs) == 0 {
 		t.Fatal(addrs, err)
 	}
-	near, err := newGuard(nil, nil, false).near.list()
+	near, err := newSSRFFilter(nil, nil, false).localNetworks.list()
 	for _, a := range addrs {
-		if own := netip.MustParsePrefix(a.String()); err != nil || !within(near, own.Addr()) {
+		if own := netip.MustParsePrefix(a.String()); err != nil || !containsAddr(near, own.Addr()) {
 			t.Errorf("%s is not known: %v, %v", own, near, err)
 		}
 	}
@@ -97,14 +97,14 @@ func TestGuardOfThisMachine(t *testing.T) {
 		if !allows(g, "8.8.8.8:443") {
 			t.Fatal("8.8.8.8 is denied")
 		}
-		g.near.read = guardOf(nil, nil, "8.8.8.7/24").near.read
-		time.Sleep(networksFresh)
+		g.localNetworks.interfaceAddrs = guardOf(nil, nil, "8.8.8.7/24").localNetworks.interfaceAddrs
+		time.Sleep(localNetworkCacheTTL)
 		if allows(g, "8.8.8.8:443") {
 			t.Error("a network that was attached later is allowed")
 		}
-		g.near.read = func() ([]net.Addr, error) { return nil, errors.New("no netlink") }
-		time.Sleep(networksFresh)
-		if to := netip.MustParseAddrPort("8.8.8.8:443"); g.check(to, to.Addr()) == nil || errors.Is(g.check(to, to.Addr()), errForbidden) {
+		g.localNetworks.interfaceAddrs = func() ([]net.Addr, error) { return nil, errors.New("no netlink") }
+		time.Sleep(localNetworkCacheTTL)
+		if to := netip.MustParseAddrPort("8.8.8.8:443"); g.checkAddr(to, to.Addr()) == nil || errors.Is(g.checkAddr(to, to.Addr()), errAddressForbidden) {
 			t.Error("without knowledge of the machine's networks, calls must wait")
 		}
 	})
@@ -149,7 +149,7 @@ func TestGuard(t *testing.T) {
 		"[0:0:0:0:0:ffff:7f00:0001]:443": {false, false},
 	} {
 		for name, test := range map[string]struct {
-			g    *guard
+			g    *ssrfFilter
 			want bool
 		}{"closed": {closed, want.closed}, "open": {open, want.open}} {
 			if got := allows(test.g, address); got != test.want {

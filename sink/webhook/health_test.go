@@ -56,7 +56,7 @@ func (g *group) observe(_ context.Context, c endpoint.ReportHealth) (*endpoint.E
 }
 
 type healthWorld struct {
-	*Health
+	*HealthMonitor
 	group *group
 	told  []*endpoint.Endpoint
 }
@@ -65,30 +65,30 @@ type healthWorld struct {
 // hours.
 func newHealthWorld(g *group) *healthWorld {
 	w := &healthWorld{group: g}
-	w.Health = NewHealth(slog.New(slog.DiscardHandler))
-	w.Observe, w.Limit = g.observe, 100*time.Hour
-	w.Warn = func(_ context.Context, e *endpoint.Endpoint) { w.told = append(w.told, e) }
+	w.HealthMonitor = NewHealthMonitor(slog.New(slog.DiscardHandler))
+	w.PublishHealth, w.DisableAfter = g.observe, 100*time.Hour
+	w.WarnAccount = func(_ context.Context, e *endpoint.Endpoint) { w.told = append(w.told, e) }
 	return w
 }
 
 // called notes how a call to the nth endpoint has ended.
-func (w *healthWorld) called(t *testing.T, n int, x call) {
+func (w *healthWorld) called(t *testing.T, n int, x requestResult) {
 	t.Helper()
 	e := w.group.ByID[idOf(n)]
 	if e.IsDisabled() {
 		t.Fatalf("%s is called at %s, although it is off", e.ID, x.at)
 	}
-	w.note(t.Context(), e, x)
+	w.recordEndpointResult(t.Context(), e, x)
 }
 
 func (w *healthWorld) failed(t *testing.T, n int, at time.Time) {
 	t.Helper()
-	w.called(t, n, call{at: at})
+	w.called(t, n, requestResult{at: at})
 }
 
 func (w *healthWorld) gone(t *testing.T, n int, at time.Time) {
 	t.Helper()
-	w.called(t, n, call{at: at, gone: true})
+	w.called(t, n, requestResult{at: at, gone: true})
 }
 
 func (w *healthWorld) state(n int) string { return w.group.ByID[idOf(n)].State() }
@@ -143,7 +143,7 @@ func TestSuccessEndsTheFailure(t *testing.T) {
 	if w.state(0) != endpoint.Failing {
 		t.Fatalf("after 15 hours it is %s", w.state(0))
 	}
-	w.called(t, 0, call{at: hours(16), ok: true})
+	w.called(t, 0, requestResult{at: hours(16), ok: true})
 	w.failed(t, 0, hours(60))
 	if w.state(0) != endpoint.Healthy || len(w.told) != 0 {
 		t.Errorf("after a success: %s, told %v", w.state(0), w.told)
@@ -165,7 +165,7 @@ func TestOldFailures(t *testing.T) {
 		if r := change(w.group); r.Err != nil || w.state(0) != endpoint.Healthy {
 			t.Fatalf("%s: %+v", name, r)
 		}
-		w.note(t.Context(), former, call{at: hours(80)}) // a call that began before
+		w.recordEndpointResult(t.Context(), former, requestResult{at: hours(80)}) // a call that began before
 		w.failed(t, 0, hours(90))
 		if w.state(0) != endpoint.Healthy {
 			t.Errorf("%s: the old failure counts: it is %s since %s", name, w.state(0), w.group.ByID[idOf(0)].FailingSince)
@@ -193,7 +193,7 @@ func TestSendToEndpoints(t *testing.T) {
 		g.Update(endpoint.Update{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711"), "User-Agent": new("x")}})
 		w := newHealthWorld(g)
 		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
-			Health: w.Health, Endpoint: g.Get}, oldSecret)
+			Health: w.HealthMonitor, LookupEndpoint: g.Get}, oldSecret)
 		send := func(to string) string {
 			_, err := c.Send(t.Context(), delivery(to, "{}"))
 			if err == nil {
@@ -232,17 +232,17 @@ func TestSendToEndpoints(t *testing.T) {
 // TestLately counts the addresses that were called, also those that are no endpoints.
 func TestLately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := newHealthWorld(newGroup(t)).Health
+		h := newHealthWorld(newGroup(t)).HealthMonitor
 		for path, status := range map[string]int{"a": 200, "a?x=1": 200, "b": 500} {
-			to := receiver{}
+			to := target{}
 			to.url, _ = message.ParseWebhookURL("https://h.example/"+path, false)
 			h.observe(t.Context(), to, status, map[bool]error{true: errors.New(http.StatusText(status))}[status != 200])
 		}
-		if called, answered := h.Lately(); called != 2 || answered != 1 {
+		if called, answered := h.RecentCounts(); called != 2 || answered != 1 {
 			t.Errorf("%d called, %d answered; want 2 and 1", called, answered)
 		}
-		time.Sleep(lately)
-		if called, _ := h.Lately(); called != 0 {
+		time.Sleep(recentWindow)
+		if called, _ := h.RecentCounts(); called != 0 {
 			t.Errorf("%d called two minutes later", called)
 		}
 	})
@@ -250,11 +250,11 @@ func TestLately(t *testing.T) {
 
 // TestManyAddresses take little memory.
 func TestManyAddresses(t *testing.T) {
-	h := newHealthWorld(newGroup(t)).Health
-	for n := range maxSeen + 10 {
-		h.count(fmt.Sprint(n), call{})
+	h := newHealthWorld(newGroup(t)).HealthMonitor
+	for n := range maxTrackedURLs + 10 {
+		h.recordURLResult(fmt.Sprint(n), requestResult{})
 	}
-	if n := len(h.called); n > maxSeen {
+	if n := len(h.lastResultByURL); n > maxTrackedURLs {
 		t.Errorf("%d addresses are remembered", n)
 	}
 }

@@ -28,11 +28,11 @@ func (s secret) WebhookSecret(message.AccountID) (message.WebhookSecret, error) 
 func newChannel(t *testing.T, config Config, keys ...string) *Channel {
 	t.Helper()
 	config.UserAgent, config.Timeout = "Forebay", cmp.Or(config.Timeout, 15*time.Second)
-	if config.Secret == nil {
+	if config.SigningSecret == nil {
 		keys = append(keys, "", "")
-		config.Secret = secret{Secret: keys[0], Previous: keys[1], PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret
+		config.SigningSecret = secret{Secret: keys[0], Previous: keys[1], PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret
 	}
-	config.Names = sinktest.Resolver(t)
+	config.Resolver = sinktest.Resolver(t)
 	c := New(config)
 	t.Cleanup(func() {
 		if err := c.Close(); err != nil {

@@ -7,4 +7,4 @@ import (
 )
 
 // TestManual: the manual has the channel's table of answers.
-func TestManual(t *testing.T) { sinktest.CheckManualTable(t, "webhook", Answers()) }
+func TestManual(t *testing.T) { sinktest.CheckManualTable(t, "webhook", ResponseRules()) }

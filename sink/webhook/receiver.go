@@ -10,9 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// receiver is who gets a message: one of the account's endpoints, or else an address of the
+// target is who gets a message: one of the account's endpoints, or else an address of the
 // account's own.
-type receiver struct {
+type target struct {
 	url      *url.URL
 	endpoint *endpoint.Endpoint // nil for the account's own address, which has no headers and is never switched off
 	secrets  message.WebhookSecret
@@ -20,26 +20,26 @@ type receiver struct {
 	publicOnly bool // as the endpoint says
 }
 
-// receiverOf returns who gets a message now, or the fault for which nobody can.
-func (c *Channel) receiverOf(m *message.Message) (to receiver, err error) {
-	address := m.To
+// resolveTarget returns who gets a message now, or the fault for which nobody can.
+func (c *Channel) resolveTarget(m *message.Message) (t target, err error) {
+	rawURL := m.To
 	if endpoint.IsID(m.To) {
-		if to.endpoint, _ = c.config.Endpoint(m.To); to.endpoint == nil { // the dispatcher cancels messages to deleted ones
-			return to, uncalled("The endpoint is not known here yet.", nil)
+		if t.endpoint, _ = c.config.LookupEndpoint(m.To); t.endpoint == nil { // the dispatcher cancels messages to deleted ones
+			return t, notAttemptedError("The endpoint is not known here yet.", nil)
 		}
-		address, to.secrets, to.publicOnly = to.endpoint.URL, to.endpoint.Secret, to.endpoint.PublicOnly
-	} else if to.secrets, err = c.config.Secret(message.AccountID(m.Account)); err != nil {
-		return to, uncalled("The signing secret is not at hand.", err) // the account may come back from a backup
+		rawURL, t.secrets, t.publicOnly = t.endpoint.URL, t.endpoint.Secret, t.endpoint.PublicOnly
+	} else if t.secrets, err = c.config.SigningSecret(message.AccountID(m.Account)); err != nil {
+		return t, notAttemptedError("The signing secret is not at hand.", err) // the account may come back from a backup
 	}
-	if f := c.For(to.publicOnly).CheckAddress(address); f != nil {
-		return to, refused(f.Code, f.Message, nil)
+	if f := c.WithPublicOnly(t.publicOnly).ValidateURL(rawURL); f != nil {
+		return t, rejectedError(f.Code, f.Message, nil)
 	}
-	to.url, _ = message.ParseWebhookURL(address, c.config.AllowHTTP)
-	return to, nil
+	t.url, _ = message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
+	return t, nil
 }
 
-// uncalled is the fault if this node can't say who gets a message. That is no attempt.
-func uncalled(text string, cause error) error {
+// notAttemptedError is the fault if this node can't say who gets a message. That is no attempt.
+func notAttemptedError(text string, cause error) error {
 	return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable", Text: text}.Err("", 0, cause)
 }
 
@@ -49,15 +49,15 @@ func (c *Channel) Validate(m *message.Message) *message.Failure {
 	if endpoint.IsID(m.To) {
 		return nil
 	}
-	return c.CheckAddress(m.To)
+	return c.ValidateURL(m.To)
 }
 
-// CheckAddress returns what is wrong with an address, as far as that needs no network, or nil.
-func (c *Channel) CheckAddress(address string) *message.Failure {
-	u, problem := message.ParseWebhookURL(address, c.config.AllowHTTP)
+// ValidateURL returns what is wrong with an address, as far as that needs no network, or nil.
+func (c *Channel) ValidateURL(rawURL string) *message.Failure {
+	u, problem := message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
 	if problem == "" {
 		addr, err := netip.ParseAddr(u.Hostname())
-		if err == nil && errors.Is(c.guard.check(netip.AddrPortFrom(addr, 443), addr), errForbidden) {
+		if err == nil && errors.Is(c.ssrfFilter.checkAddr(netip.AddrPortFrom(addr, 443), addr), errAddressForbidden) {
 			problem = "does not lead to a public host"
 		}
 	}

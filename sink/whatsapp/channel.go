@@ -48,21 +48,21 @@ type Settings struct {
 type Config struct {
 	Settings
 	Dialer *sink.Dialer // nil means a default one
-	Proof  Proof
+	Proof  ProofFunc
 }
 
-// Proof returns what nobody outside can know of a message that was sent from a number. Updates
+// ProofFunc returns what nobody outside can know of a message that was sent from a number. Updates
 // bring it back: so those of one number can't speak of a message that was sent from another's.
-type Proof func(number string, id message.ID) string
+type ProofFunc func(number string, id message.ID) string
 
-// callback returns our name for a message that was sent from a number.
-func (p Proof) callback(number string, id message.ID) string {
+// callbackData returns our name for a message that was sent from a number.
+func (p ProofFunc) callbackData(number string, id message.ID) string {
 	return id.String() + "." + p(number, id)
 }
 
-// nameOf returns the name under which a message is known that has this one at Meta. Names are only
+// qualifiedProviderID returns the name under which a message is known that has this one at Meta. Names are only
 // compared for the same number: see message.BareProviderID.
-func nameOf(number, wamid string) string {
+func qualifiedProviderID(number, wamid string) string {
 	if wamid == "" {
 		return ""
 	}
@@ -70,39 +70,39 @@ func nameOf(number, wamid string) string {
 }
 
 // SentFrom reports whether the message with this name was sent from a number.
-func SentFrom(number, name string) bool { return strings.HasPrefix(name, number+" ") }
+func SentFrom(number, providerID string) bool { return strings.HasPrefix(providerID, number+" ") }
 
 // Channel sends messages from one phone number. It is safe for concurrent use.
 type Channel struct {
-	url       string
-	number    string
-	proof     Proof
-	token     string
-	transport *sink.RotatingTransport
-	pairs     pairs
+	url              string
+	phoneNumberID    string
+	proof            ProofFunc
+	token            string
+	transport        *sink.RotatingTransport
+	recipientLimiter recipientLimiter
 }
 
 var _ sink.Channel = (*Channel)(nil)
 
 // New makes a channel. It connects with the first Send.
-func New(c Config) (*Channel, error) {
-	token := c.AccessToken.Reveal()
+func New(cfg Config) (*Channel, error) {
+	token := cfg.AccessToken.Reveal()
 	if strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
 		return nil, errors.New("the file does not hold a token alone")
 	}
-	to, err := url.JoinPath(c.BaseURL, c.APIVersion, c.PhoneNumberID, "messages")
+	messagesURL, err := url.JoinPath(cfg.BaseURL, cfg.APIVersion, cfg.PhoneNumberID, "messages")
 	if err != nil {
 		return nil, fmt.Errorf("whatsapp: base URL: %w", err)
 	}
-	c.Dialer = cmp.Or(c.Dialer, &sink.Dialer{Resolver: &sink.Resolver{}})
+	cfg.Dialer = cmp.Or(cfg.Dialer, &sink.Dialer{Resolver: &sink.Resolver{}})
 	return &Channel{
-		url:    to,
-		number: c.PhoneNumberID,
-		proof:  c.Proof,
-		token:  token,
+		url:           messagesURL,
+		phoneNumberID: cfg.PhoneNumberID,
+		proof:         cfg.Proof,
+		token:         token,
 		transport: &sink.RotatingTransport{New: func() *http.Transport {
 			return &http.Transport{
-				DialContext:         c.Dialer.DialContext,
+				DialContext:         cfg.Dialer.DialContext,
 				TLSClientConfig:     sink.ClientTLSConfig(),
 				TLSHandshakeTimeout: 5 * time.Second,
 				MaxIdleConnsPerHost: 64,
@@ -120,54 +120,54 @@ func (c *Channel) Close() error {
 
 func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	to := d.Record.To
-	if wait := c.pairs.take(to, rankOf(&d.Record), time.Now()); wait > 0 {
-		return sink.SendResult{}, lookUp(0, tooOften, 0, false).Err("", wait, nil)
+	if wait := c.recipientLimiter.reserve(to, effectivePriority(&d.Record), time.Now()); wait > 0 {
+		return sink.SendResult{}, classifyError(0, graphCodePairRateLimit, 0, false).Err("", wait, nil)
 	}
-	body, err := render(c.proof.callback(c.number, d.Record.ID), &d.Record.Message)
+	body, err := renderRequestBody(c.proof.callbackData(c.phoneNumberID, d.Record.ID), &d.Record.Message)
 	if err != nil {
-		return sink.SendResult{}, refused.WithReason(badBody, "The message cannot be written as JSON.").Err("", 0, err)
+		return sink.SendResult{}, rejected.WithReason(codeInvalidContent, "The message cannot be written as JSON.").Err("", 0, err)
 	}
-	r, err := c.call(ctx, d.Record.TraceParent, body)
+	r, err := c.post(ctx, d.Record.TraceParent, body)
 	if err != nil {
 		return sink.SendResult{}, err
 	}
-	if r.Error.Code == tooOften {
-		c.pairs.refused(to, time.Now())
+	if r.Error.Code == graphCodePairRateLimit {
+		c.recipientLimiter.recordThrottled(to, time.Now())
 	}
-	sent, err := judge(r, to)
-	sent.ProviderID = nameOf(c.number, sent.ProviderID)
+	sent, err := classifyResponse(r, to)
+	sent.ProviderID = qualifiedProviderID(c.phoneNumberID, sent.ProviderID)
 	return sent, err
 }
 
-func (c *Channel) call(ctx context.Context, trace string, body []byte) (reply, error) {
-	var left atomic.Bool
-	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+func (c *Channel) post(ctx context.Context, traceParent string, body []byte) (apiResponse, error) {
+	var mayHaveSent atomic.Bool
+	traceCtx := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		// As soon as something is written, nobody can say that it wasn't sent.
-		WroteHeaderField: func(string, []string) { left.Store(true) },
+		WroteHeaderField: func(string, []string) { mayHaveSent.Store(true) },
 	})
-	req, err := http.NewRequestWithContext(traced, http.MethodPost, c.url, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(traceCtx, http.MethodPost, c.url, bytes.NewReader(body))
 	if err != nil {
-		return reply{}, err
+		return apiResponse{}, err
 	}
 	req.Header.Set("Authorization", "Bearer "+c.token)
 	req.Header.Set("Content-Type", "application/json")
 	req.Header.Set("User-Agent", "Forebay")
-	if trace != "" {
-		req.Header.Set("Traceparent", trace)
+	if traceParent != "" {
+		req.Header.Set("Traceparent", traceParent)
 	}
 	// Without an Idempotency-Key: Meta has no such thing, and net/http would repeat the call by
 	// itself.
 	resp, err := c.transport.RoundTrip(req)
 	if err != nil {
-		return reply{}, unanswered(ctx, err, left.Load())
+		return apiResponse{}, noResponseError(ctx, err, mayHaveSent.Load())
 	}
 	defer resp.Body.Close()
-	return read(resp, time.Now()), nil
+	return readResponse(resp, time.Now()), nil
 }
 
-// former matches numbers of old plans, by which WhatsApp still knows people: in Mexico mobile ones
+// legacyNumberPattern matches numbers of old plans, by which WhatsApp still knows people: in Mexico mobile ones
 // with a 1 before them, and in Ivory Coast those with eight digits.
-var former = regexp.MustCompile(`^\+(521\d{10}|225\d{8})$`)
+var legacyNumberPattern = regexp.MustCompile(`^\+(521\d{10}|225\d{8})$`)
 
 // Validate reports whether the number can exist in its country's plan.
 func (c *Channel) Validate(m *message.Message) *message.Failure {
@@ -178,23 +178,23 @@ func (c *Channel) Validate(m *message.Message) *message.Failure {
 	// to somebody else.
 	number, err := phonenumbers.Parse(m.To, "")
 	if !strings.HasPrefix(m.To, "+") || len(m.To) < len("+1234567") || err != nil ||
-		!phonenumbers.IsPossibleNumber(number) && !former.MatchString(m.To) {
-		return refused.WithReason("invalid_recipient", "The number cannot exist in its country's plan.").Failure()
+		!phonenumbers.IsPossibleNumber(number) && !legacyNumberPattern.MatchString(m.To) {
+		return rejected.WithReason("invalid_recipient", "The number cannot exist in its country's plan.").Failure()
 	}
 	if m.Parts == nil && strings.TrimSpace(m.Body) == "" {
-		return refused.WithReason(badBody, "The text is empty or only space.").Failure()
+		return rejected.WithReason(codeInvalidContent, "The text is empty or only space.").Failure()
 	}
 	return nil
 }
 
 // Destination returns the destination of a message: the sending number, the recipient's country and
 // the template. WhatsApp may refuse each of these by itself. See message.Record.
-func Destination(sender string, m *message.Message) string {
+func Destination(provider string, m *message.Message) string {
 	country := ""
 	if number, err := phonenumbers.Parse(m.To, ""); err == nil {
 		country = "+" + strconv.Itoa(int(number.GetCountryCode()))
 	}
-	destination := sender + "/" + country
+	destination := provider + "/" + country
 	if m.Parts != nil && m.Parts.Template != nil {
 		name := m.Parts.Template.Name
 		destination += "/" + name[:min(len(name), 400)]
@@ -202,4 +202,6 @@ func Destination(sender string, m *message.Message) string {
 	return destination
 }
 
-func newPairBucket() *rate.Limiter { return rate.NewLimiter(rate.Every(pairEvery), pairBurst) }
+func newPairBucket() *rate.Limiter {
+	return rate.NewLimiter(rate.Every(recipientInterval), recipientBurst)
+}

@@ -83,7 +83,7 @@ func TestSendText(t *testing.T) {
 		if err != nil || !strings.HasPrefix(sent.ProviderID, sinktest.WhatsAppNumber+" wamid.") || sent.Delivered {
 			t.Fatalf("got %+v, %v, wrong %q", sent, err, w.meta.Violations())
 		}
-		want := `{"biz_opaque_callback_data":"` + Proof(proof).callback(sinktest.WhatsAppNumber, d.Record.ID) + `","messaging_product":"whatsapp","recipient_type":"individual",` +
+		want := `{"biz_opaque_callback_data":"` + ProofFunc(proof).callbackData(sinktest.WhatsAppNumber, d.Record.ID) + `","messaging_product":"whatsapp","recipient_type":"individual",` +
 			`"text":{"body":"ä \"quoted\" 😀"},"to":"+4915112345678","type":"text"}`
 		if diff := cmp.Diff(want, string(w.meta.LastBody())); diff != "" {
 			t.Errorf("body (-want +got):\n%s", diff)
@@ -148,9 +148,9 @@ func TestSendMedia(t *testing.T) {
 // that Meta is known to answer it with: the status must not matter.
 func TestEveryCode(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		all := append([]sink.ResponseRule{}, rows...)
+		all := append([]sink.ResponseRule{}, graphCodeRules...)
 		for code := 200; code < 300; code += 33 {
-			all = append(all, row(strconv.Itoa(code), unclear.WithReason(auth, "")))
+			all = append(all, newRule(strconv.Itoa(code), unclassified.WithReason(codeAuth, "")))
 		}
 		for _, row := range all {
 			for _, status := range []int{400, 401, 429, 500, 503} {
@@ -168,8 +168,8 @@ func TestEveryCode(t *testing.T) {
 				}
 			}
 		}
-		for i := range rows[1:] {
-			if before, after := rows[i].Response, rows[i+1].Response; len(before) > len(after) || len(before) == len(after) && before >= after {
+		for i := range graphCodeRules[1:] {
+			if before, after := graphCodeRules[i].Response, graphCodeRules[i+1].Response; len(before) > len(after) || len(before) == len(after) && before >= after {
 				t.Errorf("row %s is out of order", after)
 			}
 		}

@@ -13,5 +13,5 @@
 //
 // Customers may have numbers and apps of their own. An update is signed by the app of the number
 // that it names, and can only be about messages that were sent from this number: see Proof and
-// nameOf.
+// qualifiedProviderID.
 package whatsapp

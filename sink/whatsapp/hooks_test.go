@@ -59,7 +59,7 @@ func TestParseReports(t *testing.T) {
 	id := message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7)
 	status := func(more ...any) map[string]any {
 		m := map[string]any{"id": "wamid.1", "status": "delivered", "timestamp": "1795432800", "recipient_id": "967771234567",
-			"biz_opaque_callback_data": Proof(proof).callback(sinktest.WhatsAppNumber, id), "pricing": map[string]any{"billable": true}}
+			"biz_opaque_callback_data": ProofFunc(proof).callbackData(sinktest.WhatsAppNumber, id), "pricing": map[string]any{"billable": true}}
 		for i := 0; i < len(more); i += 2 {
 			m[more[i].(string)] = more[i+1]
 		}
@@ -85,7 +85,7 @@ func TestParseReports(t *testing.T) {
 		"sent":                 {status("status", "sent"), edit(func(r *message.Report) { r.Status = message.Sent })},
 		"number time":          {status("timestamp", 1795432800), []message.Report{want}},
 		"foreign id":           {status("biz_opaque_callback_data", "another's"), edit(func(r *message.Report) { r.ID = message.ID{} })},
-		"id of another number": {status("biz_opaque_callback_data", Proof(proof).callback("222", id)), edit(func(r *message.Report) { r.ID = message.ID{} })},
+		"id of another number": {status("biz_opaque_callback_data", ProofFunc(proof).callbackData("222", id)), edit(func(r *message.Report) { r.ID = message.ID{} })},
 		"id without a proof":   {status("biz_opaque_callback_data", id.String()), edit(func(r *message.Report) { r.ID = message.ID{} })},
 		"no wamid":             {status("id", ""), edit(func(r *message.Report) { r.ProviderID = "" })},
 		"nothing at it":        {status("id", "", "biz_opaque_callback_data", ""), nil},
@@ -93,15 +93,15 @@ func TestParseReports(t *testing.T) {
 		"bad time":             {status("timestamp", "yesterday"), nil},
 		"failed": {failed(131026), edit(func(r *message.Report) {
 			r.Status = message.Undelivered
-			r.Failure = &message.Failure{Code: "recipient_unreachable", Category: "recipient", ChannelCode: "131026", Message: byCode["131026"].Text}
+			r.Failure = &message.Failure{Code: "recipient_unreachable", Category: "recipient", ChannelCode: "131026", Message: classificationByCode["131026"].Text}
 		})},
 		"failed for a payment": {failed(131042), edit(func(r *message.Report) {
 			r.Status = message.Queued
-			r.Failure = &message.Failure{Code: "channel_billing", Category: "account", ChannelCode: "131042", Message: byCode["131042"].Text, Retryable: true}
+			r.Failure = &message.Failure{Code: "channel_billing", Category: "account", ChannelCode: "131042", Message: classificationByCode["131042"].Text, Retryable: true}
 		})},
 		"failed for now": {failed(131000), edit(func(r *message.Report) {
 			r.Status = message.Queued
-			r.Failure = &message.Failure{Code: "channel_unavailable", Category: "channel", ChannelCode: "131000", Message: byCode["131000"].Text, Retryable: true}
+			r.Failure = &message.Failure{Code: "channel_unavailable", Category: "channel", ChannelCode: "131000", Message: classificationByCode["131000"].Text, Retryable: true}
 		})},
 		"failed for a reason of tomorrow": {failed(131999), edit(func(r *message.Report) {
 			r.Status = message.Undelivered
@@ -144,7 +144,7 @@ func TestParseReportsSkipsWhatIsNoUpdate(t *testing.T) {
 // TestParseWish: by Meta's example.
 func TestParseWish(t *testing.T) {
 	reports, wishes, _, err := ParseReports(sinktest.WhatsAppPreferenceBody("16505551234", "stop"), proof)
-	if want := []Wish{{To: "+16505551234", Value: "stop", Number: sinktest.WhatsAppNumber}}; err != nil || len(reports) > 0 || !cmp.Equal(wishes, want) {
+	if want := []MarketingPreference{{To: "+16505551234", Value: "stop", PhoneNumberID: sinktest.WhatsAppNumber}}; err != nil || len(reports) > 0 || !cmp.Equal(wishes, want) {
 		t.Errorf("got %v, %v, %v, want %v", reports, wishes, err, want)
 	}
 }

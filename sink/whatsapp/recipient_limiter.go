@@ -15,27 +15,27 @@ import (
 // Meta accepts a message to the same recipient every 6 seconds, or a burst of 45 that must then be
 // waited off.
 const (
-	pairEvery = 6 * time.Second
-	pairBurst = 45
-	maxPairs  = 200_000 // recipients that are remembered; others are slowed down by Meta's refusals
+	recipientInterval    = 6 * time.Second
+	recipientBurst       = 45
+	maxTrackedRecipients = 200_000 // recipients that are remembered; others are slowed down by Meta's refusals
 )
 
-// pairs keeps a token bucket for each recipient.
-type pairs struct {
-	mu    sync.Mutex // guards what follows
-	known map[string]pair
-	swept time.Time
+// recipientLimiter keeps a token bucket for each recipient.
+type recipientLimiter struct {
+	mu          sync.Mutex // guards what follows
+	recipients  map[string]recipientState
+	lastSweepAt time.Time
 }
 
-type pair struct {
-	bucket *rate.Limiter
-	queued [message.NumPriorities]time.Time // by priority: the latest time for which a message was told to wait
+type recipientState struct {
+	bucket        *rate.Limiter
+	reservedUntil [message.NumPriorities]time.Time // by priority: the latest time for which a message was told to wait
 }
 
-// after returns the latest time for which a message of that priority or a higher one was told to
+// lastReservation returns the latest time for which a message of that priority or a higher one was told to
 // wait.
-func (x *pair) after(p message.Priority) (last time.Time) {
-	for _, t := range x.queued[:p+1] {
+func (state *recipientState) lastReservation(p message.Priority) (last time.Time) {
+	for _, t := range state.reservedUntil[:p+1] {
 		if t.After(last) {
 			last = t
 		}
@@ -43,61 +43,61 @@ func (x *pair) after(p message.Priority) (last time.Time) {
 	return last
 }
 
-// take asks whether a message may be sent to a recipient now, and returns how long it must wait if
+// reserve asks whether a message may be sent to a recipient now, and returns how long it must wait if
 // not. Each message is told a time of its own, by priority. Otherwise all would ask again every 6
 // seconds, and use up the channel's pace for nothing.
-func (p *pairs) take(to string, priority message.Priority, now time.Time) (wait time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if now.Sub(p.swept) >= time.Minute {
-		p.swept = now
-		for to, x := range p.known {
-			if x.bucket.TokensAt(now) >= pairBurst && now.After(x.after(message.Low)) {
-				delete(p.known, to)
+func (l *recipientLimiter) reserve(to string, priority message.Priority, now time.Time) (wait time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if now.Sub(l.lastSweepAt) >= time.Minute {
+		l.lastSweepAt = now
+		for to, state := range l.recipients {
+			if state.bucket.TokensAt(now) >= recipientBurst && now.After(state.lastReservation(message.Low)) {
+				delete(l.recipients, to)
 			}
 		}
 	}
-	x := p.known[to]
-	if x.bucket == nil {
-		x.bucket = newPairBucket()
+	state := l.recipients[to]
+	if state.bucket == nil {
+		state.bucket = newPairBucket()
 	}
-	if !x.bucket.AllowN(now, 1) {
-		missing := 1 - x.bucket.TokensAt(now)
-		free := now.Add(time.Duration(math.Round(missing * float64(pairEvery))))
-		if next := x.after(priority).Add(pairEvery); next.After(free) {
-			free = next
+	if !state.bucket.AllowN(now, 1) {
+		missing := 1 - state.bucket.TokensAt(now)
+		allowedAt := now.Add(time.Duration(math.Round(missing * float64(recipientInterval))))
+		if next := state.lastReservation(priority).Add(recipientInterval); next.After(allowedAt) {
+			allowedAt = next
 		}
-		x.queued[priority] = free
-		p.setLocked(to, x)
-		return free.Sub(now)
+		state.reservedUntil[priority] = allowedAt
+		l.setLocked(to, state)
+		return allowedAt.Sub(now)
 	}
-	p.setLocked(to, x)
+	l.setLocked(to, state)
 	return 0
 }
 
-// refused notes that Meta found the pace too high, so the burst is used up. The refused message
+// recordThrottled notes that Meta found the pace too high, so the burst is used up. The refused message
 // waits longer after each refusal, and others are tried at the usual pace.
-func (p *pairs) refused(to string, now time.Time) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	x := p.known[to]
-	x.bucket = newPairBucket()
-	x.bucket.ReserveN(now, pairBurst)
-	p.setLocked(to, x)
+func (l *recipientLimiter) recordThrottled(to string, now time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	state := l.recipients[to]
+	state.bucket = newPairBucket()
+	state.bucket.ReserveN(now, recipientBurst)
+	l.setLocked(to, state)
 }
 
-func (p *pairs) setLocked(to string, x pair) {
-	if p.known == nil {
-		p.known = map[string]pair{}
+func (l *recipientLimiter) setLocked(to string, state recipientState) {
+	if l.recipients == nil {
+		l.recipients = map[string]recipientState{}
 	}
-	if _, known := p.known[to]; known || len(p.known) < maxPairs {
-		p.known[strings.Clone(to)] = x // to shares the memory of its message
+	if _, known := l.recipients[to]; known || len(l.recipients) < maxTrackedRecipients {
+		l.recipients[strings.Clone(to)] = state // to shares the memory of its message
 	}
 }
 
-// rankOf returns the priority by which a message waits for its recipient. A message that has waited
+// effectivePriority returns the priority by which a message waits for its recipient. A message that has waited
 // keeps its place.
-func rankOf(r *message.Record) message.Priority {
+func effectivePriority(r *message.Record) message.Priority {
 	if n := len(r.Attempts); n > 0 && r.Attempts[n-1].Outcome == sink.OutcomeThrottled.String() {
 		return message.Critical
 	}

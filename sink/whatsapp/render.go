@@ -8,45 +8,45 @@ import (
 	"forebay/wal/message"
 )
 
-type object = map[string]any
+type jsonObject = map[string]any
 
-// render returns the body of the call for a message, POST /{version}/{phone number id}/messages.
-func render(callback string, m *message.Message) ([]byte, error) {
-	r := object{"messaging_product": "whatsapp", "recipient_type": "individual", "to": m.To,
-		"biz_opaque_callback_data": callback} // which every update of the message has
+// renderRequestBody returns the body of the call for a message, POST /{version}/{phone number id}/messages.
+func renderRequestBody(callbackData string, m *message.Message) ([]byte, error) {
+	body := jsonObject{"messaging_product": "whatsapp", "recipient_type": "individual", "to": m.To,
+		"biz_opaque_callback_data": callbackData} // which every update of the message has
 	parts := cmp.Or(m.Parts, &message.Parts{})
 	if parts.InReplyTo != "" {
-		r["context"] = object{"message_id": parts.InReplyTo}
+		body["context"] = jsonObject{"message_id": parts.InReplyTo}
 	}
 	switch {
 	case parts.Template != nil:
-		r["type"], r["template"] = "template", renderTemplate(parts.Template)
+		body["type"], body["template"] = "template", renderTemplate(parts.Template)
 	case parts.Media != nil:
-		r["type"], r[parts.Media.Type] = parts.Media.Type, renderMedia(parts.Media)
+		body["type"], body[parts.Media.Type] = parts.Media.Type, renderMedia(parts.Media)
 	default:
-		r["type"], r["text"] = "text", object{"body": m.Body}
+		body["type"], body["text"] = "text", jsonObject{"body": m.Body}
 	}
-	return json.Marshal(r, json.Deterministic(true))
+	return json.Marshal(body, json.Deterministic(true))
 }
 
-func renderTemplate(t *message.Template) object {
-	template := object{"name": t.Name, "language": object{"code": t.Language}}
+func renderTemplate(t *message.Template) jsonObject {
+	template := jsonObject{"name": t.Name, "language": jsonObject{"code": t.Language}}
 	if t.Components != nil {
 		template["components"] = t.Components
 		return template
 	}
-	var parameters []object
+	var parameters []jsonObject
 	for _, p := range t.Parameters {
-		parameters = append(parameters, object{"type": "text", "text": p})
+		parameters = append(parameters, jsonObject{"type": "text", "text": p})
 	}
 	if len(parameters) > 0 {
-		template["components"] = []object{{"type": "body", "parameters": parameters}}
+		template["components"] = []jsonObject{{"type": "body", "parameters": parameters}}
 	}
 	return template
 }
 
-func renderMedia(m *message.Media) object {
-	media := object{}
+func renderMedia(m *message.Media) jsonObject {
+	media := jsonObject{}
 	for name, value := range map[string]string{"link": m.Link, "id": m.ID, "caption": m.Caption, "filename": m.Filename} {
 		if value != "" {
 			media[name] = value

@@ -14,15 +14,15 @@ import (
 	"forebay/sink"
 )
 
-// reply is an answer: the message's id, or an error.
-type reply struct {
-	status   int
-	after    time.Duration
-	Messages []struct {
+// apiResponse is an answer: the message's id, or an error.
+type apiResponse struct {
+	status     int
+	retryAfter time.Duration
+	Messages   []struct {
 		ID string `json:"id"`
 	} `json:"messages"`
 	Error struct {
-		Code      int    `json:"code"` // may be noCode
+		Code      int    `json:"code"` // may be graphCodeNone
 		Subcode   int    `json:"error_subcode"`
 		Transient bool   `json:"is_transient"`
 		Message   string `json:"message"`
@@ -32,22 +32,22 @@ type reply struct {
 	} `json:"error"`
 }
 
-const maxAnswer = 64 << 10 // bytes that are read of an answer
+const maxResponseBytes = 64 << 10 // bytes that are read of an answer
 
-func read(resp *http.Response, now time.Time) reply {
-	r := reply{status: resp.StatusCode, after: askedWait(resp.Header, now)}
-	r.Error.Code = noCode
+func readResponse(resp *http.Response, now time.Time) apiResponse {
+	r := apiResponse{status: resp.StatusCode, retryAfter: parseRetryAfter(resp.Header, now)}
+	r.Error.Code = graphCodeNone
 	if r.status != http.StatusSwitchingProtocols { // that body would be the bare connection, which no context ends
-		_ = json.UnmarshalRead(io.LimitReader(resp.Body, maxAnswer), &r)
+		_ = json.UnmarshalRead(io.LimitReader(resp.Body, maxResponseBytes), &r)
 	}
 	return r
 }
 
-const maxWait = 24 * time.Hour
+const maxRetryAfter = 24 * time.Hour
 
-// askedWait returns how long Retry-After or Meta's usage header ask us to wait.
-func askedWait(h http.Header, now time.Time) time.Duration {
-	wait := sink.ParseRetryAfter(h, now, maxWait)
+// parseRetryAfter returns how long Retry-After or Meta's usage header ask us to wait.
+func parseRetryAfter(h http.Header, now time.Time) time.Duration {
+	wait := sink.ParseRetryAfter(h, now, maxRetryAfter)
 	// X-Business-Use-Case-Usage: per business account, in minutes.
 	var usage map[string][]struct {
 		Minutes int `json:"estimated_time_to_regain_access"`
@@ -59,11 +59,11 @@ func askedWait(h http.Header, now time.Time) time.Duration {
 			}
 		}
 	}
-	return min(wait, maxWait)
+	return min(wait, maxRetryAfter)
 }
 
-func judge(r reply, to string) (sink.SendResult, error) {
-	if r.status/100 == 2 && r.Error.Code == noCode {
+func classifyResponse(r apiResponse, to string) (sink.SendResult, error) {
+	if r.status/100 == 2 && r.Error.Code == graphCodeNone {
 		// This counts even without Meta's id: otherwise the message would be sent twice. Its
 		// updates have our id.
 		sent := sink.SendResult{ChannelCode: strconv.Itoa(r.status)}
@@ -73,21 +73,21 @@ func judge(r reply, to string) (sink.SendResult, error) {
 		return sent, nil
 	}
 	code := strconv.Itoa(r.Error.Code)
-	if r.Error.Code == noCode {
+	if r.Error.Code == graphCodeNone {
 		code = "HTTP " + strconv.Itoa(r.status)
 	}
 	text := strings.Join([]string{"WhatsApp answered HTTP", strconv.Itoa(r.status), r.Error.Message, r.Error.Data.Details}, " ")
 	cause := errors.New(sink.Summarize(text, to, strings.TrimPrefix(to, "+")))
-	err := lookUp(r.status, r.Error.Code, r.Error.Subcode, r.Error.Transient).Err(code, r.after, cause)
+	err := classifyError(r.status, r.Error.Code, r.Error.Subcode, r.Error.Transient).Err(code, r.retryAfter, cause)
 	return sink.SendResult{}, sink.WithResponseExcerpt(err, sink.Excerpt(r.Error.Message+"\n"+r.Error.Data.Details))
 }
 
-// unanswered returns what a call without an answer means. left says that WhatsApp may have got
+// noResponseError returns what a call without an answer means. left says that WhatsApp may have got
 // something of it.
-func unanswered(ctx context.Context, err error, left bool) error {
-	means := unconnected
-	if left {
-		means = noAnswer
+func noResponseError(ctx context.Context, err error, mayHaveSent bool) error {
+	classification := ruleNoConnection
+	if mayHaveSent {
+		classification = ruleNoResponse
 	}
-	return means.ForNoResponse(ctx, err, "WhatsApp did not answer in time.").Err("", 0, err)
+	return classification.ForNoResponse(ctx, err, "WhatsApp did not answer in time.").Err("", 0, err)
 }

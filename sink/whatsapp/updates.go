@@ -20,16 +20,16 @@ import (
 // VerifySubscription returns the answer by which we prove to Meta that the hook is ours. It returns
 // false if the verify token is wrong.
 func VerifySubscription(token string, query url.Values) (challenge string, ok bool) {
-	same := subtle.ConstantTimeCompare([]byte(token), []byte(query.Get("hub.verify_token"))) == 1
-	if token == "" || !same || query.Get("hub.mode") != "subscribe" {
+	tokenMatches := subtle.ConstantTimeCompare([]byte(token), []byte(query.Get("hub.verify_token"))) == 1
+	if token == "" || !tokenMatches || query.Get("hub.mode") != "subscribe" {
 		return "", false
 	}
 	challenge = query.Get("hub.challenge")
 	return challenge, challenge != ""
 }
 
-// hook is the part of a hook's body that is needed.
-type hook struct {
+// webhookPayload is the part of a hook's body that is needed.
+type webhookPayload struct {
 	Object string `json:"object"`
 	Entry  []struct {
 		Changes []struct {
@@ -38,76 +38,76 @@ type hook struct {
 	} `json:"entry"`
 }
 
-type hookValue struct {
+type changeValue struct {
 	Metadata struct {
 		PhoneNumberID string `json:"phone_number_id"`
 	} `json:"metadata"`
-	Statuses []jsontext.Value `json:"statuses"` // each is an update
-	Wishes   []Wish           `json:"user_preferences"`
+	Statuses    []jsontext.Value      `json:"statuses"` // each is an update
+	Preferences []MarketingPreference `json:"user_preferences"`
 }
 
-// Wish says whether a person wants marketing messages.
-type Wish struct {
-	To     string `json:"wa_id"` // the person's number
-	Value  string `json:"value"` // stop or resume
-	Number string `json:"-"`     // the id of the sending number
+// MarketingPreference says whether a person wants marketing messages.
+type MarketingPreference struct {
+	To            string `json:"wa_id"` // the person's number
+	Value         string `json:"value"` // stop or resume
+	PhoneNumberID string `json:"-"`     // the id of the sending number
 }
 
-type update struct {
-	ID        string         `json:"id"`
-	Status    string         `json:"status"`
-	Timestamp jsontext.Value `json:"timestamp"` // a string of Unix seconds, so far
-	Callback  string         `json:"biz_opaque_callback_data"`
-	Errors    []struct {
+type statusUpdate struct {
+	ID           string         `json:"id"`
+	Status       string         `json:"status"`
+	Timestamp    jsontext.Value `json:"timestamp"` // a string of Unix seconds, so far
+	CallbackData string         `json:"biz_opaque_callback_data"`
+	Errors       []struct {
 		Code int `json:"code"`
 	} `json:"errors"`
 }
 
-// lenient accepts what Meta writes: repeated names, and texts that are not UTF-8.
-var lenient = json.JoinOptions(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
+// lenientJSON accepts what Meta writes: repeated names, and texts that are not UTF-8.
+var lenientJSON = json.JoinOptions(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 
-const maxWishes = 1000 // in a body: Meta sends up to so many updates at once
+const maxPreferences = 1000 // in a body: Meta sends up to so many updates at once
 
 // ParseReports reads the body of a hook, whose signature must have been verified for the numbers
 // that its reports and wishes name. Updates that can't be read are named in odd. An error means
 // that the body is not Meta's.
 func ParseReports(
-	body []byte, proof Proof,
-) (reports []message.Report, wishes []Wish, odd []error, err error) {
-	var h hook
-	if err := json.Unmarshal(body, &h, lenient); err != nil {
+	body []byte, proof ProofFunc,
+) (reports []message.Report, preferences []MarketingPreference, skipped []error, err error) {
+	var payload webhookPayload
+	if err := json.Unmarshal(body, &payload, lenientJSON); err != nil {
 		return nil, nil, nil, fmt.Errorf("read WhatsApp's updates: %w", err)
 	}
-	if h.Object != "whatsapp_business_account" {
+	if payload.Object != "whatsapp_business_account" {
 		return nil, nil, nil, errors.New("read WhatsApp's updates: of another object")
 	}
-	for _, entry := range h.Entry {
+	for _, entry := range payload.Entry {
 		for _, change := range entry.Changes {
-			var v hookValue
-			if json.Unmarshal(change.Value, &v, lenient) != nil { // of another field
+			var v changeValue
+			if json.Unmarshal(change.Value, &v, lenientJSON) != nil { // of another field
 				continue
 			}
-			for _, w := range v.Wishes {
-				wishes = append(wishes, Wish{"+" + w.To, w.Value, v.Metadata.PhoneNumberID})
+			for _, pref := range v.Preferences {
+				preferences = append(preferences, MarketingPreference{"+" + pref.To, pref.Value, v.Metadata.PhoneNumberID})
 			}
-			if len(wishes) > maxWishes {
+			if len(preferences) > maxPreferences {
 				return nil, nil, nil, errors.New("read WhatsApp's updates: too many at once")
 			}
 			for _, status := range v.Statuses {
-				var u update
-				if err := json.Unmarshal(status, &u, lenient); err != nil {
-					odd = append(odd, fmt.Errorf("update of %q: %w", u.ID, err))
-				} else if r, ok := u.report(v.Metadata.PhoneNumberID, proof); ok {
+				var u statusUpdate
+				if err := json.Unmarshal(status, &u, lenientJSON); err != nil {
+					skipped = append(skipped, fmt.Errorf("update of %q: %w", u.ID, err))
+				} else if r, ok := u.toReport(v.Metadata.PhoneNumberID, proof); ok {
 					reports = append(reports, r)
 				}
 			}
 		}
 	}
-	return reports, wishes, odd, nil
+	return reports, preferences, skipped, nil
 }
 
-func (u *update) report(number string, proof Proof) (message.Report, bool) {
-	r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: nameOf(number, u.ID), PhoneNumberID: number}
+func (u *statusUpdate) toReport(number string, proof ProofFunc) (message.Report, bool) {
+	r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: qualifiedProviderID(number, u.ID), PhoneNumberID: number}
 	switch u.Status {
 	case "sent":
 		r.Status = message.Sent
@@ -116,16 +116,16 @@ func (u *update) report(number string, proof Proof) (message.Report, bool) {
 	case "read", "played": // a voice message that was played was read
 		r.Status = message.Read
 	case "failed":
-		r.Status, r.Failure = message.Undelivered, u.failure()
-		switch sink.OutcomeOf(FaultOf(&r)) {
+		r.Status, r.Failure = message.Undelivered, u.toFailure()
+		switch sink.OutcomeOf(DeliveryErrorOf(&r)) {
 		case sink.OutcomeChannelStopped, sink.OutcomeRetryLater, sink.OutcomeThrottled: // the message is sent again, as after such an answer
 			r.Status, r.Failure.Retryable = message.Queued, true
 		}
 	default: // "deleted", for example
 		return r, false
 	}
-	text, _, _ := strings.Cut(u.Callback, ".")
-	if id, err := message.ParseID(text); err == nil && hmac.Equal([]byte(u.Callback), []byte(proof.callback(number, id))) {
+	text, _, _ := strings.Cut(u.CallbackData, ".")
+	if id, err := message.ParseID(text); err == nil && hmac.Equal([]byte(u.CallbackData), []byte(proof.callbackData(number, id))) {
 		r.ID = id
 	}
 	seconds, err := strconv.ParseInt(strings.Trim(string(u.Timestamp), `"`), 10, 64)
@@ -136,10 +136,10 @@ func (u *update) report(number string, proof Proof) (message.Report, bool) {
 	return r, r.Valid()
 }
 
-// FaultOf returns what a report of a failure means, by the same table as for answers, or nil if it
+// DeliveryErrorOf returns what a report of a failure means, by the same table as for answers, or nil if it
 // reports none. If the fault is the WhatsApp account's, the channel stops, though Meta still
 // accepts messages: it would refuse them later.
-func FaultOf(r *message.Report) *sink.DeliveryError {
+func DeliveryErrorOf(r *message.Report) *sink.DeliveryError {
 	if r.Failure == nil {
 		return nil
 	}
@@ -147,24 +147,24 @@ func FaultOf(r *message.Report) *sink.DeliveryError {
 	if err != nil {
 		return nil
 	}
-	a := lookUp(200, code, 0, false)
-	if a.Category() == "account" {
-		a.Outcome = sink.OutcomeChannelStopped
+	classification := classifyError(200, code, 0, false)
+	if classification.Category() == "account" {
+		classification.Outcome = sink.OutcomeChannelStopped
 	}
-	return sink.AsDeliveryError(a.Err(r.Failure.ChannelCode, 0, nil))
+	return sink.AsDeliveryError(classification.Err(r.Failure.ChannelCode, 0, nil))
 }
 
-func (u *update) failure() *message.Failure {
-	code := noCode
+func (u *statusUpdate) toFailure() *message.Failure {
+	code := graphCodeNone
 	if len(u.Errors) > 0 {
 		code = u.Errors[0].Code
 	}
-	if code == noCode {
-		return refused.WithReason(unreached, "WhatsApp could not deliver the message and did not say why.").Failure()
+	if code == graphCodeNone {
+		return rejected.WithReason(codeRecipientUnreachable, "WhatsApp could not deliver the message and did not say why.").Failure()
 	}
-	a := lookUp(200, code, 0, false)
-	a.Outcome = sink.OutcomeRejected // the message comes again only if report says so
-	f := a.Failure()
+	classification := classifyError(200, code, 0, false)
+	classification.Outcome = sink.OutcomeRejected // the message comes again only if report says so
+	f := classification.Failure()
 	f.ChannelCode = strconv.Itoa(code)
 	return f
 }
