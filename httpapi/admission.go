@@ -84,7 +84,7 @@ func (a *admission) authenticate(r *http.Request, assignPlan bool) (account.Prin
 		if !principal.Platform || !principal.HasScope(account.ScopeSend) {
 			return principal, forbiddenProblem("This key may not change an account's plan.")
 		}
-		if err = a.cfg.Keys.Assign(r.Context(), name, plan); err == nil {
+		if err = a.cfg.Keys.AssignPlan(r.Context(), name, plan); err == nil {
 			principal, err = a.cfg.Keys.Authenticate(key, name)
 		}
 	}
@@ -120,12 +120,12 @@ func (a *admission) recheckKey(r *http.Request, principal *account.Principal) *p
 
 // rateLimitProblem returns the problem that a verdict stands for, or nil if the request is admitted. After
 // RetryAfter the client gets in, unless another one of the same account was quicker.
-func rateLimitProblem(v limiter.Decision) *problem.Problem {
-	if v.Reason == limiter.Allowed { // this is nearly always so, and must not allocate anything
+func rateLimitProblem(decision limiter.Decision) *problem.Problem {
+	if decision.Reason == limiter.Allowed { // this is nearly always so, and must not allocate anything
 		return nil
 	}
-	p := &problem.Problem{Code: problem.RateLimited, RetryAfter: max(v.RetryAfter, time.Millisecond)}
-	switch v.Reason {
+	p := &problem.Problem{Code: problem.RateLimited, RetryAfter: max(decision.RetryAfter, time.Millisecond)}
+	switch decision.Reason {
 	case limiter.ReasonRate:
 		p.Detail = "The account has sent as many messages as its plan allows in its window."
 	case limiter.ReasonBurst:
@@ -135,10 +135,10 @@ func rateLimitProblem(v limiter.Decision) *problem.Problem {
 		p.Code = problem.TooManyConcurrent
 		p.Detail = "The account has as many requests in flight as its plan allows."
 	case limiter.ReasonDailyQuota, limiter.ReasonMonthlyQuota:
-		p.Policy = v.Reason.String()
+		p.Policy = decision.Reason.String()
 		p.Detail = "The account has sent as many messages as its plan allows in a " + p.Policy + "."
 	case limiter.ReasonStorageQuota:
-		p.Policy = v.Reason.String()
+		p.Policy = decision.Reason.String()
 		p.Detail = "The account has stored as many bytes as its plan allows in a day, or nearly."
 	default:
 		p.Code = problem.Unavailable
@@ -153,44 +153,44 @@ var errLimitsUnavailable = errors.New("the group does not say what the account m
 // acquireConcurrencySlot counts the request among the account's concurrent ones, or refuses it. The caller must call
 // leave.
 func (a *admission) acquireConcurrencySlot(req *apiRequest) error {
-	pass, v := a.cfg.Limiter.Admit(req.r.Context(), &req.principal)
-	if p := rateLimitProblem(v); p != nil {
-		req.setQuotaHeaders(pass)
+	permit, decision := a.cfg.Limiter.Admit(req.r.Context(), &req.principal)
+	if p := rateLimitProblem(decision); p != nil {
+		req.setQuotaHeaders(permit)
 		return p
 	}
-	req.pass = pass
+	req.permit = permit
 	wire.MarkAdmitted(req.r.Context())
 	return nil
 }
 
 func (req *apiRequest) releaseConcurrencySlot() {
-	if req.pass != nil {
-		req.pass.Release()
+	if req.permit != nil {
+		req.permit.Release()
 	}
 }
 
 // acquireTokensAndStorage takes a token for each recipient of the message, and the room for it, and says in the
 // answer's head what is left.
 func (req *apiRequest) acquireTokensAndStorage() error {
-	if req.pass == nil {
+	if req.permit == nil {
 		return nil
 	}
 	wanted := req.message.RecipientCount()
-	admitted, v := req.pass.AcquireTokens(context.Background(), wanted)
-	p := rateLimitProblem(v)
+	admitted, decision := req.permit.AcquireTokens(context.Background(), wanted)
+	p := rateLimitProblem(decision)
 	if p != nil {
-		req.pass.SettleTokens(0)
+		req.permit.SettleTokens(0)
 		p = req.extendRetryAfter(p, wanted, admitted)
-		req.setQuotaHeaders(req.pass)
+		req.setQuotaHeaders(req.permit)
 		return p
 	}
-	v = req.pass.AcquireStorage(context.Background(), storageUnits(&req.message))
-	if p := rateLimitProblem(v); p != nil {
-		req.pass.SettleTokens(0)
-		req.setQuotaHeaders(req.pass)
+	decision = req.permit.AcquireStorage(context.Background(), storageUnits(&req.message))
+	if p := rateLimitProblem(decision); p != nil {
+		req.permit.SettleTokens(0)
+		req.setQuotaHeaders(req.permit)
 		return p
 	}
-	req.setQuotaHeaders(req.pass)
+	req.setQuotaHeaders(req.permit)
 	req.unsettledTokens = admitted
 	return nil
 }
@@ -201,7 +201,7 @@ func (req *apiRequest) extendRetryAfter(p *problem.Problem, wanted, got int64) *
 	if wanted == 1 || p.Code == problem.Unavailable {
 		return p
 	}
-	extended, q := *p, req.pass.Quota()
+	extended, q := *p, req.permit.Quota()
 	extended.RetryAfter += time.Duration(wanted-got-1) * q.RefillTime / time.Duration(req.principal.Plan.Burst)
 	if wanted > q.Remaining {
 		// By then nothing counts any more, even if clocks differ.
@@ -218,13 +218,13 @@ func (req *apiRequest) settleTokensAndStorage() {
 		return
 	}
 	if req.receipt.Replayed || isDefiniteRejection(req.receipt.Err) {
-		req.pass.SettleTokens(0)
-		req.pass.SettleStorage(0)
-		req.setQuotaHeaders(req.pass)
+		req.permit.SettleTokens(0)
+		req.permit.SettleStorage(0)
+		req.setQuotaHeaders(req.permit)
 		return
 	}
-	req.pass.SettleTokens(admitted)
-	req.pass.SettleStorage(storageUnits(&req.message))
+	req.permit.SettleTokens(admitted)
+	req.permit.SettleStorage(storageUnits(&req.message))
 }
 
 // definiteRejections are the errors after which it is certain that the log does not have the message. After
@@ -285,19 +285,19 @@ func (a *admission) admitNonSubmission(req *apiRequest) error {
 	}
 	ctx, cancel := context.WithTimeout(req.r.Context(), readAdmissionTimeout)
 	defer cancel()
-	pass, v := a.cfg.Limiter.Admit(ctx, &req.principal)
-	p := rateLimitProblem(v)
+	permit, decision := a.cfg.Limiter.Admit(ctx, &req.principal)
+	p := rateLimitProblem(decision)
 	if p != nil && p.Code != problem.Unavailable {
-		req.setQuotaHeaders(pass)
+		req.setQuotaHeaders(permit)
 		time.Sleep(rejectionDelay)
 		return p
 	}
-	if p != nil || pass == nil {
+	if p != nil || permit == nil {
 		wire.MarkAdmitted(req.r.Context())
 		return nil
 	}
-	req.pass = pass
-	plan, q := req.principal.Plan, pass.Quota()
+	req.permit = permit
+	plan, q := req.principal.Plan, permit.Quota()
 	plan.RequestsPerMinute *= readsPerMessage
 	plan.Burst = plan.RequestsPerMinute / burstDivisor
 	remaining, retryAfter := a.readLimiter.take(req.principal.Account, 1, plan.RequestsPerMinute, q.Window, false)
@@ -311,7 +311,7 @@ func (a *admission) admitNonSubmission(req *apiRequest) error {
 		return nil
 	}
 	req.releaseConcurrencySlot()
-	req.pass = nil
+	req.permit = nil
 	time.Sleep(rejectionDelay)
 	p = rateLimitProblem(limiter.Decision{Reason: limiter.ReasonRate, RetryAfter: retryAfter})
 	p.Detail = "The account has asked as often as its plan allows."

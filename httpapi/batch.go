@@ -275,7 +275,7 @@ func (b *batch) processLines(entries []*batchEntry) error {
 // appendWithinQuota appends as many messages as the plan allows. Afterwards each one has a receipt or a
 // problem.
 func (b *batch) appendWithinQuota(lines []*batchEntry) {
-	if b.req.pass == nil || len(lines) == 0 {
+	if b.req.permit == nil || len(lines) == 0 {
 		b.writeToWAL(lines)
 		return
 	}
@@ -283,9 +283,9 @@ func (b *batch) appendWithinQuota(lines []*batchEntry) {
 	for _, entry := range lines {
 		wanted += entry.message.RecipientCount()
 	}
-	admitted, v := b.req.pass.AcquireTokens(context.Background(), wanted)
+	admitted, decision := b.req.permit.AcquireTokens(context.Background(), wanted)
 	defer func() { b.settleQuota(lines) }() // also after a panic: then they count as used
-	if p := rateLimitProblem(v); p != nil {
+	if p := rateLimitProblem(decision); p != nil {
 		n := countLinesWithinTokens(lines, admitted)
 		b.rejectOrReplay(lines[n:], p)
 		lines = lines[:n]
@@ -317,8 +317,8 @@ func (b *batch) settleQuota(lines []*batchEntry) {
 			storedUnits += storageUnits(&entry.message)
 		}
 	}
-	b.req.pass.SettleTokens(counted)
-	b.req.pass.SettleStorage(storedUnits)
+	b.req.permit.SettleTokens(counted)
+	b.req.permit.SettleStorage(storedUnits)
 }
 
 // writeToWAL gives lines to the log, and waits for their receipts.
@@ -426,7 +426,7 @@ func (b *batch) writeHeaderOnce() {
 	if b.req.status != 0 {
 		return
 	}
-	b.req.setQuotaHeaders(b.req.pass)
+	b.req.setQuotaHeaders(b.req.permit)
 	if b.respondAsync {
 		b.req.setHeader("Preference-Applied", preferRespondAsync)
 	}

@@ -26,7 +26,7 @@ type places struct {
 	admitted int64 // messages that are not settled
 }
 
-func (s *places) Admit(context.Context, *Principal) (Pass, limiter.Decision) {
+func (s *places) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.flying == s.limit {

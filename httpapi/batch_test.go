@@ -411,7 +411,7 @@ func TestBatchClientNeverReads(t *testing.T) {
 			_ = sendChunk(conn, "{\n")
 			time.Sleep(time.Second)
 		}
-		if _, refused, _ := w.Totals(); refused["malformed"] > uint64(sent) || refused["malformed"] == 0 {
+		if _, refused, _ := w.IngestTotals(); refused["malformed"] > uint64(sent) || refused["malformed"] == 0 {
 			t.Errorf("sent %d lines, %d were looked at", sent, refused["malformed"])
 		}
 		eventually(t, "the request has ended", func() bool {

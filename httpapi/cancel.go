@@ -58,7 +58,7 @@ func (a *API) cancelByRef(req *apiRequest) error {
 // messages with the reference.
 func (a *API) cancelAll(req *apiRequest, ref string) (resp CancelResponse, found bool, err error) {
 	// The logs come first: a message that leaves its log in the meantime is in the store.
-	ids, lookupErr := a.cfg.Messages.Find(req.r.Context(), req.principal.Account, ref, maxCancelByRef)
+	ids, lookupErr := a.cfg.Messages.FindPendingByClientRef(req.r.Context(), req.principal.Account, ref, maxCancelByRef)
 	// HasMore does not count the messages in the store: they are final, and a client that asks
 	// again while there are more would never be done.
 	resp = CancelResponse{Data: []MessageView{}, HasMore: len(ids) >= maxCancelByRef}

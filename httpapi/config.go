@@ -36,8 +36,8 @@ type Config struct {
 	// it gets the endpoint's id. An event gets the ids of the endpoints that it goes to. It returns
 	// the rule that the recipient breaks, if any.
 	ResolveRecipient func(*message.Message) (violation string)
-	// Ready is for /readyz: whether messages are accepted, and the JSON to answer with.
-	Ready func() (accepting bool, readiness any)
+	// Readiness is for /readyz: whether messages are accepted, and the JSON to answer with.
+	Readiness func() (accepting bool, readiness any)
 	// Pressure is called for each message, and must return at once.
 	Pressure func() Pressure
 
@@ -86,20 +86,20 @@ type MessageService interface {
 	// The error is ErrUnavailable if the message may exist, but cannot be looked up now.
 	Get(ctx context.Context, account string, id message.ID) (message.Record, error)
 	List(ctx context.Context, q message.Query) (message.Page, error) // newest first
-	// Wait returns when the message is in the database, or when ctx ends.
-	Wait(ctx context.Context, id message.ID) (message.State, error)
+	// WaitUntilStored returns when the message is in the database, or when ctx ends.
+	WaitUntilStored(ctx context.Context, id message.ID) (message.State, error)
 
-	// Resendable returns a message of the account with its text, so that it can be sent again. If
+	// GetResendable returns a message of the account with its text, so that it can be sent again. If
 	// the message is not at its end, or its text was deleted, the error is ErrNotResendable.
-	Resendable(ctx context.Context, account string, id message.ID) (message.Record, error)
+	GetResendable(ctx context.Context, account string, id message.ID) (message.Record, error)
 	// Cancel cancels a message of the account for good if it is not being sent yet, and returns it.
 	// It is no error if the message was canceled before. Otherwise the error is ErrNotFound, also
 	// if the message belongs to another account, ErrNotCancelable or ErrUnavailable.
 	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
-	// Find returns up to limit messages of the account with this client_ref that are not final yet,
+	// FindPendingByClientRef returns up to limit messages of the account with this client_ref that are not final yet,
 	// newest first, whether or not the store has them. If the error is ErrUnavailable, the messages
 	// of some nodes are missing.
-	Find(ctx context.Context, account, clientRef string, limit int) ([]message.ID, error)
+	FindPendingByClientRef(ctx context.Context, account, clientRef string, limit int) ([]message.ID, error)
 	Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error)
 	// UpdateSuppressions changes an account's suppression list, and ends the waiting messages to addresses
 	// that are new on it. If the list would have more than most entries, it stays as it is, and the
@@ -119,27 +119,27 @@ type KeyService interface {
 	// request with a platform key names. The error is ErrUnknownAPIKey if the key is unknown or
 	// revoked, and ErrUnavailable if that is not known now.
 	Authenticate(key string, account message.AccountName) (account.Principal, error)
-	// Assign puts an account on a plan. It creates the account if there is none of that name.
-	Assign(ctx context.Context, account message.AccountName, plan string) error
+	// AssignPlan puts an account on a plan. It creates the account if there is none of that name.
+	AssignPlan(ctx context.Context, account message.AccountName, plan string) error
 	// RotateKey replaces the text of a key. The old one stays valid for a day. It remains the same
 	// key: its rights and its end do not change, and both texts end when it is revoked.
 	RotateKey(ctx context.Context, key string) (newKey string, err error)
-	// SignLink returns a key for the endpoints of one account, which is stored nowhere. It ends at
+	// SignPortalKey returns a key for the endpoints of one account, which is stored nowhere. It ends at
 	// that time, with the key that signs it, or when the account is suspended.
-	SignLink(key, account string, expiresAt time.Time) (string, error)
+	SignPortalKey(key, account string, expiresAt time.Time) (string, error)
 }
 
 // Limiter holds accounts to their plans. It waits only if it has to ask other nodes.
 type Limiter interface {
 	// Admit counts another concurrent request of the account. If the verdict refuses it, the Pass
 	// is good for its Quota only. Without limits there is no Pass.
-	Admit(ctx context.Context, principal *account.Principal) (Pass, limiter.Decision)
+	Admit(ctx context.Context, principal *account.Principal) (Permit, limiter.Decision)
 	// Quota returns what an account has left. Without limits, ok is false.
 	Quota(principal *account.Principal) (q limiter.Quota, ok bool)
 }
 
-// Pass belongs to a request in flight.
-type Pass interface {
+// Permit belongs to a request in flight.
+type Permit interface {
 	// AcquireTokens takes tokens for up to n messages, and returns how many it got. These must be settled.
 	// The verdict says why there were not enough.
 	AcquireTokens(ctx context.Context, n int64) (int64, limiter.Decision)

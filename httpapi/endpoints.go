@@ -20,13 +20,13 @@ type EndpointService interface {
 	ForAccount(account message.AccountID) []*endpoint.Endpoint // the oldest first
 
 	Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error)
-	Change(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error)
+	Update(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error)
 	Delete(ctx context.Context, cmd endpoint.Delete) error
 	SetDisabled(ctx context.Context, cmd endpoint.SetDisabled) (*endpoint.Endpoint, error)
 	RotateSecret(ctx context.Context, cmd endpoint.RotateSecret) (*endpoint.Endpoint, error)
-	// Test posts an example event to an endpoint, even if that is switched off, and waits for the
+	// SendTestEvent posts an example event to an endpoint, even if that is switched off, and waits for the
 	// answer. Without a body, it makes one up.
-	Test(
+	SendTestEvent(
 		ctx context.Context, e *endpoint.Endpoint, eventType string, body []byte,
 	) (AttemptView, error)
 }
@@ -210,7 +210,7 @@ func (a *API) updateEndpoint(req *apiRequest, e *endpoint.Endpoint) (any, error)
 	cmd := body.ToCommand(e.ID, message.AccountID(e.Account))
 	cmd.PublicOnly = req.principal.ViaLink
 	e, err = a.storeEndpoint(req, size, func() (*endpoint.Endpoint, error) {
-		return a.cfg.Endpoints.Change(req.r.Context(), cmd)
+		return a.cfg.Endpoints.Update(req.r.Context(), cmd)
 	})
 	if err != nil {
 		return nil, err
@@ -295,7 +295,7 @@ func (a *API) testEndpoint(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	}
 	req.longRunning = true
 	example := a.cfg.Portal.examplePayload(body.Type)
-	attempt, err := a.cfg.Endpoints.Test(req.r.Context(), e, body.Type, example)
+	attempt, err := a.cfg.Endpoints.SendTestEvent(req.r.Context(), e, body.Type, example)
 	if err != nil {
 		return nil, fmt.Errorf("test endpoint: %w", err)
 	}

@@ -36,7 +36,7 @@ func (g group) Create(_ context.Context, c endpoint.Endpoint) (*endpoint.Endpoin
 	return result(g.State.Create(c, 3))
 }
 
-func (g group) Change(_ context.Context, c endpoint.Update) (*endpoint.Endpoint, error) {
+func (g group) Update(_ context.Context, c endpoint.Update) (*endpoint.Endpoint, error) {
 	return result(g.State.Update(c))
 }
 
@@ -55,7 +55,7 @@ func (g group) RotateSecret(_ context.Context, c endpoint.RotateSecret) (*endpoi
 	return result(g.State.RotateSecret(c))
 }
 
-func (g group) Test(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (AttemptView, error) {
+func (g group) SendTestEvent(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (AttemptView, error) {
 	return AttemptView{Outcome: "temporary_failure", ChannelCode: "503", DurationMS: 7, Response: string(body),
 		Error: &message.Failure{Code: "channel_unavailable", Category: "channel", Message: e.URL + " " + eventType}}, nil
 }

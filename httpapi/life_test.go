@@ -50,7 +50,7 @@ func (l *memoryLife) Cancel(ctx context.Context, account string, id message.ID) 
 	return r, nil
 }
 
-func (l *memoryLife) Resendable(ctx context.Context, account string, id message.ID) (message.Record, error) {
+func (l *memoryLife) GetResendable(ctx context.Context, account string, id message.ID) (message.Record, error) {
 	if l.again != nil {
 		return *l.again, nil
 	}
@@ -61,7 +61,7 @@ func (l *memoryLife) Resendable(ctx context.Context, account string, id message.
 	return r, err
 }
 
-func (l *memoryLife) Find(_ context.Context, account, ref string, limit int) (ids []message.ID, err error) {
+func (l *memoryLife) FindPendingByClientRef(_ context.Context, account, ref string, limit int) (ids []message.ID, err error) {
 	for _, r := range l.unsaved {
 		if r.Account == account && r.ClientRef == ref && len(ids) < limit {
 			ids = append(ids, r.ID)

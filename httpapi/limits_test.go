@@ -169,7 +169,7 @@ type limitedBy struct {
 	reason limiter.Reason
 }
 
-func (l *limitedBy) Admit(context.Context, *Principal) (Pass, limiter.Decision) {
+func (l *limitedBy) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
 	return &l.tokens, limiter.Decision{Reason: l.reason, RetryAfter: 1500 * time.Millisecond}
 }
 
@@ -206,7 +206,7 @@ func TestLimitedIsAsDocumented(t *testing.T) {
 // tokens is a limiter that has so many, for all.
 type tokens struct{ left, taken, inFlight int64 }
 
-func (l *tokens) Admit(context.Context, *Principal) (Pass, limiter.Decision) {
+func (l *tokens) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
 	l.inFlight++
 	return l, limiter.Decision{}
 }

@@ -83,10 +83,10 @@ func (m *metrics) countRejected(code problem.Code) {
 	}
 }
 
-// Totals returns how many messages were accepted since the start, how many were refused with each
+// IngestTotals returns how many messages were accepted since the start, how many were refused with each
 // code that has occurred, and how long single messages took to be accepted, unless the client asked
 // to wait.
-func (a *API) Totals() (accepted uint64, rejected map[string]uint64, latency prometheus.Metric) {
+func (a *API) IngestTotals() (accepted uint64, rejected map[string]uint64, latency prometheus.Metric) {
 	for _, n := range sumByFirstLabel(a.responder.metrics.accepted) {
 		accepted += n
 	}

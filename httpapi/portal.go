@@ -56,7 +56,7 @@ func (a *API) createPortalLink(req *apiRequest) error {
 			problem.FieldError{Pointer: "#/ttl_seconds", Detail: violation})
 	}
 	expiresAt := time.Unix(time.Now().Unix()+params.TTL, 0)
-	key, err := a.cfg.Keys.SignLink(BearerToken(req.r.Header), req.principal.Account, expiresAt)
+	key, err := a.cfg.Keys.SignPortalKey(BearerToken(req.r.Header), req.principal.Account, expiresAt)
 	if err != nil {
 		return fmt.Errorf("sign a link: %w", err)
 	}

@@ -29,7 +29,7 @@ func (blockedMessages) List(ctx context.Context, _ message.Query) (message.Page,
 	return message.Page{}, ctx.Err()
 }
 
-func (blockedMessages) Wait(ctx context.Context, _ message.ID) (message.State, error) {
+func (blockedMessages) WaitUntilStored(ctx context.Context, _ message.ID) (message.State, error) {
 	<-ctx.Done()
 	return message.State{}, ctx.Err()
 }
@@ -143,7 +143,7 @@ func TestProperty20_CountersAgree(t *testing.T) {
 		if observed != total {
 			t.Fatalf("%v requests, %v observations", total, observed)
 		}
-		sum, byCode, _ := w.Totals()
+		sum, byCode, _ := w.IngestTotals()
 		if want := accepted["archive normal"] + accepted["archive low"]; float64(sum) != want {
 			t.Fatalf("intake: accepted %d, want %v", sum, want)
 		}

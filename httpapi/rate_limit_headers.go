@@ -16,9 +16,9 @@ const (
 )
 
 // setQuotaHeaders tells the client what its plan allows and what is left, if it has limits.
-func (req *apiRequest) setQuotaHeaders(pass Pass) {
-	if pass != nil {
-		req.setRateLimitHeaders(&req.principal.Plan, pass.Quota())
+func (req *apiRequest) setQuotaHeaders(permit Permit) {
+	if permit != nil {
+		req.setRateLimitHeaders(&req.principal.Plan, permit.Quota())
 	}
 }
 

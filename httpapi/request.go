@@ -36,7 +36,7 @@ type apiRequest struct {
 
 	// A message on its way into the log. The pass, the memory and the tokens must be given back.
 	message         message.Message
-	pass            Pass // an account without limits has none
+	permit          Permit // an account without limits has none
 	reservation     body.Reservation
 	unsettledTokens int64 // tokens that are not settled yet
 	receipt         message.Receipt

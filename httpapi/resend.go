@@ -37,7 +37,7 @@ func (in *intake) resend(req *apiRequest) error {
 	if err != nil {
 		return message.ErrNotFound // no message has such an id
 	}
-	original, err := in.cfg.Messages.Resendable(req.r.Context(), req.principal.Account, id)
+	original, err := in.cfg.Messages.GetResendable(req.r.Context(), req.principal.Account, id)
 	if err != nil {
 		return fmt.Errorf("find the message %s: %w", id, err)
 	}
@@ -214,7 +214,7 @@ func (in *intake) resendMatching(
 // resendOne sends one of many messages again, unless it is on its way, its text is gone, or
 // somebody has done so before.
 func (in *intake) resendOne(req *apiRequest, id message.ID, meta *submissionMeta) (sent bool, err error) {
-	r, err := in.cfg.Messages.Resendable(req.r.Context(), req.principal.Account, id)
+	r, err := in.cfg.Messages.GetResendable(req.r.Context(), req.principal.Account, id)
 	if errors.Is(err, ErrNotResendable) {
 		return false, nil
 	}

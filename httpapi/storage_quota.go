@@ -23,11 +23,11 @@ func (b *batch) acquireStorageQuota(lines []*batchEntry) (n int, p *problem.Prob
 	for _, entry := range lines {
 		totalUnits += storageUnits(&entry.message)
 	}
-	if p = rateLimitProblem(b.req.pass.AcquireStorage(context.Background(), totalUnits)); p == nil {
+	if p = rateLimitProblem(b.req.permit.AcquireStorage(context.Background(), totalUnits)); p == nil {
 		return len(lines), nil
 	}
 	for _, entry := range lines {
-		if p = rateLimitProblem(b.req.pass.AcquireStorage(context.Background(), storageUnits(&entry.message))); p != nil {
+		if p = rateLimitProblem(b.req.permit.AcquireStorage(context.Background(), storageUnits(&entry.message))); p != nil {
 			return n, p
 		}
 		n++
@@ -40,20 +40,20 @@ func (b *batch) acquireStorageQuota(lines []*batchEntry) (n int, p *problem.Prob
 func (a *admission) withStorageQuota(req *apiRequest, bytes int, store func() error) (err error) {
 	// ask lets questions in if it gets no answer in time. Whoever stores something must wait for
 	// it.
-	if req.pass == nil {
+	if req.permit == nil {
 		if err = a.acquireConcurrencySlot(req); err != nil {
 			return err
 		}
 	}
-	if req.pass == nil { // there are no limits
+	if req.permit == nil { // there are no limits
 		return store()
 	}
 	usedUnits := bytesToStorageUnits(int64(bytes))
-	if p := rateLimitProblem(req.pass.AcquireStorage(context.Background(), usedUnits)); p != nil {
-		req.setQuotaHeaders(req.pass)
+	if p := rateLimitProblem(req.permit.AcquireStorage(context.Background(), usedUnits)); p != nil {
+		req.setQuotaHeaders(req.permit)
 		return p
 	}
-	defer func() { req.pass.SettleStorage(usedUnits) }() // also after a panic
+	defer func() { req.permit.SettleStorage(usedUnits) }() // also after a panic
 	err = store()
 	if err != nil && toProblem(err).Code.Status() < http.StatusInternalServerError {
 		usedUnits = 0

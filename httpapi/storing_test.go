@@ -179,7 +179,7 @@ func (p *pass) SettleStorage(n int64) { p.left, p.busy = p.left+p.busy-n, 0 }
 
 type passes struct{ *pass }
 
-func (p passes) Admit(context.Context, *Principal) (Pass, limiter.Decision) {
+func (p passes) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
 	return p.pass, limiter.Decision{}
 }
 func (p passes) Quota(*Principal) (limiter.Quota, bool) { return p.pass.Quota(), true }

@@ -174,7 +174,7 @@ func TestDrain(t *testing.T) {
 func TestReady(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		for status, want := range map[string]int{"ready": 200, "degraded": 200, "unready": 503} {
-			w := newWorld(t, func(c *Config) { c.Ready = func() (bool, any) { return want == 200, readiness(status) } })
+			w := newWorld(t, func(c *Config) { c.Readiness = func() (bool, any) { return want == 200, readiness(status) } })
 			rec := w.do("GET", "/readyz", "")
 			if body := `{"checks":{"wal":{"status":"ok"}},"status":"` + status + `"}`; rec.Code != want || !sameJSON(rec.Body.String(), body) {
 				t.Errorf("%s: got %d %s", status, rec.Code, rec.Body)

@@ -177,7 +177,7 @@ func (m *memoryMessages) List(_ context.Context, q message.Query) (message.Page,
 	return page, m.err
 }
 
-func (m *memoryMessages) Wait(ctx context.Context, id message.ID) (message.State, error) {
+func (m *memoryMessages) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
 	if m.wait != nil {
 		return m.wait(ctx, id)
 	}
@@ -198,7 +198,7 @@ type (
 // memoryKeys are some fixed keys. The platform key is for accounts that are on a plan.
 type memoryKeys struct{ plans map[string]string }
 
-func (k memoryKeys) Assign(_ context.Context, name message.AccountName, plan string) error {
+func (k memoryKeys) AssignPlan(_ context.Context, name message.AccountName, plan string) error {
 	if plan == "gold" {
 		return problem.New(problem.Invalid, "there is no plan gold; there are basic, premium")
 	}
@@ -210,7 +210,7 @@ func (memoryKeys) RotateKey(context.Context, string) (string, error) {
 	return "fb_live_new", nil
 }
 
-func (memoryKeys) SignLink(_, account string, _ time.Time) (string, error) {
+func (memoryKeys) SignPortalKey(_, account string, _ time.Time) (string, error) {
 	return "fb_link_" + account, nil
 }
 
@@ -257,7 +257,7 @@ type world struct {
 // unlimited is a Limiter that is off.
 type unlimited struct{}
 
-func (unlimited) Admit(context.Context, *Principal) (Pass, limiter.Decision) {
+func (unlimited) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
 	return nil, limiter.Decision{}
 }
 func (unlimited) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
@@ -265,9 +265,9 @@ func (unlimited) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{
 // testConfig has all that an API needs.
 func testConfig(log WAL) Config {
 	return Config{WAL: log, Messages: &memoryMessages{}, Keys: memoryKeys{map[string]string{}}, Limiter: unlimited{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
-		Ready:    func() (bool, any) { return true, readiness("ready") },
-		Pressure: func() Pressure { return PressureNormal },
-		Portal:   testPortal(),
+		Readiness: func() (bool, any) { return true, readiness("ready") },
+		Pressure:  func() Pressure { return PressureNormal },
+		Portal:    testPortal(),
 		ResolveRecipient: func(m *message.Message) string {
 			if m.IsEvent() {
 				m.EndpointIDs = []string{"ep_of " + m.Type}

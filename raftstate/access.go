@@ -34,9 +34,9 @@ func (a *Access) Authenticate(apiKey string, name message.AccountName) (account.
 	return a.state.visible.Load().authenticate(apiKey, name)
 }
 
-// SignLink returns the key for a link to an account's page. key is the text of the API key that
+// SignPortalKey returns the key for a link to an account's page. key is the text of the API key that
 // asks for it.
-func (a *Access) SignLink(apiKey, accountID string, expiresAt time.Time) (string, error) {
+func (a *Access) SignPortalKey(apiKey, accountID string, expiresAt time.Time) (string, error) {
 	keyID, _, _, ok := account.ParseKey(apiKey)
 	if !ok {
 		return "", message.ErrUnknownAPIKey

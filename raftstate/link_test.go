@@ -31,7 +31,7 @@ func TestLinks(t *testing.T) {
 			return k.ID, text
 		}
 		sign := func(key, owner string, ends time.Time) string {
-			link, err := w.SignLink(key, owner, ends)
+			link, err := w.SignPortalKey(key, owner, ends)
 			must(nil, err)
 			return link
 		}
@@ -65,7 +65,7 @@ func TestLinks(t *testing.T) {
 			refused("with another character", link[:i]+string(link[i]^1)+link[i+1:])
 			refused("cut short", link[:i])
 		}
-		if _, err := w.SignLink(link, "acct-0", later); err == nil {
+		if _, err := w.SignPortalKey(link, "acct-0", later); err == nil {
 			t.Error("a link has signed another one")
 		}
 		var backup bytes.Buffer

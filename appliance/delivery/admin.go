@@ -126,7 +126,7 @@ func forOperators(e *endpoint.Endpoint) httpapi.EndpointView {
 }
 
 func (d *Delivery) changeEndpoint(x *admin.Request, body httpapi.PatchEndpointRequest) (any, error) {
-	e, err := d.Endpoints().Change(x.Context(), body.ToCommand(x.Param("endpoint"), ""))
+	e, err := d.Endpoints().Update(x.Context(), body.ToCommand(x.Param("endpoint"), ""))
 	if err != nil {
 		return nil, err
 	}

@@ -38,7 +38,7 @@ func (e Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint
 	return e.Endpoints.Create(ctx, cmd)
 }
 
-func (e Endpoints) Change(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error) {
+func (e Endpoints) Update(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error) {
 	if cmd.URL != nil {
 		address, err := e.address(*cmd.URL, cmd.PublicOnly)
 		if err != nil {
@@ -60,9 +60,9 @@ func (e Endpoints) address(text string, publicOnly bool) (string, error) {
 	return u.String(), nil
 }
 
-// Test posts an example event to an endpoint. What comes of it says nothing about the endpoint's
+// SendTestEvent posts an example event to an endpoint. What comes of it says nothing about the endpoint's
 // health.
-func (e Endpoints) Test(ctx context.Context, to *endpoint.Endpoint, eventType string, body []byte) (
+func (e Endpoints) SendTestEvent(ctx context.Context, to *endpoint.Endpoint, eventType string, body []byte) (
 	answer httpapi.AttemptView, err error) {
 	at, eventType := time.Now(), cmp.Or(eventType, "test")
 	if len(body) == 0 {

@@ -107,7 +107,7 @@ func (lim *Limiter) IsRejecting() bool { return lim.Enabled.Load() && lim.client
 
 func (lim *Limiter) Admit(
 	ctx context.Context, principal *account.Principal,
-) (httpapi.Pass, limiter.Decision) {
+) (httpapi.Permit, limiter.Decision) {
 	if !lim.Enabled.Load() {
 		return nil, limiter.Decision{}
 	}

@@ -122,7 +122,7 @@ func (t *Tracker) listAfter(
 	ctx context.Context, ids []message.ID, q message.Query,
 ) (message.Page, error) {
 	for _, id := range ids {
-		if _, err := t.Wait(ctx, id); err != nil {
+		if _, err := t.WaitUntilStored(ctx, id); err != nil {
 			return message.Page{}, err
 		}
 	}

@@ -107,7 +107,7 @@ func (t *Tracker) whyInLog(id message.ID) (reason, cause string) {
 		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.cfg.Log.QueuedCount())
 }
 
-func (t *Tracker) Wait(ctx context.Context, id message.ID) (message.State, error) {
+func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
 	return t.notifier.wait(ctx, id, func() (message.State, bool, error) {
 		if _, err := t.cfg.Log.Lookup(id); !errors.Is(err, sink.ErrNotFound) {
 			return message.State{}, false, err
@@ -156,7 +156,7 @@ func (t *Tracker) catchUp(ctx context.Context, q *message.Query) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, catchUpLimit)
 	defer cancel()
-	_, _ = t.Wait(ctx, newest) // the list does without it
+	_, _ = t.WaitUntilStored(ctx, newest) // the list does without it
 }
 
 // present returns the state that a record from the store has at this moment.

@@ -155,8 +155,8 @@ func (t *Tracker) listAny(x *admin.Request) (any, error) {
 	return httpapi.NewPage(page, view), nil
 }
 
-// Resendable implements httpapi.MessageService. A delivery has the text of its event.
-func (t *Tracker) Resendable(
+// GetResendable implements httpapi.MessageService. A delivery has the text of its event.
+func (t *Tracker) GetResendable(
 	ctx context.Context, owner string, id message.ID,
 ) (message.Record, error) {
 	r, err := t.Get(ctx, owner, id)
@@ -177,7 +177,7 @@ func (t *Tracker) Resendable(
 func (t *Tracker) requeue(
 	ctx context.Context, id message.ID, priority message.Priority, dry bool,
 ) (message.Receipt, error) {
-	r, err := t.Resendable(ctx, "", id)
+	r, err := t.GetResendable(ctx, "", id)
 	if err != nil || dry {
 		return message.Receipt{}, err
 	}

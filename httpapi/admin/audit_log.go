@@ -85,9 +85,9 @@ func (l *AuditLog) isFirstThisMinute(entry string) bool {
 	if now := time.Now().Unix() / 60; now != l.currentMinute {
 		l.currentMinute, l.seenThisMinute = now, map[[sha256.Size]byte]bool{}
 	}
-	first := !l.seenThisMinute[key]
+	isFirst := !l.seenThisMinute[key]
 	l.seenThisMinute[key] = true
-	return first
+	return isFirst
 }
 
 // getClusterAuditLog answers with what all nodes have recorded, the newest first.

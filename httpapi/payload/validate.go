@@ -156,8 +156,8 @@ func (v *validator) checkWebhookPayload(m *message.Message, sub *submission) {
 	if m.Type != "" && m.Channel != message.ChannelWebhook {
 		v.addError("#/type", "is for channel webhook only")
 	}
-	kind := sub.Payload.Kind()
-	if len(sub.Payload) == 0 || kind == 'n' {
+	jsonKind := sub.Payload.Kind()
+	if len(sub.Payload) == 0 || jsonKind == 'n' {
 		return
 	}
 	if m.Channel != message.ChannelWebhook {
@@ -167,7 +167,7 @@ func (v *validator) checkWebhookPayload(m *message.Message, sub *submission) {
 		v.addError("#/payload", "must not stand beside body, which is for text")
 	}
 	m.Body = string(sub.Payload)
-	sub.Parts.BodyIsJSON = kind != '{' && kind != '['
+	sub.Parts.BodyIsJSON = jsonKind != '{' && jsonKind != '['
 }
 
 func (v *validator) checkContent(m *message.Message, sub *submission) {

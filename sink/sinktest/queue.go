@@ -100,14 +100,14 @@ func (q *queueSuite) testRetriesHaveOwnFlow(t *testing.T) {
 	if _, _, err := q.queue.PromoteDue(context.Background(), 100); err != nil {
 		t.Fatalf("wake: %v", err)
 	}
-	flows, heads := q.scanFlows(t, q.flowFor(account, ""), 2, 10)
+	flows, firstDeliveries := q.scanFlows(t, q.flowFor(account, ""), 2, 10)
 	firstAttempts := q.flowFor(account, "email/a")
 	retries := firstAttempts
 	retries.IsRetry = true
 	checkEqual(t, "flows", flows, []sink.Flow{firstAttempts, retries})
 	want := []message.ID{deliveries[0].Record.ID, deliveries[3].Record.ID, deliveries[1].Record.ID, deliveries[2].Record.ID}
-	checkEqual(t, "first tries, then the others", deliveryIDs(heads), want)
-	for _, d := range heads {
+	checkEqual(t, "first tries, then the others", deliveryIDs(firstDeliveries), want)
+	for _, d := range firstDeliveries {
 		if d.Flow() != firstAttempts && d.Flow() != retries {
 			t.Errorf("a delivery says that its flow is %+v", d.Flow())
 		}

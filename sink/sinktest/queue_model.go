@@ -28,8 +28,8 @@ func (q *queueSuite) testScanFlows(t *testing.T) {
 	for _, limit := range []int{1, 5, 12, 100} {
 		var got []message.ID
 		for cursor := after; cursor.Account <= "flow-b"; {
-			found, heads := q.scanFlows(t, cursor, limit, 2)
-			for _, d := range heads {
+			found, firstDeliveries := q.scanFlows(t, cursor, limit, 2)
+			for _, d := range firstDeliveries {
 				if d.Record.Account <= "flow-b" {
 					got = append(got, d.Record.ID)
 				}
@@ -55,11 +55,11 @@ func (q *queueSuite) scanFlows(t testingT, after sink.Flow, limit, perFlow int) 
 	for i, f := range flows {
 		cursors[i] = sink.Cursor{Flow: f, Limit: perFlow}
 	}
-	heads, readErr := q.queue.ReadFlows(context.Background(), cursors)
+	firstDeliveries, readErr := q.queue.ReadFlows(context.Background(), cursors)
 	if err != nil || readErr != nil {
 		t.Fatalf("scan: %v, %v", err, readErr)
 	}
-	return flows, heads
+	return flows, firstDeliveries
 }
 
 // testQueueModel drives the queue and an obvious model of it with the same calls, in any
