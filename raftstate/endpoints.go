@@ -136,11 +136,11 @@ func (e *Endpoints) execute(ctx context.Context, kind string, cmd any) (*endpoin
 
 func (m *fsm) applyCreateEndpoint(c endpoint.Endpoint) any {
 	id := message.AccountID(c.Account)
-	accountID := m.Accounts.Records[id]
-	if accountID == nil {
+	record := m.Accounts.Records[id]
+	if record == nil {
 		return account.AccountNotFound(id).Err
 	}
-	maxEndpoints := m.Accounts.Plans[accountID.Plan].MaxEndpoints
+	maxEndpoints := m.Accounts.Plans[record.Plan].MaxEndpoints
 	result := withAccountsLock(m, func() endpoint.Result { return m.Endpoints.Create(c, maxEndpoints) })
 	return m.finishEndpointCommand(result)
 }

@@ -47,9 +47,9 @@ func (l *Limits) handleLease(ctx context.Context, from uint16, body []byte) ([]b
 	}
 	m := l.state.fsm
 	m.mu.RLock()
-	cached, unlock := m.Limiter.CachedResponse(&cmd)
+	cached, found := m.Limiter.CachedResponse(&cmd)
 	m.mu.RUnlock()
-	if unlock {
+	if found {
 		return json.Marshal(cached)
 	}
 	cmd.ReachableNodes = slices.DeleteFunc(l.peers.server.members(), l.peers.isUnreachable)

@@ -181,11 +181,11 @@ func (r *raftServer) awaitFuture(ctx context.Context, wait func() error) error {
 		r.mu.RUnlock()
 		return ErrClosed
 	}
-	unlock := make(chan error, 1)
-	r.pendingFutures.Go(func() { unlock <- wait() })
+	result := make(chan error, 1)
+	r.pendingFutures.Go(func() { result <- wait() })
 	r.mu.RUnlock()
 	select {
-	case err := <-unlock:
+	case err := <-result:
 		return err
 	case <-ctx.Done():
 		return errRaftTimeout

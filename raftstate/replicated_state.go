@@ -103,8 +103,8 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 		return nil, fmt.Errorf("encode: %w", err)
 	}
 	c := newCommand(kind, body)
-	applied, unlock := s.fsm.watchResult(c.id)
-	defer unlock()
+	applied, stopWaiting := s.fsm.watchResult(c.id)
+	defer stopWaiting()
 
 	start := time.Now()
 	failure := ErrNotReady

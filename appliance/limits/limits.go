@@ -187,9 +187,9 @@ const maxTopAccounts = 10
 
 // Status is called by one goroutine at a time. rate turns a growing count into a rate.
 func (lim *Limiter) Status(rate func(name string, count uint64) float64) *limiter.Status {
-	planLimits := new(lim.client.Status())
+	status := new(lim.client.Status())
 	succeeded, _ := lim.client.RequestCounts()
-	planLimits.Mode, planLimits.CommandsPerSecond = lim.mode(), rate("leases", succeeded)
+	status.Mode, status.CommandsPerSecond = lim.mode(), rate("leases", succeeded)
 	listTop := lim.raft.Limits.TopAccounts
 	if lim.client.Source() == limiter.SourceLocal {
 		listTop = lim.local.TopAccounts
@@ -202,9 +202,9 @@ func (lim *Limiter) Status(rate func(name string, count uint64) float64) *limite
 		acct, _ := lim.raft.Access.AccountAndPlan(top.Account) // none if the account was deleted, but what it sent still counts
 		top.Account = message.AccountID(top.Account).Name().String()
 		top.Plan, top.Limit = acct.Plan, limits.Rate
-		planLimits.TopAccounts = append(planLimits.TopAccounts, top)
+		status.TopAccounts = append(status.TopAccounts, top)
 	}
-	return planLimits
+	return status
 }
 
 const topAccountsRefreshInterval = 5 * time.Second // how old the list may get: making it holds up commands to the replicated state

@@ -221,26 +221,26 @@ type exchangeQueue struct {
 // push puts e, which must be locked, into the next request. An entry that was dropped while the
 // caller waited for its lock stays out: it would report that the node holds nothing, and the group
 // would take that for the report of the account's new entry.
-func (req *exchangeQueue) push(acct *accountState) {
+func (q *exchangeQueue) push(acct *accountState) {
 	if acct.queued || acct.evictable {
 		return
 	}
 	acct.queued = true
-	req.mu.Lock()
-	req.accounts = append(req.accounts, acct)
-	req.mu.Unlock()
-	trySignal(req.nonEmpty)
+	q.mu.Lock()
+	q.accounts = append(q.accounts, acct)
+	q.mu.Unlock()
+	trySignal(q.nonEmpty)
 }
 
 // popBatch removes up to n entries and returns them, the oldest first.
-func (req *exchangeQueue) popBatch(n int) []*accountState {
-	req.mu.Lock()
-	defer req.mu.Unlock()
-	n = min(n, len(req.accounts))
-	list := slices.Clone(req.accounts[:n])
-	req.accounts = slices.Delete(req.accounts, 0, n)
-	if len(req.accounts) > 0 {
-		trySignal(req.urgent)
+func (q *exchangeQueue) popBatch(n int) []*accountState {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	n = min(n, len(q.accounts))
+	list := slices.Clone(q.accounts[:n])
+	q.accounts = slices.Delete(q.accounts, 0, n)
+	if len(q.accounts) > 0 {
+		trySignal(q.urgent)
 	}
 	return list
 }

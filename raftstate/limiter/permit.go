@@ -56,11 +56,11 @@ func (p *Permit) reserveAll(ctx context.Context, periods []Period, n int64) (acq
 		if period.Reason == ReasonStorageQuota {
 			continue // see Store
 		}
-		req, rejected := c.reserveQuota(ctx, &period, acquired)
-		if req.tokens < acquired {
-			acquired, decision = req.tokens, rejected
+		res, rejected := c.reserveQuota(ctx, &period, acquired)
+		if res.tokens < acquired {
+			acquired, decision = res.tokens, rejected
 		}
-		p.quotas = append(p.quotas, req)
+		p.quotas = append(p.quotas, res)
 	}
 	rejected := p.reserveWindow(ctx, acquired)
 	if p.window.tokens < acquired {
@@ -85,13 +85,13 @@ func (p *Permit) reserveWindow(ctx context.Context, n int64) Decision {
 func (c *Client) reserveQuota(ctx context.Context, period *Period, n int64) (reservation, Decision) {
 	acct := c.accounts.lockOrCreate(period.QuotaKey, period.Limits)
 	defer acct.mu.Unlock()
-	req := reservation{account: acct}
-	decision := req.acquireLocked(ctx, c, n)
-	if req.tokens < n && decision.Reason != ReasonUnavailable {
+	res := reservation{account: acct}
+	decision := res.acquireLocked(ctx, c, n)
+	if res.tokens < n && decision.Reason != ReasonUnavailable {
 		decision.Reason = period.Reason
 		decision.RetryAfter = min(decision.RetryAfter, period.EndsAt.Sub(c.cfg.WallClock())+time.Second)
 	}
-	return req, decision
+	return res, decision
 }
 
 // SettleTokens says how many messages were accepted since Take. The other tokens can be used again.
@@ -115,12 +115,12 @@ func (p *Permit) AcquireStorage(ctx context.Context, units int64) (decision Deci
 		if period.Reason != ReasonStorageQuota {
 			continue
 		}
-		req, rejected := c.reserveQuota(ctx, &period, units)
-		if req.tokens == units {
-			p.storage = append(p.storage, req)
+		res, rejected := c.reserveQuota(ctx, &period, units)
+		if res.tokens == units {
+			p.storage = append(p.storage, res)
 			continue
 		}
-		req.cancel(c)
+		res.cancel(c)
 		if l.Shadow {
 			c.stats.countDecisions(reasonShadow, 1)
 			continue
@@ -133,9 +133,9 @@ func (p *Permit) AcquireStorage(ctx context.Context, units int64) (decision Deci
 
 // SettleStorage says how many of the units from Store were used. The others can be used again.
 func (p *Permit) SettleStorage(units int64) {
-	for _, req := range p.storage {
-		used := min(units, req.tokens)
-		req.spend(p.client, used)
+	for _, res := range p.storage {
+		used := min(units, res.tokens)
+		res.spend(p.client, used)
 		units -= used
 	}
 	p.storage = p.storage[:0]

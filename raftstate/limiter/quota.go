@@ -35,14 +35,14 @@ func (p *Permit) Quota(window time.Duration) Quota {
 		ownSlots = 1
 	}
 	acct.mu.Lock()
-	req := acct.quotaLocked(c.cfg.Now(), window, ownSlots)
-	req.Periods = slices.Clone(c.periodsLocked(acct, acct.limits))
+	quota := acct.quotaLocked(c.cfg.Now(), window, ownSlots)
+	quota.Periods = slices.Clone(c.periodsLocked(acct, acct.limits))
 	acct.mu.Unlock()
-	for i := range req.Periods {
-		period := &req.Periods[i]
+	for i := range quota.Periods {
+		period := &quota.Periods[i]
 		period.Remaining = period.Unit * c.Quota(period.QuotaKey, period.Limits, period.Length).Remaining
 	}
-	return req
+	return quota
 }
 
 // Quota returns that of an account.
@@ -56,7 +56,7 @@ func (acct *accountState) quotaLocked(now, window time.Duration, ownSlots int64)
 	l, grant, localTokens := acct.limits, &acct.balance.grant, acct.lease.tokens.free
 	refilled := int64(float64(now-acct.balance.receivedAt) / float64(window) * float64(l.Rate))
 	inFlight := acct.lease.slots.inFlight - ownSlots
-	req := Quota{
+	quota := Quota{
 		Limits:              l,
 		Remaining:           max(0, min(l.Rate, grant.Remaining+localTokens)),
 		BurstRemaining:      max(0, min(l.Burst, grant.BucketLevel+refilled+localTokens)),
@@ -70,19 +70,19 @@ func (acct *accountState) quotaLocked(now, window time.Duration, ownSlots int64)
 	if localTokens == 0 && now < acct.rejection.retryAt {
 		switch acct.rejection.reason {
 		case ReasonRate:
-			req.Remaining = 0
+			quota.Remaining = 0
 		case ReasonBurst:
-			req.BurstRemaining = 0
+			quota.BurstRemaining = 0
 		}
 	}
 	resetAt := acct.balance.receivedAt + time.Duration(grant.ResetMillis)*time.Millisecond
 	switch {
 	case grant.ResetMillis > 0 && resetAt > now:
-		req.ResetAfter = resetAt - now
-	case req.Remaining < l.Rate:
-		req.ResetAfter = window
+		quota.ResetAfter = resetAt - now
+	case quota.Remaining < l.Rate:
+		quota.ResetAfter = window
 	}
-	return req
+	return quota
 }
 
 // A quota limits the messages of a calendar day or month, in the account's time zone, or what they
