@@ -238,12 +238,12 @@ type decoder struct {
 }
 
 func (d *decoder) readVarint() int64 {
-	snap, n := binary.Varint(d.rest)
+	v, n := binary.Varint(d.rest)
 	if n <= 0 {
 		n, d.truncated = 0, true
 	}
 	d.rest = d.rest[n:]
-	return snap
+	return v
 }
 
 func (d *decoder) readBytes() []byte {

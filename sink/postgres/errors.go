@@ -41,8 +41,8 @@ const (
 // that begin so; the longest one that fits counts. A code without an entry is one that nobody has
 // foreseen, and the operator's.
 var sqlStates = map[string]struct {
-	rejection errorClass
-	remedy    string
+	class  errorClass
+	remedy string
 }{
 	"08":         {classTransient, "check that the server runs and can be reached"},
 	"08P01":      {classNeedsOperator, "if there is a pooler in between: check which databases, users and startup parameters it takes"},
@@ -94,7 +94,7 @@ func sqlState(err error) string {
 func lookupSQLState(code string) (class errorClass, remedy string) {
 	for n := len(code); n > 0; n-- {
 		if c, ok := sqlStates[code[:n]]; ok {
-			return c.rejection, cmp.Or(c.remedy, "see the server's log")
+			return c.class, cmp.Or(c.remedy, "see the server's log")
 		}
 	}
 	return classNeedsOperator, "see the server's log"
