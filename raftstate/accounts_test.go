@@ -209,11 +209,11 @@ func TestConcurrentChangesAndReaders(t *testing.T) {
 				}
 			})
 		}
-		unlock := make(chan struct{})
-		go func() { all.Wait(); close(unlock) }()
+		done := make(chan struct{})
+		go func() { all.Wait(); close(done) }()
 		for reading := true; reading; {
 			select {
-			case <-unlock:
+			case <-done:
 				reading = false
 			default:
 				if _, err := w.Authenticate(text, noName); err != nil {

@@ -383,15 +383,15 @@ func TestRemovedAndAddedAgain(t *testing.T) {
 func TestWhoWaitsSaysSo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var r logThrottle
-		throttle := ""
+		said := ""
 		for _, text := range []string{"a", "a", "b", "b", "b", "b"} {
 			if r.shouldLog(text) {
-				throttle += text
+				said += text
 			}
 			time.Sleep(logRepeatInterval / 2)
 		}
-		if throttle != "abb" {
-			t.Errorf("said %q, want abb", throttle)
+		if said != "abb" {
+			t.Errorf("said %q, want abb", said)
 		}
 	})
 }

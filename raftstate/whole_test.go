@@ -163,10 +163,10 @@ func applyAwaited(m *fsm, logs []*raft.Log, onResult func(any)) {
 			applyAll(m, l)
 			continue
 		}
-		applied, unlock := m.watchResult(requestID(l.Data[1:17]))
+		applied, done := m.watchResult(requestID(l.Data[1:17]))
 		m.Apply(l)
 		onResult(<-applied)
-		unlock()
+		done()
 	}
 }
 
@@ -174,31 +174,31 @@ func applyAwaited(m *fsm, logs []*raft.Log, onResult func(any)) {
 // so that it cannot fail by chance.
 func TestRandomLogsReachEveryPart(t *testing.T) {
 	t.Parallel()
-	info := map[string]int{}
+	seen := map[string]int{}
 	for seed := range 100 {
 		m := wholeFSM(t)
-		applyAwaited(m, wholeLogs().Example(seed), func(result any) { count(info, result, m) })
+		applyAwaited(m, wholeLogs().Example(seed), func(result any) { count(seen, result, m) })
 	}
 	for _, what := range []string{"tokens", "refusals", "held breakers", "closed gates", "accounts"} {
-		if info[what] == 0 {
-			t.Errorf("no log came to %s: %v", what, info)
+		if seen[what] == 0 {
+			t.Errorf("no log came to %s: %v", what, seen)
 		}
 	}
-	t.Logf("seen: %v", info)
+	t.Logf("seen: %v", seen)
 }
 
-func count(info map[string]int, answer any, m *fsm) {
+func count(seen map[string]int, answer any, m *fsm) {
 	if lease, ok := answer.(*limiter.Response); ok {
 		for _, g := range lease.Grants {
-			info["tokens"] += int(g.Tokens)
+			seen["tokens"] += int(g.Tokens)
 			if g.Reason != limiter.Allowed {
-				info["refusals"]++
+				seen["refusals"]++
 			}
 		}
 	}
 	if m.Breakers.Overrides["email"].Mode == breaker.ForcedOpen {
-		info["held breakers"]++
+		seen["held breakers"]++
 	}
-	info["closed gates"] += len(m.Breakers.Open)
-	info["accounts"] += len(m.Accounts.Accounts(time.Now()))
+	seen["closed gates"] += len(m.Breakers.Open)
+	seen["accounts"] += len(m.Accounts.Accounts(time.Now()))
 }

@@ -85,8 +85,8 @@ func newNetwork(t testing.TB) *network {
 	t.TempDir() // all of these go after the nodes have ended
 	n := &network{t: t, nodes: map[uint16]*node{}, cut: map[uint16]bool{}, late: map[uint16]time.Duration{}, free: map[uint16]int64{}, store: &store{has: map[message.ID]string{}, seqs: map[uint64]message.ID{}}}
 	t.Cleanup(func() {
-		for _, batch := range n.nodes {
-			batch.end()
+		for _, x := range n.nodes {
+			x.end()
 		}
 	})
 	return n
@@ -118,22 +118,22 @@ func (n *node) Call(ctx context.Context, to uint16, _ string, body []byte) ([]by
 // start begins a node in a directory, which may be that of an earlier one.
 func (n *network) start(number uint16, dir string, copies int) *node {
 	n.t.Helper()
-	batch := &node{network: n, number: number, dir: dir, copier: NewReplicator(copies)}
+	x := &node{network: n, number: number, dir: dir, copier: NewReplicator(copies)}
 	var err error
-	if batch.log, err = wal.Open(wal.Config{Dir: dir, Node: number, MemTableSize: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.free[number])}, RetainCompleted: true, Replicate: batch.copier.OnCommit}); err != nil {
+	if x.log, err = wal.Open(wal.Config{Dir: dir, Node: number, MemTableSize: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.free[number])}, RetainCompleted: true, Replicate: x.copier.OnCommit}); err != nil {
 		n.t.Fatal(err)
 	}
-	cfg := Config{Node: number, Log: batch.log, Net: batch, Members: batch.members, Logger: slog.New(slog.DiscardHandler), IsStoreUp: n.store.isUp, StoreEntries: n.store.offer}
-	batch.copier.Config = cfg
-	batch.holder = NewFollower(batch.copier)
+	cfg := Config{Node: number, Log: x.log, Net: x, Members: x.members, Logger: slog.New(slog.DiscardHandler), IsStoreUp: n.store.isUp, StoreEntries: n.store.offer}
+	x.copier.Config = cfg
+	x.holder = NewFollower(x.copier)
 	ctx, stop := context.WithCancel(context.Background())
-	batch.stop = stop
+	x.stop = stop
 	n.mu.Lock()
-	n.nodes[number] = batch
+	n.nodes[number] = x
 	n.mu.Unlock()
-	batch.running.Go(func() { _ = batch.copier.Run(ctx) })
-	batch.running.Go(func() { _ = batch.holder.Run(ctx) })
-	return batch
+	x.running.Go(func() { _ = x.copier.Run(ctx) })
+	x.running.Go(func() { _ = x.holder.Run(ctx) })
+	return x
 }
 
 func (n *node) end() {
@@ -200,9 +200,9 @@ func TestLostOwner(t *testing.T) {
 				if copies == 2 && !owner.copier.WaitReplicated(ids[49]) {
 					t.Fatal("nobody takes copies")
 				}
-				held := func(batch *node) func() bool {
+				held := func(x *node) func() bool {
 					return func() bool {
-						blocks, err := batch.log.ListBlocks()
+						blocks, err := x.log.ListBlocks()
 						return err == nil && len(blocks[1]) >= 50
 					}
 				}
@@ -247,19 +247,19 @@ func TestLostOwner(t *testing.T) {
 // machine has said that its log lacks it, or the owner is just silent.
 func TestHolderLostAfterOwner(t *testing.T) {
 	t.Parallel()
-	for _, batch := range []struct {
+	for _, x := range []struct {
 		mode     string
 		copies   int
 		replaced bool
 	}{{"two", 2, true}, {"auto", -1, true}, {"two, silent", 2, false}, {"auto, silent", -1, false}} {
-		t.Run(batch.mode, func(t *testing.T) {
+		t.Run(x.mode, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork(t)
-				owner, second, third := n.start(1, n.dir(), batch.copies), n.start(2, n.dir(), batch.copies), n.start(3, n.dir(), batch.copies)
-				has := func(batch *node, count int) func() bool {
+				owner, second, third := n.start(1, n.dir(), x.copies), n.start(2, n.dir(), x.copies), n.start(3, n.dir(), x.copies)
+				has := func(x *node, count int) func() bool {
 					return func() bool {
-						blocks, err := batch.log.ListBlocks()
+						blocks, err := x.log.ListBlocks()
 						return err == nil && len(blocks[1]) == count
 					}
 				}
@@ -267,8 +267,8 @@ func TestHolderLostAfterOwner(t *testing.T) {
 				ids := owner.accept(50)
 				n.eventually("node 2 alone has copies", func() bool { return has(second, 50)() && has(third, 0)() })
 				owner.end()
-				if batch.replaced {
-					n.start(1, n.dir(), batch.copies)
+				if x.replaced {
+					n.start(1, n.dir(), x.copies)
 				} else {
 					time.Sleep(ownerTimeout - 2*rpcTimeout)
 					if !has(third, 0)() {
@@ -277,7 +277,7 @@ func TestHolderLostAfterOwner(t *testing.T) {
 				}
 				n.eventually("node 3 has them, too", has(third, 50))
 				second.end()
-				if !batch.replaced && !n.start(1, n.dir(), batch.copies).copier.HasReplicasOfPreviousWAL(t.Context()) {
+				if !x.replaced && !n.start(1, n.dir(), x.copies).copier.HasReplicasOfPreviousWAL(t.Context()) {
 					t.Error("a new machine does not learn of the copies that node 3 has from node 2")
 				}
 				n.store.set(true)
@@ -302,8 +302,8 @@ func TestOwnerReturns(t *testing.T) {
 			defer n.mu.Unlock()
 			n.cut[1] = is
 		}
-		state := func(batch *node) string {
-			e, err := batch.log.Lookup(id)
+		state := func(x *node) string {
+			e, err := x.log.Lookup(id)
 			if err != nil {
 				return "none"
 			}
@@ -318,9 +318,9 @@ func TestOwnerReturns(t *testing.T) {
 			t.Fatal(err)
 		}
 		n.eventually("nobody would send it", owner.copier.ConfirmChanges)
-		for _, batch := range []*node{second, third} {
-			if s := state(batch); s == "" {
-				t.Errorf("node %d would send a message that is canceled", batch.number)
+		for _, x := range []*node{second, third} {
+			if s := state(x); s == "" {
+				t.Errorf("node %d would send a message that is canceled", x.number)
 			}
 		}
 	})
@@ -340,7 +340,7 @@ func TestFormerHolder(t *testing.T) {
 			defer n.mu.Unlock()
 			n.cut[2] = is
 		}
-		has := func(batch *node) bool { _, err := batch.log.Lookup(id); return err == nil }
+		has := func(x *node) bool { _, err := x.log.Lookup(id); return err == nil }
 		n.eventually("node 2 has a copy", func() bool { return has(second) })
 		cut(true)
 		n.eventually("node 3 has one", func() bool { return has(third) })
@@ -371,7 +371,7 @@ func TestPoorHolder(t *testing.T) {
 				make(n)
 				owner, second, third := n.start(1, n.dir(), 2), n.start(2, n.dir(), 2), n.start(3, n.dir(), 2)
 				n.eventually("another node copies node 1", func() bool { return owner.copier.WaitReplicated(owner.accept(1)[0]) })
-				has := func(batch *node, id message.ID) bool { _, err := batch.log.Lookup(id); return err == nil }
+				has := func(x *node, id message.ID) bool { _, err := x.log.Lookup(id); return err == nil }
 				n.eventually("that is node 3", func() bool {
 					id := owner.accept(1)[0]
 					return owner.copier.WaitReplicated(id) && has(third, id) && !has(second, id)
@@ -389,15 +389,15 @@ func TestNoBetterHolder(t *testing.T) {
 		config := n.start(1, n.dir(), 1).copier.Config
 		n.start(2, n.dir(), 1)
 		n.start(3, n.dir(), 1)
-		for _, batch := range []struct {
+		for _, x := range []struct {
 			holder, other time.Duration
 			kept          bool
 		}{{slowFollowerLatency, 0, true}, {2 * slowFollowerLatency, 0, false}, {2 * slowFollowerLatency, 3 * slowFollowerLatency / 2, true}, {4 * slowFollowerLatency, 3 * slowFollowerLatency / 2, false}} {
 			c := NewReplicator(2)
-			c.Config, c.follower.node, c.latencies = config, 2, map[uint16]time.Duration{2: batch.holder, 3: batch.other}
+			c.Config, c.follower.node, c.latencies = config, 2, map[uint16]time.Duration{2: x.holder, 3: x.other}
 			c.updateFollowerChoice()
-			if (c.follower.node == 2) != batch.kept {
-				t.Errorf("answers take %v, and at another node %v: kept is %v", batch.holder, batch.other, !batch.kept)
+			if (c.follower.node == 2) != x.kept {
+				t.Errorf("answers take %v, and at another node %v: kept is %v", x.holder, x.other, !x.kept)
 			}
 		}
 	})

@@ -37,8 +37,8 @@ func TestANodeWithoutQuorumHoldsAccountsToTheirPart(t *testing.T) {
 		w.run(w.now + 2*w.window) // the leases, and what was accepted from them, are over
 		since, part := w.now, l.Divide(3).Rate
 		w.run(w.now + 5*w.window)
-		if acquired := w.acceptedBy(n, since); acquired < 5*part*9/10-1 || acquired > 5*part+l.Divide(3).Burst {
-			t.Errorf("%+v: %d accepted in five minutes, want about %d", l, acquired, 5*part)
+		if got := w.acceptedBy(n, since); got < 5*part*9/10-1 || got > 5*part+l.Divide(3).Burst {
+			t.Errorf("%+v: %d accepted in five minutes, want about %d", l, got, 5*part)
 		}
 		w.wantChecked(t, "a")
 		// When it is back, nobody is refused for what was lent to it before.
@@ -46,8 +46,8 @@ func TestANodeWithoutQuorumHoldsAccountsToTheirPart(t *testing.T) {
 		w.run(w.now + 2*w.window)
 		since = w.now
 		w.run(w.now + 2*w.window)
-		if acquired := w.acceptedBy(n, since); acquired < 2*l.Rate*9/10-1 {
-			t.Errorf("%+v: %d accepted in two minutes with the group back", l, acquired)
+		if got := w.acceptedBy(n, since); got < 2*l.Rate*9/10-1 {
+			t.Errorf("%+v: %d accepted in two minutes with the group back", l, got)
 		}
 		w.wantChecked(t, "a")
 	}
@@ -76,8 +76,8 @@ func TestACrashLoopAddsNothing(t *testing.T) {
 		}
 		part := l.Divide(3)
 		t.Logf("a crash every %v: %d accepted in ten minutes", lives, w.acceptedBy(n, since))
-		if acquired := w.acceptedBy(n, since); acquired == 0 || acquired > 10*part.Rate+part.Burst {
-			t.Errorf("a crash every %v: %d accepted in ten minutes, want some, and at most %d", lives, acquired, 10*part.Rate)
+		if got := w.acceptedBy(n, since); got == 0 || got > 10*part.Rate+part.Burst {
+			t.Errorf("a crash every %v: %d accepted in ten minutes, want some, and at most %d", lives, got, 10*part.Rate)
 		}
 		w.wantChecked(t, "a")
 	}
@@ -98,11 +98,11 @@ func TestNobodyIsRefusedForWantOfALeader(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			const accounts = 24
-			limitsOf := map[string]Limits{}
+			plans := map[string]Limits{}
 			for i := range accounts {
-				limitsOf[fmt.Sprint(i)] = Limits{Rate: 100, Burst: 20, Concurrent: 10}
+				plans[fmt.Sprint(i)] = Limits{Rate: 100, Burst: 20, Concurrent: 10}
 			}
-			w := newWorld(t, 1, 3, limitsOf, faults{delay: time.Millisecond, share: test.share}, noBug)
+			w := newWorld(t, 1, 3, plans, faults{delay: time.Millisecond, share: test.share}, noBug)
 			n := w.nodes[0]
 			source := n.client.cfg.Source
 			n.client.cfg.Source = func() LeaseSource {

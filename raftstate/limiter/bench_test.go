@@ -33,8 +33,8 @@ func decide(s *Client, account string) Decision {
 	if v.Reason != Allowed {
 		return v
 	}
-	acquired, v := p.AcquireTokens(context.Background(), 1)
-	p.SettleTokens(acquired)
+	got, v := p.AcquireTokens(context.Background(), 1)
+	p.SettleTokens(got)
 	p.Release()
 	return v
 }
@@ -90,20 +90,20 @@ func TestMemoryOfAnIdleAccount(t *testing.T) {
 	for i := range names {
 		names[i] = fmt.Sprintf("account-%d", i)
 	}
-	limitsOf := func(string) (Limits, bool) { return Limits{Rate: 1000, Burst: 200, Concurrent: 100}, true }
+	plans := func(string) (Limits, bool) { return Limits{Rate: 1000, Burst: 200, Concurrent: 100}, true }
 	before := heap()
 	s := NewState()
-	s.Apply(1, &Request{Node: 1, Session: 1}, limitsOf)
+	s.Apply(1, &Request{Node: 1, Session: 1}, plans)
 	for i, name := range names {
 		s.Apply(1, &Request{Node: 1, Session: 1, Seq: uint64(i) + 1, Reports: []Report{{Account: name, Needed: 1, WantedSlots: 1}}},
-			limitsOf)
+			plans)
 	}
 	each := (heap() - before) / accounts
 	t.Logf("%d bytes an account", each)
 	if each > 400 {
 		t.Errorf("got %d bytes an account, want under 400", each)
 	}
-	s.Apply((LeaseDuration + time.Hour).Milliseconds(), &Request{}, limitsOf)
+	s.Apply((LeaseDuration + time.Hour).Milliseconds(), &Request{}, plans)
 	if len(s.Usages) != 0 {
 		t.Errorf("%d accounts are still known when nothing of them counts", len(s.Usages))
 	}

@@ -28,12 +28,12 @@ type process struct {
 // plan keeps to it; one that cannot know may spend what it was lent before. To delete an
 // account keeps new requests out, and says nothing to those that are in.
 func (w *world) bound(account string, knew int) Limits {
-	limitsOf := w.plans[account]
-	for knew > 0 && limitsOf[knew] == (Limits{}) {
+	plans := w.plans[account]
+	for knew > 0 && plans[knew] == (Limits{}) {
 		knew--
 	}
-	l := limitsOf[knew]
-	for _, p := range limitsOf[knew+1:] {
+	l := plans[knew]
+	for _, p := range plans[knew+1:] {
 		l = most(l, p)
 	}
 	return l

@@ -11,9 +11,9 @@ func TestClockIsGoodForOneTerm(t *testing.T) {
 		var c Clock
 		want := func(term, stamp uint64, ok bool) {
 			t.Helper()
-			acquired, good := c.Stamp(term)
-			if good != ok || ok && acquired != stamp {
-				t.Errorf("term %d: got %d, %v, want %d, %v", term, acquired, good, stamp, ok)
+			got, good := c.Stamp(term)
+			if good != ok || ok && got != stamp {
+				t.Errorf("term %d: got %d, %v, want %d, %v", term, got, good, stamp, ok)
 			}
 		}
 		want(0, 0, false) // never led

@@ -38,9 +38,9 @@ func TestWhoWaitsIsNotKeptWaiting(t *testing.T) {
 		defer stop()
 		began := time.Now()
 		p, v := s.Admit(t.Context(), "cold", l)
-		acquired, _ := p.AcquireTokens(t.Context(), 1)
-		if took := time.Since(began); acquired != 1 || took >= batchDelay {
-			t.Fatalf("a cold account: %d tokens after %v, %+v", acquired, took, v)
+		got, _ := p.AcquireTokens(t.Context(), 1)
+		if took := time.Since(began); got != 1 || took >= batchDelay {
+			t.Fatalf("a cold account: %d tokens after %v, %+v", got, took, v)
 		}
 		time.Sleep(minExchangeInterval)
 		synctest.Wait()
@@ -69,8 +69,8 @@ func TestWhatIsSpentIsReportedWithTheLease(t *testing.T) {
 		defer stop()
 		group := s.cfg.Cluster.(*LocalServer)
 		p, _ := s.Admit(t.Context(), "calm", l)
-		acquired, _ := p.AcquireTokens(t.Context(), 3)
-		p.SettleTokens(acquired)
+		got, _ := p.AcquireTokens(t.Context(), 3)
+		p.SettleTokens(got)
 		p.Release()
 		for _, test := range []struct {
 			after    time.Duration
@@ -114,13 +114,13 @@ func TestAStopDuringAReportLosesNothing(t *testing.T) {
 			Limits: func(string) (Limits, bool) { return l, true }})}
 		s, stop := runWith(t, group)
 		p, _ := s.Admit(t.Context(), "a", l)
-		acquired, v := p.AcquireTokens(t.Context(), 3)
+		got, v := p.AcquireTokens(t.Context(), 3)
 		group.muted.Store(true)
-		p.SettleTokens(acquired)
+		p.SettleTokens(got)
 		p.Release()
 		time.Sleep(time.Second)
-		if failed := s.stats.failed.Load(); failed == 0 || acquired != 3 {
-			t.Fatalf("%d tokens, %+v, and %d reports have failed", acquired, v, failed)
+		if failed := s.stats.failed.Load(); failed == 0 || got != 3 {
+			t.Fatalf("%d tokens, %+v, and %d reports have failed", got, v, failed)
 		}
 		go func() {
 			time.Sleep(100 * time.Millisecond)
@@ -150,10 +150,10 @@ func TestTheLimitThatLastsLongestIsNamed(t *testing.T) {
 				defer stop()
 				p, _ := s.Admit(t.Context(), "a", test.limits)
 				defer p.Release()
-				acquired, _ := p.AcquireTokens(t.Context(), 5)
-				p.SettleTokens(acquired)
-				if more, v := p.AcquireTokens(t.Context(), 1); acquired != 5 || more != 0 || v.Reason != test.want {
-					t.Errorf("%d taken, then %d: %v for %v, want %v", acquired, more, v.Reason, v.RetryAfter, test.want)
+				got, _ := p.AcquireTokens(t.Context(), 5)
+				p.SettleTokens(got)
+				if more, v := p.AcquireTokens(t.Context(), 1); got != 5 || more != 0 || v.Reason != test.want {
+					t.Errorf("%d taken, then %d: %v for %v, want %v", got, more, v.Reason, v.RetryAfter, test.want)
 				}
 			})
 		})
@@ -175,8 +175,8 @@ func TestAnswerAsTheWaitEnds(t *testing.T) {
 			}
 			return wokenByTimeout
 		}
-		if acquired := s.awaitResponseFor(t.Context(), e, time.Second); acquired != answered {
-			t.Errorf("answered: %v, want %v", acquired, answered)
+		if got := s.awaitResponseFor(t.Context(), e, time.Second); got != answered {
+			t.Errorf("answered: %v, want %v", got, answered)
 		}
 	}
 }

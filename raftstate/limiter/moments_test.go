@@ -33,9 +33,9 @@ func (w *world) others() (list []*simNode) {
 // and that reason.
 func (w *world) wantSent(t *testing.T, n *simNode, want int64, reason Reason) Decision {
 	t.Helper()
-	acquired, v := w.spend(n, "a")
-	if acquired != want || v.Reason != reason {
-		t.Errorf("node %d at %v: %d accepted, then %v; want %d, then %v", n.id, w.now, acquired, v.Reason, want, reason)
+	got, v := w.spend(n, "a")
+	if got != want || v.Reason != reason {
+		t.Errorf("node %d at %v: %d accepted, then %v; want %d, then %v", n.id, w.now, got, v.Reason, want, reason)
 	}
 	return v
 }
@@ -185,8 +185,8 @@ func leaseSpent(t *testing.T, heal bool) {
 	}
 	w.wantSent(t, n, 0, ReasonRate)
 	w.run(w.now + simWindow + 3*time.Second)
-	if acquired, _ := w.spend(n, "a"); acquired < three.Rate*9/10 {
-		t.Errorf("only %d accepted on the node a window later", acquired)
+	if got, _ := w.spend(n, "a"); got < three.Rate*9/10 {
+		t.Errorf("only %d accepted on the node a window later", got)
 	}
 	w.wantChecked(t, "a")
 }

@@ -87,7 +87,7 @@ func TestAGrantFromBeforeALoweringIsVoid(t *testing.T) {
 				e.setLimitsLocked(low)
 			}
 			e.applyGrantLocked(&Grant{Tokens: 7, Slots: 5}, time.Second, time.Second)
-			if acquired := e.lease.tokens.free > 0 && e.hasFreeSlotLocked(); acquired == lowered {
+			if got := e.lease.tokens.free > 0 && e.hasFreeSlotLocked(); got == lowered {
 				t.Errorf("%d tokens, %d slots with one request in flight", e.lease.tokens.free, e.lease.slots.limit)
 			}
 			out := e.buildReportLocked(2 * time.Second)
@@ -114,7 +114,7 @@ func TestARefusalFromBeforeARaiseIsNotRepeated(t *testing.T) {
 			if refuses := e.rejection.isCached(time.Second); refuses == raised {
 				t.Errorf("it refuses for %s until %s", e.rejection.reason, e.rejection.cachedUntil)
 			}
-			if contended := e.rejection.noSlotsUntil > 0; contended == raised {
+			if lacks := e.rejection.noSlotsUntil > 0; lacks == raised {
 				t.Errorf("it has no slot until %s", e.rejection.noSlotsUntil)
 			}
 			e.buildReportLocked(2 * time.Second)
@@ -133,13 +133,13 @@ func TestScenario10PlanRaised(t *testing.T) {
 	raised := Limits{Rate: 3 * three.Rate, Burst: 3 * three.Burst, Concurrent: three.Concurrent}
 	w.change("a", raised)
 	w.run(w.now + time.Second)
-	acquired := int64(0)
+	got := int64(0)
 	for until := w.now + simWindow/2; w.now < until; w.run(w.now + time.Second/10) { // the larger bucket fills as it is used
 		n, _ := w.spend(w.nodes[1], "a")
-		acquired += n
+		got += n
 	}
-	if acquired < raised.Rate/3 {
-		t.Errorf("%d more accepted within the same window", acquired)
+	if got < raised.Rate/3 {
+		t.Errorf("%d more accepted within the same window", got)
 	}
 	w.wantChecked(t, "a")
 }

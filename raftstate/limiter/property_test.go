@@ -23,22 +23,22 @@ func spend(s *Client, account string, l Limits) (n int64, v Decision) {
 		if v.Reason != Allowed {
 			return n, v
 		}
-		acquired, v := p.AcquireTokens(context.Background(), 1)
-		p.SettleTokens(acquired)
+		got, v := p.AcquireTokens(context.Background(), 1)
+		p.SettleTokens(got)
 		p.Release()
 		if v.Reason != Allowed {
 			return n, v
 		}
-		n += acquired
+		n += got
 	}
 }
 
 // inTime runs f in a bubble of time with a client before a group of its own. It
 // has a goroutine of its own there, so its error fails the property outside.
-func inTime(t *testing.T, rt *rapid.T, window time.Duration, limitsOf LimitsFunc, f func(s *Client) error) {
+func inTime(t *testing.T, rt *rapid.T, window time.Duration, plans LimitsFunc, f func(s *Client) error) {
 	var failed error
 	synctest.Test(t, func(*testing.T) {
-		s := NewClient(Config{Node: 1, Cluster: NewLocalServer(LocalConfig{Window: always(window), NodeCount: whole, Limits: limitsOf})}, 1)
+		s := NewClient(Config{Node: 1, Cluster: NewLocalServer(LocalConfig{Window: always(window), NodeCount: whole, Limits: plans})}, 1)
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan error, 1)
 		go func() { done <- s.Run(ctx, time.Second) }()
@@ -52,9 +52,9 @@ func inTime(t *testing.T, rt *rapid.T, window time.Duration, limitsOf LimitsFunc
 
 func TestProperty11_TheLimitIsThePlans(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		limitsOf := map[string]Limits{"a": anyLimits(rt), "b": anyLimits(rt)}
-		inTime(t, rt, time.Hour, func(a string) (Limits, bool) { l, ok := limitsOf[a]; return l, ok }, func(s *Client) error {
-			for account, l := range limitsOf {
+		plans := map[string]Limits{"a": anyLimits(rt), "b": anyLimits(rt)}
+		inTime(t, rt, time.Hour, func(a string) (Limits, bool) { l, ok := plans[a]; return l, ok }, func(s *Client) error {
+			for account, l := range plans {
 				n, v := spend(s, account, l)
 				if want := min(l.Rate, l.Burst); n != want {
 					return fmt.Errorf("%s: got %d at once, want %d of %+v", account, n, want, l)
@@ -81,9 +81,9 @@ func TestProperty12_RetryAfterSuffices(t *testing.T) {
 			for _, ms := range pauses {
 				time.Sleep(time.Duration(ms) * time.Millisecond) // in the bubble
 				_, v := spend(s, "a", l)
-				req := s.Quota("a", l, time.Minute)
-				if left := map[Reason]int64{ReasonRate: req.Remaining, ReasonBurst: req.BurstRemaining}[v.Reason]; left != 0 {
-					return fmt.Errorf("refused for %s, with %d of it left: %+v", v.Reason, left, req)
+				quota := s.Quota("a", l, time.Minute)
+				if left := map[Reason]int64{ReasonRate: quota.Remaining, ReasonBurst: quota.BurstRemaining}[v.Reason]; left != 0 {
+					return fmt.Errorf("refused for %s, with %d of it left: %+v", v.Reason, left, quota)
 				}
 				wait := (v.RetryAfter + time.Second - 1) / time.Second * time.Second
 				if wait < time.Second || wait > 90*time.Second {
@@ -122,10 +122,10 @@ func (g *wholeGroup) Exchange(_ context.Context, req *Request) (*Response, error
 }
 
 // onThree runs f in a bubble of time with three nodes of one group.
-func onThree(t *testing.T, rt *rapid.T, limitsOf LimitsFunc, f func(nodes []*Client) error) {
+func onThree(t *testing.T, rt *rapid.T, plans LimitsFunc, f func(nodes []*Client) error) {
 	var failed error
 	synctest.Test(t, func(*testing.T) {
-		g := &wholeGroup{plans: limitsOf, start: time.Now(), state: NewState()}
+		g := &wholeGroup{plans: plans, start: time.Now(), state: NewState()}
 		ctx, cancel := context.WithCancel(context.Background())
 		var running sync.WaitGroup
 		for i := range g.nodes {

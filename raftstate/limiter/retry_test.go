@@ -59,14 +59,14 @@ func TestRetryAfterWhatOtherNodesHold(t *testing.T) {
 			w.send(w.nodes[i%2], "a", 1)
 			w.run(w.now + 2500*time.Microsecond)
 		}
-		acquired, v := w.spend(w.nodes[2], "a")
+		got, v := w.spend(w.nodes[2], "a")
 		if v.RetryAfter > time.Second {
-			t.Errorf("%d %% used, and %d more: refused for %v and %v", used, acquired, v.Reason, v.RetryAfter)
+			t.Errorf("%d %% used, and %d more: refused for %v and %v", used, got, v.Reason, v.RetryAfter)
 		}
 		w.run(w.now + v.RetryAfter)
 		more, v := w.spend(w.nodes[2], "a")
-		if all := l.Rate*used/100 + acquired + more; more == 0 || all < l.Rate*99/100 {
-			t.Errorf("%d %% used: %d accepted, then %d more, %d of %d in all; refused for %v and %v", used, acquired, more, all,
+		if all := l.Rate*used/100 + got + more; more == 0 || all < l.Rate*99/100 {
+			t.Errorf("%d %% used: %d accepted, then %d more, %d of %d in all; refused for %v and %v", used, got, more, all,
 				l.Rate, v.Reason, v.RetryAfter)
 		}
 		w.run(w.now + time.Second)

@@ -16,8 +16,8 @@ import (
 func TestRulesStayAsTheyWere(t *testing.T) {
 	t.Parallel()
 	const want = "8980787bfeea0c62"
-	if acquired := stateAfterHistory(t); acquired != want {
-		t.Errorf("the state's sum is %s, want %s", acquired, want)
+	if got := stateAfterHistory(t); got != want {
+		t.Errorf("the state's sum is %s, want %s", got, want)
 	}
 }
 
@@ -28,7 +28,7 @@ func stateAfterHistory(t *testing.T) string {
 	const accounts, steps = 5, 5000
 	rng := rand.New(rand.NewPCG(1, 2))
 	s, now := NewState(), int64(0)
-	limitsOf := func(account string) (Limits, bool) {
+	plans := func(account string) (Limits, bool) {
 		l := Limits{Rate: 60, Burst: 20, Concurrent: 6}
 		if now/40_000%2 == 1 {
 			l = Limits{Rate: 25, Burst: 8, Concurrent: 2}
@@ -41,7 +41,7 @@ func stateAfterHistory(t *testing.T) string {
 		sessions[node]++
 		held[node] = [accounts]int64{}
 		req := Request{Node: uint16(node), Session: sessions[node]}
-		s.Apply(now, ofThree(req), limitsOf)
+		s.Apply(now, ofThree(req), plans)
 	}
 	for node := 1; node <= 3; node++ {
 		start(node)
@@ -59,7 +59,7 @@ func stateAfterHistory(t *testing.T) string {
 			InFlight: rng.Int64N(3)}
 		e.WantedSlots = e.InFlight + rng.Int64N(3)
 		req := Request{Node: uint16(node), Session: sessions[node], Seq: uint64(step + 1), Reports: []Report{e}}
-		resp, _ := s.Apply(now, ofThree(req), limitsOf)
+		resp, _ := s.Apply(now, ofThree(req), plans)
 		*h += resp.Grants[0].Tokens
 	}
 	for _, n := range s.Sessions {

@@ -84,8 +84,8 @@ func TestScenario07LeaderIsolatedThinksItLeads(t *testing.T) {
 func TestScenario11AccountDeletedAndMadeAgain(t *testing.T) {
 	for seed := range uint64(5) {
 		l := Limits{Rate: 50, Burst: 50, Concurrent: 20}
-		limitsOf := map[string]Limits{"a": l, "other": l}
-		w := newWorld(t, seed, 3, limitsOf, rough, noBug)
+		plans := map[string]Limits{"a": l, "other": l}
+		w := newWorld(t, seed, 3, plans, rough, noBug)
 		w.arrive("a", w.anyNode, 20*time.Millisecond)
 		w.arrive("other", w.anyNode, 50*time.Millisecond)
 		for i := range 6 {
@@ -103,11 +103,11 @@ func TestScenario11AccountDeletedAndMadeAgain(t *testing.T) {
 // left when it has aged out. Only the soak tests use the full number of accounts.
 func TestScenario14HundredThousandColdAccounts(t *testing.T) {
 	accounts := testenv.Rounds(20_000, 100_000)
-	limitsOf := make(map[string]Limits, accounts)
+	plans := make(map[string]Limits, accounts)
 	for i := range accounts {
-		limitsOf[fmt.Sprint("cold-", i)] = Limits{Rate: 10, Burst: 5, Concurrent: 5}
+		plans[fmt.Sprint("cold-", i)] = Limits{Rate: 10, Burst: 5, Concurrent: 5}
 	}
-	w := newWorld(t, 1, 3, limitsOf, calmly, noBug)
+	w := newWorld(t, 1, 3, plans, calmly, noBug)
 	at := time.Duration(0)
 	for i := range accounts {
 		n := w.anyNode()
@@ -185,9 +185,9 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 		if _, found := w.state.Usages["a"].findLease(removed.id); found {
 			t.Errorf("seed %d: what the removed node held still counts", seed)
 		}
-		acquired, want := w.between("a", end, end+10*simWindow), int(10*l.Rate)
-		if acquired < want*95/100 {
-			t.Errorf("seed %d: the others got %d of %d after it had run out", seed, acquired, want)
+		got, want := w.between("a", end, end+10*simWindow), int(10*l.Rate)
+		if got < want*95/100 {
+			t.Errorf("seed %d: the others got %d of %d after it had run out", seed, got, want)
 		}
 	}
 }

@@ -13,8 +13,8 @@ func TestScenario27(t *testing.T) {
 	l := Limits{Rate: 20, Burst: 8, Concurrent: 2, Shadow: true}
 	submit := func(s *Client, n int64) Permit {
 		p, _ := s.Admit(context.Background(), "a", l)
-		acquired, _ := p.AcquireTokens(context.Background(), n)
-		p.SettleTokens(acquired)
+		got, _ := p.AcquireTokens(context.Background(), n)
+		p.SettleTokens(got)
 		return p
 	}
 	for name, test := range map[string]struct {
@@ -90,8 +90,8 @@ func TestShadowEndsWithinARequest(t *testing.T) {
 		}
 		l.Shadow = false
 		s.UpdatePlans(func(string) (Limits, bool) { return l, true })
-		if acquired, v := p.AcquireTokens(t.Context(), 20); acquired > 8 || v.Reason == Allowed {
-			t.Errorf("enforced: %d of 20 are let through, %+v", acquired, v)
+		if got, v := p.AcquireTokens(t.Context(), 20); got > 8 || v.Reason == Allowed {
+			t.Errorf("enforced: %d of 20 are let through, %+v", got, v)
 		}
 	})
 }

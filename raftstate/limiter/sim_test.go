@@ -92,26 +92,26 @@ type event struct {
 
 type eventQueue []event
 
-func (req eventQueue) Len() int { return len(req) }
-func (req eventQueue) Less(i, j int) bool {
-	return req[i].at < req[j].at || req[i].at == req[j].at && req[i].order < req[j].order
+func (q eventQueue) Len() int { return len(q) }
+func (q eventQueue) Less(i, j int) bool {
+	return q[i].at < q[j].at || q[i].at == q[j].at && q[i].order < q[j].order
 }
-func (req eventQueue) Swap(i, j int) { req[i], req[j] = req[j], req[i] }
-func (req *eventQueue) Push(v any)   { *req = append(*req, v.(event)) }
-func (req *eventQueue) Pop() any {
-	old := *req
+func (q eventQueue) Swap(i, j int) { q[i], q[j] = q[j], q[i] }
+func (q *eventQueue) Push(v any)   { *q = append(*q, v.(event)) }
+func (q *eventQueue) Pop() any {
+	old := *q
 	v := old[len(old)-1]
 	old[len(old)-1] = event{}
-	*req = old[:len(old)-1]
+	*q = old[:len(old)-1]
 	return v
 }
 
-func newWorld(t testing.TB, seed uint64, nodes int, limitsOf map[string]Limits, f faults, b bug) *world {
+func newWorld(t testing.TB, seed uint64, nodes int, plans map[string]Limits, f faults, b bug) *world {
 	w := &world{rng: rand.New(rand.NewPCG(seed, 7)), faults: f, bug: b, hold: 40 * time.Millisecond, state: NewState(),
 		twin:  NewState(),
-		plans: make(map[string][]Limits, len(limitsOf)), accepted: map[string][]acceptance{}, requests: map[string][]*request{},
+		plans: make(map[string][]Limits, len(plans)), accepted: map[string][]acceptance{}, requests: map[string][]*request{},
 		refused: map[Reason]int{}, stored: map[string]int64{}, changes: map[string][]change{}, seen: map[string]int{}, lose: map[string]int{}}
-	for a, l := range limitsOf {
+	for a, l := range plans {
 		w.plans[a] = []Limits{l}
 	}
 	w.setWindow(simWindow)
