@@ -36,7 +36,7 @@ import (
 )
 
 //go:embed static
-var staticFiles embed.FS
+var static embed.FS
 
 const cspNone = "'none'"
 
@@ -76,7 +76,7 @@ func mustLoadAsset(files embed.FS, name string) asset {
 // each time whether a file has changed, so that a page never meets the files of
 // another version.
 func Handler() http.Handler {
-	names, err := fs.Glob(staticFiles, "static/*")
+	names, err := fs.Glob(static, "static/*")
 	if err != nil {
 		panic(err) // the pattern is a constant
 	}
@@ -86,7 +86,7 @@ func Handler() http.Handler {
 		router.Handler(http.MethodHead, path, f)
 	}
 	for _, name := range names {
-		f := mustLoadAsset(staticFiles, name)
+		f := mustLoadAsset(static, name)
 		if name == "static/mail.html" {
 			f.csp = emailPreviewCSP
 		}

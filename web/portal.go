@@ -41,7 +41,7 @@ func PortalHandler(settings func() PortalSettings) http.Handler {
 		}
 	}
 	for _, name := range sharedAssets {
-		p.assets["/portal/assets/"+name] = mustLoadAsset(staticFiles, name)
+		p.assets["/portal/assets/"+name] = mustLoadAsset(static, name)
 	}
 	return p
 }

@@ -87,7 +87,7 @@ func (c *fastConn) serveBufferedRequest() {
 	case !eligible, !fits, !complete && timeLeft <= 0:
 		c.handOffToNetHTTP()
 	case !complete:
-		c.socket.Rest(timeLeft)
+		c.socket.Park(timeLeft)
 	default:
 		c.httpConn.idle.markBusy()
 		// The next request may begin before this returns.
@@ -158,7 +158,7 @@ func (c *fastConn) waitForNextRequest() {
 	c.response.reset()
 	c.request.reset()
 	c.httpConn.idle.markIdle()
-	c.socket.Rest(c.server.limits.Load().IdleTimeout)
+	c.socket.Park(c.server.limits.Load().IdleTimeout)
 }
 
 func (c *fastConn) releaseReadBuffer() {

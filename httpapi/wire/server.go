@@ -254,7 +254,7 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 	}
 	fc.socket = socket
 	hc.idle.socket.Store(socket)
-	socket.Rest(limits.ReadTimeout)
+	socket.Park(limits.ReadTimeout)
 }
 
 // admitConn closes another connection if there are too many. If none can be closed, the new one is

@@ -17,7 +17,7 @@ type Conn struct{ net.Conn }
 func Open() (*Reactor, error)                             { return &Reactor{}, nil }
 func (*Reactor) Add(net.Conn, func(*Conn)) (*Conn, error) { return nil, errors.ErrUnsupported }
 func (*Reactor) Close() error                             { return nil }
-func (*Conn) Rest(time.Duration)                          {}
+func (*Conn) Park(time.Duration)                          {}
 func (*Conn) Expire() bool                                { return false }
 func (*Conn) Expired() bool                               { return false }
 func (*Conn) Detach() (net.Conn, error)                   { return nil, errors.ErrUnsupported }

@@ -380,9 +380,9 @@ func (c *Conn) Write(p []byte) (int, error) {
 	}
 }
 
-// Rest gives the connection back to the reactor until there is something to read, or limit has
+// Park gives the connection back to the reactor until there is something to read, or limit has
 // passed.
-func (c *Conn) Rest(timeout time.Duration) {
+func (c *Conn) Park(timeout time.Duration) {
 	c.expired = false
 	if c.peerClosed.Load() { // the end may have come with what was read, and there is no second event
 		c.state.Store(stateOwned)

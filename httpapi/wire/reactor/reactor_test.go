@@ -58,7 +58,7 @@ func (w *world) connect(ready func(*Conn), limit time.Duration) net.Conn {
 	if err != nil {
 		w.Fatal(err)
 	}
-	c.Rest(limit)
+	c.Park(limit)
 	if err := client.SetDeadline(time.Now().Add(time.Minute)); err != nil {
 		w.Fatal(err)
 	}
@@ -93,7 +93,7 @@ func echo(c *Conn) {
 		c.Close()
 		return
 	}
-	c.Rest(long)
+	c.Park(long)
 }
 
 func (w *world) exchange(client net.Conn, text string) {
@@ -149,7 +149,7 @@ func TestEndBehindTheLast(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.Rest(long)
+	c.Park(long)
 	if got, err := io.ReadAll(client); err != nil || string(got) != "hello" {
 		t.Errorf("got %q, %v; want what was sent, and an end", got, err)
 	}
@@ -192,7 +192,7 @@ func TestWhatComesMeanwhile(t *testing.T) {
 		}
 		close(entered)
 		<-leave
-		c.Rest(long)
+		c.Park(long)
 	}, long)
 	if _, err := io.WriteString(client, "one"); err != nil {
 		t.Fatal(err)
