@@ -9,11 +9,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/coreos/go-systemd/v22/daemon"
-
-	"forebay/sink/postgres"
-	"forebay/sink/retry"
 )
 
 // lifecycle has what ends an appliance: somebody asks it to stop, or a part fails. After a failure
@@ -48,61 +43,6 @@ const failureGrace = 3 * time.Second
 
 func newLifecycle() *lifecycle {
 	return &lifecycle{stopAsked: make(chan struct{}), handedOver: make(chan struct{}), fatal: make(chan error, 1)}
-}
-
-// Left says what a stop has left on this machine, and nowhere else. It is the answer to POST
-// /drain?wait=true.
-type Left struct {
-	Log      int  `json:"wal"`                 // accepted messages that are not in the store
-	Outcomes int  `json:"unrecorded_outcomes"` // sent, and not recorded: they are sent again
-	Embedded bool `json:"embedded"`            // the store is on this machine, too
-	Unsent   int  `json:"unsent"`              // messages there that still have to be sent
-	// CopiesOf is a silent node of whose messages only copies on this machine are left.
-	CopiesOf uint16 `json:"replicas_of,omitzero"`
-}
-
-// Left waits until a stop has handed over what it can, and returns what it could not.
-func (l *lifecycle) Left(ctx context.Context) (Left, error) {
-	select {
-	case <-l.handedOver:
-		return l.left, nil
-	case <-ctx.Done():
-		return Left{}, context.Cause(ctx)
-	}
-}
-
-// findLeft finds out what is only on this machine, after the drain and delivery have ended. Until
-// emptied, the store still gets messages of other nodes that this one has copies of.
-func (a *Appliance) findLeft(ctx context.Context, emptied time.Time) Left {
-	left := Left{Outcomes: a.delivery.UnrecordedCount(), Embedded: a.cfg.UsesEmbeddedStore()}
-	for _, n := range a.log.Stats().Backlog {
-		left.Log += n
-	}
-	if a.holder != nil {
-		left.CopiesOf = a.holder.DrainBeforeStop(ctx, emptied)
-	}
-	if left.Embedded {
-		counts, err := a.store.Backlog(ctx)
-		if err != nil {
-			a.logger.Warn("It is not known whether the embedded store still has messages to send.", "err", err)
-		}
-		for _, n := range counts {
-			left.Unsent += n.Ready + n.Deferred
-		}
-	}
-	if left.Log > 0 {
-		a.logger.Warn("The store did not take all messages. Keep the data directory: nobody else has them, "+
-			"and the next start with it hands them over.", "messages", left.Log, "data_dir", a.cfg.DataDir)
-	}
-	if database, ok := a.store.(*postgres.Store); ok && database.Health().Up && left == (Left{}) {
-		if err := database.ReleaseQueues(ctx); err != nil {
-			a.logger.Warn("The database was not told that this appliance has stopped. "+
-				"Others wait longer before they send what it still had to send.", "err", err)
-		}
-	}
-	a.lifecycle.left = left
-	close(a.lifecycle.handedOver)
-	return left
 }
 
 // die ends Run with an error, as a part has failed. It does not block.
@@ -225,79 +165,3 @@ func (p *phase) end(limit context.Context, cause error) {
 		}
 	}
 }
-
-// announce tells the service manager when the appliance is ready, and then feeds its watchdog. It
-// may take hours until a group has a leader, if most nodes are down.
-func (a *Appliance) announce(ctx context.Context) error {
-	for {
-		wait, cancel := context.WithTimeout(ctx, time.Minute)
-		err := a.group.WaitReady(wait)
-		late := wait.Err() != nil
-		cancel()
-		if err == nil {
-			break
-		}
-		if ctx.Err() != nil {
-			return nil
-		}
-		if !late {
-			return err
-		}
-		notify(extendTimeout(2 * time.Minute))
-	}
-	for !a.listeners.serving.Load() && !a.lifecycle.draining.Load() { // a new log first asks the database for its numbers
-		if retry.Wait(ctx, 10*time.Millisecond) != nil {
-			return nil
-		}
-	}
-	if a.lifecycle.draining.Load() {
-		return nil
-	}
-	a.logger.Info("ready", "version", a.options.Version, "node", a.cfg.NodeID, "api", a.Addr().String(), "data_dir", a.cfg.DataDir,
-		"waiting", a.log.QueuedCount(), "started_in", time.Since(a.started).Round(time.Millisecond).String())
-	notify(daemon.SdNotifyReady)
-	if a.options.Ready != nil {
-		if err := a.options.Ready(ctx); err != nil && ctx.Err() == nil {
-			return err
-		}
-	}
-	return a.feedWatchdog(ctx)
-}
-
-const feedsPerInterval = 3 // how often the watchdog is fed within its interval, so that one feed may fail
-
-// feedWatchdog tells the service manager that the appliance works, as long as the self-check
-// succeeds.
-func (a *Appliance) feedWatchdog(ctx context.Context) error {
-	interval, err := daemon.SdWatchdogEnabled(false)
-	if err != nil {
-		return fmt.Errorf("read the watchdog's interval: %w", err)
-	}
-	if interval == 0 {
-		return nil
-	}
-	tick := time.NewTicker(interval / feedsPerInterval)
-	defer tick.Stop()
-	for {
-		checking, cancel := context.WithTimeout(ctx, interval/2)
-		err := a.log.SelfCheck(checking)
-		cancel()
-		if err == nil {
-			notify(daemon.SdNotifyWatchdog)
-		} else if ctx.Err() == nil {
-			a.logger.Error("the self-check failed; if it goes on, the service manager ends the process", "err", err)
-		}
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return nil
-		}
-	}
-}
-
-// extendTimeout asks the service manager for more time to start or stop.
-func extendTimeout(t time.Duration) string {
-	return fmt.Sprintf("EXTEND_TIMEOUT_USEC=%d", t.Microseconds())
-}
-
-func notify(state string) { _, _ = daemon.SdNotify(false, state) }

@@ -1,12 +1,17 @@
 package appliance
 
 import (
+	"errors"
+	"fmt"
 	"net/http"
 	"slices"
 
 	"forebay/appliance/cluster"
 	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/raftstate"
+	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
 	"forebay/web"
 )
@@ -82,4 +87,22 @@ func (a *Appliance) ownOperations() []admin.Operation {
 			return nil, nil
 		},
 	}}
+}
+
+// refuse turns errors of the group into answers to operators.
+func refuse(err error) error {
+	member, _ := errors.AsType[*peernet.Error](err)
+	switch {
+	case member != nil &&
+		slices.Contains([]string{raftstate.CodeInvalidChange, raftstate.CodeNotMember, raftstate.CodeUnavailable}, member.Code):
+		return fmt.Errorf("%w: %w", problem.New(problem.Code(member.Code), member.Detail), err)
+	case errors.Is(err, raftstate.ErrUnknownOutcome):
+		return fmt.Errorf("%w: %w", problem.New(problem.UnknownOutcome,
+			"it is not known whether the change was made; look, and repeat it if it was not"), err)
+	case errors.Is(err, raftstate.ErrNotReady), errors.Is(err, raftstate.ErrClosed):
+		return fmt.Errorf("%w: %w", problem.New(problem.Unavailable,
+			"the group of nodes has no leader, or this node is not in touch with it; "+
+				"`forebay cluster status` shows who is away"), err)
+	}
+	return err
 }

@@ -1,8 +1,13 @@
 package appliancetest
 
 import (
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
+	"testing"
 	"time"
 )
 
@@ -38,4 +43,36 @@ func (w *MemoryWatch) End() int64 {
 	w.once.Do(func() { close(w.stop) })
 	w.done.Wait()
 	return w.peak.Load()
+}
+
+// Memory is what a process uses, in bytes.
+type Memory struct {
+	Anonymous int64 // its own: what no file backs
+	Resident  int64 // with the pages of mapped files that happen to be cached
+	Peak      int64 // highest Resident
+}
+
+// Memory reads the memory of the process.
+func (p *Process) Memory() Memory { return MemoryOf(p.tb, p.cmd.Process.Pid) }
+
+// MemoryOf reads the memory of any process.
+func MemoryOf(tb testing.TB, pid int) (m Memory) {
+	tb.Helper()
+	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	if err != nil {
+		tb.Fatal(err)
+	}
+	for line := range strings.Lines(string(data)) {
+		name, value, _ := strings.Cut(line, ":")
+		kib, _ := strconv.ParseInt(strings.TrimSpace(strings.TrimSuffix(strings.TrimSpace(value), "kB")), 10, 64)
+		switch name {
+		case "RssAnon":
+			m.Anonymous = kib << 10
+		case "VmRSS":
+			m.Resident = kib << 10
+		case "VmHWM":
+			m.Peak = kib << 10
+		}
+	}
+	return m
 }

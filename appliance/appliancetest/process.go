@@ -11,7 +11,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -341,37 +340,5 @@ func (p *Process) Exiting() bool {
 	})
 }
 
-// Memory is what a process uses, in bytes.
-type Memory struct {
-	Anonymous int64 // its own: what no file backs
-	Resident  int64 // with the pages of mapped files that happen to be cached
-	Peak      int64 // highest Resident
-}
-
-// Memory reads the memory of the process.
-func (p *Process) Memory() Memory { return MemoryOf(p.tb, p.cmd.Process.Pid) }
-
 // PID is the number of the process.
 func (p *Process) PID() int { return p.cmd.Process.Pid }
-
-// MemoryOf reads the memory of any process.
-func MemoryOf(tb testing.TB, pid int) (m Memory) {
-	tb.Helper()
-	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-	if err != nil {
-		tb.Fatal(err)
-	}
-	for line := range strings.Lines(string(data)) {
-		name, value, _ := strings.Cut(line, ":")
-		kib, _ := strconv.ParseInt(strings.TrimSpace(strings.TrimSuffix(strings.TrimSpace(value), "kB")), 10, 64)
-		switch name {
-		case "RssAnon":
-			m.Anonymous = kib << 10
-		case "VmRSS":
-			m.Resident = kib << 10
-		case "VmHWM":
-			m.Peak = kib << 10
-		}
-	}
-	return m
-}

@@ -109,8 +109,6 @@ func chooseCommand(cmd *cobra.Command, args []string) error {
 	return usagef("%s: unknown command %q; choose from %s", cmd.CommandPath(), args[0], strings.Join(names, ", "))
 }
 
-const devDir = "data" // of `forebay serve --dev`
-
 // config loads the configuration without its secrets, which the caller may not be allowed to read.
 // If no file was named and the usual one does not exist, it returns the configuration of `forebay
 // serve --dev`.

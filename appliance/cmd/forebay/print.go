@@ -334,3 +334,5 @@ func addHelp(cmd *cobra.Command, flags map[string]string) {
 		addHelp(c, flags)
 	}
 }
+
+func verbatim(text string) view { return func(w io.Writer, _ any) { _, _ = io.WriteString(w, text) } }

@@ -6,7 +6,6 @@ import (
 	"context"
 	"crypto/tls"
 	"encoding/pem"
-	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -21,13 +20,8 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/spf13/cobra"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/loadtest"
-	"forebay/appliance/tracking"
-	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
-	"forebay/wal/message"
 )
 
 type sender struct{ url, keyFile string }
@@ -201,140 +195,4 @@ func post(
 		return nil, fmt.Errorf("refused for now, try again in %s s: %w", after, refused)
 	}
 	return nil, refused
-}
-
-type benchFlags struct {
-	sender
-	accounts int
-	tier     string
-	load     loadtest.Config
-}
-
-func benchCommand(a *app) *cobra.Command {
-	var b benchFlags
-	cmd := command("bench", func(cmd *cobra.Command, _ []string) error {
-		if b.load.Count > 0 && !cmd.Flags().Changed("duration") {
-			b.load.Duration = 0
-		}
-		if b.accounts < 0 || b.accounts > 10_000 {
-			return usagef("--accounts %d is out of range; write 1 to 10000", b.accounts)
-		}
-		return bench(cmd.Context(), a, &b)
-	})
-	b.flags(cmd)
-	flags := cmd.Flags()
-	flags.IntVar(&b.accounts, "accounts", 0, "")
-	flags.StringVar(&b.tier, "plan", "", "")
-	b.load.Rate = 1000
-	flags.Func("rate", "", func(text string) (err error) {
-		b.load.Rate, err = strconv.ParseFloat(text, 64)
-		if text == "max" {
-			b.load.Rate, err = 0, nil
-		} else if err != nil || b.load.Rate <= 0 {
-			err = errors.New("not a rate; write messages a second, or max")
-		}
-		return err
-	})
-	flags.IntVarP(&b.load.Connections, "connections", "c", 64, "")
-	flags.DurationVarP(&b.load.Duration, "duration", "d", 10*time.Second, "")
-	flags.Uint64VarP(&b.load.Count, "count", "n", 0, "")
-	flags.DurationVar(&b.load.Timeout, "timeout", 10*time.Second, "")
-	flags.StringVar(&b.load.Channel, "channel", "archive", "")
-	flags.StringVar(&b.load.To, "to", "", "")
-	flags.Func("priority", "", func(text string) error {
-		p, ok := message.ParsePriority(text)
-		if !ok {
-			return errors.New("there is no such priority; write critical, high, normal or low")
-		}
-		b.load.Priorities = append(b.load.Priorities, p)
-		return nil
-	})
-	flags.IntSliceVar(&b.load.BodySizes, "size", nil, "")
-	return cmd
-}
-
-func bench(ctx context.Context, a *app, b *benchFlags) (err error) {
-	if b.load.URL, b.load.TLS, err = b.api(a); err != nil {
-		return err
-	}
-	if b.accounts > 0 {
-		c, clientErr := a.client()
-		if clientErr != nil {
-			return clientErr
-		}
-		defer c.Close()
-		defer func() { err = errors.Join(err, deleteBenchAccounts(c, b.accounts)) }()
-		if b.load.APIKeys, err = createBenchAccounts(ctx, c, b); err != nil {
-			return err
-		}
-	} else if b.keyFile == "" && a.env("FOREBAY_KEY") == "" {
-		return usagef("no API key: add --accounts 1 to create an account for the run, or --key-file FILE, or set FOREBAY_KEY")
-	} else if b.load.APIKeys, err = b.keys(a); err != nil {
-		return err
-	}
-	if err := b.load.Validate(); err != nil {
-		return usageError{err}
-	}
-	if isTerminal(a.stderr) {
-		before := uint64(0)
-		b.load.Progress = func(sent, ok uint64) {
-			fmt.Fprintf(a.stderr, "\r\x1b[K%d sent, %d accepted, %d/s", sent, ok, ok-before)
-			before = ok
-		}
-	}
-	result, err := loadtest.Run(ctx, b.load)
-	if b.load.Progress != nil {
-		fmt.Fprint(a.stderr, "\r\x1b[K") // the result takes its place
-	}
-	if err != nil {
-		return err
-	}
-	if err := a.print(result, facts); err != nil {
-		return err
-	}
-	if result.OK == 0 {
-		return errors.New("no message was accepted; the table above says why")
-	}
-	return nil
-}
-
-func benchAccount(i int) string { return fmt.Sprintf("bench-%d-%d", os.Getpid(), i) }
-
-// createBenchAccounts prefers the plan for development: others would refuse most of the load.
-func createBenchAccounts(
-	ctx context.Context, c *admin.Client, b *benchFlags,
-) (keys []string, err error) {
-	tier := cmp.Or(b.tier, "development")
-	for i := range b.accounts {
-		account := cluster.CreateAccountRequest{ID: benchAccount(i), Plan: tier, Name: "forebay bench"}
-		_, err := admin.Call[any](ctx, c, requestOf("account create"), account)
-		if b.tier == "" && problem.Is(err, problem.UnknownTier) {
-			tier, account.Plan = "enterprise", "enterprise"
-			_, err = admin.Call[any](ctx, c, requestOf("account create"), account)
-		}
-		if err != nil {
-			return nil, fmt.Errorf("create account %s: %w", account.ID, err)
-		}
-		request := requestOf("key create", account.ID)
-		key, err := admin.Call[cluster.CreateKeyResponse](ctx, c, request, cluster.CreateKeyRequest{Label: "bench"})
-		if err != nil {
-			return nil, fmt.Errorf("create key of account %s: %w", account.ID, err)
-		}
-		keys = append(keys, key.Secret)
-	}
-	return keys, nil
-}
-
-// deleteBenchAccounts runs after an interrupt, too, so it has a context of its own.
-func deleteBenchAccounts(c *admin.Client, accounts int) (failed error) {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	for i := range accounts {
-		request := requestOf("account delete", benchAccount(i))
-		_, err := admin.Call[any](ctx, c, request+"?waiting="+tracking.WaitingCancel, nil)
-		if err != nil && !problem.Is(err, problem.NotFound) {
-			failed = fmt.Errorf("delete account %s: %w", benchAccount(i), err)
-		}
-	}
-	return failed
 }
