@@ -57,10 +57,10 @@ func (a *Appliance) steps(process func(config.Config) error) []reload.Step {
 		{Name: "parts that take all that is valid", Apply: func(c config.Config) error {
 			a.log.Configure(c.Buffer.Limits)
 			a.drain.Configure(c.Buffer.Settings)
-			a.delivery.Apply(c)
+			a.delivery.ApplyConfig(c)
 			a.api.Configure(c.HTTP.Limits) // after delivery, for the channels that are on now
 			a.limits.Configure(c.RateLimiting)
-			a.tracker.Configure(c.Database.MaxPoolSize)
+			a.tracker.SetStoreConnections(c.Database.MaxPoolSize)
 			return nil
 		}},
 		{Name: "process", Apply: process},
@@ -80,7 +80,7 @@ func Check(c config.Config, s config.Sources) error {
 		}
 	}
 	for _, sender := range c.AllProviders() {
-		key, err := delivery.TrySender(sender)
+		key, err := delivery.ValidateProvider(sender)
 		refuse(key, true, err)
 	}
 	if c.Database.URL.Reveal() != "" {

@@ -22,7 +22,9 @@ import (
 func (a *Appliance) AdminConfig() admin.Config { return a.adminConfig() }
 
 // GiveUp gives up on reports of messages that were sent before t.
-func (a *Appliance) GiveUp(ctx context.Context, t time.Time) int { return a.delivery.GiveUp(ctx, t) }
+func (a *Appliance) GiveUp(ctx context.Context, t time.Time) int {
+	return a.delivery.FinalizeUnreported(ctx, t)
+}
 
 // KeepHealth tells the group how an endpoint is doing, as if that had been seen.
 func (a *Appliance) KeepHealth(ctx context.Context, id string, h endpoint.Health) error {
@@ -54,7 +56,7 @@ func (a *Appliance) InForce(key string) (text string, ok bool) {
 	f.add("memory.elevated", thresholds.Elevated)
 	f.add("memory.high", thresholds.High)
 	f.add("memory.critical", thresholds.Critical)
-	f.add("channels.capture", a.delivery.InUse.Load().From.Catch)
+	f.add("channels.capture", a.delivery.ActiveChannels.Load().Config.Catch)
 	f.add("channels.email_headers", api.ExtraEmailHeaders)
 	f.add("channels.bounces.ses_topic", c.Channels.Bounces.SESTopic)
 	f.add("http.public_url", c.HTTP.PublicURL)
@@ -153,7 +155,7 @@ func (a *Appliance) limitFigures(f figures) {
 }
 
 func (a *Appliance) deliveryFigures(f figures) {
-	d, hooks := a.delivery.Settings(), a.delivery.InUse.Load().From.Webhook
+	d, hooks := a.delivery.Settings(), a.delivery.ActiveChannels.Load().Config.Webhook
 	f.add("delivery.max_attempts", d.MaxAttempts)
 	f.add("delivery.base_delay", d.BaseDelay)
 	f.add("delivery.max_delay", d.MaxDelay)
@@ -167,7 +169,7 @@ func (a *Appliance) deliveryFigures(f figures) {
 	f.add("channels.webhook.deny_cidrs", hooks.DenyCIDRs)
 	f.add("channels.webhook.allow_http", hooks.AllowHTTP)
 	f.add("channels.webhook.allow_legacy_tls", hooks.LegacyTLSHosts)
-	f.add("channels.proxy_url", a.delivery.InUse.Load().From.ProxyURL.Reveal())
+	f.add("channels.proxy_url", a.delivery.ActiveChannels.Load().Config.ProxyURL.Reveal())
 	if c, on := d.Channels["whatsapp"]; on {
 		f.add("channels.whatsapp.messages_per_second", c.MaxPerSecond)
 		f.add("channels.whatsapp.unknown_outcome", c.UnknownOutcome)

@@ -48,7 +48,7 @@ func (a *Appliance) shared() cluster.Admin {
 		Raft:          a.group,
 		CurrentConfig: a.current,
 		Status:        func() roster.Status { return a.watch.Status().Raft },
-		CheckChanges:  a.delivery.CheckAccount,
+		CheckChanges:  a.delivery.ValidateAccountChanges,
 	}
 }
 

@@ -105,9 +105,9 @@ type MessageService interface {
 	// that are new on it. If the list would have more than most entries, it stays as it is, and the
 	// error is ErrSuppressionListFull. 0 means any number.
 	UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error
-	// Suppressions returns up to limit entries of an account's list, in the order of their
+	// ListSuppressions returns up to limit entries of an account's list, in the order of their
 	// addresses, beginning with from.
-	Suppressions(
+	ListSuppressions(
 		ctx context.Context, account, from string, limit int,
 	) ([]message.Suppression, error)
 }

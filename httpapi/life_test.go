@@ -85,7 +85,7 @@ func (l *memoryLife) UpdateSuppressions(_ context.Context, list []message.Suppre
 	return nil
 }
 
-func (l *memoryLife) Suppressions(_ context.Context, account, from string, limit int) (list []message.Suppression, err error) {
+func (l *memoryLife) ListSuppressions(_ context.Context, account, from string, limit int) (list []message.Suppression, err error) {
 	for _, s := range l.listed {
 		if s.Account == account && s.Address >= from && len(list) < limit {
 			list = append(list, s)

@@ -41,7 +41,7 @@ func (a *API) listSuppressions(req *apiRequest) error {
 		q.Limit = suppressionBatchSize
 	}
 	for cursor, hasMore := values.Get("cursor"), true; hasMore; {
-		list, err := a.cfg.Messages.Suppressions(req.r.Context(), req.principal.Account, cursor, q.Limit+1)
+		list, err := a.cfg.Messages.ListSuppressions(req.r.Context(), req.principal.Account, cursor, q.Limit+1)
 		if err != nil {
 			return fmt.Errorf("read suppression list: %w", err)
 		}

@@ -211,7 +211,7 @@ func createsOnce(t *testing.T, c *appliancetest.Cluster, token string) {
 // that waited is sent, and still each node proves that it has lost nothing. Others keep theirs.
 func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*appliancetest.Node) {
 	t.Helper()
-	ann, bob := tracking.Person{To: hooks.URL + "/ann"}, tracking.Person{To: hooks.URL + "/bob"}
+	ann, bob := tracking.DataSubject{To: hooks.URL + "/ann"}, tracking.DataSubject{To: hooks.URL + "/bob"}
 	hooks.Fail("/ann", 1<<30)
 	var ids []string
 	for i, n := range nodes {
@@ -225,7 +225,7 @@ func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*app
 	}
 	nodes[0].Post(map[string]any{"channel": "webhook", "to": bob.To, "body": "an answer to Ann's", "client_ref": ids[0]})
 	operator := nodes[0].Admin
-	copyOf := func(of tracking.Person) string {
+	copyOf := func(of tracking.DataSubject) string {
 		t.Helper()
 		var text strings.Builder
 		_, err := operator.Stream(t.Context(), "POST /exports", of, &text)
@@ -239,7 +239,7 @@ func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*app
 		}
 	}
 	nodes[0].BackUp(filepath.Join(t.TempDir(), "backup"))
-	answer, err := admin.Call[tracking.Erasure](t.Context(), operator.Client, "POST /erasures", ann)
+	answer, err := admin.Call[tracking.ErasureResponse](t.Context(), operator.Client, "POST /erasures", ann)
 	if err != nil || answer.Erased != len(ids) || len(answer.Backups) != 1 {
 		t.Errorf("erase: %+v, %v; want %d messages, and one backup that has them", answer, err, len(ids))
 	}
@@ -323,8 +323,8 @@ func TestPlatform(t *testing.T) {
 			{admin.RoleBilling, "PATCH /accounts/user-7", map[string]string{"plan": "enterprise"}, `"plan":"enterprise"`},
 			{admin.RoleBilling, "GET /messages?account=user-7", nil, "this token "},
 			{admin.RoleViewer, "GET /messages?account=user-7", nil, `"to":"user-7@example.org"`},
-			{admin.RoleViewer, "POST /erasures", tracking.Person{Account: "user-7"}, "this token "},
-			{admin.RoleAdmin, "POST /erasures", tracking.Person{Account: "user-7"}, `"erased":1,`},
+			{admin.RoleViewer, "POST /erasures", tracking.DataSubject{Account: "user-7"}, "this token "},
+			{admin.RoleAdmin, "POST /erasures", tracking.DataSubject{Account: "user-7"}, `"erased":1,`},
 			{admin.RoleViewer, "GET /messages?account=user-7", nil, `"data":[]`},
 			{admin.RoleViewer, "GET /messages?account=user-8", nil, `"to":"user-8@example.org"`},
 			{admin.RoleViewer, "GET /verify", nil, `"missing":0`},
@@ -409,7 +409,7 @@ func erasesCopies(t *testing.T, n *appliancetest.Node) {
 			t.Errorf("put %s on the list: %d %s", address, status, text)
 		}
 	}
-	answer, err := admin.Call[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures", tracking.Person{To: "eve@example.org"})
+	answer, err := admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client, "POST /erasures", tracking.DataSubject{To: "eve@example.org"})
 	if err != nil || answer.Erased != len(erased) {
 		t.Errorf("erase: %+v, %v, want %d messages", answer, err, len(erased))
 	}

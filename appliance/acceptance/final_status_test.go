@@ -67,9 +67,9 @@ func TestLifeOfMessages(t *testing.T) {
 		must(t, "read an id", err)
 		failed := []message.ID{batch[0].ID, batch[1].ID, batch[2].ID, batch[3].ID, unknown}
 		for i, dry := range []bool{true, false, false} {
-			a, err := n.Admin.Requeue(context.Background(), tracking.RequeueOrder{IDs: failed, DryRun: dry})
+			a, err := n.Admin.Requeue(context.Background(), tracking.ResendRequest{IDs: failed, DryRun: dry})
 			must(t, "requeue", err)
-			if a.Matched != 4 || len(a.Refused) != 1 || a.Requeued != []int{0, 4, 0}[i] || a.Repeated != []int{0, 0, 4}[i] {
+			if a.Matched != 4 || len(a.Rejected) != 1 || a.Resent != []int{0, 4, 0}[i] || a.AlreadyResent != []int{0, 0, 4}[i] {
 				t.Errorf("requeue, dry run %v: %+v", dry, a)
 			}
 		}

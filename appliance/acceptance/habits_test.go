@@ -78,8 +78,8 @@ func TestRecipientsWithNames(t *testing.T) {
 		n.AwaitStatus(n.Post(order), "suppressed") // for its copy
 
 		n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "to": ann, "body": "note"}), "stored")
-		erased, err := admin.Call[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures",
-			tracking.Person{To: ann})
+		erased, err := admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client, "POST /erasures",
+			tracking.DataSubject{To: ann})
 		if err != nil || erased.Erased != 3 {
 			t.Errorf("erased %+v, %v; want two mails and a note", erased, err)
 		}

@@ -63,8 +63,8 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	_, err = admin.Call[any](t.Context(), c.Client, "PATCH /endpoints/"+list[0].ID, change)
 	must(t, "change an endpoint", err)
 	for request, body := range map[string]any{"DELETE /accounts/acme/suppressions/hush@example.org": nil,
-		"POST /exports": tracking.Person{To: "hush@example.org"}, "POST /erasures": tracking.Person{To: "hush@example.org"},
-		"POST /providers/email/test": delivery.TestSender{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
+		"POST /exports": tracking.DataSubject{To: "hush@example.org"}, "POST /erasures": tracking.DataSubject{To: "hush@example.org"},
+		"POST /providers/email/test": delivery.TestProviderRequest{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
 		"GET /hush": nil, "POST /hush/hush": nil} {
 		_, err = admin.Call[any](t.Context(), c.Client, request, body)
 		t.Logf("%s: %v", request, err) // some must fail, and are logged as well

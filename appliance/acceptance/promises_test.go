@@ -152,7 +152,7 @@ func TestProperty20_EveryCountIsTheSame(t *testing.T) {
 			appliancetest.AwaitDrained(t, n.Admin)
 			for range rapid.IntRange(1, 3).Draw(rt, "requeued") {
 				id := rapid.SampledFrom(failed).Draw(rt, "which") // perhaps once more, which accepts nothing
-				_, err := n.Admin.Requeue(t.Context(), tracking.RequeueOrder{IDs: []message.ID{parseID(rt, id)}})
+				_, err := n.Admin.Requeue(t.Context(), tracking.ResendRequest{IDs: []message.ID{parseID(rt, id)}})
 				must(t, "requeue", err)
 			}
 			appliancetest.AwaitDrained(t, n.Admin)

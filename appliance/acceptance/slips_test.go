@@ -138,7 +138,7 @@ func TestErasingFindsARequeuedCallback(t *testing.T) {
 			_, err := operator.CancelMessage(ctx, first.String())
 			return err == nil
 		})
-		_, err := operator.Requeue(ctx, tracking.RequeueOrder{IDs: []message.ID{first}})
+		_, err := operator.Requeue(ctx, tracking.ResendRequest{IDs: []message.ID{first}})
 		must(t, "requeue it", err)
 		callbacks := awaitCallbacks(2)
 		naming := func() (n int) {
@@ -150,7 +150,7 @@ func TestErasingFindsARequeuedCallback(t *testing.T) {
 			return n
 		}
 		before := naming()
-		_, err = admin.Call[any](ctx, operator.Client, "POST /erasures", tracking.Person{To: ann})
+		_, err = admin.Call[any](ctx, operator.Client, "POST /erasures", tracking.DataSubject{To: ann})
 		must(t, "erase", err)
 		if after := naming(); before != 2 || after != 0 {
 			t.Errorf("%d callbacks have the address, and %d after erasing; want 2 and 0", before, after)
@@ -167,9 +167,9 @@ func TestErasingWhileANodeIsAway(t *testing.T) {
 		id := n.Post(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b",
 			"send_at": time.Now().Add(time.Hour).Format(time.RFC3339)})
 		n.AwaitStatus(id, "scheduled")
-		erase := func() (tracking.Erasure, error) {
-			ann := tracking.Person{To: "http://127.0.0.1:1/"}
-			return admin.Call[tracking.Erasure](t.Context(), n.Admin.Client, "POST /erasures", ann)
+		erase := func() (tracking.ErasureResponse, error) {
+			ann := tracking.DataSubject{To: "http://127.0.0.1:1/"}
+			return admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client, "POST /erasures", ann)
 		}
 		c.Stop(3)
 		if done, err := erase(); err == nil {

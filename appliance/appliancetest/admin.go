@@ -70,8 +70,8 @@ func (c Admin) PatchAccount(
 	return ask[account.Account](ctx, c, "PATCH", at("/accounts", id), body)
 }
 
-func (c Admin) CancelAccount(ctx context.Context, id string) (tracking.CanceledAccount, error) {
-	return push[tracking.CanceledAccount](ctx, c, at("/accounts", id, "cancel"), nil)
+func (c Admin) CancelAccount(ctx context.Context, id string) (tracking.CancelAccountResponse, error) {
+	return push[tracking.CancelAccountResponse](ctx, c, at("/accounts", id, "cancel"), nil)
 }
 
 func (c Admin) DeleteAccount(ctx context.Context, id, waiting string) error {
@@ -154,8 +154,8 @@ func (c Admin) CancelMessage(ctx context.Context, id string) (jsontext.Value, er
 	return push[jsontext.Value](ctx, c, at("/messages", id, "cancel"), nil)
 }
 
-func (c Admin) Requeue(ctx context.Context, order tracking.RequeueOrder) (tracking.RequeueAnswer, error) {
-	return push[tracking.RequeueAnswer](ctx, c, "/messages/resend", order)
+func (c Admin) Requeue(ctx context.Context, order tracking.ResendRequest) (tracking.ResendResponse, error) {
+	return push[tracking.ResendResponse](ctx, c, "/messages/resend", order)
 }
 
 func (c Admin) ReleaseMessages(ctx context.Context) error {
@@ -261,10 +261,10 @@ func timeText(t time.Time) string {
 	return t.UTC().Format(time.RFC3339Nano)
 }
 
-func (c Admin) Senders(ctx context.Context) ([]delivery.Sender, error) {
-	return all[delivery.Sender](ctx, c, "/providers")
+func (c Admin) Senders(ctx context.Context) ([]delivery.ProviderStatus, error) {
+	return all[delivery.ProviderStatus](ctx, c, "/providers")
 }
 
-func (c Admin) TestSender(ctx context.Context, name, to string) (delivery.TestedSender, error) {
-	return push[delivery.TestedSender](ctx, c, at("/providers", name, "test"), delivery.TestSender{To: to})
+func (c Admin) TestSender(ctx context.Context, name, to string) (delivery.TestProviderResponse, error) {
+	return push[delivery.TestProviderResponse](ctx, c, at("/providers", name, "test"), delivery.TestProviderRequest{To: to})
 }

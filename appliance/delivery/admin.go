@@ -15,11 +15,11 @@ import (
 )
 
 // Operations returns what operators can do with endpoints, senders and breakers.
-func (d *Delivery) Operations() []admin.Operation {
-	return slices.Concat(d.ofEndpoints(), d.ofReceivers(), d.ofSenders(), d.ofBreakers())
+func (d *Service) Operations() []admin.Operation {
+	return slices.Concat(d.endpointOperations(), d.receiverOperations(), d.providerOperations(), d.breakerOperations())
 }
 
-func (d *Delivery) ofEndpoints() []admin.Operation {
+func (d *Service) endpointOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /endpoints", Summary: "list endpoints",
 		MinRole: admin.RoleViewer,
@@ -29,42 +29,42 @@ func (d *Delivery) ofEndpoints() []admin.Operation {
 		Route: "PATCH /endpoints/:endpoint", Summary: "change endpoint :endpoint",
 		MinRole: admin.RoleAdmin,
 		Command: "endpoint set ID",
-		Handle:  admin.WithBody(d.changeEndpoint),
+		Handle:  admin.WithBody(d.updateEndpoint),
 	}, {
 		Route: "POST /endpoints/:endpoint/enable", Summary: "enable endpoint :endpoint",
 		MinRole: admin.RoleOperator,
 		Command: "endpoint enable ID",
-		Handle:  func(x *admin.Request) (any, error) { return d.switchEndpoint(x, false) },
+		Handle:  func(req *admin.Request) (any, error) { return d.setEndpointDisabled(req, false) },
 	}, {
 		Route: "POST /endpoints/:endpoint/disable", Summary: "disable endpoint :endpoint",
 		MinRole: admin.RoleOperator,
 		Command: "endpoint disable ID",
-		Handle:  func(x *admin.Request) (any, error) { return d.switchEndpoint(x, true) },
+		Handle:  func(req *admin.Request) (any, error) { return d.setEndpointDisabled(req, true) },
 	}}
 }
 
-func (d *Delivery) ofSenders() []admin.Operation {
+func (d *Service) providerOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /providers", Summary: "list the providers",
 		MinRole: admin.RoleViewer,
 		Command: "provider list",
-		Handle:  func(*admin.Request) (any, error) { return admin.NewList(d.Senders(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewList(d.Providers(), nil) },
 	}, {
 		Route: "GET /providers/:provider", Summary: "look at provider :provider",
 		MinRole: admin.RoleViewer,
 		Command: "provider show NAME",
-		Handle:  func(x *admin.Request) (any, error) { return d.Sender(x.Param("provider")) },
+		Handle:  func(req *admin.Request) (any, error) { return d.Provider(req.Param("provider")) },
 	}, {
 		Route: "POST /providers/:provider/test", Summary: "send a test message by provider :provider",
 		MinRole: admin.RoleOperator,
 		Command: "provider test NAME",
-		Handle: admin.WithBody(func(x *admin.Request, body TestSender) (any, error) {
-			return d.TestSender(x.Context(), x.Param("provider"), body.To)
+		Handle: admin.WithBody(func(req *admin.Request, body TestProviderRequest) (any, error) {
+			return d.TestProvider(req.Context(), req.Param("provider"), body.To)
 		}),
 	}}
 }
 
-func (d *Delivery) ofBreakers() []admin.Operation {
+func (d *Service) breakerOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /breakers", Summary: "list the breakers",
 		MinRole: admin.RoleViewer,
@@ -74,107 +74,107 @@ func (d *Delivery) ofBreakers() []admin.Operation {
 		Route: "POST /breakers/:breaker/open", Summary: "hold breaker :breaker open",
 		MinRole: admin.RoleOperator,
 		Command: "breaker open NAME",
-		Handle:  func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.ForcedOpen) },
+		Handle:  func(req *admin.Request) (any, error) { return d.forceBreaker(req, breaker.ForcedOpen) },
 	}, {
 		Route: "POST /breakers/:breaker/close", Summary: "hold breaker :breaker closed",
 		MinRole: admin.RoleOperator,
 		Command: "breaker close NAME",
-		Handle:  func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.ForcedClosed) },
+		Handle:  func(req *admin.Request) (any, error) { return d.forceBreaker(req, breaker.ForcedClosed) },
 	}, {
 		Route: "POST /breakers/:breaker/auto", Summary: "let breaker :breaker go by its own rules",
 		MinRole: admin.RoleOperator,
 		Command: "breaker auto NAME",
-		Handle:  func(x *admin.Request) (any, error) { return d.forceBreaker(x, breaker.Auto) },
+		Handle:  func(req *admin.Request) (any, error) { return d.forceBreaker(req, breaker.Auto) },
 	}}
 }
 
 // listEndpoints lists those of an account or, without one, those of all accounts that fail or are
 // switched off, the worst first.
-func (d *Delivery) listEndpoints(x *admin.Request) (any, error) {
-	id, err := x.ResolveOptionalAccount(x.Query("account"))
+func (d *Service) listEndpoints(req *admin.Request) (any, error) {
+	id, err := req.ResolveOptionalAccount(req.Query("account"))
 	if err != nil {
 		return nil, err
 	}
 	var list []httpapi.EndpointView
 	if id != "" {
 		for _, e := range d.Endpoints().ForAccount(id) {
-			list = append(list, forOperators(e))
+			list = append(list, operatorEndpointView(e))
 		}
-		_, err := d.cfg.Group.Access.Account(id)
+		_, err := d.cfg.Cluster.Access.Account(id)
 		return admin.NewList(list, err)
 	}
-	_, sick := d.Endpoints().Count()
-	for _, e := range sick {
-		v := forOperators(e)
+	_, unhealthy := d.Endpoints().Count()
+	for _, e := range unhealthy {
+		v := operatorEndpointView(e)
 		v.URL = ""
 		list = append(list, v)
 	}
-	slices.SortFunc(list, func(x, y httpapi.EndpointView) int {
+	slices.SortFunc(list, func(req, y httpapi.EndpointView) int {
 		return cmp.Or(
-			cmp.Compare(x.State, y.State), // the states' names happen to be in this order
-			x.FailingSince.Compare(y.FailingSince.Time),
-			cmp.Compare(x.ID, y.ID),
+			cmp.Compare(req.State, y.State), // the states' names happen to be in this order
+			req.FailingSince.Compare(y.FailingSince.Time),
+			cmp.Compare(req.ID, y.ID),
 		)
 	})
 	return admin.NewList(list, nil)
 }
 
-func forOperators(e *endpoint.Endpoint) httpapi.EndpointView {
+func operatorEndpointView(e *endpoint.Endpoint) httpapi.EndpointView {
 	v := httpapi.NewEndpointView(e)
 	v.Account = message.AccountID(e.Account).Name().String()
 	return v
 }
 
-func (d *Delivery) changeEndpoint(x *admin.Request, body httpapi.PatchEndpointRequest) (any, error) {
-	e, err := d.Endpoints().Update(x.Context(), body.ToCommand(x.Param("endpoint"), ""))
+func (d *Service) updateEndpoint(req *admin.Request, body httpapi.PatchEndpointRequest) (any, error) {
+	e, err := d.Endpoints().Update(req.Context(), body.ToCommand(req.Param("endpoint"), ""))
 	if err != nil {
 		return nil, err
 	}
-	return forOperators(e), nil
+	return operatorEndpointView(e), nil
 }
 
-// switchEndpoint switches an endpoint on or off. Its account can't undo that it is off.
-func (d *Delivery) switchEndpoint(x *admin.Request, off bool) (any, error) {
-	e, err := d.Endpoints().SetDisabled(x.Context(), endpoint.SetDisabled{ID: x.Param("endpoint"), Disabled: off})
+// setEndpointDisabled switches an endpoint on or off. Its account can't undo that it is off.
+func (d *Service) setEndpointDisabled(req *admin.Request, disabled bool) (any, error) {
+	e, err := d.Endpoints().SetDisabled(req.Context(), endpoint.SetDisabled{ID: req.Param("endpoint"), Disabled: disabled})
 	if err != nil {
 		return nil, err
 	}
-	return forOperators(e), nil
+	return operatorEndpointView(e), nil
 }
 
-// callbackAddress returns the address of an account's callbacks as it is kept, or refuses it by the
+// normalizeCallbackURL returns the address of an account's callbacks as it is kept, or refuses it by the
 // rules for messages.
-func (d *Delivery) callbackAddress(address string) (string, error) {
-	address = message.TrimAddress(address)
-	if address == "" {
+func (d *Service) normalizeCallbackURL(rawURL string) (string, error) {
+	rawURL = message.TrimAddress(rawURL)
+	if rawURL == "" {
 		return "", nil
 	}
-	allowHTTP := d.cfg.Current().Channels.Webhook.AllowHTTP
-	if _, rule := message.ParseWebhookURL(address, allowHTTP); rule != "" {
-		if _, other := message.ParseWebhookURL(address, true); other == "" {
-			rule += ", as channels.webhook.allow_http is off"
+	allowHTTP := d.cfg.CurrentConfig().Channels.Webhook.AllowHTTP
+	if _, violation := message.ParseWebhookURL(rawURL, allowHTTP); violation != "" {
+		if _, violationWithHTTP := message.ParseWebhookURL(rawURL, true); violationWithHTTP == "" {
+			violation += ", as channels.webhook.allow_http is off"
 		}
-		return "", problem.New(problem.Invalid, "the account is not valid: callback_url "+rule,
-			problem.FieldError{Pointer: "#/callback_url", Detail: rule})
+		return "", problem.New(problem.Invalid, "the account is not valid: callback_url "+violation,
+			problem.FieldError{Pointer: "#/callback_url", Detail: violation})
 	}
-	return address, nil
+	return rawURL, nil
 }
 
-// CheckAccount checks the changes to an account that depend on this node's configuration. It cleans
+// ValidateAccountChanges checks the changes to an account that depend on this node's configuration. It cleans
 // the address for callbacks.
-func (d *Delivery) CheckAccount(c *account.Changes) error {
+func (d *Service) ValidateAccountChanges(c *account.Changes) error {
 	if c.CallbackURL != nil {
-		address, err := d.callbackAddress(*c.CallbackURL)
+		callbackURL, err := d.normalizeCallbackURL(*c.CallbackURL)
 		if err != nil {
 			return err
 		}
-		c.CallbackURL = &address
+		c.CallbackURL = &callbackURL
 	}
 	if c.Providers == nil {
 		return nil
 	}
 	for name := range strings.SplitSeq(*c.Providers, ",") {
-		if _, err := d.Sender(name); name != "" && err != nil {
+		if _, err := d.Provider(name); name != "" && err != nil {
 			return err
 		}
 	}

@@ -48,12 +48,12 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		d := &Delivery{cfg: Config{Group: group, Current: func() config.Config { return config.Config{} }}}
-		now := &Channels{on: map[string]sink.Channel{}, senders: map[string]config.Provider{}}
+		d := &Service{cfg: Config{Cluster: group, CurrentConfig: func() config.Config { return config.Config{} }}}
+		now := &ChannelSet{enabled: map[string]sink.Channel{}, providers: map[string]config.Provider{}}
 		for _, name := range []string{"email", "fast", "private"} {
-			now.on[name], now.senders[name] = simulated.Channel{}, config.Provider{Channel: "email"}
+			now.enabled[name], now.providers[name] = simulated.Channel{}, config.Provider{Channel: "email"}
 		}
-		d.InUse.Store(now)
+		d.ActiveChannels.Store(now)
 		for _, c := range []struct {
 			account, named, by string
 			may                bool
@@ -62,8 +62,8 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 			{"own", "private", "private", true}, {"own", "fast", "fast", false}, {"poor", "private", "private", false},
 		} {
 			m := &message.Message{Account: c.account, Channel: message.ChannelEmail, To: "a@example.org", Parts: &message.Parts{Provider: c.named}}
-			if by := sink.ServiceOf(d.Destination(m)); by != c.by || d.MaySend(m) != c.may {
-				t.Errorf("%s, who names %q, sends by %s, and may: %v", c.account, c.named, by, d.MaySend(m))
+			if by := sink.ServiceOf(d.Destination(m)); by != c.by || d.IsProviderAllowed(m) != c.may {
+				t.Errorf("%s, who names %q, sends by %s, and may: %v", c.account, c.named, by, d.IsProviderAllowed(m))
 			}
 		}
 		// What comes back to an account's own sender speaks for that account; all other mailboxes are
@@ -73,11 +73,11 @@ func TestAnAccountHasItsSenders(t *testing.T) {
 			speaks          bool
 		}{{"private", "own", true}, {"private", "rich", false}, {"private", "poor", false},
 			{"fast", "rich", true}, {"fast", "own", true}, {"email", "poor", true}, {"email", "own", true}} {
-			if speaks := (Reports{Delivery: d}).speaker(c.sender)(c.account); speaks != c.speaks {
+			if speaks := (ReportHandler{Service: d}).mailboxTrustFunc(c.sender)(c.account); speaks != c.speaks {
 				t.Errorf("the mailbox of %s speaks for %s: %v", c.sender, c.account, speaks)
 			}
 		}
-		refused := d.Check(&message.Record{Message: message.Message{Account: "poor", Channel: message.ChannelWhatsApp}})
+		refused := d.ValidateMessage(&message.Record{Message: message.Message{Account: "poor", Channel: message.ChannelWhatsApp}})
 		if refused == nil || refused.Code != "channel_not_in_plan" {
 			t.Errorf("a channel that the plan does not have: %+v", refused)
 		}

@@ -77,8 +77,8 @@ func TestABounceThatIsQuickerThanTheOutcome(t *testing.T) {
 			store := &namedLater{from: began.Add(c.namedIn)}
 			var settings config.Config
 			settings.Channels.Bounces.Secret = "hush"
-			cfg := Config{Store: store, Current: func() config.Config { return settings }}
-			h := Reports{Delivery: &Delivery{cfg: cfg}, Messages: store}
+			cfg := Config{Store: store, CurrentConfig: func() config.Config { return settings }}
+			h := ReportHandler{Service: &Service{cfg: cfg}, Messages: store}
 			head := http.Header{"Authorization": {"Bearer hush"}}
 			body := strings.ReplaceAll(bounceByName, "\n", "\r\n")
 			err := h.ReceiveReport(t.Context(), "email", head, []byte(body))

@@ -12,17 +12,17 @@ import (
 	"forebay/wal/message"
 )
 
-// ofAccounts returns the operations on all messages of an account, or to a person. Every node has
+// accountOperations returns the operations on all messages of an account, or to a person. Every node has
 // a share in them.
-func (t *Tracker) ofAccounts() []admin.Operation {
+func (t *Tracker) accountOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route:   "POST /accounts/:account/cancel",
 		Summary: "cancel all waiting messages of account :account",
 		MinRole: admin.RoleOperator,
 		Command: "account cancel ID",
-		Handle:  t.cancelAccount,
+		Handle:  t.cancelAccountMessages,
 		HandleOnNode: func(ctx context.Context, q admin.NodeRequest) (any, error) {
-			return t.cancelAllHere(ctx, string(q.Account))
+			return t.cancelAllLocal(ctx, string(q.Account))
 		},
 		LongRunning: true,
 	}, {
@@ -30,135 +30,135 @@ func (t *Tracker) ofAccounts() []admin.Operation {
 		MinRole: admin.RoleAdmin, AllowBilling: true,
 		Command:      "account delete ID",
 		Handle:       t.deleteAccount,
-		HandleOnNode: t.leftHere, LongRunning: true,
+		HandleOnNode: t.checkOrCancelPendingLocal, LongRunning: true,
 	}, {
 		Route: "POST /erasures", Summary: "erase messages",
 		MinRole: admin.RoleAdmin, LoggedFields: "account",
 		Command:      "erase",
-		Handle:       admin.WithBody(t.eraseAll),
-		HandleOnNode: admin.NodeHandlerWithBody(t.erasePage), LongRunning: true,
+		Handle:       admin.WithBody(t.eraseSubject),
+		HandleOnNode: admin.NodeHandlerWithBody(t.erasePageLocal), LongRunning: true,
 	}, {
 		Route: "POST /exports", Summary: "export messages with their texts",
 		MinRole: admin.RoleViewer, LoggedFields: "account",
 		Command:      "export",
-		Handle:       admin.WithBody(t.export),
-		HandleOnNode: admin.NodeHandlerWithBody(t.exportPage), LongRunning: true,
+		Handle:       admin.WithBody(t.exportMessages),
+		HandleOnNode: admin.NodeHandlerWithBody(t.exportPageLocal), LongRunning: true,
 	}}
 }
 
-// cancelAccount cancels what waits, on all nodes. After an error some messages may be left.
-func (t *Tracker) cancelAccount(x *admin.Request) (any, error) {
-	if _, err := t.cfg.Group.Access.Account(x.Account); err != nil {
+// cancelAccountMessages cancels what waits, on all nodes. After an error some messages may be left.
+func (t *Tracker) cancelAccountMessages(req *admin.Request) (any, error) {
+	if _, err := t.cfg.Cluster.Access.Account(req.Account); err != nil {
 		return nil, err
 	}
-	counts, missed := admin.CallAllNodes[int](x)
-	var answer CanceledAccount
+	counts, nodeErrs := admin.CallAllNodes[int](req)
+	var resp CancelAccountResponse
 	for _, n := range counts {
-		answer.Canceled += n
+		resp.Canceled += n
 	}
-	return answer, errors.Join(missed...)
+	return resp, errors.Join(nodeErrs...)
 }
 
-var errWaiting = problem.New(problem.MessagesWaiting,
+var errMessagesPending = problem.New(problem.MessagesWaiting,
 	"messages of the account wait: say what shall become of them, "+
 		"waiting=cancel or waiting=send (`forebay account delete ID --waiting cancel`)")
 
 // deleteAccount deletes no account whose messages wait, unless it is told what becomes of them. It
 // cancels them once the account is suspended, so that nothing comes after.
-func (t *Tracker) deleteAccount(x *admin.Request) (any, error) {
-	access, waiting, match := t.cfg.Group.Access, x.Query("waiting"), x.IfMatch()
-	if _, err := access.Account(x.Account); err != nil {
+func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
+	access, pendingAction, ifVersion := t.cfg.Cluster.Access, req.Query("waiting"), req.IfMatch()
+	if _, err := access.Account(req.Account); err != nil {
 		return nil, err
 	}
-	if !slices.Contains([]string{"", WaitingCancel, WaitingSend}, waiting) {
-		return nil, errWaiting
+	if !slices.Contains([]string{"", WaitingCancel, WaitingSend}, pendingAction) {
+		return nil, errMessagesPending
 	}
-	if waiting == WaitingCancel {
+	if pendingAction == WaitingCancel {
 		suspend := account.Changes{Suspended: new(true)}
-		update := account.UpdateAccount{ID: x.Account, Changes: suspend, IfVersion: match}
-		if _, err := access.UpdateAccount(x.Context(), update); err != nil {
+		update := account.UpdateAccount{ID: req.Account, Changes: suspend, IfVersion: ifVersion}
+		if _, err := access.UpdateAccount(req.Context(), update); err != nil {
 			return nil, err
 		}
-		match = "" // the account has another version now
+		ifVersion = "" // the account has another version now
 	}
-	if waiting != WaitingSend {
-		left, missed := admin.CallAllNodes[bool](x)
-		if len(missed) > 0 {
-			return nil, errors.Join(missed...)
+	if pendingAction != WaitingSend {
+		hasPending, nodeErrs := admin.CallAllNodes[bool](req)
+		if len(nodeErrs) > 0 {
+			return nil, errors.Join(nodeErrs...)
 		}
-		if slices.Contains(left, true) {
-			return nil, errWaiting
+		if slices.Contains(hasPending, true) {
+			return nil, errMessagesPending
 		}
 	}
-	return nil, access.DeleteAccount(x.Context(), account.DeleteAccount{ID: x.Account, IfVersion: match})
+	return nil, access.DeleteAccount(req.Context(), account.DeleteAccount{ID: req.Account, IfVersion: ifVersion})
 }
 
-// leftHere cancels the account's messages on this node if the request says so. Otherwise it reports
+// checkOrCancelPendingLocal cancels the account's messages on this node if the request says so. Otherwise it reports
 // whether any of them wait.
-func (t *Tracker) leftHere(ctx context.Context, q admin.NodeRequest) (any, error) {
+func (t *Tracker) checkOrCancelPendingLocal(ctx context.Context, q admin.NodeRequest) (any, error) {
 	if q.Query.Get("waiting") == WaitingCancel {
-		_, err := t.cancelAllHere(ctx, string(q.Account))
+		_, err := t.cancelAllLocal(ctx, string(q.Account))
 		return false, err
 	}
-	return t.waitsHere(ctx, string(q.Account))
+	return t.hasPendingLocal(ctx, string(q.Account))
 }
 
-// openInLog returns the messages of an account that wait in this node's log.
-func (t *Tracker) openInLog(ctx context.Context, owner string) ([]message.ID, error) {
-	ids, err := t.searchLog(ctx, "", owner, func(m *message.Message) bool {
+// pendingInWAL returns the messages of an account that wait in this node's log.
+func (t *Tracker) pendingInWAL(ctx context.Context, owner string) ([]message.ID, error) {
+	ids, err := t.searchWAL(ctx, "", owner, func(m *message.Message) bool {
 		return m.Account == owner && !m.IsCallback
 	})
-	ended := func(id message.ID) bool {
-		r, there := t.inLog(id)
-		return !there || !r.Status.IsPending()
+	isDone := func(id message.ID) bool {
+		r, found := t.getFromWAL(id)
+		return !found || !r.Status.IsPending()
 	}
-	return slices.DeleteFunc(ids, ended), err
+	return slices.DeleteFunc(ids, isDone), err
 }
 
-var errWaits = errors.New("something waits")
+var errFoundPending = errors.New("something waits")
 
-// waitsHere looks in the log and then in the queues of this node, as messages go that way.
-func (t *Tracker) waitsHere(ctx context.Context, owner string) (bool, error) {
-	ids, err := t.openInLog(ctx, owner)
+// hasPendingLocal looks in the log and then in the queues of this node, as messages go that way.
+func (t *Tracker) hasPendingLocal(ctx context.Context, owner string) (bool, error) {
+	ids, err := t.pendingInWAL(ctx, owner)
 	if err != nil || len(ids) > 0 {
 		return len(ids) > 0, err
 	}
-	err = t.cfg.Store.VisitPending(ctx, owner, func(all []*sink.Delivery) error {
-		if slices.ContainsFunc(all, func(d *sink.Delivery) bool { return !d.Record.IsCallback }) {
-			return errWaits
+	err = t.cfg.Store.VisitPending(ctx, owner, func(deliveries []*sink.Delivery) error {
+		if slices.ContainsFunc(deliveries, func(d *sink.Delivery) bool { return !d.Record.IsCallback }) {
+			return errFoundPending
 		}
 		return nil
 	})
-	if errors.Is(err, errWaits) {
+	if errors.Is(err, errFoundPending) {
 		return true, nil
 	}
 	return false, err
 }
 
-// cancelAllHere goes the same way as waitsHere, and returns how many messages it has canceled.
-func (t *Tracker) cancelAllHere(ctx context.Context, owner string) (int, error) {
-	ids, err := t.openInLog(ctx, owner)
+// cancelAllLocal goes the same way as hasPendingLocal, and returns how many messages it has canceled.
+func (t *Tracker) cancelAllLocal(ctx context.Context, owner string) (int, error) {
+	ids, err := t.pendingInWAL(ctx, owner)
 	if err != nil {
 		return 0, err
 	}
-	inLog, err := t.cancelInLog(ctx, ids)
+	inWAL, err := t.cancelInWAL(ctx, ids)
 	if err != nil {
-		return inLog, err
+		return inWAL, err
 	}
-	queued, err := t.cfg.Dispatch.CancelAll(ctx, owner)
-	return inLog + queued, err
+	queued, err := t.cfg.Dispatcher.CancelAll(ctx, owner)
+	return inWAL + queued, err
 }
 
-const cancelsAtOnce = 64 // so that they share the log's syncs
+const maxConcurrentCancels = 64 // so that they share the log's syncs
 
-// cancelInLog cancels messages that are in the log, but not those that have been stored meanwhile.
-func (t *Tracker) cancelInLog(ctx context.Context, ids []message.ID) (n int, err error) {
+// cancelInWAL cancels messages that are in the log, but not those that have been stored meanwhile.
+func (t *Tracker) cancelInWAL(ctx context.Context, ids []message.ID) (n int, err error) {
 	cancel := func(id message.ID) (message.Record, error) { return t.cfg.Drain.Cancel(ctx, id) }
-	atOnce(cancelsAtOnce, ids, cancel, func(r message.Record, miss error) {
-		if miss == nil && r.Status == message.Canceled {
+	forEachConcurrently(maxConcurrentCancels, ids, cancel, func(r message.Record, cancelErr error) {
+		if cancelErr == nil && r.Status == message.Canceled {
 			n++
-		} else if err == nil && !errors.Is(miss, sink.ErrNotFound) {
-			err = miss
+		} else if err == nil && !errors.Is(cancelErr, sink.ErrNotFound) {
+			err = cancelErr
 		}
 	})
 	return n, err

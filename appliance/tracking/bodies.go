@@ -8,7 +8,7 @@ import (
 
 // This file has the bodies and answers of the operations on messages.
 
-type CanceledAccount struct {
+type CancelAccountResponse struct {
 	Canceled int `json:"canceled"` // number of messages
 }
 
@@ -19,7 +19,7 @@ const (
 	WaitingSend   = "send"
 )
 
-const MaxRequeue = 1000 // messages in one RequeueOrder
+const MaxResendBatch = 1000 // messages in one ResendRequest
 
 type MessageContent struct {
 	Subject string `json:"subject,omitzero"`
@@ -28,40 +28,40 @@ type MessageContent struct {
 	*message.Parts
 }
 
-// Person is the body of POST /erasures and /exports. It selects messages in one of two ways.
-type Person struct {
+// DataSubject is the body of POST /erasures and /exports. It selects messages in one of two ways.
+type DataSubject struct {
 	To      string `json:"to,omitzero"`      // by the address that they went to
 	Account string `json:"account,omitzero"` // by the account that has sent them
 }
 
-type Erasure struct {
+type ErasureResponse struct {
 	Erased int `json:"erased"` // messages
 	// Backups were made since the oldest message was accepted, as far as the nodes know.
-	Backups []time.Time `json:"backups"`
-	Next    string      `json:"next_step"`
+	Backups   []time.Time `json:"backups"`
+	NextSteps string      `json:"next_step"`
 }
 
-type CopiedMessage struct {
+type ExportedMessage struct {
 	Message any            `json:"message"`
 	Content MessageContent `json:"content"`
 }
 
-// RequeueOrder is the body of POST /messages/requeue. As long as idempotency keys are kept, each
+// ResendRequest is the body of POST /messages/requeue. As long as idempotency keys are kept, each
 // message is requeued only once.
-type RequeueOrder struct {
-	IDs      []message.ID `json:"ids"`               // 1 to MaxRequeue
+type ResendRequest struct {
+	IDs      []message.ID `json:"ids"`               // 1 to MaxResendBatch
 	Priority string       `json:"priority,omitzero"` // of the new messages; low
 	DryRun   bool         `json:"dry_run,omitzero"`  // only check which messages can be requeued
 }
 
-type RequeueAnswer struct {
-	Matched  int             `json:"matched"`        // number of messages that are not refused
-	Requeued int             `json:"resent"`         // number of those that were requeued now
-	Repeated int             `json:"already_resent"` // number of those that had been requeued before
-	Refused  []RequeueFailed `json:"rejected,omitzero"`
+type ResendResponse struct {
+	Matched       int               `json:"matched"`        // number of messages that are not refused
+	Resent        int               `json:"resent"`         // number of those that were requeued now
+	AlreadyResent int               `json:"already_resent"` // number of those that had been requeued before
+	Rejected      []ResendRejection `json:"rejected,omitzero"`
 }
 
-type RequeueFailed struct {
+type ResendRejection struct {
 	ID   message.ID `json:"id"`
 	Code string     `json:"code"` // not_found, not_resendable
 }

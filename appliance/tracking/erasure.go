@@ -16,21 +16,21 @@ import (
 	"forebay/wal/message"
 )
 
-const pageSize = 10 // messages, with all their texts: more may not fit one call
+const subjectPageSize = 10 // messages, with all their texts: more may not fit one call
 
-// queriesFor returns the queries that find all messages of a person: those of an account, or those
+// subjectQueries returns the queries that find all messages of a person: those of an account, or those
 // to an address and those of which it has got a copy.
-func queriesFor(x *admin.Request, p Person) ([]message.Query, error) {
-	owner, err := x.ResolveOptionalAccount(p.Account)
+func subjectQueries(req *admin.Request, subject DataSubject) ([]message.Query, error) {
+	owner, err := req.ResolveOptionalAccount(subject.Account)
 	if err != nil {
 		return nil, err
 	}
-	to := message.TrimAddress(p.To)
+	to := message.TrimAddress(subject.To)
 	if (to == "") == (owner == "") {
 		return nil, problem.New(problem.Invalid,
 			"say whose messages: `to` an address, or those of an `account`")
 	}
-	q := message.Query{To: to, Account: string(owner), Submitted: true, Limit: pageSize}
+	q := message.Query{To: to, Account: string(owner), Submitted: true, Limit: subjectPageSize}
 	if to == "" {
 		return []message.Query{q}, nil
 	}
@@ -38,27 +38,27 @@ func queriesFor(x *admin.Request, p Person) ([]message.Query, error) {
 	var queries []message.Query
 	for _, address := range slices.Compact([]string{message.StripDisplayName(to), to}) {
 		q.To = address
-		copied := q
-		copied.Copied = true
-		queries = append(queries, q, copied)
+		ccQuery := q
+		ccQuery.Copied = true
+		queries = append(queries, q, ccQuery)
 	}
 	return queries, nil
 }
 
-// personPage has some messages of a person, as one node gives them to another.
-type personPage struct {
+// subjectPage has some messages of a person, as one node gives them to another.
+type subjectPage struct {
 	Page    message.Page
 	Backups []time.Time // of that node, with the last page of an erasure
 }
 
-// eachOf calls visit with the messages of a person that a node has, page by page. It returns the
+// visitNodeRecords calls visit with the messages of a person that a node has, page by page. It returns the
 // times of that node's backups.
-func eachOf(
-	x *admin.Request, node uint16, queries []message.Query, visit func(*message.Record) error,
+func visitNodeRecords(
+	req *admin.Request, node uint16, queries []message.Query, visit func(*message.Record) error,
 ) (backups []time.Time, err error) {
 	for _, q := range queries {
 		for more := true; more; more = !q.Before.IsZero() {
-			p, err := admin.CallNode[personPage](x.Context(), x.Nodes, node, x.NewNodeRequest(q))
+			p, err := admin.CallNode[subjectPage](req.Context(), req.Nodes, node, req.NewNodeRequest(q))
 			if err != nil {
 				return nil, err
 			}
@@ -74,51 +74,51 @@ func eachOf(
 	return backups, nil
 }
 
-// export streams a copy of a person's messages, a line for each.
-func (t *Tracker) export(x *admin.Request, p Person) (any, error) {
-	queries, err := queriesFor(x, p)
+// exportMessages streams a copy of a person's messages, a line for each.
+func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, error) {
+	queries, err := subjectQueries(req, subject)
 	if err != nil {
 		return nil, err
 	}
-	out := jsontext.NewEncoder(x.StreamWriter("application/x-ndjson"))
+	out := jsontext.NewEncoder(req.StreamWriter("application/x-ndjson"))
 	write := func(r *message.Record) error {
-		line := CopiedMessage{Message: view(r), Content: contentOf(r)}
+		line := ExportedMessage{Message: operatorView(r), Content: contentOf(r)}
 		return json.MarshalEncode(out, line, json.Deterministic(true))
 	}
-	for _, m := range t.cfg.Group.Members.List() {
-		if t.cfg.Shared && m.Node != t.cfg.Node {
+	for _, m := range t.cfg.Cluster.Members.List() {
+		if t.cfg.SharedStore && m.Node != t.cfg.Node {
 			continue
 		}
-		if _, err := eachOf(x, m.Node, queries, write); err != nil {
+		if _, err := visitNodeRecords(req, m.Node, queries, write); err != nil {
 			return nil, err
 		}
 	}
 	return nil, nil
 }
 
-func (t *Tracker) exportPage(
+func (t *Tracker) exportPageLocal(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
 ) (any, error) {
-	ids, err := t.unstored(ctx, q)
+	ids, err := t.findUnstored(ctx, q)
 	if err != nil {
 		return nil, err
 	}
-	list, err := t.listAfter(ctx, ids, q)
-	return personPage{Page: list}, err
+	list, err := t.listOnceStored(ctx, ids, q)
+	return subjectPage{Page: list}, err
 }
 
-// unstored returns what a query matches in the log. That matters only before the first page.
-func (t *Tracker) unstored(ctx context.Context, q message.Query) ([]message.ID, error) {
+// findUnstored returns what a query matches in the log. That matters only before the first page.
+func (t *Tracker) findUnstored(ctx context.Context, q message.Query) ([]message.ID, error) {
 	if !q.Before.IsZero() || !t.cfg.Store.Health().Up {
 		return nil, nil
 	}
-	return t.searchLog(ctx, "", q.Account, func(m *message.Message) bool {
+	return t.searchWAL(ctx, "", q.Account, func(m *message.Message) bool {
 		return q.Matches(&message.Record{Message: *m})
 	})
 }
 
-// listAfter asks the store once it has these messages.
-func (t *Tracker) listAfter(
+// listOnceStored asks the store once it has these messages.
+func (t *Tracker) listOnceStored(
 	ctx context.Context, ids []message.ID, q message.Query,
 ) (message.Page, error) {
 	for _, id := range ids {
@@ -129,156 +129,156 @@ func (t *Tracker) listAfter(
 	return t.cfg.Store.List(ctx, q)
 }
 
-const backupsStay = "These backups, and those of the database, still have the messages: delete " +
+const backupsNotice = "These backups, and those of the database, still have the messages: delete " +
 	"them, or erase the messages again after a restore. In the nodes' logs, and in their copies " +
 	"on other nodes, the messages are gone within minutes."
 
-// eraseAll leaves nothing of a person's messages but their numbers. It cancels what waits, and
+// eraseSubject leaves nothing of a person's messages but their numbers. It cancels what waits, and
 // takes the address off all suppression lists.
-func (t *Tracker) eraseAll(x *admin.Request, p Person) (any, error) {
-	queries, err := queriesFor(x, p)
+func (t *Tracker) eraseSubject(req *admin.Request, subject DataSubject) (any, error) {
+	queries, err := subjectQueries(req, subject)
 	if err != nil {
 		return nil, err
 	}
-	answer := Erasure{Next: backupsStay}
+	resp := ErasureResponse{NextSteps: backupsNotice}
 	oldest := time.Now()
 	count := func(r *message.Record) error {
-		answer.Erased++
+		resp.Erased++
 		if r.AcceptedAt().Before(oldest) {
 			oldest = r.AcceptedAt()
 		}
 		return nil
 	}
-	for _, m := range t.cfg.Group.Members.List() {
-		backups, err := eachOf(x, m.Node, queries, count)
+	for _, m := range t.cfg.Cluster.Members.List() {
+		backups, err := visitNodeRecords(req, m.Node, queries, count)
 		if err != nil {
 			return nil, err
 		}
-		answer.Backups = append(answer.Backups, backups...)
+		resp.Backups = append(resp.Backups, backups...)
 	}
-	answer.Backups = slices.DeleteFunc(answer.Backups, oldest.After)
-	return answer, nil
+	resp.Backups = slices.DeleteFunc(resp.Backups, oldest.After)
+	return resp, nil
 }
 
-func (t *Tracker) erasePage(
+func (t *Tracker) erasePageLocal(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
 ) (any, error) {
 	q.Outline = true
-	ids, err := t.unstored(ctx, q)
+	ids, err := t.findUnstored(ctx, q)
 	if err != nil {
 		return nil, err
 	}
-	if _, err := t.cancelInLog(ctx, ids); err != nil {
+	if _, err := t.cancelInWAL(ctx, ids); err != nil {
 		return nil, err
 	}
-	list, err := t.listAfter(ctx, ids, q)
+	list, err := t.listOnceStored(ctx, ids, q)
 	if err != nil {
 		return nil, err
 	}
-	p := personPage{Page: list}
-	if err := t.erase(ctx, list.Records); err != nil {
+	p := subjectPage{Page: list}
+	if err := t.eraseRecords(ctx, list.Records); err != nil {
 		return nil, err
 	}
 	if !list.Next.IsZero() {
 		return p, nil
 	}
-	p.Backups = t.cfg.Backups()
-	return p, t.unsuppressEverywhere(ctx, message.NormalizeAddress(q.To))
+	p.Backups = t.cfg.BackupTimes()
+	return p, t.unsuppressForAllAccounts(ctx, message.NormalizeAddress(q.To))
 }
 
-func (t *Tracker) unsuppressEverywhere(ctx context.Context, address string) error {
+func (t *Tracker) unsuppressForAllAccounts(ctx context.Context, address string) error {
 	if address == "" {
 		return nil
 	}
-	var lists []message.Suppression
-	for _, id := range t.cfg.Group.Access.AccountIDs() {
-		lists = append(lists, message.Suppression{Account: string(id), Address: address})
+	var removals []message.Suppression
+	for _, id := range t.cfg.Cluster.Access.AccountIDs() {
+		removals = append(removals, message.Suppression{Account: string(id), Address: address})
 	}
-	return t.cfg.Store.UpdateSuppressions(ctx, lists, 0)
+	return t.cfg.Store.UpdateSuppressions(ctx, removals, 0)
 }
 
-// erase erases messages, and what was made of them: the deliveries of events, and callbacks.
-func (t *Tracker) erase(ctx context.Context, all []message.Record) error {
-	ids := make([]message.ID, 0, len(all))
-	for i := 0; i < len(all); i++ { // all grows meanwhile
-		ids = append(ids, all[i].ID)
-		r, err := t.end(ctx, all[i])
+// eraseRecords erases messages, and what was made of them: the deliveries of events, and callbacks.
+func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) error {
+	ids := make([]message.ID, 0, len(records))
+	for i := 0; i < len(records); i++ { // all grows meanwhile
+		ids = append(ids, records[i].ID)
+		r, err := t.cancelOrWaitUntilFinal(ctx, records[i])
 		if err != nil {
 			return err
 		}
 		if r.IsEvent() {
-			deliveries, err := t.deliveries(ctx, "", &r)
+			deliveries, err := t.eventDeliveries(ctx, "", &r)
 			if err != nil {
 				return err
 			}
-			all = append(all, deliveries...)
+			records = append(records, deliveries...)
 		}
 		if !r.IsDerived() {
-			callbacks, err := t.callbacksOf(ctx, all[i].ID)
+			callbacks, err := t.callbacksOf(ctx, records[i].ID)
 			if err != nil {
 				return err
 			}
-			all = append(all, callbacks...)
+			records = append(records, callbacks...)
 		}
 	}
 	// This comes first: once the messages are erased, a second try would not find them.
-	if err := t.eraseCallbacksElsewhere(ctx, all); err != nil {
+	if err := t.eraseCallbacksRemote(ctx, records); err != nil {
 		return err
 	}
 	return t.cfg.Store.Erase(ctx, ids)
 }
 
-// eraseCallbacksElsewhere erases the callbacks of messages in the stores of other nodes: one that
+// eraseCallbacksRemote erases the callbacks of messages in the stores of other nodes: one that
 // is requeued comes into that of the node that was asked.
-func (t *Tracker) eraseCallbacksElsewhere(ctx context.Context, of []message.Record) (err error) {
+func (t *Tracker) eraseCallbacksRemote(ctx context.Context, records []message.Record) (err error) {
 	var ids []message.ID
-	for i := range of {
-		if !of[i].IsDerived() {
-			ids = append(ids, of[i].ID)
+	for i := range records {
+		if !records[i].IsDerived() {
+			ids = append(ids, records[i].ID)
 		}
 	}
-	if t.cfg.Shared || len(ids) == 0 {
+	if t.cfg.SharedStore || len(ids) == 0 {
 		return nil
 	}
-	admin.CallOtherNodes(ctx, t.cfg.Nodes, request(routeCallbacks, "", ids),
-		func(_ any, miss error) { err = errors.Join(err, miss) })
+	admin.CallOtherNodes(ctx, t.cfg.Nodes, newNodeRequest(routeEraseCallbacks, "", ids),
+		func(_ any, nodeErr error) { err = errors.Join(err, nodeErr) })
 	return err
 }
 
-func (t *Tracker) eraseCallbacksHere(ctx context.Context, _ string, of []message.ID) (any, error) {
-	var all []message.Record
-	for _, id := range of {
+func (t *Tracker) eraseCallbacksLocal(ctx context.Context, _ string, messageIDs []message.ID) (any, error) {
+	var records []message.Record
+	for _, id := range messageIDs {
 		callbacks, err := t.callbacksOf(ctx, id)
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, callbacks...)
+		records = append(records, callbacks...)
 	}
-	if len(all) == 0 {
+	if len(records) == 0 {
 		return nil, nil
 	}
-	return nil, t.erase(ctx, all)
+	return nil, t.eraseRecords(ctx, records)
 }
 
-// end cancels a message that is open. While it is being sent, end waits for the outcome.
-func (t *Tracker) end(ctx context.Context, r message.Record) (message.Record, error) {
+// cancelOrWaitUntilFinal cancels a message that is open. While it is being sent, end waits for the outcome.
+func (t *Tracker) cancelOrWaitUntilFinal(ctx context.Context, r message.Record) (message.Record, error) {
 	for r.Status.IsPending() {
-		now, err := t.Cancel(ctx, "", r.ID)
+		current, err := t.Cancel(ctx, "", r.ID)
 		if errors.Is(err, httpapi.ErrNotCancelable) {
 			if err := retry.Wait(ctx, 100*time.Millisecond); err != nil {
 				return r, err
 			}
-			now, err = t.Get(ctx, "", r.ID)
+			current, err = t.Get(ctx, "", r.ID)
 		}
 		if err != nil {
 			return r, err
 		}
-		r = now
+		r = current
 	}
 	return r, nil
 }
 
-func (t *Tracker) callbacksOf(ctx context.Context, id message.ID) (all []message.Record, _ error) {
+func (t *Tracker) callbacksOf(ctx context.Context, id message.ID) (callbacks []message.Record, _ error) {
 	q := message.Query{ClientRef: id.String(), Limit: 100, Outline: true}
 	for more := true; more; more = !q.Before.IsZero() {
 		found, err := t.cfg.Store.List(ctx, q)
@@ -287,10 +287,10 @@ func (t *Tracker) callbacksOf(ctx context.Context, id message.ID) (all []message
 		}
 		for _, r := range found.Records {
 			if r.IsCallback { // clients may have given other messages the same client_ref
-				all = append(all, r)
+				callbacks = append(callbacks, r)
 			}
 		}
 		q.Before = found.Next
 	}
-	return all, nil
+	return callbacks, nil
 }

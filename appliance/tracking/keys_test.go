@@ -24,18 +24,18 @@ func keyLogs(t *testing.T, connected func() bool) (logs []*wal.Log) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _ = log.Close() })
-		node := &Tracker{cfg: Config{Nodes: &admin.NodeRPC{LocalID: number}, Log: log}}
+		node := &Tracker{cfg: Config{Nodes: &admin.NodeRPC{LocalID: number}, WAL: log}}
 		logs, nodes = append(logs, log), append(nodes, node)
 		log.SetRemoteKeyLookup(func(keys []message.IdempotencyKey) []message.Receipt {
-			var all [][]keyAnswer
+			var all [][]keyStatus
 			for _, i := range rand.Perm(len(nodes)) {
 				if nodes[i] != node && connected() {
-					answers, _ := nodes[i].keysHere(t.Context(), admin.NodeRequest{From: number}, keys)
+					answers, _ := nodes[i].lookupKeysLocal(t.Context(), admin.NodeRequest{From: number}, keys)
 					all = append(all, answers)
 					letOthersRun()
 				}
 			}
-			return node.receipts(keys, all)
+			return node.mergeKeyStatuses(keys, all)
 		})
 	}
 	return logs

@@ -15,55 +15,55 @@ import (
 )
 
 const (
-	// looksAtOnce limits the questions of accounts to the store: more would delay the drain, and
+	// maxConcurrentQueries limits the questions of accounts to the store: more would delay the drain, and
 	// fill the memory.
-	looksAtOnce    = 8
-	searchesAtOnce = 2                      // one account has at most one
-	looksShare     = 4                      // they take at most a quarter of the connections
-	looksLimit     = 2 * time.Second        // until there is an answer
-	catchUpLimit   = 500 * time.Millisecond // how long a list waits for the newest message
-	cancelLimit    = 5 * time.Second        // how long a cancel may take
-	backlog        = 1000                   // messages with which it does not wait for that
+	maxConcurrentQueries     = 8
+	maxConcurrentWALSearches = 2                      // one account has at most one
+	connectionsPerQuerySlot  = 4                      // they take at most a quarter of the connections
+	queryTimeout             = 2 * time.Second        // until there is an answer
+	catchUpTimeout           = 500 * time.Millisecond // how long a list waits for the newest message
+	cancelTimeout            = 5 * time.Second        // how long a cancel may take
+	maxCatchUpBacklog        = 1000                   // messages with which it does not wait for that
 )
 
-// Configure says how many connections the store may have.
-func (t *Tracker) Configure(connections int) {
-	t.searches.SetSize(searchesAtOnce)
-	t.looks.SetSize(int64(max(1, min(looksAtOnce, connections/looksShare))))
+// SetStoreConnections says how many connections the store may have.
+func (t *Tracker) SetStoreConnections(connections int) {
+	t.walSearchSlots.SetSize(maxConcurrentWALSearches)
+	t.querySlots.SetSize(int64(max(1, min(maxConcurrentQueries, connections/connectionsPerQuerySlot))))
 }
 
-// look asks the store a question of an account. Only a few are asked at a time, and the accounts
+// withQuerySlot asks the store a question of an account. Only a few are asked at a time, and the accounts
 // take turns. If owner is empty, an operator asks, and does not wait.
-func look[T any](
-	ctx context.Context, t *Tracker, owner string, ask func(context.Context) (T, error),
-) (answer T, err error) {
+func withQuerySlot[T any](
+	ctx context.Context, t *Tracker, owner string, query func(context.Context) (T, error),
+) (result T, err error) {
 	if owner == "" {
-		return ask(ctx)
+		return query(ctx)
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, looksLimit, message.ErrStoreBusy)
+	ctx, cancel := context.WithTimeoutCause(ctx, queryTimeout, message.ErrStoreBusy)
 	defer cancel()
-	if err := t.looks.Acquire(ctx, owner, 1); err != nil {
-		return answer, fmt.Errorf("wait for a place: %w", err)
+	if err := t.querySlots.Acquire(ctx, owner, 1); err != nil {
+		return result, fmt.Errorf("wait for a place: %w", err)
 	}
-	defer t.looks.Release(owner, 1)
-	return ask(ctx)
+	defer t.querySlots.Release(owner, 1)
+	return query(ctx)
 }
 
-// here looks for a message in this node's log, and then in the store. In this order it can't miss
+// getLocal looks for a message in this node's log, and then in the store. In this order it can't miss
 // one that is just being stored.
-func (t *Tracker) here(
+func (t *Tracker) getLocal(
 	ctx context.Context, owner string, id message.ID,
 ) (r message.Record, err error) {
-	waiting, inLog := t.inLog(id)
+	walRecord, inWAL := t.getFromWAL(id)
 	stored := false
-	if !inLog || t.cfg.Store.Health().Up { // a database that hangs would keep the client waiting
-		r, err = look(ctx, t, owner, func(ctx context.Context) (message.Record, error) {
+	if !inWAL || t.cfg.Store.Health().Up { // a database that hangs would keep the client waiting
+		r, err = withQuerySlot(ctx, t, owner, func(ctx context.Context) (message.Record, error) {
 			return t.cfg.Store.Get(ctx, "", id)
 		})
 		stored = err == nil
 	}
-	if inLog && !stored {
-		r, err = waiting, nil
+	if inWAL && !stored {
+		r, err = walRecord, nil
 	}
 	if err == nil && owner != "" && r.Account != owner {
 		return message.Record{}, message.ErrNotFound
@@ -73,43 +73,43 @@ func (t *Tracker) here(
 	}
 	if stored && r.Status.IsPending() {
 		r.Destination = t.cfg.Destination(&r.Message)
-		r.State = t.cfg.Dispatch.LiveState(&r)
+		r.State = t.cfg.Dispatcher.LiveState(&r)
 	}
 	return r, nil
 }
 
-// inLog returns a message that waits for the store, or a copy of one.
-func (t *Tracker) inLog(id message.ID) (message.Record, bool) {
-	entry, err := t.cfg.Log.Lookup(id)
+// getFromWAL returns a message that waits for the store, or a copy of one.
+func (t *Tracker) getFromWAL(id message.ID) (message.Record, bool) {
+	entry, err := t.cfg.WAL.Lookup(id)
 	if err != nil {
 		return message.Record{}, false
 	}
 	r, err := entry.Record()
 	if err == nil && (r.Status == message.Accepted || r.Status == message.Queued) {
-		r.HoldReason, r.HoldCause = t.whyInLog(id)
+		r.HoldReason, r.HoldCause = t.walHoldReason(id)
 	}
 	return r, err == nil
 }
 
-// whyInLog says why the store does not have a message yet.
-func (t *Tracker) whyInLog(id message.ID) (reason, cause string) {
-	isIt := func(r sink.StuckMessage) bool { return r.ID == id }
+// walHoldReason says why the store does not have a message yet.
+func (t *Tracker) walHoldReason(id message.ID) (reason, cause string) {
+	hasID := func(r sink.StuckMessage) bool { return r.ID == id }
 	switch h := t.cfg.Store.Health(); {
 	case !h.Up:
 		return sink.HoldStoreDown, "The store is down: " + h.Detail
-	case slices.ContainsFunc(t.cfg.Drain.RejectedMessages(), isIt):
+	case slices.ContainsFunc(t.cfg.Drain.RejectedMessages(), hasID):
 		return sink.HoldStoreDown,
 			"The store refuses it; the journal says why. It is tried again after the next start."
 	case id.Node() != t.cfg.Node:
-		return sink.HoldNodeUnreachable, awayCause(id.Node())
+		return sink.HoldNodeUnreachable, unreachableNodeCause(id.Node())
 	}
 	return sink.HoldInQueue,
-		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.cfg.Log.QueuedCount())
+		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.cfg.WAL.QueuedCount())
 }
 
 func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
 	return t.notifier.wait(ctx, id, func() (message.State, bool, error) {
-		if _, err := t.cfg.Log.Lookup(id); !errors.Is(err, sink.ErrNotFound) {
+		if _, err := t.cfg.WAL.Lookup(id); !errors.Is(err, sink.ErrNotFound) {
 			return message.State{}, false, err
 		}
 		r, err := t.cfg.Store.Get(ctx, "", id)
@@ -117,67 +117,67 @@ func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.S
 	})
 }
 
-// Changed must be called with the records that the store has changed.
-func (t *Tracker) Changed(records []message.Record) {
-	t.notifier.Changed(records)
+// OnStatusChange must be called with the records that the store has changed.
+func (t *Tracker) OnStatusChange(records []message.Record) {
+	t.notifier.OnStatusChange(records)
 	var ids []message.ID
 	for i := range records {
 		if !records[i].Status.IsPending() {
 			ids = append(ids, records[i].ID)
 		}
 	}
-	t.cfg.Dispatch.Evict(ids)
+	t.cfg.Dispatcher.Evict(ids)
 }
 
-// Left must be called with the entries that the log has dropped because they are stored.
-func (t *Tracker) Left(entries []message.Entry) { t.notifier.Left(entries) }
+// OnDrained must be called with the entries that the log has dropped because they are stored.
+func (t *Tracker) OnDrained(entries []message.Entry) { t.notifier.OnDrained(entries) }
 
-func (t *Tracker) UpdateSuppressions(ctx context.Context, list []message.Suppression, most int) error {
-	_, err := look(ctx, t, list[0].Account, func(ctx context.Context) (struct{}, error) {
-		return struct{}{}, t.cfg.Store.UpdateSuppressions(ctx, list, most)
+func (t *Tracker) UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error {
+	_, err := withQuerySlot(ctx, t, list[0].Account, func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, t.cfg.Store.UpdateSuppressions(ctx, list, maxEntries)
 	})
 	return err
 }
 
-func (t *Tracker) Suppressions(
+func (t *Tracker) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) ([]message.Suppression, error) {
-	return look(ctx, t, account, func(ctx context.Context) ([]message.Suppression, error) {
+	return withQuerySlot(ctx, t, account, func(ctx context.Context) ([]message.Suppression, error) {
 		return t.cfg.Store.ListSuppressions(ctx, account, from, limit)
 	})
 }
 
-// catchUp waits a moment for the newest message before the first page of a list. A client that
+// waitForNewestStored waits a moment for the newest message before the first page of a list. A client that
 // lists messages right after sending one expects to see it.
-func (t *Tracker) catchUp(ctx context.Context, q *message.Query) {
-	newest := t.cfg.Log.LastID()
-	if !q.Before.IsZero() || newest.IsZero() || t.cfg.Log.QueuedCount() >= backlog {
+func (t *Tracker) waitForNewestStored(ctx context.Context, q *message.Query) {
+	newest := t.cfg.WAL.LastID()
+	if !q.Before.IsZero() || newest.IsZero() || t.cfg.WAL.QueuedCount() >= maxCatchUpBacklog {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, catchUpLimit)
+	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
 	_, _ = t.WaitUntilStored(ctx, newest) // the list does without it
 }
 
-// present returns the state that a record from the store has at this moment.
-func (t *Tracker) present(r *message.Record, sending []message.ID) message.State {
+// liveState returns the state that a record from the store has at this moment.
+func (t *Tracker) liveState(r *message.Record, inFlight []message.ID) message.State {
 	if !r.Status.IsPending() {
 		return r.State
 	}
 	r.Destination = t.cfg.Destination(&r.Message)
-	s := t.cfg.Dispatch.LiveState(r)
-	if s.Status == message.Queued && slices.Contains(sending, r.ID) {
+	s := t.cfg.Dispatcher.LiveState(r)
+	if s.Status == message.Queued && slices.Contains(inFlight, r.ID) {
 		s.Status, s.HoldReason, s.NextAttemptAt = message.Sending, "", time.Time{}
 	}
 	return s
 }
 
-// beingSent returns the newest messages that are being sent and that the store lists as queued, at
+// inFlightRecords returns the newest messages that are being sent and that the store lists as queued, at
 // most one more than the limit.
-func (t *Tracker) beingSent(
-	ctx context.Context, q message.Query, sending []message.ID,
-) (all []message.Record, err error) {
-	for _, id := range newest(sending, len(sending)) {
+func (t *Tracker) inFlightRecords(
+	ctx context.Context, q message.Query, inFlight []message.ID,
+) (records []message.Record, err error) {
+	for _, id := range newestIDs(inFlight, len(inFlight)) {
 		r, err := t.cfg.Store.Get(ctx, "", id)
 		if err != nil && !errors.Is(err, sink.ErrNotFound) {
 			return nil, err
@@ -185,58 +185,58 @@ func (t *Tracker) beingSent(
 		if err != nil || r.StatusAt(q.At) != message.Queued {
 			continue // it was sent meanwhile, or the store lists it as being sent
 		}
-		r.State = t.present(&r, sending)
+		r.State = t.liveState(&r, inFlight)
 		r.Message = r.Message.WithoutContent()
-		all = append(all, r)
-		if len(all) > q.Limit {
+		records = append(records, r)
+		if len(records) > q.Limit {
 			break
 		}
 	}
-	return all, nil
+	return records, nil
 }
 
-func newest(ids []message.ID, limit int) []message.ID {
+func newestIDs(ids []message.ID, limit int) []message.ID {
 	slices.SortFunc(ids, func(x, y message.ID) int { return bytes.Compare(y[:], x[:]) })
 	ids = slices.Compact(ids)
 	return ids[:min(len(ids), limit)]
 }
 
-// findHere returns the open messages of an account that have a client_ref.
-func (t *Tracker) findHere(
+// findPendingLocal returns the open messages of an account that have a client_ref.
+func (t *Tracker) findPendingLocal(
 	ctx context.Context, owner string, q message.Query,
 ) ([]message.ID, error) {
-	ids, err := t.searchLog(ctx, owner, q.ClientRef, func(m *message.Message) bool {
+	ids, err := t.searchWAL(ctx, owner, q.ClientRef, func(m *message.Message) bool {
 		return m.Account == q.Account && m.ClientRef == q.ClientRef
 	})
 	if err != nil {
 		return nil, err
 	}
-	page, err := look(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
+	page, err := withQuerySlot(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
 		return t.cfg.Store.List(ctx, q)
 	})
 	if err != nil && !t.cfg.Store.Health().Up {
-		return newest(ids, q.Limit), nil // what is in the log can be canceled without the store
+		return newestIDs(ids, q.Limit), nil // what is in the log can be canceled without the store
 	}
 	for _, r := range page.Records {
 		if r.Status.IsPending() {
 			ids = append(ids, r.ID)
 		}
 	}
-	return newest(ids, q.Limit), err
+	return newestIDs(ids, q.Limit), err
 }
 
-// searchLog returns the messages in the log that match. All of them contain text. The search may
+// searchWAL returns the messages in the log that match. All of them contain text. The search may
 // read the whole log, so accounts share a few places for it. An empty owner means an operator.
-func (t *Tracker) searchLog(
+func (t *Tracker) searchWAL(
 	ctx context.Context, owner, text string, match func(*message.Message) bool,
 ) ([]message.ID, error) {
-	if err := t.searches.Acquire(ctx, owner, 1); err != nil {
+	if err := t.walSearchSlots.Acquire(ctx, owner, 1); err != nil {
 		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
-	defer t.searches.Release(owner, 1)
-	part := []byte(text)
-	ids, err := t.cfg.Log.FindByPayload(ctx, func(payload []byte) bool {
-		if !bytes.Contains(payload, part) { // this rules out most messages
+	defer t.walSearchSlots.Release(owner, 1)
+	needle := []byte(text)
+	ids, err := t.cfg.WAL.FindByPayload(ctx, func(payload []byte) bool {
+		if !bytes.Contains(payload, needle) { // this rules out most messages
 			return false
 		}
 		m, err := message.Decode(payload)
@@ -248,24 +248,24 @@ func (t *Tracker) searchLog(
 	return ids, nil
 }
 
-// cancelHere cancels a message that is in this node's log or in a queue that it owns.
-func (t *Tracker) cancelHere(
+// cancelLocal cancels a message that is in this node's log or in a queue that it owns.
+func (t *Tracker) cancelLocal(
 	ctx context.Context, owner string, id message.ID,
 ) (message.Record, error) {
 	// This goes on if the client hangs up.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cancelLimit)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cancelTimeout)
 	defer cancel()
 	for {
-		r, err := t.here(ctx, owner, id) // is ErrNotFound if it is another account's
+		r, err := t.getLocal(ctx, owner, id) // is ErrNotFound if it is another account's
 		if err != nil {
 			return r, err
 		}
 		if !r.Status.IsPending() && (r.Status != message.Canceled || !r.StoredAt.IsZero()) {
-			return ended(r)
+			return cancelResultForFinal(r)
 		}
 		r, err = t.cfg.Drain.Cancel(ctx, id)
 		if errors.Is(err, sink.ErrNotFound) {
-			r, err = t.cfg.Dispatch.Cancel(ctx, id)
+			r, err = t.cfg.Dispatcher.Cancel(ctx, id)
 		}
 		switch {
 		case errors.Is(err, sink.ErrNotFound) && ctx.Err() == nil:
@@ -275,12 +275,12 @@ func (t *Tracker) cancelHere(
 		case err != nil:
 			return r, err
 		}
-		return ended(r)
+		return cancelResultForFinal(r)
 	}
 }
 
-// ended is the answer about a message that can't be canceled any more.
-func ended(r message.Record) (message.Record, error) {
+// cancelResultForFinal is the answer about a message that can't be canceled any more.
+func cancelResultForFinal(r message.Record) (message.Record, error) {
 	if r.Status == message.Canceled {
 		return r, nil
 	}

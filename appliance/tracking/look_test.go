@@ -17,7 +17,7 @@ import (
 func TestLook(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var here Tracker
-		here.Configure(200)
+		here.SetStoreConnections(200)
 		slow := func(ctx context.Context) (struct{}, error) {
 			<-ctx.Done()
 			return struct{}{}, context.Cause(ctx)
@@ -25,14 +25,14 @@ func TestLook(t *testing.T) {
 		answers := make(chan error, 40)
 		for range cap(answers) {
 			go func() {
-				_, err := look(t.Context(), &here, "greedy", slow)
+				_, err := withQuerySlot(t.Context(), &here, "greedy", slow)
 				answers <- err
 			}()
 		}
 		synctest.Wait()
 		began, asked := time.Now(), 0
 		for _, owner := range []string{"good", "", "other"} {
-			n, err := look(t.Context(), &here, owner, func(context.Context) (int, error) { return 1, nil })
+			n, err := withQuerySlot(t.Context(), &here, owner, func(context.Context) (int, error) { return 1, nil })
 			asked += n
 			if err != nil || !time.Now().Equal(began) {
 				t.Errorf("%q is answered after %v: %v", owner, time.Since(began), err)
@@ -43,13 +43,13 @@ func TestLook(t *testing.T) {
 				t.Errorf("a question that took too long: %v", err)
 			}
 		}
-		if asked != 3 || time.Since(began) != looksLimit {
+		if asked != 3 || time.Since(began) != queryTimeout {
 			t.Errorf("%d were answered, all after %v", asked, time.Since(began))
 		}
 	})
 }
 
-type slowLog struct{ Log }
+type slowLog struct{ WAL }
 
 func (slowLog) Find(context.Context, func([]byte) bool) ([]message.ID, error) {
 	time.Sleep(time.Second)
@@ -59,9 +59,9 @@ func (slowLog) Find(context.Context, func([]byte) bool) ([]message.ID, error) {
 // TestSearches: one account has the whole log searched again and again. Another waits for its own search alone.
 func TestSearches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		here := Tracker{cfg: Config{Log: slowLog{}}}
-		here.Configure(200)
-		search := func(owner string) { _, _ = here.searchLog(t.Context(), owner, "x", nil) }
+		here := Tracker{cfg: Config{WAL: slowLog{}}}
+		here.SetStoreConnections(200)
+		search := func(owner string) { _, _ = here.searchWAL(t.Context(), owner, "x", nil) }
 		var greedy sync.WaitGroup
 		defer greedy.Wait()
 		for range 40 {
@@ -77,7 +77,7 @@ func TestSearches(t *testing.T) {
 }
 
 // fullLog takes a minute to search, as it has millions of messages.
-type fullLog struct{ Log }
+type fullLog struct{ WAL }
 
 func (fullLog) Find(ctx context.Context, _ func([]byte) bool) ([]message.ID, error) {
 	select {
@@ -97,9 +97,9 @@ func (emptyStore) VisitPending(context.Context, string, func([]*sink.Delivery) e
 // TestWaitingInAFullLog: however long the search for an account's messages takes, it comes to its end.
 func TestWaitingInAFullLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tracker := &Tracker{cfg: Config{Log: fullLog{}, Store: emptyStore{}}}
-		tracker.Configure(200)
-		if w, err := tracker.waitsHere(t.Context(), "acme"); err != nil || w {
+		tracker := &Tracker{cfg: Config{WAL: fullLog{}, Store: emptyStore{}}}
+		tracker.SetStoreConnections(200)
+		if w, err := tracker.hasPendingLocal(t.Context(), "acme"); err != nil || w {
 			t.Errorf("%+v, %v", w, err)
 		}
 	})

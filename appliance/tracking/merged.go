@@ -15,21 +15,21 @@ import (
 
 // This file has what the nodes put together if each has a store of its own.
 
-// listLimit is how long other nodes get for a page. A list goes without those that take longer.
-const listLimit = time.Second
+// remoteListTimeout is how long other nodes get for a page. A list goes without those that take longer.
+const remoteListTimeout = time.Second
 
 // List returns a page of the account's messages, the newest first. Without a common store, each
 // node adds those that it has.
 func (t *Tracker) List(ctx context.Context, q message.Query) (message.Page, error) {
-	return t.listAll(ctx, q.Account, q)
+	return t.listAllNodes(ctx, q.Account, q)
 }
 
-// listAll lists messages for the account that asks or, without one, for an operator.
-func (t *Tracker) listAll(
+// listAllNodes lists messages for the account that asks or, without one, for an operator.
+func (t *Tracker) listAllNodes(
 	ctx context.Context, owner string, q message.Query,
 ) (message.Page, error) {
-	if t.cfg.Shared {
-		return t.listHere(ctx, owner, q)
+	if t.cfg.SharedStore {
+		return t.listLocal(ctx, owner, q)
 	}
 	nodes := []roster.Member{{Node: t.cfg.Node}}
 	for _, m := range t.cfg.Nodes.Members() {
@@ -37,16 +37,16 @@ func (t *Tracker) listAll(
 			nodes = append(nodes, m)
 		}
 	}
-	var all message.Page
-	var failed error
-	atOnce(len(nodes), nodes, func(m roster.Member) (message.Page, error) {
+	var merged message.Page
+	var errs error
+	forEachConcurrently(len(nodes), nodes, func(m roster.Member) (message.Page, error) {
 		if m.Node == t.cfg.Node {
-			return t.listHere(ctx, owner, q)
+			return t.listLocal(ctx, owner, q)
 		}
 		err := httpapi.ErrNodeUnreachable
 		if m.Reachable {
 			var page message.Page
-			page, err = t.listThere(ctx, m.Node, request(routeList, owner, q))
+			page, err = t.listRemote(ctx, m.Node, newNodeRequest(routeList, owner, q))
 			if err == nil {
 				return page, nil
 			}
@@ -54,20 +54,20 @@ func (t *Tracker) listAll(
 		t.cfg.Logger.Debug("A node lists no messages.", "node", m.Node, "err", err)
 		return message.Page{Unanswered: []uint16{m.Node}}, nil
 	}, func(page message.Page, err error) {
-		failed = errors.Join(failed, err)
-		all.Records = append(all.Records, page.Records...)
-		all.Unanswered = append(all.Unanswered, page.Unanswered...)
-		if page.Next.Compare(all.Next) > 0 {
-			all.Next = page.Next // that node may have others that are older than this
+		errs = errors.Join(errs, err)
+		merged.Records = append(merged.Records, page.Records...)
+		merged.Unanswered = append(merged.Unanswered, page.Unanswered...)
+		if page.Next.Compare(merged.Next) > 0 {
+			merged.Next = page.Next // that node may have others that are older than this
 		}
 	})
-	slices.Sort(all.Unanswered)
-	return newestOf(all, q.Limit), failed
+	slices.Sort(merged.Unanswered)
+	return trimPage(merged, q.Limit), errs
 }
 
-// newestOf returns the messages with which a page begins. What is older than its end comes with the
+// trimPage returns the messages with which a page begins. What is older than its end comes with the
 // next one.
-func newestOf(page message.Page, limit int) message.Page {
+func trimPage(page message.Page, limit int) message.Page {
 	slices.SortFunc(page.Records, func(x, y message.Record) int { return y.ID.Compare(x.ID) })
 	if len(page.Records) > limit && page.Records[limit-1].ID.Compare(page.Next) > 0 {
 		page.Next = page.Records[limit-1].ID
@@ -78,20 +78,20 @@ func newestOf(page message.Page, limit int) message.Page {
 	return page
 }
 
-// listHere lists what the store of this node has.
-func (t *Tracker) listHere(
+// listLocal lists what the store of this node has.
+func (t *Tracker) listLocal(
 	ctx context.Context, owner string, q message.Query,
 ) (message.Page, error) {
-	t.catchUp(ctx, &q)
-	return look(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
-		return t.list(ctx, q)
+	t.waitForNewestStored(ctx, &q)
+	return withQuerySlot(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
+		return t.listWithLiveState(ctx, q)
 	})
 }
 
-func (t *Tracker) listThere(
+func (t *Tracker) listRemote(
 	ctx context.Context, node uint16, q admin.NodeRequest,
 ) (message.Page, error) {
-	ctx, cancel := context.WithTimeout(ctx, listLimit)
+	ctx, cancel := context.WithTimeout(ctx, remoteListTimeout)
 	defer cancel()
 	p, err := admin.CallNode[message.Page](ctx, t.cfg.Nodes, node, q)
 	if err != nil {
@@ -106,40 +106,40 @@ func (t *Tracker) listThere(
 // Usage counts the account's messages. Without a common store, it adds up the counts of all nodes:
 // if one does not answer, there is no answer, as a part of a bill looks like a whole one.
 func (t *Tracker) Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error) {
-	all, err := t.usageHere(ctx, q.Account, q)
-	if t.cfg.Shared || err != nil {
-		return all, err
+	totals, err := t.usageLocal(ctx, q.Account, q)
+	if t.cfg.SharedStore || err != nil {
+		return totals, err
 	}
 	sums := map[message.UsageCount]uint64{} // by what is counted
-	add := func(counts []message.UsageCount, miss error) {
-		err = errors.Join(err, miss)
+	add := func(counts []message.UsageCount, nodeErr error) {
+		err = errors.Join(err, nodeErr)
 		for _, c := range counts {
 			n := c.Count
 			c.Count, c.Day = 0, c.Day.UTC()
 			sums[c] += n
 		}
 	}
-	add(all, nil)
-	admin.CallOtherNodes(ctx, t.cfg.Nodes, request(routeUsage, q.Account, q), add)
-	all = all[:0]
+	add(totals, nil)
+	admin.CallOtherNodes(ctx, t.cfg.Nodes, newNodeRequest(routeUsage, q.Account, q), add)
+	totals = totals[:0]
 	for c, n := range sums {
 		c.Count = n
-		all = append(all, c)
+		totals = append(totals, c)
 	}
-	slices.SortFunc(all, func(a, b message.UsageCount) int {
+	slices.SortFunc(totals, func(a, b message.UsageCount) int {
 		return cmp.Or(
 			a.Day.Compare(b.Day),
 			cmp.Compare(a.Channel, b.Channel),
 			cmp.Compare(a.Status, b.Status),
 		)
 	})
-	return all, err
+	return totals, err
 }
 
-func (t *Tracker) usageHere(
+func (t *Tracker) usageLocal(
 	ctx context.Context, owner string, q message.UsageQuery,
 ) ([]message.UsageCount, error) {
-	return look(ctx, t, owner, func(ctx context.Context) ([]message.UsageCount, error) {
+	return withQuerySlot(ctx, t, owner, func(ctx context.Context) ([]message.UsageCount, error) {
 		return t.cfg.Store.Usage(ctx, q)
 	})
 }

@@ -27,7 +27,7 @@ func TestNewestOf(t *testing.T) {
 		for _, b := range test.have {
 			page.Records = append(page.Records, message.Record{ID: message.ID{b}})
 		}
-		page = newestOf(page, test.limit)
+		page = trimPage(page, test.limit)
 		var got []byte
 		for _, r := range page.Records {
 			got = append(got, r.ID[0])

@@ -14,31 +14,31 @@ import (
 // finds that the message is no longer in the log.
 type notifier struct {
 	mu      sync.Mutex // guards what follows
-	waiting map[message.ID][]chan message.State
+	waiters map[message.ID][]chan message.State
 }
 
-func newNotifier() *notifier { return &notifier{waiting: map[message.ID][]chan message.State{}} }
+func newNotifier() *notifier { return &notifier{waiters: map[message.ID][]chan message.State{}} }
 
-// Changed must be called with the records that the store has changed: see sink.Hooks.
-func (n *notifier) Changed(records []message.Record) {
+// OnStatusChange must be called with the records that the store has changed: see sink.Hooks.
+func (n *notifier) OnStatusChange(records []message.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for i := 0; i < len(records) && len(n.waiting) > 0; i++ {
-		n.tellLocked(records[i].ID, records[i].State)
+	for i := 0; i < len(records) && len(n.waiters) > 0; i++ {
+		n.notifyLocked(records[i].ID, records[i].State)
 	}
 }
 
-// Left must be called with the entries that the log has dropped because they are stored.
-func (n *notifier) Left(entries []message.Entry) {
+// OnDrained must be called with the entries that the log has dropped because they are stored.
+func (n *notifier) OnDrained(entries []message.Entry) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for i := 0; i < len(entries) && len(n.waiting) > 0; i++ {
-		n.tellLocked(entries[i].ID, message.State{})
+	for i := 0; i < len(entries) && len(n.waiters) > 0; i++ {
+		n.notifyLocked(entries[i].ID, message.State{})
 	}
 }
 
-func (n *notifier) tellLocked(id message.ID, state message.State) {
-	for _, c := range n.waiting[id] {
+func (n *notifier) notifyLocked(id message.ID, state message.State) {
+	for _, c := range n.waiters[id] {
 		select {
 		case c <- state:
 		default: // it was woken already
@@ -49,19 +49,19 @@ func (n *notifier) tellLocked(id message.ID, state message.State) {
 // wait returns the message's state once it is stored. look returns the state if the log does not
 // have the message any more.
 func (n *notifier) wait(
-	ctx context.Context, id message.ID, look func() (state message.State, stored bool, err error),
+	ctx context.Context, id message.ID, check func() (state message.State, stored bool, err error),
 ) (message.State, error) {
-	told := make(chan message.State, 1)
+	waiter := make(chan message.State, 1)
 	n.mu.Lock()
-	n.waiting[id] = append(n.waiting[id], told)
+	n.waiters[id] = append(n.waiters[id], waiter)
 	n.mu.Unlock()
-	defer n.forget(id, told)
+	defer n.removeWaiter(id, waiter)
 	for {
-		if state, stored, err := look(); stored || err != nil {
+		if state, stored, err := check(); stored || err != nil {
 			return state, err
 		}
 		select {
-		case state := <-told:
+		case state := <-waiter:
 			if state.Status != 0 {
 				return state, nil
 			}
@@ -71,13 +71,13 @@ func (n *notifier) wait(
 	}
 }
 
-func (n *notifier) forget(id message.ID, told chan message.State) {
+func (n *notifier) removeWaiter(id message.ID, waiter chan message.State) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.waiting[id] = slices.DeleteFunc(n.waiting[id], func(c chan message.State) bool {
-		return c == told
+	n.waiters[id] = slices.DeleteFunc(n.waiters[id], func(c chan message.State) bool {
+		return c == waiter
 	})
-	if len(n.waiting[id]) == 0 {
-		delete(n.waiting, id)
+	if len(n.waiters[id]) == 0 {
+		delete(n.waiters, id)
 	}
 }

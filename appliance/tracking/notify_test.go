@@ -25,13 +25,13 @@ func TestWaitIsTold(t *testing.T) {
 		looks         int
 		want          error
 	}{
-		"the store has it":             {after: func(n *notifier) { n.Changed(records) }, looks: 1},
-		"the store had it just now":    {before: func(n *notifier) { n.Changed(records) }, after: func(n *notifier) { n.Left(entries) }, looks: 2},
-		"the log has let go of it":     {before: func(n *notifier) { n.Changed(records); n.Left(entries) }, gone: true, looks: 1},
+		"the store has it":             {after: func(n *notifier) { n.OnStatusChange(records) }, looks: 1},
+		"the store had it just now":    {before: func(n *notifier) { n.OnStatusChange(records) }, after: func(n *notifier) { n.OnDrained(entries) }, looks: 2},
+		"the log has let go of it":     {before: func(n *notifier) { n.OnStatusChange(records); n.OnDrained(entries) }, gone: true, looks: 1},
 		"never":                        {looks: 1, want: context.DeadlineExceeded},
 		"the store does not answer":    {err: broken, looks: 1, want: broken},
-		"another message is told of":   {after: func(n *notifier) { n.Left([]message.Entry{{}}); n.Changed(make([]message.Record, 1)) }, looks: 1, want: context.DeadlineExceeded},
-		"both are told one by another": {after: func(n *notifier) { n.Changed(records); n.Left(entries) }, looks: 1},
+		"another message is told of":   {after: func(n *notifier) { n.OnDrained([]message.Entry{{}}); n.OnStatusChange(make([]message.Record, 1)) }, looks: 1, want: context.DeadlineExceeded},
+		"both are told one by another": {after: func(n *notifier) { n.OnStatusChange(records); n.OnDrained(entries) }, looks: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -59,8 +59,8 @@ func TestWaitIsTold(t *testing.T) {
 				if err := <-ended; !errors.Is(err, test.want) {
 					t.Errorf("got %v, want %v", err, test.want)
 				}
-				if looks != test.looks || len(n.waiting) != 0 {
-					t.Errorf("looked %d times, want %d; %d are still waiting", looks, test.looks, len(n.waiting))
+				if looks != test.looks || len(n.waiters) != 0 {
+					t.Errorf("looked %d times, want %d; %d are still waiting", looks, test.looks, len(n.waiters))
 				}
 			})
 		})

@@ -19,43 +19,43 @@ import (
 
 // Operations returns what operators can do with the messages of all accounts.
 func (t *Tracker) Operations() []admin.Operation {
-	return slices.Concat(t.ofMessages(), t.ofAccounts(), t.ofStore(), t.ofNodes())
+	return slices.Concat(t.messageOperations(), t.accountOperations(), t.storeOperations(), t.internalOperations())
 }
 
-func (t *Tracker) ofMessages() []admin.Operation {
+func (t *Tracker) messageOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: routeList, Summary: "list messages",
 		MinRole: admin.RoleViewer, Sensitive: true, Polled: true,
 		Command:      "message list",
-		Handle:       t.listAny,
-		HandleOnNode: forAccount(t.listHere),
+		Handle:       t.listForOperator,
+		HandleOnNode: accountNodeHandler(t.listLocal),
 	}, {
 		Route: routeGet, Summary: "look at message :message",
 		MinRole: admin.RoleViewer, Sensitive: true, Polled: true,
 		Command:      "message show ID, message follow ID",
-		Handle:       func(x *admin.Request) (any, error) { return viewAfter(x, t.Get) },
-		HandleOnNode: forAccount(t.here),
+		Handle:       func(req *admin.Request) (any, error) { return applyAndView(req, t.Get) },
+		HandleOnNode: accountNodeHandler(t.getLocal),
 	}, {
 		Route: "GET /messages/:message/content", Summary: "read the text of message :message",
 		MinRole: admin.RoleViewer, Sensitive: true,
-		Handle: t.content,
+		Handle: t.messageContent,
 	}, {
 		Route: routeCancel, Summary: "cancel message :message",
 		MinRole:      admin.RoleOperator,
 		Command:      "message cancel ID",
-		Handle:       func(x *admin.Request) (any, error) { return viewAfter(x, t.Cancel) },
-		HandleOnNode: forAccount(t.cancelHere),
+		Handle:       func(req *admin.Request) (any, error) { return applyAndView(req, t.Cancel) },
+		HandleOnNode: accountNodeHandler(t.cancelLocal),
 	}, {
 		Route: "POST /messages/resend", Summary: "send messages again",
 		MinRole: admin.RoleOperator, LoggedFields: "ids priority dry_run",
 		Command: "message resend [ID…]",
-		Handle:  admin.WithBody(t.requeueAll),
+		Handle:  admin.WithBody(t.resendBatch),
 	}, {
 		Route: routeUsage, Summary: "count the messages of account :account",
 		MinRole:      admin.RoleViewer,
 		Command:      "usage ACCOUNT",
-		Handle:       t.usage,
-		HandleOnNode: forAccount(t.usageHere),
+		Handle:       t.monthlyUsage,
+		HandleOnNode: accountNodeHandler(t.usageLocal),
 	}, {
 		Route:   "DELETE /accounts/:account/suppressions/*address",
 		Summary: "take an address off the suppression list of account :account",
@@ -64,22 +64,22 @@ func (t *Tracker) ofMessages() []admin.Operation {
 	}}
 }
 
-func (t *Tracker) ofStore() []admin.Operation {
+func (t *Tracker) storeOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "POST /messages/release", Summary: "release the messages of a restored store",
 		MinRole: admin.RoleOperator,
 		Command: "message release",
-		Handle:  t.release,
+		Handle:  t.releaseRestoredMessages,
 	}, {
 		Route: "POST /database/adopt", Summary: "take over the database of another appliance",
 		MinRole: admin.RoleAdmin,
 		Command: "database adopt",
-		Handle:  t.takeDatabase,
+		Handle:  t.adoptDatabase,
 	}}
 }
 
-// view returns a message as operators see it: with the causes that its account does not see.
-func view(r *message.Record) any {
+// operatorView returns a message as operators see it: with the causes that its account does not see.
+func operatorView(r *message.Record) any {
 	v := httpapi.NewMessageView(r)
 	v.Account = message.AccountID(r.Account).Name().String()
 	v.Node, v.Seq = r.ID.Node(), r.Seq
@@ -110,49 +110,49 @@ func contentOf(r *message.Record) MessageContent {
 	return MessageContent{Subject: r.Subject, Body: r.Body, HTML: r.HTML, Parts: r.Parts}
 }
 
-// viewAfter does something with the message that the path names, and answers with its view.
-func viewAfter(
-	x *admin.Request, do func(context.Context, string, message.ID) (message.Record, error),
+// applyAndView does something with the message that the path names, and answers with its view.
+func applyAndView(
+	req *admin.Request, action func(context.Context, string, message.ID) (message.Record, error),
 ) (any, error) {
-	id, err := message.ParseID(x.Param("message"))
+	id, err := message.ParseID(req.Param("message"))
 	if err != nil {
 		return nil, message.ErrNotFound // no message has such an id
 	}
-	r, err := do(x.Context(), "", id)
+	r, err := action(req.Context(), "", id)
 	if err != nil {
 		return nil, err
 	}
-	return view(&r), nil
+	return operatorView(&r), nil
 }
 
-func (t *Tracker) content(x *admin.Request) (any, error) {
-	id, err := message.ParseID(x.Param("message"))
+func (t *Tracker) messageContent(req *admin.Request) (any, error) {
+	id, err := message.ParseID(req.Param("message"))
 	if err != nil {
 		return nil, message.ErrNotFound
 	}
-	r, err := t.Get(x.Context(), "", id)
+	r, err := t.Get(req.Context(), "", id)
 	if err != nil {
 		return nil, err
 	}
-	x.Log("admin: the text of a message was read", "message", r.ID, "account", r.Account)
+	req.Log("admin: the text of a message was read", "message", r.ID, "account", r.Account)
 	return contentOf(&r), nil
 }
 
-func (t *Tracker) listAny(x *admin.Request) (any, error) {
-	owner, err := x.ResolveOptionalAccount(x.Query("account"))
+func (t *Tracker) listForOperator(req *admin.Request) (any, error) {
+	owner, err := req.ResolveOptionalAccount(req.Query("account"))
 	if err != nil {
 		return nil, err
 	}
 	list := func(q message.Query) (message.Page, error) {
 		q.Account = string(owner)
-		return t.listAll(x.Context(), "", q)
+		return t.listAllNodes(req.Context(), "", q)
 	}
-	more := []string{"account", "contains", "callbacks"}
-	page, err := httpapi.ListByQuery(x.HTTP.URL.RawQuery, more, list)
+	extraParams := []string{"account", "contains", "callbacks"}
+	page, err := httpapi.ListByQuery(req.HTTP.URL.RawQuery, extraParams, list)
 	if err != nil {
 		return nil, err
 	}
-	return httpapi.NewPage(page, view), nil
+	return httpapi.NewPage(page, operatorView), nil
 }
 
 // GetResendable implements httpapi.MessageService. A delivery has the text of its event.
@@ -172,68 +172,68 @@ func (t *Tracker) GetResendable(
 	return r, err
 }
 
-// requeue sends a message again, as one of many: once within the time for which idempotency keys
+// resend sends a message again, as one of many: once within the time for which idempotency keys
 // are kept. A dry run only checks whether that can be done.
-func (t *Tracker) requeue(
-	ctx context.Context, id message.ID, priority message.Priority, dry bool,
+func (t *Tracker) resend(
+	ctx context.Context, id message.ID, priority message.Priority, dryRun bool,
 ) (message.Receipt, error) {
 	r, err := t.GetResendable(ctx, "", id)
-	if err != nil || dry {
+	if err != nil || dryRun {
 		return message.Receipt{}, err
 	}
-	anew := r.NewResend(time.Now())
-	anew.Priority = priority
-	anew.SetResendIdempotencyKey(id)
-	receipt, err := t.cfg.Log.Append(ctx, &anew)
+	resent := r.NewResend(time.Now())
+	resent.Priority = priority
+	resent.SetResendIdempotencyKey(id)
+	receipt, err := t.cfg.WAL.Append(ctx, &resent)
 	if err == nil && !receipt.Replayed {
-		t.cfg.Requeued(&anew)
+		t.cfg.OnResend(&resent)
 	}
 	return receipt, err
 }
 
-func (t *Tracker) requeueAll(x *admin.Request, order RequeueOrder) (any, error) {
-	priority, known := message.ParsePriority(cmp.Or(order.Priority, message.Low.String()))
-	if !known || len(order.IDs) == 0 || len(order.IDs) > MaxRequeue {
+func (t *Tracker) resendBatch(req *admin.Request, body ResendRequest) (any, error) {
+	priority, known := message.ParsePriority(cmp.Or(body.Priority, message.Low.String()))
+	if !known || len(body.IDs) == 0 || len(body.IDs) > MaxResendBatch {
 		return nil, problem.New(problem.Invalid, fmt.Sprintf("the order is not valid: name 1 to "+
-			"%d ids, and the priority critical, high, normal or low", MaxRequeue))
+			"%d ids, and the priority critical, high, normal or low", MaxResendBatch))
 	}
-	var answer RequeueAnswer
-	defer func() { x.AddLogAttr("requeued", answer.Requeued) }() // also those before an error
-	refuse := func(id message.ID, code string) {
-		answer.Refused = append(answer.Refused, RequeueFailed{ID: id, Code: code})
+	var resp ResendResponse
+	defer func() { req.AddLogAttr("requeued", resp.Resent) }() // also those before an error
+	reject := func(id message.ID, code string) {
+		resp.Rejected = append(resp.Rejected, ResendRejection{ID: id, Code: code})
 	}
-	for _, id := range order.IDs {
-		receipt, err := t.requeue(x.Context(), id, priority, order.DryRun)
+	for _, id := range body.IDs {
+		receipt, err := t.resend(req.Context(), id, priority, body.DryRun)
 		switch {
 		case errors.Is(err, message.ErrNotFound):
-			refuse(id, "not_found")
+			reject(id, "not_found")
 		case errors.Is(err, httpapi.ErrNotResendable):
-			refuse(id, "not_resendable")
+			reject(id, "not_resendable")
 		case errors.Is(err, message.ErrWALFull), errors.Is(err, message.ErrClosed):
 			full := problem.New(problem.Unavailable,
 				"the log takes nothing now; what was requeued so far is repeated harmlessly")
 			return nil, fmt.Errorf("%w: %w", full, err)
 		case err != nil:
 			return nil, err
-		case order.DryRun:
+		case body.DryRun:
 		case receipt.Replayed:
-			answer.Repeated++
+			resp.AlreadyResent++
 		default:
-			answer.Requeued++
+			resp.Resent++
 		}
 	}
-	answer.Matched = len(order.IDs) - len(answer.Refused)
-	return answer, nil
+	resp.Matched = len(body.IDs) - len(resp.Rejected)
+	return resp, nil
 }
 
-// usage also counts the messages of accounts that were deleted.
-func (t *Tracker) usage(x *admin.Request) (any, error) {
-	from, to, ok := httpapi.ParseMonth(x.Query("month"), time.Now())
+// monthlyUsage also counts the messages of accounts that were deleted.
+func (t *Tracker) monthlyUsage(req *admin.Request) (any, error) {
+	from, to, ok := httpapi.ParseMonth(req.Query("month"), time.Now())
 	if !ok {
 		return nil, httpapi.InvalidParameter("month", "must be a month, such as 2026-11")
 	}
-	owner := x.Account
-	if text := x.Query("deleted"); text != "" {
+	owner := req.Account
+	if text := req.Query("deleted"); text != "" {
 		nth, err := strconv.Atoi(text)
 		if err != nil || nth < 1 {
 			return nil, httpapi.InvalidParameter("deleted",
@@ -242,34 +242,34 @@ func (t *Tracker) usage(x *admin.Request) (any, error) {
 		owner = owner.Name().ID(nth)
 	}
 	q := message.UsageQuery{Account: string(owner), From: from, To: to}
-	counts, err := t.Usage(x.Context(), q)
+	counts, err := t.Usage(req.Context(), q)
 	if err == nil && len(counts) == 0 {
-		_, err = t.cfg.Group.Access.Account(owner)
+		_, err = t.cfg.Cluster.Access.Account(owner)
 	}
 	return httpapi.NewUsageView(owner, from, counts), err
 }
 
-func (t *Tracker) unsuppress(x *admin.Request) (any, error) {
-	address := message.NormalizeAddress(strings.TrimPrefix(x.Param("address"), "/"))
-	entry := message.Suppression{Account: string(x.Account), Address: address}
-	return nil, t.UpdateSuppressions(x.Context(), []message.Suppression{entry}, 0)
+func (t *Tracker) unsuppress(req *admin.Request) (any, error) {
+	address := message.NormalizeAddress(strings.TrimPrefix(req.Param("address"), "/"))
+	entry := message.Suppression{Account: string(req.Account), Address: address}
+	return nil, t.UpdateSuppressions(req.Context(), []message.Suppression{entry}, 0)
 }
 
-// release has the messages sent that have waited since the store was restored: those in the common
+// releaseRestoredMessages has the messages sent that have waited since the store was restored: those in the common
 // database for all nodes. If none are held, it does nothing.
-func (t *Tracker) release(x *admin.Request) (any, error) {
-	if held, ok := t.cfg.Store.(*embedded.Store); ok {
-		return nil, held.ResumeDelivery(x.Context())
+func (t *Tracker) releaseRestoredMessages(req *admin.Request) (any, error) {
+	if store, ok := t.cfg.Store.(*embedded.Store); ok {
+		return nil, store.ResumeDelivery(req.Context())
 	}
-	return nil, t.cfg.Group.Database.ResumeDeliveries(x.Context())
+	return nil, t.cfg.Cluster.Database.ResumeDeliveries(req.Context())
 }
 
-func (t *Tracker) takeDatabase(x *admin.Request) (any, error) {
+func (t *Tracker) adoptDatabase(req *admin.Request) (any, error) {
 	database, ok := t.cfg.Store.(interface{ Adopt(context.Context) error })
 	if !ok {
 		return nil, problem.New(problem.Invalid, "this appliance has no database: see database.url")
 	}
-	ctx, cancel := context.WithTimeout(x.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(req.Context(), 20*time.Second)
 	defer cancel()
 	if err := database.Adopt(ctx); err != nil {
 		return nil, problem.New(problem.Unavailable, "the database can't be taken: "+err.Error())

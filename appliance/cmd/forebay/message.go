@@ -101,7 +101,7 @@ func usageTable(w io.Writer, answer any) {
 const requeueStep = 1000 // how many messages one request may requeue
 
 func messageRequeueCommand(a *app) *cobra.Command {
-	order, callbacks, rate, yes := tracking.RequeueOrder{}, false, 0, false
+	order, callbacks, rate, yes := tracking.ResendRequest{}, false, 0, false
 	o := newOperation(command("resend [ID…]", nil), nil, // its flags select the messages
 		filter("channel", "account"), since, until, flag("status", "status", requeueable))
 	o.RunE = a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
@@ -129,8 +129,8 @@ func messageRequeueCommand(a *app) *cobra.Command {
 			}
 		}
 		total, err := requeue(ctx, c, order, rate) // after an error, total says how many were requeued before it
-		if err = errors.Join(err, a.print(total, facts)); err == nil && len(total.Refused) > 0 {
-			err = fmt.Errorf("%d of the messages cannot be requeued; the list above says why", len(total.Refused))
+		if err = errors.Join(err, a.print(total, facts)); err == nil && len(total.Rejected) > 0 {
+			err = fmt.Errorf("%d of the messages cannot be requeued; the list above says why", len(total.Rejected))
 		}
 		return err
 	})
@@ -154,7 +154,7 @@ func requeueable(text string) (any, error) {
 // of it.
 func find(
 	ctx context.Context, c *admin.Client, filter url.Values, callbacks bool,
-	order *tracking.RequeueOrder,
+	order *tracking.ResendRequest,
 ) error {
 	filter.Set("limit", "100")
 	for {
@@ -180,8 +180,8 @@ func find(
 // requeue has all messages of an order requeued, as many each second as rate says. A dry run goes
 // as fast as it can.
 func requeue(
-	ctx context.Context, c *admin.Client, order tracking.RequeueOrder, rate int,
-) (total tracking.RequeueAnswer, err error) {
+	ctx context.Context, c *admin.Client, order tracking.ResendRequest, rate int,
+) (total tracking.ResendResponse, err error) {
 	if order.DryRun {
 		rate = requeueStep
 	}
@@ -192,15 +192,15 @@ func requeue(
 		}
 		began := time.Now()
 		order.IDs = step
-		a, err := admin.Call[tracking.RequeueAnswer](ctx, c, requestOf("message resend"), order)
+		a, err := admin.Call[tracking.ResendResponse](ctx, c, requestOf("message resend"), order)
 		if err != nil {
 			return total, err
 		}
 		total.Matched += a.Matched
-		total.Requeued += a.Requeued
-		total.Repeated += a.Repeated
-		total.Refused = append(total.Refused, a.Refused...)
-		if a.Requeued > 0 {
+		total.Resent += a.Resent
+		total.AlreadyResent += a.AlreadyResent
+		total.Rejected = append(total.Rejected, a.Rejected...)
+		if a.Resent > 0 {
 			next = began.Add(time.Second)
 		}
 	}
