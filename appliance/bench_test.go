@@ -108,16 +108,16 @@ func BenchmarkAccept(b *testing.B) {
 				base, pid := startBaseline(b, "bare", "")
 				r := load(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: conns, Duration: 8 * time.Second})
 				bare, bareP99 = append(bare, r.Throughput), append(bareP99, r.Latency.P99)
-				m := appliancetest.MemoryOf(b, pid)
+				m := appliancetest.ReadMemoryUsage(b, pid)
 
-				p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.Nowhere)
-				r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: conns, Duration: 8 * time.Second})
+				p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabase)
+				r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: conns, Duration: 8 * time.Second})
 				requireAllConnections(b, r)
 				ours = append(ours, r.Throughput)
 				p99 = append(p99, r.Latency.P99)
 				memory = append(memory, float64(p.Memory().Peak)/float64(m.Peak))
 				refused += r.Sent - r.OK
-				r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: conns, Rate: calmRate, Duration: 4 * time.Second})
+				r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: conns, Rate: calmRate, Duration: 4 * time.Second})
 				requireAllConnections(b, r)
 				calm = append(calm, r.Latency.P99)
 				refused += r.Sent - r.OK
@@ -158,8 +158,8 @@ func BenchmarkInsertPerRequest(b *testing.B) {
 		base, _ := startBaseline(b, "insert", pg.URL())
 		r := load(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: 1000, Duration: 8 * time.Second})
 		theirs = append(theirs, r.Throughput)
-		p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.Nowhere)
-		r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 1000, Duration: 8 * time.Second})
+		p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabase)
+		r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 1000, Duration: 8 * time.Second})
 		ours = append(ours, r.Throughput)
 		p.Kill()
 	}
@@ -179,7 +179,7 @@ func BenchmarkToRow(b *testing.B) {
 		send         func(*testing.B, *appliancetest.Process, time.Duration) (accepted uint64)
 	}{
 		{"one message a request", "≥ 25,000/s", func(b *testing.B, p *appliancetest.Process, d time.Duration) uint64 {
-			return load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 256, Duration: d}).OK
+			return load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, Duration: d}).OK
 		}},
 		{"batches of 500", "", sendBatches},
 	} {
@@ -250,7 +250,7 @@ func stored(b *testing.B, p *appliancetest.Process) uint64 {
 	b.Helper()
 	c := p.Admin()
 	defer c.Close()
-	a, err := c.Audit(context.Background(), time.Time{})
+	a, err := c.Verify(context.Background(), time.Time{})
 	if err != nil || a.Missing != 0 {
 		b.Fatalf("audit: %+v %v", a, err)
 	}
@@ -319,12 +319,12 @@ func BenchmarkBacklog(b *testing.B) {
 	for i, n := range backlogs {
 		dir := filepath.Join(b.TempDir(), "data")
 		fill(b, dir, n)
-		nodes[i] = appliancetest.StartProcess(b, dir, appliancetest.Nowhere)
+		nodes[i] = appliancetest.StartProcess(b, dir, appliancetest.UnreachableDatabase)
 	}
 	for range 5 {
 		for i, p := range nodes {
 			awaitRest(b, nodes...)
-			r := load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 256, Rate: 5000, Duration: 15 * time.Second})
+			r := load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, Rate: 5000, Duration: 15 * time.Second})
 			p99[i] = append(p99[i], r.Latency.P99)
 		}
 	}
@@ -339,7 +339,7 @@ func BenchmarkBacklog(b *testing.B) {
 		p.Kill()
 		start := time.Now()
 		p.Spawn()
-		p.AwaitReady(time.Minute)
+		p.WaitUntilReady(time.Minute)
 		target := ""
 		if backlogs[i] == 1_000_000 {
 			target = "≤ 2 s"

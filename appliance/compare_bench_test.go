@@ -93,7 +93,7 @@ func (f *figure) add(b *testing.B, connections int, url, key string, pids []int)
 	}
 	var peak int64
 	for _, pid := range pids {
-		peak += appliancetest.MemoryOf(b, pid).Peak
+		peak += appliancetest.ReadMemoryUsage(b, pid).Peak
 	}
 	for n, v := range []float64{r.Throughput, r.Latency.P50, r.Latency.P99, float64(peak >> 20)} {
 		f[n] = append(f[n], v)
@@ -148,7 +148,7 @@ func ours(b *testing.B, settings ...string) contender {
 	return contender{name: strings.Join(append([]string{"forebay"}, settings[:len(settings)-2]...), ", "),
 		start: func() (string, string, []int) {
 			p = appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), settings...)
-			return p.URL, p.Key, []int{p.PID()}
+			return p.URL, p.APIKey, []int{p.PID()}
 		},
 		kill: func() { p.Kill() },
 		survivors: func(acked map[string]string) map[string]bool {
@@ -167,7 +167,7 @@ func found(b *testing.B, p *appliancetest.Process, acked map[string]string) map[
 		askers.Go(func() {
 			for ref := range refs {
 				req, _ := http.NewRequest(http.MethodGet, p.URL+"/v1/messages/"+acked[ref], nil)
-				req.Header.Set("Authorization", "Bearer "+p.Key)
+				req.Header.Set("Authorization", "Bearer "+p.APIKey)
 				resp, err := p.Client.Do(req)
 				if err != nil {
 					b.Error(err)
@@ -194,7 +194,7 @@ func ourCluster(b *testing.B) contender {
 	return contender{name: "forebay, two copies",
 		start: func() (string, string, []int) {
 			nodes = threeNodes(b, "FOREBAY_DATABASE_URL="+sinktest.StartPostgres(b, sinktest.WithFsync()).URL(), "FOREBAY_BUFFER_REPLICAS=2")
-			return nodes[0].URL, nodes[0].Key, []int{nodes[0].PID(), nodes[1].PID(), nodes[2].PID()}
+			return nodes[0].URL, nodes[0].APIKey, []int{nodes[0].PID(), nodes[1].PID(), nodes[2].PID()}
 		},
 		kill: func() {
 			for _, p := range nodes {

@@ -24,7 +24,7 @@ import (
 func BenchmarkCopies(b *testing.B) {
 	for name, apart := range map[string]bool{"two": false, "apart": true} {
 		b.Run(name, func(b *testing.B) {
-			busy100, busy1000, calm := copiesBeside(b, "2", apart, func() string { return appliancetest.Nowhere })
+			busy100, busy1000, calm := copiesBeside(b, "2", apart, func() string { return appliancetest.UnreachableDatabase })
 			for _, f := range []struct {
 				connections int
 				pair
@@ -65,7 +65,7 @@ func copiesBeside(b *testing.B, copies string, apart bool, database func() strin
 				separate(b, nodes)
 			}
 			measure := func(p *pair, connections int, rate float64) {
-				r := load(b, loadtest.Config{URL: nodes[0].URL, APIKeys: []string{nodes[0].Key}, Connections: connections, Rate: rate, Duration: 3 * time.Second})
+				r := load(b, loadtest.Config{URL: nodes[0].URL, APIKeys: []string{nodes[0].APIKey}, Connections: connections, Rate: rate, Duration: 3 * time.Second})
 				v, to := r.Throughput, &p.one
 				if rate > 0 {
 					v = r.Latency.P99 * 1000
@@ -97,9 +97,9 @@ func threeNodes(b *testing.B, settings ...string) (nodes []*appliancetest.Proces
 		nodes = append(nodes, p)
 	}
 	for _, p := range nodes {
-		p.AwaitReady(time.Minute)
+		p.WaitUntilReady(time.Minute)
 	}
-	nodes[0].Key = nodes[0].Account()
+	nodes[0].APIKey = nodes[0].EnsureDefaultAccount()
 	return nodes
 }
 

@@ -110,7 +110,7 @@ func BenchmarkEvents(b *testing.B) {
 			defer func() { must2(b, node.Stop()) }()
 			webhooks := ""
 			for i := range 3 {
-				e := appliancetest.Endpoint[httpapi.EndpointView](node, "POST", "",
+				e := appliancetest.EndpointRequest[httpapi.EndpointView](node, "POST", "",
 					map[string]any{"url": fmt.Sprint(out.message.To, i), "types": []string{"a.*"}, "secret": benchSecret})
 				webhooks += fmt.Sprintf(`{"channel":"webhook","type":"a.b","to":%q,"payload":{"a":1}}`+"\n", e.ID)
 			}
@@ -215,8 +215,8 @@ func (o outside) fromOneAndEach(b *testing.B, n int) (one, each float64) {
 	one = o.deliver(b, node, n, func() { postBatch(b, node.Target(), strings.Repeat(o.line(), n), n) })
 	each = o.deliver(b, node, n, func() {
 		forAll(b, keys, func(_ int, key string) error {
-			from := appliancetest.Target{URL: node.URL, Key: key, Client: node.Client}
-			if from.Try(map[string]any{"channel": o.message.Channel.String(), "to": o.message.To, "subject": o.message.Subject, "body": o.message.Body}) == "" {
+			from := appliancetest.Target{URL: node.URL, APIKey: key, Client: node.Client}
+			if from.TrySubmit(map[string]any{"channel": o.message.Channel.String(), "to": o.message.To, "subject": o.message.Subject, "body": o.message.Body}) == "" {
 				return errors.New("its message was not accepted")
 			}
 			return nil
@@ -323,7 +323,7 @@ func postBatch(b *testing.B, target appliancetest.Target, lines string, n int) {
 	b.Helper()
 	req, err := http.NewRequest("POST", target.URL+"/v1/messages/batch", strings.NewReader(lines))
 	must2(b, err)
-	req.Header.Set("Authorization", "Bearer "+target.Key)
+	req.Header.Set("Authorization", "Bearer "+target.APIKey)
 	req.Header.Set("Content-Type", "application/x-ndjson")
 	resp, err := (&http.Client{}).Do(req)
 	must2(b, err)
@@ -345,7 +345,7 @@ func awaitRows(b *testing.B, node *appliancetest.Node, n int) {
 	b.Helper()
 	appliancetest.Eventually(b, 5*time.Minute, "all is stored", func() bool {
 		time.Sleep(100 * time.Millisecond)
-		a, err := node.Admin.Audit(context.Background(), time.Time{})
+		a, err := node.Admin.Verify(context.Background(), time.Time{})
 		return err == nil && a.Stored >= uint64(n)
 	})
 }

@@ -27,7 +27,7 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.CircuitBreaker.FailureThreshold = 1000 // a host behind an open breaker fails no more
 		})
-		told := appliancetest.NewHookReceiver(t)
+		told := appliancetest.NewWebhookReceiver(t)
 		address := told.URL + "/account"
 		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &address})
 		must(t, "set the callback address", err)
@@ -37,11 +37,11 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 		r.AddSecret(secret)
 		ill, secret := n.AddEndpoint(r.URL() + "/ill")
 		r.AddSecret(secret)
-		events := n.Events()
+		events := n.OpenStream()
 		awaitTold := func(kind, id string) {
 			t.Helper()
 			appliancetest.Eventually(t, time.Minute, kind+" is told of "+id, func() bool {
-				return strings.Contains(events.First(kind), id) && slices.ContainsFunc(told.Got("/account"), func(body string) bool {
+				return strings.Contains(events.First(kind), id) && slices.ContainsFunc(told.Bodies("/account"), func(body string) bool {
 					return strings.Contains(body, kind) && strings.Contains(body, id)
 				})
 			})
@@ -60,13 +60,13 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 		}
 		awaitCount(0, 0)
 
-		n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": gone, "body": "{}"}), "failed")
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": gone, "body": "{}"}), "failed")
 		awaitTold("endpoint.disabled", gone)
 		awaitCount(0, 1)
 
 		// An endpoint is switched off after five days of failures: three are over when this one fails again.
 		must(t, "look back", n.KeepHealth(t.Context(), ill, endpoint.Health{FailingSince: time.Now().Add(-72 * time.Hour)}))
-		late := n.Post(map[string]any{"channel": "webhook", "to": ill, "body": "{}"})
+		late := n.MustSubmit(map[string]any{"channel": "webhook", "to": ill, "body": "{}"})
 		awaitTold("endpoint.failing", ill)
 		awaitCount(1, 1)
 		list, err := n.Admin.Endpoints(t.Context(), "")
@@ -79,14 +79,14 @@ func TestFailingEndpointsAreTold(t *testing.T) {
 			t.Error("no fault was seen: nothing is proved")
 		}
 		rules.Clear()
-		n.AwaitStatus(late, "delivered") // a success that came later would end what is kept below
+		n.WaitForStatus(late, "delivered") // a success that came later would end what is kept below
 		awaitCount(0, 1)
 		must(t, "switch it on", n.Admin.EnableEndpoint(t.Context(), gone))
 		awaitCount(0, 0)
 
 		rules.ForRecipient("/ill", "503")
 		must(t, "look back", n.KeepHealth(t.Context(), ill, endpoint.Health{FailingSince: time.Now().Add(-121 * time.Hour), Warned: true}))
-		n.Post(map[string]any{"channel": "webhook", "to": ill, "body": "{}"})
+		n.MustSubmit(map[string]any{"channel": "webhook", "to": ill, "body": "{}"})
 		awaitCount(0, 1)
 	})
 }
@@ -115,7 +115,7 @@ func TestCallbackOfAnAccountIsHeldToTheConfiguration(t *testing.T) {
 			if got := a.CallbackURL == plain; got != allowed {
 				t.Errorf("allow_http %v: the account's address is %q", allowed, a.CallbackURL)
 			}
-			status, text := n.Ask(http.MethodPost, "/v1/messages", `{"channel":"archive","body":"b","callback_url":"`+plain+`"}`)
+			status, text := n.Request(http.MethodPost, "/v1/messages", `{"channel":"archive","body":"b","callback_url":"`+plain+`"}`)
 			if (status == http.StatusAccepted) != allowed {
 				t.Errorf("allow_http %v: a message with that address: %d %s", allowed, status, text)
 			}

@@ -28,11 +28,11 @@ func (a *Appliance) GiveUp(ctx context.Context, t time.Time) int {
 
 // KeepHealth tells the group how an endpoint is doing, as if that had been seen.
 func (a *Appliance) KeepHealth(ctx context.Context, id string, h endpoint.Health) error {
-	e, _ := a.group.Endpoints.Get(id)
+	e, _ := a.cluster.Endpoints.Get(id)
 	if e == nil {
 		return fmt.Errorf("no endpoint: %s", id)
 	}
-	_, err := a.group.Endpoints.ReportHealth(ctx, endpoint.ReportHealth{ID: id, Version: e.Version, Health: h})
+	_, err := a.cluster.Endpoints.ReportHealth(ctx, endpoint.ReportHealth{ID: id, Version: e.Version, Health: h})
 	return err
 }
 
@@ -45,12 +45,12 @@ func (a *Appliance) InForce(key string) (text string, ok bool) {
 	a.storeFigures(f)
 	a.limitFigures(f)
 	a.deliveryFigures(f)
-	api, c := a.api.Limits(), a.current()
+	api, c := a.api.Limits(), a.currentConfig()
 	f.add("http.max_body_bytes", int64(api.MaxBodyBytes))
 	f.add("http.max_connections", api.MaxConnections)
 	f.add("http.read_timeout", api.ReadTimeout)
 	f.add("http.idle_timeout", api.IdleTimeout)
-	thresholds, alerts := a.readings()[pressure.SignalMemory].Thresholds, c.Alerts
+	thresholds, alerts := a.measurePressure()[pressure.SignalMemory].Thresholds, c.Alerts
 	f.add("memory.limit", int64(c.Memory.Limit))
 	a.shareFigures(f, c)
 	f.add("memory.elevated", thresholds.Elevated)
@@ -82,9 +82,9 @@ func (f figures) add(key string, values ...any) {
 }
 
 func (a *Appliance) logFigures(f figures) {
-	log, drain := a.log.Limits(), a.drain.Settings()
+	log, drain := a.wal.Limits(), a.drain.Settings()
 	f.add("buffer.capacity", log.Capacity)
-	f.add("buffer.backpressure_threshold", math.Round(a.readings()[pressure.SignalBacklog].Thresholds.Elevated*float64(log.Capacity)))
+	f.add("buffer.backpressure_threshold", math.Round(a.measurePressure()[pressure.SignalBacklog].Thresholds.Elevated*float64(log.Capacity)))
 	f.add("buffer.max_disk_bytes", int64(log.MaxDiskBytes))
 	f.add("buffer.min_free_disk_bytes", int64(log.MinFreeDiskBytes))
 	f.add("buffer.idempotency_ttl", log.IdempotencyTTL)
@@ -98,7 +98,7 @@ func (a *Appliance) logFigures(f figures) {
 func (a *Appliance) shareFigures(f figures, c config.Config) {
 	want, drain := c.MemoryBudget(), a.drain.Settings()
 	for part, has := range map[string][2]int64{
-		"bodies": {int64(want.RequestBodies), a.api.Limits().MaxBufferedBytes}, "prefetch": {int64(want.Prefetch), a.log.Limits().PrefetchBytes},
+		"bodies": {int64(want.RequestBodies), a.api.Limits().MaxBufferedBytes}, "prefetch": {int64(want.Prefetch), a.wal.Limits().PrefetchBytes},
 		"batch": {int64(want.InsertBatch), int64(drain.MaxBatchBytes)},
 		"queue": {int64(want.ChannelQueue), int64(a.delivery.Settings().CacheBytes)},
 	} {
@@ -127,8 +127,8 @@ func (a *Appliance) storeFigures(f figures) {
 }
 
 func (a *Appliance) limitFigures(f figures) {
-	agreed, _ := a.group.Plans.Settings()
-	for _, p := range a.group.Plans.All() {
+	agreed, _ := a.cluster.Plans.Settings()
+	for _, p := range a.cluster.Plans.All() {
 		tier := "rate_limiting.plans." + p.Name + "."
 		f.add(tier+"requests_per_minute", p.RequestsPerMinute)
 		f.add(tier+"burst", p.Burst)
@@ -143,8 +143,8 @@ func (a *Appliance) limitFigures(f figures) {
 		f.add(tier+"highest_priority", p.HighestPriority)
 		f.add(tier+"text_retention", time.Duration(p.TextRetention))
 	}
-	f.add("rate_limiting.window", a.group.Limits.Window())
-	f.add("rate_limiting.distributed", !a.group.Limits.IsLocalOnly())
+	f.add("rate_limiting.window", a.cluster.Limits.Window())
+	f.add("rate_limiting.distributed", !a.cluster.Limits.IsLocalOnly())
 	f.add("rate_limiting.enabled", a.limits.Enabled.Load())
 	f.add("rate_limiting.without_quorum", map[bool]string{true: "reject", false: "share"}[a.limits.RejectWithoutQuorum.Load()])
 	b := agreed.CircuitBreaker
@@ -186,13 +186,13 @@ func (a *Appliance) deliveryFigures(f figures) {
 // the moment at which its group is open and nothing else: that is when they begin.
 func CallsAtStart(ctx context.Context, o Options) (codes map[string]string, err error) {
 	a := newAppliance(o)
-	if err := a.openGroup(); err != nil {
+	if err := a.openCluster(); err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, a.Close()) }()
 	codes = map[string]string{}
-	for _, path := range []string{callOperation} {
-		_, err := a.group.Net.Call(ctx, o.Config.NodeID, path, []byte("null"))
+	for _, path := range []string{rpcOperation} {
+		_, err := a.cluster.Net.Call(ctx, o.Config.NodeID, path, []byte("null"))
 		refusal, _ := errors.AsType[*peernet.Error](err)
 		codes[path] = "answered"
 		if refusal != nil {
@@ -217,13 +217,13 @@ func (a *Appliance) Holding(ctx context.Context, accounts int) (h Holding, err e
 	ran := make(chan error, 1)
 	go func() { defer stop(); ran <- a.store.Run(running) }()
 	defer func() { stop(); err = errors.Join(err, <-ran) }()
-	for h.Accounts = len(a.group.Access.Accounts()); h.Accounts < accounts && ctx.Err() == nil; h.Accounts = len(a.group.Access.Accounts()) {
+	for h.Accounts = len(a.cluster.Access.Accounts()); h.Accounts < accounts && ctx.Err() == nil; h.Accounts = len(a.cluster.Access.Accounts()) {
 		time.Sleep(10 * time.Millisecond)
 	}
-	audit, err := a.auditor.Verify(context.WithoutCancel(ctx), time.Time{})
-	for ; err != nil && running.Err() == nil; audit, err = a.auditor.Verify(context.WithoutCancel(ctx), time.Time{}) {
+	audit, err := a.verifier.Verify(context.WithoutCancel(ctx), time.Time{})
+	for ; err != nil && running.Err() == nil; audit, err = a.verifier.Verify(context.WithoutCancel(ctx), time.Time{}) {
 		time.Sleep(10 * time.Millisecond)
 	}
-	h.Last, h.Accounted, h.Missing = a.log.LastIssued().Seq, audit.Accepted-audit.Missing, audit.Missing
+	h.Last, h.Accounted, h.Missing = a.wal.LastIssued().Seq, audit.Accepted-audit.Missing, audit.Missing
 	return h, err
 }

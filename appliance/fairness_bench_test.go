@@ -24,7 +24,7 @@ func customer(b *testing.B, n *appliancetest.Node, name string) appliancetest.Ta
 	must2(b, err)
 	key, err := n.Admin.CreateKey(context.Background(), name, cluster.CreateKeyRequest{Label: "bench"})
 	must2(b, err)
-	return appliancetest.Target{URL: n.URL, Key: key.Secret, Client: n.Client}
+	return appliancetest.Target{URL: n.URL, APIKey: key.Secret, Client: n.Client}
 }
 
 // trusting starts receivers that trust the customer's signatures and answer as late
@@ -154,7 +154,7 @@ func arrivals(b *testing.B, from appliancetest.Target, at *sinktest.WebhookRecei
 	var took []time.Duration
 	for range n {
 		start, before := time.Now(), at.TotalAccepted()
-		if id := from.Try(map[string]any{"channel": "webhook", "to": at.URL() + "/y", "body": "x"}); id == "" {
+		if id := from.TrySubmit(map[string]any{"channel": "webhook", "to": at.URL() + "/y", "body": "x"}); id == "" {
 			b.Fatal("a message was not accepted")
 		}
 		for at.TotalAccepted() == before {

@@ -26,11 +26,11 @@ import (
 // in their own noise.
 func BenchmarkFeed(b *testing.B) {
 	const viewers, span = 20, 15 * time.Second
-	p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.Nowhere)
-	load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 64, Rate: 500, Duration: 5 * time.Second}) // so that there is something to show
+	p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabase)
+	load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 64, Rate: 500, Duration: 5 * time.Second}) // so that there is something to show
 	measure := func() float64 {
 		before := processorTime(b, p.PID())
-		load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 4, Rate: 50, Duration: span})
+		load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 4, Rate: 50, Duration: span})
 		return (processorTime(b, p.PID()) - before).Seconds() / span.Seconds() / float64(runtime.NumCPU())
 	}
 	alone := measure()

@@ -34,7 +34,7 @@ func BenchmarkLatency(b *testing.B) {
 		"FOREBAY_DATABASE_URL="+pg.URL(),
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]")
-	timeWebhooks(b, p.URL, p.Key, 1, time.Second) // after which the tables are there
+	timeWebhooks(b, p.URL, p.APIKey, 1, time.Second) // after which the tables are there
 	addOldPartitions(b, pg)
 	plain := startPlainOutbox(b, pg)
 	// A server that has run for a while uses the files of its log again, and makes no new ones.
@@ -45,7 +45,7 @@ func BenchmarkLatency(b *testing.B) {
 	// Otherwise the kernel writes all that to disk in the middle of a measurement.
 	syscall.Sync()
 	// The connections get to know the tables, and the audit that follows a start passes.
-	timeWebhooks(b, p.URL, p.Key, 1000, 5*time.Second)
+	timeWebhooks(b, p.URL, p.APIKey, 1000, 5*time.Second)
 	for _, c := range []struct {
 		rate  int
 		cores string
@@ -53,7 +53,7 @@ func BenchmarkLatency(b *testing.B) {
 		b.Run(fmt.Sprint("rate=", c.rate), func(b *testing.B) {
 			measure := func(url string) (p50, p99, cores float64) {
 				used, began := pg.CPUTime(), time.Now()
-				p50, p99 = timeWebhooks(b, url, p.Key, c.rate, 8*time.Second)
+				p50, p99 = timeWebhooks(b, url, p.APIKey, c.rate, 8*time.Second)
 				return p50, p99, float64(pg.CPUTime()-used) / float64(time.Since(began))
 			}
 			p50, p99, cores := measure(p.URL)

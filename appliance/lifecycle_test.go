@@ -15,7 +15,7 @@ func TestPhases(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		p := newLifecycle()
-		p.begin(ctx, slog.New(slog.DiscardHandler))
+		p.initPhases(ctx, slog.New(slog.DiscardHandler))
 		ends := func(after time.Duration) func(context.Context) error {
 			return func(ctx context.Context) error {
 				<-ctx.Done()
@@ -23,32 +23,32 @@ func TestPhases(t *testing.T) {
 				return nil
 			}
 		}
-		p.base.run("base", ends(0))
-		p.drain.run("awaited", ends(time.Second))
-		p.drain.runAside("aside", ends(2*time.Second))
-		p.watch.run("slow", ends(time.Hour))
+		p.base.start("base", ends(0))
+		p.drain.start("awaited", ends(time.Second))
+		p.drain.startUnawaited("aside", ends(2*time.Second))
+		p.monitoring.start("slow", ends(time.Hour))
 		cancel() // asks for a stop, which needs all of them
 		synctest.Wait()
-		if err := errors.Join(p.base.ctx.Err(), p.drain.ctx.Err(), p.watch.ctx.Err()); err != nil {
+		if err := errors.Join(p.base.ctx.Err(), p.drain.ctx.Err(), p.monitoring.ctx.Err()); err != nil {
 			t.Fatalf("the end of Run's context ended a phase: %v", err)
 		}
 
 		began := time.Now()
 		limit, cancelLimit := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancelLimit()
-		p.drain.end(limit, errStopping)
+		p.drain.stop(limit, errStopping)
 		if took := time.Since(began); took != time.Second {
 			t.Errorf("the phase ended after %v, want the second of the part that is awaited", took)
 		}
-		if !errors.Is(context.Cause(p.drain.ctx), errStopping) || p.base.ctx.Err() != nil || p.watch.ctx.Err() != nil {
-			t.Errorf("after drain ended: drain %v, base %v, watch %v", context.Cause(p.drain.ctx), p.base.ctx.Err(), p.watch.ctx.Err())
+		if !errors.Is(context.Cause(p.drain.ctx), errStopping) || p.base.ctx.Err() != nil || p.monitoring.ctx.Err() != nil {
+			t.Errorf("after drain ended: drain %v, base %v, watch %v", context.Cause(p.drain.ctx), p.base.ctx.Err(), p.monitoring.ctx.Err())
 		}
-		p.watch.end(limit, nil)
+		p.monitoring.stop(limit, nil)
 		if took := time.Since(began); took != 10*time.Second {
 			t.Errorf("a slow part was waited for until %v, want the limit", took)
 		}
-		p.base.end(limit, errStopping)
-		p.join(nil)
+		p.base.stop(limit, errStopping)
+		p.wait(nil)
 	})
 }
 
@@ -57,25 +57,25 @@ func TestPhases(t *testing.T) {
 func TestFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newLifecycle()
-		p.begin(t.Context(), slog.New(slog.DiscardHandler))
+		p.initPhases(t.Context(), slog.New(slog.DiscardHandler))
 		broken, disk := errors.New("broken"), make(chan struct{})
-		p.drain.run("fails", func(context.Context) error { return broken })
-		p.base.run("hangs", func(context.Context) error { <-disk; return nil })
-		err := p.fail(<-p.fatal)
-		if !errors.Is(err, broken) || !errors.Is(context.Cause(p.watch.ctx), broken) {
-			t.Errorf("the failure is %v, the cause of the end %v", err, context.Cause(p.watch.ctx))
+		p.drain.start("fails", func(context.Context) error { return broken })
+		p.base.start("hangs", func(context.Context) error { <-disk; return nil })
+		err := p.abort(<-p.fatal)
+		if !errors.Is(err, broken) || !errors.Is(context.Cause(p.monitoring.ctx), broken) {
+			t.Errorf("the failure is %v, the cause of the end %v", err, context.Cause(p.monitoring.ctx))
 		}
 		began := time.Now()
-		p.join(err)
-		if err := p.close(func() error { <-disk; return nil }, unhurried); err == nil {
+		p.wait(err)
+		if err := p.close(func() error { <-disk; return nil }, defaultCloseTimeout); err == nil {
 			t.Error("close waited for what hangs")
 		}
-		if took := time.Since(began); took != 2*failureGrace {
-			t.Errorf("the end took %v, want twice %v", took, failureGrace)
+		if took := time.Since(began); took != 2*failureGracePeriod {
+			t.Errorf("the end took %v, want twice %v", took, failureGracePeriod)
 		}
 		close(disk)
-		p.all.Wait()
-		if err := p.close(nil, unhurried); err != nil {
+		p.goroutines.Wait()
+		if err := p.close(nil, defaultCloseTimeout); err != nil {
 			t.Errorf("a later close: %v", err)
 		}
 	})

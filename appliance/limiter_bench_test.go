@@ -218,9 +218,9 @@ var unlimited = limiter.Limits{Rate: 100_000_000, Burst: 1_000_000, Concurrent: 
 func (g *stillGroup) Exchange(_ context.Context, q *limiter.Request) (*limiter.Response, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	answer, _ := g.state.Apply(g.now.Milliseconds(), q,
+	response, _ := g.state.Apply(g.now.Milliseconds(), q,
 		func(string) (limiter.Limits, bool) { return unlimited, true })
-	return &answer, nil
+	return &response, nil
 }
 
 func (g *stillGroup) clock() time.Duration {

@@ -49,7 +49,7 @@ func startLimitedCluster(b *testing.B, accounts int) *limitedCluster {
 		c.nodes = append(c.nodes, p)
 	}
 	for _, p := range c.nodes {
-		p.AwaitReady(time.Minute)
+		p.WaitUntilReady(time.Minute)
 	}
 	c.populate(accounts)
 	return c
@@ -88,8 +88,8 @@ func (c *limitedCluster) restart(on bool) {
 		if out, err := p.Command("restore", "--component", "wal", "--empty").CombinedOutput(); err != nil {
 			c.Fatalf("begin the log anew: %v\n%s", err, out)
 		}
-		kept, _ := filepath.Glob(filepath.Join(p.Dir, "pre-restore-*"))
-		for _, dir := range kept {
+		sentinel, _ := filepath.Glob(filepath.Join(p.DataDir, "pre-restore-*"))
+		for _, dir := range sentinel {
 			must2(c.B, os.RemoveAll(dir))
 		}
 	}
@@ -98,7 +98,7 @@ func (c *limitedCluster) restart(on bool) {
 		p.Spawn()
 	}
 	for _, p := range c.nodes {
-		p.AwaitReady(time.Minute)
+		p.WaitUntilReady(time.Minute)
 	}
 }
 
@@ -169,7 +169,7 @@ func BenchmarkLimits(b *testing.B) {
 // target is a node as an account sees it.
 func (c *limitedCluster) target(node, account int) appliancetest.Target {
 	t := c.nodes[node].Target()
-	t.Key = c.keys[account]
+	t.APIKey = c.keys[account]
 	return t
 }
 
@@ -196,10 +196,10 @@ func (c *limitedCluster) share(account int, nodes ...int) float64 {
 	const rate, burst, windows = 1000, 200, 2
 	ctx, stop := context.WithTimeout(context.Background(), 2*windows*limiter.DefaultWindow)
 	defer stop()
-	taken, began := appliancetest.NewTakings(), time.Now()
+	taken, began := appliancetest.NewAcceptanceLog(), time.Now()
 	var clients sync.WaitGroup
 	for _, n := range nodes {
-		clients.Go(func() { taken.Load(ctx, c.target(n, account), n, 1, time.Duration(len(nodes))*10*time.Millisecond) })
+		clients.Go(func() { taken.RunLoad(ctx, c.target(n, account), n, 1, time.Duration(len(nodes))*10*time.Millisecond) })
 	}
 	for taken.Count("202") <= windows*rate && ctx.Err() == nil {
 		time.Sleep(10 * time.Millisecond)
@@ -207,7 +207,7 @@ func (c *limitedCluster) share(account int, nodes ...int) float64 {
 	took := time.Since(began)
 	stop()
 	clients.Wait()
-	if err := taken.Check(limiter.DefaultWindow, rate, burst); err != nil {
+	if err := taken.CheckRateLimit(limiter.DefaultWindow, rate, burst); err != nil {
 		c.Errorf("account %d: %v", account, err)
 	}
 	return float64(windows*limiter.DefaultWindow) / float64(took)
@@ -223,22 +223,22 @@ func BenchmarkLimitElection(b *testing.B) {
 	for round := range elections {
 		leader := c.leader()
 		c.nodes[leader].Kill()
-		answers := make([]appliancetest.Answer, each)
+		answers := make([]appliancetest.SubmitResult, each)
 		var clients sync.WaitGroup
 		for i := range answers {
 			left := (leader + 1 + i%2) % len(c.nodes)
-			clients.Go(func() { answers[i] = appliancetest.NewTakings().Submit(c.target(left, round*each+i), left) })
+			clients.Go(func() { answers[i] = appliancetest.NewAcceptanceLog().Submit(c.target(left, round*each+i), left) })
 			time.Sleep(30 * time.Millisecond)
 		}
 		clients.Wait()
 		for _, a := range answers {
-			took = append(took, a.Took.Seconds())
-			if a.Status != http.StatusAccepted {
+			took = append(took, a.Latency.Seconds())
+			if a.StatusCode != http.StatusAccepted {
 				refused++
 			}
 		}
 		c.nodes[leader].Spawn()
-		c.nodes[leader].AwaitReady(time.Minute)
+		c.nodes[leader].WaitUntilReady(time.Minute)
 	}
 	slices.Sort(took)
 	p99 := took[len(took)*99/100]

@@ -36,7 +36,7 @@ func TestPort(t *testing.T) {
 		if _, err := connect(); !errors.Is(err, syscall.ECONNREFUSED) {
 			t.Errorf("before it is open: got %v, want connection refused", err)
 		}
-		clients, err := l.forClients()
+		clients, err := l.openAPI()
 		if err != nil {
 			t.Fatalf("open: %v", err)
 		}
@@ -63,16 +63,16 @@ func TestListenersForOperatorsMayWait(t *testing.T) {
 		t.Fatalf("open: %v", err)
 	}
 	defer l.close()
-	if m := l.ops.missing(); len(m) != 1 || m[0].Key != "http.ops_listen" || l.ops.addr() != nil {
+	if m := l.ops.problems(); len(m) != 1 || m[0].Key != "http.ops_listen" || l.ops.addr() != nil {
 		t.Errorf("with the port of clients it is said that %+v", m)
 	}
-	if m := l.socket.missing(); len(m) != 1 || m[0].Key != "http.admin_socket" {
+	if m := l.adminSocket.problems(); len(m) != 1 || m[0].Key != "http.admin_socket" {
 		t.Errorf("without its directory it is said of the admin socket that %+v", m)
 	}
 	if err := os.Mkdir(dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if !l.socket.try() || l.socket.missing() != nil {
-		t.Errorf("with its directory the admin socket is missing: %+v", l.socket.missing())
+	if !l.adminSocket.tryOpen() || l.adminSocket.problems() != nil {
+		t.Errorf("with its directory the admin socket is missing: %+v", l.adminSocket.problems())
 	}
 }

@@ -49,7 +49,7 @@ func TestClusterNobodyIsAnsweredTooSoon(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		codes, err := appliance.CallsAtStart(t.Context(), appliance.Options{
-			Config: appliancetest.Config(t.TempDir()), Network: sim.Of(t).Host(appliancetest.Host(1)),
+			Config: appliancetest.DefaultConfig(t.TempDir()), Network: sim.NetworkOf(t).Host(appliancetest.HostName(1)),
 		})
 		must(t, "open the group", err)
 		for path, code := range codes {

@@ -16,17 +16,17 @@ func BenchmarkNeighbours(b *testing.B) {
 	const n = 100
 	p99 := func(took []time.Duration) time.Duration { return took[n*99/100-1] }
 	for range b.N {
-		for _, other := range appliancetest.Neighbours {
-			h := appliancetest.NewNeighbourhood(b)
-			h.Beside(nil, other.Mail, 5) // warm
-			critical, normal := h.Beside(nil, other.Mail, n)
-			criticalWith, normalWith := h.Beside(&other, other.Mail, n)
+		for _, other := range appliancetest.NoisyNeighbors {
+			h := appliancetest.NewIsolationHarness(b)
+			h.MeasureLatency(nil, other.UsesEmail, 5) // warm
+			critical, normal := h.MeasureLatency(nil, other.UsesEmail, n)
+			criticalWith, normalWith := h.MeasureLatency(&other, other.UsesEmail, n)
 			for _, of := range []struct {
 				priority    string
 				alone, with time.Duration
 				target      string
 			}{{"critical", p99(critical), p99(criticalWith), "≤ 1.5"}, {"normal", p99(normal), p99(normalWith), "≤ 2"}} {
-				report("beside "+other.Shared+": "+of.priority+", p99 to the receiver", fmt.Sprintf("%.2f × its time alone (%v, %v)", of.with.Seconds()/of.alone.Seconds(),
+				report("beside "+other.SharedResource+": "+of.priority+", p99 to the receiver", fmt.Sprintf("%.2f × its time alone (%v, %v)", of.with.Seconds()/of.alone.Seconds(),
 					of.with.Round(100*time.Microsecond), of.alone.Round(100*time.Microsecond)), of.target)
 			}
 			must2(b, h.Stop())

@@ -13,23 +13,23 @@ import (
 
 // This file carries the requests of admin.NodeRPC over the cluster's port.
 
-const callOperation = "operation"
+const rpcOperation = "operation"
 
-// keptErrors mean the same on the node that has asked. They travel under the codes that clients get
+// sentinelErrorsByCode mean the same on the node that has asked. They travel under the codes that clients get
 // for them.
-var keptErrors = map[problem.Code]error{
+var sentinelErrorsByCode = map[problem.Code]error{
 	problem.NotFound:      message.ErrNotFound,
 	problem.NotCancelable: httpapi.ErrNotCancelable,
 }
 
-func (a *Appliance) answerNode(ctx context.Context, from uint16, request []byte) ([]byte, error) {
-	answer, err := a.nodes.HandleCall(ctx, from, request)
+func (a *Appliance) handleNodeCall(ctx context.Context, from uint16, request []byte) ([]byte, error) {
+	response, err := a.nodeRPC.HandleCall(ctx, from, request)
 	if err == nil {
-		return answer, nil
+		return response, nil
 	}
-	for code, kept := range keptErrors {
-		if errors.Is(err, kept) {
-			return nil, peernet.NewError(string(code), kept.Error())
+	for code, sentinel := range sentinelErrorsByCode {
+		if errors.Is(err, sentinel) {
+			return nil, peernet.NewError(string(code), sentinel.Error())
 		}
 	}
 	return nil, peernet.NewError(string(problem.Unavailable), err.Error())
@@ -37,13 +37,13 @@ func (a *Appliance) answerNode(ctx context.Context, from uint16, request []byte)
 
 // callNode is Nodes.Call. A node that does not know the call is still starting.
 func (a *Appliance) callNode(ctx context.Context, node uint16, request []byte) ([]byte, error) {
-	answer, err := a.group.Net.Call(ctx, node, callOperation, request)
+	response, err := a.cluster.Net.Call(ctx, node, rpcOperation, request)
 	if err == nil {
-		return answer, nil
+		return response, nil
 	}
 	code := peernet.CodeOf(err)
-	if kept := keptErrors[problem.Code(code)]; kept != nil {
-		return nil, kept
+	if sentinel := sentinelErrorsByCode[problem.Code(code)]; sentinel != nil {
+		return nil, sentinel
 	}
 	if errors.Is(err, peernet.ErrUnreachable) || code == peernet.CodeUnknownRPC {
 		return nil, fmt.Errorf("ask node %d: %w: %w", node, httpapi.ErrNodeUnreachable, err)

@@ -19,8 +19,8 @@ import (
 func (a *Appliance) buildAdmin() error {
 	c := a.adminConfig()
 	a.admin = admin.New(c)
-	a.nodes.Operations = c.Operations
-	a.group.Net.Handle(callOperation, a.answerNode) // not before there is something to answer with
+	a.nodeRPC.Operations = c.Operations
+	a.cluster.Net.Handle(rpcOperation, a.handleNodeCall) // not before there is something to answer with
 	return nil
 }
 
@@ -32,22 +32,22 @@ func Operations() []admin.Operation { return new(Appliance).operations() }
 // The parts may be nil: they must not be used before Do or Here is called.
 func (a *Appliance) operations() []admin.Operation {
 	return slices.Concat(
-		a.shared().Operations(),
+		a.clusterAPI().Operations(),
 		a.tracker.Operations(),
 		a.delivery.Operations(),
 		a.limits.Operations(a.api.RateLimitStats),
-		a.reloads.Operations(),
-		recovery.Operations(a.guard, a.auditor),
-		admin.BuiltinOperations(a.record),
-		a.ownOperations(),
+		a.reloader.Operations(),
+		recovery.Operations(a.dataDir, a.verifier),
+		admin.BuiltinOperations(a.auditLog),
+		a.nodeOperations(),
 	)
 }
 
-func (a *Appliance) shared() cluster.Admin {
+func (a *Appliance) clusterAPI() cluster.Admin {
 	return cluster.Admin{
-		Raft:          a.group,
-		CurrentConfig: a.current,
-		Status:        func() roster.Status { return a.watch.Status().Raft },
+		Raft:          a.cluster,
+		CurrentConfig: a.currentConfig,
+		Status:        func() roster.Status { return a.monitor.Status().Raft },
 		CheckChanges:  a.delivery.ValidateAccountChanges,
 	}
 }
@@ -55,15 +55,15 @@ func (a *Appliance) shared() cluster.Admin {
 func (a *Appliance) adminConfig() admin.Config {
 	return admin.Config{
 		Operations:     a.operations(),
-		Nodes:          a.nodes,
-		Operators:      a.shared().Operators,
-		ResolveAccount: a.group.Access.CurrentAccountID,
-		MapError:       refuse,
-		AuditLog:       a.record,
+		Nodes:          a.nodeRPC,
+		Operators:      a.clusterAPI().Operators,
+		ResolveAccount: a.cluster.Access.CurrentAccountID,
+		MapError:       mapClusterError,
+		AuditLog:       a.auditLog,
 
-		Status:       func() any { return a.watch.Status() },
-		LatestStatus: a.watch.Latest,
-		History:      a.watch.History,
+		Status:       func() any { return a.monitor.Status() },
+		LatestStatus: a.monitor.Latest,
+		History:      a.monitor.History,
 		Readiness:    a.readiness,
 		Gatherer:     a.registry,
 		StatusPage:   web.Handler(),
@@ -73,29 +73,29 @@ func (a *Appliance) adminConfig() admin.Config {
 	}
 }
 
-func (a *Appliance) ownOperations() []admin.Operation {
+func (a *Appliance) nodeOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "POST /drain", Summary: "stop the node",
 		MinRole: admin.RoleAdmin,
 		Command: "drain",
-		Handle: func(x *admin.Request) (any, error) {
+		Handle: func(req *admin.Request) (any, error) {
 			a.Drain()
-			if x.Query("wait") == "true" {
-				return a.lifecycle.Left(x.Context())
+			if req.Query("wait") == "true" {
+				return a.lifecycle.waitForDrainReport(req.Context())
 			}
-			x.Status = http.StatusAccepted
+			req.Status = http.StatusAccepted
 			return nil, nil
 		},
 	}}
 }
 
-// refuse turns errors of the group into answers to operators.
-func refuse(err error) error {
-	member, _ := errors.AsType[*peernet.Error](err)
+// mapClusterError turns errors of the group into answers to operators.
+func mapClusterError(err error) error {
+	peerErr, _ := errors.AsType[*peernet.Error](err)
 	switch {
-	case member != nil &&
-		slices.Contains([]string{raftstate.CodeInvalidChange, raftstate.CodeNotMember, raftstate.CodeUnavailable}, member.Code):
-		return fmt.Errorf("%w: %w", problem.New(problem.Code(member.Code), member.Detail), err)
+	case peerErr != nil &&
+		slices.Contains([]string{raftstate.CodeInvalidChange, raftstate.CodeNotMember, raftstate.CodeUnavailable}, peerErr.Code):
+		return fmt.Errorf("%w: %w", problem.New(problem.Code(peerErr.Code), peerErr.Detail), err)
 	case errors.Is(err, raftstate.ErrUnknownOutcome):
 		return fmt.Errorf("%w: %w", problem.New(problem.UnknownOutcome,
 			"it is not known whether the change was made; look, and repeat it if it was not"), err)

@@ -106,9 +106,9 @@ func checkManual(t *testing.T, all []admin.Operation) {
 	}
 	yes := map[bool]string{true: "yes "}
 	byPath := func(a, b admin.Operation) int {
-		_, x := a.MethodAndPath()
+		_, req := a.MethodAndPath()
 		_, y := b.MethodAndPath()
-		return strings.Compare(x, y)
+		return strings.Compare(req, y)
 	}
 	before, _, _ := strings.Cut(readText(t, operationsPage), head)
 	want := before + head

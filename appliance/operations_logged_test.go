@@ -95,13 +95,13 @@ func acceptedBody(t *testing.T, to http.Handler, request string, names []string)
 		if err != nil {
 			t.Fatal(err)
 		}
-		answer := operate(to, request, string(text))
+		response := operate(to, request, string(text))
 		var refusal problem.Problem
-		if answer.Code != http.StatusBadRequest {
+		if response.Code != http.StatusBadRequest {
 			return body
 		}
-		if err := json.Unmarshal(answer.Body.Bytes(), &refusal); err != nil || len(refusal.Errors) == 0 {
-			t.Fatalf("%s: %s %v", request, answer.Body, err)
+		if err := json.Unmarshal(response.Body.Bytes(), &refusal); err != nil || len(refusal.Errors) == 0 {
+			t.Fatalf("%s: %s %v", request, response.Body, err)
 		}
 		if refusal.Errors[0].Pointer == "" { // it complains of the query
 			return body

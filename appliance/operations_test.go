@@ -94,8 +94,8 @@ func TestOperationsAnswer(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		d := newDesk(t, n)
-		id := n.Post(map[string]any{"channel": "archive", "body": "the text", "client_ref": "r"})
-		n.AwaitStatus(id, "stored")
+		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "the text", "client_ref": "r"})
+		n.WaitForStatus(id, "stored")
 		keys, err := n.Admin.Keys(t.Context(), "acme")
 		must(t, "list the keys", err)
 		key := keys[0].ID
@@ -330,7 +330,7 @@ func TestOperationsAskForTheirRole(t *testing.T) {
 		strangers := map[string][]string{
 			"no token":           nil,
 			"an unknown token":   {"Authorization", "Bearer x"},
-			"an API key":         {"Authorization", "Bearer " + d.node.Key},
+			"an API key":         {"Authorization", "Bearer " + d.node.APIKey},
 			"an unknown session": {"Cookie", "forebay_session=x"},
 		}
 		for _, ops := range []http.Handler{d.OpsHandler(true), d.OpsHandler(false)} {

@@ -21,7 +21,7 @@ func BenchmarkShedding(b *testing.B) {
 			const limit = 512 << 20
 			pg := sinktest.StartPostgres(b, sinktest.WithFsync())
 			p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_MEMORY_LIMIT=512MiB")
-			most := load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: 256, Duration: 5 * time.Second}).Throughput
+			most := load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, Duration: 5 * time.Second}).Throughput
 			awaitStored(b, p)
 			s := o.during(b, p, pg, loadtest.Config{Connections: 1024, Rate: 2 * most, Duration: 15 * time.Second, BodySizes: []int{512}})
 			name := "the database " + o.name + ", twice the load: critical messages"

@@ -46,12 +46,12 @@ func (o outage) during(tb testing.TB, p *appliancetest.Process, pg *sinktest.Pos
 	var before recovery.Verification
 	appliancetest.Eventually(tb, time.Minute, "the store answers", func() (up bool) {
 		var err error
-		before, err = c.Audit(context.Background(), time.Time{})
+		before, err = c.Verify(context.Background(), time.Time{})
 		return err == nil
 	})
 	o.stop(pg)
 	memory := p.WatchMemory()
-	bulk.URL, bulk.APIKeys, bulk.Timeout = p.URL, []string{p.Key}, time.Minute
+	bulk.URL, bulk.APIKeys, bulk.Timeout = p.URL, []string{p.APIKey}, time.Minute
 	bulk.Priorities = []message.Priority{message.High, message.Normal, message.Normal, message.Low, message.Normal, message.High, message.Normal, message.Normal, message.Low}
 	const idle = 5 * time.Second // at most, of a connection: the appliance closes one without a first request after ten
 	urgent := loadtest.Config{URL: p.URL, APIKeys: bulk.APIKeys, Timeout: time.Minute, Connections: 50 * int(min(bulk.Duration, idle)/time.Second), Rate: 50, Count: uint64(50 * bulk.Duration.Seconds()),
@@ -68,7 +68,7 @@ func (o outage) during(tb testing.TB, p *appliancetest.Process, pg *sinktest.Pos
 	send(bulk, &s.bulk)
 	send(urgent, &s.urgent)
 	running.Wait()
-	s.peak = memory.End()
+	s.peak = memory.Stop()
 	status, err := c.Status(context.Background())
 	if err != nil {
 		tb.Fatalf("ask for the status: %v", err)
@@ -80,10 +80,10 @@ func (o outage) during(tb testing.TB, p *appliancetest.Process, pg *sinktest.Pos
 	want := before.Stored + before.Pending + s.bulk.OK + s.urgent.OK
 	appliancetest.Eventually(tb, 5*time.Minute, "everything that was accepted has arrived", func() bool {
 		time.Sleep(100 * time.Millisecond) // asking costs the appliance something
-		a, err := c.Audit(context.Background(), time.Time{})
+		a, err := c.Verify(context.Background(), time.Time{})
 		return err == nil && a.Pending == 0 && a.Stored >= want
 	})
-	if a, err := c.Audit(context.Background(), time.Time{}); err != nil || a.Missing != 0 || a.Stored != want {
+	if a, err := c.Verify(context.Background(), time.Time{}); err != nil || a.Missing != 0 || a.Stored != want {
 		tb.Errorf("audit: %+v %v, want %d stored and none missing", a, err, want)
 	}
 	return s

@@ -50,14 +50,14 @@ func makeDataDirs(t *testing.T, root string) (d dataDirs) {
 	must(t, "stop", first.Stop())
 
 	d.now, d.lastWeek = filepath.Join(root, "now"), filepath.Join(root, "last-week")
-	c := appliancetest.Config(d.now)
+	c := appliancetest.DefaultConfig(d.now)
 	_, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: d.backup}) // so there is a snapshot, too
 	must(t, "restore", err)
-	n := appliancetest.StartIn(t, c)
+	n := appliancetest.StartWithConfig(t, c)
 	send(n, 2)
 	must(t, "stop", n.Stop())
 	appliancetest.CopyDir(t, d.now, d.lastWeek)
-	n = appliancetest.StartIn(t, c)
+	n = appliancetest.StartWithConfig(t, c)
 	_, err = n.Admin.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: "newcomer", Plan: "development"})
 	must(t, "make an account", err)
 	send(n, 4)
@@ -67,7 +67,7 @@ func makeDataDirs(t *testing.T, root string) (d dataDirs) {
 	send(other, 1)
 	must(t, "stop", other.Stop())
 	d.other = filepath.Join(root, "other")
-	appliancetest.CopyDir(t, other.Dir(), d.other)
+	appliancetest.CopyDir(t, other.DataDir(), d.other)
 	d.holds = appliance.Holding{Accounts: 2, Last: 12, Accounted: 12}
 	return d
 }
@@ -142,7 +142,7 @@ func TestPartsOfADataDirectory(t *testing.T) {
 			dir := filepath.Join(memoryDir(t), "data")
 			appliancetest.CopyDir(t, d.now, dir)
 			must(t, "damage it", damages[tc.damage](filepath.Join(dir, tc.rel), tc.rel))
-			c := appliancetest.Config(dir)
+			c := appliancetest.DefaultConfig(dir)
 			c.Memory.Limit, c.HTTP.MaxBodyBytes = 192*config.MiB, 64*config.KiB // small memtables make a start cheaper
 			sim.Run(t, func(t *testing.T) {
 				time.Sleep(time.Hour) // every simulation begins at the same time, also the one that wrote the data
@@ -223,7 +223,7 @@ func (d dataDirs) start(t *testing.T, c config.Config, accounts int) (h applianc
 
 // newAppliance creates an appliance in the simulation of t, and does not run it.
 func newAppliance(t *testing.T, c config.Config) (*appliance.Appliance, error) {
-	return appliance.New(appliance.Options{Config: c, Network: sim.Of(t).Host(appliancetest.Host(c.NodeID)), Unwatched: true})
+	return appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(c.NodeID)), DisableFileWatch: true})
 }
 
 // TestNumbersGoOnBehindTheDatabase: a new data directory of a node that there was before,
@@ -233,7 +233,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
-		c := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
+		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		appliancetest.WithPostgres(pg.URL())(&c)
 		send := func(n *appliancetest.Node) {
 			t.Helper()
@@ -245,9 +245,9 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 			t.Helper()
 			c.DataDir = filepath.Join(t.TempDir(), "data")
 			c.HTTP.AdminSocket = filepath.Join(t.TempDir(), "a.sock")
-			n := appliancetest.StartIn(t, c)
+			n := appliancetest.StartWithConfig(t, c)
 			while(n)
-			appliancetest.CheckAudit(t, n.Admin)
+			appliancetest.CheckNoneMissing(t, n.Admin)
 			must(t, "stop", n.Stop())
 		}
 		replaced(send)
@@ -258,7 +258,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 				n.Submit(`{"channel":"archive","body":"b"}`)
 			}
 			pg.Start()
-			appliancetest.AwaitDrained(t, n.Admin)
+			appliancetest.WaitUntilDrained(t, n.Admin)
 		})
 		replaced(send)
 
@@ -268,7 +268,7 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 		}
 		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "wal", Empty: true})
 		must(t, "begin the log anew", err)
-		n := appliancetest.StartIn(t, c)
+		n := appliancetest.StartWithConfig(t, c)
 		send(n)
 		must(t, "stop", n.Stop())
 
@@ -277,12 +277,12 @@ func TestNumbersGoOnBehindTheDatabase(t *testing.T) {
 			without.Database.URL = ""
 			_, err := recovery.Restore(t.Context(), without, recovery.RestoreOptions{Part: "store", Empty: i == 0, AsIs: i > 0})
 			must(t, "go on without the database", err)
-			n = appliancetest.StartIn(t, without)
+			n = appliancetest.StartWithConfig(t, without)
 			send(n)
 			must(t, "stop", n.Stop())
-			n = appliancetest.StartIn(t, c)
+			n = appliancetest.StartWithConfig(t, c)
 			send(n)
-			appliancetest.CheckAudit(t, n.Admin)
+			appliancetest.CheckNoneMissing(t, n.Admin)
 			must(t, "stop", n.Stop())
 		}
 		numbers := map[uint64]bool{}

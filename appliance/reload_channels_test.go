@@ -73,7 +73,7 @@ type relay struct {
 const wrong = "wrong" // a relay lets nobody in who has this as name or password
 
 func newRelay(t *testing.T, address string) *relay {
-	l, err := sim.Of(t).Host("relay").Listen("tcp", address)
+	l, err := sim.NetworkOf(t).Host("relay").Listen("tcp", address)
 	must(t, "listen as a mail server", err)
 	r := &relay{listener: l, open: map[net.Conn]bool{}}
 	r.work.Go(func() {
@@ -187,7 +187,7 @@ func (r *relay) take() {
 type channelsWorld struct {
 	*appliancetest.Node
 	t     *testing.T
-	file  *appliancetest.File
+	file  *appliancetest.ConfigFile
 	base  map[string]string // keys below channels
 	graph [2]*graph
 	relay *relay
@@ -199,7 +199,7 @@ type channelsWorld struct {
 func newChannelsWorld(t *testing.T) *channelsWorld {
 	w := &channelsWorld{t: t, graph: [2]*graph{newGraph(t), newGraph(t)}, relay: newRelay(t, "127.0.0.1:0"), port: newRelay(t, "127.0.0.1:0")}
 	w.host = newRelay(t, net.JoinHostPort("127.0.0.25", strconv.Itoa(w.relay.port())))
-	w.Node, w.file = appliancetest.StartUnwatched(t, "")
+	w.Node, w.file = appliancetest.StartWithoutFileWatch(t, "")
 	w.base = map[string]string{
 		"webhook.enabled": "true", "whatsapp.enabled": "true", "whatsapp.base_url": w.graph[0].URL, "whatsapp.phone_number_id": `"111"`, "whatsapp.messages_per_second": "10000",
 		"whatsapp.access_token_file": w.secret("token"), "whatsapp.app_secret_file": w.secret("app"), "whatsapp.verify_token_file": w.secret("verify"),
@@ -238,18 +238,18 @@ func (w *channelsWorld) put(key, value string) reload.Result {
 
 func (w *channelsWorld) mail() {
 	w.t.Helper()
-	w.sent = append(w.sent, w.Node.Post(map[string]any{"channel": "email", "to": fmt.Sprintf("a%d@example.org", len(w.sent)), "subject": "s", "body": "b"}))
+	w.sent = append(w.sent, w.Node.MustSubmit(map[string]any{"channel": "email", "to": fmt.Sprintf("a%d@example.org", len(w.sent)), "subject": "s", "body": "b"}))
 }
 
 func (w *channelsWorld) text() {
 	w.t.Helper()
-	w.sent = append(w.sent, w.Node.Post(map[string]any{"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", len(w.sent)), "body": "b"}))
+	w.sent = append(w.sent, w.Node.MustSubmit(map[string]any{"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", len(w.sent)), "body": "b"}))
 }
 
 // refuses: messages for the channel are refused at the door.
 func (w *channelsWorld) refuses(body string) func() bool {
 	return func() bool {
-		status, text := w.Node.Ask("POST", "/v1/messages", body)
+		status, text := w.Node.Request("POST", "/v1/messages", body)
 		return status == http.StatusUnprocessableEntity && strings.Contains(text, "not enabled")
 	}
 }
@@ -259,14 +259,14 @@ func (w *channelsWorld) takesReports(secret string) func() bool {
 		const body = `{"object":"whatsapp_business_account","entry":[]}`
 		mac := hmac.New(sha256.New, []byte(secret))
 		mac.Write([]byte(body))
-		status, _ := w.Node.Ask("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256", "sha256="+hex.EncodeToString(mac.Sum(nil)))
+		status, _ := w.Node.Request("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256", "sha256="+hex.EncodeToString(mac.Sum(nil)))
 		return status == http.StatusOK
 	}
 }
 
 func (w *channelsWorld) takesBounces(secret string) func() bool {
 	return func() bool {
-		status, _ := w.Node.Ask("POST", "/hooks/email", "nothing", "Authorization", "Bearer "+secret, "Content-Type", "message/rfc822")
+		status, _ := w.Node.Request("POST", "/hooks/email", "nothing", "Authorization", "Bearer "+secret, "Content-Type", "message/rfc822")
 		return status == http.StatusOK
 	}
 }
@@ -274,7 +274,7 @@ func (w *channelsWorld) takesBounces(secret string) func() bool {
 func (w *channelsWorld) takesMailgun(key string) func() bool {
 	body := sinktest.MailgunReport(key, time.Now(), "a8ce0edb2dd8", `{"event":"opened"}`)
 	return func() bool {
-		status, _ := w.Node.Ask("POST", "/hooks/email", body)
+		status, _ := w.Node.Request("POST", "/hooks/email", body)
 		return status == http.StatusOK
 	}
 }
@@ -301,7 +301,7 @@ func (w *channelsWorld) stops() {
 
 func (w *channelsWorld) subscribes(token string) func() bool {
 	return func() bool {
-		status, _ := w.Node.Ask("GET", "/hooks/whatsapp?hub.mode=subscribe&hub.challenge=word&hub.verify_token="+token, "")
+		status, _ := w.Node.Request("GET", "/hooks/whatsapp?hub.mode=subscribe&hub.challenge=word&hub.verify_token="+token, "")
 		return status == http.StatusOK
 	}
 }
@@ -309,7 +309,7 @@ func (w *channelsWorld) subscribes(token string) func() bool {
 // oneConnection: while a mail is held up, no second one is on its way.
 func (w *channelsWorld) oneConnection() bool {
 	for _, id := range w.sent {
-		appliancetest.Eventually(w.t, time.Minute, id+" has ended", func() bool { v := w.Node.Show(id); return v.Final || v.Status == "sent" })
+		appliancetest.Eventually(w.t, time.Minute, id+" has ended", func() bool { v := w.Node.GetMessage(id); return v.Final || v.Status == "sent" })
 	}
 	appliancetest.Eventually(w.t, time.Minute, "the connections of before are closed", func() bool {
 		w.relay.mu.Lock()
@@ -391,7 +391,7 @@ func TestReloadChannels(t *testing.T) {
 			if key != "email.connections" && c.shows() { // the control; of that one it is what else is seen below
 				t.Errorf("%s: what is to be seen after the change is there before it", l.Key)
 			}
-			if r := w.put(key, c.value); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.Keys(r.Applied), l.Key) {
+			if r := w.put(key, c.value); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.ChangedKeys(r.Applied), l.Key) {
 				t.Errorf("%s to %s: %+v", l.Key, c.value, r)
 				continue
 			}
@@ -425,7 +425,7 @@ func TestReloadRepairsAChannel(t *testing.T) {
 			if mails, _ := w.relay.count(); mails != n {
 				t.Fatalf("the relay has %d mails immediately after the change, want %d", mails, n)
 			}
-			w.AwaitStatus(w.sent[n-1], "sent") // until then the channel is still shown as stopped
+			w.WaitForStatus(w.sent[n-1], "sent") // until then the channel is still shown as stopped
 		}
 		password(wrong)
 		w.put("", "")

@@ -144,7 +144,7 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 		base = fmt.Sprintf("database: {url: %q", pg.URL())
 		begun = base + "}\n"
 	}
-	n, f := appliancetest.StartUnwatched(t, begun)
+	n, f := appliancetest.StartWithoutFileWatch(t, begun)
 	measured := 0
 	loaded, _, err := f.Files().Load()
 	must(t, "load", err)
@@ -166,7 +166,7 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 			text += base + "}\n"
 		}
 		if l.Key == "environment" || l.Key == "data_dir" {
-			f.WriteInstead(l.Key, value, strings.TrimPrefix(text, nested(l.Key, value)))
+			f.WriteWithOverride(l.Key, value, strings.TrimPrefix(text, nested(l.Key, value)))
 		} else {
 			f.Write(text)
 		}
@@ -177,7 +177,7 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 		if fixed {
 			list, other = other, list
 		}
-		if r.Outcome == reload.OutcomeRejected || len(list) == 0 || !slices.Contains(appliancetest.Keys(list), l.Key) || slices.Contains(appliancetest.Keys(other), l.Key) {
+		if r.Outcome == reload.OutcomeRejected || len(list) == 0 || !slices.Contains(appliancetest.ChangedKeys(list), l.Key) || slices.Contains(appliancetest.ChangedKeys(other), l.Key) {
 			t.Errorf("%s [%s] to %s: %+v", l.Key, l.ChangeMode, value, r)
 			continue
 		}
@@ -237,7 +237,7 @@ func valueOf(c config.Status, key string) string {
 func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		n, f := appliancetest.StartUnwatched(t, "")
+		n, f := appliancetest.StartWithoutFileWatch(t, "")
 		type setting struct{ key, value string }
 		valid := func(rt *rapid.T) (list []setting) {
 			add := func(key string, value *rapid.Generator[string]) {
@@ -337,7 +337,7 @@ func TestReloadUnderLoad(t *testing.T) {
 // reloadUnderLoad reloads the configuration the given number of times. Each reload runs
 // concurrently with 20 submissions.
 func reloadUnderLoad(t *testing.T, reloads int) {
-	n, f := appliancetest.StartUnwatched(t, "")
+	n, f := appliancetest.StartWithoutFileWatch(t, "")
 	for i := range reloads {
 		k := i % 10
 		f.Write(fmt.Sprintf("http: {max_body_bytes: %dKiB, read_timeout: %ds, idle_timeout: %ds, max_connections: %d}\nbuffer: {capacity: %d, batch_size: %d, batch_timeout: %dms}\nrate_limiting: {plans: {basic: {burst: %d}}}\n",
@@ -360,8 +360,8 @@ func reloadUnderLoad(t *testing.T, reloads int) {
 		}
 		time.Sleep(20 * time.Millisecond)
 	}
-	appliancetest.AwaitDrained(t, n.Admin)
-	appliancetest.CheckAudit(t, n.Admin)
+	appliancetest.WaitUntilDrained(t, n.Admin)
+	appliancetest.CheckNoneMissing(t, n.Admin)
 }
 
 // trySubmit sends a message from a goroutine that must not end the test.
@@ -370,7 +370,7 @@ func trySubmit(n *appliancetest.Node, body string) (status int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	req.Header.Set("Authorization", "Bearer "+n.Key)
+	req.Header.Set("Authorization", "Bearer "+n.APIKey)
 	req.Header.Set("Content-Type", "application/json")
 	resp, err := n.Client.Do(req)
 	if err != nil {

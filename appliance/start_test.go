@@ -72,7 +72,7 @@ func TestWhatEndsAStart(t *testing.T) {
 			if c.dropIn {
 				must(t, "make a directory where a file should be", os.MkdirAll(filepath.Join(dir, "conf.d", "10.yaml"), 0o700))
 			}
-			with, err := reload.LoadStartup(files.Load, appliance.Check)
+			with, err := reload.LoadStartup(files.Load, appliance.CheckConfig)
 			switch {
 			case c.ends != "" && (err == nil || !strings.Contains(err.Error(), c.ends)):
 				t.Errorf("got %v, want a refusal that says %q", err, c.ends)

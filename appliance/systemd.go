@@ -10,13 +10,13 @@ import (
 	"forebay/sink/retry"
 )
 
-// announce tells the service manager when the appliance is ready, and then feeds its watchdog. It
+// notifyReady tells the service manager when the appliance is ready, and then feeds its watchdog. It
 // may take hours until a group has a leader, if most nodes are down.
-func (a *Appliance) announce(ctx context.Context) error {
+func (a *Appliance) notifyReady(ctx context.Context) error {
 	for {
-		wait, cancel := context.WithTimeout(ctx, time.Minute)
-		err := a.group.WaitReady(wait)
-		late := wait.Err() != nil
+		waitCtx, cancel := context.WithTimeout(ctx, time.Minute)
+		err := a.cluster.WaitReady(waitCtx)
+		timedOut := waitCtx.Err() != nil
 		cancel()
 		if err == nil {
 			break
@@ -24,10 +24,10 @@ func (a *Appliance) announce(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return nil
 		}
-		if !late {
+		if !timedOut {
 			return err
 		}
-		notify(extendTimeout(2 * time.Minute))
+		sdNotify(extendTimeoutState(2 * time.Minute))
 	}
 	for !a.listeners.serving.Load() && !a.lifecycle.draining.Load() { // a new log first asks the database for its numbers
 		if retry.Wait(ctx, 10*time.Millisecond) != nil {
@@ -38,21 +38,21 @@ func (a *Appliance) announce(ctx context.Context) error {
 		return nil
 	}
 	a.logger.Info("ready", "version", a.options.Version, "node", a.cfg.NodeID, "api", a.Addr().String(), "data_dir", a.cfg.DataDir,
-		"waiting", a.log.QueuedCount(), "started_in", time.Since(a.started).Round(time.Millisecond).String())
-	notify(daemon.SdNotifyReady)
-	if a.options.Ready != nil {
-		if err := a.options.Ready(ctx); err != nil && ctx.Err() == nil {
+		"waiting", a.wal.QueuedCount(), "started_in", time.Since(a.startedAt).Round(time.Millisecond).String())
+	sdNotify(daemon.SdNotifyReady)
+	if a.options.OnReady != nil {
+		if err := a.options.OnReady(ctx); err != nil && ctx.Err() == nil {
 			return err
 		}
 	}
-	return a.feedWatchdog(ctx)
+	return a.runWatchdog(ctx)
 }
 
-const feedsPerInterval = 3 // how often the watchdog is fed within its interval, so that one feed may fail
+const watchdogPingsPerInterval = 3 // how often the watchdog is fed within its interval, so that one feed may fail
 
-// feedWatchdog tells the service manager that the appliance works, as long as the self-check
+// runWatchdog tells the service manager that the appliance works, as long as the self-check
 // succeeds.
-func (a *Appliance) feedWatchdog(ctx context.Context) error {
+func (a *Appliance) runWatchdog(ctx context.Context) error {
 	interval, err := daemon.SdWatchdogEnabled(false)
 	if err != nil {
 		return fmt.Errorf("read the watchdog's interval: %w", err)
@@ -60,14 +60,14 @@ func (a *Appliance) feedWatchdog(ctx context.Context) error {
 	if interval == 0 {
 		return nil
 	}
-	tick := time.NewTicker(interval / feedsPerInterval)
+	tick := time.NewTicker(interval / watchdogPingsPerInterval)
 	defer tick.Stop()
 	for {
-		checking, cancel := context.WithTimeout(ctx, interval/2)
-		err := a.log.SelfCheck(checking)
+		checkCtx, cancel := context.WithTimeout(ctx, interval/2)
+		err := a.wal.SelfCheck(checkCtx)
 		cancel()
 		if err == nil {
-			notify(daemon.SdNotifyWatchdog)
+			sdNotify(daemon.SdNotifyWatchdog)
 		} else if ctx.Err() == nil {
 			a.logger.Error("the self-check failed; if it goes on, the service manager ends the process", "err", err)
 		}
@@ -79,9 +79,9 @@ func (a *Appliance) feedWatchdog(ctx context.Context) error {
 	}
 }
 
-// extendTimeout asks the service manager for more time to start or stop.
-func extendTimeout(t time.Duration) string {
+// extendTimeoutState asks the service manager for more time to start or stop.
+func extendTimeoutState(t time.Duration) string {
 	return fmt.Sprintf("EXTEND_TIMEOUT_USEC=%d", t.Microseconds())
 }
 
-func notify(state string) { _, _ = daemon.SdNotify(false, state) }
+func sdNotify(state string) { _, _ = daemon.SdNotify(false, state) }

@@ -33,7 +33,7 @@ func TestScheduledMessageIsSentOnTime(t *testing.T) {
 					// Begin at a whole second, because PostgreSQL rounds times to microseconds.
 					time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
 					due := time.Now().Add(3 * time.Second)
-					n.Post(map[string]any{"channel": "webhook", "to": receiver.URL, "body": "{}", "send_at": due.UTC().Format(time.RFC3339Nano)})
+					n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL, "body": "{}", "send_at": due.UTC().Format(time.RFC3339Nano)})
 					select {
 					case arrived := <-arrivals:
 						if !arrived.Equal(due) {

@@ -92,7 +92,7 @@ func TestBatchGivesItsSlotBack(t *testing.T) {
 		"client reset the connection": func(t *testing.T, w *world, addr string) {
 			conn := begin(t, w, addr)
 			if onVirtualTime(t) {
-				sim.Of(t).Reset(sim.ClientHost)
+				sim.NetworkOf(t).Reset(sim.ClientHost)
 			} else {
 				_ = conn.(*net.TCPConn).SetLinger(0)
 			}

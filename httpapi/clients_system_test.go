@@ -45,7 +45,7 @@ func behindNginx(t *testing.T, addr string) (buffered, streamed string) {
 	if err := os.WriteFile(filepath.Join(dir, "conf"), []byte(config), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.Command(testenv.Program(t, "nginx"), "-c", filepath.Join(dir, "conf"), "-e", filepath.Join(dir, "errors"))
+	cmd := exec.Command(testenv.RequireProgram(t, "nginx"), "-c", filepath.Join(dir, "conf"), "-e", filepath.Join(dir, "errors"))
 	var said bytes.Buffer
 	cmd.Stderr = &said
 	if err := cmd.Start(); err != nil {
@@ -73,8 +73,8 @@ func behindNginx(t *testing.T, addr string) (buffered, streamed string) {
 // every answer, however many lines there are.
 func TestBatchOfAnySize(t *testing.T) {
 	t.Parallel()
-	testenv.Program(t, "curl")
-	if exec.Command(testenv.Program(t, "python3"), "-c", "import requests").Run() != nil {
+	testenv.RequireProgram(t, "curl")
+	if exec.Command(testenv.RequireProgram(t, "python3"), "-c", "import requests").Run() != nil {
 		t.Skip("python3-requests is not installed")
 	}
 	// Refused lines have long answers: more than the kernel takes for who does not read,

@@ -71,7 +71,7 @@ func (w *world) countNetHTTPRequests() *atomic.Int64 {
 	return &count
 }
 
-func onVirtualTime(t testing.TB) bool { return sim.Of(t) != nil }
+func onVirtualTime(t testing.TB) bool { return sim.NetworkOf(t) != nil }
 
 // expiringTimeout returns a timeout for a test that waits until the timeout expires.
 func expiringTimeout(t *testing.T) time.Duration {

@@ -29,7 +29,7 @@ func TestDialer(t *testing.T) {
 				l := sim.Listen(t)
 				defer l.Close()
 				_, port, _ := net.SplitHostPort(l.Addr().String())
-				network := deadAddress{sim.Of(t).Host("node"), "127.0.0.9:" + port, dialDead}
+				network := deadAddress{sim.NetworkOf(t).Host("node"), "127.0.0.9:" + port, dialDead}
 				d := Dialer{Resolver: &Resolver{Network: stubResolver{network, func(context.Context, string, string) ([]netip.Addr, error) {
 					return []netip.Addr{netip.MustParseAddr("127.0.0.9"), netip.MustParseAddr("127.0.0.1")}, nil
 				}}}}
@@ -81,7 +81,7 @@ func TestProxy(t *testing.T) {
 				conn.Close()
 			}
 		}()
-		names := &Resolver{Network: stubResolver{sim.Of(t).Host("node"), func(context.Context, string, string) ([]netip.Addr, error) {
+		names := &Resolver{Network: stubResolver{sim.NetworkOf(t).Host("node"), func(context.Context, string, string) ([]netip.Addr, error) {
 			return []netip.Addr{here}, nil
 		}}}
 		proxy := &url.URL{Scheme: "http", Host: l.Addr().String(), User: url.UserPassword("a", "b")}

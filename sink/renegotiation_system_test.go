@@ -38,7 +38,7 @@ func TestSecondHandshake(t *testing.T) {
 		t.Fatal(err)
 	}
 	address := freeport.Address(t)
-	openssl := exec.CommandContext(t.Context(), testenv.Program(t, "openssl"), "s_server", "-tls1_2", "-accept", address, "-cert", file)
+	openssl := exec.CommandContext(t.Context(), testenv.RequireProgram(t, "openssl"), "s_server", "-tls1_2", "-accept", address, "-cert", file)
 	typed, err := openssl.StdinPipe()
 	if err != nil {
 		t.Fatal(err)

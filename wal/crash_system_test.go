@@ -26,9 +26,9 @@ type loopDisk struct {
 
 func newLoopDisk(t *testing.T, mib int, options ...string) *loopDisk {
 	t.Helper()
-	testenv.Root(t)
-	mkfs := testenv.Program(t, "mkfs.ext4")
-	testenv.Program(t, "mount")
+	testenv.RequireRoot(t)
+	mkfs := testenv.RequireProgram(t, "mkfs.ext4")
+	testenv.RequireProgram(t, "mount")
 	dir := t.TempDir()
 	d := &loopDisk{image: filepath.Join(dir, "image"), at: filepath.Join(dir, "mnt")}
 	f, err := os.Create(d.image)
@@ -157,7 +157,7 @@ func TestPowerCutWithoutSyncLosesMessages(t *testing.T) {
 // with EIO, really, by strace.
 func TestAFailedSyncAcknowledgesNothingAfterIt(t *testing.T) {
 	t.Parallel()
-	strace := testenv.Program(t, "strace")
+	strace := testenv.RequireProgram(t, "strace")
 	for _, n := range []int{5, 12, 25, 60} {
 		cfg := realTimeConfig(filepath.Join(t.TempDir(), "wal"), 1<<20) // a file system that syncs
 		account := newTold()

@@ -33,7 +33,7 @@ func axe(t *testing.T) string {
 	}
 	temp := t.TempDir()
 	for _, step := range [][]string{{"npm", "pack", "--silent", "axe-core@" + axeVersion}, {"tar", "-xzf", "axe-core-" + axeVersion + ".tgz", "package/axe.min.js"}} {
-		cmd := exec.Command(testenv.Program(t, step[0]), step[1:]...)
+		cmd := exec.Command(testenv.RequireProgram(t, step[0]), step[1:]...)
 		cmd.Dir = temp
 		if out, err := cmd.CombinedOutput(); err != nil {
 			t.Fatalf("download axe-core: %v: %v\n%s", step, err, out)

@@ -34,7 +34,7 @@ var chromium struct {
 // tests tell it to, and closes it with the test.
 func browser(t *testing.T) context.Context {
 	t.Helper()
-	path := testenv.Program(t, "chromium")
+	path := testenv.RequireProgram(t, "chromium")
 	if chromium.ctx == nil {
 		chromium.err = startChromium(path)
 	}

@@ -61,7 +61,7 @@ var catalogue = []web.EventType{
 }
 
 func newCustomer(t *testing.T, size string, options ...appliancetest.Option) *customer {
-	testenv.Program(t, "chromium") // skip before a node is started
+	testenv.RequireProgram(t, "chromium") // skip before a node is started
 	c := &customer{t: t, size: size, status: http.StatusOK}
 	dir := t.TempDir()
 	write := func(name string, content []byte) string {
@@ -166,7 +166,7 @@ func nameServer(context.Context, string, string) (net.Conn, error) {
 func (c *customer) link(order string) string {
 	c.t.Helper()
 	var link httpapi.PortalLink
-	if status, text := c.node.Ask(http.MethodPost, "/v1/portal", order); status != http.StatusOK || json.Unmarshal([]byte(text), &link) != nil {
+	if status, text := c.node.Request(http.MethodPost, "/v1/portal", order); status != http.StatusOK || json.Unmarshal([]byte(text), &link) != nil {
 		c.t.Fatalf("ask for a link: %d %s", status, text)
 	}
 	return link.URL

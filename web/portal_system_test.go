@@ -187,21 +187,21 @@ func TestCustomerWithMuch(t *testing.T) {
 	add := func(fields map[string]any) string {
 		// The page lists endpoints by age, and those of the same millisecond in random order.
 		defer time.Sleep(time.Millisecond)
-		return appliancetest.Endpoint[httpapi.EndpointView](c.node, "POST", "", fields).ID
+		return appliancetest.EndpointRequest[httpapi.EndpointView](c.node, "POST", "", fields).ID
 	}
 	long := add(map[string]any{"url": "https://integrations-gateway-eu-central.example.com/v2/tenants/" + strings.Repeat("8f14e45fceea167a", 9) + "?token=abc",
 		"description": strings.Repeat("Feeds the warehouse. ", 9), "types": []string{"order.*", "a." + strings.Repeat("very_long", 9), "b.c", "d.e", "f.g"}})
 	add(map[string]any{"url": "https://crm.example.com/hooks", "description": "Sales", "types": []string{"customer.created", "customer.deleted"}})
-	appliancetest.Endpoint[any](c.node, "POST", "/"+long+"/disable", nil)
+	appliancetest.EndpointRequest[any](c.node, "POST", "/"+long+"/disable", nil)
 	c.event("customer.created")
 	var batch strings.Builder
 	for i := range 5000 {
 		fmt.Fprintf(&batch, `{"channel":"webhook","type":"order.n%d","payload":{}}`+"\n", i)
 	}
-	if status, text := c.node.Ask("POST", "/v1/messages/batch", batch.String(), "Content-Type", "application/x-ndjson", "Accept", "*/*"); status >= 300 {
+	if status, text := c.node.Request("POST", "/v1/messages/batch", batch.String(), "Content-Type", "application/x-ndjson", "Accept", "*/*"); status >= 300 {
 		t.Fatalf("send the events: %d %s", status, text)
 	}
-	appliancetest.AwaitDrained(t, c.node.Admin)
+	appliancetest.WaitUntilDrained(t, c.node.Admin)
 	c.received(1)
 	both := func(name string) {
 		for _, c.size = range []string{"phone", "desktop"} {

@@ -33,13 +33,13 @@ import (
 // what shall become of that; and another one of the same name sees nothing of it.
 func TestAccountStopsAndEnds(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		c, hooks := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks), appliancetest.NewHookReceiver(t)
-		hooks.Fail("/held", 1<<30)
+		c, hooks := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks), appliancetest.NewWebhookReceiver(t)
+		hooks.FailNext("/held", 1<<30)
 		operator, ctx := c.Nodes[2].Admin, t.Context()
 		held, later := map[uint16]string{}, map[uint16]string{}
 		for number, n := range c.Nodes {
-			held[number] = n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/held", "body": "x"})
-			later[number] = n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/later", "body": "x", "send_at": time.Now().Add(time.Hour)})
+			held[number] = n.MustSubmit(map[string]any{"channel": "webhook", "to": hooks.URL + "/held", "body": "x"})
+			later[number] = n.MustSubmit(map[string]any{"channel": "webhook", "to": hooks.URL + "/later", "body": "x", "send_at": time.Now().Add(time.Hour)})
 		}
 		becomes := func(ids map[uint16]string, want string) {
 			t.Helper()
@@ -57,16 +57,16 @@ func TestAccountStopsAndEnds(t *testing.T) {
 		}
 		suspend(true)
 		becomes(held, `"hold_reason":"suspended"`)
-		hooks.Fail("/held", 0)
+		hooks.FailNext("/held", 0)
 		suspend(false)
 		becomes(held, `"status":"delivered"`)
 
 		erasesPerson(t, hooks, c.Nodes[1], c.Nodes[2], c.Nodes[3])
 
-		c.Await(c.Key)
+		c.WaitForKey(c.APIKey)
 		once := `{"channel":"archive","body":"once"}`
 		_, first := c.Nodes[1].Submit(once, "Idempotency-Key", "k")
-		c.Nodes[1].AwaitStatus(first.ID, "stored")
+		c.Nodes[1].WaitForStatus(first.ID, "stored")
 		if err := operator.DeleteAccount(ctx, "acme", ""); !problem.Is(err, problem.MessagesWaiting) {
 			t.Errorf("deleting an account with messages that wait: %v", err)
 		}
@@ -76,12 +76,12 @@ func TestAccountStopsAndEnds(t *testing.T) {
 		becomes(later, `"status":"canceled"`)
 		must(t, "delete the account", operator.DeleteAccount(ctx, "acme", ""))
 
-		key := appliancetest.Account(t, operator, "acme", "development")
-		c.Await(key)
+		key := appliancetest.EnsureAccount(t, operator, "acme", "development")
+		c.WaitForKey(key)
 		for number, n := range c.Nodes {
-			n.Key = key
+			n.APIKey = key
 			for _, path := range []string{"/v1/messages?limit=100", "/v1/usage"} {
-				if status, text := n.Ask(http.MethodGet, path, ""); status != http.StatusOK || !strings.Contains(text, `"data":[]`) {
+				if status, text := n.Request(http.MethodGet, path, ""); status != http.StatusOK || !strings.Contains(text, `"data":[]`) {
 					t.Errorf("node %d shows a new account of an old name at %s: %d %s", number, path, status, text)
 				}
 			}
@@ -93,9 +93,9 @@ func TestAccountStopsAndEnds(t *testing.T) {
 		if status != http.StatusAccepted || again.ID == first.ID {
 			t.Fatalf("a key of the former account: %d %+v, want another message", status, again)
 		}
-		c.Nodes[1].AwaitStatus(again.ID, "stored")
-		anew := c.Nodes[2].Post(map[string]any{"channel": "archive", "body": "x"})
-		c.Nodes[2].AwaitStatus(anew, "stored")
+		c.Nodes[1].WaitForStatus(again.ID, "stored")
+		anew := c.Nodes[2].MustSubmit(map[string]any{"channel": "archive", "body": "x"})
+		c.Nodes[2].WaitForStatus(anew, "stored")
 		becomes(map[uint16]string{2: anew}, `"account":"acme"`) // the name by which operators can ask for more
 		counted := func(query string) uint64 {
 			u, err := admin.Call[httpapi.UsageView](ctx, operator.Client, "GET /usage/acme"+query, nil)
@@ -147,7 +147,7 @@ func billing(t *testing.T, c *appliancetest.Cluster) {
 	if got := drift(t, c.Nodes[3]); got != nil {
 		t.Errorf("a plan of the API drifts from the files: %q", got)
 	}
-	text := "/messages/" + c.Nodes[3].Post(map[string]any{"channel": "archive", "body": "between us"}) + "/content"
+	text := "/messages/" + c.Nodes[3].MustSubmit(map[string]any{"channel": "archive", "body": "between us"}) + "/content"
 	if _, err := admin.Call[any](ctx, third.Client, "GET "+text, nil); err != nil {
 		t.Errorf("read a text: %v", err)
 	}
@@ -209,21 +209,21 @@ func createsOnce(t *testing.T, c *appliancetest.Cluster, token string) {
 
 // erasesPerson: what is kept of a person on any node can be had as a copy, and be erased: then nobody is told of it any more, nothing
 // that waited is sent, and still each node proves that it has lost nothing. Others keep theirs.
-func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*appliancetest.Node) {
+func erasesPerson(t *testing.T, hooks *appliancetest.WebhookReceiver, nodes ...*appliancetest.Node) {
 	t.Helper()
 	ann, bob := tracking.DataSubject{To: hooks.URL + "/ann"}, tracking.DataSubject{To: hooks.URL + "/bob"}
-	hooks.Fail("/ann", 1<<30)
+	hooks.FailNext("/ann", 1<<30)
 	var ids []string
 	for i, n := range nodes {
 		for _, more := range []map[string]any{{}, {"channel": "archive"}, {"send_at": time.Now().Add(time.Hour)}, {"to": bob.To}} {
 			fields := map[string]any{"channel": "webhook", "to": ann.To, "body": fmt.Sprint("text ", i), "callback_url": hooks.URL + "/told"}
 			maps.Copy(fields, more)
-			if id := n.Post(fields); fields["to"] == ann.To {
+			if id := n.MustSubmit(fields); fields["to"] == ann.To {
 				ids = append(ids, id)
 			}
 		}
 	}
-	nodes[0].Post(map[string]any{"channel": "webhook", "to": bob.To, "body": "an answer to Ann's", "client_ref": ids[0]})
+	nodes[0].MustSubmit(map[string]any{"channel": "webhook", "to": bob.To, "body": "an answer to Ann's", "client_ref": ids[0]})
 	operator := nodes[0].Admin
 	copyOf := func(of tracking.DataSubject) string {
 		t.Helper()
@@ -243,7 +243,7 @@ func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*app
 	if err != nil || answer.Erased != len(ids) || len(answer.Backups) != 1 {
 		t.Errorf("erase: %+v, %v; want %d messages, and one backup that has them", answer, err, len(ids))
 	}
-	hooks.Fail("/ann", 0)
+	hooks.FailNext("/ann", 0)
 	if again := copyOf(ann); again != "" || strings.Count(copyOf(bob), "\n") != strings.Count(others, "\n") {
 		t.Errorf("after that there is:\n%s", again)
 	}
@@ -256,11 +256,11 @@ func erasesPerson(t *testing.T, hooks *appliancetest.HookReceiver, nodes ...*app
 		if page, err := n.Admin.Messages(t.Context(), appliancetest.MessageQuery{Limit: 100}); err != nil || strings.Contains(fmt.Sprintf("%s", page.Data), "/ann") {
 			t.Errorf("an operator still sees it: %s, %v", page.Data, err)
 		}
-		if audit, err := n.Admin.Audit(t.Context(), time.Time{}); err != nil || audit.Missing != 0 {
+		if audit, err := n.Admin.Verify(t.Context(), time.Time{}); err != nil || audit.Missing != 0 {
 			t.Errorf("audit: %+v, %v", audit, err)
 		}
 	}
-	if got := hooks.Got("/ann"); len(got) > 0 {
+	if got := hooks.Bodies("/ann"); len(got) > 0 {
 		t.Errorf("what was erased was sent: %q", got)
 	}
 }
@@ -272,7 +272,7 @@ func TestPlatform(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()), func(c *config.Config) {
 			c.Channels.Email = email.Settings{Enabled: true, Host: "127.0.0.1", Port: 1, TLS: "starttls", From: "a@example.org", Connections: 1}
 		})
-		n, hooks := c.Nodes[1], appliancetest.NewHookReceiver(t)
+		n, hooks := c.Nodes[1], appliancetest.NewWebhookReceiver(t)
 		erasesPerson(t, hooks, n)
 		erasesCopies(t, n)
 
@@ -282,14 +282,14 @@ func TestPlatform(t *testing.T) {
 		must(t, "make the platform's key", err)
 		for _, node := range c.Nodes {
 			catchUp(t, node)
-			node.Key = platform.Secret
+			node.APIKey = platform.Secret
 		}
 		var backend sync.WaitGroup
 		for part := range 20 {
 			backend.Go(func() {
 				for user := part; user < users; user += 20 {
 					name := fmt.Sprint("user-", user)
-					if status, text := c.Nodes[uint16(part%3+1)].Ask("POST", "/v1/messages", `{"channel":"archive","to":"`+name+`@example.org","body":"hello"}`,
+					if status, text := c.Nodes[uint16(part%3+1)].Request("POST", "/v1/messages", `{"channel":"archive","to":"`+name+`@example.org","body":"hello"}`,
 						"Forebay-Account", name, "Forebay-Plan", plans[user%3]); status != http.StatusAccepted {
 						t.Errorf("%s sends: %d %s", name, status, text)
 					}
@@ -298,7 +298,7 @@ func TestPlatform(t *testing.T) {
 		}
 		backend.Wait()
 		for _, node := range c.Nodes {
-			appliancetest.AwaitDrained(t, node.Admin)
+			appliancetest.WaitUntilDrained(t, node.Admin)
 		}
 
 		by := map[string]*admin.Client{}
@@ -333,7 +333,7 @@ func TestPlatform(t *testing.T) {
 				t.Errorf("%s: %s: %s, want %s", step.role, step.request, got, step.want)
 			}
 		}
-		if _, text := n.Ask("GET", "/v1/limits", "", "Forebay-Account", "user-7"); !strings.Contains(text, `"enterprise"`) {
+		if _, text := n.Request("GET", "/v1/limits", "", "Forebay-Account", "user-7"); !strings.Contains(text, `"enterprise"`) {
 			t.Errorf("the user's new plan: %s", text)
 		}
 		sellsADay(t, c, hooks, by)
@@ -355,7 +355,7 @@ func TestPlatform(t *testing.T) {
 }
 
 // sellsADay gives an account a quota. It gets exactly that, from all nodes together, and is told at 80 and at 100 %.
-func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.HookReceiver, by map[string]*admin.Client) {
+func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.WebhookReceiver, by map[string]*admin.Client) {
 	t.Helper()
 	const perDay = 20
 	var key cluster.CreateKeyResponse
@@ -371,13 +371,13 @@ func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.Hook
 		key, err = admin.Call[cluster.CreateKeyResponse](t.Context(), by[step.role], step.request, step.body)
 		must(t, step.request, err)
 	}
-	c.Await(key.Secret)
-	taken := appliancetest.NewTakings()
+	c.WaitForKey(key.Secret)
+	taken := appliancetest.NewAcceptanceLog()
 	send := func(times int) {
 		for range times {
 			for number, n := range c.Nodes {
 				target := n.Target()
-				target.Key = key.Secret
+				target.APIKey = key.Secret
 				taken.Submit(target, int(number))
 			}
 		}
@@ -388,7 +388,7 @@ func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.Hook
 		t.Errorf("%d taken, want %d: %s", taken.Count("202"), perDay, taken.Summary())
 	}
 	appliancetest.Eventually(t, time.Minute, "the account is told at 80 and 100 %, once each", func() bool {
-		all := strings.Join(hooks.Got("/quota"), "\n")
+		all := strings.Join(hooks.Bodies("/quota"), "\n")
 		return strings.Count(all, `"quota.reached"`) == 2 && strings.Contains(all, `"percent":80`) && strings.Contains(all, `"percent":100`)
 	})
 }
@@ -397,15 +397,15 @@ func sellsADay(t *testing.T, c *appliancetest.Cluster, hooks *appliancetest.Hook
 func erasesCopies(t *testing.T, n *appliancetest.Node) {
 	t.Helper()
 	mail := map[string]any{"channel": "email", "to": "bob@example.org", "subject": "s", "body": "b", "send_at": time.Now().Add(time.Hour)}
-	kept := n.Post(mail)
+	kept := n.MustSubmit(mail)
 	erased := []string{}
 	for field, value := range map[string]any{"cc": []string{"Eve@example.org"}, "bcc": []string{"x@example.org", "eve@example.org"}, "to": "EVE@example.org"} {
 		more := maps.Clone(mail)
 		more[field] = value
-		erased = append(erased, n.Post(more))
+		erased = append(erased, n.MustSubmit(more))
 	}
 	for _, address := range []string{"eve@example.org", "zoe@example.org"} {
-		if status, text := n.Ask("PUT", "/v1/suppressions/"+address, `{"reason":"manual"}`); status != http.StatusNoContent {
+		if status, text := n.Request("PUT", "/v1/suppressions/"+address, `{"reason":"manual"}`); status != http.StatusNoContent {
 			t.Errorf("put %s on the list: %d %s", address, status, text)
 		}
 	}
@@ -418,10 +418,10 @@ func erasesCopies(t *testing.T, n *appliancetest.Node) {
 			t.Errorf("%s is still found: %d", id, status)
 		}
 	}
-	if v := n.Show(kept); v.Status != "scheduled" {
+	if v := n.GetMessage(kept); v.Status != "scheduled" {
 		t.Errorf("somebody else's mail: %+v", v)
 	}
-	if _, list := n.Ask("GET", "/v1/suppressions", ""); strings.Contains(list, "eve") || !strings.Contains(list, "zoe") {
+	if _, list := n.Request("GET", "/v1/suppressions", ""); strings.Contains(list, "eve") || !strings.Contains(list, "zoe") {
 		t.Errorf("the list: %s", list)
 	}
 }

@@ -24,10 +24,10 @@ func (o operating) advises(line, want string) (command string) {
 	var out []byte
 	defer func() {
 		if command == "" {
-			o.t.Logf("forebay %s says:\n%s\n%s", line, out, o.Log())
+			o.t.Logf("forebay %s says:\n%s\n%s", line, out, o.LogTail())
 		}
 	}()
-	appliancetest.Seldom(o.t, time.Minute, "forebay "+line+" advises forebay "+want, func() bool {
+	appliancetest.EventuallySlow(o.t, time.Minute, "forebay "+line+" advises forebay "+want, func() bool {
 		out, _ = o.Command(strings.Fields(line)...).CombinedOutput()
 		_, command, _ = strings.Cut(string(out), "`forebay "+want)
 		command, _, _ = strings.Cut(want+command, "`")
@@ -47,9 +47,9 @@ func (o operating) refusesToStart(want string) string {
 	o.t.Helper()
 	o.Spawn()
 	err := o.Wait()
-	_, command, found := strings.Cut(o.Log(), "`forebay "+want)
+	_, command, found := strings.Cut(o.LogTail(), "`forebay "+want)
 	if err == nil || !found {
-		o.t.Fatalf("the start ends with %v, want the advice forebay %s:\n%s", err, want, o.Log())
+		o.t.Fatalf("the start ends with %v, want the advice forebay %s:\n%s", err, want, o.LogTail())
 	}
 	command, _, _ = strings.Cut(want+command, "`")
 	return command
@@ -57,7 +57,7 @@ func (o operating) refusesToStart(want string) string {
 
 func (o operating) isOver(alert string) {
 	o.t.Helper()
-	appliancetest.Seldom(o.t, time.Minute, alert+" is over", func() bool { return !strings.Contains(o.does("status"), alert) })
+	appliancetest.EventuallySlow(o.t, time.Minute, alert+" is over", func() bool { return !strings.Contains(o.does("status"), alert) })
 }
 
 // TestAdviceInACluster: machines are replaced, come back with an old disk, and go for good. Whoever does what the nodes say ends
@@ -80,27 +80,27 @@ func TestAdviceInACluster(t *testing.T) {
 	whole := func(nodes ...operating) {
 		t.Helper()
 		for _, o := range nodes {
-			o.AwaitReady(time.Minute)
+			o.WaitUntilReady(time.Minute)
 			o.sees("account list", "kept")
 			o.does("verify")
 		}
 	}
 	for _, o := range nodes[1:] {
-		o.AwaitReady(time.Minute)
+		o.WaitUntilReady(time.Minute)
 	}
 	first.does("account create kept --plan test")
-	first.Key = strings.TrimSpace(first.does("key create kept"))
+	first.APIKey = strings.TrimSpace(first.does("key create kept"))
 	first.sends("before-", 30)
 
 	// Two of three machines are replaced at once. The last one must not begin anew.
 	for _, o := range []operating{second, third} {
 		o.Kill()
 	}
-	old := second.Dir + ".old"
-	out, err := exec.Command("cp", "-a", "--sparse=always", second.Dir, old).CombinedOutput()
+	old := second.DataDir + ".old"
+	out, err := exec.Command("cp", "-a", "--sparse=always", second.DataDir, old).CombinedOutput()
 	must(t, "keep an old disk "+string(out), err)
 	for _, o := range []operating{second, third} {
-		must(t, "lose the disk", os.RemoveAll(o.Dir))
+		must(t, "lose the disk", os.RemoveAll(o.DataDir))
 		o.Spawn()
 	}
 	recover := second.advises("cluster status", "cluster recover")
@@ -118,8 +118,8 @@ func TestAdviceInACluster(t *testing.T) {
 
 	// A machine comes back with the disk that was given up.
 	second.Kill()
-	must(t, "lose the disk", os.RemoveAll(second.Dir))
-	must(t, "put the old one back", os.Rename(old, second.Dir))
+	must(t, "lose the disk", os.RemoveAll(second.DataDir))
+	must(t, "put the old one back", os.Rename(old, second.DataDir))
 	second.Spawn()
 	anew := second.advises("cluster status", "restore --component raft --empty")
 	second.Kill()
@@ -130,7 +130,7 @@ func TestAdviceInACluster(t *testing.T) {
 
 	// A part of its disk is gone.
 	second.Kill()
-	must(t, "lose the accounts", os.RemoveAll(filepath.Join(second.Dir, "raft")))
+	must(t, "lose the accounts", os.RemoveAll(filepath.Join(second.DataDir, "raft")))
 	second.follows(second.refusesToStart("restore --component raft"))
 	second.Start()
 	whole(second)
@@ -144,14 +144,14 @@ func TestAdviceInACluster(t *testing.T) {
 	whole(third)
 	third.Kill()
 	first.follows(first.advises("cluster add 4 "+ports[3], "cluster remove 3"))
-	must(t, "lose the disk", os.RemoveAll(third.Dir))
+	must(t, "lose the disk", os.RemoveAll(third.DataDir))
 	third.Spawn()
 	first.follows(third.advises("cluster status", "cluster add 3"))
 	whole(first, second, third)
 
 	// The last node is to be alone from now on. That is refused while the others are there.
 	first.does("drain --wait")
-	first.Set("FOREBAY_CLUSTER_LISTEN=", "FOREBAY_CLUSTER_PEERS={}")
+	first.SetEnv("FOREBAY_CLUSTER_LISTEN=", "FOREBAY_CLUSTER_PEERS={}")
 	alone := first.refusesToStart("cluster recover")
 	first.fails(alone, "it is not lost")
 	second.Kill()
@@ -192,7 +192,7 @@ func TestAdviceOfRefusals(t *testing.T) {
 	}
 
 	// A plan that is in use was taken out of the configuration.
-	p.Set("FOREBAY_RATE_LIMITING_PLANS={other: {requests_per_minute: 100, burst: 10, concurrent: 10}}")
+	p.SetEnv("FOREBAY_RATE_LIMITING_PLANS={other: {requests_per_minute: 100, burst: 10, concurrent: 10}}")
 	p.Start()
 	for range 2 { // accounts have it, and one is named at a time
 		p.follows(p.advises("config reload", "account set"), "…", "other")

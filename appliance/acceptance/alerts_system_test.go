@@ -31,7 +31,7 @@ func TestOneWordForHealth(t *testing.T) {
 	})
 	n := c.Nodes[1]
 	file := filepath.Join(t.TempDir(), "forebay.yaml")
-	running := n.Configuration()
+	running := n.StartupConfig()
 	must(t, "write a configuration", os.WriteFile(file, fmt.Appendf(nil, "http: {admin_socket: %q}\n", running.AdminSocket()), 0o600))
 	p := openPage(t, n.OpsURL)
 	agree := func(situation, word, reason string) {
@@ -71,14 +71,14 @@ func TestOneWordForHealth(t *testing.T) {
 		_, err := n.Admin.ForceBreaker(t.Context(), breaker, position)
 		must(t, "hold a breaker", err)
 	}
-	n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "b"}), "stored")
+	n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 	agree("nothing is wrong", admin.StatusReady, "")
 	hold("webhook", "open")
 	agree("a channel is held", admin.StatusDegraded, "The breaker of webhook is held open")
 	hold("webhook", "auto")
 	hold("database", "open")
 	for range 40 {
-		n.Post(map[string]any{"channel": "archive", "body": "b"})
+		n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 	}
 	agree("more wait than the capacity", admin.StatusDegraded, "") // because of that, or of the breaker
 	hold("database", "auto")

@@ -29,7 +29,7 @@ import (
 // live_status_test.go. TestEveryAlert of the watch holds that no alert is left out.
 
 // none checks that none of these alerts is firing.
-func none(t *testing.T, c appliancetest.Operator, names ...string) {
+func none(t *testing.T, c appliancetest.AdminAPI, names ...string) {
 	t.Helper()
 	for _, name := range names {
 		if fires(c, name) {
@@ -135,7 +135,7 @@ func leftAlone(t *testing.T, c *appliancetest.Cluster, left *appliancetest.Node,
 	alertComes(t, left.Admin, r, "raft_no_leader")
 	for _, n := range gone { // they come back with one mind
 		c.Configure(n, func(c *config.Config) {
-			c.RateLimiting, c.CircuitBreaker = left.Configuration().RateLimiting, left.Configuration().CircuitBreaker
+			c.RateLimiting, c.CircuitBreaker = left.StartupConfig().RateLimiting, left.StartupConfig().CircuitBreaker
 		})
 	}
 	c.Start(gone...)
@@ -177,12 +177,12 @@ channels:
   webhook: {allow_cidrs: [127.0.0.0/8], allow_http: true}
   whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q}
 `, r.URL, meta.URL(), sinktest.WhatsAppNumber, token)
-		f := appliancetest.NewFile(t, text+"delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 100}\n")
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, text+"delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 100}\n")
+		n := appliancetest.StartFromFile(t, f, nil)
 		none(t, n.Admin, "channel_stopped", "breaker_open")
 
-		late := n.Post(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
-		waits := n.Post(map[string]any{"channel": "webhook", "to": "http://" + host + "/down", "body": "x"})
+		late := n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
+		waits := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://" + host + "/down", "body": "x"})
 		alertComes(t, n.Admin, r, "channel_stopped")
 		appliancetest.Eventually(t, time.Minute, "the host's breaker opens", func() bool { return breakerOf(t, n, "webhook:"+host).State == "open" })
 		none(t, n.Admin, "breaker_open")
@@ -190,12 +190,12 @@ channels:
 		must(t, "write the good token", os.WriteFile(token, []byte(sinktest.WhatsAppToken), 0o600))
 		f.Write(text + "delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 99}\n")
 		n.ReloadConfig()
-		l, err := sim.Of(t).Host(sim.ServerHost).Listen("tcp", host)
+		l, err := sim.NetworkOf(t).Host(sim.ServerHost).Listen("tcp", host)
 		must(t, "open the port", err)
 		newMoodyAt(t, l)
 		alertGoes(t, n.Admin, r, "channel_stopped")
-		n.AwaitStatus(late, "sent")
-		n.AwaitStatus(waits, "delivered")
+		n.WaitForStatus(late, "sent")
+		n.WaitForStatus(waits, "delivered")
 	})
 }
 
@@ -207,8 +207,8 @@ func TestAlertsOfAConfiguration(t *testing.T) {
 		text := fmt.Sprintf("alerts: {webhook_url: %q}\n", r.URL)
 		// The process of the tests uses more than 16 MiB and less than 7 GiB.
 		const roomy, tight = "memory: {limit: 8GiB, elevated: 0.9, high: 0.95, critical: 0.99}\n", "memory: {limit: 8GiB, elevated: 0.001, high: 0.002, critical: 0.99}\n"
-		f := appliancetest.NewFile(t, text+roomy)
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, text+roomy)
+		n := appliancetest.StartFromFile(t, f, nil)
 		none(t, n.Admin, "config_reload_failed", "config_drift", "memory")
 
 		f.Write(text + roomy + "bufer: {}\n")
@@ -239,17 +239,17 @@ func TestAlertOfMissingMessages(t *testing.T) {
 		}
 		audit := func(missing uint64) {
 			t.Helper()
-			a, err := n.Admin.Audit(t.Context(), time.Time{})
+			a, err := n.Admin.Verify(t.Context(), time.Time{})
 			if err != nil || a.Missing != missing {
 				t.Fatalf("audit: %+v %v, want %d missing", a, err, missing)
 			}
 		}
 		audit(0)
 		must(t, "stop", n.Stop())
-		c := n.Configuration()
+		c := n.StartupConfig()
 		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "wal", Empty: true}) // it would give the message back
 		must(t, "begin the log anew", err)
-		n = appliancetest.StartIn(t, c)
+		n = appliancetest.StartWithConfig(t, c)
 		none(t, n.Admin, "messages_missing")
 		appliancetest.Eventually(t, time.Minute, "the store is up", func() bool {
 			s, err := n.Admin.Status(t.Context())

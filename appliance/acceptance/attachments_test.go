@@ -39,12 +39,12 @@ func TestSlowFilesDelayNobodyElse(t *testing.T) {
 			for _, order := range []map[string]any{mailTo("ann@example.org"), with("/quick")} {
 				for range 5 {
 					began := time.Now()
-					id := n.Post(order)
+					id := n.MustSubmit(order)
 					for relay.TimesAccepted(id) == 0 && time.Since(began) < time.Minute {
 						time.Sleep(time.Millisecond)
 					}
 					most = max(most, time.Since(began))
-					n.AwaitStatus(id, "sent")
+					n.WaitForStatus(id, "sent")
 				}
 			}
 			return most
@@ -52,9 +52,9 @@ func TestSlowFilesDelayNobodyElse(t *testing.T) {
 		before := slowest()
 		for i := range 10 {
 			other := *n
-			other.Key = appliancetest.Account(t, n.Admin, fmt.Sprint("slow", i), "premium")
+			other.APIKey = appliancetest.EnsureAccount(t, n.Admin, fmt.Sprint("slow", i), "premium")
 			for range 20 {
-				other.Post(with("/slow"))
+				other.MustSubmit(with("/slow"))
 			}
 		}
 		appliancetest.Eventually(t, 10*time.Second, "each has a file fetched", func() bool { return asked.Load() >= 10 })

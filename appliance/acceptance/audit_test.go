@@ -20,8 +20,8 @@ func TestAStoreThatLostAll(t *testing.T) {
 		n := appliancetest.Start(t, options...)
 		const messages = 30
 		sendAll(appliancetest.NewLedger(), n.Target(), makeSubmissions("lost-", 1, slices.Repeat([]int{10}, messages), message.NumPriorities), 4)
-		appliancetest.AwaitDrained(t, n.Admin)
-		appliancetest.CheckAudit(t, n.Admin)
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		appliancetest.CheckNoneMissing(t, n.Admin)
 		if w.pg != nil {
 			w.pg.ExecSQL("DELETE FROM messages WHERE seq <= 20")
 			w.pg.Stop(sinktest.StopFast)
@@ -30,18 +30,18 @@ func TestAStoreThatLostAll(t *testing.T) {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.WAL.RecoverableMessages == 20 && s.WAL.MissingMessages == 0
 			})
-			appliancetest.Seldom(t, 3*time.Minute, "they are there again", func() bool { return len(appliancetest.PostgresRows(t, w.pg.URL())) == messages })
-			appliancetest.CheckAudit(t, n.Admin)
+			appliancetest.EventuallySlow(t, 3*time.Minute, "they are there again", func() bool { return len(appliancetest.PostgresRows(t, w.pg.URL())) == messages })
+			appliancetest.CheckNoneMissing(t, n.Admin)
 			if s, err := n.Admin.Status(t.Context()); err != nil || time.Since(s.WAL.VerifiedAt) > time.Minute {
 				t.Errorf("the last good audit was at %v, %v, want just now", s.WAL.VerifiedAt, err)
 			}
 			return
 		}
 		must(t, "stop", n.Stop())
-		c := appliancetest.Config(n.Dir())
+		c := appliancetest.DefaultConfig(n.DataDir())
 		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "store", Empty: true})
 		must(t, "begin the store anew", err)
-		n = appliancetest.StartIn(t, c)
+		n = appliancetest.StartWithConfig(t, c)
 		appliancetest.Eventually(t, time.Minute, "the audit misses them", func() bool { return n.Metric("forebay_verification_missing_messages") == messages })
 		if at := n.Metric("forebay_verification_last_success_timestamp_seconds"); at != 0 {
 			t.Errorf("an audit since the start was good, at %v", at)

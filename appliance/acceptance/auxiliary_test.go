@@ -28,9 +28,9 @@ func TestCoreOutlivesAuxiliaryParts(t *testing.T) {
 			<-r.Context().Done()
 		}))
 		ops := sim.Listen(t)
-		file := appliancetest.NewFile(t, fmt.Sprintf("alerts: {webhook_url: %q}\n", pager.URL)+
+		file := appliancetest.NewConfigFile(t, fmt.Sprintf("alerts: {webhook_url: %q}\n", pager.URL)+
 			"channels: {webhook: {allow_http: true, allow_cidrs: [127.0.0.0/8]}}\n")
-		n := appliancetest.StartFile(t, file, func(o *appliance.Options) {
+		n := appliancetest.StartFromFile(t, file, func(o *appliance.Options) {
 			o.Listeners = map[string]net.Listener{"ops": ops}
 		})
 
@@ -46,9 +46,9 @@ func TestCoreOutlivesAuxiliaryParts(t *testing.T) {
 			return err == nil && met && alerted.Load()
 		})
 
-		receiver := appliancetest.NewHookReceiver(t)
-		id := n.Post(map[string]any{"channel": "webhook", "to": receiver.URL + "/in", "body": "b"})
-		n.AwaitStatus(id, "delivered")
+		receiver := appliancetest.NewWebhookReceiver(t)
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL + "/in", "body": "b"})
+		n.WaitForStatus(id, "delivered")
 		if status, r := readiness(t, n); status != http.StatusOK {
 			t.Errorf("/readyz says %d, %+v; want 200", status, r)
 		}

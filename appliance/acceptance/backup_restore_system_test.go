@@ -30,7 +30,7 @@ func TestRestoreAsksTheDatabase(t *testing.T) {
 		sendAll(l, p.Target(), makeSubmissions(prefix, 1, make([]int, 50), message.NumPriorities), 4)
 		a := p.Admin()
 		defer a.Close()
-		appliancetest.AwaitDrained(t, a)
+		appliancetest.WaitUntilDrained(t, a)
 	}
 	send("before-")
 	backup := filepath.Join(t.TempDir(), "forebay.zip")

@@ -37,7 +37,7 @@ func TestBackupUnderLoad(t *testing.T) {
 		first := appliancetest.Start(t, options...)
 		before, during := appliancetest.NewLedger(), appliancetest.NewLedger()
 		sendAll(before, first.Target(), makeSubmissions("stored-", 1, slices.Repeat([]int{700}, messages), message.NumPriorities), 8)
-		appliancetest.AwaitDrained(t, first.Admin)
+		appliancetest.WaitUntilDrained(t, first.Admin)
 		if w.pg != nil {
 			synctest.Wait()
 			w.pg.Pause() // so that these wait in the log
@@ -51,27 +51,27 @@ func TestBackupUnderLoad(t *testing.T) {
 		if w.pg != nil {
 			w.pg.Resume()
 		}
-		key := first.Key
+		key := first.APIKey
 		must(t, "stop", first.Stop()) // it goes on for a while, as a real one would have
 
-		c := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
+		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		for _, o := range options {
 			o(&c)
 		}
-		sim.Outside(t, func() { // Restore connects to the database through the real network
+		sim.RunOnRealTime(t, func() { // Restore connects to the database through the real network
 			_, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: file})
 			must(t, "restore", err)
 		})
-		second := appliancetest.StartIn(t, c)
+		second := appliancetest.StartWithConfig(t, c)
 		old := second.Target()
-		old.Key = key
-		must(t, "look up with the old key", before.LookUp(old, before.Acked(), ""))
-		appliancetest.AwaitDrained(t, second.Admin)
-		must(t, "look up all, drained", before.LookUp(old, before.Acked(), "stored"))
+		old.APIKey = key
+		must(t, "look up with the old key", before.CheckLookups(old, before.Acked(), ""))
+		appliancetest.WaitUntilDrained(t, second.Admin)
+		must(t, "look up all, drained", before.CheckLookups(old, before.Acked(), "stored"))
 		after := appliancetest.NewLedger()
 		sendAll(after, old, makeSubmissions("after-", 4, slices.Repeat([]int{700}, messages/3), message.NumPriorities), 8)
-		appliancetest.AwaitDrained(t, second.Admin)
-		appliancetest.CheckAudit(t, second.Admin)
+		appliancetest.WaitUntilDrained(t, second.Admin)
+		appliancetest.CheckNoneMissing(t, second.Admin)
 		must(t, "stop", second.Stop())
 		rows := w.rows(t, c.DataDir)
 		must(t, "what was accepted before the backup", before.Compare(of(rows, "stored-", "waiting-")))
@@ -79,16 +79,16 @@ func TestBackupUnderLoad(t *testing.T) {
 		numbers := map[uint64]string{}
 		for _, row := range rows {
 			if other := numbers[row.Seq]; other != "" {
-				t.Fatalf("number %d stands for %s and for %s", row.Seq, other, row.Ref)
+				t.Fatalf("number %d stands for %s and for %s", row.Seq, other, row.ClientRef)
 			}
-			numbers[row.Seq] = row.Ref
+			numbers[row.Seq] = row.ClientRef
 		}
 		refs := map[string]bool{}
 		for _, row := range of(rows, "during-") {
-			if refs[row.Ref] {
-				t.Errorf("%s is there twice", row.Ref)
+			if refs[row.ClientRef] {
+				t.Errorf("%s is there twice", row.ClientRef)
 			}
-			refs[row.Ref] = true
+			refs[row.ClientRef] = true
 		}
 		t.Logf("%d of %d that came in during the backup are there", len(refs), during.Count("202"))
 	})
@@ -97,7 +97,7 @@ func TestBackupUnderLoad(t *testing.T) {
 // of are the rows whose client_ref begins with one of these.
 func of(rows []appliancetest.Row, prefixes ...string) (some []appliancetest.Row) {
 	for _, row := range rows {
-		if slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(row.Ref, p) }) {
+		if slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(row.ClientRef, p) }) {
 			some = append(some, row)
 		}
 	}
@@ -108,24 +108,24 @@ func of(rows []appliancetest.Row, prefixes ...string) (some []appliancetest.Row)
 func TestRestoreOverData(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		early := n.Post(map[string]any{"channel": "archive", "body": "b"})
-		n.AwaitStatus(early, "stored")
-		file, key := filepath.Join(t.TempDir(), "backup.zip"), n.Key
+		early := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+		n.WaitForStatus(early, "stored")
+		file, key := filepath.Join(t.TempDir(), "backup.zip"), n.APIKey
 		n.BackUp(file)
-		late := n.Post(map[string]any{"channel": "archive", "body": "b"})
-		n.AwaitStatus(late, "stored")
-		if _, err := recovery.Restore(t.Context(), appliancetest.Config(n.Dir()), recovery.RestoreOptions{BackupFile: file}); !errors.Is(err, badgerfile.ErrInUse) {
+		late := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+		n.WaitForStatus(late, "stored")
+		if _, err := recovery.Restore(t.Context(), appliancetest.DefaultConfig(n.DataDir()), recovery.RestoreOptions{BackupFile: file}); !errors.Is(err, badgerfile.ErrInUse) {
 			t.Errorf("while it runs: %v", err)
 		}
 		must(t, "stop", n.Stop())
-		c := appliancetest.Config(n.Dir())
+		c := appliancetest.DefaultConfig(n.DataDir())
 		done, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
 		must(t, "restore", err)
 		has := func(ids ...string) {
-			n := appliancetest.StartIn(t, c)
-			n.Key = key
+			n := appliancetest.StartWithConfig(t, c)
+			n.APIKey = key
 			for _, id := range []string{early, late} {
-				status, _ := n.Ask("GET", "/v1/messages/"+id, "")
+				status, _ := n.Request("GET", "/v1/messages/"+id, "")
 				if want := slices.Contains(ids, id); (status == http.StatusOK) != want {
 					t.Errorf("message %s: %d, and that it is there is %v", id, status, want)
 				}
@@ -136,8 +136,8 @@ func TestRestoreOverData(t *testing.T) {
 		kept, err := os.ReadDir(done.MovedTo)
 		must(t, "list what was there", err)
 		for _, part := range kept {
-			must(t, "delete what was restored", os.RemoveAll(filepath.Join(n.Dir(), part.Name())))
-			must(t, "move back what was there", os.Rename(filepath.Join(done.MovedTo, part.Name()), filepath.Join(n.Dir(), part.Name())))
+			must(t, "delete what was restored", os.RemoveAll(filepath.Join(n.DataDir(), part.Name())))
+			must(t, "move back what was there", os.Rename(filepath.Join(done.MovedTo, part.Name()), filepath.Join(n.DataDir(), part.Name())))
 		}
 		has(early, late)
 	})
@@ -151,7 +151,7 @@ func TestRestoreInACluster(t *testing.T) {
 		backups := t.TempDir()
 		backUp := func(n uint16) string { return filepath.Join(backups, fmt.Sprint(n)) }
 		restore := func(n uint16, loseDisk bool) {
-			dir := nodes.Nodes[n].Dir()
+			dir := nodes.Nodes[n].DataDir()
 			nodes.Stop(n)
 			if loseDisk {
 				must(t, "lose the disk", os.RemoveAll(dir))
@@ -171,7 +171,7 @@ func TestRestoreInACluster(t *testing.T) {
 			restore(2, loseDisk)
 			nodes.Start(2)
 		}
-		nodes.Await(nodes.Key)
+		nodes.WaitForKey(nodes.APIKey)
 
 		nodes.Nodes[1].BackUp(backUp(1))
 		create(2, "latest")
@@ -184,7 +184,7 @@ func TestRestoreInACluster(t *testing.T) {
 			restore(n, true)
 		}
 		nodes.Start(1, 2, 3)
-		nodes.Await(nodes.Key)
+		nodes.WaitForKey(nodes.APIKey)
 		for n, node := range nodes.Nodes {
 			accounts, err := node.Admin.Accounts(t.Context())
 			must(t, "list the accounts", err)
@@ -208,7 +208,7 @@ func TestRestoreRefuses(t *testing.T) {
 		file := filepath.Join(t.TempDir(), "backup.zip")
 		n.BackUp(file)
 		must(t, "stop", n.Stop())
-		other := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
+		other := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		other.NodeID++
 		if _, err := recovery.Restore(context.Background(), other, recovery.RestoreOptions{BackupFile: file}); err == nil || !strings.Contains(err.Error(), "it is of node 1, and the configuration says node 2") {
 			t.Errorf("as another node: %v", err)
@@ -222,7 +222,7 @@ func TestRestoreRefuses(t *testing.T) {
 		flipped[len(flipped)/2] ^= 4
 		for name, content := range map[string][]byte{"nothing": nil, "half": whole[:len(whole)/2], "a flipped bit": flipped} {
 			must(t, "write", os.WriteFile(file, content, 0o600))
-			c := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
+			c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 			if _, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: file}); err == nil {
 				t.Errorf("%s: no error", name)
 			}
@@ -238,25 +238,25 @@ func TestRestoreRefuses(t *testing.T) {
 // backup has nor what is new, not even after another restart; and then everything.
 func TestRestoredStoreHolds(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		r := appliancetest.NewHookReceiver(t)
+		r := appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
 		must(t, "hold the breaker open", err)
 		send := func() string {
-			return n.Post(map[string]any{"channel": "webhook", "to": r.URL + "/held", "body": "b"})
+			return n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/held", "body": "b"})
 		}
 		ids := []string{send(), send(), send()}
-		appliancetest.AwaitDrained(t, n.Admin)
-		file, key := filepath.Join(t.TempDir(), "backup.zip"), n.Key
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		file, key := filepath.Join(t.TempDir(), "backup.zip"), n.APIKey
 		n.BackUp(file)
 		must(t, "stop", n.Stop())
 
-		c := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
+		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		appliancetest.WithWebhooks(&c)
 		_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
 		must(t, "restore", err)
-		n = appliancetest.StartIn(t, c)
-		n.Key = key
+		n = appliancetest.StartWithConfig(t, c)
+		n.APIKey = key
 		_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
 		must(t, "let the breaker go", err)
 		ids = append(ids, send())
@@ -264,14 +264,14 @@ func TestRestoredStoreHolds(t *testing.T) {
 		ids = append(ids, send())
 		appliancetest.Eventually(t, time.Minute, "the alert delivery_paused fires", func() bool { return fires(n.Admin, "delivery_paused") })
 		for _, id := range ids {
-			appliancetest.Eventually(t, time.Minute, id+" waits", func() bool { return n.Show(id).Hold == "channel_stopped" })
+			appliancetest.Eventually(t, time.Minute, id+" waits", func() bool { return n.GetMessage(id).HoldReason == "channel_stopped" })
 		}
-		if calls := r.Got("/held"); len(calls) > 0 {
+		if calls := r.Bodies("/held"); len(calls) > 0 {
 			t.Errorf("sent before the release: %v", calls)
 		}
 		must(t, "release", n.Admin.ReleaseMessages(t.Context()))
 		for _, id := range ids {
-			n.AwaitStatus(id, "delivered")
+			n.WaitForStatus(id, "delivered")
 		}
 		appliancetest.Eventually(t, time.Minute, "the alert is over", func() bool { return !fires(n.Admin, "delivery_paused") })
 		must(t, "stop", n.Stop())
@@ -283,21 +283,21 @@ func TestRestoredStoreHolds(t *testing.T) {
 func TestDatabaseWaitsForTheEmbeddedStore(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		id := n.Post(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
-		n.AwaitStatus(id, "scheduled")
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
+		n.WaitForStatus(id, "scheduled")
 		must(t, "stop", n.Stop())
 
-		c := appliancetest.Config(n.Dir())
+		c := appliancetest.DefaultConfig(n.DataDir())
 		c.Database.URL = message.Secret("postgres://nobody@127.0.0.1:1/none")
-		a, err := appliance.New(appliance.Options{Config: c, Network: sim.Of(t).Host(appliancetest.Host(1))})
+		a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
 		if err == nil {
 			a.Close()
 		}
 		if err == nil || !strings.Contains(err.Error(), "1 messages in the embedded store have to be sent") {
 			t.Fatalf("start with a database: %v, want a refusal", err)
 		}
-		must(t, "move the store away", os.Rename(filepath.Join(n.Dir(), "store"), filepath.Join(t.TempDir(), "store")))
-		a, err = appliance.New(appliance.Options{Config: c, Network: sim.Of(t).Host(appliancetest.Host(1))})
+		must(t, "move the store away", os.Rename(filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")))
+		a, err = appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
 		must(t, "start without the store", err)
 		must(t, "close", a.Close())
 	})

@@ -27,20 +27,20 @@ func TestALockedTable(t *testing.T) {
 	n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 		c.CircuitBreaker = breaker.Settings{FailureThreshold: 1, Timeout: time.Second, RecoveryTime: time.Second}
 	})
-	n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "before"}), "stored")
+	n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "before"}), "stored")
 	conn, err := pgx.Connect(t.Context(), pg.AdminURL())
 	must(t, "connect", err)
 	defer conn.Close(context.Background())
 	_, err = conn.Exec(t.Context(), "BEGIN; LOCK TABLE messages IN ACCESS EXCLUSIVE MODE")
 	must(t, "lock the table", err)
-	id := n.Post(map[string]any{"channel": "archive", "body": "meanwhile"})
+	id := n.MustSubmit(map[string]any{"channel": "archive", "body": "meanwhile"})
 	appliancetest.Eventually(t, time.Minute, "the breaker opens while the insert waits", func() bool {
 		b := breakerOf(t, n, "database")
 		return b.State != "closed" && strings.Contains(b.Reason, "no answer within 1s")
 	})
 	_, err = conn.Exec(t.Context(), "ROLLBACK")
 	must(t, "unlock the table", err)
-	n.AwaitStatus(id, "stored")
+	n.WaitForStatus(id, "stored")
 	appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool { return breakerOf(t, n, "database").State == "closed" })
-	appliancetest.CheckAudit(t, n.Admin)
+	appliancetest.CheckNoneMissing(t, n.Admin)
 }

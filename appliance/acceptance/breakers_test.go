@@ -66,9 +66,9 @@ func TestDatabaseBreaker(t *testing.T) {
 			appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool { return breakerOf(t, n, "database").State == "closed" })
 		})
 		must(t, "the answers", checkOutcomes(ledger, "202"))
-		appliancetest.AwaitDrained(t, n.Admin)
-		appliancetest.CheckAudit(t, n.Admin)
-		must(t, "look up all", ledger.LookUp(n.Target(), ledger.Acked(), "stored"))
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		appliancetest.CheckNoneMissing(t, n.Admin)
+		must(t, "look up all", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		must(t, "stop", n.Stop())
 	})
 }
@@ -79,13 +79,13 @@ func TestDatabaseBreaker(t *testing.T) {
 func TestADatabaseThatIsGivenUp(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"), func(c *config.Config) { c.CircuitBreaker.FailureThreshold = 1 })
-		id := n.Post(map[string]any{"channel": "archive", "body": "b"})
+		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
 		must(t, "open the breaker", err)
 		must(t, "stop", n.Stop())
-		c := n.Configuration()
+		c := n.StartupConfig()
 		c.Database.URL = ""
-		if a, err := appliance.New(appliance.Options{Config: c, Network: sim.Of(t).Host(appliancetest.Host(1))}); err == nil || !strings.Contains(err.Error(), "Set database.url") {
+		if a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))}); err == nil || !strings.Contains(err.Error(), "Set database.url") {
 			if err == nil {
 				a.Close()
 			}
@@ -93,8 +93,8 @@ func TestADatabaseThatIsGivenUp(t *testing.T) {
 		}
 		_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "store", Empty: true})
 		must(t, "begin a store", err)
-		n = appliancetest.StartIn(t, c)
-		n.AwaitStatus(id, "stored")
+		n = appliancetest.StartWithConfig(t, c)
+		n.WaitForStatus(id, "stored")
 		if b := breakerOf(t, n, "database"); b.State != "closed" {
 			t.Errorf("with the embedded store the breaker is %+v", b)
 		}
@@ -129,7 +129,7 @@ func TestForcedBreaker(t *testing.T) {
 		must(t, "force it open", err)
 		ledger := appliancetest.NewLedger()
 		submitSome := func(ref string) {
-			if a := ledger.Submit(n.Target(), appliancetest.Submission{Ref: ref, Body: ref}); a.Status != http.StatusAccepted {
+			if a := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: ref, Body: ref}); a.StatusCode != http.StatusAccepted {
 				t.Fatalf("submit: %+v", a)
 			}
 		}
@@ -140,11 +140,11 @@ func TestForcedBreaker(t *testing.T) {
 			t.Fatalf("after a restart: got %+v, want it forced open by who did it", b)
 		}
 		submitSome("held-2")
-		must(t, "look up what waits", ledger.LookUp(n.Target(), ledger.Acked(), "accepted"))
+		must(t, "look up what waits", ledger.CheckLookups(n.Target(), ledger.Acked(), "accepted"))
 		_, err = n.Admin.ForceBreaker(t.Context(), "database", "auto")
 		must(t, "let it go", err)
-		appliancetest.AwaitDrained(t, n.Admin)
-		must(t, "look up what is stored", ledger.LookUp(n.Target(), ledger.Acked(), "stored"))
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		must(t, "look up what is stored", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		must(t, "stop", n.Stop())
 	})
 }
@@ -159,9 +159,9 @@ func wantCalls(t *testing.T, when string, m *moody, want int) {
 
 // awaitView waits until an operator sees the message so: unlike clients he is answered by
 // a node that has no leader.
-func awaitView(t *testing.T, n *appliancetest.Node, id, what string, holds func(appliancetest.View) bool) {
+func awaitView(t *testing.T, n *appliancetest.Node, id, what string, holds func(appliancetest.MessageView) bool) {
 	t.Helper()
-	var v appliancetest.View
+	var v appliancetest.MessageView
 	defer func() {
 		if t.Failed() {
 			t.Logf("%s, last seen: %+v", id, v)
@@ -170,13 +170,15 @@ func awaitView(t *testing.T, n *appliancetest.Node, id, what string, holds func(
 	appliancetest.Eventually(t, time.Minute, what, func() bool {
 		text, err := n.Admin.Message(t.Context(), id)
 		must(t, "look a message up", err)
-		v = appliancetest.View{}
+		v = appliancetest.MessageView{}
 		must(t, "read a message", json.Unmarshal(text, &v))
 		return holds(v)
 	})
 }
 
-func heldBack(v appliancetest.View) bool { return v.Status == "queued" && v.Hold == "breaker_open" }
+func heldBack(v appliancetest.MessageView) bool {
+	return v.Status == "queued" && v.HoldReason == "breaker_open"
+}
 
 // TestHeldBreakerOverRestarts: what waits behind a breaker that an operator holds open
 // waits on, however often the appliance is started.
@@ -191,7 +193,7 @@ func TestHeldBreakerOverRestarts(t *testing.T) {
 		}
 		var ids []string
 		submit := func() {
-			id := n.Post(map[string]any{"channel": "webhook", "to": m.URL + "/", "body": "b"})
+			id := n.MustSubmit(map[string]any{"channel": "webhook", "to": m.URL + "/", "body": "b"})
 			awaitView(t, n, id, "a message is held back", heldBack)
 			ids = append(ids, id)
 		}
@@ -205,7 +207,7 @@ func TestHeldBreakerOverRestarts(t *testing.T) {
 		_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
 		must(t, "let it go", err)
 		for _, id := range ids {
-			n.AwaitStatus(id, "delivered")
+			n.WaitForStatus(id, "delivered")
 		}
 		wantCalls(t, "in the end", m, len(ids))
 	})
@@ -224,7 +226,7 @@ func TestClusterHeldBreakerAtAStart(t *testing.T) {
 		later := func(order map[string]any) string {
 			due = time.Now().Add(10 * time.Second)
 			order["send_at"] = due.UTC().Format(time.RFC3339Nano)
-			return c.Nodes[node].Post(order)
+			return c.Nodes[node].MustSubmit(order)
 		}
 		call := func() map[string]any { return map[string]any{"channel": "webhook", "to": m.URL + "/", "body": "b"} }
 
@@ -243,18 +245,18 @@ func TestClusterHeldBreakerAtAStart(t *testing.T) {
 		time.Sleep(time.Until(due))
 		c.Launch(node)
 		awaitView(t, c.Nodes[node], second, "without a quorum a message is held back", heldBack)
-		awaitView(t, c.Nodes[node], free, "without a quorum the node sends by another channel", func(v appliancetest.View) bool { return v.Status == "sent" })
+		awaitView(t, c.Nodes[node], free, "without a quorum the node sends by another channel", func(v appliancetest.MessageView) bool { return v.Status == "sent" })
 
 		for n := range uint16(3) {
 			if n+1 != node {
 				c.Start(n + 1)
 			}
 		}
-		c.Await(c.Key)
+		c.WaitForKey(c.APIKey)
 		wantCalls(t, "before it is let go", m, 0)
 		_, err = c.Nodes[node].Admin.ForceBreaker(t.Context(), "webhook", "auto")
 		must(t, "let it go", err)
-		c.Nodes[node].AwaitStatus(first, "delivered")
-		c.Nodes[node].AwaitStatus(second, "delivered")
+		c.Nodes[node].WaitForStatus(first, "delivered")
+		c.Nodes[node].WaitForStatus(second, "delivered")
 	})
 }

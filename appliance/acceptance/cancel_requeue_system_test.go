@@ -28,20 +28,20 @@ func TestRequeueCommand(t *testing.T) {
 	t.Parallel()
 	worlds(t, func(t *testing.T, w world) {
 		const messages = 12
-		hooks := appliancetest.NewHookReceiver(t)
+		hooks := appliancetest.NewWebhookReceiver(t)
 		p := webhookProcess(t, w, "FOREBAY_DELIVERY_MAX_ATTEMPTS=1")
 		n := p.AsNode()
 		var failed []string
 		for i := range messages {
-			hooks.Fail(fmt.Sprint("/", i), 1)
-			failed = append(failed, n.Post(map[string]any{"channel": "webhook", "to": fmt.Sprintf("%s/%d", hooks.URL, i), "body": "x", "client_ref": "r"}))
+			hooks.FailNext(fmt.Sprint("/", i), 1)
+			failed = append(failed, n.MustSubmit(map[string]any{"channel": "webhook", "to": fmt.Sprintf("%s/%d", hooks.URL, i), "body": "x", "client_ref": "r"}))
 		}
 		for _, id := range failed {
-			n.AwaitStatus(id, "failed")
+			n.WaitForStatus(id, "failed")
 		}
-		appliancetest.AwaitDrained(t, p.Admin())
+		appliancetest.WaitUntilDrained(t, p.Admin())
 		arrived := func() (all int) {
-			for _, times := range hooks.Arrivals() {
+			for _, times := range hooks.DeliveryCounts() {
 				all += times
 			}
 			return all
@@ -57,10 +57,10 @@ func TestRequeueCommand(t *testing.T) {
 		filter := []string{"--status", "failed", "--channel", "webhook", "--since", "10m"}
 		command(0, "matched         12\n", append(filter, "--dry-run")...)
 		command(0, "matched         0\n", "--status", "failed", "--channel", "email", "--dry-run")
-		stored, unknown := n.Post(map[string]any{"channel": "archive", "body": "x"}), "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"
-		n.AwaitStatus(stored, "stored") // until then it can't be sent again
+		stored, unknown := n.MustSubmit(map[string]any{"channel": "archive", "body": "x"}), "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"
+		n.WaitForStatus(stored, "stored") // until then it can't be sent again
 		command(1, "matched         2\n", failed[0], stored, unknown, "--dry-run")
-		if _, text := n.Ask("GET", "/v1/messages?client_ref=r", ""); strings.Count(text, `"id"`) != messages || arrived() != 0 {
+		if _, text := n.Request("GET", "/v1/messages?client_ref=r", ""); strings.Count(text, `"id"`) != messages || arrived() != 0 {
 			t.Fatalf("before anybody agreed: %d arrived, %s", arrived(), text)
 		}
 		command(0, "resent          12\nalready resent  0\n", filter...) // nobody there to ask
@@ -69,7 +69,7 @@ func TestRequeueCommand(t *testing.T) {
 		command(1, "matched         2\n", failed[0], stored, unknown)
 		want := map[string]int{"failed normal": messages, "delivered low": messages}
 		appliancetest.Eventually(t, time.Minute, "the failed ones are as they were, and as many are delivered from lane low", func() bool {
-			_, text := n.Ask("GET", "/v1/messages?client_ref=r&limit=100", "")
+			_, text := n.Request("GET", "/v1/messages?client_ref=r&limit=100", "")
 			var list struct {
 				Data []struct{ ID, Status, Priority string }
 			}

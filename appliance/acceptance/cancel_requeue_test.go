@@ -25,7 +25,7 @@ func TestCancelAgainstTheAttempt(t *testing.T) {
 	t.Parallel()
 	stores(t, func(t *testing.T, options ...appliancetest.Option) {
 		messages := testenv.Rounds(40, 400)
-		hooks := appliancetest.NewHookReceiver(t)
+		hooks := appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
 		storeIsUp := func() {
 			appliancetest.Eventually(t, time.Minute, "the store is reached", func() bool {
@@ -59,9 +59,9 @@ func TestCancelAgainstTheAttempt(t *testing.T) {
 				if moment.sendAfter > 0 {
 					fields["send_at"] = start.Add(moment.sendAfter)
 				}
-				ids[i] = n.Target().Try(fields)
+				ids[i] = n.Target().TrySubmit(fields)
 				time.Sleep(time.Until(start.Add(moment.cancelAfter)))
-				answers[i] = n.Target().Send("/"+ids[i]+"/cancel", nil, nil).Status
+				answers[i] = n.Target().Send("/"+ids[i]+"/cancel", nil, nil).StatusCode
 				if moment.want != 0 && answers[i] != moment.want {
 					t.Errorf("cancel after %v of a message that is due after %v: got %d, want %d",
 						moment.cancelAfter, moment.sendAfter, answers[i], moment.want)
@@ -70,14 +70,14 @@ func TestCancelAgainstTheAttempt(t *testing.T) {
 		}
 		clients.Wait()
 		n.Kill()
-		n = appliancetest.StartIn(t, n.Configuration())
-		appliancetest.AwaitDrained(t, n.Admin)
+		n = appliancetest.StartWithConfig(t, n.StartupConfig())
+		appliancetest.WaitUntilDrained(t, n.Admin)
 		storeIsUp() // the log may have been empty before that
 		canceled, late := 0, 0
 		for i, id := range ids {
-			again, text := n.Ask("POST", "/v1/messages/"+id+"/cancel", "")
-			arrived := hooks.Arrivals()[id]
-			v := n.Show(id)
+			again, text := n.Request("POST", "/v1/messages/"+id+"/cancel", "")
+			arrived := hooks.DeliveryCounts()[id]
+			v := n.GetMessage(id)
 			switch {
 			case answers[i] == http.StatusOK && again == http.StatusOK && arrived == 0 && v.Status == "canceled" && v.Final:
 				canceled++
@@ -97,8 +97,8 @@ func TestCancelAgainstTheAttempt(t *testing.T) {
 func TestTimesOfAMessage(t *testing.T) {
 	t.Parallel()
 	stores(t, func(t *testing.T, options ...appliancetest.Option) {
-		hooks := appliancetest.NewHookReceiver(t)
-		hooks.Fail("/never", 1<<30)
+		hooks := appliancetest.NewWebhookReceiver(t)
+		hooks.FailNext("/never", 1<<30)
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.CircuitBreaker.FailureThreshold, c.Delivery.MaxAttempts = 1000, 100
 		})...)
@@ -112,14 +112,14 @@ func TestTimesOfAMessage(t *testing.T) {
 			for k, v := range more {
 				fields[k] = v
 			}
-			return n.Post(fields)
+			return n.MustSubmit(fields)
 		}
 		later := order("/later", map[string]any{"send_at": at.Format(time.RFC3339Nano), "ttl_seconds": 60})
 		never := order("/never", map[string]any{"send_at": at.Format(time.RFC3339Nano), "ttl_seconds": 5})
 		resting := order("/resting", map[string]any{"send_at": at.Add(time.Hour).Format(time.RFC3339Nano)})
 		for _, id := range []string{later, never, resting} {
-			v := n.AwaitStatus(id, "scheduled")
-			if v.Hold != "scheduled" || v.Final || id != resting && !v.Next.Equal(at) {
+			v := n.WaitForStatus(id, "scheduled")
+			if v.HoldReason != "scheduled" || v.Final || id != resting && !v.NextAttemptAt.Equal(at) {
 				t.Errorf("%s: %+v, want it to wait for its time, %v", id, v, at)
 			}
 		}
@@ -130,10 +130,10 @@ func TestTimesOfAMessage(t *testing.T) {
 			Error     struct{ Code, Category string }
 			Attempts  []struct{ At time.Time }
 		}
-		n.AwaitStatus(later, "delivered")
-		n.AwaitStatus(never, "expired")
+		n.WaitForStatus(later, "delivered")
+		n.WaitForStatus(never, "expired")
 		for id, least := range map[string]int{later: 1, never: 2} {
-			_, text := n.Ask("GET", "/v1/messages/"+id, "")
+			_, text := n.Request("GET", "/v1/messages/"+id, "")
 			told.Attempts, told.Error.Code = nil, ""
 			must(t, "read the message", json.Unmarshal([]byte(text), &told))
 			if len(told.Attempts) < least {
@@ -148,13 +148,13 @@ func TestTimesOfAMessage(t *testing.T) {
 				}
 			}
 		}
-		if _, text := n.Ask("GET", "/v1/messages/"+never, ""); json.Unmarshal([]byte(text), &told) != nil || !told.ExpiresAt.Equal(at.Add(5*time.Second)) || told.FailedAt.Before(told.ExpiresAt) || told.Error.Code == "" {
+		if _, text := n.Request("GET", "/v1/messages/"+never, ""); json.Unmarshal([]byte(text), &told) != nil || !told.ExpiresAt.Equal(at.Add(5*time.Second)) || told.FailedAt.Before(told.ExpiresAt) || told.Error.Code == "" {
 			t.Errorf("what expired: %s", text)
 		}
-		if status, text := n.Ask("POST", "/v1/messages/"+resting+"/cancel", ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
+		if status, text := n.Request("POST", "/v1/messages/"+resting+"/cancel", ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
 			t.Errorf("cancel what is scheduled: %d %s", status, text)
 		}
-		appliancetest.AwaitDrained(t, n.Admin)
+		appliancetest.WaitUntilDrained(t, n.Admin)
 		usageTells(t, n, map[string]int{"delivered": 1, "expired": 1, "canceled": 1})
 	})
 }
@@ -163,7 +163,7 @@ func TestTimesOfAMessage(t *testing.T) {
 // webhooks.
 func usageTells(t *testing.T, n *appliancetest.Node, want map[string]int) {
 	t.Helper()
-	status, text := n.Ask("GET", "/v1/usage", "")
+	status, text := n.Request("GET", "/v1/usage", "")
 	var usage struct {
 		Total int
 		Data  []struct {
@@ -172,7 +172,7 @@ func usageTells(t *testing.T, n *appliancetest.Node, want map[string]int) {
 		}
 	}
 	must(t, "read the usage", json.Unmarshal([]byte(text), &usage))
-	_, table := n.Ask("GET", "/v1/usage?format=csv", "")
+	_, table := n.Request("GET", "/v1/usage?format=csv", "")
 	rows, err := csv.NewReader(strings.NewReader(table)).ReadAll()
 	must(t, "read the table", err)
 	total := 0
@@ -202,16 +202,16 @@ func TestCancelByReferenceWithoutAStore(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			c.Database.ConnectionTimeout = 2 * time.Second
 		})
-		hooks := appliancetest.NewHookReceiver(t)
+		hooks := appliancetest.NewWebhookReceiver(t)
 		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
-		scheduled := n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})
-		n.AwaitStatus(scheduled, "scheduled")
+		scheduled := n.MustSubmit(map[string]any{"channel": "webhook", "to": hooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})
+		n.WaitForStatus(scheduled, "scheduled")
 		pg.Stop(sinktest.StopFast)
-		ids := []string{scheduled, n.Post(map[string]any{"channel": "archive", "body": "b", "client_ref": "r"}),
-			n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})}
-		other := n.Post(map[string]any{"channel": "archive", "body": "client_ref r", "client_ref": "rr"})
+		ids := []string{scheduled, n.MustSubmit(map[string]any{"channel": "archive", "body": "b", "client_ref": "r"}),
+			n.MustSubmit(map[string]any{"channel": "webhook", "to": hooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})}
+		other := n.MustSubmit(map[string]any{"channel": "archive", "body": "client_ref r", "client_ref": "rr"})
 		cancel := func(ref string) (int, string) {
-			return n.Ask(http.MethodPost, "/v1/messages/cancel?client_ref="+ref, "")
+			return n.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+ref, "")
 		}
 		for range 2 {
 			status, text := cancel("r")
@@ -223,15 +223,15 @@ func TestCancelByReferenceWithoutAStore(t *testing.T) {
 			t.Errorf("cancel what may be in the store: %d %s, want 503", status, text)
 		}
 		pg.Start()
-		appliancetest.AwaitDrained(t, n.Admin)
-		n.AwaitStatus(ids[1], "canceled")
-		n.AwaitStatus(ids[2], "canceled")
-		n.AwaitStatus(other, "stored")
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		n.WaitForStatus(ids[1], "canceled")
+		n.WaitForStatus(ids[2], "canceled")
+		n.WaitForStatus(other, "stored")
 		if status, text := cancel("r"); status != http.StatusOK || !strings.Contains(text, `"canceled":3`) || strings.Contains(text, "incomplete") {
 			t.Errorf("cancel again with the store: %d %s, want 3 and all asked", status, text)
 		}
-		n.AwaitStatus(ids[0], "canceled")
-		if len(hooks.Got("/x")) != 0 {
+		n.WaitForStatus(ids[0], "canceled")
+		if len(hooks.Bodies("/x")) != 0 {
 			t.Error("what was canceled was sent")
 		}
 	})
@@ -244,20 +244,20 @@ func TestClusterCancelByReference(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 		order := func(n *appliancetest.Node, ref string) string {
-			return n.Post(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "client_ref": ref, "send_at": later})
+			return n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "client_ref": ref, "send_at": later})
 		}
 		var ids []string
 		for _, n := range c.Nodes {
 			ids = append(ids, order(n, "r"))
 		}
 		on := c.Nodes[c.Followers()[0]]
-		status, text := on.Ask(http.MethodPost, "/v1/messages/cancel?client_ref=r", "")
+		status, text := on.Request(http.MethodPost, "/v1/messages/cancel?client_ref=r", "")
 		if status != http.StatusOK || !strings.Contains(text, `"canceled":3`) || strings.Contains(text, "incomplete") {
 			t.Fatalf("cancel on one node: %d %s, want the messages of all 3", status, text)
 		}
 		for number, n := range c.Nodes {
 			for _, id := range ids {
-				if v := n.Show(id); v.Status != "canceled" {
+				if v := n.GetMessage(id); v.Status != "canceled" {
 					t.Errorf("on node %d %s is %s", number, id, v.Status)
 				}
 			}
@@ -267,14 +267,14 @@ func TestClusterCancelByReference(t *testing.T) {
 			again[number] = order(n, "again")
 		}
 		c.Stop(gone)
-		status, text = on.Ask(http.MethodPost, "/v1/messages/cancel?client_ref=again", "")
+		status, text = on.Request(http.MethodPost, "/v1/messages/cancel?client_ref=again", "")
 		if status != http.StatusOK || !strings.Contains(text, `"canceled":2`) || !strings.Contains(text, `"incomplete":true`) {
 			t.Errorf("with a node gone: %d %s, want 2, and that there may be more", status, text)
 		}
 		if _, err := on.Admin.CancelMessage(t.Context(), again[gone]); err == nil || !strings.Contains(err.Error(), "another node") {
 			t.Errorf("an operator cancels what the node has that is gone: %v", err)
 		}
-		if status, text = on.Ask(http.MethodPost, "/v1/messages/cancel?client_ref=unheard", ""); status != http.StatusServiceUnavailable {
+		if status, text = on.Request(http.MethodPost, "/v1/messages/cancel?client_ref=unheard", ""); status != http.StatusServiceUnavailable {
 			t.Errorf("with a node gone, of what it may have: %d %s, want 503", status, text)
 		}
 	})

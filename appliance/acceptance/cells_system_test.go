@@ -32,12 +32,12 @@ func TestAccountMovesToAnotherCell(t *testing.T) {
 	}
 	hooks := sinktest.NewWebhookReceiver(t, false, nil, secrets...)
 	lines, address := filepath.Join(t.TempDir(), "cells.map"), freeport.Address(t)
-	must(t, "write the map", os.WriteFile(lines, []byte(strings.Split(cells[1].Key, "_")[2]+" cell2\n"), 0o644))
+	must(t, "write the map", os.WriteFile(lines, []byte(strings.Split(cells[1].APIKey, "_")[2]+" cell2\n"), 0o644))
 	url := startProxy(t, address, shownFile(t, "scaling.md", "haproxy", "/etc/haproxy/cells.map", lines, "bind :80", "bind "+address,
 		"10.0.1.1:8080", cells[0].Addr().String(), "10.0.2.1:8080", cells[1].Addr().String()), "haproxy", "-db", "-f")
 	appliancetest.Eventually(t, time.Minute, "the other cell answers", func() bool {
 		var limits any
-		status, err := appliancetest.Target{URL: url, Key: cells[1].Key, Client: http.DefaultClient}.Get("/v1/limits", &limits)
+		status, err := appliancetest.Target{URL: url, APIKey: cells[1].APIKey, Client: http.DefaultClient}.Get("/v1/limits", &limits)
 		return err == nil && status == http.StatusOK
 	})
 	of := map[string]*appliancetest.Node{} // by message
@@ -46,8 +46,8 @@ func TestAccountMovesToAnotherCell(t *testing.T) {
 		if i >= 20 && i%2 == 0 || i >= 30 { // one program after the other has the new key
 			cell = cells[1]
 		}
-		client := appliancetest.Target{URL: url, Key: cell.Key, Client: http.DefaultClient}
-		id := client.Try(map[string]any{"channel": "webhook", "to": hooks.URL() + "/x", "body": "x"})
+		client := appliancetest.Target{URL: url, APIKey: cell.APIKey, Client: http.DefaultClient}
+		id := client.TrySubmit(map[string]any{"channel": "webhook", "to": hooks.URL() + "/x", "body": "x"})
 		if id == "" {
 			t.Fatalf("message %d was not accepted", i)
 		}
@@ -57,10 +57,10 @@ func TestAccountMovesToAnotherCell(t *testing.T) {
 		}
 	}
 	for id, cell := range of {
-		cell.AwaitStatus(id, "delivered")
+		cell.WaitForStatus(id, "delivered")
 	}
 	for _, cell := range cells {
-		appliancetest.CheckAudit(t, cell.Admin)
+		appliancetest.CheckNoneMissing(t, cell.Admin)
 	}
 	for id := range of {
 		if n := hooks.TimesAccepted(id); n != 1 {

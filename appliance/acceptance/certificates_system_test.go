@@ -25,8 +25,8 @@ func TestRenewedCertificateTakesEffect(t *testing.T) {
 	t.Parallel()
 	cert, key := selfSigned(t, time.Hour)
 	nextCert, nextKey := selfSigned(t, time.Hour)
-	file := appliancetest.NewFile(t, "")
-	n := appliancetest.StartFile(t, file, nil)
+	file := appliancetest.NewConfigFile(t, "")
+	n := appliancetest.StartFromFile(t, file, nil)
 	clients := newTLSClients(t, n, cert, nextCert)
 	awaitCertificate := func(what string) {
 		t.Helper()

@@ -43,7 +43,7 @@ func newTLSClients(t *testing.T, n *appliancetest.Node, certificates ...string) 
 	transport := func(anew bool) *http.Client {
 		return &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: anew, TLSClientConfig: &tls.Config{RootCAs: trusted, ServerName: "localhost"}}}
 	}
-	c := &tlsClients{"https://" + n.Addr().String(), n.Key, transport(true), transport(false)}
+	c := &tlsClients{"https://" + n.Addr().String(), n.APIKey, transport(true), transport(false)}
 	t.Cleanup(c.kept.CloseIdleConnections)
 	return c
 }
@@ -82,8 +82,8 @@ func TestReloadCertificate(t *testing.T) {
 		cert, key := selfSigned(t, time.Hour)
 		nextCert, nextKey := selfSigned(t, time.Hour)
 		first, second := derOf(t, cert), derOf(t, nextCert)
-		f := appliancetest.NewFile(t, "")
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, "")
+		n := appliancetest.StartFromFile(t, f, nil)
 		c := newTLSClients(t, n, cert, nextCert)
 		if _, _, err := c.submit(c.fresh); err == nil {
 			t.Fatal("TLS before there is a certificate")
@@ -155,8 +155,8 @@ func TestReloadAdminToken(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
-		f := appliancetest.NewFile(t, fmt.Sprintf("http: {admin_token_file: %q}\n", token))
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, fmt.Sprintf("http: {admin_token_file: %q}\n", token))
+		n := appliancetest.StartFromFile(t, f, nil)
 		asks := func(token string) int {
 			req, err := http.NewRequest("GET", n.OpsURL+"/admin/v1/accounts", nil)
 			must(t, "make a request", err)
@@ -196,8 +196,8 @@ func TestReloadAdminToken(t *testing.T) {
 // read while it runs. By that a Prometheus reads the metrics, under whichever name.
 func TestOperatorsOverTLS(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		f := appliancetest.NewFile(t, "")
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, "")
+		n := appliancetest.StartFromFile(t, f, nil)
 		cert, key := selfSigned(t, time.Hour)
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("reads\n"), 0o600))
@@ -268,11 +268,11 @@ func TestAccessLog(t *testing.T) { simulate(t, testAccessLog) }
 
 func testAccessLog(t *testing.T) {
 	var log lines
-	f := appliancetest.NewFile(t, "")
-	n := appliancetest.StartFile(t, f, func(o *appliance.Options) {
-		o.Unwatched, o.Logger = true, slog.New(slog.NewJSONHandler(&log, nil))
+	f := appliancetest.NewConfigFile(t, "")
+	n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) {
+		o.DisableFileWatch, o.Logger = true, slog.New(slog.NewJSONHandler(&log, nil))
 	})
-	header := map[string]string{"Authorization": "Bearer " + n.Key, "Content-Type": "application/json", "X-Forwarded-For": "1.1.1.1, 198.51.100.7"}
+	header := map[string]string{"Authorization": "Bearer " + n.APIKey, "Content-Type": "application/json", "X-Forwarded-For": "1.1.1.1, 198.51.100.7"}
 	send := func() {
 		t.Helper()
 		req, err := http.NewRequest(http.MethodPost, n.URL+"/v1/messages", strings.NewReader(storeBody))

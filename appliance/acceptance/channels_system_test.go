@@ -40,11 +40,11 @@ func TestMailToARealServer(t *testing.T) {
 		for key, value := range more {
 			order[key] = value
 		}
-		return n.Post(order)
+		return n.MustSubmit(order)
 	}
 	first := mail("first@example.org", nil)
-	appliancetest.Eventually(t, time.Minute, "a refused password stops the channel", func() bool { return n.Show(first).Hold == "channel_stopped" })
-	if v := n.Show(first); len(v.Attempts) != 0 {
+	appliancetest.Eventually(t, time.Minute, "a refused password stops the channel", func() bool { return n.GetMessage(first).HoldReason == "channel_stopped" })
+	if v := n.GetMessage(first); len(v.Attempts) != 0 {
 		t.Errorf("a refused password cost an attempt: %+v", v)
 	}
 	appliancetest.Eventually(t, time.Minute, "it is said that the mailbox can't be read", func() bool {
@@ -54,8 +54,8 @@ func TestMailToARealServer(t *testing.T) {
 	write(sinktest.SMTPPassword)
 	p.Kill()
 	p.Spawn()
-	p.AwaitReady(time.Minute)
-	n.AwaitStatus(first, "sent")
+	p.WaitUntilReady(time.Minute)
+	n.WaitForStatus(first, "sent")
 
 	later := mail("later@example.org", nil) // 450 4.2.1 until the server is open
 	ids := []string{first, later}
@@ -67,18 +67,18 @@ func TestMailToARealServer(t *testing.T) {
 		ids = append(ids, mail(fmt.Sprintf("a%d@example.org", i), more))
 	}
 	nobody := mail("nobody@example.org", nil) // a bare 550
-	appliancetest.Eventually(t, time.Minute, "the recipient that is not there is refused", func() bool { return len(n.Show(nobody).Attempts) > 0 })
+	appliancetest.Eventually(t, time.Minute, "the recipient that is not there is refused", func() bool { return len(n.GetMessage(nobody).Attempts) > 0 })
 	ids = append(ids, mail("last@example.org", map[string]any{"html": "<p>Grüße</p>"})) // whose success tells that the server is well
-	appliancetest.Eventually(t, time.Minute, "a deferred mail is tried again", func() bool { return len(n.Show(later).Attempts) > 2 })
+	appliancetest.Eventually(t, time.Minute, "a deferred mail is tried again", func() bool { return len(n.GetMessage(later).Attempts) > 2 })
 	server.AcceptDeferredRecipient(t)
 	for _, id := range ids {
-		v := n.AwaitStatus(id, "sent")
+		v := n.WaitForStatus(id, "sent")
 		if v.ProviderID == "" {
 			t.Errorf("%s: the server's own id is not kept: %+v", id, v)
 		}
 	}
 	// It is tried twice more, a minute apart, until it is its own fault.
-	if v := n.Show(nobody); v.Status != "queued" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
+	if v := n.GetMessage(nobody); v.Status != "queued" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
 		t.Errorf("a recipient that is not there: %+v", v)
 	}
 	texts := server.WaitForEmails(t, len(ids))
@@ -105,8 +105,8 @@ func TestMailToARealServer(t *testing.T) {
 			box.Deliver(t, bounceOf(text, "a0@example.org", "5.1.1"))
 		}
 	}
-	n.AwaitStatus(ids[2], "undelivered")
-	n.AwaitStatus(mail("a0@example.org", nil), "suppressed")
+	n.WaitForStatus(ids[2], "undelivered")
+	n.WaitForStatus(mail("a0@example.org", nil), "suppressed")
 
 	// One that was refused, and two of the pool; a mail that is deferred does not cost
 	// its connection.
@@ -116,9 +116,9 @@ func TestMailToARealServer(t *testing.T) {
 
 	// Alerts reach people the same way.
 	p.Kill()
-	p.Set("FOREBAY_ALERTS_EMAIL=ops@example.org")
+	p.SetEnv("FOREBAY_ALERTS_EMAIL=ops@example.org")
 	p.Spawn()
-	p.AwaitReady(time.Minute)
+	p.WaitUntilReady(time.Minute)
 	_, err = p.Admin().ForceBreaker(t.Context(), "webhook", "open")
 	must(t, "hold a breaker", err)
 	appliancetest.Eventually(t, time.Minute, "an alert comes by mail", func() bool {

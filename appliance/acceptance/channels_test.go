@@ -42,20 +42,20 @@ func TestChannelsDeliver(t *testing.T) {
 		})
 		var ids []string
 		for i := range messages {
-			ids = append(ids, n.Post(map[string]any{"channel": "email", "to": fmt.Sprintf("a%d@example.org", i), "subject": "Hello", "body": "text"}),
-				n.Post(map[string]any{"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", i), "body": "text"}))
+			ids = append(ids, n.MustSubmit(map[string]any{"channel": "email", "to": fmt.Sprintf("a%d@example.org", i), "subject": "Hello", "body": "text"}),
+				n.MustSubmit(map[string]any{"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", i), "body": "text"}))
 		}
 		unknown := 0
 		for _, id := range ids {
 			// After each cut answer WhatsApp has 30 s to report, and some messages meet two or three.
 			appliancetest.Eventually(t, 3*time.Minute, id+" is sent", func() bool {
-				v := n.Show(id)
+				v := n.GetMessage(id)
 				if v.Final && v.Status != "sent" {
 					t.Fatalf("%s ended as %+v", id, v)
 				}
 				return v.Status == "sent"
 			})
-			for _, a := range n.Show(id).Attempts {
+			for _, a := range n.GetMessage(id).Attempts {
 				if a.Outcome == "unknown" {
 					unknown++
 				}
@@ -87,17 +87,17 @@ func TestUnknownOutcomeOfAChannel(t *testing.T) {
 			e := &c.Channels.Email
 			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, mails.Host(), mails.Port(), "none", "noreply@example.org"
 		})
-		once := n.Post(text(number(1)))
-		twice := n.Post(map[string]any{"channel": "email", "to": "a@example.org", "subject": "s", "body": "b"})
-		var v appliancetest.View
+		once := n.MustSubmit(text(number(1)))
+		twice := n.MustSubmit(map[string]any{"channel": "email", "to": "a@example.org", "subject": "s", "body": "b"})
+		var v appliancetest.MessageView
 		appliancetest.Eventually(t, 90*time.Second, "the message fails, as WhatsApp reports nothing for 30 s", func() bool {
-			v = n.Show(once)
+			v = n.GetMessage(once)
 			return v.Status == "failed"
 		})
 		if v.Attempts[0].Outcome != "unknown" || meta.TimesAccepted(once) != 1 {
 			t.Errorf("by WhatsApp: %+v, arrived %d times, want once", v, meta.TimesAccepted(once))
 		}
-		if v := n.AwaitStatus(twice, "sent"); v.Attempts[0].Outcome != "unknown" || mails.TimesAccepted(twice) != 2 {
+		if v := n.WaitForStatus(twice, "sent"); v.Attempts[0].Outcome != "unknown" || mails.TimesAccepted(twice) != 2 {
 			t.Errorf("by mail: %+v, arrived %d times, want twice", v, mails.TimesAccepted(twice))
 		}
 	})
@@ -118,9 +118,9 @@ func TestWebhookSecrets(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
 		for _, good := range []string{first.Secret, second.Secret} {
 			r := sinktest.NewWebhookReceiver(t, false, rules, good)
-			n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": r.URL() + "/a", "body": "{}"}), "delivered")
+			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/a", "body": "{}"}), "delivered")
 			for range 2 {
-				v := n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": r.URL() + "/gone", "body": "{}"}), "failed")
+				v := n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/gone", "body": "{}"}), "failed")
 				if v.Error.Code != "recipient_refused" {
 					t.Errorf("an address that is gone: %+v", v.Error)
 				}
@@ -143,7 +143,7 @@ func TestOperatorsSeeCauses(t *testing.T) {
 			"email":               {"channel": "email", "to": "b@example.org", "subject": "s", "body": "b"},
 			"webhook:127.0.0.1:1": {"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b"},
 		} {
-			id := n.Post(fields)
+			id := n.MustSubmit(fields)
 			appliancetest.Eventually(t, time.Minute, "an operator reads why "+channel+" fails", func() bool {
 				m, err := operator.Message(t.Context(), id)
 				must(t, "show a message", err)
@@ -159,7 +159,7 @@ func TestOperatorsSeeCauses(t *testing.T) {
 				t.Errorf("no breaker names the cause: %+v", breakers)
 			}
 			req, _ := http.NewRequest("GET", n.URL+"/v1/messages/"+id, nil)
-			req.Header.Set("Authorization", "Bearer "+n.Key)
+			req.Header.Set("Authorization", "Bearer "+n.APIKey)
 			resp, err := n.Client.Do(req)
 			must(t, "get", err)
 			text, err := io.ReadAll(resp.Body)
@@ -193,8 +193,8 @@ func TestProxyForAll(t *testing.T) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, "https://graph.example.org", sinktest.WhatsAppNumber, token
 		})
-		n.Post(map[string]any{"channel": "webhook", "to": "https://127.0.0.1:9/", "body": "text"})
-		n.Post(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
+		n.MustSubmit(map[string]any{"channel": "webhook", "to": "https://127.0.0.1:9/", "body": "text"})
+		n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
 		_, err := n.Admin.ForceBreaker(t.Context(), "email", "open") // raises an alert
 		must(t, "hold a breaker open", err)
 		for _, host := range []string{"127.0.0.1:9", "graph.example.org:443", "alerts.example.org:443"} {

@@ -25,14 +25,14 @@ func TestTheWallClockIsSet(t *testing.T) {
 			life  = 6 * time.Second  // of what can't be delivered
 			slack = 40 * time.Second // a guard against hangs; less than a step of the clock
 		)
-		hooks := appliancetest.NewHookReceiver(t)
-		hooks.Fail("/later", 4)
-		hooks.Fail("/never", 1<<30)
+		hooks := appliancetest.NewWebhookReceiver(t)
+		hooks.FailNext("/later", 4)
+		hooks.FailNext("/never", 1<<30)
 		p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), w.settings("FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
 			"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true", "FOREBAY_CIRCUIT_BREAKER_FAILURE_THRESHOLD=1000",
 			"FOREBAY_DELIVERY_BASE_DELAY=500ms", "FOREBAY_DELIVERY_MAX_DELAY=500ms")...)
-		clock := p.OwnClock()
-		p.Begin()
+		clock := p.UseOwnClock()
+		p.StartWithAccount()
 		n := p.AsNode()
 		type message struct {
 			id, want string
@@ -44,8 +44,8 @@ func TestTheWallClockIsSet(t *testing.T) {
 		submit := func(step int, want string, least time.Duration, fields map[string]any) {
 			at, clocked := time.Now(), clock.Now()
 			fields["channel"], fields["body"] = "webhook", "x"
-			m := message{n.Post(fields), want, step, at, least}
-			if at := n.Show(m.id).AcceptedAt; at.Before(clocked.Add(-time.Second)) || at.After(clock.Now().Add(time.Second)) {
+			m := message{n.MustSubmit(fields), want, step, at, least}
+			if at := n.GetMessage(m.id).AcceptedAt; at.Before(clocked.Add(-time.Second)) || at.After(clock.Now().Add(time.Second)) {
 				t.Errorf("after %d steps: accepted_at is %v, and the clock says %v", step, at, clock.Now())
 			}
 			open = append(open, m)
@@ -54,7 +54,7 @@ func TestTheWallClockIsSet(t *testing.T) {
 			submit(i, "delivered", delay, map[string]any{"to": hooks.URL + "/scheduled", "send_at": clock.Now().Add(delay), "ttl_seconds": 3600})
 			submit(i, "delivered", 0, map[string]any{"to": hooks.URL + "/later", "ttl_seconds": 3600})
 			submit(i, "expired", life, map[string]any{"to": hooks.URL + "/never", "ttl_seconds": int(life / time.Second)})
-			clock.Set(by)
+			clock.Shift(by)
 			if i == 2 {
 				time.Sleep(4 * time.Second) // the WAL checks the clock every second, and nothing shows when it has recorded a step
 				p.Kill()
@@ -63,7 +63,7 @@ func TestTheWallClockIsSet(t *testing.T) {
 		}
 		appliancetest.Eventually(t, delay+slack, "all have ended", func() bool {
 			open = slices.DeleteFunc(open, func(m message) bool {
-				v, took := n.Show(m.id), time.Since(m.at)
+				v, took := n.GetMessage(m.id), time.Since(m.at)
 				if v.Final && (v.Status != m.want || took < m.least) {
 					t.Errorf("step %d: a message is %s after %v, want %s after %v", m.step, v.Status, took, m.want, m.least)
 				}
@@ -85,12 +85,12 @@ func TestClocksThatDiffer(t *testing.T) {
 		nodes[i] = appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), pg.settings(fmt.Sprint("FOREBAY_NODE=", i+1),
 			fmt.Sprint("FOREBAY_CLUSTER_LISTEN=", addresses[i]), fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q, 2: %q, 3: %q}", addresses[:]...))...)
 	}
-	nodes[1].OwnClock().Set(-90 * time.Second)
+	nodes[1].UseOwnClock().Shift(-90 * time.Second)
 	for _, p := range nodes {
 		p.Spawn()
 	}
 	for _, p := range nodes {
-		p.AwaitReady(time.Minute)
+		p.WaitUntilReady(time.Minute)
 	}
 	want := [len(nodes)][]string{{"node 2"}, {"database", "node 1", "node 3"}, {"node 2"}}
 	for i, p := range nodes {

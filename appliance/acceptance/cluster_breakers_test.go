@@ -104,7 +104,7 @@ func TestClusterBreaker(t *testing.T) {
 		sent := map[string]uint16{}
 		send := func(nodes ...uint16) {
 			for _, n := range nodes {
-				sent[c.Nodes[n].Post(text(number(len(sent))))] = n
+				sent[c.Nodes[n].MustSubmit(text(number(len(sent))))] = n
 			}
 		}
 		states := func() (all string) {
@@ -196,7 +196,7 @@ func TestClusterBreakerOverARestart(t *testing.T) {
 		})
 		var ids []string
 		for i := range 60 {
-			ids = append(ids, c.Nodes[uint16(1+i%3)].Post(text(number(i))))
+			ids = append(ids, c.Nodes[uint16(1+i%3)].MustSubmit(text(number(i))))
 		}
 		open := func(when string) {
 			t.Helper()
@@ -223,7 +223,7 @@ func TestClusterBreakerOverARestart(t *testing.T) {
 		_, err := c.Nodes[1].Admin.ForceBreaker(t.Context(), "whatsapp", "auto")
 		must(t, "have it tried at once", err)
 		for i, id := range ids {
-			c.Nodes[uint16(1+i%3)].AwaitStatus(id, "sent")
+			c.Nodes[uint16(1+i%3)].WaitForStatus(id, "sent")
 		}
 	})
 }

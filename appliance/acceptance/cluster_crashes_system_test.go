@@ -40,7 +40,7 @@ func TestCrashesInACluster(t *testing.T) {
 		t.Fatalf("sockets of the database: %v %v", sockets, err)
 	}
 	for n := range f.wires {
-		f.wires[n] = appliancetest.NewWire(t, sockets[0])
+		f.wires[n] = appliancetest.NewSocketProxy(t, sockets[0])
 		urls[n] = strings.Replace(pg.URL(), pg.Dir(), f.wires[n].Dir, 1)
 	}
 	f.nodes = threeWithDatabase(t, urls, append(s.settings(t, workers, policy), "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")...)
@@ -57,7 +57,7 @@ func TestCrashesInACluster(t *testing.T) {
 			t.Logf("%s %s", time.Now().Format(time.TimeOnly), faults[i].name)
 			faults[i].happens()
 			for _, p := range f.nodes {
-				p.AwaitReady(time.Minute)
+				p.WaitUntilReady(time.Minute)
 			}
 		}
 	}
@@ -65,7 +65,7 @@ func TestCrashesInACluster(t *testing.T) {
 	load.Wait()
 	s.await(t, f.nodes[0], l.acked, policy, passes*len(faults)*unrecorded)
 	for _, p := range f.nodes {
-		appliancetest.AwaitDrained(t, p.Admin())
+		appliancetest.WaitUntilDrained(t, p.Admin())
 		commandAudit(t, p)
 	}
 }
@@ -87,7 +87,7 @@ func (l *trickler) trickle(p *appliancetest.Process, s *services, client int, st
 		case <-tick.C:
 		}
 		order := s.order(i)
-		if id := p.Target().Try(order); id != "" {
+		if id := p.Target().TrySubmit(order); id != "" {
 			l.mu.Lock()
 			l.acked[id] = order["channel"].(string)
 			l.mu.Unlock()
@@ -98,7 +98,7 @@ func (l *trickler) trickle(p *appliancetest.Process, s *services, client int, st
 // clusterFaults are what can happen to three nodes and their database.
 type clusterFaults struct {
 	nodes []*appliancetest.Process
-	wires [3]*appliancetest.Wire // of each node to the database
+	wires [3]*appliancetest.SocketProxy // of each node to the database
 	pg    *sinktest.Postgres
 	r     *rand.Rand
 }
@@ -183,11 +183,11 @@ func TestClusterStatusAdvisesOnALostNode(t *testing.T) {
 	lost, survivor := nodes[0], nodes[1]
 	scheduled := map[string]any{"channel": "webhook", "to": "https://receiver.example/", "body": "b",
 		"send_at": time.Now().Add(time.Hour).Format(time.RFC3339)}
-	if lost.Target().TryStored(scheduled) == "" {
+	if lost.Target().TrySubmitStored(scheduled) == "" {
 		t.Fatal("the scheduled message was not stored")
 	}
 	lost.Kill()
-	must(t, "erase the disk", os.RemoveAll(lost.Dir))
+	must(t, "erase the disk", os.RemoveAll(lost.DataDir))
 
 	admin := survivor.Admin()
 	defer admin.Close()
@@ -228,10 +228,10 @@ func TestCommandsAccountForTheReplicaOfALostNode(t *testing.T) {
 	pg.Stop(sinktest.StopFast)
 	appliancetest.Eventually(t, time.Minute, "a message is on two nodes", func() bool {
 		response := lost.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
-		return response.Status == http.StatusAccepted && !response.Alone
+		return response.StatusCode == http.StatusAccepted && !response.Unreplicated
 	})
 	lost.Kill()
-	must(t, "erase the disk", os.RemoveAll(lost.Dir))
+	must(t, "erase the disk", os.RemoveAll(lost.DataDir))
 
 	var output []byte
 	for _, p := range survivors {
@@ -244,7 +244,7 @@ func TestCommandsAccountForTheReplicaOfALostNode(t *testing.T) {
 		t.Errorf("no drain mentions the replica:\n%s", output)
 	}
 	pg.Start()
-	appliancetest.Seldom(t, 3*time.Minute, "another node finds all messages of the lost one", func() bool {
+	appliancetest.EventuallySlow(t, 3*time.Minute, "another node finds all messages of the lost one", func() bool {
 		var result recovery.Verification
 		out, err := survivors[1].Command("verify", "--node", "1", "--output", "json").Output()
 		return err == nil && json.Unmarshal(out, &result) == nil && result.Node == 1 && result.Accepted > 0 && result.Missing == 0

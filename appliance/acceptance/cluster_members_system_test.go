@@ -61,11 +61,11 @@ func fourMachines(t *testing.T, settings ...string) (nodes [5]operating, address
 	for n := 1; n <= 4; n++ {
 		nodes[n] = operating{t, appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n),
 			"FOREBAY_CLUSTER_LISTEN="+addresses[n], "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")}
-		nodes[n].Set(settings...)
+		nodes[n].SetEnv(settings...)
 		nodes[n].Spawn()
 	}
 	for n := 1; n <= 3; n++ {
-		nodes[n].AwaitReady(time.Minute)
+		nodes[n].WaitUntilReady(time.Minute)
 	}
 	return nodes, addresses
 }
@@ -92,7 +92,7 @@ func TestClusterMembersByCommand(t *testing.T) {
 	first.refused("cluster recover", 1, "the appliance is running")
 
 	nodes[2].does("cluster add 4 " + addresses[4])
-	fourth.AwaitReady(time.Minute)
+	fourth.WaitUntilReady(time.Minute)
 
 	// It takes changes and messages, and the limit is one.
 	fourth.does("account create small --plan small")
@@ -100,7 +100,7 @@ func TestClusterMembersByCommand(t *testing.T) {
 	spendOnAll(t, nodes[1:], key, limit)
 	showsLimits(t, nodes[1:], limit)
 
-	appliancetest.Seldom(t, time.Minute, "the fourth has a vote", func() bool {
+	appliancetest.EventuallySlow(t, time.Minute, "the fourth has a vote", func() bool {
 		return !strings.Contains(first.does("cluster status"), "nonvoter")
 	})
 	nodes[2].does("cluster transfer --to 4")
@@ -110,7 +110,7 @@ func TestClusterMembersByCommand(t *testing.T) {
 		ready, _ := fourth.answers("/readyz")
 		return ready == http.StatusServiceUnavailable
 	})
-	appliancetest.Seldom(t, time.Minute, "another leads", func() bool {
+	appliancetest.EventuallySlow(t, time.Minute, "another leads", func() bool {
 		out := first.does("cluster status")
 		return !strings.Contains(out, "leader  4") && !strings.Contains(out, "leader  none")
 	})
@@ -129,11 +129,11 @@ func TestClusterMembersByCommand(t *testing.T) {
 // whole, and not more.
 func spendOnAll(t *testing.T, nodes []operating, key string, limit int) {
 	t.Helper()
-	takings := appliancetest.NewTakings()
+	takings := appliancetest.NewAcceptanceLog()
 	send := func(o operating) int {
 		target := o.Target()
-		target.Key = key
-		return takings.Submit(target, 0).Status
+		target.APIKey = key
+		return takings.Submit(target, 0).StatusCode
 	}
 	for _, o := range nodes {
 		appliancetest.Eventually(t, time.Minute, "the node knows the key", func() bool { return send(o) != http.StatusUnauthorized })
@@ -163,8 +163,8 @@ func showsLimits(t *testing.T, nodes []operating, limit int) {
 	const each = 3
 	for _, o := range nodes[1:3] {
 		target := o.Target()
-		target.Key = key
-		for takings := appliancetest.NewTakings(); takings.Count("202") < each; {
+		target.APIKey = key
+		for takings := appliancetest.NewAcceptanceLog(); takings.Count("202") < each; {
 			takings.Submit(target, 0)
 		}
 	}

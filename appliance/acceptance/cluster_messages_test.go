@@ -32,20 +32,20 @@ func TestClusterOneKeyForAllNodes(t *testing.T) {
 		}
 		key, err := follower.Admin.CreateKey(ctx, "later", cluster.CreateKeyRequest{})
 		must(t, "make a key on a follower", err)
-		follower.Key = key.Secret
+		follower.APIKey = key.Secret
 		wantAccepted(t, follower) // at once, on the node where it was made
 		c.Start(killed)
-		c.Await(key.Secret)
-		c.Nodes[killed].Key = key.Secret
+		c.WaitForKey(key.Secret)
+		c.Nodes[killed].APIKey = key.Secret
 		wantAccepted(t, c.Nodes[killed])
 
 		for _, n := range []uint16{1, 2, 3} {
 			c.Stop(n)
 		}
 		c.Start(3, 1, 2)
-		c.Await(key.Secret)
+		c.WaitForKey(key.Secret)
 		for _, n := range c.Nodes {
-			n.Key = key.Secret
+			n.APIKey = key.Secret
 			wantAccepted(t, n)
 		}
 	})
@@ -71,7 +71,7 @@ func wantPlatform(t *testing.T, first, second *appliancetest.Node) {
 		{first, "GET", "/v1/limits", "acme", "", "forbidden", 403},
 		{second, "GET", "/v1/limits", "", "", "Forebay-Account", 400},
 	} {
-		status, text := step.n.Ask(step.method, step.path, storeBody, "Authorization", "Bearer "+key.Secret, "Forebay-Account", step.who, "Forebay-Plan", step.plan)
+		status, text := step.n.Request(step.method, step.path, storeBody, "Authorization", "Bearer "+key.Secret, "Forebay-Account", step.who, "Forebay-Plan", step.plan)
 		if status != step.status || !strings.Contains(text, step.say) {
 			t.Errorf("%s %s for %q on %q: got %d %s, want %d with %s", step.method, step.path, step.who, step.plan, status, text, step.status, step.say)
 		}
@@ -87,7 +87,7 @@ func wantPlatform(t *testing.T, first, second *appliancetest.Node) {
 func wantAccepted(t *testing.T, n *appliancetest.Node) {
 	t.Helper()
 	var status int
-	var a appliancetest.Reply
+	var a appliancetest.ResponseBody
 	appliancetest.Eventually(t, time.Minute, "the node can ask for the account's limits", func() bool {
 		status, a = n.Submit(`{"channel":"archive","body":"from anywhere"}`)
 		return status != http.StatusServiceUnavailable
@@ -130,7 +130,7 @@ func TestClusterAnyMessageOnAnyNode(t *testing.T) {
 		}
 		wantEverywhere("at once")
 		for _, n := range c.Nodes {
-			appliancetest.AwaitDrained(t, n.Admin)
+			appliancetest.WaitUntilDrained(t, n.Admin)
 		}
 		wantEverywhere("stored")
 
@@ -141,10 +141,10 @@ func TestClusterAnyMessageOnAnyNode(t *testing.T) {
 		must(t, "make an account", err)
 		key, err := c.Nodes[1].Admin.CreateKey(ctx, "other", cluster.CreateKeyRequest{})
 		must(t, "make a key", err)
-		c.Await(key.Secret)
+		c.WaitForKey(key.Secret)
 		for number, n := range c.Nodes {
 			stranger := *n
-			stranger.Key = key.Secret
+			stranger.APIKey = key.Secret
 			for _, id := range ids {
 				if status, _ := stranger.Get("/v1/messages/" + id); status != http.StatusNotFound {
 					t.Errorf("another account on node %d: got %d, want 404", number, status)
@@ -225,20 +225,20 @@ func TestClusterCancelOnAnyNode(t *testing.T) {
 			t.Fatalf("submit and wait: %d", status)
 		}
 		for _, number := range []uint16{2, 3, 1, 2} {
-			if status, text := c.Nodes[number].Ask("POST", "/v1/messages/"+waiting.ID+"/cancel", ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
+			if status, text := c.Nodes[number].Request("POST", "/v1/messages/"+waiting.ID+"/cancel", ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
 				t.Errorf("cancel on node %d: %d %s, want 200 and canceled", number, status, text)
 			}
-			if status, text := c.Nodes[number].Ask("POST", "/v1/messages/"+stored.ID+"/cancel", ""); status != 409 || !strings.Contains(text, `"not_cancelable"`) {
+			if status, text := c.Nodes[number].Request("POST", "/v1/messages/"+stored.ID+"/cancel", ""); status != 409 || !strings.Contains(text, `"not_cancelable"`) {
 				t.Errorf("cancel what is stored on node %d: %d %s, want 409", number, status, text)
 			}
 		}
 		for number, n := range c.Nodes {
-			if status, text := n.Ask("GET", "/v1/messages/"+waiting.ID, ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
+			if status, text := n.Request("GET", "/v1/messages/"+waiting.ID, ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
 				t.Errorf("the message on node %d: %d %s, want it canceled", number, status, text)
 			}
 		}
 		c.Stop(1)
-		if status, text := c.Nodes[2].Ask("POST", "/v1/messages/"+waiting.ID+"/cancel", ""); status != http.StatusServiceUnavailable {
+		if status, text := c.Nodes[2].Request("POST", "/v1/messages/"+waiting.ID+"/cancel", ""); status != http.StatusServiceUnavailable {
 			t.Errorf("cancel with its node gone: %d %s, want 503", status, text)
 		}
 	})

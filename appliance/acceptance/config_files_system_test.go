@@ -23,7 +23,7 @@ import (
 // that outlasts a crash. One that can't, as in Kubernetes, says why and changes nothing.
 func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
 	t.Parallel()
-	testenv.Root(t)
+	testenv.RequireRoot(t)
 	const good, bad = "buffer: {batch_size: 500} # hush\n", "buffer: {batch_size: 501} # hush\n"
 	etc, sandbox := t.TempDir(), t.TempDir()
 	file := filepath.Join(etc, "forebay.yaml")

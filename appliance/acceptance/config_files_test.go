@@ -17,7 +17,7 @@ import (
 func TestAChangedFileIsInTheRecordOfAllNodes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const plans = "rate_limiting: {plans: {development: {requests_per_minute: 1000, burst: 100, concurrent: 100}}}\n"
-		c, files := appliancetest.StartFileCluster(t, 3, plans)
+		c, files := appliancetest.StartClusterFromFiles(t, 3, plans)
 		ctx, one, two := t.Context(), c.Nodes[1], c.Nodes[2]
 		runs := func(texts ...string) {
 			t.Helper()

@@ -32,8 +32,8 @@ func bodyOf(t *testing.T, n *appliancetest.Node, size int) int {
 
 func TestReloadAnswers(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		f := appliancetest.NewFile(t, "http: {max_body_bytes: 2KiB}\n")
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, "http: {max_body_bytes: 2KiB}\n")
+		n := appliancetest.StartFromFile(t, f, nil)
 		if got := bodyOf(t, n, 4000); got != http.StatusRequestEntityTooLarge {
 			t.Fatalf("a large body: %d before the change", got)
 		}
@@ -41,10 +41,10 @@ func TestReloadAnswers(t *testing.T) {
 
 		f.Write("node: 7\nhttp: {max_body_bytes: 8KiB}\nbuffer: {batch_size: 500}\n")
 		r := n.ReloadConfig()
-		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.Keys(r.Applied)); diff != "" || r.Outcome != reload.OutcomeApplied {
+		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.ChangedKeys(r.Applied)); diff != "" || r.Outcome != reload.OutcomeApplied {
 			t.Errorf("reload: %+v\n%s", r, diff)
 		}
-		if diff := cmp.Diff([]string{"node"}, appliancetest.Keys(r.NeedsRestart)); diff != "" {
+		if diff := cmp.Diff([]string{"node"}, appliancetest.ChangedKeys(r.NeedsRestart)); diff != "" {
 			t.Error(diff)
 		}
 		if got := bodyOf(t, n, 4000); got != http.StatusAccepted {
@@ -89,7 +89,7 @@ func TestReloadAnswers(t *testing.T) {
 		}
 		d, err := n.Admin.DiffConfig(t.Context(), first, first+1)
 		must(t, "diff", err)
-		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.Keys(d.Changes)); diff != "" {
+		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.ChangedKeys(d.Changes)); diff != "" {
 			t.Error(diff)
 		}
 		if _, err := n.Admin.RollbackConfig(t.Context(), 999); err == nil || !strings.Contains(err.Error(), "not_found") {
@@ -102,8 +102,8 @@ func TestReloadAnswers(t *testing.T) {
 // files say of the whole group, also if they have said so before.
 func TestReloadProposesToTheGroup(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		f := appliancetest.NewFile(t, "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
+		n := appliancetest.StartFromFile(t, f, nil)
 		_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "rich", Plan: "gold"})
 		must(t, "create an account", err)
 		f.Write("")
@@ -126,8 +126,8 @@ func TestReloadProposesToTheGroup(t *testing.T) {
 func TestReloadOfAPlanInUse(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const gold = "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n"
-		f := appliancetest.NewFile(t, gold)
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, gold)
+		n := appliancetest.StartFromFile(t, f, nil)
 		for _, id := range []string{"rich", "poor"} {
 			_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: id, Plan: "gold"})
 			must(t, "create an account", err)
@@ -135,7 +135,7 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		first := n.RunningConfig().Version
 		says := func(what string, r reload.Result, outcome string, applied ...string) {
 			t.Helper()
-			if r.Outcome != outcome || !slices.Equal(appliancetest.Keys(r.Applied), applied) || len(r.Rejected) != 1 || r.Rejected[0].Key != "rate_limiting.plans.gold" ||
+			if r.Outcome != outcome || !slices.Equal(appliancetest.ChangedKeys(r.Applied), applied) || len(r.Rejected) != 1 || r.Rejected[0].Key != "rate_limiting.plans.gold" ||
 				!strings.Contains(r.Rejected[0].Message, "2 accounts, poor among them") || !strings.Contains(r.Rejected[0].Message, "forebay account set poor --plan") {
 				t.Errorf("%s: %+v", what, r)
 			}
@@ -172,11 +172,11 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 // A step that fails leaves what ran before: all of it, and seen to be so.
 func TestReloadStepFails(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		f := appliancetest.NewFile(t, "log: {level: info}\nhttp: {max_body_bytes: 2KiB}\n")
+		f := appliancetest.NewConfigFile(t, "log: {level: info}\nhttp: {max_body_bytes: 2KiB}\n")
 		var calls []string
 		var mu sync.Mutex
-		n := appliancetest.StartFile(t, f, func(o *appliance.Options) {
-			o.Process = func(c config.Config) error {
+		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) {
+			o.ApplyProcessConfig = func(c config.Config) error {
 				mu.Lock()
 				defer mu.Unlock()
 				calls = append(calls, c.Log.Level)
@@ -219,8 +219,8 @@ func TestReloadStepFails(t *testing.T) {
 // takes it back.
 func TestReloadThatHarms(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		f := appliancetest.NewFile(t, "")
-		n := appliancetest.StartFile(t, f, func(o *appliance.Options) {
+		f := appliancetest.NewConfigFile(t, "")
+		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) {
 			o.Files.Environ = slices.DeleteFunc(o.Files.Environ, func(v string) bool { return strings.HasPrefix(v, "FOREBAY_BUFFER_") })
 		})
 		first := n.RunningConfig().Version
@@ -265,21 +265,21 @@ func TestReloadHistoryOutlivesRestart(t *testing.T) {
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write a secret", os.WriteFile(token, []byte("secret\n"), 0o600))
 		text := fmt.Sprintf("http: {admin_token_file: %q, max_body_bytes: %%s}\n", token)
-		f := appliancetest.NewFile(t, fmt.Sprintf(text, "2KiB"))
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, "2KiB"))
+		n := appliancetest.StartFromFile(t, f, nil)
 		first := n.RunningConfig().Version
 		must(t, "stop", n.Stop())
-		n = appliancetest.StartFile(t, f, nil)
+		n = appliancetest.StartFromFile(t, f, nil)
 		if got := n.RunningConfig().Version; got != first {
 			t.Errorf("the same configuration is version %d, and %d after a restart", first, got)
 		}
 		must(t, "stop", n.Stop())
 		f.Write(fmt.Sprintf(text, "8KiB"))
-		n = appliancetest.StartFile(t, f, nil)
+		n = appliancetest.StartFromFile(t, f, nil)
 		history, err := n.Admin.ConfigHistory(t.Context())
 		must(t, "list the versions", err)
 		v := history[0]
-		if diff := cmp.Diff([]string{"http.max_body_bytes"}, appliancetest.Keys(v.Changes)); !v.Running || v.Version != first+1 || diff != "" {
+		if diff := cmp.Diff([]string{"http.max_body_bytes"}, appliancetest.ChangedKeys(v.Changes)); !v.Running || v.Version != first+1 || diff != "" {
 			t.Errorf("another configuration: %+v\n%s", v, diff)
 		}
 		r, err := n.Admin.RollbackConfig(t.Context(), first)
@@ -297,8 +297,8 @@ func TestReloadWithTheDatabaseInAFile(t *testing.T) {
 		pg, url := sinktest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
 		must(t, "write the address", os.WriteFile(url, []byte(pg.URL()+"\n"), 0o600))
 		const text = "database: {url_file: %q, min_pool_size: 1, max_pool_size: 4}\nbuffer: {batch_size: %d}\n"
-		f := appliancetest.NewFile(t, fmt.Sprintf(text, url, 400))
-		n := appliancetest.StartFile(t, f, nil)
+		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, url, 400))
+		n := appliancetest.StartFromFile(t, f, nil)
 		first := n.RunningConfig().Version
 		f.Write(fmt.Sprintf(text, url, 500))
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.NeedsRestart) > 0 {
@@ -310,7 +310,7 @@ func TestReloadWithTheDatabaseInAFile(t *testing.T) {
 		must(t, "write another address", os.WriteFile(url, []byte(pg.URL()+"&application_name=other\n"), 0o600))
 		f.Write(fmt.Sprintf(text, url, 500))
 		r := n.ReloadConfig()
-		if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.Keys(r.NeedsRestart)); diff != "" || r.Outcome != reload.OutcomeApplied {
+		if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.ChangedKeys(r.NeedsRestart)); diff != "" || r.Outcome != reload.OutcomeApplied {
 			t.Errorf("with another address: %+v\n%s", r, diff)
 		}
 		if drift := n.RunningConfig().Drift; !slices.Equal(drift, []string{"database.url_file"}) {

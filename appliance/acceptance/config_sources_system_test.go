@@ -29,7 +29,7 @@ func TestReloadCommands(t *testing.T) {
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_CONFIG="+file)
 	takes := func(size, status int) bool {
 		req, _ := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, strings.Repeat("x", size))))
-		req.Header.Set("Authorization", "Bearer "+p.Key)
+		req.Header.Set("Authorization", "Bearer "+p.APIKey)
 		req.Header.Set("Content-Type", "application/json")
 		resp, err := p.Client.Do(req)
 		if err != nil {
@@ -50,7 +50,7 @@ func TestReloadCommands(t *testing.T) {
 	var out []byte
 	var err error
 	var history admin.List[reload.Version]
-	appliancetest.Seldom(t, time.Minute, "the history has the change", func() bool { // it is applied first
+	appliancetest.EventuallySlow(t, time.Minute, "the history has the change", func() bool { // it is applied first
 		out, err = p.Command("config", "history", "--output", "json").CombinedOutput()
 		must(t, "history: "+string(out), err)
 		history.Data = nil
@@ -101,26 +101,26 @@ func TestReloadLog(t *testing.T) {
 		}
 	}
 	asks("config", "history")
-	if log := p.Log(); log != "" {
+	if log := p.LogTail(); log != "" {
 		t.Errorf("at level error it logs\n%s", log)
 	}
 	write("log: {level: debug}\n")
 	asks("config", "reload")
 	asks("config", "history")
 	appliancetest.Eventually(t, time.Minute, "it logs what level debug has", func() bool {
-		return strings.Contains(p.Log(), `"level":"DEBUG","msg":"admin: request"`)
+		return strings.Contains(p.LogTail(), `"level":"DEBUG","msg":"admin: request"`)
 	})
 	write("log: {level: info}\n")
 	asks("config", "reload")
 	asks("account", "suspend", "acme")
 	appliancetest.Eventually(t, time.Minute, "it logs what level info has", func() bool {
-		return strings.Contains(p.Log(), `"level":"INFO","msg":"admin: change"`)
+		return strings.Contains(p.LogTail(), `"level":"INFO","msg":"admin: change"`)
 	})
 	write("log: {format: text}\n")
 	asks("config", "reload")
 	asks("account", "resume", "acme")
 	appliancetest.Eventually(t, time.Minute, "it logs as text", func() bool {
-		return strings.Contains(p.Log(), `level=INFO msg="admin: change"`)
+		return strings.Contains(p.LogTail(), `level=INFO msg="admin: change"`)
 	})
 }
 
@@ -150,9 +150,9 @@ func TestReloadBodiesTooLargeForTheLog(t *testing.T) {
 	}
 	ledger := appliancetest.NewLedger()
 	for size, want := range map[int]int{200_000: http.StatusAccepted, 400_000: http.StatusRequestEntityTooLarge} {
-		answer := ledger.Submit(p.Target(), appliancetest.Submission{Ref: fmt.Sprint(size), Body: strings.Repeat("x", size)})
-		if answer.Status != want {
-			t.Errorf("a body of %d bytes: %d, want %d", size, answer.Status, want)
+		answer := ledger.Submit(p.Target(), appliancetest.Submission{ClientRef: fmt.Sprint(size), Body: strings.Repeat("x", size)})
+		if answer.StatusCode != want {
+			t.Errorf("a body of %d bytes: %d, want %d", size, answer.StatusCode, want)
 		}
 	}
 }

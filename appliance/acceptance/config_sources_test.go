@@ -22,23 +22,23 @@ import (
 // the overlay of the one that runs is in force, and what the files say beside it.
 func TestReloadEnvironment(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		f := appliancetest.NewFile(t, "")
+		f := appliancetest.NewConfigFile(t, "")
 		overlay := func(environment, text string) {
 			must(t, "write an overlay", os.WriteFile(filepath.Join(filepath.Dir(f.Path), "forebay."+environment+".yaml"), []byte(text), 0o600))
 		}
 		overlay("production", "http: {max_body_bytes: 8KiB}\n")
 		overlay("staging", "http: {max_body_bytes: 2KiB}\ndatabase: {url: \"postgres://staging/\"}\n")
-		n := appliancetest.StartFile(t, f, nil)
+		n := appliancetest.StartFromFile(t, f, nil)
 		answered := func(r reload.Result, applied, waits []string) {
 			t.Helper()
-			if diff := cmp.Diff(applied, appliancetest.Keys(r.Applied)); diff != "" {
+			if diff := cmp.Diff(applied, appliancetest.ChangedKeys(r.Applied)); diff != "" {
 				t.Errorf("applied (-want +got):\n%s", diff)
 			}
-			if diff := cmp.Diff(waits, appliancetest.Keys(r.NeedsRestart)); diff != "" {
+			if diff := cmp.Diff(waits, appliancetest.ChangedKeys(r.NeedsRestart)); diff != "" {
 				t.Errorf("needs a restart (-want +got):\n%s", diff)
 			}
 		}
-		f.WriteInstead("environment", "staging", "buffer: {batch_size: 500}\n")
+		f.WriteWithOverride("environment", "staging", "buffer: {batch_size: 500}\n")
 		staged := []string{"environment"}
 		answered(n.ReloadConfig(), []string{"buffer.batch_size"}, staged)
 		if diff := cmp.Diff(staged, n.RunningConfig().Drift); diff != "" {
@@ -55,13 +55,13 @@ func TestReloadEnvironment(t *testing.T) {
 
 		overlay("staging", "http: {max_body_bytes: 2KiB}\n")
 		must(t, "stop", n.Stop())
-		n = appliancetest.StartFile(t, f, nil)
+		n = appliancetest.StartFromFile(t, f, nil)
 		if got := bodyOf(t, n, 4000); got != http.StatusRequestEntityTooLarge || len(n.RunningConfig().Drift) != 0 {
 			t.Errorf("after the restart, a body that staging does not take: %d, drift %q", got, n.RunningConfig().Drift)
 		}
 
 		// A start would refuse the next one, as its overlay is missing and others are there.
-		f.WriteInstead("environment", "stagign", "")
+		f.WriteWithOverride("environment", "stagign", "")
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !strings.Contains(r.Rejected[0].Message, "has no overlay") {
 			t.Errorf("a misspelt environment: %+v", r)
 		}
@@ -94,17 +94,17 @@ func TestCheckRefusesWhatAStartRefuses(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			simulate(t, func(t *testing.T) {
-				f := appliancetest.NewFile(t, test.text)
+				f := appliancetest.NewConfigFile(t, test.text)
 				c, sources, err := f.Files().Load()
 				loaded := err == nil
 				if loaded {
-					err = appliance.Check(c, sources)
+					err = appliance.CheckConfig(c, sources)
 				}
 				if !says(err, test.want) {
 					t.Errorf("check: %v, want %q", err, test.want)
 				}
 				if loaded && err != nil { // a start goes on without a part that is auxiliary, and ends with any other
-					a, fault := appliance.New(appliance.Options{Config: c, Network: sim.Of(t).Host(appliancetest.Host(1))})
+					a, fault := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
 					if fault == nil {
 						must(t, "close", a.Close())
 					}
@@ -113,8 +113,8 @@ func TestCheckRefusesWhatAStartRefuses(t *testing.T) {
 						t.Errorf("the check says %+v, and a start %v", found, fault)
 					}
 				}
-				running := appliancetest.NewFile(t, "")
-				n := appliancetest.StartFile(t, running, nil)
+				running := appliancetest.NewConfigFile(t, "")
+				n := appliancetest.StartFromFile(t, running, nil)
 				running.Write(test.text)
 				r := n.ReloadConfig()
 				if (r.Outcome == reload.OutcomeRejected) != (test.want != "") {

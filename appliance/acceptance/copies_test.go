@@ -29,17 +29,17 @@ func TestMachineLostWithItsLog(t *testing.T) {
 				var ids []string
 				for range 50 {
 					a := lost.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
-					if a.Status != http.StatusAccepted || survives && a.Alone {
+					if a.StatusCode != http.StatusAccepted || survives && a.Unreplicated {
 						t.Fatalf("submit: %+v, want it accepted with %d copies", a, copies)
 					}
 					ids = append(ids, a.ID)
 				}
 				c.Kill(1)
-				must(t, "lose the disk", os.RemoveAll(lost.Dir()))
+				must(t, "lose the disk", os.RemoveAll(lost.DataDir()))
 				for _, id := range ids {
 					if survives {
-						c.Nodes[3].Look("/v1/messages/" + id)
-					} else if status, text := c.Nodes[3].Ask(http.MethodGet, "/v1/messages/"+id, ""); status == http.StatusOK {
+						c.Nodes[3].MustGet("/v1/messages/" + id)
+					} else if status, text := c.Nodes[3].Request(http.MethodGet, "/v1/messages/"+id, ""); status == http.StatusOK {
 						t.Fatalf("a message of which there was no copy is found: %s", text)
 					}
 				}
@@ -48,9 +48,9 @@ func TestMachineLostWithItsLog(t *testing.T) {
 				}
 				var copiesOf []uint16
 				for _, number := range []uint16{2, 3} {
-					left, err := c.Nodes[number].Admin.DrainAll(t.Context())
+					left, err := c.Nodes[number].Admin.DrainAndWait(t.Context())
 					must(t, "drain", err)
-					copiesOf = append(copiesOf, left.CopiesOf)
+					copiesOf = append(copiesOf, left.ReplicasOfNode)
 					c.Stop(number)
 					c.Launch(number)
 				}
@@ -66,10 +66,10 @@ func TestMachineLostWithItsLog(t *testing.T) {
 					})
 				}
 				time.Sleep(time.Minute) // a follower stores its replica when the owner has been silent for so long
-				appliancetest.Seldom(t, time.Minute, "the database has the lost node's messages", allStored)
+				appliancetest.EventuallySlow(t, time.Minute, "the database has the lost node's messages", allStored)
 				c.Start(1)
-				ids = append(ids, c.Nodes[1].Post(map[string]any{"channel": "archive", "body": "b"}))
-				appliancetest.Seldom(t, time.Minute, "the database has the new message, too", allStored)
+				ids = append(ids, c.Nodes[1].MustSubmit(map[string]any{"channel": "archive", "body": "b"}))
+				appliancetest.EventuallySlow(t, time.Minute, "the database has the new message, too", allStored)
 				numbers := map[string]string{}
 				for _, r := range rows {
 					if of := numbers[fmt.Sprint(r.Seq)]; of != "" && slices.Contains(ids, of) && slices.Contains(ids, r.ID) {
@@ -77,7 +77,7 @@ func TestMachineLostWithItsLog(t *testing.T) {
 					}
 					numbers[fmt.Sprint(r.Seq)] = r.ID
 				}
-				appliancetest.CheckAudit(t, c.Nodes[1].Admin)
+				appliancetest.CheckNoneMissing(t, c.Nodes[1].Admin)
 			})
 		})
 	}
@@ -90,7 +90,7 @@ func TestDatabaseLosesWhatItHad(t *testing.T) {
 		standby := primary.StartStandby()
 		n := appliancetest.Start(t, appliancetest.WithPostgres(primary.MultiHostURL(standby)))
 		send := func() string {
-			id := n.Target().TryStored(map[string]any{"channel": "archive", "body": "b"})
+			id := n.Target().TrySubmitStored(map[string]any{"channel": "archive", "body": "b"})
 			if id == "" {
 				t.Fatal("a message is not stored")
 			}
@@ -105,12 +105,12 @@ func TestDatabaseLosesWhatItHad(t *testing.T) {
 		})
 		primary.Kill()
 		standby.Promote()
-		appliancetest.Seldom(t, 3*time.Minute, "the new primary has all that the old one had", func() bool {
+		appliancetest.EventuallySlow(t, 3*time.Minute, "the new primary has all that the old one had", func() bool {
 			rows := appliancetest.PostgresRows(t, standby.URL())
 			return !slices.ContainsFunc(ids, func(id string) bool {
 				return !slices.ContainsFunc(rows, func(r appliancetest.Row) bool { return r.ID == id })
 			})
 		})
-		appliancetest.CheckAudit(t, n.Admin)
+		appliancetest.CheckNoneMissing(t, n.Admin)
 	})
 }

@@ -50,7 +50,7 @@ func killDuringDelivery(t *testing.T, policy string) {
 					case <-time.After(5 * time.Millisecond):
 					}
 					order := s.order(i)
-					if id := p.Target().Try(order); id != "" {
+					if id := p.Target().TrySubmit(order); id != "" {
 						mu.Lock()
 						acked[id] = order["channel"].(string)
 						mu.Unlock()
@@ -70,9 +70,9 @@ func killDuringDelivery(t *testing.T, policy string) {
 			p.Kill()
 		}()
 		p.Spawn()
-		p.AwaitReady(time.Minute)
+		p.WaitUntilReady(time.Minute)
 	}
 	s.await(t, p, acked, policy, rounds*unrecorded)
-	appliancetest.AwaitDrained(t, p.Admin())
+	appliancetest.WaitUntilDrained(t, p.Admin())
 	commandAudit(t, p)
 }

@@ -45,22 +45,22 @@ func TestCrashLosesNothing(t *testing.T) {
 				p.Kill()
 				p.Spawn()
 			}
-			p.AwaitReady(time.Minute)
+			p.WaitUntilReady(time.Minute)
 			acked, fresh := ledger.Acked(), map[string]string{}
 			for id, ref := range acked {
 				if _, ok := known[id]; !ok {
 					fresh[id] = ref
 				}
 			}
-			if err := ledger.LookUp(p.Target(), fresh, ""); err != nil {
-				t.Fatalf("round %d: %v\n%s", round, err, p.Log())
+			if err := ledger.CheckLookups(p.Target(), fresh, ""); err != nil {
+				t.Fatalf("round %d: %v\n%s", round, err, p.LogTail())
 			}
 			known = acked
-			ledger.Repeat(p.Target())
+			ledger.RetryUnresolved(p.Target())
 		}
-		appliancetest.AwaitDrained(t, p.Admin())
+		appliancetest.WaitUntilDrained(t, p.Admin())
 		commandAudit(t, p)
-		must(t, "look up all at the end", ledger.LookUp(p.Target(), ledger.Acked(), ""))
+		must(t, "look up all at the end", ledger.CheckLookups(p.Target(), ledger.Acked(), ""))
 		stopGracefully(t, p)
 		must(t, "compare the store with what was sent", ledger.Compare(w.rows(t, dir)))
 		t.Logf("%d kills under load, %d of them while stopping, %d while starting; %s", rounds, stops, starts, ledger.Summary())
@@ -73,7 +73,7 @@ func crashUnderLoad(p *appliancetest.Process, ledger *appliancetest.Ledger, pref
 	loaded := make(chan struct{})
 	go func() {
 		defer close(loaded)
-		ledger.Load(ctx, p.Target(), 16, 5*time.Millisecond, seed, appliancetest.Mixed(prefix, 3000))
+		ledger.RunLoad(ctx, p.Target(), 16, 5*time.Millisecond, seed, appliancetest.MixedSubmissions(prefix, 3000))
 	}()
 	defer func() { cancel(); <-loaded }()
 	before()
@@ -102,7 +102,7 @@ func awaitStartupStep(t *testing.T, p *appliancetest.Process, files int) {
 
 // services are stand-ins for all that a process delivers to.
 type services struct {
-	hooks     *appliancetest.HookReceiver
+	hooks     *appliancetest.WebhookReceiver
 	mails     *sinktest.SMTPServer
 	meta      *sinktest.WhatsAppServer
 	mailRules *sinktest.FaultRules
@@ -110,7 +110,7 @@ type services struct {
 }
 
 func newServices(t *testing.T, seed uint64) *services {
-	s := &services{hooks: appliancetest.NewHookReceiver(t), mailRules: sinktest.NewFaultRules(t, seed).WithProbability(0.1, sinktest.FaultDropAfterData), metaRules: sinktest.NewFaultRules(t, seed+1).WithProbability(0.1, sinktest.FaultDropAfterAccept)}
+	s := &services{hooks: appliancetest.NewWebhookReceiver(t), mailRules: sinktest.NewFaultRules(t, seed).WithProbability(0.1, sinktest.FaultDropAfterData), metaRules: sinktest.NewFaultRules(t, seed+1).WithProbability(0.1, sinktest.FaultDropAfterAccept)}
 	s.mails = sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, s.mailRules, nil)
 	s.meta = freeWhatsApp(t, seed, s.metaRules)
 	return s
@@ -142,7 +142,7 @@ func (s *services) order(i int) map[string]any {
 
 // times is how often a message has arrived, over whichever channel.
 func (s *services) times(id string) int {
-	return s.hooks.Times(id) + s.mails.TimesAccepted(id) + s.meta.TimesAccepted(id)
+	return s.hooks.DeliveryCount(id) + s.mails.TimesAccepted(id) + s.meta.TimesAccepted(id)
 }
 
 // cuts counts messages that were taken without a word.
@@ -160,7 +160,7 @@ func (s *services) await(t *testing.T, p *appliancetest.Process, acked map[strin
 		ended, lost := s.ended(t, p, id, channel, policy)
 		for start := time.Now(); !ended; ended, lost = s.ended(t, p, id, channel, policy) {
 			if time.Since(start) > 2*time.Minute {
-				t.Fatalf("a message has neither arrived nor failed: %s\n%s", p.AsNode().Look("/v1/messages/"+id), p.Log())
+				t.Fatalf("a message has neither arrived nor failed: %s\n%s", p.AsNode().MustGet("/v1/messages/"+id), p.LogTail())
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
@@ -178,7 +178,7 @@ func (s *services) ended(t *testing.T, p *appliancetest.Process, id, channel, po
 	if policy == "retry" || channel == "webhook" {
 		return s.times(id) > 0, false
 	}
-	v := p.AsNode().Show(id)
+	v := p.AsNode().GetMessage(id)
 	switch v.Status {
 	case "sent":
 		if s.times(id) == 0 {

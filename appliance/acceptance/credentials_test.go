@@ -44,8 +44,8 @@ type route struct {
 func TestEveryRouteAsksForItsRight(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		theirs := n.Post(map[string]any{"channel": "archive", "body": "private", "to": "private-person@example.org"})
-		n.AwaitStatus(theirs, "stored")
+		theirs := n.MustSubmit(map[string]any{"channel": "archive", "body": "private", "to": "private-person@example.org"})
+		n.WaitForStatus(theirs, "stored")
 		all := credentials(t, n)
 		for _, op := range described(t, n) {
 			for _, c := range all {
@@ -64,7 +64,7 @@ func TestEveryRouteAsksForItsRight(t *testing.T) {
 				}
 			}
 		}
-		if n.Show(theirs).Status != "stored" {
+		if n.GetMessage(theirs).Status != "stored" {
 			t.Error("another account's message has changed")
 		}
 	})
@@ -81,7 +81,7 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 		return key
 	}
 	for _, id := range []string{"other", "late"} {
-		appliancetest.Account(t, n.Admin, id, "development")
+		appliancetest.EnsureAccount(t, n.Admin, id, "development")
 	}
 	good, revoked, expired := create("other", cluster.CreateKeyRequest{}), create("other", cluster.CreateKeyRequest{}), create("other", cluster.CreateKeyRequest{TTLSeconds: 1})
 	_, err := admin.Call[any](t.Context(), n.Admin.Client, "DELETE /keys/"+revoked.ID, nil)
@@ -115,7 +115,7 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 // described reads the routes and their rights from the appliance.
 func described(t *testing.T, n *appliancetest.Node) (all []route) {
 	t.Helper()
-	_, text := n.Ask(http.MethodGet, "/openapi.yaml", "")
+	_, text := n.Request(http.MethodGet, "/openapi.yaml", "")
 	doc, err := openapi3.NewLoader().LoadFromData([]byte(text))
 	must(t, "read the description", err)
 	paths := doc.Paths.Map()

@@ -24,10 +24,10 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			c.CircuitBreaker.Timeout = 5 * time.Second // others wait for it before they take over
 		})
-		cut, network := c.Nodes[3], sim.Of(t)
+		cut, network := c.Nodes[3], sim.NetworkOf(t)
 		silence := func(n uint16) {
 			synctest.Wait() // pgx holds a mutex during a COPY, so a partition in the middle of one would stop the clock
-			network.Partition(appliancetest.Host(n), pg.Host())
+			network.Partition(appliancetest.HostName(n), pg.Host())
 		}
 		sent := map[string]time.Time{}
 		send := func(n *appliancetest.Node, header ...string) {
@@ -53,13 +53,13 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 			})
 		}
 		ready := func(n *appliancetest.Node) int {
-			status, _ := n.Ask(http.MethodGet, "/readyz", "")
+			status, _ := n.Request(http.MethodGet, "/readyz", "")
 			return status
 		}
 		send(cut, "Prefer", "wait=30")
 		arrived("before")
 		for id := range sent { // if that is not recorded yet, the next owner of the queue sends it again
-			cut.AwaitStatus(id, "delivered")
+			cut.WaitForStatus(id, "delivered")
 		}
 		later := time.Now().Add(10 * time.Second).UTC().Format(time.RFC3339)
 		status, scheduled := cut.Submit(fmt.Sprintf(`{"channel":"webhook","to":%q,"body":"b","send_at":%q}`,
@@ -80,9 +80,9 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 			t.Errorf("the others are as ready as %d and %d, want 200", a, b)
 		}
 		for id := range sent {
-			cut.AwaitStatus(id, "delivered")
+			cut.WaitForStatus(id, "delivered")
 		}
-		_, list := cut.Ask(http.MethodGet, "/v1/messages?limit=100", "")
+		_, list := cut.Request(http.MethodGet, "/v1/messages?limit=100", "")
 		if strings.Count(list, `"id"`) < min(len(sent), 100) {
 			t.Errorf("the node lists %s, want %d messages", list, len(sent))
 		}
@@ -102,15 +102,15 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 		network.Heal()
 		arrived("afterwards")
 		for id := range sent {
-			cut.AwaitStatus(id, "delivered")
+			cut.WaitForStatus(id, "delivered")
 		}
 		for _, n := range c.Nodes {
 			appliancetest.Eventually(t, time.Minute, "the node itself reaches the database", func() bool { // no audit takes a detour
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Store.Up && !s.Store.Partitioned
 			})
-			appliancetest.AwaitDrained(t, n.Admin)
-			appliancetest.CheckAudit(t, n.Admin)
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			appliancetest.CheckNoneMissing(t, n.Admin)
 		}
 		hooks.mu.Lock()
 		defer hooks.mu.Unlock()

@@ -60,13 +60,13 @@ func TestFullDiskOfTheDatabase(t *testing.T) {
 			})
 		}
 		refuseInserts(pg, "53100")
-		message := n.Post(map[string]any{"channel": "archive", "body": "b"})
+		message := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		told("takes no messages")
 		pg.Kill()
 		told("does not answer")
 		pg.Start()
 		pg.ExecSQL(sinktest.DropTriggerSQL("refuse"))
-		n.AwaitStatus(message, "stored")
+		n.WaitForStatus(message, "stored")
 		must(t, "stop", n.Stop())
 	})
 }
@@ -106,15 +106,15 @@ func TestDatabaseFaults(t *testing.T) {
 				appliancetest.Eventually(t, time.Minute, "/readyz is 200, and degraded by the store", store("degraded"))
 				before := ledger.Count("202")
 				appliancetest.Eventually(t, time.Minute, "messages are accepted meanwhile", func() bool { return ledger.Count("202") > before+50 })
-				must(t, "look up while the database is down", ledger.LookUp(n.Target(), waiting(t, n, ledger, i), ""))
+				must(t, "look up while the database is down", ledger.CheckLookups(n.Target(), waiting(t, n, ledger, i), ""))
 				fault.heal()
 				appliancetest.Eventually(t, time.Minute, "the store is up again", store("ok"))
 			})
 		}
 		must(t, "the answers", checkOutcomes(ledger, "202"))
-		appliancetest.AwaitDrained(t, n.Admin)
-		appliancetest.CheckAudit(t, n.Admin)
-		must(t, "look up all", ledger.LookUp(n.Target(), ledger.Acked(), "stored"))
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		appliancetest.CheckNoneMissing(t, n.Admin)
+		must(t, "look up all", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		must(t, "compare the database with what was sent", ledger.Compare(appliancetest.PostgresRows(t, pg.URL())))
 		t.Log(ledger.Summary())
 	})
@@ -144,8 +144,8 @@ func waiting(t *testing.T, n *appliancetest.Node, ledger *appliancetest.Ledger, 
 	acked := map[string]string{}
 	for i := range 20 {
 		ref := fmt.Sprintf("waiting-%d-%d", round, i)
-		a := ledger.Submit(n.Target(), appliancetest.Submission{Ref: ref, Priority: message.Priority(i % message.NumPriorities), Body: "w"})
-		if a.Status != http.StatusAccepted {
+		a := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: ref, Priority: message.Priority(i % message.NumPriorities), Body: "w"})
+		if a.StatusCode != http.StatusAccepted {
 			t.Fatalf("submit while the database is down: %+v", a)
 		}
 		acked[a.ID] = ref
@@ -166,18 +166,18 @@ func TestRefusedRow(t *testing.T) {
 		ledger := appliancetest.NewLedger()
 		var poisoned []string
 		for i := range 300 {
-			s := appliancetest.Submission{Ref: fmt.Sprint("row-", i), Priority: message.Priority(i % message.NumPriorities), Body: fmt.Sprint("body ", i)}
+			s := appliancetest.Submission{ClientRef: fmt.Sprint("row-", i), Priority: message.Priority(i % message.NumPriorities), Body: fmt.Sprint("body ", i)}
 			if i%50 == 25 {
 				_, a := n.Submit(fmt.Sprintf(`{"channel":"archive","body":"poison","client_ref":"poison-%d"}`, i))
 				poisoned = append(poisoned, a.ID)
 			}
-			if a := ledger.Submit(n.Target(), s); a.Status != http.StatusAccepted {
+			if a := ledger.Submit(n.Target(), s); a.StatusCode != http.StatusAccepted {
 				t.Fatalf("%+v", a)
 			}
 		}
-		appliancetest.AwaitDrained(t, n.Admin)
-		appliancetest.CheckAudit(t, n.Admin)
-		must(t, "look up the good ones", ledger.LookUp(n.Target(), ledger.Acked(), "stored"))
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		appliancetest.CheckNoneMissing(t, n.Admin)
+		must(t, "look up the good ones", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		for _, id := range poisoned {
 			var v struct {
 				Status string
@@ -213,8 +213,8 @@ func TestProperty09_AllConnectionsInUse(t *testing.T) {
 			failures := make(chan string, 3*callers)
 			for i := range callers {
 				calls.Go(func() {
-					a := appliancetest.NewLedger().Submit(n.Target(), appliancetest.Submission{Ref: fmt.Sprint("call-", i), Body: "b", Wait: 30})
-					if a.Status != http.StatusCreated {
+					a := appliancetest.NewLedger().Submit(n.Target(), appliancetest.Submission{ClientRef: fmt.Sprint("call-", i), Body: "b", WaitSeconds: 30})
+					if a.StatusCode != http.StatusCreated {
 						failures <- fmt.Sprintf("submit: %+v", a)
 					}
 					for _, path := range []string{"/v1/messages?limit=100", "/v1/messages/" + a.ID} {
@@ -255,12 +255,12 @@ func TestProperty16_AnswerDoesNotWaitForTheDatabase(t *testing.T) {
 				rt.Fatal(err)
 			}
 		})
-		appliancetest.AwaitDrained(t, n.Admin)
-		audit, err := n.Admin.Audit(context.Background(), time.Time{})
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		audit, err := n.Admin.Verify(context.Background(), time.Time{})
 		if err != nil || audit.Missing != 0 || audit.Stored != uint64(1+len(ledger.Acked())) {
 			t.Fatalf("audit: %+v %v", audit, err)
 		}
-		must(t, "look up all", ledger.LookUp(n.Target(), ledger.Acked(), "stored"))
+		must(t, "look up all", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		t.Log(ledger.Summary())
 	})
 }
@@ -289,14 +289,14 @@ func TestAuditAfterChangeOfStore(t *testing.T) {
 		}
 		noNode()
 		for range 20 {
-			n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "b"}), "stored")
+			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		}
 		must(t, "stop", n.Stop())
-		c := n.Configuration()
+		c := n.StartupConfig()
 		appliancetest.WithPostgres(sinktest.StartPostgres(t).URL())(&c)
-		n = appliancetest.StartIn(t, c)
-		n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "b"}), "stored")
-		audit, err := n.Admin.Audit(t.Context(), time.Time{})
+		n = appliancetest.StartWithConfig(t, c)
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
+		audit, err := n.Admin.Verify(t.Context(), time.Time{})
 		if err != nil || audit.Accepted != 1 || audit.Missing != 0 || audit.Stored != 1 || audit.Final != 1 {
 			t.Errorf("audit: %+v %v, want the one message since then", audit, err)
 		}

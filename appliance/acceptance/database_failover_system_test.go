@@ -40,7 +40,7 @@ func TestDatabaseFailsOver(t *testing.T) {
 				case <-time.After(10 * time.Millisecond):
 				}
 				order := s.order(i)
-				id := p.Target().Try(order)
+				id := p.Target().TrySubmit(order)
 				if id == "" {
 					t.Errorf("message %d was not accepted", i)
 					return
@@ -72,7 +72,7 @@ func TestDatabaseFailsOver(t *testing.T) {
 	close(stop)
 	load.Wait()
 	s.await(t, p, acked, policy, workers)
-	audit, err := p.Admin().Audit(t.Context(), time.Time{})
+	audit, err := p.Admin().Verify(t.Context(), time.Time{})
 	must(t, "audit", err)
 	if audit.Missing+audit.RecoverableFromWAL != 0 || audit.Accepted < uint64(len(acked)) {
 		t.Errorf("audit: %+v", audit)

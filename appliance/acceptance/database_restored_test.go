@@ -18,16 +18,16 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 	for name, restored := range map[string]bool{"with its database": true, "alone": false} {
 		t.Run(name, func(t *testing.T) {
 			simulate(t, func(t *testing.T) {
-				pg, r := sinktest.StartPostgres(t), appliancetest.NewHookReceiver(t)
+				pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 				database := appliancetest.WithPostgres(pg.URL())
 				n := appliancetest.Start(t, database, appliancetest.WithWebhooks)
 				hook := map[string]any{"channel": "webhook", "to": r.URL + "/hook", "body": "b"}
-				send := func() string { return n.Post(hook) }
+				send := func() string { return n.MustSubmit(hook) }
 				_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
 				must(t, "hold the breaker open", err)
 				ids := []string{send(), send(), send()}
-				appliancetest.AwaitDrained(t, n.Admin)
-				file, key := filepath.Join(t.TempDir(), "backup.zip"), n.Key
+				appliancetest.WaitUntilDrained(t, n.Admin)
+				file, key := filepath.Join(t.TempDir(), "backup.zip"), n.APIKey
 				n.BackUp(file)
 				var backup *sinktest.Postgres
 				if restored {
@@ -36,7 +36,7 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 				_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
 				must(t, "let the breaker go", err)
 				for _, id := range ids {
-					n.AwaitStatus(id, "delivered")
+					n.WaitForStatus(id, "delivered")
 				}
 				must(t, "stop", n.Stop())
 
@@ -45,26 +45,26 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 					backup.Start()
 					pg = backup
 				}
-				c := appliancetest.Config(filepath.Join(t.TempDir(), "data"))
+				c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 				appliancetest.WithWebhooks(&c)
 				appliancetest.WithPostgres(pg.URL())(&c)
 				_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
 				must(t, "restore", err)
-				n = appliancetest.StartIn(t, c)
-				n.Key = key
+				n = appliancetest.StartWithConfig(t, c)
+				n.APIKey = key
 				_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
 				must(t, "let the breaker go", err)
 				ids = append(ids, send())
 				if restored {
 					for _, id := range ids {
 						appliancetest.Eventually(t, time.Minute, id+" waits", func() bool {
-							return n.Show(id).Hold == "channel_stopped"
+							return n.GetMessage(id).HoldReason == "channel_stopped"
 						})
 					}
 					appliancetest.Eventually(t, time.Minute, "an alert says why", func() bool {
 						return fires(n.Admin, "delivery_paused")
 					})
-					if calls := r.Got("/hook"); len(calls) != 3 {
+					if calls := r.Bodies("/hook"); len(calls) != 3 {
 						t.Errorf("%d calls before the release, want 3 before the restore", len(calls))
 					}
 					const canceled = "a message is canceled, once this node has the queue"
@@ -76,13 +76,13 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 					ids = ids[1:]
 				}
 				for _, id := range ids {
-					n.AwaitStatus(id, "delivered")
+					n.WaitForStatus(id, "delivered")
 				}
 				want := 4
 				if restored { // two were sent again, as nobody has canceled them
 					want = 6
 				}
-				if calls := r.Got("/hook"); len(calls) != want {
+				if calls := r.Bodies("/hook"); len(calls) != want {
 					t.Errorf("%d calls in the end, want %d", len(calls), want)
 				}
 				must(t, "stop", n.Stop())

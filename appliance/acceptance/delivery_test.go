@@ -28,41 +28,41 @@ func TestDelivery(t *testing.T) {
 	stores(t, func(t *testing.T, options ...appliancetest.Option) {
 		options = append(options, appliancetest.WithWebhooks)
 		n := appliancetest.Start(t, options...)
-		r := appliancetest.NewHookReceiver(t)
+		r := appliancetest.NewWebhookReceiver(t)
 
 		// Two failed attempts are retried.
-		r.Fail("/a", 2)
-		id := n.Post(map[string]any{"channel": "webhook", "to": r.URL + "/a", "body": `{"x":1}`, "callback_url": "https://127.0.0.1:1/never"})
-		v := n.AwaitStatus(id, "delivered")
-		if got := r.Got("/a"); len(got) != 1 || got[0] != `{"x":1}` || len(v.Attempts) != 3 || !v.Final {
+		r.FailNext("/a", 2)
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/a", "body": `{"x":1}`, "callback_url": "https://127.0.0.1:1/never"})
+		v := n.WaitForStatus(id, "delivered")
+		if got := r.Bodies("/a"); len(got) != 1 || got[0] != `{"x":1}` || len(v.Attempts) != 3 || !v.Final {
 			t.Errorf("%d calls, %+v", len(got), v)
 		}
 
 		// A private address is rejected after acceptance.
-		id = n.Post(map[string]any{"channel": "webhook", "to": "https://10.1.2.3/x", "body": "x"})
-		if v := n.AwaitStatus(id, "rejected"); v.Error.Code == "" || !v.Final {
+		id = n.MustSubmit(map[string]any{"channel": "webhook", "to": "https://10.1.2.3/x", "body": "x"})
+		if v := n.WaitForStatus(id, "rejected"); v.Error.Code == "" || !v.Final {
 			t.Errorf("rejected without a reason: %+v", v)
 		}
 
 		// A scheduled message is sent at send_at, and no earlier.
-		id = n.Post(map[string]any{"channel": "webhook", "to": r.URL + "/b", "body": "x", "send_at": time.Now().Add(time.Hour).Format(time.RFC3339)})
-		if v := n.AwaitStatus(id, "scheduled"); v.Hold != "scheduled" {
-			t.Errorf("hold reason %q", v.Hold)
+		id = n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/b", "body": "x", "send_at": time.Now().Add(time.Hour).Format(time.RFC3339)})
+		if v := n.WaitForStatus(id, "scheduled"); v.HoldReason != "scheduled" {
+			t.Errorf("hold reason %q", v.HoldReason)
 		}
 		sendAt := time.Now().Add(3 * time.Second).Truncate(time.Second)
-		id = n.Post(map[string]any{"channel": "webhook", "to": r.URL + "/c", "body": "x", "send_at": sendAt.Format(time.RFC3339)})
+		id = n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/c", "body": "x", "send_at": sendAt.Format(time.RFC3339)})
 		time.Sleep(time.Until(sendAt) - time.Nanosecond)
 		synctest.Wait()
-		if len(r.Got("/c")) != 0 {
+		if len(r.Bodies("/c")) != 0 {
 			t.Error("sent before send_at")
 		}
 		time.Sleep(time.Nanosecond + time.Millisecond)
 		synctest.Wait()
-		if len(r.Got("/c")) != 1 {
+		if len(r.Bodies("/c")) != 1 {
 			t.Error("not sent within a millisecond of send_at")
 		}
-		n.AwaitStatus(id, "delivered")
-		if len(r.Got("/b")) != 0 {
+		n.WaitForStatus(id, "delivered")
+		if len(r.Bodies("/b")) != 0 {
 			t.Error("sent before its time")
 		}
 
@@ -70,18 +70,18 @@ func TestDelivery(t *testing.T) {
 		total := testenv.Rounds(100, 500)
 		var ids []string
 		for i := range total {
-			ids = append(ids, n.Post(map[string]any{"channel": "webhook", "to": fmt.Sprint(r.URL, "/many", i%7), "body": fmt.Sprint(i)}))
+			ids = append(ids, n.MustSubmit(map[string]any{"channel": "webhook", "to": fmt.Sprint(r.URL, "/many", i%7), "body": fmt.Sprint(i)}))
 			time.Sleep(5 * time.Millisecond) // so that the restart finds messages in every stage
 			if i == total/2 {
-				key := n.Key
+				key := n.APIKey
 				n = n.Restart()
-				n.Key = key
+				n.APIKey = key
 			}
 		}
 		for _, id := range ids {
-			n.AwaitStatus(id, "delivered")
+			n.WaitForStatus(id, "delivered")
 		}
-		arrivals := r.Arrivals()
+		arrivals := r.DeliveryCounts()
 		for _, id := range ids {
 			if arrivals[id] != 1 {
 				t.Fatalf("%s was sent %d times", id, arrivals[id])
@@ -94,10 +94,10 @@ var callbackKind = regexp.MustCompile(`"type":"(message\.\w+)"`)
 
 // toldInOrder holds the feed's events of a message against the table of statuses,
 // and the last of them against what became of it.
-func toldInOrder(t *testing.T, f *appliancetest.Feed, id, fate string) {
+func toldInOrder(t *testing.T, f *appliancetest.StatusStream, id, fate string) {
 	t.Helper()
-	appliancetest.Eventually(t, time.Minute, id+" is told to be "+fate, func() bool { return slices.Contains(f.Changes(id), "message."+fate) })
-	kinds := f.Changes(id)
+	appliancetest.Eventually(t, time.Minute, id+" is told to be "+fate, func() bool { return slices.Contains(f.UpdateKinds(id), "message."+fate) })
+	kinds := f.UpdateKinds(id)
 	var before message.Status
 	for _, kind := range kinds {
 		now, ok := message.ParseStatus(strings.TrimPrefix(kind, "message."))
@@ -117,16 +117,16 @@ func toldInOrder(t *testing.T, f *appliancetest.Feed, id, fate string) {
 func TestEveryChangeIsTold(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) { c.Channels.Webhook.DefaultTTL = 2 * time.Hour })
-		r := appliancetest.NewHookReceiver(t)
-		r.Fail("/to", 1)
-		feed := n.Events()
-		id := n.Post(map[string]any{"channel": "webhook", "to": r.URL + "/to", "body": "x", "callback_url": r.URL + "/told",
+		r := appliancetest.NewWebhookReceiver(t)
+		r.FailNext("/to", 1)
+		feed := n.OpenStream()
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/to", "body": "x", "callback_url": r.URL + "/told",
 			"send_at": time.Now().Add(6 * time.Second).Format(time.RFC3339Nano)})
-		n.AwaitStatus(id, "delivered")
-		kinds := func() []string { return feed.Changes(id) }
+		n.WaitForStatus(id, "delivered")
+		kinds := func() []string { return feed.UpdateKinds(id) }
 		want := []string{"message.scheduled", "message.queued", "message.delivered"}
 		appliancetest.Eventually(t, time.Minute, "the feed and the callback address have the end", func() bool {
-			return slices.Contains(kinds(), "message.delivered") && len(r.Got("/told")) >= 4
+			return slices.Contains(kinds(), "message.delivered") && len(r.Bodies("/told")) >= 4
 		})
 		if diff := cmp.Diff(want, kinds()); diff != "" {
 			t.Errorf("the feed (-want +got):\n%s", diff)
@@ -146,7 +146,7 @@ func TestEveryChangeIsTold(t *testing.T) {
 			}
 		}
 		var told []string
-		for _, body := range r.Got("/told") {
+		for _, body := range r.Bodies("/told") {
 			if m := callbackKind.FindStringSubmatch(body); m != nil {
 				told = append(told, m[1])
 			}
@@ -167,14 +167,14 @@ func TestWhatTheDatabaseIsWaitedForSaysSo(t *testing.T) {
 			c.Database.ConnectionTimeout = 2 * time.Second
 		})
 		pg.Stop(sinktest.StopFast)
-		id := n.Post(map[string]any{"channel": "archive", "body": "b"})
+		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		appliancetest.Eventually(t, time.Minute, "it waits for the store", func() bool {
-			v := n.Show(id)
-			return v.Status == "accepted" && v.Hold == "store_down"
+			v := n.GetMessage(id)
+			return v.Status == "accepted" && v.HoldReason == "store_down"
 		})
 		pg.Start()
-		if v := n.AwaitStatus(id, "stored"); v.Hold != "" {
-			t.Errorf("once stored it waits for %q", v.Hold)
+		if v := n.WaitForStatus(id, "stored"); v.HoldReason != "" {
+			t.Errorf("once stored it waits for %q", v.HoldReason)
 		}
 	})
 }
@@ -186,15 +186,15 @@ func TestTestKeys(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		mails := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		meta := freeWhatsApp(t, 1, nil)
-		hooks := appliancetest.NewHookReceiver(t)
+		hooks := appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withWhatsApp(t, meta), func(c *config.Config) {
 			e := &c.Channels.Email
 			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, mails.Host(), mails.Port(), "none", "noreply@example.org"
 		})
-		live := n.Key
+		live := n.APIKey
 		key, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{Test: true})
 		must(t, "make a test key", err)
-		n.Key = key.Secret
+		n.APIKey = key.Secret
 		outcomes := []struct{ digit, name, status, code string }{{"1", "delivered", "delivered", ""}, {"2", "failed", "failed", "recipient_unreachable"},
 			{"3", "slow", "delivered", ""}, {"4", "throttled", "delivered", ""}}
 		type sent struct{ id, status, code, name string }
@@ -204,7 +204,7 @@ func TestTestKeys(t *testing.T) {
 			if channel == "email" {
 				order["subject"] = "s"
 			}
-			all = append(all, sent{n.Post(order), status, code, name})
+			all = append(all, sent{n.MustSubmit(order), status, code, name})
 		}
 		for _, o := range outcomes {
 			send("whatsapp", "+0001234567"+o.digit, o.status, o.code, o.name)
@@ -216,7 +216,7 @@ func TestTestKeys(t *testing.T) {
 		send("email", "somebody@example.org", "delivered", "", "")
 		send("webhook", hooks.URL+"/real", "delivered", "", "")
 		for _, s := range all {
-			v := n.AwaitStatus(s.id, s.status)
+			v := n.WaitForStatus(s.id, s.status)
 			if v.Error.Code != s.code || !v.Final || len(v.Attempts) == 0 {
 				t.Errorf("%+v: got %+v", s, v)
 			}
@@ -224,26 +224,26 @@ func TestTestKeys(t *testing.T) {
 				t.Errorf("%+v: attempts %+v", s, v.Attempts)
 			}
 			appliancetest.Eventually(t, time.Minute, "the end of "+s.id+" is told", func() bool {
-				return strings.Contains(strings.Join(hooks.Got("/told"), "\n"), `"type":"message.`+s.status+`"`) && strings.Contains(strings.Join(hooks.Got("/told"), "\n"), s.id)
+				return strings.Contains(strings.Join(hooks.Bodies("/told"), "\n"), `"type":"message.`+s.status+`"`) && strings.Contains(strings.Join(hooks.Bodies("/told"), "\n"), s.id)
 			})
 		}
-		if mails.TotalAccepted()+meta.TotalAccepted()+len(hooks.Got("/real")) != 0 {
-			t.Errorf("test messages left: %d mails, %d to WhatsApp, %d webhooks", mails.TotalAccepted(), meta.TotalAccepted(), len(hooks.Got("/real")))
+		if mails.TotalAccepted()+meta.TotalAccepted()+len(hooks.Bodies("/real")) != 0 {
+			t.Errorf("test messages left: %d mails, %d to WhatsApp, %d webhooks", mails.TotalAccepted(), meta.TotalAccepted(), len(hooks.Bodies("/real")))
 		}
 		if u, err := n.Admin.Usage(t.Context(), "acme", ""); err != nil || u.Total != 0 {
 			t.Errorf("test messages are counted: %+v, %v", u, err)
 		}
-		n.Key = live // the same recipients, and a control that others are sent to
+		n.APIKey = live // the same recipients, and a control that others are sent to
 		for channel, to := range map[string]string{"whatsapp": "+00012345671", "email": "delivered@test.invalid", "webhook": hooks.URL + "/real"} {
 			order := map[string]any{"channel": channel, "to": to, "body": "b"}
 			if channel == "email" {
 				order["subject"] = "s"
 			}
 			want := map[string]string{"whatsapp": "rejected", "email": "sent", "webhook": "delivered"}[channel]
-			n.AwaitStatus(n.Post(order), want)
+			n.WaitForStatus(n.MustSubmit(order), want)
 		}
-		if mails.TotalAccepted() != 1 || meta.TotalAccepted() != 0 || len(hooks.Got("/real")) != 1 {
-			t.Errorf("of a live key: %d mails, %d to WhatsApp, %d webhooks, want 1, 0 and 1", mails.TotalAccepted(), meta.TotalAccepted(), len(hooks.Got("/real")))
+		if mails.TotalAccepted() != 1 || meta.TotalAccepted() != 0 || len(hooks.Bodies("/real")) != 1 {
+			t.Errorf("of a live key: %d mails, %d to WhatsApp, %d webhooks, want 1, 0 and 1", mails.TotalAccepted(), meta.TotalAccepted(), len(hooks.Bodies("/real")))
 		}
 	})
 }
@@ -262,7 +262,7 @@ func TestDueLaterOfAChannel(t *testing.T) {
 		}
 		var id string
 		for range 3 {
-			id = n.Post(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
+			id = n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
 		}
 		appliancetest.Eventually(t, time.Minute, "three messages are due later", later(3))
 		n = n.Restart()
@@ -278,8 +278,8 @@ func TestDueLaterOfAChannel(t *testing.T) {
 // channel while that is switched off, and then for the breaker again.
 func TestHoldReasonOfAChannelThatIsOff(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		n, f := appliancetest.StartUnwatched(t, "")
-		r := appliancetest.NewHookReceiver(t)
+		n, f := appliancetest.StartWithoutFileWatch(t, "")
+		r := appliancetest.NewWebhookReceiver(t)
 		turn := func(on bool) {
 			t.Helper()
 			f.Write(fmt.Sprintf("channels: {webhook: {enabled: %v, allow_cidrs: [127.0.0.0/8], allow_http: true}}\n", on))
@@ -290,10 +290,10 @@ func TestHoldReasonOfAChannelThatIsOff(t *testing.T) {
 		turn(true)
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
 		must(t, "hold the breaker open", err)
-		id := n.Post(map[string]any{"channel": "webhook", "to": r.URL + "/held", "body": "b"})
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/held", "body": "b"})
 		waits := func(want string) {
 			t.Helper()
-			appliancetest.Eventually(t, time.Minute, "the message waits for "+want, func() bool { return n.Show(id).Hold == want })
+			appliancetest.Eventually(t, time.Minute, "the message waits for "+want, func() bool { return n.GetMessage(id).HoldReason == want })
 		}
 		waits("breaker_open")
 		turn(false)
@@ -305,8 +305,8 @@ func TestHoldReasonOfAChannelThatIsOff(t *testing.T) {
 		must(t, "let the breaker go", err)
 		waits("channel_disabled")
 		turn(true)
-		n.AwaitStatus(id, "delivered")
-		if got := len(r.Got("/held")); got != 1 {
+		n.WaitForStatus(id, "delivered")
+		if got := len(r.Bodies("/held")); got != 1 {
 			t.Errorf("the message was sent %d times", got)
 		}
 		must(t, "stop", n.Stop())

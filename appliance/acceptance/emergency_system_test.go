@@ -34,7 +34,7 @@ func (o operating) does(line string) string {
 	o.t.Helper()
 	out, err := o.Command(strings.Fields(line)...).CombinedOutput()
 	if err != nil {
-		o.t.Fatalf("forebay %s: %v\n%s\n%s", line, err, out, o.Log())
+		o.t.Fatalf("forebay %s: %v\n%s\n%s", line, err, out, o.LogTail())
 	}
 	return string(out)
 }
@@ -56,7 +56,7 @@ func (o operating) sees(line, part string) {
 			o.t.Logf("forebay %s says:\n%s", line, out)
 		}
 	}()
-	appliancetest.Seldom(o.t, time.Minute, "forebay "+line+" says "+part, func() bool {
+	appliancetest.EventuallySlow(o.t, time.Minute, "forebay "+line+" says "+part, func() bool {
 		out, _ = o.Command(strings.Fields(line)...).CombinedOutput()
 		return strings.Contains(string(out), part)
 	})
@@ -96,11 +96,11 @@ func TestLostQuorumProcedure(t *testing.T) {
 		p.Spawn()
 	}
 	for _, p := range []operating{first, second, third} {
-		p.AwaitReady(time.Minute)
+		p.WaitUntilReady(time.Minute)
 	}
 	awaitVotes(t, first.Process, second.Process, third.Process)
 	first.does("account create kept --plan test")
-	first.Key = strings.TrimSpace(first.does("key create kept"))
+	first.APIKey = strings.TrimSpace(first.does("key create kept"))
 	first.sends("before-", 50)
 
 	// While the others answer, a node must not be made a group of its own.
@@ -113,7 +113,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 
 	for _, p := range []operating{second, third} { // for good
 		p.Kill()
-		must(t, "lose the disk", os.RemoveAll(p.Dir))
+		must(t, "lose the disk", os.RemoveAll(p.DataDir))
 	}
 	first.sees("status", "raft_no_leader")
 	first.fails("account create new --plan test", "forebay: ")
@@ -145,8 +145,8 @@ func TestLostQuorumProcedure(t *testing.T) {
 		return resp.StatusCode == http.StatusOK
 	})
 	first.does("cluster add 4 " + ports[4])
-	fourth.AwaitReady(time.Minute)
-	fourth.Key = first.Key
+	fourth.WaitUntilReady(time.Minute)
+	fourth.APIKey = first.APIKey
 	appliancetest.Eventually(t, time.Minute, "the new node knows the key", func() bool {
 		l := appliancetest.NewLedger()
 		sendAll(l, fourth.Target(), makeSubmissions("fourth-", 1, []int{1}, message.NumPriorities), 1)
@@ -154,7 +154,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 	})
 	for _, p := range []operating{first, fourth} {
 		a := p.Admin()
-		appliancetest.AwaitDrained(t, a)
+		appliancetest.WaitUntilDrained(t, a)
 		a.Close()
 		commandAudit(t, p.Process)
 	}
@@ -171,7 +171,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	operator := p.Admin()
 	defer operator.Close()
 	p.sends("before-", 40)
-	appliancetest.AwaitDrained(t, operator)
+	appliancetest.WaitUntilDrained(t, operator)
 
 	pg.Stop(sinktest.StopFast)
 	p.sees("status", "database_down")
@@ -188,7 +188,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 		t.Errorf("without the database it is %d %s, want 200 degraded", status, text)
 	}
 	pg.Start()
-	appliancetest.AwaitDrained(t, operator)
+	appliancetest.WaitUntilDrained(t, operator)
 	p.sees("status", "health  ")
 	commandAudit(t, p.Process)
 
@@ -204,7 +204,7 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 	lost := []uint64{31, 32, 33, 34, 35, 36, 37, 38, 39, 40}
 	pg.ExecSQL("DELETE FROM messages WHERE seq BETWEEN 31 AND 40")
 	p.Start()
-	p.AwaitStore()
+	p.WaitForStore()
 	p.fails("verify", "10 accepted messages are in neither log nor store, the first with number 31. If a disk was lost")
 	var report recovery.Verification
 	out, err := p.Command("verify", "--output", "json").Output()
@@ -220,10 +220,10 @@ func TestDatabaseGoneProcedure(t *testing.T) {
 		!strings.Contains(out, "missing 0") || !strings.Contains(out, "31") {
 		t.Errorf("what is written off:\n%s", out)
 	}
-	appliancetest.Seldom(t, time.Minute, "the alert is over", func() bool { return !strings.Contains(p.does("status"), "messages_missing") })
+	appliancetest.EventuallySlow(t, time.Minute, "the alert is over", func() bool { return !strings.Contains(p.does("status"), "messages_missing") })
 	p.does("drain --wait")
 	p.Start()
-	p.AwaitStore()
+	p.WaitForStore()
 	p.does("verify") // they stay written off
 	pg.ExecSQL("DELETE FROM messages WHERE seq = 50")
 	p.fails("verify", "1 accepted messages are in neither log nor store, the first with number 50")
@@ -260,11 +260,11 @@ func TestEmergencyProcedures(t *testing.T) {
 	}
 
 	// A client runs away.
-	becomes("the client is served", p.Key, http.StatusAccepted)
+	becomes("the client is served", p.APIKey, http.StatusAccepted)
 	forebay("account suspend acme")
-	becomes("a suspended client is refused", p.Key, http.StatusForbidden)
+	becomes("a suspended client is refused", p.APIKey, http.StatusForbidden)
 	forebay("account resume acme")
-	becomes("it is served again", p.Key, http.StatusAccepted)
+	becomes("it is served again", p.APIKey, http.StatusAccepted)
 
 	// A key has leaked.
 	fresh := forebay("key create acme --label replacement")
@@ -278,7 +278,7 @@ func TestEmergencyProcedures(t *testing.T) {
 		t.Fatalf("keys: %+v", list.Data)
 	}
 	forebay("key revoke " + leaked[0].ID)
-	becomes("the leaked key is refused", p.Key, http.StatusUnauthorized)
+	becomes("the leaked key is refused", p.APIKey, http.StatusUnauthorized)
 	if got := sends(fresh); got != http.StatusAccepted {
 		t.Errorf("the replacement: %d", got)
 	}
@@ -293,7 +293,7 @@ func TestEmergencyProcedures(t *testing.T) {
 	if out := forebay("breaker list"); !strings.Contains(strings.Join(strings.Fields(out), " "), " open uid=") {
 		t.Errorf("breaker list:\n%s", out)
 	}
-	appliancetest.Seldom(t, time.Minute, "the status names the breaker and what to do", func() bool {
+	appliancetest.EventuallySlow(t, time.Minute, "the status names the breaker and what to do", func() bool {
 		out := forebay("status")
 		return strings.Contains(out, "breaker_forced whatsapp, since ") && strings.Contains(out, "→ To let it open and close by itself again: `forebay breaker auto whatsapp`.")
 	})
@@ -320,7 +320,7 @@ func TestDamagedLogProcedure(t *testing.T) {
 	for i := range messages {
 		req, err := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":"number-%02d-of-them"}`, i)))
 		must(t, "make a request", err)
-		req.Header.Set("Authorization", "Bearer "+p.Key)
+		req.Header.Set("Authorization", "Bearer "+p.APIKey)
 		req.Header.Set("Content-Type", "application/json")
 		resp, err := p.Client.Do(req)
 		must(t, "submit", err)
@@ -338,8 +338,8 @@ func TestDamagedLogProcedure(t *testing.T) {
 	}
 
 	p.Spawn()
-	if err := p.Wait(); err == nil || !strings.Contains(p.Log(), "forebay wal ") {
-		t.Fatalf("the start with a damaged log: %v\n%s", err, p.Log())
+	if err := p.Wait(); err == nil || !strings.Contains(p.LogTail(), "forebay wal ") {
+		t.Fatalf("the start with a damaged log: %v\n%s", err, p.LogTail())
 	}
 	if out, err := p.Command("wal", "verify").CombinedOutput(); err == nil || !strings.Contains(string(out), "`forebay wal salvage` rebuilds it") {
 		t.Errorf("verify: %v\n%s", err, out)

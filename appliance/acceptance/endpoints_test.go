@@ -29,15 +29,15 @@ func TestEndpoints(t *testing.T) {
 		two.AddSecret(secretTwo)
 		own, err := n.Admin.WebhookSecret(t.Context(), "acme")
 		must(t, "ask for the account's secret", err)
-		appliancetest.Endpoint[httpapi.EndpointView](n, "PATCH", "/"+idOne, map[string]any{"headers": map[string]any{"authorization": "Bearer 4711"}})
+		appliancetest.EndpointRequest[httpapi.EndpointView](n, "PATCH", "/"+idOne, map[string]any{"headers": map[string]any{"authorization": "Bearer 4711"}})
 		for to, want := range map[string]string{idOne: idOne, one.URL() + "/one?key=1": idOne, idTwo: idTwo, two.URL() + "/two": idTwo} {
-			id := n.Post(map[string]any{"channel": "webhook", "to": to, "body": "{}"})
-			n.AwaitStatus(id, "delivered")
-			if _, text := n.Ask("GET", "/v1/messages/"+id, ""); !strings.Contains(text, `"to":"`+want+`"`) {
+			id := n.MustSubmit(map[string]any{"channel": "webhook", "to": to, "body": "{}"})
+			n.WaitForStatus(id, "delivered")
+			if _, text := n.Request("GET", "/v1/messages/"+id, ""); !strings.Contains(text, `"to":"`+want+`"`) {
 				t.Errorf("a message to %s: %s", to, text)
 			}
 		}
-		if status, text := n.Ask("POST", "/v1/messages", `{"channel":"webhook","to":"ep_aaaaaaaaaaaaaaaa","body":"x"}`); status != 422 ||
+		if status, text := n.Request("POST", "/v1/messages", `{"channel":"webhook","to":"ep_aaaaaaaaaaaaaaaa","body":"x"}`); status != 422 ||
 			!strings.Contains(text, "#/to") {
 			t.Errorf("to no endpoint: %d %s", status, text)
 		}
@@ -48,20 +48,20 @@ func TestEndpoints(t *testing.T) {
 			t.Error("two have the same secret")
 		}
 
-		rotated := appliancetest.Endpoint[message.WebhookSecret](n, "POST", "/"+idOne+"/secret/rotate", nil)
+		rotated := appliancetest.EndpointRequest[message.WebhookSecret](n, "POST", "/"+idOne+"/secret/rotate", nil)
 		if rotated.Previous != secretOne || rotated.Secret == secretOne {
 			t.Errorf("rotated: %+v", rotated)
 		}
 		for _, good := range []string{rotated.Secret, secretOne} {
 			one.AddSecret(good)
-			n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": idOne, "body": "{}"}), "delivered")
+			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": idOne, "body": "{}"}), "delivered")
 		}
 
 		idGone, secret := n.AddEndpoint(two.URL() + "/gone")
 		two.AddSecret(secret)
 		refused := func(want string) {
 			t.Helper()
-			v := n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": idGone, "body": "{}"}), "failed")
+			v := n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": idGone, "body": "{}"}), "failed")
 			if v.Error.Code != want {
 				t.Errorf("got %s, want %s", v.Error.Code, want)
 			}
@@ -70,18 +70,18 @@ func TestEndpoints(t *testing.T) {
 		refused("endpoint_disabled")
 		n = n.Restart()
 		refused("endpoint_disabled")
-		if e := appliancetest.Endpoint[httpapi.EndpointView](n, "GET", "/"+idGone, nil); e.DisabledReason != endpoint.DisabledGone || e.LastResponse != "410" {
+		if e := appliancetest.EndpointRequest[httpapi.EndpointView](n, "GET", "/"+idGone, nil); e.DisabledReason != endpoint.DisabledGone || e.LastResponse != "410" {
 			t.Errorf("the endpoint that is gone: %+v", e)
 		}
-		if answer := appliancetest.Endpoint[httpapi.AttemptView](n, "POST", "/"+idGone+"/test", nil); answer.ChannelCode != "410" {
+		if answer := appliancetest.EndpointRequest[httpapi.AttemptView](n, "POST", "/"+idGone+"/test", nil); answer.ChannelCode != "410" {
 			t.Errorf("a test of it: %+v", answer)
 		}
 		rules.Clear()
-		if answer := appliancetest.Endpoint[httpapi.AttemptView](n, "POST", "/"+idGone+"/test", map[string]any{"type": "a.b"}); answer.Outcome != "sent" {
+		if answer := appliancetest.EndpointRequest[httpapi.AttemptView](n, "POST", "/"+idGone+"/test", map[string]any{"type": "a.b"}); answer.Outcome != "sent" {
 			t.Errorf("a test after it came back: %+v", answer)
 		}
-		appliancetest.Endpoint[httpapi.EndpointView](n, "POST", "/"+idGone+"/enable", nil)
-		n.AwaitStatus(n.Post(map[string]any{"channel": "webhook", "to": idGone, "body": "{}"}), "delivered")
+		appliancetest.EndpointRequest[httpapi.EndpointView](n, "POST", "/"+idGone+"/enable", nil)
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": idGone, "body": "{}"}), "delivered")
 		if wrong := slices.Concat(one.Violations(), two.Violations()); len(wrong) > 0 {
 			t.Errorf("a real receiver would refuse: %q", wrong)
 		}
@@ -101,18 +101,18 @@ func TestEndpointMoves(t *testing.T) {
 		ends, _ := n.AddEndpoint("http://127.0.0.1:1/ends")
 		waiting := map[string][]string{}
 		for _, to := range []string{moves, ends, moves, ends, moves, ends} {
-			id := n.Post(map[string]any{"channel": "webhook", "to": to, "body": "{}"})
+			id := n.MustSubmit(map[string]any{"channel": "webhook", "to": to, "body": "{}"})
 			waiting[to] = append(waiting[to], id)
-			appliancetest.Eventually(t, time.Minute, "it waits", func() bool { return n.Show(id).Status == "queued" })
+			appliancetest.Eventually(t, time.Minute, "it waits", func() bool { return n.GetMessage(id).Status == "queued" })
 		}
 		n = n.Restart()
-		appliancetest.Endpoint[httpapi.EndpointView](n, "PATCH", "/"+moves, map[string]any{"url": r.URL() + "/new"})
-		appliancetest.Endpoint[any](n, http.MethodDelete, "/"+ends, nil)
+		appliancetest.EndpointRequest[httpapi.EndpointView](n, "PATCH", "/"+moves, map[string]any{"url": r.URL() + "/new"})
+		appliancetest.EndpointRequest[any](n, http.MethodDelete, "/"+ends, nil)
 		for _, id := range waiting[moves] {
-			n.AwaitStatus(id, "delivered")
+			n.WaitForStatus(id, "delivered")
 		}
 		for _, id := range waiting[ends] {
-			n.AwaitStatus(id, "canceled")
+			n.WaitForStatus(id, "canceled")
 		}
 	})
 }

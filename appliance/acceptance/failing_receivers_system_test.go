@@ -19,9 +19,9 @@ import (
 // attempts are hours away. The page of a real appliance says so, leads to them, and has them sent.
 func TestPageOfFailingReceivers(t *testing.T) {
 	t.Parallel()
-	hooks := appliancetest.NewHookReceiver(t)
-	hooks.Fail("/endpoint", 1)
-	hooks.Fail("/own", 1)
+	hooks := appliancetest.NewWebhookReceiver(t)
+	hooks.FailNext("/endpoint", 1)
+	hooks.FailNext("/own", 1)
 	token := filepath.Join(t.TempDir(), "admin.token")
 	must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
 	n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
@@ -29,12 +29,12 @@ func TestPageOfFailingReceivers(t *testing.T) {
 		c.Delivery.BaseDelay, c.Delivery.MaxDelay = 24*time.Hour, 24*time.Hour
 	})
 	endpoint, _ := n.AddEndpoint(hooks.URL + "/endpoint")
-	first := n.Post(map[string]any{"channel": "webhook", "to": endpoint, "body": "b"})
-	second := n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/own", "body": "b"})
+	first := n.MustSubmit(map[string]any{"channel": "webhook", "to": endpoint, "body": "b"})
+	second := n.MustSubmit(map[string]any{"channel": "webhook", "to": hooks.URL + "/own", "body": "b"})
 	mail := mailTo("ann@example.org")
 	mail["html"], mail["client_ref"] = "<h1>Thank you</h1>", "Order-4711"
 	mail["callback_url"] = hooks.URL + "/4711"
-	mailed := n.Post(mail)
+	mailed := n.MustSubmit(mail)
 
 	p := openPage(t, n.OpsURL)
 	p.do("log in", chromedp.Click("#login"), chromedp.SendKeys("#token", "correct-horse"+kb.Enter))
@@ -49,7 +49,7 @@ func TestPageOfFailingReceivers(t *testing.T) {
 		p.await(listed + ` === "` + id + `"`)
 		p.click(`nav a[href="./"]`)
 		p.sure(row + "button")
-		n.AwaitStatus(id, "delivered")
+		n.WaitForStatus(id, "delivered")
 	}
 	p.await(verdict + ` === "All is well."`)
 
@@ -57,7 +57,7 @@ func TestPageOfFailingReceivers(t *testing.T) {
 	p.await(listed + ` === "` + mailed + `"`)
 	p.click("#find-callbacks")
 	p.await(`document.getElementById("found").textContent.includes("webhook, callback")`)
-	live := n.Post(map[string]any{"channel": "archive", "body": "b", "client_ref": "note-4711"})
+	live := n.MustSubmit(map[string]any{"channel": "archive", "body": "b", "client_ref": "note-4711"})
 	p.await(listed + `.includes("` + live + `")`)
 	p.click(`#found a[href="messages?id=` + mailed + `"]`)
 	p.do("read it", chromedp.Click("#message-text"))

@@ -60,29 +60,29 @@ func TestLifeOfMessages(t *testing.T) {
 			}
 			batch = append(batch, r)
 		}
-		past(t, n.Dir(), batch...)
+		past(t, n.DataDir(), batch...)
 		n = n.Restart()
 
 		unknown, err := message.ParseID("019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f")
 		must(t, "read an id", err)
 		failed := []message.ID{batch[0].ID, batch[1].ID, batch[2].ID, batch[3].ID, unknown}
 		for i, dry := range []bool{true, false, false} {
-			a, err := n.Admin.Requeue(context.Background(), tracking.ResendRequest{IDs: failed, DryRun: dry})
+			a, err := n.Admin.Resend(context.Background(), tracking.ResendRequest{IDs: failed, DryRun: dry})
 			must(t, "requeue", err)
 			if a.Matched != 4 || len(a.Rejected) != 1 || a.Resent != []int{0, 4, 0}[i] || a.AlreadyResent != []int{0, 0, 4}[i] {
 				t.Errorf("requeue, dry run %v: %+v", dry, a)
 			}
 		}
-		appliancetest.AwaitDrained(t, n.Admin) // those that were accepted anew have the same reference, and are stored by now
-		if status, text := n.Ask("GET", "/v1/messages?client_ref=again", ""); status != 200 || !strings.Contains(text, `"resend_of":"`+batch[0].ID.String()) ||
+		appliancetest.WaitUntilDrained(t, n.Admin) // those that were accepted anew have the same reference, and are stored by now
+		if status, text := n.Request("GET", "/v1/messages?client_ref=again", ""); status != 200 || !strings.Contains(text, `"resend_of":"`+batch[0].ID.String()) ||
 			!strings.Contains(text, `"priority":"low"`) {
 			t.Errorf("the new message: %d %s", status, text)
 		}
-		if status, text := n.Ask("GET", "/v1/messages/"+batch[0].ID.String(), ""); status != 200 || !strings.Contains(text, `"status":"failed"`) {
+		if status, text := n.Request("GET", "/v1/messages/"+batch[0].ID.String(), ""); status != 200 || !strings.Contains(text, `"status":"failed"`) {
 			t.Errorf("the failed message: %d %s, want it as it was", status, text)
 		}
 		for path, want := range map[string]int{batch[0].ID.String() + "/cancel": 409, "cancel?client_ref=again": 409} {
-			if status, text := n.Ask("POST", "/v1/messages/"+path, ""); status != want {
+			if status, text := n.Request("POST", "/v1/messages/"+path, ""); status != want {
 				t.Errorf("POST %s: %d %s, want %d", path, status, text, want)
 			}
 		}
@@ -94,23 +94,23 @@ func TestLifeOfMessages(t *testing.T) {
 		sum.Write(body)
 		signature := "sha256=" + hex.EncodeToString(sum.Sum(nil))
 		const hook = "/hooks/whatsapp"
-		if status, _ := n.Ask("POST", hook, string(body), "X-Hub-Signature-256", strings.Replace(signature, "=", "=0", 1)); status != 403 {
+		if status, _ := n.Request("POST", hook, string(body), "X-Hub-Signature-256", strings.Replace(signature, "=", "=0", 1)); status != 403 {
 			t.Errorf("forged reports: %d, want 403", status)
 		}
-		if status, text := n.Ask("GET", "/v1/messages/"+batch[4].ID.String(), ""); !strings.Contains(text, `"status":"sent"`) {
+		if status, text := n.Request("GET", "/v1/messages/"+batch[4].ID.String(), ""); !strings.Contains(text, `"status":"sent"`) {
 			t.Errorf("after forged reports: %d %s, want it sent", status, text)
 		}
 		for range 2 {
-			if status, text := n.Ask("POST", hook, string(body), "X-Hub-Signature-256", signature); status != 200 {
+			if status, text := n.Request("POST", hook, string(body), "X-Hub-Signature-256", signature); status != 200 {
 				t.Errorf("reports: %d %s, want 200", status, text)
 			}
 		}
-		if status, text := n.Ask("GET", hook+"?hub.mode=subscribe&hub.verify_token=verify+token&hub.challenge=17", ""); status != 200 || text != "17" {
+		if status, text := n.Request("GET", hook+"?hub.mode=subscribe&hub.verify_token=verify+token&hub.challenge=17", ""); status != 200 || text != "17" {
 			t.Errorf("subscription: %d %s, want the challenge", status, text)
 		}
-		appliancetest.AwaitDrained(t, n.Admin)
+		appliancetest.WaitUntilDrained(t, n.Admin)
 		for range 2 {
-			status, text := n.Ask("GET", "/v1/messages/"+batch[4].ID.String(), "")
+			status, text := n.Request("GET", "/v1/messages/"+batch[4].ID.String(), "")
 			if status != 200 || !strings.Contains(text, `"status":"read"`) || !strings.Contains(text, `"delivered_at"`) {
 				t.Errorf("after the reports: %d %s, want it read", status, text)
 			}
@@ -143,10 +143,10 @@ func TestRepeatedReportIsToldOnce(t *testing.T) {
 		r := message.Record{ID: message.NewID(uint64(at.UnixMilli()), 0, 1, message.High, 1), Seq: 1,
 			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://told.invalid/"},
 			State:   message.State{Status: message.Delivered, SentAt: at.UTC(), DeliveredAt: at.UTC(), ProviderID: sinktest.WhatsAppNumber + " wamid.1"}}
-		past(t, n.Dir(), r)
+		past(t, n.DataDir(), r)
 		n = n.Restart()
 		told := func() int {
-			_, text := n.Ask("GET", "/v1/messages?channel=webhook", "")
+			_, text := n.Request("GET", "/v1/messages?channel=webhook", "")
 			return strings.Count(text, `"channel":"webhook"`)
 		}
 		report := func(status string) {
@@ -154,7 +154,7 @@ func TestRepeatedReportIsToldOnce(t *testing.T) {
 			body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()}) // without a proof: Meta's name tells
 			sum := hmac.New(sha256.New, []byte("app secret"))
 			sum.Write(body)
-			if code, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", "sha256="+hex.EncodeToString(sum.Sum(nil))); code != 200 {
+			if code, text := n.Request("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", "sha256="+hex.EncodeToString(sum.Sum(nil))); code != 200 {
 				t.Fatalf("report: %d %s", code, text)
 			}
 		}
@@ -192,23 +192,23 @@ func TestClusterCountsEndsOnce(t *testing.T) {
 		c := appliancetest.StartCluster(t, 2, append(options, withWhatsApp(t, meta))...)
 		var ids []string
 		for i := range 4 {
-			ids = append(ids, c.Nodes[1].Post(text(number(i))))
+			ids = append(ids, c.Nodes[1].MustSubmit(text(number(i))))
 		}
 		for _, id := range ids {
-			c.Nodes[1].AwaitStatus(id, "sent")
+			c.Nodes[1].WaitForStatus(id, "sent")
 		}
 		if got := endsOf(t, c.Nodes); got != "map[]" {
 			t.Errorf("%s have ended before any report, want none", got)
 		}
 		report := func(node uint16, i int, status string) {
 			t.Helper()
-			said := map[string]any{"id": c.Nodes[1].Show(ids[i]).ProviderID, "status": status,
+			said := map[string]any{"id": c.Nodes[1].GetMessage(ids[i]).ProviderID, "status": status,
 				"timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": meta.CallbackData(ids[i])}
 			if status == "failed" {
 				said["errors"] = []any{map[string]any{"code": 131026, "title": "Message undeliverable"}}
 			}
 			body := sinktest.WhatsAppStatusBody(said)
-			if code, text := c.Nodes[node].Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body)); code != 200 {
+			if code, text := c.Nodes[node].Request("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body)); code != 200 {
 				t.Fatalf("report: %d %s", code, text)
 			}
 		}
@@ -254,22 +254,22 @@ func TestNoReport(t *testing.T) {
 		n := appliancetest.Start(t, withWhatsApp(t, meta))
 		must(t, "stop", n.Stop())
 		old, young := sentAgo(message.MaxReportWindow+time.Minute, 3), sentAgo(message.MaxReportWindow-10*time.Minute, 3)
-		past(t, n.Dir(), append(old, young...)...)
+		past(t, n.DataDir(), append(old, young...)...)
 		n = n.Restart()
 		for _, r := range old {
 			appliancetest.Eventually(t, time.Minute, r.ID.String()+" is given up", func() bool {
-				v := n.Show(r.ID.String())
+				v := n.GetMessage(r.ID.String())
 				return v.Final && v.Status == "sent" && v.Error.Code == message.CodeNoReport
 			})
 		}
 		for _, r := range young {
-			if v := n.Show(r.ID.String()); v.Final || v.Error.Code != "" {
+			if v := n.GetMessage(r.ID.String()); v.Final || v.Error.Code != "" {
 				t.Errorf("%s is given up before its time: %+v", r.ID, v)
 			}
 		}
 		body := sinktest.WhatsAppStatusBody(map[string]any{"id": message.BareProviderID(old[0].ProviderID), "status": "delivered", "timestamp": strconv.FormatInt(time.Now().Unix(), 10)})
-		status, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body))
-		if v := n.Show(old[0].ID.String()); status != 200 || v.Status != "sent" || !v.Final {
+		status, text := n.Request("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body))
+		if v := n.GetMessage(old[0].ID.String()); status != 200 || v.Status != "sent" || !v.Final {
 			t.Errorf("after a late report (%d %s) it is %+v", status, text, v)
 		}
 		if all, sent := n.Metric(`forebay_messages_final_total{channel="whatsapp"`), n.Metric(`forebay_messages_final_total{channel="whatsapp",status="sent"}`); all != 3 || sent != 3 {

@@ -36,18 +36,18 @@ func TestLoginCodesPassBadNumbers(t *testing.T) {
 		var bad string
 		for i := range 40 {
 			rules.ForRecipient(number(i), sinktest.GraphError(400, 100, 0))
-			bad = n.Post(loginCode(number(i)))
+			bad = n.MustSubmit(loginCode(number(i)))
 			good := ""
 			if i%5 == 4 {
-				good = n.Post(loginCode(number(100 + i)))
+				good = n.MustSubmit(loginCode(number(100 + i)))
 			}
 			time.Sleep(2 * time.Second)
-			if good != "" && n.Show(good).Status != "sent" {
-				t.Fatalf("after %d bad numbers, a good code is %+v", i, n.Show(good))
+			if good != "" && n.GetMessage(good).Status != "sent" {
+				t.Fatalf("after %d bad numbers, a good code is %+v", i, n.GetMessage(good))
 			}
 		}
-		if v := n.Show(bad); v.Hold != "retry_budget" {
-			t.Errorf("a code to a bad number waits for %q, want its retry budget", v.Hold)
+		if v := n.GetMessage(bad); v.HoldReason != "retry_budget" {
+			t.Errorf("a code to a bad number waits for %q, want its retry budget", v.HoldReason)
 		}
 		wantRejectionAlert(t, n, "first attempts of the account acme")
 	})
@@ -60,7 +60,7 @@ func TestAlertWhenTheOnlyRecipientIsRejected(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1).ForRecipient(number(0), sinktest.GraphError(400, 100, 0))
 		n := appliancetest.Start(t, withWhatsApp(t, freeWhatsApp(t, 1, rules)))
 		for range 5 {
-			n.Post(text(number(0)))
+			n.MustSubmit(text(number(0)))
 		}
 		time.Sleep(40 * time.Second)
 		wantRejectionAlert(t, n, "Accounts affected: acme.")
@@ -91,7 +91,7 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 		nodes := []uint16{1, 2, 3}
 		provider.fails(nodes...)
 		for i := range 15 {
-			c.Nodes[nodes[i%3]].Post(text(number(i)))
+			c.Nodes[nodes[i%3]].MustSubmit(text(number(i)))
 		}
 		time.Sleep(2 * time.Second)
 		for _, n := range nodes {
@@ -107,7 +107,7 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 
 		var codes []string
 		for _, n := range nodes {
-			codes = append(codes, c.Nodes[n].Post(loginCode(number(100+int(n)))))
+			codes = append(codes, c.Nodes[n].MustSubmit(loginCode(number(100+int(n)))))
 		}
 		var probes []time.Time
 		for end := time.Now().Add(25 * time.Second); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
@@ -127,7 +127,7 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 		provider.fails()
 		time.Sleep(7 * time.Second) // the recovery time is not over yet
 		for i, id := range codes {
-			if v := c.Nodes[nodes[i]].Show(id); v.Status != "sent" {
+			if v := c.Nodes[nodes[i]].GetMessage(id); v.Status != "sent" {
 				t.Errorf("7 s after the outage, the code on node %d is %+v", nodes[i], v)
 			}
 		}
@@ -170,7 +170,7 @@ func TestRelayWithThreeConnections(t *testing.T) {
 		})
 		start := time.Now()
 		for i := range 150 {
-			n.Post(mailTo(fmt.Sprintf("a%d@example.org", i)))
+			n.MustSubmit(mailTo(fmt.Sprintf("a%d@example.org", i)))
 		}
 		time.Sleep(11*time.Second - time.Since(start)) // three connections need 10 s
 		if accepted, rejected := relay.accepted.Load(), relay.rejected.Load(); accepted != 150 || rejected < 1 || rejected > 8 {

@@ -26,22 +26,22 @@ func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 				w.WriteHeader(http.StatusServiceUnavailable)
 			}
 		}))
-		id := node.Post(map[string]any{"channel": "webhook", "to": receiver.URL, "body": "b"})
+		id := node.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL, "body": "b"})
 		appliancetest.Eventually(t, time.Minute, "the first attempt begins", func() bool { return attempts.Load() == 1 })
 
-		sim.Of(t).Partition(appliancetest.Host(1), pg.Host())
+		sim.NetworkOf(t).Partition(appliancetest.HostName(1), pg.Host())
 		appliancetest.Eventually(t, time.Minute, "the node uses the others' connections", func() bool {
 			status, err := node.Admin.Status(t.Context())
 			return err == nil && status.Store.Partitioned
 		})
 		close(fail)
 		appliancetest.Eventually(t, time.Second, "the failure is recorded", func() bool {
-			return len(c.Nodes[2].Show(id).Attempts) == 1
+			return len(c.Nodes[2].GetMessage(id).Attempts) == 1
 		})
 
-		sim.Of(t).Heal()
+		sim.NetworkOf(t).Heal()
 		// That is too short for the periodic scan of the queues to be the reason.
 		appliancetest.Eventually(t, 5*time.Second, "the retry arrives", func() bool { return attempts.Load() == 2 })
-		node.AwaitStatus(id, "delivered")
+		node.WaitForStatus(id, "delivered")
 	})
 }

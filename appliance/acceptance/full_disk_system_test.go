@@ -40,19 +40,19 @@ func TestPowerCut(t *testing.T) {
 					t.Error("forebay ended with 0 after its disk had failed")
 				}
 			case <-time.After(time.Minute):
-				t.Errorf("forebay runs a minute after its disk has failed\n%s", p.Log())
+				t.Errorf("forebay runs a minute after its disk has failed\n%s", p.LogTail())
 				p.Kill()
 				<-ended
 			}
 		})
 		disk.Remount()
 		p.Start()
-		if err := ledger.LookUp(p.Target(), ledger.Acked(), ""); err != nil {
-			t.Fatalf("after cut %d: %v\n%s", round, err, p.Log())
+		if err := ledger.CheckLookups(p.Target(), ledger.Acked(), ""); err != nil {
+			t.Fatalf("after cut %d: %v\n%s", round, err, p.LogTail())
 		}
-		ledger.Repeat(p.Target())
+		ledger.RetryUnresolved(p.Target())
 	}
-	appliancetest.AwaitDrained(t, p.Admin())
+	appliancetest.WaitUntilDrained(t, p.Admin())
 	commandAudit(t, p)
 	stopGracefully(t, p)
 	must(t, "compare the store with what was sent", ledger.Compare(appliancetest.EmbeddedRows(t, dir)))
@@ -79,7 +79,7 @@ func TestFullDisk(t *testing.T) {
 		n := 0
 		return func() bool {
 			n++
-			return ledger.Submit(p.Target(), appliancetest.Submission{Ref: fmt.Sprint(ref, n), Body: "b"}).Status == http.StatusAccepted
+			return ledger.Submit(p.Target(), appliancetest.Submission{ClientRef: fmt.Sprint(ref, n), Body: "b"}).StatusCode == http.StatusAccepted
 		}
 	}
 	loadWhile(ledger, p.Target(), 8, "full-", 1, func() {
@@ -89,10 +89,10 @@ func TestFullDisk(t *testing.T) {
 			return ledger.Count("503 storage_full") > 100
 		})
 		appliancetest.Eventually(t, time.Minute, "/readyz is unready for the disk", unready)
-		must(t, "look up on the full disk", ledger.LookUp(p.Target(), ledger.Acked(), ""))
+		must(t, "look up on the full disk", ledger.CheckLookups(p.Target(), ledger.Acked(), ""))
 		alertComes(t, c, r, "disk")
 		alertComes(t, c, r, "error_rate")
-		disk.Empty()
+		disk.Unfill()
 		before := ledger.Count("202")
 		appliancetest.Eventually(t, time.Minute, "accepted again", func() bool { return ledger.Count("202") > before+300 })
 		alertGoes(t, c, r, "error_rate")
@@ -100,11 +100,11 @@ func TestFullDisk(t *testing.T) {
 	})
 	// Before the disk is full, what is not critical is shed.
 	must(t, "the answers", checkOutcomes(ledger, "202", "503 storage_full", "503 overloaded"))
-	appliancetest.AwaitDrained(t, p.Admin())
+	appliancetest.WaitUntilDrained(t, p.Admin())
 
 	defer func() {
 		if t.Failed() {
-			t.Logf("end of the log:\n%s", p.Log())
+			t.Logf("end of the log:\n%s", p.LogTail())
 		}
 	}()
 	for _, end := range []struct {
@@ -119,11 +119,11 @@ func TestFullDisk(t *testing.T) {
 		accepted, onFull := accepts("on-full-"+end.name), func() bool { return ledger.Count("503 storage_full") > refused }
 		appliancetest.Eventually(t, time.Minute, "refused with 503 storage_full after the "+end.name, func() bool { accepted(); return onFull() })
 		appliancetest.Eventually(t, time.Minute, "/readyz is unready for the disk after the "+end.name, unready)
-		disk.Empty()
+		disk.Unfill()
 		appliancetest.Eventually(t, time.Minute, "accepted again after the "+end.name, accepts("again-"+end.name))
 	}
-	must(t, "look up all", ledger.LookUp(p.Target(), ledger.Acked(), ""))
-	appliancetest.AwaitDrained(t, p.Admin())
+	must(t, "look up all", ledger.CheckLookups(p.Target(), ledger.Acked(), ""))
+	appliancetest.WaitUntilDrained(t, p.Admin())
 	commandAudit(t, p)
 	stopGracefully(t, p)
 	must(t, "compare the store with what was sent", ledger.Compare(appliancetest.EmbeddedRows(t, dir)))
@@ -143,7 +143,7 @@ func TestHungDisk(t *testing.T) {
 			t.Error(err)
 			return 0
 		}
-		req.Header = http.Header{"Authorization": {"Bearer " + p.Key}, "Content-Type": {"application/json"}}
+		req.Header = http.Header{"Authorization": {"Bearer " + p.APIKey}, "Content-Type": {"application/json"}}
 		if key != "" {
 			req.Header.Set("Idempotency-Key", key)
 		}
@@ -156,15 +156,15 @@ func TestHungDisk(t *testing.T) {
 		return resp.StatusCode
 	}
 	var all sync.WaitGroup
-	stall := func() *appliancetest.Stall {
+	stall := func() *appliancetest.DiskStall {
 		disk := p.StallDisk(5 * time.Minute)
 		all.Go(func() { ask("POST", "/v1/messages", "") })
-		appliancetest.Eventually(t, time.Minute, "a sync is held up", func() bool { return disk.Seen() > 0 })
+		appliancetest.Eventually(t, time.Minute, "a sync is held up", func() bool { return disk.StalledSyncs() > 0 })
 		return disk
 	}
 	defer func() {
 		if t.Failed() {
-			t.Logf("end of the log:\n%s", p.Log())
+			t.Logf("end of the log:\n%s", p.LogTail())
 		}
 	}()
 	if status := ask("POST", "/v1/messages", ""); status != http.StatusAccepted {
@@ -205,7 +205,7 @@ func TestHungDisk(t *testing.T) {
 
 	disk = stall()
 	p.Signal(syscall.SIGTERM)
-	appliancetest.Eventually(t, time.Minute, "the process ends", p.Exiting)
+	appliancetest.Eventually(t, time.Minute, "the process ends", p.IsExiting)
 	disk.End()
 	all.Wait()
 	if err := p.Wait(); err == nil {

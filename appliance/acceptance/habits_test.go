@@ -35,8 +35,8 @@ func TestRecipientsWithNames(t *testing.T) {
 		order["cc"] = []string{"Größe, Bob <bob@example.org>"}
 		order["bcc"] = []string{"Hidden <eve@example.org>"}
 		order["reply_to"] = `"Billing \"EU\"" <billing@example.org>`
-		id := n.Post(order)
-		n.AwaitStatus(id, "sent")
+		id := n.MustSubmit(order)
+		n.WaitForStatus(id, "sent")
 		got := lastMail(relay)
 		if got.To != "ann@example.org bob@example.org eve@example.org" {
 			t.Errorf("the relay was told to send to %s", got.To)
@@ -58,7 +58,7 @@ func TestRecipientsWithNames(t *testing.T) {
 		}
 
 		for _, to := range []string{"ann@example.org", ann} {
-			_, list := n.Ask(http.MethodGet, "/v1/messages?to="+url.QueryEscape(to), "")
+			_, list := n.Request(http.MethodGet, "/v1/messages?to="+url.QueryEscape(to), "")
 			if !strings.Contains(list, id) || !strings.Contains(list, `"to":"ann@example.org"`) {
 				t.Errorf("the search for %s: %s", to, list)
 			}
@@ -68,16 +68,16 @@ func TestRecipientsWithNames(t *testing.T) {
 			`"to":"ann@example.org","names":{"ann@example.org":"\r\nBcc:"}`: 400,
 		} {
 			body := `{"channel":"email","subject":"Hello","body":"text",` + fields + `}`
-			if status, text := n.Ask(http.MethodPost, "/v1/messages", body); status != want {
+			if status, text := n.Request(http.MethodPost, "/v1/messages", body); status != want {
 				t.Errorf("%s: %d %s, want %d", fields, status, text, want)
 			}
 		}
 
-		n.Ask(http.MethodPut, "/v1/suppressions/Bob%20%3Cbob@example.org%3E", "")
-		n.AwaitStatus(n.Post(mailTo("Somebody Else <Bob@example.org>")), "suppressed")
-		n.AwaitStatus(n.Post(order), "suppressed") // for its copy
+		n.Request(http.MethodPut, "/v1/suppressions/Bob%20%3Cbob@example.org%3E", "")
+		n.WaitForStatus(n.MustSubmit(mailTo("Somebody Else <Bob@example.org>")), "suppressed")
+		n.WaitForStatus(n.MustSubmit(order), "suppressed") // for its copy
 
-		n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "to": ann, "body": "note"}), "stored")
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "to": ann, "body": "note"}), "stored")
 		erased, err := admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client, "POST /erasures",
 			tracking.DataSubject{To: ann})
 		if err != nil || erased.Erased != 3 {
@@ -106,7 +106,7 @@ func TestInvoices(t *testing.T) {
 		}
 		arrives := func(order map[string]any, file []byte) {
 			t.Helper()
-			n.AwaitStatus(n.Post(order), "sent")
+			n.WaitForStatus(n.MustSubmit(order), "sent")
 			text := strings.ReplaceAll(lastMail(relay).Text, "\r\n", "")
 			if !strings.Contains(text, base64.StdEncoding.EncodeToString(file)) {
 				t.Errorf("the mail of %d bytes lacks its file of %d", len(text), len(file))
@@ -116,7 +116,7 @@ func TestInvoices(t *testing.T) {
 
 		body, err := json.Marshal(invoice("content", large))
 		must(t, "write the request", err)
-		status, text := n.Ask(http.MethodPost, "/v1/messages", string(body))
+		status, text := n.Request(http.MethodPost, "/v1/messages", string(body))
 		if status != http.StatusRequestEntityTooLarge ||
 			!strings.Contains(text, "http.max_body_bytes") || !strings.Contains(text, "attachments[].url") {
 			t.Errorf("an invoice of 2 MiB: %d %s", status, text)
@@ -141,7 +141,7 @@ func TestDigitsStayText(t *testing.T) {
 			"application/json 471100":          {"payload": 471100},
 		} {
 			order["channel"], order["to"] = "webhook", receiver.URL
-			n.AwaitStatus(n.Post(order), "delivered")
+			n.WaitForStatus(n.MustSubmit(order), "delivered")
 			if got := <-arrived; got != want {
 				t.Errorf("%v arrives as %s, want %s", order, got, want)
 			}

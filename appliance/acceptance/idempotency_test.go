@@ -20,26 +20,26 @@ func TestIdempotency(t *testing.T) {
 	stores(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, options...)
 		ledger := appliancetest.NewLedger()
-		one := appliancetest.Submission{Ref: "one", Body: "first", Key: "k-1"}
+		one := appliancetest.Submission{ClientRef: "one", Body: "first", IdempotencyKey: "k-1"}
 		first := ledger.Submit(n.Target(), one)
-		if first.Status != http.StatusAccepted || first.Replayed {
+		if first.StatusCode != http.StatusAccepted || first.Replayed {
 			t.Fatalf("first: %+v", first)
 		}
-		other := ledger.Submit(n.Target(), appliancetest.Submission{Ref: "two", Body: "first", Key: "k-2"})
-		if other.Status != http.StatusAccepted || other.ID == first.ID {
+		other := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: "two", Body: "first", IdempotencyKey: "k-2"})
+		if other.StatusCode != http.StatusAccepted || other.ID == first.ID {
 			t.Fatalf("another key: %+v", other)
 		}
 		again := func(when string) {
 			t.Helper()
-			if a := ledger.Submit(n.Target(), one); a.Status != http.StatusAccepted || a.ID != first.ID || !a.Replayed {
+			if a := ledger.Submit(n.Target(), one); a.StatusCode != http.StatusAccepted || a.ID != first.ID || !a.Replayed {
 				t.Errorf("the same again %s: %+v, want %s replayed", when, a, first.ID)
 			}
-			if status, a := n.Submit(`{"channel":"archive","priority":"critical","client_ref":"one","body":"something else"}`, "Idempotency-Key", one.Key); status != 422 || a.Code != "idempotency_mismatch" {
+			if status, a := n.Submit(`{"channel":"archive","priority":"critical","client_ref":"one","body":"something else"}`, "Idempotency-Key", one.IdempotencyKey); status != 422 || a.Code != "idempotency_mismatch" {
 				t.Errorf("another payload %s: %d %+v", when, status, a)
 			}
 		}
 		again("at once")
-		appliancetest.AwaitDrained(t, n.Admin)
+		appliancetest.WaitUntilDrained(t, n.Admin)
 		again("after it was stored")
 		n = n.Restart()
 		again("after a restart")
@@ -52,14 +52,14 @@ func TestIdempotency(t *testing.T) {
 			}
 		}
 		must(t, "the answers", checkOutcomes(ledger, "202", "409 in_progress"))
-		appliancetest.AwaitDrained(t, n.Admin)
-		appliancetest.CheckAudit(t, n.Admin)
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		appliancetest.CheckNoneMissing(t, n.Admin)
 		must(t, "stop", n.Stop())
 		var rows []appliancetest.Row
-		if url := string(n.Configuration().Database.URL); url != "" {
+		if url := string(n.StartupConfig().Database.URL); url != "" {
 			rows = appliancetest.PostgresRows(t, url)
 		} else {
-			rows = appliancetest.EmbeddedRows(t, n.Dir())
+			rows = appliancetest.EmbeddedRows(t, n.DataDir())
 		}
 		if len(rows) != 2+len(ids) {
 			t.Errorf("%d rows, want %d", len(rows), 2+len(ids))
@@ -78,15 +78,15 @@ func concurrently(ledger *appliancetest.Ledger, prefix string, keys, times int, 
 		for i := range times {
 			senders.Go(func() {
 				target := targets[i%len(targets)]
-				s := appliancetest.Submission{Ref: fmt.Sprint(prefix, k), Body: "b", Key: fmt.Sprint(prefix, k)}
+				s := appliancetest.Submission{ClientRef: fmt.Sprint(prefix, k), Body: "b", IdempotencyKey: fmt.Sprint(prefix, k)}
 				a := ledger.Submit(target, s)
-				for a.Status == http.StatusConflict { // in progress: the client asks again
+				for a.StatusCode == http.StatusConflict { // in progress: the client asks again
 					time.Sleep(time.Millisecond)
 					a = ledger.Submit(target, s)
 				}
 				mu.Lock()
 				defer mu.Unlock()
-				ids[s.Key] = append(ids[s.Key], a.ID)
+				ids[s.IdempotencyKey] = append(ids[s.IdempotencyKey], a.ID)
 			})
 		}
 	}
@@ -120,13 +120,13 @@ func TestClaimsAcrossNodes(t *testing.T) {
 			}
 		}
 		batch := func(n *appliancetest.Node) string {
-			_, text := n.Ask(http.MethodPost, "/v1/messages/batch", body+"\n", "Content-Type", "application/x-ndjson", "Idempotency-Key", "lines")
-			var a appliancetest.Reply
+			_, text := n.Request(http.MethodPost, "/v1/messages/batch", body+"\n", "Content-Type", "application/x-ndjson", "Idempotency-Key", "lines")
+			var a appliancetest.ResponseBody
 			must(t, "read "+text, json.Unmarshal([]byte(text), &a))
 			return a.ID
 		}
 		id := batch(one)
-		appliancetest.AwaitDrained(t, one.Admin)
+		appliancetest.WaitUntilDrained(t, one.Admin)
 		if again := batch(two); id == "" || again != id {
 			t.Errorf("the repeated batch was accepted as %q, want %q", again, id)
 		}
@@ -139,7 +139,7 @@ func TestClaimsAcrossNodes(t *testing.T) {
 			t.Errorf("while the database hangs: %d %+v after %v, want another message after 50ms", status, late, took)
 		}
 		pg.Resume()
-		appliancetest.AwaitDrained(t, two.Admin)
+		appliancetest.WaitUntilDrained(t, two.Admin)
 		var v struct {
 			Status      string
 			Final       bool
@@ -158,17 +158,17 @@ func TestPreferWait(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		ledger := appliancetest.NewLedger()
-		up := ledger.Submit(n.Target(), appliancetest.Submission{Ref: "up", Body: "b", Wait: 30})
-		if up.Status != http.StatusCreated || up.State != "stored" || up.Applied != "wait=30" {
+		up := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: "up", Body: "b", WaitSeconds: 30})
+		if up.StatusCode != http.StatusCreated || up.MessageStatus != "stored" || up.PreferenceApplied != "wait=30" {
 			t.Fatalf("with the database up: %+v", up)
 		}
 		pg.Stop(sinktest.StopFast)
-		down := ledger.Submit(n.Target(), appliancetest.Submission{Ref: "down", Body: "b", Wait: 1})
-		if down.Status != http.StatusAccepted || down.State != "accepted" || down.Took != time.Second {
+		down := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: "down", Body: "b", WaitSeconds: 1})
+		if down.StatusCode != http.StatusAccepted || down.MessageStatus != "accepted" || down.Latency != time.Second {
 			t.Fatalf("with the database down: %+v", down)
 		}
 		pg.Start()
-		appliancetest.AwaitDrained(t, n.Admin)
-		must(t, "look up all", ledger.LookUp(n.Target(), ledger.Acked(), "stored"))
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		must(t, "look up all", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 	})
 }

@@ -28,16 +28,16 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	c := startMachines(t, "FOREBAY_RATE_LIMITING_WINDOW="+window.String(),
 		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=reject", // so that no node adds its own share
 		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={tight: {requests_per_minute: %d, burst: %d, concurrent: 50}}", rate, burst))
-	key := appliancetest.Account(t, c.admins[1], "greedy", "tight")
-	accepted := appliancetest.NewTakings()
+	key := appliancetest.EnsureAccount(t, c.admins[1], "greedy", "tight")
+	accepted := appliancetest.NewAcceptanceLog()
 	ctx, stop := context.WithCancel(t.Context())
 	var load sync.WaitGroup
 	defer load.Wait()
 	defer stop()
 	for _, p := range c.nodes {
 		target := p.Target()
-		target.Key = key
-		load.Go(func() { accepted.Load(ctx, target, 0, 2, 100*time.Millisecond) })
+		target.APIKey = key
+		load.Go(func() { accepted.RunLoad(ctx, target, 0, 2, 100*time.Millisecond) })
 	}
 
 	t.Log("the leader is frozen")
@@ -60,8 +60,8 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	c.awaitConvergence()
 
 	t.Log("30 % of all packets are lost")
-	c.network.Lose(30)
-	appliancetest.Eventually(t, time.Minute, "100 packets are lost", func() bool { return c.network.Lost() >= 100 })
+	c.network.DropPackets(30)
+	appliancetest.Eventually(t, time.Minute, "100 packets are lost", func() bool { return c.network.DroppedPackets() >= 100 })
 	c.awaitChange(1, 2, 3)
 	c.network.Heal()
 	c.awaitConvergence()
@@ -71,11 +71,11 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	disk := c.nodes[leader].StallDisk(10 * time.Minute)
 	appliancetest.Eventually(t, time.Minute, "a sync is blocked, and the node reports that it is not ready", func() bool {
 		status, _ := c.nodes[leader].Target().Get("/readyz", new(any))
-		return disk.Seen() > 0 && status == http.StatusServiceUnavailable
+		return disk.StalledSyncs() > 0 && status == http.StatusServiceUnavailable
 	})
 	c.awaitChange(followers...)
 	disk.End()
-	c.nodes[leader].AwaitReady(time.Minute)
+	c.nodes[leader].WaitUntilReady(time.Minute)
 	c.awaitConvergence()
 
 	appliancetest.Eventually(t, time.Minute, "the account has reached its limit", func() bool {
@@ -83,7 +83,7 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	})
 	stop()
 	load.Wait()
-	must(t, "check the limit", accepted.Check(window, rate, burst))
+	must(t, "check the limit", accepted.CheckRateLimit(window, rate, burst))
 }
 
 // machines are three nodes, each a process in a network namespace of its own.
@@ -112,14 +112,14 @@ func startMachines(t *testing.T, settings ...string) *machines {
 			"FOREBAY_CLUSTER_TLS_CERT_FILE="+filepath.Join(certs, cert),
 			"FOREBAY_CLUSTER_TLS_KEY_FILE="+filepath.Join(certs, key),
 			"FOREBAY_CLUSTER_TLS_CA_FILE="+filepath.Join(certs, peernet.CAFile))
-		p.Set(settings...)
-		p.InNamespace(c.network.Namespace(n))
+		p.SetEnv(settings...)
+		p.SetNamespace(c.network.Namespace(n))
 		p.Spawn()
 		c.nodes[n], c.admins[n] = p, p.Admin()
 		t.Cleanup(c.admins[n].Close)
 	}
 	for _, p := range c.nodes {
-		p.AwaitReady(time.Minute)
+		p.WaitUntilReady(time.Minute)
 	}
 	awaitVotes(t, c.nodes[1], c.nodes[2], c.nodes[3])
 	return c

@@ -19,12 +19,12 @@ func TestActiveAccountsDoNotWaitForAnElection(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		leader, follower := c.Leader(), c.Nodes[c.Followers()[0]]
 		active, idle := follower.Target(), follower.Target()
-		active.Key = appliancetest.Account(t, follower.Admin, "active", "premium")
-		idle.Key = appliancetest.Account(t, follower.Admin, "idle", "premium")
+		active.APIKey = appliancetest.EnsureAccount(t, follower.Admin, "active", "premium")
+		idle.APIKey = appliancetest.EnsureAccount(t, follower.Admin, "idle", "premium")
 		responseTime := func(target appliancetest.Target) time.Duration {
 			start := time.Now()
 			response := target.Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
-			if response.Status != http.StatusAccepted {
+			if response.StatusCode != http.StatusAccepted {
 				t.Errorf("got %+v, want 202", response)
 			}
 			return time.Since(start)
@@ -37,8 +37,8 @@ func TestActiveAccountsDoNotWaitForAnElection(t *testing.T) {
 		}
 
 		// To the other nodes, this is a machine that has lost power.
-		sim.Of(t).Isolate(appliancetest.Host(leader))
-		defer sim.Of(t).Heal()
+		sim.NetworkOf(t).Isolate(appliancetest.HostName(leader))
+		defer sim.NetworkOf(t).Heal()
 		var waiting sync.WaitGroup
 		defer waiting.Wait()
 		waiting.Go(func() {

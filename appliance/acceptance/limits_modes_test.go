@@ -39,7 +39,7 @@ func TestClusterRefusesWithoutQuorum(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 30}),
 			func(c *config.Config) { c.RateLimiting.WithoutQuorum = "reject" })
 		key := smallAccount(t, c.Nodes[c.Leader()])
-		c.Await(key)
+		c.WaitForKey(key)
 		alone := c.Followers()[0]
 		n := c.Nodes[alone]
 		if taken, last := sendUntil(t, n, key, 5); taken != 5 {
@@ -94,8 +94,8 @@ func TestLimitsSwitchedOffAndOn(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 5
 		text := fmt.Sprintf("rate_limiting: {enabled: %%v, window: 1h, plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
-		f := appliancetest.NewFile(t, fmt.Sprintf(text, true))
-		n := appliancetest.StartFile(t, f, func(o *appliance.Options) { o.Unwatched = true })
+		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, true))
+		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
 		key := smallAccount(t, n)
 		if taken, last := sendUntil(t, n, key, limit+1); taken != limit || last.status != http.StatusTooManyRequests {
 			t.Fatalf("%d taken, then %d, want %d and 429", taken, last.status, limit)
@@ -182,7 +182,7 @@ func TestClusterPlanChangesEverywhere(t *testing.T) {
 			c.RateLimiting.Plans["large"] = account.Plan{RequestsPerMinute: 30000, Burst: 3000, Concurrent: 30, HighestPriority: "critical", Mode: "enforce"}
 		})
 		key := smallAccount(t, c.Nodes[c.Leader()])
-		c.Await(key)
+		c.WaitForKey(key)
 		by := c.Followers()[0]
 		for number, n := range c.Nodes { // warm and used up everywhere
 			if _, last := sendUntil(t, n, key, 20); last.status != http.StatusTooManyRequests {
@@ -239,14 +239,14 @@ func TestClusterReload(t *testing.T) {
 			return fmt.Sprintf("rate_limiting: {window: 1h, plans: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, "+
 				"small: {requests_per_minute: %d, burst: %d, concurrent: 30}}}\n", limit, limit)
 		}
-		c, files := appliancetest.StartFileCluster(t, 3, tiers(9))
+		c, files := appliancetest.StartClusterFromFiles(t, 3, tiers(9))
 		key := smallAccount(t, c.Nodes[c.Leader()])
-		c.Await(key)
-		load := appliancetest.NewTakings()
+		c.WaitForKey(key)
+		load := appliancetest.NewAcceptanceLog()
 		ctx, stop := context.WithCancel(t.Context())
 		var clients sync.WaitGroup
 		for number, n := range c.Nodes {
-			clients.Go(func() { load.Load(ctx, n.Target(), int(number), reloadClients, reloadPause) })
+			clients.Go(func() { load.RunLoad(ctx, n.Target(), int(number), reloadClients, reloadPause) })
 		}
 		defer clients.Wait()
 		defer stop()

@@ -36,7 +36,7 @@ func withLimits(window time.Duration, t account.Plan) appliancetest.Option {
 
 func smallAccount(t *testing.T, n *appliancetest.Node) string {
 	t.Helper()
-	return appliancetest.Account(t, n.Admin, "small", "small")
+	return appliancetest.EnsureAccount(t, n.Admin, "small", "small")
 }
 
 type limitedAnswer struct {
@@ -155,7 +155,7 @@ func TestClusterConcurrentRequests(t *testing.T) {
 		const concurrent = 6
 		c := appliancetest.StartCluster(t, 3, withLimits(time.Minute, account.Plan{RequestsPerMinute: 6000, Burst: 6000, Concurrent: concurrent}))
 		key := smallAccount(t, c.Nodes[c.Leader()])
-		c.Await(key)
+		c.WaitForKey(key)
 		var finish []func()
 		for i := range concurrent {
 			node := c.Nodes[uint16(i%3+1)]
@@ -221,7 +221,7 @@ func TestAPlanHasItsChannels(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withLimits(time.Hour,
 			account.Plan{RequestsPerMinute: 100, Burst: 30, Concurrent: 4, MessagesPerDay: 5, Channels: []string{"email", "webhook"}}))
-		key, hooks := smallAccount(t, n), appliancetest.NewHookReceiver(t)
+		key, hooks := smallAccount(t, n), appliancetest.NewWebhookReceiver(t)
 		zone, told := "Pacific/Kiritimati", hooks.URL+"/told" // UTC+14
 		_, err := n.Admin.PatchAccount(t.Context(), "small", account.Changes{TimeZone: &zone, CallbackURL: &told})
 		must(t, "give the account a time zone", err)
@@ -233,7 +233,7 @@ func TestAPlanHasItsChannels(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "the group has the plans of the file", func() bool { return drift(t, n) == nil })
 		wantQuota(t, n, key, zone)
 		appliancetest.Eventually(t, time.Minute, "the account is told at 80 and 100 %", func() bool {
-			all := strings.Join(hooks.Got("/told"), "\n")
+			all := strings.Join(hooks.Bodies("/told"), "\n")
 			return strings.Count(all, `"quota.reached"`) == 2 && strings.Contains(all, `"percent":80`) && strings.Contains(all, `"percent":100`)
 		})
 	})
@@ -303,13 +303,13 @@ func TestClusterOneLimitForAllNodes(t *testing.T) {
 		const limit = 60
 		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}))
 		key := smallAccount(t, c.Nodes[c.Leader()])
-		c.Await(key)
-		takings := appliancetest.NewTakings()
+		c.WaitForKey(key)
+		takings := appliancetest.NewAcceptanceLog()
 		send := func(times int) {
 			var clients sync.WaitGroup
 			for number, n := range c.Nodes {
 				target := n.Target()
-				target.Key = key
+				target.APIKey = key
 				clients.Go(func() {
 					for range times {
 						takings.Submit(target, int(number))

@@ -26,29 +26,29 @@ func TestClusterCountsAlone(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}),
 			func(c *config.Config) { c.RateLimiting.Distributed = false })
 		key := smallAccount(t, c.Nodes[c.Leader()])
-		c.Await(key)
+		c.WaitForKey(key)
 		for number, n := range c.Nodes { // for a moment after its start a node counts with the others
 			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d says that it counts alone", number), func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Limiter.Mode == "local"
 			})
 		}
-		takings := appliancetest.NewTakings()
+		takings := appliancetest.NewAcceptanceLog()
 		for number, n := range c.Nodes {
 			target := n.Target()
-			target.Key = key
+			target.APIKey = key
 			for i := range limit + 3 {
 				a := takings.Submit(target, int(number))
-				if want := http.StatusAccepted; i < limit && a.Status != want {
-					t.Errorf("node %d, message %d: got %d %s, want %d", number, i+1, a.Status, a.Code, want)
+				if want := http.StatusAccepted; i < limit && a.StatusCode != want {
+					t.Errorf("node %d, message %d: got %d %s, want %d", number, i+1, a.StatusCode, a.ProblemCode, want)
 				}
-				if i >= limit && a.Status != http.StatusTooManyRequests {
-					t.Errorf("node %d, message %d: got %d, want 429", number, i+1, a.Status)
+				if i >= limit && a.StatusCode != http.StatusTooManyRequests {
+					t.Errorf("node %d, message %d: got %d, want 429", number, i+1, a.StatusCode)
 				}
 			}
 		}
 		// The checker that other tests hold against a shared limit finds what these did.
-		if err := takings.Check(time.Hour, limit, 3*limit); err == nil || !strings.Contains(err.Error(), "accepted within") {
+		if err := takings.CheckRateLimit(time.Hour, limit, 3*limit); err == nil || !strings.Contains(err.Error(), "accepted within") {
 			t.Errorf("three times the limit, and the checker says %v", err)
 		}
 	})
@@ -62,16 +62,16 @@ func TestClusterCountsAloneAndTogether(t *testing.T) {
 		const limit, window = 20, 2 * time.Second
 		text := "rate_limiting: {distributed: %t, window: 2s, plans: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, " +
 			"small: {requests_per_minute: 20, burst: 20, concurrent: 30}}}\n"
-		c, files := appliancetest.StartFileCluster(t, 3, fmt.Sprintf(text, true))
+		c, files := appliancetest.StartClusterFromFiles(t, 3, fmt.Sprintf(text, true))
 		key := smallAccount(t, c.Nodes[c.Leader()])
-		c.Await(key)
-		load := func(k *appliancetest.Takings) (end func()) {
+		c.WaitForKey(key)
+		load := func(k *appliancetest.AcceptanceLog) (end func()) {
 			ctx, stop := context.WithCancel(t.Context())
 			var clients sync.WaitGroup
 			for number, n := range c.Nodes {
 				target := n.Target()
-				target.Key = key
-				clients.Go(func() { k.Load(ctx, target, int(number), 2, 40*time.Millisecond) })
+				target.APIKey = key
+				clients.Go(func() { k.RunLoad(ctx, target, int(number), 2, 40*time.Millisecond) })
 			}
 			return func() { stop(); clients.Wait() }
 		}
@@ -81,7 +81,7 @@ func TestClusterCountsAloneAndTogether(t *testing.T) {
 			for _, f := range files {
 				f.Write(fmt.Sprintf(text, together))
 			}
-			if r := c.Nodes[by].ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Equal(appliancetest.Keys(r.Applied), []string{"rate_limiting.distributed"}) || len(r.NeedsRestart) > 0 {
+			if r := c.Nodes[by].ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Equal(appliancetest.ChangedKeys(r.Applied), []string{"rate_limiting.distributed"}) || len(r.NeedsRestart) > 0 {
 				t.Fatalf("reload: %+v", r)
 			}
 			for number, n := range c.Nodes {
@@ -91,7 +91,7 @@ func TestClusterCountsAloneAndTogether(t *testing.T) {
 				})
 			}
 		}
-		all := appliancetest.NewTakings()
+		all := appliancetest.NewAcceptanceLog()
 		end := load(all)
 		defer func() { end() }()
 		appliancetest.Eventually(t, time.Minute, "the limit is reached", func() bool { return all.Count("429 rate_limited")+all.Count("429 burst_limited") > 20 })
@@ -99,19 +99,19 @@ func TestClusterCountsAloneAndTogether(t *testing.T) {
 			change(false, "local")
 			since := time.Now()
 			appliancetest.Eventually(t, time.Minute, "the nodes together accept more than the plan", func() bool {
-				return all.Only(func(k appliancetest.Taking) bool { return k.Asked.After(since) }).Check(window, 2*limit, 100*limit) != nil
+				return all.Filter(func(k appliancetest.Acceptance) bool { return k.SentAt.After(since) }).CheckRateLimit(window, 2*limit, 100*limit) != nil
 			})
 			change(true, "distributed")
 		}
 		end()
 		end = func() {}
 		t.Log(all.Summary())
-		together := appliancetest.NewTakings()
+		together := appliancetest.NewAcceptanceLog()
 		end = load(together)
 		appliancetest.Eventually(t, time.Minute, "several windows pass", func() bool { return together.Count("202") > 4*limit })
 		end()
 		end = func() {}
-		if err := together.Check(window, limit, limit); err != nil {
+		if err := together.CheckRateLimit(window, limit, limit); err != nil {
 			t.Errorf("together again: %v", err)
 		}
 		for number, n := range c.Nodes {
@@ -131,14 +131,14 @@ func TestWindowOfANodeThatCountsAlone(t *testing.T) {
 		const limit = 5
 		text := fmt.Sprintf("rate_limiting: {distributed: false, window: %%s, plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
 		// Spending is counted in parts of the window, which are five seconds of this one.
-		f := appliancetest.NewFile(t, fmt.Sprintf(text, "10m"))
-		n := appliancetest.StartFile(t, f, func(o *appliance.Options) { o.Unwatched = true })
+		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, "10m"))
+		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
 		key := smallAccount(t, n)
 		if _, last := sendUntil(t, n, key, limit+1); last.status != http.StatusTooManyRequests {
 			t.Fatalf("message %d in ten minutes: got %d, want 429", limit+1, last.status)
 		}
 		f.Write(fmt.Sprintf(text, "1s"))
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.Keys(r.Applied), "rate_limiting.window") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.ChangedKeys(r.Applied), "rate_limiting.window") {
 			t.Fatalf("reload: %+v", r)
 		}
 		appliancetest.Eventually(t, time.Minute, "it is let in", func() bool {
@@ -184,7 +184,7 @@ func TestClusterGoesOnWithoutQuorum(t *testing.T) {
 		n = c.Launch(left)
 		wantReadiness(t, n, http.StatusOK, "degraded")
 		appliancetest.Eventually(t, time.Minute, "started without the others, it accepts for an account of a large plan", func() bool {
-			a, _ := submitAs(t, n, n.Key, "/v1/messages", "application/json", storeBody)
+			a, _ := submitAs(t, n, n.APIKey, "/v1/messages", "application/json", storeBody)
 			return a.status == http.StatusAccepted
 		})
 		if a, text := submitAs(t, n, "fb_live_unknown", "/v1/messages", "application/json", storeBody); a.status != http.StatusUnauthorized {

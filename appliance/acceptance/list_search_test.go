@@ -22,7 +22,7 @@ func listed(t *testing.T, n *appliancetest.Node, query url.Values) map[string]st
 	t.Helper()
 	all := map[string]string{}
 	for query = maps.Clone(query); ; {
-		text := n.Look("/v1/messages?" + query.Encode())
+		text := n.MustGet("/v1/messages?" + query.Encode())
 		var page struct {
 			Data []json.RawMessage
 			More bool   `json:"has_more"`
@@ -68,10 +68,10 @@ func TestListHasWhatWasJustSent(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withPatience)
 		slow, letGo := blocking(t)
 		defer letGo()
-		n.AwaitStatus(n.Post(map[string]any{"channel": "archive", "body": "b"}), "stored") // the store is up
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored") // the store is up
 		for range 3 {
 			for _, fields := range []map[string]any{{"channel": "archive", "body": "b"}, {"channel": "webhook", "to": slow, "body": "b"}} {
-				if id := n.Post(fields); listed(t, n, url.Values{"limit": {"100"}})[id] == "" {
+				if id := n.MustSubmit(fields); listed(t, n, url.Values{"limit": {"100"}})[id] == "" {
 					t.Errorf("%v is not in the list", fields)
 				}
 			}
@@ -88,18 +88,18 @@ func TestListTellsWhatIsTrueNow(t *testing.T) {
 	stores(t, func(t *testing.T, options ...appliancetest.Option) {
 		options = append(options, appliancetest.WithWebhooks, withPatience)
 		n := appliancetest.Start(t, options...)
-		r, failing := appliancetest.NewHookReceiver(t), map[string]any{"channel": "webhook", "body": "b", "client_ref": "r"}
+		r, failing := appliancetest.NewWebhookReceiver(t), map[string]any{"channel": "webhook", "body": "b", "client_ref": "r"}
 		slow, letGo := blocking(t)
 		slowLater, letGoLater := blocking(t) // a host of which nothing is known gets one call at a time
-		r.Fail("/due", 1000)
-		r.Fail("/retry", 1000)
+		r.FailNext("/due", 1000)
+		r.FailNext("/retry", 1000)
 		accept := func(to string, in time.Duration) string {
 			fields := maps.Clone(failing)
 			fields["to"] = to
 			if in > 0 {
 				fields["send_at"] = time.Now().Add(in).UTC().Format(time.RFC3339Nano)
 			}
-			return n.Post(fields)
+			return n.MustSubmit(fields)
 		}
 		want := map[string]string{
 			accept(r.URL+"/due", 2*time.Second): "queued",
@@ -111,8 +111,8 @@ func TestListTellsWhatIsTrueNow(t *testing.T) {
 		}
 		for id, status := range want {
 			appliancetest.Eventually(t, time.Minute, id+" is "+status, func() bool {
-				v := n.Show(id)
-				return v.Status == status && (status != "queued" || v.Hold == "retry")
+				v := n.GetMessage(id)
+				return v.Status == status && (status != "queued" || v.HoldReason == "retry")
 			})
 		}
 		for _, limit := range []string{"1", "100"} {
@@ -126,7 +126,7 @@ func TestListTellsWhatIsTrueNow(t *testing.T) {
 				t.Errorf("limit %s: want (-), listed by status (+):\n%s", limit, diff)
 			}
 			for id, text := range listed(t, n, url.Values{"channel": {"webhook"}, "limit": {limit}}) {
-				if one := n.Look("/v1/messages/" + id); one != text {
+				if one := n.MustGet("/v1/messages/" + id); one != text {
 					t.Errorf("limit %s: listed as %s\nand told as %s", limit, text, one)
 				}
 			}
@@ -135,7 +135,7 @@ func TestListTellsWhatIsTrueNow(t *testing.T) {
 		letGoLater()
 		for id, status := range want {
 			if status == "sending" {
-				n.AwaitStatus(id, "delivered")
+				n.WaitForStatus(id, "delivered")
 			}
 		}
 		if left := listed(t, n, url.Values{"status": {"sending"}}); len(left) != 0 {
@@ -150,25 +150,25 @@ func TestClusterListTellsWhatIsTrueNow(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withPatience, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
 		slow, _ := blocking(t)
-		r := appliancetest.NewHookReceiver(t)
-		r.Fail("/x", 1000)
+		r := appliancetest.NewWebhookReceiver(t)
+		r.FailNext("/x", 1000)
 		want := map[string]string{}
 		for _, n := range c.Nodes {
-			want[n.Post(map[string]any{"channel": "webhook", "to": slow, "body": "b"})] = "sending"
-			want[n.Post(map[string]any{"channel": "webhook", "to": r.URL + "/x", "body": "b"})] = "queued"
+			want[n.MustSubmit(map[string]any{"channel": "webhook", "to": slow, "body": "b"})] = "sending"
+			want[n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/x", "body": "b"})] = "queued"
 		}
 		for _, n := range c.Nodes {
 			for id, status := range want {
 				appliancetest.Eventually(t, time.Minute, id+" is "+status, func() bool {
-					v := n.Show(id)
-					return v.Status == status && (status != "queued" || v.Hold == "retry")
+					v := n.GetMessage(id)
+					return v.Status == status && (status != "queued" || v.HoldReason == "retry")
 				})
 			}
 			got := map[string]string{}
 			for _, status := range []string{"queued", "sending"} {
 				for id, text := range listed(t, n, url.Values{"status": {status}, "limit": {"2"}}) {
 					got[id] += status
-					if one := n.Look("/v1/messages/" + id); one != text {
+					if one := n.MustGet("/v1/messages/" + id); one != text {
 						t.Errorf("%s: listed as %s\nbut shown as %s", n.URL, text, one)
 					}
 				}
@@ -183,7 +183,7 @@ func TestClusterListTellsWhatIsTrueNow(t *testing.T) {
 		must(t, "hold the receiver's breaker open", err) // so that no node is busy with sending
 		large := strings.Repeat("x", 200<<10)
 		for range 90 {
-			c.Nodes[1].Post(map[string]any{"channel": "webhook", "to": r.URL + "/x", "body": large, "client_ref": "large"})
+			c.Nodes[1].MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/x", "body": large, "client_ref": "large"})
 		}
 		appliancetest.Eventually(t, time.Minute, "another node knows what they wait for", func() bool {
 			waiting := 0

@@ -63,18 +63,18 @@ func (r *receiver) has(what string) bool {
 }
 
 // fires reports whether an alert is in the status now.
-func fires(c appliancetest.Operator, name string) bool {
+func fires(c appliancetest.AdminAPI, name string) bool {
 	s, err := c.Status(context.Background())
 	return err == nil && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool { return a.Name == name })
 }
 
-func alertComes(t *testing.T, c appliancetest.Operator, r *receiver, name string) {
+func alertComes(t *testing.T, c appliancetest.AdminAPI, r *receiver, name string) {
 	t.Helper()
 	appliancetest.Eventually(t, time.Minute, "the alert "+name+" fires", func() bool { return fires(c, name) })
 	appliancetest.Eventually(t, time.Minute, "the receiver hears of "+name, func() bool { return r.has("alert.firing " + name) })
 }
 
-func alertGoes(t *testing.T, c appliancetest.Operator, r *receiver, name string) {
+func alertGoes(t *testing.T, c appliancetest.AdminAPI, r *receiver, name string) {
 	t.Helper()
 	appliancetest.Eventually(t, 2*time.Minute, "the alert "+name+" is over", func() bool { return !fires(c, name) })
 	appliancetest.Eventually(t, time.Minute, "the receiver hears that "+name+" is over", func() bool { return r.has("alert.resolved " + name) })
@@ -115,7 +115,7 @@ func TestAlertsOfAnOutage(t *testing.T) {
 func TestAlertOfACertificate(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		cert, key := selfSigned(t, time.Hour)
-		n, f := appliancetest.StartUnwatched(t, "")
+		n, f := appliancetest.StartWithoutFileWatch(t, "")
 		c := n.Admin
 		f.Write(fmt.Sprintf("http: {tls_cert_file: %q, tls_key_file: %q}\n", cert, key))
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {

@@ -37,7 +37,7 @@ func TestProperty04_MemoryLimit(t *testing.T) {
 		settings    []string
 		found       string // status of what was accepted
 	}{
-		"smallest, store away": {128 * config.MiB, 256 * config.KiB, []string{appliancetest.Nowhere}, "accepted"},
+		"smallest, store away": {128 * config.MiB, 256 * config.KiB, []string{appliancetest.UnreachableDatabase}, "accepted"},
 		"embedded store":       {192 * config.MiB, 256 * config.KiB, nil, "stored"},
 	} {
 		t.Run(name, func(t *testing.T) { testMemoryLimit(t, tc.limit, tc.body, tc.settings, tc.found) })
@@ -64,10 +64,10 @@ func testMemoryLimit(t *testing.T, limit, largest message.Size, settings []strin
 				default:
 				}
 				body := text[:len(text)/8+r.IntN(len(text)*7/8)]
-				a := bulk.Submit(p.Target(), appliancetest.Submission{Ref: fmt.Sprintf("bulk-%d-%d", c, i),
+				a := bulk.Submit(p.Target(), appliancetest.Submission{ClientRef: fmt.Sprintf("bulk-%d-%d", c, i),
 					Priority: message.Priority(1 + r.IntN(message.NumPriorities-1)), Body: body})
 				sent.Add(int64(len(body)))
-				if a.Status != http.StatusAccepted {
+				if a.StatusCode != http.StatusAccepted {
 					time.Sleep(100 * time.Millisecond) // else most of the test would be refusals
 				}
 			}
@@ -84,7 +84,7 @@ func testMemoryLimit(t *testing.T, limit, largest message.Size, settings []strin
 	defer stopLoad()
 	appliancetest.Eventually(t, 5*time.Minute, "enough messages are accepted and rejected", enough)
 	stopLoad()
-	peak := memory.End()
+	peak := memory.Stop()
 	t.Logf("seed %d: %d MiB sent, peak %d MiB of %d; bulk: %s; critical: %s", seed, sent.Load()>>20, peak>>20, limit>>20, bulk.Summary(), urgent.Summary())
 	if peak >= int64(limit) {
 		t.Errorf("the process used %d bytes of its own, its limit is %d", peak, limit)
@@ -94,10 +94,10 @@ func testMemoryLimit(t *testing.T, limit, largest message.Size, settings []strin
 	p.Kill()
 	p.Start()
 	if found == "stored" {
-		appliancetest.AwaitDrained(t, p.Admin())
+		appliancetest.WaitUntilDrained(t, p.Admin())
 	}
-	must(t, "look up critical messages", urgent.LookUp(p.Target(), urgent.Acked(), found))
-	must(t, "look up the others", bulk.LookUp(p.Target(), bulk.Acked(), found))
+	must(t, "look up critical messages", urgent.CheckLookups(p.Target(), urgent.Acked(), found))
+	must(t, "look up the others", bulk.CheckLookups(p.Target(), bulk.Acked(), found))
 }
 
 // TestSlowAndMany: hundreds of clients hold connections with half a body, send
@@ -106,7 +106,7 @@ func testMemoryLimit(t *testing.T, limit, largest message.Size, settings []strin
 func TestSlowAndMany(t *testing.T) {
 	t.Parallel()
 	const limit = 192 << 20
-	p := appliancetest.StartProcess(t, t.TempDir(), "FOREBAY_MEMORY_LIMIT=192MiB", "FOREBAY_HTTP_READ_TIMEOUT=60s", appliancetest.Nowhere)
+	p := appliancetest.StartProcess(t, t.TempDir(), "FOREBAY_MEMORY_LIMIT=192MiB", "FOREBAY_HTTP_READ_TIMEOUT=60s", appliancetest.UnreachableDatabase)
 	memory := p.WatchMemory()
 	address := strings.TrimPrefix(p.URL, "http://")
 	var held []net.Conn
@@ -129,12 +129,12 @@ func TestSlowAndMany(t *testing.T) {
 			c, err := net.Dial("tcp", address)
 			must(t, "connect", err)
 			held = append(held, c)
-			fmt.Fprintf(c, "POST /v1/messages HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: 250000\r\n\r\n", p.Key)
+			fmt.Fprintf(c, "POST /v1/messages HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: 250000\r\n\r\n", p.APIKey)
 			_ = c.SetWriteDeadline(time.Now().Add(5 * time.Second))
 			_, _ = io.WriteString(c, `{"channel":"archive","body":"`+half) // may be refused while it comes
 		case i%10 == 1: // a batch with one line and the beginning of another
 			lines := `{"channel":"archive","body":"a line of a batch"}` + "\n" + `{"channel":"archive",`
-			open("POST /v1/messages/batch HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer "+p.Key+"\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n",
+			open("POST /v1/messages/batch HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer "+p.APIKey+"\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n",
 				fmt.Sprintf("%x\r\n%s\r\n", len(lines), lines))
 		default: // a head that does not end
 			open("POST /v1/messages HTTP/1.1\r\nHost: f\r\n", "")
@@ -142,9 +142,9 @@ func TestSlowAndMany(t *testing.T) {
 	}
 	urgent := appliancetest.NewLedger()
 	for i := range 300 {
-		urgent.Submit(p.Target(), appliancetest.Submission{Ref: fmt.Sprint("urgent-", i), Priority: message.Critical, Body: "the house is on fire"})
+		urgent.Submit(p.Target(), appliancetest.Submission{ClientRef: fmt.Sprint("urgent-", i), Priority: message.Critical, Body: "the house is on fire"})
 	}
-	peak := memory.End()
+	peak := memory.Stop()
 	t.Logf("peak %d MiB of %d with %d connections; critical: %s", peak>>20, limit>>20, len(held), urgent.Summary())
 	if peak >= limit {
 		t.Errorf("the process used %d bytes of its own, its limit is %d", peak, limit)
@@ -155,7 +155,7 @@ func TestSlowAndMany(t *testing.T) {
 	if err != nil || status != http.StatusOK {
 		t.Errorf("/readyz: %d %v", status, err)
 	}
-	must(t, "look up critical messages", urgent.LookUp(p.Target(), urgent.Acked(), "accepted"))
+	must(t, "look up critical messages", urgent.CheckLookups(p.Target(), urgent.Acked(), "accepted"))
 }
 
 // TestMemoryRunsFull: a process whose control group has little memory, and whose
@@ -165,9 +165,9 @@ func TestSlowAndMany(t *testing.T) {
 func TestMemoryRunsFull(t *testing.T) {
 	t.Parallel()
 	g := appliancetest.NewCgroup(t, 128<<20) // and no memory.limit: it is found
-	p := appliancetest.NewProcess(t, appliancetest.OnDisk(t), appliancetest.Nowhere, "GOGC=200", "GOMEMLIMIT=117MiB")
-	p.InCgroup(g)
-	p.Begin()
+	p := appliancetest.NewProcess(t, appliancetest.TempDirOnDisk(t), appliancetest.UnreachableDatabase, "GOGC=200", "GOMEMLIMIT=117MiB")
+	p.SetCgroup(g)
+	p.StartWithAccount()
 	c := p.Admin()
 	defer c.Close()
 	bulk, urgent := appliancetest.NewLedger(), appliancetest.NewLedger()
@@ -179,8 +179,8 @@ func TestMemoryRunsFull(t *testing.T) {
 	defer load.Wait()
 	defer cancel()
 	load.Go(func() {
-		bulk.Load(ctx, p.Target(), 32, 0, 1, func(n int, r *rand.Rand) appliancetest.Submission {
-			return appliancetest.Submission{Ref: fmt.Sprint("bulk-", n), Priority: message.Priority(1 + n%3), Body: text[r.IntN(len(text)/2):]}
+		bulk.RunLoad(ctx, p.Target(), 32, 0, 1, func(n int, r *rand.Rand) appliancetest.Submission {
+			return appliancetest.Submission{ClientRef: fmt.Sprint("bulk-", n), Priority: message.Priority(1 + n%3), Body: text[r.IntN(len(text)/2):]}
 		})
 	})
 	appliancetest.Eventually(t, time.Minute, "memory is nearly full, and it says so", func() bool {
@@ -195,10 +195,10 @@ func TestMemoryRunsFull(t *testing.T) {
 	})
 	t.Logf("bulk: %s; critical: %s", bulk.Summary(), urgent.Summary())
 	must(t, "the answers to critical messages", checkOutcomes(urgent, "202"))
-	if n := g.Kills(); n > 0 {
+	if n := g.OOMKills(); n > 0 {
 		t.Errorf("the kernel has killed %d processes for want of memory", n)
 	}
-	must(t, "look up what was accepted", bulk.LookUp(p.Target(), bulk.Acked(), "accepted"))
+	must(t, "look up what was accepted", bulk.CheckLookups(p.Target(), bulk.Acked(), "accepted"))
 }
 
 // TestSmallMachine: with 256 MiB and the embedded store, 500 messages a second are all taken,
@@ -206,11 +206,11 @@ func TestMemoryRunsFull(t *testing.T) {
 func TestSmallMachine(t *testing.T) {
 	t.Parallel()
 	g := appliancetest.NewCgroup(t, 256<<20)
-	p := appliancetest.NewProcess(t, appliancetest.OnDisk(t))
-	p.InCgroup(g)
-	p.Begin()
+	p := appliancetest.NewProcess(t, appliancetest.TempDirOnDisk(t))
+	p.SetCgroup(g)
+	p.StartWithAccount()
 	const count = 2500
-	r, err := loadtest.Run(t.Context(), loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Rate: 500, Count: count, Timeout: time.Minute})
+	r, err := loadtest.Run(t.Context(), loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Rate: 500, Count: count, Timeout: time.Minute})
 	must(t, "send", err)
 	if r.OK != count {
 		t.Errorf("%d of %d are accepted: %v %v", r.OK, count, r.Rejected, r.Errors)
@@ -218,7 +218,7 @@ func TestSmallMachine(t *testing.T) {
 	if level := levelOf(t, p.Target()); level != "normal" {
 		t.Errorf("pressure is %s", level)
 	}
-	if n := g.Kills(); n > 0 {
+	if n := g.OOMKills(); n > 0 {
 		t.Errorf("the kernel has killed %d processes for want of memory", n)
 	}
 }
@@ -239,8 +239,8 @@ func TestMapLimit(t *testing.T) {
 	must(t, "read the limit", err)
 	p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprintf("FOREBAY_BUFFER_MAX_DISK_BYTES=%dMiB", 2*limit)) // a table has 2 MiB
 	p.Spawn()
-	if err := p.Wait(); exitCode(err) != 1 || !strings.Contains(p.Log(), "vm.max_map_count") {
-		t.Fatalf("with %d mappings: %v\n%s", limit, err, p.Log())
+	if err := p.Wait(); exitCode(err) != 1 || !strings.Contains(p.LogTail(), "vm.max_map_count") {
+		t.Fatalf("with %d mappings: %v\n%s", limit, err, p.LogTail())
 	}
 }
 
@@ -248,19 +248,19 @@ func TestMapLimit(t *testing.T) {
 // takes fewer clients; Badger never meets the limit.
 func TestFileLimit(t *testing.T) {
 	t.Parallel()
-	testenv.Program(t, "prlimit")
+	testenv.RequireProgram(t, "prlimit")
 	dir := filepath.Join(t.TempDir(), "data")
 	few := appliancetest.NewProcess(t, dir)
 	few.LimitFiles(256)
 	few.Spawn()
-	if err := few.Wait(); exitCode(err) != 1 || !strings.Contains(few.Log(), "256 files") || !strings.Contains(few.Log(), "LimitNOFILE") {
-		t.Fatalf("with 256 files: %v\n%s", err, few.Log())
+	if err := few.Wait(); exitCode(err) != 1 || !strings.Contains(few.LogTail(), "256 files") || !strings.Contains(few.LogTail(), "LimitNOFILE") {
+		t.Fatalf("with 256 files: %v\n%s", err, few.LogTail())
 	}
 
 	const spare = 60 // clients that the limit leaves room for, about
 	p := appliancetest.NewProcess(t, dir, "FOREBAY_BUFFER_MAX_DISK_BYTES=512MiB", "FOREBAY_DATABASE_MAX_POOL_SIZE=10", "FOREBAY_MEMORY_LIMIT=1GiB")
 	p.LimitFiles(1024 + 10 + 512/2 + 1024 + spare) // a file of the log has 2 MiB; the last 1024 are the store's
-	p.Begin()
+	p.StartWithAccount()
 	ledger := appliancetest.NewLedger()
 	for crowd := range 3 {
 		_, stop := slowloris(t, address(p.URL), 400)
@@ -271,12 +271,12 @@ func TestFileLimit(t *testing.T) {
 		sendAll(ledger, once(p.Target()), makeSubmissions(fmt.Sprintf("after%d-", len(ledger.Acked())), 1, []int{500}, message.NumPriorities), 1)
 		return ledger.Count("202") > 20
 	})
-	if strings.Contains(p.Log(), "too many open files") {
-		t.Errorf("the file limit was met:\n%s", p.Log())
+	if strings.Contains(p.LogTail(), "too many open files") {
+		t.Errorf("the file limit was met:\n%s", p.LogTail())
 	}
-	appliancetest.AwaitDrained(t, p.Admin())
+	appliancetest.WaitUntilDrained(t, p.Admin())
 	commandAudit(t, p)
-	must(t, "look up all", ledger.LookUp(p.Target(), ledger.Acked(), "stored"))
+	must(t, "look up all", ledger.CheckLookups(p.Target(), ledger.Acked(), "stored"))
 	t.Log(ledger.Summary())
 }
 

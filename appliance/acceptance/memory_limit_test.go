@@ -27,7 +27,7 @@ func criticals(ledger *appliancetest.Ledger, target appliancetest.Target, prefix
 			return
 		case <-time.After(5 * time.Millisecond):
 		}
-		ledger.Submit(target, appliancetest.Submission{Ref: fmt.Sprint(prefix, i), Priority: message.Critical, Body: "the house is on fire"})
+		ledger.Submit(target, appliancetest.Submission{ClientRef: fmt.Sprint(prefix, i), Priority: message.Critical, Body: "the house is on fire"})
 	}
 }
 

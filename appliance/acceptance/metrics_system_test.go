@@ -13,7 +13,7 @@ import (
 func TestRules(t *testing.T) {
 	t.Parallel()
 	for _, arguments := range [][]string{{"check", "rules", "forebay.rules.yml"}, {"test", "rules", "forebay.rules_test.yml"}} {
-		cmd := exec.Command(testenv.Program(t, "promtool"), arguments...)
+		cmd := exec.Command(testenv.RequireProgram(t, "promtool"), arguments...)
 		cmd.Dir = "../../packaging/prometheus"
 		if out, err := cmd.CombinedOutput(); err != nil {
 			t.Errorf("promtool %v: %v\n%s", arguments, err, out)

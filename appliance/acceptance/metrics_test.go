@@ -70,7 +70,7 @@ func TestMetricsKeepTheContract(t *testing.T) {
 			t.Fatalf("%d %+v", status, a)
 		}
 		n.Submit(`{"channel":"archive"}`)
-		found := labelsOf(n.Scrape())
+		found := labelsOf(n.ScrapeMetrics())
 		for name, labels := range contract {
 			switch got, ok := found[name]; {
 			case !ok:
@@ -98,7 +98,7 @@ func TestPackagedQueries(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		known := map[string]bool{}
-		for _, name := range slices.Concat(slices.Collect(maps.Keys(contract)), slices.Collect(maps.Keys(labelsOf(n.Scrape()))), []string{"verification_missing_messages"}) {
+		for _, name := range slices.Concat(slices.Collect(maps.Keys(contract)), slices.Collect(maps.Keys(labelsOf(n.ScrapeMetrics()))), []string{"verification_missing_messages"}) {
 			for _, suffix := range []string{"", "_bucket", "_sum", "_count"} {
 				known["forebay_"+name+suffix] = true
 			}

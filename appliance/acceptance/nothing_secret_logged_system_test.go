@@ -49,7 +49,7 @@ func TestNothingSecretIsLogged(t *testing.T) {
 		{"GET", "/problems/hush", ""},
 		{"GET", "/hush/hush", ""},
 	} {
-		code, text := send(t, p, p.Key, r.method, r.path, "application/json", r.body)
+		code, text := send(t, p, p.APIKey, r.method, r.path, "application/json", r.body)
 		if code >= http.StatusInternalServerError {
 			t.Errorf("%s %s: %d %s", r.method, r.path, code, text)
 		}
@@ -70,7 +70,7 @@ func TestNothingSecretIsLogged(t *testing.T) {
 		t.Logf("%s: %v", request, err) // some must fail, and are logged as well
 	}
 	appliancetest.Eventually(t, time.Minute, "a delivery fails", func() bool {
-		_, text := send(t, p, p.Key, "GET", "/v1/messages?channel=webhook", "", "")
+		_, text := send(t, p, p.APIKey, "GET", "/v1/messages?channel=webhook", "", "")
 		return strings.Contains(text, `"outcome":`) || strings.Contains(text, `"hold_reason"`)
 	})
 	answer, err := p.Client.Get(p.OpsURL + "/metrics")

@@ -51,7 +51,7 @@ func climb(t *testing.T, target appliancetest.Target) (r level) {
 	call := func(method, path, body string) *http.Response {
 		req, err := http.NewRequestWithContext(t.Context(), method, target.URL+path, strings.NewReader(body))
 		must(t, "make a request", err)
-		req.Header.Set("Authorization", "Bearer "+target.Key)
+		req.Header.Set("Authorization", "Bearer "+target.APIKey)
 		req.Header.Set("Content-Type", "application/json")
 		resp, err := target.Client.Do(req)
 		must(t, "ask", err)
@@ -73,8 +73,8 @@ func climb(t *testing.T, target appliancetest.Target) (r level) {
 		}
 	}
 	if len(r.Accepted) < message.NumPriorities { // low goes first
-		a := appliancetest.NewLedger().Submit(target, appliancetest.Submission{Ref: "refused", Priority: message.Low, Body: "b"})
-		r.Code = a.Code
+		a := appliancetest.NewLedger().Submit(target, appliancetest.Submission{ClientRef: "refused", Priority: message.Low, Body: "b"})
+		r.Code = a.ProblemCode
 	}
 	r.Lists = call(http.MethodGet, "/v1/messages?limit=1", "").StatusCode == http.StatusOK
 	return r
@@ -82,7 +82,7 @@ func climb(t *testing.T, target appliancetest.Target) (r level) {
 
 // stands waits until clients meet that level, and the signal is the reason. keep is called
 // again and again meanwhile: it keeps the signal where it is.
-func stands(t *testing.T, target appliancetest.Target, c appliancetest.Operator, want level, signal string, keep ...func()) {
+func stands(t *testing.T, target appliancetest.Target, c appliancetest.AdminAPI, want level, signal string, keep ...func()) {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
 		for _, f := range keep {
@@ -98,7 +98,7 @@ func stands(t *testing.T, target appliancetest.Target, c appliancetest.Operator,
 	}
 }
 
-func topSignal(t *testing.T, c appliancetest.Operator) string {
+func topSignal(t *testing.T, c appliancetest.AdminAPI) string {
 	t.Helper()
 	s, err := c.Status(t.Context())
 	must(t, "ask for the status", err)
@@ -106,7 +106,7 @@ func topSignal(t *testing.T, c appliancetest.Operator) string {
 }
 
 // signalValue is a signal now.
-func signalValue(t *testing.T, c appliancetest.Operator, signal string) float64 {
+func signalValue(t *testing.T, c appliancetest.AdminAPI, signal string) float64 {
 	t.Helper()
 	s, err := c.Status(t.Context())
 	must(t, "ask for the status", err)
@@ -119,7 +119,7 @@ func signalValue(t *testing.T, c appliancetest.Operator, signal string) float64 
 // goes with it, and everything is told.
 func TestLevelsOfTheLog(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		pg, hooks := sinktest.StartPostgres(t), appliancetest.NewHookReceiver(t)
+		pg, hooks := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Buffer.MaxDiskBytes = 128 * config.MiB })
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
 		must(t, "hold the store back", err)
@@ -127,7 +127,7 @@ func TestLevelsOfTheLog(t *testing.T) {
 		text := letters(r, 200_000)
 		accepted := 0
 		send := func() (taken bool) { // critical, so that none is refused before the log is full
-			status, answer := n.Ask("POST", "/v1/messages", `{"channel":"archive","priority":"critical","body":"`+text[r.IntN(1000):]+`","callback_url":"`+hooks.URL+`/told"}`)
+			status, answer := n.Request("POST", "/v1/messages", `{"channel":"archive","priority":"critical","body":"`+text[r.IntN(1000):]+`","callback_url":"`+hooks.URL+`/told"}`)
 			if taken = status == http.StatusAccepted; taken {
 				accepted++
 			} else if !strings.Contains(answer, "storage_full") {
@@ -147,10 +147,10 @@ func TestLevelsOfTheLog(t *testing.T) {
 			status, _ := n.Submit(storeBody)
 			return status == http.StatusAccepted
 		})
-		appliancetest.AwaitDrained(t, n.Admin)
+		appliancetest.WaitUntilDrained(t, n.Admin)
 		appliancetest.Eventually(t, 3*time.Minute, "the log's pressure clears by itself", func() bool { return levelOf(t, n.Target()) == "normal" })
-		appliancetest.Eventually(t, time.Minute, "every message is told", func() bool { return len(hooks.Got("/told")) >= accepted })
-		if got := len(hooks.Got("/told")); got != accepted {
+		appliancetest.Eventually(t, time.Minute, "every message is told", func() bool { return len(hooks.Bodies("/told")) >= accepted })
+		if got := len(hooks.Bodies("/told")); got != accepted {
 			t.Errorf("%d callbacks of %d messages", got, accepted)
 		}
 	})
@@ -163,8 +163,8 @@ func TestLevelsOfMemory(t *testing.T) {
 		thresholds := func(elevated, high, critical float64) string {
 			return fmt.Sprintf("memory: {limit: 8GiB, elevated: %v, high: %v, critical: %v}\n", elevated, high, critical)
 		}
-		f := appliancetest.NewFile(t, thresholds(.9, .95, .99))
-		n := appliancetest.StartFile(t, f, func(o *appliance.Options) { o.Unwatched = true })
+		f := appliancetest.NewConfigFile(t, thresholds(.9, .95, .99))
+		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
 		stands(t, n.Target(), n.Admin, normal, "")
 		for _, step := range []struct {
 			text string
@@ -197,7 +197,7 @@ func testLevelsOfConnections(t *testing.T) {
 		for len(begun) < open-1 {
 			c := sim.Dial(t, n.Addr().String())
 			t.Cleanup(func() { c.Close() })
-			_, err := fmt.Fprintf(c, "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{", n.Key)
+			_, err := fmt.Fprintf(c, "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{", n.APIKey)
 			must(t, "begin a request", err)
 			begun = append(begun, c)
 		}
@@ -239,7 +239,7 @@ func TestLevelsOfTheStore(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		stands(t, n.Target(), n.Admin, normal, "")
-		appliancetest.AwaitDrained(t, n.Admin)
+		appliancetest.WaitUntilDrained(t, n.Admin)
 		pg.ExecSQL("CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END $$")
 		pg.ExecSQL("CREATE TRIGGER dawdle BEFORE INSERT ON messages FOR EACH STATEMENT EXECUTE FUNCTION dawdle()")
 		release := holdLockRepeatedly(t, pg, 3600*time.Millisecond)
@@ -247,7 +247,7 @@ func TestLevelsOfTheStore(t *testing.T) {
 		stands(t, n.Target(), n.Admin, elevated, "store")
 		release()
 		pg.ExecSQL(sinktest.DropTriggerSQL("dawdle"))
-		appliancetest.AwaitDrained(t, n.Admin)
+		appliancetest.WaitUntilDrained(t, n.Admin)
 		stands(t, n.Target(), n.Admin, normal, "")
 	})
 }
@@ -282,7 +282,7 @@ func levelOf(t *testing.T, target appliancetest.Target) string {
 	t.Helper()
 	req, err := http.NewRequest(http.MethodPost, target.URL+"/v1/messages", strings.NewReader(`{}`)) // counts for nothing: refused
 	must(t, "make a request", err)
-	req.Header.Set("Authorization", "Bearer "+target.Key)
+	req.Header.Set("Authorization", "Bearer "+target.APIKey)
 	req.Header.Set("Content-Type", "application/json")
 	resp, err := target.Client.Do(req)
 	must(t, "ask", err)
@@ -310,7 +310,7 @@ func TestProperty05_BackpressureShows(t *testing.T) {
 			must(t, "hold the store back", err)
 			for range fill {
 				sent++
-				if a := ledger.Submit(n.Target(), appliancetest.Submission{Ref: fmt.Sprint("p05-", sent), Priority: message.Priority(sent % message.NumPriorities), Body: "b"}); a.Status != http.StatusAccepted {
+				if a := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: fmt.Sprint("p05-", sent), Priority: message.Priority(sent % message.NumPriorities), Body: "b"}); a.StatusCode != http.StatusAccepted {
 					t.Fatalf("round %d: %+v", round, a)
 				}
 			}
@@ -327,11 +327,11 @@ func TestProperty05_BackpressureShows(t *testing.T) {
 			})
 			_, err = n.Admin.ForceBreaker(t.Context(), "database", "auto")
 			must(t, "let the store go", err)
-			appliancetest.AwaitDrained(t, n.Admin)
+			appliancetest.WaitUntilDrained(t, n.Admin)
 			appliancetest.Eventually(t, time.Minute, "normal again", func() bool { return levelOf(t, n.Target()) == "normal" })
 		}
-		must(t, "look up all", ledger.LookUp(n.Target(), ledger.Acked(), "stored"))
-		appliancetest.CheckAudit(t, n.Admin)
+		must(t, "look up all", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
+		appliancetest.CheckNoneMissing(t, n.Admin)
 	})
 }
 
@@ -359,7 +359,7 @@ func TestSignalsAreThere(t *testing.T) {
 				t.Errorf("memory: %s", s.Detail)
 			}
 		}
-		text := n.Scrape()
+		text := n.ScrapeMetrics()
 		for _, name := range []string{"forebay_pressure_level 0", `forebay_pressure_signal{signal="memory"}`, `forebay_breaker_state{name="database"} 0`, `forebay_breaker_transitions_total{name="whatsapp",to="open"} 0`} {
 			if !strings.Contains(text, name) {
 				t.Errorf("metrics lack %s", name)

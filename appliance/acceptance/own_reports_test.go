@@ -62,14 +62,14 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 		options = append(options, func(c *config.Config) { c.Providers = senders })
 		n := appliancetest.Start(t, options...)
 		bob := *n
-		bob.Key = appliancetest.Account(t, n.Admin, "bob", "premium")
+		bob.APIKey = appliancetest.EnsureAccount(t, n.Admin, "bob", "premium")
 		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.Changes{Providers: new("wa-bob")})
 		must(t, "give bob his sender", err)
 
 		say := func(by, number, value string) {
 			t.Helper()
 			body := fmt.Appendf(nil, `{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{"metadata":{"phone_number_id":%q},%s}}]}]}`, number, value)
-			if status, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(by+"-secret", body)); status != 200 {
+			if status, text := n.Request("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(by+"-secret", body)); status != 200 {
 				t.Fatalf("%s says %s of %s: %d %s", by, value, number, status, text)
 			}
 		}
@@ -81,8 +81,8 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 		for _, as := range []string{"111", "222", "", "333"} { // reports for a message that is yet to come
 			say("acme", as, failed("wamid.1", "", 131026))
 		}
-		id := bob.Post(text(number(1)))
-		bob.AwaitStatus(id, "sent")
+		id := bob.MustSubmit(text(number(1)))
+		bob.WaitForStatus(id, "sent")
 		wamid, callback := meta.latest()
 		for _, as := range []string{"111", "222", "", "333"} {
 			for _, name := range [][2]string{{wamid, ""}, {"", id}, {"", callback}, {wamid, callback}, {"222 " + wamid, ""}} {
@@ -91,18 +91,18 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 			}
 			say("acme", as, stop)
 		}
-		if v := bob.Show(id); v.Status != "sent" || v.ProviderID != wamid {
+		if v := bob.GetMessage(id); v.Status != "sent" || v.ProviderID != wamid {
 			t.Errorf("after acme's reports: %+v", v)
 		}
-		id = bob.Post(text(number(1)))
-		bob.AwaitStatus(id, "sent")
+		id = bob.MustSubmit(text(number(1)))
+		bob.WaitForStatus(id, "sent")
 
 		say("bob", "222", stop)
-		bob.AwaitStatus(bob.Post(text(number(1))), "suppressed")
+		bob.WaitForStatus(bob.MustSubmit(text(number(1))), "suppressed")
 		for i, byName := range []bool{true, false} { // Meta's, or ours
 			to := number(2 + i)
-			id := bob.Post(text(to))
-			bob.AwaitStatus(id, "sent")
+			id := bob.MustSubmit(text(to))
+			bob.WaitForStatus(id, "sent")
 			wamid, callback = meta.latest()
 			if byName {
 				callback = ""
@@ -110,7 +110,7 @@ func TestReportsSpeakForTheirSender(t *testing.T) {
 				wamid = ""
 			}
 			say("bob", "222", failed(wamid, callback, 131026))
-			bob.AwaitStatus(id, "undelivered")
+			bob.WaitForStatus(id, "undelivered")
 		}
 	})
 }

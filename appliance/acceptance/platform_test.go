@@ -43,14 +43,14 @@ func testEventsOfAPlatform(t *testing.T, options ...appliancetest.Option) {
 		time.Sleep(arrivalInterval)
 		if i > 0 && i%(customers/(kills+1)) == 0 {
 			s.node.Kill()
-			s.node = appliancetest.StartIn(t, s.node.Configuration())
+			s.node = appliancetest.StartWithConfig(t, s.node.StartupConfig())
 		}
 	}
 	all.Wait()
 	s.dead.Store(false)
 	s.compare(kills * unrecorded)
-	appliancetest.AwaitDrained(t, s.node.Admin)
-	appliancetest.CheckAudit(t, s.node.Admin)
+	appliancetest.WaitUntilDrained(t, s.node.Admin)
+	appliancetest.CheckNoneMissing(t, s.node.Admin)
 }
 
 // shop is the platform, and the receivers of its customers.
@@ -187,7 +187,7 @@ func (s *shop) customer(i int) {
 	name := fmt.Sprint("customer-", i)
 	var own []subscriber
 	send := func(step string) {
-		var event appliancetest.Reply
+		var event appliancetest.ResponseBody
 		s.ask(name, "POST", "/v1/messages", step, `{"channel":"webhook","type":"invoice.paid","payload":{ "of":"`+name+`" }}`, &event)
 		s.mu.Lock()
 		defer s.mu.Unlock()

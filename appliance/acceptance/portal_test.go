@@ -27,7 +27,7 @@ import (
 // linkOf asks for a link to the page for customers, and returns the header with its key.
 func linkOf(t *testing.T, n *appliancetest.Node) (link httpapi.PortalLink, header []string) {
 	t.Helper()
-	status, text := n.Ask(http.MethodPost, "/v1/portal", "")
+	status, text := n.Request(http.MethodPost, "/v1/portal", "")
 	if status != http.StatusOK {
 		t.Fatalf("ask for a link: %d %s", status, text)
 	}
@@ -47,8 +47,8 @@ var onThePage = []string{"GET /v1/event-types", "GET /v1/endpoints", "POST /v1/e
 func TestLinkIsRefusedEverywhereElse(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		id := n.Post(map[string]any{"channel": "archive", "body": "private"})
-		n.AwaitStatus(id, "stored")
+		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "private"})
+		n.WaitForStatus(id, "stored")
 		_, header := linkOf(t, n)
 		link := credential{key: strings.TrimPrefix(header[1], "Bearer ")}
 		for _, op := range described(t, n) {
@@ -59,7 +59,7 @@ func TestLinkIsRefusedEverywhereElse(t *testing.T) {
 			}
 		}
 		for name, value := range map[string]string{"Forebay-Account": "acme", "Forebay-Plan": "enterprise"} {
-			if status, text := n.Ask(http.MethodGet, "/v1/endpoints", "", append(header, name, value)...); status != http.StatusForbidden {
+			if status, text := n.Request(http.MethodGet, "/v1/endpoints", "", append(header, name, value)...); status != http.StatusForbidden {
 				t.Errorf("with %s: got %d %s", name, status, text)
 			}
 		}
@@ -84,7 +84,7 @@ func TestLinkOnEveryNode(t *testing.T) {
 		_, header := linkOf(t, c.Nodes[1])
 		works := func(node uint16) {
 			appliancetest.Eventually(t, time.Minute, "the link works", func() bool {
-				status, _ := c.Nodes[node].Ask(http.MethodGet, "/v1/endpoints", "", header...)
+				status, _ := c.Nodes[node].Request(http.MethodGet, "/v1/endpoints", "", header...)
 				return status == http.StatusOK
 			})
 		}
@@ -111,7 +111,7 @@ func TestLinkReachesPublicHostsOnly(t *testing.T) {
 		_, link := linkOf(t, n)
 		ask := func(method, path, body string, want int, says string) (text string) {
 			t.Helper()
-			status, text := n.Ask(method, path, body, link...)
+			status, text := n.Request(method, path, body, link...)
 			if status != want || !strings.Contains(text, says) {
 				t.Fatalf("%s %s %s: got %d %s, want %d with %q", method, path, body, status, text, want, says)
 			}
@@ -125,17 +125,17 @@ func TestLinkReachesPublicHostsOnly(t *testing.T) {
 		}
 		ask("PATCH", "/v1/endpoints/"+id, `{"url":"`+named+`/other"}`, 200, "")
 		ask("POST", "/v1/endpoints/"+id+"/test", "", 200, "public host")
-		sent := n.Post(map[string]any{"channel": "webhook", "to": id, "type": "a", "body": "x"})
+		sent := n.MustSubmit(map[string]any{"channel": "webhook", "to": id, "type": "a", "body": "x"})
 		appliancetest.Eventually(t, time.Minute, "an attempt has failed", func() bool {
 			return strings.Contains(ask("GET", "/v1/messages?endpoint="+id, "", 200, ""), "invalid_recipient")
 		})
 		ask("POST", "/v1/endpoints/"+id+"/disable", "", 200, "")
-		n.AwaitStatus(sent, "failed")
+		n.WaitForStatus(sent, "failed")
 		ask("POST", "/v1/messages/"+sent+"/resend", `{"endpoint":"`+inside.URL+`"}`, 422, "#/endpoint")
 		if got := connections.Load(); got > 0 {
 			t.Errorf("the service inside was called %d times", got)
 		}
-		appliancetest.Endpoint[any](n, "PATCH", "/"+id, map[string]any{"url": named})
+		appliancetest.EndpointRequest[any](n, "PATCH", "/"+id, map[string]any{"url": named})
 		ask("POST", "/v1/endpoints/"+id+"/test", "", 200, "")
 		if connections.Load() == 0 {
 			t.Error("the platform cannot call it either: nothing is proved")
@@ -146,13 +146,13 @@ func TestLinkReachesPublicHostsOnly(t *testing.T) {
 // TestPortalIsThePlatforms: the settings are in force at once, and those that are wrong are refused.
 func TestPortalIsThePlatforms(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		n, f := appliancetest.StartUnwatched(t, "")
+		n, f := appliancetest.StartWithoutFileWatch(t, "")
 		has := func(path string, want ...string) {
 			t.Helper()
 			answer, err := n.Client.Head(n.URL + path)
 			must(t, path, err)
 			answer.Body.Close()
-			_, text := n.Ask(http.MethodGet, path, "")
+			_, text := n.Request(http.MethodGet, path, "")
 			for _, part := range want {
 				if got := answer.Header.Get("Content-Security-Policy") + text; !strings.Contains(got, part) {
 					t.Errorf("%s lacks %s: %.500s", path, part, got)

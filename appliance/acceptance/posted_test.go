@@ -68,13 +68,13 @@ func TestWhatIsPostedIsDescribed(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.Alerts.WebhookURL = message.Secret(receiver.URL)
 		}, withLimits(time.Minute, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 10, MessagesPerDay: 20}))
-		status, text := n.Ask(http.MethodGet, "/openapi.yaml", "")
+		status, text := n.Request(http.MethodGet, "/openapi.yaml", "")
 		doc, err := openapi3.NewLoader().LoadFromData([]byte(text))
 		if status != http.StatusOK || err != nil {
 			t.Fatalf("read the description: %d, %v", status, err)
 		}
 		p.doc = doc
-		n.Key = smallAccount(t, n)
+		n.APIKey = smallAccount(t, n)
 		_, err = n.Admin.PatchAccount(t.Context(), "small", account.Changes{CallbackURL: &receiver.URL})
 		must(t, "set the callback address", err)
 		_, err = n.Admin.ForceBreaker(t.Context(), "email", "open")
@@ -86,13 +86,13 @@ func TestWhatIsPostedIsDescribed(t *testing.T) {
 			{"channel": "webhook", "to": "http://127.0.0.1:1/", "send_at": later},
 		} {
 			m["body"] = "b"
-			n.Post(m)
+			n.MustSubmit(m)
 		}
 		for _, kind := range []string{"message.stored", "message.queued", "message.expired", "message.scheduled", "alert.firing"} {
 			appliancetest.Eventually(t, time.Minute, kind+" is posted", func() bool { return p.has(kind) })
 		}
 		appliancetest.Eventually(t, time.Minute, "most of the quota is used", func() bool {
-			n.Ask(http.MethodPost, "/v1/messages", storeBody)
+			n.Request(http.MethodPost, "/v1/messages", storeBody)
 			return p.has("quota.reached")
 		})
 	})

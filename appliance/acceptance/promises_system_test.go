@@ -18,11 +18,11 @@ import (
 // handler (BenchmarkAccept).
 func TestProperty01_AnyNumberAtOnceIsAccepted(t *testing.T) {
 	// Not parallel: this many clients need the processors to themselves.
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), appliancetest.Nowhere,
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), appliancetest.UnreachableDatabase,
 		"FOREBAY_RATE_LIMITING_ENABLED=false")
 	r := rand.New(rand.NewPCG(testenv.Seed(t), 0))
 	for _, clients := range []int{1 + r.IntN(100), 100 + r.IntN(9900), 10_000} {
-		got, err := loadtest.Run(t.Context(), loadtest.Config{URL: p.URL, APIKeys: []string{p.Key}, Connections: clients, Count: uint64(clients), Timeout: time.Minute})
+		got, err := loadtest.Run(t.Context(), loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: clients, Count: uint64(clients), Timeout: time.Minute})
 		must(t, "send", err)
 		if got.OK != uint64(clients) {
 			t.Errorf("%d of %d at once were accepted: %v %v", got.OK, clients, got.StatusCodes, got.Errors)

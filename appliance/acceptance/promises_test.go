@@ -47,13 +47,13 @@ func TestProperty02_OverCapacity(t *testing.T) {
 			if err := checkOutcomes(ledger, "202", "413 too_large"); err != nil {
 				rt.Fatal(err)
 			}
-			appliancetest.AwaitDrained(t, n.Admin)
-			rows := slices.DeleteFunc(appliancetest.PostgresRows(t, pg.URL()), func(r appliancetest.Row) bool { return r.Ref == "first" })
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			rows := slices.DeleteFunc(appliancetest.PostgresRows(t, pg.URL()), func(r appliancetest.Row) bool { return r.ClientRef == "first" })
 			if err := ledger.Compare(rows); err != nil {
 				rt.Fatal(err)
 			}
 		})
-		appliancetest.CheckAudit(t, n.Admin)
+		appliancetest.CheckNoneMissing(t, n.Admin)
 		t.Log(ledger.Summary())
 	})
 }
@@ -69,7 +69,7 @@ func TestProperty17_IDsAcrossRestarts(t *testing.T) {
 			round++
 			for _, a := range sendAll(ledger, n.Target(), submissionsOf(rt, fmt.Sprintf("p17-%d-", round), 20, 100, 300), 1) {
 				id, err := message.ParseID(a.ID)
-				if err != nil || id.Compare(last) <= 0 || id.Node() != 1 || a.Status != http.StatusAccepted {
+				if err != nil || id.Compare(last) <= 0 || id.Node() != 1 || a.StatusCode != http.StatusAccepted {
 					rt.Fatalf("%+v after %v: %v", a, last, err)
 				}
 				last = id
@@ -101,7 +101,7 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 			if after := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`); after != before+1 {
 				rt.Fatalf("refused: %v, then %v", before, after)
 			}
-			appliancetest.AwaitDrained(t, n.Admin)
+			appliancetest.WaitUntilDrained(t, n.Admin)
 			want := float64(ledger.Count("202"))
 			if got := n.Metric(`forebay_messages_accepted_total{`); got != want {
 				rt.Fatalf("accepted: counted %v, sent %v", got, want)
@@ -134,11 +134,11 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 func TestProperty20_EveryCountIsTheSame(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		told := appliancetest.NewHookReceiver(t)
+		told := appliancetest.NewWebhookReceiver(t)
 		stored, failed, submitted := 0, []string{}, 0
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			for range rapid.IntRange(0, 10).Draw(rt, "stored") {
-				n.Post(map[string]any{"channel": "archive", "body": "x"})
+				n.MustSubmit(map[string]any{"channel": "archive", "body": "x"})
 				stored++
 			}
 			for i := range rapid.IntRange(1, 5).Draw(rt, "rejected") { // for where they lead
@@ -146,17 +146,17 @@ func TestProperty20_EveryCountIsTheSame(t *testing.T) {
 				if i == 0 || rapid.Bool().Draw(rt, "with a callback") {
 					m["callback_url"] = told.URL + "/told"
 				}
-				failed = append(failed, n.Post(m))
+				failed = append(failed, n.MustSubmit(m))
 			}
 			submitted = stored + len(failed)
-			appliancetest.AwaitDrained(t, n.Admin)
+			appliancetest.WaitUntilDrained(t, n.Admin)
 			for range rapid.IntRange(1, 3).Draw(rt, "requeued") {
 				id := rapid.SampledFrom(failed).Draw(rt, "which") // perhaps once more, which accepts nothing
-				_, err := n.Admin.Requeue(t.Context(), tracking.ResendRequest{IDs: []message.ID{parseID(rt, id)}})
+				_, err := n.Admin.Resend(t.Context(), tracking.ResendRequest{IDs: []message.ID{parseID(rt, id)}})
 				must(t, "requeue", err)
 			}
-			appliancetest.AwaitDrained(t, n.Admin)
-			a, err := n.Admin.Audit(t.Context(), time.Time{})
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			a, err := n.Admin.Verify(t.Context(), time.Time{})
 			must(t, "audit", err)
 			u, err := n.Admin.Usage(t.Context(), "acme", "")
 			must(t, "usage", err)
@@ -172,7 +172,7 @@ func TestProperty20_EveryCountIsTheSame(t *testing.T) {
 				rt.Fatalf("the audit says %+v, the counters %v stored and %v final", a, rows, final)
 			}
 		})
-		appliancetest.Eventually(t, time.Minute, "a callback arrives", func() bool { return len(told.Got("/told")) > 0 })
+		appliancetest.Eventually(t, time.Minute, "a callback arrives", func() bool { return len(told.Bodies("/told")) > 0 })
 		if n.Metric(`forebay_messages_accepted_total{`) == float64(submitted) {
 			t.Error("nothing was accepted anew: nothing is proved")
 		}
@@ -193,7 +193,7 @@ func TestMetricsAreClean(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
-		problems, err := promlint.New(strings.NewReader(n.Scrape())).Lint()
+		problems, err := promlint.New(strings.NewReader(n.ScrapeMetrics())).Lint()
 		must(t, "lint", err)
 		for _, p := range problems {
 			if strings.HasPrefix(p.Metric, "forebay_") {
@@ -229,7 +229,7 @@ func TestProperty21_CriticalFirst(t *testing.T) {
 			sizes := slices.Repeat([]int{rapid.IntRange(1, 50).Draw(rt, "size")}, heldByWorkers+rapid.IntRange(140, 180).Draw(rt, "count"))
 			answers := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-", round), rapid.Uint64().Draw(rt, "seed"), sizes, message.NumPriorities), 1)
 			pg.Start()
-			appliancetest.AwaitDrained(t, n.Admin)
+			appliancetest.WaitUntilDrained(t, n.Admin)
 			rank := map[string]int{} // by id: place among those that waited
 			for i, a := range answers {
 				rank[a.ID] = i

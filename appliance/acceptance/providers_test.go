@@ -203,22 +203,22 @@ func TestProviders(t *testing.T) {
 			must(t, "read an example", json.Unmarshal([]byte(block[2]), &examples[len(examples)-1]))
 		}
 		logs := new(logText)
-		n := appliancetest.StartFile(t, appliancetest.NewFile(t, text), func(o *appliance.Options) {
-			o.Unwatched = true
-			o.Process = func(config.Config) error { return nil }
+		n := appliancetest.StartFromFile(t, appliancetest.NewConfigFile(t, text), func(o *appliance.Options) {
+			o.DisableFileWatch = true
+			o.ApplyProcessConfig = func(config.Config) error { return nil }
 			o.Logger = slog.New(slog.NewTextHandler(logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 		})
 		var ids []string
 		post := func(sender, to string) string {
 			m := map[string]any{"channel": "http", "provider": sender, "to": to, "body": "Hi"}
-			ids = append(ids, n.Post(m))
+			ids = append(ids, n.MustSubmit(m))
 			return ids[len(ids)-1]
 		}
-		await := func(id, what string, holds func(appliancetest.View) bool) {
+		await := func(id, what string, holds func(appliancetest.MessageView) bool) {
 			t.Helper()
-			appliancetest.Eventually(t, time.Minute, what, func() bool { return holds(n.Show(id)) })
+			appliancetest.Eventually(t, time.Minute, what, func() bool { return holds(n.GetMessage(id)) })
 		}
-		stopped := func(v appliancetest.View) bool { return v.Hold == "channel_stopped" }
+		stopped := func(v appliancetest.MessageView) bool { return v.HoldReason == "channel_stopped" }
 
 		code, _ := n.Submit(`{"channel": "http", "provider": "sms", "to": "1", "body": "b"}`)
 		if code != http.StatusForbidden {
@@ -231,7 +231,7 @@ func TestProviders(t *testing.T) {
 		// Each example arrives once, as it was written, and has the provider's id.
 		var got []string
 		for _, m := range examples {
-			v := n.AwaitStatus(n.Post(m), "sent")
+			v := n.WaitForStatus(n.MustSubmit(m), "sent")
 			got = append(got, v.ProviderID)
 			if times := p.times(m["provider"].(string), m["to"], m["body"]); times != 1 || !v.Final {
 				t.Errorf("%v arrived %d times, and is %+v", m, times, v)
@@ -240,24 +240,24 @@ func TestProviders(t *testing.T) {
 		if want := []string{"SM4711", "42", "1503435956.000247", "p-1"}; !slices.Equal(got, want) {
 			t.Errorf("the providers' ids are %q, want %q", got, want)
 		}
-		tested, err := n.Admin.TestSender(t.Context(), "sms", "+4915112345678")
+		tested, err := n.Admin.TestProvider(t.Context(), "sms", "+4915112345678")
 		if err != nil || tested.ProviderID != "SM4711" {
 			t.Errorf("the test of a sender: %+v, %v", tested, err)
 		}
 
-		_, err = n.Admin.TestSender(t.Context(), "pasted", "x")
+		_, err = n.Admin.TestProvider(t.Context(), "pasted", "x")
 		if err == nil || !strings.Contains(err.Error(), "can't be used") {
 			t.Errorf("the test of a sender whose URL is only a placeholder: %v", err)
 		}
 
 		// What the providers refuse, or want later.
-		if v := n.AwaitStatus(post("sms", busyNumber), "sent"); v.Attempts[0].Outcome != "throttled" {
+		if v := n.WaitForStatus(post("sms", busyNumber), "sent"); v.Attempts[0].Outcome != "throttled" {
 			t.Errorf("after a 429: %+v", v)
 		}
-		if v := n.AwaitStatus(post("telegram", "403"), "failed"); v.Error.Code != "recipient_refused" {
+		if v := n.WaitForStatus(post("telegram", "403"), "failed"); v.Error.Code != "recipient_refused" {
 			t.Errorf("to somebody who has blocked the bot: %+v", v)
 		}
-		await(post("slack", "nowhere"), "Slack's 200 counts as a refusal", func(v appliancetest.View) bool {
+		await(post("slack", "nowhere"), "Slack's 200 counts as a refusal", func(v appliancetest.MessageView) bool {
 			return len(v.Attempts) > 0 && v.Attempts[0].Outcome == "unclassified_failure"
 		})
 
@@ -271,26 +271,26 @@ func TestProviders(t *testing.T) {
 		for _, id := range []string{sms, chat, listed} {
 			await(id, "a wrong token stops the sender", stopped)
 		}
-		appliancetest.Seldom(t, time.Minute, "an alert",
+		appliancetest.EventuallySlow(t, time.Minute, "an alert",
 			func() bool { return fires(n.Admin, "channel_stopped") })
 		status, err := n.Admin.Status(t.Context())
 		must(t, "ask for the status", err)
-		code, said := n.Ask("PUT", "/v1/suppressions/+4915100000002", `{"reason": "unsubscribe"}`)
+		code, said := n.Request("PUT", "/v1/suppressions/+4915100000002", `{"reason": "unsubscribe"}`)
 		if code/100 != 2 {
 			t.Errorf("put a number on the suppression list: %d %s", code, said)
 		}
 		setToken("twilio", providerTokens["twilio"])
 		setToken("telegram", providerTokens["telegram"])
 		n.ReloadConfig()
-		n.AwaitStatus(sms, "sent")
-		n.AwaitStatus(chat, "sent")
-		n.AwaitStatus(listed, "suppressed")
+		n.WaitForStatus(sms, "sent")
+		n.WaitForStatus(chat, "sent")
+		n.WaitForStatus(listed, "suppressed")
 
 		// A private network is open to the sender that names it, and to nobody else.
 		await(post("closed", "x"), "a sender without allow_cidrs stops", stopped)
-		hook := n.Post(map[string]any{"channel": "webhook", "to": server.URL + "/push", "body": "{}"})
+		hook := n.MustSubmit(map[string]any{"channel": "webhook", "to": server.URL + "/push", "body": "{}"})
 		await(hook, "the webhook is turned down",
-			func(v appliancetest.View) bool { return v.Error.Code != "" })
+			func(v appliancetest.MessageView) bool { return v.Error.Code != "" })
 		if !p.call("a stranger") {
 			t.Error("the gateway was called by a webhook, or by a sender without allow_cidrs")
 		}

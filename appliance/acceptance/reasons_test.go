@@ -25,7 +25,7 @@ func TestEveryMessageHasAReason(t *testing.T) {
 			<-release
 		}))
 		post := func(path string, in time.Duration) string {
-			return n.Post(map[string]any{"channel": "webhook", "to": receiver.URL + path, "body": "b", "send_at": time.Now().Add(in)})
+			return n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL + path, "body": "b", "send_at": time.Now().Add(in)})
 		}
 		began := time.Now()
 		explained := func(id, status, reason, cause string) {

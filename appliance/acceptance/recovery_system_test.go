@@ -81,7 +81,7 @@ func (a advised) copied(from, name string) string {
 // TestWhatErrorsAdvise damages a data directory as disks and people do. The next start refuses, and leaves all as it
 // was. Each command that it names leads to one that is ready, whether root runs it or the service's user.
 func TestWhatErrorsAdvise(t *testing.T) {
-	testenv.Root(t)
+	testenv.RequireRoot(t)
 	t.Parallel()
 	a := advised{t: t, dir: t.TempDir()}
 	must(t, "let others in", os.Chmod(filepath.Dir(a.dir), 0o755))
@@ -92,7 +92,7 @@ func TestWhatErrorsAdvise(t *testing.T) {
 	for part := range 2 { // the first half is in a table, the second in a log file
 		sendAll(appliancetest.NewLedger(), a.process.Target(), makeSubmissions(fmt.Sprint(part, "-"), 1, make([]int, 100), message.NumPriorities), 4)
 		c := a.process.Admin()
-		appliancetest.AwaitDrained(t, c)
+		appliancetest.WaitUntilDrained(t, c)
 		c.Close()
 		if part == 0 {
 			out, err := a.process.Command("backup", filepath.Join(a.dir, "backup")).CombinedOutput()

@@ -204,7 +204,7 @@ func TestRelayKilled(t *testing.T) {
 
 	var refs []string
 	for _, row := range a.stored() {
-		refs = append(refs, row.Ref)
+		refs = append(refs, row.ClientRef)
 	}
 	placed := a.count("orders")
 	a.exec("DELETE FROM orders WHERE id = ANY($1)", refs)
@@ -226,8 +226,8 @@ func TestRelaySaysWhatToCorrect(t *testing.T) {
 	for _, c := range []struct{ database, key, want string }{
 		{a.pg.URL(), reader.Secret, "may not send"},
 		{a.pg.URL(), "fb_live_secret", "does not know the API key"},
-		{a.pg.NewDatabase(), a.node.Key, "--print-schema"},
-		{"postgres://shop:secret@db:port/shop", a.node.Key, "cannot be read"},
+		{a.pg.NewDatabase(), a.node.APIKey, "--print-schema"},
+		{"postgres://shop:secret@db:port/shop", a.node.APIKey, "cannot be read"},
 	} {
 		a.write("database.url", c.database)
 		a.write("api.key", c.key)

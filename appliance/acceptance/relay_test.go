@@ -35,7 +35,7 @@ type application struct {
 func newApplication(t *testing.T, schema string, options ...appliancetest.Option) *application {
 	a := &application{t: t, pg: sinktest.StartPostgres(t)}
 	a.node = appliancetest.Start(t, options...)
-	a.key = a.node.Key
+	a.key = a.node.APIKey
 	a.useDatabase(a.pg.URL(), schema)
 	return a
 }
@@ -109,9 +109,9 @@ func (a *application) awaitNone(condition string) {
 
 // stored stops the appliance, and returns its messages in the order of acceptance.
 func (a *application) stored() []appliancetest.Row {
-	appliancetest.AwaitDrained(a.t, a.node.Admin)
+	appliancetest.WaitUntilDrained(a.t, a.node.Admin)
 	must(a.t, "stop", a.node.Stop())
-	rows := appliancetest.EmbeddedRows(a.t, a.node.Dir())
+	rows := appliancetest.EmbeddedRows(a.t, a.node.DataDir())
 	slices.SortFunc(rows, func(x, y appliancetest.Row) int { return int(x.Seq) - int(y.Seq) })
 	return rows
 }
@@ -174,7 +174,7 @@ func TestRelayWaitsOutsideATransaction(t *testing.T) {
 func TestRelayGoesOnPastTrouble(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		a := newApplication(t, outbox.Schema, func(c *config.Config) { c.HTTP.MaxBodyBytes = 64 << 10 })
-		appliancetest.Account(t, a.node.Admin, "a-small", "basic")
+		appliancetest.EnsureAccount(t, a.node.Admin, "a-small", "basic")
 		key, err := a.node.Admin.CreateKey(t.Context(), "", cluster.CreateKeyRequest{Platform: true})
 		must(t, "make a platform key", err)
 		a.key = key.Secret

@@ -39,12 +39,12 @@ func TestStrangerOnTheDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		holder := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
-		waiting := holder.Post(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
-		holder.AwaitStatus(waiting, "scheduled")
+		waiting := holder.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
+		holder.WaitForStatus(waiting, "scheduled")
 		stranger := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		refused := func(n *appliancetest.Node) {
 			t.Helper()
-			appliancetest.Seldom(t, time.Minute, "an alert says whose the database is, and what to do", func() bool {
+			appliancetest.EventuallySlow(t, time.Minute, "an alert says whose the database is, and what to do", func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Health == admin.StatusDegraded && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
 					return a.Name == "database_down" && strings.Contains(a.Summary, "belongs to another appliance") && strings.Contains(a.Summary, "forebay database adopt")
@@ -52,12 +52,12 @@ func TestStrangerOnTheDatabase(t *testing.T) {
 			})
 		}
 		refused(stranger)
-		id := stranger.Post(map[string]any{"channel": "archive", "body": "kept"})
+		id := stranger.MustSubmit(map[string]any{"channel": "archive", "body": "kept"})
 		if rows := appliancetest.PostgresRows(t, pg.URL()); len(rows) != 1 || rows[0].ID != waiting {
 			t.Errorf("the database has %+v, want only the holder's message", rows)
 		}
-		must(t, "take the database", stranger.Admin.TakeDatabase(t.Context()))
-		stranger.AwaitStatus(id, "stored")
+		must(t, "take the database", stranger.Admin.AdoptDatabase(t.Context()))
+		stranger.WaitForStatus(id, "stored")
 		// Stop before its next audit, which takes seconds to check the other appliance's sequence numbers.
 		must(t, "stop", stranger.Stop())
 		refused(holder)

@@ -41,7 +41,7 @@ func TestStopSignals(t *testing.T) {
 		stopGracefully(t, p)
 	})
 	p.Start()
-	must(t, "look up after SIGTERM", ledger.LookUp(p.Target(), ledger.Acked(), ""))
+	must(t, "look up after SIGTERM", ledger.CheckLookups(p.Target(), ledger.Acked(), ""))
 
 	loadWhile(ledger, p.Target(), 20, "twice-", 2, func() {
 		underLoad()
@@ -52,9 +52,9 @@ func TestStopSignals(t *testing.T) {
 		}
 	})
 	p.Start()
-	must(t, "look up after two SIGTERM", ledger.LookUp(p.Target(), ledger.Acked(), ""))
-	ledger.Repeat(p.Target())
-	appliancetest.AwaitDrained(t, p.Admin())
+	must(t, "look up after two SIGTERM", ledger.CheckLookups(p.Target(), ledger.Acked(), ""))
+	ledger.RetryUnresolved(p.Target())
+	appliancetest.WaitUntilDrained(t, p.Admin())
 	commandAudit(t, p)
 	stopGracefully(t, p)
 	must(t, "compare the store with what was sent", ledger.Compare(appliancetest.EmbeddedRows(t, dir)))
@@ -70,14 +70,14 @@ func TestSecondStart(t *testing.T) {
 	second := appliancetest.NewProcess(t, dir)
 	second.Spawn()
 	err := second.Wait()
-	if exitCode(err) != 1 || !strings.Contains(second.Log(), "another") && !strings.Contains(second.Log(), "in use") {
-		t.Fatalf("the second appliance: %v\n%s", err, second.Log())
+	if exitCode(err) != 1 || !strings.Contains(second.LogTail(), "another") && !strings.Contains(second.LogTail(), "in use") {
+		t.Fatalf("the second appliance: %v\n%s", err, second.LogTail())
 	}
-	if strings.Count(second.Log(), "\n") > 3 {
-		t.Errorf("the refusal is no single line:\n%s", second.Log())
+	if strings.Count(second.LogTail(), "\n") > 3 {
+		t.Errorf("the refusal is no single line:\n%s", second.LogTail())
 	}
 	ledger := appliancetest.NewLedger()
-	if a := ledger.Submit(p.Target(), appliancetest.Submission{Ref: "after", Body: "still here", Wait: 10}); a.Status != 201 {
+	if a := ledger.Submit(p.Target(), appliancetest.Submission{ClientRef: "after", Body: "still here", WaitSeconds: 10}); a.StatusCode != 201 {
 		t.Fatalf("the first appliance after it: %+v", a)
 	}
 }
@@ -89,7 +89,7 @@ func TestRestartOnAnInheritedSocketRefusesNobody(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t) // makes the account
 	must(t, "stop", n.Stop())
-	c := appliancetest.Config(n.Dir())
+	c := appliancetest.DefaultConfig(n.DataDir())
 
 	tcp, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, "listen", err)
@@ -110,7 +110,7 @@ func TestRestartOnAnInheritedSocketRefusesNobody(t *testing.T) {
 		return func() error { cancel(); return <-ended }
 	}
 	stop := start()
-	target := appliancetest.Target{URL: "http://" + tcp.Addr().String(), Key: n.Key,
+	target := appliancetest.Target{URL: "http://" + tcp.Addr().String(), APIKey: n.APIKey,
 		Client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 100}}}
 	defer target.Client.CloseIdleConnections()
 	ledger := appliancetest.NewLedger()
@@ -127,7 +127,7 @@ func TestRestartOnAnInheritedSocketRefusesNobody(t *testing.T) {
 		awaitTraffic()
 	})
 	must(t, "every answer is 202", checkOutcomes(ledger, "202"))
-	must(t, "look up", ledger.LookUp(target, ledger.Acked(), ""))
+	must(t, "look up", ledger.CheckLookups(target, ledger.Acked(), ""))
 	target.Client.CloseIdleConnections()
 	must(t, "stop", stop())
 }
@@ -136,8 +136,8 @@ func TestRestartOnAnInheritedSocketRefusesNobody(t *testing.T) {
 // appliance lives for as long as its log takes messages, and not from one whose
 // process is well and whose disk is not.
 func TestWatchdogIsFedWhileMessagesGetThrough(t *testing.T) {
-	testenv.Root(t)
-	testenv.Program(t, "strace")
+	testenv.RequireRoot(t)
+	testenv.RequireProgram(t, "strace")
 	t.Parallel()
 	const interval = 1500 * time.Millisecond
 	at := &net.UnixAddr{Name: filepath.Join(t.TempDir(), "notify"), Net: "unixgram"}
@@ -176,8 +176,8 @@ func TestWatchdogIsFedWhileMessagesGetThrough(t *testing.T) {
 // TestStopBehindALoadBalancer restarts a cluster's leader behind HAProxy and nginx, as the
 // manual configures them, without sockets of systemd: nobody is refused.
 func TestStopBehindALoadBalancer(t *testing.T) {
-	testenv.Program(t, "haproxy")
-	testenv.Program(t, "nginx")
+	testenv.RequireProgram(t, "haproxy")
+	testenv.RequireProgram(t, "nginx")
 	t.Parallel()
 	c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 		c.HTTP.Listen, c.HTTP.ShutdownTimeout = freeport.Address(t), 30*time.Second
@@ -199,7 +199,7 @@ func TestStopBehindALoadBalancer(t *testing.T) {
 		c.Start(leader)
 	}
 	for i, url := range urls {
-		target, next := appliancetest.Target{URL: url, Key: c.Key, Client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 100}}}, during
+		target, next := appliancetest.Target{URL: url, APIKey: c.APIKey, Client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 100}}}, during
 		defer target.Client.CloseIdleConnections()
 		during = func() { loadWhile(ledger, target, 8, fmt.Sprintf("p%d-", i), testenv.Seed(t), next) }
 	}
@@ -241,7 +241,7 @@ func startProxy(t *testing.T, address, text string, command ...string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "proxy.conf")
 	must(t, "write the configuration", os.WriteFile(file, []byte(text), 0o644))
-	cmd := exec.Command(testenv.Program(t, command[0]), append(command[1:], file)...)
+	cmd := exec.Command(testenv.RequireProgram(t, command[0]), append(command[1:], file)...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	cmd.Stdout, cmd.Stderr = t.Output(), t.Output()
 	must(t, "start "+command[0], cmd.Start())

@@ -18,7 +18,7 @@ func stopGracefully(t *testing.T, p *appliancetest.Process) {
 	t.Helper()
 	p.Signal(syscall.SIGTERM)
 	if err := p.Wait(); err != nil {
-		t.Fatalf("forebay did not stop gracefully: %v\n%s", err, p.Log())
+		t.Fatalf("forebay did not stop gracefully: %v\n%s", err, p.LogTail())
 	}
 }
 
@@ -47,7 +47,7 @@ func loadWhile(ledger *appliancetest.Ledger, target appliancetest.Target, connec
 	loaded := make(chan struct{})
 	go func() {
 		defer close(loaded)
-		ledger.Load(ctx, target, connections, loadPause, seed, appliancetest.Mixed(prefix, 2000))
+		ledger.RunLoad(ctx, target, connections, loadPause, seed, appliancetest.MixedSubmissions(prefix, 2000))
 	}()
 	during()
 	cancel()
@@ -81,15 +81,15 @@ func TestProperty08_GracefulStopAtAnyMoment(t *testing.T) {
 			if err := checkOutcomes(ledger, "202", "503 draining", "no answer"); err != nil {
 				rt.Fatal(err)
 			}
-			if err := ledger.LookUp(n.Target(), ledger.Acked(), ""); err != nil {
+			if err := ledger.CheckLookups(n.Target(), ledger.Acked(), ""); err != nil {
 				rt.Fatal(err)
 			}
-			ledger.Repeat(n.Target())
+			ledger.RetryUnresolved(n.Target())
 		})
-		appliancetest.AwaitDrained(t, n.Admin)
-		appliancetest.CheckAudit(t, n.Admin)
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		appliancetest.CheckNoneMissing(t, n.Admin)
 		must(t, "stop", n.Stop())
-		must(t, "compare the store with what was sent", ledger.Compare(w.rows(t, n.Dir())))
+		must(t, "compare the store with what was sent", ledger.Compare(w.rows(t, n.DataDir())))
 		t.Log(ledger.Summary())
 	})
 }

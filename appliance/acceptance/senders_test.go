@@ -35,7 +35,7 @@ func TestSenders(t *testing.T) {
 			}
 		})
 		other := *n
-		other.Key = appliancetest.Account(t, n.Admin, "other", "premium")
+		other.APIKey = appliancetest.EnsureAccount(t, n.Admin, "other", "premium")
 		mail := map[string]any{"channel": "email", "to": "c@example.org", "subject": "s", "body": "b"}
 		refused := func(n *appliancetest.Node, sender string) {
 			t.Helper()
@@ -54,14 +54,14 @@ func TestSenders(t *testing.T) {
 		}
 		refused(n, "broken")
 		refused(&other, "first")
-		waits := other.Post(mail)
+		waits := other.MustSubmit(mail)
 		var ids []string
 		for range 50 {
-			ids = append(ids, n.Post(mail))
+			ids = append(ids, n.MustSubmit(mail))
 		}
 		appliancetest.Eventually(t, time.Minute, "the mails go by the second sender", func() bool { return second.TotalAccepted() >= len(ids) })
 		for _, id := range ids {
-			n.AwaitStatus(id, "sent")
+			n.WaitForStatus(id, "sent")
 			if second.TimesAccepted(id) != 1 || first.TimesAccepted(id) != 0 {
 				t.Errorf("%s went %d times by the second sender and %d times by the first", id, second.TimesAccepted(id), first.TimesAccepted(id))
 			}
@@ -69,20 +69,20 @@ func TestSenders(t *testing.T) {
 		if text := second.RecentEmails()[0].Text; !strings.Contains(text, "Reply-To: <b@example.org>") {
 			t.Errorf("the sender's reply_to is not in %s", text)
 		}
-		if v := other.AwaitStatus(waits, "queued"); first.TimesAccepted(waits)+second.TimesAccepted(waits) != 0 {
+		if v := other.WaitForStatus(waits, "queued"); first.TimesAccepted(waits)+second.TimesAccepted(waits) != 0 {
 			t.Errorf("the other account's mail is %+v, want it to wait for its own sender", v)
 		}
 		mail["provider"] = "second"
-		other.AwaitStatus(other.Post(mail), "sent")
+		other.WaitForStatus(other.MustSubmit(mail), "sent")
 
-		list, err := n.Admin.Senders(t.Context())
+		list, err := n.Admin.Providers(t.Context())
 		if err != nil || len(list) != 3 || list[1].Name != "first" || list[1].Fallback != "second" || list[1].Channel != "email" {
 			t.Errorf("senders %+v, %v", list, err)
 		}
-		if _, err := n.Admin.TestSender(t.Context(), "first", "d@example.org"); err == nil || !strings.Contains(err.Error(), "535") {
+		if _, err := n.Admin.TestProvider(t.Context(), "first", "d@example.org"); err == nil || !strings.Contains(err.Error(), "535") {
 			t.Errorf("the test of a sender that is refused: %v", err)
 		}
-		if got, err := n.Admin.TestSender(t.Context(), "second", "d@example.org"); err != nil || got.ChannelCode != "250" {
+		if got, err := n.Admin.TestProvider(t.Context(), "second", "d@example.org"); err != nil || got.ChannelCode != "250" {
 			t.Errorf("the test of a sender that works: %+v, %v", got, err)
 		}
 	})

@@ -47,12 +47,12 @@ func TestSendingExamples(t *testing.T) {
 			if len(blocks) == 0 {
 				t.Fatal("the page has no example")
 			}
-			testenv.Program(t, command[0])
+			testenv.RequireProgram(t, command[0])
 			switch language {
 			case "bash":
-				testenv.Program(t, "curl")
+				testenv.RequireProgram(t, "curl")
 			case "csharp":
-				testenv.Program(t, "mono")
+				testenv.RequireProgram(t, "mono")
 			}
 			program := blocks[len(blocks)-1][1]
 			if language == "typescript" { // this node knows JavaScript alone
@@ -62,7 +62,7 @@ func TestSendingExamples(t *testing.T) {
 			must(t, "write the example", os.WriteFile(file, []byte(program), 0o600))
 			must(t, "write what Mono lacks", os.WriteFile(filepath.Join(filepath.Dir(file), "json.cs"), []byte(monoJSON), 0o600))
 
-			key := appliancetest.Account(t, n.Admin, language, "development")
+			key := appliancetest.EnsureAccount(t, n.Admin, language, "development")
 			secret, err := admin.Call[message.WebhookSecret](t.Context(), n.Admin.Client, "GET /accounts/"+language+"/secret", nil)
 			must(t, "get the secret", err)
 			keys := make(chan string, 10) // of the requests

@@ -41,19 +41,19 @@ func TestASecretInPlaceOfItsName(t *testing.T) {
 		if !problem.Is(err, problem.NotFound) {
 			t.Errorf("revoke a token by its text: %v", err)
 		}
-		_, err = n.Admin.RevokeKey(ctx, n.Key)
+		_, err = n.Admin.RevokeKey(ctx, n.APIKey)
 		must(t, "revoke a key by its text", err)
 		if status, _ := n.Submit(`{"channel":"archive","body":"b"}`); status != http.StatusUnauthorized {
 			t.Errorf("with the revoked key: %d", status)
 		}
 		must(t, "stop", n.Stop())
-		must(t, "read the data directory", filepath.WalkDir(n.Dir(),
+		must(t, "read the data directory", filepath.WalkDir(n.DataDir(),
 			func(path string, file fs.DirEntry, err error) error {
 				if err != nil || !file.Type().IsRegular() {
 					return err
 				}
 				text, err := os.ReadFile(path)
-				for _, secret := range []string{n.Key, token.Secret} {
+				for _, secret := range []string{n.APIKey, token.Secret} {
 					if bytes.Contains(text, []byte(secret[len(secret)-20:])) {
 						t.Errorf("%s has the secret of %.9s", path, secret)
 					}
@@ -91,11 +91,11 @@ func TestASenderIsRemovedTooEarly(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const sender = "providers: {sms: {channel: http, url: 'http://127.0.0.1:1/', body: '{}', " +
 			"allow_cidrs: [127.0.0.0/8]}}\n"
-		n, file := appliancetest.StartUnwatched(t, sender)
+		n, file := appliancetest.StartWithoutFileWatch(t, sender)
 		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{Providers: new("sms")})
 		must(t, "give the account its sender", err)
-		id := n.Post(map[string]any{"channel": "http", "to": "+4915112345678", "body": "b"})
-		n.AwaitStatus(id, "queued")
+		id := n.MustSubmit(map[string]any{"channel": "http", "to": "+4915112345678", "body": "b"})
+		n.WaitForStatus(id, "queued")
 		fires := func() bool {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "ask for the status", err)
@@ -105,10 +105,10 @@ func TestASenderIsRemovedTooEarly(t *testing.T) {
 		}
 		file.Write("")
 		n.ReloadConfig()
-		appliancetest.Seldom(t, time.Minute, "the alert fires", fires)
+		appliancetest.EventuallySlow(t, time.Minute, "the alert fires", fires)
 		file.Write(sender)
 		n.ReloadConfig()
-		appliancetest.Seldom(t, time.Minute, "the alert ends", func() bool { return !fires() })
+		appliancetest.EventuallySlow(t, time.Minute, "the alert ends", func() bool { return !fires() })
 	})
 }
 
@@ -119,7 +119,7 @@ func TestErasingFindsARequeuedCallback(t *testing.T) {
 		const ann = "ann@example.org"
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		ctx, operator := t.Context(), c.Nodes[2].Admin
-		id := c.Nodes[3].Post(map[string]any{"channel": "archive", "to": ann, "body": "b",
+		id := c.Nodes[3].MustSubmit(map[string]any{"channel": "archive", "to": ann, "body": "b",
 			"callback_url": "http://127.0.0.1:1/"})
 		type listed struct {
 			ID message.ID `json:"id"`
@@ -138,7 +138,7 @@ func TestErasingFindsARequeuedCallback(t *testing.T) {
 			_, err := operator.CancelMessage(ctx, first.String())
 			return err == nil
 		})
-		_, err := operator.Requeue(ctx, tracking.ResendRequest{IDs: []message.ID{first}})
+		_, err := operator.Resend(ctx, tracking.ResendRequest{IDs: []message.ID{first}})
 		must(t, "requeue it", err)
 		callbacks := awaitCallbacks(2)
 		naming := func() (n int) {
@@ -164,9 +164,9 @@ func TestErasingWhileANodeIsAway(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		n := c.Nodes[1]
-		id := n.Post(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b",
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b",
 			"send_at": time.Now().Add(time.Hour).Format(time.RFC3339)})
-		n.AwaitStatus(id, "scheduled")
+		n.WaitForStatus(id, "scheduled")
 		erase := func() (tracking.ErasureResponse, error) {
 			ann := tracking.DataSubject{To: "http://127.0.0.1:1/"}
 			return admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client, "POST /erasures", ann)
@@ -175,12 +175,12 @@ func TestErasingWhileANodeIsAway(t *testing.T) {
 		if done, err := erase(); err == nil {
 			t.Errorf("without node 3: %+v, want an error", done)
 		}
-		if v := n.Show(id); v.Status != "canceled" {
+		if v := n.GetMessage(id); v.Status != "canceled" {
 			t.Errorf("after an erasure that has failed, the message is %s", v.Status)
 		}
 		c.Start(3)
 		appliancetest.Eventually(t, time.Minute, "the others hear node 3", func() bool {
-			status, _ := n.Ask(http.MethodGet, "/v1/usage", "")
+			status, _ := n.Request(http.MethodGet, "/v1/usage", "")
 			return status == http.StatusOK
 		})
 		if done, err := erase(); err != nil || done.Erased != 1 {

@@ -83,7 +83,7 @@ func (c gone) startsWithout(t *testing.T, secret string) {
 	write("secret", secret)
 	configure(c.text)
 	p := appliancetest.NewProcess(t, t.TempDir(), "FOREBAY_CONFIG="+filepath.Join(dir, "forebay.yaml"))
-	p.Begin()
+	p.StartWithAccount()
 	p.Kill()
 
 	var mend func()
@@ -113,10 +113,10 @@ func (c gone) startsWithout(t *testing.T, secret string) {
 			t.Errorf("what waits for the part is answered %d", status)
 		}
 	}
-	id := n.Post(map[string]any{"channel": "archive", "body": "b"})
+	id := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 	ids[id] = "stored"
 	if !strings.HasPrefix(c.text, "database") {
-		n.AwaitStatus(id, "stored")
+		n.WaitForStatus(id, "stored")
 	}
 	told := func(a monitor.Alert) bool { return a.Name == c.alert && strings.Contains(a.Summary, c.says) }
 	alerted := func() bool {
@@ -134,6 +134,6 @@ func (c gone) startsWithout(t *testing.T, secret string) {
 		return r.Checks["config"].Status == "ok" && !alerted()
 	})
 	for id, status := range ids {
-		n.AwaitStatus(id, status)
+		n.WaitForStatus(id, status)
 	}
 }

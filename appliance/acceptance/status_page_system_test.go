@@ -39,7 +39,7 @@ type page struct {
 // Tests do not share a browser: cookies ignore ports, so one test's login would end another's.
 func openPage(t *testing.T, url string) *page {
 	t.Helper()
-	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(testenv.Program(t, "chromium")), chromedp.NoSandbox,
+	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(testenv.RequireProgram(t, "chromium")), chromedp.NoSandbox,
 		chromedp.Flag("disable-background-networking", true), chromedp.Flag("disable-component-update", true),
 		chromedp.Flag("disable-dev-shm-usage", true))
 	ctx, cancel := chromedp.NewContext(context.Background(), chromedp.WithAllocatorOptions(options...))
@@ -139,9 +139,9 @@ const verdict = `document.getElementById("verdict").textContent`
 // what is sent, and says when the appliance goes and finds it when it is back.
 func TestStatusPage(t *testing.T) {
 	t.Parallel()
-	c := appliancetest.Config(t.TempDir())
+	c := appliancetest.DefaultConfig(t.TempDir())
 	c.HTTP.OpsListen = freeport.Address(t) // the browser must find it again
-	n := appliancetest.StartIn(t, c)
+	n := appliancetest.StartWithConfig(t, c)
 	p := openPage(t, n.OpsURL)
 	p.await(verdict + ` === "Ready, and waiting for the first message."`)
 	p.do("try to log in", chromedp.Click("#login"), chromedp.SendKeys("#token", "anything"), chromedp.Click("#login-form .primary"))
@@ -152,7 +152,7 @@ func TestStatusPage(t *testing.T) {
 
 	must(t, "stop", n.Stop())
 	p.await(verdict + `.startsWith("The appliance ") && document.documentElement.dataset.link === "gone"`)
-	appliancetest.StartIn(t, c)
+	appliancetest.StartWithConfig(t, c)
 	p.await(`document.documentElement.dataset.link === "live" && document.getElementById("who-node").textContent.startsWith("Node 1, version test, up ")`)
 	p.check()
 }
@@ -163,15 +163,15 @@ func TestStatusPage(t *testing.T) {
 // it holds back goes out when it is let go; the configuration goes back.
 func TestPageOfAnAdmin(t *testing.T) {
 	t.Parallel()
-	hooks := appliancetest.NewHookReceiver(t)
-	hooks.Fail("/down", 2)
+	hooks := appliancetest.NewWebhookReceiver(t)
+	hooks.FailNext("/down", 2)
 	dir := t.TempDir()
 	token, meta := filepath.Join(dir, "admin.token"), filepath.Join(dir, "meta.token")
 	must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
 	must(t, "write the other token", os.WriteFile(meta, []byte("EAAG-of-Meta\n"), 0o600))
 	base := fmt.Sprintf("http: {admin_token_file: %q, max_body_bytes: %%s}\ndelivery: {max_attempts: 1}\nchannels:\n  webhook: {allow_http: true, allow_cidrs: [127.0.0.0/8]}\n", token)
-	f := appliancetest.NewFile(t, fmt.Sprintf(base, "2KiB"))
-	n := appliancetest.StartFile(t, f, func(o *appliance.Options) { o.Unwatched = true })
+	f := appliancetest.NewConfigFile(t, fmt.Sprintf(base, "2KiB"))
+	n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
 	first := n.RunningConfig().Version
 
 	p := openPage(t, n.OpsURL)
@@ -243,12 +243,12 @@ func breakdown(t *testing.T, n *appliancetest.Node) map[string]string {
 	return levels
 }
 
-func adminRequeues(t *testing.T, p *page, n *appliancetest.Node, hooks *appliancetest.HookReceiver) {
+func adminRequeues(t *testing.T, p *page, n *appliancetest.Node, hooks *appliancetest.WebhookReceiver) {
 	t.Helper()
 	var ids []string
 	for range 2 {
-		id := n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/down", "body": "again", "client_ref": "order-7"})
-		n.AwaitStatus(id, "failed")
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": hooks.URL + "/down", "body": "again", "client_ref": "order-7"})
+		n.WaitForStatus(id, "failed")
 		ids = append(ids, id)
 	}
 	p.do("open the messages and search", chromedp.Click(`nav a[href="messages"]`), chromedp.SendKeys("#find-text", "order-7"))
@@ -261,21 +261,21 @@ func adminRequeues(t *testing.T, p *page, n *appliancetest.Node, hooks *applianc
 	p.shoot("real-message")
 	p.do("think better of it", chromedp.Click("#message-requeue"), chromedp.WaitVisible("#sure-yes"), chromedp.KeyEvent(kb.Escape))
 	p.await(`!document.getElementById("sure-dialog").open`)
-	if got := hooks.Got("/down"); len(got) != 0 {
+	if got := hooks.Bodies("/down"); len(got) != 0 {
 		t.Fatalf("Escape was taken for yes: %q", got)
 	}
 	p.sure("#message-requeue")
 	p.says("It is in the queue again, as a new message.")
-	appliancetest.Eventually(t, time.Minute, "the receiver has the message", func() bool { return len(hooks.Got("/down")) == 1 })
+	appliancetest.Eventually(t, time.Minute, "the receiver has the message", func() bool { return len(hooks.Bodies("/down")) == 1 })
 	p.do("go back to the search", chromedp.Click("#message-back"), chromedp.SendKeys("#find-text", "order-7"))
 	p.await(`document.querySelectorAll("#found tr").length === 3 && !document.getElementById("found-requeue").hidden`)
 	p.sure("#found-requeue")
 	p.says("1 message is in the queue again. 1 had been requeued before.")
-	appliancetest.Eventually(t, time.Minute, "the receiver has the other message", func() bool { return len(hooks.Got("/down")) == 2 })
+	appliancetest.Eventually(t, time.Minute, "the receiver has the other message", func() bool { return len(hooks.Bodies("/down")) == 2 })
 	p.do("go back to the status", chromedp.Click(`nav a[href="./"]`))
 }
 
-func adminHoldsABreaker(t *testing.T, p *page, n *appliancetest.Node, hooks *appliancetest.HookReceiver) {
+func adminHoldsABreaker(t *testing.T, p *page, n *appliancetest.Node, hooks *appliancetest.WebhookReceiver) {
 	t.Helper()
 	// By keyboard: the button, the question's second button, yes.
 	p.await(`(document.querySelector('#breakers [aria-label="Pause: the breaker of webhook"]')?.focus(), document.activeElement.dataset.verb === "open")`)
@@ -285,17 +285,17 @@ func adminHoldsABreaker(t *testing.T, p *page, n *appliancetest.Node, hooks *app
 	if b := breakerOf(t, n, "webhook"); b.Forced != "open" || b.ForcedBy != "token(Anna Müller)" {
 		t.Errorf("the breaker is %+v", b)
 	}
-	held := n.Post(map[string]any{"channel": "webhook", "to": hooks.URL + "/held", "body": "b"})
-	appliancetest.Eventually(t, time.Minute, "the message waits for the breaker", func() bool { return n.Show(held).Hold == "breaker_open" })
+	held := n.MustSubmit(map[string]any{"channel": "webhook", "to": hooks.URL + "/held", "body": "b"})
+	appliancetest.Eventually(t, time.Minute, "the message waits for the breaker", func() bool { return n.GetMessage(held).HoldReason == "breaker_open" })
 	appliancetest.Eventually(t, time.Minute, "the alert breaker_forced fires", func() bool { return fires(n.Admin, "breaker_forced") })
 	p.await(verdict + ` === "Sending to webhook is paused by hand." && document.getElementById("verdict-more").textContent.startsWith("The breaker of webhook is held open by token(Anna Müller). Its messages wait.")`)
 	p.shoot("real-held")
-	if got := hooks.Got("/held"); len(got) != 0 {
+	if got := hooks.Bodies("/held"); len(got) != 0 {
 		t.Errorf("an open breaker lets %q through", got)
 	}
 	p.sure(`#breakers [aria-label="Never pause: the breaker of webhook"]`)
 	appliancetest.Eventually(t, time.Minute, "the breaker is held closed", func() bool { return breakerOf(t, n, "webhook").Forced == "closed" })
-	n.AwaitStatus(held, "delivered")
+	n.WaitForStatus(held, "delivered")
 	p.await(`document.getElementById("breakers").textContent.includes("kept going by token(Anna Müller)")`)
 	p.sure(`#breakers [aria-label="Automatic: the breaker of webhook"]`)
 	appliancetest.Eventually(t, time.Minute, "the breaker is let go", func() bool {
@@ -303,12 +303,12 @@ func adminHoldsABreaker(t *testing.T, p *page, n *appliancetest.Node, hooks *app
 		return b.Forced == "" && b.State == "closed"
 	})
 	appliancetest.Eventually(t, time.Minute, "the alert breaker_forced is over", func() bool { return !fires(n.Admin, "breaker_forced") })
-	if len(hooks.Got("/held")) != 1 {
-		t.Errorf("the held message came %d times", len(hooks.Got("/held")))
+	if len(hooks.Bodies("/held")) != 1 {
+		t.Errorf("the held message came %d times", len(hooks.Bodies("/held")))
 	}
 }
 
-func adminGoesBack(t *testing.T, p *page, n *appliancetest.Node, f *appliancetest.File, base, meta string, first uint64) {
+func adminGoesBack(t *testing.T, p *page, n *appliancetest.Node, f *appliancetest.ConfigFile, base, meta string, first uint64) {
 	t.Helper()
 	f.Write(fmt.Sprintf(base, "8KiB") + fmt.Sprintf("  whatsapp: {enabled: true, api_version: v23.0, phone_number_id: \"1\", access_token_file: %q}\n", meta))
 	if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
@@ -353,7 +353,7 @@ func hold(t *testing.T, n *appliancetest.Node, count int) (begun []net.Conn) {
 		c, err := net.Dial("tcp", n.Addr().String())
 		must(t, "connect", err)
 		t.Cleanup(func() { c.Close() })
-		_, err = fmt.Fprintf(c, "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{", n.Key)
+		_, err = fmt.Fprintf(c, "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{", n.APIKey)
 		must(t, "begin a request", err)
 		begun = append(begun, c)
 	}

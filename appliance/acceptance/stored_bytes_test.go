@@ -69,13 +69,13 @@ func TestNobodyFillsTheDisk(t *testing.T) {
 		n := appliancetest.Start(t, withLimits(time.Minute, account.Plan{
 			RequestsPerMinute: 1_000_000, Burst: 100_000, Concurrent: 1000, BytesPerDay: message.Size(perDay),
 		}))
-		c, dir := n.Admin, n.Dir()
+		c, dir := n.Admin, n.DataDir()
 		send := func(key, method, path, kind, body string) (code int, text string) {
-			return n.Ask(method, path, body, "Authorization", "Bearer "+key, "Content-Type", kind)
+			return n.Request(method, path, body, "Authorization", "Bearer "+key, "Content-Type", kind)
 		}
 		before := sizeOf(t, dir)
 		for name, w := range writes(perDay) {
-			key, ended := appliancetest.Account(t, c, name, "small"), false
+			key, ended := appliancetest.EnsureAccount(t, c, name, "small"), false
 			code, text := send(key, "POST", "/v1/endpoints", "application/json", `{"url":"https://example.org/"}`)
 			if code != http.StatusCreated {
 				t.Fatalf("add an endpoint: %d %s", code, text)
@@ -94,11 +94,11 @@ func TestNobodyFillsTheDisk(t *testing.T) {
 				}
 			}
 			const critical = `{"channel":"archive","priority":"critical","body":"x"}`
-			if code, text := send(n.Key, "POST", "/v1/messages", "application/json", critical); code != http.StatusAccepted {
+			if code, text := send(n.APIKey, "POST", "/v1/messages", "application/json", critical); code != http.StatusAccepted {
 				t.Errorf("after all %s, another account gets %d %s", name, code, text)
 			}
 		}
-		appliancetest.AwaitDrained(t, c)
+		appliancetest.WaitUntilDrained(t, c)
 		// What is stored was in the log before, and files that are merged later need room, too.
 		if grown, most := sizeOf(t, dir)-before, int64(3*perDay*len(writes(perDay))); grown > most {
 			t.Errorf("the data directory has grown by %d KiB, want at most %d", grown>>10, most>>10)

@@ -32,27 +32,27 @@ func TestSuppressionList(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1).First(1, "rcpt 550 5.1.1"), nil)
 		n := appliancetest.Start(t, withMail(relay))
-		n.AwaitStatus(n.Post(mailTo("nobody@example.org")), "failed")
-		if v := n.AwaitStatus(n.Post(mailTo("Nobody@example.org")), "suppressed"); !v.Final || v.Error.Code != "suppressed" || len(v.Attempts) > 0 {
+		n.WaitForStatus(n.MustSubmit(mailTo("nobody@example.org")), "failed")
+		if v := n.WaitForStatus(n.MustSubmit(mailTo("Nobody@example.org")), "suppressed"); !v.Final || v.Error.Code != "suppressed" || len(v.Attempts) > 0 {
 			t.Errorf("the next mail to an address that does not exist: %+v", v)
 		}
 		later := mailTo("ann@example.org")
 		later["send_at"] = time.Now().Add(time.Hour).Format(time.RFC3339)
-		waits := n.Post(later)
-		n.AwaitStatus(waits, "scheduled")
-		if status, text := n.Ask(http.MethodPut, "/v1/suppressions/ann@example.org", `{"reason":"unsubscribe"}`); status != 204 {
+		waits := n.MustSubmit(later)
+		n.WaitForStatus(waits, "scheduled")
+		if status, text := n.Request(http.MethodPut, "/v1/suppressions/ann@example.org", `{"reason":"unsubscribe"}`); status != 204 {
 			t.Fatalf("put on the list: %d %s", status, text)
 		}
-		if v := n.Show(waits); v.Status != "suppressed" {
+		if v := n.GetMessage(waits); v.Status != "suppressed" {
 			t.Errorf("what waited: %+v", v)
 		}
-		if _, text := n.Ask(http.MethodGet, "/v1/suppressions?format=csv", ""); !strings.Contains(text, "\nann@example.org,unsubscribe,") || !strings.Contains(text, "\nnobody@example.org,bounce,") {
+		if _, text := n.Request(http.MethodGet, "/v1/suppressions?format=csv", ""); !strings.Contains(text, "\nann@example.org,unsubscribe,") || !strings.Contains(text, "\nnobody@example.org,bounce,") {
 			t.Errorf("the list: %s", text)
 		}
-		if status, _ := n.Ask(http.MethodDelete, "/v1/suppressions/nobody@example.org", ""); status != 204 {
+		if status, _ := n.Request(http.MethodDelete, "/v1/suppressions/nobody@example.org", ""); status != 204 {
 			t.Errorf("take off the list: %d", status)
 		}
-		n.AwaitStatus(n.Post(mailTo("nobody@example.org")), "sent")
+		n.WaitForStatus(n.MustSubmit(mailTo("nobody@example.org")), "sent")
 		if relay.TotalAccepted() != 1 {
 			t.Errorf("the relay took %d mails, want the last alone", relay.TotalAccepted())
 		}
@@ -69,24 +69,24 @@ func TestWhatsAppWishes(t *testing.T) {
 			t.Helper()
 			for _, person := range []int{1, 2} {
 				body := sinktest.WhatsAppPreferenceBody(number(person)[1:], value)
-				if status, text := n.Ask(http.MethodPost, "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body)); status != 200 {
+				if status, text := n.Request(http.MethodPost, "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body)); status != 200 {
 					t.Fatalf("the hook says %d %s", status, text)
 				}
 			}
 		}
-		n.AwaitStatus(n.Post(text(number(1))), "sent")
-		n.AwaitStatus(n.Post(text(number(2))), "sent")
-		if status, text := n.Ask(http.MethodPut, "/v1/suppressions/%2B"+number(2)[1:], ""); status != 204 {
+		n.WaitForStatus(n.MustSubmit(text(number(1))), "sent")
+		n.WaitForStatus(n.MustSubmit(text(number(2))), "sent")
+		if status, text := n.Request(http.MethodPut, "/v1/suppressions/%2B"+number(2)[1:], ""); status != 204 {
 			t.Fatalf("put on the list: %d %s", status, text)
 		}
 		hook("stop")
-		n.AwaitStatus(n.Post(text(number(1))), "suppressed")
+		n.WaitForStatus(n.MustSubmit(text(number(1))), "suppressed")
 		urgent := text(number(1))
 		urgent["priority"] = "critical"
-		n.AwaitStatus(n.Post(urgent), "sent")
+		n.WaitForStatus(n.MustSubmit(urgent), "sent")
 		hook("resume")
-		n.AwaitStatus(n.Post(text(number(1))), "sent")
-		n.AwaitStatus(n.Post(text(number(2))), "suppressed")
+		n.WaitForStatus(n.MustSubmit(text(number(1))), "sent")
+		n.WaitForStatus(n.MustSubmit(text(number(2))), "suppressed")
 	})
 }
 
@@ -144,74 +144,74 @@ func TestBounce(t *testing.T) {
 		})
 		hook := func(body, secret string, want int) {
 			t.Helper()
-			if status, text := n.Ask(http.MethodPost, "/hooks/email", body, "Content-Type", "message/rfc822", "Authorization", "Bearer "+secret); status != want {
+			if status, text := n.Request(http.MethodPost, "/hooks/email", body, "Content-Type", "message/rfc822", "Authorization", "Bearer "+secret); status != want {
 				t.Errorf("the hook says %d %s, want %d", status, text, want)
 			}
 		}
-		id := n.Post(mailTo("ann@example.org"))
-		n.AwaitStatus(id, "sent")
+		id := n.MustSubmit(mailTo("ann@example.org"))
+		n.WaitForStatus(id, "sent")
 		report := returned(relay, id, "Ann@example.org", "5.0.0")
 		hook(report, "guessed", 403)
-		if v := n.Show(id); v.Status != "sent" {
+		if v := n.GetMessage(id); v.Status != "sent" {
 			t.Errorf("after a forged bounce: %+v", v)
 		}
 		for range 2 {
 			hook(report, "bounce secret", 200)
-			if v := n.Show(id); v.Status != "undelivered" || v.Error.Code != "bounce" || v.Error.ChannelCode != "5.0.0" {
+			if v := n.GetMessage(id); v.Status != "undelivered" || v.Error.Code != "bounce" || v.Error.ChannelCode != "5.0.0" {
 				t.Errorf("after its bounce: %+v", v)
 			}
 		}
-		n.AwaitStatus(n.Post(mailTo("ann@example.org")), "suppressed")
+		n.WaitForStatus(n.MustSubmit(mailTo("ann@example.org")), "suppressed")
 
 		// One member of an alias has left: the others go on getting mails.
-		team := n.Post(mailTo("team@example.org"))
-		n.AwaitStatus(team, "sent")
+		team := n.MustSubmit(mailTo("team@example.org"))
+		n.WaitForStatus(team, "sent")
 		hook(returned(relay, team, "dora@example.org", "5.1.1"), "bounce secret", 200)
-		if v := n.Show(team); v.Status != "sent" {
+		if v := n.GetMessage(team); v.Status != "sent" {
 			t.Errorf("after the bounce of a member: %+v", v)
 		}
-		n.AwaitStatus(n.Post(mailTo("team@example.org")), "sent")
+		n.WaitForStatus(n.MustSubmit(mailTo("team@example.org")), "sent")
 
 		// Some providers write their own name for a mail into its Message-ID.
-		renamed := n.Post(mailTo("emil@example.org"))
-		n.AwaitStatus(renamed, "sent")
-		report = strings.ReplaceAll(returned(relay, renamed, "emil@example.org", "5.1.1"), renamed, n.Show(renamed).ProviderID)
+		renamed := n.MustSubmit(mailTo("emil@example.org"))
+		n.WaitForStatus(renamed, "sent")
+		report = strings.ReplaceAll(returned(relay, renamed, "emil@example.org", "5.1.1"), renamed, n.GetMessage(renamed).ProviderID)
 		hook(strings.ReplaceAll(report, "emil@", "another@"), "bounce secret", 200)
-		if v := n.Show(renamed); v.Status != "sent" {
+		if v := n.GetMessage(renamed); v.Status != "sent" {
 			t.Errorf("after the bounce of a mail to another with the same name: %+v", v)
 		}
 		hook(report, "bounce secret", 200)
-		n.AwaitStatus(renamed, "undelivered")
-		n.AwaitStatus(n.Post(mailTo("emil@example.org")), "suppressed")
+		n.WaitForStatus(renamed, "undelivered")
+		n.WaitForStatus(n.MustSubmit(mailTo("emil@example.org")), "suppressed")
 
 		// What comes back of a copy is not the recipient's fault.
 		order := mailTo("bob@example.org")
 		order["cc"] = []string{"carl@example.org"}
-		id = n.Post(order)
-		n.AwaitStatus(id, "sent")
+		id = n.MustSubmit(order)
+		n.WaitForStatus(id, "sent")
 		hook(returned(relay, id, "carl@example.org", "5.1.1"), "bounce secret", 200)
-		if v := n.Show(id); v.Status != "sent" {
+		if v := n.GetMessage(id); v.Status != "sent" {
 			t.Errorf("after the bounce of a copy: %+v", v)
 		}
-		n.AwaitStatus(n.Post(mailTo("carl@example.org")), "suppressed")
+		n.WaitForStatus(n.MustSubmit(mailTo("carl@example.org")), "suppressed")
 
 		// Mailgun tells first that a mail has arrived.
-		id = n.Post(mailTo("dora@example.org"))
-		n.AwaitStatus(id, "sent")
+		id = n.MustSubmit(mailTo("dora@example.org"))
+		n.WaitForStatus(id, "sent")
 		for _, event := range []string{"delivered", "complained"} {
 			body := sinktest.MailgunReport("bounce secret", time.Now(), "a8ce"+event, `{"event":"`+event+`","recipient":"dora@example.org","message":{"headers":{"message-id":"`+id+`@example.org"}}}`)
-			if status, text := n.Ask(http.MethodPost, "/hooks/email", body); status != 200 {
+			if status, text := n.Request(http.MethodPost, "/hooks/email", body); status != 200 {
 				t.Errorf("the hook says %d %s", status, text)
 			}
-			if v := n.Show(id); v.Status != "delivered" {
+			if v := n.GetMessage(id); v.Status != "delivered" {
 				t.Errorf("after Mailgun's %s: %+v", event, v)
 			}
 		}
-		n.AwaitStatus(n.Post(mailTo("dora@example.org")), "suppressed")
+		n.WaitForStatus(n.MustSubmit(mailTo("dora@example.org")), "suppressed")
 
 		order = mailTo("bob@example.org")
 		order["unsubscribe"] = true
-		n.AwaitStatus(n.Post(order), "sent")
+		n.WaitForStatus(n.MustSubmit(order), "sent")
 		latest := relay.RecentEmails()
 		m, err := mail.ReadMessage(strings.NewReader(latest[len(latest)-1].Text))
 		must(t, "read the mail", err)
@@ -224,13 +224,13 @@ func TestBounce(t *testing.T) {
 			status       int
 			next         string // what becomes of the next mail
 		}{{"GET", link, 200, "sent"}, {"POST", link[:len(link)-1], 404, "sent"}, {"POST", link, 200, "suppressed"}} {
-			if status, text := n.Ask(step.method, step.path, "List-Unsubscribe=One-Click", "Content-Type", "application/x-www-form-urlencoded"); status != step.status {
+			if status, text := n.Request(step.method, step.path, "List-Unsubscribe=One-Click", "Content-Type", "application/x-www-form-urlencoded"); status != step.status {
 				t.Errorf("%s %s: %d %s", step.method, step.path, status, text)
 			}
-			n.AwaitStatus(n.Post(mailTo("bob@example.org")), step.next)
+			n.WaitForStatus(n.MustSubmit(mailTo("bob@example.org")), step.next)
 		}
 		urgent := mailTo("bob@example.org")
 		urgent["priority"] = "critical"
-		n.AwaitStatus(n.Post(urgent), "sent")
+		n.WaitForStatus(n.MustSubmit(urgent), "sent")
 	})
 }

@@ -27,17 +27,17 @@ func threeWithDatabase(t *testing.T, urls [3]string, settings ...string) (nodes 
 	for n, address := range addresses {
 		p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n+1), "FOREBAY_DATABASE_URL="+urls[n],
 			"FOREBAY_CLUSTER_LISTEN="+address, "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")
-		p.Set(settings...)
+		p.SetEnv(settings...)
 		p.Spawn()
 		nodes = append(nodes, p)
 	}
 	for _, p := range nodes {
-		p.AwaitReady(time.Minute)
+		p.WaitUntilReady(time.Minute)
 	}
 	awaitVotes(t, nodes...)
-	nodes[0].Key = nodes[0].Account()
+	nodes[0].APIKey = nodes[0].EnsureDefaultAccount()
 	for _, p := range nodes[1:] {
-		p.Key = nodes[0].Key
+		p.APIKey = nodes[0].APIKey
 	}
 	return nodes
 }

@@ -14,21 +14,21 @@ import (
 // TestRecordedTimesAreTrue: with a disk whose syncs take a known time, what the metrics say of
 // requests and of the log is at least that, and at most what the client has waited.
 func TestRecordedTimesAreTrue(t *testing.T) {
-	testenv.Root(t)
-	testenv.Program(t, "strace")
+	testenv.RequireRoot(t)
+	testenv.RequireProgram(t, "strace")
 	t.Parallel()
 	const requests, sync = 5, 100 * time.Millisecond
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), appliancetest.Nowhere,
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), appliancetest.UnreachableDatabase,
 		"FOREBAY_RATE_LIMITING_ENABLED=false")
 	n := p.AsNode()
 	disk := p.StallDisk(sync)
 	began := time.Now()
 	for range requests {
-		n.Post(map[string]any{"channel": "archive", "body": "b"})
+		n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 	}
 	disk.End()
-	if disk.Seen() < requests {
-		t.Fatalf("%d syncs were held up: nothing is proved", disk.Seen())
+	if disk.StalledSyncs() < requests {
+		t.Fatalf("%d syncs were held up: nothing is proved", disk.StalledSyncs())
 	}
 	const route = `{route="POST /v1/messages"}`
 	appliancetest.Eventually(t, time.Minute, "all requests are counted", func() bool {

@@ -93,7 +93,7 @@ func messageErrors(t *testing.T) {
 		to := number(next)
 		next++
 		rules.FirstForRecipient(to, calls, fault)
-		all = append(all, expected{c.code, n.Post(text(to)), status, c.error, attempts})
+		all = append(all, expected{c.code, n.MustSubmit(text(to)), status, c.error, attempts})
 	}
 	for i, c := range graphRefused {
 		sent(c, 99, sinktest.GraphError([]int{400, 403, 500}[i%3], c.code, 0), "failed", "permanent_failure")
@@ -107,16 +107,16 @@ func messageErrors(t *testing.T) {
 	}
 	var healthy []string
 	other := func() {
-		healthy = append(healthy, n.Post(text(number(next))))
+		healthy = append(healthy, n.MustSubmit(text(number(next))))
 		next++
 	}
 	other()
 
 	for _, e := range all {
-		var v appliancetest.View
+		var v appliancetest.MessageView
 		var outcomes []string
 		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("code %d makes it %s, by %s", e.code, e.status, e.attempts), func() bool {
-			v, outcomes = n.Show(e.id), nil
+			v, outcomes = n.GetMessage(e.id), nil
 			for _, a := range v.Attempts {
 				outcomes = append(outcomes, a.Outcome)
 			}
@@ -126,8 +126,8 @@ func messageErrors(t *testing.T) {
 		if e.status != "went" && (v.Error.Code != e.error || v.Error.ChannelCode != strconv.Itoa(e.code)) {
 			t.Errorf("code %d: it says %+v, want %s", e.code, v.Error, e.error)
 		}
-		if e.status == "queued" && (v.Hold != "retry" || v.Next.Sub(began) < time.Minute) {
-			t.Errorf("code %d: held for %s until %v, want minutes", e.code, v.Hold, v.Next)
+		if e.status == "queued" && (v.HoldReason != "retry" || v.NextAttemptAt.Sub(began) < time.Minute) {
+			t.Errorf("code %d: held for %s until %v, want minutes", e.code, v.HoldReason, v.NextAttemptAt)
 		}
 	}
 	for _, id := range healthy {
@@ -147,17 +147,17 @@ func slowErrors(t *testing.T) {
 	for i, c := range graphSlow {
 		to := number(i)
 		rules.FirstForRecipient(to, 1, sinktest.GraphError(400, c.code, 0))
-		id := n.Post(text(to))
-		var v appliancetest.View
+		id := n.MustSubmit(text(to))
+		var v appliancetest.MessageView
 		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("code %d has been answered", c.code), func() bool {
-			v = n.Show(id)
+			v = n.GetMessage(id)
 			return v.Status == "queued" && len(v.Attempts) > 0
 		})
 		if v.Attempts[0].Outcome != "temporary_failure" || v.Error.Code != c.error || v.Error.ChannelCode != strconv.Itoa(c.code) {
 			t.Errorf("code %d: %+v, want it later, with %s", c.code, v, c.error)
 		}
-		if v.Hold != "retry" || v.Next.Sub(began) < time.Minute {
-			t.Errorf("code %d: held for %s until %v, want minutes", c.code, v.Hold, v.Next)
+		if v.HoldReason != "retry" || v.NextAttemptAt.Sub(began) < time.Minute {
+			t.Errorf("code %d: held for %s until %v, want minutes", c.code, v.HoldReason, v.NextAttemptAt)
 		}
 	}
 }
@@ -170,23 +170,23 @@ func unclearErrors(t *testing.T) {
 	n := appliancetest.Start(t, withWhatsApp(t, meta))
 	refused := func(i int, c graphCode) string {
 		rules.FirstForRecipient(number(i), 99, sinktest.GraphError([]int{400, 403}[i%2], c.code, 0))
-		return n.Post(text(number(i)))
+		return n.MustSubmit(text(number(i)))
 	}
 	for i, c := range append([]graphCode{{200, "channel_auth"}, {299, "channel_auth"}}, graphUnclear...) {
 		id := refused(i, c)
-		var v appliancetest.View
-		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("code %d is met twice", c.code), func() bool { v = n.Show(id); return len(v.Attempts) > 1 })
-		if v.Status != "queued" || v.Hold != "retry" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != c.error {
+		var v appliancetest.MessageView
+		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("code %d is met twice", c.code), func() bool { v = n.GetMessage(id); return len(v.Attempts) > 1 })
+		if v.Status != "queued" || v.HoldReason != "retry" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != c.error {
 			t.Errorf("code %d: %+v", c.code, v)
 		}
-		n.AwaitStatus(n.Post(text(number(100+i))), "sent") // others go on
+		n.WaitForStatus(n.MustSubmit(text(number(100+i))), "sent") // others go on
 	}
 	var ids []string
 	for i := range 8 {
 		ids = append(ids, refused(200+i, graphUnclear[i]))
 	}
-	appliancetest.Eventually(t, time.Minute, "the retries wait for their budget", func() bool { return n.Show(ids[7]).Hold == "retry_budget" })
-	appliancetest.Seldom(t, 2*time.Minute, "the alert fires", func() bool { return fires(n.Admin, "messages_rejected") })
+	appliancetest.Eventually(t, time.Minute, "the retries wait for their budget", func() bool { return n.GetMessage(ids[7]).HoldReason == "retry_budget" })
+	appliancetest.EventuallySlow(t, 2*time.Minute, "the alert fires", func() bool { return fires(n.Admin, "messages_rejected") })
 	s, err := n.Admin.Status(t.Context())
 	must(t, "read the status", err)
 	for _, c := range s.Channels {
@@ -195,9 +195,9 @@ func unclearErrors(t *testing.T) {
 		}
 	}
 	for i := range 10 { // the alert for the account lasts until half of its last 20 first attempts are accepted
-		n.AwaitStatus(n.Post(text(number(300+i))), "sent")
+		n.WaitForStatus(n.MustSubmit(text(number(300+i))), "sent")
 	}
-	appliancetest.Seldom(t, time.Minute, "the alert ends", func() bool { return !fires(n.Admin, "messages_rejected") })
+	appliancetest.EventuallySlow(t, time.Minute, "the alert ends", func() bool { return !fires(n.Admin, "messages_rejected") })
 }
 
 // throttleErrors: too many for the number, the recipient, the account.
@@ -205,11 +205,11 @@ func throttleErrors(t *testing.T) {
 	rules := sinktest.NewFaultRules(t, 1)
 	meta := freeWhatsApp(t, 1, rules)
 	n := appliancetest.Start(t, withWhatsApp(t, meta))
-	held := func(to string, fault sinktest.Fault, code string) (id string, v appliancetest.View) {
+	held := func(to string, fault sinktest.Fault, code string) (id string, v appliancetest.MessageView) {
 		t.Helper()
 		rules.FirstForRecipient(to, 1, fault)
-		id = n.Post(text(to))
-		appliancetest.Eventually(t, time.Minute, string(fault)+" holds it", func() bool { v = n.Show(id); return v.Hold == "throttled" && v.Error.Code != "" })
+		id = n.MustSubmit(text(to))
+		appliancetest.Eventually(t, time.Minute, string(fault)+" holds it", func() bool { v = n.GetMessage(id); return v.HoldReason == "throttled" && v.Error.Code != "" })
 		if v.Status != "queued" || v.Error.Code != code || rules.Hits(fault) == 0 {
 			t.Errorf("%s: %+v", fault, v)
 		}
@@ -217,8 +217,8 @@ func throttleErrors(t *testing.T) {
 	}
 	arrives := func(id string) {
 		t.Helper()
-		n.AwaitStatus(id, "sent")
-		v := n.Show(id)
+		n.WaitForStatus(id, "sent")
+		v := n.GetMessage(id)
 		for i, a := range v.Attempts {
 			if want := map[bool]string{true: "sent", false: "throttled"}[i == len(v.Attempts)-1]; a.Outcome != want || a.N != i+1 {
 				t.Errorf("%s: attempts %+v, want throttled ones and one that went", id, v.Attempts)
@@ -230,17 +230,17 @@ func throttleErrors(t *testing.T) {
 	}
 	// The pair: its recipient waits, the others do not.
 	id, _ := held(number(1), sinktest.GraphErrorWithRetryAfter(429, 131056, retryAfterSeconds), "recipient_rate_limited")
-	other := n.Post(text(number(2)))
+	other := n.MustSubmit(text(number(2)))
 	arrives(other)
 	if meta.TimesAccepted(id) != 0 {
 		t.Error("the recipient's pause was none, or held the others up")
 	}
-	second := n.Post(text(number(1)))
+	second := n.MustSubmit(text(number(1)))
 	arrives(id)
 	arrives(second)
 	// The number: as long as only one message was told so, the others go on.
 	id, _ = held(number(3), sinktest.GraphErrorWithRetryAfter(400, 130429, retryAfterSeconds), "channel_rate_limited")
-	arrives(n.Post(text(number(4))))
+	arrives(n.MustSubmit(text(number(4))))
 	if meta.TimesAccepted(id) != 0 {
 		t.Error("the message did not wait as long as WhatsApp asked")
 	}
@@ -249,7 +249,7 @@ func throttleErrors(t *testing.T) {
 	for i, c := range graphPace[1:] {
 		to := number(10 + i)
 		rules.FirstForRecipient(to, 1, sinktest.GraphError([]int{400, 429}[i%2], c.code, 0))
-		arrives(n.Post(text(to)))
+		arrives(n.MustSubmit(text(to)))
 	}
 }
 
@@ -263,7 +263,7 @@ func stopErrors(t *testing.T) {
 	meta := freeWhatsApp(t, 1, rules)
 	token := filepath.Join(t.TempDir(), "token")
 	must(t, "write the token", os.WriteFile(token, []byte(sinktest.WhatsAppToken), 0o600))
-	n := appliancetest.StartFile(t, appliancetest.NewFile(t, fmt.Sprintf("channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q}}\n"+
+	n := appliancetest.StartFromFile(t, appliancetest.NewConfigFile(t, fmt.Sprintf("channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q}}\n"+
 		"circuit_breaker: {failure_threshold: 1}\n", meta.URL(), sinktest.WhatsAppNumber, token)), nil)
 	codes := append([]graphCode{{-100, ""}}, graphStop...)
 	var ids []string
@@ -273,20 +273,20 @@ func stopErrors(t *testing.T) {
 			fault = sinktest.GraphError(400, 100, 33) // the phone number's id is wrong
 		}
 		rules.FirstForRecipient(to, 1, fault)
-		id := n.Post(text(to))
-		appliancetest.Eventually(t, time.Minute, string(fault)+" stops the channel", func() bool { return n.Show(id).Hold == "channel_stopped" })
-		other := n.Post(text(number(2*i + 1)))
+		id := n.MustSubmit(text(to))
+		appliancetest.Eventually(t, time.Minute, string(fault)+" stops the channel", func() bool { return n.GetMessage(id).HoldReason == "channel_stopped" })
+		other := n.MustSubmit(text(number(2*i + 1)))
 		if i == 0 {
-			appliancetest.Seldom(t, time.Minute, "the alert channel_stopped fires", func() bool { return fires(n.Admin, "channel_stopped") })
+			appliancetest.EventuallySlow(t, time.Minute, "the alert channel_stopped fires", func() bool { return fires(n.Admin, "channel_stopped") })
 			wantReadiness(t, n, 200, "degraded")
 		}
-		if v := n.Show(id); v.Status != "queued" || len(v.Attempts) != 0 || meta.TimesAccepted(id) != 0 || meta.TimesAccepted(other) != 0 {
+		if v := n.GetMessage(id); v.Status != "queued" || len(v.Attempts) != 0 || meta.TimesAccepted(id) != 0 || meta.TimesAccepted(other) != 0 {
 			t.Errorf("%s: %+v, another message arrived %d times", fault, v, meta.TimesAccepted(other))
 		}
 		_, err := n.Admin.ReloadConfig(context.Background())
 		must(t, "reload", err)
 		for _, id := range []string{id, other} {
-			v := n.AwaitStatus(id, "sent")
+			v := n.WaitForStatus(id, "sent")
 			if len(v.Attempts) != 1 || v.Attempts[0].N != 1 || meta.TimesAccepted(id) != 1 {
 				t.Errorf("%s: %+v, arrived %d times", fault, v, meta.TimesAccepted(id))
 			}

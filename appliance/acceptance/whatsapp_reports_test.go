@@ -69,14 +69,14 @@ func testStatusReports(t *testing.T, options ...appliancetest.Option) {
 	meta.SetAsyncFailureRate(0.2)
 	n := appliancetest.Start(t, append(options, withWhatsApp(t, meta))...)
 	meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
-	feed := n.Events()
+	feed := n.OpenStream()
 	var ids []string
 	for i := range messages {
-		ids = append(ids, n.Post(text(number(i))))
+		ids = append(ids, n.MustSubmit(text(number(i))))
 	}
 	for _, id := range ids {
 		appliancetest.Eventually(t, 90*time.Second, id+" is sent", func() bool {
-			s, _ := message.ParseStatus(n.Show(id).Status)
+			s, _ := message.ParseStatus(n.GetMessage(id).Status)
 			return s == message.Sent || message.Sent.CanReach(s)
 		})
 	}
@@ -89,10 +89,10 @@ func testStatusReports(t *testing.T, options ...appliancetest.Option) {
 		appliancetest.Eventually(t, time.Minute, id+" is "+strings.Join(meta.FinalStatuses(id), " or "), func() bool { return fated(t, n, meta, id) })
 	}
 	ledger(t, meta, ids, rules.Hits(sinktest.FaultDropAfterAccept))
-	appliancetest.AwaitDrained(t, n.Admin)
+	appliancetest.WaitUntilDrained(t, n.Admin)
 	final := 0
 	for _, id := range ids {
-		if s, _ := message.ParseStatus(n.Show(id).Status); s.IsFinal() {
+		if s, _ := message.ParseStatus(n.GetMessage(id).Status); s.IsFinal() {
 			final++
 		}
 	}
@@ -101,21 +101,21 @@ func testStatusReports(t *testing.T, options ...appliancetest.Option) {
 	}
 	t.Logf("%d updates late, %d messages early", posted, rules.Hits(sinktest.FaultUpdatesBeforeResponse))
 	for _, id := range ids {
-		toldInOrder(t, feed, id, n.Show(id).Status)
+		toldInOrder(t, feed, id, n.GetMessage(id).Status)
 	}
 	if meta.UnackedUpdates() > 0 {
 		t.Errorf("the hook did not take %d updates", meta.UnackedUpdates())
 	}
-	key := n.Key
+	key := n.APIKey
 	n = n.Restart()
-	n.Key = key
+	n.APIKey = key
 	appliancetest.Eventually(t, time.Minute, "the store answers", func() bool {
-		status, _ := n.Ask("GET", "/v1/messages/"+ids[0], "")
+		status, _ := n.Request("GET", "/v1/messages/"+ids[0], "")
 		return status == 200
 	})
 	for _, id := range ids {
 		if !fated(t, n, meta, id) {
-			t.Errorf("after a restart %s is %s, want %v", id, n.Show(id).Status, meta.FinalStatuses(id))
+			t.Errorf("after a restart %s is %s, want %v", id, n.GetMessage(id).Status, meta.FinalStatuses(id))
 		}
 	}
 }
@@ -123,7 +123,7 @@ func testStatusReports(t *testing.T, options ...appliancetest.Option) {
 // fated reports whether a message is what became of it. One that was sent twice
 // may have come to either end.
 func fated(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsAppServer, id string) bool {
-	status := n.Show(id).Status
+	status := n.GetMessage(id).Status
 	for _, fate := range meta.FinalStatuses(id) {
 		if status == fate {
 			return true
@@ -153,7 +153,7 @@ func forge(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsAppServer, i
 	t.Helper()
 	id := ""
 	for _, candidate := range ids {
-		if n.Show(candidate).Status == "sent" {
+		if n.GetMessage(candidate).Status == "sent" {
 			id = candidate
 		}
 	}
@@ -164,11 +164,11 @@ func forge(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsAppServer, i
 	good := sinktest.HubSignature(sinktest.WhatsAppSecret, body)
 	for what, signature := range map[string]string{"of another secret": sinktest.HubSignature("another", body), "of another body": sinktest.HubSignature(sinktest.WhatsAppSecret, body[1:]),
 		"cut short": good[:len(good)-2], "without its name": strings.TrimPrefix(good, "sha256="), "none": ""} {
-		if status, text := n.Ask("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", signature); status != 403 {
+		if status, text := n.Request("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", signature); status != 403 {
 			t.Errorf("a signature %s: %d %s, want 403", what, status, text)
 		}
 	}
-	if v := n.Show(id); v.Status != "sent" {
+	if v := n.GetMessage(id); v.Status != "sent" {
 		t.Errorf("forged updates made it %s", v.Status)
 	}
 }
@@ -203,7 +203,7 @@ func TestClusterReportsReachTheSender(t *testing.T) {
 		c := reportsCluster(t, w, meta, func(*config.Config) {})
 		var ids []string
 		for i := range messages {
-			ids = append(ids, c.Nodes[1].Post(text(number(i))))
+			ids = append(ids, c.Nodes[1].MustSubmit(text(number(i))))
 		}
 		for i, id := range ids {
 			if i%2 == 0 {
@@ -225,7 +225,7 @@ func TestClusterReportsReachTheSender(t *testing.T) {
 				t.Errorf("%s was sent %d times, though node 2 had a report of it before its answer was lost", id, meta.TimesAccepted(id))
 			}
 		}
-		appliancetest.AwaitDrained(t, c.Nodes[1].Admin)
+		appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
 	})
 }
 
@@ -246,7 +246,7 @@ func TestClusterReportWhileItsNodeIsAway(t *testing.T) {
 		})
 		var ids []string
 		for i := range messages {
-			ids = append(ids, c.Nodes[1].Post(text(number(i))))
+			ids = append(ids, c.Nodes[1].MustSubmit(text(number(i))))
 		}
 		appliancetest.Eventually(t, time.Minute, "all answers are cut", func() bool { return rules.Hits(sinktest.FaultDropAfterAccept) == messages })
 		c.Stop(1)
@@ -265,14 +265,14 @@ func TestClusterReportWhileItsNodeIsAway(t *testing.T) {
 			t.Fatalf("%d updates, of which %d were not taken, want %d; %d messages wait to be sent again: nothing is proved", posted, meta.UnackedUpdates(), refused, len(again))
 		}
 		c.Start(1)
-		appliancetest.AwaitDrained(t, c.Nodes[1].Admin)
+		appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
 		meta.RetryUnackedUpdates()
 		if meta.UnackedUpdates() > 0 {
 			t.Errorf("%d updates were not taken once the node was back", meta.UnackedUpdates())
 		}
 		for _, id := range again {
 			if meta.TimesAccepted(id) != 1 || !fated(t, c.Nodes[1], meta, id) || !fated(t, c.Nodes[2], meta, id) {
-				t.Errorf("%s was sent %d times and is %s, want once and %v", id, meta.TimesAccepted(id), c.Nodes[1].Show(id).Status, meta.FinalStatuses(id))
+				t.Errorf("%s was sent %d times and is %s, want once and %v", id, meta.TimesAccepted(id), c.Nodes[1].GetMessage(id).Status, meta.FinalStatuses(id))
 			}
 		}
 		t.Logf("%d of %d messages waited to be sent again when their reports came", len(again), messages)
@@ -297,7 +297,7 @@ func TestClusterSharesThePace(t *testing.T) {
 		start := time.Now()
 		for i := range each {
 			for node, n := range c.Nodes {
-				n.Post(text(number(2*i + int(node))))
+				n.MustSubmit(text(number(2*i + int(node))))
 			}
 		}
 		appliancetest.Eventually(t, time.Minute, "all are sent", func() bool { return meta.TotalAccepted() == 2*each })

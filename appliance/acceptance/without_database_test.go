@@ -17,10 +17,10 @@ import (
 // with one key that come to all at the same time, one is accepted. So nothing is sent twice.
 func TestClusterKeysWithoutADatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		hooks := appliancetest.NewHookReceiver(t)
+		hooks := appliancetest.NewWebhookReceiver(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		message := map[string]any{"channel": "webhook", "to": hooks.URL + "/hook", "body": "b"}
-		send := func(node uint16, key string, fields map[string]any) appliancetest.Answer {
+		send := func(node uint16, key string, fields map[string]any) appliancetest.SubmitResult {
 			return c.Nodes[node].Target().Send("", fields, http.Header{"Idempotency-Key": {key}})
 		}
 		sent := map[string]bool{}
@@ -29,19 +29,19 @@ func TestClusterKeysWithoutADatabase(t *testing.T) {
 			first := send(nodes[0], key, message)
 			again := send(nodes[1], key, message)
 			sent[first.ID] = true
-			same := again.ID == first.ID && again.Replayed && again.Status == http.StatusAccepted
-			if first.Status != http.StatusAccepted || !same {
+			same := again.ID == first.ID && again.Replayed && again.StatusCode == http.StatusAccepted
+			if first.StatusCode != http.StatusAccepted || !same {
 				t.Fatalf("at %v: %+v, and repeated %+v; want the same message", nodes, first, again)
 			}
 			other := send(nodes[1], key, map[string]any{"channel": "archive", "body": "other"})
-			if other.Status != http.StatusUnprocessableEntity || other.Code != "idempotency_mismatch" {
+			if other.StatusCode != http.StatusUnprocessableEntity || other.ProblemCode != "idempotency_mismatch" {
 				t.Fatalf("at %v, with another payload: %+v", nodes, other)
 			}
 		}
 		batch := func(node uint16, key string) string {
-			_, text := c.Nodes[node].Ask(http.MethodPost, "/v1/messages/batch", `{"channel":"archive","body":"b"}`+"\n",
+			_, text := c.Nodes[node].Request(http.MethodPost, "/v1/messages/batch", `{"channel":"archive","body":"b"}`+"\n",
 				"Content-Type", "application/x-ndjson", "Idempotency-Key", key)
-			var a appliancetest.Reply
+			var a appliancetest.ResponseBody
 			must(t, "read "+text, json.Unmarshal([]byte(text), &a))
 			return a.ID
 		}
@@ -61,9 +61,9 @@ func TestClusterKeysWithoutADatabase(t *testing.T) {
 		}
 		must(t, "the answers", checkOutcomes(ledger, "202", "409 in_progress"))
 		for id := range sent {
-			c.Nodes[1].AwaitStatus(id, "delivered")
+			c.Nodes[1].WaitForStatus(id, "delivered")
 		}
-		if calls := len(hooks.Got("/hook")); calls != len(sent) {
+		if calls := len(hooks.Bodies("/hook")); calls != len(sent) {
 			t.Errorf("the receiver got %d requests, want %d", calls, len(sent))
 		}
 	})
@@ -95,7 +95,7 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 		}
 		ask := func(n *appliancetest.Node, q url.Values, away ...uint16) (l list) {
 			t.Helper()
-			text := n.Look("/v1/messages?" + q.Encode())
+			text := n.MustGet("/v1/messages?" + q.Encode())
 			must(t, "read "+text, json.Unmarshal([]byte(text), &l))
 			if !slices.Equal(l.Unanswered, away) {
 				t.Fatalf("%s does not hear %v, want %v", n.URL, l.Unanswered, away)
@@ -124,7 +124,7 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 			}
 		}
 		usage := func(n *appliancetest.Node) (status int, total int) {
-			status, text := n.Ask(http.MethodGet, "/v1/usage", "")
+			status, text := n.Request(http.MethodGet, "/v1/usage", "")
 			var u struct{ Total int }
 			must(t, "read "+text, json.Unmarshal([]byte(text), &u))
 			return status, u.Total

@@ -60,7 +60,7 @@ func (w world) rows(t *testing.T, dir string) []appliancetest.Row {
 	return appliancetest.PostgresRows(t, w.pg.URL())
 }
 
-// commandAudit is appliancetest.CheckAudit through `forebay audit`.
+// commandAudit is appliancetest.CheckNoneMissing through `forebay audit`.
 func commandAudit(t *testing.T, p *appliancetest.Process) {
 	t.Helper()
 	out, err := p.Command("verify", "--output", "json").CombinedOutput()
@@ -69,7 +69,7 @@ func commandAudit(t *testing.T, p *appliancetest.Process) {
 		err = json.Unmarshal(out, &a)
 	}
 	if err != nil || a.Missing != 0 || a.Pending != 0 || a.Accepted != a.Stored {
-		t.Fatalf("forebay verify: %v\n%s\n%s", err, out, p.Log())
+		t.Fatalf("forebay verify: %v\n%s\n%s", err, out, p.LogTail())
 	}
 }
 
@@ -152,7 +152,7 @@ func TestMessageReachesTheStore(t *testing.T) {
 				return status == 200 && v.Status == "stored"
 			})
 		}
-		audit, err := n.Admin.Audit(context.Background(), time.Time{})
+		audit, err := n.Admin.Verify(context.Background(), time.Time{})
 		if err != nil || audit.Accepted != 2 || audit.Missing != 0 || audit.Stored != 2 {
 			t.Fatalf("%+v %v", audit, err)
 		}
@@ -168,15 +168,15 @@ func makeSubmissions(prefix string, seed uint64, sizes []int, lane int) []applia
 		if lane >= message.NumPriorities {
 			p = message.Priority(r.IntN(message.NumPriorities))
 		}
-		out[i] = appliancetest.Submission{Ref: fmt.Sprint(prefix, i), Priority: p, Body: appliancetest.Text(r, size)}
+		out[i] = appliancetest.Submission{ClientRef: fmt.Sprint(prefix, i), Priority: p, Body: appliancetest.RandomText(r, size)}
 	}
 	return out
 }
 
 // sendAll sends all of them, so many at a time, and returns when the last answer
 // is there. The answers are in the order of the submissions.
-func sendAll(ledger *appliancetest.Ledger, t appliancetest.Target, submissions []appliancetest.Submission, connections int) []appliancetest.Answer {
-	answers := make([]appliancetest.Answer, len(submissions))
+func sendAll(ledger *appliancetest.Ledger, t appliancetest.Target, submissions []appliancetest.Submission, connections int) []appliancetest.SubmitResult {
+	answers := make([]appliancetest.SubmitResult, len(submissions))
 	next := make(chan int)
 	var senders sync.WaitGroup
 	for range connections {

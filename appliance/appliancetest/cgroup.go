@@ -16,25 +16,25 @@ import (
 // Cgroup is a control group of the kernel whose processes get no more than so much
 // memory: at the limit the kernel kills one of them.
 type Cgroup struct {
-	tb    testing.TB
-	path  string
-	limit string // file with the limit
-	kills string // file with a line oom_kill
+	tb            testing.TB
+	path          string
+	limit         string // file with the limit
+	oomEventsFile string // file with a line oom_kill
 }
 
 // NewCgroup makes one, with either version of the kernel's interface, for as long as the
 // test runs: make it before its processes, which end first then. Only root may.
-func NewCgroup(tb testing.TB, bytes int64) *Cgroup {
+func NewCgroup(tb testing.TB, memoryLimit int64) *Cgroup {
 	tb.Helper()
-	testenv.Root(tb)
+	testenv.RequireRoot(tb)
 	const root = "/sys/fs/cgroup"
 	g := &Cgroup{tb: tb, path: filepath.Join(root, "memory", fmt.Sprintf("forebay-test-%d-%d", os.Getpid(), time.Now().UnixNano()))}
-	g.limit, g.kills = "memory.limit_in_bytes", "memory.oom_control"
+	g.limit, g.oomEventsFile = "memory.limit_in_bytes", "memory.oom_control"
 	if _, err := os.Stat(filepath.Join(root, "memory")); err != nil {
 		g.path = filepath.Join(root, filepath.Base(g.path))
-		g.limit, g.kills = "memory.max", "memory.events"
+		g.limit, g.oomEventsFile = "memory.max", "memory.events"
 	}
-	g.create(bytes)
+	g.create(memoryLimit)
 	return g
 }
 
@@ -75,7 +75,7 @@ func (g *Cgroup) Command(args ...string) *exec.Cmd {
 	return exec.Command("sh", append(shell, args...)...)
 }
 
-func (g *Cgroup) read(file string) string {
+func (g *Cgroup) readFile(file string) string {
 	text, err := os.ReadFile(filepath.Join(g.path, file))
 	if err != nil {
 		g.tb.Error(err)
@@ -83,9 +83,9 @@ func (g *Cgroup) read(file string) string {
 	return string(text)
 }
 
-// Kills is how many of its processes the kernel has killed for want of memory.
-func (g *Cgroup) Kills() int {
-	for line := range strings.Lines(g.read(g.kills)) {
+// OOMKills is how many of its processes the kernel has killed for want of memory.
+func (g *Cgroup) OOMKills() int {
+	for line := range strings.Lines(g.readFile(g.oomEventsFile)) {
 		if n, ok := strings.CutPrefix(strings.TrimSpace(line), "oom_kill "); ok {
 			kills, _ := strconv.Atoi(n)
 			return kills

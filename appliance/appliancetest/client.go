@@ -21,29 +21,29 @@ import (
 // Target is an appliance as a client sees it.
 type Target struct {
 	URL    string
-	Key    string
+	APIKey string
 	Client *http.Client
 }
 
-// answerTimeout is far beyond what any answer may take.
-const answerTimeout = 60 * time.Second
+// responseTimeout is far beyond what any answer may take.
+const responseTimeout = 60 * time.Second
 
-// Reply is what messages and refusals have in common.
-type Reply struct {
+// ResponseBody is what messages and refusals have in common.
+type ResponseBody struct {
 	ID     string `json:"id"`
 	Status any    `json:"status"` // a word in a message, a number in a refusal
 	Code   string `json:"code"`
 }
 
-// View is a message as its sender sees it.
-type View struct {
-	Status     string
-	Final      bool
-	Hold       string    `json:"hold_reason"`
-	Next       time.Time `json:"next_attempt_at"`
-	AcceptedAt time.Time `json:"accepted_at"`
-	ProviderID string    `json:"provider_id"`
-	Attempts   []struct {
+// MessageView is a message as its sender sees it.
+type MessageView struct {
+	Status        string
+	Final         bool
+	HoldReason    string    `json:"hold_reason"`
+	NextAttemptAt time.Time `json:"next_attempt_at"`
+	AcceptedAt    time.Time `json:"accepted_at"`
+	ProviderID    string    `json:"provider_id"`
+	Attempts      []struct {
 		N       int
 		Outcome string
 	}
@@ -53,28 +53,28 @@ type View struct {
 	}
 }
 
-func (n *Node) must(what string, err error) {
+func (n *Node) must(action string, err error) {
 	n.tb.Helper()
 	if err != nil {
-		n.tb.Fatalf("%s: %v", what, err)
+		n.tb.Fatalf("%s: %v", action, err)
 	}
 }
 
-// Ask sends a request to the public API, with pairs of headers and their values.
-func (n *Node) Ask(method, path, body string, header ...string) (status int, text string) {
+// Request sends a request to the public API, with pairs of headers and their values.
+func (n *Node) Request(method, path, body string, header ...string) (status int, text string) {
 	n.tb.Helper()
-	status, text, err := n.Target().ask(method, path, body, header...)
+	status, text, err := n.Target().request(method, path, body, header...)
 	n.must(method+" "+path, err)
 	return status, text
 }
 
-// Look is Ask for a GET that must succeed. Like a client, it asks again after a 503: the store has
+// MustGet is Ask for a GET that must succeed. Like a client, it asks again after a 503: the store has
 // only so long for an answer.
-func (n *Node) Look(path string) (text string) {
+func (n *Node) MustGet(path string) (text string) {
 	n.tb.Helper()
 	var status int
 	Eventually(n.tb, time.Minute, path+" is answered", func() bool {
-		status, text = n.Ask(http.MethodGet, path, "")
+		status, text = n.Request(http.MethodGet, path, "")
 		return status != http.StatusServiceUnavailable
 	})
 	if status != http.StatusOK {
@@ -83,16 +83,16 @@ func (n *Node) Look(path string) (text string) {
 	return text
 }
 
-func (t Target) ask(
+func (t Target) request(
 	method, path, body string, header ...string,
 ) (status int, text string, err error) {
-	ctx, cancel := context.WithTimeout(context.Background(), answerTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), responseTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, t.URL+path, strings.NewReader(body))
 	if err != nil {
 		return 0, "", err
 	}
-	req.Header.Set("Authorization", "Bearer "+t.Key)
+	req.Header.Set("Authorization", "Bearer "+t.APIKey)
 	req.Header.Set("Content-Type", "application/json")
 	for i := 0; i+1 < len(header); i += 2 {
 		req.Header.Set(header[i], header[i+1])
@@ -102,13 +102,13 @@ func (t Target) ask(
 		return 0, "", err
 	}
 	defer resp.Body.Close()
-	answer, err := io.ReadAll(resp.Body)
-	return resp.StatusCode, string(answer), err
+	response, err := io.ReadAll(resp.Body)
+	return resp.StatusCode, string(response), err
 }
 
 // Get asks the public API and decodes the answer into v.
 func (t Target) Get(path string, v any) (status int, err error) {
-	status, text, err := t.ask(http.MethodGet, path, "")
+	status, text, err := t.request(http.MethodGet, path, "")
 	if err != nil {
 		return 0, err
 	}
@@ -116,17 +116,17 @@ func (t Target) Get(path string, v any) (status int, err error) {
 }
 
 // AddEndpoint gives the account an endpoint that gets all events.
-func (t Target) AddEndpoint(address string) error {
-	status, text, err := t.ask(http.MethodPost, "/v1/endpoints", `{"url":"`+address+`"}`)
+func (t Target) AddEndpoint(url string) error {
+	status, text, err := t.request(http.MethodPost, "/v1/endpoints", `{"url":"`+url+`"}`)
 	if err == nil && status != http.StatusCreated {
 		err = fmt.Errorf("add an endpoint: %d %s", status, text)
 	}
 	return err
 }
 
-func (n *Node) reply(method, path, body string, header ...string) (status int, r Reply) {
+func (n *Node) requestJSON(method, path, body string, header ...string) (status int, r ResponseBody) {
 	n.tb.Helper()
-	status, text := n.Ask(method, path, body, header...)
+	status, text := n.Request(method, path, body, header...)
 	if err := json.Unmarshal([]byte(text), &r); err != nil {
 		n.tb.Fatalf("%s %s: %d %q: %v", method, path, status, text, err)
 	}
@@ -134,19 +134,19 @@ func (n *Node) reply(method, path, body string, header ...string) (status int, r
 }
 
 // Submit sends a message as it is written.
-func (n *Node) Submit(body string, header ...string) (status int, r Reply) {
+func (n *Node) Submit(body string, header ...string) (status int, r ResponseBody) {
 	n.tb.Helper()
-	return n.reply(http.MethodPost, "/v1/messages", body, header...)
+	return n.requestJSON(http.MethodPost, "/v1/messages", body, header...)
 }
 
 // Get asks the public API.
-func (n *Node) Get(path string) (status int, r Reply) {
+func (n *Node) Get(path string) (status int, r ResponseBody) {
 	n.tb.Helper()
-	return n.reply(http.MethodGet, path, "")
+	return n.requestJSON(http.MethodGet, path, "")
 }
 
-// Post sends a message that must be accepted, and returns its id.
-func (n *Node) Post(fields map[string]any) (id string) {
+// MustSubmit sends a message that must be accepted, and returns its id.
+func (n *Node) MustSubmit(fields map[string]any) (id string) {
 	n.tb.Helper()
 	body, err := json.Marshal(fields)
 	n.must("encode", err)
@@ -157,12 +157,12 @@ func (n *Node) Post(fields map[string]any) (id string) {
 	return r.ID
 }
 
-// Show gets a message, as a client does: again if the appliance has just started and has not
+// GetMessage gets a message, as a client does: again if the appliance has just started and has not
 // reached its store yet.
-func (n *Node) Show(id string) (v View) {
+func (n *Node) GetMessage(id string) (v MessageView) {
 	n.tb.Helper()
 	Eventually(n.tb, time.Minute, id+" can be looked up", func() bool {
-		status, text := n.Ask(http.MethodGet, "/v1/messages/"+id, "")
+		status, text := n.Request(http.MethodGet, "/v1/messages/"+id, "")
 		if status == http.StatusServiceUnavailable {
 			return false
 		}
@@ -172,11 +172,11 @@ func (n *Node) Show(id string) (v View) {
 	return v
 }
 
-// AwaitStatus waits until a message has that status.
-func (n *Node) AwaitStatus(id, want string) (v View) {
+// WaitForStatus waits until a message has that status.
+func (n *Node) WaitForStatus(id, want string) (v MessageView) {
 	n.tb.Helper()
 	Eventually(n.tb, time.Minute, id+" is "+want, func() bool {
-		v = n.Show(id)
+		v = n.GetMessage(id)
 		return v.Status == want
 	})
 	return v
@@ -192,8 +192,8 @@ func (n *Node) BackUp(path string) {
 	n.must("back up", err)
 }
 
-// Scrape is what Prometheus sees.
-func (n *Node) Scrape() string {
+// ScrapeMetrics is what Prometheus sees.
+func (n *Node) ScrapeMetrics() string {
 	n.tb.Helper()
 	resp, err := n.Client.Get(n.OpsURL + "/metrics")
 	n.must("scrape", err)
@@ -206,7 +206,7 @@ func (n *Node) Scrape() string {
 // Metric is the sum of the series that begin so.
 func (n *Node) Metric(prefix string) (sum float64) {
 	n.tb.Helper()
-	for line := range strings.Lines(n.Scrape()) {
+	for line := range strings.Lines(n.ScrapeMetrics()) {
 		if strings.HasPrefix(line, prefix) {
 			var v float64
 			_, err := fmt.Sscan(line[strings.LastIndexByte(line, ' ')+1:], &v)
@@ -233,66 +233,68 @@ func (n *Node) RunningConfig() config.Status {
 	return c
 }
 
-// Try sends a message, from any goroutine; empty means it was not acknowledged.
-func (t Target) Try(fields map[string]any) (id string) { return t.try(http.StatusAccepted, fields) }
-
-// TryStored sends a message and waits until the store has it; empty means nobody knows.
-func (t Target) TryStored(fields map[string]any) (id string) {
-	return t.try(http.StatusCreated, fields, "Prefer", "wait=30")
+// TrySubmit sends a message, from any goroutine; empty means it was not acknowledged.
+func (t Target) TrySubmit(fields map[string]any) (id string) {
+	return t.trySubmit(http.StatusAccepted, fields)
 }
 
-func (t Target) try(want int, fields map[string]any, header ...string) string {
+// TrySubmitStored sends a message and waits until the store has it; empty means nobody knows.
+func (t Target) TrySubmitStored(fields map[string]any) (id string) {
+	return t.trySubmit(http.StatusCreated, fields, "Prefer", "wait=30")
+}
+
+func (t Target) trySubmit(wantStatus int, fields map[string]any, header ...string) string {
 	body, err := json.Marshal(fields)
 	if err != nil {
 		return ""
 	}
-	status, text, err := t.ask(http.MethodPost, "/v1/messages", string(body), header...)
-	var r Reply
-	if err != nil || status != want || json.Unmarshal([]byte(text), &r) != nil {
+	status, text, err := t.request(http.MethodPost, "/v1/messages", string(body), header...)
+	var r ResponseBody
+	if err != nil || status != wantStatus || json.Unmarshal([]byte(text), &r) != nil {
 		return ""
 	}
 	return r.ID
 }
 
-// Keys are the names of settings.
-func Keys(list []config.Change) []string {
+// ChangedKeys are the names of settings.
+func ChangedKeys(changes []config.Change) []string {
 	names := []string{}
-	for _, k := range list {
-		names = append(names, k.Key)
+	for _, change := range changes {
+		names = append(names, change.Key)
 	}
 	return names
 }
 
-// Operator is the admin API of an appliance.
-type Operator interface {
-	Audit(context.Context, time.Time) (recovery.Verification, error)
+// AdminAPI is the admin API of an appliance.
+type AdminAPI interface {
+	Verify(context.Context, time.Time) (recovery.Verification, error)
 	Status(context.Context) (monitor.Status, error)
 }
 
-// AwaitDrained waits until the log is empty: the store has everything.
-func AwaitDrained(tb testing.TB, c Operator) {
+// WaitUntilDrained waits until the log is empty: the store has everything.
+func WaitUntilDrained(tb testing.TB, c AdminAPI) {
 	tb.Helper()
 	Eventually(tb, time.Minute, "the log is empty", func() bool {
 		s, err := c.Status(context.Background())
 		if err != nil {
 			return false
 		}
-		waiting := uint64(0)
+		backlog := uint64(0)
 		for _, n := range s.WAL.Backlog {
-			waiting += n
+			backlog += n
 		}
-		return waiting == 0
+		return backlog == 0
 	})
 }
 
-// CheckAudit asks the appliance to prove itself. All has been drained.
-func CheckAudit(tb testing.TB, c Operator) {
+// CheckNoneMissing asks the appliance to prove itself. All has been drained.
+func CheckNoneMissing(tb testing.TB, c AdminAPI) {
 	tb.Helper()
-	a, err := c.Audit(context.Background(), time.Time{})
+	result, err := c.Verify(context.Background(), time.Time{})
 	if err != nil {
 		tb.Fatalf("audit: %v", err)
 	}
-	if a.Missing != 0 || a.Pending != 0 || a.Accepted != a.Stored || a.Final != a.Stored {
-		tb.Fatalf("audit: %+v", a)
+	if result.Missing != 0 || result.Pending != 0 || result.Accepted != result.Stored || result.Final != result.Stored {
+		tb.Fatalf("audit: %+v", result)
 	}
 }

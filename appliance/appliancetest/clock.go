@@ -20,14 +20,14 @@ import (
 // begins to run, Clock puts other code there, which asks the kernel and adds an offset.
 // Monotonic clocks stay as they are.
 type Clock struct {
-	tb     testing.TB
-	offset int64 // seconds
-	at     int64 // where the process has it
-	pid    int
+	tb         testing.TB
+	offset     int64 // seconds
+	offsetAddr int64 // where the process has it
+	pid        int
 }
 
-// clockCode is __vdso_clock_gettime(edi: clock, rsi: *timespec). The offset follows it.
-var clockCode = []byte{
+// clockGettimePatch is __vdso_clock_gettime(edi: clock, rsi: *timespec). The offset follows it.
+var clockGettimePatch = []byte{
 	0xb8, 228, 0, 0, 0, // mov eax, SYS_clock_gettime
 	0x0f, 0x05, // syscall
 	0x85, 0xff, // test edi, edi: CLOCK_REALTIME is 0
@@ -38,8 +38,8 @@ var clockCode = []byte{
 	0x90, 0x90,
 }
 
-// OwnClock gives the process a wall clock of its own, from its next start on.
-func (p *Process) OwnClock() *Clock {
+// UseOwnClock gives the process a wall clock of its own, from its next start on.
+func (p *Process) UseOwnClock() *Clock {
 	p.tb.Helper()
 	if runtime.GOARCH != "amd64" {
 		p.tb.Skip("the code that sets the clock of one process is for amd64")
@@ -48,13 +48,13 @@ func (p *Process) OwnClock() *Clock {
 	return p.clock
 }
 
-// Set sets the clock to so much later than it is, or earlier; in whole seconds. The
+// Shift sets the clock to so much later than it is, or earlier; in whole seconds. The
 // process need not run.
-func (c *Clock) Set(by time.Duration) {
+func (c *Clock) Shift(by time.Duration) {
 	c.tb.Helper()
 	c.offset += int64(by / time.Second)
 	if c.pid != 0 {
-		err := writeMemory(c.pid, c.at, binary.LittleEndian.AppendUint64(nil, uint64(c.offset)))
+		err := writeProcessMemory(c.pid, c.offsetAddr, binary.LittleEndian.AppendUint64(nil, uint64(c.offset)))
 		if err != nil && !errors.Is(err, fs.ErrNotExist) { // it has ended; the next one begins with this clock
 			c.tb.Fatalf("set the clock: %v", err)
 		}
@@ -64,9 +64,9 @@ func (c *Clock) Set(by time.Duration) {
 // Now is the time by this clock.
 func (c *Clock) Now() time.Time { return time.Now().Add(time.Duration(c.offset) * time.Second) }
 
-// start starts a process that stops before its first instruction, changes its clock and
+// startProcess starts a process that stops before its first instruction, changes its clock and
 // lets it run.
-func (c *Clock) start(run func(*syscall.SysProcAttr) (pid int, err error)) error {
+func (c *Clock) startProcess(run func(*syscall.SysProcAttr) (pid int, err error)) error {
 	runtime.LockOSThread() // only the thread that started it may let it go
 	defer runtime.UnlockOSThread()
 	pid, err := run(&syscall.SysProcAttr{Ptrace: true})
@@ -76,18 +76,18 @@ func (c *Clock) start(run func(*syscall.SysProcAttr) (pid int, err error)) error
 	if _, err := syscall.Wait4(pid, nil, 0, nil); err != nil {
 		return fmt.Errorf("wait for the process to stop: %w", err)
 	}
-	if c.at, err = findClock(pid); err == nil {
-		err = writeMemory(pid, c.at, binary.LittleEndian.AppendUint64(bytes.Clone(clockCode), uint64(c.offset)))
+	if c.offsetAddr, err = findClockGettime(pid); err == nil {
+		err = writeProcessMemory(pid, c.offsetAddr, binary.LittleEndian.AppendUint64(bytes.Clone(clockGettimePatch), uint64(c.offset)))
 	}
-	c.pid, c.at = pid, c.at+int64(len(clockCode))
-	if detached := syscall.PtraceDetach(pid); err == nil {
-		err = detached
+	c.pid, c.offsetAddr = pid, c.offsetAddr+int64(len(clockGettimePatch))
+	if detachErr := syscall.PtraceDetach(pid); err == nil {
+		err = detachErr
 	}
 	return err
 }
 
-// findClock returns the address of the code that reads the clocks.
-func findClock(pid int) (int64, error) {
+// findClockGettime returns the address of the code that reads the clocks.
+func findClockGettime(pid int) (int64, error) {
 	maps, err := os.ReadFile(fmt.Sprintf("/proc/%d/maps", pid))
 	if err != nil {
 		return 0, err
@@ -118,7 +118,7 @@ func findClock(pid int) (int64, error) {
 			return 0, err
 		}
 		for _, s := range symbols {
-			if s.Name == "__vdso_clock_gettime" && s.Size >= uint64(len(clockCode)+8) {
+			if s.Name == "__vdso_clock_gettime" && s.Size >= uint64(len(clockGettimePatch)+8) {
 				return from + int64(s.Value), nil
 			}
 		}
@@ -126,12 +126,12 @@ func findClock(pid int) (int64, error) {
 	return 0, fmt.Errorf("process %d has no vDSO that could be changed", pid)
 }
 
-func writeMemory(pid int, at int64, data []byte) error {
+func writeProcessMemory(pid int, addr int64, data []byte) error {
 	mem, err := os.OpenFile(fmt.Sprintf("/proc/%d/mem", pid), os.O_WRONLY, 0)
 	if err != nil {
 		return err
 	}
 	defer mem.Close()
-	_, err = mem.WriteAt(data, at)
+	_, err = mem.WriteAt(data, addr)
 	return err
 }

@@ -17,8 +17,8 @@ import (
 // Cluster is several appliances in this process that are one group. The account
 // "acme" is there with one key for all of them.
 type Cluster struct {
-	Nodes map[uint16]*Node // those that run
-	Key   string
+	Nodes  map[uint16]*Node // those that run
+	APIKey string
 
 	tb      testing.TB
 	configs map[uint16]config.Config
@@ -30,22 +30,22 @@ func StartCluster(tb testing.TB, n int, options ...Option) *Cluster {
 	tb.Helper()
 	c := NewCluster(tb, n, options...)
 	c.Start(slices.Sorted(maps.Keys(c.configs))...)
-	c.Key = c.Nodes[1].account()
+	c.APIKey = c.Nodes[1].ensureDefaultAccount()
 	for _, node := range c.Nodes {
-		node.Key = c.Key
+		node.APIKey = c.APIKey
 	}
-	c.Await(c.Key)
+	c.WaitForKey(c.APIKey)
 	return c
 }
 
-// Await waits until every node that runs knows a key: one that was made on
+// WaitForKey waits until every node that runs knows a key: one that was made on
 // another node arrives a moment later.
-func (c *Cluster) Await(key string) {
+func (c *Cluster) WaitForKey(key string) {
 	c.tb.Helper()
-	for number, n := range c.Nodes {
+	for nodeID, n := range c.Nodes {
 		t := n.Target()
-		t.Key = key
-		Eventually(c.tb, time.Minute, fmt.Sprintf("node %d knows the key", number), func() bool {
+		t.APIKey = key
+		Eventually(c.tb, time.Minute, fmt.Sprintf("node %d knows the key", nodeID), func() bool {
 			var page any
 			status, err := t.Get("/v1/messages?limit=1", &page)
 			return err == nil && status == http.StatusOK
@@ -70,7 +70,7 @@ func NewCluster(tb testing.TB, n int, options ...Option) *Cluster {
 // Add names one more node.
 func (c *Cluster) Add(node uint16, address string, peers map[uint16]string, options ...Option) {
 	c.tb.Helper()
-	cfg := Config(c.tb.TempDir())
+	cfg := DefaultConfig(c.tb.TempDir())
 	cfg.NodeID = node
 	cfg.Cluster.Listen, cfg.Cluster.Peers = address, maps.Clone(peers)
 	for _, o := range options {
@@ -98,7 +98,7 @@ func (c *Cluster) Start(nodes ...uint16) {
 	for _, n := range nodes {
 		c.Nodes[n].waitReady()
 		Eventually(c.tb, time.Minute, fmt.Sprintf("node %d has a vote", n), func() bool {
-			return slices.ContainsFunc(c.Nodes[n].raft().Members, func(m roster.Member) bool {
+			return slices.ContainsFunc(c.Nodes[n].raftStatus().Members, func(m roster.Member) bool {
 				return m.Node == n && (m.Role == "voter" || m.Role == "leader")
 			})
 		})
@@ -109,7 +109,7 @@ func (c *Cluster) Start(nodes ...uint16) {
 func (c *Cluster) Launch(node uint16) *Node {
 	c.tb.Helper()
 	n := launch(c.tb, c.configs[node])
-	n.Key = c.Key
+	n.APIKey = c.APIKey
 	c.Nodes[node] = n
 	return n
 }
@@ -139,13 +139,13 @@ func (c *Cluster) Leader() uint16 {
 	Eventually(c.tb, time.Minute, "the nodes agree on a leader", func() bool {
 		leader = 0
 		for _, n := range c.Nodes {
-			s := n.raft()
+			s := n.raftStatus()
 			if s.Leader == 0 || c.Nodes[s.Leader] == nil || leader != 0 && s.Leader != leader {
 				return false
 			}
 			leader = s.Leader
 		}
-		return c.Nodes[leader].raft().Role == "leader"
+		return c.Nodes[leader].raftStatus().Role == "leader"
 	})
 	return leader
 }
@@ -157,7 +157,7 @@ func (c *Cluster) Followers() []uint16 {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(c.Nodes)), func(n uint16) bool { return n == leader })
 }
 
-func (n *Node) raft() roster.Status {
+func (n *Node) raftStatus() roster.Status {
 	s, err := n.Admin.Status(context.Background())
 	if err != nil {
 		return roster.Status{}

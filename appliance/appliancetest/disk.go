@@ -14,9 +14,9 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// OnDisk is a directory on a disk, for as long as the test runs, also where other temporary
+// TempDirOnDisk is a directory on a disk, for as long as the test runs, also where other temporary
 // ones are in memory: what is there would count as a process's own.
-func OnDisk(tb testing.TB) string {
+func TempDirOnDisk(tb testing.TB) string {
 	tb.Helper()
 	dir, err := os.MkdirTemp("/var/tmp", "forebay-")
 	if err != nil {
@@ -40,7 +40,7 @@ type Disk struct {
 // no process on it whose end comes later than that.
 func NewDisk(tb testing.TB, mib int) *Disk {
 	tb.Helper()
-	testenv.Root(tb)
+	testenv.RequireRoot(tb)
 	dir := tb.TempDir()
 	d := &Disk{tb: tb, image: filepath.Join(dir, "image"), Path: filepath.Join(dir, "mnt")}
 	if err := os.WriteFile(d.image, nil, 0o600); err != nil {
@@ -58,7 +58,7 @@ func NewDisk(tb testing.TB, mib int) *Disk {
 	return d
 }
 
-func (d *Disk) run(name string, args ...string) (said string) {
+func (d *Disk) run(name string, args ...string) (output string) {
 	d.tb.Helper()
 	cmd := exec.Command(name, args...)
 	if cmd.Err != nil { // not every user's path has it
@@ -95,13 +95,13 @@ func (d *Disk) unmount() {
 func (d *Disk) CutPower() {
 	d.tb.Helper()
 	const shutdown = 0x8004587d
-	how := uint32(2) // EXT4_GOING_FLAGS_NOLOGFLUSH
+	flags := uint32(2) // EXT4_GOING_FLAGS_NOLOGFLUSH
 	f, err := os.Open(d.Path)
 	if err != nil {
 		d.tb.Fatal(err)
 	}
 	defer f.Close()
-	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, f.Fd(), shutdown, uintptr(unsafe.Pointer(&how))); errno != 0 {
+	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, f.Fd(), shutdown, uintptr(unsafe.Pointer(&flags))); errno != 0 {
 		d.tb.Fatalf("cut the power of the disk: %v", errno)
 	}
 }
@@ -121,7 +121,7 @@ func (d *Disk) Remount() {
 }
 
 // Fill takes space until only so many bytes are left, or gives back what it has taken.
-func (d *Disk) Fill(left int64) {
+func (d *Disk) Fill(freeBytes int64) {
 	d.tb.Helper()
 	f, err := os.OpenFile(filepath.Join(d.Path, "filling"), os.O_CREATE|os.O_WRONLY, 0o600)
 	if err != nil {
@@ -132,13 +132,13 @@ func (d *Disk) Fill(left int64) {
 	if err != nil {
 		d.tb.Fatal(err)
 	}
-	if less := left - d.free(); less > 0 && err == nil {
-		size = max(size-less, 0)
+	if shortfall := freeBytes - d.freeBytes(); shortfall > 0 && err == nil {
+		size = max(size-shortfall, 0)
 		err = f.Truncate(size)
 	}
-	for take := d.free() - left; take > 0 && err == nil; take = d.free() - left {
-		if err = unix.Fallocate(int(f.Fd()), 0, size, max(take, 1<<12)); err == nil {
-			size += max(take, 1<<12)
+	for excess := d.freeBytes() - freeBytes; excess > 0 && err == nil; excess = d.freeBytes() - freeBytes {
+		if err = unix.Fallocate(int(f.Fd()), 0, size, max(excess, 1<<12)); err == nil {
+			size += max(excess, 1<<12)
 		}
 	}
 	if err != nil && err != unix.ENOSPC {
@@ -146,7 +146,7 @@ func (d *Disk) Fill(left int64) {
 	}
 }
 
-func (d *Disk) free() int64 {
+func (d *Disk) freeBytes() int64 {
 	var st unix.Statfs_t
 	if err := unix.Statfs(d.Path, &st); err != nil {
 		d.tb.Fatal(err)
@@ -154,8 +154,8 @@ func (d *Disk) free() int64 {
 	return int64(st.Bavail) * st.Bsize
 }
 
-// Empty gives back what Fill has taken.
-func (d *Disk) Empty() {
+// Unfill gives back what Fill has taken.
+func (d *Disk) Unfill() {
 	d.tb.Helper()
 	if err := os.Remove(filepath.Join(d.Path, "filling")); err != nil {
 		d.tb.Fatal(err)

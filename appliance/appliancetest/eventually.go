@@ -8,23 +8,23 @@ import (
 // Eventually waits until the condition holds, looking often at first and then 20
 // times a second, for to look costs the appliance something. It fails the test when
 // the condition does not hold within the limit.
-func Eventually(tb testing.TB, limit time.Duration, what string, holds func() bool) {
+func Eventually(tb testing.TB, timeout time.Duration, description string, condition func() bool) {
 	tb.Helper()
-	eventually(tb, limit, 50*time.Millisecond, what, holds)
+	pollUntil(tb, timeout, 50*time.Millisecond, description, condition)
 }
 
-// Seldom is Eventually for conditions that take a new process to look at.
-func Seldom(tb testing.TB, limit time.Duration, what string, holds func() bool) {
+// EventuallySlow is Eventually for conditions that take a new process to look at.
+func EventuallySlow(tb testing.TB, timeout time.Duration, description string, condition func() bool) {
 	tb.Helper()
-	eventually(tb, limit, 500*time.Millisecond, what, holds)
+	pollUntil(tb, timeout, 500*time.Millisecond, description, condition)
 }
 
-func eventually(tb testing.TB, limit, rest time.Duration, what string, holds func() bool) {
+func pollUntil(tb testing.TB, timeout, maxInterval time.Duration, description string, condition func() bool) {
 	tb.Helper()
-	deadline := time.Now().Add(limit)
-	for pause := rest / 10; !holds(); pause = min(pause*5/4, rest) {
+	deadline := time.Now().Add(timeout)
+	for pause := maxInterval / 10; !condition(); pause = min(pause*5/4, maxInterval) {
 		if time.Now().After(deadline) {
-			tb.Fatalf("not within %v: %s", limit, what)
+			tb.Fatalf("not within %v: %s", timeout, description)
 		}
 		time.Sleep(pause)
 	}

@@ -21,40 +21,40 @@ import (
 
 // Submission is one message to send on channel store.
 type Submission struct {
-	Ref      string // client_ref, unique in its ledger
-	Priority message.Priority
-	Body     string
-	Key      string // Idempotency-Key; empty means none
-	Wait     int    // Prefer: wait, in seconds; 0 means not asked for
+	ClientRef      string // client_ref, unique in its ledger
+	Priority       message.Priority
+	Body           string
+	IdempotencyKey string // Idempotency-Key; empty means none
+	WaitSeconds    int    // Prefer: wait, in seconds; 0 means not asked for
 }
 
-// Answer is what came back for a submission.
-type Answer struct {
-	Status     int    // 0 means no answer came, and Err says why
-	ID         string // of an accepted message
-	State      string // its status
-	Code       string // of a refusal
-	RetryAfter string
-	Applied    string // Preference-Applied
-	Replayed   bool
-	Alone      bool // Forebay-Copies: 1
-	Torn       bool // an answer began and did not end
-	Err        error
-	Took       time.Duration
+// SubmitResult is what came back for a submission.
+type SubmitResult struct {
+	StatusCode        int    // 0 means no answer came, and Err says why
+	ID                string // of an accepted message
+	MessageStatus     string // its status
+	ProblemCode       string // of a refusal
+	RetryAfter        string
+	PreferenceApplied string // Preference-Applied
+	Replayed          bool
+	Unreplicated      bool // Forebay-Copies: 1
+	Truncated         bool // an answer began and did not end
+	Err               error
+	Latency           time.Duration
 }
 
 // Ledger remembers what was sent and what the appliance said to it, so that
 // both can be held against what is there in the end. It is safe for concurrent
 // use.
 type Ledger struct {
-	mu       sync.Mutex
-	sent     map[string]fingerprint // by ref
-	acked    map[string]string      // id to ref
-	open     map[string]Submission  // by ref: sent, and no answer has come
-	refused  map[string]bool        // refs that got nothing but refusals
-	outcomes map[string]int         // answers by status and code
-	slowest  time.Duration
-	faults   []string // answers that break the contract whatever comes later
+	mu         sync.Mutex
+	sent       map[string]fingerprint // by ref
+	acked      map[string]string      // id to ref
+	unresolved map[string]Submission  // by ref: sent, and no answer has come
+	rejected   map[string]bool        // refs that got nothing but refusals
+	outcomes   map[string]int         // answers by status and code
+	maxLatency time.Duration
+	violations []string // answers that break the contract whatever comes later
 }
 
 type fingerprint struct {
@@ -64,97 +64,97 @@ type fingerprint struct {
 
 // NewLedger returns an empty ledger.
 func NewLedger() *Ledger {
-	return &Ledger{sent: map[string]fingerprint{}, acked: map[string]string{}, open: map[string]Submission{}, refused: map[string]bool{}, outcomes: map[string]int{}}
+	return &Ledger{sent: map[string]fingerprint{}, acked: map[string]string{}, unresolved: map[string]Submission{}, rejected: map[string]bool{}, outcomes: map[string]int{}}
 }
 
 // Submit sends one message and writes down what came of it.
-func (l *Ledger) Submit(t Target, s Submission) Answer {
+func (l *Ledger) Submit(t Target, s Submission) SubmitResult {
 	l.mu.Lock()
-	l.sent[s.Ref] = fingerprint{sha256.Sum256([]byte(s.Body)), s.Priority}
+	l.sent[s.ClientRef] = fingerprint{sha256.Sum256([]byte(s.Body)), s.Priority}
 	l.mu.Unlock()
 	start := time.Now()
-	a := post(t, s)
-	a.Took = time.Since(start)
-	l.record(s, a)
-	return a
+	result := postSubmission(t, s)
+	result.Latency = time.Since(start)
+	l.record(s, result)
+	return result
 }
 
-func (l *Ledger) record(s Submission, a Answer) {
+func (l *Ledger) record(s Submission, result SubmitResult) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.outcomes[outcome(a)]++
-	if a.Status != 0 {
-		l.slowest = max(l.slowest, a.Took)
+	l.outcomes[outcomeKey(result)]++
+	if result.StatusCode != 0 {
+		l.maxLatency = max(l.maxLatency, result.Latency)
 	}
 	switch {
-	case a.Torn:
-		l.faults = append(l.faults, fmt.Sprintf("%s: the answer was cut off: %v", s.Ref, a.Err))
-	case a.Status == http.StatusAccepted || a.Status == http.StatusCreated:
-		if _, err := message.ParseID(a.ID); err != nil {
-			l.faults = append(l.faults, fmt.Sprintf("%s: accepted as %q: %v", s.Ref, a.ID, err))
+	case result.Truncated:
+		l.violations = append(l.violations, fmt.Sprintf("%s: the answer was cut off: %v", s.ClientRef, result.Err))
+	case result.StatusCode == http.StatusAccepted || result.StatusCode == http.StatusCreated:
+		if _, err := message.ParseID(result.ID); err != nil {
+			l.violations = append(l.violations, fmt.Sprintf("%s: accepted as %q: %v", s.ClientRef, result.ID, err))
 		}
-		if other, ok := l.acked[a.ID]; ok && other != s.Ref {
-			l.faults = append(l.faults, fmt.Sprintf("%s and %s are both accepted as %s", s.Ref, other, a.ID))
+		if other, ok := l.acked[result.ID]; ok && other != s.ClientRef {
+			l.violations = append(l.violations, fmt.Sprintf("%s and %s are both accepted as %s", s.ClientRef, other, result.ID))
 		}
-		l.acked[a.ID] = s.Ref
-		delete(l.refused, s.Ref)
-		delete(l.open, s.Ref)
-	case a.Status == 0, a.Code == "unavailable":
+		l.acked[result.ID] = s.ClientRef
+		delete(l.rejected, s.ClientRef)
+		delete(l.unresolved, s.ClientRef)
+	case result.StatusCode == 0, result.ProblemCode == "unavailable":
 		// No answer, or that of a log whose write has just failed: what it was
 		// writing may be on disk all the same. That is a message its client did
 		// not hear of, and must ask for again.
-		l.open[s.Ref] = s
-	case a.Status >= 400:
-		if _, open := l.open[s.Ref]; !open {
-			l.refused[s.Ref] = true
+		l.unresolved[s.ClientRef] = s
+	case result.StatusCode >= 400:
+		if _, unresolved := l.unresolved[s.ClientRef]; !unresolved {
+			l.rejected[s.ClientRef] = true
 		}
-		if a.Status == http.StatusServiceUnavailable && a.RetryAfter == "" {
-			l.faults = append(l.faults, s.Ref+": 503 without Retry-After")
+		if result.StatusCode == http.StatusServiceUnavailable && result.RetryAfter == "" {
+			l.violations = append(l.violations, s.ClientRef+": 503 without Retry-After")
 		}
 	}
 }
 
-func outcome(a Answer) string {
+func outcomeKey(result SubmitResult) string {
 	switch {
-	case a.Torn:
+	case result.Truncated:
 		return "torn"
-	case a.Status == 0:
+	case result.StatusCode == 0:
 		return "no answer"
-	case a.Code != "":
-		return strconv.Itoa(a.Status) + " " + a.Code
+	case result.ProblemCode != "":
+		return strconv.Itoa(result.StatusCode) + " " + result.ProblemCode
 	}
-	return strconv.Itoa(a.Status)
+	return strconv.Itoa(result.StatusCode)
 }
 
-func post(t Target, s Submission) (a Answer) {
+func postSubmission(t Target, s Submission) (result SubmitResult) {
 	header := http.Header{}
-	if s.Key != "" {
-		header.Set("Idempotency-Key", s.Key)
+	if s.IdempotencyKey != "" {
+		header.Set("Idempotency-Key", s.IdempotencyKey)
 	}
-	if s.Wait > 0 {
-		header.Set("Prefer", "wait="+strconv.Itoa(s.Wait))
+	if s.WaitSeconds > 0 {
+		header.Set("Prefer", "wait="+strconv.Itoa(s.WaitSeconds))
 	}
-	return t.Send("", map[string]any{"channel": "archive", "priority": s.Priority.String(), "client_ref": s.Ref, "body": s.Body}, header)
+	return t.Send("", map[string]any{"channel": "archive", "priority": s.Priority.String(), "client_ref": s.ClientRef, "body": s.Body}, header)
 }
 
 // Send posts a message, or what is to become of one, to a path below /v1/messages.
-func (t Target) Send(path string, fields map[string]any, header http.Header) (a Answer) {
-	ctx, cancel := context.WithTimeout(context.Background(), answerTimeout)
+func (t Target) Send(path string, fields map[string]any, header http.Header) (result SubmitResult) {
+	ctx, cancel := context.WithTimeout(context.Background(), responseTimeout)
 	defer cancel()
 	body, err := json.Marshal(fields)
 	if err != nil {
-		return Answer{Err: err}
+		return SubmitResult{Err: err}
 	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, t.URL+"/v1/messages"+path, bytes.NewReader(body))
 	if err != nil {
-		return Answer{Err: err}
+		return SubmitResult{Err: err}
 	}
 	maps.Copy(req.Header, header)
-	req.Header.Set("Authorization", "Bearer "+t.Key)
+	req.Header.Set("Authorization", "Bearer "+t.APIKey)
 	req.Header.Set("Content-Type", "application/json")
 	resp, err := t.Client.Do(req)
 	if err != nil {
-		return Answer{Err: err}
+		return SubmitResult{Err: err}
 	}
 	defer resp.Body.Close()
 	text, err := io.ReadAll(resp.Body)
@@ -163,21 +163,21 @@ func (t Target) Send(path string, fields map[string]any, header http.Header) (a 
 		err = json.Unmarshal(text, &parsed)
 	}
 	if err != nil {
-		return Answer{Status: resp.StatusCode, Torn: true, Err: fmt.Errorf("%d %q: %w", resp.StatusCode, text, err)}
+		return SubmitResult{StatusCode: resp.StatusCode, Truncated: true, Err: fmt.Errorf("%d %q: %w", resp.StatusCode, text, err)}
 	}
-	a = Answer{Status: resp.StatusCode, RetryAfter: resp.Header.Get("Retry-After"), Applied: resp.Header.Get("Preference-Applied"),
-		Replayed: resp.Header.Get("Idempotent-Replayed") == "true", Alone: resp.Header.Get("Forebay-Replicas") == "1"}
-	a.ID, _ = parsed.ID.(string)
-	a.State, _ = parsed.Status.(string)
-	a.Code, _ = parsed.Code.(string)
-	return a
+	result = SubmitResult{StatusCode: resp.StatusCode, RetryAfter: resp.Header.Get("Retry-After"), PreferenceApplied: resp.Header.Get("Preference-Applied"),
+		Replayed: resp.Header.Get("Idempotent-Replayed") == "true", Unreplicated: resp.Header.Get("Forebay-Replicas") == "1"}
+	result.ID, _ = parsed.ID.(string)
+	result.MessageStatus, _ = parsed.Status.(string)
+	result.ProblemCode, _ = parsed.Code.(string)
+	return result
 }
 
-// Load sends messages from so many connections at once, each one after the
+// RunLoad sends messages from so many connections at once, each one after the
 // other with a pause between them, until ctx ends; what is under way then is
 // waited for. next makes message number n, with random numbers that depend on
 // seed alone.
-func (l *Ledger) Load(
+func (l *Ledger) RunLoad(
 	ctx context.Context, t Target, connections int, pause time.Duration, seed uint64,
 	next func(n int, r *rand.Rand) Submission,
 ) {
@@ -187,7 +187,7 @@ func (l *Ledger) Load(
 			r := rand.New(rand.NewPCG(seed, uint64(w)))
 			for n := w; ctx.Err() == nil; n += connections {
 				wait := pause
-				if a := l.Submit(t, next(n, r)); a.Status == 0 || a.Status == http.StatusServiceUnavailable {
+				if result := l.Submit(t, next(n, r)); result.StatusCode == 0 || result.StatusCode == http.StatusServiceUnavailable {
 					wait = max(wait, 3*time.Millisecond) // the appliance is down or full: look again, do not hammer
 				}
 				select {
@@ -200,20 +200,20 @@ func (l *Ledger) Load(
 	workers.Wait()
 }
 
-// Mixed makes messages of all priorities and of many sizes up to max bytes, a
+// MixedSubmissions makes messages of all priorities and of many sizes up to max bytes, a
 // third of them with an idempotency key. Refs begin with prefix.
-func Mixed(prefix string, max int) func(n int, r *rand.Rand) Submission {
+func MixedSubmissions(prefix string, maxSize int) func(n int, r *rand.Rand) Submission {
 	return func(n int, r *rand.Rand) Submission {
-		s := Submission{Ref: prefix + strconv.Itoa(n), Priority: message.Priority(r.IntN(message.NumPriorities)), Body: Text(r, 1+r.IntN(1+r.IntN(max)))}
+		s := Submission{ClientRef: prefix + strconv.Itoa(n), Priority: message.Priority(r.IntN(message.NumPriorities)), Body: RandomText(r, 1+r.IntN(1+r.IntN(maxSize)))}
 		if n%3 == 0 {
-			s.Key = "key-" + s.Ref
+			s.IdempotencyKey = "key-" + s.ClientRef
 		}
 		return s
 	}
 }
 
-// Text makes text of n characters, some of them outside ASCII.
-func Text(r *rand.Rand, n int) string {
+// RandomText makes text of n characters, some of them outside ASCII.
+func RandomText(r *rand.Rand, n int) string {
 	const alphabet = "etaoin shrdlu\n\"\\/<>&'%_0123456789äß€漢😀"
 	letters := []rune(alphabet)
 	var b strings.Builder
@@ -223,18 +223,18 @@ func Text(r *rand.Rand, n int) string {
 	return b.String()
 }
 
-// Repeat sends again what has an idempotency key and got no answer, as a client
+// RetryUnresolved sends again what has an idempotency key and got no answer, as a client
 // does that wants to be sure.
-func (l *Ledger) Repeat(t Target) {
+func (l *Ledger) RetryUnresolved(t Target) {
 	l.mu.Lock()
-	var again []Submission
-	for _, s := range l.open {
-		if s.Key != "" {
-			again = append(again, s)
+	var retries []Submission
+	for _, s := range l.unresolved {
+		if s.IdempotencyKey != "" {
+			retries = append(retries, s)
 		}
 	}
 	l.mu.Unlock()
-	for _, s := range again {
+	for _, s := range retries {
 		l.Submit(t, s)
 	}
 }
@@ -254,7 +254,7 @@ func (l *Ledger) Acked() map[string]string {
 func (l *Ledger) Summary() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return fmt.Sprintf("%d sent, %d acknowledged; answers %v; slowest %v", len(l.sent), len(l.acked), l.outcomes, l.slowest.Round(time.Millisecond))
+	return fmt.Sprintf("%d sent, %d acknowledged; answers %v; slowest %v", len(l.sent), len(l.acked), l.outcomes, l.maxLatency.Round(time.Millisecond))
 }
 
 // Count is how many answers of that kind there were: "202", "503 draining",
@@ -282,53 +282,53 @@ func (l *Ledger) Outcomes() map[string]int {
 func (l *Ledger) Compare(rows []Row) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	var faults faults
-	faults.add(l.faults...)
+	var violations violationList
+	violations.add(l.violations...)
 	seen, stored := make(map[string]bool, len(rows)), make(map[string]int, len(rows))
 	for _, row := range rows {
 		if seen[row.ID] {
-			faults.add(row.ID + " is there twice")
+			violations.add(row.ID + " is there twice")
 		}
 		seen[row.ID] = true
-		sent, known := l.sent[row.Ref]
+		sent, known := l.sent[row.ClientRef]
 		switch {
 		case !known:
-			faults.add(fmt.Sprintf("%s (%q) was never submitted", row.ID, row.Ref))
-		case l.refused[row.Ref]:
-			faults.add(fmt.Sprintf("%s (%s) was refused and is there", row.ID, row.Ref))
+			violations.add(fmt.Sprintf("%s (%q) was never submitted", row.ID, row.ClientRef))
+		case l.rejected[row.ClientRef]:
+			violations.add(fmt.Sprintf("%s (%s) was refused and is there", row.ID, row.ClientRef))
 		case sent.body != sha256.Sum256([]byte(row.Body)) || sent.priority.String() != row.Priority:
-			faults.add(fmt.Sprintf("%s (%s) is changed", row.ID, row.Ref))
+			violations.add(fmt.Sprintf("%s (%s) is changed", row.ID, row.ClientRef))
 		}
-		if ref, ok := l.acked[row.ID]; ok && ref != row.Ref {
-			faults.add(fmt.Sprintf("%s was accepted as %s and is stored as %s", row.ID, ref, row.Ref))
+		if ref, ok := l.acked[row.ID]; ok && ref != row.ClientRef {
+			violations.add(fmt.Sprintf("%s was accepted as %s and is stored as %s", row.ID, ref, row.ClientRef))
 		}
 		if row.Status != message.Duplicate.String() {
-			if stored[row.Ref]++; stored[row.Ref] == 2 {
-				faults.add(row.Ref + " is stored twice under two ids")
+			if stored[row.ClientRef]++; stored[row.ClientRef] == 2 {
+				violations.add(row.ClientRef + " is stored twice under two ids")
 			}
 		}
 	}
 	for id, ref := range l.acked {
 		if !seen[id] {
-			faults.add(fmt.Sprintf("%s (%s) was acknowledged and is missing", id, ref))
+			violations.add(fmt.Sprintf("%s (%s) was acknowledged and is missing", id, ref))
 		}
 	}
-	return faults.err()
+	return violations.err()
 }
 
-// LookUp asks for each of these messages by id. Each must be found with its own
+// CheckLookups asks for each of these messages by id. Each must be found with its own
 // client_ref and, where want is not empty, have that status.
-func (l *Ledger) LookUp(t Target, acked map[string]string, want string) error {
+func (l *Ledger) CheckLookups(t Target, acked map[string]string, want string) error {
 	ids := make(chan string)
 	var mu sync.Mutex
-	var faults faults
+	var violations violationList
 	var workers sync.WaitGroup
 	for range 8 {
 		workers.Go(func() {
 			for id := range ids {
-				if fault := lookUp(t, id, acked[id], want); fault != "" {
+				if violation := checkLookup(t, id, acked[id], want); violation != "" {
 					mu.Lock()
-					faults.add(fault)
+					violations.add(violation)
 					mu.Unlock()
 				}
 			}
@@ -339,17 +339,17 @@ func (l *Ledger) LookUp(t Target, acked map[string]string, want string) error {
 	}
 	close(ids)
 	workers.Wait()
-	return faults.err()
+	return violations.err()
 }
 
-// lookUp waits out a store that is not up yet after a start.
-func lookUp(t Target, id, ref, want string) (fault string) {
+// checkLookup waits out a store that is not up yet after a start.
+func checkLookup(t Target, id, ref, want string) (violation string) {
 	var v struct {
 		ID        string
 		Status    any    // a word in a message, a number in a refusal
 		ClientRef string `json:"client_ref"`
 	}
-	deadline := time.Now().Add(answerTimeout)
+	deadline := time.Now().Add(responseTimeout)
 	status, err := t.Get("/v1/messages/"+id, &v)
 	for err == nil && status == http.StatusServiceUnavailable && time.Now().Before(deadline) {
 		time.Sleep(20 * time.Millisecond)
@@ -366,20 +366,20 @@ func lookUp(t Target, id, ref, want string) (fault string) {
 	return ""
 }
 
-// faults collects what is wrong, and shows not too much of it.
-type faults struct {
+// violationList collects what is wrong, and shows not too much of it.
+type violationList struct {
 	shown []string
 	count int
 }
 
-func (f *faults) add(texts ...string) {
-	f.count += len(texts)
-	f.shown = append(f.shown, texts[:min(len(texts), max(0, 10-len(f.shown)))]...)
+func (v *violationList) add(texts ...string) {
+	v.count += len(texts)
+	v.shown = append(v.shown, texts[:min(len(texts), max(0, 10-len(v.shown)))]...)
 }
 
-func (f *faults) err() error {
-	if f.count == 0 {
+func (v *violationList) err() error {
+	if v.count == 0 {
 		return nil
 	}
-	return errors.New(fmt.Sprint(f.count, " faults:\n  ") + strings.Join(f.shown, "\n  "))
+	return errors.New(fmt.Sprint(v.count, " faults:\n  ") + strings.Join(v.shown, "\n  "))
 }

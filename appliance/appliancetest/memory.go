@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// MemoryWatch follows a process's own memory.
-type MemoryWatch struct {
+// MemoryWatcher follows a process's own memory.
+type MemoryWatcher struct {
 	once sync.Once
 	stop chan struct{}
 	done sync.WaitGroup
@@ -20,9 +20,9 @@ type MemoryWatch struct {
 }
 
 // WatchMemory follows the memory of a process that runs until End, or the test's end.
-func (p *Process) WatchMemory() *MemoryWatch {
-	w := &MemoryWatch{stop: make(chan struct{})}
-	p.tb.Cleanup(func() { w.End() }) // before the process goes
+func (p *Process) WatchMemory() *MemoryWatcher {
+	w := &MemoryWatcher{stop: make(chan struct{})}
+	p.tb.Cleanup(func() { w.Stop() }) // before the process goes
 	w.done.Go(func() {
 		tick := time.NewTicker(10 * time.Millisecond)
 		defer tick.Stop()
@@ -38,25 +38,25 @@ func (p *Process) WatchMemory() *MemoryWatch {
 	return w
 }
 
-// End returns the peak.
-func (w *MemoryWatch) End() int64 {
+// Stop returns the peak.
+func (w *MemoryWatcher) Stop() int64 {
 	w.once.Do(func() { close(w.stop) })
 	w.done.Wait()
 	return w.peak.Load()
 }
 
-// Memory is what a process uses, in bytes.
-type Memory struct {
+// MemoryUsage is what a process uses, in bytes.
+type MemoryUsage struct {
 	Anonymous int64 // its own: what no file backs
 	Resident  int64 // with the pages of mapped files that happen to be cached
 	Peak      int64 // highest Resident
 }
 
 // Memory reads the memory of the process.
-func (p *Process) Memory() Memory { return MemoryOf(p.tb, p.cmd.Process.Pid) }
+func (p *Process) Memory() MemoryUsage { return ReadMemoryUsage(p.tb, p.cmd.Process.Pid) }
 
-// MemoryOf reads the memory of any process.
-func MemoryOf(tb testing.TB, pid int) (m Memory) {
+// ReadMemoryUsage reads the memory of any process.
+func ReadMemoryUsage(tb testing.TB, pid int) (m MemoryUsage) {
 	tb.Helper()
 	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	if err != nil {

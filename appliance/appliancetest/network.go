@@ -32,50 +32,50 @@ type Network struct {
 // when the test ends.
 func NewNetwork(tb testing.TB, hosts int) *Network {
 	tb.Helper()
-	testenv.Root(tb)
-	testenv.Program(tb, "ip")
-	testenv.Program(tb, "nft")
+	testenv.RequireRoot(tb)
+	testenv.RequireProgram(tb, "ip")
+	testenv.RequireProgram(tb, "nft")
 	n := &Network{tb: tb, name: fmt.Sprintf("fb%d-%08x", os.Getpid(), rand.Uint32()), hosts: hosts}
 	tb.Cleanup(func() {
-		for _, space := range append([]string{n.hub()}, n.spaces()...) {
-			_ = exec.Command("ip", "netns", "del", space).Run() // one that was never made is gone already
+		for _, namespace := range append([]string{n.hubNamespace()}, n.namespaces()...) {
+			_ = exec.Command("ip", "netns", "del", namespace).Run() // one that was never made is gone already
 		}
 	})
-	n.run("ip", "netns", "add", n.hub())
-	n.run("ip", "-n", n.hub(), "link", "add", "br0", "type", "bridge")
-	n.run("ip", "-n", n.hub(), "link", "set", "br0", "up")
-	for i, space := range n.spaces() {
+	n.run("ip", "netns", "add", n.hubNamespace())
+	n.run("ip", "-n", n.hubNamespace(), "link", "add", "br0", "type", "bridge")
+	n.run("ip", "-n", n.hubNamespace(), "link", "set", "br0", "up")
+	for i, namespace := range n.namespaces() {
 		host := i + 1
-		n.run("ip", "netns", "add", space)
-		n.run("ip", "-n", space, "link", "set", "lo", "up")
-		n.run("ip", "-n", n.hub(), "link", "add", fmt.Sprintf("p%d", host), "type", "veth", "peer", "name", "eth0", "netns", space)
-		n.run("ip", "-n", n.hub(), "link", "set", fmt.Sprintf("p%d", host), "master", "br0", "up")
-		n.run("ip", "-n", space, "addr", "add", n.Address(host)+"/24", "dev", "eth0")
-		n.run("ip", "-n", space, "link", "set", "eth0", "address", hardware(host), "up")
+		n.run("ip", "netns", "add", namespace)
+		n.run("ip", "-n", namespace, "link", "set", "lo", "up")
+		n.run("ip", "-n", n.hubNamespace(), "link", "add", fmt.Sprintf("p%d", host), "type", "veth", "peer", "name", "eth0", "netns", namespace)
+		n.run("ip", "-n", n.hubNamespace(), "link", "set", fmt.Sprintf("p%d", host), "master", "br0", "up")
+		n.run("ip", "-n", namespace, "addr", "add", n.Address(host)+"/24", "dev", "eth0")
+		n.run("ip", "-n", namespace, "link", "set", "eth0", "address", macAddress(host), "up")
 	}
 	n.Heal()
 	return n
 }
 
-func (n *Network) hub() string { return n.name + "-hub" }
+func (n *Network) hubNamespace() string { return n.name + "-hub" }
 
 // Namespace is the name of a machine's.
 func (n *Network) Namespace(host int) string { return fmt.Sprintf("%s-%d", n.name, host) }
 
-func (n *Network) spaces() (all []string) {
+func (n *Network) namespaces() (all []string) {
 	for host := range n.hosts {
 		all = append(all, n.Namespace(host+1))
 	}
 	return all
 }
 
-// AddressOf is a machine's in any Network.
-func AddressOf(host int) string { return fmt.Sprintf("10.77.0.%d", host) }
+// HostAddress is a machine's in any Network.
+func HostAddress(host int) string { return fmt.Sprintf("10.77.0.%d", host) }
 
 // Address is a machine's.
-func (n *Network) Address(host int) string { return AddressOf(host) }
+func (n *Network) Address(host int) string { return HostAddress(host) }
 
-func hardware(host int) string { return fmt.Sprintf("02:00:00:00:00:%02x", host) }
+func macAddress(host int) string { return fmt.Sprintf("02:00:00:00:00:%02x", host) }
 
 func (n *Network) run(args ...string) {
 	n.tb.Helper()
@@ -86,30 +86,30 @@ func (n *Network) run(args ...string) {
 
 // Cut loses what one machine sends to another, and says nothing of it. The other
 // way goes on.
-func (n *Network) Cut(from, to int) { n.neighbour(from, to, "02:00:00:00:00:ff") }
+func (n *Network) Cut(from, to int) { n.setARPEntry(from, to, "02:00:00:00:00:ff") }
 
 // Heal undoes all cuts, and losses.
 func (n *Network) Heal() {
 	n.tb.Helper()
 	if n.lossy {
-		for _, space := range n.spaces() {
-			n.run("ip", "netns", "exec", space, "/usr/sbin/nft", "delete table inet loss")
+		for _, namespace := range n.namespaces() {
+			n.run("ip", "netns", "exec", namespace, "/usr/sbin/nft", "delete table inet loss")
 		}
 		n.lossy = false
 	}
 	for from := range n.hosts {
 		for to := range n.hosts {
 			if from != to {
-				n.neighbour(from+1, to+1, hardware(to+1))
+				n.setARPEntry(from+1, to+1, macAddress(to+1))
 			}
 		}
 	}
 }
 
-// neighbour says which hardware address a machine sends to for another's.
-func (n *Network) neighbour(from, to int, address string) {
+// setARPEntry says which hardware address a machine sends to for another's.
+func (n *Network) setARPEntry(from, to int, mac string) {
 	n.tb.Helper()
-	n.run("ip", "-n", n.Namespace(from), "neigh", "replace", n.Address(to), "lladdr", address, "dev", "eth0", "nud", "permanent")
+	n.run("ip", "-n", n.Namespace(from), "neigh", "replace", n.Address(to), "lladdr", mac, "dev", "eth0", "nud", "permanent")
 }
 
 // Isolate cuts a machine off from all others, both ways.
@@ -123,23 +123,23 @@ func (n *Network) Isolate(host int) {
 	}
 }
 
-// Lose loses so many of a hundred packets that reach a machine from another, each by
+// DropPackets loses so many of a hundred packets that reach a machine from another, each by
 // chance, until Heal.
-func (n *Network) Lose(percent int) {
+func (n *Network) DropPackets(percent int) {
 	n.tb.Helper()
-	for _, space := range n.spaces() {
-		n.run("ip", "netns", "exec", space, "/usr/sbin/nft", fmt.Sprintf("add table inet loss; add counter inet loss lost; "+
+	for _, namespace := range n.namespaces() {
+		n.run("ip", "netns", "exec", namespace, "/usr/sbin/nft", fmt.Sprintf("add table inet loss; add counter inet loss lost; "+
 			"add chain inet loss in { type filter hook input priority 0; }; "+
 			"add rule inet loss in iifname eth0 numgen random mod 100 < %d counter name lost drop", percent))
 	}
 	n.lossy = true
 }
 
-// Lost is how many packets Lose has lost so far.
-func (n *Network) Lost() (packets int) {
+// DroppedPackets is how many packets Lose has lost so far.
+func (n *Network) DroppedPackets() (packets int) {
 	n.tb.Helper()
-	for _, space := range n.spaces() {
-		out, err := exec.Command("ip", "netns", "exec", space, "/usr/sbin/nft", "list", "counter", "inet", "loss", "lost").Output()
+	for _, namespace := range n.namespaces() {
+		out, err := exec.Command("ip", "netns", "exec", namespace, "/usr/sbin/nft", "list", "counter", "inet", "loss", "lost").Output()
 		if err != nil {
 			n.tb.Fatalf("count lost packets: %v", err)
 		}
@@ -154,14 +154,14 @@ func (n *Network) Lost() (packets int) {
 	return packets
 }
 
-// pingLimit is far beyond what a packet needs on a machine that is busy.
-const pingLimit = 2 * time.Second
+// pingTimeout is far beyond what a packet needs on a machine that is busy.
+const pingTimeout = 2 * time.Second
 
 // Ping reports whether a packet gets from one machine to the other and back.
 func (n *Network) Ping(from, to int) bool {
-	ctx, cancel := context.WithTimeout(context.Background(), pingLimit)
+	ctx, cancel := context.WithTimeout(context.Background(), pingTimeout)
 	defer cancel()
-	conn, err := dialIn(ctx, n.Namespace(from), net.JoinHostPort(n.Address(to), "9"))
+	conn, err := dialInNamespace(ctx, n.Namespace(from), net.JoinHostPort(n.Address(to), "9"))
 	if err == nil {
 		conn.Close()
 	}
@@ -171,7 +171,7 @@ func (n *Network) Ping(from, to int) bool {
 // Listen opens a port on a machine, for a service that is there and runs in the test.
 func (n *Network) Listen(host, port int) (l net.Listener) {
 	n.tb.Helper()
-	err := within(n.Namespace(host), func() (err error) {
+	err := runInNamespace(n.Namespace(host), func() (err error) {
 		l, err = net.Listen("tcp", net.JoinHostPort(n.Address(host), strconv.Itoa(port)))
 		return err
 	})
@@ -181,35 +181,35 @@ func (n *Network) Listen(host, port int) (l net.Listener) {
 	return l
 }
 
-// dialIn dials from within a namespace.
-func dialIn(ctx context.Context, space, address string) (conn net.Conn, err error) {
-	err = within(space, func() (err error) {
-		conn, err = (&net.Dialer{Timeout: answerTimeout}).DialContext(ctx, "tcp", address)
+// dialInNamespace dials from within a namespace.
+func dialInNamespace(ctx context.Context, namespace, address string) (conn net.Conn, err error) {
+	err = runInNamespace(namespace, func() (err error) {
+		conn, err = (&net.Dialer{Timeout: responseTimeout}).DialContext(ctx, "tcp", address)
 		return err
 	})
 	return conn, err
 }
 
-// within has f open a socket or start a process in a namespace, where that stays.
-func within(space string, f func() error) error {
+// runInNamespace has f open a socket or start a process in a namespace, where that stays.
+func runInNamespace(namespace string, f func() error) error {
 	runtime.LockOSThread() // a thread that could not go back is not unlocked, and so ends with its goroutine
-	home, err := os.Open("/proc/thread-self/ns/net")
+	originalNS, err := os.Open("/proc/thread-self/ns/net")
 	if err != nil {
 		return err
 	}
-	defer home.Close()
-	there, err := os.Open("/var/run/netns/" + space)
+	defer originalNS.Close()
+	targetNS, err := os.Open("/var/run/netns/" + namespace)
 	if err != nil {
 		return err
 	}
-	defer there.Close()
-	if err := unix.Setns(int(there.Fd()), unix.CLONE_NEWNET); err != nil {
+	defer targetNS.Close()
+	if err := unix.Setns(int(targetNS.Fd()), unix.CLONE_NEWNET); err != nil {
 		return err
 	}
-	done := f()
-	if err := unix.Setns(int(home.Fd()), unix.CLONE_NEWNET); err != nil {
+	runErr := f()
+	if err := unix.Setns(int(originalNS.Fd()), unix.CLONE_NEWNET); err != nil {
 		return err
 	}
 	runtime.UnlockOSThread()
-	return done
+	return runErr
 }

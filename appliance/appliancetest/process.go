@@ -26,28 +26,28 @@ type Process struct {
 	namespace string // of the network; empty means the test's
 	URL       string
 	OpsURL    string
-	Key       string
-	Dir       string // data_dir
+	APIKey    string
+	DataDir   string // data_dir
 
-	Client *http.Client
-	Nets   *anomalytest.Watcher // a catch of a safety net fails the test, unless it is expected here
+	Client    *http.Client
+	Anomalies *anomalytest.Watcher // a catch of a safety net fails the test, unless it is expected here
 
-	tb    testing.TB
-	env   []string
-	open  uint64  // RLIMIT_NOFILE of the process; 0 means that of the test
-	in    *Cgroup // nil means that of the test
-	clock *Clock  // nil means that of the machine
-	cmd   *exec.Cmd
-	mu    sync.Mutex
-	tail  []string // of what it logged
-	done  chan error
+	tb        testing.TB
+	env       []string
+	fileLimit uint64  // RLIMIT_NOFILE of the process; 0 means that of the test
+	cgroup    *Cgroup // nil means that of the test
+	clock     *Clock  // nil means that of the machine
+	cmd       *exec.Cmd
+	mu        sync.Mutex
+	logTail   []string // of what it logged
+	done      chan error
 }
 
-// binaryVariable names the forebay command that tests run; without it, it is built. It has
+// binaryEnvVar names the forebay command that tests run; without it, it is built. It has
 // not the prefix of settings, which the command would look at.
-const binaryVariable = "FOREBAYTEST_BINARY"
+const binaryEnvVar = "FOREBAYTEST_BINARY"
 
-var build struct {
+var binaryBuild struct {
 	once sync.Once
 	path string
 	err  error
@@ -57,36 +57,36 @@ var build struct {
 // for a test binary.
 func Binary(tb testing.TB) string {
 	tb.Helper()
-	build.once.Do(func() {
-		if build.path = os.Getenv(binaryVariable); build.path != "" {
-			_, build.err = os.Stat(build.path)
+	binaryBuild.once.Do(func() {
+		if binaryBuild.path = os.Getenv(binaryEnvVar); binaryBuild.path != "" {
+			_, binaryBuild.err = os.Stat(binaryBuild.path)
 			return
 		}
 		dir, err := os.MkdirTemp("", "forebay-test-")
 		if err != nil {
-			build.err = err
+			binaryBuild.err = err
 			return
 		}
-		build.path = filepath.Join(dir, "forebay")
-		if out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", build.path, "forebay/appliance/cmd/forebay").CombinedOutput(); err != nil {
-			build.err = fmt.Errorf("%w: %s", err, out)
+		binaryBuild.path = filepath.Join(dir, "forebay")
+		if out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", binaryBuild.path, "forebay/appliance/cmd/forebay").CombinedOutput(); err != nil {
+			binaryBuild.err = fmt.Errorf("%w: %s", err, out)
 		}
 	})
-	if build.err != nil {
-		tb.Fatalf("build forebay: %v", build.err)
+	if binaryBuild.err != nil {
+		tb.Fatalf("build forebay: %v", binaryBuild.err)
 	}
-	return build.path
+	return binaryBuild.path
 }
 
 // RemoveBinary is for TestMain, after the last test.
 func RemoveBinary() {
-	if build.path != "" && build.path != os.Getenv(binaryVariable) {
-		os.RemoveAll(filepath.Dir(build.path))
+	if binaryBuild.path != "" && binaryBuild.path != os.Getenv(binaryEnvVar) {
+		os.RemoveAll(filepath.Dir(binaryBuild.path))
 	}
 }
 
-// Nowhere is the setting of a database that is not there: the appliance accepts and keeps.
-const Nowhere = "FOREBAY_DATABASE_URL=postgres://127.0.0.1:1/none"
+// UnreachableDatabase is the setting of a database that is not there: the appliance accepts and keeps.
+const UnreachableDatabase = "FOREBAY_DATABASE_URL=postgres://127.0.0.1:1/none"
 
 // StartProcess starts an appliance with its data in dir and these settings (such
 // as FOREBAY_BUFFER_CAPACITY=100), waits until it is ready, and makes the
@@ -94,23 +94,23 @@ const Nowhere = "FOREBAY_DATABASE_URL=postgres://127.0.0.1:1/none"
 func StartProcess(tb testing.TB, dir string, settings ...string) *Process {
 	tb.Helper()
 	p := NewProcess(tb, dir, settings...)
-	p.Begin()
+	p.StartWithAccount()
 	return p
 }
 
-// Begin starts a process for the first time and makes the account "acme" with a
+// StartWithAccount starts a process for the first time and makes the account "acme" with a
 // key.
-func (p *Process) Begin() {
+func (p *Process) StartWithAccount() {
 	p.tb.Helper()
 	p.Start()
-	p.Key = p.Account()
+	p.APIKey = p.EnsureDefaultAccount()
 }
 
 // NewProcess prepares the same and starts nothing.
 func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 	tb.Helper()
 	api, ops := freeport.Address(tb), freeport.Address(tb)
-	p := &Process{tb: tb, Dir: dir, URL: "http://" + api, OpsURL: "http://" + ops}
+	p := &Process{tb: tb, DataDir: dir, URL: "http://" + api, OpsURL: "http://" + ops}
 	p.Client = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 1000, DisableCompression: true}}
 	tb.Cleanup(p.Client.CloseIdleConnections)
 	config := filepath.Join(tb.TempDir(), "forebay.yaml")
@@ -122,54 +122,54 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 		// Not in the way of tests of other things.
 		"FOREBAY_RATE_LIMITING_PLANS={test: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}}")
 	p.env = append(p.env, settings...)
-	p.Nets = anomalytest.Watch(tb)
+	p.Anomalies = anomalytest.Watch(tb)
 	tb.Cleanup(p.Kill)
 	return p
 }
 
 // LimitFiles sets how many files the process may open when it is started next,
 // with prlimit: soft and hard limit.
-func (p *Process) LimitFiles(n uint64) { p.open = n }
+func (p *Process) LimitFiles(n uint64) { p.fileLimit = n }
 
-// InCgroup puts the process into a control group when it is started next.
-func (p *Process) InCgroup(g *Cgroup) { p.in = g }
+// SetCgroup puts the process into a control group when it is started next.
+func (p *Process) SetCgroup(g *Cgroup) { p.cgroup = g }
 
-// Set changes settings for the next start.
-func (p *Process) Set(settings ...string) { p.env = append(p.env, settings...) }
+// SetEnv changes settings for the next start.
+func (p *Process) SetEnv(settings ...string) { p.env = append(p.env, settings...) }
 
-// InNamespace puts the process into a network namespace, and its client too.
-func (p *Process) InNamespace(name string) {
+// SetNamespace puts the process into a network namespace, and its client too.
+func (p *Process) SetNamespace(name string) {
 	p.namespace = name
 	p.Client.Transport.(*http.Transport).DialContext = func(ctx context.Context, _, address string) (net.Conn, error) {
-		return dialIn(ctx, name, address)
+		return dialInNamespace(ctx, name, address)
 	}
 }
 
 // AsNode is the process for those that ask the public API. It has no Admin.
 func (p *Process) AsNode() *Node {
-	return &Node{URL: p.URL, OpsURL: p.OpsURL, Key: p.Key, Client: p.Client, tb: p.tb}
+	return &Node{URL: p.URL, OpsURL: p.OpsURL, APIKey: p.APIKey, Client: p.Client, tb: p.tb}
 }
 
 // Target is the process as a client sees it.
-func (p *Process) Target() Target { return Target{p.URL, p.Key, p.Client} }
+func (p *Process) Target() Target { return Target{p.URL, p.APIKey, p.Client} }
 
 // Start starts the process and waits until it is ready.
 func (p *Process) Start() {
 	p.tb.Helper()
 	p.Spawn()
-	p.AwaitReady(60 * time.Second)
+	p.WaitUntilReady(60 * time.Second)
 }
 
 // Spawn starts the process and does not wait.
 func (p *Process) Spawn() {
 	p.tb.Helper()
 	p.cmd = p.Command("serve")
-	if p.open > 0 {
-		p.cmd = exec.Command("prlimit", append([]string{fmt.Sprintf("--nofile=%d:%d", p.open, p.open)}, p.cmd.Args...)...)
+	if p.fileLimit > 0 {
+		p.cmd = exec.Command("prlimit", append([]string{fmt.Sprintf("--nofile=%d:%d", p.fileLimit, p.fileLimit)}, p.cmd.Args...)...)
 		p.cmd.Env = p.env
 	}
-	if p.in != nil {
-		p.cmd = p.in.Command(p.cmd.Args...)
+	if p.cgroup != nil {
+		p.cmd = p.cgroup.Command(p.cmd.Args...)
 		p.cmd.Env = p.env
 	}
 	out, err := p.cmd.StderrPipe()
@@ -179,7 +179,7 @@ func (p *Process) Spawn() {
 	start := p.cmd.Start
 	if p.clock != nil {
 		start = func() error {
-			return p.clock.start(func(a *syscall.SysProcAttr) (int, error) {
+			return p.clock.startProcess(func(a *syscall.SysProcAttr) (int, error) {
 				p.cmd.SysProcAttr = a
 				err := p.cmd.Start()
 				return p.PID(), err
@@ -187,15 +187,15 @@ func (p *Process) Spawn() {
 		}
 	}
 	if p.namespace != "" {
-		here := start
-		start = func() error { return within(p.namespace, here) }
+		startInCurrentNS := start
+		start = func() error { return runInNamespace(p.namespace, startInCurrentNS) }
 	}
 	if err := start(); err != nil {
 		p.tb.Fatalf("start forebay: %v", err)
 	}
 	p.done = make(chan error, 1)
 	go func(cmd *exec.Cmd, done chan error) {
-		p.keepTail(out)
+		p.captureLog(out)
 		done <- cmd.Wait()
 	}(p.cmd, p.done)
 }
@@ -220,51 +220,51 @@ func (p *Process) Output(args ...string) (out []byte, err error) {
 	if p.namespace == "" {
 		err = run()
 	} else {
-		err = within(p.namespace, run)
+		err = runInNamespace(p.namespace, run)
 	}
 	return out, err
 }
 
 const (
-	tailLines  = 40
-	deathLines = 60 // of a crash the beginning counts, not the end
+	maxTailLines  = 40
+	maxCrashLines = 60 // of a crash the beginning counts, not the end
 )
 
-func (p *Process) keepTail(r io.Reader) {
+func (p *Process) captureLog(r io.Reader) {
 	lines := bufio.NewScanner(r)
 	lines.Buffer(nil, 1<<20)
-	dying := 0
-	var all io.Writer = io.Discard // DEV
+	crashLines := 0
+	var fullLog io.Writer = io.Discard // DEV
 	if dir := os.Getenv("FOREBAYTEST_LOGS"); dir != "" {
-		all, _ = os.OpenFile(filepath.Join(dir, strings.ReplaceAll(p.Dir, "/", "_")), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+		fullLog, _ = os.OpenFile(filepath.Join(dir, strings.ReplaceAll(p.DataDir, "/", "_")), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	}
 	for lines.Scan() {
 		text := lines.Text()
-		fmt.Fprintln(all, text)
-		fmt.Fprintln(p.Nets, text)
+		fmt.Fprintln(fullLog, text)
+		fmt.Fprintln(p.Anomalies, text)
 		p.mu.Lock()
-		if dying > 0 || strings.HasPrefix(text, "panic: ") || strings.HasPrefix(text, "fatal error: ") || strings.HasPrefix(text, "unexpected fault ") {
-			dying++
+		if crashLines > 0 || strings.HasPrefix(text, "panic: ") || strings.HasPrefix(text, "fatal error: ") || strings.HasPrefix(text, "unexpected fault ") {
+			crashLines++
 		}
-		if dying <= deathLines {
-			p.tail = append(p.tail, text)
+		if crashLines <= maxCrashLines {
+			p.logTail = append(p.logTail, text)
 		}
-		if dying == 0 {
-			p.tail = p.tail[max(0, len(p.tail)-tailLines):]
+		if crashLines == 0 {
+			p.logTail = p.logTail[max(0, len(p.logTail)-maxTailLines):]
 		}
 		p.mu.Unlock()
 	}
 }
 
-// Log is the end of what the process has logged.
-func (p *Process) Log() string {
+// LogTail is the end of what the process has logged.
+func (p *Process) LogTail() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return strings.Join(p.tail, "\n")
+	return strings.Join(p.logTail, "\n")
 }
 
-// AwaitStore waits until the store is up. A process is ready without it.
-func (p *Process) AwaitStore() {
+// WaitForStore waits until the store is up. A process is ready without it.
+func (p *Process) WaitForStore() {
 	p.tb.Helper()
 	c := p.Admin()
 	defer c.Close()
@@ -274,15 +274,15 @@ func (p *Process) AwaitStore() {
 	})
 }
 
-// AwaitReady waits until /readyz says so.
-func (p *Process) AwaitReady(limit time.Duration) {
+// WaitUntilReady waits until /readyz says so.
+func (p *Process) WaitUntilReady(timeout time.Duration) {
 	p.tb.Helper()
-	deadline := time.Now().Add(limit)
+	deadline := time.Now().Add(timeout)
 	for {
 		select {
 		case err := <-p.done:
 			p.done <- err
-			p.tb.Fatalf("forebay ended: %v\n%s", err, p.Log())
+			p.tb.Fatalf("forebay ended: %v\n%s", err, p.LogTail())
 		case <-time.After(20 * time.Millisecond):
 		}
 		if r, err := p.Client.Get(p.URL + "/readyz"); err == nil {
@@ -293,22 +293,22 @@ func (p *Process) AwaitReady(limit time.Duration) {
 			}
 		}
 		if time.Now().After(deadline) {
-			p.tb.Fatalf("forebay is not ready after %v\n%s", limit, p.Log())
+			p.tb.Fatalf("forebay is not ready after %v\n%s", timeout, p.LogTail())
 		}
 	}
 }
 
-// Account makes the account "acme", if it is not there, and returns a new key of it.
-func (p *Process) Account() string {
+// EnsureDefaultAccount makes the account "acme", if it is not there, and returns a new key of it.
+func (p *Process) EnsureDefaultAccount() string {
 	p.tb.Helper()
 	c := p.Admin()
 	defer c.Close()
-	return Account(p.tb, c, "acme", "test")
+	return EnsureAccount(p.tb, c, "acme", "test")
 }
 
 // Admin returns a client of the admin socket.
 func (p *Process) Admin() Admin {
-	return NewAdmin(filepath.Join(p.Dir, "admin.sock"))
+	return NewAdmin(filepath.Join(p.DataDir, "admin.sock"))
 }
 
 // Kill kills the process as kill -9 does, and waits until it is gone.
@@ -330,9 +330,9 @@ func (p *Process) Wait() error {
 	return err
 }
 
-// Exiting reports whether the process has come to its end, be it that threads of it, its
+// IsExiting reports whether the process has come to its end, be it that threads of it, its
 // first among them, still hang in the kernel. None runs or sleeps then (proc(5), stat).
-func (p *Process) Exiting() bool {
+func (p *Process) IsExiting() bool {
 	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", p.PID()))
 	return !slices.ContainsFunc(threads, func(path string) bool {
 		text, _ := os.ReadFile(path) // none means the thread has ended

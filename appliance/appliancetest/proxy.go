@@ -8,31 +8,31 @@ import (
 	"testing"
 )
 
-// Wire is one node's way to a server behind a Unix socket. While it is cut, nothing passes,
+// SocketProxy is one node's way to a server behind a Unix socket. While it is cut, nothing passes,
 // and nobody is told: connections stay open and can be made.
-type Wire struct {
+type SocketProxy struct {
 	Dir string // has a socket of the same name as the server's
 
-	passing sync.RWMutex // held for reading by what passes
+	forwardMu sync.RWMutex // held for reading by what passes
 }
 
-// NewWire makes a wire to the socket at path, until the test ends.
-func NewWire(tb testing.TB, path string) *Wire {
+// NewSocketProxy makes a wire to the socket at path, until the test ends.
+func NewSocketProxy(tb testing.TB, path string) *SocketProxy {
 	tb.Helper()
-	w := &Wire{Dir: tb.TempDir()}
-	l, err := net.Listen("unix", filepath.Join(w.Dir, filepath.Base(path)))
+	p := &SocketProxy{Dir: tb.TempDir()}
+	l, err := net.Listen("unix", filepath.Join(p.Dir, filepath.Base(path)))
 	if err != nil {
 		tb.Fatalf("listen for a wire: %v", err)
 	}
-	w.Carry(tb, l, path)
-	return w
+	p.Serve(tb, l, path)
+	return p
 }
 
-// Carry passes on what comes to a listener to the socket at path, until the test ends.
-func (w *Wire) Carry(tb testing.TB, l net.Listener, path string) {
-	ctx, end := context.WithCancel(context.Background())
+// Serve passes on what comes to a listener to the socket at path, until the test ends.
+func (p *SocketProxy) Serve(tb testing.TB, l net.Listener, path string) {
+	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	tb.Cleanup(func() { end(); l.Close(); running.Wait() })
+	tb.Cleanup(func() { cancel(); l.Close(); running.Wait() })
 	running.Go(func() {
 		for {
 			client, err := l.Accept()
@@ -45,30 +45,30 @@ func (w *Wire) Carry(tb testing.TB, l net.Listener, path string) {
 				continue
 			}
 			context.AfterFunc(ctx, func() { client.Close(); server.Close() }) // a machine that was cut off ends none
-			running.Go(func() { w.pass(client, server) })
-			running.Go(func() { w.pass(server, client) })
+			running.Go(func() { p.forward(client, server) })
+			running.Go(func() { p.forward(server, client) })
 		}
 	})
 }
 
-// pass carries bytes until either side ends.
-func (w *Wire) pass(from, to net.Conn) {
+// forward carries bytes until either side ends.
+func (p *SocketProxy) forward(from, to net.Conn) {
 	defer from.Close()
 	defer to.Close()
 	b := make([]byte, 32<<10)
 	for {
 		n, err := from.Read(b)
-		w.passing.RLock()
-		_, failed := to.Write(b[:n])
-		w.passing.RUnlock()
-		if err != nil || failed != nil {
+		p.forwardMu.RLock()
+		_, writeErr := to.Write(b[:n])
+		p.forwardMu.RUnlock()
+		if err != nil || writeErr != nil {
 			return
 		}
 	}
 }
 
 // Cut cuts the wire until Heal.
-func (w *Wire) Cut() { w.passing.Lock() }
+func (p *SocketProxy) Cut() { p.forwardMu.Lock() }
 
 // Heal lets pass what waits and all that comes.
-func (w *Wire) Heal() { w.passing.Unlock() }
+func (p *SocketProxy) Heal() { p.forwardMu.Unlock() }

@@ -11,52 +11,52 @@ import (
 	"time"
 )
 
-// Takings are what one account was given by all nodes, to be held against its
+// AcceptanceLog are what one account was given by all nodes, to be held against its
 // plan. It is safe for concurrent use.
-type Takings struct {
+type AcceptanceLog struct {
 	mu       sync.Mutex // guards all below
-	taken    []Taking
+	accepted []Acceptance
 	outcomes map[string]int // of all submissions, by status and code
 	sent     int
 }
 
-// Taking is one message that was accepted, at some moment from Asked to
+// Acceptance is one message that was accepted, at some moment from Asked to
 // Answered.
-type Taking struct {
-	Node            int
-	Asked, Answered time.Time
+type Acceptance struct {
+	Node                int
+	SentAt, RespondedAt time.Time
 }
 
-// NewTakings returns empty ones.
-func NewTakings() *Takings { return &Takings{outcomes: map[string]int{}} }
+// NewAcceptanceLog returns empty ones.
+func NewAcceptanceLog() *AcceptanceLog { return &AcceptanceLog{outcomes: map[string]int{}} }
 
 // Submit sends one message to a node and writes down what came of it.
-func (k *Takings) Submit(t Target, node int) Answer {
-	k.mu.Lock()
-	k.sent++
-	ref := "taking-" + strconv.Itoa(k.sent)
-	k.mu.Unlock()
-	asked := time.Now()
-	a := post(t, Submission{Ref: ref, Body: ref})
-	answered := time.Now()
-	a.Took = answered.Sub(asked)
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.outcomes[outcome(a)]++
-	if a.Status == http.StatusAccepted {
-		k.taken = append(k.taken, Taking{node, asked, answered})
+func (l *AcceptanceLog) Submit(t Target, node int) SubmitResult {
+	l.mu.Lock()
+	l.sent++
+	ref := "taking-" + strconv.Itoa(l.sent)
+	l.mu.Unlock()
+	sentAt := time.Now()
+	result := postSubmission(t, Submission{ClientRef: ref, Body: ref})
+	respondedAt := time.Now()
+	result.Latency = respondedAt.Sub(sentAt)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.outcomes[outcomeKey(result)]++
+	if result.StatusCode == http.StatusAccepted {
+		l.accepted = append(l.accepted, Acceptance{node, sentAt, respondedAt})
 	}
-	return a
+	return result
 }
 
-// Load has clients send to a node, each one message after the other with a pause
+// RunLoad has clients send to a node, each one message after the other with a pause
 // between, until ctx ends.
-func (k *Takings) Load(ctx context.Context, t Target, node, clients int, pause time.Duration) {
-	var all sync.WaitGroup
+func (l *AcceptanceLog) RunLoad(ctx context.Context, t Target, node, clients int, pause time.Duration) {
+	var wg sync.WaitGroup
 	for range clients {
-		all.Go(func() {
+		wg.Go(func() {
 			for ctx.Err() == nil {
-				k.Submit(t, node)
+				l.Submit(t, node)
 				select {
 				case <-time.After(pause):
 				case <-ctx.Done():
@@ -64,52 +64,52 @@ func (k *Takings) Load(ctx context.Context, t Target, node, clients int, pause t
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 }
 
-// Only returns those for which keep returns true.
-func (k *Takings) Only(keep func(Taking) bool) *Takings {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	only := NewTakings()
-	for _, t := range k.taken {
-		if keep(t) {
-			only.taken = append(only.taken, t)
+// Filter returns those for which keep returns true.
+func (l *AcceptanceLog) Filter(keep func(Acceptance) bool) *AcceptanceLog {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	filtered := NewAcceptanceLog()
+	for _, a := range l.accepted {
+		if keep(a) {
+			filtered.accepted = append(filtered.accepted, a)
 		}
 	}
-	return only
+	return filtered
 }
 
 // Count is how many submissions ended in an outcome: "202", "429 rate_limited".
-func (k *Takings) Count(outcome string) int {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.outcomes[outcome]
+func (l *AcceptanceLog) Count(outcome string) int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.outcomes[outcome]
 }
 
 // Summary is all outcomes, for a test's log.
-func (k *Takings) Summary() string {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return fmt.Sprint(k.outcomes)
+func (l *AcceptanceLog) Summary() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return fmt.Sprint(l.outcomes)
 }
 
 // LongestGap is the longest time between two answers after another that said 202,
 // of one node, from the last one before a moment to the first one after another.
 // Where nothing came after, it lasts until now.
-func (k *Takings) LongestGap(node int, from, to time.Time) (longest time.Duration) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	var answers []time.Time
-	for _, t := range k.taken {
-		if t.Node == node {
-			answers = append(answers, t.Answered)
+func (l *AcceptanceLog) LongestGap(node int, from, to time.Time) (longest time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	var responseTimes []time.Time
+	for _, a := range l.accepted {
+		if a.Node == node {
+			responseTimes = append(responseTimes, a.RespondedAt)
 		}
 	}
-	answers = append(answers, time.Now())
-	slices.SortFunc(answers, time.Time.Compare)
-	last := answers[0]
-	for _, at := range answers {
+	responseTimes = append(responseTimes, time.Now())
+	slices.SortFunc(responseTimes, time.Time.Compare)
+	last := responseTimes[0]
+	for _, at := range responseTimes {
 		if at.After(from) && !last.After(to) {
 			longest = max(longest, at.Sub(last))
 		}
@@ -118,31 +118,31 @@ func (k *Takings) LongestGap(node int, from, to time.Time) (longest time.Duratio
 	return longest
 }
 
-// Check holds all that was taken against a plan: rate messages in any window,
+// CheckRateLimit holds all that was taken against a plan: rate messages in any window,
 // wherever it starts, and burst at once. When exactly each one was accepted is
 // not known, so it finds what is wrong for certain: too many whose whole time
 // from asked to answered lies in one interval.
-func (k *Takings) Check(window time.Duration, rate, burst int) error {
-	k.mu.Lock()
-	taken := slices.Clone(k.taken)
-	k.mu.Unlock()
-	slices.SortFunc(taken, func(a, b Taking) int { return cmp.Compare(a.Answered.UnixNano(), b.Answered.UnixNano()) })
-	for _, first := range taken {
+func (l *AcceptanceLog) CheckRateLimit(window time.Duration, rate, burst int) error {
+	l.mu.Lock()
+	accepted := slices.Clone(l.accepted)
+	l.mu.Unlock()
+	slices.SortFunc(accepted, func(a, b Acceptance) int { return cmp.Compare(a.RespondedAt.UnixNano(), b.RespondedAt.UnixNano()) })
+	for _, first := range accepted {
 		n := 0
-		for _, t := range taken {
-			if t.Asked.Before(first.Asked) {
+		for _, a := range accepted {
+			if a.SentAt.Before(first.SentAt) {
 				continue
 			}
 			n++
-			span := t.Answered.Sub(first.Asked)
+			span := a.RespondedAt.Sub(first.SentAt)
 			if span <= window && n > rate {
 				return fmt.Errorf("%d accepted within %v, the limit is %d in %v", n, span, rate, window)
 			}
 			// Clocks run apart by 0.2 % at most, and a millisecond is the unit of
 			// cluster time.
-			flown := float64(rate) * (span + time.Millisecond).Seconds() / window.Seconds() * 1.002
-			if n > burst+int(flown) {
-				return fmt.Errorf("%d accepted within %v, the burst is %d and %.1f have flown in", n, span, burst, flown)
+			refilled := float64(rate) * (span + time.Millisecond).Seconds() / window.Seconds() * 1.002
+			if n > burst+int(refilled) {
+				return fmt.Errorf("%d accepted within %v, the burst is %d and %.1f have flown in", n, span, burst, refilled)
 			}
 		}
 	}

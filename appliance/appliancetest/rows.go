@@ -14,9 +14,9 @@ import (
 
 // Row is a message as it stands in a store.
 type Row struct {
-	ID, Ref, Priority, Status, Body string
-	Seq                             uint64
-	StoredAt                        int64 // Unix µs
+	ID, ClientRef, Priority, Status, Body string
+	Seq                                   uint64
+	StoredAt                              int64 // Unix µs
 }
 
 // PostgresRows reads every row of the database at url, in the order of
@@ -35,7 +35,7 @@ func PostgresRows(tb testing.TB, url string) []Row {
 		tb.Fatalf("read the rows: %v", err)
 	}
 	rows, err := pgx.CollectRows(result, func(r pgx.CollectableRow) (row Row, err error) {
-		err = r.Scan(&row.ID, &row.Ref, &row.Priority, &row.Status, &row.Body, &row.Seq, &row.StoredAt)
+		err = r.Scan(&row.ID, &row.ClientRef, &row.Priority, &row.Status, &row.Body, &row.Seq, &row.StoredAt)
 		return row, err
 	})
 	if err != nil {
@@ -66,7 +66,7 @@ func EmbeddedRows(tb testing.TB, dataDir string) []Row {
 		}
 		for i := range page.Records {
 			r := &page.Records[i]
-			rows = append(rows, Row{ID: r.ID.String(), Ref: r.ClientRef, Priority: r.Priority.String(), Status: r.Status.String(),
+			rows = append(rows, Row{ID: r.ID.String(), ClientRef: r.ClientRef, Priority: r.Priority.String(), Status: r.Status.String(),
 				Body: r.Body, Seq: r.Seq, StoredAt: r.StoredAt.UnixMicro()})
 		}
 		if page.Next.IsZero() {

@@ -22,11 +22,11 @@ func TestTakingsFindOneTooMany(t *testing.T) {
 		"too many at once":             {[][2]int{{0, 5}, {0, 6}, {1, 7}}, "the burst is 2"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			k := NewTakings()
+			k := NewAcceptanceLog()
 			for _, one := range test.taken {
-				k.taken = append(k.taken, Taking{1, at(one[0]), at(one[1])})
+				k.accepted = append(k.accepted, Acceptance{1, at(one[0]), at(one[1])})
 			}
-			err := k.Check(time.Second, 3, 2)
+			err := k.CheckRateLimit(time.Second, 3, 2)
 			if (err == nil) != (test.want == "") || err != nil && !strings.Contains(err.Error(), test.want) {
 				t.Errorf("got %v, want %q", err, test.want)
 			}

@@ -19,28 +19,28 @@ import (
 	"forebay/wal/message"
 )
 
-// HookReceiver takes signed webhooks and keeps account of them.
-type HookReceiver struct {
+// WebhookReceiver takes signed webhooks and keeps account of them.
+type WebhookReceiver struct {
 	*httptest.Server
-	mu    sync.Mutex // guards what follows
-	calls map[string][]string
-	byID  map[string]int
-	fail  map[string]int
+	mu           sync.Mutex // guards what follows
+	bodiesByPath map[string][]string
+	countByID    map[string]int
+	failuresLeft map[string]int
 }
 
-// NewHookReceiver starts one, until the test ends.
-func NewHookReceiver(tb testing.TB) *HookReceiver {
-	r := &HookReceiver{calls: map[string][]string{}, byID: map[string]int{}, fail: map[string]int{}}
+// NewWebhookReceiver starts one, until the test ends.
+func NewWebhookReceiver(tb testing.TB) *WebhookReceiver {
+	r := &WebhookReceiver{bodiesByPath: map[string][]string{}, countByID: map[string]int{}, failuresLeft: map[string]int{}}
 	r.Server = sim.NewServer(tb, r)
 	return r
 }
 
-func (r *HookReceiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
+func (r *WebhookReceiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	body, _ := io.ReadAll(req.Body)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.fail[req.URL.Path] > 0 {
-		r.fail[req.URL.Path]--
+	if r.failuresLeft[req.URL.Path] > 0 {
+		r.failuresLeft[req.URL.Path]--
 		w.WriteHeader(http.StatusServiceUnavailable)
 		return
 	}
@@ -48,36 +48,36 @@ func (r *HookReceiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		w.WriteHeader(http.StatusUnauthorized)
 		return
 	}
-	r.calls[req.URL.Path] = append(r.calls[req.URL.Path], string(body))
-	r.byID[req.Header.Get("webhook-id")]++
+	r.bodiesByPath[req.URL.Path] = append(r.bodiesByPath[req.URL.Path], string(body))
+	r.countByID[req.Header.Get("webhook-id")]++
 }
 
-// Fail answers the next calls of a path with 503.
-func (r *HookReceiver) Fail(path string, times int) {
+// FailNext answers the next calls of a path with 503.
+func (r *WebhookReceiver) FailNext(path string, times int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.fail[path] = times
+	r.failuresLeft[path] = times
 }
 
-// Got returns the bodies that were taken at a path.
-func (r *HookReceiver) Got(path string) []string {
+// Bodies returns the bodies that were taken at a path.
+func (r *WebhookReceiver) Bodies(path string) []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return slices.Clone(r.calls[path])
+	return slices.Clone(r.bodiesByPath[path])
 }
 
-// Arrivals is how often each message was taken.
-func (r *HookReceiver) Arrivals() map[string]int {
+// DeliveryCounts is how often each message was taken.
+func (r *WebhookReceiver) DeliveryCounts() map[string]int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return maps.Clone(r.byID)
+	return maps.Clone(r.countByID)
 }
 
-// Times is how often one message has arrived.
-func (r *HookReceiver) Times(id string) int {
+// DeliveryCount is how often one message has arrived.
+func (r *WebhookReceiver) DeliveryCount(id string) int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.byID[id]
+	return r.countByID[id]
 }
 
 // WithWebhooks lets a node call receivers of a test, and try again soon.
@@ -86,9 +86,9 @@ func WithWebhooks(c *config.Config) {
 	c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 200*time.Millisecond
 }
 
-// Endpoint asks the public API about the endpoints of the account "acme", and decodes the answer,
+// EndpointRequest asks the public API about the endpoints of the account "acme", and decodes the answer,
 // which must be a success. The path goes on after /v1/endpoints.
-func Endpoint[T any](n *Node, method, path string, fields map[string]any) (answer T) {
+func EndpointRequest[T any](n *Node, method, path string, fields map[string]any) (response T) {
 	n.tb.Helper()
 	body := ""
 	if fields != nil {
@@ -96,19 +96,19 @@ func Endpoint[T any](n *Node, method, path string, fields map[string]any) (answe
 		n.must("encode", err)
 		body = string(text)
 	}
-	status, text := n.Ask(method, "/v1/endpoints"+path, body)
+	status, text := n.Request(method, "/v1/endpoints"+path, body)
 	if status >= 300 {
 		n.tb.Fatalf("%s %s: %d %s", method, path, status, text)
 	}
 	if text != "" {
-		n.must("decode "+text, json.Unmarshal([]byte(text), &answer))
+		n.must("decode "+text, json.Unmarshal([]byte(text), &response))
 	}
-	return answer
+	return response
 }
 
 // AddEndpoint adds an endpoint with an address, and returns its id and its secret.
-func (n *Node) AddEndpoint(address string) (id, secret string) {
+func (n *Node) AddEndpoint(url string) (id, secret string) {
 	n.tb.Helper()
-	id = Endpoint[httpapi.EndpointView](n, "POST", "", map[string]any{"url": address}).ID
-	return id, Endpoint[message.WebhookSecret](n, "GET", "/"+id+"/secret", nil).Secret
+	id = EndpointRequest[httpapi.EndpointView](n, "POST", "", map[string]any{"url": url}).ID
+	return id, EndpointRequest[message.WebhookSecret](n, "GET", "/"+id+"/secret", nil).Secret
 }

@@ -69,7 +69,7 @@ func serve(t *testing.T, h http.Handler) *httptest.Server {
 
 func mustRun(t *testing.T, c Config) Result {
 	t.Helper()
-	if sim.Of(t) != nil {
+	if sim.NetworkOf(t) != nil {
 		c.Dial = sim.Dialer(t)
 	}
 	result, err := Run(t.Context(), c)

@@ -94,10 +94,10 @@ func (e *eventRelay) apply(t *testing.T, change func()) {
 	paths, virtual := e.paths, e.virtual
 	e.mu.Unlock()
 	var inotify *watcher
-	sim.Outside(t, func() { inotify = newWatcher(paths) })
-	defer sim.Outside(t, inotify.close)
+	sim.RunOnRealTime(t, func() { inotify = newWatcher(paths) })
+	defer sim.RunOnRealTime(t, inotify.close)
 	change()
-	sim.Outside(t, func() {
+	sim.RunOnRealTime(t, func() {
 		if !inotify.wait(context.Background(), eventTimeout) {
 			t.Fatalf("the change had no event: %v", inotify.err)
 		}

@@ -2,4 +2,4 @@
 
 package testenv
 
-const soak = false
+const soakBuild = false

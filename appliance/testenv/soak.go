@@ -2,4 +2,4 @@
 
 package testenv
 
-const soak = true
+const soakBuild = true

@@ -13,9 +13,9 @@ import (
 	"testing"
 )
 
-// Program returns the path of an installed program, or skips the test. It searches PATH and then
+// RequireProgram returns the path of an installed program, or skips the test. It searches PATH and then
 // the directories for system programs, which are not in an ordinary user's PATH on Debian.
-func Program(tb testing.TB, name string) string {
+func RequireProgram(tb testing.TB, name string) string {
 	tb.Helper()
 	for _, dir := range []string{"", "/usr/sbin/", "/sbin/"} {
 		if path, err := exec.LookPath(dir + name); err == nil {
@@ -26,8 +26,8 @@ func Program(tb testing.TB, name string) string {
 	return ""
 }
 
-// Root skips the test unless it runs as root.
-func Root(tb testing.TB) {
+// RequireRoot skips the test unless it runs as root.
+func RequireRoot(tb testing.TB) {
 	tb.Helper()
 	if os.Geteuid() != 0 {
 		tb.Skip("the test needs root")
@@ -52,7 +52,7 @@ func Seed(tb testing.TB) uint64 {
 // Rounds returns how often a randomized test repeats: many times if the tests were built with the
 // soak tag, and a few times otherwise.
 func Rounds(few, many int) int {
-	if soak {
+	if soakBuild {
 		return many
 	}
 	return few

@@ -43,7 +43,7 @@ func socket(t *testing.T, w *world) (path string, client *Client) {
 	l := listenUnix(t, path)
 	serve(t, func(ctx context.Context) error { return w.ServeSocket(ctx, l) })
 	client = NewSocketClient(path)
-	if sim.Of(t) != nil {
+	if sim.NetworkOf(t) != nil {
 		client.Dial = sim.Dialer(t)
 	}
 	t.Cleanup(client.Close)
@@ -54,7 +54,7 @@ func socket(t *testing.T, w *world) (path string, client *Client) {
 func listenUnix(t *testing.T, path string) net.Listener {
 	t.Helper()
 	listen := ListenSocket
-	if network := sim.Of(t); network != nil {
+	if network := sim.NetworkOf(t); network != nil {
 		listen = func(path string) (net.Listener, error) { return network.Host(sim.ServerHost).Listen("unix", path) }
 	}
 	l, err := listen(path)

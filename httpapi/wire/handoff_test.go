@@ -20,7 +20,7 @@ func onBothPaths(t *testing.T, test func(t *testing.T)) {
 // startWithConnection starts a server for the path that t runs on, and returns once it has accepted a connection.
 func startWithConnection(t *testing.T, linger time.Duration) (*Server, net.Conn) {
 	t.Helper()
-	s := newServer(io.Discard, func(c *Config, _ *Limits) { c.NoEventLoop, c.ShutdownIdleGrace = sim.Of(t) != nil, linger })
+	s := newServer(io.Discard, func(c *Config, _ *Limits) { c.NoEventLoop, c.ShutdownIdleGrace = sim.NetworkOf(t) != nil, linger })
 	l, served := sim.Listen(t), make(chan error, 1)
 	go func() { served <- s.Serve(l) }()
 	t.Cleanup(func() {
@@ -73,7 +73,7 @@ func TestShutdownDoesNotWaitForReserve(t *testing.T) {
 		}
 		wait()
 		want := linger + shutdownPollInterval
-		if took := time.Since(start); took < want || took > want && sim.Of(t) != nil {
+		if took := time.Since(start); took < want || took > want && sim.NetworkOf(t) != nil {
 			t.Errorf("the shutdown took %v, want %v", took, want)
 		}
 	})

@@ -21,7 +21,7 @@ import (
 func open(t *testing.T, node uint16, group string, files TLSFiles, nodes map[uint16]string, edits ...func(*Config)) *Net {
 	t.Helper()
 	cfg := Config{Node: node, Listen: "127.0.0.1:0", TLS: files, Logger: slog.New(slog.DiscardHandler),
-		Network:         sim.Of(t).Host(fmt.Sprint("node", node)),
+		Network:         sim.NetworkOf(t).Host(fmt.Sprint("node", node)),
 		LookupAddresses: func(node uint16) []string { return []string{nodes[node]} }}
 	for _, edit := range edits {
 		edit(&cfg)

@@ -32,7 +32,7 @@ func (g *group) State() fence.State {
 func (g *group) Claim(_ context.Context, c fence.Claim) (uint64, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	mark, refusal := g.known.Apply(uint64(time.Since(sim.Start).Milliseconds()), c)
+	mark, refusal := g.known.Apply(uint64(time.Since(sim.StartTime).Milliseconds()), c)
 	if refusal != "" {
 		return 0, refusal
 	}
@@ -57,7 +57,7 @@ func (g *group) loseNextMark() {
 func (g *group) member(t *testing.T, pg *sinktest.Postgres, url string, node uint16) process {
 	w := downWorld(t, pg, url, func(c *Config) {
 		c.Node, c.DataDirID = node, fmt.Sprint("home of ", node)
-		c.Network = sim.Of(t).Host(fmt.Sprint("node", node))
+		c.Network = sim.NetworkOf(t).Host(fmt.Sprint("node", node))
 		c.ConnectionTimeout = healthCheckDialTimeout // longer than epochWaitTimeout, as in production
 		if g != nil {
 			c.Fencer = g

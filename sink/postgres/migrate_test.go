@@ -108,7 +108,7 @@ func TestWrongPassword(t *testing.T) {
 			t.Fatal(err)
 		}
 		address := net.JoinHostPort(config.Host, fmt.Sprint(config.Port))
-		sim.Of(t).Bridge(pg.Host(), address, func() (net.Conn, error) { return net.Dial("tcp", address) })
+		sim.NetworkOf(t).Bridge(pg.Host(), address, func() (net.Conn, error) { return net.Dial("tcp", address) })
 		w := downWorld(t, pg, pg.TCPURL(password), nil)
 		run(t, w.Store)
 		eventually(t, "health", func() error {

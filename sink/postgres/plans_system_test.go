@@ -136,9 +136,9 @@ func TestAtSize(t *testing.T) {
 					t.Fatal(err)
 				}
 				var began, ended time.Time // on the real clock
-				sim.Outside(t, func() { began = time.Now() })
+				sim.RunOnRealTime(t, func() { began = time.Now() })
 				err := c.do()
-				sim.Outside(t, func() { ended = time.Now() })
+				sim.RunOnRealTime(t, func() { ended = time.Now() })
 				took := ended.Sub(began)
 				text, errLog := readAll(log)
 				if err != nil || errLog != nil {

@@ -87,8 +87,8 @@ plain:
 // which is root's. Otherwise the test is skipped.
 func StartExim(t testing.TB) *Exim {
 	t.Helper()
-	binary := testenv.Program(t, "exim4")
-	testenv.Root(t)
+	binary := testenv.RequireProgram(t, "exim4")
+	testenv.RequireRoot(t)
 	owner, err := user.Lookup("Debian-exim")
 	if err != nil {
 		t.Fatal(err)

@@ -123,7 +123,7 @@ func eventMessage(account string, endpoints ...string) message.Message {
 }
 
 // recentTime is so long ago that a provider may still report on what was sent then.
-var recentTime = sim.Start.Add(-time.Hour)
+var recentTime = sim.StartTime.Add(-time.Hour)
 
 func timeAt(ms int64) time.Time { return recentTime.Add(time.Duration(ms) * time.Millisecond) }
 

@@ -10,7 +10,7 @@ import (
 // Network returns the network for a store or channel under test: a host of tb's simulation, or
 // nil, which selects the real network, if tb is not in a simulation.
 func Network(tb testing.TB) sink.Network {
-	if network := sim.Of(tb); network != nil {
+	if network := sim.NetworkOf(tb); network != nil {
 		return network.Host("node")
 	}
 	return nil

@@ -19,7 +19,7 @@ const pgbouncerPort = 6432
 // through it. It is stopped when the test ends. Without pgbouncer the test is skipped.
 func (p *Postgres) StartPgbouncer() (rewriteURL func(url string) string) {
 	p.tb.Helper()
-	pgbouncer := testenv.Program(p.tb, "pgbouncer")
+	pgbouncer := testenv.RequireProgram(p.tb, "pgbouncer")
 	config := filepath.Join(p.dir, "pgbouncer.ini")
 	text := fmt.Sprintf("[databases]\n* = host=%[1]s port=%[2]d\n[pgbouncer]\nunix_socket_dir=%[1]s\nlisten_port=%[3]d\nauth_type=trust\nauth_file=%[1]s/users\n"+
 		"pool_mode=transaction\ndefault_pool_size=3\nlogfile=%[1]s/pgbouncer.log\n", p.dir, p.port, pgbouncerPort)

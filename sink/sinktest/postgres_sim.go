@@ -41,7 +41,7 @@ func (p *Postgres) joinSimulation() {
 	socket := filepath.Join(p.dir, fmt.Sprint(".s.PGSQL.", p.port))
 	monitor := &lockWaitMonitor{url: p.socketURL(pgSuperuser, "postgres")}
 	p.tb.Cleanup(monitor.close)
-	sim.Of(p.tb).Bridge(p.Host(), socket, func() (net.Conn, error) {
+	sim.NetworkOf(p.tb).Bridge(p.Host(), socket, func() (net.Conn, error) {
 		conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Net: "unix", Name: socket})
 		if err != nil {
 			return nil, err

@@ -34,7 +34,7 @@ func written(t *testing.T) (n int64) {
 // TestASyncWritesOnlyWhatIsNew, and not the megabyte around it that the kernel may have cached as one piece.
 func TestASyncWritesOnlyWhatIsNew(t *testing.T) {
 	const commits, size = 100, 20 << 10
-	db, err := badgerfile.Open(badger.DefaultOptions(appliancetest.OnDisk(t)).WithMemTableSize(8<<20), slog.New(slog.DiscardHandler), func(error) {})
+	db, err := badgerfile.Open(badger.DefaultOptions(appliancetest.TempDirOnDisk(t)).WithMemTableSize(8<<20), slog.New(slog.DiscardHandler), func(error) {})
 	if err != nil {
 		t.Fatal(err)
 	}

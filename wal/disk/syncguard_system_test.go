@@ -115,7 +115,7 @@ func round(t *testing.T, device *appliancetest.Disk, breakIt func(*appliancetest
 // the control: it is not always there (a kernel that has mended this shows 0).
 func TestNoSyncIsBelievedThatIsNone(t *testing.T) {
 	t.Parallel()
-	testenv.Root(t)
+	testenv.RequireRoot(t)
 	rnd := rand.New(rand.NewPCG(testenv.Seed(t), 0))
 	for name, breakIt := range map[string]func(*appliancetest.Disk){
 		"power cut":     (*appliancetest.Disk).CutPower,

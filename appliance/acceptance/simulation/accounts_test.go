@@ -104,7 +104,7 @@ func (m *accountModel) compare(ctx context.Context, node *appliancetest.Node) er
 		}
 		for id, key := range a.keys {
 			target := node.Target()
-			target.Key = key.secret
+			target.APIKey = key.secret
 			status, err := target.Get("/v1/messages?limit=1", new(any))
 			if err != nil {
 				return err

@@ -46,7 +46,7 @@ func (h *history) checkDurability() (v violations) {
 	}
 	storedRefs, owners := map[string]bool{}, map[sequenceNumber]string{}
 	for _, row := range h.rows {
-		storedRefs[row.Ref] = true
+		storedRefs[row.ClientRef] = true
 		id, err := message.ParseID(row.ID)
 		if err != nil {
 			v.add("row %s: %v", row.ID, err)
@@ -62,8 +62,8 @@ func (h *history) checkDurability() (v violations) {
 		switch {
 		case h.mustSurvive(r) && !stored:
 			v.add("%v is not in the database", r)
-		case stored && row.Ref != r.ref:
-			v.add("%v has another client_ref in the database: %q", r, row.Ref)
+		case stored && row.ClientRef != r.ref:
+			v.add("%v has another client_ref in the database: %q", r, row.ClientRef)
 		case r.status >= http.StatusBadRequest && storedRefs[r.ref]:
 			v.add("%v was rejected but stored", r)
 		}

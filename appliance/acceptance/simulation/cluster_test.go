@@ -57,7 +57,7 @@ type testCluster struct {
 
 func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 	c := &testCluster{
-		t: t, seed: seed, random: rand.New(rand.NewPCG(seed, 0)), network: sim.Of(t),
+		t: t, seed: seed, random: rand.New(rand.NewPCG(seed, 0)), network: sim.NetworkOf(t),
 		postgres: sinktest.StartPostgres(t), certsDir: t.TempDir(),
 		configs: map[uint16]config.Config{}, keys: map[string]string{},
 		recorder: newRecorder(), accounts: newAccountModel(seed),
@@ -85,11 +85,11 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 		c.configs[cfg.NodeID] = *cfg
 	})
 	for _, a := range [][2]string{{steady, "premium"}, {unlucky, "premium"}, {greedy, "basic"}} {
-		c.keys[a[0]] = appliancetest.Account(t, c.Nodes[1].Admin, a[0], a[1])
-		c.Await(c.keys[a[0]])
+		c.keys[a[0]] = appliancetest.EnsureAccount(t, c.Nodes[1].Admin, a[0], a[1])
+		c.WaitForKey(c.keys[a[0]])
 	}
 	target := c.Nodes[1].Target()
-	target.Key = c.keys[steady]
+	target.APIKey = c.keys[steady]
 	c.must("add an endpoint", target.AddEndpoint(c.receiver.healthyURL+"/events"))
 	c.awaitHealthy()
 	return c
@@ -236,8 +236,8 @@ func (c *testCluster) awaitStored() {
 func (c *testCluster) finishHistory() *history {
 	var missing uint64
 	for _, n := range allNodes {
-		appliancetest.AwaitDrained(c.t, c.Nodes[n].Admin)
-		result, err := c.Nodes[n].Admin.Audit(c.t.Context(), time.Time{})
+		appliancetest.WaitUntilDrained(c.t, c.Nodes[n].Admin)
+		result, err := c.Nodes[n].Admin.Verify(c.t.Context(), time.Time{})
 		c.must("verify the sequence numbers", err)
 		missing += result.Missing + result.RecoverableFromWAL
 	}

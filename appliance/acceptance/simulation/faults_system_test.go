@@ -160,7 +160,7 @@ func (c *testCluster) replaceAuthority(uint16) {
 	}
 	install(peernet.CAFile, newDir)
 	for _, n := range allNodes {
-		c.network.Reset(appliancetest.Host(n))
+		c.network.Reset(appliancetest.HostName(n))
 	}
 	time.Sleep(5 * time.Second) // for the status to show whether the nodes still reach each other
 }
@@ -170,7 +170,7 @@ func (c *testCluster) startForeignNode(n uint16) {
 	foreign := appliancetest.Start(c.t, appliancetest.WithPostgres(c.postgres.URL()), func(cfg *config.Config) {
 		cfg.NodeID = n
 	})
-	id := foreign.Post(map[string]any{"channel": "archive", "body": "b"})
+	id := foreign.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 	noticed := poll(func() bool {
 		s, err := foreign.Admin.Status(c.t.Context())
 		return err == nil && strings.Contains(s.Store.Detail, "belongs to another appliance")
@@ -240,10 +240,10 @@ func (c *testCluster) returnAfterTakeover(n uint16) {
 
 // isolateWithBacklog makes both sides of a partition responsible for the same messages.
 func (c *testCluster) isolateWithBacklog(n uint16) {
-	c.network.Partition(appliancetest.Host(n), c.postgres.Host())
+	c.network.Partition(appliancetest.HostName(n), c.postgres.Host())
 	time.Sleep(5 * time.Second)
 	c.recorder.quorumLost(n)
-	c.network.Isolate(appliancetest.Host(n))
+	c.network.Isolate(appliancetest.HostName(n))
 	c.awaitNoLeader(n)
 	time.Sleep(2 * time.Minute) // the follower stores its replica after a minute of silence
 	c.network.Heal()
@@ -279,7 +279,7 @@ func (c *testCluster) loseFollowerLater(n uint16) {
 func (c *testCluster) loseWithoutFollower(n uint16) {
 	c.duringDatabaseOutage(n, func() {
 		c.recorder.quorumLost(allNodes...)
-		c.network.Isolate(appliancetest.Host(next(n)))
+		c.network.Isolate(appliancetest.HostName(next(n)))
 		c.sleepBetween(0, 5*time.Second)
 		c.loseMachine(n)
 		c.network.Heal()

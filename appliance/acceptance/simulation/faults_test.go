@@ -74,7 +74,7 @@ func (c *testCluster) awaitNoLeader(n uint16) {
 func (c *testCluster) isolate(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.recorder.quorumLost(n)
-	c.network.Isolate(appliancetest.Host(n))
+	c.network.Isolate(appliancetest.HostName(n))
 	c.awaitNoLeader(n)
 	if _, err := c.Nodes[n].Admin.ForceBreaker(c.t.Context(), "email", "auto"); err == nil {
 		c.t.Errorf("seed %d: node %d changed the replicated state without a quorum", c.seed, n)
@@ -87,8 +87,8 @@ func (c *testCluster) isolate(n uint16) {
 func (c *testCluster) partitionFromPeers(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.recorder.quorumLost(n)
-	c.network.Partition(appliancetest.Host(n), appliancetest.Host(next(n)))
-	c.network.Partition(appliancetest.Host(n), appliancetest.Host(next(next(n))))
+	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(next(n)))
+	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(next(next(n))))
 	c.awaitNoLeader(n)
 	c.sleepThroughFault()
 	c.network.Heal()
@@ -97,7 +97,7 @@ func (c *testCluster) partitionFromPeers(n uint16) {
 // partitionFollowers must not cause an election, because both followers still reach the leader.
 func (c *testCluster) partitionFollowers(uint16) {
 	leader, followers := c.Leader(), c.Followers()
-	c.network.Partition(appliancetest.Host(followers[0]), appliancetest.Host(followers[1]))
+	c.network.Partition(appliancetest.HostName(followers[0]), appliancetest.HostName(followers[1]))
 	c.awaitStatus("the followers miss each other", followers, func(s monitor.Status) bool {
 		return !allAreVoters(s)
 	})
@@ -110,7 +110,7 @@ func (c *testCluster) partitionFollowers(uint16) {
 
 func (c *testCluster) partitionFromDatabase(n uint16) {
 	defer c.othersStayAvailable(n)()
-	c.network.Partition(appliancetest.Host(n), c.postgres.Host())
+	c.network.Partition(appliancetest.HostName(n), c.postgres.Host())
 	c.awaitStatus("the node misses the database", []uint16{n}, func(s monitor.Status) bool {
 		return !s.Store.Up || s.Store.Partitioned
 	})

@@ -65,7 +65,7 @@ func (h *history) summary() string {
 		repeats += len(times) - 1
 	}
 	return fmt.Sprintf("%v of virtual time; responses %v; %d arrived, %d repeats, %d failed attempts",
-		time.Since(sim.Start).Round(time.Second), responses, len(h.arrivals), repeats, h.failedAttempts)
+		time.Since(sim.StartTime).Round(time.Second), responses, len(h.arrivals), repeats, h.failedAttempts)
 }
 
 // period is a span of time. Its end is zero while it lasts.

@@ -109,7 +109,7 @@ func checkTheChecker(t *testing.T, valid *history) {
 		"never arrived": func(h *history) { delete(h.arrivals, first(h, unluckyWebhook).id) },
 		"arrived 2 times": func(h *history) {
 			id := first(h, steadyWhatsApp).id
-			h.arrivals[id] = []time.Time{sim.Start, sim.Start}
+			h.arrivals[id] = []time.Time{sim.StartTime, sim.StartTime}
 			h.failovers = nil
 		},
 		"was canceled": func(h *history) {

@@ -35,13 +35,13 @@ type app struct {
 
 	// Flags of every command:
 
-	configPath string
-	output     string
-	server     string
-	tokenFile  string
+	configPath   string
+	outputFormat string
+	serverURL    string
+	tokenFile    string
 }
 
-func (a *app) env(name string) string { return config.LookupEnv(a.environ, name) }
+func (a *app) getenv(name string) string { return config.LookupEnv(a.environ, name) }
 
 type versionInfo struct {
 	Version  string `json:"version"`
@@ -49,50 +49,50 @@ type versionInfo struct {
 	Platform string `json:"platform"`
 }
 
-func buildVersion(linked string) versionInfo {
-	if info, ok := debug.ReadBuildInfo(); ok && linked == "dev" && info.Main.Version != "" && info.Main.Version != "(devel)" {
-		linked = info.Main.Version
+func buildVersion(version string) versionInfo {
+	if info, ok := debug.ReadBuildInfo(); ok && version == "dev" && info.Main.Version != "" && info.Main.Version != "(devel)" {
+		version = info.Main.Version
 	}
-	return versionInfo{Version: linked, Go: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH}
+	return versionInfo{Version: version, Go: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH}
 }
 
 type usageError struct{ error }
 
 func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-// command makes a command that takes the arguments of its use line: WORD is required, [WORD] is
+// newCommand makes a command that takes the arguments of its use line: WORD is required, [WORD] is
 // optional, and [WORD…] stands for any number of them. Its texts are in help.txt.
-func command(use string, do func(cmd *cobra.Command, args []string) error) *cobra.Command {
-	return &cobra.Command{Use: use, Args: checkArguments, RunE: do}
+func newCommand(use string, run func(cmd *cobra.Command, args []string) error) *cobra.Command {
+	return &cobra.Command{Use: use, Args: checkArguments, RunE: run}
 }
 
 func checkArguments(cmd *cobra.Command, args []string) error {
 	names := strings.Fields(cmd.Use)[1:]
-	least, most := 0, len(names)
+	minArgs, maxArgs := 0, len(names)
 	for _, name := range names {
 		if !strings.HasPrefix(name, "[") {
-			least++
+			minArgs++
 		}
 		if strings.Contains(name, "…") {
-			most = len(args)
+			maxArgs = len(args)
 		}
 	}
-	if len(args) >= least && len(args) <= most {
+	if len(args) >= minArgs && len(args) <= maxArgs {
 		return nil
 	}
 	wanted := cmp.Or(strings.Join(names, " "), "no arguments")
 	return usagef("%s takes %s, got %d; see `%[1]s --help`", cmd.CommandPath(), wanted, len(args))
 }
 
-// menu makes a command that only has other commands below it.
-func menu(name string, commands ...*cobra.Command) *cobra.Command {
-	cmd := &cobra.Command{Use: name, Args: cobra.ArbitraryArgs, RunE: chooseCommand}
+// newCommandGroup makes a command that only has other commands below it.
+func newCommandGroup(name string, commands ...*cobra.Command) *cobra.Command {
+	cmd := &cobra.Command{Use: name, Args: cobra.ArbitraryArgs, RunE: requireSubcommand}
 	cmd.AddCommand(commands...)
 	return cmd
 }
 
-// chooseCommand runs if no command of a menu was named, or one that does not exist.
-func chooseCommand(cmd *cobra.Command, args []string) error {
+// requireSubcommand runs if no command of a menu was named, or one that does not exist.
+func requireSubcommand(cmd *cobra.Command, args []string) error {
 	var names []string
 	for _, c := range cmd.Commands() {
 		if c.IsAvailableCommand() {
@@ -103,28 +103,28 @@ func chooseCommand(cmd *cobra.Command, args []string) error {
 		return usagef("%s: which command? Choose from %s", cmd.CommandPath(), strings.Join(names, ", "))
 	}
 	cmd.SuggestionsMinimumDistance = 2
-	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
-		return usagef("%s: unknown command %q; did you mean %s?", cmd.CommandPath(), args[0], strings.Join(near, " or "))
+	if suggestions := cmd.SuggestionsFor(args[0]); len(suggestions) > 0 {
+		return usagef("%s: unknown command %q; did you mean %s?", cmd.CommandPath(), args[0], strings.Join(suggestions, " or "))
 	}
 	return usagef("%s: unknown command %q; choose from %s", cmd.CommandPath(), args[0], strings.Join(names, ", "))
 }
 
-// config loads the configuration without its secrets, which the caller may not be allowed to read.
+// loadConfig loads the configuration without its secrets, which the caller may not be allowed to read.
 // If no file was named and the usual one does not exist, it returns the configuration of `forebay
 // serve --dev`.
-func (a *app) config() (config.Config, config.Sources, error) {
+func (a *app) loadConfig() (config.Config, config.Sources, error) {
 	path := config.ResolvePath(a.configPath, a.environ)
 	if path == config.DefaultPath && a.configPath == "" {
 		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
-			return config.LoadDev(devDir, a.environ)
+			return config.LoadDev(devDataDir, a.environ)
 		}
 	}
 	return config.Load(path, a.environ)
 }
 
-// person returns the login of whoever runs this command as another user, or "".
-func (a *app) person() string {
-	if name := a.env("SUDO_USER"); name != "" {
+// originalUser returns the login of whoever runs this command as another user, or "".
+func (a *app) originalUser() string {
+	if name := a.getenv("SUDO_USER"); name != "" {
 		return name
 	}
 	uid, err := os.ReadFile("/proc/self/loginuid") // su does not change it
@@ -138,16 +138,16 @@ func (a *app) person() string {
 	return login.Username
 }
 
-func (a *app) client() (*admin.Client, error) {
-	if a.server == "" {
-		c, _, err := a.config()
+func (a *app) adminClient() (*admin.Client, error) {
+	if a.serverURL == "" {
+		c, _, err := a.loadConfig()
 		if errors.As(err, new(config.Problems)) {
 			if _, statErr := os.Stat(c.AdminSocket()); statErr == nil {
 				err = nil // an appliance is running, with the configuration from before these mistakes
 			}
 		}
 		client := admin.NewSocketClient(c.AdminSocket())
-		client.OnBehalfOf, client.Dial = a.person(), a.dial
+		client.OnBehalfOf, client.Dial = a.originalUser(), a.dial
 		return client, err
 	}
 	token := ""
@@ -158,7 +158,7 @@ func (a *app) client() (*admin.Client, error) {
 		}
 		token = strings.TrimRight(string(content), "\r\n")
 	}
-	client, err := admin.NewClient(a.server, token)
+	client, err := admin.NewClient(a.serverURL, token)
 	if err != nil {
 		return nil, usageError{err}
 	}
@@ -168,31 +168,31 @@ func (a *app) client() (*admin.Client, error) {
 
 // withClient makes the action of a command that talks to the running appliance.
 func (a *app) withClient(
-	talk func(ctx context.Context, c *admin.Client, args []string) error,
+	run func(ctx context.Context, c *admin.Client, args []string) error,
 ) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
-		c, err := a.client()
+		c, err := a.adminClient()
 		if errors.Is(err, fs.ErrPermission) {
-			return ownersOnly(err)
+			return withPermissionHint(err)
 		}
 		if err != nil {
 			return err
 		}
 		defer c.Close()
-		return a.advise(talk(cmd.Context(), c, args))
+		return a.withConnectionHint(run(cmd.Context(), c, args))
 	}
 }
 
-func ownersOnly(err error) error {
+func withPermissionHint(err error) error {
 	return fmt.Errorf("%w; run this as root, or as a member of the group that may use it (forebay, with the package)", err)
 }
 
-// advise adds to an error what to do if the appliance was not reached, or did not accept the
+// withConnectionHint adds to an error what to do if the appliance was not reached, or did not accept the
 // caller's token.
-func (a *app) advise(err error) error {
-	if errors.Is(err, admin.ErrUnreachable) && a.server == "" {
+func (a *app) withConnectionHint(err error) error {
+	if errors.Is(err, admin.ErrUnreachable) && a.serverURL == "" {
 		if errors.Is(err, fs.ErrPermission) {
-			return ownersOnly(err)
+			return withPermissionHint(err)
 		}
 		return fmt.Errorf("%w; start it, or name its configuration with --config", err)
 	}

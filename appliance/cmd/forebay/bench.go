@@ -20,27 +20,27 @@ import (
 )
 
 type benchFlags struct {
-	sender
+	apiFlags
 	accounts int
-	tier     string
+	plan     string
 	load     loadtest.Config
 }
 
 func benchCommand(a *app) *cobra.Command {
 	var b benchFlags
-	cmd := command("bench", func(cmd *cobra.Command, _ []string) error {
+	cmd := newCommand("bench", func(cmd *cobra.Command, _ []string) error {
 		if b.load.Count > 0 && !cmd.Flags().Changed("duration") {
 			b.load.Duration = 0
 		}
 		if b.accounts < 0 || b.accounts > 10_000 {
 			return usagef("--accounts %d is out of range; write 1 to 10000", b.accounts)
 		}
-		return bench(cmd.Context(), a, &b)
+		return runBench(cmd.Context(), a, &b)
 	})
-	b.flags(cmd)
+	b.register(cmd)
 	flags := cmd.Flags()
 	flags.IntVar(&b.accounts, "accounts", 0, "")
-	flags.StringVar(&b.tier, "plan", "", "")
+	flags.StringVar(&b.plan, "plan", "", "")
 	b.load.Rate = 1000
 	flags.Func("rate", "", func(text string) (err error) {
 		b.load.Rate, err = strconv.ParseFloat(text, 64)
@@ -69,12 +69,12 @@ func benchCommand(a *app) *cobra.Command {
 	return cmd
 }
 
-func bench(ctx context.Context, a *app, b *benchFlags) (err error) {
-	if b.load.URL, b.load.TLS, err = b.api(a); err != nil {
+func runBench(ctx context.Context, a *app, b *benchFlags) (err error) {
+	if b.load.URL, b.load.TLS, err = b.resolveURL(a); err != nil {
 		return err
 	}
 	if b.accounts > 0 {
-		c, clientErr := a.client()
+		c, clientErr := a.adminClient()
 		if clientErr != nil {
 			return clientErr
 		}
@@ -83,19 +83,19 @@ func bench(ctx context.Context, a *app, b *benchFlags) (err error) {
 		if b.load.APIKeys, err = createBenchAccounts(ctx, c, b); err != nil {
 			return err
 		}
-	} else if b.keyFile == "" && a.env("FOREBAY_KEY") == "" {
+	} else if b.keyFile == "" && a.getenv("FOREBAY_KEY") == "" {
 		return usagef("no API key: add --accounts 1 to create an account for the run, or --key-file FILE, or set FOREBAY_KEY")
-	} else if b.load.APIKeys, err = b.keys(a); err != nil {
+	} else if b.load.APIKeys, err = b.apiKeys(a); err != nil {
 		return err
 	}
 	if err := b.load.Validate(); err != nil {
 		return usageError{err}
 	}
 	if isTerminal(a.stderr) {
-		before := uint64(0)
+		previousOK := uint64(0)
 		b.load.Progress = func(sent, ok uint64) {
-			fmt.Fprintf(a.stderr, "\r\x1b[K%d sent, %d accepted, %d/s", sent, ok, ok-before)
-			before = ok
+			fmt.Fprintf(a.stderr, "\r\x1b[K%d sent, %d accepted, %d/s", sent, ok, ok-previousOK)
+			previousOK = ok
 		}
 	}
 	result, err := loadtest.Run(ctx, b.load)
@@ -105,7 +105,7 @@ func bench(ctx context.Context, a *app, b *benchFlags) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := a.print(result, facts); err != nil {
+	if err := a.print(result, printFields); err != nil {
 		return err
 	}
 	if result.OK == 0 {
@@ -114,24 +114,24 @@ func bench(ctx context.Context, a *app, b *benchFlags) (err error) {
 	return nil
 }
 
-func benchAccount(i int) string { return fmt.Sprintf("bench-%d-%d", os.Getpid(), i) }
+func benchAccountID(i int) string { return fmt.Sprintf("bench-%d-%d", os.Getpid(), i) }
 
 // createBenchAccounts prefers the plan for development: others would refuse most of the load.
 func createBenchAccounts(
 	ctx context.Context, c *admin.Client, b *benchFlags,
 ) (keys []string, err error) {
-	tier := cmp.Or(b.tier, "development")
+	plan := cmp.Or(b.plan, "development")
 	for i := range b.accounts {
-		account := cluster.CreateAccountRequest{ID: benchAccount(i), Plan: tier, Name: "forebay bench"}
-		_, err := admin.Call[any](ctx, c, requestOf("account create"), account)
-		if b.tier == "" && problem.Is(err, problem.UnknownTier) {
-			tier, account.Plan = "enterprise", "enterprise"
-			_, err = admin.Call[any](ctx, c, requestOf("account create"), account)
+		account := cluster.CreateAccountRequest{ID: benchAccountID(i), Plan: plan, Name: "forebay bench"}
+		_, err := admin.Call[any](ctx, c, routeFor("account create"), account)
+		if b.plan == "" && problem.Is(err, problem.UnknownTier) {
+			plan, account.Plan = "enterprise", "enterprise"
+			_, err = admin.Call[any](ctx, c, routeFor("account create"), account)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("create account %s: %w", account.ID, err)
 		}
-		request := requestOf("key create", account.ID)
+		request := routeFor("key create", account.ID)
 		key, err := admin.Call[cluster.CreateKeyResponse](ctx, c, request, cluster.CreateKeyRequest{Label: "bench"})
 		if err != nil {
 			return nil, fmt.Errorf("create key of account %s: %w", account.ID, err)
@@ -142,15 +142,15 @@ func createBenchAccounts(
 }
 
 // deleteBenchAccounts runs after an interrupt, too, so it has a context of its own.
-func deleteBenchAccounts(c *admin.Client, accounts int) (failed error) {
+func deleteBenchAccounts(c *admin.Client, accounts int) (lastErr error) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	for i := range accounts {
-		request := requestOf("account delete", benchAccount(i))
+		request := routeFor("account delete", benchAccountID(i))
 		_, err := admin.Call[any](ctx, c, request+"?waiting="+tracking.WaitingCancel, nil)
 		if err != nil && !problem.Is(err, problem.NotFound) {
-			failed = fmt.Errorf("delete account %s: %w", benchAccount(i), err)
+			lastErr = fmt.Errorf("delete account %s: %w", benchAccountID(i), err)
 		}
 	}
-	return failed
+	return lastErr
 }

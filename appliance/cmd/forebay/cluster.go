@@ -19,14 +19,14 @@ import (
 )
 
 func clusterRecoverCommand(a *app) *cobra.Command {
-	return command("recover", func(cmd *cobra.Command, _ []string) error {
-		c, _, err := a.config()
+	return newCommand("recover", func(cmd *cobra.Command, _ []string) error {
+		c, _, err := a.loadConfig()
 		if err != nil {
 			return err
 		}
-		var lost []uint16
-		recover := func() (err error) { lost, err = recovery.RecoverCluster(cmd.Context(), c); return err }
-		err = recovery.PreserveOwner(c.DataDir, recover)
+		var lostNodes []uint16
+		recoverCluster := func() (err error) { lostNodes, err = recovery.RecoverCluster(cmd.Context(), c); return err }
+		err = recovery.PreserveOwner(c.DataDir, recoverCluster)
 		if errors.Is(err, badgerfile.ErrInUse) {
 			return errors.New("recover: the appliance is running: stop it first, with `systemctl stop 'forebay*'`, " +
 				"or without systemd with `forebay drain --wait`")
@@ -34,9 +34,9 @@ func clusterRecoverCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return a.print(map[string][]uint16{"members": {c.NodeID}, "lost": lost}, func(w io.Writer, answer any) {
-			facts(w, answer)
-			row(w, "next", "start this node; machines that replace the lost ones join by themselves; "+
+		return a.print(map[string][]uint16{"members": {c.NodeID}, "lost": lostNodes}, func(w io.Writer, result any) {
+			printFields(w, result)
+			printRow(w, "next", "start this node; machines that replace the lost ones join by themselves; "+
 				"for each that is not replaced, run `forebay cluster remove NODE`")
 		})
 	})
@@ -44,8 +44,8 @@ func clusterRecoverCommand(a *app) *cobra.Command {
 
 func clusterCertsCommand(a *app) *cobra.Command {
 	dir, ca := ".", ""
-	cmd := command("certs [NODE…]", func(cmd *cobra.Command, args []string) error {
-		nodes, err := nodesFor(a, cmd, args)
+	cmd := newCommand("certs [NODE…]", func(cmd *cobra.Command, args []string) error {
+		nodes, err := nodesFromArgsOrConfig(a, cmd, args)
 		if err != nil {
 			return err
 		}
@@ -53,16 +53,16 @@ func clusterCertsCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return a.print(map[string][]string{"written": written}, facts)
+		return a.print(map[string][]string{"written": written}, printFields)
 	})
 	cmd.Flags().StringVar(&dir, "dir", dir, "")
 	cmd.Flags().StringVar(&ca, "ca", ca, "")
 	return cmd
 }
 
-// nodesFor returns the nodes that the arguments name or, if there are none, those of the
+// nodesFromArgsOrConfig returns the nodes that the arguments name or, if there are none, those of the
 // configuration.
-func nodesFor(a *app, cmd *cobra.Command, args []string) (nodes []uint16, err error) {
+func nodesFromArgsOrConfig(a *app, cmd *cobra.Command, args []string) (nodes []uint16, err error) {
 	for _, arg := range args {
 		node, err := parseNode(arg)
 		if err != nil {
@@ -73,7 +73,7 @@ func nodesFor(a *app, cmd *cobra.Command, args []string) (nodes []uint16, err er
 	if len(nodes) > 0 {
 		return nodes, nil
 	}
-	c, _, err := a.config()
+	c, _, err := a.loadConfig()
 	if err != nil {
 		return nil, err
 	}
@@ -83,26 +83,26 @@ func nodesFor(a *app, cmd *cobra.Command, args []string) (nodes []uint16, err er
 	return nodes, nil
 }
 
-// memberTable shows the nodes and, for each one that does not answer, what to do.
-func memberTable(w io.Writer, answer any) {
-	s := as[roster.Status](answer)
+// printMembers shows the nodes and, for each one that does not answer, what to do.
+func printMembers(w io.Writer, result any) {
+	s := convertViaJSON[roster.Status](result)
 	leader := "none"
 	if s.Leader != 0 {
 		leader = strconv.Itoa(int(s.Leader))
 	}
-	row(w, "leader", leader)
-	row(w, "term", s.Term)
+	printRow(w, "leader", leader)
+	printRow(w, "term", s.Term)
 	if s.WaitingFor != "" {
-		row(w, "waits", s.WaitingFor)
+		printRow(w, "waits", s.WaitingFor)
 	}
 	if !s.CertExpiresAt.IsZero() {
-		row(w, "certificate", "ends "+local(s.CertExpiresAt))
+		printRow(w, "certificate", "ends "+formatLocalTime(s.CertExpiresAt))
 	}
 	if !s.CAExpiresAt.IsZero() {
-		row(w, "authority", "ends "+local(s.CAExpiresAt))
+		printRow(w, "authority", "ends "+formatLocalTime(s.CAExpiresAt))
 	}
-	row(w)
-	row(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "TO BE SENT")
+	printRow(w)
+	printRow(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "TO BE SENT")
 	for _, m := range s.Members {
 		reachable, lag := "NO", "-"
 		if m.Reachable {
@@ -111,7 +111,7 @@ func memberTable(w io.Writer, answer any) {
 		if m.Lag != nil {
 			lag = strconv.FormatUint(*m.Lag, 10)
 		}
-		row(w, m.Node, m.Address, m.Role, reachable, lag, cmp.Or(m.DescribeQueues(), "-"))
+		printRow(w, m.Node, m.Address, m.Role, reachable, lag, cmp.Or(m.DescribeQueues(), "-"))
 	}
 	for _, m := range s.Members {
 		if m.Reachable {
@@ -124,13 +124,13 @@ func memberTable(w io.Writer, answer any) {
 	}
 }
 
-var operatorTable = columns("name", "role", "created_at", "created_by")
+var printOperators = tableView("name", "role", "created_at", "created_by")
 
-// removedTable also shows who can still log in: a node can do everything, also make operators.
-func removedTable(w io.Writer, answer any) {
-	memberTable(w, answer)
+// printRemovedMember also shows who can still log in: a node can do everything, also make operators.
+func printRemovedMember(w io.Writer, result any) {
+	printMembers(w, result)
 	fmt.Fprint(w, "\nWhoever had control of the node could read everything, and create tokens and keys that are still valid.\n"+
 		"These people and systems have a token; revoke what you do not know with `forebay token revoke NAME`:\n\n")
-	operatorTable(w, map[string]any{"data": as[cluster.RemoveMemberResponse](answer).Operators})
+	printOperators(w, map[string]any{"data": convertViaJSON[cluster.RemoveMemberResponse](result).Operators})
 	fmt.Fprint(w, "\nLook at the keys, too: `forebay key list` and `forebay key list ACCOUNT`.\n")
 }

@@ -10,7 +10,7 @@ func TestClusterCommands(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{"GET /cluster": clusterJSON, "POST /cluster/members": clusterJSON,
 		"DELETE /cluster/members/4": strings.TrimSuffix(strings.TrimSpace(clusterJSON), "}") +
 			`,"operators":[{"name":"anna","role":"admin","created_at":"2026-11-23T10:00:00Z"}]}`, "POST /cluster/transfer": clusterJSON})
-	for _, tc := range []struct{ args, asked string }{
+	for _, tc := range []struct{ args, requestedAt string }{
 		{"cluster status", "GET /cluster"},
 		{"cluster add 4 10.0.0.4:7000", `POST /cluster/members {"address":"10.0.0.4:7000","node":4}`},
 		{"cluster add 4 10.0.0.4:7000", `POST /cluster/members {"address":"10.0.0.4:7000","node":4}`},
@@ -24,8 +24,8 @@ func TestClusterCommands(t *testing.T) {
 			if o.code != 0 || o.stderr != "" {
 				t.Fatalf("got %+v", o)
 			}
-			if got := f.last(t); got != tc.asked {
-				t.Errorf("asked %q, want %q", got, tc.asked)
+			if got := f.last(t); got != tc.requestedAt {
+				t.Errorf("asked %q, want %q", got, tc.requestedAt)
 			}
 			if tc.args == "cluster remove 4" { // whom the node may have let in
 				shown, access, _ := strings.Cut(o.stdout, "\nWhoever had control")

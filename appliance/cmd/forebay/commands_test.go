@@ -48,7 +48,7 @@ func TestAdminCommands(t *testing.T) {
 		"GET /status":           statusJSON, "GET /verify": auditJSON, "GET /verify?node=2": auditJSON, "POST /drain": "", "POST /database/adopt": `{"database":"adopted"}`, "PUT /plans/gold": `{"name":"gold","providers":["a","b"]}`,
 		"GET /breakers": `{"data":[` + breakerJSON + `]}`, "POST /breakers/webhook:a.example:443/close": breakerJSON,
 	})
-	for _, tc := range []struct{ args, asked, want string }{
+	for _, tc := range []struct{ args, requestedAt, want string }{
 		{"account create acme --plan premium --name Acme", `POST /accounts {"id":"acme","name":"Acme","plan":"premium"}`, "acme  premium  yes        2     2026-11-23 13:20:00  Acme �[31mred"},
 		{"account list", "GET /accounts", "ID    PLAN     SUSPENDED  KEYS"},
 		{"account show acme", "GET /accounts/acme", "acme  premium"},
@@ -87,8 +87,8 @@ func TestAdminCommands(t *testing.T) {
 			if o.code != 0 || o.stderr != "" || !strings.Contains(o.stdout, tc.want) {
 				t.Errorf("want %q, got %+v", tc.want, o)
 			}
-			if got := f.last(t); got != tc.asked {
-				t.Errorf("asked %q, want %q", got, tc.asked)
+			if got := f.last(t); got != tc.requestedAt {
+				t.Errorf("asked %q, want %q", got, tc.requestedAt)
 			}
 			isJSON(t, run(t, f.dir, nil, append(args, "--output", "json")...))
 		})
@@ -423,7 +423,7 @@ func TestBenchAccounts(t *testing.T) {
 // TestCommandsWithoutServer: they exist, and every other command asks whatever
 // --server names.
 func TestCommandsWithoutServer(t *testing.T) {
-	root := root(&app{})
+	root := rootCommand(&app{})
 	var commands []string
 	var look func(*cobra.Command)
 	look = func(c *cobra.Command) {
@@ -435,14 +435,14 @@ func TestCommandsWithoutServer(t *testing.T) {
 		}
 	}
 	look(root)
-	for _, path := range withoutServer {
+	for _, path := range localOnlyCommands {
 		if !slices.Contains(commands, path) {
 			t.Errorf("there is no command %s", path)
 		}
 	}
 	arguments := strings.NewReplacer("[", "", "]", "", "…", "", "...", "", "VERSION", "1", "NODE", "1", "FILE", "new.file", "ID", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f")
 	for _, path := range commands {
-		if slices.Contains(withoutServer, path) {
+		if slices.Contains(localOnlyCommands, path) {
 			continue
 		}
 		cmd, _, err := root.Find(strings.Fields(path)[1:])

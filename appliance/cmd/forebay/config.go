@@ -16,36 +16,36 @@ import (
 	"forebay/httpapi/problem"
 )
 
-type checked struct {
-	OK       bool      `json:"ok"`
-	Files    []string  `json:"files"`
-	Problems []mistake `json:"problems"`
-	Warnings []string  `json:"warnings"`
+type configCheckResult struct {
+	OK       bool            `json:"ok"`
+	Files    []string        `json:"files"`
+	Problems []configProblem `json:"problems"`
+	Warnings []string        `json:"warnings"`
 }
 
-// mistake is a config.Problem under the names that scripts know from `config check`.
-type mistake struct {
-	Where   string `json:"where,omitzero"`
-	Key     string `json:"key,omitzero"`
-	Message string `json:"message"`
+// configProblem is a config.Problem under the names that scripts know from `config check`.
+type configProblem struct {
+	Location string `json:"where,omitzero"`
+	Key      string `json:"key,omitzero"`
+	Message  string `json:"message"`
 }
 
 func configCheckCommand(a *app) *cobra.Command {
-	return command("check [FILE]", func(_ *cobra.Command, args []string) error {
+	return newCommand("check [FILE]", func(_ *cobra.Command, args []string) error {
 		file := config.ResolvePath(a.configPath, a.environ)
 		if len(args) > 0 {
 			file = args[0]
 		}
 		c, sources, err := config.Files{Path: file, Environ: a.environ}.Load()
-		unread, err := config.SplitProblems(config.JoinProblems(err, appliance.Check(c, sources)),
+		unreadable, err := config.SplitProblems(config.JoinProblems(err, appliance.CheckConfig(c, sources)),
 			func(p config.Problem) bool { return p.UnreadableCredential })
 		var problems config.Problems
-		if errors.As(err, &problems) && a.output == "json" {
-			answer := checked{Files: sources.Files}
+		if errors.As(err, &problems) && a.outputFormat == "json" {
+			result := configCheckResult{Files: sources.Files}
 			for _, p := range problems {
-				answer.Problems = append(answer.Problems, mistake{p.Location, p.Key, p.Message})
+				result.Problems = append(result.Problems, configProblem{p.Location, p.Key, p.Message})
 			}
-			if err := a.print(answer, nil); err != nil {
+			if err := a.print(result, nil); err != nil {
 				return err
 			}
 			return fmt.Errorf("%s has %d problems", file, len(problems))
@@ -54,49 +54,49 @@ func configCheckCommand(a *app) *cobra.Command {
 			return err
 		}
 		warnings := config.Warnings(c, sources)
-		for _, p := range unread {
+		for _, p := range unreadable {
 			warnings = append(warnings, "not checked: "+p.String())
 		}
-		return a.print(checked{OK: true, Files: sources.Files, Warnings: warnings}, func(w io.Writer, answer any) {
-			for _, text := range answer.(checked).Warnings {
-				row(w, "warning", text)
+		return a.print(configCheckResult{OK: true, Files: sources.Files, Warnings: warnings}, func(w io.Writer, result any) {
+			for _, text := range result.(configCheckResult).Warnings {
+				printRow(w, "warning", text)
 			}
-			row(w, "ok", strings.Join(sources.Files, ", "))
+			printRow(w, "ok", strings.Join(sources.Files, ", "))
 		})
 	})
 }
 
 func configShowCommand(a *app) *cobra.Command {
 	showRunning := a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-		r, err := admin.QuickCall[config.Status](ctx, c, requestOf("config show"))
+		r, err := admin.QuickCall[config.Status](ctx, c, routeFor("config show"))
 		if err != nil {
 			return err
 		}
-		head := fmt.Sprintf("# version %d, since %s\n", r.Version, local(r.LoadedAt))
+		header := fmt.Sprintf("# version %d, since %s\n", r.Version, formatLocalTime(r.LoadedAt))
 		if len(r.Drift) > 0 {
-			head += "# the files differ in: " + strings.Join(r.Drift, ", ") + "\n"
+			header += "# the files differ in: " + strings.Join(r.Drift, ", ") + "\n"
 		}
-		return a.print(r, verbatim(head+r.YAML))
+		return a.print(r, verbatimView(header+r.YAML))
 	})
-	var file bool
-	cmd := command("show", func(cmd *cobra.Command, args []string) error {
-		if !file {
+	var fromFile bool
+	cmd := newCommand("show", func(cmd *cobra.Command, args []string) error {
+		if !fromFile {
 			err := showRunning(cmd, args)
-			if err == nil || a.server != "" || errors.As(err, new(*problem.Problem)) {
+			if err == nil || a.serverURL != "" || errors.As(err, new(*problem.Problem)) {
 				return err
 			}
 		}
-		c, sources, err := a.config()
+		c, sources, err := a.loadConfig()
 		if err != nil {
 			return err
 		}
-		return a.print(c.ToMap(), verbatim(c.AnnotatedYAML(sources)))
+		return a.print(c.ToMap(), verbatimView(c.AnnotatedYAML(sources)))
 	})
-	cmd.Flags().BoolVar(&file, "file", false, "")
+	cmd.Flags().BoolVar(&fromFile, "file", false, "")
 	return cmd
 }
 
-func inForce(r reload.Result) error {
+func checkReloadResult(r reload.Result) error {
 	switch {
 	case r.Outcome == reload.OutcomeRejected && len(r.Rejected) == 0:
 		return errors.New(r.Detail)

@@ -24,13 +24,13 @@ import (
 	"forebay/wal/message"
 )
 
-// pageURL returns the address of the status page, with a session of whoever follows it. It is empty
+// statusPageURL returns the address of the status page, with a session of whoever follows it. It is empty
 // if there is no page.
-func pageURL(ctx context.Context, c config.Config) (string, error) {
+func statusPageURL(ctx context.Context, c config.Config) (string, error) {
 	if c.HTTP.OpsListen == "" {
 		return "", nil
 	}
-	page := "http://" + reachable(c.HTTP.OpsListen)
+	page := "http://" + dialAddress(c.HTTP.OpsListen)
 	token, err := os.ReadFile(c.HTTP.AdminTokenFile)
 	if err != nil {
 		return "", err
@@ -44,44 +44,44 @@ func pageURL(ctx context.Context, c config.Config) (string, error) {
 	return page + "/login?session=" + session, err
 }
 
-// channelsText says of each channel whether its messages really leave this machine.
-func channelsText(c config.Config) string {
+// describeChannels says of each channel whether its messages really leave this machine.
+func describeChannels(c config.Config) string {
 	accepted := c.EnabledChannels()
 	c.Channels.Catch = false
-	sent := c.EnabledChannels()
+	delivered := c.EnabledChannels()
 	var b strings.Builder
 	b.WriteString("What becomes of messages:\n\n")
 	for _, channel := range message.Channels {
-		fate := "refused: the channel is off"
+		handling := "refused: the channel is off"
 		switch {
 		case channel == message.ChannelArchive:
-			fate = "kept here"
-		case slices.Contains(sent, channel):
-			fate = "really sent"
+			handling = "kept here"
+		case slices.Contains(delivered, channel):
+			handling = "really sent"
 		case slices.Contains(accepted, channel):
-			fate = "NOT sent, only shown as delivered; to send, see packaging/doc/delivery.md"
+			handling = "NOT sent, only shown as delivered; to send, see packaging/doc/delivery.md"
 		}
-		fmt.Fprintf(&b, "  %-9s %s\n", channel, fate)
+		fmt.Fprintf(&b, "  %-9s %s\n", channel, handling)
 	}
 	return b.String() + "\n"
 }
 
-const devDir = "data" // of `forebay serve --dev`
+const devDataDir = "data" // of `forebay serve --dev`
 
 const (
 	devAccount = "dev"
-	devTier    = "development"
+	devPlan    = "development"
 )
 
-func loadDev(environ []string) (config.Config, config.Sources, error) {
-	c, sources, err := config.LoadDev(devDir, environ)
+func loadDevConfig(environ []string) (config.Config, config.Sources, error) {
+	c, sources, err := config.LoadDev(devDataDir, environ)
 	if err == nil {
-		err = devToken(&c)
+		err = ensureDevAdminToken(&c)
 	}
 	return c, sources, config.JoinProblems(err, c.ReadSecrets(sources))
 }
 
-func devToken(c *config.Config) error {
+func ensureDevAdminToken(c *config.Config) error {
 	if c.HTTP.AdminTokenFile != "" || c.HTTP.OpsListen == "" {
 		return nil
 	}
@@ -90,7 +90,7 @@ func devToken(c *config.Config) error {
 		if err := os.MkdirAll(c.DataDir, 0o700); err != nil {
 			return fmt.Errorf("make the data directory: %w", err)
 		}
-		if err := writePrivate(file, rand.Text()); err != nil {
+		if err := writeSecretFile(file, rand.Text()); err != nil {
 			return fmt.Errorf("keep admin token: %w", err)
 		}
 	}
@@ -98,40 +98,40 @@ func devToken(c *config.Config) error {
 	return nil
 }
 
-// greet creates an account on an appliance that has just become ready, and prints commands that use
+// printDevWelcome creates an account on an appliance that has just become ready, and prints commands that use
 // it.
-func greet(ctx context.Context, out io.Writer, c config.Config) error {
+func printDevWelcome(ctx context.Context, out io.Writer, c config.Config) error {
 	client := admin.NewSocketClient(c.AdminSocket())
 	defer client.Close()
-	key, err := ensureKey(ctx, client, c.DevKeyFile())
+	key, err := ensureDevKey(ctx, client, c.DevKeyFile())
 	if err != nil {
 		return fmt.Errorf("prepare the development account: %w", err)
 	}
-	receiver, err := receive(out)
+	receiver, err := startWebhookReceiver(out)
 	if err != nil {
 		return fmt.Errorf("start a receiver of webhooks: %w", err)
 	}
-	page, err := pageURL(ctx, c)
+	page, err := statusPageURL(ctx, c)
 	if err != nil {
 		return fmt.Errorf("make a link to the status page: %w", err)
 	}
-	fmt.Fprint(out, greetingText(c, apiURL(c), key, receiver, page))
+	fmt.Fprint(out, devWelcomeText(c, apiURL(c), key, receiver, page))
 	return nil
 }
 
-func greetingText(c config.Config, base, key, receiver, page string) string {
+func devWelcomeText(c config.Config, baseURL, key, receiver, page string) string {
 	var b strings.Builder
-	send := func(message string) {
+	writeCurlExample := func(message string) {
 		fmt.Fprintf(&b, "  curl -sS -w '\\n' %s/v1/messages -H 'Authorization: Bearer %s' "+
-			"-H 'Content-Type: application/json' -d '%s'\n\n", base, key, message)
+			"-H 'Content-Type: application/json' -d '%s'\n\n", baseURL, key, message)
 	}
 	fmt.Fprintf(&b, "\nforebay is ready. In another terminal, send a message, or a webhook that appears in this one:\n\n")
-	send(`{"channel":"archive","body":"Hello, Forebay"}`)
-	send(`{"channel":"webhook","to":"` + receiver + `","body":"Hello, webhook"}`)
+	writeCurlExample(`{"channel":"archive","body":"Hello, Forebay"}`)
+	writeCurlExample(`{"channel":"webhook","to":"` + receiver + `","body":"Hello, webhook"}`)
 	if page != "" {
 		fmt.Fprintf(&b, "The status page shows them:\n\n  %s\n\n", page)
 	}
-	b.WriteString(channelsText(c))
+	b.WriteString(describeChannels(c))
 	dir, err := filepath.Abs(c.DataDir)
 	if err != nil {
 		dir = c.DataDir
@@ -140,42 +140,42 @@ func greetingText(c config.Config, base, key, receiver, page string) string {
 	return b.String()
 }
 
-// ensureKey returns the key in the file if that is still valid. Otherwise it creates the account if
+// ensureDevKey returns the key in the file if that is still valid. Otherwise it creates the account if
 // need be, and a new key.
-func ensureKey(ctx context.Context, c *admin.Client, file string) (string, error) {
-	keys, err := admin.Call[admin.List[account.Key]](ctx, c, requestOf("key list", devAccount), nil)
+func ensureDevKey(ctx context.Context, c *admin.Client, file string) (string, error) {
+	keys, err := admin.Call[admin.List[account.Key]](ctx, c, routeFor("key list", devAccount), nil)
 	if problem.Is(err, problem.NotFound) {
-		body := cluster.CreateAccountRequest{ID: devAccount, Plan: devTier, Name: "Development"}
-		_, err = admin.Call[any](ctx, c, requestOf("account create"), body)
+		body := cluster.CreateAccountRequest{ID: devAccount, Plan: devPlan, Name: "Development"}
+		_, err = admin.Call[any](ctx, c, routeFor("account create"), body)
 	}
 	if err != nil {
 		return "", err
 	}
-	old, _ := os.ReadFile(file) // there is none before the first start
+	saved, _ := os.ReadFile(file) // there is none before the first start
 	valid := func(k account.Key) bool {
-		return k.IsActive(time.Now()) && strings.Contains(string(old), k.ID)
+		return k.IsActive(time.Now()) && strings.Contains(string(saved), k.ID)
 	}
 	if slices.ContainsFunc(keys.Data, valid) {
-		return strings.TrimSpace(string(old)), nil
+		return strings.TrimSpace(string(saved)), nil
 	}
 	body := cluster.CreateKeyRequest{Label: "forebay serve --dev"}
-	key, err := admin.Call[cluster.CreateKeyResponse](ctx, c, requestOf("key create", devAccount), body)
+	key, err := admin.Call[cluster.CreateKeyResponse](ctx, c, routeFor("key create", devAccount), body)
 	if err != nil {
 		return "", err
 	}
-	return key.Secret, writePrivate(file, key.Secret)
+	return key.Secret, writeSecretFile(file, key.Secret)
 }
 
-func writePrivate(file, text string) error {
+func writeSecretFile(file, text string) error {
 	return disk.ReplaceFile(file, disk.Private, func(w io.Writer) error {
 		_, err := fmt.Fprintln(w, text)
 		return err
 	})
 }
 
-// receive starts a server that prints the webhooks that it gets, and returns its address. It runs
+// startWebhookReceiver starts a server that prints the webhooks that it gets, and returns its address. It runs
 // until the process ends.
-func receive(out io.Writer) (string, error) {
+func startWebhookReceiver(out io.Writer) (string, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return "", err

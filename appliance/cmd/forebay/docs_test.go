@@ -14,8 +14,8 @@ import (
 func TestManualPages(t *testing.T) {
 	dir := t.TempDir()
 	a := &app{version: "v9", environ: []string{"SOURCE_DATE_EPOCH=86400"}}
-	root := root(a)
-	if err := writeManual(a, root, dir); err != nil {
+	root := rootCommand(a)
+	if err := writeManPages(a, root, dir); err != nil {
 		t.Fatal(err)
 	}
 	page := func(name string) string {

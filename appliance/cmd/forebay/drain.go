@@ -18,86 +18,86 @@ import (
 
 func drainCommand(a *app) *cobra.Command {
 	var wait bool
-	cmd := command("drain", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
+	cmd := newCommand("drain", a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
 		if !wait {
-			if _, err := admin.Call[any](ctx, c, requestOf("drain"), nil); err != nil {
+			if _, err := admin.Call[any](ctx, c, routeFor("drain"), nil); err != nil {
 				return err
 			}
-			return a.print(map[string]string{"state": "draining"}, func(w io.Writer, _ any) { row(w, "draining") })
+			return a.print(map[string]string{"state": "draining"}, func(w io.Writer, _ any) { printRow(w, "draining") })
 		}
-		asked := time.Now()
-		left, err := admin.Call[appliance.Left](ctx, c, requestOf("drain")+"?wait=true", nil)
+		requestedAt := time.Now()
+		report, err := admin.Call[appliance.DrainReport](ctx, c, routeFor("drain")+"?wait=true", nil)
 		if err != nil {
 			return err
 		}
 		state := "stopped"
-		again, err := untilGone(ctx, a, c, asked)
+		restarted, err := waitForExit(ctx, a, c, requestedAt)
 		if err != nil {
 			return err
 		}
-		if again {
+		if restarted {
 			state = "restarted"
 		}
-		needed := whatIsLeft(left)
+		incompleteErr := checkDrainComplete(report)
 		err = a.print(struct {
 			State string `json:"state"`
-			appliance.Left
-		}{state, left}, func(w io.Writer, _ any) {
-			row(w, state)
-			if !again && needed == nil {
-				row(w, whereAllIs(left))
+			appliance.DrainReport
+		}{state, report}, func(w io.Writer, _ any) {
+			printRow(w, state)
+			if !restarted && incompleteErr == nil {
+				printRow(w, describeCompleteDrain(report))
 			}
 		})
-		return errors.Join(err, needed)
+		return errors.Join(err, incompleteErr)
 	}))
 	cmd.Flags().BoolVar(&wait, "wait", false, "")
 	return cmd
 }
 
-func whereAllIs(left appliance.Left) string {
-	if left.Embedded {
+func describeCompleteDrain(report appliance.DrainReport) string {
+	if report.EmbeddedStore {
 		return "every message is in the embedded store, which is in the data directory: keep that, or a backup"
 	}
 	return "the database has every message, and this machine nothing that is still needed"
 }
 
-func whatIsLeft(left appliance.Left) error {
+func checkDrainComplete(report appliance.DrainReport) error {
 	switch {
-	case left.Log > 0:
+	case report.InWAL > 0:
 		return fmt.Errorf("%d accepted messages are left in the log, because the store did not take them: "+
-			"keep the data directory, and start the appliance there again when the store is up", left.Log)
-	case left.CopiesOf > 0:
+			"keep the data directory, and start the appliance there again when the store is up", report.InWAL)
+	case report.ReplicasOfNode > 0:
 		return fmt.Errorf("node %d is silent, and copies of its messages are left here, because the database did not take "+
 			"them: keep the data directory, and start the appliance there again when the database is up, or start that node",
-			left.CopiesOf)
-	case left.Outcomes > 0:
-		return fmt.Errorf("%d messages were sent, but the store could not record that: they will be sent again", left.Outcomes)
-	case left.Unsent > 0:
+			report.ReplicasOfNode)
+	case report.UnrecordedOutcomes > 0:
+		return fmt.Errorf("%d messages were sent, but the store could not record that: they will be sent again", report.UnrecordedOutcomes)
+	case report.Unsent > 0:
 		return fmt.Errorf("%d messages in the embedded store still have to be sent, and only an appliance with this data "+
-			"directory can do that", left.Unsent)
+			"directory can do that", report.Unsent)
 	}
 	return nil
 }
 
-// untilGone returns when the appliance no longer answers and has released its data directory. If
+// waitForExit returns when the appliance no longer answers and has released its data directory. If
 // another process answers in its place, again is true: systemd starts the service again, and keeps
 // its sockets open.
-func untilGone(
-	ctx context.Context, a *app, c *admin.Client, asked time.Time,
-) (again bool, err error) {
-	told := false
+func waitForExit(
+	ctx context.Context, a *app, c *admin.Client, requestedAt time.Time,
+) (restarted bool, err error) {
+	warned := false
 	for {
-		s, err := statusOf(ctx, c)
+		s, err := fetchStatus(ctx, c)
 		switch {
-		case err == nil && s.UptimeSeconds < time.Since(asked).Seconds():
+		case err == nil && s.UptimeSeconds < time.Since(requestedAt).Seconds():
 			return true, nil
 		case errors.Is(err, admin.ErrNoResponse): // systemd holds the socket until the next process is ready
-			if !told {
+			if !warned {
 				const text = "forebay: it has stopped, and the next process does not answer yet; `journalctl -u forebay` says why"
 				fmt.Fprintln(a.stderr, text)
-				told = true
+				warned = true
 			}
-		case err != nil && !errors.As(err, new(*problem.Problem)) && !holdsData(a):
+		case err != nil && !errors.As(err, new(*problem.Problem)) && !isDataDirLocked(a):
 			return false, context.Cause(ctx)
 		}
 		if err := retry.Wait(ctx, 100*time.Millisecond); err != nil {
@@ -106,14 +106,14 @@ func untilGone(
 	}
 }
 
-// holdsData reports whether a process still uses the data directory: the log and the store are
+// isDataDirLocked reports whether a process still uses the data directory: the log and the store are
 // closed after the admin socket. It returns false if that cannot be known: over TCP, or if the
 // caller may not read the directory.
-func holdsData(a *app) bool {
-	if a.server != "" {
+func isDataDirLocked(a *app) bool {
+	if a.serverURL != "" {
 		return false
 	}
-	c, _, err := a.config()
+	c, _, err := a.loadConfig()
 	if err != nil {
 		return false
 	}

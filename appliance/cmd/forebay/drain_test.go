@@ -30,9 +30,9 @@ func TestDrainWaitsForTheNextProcess(t *testing.T) {
 		}
 		defer c.Close()
 		c.Dial = sim.Dialer(t)
-		a := &app{server: server.URL, stderr: io.Discard}
+		a := &app{serverURL: server.URL, stderr: io.Discard}
 		began := time.Now()
-		if again, err := untilGone(t.Context(), a, c, began); !again || err != nil {
+		if again, err := waitForExit(t.Context(), a, c, began); !again || err != nil {
 			t.Errorf("got %v, %v; want that another process answers", again, err)
 		}
 		if took, want := time.Since(began), 10*time.Second+100*time.Millisecond; took != want {

@@ -23,40 +23,40 @@ import (
 // This file has the commands that write configuration files. They run with their caller's rights,
 // which the service does not have.
 
-func (a *app) files() config.Files {
+func (a *app) configFiles() config.Files {
 	return config.Files{Path: config.ResolvePath(a.configPath, a.environ), Environ: a.environ}
 }
 
 func configRollbackCommand(a *app) *cobra.Command {
-	return command("rollback VERSION", func(cmd *cobra.Command, args []string) error {
+	return newCommand("rollback VERSION", func(cmd *cobra.Command, args []string) error {
 		version, err := parseVersion(args[0])
 		if err != nil {
 			return err
 		}
 		return a.withClient(func(ctx context.Context, c *admin.Client, _ []string) error {
-			return a.rollBack(ctx, c, reload.RollbackRequest{Version: version})
+			return a.rollBackConfig(ctx, c, reload.RollbackRequest{Version: version})
 		})(cmd, args)
 	})
 }
 
-func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.RollbackRequest) error {
-	result, err := admin.Call[reload.Result](ctx, c, requestOf("config rollback"), to)
+func (a *app) rollBackConfig(ctx context.Context, c *admin.Client, request reload.RollbackRequest) error {
+	result, err := admin.Call[reload.Result](ctx, c, routeFor("config rollback"), request)
 	if err != nil {
 		return err
 	}
-	if !result.WriteDenied || a.server != "" {
-		return a.printChange(result)
+	if !result.WriteDenied || a.serverURL != "" {
+		return a.printReloadResult(result)
 	}
-	running, err := admin.QuickCall[config.Status](ctx, c, requestOf("config show"))
+	running, err := admin.QuickCall[config.Status](ctx, c, routeFor("config show"))
 	if err != nil {
 		return err
 	}
-	files := a.files()
+	files := a.configFiles()
 	if !sameDirectory(files.Path, running.File) {
 		return errors.New(result.Detail)
 	}
 	files.Environment = fmt.Sprint(running.Values["environment"])
-	files, err = restoring(files, fmt.Sprint(running.Values["data_dir"]), to.Version)
+	files, err = withRollbackEdits(files, fmt.Sprint(running.Values["data_dir"]), request.Version)
 	if err != nil {
 		return err
 	}
@@ -65,19 +65,19 @@ func (a *app) rollBack(ctx context.Context, c *admin.Client, to reload.RollbackR
 		return err
 	}
 	defer unlock()
-	if err := write(files); err != nil {
+	if err := writeConfigEdits(files); err != nil {
 		return err
 	}
-	result, err = admin.Call[reload.Result](ctx, c, requestOf("config rollback"), to)
+	result, err = admin.Call[reload.Result](ctx, c, routeFor("config rollback"), request)
 	if err != nil {
 		return err
 	}
-	return a.printChange(result)
+	return a.printReloadResult(result)
 }
 
-// restoring returns the files with the edits of a rollback. These come from the history's file and
+// withRollbackEdits returns the files with the edits of a rollback. These come from the history's file and
 // not from the appliance, whose answers contain no secrets.
-func restoring(files config.Files, dataDir string, version uint64) (config.Files, error) {
+func withRollbackEdits(files config.Files, dataDir string, version uint64) (config.Files, error) {
 	history, err := reload.ReadHistory(dataDir)
 	if errors.Is(err, fs.ErrPermission) {
 		return files, fmt.Errorf("%w; run this with sudo", err)
@@ -94,13 +94,13 @@ func restoring(files config.Files, dataDir string, version uint64) (config.Files
 }
 
 func sameDirectory(path, other string) bool {
-	here, errHere := os.Stat(filepath.Dir(path))
-	there, errThere := os.Stat(filepath.Dir(other))
-	return errHere == nil && errThere == nil && os.SameFile(here, there)
+	dir, err := os.Stat(filepath.Dir(path))
+	otherDir, otherErr := os.Stat(filepath.Dir(other))
+	return err == nil && otherErr == nil && os.SameFile(dir, otherDir)
 }
 
-// write makes the edits, or says what to do if it can't.
-func write(files config.Files) error {
+// writeConfigEdits makes the edits, or says what to do if it can't.
+func writeConfigEdits(files config.Files) error {
 	err := files.WriteEdits()
 	switch {
 	case errors.Is(err, fs.ErrPermission):
@@ -111,17 +111,17 @@ func write(files config.Files) error {
 	return err
 }
 
-func (a *app) printChange(result reload.Result) error {
-	if err := a.print(result, facts); err != nil {
+func (a *app) printReloadResult(result reload.Result) error {
+	if err := a.print(result, printFields); err != nil {
 		return err
 	}
-	return inForce(result)
+	return checkReloadResult(result)
 }
 
 func configEditCommand(a *app) *cobra.Command {
-	return command("edit [FILE]", func(cmd *cobra.Command, args []string) error {
-		files := a.files()
-		path, err := files.PathOf(nameToEdit(files, args))
+	return newCommand("edit [FILE]", func(cmd *cobra.Command, args []string) error {
+		files := a.configFiles()
+		path, err := files.PathOf(fileToEdit(files, args))
 		if err != nil {
 			return usageError{err}
 		}
@@ -129,38 +129,38 @@ func configEditCommand(a *app) *cobra.Command {
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("%w; run this with sudo", err)
 		}
-		draft, text, err := a.edit(cmd.Context(), before)
+		draftPath, text, err := a.runEditor(cmd.Context(), before)
 		if err != nil {
 			return err
 		}
 		if text == string(before) {
 			fmt.Fprintln(a.stderr, path, "is unchanged")
-			return os.Remove(draft)
+			return os.Remove(draftPath)
 		}
 		// The edit may name another socket, so this comes first. Its error is a mistake in the
 		// files, which the edit may correct.
-		client, _ := a.client()
+		client, _ := a.adminClient()
 		defer client.Close()
 		files.Edits = config.Edits{files.RelativeName(path): &text}
-		unlock, err := save(files, path, before)
+		unlock, err := validateAndSave(files, path, before)
 		if err != nil {
-			fmt.Fprintln(a.stderr, "nothing has changed; your text is in", draft)
+			fmt.Fprintln(a.stderr, "nothing has changed; your text is in", draftPath)
 			return err
 		}
 		defer unlock()
-		_ = os.Remove(draft) // the file has its text now
+		_ = os.Remove(draftPath) // the file has its text now
 		ctx := cmd.Context()
-		result, err := admin.Call[reload.Result](ctx, client, requestOf("config reload"), nil)
+		result, err := admin.Call[reload.Result](ctx, client, routeFor("config reload"), nil)
 		if err != nil {
 			return fmt.Errorf("%s is saved, but not in force: %w", path, err)
 		}
-		return a.printChange(result)
+		return a.printReloadResult(result)
 	})
 }
 
-// nameToEdit returns the file that the arguments name. Without any it is a drop-in if there is a
+// fileToEdit returns the file that the arguments name. Without any it is a drop-in if there is a
 // directory for them, because an upgrade of the package replaces the main file.
-func nameToEdit(files config.Files, args []string) string {
+func fileToEdit(files config.Files, args []string) string {
 	if len(args) > 0 {
 		return files.RelativeName(args[0])
 	}
@@ -170,9 +170,9 @@ func nameToEdit(files config.Files, args []string) string {
 	return filepath.Base(files.Path)
 }
 
-// edit runs the caller's editor on a copy of a text. It returns the copy's path and new text.
-func (a *app) edit(ctx context.Context, before []byte) (draft, text string, err error) {
-	file, err := os.CreateTemp(a.env("TMPDIR"), "forebay-*.yaml")
+// runEditor runs the caller's editor on a copy of a text. It returns the copy's path and new text.
+func (a *app) runEditor(ctx context.Context, before []byte) (draftPath, text string, err error) {
+	file, err := os.CreateTemp(a.getenv("TMPDIR"), "forebay-*.yaml")
 	if err != nil {
 		return "", "", fmt.Errorf("make a copy to edit: %w", err)
 	}
@@ -180,7 +180,7 @@ func (a *app) edit(ctx context.Context, before []byte) (draft, text string, err 
 	if err := errors.Join(err, file.Close()); err != nil {
 		return "", "", fmt.Errorf("make a copy to edit: %w", err)
 	}
-	name := cmp.Or(a.env("VISUAL"), a.env("EDITOR"), "vi") // it may have arguments
+	name := cmp.Or(a.getenv("VISUAL"), a.getenv("EDITOR"), "vi") // it may have arguments
 	editor := exec.CommandContext(ctx, "/bin/sh", "-c", name+` "$1"`, "sh", file.Name())
 	editor.Env, editor.Stdin, editor.Stdout, editor.Stderr = a.environ, a.stdin, a.stdout, a.stderr
 	if err := editor.Run(); err != nil {
@@ -191,11 +191,11 @@ func (a *app) edit(ctx context.Context, before []byte) (draft, text string, err 
 	return file.Name(), string(after), err
 }
 
-// save writes the edits if they are valid, and nobody else has changed the file meanwhile. Then the
+// validateAndSave writes the edits if they are valid, and nobody else has changed the file meanwhile. Then the
 // files stay locked until the caller unlocks them.
-func save(files config.Files, path string, before []byte) (unlock func(), err error) {
+func validateAndSave(files config.Files, path string, before []byte) (unlock func(), err error) {
 	c, sources, err := files.Load()
-	err = config.JoinProblems(err, appliance.Check(c, sources))
+	err = config.JoinProblems(err, appliance.CheckConfig(c, sources))
 	_, err = config.SplitProblems(err, func(p config.Problem) bool { return p.UnreadableCredential })
 	if err != nil {
 		return nil, err
@@ -204,8 +204,8 @@ func save(files config.Files, path string, before []byte) (unlock func(), err er
 	if err != nil {
 		return nil, err
 	}
-	if now, _ := os.ReadFile(path); bytes.Equal(now, before) {
-		err = write(files)
+	if current, _ := os.ReadFile(path); bytes.Equal(current, before) {
+		err = writeConfigEdits(files)
 	} else {
 		err = fmt.Errorf("somebody else has changed %s meanwhile", path)
 	}

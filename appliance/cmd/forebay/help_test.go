@@ -47,7 +47,7 @@ func TestHelp(t *testing.T) {
 			visit(c)
 		}
 	}
-	visit(root(&app{}))
+	visit(rootCommand(&app{}))
 	for _, m := range regexp.MustCompile(`(?m)^== (.*)$`).FindAllStringSubmatch(helpText, -1) {
 		if _, there := used[m[1]]; !there {
 			t.Errorf("there is a text for %s, and no such command", m[1])
@@ -58,7 +58,7 @@ func TestHelp(t *testing.T) {
 			t.Errorf("`token create --help` does not say what %s may do: %s", r.Name, r.Permissions)
 		}
 	}
-	set, _, err := root(&app{}).Find([]string{"plan", "set"})
+	set, _, err := rootCommand(&app{}).Find([]string{"plan", "set"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,8 +76,8 @@ func TestOneRowMakesACommand(t *testing.T) {
 	t.Chdir(f.dir)
 	var out strings.Builder
 	a := &app{stdout: &out}
-	all := root(a)
-	addOperations(a, all, []admin.Operation{{
+	all := rootCommand(a)
+	addOperationCommands(a, all, []admin.Operation{{
 		Route: "POST /accounts/:account/greetings", Summary: "greet account :account",
 		MinRole: admin.RoleOperator, Command: "greeting send ACCOUNT TEXT",
 	}})
@@ -100,13 +100,13 @@ func TestOneRowMakesACommand(t *testing.T) {
 // TestCommandsFitTheirOperations: each has the arguments that its row names, and options are for
 // commands that are made from the table.
 func TestCommandsFitTheirOperations(t *testing.T) {
-	unused := options()
+	unused := commandOptions()
 	for _, op := range appliance.Operations() {
 		for _, line := range op.Commands() {
 			name, args, _ := parseCommand(line)
 			delete(unused, name)
-			has := strings.Fields(commandAt(root(&app{}), name).Use)[1:]
-			if _, _, fills := filled(op.Route, args); !fills || !slices.Equal(has, args) {
+			has := strings.Fields(findOrCreateCommand(rootCommand(&app{}), name).Use)[1:]
+			if _, _, fills := substituteParams(op.Route, args); !fills || !slices.Equal(has, args) {
 				t.Errorf("%s names `%s`, and the command takes %q", op.Route, line, has)
 			}
 		}
@@ -130,7 +130,7 @@ func checkLine(t *testing.T, line string) {
 			words = append(words, strings.Fields(part)...)
 		}
 	}
-	cmd, rest, err := root(&app{}).Find(words[1:])
+	cmd, rest, err := rootCommand(&app{}).Find(words[1:])
 	if err == nil {
 		err = cmd.ParseFlags(rest)
 	}

@@ -43,7 +43,7 @@ var version = "dev" // set by the linker; see the Makefile
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	// A second signal ends the process at once. The log does not need the graceful stop.
-	context.AfterFunc(ctx, func() { time.AfterFunc(sameSignal, stop) })
+	context.AfterFunc(ctx, func() { time.AfterFunc(duplicateSignalWindow, stop) })
 	a := &app{version: version, environ: os.Environ(), stdin: os.Stdin, stdout: os.Stdout, stderr: os.Stderr}
 	os.Exit(execute(ctx, a, os.Args[1:]))
 }
@@ -53,11 +53,11 @@ const (
 	exitFailure = 1
 	exitUsage   = 2
 
-	sameSignal = time.Second // within this time, a second signal is the first one again: make and timeout pass it on, too
+	duplicateSignalWindow = time.Second // within this time, a second signal is the first one again: make and timeout pass it on, too
 )
 
 func execute(ctx context.Context, a *app, args []string) int {
-	root := root(a)
+	root := rootCommand(a)
 	root.SetArgs(args)
 	root.SetIn(a.stdin)
 	root.SetOut(a.stdout)
@@ -90,37 +90,37 @@ func execute(ctx context.Context, a *app, args []string) int {
 	return exitFailure
 }
 
-func root(a *app) *cobra.Command {
+func rootCommand(a *app) *cobra.Command {
 	// These commands do more than send one request. All others are made from the table.
-	root := menu("forebay",
+	root := newCommandGroup("forebay",
 		serveCommand(a), versionCommand(a), sendCommand(a), exportCommand(a), statusCommand(a),
 		walCommand(a), backupCommand(a), restoreCommand(a), drainCommand(a), benchCommand(a),
-		relayCommand(a), docsCommand(a),
-		menu("message", messageFollowCommand(a), messageRequeueCommand(a)),
-		menu("cluster", clusterRecoverCommand(a), clusterCertsCommand(a)),
-		menu("config", configCheckCommand(a), configShowCommand(a), configRollbackCommand(a),
+		outboxCommand(a), docsCommand(a),
+		newCommandGroup("message", messageFollowCommand(a), messageResendCommand(a)),
+		newCommandGroup("cluster", clusterRecoverCommand(a), clusterCertsCommand(a)),
+		newCommandGroup("config", configCheckCommand(a), configShowCommand(a), configRollbackCommand(a),
 			configEditCommand(a)))
-	addOperations(a, root, appliance.Operations())
+	addOperationCommands(a, root, appliance.Operations())
 	root.SilenceUsage, root.SilenceErrors = true, true
 	root.InitDefaultCompletionCmd()
 	completion, _, _ := root.Find([]string{"completion"})
-	completion.Args, completion.RunE = cobra.ArbitraryArgs, chooseCommand
+	completion.Args, completion.RunE = cobra.ArbitraryArgs, requireSubcommand
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return usagef("%w; see `%s --help`", err, cmd.CommandPath())
 	})
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.configPath, "config", "", "")
-	flags.StringVarP(&a.output, "output", "o", "text", "")
-	flags.StringVar(&a.server, "server", "", "")
+	flags.StringVarP(&a.outputFormat, "output", "o", "text", "")
+	flags.StringVar(&a.serverURL, "server", "", "")
 	flags.StringVar(&a.tokenFile, "token-file", "", "")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
-		if a.output != "text" && a.output != "json" {
-			return usagef("--output %q: write text or json", a.output)
+		if a.outputFormat != "text" && a.outputFormat != "json" {
+			return usagef("--output %q: write text or json", a.outputFormat)
 		}
-		if a.tokenFile != "" && a.server == "" {
+		if a.tokenFile != "" && a.serverURL == "" {
 			return usagef("--token-file is for --server URL; the admin socket needs no token")
 		}
-		if slices.Contains(withoutServer, cmd.CommandPath()) && a.server != "" {
+		if slices.Contains(localOnlyCommands, cmd.CommandPath()) && a.serverURL != "" {
 			return usagef("%s does not ask the ops listener; leave out --server", cmd.CommandPath())
 		}
 		return nil
@@ -129,31 +129,31 @@ func root(a *app) *cobra.Command {
 		if len(args) == 0 {
 			return cmd.Help()
 		}
-		return chooseCommand(cmd, args)
+		return requireSubcommand(cmd, args)
 	}
 	addHelp(root, map[string]string{})
 	return root
 }
 
-// withoutServer are the commands that ask no running appliance, or only its public API. They refuse
+// localOnlyCommands are the commands that ask no running appliance, or only its public API. They refuse
 // --server: otherwise somebody would believe that they work on that server.
-var withoutServer = []string{
+var localOnlyCommands = []string{
 	"forebay send", "forebay serve", "forebay version", "forebay config check", "forebay restore", "forebay wal verify",
 	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay outbox",
 	"forebay config edit",
 }
 
 func versionCommand(a *app) *cobra.Command {
-	return command("version", func(*cobra.Command, []string) error {
+	return newCommand("version", func(*cobra.Command, []string) error {
 		v := buildVersion(a.version)
-		return a.print(v, func(w io.Writer, _ any) { row(w, fmt.Sprintf("forebay %s (%s, %s)", v.Version, v.Go, v.Platform)) })
+		return a.print(v, func(w io.Writer, _ any) { printRow(w, fmt.Sprintf("forebay %s (%s, %s)", v.Version, v.Go, v.Platform)) })
 	})
 }
 
 // docsCommand writes a manual page for each command. The package build uses it.
 func docsCommand(a *app) *cobra.Command {
-	docs := menu("docs", command("man DIR", func(cmd *cobra.Command, args []string) error {
-		if err := writeManual(a, cmd.Root(), args[0]); err != nil {
+	docs := newCommandGroup("docs", newCommand("man DIR", func(cmd *cobra.Command, args []string) error {
+		if err := writeManPages(a, cmd.Root(), args[0]); err != nil {
 			return fmt.Errorf("forebay docs man: %w", err)
 		}
 		return nil
@@ -162,9 +162,9 @@ func docsCommand(a *app) *cobra.Command {
 	return docs
 }
 
-func writeManual(a *app, root *cobra.Command, dir string) error {
+func writeManPages(a *app, root *cobra.Command, dir string) error {
 	date := time.Now().UTC()
-	if epoch, err := strconv.ParseInt(a.env("SOURCE_DATE_EPOCH"), 10, 64); err == nil {
+	if epoch, err := strconv.ParseInt(a.getenv("SOURCE_DATE_EPOCH"), 10, 64); err == nil {
 		date = time.Unix(epoch, 0).UTC() // so that the same sources give the same pages
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {

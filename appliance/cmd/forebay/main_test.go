@@ -70,12 +70,12 @@ func run(t *testing.T, dir string, env []string, args ...string) outcome {
 	t.Chdir(dir)
 	var stdout, stderr bytes.Buffer
 	a := &app{version: "v0-test", environ: env, stdin: strings.NewReader(""), stdout: &stdout, stderr: &stderr}
-	if sim.Of(t) != nil {
+	if sim.NetworkOf(t) != nil {
 		a.dial = sim.Dialer(t)
 	}
 	code := execute(t.Context(), a, args)
 	if log, ok := a.stderr.(*logQueue); ok {
-		<-log.ended // execute waits only for a limited time
+		<-log.done // execute waits only for a limited time
 	}
 	return outcome{stdout.String(), stderr.String(), code}
 }
@@ -126,13 +126,13 @@ func (f *fakeAdmin) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if token := r.Header.Get("Authorization"); token != "" {
 		f.requests = append(f.requests, token)
 	}
-	answer, ok := f.answers[route]
+	result, ok := f.answers[route]
 	if !ok {
 		w.Header().Set("Content-Type", "application/problem+json")
 		w.WriteHeader(http.StatusNotFound)
-		answer = `{"title":"Not found","status":404,"detail":"There is no such account.","code":"not_found"}`
+		result = `{"title":"Not found","status":404,"detail":"There is no such account.","code":"not_found"}`
 	}
-	fmt.Fprint(w, answer)
+	fmt.Fprint(w, result)
 }
 
 func (f *fakeAdmin) last(t *testing.T) string {

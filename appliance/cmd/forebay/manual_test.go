@@ -115,7 +115,7 @@ func parseOnly(line string, whole bool) error {
 	line, _, _ = strings.Cut(line, " #")
 	line, _, _ = strings.Cut(line, " > ")
 	words := regexp.MustCompile(`"[^"]*"|\S+`).FindAllString(line, -1)[1:]
-	cmd, args, err := root(&app{}).Find(words)
+	cmd, args, err := rootCommand(&app{}).Find(words)
 	if err != nil {
 		return err
 	}

@@ -15,10 +15,10 @@ func TestMessageStory(t *testing.T) {
 		"attempts":[{"n":1,"at":"2026-11-23T13:20:01.000Z","outcome":"temporary_failure","channel_code":"450 4.2.0","duration_ms":112,"cause":"greylisted","response":"450 4.2.0 Greylisted\nTry again"}]}`
 	failed := strings.NewReplacer(`"queued","final":false`, `"failed","final":true`, `"hold_reason":"retry","next_attempt_at":"2026-11-23T13:25:00.000Z",`,
 		`"error":{"code":"invalid_recipient","channel_code":"550 5.1.1","message":"No such mailbox."},`).Replace(waits)
-	var asked atomic.Int32
+	var requestedAt atomic.Int32
 	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
-		if asked.Add(1) < 3 {
+		if requestedAt.Add(1) < 3 {
 			_, _ = w.Write([]byte(waits))
 			return
 		}

@@ -20,25 +20,25 @@ import (
 
 // This file makes commands of the table of operations: see admin.Operation.Command.
 
-// addOperations adds the commands that a table names. Each sends one request and prints the answer.
+// addOperationCommands adds the commands that a table names. Each sends one request and prints the answer.
 // One that is there already does more than that, and only has its request added to its help.
-func addOperations(a *app, root *cobra.Command, table []admin.Operation) {
-	all := options()
-	made := map[string]*operation{}
+func addOperationCommands(a *app, root *cobra.Command, table []admin.Operation) {
+	optionsByCommand := commandOptions()
+	generated := map[string]*operationCommand{}
 	for _, op := range table {
 		for _, line := range op.Commands() {
 			name, args, flag := parseCommand(line)
-			cmd := commandAt(root, name)
+			cmd := findOrCreateCommand(root, name)
 			if cmd.RunE == nil {
-				made[name] = newOperation(cmd, args, all[name]...)
-				cmd.RunE = a.withClient(made[name].send(a))
-				cmd.Short = summary(op.Summary, args)
+				generated[name] = newOperationCommand(cmd, args, optionsByCommand[name]...)
+				cmd.RunE = a.withClient(generated[name].action(a))
+				cmd.Short = shortHelp(op.Summary, args)
 				cmd.Example = "  forebay " + line
 			}
-			if o := made[name]; o != nil {
+			if o := generated[name]; o != nil {
 				o.addRoute(op.Route, flag)
 			}
-			cmd.Long += "\n\n" + aboutRequest(op, args, flag)
+			cmd.Long += "\n\n" + requestHelp(op, args, flag)
 		}
 	}
 }
@@ -54,37 +54,37 @@ func parseCommand(line string) (name string, args []string, flag string) {
 	return strings.Join(words[:first], " "), words[first:], flag
 }
 
-// commandAt returns the command of a name such as "account secret show". It adds what is missing:
+// findOrCreateCommand returns the command of a name such as "account secret show". It adds what is missing:
 // menus, and a command that does nothing yet.
-func commandAt(parent *cobra.Command, name string) *cobra.Command {
-	word, rest, deeper := strings.Cut(name, " ")
+func findOrCreateCommand(parent *cobra.Command, name string) *cobra.Command {
+	word, rest, nested := strings.Cut(name, " ")
 	var cmd *cobra.Command
 	i := slices.IndexFunc(parent.Commands(), func(c *cobra.Command) bool { return c.Name() == word })
 	switch {
 	case i >= 0:
 		cmd = parent.Commands()[i]
-	case deeper:
-		cmd = menu(word)
+	case nested:
+		cmd = newCommandGroup(word)
 		parent.AddCommand(cmd)
 	default:
-		cmd = command(word, nil)
+		cmd = newCommand(word, nil)
 		parent.AddCommand(cmd)
 	}
-	if deeper {
-		return commandAt(cmd, rest)
+	if nested {
+		return findOrCreateCommand(cmd, rest)
 	}
 	return cmd
 }
 
-var parameter = regexp.MustCompile(`[:*]\w+`) // in a route, or in the words of an operation
+var paramPattern = regexp.MustCompile(`[:*]\w+`) // in a route, or in the words of an operation
 
-// filled replaces the parameters in a text by values, in their order. It returns the values that
+// substituteParams replaces the parameters in a text by values, in their order. It returns the values that
 // are left. ok is false if there are too few.
-func filled(text string, values []string) (_ string, left []string, ok bool) {
-	if len(parameter.FindAllString(text, -1)) > len(values) {
+func substituteParams(text string, values []string) (_ string, unused []string, ok bool) {
+	if len(paramPattern.FindAllString(text, -1)) > len(values) {
 		return "", nil, false
 	}
-	text = parameter.ReplaceAllStringFunc(text, func(string) string {
+	text = paramPattern.ReplaceAllStringFunc(text, func(string) string {
 		value := values[0]
 		values = values[1:]
 		return value
@@ -92,48 +92,48 @@ func filled(text string, values []string) (_ string, left []string, ok bool) {
 	return text, values, true
 }
 
-// named replaces the parameters in a text by the names of a command's arguments.
-func named(text string, args []string) string {
-	text, _, _ = filled(text, args)
+// withArgNames replaces the parameters in a text by the names of a command's arguments.
+func withArgNames(text string, args []string) string {
+	text, _, _ = substituteParams(text, args)
 	return strings.NewReplacer("[", "", "]", "").Replace(text)
 }
 
-func summary(words string, args []string) string {
-	return strings.ToUpper(words[:1]) + named(words, args)[1:]
+func shortHelp(text string, args []string) string {
+	return strings.ToUpper(text[:1]) + withArgNames(text, args)[1:]
 }
 
-// aboutRequest says in the help what a command asks for, and who may.
-func aboutRequest(op admin.Operation, args []string, flag string) string {
+// requestHelp says in the help what a command asks for, and who may.
+func requestHelp(op admin.Operation, args []string, flag string) string {
 	method, path := op.MethodAndPath()
-	head := "Request"
+	label := "Request"
 	if flag != "" {
-		head += " with --" + flag
+		label += " with --" + flag
 	}
 	role := op.MinRole
 	if op.AllowBilling {
 		role += " or " + admin.RoleBilling
 	}
 	return fmt.Sprintf("%s: %s %s\nWith --server, it needs the role %s.",
-		head, method, named(path, args), role)
+		label, method, withArgNames(path, args), role)
 }
 
-// requestFor returns the request for the first route that has enough arguments for its path, and
+// matchRoute returns the request for the first route that has enough arguments for its path, and
 // how many it has used.
-func requestFor(routes, args []string) (request string, used int) {
+func matchRoute(routes, args []string) (request string, used int) {
 	var escaped []string
 	for _, arg := range args {
 		escaped = append(escaped, url.PathEscape(arg))
 	}
 	for _, route := range routes {
-		if request, left, ok := filled(route, escaped); ok {
-			return request, len(args) - len(left)
+		if request, unused, ok := substituteParams(route, escaped); ok {
+			return request, len(args) - len(unused)
 		}
 	}
 	panic(fmt.Sprintf("none of the routes %q fits %d arguments", routes, len(args)))
 }
 
-// requestOf returns the request that the table has for a command, such as "message show".
-func requestOf(command string, args ...string) string {
+// routeFor returns the request that the table has for a command, such as "message show".
+func routeFor(command string, args ...string) string {
 	var routes []string
 	for _, op := range appliance.Operations() {
 		for _, line := range op.Commands() {
@@ -142,39 +142,39 @@ func requestOf(command string, args ...string) string {
 			}
 		}
 	}
-	request, _ := requestFor(routes, args)
+	request, _ := matchRoute(routes, args)
 	return request
 }
 
-// operation is a command that sends one request.
-type operation struct {
+// operationCommand is a command that sends one request.
+type operationCommand struct {
 	*cobra.Command
-	routes []string // those that it may ask for: see requestFor
-	names  []string // of its arguments, under which those are sent that the path does not take
-	// given is what arguments and flags say: members of the body or, without one, parameters.
-	given    map[string]any
-	required string                                           // the name of a flag
-	check    func(given map[string]any, args []string) string // see usable
-	view     view
-	judge    func(answer any) error // decides by the answer whether the command has failed
+	routes   []string // those that it may ask for: see matchRoute
+	argNames []string // of its arguments, under which those are sent that the path does not take
+	// values is what arguments and flags say: members of the body or, without one, parameters.
+	values       map[string]any
+	requiredFlag string                                            // the name of a flag
+	validate     func(values map[string]any, args []string) string // see usable
+	view         view
+	checkResult  func(result any) error // decides by the answer whether the command has failed
 
 	confirmation string // printed before the arguments if the response has no body
 }
 
-func newOperation(cmd *cobra.Command, args []string, options ...option) *operation {
-	o := &operation{Command: cmd, given: map[string]any{}, view: facts, confirmation: "done"}
+func newOperationCommand(cmd *cobra.Command, args []string, options ...commandOption) *operationCommand {
+	o := &operationCommand{Command: cmd, values: map[string]any{}, view: printFields, confirmation: "done"}
 	for _, arg := range args {
 		o.Use += " " + arg
-		o.names = append(o.names, strings.ToLower(strings.Trim(arg, "[]")))
+		o.argNames = append(o.argNames, strings.ToLower(strings.Trim(arg, "[]")))
 	}
-	for _, set := range options {
-		set(o)
+	for _, apply := range options {
+		apply(o)
 	}
 	return o
 }
 
 // addRoute adds a route. If it has a flag, that chooses it in place of all others.
-func (o *operation) addRoute(route, flag string) {
+func (o *operationCommand) addRoute(route, flag string) {
 	if flag == "" {
 		o.routes = append(o.routes, route)
 		return
@@ -188,62 +188,62 @@ func (o *operation) addRoute(route, flag string) {
 	})
 }
 
-func (o *operation) send(a *app) func(context.Context, *admin.Client, []string) error {
+func (o *operationCommand) action(a *app) func(context.Context, *admin.Client, []string) error {
 	return func(ctx context.Context, c *admin.Client, args []string) error {
-		request, body, err := o.fill(args)
+		request, body, err := o.buildRequest(args)
 		if err != nil {
 			return err
 		}
-		answer, err := admin.Call[jsontext.Value](ctx, c, request, body)
+		result, err := admin.Call[jsontext.Value](ctx, c, request, body)
 		if err != nil {
 			return err
 		}
-		if answer == nil { // deleted: ID
-			answer, _ = json.Marshal(map[string]string{o.confirmation: strings.Join(args, " ")})
+		if result == nil { // deleted: ID
+			result, _ = json.Marshal(map[string]string{o.confirmation: strings.Join(args, " ")})
 		}
-		err = a.print(answer, o.view)
-		if err == nil && o.judge != nil {
-			err = o.judge(answer)
+		err = a.print(result, o.view)
+		if err == nil && o.checkResult != nil {
+			err = o.checkResult(result)
 		}
 		return err
 	}
 }
 
-// fill returns the request for a command line, and its body if it has one.
-func (o *operation) fill(args []string) (request string, body any, err error) {
-	if o.check != nil {
-		if wrong := o.check(o.given, args); wrong != "" {
-			return "", nil, usagef("%s: %s", o.CommandPath(), wrong)
+// buildRequest returns the request for a command line, and its body if it has one.
+func (o *operationCommand) buildRequest(args []string) (request string, body any, err error) {
+	if o.validate != nil {
+		if reason := o.validate(o.values, args); reason != "" {
+			return "", nil, usagef("%s: %s", o.CommandPath(), reason)
 		}
 	}
-	request, inPath := requestFor(o.routes, args)
+	request, pathArgs := matchRoute(o.routes, args)
 	for i, text := range args {
-		value, err := argument(strings.Fields(o.Use)[i+1], text)
+		value, err := parseArgument(strings.Fields(o.Use)[i+1], text)
 		if err != nil {
 			return "", nil, err
 		}
-		if i >= inPath {
-			o.given[o.names[i]] = value
+		if i >= pathArgs {
+			o.values[o.argNames[i]] = value
 		}
 	}
-	if o.required != "" && o.given[o.required] == nil {
-		what, _ := pflag.UnquoteUsage(o.Flag(o.required))
-		return "", nil, usagef("%s: which %s? Add --%s", o.CommandPath(), what, o.required)
+	if o.requiredFlag != "" && o.values[o.requiredFlag] == nil {
+		valueName, _ := pflag.UnquoteUsage(o.Flag(o.requiredFlag))
+		return "", nil, usagef("%s: which %s? Add --%s", o.CommandPath(), valueName, o.requiredFlag)
 	}
 	method, _, _ := strings.Cut(request, " ")
 	switch {
-	case len(o.given) == 0 && method == "PATCH":
+	case len(o.values) == 0 && method == "PATCH":
 		return "", nil, usagef("%s: nothing to change; see `%[1]s --help`", o.CommandPath())
-	case len(o.given) == 0:
+	case len(o.values) == 0:
 		return request, nil, nil
 	case method == "GET" || method == "DELETE":
-		return request + "?" + o.parameters().Encode(), nil, nil
+		return request + "?" + o.queryParams().Encode(), nil, nil
 	}
-	return request, o.given, nil
+	return request, o.values, nil
 }
 
-// argument reads an argument. Its name in the use line says what it must be.
-func argument(name, text string) (any, error) {
+// parseArgument reads an argument. Its name in the use line says what it must be.
+func parseArgument(name, text string) (any, error) {
 	if text == "" {
 		return nil, usagef("%s is empty", strings.Trim(name, "[]"))
 	}
@@ -272,10 +272,10 @@ func parseNode(text string) (uint16, error) {
 	return uint16(n), nil
 }
 
-func (o *operation) parameters() url.Values {
-	all := url.Values{}
-	for name, value := range o.given {
-		all.Set(name, fmt.Sprint(value))
+func (o *operationCommand) queryParams() url.Values {
+	query := url.Values{}
+	for name, value := range o.values {
+		query.Set(name, fmt.Sprint(value))
 	}
-	return all
+	return query
 }

@@ -16,170 +16,174 @@ import (
 )
 
 // An option gives a command something that its operation does not say: a flag, or a way to print.
-type option func(*operation)
+type commandOption func(*operationCommand)
 
-// options returns those of the commands that have any. All others have no flags, and print facts.
-func options() map[string][]option {
-	account := prints(columns("id", "plan", "suspended", "keys", "created_at", "name",
+// commandOptions returns those of the commands that have any. All others have no flags, and print facts.
+func commandOptions() map[string][]commandOption {
+	account := withView(tableView("id", "plan", "suspended", "keys", "created_at", "name",
 		"callback_url", "time_zone", "providers"))
-	key := prints(columns("id", "account", "test", "scopes", "created_at", "last_used_at",
+	key := withView(tableView("id", "account", "test", "scopes", "created_at", "last_used_at",
 		"expires_at", "revoked_at", "label"))
-	plan := prints(columns("name", "requests_per_minute", "burst", "concurrent", "per_day",
+	plan := withView(tableView("name", "requests_per_minute", "burst", "concurrent", "per_day",
 		"per_month", "bytes_per_day", "endpoints", "highest_priority", "channels", "providers",
 		"text_retention", "mode"))
-	endpoint := prints(columns("id", "account", "host", "state", "reason", "since", "disabled_at",
+	endpoint := withView(tableView("id", "account", "host", "state", "reason", "since", "disabled_at",
 		"last_response", "types", "headers", "description"))
-	breaker := prints(columns("name", "state", "open_on", "forced", "forced_by", "failures",
+	breaker := withView(tableView("name", "state", "open_on", "forced", "forced_by", "failures",
 		"since", "next_probe", "reason"))
-	return map[string][]option{
-		"account create": {account, required("plan"), text("name", "callback-url")},
-		"account set": {account, text("plan", "name", "callback-url", "time-zone"),
-			flag("provider", "providers", asIs)},
+	return map[string][]commandOption{
+		"account create": {account, requiredFlag("plan"), stringFlags("name", "callback-url")},
+		"account set": {account, stringFlags("plan", "name", "callback-url", "time-zone"),
+			parsedFlag("provider", "providers", parseString)},
 		"account list":          {account},
 		"account show":          {account},
-		"account suspend":       {account, always("suspended", true)},
-		"account resume":        {account, always("suspended", false)},
-		"account delete":        {text("waiting"), confirms("deleted")},
-		"account secret show":   {prints(line("secret"))},
-		"account secret rotate": {prints(line("secret"))},
+		"account suspend":       {account, withFixedValue("suspended", true)},
+		"account resume":        {account, withFixedValue("suspended", false)},
+		"account delete":        {stringFlags("waiting"), confirms("deleted")},
+		"account secret show":   {withView(fieldView("secret"))},
+		"account secret rotate": {withView(fieldView("secret"))},
 
-		"key create": {prints(line("key")), yes("platform"), yes("test"),
-			text("prefix", "scopes", "label"), flag("expires", "ttl-seconds", lifetime),
-			usable(forWhom)},
+		"key create": {withView(fieldView("key")), boolFlag("platform"), boolFlag("test"),
+			stringFlags("prefix", "scopes", "label"), parsedFlag("expires", "ttl-seconds", parseTTLSeconds),
+			withValidator(validateKeyOwner)},
 		"key list":   {key},
 		"key revoke": {key},
 
 		"plan list":   {plan},
 		"plan delete": {confirms("deleted")},
 		"plan set": {plan,
-			text("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
-			text("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
-			flag("channels", "channels", several), flag("providers", "providers", several)},
+			stringFlags("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
+			stringFlags("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
+			parsedFlag("channels", "channels", parseList), parsedFlag("providers", "providers", parseList)},
 
-		"token create": {prints(line("token")), text("role")},
-		"token list":   {prints(operatorTable)},
+		"token create": {withView(fieldView("token")), stringFlags("role")},
+		"token list":   {withView(printOperators)},
 		"token revoke": {confirms("revoked")},
 
 		"endpoint list": {endpoint},
-		"endpoint set": {endpoint, text("url", "description"),
-			flag("types", "types", several), flag("headers", "headers", fromFile)},
+		"endpoint set": {endpoint, stringFlags("url", "description"),
+			parsedFlag("types", "types", parseList), parsedFlag("headers", "headers", readJSONFile)},
 		"endpoint enable":  {endpoint},
 		"endpoint disable": {endpoint},
 
-		"provider list": {prints(columns("name", "channel", "from", "fallback", "breaker", "queued",
+		"provider list": {withView(tableView("name", "channel", "from", "fallback", "breaker", "queued",
 			"sent", "failed", "stop_reason"))},
-		"provider test": {required("to")},
+		"provider test": {requiredFlag("to")},
 
 		"breaker list":  {breaker},
 		"breaker open":  {breaker},
 		"breaker close": {breaker},
 		"breaker auto":  {breaker},
 
-		"cluster status":   {prints(memberTable)},
-		"cluster add":      {prints(memberTable)},
-		"cluster remove":   {prints(removedTable)},
-		"cluster transfer": {prints(memberTable), flag("to", "node", node)},
+		"cluster status":   {withView(printMembers)},
+		"cluster add":      {withView(printMembers)},
+		"cluster remove":   {withView(printRemovedMember)},
+		"cluster transfer": {withView(printMembers), parsedFlag("to", "node", parseNodeFlag)},
 
-		"config reload": {judged(inForce)},
-		"config history": {prints(columns("version", "running", "at", "actor", "source", "outcome",
+		"config reload": {withResultCheck(checkReloadResult)},
+		"config history": {withView(tableView("version", "running", "at", "actor", "source", "outcome",
 			"changed"))},
-		"config diff": {sentAs("from", "to")},
+		"config diff": {withArgNames2("from", "to")},
 
-		"message list": {since, until, flag("limit", "limit", pageSize),
-			filter("account", "status", "channel", "to", "client-ref"), text("cursor"),
-			prints(columns("id", "accepted_at", "status", "channel", "priority", "account", "to",
+		"message list": {sinceFlag, untilFlag, parsedFlag("limit", "limit", parsePageSize),
+			filterFlags("account", "status", "channel", "to", "client-ref"), stringFlags("cursor"),
+			withView(tableView("id", "accepted_at", "status", "channel", "priority", "account", "to",
 				"client_ref"))},
 		"message release": {confirms("released")},
 
-		"usage":     {prints(usageTable), flag("month", "month", month), text("deleted")},
-		"audit-log": {prints(columns("time", "node", "actor", "remote", "action", "code"))},
-		"erase":     {filter("to", "account"), usable(whose)},
-		"verify":    {judged(noneMissing), flag("since", "since", moment), text("node")},
+		"usage":     {withView(printUsageCounts), parsedFlag("month", "month", parseMonth), stringFlags("deleted")},
+		"audit-log": {withView(tableView("time", "node", "actor", "remote", "action", "code"))},
+		"erase":     {filterFlags("to", "account"), withValidator(validateMessageSelector)},
+		"verify":    {withResultCheck(checkNoneMissing), parsedFlag("since", "since", parseTime), stringFlags("node")},
 	}
 }
 
-func prints(text view) option { return func(o *operation) { o.view = text } }
+func withView(v view) commandOption { return func(o *operationCommand) { o.view = v } }
 
 // confirms sets the word, such as "deleted", that a command prints if the response has no body.
-func confirms(word string) option { return func(o *operation) { o.confirmation = word } }
+func confirms(word string) commandOption { return func(o *operationCommand) { o.confirmation = word } }
 
-// always sends a member even if no flag says so.
-func always(name string, value any) option { return func(o *operation) { o.given[name] = value } }
+// withFixedValue sends a member even if no flag says so.
+func withFixedValue(name string, value any) commandOption {
+	return func(o *operationCommand) { o.values[name] = value }
+}
 
-// sentAs gives the arguments other names in the request than they have in the use line.
-func sentAs(names ...string) option { return func(o *operation) { o.names = names } }
+// withArgNames2 gives the arguments other names in the request than they have in the use line.
+func withArgNames2(names ...string) commandOption {
+	return func(o *operationCommand) { o.argNames = names }
+}
 
-// text adds flags whose values are sent as they are, under the flags' names.
-func text(names ...string) option {
-	return func(o *operation) {
+// stringFlags adds flags whose values are sent as they are, under the flags' names.
+func stringFlags(names ...string) commandOption {
+	return func(o *operationCommand) {
 		for _, name := range names {
-			flag(name, name, asIs)(o)
+			parsedFlag(name, name, parseString)(o)
 		}
 	}
 }
 
-// filter is text for flags that select messages. An empty one would select all, and is more likely
+// filterFlags is text for flags that select messages. An empty one would select all, and is more likely
 // a variable that is not set.
-func filter(names ...string) option {
-	return func(o *operation) {
+func filterFlags(names ...string) commandOption {
+	return func(o *operationCommand) {
 		for _, name := range names {
-			flag(name, name, notEmpty)(o)
+			parsedFlag(name, name, parseNonEmpty)(o)
 		}
 	}
 }
 
-func notEmpty(text string) (any, error) {
+func parseNonEmpty(text string) (any, error) {
 	if text == "" {
 		return nil, errors.New("is empty; leave the flag out to select all")
 	}
 	return text, nil
 }
 
-// usable refuses a command line if check says what is wrong with it.
-func usable(check func(given map[string]any, args []string) string) option {
-	return func(o *operation) { o.check = check }
+// withValidator refuses a command line if check says what is wrong with it.
+func withValidator(check func(values map[string]any, args []string) string) commandOption {
+	return func(o *operationCommand) { o.validate = check }
 }
 
-func forWhom(given map[string]any, args []string) string {
-	if platform := given["platform"] == true; platform == (len(args) > 0) {
+func validateKeyOwner(values map[string]any, args []string) string {
+	if platform := values["platform"] == true; platform == (len(args) > 0) {
 		return "for whom is the key? Name an account or, for all accounts, add --platform"
 	}
 	return ""
 }
 
-func whose(given map[string]any, _ []string) string {
-	if len(given) != 1 {
+func validateMessageSelector(values map[string]any, _ []string) string {
+	if len(values) != 1 {
 		return "whose messages? Add either --to or --account"
 	}
 	return ""
 }
 
-func required(name string) option {
-	return func(o *operation) { text(name)(o); o.required = name }
+func requiredFlag(name string) commandOption {
+	return func(o *operationCommand) { stringFlags(name)(o); o.requiredFlag = name }
 }
 
-// flag adds a flag whose value is sent under another name, or in another form.
-func flag(name, as string, read func(string) (any, error)) option {
-	return func(o *operation) {
+// parsedFlag adds a flag whose value is sent under another name, or in another form.
+func parsedFlag(name, fieldName string, parse func(string) (any, error)) commandOption {
+	return func(o *operationCommand) {
 		o.Flags().Func(name, "", func(text string) (err error) {
-			o.given[strings.ReplaceAll(as, "-", "_")], err = read(text)
+			o.values[strings.ReplaceAll(fieldName, "-", "_")], err = parse(text)
 			return err
 		})
 	}
 }
 
-func yes(name string) option {
-	return func(o *operation) {
+func boolFlag(name string) commandOption {
+	return func(o *operationCommand) {
 		o.Flags().BoolFunc(name, "", func(text string) (err error) {
-			o.given[name], err = strconv.ParseBool(text)
+			o.values[name], err = strconv.ParseBool(text)
 			return err
 		})
 	}
 }
 
-func asIs(text string) (any, error) { return text, nil }
+func parseString(text string) (any, error) { return text, nil }
 
-func lifetime(text string) (any, error) {
+func parseTTLSeconds(text string) (any, error) {
 	d, err := config.ParseDuration(text)
 	if err == nil && d < time.Second { // 0 would mean for ever
 		err = errors.New("write at least 1s, or leave the flag out")
@@ -187,25 +191,25 @@ func lifetime(text string) (any, error) {
 	return int64(d.Seconds()), err
 }
 
-func fromFile(name string) (any, error) {
+func readJSONFile(name string) (any, error) {
 	text, err := os.ReadFile(name)
 	return jsontext.Value(text), err
 }
 
-func node(text string) (any, error) { return parseNode(text) }
+func parseNodeFlag(text string) (any, error) { return parseNode(text) }
 
-func month(text string) (any, error) {
+func parseMonth(text string) (any, error) {
 	if _, err := time.Parse("2006-01", text); err != nil {
 		return nil, errors.New("not a month; write for example 2026-11")
 	}
 	return text, nil
 }
 
-func several(text string) (any, error) {
+func parseList(text string) (any, error) {
 	return strings.FieldsFunc(text, func(r rune) bool { return r == ',' }), nil
 }
 
-func moment(text string) (any, error) {
+func parseTime(text string) (any, error) {
 	t, err := time.Parse(time.RFC3339, text)
 	if err != nil {
 		t, err = time.ParseInLocation(time.DateOnly, text, time.Local)
@@ -220,17 +224,19 @@ func moment(text string) (any, error) {
 	return t.UTC().Format(time.RFC3339Nano), nil
 }
 
-// judged makes the command fail for some answers, after it has printed them.
-func judged[T any](judge func(T) error) option {
-	return func(o *operation) { o.judge = func(answer any) error { return judge(as[T](answer)) } }
+// withResultCheck makes the command fail for some answers, after it has printed them.
+func withResultCheck[T any](check func(T) error) commandOption {
+	return func(o *operationCommand) {
+		o.checkResult = func(result any) error { return check(convertViaJSON[T](result)) }
+	}
 }
 
-func noneMissing(x recovery.Verification) error {
-	if x.Missing == 0 {
+func checkNoneMissing(result recovery.Verification) error {
+	if result.Missing == 0 {
 		return nil
 	}
 	return fmt.Errorf("%d accepted messages are in neither log nor store, the first with "+
 		"number %d. If a disk was lost, or a part or the database was restored from a backup, "+
 		"that is why. Once you know the cause, `forebay verify --write-off` counts them as known",
-		x.Missing, slices.Min(append(x.MissingSeqs, x.To)))
+		result.Missing, slices.Min(append(result.MissingSeqs, result.To)))
 }

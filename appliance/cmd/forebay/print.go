@@ -24,21 +24,21 @@ import (
 
 // view prints an answer for people. Most views are made from the answer's JSON, so that people,
 // --output json and the manual use the same words: see columns and facts.
-type view func(w io.Writer, answer any)
+type view func(w io.Writer, result any)
 
 // print writes an answer as JSON or with its view, as --output says. In JSON, a list is the member
 // "data" of an object.
-func (a *app) print(answer any, text view) error {
-	if a.output == "json" {
-		if _, raw := answer.(jsontext.Value); !raw && reflect.ValueOf(answer).Kind() == reflect.Slice {
-			answer = struct {
+func (a *app) print(result any, textView view) error {
+	if a.outputFormat == "json" {
+		if _, raw := result.(jsontext.Value); !raw && reflect.ValueOf(result).Kind() == reflect.Slice {
+			result = struct {
 				Data any `json:"data"`
-			}{answer}
+			}{result}
 		}
-		return a.printJSON(answer, jsontext.WithIndent("  "))
+		return a.printJSON(result, jsontext.WithIndent("  "))
 	}
 	t := tabwriter.NewWriter(a.stdout, 0, 0, 2, ' ', 0)
-	text(t, answer)
+	textView(t, result)
 	if err := t.Flush(); err != nil {
 		return fmt.Errorf("write output: %w", err)
 	}
@@ -56,13 +56,13 @@ func (a *app) printJSON(v any, options ...json.Options) error {
 	return nil
 }
 
-// line prints a single member of the answer, for scripts that take it from there.
-func line(name string) view {
-	return func(w io.Writer, answer any) { row(w, members(treeOf(answer))[name].text) }
+// fieldView prints a single member of the answer, for scripts that take it from there.
+func fieldView(name string) view {
+	return func(w io.Writer, result any) { printRow(w, fieldsByName(toYAMLNode(result))[name].text) }
 }
 
-func as[T any](answer any) (v T) {
-	text, _ := json.Marshal(answer)
+func convertViaJSON[T any](result any) (v T) {
+	text, _ := json.Marshal(result)
 	_ = json.Unmarshal(text, &v)
 	return v
 }
@@ -75,11 +75,11 @@ type jsonNode struct {
 	children []*jsonNode // an object's members or an array's elements
 }
 
-// treeOf returns a response as --output json prints it, with invisible characters replaced. The
+// toYAMLNode returns a response as --output json prints it, with invisible characters replaced. The
 // response arrived as JSON, so encoding and decoding it cannot fail.
-func treeOf(answer any) *jsonNode {
-	text, _ := json.Marshal(answer, json.Deterministic(true))
-	return decodeNode(jsontext.NewDecoder(strings.NewReader(visible(string(text))),
+func toYAMLNode(result any) *jsonNode {
+	text, _ := json.Marshal(result, json.Deterministic(true))
+	return decodeNode(jsontext.NewDecoder(strings.NewReader(sanitizeText(string(text))),
 		jsontext.AllowDuplicateNames(true))) // names may differ only in invisible characters
 }
 
@@ -110,68 +110,68 @@ func decodeNode(dec *jsontext.Decoder) *jsonNode {
 func (n *jsonNode) isObject() bool { return n.kind == jsontext.KindBeginObject }
 func (n *jsonNode) isArray() bool  { return n.kind == jsontext.KindBeginArray }
 
-func members(n *jsonNode) map[string]*jsonNode {
-	all := map[string]*jsonNode{}
+func fieldsByName(n *jsonNode) map[string]*jsonNode {
+	fields := map[string]*jsonNode{}
 	if n.isObject() {
 		for _, member := range n.children {
-			all[member.name] = member
+			fields[member.name] = member
 		}
 	}
-	return all
+	return fields
 }
 
-// columns makes a table of a list, or of a single thing, with these members as columns.
-func columns(names ...string) view {
-	return func(w io.Writer, answer any) {
-		tree := treeOf(answer)
+// tableView makes a table of a list, or of a single thing, with these members as columns.
+func tableView(names ...string) view {
+	return func(w io.Writer, result any) {
+		tree := toYAMLNode(result)
 		list := []*jsonNode{tree}
-		page := members(tree)
+		page := fieldsByName(tree)
 		if data := page["data"]; data != nil {
 			tree = data
 		}
 		if tree.isArray() {
 			list = tree.children
 		}
-		table(w, list, names)
+		printTable(w, list, names)
 		if cursor := page["next_cursor"]; cursor != nil {
-			row(w, "")
-			row(w, "There are more: add --cursor "+cell(cursor))
+			printRow(w, "")
+			printRow(w, "There are more: add --cursor "+formatCell(cursor))
 		}
-		if silent := page["unreachable_nodes"]; silent != nil {
-			row(w, "")
-			row(w, "This is not complete, as some nodes do not answer: "+cell(silent))
+		if unreachable := page["unreachable_nodes"]; unreachable != nil {
+			printRow(w, "")
+			printRow(w, "This is not complete, as some nodes do not answer: "+formatCell(unreachable))
 		}
 	}
 }
 
-func table(w io.Writer, list []*jsonNode, names []string) {
+func printTable(w io.Writer, list []*jsonNode, names []string) {
 	cells := make([]any, len(names))
 	for i, name := range names {
-		cells[i] = strings.ToUpper(words(name))
+		cells[i] = strings.ToUpper(fieldLabel(name))
 	}
-	row(w, cells...)
+	printRow(w, cells...)
 	for _, item := range list {
-		values := members(item)
+		values := fieldsByName(item)
 		for i, name := range names {
-			cells[i] = cell(values[name])
+			cells[i] = formatCell(values[name])
 		}
-		row(w, cells...)
+		printRow(w, cells...)
 	}
 }
 
-// facts prints one thing: a line for each member, and a table for each list of things in it.
-func facts(w io.Writer, answer any) {
+// printFields prints one thing: a line for each member, and a table for each list of things in it.
+func printFields(w io.Writer, result any) {
 	var lists []*jsonNode
-	for _, member := range treeOf(answer).children {
+	for _, member := range toYAMLNode(result).children {
 		switch {
 		case member.isArray() && len(member.children) > 0 && member.children[0].isObject():
 			lists = append(lists, member)
 		case member.isObject():
 			for _, nested := range member.children {
-				fact(w, words(member.name+" "+nested.name), nested)
+				printField(w, fieldLabel(member.name+" "+nested.name), nested)
 			}
 		default:
-			fact(w, words(member.name), member)
+			printField(w, fieldLabel(member.name), member)
 		}
 	}
 	for _, list := range lists {
@@ -183,42 +183,42 @@ func facts(w io.Writer, answer any) {
 				}
 			}
 		}
-		row(w, "")
-		row(w, words(list.name)+":")
-		table(w, list.children, names)
-		answers(w, list.children)
+		printRow(w, "")
+		printRow(w, fieldLabel(list.name)+":")
+		printTable(w, list.children, names)
+		printAttemptResponses(w, list.children)
 	}
 }
 
-// answers prints what services answered to the attempts in a list. These texts may have many lines.
-func answers(w io.Writer, attempts []*jsonNode) {
+// printAttemptResponses prints what services answered to the attempts in a list. These texts may have many lines.
+func printAttemptResponses(w io.Writer, attempts []*jsonNode) {
 	for _, attempt := range attempts {
-		a := members(attempt)
+		a := fieldsByName(attempt)
 		if a["response"] == nil {
 			continue
 		}
-		row(w, "")
-		row(w, "answer to attempt "+cell(a["n"])+":")
+		printRow(w, "")
+		printRow(w, "answer to attempt "+formatCell(a["n"])+":")
 		for line := range strings.Lines(a["response"].text) {
-			row(w, "  "+strings.TrimRight(line, "\n"))
+			printRow(w, "  "+strings.TrimRight(line, "\n"))
 		}
 	}
 }
 
-func fact(w io.Writer, name string, value *jsonNode) {
-	text := cell(value)
-	if at, err := time.Parse(time.RFC3339Nano, value.text); err == nil {
-		text += " (" + humanize.Time(at) + ")"
+func printField(w io.Writer, name string, value *jsonNode) {
+	text := formatCell(value)
+	if t, err := time.Parse(time.RFC3339Nano, value.text); err == nil {
+		text += " (" + humanize.Time(t) + ")"
 	}
 	if text != "-" {
-		row(w, name, text)
+		printRow(w, name, text)
 	}
 }
 
-func words(name string) string { return strings.ReplaceAll(name, "_", " ") }
+func fieldLabel(name string) string { return strings.ReplaceAll(name, "_", " ") }
 
-// cell returns a value as text for a table. A thing in a list is represented by its first member.
-func cell(n *jsonNode) string {
+// formatCell returns a value as text for a table. A thing in a list is represented by its first member.
+func formatCell(n *jsonNode) string {
 	if n == nil {
 		return "-"
 	}
@@ -235,34 +235,34 @@ func cell(n *jsonNode) string {
 			if item.isObject() && len(item.children) > 0 {
 				item = item.children[0]
 			}
-			parts = append(parts, cell(item))
+			parts = append(parts, formatCell(item))
 		}
 		return cmp.Or(strings.Join(parts, ", "), "-")
 	case jsontext.KindBeginObject:
 		for _, member := range n.children {
-			parts = append(parts, cell(member))
+			parts = append(parts, formatCell(member))
 		}
 		return cmp.Or(strings.Join(parts, " "), "-")
 	}
-	if at, err := time.Parse(time.RFC3339Nano, n.text); err == nil {
-		return local(at)
+	if t, err := time.Parse(time.RFC3339Nano, n.text); err == nil {
+		return formatLocalTime(t)
 	}
 	return cmp.Or(n.text, "-")
 }
 
-// row writes cells for a tabwriter. Values may come from clients, so characters that could break
+// printRow writes cells for a tabwriter. Values may come from clients, so characters that could break
 // the table or control the terminal are replaced.
-func row(w io.Writer, cells ...any) {
+func printRow(w io.Writer, cells ...any) {
 	texts := make([]string, len(cells))
 	for i, c := range cells {
-		texts[i] = visible(fmt.Sprint(c))
+		texts[i] = sanitizeText(fmt.Sprint(c))
 	}
 	fmt.Fprintln(w, strings.TrimRight(strings.Join(texts, "\t"), "\t"))
 }
 
-// visible replaces control characters and others that cannot be seen, except for the joiner within
+// sanitizeText replaces control characters and others that cannot be seen, except for the joiner within
 // emoji.
-func visible(s string) string {
+func sanitizeText(s string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsGraphic(r) || r == '\u200d' {
 			return r
@@ -271,18 +271,18 @@ func visible(s string) string {
 	}, s)
 }
 
-func local(t time.Time) string {
+func formatLocalTime(t time.Time) string {
 	if t.IsZero() {
 		return "-"
 	}
 	return t.Local().Format("2006-01-02 15:04:05")
 }
 
-func isTerminal(stream any) bool { return terminalOf(stream) != nil }
+func isTerminal(stream any) bool { return terminalSize(stream) != nil }
 
-// terminalOf returns the size of the terminal behind a standard stream, or nil if there is none.
+// terminalSize returns the size of the terminal behind a standard stream, or nil if there is none.
 // (/dev/null is a character device, too, but no terminal.)
-func terminalOf(stream any) *unix.Winsize {
+func terminalSize(stream any) *unix.Winsize {
 	if f, ok := stream.(*os.File); ok {
 		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil {
 			return size
@@ -302,28 +302,28 @@ var helpText string
 
 // addHelp gives a command and those below it their texts, around what they have from their
 // operations. flags are the explanations from further up.
-func addHelp(cmd *cobra.Command, flags map[string]string) {
+func addHelp(cmd *cobra.Command, flagUsage map[string]string) {
 	if cmd.Name() == "completion" {
 		return // it is cobra's own
 	}
 	_, text, _ := strings.Cut(helpText, "== "+cmd.CommandPath()+"\n")
 	text, _, _ = strings.Cut(text, "\n== ")
 	text, example, _ := strings.Cut(text, "\t")
-	head, long, _ := strings.Cut("\n"+text, "\n\n")
-	head = strings.TrimSpace(head)
-	if head != "" && !strings.HasPrefix(head, "--") {
-		cmd.Short, head, _ = strings.Cut(head, "\n")
+	header, long, _ := strings.Cut("\n"+text, "\n\n")
+	header = strings.TrimSpace(header)
+	if header != "" && !strings.HasPrefix(header, "--") {
+		cmd.Short, header, _ = strings.Cut(header, "\n")
 	}
 	requests := cmd.Long
 	cmd.Long = strings.TrimSpace(cmd.Short+".\n\n"+strings.TrimSpace(long)) + requests
-	flags = maps.Clone(flags)
-	for line := range strings.Lines(head) {
+	flagUsage = maps.Clone(flagUsage)
+	for line := range strings.Lines(header) {
 		name, usage, _ := strings.Cut(strings.TrimSpace(line), " ")
-		flags[name] = usage
+		flagUsage[name] = usage
 	}
-	explain := func(f *pflag.Flag) { f.Usage = flags["--"+f.Name] }
-	cmd.Flags().VisitAll(explain)
-	cmd.PersistentFlags().VisitAll(explain)
+	setUsage := func(f *pflag.Flag) { f.Usage = flagUsage["--"+f.Name] }
+	cmd.Flags().VisitAll(setUsage)
+	cmd.PersistentFlags().VisitAll(setUsage)
 	if example == "" && !cmd.HasSubCommands() && cmd.Use == cmd.Name() {
 		example = cmd.CommandPath()
 	}
@@ -331,8 +331,10 @@ func addHelp(cmd *cobra.Command, flags map[string]string) {
 		cmd.Example = "  " + strings.ReplaceAll(strings.TrimSpace(example), "\n\t", "\n  ")
 	}
 	for _, c := range cmd.Commands() {
-		addHelp(c, flags)
+		addHelp(c, flagUsage)
 	}
 }
 
-func verbatim(text string) view { return func(w io.Writer, _ any) { _, _ = io.WriteString(w, text) } }
+func verbatimView(text string) view {
+	return func(w io.Writer, _ any) { _, _ = io.WriteString(w, text) }
+}

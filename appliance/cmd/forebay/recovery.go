@@ -19,35 +19,35 @@ import (
 )
 
 func walCommand(a *app) *cobra.Command {
-	return menu("wal",
-		command("verify [DIR]", withLog(a, "verify", wal.Verify, func(r logReport) error {
+	return newCommandGroup("wal",
+		newCommand("verify [DIR]", withWALDir(a, "verify", wal.Verify, func(r walReport) error {
 			if len(r.Findings) == 0 {
-				return a.print(r, func(w io.Writer, answer any) { facts(w, answer); row(w, "the log is whole") })
+				return a.print(r, func(w io.Writer, result any) { printFields(w, result); printRow(w, "the log is whole") })
 			}
-			if err := a.print(r, facts); err != nil {
+			if err := a.print(r, printFields); err != nil {
 				return err
 			}
 			return fmt.Errorf("the log is damaged (%d findings), and the appliance will not start with it; "+
 				"`forebay wal salvage` rebuilds it from what can be read, and keeps the damaged one", len(r.Findings))
 		})),
-		command("salvage [DIR]", withLog(a, "salvage", salvage, func(r logReport) error {
+		newCommand("salvage [DIR]", withWALDir(a, "salvage", salvageWAL, func(r walReport) error {
 			if r.CorruptDir == "" {
-				return a.print(r, func(w io.Writer, _ any) { row(w, "nothing to salvage: the log is whole") })
+				return a.print(r, func(w io.Writer, _ any) { printRow(w, "nothing to salvage: the log is whole") })
 			}
-			r.Next = nextStep(r.Directory)
-			return a.print(r, facts)
+			r.NextStep = nextStepAdvice(r.Directory)
+			return a.print(r, printFields)
 		})))
 }
 
-type logReport struct {
+type walReport struct {
 	Directory string `json:"directory"`
 	wal.Summary
-	Next string `json:"next_step,omitzero"`
+	NextStep string `json:"next_step,omitzero"`
 }
 
-// nextStep says what to do after a command that has changed a data directory. If root has just
+// nextStepAdvice says what to do after a command that has changed a data directory. If root has just
 // created that directory, it may have to be given to the service's user first.
-func nextStep(dir string) string {
+func nextStepAdvice(dir string) string {
 	text := "start the appliance, then run `forebay verify`: it counts what is missing"
 	if info, err := os.Stat(dir); err == nil && os.Geteuid() == 0 && info.Sys().(*syscall.Stat_t).Uid == 0 {
 		text = "if the service does not run as root, `chown -R forebay: " + dir + "`; " + text
@@ -55,15 +55,15 @@ func nextStep(dir string) string {
 	return text
 }
 
-// withLog makes the action of a command for the log in the directory that is named or, without one,
+// withWALDir makes the action of a command for the log in the directory that is named or, without one,
 // in that of the configuration.
-func withLog(
-	a *app, what string, do func(dir string) (wal.Summary, error), tell func(logReport) error,
+func withWALDir(
+	a *app, verb string, run func(dir string) (wal.Summary, error), printReport func(walReport) error,
 ) func(*cobra.Command, []string) error {
 	return func(_ *cobra.Command, args []string) error {
-		report := logReport{Directory: strings.Join(args, "")}
+		report := walReport{Directory: strings.Join(args, "")}
 		if len(args) == 0 {
-			c, _, err := a.config()
+			c, _, err := a.loadConfig()
 			if err != nil {
 				return err
 			}
@@ -73,24 +73,24 @@ func withLog(
 			return fmt.Errorf("%s is not the directory of a log; name it, or the configuration with --config", report.Directory)
 		}
 		var err error
-		if report.Summary, err = do(report.Directory); err != nil && !errors.Is(err, wal.ErrNothingToSalvage) {
-			return fmt.Errorf("%s log: %w", what, err)
+		if report.Summary, err = run(report.Directory); err != nil && !errors.Is(err, wal.ErrNothingToSalvage) {
+			return fmt.Errorf("%s log: %w", verb, err)
 		}
-		return tell(report)
+		return printReport(report)
 	}
 }
 
-func salvage(dir string) (s wal.Summary, err error) {
+func salvageWAL(dir string) (s wal.Summary, err error) {
 	err = recovery.PreserveOwner(dir, func() (err error) { s, err = wal.Salvage(dir); return err })
 	return s, err
 }
 
 func backupCommand(a *app) *cobra.Command {
 	var force bool
-	cmd := command("backup FILE", a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
+	cmd := newCommand("backup FILE", a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		file := args[0]
 		if file == "-" {
-			_, err := c.Stream(ctx, requestOf("backup"), nil, a.stdout)
+			_, err := c.Stream(ctx, routeFor("backup"), nil, a.stdout)
 			return err
 		}
 		if _, err := os.Lstat(file); err == nil && !force {
@@ -98,48 +98,48 @@ func backupCommand(a *app) *cobra.Command {
 		}
 		size := int64(0)
 		write := func(w io.Writer) (err error) {
-			size, err = c.Stream(ctx, requestOf("backup"), nil, w)
+			size, err = c.Stream(ctx, routeFor("backup"), nil, w)
 			return err
 		}
 		if err := disk.ReplaceFile(file, disk.Private, write); err != nil {
 			return fmt.Errorf("write backup: %w", err)
 		}
-		return a.print(map[string]any{"file": file, "bytes": size}, facts)
+		return a.print(map[string]any{"file": file, "bytes": size}, printFields)
 	}))
 	cmd.Flags().BoolVar(&force, "force", false, "")
 	return cmd
 }
 
 func restoreCommand(a *app) *cobra.Command {
-	var r recovery.RestoreOptions
-	cmd := command("restore [FILE]", func(cmd *cobra.Command, args []string) error {
-		if err := oneSource(r, args); err != nil {
+	var opts recovery.RestoreOptions
+	cmd := newCommand("restore [FILE]", func(cmd *cobra.Command, args []string) error {
+		if err := validateRestoreSource(opts, args); err != nil {
 			return err
 		}
-		c, sources, err := a.config()
-		if err == nil && r.Part != "raft" && r.Part != "store" { // the numbers of the log continue after those in the database
+		c, sources, err := a.loadConfig()
+		if err == nil && opts.Part != "raft" && opts.Part != "store" { // the numbers of the log continue after those in the database
 			err = c.ReadDatabaseURL(sources)
 		}
 		if err != nil {
 			return err
 		}
-		r.BackupFile = strings.Join(args, "")
-		return restore(cmd.Context(), a, c, r)
+		opts.BackupFile = strings.Join(args, "")
+		return runRestore(cmd.Context(), a, c, opts)
 	})
-	cmd.Flags().StringVar(&r.Part, "component", "", "")
-	cmd.Flags().BoolVar(&r.Empty, "empty", false, "")
-	cmd.Flags().BoolVar(&r.AsIs, "as-is", false, "")
-	cmd.Flags().BoolVar(&r.LoseAccounts, "yes-lose-accounts", false, "")
+	cmd.Flags().StringVar(&opts.Part, "component", "", "")
+	cmd.Flags().BoolVar(&opts.Empty, "empty", false, "")
+	cmd.Flags().BoolVar(&opts.AsIs, "as-is", false, "")
+	cmd.Flags().BoolVar(&opts.LoseAccounts, "yes-lose-accounts", false, "")
 	return cmd
 }
 
-func restore(ctx context.Context, a *app, c config.Config, r recovery.RestoreOptions) error {
+func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.RestoreOptions) error {
 	var report struct {
 		recovery.RestoreResult
-		Held string `json:"messages_paused,omitzero"`
-		Next string `json:"next_step"`
+		Paused   string `json:"messages_paused,omitzero"`
+		NextStep string `json:"next_step"`
 	}
-	restore := func() (err error) { report.RestoreResult, err = recovery.Restore(ctx, c, r); return err }
+	restore := func() (err error) { report.RestoreResult, err = recovery.Restore(ctx, c, opts); return err }
 	err := recovery.PreserveOwner(c.DataDir, restore, c.WALDir())
 	if err != nil && report.MovedTo != "" {
 		return fmt.Errorf("%w; what was there before is in %s", err, report.MovedTo)
@@ -148,28 +148,28 @@ func restore(ctx context.Context, a *app, c config.Config, r recovery.RestoreOpt
 		return err
 	}
 	switch {
-	case c.UsesEmbeddedStore() && (r.Part == "" || r.Part == "store" && !r.Empty):
-		report.Held = "nothing is sent after the start, " + releaseLater
-	case !c.UsesEmbeddedStore() && r.Part == "":
-		report.Held = "if the database was restored, too, nothing is sent after the start, " + releaseLater
+	case c.UsesEmbeddedStore() && (opts.Part == "" || opts.Part == "store" && !opts.Empty):
+		report.Paused = "nothing is sent after the start, " + releaseAdvice
+	case !c.UsesEmbeddedStore() && opts.Part == "":
+		report.Paused = "if the database was restored, too, nothing is sent after the start, " + releaseAdvice
 	}
-	report.Next = nextStep(c.DataDir)
-	return a.print(report, facts)
+	report.NextStep = nextStepAdvice(c.DataDir)
+	return a.print(report, printFields)
 }
 
-const releaseLater = "because the store cannot know what was sent since the backup: " +
+const releaseAdvice = "because the store cannot know what was sent since the backup: " +
 	"look at `forebay message list --status queued`, then run `forebay message release`"
 
-// oneSource refuses a command line that does not say clearly what is restored from what.
-func oneSource(r recovery.RestoreOptions, args []string) error {
+// validateRestoreSource refuses a command line that does not say clearly what is restored from what.
+func validateRestoreSource(opts recovery.RestoreOptions, args []string) error {
 	sources := len(args)
-	for _, flag := range []bool{r.Empty, r.AsIs} {
+	for _, flag := range []bool{opts.Empty, opts.AsIs} {
 		if flag {
 			sources++
 		}
 	}
 	switch {
-	case r.Part == "" && (r.Empty || r.AsIs):
+	case opts.Part == "" && (opts.Empty || opts.AsIs):
 		return usagef("forebay restore: --empty and --as-is are for a single part: add --component raft, wal or store")
 	case sources != 1:
 		return usagef("forebay restore needs FILE, the backup; or, to replace a part without one, either --empty or --as-is")

@@ -21,7 +21,7 @@ func TestFailedStartsGetSlower(t *testing.T) {
 		start := func(ctx context.Context, lasts time.Duration, err error) (waited time.Duration) {
 			began := time.Now()
 			waited = -1
-			got := serveAgain(ctx, a, func() error {
+			got := serveWithRestartBackoff(ctx, a, func() error {
 				waited = time.Since(began)
 				time.Sleep(lasts)
 				return err
@@ -38,7 +38,7 @@ func TestFailedStartsGetSlower(t *testing.T) {
 		if want := []time.Duration{0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60, 60}; !slices.Equal(waits, want) {
 			t.Errorf("it waited %d s, want %d", waits, want)
 		}
-		if got := start(t.Context(), 2*time.Minute, failure); got != longestWait {
+		if got := start(t.Context(), 2*time.Minute, failure); got != maxRestartBackoff {
 			t.Errorf("then it waited %v", got)
 		}
 		if got := start(t.Context(), time.Second, failure); got != 0 {

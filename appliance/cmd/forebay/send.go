@@ -24,34 +24,34 @@ import (
 	"forebay/httpapi/problem"
 )
 
-type sender struct{ url, keyFile string }
+type apiFlags struct{ url, keyFile string }
 
-func (s *sender) flags(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&s.url, "url", "", "")
-	cmd.Flags().StringVar(&s.keyFile, "key-file", "", "")
+func (f *apiFlags) register(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&f.url, "url", "", "")
+	cmd.Flags().StringVar(&f.keyFile, "key-file", "", "")
 }
 
-func (s *sender) api(a *app) (string, *tls.Config, error) {
-	if url := cmp.Or(s.url, a.env("FOREBAY_URL")); url != "" {
+func (f *apiFlags) resolveURL(a *app) (string, *tls.Config, error) {
+	if url := cmp.Or(f.url, a.getenv("FOREBAY_URL")); url != "" {
 		return strings.TrimRight(url, "/"), &tls.Config{}, nil
 	}
-	c, _, err := a.config()
+	c, _, err := a.loadConfig()
 	if err != nil { // perhaps only this user cannot read it
 		return "http://127.0.0.1:8080", &tls.Config{}, nil
 	}
 	if c.HTTP.TLSCertFile == "" {
 		return apiURL(c), &tls.Config{}, nil
 	}
-	own, err := expect(c.HTTP.TLSCertFile)
+	tlsConfig, err := pinnedTLSConfig(c.HTTP.TLSCertFile)
 	if err != nil {
 		return "", nil, fmt.Errorf("read the appliance's certificate: %w; or set --url to a name that it is valid for", err)
 	}
-	return apiURL(c), own, nil
+	return apiURL(c), tlsConfig, nil
 }
 
-func apiURL(c config.Config) string { return c.HTTP.Scheme() + "://" + reachable(c.HTTP.Listen) }
+func apiURL(c config.Config) string { return c.HTTP.Scheme() + "://" + dialAddress(c.HTTP.Listen) }
 
-func reachable(listen string) string {
+func dialAddress(listen string) string {
 	host, port, _ := net.SplitHostPort(listen)
 	if config.IsWildcardHost(host) {
 		host = "127.0.0.1"
@@ -59,10 +59,10 @@ func reachable(listen string) string {
 	return net.JoinHostPort(host, port)
 }
 
-// expect accepts only the certificate in a file. It is for connections to this machine's own
+// pinnedTLSConfig accepts only the certificate in a file. It is for connections to this machine's own
 // appliance: its certificate is valid for the name that other machines use, and perhaps signed by a
 // CA that this one does not know.
-func expect(certFile string) (*tls.Config, error) {
+func pinnedTLSConfig(certFile string) (*tls.Config, error) {
 	content, err := os.ReadFile(certFile)
 	if err != nil {
 		return nil, err
@@ -77,51 +77,51 @@ func expect(certFile string) (*tls.Config, error) {
 	}}, nil
 }
 
-func (s *sender) keys(a *app) ([]string, error) {
-	if s.keyFile == "" {
-		if key := a.env("FOREBAY_KEY"); key != "" {
+func (f *apiFlags) apiKeys(a *app) ([]string, error) {
+	if f.keyFile == "" {
+		if key := a.getenv("FOREBAY_KEY"); key != "" {
 			return []string{key}, nil
 		}
 		return nil, usagef("no API key: add --key-file FILE or set FOREBAY_KEY; `forebay key create ACCOUNT` makes one")
 	}
-	content, err := os.ReadFile(s.keyFile)
+	content, err := os.ReadFile(f.keyFile)
 	if err != nil {
 		return nil, fmt.Errorf("read API key: %w", err)
 	}
 	keys := strings.Fields(string(content))
 	if len(keys) == 0 {
-		return nil, fmt.Errorf("%s contains no API key; `forebay key create ACCOUNT` makes one", s.keyFile)
+		return nil, fmt.Errorf("%s contains no API key; `forebay key create ACCOUNT` makes one", f.keyFile)
 	}
 	return keys, nil
 }
 
 func sendCommand(a *app) *cobra.Command {
-	var s sender
+	var api apiFlags
 	var idempotencyKey string
 	var wait int
 	var metadata map[string]string
-	seconds := func(text string) (any, error) { return strconv.Atoi(text) }
-	m := newOperation(command("send [TEXT]", nil), nil, // its flags make the message
-		always("channel", "archive"), flag("ttl", "ttl-seconds", seconds),
-		text("channel", "to", "type", "subject", "html", "priority", "send-at", "provider"),
-		text("client-ref", "callback-url"))
-	m.RunE = func(cmd *cobra.Command, args []string) error {
-		maps.DeleteFunc(m.given, func(_ string, value any) bool { return value == "" }) // such as --priority "$UNSET" in a script
-		if len(args) == 0 && m.given["html"] == nil {
+	parseSeconds := func(text string) (any, error) { return strconv.Atoi(text) }
+	op := newOperationCommand(newCommand("send [TEXT]", nil), nil, // its flags make the message
+		withFixedValue("channel", "archive"), parsedFlag("ttl", "ttl-seconds", parseSeconds),
+		stringFlags("channel", "to", "type", "subject", "html", "priority", "send-at", "provider"),
+		stringFlags("client-ref", "callback-url"))
+	op.RunE = func(cmd *cobra.Command, args []string) error {
+		maps.DeleteFunc(op.values, func(_ string, value any) bool { return value == "" }) // such as --priority "$UNSET" in a script
+		if len(args) == 0 && op.values["html"] == nil {
 			return usagef("forebay send: no text. Add the TEXT, or - to read it from standard input")
 		}
 		if cmd.Flags().Changed("wait") && (wait < 1 || wait > 30) {
 			return usagef("--wait %d is out of range; write 1 to 30", wait)
 		}
-		keys, err := s.keys(a)
+		keys, err := api.apiKeys(a)
 		if err != nil {
 			return err
 		}
 		if len(metadata) > 0 {
-			m.given["metadata"] = metadata
+			op.values["metadata"] = metadata
 		}
 		if len(args) == 1 {
-			if m.given["body"], err = textOf(args[0], a.stdin); err != nil {
+			if op.values["body"], err = readMessageText(args[0], a.stdin); err != nil {
 				return err
 			}
 		}
@@ -132,40 +132,40 @@ func sendCommand(a *app) *cobra.Command {
 		if wait > 0 {
 			header.Set("Prefer", fmt.Sprintf("wait=%d", wait))
 		}
-		url, certificate, err := s.api(a)
+		url, tlsConfig, err := api.resolveURL(a)
 		if err != nil {
 			return err
 		}
-		answer, err := post(cmd.Context(), url+"/v1/messages", certificate, header, m.given)
+		result, err := postMessage(cmd.Context(), url+"/v1/messages", tlsConfig, header, op.values)
 		if err != nil {
 			return err
 		}
-		return a.print(answer, facts)
+		return a.print(result, printFields)
 	}
-	s.flags(m.Command)
-	m.Flags().StringToStringVar(&metadata, "metadata", nil, "")
-	m.Flags().StringVar(&idempotencyKey, "idempotency-key", "", "")
-	m.Flags().IntVar(&wait, "wait", 0, "")
-	return m.Command
+	api.register(op.Command)
+	op.Flags().StringToStringVar(&metadata, "metadata", nil, "")
+	op.Flags().StringVar(&idempotencyKey, "idempotency-key", "", "")
+	op.Flags().IntVar(&wait, "wait", 0, "")
+	return op.Command
 }
 
-const maxText = 4 << 20 // bytes that are read from standard input at most; the API accepts fewer
+const maxStdinBytes = 4 << 20 // bytes that are read from standard input at most; the API accepts fewer
 
-func textOf(arg string, stdin io.Reader) (string, error) {
+func readMessageText(arg string, stdin io.Reader) (string, error) {
 	if arg != "-" {
 		return arg, nil
 	}
-	content, err := io.ReadAll(io.LimitReader(stdin, maxText))
+	content, err := io.ReadAll(io.LimitReader(stdin, maxStdinBytes))
 	if err != nil {
 		return "", fmt.Errorf("read standard input: %w", err)
 	}
 	return string(content), nil
 }
 
-func post(
-	ctx context.Context, url string, tls *tls.Config, header http.Header, m map[string]any,
+func postMessage(
+	ctx context.Context, url string, tlsConfig *tls.Config, header http.Header, fields map[string]any,
 ) (jsontext.Value, error) {
-	body, err := json.Marshal(m, json.Deterministic(true))
+	body, err := json.Marshal(fields, json.Deterministic(true))
 	if err != nil {
 		return nil, usagef("the message is not valid UTF-8: %w", err)
 	}
@@ -174,25 +174,25 @@ func post(
 		return nil, usagef("--url: %w", err)
 	}
 	req.Header = header
-	client := http.Client{Timeout: time.Minute, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: tls}}
+	client := http.Client{Timeout: time.Minute, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: tlsConfig}}
 	resp, err := client.Do(req)
 	if err != nil {
 		return nil, fmt.Errorf("send message: %w; is the appliance running there? If not, set --url or FOREBAY_URL", err)
 	}
 	defer resp.Body.Close()
-	answer, err := io.ReadAll(io.LimitReader(resp.Body, 1<<20))
+	result, err := io.ReadAll(io.LimitReader(resp.Body, 1<<20))
 	if err != nil {
 		return nil, fmt.Errorf("read answer: %w", err)
 	}
-	if resp.StatusCode/100 == 2 && jsontext.Value(answer).IsValid() {
-		return answer, nil
+	if resp.StatusCode/100 == 2 && jsontext.Value(result).IsValid() {
+		return result, nil
 	}
-	refused := &problem.Problem{}
-	if json.Unmarshal(answer, refused) != nil || refused.Code == "" {
+	rejection := &problem.Problem{}
+	if json.Unmarshal(result, rejection) != nil || rejection.Code == "" {
 		return nil, fmt.Errorf("%s answered %s, but not as an appliance does; check --url", url, resp.Status)
 	}
-	if after := resp.Header.Get("Retry-After"); after != "" {
-		return nil, fmt.Errorf("refused for now, try again in %s s: %w", after, refused)
+	if retryAfter := resp.Header.Get("Retry-After"); retryAfter != "" {
+		return nil, fmt.Errorf("refused for now, try again in %s s: %w", retryAfter, rejection)
 	}
-	return nil, refused
+	return nil, rejection
 }

@@ -25,14 +25,14 @@ import (
 
 func serveCommand(a *app) *cobra.Command {
 	var dev bool
-	cmd := command("serve", func(cmd *cobra.Command, _ []string) error {
+	cmd := newCommand("serve", func(cmd *cobra.Command, _ []string) error {
 		if dev && a.configPath != "" {
 			return usagef("forebay serve: --dev uses no configuration file; leave out --config, or --dev")
 		}
 		signal.Ignore(syscall.SIGPIPE) // the appliance goes on when nobody reads its log any more
 		log := newLogQueue(a.stderr)
 		a.stderr = log
-		return serveAgain(cmd.Context(), a, func() error { return loadAndServe(cmd.Context(), a, log, dev) })
+		return serveWithRestartBackoff(cmd.Context(), a, func() error { return loadAndServe(cmd.Context(), a, log, dev) })
 	})
 	cmd.Flags().BoolVar(&dev, "dev", false, "")
 	return cmd
@@ -42,40 +42,40 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 	files := config.Files{Path: config.ResolvePath(a.configPath, a.environ), Environ: a.environ}
 	load := files.Load
 	if dev {
-		files, load = config.Files{}, func() (config.Config, config.Sources, error) { return loadDev(a.environ) }
+		files, load = config.Files{}, func() (config.Config, config.Sources, error) { return loadDevConfig(a.environ) }
 	}
-	with, err := reload.LoadStartup(load, appliance.Check)
+	startup, err := reload.LoadStartup(load, appliance.CheckConfig)
 	if err != nil {
 		return err
 	}
-	c := with.Config
-	logger, setLog := newLogger(log)
-	setLog(c.Log)
+	c := startup.Config
+	logger, configureLog := newLogger(log)
+	configureLog(c.Log)
 	slog.SetDefault(logger) // libraries that log through the standard log, too
-	for _, text := range config.Warnings(c, with.Sources) {
+	for _, text := range config.Warnings(c, startup.Sources) {
 		logger.Warn("configuration", "warning", text)
 	}
-	pressure.TuneRuntime(c, a.env)
-	o := appliance.Options{Config: c, Refused: with.FilesErr, Missing: with.DisabledComponents, Files: files, Version: buildVersion(a.version).Version,
-		Logger: logger, LinesDropped: log.dropped.Load,
-		Process: func(c config.Config) error {
-			pressure.SetSoftMemoryLimit(c, a.env)
-			setLog(c.Log)
+	pressure.TuneRuntime(c, a.getenv)
+	o := appliance.Options{Config: c, FilesErr: startup.FilesErr, DisabledComponents: startup.DisabledComponents, Files: files, Version: buildVersion(a.version).Version,
+		Logger: logger, DroppedLogLines: log.dropped.Load,
+		ApplyProcessConfig: func(c config.Config) error {
+			pressure.SetSoftMemoryLimit(c, a.getenv)
+			configureLog(c.Log)
 			return nil
 		}}
 	if dev {
-		o.Ready = func(ctx context.Context) error { return greet(ctx, a.stdout, c) }
+		o.OnReady = func(ctx context.Context) error { return printDevWelcome(ctx, a.stdout, c) }
 	}
-	return explain(serve(ctx, o), c)
+	return explainServeError(serve(ctx, o), c)
 }
 
 func inheritedListeners() (map[string]net.Listener, error) {
-	named, err := activation.ListenersWithNames()
+	byName, err := activation.ListenersWithNames()
 	if err != nil {
 		return nil, fmt.Errorf("take over the sockets of the service manager: %w", err)
 	}
 	listeners := map[string]net.Listener{}
-	for name, ls := range named {
+	for name, ls := range byName {
 		switch name {
 		case "api", "ops", "admin":
 		default:
@@ -96,16 +96,16 @@ func serve(ctx context.Context, o appliance.Options) (err error) {
 	if o.Listeners, err = inheritedListeners(); err != nil {
 		return err
 	}
-	s, err := appliance.New(o)
+	node, err := appliance.New(o)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, s.Close()) }()
-	defer reloadOnHangup(ctx, s, hangups, o.Logger)()
-	return s.Run(ctx)
+	defer func() { err = errors.Join(err, node.Close()) }()
+	defer reloadOnHangup(ctx, node, hangups, o.Logger)()
+	return node.Run(ctx)
 }
 
-func explain(err error, c config.Config) error {
+func explainServeError(err error, c config.Config) error {
 	switch {
 	case err == nil:
 		return nil
@@ -119,15 +119,15 @@ func explain(err error, c config.Config) error {
 }
 
 func reloadOnHangup(
-	ctx context.Context, s *appliance.Appliance, signals <-chan os.Signal, logger *slog.Logger,
+	ctx context.Context, node *appliance.Appliance, signals <-chan os.Signal, logger *slog.Logger,
 ) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
-	var done sync.WaitGroup
-	done.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		for {
 			select {
 			case <-signals:
-				if _, err := s.Reload(ctx, reload.SourceSignal, "SIGHUP"); err != nil {
+				if _, err := node.Reload(ctx, reload.SourceSignal, "SIGHUP"); err != nil {
 					logger.Error("configuration: the reload after SIGHUP failed", "err", err)
 				}
 			case <-ctx.Done():
@@ -137,7 +137,7 @@ func reloadOnHangup(
 	})
 	return func() {
 		cancel()
-		done.Wait()
+		wg.Wait()
 	}
 }
 
@@ -148,33 +148,33 @@ func reloadOnHangup(
 // stops the service ends that wait, and the next start counts as the first.
 
 const (
-	quickStarts = 3           // number of starts that fail in a row before the next one waits
-	longestWait = time.Minute // between two starts
-	livesAfter  = time.Minute // a process that has run for this long counts as started
+	failedStartsBeforeBackoff = 3           // number of starts that fail in a row before the next one waits
+	maxRestartBackoff         = time.Minute // between two starts
+	stableUptime              = time.Minute // a process that has run for this long counts as started
 )
 
-func waitAfter(failed int64) time.Duration {
-	if failed < quickStarts {
+func restartBackoff(failedStarts int64) time.Duration {
+	if failedStarts < failedStartsBeforeBackoff {
 		return 0
 	}
-	return min(time.Second<<min(failed-quickStarts, 10), longestWait)
+	return min(time.Second<<min(failedStarts-failedStartsBeforeBackoff, 10), maxRestartBackoff)
 }
 
-// serveAgain runs serve, after a wait if the last starts have failed. Without a service manager
+// serveWithRestartBackoff runs serve, after a wait if the last starts have failed. Without a service manager
 // there is no wait.
-func serveAgain(ctx context.Context, a *app, serve func() error) error {
-	dir := a.env("RUNTIME_DIRECTORY") // systemd.exec(5)
+func serveWithRestartBackoff(ctx context.Context, a *app, serve func() error) error {
+	dir := a.getenv("RUNTIME_DIRECTORY") // systemd.exec(5)
 	if dir == "" {
 		return serve()
 	}
 	file := filepath.Join(dir, "starts")
-	lives := func() { _ = os.Remove(file) }
-	if info, err := os.Stat(file); err == nil && waitAfter(info.Size()) > 0 {
-		wait := waitAfter(info.Size())
+	resetFailures := func() { _ = os.Remove(file) }
+	if info, err := os.Stat(file); err == nil && restartBackoff(info.Size()) > 0 {
+		wait := restartBackoff(info.Size())
 		fmt.Fprintf(a.stderr, "forebay: the last %d starts have failed; trying again in %v "+
 			"(at once with `systemctl restart forebay`)\n", info.Size(), wait)
 		if retry.Wait(ctx, wait) != nil {
-			lives()
+			resetFailures()
 			return nil
 		}
 	}
@@ -183,10 +183,10 @@ func serveAgain(ctx context.Context, a *app, serve func() error) error {
 		_, _ = f.WriteString(".")
 		_ = f.Close()
 	}
-	defer time.AfterFunc(livesAfter, lives).Stop()
+	defer time.AfterFunc(stableUptime, resetFailures).Stop()
 	err := serve()
 	if err == nil {
-		lives()
+		resetFailures()
 	}
 	return err
 }

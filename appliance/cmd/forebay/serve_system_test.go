@@ -65,7 +65,7 @@ var idPattern = regexp.MustCompile(`"id":"([0-9a-f-]{36})"`)
 // What a newcomer does: start, paste the curl line, look at the message; then
 // stop and start again, with the same key and the message still there.
 func TestServeDev(t *testing.T) {
-	testenv.Program(t, "curl")
+	testenv.RequireProgram(t, "curl")
 	dir := t.TempDir()
 	env := []string{"FOREBAY_HTTP_LISTEN=" + freeport.Address(t), "FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t)}
 	var key, id string

@@ -101,12 +101,12 @@ func TestDevKeyIsValid(t *testing.T) {
 		f := newFakeAdmin(t, map[string]string{"POST /accounts/dev/keys": `{"key":"new"}`,
 			"GET /accounts/dev/keys": `{"data":[{"id":"aaaaaaaaaaaa"` + ended + `},{"id":"bbbbbbbbbbbb"}]}`})
 		file := filepath.Join(f.dir, "dev.key")
-		if err := writePrivate(file, "fb_live_aaaaaaaaaaaa_old"); err != nil {
+		if err := writeSecretFile(file, "fb_live_aaaaaaaaaaaa_old"); err != nil {
 			t.Fatal(err)
 		}
 		c := admin.NewSocketClient(filepath.Join(f.dir, "data", "admin.sock"))
 		defer c.Close()
-		if key, err := ensureKey(t.Context(), c, file); key != want || err != nil {
+		if key, err := ensureDevKey(t.Context(), c, file); key != want || err != nil {
 			t.Errorf("with a key that has %q: got %q, %v, want %q", ended, key, err, want)
 		}
 	}

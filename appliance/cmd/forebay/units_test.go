@@ -13,11 +13,11 @@ func TestMoment(t *testing.T) {
 		"2026-11-23T13:20:00Z": time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC),
 		"2026-11-23":           time.Date(2026, 11, 23, 0, 0, 0, 0, time.Local),
 	} {
-		if got, err := moment(text); err != nil || got != want.UTC().Format(time.RFC3339Nano) {
+		if got, err := parseTime(text); err != nil || got != want.UTC().Format(time.RFC3339Nano) {
 			t.Errorf("%q: got %v, %v", text, got, err)
 		}
 	}
-	got, err := moment("2d")
+	got, err := parseTime("2d")
 	if at, _ := time.Parse(time.RFC3339, got.(string)); err != nil || time.Since(at).Round(time.Hour) != 48*time.Hour {
 		t.Errorf("2d: got %v, %v", got, err)
 	}
@@ -25,7 +25,7 @@ func TestMoment(t *testing.T) {
 
 func TestReachable(t *testing.T) {
 	for in, want := range map[string]string{":8080": "127.0.0.1:8080", "0.0.0.0:1": "127.0.0.1:1", "[::]:1": "127.0.0.1:1", "10.0.0.1:1": "10.0.0.1:1"} {
-		if got := reachable(in); got != want {
+		if got := dialAddress(in); got != want {
 			t.Errorf("reachable(%q) = %s, want %s", in, got, want)
 		}
 	}
@@ -41,14 +41,14 @@ func TestFit(t *testing.T) {
 		{Col: 30, Row: 2}:  "health    ready\nwarning   disk, since noon:",
 		{Col: 12, Row: 4}:  "health\nready\nwarning\ndisk, since",
 	} {
-		if got := fit(text, &size); got != want {
+		if got := fitToTerminal(text, &size); got != want {
 			t.Errorf("at %+v: %q, want %q", size, got, want)
 		}
 	}
 }
 
 func TestVisible(t *testing.T) {
-	if got := visible("a\x1b[2J\tb\u202ec\n"); got != "a�[2J�b�c�" {
+	if got := sanitizeText("a\x1b[2J\tb\u202ec\n"); got != "a�[2J�b�c�" {
 		t.Errorf("got %q", got)
 	}
 }
@@ -72,7 +72,7 @@ func TestIsTerminal(t *testing.T) {
 
 func TestSeconds(t *testing.T) {
 	for s, want := range map[float64]string{0: "0s", .470281378: "470ms", 1.4: "1s", 90.2: "1m30s", 86400: "24h"} {
-		if got := seconds(s); got != want {
+		if got := formatSeconds(s); got != want {
 			t.Errorf("seconds(%v) = %s, want %s", s, got, want)
 		}
 	}

@@ -19,7 +19,7 @@ func TestWebhookCommands(t *testing.T) {
 	if err := os.WriteFile(headers, []byte(`{"Authorization":"x"}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for _, tc := range []struct{ args, asked, want string }{
+	for _, tc := range []struct{ args, requestedAt, want string }{
 		{"account secret show acme", "GET /accounts/acme/secret", "whsec_new\n"},
 		{"account secret rotate acme", "POST /accounts/acme/secret", "whsec_new\n"},
 		{"endpoint list acme", "GET /endpoints?account=acme", "ep_1  acme     a.example  disabled  failed"},
@@ -34,8 +34,8 @@ func TestWebhookCommands(t *testing.T) {
 		if o.code != 0 || o.stderr != "" || !strings.Contains(o.stdout, tc.want) {
 			t.Errorf("%s: want %q, got %+v", tc.args, tc.want, o)
 		}
-		if got := f.last(t); got != tc.asked {
-			t.Errorf("%s: asked %q, want %q", tc.args, got, tc.asked)
+		if got := f.last(t); got != tc.requestedAt {
+			t.Errorf("%s: asked %q, want %q", tc.args, got, tc.requestedAt)
 		}
 		isJSON(t, run(t, f.dir, nil, append(args, "--output", "json")...))
 	}

@@ -54,10 +54,10 @@ func (b bridge) connect(from Host, addr net.Addr) (net.Conn, error) {
 // bridgedConn applies the partitions and deadlines of the simulation to a real connection.
 type bridgedConn struct {
 	*conn
-	server  net.Conn
-	sending sync.Mutex // keeps the writes to server in order
-	unsent  []byte     // written during a partition; guarded by Network.mu
-	filling []byte     // from Filler.Fill, and not read yet
+	server     net.Conn
+	sendMu     sync.Mutex // keeps the writes to server in order
+	unsent     []byte     // written during a partition; guarded by Network.mu
+	fillerData []byte     // from Filler.Fill, and not read yet
 }
 
 func (b *bridgedConn) Write(p []byte) (int, error) {
@@ -65,7 +65,7 @@ func (b *bridgedConn) Write(p []byte) (int, error) {
 		filler.ObserveWrite(p)
 	}
 	b.network.mu.Lock()
-	err := b.check("write", &b.writeDeadline)
+	err := b.checkUsable("write", &b.writeDeadline)
 	if err == nil {
 		b.unsent = append(b.unsent, p...)
 	}
@@ -81,11 +81,11 @@ func (b *bridgedConn) Write(p []byte) (int, error) {
 
 // flush sends what has been written, unless there is a partition.
 func (b *bridgedConn) flush() error {
-	b.sending.Lock()
-	defer b.sending.Unlock()
+	b.sendMu.Lock()
+	defer b.sendMu.Unlock()
 	var data []byte
 	b.network.mu.Lock()
-	if !b.partitioned() {
+	if !b.isPartitioned() {
 		data, b.unsent = b.unsent, nil
 	}
 	b.network.mu.Unlock()
@@ -99,12 +99,12 @@ func (b *bridgedConn) flush() error {
 func (b *bridgedConn) Read(p []byte) (int, error) {
 	const maxPause = 100 * time.Millisecond
 	for pause := time.Millisecond; ; pause = min(2*pause, maxPause) {
-		if err := b.awaitLink(); err != nil {
+		if err := b.waitForLink(); err != nil {
 			return 0, err
 		}
-		if len(b.filling) > 0 {
-			n := copy(p, b.filling)
-			b.filling = b.filling[n:]
+		if len(b.fillerData) > 0 {
+			n := copy(p, b.fillerData)
+			b.fillerData = b.fillerData[n:]
 			return n, nil
 		}
 		if err := b.flush(); err != nil {
@@ -114,27 +114,27 @@ func (b *bridgedConn) Read(p []byte) (int, error) {
 		if !errors.Is(err, ErrServerWaits) {
 			return n, err
 		}
-		if !b.fill() {
+		if !b.hasFillerData() {
 			time.Sleep(pause)
 		}
 	}
 }
 
-// fill reports whether a read can return filler data instead of blocking.
-func (b *bridgedConn) fill() bool {
-	if filler, ok := b.server.(Filler); ok && len(b.filling) == 0 {
-		b.filling = filler.Fill()
+// hasFillerData reports whether a read can return filler data instead of blocking.
+func (b *bridgedConn) hasFillerData() bool {
+	if filler, ok := b.server.(Filler); ok && len(b.fillerData) == 0 {
+		b.fillerData = filler.Fill()
 	}
-	return len(b.filling) > 0
+	return len(b.fillerData) > 0
 }
 
-// awaitLink blocks while there is a partition between the client and the server, unless there is
+// waitForLink blocks while there is a partition between the client and the server, unless there is
 // filler data to read.
-func (b *bridgedConn) awaitLink() error {
+func (b *bridgedConn) waitForLink() error {
 	b.network.mu.Lock()
 	defer b.network.mu.Unlock()
 	for ; ; b.changed.Wait() {
-		if err := b.check("read", &b.readDeadline); err != nil || !b.partitioned() || b.fill() {
+		if err := b.checkUsable("read", &b.readDeadline); err != nil || !b.isPartitioned() || b.hasFillerData() {
 			return err
 		}
 	}

@@ -34,11 +34,11 @@ func (c *conn) Read(p []byte) (int, error) {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
 	for ; ; c.changed.Wait() {
-		if err := c.check("read", &c.readDeadline); err != nil {
+		if err := c.checkUsable("read", &c.readDeadline); err != nil {
 			return 0, err
 		}
 		switch {
-		case c.partitioned():
+		case c.isPartitioned():
 		case len(c.unread) > 0 || len(p) == 0:
 			if len(c.unread) >= bufferSize {
 				c.peer.changed.Broadcast()
@@ -56,7 +56,7 @@ func (c *conn) Write(p []byte) (int, error) {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
 	for written := 0; ; c.changed.Wait() {
-		if err := c.check("write", &c.writeDeadline); err != nil {
+		if err := c.checkUsable("write", &c.writeDeadline); err != nil {
 			return written, err
 		}
 		if c.writeClosed {
@@ -69,14 +69,14 @@ func (c *conn) Write(p []byte) (int, error) {
 		if written == len(p) {
 			return written, nil
 		}
-		if c.peer.closed && !c.partitioned() {
+		if c.peer.closed && !c.isPartitioned() {
 			return written, c.opError("write", syscall.EPIPE)
 		}
 	}
 }
 
-// check returns the error that ends a read or write, if there is one.
-func (c *conn) check(op string, d *deadline) error {
+// checkUsable returns the error that ends a read or write, if there is one.
+func (c *conn) checkUsable(op string, d *deadline) error {
 	switch {
 	case c.closed:
 		return c.opError(op, net.ErrClosed)
@@ -88,7 +88,7 @@ func (c *conn) check(op string, d *deadline) error {
 	return nil
 }
 
-func (c *conn) partitioned() bool { return c.network.partitioned(c.host, c.peer.host) }
+func (c *conn) isPartitioned() bool { return c.network.isPartitioned(c.host, c.peer.host) }
 
 func (c *conn) opError(op string, err error) error {
 	return &net.OpError{Op: op, Net: "tcp", Source: c.addr, Addr: c.peer.addr, Err: err}

@@ -18,7 +18,7 @@ const (
 func Listen(tb testing.TB) net.Listener {
 	tb.Helper()
 	listen := net.Listen
-	if network := Of(tb); network != nil {
+	if network := NetworkOf(tb); network != nil {
 		listen = network.Host(ServerHost).Listen
 	}
 	l, err := listen("tcp", "127.0.0.1:0")
@@ -30,7 +30,7 @@ func Listen(tb testing.TB) net.Listener {
 
 // Dialer returns the DialContext function of ClientHost.
 func Dialer(tb testing.TB) func(ctx context.Context, network, address string) (net.Conn, error) {
-	if network := Of(tb); network != nil {
+	if network := NetworkOf(tb); network != nil {
 		return network.Host(ClientHost).DialContext
 	}
 	return new(net.Dialer).DialContext

@@ -15,7 +15,7 @@ import (
 // Network is an in-memory network of named hosts. All hosts have the address 127.0.0.1 and share
 // one set of ports; the names only serve to inject faults. Data arrives without delay.
 type Network struct {
-	outside chan func() // see Outside
+	realTimeCalls chan func() // see Outside
 
 	mu         sync.Mutex // guards the fields below, and all listeners and connections
 	changed    *sync.Cond // signaled when a partition heals or a dial is canceled
@@ -28,15 +28,15 @@ type Network struct {
 	sourcePort int
 }
 
-func newNetwork(outside chan func()) *Network {
+func newNetwork(realTimeCalls chan func()) *Network {
 	n := &Network{
-		outside:    outside,
-		listeners:  map[string]*listener{},
-		bridges:    map[string]bridge{},
-		conns:      map[*conn]struct{}{},
-		isolated:   map[string]bool{},
-		partitions: map[[2]string]bool{},
-		listenPort: 10_000, // below the kernel's ephemeral ports, which package freeport reserves
+		realTimeCalls: realTimeCalls,
+		listeners:     map[string]*listener{},
+		bridges:       map[string]bridge{},
+		conns:         map[*conn]struct{}{},
+		isolated:      map[string]bool{},
+		partitions:    map[[2]string]bool{},
+		listenPort:    10_000, // below the kernel's ephemeral ports, which package freeport reserves
 	}
 	n.changed = sync.NewCond(&n.mu)
 	return n
@@ -104,7 +104,7 @@ func (n *Network) wakeAll() {
 	}
 }
 
-func (n *Network) partitioned(a, b string) bool {
+func (n *Network) isPartitioned(a, b string) bool {
 	if n.partitions[[2]string{a, b}] {
 		return true
 	}
@@ -177,9 +177,9 @@ func (h Host) DialContext(ctx context.Context, network, address string) (net.Con
 		l := cmp.Or(n.listeners[address], n.listeners[addr.String()])
 		b, bridged := n.bridges[addr.String()]
 		switch {
-		case bridged && !n.partitioned(h.name, b.host):
+		case bridged && !n.isPartitioned(h.name, b.host):
 			return b.connect(h, addr)
-		case l != nil && !n.partitioned(h.name, l.host.name):
+		case l != nil && !n.isPartitioned(h.name, l.host.name):
 			client, server := n.connect(h.name, l.host.name, addr)
 			l.backlog = append(l.backlog, server)
 			l.changed.Signal()

@@ -27,15 +27,15 @@ import (
 	"time"
 )
 
-// Start is the time at which every simulation begins. It is fixed, so that no test passes or fails
+// StartTime is the time at which every simulation begins. It is fixed, so that no test passes or fails
 // depending on the time of day.
-var Start = time.Date(2026, time.June, 10, 10, 0, 0, 0, time.UTC)
+var StartTime = time.Date(2026, time.June, 10, 10, 0, 0, 0, time.UTC)
 
 // networks maps each test that is in a simulation to its *Network.
 var networks sync.Map
 
-// Of returns the network of the simulation that tb runs in, or nil if there is none.
-func Of(tb testing.TB) *Network {
+// NetworkOf returns the network of the simulation that tb runs in, or nil if there is none.
+func NetworkOf(tb testing.TB) *Network {
 	if wrapped, ok := tb.(withoutDeadline); ok {
 		tb = wrapped.TB
 	}
@@ -55,15 +55,15 @@ type withoutDeadline struct{ testing.TB }
 func Run(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	var ticks atomic.Int64
-	outside := make(chan func())
-	defer close(outside)
-	go serveOutside(t.Name(), outside, &ticks)
+	realTimeCalls := make(chan func())
+	defer close(realTimeCalls)
+	go serveRealTimeCalls(t.Name(), realTimeCalls, &ticks)
 
 	skipped := false
 	synctest.Test(t, func(t *testing.T) {
 		defer func() { skipped = t.Skipped() }()
-		time.Sleep(time.Until(Start))
-		network := newNetwork(outside)
+		time.Sleep(time.Until(StartTime))
+		network := newNetwork(realTimeCalls)
 		networks.Store(testing.TB(t), network)
 		var ended atomic.Bool
 		t.Cleanup(func() { // registered first, so it runs last
@@ -85,10 +85,10 @@ func Run(t *testing.T, test func(t *testing.T)) {
 	}
 }
 
-// Outside calls f on real time, while the clock of tb's simulation stands still. It is for starting
+// RunOnRealTime calls f on real time, while the clock of tb's simulation stands still. It is for starting
 // and stopping real processes. If f calls tb.Fatal, the test ends as usual.
-func Outside(tb testing.TB, f func()) {
-	network := Of(tb)
+func RunOnRealTime(tb testing.TB, f func()) {
+	network := NetworkOf(tb)
 	if network == nil {
 		f()
 		return
@@ -97,7 +97,7 @@ func Outside(tb testing.TB, f func()) {
 	var running sync.Mutex
 	returned := false
 	running.Lock()
-	network.outside <- func() {
+	network.realTimeCalls <- func() {
 		defer running.Unlock()
 		f()
 		returned = true
@@ -109,30 +109,30 @@ func Outside(tb testing.TB, f func()) {
 	}
 }
 
-// stallInterval is how much real time may pass without a virtual second before serveOutside prints
+// stallInterval is how much real time may pass without a virtual second before serveRealTimeCalls prints
 // a diagnosis.
 const stallInterval = 20 * time.Second
 
-// serveOutside runs the functions that are passed to Outside until the channel is closed. If the
+// serveRealTimeCalls runs the functions that are passed to Outside until the channel is closed. If the
 // virtual clock stalls, it prints the goroutines that are responsible, once. It never fails the
 // test, because a slow machine looks the same: a real hang ends with the timeout of go test.
-func serveOutside(test string, functions <-chan func(), ticks *atomic.Int64) {
-	check := time.NewTicker(stallInterval)
-	defer check.Stop()
-	for seen := int64(-1); ; {
+func serveRealTimeCalls(test string, functions <-chan func(), ticks *atomic.Int64) {
+	ticker := time.NewTicker(stallInterval)
+	defer ticker.Stop()
+	for lastTicks := int64(-1); ; {
 		select {
 		case f, open := <-functions:
 			if !open {
 				return
 			}
 			go f()
-		case <-check.C:
-			now := ticks.Load()
-			if now == seen {
+		case <-ticker.C:
+			currentTicks := ticks.Load()
+			if currentTicks == lastTicks {
 				printClockBlockers(test)
-				check.Stop()
+				ticker.Stop()
 			}
-			seen = now
+			lastTicks = currentTicks
 		}
 	}
 }
