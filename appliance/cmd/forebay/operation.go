@@ -92,14 +92,14 @@ func substituteParams(text string, values []string) (_ string, unused []string, 
 	return text, values, true
 }
 
-// withArgNames replaces the parameters in a text by the names of a command's arguments.
-func withArgNames(text string, args []string) string {
+// substituteArgNames replaces the parameters in a text by the names of a command's arguments.
+func substituteArgNames(text string, args []string) string {
 	text, _, _ = substituteParams(text, args)
 	return strings.NewReplacer("[", "", "]", "").Replace(text)
 }
 
 func shortHelp(text string, args []string) string {
-	return strings.ToUpper(text[:1]) + withArgNames(text, args)[1:]
+	return strings.ToUpper(text[:1]) + substituteArgNames(text, args)[1:]
 }
 
 // requestHelp says in the help what a command asks for, and who may.
@@ -114,7 +114,7 @@ func requestHelp(op admin.Operation, args []string, flag string) string {
 		role += " or " + admin.RoleBilling
 	}
 	return fmt.Sprintf("%s: %s %s\nWith --server, it needs the role %s.",
-		label, method, withArgNames(path, args), role)
+		label, method, substituteArgNames(path, args), role)
 }
 
 // matchRoute returns the request for the first route that has enough arguments for its path, and

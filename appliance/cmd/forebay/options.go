@@ -83,7 +83,7 @@ func commandOptions() map[string][]commandOption {
 		"config reload": {withResultCheck(checkReloadResult)},
 		"config history": {withView(tableView("version", "running", "at", "actor", "source", "outcome",
 			"changed"))},
-		"config diff": {withArgNames2("from", "to")},
+		"config diff": {withArgNames("from", "to")},
 
 		"message list": {sinceFlag, untilFlag, parsedFlag("limit", "limit", parsePageSize),
 			filterFlags("account", "status", "channel", "to", "client-ref"), stringFlags("cursor"),
@@ -108,8 +108,8 @@ func withFixedValue(name string, value any) commandOption {
 	return func(o *operationCommand) { o.values[name] = value }
 }
 
-// withArgNames2 gives the arguments other names in the request than they have in the use line.
-func withArgNames2(names ...string) commandOption {
+// withArgNames gives the arguments other names in the request than they have in the use line.
+func withArgNames(names ...string) commandOption {
 	return func(o *operationCommand) { o.argNames = names }
 }
 
