@@ -15,95 +15,95 @@ import (
 )
 
 // Operations returns what operators can do with endpoints, senders and breakers.
-func (d *Service) Operations() []admin.Operation {
-	return slices.Concat(d.endpointOperations(), d.receiverOperations(), d.providerOperations(), d.breakerOperations())
+func (s *Service) Operations() []admin.Operation {
+	return slices.Concat(s.endpointOperations(), s.receiverOperations(), s.providerOperations(), s.breakerOperations())
 }
 
-func (d *Service) endpointOperations() []admin.Operation {
+func (s *Service) endpointOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /endpoints", Summary: "list endpoints",
 		MinRole: admin.RoleViewer,
 		Command: "endpoint list [ACCOUNT]",
-		Handle:  d.listEndpoints,
+		Handle:  s.listEndpoints,
 	}, {
 		Route: "PATCH /endpoints/:endpoint", Summary: "change endpoint :endpoint",
 		MinRole: admin.RoleAdmin,
 		Command: "endpoint set ID",
-		Handle:  admin.WithBody(d.updateEndpoint),
+		Handle:  admin.WithBody(s.updateEndpoint),
 	}, {
 		Route: "POST /endpoints/:endpoint/enable", Summary: "enable endpoint :endpoint",
 		MinRole: admin.RoleOperator,
 		Command: "endpoint enable ID",
-		Handle:  func(req *admin.Request) (any, error) { return d.setEndpointDisabled(req, false) },
+		Handle:  func(req *admin.Request) (any, error) { return s.setEndpointDisabled(req, false) },
 	}, {
 		Route: "POST /endpoints/:endpoint/disable", Summary: "disable endpoint :endpoint",
 		MinRole: admin.RoleOperator,
 		Command: "endpoint disable ID",
-		Handle:  func(req *admin.Request) (any, error) { return d.setEndpointDisabled(req, true) },
+		Handle:  func(req *admin.Request) (any, error) { return s.setEndpointDisabled(req, true) },
 	}}
 }
 
-func (d *Service) providerOperations() []admin.Operation {
+func (s *Service) providerOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /providers", Summary: "list the providers",
 		MinRole: admin.RoleViewer,
 		Command: "provider list",
-		Handle:  func(*admin.Request) (any, error) { return admin.NewList(d.Providers(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewList(s.Providers(), nil) },
 	}, {
 		Route: "GET /providers/:provider", Summary: "look at provider :provider",
 		MinRole: admin.RoleViewer,
 		Command: "provider show NAME",
-		Handle:  func(req *admin.Request) (any, error) { return d.Provider(req.Param("provider")) },
+		Handle:  func(req *admin.Request) (any, error) { return s.Provider(req.Param("provider")) },
 	}, {
 		Route: "POST /providers/:provider/test", Summary: "send a test message by provider :provider",
 		MinRole: admin.RoleOperator,
 		Command: "provider test NAME",
 		Handle: admin.WithBody(func(req *admin.Request, body TestProviderRequest) (any, error) {
-			return d.TestProvider(req.Context(), req.Param("provider"), body.To)
+			return s.TestProvider(req.Context(), req.Param("provider"), body.To)
 		}),
 	}}
 }
 
-func (d *Service) breakerOperations() []admin.Operation {
+func (s *Service) breakerOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /breakers", Summary: "list the breakers",
 		MinRole: admin.RoleViewer,
 		Command: "breaker list",
-		Handle:  func(*admin.Request) (any, error) { return admin.NewList(d.Breakers(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewList(s.Breakers(), nil) },
 	}, {
 		Route: "POST /breakers/:breaker/open", Summary: "hold breaker :breaker open",
 		MinRole: admin.RoleOperator,
 		Command: "breaker open NAME",
-		Handle:  func(req *admin.Request) (any, error) { return d.forceBreaker(req, breaker.ForcedOpen) },
+		Handle:  func(req *admin.Request) (any, error) { return s.forceBreaker(req, breaker.ForcedOpen) },
 	}, {
 		Route: "POST /breakers/:breaker/close", Summary: "hold breaker :breaker closed",
 		MinRole: admin.RoleOperator,
 		Command: "breaker close NAME",
-		Handle:  func(req *admin.Request) (any, error) { return d.forceBreaker(req, breaker.ForcedClosed) },
+		Handle:  func(req *admin.Request) (any, error) { return s.forceBreaker(req, breaker.ForcedClosed) },
 	}, {
 		Route: "POST /breakers/:breaker/auto", Summary: "let breaker :breaker go by its own rules",
 		MinRole: admin.RoleOperator,
 		Command: "breaker auto NAME",
-		Handle:  func(req *admin.Request) (any, error) { return d.forceBreaker(req, breaker.Auto) },
+		Handle:  func(req *admin.Request) (any, error) { return s.forceBreaker(req, breaker.Auto) },
 	}}
 }
 
 // listEndpoints lists those of an account or, without one, those of all accounts that fail or are
 // switched off, the worst first.
-func (d *Service) listEndpoints(req *admin.Request) (any, error) {
+func (s *Service) listEndpoints(req *admin.Request) (any, error) {
 	id, err := req.ResolveOptionalAccount(req.Query("account"))
 	if err != nil {
 		return nil, err
 	}
 	var list []httpapi.EndpointView
 	if id != "" {
-		for _, e := range d.Endpoints().ForAccount(id) {
+		for _, e := range s.Endpoints().ForAccount(id) {
 			list = append(list, operatorEndpointView(e))
 		}
-		_, err := d.cfg.Cluster.Access.Account(id)
+		_, err := s.cfg.Cluster.Access.Account(id)
 		return admin.NewList(list, err)
 	}
-	_, unhealthy := d.Endpoints().Count()
+	_, unhealthy := s.Endpoints().Count()
 	for _, e := range unhealthy {
 		v := operatorEndpointView(e)
 		v.URL = ""
@@ -125,8 +125,8 @@ func operatorEndpointView(e *endpoint.Endpoint) httpapi.EndpointView {
 	return v
 }
 
-func (d *Service) updateEndpoint(req *admin.Request, body httpapi.PatchEndpointRequest) (any, error) {
-	e, err := d.Endpoints().Update(req.Context(), body.ToCommand(req.Param("endpoint"), ""))
+func (s *Service) updateEndpoint(req *admin.Request, body httpapi.PatchEndpointRequest) (any, error) {
+	e, err := s.Endpoints().Update(req.Context(), body.ToCommand(req.Param("endpoint"), ""))
 	if err != nil {
 		return nil, err
 	}
@@ -134,8 +134,8 @@ func (d *Service) updateEndpoint(req *admin.Request, body httpapi.PatchEndpointR
 }
 
 // setEndpointDisabled switches an endpoint on or off. Its account can't undo that it is off.
-func (d *Service) setEndpointDisabled(req *admin.Request, disabled bool) (any, error) {
-	e, err := d.Endpoints().SetDisabled(req.Context(), endpoint.SetDisabled{ID: req.Param("endpoint"), Disabled: disabled})
+func (s *Service) setEndpointDisabled(req *admin.Request, disabled bool) (any, error) {
+	e, err := s.Endpoints().SetDisabled(req.Context(), endpoint.SetDisabled{ID: req.Param("endpoint"), Disabled: disabled})
 	if err != nil {
 		return nil, err
 	}
@@ -144,12 +144,12 @@ func (d *Service) setEndpointDisabled(req *admin.Request, disabled bool) (any, e
 
 // normalizeCallbackURL returns the address of an account's callbacks as it is kept, or refuses it by the
 // rules for messages.
-func (d *Service) normalizeCallbackURL(rawURL string) (string, error) {
+func (s *Service) normalizeCallbackURL(rawURL string) (string, error) {
 	rawURL = message.TrimAddress(rawURL)
 	if rawURL == "" {
 		return "", nil
 	}
-	allowHTTP := d.cfg.CurrentConfig().Channels.Webhook.AllowHTTP
+	allowHTTP := s.cfg.CurrentConfig().Channels.Webhook.AllowHTTP
 	if _, violation := message.ParseWebhookURL(rawURL, allowHTTP); violation != "" {
 		if _, violationWithHTTP := message.ParseWebhookURL(rawURL, true); violationWithHTTP == "" {
 			violation += ", as channels.webhook.allow_http is off"
@@ -162,9 +162,9 @@ func (d *Service) normalizeCallbackURL(rawURL string) (string, error) {
 
 // ValidateAccountChanges checks the changes to an account that depend on this node's configuration. It cleans
 // the address for callbacks.
-func (d *Service) ValidateAccountChanges(c *account.Changes) error {
+func (s *Service) ValidateAccountChanges(c *account.Changes) error {
 	if c.CallbackURL != nil {
-		callbackURL, err := d.normalizeCallbackURL(*c.CallbackURL)
+		callbackURL, err := s.normalizeCallbackURL(*c.CallbackURL)
 		if err != nil {
 			return err
 		}
@@ -174,7 +174,7 @@ func (d *Service) ValidateAccountChanges(c *account.Changes) error {
 		return nil
 	}
 	for name := range strings.SplitSeq(*c.Providers, ",") {
-		if _, err := d.Provider(name); name != "" && err != nil {
+		if _, err := s.Provider(name); name != "" && err != nil {
 			return err
 		}
 	}

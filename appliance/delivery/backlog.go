@@ -14,11 +14,11 @@ import (
 
 // PollBacklog counts every ten seconds how much waits in the store's queues, or less often, so
 // that it takes the store at most a hundredth of the time.
-func (d *Service) PollBacklog(ctx context.Context) error {
+func (s *Service) PollBacklog(ctx context.Context) error {
 	for wait := time.Duration(0); retry.Wait(ctx, wait) == nil; {
 		start := time.Now()
-		if counts, err := d.cfg.Store.Backlog(ctx); err == nil {
-			d.backlog.Store(&counts)
+		if counts, err := s.cfg.Store.Backlog(ctx); err == nil {
+			s.backlog.Store(&counts)
 		}
 		wait = max(10*time.Second, 100*time.Since(start))
 	}
@@ -27,9 +27,9 @@ func (d *Service) PollBacklog(ctx context.Context) error {
 
 // channelBacklog returns how many of this node's deliveries over a channel are ready, and how many are due
 // later.
-func (d *Service) channelBacklog(name string) (ready, deferred uint64) {
-	for _, backlog := range *d.backlog.Load() {
-		if channel, _, _ := strings.Cut(strings.TrimPrefix(backlog.Service, "test:"), ":"); channel == name && backlog.OwnerNode == d.cfg.Node {
+func (s *Service) channelBacklog(name string) (ready, deferred uint64) {
+	for _, backlog := range *s.backlog.Load() {
+		if channel, _, _ := strings.Cut(strings.TrimPrefix(backlog.Service, "test:"), ":"); channel == name && backlog.OwnerNode == s.cfg.Node {
 			ready, deferred = ready+uint64(backlog.Ready), deferred+uint64(backlog.Deferred)
 		}
 	}
@@ -37,11 +37,11 @@ func (d *Service) channelBacklog(name string) (ready, deferred uint64) {
 }
 
 // DisabledChannelBacklog returns how many of this node's deliveries wait for each channel that is not on.
-func (d *Service) DisabledChannelBacklog() map[string]int {
-	counts, enabled := map[string]int{}, d.ActiveChannels.Load().enabled
-	for _, backlog := range *d.backlog.Load() {
+func (s *Service) DisabledChannelBacklog() map[string]int {
+	counts, enabled := map[string]int{}, s.ActiveChannels.Load().enabled
+	for _, backlog := range *s.backlog.Load() {
 		channel, _, _ := strings.Cut(backlog.Service, ":")
-		if backlog.OwnerNode == d.cfg.Node && channel != dispatch.TestChannel && enabled[channel] == nil {
+		if backlog.OwnerNode == s.cfg.Node && channel != dispatch.TestChannel && enabled[channel] == nil {
 			counts[channel] += backlog.Ready + backlog.Deferred
 		}
 	}
@@ -50,8 +50,8 @@ func (d *Service) DisabledChannelBacklog() map[string]int {
 
 // QueuesCreatedBy returns how much waits in the queues that a node has created, by the nodes that own them
 // now.
-func (d *Service) QueuesCreatedBy(node uint16) (queues []roster.Queue) {
-	for _, backlog := range *d.backlog.Load() {
+func (s *Service) QueuesCreatedBy(node uint16) (queues []roster.Queue) {
+	for _, backlog := range *s.backlog.Load() {
 		if backlog.CreatorNode != node {
 			continue
 		}
@@ -65,17 +65,17 @@ func (d *Service) QueuesCreatedBy(node uint16) (queues []roster.Queue) {
 }
 
 // ChannelStatuses returns the status of the channels that are on. rate turns a growing count into a rate.
-func (d *Service) ChannelStatuses(rate func(name string, count uint64) float64) []dispatch.ChannelStats {
-	worstBreakers := d.cfg.Cluster.Breakers.WorstStatuses()
-	list := d.Stats()
+func (s *Service) ChannelStatuses(rate func(name string, count uint64) float64) []dispatch.ChannelStats {
+	worstBreakers := s.cfg.Cluster.Breakers.WorstStatuses()
+	list := s.Stats()
 	for i := range list {
 		c := &list[i]
-		ready, deferred := d.channelBacklog(c.Name)
+		ready, deferred := s.channelBacklog(c.Name)
 		c.Queued, c.Deferred = max(c.Queued, int(ready)), int(deferred)
 		c.Rate = rate("sent by "+c.Name, c.Sent)
 		c.Breaker = string(worstBreakers[c.Name].State)
 		c.ThrottledUntil = c.ThrottledUntil.UTC()
-		if mailboxErr, _ := d.mailboxErrors.Load(c.Name); mailboxErr != nil {
+		if mailboxErr, _ := s.mailboxErrors.Load(c.Name); mailboxErr != nil {
 			c.MailboxError = fmt.Sprint(mailboxErr)
 		}
 	}

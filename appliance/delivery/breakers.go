@@ -13,19 +13,19 @@ import (
 
 // Breakers lists those that this node knows, ascending by name. Those of the channels and the
 // database are listed even before their first call.
-func (d *Service) Breakers() []breaker.Status {
+func (s *Service) Breakers() []breaker.Status {
 	byName := map[string]breaker.Status{}
 	for _, name := range breaker.BuiltinNames {
 		byName[name] = breaker.Status{Name: name, State: breaker.StateClosed}
 	}
-	for _, s := range d.cfg.Cluster.Breakers.Statuses() {
-		if d.isUnusedDatabaseBreaker(s.Name) {
+	for _, status := range s.cfg.Cluster.Breakers.Statuses() {
+		if s.isUnusedDatabaseBreaker(status.Name) {
 			continue
 		}
-		if s.Fatal {
-			s.Reason = "The channel has stopped: " + s.Reason
+		if status.Fatal {
+			status.Reason = "The channel has stopped: " + status.Reason
 		}
-		byName[s.Name] = s
+		byName[status.Name] = status
 	}
 	return slices.SortedFunc(maps.Values(byName), func(x, y breaker.Status) int {
 		return strings.Compare(x.Name, y.Name)
@@ -34,32 +34,32 @@ func (d *Service) Breakers() []breaker.Status {
 
 // isUnusedDatabaseBreaker reports whether a service is the database, although none is configured any more:
 // its breaker has no effect.
-func (d *Service) isUnusedDatabaseBreaker(service string) bool {
-	return service == sink.DatabaseBreakerName && d.cfg.CurrentConfig().UsesEmbeddedStore()
+func (s *Service) isUnusedDatabaseBreaker(service string) bool {
+	return service == sink.DatabaseBreakerName && s.cfg.CurrentConfig().UsesEmbeddedStore()
 }
 
 // BreakerChecks returns the breakers for /readyz. degraded is true if one is open, except for those
 // of webhook hosts.
-func (d *Service) BreakerChecks() (checks map[string]admin.BreakerCheck, degraded bool) {
+func (s *Service) BreakerChecks() (checks map[string]admin.BreakerCheck, degraded bool) {
 	checks = make(map[string]admin.BreakerCheck, len(breaker.BuiltinNames))
-	for name, s := range d.cfg.Cluster.Breakers.WorstStatuses() {
-		if d.isUnusedDatabaseBreaker(name) {
-			s = breaker.Status{Name: name, State: breaker.StateClosed}
+	for name, status := range s.cfg.Cluster.Breakers.WorstStatuses() {
+		if s.isUnusedDatabaseBreaker(name) {
+			status = breaker.Status{Name: name, State: breaker.StateClosed}
 		}
-		checks[name] = admin.BreakerCheck{State: string(s.State)}
-		degraded = degraded || s.Name == name && s.State != breaker.StateClosed
+		checks[name] = admin.BreakerCheck{State: string(status.State)}
+		degraded = degraded || status.Name == name && status.State != breaker.StateClosed
 	}
 	return checks, degraded
 }
 
-func (d *Service) forceBreaker(req *admin.Request, mode breaker.Mode) (any, error) {
+func (s *Service) forceBreaker(req *admin.Request, mode breaker.Mode) (any, error) {
 	name := req.Param("breaker")
-	if d.isUnusedDatabaseBreaker(name) && mode != breaker.Auto {
+	if s.isUnusedDatabaseBreaker(name) && mode != breaker.Auto {
 		return nil, problem.New(problem.Invalid,
 			"there is no database: messages go to the embedded store, which no breaker stops")
 	}
-	if err := d.cfg.Cluster.ForceBreaker(req.Context(), name, mode, req.Actor()); err != nil {
+	if err := s.cfg.Cluster.ForceBreaker(req.Context(), name, mode, req.Actor()); err != nil {
 		return nil, err
 	}
-	return d.cfg.Cluster.Breakers.Status(name), nil
+	return s.cfg.Cluster.Breakers.Status(name), nil
 }

@@ -24,10 +24,10 @@ import (
 // httpapi.EndpointService.
 type Endpoints struct {
 	*raftstate.Endpoints
-	delivery *Service
+	service *Service
 }
 
-func (d *Service) Endpoints() Endpoints { return Endpoints{d.cfg.Cluster.Endpoints, d} }
+func (s *Service) Endpoints() Endpoints { return Endpoints{s.cfg.Cluster.Endpoints, s} }
 
 func (e Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error) {
 	normalized, err := e.normalizeURL(cmd.URL, cmd.PublicOnly)
@@ -52,7 +52,7 @@ func (e Endpoints) Update(ctx context.Context, cmd endpoint.Update) (*endpoint.E
 // normalizeURL returns an address as it is kept, or refuses it by the rules for messages.
 func (e Endpoints) normalizeURL(rawURL string, publicOnly bool) (string, error) {
 	rawURL = message.TrimAddress(rawURL)
-	if f := e.delivery.ActiveChannels.Load().Webhook.WithPublicOnly(publicOnly).ValidateURL(rawURL); f != nil {
+	if f := e.service.ActiveChannels.Load().Webhook.WithPublicOnly(publicOnly).ValidateURL(rawURL); f != nil {
 		violation := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The address "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+violation+".", problem.FieldError{Pointer: "#/url", Detail: violation})
 	}
@@ -62,32 +62,32 @@ func (e Endpoints) normalizeURL(rawURL string, publicOnly bool) (string, error) 
 
 // SendTestEvent posts an example event to an endpoint. What comes of it says nothing about the endpoint's
 // health.
-func (e Endpoints) SendTestEvent(ctx context.Context, to *endpoint.Endpoint, eventType string, body []byte) (
-	answer httpapi.AttemptView, err error) {
-	at, eventType := time.Now(), cmp.Or(eventType, "test")
+func (e Endpoints) SendTestEvent(ctx context.Context, target *endpoint.Endpoint, eventType string, body []byte) (
+	attempt httpapi.AttemptView, err error) {
+	start, eventType := time.Now(), cmp.Or(eventType, "test")
 	if len(body) == 0 {
-		event := map[string]any{"type": eventType, "timestamp": message.Timestamp{Time: at},
+		event := map[string]any{"type": eventType, "timestamp": message.Timestamp{Time: start},
 			"data": map[string]bool{"test": true}}
 		if body, err = json.Marshal(event, json.Deterministic(true)); err != nil {
-			return answer, fmt.Errorf("encode event: %w", err)
+			return attempt, fmt.Errorf("encode event: %w", err)
 		}
 	}
-	d := &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.RandomID(at, e.delivery.cfg.Node, message.Normal),
-		Message: message.Message{Account: to.Account, Channel: message.ChannelWebhook, To: to.ID, Type: eventType, Body: string(body)}}}
-	sent, err := e.delivery.ActiveChannels.Load().Webhook.SendTest(ctx, d)
-	fault := sink.AsDeliveryError(err)
-	answer = httpapi.AttemptView{Outcome: sink.OutcomeOf(fault).String(), ChannelCode: sent.ChannelCode, Response: sent.ResponseExcerpt,
-		DurationMS: time.Since(at).Milliseconds()}
-	if fault != nil {
-		answer.ChannelCode, answer.Response, answer.Error = fault.ChannelCode, fault.ResponseExcerpt, fault.Failure()
+	d := &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.RandomID(start, e.service.cfg.Node, message.Normal),
+		Message: message.Message{Account: target.Account, Channel: message.ChannelWebhook, To: target.ID, Type: eventType, Body: string(body)}}}
+	sent, err := e.service.ActiveChannels.Load().Webhook.SendTest(ctx, d)
+	deliveryErr := sink.AsDeliveryError(err)
+	attempt = httpapi.AttemptView{Outcome: sink.OutcomeOf(deliveryErr).String(), ChannelCode: sent.ChannelCode, Response: sent.ResponseExcerpt,
+		DurationMS: time.Since(start).Milliseconds()}
+	if deliveryErr != nil {
+		attempt.ChannelCode, attempt.Response, attempt.Error = deliveryErr.ChannelCode, deliveryErr.ResponseExcerpt, deliveryErr.Failure()
 	}
-	return answer, nil
+	return attempt, nil
 }
 
 // ResolveEndpoints decides who gets a webhook or an event: see httpapi.Config. From then on, it goes
 // wherever its endpoints are.
-func (d *Service) ResolveEndpoints(m *message.Message) (problem string) {
-	endpoints := d.cfg.Cluster.Endpoints
+func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
+	endpoints := s.cfg.Cluster.Endpoints
 	switch id := message.AccountID(m.Account); {
 	case m.Channel != message.ChannelWebhook:
 	case m.IsEvent():
@@ -109,12 +109,12 @@ func (d *Service) ResolveEndpoints(m *message.Message) (problem string) {
 
 // resolveService returns the service behind a destination: see dispatch.Config. For an endpoint it is the
 // host where that is now. What is for one that is switched off goes to no host: it fails at once.
-func (d *Service) resolveService(destination string) (service string, exists bool) {
+func (s *Service) resolveService(destination string) (service string, exists bool) {
 	id, ok := webhook.EndpointIDOf(strings.TrimPrefix(destination, "test:"))
 	if !ok {
 		return sink.ServiceOf(destination), true
 	}
-	e, deleted := d.cfg.Cluster.Endpoints.Get(id)
+	e, deleted := s.cfg.Cluster.Endpoints.Get(id)
 	if e == nil || e.IsDisabled() {
 		return message.ChannelWebhook.String(), !deleted
 	}
@@ -150,18 +150,18 @@ const endpointChangeRetryDelay = time.Second // after the store could not be ask
 
 // WatchEndpoints has what waits for an endpoint sent to its new address, or canceled, until ctx
 // ends. If this process dies before that, each message learns it when its own time comes.
-func (d *Service) WatchEndpoints(ctx context.Context) error {
-	d.cfg.Cluster.Endpoints.OnRouteChange(func(e *endpoint.Endpoint) {
-		d.changedDestinations.add(e.Account, webhook.Destination(e.ID))
+func (s *Service) WatchEndpoints(ctx context.Context) error {
+	s.cfg.Cluster.Endpoints.OnRouteChange(func(e *endpoint.Endpoint) {
+		s.changedDestinations.add(e.Account, webhook.Destination(e.ID))
 	})
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-d.changedDestinations.wake:
+		case <-s.changedDestinations.wake:
 		}
-		for changed := range d.changedDestinations.takeAll() {
-			for d.DestinationChanged(ctx, changed.account, changed.destination) != nil {
+		for changed := range s.changedDestinations.takeAll() {
+			for s.DestinationChanged(ctx, changed.account, changed.destination) != nil {
 				if retry.Wait(ctx, endpointChangeRetryDelay) != nil {
 					break
 				}

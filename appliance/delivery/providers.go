@@ -20,10 +20,10 @@ import (
 // allowedProviders returns the senders by which an account may send over a channel, the default first: its
 // own, else those of its plan, else that of the channel. To the dispatcher, each sender is a
 // channel of its own.
-func (d *Service) allowedProviders(account string, c message.Channel) []string {
-	current := d.ActiveChannels.Load()
-	owner, plan := d.cfg.Cluster.Access.AccountAndPlan(account)
-	lists := [][]string{strings.Split(owner.Providers, ","), nil}
+func (s *Service) allowedProviders(account string, c message.Channel) []string {
+	current := s.ActiveChannels.Load()
+	acct, plan := s.cfg.Cluster.Access.AccountAndPlan(account)
+	lists := [][]string{strings.Split(acct.Providers, ","), nil}
 	if plan != nil {
 		lists[1] = plan.Providers
 	}
@@ -43,11 +43,11 @@ func (d *Service) allowedProviders(account string, c message.Channel) []string {
 
 // IsProviderAllowed reports whether the account may send by the sender that the message names. Test messages
 // need none.
-func (d *Service) IsProviderAllowed(m *message.Message) bool {
+func (s *Service) IsProviderAllowed(m *message.Message) bool {
 	if !m.Channel.HasProviders() {
 		return true
 	}
-	providers := d.allowedProviders(m.Account, m.Channel)
+	providers := s.allowedProviders(m.Account, m.Channel)
 	if m.Parts == nil || m.Parts.Provider == "" {
 		return len(providers) > 0 || m.Test
 	}
@@ -55,16 +55,16 @@ func (d *Service) IsProviderAllowed(m *message.Message) bool {
 }
 
 // providerFor returns the sender by which a message is sent, or its channel if there is none.
-func (d *Service) providerFor(m *message.Message) string {
+func (s *Service) providerFor(m *message.Message) string {
 	if m.Parts != nil && m.Parts.Provider != "" {
 		return m.Parts.Provider
 	}
-	return append(d.allowedProviders(m.Account, m.Channel), m.Channel.String())[0]
+	return append(s.allowedProviders(m.Account, m.Channel), m.Channel.String())[0]
 }
 
 // Destination returns what a message is delivered to: see message.Record. Test messages have
 // destinations of their own. An event has none: its deliveries have.
-func (d *Service) Destination(m *message.Message) string {
+func (s *Service) Destination(m *message.Message) string {
 	if m.IsEvent() {
 		return ""
 	}
@@ -73,11 +73,11 @@ func (d *Service) Destination(m *message.Message) string {
 	case message.ChannelWebhook:
 		destination = webhook.Destination(m.To)
 	case message.ChannelEmail:
-		destination = email.Destination(d.providerFor(m), m.To)
+		destination = email.Destination(s.providerFor(m), m.To)
 	case message.ChannelWhatsApp:
-		destination = whatsapp.Destination(d.providerFor(m), m)
+		destination = whatsapp.Destination(s.providerFor(m), m)
 	case message.ChannelHTTP:
-		destination = d.providerFor(m) // nothing is known of what its recipients have in common
+		destination = s.providerFor(m) // nothing is known of what its recipients have in common
 	}
 	if m.Test {
 		return "test:" + destination
@@ -93,8 +93,8 @@ type ProviderStatus struct {
 	dispatch.ChannelStats
 }
 
-func (d *Service) Providers() (list []ProviderStatus) {
-	providers, channels := d.ActiveChannels.Load().providers, d.cfg.ChannelStats()
+func (s *Service) Providers() (list []ProviderStatus) {
+	providers, channels := s.ActiveChannels.Load().providers, s.cfg.ChannelStats()
 	for _, name := range slices.Sorted(maps.Keys(providers)) {
 		p := providers[name]
 		from := cmp.Or(p.Email.From, p.WhatsApp.PhoneNumberID, p.HTTP.From, p.HTTP.Origin())
@@ -108,8 +108,8 @@ func (d *Service) Providers() (list []ProviderStatus) {
 	return list
 }
 
-func (d *Service) Provider(name string) (ProviderStatus, error) {
-	for _, p := range d.Providers() {
+func (s *Service) Provider(name string) (ProviderStatus, error) {
+	for _, p := range s.Providers() {
 		if p.Name == name {
 			return p, nil
 		}
@@ -128,18 +128,18 @@ type TestProviderResponse struct {
 	ChannelCode string `json:"channel_code,omitzero"`
 }
 
-func (d *Service) TestProvider(
+func (s *Service) TestProvider(
 	ctx context.Context, name, to string,
 ) (resp TestProviderResponse, err error) {
-	provider, err := d.Provider(name)
+	provider, err := s.Provider(name)
 	if err != nil {
 		return resp, err
 	}
-	delivery := &sink.Delivery{Record: message.Record{ID: message.RandomID(time.Now(), d.cfg.Node, message.Normal),
+	delivery := &sink.Delivery{Record: message.Record{ID: message.RandomID(time.Now(), s.cfg.Node, message.Normal),
 		Message: message.Message{To: message.TrimAddress(to), Subject: "Test of sender " + name,
 			Body: "This is a test of the sender " + name + "."}}}
 	delivery.Record.Channel, _ = message.ParseChannel(provider.Channel)
-	channel := d.ActiveChannels.Load().enabled[name]
+	channel := s.ActiveChannels.Load().enabled[name]
 	if channel == nil {
 		return resp, problem.New(problem.Invalid,
 			"the sender can't be used now; `forebay status` says why")
@@ -147,7 +147,7 @@ func (d *Service) TestProvider(
 	if f := channel.Validate(&delivery.Record.Message); f != nil {
 		return resp, problem.New(problem.Invalid, f.Message)
 	}
-	ctx, cancel := context.WithTimeout(ctx, d.cfg.CurrentConfig().CircuitBreaker.Timeout)
+	ctx, cancel := context.WithTimeout(ctx, s.cfg.CurrentConfig().CircuitBreaker.Timeout)
 	defer cancel()
 	sent, err := channel.Send(ctx, delivery)
 	if err != nil {

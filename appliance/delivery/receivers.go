@@ -19,21 +19,21 @@ const (
 )
 
 // BlockedWebhooks returns the webhooks of this node that wait for receivers whose last call has failed.
-func (d *Service) BlockedWebhooks() (blocked webhook.BlockedBacklog) {
+func (s *Service) BlockedWebhooks() (blocked webhook.BlockedBacklog) {
 	waiting := map[string]int{}
-	for _, backlog := range *d.backlog.Load() {
-		if backlog.OwnerNode == d.cfg.Node {
+	for _, backlog := range *s.backlog.Load() {
+		if backlog.OwnerNode == s.cfg.Node {
 			waiting[backlog.Service] += backlog.Ready + backlog.Deferred
 		}
 	}
-	for _, f := range d.webhookFailures.List() {
+	for _, f := range s.webhookFailures.List() {
 		name := sink.ServiceOf(f.Destination)
 		if waiting[name] == 0 {
 			continue
 		}
 		r := webhook.FailingReceiver{Name: name, Messages: waiting[name], Since: f.FailingSince, Cause: f.Cause}
 		delete(waiting, name) // of the addresses of a host, the latest failure speaks for all
-		d.fillReceiverDetails(&r)
+		s.fillReceiverDetails(&r)
 		blocked.Messages += r.Messages
 		blocked.Receivers++
 		blocked.TopReceivers = append(blocked.TopReceivers, r)
@@ -46,26 +46,26 @@ func (d *Service) BlockedWebhooks() (blocked webhook.BlockedBacklog) {
 }
 
 // fillReceiverDetails adds where a receiver is and, if it is an endpoint, whose.
-func (d *Service) fillReceiverDetails(r *webhook.FailingReceiver) {
+func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) {
 	id, ok := webhook.EndpointIDOf(r.Name)
 	if !ok {
 		r.Host = webhook.HostOfService(r.Name)
 		return
 	}
 	r.Endpoint = id
-	if e, _ := d.cfg.Cluster.Endpoints.Get(id); e != nil {
+	if e, _ := s.cfg.Cluster.Endpoints.Get(id); e != nil {
 		view := operatorEndpointView(e)
 		r.Account, r.Host = view.Account, view.Host
 	}
 }
 
-func (d *Service) receiverOperations() []admin.Operation {
+func (s *Service) receiverOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "POST /receivers/:receiver/retry", Summary: "send now what waits for :receiver",
 		MinRole: admin.RoleOperator,
-		Handle:  d.retryReceiver,
+		Handle:  s.retryReceiver,
 		HandleOnNode: func(_ context.Context, q admin.NodeRequest) (any, error) {
-			return d.retryReceiverLocal(q.Params["receiver"]), nil
+			return s.retryReceiverLocal(q.Params["receiver"]), nil
 		},
 	}}
 }
@@ -77,9 +77,9 @@ type RetryReceiverResponse struct {
 }
 
 // retryReceiver has what waits for a webhook.FailingReceiver sent at once, by all nodes.
-func (d *Service) retryReceiver(req *admin.Request) (any, error) {
-	host, _ := d.resolveService(req.Param("receiver"))
-	status := d.cfg.Cluster.Breakers.Status(host)
+func (s *Service) retryReceiver(req *admin.Request) (any, error) {
+	host, _ := s.resolveService(req.Param("receiver"))
+	status := s.cfg.Cluster.Breakers.Status(host)
 	if status.Forced == breaker.ForcedOpen {
 		return nil, problem.New(problem.Invalid,
 			"its messages are paused by hand: `forebay breaker list` shows where")
@@ -91,25 +91,25 @@ func (d *Service) retryReceiver(req *admin.Request) (any, error) {
 	}
 	var err error
 	if status.State != breaker.StateClosed {
-		err = d.cfg.Cluster.ForceBreaker(req.Context(), host, breaker.Auto, req.Actor())
+		err = s.cfg.Cluster.ForceBreaker(req.Context(), host, breaker.Auto, req.Actor())
 	}
 	return RetryReceiverResponse{NodeErrors: admin.ErrorStrings(nodeErrs)}, err
 }
 
 // retryReceiverLocal does this node's share, in the background. It reports whether it knows the receiver.
-func (d *Service) retryReceiverLocal(name string) bool {
+func (s *Service) retryReceiverLocal(name string) bool {
 	if id, ok := webhook.EndpointIDOf(name); ok {
-		e, _ := d.cfg.Cluster.Endpoints.Get(id)
+		e, _ := s.cfg.Cluster.Endpoints.Get(id)
 		if e != nil {
-			d.changedDestinations.add(e.Account, name)
+			s.changedDestinations.add(e.Account, name)
 		}
 		return e != nil
 	}
-	failures := slices.DeleteFunc(d.webhookFailures.List(), func(f webhook.Failure) bool {
+	failures := slices.DeleteFunc(s.webhookFailures.List(), func(f webhook.Failure) bool {
 		return sink.ServiceOf(f.Destination) != name
 	})
 	for _, f := range failures[:min(len(failures), maxRetriedURLs)] {
-		d.changedDestinations.add(f.Account, f.Destination)
+		s.changedDestinations.add(f.Account, f.Destination)
 	}
 	return len(failures) > 0
 }

@@ -31,9 +31,9 @@ import (
 type ReportHandler struct {
 	*Service
 	Messages interface { // wherever they are: see package tracking
-		Get(ctx context.Context, owner string, id message.ID) (message.Record, error)
-		ApplyReports(ctx context.Context, list []message.Report) error
-		UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error
+		Get(ctx context.Context, accountID string, id message.ID) (message.Record, error)
+		ApplyReports(ctx context.Context, entries []message.Report) error
+		UpdateSuppressions(ctx context.Context, entries []message.Suppression, maxEntries int) error
 	}
 }
 
@@ -269,27 +269,27 @@ const (
 
 // SweepUnreported ends the wait for reports that have not come in time. If the nodes share a store,
 // only the leader does it.
-func (d *Service) SweepUnreported(ctx context.Context) error {
+func (s *Service) SweepUnreported(ctx context.Context) error {
 	return retry.Repeat(ctx, 0, sweepInterval, func() {
-		if !d.cfg.CurrentConfig().UsesEmbeddedStore() && d.cfg.Cluster.Members.Leader() != d.cfg.Node {
+		if !s.cfg.CurrentConfig().UsesEmbeddedStore() && s.cfg.Cluster.Members.Leader() != s.cfg.Node {
 			return
 		}
 		for n := sweepBatchSize; n == sweepBatchSize && ctx.Err() == nil; {
-			n = d.FinalizeUnreported(ctx, time.Now().Add(-reportTimeout))
+			n = s.FinalizeUnreported(ctx, time.Now().Add(-reportTimeout))
 		}
 	})
 }
 
 // FinalizeUnreported ends the wait for up to sweepBatchSize messages that were sent before t, and returns how many
 // there were.
-func (d *Service) FinalizeUnreported(ctx context.Context, sentBefore time.Time) int {
-	records, err := d.cfg.Store.FinalizeUnreported(ctx, sentBefore, sweepBatchSize)
+func (s *Service) FinalizeUnreported(ctx context.Context, sentBefore time.Time) int {
+	records, err := s.cfg.Store.FinalizeUnreported(ctx, sentBefore, sweepBatchSize)
 	switch {
 	case errors.Is(err, message.ErrUnavailable), ctx.Err() != nil:
 	case err != nil:
-		d.cfg.Logger.Error("cannot give up messages without a report; they are tried again", "err", err)
+		s.cfg.Logger.Error("cannot give up messages without a report; they are tried again", "err", err)
 	case len(records) > 0:
-		d.cfg.Logger.Info("no report came of messages that were sent", "messages", len(records), "waited", reportTimeout)
+		s.cfg.Logger.Info("no report came of messages that were sent", "messages", len(records), "waited", reportTimeout)
 	}
 	return len(records)
 }

@@ -104,9 +104,9 @@ func (t *Tracker) checkOrCancelPendingLocal(ctx context.Context, q admin.NodeReq
 }
 
 // pendingInWAL returns the messages of an account that wait in this node's log.
-func (t *Tracker) pendingInWAL(ctx context.Context, owner string) ([]message.ID, error) {
-	ids, err := t.searchWAL(ctx, "", owner, func(m *message.Message) bool {
-		return m.Account == owner && !m.IsCallback
+func (t *Tracker) pendingInWAL(ctx context.Context, accountID string) ([]message.ID, error) {
+	ids, err := t.searchWAL(ctx, "", accountID, func(m *message.Message) bool {
+		return m.Account == accountID && !m.IsCallback
 	})
 	isDone := func(id message.ID) bool {
 		r, found := t.getFromWAL(id)
@@ -118,12 +118,12 @@ func (t *Tracker) pendingInWAL(ctx context.Context, owner string) ([]message.ID,
 var errFoundPending = errors.New("something waits")
 
 // hasPendingLocal looks in the log and then in the queues of this node, as messages go that way.
-func (t *Tracker) hasPendingLocal(ctx context.Context, owner string) (bool, error) {
-	ids, err := t.pendingInWAL(ctx, owner)
+func (t *Tracker) hasPendingLocal(ctx context.Context, accountID string) (bool, error) {
+	ids, err := t.pendingInWAL(ctx, accountID)
 	if err != nil || len(ids) > 0 {
 		return len(ids) > 0, err
 	}
-	err = t.cfg.Store.VisitPending(ctx, owner, func(deliveries []*sink.Delivery) error {
+	err = t.cfg.Store.VisitPending(ctx, accountID, func(deliveries []*sink.Delivery) error {
 		if slices.ContainsFunc(deliveries, func(d *sink.Delivery) bool { return !d.Record.IsCallback }) {
 			return errFoundPending
 		}
@@ -136,8 +136,8 @@ func (t *Tracker) hasPendingLocal(ctx context.Context, owner string) (bool, erro
 }
 
 // cancelAllLocal goes the same way as hasPendingLocal, and returns how many messages it has canceled.
-func (t *Tracker) cancelAllLocal(ctx context.Context, owner string) (int, error) {
-	ids, err := t.pendingInWAL(ctx, owner)
+func (t *Tracker) cancelAllLocal(ctx context.Context, accountID string) (int, error) {
+	ids, err := t.pendingInWAL(ctx, accountID)
 	if err != nil {
 		return 0, err
 	}
@@ -145,7 +145,7 @@ func (t *Tracker) cancelAllLocal(ctx context.Context, owner string) (int, error)
 	if err != nil {
 		return inWAL, err
 	}
-	queued, err := t.cfg.Dispatcher.CancelAll(ctx, owner)
+	queued, err := t.cfg.Dispatcher.CancelAll(ctx, accountID)
 	return inWAL + queued, err
 }
 

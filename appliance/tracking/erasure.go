@@ -21,16 +21,16 @@ const subjectPageSize = 10 // messages, with all their texts: more may not fit o
 // subjectQueries returns the queries that find all messages of a person: those of an account, or those
 // to an address and those of which it has got a copy.
 func subjectQueries(req *admin.Request, subject DataSubject) ([]message.Query, error) {
-	owner, err := req.ResolveOptionalAccount(subject.Account)
+	accountID, err := req.ResolveOptionalAccount(subject.Account)
 	if err != nil {
 		return nil, err
 	}
 	to := message.TrimAddress(subject.To)
-	if (to == "") == (owner == "") {
+	if (to == "") == (accountID == "") {
 		return nil, problem.New(problem.Invalid,
 			"say whose messages: `to` an address, or those of an `account`")
 	}
-	q := message.Query{To: to, Account: string(owner), Submitted: true, Limit: subjectPageSize}
+	q := message.Query{To: to, Account: string(accountID), Submitted: true, Limit: subjectPageSize}
 	if to == "" {
 		return []message.Query{q}, nil
 	}
@@ -103,8 +103,8 @@ func (t *Tracker) exportPageLocal(
 	if err != nil {
 		return nil, err
 	}
-	list, err := t.listOnceStored(ctx, ids, q)
-	return subjectPage{Page: list}, err
+	page, err := t.listOnceStored(ctx, ids, q)
+	return subjectPage{Page: page}, err
 }
 
 // findUnstored returns what a query matches in the log. That matters only before the first page.
@@ -171,15 +171,15 @@ func (t *Tracker) erasePageLocal(
 	if _, err := t.cancelInWAL(ctx, ids); err != nil {
 		return nil, err
 	}
-	list, err := t.listOnceStored(ctx, ids, q)
+	page, err := t.listOnceStored(ctx, ids, q)
 	if err != nil {
 		return nil, err
 	}
-	p := subjectPage{Page: list}
-	if err := t.eraseRecords(ctx, list.Records); err != nil {
+	p := subjectPage{Page: page}
+	if err := t.eraseRecords(ctx, page.Records); err != nil {
 		return nil, err
 	}
-	if !list.Next.IsZero() {
+	if !page.Next.IsZero() {
 		return p, nil
 	}
 	p.Backups = t.cfg.BackupTimes()

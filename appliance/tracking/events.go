@@ -14,7 +14,7 @@ const maxEventDeliveries = 1000 // of an event that are listed; no account has a
 // eventDeliveries returns those of an event. Before the event is stored, they are accepted like itself.
 // Then they are in its store.
 func (t *Tracker) eventDeliveries(
-	ctx context.Context, owner string, event *message.Record,
+	ctx context.Context, accountID string, event *message.Record,
 ) (deliveries []message.Record, err error) {
 	var p message.Page
 	switch {
@@ -23,19 +23,19 @@ func (t *Tracker) eventDeliveries(
 	case event.Status != message.Stored:
 		return nil, nil // it was canceled or refused before, or is a duplicate
 	case t.cfg.SharedStore, event.ID.Node() == t.cfg.Node:
-		p, err = t.eventDeliveriesLocal(ctx, owner, event.ID)
+		p, err = t.eventDeliveriesLocal(ctx, accountID, event.ID)
 	default:
-		q := newNodeRequest(routeDeliveries, owner, event.ID)
+		q := newNodeRequest(routeDeliveries, accountID, event.ID)
 		p, err = admin.CallNode[message.Page](ctx, t.cfg.Nodes, event.ID.Node(), q)
 	}
 	return p.Records, err
 }
 
 func (t *Tracker) eventDeliveriesLocal(
-	ctx context.Context, owner string, id message.ID,
+	ctx context.Context, accountID string, id message.ID,
 ) (message.Page, error) {
-	return withQuerySlot(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
-		return t.listWithLiveState(ctx, message.Query{Account: owner, Event: id, Limit: maxEventDeliveries})
+	return withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Page, error) {
+		return t.listWithLiveState(ctx, message.Query{Account: accountID, Event: id, Limit: maxEventDeliveries})
 	})
 }
 

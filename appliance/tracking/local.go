@@ -35,29 +35,29 @@ func (t *Tracker) SetStoreConnections(connections int) {
 // withQuerySlot asks the store a question of an account. Only a few are asked at a time, and the accounts
 // take turns. If owner is empty, an operator asks, and does not wait.
 func withQuerySlot[T any](
-	ctx context.Context, t *Tracker, owner string, query func(context.Context) (T, error),
+	ctx context.Context, t *Tracker, accountID string, query func(context.Context) (T, error),
 ) (result T, err error) {
-	if owner == "" {
+	if accountID == "" {
 		return query(ctx)
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, queryTimeout, message.ErrStoreBusy)
 	defer cancel()
-	if err := t.querySlots.Acquire(ctx, owner, 1); err != nil {
+	if err := t.querySlots.Acquire(ctx, accountID, 1); err != nil {
 		return result, fmt.Errorf("wait for a place: %w", err)
 	}
-	defer t.querySlots.Release(owner, 1)
+	defer t.querySlots.Release(accountID, 1)
 	return query(ctx)
 }
 
 // getLocal looks for a message in this node's log, and then in the store. In this order it can't miss
 // one that is just being stored.
 func (t *Tracker) getLocal(
-	ctx context.Context, owner string, id message.ID,
+	ctx context.Context, accountID string, id message.ID,
 ) (r message.Record, err error) {
 	walRecord, inWAL := t.getFromWAL(id)
 	stored := false
 	if !inWAL || t.cfg.Store.Health().Up { // a database that hangs would keep the client waiting
-		r, err = withQuerySlot(ctx, t, owner, func(ctx context.Context) (message.Record, error) {
+		r, err = withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Record, error) {
 			return t.cfg.Store.Get(ctx, "", id)
 		})
 		stored = err == nil
@@ -65,7 +65,7 @@ func (t *Tracker) getLocal(
 	if inWAL && !stored {
 		r, err = walRecord, nil
 	}
-	if err == nil && owner != "" && r.Account != owner {
+	if err == nil && accountID != "" && r.Account != accountID {
 		return message.Record{}, message.ErrNotFound
 	}
 	if err != nil {
@@ -203,15 +203,15 @@ func newestIDs(ids []message.ID, limit int) []message.ID {
 
 // findPendingLocal returns the open messages of an account that have a client_ref.
 func (t *Tracker) findPendingLocal(
-	ctx context.Context, owner string, q message.Query,
+	ctx context.Context, accountID string, q message.Query,
 ) ([]message.ID, error) {
-	ids, err := t.searchWAL(ctx, owner, q.ClientRef, func(m *message.Message) bool {
+	ids, err := t.searchWAL(ctx, accountID, q.ClientRef, func(m *message.Message) bool {
 		return m.Account == q.Account && m.ClientRef == q.ClientRef
 	})
 	if err != nil {
 		return nil, err
 	}
-	page, err := withQuerySlot(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
+	page, err := withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Page, error) {
 		return t.cfg.Store.List(ctx, q)
 	})
 	if err != nil && !t.cfg.Store.Health().Up {
@@ -228,12 +228,12 @@ func (t *Tracker) findPendingLocal(
 // searchWAL returns the messages in the log that match. All of them contain text. The search may
 // read the whole log, so accounts share a few places for it. An empty owner means an operator.
 func (t *Tracker) searchWAL(
-	ctx context.Context, owner, text string, match func(*message.Message) bool,
+	ctx context.Context, accountID, text string, match func(*message.Message) bool,
 ) ([]message.ID, error) {
-	if err := t.walSearchSlots.Acquire(ctx, owner, 1); err != nil {
+	if err := t.walSearchSlots.Acquire(ctx, accountID, 1); err != nil {
 		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
-	defer t.walSearchSlots.Release(owner, 1)
+	defer t.walSearchSlots.Release(accountID, 1)
 	needle := []byte(text)
 	ids, err := t.cfg.WAL.FindByPayload(ctx, func(payload []byte) bool {
 		if !bytes.Contains(payload, needle) { // this rules out most messages
@@ -250,13 +250,13 @@ func (t *Tracker) searchWAL(
 
 // cancelLocal cancels a message that is in this node's log or in a queue that it owns.
 func (t *Tracker) cancelLocal(
-	ctx context.Context, owner string, id message.ID,
+	ctx context.Context, accountID string, id message.ID,
 ) (message.Record, error) {
 	// This goes on if the client hangs up.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cancelTimeout)
 	defer cancel()
 	for {
-		r, err := t.getLocal(ctx, owner, id) // is ErrNotFound if it is another account's
+		r, err := t.getLocal(ctx, accountID, id) // is ErrNotFound if it is another account's
 		if err != nil {
 			return r, err
 		}

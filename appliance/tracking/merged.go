@@ -26,10 +26,10 @@ func (t *Tracker) List(ctx context.Context, q message.Query) (message.Page, erro
 
 // listAllNodes lists messages for the account that asks or, without one, for an operator.
 func (t *Tracker) listAllNodes(
-	ctx context.Context, owner string, q message.Query,
+	ctx context.Context, accountID string, q message.Query,
 ) (message.Page, error) {
 	if t.cfg.SharedStore {
-		return t.listLocal(ctx, owner, q)
+		return t.listLocal(ctx, accountID, q)
 	}
 	nodes := []roster.Member{{Node: t.cfg.Node}}
 	for _, m := range t.cfg.Nodes.Members() {
@@ -41,12 +41,12 @@ func (t *Tracker) listAllNodes(
 	var errs error
 	forEachConcurrently(len(nodes), nodes, func(m roster.Member) (message.Page, error) {
 		if m.Node == t.cfg.Node {
-			return t.listLocal(ctx, owner, q)
+			return t.listLocal(ctx, accountID, q)
 		}
 		err := httpapi.ErrNodeUnreachable
 		if m.Reachable {
 			var page message.Page
-			page, err = t.listRemote(ctx, m.Node, newNodeRequest(routeList, owner, q))
+			page, err = t.listRemote(ctx, m.Node, newNodeRequest(routeList, accountID, q))
 			if err == nil {
 				return page, nil
 			}
@@ -80,10 +80,10 @@ func trimPage(page message.Page, limit int) message.Page {
 
 // listLocal lists what the store of this node has.
 func (t *Tracker) listLocal(
-	ctx context.Context, owner string, q message.Query,
+	ctx context.Context, accountID string, q message.Query,
 ) (message.Page, error) {
 	t.waitForNewestStored(ctx, &q)
-	return withQuerySlot(ctx, t, owner, func(ctx context.Context) (message.Page, error) {
+	return withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Page, error) {
 		return t.listWithLiveState(ctx, q)
 	})
 }
@@ -137,9 +137,9 @@ func (t *Tracker) Usage(ctx context.Context, q message.UsageQuery) ([]message.Us
 }
 
 func (t *Tracker) usageLocal(
-	ctx context.Context, owner string, q message.UsageQuery,
+	ctx context.Context, accountID string, q message.UsageQuery,
 ) ([]message.UsageCount, error) {
-	return withQuerySlot(ctx, t, owner, func(ctx context.Context) ([]message.UsageCount, error) {
+	return withQuerySlot(ctx, t, accountID, func(ctx context.Context) ([]message.UsageCount, error) {
 		return t.cfg.Store.Usage(ctx, q)
 	})
 }

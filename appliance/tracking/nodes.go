@@ -52,13 +52,13 @@ func (t *Tracker) internalOperations() []admin.Operation {
 }
 
 // newNodeRequest is what forAccount reads on the other node.
-func newNodeRequest(route, owner string, body any) admin.NodeRequest {
-	return admin.NodeRequest{Route: route, Account: message.AccountID(owner), Body: body}
+func newNodeRequest(route, accountID string, body any) admin.NodeRequest {
+	return admin.NodeRequest{Route: route, Account: message.AccountID(accountID), Body: body}
 }
 
 // accountNodeHandler makes the Here of an operation from a function that gets the account that asks.
 func accountNodeHandler[Q, A any](
-	handle func(ctx context.Context, owner string, body Q) (A, error),
+	handle func(ctx context.Context, accountID string, body Q) (A, error),
 ) func(context.Context, admin.NodeRequest) (any, error) {
 	return admin.NodeHandlerWithBody(func(ctx context.Context, q admin.NodeRequest, body Q) (A, error) {
 		return handle(ctx, string(q.Account), body)
@@ -66,7 +66,7 @@ func accountNodeHandler[Q, A any](
 }
 
 // forEachConcurrently calls do for each item, up to most at a time. take gets one answer after the other.
-func forEachConcurrently[T, A any](limit int, items []T, do func(T) (A, error), collect func(A, error)) {
+func forEachConcurrently[T, A any](limit int, items []T, fn func(T) (A, error), collect func(A, error)) {
 	var (
 		mu    sync.Mutex // held while take runs
 		wg    sync.WaitGroup
@@ -75,7 +75,7 @@ func forEachConcurrently[T, A any](limit int, items []T, do func(T) (A, error), 
 	for _, item := range items {
 		slots <- struct{}{}
 		wg.Go(func() {
-			result, err := do(item)
+			result, err := fn(item)
 			<-slots
 			mu.Lock()
 			defer mu.Unlock()

@@ -139,12 +139,12 @@ func (t *Tracker) messageContent(req *admin.Request) (any, error) {
 }
 
 func (t *Tracker) listForOperator(req *admin.Request) (any, error) {
-	owner, err := req.ResolveOptionalAccount(req.Query("account"))
+	accountID, err := req.ResolveOptionalAccount(req.Query("account"))
 	if err != nil {
 		return nil, err
 	}
 	list := func(q message.Query) (message.Page, error) {
-		q.Account = string(owner)
+		q.Account = string(accountID)
 		return t.listAllNodes(req.Context(), "", q)
 	}
 	extraParams := []string{"account", "contains", "callbacks"}
@@ -157,12 +157,12 @@ func (t *Tracker) listForOperator(req *admin.Request) (any, error) {
 
 // GetResendable implements httpapi.MessageService. A delivery has the text of its event.
 func (t *Tracker) GetResendable(
-	ctx context.Context, owner string, id message.ID,
+	ctx context.Context, accountID string, id message.ID,
 ) (message.Record, error) {
-	r, err := t.Get(ctx, owner, id)
+	r, err := t.Get(ctx, accountID, id)
 	if err == nil && !r.EventID.IsZero() {
 		var event message.Record
-		event, err = t.Get(ctx, owner, r.EventID)
+		event, err = t.Get(ctx, accountID, r.EventID)
 		r.CopyEventContent(&event.Message)
 	}
 	hasText := r.Body != "" || r.HTML != "" || r.Parts != nil
@@ -232,21 +232,21 @@ func (t *Tracker) monthlyUsage(req *admin.Request) (any, error) {
 	if !ok {
 		return nil, httpapi.InvalidParameter("month", "must be a month, such as 2026-11")
 	}
-	owner := req.Account
+	accountID := req.Account
 	if text := req.Query("deleted"); text != "" {
 		nth, err := strconv.Atoi(text)
 		if err != nil || nth < 1 {
 			return nil, httpapi.InvalidParameter("deleted",
 				"must be 1 for the first deleted account of this name, 2 for the next")
 		}
-		owner = owner.Name().ID(nth)
+		accountID = accountID.Name().ID(nth)
 	}
-	q := message.UsageQuery{Account: string(owner), From: from, To: to}
+	q := message.UsageQuery{Account: string(accountID), From: from, To: to}
 	counts, err := t.Usage(req.Context(), q)
 	if err == nil && len(counts) == 0 {
-		_, err = t.cfg.Cluster.Access.Account(owner)
+		_, err = t.cfg.Cluster.Access.Account(accountID)
 	}
-	return httpapi.NewUsageView(owner, from, counts), err
+	return httpapi.NewUsageView(accountID, from, counts), err
 }
 
 func (t *Tracker) unsuppress(req *admin.Request) (any, error) {

@@ -110,13 +110,13 @@ func (c *Channel) takeIdleConn() (conn *connection) {
 
 func (c *Channel) releaseConn(conn *connection, reusable bool) {
 	c.mu.Lock()
-	keep := reusable && !c.closed
-	if keep {
+	keepIdle := reusable && !c.closed
+	if keepIdle {
 		c.idleConns = append(c.idleConns, conn)
 		c.idleTimer.Reset(idleTimeout)
 	}
 	c.mu.Unlock()
-	if !keep {
+	if !keepIdle {
 		conn.close(reusable)
 	}
 }
@@ -159,11 +159,11 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 // parseRecipients returns the addresses in to, cc and bcc. utf8Local says that one of them needs
 // SMTPUTF8.
 func parseRecipients(m *message.Message) (to []string, needsSMTPUTF8 bool, problem string) {
-	all := []string{m.To}
+	rawAddrs := []string{m.To}
 	if m.Parts != nil {
-		all = slices.Concat(all, m.Parts.CC, m.Parts.BCC)
+		rawAddrs = slices.Concat(rawAddrs, m.Parts.CC, m.Parts.BCC)
 	}
-	for _, text := range all {
+	for _, text := range rawAddrs {
 		address, utf8, problem := message.ParseEmail(text)
 		if problem != "" {
 			return nil, false, problem

@@ -109,12 +109,12 @@ func normalizeRecipient(address string) string {
 // SES, replace ours by their own name for the mail and a domain. Their answer to the mail has the
 // name: see parseQueueID.
 func providerIDCandidates(messageID string) []string {
-	whole := strings.Trim(messageID, " <>")
-	localPart, _, _ := strings.Cut(whole, "@")
+	full := strings.Trim(messageID, " <>")
+	localPart, _, _ := strings.Cut(full, "@")
 	if localPart == "" {
 		return nil
 	}
-	return []string{localPart, whole}
+	return []string{localPart, full}
 }
 
 // parseMessageID returns the message whose mail has this Message-ID; zero means that it is none of ours.
