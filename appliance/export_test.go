@@ -56,7 +56,7 @@ func (a *Appliance) InForce(key string) (text string, ok bool) {
 	f.add("memory.elevated", thresholds.Elevated)
 	f.add("memory.high", thresholds.High)
 	f.add("memory.critical", thresholds.Critical)
-	f.add("channels.capture", a.delivery.ActiveChannels.Load().Config.Catch)
+	f.add("channels.capture", a.delivery.ActiveChannels.Load().Config.CaptureOnly)
 	f.add("channels.email_headers", api.ExtraEmailHeaders)
 	f.add("channels.bounces.ses_topic", c.Channels.Bounces.SESTopic)
 	f.add("http.public_url", c.HTTP.PublicURL)

@@ -25,7 +25,7 @@ func TestPageOfFailingReceivers(t *testing.T) {
 	token := filepath.Join(t.TempDir(), "admin.token")
 	must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
 	n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
-		c.HTTP.AdminTokenFile, c.Channels.Catch = token, true
+		c.HTTP.AdminTokenFile, c.Channels.CaptureOnly = token, true
 		c.Delivery.BaseDelay, c.Delivery.MaxDelay = 24*time.Hour, 24*time.Hour
 	})
 	endpoint, _ := n.AddEndpoint(hooks.URL + "/endpoint")

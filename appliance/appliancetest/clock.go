@@ -50,9 +50,9 @@ func (p *Process) UseOwnClock() *Clock {
 
 // Shift sets the clock to so much later than it is, or earlier; in whole seconds. The
 // process need not run.
-func (c *Clock) Shift(by time.Duration) {
+func (c *Clock) Shift(delta time.Duration) {
 	c.tb.Helper()
-	c.offset += int64(by / time.Second)
+	c.offset += int64(delta / time.Second)
 	if c.pid != 0 {
 		err := writeProcessMemory(c.pid, c.offsetAddr, binary.LittleEndian.AppendUint64(nil, uint64(c.offset)))
 		if err != nil && !errors.Is(err, fs.ErrNotExist) { // it has ended; the next one begins with this clock
@@ -66,10 +66,10 @@ func (c *Clock) Now() time.Time { return time.Now().Add(time.Duration(c.offset) 
 
 // startProcess starts a process that stops before its first instruction, changes its clock and
 // lets it run.
-func (c *Clock) startProcess(run func(*syscall.SysProcAttr) (pid int, err error)) error {
+func (c *Clock) startProcess(start func(*syscall.SysProcAttr) (pid int, err error)) error {
 	runtime.LockOSThread() // only the thread that started it may let it go
 	defer runtime.UnlockOSThread()
-	pid, err := run(&syscall.SysProcAttr{Ptrace: true})
+	pid, err := start(&syscall.SysProcAttr{Ptrace: true})
 	if err != nil {
 		return err
 	}

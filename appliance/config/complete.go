@@ -41,7 +41,7 @@ func (c *Config) EnabledChannels() []message.Channel {
 		enabled = append(enabled, message.ChannelWebhook)
 	}
 	for _, channel := range message.Channels {
-		if c.Channels.Catch && channel.HasProviders() {
+		if c.Channels.CaptureOnly && channel.HasProviders() {
 			enabled = append(enabled, channel)
 		}
 	}

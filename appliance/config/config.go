@@ -177,7 +177,7 @@ func devDefaults(dir string) Config {
 	c.Buffer.MinFreeDiskBytes = 256 * MiB
 	c.Log.Format = "text"
 	// People first try a program of their own, on this machine.
-	c.Channels.Catch, c.Channels.Webhook.AllowHTTP = true, true
+	c.Channels.CaptureOnly, c.Channels.Webhook.AllowHTTP = true, true
 	c.Channels.Webhook.AllowCIDRs = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8"), netip.MustParsePrefix("::1/128")}
 	// The account of --dev has practically no limits.
 	c.RateLimiting.Plans["development"] = newPlan(100_000_000, 1_000_000, 100_000)

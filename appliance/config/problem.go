@@ -44,10 +44,10 @@ func (p Problems) Error() string {
 
 // JoinProblems adds the problems in more to those in err. It leaves out problems that may only be
 // consequences of those in err, because a key of the same section is wrong.
-func JoinProblems(err, more error) error {
+func JoinProblems(err, newErr error) error {
 	var existing, added Problems
-	if err != nil && !errors.As(err, &existing) || !errors.As(more, &added) {
-		return cmp.Or(err, more)
+	if err != nil && !errors.As(err, &existing) || !errors.As(newErr, &added) {
+		return cmp.Or(err, newErr)
 	}
 	all := slices.Clone(existing)
 	for _, p := range added {

@@ -17,9 +17,9 @@ import (
 // Channels is the section channels. The package of each channel declares its keys.
 type Channels struct {
 	ProxyURL message.Secret `yaml:"proxy_url" change:"live"` // for all but mail relays, and for alerts
-	// Catch accepts messages for channels that have senders although they have none, and keeps them
+	// CaptureOnly accepts messages for channels that have senders although they have none, and keeps them
 	// as if they had been delivered.
-	Catch bool `yaml:"capture" change:"live"`
+	CaptureOnly bool `yaml:"capture" change:"live"`
 	// EmailHeaders are those that clients may set besides the usual ones.
 	EmailHeaders []string `yaml:"email_headers" change:"live"`
 

@@ -22,14 +22,14 @@ const (
 const day = 24 * time.Hour
 
 var (
-	clockPattern = regexp.MustCompile(`^(\d{1,5}):([0-5]\d):([0-5]\d(?:\.\d{1,9})?)$`)
-	daysPattern  = regexp.MustCompile(`^(\d{1,5})d(.*)$`)
+	hmsPattern  = regexp.MustCompile(`^(\d{1,5}):([0-5]\d):([0-5]\d(?:\.\d{1,9})?)$`)
+	daysPattern = regexp.MustCompile(`^(\d{1,5})d(.*)$`)
 )
 
 // ParseDuration reads Go's form (100ms, 1h30m), also with days (1d12h), or hh:mm:ss.fff. The result
 // is never negative.
 func ParseDuration(text string) (total time.Duration, err error) {
-	rest := clockPattern.ReplaceAllString(text, "${1}h${2}m${3}s")
+	rest := hmsPattern.ReplaceAllString(text, "${1}h${2}m${3}s")
 	if m := daysPattern.FindStringSubmatch(rest); m != nil {
 		n, _ := strconv.Atoi(m[1])
 		total, rest = time.Duration(n)*day, m[2]

@@ -23,11 +23,11 @@ const (
 )
 
 type Config struct {
-	Status       func(*Window) Status // measures the appliance; it must not block, and is never called twice at a time
-	AlertConfig  func() config.Alerts // the configured thresholds and receivers
-	Transport    http.RoundTripper    // how notifications are sent; by default, directly
-	SendEmail    func(ctx context.Context, to, subject, text string) error
-	ResolveDelay time.Duration // how long the cause must be gone until an alert is resolved (default 10 s); only tests change it
+	CollectStatus func(*Window) Status // measures the appliance; it must not block, and is never called twice at a time
+	AlertConfig   func() config.Alerts // the configured thresholds and receivers
+	Transport     http.RoundTripper    // how notifications are sent; by default, directly
+	SendEmail     func(ctx context.Context, to, subject, text string) error
+	ResolveDelay  time.Duration // how long the cause must be gone until an alert is resolved (default 10 s); only tests change it
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
@@ -85,7 +85,7 @@ func (m *Monitor) measure(now time.Time) Status {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.window.startSample(now)
-	return m.cfg.Status(&m.window)
+	return m.cfg.CollectStatus(&m.window)
 }
 
 func (m *Monitor) tick(now time.Time, tick int) {

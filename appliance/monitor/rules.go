@@ -29,8 +29,8 @@ var alertTemplates, AlertNames = func() (all map[string]Alert, names []string) {
 	for section := range strings.SplitSeq(strings.TrimSpace(alertTexts), "\n\n") {
 		lines := strings.Split(section, "\n")
 		id, severity, _ := strings.Cut(strings.TrimPrefix(lines[0], "== "), ": ")
-		name, _, other := strings.Cut(id, "/")
-		if !other {
+		name, _, isVariant := strings.Cut(id, "/")
+		if !isVariant {
 			names = append(names, name)
 		}
 		all[id] = Alert{Name: name, Severity: severity, Summary: lines[1], WhatToDo: lines[2]}

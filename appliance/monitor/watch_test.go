@@ -40,7 +40,7 @@ func (a *appliance) change(f func(*Status)) {
 func (a *appliance) watch(t *testing.T, l config.Alerts) *Monitor {
 	t.Helper()
 	a.status = well()
-	return New(Config{Status: func(r *Window) Status {
+	return New(Config{CollectStatus: func(r *Window) Status {
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		a.status.MeasuredAt, a.status.Alerts = time.Now(), r.Alerts

@@ -92,10 +92,10 @@ func openBackup(file string, node uint16) (*backupFile, error) {
 	return b, nil
 }
 
-func (b *backupFile) readPart(part string, use func(io.Reader) error) error {
+func (b *backupFile) readPart(part string, consume func(io.Reader) error) error {
 	r, err := b.members[part].Open()
 	if err == nil {
-		err = errors.Join(use(r), r.Close())
+		err = errors.Join(consume(r), r.Close())
 	}
 	if err != nil {
 		return fmt.Errorf("read %s from the backup: %w", part, err)

@@ -94,7 +94,7 @@ func openInventory(c config.Config) (*inventory, error) {
 		return nil, fmt.Errorf("the data directory %s: %w", c.DataDir, err)
 	}
 	i := &inventory{cfg: c, parts: map[string]watermark{}, unlock: unlock}
-	used := activeParts(c)
+	parts := activeParts(c)
 	var saved inventoryContents
 	err = disk.ReadChecksummedJSON(i.path(), &saved)
 	i.dirID = resolveDirID(c.DataDir, saved.DirID)
@@ -104,12 +104,12 @@ func openInventory(c config.Config) (*inventory, error) {
 	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
 		return nil, err
-	case slices.ContainsFunc(used, func(part string) bool { return hasData(c, part) }): // the inventory was lost
-		for _, part := range used {
+	case slices.ContainsFunc(parts, func(part string) bool { return hasData(c, part) }): // the inventory was lost
+		for _, part := range parts {
 			i.parts[part] = watermark{}
 		}
 	}
-	for _, part := range used {
+	for _, part := range parts {
 		if _, known := i.parts[part]; !known {
 			i.parts[part] = watermark{Any: true}
 		}

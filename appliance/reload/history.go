@@ -143,8 +143,8 @@ func (r *Reloader) changesSinceLastApplied(s *state) []config.Change {
 		return nil
 	}
 	before, err := r.parseVersion(last.YAML)
-	current, err2 := r.parseVersion(s.running.YAML())
-	if err != nil || err2 != nil {
+	current, currentErr := r.parseVersion(s.running.YAML())
+	if err != nil || currentErr != nil {
 		return nil // the last version was written by a forebay that had other keys
 	}
 	return config.Diff(before, current)

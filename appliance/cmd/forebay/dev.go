@@ -47,7 +47,7 @@ func statusPageURL(ctx context.Context, c config.Config) (string, error) {
 // describeChannels says of each channel whether its messages really leave this machine.
 func describeChannels(c config.Config) string {
 	accepted := c.EnabledChannels()
-	c.Channels.Catch = false
+	c.Channels.CaptureOnly = false
 	delivered := c.EnabledChannels()
 	var b strings.Builder
 	b.WriteString("What becomes of messages:\n\n")
