@@ -126,7 +126,7 @@ func (db *database) dropPartition(
 // time than the rest. The text of an event stays until its deliveries are at theirs: see
 // message.Record.Fanout for their ids.
 var eraseExpiredContentSQL = "/* expire_texts */ UPDATE messages SET text_expires_at = NULL, " + strings.Join(contentColumns, " = NULL, ") + ` = NULL,
-	attempts = (SELECT json_agg(a::jsonb - 'answer' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n))
+	attempts = (SELECT json_agg(a::jsonb - 'response' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n))
 	WHERE id = ANY(ARRAY(SELECT id FROM messages m
 		WHERE text_expires_at <= $1 AND status NOT IN ('accepted', 'scheduled', 'queued', 'sending')
 			AND (status <> 'stored' OR NOT EXISTS (SELECT FROM deliveries d

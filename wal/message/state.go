@@ -37,7 +37,7 @@ type Attempt struct {
 	// Response is the beginning of what the service answered, for the message's account. Only the
 	// last MaxStoredResponses attempts have it. It is deleted together with the message's text, which it
 	// may repeat.
-	Response string `json:"answer,omitempty"`
+	Response string `json:"response,omitempty"`
 }
 
 // mayHaveReachedProvider reports whether the provider has the message from this attempt, or may have it.
