@@ -13,14 +13,14 @@ import (
 type Outcome uint8 // how an attempt has ended. The names are used in metrics, in a message's attempts and in the manual
 
 const (
-	OutcomeSent           Outcome = iota + 1 // the service has accepted the message
-	OutcomeRejected                          // the fault is the recipient's or the content's: the message fails
-	OutcomeUnclassified                      // an unclassified rejection, such as a bare 550: the message is retried, and may fail later
-	OutcomeRetryLater                        // the cause may pass: the message is tried again until it expires
-	OutcomeThrottled                         // there were too many messages in a short time; this uses up no attempt
-	OutcomeChannelStopped                    // the service doesn't let us in at all: its messages wait until an operator acts
-	OutcomeUnknown                           // the message was sent, but no answer came: the policy UnknownOutcome decides
-	OutcomeNotAttempted                      // something on our side was not available: this is no attempt, and the message waits briefly
+	OutcomeSent                Outcome = iota + 1 // the service has accepted the message
+	OutcomePermanentFailure                       // the fault is the recipient's or the content's: the message fails
+	OutcomeUnclassifiedFailure                    // an unclassified rejection, such as a bare 550: the message is retried, and may fail later
+	OutcomeTemporaryFailure                       // the cause may pass: the message is tried again until it expires
+	OutcomeThrottled                              // there were too many messages in a short time; this uses up no attempt
+	OutcomeChannelStopped                         // the service doesn't let us in at all: its messages wait until an operator acts
+	OutcomeUnknown                                // the message was sent, but no answer came: the policy UnknownOutcome decides
+	OutcomeNotAttempted                           // something on our side was not available: this is no attempt, and the message waits briefly
 )
 
 var outcomeNames = [...]string{"", "sent", "permanent_failure", "unclassified_failure", "temporary_failure", "throttled", "channel_stopped", "unknown", "not_attempted"}
@@ -37,8 +37,8 @@ type Classification struct {
 	ProviderWide bool
 	// BreakerResult is breaker.Failure if the service could not be reached, or did not answer.
 	BreakerResult     breaker.Outcome
-	RetryAfter        time.Duration // how long to wait at least, with OutcomeRetryLater and OutcomeThrottled
-	RecipientOnly     bool          // it is about this recipient alone, with OutcomeRetryLater and OutcomeThrottled
+	RetryAfter        time.Duration // how long to wait at least, with OutcomeTemporaryFailure and OutcomeThrottled
+	RecipientOnly     bool          // it is about this recipient alone, with OutcomeTemporaryFailure and OutcomeThrottled
 	LimitsConcurrency bool          // a throttle is for the calls at once, and not for those a second; only with Before
 	// Code and Text are for the message's sender. Codes never change, and each has a category. Text
 	// never contains our addresses, secrets or long texts from others.
@@ -67,7 +67,7 @@ func (c Classification) Category() string { return categoryByCode[c.Code] }
 
 // Failure returns what the message's sender reads.
 func (c Classification) Failure() *message.Failure {
-	return &message.Failure{Code: c.Code, Category: c.Category(), Message: c.Text, Retryable: c.Outcome != OutcomeRejected}
+	return &message.Failure{Code: c.Code, Category: c.Category(), Message: c.Text, Retryable: c.Outcome != OutcomePermanentFailure}
 }
 
 // WithReason returns an answer of the same kind with another code and text.
@@ -122,7 +122,7 @@ func AsDeliveryError(err error) *DeliveryError {
 	if deliveryErr, ok := errors.AsType[*DeliveryError](err); ok || err == nil {
 		return deliveryErr
 	}
-	unknown := Classification{Outcome: OutcomeRetryLater, BreakerResult: breaker.Failure}.WithReason("channel_unavailable", "the attempt failed for an unknown reason")
+	unknown := Classification{Outcome: OutcomeTemporaryFailure, BreakerResult: breaker.Failure}.WithReason("channel_unavailable", "the attempt failed for an unknown reason")
 	return &DeliveryError{Classification: unknown, Cause: err}
 }
 

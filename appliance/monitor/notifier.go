@@ -109,7 +109,7 @@ func (nf *notifier) deliver(ctx context.Context, n Notification) {
 		if err == nil || ctx.Err() != nil {
 			return
 		}
-		rejected := errors.Is(err, errRejected) || sink.OutcomeOf(sink.AsDeliveryError(err)) == sink.OutcomeRejected
+		rejected := errors.Is(err, errRejected) || sink.OutcomeOf(sink.AsDeliveryError(err)) == sink.OutcomePermanentFailure
 		if 2*delay >= maxSendBackoff && (rejected || delay < maxSendBackoff) { // once
 			nf.logger.Error("an alert cannot be delivered",
 				"alert", n.Alert.Name, "type", n.Type, "error", err, "will_retry", !rejected)

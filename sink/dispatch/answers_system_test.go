@@ -29,7 +29,7 @@ import (
 // These tests use virtual time. They are in the system tier because they simulate many hours of
 // traffic, which takes more CPU time than the default tier has.
 
-var greyed = &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeRetryLater, RecipientOnly: true, RetryAfter: time.Minute, Code: "code"}, ChannelCode: "450"}
+var greyed = &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true, RetryAfter: time.Minute, Code: "code"}, ChannelCode: "450"}
 
 // trouble is what happens in a run.
 type trouble struct {

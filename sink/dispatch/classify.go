@@ -62,19 +62,19 @@ func (c *channel) classifyResult(entry *cacheEntry, res *attemptResult, now time
 			c.rateLimit.recordRejected(r, recipient, now)
 		}
 		res.rateLimited = c.rateLimit.routeLimit(r, now).applies
-	case err.Outcome == sink.OutcomeRejected && err.ChannelCode != "":
+	case err.Outcome == sink.OutcomePermanentFailure && err.ChannelCode != "":
 		c.history.recordRejected(r, priorAttempts, err, now)
-	case err.Outcome == sink.OutcomeUnclassified, err.Outcome == sink.OutcomeRetryLater && !err.ProviderWide && err.ChannelCode != "":
+	case err.Outcome == sink.OutcomeUnclassifiedFailure, err.Outcome == sink.OutcomeTemporaryFailure && !err.ProviderWide && err.ChannelCode != "":
 		c.history.recordRejected(r, priorAttempts, err, now)
 		res.outage = c.history.inOutage(r)
-		if err.Outcome == sink.OutcomeUnclassified && !res.outage {
+		if err.Outcome == sink.OutcomeUnclassifiedFailure && !res.outage {
 			res.permanent = c.history.isPermanent(r, priorAttempts, now)
 		}
 		if entry.flow.IsRetry {
 			c.retryBudget.recordRejected(r, recipient, now)
 		}
 	}
-	res.earlyProbe = entry.breakerPermit.IsEarlyProbe() && sink.OutcomeOf(err) == sink.OutcomeRetryLater && err.BreakerResult == breaker.Failure
+	res.earlyProbe = entry.breakerPermit.IsEarlyProbe() && sink.OutcomeOf(err) == sink.OutcomeTemporaryFailure && err.BreakerResult == breaker.Failure
 	noResponse := err != nil && err.BreakerResult == breaker.Failure && err.ChannelCode == ""
 	if noResponse && c.settings.Fallback != "" {
 		c.useFallbackUntil = now.Add(fallbackDuration) // without waiting for the gate
@@ -127,7 +127,7 @@ func asMessageSpecific(err *sink.DeliveryError) *sink.DeliveryError {
 	specific := *err
 	specific.BreakerResult = breaker.Neutral
 	if err.Outcome == sink.OutcomeChannelStopped {
-		specific.Outcome = sink.OutcomeRetryLater
+		specific.Outcome = sink.OutcomeTemporaryFailure
 		specific.RetryAfter = time.Minute
 	}
 	return &specific

@@ -88,7 +88,7 @@ func testEverythingArrives(t *testing.T, r *rand.Rand) {
 		n := len(d.Record.Destination) + int(d.Record.Destination[len(d.Record.Destination)-1]) // what an endpoint is like
 		time.Sleep([]time.Duration{0, time.Millisecond, 20 * time.Millisecond, 3 * time.Second}[n%4])
 		if n%5 == 0 && time.Since(began) < 30*time.Second {
-			return fault(sink.OutcomeRetryLater)
+			return fault(sink.OutcomeTemporaryFailure)
 		}
 		return nil
 	})

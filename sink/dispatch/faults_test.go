@@ -360,7 +360,7 @@ func TestStop(t *testing.T) {
 			case <-time.After(map[string]time.Duration{"webhook:x.test:443/slow": 5 * time.Second, "webhook:x.test:443/dead": time.Hour}[d.Record.Destination]):
 				return nil
 			case <-ctx.Done():
-				return fault(sink.OutcomeRetryLater)
+				return fault(sink.OutcomeTemporaryFailure)
 			}
 		})
 		w := run(t, v, dispatch.Config{Settings: webhooks(r)})

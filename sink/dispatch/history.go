@@ -121,7 +121,7 @@ func (h *responseHistory) recordRejected(
 		if s == nil {
 			continue
 		}
-		s.lastRejected, s.temporary = now, err.Outcome == sink.OutcomeRetryLater
+		s.lastRejected, s.temporary = now, err.Outcome == sink.OutcomeTemporaryFailure
 		s.lastResponse = err.ChannelCode
 		if err.Cause != nil {
 			s.lastResponse = err.Cause.Error()
@@ -130,7 +130,7 @@ func (h *responseHistory) recordRejected(
 			s.addFirstAttempt(true)
 			s.updateMajority(now)
 		}
-		if isNew && err.Outcome != sink.OutcomeRejected {
+		if isNew && err.Outcome != sink.OutcomePermanentFailure {
 			s.extendStreak(r.account, now)
 		}
 	}
@@ -205,7 +205,7 @@ func (h *responseHistory) isPermanent(r route, priorAttempts []message.Attempt, 
 
 func countUnclassified(attempts []message.Attempt) (n int) {
 	for _, a := range attempts {
-		if a.Outcome == sink.OutcomeUnclassified.String() {
+		if a.Outcome == sink.OutcomeUnclassifiedFailure.String() {
 			n++
 		}
 	}

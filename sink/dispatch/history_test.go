@@ -55,7 +55,7 @@ func TestAnOutageUsesNoAttempts(t *testing.T) {
 func TestRejectionsInTheStatus(t *testing.T) {
 	const s, length = time.Second, 2 * time.Minute
 	other := stream{Account: 1, Interval: s, Count: 200}
-	permanent := said(sink.OutcomeRejected, "550 5.1.1")
+	permanent := said(sink.OutcomePermanentFailure, "550 5.1.1")
 	greylist := func(m *tracked, now time.Duration) *sink.DeliveryError {
 		if now < m.firstAttempt+10*s {
 			return putsOff

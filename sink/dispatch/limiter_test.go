@@ -29,7 +29,7 @@ func TestGoodMessagesAreNotDelayed(t *testing.T) {
 		normal     = stream{Start: 21 * s, Interval: 20 * s, Count: 10}
 		quietChats = stream{Start: 2 * s, Interval: s / 5, Count: 200}
 	)
-	unavailable := said(sink.OutcomeRetryLater, "503")
+	unavailable := said(sink.OutcomeTemporaryFailure, "503")
 	unavailable.BreakerResult = breaker.Failure
 	firstRequest := func(m *tracked) bool { return m.requests == 1 }
 	for _, c := range []struct {
@@ -194,7 +194,7 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 }
 
 func TestEarlyProbesRespectRetryAfter(t *testing.T) {
-	unavailable := waits(sink.OutcomeRetryLater, 10*time.Minute, false)
+	unavailable := waits(sink.OutcomeTemporaryFailure, 10*time.Minute, false)
 	unavailable.BreakerResult = breaker.Failure
 	x := traffic{channel: message.ChannelHTTP, length: 3 * time.Minute, provider: rejectBad(unavailable),
 		messages: messagesOf(time.Hour, []stream{{Bad: true, Count: 5}, {Critical: true, Bad: true, Start: time.Second, Count: 1}})}

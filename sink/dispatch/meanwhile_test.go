@@ -28,7 +28,7 @@ func suppress(t *testing.T, v *storeView, id message.ID) {
 // TestEndedDuringAnAttempt: the attempt goes on, but if it fails there is no other.
 func TestEndedDuringAnAttempt(t *testing.T) {
 	for _, want := range []message.Status{message.Canceled, message.Suppressed} {
-		for _, answer := range []*sink.DeliveryError{said(sink.OutcomeRetryLater, "451"), said(sink.OutcomeChannelStopped, "401")} {
+		for _, answer := range []*sink.DeliveryError{said(sink.OutcomeTemporaryFailure, "451"), said(sink.OutcomeChannelStopped, "401")} {
 			t.Run(want.String()+"/"+answer.ChannelCode, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					calls := make(chan message.ID, 1000)

@@ -148,9 +148,9 @@ func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.SendResult, erro
 	case how == "answer lost":
 		return sink.SendResult{}, fault(sink.OutcomeUnknown)
 	case how == "dead", how == "busy" && first:
-		return sink.SendResult{}, fault(sink.OutcomeRetryLater)
+		return sink.SendResult{}, fault(sink.OutcomeTemporaryFailure)
 	case how == "refused":
-		return sink.SendResult{}, fault(sink.OutcomeRejected)
+		return sink.SendResult{}, fault(sink.OutcomePermanentFailure)
 	}
 	return sink.SendResult{ProviderID: d.Record.ID.String(), Delivered: d.Record.Channel == message.ChannelWebhook}, nil
 }

@@ -39,7 +39,7 @@ func toEndpoint(n int) []message.Record {
 // although the gate of the old host is closed and some retries are hours away. When it is deleted, all is canceled.
 func TestWhatWaitsForAnEndpoint(t *testing.T) {
 	refuses := func() error {
-		return sink.Classification{Outcome: sink.OutcomeRetryLater, Code: "code"}.Err("503", 0, nil)
+		return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.Err("503", 0, nil)
 	}
 	for name, answer := range map[string]func() error{"unreachable": unreachable, "refuses": refuses} {
 		for _, moves := range []bool{true, false} {
@@ -100,7 +100,7 @@ func TestMovedDuringAnAttempt(t *testing.T) {
 					}
 					called <- true
 					time.Sleep(call)
-					return sink.Classification{Outcome: sink.OutcomeRetryLater, Code: "code"}.Err("503", time.Hour, nil)
+					return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.Err("503", time.Hour, nil)
 				})
 				v.latency = write
 				w := run(t, v, dispatch.Config{Settings: webhooks(r), ResolveService: e.service})

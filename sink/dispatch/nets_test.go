@@ -103,7 +103,7 @@ func TestWokenBeforeTheAnswer(t *testing.T) {
 		v, r := newTable().process(1, 7), &receiver{}
 		r.set(func(_ context.Context, d *sink.Delivery) error {
 			if d.Attempt == 1 {
-				return fault(sink.OutcomeRetryLater)
+				return fault(sink.OutcomeTemporaryFailure)
 			}
 			return nil
 		})
@@ -127,7 +127,7 @@ func TestProbesGoRound(t *testing.T) {
 		back := time.Now().Add(time.Minute)
 		r.set(func(_ context.Context, d *sink.Delivery) error {
 			if time.Now().Before(back) || d.Record.Body == "a x 0" {
-				answer := sink.Classification{Outcome: sink.OutcomeRetryLater, Code: "busy"}
+				answer := sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "busy"}
 				return answer.Err("503", 0, nil)
 			}
 			return nil

@@ -11,7 +11,7 @@ import (
 // TestRejectionsUseBoundedMemory has one account send to ever new recipients and domains.
 func TestRejectionsUseBoundedMemory(t *testing.T) {
 	history, limiter, now := newResponseHistory(), newLimiter(&rateLimitPolicy), time.Now()
-	rejection := &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassified}}
+	rejection := &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}}
 	for i := range maxHistoryScopes {
 		now = now.Add(100 * time.Millisecond)
 		r := route{"a", fmt.Sprint("email/", i)}

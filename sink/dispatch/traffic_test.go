@@ -20,8 +20,8 @@ import (
 
 // Responses of a provider.
 var (
-	refuses = said(sink.OutcomeUnclassified, "550")
-	putsOff = said(sink.OutcomeRetryLater, "451")
+	refuses = said(sink.OutcomeUnclassifiedFailure, "550")
+	putsOff = said(sink.OutcomeTemporaryFailure, "451")
 	tooFast = said(sink.OutcomeThrottled, "421")
 	noRelay = sink.AsDeliveryError(unreachable())
 )

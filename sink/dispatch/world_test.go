@@ -145,7 +145,7 @@ func holdStatus(k *breaker.Registry, service string, holds bool) {
 
 // unreachable is the fault of a call to a service that can't be connected to.
 func unreachable() error {
-	return sink.Classification{Outcome: sink.OutcomeRetryLater, ProviderWide: true, BreakerResult: breaker.Failure, Code: "code"}.Err("", 0, nil)
+	return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, ProviderWide: true, BreakerResult: breaker.Failure, Code: "code"}.Err("", 0, nil)
 }
 
 // Configure changes the settings; zero fields have the usual values.

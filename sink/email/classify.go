@@ -55,17 +55,17 @@ const (
 )
 
 var (
-	rejected            = sink.Classification{Outcome: sink.OutcomeRejected}
-	unclassified        = sink.Classification{Outcome: sink.OutcomeUnclassified}
-	retryLater          = sink.Classification{Outcome: sink.OutcomeRetryLater}
+	rejected            = sink.Classification{Outcome: sink.OutcomePermanentFailure}
+	unclassified        = sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}
+	retryLater          = sink.Classification{Outcome: sink.OutcomeTemporaryFailure}
 	channelStopped      = sink.Classification{Outcome: sink.OutcomeChannelStopped}
-	retryRecipientLater = sink.Classification{Outcome: sink.OutcomeRetryLater, RecipientOnly: true}            // it says nothing about other mails
-	relayUnavailable    = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Failure} // the relay itself
+	retryRecipientLater = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true}            // it says nothing about other mails
+	relayUnavailable    = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure} // the relay itself
 
 	rateLimited       = sink.Classification{Outcome: sink.OutcomeThrottled}.WithReason(codeRateLimited, "The mail relay asks for fewer mails.")
 	connectionLimited = sink.Classification{Outcome: sink.OutcomeThrottled, LimitsConcurrency: true}.WithReason(codeRateLimited, "The mail relay takes fewer connections.")
 	mailboxFull       = retryRecipientLater.WithReason(codeRecipientUnreachable, "The recipient's mailbox cannot take mail now.")
-	greylisted        = sink.Classification{Outcome: sink.OutcomeRetryLater, RecipientOnly: true, RetryAfter: time.Minute}. // most relays that greylist want five minutes
+	greylisted        = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true, RetryAfter: time.Minute}. // most relays that greylist want five minutes
 				WithReason("recipient_rate_limited", "The mail relay asks to come back later.")
 )
 

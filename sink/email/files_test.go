@@ -23,7 +23,7 @@ func server(fetches *atomic.Int32) func(ctx context.Context, url string, most in
 			return nil, err
 		}
 		fetches.Add(1)
-		gone := sink.Classification{Outcome: sink.OutcomeRetryLater, Code: "attachment_unavailable"}
+		gone := sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "attachment_unavailable"}
 		if err := retry.Wait(ctx, seconds*time.Second); err != nil {
 			return nil, gone.Err("", 0, err)
 		}
@@ -100,14 +100,14 @@ func TestFilesInTheBackground(t *testing.T) {
 		if end != sink.OutcomeSent || tries != 6 {
 			t.Errorf("after %d tries: %s", tries, end)
 		}
-		if end, _, _ = w.try(w.mail("a", 0, maxAttachmentBytes+1)); end != sink.OutcomeRetryLater {
+		if end, _, _ = w.try(w.mail("a", 0, maxAttachmentBytes+1)); end != sink.OutcomeTemporaryFailure {
 			t.Errorf("too large: %s", end)
 		}
 		dead := w.mail("a", 60, 1)
 		for end = sink.OutcomeNotAttempted; end == sink.OutcomeNotAttempted; time.Sleep(time.Second) {
 			end, _, _ = w.try(dead)
 		}
-		if end != sink.OutcomeRetryLater {
+		if end != sink.OutcomeTemporaryFailure {
 			t.Errorf("a dead server: %s", end)
 		}
 		before := w.fetches.Load()
@@ -128,7 +128,7 @@ func TestFilesAreShared(t *testing.T) {
 				w.wg.Go(func() {
 					for mail := w.mail(fmt.Sprint("slow", n/20), 15, size); w.ctx.Err() == nil; {
 						end, held, after := w.try(mail)
-						if held > inlineFetchWait || end == sink.OutcomeRetryLater {
+						if held > inlineFetchWait || end == sink.OutcomeTemporaryFailure {
 							t.Errorf("a slow mail had its place for %v: %s", held, end)
 						}
 						if end == sink.OutcomeSent {

@@ -139,7 +139,7 @@ func TestOneOfSeveralIsRefused(t *testing.T) {
 	d := delivery(1, "a@example.org")
 	d.Record.Parts = &message.Parts{CC: []string{"b@example.org"}}
 	rules.FirstForRecipient("b@example.org", 1, "rcpt 450 4.2.1")
-	if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomeRetryLater || s.TotalAccepted() != 0 {
+	if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomeTemporaryFailure || s.TotalAccepted() != 0 {
 		t.Errorf("got %v, and %d mails", err, s.TotalAccepted())
 	}
 	if _, err := c.Send(t.Context(), d); err != nil || s.TotalAccepted() != 1 {

@@ -67,18 +67,18 @@ func TestAnswers(t *testing.T) {
 				sink.OutcomeSent, "9007199254740993"},
 			{Settings{IDPointer: "/id"}, 200, `<html>`, sink.OutcomeSent, ""},
 			{slack, 200, `{"ok": true, "ts": "1.2"}`, sink.OutcomeSent, "1.2"},
-			{slack, 200, `{"ok": false, "error": "channel_not_found"}`, sink.OutcomeUnclassified, ""},
-			{slack, 200, `{"inner": {"ok": true}}`, sink.OutcomeUnclassified, ""},
-			{slack, 200, `<html>`, sink.OutcomeUnclassified, ""},
-			{Settings{}, 302, "", sink.OutcomeRetryLater, ""},
-			{Settings{}, 400, "", sink.OutcomeUnclassified, ""},
+			{slack, 200, `{"ok": false, "error": "channel_not_found"}`, sink.OutcomeUnclassifiedFailure, ""},
+			{slack, 200, `{"inner": {"ok": true}}`, sink.OutcomeUnclassifiedFailure, ""},
+			{slack, 200, `<html>`, sink.OutcomeUnclassifiedFailure, ""},
+			{Settings{}, 302, "", sink.OutcomeTemporaryFailure, ""},
+			{Settings{}, 400, "", sink.OutcomeUnclassifiedFailure, ""},
 			{Settings{}, 401, "", sink.OutcomeChannelStopped, ""},
 			{Settings{}, 403, "", sink.OutcomeChannelStopped, ""},
-			{Settings{RejectedStatuses: []int{403}}, 403, "", sink.OutcomeRejected, ""},
-			{Settings{}, 404, "", sink.OutcomeUnclassified, ""},
+			{Settings{RejectedStatuses: []int{403}}, 403, "", sink.OutcomePermanentFailure, ""},
+			{Settings{}, 404, "", sink.OutcomeUnclassifiedFailure, ""},
 			{Settings{}, 429, "", sink.OutcomeThrottled, ""},
-			{Settings{}, 500, "", sink.OutcomeRetryLater, ""},
-			{Settings{}, 503, "", sink.OutcomeRetryLater, ""},
+			{Settings{}, 500, "", sink.OutcomeTemporaryFailure, ""},
+			{Settings{}, 503, "", sink.OutcomeTemporaryFailure, ""},
 		} {
 			var calls atomic.Int32
 			channel := open(t, c.settings, func(w http.ResponseWriter, _ *http.Request) {
@@ -138,8 +138,8 @@ func TestWithoutAnAnswer(t *testing.T) {
 
 		closed := Settings{URL: "http://127.0.0.1:1/", Method: http.MethodGet}
 		for want, check := range map[sink.Outcome]func(netip.AddrPort, netip.Addr) error{
-			sink.OutcomeRetryLater:     nil,
-			sink.OutcomeChannelStopped: func(netip.AddrPort, netip.Addr) error { return io.EOF },
+			sink.OutcomeTemporaryFailure: nil,
+			sink.OutcomeChannelStopped:   func(netip.AddrPort, netip.Addr) error { return io.EOF },
 		} {
 			c, err := New(closed, sink.Dialer{Resolver: sinktest.Resolver(t), CheckAddr: check})
 			if err != nil {
@@ -278,7 +278,7 @@ func TestCustomersCannotChangeTheCall(t *testing.T) {
 			Headers: map[string]message.Secret{"X-Text": "{{.Body}}"}}
 		c := open(t, s, func(_ http.ResponseWriter, r *http.Request) { t.Errorf("%s is called", r.URL) })
 		for _, d := range []*sink.Delivery{to("..", "a"), to("../admin", "a"), to("a", "b\r\nX-Admin: 1")} {
-			if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomeRejected {
+			if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomePermanentFailure {
 				t.Errorf("%q, %q: %v", d.Record.To, d.Record.Body, err)
 			}
 		}

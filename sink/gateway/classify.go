@@ -22,23 +22,23 @@ const maxRetryAfter = time.Hour
 // What the answers of a service mean. Nothing is known of it but HTTP (RFC 9110 §15).
 var (
 	accepted     = sink.Classification{Outcome: sink.OutcomeSent}
-	unclassified = sink.Classification{Outcome: sink.OutcomeUnclassified}.
+	unclassified = sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}.
 			WithReason("invalid_content", "The service refused the message.")
-	rejected = sink.Classification{Outcome: sink.OutcomeRejected}.
+	rejected = sink.Classification{Outcome: sink.OutcomePermanentFailure}.
 			WithReason("recipient_refused", "The recipient takes no messages from this sender.")
 	authFailed = sink.Classification{Outcome: sink.OutcomeChannelStopped}.
 			WithReason("channel_auth", "The service does not let the sender in.")
 	rateLimited = sink.Classification{Outcome: sink.OutcomeThrottled}.
 			WithReason("channel_rate_limited", "The service asks for fewer messages.")
-	providerUnavailable = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Failure}.
+	providerUnavailable = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure}.
 				WithReason("channel_unavailable", "The service is not available.")
-	retryLater = sink.Classification{Outcome: sink.OutcomeRetryLater}.
+	retryLater = sink.Classification{Outcome: sink.OutcomeTemporaryFailure}.
 			WithReason("channel_unavailable", "The service could not handle the message.")
-	renderFailed = sink.Classification{Outcome: sink.OutcomeRejected}.
+	renderFailed = sink.Classification{Outcome: sink.OutcomePermanentFailure}.
 			WithReason("invalid_content", "The message does not fit the sender's templates.")
 	addressForbidden = sink.Classification{Outcome: sink.OutcomeChannelStopped, ProviderWide: true}.
 				WithReason("channel_unavailable", "The sender may not reach the service's address.")
-	noConnection = sink.Classification{Outcome: sink.OutcomeRetryLater, ProviderWide: true, BreakerResult: breaker.Failure}.
+	noConnection = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, ProviderWide: true, BreakerResult: breaker.Failure}.
 			WithReason("channel_unavailable", "The service could not be reached.")
 	noResponse = sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure}.
 			WithReason("channel_unavailable", "The service did not answer.")

@@ -26,10 +26,10 @@ func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, err
 	classification := sink.Classification{Outcome: sink.OutcomeSent}
 	switch requestedOutcome(&r.Message) {
 	case "failed":
-		classification = sink.Classification{Outcome: sink.OutcomeRejected}.WithReason("recipient_unreachable", "test messages to this recipient always fail")
+		classification = sink.Classification{Outcome: sink.OutcomePermanentFailure}.WithReason("recipient_unreachable", "test messages to this recipient always fail")
 	case "slow":
 		if retry.Wait(ctx, 3*time.Second) != nil {
-			classification = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Failure}.WithReason("channel_timeout", "the attempt took too long")
+			classification = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure}.WithReason("channel_timeout", "the attempt took too long")
 		}
 	case "throttled":
 		if len(r.Attempts) == 0 {

@@ -19,11 +19,11 @@ func TestRecipientsDecide(t *testing.T) {
 		want     sink.Outcome
 	}{
 		{message.ChannelWhatsApp, "+0001231", 0, sink.OutcomeSent},
-		{message.ChannelWhatsApp, "+0001232", 0, sink.OutcomeRejected},
+		{message.ChannelWhatsApp, "+0001232", 0, sink.OutcomePermanentFailure},
 		{message.ChannelWhatsApp, "+4915112345672", 0, sink.OutcomeSent}, // somebody's
-		{message.ChannelEmail, "Failed@example.org", 0, sink.OutcomeRejected},
+		{message.ChannelEmail, "Failed@example.org", 0, sink.OutcomePermanentFailure},
 		{message.ChannelEmail, "anybody@example.org", 0, sink.OutcomeSent},
-		{message.ChannelWebhook, "https://example.org/a/failed?x=1", 0, sink.OutcomeRejected},
+		{message.ChannelWebhook, "https://example.org/a/failed?x=1", 0, sink.OutcomePermanentFailure},
 		{message.ChannelWebhook, "https://example.org/a/throttled", 0, sink.OutcomeThrottled},
 		{message.ChannelWebhook, "https://example.org/a/throttled", 1, sink.OutcomeSent},
 	} {
@@ -39,7 +39,7 @@ func TestRecipientsDecide(t *testing.T) {
 func TestSlowRecipient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := &sink.Delivery{Record: message.Record{Message: message.Message{Channel: message.ChannelEmail, To: "slow@example.org"}}}
-		for limit, want := range map[time.Duration]sink.Outcome{2 * time.Second: sink.OutcomeRetryLater, 4 * time.Second: sink.OutcomeSent} {
+		for limit, want := range map[time.Duration]sink.Outcome{2 * time.Second: sink.OutcomeTemporaryFailure, 4 * time.Second: sink.OutcomeSent} {
 			ctx, cancel := context.WithTimeout(t.Context(), limit)
 			_, err := Channel{}.Send(ctx, d)
 			cancel()

@@ -34,7 +34,7 @@ func newRule(response string, c sink.Classification) sink.ResponseRule {
 }
 
 // hostReachable is what an answer of any status says about a host, which many customers may share.
-var hostReachable = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Success}
+var hostReachable = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Success}
 
 // responseRules are those of receivers, by Standard Webhooks 1.0.0 ("Operational considerations"). Only
 // 410 is a receiver's word that it wants nothing more. All others also come from a proxy while a
@@ -45,20 +45,20 @@ var hostReachable = sink.Classification{Outcome: sink.OutcomeRetryLater, Breaker
 // back.
 var responseRules = []sink.ResponseRule{
 	newRule("2xx", sink.Classification{Outcome: sink.OutcomeSent}),
-	newRule("410", sink.Classification{Outcome: sink.OutcomeRejected, BreakerResult: breaker.Success}.
+	newRule("410", sink.Classification{Outcome: sink.OutcomePermanentFailure, BreakerResult: breaker.Success}.
 		WithReason("recipient_refused", "The address answered 410: it wants nothing more.")),
 	newRule("429", sink.Classification{Outcome: sink.OutcomeThrottled, BreakerResult: breaker.Success}.
 		WithReason("recipient_rate_limited", "The address asks for fewer messages.")),
-	newRule("3xx", sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Success, RecipientOnly: true, RetryAfter: time.Hour}.
+	newRule("3xx", sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Success, RecipientOnly: true, RetryAfter: time.Hour}.
 		WithReason("recipient_refused", "The address answered with a redirect. Redirects are not followed.")),
-	newRule(responseSecondRedirect, sink.Classification{Outcome: sink.OutcomeRejected, BreakerResult: breaker.Success}.
+	newRule(responseSecondRedirect, sink.Classification{Outcome: sink.OutcomePermanentFailure, BreakerResult: breaker.Success}.
 		WithReason("recipient_refused", "The address answered with a redirect again. Redirects are not followed.")),
 	newRule("4xx", hostReachable.WithReason("recipient_refused", "The address refused the message for now.")),
 	newRule(responseOtherStatus, hostReachable.WithReason("channel_unavailable", "The address is not available.")),
 	// Only for now: where somebody must log in to the network first, every name leads to a private
 	// address.
-	newRule(responseNotPublic, sink.Classification{Outcome: sink.OutcomeRetryLater}.WithReason("invalid_recipient", "The address does not lead to a public host.")),
-	newRule(responseNoConnection, sink.Classification{Outcome: sink.OutcomeRetryLater, ProviderWide: true, BreakerResult: breaker.Failure}.
+	newRule(responseNotPublic, sink.Classification{Outcome: sink.OutcomeTemporaryFailure}.WithReason("invalid_recipient", "The address does not lead to a public host.")),
+	newRule(responseNoConnection, sink.Classification{Outcome: sink.OutcomeTemporaryFailure, ProviderWide: true, BreakerResult: breaker.Failure}.
 		WithReason("channel_unavailable", "The address could not be reached.")),
 	newRule(responseMissing, sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Success}.WithReason("channel_unavailable", "The address did not answer.")),
 }
@@ -113,7 +113,7 @@ func noResponseError(ctx, reqCtx context.Context, err error, usedConn *atomic.Po
 		classification = lookupClassification(responseMissing)
 		var mayHaveSent bool
 		if mayHaveSent, inconclusive = conn.requestState(); !mayHaveSent {
-			classification.Outcome = sink.OutcomeRetryLater // nothing of the message was sent
+			classification.Outcome = sink.OutcomeTemporaryFailure // nothing of the message was sent
 		}
 	}
 	classification = classification.ForNoResponse(ctx, err, "The address did not answer in time.")

@@ -19,7 +19,7 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, rawURL, nil)
 	if err != nil {
-		return nil, fetchError(sink.OutcomeRejected, "its address can't be used", err)
+		return nil, fetchError(sink.OutcomePermanentFailure, "its address can't be used", err)
 	}
 	req.Header.Set("User-Agent", c.config.UserAgent)
 	// Storage services redirect to the place of a file. The guard sees each address.
@@ -32,23 +32,23 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 	resp, err := client.Do(req)
 	switch {
 	case errors.Is(err, errAddressForbidden):
-		return nil, fetchError(sink.OutcomeRejected, "its address does not lead to a public host", stripAddress(err))
+		return nil, fetchError(sink.OutcomePermanentFailure, "its address does not lead to a public host", stripAddress(err))
 	case err != nil:
-		return nil, fetchError(sink.OutcomeRetryLater, "its address does not answer", stripAddress(err))
+		return nil, fetchError(sink.OutcomeTemporaryFailure, "its address does not answer", stripAddress(err))
 	}
 	defer resp.Body.Close()
 	switch reason := fmt.Sprintf("its address answered %d", resp.StatusCode); {
 	case resp.StatusCode >= 500, resp.StatusCode == http.StatusTooManyRequests:
-		return nil, fetchError(sink.OutcomeRetryLater, reason, nil)
+		return nil, fetchError(sink.OutcomeTemporaryFailure, reason, nil)
 	case resp.StatusCode != http.StatusOK:
-		return nil, fetchError(sink.OutcomeRejected, reason, nil)
+		return nil, fetchError(sink.OutcomePermanentFailure, reason, nil)
 	}
 	content, err := io.ReadAll(io.LimitReader(resp.Body, maxBytes+1))
 	if err != nil {
-		return nil, fetchError(sink.OutcomeRetryLater, "the connection to its address was lost", stripAddress(err))
+		return nil, fetchError(sink.OutcomeTemporaryFailure, "the connection to its address was lost", stripAddress(err))
 	}
 	if int64(len(content)) > maxBytes {
-		return nil, fetchError(sink.OutcomeRejected, fmt.Sprintf("the files are larger than %d MiB", maxBytes>>20), sink.ErrFileTooLarge)
+		return nil, fetchError(sink.OutcomePermanentFailure, fmt.Sprintf("the files are larger than %d MiB", maxBytes>>20), sink.ErrFileTooLarge)
 	}
 	return content, nil
 }

@@ -62,7 +62,7 @@ func (c *Channel) ValidateURL(rawURL string) *message.Failure {
 		}
 	}
 	if problem != "" {
-		return sink.Classification{Outcome: sink.OutcomeRejected, Code: "invalid_recipient", Text: "The address " + problem + "."}.Failure()
+		return sink.Classification{Outcome: sink.OutcomePermanentFailure, Code: "invalid_recipient", Text: "The address " + problem + "."}.Failure()
 	}
 	return nil
 }

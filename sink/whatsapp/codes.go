@@ -12,10 +12,10 @@ import (
 
 // The kinds of errors of the Graph API.
 var (
-	rejected            = sink.Classification{Outcome: sink.OutcomeRejected}
-	unclassified        = sink.Classification{Outcome: sink.OutcomeUnclassified} // the fault is the message's, or one of all our calls
-	retryLater          = sink.Classification{Outcome: sink.OutcomeRetryLater}
-	providerUnavailable = sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Failure} // WhatsApp itself could not be asked
+	rejected            = sink.Classification{Outcome: sink.OutcomePermanentFailure}
+	unclassified        = sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure} // the fault is the message's, or one of all our calls
+	retryLater          = sink.Classification{Outcome: sink.OutcomeTemporaryFailure}
+	providerUnavailable = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure} // WhatsApp itself could not be asked
 	throttled           = sink.Classification{Outcome: sink.OutcomeThrottled}
 	recipientThrottled  = sink.Classification{Outcome: sink.OutcomeThrottled, RecipientOnly: true}
 	channelStopped      = sink.Classification{Outcome: sink.OutcomeChannelStopped} // the fault is that of the number or the token, whatever the message is
@@ -23,7 +23,7 @@ var (
 
 // retryAfter is for a state that passes after about that time.
 func retryAfter(wait time.Duration) sink.Classification {
-	return sink.Classification{Outcome: sink.OutcomeRetryLater, RetryAfter: wait}
+	return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RetryAfter: wait}
 }
 
 const (
@@ -125,7 +125,7 @@ var (
 	ruleNonAPIResponse  = newRule("HTTP 2xx, 3xx, 5xx without an answer of the API", providerUnavailable.WithReason(codeUnavailable,
 		"WhatsApp's address answered with something else."))
 	ruleDefault      = newRule("any other", unclassified.WithReason(codeInvalidContent, "WhatsApp refused the message."))
-	ruleNoConnection = newRule("no connection", sink.Classification{Outcome: sink.OutcomeRetryLater, BreakerResult: breaker.Failure, ProviderWide: true}.
+	ruleNoConnection = newRule("no connection", sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure, ProviderWide: true}.
 				WithReason(codeUnavailable, "WhatsApp could not be reached."))
 	ruleNoResponse = newRule("connection lost or no answer in time",
 		sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure}.WithReason(codeUnavailable, "WhatsApp did not answer."))

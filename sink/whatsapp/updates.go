@@ -118,7 +118,7 @@ func (u *statusUpdate) toReport(number string, proof ProofFunc) (message.Report,
 	case "failed":
 		r.Status, r.Failure = message.Undelivered, u.toFailure()
 		switch sink.OutcomeOf(DeliveryErrorOf(&r)) {
-		case sink.OutcomeChannelStopped, sink.OutcomeRetryLater, sink.OutcomeThrottled: // the message is sent again, as after such an answer
+		case sink.OutcomeChannelStopped, sink.OutcomeTemporaryFailure, sink.OutcomeThrottled: // the message is sent again, as after such an answer
 			r.Status, r.Failure.Retryable = message.Queued, true
 		}
 	default: // "deleted", for example
@@ -163,7 +163,7 @@ func (u *statusUpdate) toFailure() *message.Failure {
 		return rejected.WithReason(codeRecipientUnreachable, "WhatsApp could not deliver the message and did not say why.").Failure()
 	}
 	classification := classifyError(200, code, 0, false)
-	classification.Outcome = sink.OutcomeRejected // the message comes again only if report says so
+	classification.Outcome = sink.OutcomePermanentFailure // the message comes again only if report says so
 	f := classification.Failure()
 	f.ChannelCode = strconv.Itoa(code)
 	return f
