@@ -2,58 +2,68 @@ package breaker
 
 import "time"
 
-// Policy is all in which gates differ.
+// Policy configures when a Breaker trips and how long it stays open.
 type Policy struct {
-	FailureThreshold int           // so many in a row close the gate
-	InitialBackoff   time.Duration // before the first try; it doubles with each try that fails
-	MaxBackoff       time.Duration // of these waits
+	FailureThreshold int           // consecutive failures that trip the breaker
+	InitialBackoff   time.Duration // delay before the first probe; doubles with each failed probe
+	MaxBackoff       time.Duration // upper bound of the delay between probes
 }
 
 func (p Policy) backoff(failedProbes int) time.Duration {
 	return min(p.InitialBackoff<<min(failedProbes, 20), p.MaxBackoff)
 }
 
+// Phase is the internal state of a Breaker. Half-open is PhaseOpen with Breaker.Probing set.
 type Phase uint8
 
+// The phases of a Breaker.
 const (
-	PhaseClosed  Phase = iota
-	PhaseSuspect       // another node found it closed: a single call shows whether it should be closed here, too
-	PhaseOpen
+	PhaseClosed  Phase = iota // healthy: all requests are allowed
+	PhaseSuspect              // another node has tripped; one probe decides whether to trip here
+	PhaseOpen                 // tripped: requests are blocked, except for probes
 )
 
-// Outcome is what a call says about what is behind a gate.
+// Outcome is what the result of a request says about the health of the service.
 type Outcome uint8
 
 const (
-	Neutral      Outcome = iota // nothing: it was not made, or was canceled
-	Success                     // there was an answer
-	Failure                     // there was none
-	FatalFailure                // there was one that holds for all calls, like a refused login
+	Neutral      Outcome = iota // no information: the request was not sent, or was canceled
+	Success                     // the service responded
+	Failure                     // the service was unreachable, unavailable or did not respond
+	FatalFailure                // an error that affects all requests, such as a rejected login
 )
 
-// Breaker lets calls through as long as they are answered. The zero Gate is open.
+// Breaker is the state machine of one circuit breaker. The zero Breaker is closed, and allows all
+// requests. A Breaker is not safe for concurrent use.
 type Breaker struct {
-	Phase               Phase
-	Probing             bool      // a single call is under way, and all others wait for it, but not longer than it may take
-	BlockedUntil        time.Time // no call begins before, unless the gate is open
-	FailedProbes        int       // how many have failed since it closed
-	ConsecutiveFailures int       // in a row
-	ChangedAt           time.Time // when it last opened or closed; if calls have failed since it opened, when the first one did
-	Reason              string    // the reason of the last failure; empty after a success
-	Fatal               bool      // the last one was Barred
-	LastSuccess         time.Time // when a call last got through
+	Phase Phase
+	// Probing is true while a probe is in flight. Other requests are blocked until the probe
+	// finishes or times out.
+	Probing bool
+	// BlockedUntil is the earliest start of the next probe. A closed breaker ignores it.
+	BlockedUntil        time.Time
+	FailedProbes        int // probes that have failed since the breaker tripped
+	ConsecutiveFailures int // failures since the last success
+	// ChangedAt is when the breaker last opened or closed. For a closed breaker that has seen
+	// failures, it is when the latest run of consecutive failures began.
+	ChangedAt   time.Time
+	Reason      string    // why the last request failed; empty after a success
+	Fatal       bool      // the last failure was a FatalFailure
+	LastSuccess time.Time // when a request last succeeded
 
-	generation uint64 // how often it has closed or opened: a call that began before says nothing
+	// generation is incremented whenever the breaker trips or is reset. The outcome of a request
+	// that started in an earlier generation is ignored.
+	generation uint64
 }
 
-// Permit is the permission for one call.
+// Permit is the permission for one request. Allow issues it, and Record takes it back.
 type Permit struct {
 	startedAt  time.Time
 	generation uint64
-	isProbe    bool // all others wait for it
+	isProbe    bool // the request is a probe, and blocks all other requests
 }
 
-// BlockedFor returns for how long no call may begin.
+// BlockedFor returns how much longer the breaker blocks requests, or 0 if a request may start.
 func (b *Breaker) BlockedFor(now time.Time) time.Duration {
 	if b.Phase == PhaseClosed {
 		return 0
@@ -61,7 +71,8 @@ func (b *Breaker) BlockedFor(now time.Time) time.Duration {
 	return max(b.BlockedUntil.Sub(now), 0)
 }
 
-// Allow begins a call that ends within limit. It returns false if none may begin now.
+// Allow issues a permit for one request, or returns false if the breaker blocks requests. If the
+// breaker is not closed, the request is a probe, and blocks other requests for at most timeout.
 func (b *Breaker) Allow(now time.Time, timeout time.Duration) (permit Permit, ok bool) {
 	if b.BlockedFor(now) > 0 {
 		return permit, false
@@ -73,12 +84,14 @@ func (b *Breaker) Allow(now time.Time, timeout time.Duration) (permit Permit, ok
 	return permit, true
 }
 
-// Record learns from a call. It returns whether that has closed or opened the gate.
+// Record updates the breaker with the outcome of a request. It reports whether the breaker has
+// tripped, or has gone from open to closed, as a result.
 func (b *Breaker) Record(permit Permit, outcome Outcome, reason string, policy Policy, now time.Time) (changed bool) {
 	if permit.generation != b.generation {
 		return false
 	}
-	if outcome != Success && permit.startedAt.Before(b.LastSuccess) { // another call got through in the meantime
+	// A failure is ignored if another request has succeeded since this one started.
+	if outcome != Success && permit.startedAt.Before(b.LastSuccess) {
 		outcome = Neutral
 	}
 	switch outcome {
@@ -87,7 +100,7 @@ func (b *Breaker) Record(permit Permit, outcome Outcome, reason string, policy P
 	case Failure, FatalFailure:
 		return b.recordFailure(outcome, reason, policy, now)
 	}
-	if permit.isProbe { // the next call is tried instead
+	if permit.isProbe { // the probe was inconclusive, so the next request becomes the probe
 		b.Probing, b.BlockedUntil = false, now
 	}
 	return false
@@ -114,8 +127,8 @@ func (b *Breaker) recordFailure(outcome Outcome, reason string, policy Policy, n
 	return b.Trip(policy, now)
 }
 
-// Trip closes a gate. If it is closed already, a try has failed, and the next one comes later.
-// Close returns whether the gate was open.
+// Trip opens the breaker. If the breaker is already open, Trip counts a failed probe and doubles
+// the backoff. It returns true only if the breaker was not open before.
 func (b *Breaker) Trip(policy Policy, now time.Time) (tripped bool) {
 	tripped = b.Phase != PhaseOpen
 	if tripped {
@@ -128,20 +141,21 @@ func (b *Breaker) Trip(policy Policy, now time.Time) (tripped bool) {
 	return tripped
 }
 
-// Reset opens a gate, whatever was found out.
+// Reset closes the breaker unconditionally, and clears its failures.
 func (b *Breaker) Reset(now time.Time) {
 	*b = Breaker{generation: b.generation + 1, ChangedAt: now, LastSuccess: b.LastSuccess}
 }
 
-// MarkSuspect has a single call show whether an open gate should be closed.
+// MarkSuspect makes a closed breaker suspect: the next request is a probe that decides whether the
+// breaker trips. It has no effect in other phases.
 func (b *Breaker) MarkSuspect(now time.Time) {
 	if b.Phase == PhaseClosed {
 		b.Phase, b.BlockedUntil = PhaseSuspect, now
 	}
 }
 
-// ExpediteProbe has the next try begin as soon as now, because there is reason to believe that it will get
-// through.
+// ExpediteProbe ends the backoff, so that the next probe may start at now. It is for callers that
+// have reason to expect a success. It has no effect while a probe is in flight.
 func (b *Breaker) ExpediteProbe(now time.Time) {
 	if b.Phase != PhaseClosed && !b.Probing && b.BlockedUntil.After(now) {
 		b.BlockedUntil = now

@@ -17,104 +17,106 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// cluster is a group without raft: one State, and a Keeper for each node that is up. Commands reach
-// it in order, but neither from nor to a node that is cut off.
+// cluster simulates a cluster without Raft: one State, and a Registry for each running node.
+// Commands are applied in order. A partitioned node can neither propose nor observe commands.
 type cluster struct {
 	testing.TB
-	mu      sync.Mutex // guards what follows
-	nodes   []uint16
-	state   *State
-	cut     map[uint16]bool
-	keepers map[uint16]*Registry
-	stop    map[uint16]func()
+	mu          sync.Mutex // guards the next five fields
+	nodes       []uint16
+	state       *State
+	partitioned map[uint16]bool
+	registries  map[uint16]*Registry
+	stop        map[uint16]func()
 
-	pace     time.Duration // between two calls of a node
-	settings Settings
-	commands int // reports of all nodes
+	requestInterval time.Duration // between two requests of a node in runTraffic
+	settings        Settings
+	commands        int // reports applied, from all nodes
 }
 
 func newCluster(t testing.TB, nodes ...uint16) *cluster {
-	c := &cluster{TB: t, nodes: nodes, state: NewState(), cut: map[uint16]bool{}, keepers: map[uint16]*Registry{}, stop: map[uint16]func(){},
-		pace: 100 * time.Millisecond}
-	c.settings = short
+	c := &cluster{TB: t, nodes: nodes, state: NewState(), partitioned: map[uint16]bool{}, registries: map[uint16]*Registry{}, stop: map[uint16]func(){},
+		requestInterval: 100 * time.Millisecond}
+	c.settings = testSettings
 	for _, n := range nodes {
 		c.start(n)
 	}
 	return c
 }
 
-// change has the group carry out a command, of which all nodes that are not cut off hear.
-func (c *cluster) change(command func(*State)) {
+// apply applies a command to the replicated state and syncs every node that is not partitioned.
+func (c *cluster) apply(command func(*State)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	command(c.state)
-	for node, w := range c.keepers {
-		if !c.cut[node] {
-			w.Sync(c.state, c.settings)
+	for node, reg := range c.registries {
+		if !c.partitioned[node] {
+			reg.Sync(c.state, c.settings)
 		}
 	}
 }
 
-func (c *cluster) force(service string, to Mode) {
-	c.change(func(s *State) { s.SetOverride(Override{Service: service, Mode: to, Operator: "olga", At: time.Now()}) })
-	settle(time.Second)
+func (c *cluster) force(service string, mode Mode) {
+	c.apply(func(s *State) {
+		s.SetOverride(Override{Service: service, Mode: mode, Operator: "olga", At: time.Now()})
+	})
+	advanceTime(time.Second)
 }
 
-func (c *cluster) setCut(node uint16, cut bool) {
+func (c *cluster) setPartitioned(node uint16, partitioned bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.cut[node] = cut
-	if !cut {
-		c.keepers[node].Sync(c.state, c.settings)
+	c.partitioned[node] = partitioned
+	if !partitioned {
+		c.registries[node].Sync(c.state, c.settings)
 	}
 }
 
 func (c *cluster) members() []uint16 { return slices.Clone(c.nodes) }
 
-// propose has the group carry out what a node reports.
+// propose applies a node's report to the replicated state, unless the node is partitioned.
 func (c *cluster) propose(_ context.Context, r Report) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.cut[r.Node] {
-		return errors.New("cut off")
+	if c.partitioned[r.Node] {
+		return errors.New("node is partitioned")
 	}
 	c.commands++
-	text, err := json.Marshal(r) // as the real group gets it
+	text, err := json.Marshal(r) // round-trip through JSON, like a real Raft command
 	var got Report
 	if err == nil {
 		err = json.Unmarshal(text, &got)
 	}
 	if err != nil {
-		c.Errorf("the report %+v can't be sent: %v", r, err)
+		c.Errorf("encode and decode report %+v: %v", r, err)
 		return err
 	}
 	c.state.Merge(got)
-	for node, k := range c.keepers {
-		if !c.cut[node] {
-			k.ObserveReport(c.state, got)
+	for node, reg := range c.registries {
+		if !c.partitioned[node] {
+			reg.ObserveReport(c.state, got)
 		}
 	}
 	return nil
 }
 
-// start starts a node, which takes in the group's state.
+// start starts a node and syncs it with the replicated state.
 func (c *cluster) start(node uint16) *Registry {
-	k := New(Config{Node: node, Members: c.members, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
+	reg := New(Config{Node: node, Members: c.members, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
 	c.mu.Lock()
-	c.keepers[node] = k
-	k.Sync(c.state, c.settings)
+	c.registries[node] = reg
+	reg.Sync(c.state, c.settings)
 	c.mu.Unlock()
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	running.Go(func() { k.Run(ctx, c.propose) })
+	running.Go(func() { reg.Run(ctx, c.propose) })
 	c.stop[node] = func() {
 		cancel()
 		running.Wait()
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		delete(c.keepers, node)
+		delete(c.registries, node)
 	}
-	return k
+	return reg
 }
 
 func (c *cluster) close() {
@@ -123,298 +125,302 @@ func (c *cluster) close() {
 	}
 }
 
-// call makes calls of e-mail that end so.
-func (c *cluster) call(node uint16, verdicts ...Outcome) {
+// sendRequests makes one request to the email service for each of the given outcomes.
+func (c *cluster) sendRequests(node uint16, outcomes ...Outcome) {
 	c.Helper()
-	for _, v := range verdicts {
-		call, ok := c.keepers[node].Allow("email")
+	for _, outcome := range outcomes {
+		req, ok := c.registries[node].Allow("email")
 		if !ok {
-			c.Fatalf("node %d: no call may begin", node)
+			c.Fatalf("node %d: the breaker blocked the request, want it allowed", node)
 		}
-		call.Done(v, "refused")
+		req.Done(outcome, "refused")
 	}
 }
 
-// want wants the breaker of e-mail to be so on the nodes from 1 on.
-func (c *cluster) want(when string, states ...CircuitState) {
+// expectStates checks the state of the email breaker on nodes 1, 2 and so on.
+func (c *cluster) expectStates(when string, states ...CircuitState) {
 	c.Helper()
 	got := make([]CircuitState, len(states))
 	for i := range states {
-		got[i] = c.keepers[uint16(i+1)].Status("email").State
+		got[i] = c.registries[uint16(i+1)].Status("email").State
 	}
 	if diff := cmp.Diff(states, got); diff != "" {
 		c.Errorf("%s (-want +got):\n%s", when, diff)
 	}
 }
 
-func settle(d time.Duration) {
-	time.Sleep(d) // in a bubble: nothing waits for real
+func advanceTime(d time.Duration) {
+	time.Sleep(d) // virtual time, inside a synctest bubble
 	synctest.Wait()
 }
 
 var (
-	short = Settings{FailureThreshold: 3, Timeout: 4 * time.Second, RecoveryTime: time.Minute}
-	fails = []Outcome{Failure, Failure, Failure}
+	testSettings  = Settings{FailureThreshold: 3, Timeout: 4 * time.Second, RecoveryTime: time.Minute}
+	threeFailures = []Outcome{Failure, Failure, Failure}
 )
 
-// traffic has each node make a call as soon as it may, by default ten times a second, and returns
-// how many were made. answers says whether a node's calls get through.
-func (c *cluster) traffic(d time.Duration, answers func(node uint16) bool) (calls int) {
-	for end := time.Now().Add(d); time.Now().Before(end); settle(c.pace) {
-		for node, k := range c.keepers {
-			call, ok := k.Allow("email")
+// runTraffic makes each node attempt a request every c.requestInterval for the duration d, and
+// returns how many requests the breakers allowed. succeeds reports whether a node's requests
+// succeed.
+func (c *cluster) runTraffic(d time.Duration, succeeds func(node uint16) bool) (requests int) {
+	for end := time.Now().Add(d); time.Now().Before(end); advanceTime(c.requestInterval) {
+		for node, reg := range c.registries {
+			req, ok := reg.Allow("email")
 			if !ok {
 				continue
 			}
-			calls++
-			if answers(node) {
-				call.Done(Success, "")
+			requests++
+			if succeeds(node) {
+				req.Done(Success, "")
 			} else {
-				call.Done(Failure, "refused")
+				req.Done(Failure, "refused")
 			}
 		}
 	}
-	return calls
+	return requests
 }
 
-func nobody(uint16) bool    { return false }
-func everybody(uint16) bool { return true }
+func alwaysFails(uint16) bool    { return false }
+func alwaysSucceeds(uint16) bool { return true }
 
-// TestAllNodesKnow of a closed gate within half a second, find out with one call each whether it
-// holds for them, and take turns then. The first that gets through opens it for all.
-func TestAllNodesKnow(t *testing.T) {
+// When one node trips, all nodes know within half a second. Each of the others probes once and
+// trips, and then the nodes probe in round-robin order. The first successful probe closes the
+// breaker on all nodes.
+func TestTripAndRecoveryPropagateToAllNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2, 3)
 		defer c.close()
-		var told atomic.Int32
-		defer c.keepers[1].Subscribe(func(service string) {
+		var notifications atomic.Int32
+		defer c.registries[1].Subscribe(func(service string) {
 			if service == "email" {
-				told.Add(1)
+				notifications.Add(1)
 			}
 		})()
-		c.call(2, fails...)
-		settle(500 * time.Millisecond)
-		for n, k := range c.keepers {
-			if s := k.Status("email"); !slices.Equal(s.OpenOnNodes, []uint16{2}) || s.Reason != "refused" {
-				t.Errorf("node %d knows %+v, want that it is open on node 2, and why", n, s)
+		c.sendRequests(2, threeFailures...)
+		advanceTime(500 * time.Millisecond)
+		for n, reg := range c.registries {
+			if s := reg.Status("email"); !slices.Equal(s.OpenOnNodes, []uint16{2}) || s.Reason != "refused" {
+				t.Errorf("node %d: got %+v, want the breaker open on node 2, with the reason", n, s)
 			}
 		}
-		if calls := c.traffic(time.Second, nobody); calls != 2 {
-			t.Errorf("the other nodes made %d calls, want one each", calls)
+		if requests := c.runTraffic(time.Second, alwaysFails); requests != 2 {
+			t.Errorf("the other nodes made %d requests, want one each", requests)
 		}
-		c.want("after one failure on each other node", StateOpen, StateOpen, StateOpen)
-		if s := c.keepers[1].Status("email"); len(s.OpenOnNodes) != 0 || s.NextProbe.IsZero() {
-			t.Errorf("got %+v, want it open for all, and until when", s)
+		c.expectStates("after one failure on each other node", StateOpen, StateOpen, StateOpen)
+		if s := c.registries[1].Status("email"); len(s.OpenOnNodes) != 0 || s.NextProbe.IsZero() {
+			t.Errorf("got %+v, want the breaker open on all nodes, with the time of the next probe", s)
 		}
 		commands := c.commands
-		if calls := c.traffic(time.Hour, nobody); calls < 17 || calls > 20 { // after 1, 2 and then every 200 s
-			t.Errorf("%d calls in an hour, want one in 200 s for all nodes together", calls)
+		// Backoffs of 1 min, 2 min, then 200 s.
+		if requests := c.runTraffic(time.Hour, alwaysFails); requests < 17 || requests > 20 {
+			t.Errorf("got %d probes in an hour, want one every 200 s across the cluster", requests)
 		}
 		if commands = c.commands - commands; commands > 40 {
-			t.Errorf("%d commands in an hour", commands)
+			t.Errorf("got %d Raft commands in an hour, want at most 40", commands)
 		}
-		c.traffic(205*time.Second, everybody)
-		c.want("when the service is back", StateClosed, StateClosed, StateClosed)
-		if told.Load() == 0 {
-			t.Error("nobody was told that it may be called again")
+		c.runTraffic(205*time.Second, alwaysSucceeds)
+		c.expectStates("after the service has recovered", StateClosed, StateClosed, StateClosed)
+		if notifications.Load() == 0 {
+			t.Error("the subscriber was not notified that requests are allowed again")
 		}
 	})
 }
 
-// TestOverARestart: what is closed stays closed when all nodes start again, and one of them tries.
-func TestOverARestart(t *testing.T) {
+// An open breaker stays open when all nodes restart, and only one node probes.
+func TestBreakerStaysOpenAfterRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2, 3)
 		defer c.close()
-		c.traffic(5*time.Second, nobody)
+		c.runTraffic(5*time.Second, alwaysFails)
 		for n := range uint16(3) {
 			c.stop[n+1]()
 		}
 		for n := range uint16(3) {
 			c.start(n + 1)
 		}
-		c.want("started again", StateOpen, StateOpen, StateOpen)
-		if calls := c.traffic(20*time.Second, nobody); calls != 1 {
-			t.Errorf("%d calls in 20 s, want 1", calls)
+		c.expectStates("after the restart", StateOpen, StateOpen, StateOpen)
+		if requests := c.runTraffic(20*time.Second, alwaysFails); requests != 1 {
+			t.Errorf("got %d probes in 20 s, want 1", requests)
 		}
 	})
 }
 
-// TestOneNodeIsIll: only its breaker opens, all know whose, and the others go on.
-func TestOneNodeIsIll(t *testing.T) {
+// If requests fail on one node only, only that node's breaker opens. All nodes report where it is
+// open, and the healthy nodes keep sending.
+func TestFaultyNodeTripsOnlyItsOwnBreaker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2, 3)
 		defer c.close()
-		well := func(node uint16) bool { return node != 2 }
-		c.traffic(10*time.Second, well)
-		if calls := c.traffic(10*time.Minute, well); calls < 2*5990 {
-			t.Errorf("the others made %d calls in ten minutes, want nearly 12,000", calls)
+		isHealthy := func(node uint16) bool { return node != 2 }
+		c.runTraffic(10*time.Second, isHealthy)
+		if requests := c.runTraffic(10*time.Minute, isHealthy); requests < 2*5990 {
+			t.Errorf("the healthy nodes made %d requests in ten minutes, want nearly 12,000", requests)
 		}
-		c.want("after failures on node 2", StateClosed, StateOpen, StateClosed)
-		for n, k := range c.keepers {
-			if diff := cmp.Diff([]uint16{2}, k.Status("email").OpenOnNodes); diff != "" {
-				t.Errorf("open on, as node %d says (-want +got):\n%s", n, diff)
+		c.expectStates("after failures on node 2", StateClosed, StateOpen, StateClosed)
+		for n, reg := range c.registries {
+			if diff := cmp.Diff([]uint16{2}, reg.Status("email").OpenOnNodes); diff != "" {
+				t.Errorf("OpenOnNodes on node %d (-want +got):\n%s", n, diff)
 			}
 		}
 		c.nodes = []uint16{1, 3}
-		c.change(func(s *State) { s.RetainMembers(c.nodes) })
-		if on := c.keepers[1].Status("email").OpenOnNodes; len(on) != 0 || len(c.state.Open) != 0 {
-			t.Errorf("after node 2 has left the group: open on %v, and the group has %v", on, c.state.Open)
+		c.apply(func(s *State) { s.RetainMembers(c.nodes) })
+		if openOn := c.registries[1].Status("email").OpenOnNodes; len(openOn) != 0 || len(c.state.Open) != 0 {
+			t.Errorf("after node 2 was removed: got open on %v and replicated state %v, want both empty", openOn, c.state.Open)
 		}
 	})
 }
 
-// TestASlowCall counts as failed when its time is over, and not when it returns. It says nothing if
-// others got through.
-func TestASlowCall(t *testing.T) {
+// A slow request counts as failed when it times out, not when it returns. The timeout is ignored if
+// another request has succeeded in the meantime.
+func TestSlowRequestFailsAtItsTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
 		defer c.close()
-		hang := func() (calls []*Request) {
+		startSlowRequests := func() (requests []*Request) {
 			for range 100 {
-				call, ok := c.keepers[1].Allow("email")
+				req, ok := c.registries[1].Allow("email")
 				if !ok {
-					t.Fatal("no call may begin")
+					t.Fatal("the breaker blocked the request, want it allowed")
 				}
-				calls = append(calls, call)
+				requests = append(requests, req)
 			}
-			return calls
+			return requests
 		}
-		slow := hang()
-		settle(time.Second)
-		c.call(1, Success)
-		settle(short.Timeout)
-		c.want("though others got through", StateClosed)
-		slow = append(slow, hang()...)
-		settle(short.Timeout - time.Second)
-		c.want("before their time is over", StateClosed)
-		settle(2 * time.Second)
-		c.want("when their time is over", StateOpen)
-		for _, call := range slow[1:] {
-			call.Done(Failure, "")
+		slow := startSlowRequests()
+		advanceTime(time.Second)
+		c.sendRequests(1, Success)
+		advanceTime(testSettings.Timeout)
+		c.expectStates("after timeouts that overlap a success", StateClosed)
+		slow = append(slow, startSlowRequests()...)
+		advanceTime(testSettings.Timeout - time.Second)
+		c.expectStates("before the timeout", StateClosed)
+		advanceTime(2 * time.Second)
+		c.expectStates("after the timeout", StateOpen)
+		for _, req := range slow[1:] {
+			req.Done(Failure, "")
 		}
-		c.want("when they return without an answer", StateOpen)
+		c.expectStates("after the timed-out requests have failed", StateOpen)
 		slow[0].Done(Success, "")
-		c.want("when an answer comes after all", StateClosed)
+		c.expectStates("after a late success", StateClosed)
 	})
 }
 
-// TestBarred: a service that refuses the login closes its gate at once, and so does a provider that
-// reports it later. What it accepts after such a report proves nothing until there was time for
-// another one.
-func TestBarred(t *testing.T) {
+// A rejected login trips the breaker immediately, and so does a provider's asynchronous failure
+// report. After such a report, an accepted message does not close the breaker until there has been
+// time for another report.
+func TestFatalFailureTripsImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
 		defer c.close()
-		k := c.keepers[1]
-		c.call(1, Success, FatalFailure)
-		c.want("after one refusal", StateOpen)
-		if k.FatalReason("email") != "refused" {
-			t.Errorf("barred because of %q", k.FatalReason("email"))
+		reg := c.registries[1]
+		c.sendRequests(1, Success, FatalFailure)
+		c.expectStates("after one fatal failure", StateOpen)
+		if reg.FatalReason("email") != "refused" {
+			t.Errorf("got fatal reason %q, want that of the failed request", reg.FatalReason("email"))
 		}
-		settle(short.RecoveryTime)
-		c.call(1, Success)
-		c.want("when it is let in", StateClosed)
-		k.TripFatal("email", "no such number")
-		c.want("after a report", StateOpen)
-		settle(short.RecoveryTime)
-		c.call(1, Success)
-		c.want("when the next message is accepted", StateOpen)
-		settle(ProviderReportDelay)
-		c.call(1, Success)
-		c.want("when no report has come", StateClosed)
+		advanceTime(testSettings.RecoveryTime)
+		c.sendRequests(1, Success)
+		c.expectStates("after a successful probe", StateClosed)
+		reg.TripFatal("email", "no such number")
+		c.expectStates("after the provider's failure report", StateOpen)
+		advanceTime(testSettings.RecoveryTime)
+		c.sendRequests(1, Success)
+		c.expectStates("when the next message is accepted", StateOpen)
+		advanceTime(ProviderReportDelay)
+		c.sendRequests(1, Success)
+		c.expectStates("after ProviderReportDelay without another report", StateClosed)
 	})
 }
 
-// TestForcedOverARestart: an operator's word holds for a service, and for all hosts of a class.
-func TestForcedOverARestart(t *testing.T) {
+// An override survives a restart. An override of a class applies to all hosts of that class.
+func TestOverrideSurvivesRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
 		defer c.close()
 		c.force("webhook", ForcedOpen)
 		c.stop[1]()
-		one := c.start(1)
-		settle(24 * time.Hour)
-		for service, held := range map[string]bool{"webhook": true, "webhook:new.example.com:443": true, "email": false} {
-			s := one.Status(service)
-			if _, ok := one.Allow(service); ok == held || (s.Forced == ForcedOpen) != held || (s.ForcedBy == "olga") != held {
-				t.Errorf("%s: called: %v, %+v; want it held: %v", service, ok, s, held)
+		reg := c.start(1)
+		advanceTime(24 * time.Hour)
+		for service, forcedOpen := range map[string]bool{"webhook": true, "webhook:new.example.com:443": true, "email": false} {
+			s := reg.Status(service)
+			if _, ok := reg.Allow(service); ok == forcedOpen || (s.Forced == ForcedOpen) != forcedOpen || (s.ForcedBy == "olga") != forcedOpen {
+				t.Errorf("%s: got allowed = %v and status %+v, want forced open = %v", service, ok, s, forcedOpen)
 			}
 		}
 		c.force("webhook", Auto)
-		if call, ok := one.Allow("webhook:new.example.com:443"); !ok {
-			t.Error("not called after it was let go")
+		if req, ok := reg.Allow("webhook:new.example.com:443"); !ok {
+			t.Error("the request was blocked after the override had ended")
 		} else {
-			call.Done(Success, "")
+			req.Done(Success, "")
 		}
 		c.force("email", ForcedClosed)
-		c.call(1, fails...)
-		c.call(1, Success)
+		c.sendRequests(1, threeFailures...)
+		c.sendRequests(1, Success)
 	})
 }
 
-// TestWithoutAGroup: a node that is cut off goes on by itself, and tells the others when it is
-// back.
-func TestWithoutAGroup(t *testing.T) {
+// A partitioned node trips and closes its breaker locally, and reports its state when the partition
+// heals.
+func TestPartitionedNodeDecidesLocally(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2)
 		defer c.close()
-		c.setCut(1, true)
-		c.call(1, fails...)
-		settle(short.RecoveryTime)
-		c.call(1, Success)
-		c.call(1, fails...)
-		settle(time.Second)
-		c.want("while node 1 is cut off", StateOpen, StateClosed)
-		c.setCut(1, false)
-		settle(time.Second)
-		c.want("when it is back", StateOpen, StateClosed)
-		if s := c.keepers[2].Status("email"); !slices.Equal(s.OpenOnNodes, []uint16{1}) {
-			t.Errorf("node 2 knows %+v", s)
+		c.setPartitioned(1, true)
+		c.sendRequests(1, threeFailures...)
+		advanceTime(testSettings.RecoveryTime)
+		c.sendRequests(1, Success)
+		c.sendRequests(1, threeFailures...)
+		advanceTime(time.Second)
+		c.expectStates("while node 1 is partitioned", StateOpen, StateClosed)
+		c.setPartitioned(1, false)
+		advanceTime(time.Second)
+		c.expectStates("after the partition has healed", StateOpen, StateClosed)
+		if s := c.registries[2].Status("email"); !slices.Equal(s.OpenOnNodes, []uint16{1}) {
+			t.Errorf("node 2: got %+v, want the breaker open on node 1", s)
 		}
 	})
 }
 
-// TestNobodyNeedsIt: a breaker that opened before its messages ended does not worry people for
-// ever.
-func TestNobodyNeedsIt(t *testing.T) {
+// An open breaker that no remaining message probes closes eventually, so that it does not alarm
+// operators forever.
+func TestIdleOpenBreakerEventuallyCloses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2)
 		defer c.close()
-		c.traffic(5*time.Second, nobody)
-		settle(2 * time.Hour)
-		c.want("a message may wait for its next attempt", StateOpen, StateOpen)
-		settle(time.Hour)
-		c.want("hours later", StateClosed, StateClosed)
+		c.runTraffic(5*time.Second, alwaysFails)
+		advanceTime(2 * time.Hour)
+		c.expectStates("while a message could still await a retry", StateOpen, StateOpen)
+		advanceTime(time.Hour)
+		c.expectStates("after three idle hours", StateClosed, StateClosed)
 	})
 }
 
-// TestAShorterRecoveryTime holds for breakers that are open already.
-func TestAShorterRecoveryTime(t *testing.T) {
+func TestShorterRecoveryTimeAppliesToOpenBreakers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
 		defer c.close()
-		c.call(1, fails...)
-		c.change(func(*State) { c.settings.RecoveryTime = time.Second })
-		settle(time.Second)
-		c.call(1, Success)
-		c.want("after a probe", StateClosed)
+		c.sendRequests(1, threeFailures...)
+		c.apply(func(*State) { c.settings.RecoveryTime = time.Second })
+		advanceTime(time.Second)
+		c.sendRequests(1, Success)
+		c.expectStates("after a probe", StateClosed)
 	})
 }
 
-// TestReasonsAreShort: they go to the other nodes, and into lines for people.
-func TestReasonsAreShort(t *testing.T) {
-	k := newAlone(DefaultSettings())
-	call, _ := k.Allow("email")
-	call.Done(Failure, strings.Repeat("ä\n", maxReasonBytes)+"\xff")
-	if reason := k.Status("email").Reason; len(reason) > maxReasonBytes || len(reason) < maxReasonBytes/2 || !utf8.ValidString(reason) ||
+// Failure reasons are replicated to other nodes and shown to operators, so they must be short,
+// single lines.
+func TestFailureReasonIsTruncatedToOneLine(t *testing.T) {
+	reg := newSingleNodeRegistry(DefaultSettings())
+	req, _ := reg.Allow("email")
+	req.Done(Failure, strings.Repeat("ä\n", maxReasonBytes)+"\xff")
+	if reason := reg.Status("email").Reason; len(reason) > maxReasonBytes || len(reason) < maxReasonBytes/2 || !utf8.ValidString(reason) ||
 		strings.Contains(reason, "\n") {
-		t.Errorf("the reason %q is no short line", reason)
+		t.Errorf("got reason %q, want one truncated line of valid UTF-8", reason)
 	}
 }
 
-// newAlone makes the breakers of a node that is its own group.
-func newAlone(s Settings) *Registry {
+// newSingleNodeRegistry returns the Registry of a single-node cluster.
+func newSingleNodeRegistry(s Settings) *Registry {
 	return New(Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: s,
 		Logger: slog.New(slog.DiscardHandler)})
 }

@@ -1,42 +1,54 @@
-// Package breaker answers one question: may this be called now?
+// Package breaker implements circuit breakers whose state is shared across the cluster.
 //
-// A Gate stands before a service that can fail by itself, such as WhatsApp or the database. A Rule
-// says how many failures close it, and how long it waits.
+// A Breaker protects a service that can fail independently of Forebay, such as WhatsApp or the
+// database. A Policy says how many consecutive failures trip (open) the breaker, and how long the
+// breaker then blocks requests.
 //
-//	open ──Rule.Failures in a row, or barred──► closed ──wait──► one call, while all others wait for it
-//	  ▲                                           ▲                  │
-//	  │                                           └─────fails────────┤   each time the wait doubles
-//	  └───────────────────────gets through───────────────────────────┘
+//	         ┌────────────────────── probe succeeds ───────────────────────┐
+//	         ▼                                                             │
+//	       closed ── too many failures ──► open ── backoff elapsed ──► half-open
+//	        │  ▲                           ▲  ▲                            │
+//	another │  │ probe                     │  └─────── probe fails ────────┘
+//	   node │  │ succeeds                  │        (the backoff doubles)
+//	  trips ▼  │                           │
+//	       suspect ───── probe fails ──────┘
 //
-// A closed gate is what people call an open circuit breaker. Breakers, their states and their
-// settings have their usual names wherever people see them; the words for them are in status.go.
+// A closed breaker allows all requests. It trips after Policy.FailureThreshold consecutive
+// failures, or after a single FatalFailure. An open breaker blocks all requests until its backoff
+// has elapsed, and then allows one request, the probe. Half-open is an open breaker with a probe in
+// flight; other requests stay blocked. A suspect breaker also allows only a probe, but without a
+// backoff, and operators see it as closed.
 //
-// # Services
+// # Replication
 //
-// The gates of services are state of the group, so that every node knows a closed one, also after
-// all have started again. Keeper has those of this node, and State is what the group knows of them.
-// A node needs no leader to decide:
+// The breakers of services are replicated through Raft, so that every node knows which of them are
+// open, even after the whole cluster has restarted. Registry holds the breakers of this node, and
+// State is the replicated view. A node does not need a leader to decide whether to allow a request:
 //
-//   - It believes only its own calls. What has closed or opened here, it tells the group, with all
-//     changes of 250 ms in one command. So hosts that come and go cost a few commands a second,
-//     however many they are.
-//   - If another node has closed a gate, this one doubts its own: a single call goes first, and
-//     shows whether the same holds here. So a node that is ill stops nobody, and a service that is
-//     down is called once by each node. A node that got through in the last seconds doubts nothing.
-//   - Where a gate is closed on several nodes, they take turns. One tries for all, and if it fails,
-//     all wait. If it begins no call within a second, because it is away or has nothing to send,
-//     the next node may.
+//   - A node trips its breaker only on the outcomes of its own requests. It reports its transitions
+//     to the cluster, with all changes of a 250 ms interval in one Raft command. Flapping hosts
+//     therefore cost a few commands per second, however many there are.
+//   - When another node's breaker trips, this node's breaker becomes suspect: one probe shows
+//     whether the service fails from here too. A faulty node therefore does not block the other
+//     nodes, and a service that is down receives one request from each node. A breaker that has
+//     seen a success in the last few seconds does not become suspect.
+//   - If a breaker is open on several nodes, they probe in round-robin order. One node probes on
+//     behalf of all, and if the probe fails, all of them back off. If that node starts no probe
+//     within a second, because it is unreachable or has nothing to send, the next node may probe.
 //   - A new critical message can have an open breaker probed before its recovery time is over. The
 //     cluster grants these early probes one at a time: see earlyProbeState.
 //
-// A call that takes longer than Settings.Timeout counts as failed from then on, whenever it
-// returns. If another call got through since it began, a failure says nothing about the service.
+// A request counts as failed as soon as it has taken Settings.Timeout, even if it is still in
+// flight. A failure is ignored if another request has succeeded since the failed request started.
 //
-//	where a change belongs
-//	gate.go      when a gate closes, waits and opens
-//	state.go     what the group knows; operators' orders
-//	keeper.go    the calls of this node
-//	follow.go    what nodes tell each other, and whose turn it is
-//	early.go     early probes for critical messages
-//	status.go    what people and metrics are shown
+// # Files
+//
+//	breaker.go      the state machine of one breaker
+//	registry.go     the breakers and in-flight requests of this node
+//	state.go        the replicated state, including operators' overrides
+//	replication.go  reports between nodes, and the order in which nodes probe
+//	early_probe.go  early probes for critical messages
+//	settings.go     the cluster-wide settings
+//	status.go       the status that operators see
+//	metrics.go      Prometheus metrics
 package breaker

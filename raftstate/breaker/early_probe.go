@@ -6,18 +6,18 @@ import "time"
 // starts the probe. It is short so that two nodes never hold a permission at the same time.
 const permitLifetime = time.Second
 
-// earlyProbeState is a node's state for probing one open circuit breaker before its recovery time is
-// over, on behalf of critical messages.
+// earlyProbeState is a node's state for probing one open circuit breaker before its recovery time
+// is over, on behalf of critical messages.
 //
 // The cluster allows one early probe for each Settings.CriticalProbeInterval, without comparing the
-// clocks of its nodes. Each report about a breaker increments Closure.Version. A node that has seen
-// no new version for the interval claims the next probe, and names the version that it has seen.
-// State.Merge grants only the first claim for a version. A node without quorum is granted nothing,
-// and waits for the recovery time.
+// clocks of its nodes. Each report about a breaker increments OpenBreaker.Version. A node that has
+// seen no new version for the interval claims the next probe, and names the version that it has
+// seen. State.Merge grants only the first claim for a version. A node without quorum is granted
+// nothing, and waits for the recovery time.
 type earlyProbeState struct {
 	wantedUntil    time.Time // a critical message wants early probes until this time
-	versionSeenAt  time.Time // when Closure.Version last changed, by this node's clock
-	claimedVersion uint64    // the Closure.Version in this node's last claim; 0 if there is none
+	versionSeenAt  time.Time // when this node saw OpenBreaker.Version last change
+	claimedVersion uint64    // the OpenBreaker.Version in this node's last claim; 0 if none
 	permitUntil    time.Time // a granted probe may start until this time
 }
 
@@ -39,7 +39,8 @@ func (reg *Registry) RequestEarlyProbes(name string) {
 	}
 }
 
-// IsEarlyProbe reports whether the call is a probe that started before the recovery time was over.
+// IsEarlyProbe reports whether the request is a probe that started before the recovery time was
+// over.
 func (req *Request) IsEarlyProbe() bool { return req != nil && !req.regularProbeAt.IsZero() }
 
 // isAwaitingRecovery reports whether only the recovery time keeps an open breaker from being probed.
@@ -69,8 +70,8 @@ func (reg *Registry) claimEarlyProbesLocked(report *Report, now time.Time) {
 	}
 }
 
-// observeVersion takes in a new version of the replicated breaker. It reports whether that version grants
-// this node's claim.
+// observeVersion records a new version of the replicated breaker. It reports whether that version
+// grants this node's claim for an early probe.
 func (e *earlyProbeState) observeVersion(replicated OpenBreaker, node uint16, now time.Time) (granted bool) {
 	granted = e.claimedVersion > 0 && replicated.Version == e.claimedVersion+1 && replicated.EarlyProber == node
 	e.versionSeenAt = now

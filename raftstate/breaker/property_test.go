@@ -10,94 +10,95 @@ import (
 	"pgregory.net/rapid"
 )
 
-// step is a call that begins after a while, or one that ends.
+// step either starts a request after a delay, or finishes an in-flight request with an outcome.
 type step struct {
-	Begins  bool
-	After   time.Duration
-	Which   int
-	Verdict Outcome
+	Starts       bool
+	Delay        time.Duration
+	RequestIndex int
+	Outcome      Outcome
 }
 
-func steps() *rapid.Generator[[]step] {
+func stepGenerator() *rapid.Generator[[]step] {
 	return rapid.SliceOfN(rapid.Custom(func(t *rapid.T) step {
-		return step{rapid.Bool().Draw(t, "begins"),
-			rapid.SampledFrom([]time.Duration{0, time.Second, time.Minute, 10 * time.Minute}).Draw(t, "after"),
-			rapid.IntRange(0, 99).Draw(t, "which"),
-			rapid.SampledFrom([]Outcome{Success, Failure, Failure, Neutral}).Draw(t, "verdict")}
+		return step{rapid.Bool().Draw(t, "starts"),
+			rapid.SampledFrom([]time.Duration{0, time.Second, time.Minute, 10 * time.Minute}).Draw(t, "delay"),
+			rapid.IntRange(0, 99).Draw(t, "index"),
+			rapid.SampledFrom([]Outcome{Success, Failure, Failure, Neutral}).Draw(t, "outcome")}
 	}), 1, 80)
 }
 
-// TestProperty14_Transitions: whatever calls come and however they end, early or late, the
-// breaker opens with the last of Threshold failures in a row, lets one call through after the
-// recovery time, which doubles up to ten times, and closes when that succeeds.
+// For any interleaving of requests and outcomes, the breaker opens after FailureThreshold
+// consecutive failures, allows one probe after the recovery time, and closes when a probe succeeds.
+// Each failed probe doubles the backoff, up to ten times the recovery time.
 func TestProperty14_Transitions(t *testing.T) {
 	seen := map[CircuitState]int{}
 	rapid.Check(t, func(rt *rapid.T) {
 		settings := Settings{FailureThreshold: rapid.IntRange(1, 4).Draw(rt, "threshold"), Timeout: time.Second, RecoveryTime: time.Minute}
-		all := steps().Draw(rt, "steps")
-		var failed error // in a goroutine of its own
-		synctest.Test(t, func(*testing.T) { failed = follow(settings, all, seen) })
-		if failed != nil {
-			rt.Fatal(failed)
+		steps := stepGenerator().Draw(rt, "steps")
+		var err error // synctest.Test runs in another goroutine, which must not call rt.Fatal
+		synctest.Test(t, func(*testing.T) { err = compareWithModel(settings, steps, seen) })
+		if err != nil {
+			rt.Fatal(err)
 		}
 	})
 	if len(seen) != 3 {
-		t.Errorf("phases seen: %v, want all three", seen)
+		t.Errorf("got states %v, want all three", seen)
 	}
 }
 
-// follow compares a breaker with the rules as operators are told them.
-func follow(settings Settings, all []step, seen map[CircuitState]int) error {
-	k := newAlone(settings)
-	type call struct {
+// compareWithModel runs the steps against both a breaker and a model of its documented behavior,
+// and returns an error at the first difference. It counts the states reached in seen.
+func compareWithModel(settings Settings, steps []step, seen map[CircuitState]int) error {
+	reg := newSingleNodeRegistry(settings)
+	type modelRequest struct {
 		*Request
-		began time.Time
-		life  int // what passes between opening and closing is one
-		probe bool
+		startedAt  time.Time
+		generation int // incremented whenever the breaker opens or closes
+		probe      bool
 	}
-	var flying []call
-	phase, life, failures, factor, retry := StateClosed, 0, 0, time.Duration(1), time.Now()
-	var passed time.Time
-	for i, s := range all {
-		if s.Begins || len(flying) == 0 {
-			time.Sleep(s.After)
-			probe := phase != StateClosed && !time.Now().Before(retry)
-			c, ok := k.Allow("email")
-			if ok != (phase == StateClosed || probe) {
-				return fmt.Errorf("step %d, %v: a call is let through: %v", i, phase, ok)
+	var inFlight []modelRequest
+	state, generation, failures, backoffFactor, nextProbe := StateClosed, 0, 0, time.Duration(1), time.Now()
+	var lastSuccess time.Time
+	for i, s := range steps {
+		if s.Starts || len(inFlight) == 0 {
+			time.Sleep(s.Delay)
+			probe := state != StateClosed && !time.Now().Before(nextProbe)
+			req, ok := reg.Allow("email")
+			if ok != (state == StateClosed || probe) {
+				return fmt.Errorf("step %d, state %v: got allowed = %v, want the opposite", i, state, ok)
 			}
-			if probe { // the others wait for it, but not longer than it may take
-				phase, retry = StateHalfOpen, time.Now().Add(settings.Timeout)
+			if probe { // a probe blocks other requests, but at most until its timeout
+				state, nextProbe = StateHalfOpen, time.Now().Add(settings.Timeout)
 			}
 			if ok {
-				flying = append(flying, call{c, time.Now(), life, probe})
+				inFlight = append(inFlight, modelRequest{req, time.Now(), generation, probe})
 			}
 		} else {
-			n := s.Which % len(flying)
-			c := flying[n]
-			flying = slices.Delete(flying, n, n+1)
-			c.Done(s.Verdict, "")
+			n := s.RequestIndex % len(inFlight)
+			req := inFlight[n]
+			inFlight = slices.Delete(inFlight, n, n+1)
+			req.Done(s.Outcome, "")
 			switch {
-			case c.life != life: // it began before the breaker last opened or closed
-			case s.Verdict == Failure && c.began.Before(passed): // another one got through since
-			case c.probe && s.Verdict == Success:
-				phase, failures, factor, life, passed = StateClosed, 0, 1, life+1, time.Now()
-			case c.probe && s.Verdict == Failure:
-				factor = min(2*factor, 10)
-				phase, retry = StateOpen, time.Now().Add(factor*settings.RecoveryTime)
-			case c.probe: // another call may be the probe
-				phase, retry = StateOpen, time.Now()
-			case s.Verdict == Success:
-				failures, passed = 0, time.Now()
-			case s.Verdict == Failure:
+			case req.generation != generation: // the request started before the breaker last opened or closed
+			case s.Outcome == Failure && req.startedAt.Before(lastSuccess): // another request has succeeded since
+			case req.probe && s.Outcome == Success:
+				state, failures, backoffFactor, generation, lastSuccess = StateClosed, 0, 1, generation+1, time.Now()
+			case req.probe && s.Outcome == Failure:
+				backoffFactor = min(2*backoffFactor, 10)
+				state, nextProbe = StateOpen, time.Now().Add(backoffFactor*settings.RecoveryTime)
+			case req.probe: // inconclusive, so the next request may be the probe
+				state, nextProbe = StateOpen, time.Now()
+			case s.Outcome == Success:
+				failures, lastSuccess = 0, time.Now()
+			case s.Outcome == Failure:
 				if failures++; failures == settings.FailureThreshold {
-					phase, life, retry = StateOpen, life+1, time.Now().Add(settings.RecoveryTime)
+					state, generation, nextProbe = StateOpen, generation+1, time.Now().Add(settings.RecoveryTime)
 				}
 			}
 		}
-		seen[phase]++
-		if got := k.Status("email").State; got != phase {
-			return fmt.Errorf("step %d: got %v, want %v", i, got, phase)
+		seen[state]++
+		if got := reg.Status("email").State; got != state {
+			return fmt.Errorf("step %d: got %v, want %v", i, got, state)
 		}
 	}
 	return nil

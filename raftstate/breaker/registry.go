@@ -12,48 +12,53 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Config is what a Keeper is made of. All but Registerer must be set.
+// Config configures a Registry. All fields except Registerer are required.
 type Config struct {
-	Node       uint16
-	Members    func() []uint16 // those of the group, with this node; none while it is in no group
-	Settings   Settings        // used until those of the group are known
+	Node uint16
+	// Members returns the IDs of the cluster's members, including this node, or none while the node
+	// is not in a cluster. The Registry may reorder the returned slice.
+	Members    func() []uint16
+	Settings   Settings // used until the cluster's settings are known
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil registers no metrics
 }
 
-// Registry has the gates of services on this node. It is safe for concurrent use. A nil Keeper lets
-// every call through.
+// Registry holds this node's circuit breakers, one for each service. It is safe for concurrent use.
+// A nil Registry allows every request.
 type Registry struct {
 	cfg           Config
 	metrics       *metrics
-	notifications sync.WaitGroup // calls of the subscriber
+	notifications sync.WaitGroup // running calls of the subscriber callback
 
-	mu           sync.Mutex           // guards all below, and every service
+	mu           sync.Mutex           // guards the fields below, and every service
 	subscriber   func(service string) // nil if there is none
 	settings     Settings
 	services     map[string]*service
 	healthChecks map[string]func() bool // see AddHealthCheck
-	inFlight     map[*Request]struct{}  // that are under way
-	unreported   map[*service]struct{}  // of these the group may not know how they stand here
+	inFlight     map[*Request]struct{}  // allowed requests that have neither finished nor timed out
+	unreported   map[*service]struct{}  // services whose local state may not be replicated yet
 }
 
-const maxServices = 4096 // how many can have a gate on a node
+const maxServices = 4096 // limits the number of breakers on a node
 
+// service is the circuit breaker of one named service on this node, with its replication state.
 type service struct {
 	Breaker
 	name              string
-	class             *service    // for "webhook:HOST:PORT", the one named "webhook"; nil for others
-	replicated        OpenBreaker // as the group has it; with no nodes it is open on all
-	reportedUntil     time.Time   // what Until was when the group was last told
-	confirmedHealthy  bool        // calls get through here, although other nodes found it closed
-	trippedByProvider bool        // it is barred by a report: see Bar
-	override          Override    // the last order of an operator; zero if there was none
+	class             *service    // for "webhook:HOST:PORT", the service "webhook"; otherwise nil
+	replicated        OpenBreaker // the cluster's view; empty Nodes means closed on all nodes
+	reportedUntil     time.Time   // the value of BlockedUntil that the cluster already knows
+	confirmedHealthy  bool        // a probe succeeded here although other nodes have tripped
+	trippedByProvider bool        // tripped by an asynchronous provider report: see TripFatal
+	override          Override    // the latest operator override; zero if there was none
 	earlyProbe        earlyProbeState
 	lastUsed          time.Time
-	lastLogged        time.Time    // when the log last had the reason of a failure
-	countedState      CircuitState // the last one that the metrics have counted
+	lastLogged        time.Time    // when the reason for a failure was last logged
+	countedState      CircuitState // the last state counted in the transitions metric
 }
 
+// New returns a Registry in which all breakers are closed. Request timeouts and replication need
+// Run.
 func New(cfg Config) *Registry {
 	reg := &Registry{cfg: cfg, settings: cfg.Settings, services: map[string]*service{}, healthChecks: map[string]func() bool{},
 		inFlight: map[*Request]struct{}{}, unreported: map[*service]struct{}{}}
@@ -61,26 +66,29 @@ func New(cfg Config) *Registry {
 	return reg
 }
 
-const maxBackoffFactor = 10 // the longest wait is so many times the recovery time, for all nodes together
+// maxBackoffFactor caps the cluster-wide interval between probes, as a multiple of the recovery
+// time.
+const maxBackoffFactor = 10
 
 func (reg *Registry) policy() Policy {
 	maxBackoff := maxBackoffFactor * reg.settings.RecoveryTime / time.Duration(max(len(reg.cfg.Members()), 1))
 	return Policy{FailureThreshold: reg.settings.FailureThreshold, InitialBackoff: reg.settings.RecoveryTime, MaxBackoff: max(maxBackoff, reg.settings.RecoveryTime)}
 }
 
-// Request is a call to a service. A nil Call is one that no gate watches.
+// Request is an in-flight request to a service. A nil Request is valid, and stands for a request
+// that no breaker tracks.
 type Request struct {
 	registry *Registry
 	service  *service
 	permit   Permit
-	timedOut bool // it has taken too long, and counts as failed
+	timedOut bool // the request exceeded Settings.Timeout and was counted as failed
 
-	// regularProbeAt is when the next regular probe is due, if this call is an early probe.
+	// regularProbeAt is when the next regular probe is due, if this request is an early probe.
 	regularProbeAt time.Time
 }
 
-// Allow asks for one call. It returns false if there must be none now, and never blocks. Otherwise,
-// End must be called.
+// Allow reports whether a request to the named service may start now. It never blocks. If ok is
+// true, the caller must call req.Done when the request has finished.
 func (reg *Registry) Allow(name string) (req *Request, ok bool) {
 	if reg == nil {
 		return nil, true
@@ -89,7 +97,7 @@ func (reg *Registry) Allow(name string) (req *Request, ok bool) {
 	defer reg.mu.Unlock()
 	now := time.Now()
 	s := reg.ensureServiceLocked(name, now)
-	if s == nil { // there are too many services, and this one goes without a gate
+	if s == nil { // too many services, or an invalid name: the request proceeds without a breaker
 		return nil, true
 	}
 	s.lastUsed = now
@@ -112,16 +120,16 @@ func (reg *Registry) Allow(name string) (req *Request, ok bool) {
 		return nil, false
 	}
 	if permit.isProbe {
-		reg.markChangedLocked(s) // if the call takes long, the other nodes hear that somebody tries
+		reg.markChangedLocked(s) // if the probe is slow, the other nodes learn that it is in flight
 	}
 	req = &Request{registry: reg, service: s, permit: permit, regularProbeAt: regularProbeAt}
 	reg.inFlight[req] = struct{}{}
 	return req, true
 }
 
-// Done says how the call went. why is the reason of a failure, without secrets. Only the first End
-// of a call counts. If the call has taken too long, it has failed already, but an answer still
-// shows that the service is back.
+// Done records the outcome of the request. reason describes a failure and must not contain secrets.
+// Calls of Done after the first are ignored. A request that has timed out was already counted as
+// failed, but its late success still closes the breaker, unless the last failure was fatal.
 func (req *Request) Done(outcome Outcome, reason string) {
 	if req == nil {
 		return
@@ -138,7 +146,8 @@ func (req *Request) Done(outcome Outcome, reason string) {
 	reg.finishRequestLocked(req, outcome, reason, now)
 }
 
-const failureLogInterval = time.Minute // how often the log says why calls to a service fail
+// failureLogInterval is the minimum time between log lines about failed requests to one service.
+const failureLogInterval = time.Minute
 
 func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason string, now time.Time) {
 	s := req.service
@@ -152,9 +161,11 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 	reason = sanitizeReason(reason)
 	if outcome >= Failure && now.Sub(s.lastLogged) >= failureLogInterval {
 		s.lastLogged = now
-		reg.cfg.Logger.Info("A call to a service failed.", "service", s.name, "reason", reason)
+		reg.cfg.Logger.Info("A request to a service failed.", "service", s.name, "reason", reason)
 	}
-	if outcome == Success && s.trippedByProvider && s.Phase == PhaseOpen { // its report may still come
+	// The provider has accepted the probe's message, but may still report a failure for it, so the
+	// breaker stays open for ProviderReportDelay.
+	if outcome == Success && s.trippedByProvider && s.Phase == PhaseOpen {
 		s.trippedByProvider, s.Probing, s.BlockedUntil = false, false, now.Add(ProviderReportDelay)
 		return
 	}
@@ -162,7 +173,8 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 	transitioned := s.Breaker.Record(req.permit, outcome, reason, reg.policy(), now)
 	if req.IsEarlyProbe() && req.permit.generation == s.generation && outcome != FatalFailure {
 		// A failed early probe neither restarts nor doubles the recovery time. In a cluster, its
-		// report postpones the regular probe by one round of turns: see scheduleProbeLocked.
+		// report postpones the regular probe by one round of the probe order: see
+		// scheduleProbeLocked.
 		s.FailedProbes, s.BlockedUntil = failedProbes, req.regularProbeAt
 		if outcome != Neutral { // a request was made, so the interval starts again on all nodes
 			s.earlyProbe.permitUntil, s.reportedUntil = time.Time{}, time.Time{}
@@ -186,23 +198,27 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 func (reg *Registry) logTransitionLocked(s *service) {
 	switch {
 	case s.Phase != PhaseOpen:
-		reg.cfg.Logger.Info("A service works again: its breaker is closed.", "service", s.name)
+		reg.cfg.Logger.Info("A service has recovered; its circuit breaker is closed.",
+			"service", s.name)
 	case s.Fatal:
-		reg.cfg.Logger.Error("A service refuses the appliance. Its messages wait until an operator acts.",
+		reg.cfg.Logger.Error("A service is rejecting all requests from Forebay. Its messages are "+
+			"deferred until an operator fixes the cause.",
 			"service", s.name, "reason", s.Reason, "next_probe", s.BlockedUntil)
 	default:
-		reg.cfg.Logger.Warn("Calls to a service are paused: its breaker is open.",
+		reg.cfg.Logger.Warn("Requests to a service are blocked; its circuit breaker is open.",
 			"service", s.name, "failures", s.ConsecutiveFailures, "reason", s.Reason, "next_probe", s.BlockedUntil)
 	}
 }
 
-// ProviderReportDelay is how long a provider may take to report what became of a message that it has
-// accepted.
+// ProviderReportDelay is how long a provider may take to report the delivery status of a message
+// that it has accepted.
 const ProviderReportDelay = 30 * time.Second
 
-// TripFatal closes the gate of a service because a report says that it refuses us. The service accepts
-// messages all the same, so the next one that it takes proves nothing until there was time for
-// another report.
+// TripFatal opens the breaker of a service because an asynchronous report from the provider says
+// that it rejects all of our messages. Such a provider still accepts requests, so the next
+// successful probe does not close the breaker until there has been time for another report
+// (ProviderReportDelay). TripFatal has no effect on a breaker that an operator has forced open or
+// closed.
 func (reg *Registry) TripFatal(name, reason string) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -222,8 +238,9 @@ func (reg *Registry) TripFatal(name, reason string) {
 	reg.markChangedLocked(s)
 }
 
-// RetryFatal has a service, or a class of them, that doesn't let us in called as soon as there is
-// something to send, because an operator may have mended the cause.
+// RetryFatal ends the backoff of breakers that tripped on a fatal failure, because an operator may
+// have fixed the cause. The next request becomes a probe. name is a service, or a class of services
+// such as "webhook".
 func (reg *Registry) RetryFatal(name string) {
 	if reg == nil {
 		return
@@ -238,23 +255,23 @@ func (reg *Registry) RetryFatal(name string) {
 	}
 }
 
-// AddHealthCheck adds another way to find out that a service answers. While f returns true, the
-// next try need not wait. f must return at once.
+// AddHealthCheck adds an independent health check for a service. While isHealthy returns true, a
+// probe does not have to wait for the backoff. isHealthy must not block.
 func (reg *Registry) AddHealthCheck(name string, isHealthy func() bool) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
 	reg.healthChecks[name] = isHealthy
 }
 
-// Register makes the gate of a service before its first call.
+// Register creates the breaker of a service before its first request.
 func (reg *Registry) Register(name string) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
 	reg.ensureServiceLocked(name, time.Now())
 }
 
-// ensureServiceLocked returns a service, and makes it if it isn't known. It returns nil if there are too
-// many.
+// ensureServiceLocked returns the named service, and creates it if necessary. It returns nil if the
+// name is invalid or the registry already holds maxServices services.
 func (reg *Registry) ensureServiceLocked(name string, now time.Time) *service {
 	if s := reg.services[name]; s != nil {
 		return s
@@ -275,17 +292,19 @@ func (reg *Registry) ensureServiceLocked(name string, now time.Time) *service {
 	return s
 }
 
-// isForcedOpen reports whether an operator holds back all calls to this service, or to all of its class.
+// isForcedOpen reports whether an operator has forced open the breaker of this service or of its
+// class.
 func (s *service) isForcedOpen() bool {
 	return s.override.Mode == ForcedOpen || s.class != nil && s.class.override.Mode == ForcedOpen
 }
 
-// idleResetTimeout is how long a try may be overdue before the gate opens by itself. Messages that wait for
-// a retry would call the service every hour, so nobody needs it any more.
+// idleResetTimeout is how long a probe may be overdue before the breaker closes automatically.
+// Messages that await a retry cause a request at least once an hour, so after this time no message
+// needs the service any more.
 const idleResetTimeout = 2 * time.Hour
 
-// pruneLocked opens gates that nobody needs, as they would stay closed for ever. It drops those of
-// webhook hosts that are no different from new ones.
+// pruneLocked closes idle breakers, which would otherwise stay open forever because no request
+// probes them. It also deletes the breakers of idle webhook hosts that hold no state.
 func (reg *Registry) pruneLocked(now time.Time) {
 	for name, s := range reg.services {
 		if s.Phase != PhaseClosed && now.Sub(s.BlockedUntil) > idleResetTimeout {
@@ -301,12 +320,12 @@ func (reg *Registry) pruneLocked(now time.Time) {
 }
 
 const (
-	timeoutCheckInterval = 250 * time.Millisecond // for calls that take too long
+	timeoutCheckInterval = 250 * time.Millisecond // how often in-flight requests are checked
 	pruneInterval        = time.Minute
 )
 
-// Run watches how long calls take, and tells the group what changes here, until ctx ends. propose
-// has the group carry out a report.
+// Run enforces the request timeout, prunes idle breakers and reports this node's transitions to the
+// cluster, until ctx is canceled. propose submits a report as a Raft command.
 func (reg *Registry) Run(ctx context.Context, propose func(context.Context, Report) error) {
 	var reporting sync.WaitGroup
 	defer reporting.Wait()
@@ -324,12 +343,13 @@ func (reg *Registry) Run(ctx context.Context, propose func(context.Context, Repo
 	})
 }
 
-// failTimedOutLocked counts calls as failed that have taken too long, while they still go on.
+// failTimedOutLocked records a failure for each in-flight request that has exceeded
+// Settings.Timeout. It does not cancel the request.
 func (reg *Registry) failTimedOutLocked(now time.Time) {
 	for req := range reg.inFlight {
 		if now.Sub(req.permit.startedAt) >= reg.settings.Timeout {
 			req.timedOut = true
-			reg.finishRequestLocked(req, Failure, "no answer within "+reg.settings.Timeout.String(), now)
+			reg.finishRequestLocked(req, Failure, "no response within "+reg.settings.Timeout.String(), now)
 		}
 	}
 }
@@ -347,7 +367,8 @@ func runPeriodically(ctx context.Context, interval time.Duration, fn func()) {
 	}
 }
 
-// BlockedFor returns for how long no call to a service may begin.
+// BlockedFor returns how much longer requests to the named service are blocked, or 0 if a request
+// may start. For a breaker that is forced open, it returns the maximum duration.
 func (reg *Registry) BlockedFor(name string) time.Duration {
 	if reg == nil {
 		return 0
@@ -361,7 +382,7 @@ func (reg *Registry) BlockedFor(name string) time.Duration {
 	isHealthy := reg.healthChecks[name]
 	switch {
 	case s.isForcedOpen():
-		return math.MaxInt64 // the subscriber will be told
+		return math.MaxInt64 // the subscriber is notified when the override ends
 	case s.override.Mode == ForcedClosed, isHealthy != nil && !s.Probing && isHealthy():
 		return 0
 	case s.mayProbeEarly(time.Now()):
@@ -370,8 +391,9 @@ func (reg *Registry) BlockedFor(name string) time.Duration {
 	return s.Breaker.BlockedFor(time.Now())
 }
 
-// Subscribe has f called with each service that may be called again. cancel ends that, and waits
-// until the last call of f has returned. There can be one subscriber.
+// Subscribe registers f to be called with the name of a service whenever requests to it may be
+// allowed again. cancel unsubscribes, and waits for running calls of f to return. A Registry has at
+// most one subscriber.
 func (reg *Registry) Subscribe(f func(service string)) (cancel func()) {
 	if reg == nil {
 		return func() {}
@@ -386,8 +408,8 @@ func (reg *Registry) setSubscriber(f func(service string)) {
 	reg.subscriber = f
 }
 
-// notifyLocked tells the subscriber that a service may be called. That runs without the lock, as the
-// subscriber may ask the Keeper.
+// notifyLocked notifies the subscriber that requests to a service may be allowed. The callback runs
+// in its own goroutine, without the lock, because it may call back into the Registry.
 func (reg *Registry) notifyLocked(s *service) {
 	if f := reg.subscriber; f != nil {
 		reg.notifications.Go(func() { f(s.name) })

@@ -7,20 +7,22 @@ import (
 )
 
 const (
-	reportInterval      = 250 * time.Millisecond // at most one command of a node in this time
-	reportTimeout       = 2 * time.Second        // so long the group may take for one
-	probeStagger        = time.Second            // how long a node leaves a try to the one before it
-	recentSuccessWindow = 10 * time.Second       // a node that got through since doubts nothing
+	reportInterval = 250 * time.Millisecond // a node proposes at most one report per interval
+	reportTimeout  = 2 * time.Second        // how long to wait for Raft to commit a report
+	// How long a node waits for its predecessor to probe.
+	probeStagger        = time.Second
+	recentSuccessWindow = 10 * time.Second // a success this recent prevents PhaseSuspect
 )
 
-// markChangedLocked has the metrics and the group told of what may have changed.
+// markChangedLocked updates the transition metrics of a service and queues the service for the next
+// report to the cluster.
 func (reg *Registry) markChangedLocked(s *service) {
 	reg.metrics.recordTransition(s)
 	reg.unreported[s] = struct{}{}
 }
 
-// sendReport tells the group what has changed here since the last report. If the group doesn't hear it,
-// the next one has it again.
+// sendReport proposes this node's changes since the last report. If the proposal fails, the changes
+// are queued again for the next report.
 func (reg *Registry) sendReport(ctx context.Context, propose func(context.Context, Report) error) {
 	report, services := reg.buildReport()
 	if len(report.Updates) == 0 {
@@ -32,7 +34,8 @@ func (reg *Registry) sendReport(ctx context.Context, propose func(context.Contex
 	if err == nil {
 		return
 	}
-	reg.cfg.Logger.Debug("The group could not be told which services work; this node goes by itself.", "err", err)
+	reg.cfg.Logger.Debug("Circuit breaker changes could not be replicated; this node continues "+
+		"with its local state.", "err", err)
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
 	for _, s := range services {
@@ -41,7 +44,7 @@ func (reg *Registry) sendReport(ctx context.Context, propose func(context.Contex
 	}
 }
 
-// buildReport returns what the group has to be told, and about which services.
+// buildReport returns the next report for the cluster, and the services whose state it reports.
 func (reg *Registry) buildReport() (report Report, services []*service) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -70,7 +73,8 @@ func (reg *Registry) buildReport() (report Report, services []*service) {
 	return report, services
 }
 
-// ObserveReport takes in what the group has after a report.
+// ObserveReport updates the local breakers that a report mentions. The report must already have
+// been merged into state.
 func (reg *Registry) ObserveReport(state *State, report Report) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -80,8 +84,8 @@ func (reg *Registry) ObserveReport(state *State, report Report) {
 	}
 }
 
-// Sync takes in all that the group has: settings, orders of operators, and which gates are
-// closed.
+// Sync updates the registry from the complete replicated state: the settings, operators' overrides
+// and the open breakers.
 func (reg *Registry) Sync(state *State, settings Settings) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -101,8 +105,8 @@ func (reg *Registry) Sync(state *State, settings Settings) {
 	}
 }
 
-// applySettingsLocked takes in the group's settings. A shorter recovery time is also for gates that are
-// closed now.
+// applySettingsLocked applies the cluster's settings. A shorter recovery time also applies to
+// breakers that are already open.
 func (reg *Registry) applySettingsLocked(settings Settings, now time.Time) {
 	if settings == (Settings{}) || settings == reg.settings {
 		return
@@ -112,12 +116,13 @@ func (reg *Registry) applySettingsLocked(settings Settings, now time.Time) {
 	for _, s := range reg.services {
 		if probeAt := now.Add(policy.backoff(s.FailedProbes)); s.Phase == PhaseOpen && !s.Probing && probeAt.Before(s.BlockedUntil) {
 			s.BlockedUntil = probeAt
-			reg.notifyLocked(s) // the subscriber waits for the next try, and asks again when that is
+			reg.notifyLocked(s) // the subscriber is waiting for the old probe time
 		}
 	}
 }
 
-// applyOverrideLocked takes in the last order of an operator. A gate for which that has changed starts open.
+// applyOverrideLocked applies the latest operator override. If the override has changed, the
+// underlying breaker is reset to closed.
 func (reg *Registry) applyOverrideLocked(s *service, override Override, now time.Time) {
 	if override.Mode == s.override.Mode && override.At.Equal(s.override.At) {
 		return
@@ -128,8 +133,8 @@ func (reg *Registry) applyOverrideLocked(s *service, override Override, now time
 	reg.notifyLocked(s)
 }
 
-// syncServiceLocked takes in how the group has a gate after the report of a node; 0 means that it is not
-// known whose it was.
+// syncServiceLocked updates a local breaker from its replicated state. reporter is the node whose
+// report changed that state, or 0 if it is unknown.
 func (reg *Registry) syncServiceLocked(name string, replicated OpenBreaker, reporter uint16, now time.Time) {
 	_, known := reg.services[name]
 	s := reg.ensureServiceLocked(name, now)
@@ -146,7 +151,9 @@ func (reg *Registry) syncServiceLocked(name string, replicated OpenBreaker, repo
 		reg.restoreOpenLocked(s, now)
 	case s.Phase == PhaseOpen && len(replicated.Nodes) == 0:
 		if reporter != self && slices.Contains(previous.Nodes, self) {
-			s.Reset(now) // another node got through; if only that one does, this gate soon closes again
+			// Another node's probe succeeded. If the service still fails from this node, the
+			// breaker soon trips again.
+			s.Reset(now)
 		}
 	case s.Phase == PhaseOpen && !s.Probing:
 		reg.scheduleProbeLocked(s, previous, reporter, now)
@@ -164,7 +171,7 @@ func (reg *Registry) syncServiceLocked(name string, replicated OpenBreaker, repo
 	}
 }
 
-// restoreOpenLocked has a process that has just started go on from where it was before.
+// restoreOpenLocked reopens a breaker that was open on this node before the process restarted.
 func (reg *Registry) restoreOpenLocked(s *service, now time.Time) {
 	replicated := s.replicated
 	s.Trip(reg.policy(), now)
@@ -173,14 +180,17 @@ func (reg *Registry) restoreOpenLocked(s *service, now time.Time) {
 	s.reportedUntil = s.BlockedUntil
 }
 
-// scheduleProbeLocked has a closed gate wait for its turn, after this node or another one has tried in vain.
+// scheduleProbeLocked reschedules the next probe of an open breaker after this node or another node
+// has reported a probe, so that the nodes probe in round-robin order.
 func (reg *Registry) scheduleProbeLocked(s *service, previous OpenBreaker, reporter uint16, now time.Time) {
 	current, self := s.replicated, reg.cfg.Node
 	switch {
 	case current.LastProber != self && !current.LastProbeAt.Equal(previous.LastProbeAt):
 		s.FailedProbes = max(s.FailedProbes, current.FailedProbes)
 		s.BlockedUntil = now.Add(time.Duration(current.BackoffMillis)*time.Millisecond + reg.probeDelay(current.LastProber))
-	case reporter == self && len(current.Nodes) > 1 && !current.LastProbeAt.Equal(previous.LastProbeAt): // a claim leaves At unchanged
+	// A claim for an early probe leaves LastProbeAt unchanged, and does not delay the regular
+	// probe.
+	case reporter == self && len(current.Nodes) > 1 && !current.LastProbeAt.Equal(previous.LastProbeAt):
 		s.BlockedUntil = s.BlockedUntil.Add(reg.probeDelay(self))
 	default:
 		return
@@ -188,8 +198,8 @@ func (reg *Registry) scheduleProbeLocked(s *service, previous OpenBreaker, repor
 	s.reportedUntil = s.BlockedUntil
 }
 
-// probeDelay returns how long this node leaves the next try to others, if tried is the node that had the
-// last one.
+// probeDelay returns how long this node waits for other nodes to start the next probe: probeStagger
+// for each node between lastProber and this node in the round-robin order.
 func (reg *Registry) probeDelay(lastProber uint16) time.Duration {
 	members := reg.cfg.Members()
 	slices.Sort(members)

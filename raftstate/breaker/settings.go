@@ -6,11 +6,13 @@ import (
 	"github.com/go-json-experiment/json"
 )
 
-// Settings are the same for the gates of all services in a group. The tags are for package config.
+// Settings apply to the breakers of all services in a cluster. Package config reads the struct
+// tags.
 //
-// A gate closes after Threshold failures in a row. A call that takes longer than Timeout has
-// failed. The first try comes after Recovery. While a new critical message is waiting, the cluster
-// also probes the service once in each CriticalProbeInterval; 0 turns these early probes off.
+// A breaker trips after FailureThreshold consecutive failures. A request that takes longer than
+// Timeout counts as failed. The first probe is allowed after RecoveryTime. While a new critical
+// message is waiting, the cluster also probes the service once in each CriticalProbeInterval; 0
+// turns these early probes off.
 type Settings struct {
 	FailureThreshold int           `yaml:"failure_threshold" default:"5" range:"1 1000" change:"cluster"`
 	Timeout          time.Duration `yaml:"timeout" default:"30s" range:"100ms 10m" change:"cluster"`
@@ -19,6 +21,7 @@ type Settings struct {
 	CriticalProbeInterval time.Duration `yaml:"critical_probe_interval" default:"5s" range:"0s 24h" change:"cluster"`
 }
 
+// DefaultSettings returns the defaults given in the struct tags of Settings.
 func DefaultSettings() Settings {
 	return Settings{
 		FailureThreshold:      5,
@@ -28,13 +31,15 @@ func DefaultSettings() Settings {
 	}
 }
 
-// MarshalJSON writes four numbers. Times are in nanoseconds.
+// MarshalJSON encodes the settings as an array of four numbers in field order. Durations are in
+// nanoseconds.
 func (s Settings) MarshalJSON() ([]byte, error) {
 	return json.Marshal([4]int64{
 		int64(s.FailureThreshold), int64(s.Timeout), int64(s.RecoveryTime), int64(s.CriticalProbeInterval),
 	})
 }
 
+// UnmarshalJSON decodes the array that MarshalJSON writes.
 func (s *Settings) UnmarshalJSON(data []byte) error {
 	var values [4]int64
 	err := json.Unmarshal(data, &values)

@@ -9,19 +9,20 @@ import (
 )
 
 const (
-	maxOpenBreakers     = 4096 // gates of which the group knows that they are closed; with more, nodes go by themselves
-	maxUpdatesPerReport = 256  // in a report
-	maxNameBytes        = 300  // bytes of a service's name
-	maxReasonBytes      = 160  // bytes of the reason of a failure
+	maxOpenBreakers     = 4096 // in State.Open; further open breakers stay local to their nodes
+	maxUpdatesPerReport = 256
+	maxNameBytes        = 300 // maximum length of a service name
+	maxReasonBytes      = 160 // maximum length of a failure reason
 )
 
-// State is the replicated part. It follows from the commands alone, and is not safe for concurrent
-// use.
+// State is the replicated state of the circuit breakers. It is determined by Raft commands alone,
+// and is not safe for concurrent use.
 type State struct {
-	Overrides map[string]Override    `json:"forced"` // the last order of an operator, by service
-	Open      map[string]OpenBreaker `json:"open"`   // by service
+	Overrides map[string]Override    `json:"forced"` // the latest override, by service name
+	Open      map[string]OpenBreaker `json:"open"`   // by service name
 }
 
+// NewState returns a State with no open breakers and no overrides.
 func NewState() *State {
 	return &State{Overrides: map[string]Override{}, Open: map[string]OpenBreaker{}}
 }
@@ -31,58 +32,62 @@ func (s *State) Clone() *State {
 	return &State{Overrides: maps.Clone(s.Overrides), Open: maps.Clone(s.Open)}
 }
 
-// OpenBreaker is a gate that at least one node found closed. Times are by the clocks of the nodes, and
-// for people only.
+// OpenBreaker is the replicated state of a breaker that is open on at least one node. Its times
+// come from the clocks of the reporting nodes. They are displayed and tested for equality, but
+// never used for scheduling.
 type OpenBreaker struct {
-	Nodes         []uint16  `json:"nodes"`          // these nodes, ascending
-	LastProber    uint16    `json:"last_prober"`    // the node that tried last; those after it are next
-	OpenedAt      time.Time `json:"since"`          // when the first node found it closed
-	LastProbeAt   time.Time `json:"at"`             // when the last one tried
-	BackoffMillis int64     `json:"wait_ms"`        // how long the next try has to wait after that, in ms
-	FailedProbes  int       `json:"failures"`       // how many have failed
-	Reason        string    `json:"reason"`         // the reason of the last failure
-	Fatal         bool      `json:"fatal,omitzero"` // the service doesn't let us in
+	Nodes         []uint16  `json:"nodes"`          // where the breaker is open, ascending
+	LastProber    uint16    `json:"last_prober"`    // its successor probes next
+	OpenedAt      time.Time `json:"since"`          // when the first node tripped
+	LastProbeAt   time.Time `json:"at"`             // when LastProber reported
+	BackoffMillis int64     `json:"wait_ms"`        // from LastProbeAt to the next probe
+	FailedProbes  int       `json:"failures"`       // since the breaker tripped
+	Reason        string    `json:"reason"`         // why the last request failed
+	Fatal         bool      `json:"fatal,omitzero"` // the last failure was fatal
 
-	// Version counts the reports about this breaker since it opened, from 1. Prober is the node
-	// that this version grants an early probe, or 0. See earlyProbeState.
+	// Version counts the reports about this breaker since it opened, from 1. EarlyProber is the
+	// node that this version grants an early probe, or 0. See earlyProbeState.
 	Version     uint64 `json:"version"`
 	EarlyProber uint16 `json:"prober,omitzero"`
 }
 
-// Report is the command by which a node tells what has changed at its gates.
+// Report is the Raft command by which a node reports changes of its breakers.
 type Report struct {
 	Node    uint16    `json:"node"`
-	At      time.Time `json:"at"` // by the node's clock
+	At      time.Time `json:"at"` // by the reporting node's clock
 	Updates []Update  `json:"updates"`
 }
 
-// Update says how a gate stands on a node.
+// Update is the state of one breaker on the reporting node.
 type Update struct {
-	Service       string `json:"service"`
-	Open          bool   `json:"open,omitzero"`
-	BackoffMillis int64  `json:"wait_ms,omitzero"` // in ms: until the next try, or until one that is under way must have ended
+	Service string `json:"service"`
+	Open    bool   `json:"open,omitzero"`
+	// BackoffMillis is the time until the next probe, or until the probe in flight times out.
+	BackoffMillis int64  `json:"wait_ms,omitzero"`
 	FailedProbes  int    `json:"failures,omitzero"`
 	Reason        string `json:"reason,omitzero"`
 	Fatal         bool   `json:"fatal,omitzero"`
 
-	// Claim, if it is not 0, asks for an early probe instead of reporting a state. It is the last
-	// Closure.Version that the node has seen.
+	// ClaimVersion, if it is not 0, requests an early probe instead of reporting a state. It is the
+	// last OpenBreaker.Version that the node has seen.
 	ClaimVersion uint64 `json:"claim,omitzero"`
 }
 
+// Validate returns an error if the report has too many updates or an invalid service name.
 func (r Report) Validate() error {
 	if len(r.Updates) > maxUpdatesPerReport {
-		return fmt.Errorf("%d changes of gates in one report: want %d at most", len(r.Updates), maxUpdatesPerReport)
+		return fmt.Errorf("report has %d circuit breaker updates: want at most %d",
+			len(r.Updates), maxUpdatesPerReport)
 	}
 	for _, update := range r.Updates {
 		if !validName(update.Service) {
-			return fmt.Errorf("service %q: no such name", update.Service)
+			return fmt.Errorf("invalid service name %q", update.Service)
 		}
 	}
 	return nil
 }
 
-// Merge takes in a report. The same report may come twice.
+// Merge applies a report. A duplicate of the previous report has no further effect.
 func (s *State) Merge(r Report) {
 	for _, update := range r.Updates {
 		current, known := s.Open[update.Service]
@@ -97,9 +102,13 @@ func (s *State) Merge(r Report) {
 			if known || len(s.Open) < maxOpenBreakers {
 				s.Open[update.Service] = current.withUpdate(r, update)
 			}
-		case openOnReporter: // it got through where it had not before: the service is back for all
+		// The reporter's breaker was open and has closed, so the service has recovered for all
+		// nodes.
+		case openOnReporter:
 			delete(s.Open, update.Service)
-		case known: // it always got through: those that don't had better try at once, as they may be ill
+		// The service works from the reporter, whose breaker never tripped. The problem may be
+		// local to the tripped nodes, so they probe without a backoff.
+		case known:
 			current.LastProber, current.LastProbeAt, current.BackoffMillis = r.Node, r.At, 0
 			s.Open[update.Service] = current
 		}
@@ -122,8 +131,8 @@ func (b OpenBreaker) withUpdate(r Report, update Update) OpenBreaker {
 		BackoffMillis: update.BackoffMillis, FailedProbes: update.FailedProbes, Reason: update.Reason, Fatal: update.Fatal, Version: b.Version}
 }
 
-// RetainMembers forgets what nodes have found that are no longer members. It returns the services of which
-// that changes something.
+// RetainMembers removes nodes that are not in members from the open breakers. It returns the names
+// of the services whose state has changed.
 func (s *State) RetainMembers(members []uint16) (changed []string) {
 	for service, b := range s.Open {
 		nodes := slices.DeleteFunc(slices.Clone(b.Nodes), func(node uint16) bool { return !slices.Contains(members, node) })
@@ -141,57 +150,60 @@ func (s *State) RetainMembers(members []uint16) (changed []string) {
 	return changed
 }
 
-// Mode is how an operator wants a breaker to be. An open breaker is a closed gate.
+// Mode is the state into which an operator forces a breaker.
 type Mode string
 
 const (
-	ForcedOpen   Mode = "open"   // no call is made
-	ForcedClosed Mode = "closed" // all calls are made
-	Auto         Mode = "auto"   // closed now, and then by its own rules
+	ForcedOpen   Mode = "open"   // all requests are blocked
+	ForcedClosed Mode = "closed" // all requests are allowed
+	Auto         Mode = "auto"   // ends the override and resets the breaker to closed
 )
 
-// Override is an operator's order to hold a breaker open or closed, or to end that.
+// Override is an operator's command to force a breaker open or closed, or to return it to automatic
+// operation.
 type Override struct {
 	Service  string    `json:"service"`
 	Mode     Mode      `json:"to"`
 	Operator string    `json:"actor"`
-	At       time.Time `json:"at"` // by the clock of the operator's node; for people only
+	At       time.Time `json:"at"` // by the clock of the node that received the command
 }
 
+// Validate returns an error if the service name or the mode is invalid.
 func (o Override) Validate() error {
 	if !validName(o.Service) {
-		return fmt.Errorf("service %q: no such name", o.Service)
+		return fmt.Errorf("invalid service name %q", o.Service)
 	}
 	if o.Mode != ForcedOpen && o.Mode != ForcedClosed && o.Mode != Auto {
-		return fmt.Errorf("position %q: want open, closed or auto", o.Mode)
+		return fmt.Errorf("invalid breaker mode %q: want open, closed or auto", o.Mode)
 	}
 	return nil
 }
 
-// SetOverride takes in an order. With Auto, what the nodes have found out is forgotten, too.
+// SetOverride applies an override. Every mode, including Auto, also discards what the nodes have
+// reported about the service.
 func (s *State) SetOverride(o Override) {
 	delete(s.Open, o.Service)
 	if o.Mode == Auto {
-		o.Mode = "" // the entry stays, as it says who has done that
+		o.Mode = "" // the entry is kept because it records which operator ended the override
 	}
 	s.Overrides[o.Service] = o
 }
 
-// validName reports whether a service can have that name: it must be short and printable, without
-// spaces.
+// validName reports whether name is a valid service name: not empty, at most maxNameBytes long,
+// printable and without spaces.
 func validName(name string) bool {
 	isInvalid := func(r rune) bool { return r <= ' ' || r == 0x7f || r == '\uFFFD' }
 	return name != "" && len(name) <= maxNameBytes && !strings.ContainsFunc(name, isInvalid)
 }
 
-// sanitizeReason makes a short line of a reason.
+// sanitizeReason reduces a failure reason to one line of valid UTF-8 of at most maxReasonBytes.
 func sanitizeReason(text string) string {
 	text = strings.Join(strings.Fields(text), " ")
 	return strings.ToValidUTF8(text[:min(len(text), maxReasonBytes)], "")
 }
 
-// classOf returns the name that stands for all services of a kind: "webhook" for
-// "webhook:HOST:PORT". It is empty for others.
+// classOf returns the class of a service, which is the name that stands for all services of its
+// kind: "webhook" for "webhook:HOST:PORT". It returns "" for a name without a colon.
 func classOf(service string) string {
 	class, _, hasClass := strings.Cut(service, ":")
 	if !hasClass {

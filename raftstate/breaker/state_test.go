@@ -13,16 +13,15 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestMerge: a report that comes twice changes nothing more, the state stays bounded, and it can be
-// encoded.
-func TestMerge(t *testing.T) {
+// A duplicate report has no further effect, the state stays bounded, and it can be encoded as JSON.
+func TestMergeIsIdempotentAndBounded(t *testing.T) {
 	at := time.Date(2026, 12, 23, 0, 0, 0, 0, time.UTC)
 	rapid.Check(t, func(t *rapid.T) {
 		once, twice := NewState(), NewState()
 		for range rapid.IntRange(1, 40).Draw(t, "reports") {
 			r := Report{Node: uint16(rapid.IntRange(1, 3).Draw(t, "node")), At: at}
-			for i := range rapid.IntRange(1, 5).Draw(t, "news") {
-				r.Updates = append(r.Updates, Update{Service: fmt.Sprint(i), Open: rapid.Bool().Draw(t, "closed")})
+			for i := range rapid.IntRange(1, 5).Draw(t, "updates") {
+				r.Updates = append(r.Updates, Update{Service: fmt.Sprint(i), Open: rapid.Bool().Draw(t, "open")})
 			}
 			once.Merge(r)
 			twice.Merge(r)
@@ -41,64 +40,65 @@ func TestMerge(t *testing.T) {
 		s.Merge(Report{Node: 1, Updates: []Update{{Service: fmt.Sprint(i), Open: true}}})
 	}
 	if len(s.Open) != maxOpenBreakers {
-		t.Errorf("%d closed gates are kept, want %d at most", len(s.Open), maxOpenBreakers)
+		t.Errorf("got %d open breakers in the state, want the limit of %d", len(s.Open), maxOpenBreakers)
 	}
 }
 
-// TestNodesAgree: after any history of outages, lost connections between nodes and restarts, all
-// nodes come to the truth, and a service that is down for all is called once in 200 s.
-func TestNodesAgree(t *testing.T) {
+// After any sequence of outages, network partitions and restarts, the breakers of all nodes
+// converge on the real state of the service. A service that is down for all nodes is probed once
+// every 200 s.
+func TestNodesConvergeAfterFaults(t *testing.T) {
 	// Each check simulates half an hour, so only the soak tests run as many as the flag asks for.
 	checks := flag.Lookup("rapid.checks").Value
-	usual := checks.(flag.Getter).Get().(int)
-	defer checks.Set(fmt.Sprint(usual))
-	if err := checks.Set(fmt.Sprint(testenv.Rounds(20, usual))); err != nil {
+	defaultChecks := checks.(flag.Getter).Get().(int)
+	defer checks.Set(fmt.Sprint(defaultChecks))
+	if err := checks.Set(fmt.Sprint(testenv.Rounds(20, defaultChecks))); err != nil {
 		t.Fatal(err)
 	}
 	rapid.Check(t, func(rt *rapid.T) {
-		type move struct{ What, Node int }
-		moves := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) move {
-			return move{rapid.IntRange(0, 6).Draw(t, "what"), rapid.IntRange(1, 3).Draw(t, "node")}
-		}), 0, 25).Draw(rt, "moves")
-		var failed string
+		type action struct{ Kind, Node int }
+		actions := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) action {
+			return action{rapid.IntRange(0, 6).Draw(t, "kind"), rapid.IntRange(1, 3).Draw(t, "node")}
+		}), 0, 25).Draw(rt, "actions")
+		var failure string
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t, 1, 2, 3)
 			defer c.close()
-			c.pace = time.Second
+			c.requestInterval = time.Second
 			down := map[uint16]bool{}
-			answers := func(node uint16) bool { return !down[node] }
-			for _, m := range moves {
-				node := uint16(m.Node)
-				switch m.What {
+			succeeds := func(node uint16) bool { return !down[node] }
+			for _, a := range actions {
+				node := uint16(a.Node)
+				switch a.Kind {
 				case 0:
 					down[node] = !down[node]
 				case 1:
 					down = map[uint16]bool{1: true, 2: true, 3: true}
 				case 2:
-					c.setCut(node, !c.cut[node])
+					c.setPartitioned(node, !c.partitioned[node])
 				case 3:
 					c.stop[node]()
 					c.start(node)
 				default:
-					c.traffic(time.Duration(m.What*m.What)*7*time.Second, answers)
+					c.runTraffic(time.Duration(a.Kind*a.Kind)*7*time.Second, succeeds)
 				}
 			}
-			for node := range c.keepers {
-				c.setCut(node, false)
+			for node := range c.registries {
+				c.setPartitioned(node, false)
 			}
-			c.traffic(5*time.Minute, everybody)
-			for node, k := range c.keepers {
-				if s := k.Status("email"); s.State != StateClosed || len(s.OpenOnNodes) > 0 || len(c.state.Open) > 0 {
-					failed = fmt.Sprintf("node %d has %+v, and the group %v, long after all is well", node, s, c.state.Open)
+			c.runTraffic(5*time.Minute, alwaysSucceeds)
+			for node, reg := range c.registries {
+				if s := reg.Status("email"); s.State != StateClosed || len(s.OpenOnNodes) > 0 || len(c.state.Open) > 0 {
+					failure = fmt.Sprintf("long after recovery: node %d has %+v and the replicated state is %v, want closed everywhere", node, s, c.state.Open)
 				}
 			}
-			c.traffic(8*time.Minute, nobody)
-			if calls := c.traffic(10*time.Minute, nobody); calls < 2 || calls > 4 {
-				failed = fmt.Sprintf("%d calls in ten minutes to a service that is down, want 3", calls)
+			c.runTraffic(8*time.Minute, alwaysFails)
+			if probes := c.runTraffic(10*time.Minute, alwaysFails); probes < 2 || probes > 4 {
+				failure = fmt.Sprintf("got %d probes of a failing service in ten minutes, want 3", probes)
 			}
 		})
-		if failed != "" {
-			rt.Fatal(failed)
+		if failure != "" {
+			rt.Fatal(failure)
 		}
 	})
 }

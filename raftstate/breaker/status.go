@@ -6,18 +6,20 @@ import (
 	"time"
 )
 
-// CircuitState is a gate as people know it. An open breaker is a closed gate: no call gets through.
+// CircuitState is the state of a breaker as shown to operators. A suspect breaker is shown as
+// closed.
 type CircuitState string
 
 const (
-	StateClosed   CircuitState = "closed"
-	StateHalfOpen CircuitState = "half-open" // a single call is under way, to find out whether the service is back
-	StateOpen     CircuitState = "open"
+	StateClosed   CircuitState = "closed"    // requests are allowed
+	StateHalfOpen CircuitState = "half-open" // a probe is in flight
+	StateOpen     CircuitState = "open"      // requests are blocked
 )
 
 var circuitStates = []CircuitState{StateClosed, StateHalfOpen, StateOpen}
 
-// severity returns the state as forebay_breaker_state has it.
+// severity returns the state's value in the forebay_breaker_state metric: 0 closed, 1 half-open, 2
+// open.
 func (s CircuitState) severity() int { return slices.Index(circuitStates, s) }
 
 func (s *service) circuitState() CircuitState {
@@ -32,17 +34,18 @@ func (s *service) circuitState() CircuitState {
 
 // Status is a breaker as operators see it.
 type Status struct {
-	Name        string       `json:"name"`               // the service: whatsapp, email, database, webhook:HOST
-	State       CircuitState `json:"state"`              // closed, half-open, open
-	Forced      Mode         `json:"forced,omitzero"`    // open or closed, if an operator holds it so
-	ForcedBy    string       `json:"forced_by,omitzero"` // the operator who did that, or last set it to auto
+	Name        string       `json:"name"`               // such as email or webhook:HOST:PORT
+	State       CircuitState `json:"state"`              // closed, half-open or open
+	Forced      Mode         `json:"forced,omitzero"`    // open or closed, during an override
+	ForcedBy    string       `json:"forced_by,omitzero"` // the operator who last set the mode
 	ForcedAt    time.Time    `json:"forced_at,omitzero"`
-	OpenOnNodes []uint16     `json:"open_on,omitzero"`    // the nodes where it is open; left out if that is all or none
-	Since       time.Time    `json:"since,omitzero"`      // when it came to this state
-	Failures    uint64       `json:"failures"`            // in a row
-	Reason      string       `json:"reason,omitzero"`     // that of the last failure, until there is a success
-	Fatal       bool         `json:"fatal,omitzero"`      // the service doesn't let us in: an operator has to act
-	NextProbe   time.Time    `json:"next_probe,omitzero"` // when an open breaker allows the next call
+	OpenOnNodes []uint16     `json:"open_on,omitzero"` // omitted if open on all nodes or none
+	Since       time.Time    `json:"since,omitzero"`   // when the breaker entered this state
+	Failures    uint64       `json:"failures"`         // consecutive failures
+	// Of the last failure; a success clears it.
+	Reason    string    `json:"reason,omitzero"`
+	Fatal     bool      `json:"fatal,omitzero"`      // a fatal failure needs an operator
+	NextProbe time.Time `json:"next_probe,omitzero"` // when an open breaker allows a probe
 }
 
 func (reg *Registry) statusOf(s *service, members []uint16) Status {
@@ -74,7 +77,8 @@ func (reg *Registry) statusOf(s *service, members []uint16) Status {
 	return status
 }
 
-// Status returns the breaker of a service, which may be unknown so far.
+// Status returns the status of the named service's breaker. A service that has not been used yet is
+// closed, unless its class is forced open.
 func (reg *Registry) Status(name string) Status {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -85,8 +89,8 @@ func (reg *Registry) Status(name string) Status {
 	return reg.statusOf(s, reg.cfg.Members())
 }
 
-// OpenUntil reports whether there must be no call to a service now, and until when. A zero time means
-// that this is not known.
+// OpenUntil reports whether the named service's breaker is open and blocking requests, and until
+// when. until is zero if the end is unknown, as it is for a breaker that is forced open.
 func (reg *Registry) OpenUntil(name string) (until time.Time, open bool) {
 	if reg == nil {
 		return until, false
@@ -95,8 +99,8 @@ func (reg *Registry) OpenUntil(name string) (until time.Time, open bool) {
 	return s.NextProbe, s.Forced == ForcedOpen || s.NextProbe.After(time.Now())
 }
 
-// FatalReason returns why a service doesn't let us in. It is empty if it does, as far as this node
-// knows.
+// FatalReason returns the reason if the named service's breaker is open on this node because of a
+// fatal failure. Otherwise it returns "".
 func (reg *Registry) FatalReason(name string) (reason string) {
 	if reg == nil {
 		return ""
@@ -109,13 +113,14 @@ func (reg *Registry) FatalReason(name string) (reason string) {
 	return reason
 }
 
+// Has reports whether name is one of BuiltinNames or a service that has a breaker on this node.
 func (reg *Registry) Has(name string) bool {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
 	return reg.services[name] != nil || slices.Contains(BuiltinNames, name)
 }
 
-// Statuses returns the breakers of all services that this node knows, by name.
+// Statuses returns the status of every breaker on this node, sorted by name.
 func (reg *Registry) Statuses() []Status {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -128,13 +133,14 @@ func (reg *Registry) Statuses() []Status {
 	return list
 }
 
-// BuiltinNames are the names of breakers in metrics and in answers about health, beside those of the
-// senders that operators have named. The breakers of webhook hosts, which clients choose, are
-// counted together, and the worst is shown.
+// BuiltinNames are the breaker names that always appear in metrics and health responses, in
+// addition to the names of configured providers. Clients choose webhook hosts, so the breakers of
+// all hosts are aggregated under "webhook", which shows the worst state.
 var BuiltinNames = []string{"database", "email", "webhook", "whatsapp"}
 
-// WorstStatuses returns a breaker for each of Names and each sender. For webhooks, that is the host whose
-// breaker is furthest from closed.
+// WorstStatuses returns one status for each of BuiltinNames and each provider. For "webhook", that
+// is the status of the host whose breaker is in the worst state (open, then half-open, then
+// closed).
 func (reg *Registry) WorstStatuses() map[string]Status {
 	worst := make(map[string]Status, len(BuiltinNames))
 	for _, name := range BuiltinNames {

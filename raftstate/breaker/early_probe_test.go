@@ -1,0 +1,118 @@
+package breaker
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+const earlyInterval = 5 * time.Second
+
+// withOpenBreaker runs a test on a cluster whose email breaker has just opened on every node, after
+// requests with the given outcome.
+func withOpenBreaker(t *testing.T, nodes []uint16, outcome Outcome, test func(*testing.T, *cluster)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, nodes...)
+		defer c.close()
+		c.apply(func(*State) { c.settings.CriticalProbeInterval = earlyInterval })
+		c.probeFor(time.Second, outcome)
+		test(t, c)
+	})
+}
+
+// probeFor makes a request on every node whenever its breaker allows one, and returns the times of
+// the requests. A critical message arrives every 50 ms on each of the nodes in critical.
+func (c *cluster) probeFor(d time.Duration, outcome Outcome, critical ...uint16) (probes []time.Time) {
+	for end := time.Now().Add(d); time.Now().Before(end); advanceTime(50 * time.Millisecond) {
+		for _, node := range critical {
+			c.registries[node].RequestEarlyProbes("email")
+		}
+		for _, reg := range c.registries {
+			if req, ok := reg.Allow("email"); ok {
+				probes = append(probes, time.Now())
+				req.Done(outcome, "connection refused")
+			}
+		}
+	}
+	return probes
+}
+
+func TestEarlyProbesShareOneIntervalAcrossTheCluster(t *testing.T) {
+	for _, nodes := range [][]uint16{{1}, {1, 2, 3}} {
+		withOpenBreaker(t, nodes, Failure, func(t *testing.T, c *cluster) {
+			probes := c.probeFor(55*time.Second, Failure, nodes...)
+			if len(probes) != 10 {
+				t.Errorf("%d nodes made %d early probes in 55 s, want 10", len(nodes), len(probes))
+			}
+			for i := 1; i < len(probes); i++ {
+				if gap := probes[i].Sub(probes[i-1]); gap < earlyInterval {
+					t.Errorf("%d nodes: probe %d came %v after the previous one", len(nodes), i, gap)
+				}
+			}
+		})
+	}
+}
+
+func TestEarlyProbeClosesTheBreakerOnAllNodes(t *testing.T) {
+	withOpenBreaker(t, []uint16{1, 2, 3}, Failure, func(_ *testing.T, c *cluster) {
+		c.probeFor(10*time.Second, Success)
+		c.expectStates("without a critical message", StateOpen, StateOpen, StateOpen)
+		c.probeFor(time.Second, Success, 2)
+		c.expectStates("after a critical message on node 2", StateClosed, StateClosed, StateClosed)
+	})
+}
+
+func TestFailedEarlyProbesKeepTheRegularSchedule(t *testing.T) {
+	withOpenBreaker(t, []uint16{1}, Failure, func(t *testing.T, c *cluster) {
+		reg := c.registries[1]
+		want := reg.Status("email").NextProbe
+		if probes := c.probeFor(30*time.Second, Failure, 1); len(probes) != 5 {
+			t.Fatalf("%d early probes in 30 s, want 5", len(probes))
+		}
+		if got := reg.Status("email").NextProbe; !got.Equal(want) {
+			t.Errorf("the regular probe has moved by %v", got.Sub(want))
+		}
+		// The requests for early probes end 60 s after the last critical message. The regular
+		// probe after one minute has then doubled the recovery time once.
+		c.probeFor(time.Minute, Failure)
+		probes := c.probeFor(2*time.Minute, Failure)
+		if len(probes) != 1 || !probes[0].Equal(want.Add(2*time.Minute)) {
+			t.Errorf("the next probes came at %v, want one at %v", probes, want.Add(2*time.Minute))
+		}
+	})
+}
+
+func TestNoEarlyProbe(t *testing.T) {
+	for name, tc := range map[string]struct {
+		outcome Outcome
+		prepare func(*cluster)
+	}{
+		"after a rejected login": {FatalFailure, func(*cluster) {}},
+		"without quorum":         {Failure, func(c *cluster) { c.setPartitioned(2, true) }},
+		"when forced open":       {Failure, func(c *cluster) { c.force("email", ForcedOpen) }},
+		"with an interval of 0": {Failure, func(c *cluster) {
+			c.apply(func(*State) { c.settings.CriticalProbeInterval = 0 })
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withOpenBreaker(t, []uint16{1, 2, 3}, tc.outcome, func(t *testing.T, c *cluster) {
+				tc.prepare(c)
+				if probes := c.probeFor(50*time.Second, tc.outcome, 2); len(probes) > 0 {
+					t.Errorf("%d probes before the recovery time was over", len(probes))
+				}
+			})
+		})
+	}
+}
+
+func TestOnlyTheFirstClaimForAVersionIsGranted(t *testing.T) {
+	s := NewState()
+	s.Merge(Report{Node: 1, Updates: []Update{{Service: "email", Open: true}}})
+	claim := []Update{{Service: "email", ClaimVersion: s.Open["email"].Version}, {Service: "other", ClaimVersion: 1}}
+	for _, node := range []uint16{2, 3, 2} {
+		s.Merge(Report{Node: node, Updates: claim})
+	}
+	if c := s.Open["email"]; c.EarlyProber != 2 || c.Version != 2 || len(s.Open) != 1 {
+		t.Errorf("got %+v, want version 2 granted to node 2, and no other breaker", s.Open)
+	}
+}
