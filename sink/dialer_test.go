@@ -18,28 +18,29 @@ import (
 	"forebay/sink/retry"
 )
 
-// TestDialer: a host with a dead address is reached by another.
-func TestDialer(t *testing.T) {
+// TestDialerFallsBackToNextAddress checks that a host whose first IP address is dead is reached at
+// its second address after happyEyeballsDelay.
+func TestDialerFallsBackToNextAddress(t *testing.T) {
 	for name, dialDead := range map[string]func(context.Context) error{
-		"refused": func(context.Context) error { return syscall.ECONNREFUSED },
-		"silent":  func(ctx context.Context) error { return retry.Wait(ctx, time.Hour) },
+		"refused":      func(context.Context) error { return syscall.ECONNREFUSED },
+		"unresponsive": func(ctx context.Context) error { return retry.Wait(ctx, time.Hour) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				l := sim.Listen(t)
 				defer l.Close()
 				_, port, _ := net.SplitHostPort(l.Addr().String())
-				network := deadAddress{sim.NetworkOf(t).Host("node"), "127.0.0.9:" + port, dialDead}
+				network := deadAddressNetwork{sim.NetworkOf(t).Host("node"), "127.0.0.9:" + port, dialDead}
 				d := Dialer{Resolver: &Resolver{Network: stubResolver{network, func(context.Context, string, string) ([]netip.Addr, error) {
 					return []netip.Addr{netip.MustParseAddr("127.0.0.9"), netip.MustParseAddr("127.0.0.1")}, nil
 				}}}}
-				began := time.Now()
+				start := time.Now()
 				conn, err := d.DialContext(t.Context(), "tcp", "example.org:"+port)
 				if err != nil {
 					t.Fatal(err)
 				}
 				conn.Close()
-				if elapsed := time.Since(began); elapsed != happyEyeballsDelay {
+				if elapsed := time.Since(start); elapsed != happyEyeballsDelay {
 					t.Errorf("connected after %v, want %v", elapsed, happyEyeballsDelay)
 				}
 			})
@@ -47,27 +48,28 @@ func TestDialer(t *testing.T) {
 	}
 }
 
-// deadAddress is a network in which connections to one address fail.
-type deadAddress struct {
+// deadAddressNetwork is a Network in which connections to one address fail.
+type deadAddressNetwork struct {
 	Network
 	address string
 	dial    func(context.Context) error
 }
 
-func (n deadAddress) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+func (n deadAddressNetwork) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	if address == n.address {
 		return nil, n.dial(ctx)
 	}
 	return n.Network.DialContext(ctx, network, address)
 }
 
-// TestProxy: the proxy gets the address that was checked, or the name if all may be connected to. What
-// is forbidden doesn't reach it.
-func TestProxy(t *testing.T) {
+// TestProxyReceivesOnlyAllowedAddresses checks that the CONNECT request names the checked IP
+// address, or the host name if all addresses are allowed. A forbidden address never reaches the
+// proxy.
+func TestProxyReceivesOnlyAllowedAddresses(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		l := sim.Listen(t)
 		defer l.Close()
-		asked := make(chan string, 1)
+		proxyRequests := make(chan string, 1)
 		go func() {
 			for {
 				conn, err := l.Accept()
@@ -75,14 +77,14 @@ func TestProxy(t *testing.T) {
 					return
 				}
 				if req, err := http.ReadRequest(bufio.NewReader(conn)); err == nil {
-					asked <- req.Method + " " + req.Host + " " + req.Header.Get("Proxy-Authorization")
+					proxyRequests <- req.Method + " " + req.Host + " " + req.Header.Get("Proxy-Authorization")
 					_, _ = io.WriteString(conn, "HTTP/1.1 200 OK\r\n\r\n")
 				}
 				conn.Close()
 			}
 		}()
-		names := &Resolver{Network: stubResolver{sim.NetworkOf(t).Host("node"), func(context.Context, string, string) ([]netip.Addr, error) {
-			return []netip.Addr{here}, nil
+		resolver := &Resolver{Network: stubResolver{sim.NetworkOf(t).Host("node"), func(context.Context, string, string) ([]netip.Addr, error) {
+			return []netip.Addr{firstAddr}, nil
 		}}}
 		proxy := &url.URL{Scheme: "http", Host: l.Addr().String(), User: url.UserPassword("a", "b")}
 		forbidden := errors.New("forbidden")
@@ -90,7 +92,7 @@ func TestProxy(t *testing.T) {
 			allowed string
 			want    string
 		}{{"192.0.2.0/24", "CONNECT 192.0.2.1:443 Basic YTpi"}, {"0.0.0.0/0", "CONNECT example.org:443 Basic YTpi"}, {"10.0.0.0/8", ""}} {
-			d := Dialer{Resolver: names, Proxy: proxy, CheckAddr: func(a netip.AddrPort, _ netip.Addr) error {
+			d := Dialer{Resolver: resolver, Proxy: proxy, CheckAddr: func(a netip.AddrPort, _ netip.Addr) error {
 				if !netip.MustParsePrefix(test.allowed).Contains(a.Addr()) {
 					return forbidden
 				}
@@ -98,8 +100,8 @@ func TestProxy(t *testing.T) {
 			}}
 			conn, err := d.DialContext(t.Context(), "tcp", "example.org:443")
 			if test.want == "" {
-				if !errors.Is(err, forbidden) || len(asked) > 0 {
-					t.Errorf("a forbidden address: error %v", err)
+				if !errors.Is(err, forbidden) || len(proxyRequests) > 0 {
+					t.Errorf("forbidden address: got error %v, want the filter's error and no request to the proxy", err)
 				}
 				continue
 			}
@@ -107,35 +109,36 @@ func TestProxy(t *testing.T) {
 				t.Fatal(err)
 			}
 			conn.Close()
-			if got := <-asked; got != test.want {
-				t.Errorf("the proxy was asked to %q, want %q", got, test.want)
+			if got := <-proxyRequests; got != test.want {
+				t.Errorf("proxy received %q, want %q", got, test.want)
 			}
 		}
 	})
 }
 
-// TestTransport: calls that follow one another quickly share a connection, but not for ever.
-func TestTransport(t *testing.T) {
+// TestRotatingTransportReplacesOldConnections checks that consecutive requests share a connection,
+// but only for maxConnectionAge.
+func TestRotatingTransportReplacesOldConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dialed := 0
-		way := &RotatingTransport{New: func() *http.Transport {
+		dialCount := 0
+		transport := &RotatingTransport{New: func() *http.Transport {
 			return &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
-				dialed++
-				ours, theirs := net.Pipe()
+				dialCount++
+				clientConn, serverConn := net.Pipe()
 				go func() {
-					defer theirs.Close()
-					for in := bufio.NewReader(theirs); ; {
+					defer serverConn.Close()
+					for in := bufio.NewReader(serverConn); ; {
 						if _, err := http.ReadRequest(in); err != nil {
 							return
 						}
-						_, _ = io.WriteString(theirs, "HTTP/1.1 204 No Content\r\n\r\n")
+						_, _ = io.WriteString(serverConn, "HTTP/1.1 204 No Content\r\n\r\n")
 					}
 				}()
-				return ours, nil
+				return clientConn, nil
 			}}
 		}}
-		defer way.CloseIdleConnections()
-		client := http.Client{Transport: way}
+		defer transport.CloseIdleConnections()
+		client := http.Client{Transport: transport}
 		for range 120 {
 			resp, err := client.Get("http://example.org/")
 			if err != nil {
@@ -144,8 +147,8 @@ func TestTransport(t *testing.T) {
 			resp.Body.Close()
 			time.Sleep(time.Second)
 		}
-		if dialed < 3 || dialed > 5 {
-			t.Errorf("%d connections in two minutes, want 4", dialed)
+		if dialCount < 3 || dialCount > 5 {
+			t.Errorf("got %d connections in two minutes, want about 4", dialCount)
 		}
 	})
 }

@@ -1,21 +1,21 @@
-// Package sink has the interfaces and types that are shared by everything behind the log: the
-// stores, the queue of messages that still have to be sent, and the channels that send them.
+// Package sink defines the interfaces and types shared by everything downstream of the WAL: the
+// stores, the queue of pending deliveries, and the channels that send messages.
 //
-//	log ─► drain ─► Store: messages and their deliveries ◄─► dispatch ─► Channel
+//	WAL ─► drain ─► Store: messages and their deliveries ◄─► dispatch ─► Channel
 //
-// A message is in the log until the store has it, and from then on in the store; there is no third
-// place. A change of a message and what follows from it (its delivery, its callbacks) are written
-// in one transaction. So is an event with its deliveries, which are messages of their own: see
-// wal/message/event.go.
+// A message is in the WAL until the store has it, and in the store from then on; there is no third
+// place. A change to a message and its side effects (its delivery, its callbacks) are written in
+// one transaction. An event is likewise written together with its per-endpoint deliveries, which
+// are messages of their own: see wal/message/event.go.
 //
-//	where a change belongs
-//	what a store must do                  store.go; sinktest has the suites
-//	what a channel may answer             channel.go
-//	when an attempt is repeated           dispatch/outcome.go; the intervals: channel.go
-//	what a change leads to                follow.go
-//	how outside services are reached      dialer.go
-//	from the log into the store           drain/
-//	which message is sent next            dispatch/
-//	providers that are only configuration gateway/
-//	what happens to test messages         simulated/
+//	topic                                      where to find it
+//	the contract of a store                    store.go, queue.go; conformance suites: sinktest/
+//	the contract of a channel                  channel.go, outcome.go
+//	when an attempt is retried                 dispatch/outcome.go; backoff: retry/
+//	side effects of a status change            effects.go, hooks.go
+//	outbound connections, DNS and TLS          dialer.go, resolver.go, tls.go
+//	moving messages from the WAL to the store  drain/
+//	which message is sent next                 dispatch/
+//	HTTP providers defined by configuration    gateway/
+//	simulated delivery of test messages        simulated/
 package sink

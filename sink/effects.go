@@ -6,33 +6,38 @@ import (
 	"forebay/wal/message"
 )
 
-// Effects is what follows from a transaction on messages. The store writes Deliveries, Listed and
-// Usage in the same transaction, and announces the rest when that is durable.
+// Effects collects the side effects of a transaction that changes messages. The store writes
+// Deliveries, Suppressions and UsageDeltas in that same transaction, and calls Publish once the
+// transaction is durable.
 type Effects struct {
-	Hooks              *Hooks
-	Deliveries         []*Delivery           // new ones
-	HasReplayedInserts bool                  // some were inserted earlier, by a transaction whose answer was lost: these were not offered
-	Suppressions       []message.Suppression // changes of suppression lists
-	UsageDeltas        map[UsageKey]int64    // how many more of each kind; negative for a status left
-	statusChanged      []message.Record
-	finalized          []message.Record
+	Hooks      *Hooks
+	Deliveries []*Delivery // newly created deliveries
+	// HasReplayedInserts means that some records had already been inserted by a transaction whose
+	// commit response was lost. Their deliveries were never offered to the dispatcher.
+	HasReplayedInserts bool
+	Suppressions       []message.Suppression // changes to suppression lists
+	// Change of each usage counter; negative for a message's previous status.
+	UsageDeltas   map[UsageKey]int64
+	statusChanged []message.Record
+	finalized     []message.Record
 }
 
-// UsageKey is a kind of messages that are counted together. Only what clients have submitted counts,
-// without test messages.
+// UsageKey identifies a usage counter. Only messages submitted by clients are counted, excluding
+// test messages.
 type UsageKey struct {
 	Account string
-	Day     time.Time // of acceptance, in UTC
+	Day     time.Time // the day on which the message was accepted, in UTC
 	Channel message.Channel
 	Status  message.Status
 }
 
+// UsageKeyOf returns the key of the usage counter that counts r while r has status s.
 func UsageKeyOf(r *message.Record, s message.Status) UsageKey {
 	return UsageKey{r.Account, r.ID.Time().Truncate(24 * time.Hour), r.Channel, s}
 }
 
-// RecordChange notes that r has a new state, and returns the messages that follow (Hooks.Derived). before
-// is the state that it had.
+// RecordChange collects the effects of r's change from the state before to its current state. It
+// returns the messages derived from the change (see Hooks.DerivedRecords).
 func (e *Effects) RecordChange(r *message.Record, before *message.State, node uint16) []message.Record {
 	if StatusChanged(before, &r.State) {
 		e.statusChanged = append(e.statusChanged, *r)
@@ -45,7 +50,7 @@ func (e *Effects) RecordChange(r *message.Record, before *message.State, node ui
 			e.UsageDeltas = map[UsageKey]int64{}
 		}
 		e.UsageDeltas[UsageKeyOf(r, r.Status)]++
-		if before.Status != message.Accepted { // which is not counted
+		if before.Status != message.Accepted { // the status accepted has no usage counter
 			e.UsageDeltas[UsageKeyOf(r, before.Status)]--
 		}
 	}
@@ -65,8 +70,8 @@ func (e *Effects) AddDelivery(r *message.Record, queue QueueID) {
 	e.Deliveries = append(e.Deliveries, d)
 }
 
-// Publish calls the hooks when everything is durable. offer is what Hooks.Offer has returned, or
-// nil.
+// Publish calls the hooks. The store calls it once the transaction is durable. offer is the
+// function returned by Hooks.BeginOffer, or nil.
 func (e *Effects) Publish(offer func([]*Delivery)) {
 	h := e.Hooks
 	if h.OnStatusChange != nil && len(e.statusChanged) > 0 {

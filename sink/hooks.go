@@ -6,39 +6,40 @@ import (
 	"forebay/wal/message"
 )
 
-// Hooks are the functions that a store calls when it changes messages. Each may be nil, and must be
-// quick.
+// Hooks are the functions that a store calls when it changes messages. Any hook may be nil. Hooks
+// must return quickly.
 type Hooks struct {
-	// NewCallback returns the callback that tells the record's status, with its account, destination
-	// and payload, or nil if nobody wants one. It is called within the transaction that changes the
-	// status, possibly more than once, and must not call the store. All other hooks are called when
+	// NewCallback returns the callback message (account, destination and payload) that reports r's
+	// status, or nil if no callback is requested. It runs inside the transaction that changes the
+	// status, possibly more than once, and must not call the store. The On… hooks run only after
 	// the change is durable.
 	NewCallback func(r *message.Record) *message.Record
-	// Destination returns the destination of a message (message.Record). The store has it only
-	// until the message is sent.
+	// Destination computes a message's Record.Destination. The store needs this hook because it
+	// keeps the destination only until the message is sent.
 	Destination func(*message.Message) string
-	// BeginOffer is called before new deliveries can be found in a queue of this process. The function
-	// that it returns must be called once: with those that are ready, when they are durable, or
-	// with none. In between, the deliveries may already be found, sent and recorded, because the
-	// answer of a database may be late.
+	// BeginOffer is called before new deliveries become visible in a queue owned by this process.
+	// The returned function must be called exactly once: with the ready deliveries once they are
+	// durable, or with none. Between the two calls the dispatcher may already find, send and record
+	// those deliveries, because the database's commit response can be delayed.
 	BeginOffer func() func([]*Delivery)
-	// OnDue has the dispatcher look again after the given time, when an inserted delivery will be
-	// due. The last Wake could not know that. With 0, Owned has changed, or there may be deliveries
-	// that were not offered because an answer was lost.
+	// OnDue tells the dispatcher that an inserted delivery becomes due after delay, which the last
+	// Queue.PromoteDue could not have known. A delay of 0 means that Queue.Ownership has changed,
+	// or that some deliveries may not have been offered because a commit response was lost.
 	OnDue func(delay time.Duration)
-	// OnStatusChange gets the records whose status has changed. It must not keep the slice.
+	// OnStatusChange receives the records whose status has changed. It must not retain the slice.
 	OnStatusChange func([]message.Record)
-	// OnFinal gets each message once when it is at its end: its status is final, or no report is
-	// waited for any more.
+	// OnFinal is called once for each message when it becomes final: it has a final status, or no
+	// further delivery report is expected.
 	OnFinal func(*message.Record)
 }
 
-// DerivedRecords returns the messages that follow from a change of r, whose state was before: the
-// deliveries of an event that is stored, or else callbacks, which have ids of the given node. They
-// are ready to be stored in the transaction that makes the change.
+// DerivedRecords returns the messages that result from r's change from the state before. For a
+// newly stored event these are its per-endpoint deliveries; otherwise they are callbacks, with IDs
+// of the given node. The caller stores them in the transaction that makes the change.
 //
-// A message that has skipped the status sent has a callback for that, too. Callbacks and deliveries
-// have no callbacks, and neither has an attempt that begins, or that will be repeated.
+// A message that skipped the status sent gets a callback for that status too. No callbacks are
+// created for derived messages, for the start of an attempt, or for an attempt that will be
+// retried.
 func (h *Hooks) DerivedRecords(
 	r *message.Record, before *message.State, node uint16,
 ) (derived []message.Record) {
@@ -66,6 +67,7 @@ func (h *Hooks) DerivedRecords(
 	return derived
 }
 
+// eventDeliveries fans an event out into one message per endpoint, each in its initial state.
 func (h *Hooks) eventDeliveries(event *message.Record) []message.Record {
 	deliveries := event.Fanout()
 	for i := range deliveries {
@@ -76,10 +78,12 @@ func (h *Hooks) eventDeliveries(event *message.Record) []message.Record {
 	return deliveries
 }
 
-const minRedeliveryDelay = 10 * time.Millisecond // the shortest wait of a message that was given back
+// minRedeliveryDelay is the minimum wait before a message returned by its provider is sent again.
+const minRedeliveryDelay = 10 * time.Millisecond
 
-// PrepareRedelivery returns a message that its provider has given back, with a new delivery that is due at
-// NextAttemptAt.
+// PrepareRedelivery prepares a message that its provider accepted and later returned for another
+// attempt. It sets Destination, SendAt and TTL so that the new delivery is due at NextAttemptAt and
+// keeps the original expiry time.
 func (h *Hooks) PrepareRedelivery(r message.Record) message.Record {
 	r.Destination, r.Age = h.Destination(&r.Message), time.Since(r.AcceptedAt())
 	remaining, expires := r.RemainingTTL()
@@ -92,14 +96,14 @@ func (h *Hooks) PrepareRedelivery(r message.Record) message.Record {
 	return r
 }
 
-// StatusChanged reports whether a message has another status, or has come to its end with the same one,
-// because no report will follow.
+// StatusChanged reports whether the status differs between before and after, or whether the message
+// became final with an unchanged status because no delivery report is expected any more.
 func StatusChanged(before, after *message.State) bool {
 	return before.Status != after.Status || !before.IsFinal() && after.IsFinal()
 }
 
-// snapshotAsSent returns a message as it was when it was sent. It returns false if the message has got
-// no further than that.
+// snapshotAsSent returns a copy of r as it was in the status sent. ok is false unless r has
+// progressed beyond that status.
 func snapshotAsSent(r *message.Record) (sent message.Record, ok bool) {
 	if !message.Sent.CanReach(r.Status) {
 		return sent, false

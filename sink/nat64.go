@@ -6,12 +6,12 @@ import (
 	"slices"
 )
 
-// wellKnownNAT64Prefixes has the prefixes of IPv6 addresses that lead to IPv4 addresses (NAT64; RFC 6052 and
-// 8215).
+// wellKnownNAT64Prefixes are the standard IPv6 prefixes that NAT64 gateways translate to IPv4 (RFC
+// 6052 and RFC 8215).
 var wellKnownNAT64Prefixes = []netip.Prefix{netip.MustParsePrefix("64:ff9b::/96"), netip.MustParsePrefix("64:ff9b:1::/96")}
 
-// UnmapNAT64 returns the IPv4 address that an IPv6 address with one of the prefixes leads to, or
-// addr itself.
+// UnmapNAT64 returns the IPv4 address embedded in addr if addr has one of the given NAT64 prefixes
+// or a well-known one. Otherwise it returns addr unchanged.
 func UnmapNAT64(addr netip.Addr, prefixes ...netip.Prefix) netip.Addr {
 	for _, p := range slices.Concat(prefixes, wellKnownNAT64Prefixes) {
 		if p.Contains(addr) {
@@ -21,11 +21,11 @@ func UnmapNAT64(addr netip.Addr, prefixes ...netip.Prefix) netip.Addr {
 	return addr
 }
 
-// embeddedIPv4 returns the IPv4 address behind a prefix of so many bits (RFC 6052 §2.2).
+// embeddedIPv4 extracts the IPv4 address that follows a prefix of prefixBits bits (RFC 6052 §2.2).
 func embeddedIPv4(addr netip.Addr, prefixBits int) netip.Addr {
 	ipv6, ipv4, offset := addr.As16(), [4]byte{}, prefixBits/8
 	for i := range ipv4 {
-		if offset == 8 { // this byte is always 0
+		if offset == 8 { // bits 64 to 71 are reserved and always zero
 			offset++
 		}
 		ipv4[i] = ipv6[offset]
@@ -34,12 +34,13 @@ func embeddedIPv4(addr netip.Addr, prefixBits int) netip.Addr {
 	return netip.AddrFrom4(ipv4)
 }
 
-// discoverNAT64Prefixes finds the prefixes by which this network translates addresses (RFC 7050).
+// discoverNAT64Prefixes returns the NAT64 prefixes of the local network (RFC 7050).
 func (r *Resolver) discoverNAT64Prefixes(ctx context.Context) (prefixes []netip.Prefix) {
 	ctx, cancel := context.WithTimeout(ctx, 2*staleLookupWait)
 	defer cancel()
-	wellKnownIPv4 := netip.MustParsePrefix("192.0.0.170/31") // the addresses of this name
-	addrs, _ := r.Lookup(ctx, "ipv4only.arpa")               // most networks translate nothing
+	wellKnownIPv4 := netip.MustParsePrefix("192.0.0.170/31") // the A records of ipv4only.arpa
+	// Errors are ignored: most networks have no NAT64.
+	addrs, _ := r.Lookup(ctx, "ipv4only.arpa")
 	for _, addr := range addrs {
 		for _, bits := range []int{96, 64, 56, 48, 40, 32} {
 			if addr.Is6() && wellKnownIPv4.Contains(embeddedIPv4(addr, bits)) {

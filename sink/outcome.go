@@ -10,42 +10,65 @@ import (
 	"forebay/wal/message"
 )
 
-type Outcome uint8 // how an attempt has ended. The names are used in metrics, in a message's attempts and in the manual
+// Outcome is the result of one delivery attempt. Its String form appears in metrics, in a message's
+// attempts and in the manual.
+type Outcome uint8
 
 const (
-	OutcomeSent                Outcome = iota + 1 // the service has accepted the message
-	OutcomePermanentFailure                       // the fault is the recipient's or the content's: the message fails
-	OutcomeUnclassifiedFailure                    // an unclassified rejection, such as a bare 550: the message is retried, and may fail later
-	OutcomeTemporaryFailure                       // the cause may pass: the message is tried again until it expires
-	OutcomeThrottled                              // there were too many messages in a short time; this uses up no attempt
-	OutcomeChannelStopped                         // the service doesn't let us in at all: its messages wait until an operator acts
-	OutcomeUnknown                                // the message was sent, but no answer came: the policy UnknownOutcome decides
-	OutcomeNotAttempted                           // something on our side was not available: this is no attempt, and the message waits briefly
+	// OutcomeSent means that the service accepted the message.
+	OutcomeSent Outcome = iota + 1
+	// OutcomePermanentFailure means that the recipient or the content was rejected. The message
+	// fails.
+	OutcomePermanentFailure
+	// OutcomeUnclassifiedFailure is a rejection of unknown cause, such as a bare 550. The message
+	// is retried, and may fail later.
+	OutcomeUnclassifiedFailure
+	// OutcomeTemporaryFailure is a transient failure. The message is retried until it expires.
+	OutcomeTemporaryFailure
+	// OutcomeThrottled means that the service applied a rate limit. The request does not count
+	// toward the message's maximum number of attempts.
+	OutcomeThrottled
+	// OutcomeChannelStopped means that the service rejects all requests, for example because of
+	// invalid credentials. The channel's messages wait until an operator fixes the cause.
+	OutcomeChannelStopped
+	// OutcomeUnknown means that the request was sent but no response arrived. The setting
+	// delivery.unknown_outcome decides whether the message is retried.
+	OutcomeUnknown
+	// OutcomeNotAttempted means that a local resource was unavailable, so no request was made. It
+	// does not count as an attempt, and the message is retried after a short delay.
+	OutcomeNotAttempted
 )
 
 var outcomeNames = [...]string{"", "sent", "permanent_failure", "unclassified_failure", "temporary_failure", "throttled", "channel_stopped", "unknown", "not_attempted"}
 
 func (o Outcome) String() string { return outcomeNames[o] }
 
-// Classification is what a kind of answer means. Each channel has a table of them, which is also in
-// packaging/doc/delivery.md.
+// Classification says how one kind of response is handled. Each channel has a table of
+// classifications, which is also documented in packaging/doc/delivery.md.
 type Classification struct {
 	Outcome Outcome
-	// ProviderWide means that it came before a message was named: it is about the service, and holds for
-	// all messages. Whatever is said to a message is about the message, or about what it has in
-	// common with others.
+	// ProviderWide means that the failure occurred before the request identified a message (on
+	// connecting or logging in, for example), so it applies to all messages. A response to a
+	// specific message is only ever attributed to that message or to messages like it.
 	ProviderWide bool
-	// BreakerResult is breaker.Failure if the service could not be reached, or did not answer.
-	BreakerResult     breaker.Outcome
-	RetryAfter        time.Duration // how long to wait at least, with OutcomeTemporaryFailure and OutcomeThrottled
-	RecipientOnly     bool          // it is about this recipient alone, with OutcomeTemporaryFailure and OutcomeThrottled
-	LimitsConcurrency bool          // a throttle is for the calls at once, and not for those a second; only with Before
-	// Code and Text are for the message's sender. Codes never change, and each has a category. Text
-	// never contains our addresses, secrets or long texts from others.
+	// BreakerResult is breaker.Failure if the service was unreachable or did not respond.
+	BreakerResult breaker.Outcome
+	// RetryAfter is the minimum delay before a retry. It applies to OutcomeTemporaryFailure and
+	// OutcomeThrottled.
+	RetryAfter time.Duration
+	// RecipientOnly means that the response affects only this recipient. It applies to
+	// OutcomeTemporaryFailure and OutcomeThrottled.
+	RecipientOnly bool
+	// LimitsConcurrency means that the service limits concurrent requests rather than requests per
+	// second. It applies only together with ProviderWide.
+	LimitsConcurrency bool
+	// Code and Text are shown to the client that submitted the message. Codes are stable, and each
+	// belongs to a category. Text never contains internal addresses, secrets or long third-party
+	// text.
 	Code, Text string
 }
 
-// categoryByCode says for each code whose matter it is.
+// categoryByCode maps each error code to its category, which tells clients where the cause lies.
 var categoryByCode = map[string]string{
 	"invalid_recipient": "recipient", "recipient_unreachable": "recipient", "recipient_refused": "recipient",
 	"blocked": "recipient", "opted_out": "recipient", "endpoint_disabled": "recipient", "invalid_content": "content",
@@ -56,28 +79,30 @@ var categoryByCode = map[string]string{
 	"channel_restricted": "account", "channel_billing": "account", "expired": "lifecycle",
 }
 
-// ResponseRule is a row of a channel's table of answers. The manual has these, and tests try each of
-// them.
+// ResponseRule is one row of a channel's table of response classifications. The manual lists the
+// rules, and tests exercise each of them.
 type ResponseRule struct {
-	Response string // a code, or a kind of answer in words
+	Response string // a status code, or a description of a kind of response
 	Classification
 }
 
+// Category returns the category of c.Code, such as "recipient", or "" for an unknown code.
 func (c Classification) Category() string { return categoryByCode[c.Code] }
 
-// Failure returns what the message's sender reads.
+// Failure returns the error that is shown to the client that submitted the message.
 func (c Classification) Failure() *message.Failure {
 	return &message.Failure{Code: c.Code, Category: c.Category(), Message: c.Text, Retryable: c.Outcome != OutcomePermanentFailure}
 }
 
-// WithReason returns an answer of the same kind with another code and text.
+// WithReason returns a copy of c with the given Code and Text.
 func (c Classification) WithReason(code, text string) Classification {
 	c.Code, c.Text = code, text
 	return c
 }
 
-// ForNoResponse returns what it means that a call within ctx got no answer but err. text says that
-// there was no answer in time. If the call was canceled, nobody is at fault.
+// ForNoResponse adjusts c for a request made with ctx that failed with err before a response
+// arrived. A timeout gets the code channel_timeout and timeoutText. A canceled request does not
+// count against the circuit breaker.
 func (c Classification) ForNoResponse(ctx context.Context, err error, timeoutText string) Classification {
 	var netErr net.Error
 	switch {
@@ -89,8 +114,8 @@ func (c Classification) ForNoResponse(ctx context.Context, err error, timeoutTex
 	return c
 }
 
-// Err returns the error for an answer of this kind, with the service's own code. It returns nil if
-// the message was sent.
+// Err returns a *DeliveryError with this classification, or nil if the outcome is OutcomeSent.
+// channelCode is the service's own status code. The longer of retryAfter and c.RetryAfter applies.
 func (c Classification) Err(channelCode string, retryAfter time.Duration, cause error) error {
 	if c.Outcome == OutcomeSent {
 		return nil
@@ -99,17 +124,20 @@ func (c Classification) Err(channelCode string, retryAfter time.Duration, cause 
 	return &DeliveryError{Classification: c, ChannelCode: channelCode, Cause: cause}
 }
 
-// DeliveryError is the error of an attempt that did not end as sent.
+// DeliveryError is the error of an attempt whose outcome is not OutcomeSent.
 type DeliveryError struct {
 	Classification
-	ChannelCode string // the service's own code; may be empty
-	// Cause says for operators what went wrong, in the words of the service or the system. It has
-	// no secrets and no recipients (see Quote), and may be nil.
-	Cause           error
-	ResponseExcerpt string // the beginning of the answer for the message's account, from Excerpt; may be empty
+	ChannelCode string // the service's own status code; may be empty
+	// Cause is the underlying error from the service or the operating system, for operators. It
+	// contains no secrets and no recipient addresses (see Summarize), and may be nil.
+	Cause error
+	// ResponseExcerpt is the start of the response, from Excerpt, and is shown to the message's
+	// account. It may be empty.
+	ResponseExcerpt string
 }
 
-// WithResponseExcerpt adds the beginning of an answer to the fault that follows from it.
+// WithResponseExcerpt sets ResponseExcerpt on the *DeliveryError in err's chain, if there is one,
+// and returns err.
 func WithResponseExcerpt(err error, excerpt string) error {
 	if deliveryErr, ok := errors.AsType[*DeliveryError](err); ok {
 		deliveryErr.ResponseExcerpt = excerpt
@@ -117,7 +145,8 @@ func WithResponseExcerpt(err error, excerpt string) error {
 	return err
 }
 
-// AsDeliveryError returns the fault for an error of Send, or nil if there is no error.
+// AsDeliveryError converts an error from Channel.Send to a *DeliveryError. It returns nil for nil,
+// and treats an error of another type as a temporary failure.
 func AsDeliveryError(err error) *DeliveryError {
 	if deliveryErr, ok := errors.AsType[*DeliveryError](err); ok || err == nil {
 		return deliveryErr
@@ -126,7 +155,7 @@ func AsDeliveryError(err error) *DeliveryError {
 	return &DeliveryError{Classification: unknown, Cause: err}
 }
 
-// OutcomeOf returns how an attempt has ended. If f is nil, the message was sent.
+// OutcomeOf returns the outcome of an attempt that ended with err. A nil err means OutcomeSent.
 func OutcomeOf(err *DeliveryError) Outcome {
 	if err == nil {
 		return OutcomeSent
@@ -147,6 +176,7 @@ func (e *DeliveryError) Error() string {
 
 func (e *DeliveryError) Unwrap() error { return e.Cause }
 
+// Failure returns the error that is shown to the client, including the service's status code.
 func (e *DeliveryError) Failure() *message.Failure {
 	failure := e.Classification.Failure()
 	failure.ChannelCode = e.ChannelCode

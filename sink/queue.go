@@ -8,83 +8,85 @@ import (
 	"forebay/wal/message"
 )
 
-// Queue is the part of a Store that knows what still has to be sent. For each message that is
-// neither sent nor at its end, it has one delivery, which changes in the same transaction as the
-// message. Both stores are held to sinktest.RunQueueSuite.
+// Queue is the part of a Store that tracks what remains to be sent. Each message that is neither
+// sent nor final has one delivery, which changes in the same transaction as the message. Both
+// stores must pass sinktest.RunQueueSuite.
 //
-// Deliveries stand in queues. A queue has one owner: the only process that sends what is in it. In
-// PostgreSQL each appliance has a queue, and another one takes it over if its owner falls silent.
+// Every delivery is in a queue. A queue has one owner, the only process that may send its
+// deliveries. In PostgreSQL each node has a queue, and another node takes the queue over if its
+// owner stops sending heartbeats.
 //
-// The message of a delivery has its text, also if that is an event's. Retention keeps the text of
-// an event for as long as one of its deliveries waits.
+// A delivery's Record includes the message body, even if the body is stored with an event.
+// Retention keeps an event's body as long as any of the event's deliveries is pending.
 //
-// A delivery is either ready, or due at a certain time. Ready deliveries form flows, in order of
-// their ids: see Flow.
+// A delivery is either ready or deferred until a due time. Ready deliveries are grouped into flows
+// and ordered by ID: see Flow.
 //
-// If the message of a delivery is gone, or can't be read or changed, the delivery is left out and
-// logged. It does not stop what is done with others.
+// If a delivery's message is missing or cannot be read or updated, the delivery is skipped and
+// logged. The operation continues with the other deliveries.
 //
-// Errors are those of Store. All times are the store's, so the clocks of nodes are never compared.
+// The methods return the same errors as those of Store. All times come from the store's clock, so
+// the clocks of different nodes are never compared.
 type Queue interface {
-	// Ownership returns what this process owns now. It does not block. The pointer stays the same until
-	// something changes.
+	// Ownership returns the queues that this process currently owns. It does not block, and returns
+	// the same pointer until the ownership changes.
 	Ownership() *Ownership
 
-	// ScanFlows returns up to limit flows that follow after: by account, by destination, and then the
-	// one whose deliveries were tried before. If after has neither account nor destination, Scan
-	// begins with the first flow of its queue and lane. If there are fewer flows than asked for,
-	// these are the last.
+	// ScanFlows returns up to limit flows that sort after the given flow, in the same queue and
+	// priority. Flows are ordered by account, then destination, then first attempts before retries.
+	// If after has neither account nor destination, the scan starts at the first flow. Fewer than
+	// limit results mean that the scan is complete.
 	ScanFlows(ctx context.Context, after Flow, limit int) ([]Flow, error)
 
-	// ReadFlows reads on in flows. It returns the deliveries flow by flow, in order of their ids.
+	// ReadFlows reads ready deliveries from each cursor's position. The results are grouped by flow
+	// and ordered by ID within a flow.
 	ReadFlows(ctx context.Context, cursors []Cursor) ([]*Delivery, error)
 
-	// PromoteDue makes up to limit deliveries ready whose time has come, in the queues of this process,
-	// and returns them. Scheduled messages are queued from then on. next says when the first of the
-	// other deliveries will be due: 0 means that it is due already, and a negative time that there
-	// is none.
+	// PromoteDue marks up to limit due deliveries in this process's queues as ready, and returns
+	// them. Scheduled messages change to the status queued. nextDue is the time until the next
+	// deferred delivery is due: 0 if one is due already, negative if there is none.
 	PromoteDue(ctx context.Context, limit int) (ready []*Delivery, nextDue time.Duration, err error)
 
-	// ListExpired returns up to limit deliveries in the queues of this process whose messages have
-	// expired, ready or not. It changes nothing: the dispatcher knows whether an attempt is under
-	// way, and records the end.
+	// ListExpired returns up to limit deliveries, ready or deferred, in this process's queues whose
+	// messages have expired. It changes nothing: only the dispatcher knows whether an attempt is in
+	// flight, so the dispatcher records the expiry.
 	ListExpired(ctx context.Context, limit int) ([]*Delivery, error)
 
-	// RecordChanges writes what became of deliveries, in one transaction: the states of their messages,
-	// merged with the reports about them; when the deliveries are due again; and the callbacks that
-	// follow. A change that the store refuses is recorded alone, without the texts of others. If
-	// this process has lost the queue, the due time of the new owner stays. It is harmless to
-	// record the same again.
+	// RecordChanges writes changes in one transaction: the new message states, merged with any
+	// delivery reports; the new due times; and the resulting callbacks. A change that the store
+	// rejects is retried on its own, without third-party text. If this process has lost the queue,
+	// the due time set by the new owner is kept. RecordChanges is idempotent.
 	RecordChanges(ctx context.Context, changes []Change) error
 
-	// FindDelivery returns the delivery of a message and the node that owns its queue, or ErrNotFound if
-	// nothing is left to be sent.
+	// FindDelivery returns a message's delivery and the node that owns its queue. It returns
+	// ErrNotFound if the message has no pending delivery.
 	FindDelivery(ctx context.Context, id message.ID) (d *Delivery, node uint16, err error)
 
-	// VisitPending calls visit with all deliveries of an account in the queues of this process, some
-	// hundred at a time, ready or not. visit may record what becomes of them.
+	// VisitPending calls visit with all of an account's deliveries, ready or deferred, in this
+	// process's queues, a few hundred at a time. visit may call RecordChanges.
 	VisitPending(ctx context.Context, account string, visit func([]*Delivery) error) error
 
-	// Backlog counts the deliveries by queue and service. If there are more than some 90,000, it
-	// may be an estimate.
+	// Backlog counts the deliveries by queue and service. Above about 90,000 deliveries, the counts
+	// may be estimates.
 	Backlog(ctx context.Context) ([]Backlog, error)
 }
 
-type QueueID int32 // identifies a queue within a store
+// QueueID identifies a queue within a store.
+type QueueID int32
 
-// Ownership says what a process may send.
+// Ownership says which queues a process may send from, and until when.
 type Ownership struct {
-	Queues []QueueID // new deliveries go to the first one; the others were taken over
-	// LeaseExpiry is the latest time at which an attempt may begin, on this process's monotonic clock;
-	// zero means that there is no limit. After that, another process may have taken the queues
-	// over.
+	Queues []QueueID // new deliveries go to the first queue; the others were taken over
+	// LeaseExpiry is the latest time at which an attempt may start, on this process's monotonic
+	// clock. After it, another process may have taken over the queues. Zero means no limit.
 	LeaseExpiry time.Time
-	Paused      bool // the store was restored from a backup: nothing may be sent until an operator releases it
+	// Paused means that the store was restored from a backup. Nothing may be sent until an operator
+	// resumes delivery.
+	Paused bool
 }
 
-// Flow names the ready deliveries of an account to a destination in a lane of a queue. Those that
-// were tried before are a flow of their own, because they may have to wait while others have their
-// first try.
+// Flow identifies the ready deliveries that share a queue, priority, account and destination.
+// Retries form a separate flow, because they may have to wait while first attempts proceed.
 type Flow struct {
 	Queue       QueueID
 	Priority    message.Priority
@@ -93,56 +95,61 @@ type Flow struct {
 	IsRetry     bool
 }
 
-// Cursor says where to read on in a flow.
+// Cursor is a read position in a flow, with the maximum number of deliveries to read.
 type Cursor struct {
 	Flow
-	After message.ID // zero means from the beginning
+	After message.ID // exclusive; zero means from the start of the flow
 	Limit int
 }
 
-// Change says what became of a delivery, or that an attempt is about to begin. If a batch has two
-// changes of a delivery, the later one counts.
+// Change describes the outcome of a delivery, or records that an attempt is about to start. If a
+// batch has two changes for one delivery, the later change wins.
 type Change struct {
-	// Delivery has the state of the message as it was last read or recorded. If it is out of date,
-	// the change costs more. Its destination is the delivery's from now on, if it isn't empty.
+	// Delivery holds the message state as last read or recorded. A stale state is allowed, but
+	// makes the write more expensive. A non-empty Record.Destination replaces the stored
+	// destination.
 	*Delivery
-	State      message.State // of the message, from now on
-	RetryDelay time.Duration // until the delivery is due again, if the status is open; 0 means that it is ready at once
+	State message.State // the message's new state
+	// RetryDelay is the time until the delivery is due again, if the new status is pending. 0 means
+	// that the delivery is ready immediately.
+	RetryDelay time.Duration
 }
 
+// Backlog counts the pending deliveries to one service in one queue.
 type Backlog struct {
 	Queue       QueueID
-	OwnerNode   uint16 // that owns the queue
-	CreatorNode uint16 // that has made it; another one if the queue was taken over
+	OwnerNode   uint16 // the node that owns the queue
+	CreatorNode uint16 // the node that created the queue; differs from OwnerNode after a takeover
 	Service     string
 	Ready       int
-	Deferred    int // due at a certain time
+	Deferred    int // waiting for a due time
 }
 
-// ServiceOf returns the service of a destination, which has its own breaker: "whatsapp", "email",
-// or "webhook:HOST:PORT" for all endpoints on that host. A destination is written SERVICE or
-// SERVICE/ENDPOINT. Those of test messages begin with "test:".
+// ServiceOf returns the service part of a destination, which has the form SERVICE or
+// SERVICE/ENDPOINT. Each service has its own circuit breaker. Examples are "whatsapp", "email", and
+// "webhook:HOST:PORT" for all endpoints on one host. Destinations of test messages start with
+// "test:".
 func ServiceOf(destination string) string {
 	service, _, _ := strings.Cut(destination, "/")
 	return service
 }
 
-// StuckMessage is a message that nothing holds, and that doesn't go on.
+// StuckMessage describes a message that makes no progress although it has no hold reason.
 type StuckMessage struct {
-	Kind  string     `json:"kind"`           // one of the below
-	ID    message.ID `json:"id,omitzero"`    // there may be more of them
-	Since time.Time  `json:"since"`          // when that was noticed
+	Kind  string     `json:"kind"`           // one of the Stuck… constants
+	ID    message.ID `json:"id,omitzero"`    // one example; other messages may be stuck too
+	Since time.Time  `json:"since"`          // when the problem was first detected
 	Cause string     `json:"cause,omitzero"` // the store's error
 }
 
-// The values of Stuck.Kind.
+// Values of StuckMessage.Kind.
 const (
-	StuckUnsent     = "unsent"     // it isn't sent
-	StuckUnreadable = "unreadable" // messages can't be read from the store
-	StuckRejected   = "rejected"   // the store refuses it
+	StuckUnsent     = "unsent"     // the message is ready but is not being sent
+	StuckUnreadable = "unreadable" // messages cannot be read from the store
+	StuckRejected   = "rejected"   // the store rejects the message
 )
 
-// Why a message waits (hold_reason).
+// Hold reasons explain why a message is waiting. They are the values of the API field hold_reason.
 const (
 	HoldBreakerOpen     = "breaker_open"
 	HoldThrottled       = "throttled"
@@ -152,7 +159,8 @@ const (
 	HoldChannelStopped  = "channel_stopped"
 	HoldChannelDisabled = "channel_disabled"
 	HoldSuspended       = "suspended"
-	HoldRetryBudget     = "retry_budget"     // many retries of similar messages were rejected
-	HoldInQueue         = "backlog"          // nothing holds it: others come first
-	HoldNodeUnreachable = "node_unreachable" // the node that has it does not respond
+	HoldRetryBudget     = "retry_budget" // many retries of similar messages were rejected
+	// Nothing blocks the message, but others are ahead of it.
+	HoldInQueue         = "backlog"
+	HoldNodeUnreachable = "node_unreachable" // the node that has the message does not respond
 )

@@ -22,9 +22,10 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// TestSecondHandshake: OpenSSL asks for another handshake, as IIS does when it has read a request. Go's own server can't.
-func TestSecondHandshake(t *testing.T) {
-	server := httptest.NewTLSServer(nil) // for its certificate
+// TestClientAllowsTLSRenegotiation has OpenSSL request a renegotiation, as IIS does after reading a
+// request. Go's own TLS server cannot renegotiate.
+func TestClientAllowsTLSRenegotiation(t *testing.T) {
+	server := httptest.NewTLSServer(nil) // used only for its certificate
 	defer server.Close()
 	pair := server.TLS.Certificates[0]
 	key, err := x509.MarshalPKCS8PrivateKey(pair.PrivateKey)
@@ -32,36 +33,36 @@ func TestSecondHandshake(t *testing.T) {
 		t.Fatal(err)
 	}
 	file := filepath.Join(t.TempDir(), "pair.pem")
-	text := append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: pair.Certificate[0]}),
+	pemData := append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: pair.Certificate[0]}),
 		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...)
-	if err := os.WriteFile(file, text, 0o600); err != nil {
+	if err := os.WriteFile(file, pemData, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	address := freeport.Address(t)
 	openssl := exec.CommandContext(t.Context(), testenv.RequireProgram(t, "openssl"), "s_server", "-tls1_2", "-accept", address, "-cert", file)
-	typed, err := openssl.StdinPipe()
+	stdin, err := openssl.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
-	printed, err := openssl.StdoutPipe()
+	stdout, err := openssl.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := openssl.Start(); err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = typed.Close(); _ = openssl.Process.Kill(); _ = openssl.Wait() }()
-	said := bufio.NewScanner(printed)
-	await := func(what string) {
+	defer func() { _ = stdin.Close(); _ = openssl.Process.Kill(); _ = openssl.Wait() }()
+	output := bufio.NewScanner(stdout)
+	waitForOutput := func(substring string) {
 		t.Helper()
-		for said.Scan() {
-			if strings.Contains(said.Text(), what) {
+		for output.Scan() {
+			if strings.Contains(output.Text(), substring) {
 				return
 			}
 		}
-		t.Fatalf("openssl ended before it said %q", what)
+		t.Fatalf("openssl exited before printing %q", substring)
 	}
-	await("ACCEPT")
+	waitForOutput("ACCEPT")
 	config := ClientTLSConfig()
 	config.InsecureSkipVerify = true
 	conn, err := tls.DialWithDialer(&net.Dialer{Timeout: time.Minute}, "tcp", address, config)
@@ -74,11 +75,11 @@ func TestSecondHandshake(t *testing.T) {
 		line, err := bufio.NewReader(conn).ReadString('\n')
 		got <- fmt.Sprint(line, err)
 	}()
-	await("Secure Renegotiation IS supported")
-	_, _ = io.WriteString(typed, "r\n")
-	await("SSL_do_handshake -> 1")
-	_, _ = io.WriteString(typed, "hello\n")
+	waitForOutput("Secure Renegotiation IS supported")
+	_, _ = io.WriteString(stdin, "r\n")
+	waitForOutput("SSL_do_handshake -> 1")
+	_, _ = io.WriteString(stdin, "hello\n")
 	if line := <-got; line != "hello\n<nil>" {
-		t.Errorf("got %q after the second handshake", line)
+		t.Errorf("got %q after the renegotiation, want hello and no error", line)
 	}
 }

@@ -13,12 +13,13 @@ import (
 	"golang.org/x/net/publicsuffix"
 )
 
-// Resolver resolves the names of hosts, and keeps the answers. Its zero value is ready for use. A
-// lookup may take longer than the call that needed it, for example while a name server is down.
-// Then the next call finds the answer.
+// Resolver is a caching DNS resolver. Its zero value is ready to use. A lookup continues in the
+// background if it outlasts the request that started it (for example while a name server is down),
+// so that the next request finds the result in the cache.
 //
-// An answer is used for dnsCacheTTL, and longer if there is no new one. Its TTL does not matter:
-// Go's resolver hides it, and a host that has moved must be noticed within a minute anyway.
+// A result is cached for dnsCacheTTL, and served stale for longer if it cannot be refreshed. The
+// record's own TTL is ignored: Go's resolver does not expose it, and a changed address must be
+// picked up within a minute anyway.
 type Resolver struct {
 	// Network resolves the names, and a Dialer connects to the resulting addresses through it. If
 	// it is nil, the operating system's network is used.
@@ -42,19 +43,19 @@ func (r *Resolver) LookupCNAME(ctx context.Context, host string) (string, error)
 
 type cacheEntry struct {
 	addrs      []netip.Addr
-	err        error         // of the last lookup
-	resolvedAt time.Time     // of the last lookup
-	lookupDone chan struct{} // closed when the lookup that is under way has ended; nil if none is
+	err        error         // error of the last lookup
+	resolvedAt time.Time     // when the last usable lookup finished
+	lookupDone chan struct{} // closed when the lookup in flight finishes; nil if there is none
 }
 
 const (
 	dnsCacheTTL     = 20 * time.Second
-	maxCachedHosts  = 10_000           // hosts; when there are more, all are looked up again
-	lookupTimeout   = 30 * time.Second // enough for several name servers
-	staleLookupWait = time.Second      // how long a call waits for a new answer if there is an old one
+	maxCachedHosts  = 10_000           // the whole cache is cleared when it reaches this size
+	lookupTimeout   = 30 * time.Second // long enough to try several name servers
+	staleLookupWait = time.Second      // how long to wait for a refresh before using a stale result
 )
 
-// Lookup returns the addresses of a host, at least one.
+// Lookup returns at least one IP address for host, or an error. host may be an IP literal.
 func (r *Resolver) Lookup(ctx context.Context, host string) ([]netip.Addr, error) {
 	if addr, err := netip.ParseAddr(host); err == nil {
 		return []netip.Addr{addr}, nil
@@ -92,7 +93,8 @@ func (r *Resolver) Lookup(ctx context.Context, host string) ([]netip.Addr, error
 	return entry.addrs, nil
 }
 
-// refreshEntry looks a host up. If there is no clear answer, the old one is used for another while.
+// refreshEntry resolves host and updates entry. Unless the result is definitive (addresses, or "no
+// such host"), the stale addresses are kept for another dnsCacheTTL.
 func (r *Resolver) refreshEntry(host string, entry *cacheEntry) {
 	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
 	defer cancel()
@@ -115,10 +117,11 @@ func (r *Resolver) refreshEntry(host string, entry *cacheEntry) {
 	entry.lookupDone = nil
 }
 
-// lookupAbsoluteFirst looks up a name with a dot as it is. Go, like all resolvers, would also try it within the
-// machine's own domains (search in resolv.conf), and in Kubernetes before the name itself. A
-// wildcard there would get what is meant for a customer. Only names that can't be public, such as
-// SERVICE.NAMESPACE in Kubernetes, are completed, if they don't exist.
+// lookupAbsoluteFirst resolves a name that contains a dot as a fully qualified name. By default, Go
+// also tries the search domains in resolv.conf, and in Kubernetes it tries them first. A wildcard
+// record in a search domain would then receive traffic meant for a customer's host. Search domains
+// are therefore used only if the fully qualified name does not exist and cannot be public, such as
+// SERVICE.NAMESPACE in Kubernetes.
 func (r *Resolver) lookupAbsoluteFirst(ctx context.Context, host string) ([]netip.Addr, error) {
 	resolve := r.network().LookupNetIP
 	tld := host[strings.LastIndexByte(host, '.')+1:]

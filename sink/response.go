@@ -9,10 +9,10 @@ import (
 	"unicode/utf8"
 )
 
-const maxSummaryBytes = 300 // bytes
+const maxSummaryBytes = 300
 
-// Summarize returns the words of a service as one short line for operators, without the texts in
-// hidden.
+// Summarize condenses a service's response text into one line of at most 300 bytes for operators.
+// Every occurrence of a secret is replaced with "…".
 func Summarize(text string, secrets ...string) string {
 	text = strings.ToValidUTF8(text, "\uFFFD")
 	for _, secret := range secrets {
@@ -31,11 +31,12 @@ func Summarize(text string, secrets ...string) string {
 	return text[:end] + "…"
 }
 
-// MaxExcerptBytes is how much of an answer is kept, in bytes.
+// MaxExcerptBytes is the maximum length of a stored response excerpt.
 const MaxExcerptBytes = 1024
 
-// Excerpt returns the beginning of an answer as plain text in lines, without the texts in hidden.
-// It has no characters that control a terminal or the direction of writing.
+// Excerpt returns up to MaxExcerptBytes from the start of a response as plain text, with line
+// breaks preserved and secrets replaced with "…". It strips terminal control characters and
+// bidirectional formatting characters.
 func Excerpt(response string, secrets ...string) string {
 	for _, secret := range secrets {
 		if secret != "" {
@@ -62,7 +63,8 @@ func Excerpt(response string, secrets ...string) string {
 	return response[:end]
 }
 
-// ParseRetryAfter returns how long an answer asks us to wait (RFC 9110 §10.2.3), but no more than most.
+// ParseRetryAfter returns the delay that the Retry-After header asks for (RFC 9110 §10.2.3), capped
+// at maxDelay. It returns 0 if the header is missing or invalid.
 func ParseRetryAfter(h http.Header, now time.Time, maxDelay time.Duration) time.Duration {
 	value := h.Get("Retry-After")
 	var delay time.Duration

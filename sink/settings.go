@@ -2,24 +2,25 @@ package sink
 
 import "time"
 
-// Settings has the keys of the section database, which can change while a store runs. Package config
-// explains the tags.
+// Settings holds the keys of the configuration section "database" that can be reloaded while a
+// store runs. Package config documents the struct tags.
 type Settings struct {
-	// The pool of connections to PostgreSQL. It has fewer than MaxPoolSize if the server has few.
+	// These fields configure the PostgreSQL connection pool. The pool stays below MaxPoolSize if
+	// the server allows only few connections.
 	MaxPoolSize       int           `yaml:"max_pool_size" default:"200" range:"1 10000" change:"live"`
 	MinPoolSize       int           `yaml:"min_pool_size" default:"10" range:"0" change:"live"`
 	ConnectionTimeout time.Duration `yaml:"connection_timeout" default:"30s" range:"100ms 10m" change:"live"`
-	// A call that takes longer than SlowQuery is counted as slow, and logged. 0 means never.
+	// SlowQuery is the duration above which a query is counted as slow and logged. 0 disables this.
 	SlowQuery time.Duration `yaml:"slow_query" default:"200ms" range:"1ms 10m" change:"live"`
-	// Retention is how long messages are kept at least. In the embedded store, 0 means for ever.
+	// Retention is the minimum time that messages are kept. In the embedded store, 0 means forever.
 	Retention time.Duration `yaml:"retention" default:"90d" range:"1h" change:"live"`
 
-	IdempotencyTTL time.Duration `yaml:"-"` // how long a message holds its idempotency key
-	AttemptTimeout time.Duration `yaml:"-"` // the longest that a channel's attempt may take
+	IdempotencyTTL time.Duration `yaml:"-"` // how long an idempotency key stays claimed
+	AttemptTimeout time.Duration `yaml:"-"` // maximum duration of a delivery attempt
 
-	// The embedded store refuses inserts while its disk has less free than MinFreeBytes, or it has
-	// MaxTables tables (0 means any number). Badger keeps each table open and mapped, and silently
-	// loses some when the process may open no more files.
+	// The embedded store rejects inserts while its disk has less than MinFreeBytes free, or while
+	// it has MaxTables SSTables (0 means no limit). Badger keeps every table open and
+	// memory-mapped, and silently loses tables when the process runs out of file descriptors.
 	MinFreeBytes uint64 `yaml:"-"`
 	MaxTables    int    `yaml:"-"`
 }

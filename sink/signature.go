@@ -6,8 +6,8 @@ import (
 	"encoding/hex"
 )
 
-// VerifySignature reports whether a signature is the prefix and the HMAC-SHA256 of a text in hex. Without a
-// secret, no signature is right.
+// VerifySignature reports whether signature equals prefix followed by the hex-encoded HMAC-SHA256
+// of payload, compared in constant time. It always returns false if secret is empty.
 func VerifySignature(secret, signature, prefix string, payload []byte) bool {
 	mac := hmac.New(sha256.New, []byte(secret))
 	mac.Write(payload)

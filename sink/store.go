@@ -9,85 +9,96 @@ import (
 	"forebay/wal/message"
 )
 
-// Store keeps messages. PostgreSQL and the embedded store are held to sinktest.RunStoreSuite.
+// Store persists messages. Both implementations, PostgreSQL and the embedded store, must pass
+// sinktest.RunStoreSuite.
 //
-// All methods are safe for concurrent use, and return when ctx ends. An error is ErrNotFound; or a
-// *Down, if the store can't answer now and the same call may succeed later; or else the fault of
-// the call or of the program.
+// All methods are safe for concurrent use, and return when ctx is done. They return ErrNotFound for
+// a missing message, and an *UnavailableError if the store is temporarily unavailable and a retry
+// may succeed. Any other error indicates an invalid call or a bug.
 type Store interface {
-	// Insert stores a batch, each record completely or not at all, and returns a Result for each
-	// record, in order. Stored records are durable. After an error, some of them may be stored; it
-	// is harmless to repeat the batch.
+	// Insert stores a batch, each record atomically, and returns one InsertResult per record, in
+	// order. Stored records are durable. After an error, some records may have been stored;
+	// retrying the batch is safe.
 	//
 	// If another message of the same account has claimed a record's idempotency key, the record is
-	// stored as a duplicate of that message. A claim applies to messages that were accepted less
-	// than the store's claim time apart, whenever they are inserted. A record that the store
-	// refuses because of its content is set aside as failed, alone; if it refuses even that, the
-	// record is Refused. All others get the state that Inserted returns. A new record with a
-	// Destination that is not at its end has a delivery from then on: see Queue. A new event is
-	// stored together with a message for each of its endpoints, which has such a delivery: see
+	// stored as a duplicate of that message. A claim applies to messages accepted less than
+	// Settings.IdempotencyTTL apart, regardless of when they are inserted.
+	//
+	// A record that the store rejects because of its content is quarantined as failed, without
+	// affecting the rest of the batch. If the store rejects that too, the result is InsertRejected.
+	// All other records get the state that InitialState returns.
+	//
+	// A new record that has a Destination and is not final gets a delivery: see Queue. A new event
+	// is stored together with one message per endpoint, each with its own delivery: see
 	// message.Record.Fanout.
 	Insert(ctx context.Context, batch []message.Record) ([]InsertResult, error)
 
-	// ApplyReports takes in reports from providers, in any order and any number of times. If the store
-	// does not know the provider's id of a message yet, it keeps the report for at least
-	// EarlyReportRetention, and merges it when Record brings the id. It ignores invalid reports.
+	// ApplyReports merges delivery reports from providers into their messages. Reports may arrive
+	// in any order and more than once. A report with a provider ID that is not known yet is kept
+	// for at least EarlyReportRetention, and merged when Queue.RecordChanges stores that ID.
+	// Invalid reports are ignored.
 	ApplyReports(ctx context.Context, reports []message.Report) error
 
-	// FinalizeUnreported gives up waiting for reports on up to limit messages that were sent before t. They
-	// keep the status sent, get the error CodeNoReport, and have ended. It returns them.
+	// FinalizeUnreported stops waiting for delivery reports on up to limit messages sent before t,
+	// and returns those messages. They keep the status sent, get the error message.CodeNoReport,
+	// and become final.
 	FinalizeUnreported(ctx context.Context, t time.Time, limit int) ([]message.Record, error)
 
-	// UpdateSuppressions changes the suppression lists of accounts, and ends the messages that wait for an
-	// address on them, in one transaction. The end of a message may do the same: see
-	// message.Record.Suppression. Insert asks the lists. If an account's list would have more than
-	// most entries, the error is message.ErrSuppressionListFull; 0 means any number. With most, all entries
-	// are of one account.
+	// UpdateSuppressions changes accounts' suppression lists and, in the same transaction,
+	// finalizes pending messages to the suppressed addresses. A message's final status can also add
+	// an entry (see message.Record.ImpliedSuppression), and Insert checks new messages against the
+	// lists.
+	//
+	// If a list would exceed maxEntries, the error is message.ErrSuppressionListFull; 0 means no
+	// limit. If maxEntries is set, all entries must belong to one account.
 	UpdateSuppressions(ctx context.Context, entries []message.Suppression, maxEntries int) error
 
-	// ListSuppressions returns up to limit entries of an account's list, in order of their addresses,
-	// from the given one on.
+	// ListSuppressions returns up to limit entries of an account's suppression list, ordered by
+	// address and starting at the address from.
 	ListSuppressions(ctx context.Context, account, from string, limit int) ([]message.Suppression, error)
 
-	// Usage counts an account's messages by day, channel and status, in that order. Messages that
-	// retention has deleted still count for at least UsageRetention.
+	// Usage counts an account's messages, grouped and ordered by day, channel and status. Messages
+	// deleted by retention remain counted for at least UsageRetention.
 	Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error)
 
-	// Erase deletes everything but the numbers of messages (message.Record.Erased). They must be at
-	// their end.
+	// Erase replaces the given messages with tombstones (see message.Record.Tombstone), which keep
+	// their sequence numbers but no content. The messages must be final.
 	Erase(ctx context.Context, ids []message.ID) error
 
-	// Get returns a message. For one of another account, the error is ErrNotFound. An empty account
-	// matches any. Here and in lists, the delivery of an event comes without the event's text.
+	// Get returns a message, or ErrNotFound if it does not exist or belongs to another account. An
+	// empty account matches every account. Get and List return an event's per-endpoint delivery
+	// without the event's body.
 	Get(ctx context.Context, account string, id message.ID) (message.Record, error)
 
-	// FindByProviderID returns the messages of a channel that the provider calls by one of these names. Some
-	// providers use a name again.
+	// FindByProviderID returns the messages of channel c that have one of the given provider IDs.
+	// An ID can match several messages, because some providers reuse IDs.
 	FindByProviderID(ctx context.Context, c message.Channel, providerIDs ...string) ([]message.Record, error)
 
-	// List returns the messages that a query selects, the newest first.
+	// List returns a page of the messages that match q, newest first.
 	List(ctx context.Context, q message.Query) (message.Page, error)
 
-	// CountInRange returns how many of a node's messages with numbers in [from, to] the store has, and how
-	// many of them have ended (message.Record).
+	// CountInRange counts a node's stored messages with sequence numbers in [from, to], and how
+	// many of those are final (see message.Record.IsFinal).
 	CountInRange(ctx context.Context, node uint16, from, to uint64) (MessageCounts, error)
 
-	// MissingSequences returns up to limit numbers in [from, to] of a node's messages that the store does
-	// not have, in order.
+	// MissingSequences returns, in ascending order, up to limit of a node's sequence numbers in
+	// [from, to] for which the store has no message.
 	MissingSequences(ctx context.Context, node uint16, from, to uint64, limit int) ([]uint64, error)
 
-	// FirstSequenceSince returns the lowest number of a node's messages in the store that were accepted at
-	// t or later; 0 means none.
+	// FirstSequenceSince returns the lowest sequence number among a node's stored messages that
+	// were accepted at or after t, or 0 if there are none.
 	FirstSequenceSince(ctx context.Context, node uint16, t time.Time) (uint64, error)
 
-	// RetentionCutoff returns a time after which retention has deleted no message, and won't during an audit.
+	// RetentionCutoff returns a time such that retention has deleted no message accepted after it,
+	// and will not delete one while a verification runs.
 	RetentionCutoff(ctx context.Context) (time.Time, error)
 
-	// Health says whether the store answers. It does not block.
+	// Health reports whether the store is available. It does not block.
 	Health() Health
 
-	// Run connects, migrates, watches and maintains the store until ctx ends. If the store is down
-	// when Run starts, it tries for ever. An error means that an operator must act.
+	// Run connects to the store, migrates its schema, and monitors and maintains it until ctx is
+	// done. If the store is down at startup, Run retries indefinitely. An error from Run requires
+	// operator intervention.
 	Run(ctx context.Context) error
 
 	// Close releases the store's resources. Run must have returned.
@@ -95,23 +106,26 @@ type Store interface {
 }
 
 const (
-	EarlyReportRetention = 72 * time.Hour       // how long a store keeps a report for a message that it does not know
-	UsageRetention       = 400 * 24 * time.Hour // how long the counts of deleted messages are kept
+	// EarlyReportRetention is how long a store keeps a delivery report that matches no message yet.
+	EarlyReportRetention = 72 * time.Hour
+	// UsageRetention is how long usage counts are kept after their messages are deleted.
+	UsageRetention = 400 * 24 * time.Hour
 )
 
-// RetentionCutoff returns a time after which a store with this retention will delete nothing for the hour
-// that an audit may take.
+// RetentionCutoff implements Store.RetentionCutoff for the given retention period. The result
+// includes a safety margin of up to one hour, the time that a verification may take.
 func RetentionCutoff(retention time.Duration) time.Time {
 	return time.Now().Add(min(retention/10, time.Hour) - retention)
 }
 
+// InsertResult says what Store.Insert did with one record.
 type InsertResult struct {
 	Outcome InsertOutcome
-	State   message.State // that the message has in the store now
+	State   message.State // the message's current state in the store
 }
 
-// InitialState returns the state of a new record in a store: if nothing has happened to the message
-// yet, it is stored, queued or scheduled.
+// InitialState returns the state that r gets when it is first stored. A record in the status
+// accepted becomes stored, scheduled or queued; any other status is kept.
 func InitialState(r *message.Record, now time.Time) message.State {
 	s := r.State
 	s.StoredAt = now
@@ -127,73 +141,82 @@ func InitialState(r *message.Record, now time.Time) message.State {
 	return s
 }
 
-// IsFinalFailure reports whether a message with this status has ended without having arrived. People
-// look for such messages, so the stores have an index of them.
+// IsFinalFailure reports whether s is a final status of a message that was not delivered. Users
+// often search for such messages, so the stores index them.
 func IsFinalFailure(s message.Status) bool {
 	return s.Valid() && s.IsFinal() && s != message.Delivered && s != message.Read && s != message.Stored
 }
 
-type InsertOutcome string // what Insert did with a record; also a label of metrics
+// InsertOutcome says what Store.Insert did with a record. It is also used as a metric label value.
+type InsertOutcome string
 
 const (
-	InsertNew         InsertOutcome = "new"
-	InsertExisting    InsertOutcome = "already_stored" // the store has it already, or had it until retention deleted it
-	InsertDuplicate   InsertOutcome = "duplicate"      // stored as a duplicate of the message that has its key
-	InsertQuarantined InsertOutcome = "quarantined"    // stored as failed, because the store refuses its content
-	InsertRejected    InsertOutcome = "rejected"       // not stored: the store refuses it even without its content
+	InsertNew InsertOutcome = "new"
+	// Already stored, or stored and since deleted by retention.
+	InsertExisting InsertOutcome = "already_stored"
+	// Another message has claimed the idempotency key.
+	InsertDuplicate InsertOutcome = "duplicate"
+	// Stored as failed, because its content was rejected.
+	InsertQuarantined InsertOutcome = "quarantined"
+	// Not stored: rejected even without its content.
+	InsertRejected InsertOutcome = "rejected"
 )
 
-type MessageCounts struct{ Stored, Final uint64 } // numbers of messages
+// MessageCounts is the number of stored messages in a range, and how many of them are final.
+type MessageCounts struct{ Stored, Final uint64 }
 
-// Health is the store's own account of its state, and the only source for whether it is up.
+// Health is the status that a store reports about itself, and the only source of truth for whether
+// the store is up.
 //
 // A store that is up can still fail inserts, as a database with a full disk does. The drain reports
 // that in its statistics. The circuit breaker named DatabaseBreakerName only decides when the drain
-// tries an insert: it follows the results of inserts and Up, and an operator can force it.
+// tries an insert: it follows the results of inserts and Up, and an operator can force it open or
+// closed.
 type Health struct {
 	Up bool
 	// DownSince is when the store was first found to be down. It is zero while Up is true.
 	DownSince time.Time
 
-	Starting bool   // since the start, the store has neither answered nor failed to
+	Starting bool   // the first connection attempt has neither succeeded nor failed yet
 	Kind     string // "postgres" or "embedded"
-	Detail   string // why it is down or slow, for operators; may name hosts, but has no secrets
-	// ClockSkew is how far the store's clock is ahead of ours, at least. It is negative if that
-	// clock is behind.
+	Detail   string // why the store is down or slow; may contain host names, but no secrets
+	// ClockSkew is a lower bound on how far the store's clock is ahead of this node's. It is
+	// negative if the store's clock is behind.
 	ClockSkew time.Duration
-	// UnsafeSettings names the settings because of which the store may lose messages in a crash; empty
-	// means none.
+	// UnsafeSettings lists the database settings that can lose messages in a crash. It is empty if
+	// there are none.
 	UnsafeSettings string
-	// ServerID identifies the server that answers, and its tables. It changes with a restart, a
-	// fail-over or a restore. After any of these, messages may be missing.
+	// ServerID identifies the running database server and its tables. It changes after a restart,
+	// failover or restore, any of which may have lost messages.
 	ServerID string
 }
 
-const DatabaseBreakerName = "database" // the name of the store's breaker
+// DatabaseBreakerName is the name of the circuit breaker that protects the store.
+const DatabaseBreakerName = "database"
 
-// ErrNotFound means that the store or the log does not have the message.
+// ErrNotFound means that the message is not in the store or the WAL.
 var ErrNotFound = message.ErrNotFound
 
-// UnavailableError is the error of a store that can't answer now.
+// UnavailableError means that the store is temporarily unavailable.
 type UnavailableError struct {
 	Err            error
-	OutcomeUnknown bool // the answer was lost, so the call may have taken effect
+	OutcomeUnknown bool // the response was lost, so the operation may have taken effect
 }
 
 func (e *UnavailableError) Error() string { return "store unavailable: " + e.Err.Error() }
 
 func (e *UnavailableError) Unwrap() error { return e.Err }
 
-// Is makes it a message.ErrUnavailable, after which clients should come again.
+// Is makes the error match message.ErrUnavailable, which tells clients to retry later.
 func (e *UnavailableError) Is(target error) bool { return target == message.ErrUnavailable }
 
-// WaitUntilUp returns when the store is up. If ctx ends before that, the error says why the store is
+// WaitUntilUp blocks until the store is up. If ctx is done first, the error says why the store is
 // down.
 func WaitUntilUp(ctx context.Context, store Store) error {
 	h := store.Health()
 	for ; !h.Up; h = store.Health() {
 		if retry.Wait(ctx, 20*time.Millisecond) != nil {
-			return fmt.Errorf("it does not answer: %s", h.Detail)
+			return fmt.Errorf("store is not responding: %s", h.Detail)
 		}
 	}
 	return nil

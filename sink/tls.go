@@ -12,23 +12,24 @@ import (
 	"time"
 )
 
-// ClientTLSConfig returns how connections to services and receivers are secured. Each field says why Go's
-// default is not enough.
+// ClientTLSConfig returns the TLS configuration for connections to providers and webhook receivers.
+// The comment on each field says why Go's default is insufficient.
 func ClientTLSConfig() *tls.Config {
 	return &tls.Config{
-		MinVersion: tls.VersionTLS12, // which Go could lower by GODEBUG
-		// Go reads the system's certificates once. An appliance runs for months, and a company's
-		// own authority is replaced in that time.
+		MinVersion: tls.VersionTLS12, // explicit, because GODEBUG can lower the default
+		// Go loads the system's root certificates only once. A node runs for months, and a
+		// company's private CA may be rotated during that time.
 		RootCAs: systemRootCAs.currentPool(time.Now()),
-		// IIS and some gateways shake hands once more when they have seen the path of a request, to
-		// ask for a certificate. Go ends the call then, with the message already sent. Once is
-		// enough, and nobody can have us do it for ever.
+		// IIS and some gateways renegotiate after reading the request path, to ask for a client
+		// certificate. By default Go then fails the request, although the message has already been
+		// sent. Allowing one renegotiation is enough, and prevents a server from forcing an endless
+		// series of handshakes.
 		Renegotiation: tls.RenegotiateOnceAsClient,
 	}
 }
 
-// These are where Go looks on Linux (crypto/x509/root_linux.go): the first file that exists, and
-// all directories.
+// These are the locations that Go searches on Linux (crypto/x509/root_linux.go). It loads the first
+// of the files that exists, and all of the directories.
 var (
 	rootCAFiles = []string{"/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem",
 		"/etc/pki/tls/cacert.pem", "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem", "/etc/ssl/cert.pem"}
@@ -39,16 +40,17 @@ const rootCARefreshInterval = time.Minute
 
 var systemRootCAs rootCACache
 
-// rootCACache has the authorities that the system trusts. Where they are needed, their files are looked
-// at again after rootCARefreshInterval.
+// rootCACache caches the system's trusted root CAs. On use, it checks the certificate files for
+// changes at most once per rootCARefreshInterval.
 type rootCACache struct {
-	mu          sync.Mutex // guards what follows
+	mu          sync.Mutex // guards the fields below
 	pool        *x509.CertPool
-	checkedAt   time.Time // when the files were last looked at
-	fingerprint string    // what they were like then: to read them all takes 10 ms and more
+	checkedAt   time.Time // when the files were last checked for changes
+	fingerprint string    // names, sizes and mtimes of the files; reading them all takes over 10 ms
 }
 
-// currentPool returns nil if there are none: then Go finds out, and has an error that says so.
+// currentPool returns the root CAs, reloading them if their files have changed. It returns nil if
+// there are none, so that crypto/tls does its own lookup and reports a suitable error.
 func (c *rootCACache) currentPool(now time.Time) *x509.CertPool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -65,12 +67,14 @@ func (c *rootCACache) currentPool(now time.Time) *x509.CertPool {
 	c.checkedAt = now
 	if fingerprint.String() != c.fingerprint {
 		c.fingerprint = fingerprint.String()
-		c.pool = cmp.Or(loadRootCAs(paths), c.pool) // the files may be missing while they are replaced
+		// Keep the old pool if loading fails: the files may be missing while they are being
+		// replaced.
+		c.pool = cmp.Or(loadRootCAs(paths), c.pool)
 	}
 	return c.pool
 }
 
-// rootCAPaths returns the files that may have certificates.
+// rootCAPaths returns the paths of the files that may contain root certificates.
 func rootCAPaths() (names []string) {
 	files, dirs := rootCAFiles, rootCADirs
 	if name := os.Getenv("SSL_CERT_FILE"); name != "" {

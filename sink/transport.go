@@ -6,9 +6,12 @@ import (
 	"time"
 )
 
-const maxConnectionAge = 30 * time.Second // how long a connection is used for new calls, as a service may move to another address
+// maxConnectionAge limits how long a connection is reused for new requests, because a service may
+// move to another IP address.
+const maxConnectionAge = 30 * time.Second
 
-// RotatingTransport is an http.Transport without old connections.
+// RotatingTransport is an http.RoundTripper that replaces its http.Transport every
+// maxConnectionAge, so that old connections are not reused indefinitely.
 type RotatingTransport struct {
 	New func() *http.Transport
 
@@ -21,7 +24,7 @@ func (t *RotatingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	t.mu.Lock()
 	if t.current == nil || time.Since(t.createdAt) > maxConnectionAge {
 		if t.current != nil {
-			t.current.CloseIdleConnections() // the others are closed after their calls
+			t.current.CloseIdleConnections() // active connections close when their requests finish
 		}
 		t.current, t.createdAt = t.New(), time.Now()
 	}
@@ -30,6 +33,7 @@ func (t *RotatingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return current.RoundTrip(r)
 }
 
+// CloseIdleConnections closes the idle connections of the current transport.
 func (t *RotatingTransport) CloseIdleConnections() {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -7,36 +7,44 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// The nets, as the label and the log call them.
+// Names of the checks, as they appear in the metric label and the log attribute "check".
 const (
-	CheckScan         = "ready_scan"   // sink/dispatch: a ready delivery that was never announced
-	CheckDue          = "due_scan"     // sink/dispatch: a delivery whose time was never announced
-	CheckWatchdog     = "watchdog"     // sink/dispatch: a delivery that could be sent, and isn't
-	CheckVerification = "verification" // appliance/recovery: messages that the store has lost since the last audit
-	CheckLeases       = "leases"       // appliance/limits: a lease that a working node has let run out
-	CheckFiles        = "files"        // appliance/reload: a file that has changed without an event
+	// CheckScan finds ready deliveries that were never offered to the dispatcher (sink/dispatch).
+	CheckScan = "ready_scan"
+	// CheckDue finds deliveries whose due time the dispatcher was not notified of (sink/dispatch).
+	CheckDue = "due_scan"
+	// CheckWatchdog finds deliveries that could be sent but are not being sent (sink/dispatch).
+	CheckWatchdog = "watchdog"
+	// CheckVerification finds messages that the store has lost since the previous verification
+	// (appliance/recovery).
+	CheckVerification = "verification"
+	// CheckLeases finds quota leases that a healthy node allowed to expire (appliance/limits).
+	CheckLeases = "leases"
+	// CheckFiles finds files that changed without a file system event (appliance/reload).
+	CheckFiles = "files"
 )
 
-// LogMessage is that of each line that tells of a catch. Its attribute "check" names the net.
-const LogMessage = "a safety net has caught something"
+// LogMessage is the message of every log line that reports an anomaly. The line's attribute "check"
+// names the check.
+const LogMessage = "anomaly detected"
 
-// Reporter tells of the catches of one net. It is safe for concurrent use.
+// Reporter counts and logs the anomalies that one check finds. It is safe for concurrent use.
 type Reporter struct {
 	logger *slog.Logger
 	count  prometheus.Counter
 }
 
-// New returns the net with a name. reg may be nil.
+// New returns a Reporter for the named check. If reg is nil, the counter is not registered.
 func New(check string, logger *slog.Logger, reg prometheus.Registerer) *Reporter {
 	count := promauto.With(reg).NewCounter(prometheus.CounterOpts{
 		Name:        "forebay_anomalies_total",
-		Help:        "Faults that a safety net has found. The log has the cause.",
+		Help:        "Anomalies found by background checks. The log gives the cause of each.",
 		ConstLabels: prometheus.Labels{"check": check},
 	})
 	return &Reporter{logger: logger.With("check", check), count: count}
 }
 
-// Report tells of a catch. details are keys and values, as for a logger.
+// Report counts and logs one anomaly. attrs are key-value pairs, as for slog.Logger.Warn.
 func (r *Reporter) Report(cause string, attrs ...any) {
 	r.count.Inc()
 	r.logger.With("cause", cause).Warn(LogMessage, attrs...)

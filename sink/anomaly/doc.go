@@ -1,13 +1,13 @@
-// Package anomaly has safety nets say what they catch.
+// Package anomaly reports the inconsistencies that periodic background checks find.
 //
-// A net is a regular look that is not needed while everything works: it finds what a fault
-// elsewhere has left lying. If it repaired that in silence, nobody would learn of the fault, and
-// things would only be slow now and then. So each catch is counted in one metric, and logged with
-// its cause. The worlds in which tests run watch the log, and fail on a catch that they don't
-// expect.
+// A check, such as a reconciliation scan or a watchdog, finds nothing while everything works: it
+// only picks up work that a bug elsewhere has left behind. If a check repaired that silently, the
+// bug would go unnoticed and only cause occasional delays. Each anomaly is therefore counted in one
+// metric and logged with its cause. Test harnesses watch the log with package anomalytest, and fail
+// on any anomaly that the test does not expect.
 //
-// A catch means a fault. So a net has caught nothing if there is a known reason for what it finds,
-// such as a crash or a lost connection, or if it was merely quicker than the ordinary way.
+// An anomaly indicates a bug. A check must not report a finding that has a known explanation, such
+// as a crash or a lost connection, or that it merely saw before the normal code path did.
 //
-// To add a net, name it here, and describe it in monitoring.md and troubleshooting.md.
+// To add a check, define its name here, and document it in monitoring.md and troubleshooting.md.
 package anomaly

@@ -1,4 +1,4 @@
-// Package retry has exponential backoff, and waits that end when their context does.
+// Package retry provides exponential backoff and context-aware waiting.
 package retry
 
 import (
@@ -7,13 +7,13 @@ import (
 	"time"
 )
 
-// Backoff is a schedule of retries: exponential, with a cap and jitter. Each delay is random
-// between half of its maximum and all of it ("equal jitter" in M. Brooker, "Exponential Backoff And
-// Jitter", AWS Architecture Blog, 2015). So callers that failed together spread out, and a service
-// that was away is called again before three times that time has passed.
+// Backoff is an exponential retry schedule with a cap and jitter. Each delay is chosen at random
+// between half of its ceiling and the full ceiling ("equal jitter" in M. Brooker, "Exponential
+// Backoff And Jitter", AWS Architecture Blog, 2015). Callers that failed together therefore spread
+// out, and after an outage of duration d, a retry comes within 3d of the first failure.
 type Backoff struct {
-	Base time.Duration // maximum before the first retry, > 0
-	Max  time.Duration // maximum before any retry, ≥ Base
+	Base time.Duration // ceiling of the first retry's delay; must be > 0
+	Max  time.Duration // ceiling of every delay; must be ≥ Base
 }
 
 // MaxDelay returns the longest delay before the given retry, counted from 1.
@@ -33,7 +33,7 @@ func (b Backoff) Delay(attempt int, random uint64) time.Duration {
 	return ceiling - ceiling/2 + time.Duration(jitter)
 }
 
-// Wait waits for the given time. If ctx ends before that, it returns the cause.
+// Wait sleeps for d. If ctx is done first, it returns context.Cause(ctx).
 func Wait(ctx context.Context, d time.Duration) error {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -45,7 +45,8 @@ func Wait(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// Signal makes sure that a channel with a capacity of 1 has something to be read.
+// Signal does a non-blocking send on c, which must have a capacity of 1. Signals that have not been
+// received yet coalesce into one.
 func Signal(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -53,7 +54,8 @@ func Signal(c chan struct{}) {
 	}
 }
 
-// Repeat calls do after the first time and then at intervals, until ctx ends.
+// Repeat calls fn after initialDelay, and then repeatedly with interval between the calls, until
+// ctx is done. It always returns nil.
 func Repeat(ctx context.Context, initialDelay, interval time.Duration, fn func()) error {
 	for wait := initialDelay; Wait(ctx, wait) == nil; wait = interval {
 		fn()

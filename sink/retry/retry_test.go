@@ -10,9 +10,9 @@ import (
 	"forebay/sink/retry"
 )
 
-// TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap: a delay lies between half
-// of a ceiling and all of it, the ceiling doubles from Base up to Max, and the random bits
-// reach all of that range in order.
+// TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap checks that the ceiling doubles from
+// Base up to Max, that each delay lies between half of the ceiling and the ceiling, and that the
+// random bits map monotonically onto that whole range.
 func TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Duration(rapid.Int64Range(1, math.MaxInt64).Draw(t, "base"))}
@@ -31,44 +31,44 @@ func TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap(t *testing.T) {
 			t.Fatalf("ceiling of retry %d of %+v = %v, want %v", attempt, b, ceiling, time.Duration(want))
 		}
 		if next := b.MaxDelay(attempt + 1); next < ceiling || next > b.Max {
-			t.Fatalf("ceiling falls from %v to %v, or passes %v", ceiling, next, b.Max)
+			t.Fatalf("ceiling went from %v to %v, want no decrease and at most %v", ceiling, next, b.Max)
 		}
-		least := ceiling - ceiling/2
+		minDelay := ceiling - ceiling/2
 		r1, r2 := rapid.Uint64().Draw(t, "random"), rapid.Uint64().Draw(t, "random")
 		d1, d2 := b.Delay(attempt, min(r1, r2)), b.Delay(attempt, max(r1, r2))
-		if d1 < least || d1 > d2 || d2 > ceiling {
-			t.Fatalf("delays %v and %v, want them in order and within [%v, %v]", d1, d2, least, ceiling)
+		if d1 < minDelay || d1 > d2 || d2 > ceiling {
+			t.Fatalf("delays %v and %v, want them in order and within [%v, %v]", d1, d2, minDelay, ceiling)
 		}
-		if lo, hi := b.Delay(attempt, 0), b.Delay(attempt, math.MaxUint64); lo != least || hi != ceiling {
-			t.Fatalf("the least and the greatest delay are %v and %v, want %v and %v", lo, hi, least, ceiling)
+		if lo, hi := b.Delay(attempt, 0), b.Delay(attempt, math.MaxUint64); lo != minDelay || hi != ceiling {
+			t.Fatalf("minimum and maximum delay are %v and %v, want %v and %v", lo, hi, minDelay, ceiling)
 		}
 	})
 }
 
-// TestProperty10_JitterIsUniform: over many draws each tenth of the range gets
-// its tenth of the delays, so that those who failed together part.
+// TestProperty10_JitterIsUniform checks that each decile of the range receives a tenth of the
+// delays, so that callers that failed together spread out.
 func TestProperty10_JitterIsUniform(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Millisecond, Max: time.Minute}
 		attempt := rapid.IntRange(1, 40).Draw(t, "attempt")
 		ceiling := b.MaxDelay(attempt)
-		var tenth [10]int
+		var deciles [10]int
 		const draws = 1000
 		for i := range uint64(draws) { // evenly spaced random numbers
 			d := b.Delay(attempt, i*(math.MaxUint64/draws)) - (ceiling - ceiling/2)
-			tenth[min(int(10*d/(ceiling/2+1)), 9)]++
+			deciles[min(int(10*d/(ceiling/2+1)), 9)]++
 		}
-		for i, n := range tenth {
+		for i, n := range deciles {
 			if n < 99 || n > 101 {
-				t.Fatalf("%d of %d delays in tenth %d, want 100", n, draws, i)
+				t.Fatalf("got %d of %d delays in decile %d, want 100", n, draws, i)
 			}
 		}
 	})
 }
 
-// TestProperty10_RetriesComeSoonAfterAnOutage: with the default schedule, a service that
-// was away for any time is called again before three times that time has passed, and at
-// the latest after four hours more. A day costs few attempts.
+// TestProperty10_RetriesComeSoonAfterAnOutage checks that, with the default schedule, the first
+// retry after an outage comes within three times the outage's duration, and at most four hours
+// after its end. A day-long outage uses few attempts.
 func TestProperty10_RetriesComeSoonAfterAnOutage(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Second, Max: 4 * time.Hour}
@@ -77,16 +77,16 @@ func TestProperty10_RetriesComeSoonAfterAnOutage(t *testing.T) {
 			outage %= 10 * time.Minute
 		}
 		random := rapid.Uint64()
-		var at time.Duration
+		var retryAt time.Duration
 		attempt := 1
-		for ; at <= outage; attempt++ { // the first call is at 0
-			at += b.Delay(attempt, random.Draw(t, "random"))
+		for ; retryAt <= outage; attempt++ { // the first attempt is at time 0
+			retryAt += b.Delay(attempt, random.Draw(t, "random"))
 		}
-		if latest := min(3*outage+b.Base, outage+b.Max); at > latest {
-			t.Fatalf("after an outage of %v it is called again at %v, want %v at the latest", outage, at, latest)
+		if latest := min(3*outage+b.Base, outage+b.Max); retryAt > latest {
+			t.Fatalf("after an outage of %v the next retry is at %v, want %v at the latest", outage, retryAt, latest)
 		}
-		if most := 16 + int(outage/(2*time.Hour)); attempt > most {
-			t.Fatalf("%d attempts in %v, want at most %d", attempt, at, most)
+		if maxAttempts := 16 + int(outage/(2*time.Hour)); attempt > maxAttempts {
+			t.Fatalf("%d attempts in %v, want at most %d", attempt, retryAt, maxAttempts)
 		}
 	})
 }

@@ -1,9 +1,10 @@
-// Package simulated takes the place of the services for test messages, and for all where
-// channels.catch is set.
+// Package simulated provides the channel that stands in for real providers. It handles test
+// messages, and all messages if channels.capture is set.
 //
-// The recipient determines the outcome, by the last digit of a phone number that begins with
-// +000 (no real number does), the local part of an e-mail address, or the last part of a URL's
-// path: 1 or delivered, 2 or failed, 3 or slow, 4 or throttled. Anything else is delivered.
+// The recipient selects the outcome through the last digit of a phone number that starts with +000
+// (no real number does), the local part of an email address, or the last segment of a URL's path.
+// The values are 1 or "delivered", 2 or "failed", 3 or "slow", and 4 or "throttled". Messages to
+// any other recipient are delivered.
 package simulated
 
 import (
@@ -19,8 +20,10 @@ import (
 	"forebay/wal/message"
 )
 
+// Channel is a sink.Channel that simulates attempts without any network access.
 type Channel struct{}
 
+// Send simulates one attempt, with the outcome that the recipient selects.
 func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	r := &d.Record
 	classification := sink.Classification{Outcome: sink.OutcomeSent}
@@ -29,7 +32,8 @@ func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, err
 		classification = sink.Classification{Outcome: sink.OutcomePermanentFailure}.WithReason("recipient_unreachable", "test messages to this recipient always fail")
 	case "slow":
 		if retry.Wait(ctx, 3*time.Second) != nil {
-			classification = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure}.WithReason("channel_timeout", "the attempt took too long")
+			classification = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure}.WithReason("channel_timeout",
+				"the attempt timed out")
 		}
 	case "throttled":
 		if len(r.Attempts) == 0 {
@@ -40,11 +44,11 @@ func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, err
 	return sink.SendResult{ProviderID: "test-" + r.ID.String(), ChannelCode: "test", Delivered: true}, classification.Err("test", 0, nil)
 }
 
-// Validate accepts every message, because no address is called.
+// Validate accepts every message, because no request is ever made.
 func (Channel) Validate(*message.Message) *message.Failure { return nil }
 func (Channel) Close() error                               { return nil }
 
-// requestedOutcome returns the outcome that the recipient asks for.
+// requestedOutcome returns the name of the outcome that m's recipient selects.
 func requestedOutcome(m *message.Message) string {
 	outcome := ""
 	switch m.Channel {

@@ -10,8 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestRecipientsDecide: a test message ends as its recipient says, on each channel.
-func TestRecipientsDecide(t *testing.T) {
+// TestRecipientSelectsOutcome checks on each channel that a test message gets the outcome that its
+// recipient selects.
+func TestRecipientSelectsOutcome(t *testing.T) {
 	for _, tc := range []struct {
 		channel  message.Channel
 		to       string
@@ -20,7 +21,7 @@ func TestRecipientsDecide(t *testing.T) {
 	}{
 		{message.ChannelWhatsApp, "+0001231", 0, sink.OutcomeSent},
 		{message.ChannelWhatsApp, "+0001232", 0, sink.OutcomePermanentFailure},
-		{message.ChannelWhatsApp, "+4915112345672", 0, sink.OutcomeSent}, // somebody's
+		{message.ChannelWhatsApp, "+4915112345672", 0, sink.OutcomeSent}, // a real number, without the prefix +000
 		{message.ChannelEmail, "Failed@example.org", 0, sink.OutcomePermanentFailure},
 		{message.ChannelEmail, "anybody@example.org", 0, sink.OutcomeSent},
 		{message.ChannelWebhook, "https://example.org/a/failed?x=1", 0, sink.OutcomePermanentFailure},
@@ -30,21 +31,22 @@ func TestRecipientsDecide(t *testing.T) {
 		d := &sink.Delivery{Record: message.Record{Message: message.Message{Channel: tc.channel, To: tc.to}}}
 		d.Record.Attempts = make([]message.Attempt, tc.attempts)
 		if _, err := (Channel{}).Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != tc.want {
-			t.Errorf("%s after %d attempts: %v, want %v", tc.to, tc.attempts, err, tc.want)
+			t.Errorf("%s after %d attempts: got %v, want %v", tc.to, tc.attempts, err, tc.want)
 		}
 	}
 }
 
-// TestSlowRecipient answers after three seconds, or not within the attempt's time.
-func TestSlowRecipient(t *testing.T) {
+// TestSlowRecipientRespondsAfterThreeSeconds checks that the slow recipient times out with a
+// shorter deadline and succeeds with a longer one.
+func TestSlowRecipientRespondsAfterThreeSeconds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := &sink.Delivery{Record: message.Record{Message: message.Message{Channel: message.ChannelEmail, To: "slow@example.org"}}}
-		for limit, want := range map[time.Duration]sink.Outcome{2 * time.Second: sink.OutcomeTemporaryFailure, 4 * time.Second: sink.OutcomeSent} {
-			ctx, cancel := context.WithTimeout(t.Context(), limit)
+		for timeout, want := range map[time.Duration]sink.Outcome{2 * time.Second: sink.OutcomeTemporaryFailure, 4 * time.Second: sink.OutcomeSent} {
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			_, err := Channel{}.Send(ctx, d)
 			cancel()
 			if got := sink.OutcomeOf(sink.AsDeliveryError(err)); got != want {
-				t.Errorf("within %v: %v, want %v", limit, got, want)
+				t.Errorf("timeout %v: got %v, want %v", timeout, got, want)
 			}
 		}
 	})

@@ -1,3 +1,3 @@
-// Package anomalytest fails a test in which a safety net has caught something, unless the test has
-// planted a fault for that net and says so.
+// Package anomalytest fails a test during which an anomaly is logged, unless the test has declared
+// that it injects a fault for that check.
 package anomalytest

@@ -10,15 +10,16 @@ import (
 	"forebay/sink/anomaly"
 )
 
-// Watcher reads a log, as text or as JSON. It is safe for concurrent use.
+// Watcher scans text or JSON log output for anomalies. It is safe for concurrent use.
 type Watcher struct {
-	mu           sync.Mutex          // guards what follows
-	linesByCheck map[string][]string // lines, by net
+	mu           sync.Mutex          // guards the fields below
+	linesByCheck map[string][]string // log lines that report anomalies
 	expected     map[string]bool
 }
 
-// Watch returns a Watcher that judges when the test ends. Call it before arranging for whatever
-// writes the log to be stopped then, so that it sees the last lines, too.
+// Watch returns a Watcher that fails the test during cleanup if an unexpected anomaly was logged.
+// Call Watch before registering the cleanup that stops the code under test: cleanups run in reverse
+// order, so the Watcher then also sees the log lines written during shutdown.
 func Watch(tb testing.TB) *Watcher {
 	w := &Watcher{linesByCheck: map[string][]string{}, expected: map[string]bool{}}
 	tb.Cleanup(func() {
@@ -26,36 +27,36 @@ func Watch(tb testing.TB) *Watcher {
 		defer w.mu.Unlock()
 		for check, lines := range w.linesByCheck {
 			if !w.expected[check] {
-				tb.Errorf("the safety net %q has caught something. Find the fault, or if the test "+
-					"plants it, call Expect:\n%s", check, strings.Join(lines, "\n"))
+				tb.Errorf("check %q reported an anomaly. Find the bug, or call Expect if the "+
+					"test injects the fault:\n%s", check, strings.Join(lines, "\n"))
 			}
 		}
 	})
 	return w
 }
 
-// Expect says that the test plants a fault which a net may catch.
+// Expect declares that the test injects a fault that the named check may report.
 func (w *Watcher) Expect(check string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.expected[check] = true
 }
 
-// Anomalies returns the lines in which a net has told of a catch.
+// Anomalies returns the log lines in which the named check has reported an anomaly.
 func (w *Watcher) Anomalies(check string) []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.linesByCheck[check]
 }
 
-// Handler returns a handler whose lines w reads.
+// Handler returns a slog.Handler that writes warnings and errors to w.
 func (w *Watcher) Handler() slog.Handler {
 	return slog.NewTextHandler(w, &slog.HandlerOptions{Level: slog.LevelWarn})
 }
 
 var anomalyPattern = regexp.MustCompile(regexp.QuoteMeta(anomaly.LogMessage) + `".*?\bcheck(?:=|":")(\w+)`)
 
-// Write reads one whole line.
+// Write implements io.Writer. Each call must contain exactly one complete log line.
 func (w *Watcher) Write(line []byte) (int, error) {
 	if m := anomalyPattern.FindSubmatch(line); m != nil {
 		check := string(m[1])

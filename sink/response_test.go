@@ -8,7 +8,7 @@ import (
 	"forebay/sink"
 )
 
-func TestQuote(t *testing.T) {
+func TestSummarizeRedactsAndTruncates(t *testing.T) {
 	for _, c := range []struct{ text, want string }{
 		{"550 5.1.1 <a@b.example>: unknown\r\n\x00 user", "550 5.1.1 <…>: unknown user"},
 		{"\xff", "\uFFFD"},
@@ -22,12 +22,13 @@ func TestQuote(t *testing.T) {
 		long += "ä€"
 	}
 	if got := sink.Summarize(long); len(got) > 300 || len(got) < 290 {
-		t.Errorf("%d bytes", len(got))
+		t.Errorf("got %d bytes, want 290 to 300", len(got))
 	}
 }
 
-// TestExcerpt: what a stranger has answered is harmless as text, and short.
-func TestExcerpt(t *testing.T) {
+// TestExcerptSanitizesAndTruncates checks that an untrusted response is reduced to short, safe
+// text.
+func TestExcerptSanitizesAndTruncates(t *testing.T) {
 	for in, want := range map[string]string{
 		"":                            "",
 		" a\r\nb\tc\n\n":              "a\nb c",

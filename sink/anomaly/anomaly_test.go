@@ -1,0 +1,60 @@
+package anomaly_test
+
+import (
+	"fmt"
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/testutil"
+
+	"forebay/sink/anomaly"
+	"forebay/sink/anomaly/anomalytest"
+)
+
+// recordingTB is a testing.TB that captures its cleanup function and its failure messages.
+type recordingTB struct {
+	testing.TB
+	cleanup  func()
+	failures []string
+}
+
+func (r *recordingTB) Cleanup(fn func()) { r.cleanup = fn }
+
+func (r *recordingTB) Errorf(format string, args ...any) {
+	r.failures = append(r.failures, fmt.Sprintf(format, args...))
+}
+
+// TestAnomalyIsCountedLoggedAndFailsTest checks that an anomaly is counted per check, is logged
+// with its cause, and fails a test that does not expect it, with both text and JSON logs.
+func TestAnomalyIsCountedLoggedAndFailsTest(t *testing.T) {
+	tb := &recordingTB{TB: t}
+	w := anomalytest.Watch(tb)
+	reg := prometheus.NewRegistry()
+	textLogger := slog.New(w.Handler()).With("component", "any")
+	anomaly.New(anomaly.CheckScan, textLogger, reg).Report("injected")
+	anomaly.New(anomaly.CheckDue, textLogger, reg)
+	anomaly.New(anomaly.CheckFiles, textLogger, reg).Report("in text")
+	anomaly.New(anomaly.CheckVerification, slog.New(slog.NewJSONHandler(w, nil)), reg).Report("in JSON")
+	textLogger.Warn("something else", "check", "tcp")
+	w.Expect(anomaly.CheckScan)
+	tb.cleanup()
+
+	failures := strings.Join(tb.failures, "\n")
+	if len(tb.failures) != 2 || !strings.Contains(failures, "in text") ||
+		!strings.Contains(failures, "in JSON") {
+		t.Errorf("want failures for the two unexpected anomalies, got:\n%s", failures)
+	}
+	const want = `
+# HELP forebay_anomalies_total Anomalies found by background checks. The log gives the cause of each.
+# TYPE forebay_anomalies_total counter
+forebay_anomalies_total{check="verification"} 1
+forebay_anomalies_total{check="files"} 1
+forebay_anomalies_total{check="ready_scan"} 1
+forebay_anomalies_total{check="due_scan"} 0
+`
+	if err := testutil.GatherAndCompare(reg, strings.NewReader(want)); err != nil {
+		t.Error(err)
+	}
+}

@@ -1,0 +1,148 @@
+package sink
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+var firstAddr, secondAddr = netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
+
+// TestResolverCachesRefreshesAndServesStale checks that a lookup that outlasts its request is
+// cached for the next request, that a changed address is picked up within a minute, and that the
+// stale result is used while the name servers fail.
+func TestResolverCachesRefreshesAndServesStale(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		addr, lookupErr, lookupCount := firstAddr, error(nil), 0
+		resolver := newStubbedResolver(func(context.Context, string, string) ([]netip.Addr, error) {
+			lookupCount++
+			addrs, err := []netip.Addr{addr}, lookupErr
+			time.Sleep(5 * time.Second) // the first name server is down
+			if err != nil {
+				addrs = nil
+			}
+			return addrs, err
+		})
+		lookup := func() netip.Addr {
+			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+			defer cancel()
+			addrs, err := resolver.Lookup(ctx, "example.org")
+			if err != nil {
+				return netip.Addr{}
+			}
+			return addrs[0]
+		}
+		if got := lookup(); got.IsValid() {
+			t.Errorf("got %v before the first lookup finished, want an error", got)
+		}
+		time.Sleep(3 * time.Second)
+		for range 10 {
+			if got := lookup(); got != firstAddr || lookupCount != 1 {
+				t.Errorf("got %v after %d lookups, want %v after one", got, lookupCount, firstAddr)
+			}
+		}
+		synctest.Wait() // here and below: let lookups block before changing their input
+		addr = secondAddr
+		for start := time.Now(); lookup() != secondAddr; time.Sleep(time.Second) {
+			if time.Since(start) > 50*time.Second {
+				t.Fatal("the new address was not picked up within 50 s")
+			}
+		}
+		synctest.Wait()
+		lookupErr = &net.DNSError{Err: "server misbehaving", IsTemporary: true}
+		time.Sleep(time.Hour)
+		if got := lookup(); got != secondAddr {
+			t.Errorf("got %v while the name servers fail, want the stale address", got)
+		}
+		synctest.Wait()
+		lookupErr = &net.DNSError{Err: "no such host", IsNotFound: true}
+		time.Sleep(time.Hour)
+		lookup()
+		time.Sleep(10 * time.Second)
+		if got := lookup(); got.IsValid() {
+			t.Errorf("got %v for a host that no longer exists, want an error", got)
+		}
+		time.Sleep(time.Minute) // let the last background lookup finish
+	})
+}
+
+// TestSearchDomainsApplyOnlyToPrivateNames checks that DNS search domains are used only for names
+// that cannot be public. The stub resolver tries search domains first, as in Kubernetes, and its
+// search domain has a wildcard record.
+func TestSearchDomainsApplyOnlyToPrivateNames(t *testing.T) {
+	resolver := newStubbedResolver(func(_ context.Context, _, host string) ([]netip.Addr, error) {
+		switch {
+		case !strings.HasSuffix(host, "."):
+			return []netip.Addr{secondAddr}, nil
+		case host == "hooks.acme.example.":
+			return []netip.Addr{firstAddr}, nil
+		}
+		return nil, &net.DNSError{Err: "no such host", Name: host, IsNotFound: true}
+	})
+	for host, want := range map[string]netip.Addr{"hooks.acme.example": firstAddr, "hooks.acme.com": {}, "acme.github.io": {},
+		"relay": secondAddr, "relay.mail": secondAddr, "orders.shop.svc": secondAddr, "localhost": secondAddr} {
+		addrs, err := resolver.Lookup(t.Context(), host)
+		if got := append(addrs, netip.Addr{})[0]; got != want || (err == nil) != want.IsValid() {
+			t.Errorf("%s: got %v, %v, want %v", host, got, err, want)
+		}
+	}
+}
+
+// TestDialerChecksIPv4AddressBehindNAT64 checks that CheckAddr receives the IPv4 address embedded
+// in a NAT64 address, for both well-known and network-specific prefixes.
+func TestDialerChecksIPv4AddressBehindNAT64(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		localNAT64Addr := netip.MustParseAddr("2001:db8:64::c000:aa")
+		resolver := newStubbedResolver(func(_ context.Context, _, host string) ([]netip.Addr, error) {
+			if host == "ipv4only.arpa." {
+				return []netip.Addr{localNAT64Addr}, nil
+			}
+			return nil, errors.New("unexpected lookup of " + host)
+		})
+		for _, test := range [][2]string{
+			{"[64:ff9b::5db8:d822]:443", "93.184.216.34:443"}, {"[64:ff9b:1::a00:1]:443", "10.0.0.1:443"}, {"[2001:db8:64::a00:1]:443", "10.0.0.1:443"},
+			{"[2001:db8:65::a00:1]:443", "[2001:db8:65::a00:1]:443"}, {"93.184.216.34:443", "93.184.216.34:443"},
+		} {
+			var checked netip.AddrPort
+			var dialedAddr netip.Addr
+			d := Dialer{Resolver: resolver, CheckAddr: func(a netip.AddrPort, dialed netip.Addr) error {
+				checked, dialedAddr = a, dialed
+				return nil
+			}}
+			if _, err := d.resolveAllowed(t.Context(), test[0]); err != nil || checked.String() != test[1] || netip.AddrPortFrom(dialedAddr, 443).String() != test[0] {
+				t.Errorf("%s: checked %s, error %v, want %s", test[0], checked, err, test[1])
+			}
+		}
+		for _, test := range []struct {
+			addr string
+			bits int
+		}{{"2001:db8:c000:221::", 32}, {"2001:db8:1c0:2:21::", 40}, {"2001:db8:122:c000:2:2100::", 48}, {"2001:db8:122:3c0:0:221::", 56},
+			{"2001:db8:122:344:c0:2:2100::", 64}, {"2001:db8:122:344::192.0.2.33", 96}} { // RFC 6052 §2.4
+			if got := embeddedIPv4(netip.MustParseAddr(test.addr), test.bits); got != netip.MustParseAddr("192.0.2.33") {
+				t.Errorf("%s: got %s", test.addr, got)
+			}
+		}
+	})
+}
+
+// newStubbedResolver returns a Resolver that uses the real network for connections and lookup for
+// DNS.
+func newStubbedResolver(lookup lookupFunc) *Resolver {
+	return &Resolver{Network: stubResolver{new(Resolver).network(), lookup}}
+}
+
+type lookupFunc func(ctx context.Context, network, host string) ([]netip.Addr, error)
+
+type stubResolver struct {
+	Network
+	lookup lookupFunc
+}
+
+func (r stubResolver) LookupNetIP(ctx context.Context, network, host string) ([]netip.Addr, error) {
+	return r.lookup(ctx, network, host)
+}
