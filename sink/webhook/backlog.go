@@ -2,21 +2,24 @@ package webhook
 
 import "time"
 
-// BlockedBacklog are the webhooks of a node that wait for receivers whose last call has failed.
+// BlockedBacklog summarizes the webhook messages on one node that are waiting because the last
+// request to their receiver failed.
 type BlockedBacklog struct {
-	Messages     int               `json:"messages"`
-	Receivers    int               `json:"receivers"`
-	TopReceivers []FailingReceiver `json:"top_receivers"` // the receivers for which the most wait, at most ten
+	Messages  int `json:"messages"`
+	Receivers int `json:"receivers"`
+	// The ten receivers with the most waiting messages.
+	TopReceivers []FailingReceiver `json:"top_receivers"`
 }
 
-// FailingReceiver is an endpoint, or a host with all addresses on it that are no endpoints.
+// FailingReceiver is a receiver whose last request failed. It is either one registered endpoint, or
+// one host, which then covers all URLs on that host that are not registered as endpoints.
 type FailingReceiver struct {
 	Name     string `json:"name"` // webhook:ENDPOINT or webhook:HOST:PORT
 	Host     string `json:"host"`
 	Endpoint string `json:"endpoint,omitzero"`
-	Account  string `json:"account,omitzero"` // of the endpoint
-	Messages int    `json:"messages"`         // that wait for it
-	// Since is when it began to fail, as far as this process knows.
+	Account  string `json:"account,omitzero"` // the account that owns the endpoint
+	Messages int    `json:"messages"`         // number of messages waiting for the receiver
+	// Since is the time of the first of the consecutive failures that this process has seen.
 	Since time.Time `json:"since"`
-	Cause string    `json:"cause"` // its last answer, or why there was none
+	Cause string    `json:"cause"` // the last response, or the error that prevented one
 }

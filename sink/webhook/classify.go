@@ -19,54 +19,65 @@ import (
 
 const maxRetryAfter = 24 * time.Hour
 
-// Answers that have no status, or one without a row of its own.
+// Names of the rows in responseRules that do not correspond to a single status code or class.
 const (
 	responseSecondRedirect = "3xx for the second time"
-	responseOtherStatus    = "5xx and any other"
-	responseNotPublic      = "the address does not lead to a public host"
+	responseOtherStatus    = "5xx and any other status"
+	responseNotPublic      = "the URL does not resolve to a public host"
 	responseNoConnection   = "no such host, connection refused, certificate not trusted"
-	responseMissing        = "connection lost or no answer in time"
+	responseMissing        = "connection lost or response timed out"
 )
 
-// newRule says what is meant by a status (410), all of a kind (4xx), or one of the names above.
+// newRule returns a row of the response table. response is a status code ("410"), a status class
+// ("4xx"), or one of the response… constants.
 func newRule(response string, c sink.Classification) sink.ResponseRule {
 	return sink.ResponseRule{Response: response, Classification: c}
 }
 
-// hostReachable is what an answer of any status says about a host, which many customers may share.
+// hostReachable is a temporary failure that counts as a success for the host's circuit breaker: any
+// HTTP response shows that the host is up, and many customers may share that host.
 var hostReachable = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Success}
 
-// responseRules are those of receivers, by Standard Webhooks 1.0.0 ("Operational considerations"). Only
-// 410 is a receiver's word that it wants nothing more. All others also come from a proxy while a
-// receiver is deployed anew, or from one that is being repaired.
+// responseRules classifies the responses of receivers, following Standard Webhooks 1.0.0
+// ("Operational considerations"). Only 410 means that a receiver wants no more messages. Any other
+// error status may come from a proxy during a deployment, or from a receiver with a bug that will
+// be fixed, so it is retried.
 //
-// Many receivers send a browser on after they have done their work, and do so here, too. So a
-// redirected message is posted only once more, and late enough for a proxy to have its receiver
-// back.
+// Many receivers process a request and then redirect, as they would for a browser. To limit
+// duplicates, a redirected message is retried only once, after a delay that is long enough for a
+// proxy's backend to come back.
 var responseRules = []sink.ResponseRule{
 	newRule("2xx", sink.Classification{Outcome: sink.OutcomeSent}),
 	newRule("410", sink.Classification{Outcome: sink.OutcomePermanentFailure, BreakerResult: breaker.Success}.
-		WithReason("recipient_refused", "The address answered 410: it wants nothing more.")),
+		WithReason("recipient_refused",
+			"The receiver responded with 410 Gone: it accepts no more messages.")),
 	newRule("429", sink.Classification{Outcome: sink.OutcomeThrottled, BreakerResult: breaker.Success}.
-		WithReason("recipient_rate_limited", "The address asks for fewer messages.")),
+		WithReason("recipient_rate_limited", "The receiver is rate limiting requests.")),
 	newRule("3xx", sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Success, RecipientOnly: true, RetryAfter: time.Hour}.
-		WithReason("recipient_refused", "The address answered with a redirect. Redirects are not followed.")),
+		WithReason("recipient_refused",
+			"The receiver responded with a redirect. Redirects are not followed.")),
 	newRule(responseSecondRedirect, sink.Classification{Outcome: sink.OutcomePermanentFailure, BreakerResult: breaker.Success}.
-		WithReason("recipient_refused", "The address answered with a redirect again. Redirects are not followed.")),
-	newRule("4xx", hostReachable.WithReason("recipient_refused", "The address refused the message for now.")),
-	newRule(responseOtherStatus, hostReachable.WithReason("channel_unavailable", "The address is not available.")),
-	// Only for now: where somebody must log in to the network first, every name leads to a private
-	// address.
-	newRule(responseNotPublic, sink.Classification{Outcome: sink.OutcomeTemporaryFailure}.WithReason("invalid_recipient", "The address does not lead to a public host.")),
+		WithReason("recipient_refused",
+			"The receiver responded with a second redirect. Redirects are not followed.")),
+	newRule("4xx", hostReachable.WithReason("recipient_refused",
+		"The receiver rejected the message, possibly temporarily.")),
+	newRule(responseOtherStatus, hostReachable.WithReason("channel_unavailable",
+		"The receiver is unavailable.")),
+	// This failure is temporary because, behind a captive portal, every host name resolves to a
+	// private address.
+	newRule(responseNotPublic, sink.Classification{Outcome: sink.OutcomeTemporaryFailure}.WithReason("invalid_recipient",
+		"The URL does not resolve to a public host.")),
 	newRule(responseNoConnection, sink.Classification{Outcome: sink.OutcomeTemporaryFailure, ProviderWide: true, BreakerResult: breaker.Failure}.
-		WithReason("channel_unavailable", "The address could not be reached.")),
-	newRule(responseMissing, sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Success}.WithReason("channel_unavailable", "The address did not answer.")),
+		WithReason("channel_unavailable", "The receiver could not be reached.")),
+	newRule(responseMissing, sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Success}.WithReason("channel_unavailable",
+		"The receiver did not respond.")),
 }
 
-// ResponseRules returns what each kind of answer means.
+// ResponseRules returns a copy of the table that maps HTTP responses to attempt outcomes.
 func ResponseRules() []sink.ResponseRule { return slices.Clone(responseRules) }
 
-// lookupClassification returns the answer for the first of the names that has a row.
+// lookupClassification returns the classification of the first name that has a row in
+// responseRules, or hostReachable if none has.
 func lookupClassification(names ...string) sink.Classification {
 	for _, name := range names {
 		for _, rule := range responseRules {
@@ -78,10 +89,12 @@ func lookupClassification(names ...string) sink.Classification {
 	return hostReachable
 }
 
-// teamsErrorPattern is what Microsoft Teams writes into a 200 if it has not taken the message.
+// teamsErrorPattern matches the error that Microsoft Teams puts in the body of a 200 response when
+// it has not accepted the message.
 var teamsErrorPattern = regexp.MustCompile(`returned HTTP error ([45]\d\d)`)
 
-// effectiveStatus returns the status that an answer means. body is its beginning.
+// effectiveStatus returns the status code to classify: the code in a Microsoft Teams error body if
+// there is one, and otherwise status. body is a prefix of the response body.
 func effectiveStatus(status int, body []byte) int {
 	if match := teamsErrorPattern.FindSubmatch(body); match != nil && status == http.StatusOK {
 		status, _ = strconv.Atoi(string(match[1]))
@@ -89,20 +102,20 @@ func effectiveStatus(status int, body []byte) int {
 	return status
 }
 
-// classifyStatus returns what an answer means for the message, after earlier attempts; nil means it is
-// delivered.
+// classifyStatus returns the delivery error for a status code, or nil if the message was delivered.
+// priorAttempts is used to detect a second redirect.
 func classifyStatus(status int, retryAfter time.Duration, priorAttempts []message.Attempt) error {
 	code := strconv.Itoa(status)
 	statusClass := code[:1] + "xx"
 	if statusClass == "3xx" && slices.ContainsFunc(priorAttempts, func(a message.Attempt) bool { return strings.HasPrefix(a.ChannelCode, "3") }) {
 		statusClass = responseSecondRedirect
 	}
-	cause := errors.New("the receiver answered " + strings.TrimSpace(code+" "+http.StatusText(status)))
+	cause := errors.New("the receiver responded with " + strings.TrimSpace(code+" "+http.StatusText(status)))
 	return lookupClassification(code, statusClass, responseOtherStatus).Err(code, retryAfter, cause)
 }
 
-// noResponseError returns what a call without an answer means. ctx is the context of the attempt, and
-// call that of the call.
+// noResponseError classifies a request that failed without a response. ctx is the context of the
+// attempt; reqCtx is derived from it and adds the request timeout.
 func noResponseError(ctx, reqCtx context.Context, err error, usedConn *atomic.Pointer[recordingConn]) error {
 	if errors.Is(err, errAddressForbidden) {
 		return lookupClassification(responseNotPublic).Err("", 0, stripAddress(err))
@@ -113,20 +126,21 @@ func noResponseError(ctx, reqCtx context.Context, err error, usedConn *atomic.Po
 		classification = lookupClassification(responseMissing)
 		var mayHaveSent bool
 		if mayHaveSent, inconclusive = conn.requestState(); !mayHaveSent {
-			classification.Outcome = sink.OutcomeTemporaryFailure // nothing of the message was sent
+			// No bytes were written, so a retry cannot cause a duplicate.
+			classification.Outcome = sink.OutcomeTemporaryFailure
 		}
 	}
-	classification = classification.ForNoResponse(ctx, err, "The address did not answer in time.")
+	classification = classification.ForNoResponse(ctx, err, "The receiver did not respond in time.")
 	if inconclusive {
-		// That an old connection fails says nothing about the host, nor does a call that has only
-		// waited for a connection.
+		// Neither a failure on a reused connection nor a request whose context ended while it was
+		// waiting for a connection is evidence about the host's health.
 		classification.BreakerResult = breaker.Neutral
 	}
 	return classification.Err("", 0, stripAddress(err))
 }
 
-// stripAddress removes the address from an error, so that the same reason has the same text for all
-// hosts.
+// stripAddress removes the network address from an error, so that the same failure has the same
+// text for every host.
 func stripAddress(err error) error {
 	var opErr *net.OpError
 	if errors.As(err, &opErr) {

@@ -17,7 +17,8 @@ import (
 	"forebay/sink"
 )
 
-// connect returns a connection to a receiver. If secured is a host's name, it has TLS.
+// connect dials a receiver. If tlsServerName is not empty, it also performs a TLS handshake with
+// that server name.
 func (c *Channel) connect(ctx context.Context, address, tlsServerName string) (net.Conn, error) {
 	raw, err := c.dialer.DialContext(ctx, "tcp", address)
 	if err != nil {
@@ -49,8 +50,8 @@ func (c *Channel) handshakeTLS(ctx context.Context, raw net.Conn, config *tls.Co
 	return conn, nil
 }
 
-// allowLegacyTLS allows what Go no longer does by default: TLS 1.0 and 1.1, and ciphers without forward
-// secrecy.
+// allowLegacyTLS enables what crypto/tls disables by default: TLS 1.0 and 1.1, and obsolete cipher
+// suites such as those without forward secrecy.
 func allowLegacyTLS(config *tls.Config) {
 	config.MinVersion = tls.VersionTLS10
 	for _, suite := range slices.Concat(tls.CipherSuites(), tls.InsecureCipherSuites()) {
@@ -58,8 +59,9 @@ func allowLegacyTLS(config *tls.Config) {
 	}
 }
 
-// diagnoseHandshakeError finds out whether a receiver that has ended the handshake would accept old TLS. It sends
-// nothing.
+// diagnoseHandshakeError retries a failed handshake with legacy TLS enabled. If that succeeds, it
+// returns err extended with advice for the operator, and otherwise err unchanged. No request is
+// sent on the diagnostic connection.
 func (c *Channel) diagnoseHandshakeError(
 	ctx context.Context, address string, config *tls.Config, err error,
 ) error {
@@ -78,27 +80,28 @@ func (c *Channel) diagnoseHandshakeError(
 	}
 	defer conn.Close()
 	s := conn.ConnectionState()
-	return fmt.Errorf("%v: the receiver only knows %s with %s; to allow that, an operator can add %s to channels.webhook.allow_legacy_tls",
+	return fmt.Errorf("%v: the receiver only supports %s with %s; to allow this, an operator can "+
+		"add %s to channels.webhook.allow_legacy_tls",
 		err, tls.VersionName(s.Version), tls.CipherSuiteName(s.CipherSuite), config.ServerName)
 }
 
-// recordingConn remembers the beginning of the answer to the last call. net/http drops answers that
-// are not quite correct, or that come before it has written everything. But their status has
-// already said what became of the message.
+// recordingConn records the first bytes of the response to the most recent request. net/http
+// discards a response that is slightly malformed or that arrives before the request is fully
+// written, but the status code of such a response still shows whether the message was accepted.
 type recordingConn struct {
 	net.Conn
-	readDone     chan struct{} // closed when nothing more can be read
+	readDone     chan struct{} // closed when a read fails or the connection is closed
 	readDoneOnce sync.Once
 
-	mu             sync.Mutex // guards what is known of the last call
+	mu             sync.Mutex // guards the following fields, which describe the most recent request
 	responsePrefix []byte
-	mayHaveSent    bool // some of its bytes may have been sent
-	reused         bool // it was not the first one on this connection
+	mayHaveSent    bool // part of the request may have been written
+	reused         bool // the connection had carried an earlier request
 }
 
 const (
 	maxResponsePrefixBytes = 4 << 10
-	earlyResponseWait      = time.Second // how long a receiver that no longer reads may still take to answer
+	earlyResponseWait      = time.Second // how long to wait for a response after a write fails
 )
 
 func (c *recordingConn) Read(p []byte) (int, error) {
@@ -119,7 +122,7 @@ func (c *recordingConn) Close() error {
 
 func (c *recordingConn) Write(p []byte) (int, error) {
 	c.mu.Lock()
-	c.mayHaveSent = true // already now, because nobody knows whether something was sent until Write returns
+	c.mayHaveSent = true // set before Write, which may send bytes long before it returns
 	c.mu.Unlock()
 	n, err := c.Conn.Write(p)
 	if err != nil {
@@ -131,7 +134,7 @@ func (c *recordingConn) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// startRequest forgets the answer to the last call.
+// startRequest resets the recorded state for a new request.
 func (c *recordingConn) startRequest(reused bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -144,9 +147,11 @@ func (c *recordingConn) requestState() (mayHaveSent, reused bool) {
 	return c.mayHaveSent, c.reused
 }
 
-var statusLinePattern = regexp.MustCompile(`(?m)^HTTP/1\.\d +([2-9]\d\d|101)\b.*\n`) // of an answer that is not an interim one
+// statusLinePattern matches the status line of a final response, which excludes 1xx other than 101.
+var statusLinePattern = regexp.MustCompile(`(?m)^HTTP/1\.\d +([2-9]\d\d|101)\b.*\n`)
 
-// responseStatus returns the status of the answer, or 0 if none has come.
+// responseStatus returns the status code of the recorded response, or 0 if no status line has been
+// received or c is nil.
 func (c *recordingConn) responseStatus() int {
 	if c == nil {
 		return 0

@@ -9,30 +9,36 @@ import (
 	"forebay/wal/message"
 )
 
-const destinationPrefix = "webhook:" // with which the names of all destinations begin
+const destinationPrefix = "webhook:" // prefix of webhook destination and service names
 
-// Destination returns the destination of a webhook: see message.Record. For an endpoint it is
-// webhook:ID, wherever that is now: see EndpointIDOf. So what waits for an endpoint goes with it when
-// its address changes. Any other address has its host, which has a breaker, and a name of its own,
-// as the address may be a secret.
+// Destination returns the destination (see message.Record) for the recipient of a webhook, which is
+// an endpoint ID or a URL.
+//
+// For an endpoint, the destination is "webhook:ID" regardless of its current URL (see
+// EndpointIDOf), so queued messages follow the endpoint when its URL changes. For a URL, the
+// destination is the host's service name, which selects the circuit breaker, followed by "/" and a
+// hash of the URL. The URL is hashed because it may contain a secret.
 func Destination(to string) string {
 	if endpoint.IsID(to) {
 		return destinationPrefix + to
 	}
 	u, problem := message.ParseWebhookURL(to, true)
 	if problem != "" {
-		return strings.TrimSuffix(destinationPrefix, ":") // the attempt will refuse it
+		// The delivery attempt rejects the invalid URL.
+		return strings.TrimSuffix(destinationPrefix, ":")
 	}
 	return serviceName(u) + "/" + hashURL(u)
 }
 
-// EndpointIDOf returns the id of the endpoint that a destination stands for, if it is one.
+// EndpointIDOf returns the endpoint ID in a destination. ok is false if the destination is not an
+// endpoint.
 func EndpointIDOf(destination string) (id string, ok bool) {
 	id, ok = strings.CutPrefix(destination, destinationPrefix)
 	return id, ok && endpoint.IsID(id)
 }
 
-// ServiceOfURL returns the service behind an address: its host, which has a breaker.
+// ServiceOfURL returns the service name of a URL's host, such as "webhook:example.org:443". Each
+// service has its own circuit breaker. For an invalid URL, it returns "webhook".
 func ServiceOfURL(rawURL string) string {
 	u, problem := message.ParseWebhookURL(rawURL, true)
 	if problem != "" {
@@ -41,9 +47,10 @@ func ServiceOfURL(rawURL string) string {
 	return serviceName(u)
 }
 
-// serviceName names a host. Whoever calls a port with TLS that has none, or the other way round, must
-// not close it for others: so these are different services. Port 443 is taken to have TLS, and any
-// other port not, unless the name says so.
+// serviceName returns the service name of a URL's host. HTTP and HTTPS on the same port are
+// separate services, so that a client that uses the wrong scheme cannot trip the circuit breaker
+// for everyone else. The name includes the scheme only if it differs from the default, which is
+// https for port 443 and http for any other port.
 func serviceName(u *url.URL) string {
 	host, defaultScheme := HostPort(u), "http"
 	if strings.HasSuffix(host, ":443") {
@@ -55,14 +62,14 @@ func serviceName(u *url.URL) string {
 	return destinationPrefix + host
 }
 
-// HostOfService returns the host that a service stands for, with its port unless that is the usual one.
+// HostOfService returns the host in a service name. The port is included unless it is 80 or 443.
 func HostOfService(service string) string {
 	host := strings.TrimPrefix(service, destinationPrefix)
 	host = strings.TrimPrefix(strings.TrimPrefix(host, "https:"), "http:")
 	return strings.TrimSuffix(strings.TrimSuffix(host, ":443"), ":80")
 }
 
-// HostPort returns the host and port of an address.
+// HostPort returns the "host:port" of a URL, using the scheme's default port if the URL has none.
 func HostPort(u *url.URL) string {
 	port := u.Port()
 	if port == "" {

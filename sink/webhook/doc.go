@@ -1,22 +1,24 @@
-// Package webhook is the channel that posts messages to HTTPS addresses. Status callbacks use it
-// too.
+// Package webhook is the channel that POSTs messages to HTTPS URLs. Status callbacks are sent
+// through it too.
 //
-// Requests are signed according to Standard Webhooks 1.0.0. webhook-id is the message's id and the
-// same for all attempts, so that a receiver can recognize duplicates; webhook-timestamp is the time
-// of the attempt. For a day after an account's secret was rotated, requests carry two signatures.
+// Requests are signed according to Standard Webhooks 1.0.0. The webhook-id header carries the
+// message ID and is the same for every attempt, so that a receiver can detect duplicates;
+// webhook-timestamp is the time of the attempt. For a day after an account's secret is rotated,
+// requests carry two signatures.
 //
-// Addresses come from clients, and may be hostile:
+// URLs are supplied by clients and are untrusted:
 //
-//   - the IP address is checked after name resolution and for each connection (see guard), with a
-//     proxy, too. So nothing is gained by a name that resolves to another address the second time;
-//   - redirects are not followed, and proxy settings in the environment are ignored;
-//   - at most 16 KiB of headers and 64 KiB of body are read, within the timeout of the
-//     call; if the answer is longer, the connection is closed;
-//   - of an answer, only the status and Retry-After are passed on.
+//   - The IP address is checked after name resolution and for every connection (see ssrfFilter),
+//     even when a proxy is used. This defeats DNS rebinding.
+//   - Redirects are not followed, and proxy settings in the environment are ignored.
+//   - At most 16 KiB of response headers and 64 KiB of body are read, within the request timeout.
+//     If the response is longer, the connection is closed.
+//   - Only the status code, Retry-After and a short, redacted excerpt of the body leave this
+//     package.
 //
-// Once the status has arrived it counts, whatever is wrong with the rest of the answer: see
-// connection.
+// Once the status line has been received, the status code decides the outcome, even if the rest of
+// the response is malformed: see recordingConn.
 //
-// classify.go decides what an answer means. health.go decides how long an endpoint
-// may fail before it is switched off, and who is told before that.
+// classify.go maps responses to attempt outcomes. health.go decides how long an endpoint may fail
+// before it is disabled, and when its account is warned.
 package webhook

@@ -12,25 +12,27 @@ import (
 	"forebay/wal/message"
 )
 
-const maxTrackedFailures = 2000 // destinations; beyond that, each new one takes the place of any other
+const maxTrackedFailures = 2000 // destinations; when full, an arbitrary entry is evicted
 
-// Failure says that the last call of this process to a destination has failed.
+// Failure describes a destination for which the last request from this process failed.
 type Failure struct {
 	Account      string
 	Destination  string
-	FailingSince time.Time // the first call that has failed, without a success since
-	LastFailedAt time.Time // the last one
-	Cause        string    // the answer, or why there was none; for operators only
+	FailingSince time.Time // time of the first failed request since the last success
+	LastFailedAt time.Time
+	Cause        string // the response, or the error that prevented one; shown only to operators
 }
 
-// FailureTracker has the destinations that fail, from their first failed call on. Unlike Health it
-// decides nothing: it is what operators are shown. The zero value is ready for use.
+// FailureTracker records which destinations are failing, starting with their first failed request.
+// Unlike HealthMonitor, it has no effect on delivery: its data is only shown to operators. The zero
+// value is ready for use.
 type FailureTracker struct {
 	mu            sync.Mutex
-	byDestination map[[2]string]Failure // by account and destination
+	byDestination map[[2]string]Failure // keyed by {account, destination}
 }
 
-// record takes in how a call has ended.
+// record updates the entry for a record's destination with the result of a request. A nil err
+// removes the entry. Canceled requests are ignored.
 func (t *FailureTracker) record(ctx context.Context, r *message.Record, err error) {
 	if t == nil || ctx.Err() == context.Canceled {
 		return
@@ -57,7 +59,7 @@ func (t *FailureTracker) record(ctx context.Context, r *message.Record, err erro
 	t.byDestination[key] = Failure{r.Account, r.Destination, since, now, cause}
 }
 
-// List returns the failures, the latest first.
+// List returns the failing destinations, most recent failure first.
 func (t *FailureTracker) List() []Failure {
 	t.mu.Lock()
 	failures := slices.Collect(maps.Values(t.byDestination))

@@ -11,33 +11,37 @@ import (
 	"forebay/wal/message"
 )
 
-// Fetch returns the file at an address from a client, such as that of an attachment, up to most
-// bytes. The same addresses are allowed as for messages. Its error is the outcome for the message
-// that needs the file; it is sink.ErrFileTooLarge, too, if there is more.
+// Fetch downloads up to maxBytes from a client-supplied URL, such as that of an attachment. The
+// same SSRF rules apply as for webhooks. A returned error is a *sink.DeliveryError that gives the
+// outcome for the message that needs the file. If the file is larger than maxBytes, the error wraps
+// sink.ErrFileTooLarge.
 func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.config.Timeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, rawURL, nil)
 	if err != nil {
-		return nil, fetchError(sink.OutcomePermanentFailure, "its address can't be used", err)
+		return nil, fetchError(sink.OutcomePermanentFailure, "the URL is invalid", err)
 	}
 	req.Header.Set("User-Agent", c.config.UserAgent)
-	// Storage services redirect to the place of a file. The guard sees each address.
+	// Redirects are followed here, because object storage services redirect to a file's location.
+	// The SSRF filter checks the address of every hop.
 	client := http.Client{Transport: c.transport, CheckRedirect: func(r *http.Request, via []*http.Request) error {
 		if _, problem := message.ParseWebhookURL(r.URL.String(), c.config.AllowHTTP); problem != "" || len(via) > 5 {
-			return fmt.Errorf("%w: redirected to an address that %s", errAddressForbidden, problem)
+			return fmt.Errorf("%w: redirected to a URL that %s", errAddressForbidden, problem)
 		}
 		return nil
 	}}
 	resp, err := client.Do(req)
 	switch {
 	case errors.Is(err, errAddressForbidden):
-		return nil, fetchError(sink.OutcomePermanentFailure, "its address does not lead to a public host", stripAddress(err))
+		return nil, fetchError(sink.OutcomePermanentFailure,
+			"the URL does not resolve to a public host", stripAddress(err))
 	case err != nil:
-		return nil, fetchError(sink.OutcomeTemporaryFailure, "its address does not answer", stripAddress(err))
+		return nil, fetchError(sink.OutcomeTemporaryFailure, "the server did not respond",
+			stripAddress(err))
 	}
 	defer resp.Body.Close()
-	switch reason := fmt.Sprintf("its address answered %d", resp.StatusCode); {
+	switch reason := fmt.Sprintf("the server responded with status %d", resp.StatusCode); {
 	case resp.StatusCode >= 500, resp.StatusCode == http.StatusTooManyRequests:
 		return nil, fetchError(sink.OutcomeTemporaryFailure, reason, nil)
 	case resp.StatusCode != http.StatusOK:
@@ -45,7 +49,8 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 	}
 	content, err := io.ReadAll(io.LimitReader(resp.Body, maxBytes+1))
 	if err != nil {
-		return nil, fetchError(sink.OutcomeTemporaryFailure, "the connection to its address was lost", stripAddress(err))
+		return nil, fetchError(sink.OutcomeTemporaryFailure,
+			"the connection to the server was lost", stripAddress(err))
 	}
 	if int64(len(content)) > maxBytes {
 		return nil, fetchError(sink.OutcomePermanentFailure, fmt.Sprintf("the files are larger than %d MiB", maxBytes>>20), sink.ErrFileTooLarge)
@@ -54,5 +59,5 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 }
 
 func fetchError(outcome sink.Outcome, reason string, cause error) error {
-	return sink.Classification{Outcome: outcome, Code: "attachment_unavailable", Text: "A file can't be fetched: " + reason + "."}.Err("", 0, cause)
+	return sink.Classification{Outcome: outcome, Code: "attachment_unavailable", Text: "Could not download a file: " + reason + "."}.Err("", 0, cause)
 }

@@ -18,48 +18,56 @@ import (
 const (
 	defaultDisableAfter = 5 * 24 * time.Hour
 
-	warnAfterDivisor    = 5                // an account is warned after this part of the limit, a fifth
-	publishFailureAfter = 10 * time.Minute // when the other nodes are told of an endpoint that fails, and told again after a refusal
-	publishTimeout      = 5 * time.Second  // how long a call waits for that
-	maxTrackedURLs      = 50_000           // addresses may contain the number of an order, and be used only once
-	recentWindow        = 2 * time.Minute
+	warnAfterDivisor = 5 // the account is warned after DisableAfter / warnAfterDivisor
+	// publishFailureAfter is how long an endpoint must fail before the failure is published to the
+	// cluster. It is also the delay before a failed publish is retried.
+	publishFailureAfter = 10 * time.Minute
+	publishTimeout      = 5 * time.Second // how long a delivery attempt waits for PublishHealth
+	// Bounds memory: URLs may be single-use, such as one per order.
+	maxTrackedURLs = 50_000
+	recentWindow   = 2 * time.Minute
 )
 
-// HealthMonitor follows the endpoints. It warns accounts about those that have failed for a day, and
-// switches off those that have failed for days, or that say that they are gone. If the other nodes
-// can't be told, a later call does it. The addresses that are an account's own are only counted.
+// HealthMonitor tracks the health of endpoints. By default it warns the account when an endpoint
+// has been failing for a day, and disables the endpoint after five days of failures or on a 410
+// Gone response. If a change cannot be published to the cluster, a later request retries it. URLs
+// that are not registered as endpoints are only counted (see RecentCounts).
 type HealthMonitor struct {
-	// PublishHealth tells all nodes how an endpoint is doing, and returns it as it is then. It refuses if
-	// the endpoint has changed.
+	// PublishHealth replicates an endpoint's health to all nodes and returns the updated endpoint.
+	// It returns an error if the endpoint's version has changed.
 	PublishHealth func(context.Context, endpoint.ReportHealth) (*endpoint.Endpoint, error)
-	// DisableAfter is how long an endpoint may fail before it is switched off, and its messages fail.
+	// DisableAfter is how long an endpoint may keep failing before it is disabled. Messages to a
+	// disabled endpoint fail.
 	DisableAfter time.Duration
-	// WarnAccount is called when an endpoint has failed for a fifth of the limit, and when it is switched
-	// off. It may take a moment.
+	// WarnAccount is called when an endpoint has been failing for a fifth of DisableAfter, and
+	// again when it is disabled. It may block briefly.
 	WarnAccount func(context.Context, *endpoint.Endpoint)
 	Logger      *slog.Logger
 
-	mu              sync.Mutex               // guards what follows
-	failing         map[string]*failureState // endpoints that fail, by id
-	lastResultByURL map[string]requestResult // the last call to each address, by a name for it
+	mu              sync.Mutex               // guards the following fields
+	failing         map[string]*failureState // keyed by endpoint ID
+	lastResultByURL map[string]requestResult // keyed by hashURL
 }
 
-// failureState is what only this node knows about an endpoint that fails.
+// failureState is the node-local, unreplicated state of a failing endpoint.
 type failureState struct {
-	endpointVersion uint64    // of the endpoint; what was seen of another one doesn't count
-	failingSince    time.Time // since when, without a success; zero if the endpoint itself says that
-	publishing      bool      // they are being told
-	nextPublishAt   time.Time // when they may be told again after a refusal
+	endpointVersion uint64 // results for other versions of the endpoint are ignored
+	// First failure since the last success; zero if Endpoint.FailingSince is set.
+	failingSince  time.Time
+	publishing    bool      // a PublishHealth call is in flight
+	nextPublishAt time.Time // earliest time to retry a failed publish
 }
 
-// requestResult says how a call ended. If it was neither ok nor gone, it failed.
+// requestResult is the result of one request. If neither ok (2xx) nor gone (410) is set, the
+// request failed in some other way.
 type requestResult struct {
 	at           time.Time
 	ok, gone     bool
-	responseCode string // see endpoint.Health
+	responseCode string // becomes endpoint.Health.LastResponse
 }
 
-// NewHealthMonitor returns a Health with the usual limit. Observe and Warn must be set before it is used.
+// NewHealthMonitor returns a HealthMonitor with the default DisableAfter. The caller must set
+// PublishHealth and WarnAccount before using it.
 func NewHealthMonitor(logger *slog.Logger) *HealthMonitor {
 	return &HealthMonitor{
 		DisableAfter:    defaultDisableAfter,
@@ -70,7 +78,8 @@ func NewHealthMonitor(logger *slog.Logger) *HealthMonitor {
 }
 
 func (h *HealthMonitor) observe(ctx context.Context, target target, status int, err error) {
-	if h == nil || ctx.Err() == context.Canceled || status == http.StatusTooManyRequests { // busy is not broken
+	// A 429 means that the receiver is busy, not that it is failing.
+	if h == nil || ctx.Err() == context.Canceled || status == http.StatusTooManyRequests {
 		return
 	}
 	result := requestResult{at: time.Now().UTC().Truncate(time.Millisecond), ok: err == nil, gone: status == http.StatusGone}
@@ -83,7 +92,8 @@ func (h *HealthMonitor) observe(ctx context.Context, target target, status int, 
 	}
 }
 
-// hashURL names an address without its query, and without saying it: its path may be a secret.
+// hashURL returns a short hash that identifies a URL, ignoring its query. A hash is used because
+// the path may contain a secret.
 func hashURL(u *url.URL) string {
 	sum := sha256.Sum256([]byte(u.Scheme + "://" + HostPort(u) + u.EscapedPath()))
 	return hex.EncodeToString(sum[:8])
@@ -96,7 +106,7 @@ func (h *HealthMonitor) recordURLResult(urlHash string, result requestResult) {
 	h.lastResultByURL[urlHash] = result
 }
 
-// evictIfFull removes any element of a map that is full.
+// evictIfFull removes arbitrary entries from m until it has fewer than maxSize.
 func evictIfFull[K comparable, V any](m map[K]V, maxSize int) {
 	for key := range m {
 		if len(m) < maxSize {
@@ -106,8 +116,8 @@ func evictIfFull[K comparable, V any](m map[K]V, maxSize int) {
 	}
 }
 
-// RecentCounts returns how many addresses this node has called within the last two minutes, and how many
-// of them have answered. If there are very many, it counts some of them.
+// RecentCounts returns how many distinct URLs this node has sent requests to in the last two
+// minutes, and for how many of them the last request succeeded. At most maxTrackedURLs are counted.
 func (h *HealthMonitor) RecentCounts() (requested, succeeded int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -124,7 +134,8 @@ func (h *HealthMonitor) RecentCounts() (requested, succeeded int) {
 	return requested, succeeded
 }
 
-// recordEndpointResult tells the other nodes what a call means, if they don't know that yet.
+// recordEndpointResult applies a request's result to an endpoint's health and publishes the health
+// to the cluster if it has changed.
 func (h *HealthMonitor) recordEndpointResult(ctx context.Context, e *endpoint.Endpoint, result requestResult) {
 	next, s, shouldPublish := h.evaluateEndpoint(e, result)
 	if !shouldPublish {
@@ -134,21 +145,24 @@ func (h *HealthMonitor) recordEndpointResult(ctx context.Context, e *endpoint.En
 	defer cancel()
 	updated, err := h.PublishHealth(publishCtx, endpoint.ReportHealth{ID: e.ID, Version: e.Version, Health: next})
 	h.mu.Lock()
-	s.publishing, s.nextPublishAt = false, result.at.Add(publishFailureAfter) // if all nodes know, the next call is to another version
+	// A successful publish increments the endpoint's version, which resets this state, so the delay
+	// only applies after a failed publish.
+	s.publishing, s.nextPublishAt = false, result.at.Add(publishFailureAfter)
 	h.mu.Unlock()
 	if err == nil && (next.Warned && !e.Warned || next.IsDisabled()) {
 		h.logAndWarn(ctx, updated)
 	}
 }
 
-// evaluateEndpoint returns the health of an endpoint after a call, and whether it is news for the other nodes.
-// e is the endpoint as it was called.
+// evaluateEndpoint returns an endpoint's health after a request, and whether that health must be
+// published to the cluster. e is the endpoint as it was when the request started.
 func (h *HealthMonitor) evaluateEndpoint(e *endpoint.Endpoint, result requestResult) (next endpoint.Health, s *failureState, shouldPublish bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	s = h.failing[e.ID]
 	switch {
-	case s != nil && s.endpointVersion > e.Version: // the call began before the endpoint has changed
+	// The endpoint was modified after the request started.
+	case s != nil && s.endpointVersion > e.Version:
 		return next, s, false
 	case result.ok && e.FailingSince.IsZero():
 		delete(h.failing, e.ID)
@@ -162,7 +176,7 @@ func (h *HealthMonitor) evaluateEndpoint(e *endpoint.Endpoint, result requestRes
 	switch {
 	case result.ok:
 		shouldPublish = true
-	case e.FailingSince.IsZero(): // nobody else knows
+	case e.FailingSince.IsZero(): // the failure has not been published yet
 		s.failingSince = cmp.Or(s.failingSince, result.at)
 		next = h.escalateFailure(e.Health, s.failingSince, result)
 		shouldPublish = result.gone || result.at.Sub(s.failingSince) >= publishFailureAfter
@@ -175,9 +189,9 @@ func (h *HealthMonitor) evaluateEndpoint(e *endpoint.Endpoint, result requestRes
 	return next, s, shouldPublish
 }
 
-// escalateFailure returns the health after another failure, the first of which was at since. It goes on by
-// one stage at most. So an endpoint that is seldom called is not switched off without a warning
-// when it fails for the second time.
+// escalateFailure returns the health after another failure in a series that began at failingSince.
+// It advances at most one stage (failing, warned, disabled), so that a rarely used endpoint is not
+// disabled without a warning on its second failure.
 func (h *HealthMonitor) escalateFailure(next endpoint.Health, failingSince time.Time, result requestResult) endpoint.Health {
 	next.FailingSince, next.LastResponse = failingSince, result.responseCode
 	switch failingFor := result.at.Sub(failingSince); {
@@ -191,13 +205,13 @@ func (h *HealthMonitor) escalateFailure(next endpoint.Health, failingSince time.
 	return next
 }
 
-// logAndWarn logs what has become of an endpoint, and warns its account.
+// logAndWarn logs that an endpoint is failing or has been disabled, and warns its account.
 func (h *HealthMonitor) logAndWarn(ctx context.Context, e *endpoint.Endpoint) {
 	log := h.Logger.With("account", e.Account, "endpoint", e.ID, "failing_since", e.FailingSince)
 	if e.IsDisabled() {
-		log.Error("an endpoint is switched off; switch it on again with forebay endpoint enable", "reason", e.DisabledReason)
+		log.Error("endpoint disabled; re-enable it with forebay endpoint enable", "reason", e.DisabledReason)
 	} else {
-		log.Warn("an endpoint keeps failing and will be switched off", "disable_at", e.FailingSince.Add(h.DisableAfter))
+		log.Warn("endpoint keeps failing and will be disabled", "disable_at", e.FailingSince.Add(h.DisableAfter))
 	}
 	h.WarnAccount(ctx, e)
 }

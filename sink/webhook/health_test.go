@@ -16,245 +16,251 @@ import (
 	"forebay/wal/message"
 )
 
-// group has endpoints as all nodes have them. It can refuse to hear of their health.
-type group struct {
+// fakeCluster stands in for the replicated endpoint state. It counts health reports, and rejects
+// them while err is set.
+type fakeCluster struct {
 	*endpoint.State
-	told int
-	err  error
+	reportCount int
+	err         error
 }
 
-func newGroup(t *testing.T, urls ...string) *group {
+func newFakeCluster(t *testing.T, urls ...string) *fakeCluster {
 	t.Helper()
-	g := &group{State: endpoint.NewState()}
+	cluster := &fakeCluster{State: endpoint.NewState()}
 	for i, url := range urls {
-		e := endpoint.Endpoint{ID: idOf(i), Account: "acme", URL: url, Secret: message.WebhookSecret{Secret: newSecret}}
-		if r := g.Create(e, len(urls)); r.Err != nil {
+		e := endpoint.Endpoint{ID: endpointID(i), Account: "acme", URL: url, Secret: message.WebhookSecret{Secret: newSecret}}
+		if r := cluster.Create(e, len(urls)); r.Err != nil {
 			t.Fatal(r.Err)
 		}
 	}
-	return g
+	return cluster
 }
 
-// idOf returns the id of the nth endpoint of a group, from 0.
-func idOf(n int) string { return fmt.Sprintf("ep_aaaaaaaaaaaaaaa%c", 'a'+n) }
+// endpointID returns the ID of the nth endpoint of a fakeCluster, counting from 0.
+func endpointID(n int) string { return fmt.Sprintf("ep_aaaaaaaaaaaaaaa%c", 'a'+n) }
 
-func (g *group) Get(id string) (e *endpoint.Endpoint, deleted bool) {
-	_, deleted = g.DeletedAt[id]
-	return g.ByID[id], deleted
+func (cluster *fakeCluster) Get(id string) (e *endpoint.Endpoint, deleted bool) {
+	_, deleted = cluster.DeletedAt[id]
+	return cluster.ByID[id], deleted
 }
 
-func (g *group) observe(_ context.Context, c endpoint.ReportHealth) (*endpoint.Endpoint, error) {
-	g.told++
-	if g.err != nil {
-		return nil, g.err
+func (cluster *fakeCluster) publishHealth(_ context.Context, c endpoint.ReportHealth) (*endpoint.Endpoint, error) {
+	cluster.reportCount++
+	if cluster.err != nil {
+		return nil, cluster.err
 	}
-	r := g.ReportHealth(c)
+	r := cluster.ReportHealth(c)
 	if r.Err != nil {
 		return nil, r.Err
 	}
 	return r.Endpoint, nil
 }
 
-type healthWorld struct {
+type healthFixture struct {
 	*HealthMonitor
-	group *group
-	told  []*endpoint.Endpoint
+	cluster  *fakeCluster
+	warnings []*endpoint.Endpoint
 }
 
-// newHealthWorld has the health of a process that has just begun. Endpoints may fail for a hundred
-// hours.
-func newHealthWorld(g *group) *healthWorld {
-	w := &healthWorld{group: g}
-	w.HealthMonitor = NewHealthMonitor(slog.New(slog.DiscardHandler))
-	w.PublishHealth, w.DisableAfter = g.observe, 100*time.Hour
-	w.WarnAccount = func(_ context.Context, e *endpoint.Endpoint) { w.told = append(w.told, e) }
-	return w
+// newHealthFixture returns the HealthMonitor of a freshly started process, with DisableAfter set to
+// 100 hours.
+func newHealthFixture(cluster *fakeCluster) *healthFixture {
+	fixture := &healthFixture{cluster: cluster}
+	fixture.HealthMonitor = NewHealthMonitor(slog.New(slog.DiscardHandler))
+	fixture.PublishHealth, fixture.DisableAfter = cluster.publishHealth, 100*time.Hour
+	fixture.WarnAccount = func(_ context.Context, e *endpoint.Endpoint) { fixture.warnings = append(fixture.warnings, e) }
+	return fixture
 }
 
-// called notes how a call to the nth endpoint has ended.
-func (w *healthWorld) called(t *testing.T, n int, x requestResult) {
+// recordResult records the result of a request to the nth endpoint.
+func (fixture *healthFixture) recordResult(t *testing.T, n int, result requestResult) {
 	t.Helper()
-	e := w.group.ByID[idOf(n)]
+	e := fixture.cluster.ByID[endpointID(n)]
 	if e.IsDisabled() {
-		t.Fatalf("%s is called at %s, although it is off", e.ID, x.at)
+		t.Fatalf("%s got a request at %s although it is disabled", e.ID, result.at)
 	}
-	w.recordEndpointResult(t.Context(), e, x)
+	fixture.recordEndpointResult(t.Context(), e, result)
 }
 
-func (w *healthWorld) failed(t *testing.T, n int, at time.Time) {
+func (fixture *healthFixture) recordFailure(t *testing.T, n int, at time.Time) {
 	t.Helper()
-	w.called(t, n, requestResult{at: at})
+	fixture.recordResult(t, n, requestResult{at: at})
 }
 
-func (w *healthWorld) gone(t *testing.T, n int, at time.Time) {
+func (fixture *healthFixture) recordGone(t *testing.T, n int, at time.Time) {
 	t.Helper()
-	w.called(t, n, requestResult{at: at, gone: true})
+	fixture.recordResult(t, n, requestResult{at: at, gone: true})
 }
 
-func (w *healthWorld) state(n int) string { return w.group.ByID[idOf(n)].State() }
+func (fixture *healthFixture) state(n int) string { return fixture.cluster.ByID[endpointID(n)].State() }
 
-func hours(n int) time.Time {
+func atHour(n int) time.Time {
 	return time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC).Add(time.Duration(n) * time.Hour)
 }
 
-// TestWarnsAndThenSwitchesOff: after a fifth of the time and at the end, each once, over restarts
-// too.
-func TestWarnsAndThenSwitchesOff(t *testing.T) {
-	g := newGroup(t, "https://a/")
+// The account is warned after a fifth of DisableAfter and the endpoint is disabled after all of it.
+// Each happens exactly once, even if the process restarts in between.
+func TestFailingEndpointIsWarnedThenDisabled(t *testing.T) {
+	cluster := newFakeCluster(t, "https://a/")
 	var got []*endpoint.Endpoint
-	for hour := 0; !g.ByID[idOf(0)].IsDisabled() && hour < 110; hour++ {
-		w := newHealthWorld(g) // a restart each hour
-		w.failed(t, 0, hours(hour))
+	for hour := 0; !cluster.ByID[endpointID(0)].IsDisabled() && hour < 110; hour++ {
+		fixture := newHealthFixture(cluster) // simulate a restart every hour
+		fixture.recordFailure(t, 0, atHour(hour))
 		if hour < 100 {
-			w.failed(t, 0, hours(hour).Add(15*time.Minute)) // the first failure was too young to be told
+			fixture.recordFailure(t, 0, atHour(hour).Add(15*time.Minute)) // a failure is only published after publishFailureAfter
 		}
-		got = append(got, w.told...)
+		got = append(got, fixture.warnings...)
 	}
 	if len(got) != 2 || !got[0].Warned || got[0].IsDisabled() || got[1].DisabledReason != endpoint.DisabledAfterFailures {
-		t.Errorf("told %+v", got)
+		t.Errorf("got notifications %+v, want a warning and then the disabled endpoint", got)
 	}
-	if g.told != 3 {
-		t.Errorf("%d commands for one endpoint, want 3: it fails, is warned, and is off", g.told)
+	if cluster.reportCount != 3 {
+		t.Errorf("got %d health reports, want 3 (failing, warned, disabled)", cluster.reportCount)
 	}
 }
 
-// TestGone: what the group does not hear is said again later.
-func TestGone(t *testing.T) {
-	g := newGroup(t, "https://a/", "https://b/")
-	g.err = errors.New("no leader")
-	w := newHealthWorld(g)
+// A 410 response disables the endpoint. If the cluster rejects the health report, a later request
+// publishes it again.
+func TestGoneEndpointIsDisabledAfterPublishRetry(t *testing.T) {
+	cluster := newFakeCluster(t, "https://a/", "https://b/")
+	cluster.err = errors.New("no leader")
+	fixture := newHealthFixture(cluster)
 	for minute := range 9 {
-		w.gone(t, 0, hours(0).Add(time.Duration(minute)*time.Minute))
+		fixture.recordGone(t, 0, atHour(0).Add(time.Duration(minute)*time.Minute))
 	}
-	if g.told != 1 || w.state(0) != endpoint.Healthy || len(w.told) > 0 {
-		t.Fatalf("asked %d times; %s, told %d before the group knew", g.told, w.state(0), len(w.told))
+	if cluster.reportCount != 1 || fixture.state(0) != endpoint.Healthy || len(fixture.warnings) > 0 {
+		t.Fatalf("while the cluster rejects reports: got %d reports, state %s, %d warnings; want 1, healthy, 0", cluster.reportCount, fixture.state(0), len(fixture.warnings))
 	}
-	g.err = nil
-	w.gone(t, 0, hours(1))
-	if w.state(0) != endpoint.Disabled || len(w.told) != 1 || w.told[0].DisabledReason != endpoint.DisabledGone || w.state(1) != endpoint.Healthy {
-		t.Errorf("%s, told %+v; the other one is %s", w.state(0), w.told, w.state(1))
-	}
-}
-
-func TestSuccessEndsTheFailure(t *testing.T) {
-	w := newHealthWorld(newGroup(t, "https://a/"))
-	w.failed(t, 0, hours(0))
-	w.failed(t, 0, hours(15))
-	if w.state(0) != endpoint.Failing {
-		t.Fatalf("after 15 hours it is %s", w.state(0))
-	}
-	w.called(t, 0, requestResult{at: hours(16), ok: true})
-	w.failed(t, 0, hours(60))
-	if w.state(0) != endpoint.Healthy || len(w.told) != 0 {
-		t.Errorf("after a success: %s, told %v", w.state(0), w.told)
+	cluster.err = nil
+	fixture.recordGone(t, 0, atHour(1))
+	if fixture.state(0) != endpoint.Disabled || len(fixture.warnings) != 1 || fixture.warnings[0].DisabledReason != endpoint.DisabledGone || fixture.state(1) != endpoint.Healthy {
+		t.Errorf("got state %s and warnings %+v; the other endpoint is %s", fixture.state(0), fixture.warnings, fixture.state(1))
 	}
 }
 
-// TestOldFailures say nothing about an endpoint that was switched on, or has another address.
-func TestOldFailures(t *testing.T) {
-	for name, change := range map[string]func(*group) endpoint.Result{
-		"switched on": func(g *group) endpoint.Result { return g.SetDisabled(endpoint.SetDisabled{ID: idOf(0)}) },
-		"moved": func(g *group) endpoint.Result {
-			return g.Update(endpoint.Update{ID: idOf(0), URL: new("https://b/")})
+func TestSuccessResetsFailingState(t *testing.T) {
+	fixture := newHealthFixture(newFakeCluster(t, "https://a/"))
+	fixture.recordFailure(t, 0, atHour(0))
+	fixture.recordFailure(t, 0, atHour(15))
+	if fixture.state(0) != endpoint.Failing {
+		t.Fatalf("after 15 hours: got state %s, want failing", fixture.state(0))
+	}
+	fixture.recordResult(t, 0, requestResult{at: atHour(16), ok: true})
+	fixture.recordFailure(t, 0, atHour(60))
+	if fixture.state(0) != endpoint.Healthy || len(fixture.warnings) != 0 {
+		t.Errorf("after a success: got state %s and warnings %v, want healthy and none", fixture.state(0), fixture.warnings)
+	}
+}
+
+// Earlier failures no longer count after an endpoint is re-enabled or its URL changes.
+func TestEndpointChangeDiscardsEarlierFailures(t *testing.T) {
+	for name, change := range map[string]func(*fakeCluster) endpoint.Result{
+		"re-enabled": func(cluster *fakeCluster) endpoint.Result {
+			return cluster.SetDisabled(endpoint.SetDisabled{ID: endpointID(0)})
+		},
+		"URL changed": func(cluster *fakeCluster) endpoint.Result {
+			return cluster.Update(endpoint.Update{ID: endpointID(0), URL: new("https://b/")})
 		},
 	} {
-		w := newHealthWorld(newGroup(t, "https://a/"))
-		w.failed(t, 0, hours(0))
-		former := w.group.ByID[idOf(0)]
-		w.failed(t, 0, hours(1))
-		if r := change(w.group); r.Err != nil || w.state(0) != endpoint.Healthy {
+		fixture := newHealthFixture(newFakeCluster(t, "https://a/"))
+		fixture.recordFailure(t, 0, atHour(0))
+		beforeChange := fixture.cluster.ByID[endpointID(0)]
+		fixture.recordFailure(t, 0, atHour(1))
+		if r := change(fixture.cluster); r.Err != nil || fixture.state(0) != endpoint.Healthy {
 			t.Fatalf("%s: %+v", name, r)
 		}
-		w.recordEndpointResult(t.Context(), former, requestResult{at: hours(80)}) // a call that began before
-		w.failed(t, 0, hours(90))
-		if w.state(0) != endpoint.Healthy {
-			t.Errorf("%s: the old failure counts: it is %s since %s", name, w.state(0), w.group.ByID[idOf(0)].FailingSince)
+		// A request that started before the change.
+		fixture.recordEndpointResult(t.Context(), beforeChange, requestResult{at: atHour(80)})
+		fixture.recordFailure(t, 0, atHour(90))
+		if fixture.state(0) != endpoint.Healthy {
+			t.Errorf("%s: a failure from before the change was counted: state %s since %s", name, fixture.state(0), fixture.cluster.ByID[endpointID(0)].FailingSince)
 		}
 	}
 }
 
-// TestARareEndpointIsWarnedFirst: two failures a week apart are no week of failure.
-func TestARareEndpointIsWarnedFirst(t *testing.T) {
-	w := newHealthWorld(newGroup(t, "https://a/"))
-	w.failed(t, 0, hours(0))
-	w.failed(t, 0, hours(170))
-	if w.state(0) != endpoint.Failing || len(w.told) != 1 {
-		t.Errorf("it is %s, told %+v", w.state(0), w.told)
+// Two failures a week apart must lead to a warning, not straight to a disabled endpoint.
+func TestRarelyUsedEndpointIsWarnedBeforeDisabling(t *testing.T) {
+	fixture := newHealthFixture(newFakeCluster(t, "https://a/"))
+	fixture.recordFailure(t, 0, atHour(0))
+	fixture.recordFailure(t, 0, atHour(170))
+	if fixture.state(0) != endpoint.Failing || len(fixture.warnings) != 1 {
+		t.Errorf("got state %s and warnings %+v, want failing and one warning", fixture.state(0), fixture.warnings)
 	}
 }
 
-// TestSendToEndpoints: to each with its own secret and headers, where it is now, and to none that
-// is off.
+// Send uses each endpoint's own secret, headers and current URL, and sends nothing to a disabled
+// endpoint.
 func TestSendToEndpoints(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
 		r := sinktest.NewWebhookReceiver(t, false, rules, newSecret)
-		g := newGroup(t, r.URL()+"/a?key=1", r.URL()+"/gone")
-		g.Update(endpoint.Update{ID: idOf(0), Headers: map[string]*string{"Authorization": new("Bearer 4711"), "User-Agent": new("x")}})
-		w := newHealthWorld(g)
-		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
-			Health: w.HealthMonitor, LookupEndpoint: g.Get}, oldSecret)
+		cluster := newFakeCluster(t, r.URL()+"/a?key=1", r.URL()+"/gone")
+		cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*string{"Authorization": new("Bearer 4711"), "User-Agent": new("x")}})
+		fixture := newHealthFixture(cluster)
+		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true},
+			Health: fixture.HealthMonitor, LookupEndpoint: cluster.Get}, oldSecret)
 		send := func(to string) string {
-			_, err := c.Send(t.Context(), delivery(to, "{}"))
+			_, err := c.Send(t.Context(), newDelivery(to, "{}"))
 			if err == nil {
 				return ""
 			}
-			return kind(err) + " " + faultOf(t, err).Code
+			return outcomeName(err) + " " + requireDeliveryError(t, err).Code
 		}
 		for _, want := range []string{"permanent_failure recipient_refused", "permanent_failure endpoint_disabled"} {
-			if got := send(idOf(1)); got != want {
-				t.Errorf("to one that is gone: %s, want %s", got, want)
+			if got := send(endpointID(1)); got != want {
+				t.Errorf("endpoint that responds with 410: got %s, want %s", got, want)
 			}
 		}
-		if got := send(idOf(0)); got != "" {
-			t.Errorf("to another one on that host: %s, wrong: %q", got, r.Violations())
+		if got := send(endpointID(0)); got != "" {
+			t.Errorf("another endpoint on the same host: got %s; receiver reports violations %q", got, r.Violations())
 		}
-		if got := send(idOf(2)); got != "not_attempted channel_unavailable" {
-			t.Errorf("to one that this node does not know: %s", got)
+		if got := send(endpointID(2)); got != "not_attempted channel_unavailable" {
+			t.Errorf("endpoint unknown to this node: got %s", got)
 		}
-		g.Update(endpoint.Update{ID: idOf(0), URL: new(r.URL() + "/b")})
-		if got := send(idOf(0)); got != "" {
-			t.Errorf("after it has moved: %s", got)
+		cluster.Update(endpoint.Update{ID: endpointID(0), URL: new(r.URL() + "/b")})
+		if got := send(endpointID(0)); got != "" {
+			t.Errorf("after the URL changed: got %s", got)
 		}
-		calls := r.Requests()
-		if len(calls) != 3 || calls[1].Path != "/a" || calls[2].Path != "/b" {
-			t.Fatalf("calls: %+v", calls)
+		requests := r.Requests()
+		if len(requests) != 3 || requests[1].Path != "/a" || requests[2].Path != "/b" {
+			t.Fatalf("got requests %+v", requests)
 		}
-		if h := calls[1].Header; h.Get("Authorization") != "Bearer 4711" || h.Get("User-Agent") != "Forebay" {
+		if h := requests[1].Header; h.Get("Authorization") != "Bearer 4711" || h.Get("User-Agent") != "Forebay" {
 			t.Errorf("headers: %v", h)
 		}
-		if got := send(r.URL() + "/b"); got != "temporary_failure recipient_refused" { // it accepts only the endpoint's secret
-			t.Errorf("the account's own secret: %q, want a refusal", got)
+		// The receiver accepts only the endpoint's secret.
+		if got := send(r.URL() + "/b"); got != "temporary_failure recipient_refused" {
+			t.Errorf("direct URL signed with the account's secret: got %q, want a rejection", got)
 		}
 	})
 }
 
-// TestLately counts the addresses that were called, also those that are no endpoints.
-func TestLately(t *testing.T) {
+// RecentCounts counts the distinct URLs requested in the last two minutes, including URLs that are
+// not registered as endpoints.
+func TestRecentCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := newHealthWorld(newGroup(t)).HealthMonitor
+		h := newHealthFixture(newFakeCluster(t)).HealthMonitor
 		for path, status := range map[string]int{"a": 200, "a?x=1": 200, "b": 500} {
 			to := target{}
 			to.url, _ = message.ParseWebhookURL("https://h.example/"+path, false)
 			h.observe(t.Context(), to, status, map[bool]error{true: errors.New(http.StatusText(status))}[status != 200])
 		}
-		if called, answered := h.RecentCounts(); called != 2 || answered != 1 {
-			t.Errorf("%d called, %d answered; want 2 and 1", called, answered)
+		if requested, succeeded := h.RecentCounts(); requested != 2 || succeeded != 1 {
+			t.Errorf("got %d requested and %d succeeded, want 2 and 1", requested, succeeded)
 		}
 		time.Sleep(recentWindow)
-		if called, _ := h.RecentCounts(); called != 0 {
-			t.Errorf("%d called two minutes later", called)
+		if requested, _ := h.RecentCounts(); requested != 0 {
+			t.Errorf("two minutes later: got %d requested, want 0", requested)
 		}
 	})
 }
 
-// TestManyAddresses take little memory.
-func TestManyAddresses(t *testing.T) {
-	h := newHealthWorld(newGroup(t)).HealthMonitor
+func TestTrackedURLsAreBounded(t *testing.T) {
+	h := newHealthFixture(newFakeCluster(t)).HealthMonitor
 	for n := range maxTrackedURLs + 10 {
 		h.recordURLResult(fmt.Sprint(n), requestResult{})
 	}
 	if n := len(h.lastResultByURL); n > maxTrackedURLs {
-		t.Errorf("%d addresses are remembered", n)
+		t.Errorf("%d URLs are tracked, want at most maxTrackedURLs", n)
 	}
 }

@@ -19,18 +19,18 @@ const (
 	newSecret = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oDC2FVsBQIhrs="
 )
 
-type secret message.WebhookSecret
+type staticSecret message.WebhookSecret
 
-func (s secret) WebhookSecret(message.AccountID) (message.WebhookSecret, error) {
+func (s staticSecret) WebhookSecret(message.AccountID) (message.WebhookSecret, error) {
 	return message.WebhookSecret(s), nil
 }
 
-func newChannel(t *testing.T, config Config, keys ...string) *Channel {
+func newTestChannel(t *testing.T, config Config, secrets ...string) *Channel {
 	t.Helper()
 	config.UserAgent, config.Timeout = "Forebay", cmp.Or(config.Timeout, 15*time.Second)
 	if config.SigningSecret == nil {
-		keys = append(keys, "", "")
-		config.SigningSecret = secret{Secret: keys[0], Previous: keys[1], PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret
+		secrets = append(secrets, "", "")
+		config.SigningSecret = staticSecret{Secret: secrets[0], Previous: secrets[1], PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret
 	}
 	config.Resolver = sinktest.Resolver(t)
 	c := New(config)
@@ -42,7 +42,7 @@ func newChannel(t *testing.T, config Config, keys ...string) *Channel {
 	return c
 }
 
-func delivery(to, body string) *sink.Delivery {
+func newDelivery(to, body string) *sink.Delivery {
 	return &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7), Seq: 1,
 		Message: message.Message{Account: "acme", Channel: message.ChannelWebhook, To: to, Body: body}}}
 }

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// TestSignature holds us to the vector of the specification's own repository.
-func TestSignature(t *testing.T) {
+// The expected signature is the test vector from the Standard Webhooks repository.
+func TestSignatureMatchesSpecVector(t *testing.T) {
 	at, body := time.Unix(1614265330, 0), []byte(`{"test": 2432232314}`)
 	const want = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="
 	got, err := sign("msg_p5jXN8AQM9LWM0D4loKWxJek", at, body, oldSecret)

@@ -16,19 +16,20 @@ import (
 
 var errAddressForbidden = errors.New("address is not public")
 
-// ssrfFilter decides which IP addresses may be called. It sees the very address to which the connection
-// is made.
+// ssrfFilter protects against server-side request forgery by deciding which IP addresses may be
+// dialed. It checks the exact address of each connection, after name resolution.
 type ssrfFilter struct {
-	guardian        *ssrf.Guardian
-	allow           []netip.Prefix
-	deny            []netip.Prefix
-	localNetworks   *localNetworkCache
-	allowedLowPorts map[uint16]bool // the allowed ones below 1024; all others are allowed
+	guardian      *ssrf.Guardian
+	allow         []netip.Prefix
+	deny          []netip.Prefix
+	localNetworks *localNetworkCache
+	// Ports below 1024 must be listed; higher ports are always allowed.
+	allowedLowPorts map[uint16]bool
 }
 
-// cloudInternalNetworks are networks with public addresses that only machines of a cloud reach. There they have
-// metadata and other services, which often trust the machine. The addresses that all other clouds
-// use for that are not public.
+// cloudInternalNetworks lists public IP ranges that are only reachable from inside a cloud. They
+// host metadata and other services, which often trust any request from a virtual machine. Other
+// clouds use non-public addresses for such services, and those are blocked anyway.
 var cloudInternalNetworks = []netip.Prefix{
 	// https://learn.microsoft.com/azure/virtual-network/what-is-ip-address-168-63-129-16
 	netip.MustParsePrefix("168.63.129.16/32"),
@@ -37,9 +38,10 @@ var cloudInternalNetworks = []netip.Prefix{
 	netip.MustParsePrefix("166.8.0.0/14"),
 }
 
-// newSSRFFilter allows public addresses, but not those in deny, of this machine, or of the networks that
-// it is in. It also allows those in allow, with any port. Of the privileged ports it only allows
-// those of HTTP, because some other services, such as mail, would try to make sense of a POST.
+// newSSRFFilter returns a filter that allows public addresses, except those in deny and those in
+// this machine's local networks. Addresses in allow are always allowed, on any port. Otherwise the
+// only privileged ports allowed are 443 and, with allowHTTP, 80, because other services such as
+// SMTP might interpret parts of a POST request as commands.
 func newSSRFFilter(allow, deny []netip.Prefix, allowHTTP bool) *ssrfFilter {
 	return &ssrfFilter{
 		guardian:        ssrf.New(ssrf.WithAnyPort()),
@@ -50,16 +52,19 @@ func newSSRFFilter(allow, deny []netip.Prefix, allowHTTP bool) *ssrfFilter {
 	}
 }
 
-// SSRFCheckAllowing returns the Check of a sink.Dialer for an address that the operator has chosen. It
-// allows what webhooks may reach, plain HTTP, and some more networks.
+// SSRFCheckAllowing returns a sink.Dialer.CheckAddr function for a URL that the operator has
+// configured. The function allows everything that webhooks may reach, plus plain HTTP and
+// extraCIDRs.
 func (s *Settings) SSRFCheckAllowing(extraCIDRs []netip.Prefix) func(netip.AddrPort, netip.Addr) error {
 	return newSSRFFilter(slices.Concat(s.AllowCIDRs, extraCIDRs), s.DenyCIDRs, true).checkAddr
 }
 
-// checkAddr returns errAddressForbidden if an address must not be called. to is where the connection ends.
-// dialed is the same, unless the network translates it.
+// checkAddr returns an error wrapping errAddressForbidden if an address must not be dialed. target
+// is the connection's final destination. dialed is the address that the socket connects to, which
+// differs from target only if the network translates addresses (NAT64).
 func (f *ssrfFilter) checkAddr(target netip.AddrPort, dialed netip.Addr) error {
-	// An IPv4 address may be written as an IPv6 address, or with a zone.
+	// Normalize the address: an IPv4 address may be embedded in an IPv6 address, with or without a
+	// zone.
 	addr := sink.UnmapNAT64(target.Addr().Unmap().WithZone(""))
 	if containsAddr(f.allow, addr) {
 		return nil
@@ -74,7 +79,8 @@ func (f *ssrfFilter) checkAddr(target netip.AddrPort, dialed netip.Addr) error {
 	dialed = dialed.Unmap().WithZone("")
 	for _, a := range []netip.Addr{addr, dialed} {
 		if containsAddr(f.deny, a) || containsAddr(local, a) {
-			return fmt.Errorf("%w: %s is in a network of this machine, or denied", errAddressForbidden, a)
+			return fmt.Errorf("%w: %s is in one of this machine's networks or in a denied network",
+				errAddressForbidden, a)
 		}
 	}
 	if target.Port() < 1024 && !f.allowedLowPorts[target.Port()] {
@@ -87,11 +93,12 @@ func containsAddr(networks []netip.Prefix, a netip.Addr) bool {
 	return slices.ContainsFunc(networks, func(p netip.Prefix) bool { return p.Contains(a) })
 }
 
-// localNetworkCache knows in which networks this machine is. They can change at any time.
+// localNetworkCache caches the networks of this machine's interfaces for localNetworkCacheTTL,
+// because they can change at any time.
 type localNetworkCache struct {
 	interfaceAddrs func() ([]net.Addr, error)
 
-	mu          sync.Mutex // guards what follows
+	mu          sync.Mutex // guards the following fields
 	prefixes    []netip.Prefix
 	refreshedAt time.Time
 }
@@ -106,7 +113,7 @@ func (c *localNetworkCache) list() ([]netip.Prefix, error) {
 	}
 	addrs, err := c.interfaceAddrs()
 	if err != nil {
-		return nil, fmt.Errorf("find this machine's networks: %w", err)
+		return nil, fmt.Errorf("list local networks: %w", err)
 	}
 	c.prefixes, c.refreshedAt = nil, time.Now()
 	for _, a := range addrs {

@@ -10,9 +10,9 @@ import (
 	"forebay/sink/retry"
 )
 
-// TestSwitchingProtocols: a receiver that answers 101, which nobody asked for, and
-// keeps the connection does not keep the attempt.
-func TestSwitchingProtocols(t *testing.T) {
+// A receiver that sends an unsolicited 101 Switching Protocols and keeps the connection open must
+// not block the attempt.
+func TestSwitchingProtocolsDoesNotBlockAttempt(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		l := sim.Listen(t)
 		go func() {
@@ -27,11 +27,11 @@ func TestSwitchingProtocols(t *testing.T) {
 			_, _ = conn.Write([]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: anything\r\n\r\n"))
 			_ = retry.Wait(t.Context(), time.Hour)
 		}()
-		c := newChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, newSecret)
-		began := time.Now()
-		_, err := c.Send(t.Context(), delivery("http://"+l.Addr().String()+"/", "x"))
-		if elapsed := time.Since(began); kind(err) != "temporary_failure" || elapsed != 0 {
-			t.Errorf("the attempt ended as %s after %v (%v), want later, immediately", kind(err), elapsed, err)
+		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopback, AllowHTTP: true}}, newSecret)
+		start := time.Now()
+		_, err := c.Send(t.Context(), newDelivery("http://"+l.Addr().String()+"/", "x"))
+		if elapsed := time.Since(start); outcomeName(err) != "temporary_failure" || elapsed != 0 {
+			t.Errorf("got %s after %v (%v), want an immediate temporary failure", outcomeName(err), elapsed, err)
 		}
 	})
 }

@@ -13,11 +13,12 @@ import (
 	"forebay/wal/message"
 )
 
-// guardOf is a guard on a machine with these addresses, and their networks.
-func guardOf(allow, deny []netip.Prefix, own ...string) *ssrfFilter {
-	g := newSSRFFilter(allow, deny, false)
-	g.localNetworks.interfaceAddrs = func() (list []net.Addr, err error) {
-		for _, text := range own {
+// newTestFilter returns an SSRF filter for a machine whose interfaces have the given addresses, in
+// CIDR notation.
+func newTestFilter(allow, deny []netip.Prefix, localAddrs ...string) *ssrfFilter {
+	filter := newSSRFFilter(allow, deny, false)
+	filter.localNetworks.interfaceAddrs = func() (list []net.Addr, err error) {
+		for _, text := range localAddrs {
 			ip, network, err := net.ParseCIDR(text)
 			if err != nil {
 				return nil, err
@@ -26,16 +27,17 @@ func guardOf(allow, deny []netip.Prefix, own ...string) *ssrfFilter {
 		}
 		return list, nil
 	}
-	return g
+	return filter
 }
 
-func allows(g *ssrfFilter, address string) bool {
+func isAllowed(filter *ssrfFilter, address string) bool {
 	to := netip.MustParseAddrPort(address)
-	return g.checkAddr(to, to.Addr()) == nil
+	return filter.checkAddr(to, to.Addr()) == nil
 }
 
-// written returns all forms in which an IPv4 address may be written as an IPv6 address that leads to it.
-func written(v4 netip.Addr) map[string]netip.Addr {
+// addressForms returns an IPv4 address in its plain form and in every IPv6 form that embeds it,
+// keyed by the name of the form.
+func addressForms(v4 netip.Addr) map[string]netip.Addr {
 	b := v4.As4()
 	low := fmt.Sprintf("%x:%x", uint(b[0])<<8|uint(b[1]), uint(b[2])<<8|uint(b[3]))
 	return map[string]netip.Addr{"plain": v4, "mapped": netip.MustParseAddr("::ffff:" + low), "compatible": netip.MustParseAddr("::" + low),
@@ -43,77 +45,78 @@ func written(v4 netip.Addr) map[string]netip.Addr {
 		"SIIT": netip.MustParseAddr("::ffff:0:" + low), "6to4": netip.MustParseAddr("2002:" + low + "::"), "Teredo": netip.MustParseAddr("2001:0:" + low + "::")}
 }
 
-// TestGuardInside: no webhook reaches this machine, the networks that it is in, the services of a cloud inside, or what an
-// operator denies, however the address is written. What an operator allows is reached.
-func TestGuardInside(t *testing.T) {
-	own := []string{"8.8.4.7/24", "1.0.0.1/32", "10.0.0.5/8", "2a00:1450:4001::7/64"}
+// The filter blocks this machine, its local networks, cloud metadata services and the operator's
+// deny list, in every address form. The operator's allow list overrides all of these.
+func TestSSRFFilterBlocksInternalAddresses(t *testing.T) {
+	localAddrs := []string{"8.8.4.7/24", "1.0.0.1/32", "10.0.0.5/8", "2a00:1450:4001::7/64"}
 	denied := netip.MustParsePrefix("9.9.9.0/24")
-	inner := []string{"8.8.4.7", "8.8.4.1", "8.8.4.255", "1.0.0.1", "9.9.9.9",
-		"169.254.169.254", "169.254.170.2", "100.100.100.200", "192.0.0.192", "168.63.129.16", "161.26.0.10", "166.9.14.170"} // AWS and many others, ECS, Alibaba, Oracle, Azure, IBM
-	g := guardOf(nil, []netip.Prefix{denied}, own...)
-	for _, text := range inner {
+	blocked := []string{"8.8.4.7", "8.8.4.1", "8.8.4.255", "1.0.0.1", "9.9.9.9",
+		// Metadata services: AWS and others, ECS, Alibaba, Oracle, Azure, IBM.
+		"169.254.169.254", "169.254.170.2", "100.100.100.200", "192.0.0.192", "168.63.129.16", "161.26.0.10", "166.9.14.170"}
+	filter := newTestFilter(nil, []netip.Prefix{denied}, localAddrs...)
+	for _, text := range blocked {
 		addr := netip.MustParseAddr(text)
-		only := guardOf([]netip.Prefix{netip.PrefixFrom(addr, 32)}, []netip.Prefix{denied}, own...)
-		for form, a := range written(addr) {
+		allowing := newTestFilter([]netip.Prefix{netip.PrefixFrom(addr, 32)}, []netip.Prefix{denied}, localAddrs...)
+		for form, a := range addressForms(addr) {
 			to := netip.AddrPortFrom(a, 443).String()
-			if allows(g, to) {
+			if isAllowed(filter, to) {
 				t.Errorf("%s, %s: %s is allowed", text, form, to)
 			}
-			if form == "plain" && !allows(only, to) {
-				t.Errorf("%s is denied although an operator allows it", text)
+			if form == "plain" && !isAllowed(allowing, to) {
+				t.Errorf("%s is denied although it is in the allow list", text)
 			}
 		}
 	}
 	for _, text := range []string{"2a00:1450:4001::7", "2a00:1450:4001::1", "fd00:ec2::254", "fd20:ce::254", "fe80::a9fe:a9fe"} {
-		if allows(g, "["+text+"]:443") {
+		if isAllowed(filter, "["+text+"]:443") {
 			t.Errorf("%s is allowed", text)
 		}
 	}
 	for _, to := range []string{"8.8.8.8:443", "1.0.0.2:443", "[2a00:1450:4002::7]:443", "[64:ff9b::808:808]:443"} {
-		if !allows(g, to) {
+		if !isAllowed(filter, to) {
 			t.Errorf("%s is denied", to)
 		}
 	}
-	// A prefix by which this network translates addresses may cover a network of its own.
-	if g.checkAddr(netip.MustParseAddrPort("8.8.8.8:443"), netip.MustParseAddr("2a00:1450:4001::8")) == nil {
-		t.Error("an address of this network is allowed, as if it were translated")
+	// The NAT64 prefix may overlap a local network, so the dialed address must be checked too.
+	if filter.checkAddr(netip.MustParseAddrPort("8.8.8.8:443"), netip.MustParseAddr("2a00:1450:4001::8")) == nil {
+		t.Error("a public target was allowed although the dialed address is in a local network")
 	}
 }
 
-// TestGuardOfThisMachine: its addresses are known, and what is known follows their changes.
-func TestGuardOfThisMachine(t *testing.T) {
+// The filter knows the networks of this machine's interfaces and picks up changes to them.
+func TestSSRFFilterTracksLocalNetworks(t *testing.T) {
 	addrs, err := net.InterfaceAddrs()
 	if err != nil || len(addrs) == 0 {
 		t.Fatal(addrs, err)
 	}
-	near, err := newSSRFFilter(nil, nil, false).localNetworks.list()
+	networks, err := newSSRFFilter(nil, nil, false).localNetworks.list()
 	for _, a := range addrs {
-		if own := netip.MustParsePrefix(a.String()); err != nil || !containsAddr(near, own.Addr()) {
-			t.Errorf("%s is not known: %v, %v", own, near, err)
+		if localAddrs := netip.MustParsePrefix(a.String()); err != nil || !containsAddr(networks, localAddrs.Addr()) {
+			t.Errorf("%s is not in the local networks %v (error %v)", localAddrs, networks, err)
 		}
 	}
 	synctest.Test(t, func(t *testing.T) {
-		g := guardOf(nil, nil)
-		if !allows(g, "8.8.8.8:443") {
+		filter := newTestFilter(nil, nil)
+		if !isAllowed(filter, "8.8.8.8:443") {
 			t.Fatal("8.8.8.8 is denied")
 		}
-		g.localNetworks.interfaceAddrs = guardOf(nil, nil, "8.8.8.7/24").localNetworks.interfaceAddrs
+		filter.localNetworks.interfaceAddrs = newTestFilter(nil, nil, "8.8.8.7/24").localNetworks.interfaceAddrs
 		time.Sleep(localNetworkCacheTTL)
-		if allows(g, "8.8.8.8:443") {
+		if isAllowed(filter, "8.8.8.8:443") {
 			t.Error("a network that was attached later is allowed")
 		}
-		g.localNetworks.interfaceAddrs = func() ([]net.Addr, error) { return nil, errors.New("no netlink") }
+		filter.localNetworks.interfaceAddrs = func() ([]net.Addr, error) { return nil, errors.New("no netlink") }
 		time.Sleep(localNetworkCacheTTL)
-		if to := netip.MustParseAddrPort("8.8.8.8:443"); g.checkAddr(to, to.Addr()) == nil || errors.Is(g.checkAddr(to, to.Addr()), errAddressForbidden) {
-			t.Error("without knowledge of the machine's networks, calls must wait")
+		if to := netip.MustParseAddrPort("8.8.8.8:443"); filter.checkAddr(to, to.Addr()) == nil || errors.Is(filter.checkAddr(to, to.Addr()), errAddressForbidden) {
+			t.Error("want a temporary error when the local networks cannot be listed")
 		}
 	})
 }
 
-func TestGuard(t *testing.T) {
-	closed := guardOf(nil, nil)
-	open := guardOf([]netip.Prefix{netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd00::/8")}, nil)
-	for address, want := range map[string]struct{ closed, open bool }{
+func TestSSRFFilterAddressesAndPorts(t *testing.T) {
+	byDefault := newTestFilter(nil, nil)
+	withAllowList := newTestFilter([]netip.Prefix{netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd00::/8")}, nil)
+	for address, want := range map[string]struct{ byDefault, withAllowList bool }{
 		"93.184.215.14:443":              {true, true},
 		"93.184.215.14:8443":             {true, true},
 		"93.184.215.14:25":               {false, false},
@@ -149,32 +152,33 @@ func TestGuard(t *testing.T) {
 		"[0:0:0:0:0:ffff:7f00:0001]:443": {false, false},
 	} {
 		for name, test := range map[string]struct {
-			g    *ssrfFilter
-			want bool
-		}{"closed": {closed, want.closed}, "open": {open, want.open}} {
-			if got := allows(test.g, address); got != test.want {
+			filter *ssrfFilter
+			want   bool
+		}{"default": {byDefault, want.byDefault}, "with allow list": {withAllowList, want.withAllowList}} {
+			if got := isAllowed(test.filter, address); got != test.want {
 				t.Errorf("%s, %s: allowed %v, want %v", address, name, got, test.want)
 			}
 		}
 	}
 }
 
-func TestCheckAndService(t *testing.T) {
-	c := newChannel(t, Config{}, oldSecret)
+func TestURLValidationAndServiceName(t *testing.T) {
+	c := newTestChannel(t, Config{}, oldSecret)
 	for to, want := range map[string]struct {
-		good    bool
+		valid   bool
 		service string
 	}{
-		"https://Example.org/a?b=c":        {true, "webhook:example.org:443"},
-		"https://example.org.:8443":        {true, "webhook:https:example.org:8443"},
-		"http://example.org/":              {false, "webhook:example.org:80"},
-		"https://user:pass@example.org/":   {false, "webhook"},
-		"https:///path":                    {false, "webhook"},
-		"ftp://example.org/":               {false, "webhook"},
-		"https://127.0.0.1/":               {false, "webhook:127.0.0.1:443"},
-		"https://[::ffff:10.0.0.1]/":       {false, "webhook:10.0.0.1:443"},
-		"https://[2606:4700::1111]:444/":   {true, "webhook:https:[2606:4700::1111]:444"},
-		"https://example.org:0443/":        {true, "webhook:example.org:443"}, // the same host as ever
+		"https://Example.org/a?b=c":      {true, "webhook:example.org:443"},
+		"https://example.org.:8443":      {true, "webhook:https:example.org:8443"},
+		"http://example.org/":            {false, "webhook:example.org:80"},
+		"https://user:pass@example.org/": {false, "webhook"},
+		"https:///path":                  {false, "webhook"},
+		"ftp://example.org/":             {false, "webhook"},
+		"https://127.0.0.1/":             {false, "webhook:127.0.0.1:443"},
+		"https://[::ffff:10.0.0.1]/":     {false, "webhook:10.0.0.1:443"},
+		"https://[2606:4700::1111]:444/": {true, "webhook:https:[2606:4700::1111]:444"},
+		// A leading zero does not make it another port.
+		"https://example.org:0443/":        {true, "webhook:example.org:443"},
 		"https://EXAMPLE.org.:/":           {true, "webhook:example.org:443"},
 		"https://bücher.example/":          {true, "webhook:xn--bcher-kva.example:443"},
 		"https://BÜCHER.example/":          {true, "webhook:xn--bcher-kva.example:443"},
@@ -191,14 +195,14 @@ func TestCheckAndService(t *testing.T) {
 		"":                                 {false, "webhook"},
 	} {
 		m := &message.Message{To: to}
-		if got := c.Validate(m) == nil; got != want.good {
-			t.Errorf("%q: good %v, want %v", to, got, want.good)
+		if got := c.Validate(m) == nil; got != want.valid {
+			t.Errorf("%q: got valid = %v, want %v", to, got, want.valid)
 		}
 		if got := sink.ServiceOf(Destination(to)); got != want.service {
 			t.Errorf("%q: service %s, want %s", to, got, want.service)
 		}
 	}
-	c = newChannel(t, Config{Settings: Settings{AllowHTTP: true}}, oldSecret)
+	c = newTestChannel(t, Config{Settings: Settings{AllowHTTP: true}}, oldSecret)
 	if f := c.Validate(&message.Message{To: "http://example.org/"}); f != nil {
 		t.Errorf("allow_http has no effect: %v", f)
 	}

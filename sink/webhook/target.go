@@ -1,0 +1,77 @@
+package webhook
+
+import (
+	"errors"
+	"net/netip"
+	"net/url"
+
+	"forebay/raftstate/endpoint"
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// target is where a message is sent: either a registered endpoint, or a URL given directly in the
+// message.
+type target struct {
+	url *url.URL
+	// Nil for a direct URL, which has no custom headers and is never disabled.
+	endpoint *endpoint.Endpoint
+	secrets  message.WebhookSecret
+
+	publicOnly bool // copied from Endpoint.PublicOnly
+}
+
+// resolveTarget looks up the current URL and signing secrets for a message. If the message cannot
+// be sent, it returns a delivery error.
+func (c *Channel) resolveTarget(m *message.Message) (t target, err error) {
+	rawURL := m.To
+	if endpoint.IsID(m.To) {
+		// The dispatcher cancels messages to deleted endpoints, so a missing endpoint has not been
+		// replicated to this node yet.
+		if t.endpoint, _ = c.config.LookupEndpoint(m.To); t.endpoint == nil {
+			return t, notAttemptedError("The endpoint has not been replicated to this node yet.",
+				nil)
+		}
+		rawURL, t.secrets, t.publicOnly = t.endpoint.URL, t.endpoint.Secret, t.endpoint.PublicOnly
+	} else if t.secrets, err = c.config.SigningSecret(message.AccountID(m.Account)); err != nil {
+		return t, notAttemptedError("The signing secret is unavailable.",
+			err) // not permanent: the account may be restored from a backup
+	}
+	if f := c.WithPublicOnly(t.publicOnly).ValidateURL(rawURL); f != nil {
+		return t, rejectedError(f.Code, f.Message, nil)
+	}
+	t.url, _ = message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
+	return t, nil
+}
+
+// notAttemptedError returns the delivery error for a message whose target this node cannot resolve
+// at the moment. It does not count as an attempt.
+func notAttemptedError(text string, cause error) error {
+	return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable", Text: text}.Err("", 0, cause)
+}
+
+// Validate checks a message's URL with ValidateURL. A message addressed to an endpoint always
+// passes, because the endpoint's URL may change before the message is sent.
+func (c *Channel) Validate(m *message.Message) *message.Failure {
+	if endpoint.IsID(m.To) {
+		return nil
+	}
+	return c.ValidateURL(m.To)
+}
+
+// ValidateURL returns the reason why a URL is not allowed, or nil. It does not use the network: a
+// literal IP address is checked against the SSRF filter here, but a host name is only checked when
+// Send resolves it.
+func (c *Channel) ValidateURL(rawURL string) *message.Failure {
+	u, problem := message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
+	if problem == "" {
+		addr, err := netip.ParseAddr(u.Hostname())
+		if err == nil && errors.Is(c.ssrfFilter.checkAddr(netip.AddrPortFrom(addr, 443), addr), errAddressForbidden) {
+			problem = "does not resolve to a public host"
+		}
+	}
+	if problem != "" {
+		return sink.Classification{Outcome: sink.OutcomePermanentFailure, Code: "invalid_recipient", Text: "The URL " + problem + "."}.Failure()
+	}
+	return nil
+}
