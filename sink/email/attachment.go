@@ -13,39 +13,41 @@ import (
 
 const (
 	defaultMediaType = "application/octet-stream"
-	maxLineBytes     = 998 // bytes without the end of the line (RFC 5322 §2.1.1)
+	maxLineBytes     = 998 // excluding CRLF (RFC 5322 §2.1.1)
 )
 
-// addAttachment adds a file. Its headers are ours, because the library puts encoded words into
-// parameters, which RFC 2047 §5 forbids: programs that process mails then see the name
-// =?UTF-8?q?=C3=9Cbersicht.pdf?=.
+// addAttachment adds an attachment to m. It sets Content-Type and Content-Disposition itself,
+// because the library would put encoded words into their parameters, which RFC 2047 §5 forbids:
+// mail software would then see a file name such as =?UTF-8?q?=C3=9Cbersicht.pdf?=.
 func addAttachment(m *gomail.Msg, a *message.Attachment) {
 	mediaType, parameters := mediaTypeOf(a)
 	withContentType := func(f *gomail.File) {
 		f.Header.Set("Content-Type", mime.FormatMediaType(mediaType, parameters))
 	}
 	withDisposition := func(disposition string) gomail.FileOption {
-		text := mime.FormatMediaType(disposition, map[string]string{"filename": a.Filename}) // by RFC 2231
+		// FormatMediaType encodes the file name according to RFC 2231.
+		text := mime.FormatMediaType(disposition, map[string]string{"filename": a.Filename})
 		return func(f *gomail.File) { f.Header.Set("Content-Disposition", text) }
 	}
-	content := bytes.NewReader(a.Content) // which copies nothing, as files are large
-	if a.ContentID != "" {                // the HTML shows the file
+	content := bytes.NewReader(a.Content) // avoids copying the content, which may be large
+	if a.ContentID != "" {                // an inline file that the HTML body references
 		m.EmbedReadSeeker(a.Filename, content, withContentType, withDisposition("inline"), gomail.WithFileContentID("<"+a.ContentID+">"))
 		return
 	}
-	var encoding gomail.FileOption // base64
+	var encoding gomail.FileOption // nil selects the default, base64
 	if strings.HasPrefix(mediaType, "message/") {
 		encoding = gomail.WithFileEncoding(gomail.NoEncoding)
-		m.SetGenHeader("Content-Transfer-Encoding", string(gomail.NoEncoding)) // must not promise less than its parts
+		// A multipart entity must not declare a narrower encoding than any of its parts.
+		m.SetGenHeader("Content-Transfer-Encoding", string(gomail.NoEncoding))
 	}
 	m.AttachReadSeeker(a.Filename, content, withContentType, withDisposition("attachment"), encoding)
 }
 
-// mediaTypeOf returns the media type of a file with its parameters. Without one from the client, it is
-// the one that this machine knows for the end of the name.
+// mediaTypeOf returns an attachment's media type and its parameters. If the client gave no content
+// type, it is derived from the file extension using this machine's MIME table.
 //
-// An attached mail must not be encoded (RFC 2046 §5.2.1): mail programs show it as an empty file.
-// If it can't go as it is, it becomes a file like any other.
+// An attached email (message/*) must not be base64-encoded (RFC 2046 §5.2.1), or mail clients show
+// it as an empty file. If it cannot be sent unencoded, it is sent as application/octet-stream.
 func mediaTypeOf(a *message.Attachment) (mediaType string, parameters map[string]string) {
 	contentType := a.ContentType
 	if contentType == "" {
@@ -59,12 +61,12 @@ func mediaTypeOf(a *message.Attachment) (mediaType string, parameters map[string
 	if parameters == nil {
 		parameters = map[string]string{}
 	}
-	parameters["name"] = a.Filename // for old mail programs
+	parameters["name"] = a.Filename // for old mail clients
 	return mediaType, parameters
 }
 
-// isSevenBitClean reports whether a text can go over SMTP as it is: in ASCII, and in lines of the usual
-// length.
+// isSevenBitClean reports whether text can be sent over SMTP without encoding: it is ASCII,
+// contains no NUL or bare CR, and has no line longer than maxLineBytes.
 func isSevenBitClean(text []byte) bool {
 	for line := range bytes.Lines(text) {
 		line = bytes.TrimSuffix(bytes.TrimSuffix(line, []byte("\n")), []byte("\r"))

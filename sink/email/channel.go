@@ -22,49 +22,52 @@ import (
 	"forebay/wal/message"
 )
 
+// Values of Settings.TLS.
 const (
-	TLSStartTLS = "starttls" // the relay must offer it
+	TLSStartTLS = "starttls" // STARTTLS is required, not opportunistic
 	TLSImplicit = "implicit"
 	TLSNone     = "none" // only for a relay on this machine or a private network
 )
 
-// Config configures a Channel. All but the sender has been checked.
+// Config configures a Channel. The caller must have validated the Settings, except for From, which
+// New validates.
 type Config struct {
 	Settings
 	TLSConfig      *tls.Config       // nil means the defaults
-	Resolver       *sink.Resolver    // nil means that the channel has its own
-	TokenTransport http.RoundTripper // by which those of OAuth are fetched; nil means the default
-	// Fetch returns the file of an attachment, up to most bytes. Its error is the outcome of the
-	// attempt.
+	Resolver       *sink.Resolver    // if nil, the channel creates its own resolver
+	TokenTransport http.RoundTripper // for OAuth token requests; nil means http.DefaultTransport
+	// Fetch downloads an attachment of at most maxBytes. An error that it returns becomes the
+	// outcome of the attempt.
 	Fetch func(ctx context.Context, url string, maxBytes int64) ([]byte, error)
 }
 
-// Channel sends mail, over as many connections as there are calls at once. It is safe for
+// Channel sends email through one relay, using one connection per concurrent Send. It is safe for
 // concurrent use.
 type Channel struct {
 	config        Config
 	from          *mail.Address
 	tokenSource   tokenSource
-	lastMechanism atomic.Pointer[string] // the mechanism that worked last; nil at first
-	timeouts      smtpTimeouts           // the timeout of each step of the protocol
-	idleTimer     *time.Timer            // closes the connections when no mail was sent for idleTimeout
+	lastMechanism atomic.Pointer[string] // the last SASL mechanism that succeeded; initially nil
+	timeouts      smtpTimeouts
+	idleTimer     *time.Timer // closes the idle connections after idleTimeout without a send
 	fetcher       *attachmentFetcher
 
-	mu        sync.Mutex    // guards what follows
-	idleConns []*connection // the one that was used last is at the end
+	mu        sync.Mutex    // guards the following fields
+	idleConns []*connection // most recently used last
 	closed    bool
 }
 
 var _ sink.Channel = (*Channel)(nil)
 
-// New makes a channel. It connects with the first Send.
+// New returns an email channel, or an error if cfg.From is not a valid address. No connection is
+// opened until the first Send.
 func New(cfg Config) (*Channel, error) {
 	from, err := message.ParseMailbox(cfg.From)
 	if err == nil {
 		from.Address, _, _ = message.ParseEmail(from.Address)
 	}
 	if err != nil || from.Address == "" {
-		return nil, errors.New("email: the sender is not an e-mail address")
+		return nil, errors.New("email: the from address is not a valid email address")
 	}
 	cfg.Resolver = cmp.Or(cfg.Resolver, &sink.Resolver{})
 	channel := &Channel{config: cfg, from: from, fetcher: newAttachmentFetcher(cfg.Fetch), timeouts: defaultTimeouts,
@@ -73,8 +76,8 @@ func New(cfg Config) (*Channel, error) {
 	return channel, nil
 }
 
-// Close closes the idle connections, and ends the fetching of files. A Send that is under way
-// closes its own.
+// Close closes the idle connections and cancels attachment downloads. A Send that is in flight
+// closes its own connection when it finishes.
 func (c *Channel) Close() error {
 	c.idleTimer.Stop()
 	c.mu.Lock()
@@ -90,15 +93,15 @@ func (c *Channel) closeIdle() {
 	idle := c.idleConns
 	c.idleConns = nil
 	c.mu.Unlock()
-	var wg sync.WaitGroup // at once, as a relay that hangs lets each wait
+	var wg sync.WaitGroup // close concurrently: a hanging relay delays each QUIT by quitTimeout
 	for _, conn := range idle {
 		wg.Go(func() { conn.close(true) })
 	}
 	wg.Wait()
 }
 
-// takeIdleConn takes the connection that was used last, as that is most likely alive. It returns nil if
-// there is none.
+// takeIdleConn removes and returns the most recently used idle connection, which is the most likely
+// to still be alive. It returns nil if there is none.
 func (c *Channel) takeIdleConn() (conn *connection) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -121,6 +124,8 @@ func (c *Channel) releaseConn(conn *connection, reusable bool) {
 	}
 }
 
+// Send makes one delivery attempt, on an idle connection if there is one. While the message's
+// attachments are still being downloaded, it returns an error with sink.OutcomeNotAttempted.
 func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	to, needsSMTPUTF8, problem := parseRecipients(&d.Record.Message)
 	if problem != "" {
@@ -140,7 +145,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		err = m.ReplyTo(c.config.ReplyTo)
 	}
 	if err != nil {
-		return sink.SendResult{}, invalidRecipientError("", "The mail cannot be written.", err)
+		return sink.SendResult{}, invalidRecipientError("", "The email could not be composed.", err)
 	}
 	if conn := c.takeIdleConn(); conn != nil {
 		sent, err, retryOnNewConn := c.sendOnConn(ctx, conn, m, to, needsSMTPUTF8)
@@ -156,8 +161,8 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	return sent, err
 }
 
-// parseRecipients returns the addresses in to, cc and bcc. utf8Local says that one of them needs
-// SMTPUTF8.
+// parseRecipients returns the To, CC and BCC addresses, in that order. needsSMTPUTF8 reports
+// whether any of them has a non-ASCII local part. problem describes the first invalid address.
 func parseRecipients(m *message.Message) (to []string, needsSMTPUTF8 bool, problem string) {
 	rawAddrs := []string{m.To}
 	if m.Parts != nil {
@@ -177,18 +182,23 @@ func invalidRecipientError(channelCode, text string, cause error) error {
 	return rejected.WithReason("invalid_recipient", text).Err(channelCode, 0, cause)
 }
 
-// sendOnConn sends over a connection. again says that nothing of the mail went out, and that it may
-// work over another connection.
+// sendOnConn sends m on conn and then releases conn. retryOnNewConn reports that MAIL FROM failed
+// in a way that may be specific to this connection, so that nothing was sent and a new connection
+// may succeed.
 func (c *Channel) sendOnConn(
 	ctx context.Context, conn *connection, m *gomail.Msg, to []string, needsSMTPUTF8 bool,
 ) (sent sink.SendResult, err error, retryOnNewConn bool) {
 	if supported, _ := conn.smtp.Extension("SMTPUTF8"); needsSMTPUTF8 && !supported {
-		c.releaseConn(conn, true) // the library would send the mail nevertheless, which RFC 6531 §3.2 forbids
-		return sent, invalidRecipientError("5.6.7", "The relay cannot take addresses that are not ASCII.", nil), false
+		// The library would send the email anyway, which RFC 6531 §3.2 forbids.
+		c.releaseConn(conn, true)
+		return sent, invalidRecipientError("5.6.7",
+			"The mail relay does not support non-ASCII addresses.", nil), false
 	}
-	// If SMTPUTF8 were asked for needlessly, a mail would bounce at the next relay that lacks it.
+	// Request SMTPUTF8 only when needed, or the email would bounce at any later hop that lacks the
+	// extension.
 	conn.smtp.SkipSMTPUTF8(!needsSMTPUTF8)
-	stop := context.AfterFunc(ctx, func() { _ = conn.raw.Close() }) // the library has no context here
+	// The SMTP client does not take a context.
+	stop := context.AfterFunc(ctx, func() { _ = conn.raw.Close() })
 	response, stage, err := conn.sendMail(m, c.from.Address, to, &c.timeouts)
 	aborted := !stop()
 	if err == nil {
@@ -198,21 +208,24 @@ func (c *Channel) sendOnConn(
 	reply, ok := errors.AsType[*textproto.Error](err)
 	redacted := slices.Clone(to)
 	for _, address := range to {
-		redacted = append(redacted, strings.Trim(message.SMTPPath(address), "<>")) // as the relay quotes it
+		// Also redact the address in its SMTP form, which is how the relay echoes it.
+		redacted = append(redacted, strings.Trim(message.SMTPPath(address), "<>"))
 	}
 	sendErr, reusable := classifySendError(ctx, stage, err, redacted...)
-	// Relays accept only so many mails over a connection, or close it while it is idle.
+	// Relays limit the number of emails per connection, and close idle connections.
 	connectionSpecific := !ok || reply.Code == 421 || reply.Code/100 == 4 && sink.OutcomeOf(sink.AsDeliveryError(sendErr)) != sink.OutcomeThrottled
 	retryOnNewConn = !aborted && stage == stageMailFrom && connectionSpecific
 	c.releaseConn(conn, reusable && !aborted && conn.reset(&c.timeouts))
 	return sent, sendErr, retryOnNewConn
 }
 
-// bareQueueIDPattern matches the last replies that have nothing but a name. A short word is none.
+// bareQueueIDPattern matches a final reply that consists only of "OK" and a queue ID. The ID must
+// have at least 16 characters, so that an ordinary word is not mistaken for one.
 var bareQueueIDPattern = regexp.MustCompile(`(?i)^(?:2\.\d+\.\d+ )?ok:? +<?([\w.@+/-]{16,})>?$`)
 
-// parseQueueID finds the relay's name for a mail in its last reply, such as "queued as X", "id=X" or "Ok
-// X". Reports may name the mail by it: see providerIDCandidates.
+// parseQueueID extracts the relay's queue ID from its final reply, such as "queued as X", "id=X" or
+// "Ok X", and returns "" if there is none. Delivery reports may identify the email by this ID: see
+// providerIDCandidates.
 func parseQueueID(response string) string {
 	if match := bareQueueIDPattern.FindStringSubmatch(response); match != nil {
 		response = "id=" + match[1]
@@ -231,8 +244,8 @@ func parseQueueID(response string) string {
 // Validate does nothing, because addresses are checked when a message is accepted.
 func (c *Channel) Validate(*message.Message) *message.Failure { return nil }
 
-// Destination returns the destination of a mail: the sender, and the recipient's domain. See
-// message.Record.
+// Destination returns the destination (see message.Record) of an email: the provider name, "/", and
+// the recipient's domain in lowercase.
 func Destination(provider, to string) string {
 	_, domain, _ := strings.Cut(to, "@")
 	return provider + "/" + strings.ToLower(domain[strings.LastIndexByte(domain, '@')+1:])

@@ -15,26 +15,27 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// outcomeOf names an outcome and returns what it carries.
+// outcomeOf returns the name of the attempt outcome for an error from Send, and the delivery error
+// itself (zero if err is nil).
 func outcomeOf(t *testing.T, err error) (string, sink.DeliveryError) {
 	t.Helper()
-	f := sink.AsDeliveryError(err)
-	if f == nil {
+	deliveryErr := sink.AsDeliveryError(err)
+	if deliveryErr == nil {
 		return "sent", sink.DeliveryError{}
 	}
-	return f.Outcome.String(), *f
+	return deliveryErr.Outcome.String(), *deliveryErr
 }
 
-// TestWhatRelaysSay has a row for each behaviour of a relay, what it means, and
-// whether it took the mail.
-func TestWhatRelaysSay(t *testing.T) {
+// Each row injects one relay behavior and gives the expected outcome, error code and circuit
+// breaker effect, and how often the relay accepts the email.
+func TestRelayReplyClassification(t *testing.T) {
 	const to = "someone@example.org"
 	for _, test := range []struct {
 		connection, mail sinktest.Fault
 		want, code       string
 		neutral          bool
-		taken            int
-		again            int // connections after a second mail: 1 if the first was kept
+		wantAccepted     int
+		wantConnections  int // total after a second email: 1 if the first connection was reused
 	}{
 		{"", "", "sent", "", false, 1, 1},
 		{"", "rcpt 550 5.1.1", "permanent_failure", "invalid_recipient", true, 0, 1},
@@ -48,7 +49,8 @@ func TestWhatRelaysSay(t *testing.T) {
 		{"", "rcpt 550 5.0.0", "unclassified_failure", "invalid_recipient", true, 0, 1},
 		{"", "rcpt 550 5.1.0", "unclassified_failure", "invalid_recipient", true, 0, 1},
 		{"", "rcpt 554 5.7.1", "unclassified_failure", "refused_by_policy", true, 0, 1}, // relaying denied
-		{"", "rcpt 504 5.5.2", "unclassified_failure", "invalid_recipient", true, 0, 1}, // Postfix about EHLO
+		// Postfix rejecting the EHLO name.
+		{"", "rcpt 504 5.5.2", "unclassified_failure", "invalid_recipient", true, 0, 1},
 		{"", "rcpt 550 5.4.5", "unclassified_failure", "channel_restricted", true, 0, 1},
 		{"", "rcpt 530 5.7.0", "unclassified_failure", "channel_auth", true, 0, 1},
 		{"", "rcpt 450 4.2.2", "temporary_failure", "recipient_unreachable", true, 0, 1},
@@ -89,73 +91,73 @@ func TestWhatRelaysSay(t *testing.T) {
 					connections.First(1, test.connection)
 				}
 				s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, rules, connections)
-				c := newChannel(t, configOf(s))
-				d := delivery(1, to)
+				c := newTestChannel(t, configFor(s))
+				d := newDelivery(1, to)
 				if test.mail == sinktest.FaultDropInBody {
-					d.Record.Body = strings.Repeat("much text ", 1_600_000) // more than sockets hold
+					d.Record.Body = strings.Repeat("much text ", 1_600_000) // larger than the socket buffers
 				}
-				const limit = time.Minute
-				began := time.Now()
-				ctx, cancel := context.WithTimeout(t.Context(), limit)
+				const timeout = time.Minute
+				start := time.Now()
+				ctx, cancel := context.WithTimeout(t.Context(), timeout)
 				defer cancel()
 				_, err := c.Send(ctx, d)
-				got, fault := outcomeOf(t, err)
-				if got != test.want || fault.Code != test.code || (err != nil && fault.BreakerResult == breaker.Neutral) != test.neutral {
-					t.Fatalf("got %s, %s, health %v (%v); want %s, %s, neutral %v", got, fault.Code, fault.BreakerResult, err, test.want, test.code, test.neutral)
+				got, deliveryErr := outcomeOf(t, err)
+				if got != test.want || deliveryErr.Code != test.code || (err != nil && deliveryErr.BreakerResult == breaker.Neutral) != test.neutral {
+					t.Fatalf("got %s, %s, breaker result %v (%v); want %s, %s, neutral %v", got, deliveryErr.Code, deliveryErr.BreakerResult, err, test.want, test.code, test.neutral)
 				}
 				var wantElapsed time.Duration
 				if test.code == "channel_timeout" {
-					wantElapsed = limit
+					wantElapsed = timeout
 				}
-				if elapsed := time.Since(began); elapsed != wantElapsed {
+				if elapsed := time.Since(start); elapsed != wantElapsed {
 					t.Errorf("the attempt took %v, want %v", elapsed, wantElapsed)
 				}
-				if err != nil && (fault.Cause == nil || strings.Contains(err.Error(), to)) {
-					t.Errorf("operators see no cause, or the recipient: %v", err)
+				if err != nil && (deliveryErr.Cause == nil || strings.Contains(err.Error(), to)) {
+					t.Errorf("the error has no cause or reveals the recipient: %v", err)
 				}
-				if n := s.TimesAccepted(d.Record.ID.String()); n != test.taken {
-					t.Errorf("the relay took the mail %d times, want %d", n, test.taken)
+				if n := s.TimesAccepted(d.Record.ID.String()); n != test.wantAccepted {
+					t.Errorf("the relay accepted the email %d times, want %d", n, test.wantAccepted)
 				}
-				if met := rules.Hits(test.mail) + connections.Hits(test.connection); test.mail+test.connection != "" && met != 1 {
-					t.Errorf("the fault was met %d times", met)
+				if hits := rules.Hits(test.mail) + connections.Hits(test.connection); test.mail+test.connection != "" && hits != 1 {
+					t.Errorf("the fault was injected %d times, want 1", hits)
 				}
-				if _, err := c.Send(t.Context(), delivery(2, to)); err != nil {
-					t.Errorf("the next mail: %v", err)
+				if _, err := c.Send(t.Context(), newDelivery(2, to)); err != nil {
+					t.Errorf("send the next email: %v", err)
 				}
-				if s.ConnectionCount() != test.again {
-					t.Errorf("%d connections, want %d", s.ConnectionCount(), test.again)
+				if s.ConnectionCount() != test.wantConnections {
+					t.Errorf("%d connections, want %d", s.ConnectionCount(), test.wantConnections)
 				}
-				if wrong := s.Violations(); len(wrong) > 0 {
-					t.Errorf("a real relay would refuse: %q", wrong)
+				if violations := s.Violations(); len(violations) > 0 {
+					t.Errorf("a real relay would reject the session: %q", violations)
 				}
 			})
 		})
 	}
 }
 
-func TestWaysToConnect(t *testing.T) {
+func TestTLSAndAuthModes(t *testing.T) {
 	for name, test := range map[string]struct {
 		relay  sinktest.SMTPOptions
 		config func(*Config)
 		want   string
 	}{
-		"starttls":             {sinktest.SMTPOptions{}, func(c *Config) {}, "sent"},
-		"implicit":             {sinktest.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS = TLSImplicit }, "sent"},
-		"none on loopback":     {sinktest.SMTPOptions{NoTLS: true}, func(c *Config) { c.TLS = TLSNone }, "sent"},
-		"no login":             {sinktest.SMTPOptions{NoAuth: true}, func(c *Config) { c.Username = "" }, "sent"},
-		"starttls not offered": {sinktest.SMTPOptions{NoTLS: true}, func(c *Config) {}, "channel_stopped"},
-		"unknown certificate":  {sinktest.SMTPOptions{}, func(c *Config) { c.TLSConfig = nil }, "channel_stopped"},
-		"unknown, implicit":    {sinktest.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS, c.TLSConfig = TLSImplicit, nil }, "channel_stopped"},
-		"wrong password":       {sinktest.SMTPOptions{}, func(c *Config) { c.Password = "wrong" }, "channel_stopped"},
-		"nobody there":         {sinktest.SMTPOptions{}, func(c *Config) { c.Port = 1 }, "temporary_failure"},
+		"starttls":                      {sinktest.SMTPOptions{}, func(c *Config) {}, "sent"},
+		"implicit":                      {sinktest.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS = TLSImplicit }, "sent"},
+		"none on loopback":              {sinktest.SMTPOptions{NoTLS: true}, func(c *Config) { c.TLS = TLSNone }, "sent"},
+		"no login":                      {sinktest.SMTPOptions{NoAuth: true}, func(c *Config) { c.Username = "" }, "sent"},
+		"starttls not offered":          {sinktest.SMTPOptions{NoTLS: true}, func(c *Config) {}, "channel_stopped"},
+		"unknown certificate":           {sinktest.SMTPOptions{}, func(c *Config) { c.TLSConfig = nil }, "channel_stopped"},
+		"unknown certificate, implicit": {sinktest.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS, c.TLSConfig = TLSImplicit, nil }, "channel_stopped"},
+		"wrong password":                {sinktest.SMTPOptions{}, func(c *Config) { c.Password = "wrong" }, "channel_stopped"},
+		"connection refused":            {sinktest.SMTPOptions{}, func(c *Config) { c.Port = 1 }, "temporary_failure"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
 				s := sinktest.NewSMTPServer(t, test.relay, nil, nil)
-				config := configOf(s)
+				config := configFor(s)
 				test.config(&config)
-				_, err := newChannel(t, config).Send(t.Context(), delivery(1, "a@example.org"))
+				_, err := newTestChannel(t, config).Send(t.Context(), newDelivery(1, "a@example.org"))
 				if got, _ := outcomeOf(t, err); got != test.want {
 					t.Errorf("got %s (%v), want %s", got, err, test.want)
 				}
@@ -164,9 +166,8 @@ func TestWaysToConnect(t *testing.T) {
 	}
 }
 
-// TestClearTextStaysPrivate: without TLS the channel calls private networks, and no public
-// address, whatever name leads there.
-func TestClearTextStaysPrivate(t *testing.T) {
+// Without TLS, the channel connects only to private addresses and never to a public one.
+func TestPlaintextIsOnlyAllowedToPrivateAddresses(t *testing.T) {
 	t.Parallel()
 	for address, public := range map[string]bool{"127.0.0.1:25": false, "10.1.2.3:25": false, "192.168.0.1:25": false, "100.64.0.1:25": false,
 		"[::1]:25": false, "[fd00::1]:25": false, "[::ffff:10.0.0.1]:25": false, "[fe80::1%eth0]:25": false, "8.8.8.8:25": true, "[2001:4860:4860::8888]:25": true} {
@@ -174,14 +175,15 @@ func TestClearTextStaysPrivate(t *testing.T) {
 			t.Errorf("%s: %v", address, err)
 		}
 	}
-	c := newChannel(t, Config{Settings: Settings{Host: "8.8.8.8", Port: 25, TLS: TLSNone, From: "a@example.org", HeloName: "a.example.org"}}) // refused before a packet is sent
-	_, err := c.Send(t.Context(), delivery(1, "a@example.org"))
+	// The address is rejected before any packet is sent.
+	c := newTestChannel(t, Config{Settings: Settings{Host: "8.8.8.8", Port: 25, TLS: TLSNone, From: "a@example.org", HeloName: "a.example.org"}})
+	_, err := c.Send(t.Context(), newDelivery(1, "a@example.org"))
 	if got, _ := outcomeOf(t, err); got != "channel_stopped" || !strings.Contains(err.Error(), "channels.email.tls") {
 		t.Errorf("got %s, %v", got, err)
 	}
 }
 
-func TestHeloNameIsFull(t *testing.T) {
+func TestHeloNameIsFullyQualified(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		for host, want := range map[string]string{"mail.example.org": "mail.example.org", "3f2a9c": "3f2a9c.sender.example", "localhost": "localhost.sender.example",
@@ -193,54 +195,54 @@ func TestHeloNameIsFull(t *testing.T) {
 	})
 }
 
-// TestConnectionsAreKept: many mails over as many connections as there are calls at once, and
-// each exactly once.
-func TestConnectionsAreKept(t *testing.T) {
+// The channel opens no more connections than there are concurrent Send calls, and delivers each
+// email exactly once.
+func TestConnectionsAreReused(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, nil, nil)
-		c := newChannel(t, configOf(s))
-		var group sync.WaitGroup
+		c := newTestChannel(t, configFor(s))
+		var wg sync.WaitGroup
 		for first := range 2 {
-			group.Go(func() {
+			wg.Go(func() {
 				for n := first; n < 150; n += 2 {
-					sent, err := c.Send(t.Context(), delivery(n, "a@example.org"))
+					sent, err := c.Send(t.Context(), newDelivery(n, "a@example.org"))
 					if err != nil || !strings.HasPrefix(sent.ProviderID, "Q") {
-						t.Errorf("mail %d: got %+v, %v", n, sent, err)
+						t.Errorf("email %d: got %+v, %v", n, sent, err)
 					}
 				}
 			})
 		}
-		group.Wait()
+		wg.Wait()
 		for id, times := range s.AcceptedCounts() {
 			if times != 1 {
-				t.Errorf("%s was taken %d times", id, times)
+				t.Errorf("%s was accepted %d times, want 1", id, times)
 			}
 		}
 		if s.TotalAccepted() != 150 || s.ConnectionCount() > 2 {
-			t.Errorf("%d mails over %d connections", s.TotalAccepted(), s.ConnectionCount())
+			t.Errorf("got %d emails over %d connections", s.TotalAccepted(), s.ConnectionCount())
 		}
 	})
 }
 
-// TestARelayThatClosesIdleConnections costs no attempt.
-func TestARelayThatClosesIdleConnections(t *testing.T) {
+// If the relay has closed an idle connection, Send reconnects within the same attempt.
+func TestClosedIdleConnectionDoesNotFailAttempt(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, nil, nil)
 		s.MaxEmailsPerConn = 1
-		config := configOf(s)
-		c := newChannel(t, config)
+		config := configFor(s)
+		c := newTestChannel(t, config)
 		for n := range 5 {
-			if _, err := c.Send(t.Context(), delivery(n, "a@example.org")); err != nil {
-				t.Errorf("mail %d: %v", n, err)
+			if _, err := c.Send(t.Context(), newDelivery(n, "a@example.org")); err != nil {
+				t.Errorf("email %d: %v", n, err)
 			}
 		}
 		if s.TotalAccepted() != 5 || s.ConnectionCount() != 5 {
-			t.Errorf("%d mails over %d connections", s.TotalAccepted(), s.ConnectionCount())
+			t.Errorf("got %d emails over %d connections", s.TotalAccepted(), s.ConnectionCount())
 		}
 	})
 }
 
-func TestQueueID(t *testing.T) {
+func TestParseQueueID(t *testing.T) {
 	for response, want := range map[string]string{
 		"2.0.0 Ok: queued as 4F2A1B":                                      "4F2A1B",
 		"OK id=1tF3ab-000A1b-2x":                                          "1tF3ab-000A1b-2x",

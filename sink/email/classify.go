@@ -17,25 +17,30 @@ import (
 	"forebay/sink"
 )
 
-// How far a mail got. The same reply can mean different things at different steps.
+// Stages of an SMTP transaction. The same reply can mean different things at different stages.
 const (
-	stageConnect   = "connection" // greeting, EHLO, STARTTLS and login
+	stageConnect   = "connection" // greeting, EHLO, STARTTLS and AUTH
 	stageMailFrom  = "MAIL"
 	stageRcptTo    = "RCPT"
 	stageData      = "DATA"
-	stageEndOfData = "end" // the whole mail went out
+	stageEndOfData = "end" // all of the message data was sent
 )
 
+// replyRule maps a set of SMTP replies to a classification.
 type replyRule struct {
-	stage    string      // the step at which it counts; empty means at each
-	codes    string      // codes (550, 5xx) and enhanced codes (5.1.1, 5.6.x); x stands for any digit or number
-	keywords keywordList // the text must have one of them; nil means any text will do
+	stage string // the stage to which the rule applies; empty means all stages
+	// Space-separated reply codes (550, 5xx) and enhanced status codes (5.1.1, 5.6.x). A trailing x
+	// is a wildcard.
+	codes    string
+	keywords keywordList // the reply text must contain one of these; nil matches any text
 	sink.Classification
 }
 
-type keywordList []string // what relays say where their codes leave it open; looked for where no address is
+// keywordList holds phrases that disambiguate a reply whose code is not specific enough. They are
+// matched against the reply text after addresses have been removed (see normalizeReply).
+type keywordList []string
 
-// These are the words of the large providers and the usual relays.
+// Keywords used by the large email providers and by common SMTP servers.
 var (
 	recipientKeywords = keywordList{"greylist", "graylist", "grey-list", "receiving mail", "mailbox full", "mailbox is full",
 		"mailbox size", "over quota", "too many errors", "invalid recipients"}
@@ -55,58 +60,81 @@ const (
 )
 
 var (
-	rejected            = sink.Classification{Outcome: sink.OutcomePermanentFailure}
-	unclassified        = sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}
-	retryLater          = sink.Classification{Outcome: sink.OutcomeTemporaryFailure}
-	channelStopped      = sink.Classification{Outcome: sink.OutcomeChannelStopped}
-	retryRecipientLater = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true}            // it says nothing about other mails
-	relayUnavailable    = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure} // the relay itself
+	rejected       = sink.Classification{Outcome: sink.OutcomePermanentFailure}
+	unclassified   = sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}
+	retryLater     = sink.Classification{Outcome: sink.OutcomeTemporaryFailure}
+	channelStopped = sink.Classification{Outcome: sink.OutcomeChannelStopped}
+	// retryRecipientLater delays only this recipient's message; others are not affected.
+	retryRecipientLater = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true}
+	// relayUnavailable is a failure of the relay itself, and counts against its circuit breaker.
+	relayUnavailable = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure}
 
-	rateLimited       = sink.Classification{Outcome: sink.OutcomeThrottled}.WithReason(codeRateLimited, "The mail relay asks for fewer mails.")
-	connectionLimited = sink.Classification{Outcome: sink.OutcomeThrottled, LimitsConcurrency: true}.WithReason(codeRateLimited, "The mail relay takes fewer connections.")
-	mailboxFull       = retryRecipientLater.WithReason(codeRecipientUnreachable, "The recipient's mailbox cannot take mail now.")
-	greylisted        = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true, RetryAfter: time.Minute}. // most relays that greylist want five minutes
-				WithReason("recipient_rate_limited", "The mail relay asks to come back later.")
+	rateLimited = sink.Classification{Outcome: sink.OutcomeThrottled}.WithReason(codeRateLimited,
+		"The mail relay is rate limiting messages.")
+	connectionLimited = sink.Classification{Outcome: sink.OutcomeThrottled, LimitsConcurrency: true}.WithReason(codeRateLimited,
+		"The mail relay is limiting concurrent connections.")
+	mailboxFull = retryRecipientLater.WithReason(codeRecipientUnreachable,
+		"The recipient's mailbox temporarily cannot accept mail.")
+	// Most greylisting servers require a five-minute wait.
+	greylisted = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true, RetryAfter: time.Minute}.
+			WithReason("recipient_rate_limited",
+			"The mail relay deferred the message and asked for a later retry.")
 )
 
-// Failures without a reply.
+// Rules for failures without an SMTP reply.
 var (
-	ruleNoConnection  = replyRule{stageConnect, "no connection", nil, relayUnavailable.WithReason(codeUnavailable, "The mail relay could not be reached.")}
+	ruleNoConnection = replyRule{stageConnect, "no connection", nil, relayUnavailable.WithReason(codeUnavailable,
+		"The mail relay could not be reached.")}
 	ruleMisconfigured = replyRule{stageConnect, "certificate not trusted, STARTTLS or login not offered", nil,
-		channelStopped.WithReason(codeAuth, "The mail relay and the appliance are not set up for each other.")}
+		channelStopped.WithReason(codeAuth,
+			"The TLS or authentication settings do not match what the mail relay supports.")}
 	ruleNoReply      = replyRule{"", "connection lost", nil, relayUnavailable.WithReason(codeUnavailable, "The connection to the mail relay was lost.")}
-	ruleNoFinalReply = replyRule{stageData, "connection lost after the whole mail was sent", nil,
+	ruleNoFinalReply = replyRule{stageData, "connection lost after the whole message was sent", nil,
 		sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure, Code: codeUnavailable,
-			Text: "The mail relay did not say whether it took the mail."}}
+			Text: "The mail relay did not confirm whether it accepted the message."}}
 )
 
-// replyRules are the replies of relays (RFC 5321, 3463, 4954). The first one that matches counts.
-// Codes that say what is meant come before any words.
+// replyRules classifies SMTP replies (RFC 5321, 3463 and 4954). The first matching rule wins. Rules
+// for unambiguous codes come before rules that rely on keywords.
 var replyRules = []replyRule{
 	ruleNoConnection, ruleMisconfigured,
 	{stageConnect, "4xx", connectionLimitKeywords, connectionLimited},
 	{stageConnect, "4xx", rateLimitKeywords, rateLimited},
-	{stageConnect, "4xx", nil, relayUnavailable.WithReason(codeUnavailable, "The mail relay is not available.")},
-	{stageConnect, "5xx", nil, channelStopped.WithReason(codeAuth, "The mail relay refused the appliance or its login.")},
+	{stageConnect, "4xx", nil, relayUnavailable.WithReason(codeUnavailable,
+		"The mail relay is unavailable.")},
+	{stageConnect, "5xx", nil, channelStopped.WithReason(codeAuth,
+		"The mail relay rejected the connection or the credentials.")},
 
-	{"", "5.6.x", nil, rejected.WithReason("invalid_content", "The relay refused the content of the mail.")},
-	{stageMailFrom, "5xx", nil, unclassified.WithReason(codeAuth, "The mail relay refused the sender.")},
+	{"", "5.6.x", nil, rejected.WithReason("invalid_content",
+		"The mail relay rejected the message content.")},
+	{stageMailFrom, "5xx", nil, unclassified.WithReason(codeAuth,
+		"The mail relay rejected the sender address.")},
 	{"", "5.1.1 5.1.2 5.1.3 5.1.6 5.1.10", nil, rejected.WithReason("invalid_recipient", "The recipient's address does not exist.")},
-	{"", "5.2.1", nil, rejected.WithReason(codeRecipientUnreachable, "The recipient's mailbox is switched off.")},
-	{"", "5.2.3 5.3.4", nil, rejected.WithReason("too_large", "The mail is too large for the relay or the recipient.")},
-	{"", "53x", nil, unclassified.WithReason(codeAuth, "The mail relay asks for another login or for encryption.")},
-	{"", "5.4.5", nil, unclassified.WithReason("channel_restricted", "The quota at the mail relay is used up.")},
+	{"", "5.2.1", nil, rejected.WithReason(codeRecipientUnreachable,
+		"The recipient's mailbox is disabled.")},
+	{"", "5.2.3 5.3.4", nil, rejected.WithReason("too_large",
+		"The message is too large for the mail relay or the recipient.")},
+	{"", "53x", nil, unclassified.WithReason(codeAuth,
+		"The mail relay requires different authentication or encryption.")},
+	{"", "5.4.5", nil, unclassified.WithReason("channel_restricted",
+		"The sending quota at the mail relay is exhausted.")},
 
 	{"", "5.2.2", nil, retryRecipientLater.WithReason(codeRecipientUnreachable, "The recipient's mailbox is full.")},
-	{"", "5.3.1 5.3.2 5.5.3", nil, retryLater.WithReason(codeUnavailable, "The mail relay takes no mail now.")},
-	{"", "5.7.x", nil, unclassified.WithReason("refused_by_policy", "The mail was refused by a policy of the relay or the recipient.")},
-	{stageRcptTo, "5xx", nil, unclassified.WithReason("invalid_recipient", "The relay refused the recipient.")},
-	{"", "5xx", nil, unclassified.WithReason("invalid_content", "The relay refused the mail.")},
+	{"", "5.3.1 5.3.2 5.5.3", nil, retryLater.WithReason(codeUnavailable,
+		"The mail relay is temporarily not accepting mail.")},
+	{"", "5.7.x", nil, unclassified.WithReason("refused_by_policy",
+		"The message was rejected by a policy of the mail relay or the recipient.")},
+	{stageRcptTo, "5xx", nil, unclassified.WithReason("invalid_recipient",
+		"The mail relay rejected the recipient.")},
+	{"", "5xx", nil, unclassified.WithReason("invalid_content",
+		"The mail relay rejected the message.")},
 
-	{"", "4.1.x", nil, retryLater.WithReason(codeRecipientUnreachable, "The recipient's domain cannot take mail now.")},
+	{"", "4.1.x", nil, retryLater.WithReason(codeRecipientUnreachable,
+		"The recipient's domain temporarily cannot accept mail.")},
 	{"", "4.2.0", nil, greylisted},
 	{"", "4.2.x", nil, mailboxFull},
-	{"", "4.5.3", nil, retryRecipientLater.WithReason("too_large", "The mail has more recipients than the relay takes.")},
+	{"", "4.5.3", nil, retryRecipientLater.WithReason("too_large",
+		"The message has more recipients than the mail relay allows.")},
 	{"", "432", concurrencyKeywords, connectionLimited},
 	{stageMailFrom, "4xx", concurrencyKeywords, connectionLimited},
 	{"", "432", nil, rateLimited},
@@ -114,12 +142,14 @@ var replyRules = []replyRule{
 	{"", "4xx", slices.Concat(rateLimitKeywords, connectionLimitKeywords), rateLimited},
 	{"", "421", keywordList{" 4.7."}, rateLimited},
 	{"", "4.7.x", nil, greylisted},
-	{"", "450", nil, retryLater.WithReason(codeRecipientUnreachable, "The recipient's mailbox cannot take mail now.")},
-	{"", "4xx", nil, retryLater.WithReason(codeUnavailable, "The mail relay is not available.")},
+	{"", "450", nil, retryLater.WithReason(codeRecipientUnreachable,
+		"The recipient's mailbox temporarily cannot accept mail.")},
+	{"", "4xx", nil, retryLater.WithReason(codeUnavailable, "The mail relay is unavailable.")},
 	ruleNoReply, ruleNoFinalReply,
 }
 
-// ResponseRules returns what each kind of reply means.
+// ResponseRules returns the table that maps SMTP replies to attempt outcomes, in the form that the
+// manual shows.
 func ResponseRules() (rules []sink.ResponseRule) {
 	for _, rule := range replyRules {
 		description := rule.codes
@@ -127,7 +157,7 @@ func ResponseRules() (rules []sink.ResponseRule) {
 		case rule.stage == stageConnect:
 			description += " (on connecting)"
 		case rule.stage != "" && rule.codes != ruleNoFinalReply.codes:
-			description += " (to " + rule.stage + ")"
+			description += " (in reply to " + rule.stage + ")"
 		}
 		if rule.keywords != nil {
 			description += " with “" + strings.Join(rule.keywords, "”, “") + "”"
@@ -137,7 +167,7 @@ func ResponseRules() (rules []sink.ResponseRule) {
 	return rules
 }
 
-// matches reports whether a reply is one of these. text must be in lower case.
+// matches reports whether the rule applies to a reply. text must be lowercase.
 func (r *replyRule) matches(stage, code, enhanced, text string) bool {
 	hasKeyword := r.keywords == nil || slices.ContainsFunc(r.keywords, func(w string) bool { return strings.Contains(text, w) })
 	if r.stage != "" && r.stage != stage || !hasKeyword {
@@ -155,11 +185,13 @@ func (r *replyRule) matches(stage, code, enhanced, text string) bool {
 	return false
 }
 
-// addressPattern finds what may name a recipient or a domain, which customers choose: in angle brackets,
-// with an @, or with a dot before letters.
+// addressPattern matches anything in a reply that may be an email address or a domain: text in
+// angle brackets, words that contain @, and words with a dot followed by letters. Clients choose
+// these, so they must not be matched against keywords.
 var addressPattern = regexp.MustCompile(`<[^>]*>|"[^"]*"@\S*|\S*@\S*|\S*\w\.[a-z-]{2,}\S*`)
 
-// normalizeReply returns the words of a reply, in lower case and without any address. to has the recipients.
+// normalizeReply returns a reply's text in lowercase, with the recipients in to and anything else
+// that looks like an address removed.
 func normalizeReply(text string, to []string) string {
 	text = strings.ToLower(text)
 	for _, name := range to {
@@ -168,7 +200,8 @@ func normalizeReply(text string, to []string) string {
 	return " " + addressPattern.ReplaceAllString(text, "")
 }
 
-// matchReplyRule returns what a reply means. There is an answer for each code from 400 to 599.
+// matchReplyRule returns the first rule that matches a reply. Every code from 400 to 599 has a
+// rule; any other code yields ruleNoReply.
 func matchReplyRule(stage, code, enhanced, text string) *replyRule {
 	for i := range replyRules {
 		if replyRules[i].matches(stage, code, enhanced, text) {
@@ -178,26 +211,27 @@ func matchReplyRule(stage, code, enhanced, text string) *replyRule {
 	return &ruleNoReply
 }
 
-// enhancedCodePattern is the code at the beginning of a reply's text (RFC 3463). Some relays send it
-// without having announced it.
+// enhancedCodePattern matches the enhanced status code at the start of a reply's text (RFC 3463).
+// Some relays send one without advertising ENHANCEDSTATUSCODES.
 var enhancedCodePattern = regexp.MustCompile(`^[45]\.\d{1,3}\.\d{1,3}\b`)
 
 func replyError(stage string, reply *textproto.Error, to ...string) error {
 	code, enhanced := strconv.Itoa(reply.Code), enhancedCodePattern.FindString(reply.Msg)
-	cause := errors.New(sink.Summarize("the relay answered to "+stage+": "+code+" "+reply.Msg, to...))
+	cause := errors.New(sink.Summarize("the relay replied to "+stage+": "+code+" "+reply.Msg, to...))
 	err := matchReplyRule(stage, code, enhanced, normalizeReply(reply.Msg, to)).classification().Err(strings.TrimSpace(code+" "+enhanced), 0, cause)
 	return sink.WithResponseExcerpt(err, sink.Excerpt(code+" "+reply.Msg))
 }
 
-// classification returns what the answer means. On connecting, no mail was named yet. A connection limit
-// applies to the whole relay, whenever the relay reports it.
+// classification returns the rule's classification with ProviderWide filled in. A failure while
+// connecting applies to the whole relay, because no message has been named yet. So does a
+// connection limit, at whichever stage the relay reports it.
 func (r *replyRule) classification() sink.Classification {
 	c := r.Classification
 	c.ProviderWide = r.stage == stageConnect || c.LimitsConcurrency
 	return c
 }
 
-// classifyDialError returns what it means that no connection could be made.
+// classifyDialError returns the delivery error for a failure to connect or authenticate.
 func classifyDialError(ctx context.Context, err error) error {
 	if reply, ok := errors.AsType[*textproto.Error](err); ok {
 		return replyError(stageConnect, reply)
@@ -208,10 +242,10 @@ func classifyDialError(ctx context.Context, err error) error {
 	return noReplyError(ctx, ruleNoConnection, err)
 }
 
-// isTransientNetworkError reports whether an error may pass by itself. Otherwise the relay and the configuration
-// do not fit together.
+// isTransientNetworkError reports whether err is a network error that may clear up on its own. Any
+// other error means that the configuration does not match the relay.
 func isTransientNetworkError(err error) bool {
-	var alert *net.OpError // by which one side of TLS refuses the other
+	var alert *net.OpError // crypto/tls reports a TLS alert as a *net.OpError
 	if errors.Is(err, errPlaintextToPublicHost) || errors.As(err, &alert) && (alert.Op == "remote error" || alert.Op == "local error") {
 		return false
 	}
@@ -221,13 +255,15 @@ func isTransientNetworkError(err error) bool {
 		errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, net.ErrClosed)
 }
 
-// noReplyError returns the error for a failure without a reply.
+// noReplyError returns the delivery error for a failure without an SMTP reply. The addresses in to
+// are redacted from its cause.
 func noReplyError(ctx context.Context, rule replyRule, err error, to ...string) error {
 	cause := errors.New(sink.Summarize(err.Error(), to...))
-	return rule.classification().ForNoResponse(ctx, err, "The mail relay did not answer in time.").Err("", 0, cause)
+	return rule.classification().ForNoResponse(ctx, err, "The mail relay did not respond in time.").Err("", 0, cause)
 }
 
-// classifySendError returns why a mail was not taken, and whether its connection can be used again.
+// classifySendError returns the delivery error for a failed SMTP transaction, and whether the
+// connection can be reused.
 func classifySendError(ctx context.Context, stage string, err error, to ...string) (sendErr error, reusable bool) {
 	rule := ruleNoReply
 	if stage == stageEndOfData {

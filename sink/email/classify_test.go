@@ -8,18 +8,19 @@ import (
 	"forebay/sink"
 )
 
-// TestTooFast has what the large providers and the usual relays say when mails come too fast, as they say
-// it, and what sounds like it and is about one recipient.
-func TestTooFast(t *testing.T) {
+// The table holds the verbatim throttling replies of the large providers and common SMTP servers,
+// and similar-sounding replies that concern only one recipient.
+func TestThrottlingRepliesAreRecognized(t *testing.T) {
 	for _, c := range []struct {
-		at    string
+		stage string
 		code  int
 		text  string
-		means string
+		want  string
 	}{
 		{stageData, 454, "Throttling failure: Maximum sending rate exceeded.", "rate"}, // Amazon SES
 		{stageData, 454, "Throttling failure: Daily message quota exceeded.", "rate"},
-		{stageMailFrom, 432, "4.3.2 Concurrent connections limit exceeded. Visit https://aka.ms/concurrent_sending", "connections"}, // Microsoft 365
+		// Microsoft 365.
+		{stageMailFrom, 432, "4.3.2 Concurrent connections limit exceeded. Visit https://aka.ms/concurrent_sending", "connections"},
 		{stageData, 432, "4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded", "connections"},
 		{stageData, 432, "4.3.2 STOREDRV.Deliver; recipient thread limit exceeded", "rate"},
 		{stageRcptTo, 451, "4.7.0 Too many concurrent connections to the recipient's server", "rate"},
@@ -27,38 +28,44 @@ func TestTooFast(t *testing.T) {
 		{stageMailFrom, 421, "4.4.2 Message submission rate for this client has exceeded the configured limit", "rate"},
 		{stageMailFrom, 451, "4.7.500 Server busy. Please try again later from [192.0.2.1]. (S77714)", "rate"},
 		{stageRcptTo, 451, "4.7.650 The mail server [192.0.2.1] has been temporarily rate limited due to IP reputation.", "rate"},
-		{stageData, 421, "4.7.28 Gmail has detected an unusual rate of unsolicited mail originating from your IP address.", "rate"}, // Google
+		// Google.
+		{stageData, 421, "4.7.28 Gmail has detected an unusual rate of unsolicited mail originating from your IP address.", "rate"},
 		{stageMailFrom, 421, "4.7.0 Try again later, closing connection. (MAIL)", "rate"},
 		{stageConnect, 454, "4.7.0 Too many login attempts, please try again later.", "connections"},
 		{stageRcptTo, 450, "4.2.1 The user you are trying to contact is receiving mail too quickly.", "temporary_failure"},
 		{stageRcptTo, 452, "4.2.2 The email account that you tried to reach is over quota.", "temporary_failure"},
-		{stageData, 421, "4.7.0 [TSS04] Messages from 192.0.2.1 temporarily deferred due to unexpected volume or user complaints", "rate"}, // Yahoo
-		{stageConnect, 421, "4.7.0 relay.example Error: too many connections from 192.0.2.1", "connections"},                               // Postfix
+		// Yahoo.
+		{stageData, 421, "4.7.0 [TSS04] Messages from 192.0.2.1 temporarily deferred due to unexpected volume or user complaints", "rate"},
+		// Postfix.
+		{stageConnect, 421, "4.7.0 relay.example Error: too many connections from 192.0.2.1", "connections"},
 		{stageMailFrom, 450, "4.7.1 Error: too much mail from 192.0.2.1", "rate"},
 		{stageRcptTo, 450, "4.7.1 Error: too many recipients from 192.0.2.1", "rate"},
 		{stageRcptTo, 450, "4.2.0 <…>: Recipient address rejected: Greylisted, see http://postgrey.schweikert.ch/", "temporary_failure"},
 		{stageConnect, 421, "Too many concurrent SMTP connections; please try again later.", "connections"}, // Exim
 		{stageRcptTo, 450, "Sender rate overlimit - 31.2 / 1m", "rate"},
 		{stageRcptTo, 451, "Temporary local problem - please try later", "temporary_failure"},
-		{stageData, 450, "4.7.0 Transmit rate limit exceeded, try again later", "rate"},                             // Strato
-		{stageData, 450, "Requested mail action not taken: mailbox unavailable. Mail send limit exceeded.", "rate"}, // IONOS
+		// Strato.
+		{stageData, 450, "4.7.0 Transmit rate limit exceeded, try again later", "rate"},
+		// IONOS.
+		{stageData, 450, "Requested mail action not taken: mailbox unavailable. Mail send limit exceeded.", "rate"},
 		{stageRcptTo, 451, "4.7.1 Greylisting in action, please come back later", "temporary_failure"},
-		{stageRcptTo, 450, "4.7.1 Please try again later", "temporary_failure"}, // most likely greylisting, too
+		{stageRcptTo, 450, "4.7.1 Please try again later", "temporary_failure"}, // probably greylisting too
 		{stageConnect, 421, "4.3.2 Service not available", "temporary_failure"},
 	} {
-		f := sink.AsDeliveryError(replyError(c.at, &textproto.Error{Code: c.code, Msg: c.text}, ""))
+		f := sink.AsDeliveryError(replyError(c.stage, &textproto.Error{Code: c.code, Msg: c.text}, ""))
 		got := f.Outcome.String()
 		if f.Outcome == sink.OutcomeThrottled {
 			got = map[bool]string{true: "connections", false: "rate"}[f.LimitsConcurrency]
 		}
-		if got != c.means {
-			t.Errorf("%d %s: %s, want %s", c.code, c.text, got, c.means)
+		if got != c.want {
+			t.Errorf("%d %s: got %s, want %s", c.code, c.text, got, c.want)
 		}
 	}
 }
 
-// TestWordsInAddresses: customers choose addresses and domains, so no word in them says how the relay is.
-func TestWordsInAddresses(t *testing.T) {
+// Clients choose addresses and domains, so a keyword inside one must not affect how a reply is
+// classified.
+func TestKeywordsInAddressesAreIgnored(t *testing.T) {
 	for _, c := range []struct {
 		code int
 		text string
@@ -72,7 +79,7 @@ func TestWordsInAddresses(t *testing.T) {
 	} {
 		f := sink.AsDeliveryError(replyError(stageRcptTo, &textproto.Error{Code: c.code, Msg: c.text}, "ann@no-limit.example"))
 		if f.Outcome != sink.OutcomeTemporaryFailure || f.ProviderWide || f.BreakerResult != breaker.Neutral || f.RetryAfter > 0 {
-			t.Errorf("%d %s: %+v, want it to be tried again later, and nothing else", c.code, c.text, f.Classification)
+			t.Errorf("%d %s: got %+v, want a temporary failure that affects only this message", c.code, c.text, f.Classification)
 		}
 	}
 }

@@ -32,31 +32,32 @@ const (
 	dialTimeout = 10 * time.Second
 )
 
-// smtpTimeouts are how long a relay may take for each step of the protocol (RFC 5321 §4.5.3.2). They are
-// long on purpose: many relays scan a mail before they answer, and whoever hangs up meanwhile sends
-// it again, although it is delivered.
+// smtpTimeouts holds the timeout for each SMTP step (RFC 5321 §4.5.3.2). The timeouts are
+// deliberately long: many relays scan a message before they reply, and a client that disconnects
+// during the scan retries a message that is delivered anyway.
 type smtpTimeouts struct {
 	greeting        time.Duration
-	command         time.Duration // EHLO, STARTTLS, each login, MAIL and each RCPT
-	dataInitiation  time.Duration // the answer to DATA
-	dataBlock       time.Duration // until the network has taken a part of the mail
-	dataTermination time.Duration // the answer to the whole mail
+	command         time.Duration // EHLO, STARTTLS, each AUTH exchange, MAIL and each RCPT
+	dataInitiation  time.Duration // the reply to DATA
+	dataBlock       time.Duration // each write to the connection
+	dataTermination time.Duration // the reply to the final dot
 }
 
 var defaultTimeouts = smtpTimeouts{greeting: 5 * time.Minute, command: 5 * time.Minute, dataInitiation: 2 * time.Minute, dataBlock: 3 * time.Minute,
 	dataTermination: 10 * time.Minute}
 
-// MaxAttemptDuration is how long an attempt may take. A relay that needs more is ill, even if each of its
-// answers comes in time.
+// MaxAttemptDuration limits a whole delivery attempt. A relay that needs longer is considered
+// unhealthy, even if each step stays within its own timeout.
 const MaxAttemptDuration = 30 * time.Minute
 
-// connection is a connection to the relay after the login. It has one user at a time.
+// connection is an SMTP connection to the relay. It must be used by one goroutine at a time.
 type connection struct {
 	smtp *smtp.Client
-	raw  *deadlineConn // the one below TLS: closing it ends whatever is under way
+	raw  *deadlineConn // the connection beneath TLS; closing it aborts any I/O in progress
 }
 
-// deadlineConn is a connection on which each write has a time of its own, however many a mail needs.
+// deadlineConn sets a new deadline for every write, so that the timeout does not depend on the size
+// of the message.
 type deadlineConn struct {
 	net.Conn
 	writeTimeout time.Duration
@@ -69,12 +70,12 @@ func (c *deadlineConn) Write(p []byte) (int, error) {
 	return c.Conn.Write(p)
 }
 
-// setReadTimeout begins a step, whose answer must have come after the given time.
+// setReadTimeout sets the deadline for the reply to the next SMTP step.
 func (c *deadlineConn) setReadTimeout(timeout time.Duration) {
-	_ = c.SetReadDeadline(time.Now().Add(timeout))
-} // a closed one fails anyway
+	_ = c.SetReadDeadline(time.Now().Add(timeout)) // on a closed connection, the read fails anyway
+}
 
-// connect connects to the relay, greets it by a name, and sets up TLS.
+// connect dials the relay, sends EHLO with heloName, and sets up TLS. It does not authenticate.
 func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, err error) {
 	dialer := c.newDialer()
 	if c.config.TLS == TLSNone {
@@ -85,7 +86,8 @@ func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, 
 		return nil, fmt.Errorf("connect to the relay: %w", err)
 	}
 	conn := &connection{raw: &deadlineConn{raw, c.timeouts.dataBlock}}
-	stop := context.AfterFunc(ctx, func() { _ = raw.Close() }) // the library has no context
+	// The SMTP client does not take a context.
+	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
 	defer func() {
 		if !stop() && err == nil {
 			err = context.Cause(ctx)
@@ -108,19 +110,20 @@ func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, 
 		return conn, err
 	}
 	if offered, _ := conn.smtp.Extension("STARTTLS"); !offered {
-		return nil, errors.New("it does not offer STARTTLS")
+		return nil, errors.New("STARTTLS is not offered")
 	}
 	conn.raw.setReadTimeout(c.timeouts.command)
 	return conn, conn.smtp.StartTLS(c.tlsConfig())
 }
 
-// newDialer connects to the relay and to its mailbox.
+// newDialer returns the dialer for SMTP and IMAP connections.
 func (c *Channel) newDialer() *sink.Dialer {
 	return &sink.Dialer{Resolver: c.config.Resolver, Timeout: dialTimeout}
 }
 
-// sendMail sends a mail, and returns the relay's last reply and how far the mail got. If one of the
-// recipients is refused, nobody gets the mail: so it can be sent again, and reaches nobody twice.
+// sendMail runs one SMTP transaction and returns the relay's final reply and the stage that was
+// reached. If any recipient is rejected, the transaction is abandoned for all of them, so that a
+// retry cannot deliver a duplicate to the others.
 func (c *connection) sendMail(
 	m *gomail.Msg, from string, to []string, timeouts *smtpTimeouts,
 ) (response, stage string, err error) {
@@ -149,16 +152,17 @@ func (c *connection) sendMail(
 	return content.(*smtp.DataCloser).ServerResponse(), stageEndOfData, nil
 }
 
-// reset ends a mail that was refused. It returns false if the connection can't be used any more.
+// reset sends RSET to abort a failed transaction. It reports whether the connection is still
+// usable.
 func (c *connection) reset(timeouts *smtpTimeouts) bool {
 	c.raw.setReadTimeout(timeouts.command)
 	return c.smtp.Reset() == nil
 }
 
-var errPlaintextToPublicHost = errors.New("channels.email.tls is none, which is for a relay on this machine or a private network: " +
-	"write starttls or implicit")
+var errPlaintextToPublicHost = errors.New("channels.email.tls is none, which is only allowed for " +
+	"a relay on this machine or a private network: set it to starttls or implicit")
 
-// requirePrivateAddr refuses public addresses, to which mail must not go in clear text.
+// requirePrivateAddr rejects public IP addresses, so that email is never sent to them in plaintext.
 func requirePrivateAddr(to netip.AddrPort, _ netip.Addr) error {
 	if ssrf.New(ssrf.WithAnyPort()).SafeAddr(to.Addr().Unmap().WithZone("")) == nil {
 		return errPlaintextToPublicHost
@@ -172,7 +176,7 @@ func (c *Channel) tlsConfig() *tls.Config {
 	return config
 }
 
-// close closes the connection, with a short goodbye if politely is set.
+// close closes the connection. If sendQuit is set, it first sends QUIT, with a short timeout.
 func (c *connection) close(sendQuit bool) {
 	if sendQuit {
 		c.raw.writeTimeout = quitTimeout
@@ -182,16 +186,17 @@ func (c *connection) close(sendQuit bool) {
 	_ = c.raw.Close()
 }
 
-// heloName returns the name with which the appliance greets the relay. Relays refuse a name without
-// a domain. The machine's full name is often in /etc/hosts or in DNS. If it has none, as in many
-// containers, it gets the sender's domain.
+// heloName returns the host name to send in EHLO. Relays reject a name that is not fully qualified.
+// Unless one is configured, the machine's FQDN is looked up in /etc/hosts or DNS. If there is none,
+// as in many containers, the sender's domain is appended to the host name.
 func (c *Channel) heloName(ctx context.Context) (string, error) {
 	if c.config.HeloName != "" {
 		return c.config.HeloName, nil
 	}
 	host, err := os.Hostname()
 	if err != nil {
-		return "", fmt.Errorf("find the name of this machine; set channels.email.helo_name: %w", err)
+		return "", fmt.Errorf("get host name (set channels.email.helo_name to override it): %w",
+			err)
 	}
 	_, domain, _ := strings.Cut(c.from.Address, "@")
 	return qualifyHostname(ctx, c.config.Resolver, host, domain), nil
@@ -211,7 +216,7 @@ func qualifyHostname(ctx context.Context, resolver *sink.Resolver, host, domain 
 	return cmp.Or(host, "localhost") + "." + domain
 }
 
-// isFQDN reports whether a name has a domain that means something to others.
+// isFQDN reports whether host has a domain other than a local placeholder such as localdomain.
 func isFQDN(host string) bool {
 	return strings.Contains(strings.Trim(host, "."), ".") &&
 		!strings.HasPrefix(host, "localhost.") && !strings.HasSuffix(host, ".localdomain")
@@ -240,12 +245,13 @@ func tokenError(err error) error {
 	}
 	resp := rejected.Response
 	if resp.StatusCode >= 500 || resp.StatusCode == http.StatusTooManyRequests {
-		return &textproto.Error{Code: 454, Msg: "the token endpoint answered " + resp.Status}
+		return &textproto.Error{Code: 454, Msg: "the token endpoint responded with " + resp.Status}
 	}
 	var body struct {
 		Error       jsontext.Value `json:"error"` // a string or, from some providers, an object
 		Description string         `json:"error_description"`
 	}
-	_ = json.Unmarshal(rejected.Body, &body, jsontext.AllowDuplicateNames(true)) // both are optional
-	return fmt.Errorf("the token endpoint answered %s: %s %s", resp.Status, body.Error, body.Description)
+	// Ignore the error, because both fields are optional.
+	_ = json.Unmarshal(rejected.Body, &body, jsontext.AllowDuplicateNames(true))
+	return fmt.Errorf("the token endpoint responded with %s: %s %s", resp.Status, body.Error, body.Description)
 }

@@ -1,24 +1,26 @@
-// Package email is the channel to an SMTP relay.
+// Package email is the channel that delivers messages through an SMTP relay.
 //
-// The Message-ID is derived from the message's id and is the same for all attempts, so that
-// receivers can recognize duplicates.
+// The Message-ID header is derived from the message ID and is the same for every attempt, so that
+// receiving systems can detect duplicates.
 //
-// The outcome of an attempt depends on the relay's reply code and, if there is one, its enhanced
-// code (RFC 3463): see classify.go. If the connection is lost before the end of the mail, the relay
-// has not accepted it, and it is sent again. If it is lost afterwards, without a reply to the final
-// dot, the outcome is unknown.
+// The outcome of an attempt depends on the relay's reply code and, if present, its enhanced status
+// code (RFC 3463): see classify.go. If the connection is lost before the end of the data, the relay
+// has not accepted the email, and the attempt is retried. If it is lost after the final dot but
+// before the reply, the outcome is unknown.
 //
-// A connection serves one attempt at a time. It is reused until it has an error, or no mail was
-// sent for half a minute. If the relay has closed it before a mail began, the mail goes over a new
-// one in the same attempt.
+// A connection serves one attempt at a time. It is reused until it fails or the channel has been
+// idle for 30 seconds. If the relay turns out to have closed an idle connection, the same attempt
+// continues on a new one.
 //
-// Each step of the protocol has its own time, which is minutes long: see steps. A relay that hangs
-// is noticed earlier, by its gate.
+// Each SMTP step has its own timeout of several minutes: see smtpTimeouts. The provider's circuit
+// breaker detects a hanging relay sooner.
 //
-// Attachments may be at an address. Their files are fetched in the background, so that slow servers
-// hold up no other mail: see files.go. What comes back of mails is read by mailbox.go and
-// returned.go, or providers.go if a provider reports it. All of it may come from strangers.
+// Attachments may be given as URLs. They are downloaded in the background, so that a slow server
+// does not delay other emails: see fetcher.go.
 //
-// Clients can't inject headers: addresses and unsubscribe links are checked character by character,
-// and the library encodes the rest.
+// Bounces and complaints are read from an IMAP mailbox (mailbox.go, report.go) or posted by the
+// provider (ses.go, mailgun.go). All of this input is untrusted.
+//
+// Clients cannot inject headers: addresses and unsubscribe links are validated character by
+// character, and the mail library encodes everything else.
 package email

@@ -13,46 +13,53 @@ import (
 	"forebay/wal/message"
 )
 
-// A file of an attachment is in memory from when it is fetched until its mail was sent.
+// A downloaded attachment stays in memory until its email has been sent. These limits bound that
+// memory.
 const (
-	// maxAttachmentBytes is how many bytes a mail may fetch: most relays and mailboxes accept 10 to 25 MB,
-	// and a quarter of that is encoding.
+	// maxAttachmentBytes limits the total download size for one email. Most relays and mailboxes
+	// accept 10 to 25 MB, a quarter of which is base64 overhead.
 	maxAttachmentBytes = 15 << 20
-	smallMailBytes     = 512 << 10 // bytes of a mail that needs no room among the large ones
-	maxFetchJobs       = 32        // mails whose files are fetched, or wait to be sent
-	maxLargeFetchJobs  = 2         // of these, those with more than smallMailBytes bytes
+	smallMailBytes     = 512 << 10 // an email that downloads more than this needs a large slot
+	maxFetchJobs       = 32        // emails whose attachments are downloading or waiting to be sent
+	maxLargeFetchJobs  = 2         // how many of those jobs may exceed smallMailBytes
 
-	fetchTimeout    = 20 * time.Second       // for all files of a mail, and again if they are not small
-	inlineFetchWait = 300 * time.Millisecond // how long a mail waits for its files in its place
-	unclaimedJobTTL = 10 * time.Second       // how long files wait for their mail, which comes each second
-	retrySpacing    = 50 * time.Millisecond
+	// Timeout for downloading all attachments of an email. It starts over if the email turns out to
+	// need a large slot.
+	fetchTimeout = 20 * time.Second
+	// How long an attempt holds its delivery slot while waiting for attachments.
+	inlineFetchWait = 300 * time.Millisecond
+	// How long a finished download is kept for its email, which is retried every second.
+	unclaimedJobTTL = 10 * time.Second
+	// gap between the retries of an account's emails that found no free slot
+	retrySpacing = 50 * time.Millisecond
 )
 
-// attachmentFetcher fetches the files of mails that have them at an address. A server may be slow, on purpose
-// or not. So they are fetched in the background: a mail gives its place on the channel back if its
-// files do not come soon, and the dispatcher tries it again. What fetching needs is shared by
-// account.
+// attachmentFetcher downloads attachments that are given as URLs. A server may be slow, perhaps
+// deliberately, so downloads run in the background: if they do not finish quickly, the attempt
+// gives up its delivery slot and the dispatcher retries the message later. Download slots are
+// shared fairly among accounts.
 type attachmentFetcher struct {
 	fetch      func(ctx context.Context, url string, maxBytes int64) ([]byte, error)
 	slots      fairshare.Pool
 	largeSlots fairshare.Pool
-	ctx        context.Context // until the channel is closed
+	ctx        context.Context // canceled when the channel is closed
 	cancel     context.CancelFunc
 	wg         sync.WaitGroup
 
-	mu                 sync.Mutex // guards what follows
-	jobs               map[message.ID]*fetchJob
-	nextRetryByAccount map[string]time.Time // when the last mail comes again, of accounts without a free place
+	mu   sync.Mutex // guards the following fields
+	jobs map[message.ID]*fetchJob
+	// Next retry time to assign, for accounts that found no free slot.
+	nextRetryByAccount map[string]time.Time
 }
 
-// fetchJob fetches the files of a mail.
+// fetchJob is the download of all attachments of one email.
 type fetchJob struct {
 	account        string
 	startedAt      time.Time
 	cancel         context.CancelFunc
-	holdsLargeSlot bool          // it has one of the places for large mails
-	claimed        chan struct{} // closed when somebody has come for the files
-	done           chan struct{} // closed when what follows is known
+	holdsLargeSlot bool          // the job holds a slot from largeSlots
+	claimed        chan struct{} // closed when claimJob hands the result to a caller
+	done           chan struct{} // closed once attachments and err are set
 	attachments    []message.Attachment
 	err            error
 }
@@ -65,7 +72,8 @@ func newAttachmentFetcher(fetch func(context.Context, string, int64) ([]byte, er
 	return f
 }
 
-// close ends the fetching. An attempt may be under way: it gets no files any more.
+// close cancels all downloads and waits for their goroutines. An attempt that is still in flight
+// cannot start a new download.
 func (f *attachmentFetcher) close() {
 	f.mu.Lock()
 	f.cancel()
@@ -73,8 +81,9 @@ func (f *attachmentFetcher) close() {
 	f.wg.Wait()
 }
 
-// resolveAttachments returns a message with the files of its attachments. Call release when it was sent. The error
-// is the outcome of the attempt; it is OutcomeNotAttempted while the files are being fetched.
+// resolveAttachments returns a copy of r with the content of its URL attachments filled in. The
+// caller must call release after the attempt, even on error. The error is the outcome of the
+// attempt; it has OutcomeNotAttempted while the download is still in progress.
 func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Record) (
 	_ message.Record, release func(), err error) {
 	release = func() {}
@@ -90,10 +99,11 @@ func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Re
 			f.preemptFor(r.Account)
 		}
 		if f.slots.Acquire(waitCtx, r.Account, 1) != nil {
-			return r, release, notReadyError("Other files are being fetched.", f.nextRetryDelay(r.Account))
+			return r, release, notReadyError("Waiting for other attachment downloads to finish.",
+				f.nextRetryDelay(r.Account))
 		}
 		if j = f.startJob(&r); j == nil {
-			return r, release, notReadyError("The channel is closing.", 0)
+			return r, release, notReadyError("The email channel is shutting down.", 0)
 		}
 		select {
 		case <-j.done:
@@ -103,10 +113,10 @@ func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Re
 	select {
 	case <-j.done:
 	default:
-		return r, release, notReadyError("Its files are being fetched.", 0)
+		return r, release, notReadyError("The attachments are still being downloaded.", 0)
 	}
 	if !f.claimJob(r.ID, j) {
-		return r, release, notReadyError("Its files must be fetched again.", 0)
+		return r, release, notReadyError("The attachments must be downloaded again.", 0)
 	}
 	release = func() { f.releaseSlots(j) }
 	if j.err != nil {
@@ -123,8 +133,9 @@ func notReadyError(text string, retryAfter time.Duration) error {
 	return classification.Err("", retryAfter, nil)
 }
 
-// nextRetryDelay returns when a mail may ask for a place again. Each of an account's mails gets a time of its
-// own: otherwise all of them would ask every second.
+// nextRetryDelay returns how long an email that found no free slot should wait before it is
+// retried. The retries of one account are spaced retrySpacing apart; otherwise all of its waiting
+// emails would be retried every second.
 func (f *attachmentFetcher) nextRetryDelay(account string) time.Duration {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -138,9 +149,9 @@ func (f *attachmentFetcher) nextRetryDelay(account string) time.Duration {
 	return next.Sub(now)
 }
 
-// preemptFor gives up the oldest of the fetches of the account with most of them, for an account that
-// has none. Otherwise those who came first could have all places for as long as their servers are
-// slow.
+// preemptFor frees a slot for an account that has no job, by canceling the oldest job of the
+// account that has the most. Otherwise the first accounts to arrive could hold every slot for as
+// long as their servers are slow.
 func (f *attachmentFetcher) preemptFor(account string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -168,8 +179,9 @@ func (f *attachmentFetcher) jobOf(id message.ID) *fetchJob {
 	return f.jobs[id]
 }
 
-// startJob fetches the files of a message, whose account has a place for that. After close it returns
-// nil.
+// startJob starts downloading a message's attachments in the background. The caller must have
+// acquired a slot for the message's account, which startJob takes over. After close, no new job is
+// started and the result may be nil.
 func (f *attachmentFetcher) startJob(r *message.Record) *fetchJob {
 	jobCtx, cancel := context.WithCancel(f.ctx)
 	id, j := r.ID, &fetchJob{account: r.Account, startedAt: time.Now(), cancel: cancel,
@@ -190,17 +202,18 @@ func (f *attachmentFetcher) startJob(r *message.Record) *fetchJob {
 		select {
 		case <-j.claimed:
 			return
-		case <-jobCtx.Done(): // also if it was given up
+		case <-jobCtx.Done(): // the fetcher was closed or the job was preempted
 		case <-time.After(unclaimedJobTTL):
 		}
-		if f.claimJob(id, j) { // nobody has come
+		if f.claimJob(id, j) { // no attempt claimed the result
 			f.releaseSlots(j)
 		}
 	})
 	return j
 }
 
-// claimJob removes a job, so that its files are the caller's. It returns false if another has them.
+// claimJob removes a job from the map and makes the caller responsible for its result and slots. It
+// returns false if another caller has already claimed the job.
 func (f *attachmentFetcher) claimJob(id message.ID, j *fetchJob) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -219,8 +232,8 @@ func (f *attachmentFetcher) releaseSlots(j *fetchJob) {
 	f.slots.Release(j.account, 1)
 }
 
-// fetchAll fetches the files of a mail. If they turn out to be large, it waits for room, and fetches
-// them again.
+// fetchAll downloads a job's attachments. If they exceed smallMailBytes, it waits for a large slot
+// and downloads them again with the higher limit.
 func (f *attachmentFetcher) fetchAll(jobCtx context.Context, j *fetchJob) error {
 	err := f.fetchUpTo(jobCtx, j, smallMailBytes)
 	if !errors.Is(err, sink.ErrFileTooLarge) {
@@ -229,7 +242,7 @@ func (f *attachmentFetcher) fetchAll(jobCtx context.Context, j *fetchJob) error 
 	ctx, cancel := context.WithTimeout(jobCtx, fetchTimeout)
 	defer cancel()
 	if f.largeSlots.Acquire(ctx, j.account, 1) != nil {
-		return notReadyError("Other large files are being fetched.", 0)
+		return notReadyError("Waiting for other large attachment downloads to finish.", 0)
 	}
 	j.holdsLargeSlot = true
 	return f.fetchUpTo(jobCtx, j, maxAttachmentBytes)
@@ -242,7 +255,7 @@ func (f *attachmentFetcher) fetchUpTo(jobCtx context.Context, j *fetchJob, remai
 		if a := &j.attachments[i]; a.URL != "" {
 			a.Content, err = f.fetch(ctx, a.URL, remainingBytes)
 			if jobCtx.Err() != nil {
-				return notReadyError("Its files must be fetched again.", 0)
+				return notReadyError("The attachments must be downloaded again.", 0)
 			}
 			if err != nil {
 				return err

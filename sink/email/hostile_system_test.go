@@ -13,18 +13,19 @@ import (
 	"forebay/sink/sinktest/hostile"
 )
 
-// TestHostileReports: what strangers put into a mail or a report costs time by its length alone.
+// Parsing an untrusted email or report must take time linear in its size.
 func TestHostileReports(t *testing.T) {
 	t.Parallel()
-	returned := func(b []byte) { ParseReports(bytes.NewReader(b)) }
-	t.Run("ParseReturned", func(t *testing.T) { hostile.CheckLinearTime(t, nil, returned) })
+	parseReports := func(b []byte) { ParseReports(bytes.NewReader(b)) }
+	t.Run("ParseReports", func(t *testing.T) { hostile.CheckLinearTime(t, nil, parseReports) })
 	t.Run("ParseSES", func(t *testing.T) {
 		hostile.CheckLinearTime(t, nil, func(b []byte) { _, _ = ParseSES(t.Context(), b, "topic", nil) })
-		hostile.CheckLinearTime(t, nil, func(b []byte) { parseSESNotification(b) }) // once its signature has been checked
+		// parseSESNotification is reached only after the signature is verified.
+		hostile.CheckLinearTime(t, nil, func(b []byte) { parseSESNotification(b) })
 	})
-	t.Run("Parse", func(t *testing.T) { // of Mailgun
-		var g MailgunParser
-		parse := func(b []byte) { _, _ = g.Parse(b, "key") }
+	t.Run("Parse", func(t *testing.T) { // MailgunParser.Parse
+		var parser MailgunParser
+		parse := func(b []byte) { _, _ = parser.Parse(b, "key") }
 		hostile.CheckLinearTime(t, nil, parse)
 		hostile.CheckLinearTime(t, func(text string) []byte {
 			quoted, err := json.Marshal(text)

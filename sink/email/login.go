@@ -12,16 +12,16 @@ import (
 	"github.com/wneessen/go-mail/smtp"
 )
 
-// authMechanism is a way to log in (RFC 4954).
+// authMechanism is a SASL mechanism for SMTP authentication (RFC 4954).
 type authMechanism struct {
 	name           string
-	sendsPlaintext bool // the relay sees the password itself
+	sendsPlaintext bool // the password or token itself is sent to the relay
 	newAuth        func(c *Config, password string) smtp.Auth
 }
 
 const mechanismXOAUTH2 = "XOAUTH2"
 
-// authMechanisms are in the order in which they are tried.
+// authMechanisms lists the supported mechanisms in order of preference.
 var authMechanisms = []authMechanism{
 	{"SCRAM-SHA-256", false, func(c *Config, password string) smtp.Auth { return smtp.ScramSHA256Auth(c.Username, password) }},
 	{"SCRAM-SHA-1", false, func(c *Config, password string) smtp.Auth { return smtp.ScramSHA1Auth(c.Username, password) }},
@@ -36,8 +36,8 @@ var authMechanisms = []authMechanism{
 	{mechanismXOAUTH2, true, func(c *Config, token string) smtp.Auth { return smtp.XOAuth2Auth(c.Username, token) }},
 }
 
-// usableMechanisms returns the mechanisms that a relay offers and that the channel can use. The one that
-// worked last comes first.
+// usableMechanisms returns the offered mechanisms that the channel can use, in the order in which
+// to try them. The mechanism that last succeeded comes first.
 func (c *Channel) usableMechanisms(offered string) []authMechanism {
 	names := strings.Fields(strings.ToUpper(offered))
 	usable := slices.DeleteFunc(slices.Clone(authMechanisms), func(m authMechanism) bool {
@@ -48,7 +48,7 @@ func (c *Channel) usableMechanisms(offered string) []authMechanism {
 		switch {
 		case last != nil && m.name == *last:
 			return 0
-		case m.sendsPlaintext && c.config.TLS == TLSNone: // others on the way would see the password, too
+		case m.sendsPlaintext && c.config.TLS == TLSNone: // an eavesdropper could read the password
 			return 2
 		}
 		return 1
@@ -57,12 +57,12 @@ func (c *Channel) usableMechanisms(offered string) []authMechanism {
 	return usable
 }
 
-// dialAndAuthenticate connects to the relay and logs in.
+// dialAndAuthenticate connects to the relay and authenticates.
 //
-// Relays offer mechanisms that don't work there, such as CRAM-MD5 where passwords are stored as
-// hashes. So after a refusal the next one is tried, over another connection, as the library ends
-// this one. If a relay has seen the password and says that it is wrong, it is: to go on would only
-// lock the user out earlier.
+// Relays advertise mechanisms that cannot work, such as CRAM-MD5 when passwords are stored as
+// hashes. After a rejection, the next mechanism is therefore tried, on a new connection because the
+// library closes the failed one. A 535 reply to a plaintext mechanism is final: the relay has
+// checked the password itself, and more attempts would only get the user locked out sooner.
 func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) {
 	heloName, err := c.heloName(ctx)
 	if err != nil {
@@ -71,7 +71,7 @@ func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) 
 	password := c.config.Password.Reveal()
 	if c.config.OAuth.TokenURL != "" {
 		if password, err = c.tokenSource.token(ctx); err != nil {
-			return nil, fmt.Errorf("get a token for the relay: %w", err)
+			return nil, fmt.Errorf("get OAuth token for the relay: %w", err)
 		}
 	}
 	for attempt := 0; ; attempt++ {
@@ -83,7 +83,8 @@ func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) 
 		candidates := c.usableMechanisms(offered)
 		if attempt >= len(candidates) {
 			conn.close(true)
-			return nil, fmt.Errorf("log in to the relay: it offers %q, and none of these works", offered)
+			return nil, fmt.Errorf("log in to the relay: none of the offered mechanisms %q works",
+				offered)
 		}
 		mechanism := candidates[attempt]
 		if err = conn.authenticate(ctx, mechanism.newAuth(&c.config, password), c.timeouts.command); err == nil {
@@ -93,7 +94,7 @@ func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) 
 		conn.close(false)
 		reply, isReply := errors.AsType[*textproto.Error](err)
 		if isReply {
-			c.tokenSource.invalidate() // it may have been revoked
+			c.tokenSource.invalidate() // the OAuth token may have been revoked
 		}
 		definitive := isReply && (reply.Code/100 == 4 || reply.Code == 535 && mechanism.sendsPlaintext)
 		if definitive || attempt == len(candidates)-1 || !isReply && isTransientNetworkError(err) || ctx.Err() != nil {

@@ -9,9 +9,10 @@ import (
 	"forebay/wal/message"
 )
 
-// TestLogins: a mechanism that doesn't work is passed over, and not tried again for the next connection. A wrong password is tried
-// once with each mechanism that hides it, and once in clear: more would lock the user out.
-func TestLogins(t *testing.T) {
+// A broken mechanism is skipped, and is not tried again on the next connection. A wrong password is
+// tried once with each challenge-response mechanism but with only one plaintext mechanism, because
+// more attempts could lock the user out.
+func TestAuthMechanismFallback(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		tls, password string
@@ -23,17 +24,17 @@ func TestLogins(t *testing.T) {
 		"several are broken":    {TLSNone, sinktest.SMTPPassword, []string{"CRAM-MD5", "SCRAM-SHA-1"}, "sent", []string{"SCRAM-SHA-1", "CRAM-MD5", "PLAIN", "PLAIN"}},
 		"the last is broken":    {TLSStartTLS, sinktest.SMTPPassword, []string{"LOGIN"}, "sent", []string{"PLAIN", "PLAIN"}},
 		"wrong password":        {TLSStartTLS, "wrong", []string{"LOGIN", "CRAM-MD5"}, "channel_stopped", []string{"PLAIN", "PLAIN"}},
-		"one that nobody knows": {TLSStartTLS, sinktest.SMTPPassword, []string{"GSSAPI"}, "sent", []string{"PLAIN", "PLAIN"}},
+		"unsupported mechanism": {TLSStartTLS, sinktest.SMTPPassword, []string{"GSSAPI"}, "sent", []string{"PLAIN", "PLAIN"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
 				s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: test.tls == TLSNone, BrokenMechanisms: test.broken}, nil, nil)
-				config := configOf(s)
+				config := configFor(s)
 				config.TLS, config.Password = test.tls, message.Secret(test.password)
-				c := newChannel(t, config)
+				c := newTestChannel(t, config)
 				for n := range 2 {
-					_, err := c.Send(t.Context(), delivery(n, "a@example.org"))
+					_, err := c.Send(t.Context(), newDelivery(n, "a@example.org"))
 					if got, _ := outcomeOf(t, err); got != test.want {
 						t.Errorf("got %s, %v, want %s", got, err, test.want)
 					}

@@ -17,13 +17,16 @@ import (
 )
 
 const (
-	mailboxPollTimeout    = 90 * time.Second       // for the mailbox, each time
-	mailboxReadBudget     = mailboxPollTimeout / 2 // after that no other mail is begun: the next call goes on
-	reportHandlingTimeout = mailboxPollTimeout / 4 // for the reports in one mail
-	maxIMAPResponseBytes  = 16 << 20               // bytes that the server may send for one mail, or until the first one
+	mailboxPollTimeout = 90 * time.Second // for one ReadMailbox call
+	// No further email is started after this; the next poll continues.
+	mailboxReadBudget     = mailboxPollTimeout / 2
+	reportHandlingTimeout = mailboxPollTimeout / 4 // for handling all reports in one email
+	// Limit on the bytes received for each email, and for login and search.
+	maxIMAPResponseBytes = 16 << 20
 )
 
-// limitedConn is a connection to a server that is perhaps not the operator's: it may send only so much.
+// limitedConn limits how many bytes can be read from an IMAP server, which may not be under the
+// operator's control.
 type limitedConn struct {
 	net.Conn
 	remaining atomic.Int64 // bytes
@@ -31,17 +34,20 @@ type limitedConn struct {
 
 func (c *limitedConn) Read(p []byte) (int, error) {
 	if c.remaining.Load() <= 0 {
-		return 0, errors.New("the mail server sends too much")
+		return 0, errors.New("the IMAP server sent too much data")
 	}
 	n, err := c.Conn.Read(p)
 	c.remaining.Add(-int64(n))
 	return n, err
 }
 
-// ReadMailbox calls take with the reports in the sender's mailbox. Mails with reports about our
-// mails are then deleted, and all others are marked as read. If take returns
-// message.ErrUnavailable, the next call reads the same mail again. After any other error the mail
-// stays in the mailbox, marked as read, and those after it are read nevertheless.
+// ReadMailbox reads the unread emails in the sender's IMAP mailbox and calls handle for every
+// bounce or complaint report in them. It does nothing if no IMAP address is configured.
+//
+// An email with a report about a Message-ID that Forebay generated is then deleted; any other email
+// is marked as read. If handle returns message.ErrUnavailable, ReadMailbox stops, and the next call
+// reads the same email again. After any other error, the email stays in the mailbox, marked as
+// read, and processing continues with the next one.
 func (c *Channel) ReadMailbox(
 	ctx context.Context, handle func(context.Context, Report) error,
 ) error {
@@ -102,22 +108,25 @@ func isClosed(client *imapclient.Client) bool {
 	}
 }
 
-type xoauth2Client string // what a client sends by the mechanism of that name
+// xoauth2Client is a SASL client for the XOAUTH2 mechanism. Its value is the initial response.
+type xoauth2Client string
 
 func (x xoauth2Client) Start() (string, []byte, error) { return "XOAUTH2", []byte(x), nil }
-func (x xoauth2Client) Next([]byte) ([]byte, error)    { return []byte{}, nil } // after this the server says why it refuses
 
-// processMail takes in a mail, and marks it as read or deletes it.
+// Next sends an empty response to an error challenge, after which the server reports the failure.
+func (x xoauth2Client) Next([]byte) ([]byte, error) { return []byte{}, nil }
+
+// processMail handles the reports in one email, and then marks the email as read or deleted.
 //
-// It is flagged before it is parsed. If a mail is already flagged, the process has ended while it
-// was being taken in: then it is marked as read first. So a crash loses no report, and no mail can
-// end the process more than twice.
+// The email is marked \Flagged before it is parsed. If it already has that flag, the process died
+// while handling it, so this time it is marked as read before parsing. As a result, a single crash
+// loses no report, and no email can crash the process more than twice.
 func processMail(ctx context.Context, client *imapclient.Client, uid imap.UIDSet,
 	handle func(context.Context, Report) error) error {
 	part := &imap.FetchItemBodySection{Peek: true, Partial: &imap.SectionPartial{Size: maxReportBytes}}
 	options := &imap.FetchOptions{Flags: true, BodySection: []*imap.FetchItemBodySection{part}}
 	mails, err := client.Fetch(uid, options).Collect()
-	if err != nil || len(mails) == 0 { // somebody has deleted the mail
+	if err != nil || len(mails) == 0 { // no result means that another client deleted the email
 		return err
 	}
 	progressFlag := imap.FlagFlagged
@@ -136,12 +145,13 @@ func processMail(ctx context.Context, client *imapclient.Client, uid imap.UIDSet
 			finalFlag = imap.FlagDeleted
 		}
 	}
-	if errors.Is(err, message.ErrUnavailable) || handleCtx.Err() != nil { // the mail is read again
+	// Clear the flags so that the next poll retries the email.
+	if errors.Is(err, message.ErrUnavailable) || handleCtx.Err() != nil {
 		return errors.Join(err, context.Cause(handleCtx),
 			storeFlags(client, uid, imap.StoreFlagsDel, imap.FlagFlagged, imap.FlagSeen))
 	}
 	if err != nil {
-		finalFlag = imap.FlagSeen // it would fail again, but somebody may want to see it
+		finalFlag = imap.FlagSeen // a retry would fail again, but keep the email for inspection
 	}
 	return errors.Join(err, storeFlags(client, uid, imap.StoreFlagsAdd, finalFlag),
 		storeFlags(client, uid, imap.StoreFlagsDel, imap.FlagFlagged))

@@ -18,38 +18,39 @@ import (
 	"forebay/wal/message"
 )
 
-// TestReadMailbox: what came back of our mails is taken once and deleted. What people write is left there, and so is a report
-// that could not be taken.
+// Reports about Forebay's emails are handled once and deleted. Ordinary emails stay in the mailbox,
+// and so does a report that could not be handled yet.
 func TestReadMailbox(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		box := sinktest.NewIMAPServer(t)
-		c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
-			TLSConfig: box.ClientTLSConfig()})
+		mailbox := sinktest.NewIMAPServer(t)
+		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
+			TLSConfig: mailbox.ClientTLSConfig()})
 		var got []string
-		read := func(taken error) error {
+		read := func(handlerErr error) error {
 			t.Helper()
 			got = nil
 			return c.ReadMailbox(t.Context(), func(_ context.Context, r Report) error {
 				got = append(got, r.Address)
-				return taken
+				return handlerErr
 			})
 		}
-		check := func(what string, all, unread uint32, want ...string) {
+		check := func(label string, all, unread uint32, want ...string) {
 			t.Helper()
-			if a, u := box.MessageCounts(t); a != all || u != unread || !slices.Equal(got, want) {
-				t.Errorf("%s: %d mails, %d unread, and %q was taken, want %d, %d, %q", what, a, u, got, all, unread, want)
+			if a, u := mailbox.MessageCounts(t); a != all || u != unread || !slices.Equal(got, want) {
+				t.Errorf("%s: got %d emails, %d unread, handled %q; want %d, %d, %q", label, a, u, got, all, unread, want)
 			}
 		}
 		if err := read(nil); err != nil {
 			t.Fatal(err)
 		}
 		check("empty", 0, 0)
-		box.Deliver(t, "From: a@example.org\nSubject: Re: Hello\n\nThank you!\n")
-		box.Deliver(t, strings.Replace(timedOut, "--RAA14128.773615765/CS.UTK.EDU--", strings.Repeat("a long line of the mail that came back\r\n", 40_000), 1)) // 1.5 MB
-		box.Deliver(t, abuse)
-		down := fmt.Errorf("the store is down: %w", message.ErrUnavailable)
-		if err := read(down); !errors.Is(err, down) {
-			t.Errorf("a report can't be taken: %v", err)
+		mailbox.Deliver(t, "From: a@example.org\nSubject: Re: Hello\n\nThank you!\n")
+		// 1.5 MB.
+		mailbox.Deliver(t, strings.Replace(timeoutBounce, "--RAA14128.773615765/CS.UTK.EDU--", strings.Repeat("a long line of the mail that came back\r\n", 40_000), 1))
+		mailbox.Deliver(t, abuseReport)
+		errStoreDown := fmt.Errorf("the store is down: %w", message.ErrUnavailable)
+		if err := read(errStoreDown); !errors.Is(err, errStoreDown) {
+			t.Errorf("got %v, want the handler's error", err)
 		}
 		check("while the store is down", 3, 2, "louisl@larry.slip.umd.edu")
 		for _, want := range [][]string{{"louisl@larry.slip.umd.edu", "user@example.com"}, nil} {
@@ -60,62 +61,62 @@ func TestReadMailbox(t *testing.T) {
 		}
 		c.config.Password = "wrong"
 		if err := read(nil); err == nil || strings.Contains(err.Error(), "wrong") {
-			t.Errorf("with another password: %v", err)
+			t.Errorf("wrong password: got %v, want an error that does not contain the password", err)
 		}
 	})
 }
 
-// TestMailboxGoesOn: a mail whose report is refused for good does not keep those after it from being read, and does not come
-// again. One during which the process has ended comes once more.
-func TestMailboxGoesOn(t *testing.T) {
+// An email whose report is permanently rejected is not read again and does not block later emails.
+// An email during which the process crashed is read once more.
+func TestReadMailboxContinuesAfterErrorOrCrash(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		box := sinktest.NewIMAPServer(t)
-		c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
-			TLSConfig: box.ClientTLSConfig()})
-		box.Deliver(t, timedOut)
-		box.Deliver(t, abuse)
+		mailbox := sinktest.NewIMAPServer(t)
+		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
+			TLSConfig: mailbox.ClientTLSConfig()})
+		mailbox.Deliver(t, timeoutBounce)
+		mailbox.Deliver(t, abuseReport)
 		var got []string
-		refused := errors.New("the store refuses this")
-		take := func(_ context.Context, r Report) error {
+		errRejected := errors.New("the store rejected the report")
+		handle := func(_ context.Context, r Report) error {
 			got = append(got, r.Address)
 			if r.Address == "louisl@larry.slip.umd.edu" {
-				return refused
+				return errRejected
 			}
 			return nil
 		}
-		if err := c.ReadMailbox(t.Context(), take); !errors.Is(err, refused) {
-			t.Errorf("got %v, want that a report was refused", err)
+		if err := c.ReadMailbox(t.Context(), handle); !errors.Is(err, errRejected) {
+			t.Errorf("got %v, want the handler's error", err)
 		}
-		if all, unread := box.MessageCounts(t); all != 1 || unread != 0 || len(got) != 2 {
-			t.Errorf("%d mails, %d unread, %q was taken", all, unread, got)
+		if all, unread := mailbox.MessageCounts(t); all != 1 || unread != 0 || len(got) != 2 {
+			t.Errorf("got %d emails, %d unread, handled %q; want 1, 0 and two reports", all, unread, got)
 		}
-		for end := range 3 {
-			if end == 0 {
-				box.Deliver(t, abuse)
+		for poll := range 3 {
+			if poll == 0 {
+				mailbox.Deliver(t, abuseReport)
 			}
 			got = nil
-			ended := make(chan struct{})
+			done := make(chan struct{})
 			go func() {
-				defer close(ended)
+				defer close(done)
 				_ = c.ReadMailbox(t.Context(), func(_ context.Context, r Report) error {
 					got = append(got, r.Address)
-					runtime.Goexit() // as after a crash, nothing more is told to the server
+					runtime.Goexit() // simulates a crash: no flags are updated on the server
 					return nil
 				})
 			}()
-			<-ended
-			if want := end < 2; want != (len(got) == 1) {
-				t.Errorf("time %d: %q was taken", end+1, got)
+			<-done
+			if want := poll < 2; want != (len(got) == 1) {
+				t.Errorf("poll %d: handled %q", poll+1, got)
 			}
 		}
 	})
 }
 
-// TestEndlessMailServer: a server that never stops is given up.
-func TestEndlessMailServer(t *testing.T) {
+// ReadMailbox gives up on an IMAP server that never stops sending.
+func TestReadMailboxStopsOnEndlessResponse(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		own := sim.NewTLSServer(t, nil) // for its certificate
-		l := tls.NewListener(sim.Listen(t), own.TLS)
+		certServer := sim.NewTLSServer(t, nil) // only used for its certificate
+		l := tls.NewListener(sim.Listen(t), certServer.TLS)
 		defer l.Close()
 		sent := make(chan int, 1)
 		go func() {
@@ -132,8 +133,8 @@ func TestEndlessMailServer(t *testing.T) {
 			sent <- total
 		}()
 		roots := x509.NewCertPool()
-		roots.AddCert(own.Certificate())
-		c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: l.Addr().String(), Username: "a", Password: "b"},
+		roots.AddCert(certServer.Certificate())
+		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: l.Addr().String(), Username: "a", Password: "b"},
 			TLSConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}})
 		if err := c.ReadMailbox(t.Context(), nil); err == nil {
 			t.Error("no error")
@@ -144,26 +145,26 @@ func TestEndlessMailServer(t *testing.T) {
 	})
 }
 
-// TestReadMailboxByToken: as Microsoft 365 wants it.
-func TestReadMailboxByToken(t *testing.T) {
+// Microsoft 365 requires OAuth (XOAUTH2) for IMAP.
+func TestReadMailboxWithOAuth(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		box, given := sinktest.NewIMAPServer(t), 0
-		box.OAuthToken.Store(new("token-2"))
-		tokens := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-			given++
-			_, _ = io.WriteString(w, fmt.Sprintf(`{"access_token":"token-%d","expires_in":1}`, given))
+		mailbox, issued := sinktest.NewIMAPServer(t), 0
+		mailbox.OAuthToken.Store(new("token-2"))
+		tokenEndpoint := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			issued++
+			_, _ = io.WriteString(w, fmt.Sprintf(`{"access_token":"token-%d","expires_in":1}`, issued))
 		}))
-		defer tokens.Close()
-		c := newChannel(t, Config{Settings: Settings{From: sender, IMAPAddress: box.Address, Username: sinktest.SMTPUser, OAuth: OAuth{TokenURL: tokens.URL, ClientID: "client"}},
-			TLSConfig: box.ClientTLSConfig(), TokenTransport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
-		box.Deliver(t, abuse)
-		for _, good := range []bool{false, true} {
-			if err := c.ReadMailbox(t.Context(), func(context.Context, Report) error { return nil }); good != (err == nil) {
-				t.Errorf("token %d: %v", given, err)
+		defer tokenEndpoint.Close()
+		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: sinktest.SMTPUser, OAuth: OAuth{TokenURL: tokenEndpoint.URL, ClientID: "client"}},
+			TLSConfig: mailbox.ClientTLSConfig(), TokenTransport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
+		mailbox.Deliver(t, abuseReport)
+		for _, wantSuccess := range []bool{false, true} {
+			if err := c.ReadMailbox(t.Context(), func(context.Context, Report) error { return nil }); wantSuccess != (err == nil) {
+				t.Errorf("token %d: %v", issued, err)
 			}
 		}
-		if all, _ := box.MessageCounts(t); all != 0 {
-			t.Error("the report was not taken")
+		if all, _ := mailbox.MessageCounts(t); all != 0 {
+			t.Error("the report is still in the mailbox")
 		}
 	})
 }

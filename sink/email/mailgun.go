@@ -12,22 +12,23 @@ import (
 	"forebay/sink"
 )
 
-// MailgunParser reads Mailgun's reports. Its zero value is ready for use.
+// MailgunParser verifies and parses Mailgun's event webhooks. Its zero value is ready for use.
 //
-// Mailgun signs the time and a token, but not the report. So whoever has seen one signature could
-// send any report with it. To prevent that, a token counts only for the report with which it came
-// first. Each node remembers tokens by itself, from its start.
+// Mailgun signs a timestamp and a token, but not the event, so anyone who has seen one signature
+// could attach it to a forged event. To prevent that, a token is only accepted with the request
+// body that first used it. Tokens are remembered per node and in memory only.
 type MailgunParser struct {
-	mu                sync.Mutex                   // guards what follows
-	current, previous map[string][sha256.Size]byte // hashes of reports, by token
+	mu                sync.Mutex                   // guards the following fields
+	current, previous map[string][sha256.Size]byte // two generations of body hashes, keyed by token
 }
 
 const (
-	mailgunMaxAge    = 12 * time.Hour // Mailgun repeats a report for 8 hours
-	maxMailgunTokens = 50_000         // in each of the two maps
+	mailgunMaxAge    = 12 * time.Hour // Mailgun retries a webhook for 8 hours
+	maxMailgunTokens = 50_000         // per generation
 )
 
-// claimToken reports whether a token belongs to this report, and not to another one.
+// claimToken binds a token to a report. It returns false if the token is already bound to a
+// different report.
 func (p *MailgunParser) claimToken(token string, report []byte) bool {
 	sum := sha256.Sum256(report)
 	p.mu.Lock()
@@ -44,7 +45,9 @@ func (p *MailgunParser) claimToken(token string, report []byte) bool {
 	return true
 }
 
-// Parse reads a report that was signed with the key.
+// Parse verifies a webhook body with the Mailgun signing key and returns its report. It returns no
+// report for events other than deliveries, complaints and permanent failures, and
+// ErrUnauthenticatedReport if the body is malformed, wrongly signed, too old, or reuses a token.
 func (p *MailgunParser) Parse(body []byte, key string) ([]Report, error) {
 	var payload struct {
 		Signature struct{ Timestamp, Token, Signature string }

@@ -12,14 +12,14 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const sender = "Größe & Co <noreply@mail.example.org>"
+const fromAddress = "Größe & Co <noreply@mail.example.org>"
 
-func configOf(s *sinktest.SMTPServer) Config {
-	return Config{Settings: Settings{Host: s.Host(), Port: s.Port(), Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: sender, TLS: TLSStartTLS},
+func configFor(s *sinktest.SMTPServer) Config {
+	return Config{Settings: Settings{Host: s.Host(), Port: s.Port(), Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: fromAddress, TLS: TLSStartTLS},
 		TLSConfig: s.ClientTLSConfig()}
 }
 
-func newChannel(t *testing.T, c Config) *Channel {
+func newTestChannel(t *testing.T, c Config) *Channel {
 	t.Helper()
 	c.Resolver = sinktest.Resolver(t)
 	ch, err := New(c)
@@ -34,7 +34,7 @@ func newChannel(t *testing.T, c Config) *Channel {
 	return ch
 }
 
-func delivery(n int, to string) *sink.Delivery {
+func newDelivery(n int, to string) *sink.Delivery {
 	return &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.NewID(uint64(1_800_000_000_000+n), 1, 1, message.Normal, 7), Seq: 1,
 		Message: message.Message{Account: "acme", Channel: message.ChannelEmail, To: to, Subject: "Hello", Body: "text"}}}
 }

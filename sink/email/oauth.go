@@ -14,27 +14,27 @@ import (
 	"forebay/wal/message"
 )
 
-const tokenExpiryMargin = time.Minute // how long a token must still be valid for a login
+const tokenExpiryMargin = time.Minute // a token that expires sooner than this is refreshed
 
-// tokenSource has the token of a channel.
+// tokenSource fetches and caches a channel's OAuth access token.
 type tokenSource struct {
 	OAuth
 	transport http.RoundTripper
 
-	lock        chan struct{} // capacity 1; held by whoever uses what follows
+	lock        chan struct{} // a mutex (capacity 1) that guards the following fields
 	accessToken string
 	expiresAt   time.Time
 }
 
-// invalidate has the next login get another token.
+// invalidate discards the cached token, so that the next login fetches a new one.
 func (s *tokenSource) invalidate() {
 	s.lock <- struct{}{}
 	s.expiresAt = time.Time{}
 	<-s.lock
 }
 
-// token returns a valid token. If that may work later, the error is one of the network, or a reply of
-// 4xx.
+// token returns a valid access token, fetching one if necessary. A temporary failure is returned as
+// a network error or as a 4xx SMTP reply (see tokenError).
 func (s *tokenSource) token(ctx context.Context) (string, error) {
 	select {
 	case s.lock <- struct{}{}:
@@ -49,30 +49,31 @@ func (s *tokenSource) token(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", tokenError(err)
 	}
-	s.accessToken, s.expiresAt = token.AccessToken, token.Expiry // without an expiry, the token is used once
+	// Without an expiry, the token is used once.
+	s.accessToken, s.expiresAt = token.AccessToken, token.Expiry
 	// Some providers replace the refresh token on every use.
 	s.RefreshToken = cmp.Or(message.Secret(token.RefreshToken), s.RefreshToken)
 	return s.accessToken, nil
 }
 
 // fetch requests a new access token from the token endpoint.
-func (t *tokenSource) fetch(ctx context.Context) (*oauth2.Token, error) {
+func (s *tokenSource) fetch(ctx context.Context) (*oauth2.Token, error) {
 	config := clientcredentials.Config{
-		TokenURL:     t.TokenURL,
-		ClientID:     t.ClientID,
-		ClientSecret: t.ClientSecret.Reveal(),
-		Scopes:       strings.Fields(t.Scope),
+		TokenURL:     s.TokenURL,
+		ClientID:     s.ClientID,
+		ClientSecret: s.ClientSecret.Reveal(),
+		Scopes:       strings.Fields(s.Scope),
 		AuthStyle:    oauth2.AuthStyleInParams,
 	}
-	if t.RefreshToken != "" {
+	if s.RefreshToken != "" {
 		// oauth2.Config also has this grant, but would leave the scope out of the request.
 		config.EndpointParams = url.Values{
 			"grant_type":    {"refresh_token"},
-			"refresh_token": {t.RefreshToken.Reveal()},
+			"refresh_token": {s.RefreshToken.Reveal()},
 		}
 	}
 	client := &http.Client{
-		Transport: jsonTransport{cmp.Or(t.transport, http.DefaultTransport)},
+		Transport: jsonTransport{cmp.Or(s.transport, http.DefaultTransport)},
 		Timeout:   dialTimeout,
 	}
 	return config.Token(context.WithValue(ctx, oauth2.HTTPClient, client))

@@ -14,90 +14,91 @@ import (
 	"forebay/wal/message"
 )
 
-// provider gives out tokens as RFC 6749 says: each refresh token is good once, and another comes with the token.
-type provider struct {
-	mu    sync.Mutex
-	given int
-	lives int // seconds
-	fails int // the status with which it answers; 0 means none
+// fakeTokenEndpoint issues access tokens according to RFC 6749. Each refresh token is valid once,
+// and every response includes a new one.
+type fakeTokenEndpoint struct {
+	mu              sync.Mutex
+	issued          int
+	lifetimeSeconds int // token lifetime
+	failStatus      int // if not 0, every request fails with this status
 
-	revoked bool // the last token
+	revoked bool // whether the latest token has been revoked
 }
 
-func (p *provider) good(token string) bool {
+func (p *fakeTokenEndpoint) isValid(token string) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return token == fmt.Sprint("token-", p.given) && !p.revoked
+	return token == fmt.Sprint("token-", p.issued) && !p.revoked
 }
 
-func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (p *fakeTokenEndpoint) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	w.Header().Set("Content-Type", "application/json")
-	rightful := r.PostFormValue("grant_type") == "refresh_token" && r.PostFormValue("refresh_token") == fmt.Sprint("refresh-", p.given) ||
+	validGrant := r.PostFormValue("grant_type") == "refresh_token" && r.PostFormValue("refresh_token") == fmt.Sprint("refresh-", p.issued) ||
 		r.PostFormValue("grant_type") == "client_credentials" && r.PostFormValue("scope") == "https://outlook.office365.com/.default"
 	switch {
-	case p.fails != 0:
-		w.WriteHeader(p.fails)
-	case r.Method != http.MethodPost || r.PostFormValue("client_id") != "client" || r.PostFormValue("client_secret") != "secret" || !rightful:
+	case p.failStatus != 0:
+		w.WriteHeader(p.failStatus)
+	case r.Method != http.MethodPost || r.PostFormValue("client_id") != "client" || r.PostFormValue("client_secret") != "secret" || !validGrant:
 		w.WriteHeader(http.StatusBadRequest)
 		fmt.Fprint(w, `{"error":"invalid_grant","error_description":"Token has been expired or revoked."}`)
 	default:
-		p.given++
+		p.issued++
 		format := `{"access_token":"token-%d","token_type":"Bearer","expires_in":%d,"refresh_token":"refresh-%[1]d"}`
-		if p.given%2 == 0 { // as Microsoft's older endpoints do
+		if p.issued%2 == 0 { // expires_in as a string, like Microsoft's older endpoints
 			format = strings.Replace(format, ":%d,", `:"%d",`, 1)
 		}
-		fmt.Fprintf(w, format, p.given, p.lives)
+		fmt.Fprintf(w, format, p.issued, p.lifetimeSeconds)
 	}
 }
 
-// TestOAuth: a relay gets a token, the same one while it is good, and another before its end. What the provider
-// refuses stops the channel in its words; what it can't answer now may pass.
-func TestOAuth(t *testing.T) {
+// The channel reuses an access token while it is valid and replaces it before it expires. A
+// rejection by the token endpoint stops the channel; a 5xx response is a temporary failure.
+func TestOAuthTokenIsCachedAndRefreshed(t *testing.T) {
 	for name, o := range map[string]OAuth{"refresh token": {RefreshToken: "refresh-0"}, "client": {Scope: "https://outlook.office365.com/.default"}} {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
-				p := &provider{lives: 3600}
+				p := &fakeTokenEndpoint{lifetimeSeconds: 3600}
 				endpoint := sim.NewServer(t, p)
 				defer endpoint.Close()
-				relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{ValidateToken: p.good}, nil, nil)
-				config := configOf(relay)
+				relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{ValidateToken: p.isValid}, nil, nil)
+				config := configFor(relay)
 				o.TokenURL, o.ClientID, o.ClientSecret = endpoint.URL, "client", "secret"
 				config.Password, config.OAuth = "", o
 				config.TokenTransport = &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}
-				c := newChannel(t, config)
-				send := func(want string, tokens int) {
+				c := newTestChannel(t, config)
+				send := func(want string, wantIssued int) {
 					t.Helper()
 					c.closeIdle()
 					r := message.Record{ID: message.RandomID(time.Now(), 1, message.Normal), Message: message.Message{Channel: message.ChannelEmail, To: "a@example.org", Subject: "s", Body: "b"}}
 					_, err := c.Send(t.Context(), &sink.Delivery{Record: r})
-					if got, f := outcomeOf(t, err); got != want || p.given != tokens {
-						t.Errorf("%s (%v) with %d tokens, want %s with %d", got, f.Cause, p.given, want, tokens)
+					if got, f := outcomeOf(t, err); got != want || p.issued != wantIssued {
+						t.Errorf("got %s (%v) with %d tokens issued, want %s with %d", got, f.Cause, p.issued, want, wantIssued)
 					}
 				}
 				send("sent", 1)
-				p.lives = 30 // of the next
+				p.lifetimeSeconds = 30 // applies to the next token issued
 				send("sent", 1)
 				time.Sleep(time.Hour - 30*time.Second)
 				send("sent", 2)
-				p.lives = 3600
+				p.lifetimeSeconds = 3600
 				send("sent", 3)
 				p.revoked = true
 				send("channel_stopped", 3)
 				p.revoked = false
 				send("sent", 4)
 				c.tokenSource.invalidate()
-				p.fails = http.StatusServiceUnavailable
+				p.failStatus = http.StatusServiceUnavailable
 				send("temporary_failure", 4)
-				p.fails = http.StatusUnauthorized
+				p.failStatus = http.StatusUnauthorized
 				send("channel_stopped", 4)
 			})
 		})
 	}
 }
 
-// An endpoint that echoes the request must not get the client's secrets into an error.
+// Errors must not contain the client's secrets, even if the token endpoint echoes the request.
 func TestTokenErrorsOmitSecrets(t *testing.T) {
 	for _, status := range []int{http.StatusOK, http.StatusBadRequest, http.StatusBadGateway} {
 		sim.Run(t, func(t *testing.T) {

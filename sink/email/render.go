@@ -18,15 +18,17 @@ import (
 	"forebay/wal/message"
 )
 
-// renderMail makes the mail for a message. It does not name the last bcc of its recipients.
+// renderMail builds the MIME message for a record. The last bccCount addresses in to are blind
+// copies and do not appear in any header.
 func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int) (*gomail.Msg, error) {
-	m := gomail.NewMsg(gomail.WithNoDefaultUserAgent()) // in UTF-8, quoted-printable
+	m := gomail.NewMsg(gomail.WithNoDefaultUserAgent()) // defaults to UTF-8 and quoted-printable
 	senderErr := errors.Join(m.EnvelopeFrom(message.SMTPPath(from.Address)), m.From(from.String()))
 	if senderErr != nil {
 		return nil, fmt.Errorf("render mail: %w", senderErr)
 	}
 	parts := cmp.Or(r.Parts, &message.Parts{})
-	originalAddrs := append([]string{r.To}, parts.CC...) // to has them with their domains in ASCII
+	// The keys of DisplayNames; the addresses in to have punycode domains.
+	originalAddrs := append([]string{r.To}, parts.CC...)
 	visibleAddrs := make([]*mail.Address, len(to)-bccCount)
 	for i := range visibleAddrs {
 		visibleAddrs[i] = &mail.Address{Name: parts.DisplayNames[originalAddrs[i]], Address: to[i]}
@@ -37,7 +39,8 @@ func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int
 	m.SetMessageIDWithValue(r.ID.String() + "@" + domain)
 	m.SetDateWithValue(dateHeaderOf(r))
 	m.Subject(encodeSubject(r.Subject))
-	m.SetGenHeader("Auto-Submitted", "auto-generated") // so that no vacation message answers (RFC 3834)
+	// This header suppresses out-of-office replies (RFC 3834).
+	m.SetGenHeader("Auto-Submitted", "auto-generated")
 	if r.TraceParent != "" {
 		m.SetGenHeader("Traceparent", r.TraceParent)
 	}
@@ -54,7 +57,8 @@ func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int
 	return m, nil
 }
 
-// addParts adds what only some mails have. Headers of the message replace ours.
+// addParts adds the optional Reply-To address, custom headers and attachments. A custom header
+// replaces a generated header of the same name.
 func addParts(m *gomail.Msg, p *message.Parts) {
 	if address, _, _ := message.ParseEmail(p.ReplyTo); address != "" {
 		m.ReplyToMailAddress(&mail.Address{Name: p.DisplayNames[p.ReplyTo], Address: address})
@@ -67,17 +71,19 @@ func addParts(m *gomail.Msg, p *message.Parts) {
 	}
 }
 
-// plainSubjectPattern has only words that mail programs show as they are, and that are short enough to
-// fold the header between them.
+// plainSubjectPattern matches a subject that needs no encoding: printable ASCII words that are
+// short enough for the header to be folded between them.
 var plainSubjectPattern = regexp.MustCompile(`^[!-~]{1,60}( [!-~]{1,60})*$`)
 
-// encodeSubject returns a subject that can be folded into short lines, and that mail programs show
-// as it was written (RFC 2047).
+// encodeSubject encodes a subject, if necessary, as RFC 2047 encoded words, so that the header can
+// be folded into short lines and mail clients display the subject unchanged.
 func encodeSubject(subject string) string {
-	if plainSubjectPattern.MatchString(subject) && !strings.Contains(subject, "=?") { // which would be taken for something encoded
+	// "=?" would be mistaken for the start of an encoded word.
+	if plainSubjectPattern.MatchString(subject) && !strings.Contains(subject, "=?") {
 		return subject
 	}
-	const maxWordBytes = 39 // bytes of text: with these, "Subject: " and the encoded word fit into 76 characters
+	// Before encoding; "Subject: " plus one encoded word then fits in 76 characters.
+	const maxWordBytes = 39
 	var words []string
 	for subject != "" {
 		n := min(len(subject), maxWordBytes)
@@ -90,8 +96,8 @@ func encodeSubject(subject string) string {
 	return strings.Join(words, " ")
 }
 
-// dateHeaderOf returns when the message was accepted, or when it was to be sent if that was later. So it is
-// the same for all attempts.
+// dateHeaderOf returns the value of the Date header: the time the message was accepted, or its
+// scheduled send time if that is later. The header is therefore the same for every attempt.
 func dateHeaderOf(r *message.Record) time.Time {
 	return slices.MaxFunc([]time.Time{r.AcceptedAt(), r.SendAt}, time.Time.Compare)
 }

@@ -17,13 +17,14 @@ import (
 	"forebay/wal/message"
 )
 
-// sendAndRead sends a message to a stand-in and reads what arrived.
+// sendAndRead sends a message to a fake SMTP server and returns the email that arrived, both parsed
+// and raw.
 func sendAndRead(t *testing.T, r message.Record) (*mail.Message, sinktest.Email) {
 	t.Helper()
 	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, nil, nil)
-	d := delivery(1, r.To)
+	d := newDelivery(1, r.To)
 	d.Record = r
-	if _, err := newChannel(t, configOf(s)).Send(t.Context(), d); err != nil {
+	if _, err := newTestChannel(t, configFor(s)).Send(t.Context(), d); err != nil {
 		t.Fatalf("%v; %q", err, s.Violations())
 	}
 	got := s.RecentEmails()[0]
@@ -34,8 +35,8 @@ func sendAndRead(t *testing.T, r message.Record) (*mail.Message, sinktest.Email)
 	return m, got
 }
 
-func TestMailIsComplete(t *testing.T) {
-	r := delivery(1, "ännchen@müller.example").Record
+func TestEmailHasExpectedEnvelopeHeadersAndBodies(t *testing.T) {
+	r := newDelivery(1, "ännchen@müller.example").Record
 	r.Subject, r.Body, r.HTML = "Grüße 😀", "Guten Tag\n.\nvon uns", "<p>Guten <b>Täg</b></p>"
 	r.Parts = &message.Parts{Headers: map[string]string{"List-Unsubscribe": "<https://u.example.org/u?t=1>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}}
 	r.SendAt, r.TraceParent = r.AcceptedAt().Add(time.Hour), "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -64,20 +65,20 @@ func TestMailIsComplete(t *testing.T) {
 	if diff := cmp.Diff(want, headers); diff != "" {
 		t.Errorf("headers (-want +got):\n%s", diff)
 	}
-	if diff := cmp.Diff([]string{"Guten Tag\r\n.\r\nvon uns", "<p>Guten <b>Täg</b></p>"}, parts(t, m)); diff != "" {
+	if diff := cmp.Diff([]string{"Guten Tag\r\n.\r\nvon uns", "<p>Guten <b>Täg</b></p>"}, alternativeBodies(t, m)); diff != "" {
 		t.Errorf("parts (-want +got):\n%s", diff)
 	}
 }
 
-// parts returns the texts of a mail, plain first.
-func parts(t *testing.T, m *mail.Message) (texts []string) {
+// alternativeBodies returns the bodies of a multipart/alternative email, plain text first.
+func alternativeBodies(t *testing.T, m *mail.Message) (texts []string) {
 	t.Helper()
-	kind, parameters, err := mime.ParseMediaType(m.Header.Get("Content-Type"))
-	if err != nil || kind != "multipart/alternative" {
-		t.Fatalf("%s, %v", kind, err)
+	mediaType, parameters, err := mime.ParseMediaType(m.Header.Get("Content-Type"))
+	if err != nil || mediaType != "multipart/alternative" {
+		t.Fatalf("%s, %v", mediaType, err)
 	}
 	for r := multipart.NewReader(m.Body, parameters["boundary"]); ; {
-		p, err := r.NextPart() // it undoes quoted-printable
+		p, err := r.NextPart() // NextPart decodes quoted-printable
 		if err == io.EOF {
 			return texts
 		}
@@ -92,8 +93,8 @@ func parts(t *testing.T, m *mail.Message) (texts []string) {
 	}
 }
 
-func TestOnePart(t *testing.T) {
-	r := delivery(1, "a@example.org").Record
+func TestSinglePartEmail(t *testing.T) {
+	r := newDelivery(1, "a@example.org").Record
 	r.Body = "From here on: ä = é\n" + strings.Repeat("long ", 400)
 	m, got := sendAndRead(t, r)
 	text, err := io.ReadAll(quotedprintable.NewReader(m.Body))
@@ -102,44 +103,44 @@ func TestOnePart(t *testing.T) {
 	}
 	r.Body, r.HTML = "", "<p>x</p>"
 	if m, _ := sendAndRead(t, r); !strings.HasPrefix(m.Header.Get("Content-Type"), "text/html") || m.Header.Get("List-Unsubscribe") != "" {
-		t.Errorf("HTML alone: got %v", m.Header)
+		t.Errorf("HTML only: got %v", m.Header)
 	}
 }
 
-func TestRelayWithoutUTF8(t *testing.T) {
+func TestRelayWithoutSMTPUTF8(t *testing.T) {
 	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoUTF8: true}, nil, nil)
-	c := newChannel(t, configOf(s))
-	_, err := c.Send(t.Context(), delivery(1, "ä@example.org"))
-	if got, fault := outcomeOf(t, err); got != "permanent_failure" || fault.ChannelCode != "5.6.7" {
+	c := newTestChannel(t, configFor(s))
+	_, err := c.Send(t.Context(), newDelivery(1, "ä@example.org"))
+	if got, deliveryErr := outcomeOf(t, err); got != "permanent_failure" || deliveryErr.ChannelCode != "5.6.7" {
 		t.Errorf("got %s, %v", got, err)
 	}
-	if _, err := c.Send(t.Context(), delivery(2, "a@müller.example")); err != nil {
-		t.Errorf("an international domain is ASCII on the wire: %v", err)
+	if _, err := c.Send(t.Context(), newDelivery(2, "a@müller.example")); err != nil {
+		t.Errorf("an internationalized domain is sent as punycode and must not need SMTPUTF8: %v", err)
 	}
 	if s.ConnectionCount() != 1 {
 		t.Errorf("%d connections", s.ConnectionCount())
 	}
 }
 
-// TestNothingBecomesAHeader: whatever a client writes, the mail has the headers
-// that we gave it and one recipient.
-func TestNothingBecomesAHeader(t *testing.T) {
-	from, err := mail.ParseAddress(sender)
+// Whatever a client puts in a message, the email has only the headers that Forebay sets, and
+// exactly one recipient.
+func TestHeaderInjectionIsImpossible(t *testing.T) {
+	from, err := mail.ParseAddress(fromAddress)
 	if err != nil {
 		t.Fatal(err)
 	}
-	known := map[string]bool{"Message-Id": true, "Date": true, "From": true, "To": true, "Subject": true, "Mime-Version": true, "Content-Type": true,
+	expectedHeaders := map[string]bool{"Message-Id": true, "Date": true, "From": true, "To": true, "Subject": true, "Mime-Version": true, "Content-Type": true,
 		"Content-Transfer-Encoding": true, "Auto-Submitted": true, "List-Unsubscribe": true, "List-Unsubscribe-Post": true}
 	evil := rapid.StringOf(rapid.OneOf(rapid.Rune(), rapid.SampledFrom([]rune("\r\n:<>,;\" \t\x00=?@ab"))))
 	rapid.Check(t, func(t *rapid.T) {
-		r := delivery(1, "").Record
+		r := newDelivery(1, "").Record
 		r.To = rapid.OneOf(evil, rapid.Just("a@example.org")).Draw(t, "to")
 		r.Subject, r.Body, r.HTML = evil.Draw(t, "subject"), evil.Draw(t, "body"), evil.Draw(t, "html")
 		to, _, problem := message.ParseEmail(r.To)
 		if problem != "" {
 			to = "a@example.org"
 		}
-		// Not after Check: render must be safe by itself.
+		// The message is deliberately not validated: renderMail must be safe on its own.
 		m, err := renderMail(&r, from, []string{to}, 0)
 		if err != nil {
 			t.Fatal(err)
@@ -153,7 +154,7 @@ func TestNothingBecomesAHeader(t *testing.T) {
 			t.Fatalf("%v:\n%s", err, b.String())
 		}
 		for name, values := range got.Header {
-			if !known[name] || len(values) != 1 {
+			if !expectedHeaders[name] || len(values) != 1 {
 				t.Errorf("header %s: %q", name, values)
 			}
 		}
@@ -163,16 +164,16 @@ func TestNothingBecomesAHeader(t *testing.T) {
 	})
 }
 
-// TestHeaderLinesAreShort: whatever the subject is, no line of a header is longer than 998
-// bytes (RFC 5322 §2.1.1), and the recipient reads what was written.
+// For any subject, no header line is longer than 998 bytes (RFC 5322 §2.1.1), and the subject
+// decodes to the original text.
 func TestHeaderLinesAreShort(t *testing.T) {
 	t.Parallel()
-	from, err := mail.ParseAddress(sender)
+	from, err := mail.ParseAddress(fromAddress)
 	if err != nil {
 		t.Fatal(err)
 	}
 	check := func(t interface{ Fatalf(string, ...any) }, subject string) {
-		r := delivery(1, strings.Repeat("a", 64)+"@"+strings.Repeat("example.", 23)+"org").Record
+		r := newDelivery(1, strings.Repeat("a", 64)+"@"+strings.Repeat("example.", 23)+"org").Record
 		r.Subject = subject
 		r.Parts = &message.Parts{Headers: map[string]string{"List-Unsubscribe": "<https://h/" + strings.Repeat("a", 500) + ">", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}}
 		m, err := renderMail(&r, from, []string{r.To}, 0)
@@ -206,7 +207,8 @@ func TestHeaderLinesAreShort(t *testing.T) {
 	})
 }
 
-// TestHTMLArrivesUnchanged: HTML as mail editors write it, for programs of all ages, is what arrives, but for line ends.
+// HTML of the kind that email editors generate, including markup for legacy mail clients, arrives
+// unchanged except for line endings.
 func TestHTMLArrivesUnchanged(t *testing.T) {
 	for name, html := range map[string]string{
 		"conditional comments": "<!DOCTYPE html PUBLIC \"-//W3C//DTD XHTML 1.0 Transitional//EN\">\n<!--[if mso | IE]><table><tr><td width=\"600\"><![endif]-->\n<v:rect xmlns:v=\"urn:x\" fill=\"t\">\n" +
@@ -223,12 +225,12 @@ func TestHTMLArrivesUnchanged(t *testing.T) {
 
 func checkHTML(t *testing.T, name, html string) {
 	t.Helper()
-	r := delivery(1, "a@example.org").Record
+	r := newDelivery(1, "a@example.org").Record
 	r.Body, r.HTML = "text", html
 	m, got := sendAndRead(t, r)
-	lines := func(text string) string { return strings.ReplaceAll(text, "\r\n", "\n") }
-	if arrived := parts(t, m)[1]; lines(arrived) != lines(html) {
-		t.Errorf("%s (-sent +arrived):\n%s", name, cmp.Diff(lines(html), lines(arrived)))
+	normalizeNewlines := func(text string) string { return strings.ReplaceAll(text, "\r\n", "\n") }
+	if arrived := alternativeBodies(t, m)[1]; normalizeNewlines(arrived) != normalizeNewlines(html) {
+		t.Errorf("%s (-sent +arrived):\n%s", name, cmp.Diff(normalizeNewlines(html), normalizeNewlines(arrived)))
 	}
 	for line := range strings.Lines(got.Text) {
 		if len(line) > 998+2 {

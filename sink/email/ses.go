@@ -15,9 +15,9 @@ import (
 	"forebay/wal/message"
 )
 
-// snsURLPrefix matches the addresses of certificates and subscriptions at Amazon's Simple Notification
-// Service. The name between sns and amazonaws.com must be a region: anybody can have
-// sns.s3.amazonaws.com, which is a bucket.
+// Patterns for the certificate and subscription URLs of Amazon Simple Notification Service (SNS).
+// The label between "sns" and "amazonaws.com" must look like a region, because anyone could own
+// sns.s3.amazonaws.com, which is an S3 bucket.
 var (
 	snsURLPrefix           = `^https://sns\.[a-z]{2,4}(-[a-z]+){1,2}-[0-9]{1,2}\.amazonaws\.com(\.cn)?`
 	snsCertURLPattern      = regexp.MustCompile(snsURLPrefix + `/SimpleNotificationService-[0-9A-Za-z]+\.pem$`)
@@ -25,12 +25,14 @@ var (
 )
 
 const (
-	snsMaxAge    = time.Hour // SNS gives up a message after that time
+	snsMaxAge    = time.Hour // SNS stops retrying a message after this long
 	maxClockSkew = 5 * time.Minute
 )
 
-// ParseSES reads a report of Amazon SES from a topic of SNS, or confirms the subscription to the
-// topic.
+// ParseSES verifies an SNS message and returns the Amazon SES reports in it. If the message is a
+// subscription confirmation, ParseSES confirms the subscription. topic is the expected topic ARN,
+// and fetch is used to request the signing certificate and the confirmation URL. ParseSES returns
+// ErrUnauthenticatedReport if the topic, timestamp or signature is wrong.
 func ParseSES(ctx context.Context, body []byte, topic string,
 	fetch func(ctx context.Context, url string, maxBytes int64) ([]byte, error)) ([]Report, error) {
 	var envelope map[string]string
@@ -54,7 +56,7 @@ func ParseSES(ctx context.Context, body []byte, topic string,
 	return parseSESNotification([]byte(envelope["Message"])), nil
 }
 
-// parseSESNotification reads what Amazon SES says of a mail.
+// parseSESNotification returns the reports in an SES bounce, complaint or delivery notification.
 func parseSESNotification(text []byte) (reports []Report) {
 	type recipients []struct{ EmailAddress, Status, DiagnosticCode string }
 	var notification struct {
@@ -65,12 +67,12 @@ func parseSESNotification(text []byte) (reports []Report) {
 		Complaint struct{ ComplainedRecipients recipients }
 		Delivery  struct{ Recipients []string }
 		Mail      struct {
-			MessageID string // Amazon's name for the mail
+			MessageID string // the ID that SES assigned to the email
 			Headers   []struct{ Name, Value string }
 		}
 	}
 	if json.Unmarshal(text, &notification, json.MatchCaseInsensitiveNames(true)) != nil {
-		return nil // it is plain text, and no report
+		return nil // a plain-text SNS message, not an SES notification
 	}
 	var id message.ID
 	for _, h := range notification.Mail.Headers {
@@ -79,7 +81,8 @@ func parseSESNotification(text []byte) (reports []Report) {
 		}
 	}
 	for _, r := range notification.Bounce.BouncedRecipients {
-		if notification.Bounce.BounceType == "Permanent" { // otherwise the mail may still arrive, or this is an automatic reply
+		// A transient bounce may still be delivered, or is an auto-reply.
+		if notification.Bounce.BounceType == "Permanent" {
 			reports = append(reports, Report{Address: normalizeRecipient(r.EmailAddress), Failure: bounceFailure(r.Status, r.DiagnosticCode)})
 		}
 	}
@@ -91,15 +94,16 @@ func parseSESNotification(text []byte) (reports []Report) {
 	}
 	for i := range reports {
 		reports[i].ID = id
-		if id.IsZero() { // the topic leaves out the headers
+		if id.IsZero() { // the notification may be configured to omit the original headers
 			reports[i].ProviderIDs = providerIDCandidates(notification.Mail.MessageID)
 		}
 	}
 	return reports
 }
 
-// isValidSNSCertificate reports whether a certificate is one of SNS, and valid now. Its file has no chain, but
-// comes from Amazon's own host over TLS. In China, other authorities sign for Amazon.
+// isValidSNSCertificate reports whether c is issued for SNS and currently valid. The chain is not
+// verified: the file contains none, but it is downloaded from Amazon's own host over TLS. In the
+// China regions, the issuer is not Amazon.
 func isValidSNSCertificate(c *x509.Certificate) bool {
 	now := time.Now()
 	names := append(slices.Clone(c.DNSNames), c.Subject.CommonName)
@@ -113,7 +117,8 @@ func isValidSNSCertificate(c *x509.Certificate) bool {
 	return false
 }
 
-// verifySNSSignature checks the signature of a message from SNS, which is over these fields in this order.
+// verifySNSSignature reports whether an SNS message has a valid signature. The signature covers the
+// fields listed below, in that order.
 func verifySNSSignature(envelope map[string]string, certificate []byte) bool {
 	text, algorithm := "", x509.SHA1WithRSA
 	for _, name := range []string{"Message", "MessageId", "SubscribeURL", "Subject", "Timestamp", "Token", "TopicArn", "Type"} {

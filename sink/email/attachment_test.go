@@ -15,9 +15,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestMailWithParts: what a mail can have beside its texts arrives as mail programs read it.
-func TestMailWithParts(t *testing.T) {
-	r := delivery(1, "a@example.org").Record
+// Reply-To, CC, BCC, custom headers and attachments arrive in the form that mail clients expect.
+func TestEmailWithOptionalParts(t *testing.T) {
+	r := newDelivery(1, "a@example.org").Record
 	r.Body, r.HTML = "see the picture", `<img src="cid:logo@example.org">`
 	r.Parts = &message.Parts{ReplyTo: "help@example.org", CC: []string{"b@example.org"}, BCC: []string{"secret@example.org"},
 		Headers: map[string]string{"x-campaign": "Frühling", "In-Reply-To": "<1@example.org>", "auto-submitted": "no"},
@@ -39,20 +39,20 @@ func TestMailWithParts(t *testing.T) {
 		t.Errorf("headers (-want +got):\n%s", diff)
 	}
 	files := map[string]string{}
-	filesOf(t, m.Header.Get("Content-Type"), m.Body, files)
+	collectAttachments(t, m.Header.Get("Content-Type"), m.Body, files)
 	if diff := cmp.Diff(map[string]string{"Rechnung März.pdf application/pdf ": "%PDF-1", "logo.png image/png <logo@example.org>": "\x89PNG"}, files); diff != "" {
 		t.Errorf("files (-want +got):\n%s", diff)
 	}
 }
 
-// filesOf collects the files of a mail, with their name, type and Content-ID.
-func filesOf(t *testing.T, contentType string, body io.Reader, files map[string]string) {
+// collectAttachments adds the attachments in a MIME body to files, keyed by "name type Content-ID".
+func collectAttachments(t *testing.T, contentType string, body io.Reader, files map[string]string) {
 	t.Helper()
-	kind, parameters, err := mime.ParseMediaType(contentType)
+	mediaType, parameters, err := mime.ParseMediaType(contentType)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !strings.HasPrefix(kind, "multipart/") {
+	if !strings.HasPrefix(mediaType, "multipart/") {
 		return
 	}
 	for r := multipart.NewReader(body, parameters["boundary"]); ; {
@@ -64,85 +64,89 @@ func filesOf(t *testing.T, contentType string, body io.Reader, files map[string]
 			t.Fatal(err)
 		}
 		if p.Header.Get("Content-Disposition") == "" {
-			filesOf(t, p.Header.Get("Content-Type"), p, files)
+			collectAttachments(t, p.Header.Get("Content-Type"), p, files)
 			continue
 		}
 		content, err := io.ReadAll(base64.NewDecoder(base64.StdEncoding, p))
 		if err != nil {
 			t.Fatal(err)
 		}
-		kind, _, _ := mime.ParseMediaType(p.Header.Get("Content-Type"))
+		mediaType, _, _ := mime.ParseMediaType(p.Header.Get("Content-Type"))
 		name, _ := new(mime.WordDecoder).DecodeHeader(p.FileName())
-		files[name+" "+kind+" "+p.Header.Get("Content-Id")] = string(content)
+		files[name+" "+mediaType+" "+p.Header.Get("Content-Id")] = string(content)
 	}
 }
 
-// TestFileNames: a name that is not ASCII is written as RFC 2231 says, and not as an encoded word, which some programs show.
-func TestFileNames(t *testing.T) {
+// A non-ASCII file name is encoded according to RFC 2231, not as an RFC 2047 encoded word, which
+// some mail clients would display literally.
+func TestFileNamesUseRFC2231(t *testing.T) {
 	for name, want := range map[string]string{"plain.pdf": `filename=plain.pdf`, "two words.pdf": `filename="two words.pdf"`,
 		"Übersicht.pdf": `filename*=utf-8''%C3%9Cbersicht.pdf`} {
-		r := delivery(1, "a@example.org").Record
+		r := newDelivery(1, "a@example.org").Record
 		r.Parts = &message.Parts{Attachments: []message.Attachment{{Filename: name, Content: []byte("x")}}}
 		m, got := sendAndRead(t, r)
 		if !strings.Contains(got.Text, want) || strings.Contains(got.Text, `name="=?`) {
 			t.Errorf("%s: got %s", name, got.Text)
 		}
 		files := map[string]string{}
-		filesOf(t, m.Header.Get("Content-Type"), m.Body, files)
+		collectAttachments(t, m.Header.Get("Content-Type"), m.Body, files)
 		if files[name+" application/pdf "] != "x" {
 			t.Errorf("%s: got %q", name, files)
 		}
 	}
 }
 
-// TestAttachedMail: a mail is attached as it is, so that mail programs show it, or as a file like any other.
-func TestAttachedMail(t *testing.T) {
+// An attached email is sent unencoded as message/rfc822, so that mail clients display it. If that
+// is not possible, it is sent as a binary file.
+func TestAttachedEmailEncoding(t *testing.T) {
 	const mail = "From: ann@example.org\r\nSubject: =3D Complaint\r\n\r\nThe parcel was empty.\r\n.\r\n"
 	const asMail, asFile = "Content-Type: message/rfc822; name=complaint.eml", "Content-Type: application/octet-stream; name=complaint.eml"
-	for name, test := range map[string]struct{ content, kind, text string }{
-		"plain":             {mail, asMail, "\r\n\r\n" + mail},
-		"without CR":        {strings.ReplaceAll(mail, "\r", ""), asMail, "\r\n\r\n" + mail},
-		"UTF-8":             {mail + "Grüße", asFile, ""},
-		"a lonely CR":       {mail + "a\rb", asFile, ""},
-		"a line of 999":     {mail + strings.Repeat("x", 999), asFile, ""},
-		"a line of the 998": {mail + strings.Repeat("x", 998), asMail, mail + strings.Repeat("x", 998)},
+	for name, test := range map[string]struct{ content, contentType, text string }{
+		"plain":         {mail, asMail, "\r\n\r\n" + mail},
+		"without CR":    {strings.ReplaceAll(mail, "\r", ""), asMail, "\r\n\r\n" + mail},
+		"UTF-8":         {mail + "Grüße", asFile, ""},
+		"bare CR":       {mail + "a\rb", asFile, ""},
+		"999-byte line": {mail + strings.Repeat("x", 999), asFile, ""},
+		"998-byte line": {mail + strings.Repeat("x", 998), asMail, mail + strings.Repeat("x", 998)},
 	} {
-		r := delivery(1, "a@example.org").Record
+		r := newDelivery(1, "a@example.org").Record
 		r.Parts = &message.Parts{Attachments: []message.Attachment{{Filename: "complaint.eml", ContentType: "message/rfc822", Content: []byte(test.content)}}}
 		_, got := sendAndRead(t, r)
 		encoded := base64.StdEncoding.EncodeToString([]byte(test.content))[:70]
-		if !strings.Contains(got.Text, test.kind) || !strings.Contains(got.Text, test.text) || strings.Contains(got.Text, encoded) != (test.kind == asFile) {
+		if !strings.Contains(got.Text, test.contentType) || !strings.Contains(got.Text, test.text) || strings.Contains(got.Text, encoded) != (test.contentType == asFile) {
 			t.Errorf("%s: got %s", name, got.Text)
 		}
 	}
 }
 
-// TestAddressesThatNeedQuotes: Japanese providers have given out addresses with dots where SMTP has none.
-func TestAddressesThatNeedQuotes(t *testing.T) {
-	r := delivery(1, "taro..yamada@docomo.example").Record
+// Japanese mobile carriers have issued addresses with leading, trailing or consecutive dots, which
+// SMTP allows only in a quoted local part.
+func TestIrregularLocalPartsAreQuoted(t *testing.T) {
+	r := newDelivery(1, "taro..yamada@docomo.example").Record
 	r.Parts = &message.Parts{ReplyTo: ".a@example.org", CC: []string{"hanako.@docomo.example", "sales/eu@example.org"}}
 	m, got := sendAndRead(t, r)
-	to, cc, back := m.Header.Get("To"), m.Header.Get("Cc"), m.Header.Get("Reply-To")
-	if to != `<"taro..yamada"@docomo.example>` || cc != `<"hanako."@docomo.example>, <sales/eu@example.org>` || back != `<".a"@example.org>` {
-		t.Errorf("got To %s, Cc %s, Reply-To %s", to, cc, back)
+	to, cc, replyTo := m.Header.Get("To"), m.Header.Get("Cc"), m.Header.Get("Reply-To")
+	if to != `<"taro..yamada"@docomo.example>` || cc != `<"hanako."@docomo.example>, <sales/eu@example.org>` || replyTo != `<".a"@example.org>` {
+		t.Errorf("got To %s, Cc %s, Reply-To %s", to, cc, replyTo)
 	}
 	if got.To != "taro..yamada@docomo.example hanako.@docomo.example sales/eu@example.org" {
 		t.Errorf("envelope: got %s", got.To)
 	}
 }
 
-// TestOneOfSeveralIsRefused: then nobody gets the mail, and the next try reaches all of them once.
-func TestOneOfSeveralIsRefused(t *testing.T) {
+// If one recipient is rejected, no recipient gets the email, and the retry delivers it to each of
+// them once.
+func TestRejectedRecipientAbortsWholeEmail(t *testing.T) {
 	rules := sinktest.NewFaultRules(t, 1)
 	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, rules, nil)
-	c := newChannel(t, configOf(s))
-	d := delivery(1, "a@example.org")
+	c := newTestChannel(t, configFor(s))
+	d := newDelivery(1, "a@example.org")
 	d.Record.Parts = &message.Parts{CC: []string{"b@example.org"}}
 	rules.FirstForRecipient("b@example.org", 1, "rcpt 450 4.2.1")
 	if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomeTemporaryFailure || s.TotalAccepted() != 0 {
-		t.Errorf("got %v, and %d mails", err, s.TotalAccepted())
+		t.Errorf("got %v and %d accepted emails, want a temporary failure and 0", err, s.TotalAccepted())
 	}
 	if _, err := c.Send(t.Context(), d); err != nil || s.TotalAccepted() != 1 {
-		t.Errorf("got %v, and %d mails", err, s.TotalAccepted())
+		t.Errorf("got %v and %d accepted emails, want success and 1", err, s.TotalAccepted())
 	}
 }

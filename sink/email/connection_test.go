@@ -1,0 +1,135 @@
+package email
+
+import (
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/breaker"
+	"forebay/sink"
+	"forebay/sink/sinktest"
+	"forebay/sink/sinktest/step"
+)
+
+// The table lists the SMTP steps of RFC 5321 §4.5.3.2. A relay that is slow at a step but stays
+// within its timeout receives the email once. If the relay times out, drops the connection or sends
+// a malformed reply, the attempt ends right then. The outcome is unknown only after the whole
+// message has been sent. QUIT is covered by the next test.
+func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
+	t.Parallel()
+	for _, test := range []struct {
+		at                                         string
+		timeout                                    time.Duration
+		wantOnTimeout, wantOnDrop, wantOnMalformed string
+	}{
+		{step.Greeting, 5 * time.Minute, "temporary_failure", "temporary_failure", "channel_stopped"},
+		// After a malformed reply, the client falls back to HELO.
+		{"EHLO", 5 * time.Minute, "temporary_failure", "temporary_failure", "sent"},
+		{"STARTTLS", 5 * time.Minute, "temporary_failure", "temporary_failure", "channel_stopped"},
+		{"AUTH", 5 * time.Minute, "temporary_failure", "temporary_failure", "channel_stopped"},
+		{"MAIL", 5 * time.Minute, "temporary_failure", "temporary_failure", "temporary_failure"},
+		{"RCPT", 5 * time.Minute, "temporary_failure", "temporary_failure", "temporary_failure"},
+		{"DATA", 2 * time.Minute, "temporary_failure", "temporary_failure", "temporary_failure"},
+		{step.Content, 10 * time.Minute, "unknown", "unknown", "unknown"},
+	} {
+		for name, c := range map[string]struct {
+			stepFault step.Fault
+			want      string
+		}{
+			"slow":      {step.Fault{At: test.at, Delay: test.timeout - time.Second}, "sent"},
+			"timeout":   {step.Fault{At: test.at, Delay: time.Hour}, test.wantOnTimeout},
+			"dropped":   {step.Fault{At: test.at, Drop: true}, test.wantOnDrop},
+			"malformed": {step.Fault{At: test.at, Reply: "moo"}, test.wantOnMalformed},
+		} {
+			t.Run(test.at+" "+name, func(t *testing.T) {
+				t.Parallel()
+				sim.Run(t, func(t *testing.T) {
+					deliveryErr, elapsed := sendWithStepFault(t, c.stepFault, c.want)
+					if want := min(c.stepFault.Delay, test.timeout); elapsed != want {
+						t.Errorf("the attempt took %v, want %v", elapsed, want)
+					}
+					if name == "timeout" && (deliveryErr.Code != "channel_timeout" || deliveryErr.BreakerResult != breaker.Failure) {
+						t.Errorf("got %+v, want a timeout that counts against the relay's breaker", deliveryErr)
+					}
+				})
+			})
+		}
+	}
+	t.Run("all are slow", func(t *testing.T) { // the total exceeds the timeout of any single step
+		t.Parallel()
+		sim.Run(t, func(t *testing.T) {
+			const delay = 2*time.Minute - time.Second
+			// Six steps are delayed: the greeting, EHLO, MAIL, RCPT, DATA and the content.
+			if _, elapsed := sendWithStepFault(t, step.Fault{At: step.Every, Delay: delay}, "sent"); elapsed != 6*delay {
+				t.Errorf("the attempt took %v, want %v", elapsed, 6*delay)
+			}
+		})
+	})
+}
+
+// sendWithStepFault sends an email through a relay that misbehaves at one step and checks the
+// outcome. It returns the delivery error, if any, and the duration of the attempt.
+func sendWithStepFault(t *testing.T, stepFault step.Fault, want string) (sink.DeliveryError, time.Duration) {
+	t.Helper()
+	plain, login := stepFault.At != "STARTTLS", stepFault.At == "AUTH"
+	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: plain, NoAuth: !login, StepFault: stepFault}, nil, nil)
+	config := configFor(s)
+	if plain {
+		config.TLS = TLSNone
+	}
+	if !login {
+		config.Username = ""
+	}
+	c := newTestChannel(t, config)
+	start := time.Now()
+	_, err := c.Send(t.Context(), newDelivery(1, "a@example.org"))
+	got, deliveryErr := outcomeOf(t, err)
+	wantAccepted := 0
+	if want == "sent" || want == "unknown" {
+		wantAccepted = 1
+	}
+	if got != want || s.TotalAccepted() != wantAccepted {
+		t.Errorf("%+v: got %s (%v) and %d emails, want %s and %d", stepFault, got, err, s.TotalAccepted(), want, wantAccepted)
+	}
+	return deliveryErr, time.Since(start)
+}
+
+// Sent emails are unaffected by how the relay handles QUIT, and Close waits for all hanging
+// connections concurrently.
+func TestQuitFailureIsHarmless(t *testing.T) {
+	t.Parallel()
+	for name, stepFault := range map[string]step.Fault{
+		"slow":      {At: "QUIT", Delay: quitTimeout / 4},
+		"timeout":   {At: "QUIT", Delay: time.Hour},
+		"closed":    {At: "QUIT", Drop: true},
+		"malformed": {At: "QUIT", Reply: "moo"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			sim.Run(t, func(t *testing.T) {
+				const connections = 8
+				s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true, StepFault: stepFault}, nil, nil)
+				config := configFor(s)
+				config.TLS, config.Username = TLSNone, ""
+				c := newTestChannel(t, config)
+				var idle []*connection
+				for n := range connections {
+					if _, err := c.Send(t.Context(), newDelivery(n, "a@example.org")); err != nil {
+						t.Fatal(err)
+					}
+					idle = append(idle, c.takeIdleConn())
+				}
+				for _, conn := range idle {
+					c.releaseConn(conn, true)
+				}
+				start := time.Now()
+				if err := c.Close(); err != nil {
+					t.Error(err)
+				}
+				if elapsed := time.Since(start); elapsed != min(stepFault.Delay, quitTimeout) || s.TotalAccepted() != connections {
+					t.Errorf("Close took %v and the relay accepted %d emails, want %v and %d", elapsed, s.TotalAccepted(), min(stepFault.Delay, quitTimeout), connections)
+				}
+			})
+		})
+	}
+}

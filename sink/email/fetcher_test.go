@@ -1,0 +1,177 @@
+package email
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/retry"
+	"forebay/wal/message"
+)
+
+// fakeFetch returns a fetch function that simulates a file server. The URL's path gives the
+// response delay in seconds and the file size in bytes.
+func fakeFetch(fetches *atomic.Int32) func(ctx context.Context, url string, maxBytes int64) ([]byte, error) {
+	return func(ctx context.Context, url string, maxBytes int64) ([]byte, error) {
+		var seconds time.Duration
+		var size int64
+		if _, err := fmt.Sscanf(url, "https://a.example/%d/%d", &seconds, &size); err != nil {
+			return nil, err
+		}
+		fetches.Add(1)
+		unavailable := sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "attachment_unavailable"}
+		if err := retry.Wait(ctx, seconds*time.Second); err != nil {
+			return nil, unavailable.Err("", 0, err)
+		}
+		if size > maxBytes {
+			return nil, unavailable.Err("", 0, sink.ErrFileTooLarge)
+		}
+		return []byte(strings.Repeat("x", int(size))), nil
+	}
+}
+
+type fetcherFixture struct {
+	*attachmentFetcher
+	t       *testing.T
+	fetches atomic.Int32
+	lastSeq uint64
+}
+
+// runWithFetcher runs a test with a new attachmentFetcher on virtual time, and then checks that no
+// slots or jobs have leaked.
+func runWithFetcher(t *testing.T, test func(fixture *fetcherFixture)) {
+	synctest.Test(t, func(t *testing.T) {
+		fixture := &fetcherFixture{t: t}
+		fixture.attachmentFetcher = newAttachmentFetcher(fakeFetch(&fixture.fetches))
+		test(fixture)
+		fixture.close()
+		if fixture.slots.Used() != 0 || fixture.largeSlots.Used() != 0 || len(fixture.jobs) != 0 {
+			t.Errorf("leaked %d slots, %d large slots and %d jobs", fixture.slots.Used(), fixture.largeSlots.Used(), len(fixture.jobs))
+		}
+	})
+}
+
+// newRecord returns a new email with one URL attachment of size bytes, whose download takes the
+// given number of seconds.
+func (fixture *fetcherFixture) newRecord(account string, seconds, size int) message.Record {
+	fixture.lastSeq++
+	return message.Record{ID: message.NewID(1, 1, 1, message.Normal, fixture.lastSeq), Message: message.Message{Account: account,
+		Parts: &message.Parts{Attachments: []message.Attachment{{Filename: "a", URL: fmt.Sprintf("https://a.example/%d/%d", seconds, size)}}}}}
+}
+
+// attempt simulates a delivery attempt. It returns the outcome, how long the attempt blocked its
+// delivery slot, and the requested retry delay.
+func (fixture *fetcherFixture) attempt(r message.Record) (outcome sink.Outcome, blockedFor, retryAfter time.Duration) {
+	start := time.Now()
+	got, release, err := fixture.resolveAttachments(fixture.t.Context(), r)
+	defer release()
+	if f := sink.AsDeliveryError(err); f != nil {
+		return f.Outcome, time.Since(start), f.RetryAfter
+	}
+	if len(got.Parts.Attachments[0].Content) == 0 || r.Parts.Attachments[0].Content != nil {
+		fixture.t.Errorf("got %+v from the original %+v; want content in the copy only", got.Parts, r.Parts)
+	}
+	return sink.OutcomeSent, time.Since(start), 0
+}
+
+// An email is sent on the first attempt if its attachments download quickly. Otherwise the attempt
+// gives up its delivery slot, and a later attempt picks up the finished download.
+func TestSlowAttachmentsDownloadInBackground(t *testing.T) {
+	runWithFetcher(t, func(fixture *fetcherFixture) {
+		for size := range map[int]bool{1: true, smallMailBytes + 1: true, maxAttachmentBytes: true} {
+			if outcome, blockedFor, _ := fixture.attempt(fixture.newRecord("a", 0, size)); outcome != sink.OutcomeSent || blockedFor > 0 {
+				t.Errorf("%d bytes: %s after %v", size, outcome, blockedFor)
+			}
+		}
+		slow := fixture.newRecord("a", 5, 1)
+		outcome, blockedFor, _ := fixture.attempt(slow)
+		if outcome != sink.OutcomeNotAttempted || blockedFor != inlineFetchWait {
+			t.Errorf("first attempt: got %s after %v", outcome, blockedFor)
+		}
+		attempts := 1
+		for ; outcome == sink.OutcomeNotAttempted; attempts++ {
+			time.Sleep(time.Second)
+			synctest.Wait()
+			if outcome, blockedFor, _ = fixture.attempt(slow); blockedFor > 0 {
+				t.Errorf("attempt %d blocked for %v, want 0", attempts+1, blockedFor)
+			}
+		}
+		if outcome != sink.OutcomeSent || attempts != 6 {
+			t.Errorf("after %d attempts: got %s, want sent after 6", attempts, outcome)
+		}
+		if outcome, _, _ = fixture.attempt(fixture.newRecord("a", 0, maxAttachmentBytes+1)); outcome != sink.OutcomeTemporaryFailure {
+			t.Errorf("too large: %s", outcome)
+		}
+		timingOut := fixture.newRecord("a", 60, 1)
+		for outcome = sink.OutcomeNotAttempted; outcome == sink.OutcomeNotAttempted; time.Sleep(time.Second) {
+			outcome, _, _ = fixture.attempt(timingOut)
+		}
+		if outcome != sink.OutcomeTemporaryFailure {
+			t.Errorf("server that times out: got %s, want a temporary failure", outcome)
+		}
+		before := fixture.fetches.Load()
+		fixture.attempt(fixture.newRecord("a", 2, 1)) // this email is never retried
+		time.Sleep(unclaimedJobTTL + 2*time.Second)
+		if fixture.fetches.Load() != before+1 || fixture.slots.Used() != 0 {
+			t.Errorf("%d slots are still held for an email that was never retried", fixture.slots.Used())
+		}
+	})
+}
+
+// While ten accounts download from slow servers, another account's email gets its attachments
+// immediately, and no attempt holds its delivery slot for longer than inlineFetchWait.
+func TestDownloadSlotsAreSharedFairly(t *testing.T) {
+	for _, size := range []int{1, smallMailBytes + 1} {
+		runWithFetcher(t, func(fixture *fetcherFixture) {
+			for n := range 200 {
+				fixture.wg.Go(func() {
+					for mail := fixture.newRecord(fmt.Sprint("slow", n/20), 15, size); fixture.ctx.Err() == nil; {
+						outcome, blockedFor, retryAfter := fixture.attempt(mail)
+						if blockedFor > inlineFetchWait || outcome == sink.OutcomeTemporaryFailure {
+							t.Errorf("an email with a slow attachment blocked for %v with outcome %s", blockedFor, outcome)
+						}
+						if outcome == sink.OutcomeSent {
+							return
+						}
+						_ = retry.Wait(fixture.ctx, max(retryAfter, time.Second))
+					}
+				})
+				synctest.Wait() // lastSeq is not guarded by a lock
+				if n%20 == 19 {
+					time.Sleep(time.Second / 2) // lets the first accounts take most of the slots
+				}
+			}
+			for range 100 {
+				time.Sleep(700 * time.Millisecond)
+				if outcome, blockedFor, _ := fixture.attempt(fixture.newRecord("other", 0, 1)); outcome != sink.OutcomeSent || blockedFor > 0 {
+					t.Fatalf("the other account's email: got %s after %v, want sent immediately", outcome, blockedFor)
+				}
+			}
+		})
+	}
+}
+
+// The retries of an account with many waiting emails are spread out instead of all happening every
+// second.
+func TestRetriesWithoutSlotAreSpreadOut(t *testing.T) {
+	runWithFetcher(t, func(fixture *fetcherFixture) {
+		const mails = 1000
+		var last time.Duration
+		for range mails {
+			last = max(last, fixture.nextRetryDelay("a"))
+		}
+		if last < (mails-1)*retrySpacing || fixture.nextRetryDelay("b") > 0 {
+			t.Errorf("the last of %d emails is retried after %v", mails, last)
+		}
+		time.Sleep(mails*retrySpacing + time.Second)
+		fixture.nextRetryDelay("b")
+		if len(fixture.nextRetryByAccount) != 1 {
+			t.Errorf("retry times are kept for %d accounts, want 1", len(fixture.nextRetryByAccount))
+		}
+	})
+}

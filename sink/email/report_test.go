@@ -1,0 +1,374 @@
+package email
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/sha1"
+	"crypto/sha256"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/base64"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"math/big"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"forebay/sink/sinktest"
+	"forebay/wal/message"
+)
+
+var reportedID = message.NewID(1_790_000_000_000, 1, 7, message.Normal, 99)
+
+// timeoutBounce is the first example in RFC 3464 (appendix E.1), changed to refer to a Message-ID
+// that Forebay generated.
+var timeoutBounce = strings.ReplaceAll(`Date: Thu, 7 Jul 1994 17:16:05 -0400
+From: Mail Delivery Subsystem <MAILER-DAEMON@CS.UTK.EDU>
+Message-Id: <199407072116.RAA14128@CS.UTK.EDU>
+Subject: Returned mail: Cannot send message for 5 days
+To: <owner-info-mime@cs.utk.edu>
+MIME-Version: 1.0
+Content-Type: multipart/report; report-type=delivery-status;
+      boundary="RAA14128.773615765/CS.UTK.EDU"
+
+--RAA14128.773615765/CS.UTK.EDU
+
+The original message was received at Sat, 2 Jul 1994 17:10:28 -0400
+from root@localhost
+
+   ----- The following addresses had delivery problems -----
+<louisl@larry.slip.umd.edu>  (unrecoverable error)
+
+--RAA14128.773615765/CS.UTK.EDU
+content-type: message/delivery-status
+
+Reporting-MTA: dns; cs.utk.edu
+
+Original-Recipient: rfc822;louisl@larry.slip.umd.edu
+Final-Recipient: rfc822;louisl@larry.slip.umd.edu
+Action: failed
+Status: 4.0.0
+Diagnostic-Code: smtp; 426 connection timed out
+Last-Attempt-Date: Thu, 7 Jul 1994 17:15:49 -0400
+
+--RAA14128.773615765/CS.UTK.EDU
+content-type: message/rfc822
+
+From: noreply@example.org
+Message-ID: <`+reportedID.String()+`@example.org>
+Subject: Hello
+
+Action: failed
+Message-ID: <other@example.org>
+
+--RAA14128.773615765/CS.UTK.EDU--
+`, "\n", "\r\n")
+
+// abuseReport is a shortened version of the example in RFC 5965 (appendix B).
+var abuseReport = `From: <abusedesk@example.com>
+Date: Thu, 8 Mar 2005 17:40:36 EDT
+Subject: FW: Earn money
+To: <abuse@example.net>
+MIME-Version: 1.0
+Content-Type: multipart/report; report-type=feedback-report;
+     boundary="part1_13d.2e68ed54_boundary"
+
+--part1_13d.2e68ed54_boundary
+Content-Type: text/plain; charset="US-ASCII"
+Content-Transfer-Encoding: 7bit
+
+This is an email abuse report for an email message received from IP
+192.0.2.1 on Thu, 8 Mar 2005 14:00:00 EDT.
+
+--part1_13d.2e68ed54_boundary
+Content-Type: message/feedback-report
+
+Feedback-Type: abuse
+User-Agent: SomeGenerator/1.0
+Version: 1
+Original-Mail-From: <somespammer@example.net>
+Original-Rcpt-To: <user@example.com>
+Source-IP: 192.0.2.1
+
+--part1_13d.2e68ed54_boundary
+Content-Type: message/rfc822
+Content-Disposition: inline
+
+From: <somespammer@example.net>
+To: <Undisclosed Recipients>
+Subject: Earn money
+Message-ID: <` + reportedID.String() + `@example.net>
+
+Spam Spam Spam
+--part1_13d.2e68ed54_boundary--
+`
+
+func TestParseReports(t *testing.T) {
+	replace := func(mail string, pairs ...string) string { return strings.NewReplacer(pairs...).Replace(mail) }
+	bounce := func(code string, retryable bool, reason string) *message.Failure {
+		return &message.Failure{Code: "bounce", Category: "recipient", ChannelCode: code, Retryable: retryable, Message: "The email bounced. " + reason}
+	}
+	const louis, noSuchAddress = "louisl@larry.slip.umd.edu", "The recipient's address does not exist."
+	for name, c := range map[string]struct {
+		mail string
+		want []Report
+	}{
+		"retries exhausted":             {timeoutBounce, []Report{{reportedID, nil, louis, bounce("4.0.0", true, "The mail relay is unavailable.")}}},
+		"truncated":                     {timeoutBounce[:strings.Index(timeoutBounce, "Subject: Hello")], []Report{{reportedID, nil, louis, bounce("4.0.0", true, "The mail relay is unavailable.")}}},
+		"no such address":               {replace(timeoutBounce, "4.0.0", "5.1.1"), []Report{{reportedID, nil, louis, bounce("5.1.1", false, noSuchAddress)}}},
+		"status in the diagnostic code": {replace(timeoutBounce, "4.0.0", "5.0.0", "426 conn", "550 5.1.1 conn"), []Report{{reportedID, nil, louis, bounce("5.1.1", false, noSuchAddress)}}},
+		"Exim's generic status":         {replace(timeoutBounce, "4.0.0", "5.0.0", "426 connection timed out", "550 no such user here"), []Report{{reportedID, nil, louis, bounce("5.0.0", false, "The mail relay rejected the message.")}}},
+		"mailbox full":                  {replace(timeoutBounce, "4.0.0", "5.2.2"), []Report{{reportedID, nil, louis, bounce("5.2.2", true, "The recipient's mailbox is full.")}}},
+		"bad sender address":            {replace(timeoutBounce, "4.0.0", "5.1.8"), []Report{{reportedID, nil, louis, bounce("5.1.8", true, "The mail relay rejected the message.")}}},
+		"delayed":                       {replace(timeoutBounce, "Action: failed\r\nStatus", "Action: delayed\r\nStatus"), nil},
+		"foreign Message-ID":            {replace(timeoutBounce, reportedID.String(), "x"), []Report{{message.ID{}, []string{"x", "x@example.org"}, louis, bounce("4.0.0", true, "The mail relay is unavailable.")}}},
+		"a member of an alias":          {replace(timeoutBounce, "Final-Recipient: rfc822;louisl", "Final-Recipient: rfc822;bob", "4.0.0", "5.1.1"), []Report{{reportedID, nil, louis, bounce("5.1.1", true, noSuchAddress)}}},
+		"no Original-Recipient":         {replace(timeoutBounce, "Original-Recipient: rfc822;"+louis+"\r\n", "", "rfc822;louisl", "rfc822;bob"), []Report{{reportedID, nil, "bob@larry.slip.umd.edu", bounce("4.0.0", true, "The mail relay is unavailable.")}}},
+		"complaint":                     {abuseReport, []Report{{reportedID, nil, "user@example.com", complaintFailure}}},
+		"complaint, redacted":           {replace(abuseReport, "Original-Rcpt-To: <user@example.com>\n", ""), []Report{{reportedID, nil, "", complaintFailure}}},
+		"not-spam feedback":             {replace(abuseReport, "type: abuse", "type: not-spam", "Type: abuse", "Type: not-spam"), nil},
+		"ordinary reply":                {"From: a@example.org\nSubject: Re: Hello\n\nAction: failed\n", nil},
+		"empty":                         {"", nil},
+		"nested too deeply":             {nestInMultipart(maxMIMEDepth+1, timeoutBounce), nil},
+		"nested within the limit":       {nestInMultipart(maxMIMEDepth-1, timeoutBounce), []Report{{reportedID, nil, louis, bounce("4.0.0", true, "The mail relay is unavailable.")}}},
+	} {
+		if diff := cmp.Diff(c.want, ParseReports(strings.NewReader(c.mail))); diff != "" {
+			t.Errorf("%s (-want +got):\n%s", name, diff)
+		}
+	}
+}
+
+// summarizeReport returns a report's address, failure code and status code as one line.
+func summarizeReport(r Report) string {
+	if r.Failure == nil {
+		return r.Address
+	}
+	return r.Address + " " + r.Failure.Code + " " + r.Failure.ChannelCode
+}
+
+// The events are shortened versions of Mailgun's published examples. The signature covers only the
+// timestamp and the token.
+func TestParseMailgun(t *testing.T) {
+	const key = "webhook signing key"
+	event := func(event, extraFields string) string {
+		return `{"event":"` + event + `","id":"CPgfbmQMTCKtHW6uIWtuVe","timestamp":1521472262.908181,"log-level":"info","recipient":"Alice@example.com","recipient-domain":"example.com",` + extraFields +
+			`"flags":{"is-test-mode":false},"message":{"headers":{"to":"Alice <alice@example.com>","message-id":"` + reportedID.String() + `@mail.example.org","from":"Bob <bob@example.org>","subject":"Hello"},"attachments":[],"size":111}}`
+	}
+	status := func(severity string, code int, text string) string {
+		return fmt.Sprintf(`"severity":%q,"reason":"bounce","delivery-status":{"tls":true,"mx-host":"smtp-in.example.com","attempt-no":1,"description":"","session-seconds":0.4,"code":%d,"message":%q},`, severity, code, text)
+	}
+	for name, c := range map[string]struct {
+		event string
+		want  string // empty means no report
+	}{
+		"delivered":         {event("delivered", `"delivery-status":{"code":250,"message":"OK","attempt-no":1},`), "alice@example.com"},
+		"complained":        {event("complained", ""), "alice@example.com complaint "},
+		"no such address":   {event("failed", status("permanent", 550, "5.1.1 The email account that you tried to reach does not exist.")), "alice@example.com bounce 5.1.1"},
+		"bounced before":    {event("failed", status("permanent", 605, "Not delivering to previously bounced address")), "alice@example.com bounce 5.0.0"},
+		"retries exhausted": {event("failed", status("permanent", 498, "No MX for example.com")), "alice@example.com bounce 4.0.0"},
+		"temporary failure": {event("failed", status("temporary", 450, "4.2.2 Mailbox full")), ""},
+		"opened":            {event("opened", ""), ""},
+	} {
+		var parser MailgunParser
+		now, signedAt := time.Now(), func(at time.Time) []byte { return []byte(sinktest.MailgunReport(key, at, "a8ce0edb2dd8301d", c.event)) }
+		body := signedAt(now)
+		for range 2 { // Mailgun retries a webhook that got no response
+			list, err := parser.Parse(body, key)
+			got := ""
+			for _, r := range list {
+				got += summarizeReport(r)
+				if r.ID != reportedID {
+					t.Errorf("%s: got message ID %s", name, r.ID)
+				}
+			}
+			if got != c.want || err != nil {
+				t.Errorf("%s: %q, %v, want %q", name, got, err, c.want)
+			}
+		}
+		otherTimestamp := fmt.Sprintf(`"timestamp":"%d"`, now.Add(time.Minute).Unix())
+		for forgery, forged := range map[string][]byte{"not signed": []byte(sinktest.MailgunReport("another", now, "a8ce0edb2dd8301d", c.event)),
+			"another time": regexp.MustCompile(`"timestamp":"\d+"`).ReplaceAll(body, []byte(otherTimestamp)), "": nil,
+			"yesterday's": signedAt(now.AddDate(0, 0, -1)), "tomorrow's": signedAt(now.AddDate(0, 0, 1)),
+			"another report with the same token": bytes.Replace(body, []byte(reportedID.String()), []byte("another"), 1)} {
+			if _, err := parser.Parse(forged, key); !errors.Is(err, ErrUnauthenticatedReport) {
+				t.Errorf("%s, %s: %v", name, forgery, err)
+			}
+		}
+	}
+	if _, err := new(MailgunParser).Parse([]byte(sinktest.MailgunReport("", time.Now(), "a", `{}`)), ""); !errors.Is(err, ErrUnauthenticatedReport) {
+		t.Errorf("without a key: %v", err)
+	}
+}
+
+// The number of remembered tokens is bounded, and the most recent ones are kept.
+func TestMailgunTokenCacheIsBounded(t *testing.T) {
+	var parser MailgunParser
+	for i := range 3 * maxMailgunTokens {
+		if !parser.claimToken(strconv.Itoa(i), nil) {
+			t.Fatalf("token %d was not new", i)
+		}
+	}
+	if n := len(parser.current) + len(parser.previous); n > 2*maxMailgunTokens || parser.claimToken(strconv.Itoa(2*maxMailgunTokens+1), []byte("another")) {
+		t.Errorf("%d tokens are remembered; want a bounded number that includes the recent ones", n)
+	}
+}
+
+// nestInMultipart wraps an email in the given number of multipart/mixed levels.
+func nestInMultipart(levels int, mail string) string {
+	for i := range levels {
+		header, body, _ := strings.Cut(mail, "\r\n\r\n")
+		header = header[strings.Index(strings.ToLower(header), "content-type:"):]
+		mail = fmt.Sprintf("Subject: Fwd\r\nContent-Type: multipart/mixed; boundary=\"b%d\"\r\n\r\n--b%[1]d\r\n%s\r\n\r\n%s\r\n--b%[1]d--\r\n", i, header, body)
+	}
+	return mail
+}
+
+// ParseSES accepts only messages that Amazon signed for the configured topic.
+func TestParseSES(t *testing.T) {
+	key, err := rsa.GenerateKey(rand.Reader, 2048)
+	if err != nil {
+		t.Fatal(err)
+	}
+	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "sns.amazonaws.com", Organization: []string{"Amazon"}}, NotAfter: time.Now().Add(time.Hour)}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, &key.PublicKey, key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	const topic, certURL, subscribeURL = "arn:aws:sns:eu-west-1:123456789012:mail", "https://sns.eu-west-1.amazonaws.com/SimpleNotificationService-1.pem", "https://sns.eu-west-1.amazonaws.com/?Action=ConfirmSubscription&Token=2336"
+	var fetched []string
+	sentAt := time.Now().UTC().Add(-59 * time.Minute)
+	fetch := func(_ context.Context, url string, _ int64) ([]byte, error) {
+		fetched = append(fetched, url)
+		return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), nil
+	}
+	// sign signs the fields that the SNS documentation lists for the type of message.
+	sign := func(version string, m map[string]string, fields ...string) map[string]string {
+		text := ""
+		for _, f := range fields {
+			text += f + "\n" + m[f] + "\n"
+		}
+		hash, sum := crypto.SHA1, sha1.Sum([]byte(text))
+		digest := sum[:]
+		if version == "2" {
+			sum256 := sha256.Sum256([]byte(text))
+			hash, digest = crypto.SHA256, sum256[:]
+		}
+		signature, err := rsa.SignPKCS1v15(rand.Reader, key, hash, digest)
+		if err != nil {
+			t.Fatal(err)
+		}
+		m["SignatureVersion"], m["Signature"], m["SigningCertURL"] = version, base64.StdEncoding.EncodeToString(signature), certURL
+		return m
+	}
+	notification := func(version, text string) map[string]string {
+		return sign(version, map[string]string{"Type": "Notification", "MessageId": "22b8", "TopicArn": topic, "Subject": "Amazon SES Email Event Notification", "Message": text, "Timestamp": sentAt.Format(time.RFC3339Nano),
+			"UnsubscribeURL": "https://sns.eu-west-1.amazonaws.com/?Action=Unsubscribe"}, "Message", "MessageId", "Subject", "Timestamp", "TopicArn", "Type")
+	}
+	const mail = `"mail":{"messageId":"00000138111222aa-33322211","headersTruncated":false,"headers":[{"name":"From","value":"a@example.org"},{"name":"Message-ID","value":"<ID@example.org>"}]}}`
+	bounce := strings.ReplaceAll(`{"notificationType":"Bounce","bounce":{"bounceType":"Permanent","bounceSubType":"General","bouncedRecipients":[{"emailAddress":"Jane@example.com","status":"5.1.1","action":"failed",
+		"diagnosticCode":"smtp; 550 5.1.1 <jane@example.com>... User unknown"}],"reportingMTA":"dns; email.example.com"},`+mail, "ID@", reportedID.String()+"@")
+	complaint := strings.ReplaceAll(`{"notificationType":"Complaint","complaint":{"complainedRecipients":[{"emailAddress":"richard@example.com"}],"complaintFeedbackType":"abuse"},`+mail, "ID@", reportedID.String()+"@")
+	delivery := strings.ReplaceAll(`{"notificationType":"Delivery","delivery":{"timestamp":"2014-05-28T22:41:01.184Z","recipients":["success@simulator.amazonses.com"],"processingTimeMillis":546,"reportingMTA":"a8-70.smtp-out.amazonses.com",
+		"smtpResponse":"250 ok:  Message 64111812 accepted"},`+mail, "ID@", reportedID.String()+"@")
+	edit := func(m map[string]string, name, value string) map[string]string { m[name] = value; return m }
+	for name, c := range map[string]struct {
+		m      map[string]string
+		want   []string
+		forged bool
+	}{
+		"bounce":              {notification("1", bounce), []string{"jane@example.com bounce 5.1.1"}, false},
+		"complaint":           {notification("2", complaint), []string{"richard@example.com complaint "}, false},
+		"delivery":            {notification("1", delivery), []string{"success@simulator.amazonses.com"}, false},
+		"out of office":       {notification("1", strings.Replace(bounce, "Permanent", "Transient", 1)), nil, false},
+		"a test notification": {notification("1", "Successfully validated SNS topic for Amazon SES event publishing."), nil, false},
+		"tampered":            {edit(notification("1", bounce), "Message", complaint), nil, true},
+		"wrong topic":         {edit(notification("1", bounce), "TopicArn", topic+"2"), nil, true},
+		"wrong host":          {edit(notification("1", bounce), "SigningCertURL", "https://sns.eu-west-1.amazonaws.com.example.org/a.pem"), nil, true},
+		"wrong path":          {edit(notification("1", bounce), "SigningCertURL", "https://sns.eu-west-1.amazonaws.com/?Action=Publish&x=.pem"), nil, true},
+		"a bucket":            {edit(notification("1", bounce), "SigningCertURL", strings.Replace(certURL, "eu-west-1", "s3", 1)), nil, true},
+		"a bucket in Europe":  {edit(notification("1", bounce), "SigningCertURL", strings.Replace(certURL, "eu-west-1", "s3-eu-west-1", 1)), nil, true},
+		"without TLS":         {edit(notification("1", bounce), "SigningCertURL", strings.Replace(certURL, "https", "http", 1)), nil, true},
+		"not signed":          {edit(notification("1", bounce), "Signature", ""), nil, true},
+		"subscription": {sign("1", map[string]string{"Type": "SubscriptionConfirmation", "MessageId": "165545c9", "Token": "2336", "TopicArn": topic, "Message": "You have chosen to subscribe.", "SubscribeURL": subscribeURL,
+			"Timestamp": sentAt.Format(time.RFC3339Nano)}, "Message", "MessageId", "SubscribeURL", "Timestamp", "Token", "TopicArn", "Type"), nil, false},
+	} {
+		body, err := json.Marshal(c.m)
+		if err != nil {
+			t.Fatal(err)
+		}
+		fetched = nil
+		list, err := ParseSES(t.Context(), body, topic, fetch)
+		var got []string
+		for _, r := range list {
+			got = append(got, summarizeReport(r))
+			if r.ID != reportedID {
+				t.Errorf("%s: got message ID %s", name, r.ID)
+			}
+		}
+		if diff := cmp.Diff(c.want, got); diff != "" || errors.Is(err, ErrUnauthenticatedReport) != c.forged || !c.forged && err != nil {
+			t.Errorf("%s: %v, %v", name, got, err)
+		}
+		if confirmed := len(fetched) == 2 && fetched[1] == subscribeURL; confirmed != (name == "subscription") {
+			t.Errorf("%s: fetched %q", name, fetched)
+		}
+	}
+	for _, age := range []time.Duration{2 * time.Hour, -time.Hour} {
+		sentAt = time.Now().Add(-age)
+		body, err := json.Marshal(notification("2", bounce))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := ParseSES(t.Context(), body, topic, fetch); !errors.Is(err, ErrUnauthenticatedReport) {
+			t.Errorf("%v old: %v", age, err)
+		}
+	}
+	if _, err := ParseSES(t.Context(), []byte(`{}`), "", fetch); !errors.Is(err, ErrUnauthenticatedReport) {
+		t.Errorf("without a topic: %v", err)
+	}
+}
+
+func TestIsValidSNSCertificate(t *testing.T) {
+	now := time.Now()
+	newCert := func(name, issuer string, from, to time.Duration) *x509.Certificate {
+		return &x509.Certificate{Subject: pkix.Name{CommonName: name}, Issuer: pkix.Name{Organization: []string{issuer}}, NotBefore: now.Add(from), NotAfter: now.Add(to)}
+	}
+	for name, c := range map[string]struct {
+		cert *x509.Certificate
+		want bool
+	}{
+		"Amazon's":         {newCert("sns.eu-west-1.amazonaws.com", "Amazon", -time.Hour, time.Hour), true},
+		"in China":         {newCert("sns.cn-north-1.amazonaws.com.cn", "DigiCert Inc", -time.Hour, time.Hour), true},
+		"another issuer":   {newCert("sns.eu-west-1.amazonaws.com", "Mallory", -time.Hour, time.Hour), false},
+		"another service":  {newCert("s3.eu-west-1.amazonaws.com", "Amazon", -time.Hour, time.Hour), false},
+		"another customer": {newCert("mallory.example.org", "Amazon", -time.Hour, time.Hour), false},
+		"expired":          {newCert("sns.eu-west-1.amazonaws.com", "Amazon", -time.Hour, -time.Minute), false},
+		"not yet valid":    {newCert("sns.eu-west-1.amazonaws.com", "Amazon", time.Minute, time.Hour), false},
+	} {
+		if got := isValidSNSCertificate(c.cert); got != c.want {
+			t.Errorf("%s: %v, want %v", name, got, c.want)
+		}
+	}
+}
+
+// FuzzParseReports checks that no email makes the parser panic and that the number of reports is
+// bounded.
+func FuzzParseReports(f *testing.F) {
+	f.Add([]byte(timeoutBounce))
+	f.Add([]byte(abuseReport))
+	f.Add([]byte(nestInMultipart(maxMIMEDepth, timeoutBounce)))
+	f.Fuzz(func(t *testing.T, mail []byte) {
+		if list := ParseReports(bytes.NewReader(mail)); len(list) > maxReportRecipients {
+			t.Errorf("%d recipients", len(list))
+		}
+	})
+}
