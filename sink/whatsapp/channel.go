@@ -16,52 +16,55 @@ import (
 	"time"
 
 	"github.com/nyaruka/phonenumbers"
-	"golang.org/x/time/rate"
 
 	"forebay/sink"
 	"forebay/wal/message"
 )
 
-// Settings has the keys of the section channels.whatsapp, and of other senders of WhatsApp. Package
-// config explains the tags.
+// Settings is the configuration section channels.whatsapp, and also the settings of each additional
+// WhatsApp provider. Package config documents the struct tags.
 type Settings struct {
 	Enabled       bool   `yaml:"enabled" sender:"-" change:"live"`
 	BaseURL       string `yaml:"base_url" default:"https://graph.facebook.com" change:"live"`
 	APIVersion    string `yaml:"api_version" default:"v23.0" change:"live"`
 	PhoneNumberID string `yaml:"phone_number_id" change:"live"`
 
-	AccessTokenFile string `yaml:"access_token_file" change:"live"` // for sending
-	AppSecretFile   string `yaml:"app_secret_file" change:"live"`   // for the signatures of reports
-	VerifyTokenFile string `yaml:"verify_token_file" change:"live"` // for subscribing to reports
+	AccessTokenFile string `yaml:"access_token_file" change:"live"` // authorizes API requests
+	// AppSecretFile holds the secret that verifies the signatures of status updates.
+	AppSecretFile string `yaml:"app_secret_file" change:"live"`
+	// VerifyTokenFile holds the token for Meta's webhook subscription handshake.
+	VerifyTokenFile string `yaml:"verify_token_file" change:"live"`
 
 	MessagesPerSecond int    `yaml:"messages_per_second" sender:"-" default:"80" range:"1 10000" change:"live"`
 	UnknownOutcome    string `yaml:"unknown_outcome" sender:"-" oneof:"retry fail" change:"live"`
 	Fallback          string `yaml:"fallback" sender:"-" change:"live"`
 
-	// These are the contents of the files.
+	// The contents of AccessTokenFile, AppSecretFile and VerifyTokenFile.
 	AccessToken message.Secret `yaml:"-"`
 	AppSecret   message.Secret `yaml:"-"`
 	VerifyToken message.Secret `yaml:"-"`
 }
 
-// Config configures a Channel. It has been checked.
+// Config configures a Channel. The caller must have validated the Settings.
 type Config struct {
 	Settings
-	Dialer *sink.Dialer // nil means a default one
+	Dialer *sink.Dialer // if nil, a default dialer is used
 	Proof  ProofFunc
 }
 
-// ProofFunc returns what nobody outside can know of a message that was sent from a number. Updates
-// bring it back: so those of one number can't speak of a message that was sent from another's.
+// ProofFunc returns an unforgeable tag that binds a message ID to the phone number ID that sent the
+// message. Meta echoes the tag in status updates, so the owner of one number cannot forge updates
+// for messages that were sent from another.
 type ProofFunc func(number string, id message.ID) string
 
-// callbackData returns our name for a message that was sent from a number.
+// callbackData returns the biz_opaque_callback_data for a message: its ID, a dot, and its proof.
 func (p ProofFunc) callbackData(number string, id message.ID) string {
 	return id.String() + "." + p(number, id)
 }
 
-// qualifiedProviderID returns the name under which a message is known that has this one at Meta. Names are only
-// compared for the same number: see message.BareProviderID.
+// qualifiedProviderID returns the provider ID to store for a WhatsApp message ID (wamid). It is
+// prefixed with the phone number ID, so that IDs only match within the same number: see
+// message.BareProviderID.
 func qualifiedProviderID(number, wamid string) string {
 	if wamid == "" {
 		return ""
@@ -69,7 +72,8 @@ func qualifiedProviderID(number, wamid string) string {
 	return number + " " + wamid
 }
 
-// SentFrom reports whether the message with this name was sent from a number.
+// SentFrom reports whether the message with the given provider ID was sent from the given phone
+// number ID.
 func SentFrom(number, providerID string) bool { return strings.HasPrefix(providerID, number+" ") }
 
 // Channel sends messages from one phone number. It is safe for concurrent use.
@@ -84,15 +88,15 @@ type Channel struct {
 
 var _ sink.Channel = (*Channel)(nil)
 
-// New makes a channel. It connects with the first Send.
+// New returns a WhatsApp channel. No connection is opened until the first Send.
 func New(cfg Config) (*Channel, error) {
 	token := cfg.AccessToken.Reveal()
 	if strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
-		return nil, errors.New("the file does not hold a token alone")
+		return nil, errors.New("the access token file must contain only the token")
 	}
 	messagesURL, err := url.JoinPath(cfg.BaseURL, cfg.APIVersion, cfg.PhoneNumberID, "messages")
 	if err != nil {
-		return nil, fmt.Errorf("whatsapp: base URL: %w", err)
+		return nil, fmt.Errorf("whatsapp: parse base URL: %w", err)
 	}
 	cfg.Dialer = cmp.Or(cfg.Dialer, &sink.Dialer{Resolver: &sink.Resolver{}})
 	return &Channel{
@@ -112,12 +116,14 @@ func New(cfg Config) (*Channel, error) {
 	}, nil
 }
 
-// Close closes the idle connections. No Send may be under way.
+// Close closes the idle connections. It must not be called while a Send is in flight.
 func (c *Channel) Close() error {
 	c.transport.CloseIdleConnections()
 	return nil
 }
 
+// Send makes one delivery attempt. If the recipient's rate limit is exhausted, it returns a
+// throttled outcome without sending a request.
 func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	to := d.Record.To
 	if wait := c.recipientLimiter.reserve(to, effectivePriority(&d.Record), time.Now()); wait > 0 {
@@ -125,7 +131,8 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	}
 	body, err := renderRequestBody(c.proof.callbackData(c.phoneNumberID, d.Record.ID), &d.Record.Message)
 	if err != nil {
-		return sink.SendResult{}, rejected.WithReason(codeInvalidContent, "The message cannot be written as JSON.").Err("", 0, err)
+		return sink.SendResult{}, rejected.WithReason(codeInvalidContent,
+			"The message cannot be encoded as JSON.").Err("", 0, err)
 	}
 	r, err := c.post(ctx, d.Record.TraceParent, body)
 	if err != nil {
@@ -142,7 +149,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 func (c *Channel) post(ctx context.Context, traceParent string, body []byte) (apiResponse, error) {
 	var mayHaveSent atomic.Bool
 	traceCtx := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		// As soon as something is written, nobody can say that it wasn't sent.
+		// Once any part of the request is written, the message may have been sent.
 		WroteHeaderField: func(string, []string) { mayHaveSent.Store(true) },
 	})
 	req, err := http.NewRequestWithContext(traceCtx, http.MethodPost, c.url, bytes.NewReader(body))
@@ -155,8 +162,8 @@ func (c *Channel) post(ctx context.Context, traceParent string, body []byte) (ap
 	if traceParent != "" {
 		req.Header.Set("Traceparent", traceParent)
 	}
-	// Without an Idempotency-Key: Meta has no such thing, and net/http would repeat the call by
-	// itself.
+	// Do not set Idempotency-Key: Meta ignores it, and it would make net/http retry the request
+	// automatically.
 	resp, err := c.transport.RoundTrip(req)
 	if err != nil {
 		return apiResponse{}, noResponseError(ctx, err, mayHaveSent.Load())
@@ -165,30 +172,35 @@ func (c *Channel) post(ctx context.Context, traceParent string, body []byte) (ap
 	return readResponse(resp, time.Now()), nil
 }
 
-// legacyNumberPattern matches numbers of old plans, by which WhatsApp still knows people: in Mexico mobile ones
-// with a 1 before them, and in Ivory Coast those with eight digits.
+// legacyNumberPattern matches numbers from obsolete numbering plans that WhatsApp still uses to
+// identify people: Mexican mobile numbers with the prefix 1, and eight-digit numbers in Ivory
+// Coast.
 var legacyNumberPattern = regexp.MustCompile(`^\+(521\d{10}|225\d{8})$`)
 
-// Validate reports whether the number can exist in its country's plan.
+// Validate returns a failure if the recipient is not a possible number in its country's numbering
+// plan, or if the message's text is blank.
 func (c *Channel) Validate(m *message.Message) *message.Failure {
 	if strings.HasPrefix(m.To, "+000") && m.Test {
-		return nil // such a recipient determines the outcome of a test
+		return nil // a +000 number selects the simulated outcome of a test message
 	}
-	// Without the plus, Meta would put the sender's own country code before the number, and deliver
-	// to somebody else.
+	// Without the leading plus, Meta would prepend the sending number's country code and deliver
+	// the message to the wrong person.
 	number, err := phonenumbers.Parse(m.To, "")
 	if !strings.HasPrefix(m.To, "+") || len(m.To) < len("+1234567") || err != nil ||
 		!phonenumbers.IsPossibleNumber(number) && !legacyNumberPattern.MatchString(m.To) {
-		return rejected.WithReason("invalid_recipient", "The number cannot exist in its country's plan.").Failure()
+		return rejected.WithReason("invalid_recipient",
+			"The phone number is not possible in its country's numbering plan.").Failure()
 	}
 	if m.Parts == nil && strings.TrimSpace(m.Body) == "" {
-		return rejected.WithReason(codeInvalidContent, "The text is empty or only space.").Failure()
+		return rejected.WithReason(codeInvalidContent,
+			"The text is empty or contains only whitespace.").Failure()
 	}
 	return nil
 }
 
-// Destination returns the destination of a message: the sending number, the recipient's country and
-// the template. WhatsApp may refuse each of these by itself. See message.Record.
+// Destination returns the destination (see message.Record) of a message: the provider, the
+// recipient's country code and, if there is one, the template name, separated by slashes. WhatsApp
+// may block each of these independently.
 func Destination(provider string, m *message.Message) string {
 	country := ""
 	if number, err := phonenumbers.Parse(m.To, ""); err == nil {
@@ -200,8 +212,4 @@ func Destination(provider string, m *message.Message) string {
 		destination += "/" + name[:min(len(name), 400)]
 	}
 	return destination
-}
-
-func newPairBucket() *rate.Limiter {
-	return rate.NewLimiter(rate.Every(recipientInterval), recipientBurst)
 }

@@ -22,20 +22,20 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-type world struct {
+type fixture struct {
 	*Channel
-	meta  *sinktest.WhatsAppServer
-	rules *sinktest.FaultRules
+	server *sinktest.WhatsAppServer
+	rules  *sinktest.FaultRules
 }
 
-func newWorld(t *testing.T) *world {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
 	rules := sinktest.NewFaultRules(t, 1)
-	w := &world{meta: sinktest.NewWhatsAppServer(t, 1, rules), rules: rules}
-	w.meta.OpenAllServiceWindows()
+	w := &fixture{server: sinktest.NewWhatsAppServer(t, 1, rules), rules: rules}
+	w.server.OpenAllServiceWindows()
 	var err error
-	w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
-		Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}})
+	w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
+		Proof: fakeProof, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -47,67 +47,67 @@ func newWorld(t *testing.T) *world {
 	return w
 }
 
-func text(to, body string) *sink.Delivery {
+func newTextDelivery(to, body string) *sink.Delivery {
 	return &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7), Seq: 1,
 		Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: to, Body: body}}}
 }
 
-const someone = "+4915112345678"
+const testRecipient = "+4915112345678"
 
-// outcome is what a test expects of an error.
+// outcome is the part of a delivery error that these tests compare.
 type outcome struct {
-	Kind      string
-	Neutral   bool
-	After     time.Duration
-	Recipient bool
+	Name           string
+	BreakerNeutral bool
+	RetryAfter     time.Duration
+	RecipientOnly  bool
 }
 
 func outcomeOf(t *testing.T, err error) (outcome, message.Failure) {
 	t.Helper()
 	f := sink.AsDeliveryError(err)
 	if f == nil {
-		return outcome{Kind: "sent"}, message.Failure{}
+		return outcome{Name: "sent"}, message.Failure{}
 	}
-	return outcome{Kind: f.Outcome.String(), Neutral: f.BreakerResult == breaker.Neutral, After: f.RetryAfter, Recipient: f.RecipientOnly}, *f.Failure()
+	return outcome{Name: f.Outcome.String(), BreakerNeutral: f.BreakerResult == breaker.Neutral, RetryAfter: f.RetryAfter, RecipientOnly: f.RecipientOnly}, *f.Failure()
 }
 
-// proof stands for the appliance's.
-func proof(number string, id message.ID) string { return number + "-" + id.String()[:4] }
+// fakeProof is a ProofFunc for tests.
+func fakeProof(number string, id message.ID) string { return number + "-" + id.String()[:4] }
 
 func TestSendText(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t)
-		d := text(someone, `ä "quoted" 😀`)
+		w := newFixture(t)
+		d := newTextDelivery(testRecipient, `ä "quoted" 😀`)
 		d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 		sent, err := w.Send(t.Context(), d)
 		if err != nil || !strings.HasPrefix(sent.ProviderID, sinktest.WhatsAppNumber+" wamid.") || sent.Delivered {
-			t.Fatalf("got %+v, %v, wrong %q", sent, err, w.meta.Violations())
+			t.Fatalf("got %+v, %v; server reports violations %q", sent, err, w.server.Violations())
 		}
-		want := `{"biz_opaque_callback_data":"` + ProofFunc(proof).callbackData(sinktest.WhatsAppNumber, d.Record.ID) + `","messaging_product":"whatsapp","recipient_type":"individual",` +
+		want := `{"biz_opaque_callback_data":"` + ProofFunc(fakeProof).callbackData(sinktest.WhatsAppNumber, d.Record.ID) + `","messaging_product":"whatsapp","recipient_type":"individual",` +
 			`"text":{"body":"ä \"quoted\" 😀"},"to":"+4915112345678","type":"text"}`
-		if diff := cmp.Diff(want, string(w.meta.LastBody())); diff != "" {
+		if diff := cmp.Diff(want, string(w.server.LastBody())); diff != "" {
 			t.Errorf("body (-want +got):\n%s", diff)
 		}
-		if got := w.meta.LastTraceParent(); got != d.Record.TraceParent {
+		if got := w.server.LastTraceParent(); got != d.Record.TraceParent {
 			t.Errorf("traceparent %q, want %q", got, d.Record.TraceParent)
 		}
-		if w.meta.TimesAccepted(d.Record.ID.String()) != 1 {
-			t.Error("not in the ledger under our id")
+		if w.server.TimesAccepted(d.Record.ID.String()) != 1 {
+			t.Error("the fake server did not record the message under its Forebay ID")
 		}
 	})
 }
 
 func TestSendTemplate(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		for name, test := range map[string]struct {
 			template message.Template
 			want     string
 		}{
-			"with parameters": {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711", "Tuesday"}}, "sent"},
-			"without":         {message.Template{Name: "hello", Language: "en"}, "sent"},
-			"too few":         {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711"}}, "permanent_failure"},
-			"not there":       {message.Template{Name: "order_shipped", Language: "de"}, "permanent_failure"},
+			"with parameters":    {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711", "Tuesday"}}, "sent"},
+			"no parameters":      {message.Template{Name: "hello", Language: "en"}, "sent"},
+			"too few parameters": {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711"}}, "permanent_failure"},
+			"unknown language":   {message.Template{Name: "order_shipped", Language: "de"}, "permanent_failure"},
 			// As in Meta's reference for authentication templates.
 			"login code": {message.Template{Name: "login_code", Language: "en", Components: jsontext.Value(`[{"type":"body","parameters":[{"type":"text","text":"J$FpnYnP"}]},
 			{"type":"button","sub_type":"url","index":"0","parameters":[{"type":"text","text":"J$FpnYnP"}]}]`)}, "sent"},
@@ -116,11 +116,11 @@ func TestSendTemplate(t *testing.T) {
 			{"type":"body","parameters":[{"type":"text","parameter_name":"name","text":"Ada"},{"type":"text","parameter_name":"amount","text":"12 €"}]},
 			{"type":"button","sub_type":"url","index":0,"parameters":[{"type":"text","text":"inv/1"}]}]`)}, "sent"},
 		} {
-			d := text(someone, "")
+			d := newTextDelivery(testRecipient, "")
 			d.Record.Parts = &message.Parts{Template: &test.template}
 			_, err := w.Send(t.Context(), d)
 			got, failure := outcomeOf(t, err)
-			if got.Kind != test.want || got.Kind == "permanent_failure" && failure.Code != "template_error" {
+			if got.Name != test.want || got.Name == "permanent_failure" && failure.Code != "template_error" {
 				t.Errorf("%s: got %+v %+v, want %s", name, got, failure, test.want)
 			}
 		}
@@ -129,42 +129,42 @@ func TestSendTemplate(t *testing.T) {
 
 func TestSendMedia(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		for want, parts := range map[string]message.Parts{
 			`"image":{"caption":"c","link":"https://a.example/b.png"}`: {Media: &message.Media{Type: "image", Link: "https://a.example/b.png", Caption: "c"}},
 			`"document":{"filename":"a.pdf","id":"17"}`:                {Media: &message.Media{Type: "document", ID: "17", Filename: "a.pdf"}},
 			`"context":{"message_id":"wamid.1"}`:                       {InReplyTo: "wamid.1", Media: &message.Media{Type: "sticker", ID: "18"}},
 		} {
-			d := text(someone, "")
+			d := newTextDelivery(testRecipient, "")
 			d.Record.Parts = &parts
-			if _, err := w.Send(t.Context(), d); err != nil || !bytes.Contains(w.meta.LastBody(), []byte(want)) {
-				t.Errorf("%v; got %s, want %s", err, w.meta.LastBody(), want)
+			if _, err := w.Send(t.Context(), d); err != nil || !bytes.Contains(w.server.LastBody(), []byte(want)) {
+				t.Errorf("%v; got %s, want %s", err, w.server.LastBody(), want)
 			}
 		}
 	})
 }
 
-// TestEveryCode sends a message for every row of the table, by each HTTP status
-// that Meta is known to answer it with: the status must not matter.
-func TestEveryCode(t *testing.T) {
+// The test sends a message for every row of graphCodeRules, with each HTTP status that Meta is
+// known to use for errors. The status must not affect the classification.
+func TestErrorCodeDecidesOutcomeRegardlessOfStatus(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		all := append([]sink.ResponseRule{}, graphCodeRules...)
+		rules := append([]sink.ResponseRule{}, graphCodeRules...)
 		for code := 200; code < 300; code += 33 {
-			all = append(all, newRule(strconv.Itoa(code), unclassified.WithReason(codeAuth, "")))
+			rules = append(rules, newRule(strconv.Itoa(code), unclassified.WithReason(codeAuth, "")))
 		}
-		for _, row := range all {
+		for _, row := range rules {
 			for _, status := range []int{400, 401, 429, 500, 503} {
-				w := newWorld(t)
+				w := newFixture(t)
 				code, _ := strconv.Atoi(row.Response)
 				w.rules.EveryNth(1, sinktest.GraphError(status, code, 0))
-				_, err := w.Send(t.Context(), text(someone, "x"))
+				_, err := w.Send(t.Context(), newTextDelivery(testRecipient, "x"))
 				want := outcome{row.Outcome.String(), row.BreakerResult == breaker.Neutral, row.RetryAfter, row.RecipientOnly}
 				got, failure := outcomeOf(t, err)
 				if got != want || failure.Code != row.Code || failure.ChannelCode != row.Response || failure.Message == "" || failure.Category == "" {
 					t.Errorf("code %s as %d: got %+v %+v, want %+v, %s", row.Response, status, got, failure, want, row.Code)
 				}
-				if w.meta.TotalAccepted() != 0 {
-					t.Errorf("code %s: the stand-in took it", row.Response)
+				if w.server.TotalAccepted() != 0 {
+					t.Errorf("code %s: the fake server accepted the message", row.Response)
 				}
 			}
 		}
@@ -176,42 +176,41 @@ func TestEveryCode(t *testing.T) {
 	})
 }
 
-// TestAnswersBesideTheTable: what is no known code.
-func TestAnswersBesideTheTable(t *testing.T) {
+func TestResponsesWithoutKnownErrorCode(t *testing.T) {
 	for _, test := range []struct {
-		fault   sinktest.Fault
-		attempt int
-		want    outcome
-		taken   int
+		fault        sinktest.Fault
+		attempt      int
+		want         outcome
+		wantAccepted int
 	}{
-		{sinktest.GraphError(400, 100, 33), 1, outcome{Kind: "channel_stopped", Neutral: true}, 0},
-		{sinktest.GraphError(400, 999999, 0), 1, outcome{Kind: "unclassified_failure", Neutral: true}, 0},
-		{sinktest.GraphError(429, 999999, 0), 1, outcome{Kind: "throttled", Neutral: true}, 0},
-		{sinktest.GraphError(500, 999999, 0), 1, outcome{Kind: "temporary_failure", Neutral: true}, 0},
-		{sinktest.GraphError(401, 999999, 0), 1, outcome{Kind: "channel_stopped", Neutral: true}, 0},
-		{sinktest.FaultProxyErrorPage, 1, outcome{Kind: "temporary_failure"}, 0},
-		{sinktest.FaultEmptyBody, 1, outcome{Kind: "sent"}, 1}, // taken, with no id
-		{sinktest.FaultNoID, 1, outcome{Kind: "sent"}, 1},
-		{sinktest.FaultHeldForAssessment, 1, outcome{Kind: "sent"}, 1},
-		{sinktest.FaultHugeBody, 1, outcome{Kind: "sent"}, 1},
-		{sinktest.FaultTrickle, 1, outcome{Kind: "sent"}, 1}, // its header was whole
-		{sinktest.FaultRedirect, 1, outcome{Kind: "temporary_failure"}, 0},
-		{sinktest.GraphErrorWithRetryAfter(429, 130429, 7), 1, outcome{Kind: "throttled", Neutral: true, After: 7 * time.Second}, 0},
-		{sinktest.GraphErrorWithRetryAfter(503, 2, 7), 1, outcome{Kind: "temporary_failure", Neutral: true, After: 7 * time.Second}, 0},
-		{sinktest.FaultDropAfterAccept, 1, outcome{Kind: "unknown"}, 1},
-		{sinktest.FaultHang, 1, outcome{Kind: "unknown"}, 1},
-		{sinktest.FaultDropBeforeRead, 1, outcome{Kind: "unknown"}, 0},
+		{sinktest.GraphError(400, 100, 33), 1, outcome{Name: "channel_stopped", BreakerNeutral: true}, 0},
+		{sinktest.GraphError(400, 999999, 0), 1, outcome{Name: "unclassified_failure", BreakerNeutral: true}, 0},
+		{sinktest.GraphError(429, 999999, 0), 1, outcome{Name: "throttled", BreakerNeutral: true}, 0},
+		{sinktest.GraphError(500, 999999, 0), 1, outcome{Name: "temporary_failure", BreakerNeutral: true}, 0},
+		{sinktest.GraphError(401, 999999, 0), 1, outcome{Name: "channel_stopped", BreakerNeutral: true}, 0},
+		{sinktest.FaultProxyErrorPage, 1, outcome{Name: "temporary_failure"}, 0},
+		{sinktest.FaultEmptyBody, 1, outcome{Name: "sent"}, 1}, // accepted, but no message ID is returned
+		{sinktest.FaultNoID, 1, outcome{Name: "sent"}, 1},
+		{sinktest.FaultHeldForAssessment, 1, outcome{Name: "sent"}, 1},
+		{sinktest.FaultHugeBody, 1, outcome{Name: "sent"}, 1},
+		{sinktest.FaultTrickle, 1, outcome{Name: "sent"}, 1}, // the status line and headers arrived in full
+		{sinktest.FaultRedirect, 1, outcome{Name: "temporary_failure"}, 0},
+		{sinktest.GraphErrorWithRetryAfter(429, 130429, 7), 1, outcome{Name: "throttled", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
+		{sinktest.GraphErrorWithRetryAfter(503, 2, 7), 1, outcome{Name: "temporary_failure", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
+		{sinktest.FaultDropAfterAccept, 1, outcome{Name: "unknown"}, 1},
+		{sinktest.FaultHang, 1, outcome{Name: "unknown"}, 1},
+		{sinktest.FaultDropBeforeRead, 1, outcome{Name: "unknown"}, 0},
 	} {
 		t.Run(fmt.Sprint(test.fault, " at ", test.attempt), func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				w := newWorld(t)
+				w := newFixture(t)
 				w.rules.EveryNth(1, test.fault)
-				d := text(someone, "x")
+				d := newTextDelivery(testRecipient, "x")
 				d.Attempt = test.attempt
-				const limit = 30 * time.Second
-				began := time.Now()
-				ctx, cancel := context.WithTimeout(t.Context(), limit)
+				const timeout = 30 * time.Second
+				start := time.Now()
+				ctx, cancel := context.WithTimeout(t.Context(), timeout)
 				defer cancel()
 				_, err := w.Send(ctx, d)
 				if got, _ := outcomeOf(t, err); got != test.want {
@@ -219,88 +218,88 @@ func TestAnswersBesideTheTable(t *testing.T) {
 				}
 				var wantElapsed time.Duration
 				if test.fault == sinktest.FaultHang || test.fault == sinktest.FaultTrickle {
-					wantElapsed = limit // these responses never end
+					wantElapsed = timeout // these responses never end
 				}
-				if elapsed := time.Since(began); elapsed != wantElapsed {
+				if elapsed := time.Since(start); elapsed != wantElapsed {
 					t.Errorf("the attempt took %v, want %v", elapsed, wantElapsed)
 				}
-				if got := w.meta.TimesAccepted(d.Record.ID.String()); got != test.taken || w.rules.Hits(test.fault) != 1 {
-					t.Errorf("taken %d times, want %d; met the fault %d times", got, test.taken, w.rules.Hits(test.fault))
+				if got := w.server.TimesAccepted(d.Record.ID.String()); got != test.wantAccepted || w.rules.Hits(test.fault) != 1 {
+					t.Errorf("accepted %d times, want %d; the fault was injected %d times, want 1", got, test.wantAccepted, w.rules.Hits(test.fault))
 				}
 			})
 		})
 	}
 }
 
-// TestLimitsOfTheStandIn: it holds its callers to what Meta does, and the channel
-// understands each refusal.
-func TestLimitsOfTheStandIn(t *testing.T) {
+// The fake server enforces Meta's service window and rate limits, and the channel classifies each
+// resulting rejection.
+func TestWindowAndRateLimitRejections(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1)
-		w := newWorld(t)
-		w.meta = sinktest.NewWhatsAppServer(t, 1, rules)
+		w := newFixture(t)
+		w.server = sinktest.NewWhatsAppServer(t, 1, rules)
 		var err error
-		if w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.meta.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
-			Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}}); err != nil {
+		if w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: sinktest.WhatsAppNumber, AccessToken: sinktest.WhatsAppToken},
+			Proof: fakeProof, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}}); err != nil {
 			t.Fatal(err)
 		}
 		send := func(to string) (outcome, message.Failure) {
 			t.Helper()
-			_, err := w.Send(t.Context(), text(to, "x"))
+			_, err := w.Send(t.Context(), newTextDelivery(to, "x"))
 			return outcomeOf(t, err)
 		}
-		template := text(someone, "")
+		template := newTextDelivery(testRecipient, "")
 		template.Record.Parts = &message.Parts{Template: &message.Template{Name: "hello", Language: "en"}}
-		w.meta.OpenServiceWindow("+4915112345679", time.Now().Add(-25*time.Hour))
-		for _, to := range []string{someone, "+4915112345679"} {
-			if got, f := send(to); got != (outcome{Kind: "permanent_failure", Neutral: true}) || f.Code != "window_closed" {
+		w.server.OpenServiceWindow("+4915112345679", time.Now().Add(-25*time.Hour))
+		for _, to := range []string{testRecipient, "+4915112345679"} {
+			if got, f := send(to); got != (outcome{Name: "permanent_failure", BreakerNeutral: true}) || f.Code != "window_closed" {
 				t.Errorf("text outside the window: got %+v %+v", got, f)
 			}
 		}
 		if _, err := w.Send(t.Context(), template); err != nil {
 			t.Errorf("a template outside the window: %v", err)
 		}
-		w.meta.OpenServiceWindow(someone, time.Now().Add(-time.Hour))
-		if got, f := send(someone); got.Kind != "sent" {
+		w.server.OpenServiceWindow(testRecipient, time.Now().Add(-time.Hour))
+		if got, f := send(testRecipient); got.Name != "sent" {
 			t.Errorf("text within the window: got %+v %+v", got, f)
 		}
-		w.meta.OpenAllServiceWindows()
-		w.meta.SetPairRate(time.Hour, 2)
+		w.server.OpenAllServiceWindows()
+		w.server.SetPairRate(time.Hour, 2)
 		for n, want := range []string{"sent", "sent", "throttled"} {
-			if got, f := send("+4915112345672"); got.Kind != want || want == "throttled" && (!got.Recipient || f.ChannelCode != "131056") {
-				t.Errorf("message %d of a pair: got %+v %+v, want %s", n, got, f, want)
+			if got, f := send("+4915112345672"); got.Name != want || want == "throttled" && (!got.RecipientOnly || f.ChannelCode != "131056") {
+				t.Errorf("message %d to the same recipient: got %+v %+v, want %s", n, got, f, want)
 			}
 		}
-		w.meta.SetRate(time.Hour, 2) // some of the old pace may be spent
+		w.server.SetRate(time.Hour, 2) // earlier requests may already have used part of this limit
 		sent := 0
 		for n := range 4 {
 			got, f := send("+491511234568" + string(rune('0'+n)))
-			if got.Kind == "sent" {
+			if got.Name == "sent" {
 				sent++
-			} else if got.Recipient || f.ChannelCode != "130429" {
+			} else if got.RecipientOnly || f.ChannelCode != "130429" {
 				t.Errorf("over the number's throughput: got %+v %+v", got, f)
 			}
 		}
 		for code, want := range map[int]int{131047: 2, 131056: 1, 130429: 4 - sent} {
-			if got := w.meta.LimitRejections(code); got != want || sent > 2 {
-				t.Errorf("%d calls met %d, want %d; %d of 4 went", got, code, want, sent)
+			if got := w.server.LimitRejections(code); got != want || sent > 2 {
+				t.Errorf("%d requests were rejected with code %d, want %d; %d of 4 were sent", got, code, want, sent)
 			}
 		}
-		if len(w.meta.Violations()) != 0 {
-			t.Errorf("what a limit refuses is no mistake: %q", w.meta.Violations())
+		if len(w.server.Violations()) != 0 {
+			t.Errorf("hitting a limit must not count as a protocol violation: %q", w.server.Violations())
 		}
 	})
 }
 
-func TestNothingLeftIsTransient(t *testing.T) {
+func TestConnectFailureIsTemporary(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		other, err := New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: sinktest.WhatsAppToken},
-			Proof: proof, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}})
+		channel, err := New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: sinktest.WhatsAppToken},
+			Proof: fakeProof, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}})
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, err = other.Send(t.Context(), text(someone, "x"))
-		if got, _ := outcomeOf(t, err); got != (outcome{Kind: "temporary_failure"}) {
+		_, err = channel.Send(t.Context(), newTextDelivery(testRecipient, "x"))
+		if got, _ := outcomeOf(t, err); got != (outcome{Name: "temporary_failure"}) {
 			t.Errorf("got %+v", got)
 		}
 	})

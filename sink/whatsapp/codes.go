@@ -10,18 +10,21 @@ import (
 	"forebay/sink"
 )
 
-// The kinds of errors of the Graph API.
+// Base classifications of Graph API errors.
 var (
-	rejected            = sink.Classification{Outcome: sink.OutcomePermanentFailure}
-	unclassified        = sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure} // the fault is the message's, or one of all our calls
-	retryLater          = sink.Classification{Outcome: sink.OutcomeTemporaryFailure}
-	providerUnavailable = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure} // WhatsApp itself could not be asked
+	rejected = sink.Classification{Outcome: sink.OutcomePermanentFailure}
+	// An unclassified error may be caused by this message or may affect every request.
+	unclassified = sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}
+	retryLater   = sink.Classification{Outcome: sink.OutcomeTemporaryFailure}
+	// providerUnavailable means that the API itself could not be reached.
+	providerUnavailable = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure}
 	throttled           = sink.Classification{Outcome: sink.OutcomeThrottled}
 	recipientThrottled  = sink.Classification{Outcome: sink.OutcomeThrottled, RecipientOnly: true}
-	channelStopped      = sink.Classification{Outcome: sink.OutcomeChannelStopped} // the fault is that of the number or the token, whatever the message is
+	// The phone number or token is unusable for any message.
+	channelStopped = sink.Classification{Outcome: sink.OutcomeChannelStopped}
 )
 
-// retryAfter is for a state that passes after about that time.
+// retryAfter returns a temporary failure for a condition that usually clears after about wait.
 func retryAfter(wait time.Duration) sink.Classification {
 	return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RetryAfter: wait}
 }
@@ -38,72 +41,75 @@ const (
 )
 
 const (
-	graphCodeNone             = -1     // stands for an answer that is no error of the Graph API, such as a proxy's HTML; 0 is a real code
+	// Marks a response that is not a Graph API error, such as a proxy's HTML page. 0 cannot be used
+	// because it is a real code.
+	graphCodeNone             = -1
 	graphCodePairRateLimit    = 131056 // too many messages to one recipient
-	graphSubcodeUnknownNumber = 33     // the subcode of 100 for a wrong phone number id
+	graphSubcodeUnknownNumber = 33     // subcode of error 100 for an invalid phone number ID
 )
 
-// newRule says what an answer means: an error with that code, or one described in words.
+// newRule returns a row of the response table. response is a Graph API error code or a description
+// in words.
 func newRule(response string, c sink.Classification) sink.ResponseRule {
 	return sink.ResponseRule{Response: response, Classification: c}
 }
 
-// graphCodeRules are Meta's codes (Cloud API, "Error codes"), ascending.
+// graphCodeRules classifies Meta's error codes (Cloud API, "Error codes"), in ascending order.
 var graphCodeRules = []sink.ResponseRule{
 	newRule("0", channelStopped.WithReason(codeAuth, "The WhatsApp account could not be authenticated.")),
 	newRule("1", unclassified.WithReason(codeUnavailable, "WhatsApp could not handle the request.")),
 	newRule("2", retryLater.WithReason(codeUnavailable, "WhatsApp is down or overloaded.")),
-	newRule("3", unclassified.WithReason(codeAuth, "The WhatsApp account lacks a permission.")),
-	newRule("4", throttled.WithReason(codeRateLimited, "The app's call limit at WhatsApp is reached.")),
-	newRule("10", unclassified.WithReason(codeAuth, "The WhatsApp account lacks a permission.")),
+	newRule("3", unclassified.WithReason(codeAuth, "The WhatsApp account lacks a required permission.")),
+	newRule("4", throttled.WithReason(codeRateLimited, "The app has reached WhatsApp's API rate limit.")),
+	newRule("10", unclassified.WithReason(codeAuth, "The WhatsApp account lacks a required permission.")),
 	newRule("33", channelStopped.WithReason(codeAuth, "The sending number was deleted.")),
-	newRule("100", unclassified.WithReason(codeInvalidContent, "WhatsApp refused a parameter of the message.")),
-	newRule("190", channelStopped.WithReason(codeAuth, "The access token for WhatsApp is no longer valid.")),
-	newRule("368", unclassified.WithReason(codeRestricted, "The WhatsApp account is blocked for a violation of policy.")),
-	newRule("80007", throttled.WithReason(codeRateLimited, "The WhatsApp account's limit is reached.")),
+	newRule("100", unclassified.WithReason(codeInvalidContent, "WhatsApp rejected a message parameter.")),
+	newRule("190", channelStopped.WithReason(codeAuth, "The WhatsApp access token is no longer valid.")),
+	newRule("368", unclassified.WithReason(codeRestricted, "The WhatsApp account is blocked for a policy violation.")),
+	newRule("80007", throttled.WithReason(codeRateLimited, "The WhatsApp account has reached its rate limit.")),
 	newRule("130403", rejected.WithReason("blocked", "The recipient is blocked by the business.")),
-	newRule("130429", throttled.WithReason(codeRateLimited, "The sending number's throughput is reached.")),
-	newRule("130472", rejected.WithReason(codeRecipientUnreachable, "The recipient is part of an experiment of WhatsApp's and gets no such messages.")),
-	newRule("130497", rejected.WithReason("blocked", "The account may not send to the recipient's country.")),
-	newRule("131000", retryLater.WithReason(codeUnavailable, "WhatsApp had an unknown error.")),
-	newRule("131005", unclassified.WithReason(codeAuth, "The WhatsApp account lacks a permission.")),
-	newRule("131008", rejected.WithReason(codeInvalidContent, "A parameter of the message is missing.")),
-	newRule("131009", rejected.WithReason(codeInvalidContent, "A parameter of the message is not valid.")),
-	newRule("131016", retryLater.WithReason(codeUnavailable, "WhatsApp is not available.")),
+	newRule("130429", throttled.WithReason(codeRateLimited, "The sending number has reached its throughput limit.")),
+	newRule("130472", rejected.WithReason(codeRecipientUnreachable, "The recipient is part of a WhatsApp experiment and does not receive such messages.")),
+	newRule("130497", rejected.WithReason("blocked", "The account is not allowed to send to the recipient's country.")),
+	newRule("131000", retryLater.WithReason(codeUnavailable, "WhatsApp reported an unknown error.")),
+	newRule("131005", unclassified.WithReason(codeAuth, "The WhatsApp account lacks a required permission.")),
+	newRule("131008", rejected.WithReason(codeInvalidContent, "A required message parameter is missing.")),
+	newRule("131009", rejected.WithReason(codeInvalidContent, "A message parameter is invalid.")),
+	newRule("131016", retryLater.WithReason(codeUnavailable, "WhatsApp is unavailable.")),
 	newRule("131021", rejected.WithReason("invalid_recipient", "The recipient is the sending number itself.")),
 	newRule("131026", rejected.WithReason(codeRecipientUnreachable, "WhatsApp could not deliver to this number.")),
 	newRule("131031", unclassified.WithReason(codeRestricted, "The WhatsApp account is locked.")),
 	newRule("131037", unclassified.WithReason(codeRestricted, "The sending number's display name is not approved.")),
 	newRule("131042", unclassified.WithReason(codeBilling, "The WhatsApp account has a payment problem.")),
 	newRule("131045", channelStopped.WithReason(codeAuth, "The sending number is not registered.")),
-	newRule("131047", rejected.WithReason("window_closed", "The recipient last wrote more than 24 hours ago: only a template may be sent.")),
-	newRule("131048", unclassified.WithReason(codeRestricted, "The sending number is restricted for messages marked as spam.")),
-	newRule("131049", rejected.WithReason(codeRecipientUnreachable, "WhatsApp held the message back so that the recipient gets fewer of the kind.")),
-	newRule("131050", rejected.WithReason("opted_out", "The recipient no longer wants messages of this business.")),
-	newRule("131051", rejected.WithReason(codeInvalidContent, "The type of message is not supported.")),
-	newRule("131052", rejected.WithReason(codeInvalidContent, "WhatsApp could not fetch the media.")),
-	newRule("131053", rejected.WithReason(codeInvalidContent, "WhatsApp could not take the media.")),
-	newRule("131056", recipientThrottled.WithReason("recipient_rate_limited", "Too many messages to this recipient in a short time.")),
+	newRule("131047", rejected.WithReason("window_closed", "The recipient has not written in the last 24 hours, so only a template can be sent.")),
+	newRule("131048", unclassified.WithReason(codeRestricted, "The sending number is restricted because its messages were reported as spam.")),
+	newRule("131049", rejected.WithReason(codeRecipientUnreachable, "WhatsApp withheld the message to limit how many such messages the recipient gets.")),
+	newRule("131050", rejected.WithReason("opted_out", "The recipient has opted out of messages from this business.")),
+	newRule("131051", rejected.WithReason(codeInvalidContent, "The message type is not supported.")),
+	newRule("131052", rejected.WithReason(codeInvalidContent, "WhatsApp could not download the media.")),
+	newRule("131053", rejected.WithReason(codeInvalidContent, "WhatsApp could not process the media.")),
+	newRule("131056", recipientThrottled.WithReason("recipient_rate_limited", "Too many messages were sent to this recipient in a short time.")),
 	newRule("131057", retryAfter(time.Minute).WithReason(codeUnavailable, "The WhatsApp account is under maintenance.")),
-	newRule("131063", rejected.WithReason(codeTemplateError, "Marketing templates are switched off for this account.")),
-	newRule("131064", unclassified.WithReason(codeRestricted, "The account is limited for a template of the wrong category.")),
-	newRule("132000", rejected.WithReason(codeTemplateError, "The number of parameters is not the template's.")),
+	newRule("131063", rejected.WithReason(codeTemplateError, "Marketing templates are disabled for this account.")),
+	newRule("131064", unclassified.WithReason(codeRestricted, "The account is restricted because a template has the wrong category.")),
+	newRule("132000", rejected.WithReason(codeTemplateError, "The number of parameters does not match the template.")),
 	newRule("132001", rejected.WithReason(codeTemplateError, "The template does not exist in this language, or is not approved.")),
-	newRule("132005", rejected.WithReason(codeTemplateError, "The filled-in template is too long.")),
-	newRule("132007", rejected.WithReason(codeTemplateError, "The template breaks a policy of WhatsApp's.")),
-	newRule("132012", rejected.WithReason(codeTemplateError, "A parameter's format is not the template's.")),
-	newRule("132015", retryAfter(time.Hour).WithReason(codeTemplateError, "The template is paused for low quality.")),
-	newRule("132016", rejected.WithReason(codeTemplateError, "The template is switched off for low quality.")),
-	newRule("132018", rejected.WithReason(codeTemplateError, "A parameter of the template is not valid.")),
-	newRule("132068", rejected.WithReason(codeTemplateError, "The flow is blocked.")),
-	newRule("132069", retryAfter(time.Hour).WithReason(codeTemplateError, "The flow is throttled.")),
-	newRule("133004", retryLater.WithReason(codeUnavailable, "WhatsApp's server is not available for the moment.")),
+	newRule("132005", rejected.WithReason(codeTemplateError, "The rendered template is too long.")),
+	newRule("132007", rejected.WithReason(codeTemplateError, "The template violates a WhatsApp policy.")),
+	newRule("132012", rejected.WithReason(codeTemplateError, "A parameter's format does not match the template.")),
+	newRule("132015", retryAfter(time.Hour).WithReason(codeTemplateError, "The template is paused because of its low quality rating.")),
+	newRule("132016", rejected.WithReason(codeTemplateError, "The template is disabled because of its low quality rating.")),
+	newRule("132018", rejected.WithReason(codeTemplateError, "A template parameter is invalid.")),
+	newRule("132068", rejected.WithReason(codeTemplateError, "The WhatsApp Flow is blocked.")),
+	newRule("132069", retryAfter(time.Hour).WithReason(codeTemplateError, "The WhatsApp Flow is throttled.")),
+	newRule("133004", retryLater.WithReason(codeUnavailable, "WhatsApp's server is temporarily unavailable.")),
 	newRule("133006", channelStopped.WithReason(codeAuth, "The sending number must be verified.")),
 	newRule("133010", channelStopped.WithReason(codeAuth, "The sending number is not registered.")),
-	newRule("133016", throttled.WithReason(codeRateLimited, "The sending number was registered too often.")),
-	newRule("134011", unclassified.WithReason(codeBilling, "The terms of WhatsApp's payments are not accepted.")),
+	newRule("133016", throttled.WithReason(codeRateLimited, "There were too many attempts to register the sending number.")),
+	newRule("134011", unclassified.WithReason(codeBilling, "The WhatsApp Payments terms of service have not been accepted.")),
 	newRule("134101", retryAfter(2*time.Minute).WithReason(codeTemplateError, "The template is still being synced.")),
-	newRule("135000", unclassified.WithReason(codeInvalidContent, "WhatsApp found a parameter of the message wrong.")),
+	newRule("135000", unclassified.WithReason(codeInvalidContent, "WhatsApp reported an unspecified error in the message parameters.")),
 }
 
 var classificationByCode = func() map[string]sink.Classification {
@@ -114,26 +120,27 @@ var classificationByCode = func() map[string]sink.Classification {
 	return m
 }()
 
-// Answers without a code that we know. Only for these does the HTTP status count.
+// Rules for responses that are not in graphCodeRules. The HTTP status matters only for these.
 var (
 	ruleWrongNumberID = newRule("100 with subcode 33", channelStopped.WithReason(codeAuth,
-		"The sending number's id is wrong, or the token gives no access to it."))
-	ruleNoPermission    = newRule("200 to 299", unclassified.WithReason(codeAuth, "The WhatsApp account lacks a permission."))
-	ruleTooManyRequests = newRule("HTTP 429", throttled.WithReason(codeRateLimited, "WhatsApp asks for fewer messages."))
-	ruleServerError     = newRule("HTTP 5xx with an unknown code, or is_transient", retryLater.WithReason(codeUnavailable, "WhatsApp is not available."))
-	ruleUnauthorized    = newRule("HTTP 401", channelStopped.WithReason(codeAuth, "WhatsApp refused the account."))
-	ruleNonAPIResponse  = newRule("HTTP 2xx, 3xx, 5xx without an answer of the API", providerUnavailable.WithReason(codeUnavailable,
-		"WhatsApp's address answered with something else."))
-	ruleDefault      = newRule("any other", unclassified.WithReason(codeInvalidContent, "WhatsApp refused the message."))
+		"The phone number ID is wrong, or the access token is not authorized for it."))
+	ruleNoPermission    = newRule("200 to 299", unclassified.WithReason(codeAuth, "The WhatsApp account lacks a required permission."))
+	ruleTooManyRequests = newRule("HTTP 429", throttled.WithReason(codeRateLimited, "WhatsApp is rate limiting requests."))
+	ruleServerError     = newRule("HTTP 5xx with an unknown code, or is_transient", retryLater.WithReason(codeUnavailable, "WhatsApp is unavailable."))
+	ruleUnauthorized    = newRule("HTTP 401", channelStopped.WithReason(codeAuth, "WhatsApp rejected the account's credentials."))
+	ruleNonAPIResponse  = newRule("HTTP 2xx, 3xx, 5xx without a Graph API response body", providerUnavailable.WithReason(codeUnavailable,
+		"The WhatsApp URL returned a response that is not from the API."))
+	ruleDefault      = newRule("any other response", unclassified.WithReason(codeInvalidContent, "WhatsApp rejected the message."))
 	ruleNoConnection = newRule("no connection", sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure, ProviderWide: true}.
 				WithReason(codeUnavailable, "WhatsApp could not be reached."))
-	ruleNoResponse = newRule("connection lost or no answer in time",
-		sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure}.WithReason(codeUnavailable, "WhatsApp did not answer."))
+	ruleNoResponse = newRule("connection lost or response timed out",
+		sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure}.WithReason(codeUnavailable, "WhatsApp did not respond."))
 )
 
 var fallbackRules = []sink.ResponseRule{ruleWrongNumberID, ruleNoPermission, ruleTooManyRequests, ruleServerError, ruleUnauthorized, ruleNonAPIResponse, ruleDefault, ruleNoConnection, ruleNoResponse}
 
-// ResponseRules returns what each code and each other kind of answer means.
+// ResponseRules returns the table that maps Graph API error codes and other responses to attempt
+// outcomes.
 func ResponseRules() []sink.ResponseRule { return slices.Concat(graphCodeRules, fallbackRules) }
 
 func classifyError(status, code, subcode int, isTransient bool) sink.Classification {

@@ -1,17 +1,18 @@
-// Package whatsapp is the channel for Meta's WhatsApp Business Cloud API: one POST per
-// message, one format for all errors, and the status updates that Meta posts back.
+// Package whatsapp is the channel for Meta's WhatsApp Business Cloud API. It sends one POST request
+// per message, classifies the API's errors, and parses the status updates that Meta posts back.
 //
-// The outcome of a call depends on the error code, and not on the HTTP status: Meta answers
-// throttled calls with 400 as well as 429. codes.go has a row for each code that Meta documents. A
-// 200 only means that Meta has accepted the message; an update says later whether it was delivered.
+// The outcome of a request depends on the Graph API error code, not on the HTTP status: Meta
+// responds to throttled requests with 400 as well as 429. codes.go has a row for each code that
+// Meta documents. A 200 only means that Meta has accepted the message; a later status update
+// reports whether it was delivered.
 //
-// The API has no idempotency: two equal calls send two messages, and the second one costs the
-// customer money. So a call that was written but not answered has an unknown outcome, and a 2xx
-// counts as sent even if its body can't be read. Each call has our id in biz_opaque_callback_data,
-// and updates return it. So an update finds its message even if the answer to the call was lost, or
-// has not arrived yet.
+// The API is not idempotent: two identical requests send two messages, and the customer pays for
+// both. A request that was written but got no response therefore has an unknown outcome, and a 2xx
+// counts as sent even if its body cannot be read. Each request carries the Forebay message ID in
+// biz_opaque_callback_data, which Meta echoes in status updates. An update can thus be matched to
+// its message even if the response to the request was lost or has not arrived yet.
 //
-// Customers may have numbers and apps of their own. An update is signed by the app of the number
-// that it names, and can only be about messages that were sent from this number: see Proof and
-// qualifiedProviderID.
+// Customers may bring their own phone numbers and Meta apps. A status update is signed by the app
+// of the phone number that it names, and can only affect messages that were sent from that number:
+// see ProofFunc and qualifiedProviderID.
 package whatsapp

@@ -8,8 +8,8 @@ import (
 	"forebay/sink/sinktest/hostile"
 )
 
-// TestHostileReports: a hook costs time by the length of its body alone.
+// Parsing an untrusted webhook body must take time linear in its size.
 func TestHostileReports(t *testing.T) {
 	t.Parallel()
-	hostile.CheckLinearTime(t, nil, func(b []byte) { _, _, _, _ = ParseReports(b, proof) })
+	hostile.CheckLinearTime(t, nil, func(b []byte) { _, _, _, _ = ParseReports(b, fakeProof) })
 }

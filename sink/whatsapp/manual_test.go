@@ -6,5 +6,7 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestManual: the manual has the channel's table of answers.
-func TestManual(t *testing.T) { sinktest.CheckManualTable(t, "whatsapp", ResponseRules()) }
+// The response table in the manual must match ResponseRules.
+func TestManualMatchesResponseRules(t *testing.T) {
+	sinktest.CheckManualTable(t, "whatsapp", ResponseRules())
+}

@@ -12,28 +12,28 @@ import (
 	"forebay/wal/message"
 )
 
-// Meta accepts a message to the same recipient every 6 seconds, or a burst of 45 that must then be
-// waited off.
+// Meta's pair rate limit allows one message to the same recipient every 6 seconds. A burst of up to
+// 45 is allowed, but it is borrowed from the following time.
 const (
 	recipientInterval    = 6 * time.Second
 	recipientBurst       = 45
-	maxTrackedRecipients = 200_000 // recipients that are remembered; others are slowed down by Meta's refusals
+	maxTrackedRecipients = 200_000 // beyond this, only Meta's own rejections throttle a recipient
 )
 
 // recipientLimiter keeps a token bucket for each recipient.
 type recipientLimiter struct {
-	mu          sync.Mutex // guards what follows
+	mu          sync.Mutex // guards the following fields
 	recipients  map[string]recipientState
 	lastSweepAt time.Time
 }
 
 type recipientState struct {
-	bucket        *rate.Limiter
-	reservedUntil [message.NumPriorities]time.Time // by priority: the latest time for which a message was told to wait
+	bucket *rate.Limiter
+	// Per priority, the latest retry time given to a waiting message.
+	reservedUntil [message.NumPriorities]time.Time
 }
 
-// lastReservation returns the latest time for which a message of that priority or a higher one was told to
-// wait.
+// lastReservation returns the latest retry time given to a waiting message of priority p or higher.
 func (state *recipientState) lastReservation(p message.Priority) (last time.Time) {
 	for _, t := range state.reservedUntil[:p+1] {
 		if t.After(last) {
@@ -43,9 +43,10 @@ func (state *recipientState) lastReservation(p message.Priority) (last time.Time
 	return last
 }
 
-// reserve asks whether a message may be sent to a recipient now, and returns how long it must wait if
-// not. Each message is told a time of its own, by priority. Otherwise all would ask again every 6
-// seconds, and use up the channel's pace for nothing.
+// reserve takes a token for a message to a recipient and returns 0, or returns how long the message
+// must wait. Each waiting message gets its own retry time, behind those of the same or higher
+// priority. Otherwise all of them would be retried every 6 seconds and waste the channel's rate
+// limit.
 func (l *recipientLimiter) reserve(to string, priority message.Priority, now time.Time) (wait time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -59,7 +60,7 @@ func (l *recipientLimiter) reserve(to string, priority message.Priority, now tim
 	}
 	state := l.recipients[to]
 	if state.bucket == nil {
-		state.bucket = newPairBucket()
+		state.bucket = newRecipientBucket()
 	}
 	if !state.bucket.AllowN(now, 1) {
 		missing := 1 - state.bucket.TokensAt(now)
@@ -75,13 +76,14 @@ func (l *recipientLimiter) reserve(to string, priority message.Priority, now tim
 	return 0
 }
 
-// recordThrottled notes that Meta found the pace too high, so the burst is used up. The refused message
-// waits longer after each refusal, and others are tried at the usual pace.
+// recordThrottled empties a recipient's token bucket after Meta has reported its pair rate limit.
+// The rejected message backs off further with each rejection, while other messages are tried at the
+// normal rate.
 func (l *recipientLimiter) recordThrottled(to string, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	state := l.recipients[to]
-	state.bucket = newPairBucket()
+	state.bucket = newRecipientBucket()
 	state.bucket.ReserveN(now, recipientBurst)
 	l.setLocked(to, state)
 }
@@ -91,15 +93,21 @@ func (l *recipientLimiter) setLocked(to string, state recipientState) {
 		l.recipients = map[string]recipientState{}
 	}
 	if _, known := l.recipients[to]; known || len(l.recipients) < maxTrackedRecipients {
-		l.recipients[strings.Clone(to)] = state // to shares the memory of its message
+		// To is a substring of the payload and would keep it in memory.
+		l.recipients[strings.Clone(to)] = state
 	}
 }
 
-// effectivePriority returns the priority by which a message waits for its recipient. A message that has waited
-// keeps its place.
+// effectivePriority returns the priority with which a message competes for its recipient's rate
+// limit. A message that was throttled on its last attempt counts as critical, so that it does not
+// go to the back of the queue.
 func effectivePriority(r *message.Record) message.Priority {
 	if n := len(r.Attempts); n > 0 && r.Attempts[n-1].Outcome == sink.OutcomeThrottled.String() {
 		return message.Critical
 	}
 	return r.Priority
+}
+
+func newRecipientBucket() *rate.Limiter {
+	return rate.NewLimiter(rate.Every(recipientInterval), recipientBurst)
 }

@@ -10,10 +10,11 @@ import (
 
 type jsonObject = map[string]any
 
-// renderRequestBody returns the body of the call for a message, POST /{version}/{phone number id}/messages.
+// renderRequestBody returns the JSON body of POST /{version}/{phone number ID}/messages for a
+// message.
 func renderRequestBody(callbackData string, m *message.Message) ([]byte, error) {
 	body := jsonObject{"messaging_product": "whatsapp", "recipient_type": "individual", "to": m.To,
-		"biz_opaque_callback_data": callbackData} // which every update of the message has
+		"biz_opaque_callback_data": callbackData} // echoed in every status update
 	parts := cmp.Or(m.Parts, &message.Parts{})
 	if parts.InReplyTo != "" {
 		body["context"] = jsonObject{"message_id": parts.InReplyTo}

@@ -14,7 +14,8 @@ import (
 	"forebay/sink"
 )
 
-// apiResponse is an answer: the message's id, or an error.
+// apiResponse is a response from the Cloud API. It holds either the WhatsApp message ID or an
+// error.
 type apiResponse struct {
 	status     int
 	retryAfter time.Duration
@@ -22,7 +23,7 @@ type apiResponse struct {
 		ID string `json:"id"`
 	} `json:"messages"`
 	Error struct {
-		Code      int    `json:"code"` // may be graphCodeNone
+		Code      int    `json:"code"` // graphCodeNone if the body has no error
 		Subcode   int    `json:"error_subcode"`
 		Transient bool   `json:"is_transient"`
 		Message   string `json:"message"`
@@ -32,12 +33,13 @@ type apiResponse struct {
 	} `json:"error"`
 }
 
-const maxResponseBytes = 64 << 10 // bytes that are read of an answer
+const maxResponseBytes = 64 << 10 // limit on how much of a response body is read
 
 func readResponse(resp *http.Response, now time.Time) apiResponse {
 	r := apiResponse{status: resp.StatusCode, retryAfter: parseRetryAfter(resp.Header, now)}
 	r.Error.Code = graphCodeNone
-	if r.status != http.StatusSwitchingProtocols { // that body would be the bare connection, which no context ends
+	// The body of a 101 is the raw connection, and reads from it ignore the context.
+	if r.status != http.StatusSwitchingProtocols {
 		_ = json.UnmarshalRead(io.LimitReader(resp.Body, maxResponseBytes), &r)
 	}
 	return r
@@ -45,10 +47,11 @@ func readResponse(resp *http.Response, now time.Time) apiResponse {
 
 const maxRetryAfter = 24 * time.Hour
 
-// parseRetryAfter returns how long Retry-After or Meta's usage header ask us to wait.
+// parseRetryAfter returns the longer of the delays requested by Retry-After and by Meta's usage
+// header, capped at maxRetryAfter.
 func parseRetryAfter(h http.Header, now time.Time) time.Duration {
 	wait := sink.ParseRetryAfter(h, now, maxRetryAfter)
-	// X-Business-Use-Case-Usage: per business account, in minutes.
+	// X-Business-Use-Case-Usage gives a delay in minutes for each business account.
 	var usage map[string][]struct {
 		Minutes int `json:"estimated_time_to_regain_access"`
 	}
@@ -64,8 +67,8 @@ func parseRetryAfter(h http.Header, now time.Time) time.Duration {
 
 func classifyResponse(r apiResponse, to string) (sink.SendResult, error) {
 	if r.status/100 == 2 && r.Error.Code == graphCodeNone {
-		// This counts even without Meta's id: otherwise the message would be sent twice. Its
-		// updates have our id.
+		// The message counts as sent even without a WhatsApp message ID, because a retry would
+		// duplicate it. Its status updates carry the Forebay message ID anyway.
 		sent := sink.SendResult{ChannelCode: strconv.Itoa(r.status)}
 		if len(r.Messages) > 0 {
 			sent.ProviderID = r.Messages[0].ID
@@ -76,18 +79,18 @@ func classifyResponse(r apiResponse, to string) (sink.SendResult, error) {
 	if r.Error.Code == graphCodeNone {
 		code = "HTTP " + strconv.Itoa(r.status)
 	}
-	text := strings.Join([]string{"WhatsApp answered HTTP", strconv.Itoa(r.status), r.Error.Message, r.Error.Data.Details}, " ")
+	text := strings.Join([]string{"WhatsApp responded with HTTP", strconv.Itoa(r.status), r.Error.Message, r.Error.Data.Details}, " ")
 	cause := errors.New(sink.Summarize(text, to, strings.TrimPrefix(to, "+")))
 	err := classifyError(r.status, r.Error.Code, r.Error.Subcode, r.Error.Transient).Err(code, r.retryAfter, cause)
 	return sink.SendResult{}, sink.WithResponseExcerpt(err, sink.Excerpt(r.Error.Message+"\n"+r.Error.Data.Details))
 }
 
-// noResponseError returns what a call without an answer means. left says that WhatsApp may have got
-// something of it.
+// noResponseError classifies a request that failed without a response. mayHaveSent reports whether
+// WhatsApp may have received part of the request.
 func noResponseError(ctx context.Context, err error, mayHaveSent bool) error {
 	classification := ruleNoConnection
 	if mayHaveSent {
 		classification = ruleNoResponse
 	}
-	return classification.ForNoResponse(ctx, err, "WhatsApp did not answer in time.").Err("", 0, err)
+	return classification.ForNoResponse(ctx, err, "WhatsApp did not respond in time.").Err("", 0, err)
 }

@@ -17,8 +17,8 @@ import (
 	"forebay/wal/message"
 )
 
-// VerifySubscription returns the answer by which we prove to Meta that the hook is ours. It returns
-// false if the verify token is wrong.
+// VerifySubscription handles Meta's webhook verification request and returns the challenge to echo
+// in the response. ok is false if the verify token is wrong or the request is not a subscription.
 func VerifySubscription(token string, query url.Values) (challenge string, ok bool) {
 	tokenMatches := subtle.ConstantTimeCompare([]byte(token), []byte(query.Get("hub.verify_token"))) == 1
 	if token == "" || !tokenMatches || query.Get("hub.mode") != "subscribe" {
@@ -28,7 +28,7 @@ func VerifySubscription(token string, query url.Values) (challenge string, ok bo
 	return challenge, challenge != ""
 }
 
-// webhookPayload is the part of a hook's body that is needed.
+// webhookPayload holds the fields of Meta's webhook body that this package uses.
 type webhookPayload struct {
 	Object string `json:"object"`
 	Entry  []struct {
@@ -42,61 +42,66 @@ type changeValue struct {
 	Metadata struct {
 		PhoneNumberID string `json:"phone_number_id"`
 	} `json:"metadata"`
-	Statuses    []jsontext.Value      `json:"statuses"` // each is an update
+	Statuses    []jsontext.Value      `json:"statuses"` // each element is a statusUpdate
 	Preferences []MarketingPreference `json:"user_preferences"`
 }
 
-// MarketingPreference says whether a person wants marketing messages.
+// MarketingPreference reports that a WhatsApp user has opted out of, or back into, marketing
+// messages.
 type MarketingPreference struct {
-	To            string `json:"wa_id"` // the person's number
-	Value         string `json:"value"` // stop or resume
-	PhoneNumberID string `json:"-"`     // the id of the sending number
+	To            string `json:"wa_id"` // the user's phone number
+	Value         string `json:"value"` // "stop" or "resume"
+	PhoneNumberID string `json:"-"`     // ID of the business's sending number
 }
 
 type statusUpdate struct {
 	ID           string         `json:"id"`
 	Status       string         `json:"status"`
-	Timestamp    jsontext.Value `json:"timestamp"` // a string of Unix seconds, so far
+	Timestamp    jsontext.Value `json:"timestamp"` // Unix seconds; Meta currently sends a string
 	CallbackData string         `json:"biz_opaque_callback_data"`
 	Errors       []struct {
 		Code int `json:"code"`
 	} `json:"errors"`
 }
 
-// lenientJSON accepts what Meta writes: repeated names, and texts that are not UTF-8.
+// lenientJSON accepts the duplicate object names and invalid UTF-8 that occur in Meta's payloads.
 var lenientJSON = json.JoinOptions(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 
-const maxPreferences = 1000 // in a body: Meta sends up to so many updates at once
+const maxPreferences = 1000 // per webhook body; Meta batches at most this many updates
 
-// ParseReports reads the body of a hook, whose signature must have been verified for the numbers
-// that its reports and wishes name. Updates that can't be read are named in odd. An error means
-// that the body is not Meta's.
+// ParseReports returns the status updates and marketing preferences in the body of a Meta webhook.
+// The caller must verify the body's signature for every phone number ID that the results name.
+// skipped has an error for each status update that could not be parsed. A non-nil err means that
+// the body is not a valid WhatsApp webhook.
 func ParseReports(
 	body []byte, proof ProofFunc,
 ) (reports []message.Report, preferences []MarketingPreference, skipped []error, err error) {
 	var payload webhookPayload
 	if err := json.Unmarshal(body, &payload, lenientJSON); err != nil {
-		return nil, nil, nil, fmt.Errorf("read WhatsApp's updates: %w", err)
+		return nil, nil, nil, fmt.Errorf("parse WhatsApp webhook: %w", err)
 	}
 	if payload.Object != "whatsapp_business_account" {
-		return nil, nil, nil, errors.New("read WhatsApp's updates: of another object")
+		return nil, nil, nil, errors.New("parse WhatsApp webhook: object is not " +
+			"whatsapp_business_account")
 	}
 	for _, entry := range payload.Entry {
 		for _, change := range entry.Changes {
 			var v changeValue
-			if json.Unmarshal(change.Value, &v, lenientJSON) != nil { // of another field
+			// A change to another webhook field has a different shape.
+			if json.Unmarshal(change.Value, &v, lenientJSON) != nil {
 				continue
 			}
 			for _, pref := range v.Preferences {
 				preferences = append(preferences, MarketingPreference{"+" + pref.To, pref.Value, v.Metadata.PhoneNumberID})
 			}
 			if len(preferences) > maxPreferences {
-				return nil, nil, nil, errors.New("read WhatsApp's updates: too many at once")
+				return nil, nil, nil, errors.New("parse WhatsApp webhook: too many updates")
 			}
 			for _, status := range v.Statuses {
 				var u statusUpdate
 				if err := json.Unmarshal(status, &u, lenientJSON); err != nil {
-					skipped = append(skipped, fmt.Errorf("update of %q: %w", u.ID, err))
+					skipped = append(skipped, fmt.Errorf("parse status update for %q: %w",
+						u.ID, err))
 				} else if r, ok := u.toReport(v.Metadata.PhoneNumberID, proof); ok {
 					reports = append(reports, r)
 				}
@@ -113,12 +118,13 @@ func (u *statusUpdate) toReport(number string, proof ProofFunc) (message.Report,
 		r.Status = message.Sent
 	case "delivered":
 		r.Status = message.Delivered
-	case "read", "played": // a voice message that was played was read
+	case "read", "played": // "played" is the equivalent of "read" for voice messages
 		r.Status = message.Read
 	case "failed":
 		r.Status, r.Failure = message.Undelivered, u.toFailure()
 		switch sink.OutcomeOf(DeliveryErrorOf(&r)) {
-		case sink.OutcomeChannelStopped, sink.OutcomeTemporaryFailure, sink.OutcomeThrottled: // the message is sent again, as after such an answer
+		// Retry the message, just as if the error had come in the response.
+		case sink.OutcomeChannelStopped, sink.OutcomeTemporaryFailure, sink.OutcomeThrottled:
 			r.Status, r.Failure.Retryable = message.Queued, true
 		}
 	default: // "deleted", for example
@@ -136,9 +142,10 @@ func (u *statusUpdate) toReport(number string, proof ProofFunc) (message.Report,
 	return r, r.Valid()
 }
 
-// DeliveryErrorOf returns what a report of a failure means, by the same table as for answers, or nil if it
-// reports none. If the fault is the WhatsApp account's, the channel stops, though Meta still
-// accepts messages: it would refuse them later.
+// DeliveryErrorOf classifies the failure in a status report, using the same table as for API
+// responses. It returns nil if the report has no failure with a Graph API code. An error that
+// concerns the WhatsApp account stops the channel, because Meta would keep accepting messages only
+// to fail them later.
 func DeliveryErrorOf(r *message.Report) *sink.DeliveryError {
 	if r.Failure == nil {
 		return nil
@@ -160,10 +167,12 @@ func (u *statusUpdate) toFailure() *message.Failure {
 		code = u.Errors[0].Code
 	}
 	if code == graphCodeNone {
-		return rejected.WithReason(codeRecipientUnreachable, "WhatsApp could not deliver the message and did not say why.").Failure()
+		return rejected.WithReason(codeRecipientUnreachable,
+			"WhatsApp could not deliver the message and gave no reason.").Failure()
 	}
 	classification := classifyError(200, code, 0, false)
-	classification.Outcome = sink.OutcomePermanentFailure // the message comes again only if report says so
+	// toReport overrides this if the message should be retried.
+	classification.Outcome = sink.OutcomePermanentFailure
 	f := classification.Failure()
 	f.ChannelCode = strconv.Itoa(code)
 	return f

@@ -15,16 +15,16 @@ import (
 
 func TestVerifySignature(t *testing.T) {
 	body := []byte(`{"object":"whatsapp_business_account","entry":[]}`)
-	const good = "sha256=d3e4f9da0ce6c71ab3dba55929b8eeeee2455349e534924ead19f98d143e904f"
+	const validSignature = "sha256=d3e4f9da0ce6c71ab3dba55929b8eeeee2455349e534924ead19f98d143e904f"
 	for name, test := range map[string]struct {
 		secret, header, body string
 		want                 bool
 	}{
-		"vector":       {"app-secret", good, string(body), true},
-		"other secret": {"app-secre7", good, string(body), false},
-		"other body":   {"app-secret", good, string(body) + " ", false},
-		"cut":          {"app-secret", good[:len(good)-2], string(body), false},
-		"no prefix":    {"app-secret", good[7:], string(body), false},
+		"vector":       {"app-secret", validSignature, string(body), true},
+		"other secret": {"app-secre7", validSignature, string(body), false},
+		"other body":   {"app-secret", validSignature, string(body) + " ", false},
+		"truncated":    {"app-secret", validSignature[:len(validSignature)-2], string(body), false},
+		"no prefix":    {"app-secret", validSignature[7:], string(body), false},
 		"none":         {"app-secret", "", string(body), false},
 		"no secret":    {"", sinktest.HubSignature("", body), string(body), false},
 	} {
@@ -57,11 +57,11 @@ func TestVerifySubscription(t *testing.T) {
 
 func TestParseReports(t *testing.T) {
 	id := message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7)
-	status := func(more ...any) map[string]any {
+	status := func(overrides ...any) map[string]any {
 		m := map[string]any{"id": "wamid.1", "status": "delivered", "timestamp": "1795432800", "recipient_id": "967771234567",
-			"biz_opaque_callback_data": ProofFunc(proof).callbackData(sinktest.WhatsAppNumber, id), "pricing": map[string]any{"billable": true}}
-		for i := 0; i < len(more); i += 2 {
-			m[more[i].(string)] = more[i+1]
+			"biz_opaque_callback_data": ProofFunc(fakeProof).callbackData(sinktest.WhatsAppNumber, id), "pricing": map[string]any{"billable": true}}
+		for i := 0; i < len(overrides); i += 2 {
+			m[overrides[i].(string)] = overrides[i+1]
 		}
 		return m
 	}
@@ -83,12 +83,12 @@ func TestParseReports(t *testing.T) {
 		"read":                 {status("status", "read"), edit(func(r *message.Report) { r.Status = message.Read })},
 		"played":               {status("status", "played"), edit(func(r *message.Report) { r.Status = message.Read })},
 		"sent":                 {status("status", "sent"), edit(func(r *message.Report) { r.Status = message.Sent })},
-		"number time":          {status("timestamp", 1795432800), []message.Report{want}},
+		"numeric timestamp":    {status("timestamp", 1795432800), []message.Report{want}},
 		"foreign id":           {status("biz_opaque_callback_data", "another's"), edit(func(r *message.Report) { r.ID = message.ID{} })},
-		"id of another number": {status("biz_opaque_callback_data", ProofFunc(proof).callbackData("222", id)), edit(func(r *message.Report) { r.ID = message.ID{} })},
+		"id of another number": {status("biz_opaque_callback_data", ProofFunc(fakeProof).callbackData("222", id)), edit(func(r *message.Report) { r.ID = message.ID{} })},
 		"id without a proof":   {status("biz_opaque_callback_data", id.String()), edit(func(r *message.Report) { r.ID = message.ID{} })},
 		"no wamid":             {status("id", ""), edit(func(r *message.Report) { r.ProviderID = "" })},
-		"nothing at it":        {status("id", "", "biz_opaque_callback_data", ""), nil},
+		"no IDs":               {status("id", "", "biz_opaque_callback_data", ""), nil},
 		"deleted":              {status("status", "deleted"), nil},
 		"bad time":             {status("timestamp", "yesterday"), nil},
 		"failed": {failed(131026), edit(func(r *message.Report) {
@@ -99,20 +99,20 @@ func TestParseReports(t *testing.T) {
 			r.Status = message.Queued
 			r.Failure = &message.Failure{Code: "channel_billing", Category: "account", ChannelCode: "131042", Message: classificationByCode["131042"].Text, Retryable: true}
 		})},
-		"failed for now": {failed(131000), edit(func(r *message.Report) {
+		"failed temporarily": {failed(131000), edit(func(r *message.Report) {
 			r.Status = message.Queued
 			r.Failure = &message.Failure{Code: "channel_unavailable", Category: "channel", ChannelCode: "131000", Message: classificationByCode["131000"].Text, Retryable: true}
 		})},
-		"failed for a reason of tomorrow": {failed(131999), edit(func(r *message.Report) {
+		"failed with an unknown code": {failed(131999), edit(func(r *message.Report) {
 			r.Status = message.Undelivered
-			r.Failure = &message.Failure{Code: "invalid_content", Category: "content", ChannelCode: "131999", Message: "WhatsApp refused the message."}
+			r.Failure = &message.Failure{Code: "invalid_content", Category: "content", ChannelCode: "131999", Message: "WhatsApp rejected the message."}
 		})},
 		"failed without a reason": {status("status", "failed"), edit(func(r *message.Report) {
 			r.Status = message.Undelivered
-			r.Failure = &message.Failure{Code: "recipient_unreachable", Category: "recipient", Message: "WhatsApp could not deliver the message and did not say why."}
+			r.Failure = &message.Failure{Code: "recipient_unreachable", Category: "recipient", Message: "WhatsApp could not deliver the message and gave no reason."}
 		})},
 	} {
-		got, _, _, err := ParseReports(sinktest.WhatsAppStatusBody(test.status), proof)
+		got, _, _, err := ParseReports(sinktest.WhatsAppStatusBody(test.status), fakeProof)
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -122,48 +122,49 @@ func TestParseReports(t *testing.T) {
 	}
 }
 
-func TestParseReportsSkipsWhatIsNoUpdate(t *testing.T) {
+func TestParseReportsIgnoresOtherChanges(t *testing.T) {
 	for name, body := range map[string]string{
-		"incoming":       `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages","value":{"messages":[{"from":"1","text":{"body":"\ud83d"}}]}}]}]}`,
-		"template":       `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"message_template_status_update","value":{"statuses":7}}]}]}`,
-		"odd statuses":   `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages","value":{"statuses":"none"}}]}]}`,
-		"repeated names": `{"object":"x","object":"whatsapp_business_account","entry":[]}`,
+		"incoming":           `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages","value":{"messages":[{"from":"1","text":{"body":"\ud83d"}}]}}]}]}`,
+		"template":           `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"message_template_status_update","value":{"statuses":7}}]}]}`,
+		"malformed statuses": `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages","value":{"statuses":"none"}}]}]}`,
+		"repeated names":     `{"object":"x","object":"whatsapp_business_account","entry":[]}`,
 	} {
-		if got, _, _, err := ParseReports([]byte(body), proof); err != nil || len(got) > 0 {
+		if got, _, _, err := ParseReports([]byte(body), fakeProof); err != nil || len(got) > 0 {
 			t.Errorf("%s: got %v, %v", name, got, err)
 		}
 	}
 	for name, body := range map[string]string{"no JSON": "x", "page": `{"object":"page"}`, "list": "[]", "empty": ""} {
-		if _, _, _, err := ParseReports([]byte(body), proof); err == nil {
+		if _, _, _, err := ParseReports([]byte(body), fakeProof); err == nil {
 			t.Errorf("%s: no error", name)
 		}
 	}
 }
 
-// FuzzParseReports: no body makes the parser panic, and what it returns is valid.
-// TestParseWish: by Meta's example.
-func TestParseWish(t *testing.T) {
-	reports, wishes, _, err := ParseReports(sinktest.WhatsAppPreferenceBody("16505551234", "stop"), proof)
-	if want := []MarketingPreference{{To: "+16505551234", Value: "stop", PhoneNumberID: sinktest.WhatsAppNumber}}; err != nil || len(reports) > 0 || !cmp.Equal(wishes, want) {
-		t.Errorf("got %v, %v, %v, want %v", reports, wishes, err, want)
+// The webhook body follows the example in Meta's documentation.
+func TestParseMarketingPreference(t *testing.T) {
+	reports, preferences, _, err := ParseReports(sinktest.WhatsAppPreferenceBody("16505551234", "stop"), fakeProof)
+	if want := []MarketingPreference{{To: "+16505551234", Value: "stop", PhoneNumberID: sinktest.WhatsAppNumber}}; err != nil || len(reports) > 0 || !cmp.Equal(preferences, want) {
+		t.Errorf("got %v, %v, %v, want %v", reports, preferences, err, want)
 	}
 }
 
-// TestParseReportsOneOdd: an update that can't be read costs none of those beside it.
-func TestParseReportsOneOdd(t *testing.T) {
+// A malformed status update does not affect the other updates in the same body.
+func TestParseReportsSkipsMalformedUpdate(t *testing.T) {
 	body := `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages","value":{"statuses":[
 		{"id":"wamid.1","status":"failed","timestamp":"1770000000","errors":[{"code":"131026"}]},
 		{"id":"wamid.2","status":"sent","timestamp":"1770000000"}]}}]}]}`
-	got, _, odd, err := ParseReports([]byte(body), proof)
-	if err != nil || len(got) != 1 || got[0].ProviderID != " wamid.2" || len(odd) != 1 || !strings.Contains(odd[0].Error(), "wamid.1") {
-		t.Errorf("reports %v, odd %v, error %v", got, odd, err)
+	got, _, skipped, err := ParseReports([]byte(body), fakeProof)
+	if err != nil || len(got) != 1 || got[0].ProviderID != " wamid.2" || len(skipped) != 1 || !strings.Contains(skipped[0].Error(), "wamid.1") {
+		t.Errorf("got reports %v, skipped %v, error %v", got, skipped, err)
 	}
 }
 
+// FuzzParseReports checks that no body makes the parser panic and that every returned report is
+// valid.
 func FuzzParseReports(f *testing.F) {
 	f.Add(sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": "failed", "timestamp": "1795432800", "errors": []any{map[string]any{"code": 1}}}))
 	f.Fuzz(func(t *testing.T, body []byte) {
-		reports, _, _, err := ParseReports(body, proof)
+		reports, _, _, err := ParseReports(body, fakeProof)
 		for _, r := range reports {
 			if err != nil || !r.Valid() {
 				t.Errorf("got %+v, %v", r, err)
