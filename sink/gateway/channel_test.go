@@ -23,15 +23,18 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// TestManual: the manual has the channel's table of answers.
-func TestManual(t *testing.T) { sinktest.CheckManualTable(t, "http", ResponseRules()) }
+// The response table in the manual must match ResponseRules.
+func TestManualMatchesResponseRules(t *testing.T) {
+	sinktest.CheckManualTable(t, "http", ResponseRules())
+}
 
 const token = "12345:se/cr+et"
 
-// open makes a channel whose URL is that of a new service, with s.URL as its path.
-func open(t *testing.T, s Settings, service http.HandlerFunc) *Channel {
+// newTestChannel starts a server with the given handler and returns a channel that sends to it.
+// s.URL is used as the path.
+func newTestChannel(t *testing.T, s Settings, handler http.HandlerFunc) *Channel {
 	t.Helper()
-	server := sim.NewServer(t, service)
+	server := sim.NewServer(t, handler)
 	t.Cleanup(server.Close)
 	s.URL = message.Secret(server.URL) + s.URL
 	s.Method = cmp.Or(s.Method, http.MethodPost)
@@ -47,12 +50,12 @@ func open(t *testing.T, s Settings, service http.HandlerFunc) *Channel {
 	return c
 }
 
-func to(recipient, text string) *sink.Delivery {
+func newDelivery(recipient, text string) *sink.Delivery {
 	m := message.Message{Account: "acme", Channel: message.ChannelHTTP, To: recipient, Body: text}
 	return &sink.Delivery{Attempt: 1, Record: message.Record{Message: m}}
 }
 
-func TestAnswers(t *testing.T) {
+func TestResponseClassification(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		slack := Settings{OKPointer: "/ok", IDPointer: "/ts"}
 		for _, c := range []struct {
@@ -80,80 +83,83 @@ func TestAnswers(t *testing.T) {
 			{Settings{}, 500, "", sink.OutcomeTemporaryFailure, ""},
 			{Settings{}, 503, "", sink.OutcomeTemporaryFailure, ""},
 		} {
-			var calls atomic.Int32
-			channel := open(t, c.settings, func(w http.ResponseWriter, _ *http.Request) {
-				calls.Add(1)
+			var requests atomic.Int32
+			channel := newTestChannel(t, c.settings, func(w http.ResponseWriter, _ *http.Request) {
+				requests.Add(1)
 				w.Header().Set("Retry-After", "7")
 				w.Header().Set("Location", "/elsewhere")
 				w.WriteHeader(c.status)
 				_, _ = io.WriteString(w, c.body)
 			})
-			sent, err := channel.Send(t.Context(), to("+4915112345678", "Hello"))
+			sent, err := channel.Send(t.Context(), newDelivery("+4915112345678", "Hello"))
 			f := sink.AsDeliveryError(err)
-			if sink.OutcomeOf(f) != c.want || sent.ProviderID != c.id || calls.Load() != 1 {
-				t.Errorf("%d %s: %v as %q after %d calls, want %v as %q",
-					c.status, c.body, sink.OutcomeOf(f), sent.ProviderID, calls.Load(), c.want, c.id)
+			if sink.OutcomeOf(f) != c.want || sent.ProviderID != c.id || requests.Load() != 1 {
+				t.Errorf("%d %s: got %v with provider ID %q after %d requests, want %v with %q",
+					c.status, c.body, sink.OutcomeOf(f), sent.ProviderID, requests.Load(), c.want, c.id)
 			}
 			if f != nil && (f.RetryAfter != 7*time.Second || f.ChannelCode != fmt.Sprint(c.status)) {
-				t.Errorf("%d %s: code %s, again after %v", c.status, c.body, f.ChannelCode, f.RetryAfter)
+				t.Errorf("%d %s: got code %s and RetryAfter %v", c.status, c.body, f.ChannelCode, f.RetryAfter)
 			}
 		}
 	})
 }
 
-// hangUp writes raw bytes in place of an answer.
-func hangUp(w http.ResponseWriter, last string) {
+// writeRawAndClose hijacks the connection, writes raw bytes instead of a proper response, and
+// closes it.
+func writeRawAndClose(w http.ResponseWriter, raw string) {
 	conn, _, _ := http.NewResponseController(w).Hijack()
-	_, _ = io.WriteString(conn, last)
+	_, _ = io.WriteString(conn, raw)
 	_ = conn.Close()
 }
 
-// TestWithoutAnAnswer: it is told apart whether the service may have got the message.
-func TestWithoutAnAnswer(t *testing.T) {
+// Without a complete response, the outcome depends on whether the provider may have received the
+// message.
+func TestOutcomeWithoutCompleteResponse(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		end := func(c *Channel) sink.Outcome {
-			_, err := c.Send(t.Context(), to("a", "b"))
+		send := func(c *Channel) sink.Outcome {
+			_, err := c.Send(t.Context(), newDelivery("a", "b"))
 			return sink.OutcomeOf(sink.AsDeliveryError(err))
 		}
-		cutShort := func(w http.ResponseWriter, r *http.Request) {
+		truncated := func(w http.ResponseWriter, r *http.Request) {
 			_, _ = io.Copy(io.Discard, r.Body)
-			hangUp(w, "HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{")
+			writeRawAndClose(w, "HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{")
 		}
-		if got := end(open(t, Settings{}, cutShort)); got != sink.OutcomeSent {
-			t.Errorf("half a 200: %v", got)
+		if got := send(newTestChannel(t, Settings{}, truncated)); got != sink.OutcomeSent {
+			t.Errorf("truncated 200: got %v, want sent", got)
 		}
-		if got := end(open(t, Settings{OKPointer: "/ok"}, cutShort)); got != sink.OutcomeUnknown {
-			t.Errorf("half a 200 that must be read: %v", got)
+		if got := send(newTestChannel(t, Settings{OKPointer: "/ok"}, truncated)); got != sink.OutcomeUnknown {
+			t.Errorf("truncated 200 with ok_pointer: got %v, want unknown", got)
 		}
 
-		var calls atomic.Int32
-		get := open(t, Settings{Method: http.MethodGet}, func(w http.ResponseWriter, _ *http.Request) {
-			if calls.Add(1) > 1 {
-				hangUp(w, "")
+		var requests atomic.Int32
+		get := newTestChannel(t, Settings{Method: http.MethodGet}, func(w http.ResponseWriter, _ *http.Request) {
+			if requests.Add(1) > 1 {
+				writeRawAndClose(w, "")
 			}
 		})
-		if a, b := end(get), end(get); a != sink.OutcomeSent || b != sink.OutcomeUnknown || calls.Load() != 2 {
-			t.Errorf("a GET whose answer is lost: %v, %v, %d calls", a, b, calls.Load())
+		if a, b := send(get), send(get); a != sink.OutcomeSent || b != sink.OutcomeUnknown || requests.Load() != 2 {
+			t.Errorf("GET with a lost response: got %v, then %v, after %d requests; want sent, unknown, 2", a, b, requests.Load())
 		}
 
-		closed := Settings{URL: "http://127.0.0.1:1/", Method: http.MethodGet}
+		closedPort := Settings{URL: "http://127.0.0.1:1/", Method: http.MethodGet}
 		for want, check := range map[sink.Outcome]func(netip.AddrPort, netip.Addr) error{
 			sink.OutcomeTemporaryFailure: nil,
 			sink.OutcomeChannelStopped:   func(netip.AddrPort, netip.Addr) error { return io.EOF },
 		} {
-			c, err := New(closed, sink.Dialer{Resolver: sinktest.Resolver(t), CheckAddr: check})
+			c, err := New(closedPort, sink.Dialer{Resolver: sinktest.Resolver(t), CheckAddr: check})
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got := end(c); got != want {
+			if got := send(c); got != want {
 				t.Errorf("no connection: %v, want %v", got, want)
 			}
 		}
 	})
 }
 
-// TestSecretsStayHidden has a service repeat the whole request, in every kind of answer.
-func TestSecretsStayHidden(t *testing.T) {
+// The provider echoes the whole request in every kind of response. No secret may appear in the
+// result.
+func TestEchoedSecretsAreRedacted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		basic := base64.StdEncoding.EncodeToString([]byte("user:" + token))
 		header := func(value message.Secret) map[string]message.Secret {
@@ -170,61 +176,62 @@ func TestSecretsStayHidden(t *testing.T) {
 		} {
 			for _, status := range []int{0, 200, 400, 401, 500} {
 				s.IDPointer = "/got"
-				c := open(t, s, func(w http.ResponseWriter, r *http.Request) {
+				c := newTestChannel(t, s, func(w http.ResponseWriter, r *http.Request) {
 					body, _ := io.ReadAll(r.Body)
 					got := r.RequestURI + " " + r.Header.Get("Authorization") + " " + string(body)
 					if !strings.Contains(got, secret) {
-						t.Errorf("the service got %s, without %s", got, secret)
+						t.Errorf("the provider received %s, which does not contain %s", got, secret)
 					}
 					if status == 0 {
-						hangUp(w, strings.ReplaceAll(got, " ", "_")+"\r\n\r\n")
+						writeRawAndClose(w, strings.ReplaceAll(got, " ", "_")+"\r\n\r\n")
 						return
 					}
 					w.WriteHeader(status)
 					slashed := strings.ReplaceAll(fmt.Sprintf("%q", got), "/", `\/`)
 					fmt.Fprintf(w, `{"got": %q, "again": %s}`, got, slashed)
 				})
-				sent, err := c.Send(t.Context(), to("+4915112345678", "Hello"))
+				sent, err := c.Send(t.Context(), newDelivery("+4915112345678", "Hello"))
 				shown := fmt.Sprint(sent, err)
 				if f := sink.AsDeliveryError(err); f != nil {
 					shown += f.ResponseExcerpt
 				}
 				for _, part := range []string{"12345:", "12345%", "cr+et", basic, "pasted"} {
 					if strings.Contains(shown, part) {
-						t.Errorf("%s, answered with %d, shows in %s", secret, status, shown)
+						t.Errorf("secret %s with status %d leaked into %s", secret, status, shown)
 					}
 				}
 				if status == 400 && strings.Contains(err.Error(), "15112345678") {
-					t.Errorf("the recipient shows in %v", err)
+					t.Errorf("the recipient leaked into %v", err)
 				}
 			}
 		}
 	})
 }
 
-// TestAKeyAloneStaysHidden: a service repeats only the key that it does not like.
-func TestAKeyAloneStaysHidden(t *testing.T) {
+// A key written literally in the URL or a header is redacted even if the provider echoes only that
+// key.
+func TestEchoedLiteralKeyIsRedacted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		const said = "no such channel, message or key: "
+		const errorPrefix = "no such channel, message or key: "
 		for key, s := range map[string]Settings{
 			"pasted":   {URL: "/hooks/T01/pasted/{{urlquery .To}}"},
 			"pas+ted/": {URL: "/?message={{urlquery .Body}}&key=pas%2Bted%2F&channel=sms"},
 			"PASTED":   {Headers: map[string]message.Secret{"X-Auth": `{{basic "me" "PASTED"}}`}},
 			"Pasted":   {Headers: map[string]message.Secret{"X-Auth": `user="me", key="Pasted"`}},
 		} {
-			c := open(t, s, func(w http.ResponseWriter, _ *http.Request) {
-				http.Error(w, said+key, http.StatusBadRequest)
+			c := newTestChannel(t, s, func(w http.ResponseWriter, _ *http.Request) {
+				http.Error(w, errorPrefix+key, http.StatusBadRequest)
 			})
-			_, err := c.Send(t.Context(), to("+4915112345678", "Hello"))
-			if f := sink.AsDeliveryError(err); f.ResponseExcerpt != said+"…" || strings.Contains(err.Error(), key) {
-				t.Errorf("%s: the customer reads %q, and the operator %q", key, f.ResponseExcerpt, err)
+			_, err := c.Send(t.Context(), newDelivery("+4915112345678", "Hello"))
+			if f := sink.AsDeliveryError(err); f.ResponseExcerpt != errorPrefix+"…" || strings.Contains(err.Error(), key) {
+				t.Errorf("%s: got excerpt %q and error %q, want the key redacted from both", key, f.ResponseExcerpt, err)
 			}
 		}
 	})
 }
 
-// TestEscaping: no branch of a template may write a customer's text as it is.
-func TestEscaping(t *testing.T) {
+// No branch of a template may emit customer text unescaped.
+func TestUnescapedCustomerTextIsRejected(t *testing.T) {
 	for value, safe := range map[string]bool{
 		`{{json .Body}}`:                       true,
 		`{{or .Metadata.a "b" | json}}`:        true,
@@ -247,37 +254,38 @@ func TestEscaping(t *testing.T) {
 		s := Settings{URL: "https://a.example/", Method: http.MethodPost,
 			Body: "{{/* a\ncomment */}}[\n" + value + "]"}
 		got := s.Validate()
-		refused := len(got) == 1 && got[0].Line == 3 && got[0].Text == escapeAdvice("json")
-		if safe && len(got) > 0 || !safe && !refused {
+		isRejected := len(got) == 1 && got[0].Line == 3 && got[0].Text == escapeAdvice("json")
+		if safe && len(got) > 0 || !safe && !isRejected {
 			t.Errorf("%s: got %v", value, got)
 		}
 	}
 }
 
-// TestEscapingGoesByTheType, however that is written, and even if the example gives no body.
-func TestEscapingGoesByTheType(t *testing.T) {
-	for kind, want := range map[string]string{
+// The required escape function depends on the Content-Type, in any letter case, even if the example
+// request renders an empty body.
+func TestEscapingDependsOnContentType(t *testing.T) {
+	for contentType, want := range map[string]string{
 		"":                                  escapeAdvice("json"),
 		"Application/JSON":                  escapeAdvice("json"),
 		"application/X-WWW-FORM-URLENCODED": escapeAdvice("urlquery"),
-		"{{if .To}}text/plain{{end}}":       "must be written out",
+		"{{if .To}}text/plain{{end}}":       "must not be a template",
 	} {
 		s := Settings{URL: "https://a.example/", Method: http.MethodPost,
-			Headers: map[string]message.Secret{"content-type": message.Secret(kind)},
+			Headers: map[string]message.Secret{"content-type": message.Secret(contentType)},
 			Body:    `{{if eq .Account "one"}}"{{.Body}}"{{end}}`}
 		if got := s.Validate(); len(got) != 1 || !strings.HasPrefix(got[0].Text, want) {
-			t.Errorf("%q: got %v", kind, got)
+			t.Errorf("%q: got %v", contentType, got)
 		}
 	}
 }
 
-// TestCustomersCannotChangeTheCall: what escaping does not catch is refused before it is sent.
-func TestCustomersCannotChangeTheCall(t *testing.T) {
+// An injection that escaping does not prevent is rejected before the request is sent.
+func TestCustomersCannotAlterTheRequest(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		s := Settings{URL: "/users/{{urlquery .To}}/send",
 			Headers: map[string]message.Secret{"X-Text": "{{.Body}}"}}
-		c := open(t, s, func(_ http.ResponseWriter, r *http.Request) { t.Errorf("%s is called", r.URL) })
-		for _, d := range []*sink.Delivery{to("..", "a"), to("../admin", "a"), to("a", "b\r\nX-Admin: 1")} {
+		c := newTestChannel(t, s, func(_ http.ResponseWriter, r *http.Request) { t.Errorf("unexpected request to %s", r.URL) })
+		for _, d := range []*sink.Delivery{newDelivery("..", "a"), newDelivery("../admin", "a"), newDelivery("a", "b\r\nX-Admin: 1")} {
 			if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomePermanentFailure {
 				t.Errorf("%q, %q: %v", d.Record.To, d.Record.Body, err)
 			}

@@ -19,32 +19,33 @@ import (
 
 const maxRetryAfter = time.Hour
 
-// What the answers of a service mean. Nothing is known of it but HTTP (RFC 9110 §15).
+// Classifications of provider responses. They rely only on general HTTP semantics (RFC 9110 §15),
+// because nothing else is known about the provider.
 var (
 	accepted     = sink.Classification{Outcome: sink.OutcomeSent}
 	unclassified = sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}.
-			WithReason("invalid_content", "The service refused the message.")
+			WithReason("invalid_content", "The provider rejected the message.")
 	rejected = sink.Classification{Outcome: sink.OutcomePermanentFailure}.
-			WithReason("recipient_refused", "The recipient takes no messages from this sender.")
+			WithReason("recipient_refused", "The recipient does not accept messages from this sender.")
 	authFailed = sink.Classification{Outcome: sink.OutcomeChannelStopped}.
-			WithReason("channel_auth", "The service does not let the sender in.")
+			WithReason("channel_auth", "The provider rejected the configured credentials.")
 	rateLimited = sink.Classification{Outcome: sink.OutcomeThrottled}.
-			WithReason("channel_rate_limited", "The service asks for fewer messages.")
+			WithReason("channel_rate_limited", "The provider is rate limiting requests.")
 	providerUnavailable = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure}.
-				WithReason("channel_unavailable", "The service is not available.")
+				WithReason("channel_unavailable", "The provider is unavailable.")
 	retryLater = sink.Classification{Outcome: sink.OutcomeTemporaryFailure}.
-			WithReason("channel_unavailable", "The service could not handle the message.")
+			WithReason("channel_unavailable", "The provider could not process the message.")
 	renderFailed = sink.Classification{Outcome: sink.OutcomePermanentFailure}.
-			WithReason("invalid_content", "The message does not fit the sender's templates.")
+			WithReason("invalid_content", "The provider's request templates cannot render the message.")
 	addressForbidden = sink.Classification{Outcome: sink.OutcomeChannelStopped, ProviderWide: true}.
-				WithReason("channel_unavailable", "The sender may not reach the service's address.")
+				WithReason("channel_unavailable", "Connections to the provider's IP address are not allowed.")
 	noConnection = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, ProviderWide: true, BreakerResult: breaker.Failure}.
-			WithReason("channel_unavailable", "The service could not be reached.")
+			WithReason("channel_unavailable", "The provider could not be reached.")
 	noResponse = sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure}.
-			WithReason("channel_unavailable", "The service did not answer.")
+			WithReason("channel_unavailable", "The provider did not respond.")
 )
 
-// ResponseRules returns what each kind of answer means.
+// ResponseRules returns the table that maps HTTP responses to attempt outcomes.
 func ResponseRules() []sink.ResponseRule {
 	return []sink.ResponseRule{
 		{Response: "2xx", Classification: accepted},
@@ -54,17 +55,17 @@ func ResponseRules() []sink.ResponseRule {
 		{Response: "429", Classification: rateLimited},
 		{Response: "any other 4xx", Classification: unclassified},
 		{Response: "502, 503, 504", Classification: providerUnavailable},
-		{Response: "any other", Classification: retryLater},
+		{Response: "any other status", Classification: retryLater},
 		{Response: "a template fails for this message", Classification: renderFailed},
 		{Response: "a private address that is not in `allow_cidrs`", Classification: addressForbidden},
 		{Response: "no such host, connection refused, certificate not trusted", Classification: noConnection},
-		{Response: "connection lost or no answer in time", Classification: noResponse},
+		{Response: "connection lost or response timed out", Classification: noResponse},
 	}
 }
 
 type response struct {
 	status     int
-	retryAfter time.Duration // what Retry-After asks for
+	retryAfter time.Duration // parsed from the Retry-After header
 	body       []byte
 }
 
@@ -88,29 +89,33 @@ func (s *Settings) classify(r response) sink.Classification {
 	return retryLater
 }
 
-// resultOf returns how an attempt has ended that got a reply.
+// resultOf converts a provider's response into the result of the attempt, with secrets redacted.
 func (c *Channel) resultOf(r response, m *message.Message, secrets []string) (sink.SendResult, error) {
 	code, classification := strconv.Itoa(r.status), c.settings.classify(r)
 	if classification.Outcome == sink.OutcomeSent {
-		// It counts even without an id: otherwise the message would be sent twice. The rest of the
-		// answer is not kept, as services speak of the operator's account and of prices there.
+		// The message counts as sent even without a provider ID, because a retry would duplicate
+		// it. No excerpt is kept, because a success response may reveal the operator's account
+		// details and prices.
 		id := sink.Summarize(jsonValueAt(r.body, c.settings.IDPointer), secrets...)
-		id = strings.ReplaceAll(id, " ", "_") // see message.BareProviderID
+		// A space has a special meaning; see message.BareProviderID.
+		id = strings.ReplaceAll(id, " ", "_")
 		return sink.SendResult{ProviderID: id, ChannelCode: code}, nil
 	}
-	secrets = slices.Concat(secrets, c.literalSecrets) // an id may well have a word of the path, though
+	// The literal secrets are not redacted from the provider ID above, because an ID may
+	// legitimately contain a word from the URL path.
+	secrets = slices.Concat(secrets, c.literalSecrets)
 	body := string(r.body)
 	redacted := slices.Concat(secrets, personalData(m))
-	cause := sink.Summarize("the service answered "+code+" "+body, redacted...)
+	cause := sink.Summarize("the provider responded with "+code+" "+body, redacted...)
 	err := classification.Err(code, r.retryAfter, errors.New(cause))
 	if classification.Outcome == sink.OutcomeChannelStopped {
-		return sink.SendResult{}, err // the answer is about the operator's account
+		return sink.SendResult{}, err // no excerpt: the response concerns the operator's account
 	}
 	return sink.SendResult{}, sink.WithResponseExcerpt(err, sink.Excerpt(body, secrets...))
 }
 
-// noResponseError returns what a call without a reply means. left says that the service may have got
-// something of it.
+// noResponseError classifies a request that failed without a response. mayHaveSent reports whether
+// the provider may have received part of the request.
 func noResponseError(ctx context.Context, err error, mayHaveSent bool, secrets []string) error {
 	cause := errors.New(sink.Summarize(err.Error(), secrets...))
 	classification := noConnection
@@ -120,11 +125,11 @@ func noResponseError(ctx context.Context, err error, mayHaveSent bool, secrets [
 	case mayHaveSent:
 		classification = noResponse
 	}
-	return classification.ForNoResponse(ctx, err, "The service did not answer in time.").Err("", 0, cause)
+	return classification.ForNoResponse(ctx, err, "The provider did not respond in time.").Err("", 0, cause)
 }
 
-// jsonValueAt returns the text, number or truth value to which a pointer leads in JSON, or "". It reads
-// no further than that, so the end of the JSON may be missing.
+// jsonValueAt returns the string, number or boolean at a JSON pointer in body, or "" if there is
+// none. It stops parsing at that value, so body may be truncated.
 func jsonValueAt(body []byte, pointer string) string {
 	if pointer == "" {
 		return ""

@@ -1,15 +1,15 @@
-// Package gateway is the channel http: it sends messages through any service whose call an operator
-// can describe in the configuration, such as one for SMS, a chat, or a gateway of their own.
+// Package gateway implements the "http" channel. It sends messages through any provider whose HTTP
+// request an operator can describe with templates in the configuration, such as an SMS API, a chat
+// service or an in-house gateway.
 //
-// The call is made with the operator's token, from what customers have written. So a customer's
-// text must never be more than a value in it: the host is fixed, and Settings.Mistakes refuses a
-// template that lets such a text through unescaped. Nothing that leaves this package has the
-// token, the path of the URL or the value of a header, even if the service repeats them.
+// A request combines the operator's token with text that customers supply, so that text must never
+// be able to change the structure of the request. The host is fixed, and Settings.Validate rejects
+// any template that could emit customer text unescaped. The token, the URL path and header values
+// are redacted from everything that this package returns, even if the provider echoes them.
 //
-//	where a change belongs
-//	a setting, and what `config check` says of it    settings.go
-//	what templates can use, and how a call is made   request.go
-//	which templates are safe                         escaping.go
-//	how it is sent                                   channel.go
-//	what an answer means                             classify.go
+//	settings.go  settings and their validation (`config check`)
+//	request.go   template fields and functions, rendering, and secrets to redact
+//	escaping.go  static analysis of templates for unescaped customer text
+//	channel.go   sending the request
+//	classify.go  mapping responses to attempt outcomes
 package gateway

@@ -9,11 +9,11 @@ import (
 	"text/template/parse"
 )
 
-// This file finds the places where a template writes a customer's text without escaping it. It
-// reads the template itself: an example would only show the branches that it happens to take.
+// This file finds places where a template emits customer text without escaping it. It analyzes the
+// template's parse tree, because executing an example would only cover some branches.
 
-// escapeFuncFor returns the function that escapes a value in a body of a media type, or "" if the type
-// has no values that a text could end.
+// escapeFuncFor returns the name of the template function that escapes a value in a body of the
+// given content type, or "" if the format needs no escaping.
 func escapeFuncFor(contentType string) string {
 	switch {
 	case strings.Contains(contentType, "json"):
@@ -26,14 +26,15 @@ func escapeFuncFor(contentType string) string {
 	return ""
 }
 
-// safeFuncs are the functions whose results end no value in any format.
+// safeFuncs lists the template functions whose output is safe to embed in any format.
 var safeFuncs = []string{"urlquery", "len", "not", "eq", "ne", "lt", "le", "gt", "ge"}
 
-// trustedFields are the fields in which no customer can write.
+// trustedFields lists the template fields that customers cannot control.
 var trustedFields = []string{".ID", ".Priority", ".From", ".Token"}
 
-// checkEscaping returns the first place where the URL or the body can get a customer's text as it
-// is. Headers have no values that a text could end: see call.check.
+// checkEscaping returns an error for the first place where the URL or body template can emit
+// customer text unescaped. Headers need no escaping, because renderedRequest.validate rejects
+// control characters in them.
 func (s *Settings) checkEscaping(t *requestTemplates) (configErr *ConfigError) {
 	escapes := map[string]string{"url": "urlquery", "body": escapeFuncFor(s.mediaType())}
 	sources := s.templateSources()
@@ -45,8 +46,8 @@ func (s *Settings) checkEscaping(t *requestTemplates) (configErr *ConfigError) {
 	return configErr
 }
 
-// findUnescaped returns a mistake if a template, with this source, can write a customer's text that has
-// not gone through the function escape.
+// findUnescaped returns an error if t can emit customer text that has not passed through the
+// template function named escape. source is the template's text, used for the line number.
 func findUnescaped(t *template.Template, source, escape string) *ConfigError {
 	for _, defined := range t.Templates() {
 		escCtx := escapeContext{escapeFunc: escape, dotIsRoot: defined == t}
@@ -59,23 +60,25 @@ func findUnescaped(t *template.Template, source, escape string) *ConfigError {
 }
 
 func escapeAdvice(escape string) string {
-	text := fmt.Sprintf("has a customer's text as it is, with which they could change the call; "+
-		"write {{%s .Body}} in place of {{.Body}}, and likewise for other fields and for variables",
+	text := fmt.Sprintf("inserts customer text unescaped, which would let a customer alter the "+
+		"request; write {{%s .Body}} instead of {{.Body}}, and do the same for other fields and "+
+		"for variables",
 		escape)
 	if escape == "json" {
 		text += ", without quotes around it; " +
-			"for another format than JSON, set the header Content-Type"
+			"for a format other than JSON, set the Content-Type header"
 	}
 	return text
 }
 
-// escapeContext is what is known at a place in a template.
+// escapeContext is the state of the analysis at one position in a template.
 type escapeContext struct {
 	escapeFunc string
-	dotIsRoot  bool // dot is the fields, and not something that with or range has taken from them
+	dotIsRoot  bool // dot is the top-level fields value, not rebound by with or range
 }
 
-// findUnescapedAction returns the first action in a list that may write a customer's text, or nil.
+// findUnescapedAction returns the first action in list that may emit unescaped customer text, or
+// nil.
 func (c escapeContext) findUnescapedAction(list *parse.ListNode) parse.Node {
 	if list == nil {
 		return nil
@@ -103,7 +106,8 @@ func (c escapeContext) findUnescapedAction(list *parse.ListNode) parse.Node {
 	return nil
 }
 
-// mayBeTainted reports whether a value may contain a customer's text. A variable may contain anything.
+// mayBeTainted reports whether a value may contain unescaped customer text. Variables are always
+// assumed to be tainted.
 func (c escapeContext) mayBeTainted(value parse.Node) bool {
 	switch v := value.(type) {
 	case *parse.StringNode, *parse.NumberNode, *parse.BoolNode, *parse.IdentifierNode:
@@ -111,7 +115,7 @@ func (c escapeContext) mayBeTainted(value parse.Node) bool {
 	case *parse.FieldNode:
 		return !c.dotIsRoot || !slices.Contains(trustedFields, v.String())
 	case *parse.PipeNode:
-		tainted := false // each command gets the result of the one before
+		tainted := false // each command receives the result of the previous one
 		for _, command := range v.Cmds {
 			function := command.Args[0].String()
 			escapes := function == c.escapeFunc || slices.Contains(safeFuncs, function)
