@@ -14,7 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Operations returns what operators can do with endpoints, senders and breakers.
+// Operations returns the admin API operations for endpoints, webhook receivers, providers and
+// circuit breakers.
 func (s *Service) Operations() []admin.Operation {
 	return slices.Concat(s.endpointOperations(), s.receiverOperations(), s.providerOperations(), s.breakerOperations())
 }
@@ -50,12 +51,12 @@ func (s *Service) providerOperations() []admin.Operation {
 		Command: "provider list",
 		Handle:  func(*admin.Request) (any, error) { return admin.NewList(s.Providers(), nil) },
 	}, {
-		Route: "GET /providers/:provider", Summary: "look at provider :provider",
+		Route: "GET /providers/:provider", Summary: "show provider :provider",
 		MinRole: admin.RoleViewer,
 		Command: "provider show NAME",
 		Handle:  func(req *admin.Request) (any, error) { return s.Provider(req.Param("provider")) },
 	}, {
-		Route: "POST /providers/:provider/test", Summary: "send a test message by provider :provider",
+		Route: "POST /providers/:provider/test", Summary: "send a test message through provider :provider",
 		MinRole: admin.RoleOperator,
 		Command: "provider test NAME",
 		Handle: admin.WithBody(func(req *admin.Request, body TestProviderRequest) (any, error) {
@@ -71,25 +72,26 @@ func (s *Service) breakerOperations() []admin.Operation {
 		Command: "breaker list",
 		Handle:  func(*admin.Request) (any, error) { return admin.NewList(s.Breakers(), nil) },
 	}, {
-		Route: "POST /breakers/:breaker/open", Summary: "hold breaker :breaker open",
+		Route: "POST /breakers/:breaker/open", Summary: "force breaker :breaker open",
 		MinRole: admin.RoleOperator,
 		Command: "breaker open NAME",
 		Handle:  func(req *admin.Request) (any, error) { return s.forceBreaker(req, breaker.ForcedOpen) },
 	}, {
-		Route: "POST /breakers/:breaker/close", Summary: "hold breaker :breaker closed",
+		Route: "POST /breakers/:breaker/close", Summary: "force breaker :breaker closed",
 		MinRole: admin.RoleOperator,
 		Command: "breaker close NAME",
 		Handle:  func(req *admin.Request) (any, error) { return s.forceBreaker(req, breaker.ForcedClosed) },
 	}, {
-		Route: "POST /breakers/:breaker/auto", Summary: "let breaker :breaker go by its own rules",
+		Route: "POST /breakers/:breaker/auto", Summary: "return breaker :breaker to automatic mode",
 		MinRole: admin.RoleOperator,
 		Command: "breaker auto NAME",
 		Handle:  func(req *admin.Request) (any, error) { return s.forceBreaker(req, breaker.Auto) },
 	}}
 }
 
-// listEndpoints lists those of an account or, without one, those of all accounts that fail or are
-// switched off, the worst first.
+// listEndpoints lists the endpoints of one account. If the request names no account, it lists the
+// failing and disabled endpoints of all accounts, disabled first and then by how long they have
+// been failing.
 func (s *Service) listEndpoints(req *admin.Request) (any, error) {
 	id, err := req.ResolveOptionalAccount(req.Query("account"))
 	if err != nil {
@@ -109,11 +111,11 @@ func (s *Service) listEndpoints(req *admin.Request) (any, error) {
 		v.URL = ""
 		list = append(list, v)
 	}
-	slices.SortFunc(list, func(req, y httpapi.EndpointView) int {
+	slices.SortFunc(list, func(x, y httpapi.EndpointView) int {
 		return cmp.Or(
-			cmp.Compare(req.State, y.State), // the states' names happen to be in this order
-			req.FailingSince.Compare(y.FailingSince.Time),
-			cmp.Compare(req.ID, y.ID),
+			cmp.Compare(x.State, y.State), // "disabled" sorts before "failing"
+			x.FailingSince.Compare(y.FailingSince.Time),
+			cmp.Compare(x.ID, y.ID),
 		)
 	})
 	return admin.NewList(list, nil)
@@ -133,7 +135,8 @@ func (s *Service) updateEndpoint(req *admin.Request, body httpapi.PatchEndpointR
 	return operatorEndpointView(e), nil
 }
 
-// setEndpointDisabled switches an endpoint on or off. Its account can't undo that it is off.
+// setEndpointDisabled enables or disables an endpoint on behalf of an operator. The account cannot
+// re-enable an endpoint that an operator has disabled.
 func (s *Service) setEndpointDisabled(req *admin.Request, disabled bool) (any, error) {
 	e, err := s.Endpoints().SetDisabled(req.Context(), endpoint.SetDisabled{ID: req.Param("endpoint"), Disabled: disabled})
 	if err != nil {
@@ -142,8 +145,8 @@ func (s *Service) setEndpointDisabled(req *admin.Request, disabled bool) (any, e
 	return operatorEndpointView(e), nil
 }
 
-// normalizeCallbackURL returns the address of an account's callbacks as it is kept, or refuses it by the
-// rules for messages.
+// normalizeCallbackURL returns an account's callback URL in the form in which it is stored. It
+// returns an error if the URL would not be a valid webhook recipient.
 func (s *Service) normalizeCallbackURL(rawURL string) (string, error) {
 	rawURL = message.TrimAddress(rawURL)
 	if rawURL == "" {
@@ -152,7 +155,7 @@ func (s *Service) normalizeCallbackURL(rawURL string) (string, error) {
 	allowHTTP := s.cfg.CurrentConfig().Channels.Webhook.AllowHTTP
 	if _, violation := message.ParseWebhookURL(rawURL, allowHTTP); violation != "" {
 		if _, violationWithHTTP := message.ParseWebhookURL(rawURL, true); violationWithHTTP == "" {
-			violation += ", as channels.webhook.allow_http is off"
+			violation += ", because channels.webhook.allow_http is false"
 		}
 		return "", problem.New(problem.Invalid, "the account is not valid: callback_url "+violation,
 			problem.FieldError{Pointer: "#/callback_url", Detail: violation})
@@ -160,8 +163,8 @@ func (s *Service) normalizeCallbackURL(rawURL string) (string, error) {
 	return rawURL, nil
 }
 
-// ValidateAccountChanges checks the changes to an account that depend on this node's configuration. It cleans
-// the address for callbacks.
+// ValidateAccountChanges validates the account changes that depend on this node's configuration:
+// the callback URL, which it also normalizes in place, and the provider names.
 func (s *Service) ValidateAccountChanges(c *account.Changes) error {
 	if c.CallbackURL != nil {
 		callbackURL, err := s.normalizeCallbackURL(*c.CallbackURL)

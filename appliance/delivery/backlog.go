@@ -12,8 +12,9 @@ import (
 	"forebay/sink/retry"
 )
 
-// PollBacklog counts every ten seconds how much waits in the store's queues, or less often, so
-// that it takes the store at most a hundredth of the time.
+// PollBacklog periodically counts the deliveries waiting in the store's queues and caches the
+// result, until ctx is canceled. It polls every ten seconds, or less often if needed to keep the
+// query below 1% of the store's time.
 func (s *Service) PollBacklog(ctx context.Context) error {
 	for wait := time.Duration(0); retry.Wait(ctx, wait) == nil; {
 		start := time.Now()
@@ -25,8 +26,8 @@ func (s *Service) PollBacklog(ctx context.Context) error {
 	return nil
 }
 
-// channelBacklog returns how many of this node's deliveries over a channel are ready, and how many are due
-// later.
+// channelBacklog returns how many of this node's deliveries for a channel are ready now, and how
+// many are deferred to a later time.
 func (s *Service) channelBacklog(name string) (ready, deferred uint64) {
 	for _, backlog := range *s.backlog.Load() {
 		if channel, _, _ := strings.Cut(strings.TrimPrefix(backlog.Service, "test:"), ":"); channel == name && backlog.OwnerNode == s.cfg.Node {
@@ -36,7 +37,8 @@ func (s *Service) channelBacklog(name string) (ready, deferred uint64) {
 	return ready, deferred
 }
 
-// DisabledChannelBacklog returns how many of this node's deliveries wait for each channel that is not on.
+// DisabledChannelBacklog returns the number of this node's deliveries that are waiting for each
+// disabled channel, keyed by channel name.
 func (s *Service) DisabledChannelBacklog() map[string]int {
 	counts, enabled := map[string]int{}, s.ActiveChannels.Load().enabled
 	for _, backlog := range *s.backlog.Load() {
@@ -48,8 +50,8 @@ func (s *Service) DisabledChannelBacklog() map[string]int {
 	return counts
 }
 
-// QueuesCreatedBy returns how much waits in the queues that a node has created, by the nodes that own them
-// now.
+// QueuesCreatedBy returns the number of deliveries waiting in the queues that a node created, with
+// one entry for each node that now owns some of those queues.
 func (s *Service) QueuesCreatedBy(node uint16) (queues []roster.Queue) {
 	for _, backlog := range *s.backlog.Load() {
 		if backlog.CreatorNode != node {
@@ -64,7 +66,8 @@ func (s *Service) QueuesCreatedBy(node uint16) (queues []roster.Queue) {
 	return queues
 }
 
-// ChannelStatuses returns the status of the channels that are on. rate turns a growing count into a rate.
+// ChannelStatuses returns the status of every enabled channel. rate converts a named, monotonically
+// increasing counter into a rate.
 func (s *Service) ChannelStatuses(rate func(name string, count uint64) float64) []dispatch.ChannelStats {
 	worstBreakers := s.cfg.Cluster.Breakers.WorstStatuses()
 	list := s.Stats()

@@ -11,8 +11,8 @@ import (
 	"forebay/sink"
 )
 
-// Breakers lists those that this node knows, ascending by name. Those of the channels and the
-// database are listed even before their first call.
+// Breakers returns the status of every circuit breaker known to this node, sorted by name. The
+// built-in breakers of the channels and the database are included even before their first request.
 func (s *Service) Breakers() []breaker.Status {
 	byName := map[string]breaker.Status{}
 	for _, name := range breaker.BuiltinNames {
@@ -32,14 +32,14 @@ func (s *Service) Breakers() []breaker.Status {
 	})
 }
 
-// isUnusedDatabaseBreaker reports whether a service is the database, although none is configured any more:
-// its breaker has no effect.
+// isUnusedDatabaseBreaker reports whether service names the database's breaker while the node uses
+// the embedded store. Such a breaker has no effect.
 func (s *Service) isUnusedDatabaseBreaker(service string) bool {
 	return service == sink.DatabaseBreakerName && s.cfg.CurrentConfig().UsesEmbeddedStore()
 }
 
-// BreakerChecks returns the breakers for /readyz. degraded is true if one is open, except for those
-// of webhook hosts.
+// BreakerChecks returns the circuit breaker states for /readyz. degraded is true if any breaker is
+// not closed, ignoring the breakers of individual webhook hosts.
 func (s *Service) BreakerChecks() (checks map[string]admin.BreakerCheck, degraded bool) {
 	checks = make(map[string]admin.BreakerCheck, len(breaker.BuiltinNames))
 	for name, status := range s.cfg.Cluster.Breakers.WorstStatuses() {
@@ -56,7 +56,8 @@ func (s *Service) forceBreaker(req *admin.Request, mode breaker.Mode) (any, erro
 	name := req.Param("breaker")
 	if s.isUnusedDatabaseBreaker(name) && mode != breaker.Auto {
 		return nil, problem.New(problem.Invalid,
-			"there is no database: messages go to the embedded store, which no breaker stops")
+			"no database is configured: messages go to the embedded store, which has no circuit "+
+				"breaker")
 	}
 	if err := s.cfg.Cluster.ForceBreaker(req.Context(), name, mode, req.Actor()); err != nil {
 		return nil, err

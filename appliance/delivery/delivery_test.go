@@ -14,72 +14,72 @@ import (
 	"forebay/wal/message"
 )
 
-// TestAnAccountHasItsSenders: a message goes by the sender that it names, else by the account's,
-// else by its plan's, else by the channel's own; and an account may name only what is its own.
-func TestAnAccountHasItsSenders(t *testing.T) {
+// A message uses the provider that it names, otherwise the account's, otherwise the plan's, and
+// otherwise the channel's default. An account may only name a provider that is assigned to it.
+func TestProviderSelectionAndMailboxTrust(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		limiting := raftstate.RateLimiting{Window: account.Duration(time.Minute)}
-		limiting.Plans = map[string]account.Plan{
+		rateLimiting := raftstate.RateLimiting{Window: account.Duration(time.Minute)}
+		rateLimiting.Plans = map[string]account.Plan{
 			"plain":   {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Channels: []string{"email"}},
 			"premium": {RequestsPerMinute: 1, Burst: 1, Concurrent: 1, Providers: []string{"fast"}},
 		}
-		group, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) }, Settings: raftstate.Settings{RateLimiting: limiting}})
+		cluster, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) }, Settings: raftstate.Settings{RateLimiting: rateLimiting}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		ctx, stop := context.WithCancel(t.Context())
-		ran := make(chan error, 1)
-		go func() { ran <- group.Run(ctx) }()
+		runErr := make(chan error, 1)
+		go func() { runErr <- cluster.Run(ctx) }()
 		defer func() {
 			stop()
-			if err := <-ran; err != nil {
+			if err := <-runErr; err != nil {
 				t.Error(err)
 			}
-			if err := group.Close(); err != nil {
+			if err := cluster.Close(); err != nil {
 				t.Error(err)
 			}
 		}()
-		if err := group.WaitReady(ctx); err != nil {
+		if err := cluster.WaitReady(ctx); err != nil {
 			t.Fatal(err)
 		}
-		for id, of := range map[string]struct{ plan, senders string }{"poor": {plan: "plain"}, "rich": {plan: "premium"}, "own": {"premium", "private"}} {
-			if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), Changes: account.Changes{Plan: &of.plan, Providers: &of.senders}, WebhookSecret: message.GenerateWebhookSecret()}); err != nil {
+		for id, assigned := range map[string]struct{ plan, providers string }{"poor": {plan: "plain"}, "rich": {plan: "premium"}, "own": {"premium", "private"}} {
+			if _, err := cluster.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), Changes: account.Changes{Plan: &assigned.plan, Providers: &assigned.providers}, WebhookSecret: message.GenerateWebhookSecret()}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		d := &Service{cfg: Config{Cluster: group, CurrentConfig: func() config.Config { return config.Config{} }}}
-		now := &ChannelSet{enabled: map[string]sink.Channel{}, providers: map[string]config.Provider{}}
+		service := &Service{cfg: Config{Cluster: cluster, CurrentConfig: func() config.Config { return config.Config{} }}}
+		channels := &ChannelSet{enabled: map[string]sink.Channel{}, providers: map[string]config.Provider{}}
 		for _, name := range []string{"email", "fast", "private"} {
-			now.enabled[name], now.providers[name] = simulated.Channel{}, config.Provider{Channel: "email"}
+			channels.enabled[name], channels.providers[name] = simulated.Channel{}, config.Provider{Channel: "email"}
 		}
-		d.ActiveChannels.Store(now)
+		service.ActiveChannels.Store(channels)
 		for _, c := range []struct {
-			account, named, by string
-			may                bool
+			account, requested, provider string
+			allowed                      bool
 		}{
 			{"poor", "", "email", true}, {"rich", "", "fast", true}, {"own", "", "private", true},
 			{"own", "private", "private", true}, {"own", "fast", "fast", false}, {"poor", "private", "private", false},
 		} {
-			m := &message.Message{Account: c.account, Channel: message.ChannelEmail, To: "a@example.org", Parts: &message.Parts{Provider: c.named}}
-			if by := sink.ServiceOf(d.Destination(m)); by != c.by || d.IsProviderAllowed(m) != c.may {
-				t.Errorf("%s, who names %q, sends by %s, and may: %v", c.account, c.named, by, d.IsProviderAllowed(m))
+			m := &message.Message{Account: c.account, Channel: message.ChannelEmail, To: "a@example.org", Parts: &message.Parts{Provider: c.requested}}
+			if provider := sink.ServiceOf(service.Destination(m)); provider != c.provider || service.IsProviderAllowed(m) != c.allowed {
+				t.Errorf("account %s requesting provider %q: got provider %s, allowed = %v", c.account, c.requested, provider, service.IsProviderAllowed(m))
 			}
 		}
-		// What comes back to an account's own sender speaks for that account; all other mailboxes are
-		// the operator's.
+		// The bounce mailbox of a provider assigned to an account is trusted only for that account.
+		// All other mailboxes belong to the operator and are trusted for every account.
 		for _, c := range []struct {
-			sender, account string
-			speaks          bool
+			provider, account string
+			trusted           bool
 		}{{"private", "own", true}, {"private", "rich", false}, {"private", "poor", false},
 			{"fast", "rich", true}, {"fast", "own", true}, {"email", "poor", true}, {"email", "own", true}} {
-			if speaks := (ReportHandler{Service: d}).mailboxTrustFunc(c.sender)(c.account); speaks != c.speaks {
-				t.Errorf("the mailbox of %s speaks for %s: %v", c.sender, c.account, speaks)
+			if trusted := (ReportHandler{Service: service}).mailboxTrustFunc(c.provider)(c.account); trusted != c.trusted {
+				t.Errorf("mailbox of provider %s, account %s: got trusted = %v", c.provider, c.account, trusted)
 			}
 		}
-		refused := d.ValidateMessage(&message.Record{Message: message.Message{Account: "poor", Channel: message.ChannelWhatsApp}})
-		if refused == nil || refused.Code != "channel_not_in_plan" {
-			t.Errorf("a channel that the plan does not have: %+v", refused)
+		failure := service.ValidateMessage(&message.Record{Message: message.Message{Account: "poor", Channel: message.ChannelWhatsApp}})
+		if failure == nil || failure.Code != "channel_not_in_plan" {
+			t.Errorf("channel that is not in the plan: got %+v, want channel_not_in_plan", failure)
 		}
 	})
 }

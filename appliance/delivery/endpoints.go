@@ -20,15 +20,17 @@ import (
 	"forebay/wal/message"
 )
 
-// Endpoints are those of all accounts, held to the configuration of this node. They implement
-// httpapi.EndpointService.
+// Endpoints wraps the replicated endpoints of all accounts and validates their URLs against this
+// node's configuration. It implements httpapi.EndpointService.
 type Endpoints struct {
 	*raftstate.Endpoints
 	service *Service
 }
 
+// Endpoints returns the service for managing webhook endpoints.
 func (s *Service) Endpoints() Endpoints { return Endpoints{s.cfg.Cluster.Endpoints, s} }
 
+// Create validates and normalizes the endpoint's URL, and then creates the endpoint.
 func (e Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error) {
 	normalized, err := e.normalizeURL(cmd.URL, cmd.PublicOnly)
 	if err != nil {
@@ -38,6 +40,7 @@ func (e Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint
 	return e.Endpoints.Create(ctx, cmd)
 }
 
+// Update validates and normalizes the new URL, if there is one, and then updates the endpoint.
 func (e Endpoints) Update(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error) {
 	if cmd.URL != nil {
 		normalized, err := e.normalizeURL(*cmd.URL, cmd.PublicOnly)
@@ -49,19 +52,20 @@ func (e Endpoints) Update(ctx context.Context, cmd endpoint.Update) (*endpoint.E
 	return e.Endpoints.Update(ctx, cmd)
 }
 
-// normalizeURL returns an address as it is kept, or refuses it by the rules for messages.
+// normalizeURL returns an endpoint's URL in the form in which it is stored. It returns an error if
+// the URL would not be a valid webhook recipient.
 func (e Endpoints) normalizeURL(rawURL string, publicOnly bool) (string, error) {
 	rawURL = message.TrimAddress(rawURL)
 	if f := e.service.ActiveChannels.Load().Webhook.WithPublicOnly(publicOnly).ValidateURL(rawURL); f != nil {
-		violation := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The address "), ".")
+		violation := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The URL "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+violation+".", problem.FieldError{Pointer: "#/url", Detail: violation})
 	}
 	u, _ := message.ParseWebhookURL(rawURL, true)
 	return u.String(), nil
 }
 
-// SendTestEvent posts an example event to an endpoint. What comes of it says nothing about the endpoint's
-// health.
+// SendTestEvent posts an event to an endpoint and returns the result of the attempt. If body is
+// empty, it sends an example event. The result does not affect the endpoint's health.
 func (e Endpoints) SendTestEvent(ctx context.Context, target *endpoint.Endpoint, eventType string, body []byte) (
 	attempt httpapi.AttemptView, err error) {
 	start, eventType := time.Now(), cmp.Or(eventType, "test")
@@ -84,8 +88,10 @@ func (e Endpoints) SendTestEvent(ctx context.Context, target *endpoint.Endpoint,
 	return attempt, nil
 }
 
-// ResolveEndpoints decides who gets a webhook or an event: see httpapi.Config. From then on, it goes
-// wherever its endpoints are.
+// ResolveEndpoints binds a webhook message to endpoints when it is accepted (see httpapi.Config).
+// An event gets the IDs of all endpoints that subscribe to its type, and a URL that belongs to a
+// registered endpoint is replaced by the endpoint's ID, so the message follows later URL changes. A
+// non-empty result describes what is wrong with the "to" field.
 func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 	endpoints := s.cfg.Cluster.Endpoints
 	switch id := message.AccountID(m.Account); {
@@ -96,10 +102,10 @@ func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 		}
 	case endpoint.IsID(m.To):
 		if e, _ := endpoints.Get(m.To); e == nil || e.Account != m.Account {
-			return "is no endpoint of this account"
+			return "is not an endpoint of this account"
 		}
 	case len(endpoints.ForAccount(id)) > 0:
-		u, _ := message.ParseWebhookURL(m.To, true) // it was checked
+		u, _ := message.ParseWebhookURL(m.To, true) // the URL has already been validated
 		if e := endpoints.ByURL(id, u.String()); e != nil {
 			m.To = e.ID
 		}
@@ -107,8 +113,10 @@ func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 	return ""
 }
 
-// resolveService returns the service behind a destination: see dispatch.Config. For an endpoint it is the
-// host where that is now. What is for one that is switched off goes to no host: it fails at once.
+// resolveService returns the service, and thus the circuit breaker, for a destination (see
+// dispatch.Config). For an endpoint, the service is the host of its current URL. A disabled
+// endpoint has no host, so that its messages fail immediately. exists is false if the endpoint was
+// deleted.
 func (s *Service) resolveService(destination string) (service string, exists bool) {
 	id, ok := webhook.EndpointIDOf(strings.TrimPrefix(destination, "test:"))
 	if !ok {
@@ -121,10 +129,11 @@ func (s *Service) resolveService(destination string) (service string, exists boo
 	return webhook.ServiceOfURL(e.URL), true
 }
 
-// accountDestination is a destination of an account that has moved, or that an operator wants tried at once.
+// accountDestination identifies one destination of one account.
 type accountDestination struct{ account, destination string }
 
-// destinationSet has those whose messages have not been looked at since.
+// destinationSet holds the destinations whose waiting messages must be re-evaluated, because an
+// endpoint has changed or an operator has requested an immediate retry.
 type destinationSet struct {
 	sync.Mutex
 	pending map[accountDestination]bool
@@ -146,10 +155,11 @@ func (s *destinationSet) takeAll() map[accountDestination]bool {
 	return pending
 }
 
-const endpointChangeRetryDelay = time.Second // after the store could not be asked
+const endpointChangeRetryDelay = time.Second // after a store error
 
-// WatchEndpoints has what waits for an endpoint sent to its new address, or canceled, until ctx
-// ends. If this process dies before that, each message learns it when its own time comes.
+// WatchEndpoints reacts to endpoint changes until ctx is canceled: messages waiting for a changed
+// endpoint are sent to its new URL, or canceled if it was deleted. If the process dies before
+// handling a change, each message picks the change up when its next attempt is due.
 func (s *Service) WatchEndpoints(ctx context.Context) error {
 	s.cfg.Cluster.Endpoints.OnRouteChange(func(e *endpoint.Endpoint) {
 		s.changedDestinations.add(e.Account, webhook.Destination(e.ID))

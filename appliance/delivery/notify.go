@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// notifyEndpointFailing tells an account that one of its endpoints fails: once after a day, and once when it is
-// switched off.
+// notifyEndpointFailing notifies an account that one of its endpoints is failing. It is called once
+// after a day of failures, and once when the endpoint is disabled.
 func (s *Service) notifyEndpointFailing(ctx context.Context, failing *endpoint.Endpoint) {
 	data := httpapi.NewEndpointView(failing)
 	data.URL = ""
@@ -26,8 +26,9 @@ func (s *Service) notifyEndpointFailing(ctx context.Context, failing *endpoint.E
 	s.notifyAccount(ctx, failing.Account, update, "endpoint", failing.ID, failing.Version)
 }
 
-// notifyAccount publishes an event in an account's feed and at its callback address. If several nodes
-// publish an event with the same key, the callback address gets it once.
+// notifyAccount publishes a status update to an account's stream and posts it to the account's
+// callback URL. If several nodes send an update with the same dedupKey, the callback is delivered
+// only once.
 func (s *Service) notifyAccount(ctx context.Context, account string, update httpapi.StatusUpdate, dedupKey ...any) {
 	s.cfg.PublishStatusUpdate(account, update)
 	acct, _ := s.cfg.Cluster.Access.AccountAndPlan(account)
@@ -37,18 +38,20 @@ func (s *Service) notifyAccount(ctx context.Context, account string, update http
 	body, err := json.Marshal(update, json.Deterministic(true))
 	m := &message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.High,
 		IsCallback: true, Type: update.Type, To: acct.CallbackURL, Body: string(body), TTL: s.cfg.CurrentConfig().Channels.Webhook.DefaultTTL,
-		IdempotencyKey: "\x01" + fmt.Sprint(dedupKey...)} // no client's key begins with a control character
-	m.Fingerprint[0] = 1 // the same for every body, as bodies have the time in them
+		// Cannot collide: no client's key starts with a control character.
+		IdempotencyKey: "\x01" + fmt.Sprint(dedupKey...)}
+	m.Fingerprint[0] = 1 // a constant, because duplicates differ in the timestamp in their body
 	if err == nil {
 		_, err = s.cfg.AppendToWAL(ctx, m)
 	}
 	if err != nil && ctx.Err() == nil && !errors.Is(err, message.ErrIdempotencyInProgress) && !errors.Is(err, message.ErrIdempotencyMismatch) {
-		s.cfg.Logger.Warn("an account could not be told of something at its callback address",
+		s.cfg.Logger.Warn("cannot queue a notification for the account's callback URL",
 			"account", account, "event", update.Type, "err", err)
 	}
 }
 
-// NotifyQuotaReached tells an account how much of a quota it has used. It does not block.
+// NotifyQuotaReached notifies an account that it has used the given percentage of a quota. quota
+// has the form "ACCOUNT/PERIOD" or "ACCOUNT/PERIOD UNIT". It does not block.
 func (s *Service) NotifyQuotaReached(quota string, percent int64) {
 	account, period, _ := strings.Cut(quota, "/")
 	period, resource, hasResource := strings.Cut(period, " ")

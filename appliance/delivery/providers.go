@@ -17,9 +17,10 @@ import (
 	"forebay/wal/message"
 )
 
-// allowedProviders returns the senders by which an account may send over a channel, the default first: its
-// own, else those of its plan, else that of the channel. To the dispatcher, each sender is a
-// channel of its own.
+// allowedProviders returns the providers that an account may use for a channel, with the default
+// first. These are the account's own providers if it has any for the channel, otherwise those of
+// its plan, and otherwise the channel's default provider. The dispatcher treats each provider as a
+// separate channel.
 func (s *Service) allowedProviders(account string, c message.Channel) []string {
 	current := s.ActiveChannels.Load()
 	acct, plan := s.cfg.Cluster.Access.AccountAndPlan(account)
@@ -41,8 +42,8 @@ func (s *Service) allowedProviders(account string, c message.Channel) []string {
 	return []string{c.String()}
 }
 
-// IsProviderAllowed reports whether the account may send by the sender that the message names. Test messages
-// need none.
+// IsProviderAllowed reports whether a message's account may use the provider that the message
+// names. A message that names none needs a default provider, unless it is a test message.
 func (s *Service) IsProviderAllowed(m *message.Message) bool {
 	if !m.Channel.HasProviders() {
 		return true
@@ -54,7 +55,8 @@ func (s *Service) IsProviderAllowed(m *message.Message) bool {
 	return slices.Contains(providers, m.Parts.Provider)
 }
 
-// providerFor returns the sender by which a message is sent, or its channel if there is none.
+// providerFor returns the name of the provider that sends a message, or the name of the message's
+// channel if there is no provider.
 func (s *Service) providerFor(m *message.Message) string {
 	if m.Parts != nil && m.Parts.Provider != "" {
 		return m.Parts.Provider
@@ -62,8 +64,9 @@ func (s *Service) providerFor(m *message.Message) string {
 	return append(s.allowedProviders(m.Account, m.Channel), m.Channel.String())[0]
 }
 
-// Destination returns what a message is delivered to: see message.Record. Test messages have
-// destinations of their own. An event has none: its deliveries have.
+// Destination returns a message's destination (see message.Record). Test messages get separate
+// destinations with the prefix "test:". An event has no destination; each of its per-endpoint
+// deliveries has one.
 func (s *Service) Destination(m *message.Message) string {
 	if m.IsEvent() {
 		return ""
@@ -77,7 +80,8 @@ func (s *Service) Destination(m *message.Message) string {
 	case message.ChannelWhatsApp:
 		destination = whatsapp.Destination(s.providerFor(m), m)
 	case message.ChannelHTTP:
-		destination = s.providerFor(m) // nothing is known of what its recipients have in common
+		// There is no known way to partition an HTTP provider's recipients.
+		destination = s.providerFor(m)
 	}
 	if m.Test {
 		return "test:" + destination
@@ -85,14 +89,17 @@ func (s *Service) Destination(m *message.Message) string {
 	return destination
 }
 
-// ProviderStatus is the answer to GET /senders/NAME.
+// ProviderStatus is the response to GET /providers/PROVIDER.
 type ProviderStatus struct {
-	Channel  string `json:"channel"`
-	From     string `json:"from"`              // an address, or the ID of a phone number
-	Fallback string `json:"fallback,omitzero"` // the sender that takes over while this one is down
+	Channel string `json:"channel"`
+	// Email address, phone number ID, or HTTP sender or origin.
+	From string `json:"from"`
+	// The provider that takes over while this one is down.
+	Fallback string `json:"fallback,omitzero"`
 	dispatch.ChannelStats
 }
 
+// Providers returns the status of every configured provider, sorted by name.
 func (s *Service) Providers() (list []ProviderStatus) {
 	providers, channels := s.ActiveChannels.Load().providers, s.cfg.ChannelStats()
 	for _, name := range slices.Sorted(maps.Keys(providers)) {
@@ -100,7 +107,7 @@ func (s *Service) Providers() (list []ProviderStatus) {
 		from := cmp.Or(p.Email.From, p.WhatsApp.PhoneNumberID, p.HTTP.From, p.HTTP.Origin())
 		stats := dispatch.ChannelStats{Name: name}
 		i := slices.IndexFunc(channels, func(c dispatch.ChannelStats) bool { return c.Name == name })
-		if i >= 0 { // otherwise it is new
+		if i >= 0 { // a newly added provider has no statistics yet
 			stats = channels[i]
 		}
 		list = append(list, ProviderStatus{p.Channel, from, p.Fallback, stats})
@@ -108,6 +115,7 @@ func (s *Service) Providers() (list []ProviderStatus) {
 	return list
 }
 
+// Provider returns the status of one provider, or a problem.NotFound error.
 func (s *Service) Provider(name string) (ProviderStatus, error) {
 	for _, p := range s.Providers() {
 		if p.Name == name {
@@ -115,19 +123,23 @@ func (s *Service) Provider(name string) (ProviderStatus, error) {
 		}
 	}
 	return ProviderStatus{}, problem.New(problem.NotFound,
-		"there is no sender "+name+"; `forebay provider list` shows those there are")
+		"there is no provider "+name+"; run `forebay provider list` to see the providers")
 }
 
+// TestProviderRequest is the body of POST /providers/PROVIDER/test.
 type TestProviderRequest struct {
 	To string `json:"to"`
 }
 
+// TestProviderResponse is the response to POST /providers/PROVIDER/test.
 type TestProviderResponse struct {
 	Provider    string `json:"provider"`
 	ProviderID  string `json:"provider_id,omitzero"`
 	ChannelCode string `json:"channel_code,omitzero"`
 }
 
+// TestProvider sends a test message directly through a provider, bypassing the queue. It returns a
+// problem.Invalid error if the message is not sent.
 func (s *Service) TestProvider(
 	ctx context.Context, name, to string,
 ) (resp TestProviderResponse, err error) {
@@ -136,13 +148,13 @@ func (s *Service) TestProvider(
 		return resp, err
 	}
 	delivery := &sink.Delivery{Record: message.Record{ID: message.RandomID(time.Now(), s.cfg.Node, message.Normal),
-		Message: message.Message{To: message.TrimAddress(to), Subject: "Test of sender " + name,
-			Body: "This is a test of the sender " + name + "."}}}
+		Message: message.Message{To: message.TrimAddress(to), Subject: "Test of provider " + name,
+			Body: "This is a test message from the provider " + name + "."}}}
 	delivery.Record.Channel, _ = message.ParseChannel(provider.Channel)
 	channel := s.ActiveChannels.Load().enabled[name]
 	if channel == nil {
 		return resp, problem.New(problem.Invalid,
-			"the sender can't be used now; `forebay status` says why")
+			"the provider cannot be used right now; `forebay status` shows why")
 	}
 	if f := channel.Validate(&delivery.Record.Message); f != nil {
 		return resp, problem.New(problem.Invalid, f.Message)

@@ -15,10 +15,11 @@ import (
 
 const (
 	maxShownReceivers = 10
-	maxRetriedURLs    = 100 // of one host; for each, all that waits of its account is read
+	maxRetriedURLs    = 100 // per host; each retried URL reads all waiting messages of its account
 )
 
-// BlockedWebhooks returns the webhooks of this node that wait for receivers whose last call has failed.
+// BlockedWebhooks summarizes this node's webhook messages that are waiting for receivers whose last
+// request failed.
 func (s *Service) BlockedWebhooks() (blocked webhook.BlockedBacklog) {
 	waiting := map[string]int{}
 	for _, backlog := range *s.backlog.Load() {
@@ -32,7 +33,7 @@ func (s *Service) BlockedWebhooks() (blocked webhook.BlockedBacklog) {
 			continue
 		}
 		r := webhook.FailingReceiver{Name: name, Messages: waiting[name], Since: f.FailingSince, Cause: f.Cause}
-		delete(waiting, name) // of the addresses of a host, the latest failure speaks for all
+		delete(waiting, name) // report each host once, with the most recent failure among its URLs
 		s.fillReceiverDetails(&r)
 		blocked.Messages += r.Messages
 		blocked.Receivers++
@@ -45,7 +46,8 @@ func (s *Service) BlockedWebhooks() (blocked webhook.BlockedBacklog) {
 	return blocked
 }
 
-// fillReceiverDetails adds where a receiver is and, if it is an endpoint, whose.
+// fillReceiverDetails sets a receiver's host and, if the receiver is an endpoint, its endpoint ID
+// and account.
 func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) {
 	id, ok := webhook.EndpointIDOf(r.Name)
 	if !ok {
@@ -61,7 +63,7 @@ func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) {
 
 func (s *Service) receiverOperations() []admin.Operation {
 	return []admin.Operation{{
-		Route: "POST /receivers/:receiver/retry", Summary: "send now what waits for :receiver",
+		Route: "POST /receivers/:receiver/retry", Summary: "retry the messages waiting for :receiver now",
 		MinRole: admin.RoleOperator,
 		Handle:  s.retryReceiver,
 		HandleOnNode: func(_ context.Context, q admin.NodeRequest) (any, error) {
@@ -70,24 +72,26 @@ func (s *Service) receiverOperations() []admin.Operation {
 	}}
 }
 
-// RetryReceiverResponse is the answer to POST /receivers/NAME/try.
+// RetryReceiverResponse is the response to POST /receivers/RECEIVER/retry.
 type RetryReceiverResponse struct {
-	// NodeErrors names the nodes whose messages still wait, and why.
+	// NodeErrors lists the nodes that did not retry their messages, with the reason for each.
 	NodeErrors []string `json:"unreachable_nodes,omitempty"`
 }
 
-// retryReceiver has what waits for a webhook.FailingReceiver sent at once, by all nodes.
+// retryReceiver makes all nodes immediately retry the messages waiting for a
+// webhook.FailingReceiver.
 func (s *Service) retryReceiver(req *admin.Request) (any, error) {
 	host, _ := s.resolveService(req.Param("receiver"))
 	status := s.cfg.Cluster.Breakers.Status(host)
 	if status.Forced == breaker.ForcedOpen {
 		return nil, problem.New(problem.Invalid,
-			"its messages are paused by hand: `forebay breaker list` shows where")
+			"the receiver's circuit breaker was forced open by an operator; see `forebay breaker "+
+				"list`")
 	}
 	known, nodeErrs := admin.CallAllNodes[bool](req)
 	if !slices.Contains(known, true) {
 		return nil, problem.New(problem.NotFound,
-			"no receiver of this name fails: /status.json has those that do, in webhooks.held")
+			"no failing receiver has this name; /status.json lists them in webhooks.backlog")
 	}
 	var err error
 	if status.State != breaker.StateClosed {
@@ -96,7 +100,8 @@ func (s *Service) retryReceiver(req *admin.Request) (any, error) {
 	return RetryReceiverResponse{NodeErrors: admin.ErrorStrings(nodeErrs)}, err
 }
 
-// retryReceiverLocal does this node's share, in the background. It reports whether it knows the receiver.
+// retryReceiverLocal schedules a background retry of this node's messages for a receiver. It
+// reports whether this node knows the receiver.
 func (s *Service) retryReceiverLocal(name string) bool {
 	if id, ok := webhook.EndpointIDOf(name); ok {
 		e, _ := s.cfg.Cluster.Endpoints.Get(id)

@@ -26,17 +26,19 @@ import (
 	"forebay/wal/message"
 )
 
-// ReportHandler takes in what others say of messages that were sent, on whichever node, and what
-// recipients want. It implements httpapi.HookHandler.
+// ReportHandler processes incoming delivery reports, bounces, complaints and opt-outs, regardless
+// of which node sent the original message. It implements httpapi.HookHandler.
 type ReportHandler struct {
 	*Service
-	Messages interface { // wherever they are: see package tracking
+	Messages interface { // reaches messages on any node; see package tracking
 		Get(ctx context.Context, accountID string, id message.ID) (message.Record, error)
 		ApplyReports(ctx context.Context, entries []message.Report) error
 		UpdateSuppressions(ctx context.Context, entries []message.Suppression, maxEntries int) error
 	}
 }
 
+// VerifySubscription handles Meta's webhook verification request. It accepts the verify token of
+// any WhatsApp provider.
 func (h ReportHandler) VerifySubscription(query url.Values) (challenge string, ok bool) {
 	for _, provider := range h.whatsAppProviders() {
 		if challenge, ok = whatsapp.VerifySubscription(provider.WhatsApp.VerifyToken.Reveal(), query); ok {
@@ -46,7 +48,8 @@ func (h ReportHandler) VerifySubscription(query url.Values) (challenge string, o
 	return challenge, ok
 }
 
-// whatsAppProviders returns WhatsApp's numbers by the names of their senders, also if the channel is off now.
+// whatsAppProviders returns the providers whose WhatsApp credentials can authenticate a webhook,
+// keyed by name. It includes channels.whatsapp even if that channel is currently disabled.
 func (h ReportHandler) whatsAppProviders() map[string]config.Provider {
 	c := h.cfg.CurrentConfig()
 	providers := c.AllProviders()
@@ -54,6 +57,8 @@ func (h ReportHandler) whatsAppProviders() map[string]config.Provider {
 	return providers
 }
 
+// ReceiveReport authenticates and applies a report that an email or WhatsApp provider has posted.
+// It returns a problem.Forbidden error if authentication fails.
 func (h ReportHandler) ReceiveReport(ctx context.Context, channel string, header http.Header, body []byte) error {
 	if channel == message.ChannelEmail.String() {
 		return h.receiveEmailReport(ctx, header, body)
@@ -63,18 +68,18 @@ func (h ReportHandler) ReceiveReport(ctx context.Context, channel string, header
 		return !sink.VerifySignature(provider.WhatsApp.AppSecret.Reveal(), header.Get("X-Hub-Signature-256"), "sha256=", body)
 	})
 	if len(providers) == 0 {
-		return problem.New(problem.Forbidden, "The signature is not of this body.")
+		return problem.New(problem.Forbidden, "The signature does not match the request body.")
 	}
 	reports, preferences, skipped, err := whatsapp.ParseReports(body, h.messageMAC)
 	if err != nil {
-		return problem.New(problem.Malformed, "The body cannot be read as status updates.")
+		return problem.New(problem.Malformed, "The request body is not a valid WhatsApp webhook.")
 	}
 	if len(skipped) > 0 {
-		h.cfg.Logger.Warn("WhatsApp says something of messages that can't be read; it is skipped.",
+		h.cfg.Logger.Warn("skipping WhatsApp status updates that cannot be parsed",
 			"updates", len(skipped), "first", skipped[0])
 	}
-	// Who has signed speaks for its own numbers only.
-	providersByNumber := map[string][]string{} // the names of its senders, by number
+	// A signature only authenticates updates for the phone numbers of the app that signed it.
+	providersByNumber := map[string][]string{} // phone number ID -> provider names
 	for name, provider := range providers {
 		providersByNumber[provider.WhatsApp.PhoneNumberID] = append(providersByNumber[provider.WhatsApp.PhoneNumberID], name)
 	}
@@ -93,9 +98,9 @@ func (h ReportHandler) ReceiveReport(ctx context.Context, channel string, header
 	return errors.Join(err, h.Messages.ApplyReports(ctx, reports))
 }
 
-// applyMarketingPreference puts a person who wants no more messages from a number on the suppression lists of the
-// accounts that have used it to write to them, or takes them off again. Entries with another reason
-// stay.
+// applyMarketingPreference applies a WhatsApp user's opt-out or opt-in. It adds the user to, or
+// removes the user from, the suppression list of every account that has messaged the user from that
+// phone number. Suppressions with any other reason are left unchanged.
 func (h ReportHandler) applyMarketingPreference(ctx context.Context, pref whatsapp.MarketingPreference) error {
 	sent, err := h.cfg.Store.List(ctx, message.Query{To: pref.To, Channel: message.ChannelWhatsApp, Limit: 100})
 	accounts := map[string]bool{}
@@ -105,7 +110,7 @@ func (h ReportHandler) applyMarketingPreference(ctx context.Context, pref whatsa
 		}
 	}
 	var changes []message.Suppression
-	reason := "" // for "resume"
+	reason := "" // an empty reason removes the suppression (for "resume")
 	if pref.Value == "stop" {
 		reason = message.ReasonUnsubscribe
 	}
@@ -120,7 +125,8 @@ func (h ReportHandler) applyMarketingPreference(ctx context.Context, pref whatsa
 	return errors.Join(err, h.cfg.Store.UpdateSuppressions(ctx, changes, 0))
 }
 
-// receiveEmailReport takes in what Amazon SES, Mailgun, or a relay that knows the secret report of mails.
+// receiveEmailReport authenticates and applies a report from Amazon SES, from Mailgun, or from a
+// relay that presents the configured bounce secret.
 func (h ReportHandler) receiveEmailReport(ctx context.Context, header http.Header, body []byte) (err error) {
 	var reports []email.Report
 	c := h.cfg.CurrentConfig().Channels.Bounces
@@ -135,33 +141,36 @@ func (h ReportHandler) receiveEmailReport(ctx context.Context, header http.Heade
 		err = email.ErrUnauthenticatedReport
 	}
 	if errors.Is(err, email.ErrUnauthenticatedReport) {
-		return problem.New(problem.Forbidden, "This does not come from who may say it.")
+		return problem.New(problem.Forbidden, "The report could not be authenticated.")
 	}
 	h.waitForProviderID(ctx, reports)
-	for _, report := range reports { // the operator has chosen who says it, for all senders
+	// The operator configured this source, so it is trusted for all accounts.
+	for _, report := range reports {
 		err = errors.Join(err, h.applyEmailReport(ctx, report, func(string) bool { return true }))
 	}
 	return err
 }
 
-// providerIDWait is well above the time for which the dispatcher lets outcomes gather.
+// providerIDWait is well above the time for which the dispatcher batches outcomes before it writes
+// them to the store.
 const providerIDWait = time.Second
 
-// waitForProviderID waits a moment if the reports, which are all about one mail, have a name for it that
-// the store doesn't know. The name comes with the outcome of the attempt, and a provider that knows
-// the address to be dead may be quicker than that.
+// waitForProviderID waits briefly if the reports, which all concern one email, identify it by a
+// provider ID that the store does not have yet. That ID is stored with the outcome of the attempt,
+// and a provider that already knows the address is invalid may report the bounce before then.
 func (h ReportHandler) waitForProviderID(ctx context.Context, reports []email.Report) {
 	if len(reports) == 0 || len(reports[0].ProviderIDs) == 0 {
 		return
 	}
 	matches, err := h.cfg.Store.FindByProviderID(ctx, message.ChannelEmail, reports[0].ProviderIDs...)
 	if err == nil && len(matches) == 0 {
-		_ = retry.Wait(ctx, providerIDWait) // if ctx has ended, the next question fails
+		// If ctx is canceled, the next store call returns the error.
+		_ = retry.Wait(ctx, providerIDWait)
 	}
 }
 
-// findReportedMessage returns the message that a report is about. Relays use their names for mails again, so by a
-// name only a message to the address in the report is found.
+// findReportedMessage returns the message that a report refers to. Relays reuse queue IDs, so a
+// match by provider ID only counts if the message was sent to the address in the report.
 func (h ReportHandler) findReportedMessage(ctx context.Context, report email.Report) (message.Record, error) {
 	if len(report.ProviderIDs) == 0 {
 		return h.Messages.Get(ctx, "", report.ID)
@@ -175,10 +184,10 @@ func (h ReportHandler) findReportedMessage(ctx context.Context, report email.Rep
 	return message.Record{}, cmp.Or(err, message.ErrNotFound)
 }
 
-// applyEmailReport notes what was reported of a mail, by somebody who speaks for some accounts. A report
-// counts only for an address that the message was sent to. One about the recipient of a copy does
-// not change the status of the message. Who complains is put on the suppression list, although the
-// mail has arrived.
+// applyEmailReport applies a report to its message, provided that isTrustedFor accepts the
+// message's account and that the message was sent to the reported address. A report about a CC or
+// BCC recipient does not change the message's status. A recipient who complains is suppressed even
+// though the email was delivered.
 func (h ReportHandler) applyEmailReport(
 	ctx context.Context, report email.Report, isTrustedFor func(account string) bool,
 ) error {
@@ -187,9 +196,9 @@ func (h ReportHandler) applyEmailReport(
 	switch {
 	case errors.Is(err, message.ErrNotFound), err == nil && r.Channel != message.ChannelEmail,
 		err == nil && !isTrustedFor(r.Account):
-		return nil // another's mail
+		return nil // not an email that this source may report on
 	case err == nil && report.Address != "" && recipientIndex < 0:
-		return nil // a member of an alias, or somebody to whom the mail was forwarded
+		return nil // the address is a member of an alias or a forwarding target
 	case err != nil:
 		return err
 	}
@@ -209,11 +218,13 @@ func (h ReportHandler) applyEmailReport(
 	return err
 }
 
-// mailboxTrustFunc returns for which accounts the mailbox of a sender speaks. If accounts have the sender as
-// their own, anybody of them may be able to put mails there: so it speaks for these accounts alone.
-// All other mailboxes are the operator's.
+// mailboxTrustFunc returns a function that reports whether reports in a provider's bounce mailbox
+// are trusted for an account. If the provider is assigned directly to some accounts, their users
+// may be able to put emails into the mailbox, so it is trusted only for those accounts. Any other
+// mailbox belongs to the operator and is trusted for all accounts.
 func (h ReportHandler) mailboxTrustFunc(provider string) func(account string) bool {
-	owners := sync.OnceValue(func() map[string]bool { // only if there is a report, as there may be many accounts
+	// Computed lazily, when a report arrives, because there may be many accounts.
+	owners := sync.OnceValue(func() map[string]bool {
 		ids := map[string]bool{}
 		for _, a := range h.cfg.Cluster.Access.Accounts() {
 			if slices.Contains(strings.Split(a.Providers, ","), provider) {
@@ -225,8 +236,8 @@ func (h ReportHandler) mailboxTrustFunc(provider string) func(account string) bo
 	return func(account string) bool { return len(owners()) == 0 || owners()[account] }
 }
 
-// PollMailboxes looks for what has come back to the senders of e-mails. Of all nodes, the leader
-// does it.
+// PollMailboxes periodically reads the bounce mailbox of every email provider until ctx is
+// canceled. Only the Raft leader reads the mailboxes.
 func (h ReportHandler) PollMailboxes(ctx context.Context) error {
 	return retry.Repeat(ctx, 0, 4*time.Second, func() {
 		var wg sync.WaitGroup
@@ -234,7 +245,9 @@ func (h ReportHandler) PollMailboxes(ctx context.Context) error {
 			emailChannel, isEmail := c.(*email.Channel)
 			if !isEmail || h.cfg.Cluster.Members.Leader() != h.cfg.Node {
 				h.mailboxErrors.Delete(name)
-			} else if lastErr, _ := h.mailboxErrors.Load(name); lastErr == nil || rand.N(15) == 0 { // who often fails to log in is locked out
+			} else if lastErr, _ := h.mailboxErrors.Load(name); lastErr == nil || rand.N(15) == 0 {
+				// After an error, only about one poll in 15 gets here, because frequent failed logins
+				// could get the mailbox locked.
 				isTrustedFor := h.mailboxTrustFunc(name)
 				wg.Go(func() {
 					h.mailboxErrors.Store(name, emailChannel.ReadMailbox(ctx, func(ctx context.Context, report email.Report) error {
@@ -247,11 +260,14 @@ func (h ReportHandler) PollMailboxes(ctx context.Context) error {
 	})
 }
 
+// Unsubscribe verifies the token of an unsubscribe link. If confirmed is set, it also adds the
+// message's recipient to the account's suppression list. An invalid token yields a problem.NotFound
+// error.
 func (h ReportHandler) Unsubscribe(ctx context.Context, token string, confirmed bool) error {
 	text, _, _ := strings.Cut(token, ".")
 	id, err := message.ParseID(text)
 	if err != nil || !hmac.Equal([]byte(token), []byte(h.UnsubscribeToken(id))) {
-		return problem.New(problem.NotFound, "This link is not whole.")
+		return problem.New(problem.NotFound, "This link is invalid or incomplete.")
 	}
 	r, err := h.Messages.Get(ctx, "", id)
 	if err == nil && confirmed {
@@ -262,13 +278,14 @@ func (h ReportHandler) Unsubscribe(ctx context.Context, token string, confirmed 
 }
 
 const (
-	reportTimeout  = message.MaxReportWindow // how long to wait for a report of a sent message
+	// How long to wait for a sent message's delivery report.
+	reportTimeout  = message.MaxReportWindow
 	sweepInterval  = time.Minute
 	sweepBatchSize = 500
 )
 
-// SweepUnreported ends the wait for reports that have not come in time. If the nodes share a store,
-// only the leader does it.
+// SweepUnreported periodically finalizes sent messages that have had no delivery report within
+// reportTimeout, until ctx is canceled. If the nodes share a database, only the Raft leader sweeps.
 func (s *Service) SweepUnreported(ctx context.Context) error {
 	return retry.Repeat(ctx, 0, sweepInterval, func() {
 		if !s.cfg.CurrentConfig().UsesEmbeddedStore() && s.cfg.Cluster.Members.Leader() != s.cfg.Node {
@@ -280,16 +297,18 @@ func (s *Service) SweepUnreported(ctx context.Context) error {
 	})
 }
 
-// FinalizeUnreported ends the wait for up to sweepBatchSize messages that were sent before t, and returns how many
-// there were.
+// FinalizeUnreported stops waiting for the delivery reports of up to sweepBatchSize messages that
+// were sent before sentBefore, and returns the number of messages finalized.
 func (s *Service) FinalizeUnreported(ctx context.Context, sentBefore time.Time) int {
 	records, err := s.cfg.Store.FinalizeUnreported(ctx, sentBefore, sweepBatchSize)
 	switch {
 	case errors.Is(err, message.ErrUnavailable), ctx.Err() != nil:
 	case err != nil:
-		s.cfg.Logger.Error("cannot give up messages without a report; they are tried again", "err", err)
+		s.cfg.Logger.Error("cannot finalize messages without a delivery report; will retry",
+			"err", err)
 	case len(records) > 0:
-		s.cfg.Logger.Info("no report came of messages that were sent", "messages", len(records), "waited", reportTimeout)
+		s.cfg.Logger.Info("finalized sent messages that got no delivery report",
+			"messages", len(records), "waited", reportTimeout)
 	}
 	return len(records)
 }
