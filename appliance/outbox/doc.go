@@ -1,18 +1,19 @@
-// Package outbox is `forebay relay`: it posts the rows of an application's table forebay_outbox to
-// the public API. The application inserts them in its own transactions, so a message exists exactly
-// when the order does that it is about.
+// Package outbox implements `forebay outbox`, a poller for the transactional outbox pattern: it
+// posts the rows of an application's forebay_outbox table to the public API. The application
+// inserts the rows in its own transactions, so a message exists if and only if the change that it
+// reports, such as an order, was committed.
 //
-//	where a change belongs
-//	the table, and the statements on it   schema.sql, outbox.go
-//	the request, and what answers mean    post.go
-//	whose turn it is, and who waits       relay.go
+//	schema.sql, outbox.go  the table and the SQL statements
+//	post.go                the API request and the interpretation of responses
+//	poller.go              the polling loop and fairness between accounts
 //
-// In a round, each account that has rows gets a turn. A turn is one short transaction: it locks
-// some rows, posts one after the other, and deletes those that were accepted. An account that is
-// refused for now gets no turn for a while, so nobody waits in a transaction, or for somebody
-// else's limit. No position in the table is remembered, since rows commit in any order.
+// In each round, every account with pending rows gets one batch. A batch is one short transaction
+// that locks some rows, posts them one at a time, and deletes those that were accepted. An account
+// whose request is temporarily rejected is paused for a while, so the poller never waits inside a
+// transaction and one account's rate limit does not delay the others. The poller keeps no cursor
+// into the table, because rows can commit in any order.
 //
-// A row is deleted only after its 202. If a relay dies between the two, the row is posted again,
-// and the appliance recognizes its id, which is the Idempotency-Key. That is why rows are not
-// posted as a batch: there, keys come from line numbers.
+// A row is deleted only after its 202 response. If the poller dies in between, the row is posted
+// again, and Forebay deduplicates it because the row's ID is the Idempotency-Key. This is why the
+// batch API is not used: it derives idempotency keys from line numbers.
 package outbox

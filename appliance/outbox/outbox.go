@@ -12,12 +12,12 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
-// Schema makes the table that a relay reads.
+// Schema is the SQL that creates the outbox table and its index.
 //
 //go:embed schema.sql
 var Schema string
 
-// row is a message that waits in the outbox.
+// row is a pending row of the outbox table.
 type row struct {
 	ID      string
 	Message string
@@ -25,8 +25,8 @@ type row struct {
 
 func openPool(url string, dial pgconn.DialFunc) (*pgxpool.Pool, error) {
 	c, err := pgxpool.ParseConfig(url)
-	if err != nil { // the parser's own words may quote a part of the password
-		return nil, errors.New("the database's URL cannot be read: it should look like " +
+	if err != nil { // do not wrap err: it may quote part of the password
+		return nil, errors.New("invalid database URL: it should look like " +
 			"postgres://USER:PASSWORD@HOST:5432/DATABASE")
 	}
 	if dial != nil {
@@ -34,17 +34,18 @@ func openPool(url string, dial pgconn.DialFunc) (*pgxpool.Pool, error) {
 	}
 	c.MaxConns = maxConcurrentBatches
 	c.ConnConfig.ConnectTimeout = requestTimeout
-	// Behind pgbouncer the next transaction may meet another server, so nothing is prepared.
+	// Do not use prepared statements: behind pgbouncer, each transaction may run on a different
+	// server connection.
 	c.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
-	c.ConnConfig.RuntimeParams["client_encoding"] = "UTF8" // the server would use the database's
+	c.ConnConfig.RuntimeParams["client_encoding"] = "UTF8" // the default is the database's encoding
 	if c.ConnConfig.RuntimeParams["application_name"] == "" {
 		c.ConnConfig.RuntimeParams["application_name"] = "forebay outbox"
 	}
 	return pgxpool.NewWithConfig(context.Background(), c)
 }
 
-// pendingAccountsSQL goes from one account to the next by the index, so it does not matter how many rows
-// each of them has.
+// pendingAccountsSQL lists the accounts with a loose index scan, jumping from one account to the
+// next, so its cost does not depend on the number of rows per account.
 const pendingAccountsSQL = `WITH RECURSIVE waiting (name) AS (
 		SELECT min(coalesce(account, '')) FROM forebay_outbox WHERE problem IS NULL
 		UNION ALL
@@ -53,7 +54,8 @@ const pendingAccountsSQL = `WITH RECURSIVE waiting (name) AS (
 		FROM waiting WHERE name IS NOT NULL)
 	SELECT name FROM waiting WHERE name IS NOT NULL`
 
-// pendingAccounts returns the accounts that have rows to post. "" stands for the key's own.
+// pendingAccounts returns the accounts that have rows to post. "" stands for the API key's own
+// account.
 func pendingAccounts(ctx context.Context, pool *pgxpool.Pool) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, batchTimeout)
 	defer cancel()
@@ -61,19 +63,19 @@ func pendingAccounts(ctx context.Context, pool *pgxpool.Pool) ([]string, error) 
 	return pgx.CollectRows(rows, pgx.RowTo[string])
 }
 
-// beginSQL has the server end the transaction of a relay whose machine is lost, so that others get
-// its rows.
+// beginSQL starts a transaction with an idle timeout. If a poller's machine disappears, PostgreSQL
+// then aborts the transaction and releases the row locks to other pollers.
 var beginSQL = fmt.Sprintf(`BEGIN ISOLATION LEVEL READ COMMITTED;
 	SET LOCAL idle_in_transaction_session_timeout = %d`, batchTimeout.Milliseconds())
 
-// lockRowsSQL has the order of the index in schema.sql.
+// The ORDER BY clause of lockRowsSQL must match the index in schema.sql.
 const lockRowsSQL = `SELECT id, message::text FROM forebay_outbox
 	WHERE problem IS NULL AND coalesce(account, '') = $1
 	ORDER BY CASE regexp_replace(message::text, '\\.', '', 'g')::json->>'priority'
 		WHEN 'critical' THEN 0 WHEN 'high' THEN 1 WHEN 'low' THEN 3 ELSE 2 END, created_at
 	LIMIT $2 FOR UPDATE SKIP LOCKED`
 
-// lockRows returns an account's next rows that no other relay has.
+// lockRows locks and returns an account's next rows, skipping rows that another poller has locked.
 func lockRows(ctx context.Context, tx pgx.Tx, account string) ([]row, error) {
 	rows, _ := tx.Query(ctx, lockRowsSQL, account, maxBatchRows) // CollectRows returns the error
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[row])
@@ -84,8 +86,8 @@ const (
 	markRejectedSQL = "UPDATE forebay_outbox SET problem = $2 WHERE id = $1"
 )
 
-// toPrintableASCII returns a problem as every encoding of a database can hold it. It may quote any part of
-// a message.
+// toPrintableASCII replaces everything but printable ASCII with "?", so that the text can be stored
+// in any database encoding. A problem's text may quote any part of a message.
 func toPrintableASCII(problem string) string {
 	return strings.Map(func(r rune) rune {
 		if r < ' ' || r > '~' {
@@ -95,19 +97,21 @@ func toPrintableASCII(problem string) string {
 	}, problem)
 }
 
-// asConfigError returns what to do about an error of the database that no waiting will mend, and
-// nil for any other error.
+// asConfigError returns err with advice for the operator if it is a database error that retrying
+// cannot fix, and nil for any other error.
 func asConfigError(err error) error {
 	pgErr, ok := errors.AsType[*pgconn.PgError](err)
 	switch {
 	case !ok:
 		return nil
-	case pgErr.Code == "42P01", pgErr.Code == "42703": // there is no such table, or column
-		return fmt.Errorf("%w; make the table that `forebay outbox --print-schema` prints", err)
+	case pgErr.Code == "42P01", pgErr.Code == "42703": // undefined_table, undefined_column
+		return fmt.Errorf("%w; create the table using `forebay outbox --print-schema`", err)
+	// insufficient_privilege
 	case pgErr.Code == "42501":
 		return fmt.Errorf("%w; grant SELECT, UPDATE and DELETE on forebay_outbox", err)
-	case strings.HasPrefix(pgErr.Code, "28"), pgErr.Code == "3D000": // the login, or the database
-		return fmt.Errorf("%w; correct the database's URL", err)
+	// Class 28 is a failed login, and 3D000 is a database that does not exist.
+	case strings.HasPrefix(pgErr.Code, "28"), pgErr.Code == "3D000":
+		return fmt.Errorf("%w; correct the database URL", err)
 	}
 	return nil
 }

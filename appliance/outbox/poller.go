@@ -23,24 +23,25 @@ import (
 )
 
 const (
-	maxConcurrentBatches = 8 // each has a connection to the database
+	maxConcurrentBatches = 8 // each batch uses one database connection
 	maxBatchRows         = 50
 
-	batchTimeBudget = time.Second // after this, a turn begins no further request
+	batchTimeBudget = time.Second // after this, a batch starts no further request
 	requestTimeout  = 10 * time.Second
 	batchTimeout    = 30 * time.Second
 
-	idleDelay        = 100 * time.Millisecond // after a round that has found nothing to do
-	errorDelay       = time.Second            // after one that has not reached database or appliance
-	errorLogInterval = time.Minute            // how often the log repeats that
+	idleDelay = 100 * time.Millisecond // after a round that processed no rows
+	// After a round that failed to reach the database or Forebay.
+	errorDelay       = time.Second
+	errorLogInterval = time.Minute // minimum time between repeated error log messages
 )
 
-// Config says from where to where a Relay moves messages.
+// Config configures a Poller.
 type Config struct {
-	DatabaseURL string // of the application's PostgreSQL
-	URL         string // of the public API, without a slash at its end
+	DatabaseURL string // the application's PostgreSQL database
+	URL         string // base URL of Forebay's public API, without a trailing slash
 	TLS         *tls.Config
-	APIKey      string // an account's API key, or a platform's
+	APIKey      string // an account key or a platform key
 	Logger      *slog.Logger
 
 	// Dial opens the connections to the database and to the API. If it is nil, the operating
@@ -48,19 +49,19 @@ type Config struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-// Poller moves messages from an outbox to an appliance. Any number of them may share an outbox.
+// Poller moves messages from an outbox table to Forebay. Any number of pollers may share one table.
 type Poller struct {
 	cfg         Config
 	pool        *pgxpool.Pool
 	client      *http.Client
-	pausedUntil map[string]time.Time // until when accounts get no turn; only Run's goroutine uses it
+	pausedUntil map[string]time.Time // by account; used only by Run's goroutine
 }
 
-// New checks the URLs. It does not connect: Run does.
+// New validates the URLs and returns a Poller. No connection is opened until Run.
 func New(cfg Config) (*Poller, error) {
 	api, err := url.Parse(cfg.URL)
 	if err != nil || api.Host == "" || api.Scheme != "http" && api.Scheme != "https" {
-		return nil, errors.New("the appliance's URL should look like https://HOST:8080")
+		return nil, errors.New("invalid Forebay URL: it should look like https://HOST:8080")
 	}
 	pool, err := openPool(cfg.DatabaseURL, cfg.Dial)
 	if err != nil {
@@ -69,7 +70,7 @@ func New(cfg Config) (*Poller, error) {
 	client := &http.Client{
 		Timeout: requestTimeout,
 		CheckRedirect: func(*http.Request, []*http.Request) error {
-			return http.ErrUseLastResponse // the key is for this URL only
+			return http.ErrUseLastResponse // never send the API key to another URL
 		},
 		Transport: &http.Transport{
 			DialContext:           cfg.Dial,
@@ -87,10 +88,11 @@ func (p *Poller) Close() {
 	p.client.CloseIdleConnections()
 }
 
-// Run relays until ctx ends, and finishes the turns that have begun. It waits for a database or an
-// appliance that is down. It returns an error only if an operator has to correct something.
+// Run polls the outbox until ctx is canceled, and finishes the batches in progress before it
+// returns. It keeps retrying while the database or Forebay is down, and returns an error only for a
+// problem that an operator must fix.
 func (p *Poller) Run(ctx context.Context) error {
-	var lastErrorLog time.Time // zero while all is well
+	var lastErrorLog time.Time // zero while there is no ongoing error
 	for {
 		processed, err := p.runRound(ctx)
 		if ctx.Err() != nil {
@@ -107,13 +109,13 @@ func (p *Poller) Run(ctx context.Context) error {
 		case err != nil:
 			delay = errorDelay
 			if time.Since(lastErrorLog) > errorLogInterval {
-				p.cfg.Logger.Error("Rows wait in the outbox. The relay keeps trying.", "err", err)
+				p.cfg.Logger.Error("cannot submit outbox rows; will keep retrying", "err", err)
 				lastErrorLog = time.Now()
 			}
 		case processed == 0:
 			delay = idleDelay
 		case !lastErrorLog.IsZero():
-			p.cfg.Logger.Info("Rows are relayed again.")
+			p.cfg.Logger.Info("submitting outbox rows again")
 			lastErrorLog = time.Time{}
 		}
 		if retry.Wait(ctx, delay) != nil {
@@ -122,16 +124,16 @@ func (p *Poller) Run(ctx context.Context) error {
 	}
 }
 
-// accountBatch is an account's part of a round, and what has come of it.
+// accountBatch is one account's batch in a round, with its results.
 type accountBatch struct {
 	account     string
-	processed   int       // rows that wait no more
-	pausedUntil time.Time // zero unless the account was refused for now
+	processed   int       // rows that were accepted or permanently rejected
+	pausedUntil time.Time // zero unless a request was temporarily rejected
 	err         error
 }
 
-// runRound gives a turn to each account that has rows and is not held, until one of them fails. It
-// returns how many rows wait no more.
+// runRound processes one batch for each account that has pending rows and is not paused, stopping
+// early if a batch fails. It returns the number of rows that were accepted or permanently rejected.
 func (p *Poller) runRound(ctx context.Context) (processed int, err error) {
 	accounts, err := pendingAccounts(ctx, p.pool)
 	if err != nil {
@@ -145,7 +147,8 @@ func (p *Poller) runRound(ctx context.Context) (processed int, err error) {
 			batches = append(batches, &accountBatch{account: account})
 		}
 	}
-	// If one account's turn always failed, those behind it in a fixed order would never get theirs.
+	// Shuffle the accounts. With a fixed order, an account whose batch always fails would starve
+	// the accounts after it.
 	rand.Shuffle(len(batches), func(i, j int) { batches[i], batches[j] = batches[j], batches[i] })
 	for chunk := range slices.Chunk(batches, maxConcurrentBatches) {
 		var wg sync.WaitGroup
@@ -167,7 +170,8 @@ func (p *Poller) runRound(ctx context.Context) (processed int, err error) {
 	return processed, err
 }
 
-// processBatch relays some rows of an account. If a request fails, the rows before it still count.
+// processBatch posts a batch of an account's rows in one transaction. If a request fails, the
+// results of the preceding rows are still committed.
 func (p *Poller) processBatch(ctx context.Context, batch *accountBatch) error {
 	ctx, cancel := context.WithTimeout(ctx, batchTimeout)
 	defer cancel()
@@ -182,12 +186,13 @@ func (p *Poller) processBatch(ctx context.Context, batch *accountBatch) error {
 		return tx.SendBatch(ctx, &changes).Close()
 	})
 	if err != nil {
-		return fmt.Errorf("work on the outbox: %w", err)
+		return fmt.Errorf("process outbox batch: %w", err)
 	}
 	return postErr
 }
 
-// postRows posts rows until one has to wait, and notes in changes what becomes of them.
+// postRows posts rows until a request fails or is temporarily rejected, or batchTimeBudget is used
+// up. It queues the resulting DELETE and UPDATE statements in changes.
 func (p *Poller) postRows(ctx context.Context, batch *accountBatch, rows []row, changes *pgx.Batch) error {
 	start := time.Now()
 	for _, pending := range rows {
@@ -199,11 +204,11 @@ func (p *Poller) postRows(ctx context.Context, batch *accountBatch, rows []row, 
 			changes.Queue(deleteRowSQL, pending.ID)
 		case isPermanentRejection(rejection):
 			changes.Queue(markRejectedSQL, pending.ID, toPrintableASCII(rejection.Error()))
-			p.cfg.Logger.Warn("A row is refused for good. Its column problem says why.",
+			p.cfg.Logger.Warn("outbox row permanently rejected; its problem column has the reason",
 				"id", pending.ID, "account", batch.account, "code", rejection.Code)
 		default:
 			batch.pausedUntil = time.Now().Add(rejection.RetryAfter)
-			p.cfg.Logger.Info("The rows of an account wait.",
+			p.cfg.Logger.Info("pausing an account's outbox rows after a temporary rejection",
 				"account", batch.account, "code", rejection.Code, "retry_after", rejection.RetryAfter)
 			return nil
 		}

@@ -18,19 +18,23 @@ import (
 )
 
 const (
-	// expectContinueThreshold is the size from which the appliance is asked first. If it closed the connection
-	// on a body that is too large, its refusal could get lost.
+	// expectContinueThreshold is the body size above which a request is sent with Expect:
+	// 100-continue. Otherwise, if Forebay closed the connection while an oversized body was being
+	// written, its error response could be lost.
 	expectContinueThreshold = 16 << 10
 	maxResponseBytes        = 1 << 20
 
-	defaultRetryAfter = 5 * time.Second // without Retry-After, as for a suspended account
-	maxRetryAfter     = time.Minute     // an account that has used up its month may get another plan
+	// Used if there is no Retry-After, as for a suspended account.
+	defaultRetryAfter = 5 * time.Second
+	// An account that has exhausted its monthly quota may be upgraded at any time.
+	maxRetryAfter = time.Minute
 )
 
-var errInvalidAPIKey = errors.New("the appliance does not know the API key, or it may not send; " +
-	"`forebay key list` shows which are valid")
+var errInvalidAPIKey = errors.New("the API key is unknown or is not allowed to send messages; " +
+	"`forebay key list` shows the valid keys")
 
-// permanentRejectionCodes are the refusals that are about the row itself. Any other one may pass.
+// permanentRejectionCodes lists the problem codes that concern the row itself. Any other rejection
+// is treated as temporary.
 var permanentRejectionCodes = []problem.Code{
 	problem.Malformed, problem.Forbidden, problem.TooLarge, problem.Invalid,
 	problem.IdempotencyMismatch, problem.HeadersTooLarge,
@@ -40,11 +44,11 @@ func isPermanentRejection(rejection *problem.Problem) bool {
 	return slices.Contains(permanentRejectionCodes, rejection.Code)
 }
 
-// postRow submits a row. It returns neither a refusal nor an error if the appliance has the message.
-// After an error, it may have it or not.
+// postRow submits a row. It returns nil, nil if Forebay accepted the message, and the problem if
+// Forebay rejected it. After an error, it is unknown whether the message was accepted.
 func (p *Poller) postRow(ctx context.Context, account string, pending row) (*problem.Problem, error) {
 	if _, valid := message.ParseAccountName(account); !valid && account != "" {
-		// It may not even fit into a header.
+		// Reject the row locally: an invalid name may not even be a valid header value.
 		return problem.New(problem.Invalid, "The account "+message.NameRule+"."), nil
 	}
 	body := strings.NewReader(pending.Message)
@@ -54,7 +58,8 @@ func (p *Poller) postRow(ctx context.Context, account string, pending row) (*pro
 	}
 	request.Header.Set("Authorization", "Bearer "+p.cfg.APIKey)
 	request.Header.Set("Content-Type", "application/json")
-	request.Header.Set("Idempotency-Key", strconv.QuoteToASCII(pending.ID)) // so any id fits a header
+	// Quote the row's ID, so that any ID is a valid header value.
+	request.Header.Set("Idempotency-Key", strconv.QuoteToASCII(pending.ID))
 	if account != "" {
 		request.Header.Set("Forebay-Account", account)
 	}
@@ -63,18 +68,19 @@ func (p *Poller) postRow(ctx context.Context, account string, pending row) (*pro
 	}
 	response, err := p.client.Do(request)
 	if err != nil {
-		return nil, fmt.Errorf("reach the appliance: %w", err)
+		return nil, fmt.Errorf("send request to Forebay: %w", err)
 	}
 	defer response.Body.Close()
 	return readResponse(response)
 }
 
-// readResponse believes only what an appliance says: rows must not be deleted because some other
-// server at the URL answers 202, nor be given up because a proxy answers 403.
+// readResponse interprets a response, and trusts it only if its body is in Forebay's format. Rows
+// must not be deleted because some other server at the URL responds with 202, or marked as rejected
+// because a proxy responds with 403.
 func readResponse(response *http.Response) (*problem.Problem, error) {
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxResponseBytes))
 	if err != nil {
-		return nil, fmt.Errorf("read the appliance's answer: %w", err)
+		return nil, fmt.Errorf("read response from Forebay: %w", err)
 	}
 	var receipt struct {
 		ID message.ID `json:"id"`
@@ -85,7 +91,7 @@ func readResponse(response *http.Response) (*problem.Problem, error) {
 	}
 	rejection := &problem.Problem{RetryAfter: defaultRetryAfter}
 	if json.Unmarshal(body, rejection) != nil || rejection.Code.Status() != response.StatusCode {
-		return nil, fmt.Errorf("the answer %q is not an appliance's; check --url", response.Status)
+		return nil, fmt.Errorf("the response %q is not from Forebay; check --url", response.Status)
 	}
 	if rejection.Code == problem.Unauthenticated {
 		return nil, errInvalidAPIKey
