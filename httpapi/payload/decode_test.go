@@ -28,50 +28,50 @@ func FuzzDecode(f *testing.F) {
 		f.Add([]byte(s))
 	}
 	now := time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC)
-	all := NewChannelSet(message.Channels...)
+	allChannels := NewChannelSet(message.Channels...)
 	f.Fuzz(func(t *testing.T, body []byte) {
 		before := bytes.Clone(body)
 		var m message.Message
-		refused := Decode(body, &m, Rules{EnabledChannels: all}, now)
+		rejection := Decode(body, &m, Rules{EnabledChannels: allChannels}, now)
 		if !bytes.Equal(before, body) {
-			t.Fatal("the body was changed")
+			t.Fatal("Decode modified the body")
 		}
-		if refused != nil {
+		if rejection != nil {
 			return
 		}
 		if !json.Valid(bytes.TrimPrefix(body, ByteOrderMark)) {
-			t.Fatalf("accepted what is not JSON: %q", body)
+			t.Fatalf("accepted invalid JSON: %q", body)
 		}
-		for _, s := range stringsOf(&m) {
+		for _, s := range stringFieldsOf(&m) {
 			if strings.Contains(s, "\x00") || !utf8.ValidString(s) {
 				t.Fatalf("accepted %q in %q", s, body)
 			}
 		}
-		again, err := message.Decode(m.AppendEncoded(nil))
+		roundTripped, err := message.Decode(m.AppendEncoded(nil))
 		if err != nil {
-			t.Fatalf("accepted %q, and the codec does not: %v", body, err)
+			t.Fatalf("accepted %q, but the codec cannot decode it: %v", body, err)
 		}
-		if diff := cmp.Diff(m, again, cmpopts.EquateEmpty()); diff != "" {
-			t.Fatalf("message, and decoded again (-want +got):\n%s", diff)
+		if diff := cmp.Diff(m, roundTripped, cmpopts.EquateEmpty()); diff != "" {
+			t.Fatalf("message after a codec round trip (-want +got):\n%s", diff)
 		}
 	})
 }
 
-func stringsOf(m *message.Message) []string {
-	all := []string{m.To, m.Subject, m.Body, m.HTML, m.ClientRef, m.CallbackURL}
+func stringFieldsOf(m *message.Message) []string {
+	fields := []string{m.To, m.Subject, m.Body, m.HTML, m.ClientRef, m.CallbackURL}
 	for _, p := range m.Metadata {
-		all = append(all, p.Key, p.Value)
+		fields = append(fields, p.Key, p.Value)
 	}
 	if p := m.Parts; p != nil {
-		all = append(slices.Concat(all, p.CC, p.BCC), p.InReplyTo, p.ReplyTo)
+		fields = append(slices.Concat(fields, p.CC, p.BCC), p.InReplyTo, p.ReplyTo)
 		if p.Template != nil {
-			all = append(append(all, p.Template.Name, p.Template.Language, string(p.Template.Components)), p.Template.Parameters...)
+			fields = append(append(fields, p.Template.Name, p.Template.Language, string(p.Template.Components)), p.Template.Parameters...)
 		}
 	}
-	return all
+	return fields
 }
 
-// What is sent is what is decoded, however it is escaped.
+// Decode returns exactly the characters that the client sent, however they are escaped.
 func TestDecodeKeepsEveryCharacter(t *testing.T) {
 	text := rapid.StringOfN(rapid.Rune().Filter(func(r rune) bool { return r != 0 && utf8.ValidRune(r) }), 0, 40, -1)
 	rapid.Check(t, func(t *rapid.T) {
@@ -115,11 +115,11 @@ func escapeAll(body []byte) []byte {
 	return b.Bytes()
 }
 
-func TestRecipients(t *testing.T) {
+func TestRecipientValidation(t *testing.T) {
 	tests := []struct {
 		channel message.Channel
 		to      string
-		good    bool
+		valid   bool
 	}{
 		{message.ChannelWhatsApp, "+4915112345678", true},
 		{message.ChannelWhatsApp, "+0000000001", true}, // a test number
@@ -158,16 +158,16 @@ func TestRecipients(t *testing.T) {
 	for _, tt := range tests {
 		var v validator
 		v.checkRecipient(&message.Message{Channel: tt.channel, To: tt.to}, &message.Parts{})
-		if good := len(v.errors) == 0; good != tt.good {
-			t.Errorf("%s %q: good %v, want %v", tt.channel, tt.to, good, tt.good)
+		if valid := len(v.errors) == 0; valid != tt.valid {
+			t.Errorf("%s %q: got valid = %v, want %v", tt.channel, tt.to, valid, tt.valid)
 		}
 	}
 }
 
-func TestMetadata(t *testing.T) {
+func TestMetadataDecoding(t *testing.T) {
 	for text, want := range map[string]struct {
 		pairs   []message.MetadataPair
-		pointer string // of what is refused
+		pointer string // JSON pointer of the expected error
 	}{
 		`null`:               {},
 		`{}`:                 {},
@@ -193,7 +193,7 @@ func TestMetadata(t *testing.T) {
 	}
 }
 
-func TestPriorityOf(t *testing.T) {
+func TestPeekPriority(t *testing.T) {
 	for text, want := range map[string]message.Priority{
 		`{"priority":"low","body":"b"}`: message.Low, `{"body":"b"}`: message.Normal, `{"priority":null}`: message.Normal,
 		`{"priority":"urgent"}`: message.Critical, `{"priority":1}`: message.Critical, `{`: message.Critical, "\ufeff" + `{"priority":"high"}`: message.High,

@@ -7,22 +7,24 @@ import (
 	"forebay/wal/message"
 )
 
-// TestPayload: any JSON value is sent as it was written, and known as JSON even if it looks like a text.
-func TestPayload(t *testing.T) {
-	for value, marked := range map[string]bool{`{ "b":1.50, "a":[ "\u00e4\u0000" ] }`: false, `[]`: false, `12.0`: true, `"x"`: true, `true`: true} {
+// Any JSON value in payload becomes the body byte for byte. A scalar is marked as JSON, because it
+// would otherwise look like text.
+func TestPayloadIsKeptVerbatim(t *testing.T) {
+	for value, wantBodyIsJSON := range map[string]bool{`{ "b":1.50, "a":[ "\u00e4\u0000" ] }`: false, `[]`: false, `12.0`: true, `"x"`: true, `true`: true} {
 		var m message.Message
 		body := `{"channel":"webhook","type":"invoice.paid","payload": ` + value + ` }`
 		if p := Decode([]byte(body), &m, Rules{EnabledChannels: NewChannelSet(message.ChannelWebhook)}, time.Now()); p != nil {
 			t.Errorf("%s: %v", value, p)
 		}
-		if m.Body != value || (m.Parts != nil && m.Parts.BodyIsJSON) != marked || !m.IsEvent() {
+		if m.Body != value || (m.Parts != nil && m.Parts.BodyIsJSON) != wantBodyIsJSON || !m.IsEvent() {
 			t.Errorf("%s: got %+v", value, m)
 		}
 	}
 }
 
-// TestEventRules: which fields may stand beside each other, and what is said if they don't.
-func TestEventRules(t *testing.T) {
+// The table lists valid and invalid combinations of to, type, body and payload, with the field that
+// the error must point to.
+func TestWebhookFieldCombinations(t *testing.T) {
 	for body, pointer := range map[string]string{
 		`{"channel":"webhook","type":"a.b","body":"x"}`:                              "",
 		`{"channel":"webhook","type":"a.b","to":"https://a.example/","payload":{}}`:  "",
@@ -45,7 +47,7 @@ func TestEventRules(t *testing.T) {
 			}
 		}
 		if got != pointer {
-			t.Errorf("%s: refused for %q, want %q", body, got, pointer)
+			t.Errorf("%s: got an error for %q, want %q", body, got, pointer)
 		}
 	}
 }

@@ -9,18 +9,19 @@ import (
 	"forebay/wal/message"
 )
 
-// commands are headers by which clients could have a relay do something else: send to more people,
-// from another address or account, or at another time. They are from the relays' manuals.
-var commands = strings.Fields(`X-SMTPAPI X-MSYS-API X-MC-BccAddress X-MC-Template X-MC-SendAt X-MC-Subaccount
+// dangerousHeaders lists headers with which a client could make a relay send to more recipients,
+// from another address or account, or at another time. They are taken from the relays'
+// documentation.
+var dangerousHeaders = strings.Fields(`X-SMTPAPI X-MSYS-API X-MC-BccAddress X-MC-Template X-MC-SendAt X-MC-Subaccount
 	X-Mailgun-Variables X-Mailgun-Recipient-Variables X-Mailgun-Deliver-By X-Mailgun-Drop-Message X-PM-Message-Stream
 	X-SES-CONFIGURATION-SET X-SES-SOURCE-ARN X-SES-LIST-MANAGEMENT-OPTIONS X-MJ-TemplateID X-MJ-Vars X-Sib-Sandbox
 	X-Mailin-Tag X-Envelope-To X-Original-To X-Anything IsTransactional Apparently-To Resent-To Return-Receipt-To
 	Disposition-Notification-To To Cc Bcc From Sender Reply-To Subject Message-ID Return-Path Content-Type`)
 
-// TestMailHeaders: a client can set the listed headers and those that the operator has added, in any
-// case, and no others. The refusal names the header and says what to do.
-func TestMailHeaders(t *testing.T) {
-	read := func(name string, allowed ...string) string {
+// A client can set only the safe headers and those that the operator has added, in any letter case.
+// The error names the rejected header and the setting that would allow it.
+func TestOnlyAllowedEmailHeadersCanBeSet(t *testing.T) {
+	decodeWithHeader := func(name string, allowed ...string) string {
 		var m message.Message
 		body := `{"channel":"email","to":"a@b.example","subject":"s","body":"b","headers":{"` + name + `":"x"}}`
 		rules := Rules{EnabledChannels: NewChannelSet(message.Channels...), ExtraEmailHeaders: allowed}
@@ -29,35 +30,35 @@ func TestMailHeaders(t *testing.T) {
 		}
 		return ""
 	}
-	for _, name := range commands {
-		for _, written := range []string{name, strings.ToLower(name), strings.ToUpper(name)} {
-			refused := read(written, "X-Campaign")
-			if !strings.HasPrefix(refused, "#/headers/"+written+" ") || !strings.Contains(refused, `"`+written+`"`) ||
-				!strings.Contains(refused, "channels.email_headers") {
-				t.Errorf("%s: %q", written, refused)
+	for _, name := range dangerousHeaders {
+		for _, spelling := range []string{name, strings.ToLower(name), strings.ToUpper(name)} {
+			violation := decodeWithHeader(spelling, "X-Campaign")
+			if !strings.HasPrefix(violation, "#/headers/"+spelling+" ") || !strings.Contains(violation, `"`+spelling+`"`) ||
+				!strings.Contains(violation, "channels.email_headers") {
+				t.Errorf("%s: %q", spelling, violation)
 			}
 		}
 	}
 	for _, name := range append(safeHeaders, "X-Campaign") {
-		for _, written := range []string{name, strings.ToLower(name)} {
-			if refused := read(written, "X-Campaign"); refused != "" {
-				t.Errorf("%s: %s", written, refused)
+		for _, spelling := range []string{name, strings.ToLower(name)} {
+			if violation := decodeWithHeader(spelling, "X-Campaign"); violation != "" {
+				t.Errorf("%s: %s", spelling, violation)
 			}
 		}
 	}
 }
 
-// TestHeadersOfLongThreads: References has a message ID for each mail of a thread, and lines that are folded between them.
-func TestHeadersOfLongThreads(t *testing.T) {
+// In a long thread, References holds one message ID per email and may be folded between the IDs.
+func TestLongHeaderValuesAreUnfoldedAndLimited(t *testing.T) {
 	ids := strings.Fields(strings.Repeat("<0123456789.0123456789.0123456789@mail.helpdesk.example.org> ", 200))
 	for name, test := range map[string]struct{ value, want, problem string }{
 		"in one line":           {strings.Join(ids, " "), strings.Join(ids, " "), ""},
 		"folded":                {strings.Join(ids, "\r\n "), strings.Join(ids, " "), ""},
 		"folded with tabs":      {strings.Join(ids, "\n\t"), strings.Join(ids, " "), ""},
-		"another header":        {"<a@b>\r\nBcc: eve@example.org", "", "one line"},
+		"header injection":      {"<a@b>\r\nBcc: eve@example.org", "", "one line"},
 		"an empty line":         {"<a@b>\r\n\r\n text", "", "one line"},
-		"a word for no line":    {"<a@b> " + strings.Repeat("x", 901), "", "900 bytes"},
-		"more than mails carry": {strings.Repeat("a ", 9000), "", "16384 bytes"},
+		"word too long to fold": {"<a@b> " + strings.Repeat("x", 901), "", "900 bytes"},
+		"value too long":        {strings.Repeat("a ", 9000), "", "16384 bytes"},
 	} {
 		m := message.Message{Channel: message.ChannelEmail, Parts: &message.Parts{Headers: map[string]string{"References": test.value}}}
 		var v validator
@@ -71,8 +72,8 @@ func TestHeadersOfLongThreads(t *testing.T) {
 	}
 }
 
-// TestMailHeadersDocumented: the API's description names the headers that can be set.
-func TestMailHeadersDocumented(t *testing.T) {
+// openapi.yaml must list every header in safeHeaders.
+func TestSafeHeadersAreDocumented(t *testing.T) {
 	text, err := os.ReadFile("../openapi.yaml")
 	if err != nil {
 		t.Fatal(err)

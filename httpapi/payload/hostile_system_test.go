@@ -10,16 +10,16 @@ import (
 	"forebay/wal/message"
 )
 
-// TestHostileBodies: a client's JSON costs time by its length alone, whatever field it stands in.
+// Decoding untrusted JSON must take time linear in its size, whichever field holds the data.
 func TestHostileBodies(t *testing.T) {
 	t.Parallel()
-	all := Rules{EnabledChannels: NewChannelSet(message.Channels...)}
-	read := func(b []byte) {
+	rules := Rules{EnabledChannels: NewChannelSet(message.Channels...)}
+	decode := func(b []byte) {
 		PeekPriority(b)
-		Decode(b, new(message.Message), all, time.Now())
+		Decode(b, new(message.Message), rules, time.Now())
 	}
-	hostile.CheckLinearTime(t, nil, read)
+	hostile.CheckLinearTime(t, nil, decode)
 	hostile.CheckLinearTime(t, func(text string) []byte {
 		return []byte(`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"a","language":"en","components":` + text + `}}`)
-	}, read)
+	}, decode)
 }

@@ -17,15 +17,16 @@ import (
 )
 
 const (
-	maxRecipients       = 50 // of one e-mail; Amazon SES has the same limit
+	maxRecipients       = 50 // per email; Amazon SES has the same limit
 	maxAttachments      = 20
 	maxCaptionLength    = 1024
-	maxFilenameBytes    = 240      // the length of a file's name in bytes
-	maxHeaderValueBytes = 16 << 10 // bytes; a long thread has hundreds of message IDs in References
-	maxHeaderWordBytes  = 900      // bytes; a line has at most 998, and is folded at spaces only
+	maxFilenameBytes    = 240
+	maxHeaderValueBytes = 16 << 10 // References can list hundreds of message IDs in a long thread
+	// A line is limited to 998 bytes and can only be folded at spaces.
+	maxHeaderWordBytes = 900
 )
 
-// checkParts checks the fields that only some channels have, and puts them into the message.
+// checkParts validates the channel-specific fields and stores them in m.
 func (v *validator) checkParts(m *message.Message, parts *message.Parts) {
 	if parts.IsEmpty() {
 		return
@@ -33,7 +34,8 @@ func (v *validator) checkParts(m *message.Message, parts *message.Parts) {
 	m.Parts = new(*parts)
 	if parts.Provider != "" && !m.Channel.HasProviders() {
 		providerChannels := message.ChannelNames(message.Channel.HasProviders)
-		v.addError("#/provider", "is for these channels only: "+strings.Join(providerChannels, ", "))
+		v.addError("#/provider",
+			"is only allowed for these channels: "+strings.Join(providerChannels, ", "))
 	}
 	fieldsSetByChannel := map[message.Channel]map[string]bool{
 		message.ChannelWhatsApp: {
@@ -53,7 +55,7 @@ func (v *validator) checkParts(m *message.Message, parts *message.Parts) {
 	for _, c := range message.Channels {
 		for _, field := range slices.Sorted(maps.Keys(fieldsSetByChannel[c])) {
 			if fieldsSetByChannel[c][field] && c != m.Channel {
-				v.addError("#/"+field, "is for channel "+c.String()+" only")
+				v.addError("#/"+field, "is only allowed for channel "+c.String())
 			}
 		}
 	}
@@ -61,18 +63,19 @@ func (v *validator) checkParts(m *message.Message, parts *message.Parts) {
 	v.checkEmail(m.Parts)
 }
 
-// isNotVisibleASCII reports whether a character is anything but visible ASCII.
+// isNotVisibleASCII reports whether r is a space, a control character or not ASCII.
 func isNotVisibleASCII(r rune) bool { return r <= ' ' || r > '~' }
 
 func (v *validator) checkWhatsApp(m *message.Message) {
 	p := m.Parts
 	hasTemplateOrMedia := p.Template != nil || p.Media != nil
 	if m.Channel == message.ChannelWhatsApp && m.Body != "" && hasTemplateOrMedia {
-		v.addError("#/body", "must not stand beside a template or media, which are sent without it")
+		v.addError("#/body",
+			"cannot be combined with template or media, which are sent without a body")
 	}
 	if p.Template != nil && p.Media != nil {
-		const violation = "must not stand beside a template, whose media is a parameter of its header"
-		v.addError("#/media", violation)
+		v.addError("#/media",
+			"cannot be combined with template; pass the media as a template header parameter")
 	}
 	if len(p.InReplyTo) > 512 || strings.ContainsFunc(p.InReplyTo, isNotVisibleASCII) {
 		const violation = "must be the ID that WhatsApp gave the other message, such as wamid.HBgL"
@@ -86,8 +89,8 @@ func (v *validator) checkWhatsApp(m *message.Message) {
 	}
 }
 
-// Meta writes the names of templates and languages in these forms. Examples of languages are en,
-// fil and pt_BR.
+// The formats of Meta's template names and language codes. Examples of language codes are en, fil
+// and pt_BR.
 var (
 	templateNamePattern     = regexp.MustCompile(`^[a-z0-9_]{1,512}$`)
 	templateLanguagePattern = regexp.MustCompile(`^[a-z]{2,3}(_[A-Z]{2,3})?$`)
@@ -109,14 +112,14 @@ func (v *validator) checkTemplate(t *message.Template) {
 		return
 	}
 	if len(t.Parameters) > 0 {
-		const violation = "must not stand beside components, which have the parameters of the body, too"
-		v.addError(pointer+"parameters", violation)
+		v.addError(pointer+"parameters",
+			"cannot be combined with components; put the body parameters in components")
 	}
 	v.checkComponentsJSON(pointer+"components", t.Components)
 }
 
-// templateComponent has the fields of Meta's components that can be checked. Meta adds others from time to
-// time.
+// templateComponent holds the fields of a WhatsApp template component that can be validated.
+// Unknown fields are allowed, because Meta adds new ones from time to time.
 type templateComponent struct {
 	Type       string `json:"type"`
 	SubType    string `json:"sub_type"`
@@ -144,15 +147,16 @@ func (v *validator) checkComponents(pointer string, components []templateCompone
 		pointer := fmt.Sprintf("%s/%d", pointer, i)
 		switch {
 		case c.Type == "":
-			v.addError(pointer+"/type", "is required: header, body, button or another of Meta's")
+			v.addError(pointer+"/type", "is required: header, body, button or another Meta type")
 		case strings.EqualFold(c.Type, "button") && (c.SubType == "" || c.Index == nil):
-			v.addError(pointer, "must have a sub_type and an index, as it is a button")
+			v.addError(pointer, "must have a sub_type and an index because it is a button")
 		}
 		for n, p := range c.Parameters {
 			if p.Type == "" {
 				v.addError(fmt.Sprintf("%s/parameters/%d/type", pointer, n), "is required")
 			} else if p.Text != nil {
-				v.addError(fmt.Sprintf("%s/parameters/%d/text", pointer, n), checkTemplateParameter(*p.Text))
+				textPointer := fmt.Sprintf("%s/parameters/%d/text", pointer, n)
+				v.addError(textPointer, checkTemplateParameter(*p.Text))
 			}
 		}
 		for n, card := range c.Cards {
@@ -163,7 +167,7 @@ func (v *validator) checkComponents(pointer string, components []templateCompone
 
 func checkTemplateParameter(text string) string {
 	if text == "" || strings.ContainsAny(text, "\n\r\t") || strings.Contains(text, "     ") {
-		return "must not be empty, nor have line breaks, tabs or more than four spaces in a row"
+		return "must not be empty or contain line breaks, tabs or more than four consecutive spaces"
 	}
 	return ""
 }
@@ -182,16 +186,17 @@ func (v *validator) checkMedia(m *message.Media) {
 	}
 	mayHaveCaption := m.Type != "audio" && m.Type != "sticker"
 	if m.Caption != "" && !mayHaveCaption || longerThan(m.Caption, maxCaptionLength) {
-		const violation = "must have at most %d characters, and none for audio and stickers"
+		const violation = "must have at most %d characters and is not allowed for audio or stickers"
 		v.addErrorf("#/media/caption", violation, maxCaptionLength)
 	}
 	if m.Filename != "" && m.Type != "document" || len(m.Filename) > maxFilenameBytes {
-		v.addErrorf("#/media/filename", "is for a document only, and has at most %d bytes", maxFilenameBytes)
+		const violation = "is only allowed for a document and must have at most %d bytes"
+		v.addErrorf("#/media/filename", violation, maxFilenameBytes)
 	}
 }
 
-// normalizeURL puts an address into the form in which it will be called. If the address breaks a rule, link
-// returns that rule.
+// normalizeURL rewrites *rawURL in the canonical form in which it will be requested. It returns the
+// violation if the URL is invalid, and "" otherwise.
 func (v *validator) normalizeURL(rawURL *string) string {
 	u, violation := message.ParseWebhookURL(message.TrimAddress(*rawURL), v.rules.AllowHTTP)
 	if violation == "" {
@@ -211,14 +216,16 @@ func (v *validator) checkEmail(p *message.Parts) {
 		v.addError(fmt.Sprintf("#/bcc/%d", i), normalizeMailbox(&p.BCC[i], p))
 	}
 	recipientLimit := maxRecipients
-	if burst := v.rules.Plan.Burst; burst > 0 { // more recipients would never fit into it
+	// An email with more recipients than the burst limit could never be admitted.
+	if burst := v.rules.Plan.Burst; burst > 0 {
 		recipientLimit = min(recipientLimit, burst)
 	}
 	if 1+len(p.CC)+len(p.BCC) > recipientLimit {
-		v.addErrorf("#/cc", "must not be more than %d recipients together with to and bcc", recipientLimit)
+		const violation = "must not exceed %d recipients in total, including to and bcc"
+		v.addErrorf("#/cc", violation, recipientLimit)
 	}
 	if p.Unsubscribe && len(p.CC)+len(p.BCC) > 0 {
-		const violation = "must not stand beside cc or bcc: all recipients would have the same link"
+		const violation = "cannot be combined with cc or bcc: all recipients would share one link"
 		v.addError("#/unsubscribe", violation)
 	}
 	for _, name := range slices.Sorted(maps.Keys(p.Headers)) {
@@ -227,7 +234,7 @@ func (v *validator) checkEmail(p *message.Parts) {
 		v.addError(pointer, v.checkHeader(name, p.Headers[name]))
 	}
 	if len(p.Attachments) > maxAttachments {
-		v.addErrorf("#/attachments", "must be at most %d", maxAttachments)
+		v.addErrorf("#/attachments", "must have at most %d items", maxAttachments)
 		return
 	}
 	for i := range p.Attachments {
@@ -235,15 +242,16 @@ func (v *validator) checkEmail(p *message.Parts) {
 	}
 }
 
-// normalizeMailbox leaves only the address in text, and moves a name that stands before it to the parts. It
-// returns the rule that the text breaks.
+// normalizeMailbox reduces *text from "Name <address>" to the bare address and stores the display
+// name in p. It returns the violation if the address is invalid, and "" otherwise.
 func normalizeMailbox(text *string, p *message.Parts) string {
 	name, address, violation := message.SplitDisplayName(*text)
 	if violation != "" {
 		return violation
 	}
 	*text = address
-	if name != "" && p.DisplayNames[address] == "" { // a name in bcc must not replace an earlier one
+	// Keep the first name: one given in bcc must not replace one given in to or cc.
+	if name != "" && p.DisplayNames[address] == "" {
 		if p.DisplayNames == nil {
 			p.DisplayNames = map[string]string{}
 		}
@@ -253,16 +261,17 @@ func normalizeMailbox(text *string, p *message.Parts) string {
 	return violation
 }
 
-// safeHeaders are the headers that every client may set. All others belong to the e-mail itself, or
-// may be commands for a relay: SendGrid, for example, sends an e-mail to all recipients in its
-// header X-SMTPAPI. So only an operator, who knows the relays, can allow more: see Rules.Headers.
+// safeHeaders lists the email headers that any client may set. Any other header is either generated
+// by Forebay or may be a command to a relay: SendGrid, for example, sends the email to every
+// recipient listed in X-SMTPAPI. Only the operator, who knows the relays, can therefore allow more
+// headers: see Rules.ExtraEmailHeaders.
 var safeHeaders = strings.Fields(`Auto-Submitted Comments Feedback-ID Importance In-Reply-To
 	Keywords List-Archive List-Help List-ID List-Owner List-Post List-Subscribe List-Unsubscribe
 	List-Unsubscribe-Post Organization Precedence Priority References X-Auto-Response-Suppress
 	X-Entity-Ref-ID X-Priority`)
 
-// headerFoldPattern matches where a header goes on in the next line (RFC 5322 §2.2.3). Clients copy headers
-// from e-mails as they are.
+// headerFoldPattern matches the line break and indentation of a folded header (RFC 5322 §2.2.3).
+// Clients copy header values from other emails without unfolding them.
 var headerFoldPattern = regexp.MustCompile(`\r?\n[ \t]+`)
 
 func (v *validator) checkHeader(name, value string) string {
@@ -272,27 +281,32 @@ func (v *validator) checkHeader(name, value string) string {
 	oneLine := !strings.ContainsFunc(value, unicode.IsControl)
 	switch {
 	case !slices.ContainsFunc(allowed, matchesName):
-		const violation = "%q is not a header that can be set; leave it out, " +
-			"or ask the operator to add it to channels.email_headers. These can be set: %s"
+		const violation = "%q is not an allowed header; remove it, " +
+			"or ask the operator to add it to channels.email_headers. Allowed headers: %s"
 		return fmt.Sprintf(violation, name, strings.Join(allowed, ", "))
 	case value == "" || len(value) > maxHeaderValueBytes || !oneLine:
 		return fmt.Sprintf("must be one line of 1 to %d bytes", maxHeaderValueBytes)
 	case slices.ContainsFunc(strings.Fields(value), tooLong):
-		const violation = "must have a space after at most %d bytes, where its line can be broken"
+		const violation = "must have a space at least every %d bytes, so that it can be folded"
 		return fmt.Sprintf(violation, maxHeaderWordBytes)
 	}
 	return ""
 }
 
 func (v *validator) checkAttachment(pointer string, a *message.Attachment) {
-	isForbidden := func(r rune) bool { return strings.ContainsRune(`/\"`, r) || unicode.IsControl(r) }
-	if a.Filename == "" || len(a.Filename) > maxFilenameBytes || strings.ContainsFunc(a.Filename, isForbidden) {
-		v.addErrorf(pointer+"/filename", `must have 1 to %d bytes, without /, \ and "`, maxFilenameBytes)
+	isForbidden := func(r rune) bool {
+		return strings.ContainsRune(`/\"`, r) || unicode.IsControl(r)
+	}
+	if a.Filename == "" || len(a.Filename) > maxFilenameBytes ||
+		strings.ContainsFunc(a.Filename, isForbidden) {
+		const violation = `must have 1 to %d bytes and must not contain /, \ or "`
+		v.addErrorf(pointer+"/filename", violation, maxFilenameBytes)
 	}
 	mediaType, _, err := mime.ParseMediaType(a.ContentType)
-	isFileType := err == nil && strings.Contains(mediaType, "/") && !strings.HasPrefix(mediaType, "multipart/")
+	isFileType := err == nil && strings.Contains(mediaType, "/") &&
+		!strings.HasPrefix(mediaType, "multipart/")
 	if a.ContentType != "" && !isFileType {
-		v.addError(pointer+"/content_type", "must be a media type of a file, such as application/pdf")
+		v.addError(pointer+"/content_type", "must be a file's media type, such as application/pdf")
 	}
 	switch {
 	case (a.URL == "") == (len(a.Content) == 0):
@@ -300,9 +314,11 @@ func (v *validator) checkAttachment(pointer string, a *message.Attachment) {
 	case a.URL != "":
 		v.addError(pointer+"/url", v.normalizeURL(&a.URL))
 	}
-	isForbidden = func(r rune) bool { return isNotVisibleASCII(r) || strings.ContainsRune("<>\"\\()", r) }
+	isForbidden = func(r rune) bool {
+		return isNotVisibleASCII(r) || strings.ContainsRune("<>\"\\()", r)
+	}
 	if len(a.ContentID) > maxFilenameBytes || strings.ContainsFunc(a.ContentID, isForbidden) {
-		const violation = "must be plain characters without spaces or brackets, such as logo@example.org"
-		v.addError(pointer+"/content_id", violation)
+		v.addError(pointer+"/content_id",
+			"must be printable ASCII without spaces, quotes or brackets, such as logo@example.org")
 	}
 }

@@ -10,8 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestParts has what only messages of one channel have: the fields that are refused.
-func TestParts(t *testing.T) {
+// The table maps submissions with channel-specific fields to the JSON pointers of the expected
+// errors.
+func TestChannelSpecificFieldValidation(t *testing.T) {
 	whatsapp := func(fields string) string { return `{"channel":"whatsapp","to":"+4915112345678",` + fields + `}` }
 	mail := func(fields string) string {
 		return `{"channel":"email","to":"a@b.example","subject":"s","body":"b",` + fields + `}`
@@ -56,9 +57,9 @@ func TestParts(t *testing.T) {
 		mail(`"attachments":[{"filename":"a","content":"no base64"}]`):                                                        "#/attachments/0/content",
 	} {
 		var m message.Message
-		all := NewChannelSet(message.Channels...)
+		allChannels := NewChannelSet(message.Channels...)
 		got := ""
-		if p := Decode([]byte(body), &m, Rules{EnabledChannels: all}, time.Now()); p != nil {
+		if p := Decode([]byte(body), &m, Rules{EnabledChannels: allChannels}, time.Now()); p != nil {
 			for _, e := range p.Errors {
 				got += " " + e.Pointer
 			}

@@ -16,23 +16,24 @@ import (
 	"forebay/wal/message"
 )
 
-// These are the limits of a Submission in openapi.yaml. They count characters, unless a comment
-// names another unit.
+// Limits of the Submission schema in openapi.yaml. A constant that ends in Length counts Unicode
+// characters.
 const (
 	maxWhatsAppBodyLength  = 4096
 	maxClientRefLength     = 100
-	maxMetadataPairs       = 16 // pairs
+	maxMetadataPairs       = 16
 	maxMetadataKeyLength   = 64
 	maxMetadataValueLength = 512
-	maxToBytes             = 1024 // bytes, because the store has an index on this field
-	maxSubjectBytes        = 2000 // bytes
+	maxToBytes             = 1024 // limited in bytes because the store indexes this field
+	maxSubjectBytes        = 2000
 	maxScheduleAhead       = 35 * 24 * time.Hour
-	MaxTTL                 = 2_592_000 * time.Second // the highest value of ttl_seconds: 30 days
+	MaxTTL                 = 2_592_000 * time.Second // the maximum ttl_seconds: 30 days
 )
 
-// ChannelSet has a bit for each channel.
+// ChannelSet is a bit set of channels.
 type ChannelSet uint64
 
+// NewChannelSet returns the set of the given channels.
 func NewChannelSet(channels ...message.Channel) ChannelSet {
 	var s ChannelSet
 	for _, c := range channels {
@@ -41,14 +42,15 @@ func NewChannelSet(channels ...message.Channel) ChannelSet {
 	return s
 }
 
+// Has reports whether c is in the set.
 func (s ChannelSet) Has(c message.Channel) bool { return s&(1<<c) != 0 }
 
-// Rules are the rules that are not the same for every message.
+// Rules holds the validation rules that depend on the node's configuration or on the account.
 type Rules struct {
-	EnabledChannels   ChannelSet   // the channels that are enabled on this appliance
+	EnabledChannels   ChannelSet   // the channels that are enabled on this node
 	Plan              account.Plan // the account's plan
-	AllowHTTP         bool         // whether addresses may begin with http://
-	ExtraEmailHeaders []string     // of e-mails: those that clients may set besides the usual ones
+	AllowHTTP         bool         // whether URLs may use http://
+	ExtraEmailHeaders []string     // email headers that clients may set in addition to safeHeaders
 }
 
 type validator struct {
@@ -56,7 +58,8 @@ type validator struct {
 	errors []problem.FieldError
 }
 
-// addError notes the rule that a field breaks, if it breaks one.
+// addError records a violation for the field at a JSON pointer. It does nothing if violation is
+// empty.
 func (v *validator) addError(pointer, violation string) {
 	if violation != "" {
 		v.errors = append(v.errors, problem.FieldError{Pointer: pointer, Detail: violation})
@@ -67,13 +70,13 @@ func (v *validator) addErrorf(pointer, violation string, args ...any) {
 	v.addError(pointer, fmt.Sprintf(violation, args...))
 }
 
-// validate fills the rest of m from in. The problem lists every field that breaks a rule, or says what
-// the plan does not allow.
+// validate validates sub and copies its remaining fields into m. The returned problem lists every
+// invalid field, or names what the account's plan does not allow.
 func validate(m *message.Message, sub *submission, rules Rules, now time.Time) *problem.Problem {
 	v := validator{rules: rules}
 	v.checkChannel(m, sub)
 	if len(v.errors) == 0 && !v.rules.Plan.AllowsChannel(m.Channel.String()) {
-		detail := "The account's plan does not have channel " + m.Channel.String() + "."
+		detail := "The account's plan does not include channel " + m.Channel.String() + "."
 		return problem.New(problem.Forbidden, detail)
 	}
 	if m.Channel != 0 { // these rules depend on the channel
@@ -93,12 +96,12 @@ func validate(m *message.Message, sub *submission, rules Rules, now time.Time) *
 		v.addError("#/callback_url", violation)
 	}
 	if len(v.errors) > 0 {
-		const detail = "The message breaks rules; all of them are listed."
+		const detail = "The message is invalid; every invalid field is listed."
 		return problem.New(problem.Invalid, detail, v.errors...)
 	}
 	if highest := v.rules.Plan.MaxPriority(); m.Priority < highest {
 		violation := "must be " + highest.String() + " or lower"
-		return problem.New(problem.Forbidden, "The account's plan does not have this priority.",
+		return problem.New(problem.Forbidden, "The account's plan does not allow this priority.",
 			problem.FieldError{Pointer: "#/priority", Detail: violation})
 	}
 	return nil
@@ -114,7 +117,7 @@ func (v *validator) checkChannel(m *message.Message, sub *submission) {
 		channelNames := message.ChannelNames(message.Channel.Valid)
 		v.addError("#/channel", "must be one of "+strings.Join(channelNames, ", "))
 	} else if !v.rules.EnabledChannels.Has(m.Channel) {
-		v.addError("#/channel", "is not enabled on this appliance")
+		v.addError("#/channel", "is not enabled on this server")
 	}
 }
 
@@ -122,8 +125,8 @@ func (v *validator) checkRecipient(m *message.Message, parts *message.Parts) {
 	m.To = message.TrimAddress(m.To)
 	if m.To == "" {
 		if m.Channel == message.ChannelWebhook && m.Type == "" {
-			v.addError("#/to", "is required, or a type: "+
-				"then the message is an event for the account's endpoints")
+			v.addError("#/to", "is required unless type is set, "+
+				"which makes the message an event for the account's endpoints")
 		} else if m.Channel != message.ChannelArchive && m.Channel != message.ChannelWebhook {
 			v.addError("#/to", "is required")
 		}
@@ -141,30 +144,32 @@ func (v *validator) checkRecipient(m *message.Message, parts *message.Parts) {
 		}
 	default:
 		if len(m.To) > maxToBytes || strings.ContainsFunc(m.To, unicode.IsControl) {
-			violation = fmt.Sprintf("must have at most %d bytes and no control characters", maxToBytes)
+			const format = "must have at most %d bytes and no control characters"
+			violation = fmt.Sprintf(format, maxToBytes)
 		}
 	}
 	v.addError("#/to", violation)
 }
 
-// checkWebhookPayload checks what only webhooks have, and makes JSON the text of one. It is sent as it was
-// written.
+// checkWebhookPayload validates the webhook-only fields type and payload. A JSON payload becomes
+// the message's body, byte for byte.
 func (v *validator) checkWebhookPayload(m *message.Message, sub *submission) {
 	if m.Type != "" && !endpoint.ValidEventType(m.Type) {
 		v.addError("#/type", endpoint.EventTypeRule)
 	}
 	if m.Type != "" && m.Channel != message.ChannelWebhook {
-		v.addError("#/type", "is for channel webhook only")
+		v.addError("#/type", "is only allowed for channel webhook")
 	}
 	jsonKind := sub.Payload.Kind()
 	if len(sub.Payload) == 0 || jsonKind == 'n' {
 		return
 	}
 	if m.Channel != message.ChannelWebhook {
-		v.addError("#/payload", "is for channel webhook only")
+		v.addError("#/payload", "is only allowed for channel webhook")
 	}
 	if m.Body != "" {
-		v.addError("#/payload", "must not stand beside body, which is for text")
+		v.addError("#/payload",
+			"cannot be combined with body; use body for text or payload for JSON")
 	}
 	m.Body = string(sub.Payload)
 	sub.Parts.BodyIsJSON = jsonKind != '{' && jsonKind != '['
@@ -175,18 +180,19 @@ func (v *validator) checkContent(m *message.Message, sub *submission) {
 	empty := m.Body == "" && m.HTML == "" && sub.Template == nil && sub.Media == nil
 	switch {
 	case m.HTML != "" && !isEmail:
-		v.addError("#/html", "is for channel email only")
+		v.addError("#/html", "is only allowed for channel email")
 	case empty && m.Channel == message.ChannelWebhook:
-		v.addError("#/body", "is required, or payload")
+		v.addError("#/body", "is required unless payload is set")
 	case empty:
 		v.addError("#/body", "is required")
 	}
 	if isWhatsApp && longerThan(m.Body, maxWhatsAppBodyLength) {
-		v.addErrorf("#/body", "must have at most %d characters for channel whatsapp", maxWhatsAppBodyLength)
+		const violation = "must have at most %d characters for channel whatsapp"
+		v.addErrorf("#/body", violation, maxWhatsAppBodyLength)
 	}
 	switch {
 	case m.Subject != "" && !isEmail:
-		v.addError("#/subject", "is for channel email only")
+		v.addError("#/subject", "is only allowed for channel email")
 	case m.Subject == "" && isEmail:
 		v.addError("#/subject", "is required for channel email")
 	case strings.ContainsAny(m.Subject, "\r\n"):
@@ -215,9 +221,9 @@ func (v *validator) checkSchedule(m *message.Message, sub *submission, now time.
 		m.SendAt, ok = ParseTime(*sub.SendAt)
 		switch {
 		case !ok:
-			v.addError("#/send_at", "must be a time in RFC 3339, such as 2026-11-23T13:20:00Z")
+			v.addError("#/send_at", "must be an RFC 3339 time, such as 2026-11-23T13:20:00Z")
 		case m.SendAt.After(now.Add(maxScheduleAhead)):
-			v.addError("#/send_at", "must be at most 35 days ahead")
+			v.addError("#/send_at", "must be at most 35 days in the future")
 		}
 		m.SendAt = m.SendAt.UTC().Truncate(time.Millisecond)
 	}
@@ -230,18 +236,18 @@ func (v *validator) checkSchedule(m *message.Message, sub *submission, now time.
 	}
 }
 
-// ParseTime reads a time in the format of RFC 3339, whose letters may be lower case. It takes a
-// leap second for the first second of the next day.
+// ParseTime parses an RFC 3339 timestamp strictly and reports whether it is valid. The letters T
+// and Z may be lowercase. A leap second is treated as the first second of the next day.
 func ParseTime(text string) (time.Time, bool) {
 	text = strings.ToUpper(text)
-	const secondsOffset = len("2006-01-02T15:04:") // where the seconds begin
+	const secondsOffset = len("2006-01-02T15:04:")
 	if len(text) > secondsOffset && strings.HasPrefix(text[secondsOffset:], "60") {
 		t, ok := ParseTime(text[:secondsOffset] + "59" + text[secondsOffset+len("60"):])
 		return t.Add(time.Second), ok && t.UTC().Format(time.TimeOnly) == "23:59:59"
 	}
 	t, err := time.Parse(time.RFC3339Nano, text)
-	// time.Parse also accepts an hour of one digit, a comma before the fraction, and offsets of a
-	// day or more.
+	// time.Parse is more lenient than RFC 3339: it accepts a one-digit hour, a comma before the
+	// fraction, and offsets of a day or more.
 	if err != nil || text[len("2006-01-02T15")] != ':' || strings.Contains(text, ",") {
 		return time.Time{}, false
 	}
@@ -249,13 +255,14 @@ func ParseTime(text string) (time.Time, bool) {
 	return t, strings.HasSuffix(text, "Z") || hours <= "23" && minutes <= "59"
 }
 
-// checkMetadata checks the pairs and puts them into the message, sorted by their keys.
+// checkMetadata validates the metadata pairs and stores them in m, sorted by key.
 func (v *validator) checkMetadata(m *message.Message, sub *submission) {
 	if len(sub.Metadata) > maxMetadataPairs {
 		v.addErrorf("#/metadata", "must have at most %d pairs", maxMetadataPairs)
 		return
 	}
-	if len(sub.Metadata) > 0 { // an empty list stays nil: the codec does not tell the two apart
+	// Leave empty metadata nil, because the codec does not distinguish empty from nil.
+	if len(sub.Metadata) > 0 {
 		m.Metadata = sub.Metadata
 	}
 	byKey := func(a, b message.MetadataPair) int { return strings.Compare(a.Key, b.Key) }
@@ -268,7 +275,8 @@ func (v *validator) checkMetadata(m *message.Message, sub *submission) {
 			violation = fmt.Sprintf("must have at most %d characters", maxMetadataValueLength)
 		}
 		if violation != "" {
-			v.addError(problem.PointerFragment(jsontext.Pointer("/metadata").AppendToken(p.Key)), violation)
+			pointer := problem.PointerFragment(jsontext.Pointer("/metadata").AppendToken(p.Key))
+			v.addError(pointer, violation)
 		}
 	}
 }

@@ -14,7 +14,7 @@ func TestParseTime(t *testing.T) {
 		"2026-11-23T15:20:00+02:00":         true,
 		"2026-11-23T13:20:00-00:00":         true,
 		"2026-11-22T13:21:00-23:59":         true,
-		"2026-11-23T13:19:60Z":              false, // no leap second
+		"2026-11-23T13:19:60Z":              false, // a leap second is only valid at 23:59:60 UTC
 		"2026-11-23T13:20:00":               false,
 		"2026-11-23 13:20:00Z":              false,
 		"2026-11-23":                        false,
@@ -37,7 +37,7 @@ func TestParseTime(t *testing.T) {
 	}
 }
 
-// TestParseLeapSecond has the examples of RFC 3339 §5.8.
+// The inputs are the leap second examples in RFC 3339 §5.8.
 func TestParseLeapSecond(t *testing.T) {
 	want := time.Date(1991, 1, 1, 0, 0, 0, 0, time.UTC)
 	for _, text := range []string{"1990-12-31T23:59:60Z", "1990-12-31T15:59:60-08:00"} {
