@@ -19,9 +19,9 @@ import (
 	"forebay/wal/message"
 )
 
-// BenchmarkInsert measures Insert against COPY of the same rows into the same
-// table, with the server flushing to disk as in production. The two take turns,
-// so that a noisy machine disturbs both: the ratio is what to look at.
+// BenchmarkInsert compares Insert with a plain COPY of the same rows into the same table, with
+// fsync enabled as in production. The two modes alternate, so that noise affects both equally; the
+// ratio is the meaningful result.
 func BenchmarkInsert(b *testing.B) {
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync(), sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "8GB"))
 	for _, keyed := range []bool{false, true} {
@@ -39,17 +39,17 @@ func BenchmarkInsert(b *testing.B) {
 }
 
 func benchmarkInsert(b *testing.B, pg *sinktest.Postgres, keyed bool, rows, conns int) {
-	s := benchStore(b, pg.NewDatabase(), func(*Config) {})
+	s := startBenchStore(b, pg.NewDatabase(), func(*Config) {})
 	ctx := context.Background()
-	nodes := make([]*node, conns)
+	nodes := make([]*recordGenerator, conns)
 	for i := range nodes {
-		nodes[i] = &node{number: uint16(i + 1), at: time.Now()}
+		nodes[i] = &recordGenerator{nodeNumber: uint16(i + 1), baseTime: time.Now()}
 	}
 	body := make([]byte, 512)
 	for i := range body {
 		body[i] = byte('a' + rand.N(26))
 	}
-	const rounds = 8 // batches of a connection between two changes of the mode
+	const rounds = 8 // batches per connection before the mode changes
 	batches := func() [][][]message.Record {
 		all := make([][][]message.Record, conns)
 		for c := range all {
@@ -68,7 +68,7 @@ func benchmarkInsert(b *testing.B, pg *sinktest.Postgres, keyed bool, rows, conn
 		}
 		return all
 	}
-	spent := make(map[string]time.Duration)
+	elapsed := make(map[string]time.Duration)
 	modes := map[string]func([]message.Record) error{
 		"insert": func(batch []message.Record) error { _, err := s.Insert(ctx, batch); return err },
 		"copy":   func(batch []message.Record) error { return copyPlain(ctx, s.pool.Load(), batch) },
@@ -79,11 +79,11 @@ func benchmarkInsert(b *testing.B, pg *sinktest.Postgres, keyed bool, rows, conn
 			b.StopTimer()
 			work := batches()
 			b.StartTimer()
-			began := time.Now()
+			start := time.Now()
 			var wg sync.WaitGroup
-			for _, own := range work {
+			for _, connBatches := range work {
 				wg.Go(func() {
-					for _, batch := range own {
+					for _, batch := range connBatches {
 						if err := insert(batch); err != nil {
 							b.Errorf("%s: %v", mode, err)
 						}
@@ -91,17 +91,17 @@ func benchmarkInsert(b *testing.B, pg *sinktest.Postgres, keyed bool, rows, conn
 				})
 			}
 			wg.Wait()
-			spent[mode] += time.Since(began)
+			elapsed[mode] += time.Since(start)
 		}
 	}
 	total := float64(b.N * rounds * rows * conns)
-	for mode, d := range spent {
+	for mode, d := range elapsed {
 		b.ReportMetric(total/d.Seconds(), mode+"-rows/s")
 	}
-	b.ReportMetric(spent["copy"].Seconds()/spent["insert"].Seconds(), "ratio")
+	b.ReportMetric(elapsed["copy"].Seconds()/elapsed["insert"].Seconds(), "ratio")
 }
 
-// copyPlain is what a program would do that need not ask what is there already.
+// copyPlain is the baseline: a COPY that handles neither existing rows nor side effects.
 func copyPlain(ctx context.Context, pool *pgxpool.Pool, batch []message.Record) error {
 	now := time.Now()
 	names := []string{"id", "seq", "accepted_at", "stored_at", "node", "test", "derived", "account", "channel", "priority", "status", "body"}
@@ -112,22 +112,22 @@ func copyPlain(ctx context.Context, pool *pgxpool.Pool, batch []message.Record) 
 	return err
 }
 
-// benchStore starts a store that runs until the benchmark ends.
-func benchStore(b *testing.B, url string, change func(*Config)) *Store {
+// startBenchStore starts a store that runs until the benchmark ends.
+func startBenchStore(b *testing.B, url string, configure func(*Config)) *Store {
 	b.Helper()
 	cfg := testConfig(url)
-	change(&cfg)
+	configure(&cfg)
 	s, err := New(cfg)
 	if err != nil {
 		b.Fatalf("new store: %v", err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- s.Run(ctx) }()
+	runErr := make(chan error, 1)
+	go func() { runErr <- s.Run(ctx) }()
 	b.Cleanup(func() {
 		cancel()
-		if err := errors.Join(<-ended, s.Close()); err != nil {
-			b.Errorf("end store: %v", err)
+		if err := errors.Join(<-runErr, s.Close()); err != nil {
+			b.Errorf("stop store: %v", err)
 		}
 	})
 	tick := time.NewTicker(5 * time.Millisecond)
@@ -138,21 +138,20 @@ func benchStore(b *testing.B, url string, change func(*Config)) *Store {
 	return s
 }
 
-// BenchmarkDeliver measures a message's way through the store, inserted to be sent and
-// recorded as delivered, against the same without a queue: rows that are inserted and
-// updated. The two take turns. The server's processor time says most: it hardly changes
-// when others use the machine, too.
+// BenchmarkDeliver measures inserting messages with deliveries and recording them as delivered. The
+// baseline inserts and updates the same rows without a queue. The two modes alternate. The server's
+// CPU time is the most reliable result, because other load on the machine hardly affects it.
 func BenchmarkDeliver(b *testing.B) {
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync(), sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "8GB"))
-	s := benchStore(b, pg.NewDatabase(), func(c *Config) { c.Node = 1 })
+	s := startBenchStore(b, pg.NewDatabase(), func(c *Config) { c.Node = 1 })
 	ctx := context.Background()
-	n := &node{number: 1, at: time.Now()}
+	n := &recordGenerator{nodeNumber: 1, baseTime: time.Now()}
 	const rows, batches, conns = 256, 16, 4
 	record := map[string]func([]message.Record) error{
 		"queue": func(batch []message.Record) error {
 			changes := make([]sink.Change, rows)
 			for i, r := range batch {
-				changes[i] = sink.Change{Delivery: &sink.Delivery{Record: r}, State: delivered(r.State)}
+				changes[i] = sink.Change{Delivery: &sink.Delivery{Record: r}, State: deliveredState(r.State)}
 			}
 			return s.RecordChanges(ctx, changes)
 		},
@@ -162,7 +161,7 @@ func BenchmarkDeliver(b *testing.B) {
 				ids[i] = r.ID
 			}
 			_, err := s.pool.Load().Exec(ctx, `UPDATE messages SET status = 'delivered', sent_at = stored_at, delivered_at = stored_at, attempts = $2
-				WHERE id = ANY($1)`, ids, delivered(batch[0].State).Attempts)
+				WHERE id = ANY($1)`, ids, deliveredState(batch[0].State).Attempts)
 			return err
 		},
 	}
@@ -178,7 +177,7 @@ func BenchmarkDeliver(b *testing.B) {
 		for mode, record := range record {
 			work := make([][]message.Record, batches)
 			for i := range work {
-				work[i] = n.letters(rows)
+				work[i] = n.webhooks(rows)
 				for k := range work[i] {
 					if mode == "plain" {
 						work[i][k].Destination = ""
@@ -187,7 +186,7 @@ func BenchmarkDeliver(b *testing.B) {
 			}
 			for step, do := range []func([]message.Record) error{insert, record} {
 				name := mode + []string{"-insert", "-record"}[step]
-				used, own, began := pg.CPUTime(), ownTime(b), time.Now()
+				serverStart, clientStart, start := pg.CPUTime(), processCPUTime(b), time.Now()
 				var next atomic.Int32
 				var wg sync.WaitGroup
 				for range conns {
@@ -200,9 +199,9 @@ func BenchmarkDeliver(b *testing.B) {
 					})
 				}
 				wg.Wait()
-				wall[name] += time.Since(began)
-				server[name] += pg.CPUTime() - used
-				client[name] += ownTime(b) - own
+				wall[name] += time.Since(start)
+				server[name] += pg.CPUTime() - serverStart
+				client[name] += processCPUTime(b) - clientStart
 			}
 		}
 	}
@@ -215,16 +214,16 @@ func BenchmarkDeliver(b *testing.B) {
 	b.ReportMetric(total/(wall["plain-insert"]+wall["plain-record"]).Seconds(), "plain-rows/s")
 }
 
-// ownTime is the processor time that this process has used.
-func ownTime(b *testing.B) time.Duration {
+// processCPUTime returns the CPU time that this process has used.
+func processCPUTime(b *testing.B) time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
-		b.Fatalf("ask for the time used: %v", err)
+		b.Fatalf("get CPU time: %v", err)
 	}
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-func delivered(s message.State) message.State {
+func deliveredState(s message.State) message.State {
 	s.Status, s.SentAt, s.DeliveredAt = message.Delivered, s.StoredAt, s.StoredAt
 	s.Attempts = []message.Attempt{{Number: 1, At: s.StoredAt, Outcome: "sent", ChannelCode: "200", Duration: time.Millisecond}}
 	return s

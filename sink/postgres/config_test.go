@@ -13,10 +13,10 @@ import (
 	"forebay/sink"
 )
 
-// TestTrustedServers: a server that is checked against the system's authorities is checked against those of now. If the URL names a
-// file, that counts, and without a check there is nothing to trust.
-func TestTrustedServers(t *testing.T) {
-	for mode, checked := range map[string]bool{"verify-full": true, "require": false, "prefer": false, "disable": false} {
+// TestOnlyVerifiedConnectionsUseSystemRoots checks that a connection that verifies the server's
+// certificate gets the current system root CAs, and that the other TLS modes get no root CAs.
+func TestOnlyVerifiedConnectionsUseSystemRoots(t *testing.T) {
+	for mode, verified := range map[string]bool{"verify-full": true, "require": false, "prefer": false, "disable": false} {
 		p, err := Config{URL: "postgres://u@a,b/d?sslmode=" + mode}.poolConfig()
 		if err != nil {
 			t.Fatal(err)
@@ -26,46 +26,47 @@ func TestTrustedServers(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, c := range []*tls.Config{cc.TLSConfig, cc.Fallbacks[0].TLSConfig} {
-			if got := c != nil && c.RootCAs != nil; got != checked {
-				t.Errorf("%s: authorities known: %v, want %v", mode, got, checked)
+			if got := c != nil && c.RootCAs != nil; got != verified {
+				t.Errorf("%s: has root CAs: got %v, want %v", mode, got, verified)
 			}
 		}
 	}
 }
 
-func TestConfig(t *testing.T) {
+func TestNewValidatesURL(t *testing.T) {
 	const good = "postgres://u:hunter2@h/d"
 	for name, c := range map[string]struct {
 		cfg  Config
-		want string // in the error; empty means it is valid
+		want string // a substring of the error; empty if the URL is valid
 	}{
-		"defaults":      {Config{URL: good}, ""},
-		"keywords":      {Config{URL: "host=h user=u password=hunter2 dbname=d"}, ""},
-		"several hosts": {Config{URL: "postgres://u:hunter2@a,b:5433/d?target_session_attrs=read-write"}, ""},
-		"pgbouncer":     {Config{URL: good + "?default_query_exec_mode=cache_describe"}, ""},
-		"no URL":        {Config{URL: " "}, "URL is empty"},
-		"bad escape":    {Config{URL: "postgres://u:hunter2%zz@h/d"}, "cannot be read"},
-		"bad port":      {Config{URL: "postgres://u:hunter2@h:port/d"}, "cannot be read"},
-		"slash":         {Config{URL: "postgres://u:hunter2/x@h/d"}, "cannot be read"},
-		"quote":         {Config{URL: "host=h password='hunter2"}, "cannot be read"},
-		"libpq's":       {Config{URL: good + "?gssencmode=prefer&ssl_min_protocol_version=TLSv1.2&keepalives=1&tcp_user_timeout=9&sslcompression=0"}, ""},
-		"GSS":           {Config{URL: good + "?gssencmode=require"}, "gssencmode"},
-		"TLS":           {Config{URL: good + "?ssl_min_protocol_version=TLSv1.3"}, "ssl_min_protocol_version"},
-		"two":           {Config{URL: "host=h hostaddr=192.0.2.1 password=hunter2 sslcrl=/hunter2"}, "hostaddr, sslcrl"},
+		"defaults":        {Config{URL: good}, ""},
+		"keywords":        {Config{URL: "host=h user=u password=hunter2 dbname=d"}, ""},
+		"several hosts":   {Config{URL: "postgres://u:hunter2@a,b:5433/d?target_session_attrs=read-write"}, ""},
+		"pgbouncer":       {Config{URL: good + "?default_query_exec_mode=cache_describe"}, ""},
+		"no URL":          {Config{URL: " "}, "URL is empty"},
+		"bad escape":      {Config{URL: "postgres://u:hunter2%zz@h/d"}, "cannot be parsed"},
+		"bad port":        {Config{URL: "postgres://u:hunter2@h:port/d"}, "cannot be parsed"},
+		"slash":           {Config{URL: "postgres://u:hunter2/x@h/d"}, "cannot be parsed"},
+		"quote":           {Config{URL: "host=h password='hunter2"}, "cannot be parsed"},
+		"libpq only":      {Config{URL: good + "?gssencmode=prefer&ssl_min_protocol_version=TLSv1.2&keepalives=1&tcp_user_timeout=9&sslcompression=0"}, ""},
+		"GSS":             {Config{URL: good + "?gssencmode=require"}, "gssencmode"},
+		"TLS":             {Config{URL: good + "?ssl_min_protocol_version=TLSv1.3"}, "ssl_min_protocol_version"},
+		"two unsupported": {Config{URL: "host=h hostaddr=192.0.2.1 password=hunter2 sslcrl=/hunter2"}, "hostaddr, sslcrl"},
 	} {
 		_, err := New(c.cfg)
 		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: error %v, want %q", name, err, c.want)
 		}
 		if err != nil && strings.Contains(err.Error(), "hunter2") {
-			t.Errorf("%s: the error holds the password: %v", name, err)
+			t.Errorf("%s: the error contains the password: %v", name, err)
 		}
 	}
 }
 
-// TestPasswordInClearText: who asks another machine for the database may be answered by somebody else,
-// who then asks for the password. It is given in clear text only under TLS, or if the URL says so.
-func TestPasswordInClearText(t *testing.T) {
+// TestPlaintextPasswordNeedsTLSOrOptOut checks that the password is sent to a remote host in
+// plaintext only over TLS, or if the URL explicitly allows it. Otherwise an impostor server could
+// request the password.
+func TestPlaintextPasswordNeedsTLSOrOptOut(t *testing.T) {
 	for url, want := range map[string]string{
 		"postgres://u:p@db.example/d":                            "!password",
 		"postgres://u:p@192.0.2.1/d?sslmode=allow":               "!password",
@@ -79,13 +80,13 @@ func TestPasswordInClearText(t *testing.T) {
 	} {
 		p, err := Config{URL: url}.poolConfig()
 		if err != nil || p.ConnConfig.RequireAuth != want {
-			t.Errorf("%s: error %v, the server may not ask by %q, want %q", url, err, p.ConnConfig.RequireAuth, want)
+			t.Errorf("%s: error %v, require_auth = %q, want %q", url, err, p.ConnConfig.RequireAuth, want)
 		}
 	}
 }
 
-// TestPoolConfig: the parameters of a session are those of the URL, and the pool is that of the
-// configuration.
+// TestPoolConfig checks that the session parameters come from the URL, and that the pool settings
+// come from the Config.
 func TestPoolConfig(t *testing.T) {
 	cfg := Config{URL: "postgres://u:p@h/d?statement_timeout=7000&pool_max_conns=3&connect_timeout=1", Settings: sink.Settings{MaxPoolSize: 20, MinPoolSize: 2, ConnectionTimeout: 30 * time.Second}}
 	cfg.URL += "&default_query_exec_mode=simple_protocol&description_cache_capacity=0&keepalives=1&gssencmode=disable"
@@ -99,22 +100,23 @@ func TestPoolConfig(t *testing.T) {
 		}
 	}
 	if p.MaxConns != 20 || p.MinConns != 2 || p.PingTimeout == 0 || p.MaxConnLifetimeJitter == 0 || p.ConnConfig.ConnectTimeout != 30*time.Second {
-		t.Errorf("pool of %d to %d connections, ping %v, jitter %v, connect %v", p.MinConns, p.MaxConns, p.PingTimeout, p.MaxConnLifetimeJitter, p.ConnConfig.ConnectTimeout)
+		t.Errorf("got pool size %d to %d, ping timeout %v, lifetime jitter %v, connect timeout %v", p.MinConns, p.MaxConns, p.PingTimeout, p.MaxConnLifetimeJitter, p.ConnConfig.ConnectTimeout)
 	}
 	if p.ConnConfig.DefaultQueryExecMode != pgx.QueryExecModeCacheDescribe || p.ConnConfig.DescriptionCacheCapacity == 0 {
-		t.Errorf("statements in mode %v, %d descriptions", p.ConnConfig.DefaultQueryExecMode, p.ConnConfig.DescriptionCacheCapacity)
+		t.Errorf("got query mode %v and description cache capacity %d, want cached descriptions", p.ConnConfig.DefaultQueryExecMode, p.ConnConfig.DescriptionCacheCapacity)
 	}
 }
 
-// TestStatementsAreTimed: each call counts under its name, and one that takes too long is reported by that.
+// TestStatementsAreTimed checks that a slow operation is counted and logged under its name, and
+// that a fast operation is not.
 func TestStatementsAreTimed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log journal
+		var log logBuffer
 		s := newStore(t, "postgres://u@h/d", &log, nil)
-		for name, took := range map[string]time.Duration{"quick": 199 * time.Millisecond, "late": 201 * time.Millisecond} {
-			began := time.Now()
-			time.Sleep(took)
-			s.metrics.Observe(name, began, s.Settings().SlowQuery)
+		for name, duration := range map[string]time.Duration{"quick": 199 * time.Millisecond, "late": 201 * time.Millisecond} {
+			start := time.Now()
+			time.Sleep(duration)
+			s.metrics.Observe(name, start, s.Settings().SlowQuery)
 		}
 		for name, want := range map[string]float64{"quick": 0, "late": 1} {
 			if got := testutil.ToFloat64(s.metrics.Slow.WithLabelValues(name)); got != want {
@@ -122,7 +124,7 @@ func TestStatementsAreTimed(t *testing.T) {
 			}
 		}
 		if text := log.String(); !strings.Contains(text, `msg="slow query" query=late duration_ms=201`) || strings.Contains(text, "quick") {
-			t.Errorf("the log says:\n%s", text)
+			t.Errorf("want only the slow query in the log, got:\n%s", text)
 		}
 	})
 }

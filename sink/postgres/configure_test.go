@@ -10,21 +10,21 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// The pool is replaced many times under load: no call fails, and in the end
-// there are no more connections than the last pool may have.
+// TestConfigureUnderLoad replaces the pool many times during concurrent inserts. No insert may
+// fail, and the last settings must be in effect at the end.
 func TestConfigureUnderLoad(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t, nil)
+		f := newFixture(t, nil)
 		ctx, stop := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
 		defer wg.Wait()
 		defer stop()
 		const writers = 8
-		results := make(chan error) // a writer begins its next insert when its result is received
+		results := make(chan error) // unbuffered, so that the test paces the writers
 		for range writers {
 			wg.Go(func() {
 				for {
-					_, err := w.Store.Insert(t.Context(), w.n.records(20))
+					_, err := f.Store.Insert(t.Context(), f.gen.records(20))
 					if err != nil {
 						t.Errorf("insert while the pool is replaced: %v", err)
 					}
@@ -36,10 +36,10 @@ func TestConfigureUnderLoad(t *testing.T) {
 				}
 			})
 		}
-		tuning := w.Store.Settings()
+		settings := f.Store.Settings()
 		for round := range testenv.Rounds(10, 100) {
-			tuning.MaxPoolSize, tuning.MinPoolSize, tuning.SlowQuery = 2+round%5, round%2, time.Duration(round+1)*time.Millisecond
-			if err := w.Store.Configure(tuning); err != nil {
+			settings.MaxPoolSize, settings.MinPoolSize, settings.SlowQuery = 2+round%5, round%2, time.Duration(round+1)*time.Millisecond
+			if err := f.Store.Configure(settings); err != nil {
 				t.Fatal(err)
 			}
 			for range writers {
@@ -50,11 +50,11 @@ func TestConfigureUnderLoad(t *testing.T) {
 		}
 		stop()
 		wg.Wait()
-		if got := w.Store.Settings(); got != tuning {
-			t.Errorf("in force is %+v, want %+v", got, tuning)
+		if got := f.Store.Settings(); got != settings {
+			t.Errorf("Settings() = %+v, want %+v", got, settings)
 		}
-		if got := w.Store.PoolStats().Max; got != uint64(tuning.MaxPoolSize) {
-			t.Errorf("the pool has room for %d, want %d", got, tuning.MaxPoolSize)
+		if got := f.Store.PoolStats().Max; got != uint64(settings.MaxPoolSize) {
+			t.Errorf("PoolStats().Max = %d, want %d", got, settings.MaxPoolSize)
 		}
 	})
 }

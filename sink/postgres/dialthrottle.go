@@ -14,25 +14,27 @@ import (
 	"forebay/sink/retry"
 )
 
-// dialThrottle keeps the calls that find no connection from all trying to make one at a server that
-// has just refused. Without it, a node with 50 callers tries 2,000 times a second, and delays a
-// server that is starting. After a failure, one call at a time tries, less and less often; the
-// others get its error. While the database is down, only the watch tries.
+// dialThrottle limits connection attempts to a server that has just refused a connection. Without
+// the throttle, a node with 50 callers dials 2,000 times a second and slows down a server that is
+// starting. After a failure, one caller at a time may dial, with exponential backoff, and the other
+// callers get the last dial error. While the database is marked down, only the healthMonitor dials.
 type dialThrottle struct {
-	mu       sync.Mutex // guards what follows
-	failures int        // in a row
-	lastErr  error      // the last one
-	retryAt  time.Time  // no call tries before
+	mu       sync.Mutex // guards the fields below
+	failures int        // consecutive dial failures
+	lastErr  error      // the most recent dial error
+	retryAt  time.Time  // no caller may dial before this time
 }
 
 var dialBackoff = retry.Backoff{Base: 50 * time.Millisecond, Max: time.Second}
 
-// throttledError is the error of a call that has not tried to connect, with the reason why it would fail.
+// throttledError means that dialThrottle prevented a connection attempt. It wraps the error of the
+// last attempt that failed.
 type throttledError struct{ error }
 
 func (e throttledError) Unwrap() error { return e.error }
 
-// configureQueryPool has the pool for calls ask before it connects.
+// configureQueryPool installs the fencing check and the dial throttle in the configuration of the
+// pool that serves store operations.
 func (db *database) configureQueryPool(p *pgxpool.Config) {
 	addConnectCheck(&p.ConnConfig.Config, db.checkIsCurrent)
 	beforeConnect, afterConnect := p.BeforeConnect, p.AfterConnect
@@ -51,8 +53,8 @@ func (db *database) configureQueryPool(p *pgxpool.Config) {
 	}
 }
 
-// allow returns nil if a call may try to connect. After a failure, the next one is the only one for a
-// while.
+// allow returns nil if the caller may dial, and the last dial error otherwise. After a failure, an
+// allowed attempt excludes other attempts for up to dialBackoff.Max.
 func (t *dialThrottle) allow(now time.Time) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -65,7 +67,7 @@ func (t *dialThrottle) allow(now time.Time) error {
 	return nil
 }
 
-// recordFailure notes the error of a call that needed a connection.
+// recordFailure extends the backoff if err is a failed connection attempt. It ignores other errors.
 func (t *dialThrottle) recordFailure(err error, now time.Time) {
 	_, throttled := errors.AsType[throttledError](err)
 	if _, dialed := errors.AsType[*pgconn.ConnectError](err); throttled || !dialed {

@@ -1,105 +1,121 @@
-// Package postgres is the sink.Store on PostgreSQL 13 and newer.
+// Package postgres implements sink.Store and sink.Queue on PostgreSQL 13 and newer.
 //
-//	where a change belongs; each file needs only those above it
-//	what an error means                  faults.go
-//	connections, repeated calls          config.go, database.go
-//	the columns of a message             migrations/, row.go
-//	what clients and operators ask       list.go
-//	partitions, retention, usage         retention.go
-//	who sends from a queue               owner.go
-//	which copy of the database is used   history.go
-//	changes, and what follows from them  transaction.go: callbacks, deliveries, announcements
-//	what still has to be sent            queue.go
-//	what became of messages              reports.go
-//	health, the schema                   watch.go
-//	from the log into the tables         store.go
+//	store.go         Store and its constructor
+//	config.go        Config, URL validation and pool configuration
+//	database.go      the connection pool, transactions and retries
+//	dialthrottle.go  backoff between connection attempts
+//	errors.go        error classification and remedies for operators
+//	monitor.go       startup and health checks
+//	migrate.go       schema migrations (the SQL is in migrations/)
+//	fencing.go       rejection of stale copies of the database
+//	owner.go         queue ownership, heartbeats and database ownership
+//	row.go           the mapping between messages and columns
+//	transaction.go   state changes and their side effects: callbacks, deliveries, hooks
+//	insert.go        inserts from the WAL
+//	idempotency.go   claims on idempotency keys
+//	queue.go         reading the delivery queue
+//	record.go        recording the outcomes of delivery attempts
+//	reports.go       delivery reports from providers
+//	suppression.go   suppression lists
+//	list.go          lookups and searches for clients and operators
+//	usage.go         usage counts
+//	verify.go        sequence number queries for verification
+//	partition.go     creation of partitions
+//	retention.go     periodic maintenance, retention and erasure
 //
-// The tables are defined in migrations/, with the reasons. Nothing depends on the state of a
-// session: there are no temporary tables, LISTEN, session locks or session settings. So pgbouncer
-// works in transaction mode.
+// The migrations define the tables and explain their design. Nothing depends on session state:
+// there are no temporary tables, LISTEN commands, session-level locks or session-level settings.
+// The store therefore works behind pgbouncer in transaction mode.
 //
 // # Transactions
 //
-// Every call is a transaction (database.do). The server limits the time of its statements and the
-// silence of its client, so a node that is lost soon loses its locks; and no statement may read a
-// whole table.
+// Every operation runs in a transaction (database.runTx). The server limits both the duration of
+// each statement and the idle time within the transaction, so the locks of a failed node are soon
+// released. No statement may scan a whole table.
 //
-// Whatever changes messages uses owner.transact. It makes the change, writes in the same
-// transaction what follows from it (callbacks and deliveries), and announces it when it is durable.
-// After a crash or a lost answer, a transaction has taken effect completely or not at all. The
-// caller repeats it, with the same result.
+// Every operation that changes messages uses queueOwner.updateMessages. That method applies the
+// change, writes its side effects (callbacks and deliveries) in the same transaction, and calls the
+// hooks once the transaction is durable. After a crash or a lost response, a transaction has taken
+// effect either completely or not at all. The caller retries the operation and gets the same
+// result.
 //
-// Transactions lock messages before deliveries. A message has a delivery exactly as long as it is
-// open: accepted, scheduled, queued or sending. Both change together.
+// Transactions lock messages before deliveries. A message has a delivery exactly as long as the
+// message is pending: accepted, scheduled, queued or sending. The two rows always change together.
 //
-// # What a transaction costs
+// # Transaction cost
 //
-// With a few rows, little of the server's time goes into the rows. For one webhook, nearly half of
-// it went into parsing and planning; the rest is mostly opening the indexes of a partition, and
-// the commit. So the inserts whose plans never change are in a procedure, whose plans the server
-// keeps.
-// Statements on messages are planned each time, as only then are the other partitions left out.
-// That makes recording an outcome dearer than inserting a message, and so the dispatcher gathers
-// outcomes for longer than the drain gathers messages. BenchmarkLatency in appliance measures both.
+// In a transaction with few rows, the server spends little of its time on the rows. For a single
+// webhook, parsing and planning took nearly half of the time; most of the rest goes to opening the
+// indexes of a partition and to the commit. The inserts whose query plans never change are
+// therefore in a stored procedure, for which the server caches the plans. Statements on the
+// messages table are planned on every execution, because only then does the planner prune
+// partitions. Recording an outcome thus costs more than inserting a message, which is why the
+// dispatcher batches outcomes for longer than the drain batches messages. BenchmarkLatency in
+// package appliance measures both.
 //
-// What is left is mostly the price of any durable transaction. On a machine where an insert of two
-// webhooks costs the server 1.35 ms, a commit alone costs 0.4. Two ways were tried that bring it to
-// 1.15: preparing every statement on direct connections, and one procedure for the whole insert,
-// outside a transaction block. The first needs a second way to work behind a pooler. The second
-// needs a third way to insert, which messages with a key or an e-mail address can't take.
+// The remaining cost is mostly that of any durable transaction. On a machine where inserting two
+// webhooks costs the server 1.35 ms, the commit alone costs 0.4 ms. Two alternatives were measured
+// that reduce the total to 1.15 ms: preparing every statement on direct connections, and running
+// the whole insert as one procedure outside a transaction block. The first needs a second code path
+// for connection poolers. The second needs a third insert path, which messages with an idempotency
+// key or an email address cannot use.
 //
-// # Rows that can't be read or written
+// # Rows that cannot be read or written
 //
-// Somebody may change rows by hand, make rules against some, or run a newer version beside this
-// one. Whatever works on many rows goes on without the one that can't be read (query) or written
-// (halve), and the log names it. If its message still has to be sent, the delivery moves to queue
-// 0, which nobody owns. An appliance that starts tries it again.
+// An operator may edit rows by hand, add constraints or triggers that reject some rows, or run a
+// newer version of Forebay alongside this one. An operation on many rows skips and logs a row that
+// cannot be read (queryRows) or written (bisectOnRejection). If the row's message still has to be
+// sent, its delivery is quarantined in queue 0, which has no owner. The next node that starts
+// retries the quarantined deliveries.
 //
-// # Insert
+// # Inserts
 //
-// A batch claims its idempotency keys first. Messages that do not get their key are stored as
-// duplicates. If the database refuses a batch because of a row, the batch is halved until that row
-// is alone, and the message is stored as failed, without its texts. If it refuses even that, the
-// message stays in the log.
+// A batch first claims its idempotency keys. A message whose key is already claimed is stored as a
+// duplicate. If the database rejects a batch because of one row, the batch is bisected until that
+// row is isolated, and the message is stored as failed, with its content columns empty. If the
+// database rejects even that row, the message stays in the WAL.
 //
-// # Changes
+// # State changes
 //
-// The dispatcher knows the state of a message, and one statement writes the new state over it. If
-// the message has another state by then, because a report came first or the answer to the same call
-// was lost, it is locked and read, and the two are merged. Reports are merged in the same way. They
-// end a delivery if they prove that the message was sent.
+// The dispatcher knows the current state of a message, so a single statement can overwrite it with
+// the new state. The status may have changed in the meantime, because a delivery report arrived
+// first or because the operation is a retry after a lost response. In that case the row is locked
+// and read, and the two states are merged. Delivery reports are merged in the same way. A report
+// that proves that the message was sent also removes the message's delivery.
 //
-// # Queues and their owners
+// # Queue ownership
 //
-// A queue is sent from by one start of an appliance, its owner, which raises beat every 5 s. Once
-// 15 s have passed since it sent the last beat that got through, it begins no attempt. Others take
-// the queue over when they have seen the same beat for 15 s plus the owner's longest attempt, so no
-// message is under way at both. Time in which they could not ask does not count. An appliance that
-// starts takes back the queues of its data directory, without waiting.
+// Only one process, the queue's owner, sends the deliveries of a queue. The owner increments the
+// queue's heartbeat every 5 s. Its lease expires 15 s after it sent the last successful heartbeat,
+// and it starts no attempts after that. Another process takes the queue over once it has seen the
+// heartbeat unchanged for 15 s plus the owner's attempt timeout, so a message is never in flight on
+// both. Time during which the observer could not query the database does not count. A starting node
+// immediately reclaims the queues that belong to its data directory.
 //
-//	begin ──► owns a queue ──(silent)──► another owns it ──(empty)──► gone
-//	            ▲                            │
-//	            └── next write: a new queue ◄┘
+//	start ──► owned ──(no heartbeat)──► taken over ──(empty)──► deleted
+//	            ▲                           │
+//	            └── next write: new queue ◄─┘
 //
-// Whoever inserts or postpones deliveries reads the row of their queue FOR KEY SHARE, and checks
-// the owner; a take-over locks the row FOR UPDATE. So nothing changes behind the new owner's back.
-// A process that has lost its queue learns that from its next beat or write, and makes a new one.
-// Outcomes that it still records count, but the deliveries stay as the new owner has them.
+// A transaction that inserts or reschedules deliveries locks the queue's row FOR KEY SHARE and
+// checks the owner, and a takeover locks the row FOR UPDATE. The previous owner therefore cannot
+// change a queue after the takeover. A process that has lost its queue detects the loss at its next
+// heartbeat or write, and creates a new queue. Outcomes that it records late still update the
+// messages, but do not reschedule the new owner's deliveries.
 //
-// # Time
+// # Expiry
 //
-// Two messages compete for an idempotency key if they were accepted less than Tuning.IdempotencyTTL
-// apart, no matter when they arrive here. So a claim is kept for that long after the message was
-// accepted, or after it was made if that was later.
+// Two messages compete for an idempotency key if they were accepted less than
+// sink.Settings.IdempotencyTTL apart, no matter when they reach the database. A claim therefore
+// expires one TTL after the message was accepted or the claim was inserted, whichever is later.
 //
-// A partition is dropped when its last day ended more than Tuning.Retention ago, and none of its
-// rows was stored since then: a backlog that arrives late is kept for as long as other messages.
-// The numbers of its messages are kept for good. So a node that comes back with an old log, or with
-// copies of one, can't insert any of these messages again.
+// A partition is dropped once its last day ended more than sink.Settings.Retention ago and none of
+// its rows was stored within the retention period. A backlog that is drained late is thus kept as
+// long as other messages. The sequence numbers of dropped messages are kept permanently, so that a
+// node that comes back with an old WAL or WAL replica cannot insert those messages again.
 //
 // # When the database is down
 //
-// Every call fails with a *sink.UnavailableError, and the caller repeats it. If an operator has to act, the log
-// says from time to time what to do. Run ends only for causes that can't pass: a schema from a
-// newer version, a server that is too old, or an encoding other than UTF-8.
+// Every operation fails with a *sink.UnavailableError, and the caller retries. If an operator has
+// to act, the remedy is logged periodically. Run returns an error only for permanent causes: a
+// schema from a newer version, a server that is too old, or an encoding other than UTF-8.
 package postgres

@@ -13,19 +13,21 @@ import (
 	"forebay/sink/retry"
 )
 
-// Fencer is what a group of appliances knows of its database: see package history.
+// Fencer gives access to the cluster's replicated record of which copy of the database is current.
+// See package fence.
 type Fencer interface {
-	// State returns what this node knows. It does not block.
+	// State returns this node's view of the fencing state. It does not block.
 	State() fence.State
-	// Claim asks the group whether a copy may be used. If it may, the mark must be written there. The
-	// error is a fence.Rejection if it may not. After any other error it is not known.
+	// Claim asks the cluster whether a copy of the database may be used. On success, the caller
+	// must write the returned epoch to that copy. The error is a fence.Rejection if the copy must
+	// not be used. After any other error, the outcome of the claim is unknown.
 	Claim(ctx context.Context, c fence.Claim) (epoch uint64, err error)
 }
 
-// addConnectCheck has a pool keep only connections that pass a check. If the URL names several hosts, the
-// next one is tried.
+// addConnectCheck adds a check that every new connection must pass. If the check fails and the URL
+// lists several hosts, pgx tries the next host.
 func addConnectCheck(c *pgconn.Config, check pgconn.ValidateConnectFunc) {
-	previous := c.ValidateConnect // that of target_session_attrs
+	previous := c.ValidateConnect // the check for target_session_attrs, if any
 	c.ValidateConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
 		if previous != nil {
 			if err := previous(ctx, conn); err != nil {
@@ -36,25 +38,26 @@ func addConnectCheck(c *pgconn.Config, check pgconn.ValidateConnectFunc) {
 	}
 }
 
-// databaseInfo is what a server says of the copy of the database that it has.
+// databaseInfo describes the copy of the database that a connection reaches.
 type databaseInfo struct {
 	fence.Database
-	standby        bool   // nobody can write there
+	standby        bool   // the server is in recovery, and therefore read-only
 	ownerClusterID string // empty if the database has no tables yet
-	released       bool   // see owner.hold
+	released       bool   // the owning cluster shut down cleanly; see claimOwnership
 }
 
-// ownerInfoSQL reads what the appliance has written there. The server has run since the mark was
-// written if that notes its start.
+// ownerInfoSQL reads the owner and the epoch of the database. The third column is true if the
+// server has been neither restarted nor restored since the epoch was written.
 const ownerInfoSQL = "/* read_owner */ SELECT cluster_id, epoch, epoch_written_by = " + incarnationSQL + ", released FROM cluster_owner"
 
-// incarnationSQL is the start of the server, and the table messages: another one if a dump was
-// restored meanwhile.
+// incarnationSQL combines the server's start time with the OID of the messages table. The value
+// changes when the server restarts or a dump is restored.
 const incarnationSQL = `concat(pg_postmaster_start_time(), ' ', to_regclass('messages')::oid)`
 
-// databaseIDSQL names the copy: a standby that is promoted has another timeline from then on, and a dump
-// that is restored makes another database. Some managed servers refuse to say it. Then only the
-// marks tell copies apart. A standby has no answer.
+// databaseIDSQL identifies a copy of the database by system identifier, timeline and database OID.
+// Promoting a standby changes the timeline, and restoring a dump creates a new database. Some
+// managed services deny access to these functions, in which case only the epochs distinguish
+// copies. On a standby, the query returns no row.
 const databaseIDSQL = `/* identify_database */ SELECT concat_ws('/', system_identifier,
 		left(pg_walfile_name(pg_current_wal_lsn()), 8),
 		(SELECT oid FROM pg_database WHERE datname = current_database()))
@@ -67,14 +70,15 @@ func (db *database) inspectDatabase(ctx context.Context, conn *pgconn.PgConn) (i
 	info.Address, info.NotFromBackup = conn.Conn().RemoteAddr().String(), true
 	result := conn.ExecParams(ctx, ownerInfoSQL, nil, nil, nil, nil).Read()
 	switch {
-	case sqlState(result.Err) == "42P01": // the tables are not there yet
+	case sqlState(result.Err) == "42P01": // undefined_table: not migrated yet
 	case result.Err != nil:
 		return info, result.Err
 	case len(result.Rows) > 0:
 		isTrue := func(column int) bool { return string(result.Rows[0][column]) == "t" }
 		info.ownerClusterID, info.NotFromBackup, info.released = string(result.Rows[0][0]), isTrue(2), isTrue(3)
 		if info.ownerClusterID == db.clusterID {
-			info.Epoch, _ = strconv.ParseUint(string(result.Rows[0][1]), 10, 64) // it is never negative
+			// The epoch is never negative.
+			info.Epoch, _ = strconv.ParseUint(string(result.Rows[0][1]), 10, 64)
 		}
 	}
 	result = conn.ExecParams(ctx, databaseIDSQL, nil, nil, nil, nil).Read()
@@ -89,14 +93,14 @@ func (db *database) inspectDatabase(ctx context.Context, conn *pgconn.PgConn) (i
 	return info, nil
 }
 
-// isTemporaryCode reports whether a server is short of something, or was interrupted: it may answer the next
-// time.
+// isTemporaryCode reports whether a SQLSTATE code means that the server lacks resources or was
+// interrupted, so that a retry may succeed.
 func isTemporaryCode(code string) bool {
 	return strings.HasPrefix(code, "53") || strings.HasPrefix(code, "57")
 }
 
-// checkIsCurrent refuses connections to other copies of the database than the one that the group
-// follows.
+// checkIsCurrent rejects a connection to any copy of the database other than the cluster's current
+// copy. It uses only this node's view of the fencing state.
 func (db *database) checkIsCurrent(ctx context.Context, conn *pgconn.PgConn) error {
 	if db.cfg.Fencer == nil {
 		return nil
@@ -106,27 +110,30 @@ func (db *database) checkIsCurrent(ctx context.Context, conn *pgconn.PgConn) err
 	if err != nil || info.standby || state.MayBeCurrent(info.Database) {
 		return err
 	}
-	return fence.Rejection("the cluster follows another copy of the database, on " + state.Address)
+	return fence.Rejection("the cluster uses another copy of the database, on " + state.Address)
 }
 
-// epochTracker keeps this process to the copy of the database that its group follows.
+// epochTracker ensures that this process uses only the cluster's current copy of the database. It
+// obtains epochs from the Fencer and writes them to that copy.
 type epochTracker struct {
 	*queueOwner
-	epoch          uint64    // that the group has given this process, to be written
-	lastUsedAt     uint64    // fence.State.At, as last seen
-	lastUsedSeenAt time.Time // when it was first seen so
-	databaseID     string    // of the copy that is followed
+	epoch          uint64    // the last epoch that the cluster issued to this process, or 0
+	lastUsedAt     uint64    // the last observed fence.State.LastUsedAt
+	lastUsedSeenAt time.Time // when that value was first observed
+	databaseID     string    // the ID of the cluster's current copy
 }
 
 const (
 	epochPollInterval = 100 * time.Millisecond
-	epochWaitTimeout  = 2 * time.Second // for a mark that another node has just got, and may still write
+	// epochWaitTimeout is how long to wait for another node to write a newly issued epoch.
+	epochWaitTimeout = 2 * time.Second
 )
 
-// checkNewConn returns an error if a new connection leads to a copy that the group does not follow. Nodes
-// that start together on a new database wait until the first one has written its mark.
+// checkNewConn returns an error if a new connection does not reach the cluster's current copy of
+// the database. Nodes that start concurrently on a new database wait here until the first node has
+// written its epoch.
 func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) error {
-	t.epoch = 0 // it belongs where the last connection led
+	t.epoch = 0 // the old epoch is valid only for the copy that the last connection reached
 	for deadline := time.Now().Add(epochWaitTimeout); ; {
 		err := t.checkEpoch(ctx, conn, true)
 		done := !errors.Is(err, fence.ErrEpochUnconfirmed) || time.Now().After(deadline)
@@ -136,27 +143,30 @@ func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) er
 	}
 }
 
-// isSameServer reports whether the copy has the identity and the address of the one that the cluster
-// uses. Just after a failover, marks alone do not tell the old primary from the new one.
+// isSameServer reports whether the copy has the same ID and address as the cluster's current copy.
+// Just after a failover, epochs alone cannot distinguish the old primary from the new primary.
 func (info *databaseInfo) isSameServer(state fence.State) bool {
 	return info.ID != "" && info.ID == state.DatabaseID && info.Address == state.Address
 }
 
-// recheckConn returns an error if a connection no longer leads to the copy that the group follows.
+// recheckConn returns an error if an existing connection no longer reaches the cluster's current
+// copy of the database.
 func (t *epochTracker) recheckConn(ctx context.Context, conn *pgconn.PgConn) error {
 	return t.checkEpoch(ctx, conn, false)
 }
 
-// checkEpoch asks the group about each new connection, and every few seconds, unless another node has
-// just done so. If there is no leader, a node goes on with the copy that it knows. It also does so
-// if the last mark is missing there: it may be on its way.
+// checkEpoch verifies that conn reaches the cluster's current copy of the database, and writes any
+// new epoch to it. It submits a claim for every new connection, and otherwise every
+// fence.RenewInterval unless another node has just done so. If the cluster has no leader, the node
+// keeps using the copy that it knows to be current. It also keeps using a copy that lacks only the
+// latest epoch, because another node may be about to write that epoch.
 func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNewConn bool) error {
 	if t.cfg.Fencer == nil {
 		return nil
 	}
 	info, err := t.inspectDatabase(ctx, conn)
 	otherCluster, forced := info.ownerClusterID != "" && info.ownerClusterID != t.clusterID, t.forceAdopt.Load()
-	released := info.released && !t.adoptionRejected // see hold
+	released := info.released && !t.adoptionRejected // see claimOwnership
 	if err != nil || info.standby || otherCluster && !forced && !released {
 		return err
 	}
@@ -175,10 +185,11 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		case !mayBeCurrent:
 			return err
 		case errors.Is(err, fence.ErrEpochUnconfirmed) && info.NotFromBackup && info.Epoch > 0 && info.isSameServer(state):
-			// The last mark may never be written. This is the server that the cluster uses, and it has
-			// run since it got the previous mark, so it is no clone or backup.
+			// The latest epoch may never be written. This is the cluster's current server, and it
+			// has not restarted since the previous epoch was written, so it is not a clone or a
+			// backup.
 		case isNewConn && errors.As(err, new(fence.Rejection)):
-			return fence.ErrEpochUnconfirmed // as far as this node knows, the cluster follows this copy
+			return fence.ErrEpochUnconfirmed // the local state says that this copy is current
 		}
 	}
 	if forced && !otherCluster {
@@ -186,7 +197,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	}
 	t.setPaused(state.Paused)
 	if pool := t.pool.Load(); pool != nil && state.DatabaseID != t.databaseID {
-		pool.Reset() // its connections may lead to the copy that was followed before
+		pool.Reset() // pooled connections may still reach the previous copy
 	}
 	t.databaseID = state.DatabaseID
 	if info.ownerClusterID != t.clusterID || info.Epoch >= t.epoch {
@@ -195,7 +206,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	return t.writeEpoch(ctx, conn)
 }
 
-// writeEpoch writes the mark that the group has given this process, if it has.
+// writeEpoch writes the epoch that the cluster issued to this process, if there is one.
 func (t *epochTracker) writeEpoch(ctx context.Context, conn *pgconn.PgConn) error {
 	if t.epoch == 0 {
 		return nil
@@ -204,7 +215,7 @@ func (t *epochTracker) writeEpoch(ctx context.Context, conn *pgconn.PgConn) erro
 	return conn.ExecParams(ctx, writeEpochSQL, [][]byte{epoch}, nil, nil, nil).Read().Err
 }
 
-// setPaused stops or begins to send what is in the queues.
+// setPaused pauses or resumes delivery from the queues of this process.
 func (o *queueOwner) setPaused(paused bool) {
 	o.heartbeatMu.Lock()
 	defer o.heartbeatMu.Unlock()
@@ -214,7 +225,7 @@ func (o *queueOwner) setPaused(paused bool) {
 	}
 	next.Paused = paused
 	o.ownership.Store(&next)
-	if due := o.cfg.Hooks.OnDue; due != nil && !paused {
-		due(0)
+	if onDue := o.cfg.Hooks.OnDue; onDue != nil && !paused {
+		onDue(0)
 	}
 }

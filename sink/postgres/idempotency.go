@@ -10,7 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// IdempotencyClaim is the message that has an idempotency key. Its ID is zero if none has.
+// IdempotencyClaim identifies the message that holds an idempotency key. ID is zero if the key is
+// unclaimed.
 type IdempotencyClaim struct {
 	ID          message.ID
 	Fingerprint message.Fingerprint
@@ -24,8 +25,8 @@ const lookupClaimsSQL = `/* find_claims */ SELECT id, fingerprint
 	FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS wanted (account, key, n)
 	LEFT JOIN claims c ON c.account = wanted.account AND c.key = wanted.key AND accepted_at > $3 ORDER BY n`
 
-// LookupIdempotencyKeys returns which messages have the idempotency keys of accounts: another node may have
-// accepted them.
+// LookupIdempotencyKeys returns the unexpired claim for each pair (accounts[i], keys[i]), in order.
+// It finds the messages that other nodes accepted, too.
 func (s *Store) LookupIdempotencyKeys(ctx context.Context, accounts, keys []string) ([]IdempotencyClaim, error) {
 	return queryInTx(ctx, s.database, "find_claims", func(row pgx.CollectableRow) (c IdempotencyClaim, err error) {
 		err = row.Scan(c.scanTargets()...)
@@ -33,10 +34,10 @@ func (s *Store) LookupIdempotencyKeys(ctx context.Context, accounts, keys []stri
 	}, lookupClaimsSQL, accounts, keys, time.Now().Add(-s.Settings().IdempotencyTTL))
 }
 
-// claimKeysSQL claims idempotency keys, and returns who has each of them now. A claim is taken over if
-// it is as old as the TTL, by the times at which the messages were accepted. Otherwise its row is
-// written again as it is: so it is returned, and locked until the end. The keys are in order, so
-// that two transactions lock them in the same order.
+// claimKeysSQL claims idempotency keys and returns the resulting holder of each key. An existing
+// claim is replaced if the new message was accepted at least one TTL after the holder. Otherwise
+// the row is rewritten unchanged, so that it is returned and stays locked until the transaction
+// ends. The keys are sorted so that concurrent transactions lock them in the same order.
 const claimKeysSQL = `/* claim_keys */ INSERT INTO claims AS existing (account, key, id, fingerprint, accepted_at, expires_at)
 	SELECT account, key, id, fingerprint, accepted_at, greatest(accepted_at, now()) + $6::interval FROM (
 		SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS key, unnest($3::uuid[]) AS id,
@@ -52,11 +53,11 @@ var claimColumns = columnsByName("account", "idempotency_key", "id", "fingerprin
 
 type claimKey struct{ account, key string }
 
-// claimIdempotencyKeys claims the idempotency keys of entries. An entry whose key another message has becomes
-// its duplicate.
+// claimIdempotencyKeys claims the idempotency keys of entries. An entry whose key is held by
+// another message is marked as a duplicate of that message.
 func (s *Store) claimIdempotencyKeys(ctx context.Context, conn *pgx.Conn, entries []*insertEntry) error {
 	ttl := s.Settings().IdempotencyTTL
-	for len(entries) > 0 { // of entries with the same key, one after the other
+	for len(entries) > 0 { // entries that share a key are handled in successive rounds
 		round := make(map[claimKey]*insertEntry)
 		var claims []messageRow
 		var deferred []*insertEntry
@@ -74,7 +75,8 @@ func (s *Store) claimIdempotencyKeys(ctx context.Context, conn *pgx.Conn, entrie
 		if len(claims) == 0 {
 			return nil
 		}
-		rows, _ := conn.Query(ctx, claimKeysSQL, append(columnArrays(claimColumns, claims), ttl)...) // ForEachRow returns the error
+		// ForEachRow returns the error.
+		rows, _ := conn.Query(ctx, claimKeysSQL, append(columnArrays(claimColumns, claims), ttl)...)
 		var k claimKey
 		var claim IdempotencyClaim
 		_, err := pgx.ForEachRow(rows, append([]any{&k.account, &k.key}, claim.scanTargets()...), func() error {

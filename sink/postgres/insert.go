@@ -15,12 +15,14 @@ import (
 	"forebay/wal/message"
 )
 
+// insertEntry tracks one message of a batch through Insert.
 type insertEntry struct {
-	messageRow                 // as it will be stored, or is
-	initialState message.State // its state before the claims and the suppression lists were asked
+	messageRow                 // the row to store, or the row as stored
+	initialState message.State // the state before the idempotency and suppression checks
 	outcome      sink.InsertOutcome
 }
 
+// Insert implements sink.Store. The package comment describes how rejected rows are handled.
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	if len(batch) == 0 {
 		return nil, nil
@@ -29,7 +31,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	entries, byID := make([]*insertEntry, 0, len(batch)), make(map[message.ID]*insertEntry, len(batch))
 	for i := range batch {
 		r := &batch[i]
-		if byID[r.ID] == nil { // if a record is in the batch twice, the first one counts
+		if byID[r.ID] == nil { // if an ID occurs twice in the batch, the first record wins
 			byID[r.ID] = &insertEntry{messageRow: newMessageRow(*r), initialState: sink.InitialState(r, now)}
 			entries = append(entries, byID[r.ID])
 		}
@@ -44,8 +46,10 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		if rejection, rejected := errors.AsType[*rowRejectedError](err); rejected {
 			return s.rejectEntry(ctx, e, describeError(rejection.err))
 		}
-		if err == nil && e.outcome == sink.InsertQuarantined { // otherwise the database had the message already
-			s.logger.Error("message set aside: the database refuses it", "id", e.ID, "reason", describeError(reason))
+		// Any other outcome means that the message was already stored.
+		if err == nil && e.outcome == sink.InsertQuarantined {
+			s.logger.Error("message quarantined: the database rejects its content",
+				"id", e.ID, "reason", describeError(reason))
 		}
 		return err
 	})
@@ -59,23 +63,24 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	for i := range batch {
 		e := byID[batch[i].ID]
 		results[i] = sink.InsertResult{Outcome: e.outcome, State: e.State}
-		e.outcome = sink.InsertExisting // if it is in the batch once more
+		e.outcome = sink.InsertExisting // for any later occurrence of the ID in the batch
 	}
 	return results, nil
 }
 
-// findDroppedSQL finds the messages whose numbers are among those of dropped partitions.
+// findDroppedSQL selects the given messages whose sequence numbers belong to dropped partitions.
 const findDroppedSQL = `/* find_dropped */ SELECT id FROM
 	(SELECT unnest($1::uuid[]) AS id, unnest($2::int4[]) AS node, unnest($3::int8[]) AS seq) wanted
 	WHERE seq <= (SELECT last_seq FROM dropped_seq_ranges d WHERE d.node = wanted.node AND id_upper_bound > id AND first_seq <= seq
 		ORDER BY id_upper_bound, first_seq DESC LIMIT 1)`
 
-// withoutDropped returns the entries without those that the store had until retention deleted them.
-// These come again with a log that was away for as long, or with a copy or a backup of one.
+// withoutDropped removes the entries whose messages retention has already deleted. Such messages
+// reappear if a WAL, a WAL replica or a WAL backup comes back after the retention period.
 func (s *Store) withoutDropped(ctx context.Context, entries []*insertEntry) ([]*insertEntry, error) {
 	var old []messageRow
 	for _, e := range entries {
-		if e.ID.Node() != s.cfg.Node || time.Since(e.ID.Time()).Abs() > time.Hour { // no retention is shorter
+		// The minimum retention is one hour.
+		if e.ID.Node() != s.cfg.Node || time.Since(e.ID.Time()).Abs() > time.Hour {
 			old = append(old, e.messageRow)
 		}
 	}
@@ -84,14 +89,16 @@ func (s *Store) withoutDropped(ctx context.Context, entries []*insertEntry) ([]*
 	}
 	dropped, err := queryInTx(ctx, s.database, "find_dropped", pgx.RowTo[message.ID], findDroppedSQL, columnArrays(columnsByName("id", "node", "seq"), old)...)
 	return slices.DeleteFunc(entries, func(e *insertEntry) bool {
-		e.State, e.outcome = e.initialState, sink.InsertExisting // this is the result of those that are left out
+		// The result for the entries that are removed.
+		e.State, e.outcome = e.initialState, sink.InsertExisting
 		return slices.Contains(dropped, e.ID)
 	}), err
 }
 
-// probeInsertSQL inserts a copy of a message that the table has already: one of the last before an ID,
-// of another account than a given one if possible. It returns how many such messages there were,
-// and how many copies the table took.
+// probeInsertSQL tests whether the table accepts rows by inserting a copy of an existing message
+// under the ID $2. It picks one of the newest messages with an ID below $1, preferably from an
+// account other than $3. It returns the number of messages picked and the number of copies
+// inserted, each 0 or 1.
 var probeInsertSQL = func() string {
 	otherColumns := strings.TrimPrefix(recordColumns, "id, ")
 	return "/* probe_insert */ WITH old AS (SELECT " + otherColumns + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
@@ -100,56 +107,62 @@ var probeInsertSQL = func() string {
 		"SELECT (SELECT count(*) FROM old), (SELECT count(*) FROM new)"
 }()
 
-// rejectEntry notes that the database does not take a message even without its texts. Others must not
-// wait for it. But if the table takes no message at all any more, the batch fails, and is repeated
-// until an operator has mended that. To tell the two apart, the table is offered copies of messages
-// that it has: of one of the last, and of others from ever longer ago. A rule that is against all
-// of these is not about this message.
+// rejectEntry handles a message that the database rejects even without its content. It marks the
+// entry as sink.InsertRejected, so that the entry does not block other messages. However, if the
+// table rejects every message, rejectEntry returns an error, so that the batch is retried until an
+// operator fixes the table. To distinguish the two cases, it inserts and rolls back copies of
+// stored messages, starting with a recent message and going exponentially further back. A
+// constraint that rejects all of those copies is not specific to this message.
 func (s *Store) rejectEntry(ctx context.Context, e *insertEntry, reason string) error {
-	for n, sampled := 0, 1; n < 20 && sampled > 0; n++ { // up to 8 years ago
+	for n, sampled := 0, 1; n < 20 && sampled > 0; n++ { // goes back up to 8 years
 		now, inserted := time.Now(), 0
 		err := s.runTx(ctx, "probe_insert", func(ctx context.Context, conn *pgx.Conn) error {
 			before, id := message.MinIDAt(now.Add(-time.Millisecond<<(2*n))), message.RandomID(now, e.ID.Node(), message.Normal)
 			err := conn.QueryRow(ctx, probeInsertSQL, before, id, sanitizeText(e.Account)).Scan(&sampled, &inserted)
-			_, rollbackErr := conn.Exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK") // some rules apply only at a commit
+			// Deferred constraints would otherwise be checked only by a commit.
+			_, rollbackErr := conn.Exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK")
 			return cmp.Or(err, rollbackErr)
 		})
 		if _, rejected := errors.AsType[*rowRejectedError](err); err != nil && !rejected {
 			return err
 		}
-		if err == nil && (inserted > 0 || sampled == 0 && n == 0) { // an empty table says nothing against others
+		// An empty table gives no evidence of a general failure.
+		if err == nil && (inserted > 0 || sampled == 0 && n == 0) {
 			e.outcome = sink.InsertRejected
-			s.logger.Error("the database refuses a message even without its texts", "id", e.ID, "reason", reason)
+			s.logger.Error("the database rejects a message even without its content",
+				"id", e.ID, "reason", reason)
 			return nil
 		}
 	}
-	return errors.New("the table messages takes no row: " + reason)
+	return errors.New("the messages table accepts no rows: " + reason)
 }
 
-// failWithoutContent turns a message that the database has refused into a failed one without texts. These are
-// kept as bytes, which no rule is likely to look into.
+// failWithoutContent turns a message that the database rejected into a failed message with empty
+// content columns. The original message is kept in rejectedPayload as bytes, which constraints are
+// unlikely to inspect.
 func (e *insertEntry) failWithoutContent(reason error) {
 	failure := &message.Failure{Code: "store_refused", Category: "store", ChannelCode: sqlState(reason),
-		Message: "the database has a rule against this message"}
+		Message: "a database constraint or trigger rejected this message"}
 	switch {
 	case strings.HasPrefix(failure.ChannelCode, "22"):
-		failure.Message = "the database cannot hold a text of this message"
+		failure.Message = "a field of this message has a value that the database cannot store"
 	case strings.HasPrefix(failure.ChannelCode, "54"):
-		failure.Message = "a text of this message is too long for the database"
+		failure.Message = "a field of this message is too long for the database"
 	}
 	e.rejectedPayload = e.Message.AppendEncoded(nil)
 	e.Message = message.Message{Account: e.Account, Channel: e.Channel, Priority: e.Priority, Test: e.Test, IsCallback: e.IsCallback}
 	e.initialState = message.State{Status: message.Failed, Error: failure, StoredAt: e.initialState.StoredAt, FailedAt: e.initialState.StoredAt}
 }
 
-// insertEntries inserts entries in one transaction: by COPY, which costs about half as much as an INSERT,
-// or by INSERT if that fails because a row is there already.
+// insertEntries inserts entries in one transaction. It first uses COPY, which costs about half as
+// much as INSERT, and falls back to INSERT if COPY fails, typically because a row already exists.
 func (s *Store) insertEntries(ctx context.Context, entries []*insertEntry) (err error) {
 	write := copyRows
 	for range 3 {
 		err = s.updateMessages(ctx, "insert", func(ctx context.Context, tx *transaction) error {
 			for _, e := range entries {
-				e.State, e.outcome = e.initialState, sink.InsertExisting // until the database says that it is new
+				// Assume that the row exists until the write shows that it is new.
+				e.State, e.outcome = e.initialState, sink.InsertExisting
 			}
 			if err := s.claimIdempotencyKeys(ctx, tx.Conn, entries); err != nil {
 				return err
@@ -157,8 +170,7 @@ func (s *Store) insertEntries(ctx context.Context, entries []*insertEntry) (err 
 			if err := checkSuppressions(ctx, tx.Conn, len(entries), func(i int) *message.Record { return &entries[i].Record }); err != nil {
 				return err
 			}
-			// In the order of their ids: so two batches that overlap lock their rows in the same
-			// order.
+			// Sort by ID, so that overlapping batches lock their rows in the same order.
 			byID := func(a, b *insertEntry) int { return a.ID.Compare(b.ID) }
 			if err := write(ctx, tx, slices.SortedFunc(slices.Values(entries), byID)); err != nil {
 				return err
@@ -178,8 +190,8 @@ func (s *Store) insertEntries(ctx context.Context, entries []*insertEntry) (err 
 	return err
 }
 
-// ensurePartitions makes those that entries need and that are not there: the messages are old, or
-// somebody has dropped one.
+// ensurePartitions creates any missing partitions for entries. A partition can be missing because
+// the messages are old or because an operator dropped it.
 func (s *Store) ensurePartitions(ctx context.Context, entries []*insertEntry) {
 	days := make(map[day]bool)
 	for _, e := range entries {
@@ -189,12 +201,13 @@ func (s *Store) ensurePartitions(ctx context.Context, entries []*insertEntry) {
 		if err := s.runTx(ctx, "create_partition", func(ctx context.Context, conn *pgx.Conn) error {
 			return s.ensurePartition(ctx, conn, d)
 		}); err != nil {
-			s.logger.Warn("a day has no partition", "day", d.start().Format(time.DateOnly), "error", err)
+			s.logger.Warn("cannot create partition",
+				"day", d.start().Format(time.DateOnly), "error", err)
 		}
 	}
 }
 
-// trackInserted notes what follows from the entries that are new.
+// trackInserted adds the side effects of the newly inserted entries to the transaction.
 func (tx *transaction) trackInserted(entries []*insertEntry) error {
 	for _, e := range entries {
 		if e.outcome == sink.InsertExisting {
@@ -213,7 +226,7 @@ func (tx *transaction) trackInserted(entries []*insertEntry) error {
 	return nil
 }
 
-// markInserted notes that an entry has just been stored.
+// markInserted sets the outcome of an entry whose row has just been inserted.
 func (e *insertEntry) markInserted() {
 	switch {
 	case e.rejectedPayload != nil:
@@ -225,8 +238,10 @@ func (e *insertEntry) markInserted() {
 	}
 }
 
+// copyRows inserts entries with COPY. It fails if any of the rows already exists.
 func copyRows(ctx context.Context, tx *transaction, entries []*insertEntry) error {
-	// Most columns are empty in most messages, and each costs both sides time even then.
+	// Omit the columns that are NULL in every row. Most columns are, and even a NULL costs time on
+	// both the client and the server.
 	var columns []column
 	var names []string
 	for _, c := range messageColumns {
@@ -235,7 +250,7 @@ func copyRows(ctx context.Context, tx *transaction, entries []*insertEntry) erro
 			names = append(names, c.name)
 		}
 	}
-	values := make([]any, len(columns)) // of one row after the other
+	values := make([]any, len(columns)) // reused for every row
 	rows := pgx.CopyFromSlice(len(entries), func(i int) ([]any, error) {
 		for c := range columns {
 			values[c] = columns[c].field(&entries[i].messageRow)
@@ -244,7 +259,8 @@ func copyRows(ctx context.Context, tx *transaction, entries []*insertEntry) erro
 	})
 	n, err := tx.CopyFrom(ctx, pgx.Identifier{"messages"}, names, rows)
 	if err == nil && n != int64(len(entries)) {
-		err = &rowRejectedError{errors.New("the table kept only some rows")} // INSERT will tell which
+		// The INSERT fallback identifies the rows.
+		err = &rowRejectedError{errors.New("the table kept only some of the copied rows")}
 	}
 	if err != nil {
 		return err
@@ -255,6 +271,8 @@ func copyRows(ctx context.Context, tx *transaction, entries []*insertEntry) erro
 	return nil
 }
 
+// insertRows inserts entries with INSERT and skips rows that already exist. entries must be sorted
+// by ID.
 func insertRows(ctx context.Context, tx *transaction, entries []*insertEntry) error {
 	rows := make([]messageRow, len(entries))
 	for i, e := range entries {
@@ -268,8 +286,9 @@ func insertRows(ctx context.Context, tx *transaction, entries []*insertEntry) er
 	return err
 }
 
-// loadExistingStates reads the states of entries that the table had already. It locks their rows: only a
-// transaction that writes waits for the standbys, and the one that inserted them may not have.
+// loadExistingStates reads the stored states of the entries that were already in the table. It
+// locks the rows to make this a writing transaction, because only such a transaction waits for
+// synchronous standbys, and the original insert may not have finished waiting.
 func (s *Store) loadExistingStates(ctx context.Context, entries []*insertEntry) error {
 	existing := make(map[message.ID]*insertEntry)
 	for _, e := range entries {
@@ -288,7 +307,8 @@ func (s *Store) loadExistingStates(ctx context.Context, entries []*insertEntry) 
 	}
 	for _, e := range existing {
 		if err == nil {
-			err = s.rejectEntry(ctx, e, "it keeps no row and gives no error: is there a trigger or a rule on it?")
+			err = s.rejectEntry(ctx, e, "the row was discarded without an error: check the table "+
+				"for triggers and rules")
 		}
 	}
 	return err

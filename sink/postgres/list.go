@@ -12,6 +12,7 @@ import (
 	"forebay/wal/message"
 )
 
+// Get implements sink.Store.
 func (s *Store) Get(
 	ctx context.Context, account string, id message.ID,
 ) (found message.Record, err error) {
@@ -29,19 +30,20 @@ func (s *Store) Get(
 	return found, nil
 }
 
-// A list looks through the newest messages of one index, in ever longer steps, until it has a page
-// or its time is over. So it costs the same whatever the statistics say, and a search for something
-// rare among millions returns several pages.
+// List scans one index from the newest message backward, in steps that double in size, until it has
+// filled a page or its time is up. The cost therefore does not depend on planner statistics. A
+// search for a rare match among millions of messages returns several pages, which may be short.
 const (
-	initialScanLimit     = 4000                  // messages
-	defaultSearchTimeout = 60 * time.Millisecond // no further step begins after that
+	initialScanLimit     = 4000                  // messages examined in the first step
+	defaultSearchTimeout = 60 * time.Millisecond // no new step starts after this time
 )
 
-// listSQL looks through up to $10 messages of an index, whose condition takes the place of %s. It
-// returns those that the query selects, and the last one if there may be more. The server plans it
-// anew each time, without the conditions that the arguments make true, and reads the index alone if
-// that has all other columns. When the time of a scheduled message has come, it counts as queued,
-// though nobody writes that down (see message.State.StatusAt).
+// listSQL examines up to $10 messages of the index whose condition replaces %s. It returns the
+// messages that match the query, plus the last message examined if more may follow. The server
+// plans the statement on every execution, drops the conditions that the arguments make trivially
+// true, and uses an index-only scan if the index covers the remaining columns. A scheduled message
+// whose time has come counts as queued, even though its row still says scheduled (see
+// message.State.StatusAt).
 const listSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id, row_number() OVER () = $10 AS is_last,
 		coalesce((cardinality($2::text[]) = 0 OR status = ANY($2)
 				AND CASE WHEN status = 'scheduled' AND scheduled_at <= $3 THEN 'queued' ELSE status END = $2[1])
@@ -57,10 +59,11 @@ const listSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id, row_nu
 		WHERE ($1 = '' OR account = $1) AND id >= $8 AND id < $9 AND %s ORDER BY id DESC LIMIT $10) newest) examined
 	WHERE selected OR is_last LIMIT $11`
 
-// indexCondition returns the condition of the smallest index that has all messages of a query.
+// indexCondition returns the SQL condition that selects the smallest index that contains every
+// message matching q.
 func indexCondition(q *message.Query) string {
 	switch {
-	case q.Copied:
+	case q.MatchCCAndBCC:
 		return "cc_bcc IS NOT NULL"
 	case q.ClientRef != "":
 		return "client_ref = $6"
@@ -74,13 +77,14 @@ func indexCondition(q *message.Query) string {
 	return "true"
 }
 
+// List implements sink.Store. q.Limit must be between 1 and 1000.
 func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, err error) {
 	const maxLimit = 1000
 	if q.Limit < 1 || q.Limit > maxLimit {
-		return page, fmt.Errorf("list: limit %d is not within 1 and %d", q.Limit, maxLimit)
+		return page, fmt.Errorf("list: limit %d is not between 1 and %d", q.Limit, maxLimit)
 	}
 	columns := recordColumns
-	if q.Outline {
+	if q.OmitContent {
 		columns = columnsWithoutContent
 	}
 	err = s.runTx(ctx, "list", func(ctx context.Context, conn *pgx.Conn) error {
@@ -96,7 +100,8 @@ func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, e
 	return page, err
 }
 
-// searchIDs returns the ids of a page, and where the next one begins.
+// searchIDs returns the message IDs of one page, and the cursor of the next page, which is zero if
+// there are no more messages.
 func (s *Store) searchIDs(
 	ctx context.Context, conn *pgx.Conn, q *message.Query,
 ) (ids []message.ID, next message.ID, err error) {
@@ -118,7 +123,7 @@ func (s *Store) searchIDs(
 	sql, start := fmt.Sprintf(listSQL, indexCondition(q)), time.Now()
 	for scanLimit := initialScanLimit; ; scanLimit *= 2 {
 		candidates, err := queryRows(ctx, s.logger, conn, pgx.RowToStructByPos[candidate], sql,
-			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, scanLimit, q.Limit+1-len(ids), q.Copied,
+			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, scanLimit, q.Limit+1-len(ids), q.MatchCCAndBCC,
 			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks)
 		if err != nil {
 			return nil, next, err

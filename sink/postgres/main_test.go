@@ -22,82 +22,84 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// Each check asks a database hundreds of times: `make soak` runs more of them.
-	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(5, 100))); err != nil { // the command line, parsed later, wins
+	// Each property check runs hundreds of queries, so the default is few checks. `make soak` runs
+	// more.
+	// The command line is parsed later and overrides this value.
+	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(5, 100))); err != nil {
 		panic(err)
 	}
 	goleak.VerifyTestMain(m)
 }
 
-// patience bounds every wait for something that must happen.
-const patience = 60 * time.Second
+// waitTimeout bounds every wait for an expected event.
+const waitTimeout = 60 * time.Second
 
-// journal keeps what was logged.
-type journal struct {
+// logBuffer collects log output. It is safe for concurrent use.
+type logBuffer struct {
 	mu   sync.Mutex // guards text
 	text strings.Builder
 }
 
-func (j *journal) Write(p []byte) (int, error) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.text.Write(p)
+func (b *logBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(p)
 }
 
-func (j *journal) String() string {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.text.String()
+func (b *logBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.String()
 }
 
-// world is a store on a private server, and what a test watches it by.
-type world struct {
+// fixture is a store on a test server, with helpers to inspect its database and its log.
+type fixture struct {
 	*Store
 	pg   *sinktest.Postgres
-	url  string // of the store's database
-	log  *journal
-	n    node
-	conn *pgx.Conn // for exec; nil until it is needed
+	url  string // the URL of the store's database
+	log  *logBuffer
+	gen  recordGenerator
+	conn *pgx.Conn // opened on first use by exec
 }
 
-// testConfig is a configuration for tests: a small pool.
+// testConfig returns a Config with a small pool.
 func testConfig(url string) Config {
 	return Config{URL: url, Settings: sink.Settings{MaxPoolSize: 8, MinPoolSize: 1, ConnectionTimeout: 30 * time.Second,
 		SlowQuery: 200 * time.Millisecond, Retention: 90 * 24 * time.Hour, IdempotencyTTL: 24 * time.Hour, AttemptTimeout: time.Minute}}
 }
 
-// newWorld starts a server and a store on it, which is up when it returns.
-func newWorld(t *testing.T, change func(*Config), options ...sinktest.PostgresOption) *world {
+// newFixture starts a server and a store, and waits until the store is up.
+func newFixture(t *testing.T, configure func(*Config), options ...sinktest.PostgresOption) *fixture {
 	t.Helper()
 	pg := sinktest.StartPostgres(t, options...)
-	w := downWorld(t, pg, pg.URL(), change)
-	sinktest.StartStore(t, w.Store)
-	return w
+	f := newUnstartedFixture(t, pg, pg.URL(), configure)
+	sinktest.StartStore(t, f.Store)
+	return f
 }
 
-// newWorldOn is the same with a new database on a server that others use too.
-func newWorldOn(t *testing.T, pg *sinktest.Postgres, change func(*Config)) *world {
+// newFixtureOn is like newFixture, but creates a new database on a shared server.
+func newFixtureOn(t *testing.T, pg *sinktest.Postgres, configure func(*Config)) *fixture {
 	t.Helper()
-	w := downWorld(t, pg, pg.NewDatabase(), change)
-	sinktest.StartStore(t, w.Store)
-	return w
+	f := newUnstartedFixture(t, pg, pg.NewDatabase(), configure)
+	sinktest.StartStore(t, f.Store)
+	return f
 }
 
-// downWorld is a world whose store does not run yet.
-func downWorld(t *testing.T, pg *sinktest.Postgres, url string, change func(*Config)) *world {
+// newUnstartedFixture returns a fixture whose store is not running yet.
+func newUnstartedFixture(t *testing.T, pg *sinktest.Postgres, url string, configure func(*Config)) *fixture {
 	t.Helper()
-	w := &world{pg: pg, url: url, log: &journal{}, n: node{number: 7, at: time.Now()}}
-	w.Store = newStore(t, url, w.log, change)
-	return w
+	f := &fixture{pg: pg, url: url, log: &logBuffer{}, gen: recordGenerator{nodeNumber: 7, baseTime: time.Now()}}
+	f.Store = newStore(t, url, f.log, configure)
+	return f
 }
 
-func newStore(t *testing.T, url string, log *journal, change func(*Config)) *Store {
+func newStore(t *testing.T, url string, log *logBuffer, configure func(*Config)) *Store {
 	t.Helper()
 	cfg := testConfig(url)
 	cfg.Network = sinktest.Network(t)
 	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	if change != nil {
-		change(&cfg)
+	if configure != nil {
+		configure(&cfg)
 	}
 	s, err := New(cfg)
 	if err != nil {
@@ -105,56 +107,56 @@ func newStore(t *testing.T, url string, log *journal, change func(*Config)) *Sto
 	}
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Logf("log of the store:\n%s", log)
+			t.Logf("store log:\n%s", log)
 		}
 	})
 	return s
 }
 
-// node issues records as an appliance does.
-type node struct {
-	mu     sync.Mutex // guards seq
-	number uint16
-	at     time.Time
-	seq    uint64
+// recordGenerator creates records with the IDs and sequence numbers that a node would assign.
+type recordGenerator struct {
+	mu         sync.Mutex // guards seq
+	nodeNumber uint16
+	baseTime   time.Time
+	seq        uint64
 }
 
-func (n *node) record(body string) message.Record {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.seq++
-	ms := uint64(n.at.UnixMilli()) + n.seq/4096
-	return message.Record{ID: message.NewID(ms, uint16(n.seq%4096), n.number, message.Normal, n.seq*2654435761), Seq: n.seq,
+func (g *recordGenerator) record(body string) message.Record {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.seq++
+	ms := uint64(g.baseTime.UnixMilli()) + g.seq/4096
+	return message.Record{ID: message.NewID(ms, uint16(g.seq%4096), g.nodeNumber, message.Normal, g.seq*2654435761), Seq: g.seq,
 		Message: message.Message{Account: "account", Channel: message.ChannelArchive, Priority: message.Normal, Body: body},
 		State:   message.State{Status: message.Accepted}}
 }
 
-func (n *node) records(count int) []message.Record {
+func (g *recordGenerator) records(count int) []message.Record {
 	batch := make([]message.Record, count)
 	for i := range batch {
-		batch[i] = n.record(fmt.Sprint("body ", i))
+		batch[i] = g.record(fmt.Sprint("body ", i))
 	}
 	return batch
 }
 
-// insert inserts a batch that must succeed at once.
-func (w *world) insert(t *testing.T, batch ...message.Record) []sink.InsertResult {
+// insert inserts a batch, and fails the test if the first attempt fails.
+func (f *fixture) insert(t *testing.T, batch ...message.Record) []sink.InsertResult {
 	t.Helper()
-	results, err := w.Insert(context.Background(), batch)
+	results, err := f.Insert(context.Background(), batch)
 	if err != nil {
 		t.Fatalf("insert: %v", err)
 	}
 	return results
 }
 
-// insertUntilUp repeats an insert for as long as the store is down.
-func (w *world) insertUntilUp(ctx context.Context, batch []message.Record) (results []sink.InsertResult, failures int, err error) {
+// insertUntilUp retries an insert for as long as the store is unavailable.
+func (f *fixture) insertUntilUp(ctx context.Context, batch []message.Record) (results []sink.InsertResult, failures int, err error) {
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for {
-		results, err = w.Insert(ctx, batch)
-		var down *sink.UnavailableError
-		if err == nil || !errors.As(err, &down) {
+		results, err = f.Insert(ctx, batch)
+		var unavailable *sink.UnavailableError
+		if err == nil || !errors.As(err, &unavailable) {
 			return results, failures, err
 		}
 		failures++
@@ -166,28 +168,28 @@ func (w *world) insertUntilUp(ctx context.Context, batch []message.Record) (resu
 	}
 }
 
-// checkAll holds the store to having each of the node's messages exactly once.
-func (w *world) checkAll(t *testing.T) {
+// wantAllStoredOnce checks that the store has each generated message exactly once.
+func (f *fixture) wantAllStoredOnce(t *testing.T) {
 	t.Helper()
-	tally, err := w.CountInRange(context.Background(), w.n.number, 1, w.n.seq)
+	counts, err := f.CountInRange(context.Background(), f.gen.nodeNumber, 1, f.gen.seq)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	if want := (sink.MessageCounts{Stored: w.n.seq, Final: w.n.seq}); tally != want {
-		t.Errorf("tally = %+v, want %+v", tally, want)
+	if want := (sink.MessageCounts{Stored: f.gen.seq, Final: f.gen.seq}); counts != want {
+		t.Errorf("counts = %+v, want %+v", counts, want)
 	}
-	if rows := w.number(t, "SELECT count(*) FROM messages"); rows != int(w.n.seq) {
-		t.Errorf("%d rows, want %d", rows, w.n.seq)
+	if rows := f.queryInt(t, "SELECT count(*) FROM messages"); rows != int(f.gen.seq) {
+		t.Errorf("%d rows, want %d", rows, f.gen.seq)
 	}
 }
 
-// number asks the database itself.
-func (w *world) number(t *testing.T, sql string, args ...any) (n int) {
+// queryInt runs a query that returns one integer, on a connection that bypasses the store.
+func (f *fixture) queryInt(t *testing.T, sql string, args ...any) (n int) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
-	// A superuser gets in when the server is full.
-	conn, err := sinktest.Connect(ctx, t, strings.Replace(w.url, "//forebay@", "//postgres@", 1))
+	// A superuser can connect even when the server has reached its connection limit.
+	conn, err := sinktest.Connect(ctx, t, strings.Replace(f.url, "//forebay@", "//postgres@", 1))
 	if err == nil {
 		defer conn.Close(ctx)
 		err = conn.QueryRow(ctx, sql, args...).Scan(&n)
@@ -198,13 +200,13 @@ func (w *world) number(t *testing.T, sql string, args ...any) (n int) {
 	return n
 }
 
-// exec changes the database behind the store's back.
-func (w *world) exec(t *testing.T, sql string, args ...any) {
+// exec runs a statement on a connection that bypasses the store.
+func (f *fixture) exec(t *testing.T, sql string, args ...any) {
 	t.Helper()
-	if w.conn == nil {
-		w.conn = connect(t, w.url)
+	if f.conn == nil {
+		f.conn = connect(t, f.url)
 	}
-	if _, err := w.conn.Exec(context.Background(), sql, args...); err != nil {
+	if _, err := f.conn.Exec(context.Background(), sql, args...); err != nil {
 		t.Fatalf("%s: %v", sql, err)
 	}
 }
@@ -227,10 +229,10 @@ func connect(t *testing.T, url string) *pgx.Conn {
 	return conn
 }
 
-// eventually repeats a check until it succeeds.
+// eventually repeats check until it succeeds, and fails the test after waitTimeout.
 func eventually(t *testing.T, what string, check func() error) {
 	t.Helper()
-	deadline := time.Now().Add(patience)
+	deadline := time.Now().Add(waitTimeout)
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for {
@@ -239,16 +241,16 @@ func eventually(t *testing.T, what string, check func() error) {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("%s: still %v", what, err)
+			t.Fatalf("%s: timed out: %v", what, err)
 		}
 		<-tick.C
 	}
 }
 
-// healthIs is a check for eventually.
-func (w *world) healthIs(up bool) func() error {
+// healthIs returns a check for eventually that passes when Health().Up equals up.
+func (f *fixture) healthIs(up bool) func() error {
 	return func() error {
-		if h := w.Health(); h.Up != up {
+		if h := f.Health(); h.Up != up {
 			return fmt.Errorf("health %+v", h)
 		}
 		return nil

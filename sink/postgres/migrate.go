@@ -11,39 +11,43 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-type incompatibleError string // why a database can never be used. It ends Run
+// incompatibleError is a permanent reason why a database cannot be used. It makes Run return.
+type incompatibleError string
 
 func (e incompatibleError) Error() string { return string(e) }
 
 const (
-	errSchemaNewer incompatibleError = "the database has a newer schema than this version knows: " +
-		"upgrade forebay to the version that made it, or restore a backup from before"
-	errSchemaChanged incompatibleError = "the database was migrated by another build: use the build that made it, or an empty database"
-	errServerTooOld  incompatibleError = "the server is older than PostgreSQL 13: upgrade it"
-	errEncoding      incompatibleError = "the encoding of the database is not UTF8: create a database with ENCODING 'UTF8'"
+	errSchemaNewer incompatibleError = "the database has a newer schema than this version " +
+		"supports: upgrade forebay to the version that migrated it, or restore a backup from " +
+		"before the migration"
+	errSchemaChanged incompatibleError = "the database was migrated by another build: use that " +
+		"build, or an empty database"
+	errServerTooOld incompatibleError = "the server is older than PostgreSQL 13: upgrade it"
+	errEncoding     incompatibleError = "the encoding of the database is not UTF8: create a database with ENCODING 'UTF8'"
 )
 
 //go:embed migrations/*.sql
 var migrationFiles embed.FS
 
-// migration is a step of the schema, from a file such as 0001_messages.sql. The database keeps its
-// checksum, so it must never change once it is released.
+// migration is one schema change, read from a file such as 0001_messages.sql. The database stores
+// its checksum, so a released migration must never change.
 type migration struct{ name, sql, checksum string }
 
 func readMigrations(files fs.FS) (migrations []migration) {
 	names, _ := fs.Glob(files, "migrations/*.sql") // sorted
 	for _, name := range names {
-		text, _ := fs.ReadFile(files, name) // the files are a part of the program
+		text, _ := fs.ReadFile(files, name) // embedded files cannot fail to read
 		migrations = append(migrations, migration{path.Base(name), string(text), fmt.Sprintf("%x", sha256.Sum256(text))})
 	}
 	return migrations
 }
 
-const migrationLock = 0x666f7265626179 // "forebay": the advisory lock for migrations and new partitions
+// migrationLock is the key of the advisory lock that serializes migrations and partition creation.
+const migrationLock = 0x666f7265626179 // "forebay" in ASCII
 
-// migrate brings the schema up to date in one transaction. It waits while another appliance does
-// so.
-func migrate(ctx context.Context, conn *pgx.Conn, steps []migration) (applied int, err error) {
+// migrate applies all pending migrations in one transaction and returns how many it applied. It
+// blocks while another node is migrating.
+func migrate(ctx context.Context, conn *pgx.Conn, migrations []migration) (applied int, err error) {
 	if err := checkServer(ctx, conn); err != nil {
 		return 0, err
 	}
@@ -55,31 +59,33 @@ func migrate(ctx context.Context, conn *pgx.Conn, steps []migration) (applied in
 		if err != nil {
 			return err
 		}
-		rows, _ := tx.Query(ctx, "SELECT checksum FROM schema_version ORDER BY version") // CollectRows returns the error
+		// CollectRows returns the error.
+		rows, _ := tx.Query(ctx, "SELECT checksum FROM schema_version ORDER BY version")
 		appliedChecksums, err := pgx.CollectRows(rows, pgx.RowTo[string])
 		if err != nil {
 			return err
 		}
-		if len(appliedChecksums) > len(steps) {
-			return fmt.Errorf("%w (schema %d, this version knows %d)", errSchemaNewer, len(appliedChecksums), len(steps))
+		if len(appliedChecksums) > len(migrations) {
+			return fmt.Errorf("%w (schema version %d, supported up to %d)",
+				errSchemaNewer, len(appliedChecksums), len(migrations))
 		}
-		for i, step := range steps {
+		for i, m := range migrations {
 			if i < len(appliedChecksums) {
-				if appliedChecksums[i] != step.checksum {
-					return fmt.Errorf("%w (migration %s)", errSchemaChanged, step.name)
+				if appliedChecksums[i] != m.checksum {
+					return fmt.Errorf("%w (migration %s)", errSchemaChanged, m.name)
 				}
 				continue
 			}
-			if _, err := tx.Exec(ctx, step.sql); err != nil {
-				return fmt.Errorf("apply migration %s: %w", step.name, err)
+			if _, err := tx.Exec(ctx, m.sql); err != nil {
+				return fmt.Errorf("apply migration %s: %w", m.name, err)
 			}
 			_, err := tx.Exec(ctx, "INSERT INTO schema_version (version, name, checksum) VALUES ($1, $2, $3)",
-				i+1, step.name, step.checksum)
+				i+1, m.name, m.checksum)
 			if err != nil {
 				return err
 			}
 		}
-		applied = len(steps) - len(appliedChecksums)
+		applied = len(migrations) - len(appliedChecksums)
 		return nil
 	})
 	if err != nil {
@@ -95,11 +101,11 @@ func checkServer(ctx context.Context, conn *pgx.Conn) error {
 		current_setting('server_encoding')`).Scan(&version, &encoding)
 	switch {
 	case err != nil:
-		return fmt.Errorf("ask for the server's version: %w", err)
+		return fmt.Errorf("query server version: %w", err)
 	case version < 13:
-		return fmt.Errorf("%w (it is %d)", errServerTooOld, version)
+		return fmt.Errorf("%w (found version %d)", errServerTooOld, version)
 	case encoding != "UTF8":
-		return fmt.Errorf("%w (it is %s)", errEncoding, encoding)
+		return fmt.Errorf("%w (found %s)", errEncoding, encoding)
 	}
 	return nil
 }

@@ -16,22 +16,22 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// testMigrateAtOnce: of several appliances that find an empty database each
-// step is applied by one.
-func testMigrateAtOnce(t *testing.T, pg *sinktest.Postgres) {
+// testConcurrentMigration checks that each migration is applied exactly once when several nodes
+// start on an empty database.
+func testConcurrentMigration(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
-	steps := readMigrations(fstest.MapFS{
+	migrations := readMigrations(fstest.MapFS{
 		"migrations/0001_one.sql": {Data: []byte("CREATE TABLE one (n int); SELECT pg_sleep(0.05)")},
 		"migrations/0002_two.sql": {Data: []byte("CREATE TABLE two (n int); INSERT INTO one VALUES (2)")},
 	})
-	const appliances = 6
+	const nodes = 6
 	var mu sync.Mutex
 	total := 0
 	var wg sync.WaitGroup
-	for range appliances {
+	for range nodes {
 		conn := connect(t, url)
 		wg.Go(func() {
-			applied, err := migrate(context.Background(), conn, steps)
+			applied, err := migrate(context.Background(), conn, migrations)
 			if err != nil {
 				t.Errorf("migrate: %v", err)
 			}
@@ -41,13 +41,13 @@ func testMigrateAtOnce(t *testing.T, pg *sinktest.Postgres) {
 		})
 	}
 	wg.Wait()
-	if total != len(steps) {
-		t.Errorf("%d steps applied by all, want %d", total, len(steps))
+	if total != len(migrations) {
+		t.Errorf("the nodes applied %d migrations in total, want %d", total, len(migrations))
 	}
 
-	// A step that fails leaves nothing, and those before it.
+	// A migration that fails is rolled back completely.
 	conn := connect(t, url)
-	broken := append(steps, migration{name: "three", sql: "CREATE TABLE three (n int); SELECT 1/0", checksum: "c"})
+	broken := append(migrations, migration{name: "three", sql: "CREATE TABLE three (n int); SELECT 1/0", checksum: "c"})
 	if applied, err := migrate(context.Background(), conn, broken); err == nil || applied != 0 {
 		t.Errorf("a broken migration: %d applied, error %v", applied, err)
 	}
@@ -57,31 +57,32 @@ func testMigrateAtOnce(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// testUnfit: what no repeating cures ends Run, with what to do.
-func testUnfit(t *testing.T, pg *sinktest.Postgres) {
+// testIncompatibleDatabaseStopsRun checks that Run returns an error with a remedy when no retry can
+// help.
+func testIncompatibleDatabaseStopsRun(t *testing.T, pg *sinktest.Postgres) {
 	pg.ExecSQL("CREATE DATABASE latin OWNER forebay ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0")
-	migrated := func() (string, *pgx.Conn) {
+	newMigratedDatabase := func() (string, *pgx.Conn) {
 		url := pg.NewDatabase()
 		conn := connect(t, url)
-		steps := readMigrations(migrationFiles)
-		if _, err := migrate(context.Background(), conn, steps); err != nil {
+		migrations := readMigrations(migrationFiles)
+		if _, err := migrate(context.Background(), conn, migrations); err != nil {
 			t.Fatalf("migrate: %v", err)
 		}
 		return url, conn
 	}
-	newer, conn := migrated()
+	newer, conn := newMigratedDatabase()
 	if _, err := conn.Exec(context.Background(), "INSERT INTO schema_version (version, name, checksum) VALUES (99, 'future', 'x')"); err != nil {
 		t.Fatalf("make schema newer: %v", err)
 	}
-	changed, conn := migrated()
+	changed, conn := newMigratedDatabase()
 	if _, err := conn.Exec(context.Background(), "UPDATE schema_version SET checksum = 'x'"); err != nil {
 		t.Fatalf("change schema: %v", err)
 	}
 	for url, want := range map[string]error{
 		newer: errSchemaNewer, changed: errSchemaChanged, strings.Replace(pg.URL(), "/forebay?", "/latin?", 1): errEncoding,
 	} {
-		s := newStore(t, url, &journal{}, nil)
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		s := newStore(t, url, &logBuffer{}, nil)
+		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 		err := s.Run(ctx)
 		cancel()
 		if !errors.Is(err, want) {
@@ -96,8 +97,8 @@ func testUnfit(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// TestWrongPassword: the store waits for an operator, says so without telling
-// the password, and comes up when the password is right.
+// TestWrongPassword checks that the store reports an authentication failure without revealing the
+// password, and comes up once the server accepts the password.
 func TestWrongPassword(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t, sinktest.WithTCP())
@@ -109,31 +110,31 @@ func TestWrongPassword(t *testing.T) {
 		}
 		address := net.JoinHostPort(config.Host, fmt.Sprint(config.Port))
 		sim.NetworkOf(t).Bridge(pg.Host(), address, func() (net.Conn, error) { return net.Dial("tcp", address) })
-		w := downWorld(t, pg, pg.TCPURL(password), nil)
-		run(t, w.Store)
+		f := newUnstartedFixture(t, pg, pg.TCPURL(password), nil)
+		runInBackground(t, f.Store)
 		eventually(t, "health", func() error {
-			if h := w.Health(); h.Up || !strings.Contains(h.Detail, "28P01") {
+			if h := f.Health(); h.Up || !strings.Contains(h.Detail, "28P01") {
 				return fmt.Errorf("health %+v", h)
 			}
 			return nil
 		})
 		eventually(t, "log", func() error {
-			if text := w.log.String(); !strings.Contains(text, "level=ERROR") || !strings.Contains(text, "pg_hba.conf") {
+			if text := f.log.String(); !strings.Contains(text, "level=ERROR") || !strings.Contains(text, "pg_hba.conf") {
 				return fmt.Errorf("log:\n%s", text)
 			}
 			return nil
 		})
-		_, err = w.Insert(context.Background(), w.n.records(1))
+		_, err = f.Insert(context.Background(), f.gen.records(1))
 		pg.ExecSQL("ALTER ROLE forebay PASSWORD '" + password + "'")
-		eventually(t, "health", w.healthIs(true))
-		w.insert(t, w.n.records(3)...)
+		eventually(t, "health", f.healthIs(true))
+		f.insert(t, f.gen.records(3)...)
 		pg.ExecSQL("ALTER ROLE forebay PASSWORD 'another'")
 		pg.ExecSQL("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'forebay'")
-		eventually(t, "health", w.healthIs(false))
-		_, again := w.Insert(context.Background(), w.n.records(1))
-		for _, text := range []string{fmt.Sprint(err), fmt.Sprint(again), w.Health().Detail, w.log.String()} {
+		eventually(t, "health", f.healthIs(false))
+		_, laterErr := f.Insert(context.Background(), f.gen.records(1))
+		for _, text := range []string{fmt.Sprint(err), fmt.Sprint(laterErr), f.Health().Detail, f.log.String()} {
 			if strings.Contains(text, password) {
-				t.Errorf("the password stands in %q", text)
+				t.Errorf("the password appears in %q", text)
 			}
 		}
 	})

@@ -18,31 +18,36 @@ import (
 )
 
 const (
-	healthCheckInterval       = time.Second      // between two looks at the database
-	healthCheckTimeout        = 2 * time.Second  // for its answer
-	healthCheckAcquireTimeout = 3 * time.Second  // how long a look waits for its connection, so that a server that hangs is found soon
-	healthCheckDialTimeout    = 10 * time.Second // for opening that connection
+	healthCheckInterval       = time.Second
+	healthCheckTimeout        = 2 * time.Second  // for each query of a health check
+	healthCheckAcquireTimeout = 3 * time.Second  // short, so that a hung server is detected quickly
+	healthCheckDialTimeout    = 10 * time.Second // for opening the monitor's connection
 )
 
-const diskFullWindow = time.Minute // how long an error about a full disk explains what follows
+// diskFullWindow is how long after a disk-full error an outage is attributed to the full disk.
+const diskFullWindow = time.Minute
 
-var connectBackoff = retry.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Second} // between attempts to connect
+// connectBackoff is the delay between attempts to connect and set up the database.
+var connectBackoff = retry.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Second}
 
-// healthMonitor makes what the database lacks, looks at it every second, and makes the owner's beats.
+// healthMonitor sets up the database, checks its health every second, and sends the queue owner's
+// heartbeats.
 type healthMonitor struct {
 	*database
-	owner          *queueOwner
-	epochs         *epochTracker
-	monitorPool    *pgxpool.Pool // of one connection, so that the watch never waits for a busy pool
-	wasDiskFull    bool          // it had no space left when it went down
-	contraryChecks int           // how many looks in a row have contradicted the health
-	waitDetail     string        // what our longest statement waits for, if it takes long
+	owner  *queueOwner
+	epochs *epochTracker
+	// monitorPool has one dedicated connection, so that checks never wait for a busy pool.
+	monitorPool    *pgxpool.Pool
+	wasDiskFull    bool // the server's disk was full when the outage began
+	contraryChecks int  // consecutive checks that contradicted the current health status
+	// waitDetail says what this application's longest-running slow statement is waiting for.
+	waitDetail string
 }
 
-// Run connects, makes what the database lacks, and then watches and maintains it.
+// run connects to the database and sets it up, then monitors and maintains it until ctx is done.
 func (m *healthMonitor) run(ctx context.Context) error {
 	if m.cfg.WaitForURL != nil {
-		m.setHealth(false, "the database's address is not known")
+		m.setHealth(false, "the database URL is not available")
 		if m.cfg.URL = m.cfg.WaitForURL(ctx); m.cfg.URL == "" {
 			return nil
 		}
@@ -77,8 +82,8 @@ func (m *healthMonitor) run(ctx context.Context) error {
 	return nil
 }
 
-// setUpWithRetry connects, and makes what the database lacks. It tries again until that works, or never
-// can.
+// setUpWithRetry connects and runs setUpDatabase. It retries until it succeeds, the database turns
+// out to be incompatible, or ctx is done.
 func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 	for n := 1; ; n++ {
 		err := m.monitorPool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error { return m.setUpDatabase(ctx, conn.Conn()) })
@@ -88,25 +93,25 @@ func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 		}
 		m.logErrorThrottled(err)
 		m.setDown(err)
-		m.monitorPool.Reset() // the primary may be another host by then
+		m.monitorPool.Reset() // the primary may have moved to another host
 		if retry.Wait(ctx, connectBackoff.Delay(n, rand.Uint64())) != nil {
 			return nil
 		}
 	}
 }
 
-// setUpDatabase makes what the database lacks: tables, a holder, the partitions of the next days, and a
-// queue.
+// setUpDatabase migrates the schema, claims the database for this cluster, creates the upcoming
+// partitions, and gives this process a queue.
 func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error {
-	steps := readMigrations(migrationFiles)
-	applied, err := migrate(ctx, conn, steps)
+	migrations := readMigrations(migrationFiles)
+	applied, err := migrate(ctx, conn, migrations)
 	if applied > 0 {
-		m.logger.Info("database migrated", "migrations", applied, "schema", len(steps))
+		m.logger.Info("database migrated", "migrations", applied, "schema", len(migrations))
 	}
 	if err == nil {
 		err = m.owner.claimOwnership(ctx, conn)
 	}
-	if err == nil { // a store that is up knows its server
+	if err == nil { // sets Health.ServerID before the store is reported as up
 		err = m.queryHealth(ctx, conn)
 	}
 	if err == nil {
@@ -115,12 +120,12 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 	if err == nil {
 		err = inTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, m.createUpcomingPartitions)
 	}
-	if err == nil { // this appliance may have its share in three quarters of the server's connections
+	if err == nil { // the nodes share 3/4 of the server's connections equally
 		var fairShare int32
 		err = conn.QueryRow(ctx, `/* connection_limit */ SELECT ((current_setting('max_connections')::int
 			- current_setting('superuser_reserved_connections')::int) * 3 / 4
 			/ greatest(count(DISTINCT node), 1))::int FROM queues`).Scan(&fairShare)
-		m.maxConns.Store(max(fairShare-1, 1)) // the watch has one
+		m.maxConns.Store(max(fairShare-1, 1)) // one is for the monitor
 	}
 	if err == nil && m.cfg.Node != 0 {
 		err = m.owner.reclaimQueues(ctx, conn)
@@ -128,8 +133,9 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 	return err
 }
 
-// setDown notes that the database is down, and why. A server whose disk is full often ends, and
-// then only refuses connections.
+// setDown marks the database as down because of err. If the disk was full when the outage began,
+// setDown reports that as the cause, because such a server often exits and then only refuses
+// connections.
 func (m *healthMonitor) setDown(err error) {
 	text := describeWithRemedy(err)
 	if m.wasDiskFull && sqlState(err) != codeDiskFull {
@@ -138,14 +144,15 @@ func (m *healthMonitor) setDown(err error) {
 	m.setHealth(false, text)
 }
 
-// healthCheckSQL asks all that the watch wants to know. Its last column is watch.waits.
+// healthCheckSQL reads everything that a health check needs; see queryHealth for the columns. The
+// last column is healthMonitor.waitDetail.
 const healthCheckSQL = `SELECT current_setting('transaction_read_only') = 'on', has_table_privilege('messages', 'INSERT'),
 	clock_timestamp(), $1 = '' OR EXISTS (SELECT FROM cluster_owner WHERE cluster_id = $1),
 	concat_ws(', ', CASE current_setting('fsync') WHEN 'off' THEN 'fsync = off' END,
 		CASE current_setting('full_page_writes') WHEN 'off' THEN 'full_page_writes = off' END),
 	concat(pg_postmaster_start_time(), ' ', 'messages'::regclass::oid),
-	coalesce((SELECT concat_ws(' ', 'A statement waits for', coalesce(wait_event_type || ' ' || wait_event, 'the processor'),
-			'of process ' || nullif(array_to_string(pg_blocking_pids(pid), ', '), '')) || '.'
+	coalesce((SELECT concat_ws(' ', 'A statement is waiting for', coalesce(wait_event_type || ' ' || wait_event, 'CPU'),
+			'held by process ' || nullif(array_to_string(pg_blocking_pids(pid), ', '), '')) || '.'
 		FROM pg_stat_activity WHERE state = 'active' AND application_name = current_setting('application_name')
 			AND datname = current_database() AND query_start < now() - interval '1 s' ORDER BY query_start LIMIT 1), '')`
 
@@ -166,13 +173,14 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) {
 		}
 		noResponse := err != nil && sqlState(err) == "" && !isFencedOff(err) || isTooManyConnections(err)
 		if noResponse && m.lastSuccess.Load() >= start.UnixNano() {
-			continue // another call has got through since: the database is not down
+			continue // another operation succeeded during the check, so the database is up
 		}
 		m.updateHealth(err)
 	}
 }
 
-// updateHealth changes the health after a look at the database, if the look before it said the same.
+// updateHealth applies the result of a health check. The status switches between up and down only
+// after two consecutive checks contradict it.
 func (m *healthMonitor) updateHealth(err error) {
 	up := m.Health().Up
 	m.contraryChecks++
@@ -192,7 +200,7 @@ func (m *healthMonitor) updateHealth(err error) {
 		m.setDown(err)
 		m.logger.Warn("database is down", "error", describeError(err), "remediation", remedyFor(err))
 	default:
-		m.pool.Load().Reset() // its connections are from before
+		m.pool.Load().Reset() // discard the connections from before the outage
 		m.dialThrottle.recordSuccess()
 		m.setHealth(true, "")
 		m.logger.Info("database is up again")
@@ -202,12 +210,12 @@ func (m *healthMonitor) updateHealth(err error) {
 
 var (
 	errReadOnly              = &pgconn.PgError{Severity: "ERROR", Code: "25006", Message: "the database is read-only"}
-	errAdoptedByOtherCluster = errors.New("the database was taken by another appliance")
+	errAdoptedByOtherCluster = errors.New("the database was adopted by another cluster")
 	errNoInsertPrivilege     = &pgconn.PgError{Severity: "ERROR", Code: "42501", Message: "permission denied for table messages"}
 )
 
-// checkOnce asks whether the database takes messages, and makes the owner's beat if that is due. If
-// somebody has dropped the database and created it again, it gets its tables.
+// checkOnce checks that the database accepts messages, and sends the queue owner's heartbeat if it
+// is due. If the database was dropped and recreated, checkOnce sets it up again.
 func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	acquireCtx, cancel := context.WithTimeout(ctx, healthCheckAcquireTimeout)
 	defer cancel()
@@ -234,7 +242,7 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 		err = m.owner.maintainQueues(ctx, conn)
 	}
 	if err != nil {
-		conn.Close(acquireCtx) // the primary may be another host by now
+		conn.Close(acquireCtx) // the primary may have moved to another host
 	}
 	return err
 }
@@ -245,8 +253,9 @@ func (m *healthMonitor) checkFencing(ctx context.Context, conn *pgx.Conn) error 
 	return m.epochs.recheckConn(ctx, conn.PgConn())
 }
 
-// queryHealth returns an error if the database can't take messages: it is a standby, has lost the table or
-// the right to write there, or belongs to somebody else by now.
+// queryHealth updates the health details from the server. It returns an error if the database
+// cannot accept messages: it is read-only, the messages table or the INSERT privilege is missing,
+// or another cluster now owns the database.
 func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, healthCheckTimeout)
 	defer cancel()
@@ -268,7 +277,8 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 	h.ClockSkew = message.ClockSkew(serverTime, queriedAt, time.Now())
 	m.health.Store(&h)
 	if previousServer != "" && h.ServerID != previousServer {
-		m.owner.notifyDispatcher() // a server that lagged behind has deliveries again that were over
+		// A lagging server may still have deliveries that were already completed.
+		m.owner.notifyDispatcher()
 	}
 	return nil
 }

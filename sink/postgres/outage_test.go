@@ -20,11 +20,11 @@ import (
 	"forebay/wal/message"
 )
 
-// TestOutages takes the server away in every way while several writers insert:
-// they repeat what failed, and at the end every message is there once.
-func TestOutages(t *testing.T) {
+// TestInsertsSurviveOutages stops, kills and pauses the server and cuts connections while several
+// writers insert. The writers retry failed inserts, and every message must be stored exactly once.
+func TestInsertsSurviveOutages(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t, nil, sinktest.WithFsync())
+		f := newFixture(t, nil, sinktest.WithFsync())
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
 		defer wg.Wait()
@@ -38,93 +38,93 @@ func TestOutages(t *testing.T) {
 		for k := range 4 {
 			wg.Go(func() {
 				for ; !stopped.Load(); nextRound() {
-					batch := w.n.records(20)
-					if k%2 == 0 { // half of the writers take the way with claims
+					batch := f.gen.records(20)
+					if k%2 == 0 { // half of the writers use idempotency keys
 						for i := range batch {
 							batch[i].IdempotencyKey = fmt.Sprint("key of ", batch[i].Seq)
 						}
 					}
-					results, _, err := w.insertUntilUp(ctx, batch)
+					results, _, err := f.insertUntilUp(ctx, batch)
 					if err != nil {
 						t.Errorf("insert: %v", err)
 						return
 					}
 					for _, r := range results {
 						if r.Outcome != sink.InsertNew && r.Outcome != sink.InsertExisting {
-							t.Errorf("outcome %v", r.Outcome)
+							t.Errorf("got outcome %v, want new or already stored", r.Outcome)
 						}
 					}
 				}
 			})
 		}
-		grow := func(what string) {
-			before := w.number(t, "SELECT count(*) FROM messages")
-			eventually(t, "inserts after "+what, func() error {
+		waitForInserts := func(after string) {
+			before := f.queryInt(t, "SELECT count(*) FROM messages")
+			eventually(t, "inserts after "+after, func() error {
 				nextRound()
-				if now := w.number(t, "SELECT count(*) FROM messages"); now < before+100 {
-					return fmt.Errorf("%d rows after %d", now, before)
+				if now := f.queryInt(t, "SELECT count(*) FROM messages"); now < before+100 {
+					return fmt.Errorf("the row count is %d, and was %d", now, before)
 				}
 				return nil
 			})
 			nextRound()
 		}
-		grow("the start")
+		waitForInserts("the start")
 		for _, outage := range []struct {
 			name string
 			do   func()
 		}{
-			{"fast stop", func() { w.pg.Stop(sinktest.StopFast) }},
-			{"kill", w.pg.Kill},
+			{"fast stop", func() { f.pg.Stop(sinktest.StopFast) }},
+			{"kill", f.pg.Kill},
 		} {
 			outage.do()
-			eventually(t, "health after "+outage.name, w.healthIs(false))
-			w.pg.Start()
-			eventually(t, "health after "+outage.name, w.healthIs(true))
-			grow(outage.name)
+			eventually(t, "health after "+outage.name, f.healthIs(false))
+			f.pg.Start()
+			eventually(t, "health after "+outage.name, f.healthIs(true))
+			waitForInserts(outage.name)
 		}
-		w.pg.Stop(sinktest.StopImmediate) // too short to be noticed by who looks now and then
-		w.pg.Start()
-		grow("short outage")
-		w.pg.Pause()
-		eventually(t, "health in a pause", w.healthIs(false))
-		w.pg.Resume()
-		eventually(t, "health after a pause", w.healthIs(true))
-		grow("pause")
-		// Connections cut one by one, in the middle of whatever they do.
+		f.pg.Stop(sinktest.StopImmediate) // too short for the periodic health check to detect
+		f.pg.Start()
+		waitForInserts("short outage")
+		f.pg.Pause()
+		eventually(t, "health in a pause", f.healthIs(false))
+		f.pg.Resume()
+		eventually(t, "health after a pause", f.healthIs(true))
+		waitForInserts("pause")
+		// Terminate individual connections at arbitrary points.
 		for range testenv.Rounds(5, 100) {
 			nextRound()
-			w.pg.ExecSQL("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'forebay' ORDER BY random() LIMIT 2")
+			f.pg.ExecSQL("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'forebay' ORDER BY random() LIMIT 2")
 		}
-		grow("cuts")
+		waitForInserts("terminated connections")
 		stopped.Store(true)
 		wg.Wait()
-		time.Sleep(2 * healthCheckInterval) // the pool tests a connection that was idle, and replaces it if it was cut
-		w.checkAll(t)
-		if claims := w.number(t, "SELECT count(*) FROM claims c JOIN messages m ON m.id = c.id AND m.status = 'stored'"); claims != w.number(t, "SELECT count(*) FROM messages WHERE idempotency_key IS NOT NULL") {
-			t.Errorf("%d claims, not one for each keyed message", claims)
+		time.Sleep(2 * healthCheckInterval) // the pool pings idle connections and replaces the terminated ones
+		f.wantAllStoredOnce(t)
+		if claims := f.queryInt(t, "SELECT count(*) FROM claims c JOIN messages m ON m.id = c.id AND m.status = 'stored'"); claims != f.queryInt(t, "SELECT count(*) FROM messages WHERE idempotency_key IS NOT NULL") {
+			t.Errorf("got %d claims, want one for each message with an idempotency key", claims)
 		}
 	})
 }
 
-// TestProperty09_OperationsWaitForAConnection: while all connections are in use,
-// any operations in any number wait in line, and none fails.
+// TestProperty09_OperationsWaitForAConnection checks that any number of operations of any kind wait
+// while all connections are in use, and that none of them fails.
 func TestProperty09_OperationsWaitForAConnection(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		stores := make(map[int]*Store)
 		for size := 1; size <= 3; size++ {
-			stores[size] = newStore(t, pg.URL(), &journal{}, func(c *Config) { c.MaxPoolSize = size })
+			stores[size] = newStore(t, pg.URL(), &logBuffer{}, func(c *Config) { c.MaxPoolSize = size })
 			sinktest.StartStore(t, stores[size])
 		}
-		n := &node{number: 1, at: time.Now()}
+		n := &recordGenerator{nodeNumber: 1, baseTime: time.Now()}
 		rapid.Check(sim.TB(t), func(t *rapid.T) {
 			size := rapid.IntRange(1, 3).Draw(t, "pool size")
 			s := stores[size]
 			kinds := rapid.SliceOfN(rapid.IntRange(0, 4), 1, 24).Draw(t, "operations")
 			ctx := context.Background()
-			var held []interface{ Release() }
+			var acquired []interface{ Release() }
 			release := sync.OnceFunc(func() {
-				for _, conn := range held {
+				for _, conn := range acquired {
 					conn.Release()
 				}
 			})
@@ -134,17 +134,17 @@ func TestProperty09_OperationsWaitForAConnection(t *testing.T) {
 				if err != nil {
 					t.Fatalf("acquire: %v", err)
 				}
-				held = append(held, conn)
+				acquired = append(acquired, conn)
 			}
 			done := make(chan error, len(kinds))
 			for _, kind := range kinds {
 				batch := n.records(3)
-				go func() { done <- operate(ctx, s, kind, batch) }() // joined by reading done
+				go func() { done <- runOperation(ctx, s, kind, batch) }() // joined by reading done
 			}
-			// Nobody gets a connection: who may wait only so long waits until then, and
-			// of the others nobody can have ended, well or badly.
+			// No connection is available. An operation with a deadline must wait until the
+			// deadline, and no other operation may have returned.
 			short, cancel := context.WithTimeout(ctx, 5*time.Millisecond)
-			err := operate(short, s, kinds[0], n.records(3))
+			err := runOperation(short, s, kinds[0], n.records(3))
 			cancel()
 			if !errors.Is(err, context.DeadlineExceeded) {
 				t.Fatalf("an operation with a deadline ended with %v", err)
@@ -164,7 +164,7 @@ func TestProperty09_OperationsWaitForAConnection(t *testing.T) {
 	})
 }
 
-func operate(ctx context.Context, s *Store, kind int, batch []message.Record) (err error) {
+func runOperation(ctx context.Context, s *Store, kind int, batch []message.Record) (err error) {
 	switch kind {
 	case 0, 1:
 		if kind == 1 {
@@ -183,22 +183,22 @@ func operate(ctx context.Context, s *Store, kind int, batch []message.Record) (e
 	return err
 }
 
-// others opens connections that are none of the store's.
-func others(t *testing.T, url string, n int) (conns []*pgx.Conn) {
+// openOtherClients opens n connections that do not belong to the store.
+func openOtherClients(t *testing.T, url string, n int) (conns []*pgx.Conn) {
 	for range n {
 		conns = append(conns, connect(t, url))
 	}
 	return conns
 }
 
-// awaitBackends waits until the server has at most n client connections, besides the one that
-// asks. A backend gives up its slot some real time after its client has gone.
-func (w *world) awaitBackends(t *testing.T, n int) {
+// awaitBackends waits until the server has at most n client connections, not counting the
+// connection that polls. A backend releases its slot some real time after its client disconnects.
+func (f *fixture) awaitBackends(t *testing.T, n int) {
 	t.Helper()
 	// The simulation has a connection of its own to the database "postgres".
 	const sql = `SELECT count(*) FROM pg_stat_activity
 		WHERE backend_type = 'client backend' AND datname = current_database() AND pid <> pg_backend_pid()`
-	conn := connect(t, w.pg.AdminURL())
+	conn := connect(t, f.pg.AdminURL())
 	defer conn.Close(t.Context())
 	for count := n + 1; count > n; {
 		if err := conn.QueryRow(t.Context(), sql).Scan(&count); err != nil {
@@ -207,165 +207,168 @@ func (w *world) awaitBackends(t *testing.T, n int) {
 	}
 }
 
-// TestServerSmall: a store that could use more connections than the server has leaves some to others.
-func TestServerSmall(t *testing.T) {
+// TestPoolLeavesConnectionsForOtherClients checks that a store whose maximum pool size exceeds the
+// server's max_connections leaves some connections for other clients.
+func TestPoolLeavesConnectionsForOtherClients(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.MaxPoolSize = 200 }, sinktest.WithMaxConnections(20))
+		f := newFixture(t, func(c *Config) { c.MaxPoolSize = 200 }, sinktest.WithMaxConnections(20))
 		var wg sync.WaitGroup
 		for range 40 {
 			wg.Go(func() {
 				for range 2 {
-					if _, err := w.Insert(context.Background(), w.n.records(20)); err != nil {
+					if _, err := f.Insert(context.Background(), f.gen.records(20)); err != nil {
 						t.Errorf("insert: %v", err)
 					}
 				}
 			})
 		}
-		others(t, w.url, 4)
+		openOtherClients(t, f.url, 4)
 		wg.Wait()
-		if p := w.PoolStats(); p.Max != 14 || p.Acquired+p.Idle > p.Max {
-			t.Errorf("the pool is %+v, want 14 of the server's 20 at most", p)
+		if p := f.PoolStats(); p.Max != 14 || p.Acquired+p.Idle > p.Max {
+			t.Errorf("PoolStats() = %+v, want at most 14 of the server's 20 connections", p)
 		}
 	})
 }
 
-// TestServerFull: others have taken what the pool may have.
-// Who comes too late waits for one of those that there are.
-func TestServerFull(t *testing.T) {
+// TestOperationsWaitWhenServerIsFull checks that if other clients keep the pool from growing,
+// operations wait for the pool's existing connections.
+func TestOperationsWaitWhenServerIsFull(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.MaxPoolSize, c.MinPoolSize = 40, 0 }, sinktest.WithMaxConnections(8))
-		others(t, w.pg.AdminURL(), 5)
+		f := newFixture(t, func(c *Config) { c.MaxPoolSize, c.MinPoolSize = 40, 0 }, sinktest.WithMaxConnections(8))
+		openOtherClients(t, f.pg.AdminURL(), 5)
 		var wg sync.WaitGroup
 		for range 30 {
 			wg.Go(func() {
 				for range 2 {
-					if _, err := w.Insert(context.Background(), w.n.records(20)); err != nil {
+					if _, err := f.Insert(context.Background(), f.gen.records(20)); err != nil {
 						t.Errorf("insert: %v", err)
 					}
 				}
 			})
 		}
 		wg.Wait()
-		w.checkAll(t)
-		if log := w.log.String(); !strings.Contains(log, "raise max_connections") {
-			t.Errorf("the operator is not told to raise max_connections:\n%s", log)
+		f.wantAllStoredOnce(t)
+		if log := f.log.String(); !strings.Contains(log, "raise max_connections") {
+			t.Errorf("the log does not advise raising max_connections:\n%s", log)
 		}
 	})
 }
 
-// TestServerTaken: others have all connections of the server before the store
-// comes. It is down, says why, and comes up when there is room.
-func TestServerTaken(t *testing.T) {
+// TestStoreStartsOnceServerHasFreeConnections lets other clients use all of the server's
+// connections before the store starts. The store must report why it is down, and come up once
+// connections are free.
+func TestStoreStartsOnceServerHasFreeConnections(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		const slots = 4
 		pg := sinktest.StartPostgres(t, sinktest.WithMaxConnections(slots))
 		ctx := context.Background()
-		w := downWorld(t, pg, pg.URL(), nil)
-		w.awaitBackends(t, 0)
-		taken := others(t, pg.AdminURL(), slots) // superusers, who get in beside the simulation's own connection
-		run(t, w.Store)
+		f := newUnstartedFixture(t, pg, pg.URL(), nil)
+		f.awaitBackends(t, 0)
+		otherConns := openOtherClients(t, pg.AdminURL(), slots) // superusers, who can connect despite the simulation's own connection
+		runInBackground(t, f.Store)
 		eventually(t, "health", func() error {
-			if h := w.Health(); h.Up || !strings.Contains(h.Detail, "53300") {
+			if h := f.Health(); h.Up || !strings.Contains(h.Detail, "53300") {
 				return fmt.Errorf("health %+v", h)
 			}
 			return nil
 		})
-		var down *sink.UnavailableError
-		if _, err := w.Insert(ctx, w.n.records(1)); !errors.As(err, &down) {
-			t.Errorf("insert: error %v, want down", err)
+		var unavailable *sink.UnavailableError
+		if _, err := f.Insert(ctx, f.gen.records(1)); !errors.As(err, &unavailable) {
+			t.Errorf("insert: got error %v, want UnavailableError", err)
 		}
-		w.n.seq = 0
-		for _, conn := range taken {
+		f.gen.seq = 0
+		for _, conn := range otherConns {
 			conn.Close(ctx)
 		}
-		w.awaitBackends(t, 0)
-		eventually(t, "health", w.healthIs(true))
-		w.insert(t, w.n.records(10)...)
-		w.checkAll(t)
+		f.awaitBackends(t, 0)
+		eventually(t, "health", f.healthIs(true))
+		f.insert(t, f.gen.records(10)...)
+		f.wantAllStoredOnce(t)
 	})
 }
 
-// run runs a store that need not come up, until the test ends.
-func run(t *testing.T, s *Store) {
+// runInBackground runs a store until the test ends, without waiting for the store to come up.
+func runInBackground(t *testing.T, s *Store) {
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- s.Run(ctx) }()
+	runErr := make(chan error, 1)
+	go func() { runErr <- s.Run(ctx) }()
 	t.Cleanup(func() {
 		cancel()
-		if err := errors.Join(<-ended, s.Close()); err != nil {
-			t.Errorf("end store: %v", err)
+		if err := errors.Join(<-runErr, s.Close()); err != nil {
+			t.Errorf("stop store: %v", err)
 		}
 	})
 }
 
-// TestReadOnly: the primary becomes a standby, and a primary again.
-func TestReadOnly(t *testing.T) {
+// TestStoreIsDownWhileServerIsReadOnly makes the server read-only, like a standby, and then
+// writable again.
+func TestStoreIsDownWhileServerIsReadOnly(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t, nil)
-		w.insert(t, w.n.records(5)...)
-		w.pg.ExecSQL("ALTER SYSTEM SET default_transaction_read_only = on")
-		reloadConfig(w.pg)
+		f := newFixture(t, nil)
+		f.insert(t, f.gen.records(5)...)
+		f.pg.ExecSQL("ALTER SYSTEM SET default_transaction_read_only = on")
+		reloadConfig(f.pg)
 		eventually(t, "health", func() error {
-			if h := w.Health(); h.Up || !strings.Contains(h.Detail, "read-only") {
+			if h := f.Health(); h.Up || !strings.Contains(h.Detail, "read-only") {
 				return fmt.Errorf("health %+v", h)
 			}
 			return nil
 		})
-		batch := w.n.records(5)
-		var down *sink.UnavailableError
-		if _, err := w.Insert(context.Background(), batch); !errors.As(err, &down) {
-			t.Errorf("insert: error %v, want down", err)
+		batch := f.gen.records(5)
+		var unavailable *sink.UnavailableError
+		if _, err := f.Insert(context.Background(), batch); !errors.As(err, &unavailable) {
+			t.Errorf("insert: got error %v, want UnavailableError", err)
 		}
-		if w.number(t, "SELECT count(*) FROM messages WHERE rejected_payload IS NOT NULL") != 0 {
-			t.Errorf("rows were set aside because the server is read-only")
+		if f.queryInt(t, "SELECT count(*) FROM messages WHERE rejected_payload IS NOT NULL") != 0 {
+			t.Errorf("rows were quarantined because the server is read-only")
 		}
-		w.pg.ExecSQL("ALTER SYSTEM RESET default_transaction_read_only")
-		reloadConfig(w.pg)
-		eventually(t, "health", w.healthIs(true))
-		for _, r := range w.insert(t, batch...) {
+		f.pg.ExecSQL("ALTER SYSTEM RESET default_transaction_read_only")
+		reloadConfig(f.pg)
+		eventually(t, "health", f.healthIs(true))
+		for _, r := range f.insert(t, batch...) {
 			if r.Outcome != sink.InsertNew {
 				t.Errorf("outcome %v, want new", r.Outcome)
 			}
 		}
-		w.checkAll(t)
+		f.wantAllStoredOnce(t)
 	})
 }
 
-// testLocked: somebody holds a lock on the table. The server ends the statement
-// in time, nothing is set aside, and afterwards the same batch goes in.
-func testLocked(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, nil)
+// testLockedTable inserts while another session holds a lock on the table. The insert must time
+// out, nothing may be quarantined, and the same batch must succeed after the lock is released.
+func testLockedTable(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, nil)
 	ctx := context.Background()
-	tx, err := connect(t, w.url).Begin(ctx)
+	tx, err := connect(t, f.url).Begin(ctx)
 	if err == nil {
 		_, err = tx.Exec(ctx, "LOCK TABLE messages")
 	}
 	if err != nil {
 		t.Fatalf("lock: %v", err)
 	}
-	batch := w.n.records(5)
-	var down *sink.UnavailableError
-	began := time.Now()
-	if _, err := w.Insert(ctx, batch); !errors.As(err, &down) {
-		t.Errorf("insert: error %v, want down", err)
+	batch := f.gen.records(5)
+	var unavailable *sink.UnavailableError
+	start := time.Now()
+	if _, err := f.Insert(ctx, batch); !errors.As(err, &unavailable) {
+		t.Errorf("insert: got error %v, want UnavailableError", err)
 	}
 	// After the timeout the server has one second to cancel the statement.
-	if elapsed := time.Since(began); elapsed < txTimeout || elapsed >= txTimeout+2*time.Second {
-		t.Errorf("the insert failed after %v, want %v and the time to cancel it", elapsed, txTimeout)
+	if elapsed := time.Since(start); elapsed < txTimeout || elapsed >= txTimeout+2*time.Second {
+		t.Errorf("the insert failed after %v, want %v plus the time to cancel it", elapsed, txTimeout)
 	}
-	if h := w.Health(); !h.Up {
-		t.Errorf("health %+v: a statement that is too slow is no outage", h)
+	if h := f.Health(); !h.Up {
+		t.Errorf("health = %+v, want up: a slow statement is not an outage", h)
 	}
 	if err := tx.Rollback(ctx); err != nil {
 		t.Fatalf("unlock: %v", err)
 	}
-	if n := w.number(t, "SELECT count(*) FROM messages"); n != 0 {
-		t.Errorf("the insert that failed has left %d messages", n)
+	if n := f.queryInt(t, "SELECT count(*) FROM messages"); n != 0 {
+		t.Errorf("the failed insert left %d messages, want 0", n)
 	}
-	for _, r := range w.insert(t, batch...) {
+	for _, r := range f.insert(t, batch...) {
 		if r.Outcome != sink.InsertNew {
 			t.Errorf("outcome %v, want new", r.Outcome)
 		}
 	}
-	w.checkAll(t)
+	f.wantAllStoredOnce(t)
 }

@@ -17,38 +17,38 @@ import (
 	"forebay/wal/message"
 )
 
-// newNode starts a store that is a node with a queue.
-func newNode(t *testing.T, pg *sinktest.Postgres, url string, number uint16) *world {
+// startNode starts a store that has a node number, and therefore a queue.
+func startNode(t *testing.T, pg *sinktest.Postgres, url string, number uint16) *fixture {
 	t.Helper()
-	w := downWorld(t, pg, url, func(c *Config) { c.Node, c.AttemptTimeout = number, 10*time.Second })
-	w.n.number = number
-	sinktest.StartStore(t, w.Store)
-	return w
+	f := newUnstartedFixture(t, pg, url, func(c *Config) { c.Node, c.AttemptTimeout = number, 10*time.Second })
+	f.gen.nodeNumber = number
+	sinktest.StartStore(t, f.Store)
+	return f
 }
 
-// setSilent stops or resumes the beats of a node, as if its process were frozen.
-func (w *world) setSilent(silent bool) {
-	w.queueOwner.heartbeatMu.Lock()
-	defer w.queueOwner.heartbeatMu.Unlock()
-	w.queueOwner.hasLeft = silent
+// setHeartbeatsStopped stops or resumes the heartbeats of a node, to simulate a frozen process.
+func (f *fixture) setHeartbeatsStopped(stopped bool) {
+	f.queueOwner.heartbeatMu.Lock()
+	defer f.queueOwner.heartbeatMu.Unlock()
+	f.queueOwner.released = stopped
 }
 
-// letters are messages that have to be sent.
-func (n *node) letters(count int) []message.Record {
-	batch := n.records(count)
+// webhooks returns messages that need a delivery.
+func (g *recordGenerator) webhooks(count int) []message.Record {
+	batch := g.records(count)
 	for i := range batch {
 		batch[i].Channel, batch[i].Destination = message.ChannelWebhook, "webhook:a.example:443"
 	}
 	return batch
 }
 
-// ready returns the deliveries that a node finds in its queues.
-func (w *world) ready(t *testing.T) (all []*sink.Delivery) {
+// readyDeliveries returns the ready deliveries in the queues that the node owns.
+func (f *fixture) readyDeliveries(t *testing.T) (all []*sink.Delivery) {
 	t.Helper()
-	for _, q := range w.Ownership().Queues {
-		flows, err := w.ScanFlows(context.Background(), sink.Flow{Queue: q, Priority: message.Normal}, 100)
-		for _, f := range flows {
-			found, errRead := w.ReadFlows(context.Background(), []sink.Cursor{{Flow: f, Limit: 10_000}})
+	for _, q := range f.Ownership().Queues {
+		flows, err := f.ScanFlows(context.Background(), sink.Flow{Queue: q, Priority: message.Normal}, 100)
+		for _, flow := range flows {
+			found, errRead := f.ReadFlows(context.Background(), []sink.Cursor{{Flow: flow, Limit: 10_000}})
 			all, err = append(all, found...), errors.Join(err, errRead)
 		}
 		if err != nil {
@@ -58,80 +58,80 @@ func (w *world) ready(t *testing.T) (all []*sink.Delivery) {
 	return all
 }
 
-// ends records the end of deliveries.
-func (w *world) ends(t *testing.T, all []*sink.Delivery) {
+// markDelivered records the deliveries as delivered.
+func (f *fixture) markDelivered(t *testing.T, deliveries []*sink.Delivery) {
 	t.Helper()
 	var changes []sink.Change
-	for _, d := range all {
+	for _, d := range deliveries {
 		changes = append(changes, sink.Change{Delivery: d, State: message.State{Status: message.Delivered, Attempts: make([]message.Attempt, 1)}})
 	}
-	if err := w.RecordChanges(context.Background(), changes); err != nil {
+	if err := f.RecordChanges(context.Background(), changes); err != nil {
 		t.Fatalf("record: %v", err)
 	}
 }
 
-// testTakeOver: the queue of a node that falls silent goes to another, not before the last
-// attempt of the silent one must have ended. When that wakes up, it goes on with a new
-// queue, and what it still records does not disturb the new owner.
-func testTakeOver(t *testing.T, pg *sinktest.Postgres) {
+// testQueueTakeover checks that another node takes over the queue of a node that stops sending
+// heartbeats, but not before the frozen node's last attempt must have finished. When the frozen
+// node resumes, it continues with a new queue, and its late outcomes do not disturb the new owner.
+func testQueueTakeover(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
-	a, b := newNode(t, pg, url, 1), newNode(t, pg, url, 2)
-	batch := a.n.letters(20)
+	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
+	batch := a.gen.webhooks(20)
 	batch[19].SendAt = batch[19].AcceptedAt().Add(time.Hour)
 	a.insert(t, batch...)
-	of := a.ready(t)
-	if len(of) != 19 || len(b.ready(t)) != 0 {
-		t.Fatalf("%d ready at their node, %d at the other", len(of), len(b.ready(t)))
+	deliveries := a.readyDeliveries(t)
+	if len(deliveries) != 19 || len(b.readyDeliveries(t)) != 0 {
+		t.Fatalf("the owner has %d ready deliveries and the other node %d, want 19 and 0", len(deliveries), len(b.readyDeliveries(t)))
 	}
-	lost := a.Ownership().Queues[0]
+	lostQueue := a.Ownership().Queues[0]
 
-	a.setSilent(true)
-	until := a.Ownership().LeaseExpiry
-	eventually(t, "take-over", func() error {
-		if !slices.Contains(b.Ownership().Queues, lost) {
+	a.setHeartbeatsStopped(true)
+	leaseExpiry := a.Ownership().LeaseExpiry
+	eventually(t, "takeover", func() error {
+		if !slices.Contains(b.Ownership().Queues, lostQueue) {
 			return fmt.Errorf("%v", b.Ownership().Queues)
 		}
 		return nil
 	})
-	// The other node needs one beat to see the last beat of the silent one.
-	if delay := time.Since(until.Add(a.cfg.AttemptTimeout)); delay < 0 || delay > heartbeatInterval+healthCheckInterval {
-		t.Errorf("taken over %v after the last attempt had to end, want within a beat", delay)
+	// The other node needs up to one heartbeat interval to observe the last heartbeat.
+	if delay := time.Since(leaseExpiry.Add(a.cfg.AttemptTimeout)); delay < 0 || delay > heartbeatInterval+healthCheckInterval {
+		t.Errorf("taken over %v after the deadline of the last attempt, want within one heartbeat interval", delay)
 	}
-	if got := b.ready(t); len(got) != 19 {
+	if got := b.readyDeliveries(t); len(got) != 19 {
 		t.Fatalf("%d ready at the new owner, want 19", len(got))
 	}
 	if _, node, err := b.FindDelivery(context.Background(), batch[19].ID); err != nil || node != 2 {
 		t.Errorf("the scheduled message is at node %d, error %v", node, err)
 	}
-	a.setSilent(false) // it does not know yet
+	a.setHeartbeatsStopped(false) // node a has not detected the takeover yet
 
-	late := sink.Change{Delivery: of[0], State: of[0].Record.State, RetryDelay: time.Hour}
+	late := sink.Change{Delivery: deliveries[0], State: deliveries[0].Record.State, RetryDelay: time.Hour}
 	late.State.Attempts = make([]message.Attempt, 1)
 	if err := a.RecordChanges(context.Background(), []sink.Change{late}); err != nil {
 		t.Fatalf("record late: %v", err)
 	}
-	if r, err := a.Get(context.Background(), "", of[0].Record.ID); err != nil || len(r.Attempts) != 1 {
-		t.Errorf("the late attempt is not in the message: %d attempts, error %v", len(r.Attempts), err)
+	if r, err := a.Get(context.Background(), "", deliveries[0].Record.ID); err != nil || len(r.Attempts) != 1 {
+		t.Errorf("the late attempt was not recorded: %d attempts, error %v", len(r.Attempts), err)
 	}
-	a.insert(t, a.n.letters(5)...)
-	if now := a.Ownership().Queues; len(now) != 1 || now[0] == lost || len(a.ready(t)) != 5 {
-		t.Errorf("the node that woke up has queues %v with %d deliveries, want a new one with 5", now, len(a.ready(t)))
+	a.insert(t, a.gen.webhooks(5)...)
+	if queues := a.Ownership().Queues; len(queues) != 1 || queues[0] == lostQueue || len(a.readyDeliveries(t)) != 5 {
+		t.Errorf("the resumed node has queues %v with %d deliveries, want a new queue with 5", queues, len(a.readyDeliveries(t)))
 	}
-	got := b.ready(t)
+	got := b.readyDeliveries(t)
 	if len(got) != 19 {
 		t.Errorf("%d ready at the new owner after the late record, want 19", len(got))
 	}
-	// An adopted queue goes when it is empty.
+	// A queue that was taken over is deleted once it is empty.
 	scheduled, _, err := b.FindDelivery(context.Background(), batch[19].ID)
 	if err != nil {
 		t.Fatalf("find: %v", err)
 	}
-	b.ends(t, got)
-	if n := b.number(t, "SELECT count(*) FROM queues"); n != 3 {
+	b.markDelivered(t, got)
+	if n := b.queryInt(t, "SELECT count(*) FROM queues"); n != 3 {
 		t.Errorf("%d queues, want 3: one still has a scheduled message", n)
 	}
-	b.ends(t, []*sink.Delivery{scheduled})
-	eventually(t, "the empty queue", func() error {
+	b.markDelivered(t, []*sink.Delivery{scheduled})
+	eventually(t, "the empty queue is deleted", func() error {
 		if queues := b.Ownership().Queues; len(queues) != 1 {
 			return fmt.Errorf("%v", queues)
 		}
@@ -139,43 +139,43 @@ func testTakeOver(t *testing.T, pg *sinktest.Postgres) {
 	})
 }
 
-// testStarts: a start gets back what its node had, and of several at once each
-// delivery has one owner.
-func testStarts(t *testing.T, pg *sinktest.Postgres) {
+// testRestartReclaimsQueue checks that a restarted node reclaims its queue, and that each delivery
+// has exactly one owner after several processes start concurrently.
+func testRestartReclaimsQueue(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
-	first := newNode(t, pg, url, 1)
-	batch := first.n.letters(10)
+	first := startNode(t, pg, url, 1)
+	batch := first.gen.webhooks(10)
 	first.insert(t, batch...)
 	queue := first.Ownership().Queues[0]
-	again := newNode(t, pg, url, 1)
-	if got := again.Ownership().Queues; !slices.Equal(got, []sink.QueueID{queue}) || len(again.ready(t)) != 10 {
-		t.Fatalf("the new start has queues %v with %d deliveries, want %d with 10", got, len(again.ready(t)), queue)
+	restarted := startNode(t, pg, url, 1)
+	if got := restarted.Ownership().Queues; !slices.Equal(got, []sink.QueueID{queue}) || len(restarted.readyDeliveries(t)) != 10 {
+		t.Fatalf("the restarted node has queues %v with %d deliveries, want %d with 10", got, len(restarted.readyDeliveries(t)), queue)
 	}
 	var concurrent []process
 	for range 4 {
-		concurrent = append(concurrent, downWorld(t, pg, url, func(c *Config) { c.Node = 1 }).begin(t))
+		concurrent = append(concurrent, newUnstartedFixture(t, pg, url, func(c *Config) { c.Node = 1 }).start(t))
 	}
 	for _, p := range concurrent {
-		p.isUp(t)
+		p.waitUntilUp(t)
 		p.stop()
 	}
-	last := newNode(t, pg, url, 1)
-	time.Sleep(heartbeatInterval + healthCheckInterval) // the earlier starts notice their loss with the next beat
+	last := startNode(t, pg, url, 1)
+	time.Sleep(heartbeatInterval + healthCheckInterval) // the earlier processes detect the loss at their next heartbeat
 	synctest.Wait()
-	if n := len(first.Ownership().Queues) + len(again.Ownership().Queues); n != 2 || slices.Equal(first.Ownership().Queues, again.Ownership().Queues) {
-		t.Errorf("queues %v and %v of starts that have lost theirs", first.Ownership().Queues, again.Ownership().Queues)
+	if n := len(first.Ownership().Queues) + len(restarted.Ownership().Queues); n != 2 || slices.Equal(first.Ownership().Queues, restarted.Ownership().Queues) {
+		t.Errorf("the processes that lost their queue have queues %v and %v, want a new queue each", first.Ownership().Queues, restarted.Ownership().Queues)
 	}
-	if got := last.ready(t); len(got) != 10 || len(first.ready(t))+len(again.ready(t)) != 0 {
-		t.Errorf("the last start has %d deliveries, the others %d and %d", len(got), len(first.ready(t)), len(again.ready(t)))
+	if got := last.readyDeliveries(t); len(got) != 10 || len(first.readyDeliveries(t))+len(restarted.readyDeliveries(t)) != 0 {
+		t.Errorf("the last process has %d deliveries and the others %d and %d, want 10, 0 and 0", len(got), len(first.readyDeliveries(t)), len(restarted.readyDeliveries(t)))
 	}
 }
 
-// testInsertAgainstTakeOver: while a node inserts, its queue is taken from it again and
-// again. Nothing comes into a queue behind its new owner's back.
-func testInsertAgainstTakeOver(t *testing.T, pg *sinktest.Postgres) {
+// testInsertDuringTakeover repeatedly takes over a node's queue while the node inserts. No delivery
+// may enter a queue after it was taken over.
+func testInsertDuringTakeover(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
-	a, b := newNode(t, pg, url, 1), newNode(t, pg, url, 2)
-	taken := make(map[sink.QueueID]int) // how many deliveries each had when it was taken over
+	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
+	countAtTakeover := make(map[sink.QueueID]int) // the number of deliveries in each queue at its takeover
 	conn := connect(t, url)
 	takeOver := func() {
 		var writers sync.WaitGroup
@@ -185,7 +185,7 @@ func testInsertAgainstTakeOver(t *testing.T, pg *sinktest.Postgres) {
 		for range writerCount {
 			writers.Go(func() {
 				for range insertCount {
-					if _, err := a.Insert(t.Context(), a.n.letters(5)); err != nil {
+					if _, err := a.Insert(t.Context(), a.gen.webhooks(5)); err != nil {
 						t.Errorf("insert: %v", err)
 					}
 					inserted <- struct{}{}
@@ -202,92 +202,96 @@ func testInsertAgainstTakeOver(t *testing.T, pg *sinktest.Postgres) {
 		if err := conn.QueryRow(t.Context(), "SELECT count(*) FROM deliveries WHERE queue = $1", int32(queue)).Scan(&count); err != nil {
 			t.Fatalf("count deliveries: %v", err)
 		}
-		taken[queue] = count
+		countAtTakeover[queue] = count
 	}
 	for range testenv.Rounds(6, 100) {
 		takeOver()
 	}
-	for queue, n := range taken {
-		if now := a.number(t, "SELECT count(*) FROM deliveries WHERE queue = $1", int32(queue)); now != n {
-			t.Errorf("queue %d had %d deliveries when it was taken over, and has %d", queue, n, now)
+	for queue, n := range countAtTakeover {
+		if got := a.queryInt(t, "SELECT count(*) FROM deliveries WHERE queue = $1", int32(queue)); got != n {
+			t.Errorf("queue %d had %d deliveries when it was taken over, and has %d", queue, n, got)
 		}
 	}
-	if n := a.number(t, "SELECT count(*) FROM deliveries JOIN queues USING (queue)"); n != int(a.n.seq) {
-		t.Errorf("%d deliveries have an owner, want %d", n, a.n.seq)
+	if n := a.queryInt(t, "SELECT count(*) FROM deliveries JOIN queues USING (queue)"); n != int(a.gen.seq) {
+		t.Errorf("%d deliveries have an owner, want %d", n, a.gen.seq)
 	}
 }
 
-// testLostAgain: whenever a node has made a new queue, it has lost that, too. Its inserts fail as long as this goes on.
-func testLostAgain(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, func(c *Config) { c.Node = 7 })
-	w.exec(t, `CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.queue := NULL; RETURN NEW; END $$;
+// testQueueLostRepeatedly simulates a node that loses every new queue immediately. Its inserts must
+// fail as unavailable for as long as that continues.
+func testQueueLostRepeatedly(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, func(c *Config) { c.Node = 7 })
+	f.exec(t, `CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.queue := NULL; RETURN NEW; END $$;
 		CREATE TRIGGER lose BEFORE INSERT ON deliveries FOR EACH ROW EXECUTE FUNCTION lose()`)
-	batch := w.n.letters(1)
-	if _, err := w.Insert(t.Context(), batch); !errors.As(err, new(*sink.UnavailableError)) {
-		t.Errorf("insert: error %v, want that the store is down", err)
+	batch := f.gen.webhooks(1)
+	if _, err := f.Insert(t.Context(), batch); !errors.As(err, new(*sink.UnavailableError)) {
+		t.Errorf("insert: got error %v, want UnavailableError", err)
 	}
-	w.exec(t, "DROP TRIGGER lose ON deliveries")
-	w.insert(t, batch...)
+	f.exec(t, "DROP TRIGGER lose ON deliveries")
+	f.insert(t, batch...)
 }
 
-// testTimeoutChanges: how long an attempt may take, and so when others take over, is what is in force.
-func testTimeoutChanges(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, func(c *Config) { c.Node = 7 })
-	tuning := w.Store.Settings()
-	tuning.AttemptTimeout = 5 * time.Minute
-	if err := w.Store.Configure(tuning); err != nil {
+// testHeartbeatPublishesAttemptTimeout checks that a heartbeat writes the current attempt timeout,
+// which determines when other nodes may take over.
+func testHeartbeatPublishesAttemptTimeout(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, func(c *Config) { c.Node = 7 })
+	settings := f.Store.Settings()
+	settings.AttemptTimeout = 5 * time.Minute
+	if err := f.Store.Configure(settings); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.queueOwner.heartbeat(t.Context(), connect(t, w.url)); err != nil {
+	if err := f.queueOwner.heartbeat(t.Context(), connect(t, f.url)); err != nil {
 		t.Fatal(err)
 	}
-	if n := w.number(t, "SELECT timeout_ms FROM queues WHERE node = 7"); n != 300_000 {
-		t.Errorf("others wait for attempts of %d ms, want 300,000", n)
+	if n := f.queryInt(t, "SELECT timeout_ms FROM queues WHERE node = 7"); n != 300_000 {
+		t.Errorf("timeout_ms = %d, want 300000", n)
 	}
 }
 
-// TestSilence: only time in which the database was asked counts as silence.
-func TestSilence(t *testing.T) {
+// TestTakeoverCountsOnlyObservedTime checks that a long gap between two observations of another
+// node's heartbeat does not count toward the takeover.
+func TestTakeoverCountsOnlyObservedTime(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.Node = 1 })
-		w.queueOwner.heartbeatMu.Lock() // of the store's own steps
-		defer w.queueOwner.heartbeatMu.Unlock()
-		w.exec(t, "INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms) VALUES (2, 2, 'node-2', $1, 5000)", [16]byte{1})
-		conn := connect(t, w.url)
-		look := func(after time.Duration) int {
-			for queue, s := range w.queueOwner.peerQueues { // as if it was longer ago
+		f := newFixture(t, func(c *Config) { c.Node = 1 })
+		f.queueOwner.heartbeatMu.Lock() // blocks the store's own queue maintenance
+		defer f.queueOwner.heartbeatMu.Unlock()
+		f.exec(t, "INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms) VALUES (2, 2, 'node-2', $1, 5000)", [16]byte{1})
+		conn := connect(t, f.url)
+		observeAfter := func(after time.Duration) int {
+			for queue, s := range f.queueOwner.peerQueues { // backdate the previous observation
 				s.observedAt = s.observedAt.Add(-after)
-				w.queueOwner.peerQueues[queue] = s
+				f.queueOwner.peerQueues[queue] = s
 			}
-			if err := w.queueOwner.takeOverStaleQueuesLocked(context.Background(), conn); err != nil {
-				t.Fatalf("look at others: %v", err)
+			if err := f.queueOwner.takeOverStaleQueuesLocked(context.Background(), conn); err != nil {
+				t.Fatalf("check other queues: %v", err)
 			}
-			return len(w.Ownership().Queues) - 1
+			return len(f.Ownership().Queues) - 1
 		}
 		for i, step := range []struct {
-			after time.Duration
-			beat  bool
-			want  int
+			after     time.Duration
+			heartbeat bool
+			want      int
 		}{{0, false, 0}, {time.Hour, false, 0}, {5 * time.Second, false, 0}, {5 * time.Second, true, 0}, {5 * time.Second, false, 0},
 			{5 * time.Second, false, 0}, {5 * time.Second, false, 0}, {4 * time.Second, false, 0}, {2 * time.Second, false, 1}} {
-			if step.beat {
-				w.exec(t, "UPDATE queues SET heartbeat = heartbeat + 1 WHERE node = 2")
+			if step.heartbeat {
+				f.exec(t, "UPDATE queues SET heartbeat = heartbeat + 1 WHERE node = 2")
 			}
-			if got := look(step.after); got != step.want {
+			if got := observeAfter(step.after); got != step.want {
 				t.Errorf("step %d: %d taken over, want %d", i, got, step.want)
 			}
 		}
 	})
 }
 
-// testWithoutQueue: a tool's store takes no deliveries, and takes nobody's queue.
-func testWithoutQueue(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, nil)
-	var down *sink.UnavailableError
-	if _, err := w.Insert(context.Background(), w.n.letters(1)); err == nil || errors.As(err, &down) {
+// testStoreWithoutQueue checks that a tool's store, which has no node number, rejects deliveries
+// and creates no queue.
+func testStoreWithoutQueue(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, nil)
+	var unavailable *sink.UnavailableError
+	if _, err := f.Insert(context.Background(), f.gen.webhooks(1)); err == nil || errors.As(err, &unavailable) {
 		t.Errorf("insert a delivery without a queue: error %v", err)
 	}
-	if n := w.number(t, "SELECT count(*) FROM queues"); n != 0 {
+	if n := f.queryInt(t, "SELECT count(*) FROM queues"); n != 0 {
 		t.Errorf("%d queues, want none", n)
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"forebay/wal/message"
 )
 
-type day int64 // a number of days since 1970, in UTC
+type day int64 // the number of UTC days since the Unix epoch
 
 const millisPerDay = 24 * 60 * 60 * 1000
 
@@ -25,18 +25,19 @@ func (d day) start() time.Time { return time.UnixMilli(int64(d) * millisPerDay).
 
 func (d day) firstID() message.ID { return message.MinIDAt(d.start()) }
 
-// partition is a part of the table messages, for the days from from to the day before to.
+// partition is a partition of the messages table that covers the days in [from, to).
 type partition struct {
 	table    string
 	from, to day
 }
 
-// isManaged reports whether the appliance has made the partition, and not an operator.
+// isManaged reports whether Forebay, rather than an operator, created the partition.
 func (p partition) isManaged() bool { return p.table == p.from.start().Format("messages_2006_01_02") }
 
-// daysPerPartition returns how many days a partition has, so that a retention has 16 to 32 of them. A
-// statement that looks into all partitions locks each one and its indexes, and the server has room
-// for some thousand locks.
+// daysPerPartition returns the number of days in a partition: the smallest power of two that
+// divides the retention period into fewer than 32 partitions. The limit matters because a statement
+// that touches all partitions locks each partition and its indexes, and the server's lock table
+// holds only a few thousand locks.
 func daysPerPartition(retention time.Duration) day {
 	days := day(1)
 	for time.Duration(days)*32*24*time.Hour <= retention {
@@ -45,8 +46,8 @@ func daysPerPartition(retention time.Duration) day {
 	return days
 }
 
-// newPartition returns the partition to be made for a day: of so many days, or of fewer if some of
-// these have one already. It returns false if the day has one.
+// newPartition returns the partition to create for day d. It spans the given number of days, or
+// fewer if it would overlap an existing partition. ok is false if d already has a partition.
 func newPartition(d, days day, existing []partition) (p partition, ok bool) {
 	for ; days > 0 && !ok; days /= 2 {
 		p.from = d - d%days
@@ -57,8 +58,8 @@ func newPartition(d, days day, existing []partition) (p partition, ok bool) {
 	return p, ok
 }
 
-// createUpcomingPartitions makes the partitions from yesterday to three days ahead, enough for a weekend without
-// anybody there.
+// createUpcomingPartitions creates the partitions from yesterday to three days ahead, which is
+// enough for an unattended weekend.
 func (db *database) createUpcomingPartitions(ctx context.Context, conn *pgx.Conn) (err error) {
 	today := dayAt(time.Now())
 	for d := today - 1; d <= today+3 && err == nil; d++ {
@@ -67,9 +68,9 @@ func (db *database) createUpcomingPartitions(ctx context.Context, conn *pgx.Conn
 	return err
 }
 
-// ensurePartition makes a partition for a day that has none. It attaches a new table, as CREATE TABLE …
-// PARTITION OF would block inserts. If an operator has detached a partition, its table is still
-// there, and is attached again. The lock has one appliance do this at a time.
+// ensurePartition creates a partition for day d if the day has none. It creates a table and then
+// attaches it, because CREATE TABLE … PARTITION OF would block inserts. If an operator has detached
+// the partition, the existing table is attached again. An advisory lock serializes the nodes.
 func (db *database) ensurePartition(ctx context.Context, conn *pgx.Conn, d day) error {
 	if _, err := conn.Exec(ctx, fmt.Sprintf("SELECT pg_advisory_xact_lock(%d)", migrationLock)); err != nil {
 		return err
@@ -88,8 +89,8 @@ func (db *database) ensurePartition(ctx context.Context, conn *pgx.Conn, d day) 
 	return err
 }
 
-// partitionsSQL lists the partitions, the oldest first. An operator's own may have no bounds, or
-// end within a day.
+// partitionsSQL lists the partitions and their bounds, oldest first. A partition that an operator
+// created may be unbounded, or may end in the middle of a day.
 const partitionsSQL = `/* list_partitions */ SELECT name, (regexp_match(bounds, $$FROM \('([^']*)$$))[1]::uuid,
 		(regexp_match(bounds, $$TO \('([^']*)$$))[1]::uuid
 	FROM (SELECT c.relname::text AS name, pg_get_expr(c.relpartbound, c.oid) AS bounds FROM pg_inherits i

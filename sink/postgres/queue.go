@@ -12,9 +12,10 @@ import (
 	"forebay/wal/message"
 )
 
-const deliveryColumns = "id, queue, destination, expires_at - now()" // those that collectDeliveries reads
+const deliveryColumns = "id, queue, destination, expires_at - now()" // see collectDeliveries
 
-// scanFlowsSQL finds the flows that follow a given one: it goes from one to the next by the index.
+// scanFlowsSQL lists the flows that sort after a given flow. It is a loose index scan, which jumps
+// from one flow to the next without reading the deliveries in between.
 const scanFlowsSQL = `/* scan_queue */ WITH RECURSIVE flow AS (
 		(SELECT account, destination, attempted, 1 AS n FROM deliveries
 			WHERE queue = $1 AND priority = $2 AND due_at = '-infinity' AND (account, destination, attempted) > ($3, $4, $5)
@@ -27,6 +28,7 @@ const scanFlowsSQL = `/* scan_queue */ WITH RECURSIVE flow AS (
 			ORDER BY account, destination, attempted LIMIT 1) next WHERE flow.n < $6)
 	SELECT account, destination, attempted FROM flow ORDER BY n`
 
+// ScanFlows implements sink.Queue.
 func (s *Store) ScanFlows(ctx context.Context, after sink.Flow, limit int) ([]sink.Flow, error) {
 	return queryInTx(ctx, s.database, "scan_queue", func(row pgx.CollectableRow) (sink.Flow, error) {
 		flow := after
@@ -35,9 +37,9 @@ func (s *Store) ScanFlows(ctx context.Context, after sink.Flow, limit int) ([]si
 	}, scanFlowsSQL, after.Queue, int16(after.Priority), after.Account, after.Destination, after.IsRetry, limit)
 }
 
-// readFlowsSQL reads on in many flows at once. The index has them one after the other, and in each it
-// goes on from a place. With a condition on the flow itself, the server might go through the ids of
-// all flows.
+// readFlowsSQL reads the next deliveries of many flows. For each flow it scans the index from the
+// cursor position, and afterwards filters out the rows of subsequent flows. With an equality
+// condition on the flow instead, the planner might scan the IDs of all flows.
 const readFlowsSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
 			unnest($3::text[]) AS account, unnest($4::text[]) AS destination, unnest($5::bool[]) AS attempted,
 			unnest($6::uuid[]) AS after, unnest($7::int4[]) AS n, generate_subscripts($1::int4[], 1) AS ordinal) flow
@@ -47,26 +49,29 @@ const readFlowsSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELE
 		ORDER BY account, destination, attempted, id LIMIT flow.n) first_rows
 	WHERE a = flow.account AND d = flow.destination AND t = flow.attempted ORDER BY ordinal, id`
 
+// ReadFlows implements sink.Queue.
 func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) ([]*sink.Delivery, error) {
 	if len(from) == 0 {
 		return nil, nil
 	}
 	n := len(from)
 	queues, priorities, limits, after := make([]sink.QueueID, n), make([]int32, n), make([]int32, n), make([]message.ID, n)
-	accounts, destinations, tried := make([]string, n), make([]string, n), make([]bool, n)
+	accounts, destinations, attempted := make([]string, n), make([]string, n), make([]bool, n)
 	for i, c := range from {
 		queues[i], priorities[i], limits[i], after[i] = c.Queue, int32(c.Priority), int32(c.Limit), c.After
-		accounts[i], destinations[i], tried[i] = c.Account, c.Destination, c.IsRetry
+		accounts[i], destinations[i], attempted[i] = c.Account, c.Destination, c.IsRetry
 	}
-	return s.readDeliveries(ctx, "read_queue", readFlowsSQL, queues, priorities, accounts, destinations, tried, after, limits)
+	return s.readDeliveries(ctx, "read_queue", readFlowsSQL, queues, priorities, accounts, destinations, attempted, after, limits)
 }
 
+// ListExpired implements sink.Queue.
 func (s *Store) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
 	return s.readDeliveries(ctx, "list_expired", "/* list_expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
 		CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE queue = q AND expires_at <= now() ORDER BY expires_at LIMIT $2) d
 		ORDER BY expires_at LIMIT $2`, s.Ownership().Queues, limit)
 }
 
+// VisitPending implements sink.Queue.
 func (s *Store) VisitPending(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
@@ -83,6 +88,7 @@ func (s *Store) VisitPending(
 	}
 }
 
+// FindDelivery implements sink.Queue.
 func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
 	var node int32
 	err := s.queryRowInTx(ctx, "find_delivery", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1", []any{id}, &node)
@@ -96,8 +102,8 @@ func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery
 	return found[0], uint16(node), nil
 }
 
-// readDeliveries reads deliveries by their deliveryColumns, and their messages, all as of one
-// moment.
+// readDeliveries runs collectDeliveries in a REPEATABLE READ transaction, so that the deliveries
+// and their messages come from the same snapshot.
 func (s *Store) readDeliveries(
 	ctx context.Context, op, sql string, args ...any,
 ) (found []*sink.Delivery, err error) {
@@ -108,8 +114,8 @@ func (s *Store) readDeliveries(
 	return found, err
 }
 
-// collectDeliveries reads deliveries and their messages. A delivery whose message can't be read is
-// set aside.
+// collectDeliveries runs sql, which must return deliveryColumns, and loads the message of each
+// delivery. A delivery whose message cannot be read is quarantined.
 func (s *Store) collectDeliveries(
 	ctx context.Context, conn *pgx.Conn, sql string, args ...any,
 ) ([]*sink.Delivery, error) {
@@ -144,17 +150,18 @@ func (s *Store) collectDeliveries(
 		return false
 	})
 	if len(unreadable) > 0 {
-		err = s.quarantineDeliveries(ctx, conn, unreadable, "they are not in the table messages, or can't be read there")
+		err = s.quarantineDeliveries(ctx, conn, unreadable, "their rows in the messages table "+
+			"are missing or unreadable")
 	}
 	return found, err
 }
 
-// readMessages returns messages with their texts, also if these are their events'. Those that can't
-// be read are missing.
+// readMessages returns messages with their content. The delivery of an event gets the content of
+// the event. Unreadable messages are omitted.
 func (s *Store) readMessages(
 	ctx context.Context, conn *pgx.Conn, ids []message.ID,
 ) (map[message.ID]*message.Record, error) {
-	// By a list of ids, the planner can leave most partitions out.
+	// An explicit list of IDs lets the planner prune most partitions.
 	records, err := queryRows(ctx, s.logger, conn, scanRecord,
 		"/* read_messages */ SELECT "+recordColumns+" FROM messages WHERE id = ANY($1)", ids)
 	if err != nil {
@@ -183,8 +190,8 @@ func (s *Store) readMessages(
 	return byID, err
 }
 
-// backlogSQL counts the deliveries in up to a thousand pages of the table, some 90,000. If there
-// are more pages, it estimates the whole by these.
+// backlogSQL counts the deliveries in up to 1,000 pages of the table, which hold about 90,000 rows.
+// For a larger table, it extrapolates from a sample of that size.
 const backlogSQL = `/* count_backlog */ SELECT queue, node, created_by, provider, (ready * factor)::int8, (deferred * factor)::int8 FROM (
 		SELECT queue, split_part(destination, '/', 1) AS provider, count(*) FILTER (WHERE due_at = '-infinity') AS ready,
 			count(*) FILTER (WHERE due_at > '-infinity') AS deferred
@@ -193,31 +200,34 @@ const backlogSQL = `/* count_backlog */ SELECT queue, node, created_by, provider
 	JOIN queues USING (queue) CROSS JOIN (SELECT greatest(1, pg_relation_size('deliveries') / 8192e3) AS factor) size
 	ORDER BY queue, provider`
 
+// Backlog implements sink.Queue.
 func (s *Store) Backlog(ctx context.Context) ([]sink.Backlog, error) {
 	return queryInTx(ctx, s.database, "count_backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
 }
 
-// nextDueSQL finds the deliveries of this process that are due next, by the index: in each lane of each
-// queue.
+// nextDueSQL finds the deliveries of this process that are due next, with one index scan for each
+// priority of each queue.
 const nextDueSQL = `/* list_due */ SELECT id, due_at - now() FROM queues q CROSS JOIN generate_series(0, 3) p CROSS JOIN LATERAL (
 		SELECT id, due_at FROM deliveries WHERE queue = q.queue AND priority = p AND due_at > '-infinity' ORDER BY due_at LIMIT $2) d
 	WHERE owner = $1 ORDER BY due_at LIMIT $2`
 
 type dueDelivery struct {
 	ID    message.ID
-	DueIn time.Duration // not positive if it is due already
+	DueIn time.Duration // zero or negative if the delivery is already due
 }
 
-// queueScheduledSQL has scheduled messages queued, and then promoteDueSQL makes their deliveries ready, if this
-// process still owns their queue. Here, too, messages are locked before deliveries.
+// queueScheduledSQL changes scheduled messages to queued. promoteDueSQL then marks their deliveries
+// as ready, provided that this process still owns their queue. This order follows the rule that
+// messages are locked before deliveries.
 const queueScheduledSQL = `/* queue_scheduled */ UPDATE messages SET status = 'queued', next_attempt_at = NULL, hold_reason = NULL
 	WHERE id = ANY($1) AND status = 'scheduled' RETURNING id`
 
 var promoteDueSQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' WHERE id = ANY($1) AND due_at > '-infinity' AND due_at <= now()
 	AND ` + ownedQueueCondition("$2") + " RETURNING " + deliveryColumns
 
-// PromoteDue implements sink.Queue. One list says what is due and what comes next: the first delivery in
-// it that was not made ready, because there are too many or because somebody else has changed it.
+// PromoteDue implements sink.Queue. A single query finds both the deliveries that are due and the
+// next due time. That time comes from the first listed delivery that was not promoted: it is not
+// yet due, it exceeds the limit, or another transaction changed it.
 func (s *Store) PromoteDue(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
@@ -246,7 +256,8 @@ func (s *Store) PromoteDue(
 	return ready, next, err
 }
 
-// promoteDeliveries makes those deliveries ready that are still due, and returns them.
+// promoteDeliveries marks the given deliveries as ready if they are still due, and returns the
+// deliveries that it changed.
 func (s *Store) promoteDeliveries(
 	ctx context.Context, ids []message.ID,
 ) (ready []*sink.Delivery, err error) {

@@ -10,20 +10,22 @@ import (
 	"forebay/wal/message"
 )
 
-// asMerge returns c so that it is merged into the state that the message has, whatever that is. It
-// expects a status that no message has.
+// asMerge returns a variant of c that is merged into the message's current state instead of
+// overwriting it. It forces a conflict by expecting a status that no message has.
 func asMerge(c sink.Change) sink.Change {
 	unknown := c.Record
 	unknown.Status = 0
 	return newChange(unknown, c.State, c.RetryDelay)
 }
 
-// recordWithFallback records changes. If the database refuses one, because somebody has made a rule against
-// a service's words, it is recorded without these, or not at all.
+// recordWithFallback records changes. If the database rejects a change, for example because a
+// constraint forbids text from the provider's response, the change is retried without that text. If
+// that fails too, the delivery is quarantined.
 func (s *Store) recordWithFallback(ctx context.Context, changes []sink.Change) error {
 	recordAll := func(subset []sink.Change) error { return s.recordChangesTx(ctx, subset) }
 	return bisectOnRejection(changes, recordAll, func(c sink.Change, reason error) error {
-		s.logger.Error("the database refuses an outcome: it is recorded without texts",
+		s.logger.Error("the database rejects an outcome: recording it without the provider's "+
+			"response",
 			"id", c.Record.ID, "reason", describeError(reason))
 		c.State = withoutProviderText(c.State)
 		err := s.recordChangesTx(ctx, []sink.Change{c})
@@ -34,7 +36,7 @@ func (s *Store) recordWithFallback(ctx context.Context, changes []sink.Change) e
 	})
 }
 
-// withoutProviderText returns a state without the words of a service.
+// withoutProviderText returns s without any text that may come from a provider's response.
 func withoutProviderText(s message.State) message.State {
 	if failure := s.Error; failure != nil {
 		s.Error = &message.Failure{Code: failure.Code, Category: failure.Category, Retryable: failure.Retryable}
@@ -47,8 +49,8 @@ func withoutProviderText(s message.State) message.State {
 	return s
 }
 
-// recordChangesTx writes changes in one transaction. Messages that have another status than expected are
-// read, and the change is merged into the state that they have.
+// recordChangesTx writes changes in one transaction. If a message does not have the expected
+// status, its row is locked and read, and the change is merged into the stored state.
 func (s *Store) recordChangesTx(ctx context.Context, changes []sink.Change) error {
 	return s.updateMessages(ctx, "record_outcomes", func(ctx context.Context, tx *transaction) error {
 		conflicts, err := tx.applyChanges(ctx, changes)
@@ -76,10 +78,11 @@ func (s *Store) recordChangesTx(ctx context.Context, changes []sink.Change) erro
 	})
 }
 
+// RecordChanges implements sink.Queue.
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	latest := make(map[message.ID]sink.Change, len(changes))
 	for _, c := range changes {
-		if !c.Record.Status.IsPending() { // the state of a message at its end is never overwritten
+		if !c.Record.Status.IsPending() { // only a pending state may be overwritten
 			c = asMerge(c)
 		}
 		latest[c.Record.ID] = c

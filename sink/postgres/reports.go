@@ -15,9 +15,9 @@ import (
 
 // ApplyReports implements sink.Store.
 //
-// A report about a message may come at the moment at which its sending is recorded. So each of the
-// two is first written for good, and then looks for the other: the last one finds it, and merges it
-// into the message.
+// A delivery report can arrive while its message is being recorded as sent. To handle that race,
+// each side first commits its own row and then looks for the other row. Whichever side commits last
+// finds both, and merges the report into the message.
 func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) error {
 	var valid []storedReport
 	for _, r := range reports {
@@ -41,14 +41,15 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 	return s.mergeReports(ctx, valid)
 }
 
-// dropReport gives up a report that the database refuses, or whose consequences it refuses.
+// dropReport logs and discards a report if the database rejects the report or its side effects.
 func (s *Store) dropReport(r storedReport, reason error) error {
-	s.logger.Error("a provider's report is dropped: the database refuses it",
+	s.logger.Error("dropping a provider's delivery report: the database rejects it",
 		"id", r.ID, "provider_id", r.ProviderID, "status", r.Status, "reason", describeError(reason))
 	return nil
 }
 
-// mergeEarlyReports merges the reports that came before the store knew what the provider calls these messages.
+// mergeEarlyReports merges the reports that arrived before the provider IDs of the sent messages
+// were recorded.
 func (s *Store) mergeEarlyReports(ctx context.Context, sent []sink.Change) error {
 	var lookups []storedReport
 	for _, c := range sent {
@@ -63,24 +64,26 @@ func (s *Store) mergeEarlyReports(ctx context.Context, sent []sink.Change) error
 }
 
 type storedReport struct {
-	rowID int64 // in the table; 0 if it was not read from there
+	rowID int64 // reports.report_id; 0 if the report was not read from the table
 	message.Report
 }
 
 var reportColumns = []string{"channel", "provider_id", "message_id", "status", "reported_at", "error"}
 
-// columnValues are the places in r of the reportColumns.
+// columnValues returns pointers to the fields of r, in the order of reportColumns.
 func (r *storedReport) columnValues() []any {
 	return []any{channelText(&r.Channel), (*nullText)(&r.ProviderID), (*zeronull.UUID)(&r.ID),
 		enumText[message.Status]{&r.Status, message.ParseStatus}, (*zeronull.Timestamptz)(&r.At), &r.Failure}
 }
 
-// isAbout reports whether r is about m. If r has our own id, that counts, and not the provider's.
+// isAbout reports whether r refers to m. A Forebay message ID in r takes precedence over the
+// provider ID.
 func (r *storedReport) isAbout(m *message.Record) bool {
 	return r.Channel == m.Channel && (r.ID == m.ID || r.ID.IsZero() && r.ProviderID == m.ProviderID)
 }
 
-// mergeReports merges the kept reports about the messages that the given ones name.
+// mergeReports merges the stored reports that share a message ID or provider ID with lookups into
+// their messages.
 func (s *Store) mergeReports(ctx context.Context, lookups []storedReport) error {
 	return bisectOnRejection(lookups, func(subset []storedReport) error { return s.mergeReportsTx(ctx, subset) }, s.dropReport)
 }
@@ -103,7 +106,7 @@ func (s *Store) mergeReportsTx(ctx context.Context, lookups []storedReport) erro
 		var changes []sink.Change
 		for _, m := range records {
 			next := m
-			for _, r := range stored { // the earliest first
+			for _, r := range stored { // earliest first
 				if r.isAbout(&m) && !r.IsPremature(next.State) {
 					next.State = next.MergeReport(r.State(), time.Now())
 					mergedRowIDs = append(mergedRowIDs, r.rowID)
@@ -121,7 +124,7 @@ func (s *Store) mergeReportsTx(ctx context.Context, lookups []storedReport) erro
 	})
 }
 
-// reportIDs returns our ids and the providers' in reports.
+// reportIDs returns the message IDs and the provider IDs in reports.
 func reportIDs(reports []storedReport) (ids []message.ID, providerIDs []string) {
 	for _, r := range reports {
 		if !r.ID.IsZero() {
@@ -134,9 +137,9 @@ func reportIDs(reports []storedReport) (ids []message.ID, providerIDs []string) 
 	return ids, providerIDs
 }
 
-// findReports returns the kept reports that have an id in common with the given ones, the earliest
-// first. Its subqueries stand in arrays: so the server looks each id up in an index, however many
-// other reports are kept.
+// findReports returns the stored reports that share a message ID or provider ID with lookups,
+// earliest first. The subqueries are wrapped in ARRAY(), so that the server looks up each ID in an
+// index no matter how many reports are stored.
 func (s *Store) findReports(
 	ctx context.Context, conn *pgx.Conn, lookups []storedReport,
 ) ([]storedReport, error) {
@@ -151,15 +154,16 @@ func (s *Store) findReports(
 	return stored, err
 }
 
+// FindByProviderID implements sink.Store.
 func (s *Store) FindByProviderID(
-	ctx context.Context, c message.Channel, names ...string,
+	ctx context.Context, c message.Channel, providerIDs ...string,
 ) ([]message.Record, error) {
 	return queryInTx(ctx, s.database, "find_by_provider_id", scanRecord, "/* find_by_provider_id */ SELECT "+recordColumns+` FROM messages
 		WHERE provider_id IS NOT NULL AND channel = $1 AND provider_id = ANY($2)
-		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))`, c.String(), names)
+		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))`, c.String(), providerIDs)
 }
 
-// findReportedMessages returns the ids of the messages that the reports may be about.
+// findReportedMessages returns the IDs of the messages that the reports may refer to.
 func (s *Store) findReportedMessages(
 	ctx context.Context, conn *pgx.Conn, reports []storedReport,
 ) ([]message.ID, error) {
@@ -174,6 +178,7 @@ func (s *Store) findReportedMessages(
 	return append(ids, found...), err
 }
 
+// FinalizeUnreported implements sink.Store.
 func (s *Store) FinalizeUnreported(
 	ctx context.Context, t time.Time, limit int,
 ) ([]message.Record, error) {
@@ -185,7 +190,8 @@ func (s *Store) FinalizeUnreported(
 	changes := make([]sink.Change, len(finalized))
 	for i, r := range finalized {
 		finalized[i].State = r.WithReportTimeout()
-		changes[i] = asMerge(newChange(r, finalized[i].State, 0)) // a report may come at this moment
+		// A report may arrive concurrently.
+		changes[i] = asMerge(newChange(r, finalized[i].State, 0))
 	}
 	return finalized, s.recordWithFallback(ctx, changes)
 }

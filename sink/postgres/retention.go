@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// runMaintenance does every minute what the tables need, until ctx ends. Whatever fails is done a minute
-// later.
+// runMaintenance creates partitions, aggregates usage and applies retention once a minute, until
+// ctx is done. A step that fails is retried in the next run.
 func (db *database) runMaintenance(ctx context.Context) {
 	_ = retry.Repeat(ctx, 0, time.Minute, func() {
 		err := errors.Join(db.runTx(ctx, "create_partitions", db.createUpcomingPartitions), db.rollUpUsage(ctx))
@@ -24,20 +24,20 @@ func (db *database) runMaintenance(ctx context.Context) {
 			err = errors.Join(err, db.dropExpiredPartitions(ctx, now), db.deleteExpiredRows(ctx, now))
 		}
 		if err = errors.Join(err, errClock); err != nil && ctx.Err() == nil {
-			db.logger.Warn("upkeep of the database fails", "error", err)
+			db.logger.Warn("database maintenance failed", "error", err)
 		}
 	})
 }
 
-// conservativeNow returns the earlier one of now and the database's time: a clock that is ahead must not
-// delete what all nodes have.
+// conservativeNow returns the earlier of now and the database's clock, so that one node whose clock
+// is ahead cannot delete the data of all nodes prematurely.
 func (db *database) conservativeNow(ctx context.Context, now time.Time) (earlier time.Time, err error) {
 	err = db.queryRowInTx(ctx, "read_clock", "/* read_clock */ SELECT least(now(), $1)", []any{now}, &earlier)
 	return earlier, err
 }
 
-// RetentionCutoff implements sink.Store. The retention may have been shorter a while ago, so what was dropped
-// counts, too.
+// RetentionCutoff implements sink.Store. It also considers the partitions that were already
+// dropped, because the retention period may have been shorter in the past.
 func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 	var dropped message.ID
 	err := db.queryRowInTx(ctx, "read_retention_cutoff", `/* read_retention_cutoff */ SELECT id_upper_bound FROM dropped_seq_ranges
@@ -45,8 +45,8 @@ func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 	return max(dayOf(dropped), dayAt(sink.RetentionCutoff(db.Settings().Retention))).start(), err
 }
 
-// dropExpiredPartitions drops the partitions that are past their retention. If one can't be, the others
-// still are.
+// dropExpiredPartitions drops the partitions that are past the retention period. A failure to drop
+// one partition does not prevent dropping the others.
 func (db *database) dropExpiredPartitions(ctx context.Context, now time.Time) error {
 	cutoff := now.Add(-db.Settings().Retention)
 	partitions, err := queryInTx(ctx, db, "list_partitions", scanPartition, partitionsSQL)
@@ -70,8 +70,8 @@ func (db *database) dropExpiredPartitions(ctx context.Context, now time.Time) er
 	return err
 }
 
-// recordDroppedSeqsSQL notes the numbers of the next messages in a partition, in runs without gaps, and
-// returns the last number.
+// recordDroppedSeqsSQL records the next chunk of a partition's sequence numbers as contiguous
+// ranges in dropped_seq_ranges, and returns the last position that it recorded.
 const recordDroppedSeqsSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT node, seq FROM %s
 		WHERE seq > 0 AND (node, seq) > ($1, $2) ORDER BY node, seq LIMIT 250000),
 	ranges AS (INSERT INTO dropped_seq_ranges AS d SELECT node, '%s', min(seq), max(seq) FROM (
@@ -79,25 +79,26 @@ const recordDroppedSeqsSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT 
 		GROUP BY node, range_key ON CONFLICT (node, id_upper_bound, first_seq) DO UPDATE SET last_seq = greatest(d.last_seq, excluded.last_seq))
 	SELECT node, seq FROM chunk ORDER BY node DESC, seq DESC LIMIT 1`
 
-type seqCursor struct { // a message, by its number
+type seqCursor struct { // a position in (node, seq) order
 	Node int32
 	Seq  int64
 }
 
-// dropPartition drops a partition, unless it has a message that still has to be sent, or rows that
-// came late: these were stored after cutoff, and are kept as long as others. First it notes the
-// numbers behind the given one. If there are any, it returns the last one that it has noted, and
-// must be called again.
+// dropPartition drops a partition, unless the partition holds a pending message or a row that was
+// stored after cutoff. Such late rows get the full retention period. Before the drop, the
+// partition's sequence numbers are recorded, one chunk per call, starting after the cursor. A
+// non-nil result is the cursor with which dropPartition must be called again.
 //
-// Its lock on the partition keeps others from adding rows until it has ended. It does not wait long
-// for that lock, because inserts would wait behind it. The whole table is locked only by the last
-// statements, which the server gets together: so that lock never waits for this process.
+// The lock on the partition prevents inserts into it until the transaction ends. The lock timeout
+// is short, because inserts would queue behind the waiting lock request. Only the final statements
+// lock the parent table. They are sent together with the COMMIT, so the server never holds that
+// lock while it waits for this process.
 func (db *database) dropPartition(
 	ctx context.Context, conn *pgx.Conn, p partition, cutoff time.Time, after seqCursor,
 ) (*seqCursor, error) {
 	_, err := conn.Exec(ctx, `SET LOCAL lock_timeout = '1s'; SET LOCAL enable_bitmapscan = on;
 		LOCK TABLE `+p.table+" IN SHARE MODE")
-	if sqlState(err) == "42P01" { // another appliance was first
+	if sqlState(err) == "42P01" { // another node has already dropped the table
 		return nil, nil
 	}
 	needed := true
@@ -122,9 +123,9 @@ func (db *database) dropPartition(
 	return nil, err
 }
 
-// eraseExpiredContentSQL erases the texts of messages that are at their end, if the plan keeps texts for less
-// time than the rest. The text of an event stays until its deliveries are at theirs: see
-// message.Record.Fanout for their ids.
+// eraseExpiredContentSQL erases the expired content of messages that are no longer pending, for
+// plans that retain content for less time than the row. The content of an event stays as long as
+// any of its deliveries is pending; see message.Record.Fanout for their IDs.
 var eraseExpiredContentSQL = "/* expire_texts */ UPDATE messages SET text_expires_at = NULL, " + strings.Join(contentColumns, " = NULL, ") + ` = NULL,
 	attempts = (SELECT json_agg(a::jsonb - 'response' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n))
 	WHERE id = ANY(ARRAY(SELECT id FROM messages m
@@ -133,7 +134,8 @@ var eraseExpiredContentSQL = "/* expire_texts */ UPDATE messages SET text_expire
 				WHERE d.id BETWEEN (left(m.id::text, 32) || '0000')::uuid AND (left(m.id::text, 32) || 'ffff')::uuid))
 		ORDER BY text_expires_at LIMIT 1000))`
 
-// eraseSQL does what message.Record.Erased does. It leaves the columns that can't be NULL.
+// eraseSQL is the SQL equivalent of message.Record.Erased. It keeps the NOT NULL columns and the
+// event ID, and sets all other columns to NULL.
 var eraseSQL = func() string {
 	const needed = " id seq accepted_at stored_at node test derived event account channel priority status "
 	sets := "account = '', status = 'stored'"
@@ -145,6 +147,7 @@ var eraseSQL = func() string {
 	return "/* erase */ UPDATE messages SET " + sets + " WHERE id = ANY($1)"
 }()
 
+// Erase implements sink.Store.
 func (db *database) Erase(ctx context.Context, ids []message.ID) error {
 	return db.runTx(ctx, "erase", func(ctx context.Context, conn *pgx.Conn) error {
 		_, err := conn.Exec(ctx, eraseSQL, ids)
@@ -152,8 +155,9 @@ func (db *database) Erase(ctx context.Context, ids []message.ID) error {
 	})
 }
 
-// deleteExpiredRows deletes old texts, and old rows of the tables without partitions. A statement takes a
-// thousand at a time, so that none holds many locks or runs for long.
+// deleteExpiredRows erases expired message content and deletes the expired rows of the
+// unpartitioned tables. Each statement handles about 1,000 rows, so that no statement holds many
+// locks or runs for long.
 func (db *database) deleteExpiredRows(ctx context.Context, now time.Time) (err error) {
 	deleteSQL := func(table, column string) string {
 		return fmt.Sprintf(`/* expire_%[1]s */ DELETE FROM %[1]s WHERE %[2]s <= $1
@@ -175,7 +179,3 @@ func (db *database) deleteExpiredRows(ctx context.Context, now time.Time) (err e
 	}
 	return err
 }
-
-// The messages that an account has had accepted on a day are counted by their statuses, in the
-// transactions that change these, and not when somebody asks. Each transaction adds rows of its
-// own, so that none waits for another; every minute they are summed up.

@@ -17,253 +17,258 @@ import (
 	"forebay/wal/message"
 )
 
-const dayLong = 24 * time.Hour
+const oneDay = 24 * time.Hour
 
-// partitions asks the database for its partitions.
-func (w *world) partitions(t *testing.T) []partition {
+// partitions lists the partitions of the messages table.
+func (f *fixture) partitions(t *testing.T) []partition {
 	t.Helper()
-	all, err := queryRows(context.Background(), w.logger, connect(t, w.url), scanPartition, partitionsSQL)
+	all, err := queryRows(context.Background(), f.logger, connect(t, f.url), scanPartition, partitionsSQL)
 	if err != nil {
 		t.Fatalf("list partitions: %v", err)
 	}
 	return all
 }
 
-// tableOf is the partition that has a message.
-func (w *world) tableOf(t *testing.T, id message.ID) string {
+// partitionOf returns the name of the partition that holds a message.
+func (f *fixture) partitionOf(t *testing.T, id message.ID) string {
 	t.Helper()
-	all := w.partitions(t)
+	all := f.partitions(t)
 	return all[slices.IndexFunc(all, func(p partition) bool { return p.from <= dayOf(id) && dayOf(id) < p.to })].table
 }
 
-// testPartitionsOnDemand: ids of any day find their partition, from a backlog of
-// weeks as from a node whose clock is ahead; also when somebody has dropped it.
+// testPartitionsOnDemand checks that inserts create the partition for any day: for a backlog that
+// is weeks old, for a node whose clock is ahead, and after an operator has dropped the partition.
 func testPartitionsOnDemand(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, nil)
+	f := newFixtureOn(t, pg, nil)
 	today := dayAt(time.Now())
-	if all := w.partitions(t); all[0].from > today-1 || all[len(all)-1].to <= today+3 || len(all) > 3 {
-		t.Errorf("partitions at the start: %v, want a few that have yesterday and the next three days", all)
+	if all := f.partitions(t); all[0].from > today-1 || all[len(all)-1].to <= today+3 || len(all) > 3 {
+		t.Errorf("initial partitions = %v, want at most 3 that cover yesterday and the next three days", all)
 	}
 	var batch []message.Record
-	for _, age := range []time.Duration{60 * dayLong, 20 * dayLong, 0, -9 * dayLong} {
-		w.n.at = time.Now().Add(-age)
+	for _, age := range []time.Duration{60 * oneDay, 20 * oneDay, 0, -9 * oneDay} {
+		f.gen.baseTime = time.Now().Add(-age)
 		for range 2 {
-			batch = append(batch, w.n.record("body"))
+			batch = append(batch, f.gen.record("body"))
 		}
 	}
-	w.insert(t, batch...)
-	w.checkAll(t)
-	w.exec(t, "DROP TABLE "+w.tableOf(t, batch[0].ID))
-	for i, r := range w.insert(t, batch...) {
+	f.insert(t, batch...)
+	f.wantAllStoredOnce(t)
+	f.exec(t, "DROP TABLE "+f.partitionOf(t, batch[0].ID))
+	for i, r := range f.insert(t, batch...) {
 		if want := map[bool]sink.InsertOutcome{true: sink.InsertNew, false: sink.InsertExisting}[i < 2]; r.Outcome != want {
 			t.Errorf("outcome of %d = %v, want %v", i, r.Outcome, want)
 		}
 	}
-	w.checkAll(t)
-	// A partition of an operator's own takes what lies in it.
-	old := dayAt(time.Now().Add(-200 * dayLong))
-	w.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')", (old-10).firstID(), (old+10).firstID()))
-	w.n.at = old.start()
-	r := w.n.record("body")
-	w.insert(t, r)
-	if n := w.number(t, "SELECT count(*) FROM archive"); n != 1 {
+	f.wantAllStoredOnce(t)
+	// A partition that an operator created receives the rows in its range.
+	old := dayAt(time.Now().Add(-200 * oneDay))
+	f.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')", (old-10).firstID(), (old+10).firstID()))
+	f.gen.baseTime = old.start()
+	r := f.gen.record("body")
+	f.insert(t, r)
+	if n := f.queryInt(t, "SELECT count(*) FROM archive"); n != 1 {
 		t.Errorf("%d messages in the operator's partition, want 1", n)
 	}
-	// One that an operator has detached is put back, with what is in it.
-	detached := w.tableOf(t, batch[2].ID)
-	w.exec(t, "ALTER TABLE messages DETACH PARTITION "+detached)
-	w.insert(t, batch...)
-	w.checkAll(t)
+	// A partition that an operator detached is attached again, with its rows.
+	detached := f.partitionOf(t, batch[2].ID)
+	f.exec(t, "ALTER TABLE messages DETACH PARTITION "+detached)
+	f.insert(t, batch...)
+	f.wantAllStoredOnce(t)
 }
 
-// testClockAhead: what is too old is so by the database's clock, too.
-func testClockAhead(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, nil)
+// testRetentionUsesEarlierClock checks that retention uses the earlier of the node's clock and the
+// database's clock.
+func testRetentionUsesEarlierClock(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, nil)
 	for ahead, want := range map[time.Duration]time.Duration{365 * 24 * time.Hour: 0, -24 * time.Hour: -24 * time.Hour} {
-		sure, err := w.conservativeNow(t.Context(), time.Now().Add(ahead))
-		if off := time.Until(sure) - want; err != nil || off != 0 {
-			t.Errorf("with a clock %v ahead it is %v (%v)", ahead, sure, err)
+		got, err := f.conservativeNow(t.Context(), time.Now().Add(ahead))
+		if offset := time.Until(got) - want; err != nil || offset != 0 {
+			t.Errorf("with the node's clock %v ahead, conservativeNow() = %v, %v", ahead, got, err)
 		}
 	}
 }
 
-// testRetention: a partition goes when its day is over for the retention and
-// none of its rows is younger; nothing else goes.
+// testRetention checks that a partition is dropped only if both its days and the stored_at times of
+// all its rows are past the retention period.
 func testRetention(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, func(c *Config) { c.Retention = 10 * dayLong })
+	f := newFixtureOn(t, pg, func(c *Config) { c.Retention = 10 * oneDay })
 	now := time.Now()
 	records := make(map[int]message.Record)
 	for age := 8; age <= 13; age++ {
-		w.n.at = now.Add(-time.Duration(age) * dayLong)
-		records[age] = w.n.record("body")
-		w.insert(t, records[age])
+		f.gen.baseTime = now.Add(-time.Duration(age) * oneDay)
+		records[age] = f.gen.record("body")
+		f.insert(t, records[age])
 	}
-	w.insert(t, (&node{number: 8, at: now.Add(-13 * dayLong), seq: 41}).record("body"))
-	w.drop(t, now)
-	for age, r := range records { // all have been stored just now
-		if _, err := w.Get(context.Background(), "", r.ID); err != nil {
+	f.insert(t, (&recordGenerator{nodeNumber: 8, baseTime: now.Add(-13 * oneDay), seq: 41}).record("body"))
+	f.dropExpired(t, now)
+	for age, r := range records { // all rows were stored just now, so none is dropped
+		if _, err := f.Get(context.Background(), "", r.ID); err != nil {
 			t.Errorf("message of %d days ago: %v", age, err)
 		}
 	}
-	w.exec(t, "UPDATE messages SET stored_at = accepted_at WHERE id <> $1", [16]byte(records[12].ID))
-	for range 2 { // the second time finds nothing to do
-		w.drop(t, now)
+	f.exec(t, "UPDATE messages SET stored_at = accepted_at WHERE id <> $1", [16]byte(records[12].ID))
+	for range 2 { // the second run has nothing to do
+		f.dropExpired(t, now)
 	}
 	for age, r := range records {
-		_, err := w.Get(context.Background(), "", r.ID)
+		_, err := f.Get(context.Background(), "", r.ID)
 		if gone := errors.Is(err, sink.ErrNotFound); gone != (age == 11 || age == 13) {
 			t.Errorf("message of %d days ago: error %v", age, err)
 		}
 	}
-	// What was dropped does not come again, nor are its numbers; what comes for the first time does, also from the same day.
-	w.n.at = now.Add(-13 * dayLong)
-	late := w.n.record("body")
+	// Dropped messages are not inserted again. A message that arrives for the first time is
+	// inserted, even if its day was dropped.
+	f.gen.baseTime = now.Add(-13 * oneDay)
+	late := f.gen.record("body")
 	for _, want := range []sink.InsertOutcome{sink.InsertNew, sink.InsertExisting} {
-		if r := w.insert(t, records[13], late, records[11]); r[0].Outcome != sink.InsertExisting || r[1].Outcome != want || r[2].Outcome != sink.InsertExisting {
-			t.Errorf("outcomes %+v, want that the second is %s, and the others known", r, want)
+		if r := f.insert(t, records[13], late, records[11]); r[0].Outcome != sink.InsertExisting || r[1].Outcome != want || r[2].Outcome != sink.InsertExisting {
+			t.Errorf("outcomes %+v, want %s for the second and already stored for the others", r, want)
 		}
 	}
-	// Of another appliance that has this database now, a message may have the number of one that was dropped.
+	// After another cluster has adopted the database, a new message may reuse the sequence number
+	// of a dropped message.
 	other := records[13]
 	other.ID = message.RandomID(now, 7, message.Normal)
-	if r := w.insert(t, other); r[0].Outcome != sink.InsertNew {
-		t.Errorf("a new message with an old number is %s", r[0].Outcome)
+	if r := f.insert(t, other); r[0].Outcome != sink.InsertNew {
+		t.Errorf("a new message with a dropped sequence number has outcome %s, want new", r[0].Outcome)
 	}
-	if last, err := w.LastIssued(t.Context(), 8); err != nil || last.Seq != 42 {
-		t.Errorf("node 8 has come to number %d (%v), want 42", last.Seq, err)
+	if last, err := f.LastIssued(t.Context(), 8); err != nil || last.Seq != 42 {
+		t.Errorf("LastIssued(node 8) = %d, %v, want 42", last.Seq, err)
 	}
 
-	// A reader that holds the partition keeps it, and holds nobody else up.
-	w.exec(t, "UPDATE messages SET stored_at = accepted_at")
-	conn := connect(t, w.url)
+	// A reader's lock on a partition prevents the drop, but does not block inserts.
+	f.exec(t, "UPDATE messages SET stored_at = accepted_at")
+	conn := connect(t, f.url)
 	tx, err := conn.Begin(context.Background())
 	if err == nil {
-		_, err = tx.Exec(context.Background(), "SELECT count(*) FROM "+w.tableOf(t, records[13].ID))
+		_, err = tx.Exec(context.Background(), "SELECT count(*) FROM "+f.partitionOf(t, records[13].ID))
 	}
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}
-	var down *sink.UnavailableError
-	if err := w.dropExpiredPartitions(context.Background(), now); !errors.As(err, &down) {
-		t.Errorf("drop a partition that is read: error %v, want down", err)
+	var unavailable *sink.UnavailableError
+	if err := f.dropExpiredPartitions(context.Background(), now); !errors.As(err, &unavailable) {
+		t.Errorf("drop a partition that is being read: got error %v, want UnavailableError", err)
 	}
-	w.n.at = now
-	w.insert(t, w.n.records(3)...)
+	f.gen.baseTime = now
+	f.insert(t, f.gen.records(3)...)
 	if err := tx.Commit(context.Background()); err != nil {
-		t.Fatalf("end reading: %v", err)
+		t.Fatalf("commit the reader: %v", err)
 	}
-	w.drop(t, now)
+	f.dropExpired(t, now)
 }
 
-// testRetentionIsNoLoss: a day of which a message still has to be sent stays, and the later days that
-// were dropped are not missing; also when the retention is longer now than it was then.
-func testRetentionIsNoLoss(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, func(c *Config) { c.Node, c.Retention = 7, 10*dayLong })
+// testDroppedMessagesAreNotMissing keeps an old partition because of a pending message, and drops
+// later partitions. Verification must start after the dropped partitions, even if the retention
+// period has been extended since.
+func testDroppedMessagesAreNotMissing(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, func(c *Config) { c.Node, c.Retention = 7, 10*oneDay })
 	now := time.Now()
-	at := func(age int) { w.n.at = now.Add(-time.Duration(age) * dayLong) }
-	at(14)
-	w.insert(t, w.n.letters(1)...)
+	setAgeInDays := func(age int) { f.gen.baseTime = now.Add(-time.Duration(age) * oneDay) }
+	setAgeInDays(14)
+	f.insert(t, f.gen.webhooks(1)...)
 	for _, age := range []int{13, 12} {
-		at(age)
-		r := w.n.record("body")
-		r.Test = age == 12 // such a message is no usage, but has a number
-		w.insert(t, r)
+		setAgeInDays(age)
+		r := f.gen.record("body")
+		r.Test = age == 12 // a test message does not count as usage, but has a sequence number
+		f.insert(t, r)
 	}
-	w.exec(t, "UPDATE messages SET stored_at = accepted_at")
-	at(1)
-	young := w.n.record("body")
-	w.insert(t, young)
-	w.drop(t, now)
-	if n := w.number(t, "SELECT count(*) FROM messages"); n != 2 {
-		t.Fatalf("%d messages are left, want the one that waits and the young one", n)
+	f.exec(t, "UPDATE messages SET stored_at = accepted_at")
+	setAgeInDays(1)
+	recent := f.gen.record("body")
+	f.insert(t, recent)
+	f.dropExpired(t, now)
+	if n := f.queryInt(t, "SELECT count(*) FROM messages"); n != 2 {
+		t.Fatalf("%d messages are left, want the pending message and the recent message", n)
 	}
-	for _, retention := range []time.Duration{10 * dayLong, 90 * dayLong} {
-		tuning := w.Settings()
-		tuning.Retention = retention
-		if err := w.Configure(tuning); err != nil {
+	for _, retention := range []time.Duration{10 * oneDay, 90 * oneDay} {
+		settings := f.Settings()
+		settings.Retention = retention
+		if err := f.Configure(settings); err != nil {
 			t.Fatal(err)
 		}
-		stored, err := w.RetentionCutoff(t.Context())
+		cutoff, err := f.RetentionCutoff(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if first, err := w.FirstSequenceSince(t.Context(), 7, stored); err != nil || first != young.Seq {
-			t.Errorf("with a retention of %v an audit begins at %d (%v), want %d", retention, first, err, young.Seq)
+		if first, err := f.FirstSequenceSince(t.Context(), 7, cutoff); err != nil || first != recent.Seq {
+			t.Errorf("with a retention of %v, verification starts at %d (%v), want %d", retention, first, err, recent.Seq)
 		}
 	}
-	if usage, err := w.Usage(t.Context(), message.UsageQuery{Account: "account", From: now.Add(-20 * dayLong), To: now}); err != nil || len(usage) != 3 {
+	if usage, err := f.Usage(t.Context(), message.UsageQuery{Account: "account", From: now.Add(-20 * oneDay), To: now}); err != nil || len(usage) != 3 {
 		t.Errorf("usage %+v, error %v, want three days", usage, err)
 	}
 }
 
-// testUsageSummed: an answer is the same before, while and after appliances sum up what transactions have counted, and no transaction
-// waits for another to count.
-func testUsageSummed(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, func(c *Config) { c.Node = 7 })
+// testUsageRollUp checks that Usage returns the same result before, during and after aggregation,
+// and that transactions that count usage do not wait for each other.
+func testUsageRollUp(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, func(c *Config) { c.Node = 7 })
 	usage := func() []message.UsageCount {
-		list, err := w.Usage(t.Context(), message.UsageQuery{Account: "account", From: w.n.at.Add(-2 * dayLong), To: w.n.at.Add(2 * dayLong)})
+		list, err := f.Usage(t.Context(), message.UsageQuery{Account: "account", From: f.gen.baseTime.Add(-2 * oneDay), To: f.gen.baseTime.Add(2 * oneDay)})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return list
 	}
-	other, err := connect(t, w.url).Begin(t.Context()) // has counted the same, and does not end
+	other, err := connect(t, f.url).Begin(t.Context()) // counts the same usage key and never commits
 	if err == nil {
-		_, err = other.Exec(t.Context(), "INSERT INTO usage_changes (account, day, channel, status, count) VALUES ('account', $1, 'webhook', 'queued', 1)", w.n.at)
+		_, err = other.Exec(t.Context(), "INSERT INTO usage_changes (account, day, channel, status, count) VALUES ('account', $1, 'webhook', 'queued', 1)", f.gen.baseTime)
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
 	for range 30 {
-		w.insert(t, w.n.letters(3)...)
+		f.insert(t, f.gen.webhooks(3)...)
 	}
-	w.ends(t, w.ready(t)[:40])
+	f.markDelivered(t, f.readyDeliveries(t)[:40])
 	before := usage()
-	var sums sync.WaitGroup
+	var rollUps sync.WaitGroup
 	for range 3 {
-		sums.Go(func() {
-			if err := w.rollUpUsage(t.Context()); err != nil {
+		rollUps.Go(func() {
+			if err := f.rollUpUsage(t.Context()); err != nil {
 				t.Error(err)
 			}
 		})
 	}
-	if now := usage(); !slices.Equal(now, before) {
-		t.Errorf("while it is summed up, usage is %v, was %v", now, before)
+	if got := usage(); !slices.Equal(got, before) {
+		t.Errorf("usage during aggregation = %v, want %v", got, before)
 	}
-	sums.Wait()
-	if now := usage(); !slices.Equal(now, before) || len(now) < 2 || now[0].Count+now[1].Count != 90 {
-		t.Errorf("summed up, usage is %v, was %v", now, before)
+	rollUps.Wait()
+	if got := usage(); !slices.Equal(got, before) || len(got) < 2 || got[0].Count+got[1].Count != 90 {
+		t.Errorf("usage after aggregation = %v, want %v", got, before)
 	}
-	if n := w.number(t, "SELECT count(*) FROM usage_changes"); n != 0 {
-		t.Errorf("%d counts are not summed up", n)
+	if n := f.queryInt(t, "SELECT count(*) FROM usage_changes"); n != 0 {
+		t.Errorf("%d rows are left in usage_changes, want 0", n)
 	}
 }
 
-// testReclaimRows: expired claims go, in as many batches as it takes, and those that are
-// young stay.
-func testReclaimRows(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, func(c *Config) { c.IdempotencyTTL = time.Hour })
-	batch := w.n.records(2500)
+// testExpiredClaimsAreDeleted checks that expired claims are deleted, in as many batches as
+// necessary, and that unexpired claims are kept.
+func testExpiredClaimsAreDeleted(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, func(c *Config) { c.IdempotencyTTL = time.Hour })
+	batch := f.gen.records(2500)
 	for i := range batch {
 		batch[i].IdempotencyKey = fmt.Sprint("key ", i)
 	}
-	w.insert(t, batch...)
+	f.insert(t, batch...)
 	at := time.Now()
 	for _, c := range []struct {
 		after time.Duration
 		want  int
 	}{{0, 2500}, {59 * time.Minute, 2500}, {61 * time.Minute, 0}} {
-		if err := w.deleteExpiredRows(context.Background(), at.Add(c.after)); err != nil {
+		if err := f.deleteExpiredRows(context.Background(), at.Add(c.after)); err != nil {
 			t.Fatalf("after %v: %v", c.after, err)
 		}
-		if n := w.number(t, "SELECT count(*) FROM claims"); n != c.want {
+		if n := f.queryInt(t, "SELECT count(*) FROM claims"); n != c.want {
 			t.Errorf("after %v: %d claims, want %d", c.after, n, c.want)
 		}
 	}
 }
 
-// TestDays: a day's partition takes exactly the ids of that day.
-func TestDays(t *testing.T) {
+// TestDayBoundsContainItsIDs checks that every ID lies within the ID range and the time range of
+// its day.
+func TestDayBoundsContainItsIDs(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		id := message.NewID(rapid.Uint64Range(0, 253402300799999).Draw(t, "ms"), uint16(rapid.IntRange(0, 4095).Draw(t, "counter")),
 			uint16(rapid.IntRange(1, 65535).Draw(t, "node")), message.Low, rapid.Uint64().Draw(t, "random"))
@@ -277,19 +282,20 @@ func TestDays(t *testing.T) {
 	})
 }
 
-// TestPartitions: whatever the retention was when they were made, partitions have each day once, and there are not many.
-func TestPartitions(t *testing.T) {
+// TestPartitionsCoverEachDayOnce checks that each day is in exactly one partition, even if the
+// retention period changes, and that longer retention periods use wider partitions.
+func TestPartitionsCoverEachDayOnce(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var all []partition
-		days, each := map[day]int{}, day(1)
+		days, width := map[day]int{}, day(1)
 		for d := day(20000); d < 20800; d++ {
 			if d%50 == 0 {
-				each = daysPerPartition(time.Duration(rapid.IntRange(1, 20000).Draw(t, "retention in hours")) * time.Hour)
+				width = daysPerPartition(time.Duration(rapid.IntRange(1, 20000).Draw(t, "retention in hours")) * time.Hour)
 			}
-			if p, ok := newPartition(d, each, all); ok {
+			if p, ok := newPartition(d, width, all); ok {
 				all = append(all, p)
-				for in := p.from; in < p.to; in++ {
-					days[in]++
+				for covered := p.from; covered < p.to; covered++ {
+					days[covered]++
 				}
 			}
 			if days[d] != 1 {
@@ -298,48 +304,50 @@ func TestPartitions(t *testing.T) {
 		}
 	})
 	for days, want := range map[int]day{1: 1, 30: 1, 90: 4, 404: 16, 3650: 128} {
-		if got := daysPerPartition(time.Duration(days) * dayLong); got != want {
-			t.Errorf("with a retention of %d days a partition has %d, want %d", days, got, want)
+		if got := daysPerPartition(time.Duration(days) * oneDay); got != want {
+			t.Errorf("daysPerPartition(%d days) = %d, want %d", days, got, want)
 		}
 	}
 }
 
-// drop drops what may go.
-func (w *world) drop(t *testing.T, now time.Time) {
+// dropExpired drops the expired partitions, and fails the test on an error.
+func (f *fixture) dropExpired(t *testing.T, now time.Time) {
 	t.Helper()
-	if err := w.dropExpiredPartitions(t.Context(), now); err != nil {
+	if err := f.dropExpiredPartitions(t.Context(), now); err != nil {
 		t.Fatalf("drop partitions: %v", err)
 	}
 }
 
-// testTextsGoFirst: where a plan keeps texts for less time, they go and the row stays; but not before the message has ended.
-func testTextsGoFirst(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, func(c *Config) { c.Node = 7 })
+// testContentExpiresBeforeRow checks that expired content is erased while the row is kept, but not
+// while the message is pending.
+func testContentExpiresBeforeRow(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, func(c *Config) { c.Node = 7 })
 	now := time.Now().UTC().Truncate(time.Millisecond)
-	all := append(w.n.records(3), w.n.letters(1)...)
+	all := append(f.gen.records(3), f.gen.webhooks(1)...)
 	for i := range all {
 		all[i].ContentExpiresAt, all[i].Body = now.Add(time.Duration(i%3-1)*time.Hour), "hello"
 		all[i].Attempts = []message.Attempt{{Number: 1, At: now, Outcome: "temporary_failure", Response: "hello"}, {Number: 2, At: now, Outcome: "sent"}}
 	}
-	w.insert(t, all...)
-	if err := w.deleteExpiredRows(t.Context(), now); err != nil {
+	f.insert(t, all...)
+	if err := f.deleteExpiredRows(t.Context(), now); err != nil {
 		t.Fatal(err)
 	}
 	for i, want := range []string{"", "", "hello", "hello"} {
-		if r, err := w.Get(t.Context(), "", all[i].ID); err != nil || r.Body != want || r.Account != all[i].Account || r.ContentExpiresAt.IsZero() != (want == "") ||
+		if r, err := f.Get(t.Context(), "", all[i].ID); err != nil || r.Body != want || r.Account != all[i].Account || r.ContentExpiresAt.IsZero() != (want == "") ||
 			len(r.Attempts) != 2 || r.Attempts[0].Number != 1 || r.Attempts[0].Response != want {
-			t.Errorf("message %d: %+v, %v; want the text %q", i, r, err, want)
+			t.Errorf("message %d: %+v, %v; want body %q", i, r, err, want)
 		}
 	}
 }
 
-// testTextOfAnEvent: it is stored once for all endpoints, and stays until the last of them has got it.
-func testTextOfAnEvent(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, func(c *Config) {
+// testEventContentOutlivesDeliveries checks that the content of an event is stored once for all
+// endpoints, and is kept until the last delivery has finished.
+func testEventContentOutlivesDeliveries(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, func(c *Config) {
 		c.Node, c.Hooks.Destination = 7, func(*message.Message) string { return "webhook" }
 	})
 	now := time.Now()
-	event := w.n.letters(1)[0]
+	event := f.gen.webhooks(1)[0]
 	event.To, event.Type, event.Destination, event.ContentExpiresAt = "", "a.b", "", now.Add(-time.Hour)
 	for i := range 100 {
 		event.EndpointIDs = append(event.EndpointIDs, fmt.Sprint("ep_", i))
@@ -347,23 +355,23 @@ func testTextOfAnEvent(t *testing.T, pg *sinktest.Postgres) {
 	for range 400 {
 		event.Body += rand.Text()
 	}
-	w.insert(t, event)
-	if n := w.number(t, "SELECT sum(pg_column_size(m.*)) FROM messages m"); n > 60<<10 {
+	f.insert(t, event)
+	if n := f.queryInt(t, "SELECT sum(pg_column_size(m.*)) FROM messages m"); n > 60<<10 {
 		t.Errorf("an event of 10 KiB for 100 endpoints takes %d bytes", n)
 	}
-	old := func(want string) {
+	wantBodyAfterExpiry := func(want string) {
 		t.Helper()
-		if err := w.deleteExpiredRows(t.Context(), now); err != nil {
+		if err := f.deleteExpiredRows(t.Context(), now); err != nil {
 			t.Fatal(err)
 		}
-		if r, err := w.Get(t.Context(), "", event.ID); err != nil || r.Body != want {
-			t.Errorf("it has a text of %d bytes (%v), want %d", len(r.Body), err, len(want))
+		if r, err := f.Get(t.Context(), "", event.ID); err != nil || r.Body != want {
+			t.Errorf("the event's body has %d bytes (%v), want %d", len(r.Body), err, len(want))
 		}
 	}
-	waiting := w.ready(t)
-	old(event.Body)
-	w.ends(t, waiting[1:])
-	old(event.Body)
-	w.ends(t, waiting[:1])
-	old("")
+	pending := f.readyDeliveries(t)
+	wantBodyAfterExpiry(event.Body)
+	f.markDelivered(t, pending[1:])
+	wantBodyAfterExpiry(event.Body)
+	f.markDelivered(t, pending[:1])
+	wantBodyAfterExpiry("")
 }

@@ -11,12 +11,12 @@ import (
 	"forebay/sink/retry"
 )
 
-// Store implements sink.Store and sink.Queue on PostgreSQL. It is the owner of a queue in a
-// database, which a watch keeps an eye on.
+// Store implements sink.Store and sink.Queue on PostgreSQL. It combines the owner of this process's
+// delivery queues with a health monitor.
 type Store struct {
 	*queueOwner
 	monitor       *healthMonitor
-	searchTimeout time.Duration // see the constant; shorter in tests
+	searchTimeout time.Duration // defaultSearchTimeout, except in tests
 }
 
 var (
@@ -24,7 +24,8 @@ var (
 	_ sink.Queue = (*Store)(nil)
 )
 
-// New checks the URL, if it is known. It does not connect: Run does.
+// New returns a Store that is not yet connected; Run connects it. New returns an error if cfg.URL
+// is invalid, unless cfg.WaitForURL is set.
 func New(cfg Config) (*Store, error) {
 	cfg.DataDirID = cmp.Or(cfg.DataDirID, fmt.Sprintf("node-%d", cfg.Node))
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
@@ -44,7 +45,8 @@ func New(cfg Config) (*Store, error) {
 // Run implements sink.Store.
 func (s *Store) Run(ctx context.Context) error { return s.monitor.run(ctx) }
 
-// Adopt makes the database this group's, whoever has it, and returns when that is done.
+// Adopt makes this cluster the owner of the database, regardless of the current owner. It blocks
+// until the store is up or ctx is done.
 func (s *Store) Adopt(ctx context.Context) error {
 	if s.Health().Up {
 		return nil

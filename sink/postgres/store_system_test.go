@@ -17,20 +17,22 @@ import (
 	"forebay/wal/message"
 )
 
-// These tests need pgbouncer, or timers and timestamps of the server that run on real time.
+// The tests in this file need pgbouncer, or server-side timers and timestamps that run on real
+// time.
 
-// TestBehindPgbouncer: the store works behind a real pgbouncer in transaction mode with its defaults,
-// which gives each transaction another server, and refuses parameters that it does not know.
+// TestBehindPgbouncer checks that the store works behind a real pgbouncer in transaction mode with
+// default settings. pgbouncer may then use a different server connection for each transaction, and
+// rejects unknown startup parameters.
 func TestBehindPgbouncer(t *testing.T) {
 	pg := sinktest.StartPostgres(t)
-	w := downWorld(t, pg, pg.StartPgbouncer()(pg.NewDatabase()), func(c *Config) { c.Node = 7 })
-	sinktest.StartStore(t, w.Store)
+	f := newUnstartedFixture(t, pg, pg.StartPgbouncer()(pg.NewDatabase()), func(c *Config) { c.Node = 7 })
+	sinktest.StartStore(t, f.Store)
 	var wg sync.WaitGroup
-	for range 8 { // more than pgbouncer has servers
-		letters := w.n.letters(60)
+	for range 8 { // more than pgbouncer has server connections
+		webhooks := f.gen.webhooks(60)
 		wg.Go(func() {
-			for batch := range slices.Chunk(letters, 3) {
-				results, err := w.Insert(t.Context(), batch)
+			for batch := range slices.Chunk(webhooks, 3) {
+				results, err := f.Insert(t.Context(), batch)
 				if err != nil {
 					t.Error(err)
 					return
@@ -38,70 +40,72 @@ func TestBehindPgbouncer(t *testing.T) {
 				changes := make([]sink.Change, len(batch))
 				for i, r := range batch {
 					r.State = results[i].State
-					changes[i] = sink.Change{Delivery: &sink.Delivery{Record: r, Queue: w.Ownership().Queues[0]}, State: r.State}
+					changes[i] = sink.Change{Delivery: &sink.Delivery{Record: r, Queue: f.Ownership().Queues[0]}, State: r.State}
 					changes[i].State.Status, changes[i].State.SentAt = message.Sent, r.StoredAt
 				}
-				if err := w.RecordChanges(t.Context(), changes); err != nil {
+				if err := f.RecordChanges(t.Context(), changes); err != nil {
 					t.Error(err)
 				}
-				if r, err := w.Get(t.Context(), "", batch[0].ID); err != nil || r.Status != message.Sent {
+				if r, err := f.Get(t.Context(), "", batch[0].ID); err != nil || r.Status != message.Sent {
 					t.Errorf("got %v, %v", r.Status, err)
 				}
 			}
 		})
 	}
 	wg.Wait()
-	if page, err := w.List(t.Context(), message.Query{Status: message.Sent, Limit: 1000}); err != nil || len(page.Records) != 480 {
-		t.Errorf("%d messages are sent, %v", len(page.Records), err)
+	if page, err := f.List(t.Context(), message.Query{Status: message.Sent, Limit: 1000}); err != nil || len(page.Records) != 480 {
+		t.Errorf("got %d sent messages and error %v, want 480", len(page.Records), err)
 	}
 }
 
-// TestServerEndsTransactionOfSilentNode: a node falls silent in the middle of a call that has locked the whole table. The server ends the call.
-func TestServerEndsTransactionOfSilentNode(t *testing.T) {
-	w := newWorld(t, nil)
-	lost := connect(t, w.url)
+// TestServerAbortsTransactionOfFrozenNode checks that the server aborts the transaction of a node
+// that stops responding while it holds a lock on the whole table.
+func TestServerAbortsTransactionOfFrozenNode(t *testing.T) {
+	f := newFixture(t, nil)
+	frozen := connect(t, f.url)
 	// One request, so that the session is not idle before it has the lock. The lock itself may take
 	// as long as it needs: the test is about idle_in_transaction_session_timeout.
 	sql := fmt.Sprintf(beginSQL, pgx.ReadCommitted, 2000) + "; SET LOCAL statement_timeout = 0; LOCK TABLE messages"
-	if _, err := lost.Exec(t.Context(), sql); err != nil {
+	if _, err := frozen.Exec(t.Context(), sql); err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := w.insertUntilUp(t.Context(), w.n.records(3)); err != nil {
+	if _, _, err := f.insertUntilUp(t.Context(), f.gen.records(3)); err != nil {
 		t.Error(err)
 	}
-	if _, err := lost.Exec(t.Context(), "COMMIT"); err == nil {
-		t.Error("the silent node still has its transaction")
+	if _, err := frozen.Exec(t.Context(), "COMMIT"); err == nil {
+		t.Error("the frozen node still has its transaction")
 	}
 }
 
-// TestHealthNamesBlockingProcess: while an insert takes long, the health says what it waits for.
+// TestHealthNamesBlockingProcess checks that while an insert is blocked, the health detail says
+// what the insert is waiting for.
 func TestHealthNamesBlockingProcess(t *testing.T) {
-	w := newWorld(t, nil)
-	w.insert(t, w.n.records(1)...)
-	other := connect(t, w.url)
+	f := newFixture(t, nil)
+	f.insert(t, f.gen.records(1)...)
+	other := connect(t, f.url)
 	if _, err := other.Exec(t.Context(), "BEGIN; LOCK TABLE messages"); err != nil {
 		t.Fatalf("lock: %v", err)
 	}
 	inserted := make(chan error)
 	go func() {
-		_, _, err := w.insertUntilUp(context.Background(), w.n.records(1))
+		_, _, err := f.insertUntilUp(context.Background(), f.gen.records(1))
 		inserted <- err
 	}()
-	says := func(part string) {
+	waitForDetail := func(suffix string) {
 		t.Helper()
-		eventually(t, "the cause", func() error {
-			if h := w.Health(); !h.Up || !strings.HasSuffix(h.Detail, part) || part == "" && h.Detail != "" {
+		eventually(t, "health detail", func() error {
+			if h := f.Health(); !h.Up || !strings.HasSuffix(h.Detail, suffix) || suffix == "" && h.Detail != "" {
 				return fmt.Errorf("health: %+v", h)
 			}
 			return nil
 		})
 	}
-	says(fmt.Sprintf("waits for Lock relation of process %d.", other.PgConn().PID()))
+	waitForDetail(fmt.Sprintf("waiting for Lock relation held by process %d.", other.PgConn().PID()))
 	if _, err := other.Exec(t.Context(), "ROLLBACK"); err != nil {
 		t.Fatalf("unlock: %v", err)
 	}
 	if err := <-inserted; err != nil {
 		t.Errorf("insert: %v", err)
 	}
-	says("")
+	waitForDetail("")
 }

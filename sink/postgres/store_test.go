@@ -17,23 +17,50 @@ import (
 	"forebay/wal/message"
 )
 
-// TestStore runs what needs a database but not a server of its own.
+// TestStore runs the tests that need their own database but can share a server.
 func TestStore(t *testing.T) {
 	// Autovacuum would take locks at moments that depend on real time.
 	pg := sinktest.StartPostgres(t, sinktest.WithSetting("autovacuum", "off"))
-	t.Run("suite", func(t *testing.T) { testSuite(t, pg) })
+	t.Run("suite", func(t *testing.T) { testStoreSuite(t, pg) })
 	t.Run("queue", func(t *testing.T) { testQueueSuite(t, pg) })
 	for _, c := range []struct {
 		name string
 		test func(*testing.T, *sinktest.Postgres)
 	}{
-		{"take-over", testTakeOver}, {"starts", testStarts},
-		{"insert against take-over", testInsertAgainstTakeOver}, {"lost again", testLostAgain}, {"without a queue", testWithoutQueue}, {"lost answers", testLostAnswers},
-		{"kept for delivery", testKeptForDelivery}, {"claimed", testClaimed}, {"callback after loss", testCallbackAfterLoss}, {"aside callback", testAsideCallback}, {"migrate at once", testMigrateAtOnce}, {"unfit", testUnfit}, {"metrics", testMetrics},
-		{"names its server", testNamesServer},
-		{"row refused", testRowRefused}, {"outcome refused", testOutcomeRefused}, {"spoiled rows", testSpoiledRows}, {"not taken", testNotTaken}, {"one account not taken", testOneAccountNotTaken}, {"poison", testPoison}, {"locked", testLocked},
-		{"partitions on demand", testPartitionsOnDemand}, {"retention", testRetention}, {"texts go first", testTextsGoFirst}, {"text of an event", testTextOfAnEvent}, {"retention is no loss", testRetentionIsNoLoss}, {"clock ahead", testClockAhead}, {"timeout changes", testTimeoutChanges}, {"reclaim rows", testReclaimRows}, {"usage summed", testUsageSummed},
-		{"holder", testHolder}, {"commits are durable", testDurableCommits}, {"standby gone", testStandbyGone}, {"replaced", testReplaced},
+		{"queue takeover", testQueueTakeover},
+		{"restart reclaims queue", testRestartReclaimsQueue},
+		{"insert during takeover", testInsertDuringTakeover},
+		{"queue lost repeatedly", testQueueLostRepeatedly},
+		{"store without queue", testStoreWithoutQueue},
+		{"lost commit responses", testLostCommitResponses},
+		{"pending delivery blocks retention", testPendingDeliveryBlocksRetention},
+		{"look up idempotency keys", testLookupIdempotencyKeys},
+		{"callback after queue loss", testCallbackAfterQueueLoss},
+		{"quarantined message gets callback", testQuarantinedMessageGetsCallback},
+		{"concurrent migration", testConcurrentMigration},
+		{"incompatible database stops Run", testIncompatibleDatabaseStopsRun},
+		{"metrics", testMetrics},
+		{"server ID is set when up", testServerIDIsSetWhenUp},
+		{"rejected rows are quarantined", testRejectedRowsAreQuarantined},
+		{"rejected outcome loses provider text", testRejectedOutcomeLosesProviderText},
+		{"bad rows are quarantined", testBadRowsAreQuarantined},
+		{"unstorable rows are rejected", testUnstorableRowsAreRejected},
+		{"rejected account does not block others", testRejectedAccountDoesNotBlockOthers},
+		{"invalid text is sanitized", testInvalidTextIsSanitized},
+		{"locked table", testLockedTable},
+		{"partitions on demand", testPartitionsOnDemand},
+		{"retention", testRetention},
+		{"content expires before row", testContentExpiresBeforeRow},
+		{"event content outlives deliveries", testEventContentOutlivesDeliveries},
+		{"dropped messages are not missing", testDroppedMessagesAreNotMissing},
+		{"retention uses earlier clock", testRetentionUsesEarlierClock},
+		{"heartbeat publishes attempt timeout", testHeartbeatPublishesAttemptTimeout},
+		{"expired claims are deleted", testExpiredClaimsAreDeleted},
+		{"usage roll-up", testUsageRollUp},
+		{"database belongs to one cluster", testDatabaseBelongsToOneCluster},
+		{"commits are durable", testDurableCommits},
+		{"insert waits for synchronous standby", testInsertWaitsForSynchronousStandby},
+		{"recreated database is migrated", testRecreatedDatabaseIsMigrated},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) { c.test(t, pg.ShareWithSimulation(t)) })
@@ -41,65 +68,67 @@ func TestStore(t *testing.T) {
 	}
 }
 
-// TestBulkInsert: for a thousand messages the database is asked as often as for one, also if they have idempotency keys.
+// TestBulkInsert checks that inserting 1,000 messages takes as many statements as inserting one,
+// with and without idempotency keys.
 func TestBulkInsert(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		var asked statements
-		w := newWorld(t, nil)
-		c, err := w.cfg.poolConfig()
+		var counter statementCounter
+		f := newFixture(t, nil)
+		c, err := f.cfg.poolConfig()
 		if err != nil {
 			t.Fatal(err)
 		}
-		c.ConnConfig.Tracer = &asked
+		c.ConnConfig.Tracer = &counter
 		pool, err := pgxpool.NewWithConfig(t.Context(), c)
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.pool.Swap(pool).Close()
+		f.pool.Swap(pool).Close()
 		for i, count := range []int{1, 1000} {
-			before := asked.Load()
-			batch := w.n.records(count)
-			w.insert(t, batch...)
-			batch = w.n.records(count)
+			before := counter.Load()
+			batch := f.gen.records(count)
+			f.insert(t, batch...)
+			batch = f.gen.records(count)
 			for i := range batch {
 				batch[i].IdempotencyKey = batch[i].ID.String()
 			}
-			w.insert(t, batch...)
-			if n := asked.Load() - before; n != 3 {
-				t.Errorf("batch %d: %d statements for two of %d messages, want a COPY for each and one for the keys", i+1, n, count)
+			f.insert(t, batch...)
+			if n := counter.Load() - before; n != 3 {
+				t.Errorf("round %d: %d statements for two batches of %d messages, want one COPY per batch and one statement for the keys", i+1, n, count)
 			}
 		}
-		w.checkAll(t)
+		f.wantAllStoredOnce(t)
 	})
 }
 
-// statements counts those that write messages and claims.
-type statements struct{ atomic.Int64 }
+// statementCounter is a pgx tracer that counts the statements that write messages and claims.
+type statementCounter struct{ atomic.Int64 }
 
-func (n *statements) TraceQueryStart(ctx context.Context, _ *pgx.Conn, q pgx.TraceQueryStartData) context.Context {
+func (n *statementCounter) TraceQueryStart(ctx context.Context, _ *pgx.Conn, q pgx.TraceQueryStartData) context.Context {
 	if strings.HasPrefix(q.SQL, "/* insert */") || strings.HasPrefix(q.SQL, "/* claim_keys */") {
 		n.Add(1)
 	}
 	return ctx
 }
-func (n *statements) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
-func (n *statements) TraceCopyFromStart(ctx context.Context, _ *pgx.Conn, _ pgx.TraceCopyFromStartData) context.Context {
+func (n *statementCounter) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
+func (n *statementCounter) TraceCopyFromStart(ctx context.Context, _ *pgx.Conn, _ pgx.TraceCopyFromStartData) context.Context {
 	n.Add(1)
 	return ctx
 }
-func (n *statements) TraceCopyFromEnd(context.Context, *pgx.Conn, pgx.TraceCopyFromEndData) {}
+func (n *statementCounter) TraceCopyFromEnd(context.Context, *pgx.Conn, pgx.TraceCopyFromEndData) {}
 
-// testSuite holds the store to what every store promises.
-func testSuite(t *testing.T, pg *sinktest.Postgres) {
+// testStoreSuite runs the conformance suite for sink.Store.
+func testStoreSuite(t *testing.T, pg *sinktest.Postgres) {
 	sinktest.RunStoreSuite(t, func(t *testing.T, hooks sink.Hooks) sinktest.QueueStore {
-		s := newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &journal{}, func(c *Config) { c.IdempotencyTTL, c.Hooks = time.Minute, hooks })
-		s.searchTimeout = -1 // the time for a page is up after its first step
+		s := newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) { c.IdempotencyTTL, c.Hooks = time.Minute, hooks })
+		s.searchTimeout = -1 // every search times out after its first step
 		return s
-	}, sinktest.WithIdempotencyTTL(time.Minute), sinktest.WithPoison(func(r *message.Record) { r.ClientRef = noise(8000) }))
+	}, sinktest.WithIdempotencyTTL(time.Minute), sinktest.WithPoison(func(r *message.Record) { r.ClientRef = incompressibleText(8000) }))
 }
 
-// noise is a text that is too long for an index, and can't be compressed.
-func noise(n int) string {
+// incompressibleText returns n random characters. With a large n, the text is too long for an index
+// entry.
+func incompressibleText(n int) string {
 	text := make([]byte, n)
 	for i := range text {
 		text[i] = byte('!' + rand.N('~'-'!'))
@@ -107,81 +136,84 @@ func noise(n int) string {
 	return string(text)
 }
 
-// testReplaced: a database that was dropped and made anew gets its tables, while the store runs.
-func testReplaced(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, func(c *Config) { c.Node = 7 })
-	w.insert(t, w.n.letters(1)...)
-	config, err := pgx.ParseConfig(w.url)
+// testRecreatedDatabaseIsMigrated checks that a running store sets up its tables again after the
+// database is dropped and recreated.
+func testRecreatedDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, func(c *Config) { c.Node = 7 })
+	f.insert(t, f.gen.webhooks(1)...)
+	config, err := pgx.ParseConfig(f.url)
 	if err != nil {
 		t.Fatal(err)
 	}
 	pg.ExecSQL("DROP DATABASE " + config.Database + " WITH (FORCE)")
-	pg.ExecSQL("CREATE DATABASE " + config.Database + " OWNER " + config.User) // on the real clock, which nothing below reads
-	later := w.n.letters(1)
-	eventually(t, "the store takes messages again", func() error {
-		_, err := w.Insert(t.Context(), later)
+	// Runs on the real clock, on which nothing below depends.
+	pg.ExecSQL("CREATE DATABASE " + config.Database + " OWNER " + config.User)
+	later := f.gen.webhooks(1)
+	eventually(t, "the store accepts messages again", func() error {
+		_, err := f.Insert(t.Context(), later)
 		return err
 	})
-	if _, err := w.Get(t.Context(), "", later[0].ID); err != nil {
+	if _, err := f.Get(t.Context(), "", later[0].ID); err != nil {
 		t.Error(err)
 	}
 }
 
-// testDurableCommits: what a server's default would lose in a crash is not left to it. Whether standbys have it, too,
-// is.
+// testDurableCommits checks that transactions override synchronous_commit = off, which could lose
+// commits in a crash, and leave every other value unchanged.
 func testDurableCommits(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
-	for set, want := range map[string]string{"off": "local", "local": "local", "on": "on", "remote_apply": "remote_apply"} {
-		w := downWorld(t, pg, url+"&synchronous_commit="+set, nil)
-		sinktest.StartStore(t, w.Store)
+	for setting, want := range map[string]string{"off": "local", "local": "local", "on": "on", "remote_apply": "remote_apply"} {
+		f := newUnstartedFixture(t, pg, url+"&synchronous_commit="+setting, nil)
+		sinktest.StartStore(t, f.Store)
 		var got string
-		if err := w.queryRowInTx(t.Context(), "show", "SELECT current_setting('synchronous_commit')", nil, &got); err != nil || got != want {
-			t.Errorf("where the server has %s, transactions have %s, error %v, want %s", set, got, err, want)
+		if err := f.queryRowInTx(t.Context(), "show", "SELECT current_setting('synchronous_commit')", nil, &got); err != nil || got != want {
+			t.Errorf("with synchronous_commit = %s, transactions use %s, error %v, want %s", setting, got, err, want)
 		}
 	}
 }
 
-// testStandbyGone: where the server is to wait for a standby, nothing counts as stored that this does not have. The log would
-// forget it, and a fail-over lose it.
-func testStandbyGone(t *testing.T, pg *sinktest.Postgres) {
-	w := newWorldOn(t, pg, nil)
-	follow := func(names string) {
+// testInsertWaitsForSynchronousStandby checks that a message does not count as stored while the
+// configured synchronous standby lacks it. Otherwise the WAL would discard the message, and a
+// failover would lose it.
+func testInsertWaitsForSynchronousStandby(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOn(t, pg, nil)
+	setStandbyNames := func(names string) {
 		pg.ExecSQL("ALTER SYSTEM SET synchronous_standby_names = '" + names + "'")
 		reloadConfig(pg)
 	}
-	// insert cancels its call as soon as the commit waits for the standby. No timeout could do
-	// that, because the virtual clock stands still during this wait.
+	// insert cancels the operation as soon as the commit waits for the standby. A timeout would
+	// never fire, because the virtual clock does not advance during that wait.
 	insert := func(batch []message.Record) error {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		result := make(chan error, 1)
 		go func() {
-			_, err := w.Insert(ctx, batch)
+			_, err := f.Insert(ctx, batch)
 			result <- err
 		}()
 		for len(result) == 0 {
-			if w.number(t, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'") > 0 {
+			if f.queryInt(t, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'") > 0 {
 				cancel()
 				break
 			}
 		}
 		return <-result
 	}
-	defer follow("")
-	follow("gone")
-	batch := w.n.records(3)
+	defer setStandbyNames("")
+	setStandbyNames("gone")
+	batch := f.gen.records(3)
 	for insert(batch) == nil { // commits only wait once the checkpointer has read the setting
-		if w.n.seq > 3000 {
+		if f.gen.seq > 3000 {
 			t.Fatal("messages count as stored without the standby")
 		}
-		batch = w.n.records(3)
+		batch = f.gen.records(3)
 	}
-	if n := w.number(t, "SELECT count(*) FROM messages WHERE id = '"+batch[0].ID.String()+"'"); n != 1 {
-		t.Fatalf("%d rows, want 1: the primary has it", n)
+	if n := f.queryInt(t, "SELECT count(*) FROM messages WHERE id = '"+batch[0].ID.String()+"'"); n != 1 {
+		t.Fatalf("%d rows on the primary, want 1", n)
 	}
 	if err := insert(batch); err == nil {
-		t.Error("what only the primary has counts as stored when it is inserted again")
+		t.Error("a reinserted message counts as stored although only the primary has it")
 	}
-	follow("")
-	w.insert(t, batch...)
+	setStandbyNames("")
+	f.insert(t, batch...)
 }

@@ -11,13 +11,14 @@ import (
 	"forebay/wal/message"
 )
 
-// checkSuppressionsSQL looks up each address by itself, however long the lists are.
+// checkSuppressionsSQL does one index lookup per address, no matter how long the lists are.
 const checkSuppressionsSQL = `/* check_suppressions */ SELECT ordinal, suppressed.address, reason FROM
 		(SELECT unnest($1::int4[]) AS ordinal, unnest($2::text[]) AS account, unnest($3::text[]) AS address) wanted
 	CROSS JOIN LATERAL (SELECT address, reason FROM suppressions
 		WHERE account = wanted.account AND address = wanted.address LIMIT 1) suppressed`
 
-// checkSuppressions ends those of n messages that are for an address on their account's list.
+// checkSuppressions marks each of n pending messages as suppressed if its recipient is on the
+// account's suppression list. recordAt returns the message with a given index.
 func checkSuppressions(ctx context.Context, conn *pgx.Conn, n int, recordAt func(int) *message.Record) error {
 	var indexes []int32
 	var accounts, addresses []string
@@ -32,7 +33,8 @@ func checkSuppressions(ctx context.Context, conn *pgx.Conn, n int, recordAt func
 	if len(indexes) == 0 {
 		return nil
 	}
-	rows, _ := conn.Query(ctx, checkSuppressionsSQL, indexes, accounts, addresses) // ForEachRow returns the error
+	// ForEachRow returns the error.
+	rows, _ := conn.Query(ctx, checkSuppressionsSQL, indexes, accounts, addresses)
 	var index int32
 	var entry message.Suppression
 	_, err := pgx.ForEachRow(rows, []any{&index, &entry.Address, &entry.Reason}, func() error {
@@ -42,9 +44,9 @@ func checkSuppressions(ctx context.Context, conn *pgx.Conn, n int, recordAt func
 	return err
 }
 
-// updateSuppressionsSQL changes the lists, and the numbers of their entries, in an order that is the same for
-// all transactions. An entry without a reason is removed. A row is new if no transaction has
-// replaced it (xmax).
+// updateSuppressionsSQL updates the suppression lists and their entry counts, in the same row order
+// in every transaction. An entry with an empty reason is removed. xmax = 0 means that the upsert
+// inserted the row rather than updated it.
 const updateSuppressionsSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (account, address) * FROM (
 			SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS address, unnest($3::text[]) AS reason,
 				unnest($4::timestamptz[]) AS created_at) list ORDER BY account, address, reason = 'unsubscribe'),
@@ -57,14 +59,15 @@ const updateSuppressionsSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (a
 			UNION ALL SELECT account, -1 FROM removed) changes GROUP BY account HAVING sum(n) <> 0 ORDER BY account
 		ON CONFLICT (account) DO UPDATE SET entries = suppression_counts.entries + excluded.entries`
 
-// pendingByRecipientSQL finds open messages by their recipient. OFFSET 0 keeps the planner from using
-// another index.
+// pendingByRecipientSQL finds pending messages by recipient. OFFSET 0 keeps the planner from
+// choosing an index other than the recipient index.
 const pendingByRecipientSQL = `/* find_pending_by_recipient */ SELECT id FROM (SELECT id, account, status FROM messages
 		WHERE recipient IS NOT NULL AND lower(left(recipient, 200)) = ANY($2) OFFSET 0) found
 	WHERE account = ANY($1) AND status IN ('accepted', 'scheduled', 'queued', 'sending')`
 
-// applySuppressions makes the changes of lists that follow from a transaction, and ends the messages that
-// wait for an address on them.
+// applySuppressions writes the transaction's changes to the suppression lists, and suppresses the
+// pending messages to the listed addresses. Inserts check the lists just before they write. A
+// message that is being sent or inserted concurrently may therefore still be delivered.
 func (tx *transaction) applySuppressions(ctx context.Context) error {
 	var accounts, addresses, reasons []string
 	var times []time.Time
@@ -103,8 +106,8 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 	return err
 }
 
-// UpdateSuppressions implements sink.Store. Until a transaction ends that adds entries to a list, no other
-// can add any, as both change the number of entries.
+// UpdateSuppressions implements sink.Store. Transactions that add entries to the same list are
+// serialized, because each of them updates the list's row in suppression_counts.
 func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error {
 	return s.updateMessages(ctx, "suppress", func(ctx context.Context, tx *transaction) error {
 		tx.Suppressions = list
@@ -122,6 +125,7 @@ func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppressi
 	})
 }
 
+// ListSuppressions implements sink.Store.
 func (s *Store) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) ([]message.Suppression, error) {

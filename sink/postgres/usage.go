@@ -12,7 +12,7 @@ import (
 	"forebay/wal/message"
 )
 
-// usageArrays returns the counts as arguments of sideEffectsSQL.
+// usageArrays converts usage changes to the array arguments of sideEffectsSQL.
 func usageArrays(usage map[sink.UsageKey]int64) []any {
 	var accounts, channels, statuses []string
 	var days []time.Time
@@ -30,8 +30,8 @@ func usageArrays(usage map[sink.UsageKey]int64) []any {
 	return []any{accounts, days, channels, statuses, counts}
 }
 
-// rollUpUsage sums up what transactions have counted. Several appliances may do so at the same time,
-// each with other rows.
+// rollUpUsage aggregates the rows of usage_changes into the usage table. Several nodes may run it
+// concurrently, because each skips the rows that the others have locked.
 func (db *database) rollUpUsage(ctx context.Context) (err error) {
 	const batchSize = 10000
 	for n := int64(batchSize); n == batchSize && err == nil; {
@@ -51,6 +51,11 @@ const usageSQL = `/* usage */ SELECT day, channel, status, sum(count)::int8 FROM
 			WHERE account = $1 AND day >= $2 AND day < $3) counts
 	GROUP BY day, channel, status HAVING sum(count) > 0`
 
+// Usage implements sink.Store.
+//
+// Messages are counted by account, day of acceptance, channel and status in the transactions that
+// change their status, not at query time. Each transaction appends its own rows to usage_changes,
+// so that transactions do not wait for each other. rollUpUsage aggregates those rows once a minute.
 func (db *database) Usage(
 	ctx context.Context, q message.UsageQuery,
 ) ([]message.UsageCount, error) {

@@ -11,14 +11,15 @@ import (
 	"forebay/wal/message"
 )
 
-// seqRange returns a range of sequence numbers as the database can hold them. It has no 0, which is
-// the number of callbacks.
+// seqRange clamps a range of sequence numbers to the range of bigint. It excludes 0, which is the
+// sequence number of derived messages.
 func seqRange(from, to uint64) (int64, int64) {
 	return int64(max(1, min(from, math.MaxInt64))), int64(min(to, math.MaxInt64))
 }
 
-// countSQL counts the messages by an index, and then reads only those that are not at their end.
-// There are two kinds of these, and each has an index of its own.
+// countSQL counts the stored messages with an index-only scan, and reads table rows only for the
+// messages that have no final status. Those are the pending messages and the messages that await a
+// delivery report, and each kind has its own partial index.
 const countSQL = `/* count */ SELECT stored, stored - pending FROM
 	(SELECT count(DISTINCT seq) AS stored FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) s,
 	(SELECT count(DISTINCT seq) AS pending FROM (
@@ -27,16 +28,16 @@ const countSQL = `/* count */ SELECT stored, stored - pending FROM
 		UNION ALL SELECT seq FROM messages
 			WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND node = $1 AND seq BETWEEN $2 AND $3) o) p`
 
-// missingSequencesSQL finds the gaps between the numbers that are there, and lists up to $4 numbers of each
-// gap.
+// missingSequencesSQL finds the gaps between the stored sequence numbers, and lists the first $4
+// missing numbers.
 const missingSequencesSQL = `/* find_missing */ SELECT generate_series(seq + 1, least(gap_end, seq + $4)) AS missing FROM (
 		SELECT seq, lead(seq - 1, 1, $3) OVER (ORDER BY seq) AS gap_end FROM (SELECT $2::bigint - 1 AS seq
 			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) present) gaps
 	WHERE gap_end > seq ORDER BY missing LIMIT $4`
 
-// firstSequenceSinceSQL uses that a node's ids and numbers rise together. It first asks for the node's
-// oldest and newest message: if the node has joined or fallen silent since, a search by id would
-// read all that other nodes have stored.
+// firstSequenceSinceSQL relies on a node's IDs and sequence numbers increasing together. It first
+// checks the node's oldest and newest message, because if the node joined after the given time or
+// stopped before it, a scan by ID would read everything that the other nodes have stored.
 const firstSequenceSinceSQL = `/* first_seq_since */
 	SELECT seq FROM (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq LIMIT 1) oldest WHERE id >= $2
 	UNION ALL (SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND id >= $2
@@ -47,22 +48,24 @@ const lastIssuedSQL = `/* last_seq */ (SELECT seq, id FROM messages WHERE node =
 	UNION ALL (SELECT last_seq, id_upper_bound FROM dropped_seq_ranges WHERE node = $1 ORDER BY id_upper_bound DESC, first_seq DESC LIMIT 1)
 	UNION ALL SELECT 0, '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC, 2 LIMIT 1`
 
-// LastIssued returns the highest number of a node's messages that the database ever had, and the
-// message's id. If retention has deleted the message, it is a later id. Zero means that there was
-// none.
+// LastIssued returns the highest sequence number of a node that the database has ever stored, and
+// the ID of that message. If retention has deleted the message, the ID is an upper bound. The
+// result is zero if the database has never stored a message from the node.
 func (s *Store) LastIssued(ctx context.Context, node uint16) (last message.SeqPosition, err error) {
 	err = s.queryRowInTx(ctx, "last_seq", lastIssuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
 	return last, err
 }
 
+// CountInRange implements sink.Store.
 func (s *Store) CountInRange(
 	ctx context.Context, node uint16, from, to uint64,
-) (tally sink.MessageCounts, err error) {
+) (counts sink.MessageCounts, err error) {
 	first, last := seqRange(from, to)
-	err = s.queryRowInTx(ctx, "count", countSQL, []any{int32(node), first, last}, &tally.Stored, &tally.Final)
-	return tally, err
+	err = s.queryRowInTx(ctx, "count", countSQL, []any{int32(node), first, last}, &counts.Stored, &counts.Final)
+	return counts, err
 }
 
+// MissingSequences implements sink.Store.
 func (s *Store) MissingSequences(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) ([]uint64, error) {
@@ -70,6 +73,7 @@ func (s *Store) MissingSequences(
 	return queryInTx(ctx, s.database, "find_missing", pgx.RowTo[uint64], missingSequencesSQL, int32(node), first, last, int64(limit))
 }
 
+// FirstSequenceSince implements sink.Store.
 func (s *Store) FirstSequenceSince(
 	ctx context.Context, node uint16, t time.Time,
 ) (first uint64, err error) {

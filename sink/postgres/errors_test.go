@@ -18,10 +18,10 @@ func TestClassify(t *testing.T) {
 	for code, want := range map[string]errorClass{
 		"08000": classTransient, "08006": classTransient, "08P01": classNeedsOperator,
 		"0A000": classTransient,
-		"21000": classNeedsOperator, // a statement of ours that is wrong
+		"21000": classNeedsOperator, // a bug in one of Forebay's statements
 		"22P05": classRowRejected, "22P02": classRowRejected, "22003": classRowRejected, "22021": classRowRejected, "22001": classRowRejected,
 		"23502": classRowRejected, "23503": classRowRejected, "23505": classRowRejected, "23P01": classRowRejected,
-		"23514": classNoPartition, // without a constraint's name
+		"23514": classNoPartition, // without a constraint name
 		"25006": classTransient, "25P02": classNeedsOperator, "25P03": classTransient,
 		"26000": classTransient,
 		"28000": classNeedsOperator, "28P01": classNeedsOperator,
@@ -41,27 +41,28 @@ func TestClassify(t *testing.T) {
 	} {
 		err := fmt.Errorf("insert: %w", &pgconn.PgError{Severity: "ERROR", Code: code})
 		if got := classify(err); got != want {
-			t.Errorf("%q is %v, want %v", code, got, want)
+			t.Errorf("classify(%q) = %v, want %v", code, got, want)
 		}
 		if remedyFor(err) == "" {
 			t.Errorf("%q has no remedy", code)
 		}
 	}
 	if got := classify(&pgconn.PgError{Code: "23514", ConstraintName: "no_secrets"}); got != classRowRejected {
-		t.Errorf("a broken CHECK is %v, want a row's fault", got)
+		t.Errorf("classify(CHECK violation) = %v, want classRowRejected", got)
 	}
 	for _, err := range []error{io.ErrUnexpectedEOF, net.ErrClosed, &net.OpError{Op: "dial", Err: errors.New("refused")}, context.DeadlineExceeded, errors.New("conn closed")} {
 		if got := classify(err); got != classTransient {
-			t.Errorf("%v is %v, want transient", err, got)
+			t.Errorf("classify(%v) = %v, want classTransient", err, got)
 		}
 	}
 }
 
-// TestRemedies: the advice is for the cause, and not for its class.
-func TestRemedies(t *testing.T) {
+// TestRemedyMatchesCause checks that the remedy is specific to the cause of an error, not just to
+// its class.
+func TestRemedyMatchesCause(t *testing.T) {
 	t.Parallel()
 	for code, want := range map[string]string{
-		"42501": "grant", "42P01": "removed a table", "42703": "changed a table", "42601": "statement", "42704": "parameter", "42P07": "empty database",
+		"42501": "grant", "42P01": "table was dropped", "42703": "table was altered", "42601": "statement", "42704": "parameter", "42P07": "empty database",
 		"28P01": "password", "3D000": "create the database", "53300": "max_connections", "53100": "disk", "42939": "server's log", "XX000": "server's log",
 	} {
 		if got := remedyFor(&pgconn.PgError{Code: code}); !strings.Contains(got, want) {
@@ -77,20 +78,21 @@ func TestRemedies(t *testing.T) {
 	}
 }
 
-// TestDescribe: what a server says about a row stays on the server.
-func TestDescribe(t *testing.T) {
+// TestDescribeErrorOmitsRowData checks that the error fields that may quote a row are left out.
+func TestDescribeErrorOmitsRowData(t *testing.T) {
 	err := fmt.Errorf("insert: %w", &pgconn.PgError{Code: "23514", Message: "violates check constraint", ConstraintName: "no_secrets",
 		Detail: "Failing row contains (private)", Where: "COPY messages, line 1: private", Hint: "private"})
 	got := describeError(err)
 	if strings.Contains(got, "private") || !strings.Contains(got, "23514") || !strings.Contains(got, "no_secrets") {
-		t.Errorf("described as %q", got)
+		t.Errorf("describeError() = %q, want the code and the constraint but no row data", got)
 	}
 }
 
-// TestDescribeConnecting: one line, each reason once, whatever the driver tried.
-func TestDescribeConnecting(t *testing.T) {
+// TestDescribeConnectErrorIsOneLine checks that each cause appears once, on a single line, no
+// matter how many ways of connecting the driver tried.
+func TestDescribeConnectErrorIsOneLine(t *testing.T) {
 	_, err := pgconn.Connect(t.Context(), "postgres://u:hunter2@127.0.0.1:1/d")
 	if want := "cannot connect: dial tcp 127.0.0.1:1: connect: connection refused"; describeError(err) != want {
-		t.Errorf("described as %q, want %q", describeError(err), want)
+		t.Errorf("describeError() = %q, want %q", describeError(err), want)
 	}
 }

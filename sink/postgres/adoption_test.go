@@ -1,0 +1,118 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"forebay/sink"
+	"forebay/sink/sinktest"
+)
+
+// process is one run of a node's store.
+type process struct {
+	*fixture
+	stop func() // stops the store without releasing its queues, like a crash
+}
+
+// startProcess starts node 1 of the given cluster, with a data directory that is specific to the
+// cluster.
+func startProcess(t *testing.T, pg *sinktest.Postgres, url, clusterID string) process {
+	f := newUnstartedFixture(t, pg, url, func(c *Config) {
+		c.Node, c.DataDirID, c.WaitForClusterID = 1, "home of "+clusterID, func(context.Context) string { return clusterID }
+	})
+	return f.start(t)
+}
+
+// start runs the store until the process is stopped or the test ends.
+func (f *fixture) start(t *testing.T) process {
+	ctx, cancel := context.WithCancel(context.Background())
+	runErr := make(chan error, 1)
+	go func() { runErr <- f.Run(ctx) }()
+	stop := func() {
+		cancel()
+		if ctx.Err() != nil {
+			err := <-runErr
+			runErr <- err
+			if err != nil {
+				t.Errorf("run: %v", err)
+			}
+			f.Close()
+		}
+	}
+	t.Cleanup(stop)
+	return process{f, stop}
+}
+
+func (p process) waitUntilUp(t *testing.T) {
+	t.Helper()
+	eventually(t, "the store is up", func() error {
+		if h := p.Health(); !h.Up {
+			return errors.New(h.Detail)
+		}
+		return nil
+	})
+}
+
+func (p process) wantRejected(t *testing.T) {
+	t.Helper()
+	eventually(t, "the store is rejected", func() error {
+		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "belongs to another cluster") || !strings.Contains(h.Detail, "`forebay database adopt`") {
+			return fmt.Errorf("%+v", h)
+		}
+		return nil
+	})
+	if _, err := p.Insert(t.Context(), p.gen.records(1)); !errors.As(err, new(*sink.UnavailableError)) {
+		t.Errorf("insert into another cluster's database: got error %v, want UnavailableError", err)
+	}
+}
+
+// testDatabaseBelongsToOneCluster checks that a node of another cluster does not modify the
+// database, even if it has the same node number. The exceptions are an explicit Adopt, and a clean
+// shutdown of the owning cluster before the other node starts.
+func testDatabaseBelongsToOneCluster(t *testing.T, pg *sinktest.Postgres) {
+	url := pg.NewDatabase()
+	a := startProcess(t, pg, url, "a")
+	a.waitUntilUp(t)
+	a.insert(t, a.gen.webhooks(5)...)
+	queue := a.Ownership().Queues[0]
+	otherCluster := startProcess(t, pg, url, "b")
+	otherCluster.wantRejected(t)
+	a.stop()
+	if n := a.queryInt(t, "SELECT count(*) FROM queues WHERE queue = $1 AND owner = $2 AND timeout_ms > 0", int32(queue), a.queueOwner.processID); n != 1 || len(otherCluster.Ownership().Queues) > 0 {
+		t.Errorf("the other cluster's node has queues %v, want none; the owner has %d queues, want 1", otherCluster.Ownership().Queues, n)
+	}
+	startProcess(t, pg, url, "c").wantRejected(t) // also after the owner has crashed
+
+	a = startProcess(t, pg, url, "a")
+	a.waitUntilUp(t)
+	if got := a.Ownership().Queues; len(got) != 1 || got[0] != queue || len(a.readyDeliveries(t)) != 5 {
+		t.Errorf("the restarted node has queues %v with %d deliveries, want %d with 5", got, len(a.readyDeliveries(t)), queue)
+	}
+	earlyStarter, conn := newUnstartedFixture(t, pg, url, nil), connect(t, url)
+	earlyStarter.clusterID = "e"
+	wantClaimRejected := func() {
+		t.Helper()
+		if err := earlyStarter.claimOwnership(t.Context(), conn); !errors.Is(err, errOwnedByOtherCluster) {
+			t.Errorf("claim another cluster's database: got error %v, want errOwnedByOtherCluster", err)
+		}
+	}
+	wantClaimRejected()
+	if err := a.ReleaseQueues(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	a.stop()
+	wantClaimRejected() // still rejected, because this could be a mere restart of the owner
+	successor := startProcess(t, pg, url, "d")
+	successor.waitUntilUp(t)
+
+	a = startProcess(t, pg, url, "a")
+	a.wantRejected(t)
+	if err := a.Adopt(t.Context()); err != nil {
+		t.Errorf("adopt: %v", err)
+	}
+	a.insert(t, a.gen.records(1)...)
+	successor.wantRejected(t)
+}

@@ -1,0 +1,62 @@
+package postgres
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/sink/retry"
+	"forebay/sink/sinktest"
+)
+
+// TestDialsAreThrottledDuringOutage checks that a node dials about once a second while the database
+// is down, regardless of the number of callers, and that the store recovers afterwards.
+func TestDialsAreThrottledDuringOutage(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		network := &faultyNetwork{Network: sinktest.Network(t)}
+		f := newUnstartedFixture(t, pg, pg.URL(), func(c *Config) { c.MaxPoolSize, c.MinPoolSize, c.Network = 100, 10, network })
+		sinktest.StartStore(t, f.Store)
+		ctx, stop := context.WithCancel(t.Context())
+		var callers sync.WaitGroup
+		defer callers.Wait()
+		defer stop()
+		for i := range 50 {
+			callers.Go(func() {
+				// The callers are staggered, so that they need few connections while the database
+				// is up.
+				for pause := time.Duration(i) * 20_100 * time.Microsecond; retry.Wait(ctx, pause) == nil; {
+					pause = time.Second
+					if _, err := f.CountInRange(ctx, 1, 1, 10); err != nil {
+						pause = 10 * time.Millisecond
+					}
+				}
+			})
+		}
+		for _, outage := range []struct {
+			name       string
+			begin, end func()
+		}{
+			{"connection refused", func() { pg.Stop(sinktest.StopImmediate) }, pg.Start},
+			{"server hangs", func() { network.hang.Store(true); pg.Stop(sinktest.StopImmediate) }, func() { pg.Start(); network.hang.Store(false) }},
+		} {
+			dialsAtStart := network.dials.Load()
+			outage.begin()
+			eventually(t, "the outage is detected", f.healthIs(false))
+			const seconds = 5
+			time.Sleep(time.Second) // let the dials that were already in flight finish
+			dialsAtDetection := network.dials.Load()
+			time.Sleep(seconds * time.Second) // the measurement window
+			dials := network.dials.Load() - dialsAtDetection
+			outage.end()
+			restartedAt := time.Now()
+			eventually(t, "the database is up", f.healthIs(true))
+			t.Logf("%s: %d dials before the outage was detected, then %d in %d s; up after %v", outage.name, dialsAtDetection-dialsAtStart, dials, seconds, time.Since(restartedAt))
+			if dials > 4*seconds {
+				t.Errorf("%s: got %d dials in %d s, want at most 4 per second", outage.name, dials, seconds)
+			}
+		}
+	})
+}

@@ -1,0 +1,274 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/fence"
+	"forebay/sink"
+	"forebay/sink/sinktest"
+)
+
+// fakeCluster is an in-memory Fencer that all nodes of a test cluster share.
+type fakeCluster struct {
+	mu        sync.Mutex // guards the fields below
+	state     fence.State
+	loseEpoch bool // the next granted claim gets no response, as during a leader change
+}
+
+func (cluster *fakeCluster) State() fence.State {
+	cluster.mu.Lock()
+	defer cluster.mu.Unlock()
+	return cluster.state
+}
+
+func (cluster *fakeCluster) Claim(_ context.Context, c fence.Claim) (uint64, error) {
+	cluster.mu.Lock()
+	defer cluster.mu.Unlock()
+	epoch, rejection := cluster.state.Apply(uint64(time.Since(sim.StartTime).Milliseconds()), c)
+	if rejection != "" {
+		return 0, rejection
+	}
+	if cluster.loseEpoch {
+		cluster.loseEpoch = false
+		return 0, errors.New("the outcome is unknown")
+	}
+	return epoch, nil
+}
+
+// loseNextEpoch returns once the cluster has issued an epoch that no node will write.
+func (cluster *fakeCluster) loseNextEpoch() {
+	cluster.mu.Lock()
+	defer cluster.mu.Unlock()
+	for cluster.loseEpoch = true; cluster.loseEpoch; cluster.mu.Lock() {
+		cluster.mu.Unlock()
+		time.Sleep(epochPollInterval)
+	}
+}
+
+// startMember starts a store as a member of the cluster. If the cluster is nil, the store has no
+// Fencer.
+func (cluster *fakeCluster) startMember(t *testing.T, pg *sinktest.Postgres, url string, node uint16) process {
+	f := newUnstartedFixture(t, pg, url, func(c *Config) {
+		c.Node, c.DataDirID = node, fmt.Sprint("home of ", node)
+		c.Network = sim.NetworkOf(t).Host(fmt.Sprint("node", node))
+		c.ConnectionTimeout = healthCheckDialTimeout // longer than epochWaitTimeout, as in production
+		if cluster != nil {
+			c.Fencer = cluster
+		}
+		c.WaitForClusterID = func(context.Context) string { return "g" }
+	})
+	f.gen.nodeNumber = node
+	return f.start(t)
+}
+
+// insertWhenUp inserts one message, and retries while the store is unavailable.
+func (p process) insertWhenUp(t *testing.T) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
+	defer cancel()
+	if _, _, err := p.insertUntilUp(ctx, p.gen.records(1)); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestCloneBesideOriginalIsRejected starts a backup of the database alongside the original, and
+// checks that a node that is pointed at the clone does not use it.
+func TestCloneBesideOriginalIsRejected(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		db := sinktest.StartPostgres(t)
+		cluster := &fakeCluster{}
+		a := cluster.startMember(t, db, db.URL(), 1)
+		a.insertWhenUp(t)
+		clone := db.Backup()
+		backupEpoch := cluster.State().Epoch
+		eventually(t, "the original has a later epoch", func() error {
+			if s := cluster.State(); s.ConfirmedEpoch <= backupEpoch {
+				return fmt.Errorf("%+v", s)
+			}
+			return nil
+		})
+		clone.Start()
+		b := cluster.startMember(t, clone, clone.URL(), 2)
+		for range 20 {
+			a.insertWhenUp(t)
+			eventually(t, "the clone is rejected", func() error {
+				h := b.Health()
+				if h.Up || !strings.Contains(h.Detail, "cluster uses another copy of the database, on ") {
+					return fmt.Errorf("%+v", h)
+				}
+				return nil
+			})
+		}
+		n := (&fixture{url: clone.URL()}).queryInt(t, "SELECT count(*) FROM messages")
+		if n != 1 || !a.Health().Up {
+			t.Errorf("the clone has %d messages, want 1; health of the original: %+v", n, a.Health())
+		}
+	})
+}
+
+// TestOldPrimaryIsFencedAfterFailover promotes a standby and then restarts the old primary as a
+// primary. The old primary must not be used by a restarted node, by new connections, or by a node
+// that knows no other host. Once an operator adopts the old primary, all nodes must use it.
+func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		db1 := sinktest.StartPostgres(t)
+		db2 := db1.StartStandby()
+		count := func(pg *sinktest.Postgres) int {
+			return (&fixture{url: pg.URL()}).queryInt(t, "SELECT count(*) FROM messages")
+		}
+		cluster := &fakeCluster{}
+		a, b := cluster.startMember(t, db1, db1.MultiHostURL(db2), 1), cluster.startMember(t, db1, db1.MultiHostURL(db2), 2)
+		a.insertWhenUp(t)
+		b.insertWhenUp(t)
+
+		db1.Kill()
+		db2.Promote()
+		a.insertWhenUp(t)
+		b.insertWhenUp(t)
+		db1.Start()
+		db1.ExecSQL("ALTER SYSTEM RESET synchronous_standby_names")
+		db1.ExecSQL("SELECT pg_reload_conf()")
+		a.stop()
+		a = cluster.startMember(t, db1, db1.MultiHostURL(db2), 1)
+		a.gen.seq = 100
+		settings := b.Settings()
+		settings.MaxPoolSize++
+		if err := b.Configure(settings); err != nil { // replaces the pool
+			t.Fatal(err)
+		}
+		a.insertWhenUp(t)
+		b.insertWhenUp(t)
+		if onOld, onNew := count(db1), count(db2); onOld != 2 || onNew != 6 {
+			t.Errorf("the old primary has %d messages, the new one %d, want 2 and 6", onOld, onNew)
+		}
+
+		control := (*fakeCluster)(nil).startMember(t, db1, db1.MultiHostURL(db2), 4)
+		control.insertWhenUp(t)
+		if count(db1) != 3 {
+			t.Error("control: a node without fencing did not use the old primary either")
+		}
+		control.stop()
+
+		oldPrimaryNode := cluster.startMember(t, db1, db1.URL(), 3)
+		checkRejected := func() error {
+			h := oldPrimaryNode.Health()
+			for _, want := range []string{db1.Dir(), "cluster uses another copy of the database",
+				", on " + db2.Dir(), "`forebay database adopt`"} {
+				if h.Up || !strings.Contains(h.Detail, want) {
+					return fmt.Errorf("%+v does not contain %q", h, want)
+				}
+			}
+			if !regexp.MustCompile(`this copy is behind by \d+m`).MatchString(h.Detail) {
+				return fmt.Errorf("%+v does not report a lag of a minute or more", h)
+			}
+			return nil
+		}
+		time.Sleep(time.Minute + 2*fence.RenewInterval)
+		eventually(t, "the old primary lags by more than the WALs retain", checkRejected)
+		if _, err := oldPrimaryNode.Insert(t.Context(), oldPrimaryNode.gen.records(1)); !errors.As(err, new(*sink.UnavailableError)) {
+			t.Errorf("insert into the old primary: error %v", err)
+		}
+
+		if err := oldPrimaryNode.Adopt(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		oldPrimaryNode.insertWhenUp(t)
+		eventually(t, "the other nodes switch to the adopted database", func() error {
+			a.insertWhenUp(t)
+			b.insertWhenUp(t)
+			if n := count(db1); n < 6 {
+				return fmt.Errorf("the adopted database has %d messages, want at least 6", n)
+			}
+			return nil
+		})
+		for _, p := range []process{a, b, oldPrimaryNode} {
+			eventually(t, "delivery is paused", func() error {
+				if !p.Ownership().Paused {
+					return errors.New("not paused")
+				}
+				return nil
+			})
+		}
+		cluster.mu.Lock()
+		cluster.state.Paused = false
+		cluster.mu.Unlock()
+		eventually(t, "delivery is resumed", func() error {
+			if a.Ownership().Paused {
+				return errors.New("still paused")
+			}
+			return nil
+		})
+	})
+}
+
+// wantNoCopyReported fails the test if the store's log or health mentions a second copy of the
+// database.
+func (p process) wantNoCopyReported(t *testing.T) {
+	t.Helper()
+	for _, text := range []string{"another copy", "shut that server down", "database adopt"} {
+		if strings.Contains(p.log.String()+p.Health().Detail, text) {
+			t.Errorf("got %q in the log or health, although there is only one database", text)
+		}
+	}
+}
+
+// TestNodeStartsAfterLostEpoch covers an epoch that is issued during a leader change and never
+// written. The server that has been running since the previous epoch is still the current copy, so
+// a starting node uses it immediately. A clone has the same ID and the same epoch, but must not be
+// used.
+func TestNodeStartsAfterLostEpoch(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		db := sinktest.StartPostgres(t)
+		cluster := &fakeCluster{}
+		running := cluster.startMember(t, db, db.URL(), 1)
+		running.insertWhenUp(t)
+		cluster.loseNextEpoch()
+		clone := db.Backup()
+		clone.Start()
+
+		starting, cloneNode := cluster.startMember(t, db, db.URL(), 2), cluster.startMember(t, clone, clone.URL(), 3)
+		time.Sleep(epochPollInterval)
+		if h := starting.Health(); !h.Up {
+			t.Errorf("the starting node does not use the database: %s", h.Detail)
+		}
+		for end := time.Now().Add(fence.LeaseTimeout - healthCheckInterval); time.Now().Before(end); time.Sleep(epochPollInterval) {
+			if cloneNode.Health().Up {
+				t.Fatal("a node uses the clone")
+			}
+		}
+		starting.wantNoCopyReported(t)
+		running.wantNoCopyReported(t)
+	})
+}
+
+// TestNodesWaitAfterFirstEpochIsLost checks that nodes wait for the lease of the lost first epoch
+// to expire, because nothing distinguishes an empty database from its clones. The health detail
+// must explain the wait, and must not advise shutting down the server.
+func TestNodesWaitAfterFirstEpochIsLost(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		db := sinktest.StartPostgres(t)
+		cluster := &fakeCluster{loseEpoch: true}
+		p := cluster.startMember(t, db, db.URL(), 1)
+		time.Sleep(fence.LeaseTimeout - epochPollInterval)
+		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "wait: the cluster decides within 15s") {
+			t.Errorf("health while the epoch may still be written = %+v, want down and waiting", h)
+		}
+		time.Sleep(connectBackoff.Max + 2*epochPollInterval)
+		if h := p.Health(); !h.Up {
+			t.Errorf("health after the lease expired = %+v, want up", h)
+		}
+		p.wantNoCopyReported(t)
+	})
+}

@@ -1,0 +1,138 @@
+package postgres
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"net"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/sinktest"
+	"forebay/wal/message"
+)
+
+// faultyNetwork injects faults between a store and the server. It can drop the response to one
+// request and close the connection, after the server has executed the request.
+type faultyNetwork struct {
+	sink.Network
+	dropResponseTo atomic.Pointer[string] // a substring of the request whose response is dropped; nil for none
+	dials          atomic.Int64           // the number of connection attempts so far
+	hang           atomic.Bool            // new connections never get a response
+}
+
+func (n *faultyNetwork) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	n.dials.Add(1)
+	if n.hang.Load() {
+		client, server := net.Pipe()
+		go func() { _, _ = io.Copy(io.Discard, server) }() // ends when the client is closed
+		return client, nil
+	}
+	conn, err := n.Network.DialContext(ctx, network, address)
+	if err != nil {
+		return nil, err
+	}
+	return &faultyConn{Conn: conn, network: n}, nil
+}
+
+// faultyConn drops the response to the request that matches faultyNetwork.dropResponseTo, and then
+// closes.
+type faultyConn struct {
+	net.Conn
+	network      *faultyNetwork
+	dropResponse atomic.Bool
+}
+
+func (c *faultyConn) Write(p []byte) (int, error) {
+	if text := c.network.dropResponseTo.Load(); text != nil && bytes.Contains(p, []byte(*text)) && c.network.dropResponseTo.CompareAndSwap(text, nil) {
+		c.dropResponse.Store(true)
+	}
+	return c.Conn.Write(p)
+}
+
+func (c *faultyConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if c.dropResponse.Load() {
+		_ = c.Close()
+		return 0, io.EOF
+	}
+	return n, err
+}
+
+// testLostCommitResponses drops the response to a commit. The caller must get an error with
+// OutcomeUnknown set, and its retry must not apply anything twice.
+func testLostCommitResponses(t *testing.T, pg *sinktest.Postgres) {
+	network := &faultyNetwork{Network: sinktest.Network(t)}
+	var rescans atomic.Int32 // the number of requests to rescan the queues
+	f := newUnstartedFixture(t, pg, pg.NewDatabase(), func(c *Config) {
+		c.Node, c.MaxPoolSize, c.Network = 7, 1, network
+		c.Hooks.OnDue = func(delay time.Duration) {
+			if delay == 0 {
+				rescans.Add(1)
+			}
+		}
+		c.Hooks.NewCallback = func(r *message.Record) *message.Record {
+			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Priority: message.Normal, Body: r.Status.String()}, Destination: "webhook:c"}
+		}
+	})
+	sinktest.StartStore(t, f.Store)
+	var batch []message.Record
+	insert := func() error {
+		results, err := f.Insert(context.Background(), batch)
+		for i := range results {
+			batch[i].State = results[i].State
+		}
+		return err
+	}
+	batch = f.gen.webhooks(10)
+	if err := insert(); err != nil {
+		t.Fatalf("insert: %v", err)
+	}
+	batch = f.gen.webhooks(10)
+	network.dropResponseTo.Store(ptr("/* insert_usage_and_deliveries */")) // sent together with the COMMIT
+	var unavailable *sink.UnavailableError
+	if err := insert(); !errors.As(err, &unavailable) || !unavailable.OutcomeUnknown {
+		t.Errorf("insert with a lost response: got error %v, want OutcomeUnknown", err)
+	}
+	if n := f.queryInt(t, "SELECT count(*) FROM deliveries WHERE account = 'account'"); n != 20 {
+		t.Fatalf("%d deliveries after the lost response, want 20: the insert was not committed", n)
+	}
+	rescansBefore := rescans.Load()
+	eventually(t, "insert", insert)
+	if rescans.Load() == rescansBefore {
+		t.Error("no rescan was requested for deliveries after the lost response")
+	}
+
+	var changes []sink.Change
+	for i := range batch {
+		d := &sink.Delivery{Record: batch[i]}
+		changes = append(changes, sink.Change{Delivery: d, State: deliveredState(d.Record.State)})
+	}
+	record := func() error { return f.RecordChanges(context.Background(), changes[:5]) }
+	if err := record(); err != nil {
+		t.Fatalf("record: %v", err)
+	}
+	changes = changes[5:]
+	network.dropResponseTo.Store(ptr("/* insert_usage_and_deliveries */")) // sent together with the COMMIT
+	rescansBefore = rescans.Load()
+	if err := record(); !errors.As(err, &unavailable) || !unavailable.OutcomeUnknown {
+		t.Errorf("record with a lost response: got error %v, want OutcomeUnknown", err)
+	}
+	if rescans.Load() == rescansBefore {
+		t.Error("no rescan was requested for callbacks after the lost response")
+	}
+	eventually(t, "record", record)
+	for status, want := range map[string]int{"queued": 20, "sent": 10, "delivered": 10} {
+		if n := f.queryInt(t, "SELECT count(*) FROM deliveries JOIN messages USING (id) WHERE derived AND body = $1", status); n != want {
+			t.Errorf("%d callbacks for %s, want %d", n, status, want)
+		}
+	}
+	if found := f.readyDeliveries(t); len(found) != 10+40 {
+		t.Errorf("got %d deliveries, want 10 messages and 40 callbacks", len(found))
+	}
+}
+
+func ptr[T any](v T) *T { return &v }

@@ -1,0 +1,257 @@
+//go:build system
+
+package postgres
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/sink"
+	"forebay/sink/sinktest"
+	"forebay/wal/message"
+)
+
+// finishedCount is the number of messages with a final status in TestQueryPlansAtScale. The test
+// adds one fifth as many pending messages and unmatched reports.
+var finishedCount = flag.Int("finished", 50_000, "")
+
+// populate inserts messages of two accounts that span almost 60 days. The span ends on a partition
+// boundary, because the planner scans a nearly empty partition completely, whatever its indexes.
+func (f *fixture) populate(t *testing.T) {
+	t.Helper()
+	begin := time.Now().Add(-60 * oneDay)
+	err := f.runTx(t.Context(), "prepare days", func(ctx context.Context, conn *pgx.Conn) (err error) {
+		for d := dayAt(begin); d < dayAt(time.Now()) && err == nil; d++ {
+			err = f.ensurePartition(ctx, conn, d)
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var last string
+	if err := f.pool.Load().QueryRow(t.Context(), "SELECT max(relname) FROM pg_class WHERE relkind = 'r' AND relname ~ '^messages_[0-9]' AND relname <= $1",
+		"messages_"+time.Now().Add(-oneDay).UTC().Format("2006_01_02")).Scan(&last); err != nil {
+		t.Fatal(err)
+	}
+	end, err := time.Parse("messages_2006_01_02", last)
+	if err != nil {
+		t.Fatal(err)
+	}
+	insert := func(n int, state string) {
+		f.exec(t, fmt.Sprintf(`INSERT INTO messages (id, seq, accepted_at, stored_at, node, test, derived, account, channel, priority, recipient, body, client_ref, sent_at, status, provider_id)
+			SELECT (lpad(to_hex(ms), 12, '0') || '7' || substr(md5(i::text), 1, 3) || '8' || substr(md5(i::text), 4, 15))::uuid, i, to_timestamp(ms / 1000.0), to_timestamp(ms / 1000.0), 9, false, i %% 10 = 3,
+				CASE WHEN i %% 10 = 0 THEN 'small' ELSE 'big' END, 'whatsapp', 'normal', '+49151' || i, repeat('x', 200), 'ref ' || i, now(), %s
+			FROM (SELECT i, %d + i * (%d::bigint) / %d AS ms FROM generate_series(1, %d) i) ids`, state, begin.UnixMilli(), end.Sub(begin).Milliseconds()-1, n, n))
+	}
+	insert(*finishedCount, "CASE WHEN i % 1000 = 5 THEN 'failed' ELSE 'delivered' END, 'wamid.' || i")
+	insert(*finishedCount/5, "'queued', NULL")
+	f.exec(t, `INSERT INTO deliveries SELECT id, $1, 2, CASE WHEN seq % 2 = 0 THEN '-infinity' ELSE now() + seq * interval '1 h' END, account, 'webhook:a.example:443', false, now() + seq * interval '1 h'
+		FROM messages WHERE status = 'queued'`, f.Ownership().Queues[0])
+	f.exec(t, `INSERT INTO reports (channel, provider_id, status, reported_at) SELECT 'whatsapp', 'wamid.foreign' || i, 'delivered', now() FROM generate_series(1, $1::int) i`, *finishedCount/5)
+	f.exec(t, "INSERT INTO suppressions SELECT 'big', '+4930' || i, 'bounce', now() FROM generate_series(1, $1::int) i", *finishedCount/5)
+	f.exec(t, `INSERT INTO usage SELECT account, accepted_at::date, channel, status, count(*) FROM messages WHERE NOT derived GROUP BY 1, 2, 3, 4 ON CONFLICT DO NOTHING`)
+}
+
+var (
+	scanLine        = regexp.MustCompile(`(Seq )?Scan.* on ((?:messages|reports|deliveries|usage|claims|suppressions)\S*).*actual rows=(\d+)(?:\.\d+)? loops=(\d+)`)
+	rowsRemovedLine = regexp.MustCompile(`Rows Removed by \w+(?: \w+)?: (\d+)`)
+	// maintenanceQuery matches background statements, which may run at any moment.
+	maintenanceQuery = regexp.MustCompile(`Query Text: /\* (aggregate_usage|check_late_rows|drop_|expire_|delete_reports)`)
+)
+
+// rowsRead parses the auto_explain output of one backend process. It returns the number of rows and
+// index entries that the plans read from Forebay's tables, and the tables that they scanned
+// sequentially.
+func rowsRead(log string, pid int) (n int, seqScans []string) {
+	loops, skip := 0, false
+	for line := range strings.Lines(log) {
+		if strings.Contains(line, " LOG:  ") {
+			skip = !strings.Contains(line, fmt.Sprintf("[%d]", pid))
+		}
+		skip = skip || maintenanceQuery.MatchString(line)
+		if skip {
+			continue
+		}
+		if s := scanLine.FindStringSubmatch(line); s != nil {
+			rows, _ := strconv.Atoi(s[3])
+			loops, _ = strconv.Atoi(s[4])
+			n += rows * loops
+			if s[1] != "" && loops > 0 {
+				seqScans = append(seqScans, s[2])
+			}
+		} else if s := rowsRemovedLine.FindStringSubmatch(line); s != nil {
+			rows, _ := strconv.Atoi(s[1])
+			n += rows * loops
+		}
+	}
+	return n, seqScans
+}
+
+// TestQueryPlansAtScale checks, on large tables with and without statistics, that no statement
+// scans a whole table and that each operation reads little more than the rows it needs. It examines
+// the plans that were actually executed.
+//
+// The test is in the system tier because filling the database takes several CPU seconds.
+func TestQueryPlansAtScale(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		options := []sinktest.PostgresOption{sinktest.WithSetting("session_preload_libraries", "auto_explain"), sinktest.WithSetting("auto_explain.log_min_duration", "0"),
+			sinktest.WithSetting("auto_explain.log_analyze", "on"), sinktest.WithSetting("auto_explain.log_timing", "off"), sinktest.WithSetting("autovacuum", "off"),
+			sinktest.WithSetting("auto_explain.log_nested_statements", "on"), // includes the statements in procedures
+			sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "8GB")}
+		f := newFixture(t, func(op *Config) { op.Node, op.MaxPoolSize = 7, 1 }, options...)
+		operations := f.commonOperations(t)
+		// On empty tables, where repeated executions would make the server cache the plan of a
+		// prepared statement.
+		for range 6 {
+			for _, op := range operations {
+				if err := op.run(); err != nil {
+					t.Fatalf("%s: %v", op.name, err)
+				}
+			}
+		}
+		f.populate(t)
+		log, err := os.Open(filepath.Join(f.pg.Dir(), "log"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer log.Close()
+		var pid int // the backend of the pool's only connection
+		if err := f.pool.Load().QueryRow(t.Context(), "SELECT pg_backend_pid()").Scan(&pid); err != nil {
+			t.Fatal(err)
+		}
+		for _, analyzed := range []bool{false, true} {
+			if analyzed {
+				f.exec(t, "VACUUM ANALYZE")
+			}
+			for _, op := range operations {
+				if _, err := log.Seek(0, 2); err != nil {
+					t.Fatal(err)
+				}
+				var start, ended time.Time // on the real clock
+				sim.RunOnRealTime(t, func() { start = time.Now() })
+				err := op.run()
+				sim.RunOnRealTime(t, func() { ended = time.Now() })
+				elapsed := ended.Sub(start)
+				text, errLog := readAll(log)
+				if err != nil || errLog != nil {
+					t.Fatalf("%s: %v, %v", op.name, err, errLog)
+				}
+				n, seqScans := rowsRead(text, pid)
+				if *finishedCount > 1_000_000 {
+					fmt.Printf("statistics %-5v %-40s %8.1f ms %8d rows\n", analyzed, op.name, float64(elapsed.Microseconds())/1000, n)
+				}
+				if n == 0 && op.name == "deliver" {
+					t.Fatalf("the log has no plans:\n%s", text)
+				}
+				if n > op.maxRows || len(seqScans) > 0 {
+					t.Errorf("%s read %d rows, want at most %d; sequential scans: %v; statistics: %v\n%s", op.name, n, op.maxRows, seqScans, analyzed, text)
+				}
+			}
+		}
+		var prepared int // prepared statements, whose plans the server might cache
+		if err := f.pool.Load().QueryRow(t.Context(), "SELECT count(*) FROM pg_prepared_statements").Scan(&prepared); err != nil || prepared != 0 {
+			t.Errorf("%d prepared statements, error %v, want none", prepared, err)
+		}
+	})
+}
+
+func readAll(log *os.File) (string, error) {
+	var text strings.Builder
+	_, err := log.WriteTo(&text)
+	return text.String(), err
+}
+
+// operation is a store operation and the maximum number of rows that it may read.
+type operation struct {
+	name    string
+	maxRows int
+	run     func() error
+}
+
+// commonOperations returns the operations that nodes, clients and operators run all the time.
+func (f *fixture) commonOperations(t *testing.T) []operation {
+	ctx, flow := context.Background(), sink.Flow{Queue: f.Ownership().Queues[0], Priority: message.Normal}
+	list := func(name string, maxRows int, q message.Query) operation {
+		return operation{"list " + name, maxRows, func() error {
+			q.Limit, q.OmitContent, q.At = 20, true, time.Now()
+			_, err := f.List(ctx, q)
+			return err
+		}}
+	}
+	deliver := func() error { // covers a direct update, a merge and delivery reports
+		batch := f.gen.webhooks(10)
+		results, err := f.Insert(ctx, batch)
+		if err != nil {
+			return err
+		}
+		changes := make([]sink.Change, len(batch))
+		for i := range batch {
+			batch[i].State = results[i].State
+			state := batch[i].State
+			state.Status, state.SentAt, state.ProviderID = message.Sent, time.Now(), "wamid."+batch[i].ID.String()
+			changes[i] = sink.Change{Delivery: &sink.Delivery{Record: batch[i]}, State: state}
+		}
+		changes[1].Delivery.Record.Status = message.Sending
+		err = f.RecordChanges(ctx, changes)
+		errReport := f.ApplyReports(ctx, []message.Report{{Channel: message.ChannelWebhook, ProviderID: changes[1].State.ProviderID, Status: message.Delivered, At: time.Now()},
+			{Channel: message.ChannelWhatsApp, ProviderID: "wamid.foreign7", Status: message.Read, At: time.Now()}})
+		return errors.Join(err, errReport)
+	}
+	now := time.Now()
+	return []operation{
+		{"deliver", 400, deliver},
+		{"scan", 40, func() error { _, err := f.ScanFlows(ctx, flow, 10); return err }},
+		{"read", 100, func() error {
+			bigFlow := flow
+			bigFlow.Account, bigFlow.Destination = "big", "webhook:a.example:443"
+			_, err := f.ReadFlows(ctx, []sink.Cursor{{Flow: bigFlow, Limit: 10}})
+			return err
+		}},
+		{"promote due", 200, func() error { _, _, err := f.PromoteDue(ctx, 10); return err }},
+		{"expired", 100, func() error { _, err := f.ListExpired(ctx, 10); return err }},
+		{"find by provider ID", 100, func() error { _, err := f.FindByProviderID(ctx, message.ChannelWhatsApp, "wamid.7"); return err }},
+		{"unreported", 100, func() error { _, err := f.FinalizeUnreported(ctx, now.Add(-oneDay), 10); return err }},
+		{"backlog", 150_000, func() error { _, err := f.Backlog(ctx); return err }},
+		{"first since", 50, func() error { _, err := f.FirstSequenceSince(ctx, f.gen.nodeNumber, now.Add(-60*oneDay)); return err }},
+		{"missing", 2500, func() error { _, err := f.MissingSequences(ctx, 9, 1000, 2000, 10); return err }},
+		{"count", 5000, func() error { _, err := f.CountInRange(ctx, 9, 1000, 2000); return err }},
+		{"look up idempotency keys", 10, func() error { _, err := f.LookupIdempotencyKeys(ctx, []string{"big"}, []string{"key"}); return err }},
+		{"suppress", 60, func() error {
+			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177", Reason: message.ReasonBounce, CreatedAt: now}}, 1_000_000)
+		}},
+		{"unsuppress", 20, func() error {
+			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177"}}, 0)
+		}},
+		{"suppressions", 30, func() error { _, err := f.ListSuppressions(ctx, "big", "+49305", 20); return err }},
+		{"usage", 5000, func() error {
+			_, err := f.Usage(ctx, message.UsageQuery{Account: "big", From: now.Add(-31 * oneDay), To: now})
+			return err
+		}},
+		list("by account", 200, message.Query{Account: "big", Submitted: true}),
+		list("by account and unused client_ref", 10, message.Query{Account: "big", ClientRef: "unused"}),
+		list("by account and recipient", 10, message.Query{Account: "big", To: "+491511"}),
+		list("queued by account", 200, message.Query{Account: "big", Status: message.Queued}),
+		list("failed by account", 200, message.Query{Account: "big", Status: message.Failed}),
+		list("all failed", 200, message.Query{Status: message.Failed}),
+		list("all expired, without a match", 10, message.Query{Status: message.Expired}),
+		list("all", 200, message.Query{}),
+		list("by unused client_ref", 10, message.Query{ClientRef: "unused"}),
+		list("by recipient", 10, message.Query{To: "+491511"}),
+		// Among millions of messages, this search runs until the search timeout.
+		list("by account and unused channel", 1<<30, message.Query{Account: "big", Channel: message.ChannelEmail}),
+	}
+}
