@@ -39,7 +39,7 @@ func TestBackupAndRestore(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := Restore(bytes.NewReader(backup.Bytes()), dir); err == nil {
-			t.Error("restored over a store")
+			t.Error("Restore overwrote an existing store")
 		}
 		r, err := Open(Config{Dir: dir})
 		if err != nil {
@@ -58,7 +58,7 @@ func TestBackupAndRestore(t *testing.T) {
 			t.Errorf("%d records, %s", len(got.Records), diff)
 		}
 		if err := Restore(bytes.NewReader(backup.Bytes()[:backup.Len()/2]), filepath.Join(t.TempDir(), "cut")); err == nil {
-			t.Error("restored from half a backup")
+			t.Error("Restore accepted a truncated backup")
 		}
 	})
 }

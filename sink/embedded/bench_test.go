@@ -12,25 +12,25 @@ import (
 	"forebay/wal/message"
 )
 
-// words are about as compressible as people's messages are.
-func words(rng *rand.Rand, n int) string {
-	all := []string{"your", "order", "has", "been", "shipped", "and", "will", "arrive", "tomorrow", "between", "code", "is", "please", "reply"}
+// realisticText returns n bytes of text that compresses about as well as real messages.
+func realisticText(rng *rand.Rand, n int) string {
+	vocabulary := []string{"your", "order", "has", "been", "shipped", "and", "will", "arrive", "tomorrow", "between", "code", "is", "please", "reply"}
 	var b strings.Builder
 	for b.Len() < n {
-		fmt.Fprintf(&b, "%s %d ", all[rng.IntN(len(all))], rng.IntN(1000))
+		fmt.Fprintf(&b, "%s %d ", vocabulary[rng.IntN(len(vocabulary))], rng.IntN(1000))
 	}
 	return b.String()[:n]
 }
 
-// batches makes batches of records with bodies of so many bytes.
-func batches(n, size, body int) [][]message.Record {
+// makeBatches returns n batches of the given size, whose records have bodies of the given length.
+func makeBatches(n, size, body int) [][]message.Record {
 	rng := rand.New(rand.NewPCG(1, 2))
 	ms, seq := uint64(time.Now().UnixMilli()), uint64(0)
 	out := make([][]message.Record, n)
 	for i := range out {
 		for range size {
 			seq++
-			m := message.Message{Account: fmt.Sprint("account-", rng.IntN(100)), Channel: message.ChannelArchive, Priority: message.Normal, Body: words(rng, body)}
+			m := message.Message{Account: fmt.Sprint("account-", rng.IntN(100)), Channel: message.ChannelArchive, Priority: message.Normal, Body: realisticText(rng, body)}
 			out[i] = append(out[i], message.Record{ID: message.NewID(ms+seq/4000, uint16(seq%4000), 1, m.Priority, rng.Uint64()), Seq: seq,
 				Message: m, State: message.State{Status: message.Accepted}})
 		}
@@ -38,11 +38,11 @@ func batches(n, size, body int) [][]message.Record {
 	return out
 }
 
-// BenchmarkInsert measures rows a second of Insert, without and with deliveries, and beside
-// it those of a bare Badger write batch of the same records' bytes, with the same sync.
+// BenchmarkInsert measures the rows per second of Insert, with and without deliveries. The baseline
+// is a plain Badger write batch of the same encoded records, with the same sync setting.
 func BenchmarkInsert(b *testing.B) {
 	for _, body := range []int{200, 4000} {
-		all := batches(50, 1000, body)
+		all := makeBatches(50, 1000, body)
 		run := func(name string, insert func(*Store, []message.Record) error) {
 			b.Run(fmt.Sprintf("body=%d/by=%s", body, name), func(b *testing.B) {
 				s, err := Open(Config{Dir: b.TempDir()})
@@ -53,7 +53,7 @@ func BenchmarkInsert(b *testing.B) {
 				for i := range b.N {
 					b.StopTimer()
 					batch := slices.Clone(all[i%len(all)])
-					for j := range batch { // a later time each time round
+					for j := range batch { // use later IDs in each pass over the batches
 						id := batch[j].ID
 						batch[j].ID = message.NewID(id.UnixMilli()+uint64(i/len(all))*100_000, id.Counter(), 1, message.Normal, uint64(j))
 						batch[j].Seq += uint64(i/len(all)) * 50_000

@@ -12,34 +12,38 @@ import (
 	"forebay/wal/message"
 )
 
-// MaxRecordBytes is the size of the largest record that the store takes. A larger one is set aside.
+// MaxRecordBytes is the maximum encoded size of a record. A larger record is quarantined: it is
+// stored as failed, without its content.
 const MaxRecordBytes = 1<<20 - 1<<10
 
 // Config configures a Store. Only Dir is required.
 type Config struct {
-	Dir string // of this store alone; made if it is not there
+	Dir string // used only by this store; created if missing
 	sink.Settings
-	// MemTableSize is the size of a memtable. There are three of them, and the cache of blocks is twice
-	// as large. A transaction may have 15 % of the size, and must take the largest record. Default
-	// 16 MiB.
+	// MemTableSize is the size of a memtable in bytes. Badger keeps three memtables, and the block
+	// cache is twice the size of one. A transaction is limited to 15 % of MemTableSize, and the
+	// largest record must fit into a transaction. The default is 16 MiB.
 	MemTableSize int64
 
-	// Node is the number of the appliance. 0 is for tools: these don't call Run, so Open waits
-	// until all files are checked.
+	// Node is the node number. 0 is for tools, which do not call Run, so Open then waits until all
+	// files are checked.
 	Node  uint16
 	Hooks sink.Hooks
-	// OnCommit is called with Head.Position when a transaction is durable. It must be quick.
+	// OnCommit is called with Checkpoint.Position when a transaction is durable. It must return
+	// quickly.
 	OnCommit func(position uint64)
-	// Now reads the node's clocks. Deliveries are due and expire by its timeline, which must go on
-	// where it was when the store is opened again. Default: the wall clock.
+	// Now reads the node's clocks. Due times and expiry times of deliveries use the node clock,
+	// which must continue from its previous value when the store is reopened. The default is the
+	// wall clock.
 	Now func() message.ClockReading
 
-	Logger     *slog.Logger          // nil means that nothing is logged
+	Logger     *slog.Logger          // nil discards log output
 	Registerer prometheus.Registerer // nil means that the metrics are not registered
 
-	freeBytes        func(dir string) (int64, error) // returns how much room the disk has
-	openCheckTimeout time.Duration                   // how long Open may check files; Run checks the rest
-	searchTimeout    time.Duration                   // how long a list looks for one page of messages
+	freeBytes func(dir string) (int64, error) // returns the free space on the disk of dir
+	// openCheckTimeout is how long Open may check files before it leaves the check to Run.
+	openCheckTimeout time.Duration
+	searchTimeout    time.Duration // how long List may search for one page
 }
 
 const defaultMemTableSize = 16 << 20
@@ -50,7 +54,8 @@ func (c Config) withDefaults() Config {
 	if c.Node == 0 {
 		c.openCheckTimeout = cmp.Or(c.openCheckTimeout, 24*time.Hour)
 	}
-	c.openCheckTimeout = cmp.Or(c.openCheckTimeout, time.Second) // a start must not take longer the more is stored
+	// Startup time must not grow with the size of the store.
+	c.openCheckTimeout = cmp.Or(c.openCheckTimeout, time.Second)
 	if c.Now == nil {
 		c.Now = func() message.ClockReading {
 			now := time.Now().UnixMilli()

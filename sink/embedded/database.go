@@ -21,32 +21,36 @@ import (
 	"forebay/wal/message"
 )
 
-// database is Badger, which has all that the store keeps, and whether it can be used.
+// database wraps the Badger database that holds all of the store's data, and tracks its health.
 type database struct {
 	cfg      Config
 	settings atomic.Pointer[sink.Settings]
 	logger   *slog.Logger
 	metrics  *sink.QueryMetrics
 
-	db         atomic.Pointer[badgerfile.DB] // nil until it is open
-	fullReason atomic.Pointer[string]        // why the last look found no room; nil if there was room
+	db         atomic.Pointer[badgerfile.DB] // nil until Badger is open
+	fullReason atomic.Pointer[string]        // why the last capacity check failed; nil if it passed
 
-	// failed ends when Badger has failed, with the reason. After that, nothing is written.
+	// failed is canceled, with the cause, when Badger fails. Nothing is written after that.
 	failed context.Context
 	fail   context.CancelCauseFunc
 
-	tablesVerified atomic.Bool // all tables were checked after a message had been missing: see named
+	// tablesVerified means that a missing message has already triggered a check of all tables;
+	// see handleIndexedReadError.
+	tablesVerified atomic.Bool
 
-	writeLock  chan struct{}                     // held by the one writer, who alone may use what follows
-	checkpoint Checkpoint                        // as the next transaction will write it
-	highestID  [message.NumPriorities]message.ID // that was inserted in each lane
+	// writeLock is held by the single writer, and guards checkpoint and highestID.
+	writeLock  chan struct{}
+	checkpoint Checkpoint // written by the next transaction
+	// highestID is an upper bound on the inserted IDs of each priority.
+	highestID [message.NumPriorities]message.ID
 
 	downSince atomic.Pointer[time.Time] // see sink.Health.DownSince; nil while up
 }
 
-// checkAndOpen checks the files and then opens Badger, which would silently drop what follows damage
-// in one. It checks them under Badger's lock, because a file that another process is writing would
-// look damaged.
+// checkAndOpen checks the files before it opens Badger, because Badger would silently drop
+// everything that follows a corrupt spot in a file. The check holds Badger's directory lock,
+// because a file that another process is writing would appear corrupt.
 func (d *database) checkAndOpen(ctx context.Context) (db *badgerfile.DB, err error) {
 	unlock, err := badgerfile.LockDir(d.cfg.Dir)
 	if err != nil {
@@ -70,38 +74,41 @@ func (d *database) checkAndOpen(ctx context.Context) (db *badgerfile.DB, err err
 	return db, err
 }
 
-// withRecoveryAdvice adds to an error that keeps the store from opening what to do about it.
+// withRecoveryAdvice adds recovery instructions to an error that prevents the store from opening.
 func withRecoveryAdvice(err error) error {
-	return fmt.Errorf("%w; opening it would delete what can still be read, "+
-		"so nothing was changed: "+
-		"go on with all that can be read of it: `forebay restore --component store --as-is`, "+
-		"or go back to a backup and lose what has changed since: "+
-		"`forebay restore FILE --component store`. Both keep the damaged one beside it", err)
+	return fmt.Errorf("%w; nothing was changed, because opening the store would delete data that "+
+		"is still readable. To continue with the readable data, run "+
+		"`forebay restore --component store --as-is`. "+
+		"To restore a backup and lose all later changes, run "+
+		"`forebay restore FILE --component store`. Both commands keep the corrupt store", err)
 }
 
 func badgerOptions(dir string, memTableSize int64) badger.Options {
 	opts := badger.DefaultOptions(dir).
-		WithDetectConflicts(false). // there is one writer at a time
+		WithDetectConflicts(false). // there is only one writer at a time
 		WithMemTableSize(memTableSize).
 		WithNumMemtables(2).
 		WithNumCompactors(2).
-		// Every record is smaller than this: see MaxRecordBytes.
+		// Every record is below this threshold; see MaxRecordBytes.
 		WithValueThreshold(min(1<<20, badgerfile.MaxTransactionSize(memTableSize))).
 		WithValueLogFileSize(1 << 20).
-		WithCompression(options.None).        // our blocks are packed already
-		WithBlockCacheSize(2 * memTableSize). // messages of many accounts are read in no order
-		// Badger doubles its buffer for a block when a record does not fit. With its usual blocks
-		// of 4 KiB, a table of larger messages took three times its size in memory.
+		WithCompression(options.None).        // message blocks are already compressed
+		WithBlockCacheSize(2 * memTableSize). // reads for many accounts access blocks randomly
+		// Badger doubles its block buffer whenever a record does not fit. With the default block
+		// size of 4 KiB, building a table of larger messages took three times the table's size in
+		// memory.
 		WithBlockSize(64 << 10).
-		WithChecksumVerificationMode(options.OnBlockRead). // or damage may be taken for keys
+		// Without verification, corrupt bytes may be read as keys.
+		WithChecksumVerificationMode(options.OnBlockRead).
 		WithMetricsEnabled(false)
-	// Badger makes several tables at once and keeps their memory, so they must not grow with their
-	// level.
+	// Badger builds several tables concurrently and keeps their buffers, so the table size must not
+	// grow with the level.
 	opts.TableSizeMultiplier = 1
 	return opts
 }
 
-// acquire returns Badger for a call that begins. It stays open until it is released.
+// acquire returns the Badger database for one operation. The database stays open until the caller
+// calls Release.
 func (d *database) acquire(ctx context.Context) (*badgerfile.DB, error) {
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
@@ -113,28 +120,30 @@ func (d *database) acquire(ctx context.Context) (*badgerfile.DB, error) {
 	return db, db.Acquire()
 }
 
-// checkCapacity finds out whether there is room for more messages.
+// checkCapacity reports whether the free disk space and the table count allow more inserts, and
+// updates fullReason.
 func (d *database) checkCapacity() (ok bool) {
 	var reason *string
-	if free, err := d.cfg.freeBytes(d.cfg.Dir); err != nil || uint64(free) < d.Settings().MinFreeBytes {
+	free, err := d.cfg.freeBytes(d.cfg.Dir)
+	if err != nil || uint64(free) < d.Settings().MinFreeBytes {
 		reason = d.diskFullReason()
 	} else if d.Settings().MaxTables > 0 && d.tableCount() >= d.Settings().MaxTables {
-		reason = new(fmt.Sprintf("the store has %d files, and the process may open "+
-			"and map hardly more: raise LimitNOFILE and vm.max_map_count and restart it, "+
-			"or lower database.retention", d.Settings().MaxTables))
+		reason = new(fmt.Sprintf("the store has %d files, close to the number that the process "+
+			"may open and map: raise LimitNOFILE and vm.max_map_count and restart Forebay, or "+
+			"lower database.retention", d.Settings().MaxTables))
 	}
 	if previous := d.fullReason.Swap(reason); previous == nil && reason != nil {
-		d.logger.Error("The store takes nothing more.", "err", *reason)
+		d.logger.Error("The store cannot accept more messages.", "err", *reason)
 	}
 	return reason == nil
 }
 
 func (d *database) diskFullReason() *string {
-	return new(fmt.Sprintf("less than %d MiB are free on the disk of %s; "+
-		"free some, and it goes on by itself", d.Settings().MinFreeBytes>>20, d.cfg.Dir))
+	return new(fmt.Sprintf("less than %d MiB is free on the disk of %s; free up space, and the "+
+		"store resumes automatically", d.Settings().MinFreeBytes>>20, d.cfg.Dir))
 }
 
-// tableCount returns how many tables Badger has; 0 while it is not open.
+// tableCount returns the number of Badger tables, or 0 if Badger is not open.
 func (d *database) tableCount() (n int) {
 	db, err := d.acquire(context.Background())
 	if err != nil {
@@ -147,25 +156,29 @@ func (d *database) tableCount() (n int) {
 	return n
 }
 
-// unhealthyReason says what is wrong with the store and what to do about it. It is empty if all is well.
+// unhealthyReason returns why the store is down and what to do about it, or "" if the store is
+// healthy.
 func (d *database) unhealthyReason(open bool) string {
 	switch failure, full := context.Cause(d.failed), d.fullReason.Load(); {
 	case failure != nil:
-		return "Badger has failed and nothing more is written; " +
-			"see to the disk, then restart the appliance: " + failure.Error()
+		return "Badger has failed, and writes have stopped; check the disk, then restart " +
+			"Forebay: " + failure.Error()
 	case full != nil:
 		return *full
 	case !open:
-		return "the files of the store are being checked for damage; it goes on by itself"
+		return "the store's files are being checked for corruption; the store opens " +
+			"automatically afterward"
 	}
 	return ""
 }
 
-// unavailableError returns the error of a call that is not possible now.
+// unavailableError returns the error for an operation that the store cannot run at the moment.
 func (d *database) unavailableError() error {
 	return &sink.UnavailableError{Err: errors.New(d.unhealthyReason(false))}
 }
 
+// Health implements sink.Store. The store is down until it is open, while it lacks capacity, and
+// after Badger has failed.
 func (d *database) Health() sink.Health {
 	detail := d.unhealthyReason(d.db.Load() != nil)
 	if detail == "" {
@@ -180,7 +193,7 @@ func (d *database) Health() sink.Health {
 	return sink.Health{DownSince: *since, Kind: "embedded", Detail: detail}
 }
 
-// checkTables looks for damage in all tables that Badger has open. If one is damaged, the store has
+// checkTables checks all of Badger's open tables for corruption. A corrupt table marks the store as
 // failed.
 func (d *database) checkTables(ctx context.Context) error {
 	db, err := d.acquire(ctx)
@@ -197,7 +210,8 @@ func (d *database) checkTables(ctx context.Context) error {
 		sameTable := func(info badger.TableInfo) bool { return info.ID == file.ID }
 		switch {
 		case err == nil:
-		case !slices.ContainsFunc(db.Tables(), sameTable): // it has been merged with others since
+		// A compaction has since replaced the table.
+		case !slices.ContainsFunc(db.Tables(), sameTable):
 		case errors.Is(err, badgerfile.ErrCorrupt):
 			d.fail(fmt.Errorf("%s: %w", path, err))
 			return d.unavailableError()
@@ -208,8 +222,8 @@ func (d *database) checkTables(ctx context.Context) error {
 	return nil
 }
 
-// Backup writes a consistent copy of the store while it runs. The copy has no checksum: whoever
-// keeps it must add one.
+// Backup writes a consistent copy of the running store to w. The output has no checksum, so the
+// caller must add one.
 func (d *database) Backup(ctx context.Context, w io.Writer) error {
 	db, err := d.acquire(ctx)
 	if err != nil {
@@ -222,7 +236,7 @@ func (d *database) Backup(ctx context.Context, w io.Writer) error {
 	return nil
 }
 
-// Close implements sink.Store: it waits for the calls under way.
+// Close implements sink.Store. It waits for operations in flight.
 func (d *database) Close() error {
 	if db := d.db.Load(); db != nil {
 		if err := db.Close(); err != nil {
@@ -232,17 +246,18 @@ func (d *database) Close() error {
 	return nil
 }
 
-// Configure changes the tuning. It never fails, unlike that of the store in PostgreSQL.
+// Configure applies new settings. Unlike the PostgreSQL store's Configure, it never fails.
 func (d *database) Configure(settings sink.Settings) error {
 	d.applySettings(settings)
 	return nil
 }
 
 func (d *database) applySettings(settings sink.Settings) {
-	if settings.Retention > 0 { // a message must be there as long as it holds its key
+	if settings.Retention > 0 { // a message must be kept as long as it holds its idempotency key
 		settings.Retention = max(settings.Retention, settings.IdempotencyTTL)
 	}
 	d.settings.Store(&settings)
 }
 
+// Settings returns the settings that are currently in effect.
 func (d *database) Settings() sink.Settings { return *d.settings.Load() }

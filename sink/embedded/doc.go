@@ -1,85 +1,90 @@
-// Package embedded is the sink.Store and sink.Queue for an appliance without a database. It keeps
-// messages in Badger, where they can be queried until their retention ends.
+// Package embedded implements sink.Store and sink.Queue for a node that runs without PostgreSQL. It
+// stores messages in Badger, where they can be queried until their retention period ends.
 //
-// A Store has a tree, which is read through a snapshot, and changed by one writer at a time. What
-// is damaged does not stop what is done with others. Each file needs only those above it:
+// Readers use a snapshot of the Badger database, and one writer at a time changes it. A corrupt
+// value does not block operations on other messages.
 //
-//	format.go     how keys and values look
-//	tree.go       Badger, its files and their disk
-//	read.go       messages as they were at one moment, lists
-//	audit.go      what is missing
-//	writer.go     who may write, and how a transaction is made
-//	change.go     what is new; and what follows from any change
-//	reports.go    what providers say of messages
-//	queue.go      what still has to be sent
-//	retention.go  how long it is all stored
-//	store.go      how a store is opened, kept going, restored and salvaged
+//	store.go        Store: opening, background maintenance, reading the checkpoint
+//	config.go       Config
+//	database.go     Badger's options and files, free space, health, backups
+//	format.go       the encoding of keys, values and blocks
+//	index.go        the index keys that are derived from a message
+//	read.go         snapshots, lookups and lists
+//	writer.go       the write lock, transactions, state changes and their side effects
+//	insert.go       inserts from the WAL, idempotency keys
+//	queue.go        the delivery queue
+//	reports.go      delivery reports from providers
+//	suppression.go  suppression lists
+//	verify.go       sequence number queries for verification
+//	retention.go    retention and erasure
+//	restore.go      restoring a backup and salvaging a corrupt store
 //
 // # Keys
 //
-//	m last first                    → block of messages, see format.go
-//	a account last first            → block: summaries of the account's messages in that block
-//	f status last first             → block of one summary; only for messages that ended badly
-//	r hash(client_ref) last first   → block of one summary; only for messages with a client_ref
-//	n id                            → a message's state, if it has changed since it was stored
-//	c account idempotency_key       → id of the message that has claimed it
-//	p channel hash(provider_id) id  → nothing; only for messages with a provider's id
-//	q flow id                       → nothing; only for deliveries that are ready
-//	t due id                        → q flow; only for deliveries that are due later
-//	o expires id                    → nothing; only for deliveries that expire
-//	w sent_at id                    → nothing; only for messages whose report may still arrive
+//	m last first                    → a block of messages; see format.go
+//	a account last first            → a block of summaries of the account's messages in that block
+//	f status last first             → a block of one summary; only for unsuccessful messages
+//	r hash(client_ref) last first   → a block of one summary; only for messages with a client_ref
+//	n id                            → the message's state, if it has changed since the insert
+//	c account idempotency_key       → the ID of the message that holds the key
+//	p channel hash(provider_id) id  → empty; only for messages with a provider ID
+//	q flow id                       → empty; only for ready deliveries
+//	t due id                        → q flow; only for deferred deliveries
+//	o expires id                    → empty; only for deliveries that expire
+//	w sent_at id                    → empty; only for messages that await a delivery report
 //	e channel hash(provider_id) at status
-//	                                → a report that came before the provider's id was known
-//	l text_until id                 → nothing; only for ended messages whose texts go first
-//	u account day channel status    → how many messages have come to that status, see usageKey
-//	s account address               → when and why the address was put on the suppression list;
-//	                                  without an address, the number of the account's entries
-//	b hash(account, to) id          → nothing; only for deliveries that suppression lists can end
-//	x "head"                        → how far the store has got, see Head
-//	x "held"                        → nothing; there while a restored store sends nothing
+//	                                → a report that arrived before its provider ID was recorded
+//	l text_expires_at id            → empty; only for finished messages whose content expires
+//	u account day channel status    → the number of messages with that status; see usageKey
+//	s account address               → when and why the address was added to the suppression list;
+//	                                  without an address, the number of entries on the list
+//	b hash(account, to) id          → empty; only for deliveries that suppression lists apply to
+//	x "head"                        → the Checkpoint
+//	x "held"                        → empty; present while delivery is paused after a restore
 //
-// A flow is: lane · account · 0 · destination · 0 · whether its deliveries were tried before (1
-// byte).
+// A flow is encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte).
 //
-// An id is 16 bytes and sorts by time. In c, a, u and s, the account is preceded by its length. due
-// and expires are Instants, sent_at and at are Unix ms, 8 bytes each.
+// An ID is 16 bytes and sorts by time; last and first are the IDs that bound a block. In c, a, u
+// and s keys, the account is prefixed with its length. due and expires are message.Instant values,
+// and the other times are Unix milliseconds; each takes 8 bytes.
 //
-//	value:    CRC-32C (4 bytes, of the key and all that follows) · data
-//	message:  seq (varint) · ms from accepted_at to the id's time (varint)
-//	          · length of standing (varint) · standing · message
-//	state:    standing
-//	standing: length of state (varint) · state; and if it has a delivery:
+//	value:    CRC-32C of the key and the data (4 bytes) · data
+//	message:  seq (varint) · ms from accepted_at to the ID's timestamp (varint)
+//	          · length of mutable (varint) · mutable · encoded message
+//	state:    mutable
+//	mutable:  length of state (varint) · encoded state; and if the message has a delivery:
 //	          length of destination (varint) · destination
-//	          · when it is due, 0 means at once (varint) · when it expires (varint)
+//	          · due time, or 0 if ready (varint) · expiry time (varint)
 //
-// # Why blocks
+// # Why messages are stored in blocks
 //
-// In batches of 1,000 messages of 250 bytes, a message took 18 µs of processor time with a key of
-// its own and one in each of two indexes, 7 µs in a block with a key in one index, and 2 µs in
-// blocks alone. So messages are written in packed blocks of some hundred, and the index that never
-// changes is in blocks, too. Only what changes has keys of its own. To read one message means to
-// read its block, some 20 µs; the last few blocks are kept, because neighbours are mostly read
-// together.
+// In batches of 1,000 messages of 250 bytes, a message cost 18 µs of CPU time with its own key plus
+// a key in each of two indexes, 7 µs in a block plus a key in one index, and 2 µs with blocks only.
+// Messages are therefore written in compressed blocks of a few hundred, and so is the account
+// index, which never changes. Only mutable data has individual keys. Reading one message means
+// decoding its block, which takes about 20 µs. The last few blocks are cached, because neighboring
+// messages are usually read together.
 //
-// # What a crash leaves
+// # Crash safety
 //
-// A transaction has all keys of its messages, and all that follows from a change. It is synced
-// before Insert returns, because the log may then delete the messages. If a crash interrupts a
-// large batch between two transactions, the first part is stored. The log repeats the batch, and
-// the store recognizes that part.
+// A transaction contains all keys of its messages and all side effects of its changes. It is synced
+// before Insert returns, because the WAL may then delete the messages. If a crash interrupts a
+// large batch between two transactions, only the first part is stored. The drain then retries the
+// whole batch from the WAL, and the store recognizes the messages that it already has.
 //
 // # Badger
 //
-// Package badgerfile says what must be watched in Badger. After its first error nothing is written,
-// and Run returns an error. While less than MinFreeBytes are free, inserts fail as Down, and a
-// store is not opened. All files are checked before Badger opens them; the tables once a day, and
-// when a message is missing that an index names. Our own checksums are needed because Badger, after
-// one flipped bit, has returned an empty value without an error. A damaged value is reported, and
-// never deleted. A compaction that runs out of file descriptors can still lose a table, so the
-// daily audit reads the messages themselves.
+// Package badgerfile documents the Badger failure modes that need guarding against. After Badger's
+// first error, nothing more is written, and Run returns an error. While the disk has less than
+// MinFreeBytes free, inserts fail with a *sink.UnavailableError, and a closed store is not opened.
+// All files are checked before Badger opens them. The tables are checked again once a day, and when
+// an index refers to a missing message. Values carry their own checksums, because Badger has been
+// observed to return an empty value without an error after a single flipped bit. A corrupt value is
+// reported and never deleted. A compaction that runs out of file descriptors can still lose a
+// table, so the daily verification reads the messages themselves.
 //
-// Deleted keys stay until a merge reaches them. After a million deliveries, up to some 200,000 were
-// left in an index, and Scan and Expired took up to 0.3 s to pass them on a busy machine. Both are
-// called twice a minute. Wake, which is called whenever something is due, begins behind what it
-// woke before.
+// Tombstones remain until a compaction removes them. After a million deliveries, up to about
+// 200,000 tombstones were left in one index, and ScanFlows and ListExpired took up to 0.3 s to skip
+// them on a busy machine. Both are called twice a minute. PromoteDue, which is called whenever a
+// delivery is due, avoids that cost by resuming where its previous call started.
 package embedded

@@ -17,9 +17,9 @@ import (
 	"forebay/wal/message"
 )
 
-// The first byte of a key says what it is.
+// The first byte of a key identifies its kind. The package comment gives the layout of each kind.
 const (
-	prefixMessage        = 'm' // this one and the next three have blocks
+	prefixMessage        = 'm' // the values of the first four kinds are blocks
 	prefixAccount        = 'a'
 	prefixStatus         = 'f'
 	prefixClientRef      = 'r'
@@ -38,7 +38,7 @@ const (
 )
 
 const (
-	formatVersion = 8 // of the keys and values that doc.go describes
+	formatVersion = 8 // the version of the encoding that doc.go describes
 	idLen         = len(message.ID{})
 	checksumLen   = 4 // CRC-32C
 	secondsPerDay = 24 * 60 * 60
@@ -53,25 +53,25 @@ var (
 
 func isCorrupt(err error) bool { return errors.Is(err, badgerfile.ErrCorrupt) }
 
-// corruptValueError returns the error that the value of a key is damaged.
+// corruptValueError returns an error that wraps badgerfile.ErrCorrupt and names the data under key.
 func corruptValueError(key []byte, err error) error {
 	subject := fmt.Sprintf("value of %q", key)
 	switch key[0] {
 	case prefixMessage, prefixAccount, prefixStatus, prefixClientRef:
 		ids := idRangeFromKey(key)
-		subject = fmt.Sprintf("block of the messages from %s to %s", ids.first(), ids.last())
+		subject = fmt.Sprintf("block of messages %s to %s", ids.first(), ids.last())
 	case prefixState:
 		subject = "state of message " + idFromKey(key).String()
 	case prefixIdempotency:
-		subject = fmt.Sprintf("claim %q", key)
+		subject = fmt.Sprintf("idempotency claim %q", key)
 	case prefixUsage:
-		subject = fmt.Sprintf("count %q", key)
+		subject = fmt.Sprintf("usage count %q", key)
 	}
 	return fmt.Errorf("%w %s: %w", badgerfile.ErrCorrupt, subject, err)
 }
 
-// addChecksum returns the value for a key with data: a checksum and the data. The checksum is also over
-// the key, so that a value that turns up under another key does not count. Without data, the value
+// addChecksum returns the value to store under key: a checksum followed by data. The checksum also
+// covers the key, so that a value found under the wrong key is detected. If data is nil, the value
 // is empty.
 func addChecksum(key, data []byte) []byte {
 	if data == nil {
@@ -97,7 +97,7 @@ func verifyChecksum(key, value []byte) ([]byte, error) {
 	return data, nil
 }
 
-// getValue returns the data of a key, or sink.ErrNotFound.
+// getValue returns the verified data of a key, or sink.ErrNotFound.
 func getValue(txn *badger.Txn, key []byte) ([]byte, error) {
 	item, err := txn.Get(key)
 	if errors.Is(err, badger.ErrKeyNotFound) {
@@ -126,12 +126,12 @@ func idempotencyKey(account, key string) []byte {
 	return append(accountPrefix(prefixIdempotency, account), key...)
 }
 
-// clientRefPrefix begins the keys of the messages with a client_ref.
+// clientRefPrefix returns the key prefix of the index entries for a client_ref.
 func clientRefPrefix(ref string) []byte { return appendHash([]byte{prefixClientRef}, ref) }
 
 func stateKey(id message.ID) []byte { return append([]byte{prefixState}, id[:]...) }
 
-// hashedNamePrefix begins the keys of what has a name in a channel, such as the provider's id.
+// hashedNamePrefix returns the key prefix for a name within a channel, such as a provider ID.
 func hashedNamePrefix(kind byte, c message.Channel, name string) []byte {
 	return appendHash([]byte{kind, byte(c)}, name)
 }
@@ -148,36 +148,38 @@ func timeIndexKey(kind byte, at message.Instant, id message.ID) []byte {
 
 func idFromKey(key []byte) message.ID { return message.ID(key[len(key)-idLen:]) }
 
-// hasStatusIndex reports whether messages with a status have an index. Duplicates have none: they may come
-// by the thousand.
-func hasStatusIndex(s message.Status) bool { return sink.IsFinalFailure(s) && s != message.Duplicate }
+// hasStatusIndex reports whether messages with status s are in the status index. Duplicates are
+// excluded, because they may arrive by the thousand.
+func hasStatusIndex(s message.Status) bool {
+	return sink.IsFinalFailure(s) && s != message.Duplicate
+}
 
-// usageKey has the number of an account's messages that were accepted on a day and have a status.
-// They are counted when they are stored, and when their status changes. The numbers are kept when
-// the messages are deleted.
+// usageKey returns the key that counts an account's messages with one day of acceptance, channel
+// and status. The count is updated on insert and on every status change, and outlives the messages.
 func usageKey(u sink.UsageKey) []byte {
 	days := uint32(u.Day.Unix() / secondsPerDay)
 	key := binary.BigEndian.AppendUint32(accountPrefix(prefixUsage, u.Account), days)
 	return append(key, byte(u.Channel), byte(u.Status))
 }
 
+// record is a message together with the schedule of its delivery.
 type record struct {
 	message.Record
-	dueAt          message.Instant // when its delivery is due; 0 means it is ready
-	expiresAt      message.Instant // when its delivery expires
-	newDestination string          // its delivery's destination from the next change on; empty: the same
+	dueAt          message.Instant // when the delivery is due; 0 if it is ready
+	expiresAt      message.Instant // when the delivery expires
+	newDestination string          // if not empty, replaces Destination at the next setState
 }
 
 // hasDelivery reports whether the message still has to be sent, and so has a delivery.
 func (r *record) hasDelivery() bool { return r.Destination != "" && r.Status.IsPending() }
 
-// appendRecord appends a message as it stands in a block, without its id.
+// appendRecord appends the encoding of a message as it is stored in a block, without its ID.
 func appendRecord(dst []byte, r *record) []byte {
 	dst = binary.AppendVarint(dst, int64(r.Seq))
 	dst = binary.AppendVarint(dst, int64(r.ID.UnixMilli())-r.AcceptedAt().UnixMilli())
 	dst = appendBytes(dst, appendMutableState(make([]byte, 0, 96), r))
 	m := r.WithoutEventContent()
-	m.EndpointIDs = nil // they have their deliveries
+	m.EndpointIDs = nil // each endpoint has its own delivery message
 	return m.AppendEncoded(dst)
 }
 
@@ -185,7 +187,7 @@ func appendBytes[T string | []byte](dst []byte, b T) []byte {
 	return append(binary.AppendVarint(dst, int64(len(b))), b...)
 }
 
-// appendMutableState appends the part of a message that changes: its state, and its delivery if it has
+// appendMutableState appends the mutable part of a message: its state, and its delivery if it has
 // one.
 func appendMutableState(dst []byte, r *record) []byte {
 	dst = appendBytes(dst, r.State.AppendEncoded(make([]byte, 0, 64)))
@@ -197,12 +199,12 @@ func appendMutableState(dst []byte, r *record) []byte {
 	return binary.AppendVarint(dst, int64(r.expiresAt))
 }
 
-// decodeRecord reads what appendRecord wrote. The record shares no memory with data.
+// decodeRecord decodes the output of appendRecord. The record does not alias data.
 func decodeRecord(id message.ID, data []byte) (r record, err error) {
 	dec := decoder{rest: data}
 	r.ID, r.Seq = id, uint64(dec.readVarint())
 	if clockOffset := dec.readVarint(); clockOffset != 0 {
-		// The wall clock had been set back, while ids must go on increasing.
+		// The wall clock had been set back, but IDs must keep increasing, so the two times differ.
 		r.Accepted.Wall = int64(id.UnixMilli()) - clockOffset
 	}
 	err = decodeMutableState(&r, dec.readBytes())
@@ -231,7 +233,8 @@ func decodeMutableState(r *record, data []byte) (err error) {
 	return nil
 }
 
-// decoder takes a value apart. When the value is too short, it sets short, and returns empty parts.
+// decoder reads fields from a value. If the value is too short, the decoder sets truncated and
+// returns zero values.
 type decoder struct {
 	rest      []byte
 	truncated bool
@@ -256,19 +259,21 @@ func (d *decoder) readBytes() []byte {
 	return b
 }
 
-// A block has what one key says of several messages, or an index knows of them, in order of their
-// ids.
+// A block stores several messages, or their index entries, under one key and in ID order.
 //
-//	prefix · last id · first id → items, packed (S2)
-//	item: id (16) · length (4) · data
+//	prefix · last ID · first ID → items, compressed with S2
+//	item: ID (16 bytes) · length (4 bytes) · data
 //
-// Blocks may overlap, as messages of one time can be stored at different ones. But none reaches
-// from one span of time into the next, so a message is found by looking at the blocks of its span
-// that end with its id or later.
+// The ID ranges of blocks may overlap, because messages that were accepted at the same time can be
+// inserted at different times. However, no block spans two time buckets. A lookup therefore needs
+// to examine only the blocks in the message's time bucket whose last ID is not less than the
+// message's ID.
 const (
-	maxBlockBytes  = 32 << 10 // of a block, unless one message is larger: all of it is read for one
-	maxBlockItems  = 256      // in it, at most
-	timeBucketBits = 10       // of the milliseconds in an id: 1 s
+	// maxBlockBytes limits the size of a block, because every lookup decodes a whole block. A
+	// larger message gets its own block.
+	maxBlockBytes  = 32 << 10
+	maxBlockItems  = 256
+	timeBucketBits = 10 // a time bucket spans 2^10 ms, about 1 s
 	itemHeaderLen  = idLen + 4
 	idRangeLen     = 2 * idLen
 )
@@ -278,7 +283,7 @@ type blockItem struct {
 	data []byte
 }
 
-type idRange [idRangeLen]byte // the end of a block's key
+type idRange [idRangeLen]byte // the suffix of a block's key: last ID, then first ID
 
 func newIDRange(first, last message.ID) (r idRange) {
 	copy(r[:], last[:])
@@ -327,11 +332,12 @@ func decodeBlock(key, data []byte) ([]blockItem, error) {
 	return items, nil
 }
 
-// summaryDerivedFlag marks a message that was made for another one, in the byte of the channel.
+// summaryDerivedFlag is the bit in a summary's channel byte that marks a derived message.
 const summaryDerivedFlag = 0x80
 
-// indexSummary returns what an index knows of a message, so that a query reads hardly any others:
-// hashes of its account, its recipient in small letters and its client_ref, and its channel.
+// indexSummary returns the data of an index entry, which lets a query skip most non-matching
+// messages without reading them: hashes of the account, the lowercase recipient and the client_ref,
+// followed by the channel.
 func indexSummary(r *message.Record) []byte {
 	s := make([]byte, 3*4+1)
 	for i, text := range [...]string{r.Account, strings.ToLower(r.To), r.ClientRef} {
@@ -344,11 +350,12 @@ func indexSummary(r *message.Record) []byte {
 	return s
 }
 
-// summaryMatcher returns whether a message with a certain summary can match the query.
+// summaryMatcher returns a function that reports whether a message with a given summary may match
+// q.
 func summaryMatcher(q *message.Query) func(s []byte) bool {
 	want := indexSummary(&message.Record{Message: message.Message{
 		Account: q.Account, To: q.To, ClientRef: q.ClientRef, Channel: q.Channel}})
-	filtered := [...]bool{q.Account != "", q.To != "" && !q.Copied, q.ClientRef != ""}
+	filtered := [...]bool{q.Account != "", q.To != "" && !q.MatchCCAndBCC, q.ClientRef != ""}
 	return func(s []byte) bool {
 		for i := range filtered {
 			if filtered[i] && !bytes.Equal(s[4*i:4*i+4], want[4*i:4*i+4]) {
@@ -363,26 +370,29 @@ func summaryMatcher(q *message.Query) func(s []byte) bool {
 	}
 }
 
-// Checkpoint says how far a store has got. Each transaction writes it. So the newest one tells which
-// changes a directory has, and if the log has noted a later Position, some changes are gone.
+// Checkpoint records the progress of a store. Every transaction writes it, so the newest checkpoint
+// shows which changes a directory contains. If the WAL has recorded a later Position, the store has
+// lost changes.
 type Checkpoint struct {
-	Position        uint64     // rises with each transaction
-	Seq             uint64     // highest number of a message
-	ID              message.ID // highest id
-	RetentionCutoff int64      // Unix ms; retention has deleted no message that was accepted later
+	Position        uint64     // incremented by every transaction
+	Seq             uint64     // the highest sequence number stored
+	ID              message.ID // the highest message ID stored
+	RetentionCutoff int64      // Unix ms; retention has deleted no message accepted after this time
 }
 
 func (c *Checkpoint) encode() []byte {
-	// There is no error, as all fields have a fixed size.
+	// Append cannot fail, because all fields have a fixed size.
 	data, _ := binary.Append([]byte{formatVersion}, binary.BigEndian, c)
 	return data
 }
 
-// decodeCheckpoint returns an error if a version with another format has written the head.
+// decodeCheckpoint decodes a checkpoint. It returns an error if the format version differs from
+// formatVersion.
 func decodeCheckpoint(data []byte) (cp Checkpoint, err error) {
 	if len(data) == 0 || data[0] != formatVersion {
 		found := data[:min(1, len(data))]
-		return cp, fmt.Errorf("format %x, this program knows %d", found, formatVersion)
+		return cp, fmt.Errorf("the store has format %x, but this version of Forebay supports "+
+			"only format %d", found, formatVersion)
 	}
 	_, err = binary.Decode(data[1:], binary.BigEndian, &cp)
 	return cp, err

@@ -11,13 +11,13 @@ import (
 
 type indexKey struct{ key, data []byte }
 
-// indexKeys returns the keys by which a message can be found because of its state, or its
-// client_ref.
+// indexKeys returns the index entries that are derived from a message's state and its client_ref.
 func indexKeys(r *record) (keys []indexKey) {
 	add := func(key, data []byte) { keys = append(keys, indexKey{key, data}) }
 	addSummary := func(prefix []byte) {
 		ids := newIDRange(r.ID, r.ID)
-		add(append(prefix, ids[:]...), s2.Encode(nil, appendItem(nil, r.ID, indexSummary(&r.Record))))
+		item := appendItem(nil, r.ID, indexSummary(&r.Record))
+		add(append(prefix, ids[:]...), s2.Encode(nil, item))
 	}
 	if hasStatusIndex(r.Status) {
 		addSummary([]byte{prefixStatus, byte(r.Status)})
@@ -33,7 +33,8 @@ func indexKeys(r *record) (keys []indexKey) {
 	}
 	if !r.hasDelivery() {
 		if !r.ContentExpiresAt.IsZero() {
-			add(timeIndexKey(prefixContentExpiry, message.Instant(r.ContentExpiresAt.UnixMilli()), r.ID), nil)
+			expiresAt := message.Instant(r.ContentExpiresAt.UnixMilli())
+			add(timeIndexKey(prefixContentExpiry, expiresAt, r.ID), nil)
 		}
 		return keys
 	}
@@ -41,7 +42,10 @@ func indexKeys(r *record) (keys []indexKey) {
 		add(append(recipientPrefix(r.Account, r.To), r.ID[:]...), nil)
 	}
 	flow := flowPrefix(sink.Flow{
-		Priority: r.Priority, Account: r.Account, Destination: r.Destination, IsRetry: r.HasAttempts(),
+		Priority:    r.Priority,
+		Account:     r.Account,
+		Destination: r.Destination,
+		IsRetry:     r.HasAttempts(),
 	})
 	if r.dueAt == 0 {
 		add(append(flow, r.ID[:]...), nil)
@@ -54,7 +58,8 @@ func indexKeys(r *record) (keys []indexKey) {
 	return keys
 }
 
-// flowPrefix begins the keys of a flow. Neither accounts nor destinations have a NUL in them.
+// flowPrefix returns the key prefix of a flow's ready deliveries. NUL is a safe separator, because
+// neither accounts nor destinations contain it.
 func flowPrefix(f sink.Flow) []byte {
 	key := accountFlowsPrefix(f.Priority, f.Account, len(f.Destination)+2+idLen+1)
 	key = append(append(key, f.Destination...), 0)
@@ -64,21 +69,22 @@ func flowPrefix(f sink.Flow) []byte {
 	return append(key, 0)
 }
 
-// accountFlowsPrefix begins the keys of all flows of an account in a lane. It has room for more bytes.
+// accountFlowsPrefix returns the key prefix of all flows of one account and priority. The slice has
+// extraCap bytes of spare capacity.
 func accountFlowsPrefix(priority message.Priority, account string, extraCap int) []byte {
 	key := append(make([]byte, 0, 3+len(account)+extraCap), prefixReady, byte(priority))
 	return append(append(key, account...), 0)
 }
 
-// parseFlowKey reads what flowPrefix has written.
+// parseFlowKey decodes the output of flowPrefix.
 func parseFlowKey(key []byte) sink.Flow {
 	account, rest, _ := bytes.Cut(key[2:], []byte{0})
-	destination, tried, _ := bytes.Cut(rest, []byte{0})
+	destination, retryFlag, _ := bytes.Cut(rest, []byte{0})
 	return sink.Flow{
 		Queue:       localQueue,
 		Priority:    message.Priority(key[1]),
 		Account:     string(account),
 		Destination: string(destination),
-		IsRetry:     tried[0] == 1,
+		IsRetry:     retryFlag[0] == 1,
 	}
 }

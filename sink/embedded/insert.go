@@ -10,8 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Insert implements sink.Store. A batch is one transaction with one sync, or several if it is
-// larger than Badger's limit of about 2 MiB.
+// Insert implements sink.Store. A batch is written in one transaction with one sync, or in several
+// if it exceeds Badger's transaction limit of about 2 MiB.
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	results := make([]sink.InsertResult, len(batch))
 	err := s.update(ctx, "insert", func(w *writer) (err error) {
@@ -46,7 +46,8 @@ func (s *Store) insertOne(
 	if !keyOwner.IsZero() {
 		outcome = sink.InsertDuplicate
 		original, err := w.readMessage(keyOwner)
-		samePayload := err != nil || original.Fingerprint == r.Fingerprint // a damaged message counts as that
+		// An unreadable original counts as the same payload.
+		samePayload := err != nil || original.Fingerprint == r.Fingerprint
 		r.MarkDuplicate(keyOwner, samePayload)
 	}
 	if err := w.checkSuppressions(&r); err != nil {
@@ -56,18 +57,20 @@ func (s *Store) insertOne(
 	if len(encoded.data) > MaxRecordBytes {
 		outcome = sink.InsertQuarantined
 		failOversized(&r)
-		s.logger.Error("message set aside: it is too large for the store", "id", r.ID)
+		s.logger.Error("message quarantined: it is too large for the store", "id", r.ID)
 		encoded = w.encodeMessage(r)
 	}
-	if err := w.ensureCapacity(ctx, len(encoded.data)+len(r.EndpointIDs)*maxDeliveryBytes); err != nil {
+	size := len(encoded.data) + len(r.EndpointIDs)*maxDeliveryBytes
+	if err := w.ensureCapacity(ctx, size); err != nil {
 		return sink.InsertResult{}, err
 	}
 	w.addMessage(encoded)
 	if isCorrupt(lookupErr) {
-		// Together with others, it could overwrite a block that has still more messages.
+		// Write the replacement in its own block. A block shared with other messages could get the
+		// same key as an existing block with more messages, and overwrite that block.
 		w.unwritten = w.unwritten[:len(w.unwritten)-1]
 		w.set(stateKey(r.ID), appendMutableState(nil, encoded.record))
-		if existing.ID != r.ID { // not only its state was damaged
+		if existing.ID != r.ID { // the block is corrupt, not just the state
 			w.writeBlock([]encodedRecord{encoded})
 		}
 	}
@@ -78,9 +81,10 @@ func (s *Store) insertOne(
 	return sink.InsertResult{Outcome: outcome, State: encoded.State}, err
 }
 
-// findExisting returns the message if the store has it, or else sink.ErrNotFound. The log hands out each
-// lane in order of ids. So a message is new if its id is the highest of its lane, and need not be
-// looked for. If only its state is damaged, the record has its id.
+// findExisting returns the stored message with the given ID, or sink.ErrNotFound. The WAL drains
+// each priority in ID order, so an ID above the highest ID of its priority is new and needs no
+// lookup. If only the message's state is corrupt, the returned record has its ID set despite the
+// error.
 func (s *Store) findExisting(w *writer, id message.ID) (record, error) {
 	if highest := &s.highestID[id.Priority()]; id.Compare(*highest) > 0 {
 		*highest = id
@@ -88,16 +92,17 @@ func (s *Store) findExisting(w *writer, id message.ID) (record, error) {
 	}
 	r, err := w.readMessage(id)
 	if isCorrupt(err) {
-		s.logger.Error("A damaged message is replaced by what the log still has of it.",
+		s.logger.Error("Replacing a corrupt message with its copy from the WAL.",
 			"err", err)
 	}
 	return r, err
 }
 
-// resolveIdempotencyKey returns the message that has the idempotency key of r, or zero if r may be sent. A claim
-// holds for messages whose ids are less than IdempotencyTTL apart in time. The clock does not
-// matter, so a backlog that drains late has the same outcomes. takes says that r gets the claim: a
-// message that comes very late does not take it from a newer one.
+// resolveIdempotencyKey returns the ID of the message of which r is a duplicate, or zero if r may
+// be sent. A claim applies to messages whose ID timestamps are less than IdempotencyTTL apart. The
+// current time does not matter, so a backlog that drains late has the same outcomes. takesKey
+// reports whether r gets the claim; a message that arrives very late does not take the claim from a
+// newer message.
 func (s *Store) resolveIdempotencyKey(
 	w *writer, r *message.Record,
 ) (keyOwner message.ID, takesKey bool, err error) {
@@ -115,10 +120,11 @@ func (s *Store) resolveIdempotencyKey(
 	return keyOwner, false, nil
 }
 
-// failOversized turns a record that is too large for the store into a failed one without texts. The
-// configuration lets no such message in, but it may have been changed since this one was accepted.
+// failOversized turns a record that is too large for the store into a failed record without
+// content. The configured size limits reject such messages, but the limits may have changed since
+// this message was accepted.
 func failOversized(r *message.Record) {
-	const text = "the message is too long for the store, which takes %d bytes"
+	const text = "the message exceeds the store's limit of %d bytes"
 	r.Status = message.Failed
 	r.FailedAt = r.StoredAt
 	r.DuplicateOf = message.ID{}

@@ -6,31 +6,31 @@ import (
 	"testing/synctest"
 )
 
-// TestMemoryOfATable: Badger makes a table in memory, several at once, and keeps
-// that memory, which counts against memory.limit. For messages larger than its usual
-// blocks, too, it must be a small multiple of the table.
-func TestMemoryOfATable(t *testing.T) {
+// TestBuildingTableUsesBoundedMemory checks that building a table allocates only a small multiple
+// of its size, even for messages larger than Badger's default block size. Badger builds several
+// tables concurrently and keeps their buffers, which count against memory.limit.
+func TestBuildingTableUsesBoundedMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const messages, size = 480, 16 << 10 // a memtable has room for a few more
+		const messages, size = 480, 16 << 10 // slightly less than one memtable
 		s, err := Open(Config{Dir: t.TempDir(), MemTableSize: 8 << 20})
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, batch := range batches(messages/40, 40, size) {
+		for _, batch := range makeBatches(messages/40, 40, size) {
 			if _, err := s.Insert(t.Context(), batch); err != nil {
 				t.Fatal(err)
 			}
 		}
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
-		if err := s.Close(); err != nil { // it makes a table of all
+		if err := s.Close(); err != nil { // flushes all messages to one table
 			t.Fatal(err)
 		}
 		runtime.ReadMemStats(&after)
-		took := after.TotalAlloc - before.TotalAlloc
-		t.Logf("%d MiB for a table of %d MiB", took>>20, messages*size>>20)
-		if took > 5*messages*size {
-			t.Errorf("%d MiB for a table of %d MiB, want five times as much at most", took>>20, messages*size>>20)
+		allocated := after.TotalAlloc - before.TotalAlloc
+		t.Logf("%d MiB for a table of %d MiB", allocated>>20, messages*size>>20)
+		if allocated > 5*messages*size {
+			t.Errorf("allocated %d MiB for a table of %d MiB, want at most five times the table size", allocated>>20, messages*size>>20)
 		}
 	})
 }

@@ -14,18 +14,20 @@ import (
 	"forebay/wal/message"
 )
 
-// The queue is an index of the messages that still have to be sent. Like the other indexes it
-// follows their states (see indexKeys), so a message has a delivery exactly as long as it should.
+// The delivery queue is an index of the messages that still have to be sent. Like the other
+// indexes, it is derived from the message states (see indexKeys), so it cannot get out of step with
+// them.
 
+// Ownership implements sink.Queue. The store has a single queue, and its lease never expires.
 func (s *Store) Ownership() *sink.Ownership { return s.ownership.Load() }
 
-// setOwnership publishes what this process may send: everything, unless the store is held.
+// setOwnership publishes that this process owns the only queue, and whether delivery is paused.
 func (s *Store) setOwnership(paused bool) {
 	s.ownership.Store(&sink.Ownership{Queues: []sink.QueueID{localQueue}, Paused: paused})
 }
 
-// PauseDelivery has the store send nothing until Release is called, like a restored one: it is an older
-// copy.
+// PauseDelivery durably pauses delivery until ResumeDelivery is called, as a restore does. It is
+// meant for a store that has turned out to be an older copy.
 func (s *Store) PauseDelivery(ctx context.Context) error {
 	err := s.update(ctx, "pause_delivery", func(w *writer) error {
 		w.set(pausedKey, []byte{})
@@ -37,7 +39,7 @@ func (s *Store) PauseDelivery(ctx context.Context) error {
 	return err
 }
 
-// ResumeDelivery lets a store send again that was restored.
+// ResumeDelivery resumes delivery after PauseDelivery, Restore or Salvage.
 func (s *Store) ResumeDelivery(ctx context.Context) error {
 	err := s.update(ctx, "resume_delivery", func(w *writer) error {
 		w.delete(pausedKey)
@@ -50,7 +52,8 @@ func (s *Store) ResumeDelivery(ctx context.Context) error {
 	return err
 }
 
-// ScanFlows implements sink.Queue. It seeks once for each flow that has several deliveries.
+// ScanFlows implements sink.Queue. It skips the remaining deliveries of each flow with a single
+// seek.
 func (s *Store) ScanFlows(
 	ctx context.Context, after sink.Flow, limit int,
 ) (found []sink.Flow, err error) {
@@ -76,10 +79,15 @@ func (s *Store) ScanFlows(
 	return found, err
 }
 
-// keyAfterFlow returns a key that comes after all keys of a flow.
-func keyAfterFlow(flow []byte) []byte { return append(flow, bytes.Repeat([]byte{0xff}, idLen+1)...) }
+// keyAfterFlow returns a key that sorts after all keys of a flow.
+func keyAfterFlow(flow []byte) []byte {
+	return append(flow, bytes.Repeat([]byte{0xff}, idLen+1)...)
+}
 
-func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) (found []*sink.Delivery, err error) {
+// ReadFlows implements sink.Queue.
+func (s *Store) ReadFlows(
+	ctx context.Context, from []sink.Cursor,
+) (found []*sink.Delivery, err error) {
 	now := s.cfg.Now().Node
 	add := func(r *record) error {
 		found = append(found, newDelivery(r, now))
@@ -101,7 +109,8 @@ func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) (found []*sin
 			}
 			for ; it.ValidForPrefix(flow) && len(found) < end; it.Next() {
 				id := idFromKey(it.Item().Key())
-				if err := s.forEachIndexed(ctx, []message.ID{id}, withEventContent(snap.readMessage), add); err != nil {
+				read := withEventContent(snap.readMessage)
+				if err := s.forEachIndexed(ctx, []message.ID{id}, read, add); err != nil {
 					return fmt.Errorf("read delivery: %w", err)
 				}
 			}
@@ -111,7 +120,8 @@ func (s *Store) ReadFlows(ctx context.Context, from []sink.Cursor) (found []*sin
 	return found, err
 }
 
-// withEventContent returns a function that reads messages with their texts, also if these are their events'.
+// withEventContent wraps read so that the delivery of an event is returned with the event's
+// content.
 func withEventContent(read func(message.ID) (record, error)) func(message.ID) (record, error) {
 	return func(id message.ID) (record, error) {
 		r, err := read(id)
@@ -124,7 +134,7 @@ func withEventContent(read func(message.ID) (record, error)) func(message.ID) (r
 	}
 }
 
-// newDelivery returns the delivery of a message. now is the store's time.
+// newDelivery returns the delivery of a message. now is the current time on the node clock.
 func newDelivery(r *record, now message.Instant) *sink.Delivery {
 	d := &sink.Delivery{Record: r.Record, Queue: localQueue}
 	if r.expiresAt != message.Never {
@@ -133,6 +143,7 @@ func newDelivery(r *record, now message.Instant) *sink.Delivery {
 	return d
 }
 
+// PromoteDue implements sink.Queue.
 func (s *Store) PromoteDue(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {
@@ -161,11 +172,13 @@ func (s *Store) PromoteDue(
 	return ready, next, nil
 }
 
+// ListExpired implements sink.Queue.
 func (s *Store) ListExpired(ctx context.Context, limit int) (found []*sink.Delivery, err error) {
 	now := s.cfg.Now().Node
 	err = s.view(ctx, "list_expired", func(snap *snapshot) error {
 		ids, _ := dueIDs(ctx, snap.txn, []byte{prefixExpires}, now, limit)
-		return s.forEachIndexed(ctx, ids, withEventContent(snap.readMessage), func(r *record) error {
+		read := withEventContent(snap.readMessage)
+		return s.forEachIndexed(ctx, ids, read, func(r *record) error {
 			found = append(found, newDelivery(r, now))
 			return nil
 		})
@@ -173,14 +186,15 @@ func (s *Store) ListExpired(ctx context.Context, limit int) (found []*sink.Deliv
 	return found, err
 }
 
-// VisitPending implements sink.Queue. It passes the keys of all deliveries that are due later.
+// VisitPending implements sink.Queue. It scans the keys of the deferred deliveries of all accounts.
 func (s *Store) VisitPending(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
 	var ids []message.ID
 	err := s.view(ctx, "list_pending", func(snap *snapshot) error {
 		for priority := range message.Priority(message.NumPriorities) {
-			ids = append(ids, idsWithPrefix(ctx, snap.txn, accountFlowsPrefix(priority, account, 0))...)
+			prefix := accountFlowsPrefix(priority, account, 0)
+			ids = append(ids, idsWithPrefix(ctx, snap.txn, prefix)...)
 		}
 		for key, flow := range s.scanValues(ctx, snap.txn, []byte{prefixDeferred}, nil) {
 			if parseFlowKey(flow).Account == account {
@@ -195,7 +209,8 @@ func (s *Store) VisitPending(
 		}
 		var found []*sink.Delivery
 		err = s.view(ctx, "list_pending", func(snap *snapshot) error {
-			return s.forEachIndexed(ctx, chunk, withEventContent(snap.readMessage), func(r *record) error {
+			read := withEventContent(snap.readMessage)
+			return s.forEachIndexed(ctx, chunk, read, func(r *record) error {
 				if r.hasDelivery() {
 					found = append(found, newDelivery(r, s.cfg.Now().Node))
 				}
@@ -209,13 +224,14 @@ func (s *Store) VisitPending(
 	return err
 }
 
+// RecordChanges implements sink.Queue.
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	return s.update(ctx, "record_outcomes", func(w *writer) error {
 		for i := range changes {
 			c := &changes[i]
 			r, err := w.readMessage(c.Record.ID)
 			if err = s.skipCorrupt(err); errors.Is(err, sink.ErrNotFound) {
-				continue // retention has deleted it
+				continue // the message was deleted by retention, or is corrupt
 			}
 			if err != nil {
 				return err
@@ -245,6 +261,7 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error 
 	})
 }
 
+// FindDelivery implements sink.Queue.
 func (s *Store) FindDelivery(
 	ctx context.Context, id message.ID,
 ) (d *sink.Delivery, node uint16, err error) {
@@ -261,14 +278,16 @@ func (s *Store) FindDelivery(
 	return d, s.cfg.Node, err
 }
 
-// Backlog implements sink.Queue. It passes the keys of all deliveries.
+// Backlog implements sink.Queue. It scans the keys of all deliveries.
 func (s *Store) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 	counts := map[string]*sink.Backlog{}
 	backlogFor := func(flow []byte) *sink.Backlog {
 		service := sink.ServiceOf(parseFlowKey(flow).Destination)
 		if counts[service] == nil {
 			node := s.cfg.Node
-			counts[service] = &sink.Backlog{Queue: localQueue, OwnerNode: node, CreatorNode: node, Service: service}
+			counts[service] = &sink.Backlog{
+				Queue: localQueue, OwnerNode: node, CreatorNode: node, Service: service,
+			}
 		}
 		return counts[service]
 	}

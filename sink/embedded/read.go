@@ -17,7 +17,8 @@ import (
 	"forebay/wal/message"
 )
 
-// view runs a read on one snapshot. It fails if ctx ends, since a scan may have ended early then.
+// view runs read on one snapshot. It returns an error if ctx is done, because a scan may then have
+// stopped early.
 func (d *database) view(ctx context.Context, op string, read func(*snapshot) error) error {
 	defer d.metrics.Observe(op, time.Now(), d.Settings().SlowQuery)
 	db, err := d.acquire(ctx)
@@ -25,7 +26,7 @@ func (d *database) view(ctx context.Context, op string, read func(*snapshot) err
 		return err
 	}
 	defer db.Release()
-	timeoutCtx, cancel := context.WithTimeout(ctx, 10*time.Second) // with a disk that hangs
+	timeoutCtx, cancel := context.WithTimeout(ctx, 10*time.Second) // in case the disk hangs
 	defer cancel()
 	err = db.Read(timeoutCtx.Done(), func(txn *badger.Txn) error {
 		snap := &snapshot{txn: txn}
@@ -38,12 +39,12 @@ func (d *database) view(ctx context.Context, op string, read func(*snapshot) err
 	return err
 }
 
-// snapshot reads messages as they were at one moment. It belongs to one goroutine.
+// snapshot is a consistent, read-only view of the messages. It is not safe for concurrent use.
 type snapshot struct {
 	txn           *badger.Txn
-	blockIter     *badger.Iterator // of messages; nil until it is needed
-	recentBlocks  [4][]blockItem   // the blocks that were read last
-	nextCacheSlot int              // the place of the oldest one in recent
+	blockIter     *badger.Iterator // iterates over message blocks; created on first use
+	recentBlocks  [4][]blockItem   // a cache of the most recently read blocks
+	nextCacheSlot int              // the index of the oldest entry in recentBlocks
 }
 
 func (snap *snapshot) close() {
@@ -53,8 +54,7 @@ func (snap *snapshot) close() {
 	snap.txn.Discard()
 }
 
-// findItem returns a message as it stands in its block. If there is none, the error is
-// sink.ErrNotFound.
+// findItem returns the encoded message from its block, or sink.ErrNotFound.
 func (snap *snapshot) findItem(id message.ID) (blockItem, error) {
 	for _, block := range snap.recentBlocks {
 		if item, ok := searchBlock(block, id); ok {
@@ -75,7 +75,8 @@ func (snap *snapshot) findItem(id message.ID) (blockItem, error) {
 			continue
 		}
 		block, err := readBlock(snap.blockIter.Item())
-		if err != nil { // the message may also be in another one, if the log has brought it again
+		// The message may also be in another block, if it was reinserted from the WAL.
+		if err != nil {
 			notFoundErr = err
 			continue
 		}
@@ -98,7 +99,7 @@ func searchBlock(block []blockItem, id message.ID) (blockItem, bool) {
 	return block[index], true
 }
 
-// readMessage returns a message as it is now, or sink.ErrNotFound.
+// readMessage returns a message with its current state, or sink.ErrNotFound.
 func (snap *snapshot) readMessage(id message.ID) (record, error) {
 	item, err := snap.findItem(id)
 	if err != nil {
@@ -107,7 +108,7 @@ func (snap *snapshot) readMessage(id message.ID) (record, error) {
 	return decodeItem(snap.txn, item)
 }
 
-// decodeItem returns a message as it is now, from what stands in its block.
+// decodeItem decodes a message from its block item and applies its current state.
 func decodeItem(txn *badger.Txn, item blockItem) (record, error) {
 	r, err := decodeRecord(item.id, item.data)
 	if err != nil {
@@ -116,10 +117,9 @@ func decodeItem(txn *badger.Txn, item blockItem) (record, error) {
 	return withCurrentState(txn, r)
 }
 
-// withCurrentState returns a message with the state that it has now, in place of the one with which it was
-// stored.
+// withCurrentState replaces the state that r was inserted with by its current state.
 func withCurrentState(txn *badger.Txn, r record) (record, error) {
-	if r.Status == message.Stored { // nothing changes that any more
+	if r.Status == message.Stored { // this status never changes
 		return r, nil
 	}
 	key := stateKey(r.ID)
@@ -135,21 +135,21 @@ func withCurrentState(txn *badger.Txn, r record) (record, error) {
 	return r, err
 }
 
-// skipCorrupt logs that something is damaged, and returns sink.ErrNotFound for it, so that it doesn't
-// stop what is done with other messages. If the log still has the message, it is inserted anew.
-// Other errors stay as they are.
+// skipCorrupt logs a corruption error and converts it to sink.ErrNotFound, so that it does not
+// block operations on other messages. If the WAL still has the message, the message is inserted
+// again. Other errors are returned unchanged.
 func (d *database) skipCorrupt(err error) error {
 	if !isCorrupt(err) {
 		return err
 	}
-	d.logger.Error("What is damaged in the store is passed over.", "err", err)
+	d.logger.Error("Skipping corrupt data in the store.", "err", err)
 	return sink.ErrNotFound
 }
 
-// handleIndexedReadError returns what it means that a message could not be read that an index names. Both are
-// written together. So if the message is not there, Badger has probably passed over a damaged block
-// without an error, and all tables are checked. If they are sound, the message was lost earlier,
-// and the audit will tell.
+// handleIndexedReadError handles the error from reading a message that an index refers to. A
+// message and its index entries are written together, so a missing message suggests that Badger has
+// silently skipped a corrupt block. The first such case triggers a check of all tables. If the
+// tables are intact, the message was lost earlier, and verification will report it.
 func (d *database) handleIndexedReadError(ctx context.Context, err error) error {
 	if errors.Is(err, sink.ErrNotFound) && !d.tablesVerified.Load() {
 		if err := d.checkTables(ctx); err != nil {
@@ -160,9 +160,12 @@ func (d *database) handleIndexedReadError(ctx context.Context, err error) error 
 	return d.skipCorrupt(err)
 }
 
-// forEachIndexed calls visit with the messages that an index names. read reads them.
-func (d *database) forEachIndexed(ctx context.Context, ids []message.ID, read func(message.ID) (record, error),
-	visit func(*record) error) error {
+// forEachIndexed reads the messages with IDs taken from an index, and calls visit for each. It
+// skips missing and corrupt messages.
+func (d *database) forEachIndexed(
+	ctx context.Context, ids []message.ID, read func(message.ID) (record, error),
+	visit func(*record) error,
+) error {
 	for _, id := range ids {
 		m, err := read(id)
 		if err = d.handleIndexedReadError(ctx, err); errors.Is(err, sink.ErrNotFound) {
@@ -178,8 +181,8 @@ func (d *database) forEachIndexed(ctx context.Context, ids []message.ID, read fu
 	return nil
 }
 
-// scanPrefix returns all items under a prefix, from a key on (nil: from the first). It ends early if ctx
-// ends.
+// scanPrefix iterates over the items under prefix, starting at the key from, or at the first key if
+// from is nil. It stops early if ctx is done.
 func scanPrefix(ctx context.Context, txn *badger.Txn, prefix, from []byte) iter.Seq[*badger.Item] {
 	return func(yield func(*badger.Item) bool) {
 		// Prefetching would cost a goroutine for each value.
@@ -193,14 +196,14 @@ func scanPrefix(ctx context.Context, txn *badger.Txn, prefix, from []byte) iter.
 	}
 }
 
-// block is a block of messages as it was read. If it is damaged, it has an error and no items.
+// block is a decoded block of messages. A corrupt block has an error and no items.
 type block struct {
 	idRange
 	items []blockItem
 	err   error
 }
 
-// scanBlocks returns the blocks of messages that end with the id from or a later one, in that order.
+// scanBlocks iterates over the message blocks whose last ID is at least from, ordered by last ID.
 func scanBlocks(ctx context.Context, txn *badger.Txn, from message.ID) iter.Seq[block] {
 	return func(yield func(block) bool) {
 		first := append([]byte{prefixMessage}, from[:]...)
@@ -213,14 +216,15 @@ func scanBlocks(ctx context.Context, txn *badger.Txn, from message.ID) iter.Seq[
 	}
 }
 
-// scanValues is scan with the keys and their data. What can't be read is logged and left out.
+// scanValues is like scanPrefix, but yields keys and their verified data. It logs and skips
+// unreadable values.
 func (d *database) scanValues(
 	ctx context.Context, txn *badger.Txn, prefix, from []byte,
 ) iter.Seq2[[]byte, []byte] {
 	return func(yield func(key, data []byte) bool) {
 		for item := range scanPrefix(ctx, txn, prefix, from) {
 			if data, err := itemData(item); err != nil {
-				d.logger.Error("What can't be read in the store is passed over.", "err", err)
+				d.logger.Error("Skipping an unreadable value in the store.", "err", err)
 			} else if !yield(item.Key(), data) {
 				return
 			}
@@ -228,7 +232,7 @@ func (d *database) scanValues(
 	}
 }
 
-// idsWithPrefix returns the ids with which the keys under a prefix end.
+// idsWithPrefix returns the message IDs at the end of the keys under prefix.
 func idsWithPrefix(ctx context.Context, txn *badger.Txn, prefix []byte) (ids []message.ID) {
 	for item := range scanPrefix(ctx, txn, prefix, nil) {
 		ids = append(ids, idFromKey(item.Key()))
@@ -236,8 +240,9 @@ func idsWithPrefix(ctx context.Context, txn *badger.Txn, prefix []byte) (ids []m
 	return ids
 }
 
-// dueIDs returns up to limit messages of an index by time whose time has come, from a key on. next
-// says how long from now the time of the next one is; it is negative if there is none.
+// dueIDs scans a time index from the key from, and returns up to limit IDs whose time is not after
+// now. next is the delay until the time of the following entry, or negative if there is no such
+// entry.
 func dueIDs(ctx context.Context, txn *badger.Txn, from []byte, now message.Instant, limit int) (
 	ids []message.ID, next time.Duration) {
 	for item := range scanPrefix(ctx, txn, from[:1], from) {
@@ -250,7 +255,7 @@ func dueIDs(ctx context.Context, txn *badger.Txn, from []byte, now message.Insta
 	return ids, -1
 }
 
-// Get implements sink.Store. For a message that is there and can't be read, the error is
+// Get implements sink.Store. If the message exists but cannot be read, the error wraps
 // badgerfile.ErrCorrupt.
 func (d *database) Get(
 	ctx context.Context, account string, id message.ID,
@@ -268,8 +273,8 @@ func (d *database) Get(
 	return m, err
 }
 
-// scanNewestFirst returns the items of all blocks under a prefix that have first ≤ id < below, the newest
-// first. A block that can't be read is logged and left out.
+// scanNewestFirst iterates over the block items under prefix with first ≤ ID < end, newest first.
+// It logs and skips unreadable blocks.
 func (d *database) scanNewestFirst(
 	ctx context.Context, snap *snapshot, prefix []byte, first, end message.ID,
 ) iter.Seq[blockItem] {
@@ -277,9 +282,10 @@ func (d *database) scanNewestFirst(
 		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true})
 		defer it.Close()
 		from := bytes.Repeat([]byte{0xff}, idRangeLen)
-		// It begins at the end of the span of below, as a block that ends there may begin earlier.
+		// Start at the end of the time bucket that contains end, because blocks are keyed by their
+		// last ID, and a block that extends beyond end may still hold earlier IDs.
 		binary.BigEndian.PutUint64(from, (timeBucketOf(end)+1)<<(timeBucketBits+16)-1)
-		var buffered []blockItem // newest first; the blocks that follow may have newer ones
+		var buffered []blockItem // newest first; held back because the next blocks may overlap
 		for it.Seek(append(bytes.Clone(prefix), from...)); ctx.Err() == nil; it.Next() {
 			var ids idRange
 			if it.Valid() {
@@ -305,15 +311,16 @@ func (d *database) scanNewestFirst(
 				}
 			}
 			slices.SortFunc(buffered, func(a, b blockItem) int { return b.id.Compare(a.id) })
-			// The log may have brought one again.
-			buffered = slices.CompactFunc(buffered, func(a, b blockItem) bool { return a.id == b.id })
+			// A message that was reinserted from the WAL may be in two blocks.
+			sameID := func(a, b blockItem) bool { return a.id == b.id }
+			buffered = slices.CompactFunc(buffered, sameID)
 		}
 	}
 }
 
-// List implements sink.Store. It walks the index of a client_ref, of a status, or of the account,
-// or all messages. A query by other fields passes all that it finds there in its span of time, for
-// as long as a list may take.
+// List implements sink.Store. It scans the client_ref index, the status index, the account index,
+// or all messages. Other filters are applied to every entry in the query's time range, until the
+// page is full or the search timeout expires.
 func (d *database) List(ctx context.Context, q message.Query) (page message.Page, err error) {
 	if q.Limit < 1 || q.Limit > 1000 {
 		return page, fmt.Errorf("list: limit %d, want 1 to 1000", q.Limit)
@@ -326,7 +333,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 		prefix = []byte{prefixStatus, byte(q.Status)}
 	case q.Account != "":
 		prefix = accountPrefix(prefixAccount, q.Account)
-	default: // the messages themselves have no summary
+	default: // message blocks have no summaries
 		mayMatch = func([]byte) bool { return true }
 	}
 	first, end := q.IDRange()
@@ -339,12 +346,13 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 			}
 			var err error
 			if mayMatch(item.data) {
-				err = d.forEachIndexed(ctx, []message.ID{item.id}, snap.readMessage, func(r *record) error {
+				ids := []message.ID{item.id}
+				err = d.forEachIndexed(ctx, ids, snap.readMessage, func(r *record) error {
 					switch {
 					case !q.Matches(&r.Record):
 					case len(page.Records) == q.Limit:
 						page.Next = page.Records[q.Limit-1].ID
-					case q.Outline:
+					case q.OmitContent:
 						r.Message = r.Message.WithoutContent()
 						fallthrough
 					default:
@@ -365,7 +373,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 	return page, nil
 }
 
-// Usage implements sink.Store. Its order is that of the keys.
+// Usage implements sink.Store. The key order already gives the required result order.
 func (d *database) Usage(
 	ctx context.Context, q message.UsageQuery,
 ) (list []message.UsageCount, err error) {

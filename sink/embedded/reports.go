@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// ApplyReports implements sink.Store. It has the writer's turn, so a report can't miss the record of the
-// message's sending.
+// ApplyReports implements sink.Store. It holds the write lock, so a report cannot race with the
+// transaction that records its message as sent.
 func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) error {
 	return s.update(ctx, "report", func(w *writer) error {
 		for i := range reports {
@@ -40,9 +40,11 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 	})
 }
 
-// findReportTarget returns the message that a report is about, or sink.ErrNotFound. Our own id counts for more
-// than the provider's, and the channel must be the same.
-func (s *Store) findReportTarget(ctx context.Context, w *writer, report *message.Report) (record, error) {
+// findReportTarget returns the message that a report refers to, or sink.ErrNotFound. A Forebay
+// message ID takes precedence over the provider ID, and the channel must match.
+func (s *Store) findReportTarget(
+	ctx context.Context, w *writer, report *message.Report,
+) (record, error) {
 	prefix := hashedNamePrefix(prefixProviderID, report.Channel, report.ProviderID)
 	candidates := idsWithPrefix(ctx, w.snapshot.txn, prefix)
 	for _, id := range append([]message.ID{report.ID}, candidates...) {
@@ -58,17 +60,20 @@ func (s *Store) findReportTarget(ctx context.Context, w *writer, report *message
 	return record{}, sink.ErrNotFound
 }
 
+// FindByProviderID implements sink.Store.
 func (s *Store) FindByProviderID(
-	ctx context.Context, c message.Channel, names ...string,
+	ctx context.Context, c message.Channel, providerIDs ...string,
 ) (list []message.Record, err error) {
 	err = s.view(ctx, "find_by_provider_id", func(snap *snapshot) error {
 		var ids []message.ID
-		for _, name := range names {
-			ids = append(ids, idsWithPrefix(ctx, snap.txn, hashedNamePrefix(prefixProviderID, c, name))...)
+		for _, providerID := range providerIDs {
+			prefix := hashedNamePrefix(prefixProviderID, c, providerID)
+			ids = append(ids, idsWithPrefix(ctx, snap.txn, prefix)...)
 		}
 		return s.forEachIndexed(ctx, ids, snap.readMessage, func(r *record) error {
-			// The index has only hashes, and former names.
-			if r.Channel == c && slices.Contains(names, r.ProviderID) {
+			// The index holds only hashes, and may be out of date, so compare the actual provider
+			// ID.
+			if r.Channel == c && slices.Contains(providerIDs, r.ProviderID) {
 				list = append(list, r.Record)
 			}
 			return nil
@@ -77,14 +82,15 @@ func (s *Store) FindByProviderID(
 	return list, err
 }
 
-// saveEarlyReport keeps a report until Record brings the provider's id of its message. If the report names
-// only our id, it is about no message of this store, as messages are stored before they are sent.
+// saveEarlyReport stores a report until RecordChanges records its provider ID. A report without a
+// provider ID is dropped: messages are stored before they are sent, so an unknown message ID cannot
+// belong to this store.
 func (s *Store) saveEarlyReport(ctx context.Context, w *writer, r *message.Report) error {
 	err := w.ensureCapacity(ctx, 0)
 	if err != nil || r.ProviderID == "" {
 		return err
 	}
-	// The same report again has the same key.
+	// A repeated report gets the same key, so it is stored only once.
 	key := hashedNamePrefix(prefixEarlyReport, r.Channel, r.ProviderID)
 	key = binary.BigEndian.AppendUint64(key, uint64(r.At.UnixMilli()))
 	key = append(key, byte(r.Status))
@@ -93,10 +99,11 @@ func (s *Store) saveEarlyReport(ctx context.Context, w *writer, r *message.Repor
 	return nil
 }
 
-// mergeEarlyReports merges the reports that were kept for a message into state, in order of their times. It
-// returns their keys, which must be deleted together with that change.
-func (s *Store) mergeEarlyReports(ctx context.Context, w *writer, r *message.Record, state message.State) (
-	_ message.State, reportKeys [][]byte) {
+// mergeEarlyReports merges the stored early reports of a message into state, in time order. It
+// returns their keys, which the caller must delete in the same transaction as the state change.
+func (s *Store) mergeEarlyReports(
+	ctx context.Context, w *writer, r *message.Record, state message.State,
+) (_ message.State, reportKeys [][]byte) {
 	if state.ProviderID == "" || !r.Channel.HasDeliveryReports() {
 		return state, nil
 	}
@@ -104,13 +111,14 @@ func (s *Store) mergeEarlyReports(ctx context.Context, w *writer, r *message.Rec
 	next.State = state
 	prefix := hashedNamePrefix(prefixEarlyReport, r.Channel, state.ProviderID)
 	for key, data := range s.scanValues(ctx, w.snapshot.txn, prefix, nil) {
-		early, _ := message.DecodeState(data) // its checksum was right
+		early, _ := message.DecodeState(data) // cannot fail, because the checksum matched
 		next.State = next.MergeReport(early, time.Now())
 		reportKeys = append(reportKeys, bytes.Clone(key))
 	}
 	return next.State, reportKeys
 }
 
+// FinalizeUnreported implements sink.Store.
 func (s *Store) FinalizeUnreported(
 	ctx context.Context, t time.Time, limit int,
 ) (finalized []message.Record, err error) {

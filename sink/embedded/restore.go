@@ -12,11 +12,13 @@ import (
 	"forebay/wal/message"
 )
 
-// Restore makes a store in dir from a backup, if all of that can be read. dir must not hold a
-// store. Nobody knows what was sent since the backup, so nothing is sent until Release is called.
+// Restore creates a store in dir from a backup. It fails if any part of the backup is unreadable,
+// or if dir already holds a store. Messages may have been sent since the backup, so delivery is
+// paused until ResumeDelivery is called.
 func Restore(r io.Reader, dir string) error {
 	return badgerfile.CreateDirAtomically(dir, func(tmpDir string) error {
-		return badgerfile.LoadBackup(badgerOptions(tmpDir, defaultMemTableSize), r, func(db *badger.DB) error {
+		opts := badgerOptions(tmpDir, defaultMemTableSize)
+		return badgerfile.LoadBackup(opts, r, func(db *badger.DB) error {
 			if _, _, err := loadOrInitCheckpoint(db); err != nil {
 				return err
 			}
@@ -27,21 +29,22 @@ func Restore(r io.Reader, dir string) error {
 	})
 }
 
-// Salvage makes a store in dir of what can still be read of a damaged one. dir must not hold a
-// store. The record that a message was sent may be lost, so nothing is sent until Release is
-// called.
+// Salvage creates a store in dir from the readable parts of the store in corruptDir. dir must not
+// hold a store. The record that a message was sent may have been lost, so delivery is paused until
+// ResumeDelivery is called.
 func Salvage(ctx context.Context, corruptDir, dir string) error {
 	return badgerfile.CreateDirAtomically(dir, func(tmpDir string) error {
-		primaryPrefixes := []byte{ // all other keys follow from these
-			prefixMessage, prefixState, prefixIdempotency, prefixEarlyReport, prefixUsage, prefixSuppression,
-			checkpointKey[0],
+		primaryPrefixes := []byte{ // all other keys are derived from these
+			prefixMessage, prefixState, prefixIdempotency, prefixEarlyReport, prefixUsage,
+			prefixSuppression, checkpointKey[0],
 		}
 		keep := func(e badgerfile.Entry) bool {
 			_, err := verifyChecksum(e.Key, e.Value)
 			return bytes.IndexByte(primaryPrefixes, e.Key[0]) >= 0 && (e.Deleted || err == nil)
 		}
 		addNothing := func(func(key, value []byte)) {}
-		err := badgerfile.Rebuild(badgerOptions(tmpDir, defaultMemTableSize), corruptDir, keep, addNothing)
+		opts := badgerOptions(tmpDir, defaultMemTableSize)
+		err := badgerfile.Rebuild(opts, corruptDir, keep, addNothing)
 		if err != nil {
 			return err
 		}
@@ -57,7 +60,7 @@ func Salvage(ctx context.Context, corruptDir, dir string) error {
 	})
 }
 
-// rebuildIndexes writes all keys anew by which messages are found. Messages that can't be read are left out.
+// rebuildIndexes rewrites the index keys of all messages. It skips corrupt messages.
 func rebuildIndexes(ctx context.Context, w *writer) error {
 	for b := range scanBlocks(ctx, w.snapshot.txn, message.ID{}) {
 		if err := w.ensureCapacity(ctx, 0); err != nil {

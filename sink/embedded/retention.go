@@ -12,21 +12,24 @@ import (
 	"forebay/wal/message"
 )
 
-// retentionBatchSize is about how many messages are deleted or changed in one turn. Inserts wait for
-// that.
+// retentionBatchSize is the approximate number of messages that are deleted or rewritten per
+// acquisition of the write lock. Inserts have to wait for that long.
 const retentionBatchSize = 500
 
-// monotonicNow does not follow the wall clock: if that jumps, messages must not become old.
+// monotonicNow returns the time at which the store was opened plus the monotonic time since then,
+// so that a jump of the wall clock cannot make messages expire.
 func (s *Store) monotonicNow() time.Time { return s.openedAt.Add(time.Since(s.openedAt)) }
 
-// deleteExpiredMessages deletes all messages that are too old. Badger frees their space when it compacts.
+// deleteExpiredMessages deletes the messages that are past the retention period. Badger frees their
+// space in a later compaction.
 func (s *Store) deleteExpiredMessages(ctx context.Context) error {
 	retention := s.Settings().Retention
 	if retention == 0 {
 		return nil
 	}
 	end := timeBucketOf(message.MinIDAt(s.monotonicNow().Add(-retention)))
-	var from message.ID // each turn begins behind the one before, and does not pass its tombstones
+	// Each batch resumes after the previous batch, to avoid scanning its tombstones.
+	var from message.ID
 	for more := true; more; {
 		more = false
 		err := s.update(ctx, "apply_retention", func(w *writer) error {
@@ -42,15 +45,16 @@ func (s *Store) deleteExpiredMessages(ctx context.Context) error {
 					err = s.deleteBlock(ctx, w, b)
 				}
 				if isCorrupt(err) {
-					s.logger.Error("Old messages can't be read, and are not deleted. "+
-						"An operator must look at them.", "err", err)
+					s.logger.Error("Expired messages are unreadable and were not deleted. An "+
+						"operator must investigate.", "err", err)
 					continue
 				}
 				if err != nil {
 					return err
 				}
 				deleted += len(b.items)
-				w.store.checkpoint.RetentionCutoff = max(w.store.checkpoint.RetentionCutoff, int64(end)<<timeBucketBits)
+				cp := &w.store.checkpoint
+				cp.RetentionCutoff = max(cp.RetentionCutoff, int64(end)<<timeBucketBits)
 			}
 			return nil
 		})
@@ -61,8 +65,8 @@ func (s *Store) deleteExpiredMessages(ctx context.Context) error {
 	return nil
 }
 
-// deleteBlock deletes a block with all keys of its messages, unless one of them can't be read, or
-// still has to be sent: itself, or its text.
+// deleteBlock deletes a block and all keys of its messages. It keeps the block if any message is
+// unreadable, still has to be sent, or is an event with pending deliveries.
 func (s *Store) deleteBlock(ctx context.Context, w *writer, b block) error {
 	keys := [][]byte{append([]byte{prefixMessage}, b.idRange[:]...)}
 	for _, item := range b.items {
@@ -83,7 +87,7 @@ func (s *Store) deleteBlock(ctx context.Context, w *writer, b block) error {
 	return nil
 }
 
-// hasPendingDeliveries reports whether a delivery of an event still has to be sent.
+// hasPendingDeliveries reports whether any delivery of an event still has to be sent.
 func (s *Store) hasPendingDeliveries(ctx context.Context, snap *snapshot, event *record) bool {
 	if !event.IsEvent() {
 		return false
@@ -99,7 +103,7 @@ func (s *Store) hasPendingDeliveries(ctx context.Context, snap *snapshot, event 
 	return false
 }
 
-// messageKeys returns all keys of a message but that of its block.
+// messageKeys returns all keys of a message except the key of its block.
 func (s *Store) messageKeys(w *writer, ids idRange, r *record) ([][]byte, error) {
 	keys := [][]byte{append(accountPrefix(prefixAccount, r.Account), ids[:]...), stateKey(r.ID)}
 	for _, k := range indexKeys(r) {
@@ -110,17 +114,19 @@ func (s *Store) messageKeys(w *writer, ids idRange, r *record) ([][]byte, error)
 	}
 	key := idempotencyKey(r.Account, r.IdempotencyKey)
 	keyOwner, err := w.idempotencyKeyOwner(key)
-	if keyOwner == r.ID || keyOwner.IsZero() { // zero means that the claim is damaged
+	if keyOwner == r.ID || keyOwner.IsZero() { // zero means that the claim is corrupt or missing
 		keys = append(keys, key)
 	}
 	return keys, err
 }
 
+// Erase implements sink.Store.
 func (s *Store) Erase(ctx context.Context, ids []message.ID) error {
 	return s.rewriteMessages(ctx, "erase", ids, func(r *record) { r.Record = r.Tombstone() })
 }
 
-// eraseExpiredContent erases the texts of messages, if their plan keeps texts for less time than the rest.
+// eraseExpiredContent erases expired message content, for plans that retain content for less time
+// than the rest of the message.
 func (s *Store) eraseExpiredContent(ctx context.Context) error {
 	var ids []message.ID
 	err := s.view(ctx, "find_expired_texts", func(snap *snapshot) error {
@@ -136,15 +142,16 @@ func (s *Store) eraseExpiredContent(ctx context.Context) error {
 		return err
 	}
 	return s.rewriteMessages(ctx, "expire_texts", ids, func(r *record) {
-		if !r.hasDelivery() { // a report may have revived it meanwhile
-			r.Message, r.State, r.ContentExpiresAt = r.WithoutContent(), r.WithoutResponses(), time.Time{}
+		if !r.hasDelivery() { // a delivery report may have requeued the message since the scan
+			r.Message, r.State = r.WithoutContent(), r.WithoutResponses()
+			r.ContentExpiresAt = time.Time{}
 		}
 	})
 }
 
-// rewriteMessages changes messages that are at their end, and writes their blocks anew. The old text is
-// gone from the disk when Badger has merged the tables. What can't be read is left as it is, and
-// the error says so.
+// rewriteMessages applies edit to messages that have a final status, and rewrites their blocks. The
+// old content leaves the disk when Badger compacts the tables. Corrupt messages are left unchanged,
+// and the last corruption error is returned.
 func (s *Store) rewriteMessages(
 	ctx context.Context, op string, ids []message.ID, edit func(*record),
 ) (corruptErr error) {
@@ -173,9 +180,11 @@ func (s *Store) rewriteMessages(
 	return corruptErr
 }
 
-// rewriteBlock changes those messages that are left to be changed in the block of one of them.
+// rewriteBlock applies edit to those messages in the block of id that are listed in remaining, and
+// removes them from remaining.
 func (s *Store) rewriteBlock(
-	ctx context.Context, w *writer, id message.ID, remaining map[message.ID]bool, edit func(*record),
+	ctx context.Context, w *writer, id message.ID, remaining map[message.ID]bool,
+	edit func(*record),
 ) error {
 	snap := &snapshot{txn: w.snapshot.txn}
 	_, err := snap.findItem(id)
@@ -184,12 +193,12 @@ func (s *Store) rewriteBlock(
 		return nil
 	}
 	messages := make([]encodedRecord, len(snap.recentBlocks[0]))
-	for n, item := range snap.recentBlocks[0] { // all are read before anything is written
+	for n, item := range snap.recentBlocks[0] { // decode all messages before writing anything
 		r, readErr := decodeRecord(item.id, item.data)
 		messages[n] = encodedRecord{&r, item.data}
 		err = cmp.Or(err, readErr)
 	}
-	if err == nil { // otherwise the block is damaged and stays
+	if err == nil { // a corrupt block is left unchanged
 		err = w.ensureCapacity(ctx, MaxRecordBytes)
 	}
 	if err != nil {
@@ -201,14 +210,16 @@ func (s *Store) rewriteBlock(
 		}
 		delete(remaining, m.ID)
 		r, readErr := withCurrentState(w.txn, *m.record)
-		keys, keysErr := s.messageKeys(w, newIDRange(messages[0].ID, messages[len(messages)-1].ID), &r)
+		blockIDs := newIDRange(messages[0].ID, messages[len(messages)-1].ID)
+		keys, keysErr := s.messageKeys(w, blockIDs, &r)
 		if readErr = cmp.Or(readErr, keysErr); readErr != nil {
 			err = readErr
 			continue
 		}
 		edit(&r)
-		if r.IdempotencyKey != "" { // then its claim holds
-			keys = slices.DeleteFunc(keys, func(key []byte) bool { return key[0] == prefixIdempotency })
+		if r.IdempotencyKey != "" { // the message keeps its idempotency claim
+			isClaim := func(key []byte) bool { return key[0] == prefixIdempotency }
+			keys = slices.DeleteFunc(keys, isClaim)
 		}
 		w.delete(keys...)
 		w.replaceKeys(nil, indexKeys(&r))

@@ -12,46 +12,47 @@ import (
 	"forebay/wal/message"
 )
 
-// TestSalvage: after one flipped bit anywhere, a salvage saves nearly all messages, with what became of them.
-// Each is in the lists, and what has to be sent is in the queue, held until an operator releases it.
-func TestSalvage(t *testing.T) {
+// TestSalvageRecoversMostMessages flips one bit in any kind of file, and checks that Salvage
+// recovers most messages with their states. Each recovered message must be indexed, and pending
+// messages must be in the queue, with delivery paused.
+func TestSalvageRecoversMostMessages(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const messages = 4000
-		w, _ := killed(t, messages)
-		w.insert(w.accept(message.Message{}))
-		waits := w.accept(message.Message{Priority: message.High})
-		waits.Channel, waits.Destination = message.ChannelWebhook, "webhook:x.test:443/x"
-		w.insert(waits)
-		image := w.crashImage()
+		f, _ := newCrashedStore(t, messages)
+		f.insert(f.newRecord(message.Message{}))
+		pending := f.newRecord(message.Message{Priority: message.High})
+		pending.Channel, pending.Destination = message.ChannelWebhook, "webhook:x.test:443/x"
+		f.insert(pending)
+		image := f.crashImage()
 		for _, pattern := range slices.Repeat([]string{"*.sst", "*.mem", "MANIFEST"}, testenv.Rounds(1, 20)) {
-			damaged, dir := t.TempDir(), filepath.Join(t.TempDir(), "store")
-			if err := os.CopyFS(damaged, os.DirFS(image)); err != nil {
+			corruptDir, dir := t.TempDir(), filepath.Join(t.TempDir(), "store")
+			if err := os.CopyFS(corruptDir, os.DirFS(image)); err != nil {
 				t.Fatal(err)
 			}
-			path := largest(t, damaged, pattern)
+			path := largestFile(t, corruptDir, pattern)
 			info, err := os.Stat(path)
 			if err != nil {
 				t.Fatal(err)
 			}
-			at := rand.Int64N(min(info.Size(), 1<<20))
-			turnBit(t, path, at, int(at%8))
-			if err := Salvage(t.Context(), damaged, dir); err != nil {
-				t.Fatalf("%s, byte %d: %v", pattern, at, err)
+			offset := rand.Int64N(min(info.Size(), 1<<20))
+			flipBit(t, path, offset, int(offset%8))
+			if err := Salvage(t.Context(), corruptDir, dir); err != nil {
+				t.Fatalf("%s, byte %d: %v", pattern, offset, err)
 			}
-			other := &world{t: t, cfg: w.cfg, log: w.log, seq: w.seq}
-			other.cfg.Dir = dir
-			other.open()
-			lost := other.missing()
-			if keys := other.keys(); keys[prefixMessage] != messages+2-len(lost) || keys[prefixAccount] != keys[prefixMessage] || len(lost) > messages/4 {
-				t.Errorf("%s, byte %d: %d are missing, %d there and %d listed", pattern, at, len(lost), keys[prefixMessage], keys[prefixAccount])
+			salvaged := &fixture{t: t, cfg: f.cfg, log: f.log, seq: f.seq}
+			salvaged.cfg.Dir = dir
+			salvaged.open()
+			lost := salvaged.missingSeqs()
+			if keys := salvaged.countKeys(); keys[prefixMessage] != messages+2-len(lost) || keys[prefixAccount] != keys[prefixMessage] || len(lost) > messages/4 {
+				t.Errorf("%s, byte %d: %d missing, %d stored and %d indexed", pattern, offset, len(lost), keys[prefixMessage], keys[prefixAccount])
 			}
-			counts, err := other.Backlog(t.Context())
-			if there := len(lost) == 0 || lost[len(lost)-1] != w.seq; err != nil || there && (len(counts) != 1 || counts[0].Ready != 1) || !other.Ownership().Paused {
-				t.Errorf("%s, byte %d: %+v waits, held: %v (%v)", pattern, at, counts, other.Ownership().Paused, err)
+			counts, err := salvaged.Backlog(t.Context())
+			if pendingSurvived := len(lost) == 0 || lost[len(lost)-1] != f.seq; err != nil || pendingSurvived && (len(counts) != 1 || counts[0].Ready != 1) || !salvaged.Ownership().Paused {
+				t.Errorf("%s, byte %d: backlog %+v, paused: %v (%v)", pattern, offset, counts, salvaged.Ownership().Paused, err)
 			}
-			t.Logf("%s, byte %d: %d of %d lost", pattern, at, len(lost), messages+2)
-			other.close()
+			t.Logf("%s, byte %d: %d of %d lost", pattern, offset, len(lost), messages+2)
+			salvaged.close()
 		}
 	})
 }

@@ -17,33 +17,33 @@ import (
 	"forebay/wal/message"
 )
 
-// ErrFailed means that Badger has failed. The process must start again, because what Badger has in
-// memory may not be on disk.
+// ErrFailed means that Badger has failed. The process must restart, because Badger's in-memory
+// state may not match the disk.
 var ErrFailed = errors.New("embedded store has failed")
 
 // Store implements sink.Store and sink.Queue on Badger.
 type Store struct {
 	*database
-	openedAt time.Time // when it was opened
+	openedAt time.Time
 
 	ownership atomic.Pointer[sink.Ownership]
-	// earliestDue is an Instant before which nothing is due. So Wake need not pass the keys that were
-	// deleted there.
+	// earliestDue is a message.Instant before which no delivery is due. PromoteDue starts its scan
+	// there, to avoid the tombstones of earlier deliveries.
 	earliestDue  atomic.Int64
-	verifyCursor atomic.Pointer[message.SeqPosition] // how far an audit has got
+	verifyCursor atomic.Pointer[message.SeqPosition] // where the last verification range started
 }
 
-// Open opens the store in its directory. If the disk has too little room, or checking the files
-// takes longer than a moment, the store is down until Run opens it. It returns an error if the
-// directory is in use, damaged, or from another version.
+// Open opens the store in cfg.Dir. If the disk has too little free space, or checking the files
+// takes more than a second, Open returns a store that is down until Run opens it. Open returns an
+// error if the directory is in use, is corrupt, or has another format version.
 func Open(cfg Config) (*Store, error) {
 	cfg = cfg.withDefaults()
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
-		return nil, fmt.Errorf("make directory of embedded store: %w", err)
+		return nil, fmt.Errorf("create directory of embedded store: %w", err)
 	}
 	s := newStore(cfg)
 	s.applySettings(cfg.Settings)
-	s.ownership.Store(&sink.Ownership{}) // until it is open
+	s.ownership.Store(&sink.Ownership{}) // no queues until the store is open
 	s.verifyCursor.Store(&message.SeqPosition{})
 	ctx, cancel := context.WithTimeout(context.Background(), cfg.openCheckTimeout)
 	defer cancel()
@@ -62,11 +62,11 @@ func newStore(cfg Config) *Store {
 	return &Store{database: d, openedAt: time.Now()}
 }
 
-// open opens Badger if the disk has room and the files are whole. Open calls it first, and later
-// only Run.
+// open opens Badger if the disk has enough free space and the files are intact. Open makes the
+// first call, and only Run makes later calls.
 func (s *Store) open(ctx context.Context) error {
 	if !s.checkCapacity() {
-		return nil // Run tries again
+		return nil // Run retries
 	}
 	db, err := s.checkAndOpen(ctx)
 	if err != nil {
@@ -86,8 +86,8 @@ func (s *Store) open(ctx context.Context) error {
 	return nil
 }
 
-// Run opens the store if Open could not, watches the disk, deletes what is too old and looks for
-// damage.
+// Run implements sink.Store. It opens the store if Open could not, monitors free space, applies
+// retention and checks the tables for corruption. If Badger fails, the error wraps ErrFailed.
 func (s *Store) Run(ctx context.Context) error {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -103,8 +103,8 @@ func (s *Store) Run(ctx context.Context) error {
 		s.checkCapacity()
 		if db := s.db.Load(); db != nil {
 			db.PauseCompactorsIfIdle()
-			s.runIfDue(ctx, &lastRetention, time.Minute, "delete old messages", s.enforceRetention)
-			s.runIfDue(ctx, &lastTableCheck, 24*time.Hour, "look for damaged files", s.checkTables)
+			s.runIfDue(ctx, &lastRetention, time.Minute, "apply retention", s.enforceRetention)
+			s.runIfDue(ctx, &lastTableCheck, 24*time.Hour, "check its files", s.checkTables)
 		}
 		select {
 		case <-ctx.Done():
@@ -120,8 +120,8 @@ func (s *Store) enforceRetention(ctx context.Context) error {
 	return errors.Join(s.deleteExpiredMessages(ctx), s.eraseExpiredContent(ctx))
 }
 
-// runIfDue does something if it was last done long enough ago. It logs an error, unless the store is
-// down.
+// runIfDue runs task if at least interval has passed since lastRun. It logs the task's error,
+// unless the store is down or ctx is done.
 func (s *Store) runIfDue(
 	ctx context.Context, lastRun *time.Time, interval time.Duration, taskName string,
 	task func(context.Context) error,
@@ -130,13 +130,15 @@ func (s *Store) runIfDue(
 		return
 	}
 	*lastRun = time.Now()
-	if err := task(ctx); err != nil && ctx.Err() == nil && !errors.As(err, new(*sink.UnavailableError)) {
+	err := task(ctx)
+	if err != nil && ctx.Err() == nil && !errors.As(err, new(*sink.UnavailableError)) {
 		s.logger.Error("The store cannot "+taskName+".", "err", err)
 	}
 }
 
-// ReadCheckpoint reads the head of a store that no process has open, however large it is, and changes
-// nothing. It returns the zero head for a store that is new or not there.
+// ReadCheckpoint reads the checkpoint of a store that no process has open. It does not open Badger
+// or modify any file, so it is suitable for a store of any size. It returns the zero Checkpoint if
+// the store is new or does not exist.
 func ReadCheckpoint(dir string) (cp Checkpoint, err error) {
 	newestVersion, value := uint64(0), []byte(nil)
 	err = badgerfile.ScanFiles(dir, checkpointKey, false, func(e badgerfile.Entry) {
@@ -157,13 +159,13 @@ func ReadCheckpoint(dir string) (cp Checkpoint, err error) {
 		err = withRecoveryAdvice(err)
 	}
 	if err != nil {
-		err = fmt.Errorf("read the embedded store in %s: %w", dir, err)
+		err = fmt.Errorf("read embedded store in %s: %w", dir, err)
 	}
 	return cp, err
 }
 
-// loadOrInitCheckpoint returns the head of an open store, and whether its messages are held. A new store gets its
-// first head.
+// loadOrInitCheckpoint returns the checkpoint of an open store, and whether delivery is paused. For
+// a new store, it writes the initial checkpoint.
 func loadOrInitCheckpoint(db *badger.DB) (cp Checkpoint, paused bool, err error) {
 	err = db.Update(func(txn *badger.Txn) error {
 		data, err := getValue(txn, checkpointKey)

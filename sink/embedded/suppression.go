@@ -14,15 +14,17 @@ import (
 	"forebay/wal/message"
 )
 
-// recipientPrefix begins the keys of an account's messages that wait to be sent to an address.
+// recipientPrefix returns the key prefix that indexes an account's pending messages to an address.
 func recipientPrefix(account, address string) []byte {
 	return hashedNamePrefix(prefixRecipient, 0, account+" "+strings.ToLower(address))
 }
 
-// checkSuppressions ends a message if an address that it is for is on the account's list.
+// checkSuppressions marks a pending message as suppressed if one of its recipients is on the
+// account's suppression list.
 func (w *writer) checkSuppressions(r *message.Record) error {
 	for _, address := range r.NormalizedRecipients() {
-		data, err := getValue(w.txn, append(accountPrefix(prefixSuppression, r.Account), address...))
+		key := append(accountPrefix(prefixSuppression, r.Account), address...)
+		data, err := getValue(w.txn, key)
 		if err = w.store.skipCorrupt(err); err == nil && r.Status.IsPending() {
 			r.Suppress(message.Suppression{Address: address, Reason: string(data[8:])})
 		} else if err != nil && !errors.Is(err, sink.ErrNotFound) {
@@ -32,8 +34,8 @@ func (w *writer) checkSuppressions(r *message.Record) error {
 	return nil
 }
 
-// updateSuppression adds an entry to an account's list, or removes it. The key without an address has the number
-// of entries.
+// updateSuppression adds an entry to an account's suppression list, or removes the entry if its
+// reason is empty. The key without an address holds the number of entries.
 func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) error {
 	countKey := accountPrefix(prefixSuppression, entry.Account)
 	key := append(bytes.Clone(countKey), entry.Address...)
@@ -56,7 +58,8 @@ func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) er
 	case !exists && n >= maxEntries:
 		return message.ErrSuppressionListFull
 	default:
-		w.set(key, append(binary.BigEndian.AppendUint64(nil, uint64(entry.CreatedAt.Unix())), entry.Reason...))
+		data := binary.BigEndian.AppendUint64(nil, uint64(entry.CreatedAt.Unix()))
+		w.set(key, append(data, entry.Reason...))
 		if !exists {
 			n++
 		}
@@ -65,9 +68,11 @@ func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) er
 	return nil
 }
 
-// applySuppressions changes the lists, and ends the messages that wait for an address on them. A list gets
-// no more than most entries.
-func (w *writer) applySuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error {
+// applySuppressions updates the suppression lists, and suppresses the pending messages to the
+// listed addresses. It returns message.ErrSuppressionListFull if a list would exceed maxEntries.
+func (w *writer) applySuppressions(
+	ctx context.Context, list []message.Suppression, maxEntries int,
+) error {
 	for _, entry := range list {
 		if err := w.updateSuppression(entry, maxEntries); err != nil {
 			return err
@@ -90,12 +95,16 @@ func (w *writer) applySuppressions(ctx context.Context, list []message.Suppressi
 	return nil
 }
 
-func (s *Store) UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error {
+// UpdateSuppressions implements sink.Store.
+func (s *Store) UpdateSuppressions(
+	ctx context.Context, list []message.Suppression, maxEntries int,
+) error {
 	return s.update(ctx, "suppress", func(w *writer) error {
 		return w.applySuppressions(ctx, list, cmp.Or(maxEntries, math.MaxInt))
 	})
 }
 
+// ListSuppressions implements sink.Store.
 func (s *Store) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) (list []message.Suppression, err error) {
@@ -104,7 +113,7 @@ func (s *Store) ListSuppressions(
 		first := append(bytes.Clone(prefix), from...)
 		for key, data := range s.scanValues(ctx, snap.txn, prefix, first) {
 			if len(key) == len(prefix) {
-				continue // the number of entries
+				continue // this key holds the number of entries
 			}
 			if len(list) == limit {
 				break

@@ -11,14 +11,18 @@ import (
 	"forebay/wal/message"
 )
 
-// sequencedItems returns the messages of a node that have a number, with that number, from an id on. They
-// are in order of their spans of time, but not within a span.
+// sequencedItems iterates over a node's messages and their sequence numbers, starting at the ID
+// from. It skips derived messages, which have no sequence number. A node's IDs and sequence numbers
+// increase together, but the items are ordered only by time bucket, not within a bucket.
+//
+// It reads the message blocks rather than an index, so that verification also detects messages that
+// Badger has lost silently.
 func (s *Store) sequencedItems(
 	ctx context.Context, snap *snapshot, node uint16, from message.ID,
 ) iter.Seq2[uint64, blockItem] {
 	return func(yield func(uint64, blockItem) bool) {
 		for b := range scanBlocks(ctx, snap.txn, from) {
-			_ = s.skipCorrupt(b.err) // its messages will be missing
+			_ = s.skipCorrupt(b.err) // the messages of a corrupt block are reported as missing
 			for _, item := range b.items {
 				seq, _ := binary.Varint(item.data)
 				if seq == 0 || item.id.Node() != node || item.id.Compare(from) < 0 {
@@ -32,6 +36,7 @@ func (s *Store) sequencedItems(
 	}
 }
 
+// FirstSequenceSince implements sink.Store.
 func (s *Store) FirstSequenceSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
 	first := message.SeqPosition{}
 	err := s.view(ctx, "first_seq_since", func(snap *snapshot) error {
@@ -49,6 +54,7 @@ func (s *Store) FirstSequenceSince(ctx context.Context, node uint16, t time.Time
 	return first.Seq, err
 }
 
+// RetentionCutoff implements sink.Store.
 func (s *Store) RetentionCutoff(ctx context.Context) (cutoff time.Time, err error) {
 	err = s.view(ctx, "read_retention_cutoff", func(snap *snapshot) error {
 		data, err := getValue(snap.txn, checkpointKey)
@@ -59,21 +65,24 @@ func (s *Store) RetentionCutoff(ctx context.Context) (cutoff time.Time, err erro
 		cutoff = time.UnixMilli(cp.RetentionCutoff)
 		return err
 	})
-	if retention := s.Settings().Retention; retention > 0 && cutoff.Before(sink.RetentionCutoff(retention)) {
+	retention := s.Settings().Retention
+	if retention > 0 && cutoff.Before(sink.RetentionCutoff(retention)) {
 		cutoff = sink.RetentionCutoff(retention)
 	}
 	return cutoff, err
 }
 
-// visitSequenceRange calls visit with the messages of a node whose numbers are in [from, to]. An audit asks
-// for one range after the other, so if possible the search begins where the last range did.
+// visitSequenceRange calls visit for each of a node's messages with a sequence number in [from,
+// to]. Verification requests consecutive ranges, so the scan starts where the previous range
+// started, if possible.
 func (s *Store) visitSequenceRange(
 	ctx context.Context, op string, node uint16, from, to uint64,
 	visit func(*snapshot, uint64, blockItem),
 ) error {
 	begin := *s.verifyCursor.Load()
-	first := message.SeqPosition{}       // of the range
-	lastBucket := uint64(math.MaxUint64) // in which a message of the range can be
+	first := message.SeqPosition{} // the lowest position found in the range
+	// The last time bucket that can hold a message of the range.
+	lastBucket := uint64(math.MaxUint64)
 	if begin.ID.Node() != node || begin.Seq > from {
 		begin = message.SeqPosition{}
 	}
@@ -99,26 +108,29 @@ func (s *Store) visitSequenceRange(
 	return err
 }
 
-// CountInRange implements sink.Store. A message that is damaged does not count as final.
+// CountInRange implements sink.Store. A corrupt message does not count as final.
 func (s *Store) CountInRange(
 	ctx context.Context, node uint16, from, to uint64,
-) (tally sink.MessageCounts, err error) {
-	err = s.visitSequenceRange(ctx, "count", node, from, to, func(snap *snapshot, _ uint64, item blockItem) {
-		tally.Stored++
+) (counts sink.MessageCounts, err error) {
+	count := func(snap *snapshot, _ uint64, item blockItem) {
+		counts.Stored++
 		if r, err := decodeItem(snap.txn, item); err == nil && r.IsFinal() {
-			tally.Final++
+			counts.Final++
 		}
-	})
-	return tally, err
+	}
+	err = s.visitSequenceRange(ctx, "count", node, from, to, count)
+	return counts, err
 }
 
+// MissingSequences implements sink.Store.
 func (s *Store) MissingSequences(
 	ctx context.Context, node uint16, from, to uint64, limit int,
 ) (missing []uint64, err error) {
-	present := map[uint64]uint64{} // a bit for each of 64 numbers
-	err = s.visitSequenceRange(ctx, "find_missing", node, from, to, func(_ *snapshot, seq uint64, _ blockItem) {
+	present := map[uint64]uint64{} // a bitmap with 64 sequence numbers per entry
+	markPresent := func(_ *snapshot, seq uint64, _ blockItem) {
 		present[seq/64] |= 1 << (seq % 64)
-	})
+	}
+	err = s.visitSequenceRange(ctx, "find_missing", node, from, to, markPresent)
 	for seq := from; err == nil && seq <= to && len(missing) < limit; seq++ {
 		if present[seq/64]>>(seq%64)&1 == 0 {
 			missing = append(missing, seq)

@@ -14,9 +14,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestSlowQueries: what takes longer than SlowQuery is counted by name, and logged
-// now and then, without what it was asked for; and that can change. The test runs on
-// real time because a query takes no virtual time.
+// TestSlowQueries checks that operations slower than SlowQuery are counted by name and logged at a
+// limited rate, without their arguments, and that the threshold can be changed. The test runs on
+// real time, because a query takes no virtual time.
 func TestSlowQueries(t *testing.T) {
 	var log bytes.Buffer
 	s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{SlowQuery: time.Nanosecond}, openCheckTimeout: time.Hour,
@@ -25,24 +25,24 @@ func TestSlowQueries(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	ask := func() float64 {
+	queryAndCountSlow := func() float64 {
 		id := message.NewID(1, 1, 1, message.Normal, 1)
 		if _, err := s.Get(t.Context(), "acme", id); err != sink.ErrNotFound {
 			t.Fatal(err)
 		}
 		return testutil.ToFloat64(s.metrics.Slow.WithLabelValues("get"))
 	}
-	ask()
-	if ask() != 2 {
-		t.Errorf("%v slow queries are counted, want 2", testutil.ToFloat64(s.metrics.Slow.WithLabelValues("get")))
+	queryAndCountSlow()
+	if queryAndCountSlow() != 2 {
+		t.Errorf("got %v slow queries, want 2", testutil.ToFloat64(s.metrics.Slow.WithLabelValues("get")))
 	}
 	if text := log.String(); strings.Count(text, `msg="slow query" query=get duration_ms=`) != 1 || strings.Contains(text, "acme") {
-		t.Errorf("logged %s", text)
+		t.Errorf("want one slow query entry without the account, got:\n%s", text)
 	}
-	n := s.Settings()
-	n.SlowQuery = time.Hour
-	s.applySettings(n)
-	if got := ask(); got != 2 {
-		t.Errorf("with an hour %v are counted", got)
+	settings := s.Settings()
+	settings.SlowQuery = time.Hour
+	s.applySettings(settings)
+	if got := queryAndCountSlow(); got != 2 {
+		t.Errorf("with a threshold of one hour, got %v slow queries, want still 2", got)
 	}
 }

@@ -1,0 +1,44 @@
+package embedded
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+	"testing/synctest"
+
+	"forebay/wal/message"
+)
+
+// TestReadCheckpoint checks that the checkpoint can be read from a directory without opening the
+// store, with and without the newest memtable file.
+func TestReadCheckpoint(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		lastPosition := uint64(0)
+		f := newFixture(t, func(c *Config) { c.OnCommit = func(position uint64) { lastPosition = position } })
+		wantCheckpoint := func(dir string, seq uint64) Checkpoint {
+			t.Helper()
+			cp, err := ReadCheckpoint(dir)
+			if err != nil || cp.Seq != seq || cp.Position == 0 != (seq == 0) {
+				t.Fatalf("ReadCheckpoint() = %+v, %v, want sequence number %d", cp, err, seq)
+			}
+			return cp
+		}
+		wantCheckpoint(filepath.Join(f.cfg.Dir, "none"), 0)
+		wantCheckpoint(f.crashImage(), 0)
+		f.insert(f.newRecord(message.Message{}), f.newRecord(message.Message{}))
+		f.reopen() // flushes the memtable to a table
+		before := wantCheckpoint(f.crashImage(), 2)
+		last := f.insert(f.newRecord(message.Message{}))
+		dir := f.crashImage()
+		if cp := wantCheckpoint(dir, 3); cp.Position != lastPosition || cp.ID != last[0].ID || cp.Position <= before.Position {
+			t.Errorf("checkpoint = %+v, want position %d and ID %s", cp, lastPosition, last[0].ID)
+		}
+		if err := os.Remove(largestFile(t, dir, "*.mem")); err != nil {
+			t.Fatal(err)
+		}
+		if cp := wantCheckpoint(dir, 2); cp != before {
+			t.Errorf("without the newest memtable file, checkpoint = %+v, want %+v", cp, before)
+		}
+	})
+}
